@@ -11,7 +11,7 @@ INSTALL_TOOL := GOFLAGS= GOBIN=$(CURDIR)/.tools/bin $(GO) install
 
 .PHONY: help
 help: ## List the targets.
-	@awk -F':.*## ' '/^[a-z0-9-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F':.*## ' '/^[a-z0-9-]+:.*## /{printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 .PHONY: run
 run: build ## Run Varve on 127.0.0.1:9433 with its data in ./data.
@@ -42,6 +42,11 @@ test: ## Run all tests.
 test-short: ## Run the tests except e2e and the slowest cases, in about two minutes.
 	$(GO) test -short $$($(GO) list ./... | grep -v '/e2e$$')
 
+.PHONY: test-integration
+test-integration: ## Run the data life cycle against MinIO and Azurite (needs micromamba and npm to install them).
+	./scripts/integration-tools.sh
+	VARVE_INTEGRATION=1 VARVE_TOOLS_REQUIRED=1 $(GO) test -count=1 -timeout 20m -run '^TestIntegration$$' ./e2e
+
 .PHONY: race
 race: ## Run the tests, and the binaries they start, with the race detector.
 	VARVE_RACE=1 $(GO) test -race -short -timeout 40m ./e2e ./...
@@ -51,8 +56,9 @@ soak: ## Run long versions of the SIGKILL, Prometheus, HA and overload tests.
 	VARVE_SOAK=1 $(GO) test -count=1 -timeout 60m -v -run 'TestKill|TestEndToEnd|TestOverload|TestHADeduplication' ./e2e
 
 .PHONY: explore
-explore: ## Run the randomized query tests with ten new seeds. Set VARVE_SEED to reproduce a run.
+explore: ## Run the randomized query and life cycle tests with new seeds. Set VARVE_SEED to reproduce a run.
 	VARVE_SOAK=1 $(GO) test -count=10 -timeout 60m -run 'TestOracle|TestDownsampledMatchesReference|TestBlockLifecycle|TestFlakyBucket' ./querier
+	VARVE_SEED=$${VARVE_SEED:-$$RANDOM} VARVE_SEEDS=50 $(GO) test -count=1 -timeout 60m -run TestLifecycleMatchesModel ./cmd/varve
 
 .PHONY: faults
 faults: ## Inject 100 faults into a cluster in network namespaces (needs root). Set VARVE_SEED to reproduce a run.

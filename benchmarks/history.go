@@ -166,8 +166,8 @@ func (p *instance) restart(ctx context.Context) error {
 	return err
 }
 
-// settle waits for the target to flush and compact, verifies the sample count, and leaves it freshly restarted.
-func (p *instance) settle(ctx context.Context, f historyFlags, l *load, wantSamples int) error {
+// compact waits for the target to flush and compact, and leaves it freshly restarted.
+func (p *instance) compact(ctx context.Context, f historyFlags) error {
 	done, err := p.waitIdle(ctx, f)
 	if err != nil {
 		return err
@@ -185,7 +185,12 @@ func (p *instance) settle(ctx context.Context, f historyFlags, l *load, wantSamp
 		return err
 	}
 	p.compactCPU, p.compactRSS = done.CPU, done.PeakRSS
-	if err := p.restart(ctx); err != nil {
+	return p.restart(ctx)
+}
+
+// settle compacts the target, measures its storage, verifies the sample count, and leaves it freshly restarted.
+func (p *instance) settle(ctx context.Context, f historyFlags, l *load, wantSamples int) (err error) {
+	if err := p.compact(ctx, f); err != nil {
 		return err
 	}
 	if p.storedBytes, _, err = diskUsage(cmp.Or(p.target.History.Data, p.target.Data), nil); err != nil {

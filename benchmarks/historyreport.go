@@ -3,7 +3,6 @@ package main
 import (
 	"encoding/json"
 	"fmt"
-	"math"
 	"strings"
 	"time"
 )
@@ -52,7 +51,7 @@ func mismatchRatio(a, b map[string]float64, tolerance float64) float64 {
 		switch {
 		case !ok:
 			union++
-		case x == y, math.IsNaN(x) && math.IsNaN(y), math.Abs(x-y) <= tolerance*max(math.Abs(x), math.Abs(y)):
+		case within(x, y, tolerance):
 			same++
 		}
 	}

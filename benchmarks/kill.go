@@ -37,7 +37,7 @@ func (m *measurement) kill(ctx context.Context, f runFlags, p *process, dir stri
 	}
 	client := &http.Client{Timeout: time.Minute}
 	defer client.CloseIdleConnections()
-	recovered, err := countSamples(ctx, client, restarted.target, l.lastFrom, l.lastTo)
+	recovered, err := countSamples(ctx, client, restarted.target, "DCGM_FI_DEV_GPU_TEMP", l.lastFrom, l.lastTo)
 	if err != nil {
 		return restarted, fmt.Errorf("query after kill: %w", err)
 	}

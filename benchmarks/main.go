@@ -15,11 +15,16 @@ import (
 )
 
 type command struct {
-	Run     runFlags     `cmd:"" help:"Benchmark ingestion and queries on recent data."`
-	Merge   mergeFlags   `cmd:"" help:"Combine the results of runs with identical flags."`
-	History historyFlags `cmd:"" help:"Benchmark backfill and queries over months of data."`
-	Year    yearFlags    `cmd:"" help:"Benchmark Varve queries over a year of data."`
-	Thanos  thanosFlags  `cmd:"" help:"Compare the query cost and downsampling accuracy of Varve and Thanos."`
+	Run       runFlags       `cmd:"" help:"Benchmark ingestion and queries on recent data."`
+	Merge     mergeFlags     `cmd:"" help:"Combine the results of runs with identical flags."`
+	History   historyFlags   `cmd:"" help:"Benchmark backfill and queries over months of data."`
+	Size      sizeFlags      `cmd:"" help:"Measure the stored bytes per sample on real data."`
+	Year      yearFlags      `cmd:"" help:"Benchmark Varve queries over a year of data."`
+	Corpus    corpusFlags    `cmd:"" help:"Benchmark the queries of typical dashboards and rules, from an hour to a year."`
+	Split     splitFlags     `cmd:"" help:"Measure how several queriers share large queries on the data of the corpus."`
+	Isolation isolationFlags `cmd:"" help:"Measure the queries and writes of one tenant while another floods Varve."`
+	Compact   compactFlags   `cmd:"" help:"Measure the compaction of a day against fleet size and concurrency."`
+	Thanos    thanosFlags    `cmd:"" help:"Compare the query cost and downsampling accuracy of Varve and Thanos."`
 }
 
 type mergeFlags struct {
@@ -72,8 +77,18 @@ func main() {
 		err = merge(c.Merge, os.Stdout)
 	case k.Command() == "history":
 		err = history(ctx, c.History, os.Stdout, os.Stderr)
+	case k.Command() == "size":
+		err = size(ctx, c.Size, os.Stdout)
 	case k.Command() == "year":
 		err = year(ctx, c.Year, os.Stdout, os.Stderr)
+	case k.Command() == "corpus":
+		err = corpus(ctx, c.Corpus, c.Corpus.datasets(), os.Stdout, os.Stderr)
+	case k.Command() == "split":
+		err = splitQueries(ctx, c.Split, c.Split.Corpus.datasets(), os.Stdout, os.Stderr)
+	case k.Command() == "isolation":
+		err = isolation(ctx, c.Isolation, os.Stdout)
+	case k.Command() == "compact":
+		err = compact(ctx, c.Compact, os.Stdout)
 	case k.Command() == "thanos":
 		err = thanos(ctx, c.Thanos, os.Stdout, os.Stderr)
 	default:

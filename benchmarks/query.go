@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -28,6 +29,9 @@ type query struct {
 	Label string        `yaml:"label"`
 	Match string        `yaml:"match"`
 
+	// Kind is panel, stat or rule. It replaces Range and Step in the corpus benchmark; see corpus-tuned.yaml.
+	Kind string `yaml:"kind"`
+
 	// Used only by the history benchmark; see history.yaml.
 	Tolerance        float64 `yaml:"tolerance"`
 	ExcludeFromTotal bool    `yaml:"excludeFromTotal"`
@@ -46,6 +50,8 @@ func parseQueries(b []byte) ([]query, error) {
 			return nil, fmt.Errorf("query without a name: %+v", q)
 		case (q.Query == "") == (q.Match == ""):
 			return nil, fmt.Errorf("query %q: exactly one of query and match is required", q.Name)
+		case !slices.Contains([]string{"", "panel", "stat", "rule"}, q.Kind):
+			return nil, fmt.Errorf("query %q: invalid kind %q: must be panel, stat or rule", q.Name, q.Kind)
 		case q.Range > 0 && q.Step <= 0:
 			return nil, fmt.Errorf("query %q: range requires a step", q.Name)
 		}
@@ -97,25 +103,30 @@ type response struct {
 }
 
 func doQuery(ctx context.Context, client *http.Client, base, path string, v url.Values) (response, error) {
-	start := time.Now()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, base+path+"?"+v.Encode(), nil)
-	if err != nil {
-		return response{}, err
+	r, err := fetch(ctx, client, base+path+"?"+v.Encode(), http.Header{"Cache-Control": {"no-store"}})
+	if err == nil {
+		r.Rows, err = countRows(r.Body)
 	}
-	resp, err := client.Do(req)
-	if err != nil {
-		return response{}, err
-	}
-	defer resp.Body.Close()
-	body, err := io.ReadAll(resp.Body)
-	r := response{Latency: time.Since(start), Bytes: len(body), Body: body}
+	return r, err
+}
+
+// fetch reads a response without parsing it.
+func fetch(ctx context.Context, client *http.Client, url string, header http.Header) (r response, err error) {
+	defer func(start time.Time) { r.Latency = time.Since(start) }(time.Now())
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return r, err
 	}
-	if resp.StatusCode != http.StatusOK {
-		return r, fmt.Errorf("status %d: %.500s", resp.StatusCode, body)
+	req.Header = header
+	resp, err := client.Do(req)
+	if err != nil {
+		return r, err
 	}
-	r.Rows, err = countRows(body)
+	defer resp.Body.Close()
+	r.Body, err = io.ReadAll(resp.Body)
+	if r.Bytes = len(r.Body); err == nil && resp.StatusCode != http.StatusOK {
+		err = fmt.Errorf("status %d: %.500s", resp.StatusCode, r.Body)
+	}
 	return r, err
 }
 
@@ -143,10 +154,10 @@ func countRows(body []byte) (int, error) {
 	return len(result.Result), nil
 }
 
-// countSamples returns the number of GPU temperature samples that t holds in [from, to], in milliseconds.
-func countSamples(ctx context.Context, client *http.Client, t *target, from, to int64) (float64, error) {
+// countSamples returns the number of samples of a metric that t holds in [from, to], in milliseconds.
+func countSamples(ctx context.Context, client *http.Client, t *target, metric string, from, to int64) (float64, error) {
 	v := url.Values{}
-	v.Set("query", fmt.Sprintf("sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[%dms]))", to-from+1))
+	v.Set("query", fmt.Sprintf("sum(count_over_time(%s[%dms]))", metric, to-from+1))
 	v.Set("time", formatSeconds(to))
 	t.addQueryParams(v)
 	resp, err := doQuery(ctx, client, t.QueryURL, "/api/v1/query", v)

@@ -258,7 +258,7 @@ func checkStored(ctx context.Context, t *target, l *load, want int, timeout time
 	var got float64
 	for deadline := time.Now().Add(timeout); time.Now().Before(deadline); {
 		var err error
-		if got, err = countSamples(ctx, client, t, l.from, l.to); err != nil {
+		if got, err = countSamples(ctx, client, t, "DCGM_FI_DEV_GPU_TEMP", l.from, l.to); err != nil {
 			return fmt.Errorf("count stored samples: %w", err)
 		}
 		if got == float64(want) {

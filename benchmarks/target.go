@@ -56,6 +56,9 @@ type historyConfig struct {
 	MetricsURL string   `yaml:"metricsURL"`
 	Busy       []string `yaml:"busy"` // metrics at MetricsURL that are 0 when the target is idle
 	Data       string   `yaml:"data"` // long-term storage directory; defaults to target.Data
+	// SampleDirs and IndexDirs name the directories under Data that the size benchmark counts for a peer.
+	SampleDirs []string `yaml:"sampleDirs"`
+	IndexDirs  []string `yaml:"indexDirs"`
 }
 
 // readTarget parses a target file and resolves its binary.

@@ -152,27 +152,40 @@ func scrape(fl *fleet.Fleet, from, to int64) []memSeries {
 func cloneSeries(set []memSeries, copies int) (clones []memSeries) {
 	for i := range copies {
 		for _, s := range set {
-			b := labels.NewBuilder(s.Labels).Del("prometheus_replica")
-			for _, name := range []string{"node", "hostname", "Hostname", "instance", "UUID", "pod", "hpc_job"} {
-				if v := s.Labels.Get(name); v != "" {
-					b.Set(name, fmt.Sprint(v, "-", i))
-				}
-			}
-			clones = append(clones, memSeries{Labels: b.Labels(), Times: s.Times, Values: s.Values})
+			clones = append(clones, memSeries{Labels: cloneLabels(s.Labels, i), Times: s.Times, Values: s.Values})
 		}
 	}
 	return clones
 }
 
+// cloneLabels returns the labels of a series' ith copy.
+func cloneLabels(ls labels.Labels, i int) labels.Labels {
+	b := labels.NewBuilder(ls).Del("prometheus_replica")
+	for _, name := range []string{"node", "hostname", "Hostname", "instance", "UUID", "pod", "hpc_job"} {
+		if v := ls.Get(name); v != "" {
+			b.Set(name, fmt.Sprint(v, "-", i))
+		}
+	}
+	return b.Labels()
+}
+
 // collector groups samples by series.
 type collector struct {
-	index  map[string]int
+	index  map[string]int // -1 for a dropped series
 	series []memSeries
+	keep   func(metric []byte) bool // nil keeps all series
 }
 
 // Sample implements fleet.Appender.
 func (c *collector) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	i, ok := c.index[string(ls)]
+	if !ok && c.keep != nil && !c.keep(ls.Get(model.MetricNameLabel)) {
+		c.index[string(ls)] = -1
+		return
+	}
+	if i < 0 {
+		return
+	}
 	if !ok {
 		i = len(c.series)
 		builder := labels.NewScratchBuilder(20)
@@ -196,7 +209,7 @@ func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRang
 		if err != nil {
 			return err
 		}
-		expired, err := build.Write(ctx, dir, build.Input{From: tr.From, To: tr.To, Sources: m.Sources})
+		expired, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{From: tr.From, To: tr.To, Sources: m.Sources})
 		if err != nil {
 			return err
 		}
@@ -218,7 +231,7 @@ func writeRaw(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set [
 			return err
 		}
 		defer b.Close()
-		m, err := build.Write(ctx, dir, build.Input{
+		m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
 			From: tr.From, To: tr.To, Now: tr.To,
 			TSDBBlocks: []tsdb.BlockReader{b}, Sources: b.Meta().Compaction.Sources,
 			KeepReplicaLabels: []string{"prometheus_replica", "__replica__"},

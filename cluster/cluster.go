@@ -20,6 +20,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/thanos-io/objstore"
 	"google.golang.org/grpc"
@@ -34,6 +35,7 @@ import (
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/ingesterpb"
 	"github.com/varvedb/varve/querier/quorum"
+	"github.com/varvedb/varve/querier/split"
 )
 
 // Cluster is the local process's membership in a cluster. Its lifecycle is New, Start, Activate, Close.
@@ -45,9 +47,11 @@ type Cluster struct {
 	shutdown func()
 	log      *slog.Logger
 
+	reloadTombstones func(ctx context.Context, tenant string) error
+
 	processID uint64 // See gossip.Meta.Process.
 	gossip    *gossip.Gossip
-	grpc      *grpc.Server // The server and listener are nil without an ingester.
+	grpc      *grpc.Server // The server and listener are nil unless Config.servesGRPC.
 	listener  net.Listener
 	dialOpts  []grpc.DialOption
 
@@ -62,7 +66,9 @@ type Cluster struct {
 	firstContact   atomic.Pointer[time.Time] // When another live ingester was first seen.
 	peersSynced    atomic.Bool               // Whether all peers know that this member is active.
 	sawWritable    atomic.Bool               // Whether a writable ingester has ever been seen.
+	registryFailed atomic.Bool               // Whether a read of the registry has ever failed.
 	leaveRequested atomic.Bool
+	nameClaimed    chan struct{} // Closed once no other process is known to have the node name.
 	left           chan struct{} // See Left.
 
 	uploadsCompleteAt map[state.Loss]time.Time // When resolveLosses first saw that all peers had uploaded their data.
@@ -80,13 +86,16 @@ type Cluster struct {
 type lifecycle struct {
 	activeSince  atomic.Pointer[time.Time]   // Nil while starting.
 	deregistered atomic.Bool                 // The member is leaving and must not write to the registry again.
-	newerProcess atomic.Pointer[gossip.Meta] // Set if a newer process has taken over this member's name.
+	nameHolder   atomic.Pointer[gossip.Meta] // Set if this process has yielded its name to another.
 }
 
 func (s *lifecycle) isActive() bool { return s.activeSince.Load() != nil }
 
-// New returns a Cluster that has not joined yet. For an ingester, it opens the gRPC listener.
+// New returns a Cluster that has not joined yet. For an ingester or a querier, it opens the gRPC listener.
 func New(cfg Config, opts Options) (*Cluster, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
 	c := &Cluster{
 		cfg:                &cfg,
 		bucket:             opts.Bucket,
@@ -94,11 +103,13 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 		httpAddr:           opts.HTTPAddr,
 		shutdown:           opts.Shutdown,
 		log:                opts.Logger,
+		reloadTombstones:   opts.ReloadTombstones,
 		processID:          rand.Uint64(),
 		peers:              map[string]*peer{},
 		wakeViewLoop:       make(chan struct{}, 1),
 		wakeRegistryReader: make(chan struct{}, 1),
 		wakeRegistryWriter: make(chan struct{}, 1),
+		nameClaimed:        make(chan struct{}),
 		left:               make(chan struct{}),
 	}
 	c.lastRegistryRead.Store(&registrySnapshot{})
@@ -115,7 +126,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 	if c.dialOpts, err = transport.DialOptions(cfg.TLS); err != nil {
 		return nil, err
 	}
-	if !c.cfg.Roles.Has(gossip.Ingester) {
+	if !cfg.servesGRPC() {
 		return c, nil
 	}
 	options, err := transport.ServerOptions(cfg.TLS)
@@ -130,9 +141,14 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 }
 
 func (c *Cluster) registerServices(reg prometheus.Registerer) {
-	ingesterpb.RegisterIngesterServer(c.grpc, remote.NewServer(c.ingester, c.cfg.MaxInflightBytes, reg))
-	storerpc.Register(c.grpc, c.ingester)
+	if c.ingester != nil {
+		ingesterpb.RegisterIngesterServer(c.grpc, remote.NewServer(c.ingester, c.cfg.MaxInflightBytes, reg))
+		storerpc.Register(c.grpc, c.ingester, c.ingester.Queries())
+	}
 }
+
+// ServePieces lets other queriers send pieces of their queries to h. A querier must call it before Start.
+func (c *Cluster) ServePieces(h split.Handler) { split.Register(c.grpc, h) }
 
 // Start joins the cluster in the starting state. Peers send the member no requests until it calls Activate.
 func (c *Cluster) Start(reg prometheus.Registerer) error {
@@ -146,17 +162,15 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 		}
 		gossipCfg.Advertise = net.JoinHostPort(cfg.AdvertiseAddress, port)
 	}
-	keys, err := cfg.gossipKeys()
-	if err != nil {
-		return err
-	}
-	gossipCfg.Keys, gossipCfg.Fast = keys, cfg.FastGossip
+	gossipCfg.Secret, gossipCfg.Fast, gossipCfg.Handle = cfg.TLS.Secret, cfg.FastGossip, c.handleCall
 	gossipCfg.Self = gossip.Meta{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Roles: cfg.Roles, State: gossip.Starting,
 		Process:   c.processID,
+		Bucket:    xxhash.Sum64String(cfg.BucketIdentity),
 		Version:   cfg.Version[:min(len(cfg.Version), 24)], // Gossip metadata is limited to 512 bytes.
 		FreshDisk: c.registration != nil && !c.registration.registered(),
 	}
+	var err error
 	if c.gossip, err = gossip.Start(gossipCfg, c.log, reg, cfg.Now); err != nil {
 		return err
 	}
@@ -303,8 +317,8 @@ func (c *Cluster) Close(ctx context.Context) error {
 		return nil
 	}
 	var errs []error
-	// If a newer process has taken over the node name, announcing a departure would tell peers that the name has left.
-	permanent := (c.deregistered.Load() || c.ingester == nil) && c.newerProcess.Load() == nil
+	// If another process has the node name, announcing a departure would tell peers that the name has left.
+	permanent := (c.deregistered.Load() || c.ingester == nil) && c.nameHolder.Load() == nil
 	if permanent {
 		errs = append(errs, c.gossip.Leave(ctx))
 	} else {
@@ -336,7 +350,7 @@ const shutdownDelay = 500 * time.Millisecond
 // Left returns a channel that is closed when the member has left the cluster and the process should exit.
 func (c *Cluster) Left() <-chan struct{} { return c.left }
 
-// Err returns an error if the member shut down because a newer process took over its node name.
+// Err returns an error if the member shut down because another process has its node name.
 func (c *Cluster) Err() error { return c.conflictErr() }
 
 // SetIngesterHooks connects an ingester's callbacks to its Cluster. The ingester has to be created first, so the

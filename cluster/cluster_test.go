@@ -140,6 +140,8 @@ func TestReadiness(t *testing.T) {
 	c.current.Store(&v)
 	require.NoError(t, c.ReadyForNext(), "must not wait for a peer that is down")
 	v.Entries = nil
+	require.NoError(t, c.ReadyForNext(), "must not wait if no peer has data to protect")
+	v.Entries = []registry.Entry{{Name: "survivor", Held: slots.Of(1), RecoveryUploads: map[string]int64{"i": 1}}}
 	require.ErrorContains(t, c.ReadyForNext(), "data loss")
 	c.clockOffset = 2 * time.Hour
 	require.NoError(t, c.ReadyForNext(), "must stop waiting after recoveryTimeout")
@@ -295,7 +297,7 @@ func TestConcurrentLeave(t *testing.T) {
 // An ingester rejects requests meant for another ingester that used to have its address.
 func TestConnectionBoundToProcess(t *testing.T) {
 	c := newMember(t)
-	c.cfg.Roles, c.cfg.GRPCListenAddress = gossip.Ingester, "127.0.0.1:0"
+	c.cfg.GossipListenAddress, c.cfg.GRPCListenAddress = "127.0.0.1:0", "127.0.0.1:0"
 	server, err := New(*c.cfg, Options{Bucket: c.bucket, Ingester: c.ingester, Logger: c.log})
 	require.NoError(t, err)
 	server.registerServices(nil)

@@ -1,10 +1,11 @@
 package cluster
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"net"
-	"os"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -27,19 +28,20 @@ type Config struct {
 	Version  string // Build version shown on the status page.
 	Dir      string // Directory for an ingester's state files.
 
-	// ClusterName, ReplicationFactor and SlotKeys (the labels used for sharding) must be the same on all members.
+	// These must be the same on all members. SlotKeys are the labels used for sharding.
 	ClusterName       string
 	ReplicationFactor int
 	SlotKeys          slots.Keys
+	BucketIdentity    string // See bucket.Client.Identity.
 
 	GRPCListenAddress   string
 	GossipListenAddress string
-	AdvertiseAddress    string   // IP address without a port; detected if empty.
-	Join                []string // Gossip addresses of seed members.
-	GossipKeyFile       string   // If empty, gossip is not encrypted.
-	FastGossip          bool     // Shortens protocol intervals, for tests.
-	TLS                 transport.TLS
-	MaxInflightBytes    int64 // Limit on in-flight writes in the ingester's gRPC server.
+	AdvertiseAddress    string        // IP address without a port; detected if empty.
+	Join                []string      // Gossip addresses of seed members.
+	FastGossip          bool          // Shortens protocol intervals, for tests.
+	TLS                 transport.TLS // TLS.Secret also secures gossip.
+	Insecure            bool          // Allows ports without authentication on addresses other than loopback.
+	MaxInflightBytes    int64         // Limit on in-flight writes in the ingester's gRPC server.
 
 	RestartTimeout       time.Duration // How long an unreachable ingester keeps its slots.
 	CreationGracePeriod  time.Duration // How far in the future a sample may be.
@@ -57,22 +59,33 @@ type Options struct {
 	Ingester *ingester.Ingester // Nil unless the member has the ingester role.
 	Logger   *slog.Logger
 	HTTPAddr net.Addr // Address of the process's HTTP listener.
-	Shutdown func()   // Called to stop the process when a newer one has the same node name.
+	Shutdown func()   // Called to stop the process when a running one has the same node name.
+	// ReloadTombstones is called when another member has created or canceled a deletion.
+	ReloadTombstones func(ctx context.Context, tenant string) error
 }
 
-func (cfg *Config) gossipKeys() ([][]byte, error) {
-	if cfg.GossipKeyFile == "" {
-		return nil, nil
+// Validate returns an error if another host could use a cluster port without authentication, unless Insecure is set.
+func (cfg *Config) Validate() error {
+	const exposed = "--%s.listen-address=%s is not a loopback IP address: set --cluster.secret-file, or set " +
+		"--cluster.insecure to give anyone who can reach the port full access to the cluster"
+	switch {
+	case cfg.Insecure:
+	case cfg.TLS.Secret == nil && !isLoopback(cfg.GossipListenAddress):
+		return fmt.Errorf(exposed, "gossip", cfg.GossipListenAddress)
+	case !cfg.TLS.Enabled() && cfg.servesGRPC() && !isLoopback(cfg.GRPCListenAddress):
+		return fmt.Errorf(exposed, "grpc", cfg.GRPCListenAddress)
 	}
-	text, err := os.ReadFile(cfg.GossipKeyFile)
-	if err != nil {
-		return nil, fmt.Errorf("read gossip keys: %w", err)
-	}
-	keys, err := transport.ParseKeys(text)
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", cfg.GossipKeyFile, err)
-	}
-	return keys, nil
+	return nil
+}
+
+// isLoopback is false for host names, because memberlist listens on all interfaces if it is given one.
+func isLoopback(address string) bool {
+	a, err := netip.ParseAddrPort(address)
+	return err == nil && a.Addr().IsLoopback() && a.Addr().Zone() == ""
+}
+
+func (cfg *Config) servesGRPC() bool {
+	return cfg.Roles.Has(gossip.Ingester) || cfg.Roles.Has(gossip.Querier)
 }
 
 // clusterID identifies the cluster in the registry. It includes the replication factor, on which quorum reads depend.

@@ -27,8 +27,8 @@ type localLoss struct {
 	watermark  int64     // Samples before this time (Unix ms) had been uploaded and are safe; 0 if unknown.
 }
 
-// closeOpenEnded ends an open-ended loss at now, and returns any other loss unchanged. A loss is open-ended if a newer
-// process took over the node name, because this disk then misses every sample sent to that process until an ingester
+// closeOpenEnded ends an open-ended loss at now, and returns any other loss unchanged. A loss is open-ended if this
+// process yielded the node name, because this disk then misses every sample sent to the other until an ingester
 // starts on the disk again. Those samples went to the slots in the registry entry e, or to any slot if e is nil.
 func (l *localLoss) closeOpenEnded(now time.Time, e *registry.Entry) *localLoss {
 	if l == nil || !l.detectedAt.IsZero() {
@@ -138,7 +138,7 @@ func (r *registration) recordLoss(reason string) error {
 	notify(r.wakeViewLoop)
 	r.log.Error("data loss detected", "reason", reason, "slots", lost.slots.Len())
 	if r.registered() {
-		if r.newerProcess.Load() != nil {
+		if r.nameHolder.Load() != nil {
 			lost = &localLoss{slots: lost.slots} // The loss continues after this process exits; see closeOpenEnded.
 		}
 		if err := lost.writeRegisteredFile(r.registeredFile()); err != nil {
@@ -224,6 +224,7 @@ func (r *registration) initGeneration(e *registry.Entry) error {
 	if r.diskGeneration != 0 {
 		return nil
 	}
+	r.entryHasCompactor.Store(e != nil && e.HasCompactor)
 	last, err := readGeneration(r.generationFile())
 	if err != nil {
 		return err

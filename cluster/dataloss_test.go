@@ -71,7 +71,7 @@ func TestRepeatedDataLossAccumulates(t *testing.T) {
 	require.Zero(t, c.registration.loss.Load().watermark, "the second loss has no watermark")
 }
 
-// A process that gives up its node name to a newer one misses all writes to that process. If it is restarted, its data
+// A process that gives up its node name to another one misses all writes to that process. If it is restarted, its data
 // loss must therefore include the other process's slots and extend to the time of the restart.
 func TestDataLossAfterYieldingName(t *testing.T) {
 	c, ctx, stopped := newMember(t), t.Context(), false
@@ -79,14 +79,14 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 	held := slots.Of(1, 2)
 	c.registration.entrySlots.Store(&held)
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
-	c.yieldName(gossip.Meta{Name: "i", Process: 2, Started: noon})
+	c.yieldName(ctx, gossip.Member{Meta: gossip.Meta{Name: "i", Process: 2, Started: noon}}, false)
 	require.True(t, stopped)
 	require.ErrorContains(t, c.conflictErr(), "has the same node name")
-	require.ErrorContains(t, c.registration.writeEntry(ctx), "has the same node name", "entry is the newer process's")
+	require.ErrorContains(t, c.registration.writeEntry(ctx), "has the same node name", "entry is the other process's")
 	require.Error(t, c.write(), "writes are stopped")
 
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(2, 3)})
-	c.newerProcess.Store(nil)
+	c.nameHolder.Store(nil)
 	c.registration.loss.Store(nil)
 	restartedAt := time.Now()
 	require.NoError(t, c.registration.restoreLoss(ctx))

@@ -28,6 +28,7 @@ type clusterStatus struct {
 	Self              string         `json:"self"`
 	ReplicationFactor int            `json:"replicationFactor"`
 	NotReady          string         `json:"notReady,omitempty"`
+	LostRanges        []string       `json:"lostRanges,omitempty"`
 	Slots             slotStatus     `json:"slots"`
 	Members           []memberStatus `json:"members"`
 }
@@ -63,6 +64,9 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 	s := clusterStatus{Name: cfg.ClusterName, Self: cfg.NodeName, ReplicationFactor: cfg.ReplicationFactor}
 	if err := ready(); err != nil {
 		s.NotReady = err.Error()
+	}
+	for _, r := range v.LostRanges {
+		s.LostRanges = append(s.LostRanges, r.String())
 	}
 	s.Slots = countSlots(v, cfg.ReplicationFactor)
 	replicas := map[string]state.Replica{}
@@ -160,18 +164,23 @@ func (c *Cluster) serveLeave(w http.ResponseWriter, r *http.Request) {
 }
 
 func (c *Cluster) serveForget(w http.ResponseWriter, r *http.Request) {
-	name := r.FormValue("name")
-	if name == "" {
-		http.Error(w, "missing parameter: use /cluster/forget?name=<ingester>", http.StatusBadRequest)
-		return
-	}
 	ctx, cancel := context.WithTimeout(r.Context(), time.Minute)
 	defer cancel()
-	if err := c.forget(ctx, name); err != nil {
+	var done string
+	var err error
+	switch name, ranges := r.FormValue("name"), r.FormValue("lost_ranges") == "true"; {
+	case ranges == (name != ""):
+		err = series.Errorf(series.Invalid, "use either /cluster/forget?name=<ingester> or ?lost_ranges=true")
+	case ranges:
+		done, err = "forgot all lost ranges; queries over them no longer carry a warning", c.dismissLostRanges(ctx)
+	default:
+		done, err = "forgot ingester "+name+"; samples that were stored only on it are lost", c.forget(ctx, name)
+	}
+	if err != nil {
 		http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
 		return
 	}
-	fmt.Fprintf(w, "forgot ingester %s; samples that were stored only on it are lost\n", name)
+	fmt.Fprintln(w, done)
 }
 
 var statusTemplate = template.Must(template.New("cluster").Parse(`<!doctype html>
@@ -188,6 +197,7 @@ td, th { text-align: left; padding: .2rem .6rem; border-bottom: 1px solid #8884 
 {{- if .Slots.Degraded}}, {{.Slots.Degraded}} degraded{{end}}
 {{- if .Slots.Unavailable}}, <span class="bad">{{.Slots.Unavailable}} without a write quorum</span>{{end}}.</p>
 {{if .NotReady}}<p class="bad">{{.NotReady}}</p>{{end}}
+{{range .LostRanges}}<p class="bad">Samples from {{.}} may be permanently lost.</p>{{end}}
 <table><tr><th>member<th>roles<th>state<th>zone<th>host
 <th>slots owned<th>slots held<th>blocks pending upload<th>up since<th>version<th>HTTP
 {{range .Members}}<tr><td>{{.Name}}<td>{{.Roles}}

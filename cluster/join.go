@@ -18,6 +18,11 @@ import (
 // Activate registers the ingester, if there is one, and marks the member active. Call it after Start, once the
 // ingester has replayed its WAL.
 func (c *Cluster) Activate(ctx context.Context) error {
+	select {
+	case <-c.nameClaimed:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 	if c.ingester != nil {
 		if err := c.ensureRegistered(ctx); err != nil {
 			return err
@@ -90,13 +95,17 @@ func (c *Cluster) checkCanRegister(ctx context.Context) error {
 	if len(others) > 0 && !state.HasPeerIngester(s, cfg.NodeName) && !rejoining {
 		return clusterNotFoundError(others)
 	}
+	// The entry may belong to a running ingester that this one cannot talk to.
+	if state.WasActive(cfg.NodeName, entries) && len(s.Members) == 1 && c.gossip.SawIncompatiblePeer() {
+		return clusterNotFoundError([]string{cfg.NodeName})
+	}
 	return state.CheckBucket(s, entries, cfg.NodeName, cfg.clusterID())
 }
 
 func clusterNotFoundError(others []string) error {
 	return series.Errorf(series.Unavailable, "cluster not found: gossip has seen none of the registered ingesters (%s); "+
-		"check --cluster.join, --cluster.name, --slots.node-labels and --gossip.key-file, "+
-		"or use /cluster/forget if they were permanently removed", state.FormatNames(others))
+		"check --cluster.join, --cluster.name, --cluster.secret-file, --slots.node-labels and "+
+		"--objstore.config-file, or use /cluster/forget if they were permanently removed", state.FormatNames(others))
 }
 
 // isAlone reports whether this ingester has waited long enough to conclude that no other is running. After a full
@@ -151,14 +160,17 @@ func (c *Cluster) ReadyForNext() error {
 }
 
 // checkDiscovery returns an error until the member has found its cluster and the peers that its roles need. With a
-// wrong gossip key or join address, it never sees any of the registered ingesters.
+// wrong secret or join address, it never sees any of the registered ingesters.
 func (c *Cluster) checkDiscovery() error {
 	v := c.current.Load()
 	registryUnread := v.read.Err != nil
+	// Queries need the registry, but a member that also takes writes must be able to restart during a bucket outage.
+	writesOnly := c.cfg.Roles.Has(gossip.Distributor) && c.registryFailed.Load()
+	needsRegistry := c.cfg.Roles.Has(gossip.Querier) && !writesOnly
 	switch {
 	case v.BucketErr != nil:
 		return v.BucketErr
-	case registryUnread && (c.cfg.Roles.Has(gossip.Querier) || c.firstContact.Load() == nil && !c.isAlone()):
+	case registryUnread && (needsRegistry || c.firstContact.Load() == nil && !c.isAlone()):
 		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Err)
 	case len(v.OtherIngesters) > 0 && c.firstContact.Load() == nil && !c.isAlone():
 		return clusterNotFoundError(v.OtherIngesters)

@@ -2,62 +2,103 @@ package cluster
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
 )
 
-// nameConflictLoop handles other live processes with this member's name. Writes are split between such processes, so
-// neither has all samples: both record data loss, and the older one exits.
+// nameTimeout limits the wait for the first gossip and for each process with the same name. It can delay a restart,
+// because the address of a dead predecessor may drop packets.
+const nameTimeout = 2 * time.Second
+
+// nameRequest asks a process with the same name whether it is still running.
+type nameRequest struct {
+	// Yielded is set if the caller has given up the name after it may have accepted samples.
+	Yielded bool `json:"yielded"`
+}
+
+// nameConflictLoop claims the node name unless a running process has it, in which case this one exits. Normally, that
+// happens before Activate, so the other process is not affected. If the two could not reach each other at first, writes
+// may have been split between them, and both record data loss.
 func (c *Cluster) nameConflictLoop(ctx context.Context) {
-	for {
+	select {
+	case <-ctx.Done():
+	case <-c.gossip.Joined():
+	case <-time.After(nameTimeout):
+	}
+	for claimed := false; ctx.Err() == nil; claimed = true {
+		s := c.gossip.Snapshot()
+		for _, rival := range c.gossip.Rivals() {
+			if c.callRival(ctx, rival, nameRequest{}) == nil {
+				c.yieldName(ctx, rival, claimed)
+				return
+			}
+		}
+		if !claimed {
+			c.gossip.ClaimName()
+			close(c.nameClaimed)
+		}
 		select {
 		case <-ctx.Done():
-			return
-		case other := <-c.gossip.NewerProcess():
-			c.yieldName(other)
-			return
-		case other := <-c.gossip.YieldedProcess():
-			c.takeOverName(other)
+		case <-s.Superseded():
+		case <-time.After(gossipDelay):
 		}
 	}
 }
 
-// yieldName shuts the process down in favor of a newer one.
-func (c *Cluster) yieldName(to gossip.Meta) {
-	c.newerProcess.Store(&to)
+func (c *Cluster) callRival(ctx context.Context, rival gossip.Member, req nameRequest) error {
+	data, err := json.Marshal(callRequest{Name: &req})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, nameTimeout)
+	defer cancel()
+	return c.gossip.Call(ctx, rival, data)
+}
+
+// yieldName shuts the process down in favor of holder. claimed is whether this process has been using the name.
+func (c *Cluster) yieldName(ctx context.Context, holder gossip.Member, claimed bool) {
+	defer c.shutdown()
+	defer c.gossip.YieldName() // Peers should switch to holder only after it has recorded its data loss.
+	c.nameHolder.Store(&holder.Meta)
 	c.log.Error("another member has the same --node.name, shutting down", "err", c.conflictErr())
-	if c.ingester != nil {
-		c.ingester.StopWrites()
-		if err := c.registration.recordLoss("node name taken over by a newer process"); err != nil {
-			c.log.Error("failed to persist data loss, wipe the data directory before restarting", "err", err)
-		}
-	}
-	if c.ingester != nil && c.isActive() {
-		c.gossip.Yield(to) // Tells the newer process to record data loss, since it lacks the samples accepted here.
-	}
-	c.shutdown()
-}
-
-// takeOverName records that the samples an older process accepted under this name are missing locally.
-func (c *Cluster) takeOverName(other gossip.Meta) {
-	c.log.Error("node name conflict with an older process, --node.name must be unique",
-		"grpc", other.GRPC, "http", other.HTTP, "started", other.Started)
 	if c.ingester == nil {
 		return
 	}
-	if err := c.registration.recordLoss("an older process accepted samples under this node name"); err != nil {
-		c.log.Error("failed to persist data loss on disk, will retry with the next registry write", "err", err)
+	c.ingester.StopWrites()
+	if !c.registration.registered() {
+		return
+	}
+	if err := c.registration.recordLoss("another process accepts samples under this node name"); err != nil {
+		c.log.Error("failed to persist data loss, wipe the data directory before restarting", "err", err)
+	}
+	if claimed {
+		if err := c.callRival(ctx, holder, nameRequest{Yielded: true}); err != nil {
+			c.log.Error("failed to tell the other process that it is missing samples", "err", err)
+		}
 	}
 }
 
-// conflictErr returns an error if a newer process has taken over the node name.
+// handleNameRequest returns nil if this process keeps its name.
+func (c *Cluster) handleNameRequest(req nameRequest) error {
+	if err := c.conflictErr(); err != nil {
+		return err
+	}
+	c.log.Warn("rejected another process with the same --node.name")
+	if req.Yielded && c.ingester != nil {
+		return c.registration.recordLoss("another process accepted samples under this node name")
+	}
+	return nil
+}
+
+// conflictErr returns an error if this process has yielded its node name.
 func (s *lifecycle) conflictErr() error {
-	other := s.newerProcess.Load()
+	other := s.nameHolder.Load()
 	if other == nil {
 		return nil
 	}
-	return fmt.Errorf("newer process at %s (started %s) has the same node name %q: --node.name must be unique",
+	return fmt.Errorf("running process at %s (started %s) has the same node name %q: --node.name must be unique",
 		other.HTTP, other.Started.UTC().Format(time.RFC3339), other.Name)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/ingester/remote"
 	"github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/querier/split"
 )
 
 // endpoint identifies one process at one address.
@@ -20,21 +21,28 @@ type endpoint struct {
 	processID uint64 // See gossip.Meta.Process.
 }
 
-// peer is a connection to an ingester.
+// peer is a connection to an ingester or a querier.
 type peer struct {
 	endpoint
-	conn  *grpc.ClientConn
-	owner *replicate.Owner
-	store *storerpc.Client
+	conn   *grpc.ClientConn
+	owner  *replicate.Owner
+	store  *storerpc.Client
+	pieces *split.Client
 }
 
-// connect updates c.peers to hold one connection per reachable ingester. Each is bound to a process ID, so a restarted
-// ingester rejects it until gossip has told this member about the new process, and thus about any data that it lost.
+// connect updates c.peers to hold one connection per reachable ingester and per querier that shares queries. Each is
+// bound to a process ID, so a restarted ingester rejects it until gossip has told this member about the new process,
+// and thus about any data that it lost.
 func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 	wanted := map[string]endpoint{}
 	for _, r := range replicas {
 		if r.GRPC != "" {
 			wanted[r.Name] = endpoint{r.GRPC, s.Get(r.Name).Process}
+		}
+	}
+	for _, m := range state.Queriers(s, c.cfg.NodeName) {
+		if m.Name != c.cfg.NodeName {
+			wanted[m.Name] = endpoint{m.GRPC, m.Process}
 		}
 	}
 	c.closePeers(wanted)
@@ -54,8 +62,9 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 		writer := &loggingIngester{client: remote.NewClient(name, conn), name: name, log: c.log}
 		c.peers[name] = &peer{
 			endpoint: ep, conn: conn,
-			owner: replicate.NewOwner(name, writer),
-			store: storerpc.NewClient("ingester "+name, conn),
+			owner:  replicate.NewOwner(name, writer),
+			store:  storerpc.NewClient("ingester "+name, conn),
+			pieces: split.NewClient(name, conn),
 		}
 	}
 }

@@ -111,16 +111,17 @@ func (c *Cluster) resolveLosses(ctx context.Context) {
 func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
+	if r := c.current.Load().UnrecordedRange; r != nil { // Without l, the range could no longer be derived.
+		if err := c.recordLostRange(ctx, *r); err != nil {
+			return err
+		}
+	}
 	if !l.RemoveEntry {
 		lost := c.registration.loss.Load()
 		if l.Name != c.cfg.NodeName || lost == nil || lost.detectedAt.UnixMilli() != l.Time {
 			return nil // The loss is another ingester's, or this one has lost more data since.
 		}
 		c.log.Info("data loss recovery complete", "lost_at", lost.detectedAt)
-		if peers := l.PeersWithLoss(c.current.Load().Entries); len(peers) >= c.cfg.ReplicationFactor/2 {
-			c.log.Error("several ingesters lost data for the same slots; samples stored only on them are unrecoverable",
-				"peers", state.FormatNames(peers))
-		}
 		return c.registration.clearLoss(ctx)
 	}
 	removed, err := registry.RemoveIf(ctx, c.bucket, l.Name, func(e *registry.Entry) bool {
@@ -138,7 +139,8 @@ func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 const recoveryTimeout = time.Hour
 
 // checkRecovered returns an error while this ingester's data loss makes it unsafe to stop its peers. It returns nil if
-// recovery needs a peer that is down, because an ordered rollout may not start that peer until this one is ready.
+// recovery needs a peer that is down, because an ordered rollout may not start that peer until this one is ready. It
+// also does once the uploads are complete if all peers have lost their data too, since none is left to protect.
 func (c *Cluster) checkRecovered() error {
 	cfg, v, lost := c.cfg, c.current.Load(), c.registration.loss.Load()
 	if lost == nil || cfg.ReplicationFactor < 2 || cfg.Now().Sub(lost.detectedAt) > recoveryTimeout {
@@ -148,7 +150,11 @@ func (c *Cluster) checkRecovered() error {
 		if l.Name != cfg.NodeName {
 			continue
 		}
-		for _, name := range l.PendingUploaders(v.Entries) {
+		pending := l.PendingUploaders(v.Entries)
+		if len(pending) == 0 && !l.HasSurvivor(v.Entries) {
+			return nil
+		}
+		for _, name := range pending {
 			if m := v.Gossip.Get(name); m == nil || !m.Alive {
 				return nil
 			}

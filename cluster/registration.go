@@ -52,7 +52,8 @@ type registration struct {
 	entrySlots         atomic.Pointer[slots.Set] // Slots in the entry; nil forces a rewrite.
 	publishedWatermark atomic.Int64              // Repeated in later entries. Modified under writeLock.
 
-	completedUploads atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
+	completedUploads  atomic.Pointer[map[string]int64] // See registry.Entry.RecoveryUploads.
+	entryHasCompactor atomic.Bool                      // As last written, possibly by the previous process.
 
 	lossMu sync.Mutex                // Held while adding to loss or saving it to disk.
 	loss   atomic.Pointer[localLoss] // Nil unless there is unrecovered data loss.
@@ -80,17 +81,24 @@ func (r *registration) syncEntry(ctx context.Context) error {
 	return err
 }
 
-// needsWrite reports whether the entry is invalidated or lacks slots. It is false until the ingester is active, because
-// the held slots are not known before then.
+// needsWrite reports whether the entry is invalidated, outdated or lacks slots. It is false until the ingester is
+// active, because the held slots are not known before then.
 func (r *registration) needsWrite() bool {
 	if !r.isActive() {
 		return false
 	}
-	if r.entrySlots.Load() == nil {
+	if r.entrySlots.Load() == nil || r.hasCompactor() != r.entryHasCompactor.Load() {
 		return true
 	}
 	missing := r.requiredSlots().Without(r.ingester.AnnouncedSlots())
 	return !missing.Empty()
+}
+
+// hasCompactor returns the value for registry.Entry.HasCompactor. It must not be cleared before the member has read the
+// registry, where it may be the only record of a compactor that is restarting.
+func (r *registration) hasCompactor() bool {
+	s := r.current.Load()
+	return s.HasCompactor || s.RegistryReadAt.IsZero() && r.entryHasCompactor.Load()
 }
 
 // hasStaleSlots reports whether the entry lists slots that are no longer required. Stale slots reduce availability,
@@ -129,7 +137,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 		return nil
 	}
 	if err := r.conflictErr(); err != nil {
-		return err // A newer process has taken over this node name, and with it the entry.
+		return err // Another process has this node name, and with it the entry.
 	}
 	cfg := r.cfg
 	active := r.isActive()
@@ -151,7 +159,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	e := registry.Entry{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Cluster: cfg.clusterID(), Written: cfg.Now(),
 		Held: held, Joining: !active, Watermark: watermark,
-		DiskGeneration: r.diskGeneration, RecoveryUploads: r.recoveryUploads(),
+		DiskGeneration: r.diskGeneration, RecoveryUploads: r.recoveryUploads(), HasCompactor: r.hasCompactor(),
 	}
 	lost := r.loss.Load()
 	if lost != nil {
@@ -171,6 +179,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	if err := r.announce(held); err != nil {
 		return err
 	}
+	r.entryHasCompactor.Store(e.HasCompactor)
 	r.publishedWatermark.Store(watermark)
 	r.ingester.SetWatermark(watermark)
 	if active {

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -54,6 +55,7 @@ func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) err
 	start := c.cfg.Now()
 	entries, err := reader.List(ctx)
 	if err != nil {
+		c.registryFailed.Store(true)
 		if ctx.Err() == nil {
 			c.log.Warn("failed to read registry, using cached entries", "err", err)
 		}
@@ -114,7 +116,8 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	switch {
 	case m != nil && m.Alive && loss != nil:
 		c.log.Warn("abandoning data loss recovery at operator request, queries may miss the lost samples")
-		if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, loss.slots); err != nil {
+		given := localLoss{loss.slots, loss.detectedAt, cmp.Or(loss.watermark, c.registration.publishedWatermark.Load())}
+		if err := c.giveUp(ctx, name, given); err != nil {
 			return err
 		}
 		if err := sleep(ctx, c.cfg.propagationDelay()); err != nil { // Queriers must see the marker first.
@@ -128,16 +131,18 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 		return series.Errorf(series.Invalid, "member %s is alive: use /cluster/leave instead", name)
 	}
 	e, err := registry.Read(ctx, c.bucket, name)
+	switch {
+	case err != nil:
+	case e != nil:
+		err = c.giveUp(ctx, name, localLoss{e.HeldOrLost(), c.cfg.Now(), e.KnownWatermark()})
+	case m == nil:
+		err = series.Errorf(series.Invalid, "unknown ingester %q", name)
+	default: // It was never registered or has been forgotten before, in which case its marker must stay as it is.
+		if e, err = registry.Read(ctx, c.bucket, markerName(name)); e == nil && err == nil {
+			err = c.cfg.markUnderReplicated(ctx, c.bucket, name, slots.All(), nil)
+		}
+	}
 	if err != nil {
-		return err
-	}
-	held := slots.All()
-	if e != nil {
-		held = e.HeldOrLost()
-	} else if m == nil {
-		return series.Errorf(series.Invalid, "unknown ingester %q", name)
-	}
-	if err := c.cfg.markUnderReplicated(ctx, c.bucket, name, held); err != nil {
 		return err
 	}
 	if err := registry.Remove(ctx, c.bucket, name); err != nil {
@@ -146,4 +151,12 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	c.log.Warn("forgot ingester at operator request, samples stored only on it are lost", "member", name)
 	notify(c.wakeRegistryReader)
 	return nil
+}
+
+// giveUp records that the named ingester's data will not come back. Without other replicas, it is lost.
+func (c *Cluster) giveUp(ctx context.Context, name string, l localLoss) error {
+	if c.cfg.ReplicationFactor < 2 && !l.slots.Empty() {
+		return c.recordLostRange(ctx, series.LostRange{From: l.watermark, To: l.detectedAt.UnixMilli()})
+	}
+	return c.cfg.markUnderReplicated(ctx, c.bucket, name, l.slots, &l)
 }

@@ -10,17 +10,23 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-func markerName(name string) string { return name + " (under-replicated)" }
+func markerName(name string) string { return name + registry.MarkerSuffix }
 
 // markUnderReplicated adds a marker to the registry to say that the named ingester may be missing samples in the held
 // slots (shards), after a host crash or /cluster/forget. A quorum read could miss a sample's only remaining replica, so
 // queriers read all replicas until the remaining ones are uploaded and the marker is removed; see recovery.go.
-func (cfg *Config) markUnderReplicated(ctx context.Context, bkt objstore.Bucket, name string, held slots.Set) error {
+// lost is the data that is given up, if any.
+func (cfg *Config) markUnderReplicated(
+	ctx context.Context, bkt objstore.Bucket, name string, held slots.Set, lost *localLoss,
+) error {
 	if cfg.ReplicationFactor < 2 || held.Empty() {
 		return nil
 	}
 	now := cfg.Now()
 	e := registry.Entry{Name: markerName(name), UnderReplicated: true, Cluster: cfg.clusterID(), Held: held, Written: now}
+	if lost != nil {
+		e.Lost, e.LostAt, e.LostWatermark = lost.slots, lost.detectedAt, lost.watermark
+	}
 	return new(registry.Writer).Write(ctx, bkt, e, now)
 }
 
@@ -31,7 +37,7 @@ func (r *registration) reportHostCrash(ctx context.Context) {
 	if err == nil && crashed {
 		r.log.Warn("host crash detected, unsynced WAL records may be missing")
 		writeCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
-		err = r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.AnnouncedSlots())
+		err = r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.AnnouncedSlots(), nil)
 		cancel()
 		if err == nil {
 			err = sleep(ctx, r.cfg.propagationDelay())

@@ -3,19 +3,22 @@ package cluster
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/querier/quorum"
+	"github.com/varvedb/varve/querier/split"
 )
 
 // views is an immutable cluster state, along with the distributor's and the querier's view of it.
 type views struct {
 	state.State
-	write *replicate.View
-	read  *quorum.View
+	write    *replicate.View
+	read     *quorum.View
+	queriers []split.Querier
 }
 
 // WriteView returns the ingesters that currently own each slot (shard), for distributors.
@@ -23,6 +26,9 @@ func (c *Cluster) WriteView() *replicate.View { return c.current.Load().write }
 
 // ReadView returns the ingesters that may hold samples not yet visible in the bucket, for queriers.
 func (c *Cluster) ReadView() *quorum.View { return c.current.Load().read }
+
+// Queriers returns the queriers among which this one splits large queries, including itself, sorted by name.
+func (c *Cluster) Queriers() []split.Querier { return c.current.Load().queriers }
 
 // CompleteSince returns a time such that every acknowledged sample after it is on the current ingesters, unless it is
 // older than their local retention. Earlier samples may exist only in the bucket, for example if an ingester has left.
@@ -82,9 +88,16 @@ func (c *Cluster) updateViews(s *gossip.Snapshot) {
 		FirstContact:   c.firstContact.Load(),
 		ClockLag:       c.gossip.ClockLag(),
 	})
+	for _, r := range next.LostRanges {
+		if !slices.Contains(prev.LostRanges, r) {
+			logLostRange(c.log, r)
+		}
+	}
 	c.recordWritable(next.Candidates)
 	c.connect(s, next.Replicas)
-	c.current.Store(&views{State: *next, write: c.buildWriteView(next), read: c.buildReadView(next)})
+	c.current.Store(&views{
+		State: *next, write: c.buildWriteView(next), read: c.buildReadView(next), queriers: c.buildQueriers(s),
+	})
 	if c.ingester != nil {
 		c.ingester.OwnershipChanged()
 		if c.registration.needsWrite() {
@@ -94,6 +107,17 @@ func (c *Cluster) updateViews(s *gossip.Snapshot) {
 	if next.NeedsRegistryRead(prev) {
 		notify(c.wakeRegistryReader)
 	}
+}
+
+func (c *Cluster) buildQueriers(s *gossip.Snapshot) (queriers []split.Querier) {
+	for _, m := range state.Queriers(s, c.cfg.NodeName) {
+		if m.Name == c.cfg.NodeName {
+			queriers = append(queriers, split.Querier{Name: m.Name})
+		} else if p := c.peers[m.Name]; p != nil {
+			queriers = append(queriers, split.Querier{Name: m.Name, Evaluate: p.pieces.Evaluate})
+		}
+	}
+	return queriers
 }
 
 func (c *Cluster) buildWriteView(s *state.State) *replicate.View {

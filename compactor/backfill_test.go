@@ -1,16 +1,20 @@
 package compactor
 
 import (
+	"bytes"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
@@ -32,17 +36,15 @@ func (env *testEnv) retained(resolution int64) []*block.Manifest {
 
 const century = 100 * 365 * 24 * time.Hour
 
-// A retention rule for other series may rewrite a backfilled block before it is merged into its day. The backfilled
-// series must still be downsampled.
-func TestBackfillRewrittenBeforeMerge(t *testing.T) {
+// Retention leaves backfill alone until it has been merged into its day.
+func TestBackfillExpiresAfterMerge(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1y, 1h forever")
 	env.applyRules(`{team="guests"} raw 30d`, "{} raw 30d, 1h forever")
 	env.uploadSeries(int(env.startHour), 24, "util/imported")
 	env.c.cfg.WaitPeriod = century
 	env.compactAt(env.c, env.now)
 	require.Len(t, env.liveBlocks(), 3, "want two daily blocks and the unmerged backfill")
-	require.False(t, slices.ContainsFunc(env.liveBlocks(), (*block.Manifest).FullyRetained),
-		"retention must have rewritten the backfilled block")
+	require.True(t, slices.ContainsFunc(env.liveBlocks(), (*block.Manifest).FullyRetained))
 	env.c.cfg.WaitPeriod = time.Minute
 	env.advance()
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
@@ -61,17 +63,77 @@ func TestBackfillAfterRuleReverted(t *testing.T) {
 	require.Equal(t, 2., env.seriesDays(), "only the two backfilled days must remain")
 }
 
-// A series that is backfilled in two steps, afternoon first, keeps the aggregates of both.
-func TestBackfillInTwoHalves(t *testing.T) {
+// Samples that arrive after the raw samples of their series have expired are kept, and so are its aggregates. The day
+// is compacted again once the series has been deleted.
+func TestLateSamplesOfExpiredSeries(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	for _, from := range []int{12, 0} {
-		env.uploadSeries(int(env.startHour)+from, 12, "util/imported")
-		env.advance()
+	env.uploadSeries(int(env.startHour)+12, 12, "util/late")
+	env.advance()
+	var log bytes.Buffer
+	env.c.log = slog.New(slog.NewTextHandler(&log, nil))
+	env.uploadSeries(int(env.startHour), 11, "util/late", "util/new")
+	env.advance()
+	env.advance()
+	require.Equal(t, 6.5, env.seriesDays())
+	require.Equal(t, []string{"util/late", "util/new"}, env.seriesIn(env.liveBlocks()))
+	require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.heldDays))
+	require.Equal(t, 1, strings.Count(log.String(), `team=\"late\"`), log.String())
+
+	env.deleteTeam("late", env.startHour, env.startHour+24, env.now)
+	env.advance()
+	env.advance()
+	require.Zero(t, testutil.ToFloat64(env.c.metrics.heldDays))
+	require.EqualValues(t, 6*1440+11*60, env.compactMonth(env.c, env.now).Samples)
+}
+
+// A rule on a label that an earlier deduplication removed destroys nothing that it might match.
+func TestRetentionOnRemovedLabel(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now().AddDate(0, 0, 40)}
+	env.uploadSeries(0, 24, "util/a", "util/b", "debug/a", "debug/b")
+	env.c = env.newCompactor(env.now)
+	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.advance()
+	env.c.replicaLabels = func(string) []string { return nil }
+	env.applyRules(`util{team="a"} raw forever`, "{} raw 5d")
+	env.advance()
+	require.Equal(t, []string{"util"}, env.liveBlocks()[0].MetricNames())
+	require.EqualValues(t, 1440, env.liveBlocks()[0].Samples)
+	require.NotZero(t, testutil.ToFloat64(env.c.metrics.unevaluable))
+}
+
+// A filter that retention has applied must not hide the remaining series once its label becomes a replica label.
+func TestDeduplicationAfterRetention(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+	env.uploadSeries(0, 24, "util/a", "util/b", "util/c")
+	env.c = env.newCompactor(env.now)
+	env.applyRules(`{team=~"a|b"} raw forever`, "{} raw 1d")
+	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.applyRules()
+	require.Equal(t, []string{"util"}, env.dailyBlock("team").MetricNames())
+	require.Empty(t, env.dailyBlock("team").Hidden(nil))
+}
+
+// Blocks of a newer format may refer to any object, so the compactor neither writes nor deletes anything.
+func TestUnsupportedVersion(t *testing.T) {
+	for _, resolution := range []int64{0, hour} {
+		env := newReplicatedEnv(t, newMemBucket())
+		future := &block.Manifest{Version: block.Version + 1, Resolution: resolution}
+		future.From, future.To = testDay.UnixMilli(), testDay.UnixMilli()+24*hour
+		require.NoError(t, catalog.Publish(t.Context(), env.bucket, tenant, future))
+		require.NoError(t, env.bucket.Upload(t.Context(), block.TenantPrefix(tenant)+"/v2/data", strings.NewReader("x")))
+		objects := func() (names []string) {
+			add := func(name string) error { names = append(names, name); return nil }
+			require.NoError(t, env.bucket.Iter(t.Context(), "", add, objstore.WithRecursiveIter()))
+			return names
+		}
+		before, c := objects(), env.newCompactor(afterWait)
+		for days := range 3 {
+			c.now = func() time.Time { return afterWait.AddDate(0, 0, days) }
+			require.False(t, c.RunOnce(t.Context()))
+		}
+		require.Equal(t, before, objects())
+		require.Equal(t, 3., testutil.ToFloat64(c.metrics.failures))
 	}
-	// Want the 6 initial series-days plus the imported one, less one sample: each half has an aggregate that ends at
-	// noon, and only one of the two is kept.
-	require.EqualValues(t, 7*1440-1, env.compactMonth(env.c, env.now).Samples,
-		"want 7 series-days less one sample, because both halves have an aggregate that ends at noon and only one is kept")
 }
 
 // Backfilling a counter-like or native histogram series into a gauge metric must not change which aggregates are stored
@@ -114,12 +176,11 @@ func TestBackfillAfterTombstone(t *testing.T) {
 	env.c = env.newCompactor(env.now)
 	env.c.replicaLabels, env.c.cfg.MinTombstoneAge = func(string) []string { return []string{"team"} }, century
 	env.advance()
-	tomb, err := block.NewTombstone(0, maxTime, block.MetricSelector("temp"), time.Now())
+	tomb, err := block.NewTombstone(0, maxTime, time.Now(), 0, block.MetricSelector("temp"))
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
-	time.Sleep(2 * time.Millisecond) // ULID timestamps have millisecond precision.
 	env.advance()
-	env.uploadSeries(0, 24, "temp/a")
+	env.importSeries(tomb, 0, 24, "temp/a")
 	env.advance()
 	require.EqualValues(t, 2*1440, env.dailyBlock("team").Samples)
 }

@@ -24,7 +24,7 @@ func (c *Compactor) verifyBlocks(ctx context.Context, tenant string, blocks []*b
 		if m.From >= to || m.To <= from || c.now().Sub(c.verifiedAt[m.Name()]) < verificationTTL {
 			continue
 		}
-		if err := c.fetch(ctx, tenant, "", m); err != nil {
+		if err := c.verify(ctx, tenant, m); err != nil {
 			return fmt.Errorf("verify block: %w", err)
 		}
 		c.verifiedAt[m.Name()] = c.now()
@@ -82,25 +82,93 @@ type deletionCandidate struct {
 	modified time.Time // By the bucket's clock. Changes if the object is uploaded again.
 }
 
-// cleanup deletes superseded blocks and abandoned uploads.
+// cleanupPlan lists the changes that cleanup makes to the bucket, by object name.
+type cleanupPlan struct {
+	repair []string        // Manifests that are corrupt or missing, or whose backup is missing.
+	delete map[string]bool // A manifest stands for its backup as well.
+}
+
+// cleanup repairs manifests and deletes superseded blocks and abandoned uploads.
 func (c *Compactor) cleanup(ctx context.Context, t *tenantView) error {
-	keptRaw, expired := t.retainedRaw(c.cfg.HAReplicaRetention, c.now())
-	keptDownsampled := retainedDownsampled(t.downsampled, t.replicaLabels)
-	objects := map[string]time.Time{} // Modification time by name.
-	prefix := block.TenantPrefix(t.name) + "/"
-	err := c.bucket.IterWithAttributes(ctx, prefix, func(o objstore.IterObjectAttributes) error {
-		if !strings.HasSuffix(o.Name, "/") {
-			objects[o.Name], _ = o.LastModified()
+	plan, planErr := c.planCleanup(ctx, t)
+	if len(plan.repair)+len(plan.delete) == 0 {
+		return planErr
+	}
+	return c.withLock(ctx, t.name, plan.delete, func(ctx context.Context) error {
+		// Plan again, because the previous holder of the lock may have deleted blocks that the first plan relies on.
+		plan, planErr := c.planCleanup(ctx, t)
+		return errors.Join(planErr, c.applyCleanup(ctx, plan))
+	})
+}
+
+func (c *Compactor) applyCleanup(ctx context.Context, plan cleanupPlan) error {
+	for _, name := range plan.repair {
+		if err := catalog.RepairManifest(ctx, c.bucket, name); err != nil {
+			return fmt.Errorf("repair manifest: %w", err)
 		}
+		c.log.Warn("restored a manifest or its backup", "manifest", name)
+	}
+	// Delete manifests first, because a manifest without its files looks like a corrupt block.
+	var files []string
+	for _, name := range slices.Sorted(maps.Keys(plan.delete)) {
+		if _, isManifest := block.ParsePeriod(name); !isManifest {
+			files = append(files, name)
+		} else if err := catalog.Unpublish(ctx, c.bucket, name); err != nil {
+			return err
+		}
+	}
+	for _, name := range files {
+		if err := c.deleteObject(ctx, name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// listObjects returns the modification times of a tenant's objects, by name. A manifest and its backup share an entry,
+// and copies counts how many of the two exist.
+func (c *Compactor) listObjects(
+	ctx context.Context, tenant string,
+) (objects map[string]time.Time, copies map[string]int, err error) {
+	objects, copies = map[string]time.Time{}, map[string]int{}
+	err = c.bucket.IterWithAttributes(ctx, block.TenantPrefix(tenant)+"/", func(o objstore.IterObjectAttributes) error {
+		name := o.Name
+		if manifest, ok := catalog.BackupOf(tenant, name); ok {
+			name = manifest
+		}
+		if modified, _ := o.LastModified(); !strings.HasSuffix(name, "/") && !modified.Before(objects[name]) {
+			objects[name] = modified
+		}
+		copies[name]++
 		return nil
 	}, objstore.WithRecursiveIter(), objstore.WithUpdatedAt())
 	if err != nil {
-		return fmt.Errorf("list objects of tenant %s: %w", t.name, err)
+		return nil, nil, fmt.Errorf("list objects of tenant %s: %w", tenant, err)
 	}
-	c.markBlocksWithMissingFiles(t.name, slices.Concat(keptRaw, keptDownsampled), objects)
+	return objects, copies, nil
+}
+
+// planCleanup compares the tenant's view with the objects in the bucket. The plan is valid even if there is an error.
+func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanupPlan, err error) {
+	keptRaw, expired := t.retainedRaw(c.cfg.HAReplicaRetention, c.now())
+	keptDownsampled := retainedDownsampled(t.downsampled, t.replicaLabels)
+	kept := slices.Concat(keptRaw, keptDownsampled)
+	objects, copies, err := c.listObjects(ctx, t.name)
+	if err != nil {
+		return plan, err
+	}
+	for _, m := range kept {
+		if copies[m.Name()] == 0 {
+			return cleanupPlan{}, nil // The view is stale: another compactor has deleted the block.
+		}
+		if (copies[m.Name()] == 1 || m.WholeBlock().Damage != nil) && !slices.Contains(plan.repair, m.Name()) {
+			plan.repair = append(plan.repair, m.Name())
+		}
+	}
+	c.markBlocksWithMissingFiles(t.name, kept, objects)
 
 	unreadable := slices.Concat(t.raw.Unreadable, t.unrecoverable)
-	referenced := objectNames(t.name, slices.Concat(keptRaw, keptDownsampled, unreadable))
+	referenced := objectNames(t.name, slices.Concat(kept, unreadable))
 	// Queriers keep reading an expired block with both HA replicas until its manifest is gone, because the deduplicated
 	// version does not supersede it. Delete only the manifest now, so that the files get a deletion delay of their own.
 	for _, m := range expired {
@@ -108,25 +176,17 @@ func (c *Compactor) cleanup(ctx context.Context, t *tenantView) error {
 			referenced[name] = referenced[name] || name != m.Name()
 		}
 	}
-	hasRules := len(c.retention.ForTenant(t.name)) > 0 // If not, delete the bucket's record of former retention rules.
 	maps.DeleteFunc(objects, func(name string, _ time.Time) bool {
 		dir := path.Dir(name)
-		return referenced[name] || block.MayBelongToCorrupt(unreadable, t.name, name) ||
-			hasRules && dir == retention.RecordPrefix(t.name) || dir == block.TombstonePrefix(t.name)
+		return referenced[name] || block.MayBelongToCorrupt(unreadable, name) ||
+			dir == retention.RecordPrefix(t.name) || dir == block.TombstonePrefix(t.name)
 	})
 
-	toDelete := c.dueForDeletion(t, objects)
-	err = errors.Join(
-		c.cancelUnsafeDeletions(ctx, t.name, t.state.raw, keptRaw, toDelete),
-		c.cancelUnsafeDeletions(ctx, t.name, t.downsampled, keptDownsampled, toDelete),
+	plan.delete = c.dueForDeletion(t, objects)
+	return plan, errors.Join(
+		c.cancelUnsafeDeletions(ctx, t.name, t.state.raw, keptRaw, plan.delete),
+		c.cancelUnsafeDeletions(ctx, t.name, t.downsampled, keptDownsampled, plan.delete),
 	)
-	// Manifests sort last. Delete them first, because a manifest without its files looks like a corrupt block.
-	for _, name := range slices.Backward(slices.Sorted(maps.Keys(toDelete))) {
-		if deleteErr := c.bucket.Delete(ctx, name); deleteErr != nil && !c.bucket.IsObjNotFoundErr(deleteErr) {
-			return errors.Join(err, fmt.Errorf("delete %s: %w", name, deleteErr))
-		}
-	}
-	return err
 }
 
 func objectNames(tenant string, blocks []*block.Manifest) map[string]bool {
@@ -154,21 +214,28 @@ func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Mani
 
 // dueForDeletion records the unreferenced objects as deletion candidates and returns those that have been candidates
 // for longer than DeletionDelay, which protects running queries and stale catalog snapshots. Objects not listed in any
-// manifest may belong to an upload in progress, so they must also outlast the longest upload.
+// manifest may belong to an upload in progress, so they must also outlast the longest pause in an upload. The wait
+// restarts for all files of a block when one of them or its lease changes.
 func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.Time) map[string]bool {
 	inManifest := objectNames(t.name, slices.Concat(t.state.raw, t.state.downsampled))
 	candidates, toDelete, now := map[string]deletionCandidate{}, map[string]bool{}, c.now()
+	lastChange := map[string]time.Time{} // By upload ID.
 	for name, modified := range unreferenced {
 		cand, ok := t.state.deletionCandidates[name]
 		if !ok || !cand.modified.Equal(modified) {
 			cand = deletionCandidate{now, modified}
 		}
 		candidates[name] = cand
+		if id := uploadID(name); cand.since.After(lastChange[id]) {
+			lastChange[id] = cand.since
+		}
+	}
+	for name := range candidates {
 		wait := c.cfg.DeletionDelay
 		if !inManifest[name] {
 			wait = max(wait, 2*catalog.MaxUploadDuration)
 		}
-		if now.Sub(cand.since) > wait {
+		if now.Sub(lastChange[uploadID(name)]) > wait {
 			toDelete[name] = true
 		}
 	}

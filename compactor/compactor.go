@@ -10,12 +10,15 @@ import (
 	"math/rand/v2"
 	"os"
 	"slices"
+	"strconv"
 	"time"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
@@ -27,11 +30,14 @@ type Options struct {
 	// Owns reports whether this compactor is responsible for a job key. If compactors disagree, work is duplicated but
 	// remains correct. If nil, the compactor owns all jobs.
 	Owns func(key string) bool
-	// ReplicaLabels returns the labels used to deduplicate a tenant's HA replicas. Pushdown requires queriers to use
+	// ReplicaLabels returns the labels used to deduplicate a tenant's HA replicas. Direct scans require queriers to use
 	// the same labels. If nil, nothing is deduplicated.
 	ReplicaLabels func(tenant string) []string
-	// Retention holds the retention rules of all tenants.
-	Retention  retention.Rules
+	// CheckIngesters returns nil only if no ingester has samples of the tenant before the given time in Unix
+	// milliseconds. If nil, there are no ingesters.
+	CheckIngesters func(ctx context.Context, tenant string, before int64) error
+	// Retention may return other rules at any time. A change restarts retention.GracePeriod.
+	Retention  retention.Func
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	// Now defaults to time.Now.
@@ -40,6 +46,7 @@ type Options struct {
 
 // Compactor maintains the blocks in a bucket. It is not safe for concurrent use.
 type Compactor struct {
+	id      string // Names this compactor's lock objects.
 	cfg     Config
 	bucket  *bucket.Client
 	owns    func(string) bool
@@ -47,8 +54,9 @@ type Compactor struct {
 	now     func() time.Time
 	metrics *metrics
 
-	replicaLabels func(tenant string) []string
-	retention     retention.Rules
+	replicaLabels  func(tenant string) []string
+	retention      retention.Func
+	checkIngesters func(ctx context.Context, tenant string, before int64) error
 
 	tenants  map[string]*tenantState
 	backoffs map[string]backoff // By job key or manifest name.
@@ -61,7 +69,14 @@ type Compactor struct {
 type tenantState struct {
 	raw, downsampled   []*block.Manifest            // As last listed, including corrupt blocks.
 	deletionCandidates map[string]deletionCandidate // By object name.
-	knownDisjoint      map[string]bool              // Block and tombstone pairs known to have no data in common.
+	masksData          map[string]bool              // Whether a block has data that a tombstone masks, by pair.
+	leftIngesters      map[ulid.ULID]bool           // Tombstones whose samples no ingester had before the last listing.
+	closedMonths       []string                     // Keys of month jobs that failed with build.ErrReplicaChanged.
+	reclaimable        map[string]int64             // Bytes that a retention filter would free, by block and filter.
+
+	lateSamples map[string]bool   // Whether a merge would add samples to an expired series, by its blocks.
+	heldDays    []block.TimeRange // Days that are not compacted because of such samples.
+	unevaluable int               // Blocks on which a retention rule cannot be evaluated.
 }
 
 // tenantView is a tenant's blocks at the time that its jobs are planned.
@@ -70,8 +85,9 @@ type tenantView struct {
 	state         *tenantState
 	replicaLabels []string // Sorted.
 	raw           catalog.LiveSet
-	downsampled   []*block.Manifest // Readable downsampled blocks.
-	unrecoverable []*block.Manifest // Unreadable downsampled blocks that cannot be rebuilt.
+	downsampled   []*block.Manifest  // Readable downsampled blocks.
+	unrecoverable []*block.Manifest  // Unreadable downsampled blocks that cannot be rebuilt.
+	tombstones    []*block.Tombstone // Only the committed ones are attached to the blocks.
 }
 
 type backoff struct {
@@ -97,8 +113,9 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 		opts.Now = time.Now
 	}
 	return &Compactor{
+		id:  strconv.FormatUint(rand.Uint64(), 16),
 		cfg: cfg, bucket: opts.Bucket, owns: opts.Owns, replicaLabels: opts.ReplicaLabels, retention: opts.Retention,
-		log: opts.Logger, now: opts.Now, metrics: newMetrics(opts.Registerer),
+		checkIngesters: opts.CheckIngesters, log: opts.Logger, now: opts.Now, metrics: newMetrics(opts.Registerer),
 		tenants: map[string]*tenantState{}, backoffs: map[string]backoff{},
 		verifiedAt: map[string]time.Time{}, corrupt: map[string]bool{},
 	}, nil
@@ -150,6 +167,7 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 	c.tenants = states // Drops deleted tenants.
 	c.pruneState()
 	c.metrics.pendingJobs.Set(float64(jobs))
+	c.metrics.observeTenants(states)
 	if succeeded {
 		c.metrics.lastSuccess.Set(float64(c.now().Unix()))
 	}
@@ -184,10 +202,8 @@ type job interface {
 	key() string
 	// describe names the operation in errors.
 	describe() string
-	// diskBytes estimates the temporary disk space that the job needs.
-	diskBytes() int64
-	// run executes the job, using the empty directory dir for temporary files.
-	run(ctx context.Context, c *Compactor, t *tenantView, dir string) error
+	// run executes the job.
+	run(ctx context.Context, c *Compactor, t *tenantView, w *workspace) error
 }
 
 // compactTenant cleans up, plans the tenant's jobs and runs them until one succeeds. pending counts the planned jobs,
@@ -195,6 +211,7 @@ type job interface {
 func (c *Compactor) compactTenant(
 	ctx context.Context, tenant string, state *tenantState,
 ) (ran bool, pending int, err error) {
+	ctx = bucket.WithPass(ctx)
 	t, err := c.syncTenant(ctx, tenant, state)
 	if t == nil {
 		return false, 0, err
@@ -227,12 +244,20 @@ func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenant
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return nil, err
 	}
+	if err := errors.Join(rawErr, err); errors.Is(err, block.ErrUnsupportedVersion) {
+		return nil, fmt.Errorf("skip tenant: %w", err)
+	}
 	if err != nil {
-		c.log.Error("ignoring downsampled blocks with corrupt manifests", "tenant", tenant, "err", err)
+		c.log.Error("damaged downsampled manifest or tombstone", "tenant", tenant, "err", err)
+	}
+	tombstones, err := c.syncTombstones(ctx, tenant, state)
+	if err != nil {
+		return nil, err
 	}
 	isCorrupt := func(m *block.Manifest) bool { return hasCorruptManifest(m) || c.corrupt[m.Name()] }
 	t := &tenantView{
 		name: tenant, state: state, replicaLabels: slices.Sorted(slices.Values(c.replicaLabels(tenant))),
+		tombstones:  tombstones,
 		raw:         catalog.NewLiveSet(state.raw, isCorrupt),
 		downsampled: slices.DeleteFunc(slices.Clone(state.downsampled), isCorrupt),
 	}
@@ -243,18 +268,23 @@ func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenant
 // planJobs returns the tenant's jobs in order of priority: merges, downsampling, purges, retention and monthly
 // compaction. The jobs are valid even if there is an error.
 func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
-	for _, j := range planMerges(t.raw, t.replicaLabels, c.cfg, c.now()) {
+	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.raw, t.replicaLabels, c.cfg, c.now()))
+	for _, j := range merges {
 		// If a downsampled block in the range cannot be rebuilt, wait until an operator restores or deletes it.
-		if !anyOverlaps(t.unrecoverable, j.From, j.To) {
+		if !anyOverlaps(t.unrecoverable, j.From, j.To) && !mergeAwaitsPurge(j, t.tombstones, t.replicaLabels) {
 			jobs = append(jobs, j)
 		}
 	}
 	jobs = append(jobs, planDownsampling(t, c.cfg.blockRanges)...)
-	purges, purgeErr := c.planPurges(ctx, t, len(jobs) == 0)
+	purges, purgeErr := c.planPurges(ctx, t)
 	expired, retentionErr := c.planRetention(ctx, t)
+	// Aggregates cannot be split, so deleting part of a day needs its raw samples.
+	expired = slices.DeleteFunc(expired, func(j rewriteJob) bool { return j.Resolution == 0 && j.SplitBy(t.tombstones) })
+	full, fullErr := c.planFullDownsampling(ctx, t)
+	jobs = append(jobs, full...)
 	rewrites := slices.Concat(purges, expired)
 	for _, j := range rewrites {
-		if !j.IsPartOfMonth() { // The days of a monthly block are rewritten together by a monthJob.
+		if j.RewriteUnit() == j.Manifest { // The others are rewritten together by a monthJob.
 			jobs = append(jobs, j)
 		}
 	}
@@ -263,9 +293,15 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	// add replica labels to the block of the deduplicated days.
 	for _, deduplicated := range []bool{true, false} {
 		include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
-		jobs = append(jobs, planMonths(t.raw.Live, usable, include, rewrites, c.now())...)
+		jobs = append(jobs, planMonths(t.awaitedRaw(), usable, include, rewrites, c.now())...)
 	}
-	return jobs, errors.Join(purgeErr, retentionErr)
+	fine := slices.DeleteFunc(retainedDownsampled(t.downsampled, t.replicaLabels), func(m *block.Manifest) bool {
+		return m.Resolution != downsample.Resolutions[0].Width
+	})
+	for _, blocks := range [][]*block.Manifest{t.raw.Live, fine} {
+		jobs = append(jobs, planSmallMonths(t, blocks, c.cfg.WaitPeriod, c.now())...)
+	}
+	return jobs, errors.Join(mergeErr, purgeErr, retentionErr, fullErr)
 }
 
 // tryJob runs a job unless another compactor owns it or it is backing off. A failed job backs off exponentially, from
@@ -293,15 +329,9 @@ func (c *Compactor) inBackoff(key string) bool { return c.now().Before(c.backoff
 
 // runJob runs j in a temporary directory.
 func (c *Compactor) runJob(ctx context.Context, t *tenantView, j job) error {
-	if err := os.MkdirAll(c.cfg.Dir, 0o777); err != nil {
-		return err
-	}
-	if err := c.checkDiskSpace(j.diskBytes()); err != nil {
-		return err
-	}
-	dir, err := os.MkdirTemp(c.cfg.Dir, "job-*")
+	w, err := c.newWorkspace(t.name)
 	if err != nil {
 		return err
 	}
-	return errors.Join(j.run(ctx, c, t, dir), os.RemoveAll(dir))
+	return errors.Join(j.run(ctx, c, t, w), w.close())
 }

@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -14,12 +13,13 @@ type Config struct {
 	Dir string
 	// blockRanges must match the ingesters' block duration.
 	blockRanges block.Ranges
-	// ValidRanges bounds the values of metrics. Downsampling excludes out-of-range samples.
-	ValidRanges downsample.ValidRanges
+	// DownsampleAll writes every metric at every resolution, however much space that takes.
+	DownsampleAll bool
 	// HAReplicaRetention is how long after the end of a day its non-deduplicated block is kept alongside the
 	// deduplicated one.
 	HAReplicaRetention time.Duration
-	// MinTombstoneAge is the minimum lifetime of a tombstone, so that it also masks samples still held by ingesters.
+	// MinTombstoneAge is how long a tombstone stays active at least, so that it also masks the output of the imports
+	// and compaction jobs that were running when it was created.
 	MinTombstoneAge time.Duration
 	// Interval is the time between passes when the compactor is idle.
 	Interval time.Duration
@@ -30,8 +30,10 @@ type Config struct {
 	// backfillWaitPeriod replaces a shorter WaitPeriod if a merge would grow its largest input by less than 10%.
 	backfillWaitPeriod time.Duration
 	// DeletionDelay is how long a block is kept after it is found to be superseded. It must exceed the time that
-	// queriers need to discover the replacement. Uploads time out after half of it.
+	// queriers need to discover the replacement.
 	DeletionDelay time.Duration
+	// Concurrency is the number of goroutines that a job uses for a large block.
+	Concurrency int
 	// MinFreeDisk is the number of bytes to leave free on the file system of Dir.
 	MinFreeDisk int64
 }
@@ -40,7 +42,6 @@ type Config struct {
 func DefaultConfig(blockDuration time.Duration) Config {
 	return Config{
 		blockRanges:        block.Ranges(blockDuration.Milliseconds()),
-		ValidRanges:        downsample.DefaultValidRanges(),
 		HAReplicaRetention: 30 * 24 * time.Hour,
 		MinTombstoneAge:    7 * 24 * time.Hour,
 		Interval:           5 * time.Minute, // Each pass lists every object.
@@ -49,6 +50,7 @@ func DefaultConfig(blockDuration time.Duration) Config {
 		WaitPeriod:         10 * time.Minute,
 		backfillWaitPeriod: 24 * time.Hour,
 		DeletionDelay:      2 * time.Hour,
+		Concurrency:        1,
 		MinFreeDisk:        256 << 20,
 	}
 }
@@ -63,6 +65,8 @@ func (c Config) Validate() error {
 	case c.HAReplicaRetention < 0:
 		return series.Errorf(series.Invalid, "compactor: invalid HA replica retention %s: must not be negative",
 			c.HAReplicaRetention)
+	case c.Concurrency < 1:
+		return series.Errorf(series.Invalid, "compactor: invalid concurrency %d: must be positive", c.Concurrency)
 	case c.Interval <= 0:
 		return series.Errorf(series.Invalid, "compactor: invalid interval %s: must be positive", c.Interval)
 	}

@@ -6,5 +6,5 @@
 //
 // All durable state is in the bucket, so a compactor may crash at any point and two compactors may safely run the same
 // job. A superseded block is deleted only after Config.DeletionDelay, and only once its replacements have been read
-// back and verified.
+// back and verified. Deletions are serialized by a lock in the bucket.
 package compactor

@@ -2,32 +2,36 @@ package compactor
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"os"
 	"slices"
-	"time"
+
+	"github.com/oklog/ulid/v2"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/scan"
 )
 
 // downsampleJob builds the missing resolutions of a daily block.
 type downsampleJob struct {
 	day         *block.Manifest
 	resolutions []downsample.Resolution
+	complete    bool // Omit no metrics, so that the raw samples can expire.
 }
 
 func (j downsampleJob) key() string      { return fmt.Sprintf("downsample/%d", j.day.From) }
 func (j downsampleJob) describe() string { return "downsample block " + j.day.Name() }
-func (j downsampleJob) diskBytes() int64 { return 2 * j.day.Bytes() }
 
-func (j downsampleJob) run(ctx context.Context, c *Compactor, t *tenantView, dir string) error {
-	inputs, err := c.download(ctx, t.name, dir, []*block.Manifest{j.day}, newDirReader(dir))
+func (j downsampleJob) run(ctx context.Context, c *Compactor, t *tenantView, w *workspace) error {
+	b, err := w.extractDay(ctx, w.open(j.day)[0]) // The size budget and the series table are those of one day.
 	if err != nil {
 		return err
 	}
-	return c.writeResolutions(ctx, dir, inputs[0], j.resolutions, t.downsampled)
+	return c.writeResolutions(ctx, w, b, j.resolutions, j.complete, t.downsampled)
 }
 
 // alignedResolutions returns the resolutions whose intervals align with both ends of m.
@@ -61,7 +65,7 @@ func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 			})
 		}
 		if missing := slices.DeleteFunc(alignedResolutions(m), exists); len(missing) > 0 {
-			jobs = append(jobs, downsampleJob{m, missing})
+			jobs = append(jobs, downsampleJob{day: m, resolutions: missing})
 		}
 	}
 	return jobs
@@ -72,45 +76,100 @@ func anyOverlaps(blocks []*block.Manifest, from, to int64) bool {
 	return slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return m.From < to && m.To > from })
 }
 
-// downsampleNew downsamples a daily block that was just built in dir. Partially expired blocks are left to
+// downsampleNew downsamples a daily block that was just built. Partially expired blocks are left to
 // planDownsampling, because their output must be merged with the existing downsampled blocks.
-func (c *Compactor) downsampleNew(ctx context.Context, dir string, b build.Block) error {
+func (c *Compactor) downsampleNew(ctx context.Context, w *workspace, b build.Block) error {
 	if !b.FullyRetained() {
 		return nil
 	}
-	return c.writeResolutions(ctx, dir, b, alignedResolutions(b.Manifest), nil)
+	return c.writeResolutions(ctx, w, b, alignedResolutions(b.Manifest), false, nil)
 }
 
-// writeResolutions downsamples b, whose files are in dir, and uploads one block per resolution. existing is the
-// tenant's downsampled blocks.
+// writeResolutions downsamples b and uploads one block per resolution. Unless complete is set, the blocks share a size
+// budget, on which the coarsest has the first claim. existing is the tenant's downsampled blocks.
 func (c *Compactor) writeResolutions(
-	ctx context.Context, dir string, b build.Block, resolutions []downsample.Resolution, existing []*block.Manifest,
+	ctx context.Context, w *workspace, b build.Block, resolutions []downsample.Resolution, complete bool,
+	existing []*block.Manifest,
 ) error {
-	for _, res := range resolutions {
-		m, err := c.buildAndUpload(ctx, b.Tenant, dir, func() (*block.Manifest, error) {
-			old := downsampledForDay(existing, b.Manifest, res.Width)
-			m, err := build.Downsample(ctx, dir, b, res, c.cfg.ValidRanges, old...)
-			if err != nil || b.FullyRetained() {
-				return m, err
+	spent := int64(0)
+	for _, res := range slices.Backward(downsample.Resolutions) {
+		old := downsampledForDay(existing, b.Manifest, res.Width)
+		if !slices.Contains(resolutions, res) {
+			for _, m := range old {
+				spent += build.StoredBytes(m.WholeBlock()) / int64(max(1, len(m.WholeBlock().Days)))
+			}
+			continue
+		}
+		old = slices.DeleteFunc(old, (*block.Manifest).Partial)
+		m, err := w.upload(ctx, func(out build.Output) (*block.Manifest, error) {
+			if b.FullyRetained() || len(old) == 0 {
+				if complete || c.cfg.DownsampleAll {
+					return build.Downsample(ctx, out, b, res, old...)
+				}
+				return build.DownsampleWithinBudget(ctx, out, b, res, spent)
 			}
 			// Carry over the aggregates whose raw data has expired. They survive only in the old blocks.
-			inputs, err := c.download(ctx, b.Tenant, dir, old, b.Reader)
-			if err != nil || len(inputs) == 0 {
-				return m, err
+			dir, err := os.MkdirTemp(out.Dir, "")
+			if err != nil {
+				return nil, err
 			}
-			inputs = slices.Insert(inputs, 0, build.Block{Manifest: m, Reader: b.Reader, Tenant: b.Tenant})
-			return build.RewriteDownsampled(ctx, dir, inputs...)
+			m, err := build.Downsample(ctx, build.Output{Dir: dir, Concurrency: out.Concurrency}, b, res, old...)
+			if err != nil {
+				return nil, err
+			}
+			fresh := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), tableCacheBytes, nil), Tenant: b.Tenant}
+			return build.RewriteDownsampled(ctx, out, slices.Insert(w.open(old...), 0, fresh)...)
 		})
 		if err != nil {
 			return fmt.Errorf("write resolution %s: %w", res.Name, err)
 		}
-		for _, metric := range m.UnboundedMetrics {
-			c.log.Warn("ignoring valid range, more than 0.1% of samples are out of range",
-				"tenant", b.Tenant, "metric", metric, "day", time.UnixMilli(b.From).UTC().Format(time.DateOnly),
-				"flag", "--compactor.valid-ranges")
-		}
+		spent += build.StoredBytes(m)
 	}
 	return nil
+}
+
+// planFullDownsampling returns a job for each day whose partial blocks should be rebuilt with all metrics, so that its
+// raw samples can expire; see retention.Rules.FullDownsampling.
+func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jobs []job, err error) {
+	rules := c.retention.For(t.name)
+	if len(rules) == 0 {
+		return nil, nil
+	}
+	reader, closeReader, err := c.openReader()
+	if err != nil {
+		return nil, err
+	}
+	defer closeReader()
+	downsampled := t.queryableDownsampled()
+	known := t.state.reclaimable
+	t.state.reclaimable = map[string]int64{}
+	for _, m := range catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels) {
+		complete, dayErr := rules.FullDownsampling(m, downsampled, c.now(), func(f block.Filter) (_ int64, err error) {
+			key := fmt.Sprint(m.Name(), m.From, f)
+			bytes, ok := known[key]
+			if !ok {
+				if bytes, err = reader.ReclaimableBytes(ctx, t.name, m, f); err != nil {
+					return 0, fmt.Errorf("estimate expired bytes of block %s: %w", m.Name(), err)
+				}
+			}
+			t.state.reclaimable[key] = bytes
+			return bytes, nil
+		})
+		if err = errors.Join(err, dayErr); len(complete) == 0 || anyOverlaps(t.unrecoverable, m.From, m.To) {
+			continue
+		}
+		// A partial block may list more tombstones as sources than the raw block. Its replacement needs them all.
+		day := *m
+		j := downsampleJob{day: &day, complete: true}
+		for _, o := range complete {
+			res, _ := downsample.ByWidth(o.Resolution)
+			j.resolutions, day.Sources = append(j.resolutions, res), slices.Concat(day.Sources, o.Sources)
+		}
+		slices.SortFunc(day.Sources, ulid.ULID.Compare)
+		day.Sources = slices.Compact(day.Sources)
+		jobs = append(jobs, j)
+	}
+	return jobs, err
 }
 
 // downsampledForDay returns the retained downsampled blocks for one day and resolution.
@@ -127,6 +186,9 @@ func hasCorruptManifest(m *block.Manifest) bool { return m.Resolution < 0 }
 // the intact raw blocks because their raw data has expired. They are preserved so that an operator can restore them.
 func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*block.Manifest) {
 	for _, m := range blocks {
+		if m.Partial() {
+			continue // It has no data of its own.
+		}
 		if slices.Contains(readable, m) || hasCorruptManifest(m) && m.IsPartOfMonth() && !anyOverlaps(intact, m.From, m.To) {
 			continue // A corrupt monthly manifest is listed for every day of its month, even those that never had data.
 		}

@@ -59,7 +59,7 @@ func (env *testEnv) downsampledBlocks() []*block.Manifest {
 	return all
 }
 
-// countRawObjects counts the tenant's objects, excluding those of downsampled blocks.
+// countRawObjects counts the tenant's objects, excluding manifest backups and downsampled blocks.
 func (env *testEnv) countRawObjects() (n int) {
 	isDownsampled := map[string]bool{}
 	for _, m := range env.downsampledBlocks() {
@@ -68,7 +68,8 @@ func (env *testEnv) countRawObjects() (n int) {
 		}
 	}
 	require.NoError(env.t, env.bucket.Iter(env.t.Context(), block.TenantPrefix(tenant)+"/", func(name string) error {
-		if !strings.HasSuffix(name, "/") && !isDownsampled[name] {
+		_, isBackup := catalog.BackupOf(tenant, name)
+		if !strings.HasSuffix(name, "/") && !isDownsampled[name] && !isBackup {
 			n++
 		}
 		return nil
@@ -236,6 +237,7 @@ func TestCleanupKeepsFilesOfCorruptManifest(t *testing.T) {
 	require.NoError(t, err)
 	original, err := io.ReadAll(r)
 	require.NoError(t, err)
+	require.NoError(t, catalog.Unpublish(t.Context(), env.bucket, second.Name())) // Deletes the backup.
 	require.NoError(t, env.bucket.Upload(t.Context(), second.Name(), bytes.NewReader(original[1:])))
 
 	env.uploadRange(3, "2")
@@ -313,7 +315,8 @@ func TestCleanupOfRetriedUpload(t *testing.T) {
 	c := env.newCompactor(now)
 	env.uploadRange(0, "0")
 	env.compactAt(c, now)
-	object := block.TenantPrefix(tenant) + "/" + testDay.Format(time.DateOnly) + "/orphan.parquet"
+	object := block.TenantPrefix(tenant) + "/resolution=raw/series/period=" + testDay.Format(time.DateOnly) +
+		"/orphan.parquet"
 	upload := func() { require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("x"))) }
 	upload()
 	env.compactAt(c, now.Add(time.Hour))
@@ -409,9 +412,7 @@ func TestDownsampling(t *testing.T) {
 	require.Len(t, env.downsampledBlocks(), 2, "first versions must be deleted")
 
 	for _, m := range env.downsampledBlocks() {
-		for _, name := range m.Objects(tenant) {
-			require.NoError(t, env.bucket.Delete(t.Context(), name))
-		}
+		require.NoError(t, catalog.Unpublish(t.Context(), env.bucket, m.Name()))
 	}
 	env.compactAt(c, now.Add(53*time.Hour))
 	require.Equal(t, both, resolutions(second.Samples))

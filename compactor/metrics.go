@@ -9,6 +9,7 @@ type metrics struct {
 	blocksWritten, samplesWritten prometheus.Counter
 	jobSeconds, failures          prometheus.Counter
 	lastSuccess, pendingJobs      prometheus.Gauge
+	heldDays, unevaluable         prometheus.Gauge
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -26,5 +27,18 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		lastSuccess: gauge("varve_compactor_last_success_timestamp_seconds",
 			"Unix timestamp of the last pass over all tenants that had no failures."),
 		pendingJobs: gauge("varve_compactor_todo_compactions", "Number of pending jobs across all compactors."),
+		heldDays: gauge("varve_compactor_days_with_late_samples",
+			"Number of days that cannot be compacted because samples arrived for a series whose raw samples had expired."),
+		unevaluable: gauge("varve_compactor_retention_unevaluable_blocks",
+			"Number of blocks that retention preserves because deduplication removed a label that a rule matches on."),
 	}
+}
+
+func (m *metrics) observeTenants(tenants map[string]*tenantState) {
+	heldDays, unevaluable := 0, 0
+	for _, t := range tenants {
+		heldDays, unevaluable = heldDays+len(t.heldDays), unevaluable+t.unevaluable
+	}
+	m.heldDays.Set(float64(heldDays))
+	m.unevaluable.Set(float64(unevaluable))
 }

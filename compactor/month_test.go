@@ -58,9 +58,9 @@ func TestMonthlyBlock(t *testing.T) {
 	m = env.compactMonth(c, after(6))
 	require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", m), "corrupt monthly block must be rebuilt")
 
-	var err error
-	c.retention, err = retention.Parse([]string{`{__name__="util"} raw 1d, 1h 200d`})
+	rules, err := retention.Parse([]string{`{__name__="util"} raw 1d, 1h 200d`})
 	require.NoError(t, err)
+	c.retention = retention.Fixed(rules)
 	env.compactAt(c, after(7))
 	env.compactAt(c, after(15))
 	require.Equal(t, []string{"debug/home"}, env.seriesIn(env.liveBlocks()))
@@ -69,7 +69,7 @@ func TestMonthlyBlock(t *testing.T) {
 	env.deleteTeam("guests", startHour, startHour+72, after(16))
 	m = env.compactMonth(c, after(17))
 	require.EqualValues(t, 6*1440+120, m.Samples)
-	require.Equal(t, 2, m.Series, "the purged series must no longer be listed in the block")
+	require.Equal(t, 2, m.LabelSets, "the purged series must no longer be listed in the block")
 
 	// The 1h aggregates are deleted 200 days and a grace period after the end of the month, not after each day.
 	deleteAt := time.UnixMilli(month.To).AddDate(0, 0, 200).Add(retention.GracePeriod)
@@ -98,9 +98,9 @@ func newMonthEnv(t *testing.T, rule string) *monthEnv {
 }
 
 func (env *monthEnv) applyRules(texts ...string) {
-	var err error
-	env.c.retention, err = retention.Parse(texts)
+	rules, err := retention.Parse(texts)
 	require.NoError(env.t, err)
+	env.c.retention = retention.Fixed(rules)
 	env.advance()
 }
 
@@ -176,7 +176,6 @@ func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 func TestBackfillAfterExpiry(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
 	env.uploadSeries(int(env.startHour), 48, "util/imported")
-	env.uploadSeries(int(env.startHour), 1, "util/home")
 	env.advance()
 	require.Equal(t, 8., env.seriesDays())
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
@@ -186,7 +185,7 @@ func TestBackfillAfterExpiry(t *testing.T) {
 // replacement. Its manifest must mark all series as expired, or queries would treat the empty block as complete.
 func TestDownsampledOnlyBlockDeleted(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	require.NoError(t, env.bucket.Delete(t.Context(), env.compactMonth(env.c, env.now).Name()))
+	require.NoError(t, catalog.Unpublish(t.Context(), env.bucket, env.compactMonth(env.c, env.now).Name()))
 	env.advance()
 	require.False(t, env.compactMonth(env.c, env.now).Days[0].MayContain(nil))
 }

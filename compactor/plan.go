@@ -25,14 +25,6 @@ func (j mergeJob) describe() string {
 	return fmt.Sprintf("merge %d blocks starting at %s", len(j.inputs), from)
 }
 
-// diskBytes allows for the inputs, two raw outputs and the downsampled outputs.
-func (j mergeJob) diskBytes() (sum int64) {
-	for _, m := range j.inputs {
-		sum += 4 * m.Bytes()
-	}
-	return sum
-}
-
 // planMerges returns the merge jobs that are due, newest first. While a day is open (still expecting uploads), only
 // blocks with identical ranges are merged. After that, all its blocks are merged into a daily block and deduplicated.
 func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now time.Time) (jobs []mergeJob) {

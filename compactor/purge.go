@@ -2,90 +2,146 @@ package compactor
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/oklog/ulid/v2"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// planPurges returns jobs that remove tombstoned data from daily and monthly blocks. Shorter blocks need none, because
-// merging applies tombstones. It also deletes old tombstones that no longer mask anything, but only if noPendingJobs is
-// set, meaning that no merge or downsampling job is planned: those jobs still need the tombstones.
-func (c *Compactor) planPurges(ctx context.Context, t *tenantView, noPendingJobs bool) (jobs []rewriteJob, err error) {
-	tombstones, err := catalog.ListTombstones(ctx, c.bucket, t.name)
-	if err != nil && series.KindOf(err) != series.Corrupt || len(tombstones) == 0 {
-		t.state.knownDisjoint = nil
+// syncTombstones commits the tombstones whose grace period has ended, and returns the active ones. It must run after
+// the blocks were listed. It leaves only committed tombstones attached to them, so that no job can remove samples on
+// behalf of a deletion that may yet be canceled.
+func (c *Compactor) syncTombstones(ctx context.Context, tenant string, state *tenantState) ([]*block.Tombstone, error) {
+	tombstones, err := catalog.ListTombstones(ctx, c.bucket, tenant)
+	if err != nil && series.KindOf(err) != series.Corrupt { // Listing the blocks has reported the corruption.
 		return nil, err
 	}
-	objects, err := rangecache.New(rangecache.Config{}, c.bucket, nil, nil)
-	if err != nil {
-		return nil, err
+	for _, tomb := range tombstones {
+		if tomb.State == block.TombstonePending && !tomb.Cancelable(c.now()) {
+			if err := catalog.CommitTombstone(ctx, c.bucket, tenant, tomb); err != nil {
+				return nil, err
+			}
+		}
 	}
-	defer objects.Close()
-	reader := scan.NewReader(objects, tableCacheBytes, nil)
-	inUse := map[ulid.ULID]bool{}
-	canRewrite := func(m *block.Manifest) bool {
-		return m.Resolution > 0 && m.SupersedesAll(t.raw.Live) || slices.Contains(t.raw.Live, m)
+	committed := slices.DeleteFunc(slices.Clone(tombstones), func(t *block.Tombstone) bool { return !purgeable(t) })
+	state.raw = block.AttachTombstones(state.raw, committed)
+	state.downsampled = block.AttachTombstones(state.downsampled, committed)
+	return tombstones, nil
+}
+
+func purgeable(t *block.Tombstone) bool { return t.State == block.TombstoneCommitted && t.Err == nil }
+
+// mergeAwaitsPurge reports whether a merge would change which samples one of the tombstones masks.
+func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels []string) bool {
+	return slices.ContainsFunc(tombstones, func(tomb *block.Tombstone) bool {
+		masked := 0
+		for _, m := range j.inputs {
+			if tomb.Masks(m) {
+				masked++
+			}
+		}
+		// An import is exempt from earlier tombstones. Merging it with masked blocks would exempt their samples too.
+		exempt := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return m.HasSource(tomb.ID) })
+		// If a label of the selector has since become a replica label, the tombstone must be applied before
+		// deduplication removes that label. A merge of several inputs does so itself.
+		losesLabel := slices.ContainsFunc(replicaLabels, tomb.UsesLabel)
+		if purgeable(tomb) {
+			return masked > 0 && losesLabel && len(j.inputs) == 1
+		}
+		return masked > 0 && (exempt || losesLabel)
+	})
+}
+
+// planPurges returns jobs that remove the data of committed tombstones from daily and monthly blocks. Shorter blocks
+// need none, because merging applies tombstones. It also completes the tombstones that no longer mask anything.
+func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
+	if !slices.ContainsFunc(t.tombstones, purgeable) {
+		t.state.masksData, t.state.leftIngesters = nil, nil
+		return nil, nil
 	}
-	for _, m := range slices.Concat(t.raw.Live, t.raw.Unreadable, retainedDownsampled(t.downsampled, t.replicaLabels)) {
-		if m.Resolution > 0 && !t.rawExpired(m) {
-			continue // This downsampled block will be rebuilt from its raw block once that is purged.
+	if t.state.masksData == nil {
+		t.state.masksData, t.state.leftIngesters = map[string]bool{}, map[ulid.ULID]bool{}
+	}
+	masked, inUse, err := c.findMasked(ctx, t)
+	for _, m := range slices.Concat(t.raw.Live, retainedDownsampled(t.downsampled, t.replicaLabels)) {
+		if !masked[m] || m.To < c.cfg.blockRanges.Day(m.From).To {
+			continue
 		}
-		ids, err := t.matchingTombstones(ctx, reader, m)
-		if err != nil {
-			return nil, fmt.Errorf("match tombstones against block %s: %w", m.Name(), err)
-		}
-		for _, id := range ids {
-			inUse[id] = true
-		}
-		// Purge any remaining raw data before the downsampled blocks of the same range.
-		mustWaitFor := func(r rewriteJob) bool { return m.Resolution > 0 && r.From < m.To && r.To > m.From }
-		day := c.cfg.blockRanges.Day(m.From)
-		if len(ids) > 0 && m.To >= day.To && !slices.ContainsFunc(jobs, mustWaitFor) && canRewrite(m) {
+		// A downsampled block is rebuilt from its raw block once that is purged, unless raw data has expired.
+		overlaps := func(r rewriteJob) bool { return r.TimeRange().Overlaps(m.TimeRange()) }
+		if m.Resolution == 0 || t.rawExpired(m) && m.SupersedesAll(t.raw.Live) && !slices.ContainsFunc(jobs, overlaps) {
 			jobs = append(jobs, rewriteJob{Manifest: m, original: m})
 		}
 	}
-	for _, tomb := range tombstones {
-		if anyOverlaps(t.unrecoverable, tomb.From, tomb.To) {
-			continue // The tombstone must still apply if an operator restores the block.
-		}
-		old := c.now().UnixMilli()-int64(tomb.ID.Time()) > c.cfg.MinTombstoneAge.Milliseconds()
-		if noPendingJobs && old && !inUse[tomb.ID] && c.owns(t.name) {
-			if err := catalog.DeleteTombstone(ctx, c.bucket, t.name, tomb); err != nil {
-				return jobs, err
-			}
-			c.log.Info("deleted tombstone, its data is fully purged", "tenant", t.name, "series", tomb.Series.String())
+	if err != nil {
+		return jobs, err
+	}
+	for _, tomb := range t.tombstones {
+		if purgeable(tomb) && !inUse[tomb.ID] && c.owns(t.name) {
+			err = errors.Join(err, c.completeTombstone(ctx, t, tomb))
 		}
 	}
-	return jobs, nil
+	return jobs, err
 }
 
-// matchingTombstones returns the IDs of the tombstones that mask data in m. It caches negative results.
-func (t *tenantView) matchingTombstones(ctx context.Context, r *scan.Reader, m *block.Manifest) ([]ulid.ULID, error) {
-	if t.state.knownDisjoint == nil {
-		t.state.knownDisjoint = map[string]bool{}
+// findMasked returns the blocks in which committed tombstones mask data, and the IDs of those tombstones. It includes
+// superseded and corrupt blocks, which queries may have to read again. After an error, the results are incomplete.
+func (c *Compactor) findMasked(
+	ctx context.Context, t *tenantView,
+) (masked map[*block.Manifest]bool, inUse map[ulid.ULID]bool, err error) {
+	reader, closeReader, err := c.openReader()
+	if err != nil {
+		return nil, nil, err
 	}
-	var ids []ulid.ULID
-	for _, tomb := range m.MaskingTombstones(nil) {
-		key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
-		if t.state.knownDisjoint[key] {
-			continue
+	defer closeReader()
+	masked, inUse = map[*block.Manifest]bool{}, map[ulid.ULID]bool{}
+	for _, m := range slices.Concat(t.state.raw, t.state.downsampled) {
+		for _, tomb := range m.MaskingTombstones(nil) {
+			key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
+			matches, known := t.state.masksData[key]
+			if !known && !c.corrupt[m.Name()] {
+				// Ignore the time range within the block. Even if it holds no raw samples, it may overlap aggregates.
+				wide := *tomb
+				wide.From, wide.To = m.From, m.To
+				if matches, err = reader.MatchesTombstone(ctx, t.name, m, &wide); series.KindOf(err) == series.Corrupt {
+					c.markCorrupt(m)
+				}
+				if err != nil {
+					return nil, nil, fmt.Errorf("match tombstones against block %s: %w", m.Name(), err)
+				}
+				t.state.masksData[key], known = matches, true
+			}
+			if matches || !known {
+				masked[m], inUse[tomb.ID] = true, true
+			}
 		}
-		matches, err := r.MatchesTombstone(ctx, t.name, m, tomb)
+	}
+	return masked, inUse, nil
+}
+
+// completeTombstone completes a tombstone that masks nothing in the listed blocks, unless masked samples may yet reach
+// the bucket or be served by an ingester.
+func (c *Compactor) completeTombstone(ctx context.Context, t *tenantView, tomb *block.Tombstone) error {
+	if c.now().Sub(time.UnixMilli(int64(tomb.ID.Time()))) <= c.cfg.MinTombstoneAge {
+		return nil
+	}
+	if c.checkIngesters != nil && !t.state.leftIngesters[tomb.ID] {
+		err := c.checkIngesters(ctx, t.name, tomb.To)
 		if err != nil {
-			return nil, err
+			c.log.Info("deletion is waiting for ingesters", "tenant", t.name, "id", tomb.ID, "reason", err)
 		}
-		if matches {
-			ids = append(ids, tomb.ID)
-		} else {
-			t.state.knownDisjoint[key] = true
-		}
+		t.state.leftIngesters[tomb.ID] = err == nil
+		return nil // An ingester may have uploaded a block since the listing, so wait for the next one.
 	}
-	return ids, nil
+	if err := catalog.CompleteTombstone(ctx, c.bucket, t.name, tomb); err != nil {
+		return err
+	}
+	c.log.Info("completed deletion", "tenant", t.name, "id", tomb.ID, "series", tomb.Series)
+	return nil
 }

@@ -1,11 +1,15 @@
 package compactor
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"testing"
 	"time"
 
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
@@ -18,14 +22,32 @@ import (
 // per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, 1h forever" keeps the raw
 // samples of all series for a day and their 1h aggregates forever.
 
-// deleteTeam publishes a tombstone for a team's series in [from, to), in hours since testDay.
-func (env *testEnv) deleteTeam(team string, from, to int64, now time.Time) {
+// deleteTeam publishes a tombstone without a grace period for a team's series in [from, to), in hours since testDay.
+func (env *testEnv) deleteTeam(team string, from, to int64, now time.Time) *block.Tombstone {
+	env.t.Helper()
+	return env.deleteTeamAfter(0, team, from, to, now)
+}
+
+func (env *testEnv) deleteTeamAfter(grace time.Duration, team string, from, to int64, now time.Time) *block.Tombstone {
 	env.t.Helper()
 	matcher := labels.MustNewMatcher(labels.MatchEqual, "team", team)
 	start := testDay.UnixMilli()
-	tomb, err := block.NewTombstone(start+from*hour, start+to*hour-1, []*labels.Matcher{matcher}, now)
+	tomb, err := block.NewTombstone(start+from*hour, start+to*hour-1, now, grace, block.Selector{matcher})
 	require.NoError(env.t, err)
 	require.NoError(env.t, catalog.PublishTombstone(env.t.Context(), env.bucket, tenant, tomb))
+	return tomb
+}
+
+// importSeries is like uploadSeries, but exempts the samples from a tombstone, as the importer does.
+func (env *testEnv) importSeries(exempt *block.Tombstone, from, hours int, series ...string) {
+	env.t.Helper()
+	ctx, dir, source := env.t.Context(), env.t.TempDir(), &testEnv{t: env.t, bucket: newMemBucket()}
+	source.uploadSeries(from, hours, series...)
+	for _, m := range source.liveBlocks() {
+		require.NoError(env.t, catalog.Fetch(ctx, source.bucket, tenant, dir, m))
+		m.Sources = slices.SortedFunc(slices.Values(append(m.Sources, exempt.ID)), ulid.ULID.Compare)
+		require.NoError(env.t, catalog.Upload(ctx, env.bucket, tenant, dir, m))
+	}
 }
 
 const hour = int64(3_600_000)
@@ -49,7 +71,7 @@ func (env *testEnv) sampleCounts() (raw int64, downsampled []int64) {
 	return live[0].Samples, downsampled
 }
 
-// Purging rewrites the raw and downsampled blocks, preserves later writes, and eventually removes the tombstone.
+// Purging rewrites the raw and downsampled blocks, preserves later imports, and eventually completes the tombstone.
 func TestPurge(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadSeries(0, 24, "util/home", "util/guests", "temp/guests")
@@ -57,9 +79,8 @@ func TestPurge(t *testing.T) {
 	c := env.newCompactor(now)
 	compactAfter := func(days int) { env.compactAt(c, now.Add(time.Duration(days)*24*time.Hour)) }
 	compactAfter(1)
-	env.deleteTeam("guests", 2, 5, time.Now())
+	tomb := env.deleteTeam("guests", 2, 5, time.Now())
 	env.deleteTeam("nonexistent", 0, 24, time.Now())
-	time.Sleep(2 * time.Millisecond) // Later blocks must have newer ULIDs than the tombstones.
 	raw, _ := env.sampleCounts()
 	require.EqualValues(t, 3*1440, raw)
 	compactAfter(1)
@@ -68,18 +89,21 @@ func TestPurge(t *testing.T) {
 	require.Equal(t, []int64{raw, raw}, downsampled)
 	require.Equal(t, 2, env.countTombstones(), "tombstones are newer than MinTombstoneAge")
 
-	env.uploadSeries(3, 1, "util/guests")
+	env.uploadSeries(2, 1, "util/guests") // An ingester that was down uploads deleted samples.
+	env.importSeries(tomb, 3, 1, "util/guests")
 	compactAfter(4)
 	raw, downsampled = env.sampleCounts()
-	require.EqualValues(t, 3*1440-2*180+60, raw, "samples written after the tombstone must survive")
+	require.EqualValues(t, 3*1440-2*180+60, raw, "only the imported samples must survive")
 	require.Equal(t, []int64{raw, raw}, downsampled)
 	compactAfter(8)
+	require.Equal(t, 1, env.countTombstones(), "a superseded block still has deleted samples")
+	compactAfter(9)
 	require.Zero(t, env.countTombstones())
 	raw, _ = env.sampleCounts()
 	require.EqualValues(t, 3*1440-2*180+60, raw)
 
-	env.deleteTeam("guests", 0, 24, now.Add(8*24*time.Hour))
-	compactAfter(8)
+	env.deleteTeam("guests", 0, 24, now.Add(9*24*time.Hour))
+	compactAfter(9)
 	require.Equal(t, []string{"util/home"}, env.seriesIn(env.liveBlocks()))
 }
 
@@ -89,9 +113,9 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	env.uploadSeries(0, 24, "util/home", "util/guests")
 	now := time.Now().Add(time.Minute)
 	c := env.newCompactor(now)
-	var err error
-	c.retention, err = retention.Parse([]string{"{} raw 1d, 1h 1y"})
+	rules, err := retention.Parse([]string{"{} raw 1d, 1h 1y"})
 	require.NoError(t, err)
+	c.retention = retention.Fixed(rules)
 	compactAfter := func(days int) { env.compactAt(c, now.Add(time.Duration(days)*24*time.Hour)) }
 	compactAfter(1)
 	compactAfter(9)
@@ -106,6 +130,7 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	require.InDelta(t, 2*1440-180, downsampled[1], 61,
 		"up to one extra hour may be dropped, because an aggregate cannot be partially deleted")
 	compactAfter(17)
+	compactAfter(18) // The superseded block is gone.
 	require.Zero(t, env.countTombstones())
 }
 
@@ -116,9 +141,9 @@ func TestPurgeHAReplicas(t *testing.T) {
 	env.uploadSeries(0, 24, "util/a", "util/b", "debug/a")
 	c := env.newCompactor(afterWait)
 	c.replicaLabels = func(string) []string { return []string{"team"} }
-	var err error
-	c.retention, err = retention.Parse([]string{`{__name__="debug"} raw 1d`})
+	rules, err := retention.Parse([]string{`{__name__="debug"} raw 1d`})
 	require.NoError(t, err)
+	c.retention = retention.Fixed(rules)
 	now := time.Now().Add(time.Minute)
 	compactAfter := func(days int) { env.compactAt(c, now.Add(time.Duration(days)*24*time.Hour)) }
 	check := func(wantOriginal, wantDeduplicated int64) {
@@ -137,9 +162,9 @@ func TestPurgeHAReplicas(t *testing.T) {
 	compactAfter(1)
 	check(3*1440, 2*1440)
 	start := testDay.UnixMilli()
-	tomb, err := block.NewTombstone(start, start+6*hour-1, []*labels.Matcher{
+	tomb, err := block.NewTombstone(start, start+6*hour-1, now, 0, []*labels.Matcher{
 		labels.MustNewMatcher(labels.MatchEqual, "__name__", "util"),
-	}, now)
+	})
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
 	compactAfter(2)
@@ -156,9 +181,9 @@ func TestPurgeHAReplicas(t *testing.T) {
 func TestPurgeHistograms(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
 	start := testDay.UnixMilli()
-	tomb, err := block.NewTombstone(start+90*60_000, start+5*hour, []*labels.Matcher{
+	tomb, err := block.NewTombstone(start+90*60_000, start+5*hour, time.Now(), 0, []*labels.Matcher{
 		labels.MustNewMatcher(labels.MatchRegexp, "gpu", "4|5"),
-	}, time.Now())
+	})
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
 	before := len(env.want)
@@ -172,4 +197,126 @@ func TestPurgeHistograms(t *testing.T) {
 	env.compactAt(env.newCompactor(afterWait), afterWait)
 	require.Len(t, env.liveBlocks(), 1)
 	env.requireSamples()
+}
+
+// No job may remove samples for a deletion that can still be canceled.
+func TestCancelRestoresAllResolutions(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
+	env.startHour = (month.From - testDay.UnixMilli()) / hour
+	for _, from := range []int64{0, 12, 24, 36} {
+		env.uploadSeries(int(env.startHour+from), 12, "util/home", "util/guests", "debug/home")
+	}
+	env.c = env.newCompactor(env.now)
+	tomb := env.deleteTeamAfter(century, "guests", env.startHour, env.startHour+48, env.now)
+	env.applyRules(`{__name__="debug"} raw 1d, 1h forever`) // Merges, downsamples, expires and builds the month.
+	require.NoError(t, catalog.CancelTombstone(t.Context(), env.bucket, tenant, tomb, env.now))
+	env.advance()
+	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
+	require.Equal(t, 6., env.seriesDays())
+}
+
+// While a deletion is pending, samples that were imported after it stay apart from those that it masks.
+func TestImportDuringGracePeriod(t *testing.T) {
+	for _, cancel := range []bool{false, true} {
+		env, now := &testEnv{t: t, bucket: newMemBucket()}, time.Now()
+		env.uploadSeries(0, 24, "util/guests")
+		tomb := env.deleteTeamAfter(5*24*time.Hour, "guests", 0, 24, now)
+		env.importSeries(tomb, 0, 24, "temp/guests")
+		c, want := env.newCompactor(now), []string{"temp/guests"}
+		env.compactAt(c, now.AddDate(0, 0, 3))
+		require.Equal(t, want, env.seriesIn(env.liveBlocks()))
+		if cancel {
+			require.NoError(t, catalog.CancelTombstone(t.Context(), env.bucket, tenant, tomb, now))
+			want = append(want, "util/guests")
+		}
+		env.compactAt(c, now.AddDate(0, 0, 6))
+		require.Len(t, env.liveBlocks(), 1)
+		require.Equal(t, want, env.seriesIn(env.liveBlocks()))
+	}
+}
+
+// Raw samples outlive their retention until a deletion of part of their day is purged, which keeps it exact. That also
+// holds if the range falls between two samples.
+func TestPartialDeletionDelaysExpiry(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+	env.uploadSeries(0, 24, "util/home", "temp/home")
+	env.c = env.newCompactor(env.now)
+	start := testDay.UnixMilli() + 90*60_000
+	for metric, end := range map[string]int64{"util": start + 10*60_000, "temp": start + 2} {
+		tomb, err := block.NewTombstone(start+1, end, env.now, 15*24*time.Hour, block.MetricSelector(metric))
+		require.NoError(t, err)
+		require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
+	}
+	env.applyRules("{} raw 1d, 1h forever")
+	env.advance()
+	env.advance()
+	raw, downsampled := env.sampleCounts()
+	require.Zero(t, raw)
+	require.EqualValues(t, 2*1440-10, slices.Max(downsampled))
+}
+
+// Deduplication must not remove a label that a deletion matches on, even if it became a replica label only later.
+func TestDeletionBeforeReplicaLabelChange(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now().AddDate(0, 0, 40)}
+	env.uploadSeries(0, 12, "util/a")
+	env.uploadSeries(0, 24, "util/b")
+	env.c = env.newCompactor(env.now)
+	env.advance()
+	env.deleteTeamAfter(15*24*time.Hour, "b", 0, 24, env.now)
+	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	for range 3 {
+		env.advance()
+	}
+	require.EqualValues(t, 720, env.dailyBlock("team").Samples)
+}
+
+// A tombstone stays active for as long as an ingester may have samples that it masks.
+func TestTombstoneWaitsForIngesters(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+	env.uploadSeries(0, 24, "util/home")
+	env.c = env.newCompactor(env.now)
+	env.c.checkIngesters = func(context.Context, string, int64) error { return errors.New("unreachable") }
+	env.deleteTeam("guests", 0, 24, env.now)
+	env.advance()
+	require.Equal(t, 1, env.countTombstones())
+
+	uploaded := false
+	env.c.checkIngesters = func(context.Context, string, int64) error {
+		if !uploaded { // The ingester's last upload comes after the compactor's listing.
+			env.uploadSeries(0, 24, "util/guests")
+		}
+		uploaded = true
+		return nil
+	}
+	env.advance()
+	env.advance()
+	require.Zero(t, env.countTombstones())
+	require.Equal(t, []string{"util/home"}, env.seriesIn(env.liveBlocks()))
+}
+
+// A monthly block has one run of rows per series, which also spans the days on which the series has no samples.
+func TestDeletionAcrossGapDay(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
+	env.c, env.startHour = env.newCompactor(env.now), (month.From-testDay.UnixMilli())/hour
+	env.uploadSeries(int(env.startHour), 48, "util/home", "util/guests")
+	env.uploadSeries(int(env.startHour)+48, 24, "util/home")
+	env.uploadSeries(int(env.startHour)+72, 24, "util/home", "util/guests")
+	env.advance()
+	env.deleteTeam("guests", env.startHour+24, env.startHour+72, env.now)
+	env.advance()
+	require.Zero(t, env.countTombstones())
+	require.Equal(t, 6., env.seriesDays())
+}
+
+// A day that is held back because of late samples does not delay deletions on the other days of its month.
+func TestDeletionBesideHeldDay(t *testing.T) {
+	env := newMonthEnv(t, `{team="guests"} raw 1d, 1h forever`)
+	env.uploadSeries(int(env.startHour), 11, "util/guests")
+	env.deleteTeam("secret", env.startHour+24, env.startHour+48, env.now)
+	env.advance()
+	require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.heldDays))
+	require.Zero(t, env.countTombstones())
+	require.Equal(t, 5., env.seriesDays())
 }

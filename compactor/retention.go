@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
@@ -17,11 +18,10 @@ type rewriteJob struct {
 	forRetention    bool // False for a purge.
 }
 
-func (j rewriteJob) key() string      { return "retention/" + j.original.Name() }
+func (j rewriteJob) key() string      { return fmt.Sprintf("retention/%s/%d", j.original.Name(), j.From) }
 func (j rewriteJob) describe() string { return "rewrite block " + j.original.Name() }
-func (j rewriteJob) diskBytes() int64 { return 2 * j.Bytes() }
 
-func (j rewriteJob) run(ctx context.Context, c *Compactor, t *tenantView, dir string) error {
+func (j rewriteJob) run(ctx context.Context, c *Compactor, t *tenantView, w *workspace) error {
 	if j.forRetention { // Verify the coarser resolutions first, since they will be all that remains of the dropped data.
 		coarser := slices.DeleteFunc(retainedDownsampled(t.downsampled, j.ReplicaLabels), func(m *block.Manifest) bool {
 			return m.Resolution <= j.Resolution
@@ -30,17 +30,14 @@ func (j rewriteJob) run(ctx context.Context, c *Compactor, t *tenantView, dir st
 			return err
 		}
 	}
-	inputs, err := c.download(ctx, t.name, dir, []*block.Manifest{j.Manifest}, newDirReader(dir))
-	if err != nil {
-		return err
-	}
-	_, err = c.buildAndUpload(ctx, t.name, dir, func() (*block.Manifest, error) {
+	inputs := w.open(j.Manifest)
+	_, err := w.upload(ctx, func(out build.Output) (*block.Manifest, error) {
 		if j.Resolution > 0 {
-			return build.RewriteDownsampled(ctx, dir, inputs...)
+			return build.RewriteDownsampled(ctx, out, inputs...)
 		}
-		return build.Write(ctx, dir, build.Input{
+		return build.Write(ctx, out, build.Input{
 			From: j.From, To: j.To, Blocks: inputs, Sources: j.Sources,
-			KeepReplicaLabels: j.SingleReplicaLabels, Now: c.now().UnixMilli(),
+			KeepReplicaLabels: j.SingleReplicaLabels, TenantReplicaLabels: t.replicaLabels, Now: c.now().UnixMilli(),
 		})
 	})
 	return err
@@ -49,10 +46,10 @@ func (j rewriteJob) run(ctx context.Context, c *Compactor, t *tenantView, dir st
 // planRetention returns a job for each block with data that expired at least retention.GracePeriod ago. If the rules
 // have changed, it instead records them in the bucket, and nothing is deleted until another grace period has passed.
 func (c *Compactor) planRetention(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
-	rules, now := c.retention.ForTenant(t.name), c.now()
-	if len(rules) == 0 {
-		return nil, nil
-	}
+	rules, now := c.retention.For(t.name), c.now()
+	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, now)
+	downsampled := t.queryableDownsampled()
+	c.reportUnevaluable(t, rules.Unevaluable(slices.Concat(raw, downsampled)))
 	since, recorded, err := retention.ActiveSince(ctx, c.bucket, t.name, rules)
 	if err != nil {
 		return nil, fmt.Errorf("read recorded retention rules: %w", err)
@@ -62,11 +59,17 @@ func (c *Compactor) planRetention(ctx context.Context, t *tenantView) (jobs []re
 			return nil, nil
 		}
 		c.log.Info("retention rules changed",
-			"tenant", t.name, "rules", rules.Strings(), "grace_period", retention.GracePeriod)
+			"tenant", t.name, "rules", strings.Join(rules.Strings(), "; "), "grace_period", retention.GracePeriod)
 		return nil, retention.Record(ctx, c.bucket, t.name, rules, now)
 	}
-	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, now)
-	downsampled := t.queryableDownsampled()
+	if len(rules) == 0 {
+		return nil, nil
+	}
+	// Raw samples are deleted only once their day is compacted, so that a series never loses just some of them.
+	raw = slices.DeleteFunc(raw, func(m *block.Manifest) bool {
+		day := c.cfg.blockRanges.Day(m.From)
+		return m.TimeRange() != day || !m.SupersedesAll(t.raw.Live)
+	})
 	for _, m := range slices.Concat(raw, downsampled) {
 		if deletable := rules.Deletable(m, downsampled, since, now); m.AffectedBy(deletable) {
 			view := m.WithoutTombstones().Without(deletable) // Tombstones are purged separately.
@@ -74,4 +77,17 @@ func (c *Compactor) planRetention(ctx context.Context, t *tenantView) (jobs []re
 		}
 	}
 	return jobs, nil
+}
+
+// reportUnevaluable logs the rules that cannot be evaluated, whenever the number of affected blocks changes.
+func (c *Compactor) reportUnevaluable(t *tenantView, rules []retention.Unevaluable) {
+	blocks := 0
+	for _, u := range rules {
+		blocks += u.Blocks
+	}
+	for i := 0; i < len(rules) && blocks != t.state.unevaluable; i++ {
+		c.log.Warn("cannot evaluate retention rule, keeping all series that it might match",
+			"tenant", t.name, "err", rules[i])
+	}
+	t.state.unevaluable = blocks
 }

@@ -75,7 +75,7 @@ func TestRetention(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadSeries(0, 24, "debug/home", "util/home", "util/guests")
 	c := env.newCompactor(afterWait)
-	c.retention = rules
+	c.retention = retention.Fixed(rules)
 	end := testDay.Add(24 * time.Hour)
 	compactAfter := func(days int) { env.compactAt(c, end.Add(time.Duration(days)*24*time.Hour+time.Hour)) }
 	res5m, res1h := 5*time.Minute, time.Hour
@@ -113,4 +113,17 @@ func TestRetention(t *testing.T) {
 	}, env.seriesByResolution())
 	compactAfter(2*365 + 9)
 	require.LessOrEqual(t, env.countRawObjects(), 3, "superseded blocks must be deleted")
+}
+
+func TestRemovingAllRulesRestartsGracePeriod(t *testing.T) {
+	rules, err := retention.Parse([]string{`{} raw 1d`})
+	require.NoError(t, err)
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadSeries(0, 24, "util/home")
+	for i, rules := range []retention.Rules{rules, nil, rules} {
+		c := env.newCompactor(afterWait)
+		c.retention = retention.Fixed(rules)
+		env.compactAt(c, afterWait.AddDate(0, 0, 10*i))
+	}
+	require.Len(t, env.seriesIn(env.liveBlocks()), 1)
 }

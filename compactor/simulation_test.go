@@ -384,6 +384,7 @@ func TestNoDataLossUnderFaults(t *testing.T) {
 func (sim *simulation) startCompactor() *Compactor {
 	c := sim.newCompactor(sim.now)
 	c.replicaLabels = func(string) []string { return []string{"replica"} }
+	c.id = fmt.Sprint(sim.rng.Uint64())
 	sim.logf("compactor %p: restarted", c)
 	return c
 }

@@ -19,4 +19,5 @@ USER 65532:65532
 EXPOSE 9433
 VOLUME /var/lib/varve
 ENTRYPOINT ["/usr/bin/varve"]
+# Varve refuses to start until an --auth flag says whom to admit. See deploy/README.md.
 CMD ["--web.listen-address=:9433", "--storage.path=/var/lib/varve"]

@@ -12,7 +12,10 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile
-    command: [--web.listen-address=:9433, --storage.path=/var/lib/varve]
+    command:
+      - --web.listen-address=:9433
+      - --auth.anonymous-scopes=read,write,metrics # Only this stack and the host can reach the port.
+      - --storage.path=/var/lib/varve
     ports: ["127.0.0.1:9433:9433"]
     volumes: [varve-data:/var/lib/varve]
     stop_grace_period: 2m # Time to finish in-flight requests and close the TSDB.

@@ -84,6 +84,9 @@ func TestYAMLFilesParse(t *testing.T) {
 		if err != nil || e.IsDir() || filepath.Ext(path) != ".yaml" && filepath.Ext(path) != ".yml" {
 			return err
 		}
+		if e.Name() == "credentials.yaml" { // It has only comments. A test in cmd/varve validates it.
+			return nil
+		}
 		n++
 		var doc map[string]any
 		decodeYAML(t, path, &doc)

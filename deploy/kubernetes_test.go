@@ -1,14 +1,18 @@
 package deploy_test
 
 import (
+	"cmp"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
 	policyv1 "k8s.io/api/policy/v1"
 	"sigs.k8s.io/yaml"
 )
@@ -33,8 +37,11 @@ type kustomization struct {
 }
 
 type generator struct {
-	Name  string   `json:"name"`
-	Files []string `json:"files"`
+	Name    string   `json:"name"`
+	Files   []string `json:"files"`
+	Options struct {
+		DisableNameSuffixHash bool `json:"disableNameSuffixHash"`
+	} `json:"options"`
 }
 
 // decodeObject strictly decodes a file in deploy/kubernetes. Unknown fields are errors.
@@ -52,6 +59,7 @@ func TestKubernetes(t *testing.T) {
 	pods := map[string]corev1.PodTemplateSpec{} // Keyed by component.
 	claims := map[string][]corev1.PersistentVolumeClaim{}
 	var services []corev1.Service
+	var policy networkingv1.NetworkPolicy
 	for _, file := range k.Resources {
 		var kind struct{ Kind string }
 		if err := yaml.Unmarshal(readFile(t, filepath.Join("kubernetes", file)), &kind); err != nil {
@@ -72,6 +80,8 @@ func TestKubernetes(t *testing.T) {
 			decodeObject(t, file, &s)
 			pods[componentOf(s.Spec.Selector.MatchLabels)] = s.Spec.Template
 			claims[componentOf(s.Spec.Selector.MatchLabels)] = s.Spec.VolumeClaimTemplates
+		case "NetworkPolicy":
+			decodeObject(t, file, &policy)
 		case "PodDisruptionBudget":
 			var p policyv1.PodDisruptionBudget
 			decodeObject(t, file, &p)
@@ -89,6 +99,7 @@ func TestKubernetes(t *testing.T) {
 	for component, pod := range pods {
 		checkPod(t, k, component, pod, claims[component])
 		checkRestricted(t, component, pod.Spec, user)
+		checkClosed(t, component, pod.Spec, k.Labels[0].Pairs, policy.Spec)
 	}
 	for _, s := range services {
 		component, hasComponent := s.Spec.Selector["app.kubernetes.io/component"]
@@ -103,6 +114,37 @@ func TestKubernetes(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+// checkClosed checks that a pod with the given labels has the cluster secret, and that the network policy opens its
+// HTTP port to everyone and its other ports only to members.
+func checkClosed(
+	t *testing.T, component string, pod corev1.PodSpec, labels map[string]string, policy networkingv1.NetworkPolicySpec,
+) {
+	t.Helper()
+	config := string(readFile(t, filepath.Join("kubernetes", "varve.yaml")))
+	if !slices.ContainsFunc(pod.Containers[0].VolumeMounts, func(m corev1.VolumeMount) bool {
+		return strings.Contains(config, "secret-file: "+m.MountPath+"/cluster-secret\n")
+	}) {
+		t.Errorf("%s: the cluster secret is not mounted", component)
+	}
+	members := policy.PodSelector
+	require.Equal(t, labels, members.MatchLabels)
+	for _, port := range pod.Containers[0].Ports {
+		want := [][]networkingv1.NetworkPolicyPeer{{{PodSelector: &members}}}
+		if port.Name == "http" {
+			want[0] = nil
+		}
+		var got [][]networkingv1.NetworkPolicyPeer
+		for _, rule := range policy.Ingress {
+			if len(rule.Ports) == 0 || slices.ContainsFunc(rule.Ports, func(p networkingv1.NetworkPolicyPort) bool {
+				return p.Port.IntVal == port.ContainerPort && *p.Protocol == cmp.Or(port.Protocol, corev1.ProtocolTCP)
+			}) {
+				got = append(got, rule.From)
+			}
+		}
+		require.Equal(t, want, got, "%s: sources of port %s", component, port.Name)
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -23,7 +24,7 @@ type labelCache struct {
 	hash      func([]byte) uint64
 	shards    []cacheShard
 	fragments fragmentTable
-	budget    *cacheBudget
+	budget    cacheBudget
 	unused    unusedRefs
 }
 
@@ -67,7 +68,7 @@ func (u *unusedRefs) close() {
 type cacheEntry struct {
 	name         *fragment     // The __name__ label field. Empty if there is none.
 	rest         *fragment     // All other label fields.
-	nonCanonical *nonCanonical // Nil if the raw labels are valid and canonical (sorted, without empty values).
+	nonCanonical *nonCanonical // Nil if the raw labels are valid, canonical (sorted, no empty values) and not relabeled.
 
 	next  atomic.Pointer[cacheEntry] // The entry that followed this one last time.
 	flags atomic.Uint32
@@ -89,10 +90,12 @@ const (
 func (e *cacheEntry) evicted() bool { return e.flags.Load()&flagEvicted != 0 }
 func (e *cacheEntry) markEvicted()  { e.flags.Or(flagEvicted) }
 
-// nonCanonical describes raw labels that cannot be stored as they are. Exactly one field is set.
+// nonCanonical describes raw labels that cannot be stored as they are. Either invalid or labels is set, except
+// in dropped.
 type nonCanonical struct {
 	invalid *validationError
-	labels  series.LabelBytes // The canonical form.
+	labels  series.LabelBytes // The canonical form, after relabeling.
+	origin  uint64            // See series.Entry.Origin.
 }
 
 // cacheShard is an open-addressing hash table with linear probing and CLOCK eviction: a hand cycles through the table
@@ -107,29 +110,14 @@ type cacheShard struct {
 	maxEntries int
 }
 
-// cacheBudget limits the size of one cache in bytes. Its parent limits the caches of all tenants together. When either
-// is exceeded, an insert evicts entries from its own shard. If that is not enough, the new entry is not cached.
+// cacheBudget is one cache's part of the bytes of all tenants' caches. When it is exceeded, an insert evicts entries
+// from its own shard. If that is not enough, the new entry is not cached.
 type cacheBudget struct {
-	used   atomic.Int64
-	max    int64
-	parent *cacheBudget
+	*fair.Account
+	max int64 // For all caches together.
 }
 
-func (b *cacheBudget) add(n int64) {
-	for ; b != nil; b = b.parent {
-		b.used.Add(n)
-	}
-}
-
-// exceeded reports whether b or its parent is over its limit.
-func (b *cacheBudget) exceeded() bool {
-	for ; b != nil; b = b.parent {
-		if b.used.Load() > b.max {
-			return true
-		}
-	}
-	return false
-}
+func (b cacheBudget) exceeded() bool { return !b.Allows(0, b.max) }
 
 const (
 	cacheShards = 32
@@ -146,7 +134,8 @@ func newLabelCache(maxEntries int, maxBytes int64, hash func([]byte) uint64) *la
 	if maxEntries < minShardedEntries {
 		n = 1
 	}
-	c := &labelCache{hash: hash, shards: make([]cacheShard, n), budget: &cacheBudget{max: maxBytes}}
+	c := &labelCache{hash: hash, shards: make([]cacheShard, n)}
+	c.budget = cacheBudget{new(fair.Quota).Open(fair.Client{}), maxBytes}
 	for i := range c.shards {
 		c.shards[i].maxEntries = max(1, maxEntries/n)
 	}
@@ -156,6 +145,7 @@ func newLabelCache(maxEntries int, maxBytes int64, hash func([]byte) uint64) *la
 // close empties the cache and releases its budget. In-flight requests may continue to use it, but their inserts are not
 // stored.
 func (c *labelCache) close() {
+	defer c.budget.Close()
 	c.unused.close()
 	for i := range c.shards {
 		s := &c.shards[i]
@@ -240,7 +230,7 @@ func (e *cacheEntry) validationError() *validationError {
 // size returns the entry's size in bytes, excluding its shared fragments.
 func (e *cacheEntry) size() int64 {
 	n := int64(entryOverhead)
-	if x := e.nonCanonical; x != nil {
+	if x := e.nonCanonical; x != nil && x != dropped {
 		n += int64(len(x.labels)) + 48
 		if x.invalid != nil {
 			n += int64(len(x.invalid.message)) + 48
@@ -261,17 +251,11 @@ func (c *labelCache) find(h uint64, raw []byte) *cacheEntry {
 	return e
 }
 
-// insert caches a copy of raw, which must be well-formed protobuf, with its canonical labels or its validation error.
+// insert caches a copy of raw, which must be well-formed protobuf, with the result of resolving it.
 // It returns the new entry, or the existing one if another request inserted it first. An entry that does not fit is
 // marked as evicted, but remains usable by the calling request.
-func (c *labelCache) insert(h uint64, raw []byte, labels series.LabelBytes, v *validationError) *cacheEntry {
-	e := &cacheEntry{hash: h}
-	switch {
-	case v != nil:
-		e.nonCanonical = &nonCanonical{invalid: v}
-	case !bytes.Equal(labels, raw):
-		e.nonCanonical = &nonCanonical{labels: bytes.Clone(labels)}
-	}
+func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
+	e := &cacheEntry{hash: h, nonCanonical: x}
 	e.name, e.rest = splitLabels(raw)
 	s := c.shard(h)
 	if len(raw) > maxCachedLabelBytes {
@@ -301,7 +285,7 @@ func (c *labelCache) size() (entries int, bytes int64) {
 		entries += s.n
 		s.mu.Unlock()
 	}
-	return entries, c.budget.used.Load()
+	return entries, c.budget.Used()
 }
 
 func (s *cacheShard) find(h uint64, raw []byte) *cacheEntry {
@@ -364,10 +348,10 @@ func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
 	}
 	var shared int64
 	e.name, e.rest, shared = c.fragments.intern(c.hash, e.name, e.rest)
-	c.budget.add(shared + e.size())
+	c.budget.Add(shared + e.size())
 	for c.budget.exceeded() {
 		if s.n == 0 {
-			c.budget.add(-e.size() - c.fragments.release(e.name, e.rest))
+			c.budget.Add(-e.size() - c.fragments.release(e.name, e.rest))
 			return false
 		}
 		c.evict(s)
@@ -389,7 +373,7 @@ func (c *labelCache) evict(s *cacheShard) {
 			continue
 		}
 		s.remove(s.hand)
-		c.budget.add(-e.size() - c.fragments.release(e.name, e.rest))
+		c.budget.Add(-e.size() - c.fragments.release(e.name, e.rest))
 		// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted entries alive.
 		e.markEvicted()
 		e.next.Store(nil)

@@ -34,7 +34,7 @@ func (c *labelCache) lookupAll(keys []series.LabelBytes) (hits int) {
 		if e == nil {
 			h := c.hash(k)
 			if e = c.find(h, k); e == nil {
-				e = c.insert(h, k, k, nil)
+				e = c.insert(h, k, nil)
 				hits--
 			}
 			link(last, e)
@@ -92,8 +92,20 @@ func TestCacheByteLimit(t *testing.T) {
 		t.Errorf("got size %d, want %d", size, total)
 	}
 	huge := rawLabels("__name__", string(make([]byte, maxCachedLabelBytes)))
-	if e := c.insert(1, huge, huge, nil); !e.evicted() || c.find(1, huge) != nil {
+	if e := c.insert(1, huge, nil); !e.evicted() || c.find(1, huge) != nil {
 		t.Error("oversized label set was cached")
+	}
+}
+
+func TestFullCacheAdmitsOtherTenants(t *testing.T) {
+	const limit = 1 << 20
+	d := newTestDistributor(t, nopAppender{}, func(c *Config) { c.CacheBytes = limit })
+	flood, other := d.tenants.get("a", testNow).cache, d.tenants.get("b", testNow).cache
+	flood.lookupAll(makeKeys("k", 0, 20_000))
+	other.lookupAll(makeKeys("k", 0, 500))
+	flood.lookupAll(makeKeys("k", 20_000, 40_000))
+	if n, _ := other.size(); n != 500 || d.cacheBytes.Used() > limit {
+		t.Errorf("got %d entries and %d bytes in all, want 500 and at most %d", n, d.cacheBytes.Used(), limit)
 	}
 }
 
@@ -118,10 +130,10 @@ func (c *labelCache) actualBytes() int64 {
 func TestCacheEviction(t *testing.T) {
 	c := newLabelCache(2, 1<<20, func([]byte) uint64 { return 1 })
 	a, b, d := rawLabels("__name__", "a"), rawLabels("__name__", "b"), rawLabels("__name__", "d")
-	ea := c.insert(1, a, a, nil)
-	eb := c.insert(1, b, b, nil)
+	ea := c.insert(1, a, nil)
+	eb := c.insert(1, b, nil)
 	link(ea, eb)
-	ed := c.insert(1, d, d, nil) // Evicts a or b.
+	ed := c.insert(1, d, nil) // Evicts a or b.
 	evicted, kept := ea, eb
 	if eb.evicted() {
 		evicted, kept = eb, ea
@@ -162,7 +174,7 @@ func TestCacheMatchesModel(t *testing.T) {
 				e = c.find(c.hash(k), k)
 			}
 			if e == nil {
-				e = c.insert(c.hash(k), k, k, nil)
+				e = c.insert(c.hash(k), k, nil)
 				model[string(k)] = e
 			}
 			if got := e.appendRaw(nil); string(got) != string(k) || model[string(k)] != e {
@@ -191,7 +203,7 @@ func TestCacheMatchesModel(t *testing.T) {
 func TestCacheRefIsAtomic(t *testing.T) {
 	c := newLabelCache(10, 1<<20, seededHash())
 	k := rawLabels("__name__", "m")
-	e := c.insert(c.hash(k), k, k, nil)
+	e := c.insert(c.hash(k), k, nil)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -259,7 +271,7 @@ func BenchmarkCacheInsert(b *testing.B) {
 	i := 0
 	for b.Loop() {
 		k := keys[i%len(keys)]
-		c.insert(c.hash(k), k, k, nil)
+		c.insert(c.hash(k), k, nil)
 		i++
 	}
 }

@@ -5,15 +5,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Config configures a Distributor. Start from DefaultConfig.
 type Config struct {
-	// DefaultTenant is the tenant of requests without an X-Scope-OrgID header. If empty, the header is required.
-	DefaultTenant string
-
 	// MaxBodyBytes limits the compressed size of a request body.
 	MaxBodyBytes int
 	// MaxDecodedBytes limits the decompressed size of a request body. A snappy body that declares a larger size is
@@ -23,7 +20,7 @@ type Config struct {
 	// multiple of MaxDecodedBytes, because small protobuf messages take much more space in memory than on the wire.
 	MaxRequestBytes int
 	// MaxInflightBytes limits the total memory of all in-flight requests. A request that would exceed it fails
-	// immediately with 503.
+	// immediately with 503, unless its tenant holds less than its share; see fair.Quota.
 	MaxInflightBytes int64
 
 	// MaxLabelNamesPerSeries limits the number of labels, including the metric name. DCGM exporter series on
@@ -36,11 +33,10 @@ type Config struct {
 	// CreationGracePeriod is how far a timestamp may be ahead of the local clock.
 	CreationGracePeriod time.Duration
 
-	// IngestionRate is the per-tenant limit in samples per second, or 0 for no limit. IngestionBurstSize is the burst
-	// size in samples. Both are cluster-wide; see Distributor.SetInstanceCount. A request is admitted in full as long
-	// as the tenant has any tokens left, so requests larger than the burst size can succeed.
-	IngestionRate      float64
-	IngestionBurstSize int
+	// Limits supplies each tenant's relabeling rules and ingestion rate. The rate and burst size are cluster-wide; see
+	// Distributor.SetInstanceCount. A request is admitted in full as long as the tenant has any tokens left, so requests
+	// larger than the burst size can succeed.
+	Limits limits.Func
 
 	// RetrySeriesLimit responds with 429 instead of 400 when the tenant's series limit is reached, so that senders can
 	// retry until an operator raises the limit.
@@ -48,6 +44,9 @@ type Config struct {
 
 	// Exemplars enables exemplar storage. If false, exemplars are dropped and counted.
 	Exemplars bool
+
+	// DivertOutOfRange stores out-of-range GPU readings in separate series; see package outofrange.
+	DivertOutOfRange bool
 
 	// CacheBytes limits the total size of all tenants' label caches.
 	CacheBytes int64
@@ -68,7 +67,6 @@ type Config struct {
 // DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	return Config{
-		DefaultTenant:          tenant.Default,
 		MaxBodyBytes:           16 << 20,
 		MaxDecodedBytes:        32 << 20,
 		MaxRequestBytes:        256 << 20,
@@ -78,6 +76,7 @@ func DefaultConfig() Config {
 		MaxLabelValueLength:    8 << 10,
 		CreationGracePeriod:    10 * time.Minute,
 		Exemplars:              true,
+		DivertOutOfRange:       true,
 		CacheBytes:             1 << 30,
 		MaxTenants:             10_000,
 		PromoteResourceAttributes: []string{
@@ -92,11 +91,6 @@ func DefaultConfig() Config {
 
 // Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
-	if c.DefaultTenant != "" {
-		if err := tenant.Validate(c.DefaultTenant); err != nil {
-			return err
-		}
-	}
 	for _, f := range []struct {
 		name  string
 		value int64
@@ -128,10 +122,6 @@ func (c Config) Validate() error {
 		return configError("max in-flight bytes (%d) is below the %d bytes that one request can use "+
 			"with max body bytes %d and max decoded bytes %d",
 			c.MaxInflightBytes, c.maxRequestMemory(), c.MaxBodyBytes, c.MaxDecodedBytes)
-	case c.IngestionRate < 0:
-		return configError("ingestion rate must not be negative, got %g", c.IngestionRate)
-	case c.IngestionRate > 0 && c.IngestionBurstSize < 1:
-		return configError("ingestion burst size must be positive when a rate is set, got %d", c.IngestionBurstSize)
 	case slices.Contains(c.PromoteResourceAttributes, ""):
 		return configError("promoted resource attribute names must not be empty")
 	}

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
 func TestStallDeadline(t *testing.T) {
@@ -60,8 +62,34 @@ func TestStalledBodyReleasesMemory(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, 503, resp.StatusCode)
 		require.Contains(t, string(text), "timed out after 999 bytes (stall timeout 200ms")
-		require.Eventually(t, func() bool { return srv.inflight.used.Load() == 0 }, time.Minute, time.Millisecond)
+		require.Eventually(t, func() bool { return srv.inflight.Used() == 0 }, time.Minute, time.Millisecond)
 	}
+}
+
+// One tenant holds all in-flight memory with bodies that it does not finish.
+func TestUnfinishedBodiesDoNotBlockOtherTenants(t *testing.T) {
+	const limit = 16 * maxRead
+	srv := newTestServer(t, func(c *Config) { c.bodyStallTimeout = time.Hour })
+	srv.cfg.MaxInflightBytes = limit // Too low to be valid.
+	var conns []net.Conn
+	for range limit / maxRead {
+		conn, err := net.Dial("tcp", srv.server.Listener.Addr().String())
+		require.NoError(t, err)
+		defer conn.Close()
+		conns = append(conns, conn)
+		_, err = fmt.Fprint(conn, "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n")
+		require.NoError(t, err)
+	}
+	require.Eventually(t, func() bool { return srv.inflight.Used() == limit }, time.Minute, time.Millisecond)
+	e := remotewrite.NewEncoder(v1)
+	addSample(e, 1, "__name__", "x")
+	body := e.Snappy()
+	require.Equal(t, 503, srv.post(v1, body).code)
+	want204(t, srv.post(v1, body, "X-Scope-OrgID", "other"))
+	for _, conn := range conns {
+		conn.Close()
+	}
+	require.Eventually(t, func() bool { return srv.inflight.Used() == 0 }, time.Minute, time.Millisecond)
 }
 
 // deadlineRecorder is a ResponseWriter that records its read deadline.

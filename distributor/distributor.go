@@ -9,7 +9,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/semaphore"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -42,22 +45,24 @@ type Forgetter interface {
 
 // Distributor serves write requests. It is safe for concurrent use. Each request goes through these stages:
 //
-//	admit -> read and decompress -> parse -> look up labels and validate -> Appender
+//	admit -> read and decompress -> parse -> look up labels, or relabel and validate them -> Appender
 type Distributor struct {
-	cfg         Config
-	appender    Appender
-	admitter    Admitter  // Nil unless appender implements it.
-	forgetter   Forgetter // Nil unless appender implements it.
-	now         func() time.Time
-	hash        func([]byte) uint64 // For the label caches.
-	instances   func() int          // See SetInstanceCount.
-	logger      *slog.Logger
-	metrics     *metrics
-	tenants     tenants
-	inflight    inflightBytes
-	cacheBudget cacheBudget // Shared by all label caches.
-	requests    sync.Pool   // Of *request.
-	otlp        otlpDecoder
+	cfg        Config
+	appender   Appender
+	admitter   Admitter  // Nil unless appender implements it.
+	forgetter  Forgetter // Nil unless appender implements it.
+	now        func() time.Time
+	hash       func([]byte) uint64   // For the label caches.
+	instances  func() int            // See SetInstanceCount.
+	bucket     objstore.BucketReader // See SetBucket. May be nil.
+	logger     *slog.Logger
+	metrics    *metrics
+	tenants    tenants
+	inflight   fair.Quota      // Bytes of all in-flight requests.
+	cacheBytes fair.Quota      // Of all label caches.
+	scheduler  *fair.Scheduler // See SetScheduler. May be nil.
+	requests   sync.Pool       // Of *request.
+	otlp       otlpDecoder
 }
 
 // New returns a Distributor that passes valid data to app. The clock now is used to validate timestamps and to enforce
@@ -70,19 +75,18 @@ func New(
 	}
 	seed := maphash.MakeSeed() // Random, so that clients cannot craft colliding label sets.
 	d := &Distributor{
-		cfg:         cfg,
-		appender:    app,
-		now:         now,
-		hash:        func(b []byte) uint64 { return maphash.Bytes(seed, b) },
-		instances:   func() int { return 1 },
-		logger:      logger,
-		inflight:    inflightBytes{max: cfg.MaxInflightBytes},
-		cacheBudget: cacheBudget{max: cfg.CacheBytes},
+		cfg:       cfg,
+		appender:  app,
+		now:       now,
+		hash:      func(b []byte) uint64 { return maphash.Bytes(seed, b) },
+		instances: func() int { return 1 },
+		logger:    logger,
 	}
 	d.admitter, _ = app.(Admitter)
 	d.forgetter, _ = app.(Forgetter)
 	d.tenants = tenants{
 		newState:  d.newTenantState,
+		limits:    cfg.Limits,
 		forgetter: d.forgetter,
 		max:       cfg.MaxTenants,
 		byName:    make(map[string]*tenantState),
@@ -96,14 +100,25 @@ func New(
 
 func (d *Distributor) newTenantState(name string) *tenantState {
 	cache := newLabelCache(d.cfg.cacheSeries, d.cfg.CacheBytes, d.hash)
-	cache.budget.parent = &d.cacheBudget
+	cache.budget.Account = d.cacheBytes.Open(fair.Client{Tenant: name})
 	cache.unused.enabled = d.forgetter != nil
 	return &tenantState{
-		name:     name,
-		limiter:  newRateLimiter(d.cfg.IngestionRate, d.cfg.IngestionBurstSize, d.instances),
-		cache:    cache,
-		metadata: &metadataCache{max: d.cfg.maxMetadataFamilies, maxNameLength: d.cfg.MaxLabelValueLength},
+		name:       name,
+		relabeling: d.cfg.Limits.For(name).Relabeling,
+		limiter:    &rateLimiter{tenant: name, limits: d.cfg.Limits, instances: d.instances},
+		usage:      &usage{},
+		cache:      cache,
+		tombstones: &tombstoneCache{loading: semaphore.NewWeighted(1)},
+		metadata:   &metadataCache{max: d.cfg.maxMetadataFamilies, maxNameLength: d.cfg.MaxLabelValueLength},
 	}
+}
+
+// Tenants returns the names of the tenants with recent writes.
+func (d *Distributor) Tenants() (names []string) {
+	for _, t := range d.tenants.all() {
+		names = append(names, t.name)
+	}
+	return names
 }
 
 // SetInstanceCount sets the function that returns the number of distributors in the cluster, including d. The ingestion
@@ -111,7 +126,10 @@ func (d *Distributor) newTenantState(name string) *tenantState {
 // every write and must not block.
 func (d *Distributor) SetInstanceCount(count func() int) { d.instances = count }
 
-// Register adds the remote write and OTLP endpoints to mux.
+// SetScheduler makes writes take turns with the work of other tenants. It must be called before the first write.
+func (d *Distributor) SetScheduler(s *fair.Scheduler) { d.scheduler = s }
+
+// Register adds the remote write and OTLP endpoints to mux. The context of a request must carry its tenant.
 func (d *Distributor) Register(mux *http.ServeMux) {
 	mux.HandleFunc("/api/v1/write", d.serveRemoteWrite)
 	mux.HandleFunc("/api/v1/push", d.serveRemoteWrite)

@@ -22,8 +22,10 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/auth/authtest"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Prometheus logs an error for every response that reports less data than it sent. Exemplars dropped by policy are
@@ -86,7 +88,7 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 			require.NoError(t, err)
 			mux := http.NewServeMux()
 			d.Register(mux)
-			server := httptest.NewServer(mux)
+			server := httptest.NewServer(authtest.Open(tenant.Default, mux))
 			defer server.Close()
 			address, err := url.Parse(server.URL + "/api/v1/write")
 			require.NoError(t, err)

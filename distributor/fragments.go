@@ -7,6 +7,7 @@ import (
 
 	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
@@ -16,6 +17,8 @@ type fragment struct {
 	raw        []byte
 	nameOffset int    // Offset in raw from which the __name__ field was cut. Unused in name fragments.
 	id         uint32 // Key in symbolCache. Zero until the fragment is interned.
+
+	valueRange *outofrange.Range // Only in name fragments. Nil if the metric has none.
 
 	// Only in name fragments: the two metadata values most recently seen with this metric name. Two are needed because
 	// during an exporter rollout, the same metric arrives with the old and the new help text.
@@ -39,18 +42,20 @@ func (f *fragment) cacheFamily(fam *family) {
 // splitLabels copies well-formed raw labels into two fragments: the first __name__ field and the rest.
 func splitLabels(raw []byte) (name, rest *fragment) {
 	from, to := len(raw), len(raw)
+	var valueRange *outofrange.Range
 	for left := raw; len(left) > 0; {
-		n, _, next, err := remotewrite.NextLabel(left)
+		n, value, next, err := remotewrite.NextLabel(left)
 		if err != nil {
 			break // Unreachable: raw has already been parsed.
 		}
 		if string(n) == model.MetricNameLabel {
 			from, to = len(raw)-len(left), len(raw)-len(next)
+			valueRange = outofrange.ForMetric(string(value))
 			break
 		}
 		left = next
 	}
-	name = &fragment{raw: bytes.Clone(raw[from:to])}
+	name = &fragment{raw: bytes.Clone(raw[from:to]), valueRange: valueRange}
 	rest = &fragment{nameOffset: from, raw: append(bytes.Clone(raw[:from]), raw[to:]...)}
 	return name, rest
 }

@@ -18,8 +18,11 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/pkg/auth/authtest"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // testNow is the initial time of the fake clock.
@@ -170,10 +173,10 @@ func newTestServer(t testing.TB, configure func(*Config)) *testServer {
 	}
 	mux := http.NewServeMux()
 	s.Register(mux)
-	s.server = httptest.NewServer(mux)
+	s.server = httptest.NewServer(authtest.Open(tenant.Default, mux))
 	t.Cleanup(func() {
 		s.server.Close()
-		if used := s.inflight.used.Load(); used != 0 {
+		if used := s.inflight.Used(); used != 0 {
 			t.Errorf("got %d in-flight bytes after the test, want 0", used)
 		}
 		if n := testutil.ToFloat64(s.metrics.unaccounted); n != 0 {
@@ -214,6 +217,8 @@ func (d *Distributor) push(
 	req := d.getRequest()
 	defer d.putRequest(req)
 	t := d.tenants.get(tenant, d.now())
+	req.memory = d.reserve(fair.Writer(ctx, tenant))
+	req.setTombstones(d.activeTombstones(t, req.now))
 	if err := d.scan(t, req, p, body); err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package distributor
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -12,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -77,7 +79,8 @@ func (d *Distributor) handleRemoteWrite(
 	if err != nil {
 		return p, err
 	}
-	if req.body, err = d.readBody(w, r, req); err != nil {
+	ctx, err := d.receive(w, r, t, req)
+	if err != nil {
 		return p, err
 	}
 	if err := d.decompress(req); err != nil {
@@ -86,13 +89,13 @@ func (d *Distributor) handleRemoteWrite(
 	if err := d.scan(t, req, p, req.decoded); err != nil {
 		return p, err
 	}
-	return p, d.commit(r.Context(), t, req, res)
+	return p, d.commit(ctx, t, req, res)
 }
 
 // admit returns the state of the request's tenant. It fails, before the body is read, if the appender is unavailable or
 // the tenant is rate-limited.
 func (d *Distributor) admit(r *http.Request) (*tenantState, error) {
-	name, err := tenant.FromRequest(r, d.cfg.DefaultTenant)
+	name, err := tenant.FromContext(r.Context())
 	if err != nil {
 		return nil, err
 	}
@@ -104,6 +107,7 @@ func (d *Distributor) admit(r *http.Request) (*tenantState, error) {
 	now := d.now()
 	t := d.tenants.get(name, now)
 	if wait := t.limiter.retryAfter(now); wait > 0 {
+		t.usage.rateLimited.Add(1)
 		err := series.Errorf(series.Limited, "tenant %s exceeded the ingestion rate limit of %s, retry in %s",
 			name, t.limiter, wait)
 		return nil, &rateLimitError{wait, err}
@@ -141,14 +145,51 @@ func unsupportedMedia(header, got, want string) error {
 	return series.Errorf(series.Invalid, "%w: %s is %.80q, expected %s", errUnsupportedMedia, header, got, want)
 }
 
+// receive reads the body, and then waits for the tenant's turn. The returned context carries req.task.
+func (d *Distributor) receive(
+	w http.ResponseWriter, r *http.Request, t *tenantState, req *request,
+) (ctx context.Context, err error) {
+	client := fair.Writer(r.Context(), t.name)
+	req.memory = d.reserve(client)
+	if req.body, err = d.readBody(w, r, client, req); err != nil {
+		return nil, err
+	}
+	req.setTombstones(d.activeTombstones(t, req.now)) // This can wait for the bucket, so it precedes the turn.
+	ctx, req.task = d.scheduler.Begin(r.Context(), client)
+	if err := fair.Yield(ctx); err != nil {
+		return nil, series.Errorf(series.Unavailable, "wait for a processor: %w", err)
+	}
+	return ctx, nil
+}
+
 // readBody reads the compressed body, up to MaxBodyBytes, reusing req's buffer.
-func (d *Distributor) readBody(w http.ResponseWriter, r *http.Request, req *request) ([]byte, error) {
+func (d *Distributor) readBody(w http.ResponseWriter, r *http.Request, c fair.Client, req *request) ([]byte, error) {
 	if r.ContentLength > int64(d.cfg.MaxBodyBytes) {
 		return req.body, tooLarge(r.ContentLength, d.cfg.MaxBodyBytes)
 	}
 	hint := max(int(r.ContentLength), 0)
-	body := newDeadlineReader(w, r, d.cfg.bodyStallTimeout)
+	var body io.Reader = newDeadlineReader(w, r, d.cfg.bodyStallTimeout)
+	if hint == 0 || hint > maxUnpacedBody {
+		ctx, task := d.scheduler.Begin(r.Context(), c)
+		defer task.End()
+		fair.Stream(ctx)
+		body = pacedReader{ctx, body}
+	}
 	return readAll(body, req.body, hint, d.cfg.MaxBodyBytes, req.memory.grow)
+}
+
+// maxUnpacedBody is the size in bytes above which merely receiving a body takes enough CPU time to delay other tenants.
+const maxUnpacedBody = 1 << 20
+
+// pacedReader reads only during the turns of the task in ctx.
+type pacedReader struct {
+	ctx context.Context
+	r   io.Reader
+}
+
+func (p pacedReader) Read(b []byte) (int, error) {
+	_ = fair.Yield(p.ctx) // If the client has disconnected, the read reports it.
+	return p.r.Read(b)
 }
 
 func tooLarge(size int64, limit int) error {

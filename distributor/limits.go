@@ -4,69 +4,71 @@ import (
 	"fmt"
 	"math"
 	"sync"
-	"sync/atomic"
 	"time"
 
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// inflightBytes tracks the memory of all in-flight requests.
-type inflightBytes struct {
-	used atomic.Int64
-	max  int64
+// reservation is one request's part of the memory of all in-flight requests.
+type reservation struct {
+	account *fair.Account // Nil until the request is admitted.
+	limit   int64
+	bytes   int64
 }
 
-// reservation is one request's share of inflightBytes.
-type reservation struct {
-	inflight *inflightBytes
-	bytes    int64
+// reserve returns an empty reservation, which the caller must release.
+func (d *Distributor) reserve(c fair.Client) reservation {
+	return reservation{account: d.inflight.Open(c), limit: d.cfg.MaxInflightBytes}
 }
 
 // grow reserves n more bytes. It fails with a retryable error, because memory is freed as other requests finish.
 func (r *reservation) grow(n int) error {
-	if used := r.inflight.used.Add(int64(n)); used > r.inflight.max {
-		r.inflight.used.Add(-int64(n))
+	if !r.account.Take(int64(n), r.limit) {
 		return series.Errorf(series.Unavailable,
-			"distributor overloaded: %d bytes of writes in flight, need %d more (limit %d)",
-			used-int64(n), n, r.inflight.max)
+			"distributor overloaded: tenant has %d bytes of writes in flight, need %d more (limit %d for all tenants)",
+			r.account.TenantUsed(), n, r.limit)
 	}
 	r.bytes += int64(n)
 	return nil
 }
 
 func (r *reservation) release() {
-	r.inflight.used.Add(-r.bytes)
-	r.bytes = 0
+	if r.account != nil {
+		r.account.Add(-r.bytes)
+		r.account.Close()
+	}
+	*r = reservation{}
 }
 
 // rateLimiter is a token bucket for a tenant's samples. Requests are admitted while the balance is positive and charged
 // afterward, even if that makes it negative. A request can therefore be rejected before it is decoded, and one with
 // more samples than the burst size can still succeed.
 type rateLimiter struct {
-	rate      float64 // Cluster-wide samples per second, or 0 for no limit.
-	burst     float64
+	tenant    string
+	limits    limits.Func
 	instances func() int // Returns the number of distributors.
 
 	mu         sync.Mutex
 	tokens     float64
-	lastRefill time.Time
+	lastRefill time.Time // Zero before the first request, which therefore finds the bucket full.
 }
 
-func newRateLimiter(rate float64, burst int, instances func() int) *rateLimiter {
-	l := &rateLimiter{rate: rate, burst: float64(burst), instances: instances}
-	_, l.tokens = l.localLimits()
-	return l
-}
-
-// localLimits returns this distributor's share of the rate and burst size.
+// localLimits returns this distributor's share of the current rate, which is 0 for no limit, and of the burst size.
 func (l *rateLimiter) localLimits() (rate, burst float64) {
+	t := l.limits.For(l.tenant)
+	if t.IngestionRate == 0 {
+		return 0, 0
+	}
 	n := l.instances()
-	return perInstance(l.rate, n), max(1, perInstance(l.burst, n))
+	return perInstance(t.IngestionRate, n), max(1, perInstance(float64(t.IngestionBurstSize), n))
 }
 
 func (l *rateLimiter) String() string {
-	s := fmt.Sprintf("%g samples/s", l.rate)
-	if local, _ := l.localLimits(); local != l.rate {
+	rate := l.limits.For(l.tenant).IngestionRate
+	s := fmt.Sprintf("%g samples/s", rate)
+	if local, _ := l.localLimits(); local != rate {
 		s += fmt.Sprintf(" (%g on this distributor)", local)
 	}
 	return s
@@ -78,40 +80,31 @@ func perInstance(limit float64, distributors int) float64 {
 	return limit / float64(max(1, distributors))
 }
 
+// maxRetryAfter limits the wait in seconds, so that senders soon benefit if an operator raises the limit.
+const maxRetryAfter = 60
+
 // retryAfter returns the time until the balance is positive again, or 0 if it already is.
 func (l *rateLimiter) retryAfter(now time.Time) time.Duration {
-	if l.rate <= 0 {
-		return 0
+	if tokens, rate := l.charge(now, 0); rate > 0 && tokens <= 0 {
+		return time.Duration(min(math.Ceil((1-tokens)/rate), maxRetryAfter)) * time.Second
+	}
+	return 0
+}
+
+// charge takes n tokens, and returns the balance and the local rate. A negative n is a refund.
+func (l *rateLimiter) charge(now time.Time, n int) (tokens, rate float64) {
+	rate, burst := l.localLimits()
+	if rate == 0 {
+		return 0, 0
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.refill(now)
-	if l.tokens > 0 {
-		return 0
-	}
-	rate, _ := l.localLimits()
-	seconds := (1 - l.tokens) / rate
-	return time.Duration(min(math.Ceil(seconds), 3600)) * time.Second
-}
-
-// charge takes n tokens. A negative n is a refund.
-func (l *rateLimiter) charge(now time.Time, n int) {
-	if l.rate <= 0 {
-		return
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.refill(now)
-	l.tokens -= float64(n)
-}
-
-func (l *rateLimiter) refill(now time.Time) {
 	if l.lastRefill.IsZero() {
-		l.lastRefill = now
+		l.tokens, l.lastRefill = burst, now
 	}
 	if elapsed := now.Sub(l.lastRefill); elapsed > 0 {
-		rate, burst := l.localLimits()
-		l.tokens = min(burst, l.tokens+elapsed.Seconds()*rate)
-		l.lastRefill = now
+		l.tokens, l.lastRefill = l.tokens+elapsed.Seconds()*rate, now
 	}
+	l.tokens = min(l.tokens, burst) - float64(n)
+	return l.tokens, rate
 }

@@ -9,8 +9,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/auth/authtest"
+	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 func TestPerInstance(t *testing.T) {
@@ -30,7 +33,7 @@ func TestPerInstance(t *testing.T) {
 
 // The rate limit is divided between the current number of distributors.
 func TestRateLimitSharedBetweenDistributors(t *testing.T) {
-	srv := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
+	srv := newTestServer(t, func(c *Config) { c.Limits = rateLimit(10, 20) })
 	n := 2
 	srv.SetInstanceCount(func() int { return n })
 	e := remotewrite.NewEncoder(v2)
@@ -76,11 +79,15 @@ func TestAdmitRejectsBeforeReadingBody(t *testing.T) {
 		r := httptest.NewRequest(http.MethodPost, path, unreadableBody{t})
 		r.Header.Set("Content-Type", typeProtobuf)
 		w := httptest.NewRecorder()
-		mux.ServeHTTP(w, r)
+		authtest.Open(tenant.Default, mux).ServeHTTP(w, r)
 		require.Equal(t, 503, w.Code, path)
 		require.Equal(t, "5", w.Header().Get("Retry-After"))
 		require.Contains(t, w.Body.String(), "disk is full")
 	}
 	n, _, _ := d.tenants.size()
 	require.Zero(t, n, "a rejected request must not create tenant state")
+}
+
+func rateLimit(rate float64, burst int) limits.Func {
+	return limits.Fixed(limits.Tenant{IngestionRate: rate, IngestionBurstSize: burst})
 }

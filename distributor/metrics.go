@@ -2,6 +2,8 @@ package distributor
 
 import (
 	"strconv"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -9,12 +11,13 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// metrics has no tenant labels, because clients control tenant names and could inflate their cardinality.
+// metrics has no tenant labels, because clients may control tenant names and inflate their cardinality. See usage.
 type metrics struct {
 	discardedSamples   *prometheus.CounterVec
 	discardedExemplars *prometheus.CounterVec
 	discardedMetadata  *prometheus.CounterVec
 	droppedStarts      prometheus.Counter
+	diverted           prometheus.Counter
 	unaccounted        prometheus.Counter
 
 	samplesIn  prometheus.Counter
@@ -49,6 +52,8 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) (*metrics, error) {
 			"Total number of discarded metadata entries.", "reason"),
 		droppedStarts: counter("varve_distributor_dropped_start_timestamps_total",
 			"Total number of start timestamps ignored because they were after their sample or before the year 2000."),
+		diverted: counter("varve_distributor_out_of_range_samples_total",
+			"Total number of GPU readings diverted to varve_out_of_range."),
 		unaccounted: counter("varve_distributor_unaccounted_samples_total",
 			"Total number of samples missing from, or counted twice in, append results. Any increase indicates a bug."),
 		samplesIn: counter("varve_distributor_samples_in_total",
@@ -71,13 +76,13 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) (*metrics, error) {
 			"Total number of warnings from OTLP translation.", "category"),
 	}
 	for _, c := range []prometheus.Collector{
-		m.discardedSamples, m.discardedExemplars, m.discardedMetadata, m.droppedStarts, m.unaccounted,
+		m.discardedSamples, m.discardedExemplars, m.discardedMetadata, m.droppedStarts, m.diverted, m.unaccounted,
 		m.samplesIn, m.samples, m.histograms, m.exemplars, m.requests, lookups, m.otlpWarnings,
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "varve_distributor_inflight_bytes",
 			Help: "Memory reserved by in-flight write requests, in bytes.",
-		}, func() float64 { return float64(d.inflight.used.Load()) }),
-		cacheCollector{&d.tenants},
+		}, func() float64 { return float64(d.inflight.Used()) }),
+		cacheCollector{&d.tenants}, usageCollector{&d.tenants},
 	} {
 		if err := reg.Register(c); err != nil {
 			return nil, series.Errorf(series.Internal, "register distributor metrics: %w", err)
@@ -92,6 +97,7 @@ func (m *metrics) countRequest(req *request) {
 	m.hashHits.Add(float64(req.hashHits))
 	m.misses.Add(float64(req.misses))
 	m.droppedStarts.Add(float64(req.droppedStarts))
+	m.diverted.Add(float64(req.diverted))
 }
 
 // countAppended records the outcome of a request. All rejections are counted here, including those of ingesters.
@@ -139,4 +145,61 @@ func (c cacheCollector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(tenantsDesc, prometheus.GaugeValue, float64(tenants))
 	ch <- prometheus.MustNewConstMetric(cacheSeriesDesc, prometheus.GaugeValue, float64(entries))
 	ch <- prometheus.MustNewConstMetric(cacheBytesDesc, prometheus.GaugeValue, float64(bytes))
+}
+
+// usage counts a tenant's writes. It is dropped with the tenant's state, which bounds the number of metrics.
+type usage struct {
+	received, dropped, rateLimited atomic.Int64
+
+	mu       sync.Mutex
+	rejected series.Rejections
+}
+
+// count records a request that the sender will not retry.
+func (u *usage) count(req *request, res *series.AppendResult) {
+	u.received.Add(int64(req.received))
+	u.dropped.Add(int64(req.relabelDrops.Samples + req.relabelDrops.Histograms))
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.rejected.Merge(&res.Rejected)
+}
+
+var (
+	receivedDesc = prometheus.NewDesc("varve_tenant_received_samples_total",
+		"Total number of samples and native histograms charged to a tenant's ingestion rate limit.",
+		[]string{"tenant"}, nil)
+	droppedDesc = prometheus.NewDesc("varve_tenant_relabel_dropped_samples_total",
+		"Total number of samples and native histograms dropped by a tenant's relabeling rules.", []string{"tenant"}, nil)
+	rejectedDesc = prometheus.NewDesc("varve_tenant_discarded_samples_total",
+		"Total number of a tenant's samples and native histograms that were rejected.", []string{"tenant", "reason"}, nil)
+	rateLimitedDesc = prometheus.NewDesc("varve_tenant_rate_limited_requests_total",
+		"Total number of write requests rejected with 429 by a tenant's ingestion rate limit.", []string{"tenant"}, nil)
+)
+
+// usageCollector exports the usage of the tenants with recent writes.
+type usageCollector struct{ tenants *tenants }
+
+// Describe implements prometheus.Collector.
+func (usageCollector) Describe(ch chan<- *prometheus.Desc) {
+	for _, desc := range []*prometheus.Desc{receivedDesc, droppedDesc, rejectedDesc, rateLimitedDesc} {
+		ch <- desc
+	}
+}
+
+// Collect implements prometheus.Collector.
+func (c usageCollector) Collect(ch chan<- prometheus.Metric) {
+	counter := func(desc *prometheus.Desc, n int64, labels ...string) {
+		ch <- prometheus.MustNewConstMetric(desc, prometheus.CounterValue, float64(n), labels...)
+	}
+	for _, t := range c.tenants.all() {
+		u := t.usage
+		counter(receivedDesc, u.received.Load(), t.name)
+		counter(droppedDesc, u.dropped.Load(), t.name)
+		counter(rateLimitedDesc, u.rateLimited.Load(), t.name)
+		var rejected series.Rejections
+		u.mu.Lock()
+		rejected.Merge(&u.rejected)
+		u.mu.Unlock()
+		rejected.Each(func(reason series.Reason, n int) { counter(rejectedDesc, int64(n), t.name, string(reason)) })
+	}
 }

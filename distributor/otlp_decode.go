@@ -3,6 +3,7 @@ package distributor
 import (
 	"bytes"
 	"compress/gzip"
+	"encoding/json"
 	"fmt"
 	"sync"
 
@@ -123,8 +124,14 @@ const (
 	otlpScopeMetrics
 	otlpScope
 	otlpMetric
-	otlpPoints // Gauge, Sum, Histogram, etc., which all have their data points in field 1.
-	otlpPoint
+	otlpNumbers // Gauge or Sum.
+	otlpHistogram
+	otlpExponentialHistogram
+	otlpSummary
+	otlpNumberPoint
+	otlpHistogramPoint
+	otlpExponentialPoint
+	otlpSummaryPoint
 	otlpExemplar
 	otlpKeyValue
 	otlpAnyValue
@@ -135,9 +142,6 @@ const (
 
 // fieldKind returns the type of the length-delimited field n in a message of type k. Field numbers are those of OTLP's
 // metrics.proto, resource.proto and common.proto.
-//
-// The four data point types share otlpPoint. Some of their field numbers denote a message in one type and a packed
-// field in another. Misreading a packed field as a message merely ends the walk of that field early.
 func (k otlpKind) fieldKind(n protowire.Number) otlpKind {
 	switch {
 	case k == otlpExport && n == 1:
@@ -150,16 +154,25 @@ func (k otlpKind) fieldKind(n protowire.Number) otlpKind {
 		return otlpScope
 	case k == otlpScopeMetrics && n == 2:
 		return otlpMetric
-	case k == otlpMetric && (n == 5 || n == 7 || n == 9 || n == 10 || n == 11):
-		return otlpPoints
-	case k == otlpPoints && n == 1:
-		return otlpPoint
-	case k == otlpPoint && (n == 5 || n == 8 || n == 11):
+	case k == otlpMetric && (n == 5 || n == 7):
+		return otlpNumbers
+	case k == otlpMetric && n == 9:
+		return otlpHistogram
+	case k == otlpMetric && n == 10:
+		return otlpExponentialHistogram
+	case k == otlpMetric && n == 11:
+		return otlpSummary
+	case k >= otlpNumbers && k <= otlpSummary && n == 1:
+		return k - otlpNumbers + otlpNumberPoint // Both are declared in the same order.
+	case k == otlpNumberPoint && n == 5, k == otlpHistogramPoint && n == 8, k == otlpExponentialPoint && n == 11:
 		return otlpExemplar
 	case k == otlpResource && n == 1,
 		k == otlpScope && n == 3,
 		k == otlpMetric && n == 12,
-		k == otlpPoint && (n == 1 || n == 7 || n == 9),
+		k == otlpNumberPoint && n == 7,
+		k == otlpHistogramPoint && n == 9,
+		k == otlpExponentialPoint && n == 1,
+		k == otlpSummaryPoint && n == 7,
 		k == otlpExemplar && n == 7,
 		k == otlpMap && n == 1:
 		return otlpKeyValue
@@ -169,7 +182,7 @@ func (k otlpKind) fieldKind(n protowire.Number) otlpKind {
 		return otlpValues
 	case k == otlpAnyValue && n == 6:
 		return otlpMap
-	case k == otlpResource && n == 3, k == otlpPoint && n == 6:
+	case k == otlpResource && n == 3, k == otlpSummaryPoint && n == 6, k == otlpExponentialPoint && (n == 8 || n == 9):
 		return otlpLeaf
 	}
 	return otlpString
@@ -177,83 +190,76 @@ func (k otlpKind) fieldKind(n protowire.Number) otlpKind {
 
 // estimateProtoSize returns the approximate number of bytes needed to unmarshal body.
 func estimateProtoSize(body []byte) (int, error) {
-	e := sizeEstimator{total: len(body)}
-	if !e.walk(otlpExport, body, 0) {
+	size, err := otlpExport.decodedSize(body, 0)
+	return len(body) + size, err
+}
+
+// decodedSize fails if msg is nested too deeply or is malformed. The decoder accepts some malformed input, such as
+// field numbers that overflow, so it must not see anything that has not been measured.
+func (k otlpKind) decodedSize(msg []byte, depth int) (total int, _ error) {
+	if depth > maxOTLPDepth {
 		return 0, fmt.Errorf("nesting depth exceeds the limit of %d", maxOTLPDepth)
 	}
-	return e.total, nil
-}
-
-type sizeEstimator struct{ total int }
-
-// walk adds the decoded size of msg to the total. It stops at malformed protobuf, where the decoder will stop too. It
-// returns false if msg is nested too deeply.
-func (e *sizeEstimator) walk(k otlpKind, msg []byte, depth int) bool {
-	if depth > maxOTLPDepth {
-		return false
-	}
 	for len(msg) > 0 {
-		n, typ, size := protowire.ConsumeTag(msg)
-		if size < 0 {
-			return true
+		n, typ, tagSize := protowire.ConsumeTag(msg)
+		if tagSize < 0 {
+			return 0, protowire.ParseError(tagSize)
 		}
-		msg = msg[size:]
-		if typ != protowire.BytesType {
-			if size = protowire.ConsumeFieldValue(n, typ, msg); size < 0 {
-				return true
-			}
-			msg = msg[size:]
-			e.total += 8
+		size := protowire.ConsumeFieldValue(n, typ, msg[tagSize:])
+		if size < 0 {
+			return 0, fmt.Errorf("field %d: %w", n, protowire.ParseError(size))
+		}
+		value := msg[tagSize : tagSize+size]
+		if msg = msg[tagSize+size:]; typ != protowire.BytesType {
+			total += 8
 			continue
 		}
-		content, size := protowire.ConsumeBytes(msg)
-		if size < 0 {
-			return true
+		content, _ := protowire.ConsumeBytes(value)
+		kind := k.fieldKind(n)
+		if kind == otlpString {
+			total += stringCost + 8*len(content) // In packed bucket counts, one byte can decode to eight.
+			continue
 		}
-		msg = msg[size:]
-		switch kind := k.fieldKind(n); {
-		case kind == otlpString || k == otlpLeaf:
-			// In packed bucket counts, one byte can decode to eight.
-			e.total += stringCost + 8*len(content)
-		default:
-			e.total += messageCost
-			if !e.walk(kind, content, depth+1) {
-				return false
-			}
+		nested, err := kind.decodedSize(content, depth+1)
+		if err != nil {
+			return 0, err
 		}
-	}
-	return true
-}
-
-// estimateJSONSize is like estimateProtoSize for JSON. It counts objects and arrays as messages.
-func estimateJSONSize(body []byte) (int, error) {
-	total, depth, maxDepth := len(body), 0, 0
-	quoted := false
-	for i := 0; i < len(body); i++ {
-		switch c := body[i]; {
-		case quoted:
-			switch c {
-			case '\\':
-				i++
-			case '"':
-				quoted = false
-			}
-		case c == '"':
-			quoted = true
-			total += stringCost
-		case c == '{' || c == '[':
-			depth++
-			maxDepth = max(maxDepth, depth)
-			total += messageCost
-		case c == '}' || c == ']':
-			depth--
-		case c == ',':
-			total += stringCost
-		}
-	}
-	// Allow twice the protobuf depth, because a repeated message takes two levels in JSON: an array and an object.
-	if maxDepth > 2*maxOTLPDepth {
-		return 0, fmt.Errorf("nesting depth %d exceeds the limit of %d", maxDepth, 2*maxOTLPDepth)
+		total += messageCost + nested
 	}
 	return total, nil
+}
+
+// estimateJSONSize is like estimateProtoSize for JSON. The decoder continues after a value of the wrong type, even in
+// the middle of a string, so every byte at which it can allocate a message counts as one, wherever it is.
+func estimateJSONSize(body []byte) (int, error) {
+	if !json.Valid(body) {
+		return 0, json.Unmarshal(body, new(any)) // This describes the fault without decoding anything.
+	}
+	// Allow twice the protobuf depth, because a repeated message takes two levels in JSON: an array and an object.
+	if depth := jsonDepth(body); depth > 2*maxOTLPDepth {
+		return 0, fmt.Errorf("nesting depth %d exceeds the limit of %d", depth, 2*maxOTLPDepth)
+	}
+	count := func(s string) int { return bytes.Count(body, []byte(s)) }
+	messages := count("{") + count("[") + count(",") - count(",{")
+	return len(body) + messageCost*messages + stringCost*count(","), nil
+}
+
+// jsonDepth returns the greatest nesting depth of valid JSON.
+func jsonDepth(body []byte) (deepest int) {
+	depth, quoted := 0, false
+	for i := 0; i < len(body); i++ {
+		switch c := body[i]; {
+		case c == '\\':
+			i++
+		case c == '"':
+			quoted = !quoted
+		case quoted:
+		case c == '{' || c == '[':
+			depth++
+			deepest = max(deepest, depth)
+		case c == '}' || c == ']':
+			depth--
+		}
+	}
+	return deepest
 }

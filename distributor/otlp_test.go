@@ -29,6 +29,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -131,6 +132,7 @@ func TestOTLPEncodings(t *testing.T) {
 	asJSON := []string{"Content-Type", "application/json"}
 	asGzip := []string{"Content-Encoding", "gzip"}
 	asZstd := []string{"Content-Encoding", "zstd"}
+	overflowingField := append(binary.AppendUvarint(nil, (1<<32|99)<<3), 0)
 	manyJSON := `{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{}` + strings.Repeat(",{}", 1_000_000) + `]}]}]}`
 	for name, c := range map[string]struct {
 		body   []byte
@@ -153,7 +155,6 @@ func TestOTLPEncodings(t *testing.T) {
 		"text":                   {o.proto(t), []string{"Content-Type", "text/plain"}, 415},
 		"no type":                {o.proto(t), []string{"Content-Type", ""}, 415},
 		"snappy":                 {o.proto(t), []string{"Content-Encoding", "snappy"}, 415},
-		"invalid tenant":         {o.proto(t), []string{"X-Scope-OrgID", "a/b"}, 400},
 		"17 MiB body":            {make([]byte, 17<<20), nil, 413},
 		"64 MiB in gzip":         {gzipped(t, make([]byte, 64<<20)), asGzip, 413},
 		"64 MiB in zstd":         {zstdCompressed(t, make([]byte, 64<<20)), asZstd, 413},
@@ -161,6 +162,11 @@ func TestOTLPEncodings(t *testing.T) {
 		"too many metrics, JSON": {[]byte(manyJSON), asJSON, 413},
 		"deep nesting":           {nestedAttribute(5_000), nil, 400},
 		"deep nesting, JSON":     {[]byte(`{"a":` + strings.Repeat("[", 100_000)), asJSON, 400},
+		"nesting, valid JSON":    {[]byte(`{"a":` + strings.Repeat("[", 200) + strings.Repeat("]", 200) + "}"), asJSON, 400},
+		// The decoder accepts the next three inputs, or keeps allocating after it has rejected them.
+		"nesting after a bad tag": {slices.Concat(overflowingField, nestedAttribute(100)), nil, 400},
+		"comma for a brace":       {[]byte(`,"resourceMetrics":[]}`), asJSON, 400},
+		"messages in a string":    {[]byte(`{"resourceMetrics":["` + strings.Repeat(",x", 1_200_000) + `"]}`), asJSON, 413},
 	} {
 		t.Run(name, func(t *testing.T) {
 			srv := newTestServer(t, nil)
@@ -519,7 +525,7 @@ func TestOTLPErrors(t *testing.T) {
 		}
 	})
 	t.Run("rate limited", func(t *testing.T) {
-		srv := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 1 })
+		srv := newTestServer(t, func(c *Config) { c.Limits = rateLimit(1, 1) })
 		if resp := srv.export(o.proto(t)); resp.code != 200 {
 			t.Errorf("got status %d", resp.code)
 		}
@@ -627,6 +633,7 @@ func FuzzOTLP(f *testing.F) {
 		}
 		req := d.getRequest()
 		defer d.putRequest(req)
+		req.memory = d.reserve(fair.Client{})
 		export, err := d.parseOTLP(req, media, body)
 		if err == nil {
 			tenant := d.tenants.get("anonymous", testNow)

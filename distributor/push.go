@@ -10,6 +10,8 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
 
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -21,6 +23,7 @@ type request struct {
 	decoded []byte
 
 	memory     reservation
+	task       *fair.Task
 	cursor     remotewrite.Cursor
 	validator  labelValidator
 	batch      series.Batch
@@ -30,19 +33,25 @@ type request struct {
 	prediction *cacheEntry                   // Predicted label cache entry of the current series.
 	symbols    *symbolCache                  // Only used for remote write 2.0.
 	forwarded  []*family                     // Families whose metadata is in batch.
+	outOfRange []series.Sample               // Readings of the current series that are yet to be diverted.
 	arena      []byte                        // Backs the labels of exemplars.
-	scratch    []byte                        // Backs the result of labelsOf.
+	scratch    []byte                        // Backs temporary labels, such as the result of labelsOf.
 
 	now      int64 // Start of the request, in Unix milliseconds.
 	maxTime  int64 // Highest valid sample timestamp.
 	protocol remotewrite.Protocol
 
+	tombstones   []*block.Tombstone
+	minUndeleted int64 // Lowest timestamp that is valid and after all tombstones.
+
 	local         series.AppendResult // What the distributor itself rejected or dropped, before calling the appender.
-	received      int                 // Samples and histograms, including invalid ones.
+	relabelDrops  series.AppendResult // What relabeling dropped. Only the counts of items are used.
+	received      int                 // Samples and histograms, including invalid ones but not relabelDrops.
 	predictedHits int                 // This and the next two fields count label cache lookups by outcome.
 	hashHits      int
 	misses        int
 	droppedStarts int // Invalid start timestamps.
+	diverted      int // Out-of-range readings.
 }
 
 // Buffers above these sizes are not returned to the pool.
@@ -63,7 +72,6 @@ func (d *Distributor) getRequest() *request {
 	}
 	req.batch.LabelsOf = req.labelsFunc
 	now := d.now()
-	req.memory.inflight = &d.inflight
 	req.now = now.UnixMilli()
 	req.maxTime = now.Add(d.cfg.CreationGracePeriod).UnixMilli()
 	return req
@@ -71,6 +79,8 @@ func (d *Distributor) getRequest() *request {
 
 func (d *Distributor) putRequest(req *request) {
 	req.memory.release()
+	req.task.End()
+	req.task = nil
 	req.cursor.Release()
 	req.validator.release()
 	req.resetBatch()
@@ -91,7 +101,8 @@ func (req *request) resetBatch() {
 	clear(req.entries)
 	clear(req.forwarded)
 	req.entries, req.forwarded, req.prev, req.prediction = req.entries[:0], req.forwarded[:0], nil, nil
-	req.received, req.droppedStarts = 0, 0
+	req.received, req.droppedStarts, req.diverted, req.outOfRange = 0, 0, 0, nil
+	req.relabelDrops.Reset()
 }
 
 // unmarkForwarded undoes family.markIfDue for a batch that was not stored, so that its metadata is forwarded again.
@@ -159,6 +170,10 @@ func (req *request) next() bool {
 
 // processSeries validates s, whose cache entry is e, and adds its valid data to the batch.
 func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
+	if e.nonCanonical == dropped {
+		req.dropSeries(s)
+		return nil
+	}
 	req.received += s.Samples.Len() + s.Histograms.Len() + s.BadHistograms
 	if v := e.validationError(); v != nil {
 		req.rejectSeries(s, v)
@@ -179,7 +194,17 @@ func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite
 
 // appendSeries removes the invalid samples, histograms and exemplars of s and adds a batch entry for the rest.
 func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
-	req.filterSamples(s, e)
+	var origin uint64
+	if e.nonCanonical != nil && e.nonCanonical.origin != 0 {
+		origin = e.nonCanonical.origin
+		req.advanceStaleMarkers(s)
+	}
+	req.filterSamples(s, e, d.cfg.DivertOutOfRange)
+	if len(req.outOfRange) > 0 {
+		if err := req.appendOutOfRange(t, e); err != nil {
+			return err
+		}
+	}
 	if s.Histograms.Len() > 0 {
 		req.filterHistograms(s, e)
 	}
@@ -194,7 +219,9 @@ func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.
 	if s.Samples.Len() == 0 && s.Histograms.Len() == 0 && s.Exemplars.Len() == 0 {
 		return nil
 	}
-	entry := series.Entry{Ref: e.ref(), Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars}
+	entry := series.Entry{
+		Ref: e.ref(), Origin: origin, Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars,
+	}
 	if e.nonCanonical == nil {
 		entry.Labels = s.RawLabels // Points into the body. Nil for 2.0, where labelsOf builds them on demand.
 	}
@@ -249,11 +276,11 @@ func (d *Distributor) lookupRaw(t *tenantState, req *request, raw []byte) (*cach
 		if err := req.memory.grow(len(raw) + entryOverhead); err != nil {
 			return nil, err
 		}
-		labels, v, err := req.validator.validate(raw)
+		x, err := req.validator.resolve(raw, t.relabeling.Rules)
 		if err != nil {
 			return nil, fmt.Errorf("parse labels of series %d: %w", req.predictedHits+req.hashHits+req.misses, err)
 		}
-		e = t.cache.insert(h, raw, labels, v)
+		e = t.cache.insert(h, raw, x)
 	}
 	link(req.prev, e)
 	req.prev = e
@@ -291,7 +318,8 @@ func (req *request) removeFromBatch(s *remotewrite.Series) {
 // wrong unit.
 const minTimestamp = 946_684_800_000
 
-func (req *request) filterSamples(s *remotewrite.Series, e *cacheEntry) {
+// filterSamples removes the invalid samples of s. If divert is set, it moves out-of-range readings to req.outOfRange.
+func (req *request) filterSamples(s *remotewrite.Series, e *cacheEntry, divert bool) {
 	samples := req.batch.Samples[s.Samples.From:s.Samples.To]
 	kept := 0
 	for i := range samples {
@@ -301,6 +329,10 @@ func (req *request) filterSamples(s *remotewrite.Series, e *cacheEntry) {
 		}
 		if sample.ST != 0 {
 			sample.ST = req.checkStartTimestamp(sample.ST, sample.T)
+		}
+		if r := e.name.valueRange; r != nil && r.Excludes(sample.V) && divert {
+			req.outOfRange = append(req.outOfRange, sample)
+			continue
 		}
 		samples[kept] = sample
 		kept++
@@ -334,8 +366,11 @@ func (req *request) filterHistograms(s *remotewrite.Series, e *cacheEntry) {
 
 // checkTimestamp reports whether t is valid. If not, it records the rejection of one sample of e.
 func (req *request) checkTimestamp(t int64, e *cacheEntry) bool {
-	if t >= minTimestamp && t <= req.maxTime {
+	if t >= req.minUndeleted && t <= req.maxTime {
 		return true
+	}
+	if t >= minTimestamp && t <= req.maxTime {
+		return req.checkNotDeleted(t, e)
 	}
 	reason := series.ReasonTimestampInvalid
 	if t > req.maxTime {
@@ -491,6 +526,13 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	res.Rejected, req.local.Rejected = req.local.Rejected, res.Rejected
 	res.Dropped, req.local.Dropped = req.local.Dropped, res.Dropped
 	d.metrics.countAppended(res)
+	if res.ShedErr == nil { // Otherwise the retry is counted.
+		t.usage.count(req, res)
+	}
+	// Remote write 2.0 senders treat samples that are not reported as written as an error.
+	res.Samples += req.relabelDrops.Samples
+	res.Histograms += req.relabelDrops.Histograms
+	res.Exemplars += req.relabelDrops.Exemplars
 	return res.ShedErr
 }
 

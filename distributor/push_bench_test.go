@@ -15,6 +15,7 @@ import (
 func fleetBodies(p remotewrite.Protocol, requests int) [][]byte {
 	enc := remotewrite.NewEncoder(p)
 	bodies := make([][]byte, requests)
+	kinds := []string{"CRC_FLIT", "CRC_DATA", "REPLAY", "RECOVERY"} // Real names, so that values are range-checked.
 	for r := range bodies {
 		enc.Reset()
 		for i := range 2000 {
@@ -24,7 +25,7 @@ func fleetBodies(p remotewrite.Protocol, requests int) [][]byte {
 				"DCGM_FI_DRIVER_VERSION", "570.133.20",
 				"Hostname", fmt.Sprintf("gpu-node-%04d", gpu/8),
 				"UUID", fmt.Sprintf("GPU-%08x-1f3a-4c5d-9e7b-%012x", gpu, gpu*7919),
-				"__name__", fmt.Sprintf("DCGM_FI_PROF_METRIC_NUMBER_%02d", n%40),
+				"__name__", fmt.Sprintf("DCGM_FI_DEV_NVLINK_%s_ERROR_COUNT_L%d", kinds[n%4], n%40/4),
 				"cluster", "eu-1",
 				"device", fmt.Sprintf("nvidia%d", gpu%8),
 				"gpu", fmt.Sprint(gpu%8),

@@ -15,7 +15,7 @@ func TestSymbolCache(t *testing.T) {
 			pairs = append(pairs, symbols[r])
 		}
 		k := rawLabels(pairs...)
-		return c.insert(c.hash(k), k, k, nil)
+		return c.insert(c.hash(k), k, nil)
 	}
 	c := newLabelCache(100, 1<<20, seededHash())
 	// Each list holds alternating label names and values as indexes into symbols. For example, power0 is

@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/varvedb/varve/pkg/limits"
 )
 
 // tenantIdleTimeout is how long a tenant's state is kept after its last write.
@@ -15,6 +17,7 @@ const tenantIdleTimeout = time.Hour
 // the rate limiter.
 type tenants struct {
 	newState  func(name string) *tenantState
+	limits    limits.Func
 	forgetter Forgetter // Notified of dropped tenants. May be nil.
 	max       int
 
@@ -23,18 +26,21 @@ type tenants struct {
 }
 
 type tenantState struct {
-	name      string
-	limiter   *rateLimiter
-	cache     *labelCache
-	metadata  *metadataCache
-	lastWrite atomic.Int64 // Unix milliseconds.
+	name       string
+	limiter    *rateLimiter
+	usage      *usage
+	relabeling limits.Relabeling // INVARIANT: All entries of cache are the result of these rules.
+	cache      *labelCache
+	metadata   *metadataCache
+	tombstones *tombstoneCache
+	lastWrite  atomic.Int64 // Unix milliseconds.
 }
 
 func (t *tenants) get(name string, now time.Time) *tenantState {
 	t.mu.RLock()
 	s := t.byName[name]
 	t.mu.RUnlock()
-	if s == nil {
+	if !t.isCurrent(s) {
 		s = t.add(name, now)
 	}
 	if ms := now.UnixMilli(); s.lastWrite.Load() < ms {
@@ -43,16 +49,26 @@ func (t *tenants) get(name string, now time.Time) *tenantState {
 	return s
 }
 
+// isCurrent reports whether s exists and has the tenant's current relabeling rules.
+func (t *tenants) isCurrent(s *tenantState) bool {
+	return s != nil && s.relabeling.Key == t.limits.For(s.name).Relabeling.Key
+}
+
+// add creates the tenant's state, or replaces one that is not current. In-flight requests finish with the old one.
 func (t *tenants) add(name string, now time.Time) *tenantState {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if s := t.byName[name]; s != nil {
-		return s
-	}
-	if len(t.byName) >= t.max {
-		t.dropOldest()
+	old := t.byName[name]
+	if t.isCurrent(old) {
+		return old
 	}
 	s := t.newState(name)
+	if old != nil {
+		t.drop(old)
+		s.limiter, s.usage, s.tombstones = old.limiter, old.usage, old.tombstones
+	} else if len(t.byName) >= t.max {
+		t.dropOldest()
+	}
 	s.lastWrite.Store(now.UnixMilli())
 	t.byName[name] = s
 	return s
@@ -92,11 +108,15 @@ func (t *tenants) dropIdle(now time.Time) int {
 	return dropped
 }
 
+func (t *tenants) all() []*tenantState {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return slices.Collect(maps.Values(t.byName))
+}
+
 // size returns the number of tenants and the total size of their label caches.
 func (t *tenants) size() (tenants, entries int, bytes int64) {
-	t.mu.RLock()
-	states := slices.Collect(maps.Values(t.byName))
-	t.mu.RUnlock()
+	states := t.all()
 	for _, s := range states {
 		n, b := s.cache.size()
 		entries += n

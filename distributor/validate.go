@@ -7,6 +7,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -29,8 +30,9 @@ type labelValidator struct {
 	maxName   int
 	maxValue  int
 
-	pairs []labelPair
-	buf   []byte
+	builder labels.Builder // For relabeling.
+	pairs   []labelPair
+	buf     []byte
 }
 
 type labelPair struct{ name, value []byte }
@@ -171,6 +173,7 @@ func (lv *labelValidator) validateExemplar(raw []byte) (series.LabelBytes, serie
 
 // release drops references to the request's memory.
 func (lv *labelValidator) release() {
+	lv.builder = labels.Builder{}
 	clear(lv.pairs[:cap(lv.pairs)])
 	lv.pairs = lv.pairs[:0]
 	if cap(lv.buf) > maxPooledBytes {

@@ -360,8 +360,6 @@ func TestTenants(t *testing.T) {
 	if len(srv.store.floats) != 2 {
 		t.Errorf("stored %v", srv.store.floats)
 	}
-	strict := newTestServer(t, func(c *Config) { c.DefaultTenant = "" })
-	want400(t, strict.post(v1, e.Snappy()), "header X-Scope-OrgID is required")
 }
 
 func TestMalformedAndOversizedBodies(t *testing.T) {
@@ -490,7 +488,7 @@ func TestInflightBytesLimit(t *testing.T) {
 // A rate-limited request gets a Retry-After header and is rejected without being decoded.
 func TestRateLimit(t *testing.T) {
 	forEachProtocol(t, func(t *testing.T, p remotewrite.Protocol) {
-		srv := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 10, 20 })
+		srv := newTestServer(t, func(c *Config) { c.Limits = rateLimit(10, 20) })
 		e := remotewrite.NewEncoder(p)
 		for i := range 100 { // A request larger than the burst size must still succeed.
 			addSample(e, 1, "__name__", "x", "i", fmt.Sprint(i))
@@ -567,7 +565,7 @@ func TestSeriesLimitStatus(t *testing.T) {
 // If the appender sheds series (rejects them temporarily), the sender must retry. The rest of the request is stored and
 // charged to the rate limit. Otherwise a sender whose requests are always partly shed would never be limited.
 func TestShedSeries(t *testing.T) {
-	srv := newTestServer(t, func(c *Config) { c.IngestionRate, c.IngestionBurstSize = 1, 3 })
+	srv := newTestServer(t, func(c *Config) { c.Limits = rateLimit(1, 3) })
 	srv.store.shedEntries = 2
 	e := remotewrite.NewEncoder(v2)
 	for i := range 5 {
@@ -987,8 +985,6 @@ func TestConfigValidate(t *testing.T) {
 	}
 	for name, configure := range map[string]func(*Config){
 		"zero body limit":         func(c *Config) { c.MaxBodyBytes = 0 },
-		"rate without burst":      func(c *Config) { c.IngestionRate = 5 },
-		"invalid default tenant":  func(c *Config) { c.DefaultTenant = "a/b" },
 		"in-flight limit too low": func(c *Config) { c.MaxInflightBytes = 1 << 20 },
 		"request limit too low":   func(c *Config) { c.MaxRequestBytes = 1 << 20 },
 		"empty attribute":         func(c *Config) { c.PromoteResourceAttributes = []string{""} },

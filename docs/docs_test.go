@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"go.yaml.in/yaml/v3"
 )
 
 var repo = os.DirFS("..")
@@ -33,6 +34,27 @@ func TestLinks(t *testing.T) {
 	for _, page := range findFiles(t, ".md") {
 		for _, link := range links(readFile(t, page)) {
 			assert.NoError(t, checkLink(t, page, link), "%s: link %s", page, link)
+		}
+	}
+}
+
+func TestAlertsLinkToRunbook(t *testing.T) {
+	const site = "https://github.com/varvedb/varve/blob/main/"
+	var file struct {
+		Groups []struct {
+			Rules []struct {
+				Alert       string
+				Annotations map[string]string
+			}
+		}
+	}
+	require.NoError(t, yaml.Unmarshal([]byte(readFile(t, "deploy/prometheus/varve-alerts.yml")), &file))
+	require.NotEmpty(t, file.Groups)
+	for _, group := range file.Groups {
+		for _, r := range group.Rules {
+			link := "docs/guides/runbook.md#" + strings.ToLower(r.Alert)
+			assert.Equal(t, site+link, r.Annotations["runbook_url"])
+			assert.NoError(t, checkLink(t, "README.md", link))
 		}
 	}
 }
@@ -63,7 +85,7 @@ func TestMarkdownParsing(t *testing.T) {
 
 // checkMentions checks that every match of re in the user documentation also occurs in a generated reference.
 func checkMentions(t *testing.T, re *regexp.Regexp, reference string) {
-	known := re.FindAllString(readFile(t, reference), -1)
+	known := re.FindAllString(strings.ReplaceAll(readFile(t, reference), `\_`, "_"), -1)
 	require.NotEmpty(t, known)
 	for _, page := range findFiles(t, ".md") {
 		if page != "README.md" && !strings.HasPrefix(page, "docs/") {

@@ -53,6 +53,7 @@ func TestAnalytics(t *testing.T) {
 	block, dir := writeFleetBlock(t, start, start.AddDate(0, 0, days)), t.TempDir()
 	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(block))
 	varve := startVarve(t, dir,
+		"--compactor.downsample-all",
 		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
 	bucket := filepath.Join(dir, "bucket")
 	waitFor(t, "all days are downsampled and June is compacted into a monthly block", func() bool {
@@ -74,10 +75,7 @@ func TestAnalytics(t *testing.T) {
 		want := varve.queryYear(promQL[0], byDay)
 		require.NotEmpty(t, want, title)
 		for _, sql := range codeBlocks(example, "sql") {
-			tolerance := 1e-9 // Floating-point sums depend on the order of addition.
-			if strings.Contains(sql, "samples(") {
-				tolerance = 0.005 // These queries assume that samples are exactly 15s apart.
-			}
+			const tolerance = 1e-9 // Floating-point sums depend on the order of addition.
 			for _, resolution := range []string{"'1h'", "'5m'"} {
 				got := rowsToValues(queryDuckDB(t, bucket, strings.ReplaceAll(sql, "'1h'", resolution)))
 				for key, v := range want {
@@ -89,6 +87,29 @@ func TestAnalytics(t *testing.T) {
 		}
 	}
 	varve.interrupt()
+	requireSameFromRawSamples(t, bucket)
+}
+
+// requireSameFromRawSamples checks that the macros return the same rows for days that are not downsampled.
+func requireSameFromRawSamples(t *testing.T, bucket string) {
+	const query = `
+		SELECT count(*) AS n, sum(hash(series, time, day, count, round(sum), first, first_time, last, last_time, min, max,
+			round(reset_correction), resets, changes, pod))::VARCHAR AS hash
+		FROM (FROM aggregates('1h', 'DCGM_FI_DEV_GPU_UTIL')
+			UNION ALL FROM aggregates('5m', 'DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION'))
+		UNION ALL
+		SELECT count(*), sum(hash(series, day, value, count::BIGINT, seconds::BIGINT))::VARCHAR
+		FROM value_counts('DCGM_FI_DEV_GPU_UTIL')`
+	want := queryDuckDB(t, bucket, query)
+	for _, pattern := range []string{"2025-07-*", "*"} {
+		manifests, err := filepath.Glob(filepath.Join(bucket, "__varve__/blocks/anonymous/downsampled", pattern))
+		require.NoError(t, err)
+		require.NotEmpty(t, manifests)
+		for _, name := range manifests {
+			require.NoError(t, os.Remove(name))
+		}
+		require.Equal(t, want, queryDuckDB(t, bucket, query), "without the downsampled blocks %s", pattern)
+	}
 }
 
 // TestAnalyticsBlockSelection checks that docs/guides/analytics.sql selects blocks without counting any sample twice.

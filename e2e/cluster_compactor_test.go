@@ -14,7 +14,7 @@ import (
 )
 
 // The compactor merges two days of blocks from two ingesters and deletes the originals. Query results must not
-// change. The compactor is killed partway through, and ingesters may take over its jobs until it is back.
+// change. The compactor is killed partway through and restarted.
 func TestClusterCompactsReplicas(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--replication-factor=2", "--ingester.out-of-order-time-window=72h", "--query.timeout=5s",

@@ -4,14 +4,17 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
 )
 
-// TestClusterDeletesSeries asks one querier to delete samples that are still on the ingesters, and checks that another
-// querier soon stops returning them too. Samples outside the deleted range must remain.
+// TestClusterDeletesSeries asks one querier to delete samples that are still on the ingesters. By the time it responds,
+// the other querier must hide them and the distributor must reject writes into the range, until the deletion is
+// canceled. Samples outside the deleted range must remain.
 func TestClusterDeletesSeries(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -22,12 +25,14 @@ func TestClusterDeletesSeries(t *testing.T) {
 	for range 10 {
 		l.write(distributor)
 	}
+	var id string
 	remove := func(at *node) int {
 		resp, err := http.PostForm(at.url+"/api/v1/admin/tsdb/delete_series", url.Values{
 			"match[]": {`m{node="node-0"}`}, "end": {fmt.Sprint(l.at(4).Unix())},
 		})
 		require.NoError(t, err)
 		resp.Body.Close()
+		id = resp.Header.Get("X-Varve-Deletion-Id")
 		return resp.StatusCode
 	}
 	count := func(at *node) (counts []string) {
@@ -42,5 +47,34 @@ func TestClusterDeletesSeries(t *testing.T) {
 	require.Equal(t, before, count(nonAdmin))
 	require.Equal(t, http.StatusNoContent, remove(querier))
 	require.Equal(t, after, count(querier))
-	waitFor(t, "the other querier applies the tombstone", func() bool { return slices.Equal(count(nonAdmin), after) })
+	require.Equal(t, after, count(nonAdmin))
+
+	writeDeleted := func() (int, string) {
+		l.encoder.Reset()
+		l.encoder.Series(series.FromStrings("__name__", "m", "node", "node-0"))
+		l.encoder.Sample(0, l.at(1).UnixMilli(), 1)
+		return distributor.post(remotewrite.Protocol2, l.encoder.Snappy())
+	}
+	requireRejected := func() {
+		code, text := writeDeleted()
+		require.Equal(t, http.StatusBadRequest, code)
+		require.Contains(t, text, "deletion "+id)
+	}
+	requireRejected()
+	distributor.kill()
+	distributor = c.start(distributor.name, "distributor")
+	c.waitSettled(3)
+	requireRejected()
+
+	resp, err := http.PostForm(querier.url+"/api/v1/admin/tsdb/cancel_deletion", url.Values{"id": {id}})
+	require.NoError(t, err)
+	resp.Body.Close()
+	require.Equal(t, http.StatusNoContent, resp.StatusCode)
+	require.Equal(t, before, count(nonAdmin))
+	code, text := writeDeleted()
+	require.Equal(t, http.StatusNoContent, code, text)
+	require.Equal(t, []string{`"41"`, `"40"`}, count(nonAdmin))
+
+	distributor.kill()
+	require.Equal(t, http.StatusOK, remove(querier), "want a warning about the unreachable distributor")
 }

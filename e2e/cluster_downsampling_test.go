@@ -26,7 +26,7 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	t.Parallel()
 	s3 := blocktest.NewS3(t)
 	c := newCluster(t, "--replication-factor=1", "--compactor.interval=200ms", "--compactor.wait-period=1s",
-		"--compactor.valid-ranges=coolant_*=0..90")
+		"--compactor.downsample-all")
 	require.NoError(t, os.WriteFile(c.bucketConfig, s3.Config, 0o666))
 	start := time.Date(2025, 6, 3, 0, 0, 0, 0, time.UTC)
 	blk := blocktest.Write(t, func(app storage.AppenderV2) {
@@ -37,7 +37,7 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 					h = nil
 				}
 				if name == "coolant_celsius" && i == 7000 {
-					v = 6553 // A sensor glitch, outside --compactor.valid-ranges.
+					v = 6553 // A rare peak.
 				}
 				ls, at := labels.FromStrings("__name__", name, "cluster", "eu"), start.UnixMilli()+i*15_000
 				_, err := app.Append(0, ls, 0, at, float64(v), h, nil, storage.AppendV2Options{})
@@ -70,18 +70,24 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 		want := queryRange(full, query, "0s")
 		require.Greater(t, strings.Count(string(want.Data), "["), 70, query) // There are 71 steps.
 		for _, n := range []*node{full, hourly} {
-			const pushdowns = `varve_query_pushdowns_total{source="downsampled"}`
-			before := metricValue(t, n.server, pushdowns)
+			const scans = `varve_query_scans_total{source="downsampled"}`
+			before := metricValue(t, n.server, scans)
 			got := queryRange(n, query, "auto")
 			require.JSONEq(t, string(want.Data), string(got.Data), query)
 			require.Empty(t, append(got.Infos, got.Warnings...), query)
-			require.Greater(t, metricValue(t, n.server, pushdowns), before, query)
+			require.Greater(t, metricValue(t, n.server, scans), before, query)
 		}
 	}
+	explained := full.get("/api/v1/explain", url.Values{
+		"query": {`avg_over_time(coolant_celsius{cluster="eu"}[2d])`}, "time": {"2025-06-05T12:00:00Z"}, "analyze": {"true"},
+	})
+	var data struct{ Text string }
+	mustUnmarshal(t, explained.Data, &data)
+	require.Regexp(t, `ingesters: \d+ of 1024 slots, on 1 of 1 ingesters\n.*: 1h aggregates\n`, data.Text)
+	require.Regexp(t, ` bytes_read=[1-9]`, data.Text)
 	require.Contains(t, string(queryRange(full, "max_over_time(coolant_celsius[1h])", "0s").Data), `"6553"`)
 	hottest := queryRange(hourly, "max_over_time(coolant_celsius[1h])", "auto")
-	require.NotContains(t, string(hottest.Data), `"6553"`)
-	require.Contains(t, fmt.Sprint(hottest.Infos), "excluded 1 out-of-range samples of coolant_celsius")
+	require.Contains(t, string(hottest.Data), `"6553"`)
 	require.Contains(t, fmt.Sprint(queryRange(hourly, "irate(energy_total[5m])", "auto").Infos), "expired")
 	require.JSONEq(t, `["eu"]`, string(hourly.get("/api/v1/label/cluster/values", nil).Data))
 }

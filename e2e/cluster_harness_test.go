@@ -1,6 +1,9 @@
 package e2e
 
 import (
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"math"
@@ -28,6 +31,7 @@ type cluster struct {
 	seeds        []string // Gossip addresses of all nodes.
 	nodes        map[string]*node
 	bucketConfig string   // Path of the objstore configuration file.
+	secretFile   string   // Path of the cluster secret.
 	net          *network // If nil, nodes listen on loopback.
 
 	beforeStart func(*node) // If set, called before each node's first start.
@@ -54,7 +58,22 @@ func newCluster(t *testing.T, args ...string) *cluster {
 	c := &cluster{t: t, dir: t.TempDir(), nodes: map[string]*node{}, args: args}
 	c.bucketConfig = filepath.Join(c.dir, "bucket.yaml")
 	writeBucketConfig(t, c.bucketConfig, filepath.Join(c.dir, "bucket"))
+	c.secretFile = c.writeFile("secret", newSecret())
 	return c
+}
+
+// writeFile writes a file in the cluster's directory and returns its path.
+func (c *cluster) writeFile(name, text string) string {
+	path := filepath.Join(c.dir, name)
+	require.NoError(c.t, os.WriteFile(path, []byte(text), 0o600))
+	return path
+}
+
+// newSecret returns a line for --cluster.secret-file.
+func newSecret() string {
+	secret := make([]byte, 32)
+	_, _ = rand.Read(secret) // Never fails.
+	return base64.StdEncoding.EncodeToString(secret) + "\n"
 }
 
 // writeBucketConfig writes the objstore configuration for a filesystem bucket in dir.
@@ -74,6 +93,11 @@ func (c *cluster) start(name, role string, args ...string) *node {
 		} else {
 			n.host = c.net.host(name)
 			n.http, n.gossip, n.grpc = n.host.ip+":9433", n.host.ip+":9435", n.host.ip+":9434"
+			credentials := filepath.Join(c.t.TempDir(), "credentials.yaml")
+			require.NoError(c.t, os.WriteFile(credentials, fmt.Appendf(nil,
+				"- {name: test, tenants: ['*'], scopes: [read, write, admin, metrics], token_sha256: %x}",
+				sha256.Sum256([]byte(clusterToken))), 0o600))
+			n.args = append(slices.Clone(n.args), "--auth.credentials-file="+credentials)
 		}
 		c.nodes[name] = n
 		c.seeds = append(c.seeds, n.gossip)
@@ -85,7 +109,7 @@ func (c *cluster) start(name, role string, args ...string) *node {
 		filepath.Join(binDir, "varve"),
 		"--target=" + n.role, "--node.name=" + n.name, "--node.host=host-of-" + n.name,
 		"--web.listen-address=" + n.http, "--gossip.listen-address=" + n.gossip, "--grpc.listen-address=" + n.grpc,
-		"--cluster.join=" + strings.Join(c.seeds, ","), "--gossip.fast",
+		"--cluster.join=" + strings.Join(c.seeds, ","), "--cluster.secret-file=" + c.secretFile, "--gossip.fast",
 		"--storage.path=" + n.dir(), "--objstore.config-file=" + c.bucketConfig, "--memory.limit=512MiB",
 		"--shutdown-delay=0s", "--bucket-store.sync-interval=1s",
 		"--ingester.visible-after=3s", "--ingester.maintenance-interval=1s",
@@ -208,6 +232,7 @@ type ledger struct {
 	acked    []int // Numbers of the acknowledged requests.
 	rejected []int // Numbers of the failed requests, which resend will retry.
 	next     int   // Number of the next request.
+	warnings int   // Number of warnings that check expects.
 }
 
 // newLedger returns a ledger that writes the given number of series in each request, starting 30 minutes ago.
@@ -280,7 +305,7 @@ func (l *ledger) check(from *node) error {
 	if decoded.Status != "success" {
 		return fmt.Errorf("%d: %s", resp.StatusCode, decoded.Error)
 	}
-	require.Empty(l.t, decoded.Warnings)
+	require.Len(l.t, decoded.Warnings, l.warnings)
 	got := map[string]map[int]string{}
 	for _, p := range decoded.result(l.t) {
 		values := map[int]string{}

@@ -12,10 +12,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/varvedb/varve/ingester/remote"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/transport"
 )
 
 // A distributor that has not yet learned that an ingester is leaving keeps writing to it. The ingester must upload
@@ -27,8 +27,13 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	l := newLedger(t, 40)
 	require.Equal(t, 204, l.write(distributor))
 	leaver := c.nodes["ingester-1"]
-	creds := grpc.WithTransportCredentials(insecure.NewCredentials())
-	conn, err := grpc.NewClient("passthrough:///"+leaver.grpc, creds)
+	secretText, err := os.ReadFile(c.secretFile)
+	require.NoError(t, err)
+	secret, err := transport.ParseSecret(secretText)
+	require.NoError(t, err)
+	options, err := transport.DialOptions(transport.TLS{Secret: secret})
+	require.NoError(t, err)
+	conn, err := grpc.NewClient("passthrough:///"+leaver.grpc, options...)
 	require.NoError(t, err)
 	defer conn.Close()
 	staleClient := remote.NewClient(leaver.name, conn)

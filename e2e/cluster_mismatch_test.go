@@ -1,8 +1,12 @@
 package e2e
 
 import (
+	"fmt"
 	"path/filepath"
+	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -43,4 +47,66 @@ func TestClusterRejectsMisconfiguredMembers(t *testing.T) {
 	fresh := c.start("fresh", "querier")
 	fresh.waitReady()
 	require.NoError(t, l.check(fresh))
+}
+
+// A process that joins with the name of a running ingester is rejected, however else it differs, and the ingester is
+// not affected. It is the only replica, so every request depends on it.
+func TestClusterRejectsNamesakes(t *testing.T) {
+	t.Parallel()
+	c, l := newCluster(t, "--replication-factor=1"), newLedger(t, 4)
+	ingester, front := c.start("ingester-0", "ingester"), c.start("front", "distributor,querier")
+	c.waitSettled(1)
+	otherBucket := filepath.Join(c.dir, "other.yaml")
+	writeBucketConfig(t, otherBucket, filepath.Join(c.dir, "other"))
+	const exits = "has the same node name"
+	for i, tc := range []struct{ flag, want string }{
+		{"--objstore.config-file=" + otherBucket, "bucket mismatch"},
+		{"--cluster.secret-file=" + c.writeFile("other-secret", newSecret()), "cluster not found"},
+		{"--cluster.name=other", "cluster not found"},
+		{"--clock-skew=1h", exits},
+		{"--clock-skew=-1h", exits},
+		{"--target=querier", exits},
+	} {
+		stranger := c.start(fmt.Sprint("stranger-", i), "ingester", "--node.name="+ingester.name, tc.flag)
+		waitFor(t, "the stranger is rejected: "+tc.flag, func() bool {
+			ingester.requireRunning()
+			require.Equal(t, 204, l.write(front))
+			require.NoError(t, l.check(front))
+			time.Sleep(100 * time.Millisecond)
+			return strings.Contains(stranger.log.String(), tc.want) && stranger.exited() == (tc.want == exits)
+		})
+		if stranger.exited() {
+			require.Equal(t, 1, stranger.cmd.ProcessState.ExitCode())
+		}
+		stranger.kill()
+	}
+	require.NotContains(t, ingester.log.String(), "data loss")
+	require.NoError(t, l.check(front))
+}
+
+// A process may take the name of an ingester that does not respond. If that ingester returns, it keeps the name, but
+// has data loss because it missed the writes that the other process acknowledged.
+func TestClusterNameConflictAfterPause(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
+	distributor, querier := c.startDefault()
+	l := newLedger(t, 40)
+	require.Equal(t, 204, l.write(distributor))
+	first, healthy, down := c.nodes["ingester-0"], c.nodes["ingester-1"], c.nodes["ingester-2"]
+	first.signal(syscall.SIGSTOP)
+	second := c.start("second", "ingester", "--node.name="+first.name)
+	second.waitStatus("is ready", func(s clusterStatus) bool { return s.NotReady == "" })
+	down.kill()
+	waitFor(t, "the second process and the healthy ingester are a quorum", func() bool {
+		return l.write(distributor) == 204
+	})
+
+	first.signal(syscall.SIGCONT)
+	waitFor(t, "the second process exits", second.exited)
+	require.Contains(t, second.log.String(), "has the same node name")
+	first.waitLog("another process accepted samples")
+	c.start(down.name, down.role)
+	c.waitSettled(3)
+	waitFor(t, "the querier has switched back", func() bool { return l.check(querier) == nil })
+	l.requireQueryFailsWithout(healthy, querier)
 }

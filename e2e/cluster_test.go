@@ -230,6 +230,10 @@ func TestClusterRecoversFromTwoLostDisks(t *testing.T) {
 		c.start(n.name, n.role)
 	}
 	waitFor(t, "writes succeed", func() bool { return l.write(distributor) == 204 })
+	waitFor(t, "the querier knows the lost range", func() bool {
+		return metricValue(t, querier.server, "varve_lost_ranges") == 1
+	})
+	l.warnings = 1 // Varve cannot know that the third ingester had every sample.
 	waitFor(t, "queries succeed", func() bool {
 		err := l.check(querier)
 		if err != nil {
@@ -314,35 +318,6 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 		require.Equal(t, fmt.Sprintf("%q", fmt.Sprint(len(l.acked)*l.series)), string(got[0].Value[1]))
 		time.Sleep(300 * time.Millisecond) // Continue until the querier may read from only a quorum of ingesters.
 	}
-}
-
-// Two ingesters with the same name never both count as replicas. The older one exits with an error, and reports data
-// loss when it is restarted because it missed the writes that the other process acknowledged.
-func TestClusterNodeNameConflict(t *testing.T) {
-	t.Parallel()
-	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
-	distributor, querier := c.startDefault()
-	l := newLedger(t, 40)
-	for range 3 {
-		require.Equal(t, 204, l.write(distributor))
-	}
-	first, healthy, down := c.nodes["ingester-0"], c.nodes["ingester-1"], c.nodes["ingester-2"]
-	second := c.start("second", "ingester", "--node.name="+first.name)
-	waitFor(t, "the first process exits", first.exited)
-	require.Equal(t, 1, first.cmd.ProcessState.ExitCode())
-	require.Contains(t, first.log.String(), "has the same node name")
-	c.waitSettled(3)
-
-	down.kill()
-	for range 3 {
-		require.Equal(t, 204, l.write(distributor), "the second process and the healthy ingester are a quorum")
-	}
-	second.kill()
-	c.start(down.name, down.role)
-	c.start(first.name, first.role)
-	c.waitSettled(3)
-	require.NoError(t, l.check(querier), "the healthy ingester has all samples")
-	l.requireQueryFailsWithout(healthy, querier)
 }
 
 // An ingester whose disk was restored from an older snapshot must not count toward the read quorum for later data.

@@ -118,6 +118,7 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 	t.Cleanup(func() { t.Logf("VARVE_SEED=%d", seed) })
 	fleetAddr := freeAddress(t)
 	startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleetAddr, "--nodes=2", "--gpus-per-node=4",
+		"--garbage=0",
 		"--collect=1s", "--interval=1s", "--mig=0", "--churn=0")
 	replicas := []*haReplica{
 		startHAReplica(t, "a", fleetAddr, varveAddr, "pair"),
@@ -136,7 +137,7 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 	start := time.Now()
 	allWritten(start)
 	outages := 0
-	for time.Since(start) < duration {
+	for outages == 0 || time.Since(start) < duration {
 		replica := replicas[rng.IntN(2)]
 		replica.kill()
 		outages++

@@ -38,6 +38,7 @@ func TestMain(m *testing.M) {
 		}
 		defer os.RemoveAll(dir)
 		binDir = dir
+		http.DefaultClient.Transport = withClusterToken{}
 		args := []string{"build", "-o", dir}
 		if os.Getenv("VARVE_RACE") != "" {
 			args = append(args, "-race")
@@ -53,6 +54,20 @@ func TestMain(m *testing.M) {
 		}
 		return m.Run()
 	}())
+}
+
+// clusterToken has all scopes in the clusters that require credentials. Servers without a credentials file ignore it.
+const clusterToken = "cluster-token"
+
+// withClusterToken sends clusterToken with every request that has no other credential.
+type withClusterToken struct{}
+
+func (withClusterToken) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.Header.Get("Authorization") == "" {
+		r = r.Clone(r.Context())
+		r.Header.Set("Authorization", "Bearer "+clusterToken)
+	}
+	return http.DefaultTransport.RoundTrip(r)
 }
 
 // setDefaultParallelism defaults -parallel to 5 regardless of the number of CPUs, because most tests spend their time

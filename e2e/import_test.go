@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -157,4 +158,59 @@ func TestImportHAReplicas(t *testing.T) {
 	require.True(t, complete())
 	require.Contains(t, runImport(t, importArgs...), "already imported: 1 day")
 	varve.interrupt()
+}
+
+// TestImportIntoExpiredDay imports into a day of which only aggregates remain. Another cluster's series must be visible
+// before compaction and after expiry, and the expired series must be rejected.
+func TestImportIntoExpiredDay(t *testing.T) {
+	t.Parallel()
+	dir, start := t.TempDir(), time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -50)
+	importArgs := func(cluster string, hour int) []string { // Twelve hours of samples.
+		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
+			for k := range 720 {
+				at := start.Add(time.Duration(hour*60+k)*time.Minute + time.Second).UnixMilli()
+				_, err := app.Append(0, labels.FromStrings("__name__", "util"), 0, at, 5, nil, nil, storage.AppendV2Options{})
+				require.NoError(t, err)
+			}
+		})
+		return []string{"--tenant=acme", "--storage.path=" + dir, "--label=cluster=" + cluster, filepath.Dir(blockDir)}
+	}
+	// serve runs a server whose clock is some days ahead until done holds, and checks the total number of samples.
+	serve := func(days int, want string, done func(live []*block.Manifest) bool) {
+		varve := startVarve(t, dir, "--retention={} raw 1d, 1h forever", fmt.Sprintf("--clock-skew=%dh", 24*days),
+			"--compactor.interval=200ms", "--compactor.downsample-all").withTenant("acme")
+		bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
+		require.NoError(t, err)
+		waitFor(t, "the compactor is done", func() bool {
+			if metricValue(t, varve, "varve_compactor_last_success_timestamp_seconds") == 0 {
+				return false
+			}
+			raw, err := catalog.List(t.Context(), bkt, "acme", nil)
+			return err == nil && done(catalog.Live(raw))
+		})
+		got := varve.instant("sum(count_over_time(util[1d]))", start.Add(24*time.Hour))
+		require.Len(t, got, 1)
+		require.JSONEq(t, strconv.Quote(want), string(got[0].Value[1]))
+		varve.interrupt()
+	}
+	blocks := func(n int) func([]*block.Manifest) bool {
+		return func(live []*block.Manifest) bool { return len(live) == n }
+	}
+	expired := func(live []*block.Manifest) bool { return len(live) == 1 && live[0].Samples == 0 }
+
+	runImport(t, importArgs("a", 0)...)
+	serve(0, "720", blocks(1))
+	serve(8, "720", expired)
+
+	rejected := startProcess(t, filepath.Join(binDir, "varve"), append([]string{"import"}, importArgs("a", 12)...)...)
+	waitFor(t, "the import finishes", rejected.exited)
+	require.False(t, rejected.cmd.ProcessState.Success())
+	require.Contains(t, rejected.log.String(), start.Format(time.DateOnly)+": 1 series whose raw samples have expired")
+
+	runImport(t, importArgs("b", 0)...)
+	serve(0, "1440", blocks(2))
+	serve(2, "1440", blocks(1))
+	runImport(t, importArgs("b", 12)...)
+	serve(0, "2160", blocks(2))
+	serve(9, "2160", expired)
 }

@@ -219,14 +219,11 @@ func (o *overloader) check(t *testing.T, s *server) {
 	end := o.at(o.next)
 	window := end.Sub(o.start).Milliseconds() + 1000
 	if o.churn {
-		counts := map[string]string{}
-		query := fmt.Sprintf("count by (request) (last_over_time(%s[%dms]))", o.name, window)
-		for _, p := range s.instant(query, end) {
-			counts[p.Metric["request"]] = string(p.Value[1])
-		}
-		for _, k := range o.accepted {
-			got := counts[fmt.Sprintf("%08d", k)]
-			require.Equal(t, fmt.Sprintf(`"%d"`, overloadSeries), got, "series in request %d of %s", k, o.name)
+		for _, k := range o.accepted { // One at a time, because a full ingester leaves little memory for queries.
+			query := fmt.Sprintf(`count(last_over_time(%s{request="%08d"}[%dms]))`, o.name, k, window)
+			got := s.instant(query, end)
+			require.Len(t, got, 1, query)
+			require.Equal(t, fmt.Sprintf(`"%d"`, overloadSeries), string(got[0].Value[1]), query)
 		}
 		return
 	}

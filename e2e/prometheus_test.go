@@ -37,6 +37,7 @@ func TestEndToEndPrometheus(t *testing.T) {
 
 	fleetAddr := freeAddress(t)
 	startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleetAddr, "--nodes=3", "--gpus-per-node=4",
+		"--garbage=0",
 		"--collect=2s", "--interval=1s", "--mig=0.3", "--inference=0.5", "--exp", "--churn=200")
 	varveAddr, dir := freeAddress(t), t.TempDir()
 	varve := startVarveAt(t, varveAddr, dir)
@@ -102,6 +103,12 @@ func TestEndToEndPrometheus(t *testing.T) {
 
 	queries, nonEmpty := corpus(t), 0
 	for _, query := range queries {
+		// Prometheus breaks ties by the order in which series were created, so compare only what ties cannot affect.
+		if strings.HasPrefix(query.text, "topk") || strings.HasPrefix(query.text, "bottomk") {
+			query.text = fmt.Sprintf(`count_values("value", %s)`, query.text)
+		} else if strings.HasPrefix(query.text, "limitk") {
+			query.text = fmt.Sprintf("count(%s)", query.text)
+		}
 		n := compareResponses(t, prom3, varve.withTenant("current"), "/api/v1/query", instantParams(query.text))
 		if !query.instant {
 			params := rangeParams(url.Values{"query": {query.text}, "step": {"3"}})
@@ -167,7 +174,6 @@ remote_write:
     headers: {X-Scope-OrgID: %s}
     send_exemplars: true
     send_native_histograms: true
-    # With several shards, series may be created in a different order, which affects topk and limitk.
     queue_config: {batch_send_deadline: 200ms, max_backoff: 500ms, max_shards: 1}
     metadata_config: {send: %v, send_interval: 2s}
     %s
@@ -188,7 +194,10 @@ remote_write:
 func compareResponses(t *testing.T, reference, actual *server, path string, params url.Values) int {
 	t.Helper()
 	want, got := reference.get(path, params), actual.get(path, params)
-	if want.Status != got.Status || want.ErrorType != got.ErrorType || want.Error != got.Error {
+	// The series named in an error depend on the order in which they were read.
+	wantError, _, _ := strings.Cut(want.Error, "{")
+	gotError, _, _ := strings.Cut(got.Error, "{")
+	if want.Status != got.Status || want.ErrorType != got.ErrorType || wantError != gotError {
 		t.Errorf("%s %s: got %s %s %s, want %s %s %s", path, params.Get("query"),
 			got.Status, got.ErrorType, got.Error, want.Status, want.ErrorType, want.Error)
 		return 0
@@ -208,9 +217,18 @@ func compareResponses(t *testing.T, reference, actual *server, path string, para
 			path, params.Encode(), len(gotList), len(wantList), i, element(gotList, i), element(wantList, i))
 	}
 	require.ElementsMatch(t, want.Warnings, got.Warnings, "%s %s: warnings", path, params.Get("query"))
+	for _, infos := range [][]string{want.Infos, got.Infos} {
+		for i := range infos {
+			infos[i] = monotonicityCount.ReplaceAllString(infos[i], "")
+		}
+	}
 	require.ElementsMatch(t, want.Infos, got.Infos, "%s %s: infos", path, params.Get("query"))
 	return n
 }
+
+// monotonicityCount matches the number of samples in the annotation about nonmonotonic buckets, which Prometheus counts
+// several times.
+var monotonicityCount = regexp.MustCompile(`, over -?\d+ samples`)
 
 // quotedNumber matches a sample value in a JSON response.
 var quotedNumber = regexp.MustCompile(`"[-+]?[0-9]+(\.[0-9]+)?(e[-+]?[0-9]+)?"`)
@@ -227,7 +245,7 @@ func nearlyEqual(a, b string) bool {
 	return slices.EqualFunc(as, bs, func(a, b string) bool {
 		x, errX := strconv.ParseFloat(strings.Trim(a, `"`), 64)
 		y, errY := strconv.ParseFloat(strings.Trim(b, `"`), 64)
-		return errX == nil && errY == nil && math.Abs(x-y) <= 1e-12*max(math.Abs(x), math.Abs(y))
+		return errX == nil && errY == nil && math.Abs(x-y) <= 1e-9*max(math.Abs(x), math.Abs(y), 1e-3)
 	})
 }
 

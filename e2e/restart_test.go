@@ -60,6 +60,7 @@ func TestWriteFaultsAcrossRestart(t *testing.T) {
 	for i, f := range faults {
 		t.Run(f.name+", after kill -9", func(t *testing.T) { after[i](t, varve.withTenant(f.tenant)) })
 	}
+	varve.kill() // Compaction renames and removes block directories.
 	blocks, err := filepath.Glob(filepath.Join(dir, "ingester", "*", "*", "meta.json"))
 	require.NoError(t, err)
 	require.NotEmpty(t, blocks)

@@ -71,7 +71,7 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			ti := newTestIngester(t, func(c *Config) { c.MaxSeries = 30 })
+			ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(30) })
 			later := 10 * time.Minute
 			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, 0, false)))
 			upgrade(ti)
@@ -94,7 +94,7 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 // Under constant churn, stale series are evicted before they outnumber the limit.
 func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	const limit = 20
-	ti := newTestIngester(t, func(c *Config) { c.MaxSeries, c.memoryFullTimeout = limit, time.Minute })
+	ti := newTestIngester(t, func(c *Config) { c.Limits, c.memoryFullTimeout = maxSeries(limit), time.Minute })
 	scrape := func(minute int) *batch {
 		at := time.Duration(minute) * time.Minute
 		return new(batch).gpus(fmt.Sprint(minute), 0, limit, at, false).gpus(fmt.Sprint(minute-1), 0, limit, at, true)
@@ -133,7 +133,7 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	skipIfShort(t)
 	const limit, rounds, interval = 20, 30, seriesIdleTimeout + time.Minute
-	ti := newTestIngester(t, func(c *Config) { c.MaxSeries = limit })
+	ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(limit) })
 	scrape := func(round int) *batch {
 		return new(batch).gpus(fmt.Sprint(round), 0, limit, time.Duration(round)*interval, false)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -32,11 +33,17 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	if err := i.Admit(); err != nil {
 		return err
 	}
+	if t, _ := i.tenant(tenant, false); t == nil || t.currentState() != stateOpen {
+		fair.Idle(ctx) // acquire waits for the TSDB to open.
+	}
 	t, err := i.acquire(tenant, true)
 	if err != nil {
 		return err
 	}
 	defer t.release()
+	ctx, task := i.opts.Scheduler.Begin(ctx, fair.Writer(ctx, tenant))
+	defer task.End()
+	t.awaitSeriesCreation(ctx, b)
 	return t.append(ctx, b, res)
 }
 
@@ -81,6 +88,7 @@ func (i *Ingester) DiskErr() error {
 func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.AppendResult) error {
 	now := t.ing.now()
 	t.lastWrite.Store(now.UnixMilli())
+	t.observeLimit(now)
 	if err := t.throttleBackfill(ctx, b, now.UnixMilli()); err != nil {
 		return err
 	}
@@ -88,6 +96,7 @@ func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.Appe
 	if err := t.lowerWatermarkFor(ctx, b); err != nil {
 		return err
 	}
+	_ = fair.Yield(ctx) // This is the last point without locks. A canceled request may still be stored.
 	if !t.writeGate.TryRLock() {
 		return series.Errorf(series.Unavailable, "tenant %s: head is being flushed to blocks; retry later", t.name)
 	}
@@ -133,6 +142,8 @@ type batchAppender struct {
 	holdsCreateMu bool
 	// minTime is the oldest timestamp appended so far, in Unix ms.
 	minTime int64
+	// written includes duplicates, because the request that stored the original may not have recorded it yet.
+	written writtenHours
 
 	// deferred holds the entry indexes of new series that exceed the series limit. They are retried last, because
 	// staleness markers later in the batch may free capacity.
@@ -141,6 +152,7 @@ type batchAppender struct {
 
 	// The current series and sample. ref is 0 if unknown, and lset is empty until it is needed.
 	entryIdx  int
+	origin    uint64
 	ref       storage.SeriesRef
 	lset      labels.Labels
 	sampleIdx int
@@ -169,11 +181,12 @@ func (a *batchAppender) start(ctx context.Context, t *tenantDB, b *series.Batch,
 // maxPooledSymbols is the largest rejectedSymbols table that a pooled batchAppender keeps.
 const maxPooledSymbols = 4 << 10
 
-// recycle returns a to the pool. It must run even after a panic: an open appender would stall TSDB, and a held createMu
-// would block other requests.
+// recycle updates the versions of the hours written, and returns a to the pool. It must run even after a panic: an open
+// appender would stall TSDB, and a held createMu would block other requests.
 func (a *batchAppender) recycle() {
 	ing := a.tenant.ing
 	_ = a.rollback() // A no-op unless the request panicked.
+	a.written.flush(&a.tenant.versions)
 	a.finder.close()
 	a.ctx, a.tenant, a.batch, a.res, a.app = nil, nil, nil, nil, nil
 	a.lset = labels.EmptyLabels()
@@ -294,6 +307,7 @@ var errUnknownRef = errors.New("unknown series reference without labels")
 func (a *batchAppender) appendEntry(i int) error {
 	a.entryIdx, a.sampleIdx = i, 0
 	e := &a.batch.Entries[i]
+	a.origin = e.Origin
 	samples, histograms := a.res.Samples, a.res.Histograms
 	err := a.appendSeries(e)
 	switch {
@@ -420,6 +434,7 @@ func (a *batchAppender) appendFloats(e *series.Entry) error {
 		last = s
 		if stored {
 			a.res.Samples++
+			a.written.add(s.T)
 		}
 	}
 	return nil
@@ -448,6 +463,12 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 			}
 			continue
 		}
+		if err := a.tenant.checkHistogramMemory(s); err != nil {
+			if err := a.handleAppendErr(s.T, err); err != nil {
+				return err
+			}
+			continue
+		}
 		stored, err := a.appendSample(s.ST, s.T, 0, s.H, s.FH)
 		if err != nil {
 			return err
@@ -455,15 +476,16 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 		last = nil
 		if stored {
 			a.res.Histograms++
+			a.written.add(s.T)
 			last = s
 		}
 	}
 	return nil
 }
 
-// appendSample appends one float or histogram sample, and reports whether it is now stored. An out-of-order sample is
+// storeSample appends one float or histogram sample, and reports whether it is now stored. An out-of-order sample is
 // first checked against the stored ones, because TSDB would silently accept a second value for a timestamp.
-func (a *batchAppender) appendSample(
+func (a *batchAppender) storeSample(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
 ) (stored bool, err error) {
 	if threshold, ok := zeroThreshold(h, fh); !ok {

@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -156,6 +157,7 @@ func (t *tenantDB) throttleBackfill(ctx context.Context, b *series.Batch, now in
 	if newest := batchMaxTime(b); !isHistorical(newest, now) || newest < t.minOOOTime(now) {
 		return nil
 	}
+	fair.Idle(ctx)
 	for deadline := time.Now().Add(backfillTimeout); t.backlogged(); time.Sleep(backfillPollInterval) {
 		if ctx.Err() != nil || time.Now().After(deadline) {
 			return series.Errorf(series.Unavailable,

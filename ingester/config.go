@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"github.com/varvedb/varve/pkg/limits"
 )
 
 // Config configures an Ingester. Start from DefaultConfig.
@@ -26,10 +28,10 @@ type Config struct {
 	// IdleTimeout is how long a tenant may go without writes before its head is compacted and uploaded, and its TSDB
 	// closed to free memory. 0 keeps tenants open indefinitely.
 	IdleTimeout time.Duration
-	// MaxSeries limits a tenant's active series, those that still receive samples. It applies to this ingester or, if
-	// Options.OwnedSlots is set, to the whole cluster, counting replicated series once. Only new series are rejected.
-	// Active and inactive series together are limited to twice this number. 0 means no limit.
-	MaxSeries int
+	// Limits supplies MaxSeries, which limits a tenant's active series, those that still receive samples. It applies to
+	// this ingester or, if Options.OwnedSlots is set, to the whole cluster, counting replicated series once. Only new
+	// series are rejected. Active and inactive series together are limited to twice this number.
+	Limits limits.Func
 	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot (a shard of series) after it moves to this
 	// ingester. Its series look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration
@@ -47,6 +49,8 @@ type Config struct {
 	// MemoryLimit is the number of bytes that the process may use. When the heap approaches it, new series are rejected
 	// with a retryable error. Existing series are unaffected. 0 means no limit.
 	MemoryLimit int64
+	// IndexCacheBytes limits the cache of the series that queries have selected from the head and the local blocks.
+	IndexCacheBytes int64
 	// memoryFullTimeout is how long new series are rejected with a retryable error when memory is full. After that the
 	// error is permanent, because retries block all other series in a Prometheus remote write shard.
 	memoryFullTimeout time.Duration
@@ -63,6 +67,7 @@ func DefaultConfig() Config {
 	return Config{
 		BlockDuration:          2 * time.Hour,
 		OutOfOrderTimeWindow:   2 * time.Hour,
+		IndexCacheBytes:        64 << 20,
 		LocalRetention:         6 * time.Hour,
 		VisibleAfter:           15 * time.Minute,
 		MaintenanceInterval:    30 * time.Second,
@@ -98,8 +103,6 @@ func (c Config) Validate() error {
 		return fmt.Errorf("ingester: series limit grace period must not be negative, got %s", c.SeriesLimitGracePeriod)
 	case c.MaxTenants < 1:
 		return fmt.Errorf("ingester: max tenants must be at least 1, got %d", c.MaxTenants)
-	case c.MaxSeries < 0:
-		return fmt.Errorf("ingester: max series must not be negative, got %d", c.MaxSeries)
 	case c.MaxExemplars < 0:
 		return fmt.Errorf("ingester: max exemplars must not be negative, got %d", c.MaxExemplars)
 	case c.MemoryLimit < 0:

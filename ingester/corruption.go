@@ -51,10 +51,6 @@ func (t *tenantDB) blockQuerier(b tsdb.BlockReader, mint, maxt int64) (storage.Q
 	return tsdb.NewBlockQuerier(t.monitor(b), mint, maxt)
 }
 
-func (t *tenantDB) blockChunkQuerier(b tsdb.BlockReader, mint, maxt int64) (storage.ChunkQuerier, error) {
-	return tsdb.NewBlockChunkQuerier(t.monitor(b), mint, maxt)
-}
-
 // monitor wraps b in a monitoredBlock if it is a persisted block. The head is not wrapped because that would hide an
 // optional interface of its chunk reader, which copies chunks that are still being appended to.
 func (t *tenantDB) monitor(b tsdb.BlockReader) tsdb.BlockReader {

@@ -146,6 +146,8 @@ type evictionState struct {
 	// No series may be created in that phase: TSDB logs the deletions last, so a replay would apply one to a series
 	// that was recreated in the meantime.
 	removingSince atomic.Int64
+	// writtenAt is the same instant on the monotonic clock.
+	writtenAt atomic.Pointer[time.Time]
 }
 
 // init restores the state from db's eviction blocks. Such a block ends at a block boundary, which may be in the future,
@@ -175,7 +177,10 @@ func (e *evictionState) beginWrite(newest int64) {
 
 // endWrite is called after an eviction block was written or turned out to be empty. Next, TSDB either writes another
 // block or removes the series.
-func (e *evictionState) endWrite(now time.Time) { e.removingSince.Store(now.UnixMilli()) }
+func (e *evictionState) endWrite(now time.Time) {
+	e.writtenAt.Store(new(time.Now()))
+	e.removingSince.Store(now.UnixMilli())
+}
 
 // finish is called after TSDB has removed the evicted series.
 func (e *evictionState) finish(head *tsdb.Head) error {

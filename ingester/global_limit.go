@@ -1,6 +1,7 @@
 package ingester
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"sync"
@@ -21,10 +22,11 @@ type slotCounts [slots.Count]atomic.Int32
 
 func (c *slotCounts) get(slot slots.Slot) int { return int(c[slot].Load()) }
 
-// resetSlotCounts must be called before the head is opened.
+// resetSlotCounts must be called before the head is opened. Tenants without a limit are counted too, because a reload
+// may give them one.
 func (t *tenantDB) resetSlotCounts() {
 	t.seriesBySlot = nil
-	if t.ing.opts.OwnedSlots != nil && t.ing.held.keys != nil && t.ing.cfg.MaxSeries > 0 {
+	if t.ing.opts.OwnedSlots != nil && t.ing.held.keys != nil {
 		t.seriesBySlot = new(slotCounts)
 	}
 }
@@ -82,8 +84,7 @@ func (t *tenantDB) estimateGlobal(numLocal uint64, limit float64) *seriesEstimat
 
 // checkGlobalLimit returns an error if the tenant has reached its cluster-wide limit, given the total and active series
 // in the local head.
-func (t *tenantDB) checkGlobalLimit(total, active uint64) *seriesLimitError {
-	limit := t.ing.cfg.MaxSeries
+func (t *tenantDB) checkGlobalLimit(limit int, total, active uint64) *seriesLimitError {
 	est := t.estimateGlobal(active, float64(limit))
 	if est == nil {
 		return nil
@@ -102,7 +103,8 @@ func (t *tenantDB) checkGlobalLimit(total, active uint64) *seriesLimitError {
 const handoverLimitFactor = 2
 
 // limitApplies reports whether a new series must be rejected, given that the tenant is at its limit. A series in a slot
-// that recently moved here may already exist in the cluster, so it gets a higher limit.
+// that recently moved here may already exist in the cluster, so it gets a higher limit. Lowering the limit ends that
+// exception, since the operator then wants new series to stop.
 func (t *tenantDB) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bool {
 	if limitErr.estimate == nil {
 		return true
@@ -113,10 +115,33 @@ func (t *tenantDB) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bo
 		// Either this ingester's or the distributor's cluster view is stale. The slot's owner enforces the limit.
 		return false
 	}
-	if recent := i.ownership.update(owned, i.opts.PeerSlots, i.now(), i.cfg.SeriesLimitGracePeriod); recent.Has(slot) {
+	i.ownership.update(owned, i.opts.PeerSlots, i.now(), i.cfg.SeriesLimitGracePeriod)
+	if recent := i.ownership.gainedSince(time.UnixMilli(t.limitLoweredAt.Load())); recent.Has(slot) {
 		return limitErr.estimate.lowerBound >= handoverLimitFactor*float64(limitErr.limit)
 	}
 	return true
+}
+
+// observeLimit records when the tenant's series limit is lowered.
+func (t *tenantDB) observeLimit(now time.Time) {
+	limit := cmp.Or(int64(t.maxSeries()), math.MaxInt64)
+	if t.lastLimit.Load() != limit && t.lastLimit.Swap(limit) > limit {
+		t.limitLoweredAt.Store(now.UnixMilli())
+	}
+}
+
+// ownedSeries returns the active series in the slots that this ingester owns, divided by the replication factor, so
+// that the sum over all ingesters is the tenant's total.
+func (t *tenantDB) ownedSeries() float64 {
+	total, active := t.countSeries(t.db.Head())
+	if t.seriesBySlot == nil || total == 0 {
+		return float64(active)
+	}
+	owned, n := t.ing.opts.OwnedSlots(), 0
+	for slot := range owned.Slots() {
+		n += t.seriesBySlot.get(slot)
+	}
+	return float64(n) * float64(active) / float64(total) / float64(max(1, t.ing.opts.ReplicationFactor))
 }
 
 // ownershipTracker tracks the slots that recently moved to this ingester. Their series look new here, but may already
@@ -144,15 +169,13 @@ func (o *ownershipTracker) init(held slots.Set) {
 	o.owned = held
 }
 
-// update records the currently owned slots, and returns those that were gained less than grace ago. A slot only counts
+// update records the currently owned slots, and forgets the gains that are older than grace. A slot only counts
 // as gained if another ingester has data for it. Otherwise, as in a new cluster, all of its series really are new.
-func (o *ownershipTracker) update(
-	owned slots.Set, peerSlots func() slots.Set, now time.Time, grace time.Duration,
-) (recent slots.Set) {
+func (o *ownershipTracker) update(owned slots.Set, peerSlots func() slots.Set, now time.Time, grace time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.initialized = o.initialized || !owned.Empty(); !o.initialized {
-		return slots.Set{}
+		return
 	}
 	gained := owned.Without(o.owned)
 	if !gained.Empty() {
@@ -167,10 +190,18 @@ func (o *ownershipTracker) update(
 	}
 	o.owned = owned
 	o.gains = slices.DeleteFunc(o.gains, func(g slotGain) bool { return now.Sub(g.at) >= grace })
+}
+
+// gainedSince returns the owned slots that were gained at or after since, and within the grace period.
+func (o *ownershipTracker) gainedSince(since time.Time) (recent slots.Set) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
 	for _, g := range o.gains {
-		recent = recent.Union(g.slots)
+		if !g.at.Before(since) {
+			recent = recent.Union(g.slots)
+		}
 	}
-	return recent.Intersection(owned)
+	return recent.Intersection(o.owned)
 }
 
 // OwnershipChanged must be called promptly when the result of Options.OwnedSlots changes. If peers receive a slot's

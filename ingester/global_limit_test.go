@@ -166,7 +166,7 @@ func (f *testCluster) resize(n int) {
 
 func (f *testCluster) start(name, dir string) {
 	cfg := DefaultConfig()
-	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.MaxSeries = dir, time.Hour, 64, f.limit
+	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.Limits = dir, time.Hour, 64, maxSeries(f.limit)
 	i, err := New(cfg, Options{
 		Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
 		Now: f.clock.now, SlotKeys: &f.keys, OwnedSlots: func() slots.Set { return f.owned(name) },
@@ -306,7 +306,8 @@ func TestOwnershipTracker(t *testing.T) {
 	peerSlots := slots.All()
 	// update sets the slots owned at the given time, and returns those taken over from a peer within the last hour.
 	update := func(at time.Duration, owned ...slots.Slot) slots.Set {
-		return tracker.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at), time.Hour)
+		tracker.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at), time.Hour)
+		return tracker.gainedSince(base)
 	}
 	require.Equal(t, slots.Set{}, update(0), "cluster not joined yet")
 	require.Equal(t, slots.Set{}, update(0, 1, 2), "slots held at startup")
@@ -381,16 +382,16 @@ func TestGlobalLimitIgnoresUnownedSlots(t *testing.T) {
 // A starting ingester owns no slots and has no series, which must not count as reaching the limit.
 func TestGlobalLimitWithoutSlots(t *testing.T) {
 	keys := slots.DefaultKeys()
-	ing := &Ingester{cfg: Config{MaxSeries: 100}, held: heldSlots{keys: &keys}}
+	ing := &Ingester{cfg: Config{Limits: maxSeries(100)}, held: heldSlots{keys: &keys}}
 	ing.opts.OwnedSlots = func() slots.Set { return slots.Set{} }
 	a := &tenantDB{ing: ing, name: "a"}
 	a.resetSlotCounts()
-	require.Nil(t, a.checkGlobalLimit(0, 0))
+	require.Nil(t, a.checkGlobalLimit(a.maxSeries(), 0, 0))
 }
 
 func BenchmarkCheckGlobalLimit(b *testing.B) {
 	keys, owned := slots.DefaultKeys(), firstSlots(341)
-	ing := &Ingester{cfg: Config{MaxSeries: 30_000}, held: heldSlots{keys: &keys}}
+	ing := &Ingester{cfg: Config{Limits: maxSeries(30_000)}, held: heldSlots{keys: &keys}}
 	ing.opts.OwnedSlots = func() slots.Set { return owned }
 	t := &tenantDB{ing: ing, name: "a"}
 	t.resetSlotCounts()
@@ -398,6 +399,6 @@ func BenchmarkCheckGlobalLimit(b *testing.B) {
 		t.addSlotCount(labels.FromStrings("__name__", "m", "pod", fmt.Sprint(i)), 1)
 	}
 	for b.Loop() {
-		_ = t.checkGlobalLimit(10_000, 10_000)
+		_ = t.checkGlobalLimit(t.maxSeries(), 10_000, 10_000)
 	}
 }

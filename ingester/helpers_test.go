@@ -102,6 +102,7 @@ func (ti *testIngester) start() {
 		LowerWatermark: ti.lowerWatermark,
 		freeDisk:       func(dir string) (int64, error) { return ti.freeDisk(dir) },
 		readHeap:       func() heapStats { return *ti.heap.Load() },
+		collectGarbage: func() {},
 		diskInterval:   time.Hour, // Tests call checkDisk and checkHeadDirs directly.
 	}
 	if !ti.standalone {
@@ -194,7 +195,8 @@ func sampleAt(offset time.Duration, v float64) series.Sample {
 	return series.Sample{T: at(offset), V: v}
 }
 
-// setHeap sets the fake heap's size in bytes. Memory is full if used exceeds 80% of Config.MemoryLimit.
+// setHeap sets the fake heap's size in bytes. Memory becomes full if used exceeds 80% of Config.MemoryLimit and
+// live exceeds 70%.
 func (ti *testIngester) setHeap(live, used int64) {
 	ti.heap.Store(&heapStats{live: live, used: used})
 	ti.checkMemory()

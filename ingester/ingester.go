@@ -15,6 +15,7 @@
 package ingester
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -25,6 +26,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -36,7 +38,10 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/blocks/local"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -67,21 +72,32 @@ type Options struct {
 	// must return nil only once no querier assumes that samples of that age are all in the bucket. Until the first call
 	// to SetWatermark, it is called for every request, because the previous process's watermark is not known yet.
 	LowerWatermark func(ctx context.Context, oldest int64) error
-	// OwnedSlots returns the slots that this ingester currently owns. Setting it makes Config.MaxSeries a cluster-wide
-	// limit. It requires SlotKeys.
+	// OwnedSlots returns the slots that this ingester currently owns. Setting it makes the series limit
+	// cluster-wide. It requires SlotKeys.
 	OwnedSlots func() slots.Set
+	// ReplicationFactor is the number of owners of each slot. It only scales metrics.
+	ReplicationFactor int
 	// PeerSlots returns the slots for which other ingesters hold samples. A series in one of them may exist in the
 	// cluster even if it is new to this ingester. It defaults to all slots, and must not block.
 	PeerSlots func() slots.Set
 
+	// Queries accounts for the memory of the process's queries. The ingester shrinks and drains it in favor of writes.
+	// It defaults to a pool of Config.MemoryLimit, or an unlimited one.
+	Queries *budget.Pool
+	// Scheduler makes appends take turns with the work of other tenants. It may be nil.
+	Scheduler *fair.Scheduler
+
 	// Test hooks.
-	freeDisk     func(dir string) (int64, error) // Defaults to disk.Free.
-	readHeap     func() heapStats                // Defaults to readHeapStats.
-	diskInterval time.Duration                   // Period of the free space and deleted directory checks. Defaults to 1s.
+	collectGarbage func()                          // Defaults to runtime.GC.
+	freeDisk       func(dir string) (int64, error) // Defaults to disk.Free.
+	readHeap       func() heapStats                // Defaults to readHeapStats.
+	diskInterval   time.Duration                   // Between checks for free space and deleted directories. Default 1s.
 }
 
 // Ingester stores the recent samples of all tenants. It is safe for concurrent use.
 type Ingester struct {
+	indexCache *local.Cache // Shared by all tenants.
+
 	cfg       Config
 	opts      Options
 	bucket    objstore.Bucket
@@ -105,7 +121,7 @@ type Ingester struct {
 
 	diskErr      atomic.Pointer[error] // Why the disk is not writable, or nil. Set by checkDisk.
 	freeBytes    atomic.Int64          // Set by checkDisk.
-	memCheckMu   sync.Mutex            // Serializes checkMemory.
+	memory       memoryMonitor
 	memFull      atomic.Bool
 	memFullSince atomic.Int64  // When memFull last changed, in Unix ms.
 	evictMu      sync.Mutex    // Serializes runEviction.
@@ -148,17 +164,25 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	if opts.readHeap == nil {
 		opts.readHeap = readHeapStats
 	}
-	i := &Ingester{
-		cfg:       cfg,
-		opts:      opts,
-		bucket:    opts.Bucket,
-		log:       opts.Logger,
-		now:       opts.Now,
-		evictCh:   make(chan struct{}, 1),
-		tenants:   map[string]*tenantDB{},
-		held:      heldSlots{keys: opts.SlotKeys, onAdd: opts.OnSlotAdded},
-		watermark: watermark{lower: opts.LowerWatermark},
+	if opts.collectGarbage == nil {
+		opts.collectGarbage = runtime.GC
 	}
+	if opts.Queries == nil {
+		opts.Queries = budget.NewPool(cmp.Or(cfg.MemoryLimit, math.MaxInt64))
+	}
+	i := &Ingester{
+		cfg:        cfg,
+		opts:       opts,
+		bucket:     opts.Bucket,
+		log:        opts.Logger,
+		now:        opts.Now,
+		indexCache: local.NewCache(cfg.IndexCacheBytes),
+		evictCh:    make(chan struct{}, 1),
+		tenants:    map[string]*tenantDB{},
+		held:       heldSlots{keys: opts.SlotKeys, onAdd: opts.OnSlotAdded},
+		watermark:  watermark{lower: opts.LowerWatermark},
+	}
+	opts.Queries.AddCache(i.indexCache.Size)
 	i.held.current.Store(new(atomicSlotSet))
 	i.watermark.enforced.Store(math.MinInt64)
 	if opts.LowerWatermark != nil {
@@ -169,6 +193,9 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	i.metrics = newMetrics(opts.Registerer, i)
 	return i, nil
 }
+
+// Queries returns the pool that must admit reads of this ingester.
+func (i *Ingester) Queries() *budget.Pool { return i.opts.Queries }
 
 // Lock creates the storage directory and locks it until Close. It fails if another process holds the lock.
 func (i *Ingester) Lock() error {
@@ -232,6 +259,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.wg.Go(func() { i.maintenanceLoop(i.ctx) })
 	i.wg.Go(func() { i.evictionLoop(i.ctx) })
 	i.wg.Go(func() { i.monitorLoop(i.ctx) })
+	i.wg.Go(func() { i.memoryLoop(i.ctx) })
 	i.ready.Store(true)
 	return nil
 }
@@ -276,6 +304,7 @@ func (i *Ingester) openTenant(name string) error {
 	}
 	i.mu.Lock()
 	i.tenants[name] = t
+	i.memory.shared.Store(len(i.tenants) > 1)
 	i.mu.Unlock()
 	if !t.hasData() {
 		return nil
@@ -358,6 +387,7 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 		return nil, err
 	}
 	i.tenants[name] = t
+	i.memory.shared.Store(len(i.tenants) > 1)
 	return t, nil
 }
 

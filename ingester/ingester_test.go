@@ -164,9 +164,9 @@ func TestStartupProgress(t *testing.T) {
 	tenant.mu.Lock()
 	tenant.state = stateOpening
 	tenant.mu.Unlock()
-	require.EqualError(t, ti.Ready(), "ingester is starting: 1 of 3 tenants are open; a: checking WAL and blocks")
+	require.EqualError(t, ti.Ready(), "ingester is starting: 1 of 3 tenants are open; checking WAL and blocks")
 	tenant.replay.Store(&tsdb.WALReplayStatus{Min: 2, Current: 4, Max: 9})
-	require.EqualError(t, ti.Ready(), "ingester is starting: 1 of 3 tenants are open; a: replaying WAL segment 4 (2 to 9)")
+	require.EqualError(t, ti.Ready(), "ingester is starting: 1 of 3 tenants are open; replaying WAL segment 4 (2 to 9)")
 	tenant.mu.Lock()
 	tenant.state = stateOpen
 	tenant.mu.Unlock()

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 )
 
@@ -13,9 +14,12 @@ const (
 	hardLimitFactor   = 2.0 // New series are rejected until inactive ones have been evicted.
 )
 
+// maxSeries returns the tenant's current series limit, or 0.
+func (t *tenantDB) maxSeries() int { return t.ing.cfg.Limits.For(t.name).MaxSeries }
+
 // headExceeds reports whether the tenant's active and inactive series together reach factor times its limit.
 func (t *tenantDB) headExceeds(factor float64) bool {
-	head, limit := t.head.Load(), factor*float64(t.ing.cfg.MaxSeries)
+	head, limit := t.head.Load(), factor*float64(t.maxSeries())
 	switch {
 	case head == nil || limit == 0:
 		return false
@@ -32,14 +36,18 @@ type seriesLifecycle struct{ tenant *tenantDB }
 
 // memoryFullError rejects a new series because of memory pressure.
 type memoryFullError struct {
-	limit         int64
-	permanent     bool // The condition has outlasted memoryFullTimeout, so the client should not retry.
-	evicting      bool // Evicted series are being removed from the head.
-	overHardLimit bool // The head has reached hardLimitFactor times the series limit.
+	limit          int64
+	permanent      bool // The condition has outlasted memoryFullTimeout, so the client should not retry.
+	evicting       bool // Evicted series are being removed from the head.
+	overHardLimit  bool // The head has reached hardLimitFactor times the series limit.
+	largeHistogram bool // What is rejected is a sample; see checkHistogramMemory.
 }
 
 func (e *memoryFullError) Error() string {
 	switch {
+	case e.largeHistogram:
+		return fmt.Sprintf("memory is full (limit %d bytes); native histograms of more than about %d buckets are "+
+			"rejected until memory is freed", e.limit, maxHistogramBytesWhenFull/8)
 	case e.overHardLimit:
 		return "tenant has twice as many series in memory as its limit, most of them inactive; " +
 			"new series are rejected until those are evicted"
@@ -82,14 +90,14 @@ func (s seriesLifecycle) checkCapacity() error {
 
 // checkLimit returns an error if the tenant has reached its limit of active series.
 func (s seriesLifecycle) checkLimit() *seriesLimitError {
-	head, limit := s.tenant.head.Load(), s.tenant.ing.cfg.MaxSeries
+	head, limit := s.tenant.head.Load(), s.tenant.maxSeries()
 	if head == nil || limit == 0 {
 		return nil
 	}
 	total, active := s.tenant.countSeries(head)
 	switch {
 	case s.tenant.seriesBySlot != nil:
-		return s.tenant.checkGlobalLimit(total, active)
+		return s.tenant.checkGlobalLimit(limit, total, active)
 	case active >= uint64(limit):
 		return &seriesLimitError{limit: limit}
 	}
@@ -101,10 +109,12 @@ func (s seriesLifecycle) checkMemory() error {
 	i, cfg, e := s.tenant.ing, &s.tenant.ing.cfg, &s.tenant.eviction
 	switch {
 	case s.tenant.head.Load() == nil:
-	case i.memFull.Load():
-		return &memoryFullError{limit: cfg.MemoryLimit, permanent: i.memoryTimeoutExpired(i.memFullSince.Load())}
+	case !s.tenant.memoryAdmits():
+		// A tenant must not lose samples because another has filled the memory, so its client keeps retrying.
+		permanent := !s.tenant.belowShare() && i.memoryTimeoutExpired(i.memFullSince.Load())
+		return &memoryFullError{limit: cfg.MemoryLimit, permanent: permanent}
 	case e.removingSince.Load() != 0:
-		permanent := i.memoryTimeoutExpired(e.removingSince.Load())
+		permanent := !s.tenant.belowShare() && i.memoryTimeoutExpired(e.removingSince.Load())
 		return &memoryFullError{limit: cfg.MemoryLimit, permanent: permanent, evicting: true}
 	case s.tenant.headExceeds(hardLimitFactor):
 		e.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
@@ -124,13 +134,19 @@ func (i *Ingester) memoryTimeoutExpired(since int64) bool {
 
 func (s seriesLifecycle) PostCreation(ls labels.Labels) {
 	s.tenant.addSlotCount(ls, 1)
+	if m := &s.tenant.ing.memory; m.measuring.Load() {
+		m.created.Add(1)
+	}
 	if s.tenant.head.Load() != nil { // Not during WAL replay.
 		s.tenant.backup.add(ls)
 	}
+	s.tenant.chargeSeries(ls, 1)
 }
 
 func (s seriesLifecycle) PostDeletion(deleted map[chunks.HeadSeriesRef]labels.Labels) {
-	for _, ls := range deleted {
+	for ref, ls := range deleted {
+		s.tenant.origins.remove(storage.SeriesRef(ref))
 		s.tenant.addSlotCount(ls, -1)
+		s.tenant.chargeSeries(ls, -1)
 	}
 }

@@ -7,11 +7,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 func TestSeriesLimitRejectsOnlyNewSeries(t *testing.T) {
-	ti := newTestIngester(t, func(c *Config) { c.MaxSeries = 3 })
+	ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(3) })
 	b := new(batch)
 	for i := range 5 {
 		b.floats(metric("m", "i", fmt.Sprint(i)), sampleAt(0, 1))
@@ -82,7 +83,7 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 // The label strings of rejected series and of exemplars are unbounded, so they must not accumulate in memory.
 func TestRejectedSeriesDoNotLeakSymbols(t *testing.T) {
 	for name, limit := range map[string]func(*Config){
-		"series limit": func(c *Config) { c.MaxSeries = 1 },
+		"series limit": func(c *Config) { c.Limits = maxSeries(1) },
 		"memory":       func(c *Config) { c.MemoryLimit = 1000 },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -120,3 +121,5 @@ func TestTenantLimitRejectsOnlyNewTenants(t *testing.T) {
 	require.ErrorContains(t, err, "limit")
 	require.Equal(t, 1, ti.append("a", b).Samples)
 }
+
+func maxSeries(n int) limits.Func { return limits.Fixed(limits.Tenant{MaxSeries: n}) }

@@ -82,6 +82,9 @@ var (
 		"Number of tenants on this ingester, by state (open or closed).", []string{"state"}, nil)
 	descSeries = prometheus.NewDesc("varve_ingester_memory_series",
 		"Number of series in the heads of all tenants.", nil, nil)
+	descTenantSeries = prometheus.NewDesc("varve_tenant_series",
+		"This ingester's share of the series that count against a tenant's limit. The sum over all ingesters counts "+
+			"replicated series once.", []string{"tenant"}, nil)
 	descPending = prometheus.NewDesc("varve_ingester_blocks_pending_upload",
 		"Number of local TSDB blocks that have not been uploaded yet.", nil, nil)
 	descFailed = prometheus.NewDesc("varve_ingester_tenants_failed",
@@ -92,13 +95,17 @@ var (
 		"Whether new series are being rejected because memory is full.", nil, nil)
 )
 
-func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) { prometheus.DescribeByCollect(s, ch) }
+func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) {
+	prometheus.DescribeByCollect(s, ch)
+	ch <- descTenantSeries
+}
 
 func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 	var open, pending, failed int
 	var numSeries uint64
 	s.ing.forEachOpen(func(t *tenantDB) {
 		open++
+		ch <- prometheus.MustNewConstMetric(descTenantSeries, prometheus.GaugeValue, t.ownedSeries(), t.name)
 		numSeries += t.db.Head().NumSeries()
 		pending += t.pendingUploads()
 	})

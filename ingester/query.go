@@ -10,6 +10,9 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/local"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -17,44 +20,66 @@ import (
 // unknown tenant has no samples.
 //
 // The returned BlockSet lists the local blocks. They stay readable until the querier is closed, so the caller can skip
-// their copies in the bucket. The last argument, blocks to skip, is ignored because ingesters are always queried first.
+// their copies in the bucket. Conversely, skip lists local blocks that the caller reads from the bucket.
 func (i *Ingester) Querier(
-	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	t, err := i.acquireForRead(tenant)
-	if t == nil || err != nil {
+	q, release, err := i.openQuerier(ctx, tenant, mint, maxt, skip)
+	if q == nil {
 		return storage.NoopQuerier(), nil, err
 	}
-	var q storage.Querier
-	if err = t.readerGate.wait(ctx); err == nil {
-		q, err = t.db.Querier(mint, maxt)
-	}
-	if err != nil {
-		t.release()
-		return nil, nil, series.Errorf(series.KindOf(err), "query tenant %s: %w", tenant, err)
-	}
-	// List the blocks after the querier has pinned them. Otherwise a block that is deleted in between would be listed,
-	// and so skipped in the bucket, but not read here either. In this order, it is at worst read from both places.
-	return &releasingQuerier{q, sync.OnceFunc(t.release)}, t.blockSet(), nil
+	return &releasingQuerier{q, release}, q.Blocks, nil
 }
 
 // ChunkQuerier is like Querier, but returns encoded chunks.
 func (i *Ingester) ChunkQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	t, err := i.acquireForRead(tenant)
-	if t == nil || err != nil {
+	q, release, err := i.openQuerier(ctx, tenant, mint, maxt, skip)
+	if q == nil {
 		return storage.NoopChunkedQuerier(), nil, err
 	}
-	var q storage.ChunkQuerier
+	return &releasingChunkQuerier{q.Chunks(), release}, q.Blocks, nil
+}
+
+// openQuerier returns a nil querier on an error, or if the tenant has no local samples. Otherwise, call release after
+// closing the querier.
+func (i *Ingester) openQuerier(
+	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+) (q *local.Querier, release func(), err error) {
+	t, err := i.acquireForRead(tenant)
+	if t == nil || err != nil {
+		return nil, nil, err
+	}
 	if err = t.readerGate.wait(ctx); err == nil {
-		q, err = t.db.ChunkQuerier(mint, maxt)
+		q, err = local.Open(t.db, i.indexCache, t.monitor, mint, maxt, t.skippable(skip))
 	}
 	if err != nil {
 		t.release()
 		return nil, nil, series.Errorf(series.KindOf(err), "query tenant %s: %w", tenant, err)
 	}
-	return &releasingChunkQuerier{q, sync.OnceFunc(t.release)}, t.blockSet(), nil
+	if q.ReadsHead() {
+		t.readerGate.queries.Store(q, budget.FromContext(ctx))
+	}
+	return q, sync.OnceFunc(func() {
+		t.readerGate.queries.Delete(q)
+		t.release()
+	}), nil
+}
+
+// skippable returns those of the given blocks that are uploaded in one piece. Of a longer block, the caller may see
+// only some days in the bucket.
+func (t *tenantDB) skippable(blocks series.BlockSet) series.BlockSet {
+	if len(blocks) == 0 {
+		return nil
+	}
+	skip, ranges := series.BlockSet{}, block.Ranges(t.ing.cfg.BlockDuration.Milliseconds())
+	for _, b := range t.db.Blocks() {
+		if meta := b.Meta(); blocks.Has(meta.ULID) && meta.MaxTime <= ranges.Base(meta.MinTime).To {
+			skip[meta.ULID] = struct{}{}
+		}
+	}
+	return skip
 }
 
 // ExemplarQuerier returns a querier for the tenant's in-memory exemplars.
@@ -73,6 +98,28 @@ func (i *Ingester) Metadata(_ context.Context, tenant, family string) (map[strin
 		return nil, err
 	}
 	return t.metadata.get(family), nil
+}
+
+// CheckNoSamplesBefore returns nil only if neither the tenant's head nor its local blocks start before the given time
+// in Unix ms.
+func (i *Ingester) CheckNoSamplesBefore(_ context.Context, tenant string, before int64) error {
+	t, err := i.acquireForRead(tenant)
+	if t == nil || err != nil {
+		return err
+	}
+	defer t.release()
+	oldest := before
+	// Check the head first. Samples are in a block before they leave the head, so none are missed.
+	if head := t.db.Head(); head.NumSeries() > 0 {
+		oldest = min(oldest, head.MinTime(), head.MinOOOTime())
+	}
+	for _, b := range t.db.Blocks() {
+		oldest = min(oldest, b.MinTime())
+	}
+	if oldest < before {
+		return series.Errorf(series.Unavailable, "ingester still has samples from %s", formatTime(oldest))
+	}
+	return nil
 }
 
 // checkReadable rejects reads until startup has finished, because a partial result would look complete.

@@ -7,20 +7,29 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/fair"
 )
 
 // readerGate intermittently blocks new queries during an eviction. TSDB removes series only at a moment when the head
-// has no readers, and would wait forever if queries always overlapped. The zero value is an open gate.
+// has no readers, and would wait forever if queries always overlapped. Because no series can be created until then, the
+// gate also preempts queries that do not finish soon. The zero value is an open gate.
 type readerGate struct {
-	mu     sync.Mutex
-	opened chan struct{} // Closed when the gate opens. Nil while it is open.
+	mu      sync.Mutex
+	opened  chan struct{} // Closed when the gate opens. Nil while it is open.
+	queries sync.Map      // The *budget.Budget of each open querier that reads the head, by querier.
 }
 
 // The gate first stays closed for minGateHold, which exceeds the interval at which TSDB polls for readers. The time
 // doubles with each attempt, up to maxGateHold, to outlast slow queries.
 const (
-	minGateHold = 1200 * time.Millisecond
+	minGateHold = 2 * time.Second
 	maxGateHold = 30 * time.Second
+	// preemptAfter is how long the gate is closed before it preempts queries.
+	preemptAfter = time.Second
+	// maxEvictionWait is how long new series wait for the removal of evicted ones before they are rejected.
+	maxEvictionWait = 5 * time.Second
 )
 
 // run calls f, which performs the eviction. Until f returns, it alternates between closing the gate, so that readers
@@ -61,11 +70,18 @@ func (g *readerGate) cycle(ctx context.Context, writing *atomic.Bool, done <-cha
 		}
 		g.close()
 		for held := time.Duration(0); held < hold && !writing.Load(); held += pollInterval {
+			if held >= preemptAfter {
+				for _, b := range g.queries.Range {
+					b.(*budget.Budget).Preempt()
+				}
+			}
 			if !sleep(pollInterval) {
 				return
 			}
 		}
-		g.open()
+		if g.open(); writing.Load() {
+			continue
+		}
 		if !sleep(hold) {
 			return
 		}
@@ -99,6 +115,7 @@ func (g *readerGate) wait(ctx context.Context) error {
 		if opened == nil {
 			return nil
 		}
+		fair.Idle(ctx)
 		select {
 		case <-opened:
 		case <-ctx.Done():

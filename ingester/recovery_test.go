@@ -146,18 +146,18 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 }
 
 // Directories in place of files, and a missing WAL, are reported but do not prevent startup.
-// The second tenant is named "*", a valid ID that must not be interpreted as a glob pattern.
+// The second tenant is named "a*", a valid ID that must not be interpreted as a glob pattern.
 func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
-	ti.append("*", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	ti.append("a*", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Close())
 	dir := filepath.Join(ti.cfg.Dir, "a")
 	for _, name := range []string{metadataFile, uploadStateFile} {
 		require.NoError(t, os.RemoveAll(filepath.Join(dir, name)))
 		require.NoError(t, os.MkdirAll(filepath.Join(dir, name), 0o777))
 	}
-	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "*", "wal")))
+	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "a*", "wal")))
 	ti.start()
 	require.Len(t, ti.read("a", byName("x")), 1)
 	require.DirExists(t, filepath.Join(dir, quarantineDir, metadataFile))
@@ -165,8 +165,8 @@ func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 		return testutil.ToFloat64(ti.metrics.walCorruptions.WithLabelValues(string(walrepair.MissingSegment)))
 	}
 	require.EqualValues(t, 1, missingSegments())
-	require.Empty(t, ti.read("*", byName("x")))
-	require.Equal(t, 1, ti.append("*", new(batch).floats(metric("x"), sampleAt(0, 1))).Samples)
+	require.Empty(t, ti.read("a*", byName("x")))
+	require.Equal(t, 1, ti.append("a*", new(batch).floats(metric("x"), sampleAt(0, 1))).Samples)
 	ti.restart()
 	require.Zero(t, missingSegments())
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -19,6 +20,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/versions"
 )
 
 // Entries in a tenant's directory.
@@ -71,6 +73,7 @@ type tenantDB struct {
 	exemplarSymbols exemplarSymbols
 	eviction        evictionState
 	idleCache       idleCountCache
+	versions        versions.Log
 
 	lastWrite         atomic.Int64          // Unix ms.
 	walErr            atomic.Pointer[error] // If set, writes fail until the tenant is reopened.
@@ -81,6 +84,10 @@ type tenantDB struct {
 	skew              atomic.Int64          // How far the newest sample is in the future, in ms. See adjustForSkew.
 	lastOOOCompaction atomic.Int64          // Unix ms. Only maintained while skew is nonzero.
 	hasExemplars      atomic.Bool           // The exemplar buffer has its full capacity.
+
+	origins        origins
+	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
+	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
 
 	head   atomic.Pointer[tsdb.Head]            // Nil until WAL replay has finished.
 	replay atomic.Pointer[tsdb.WALReplayStatus] // Set while the TSDB is being opened.
@@ -101,8 +108,9 @@ type tenantDB struct {
 	db                *tsdb.DB
 	backup            *seriesBackup
 	reg               *prometheus.Registry
-	epoch             uint64      // Random nonzero ID of this open, to detect outdated series references.
-	seriesBySlot      *slotCounts // Nil unless the series limit is cluster-wide.
+	epoch             uint64       // Random nonzero ID of this open, to detect outdated series references.
+	seriesBySlot      *slotCounts  // Nil outside a cluster.
+	seriesMemory      atomic.Int64 // Approximate bytes of the series in the head, including their labels.
 	stripes           int
 	walMaybeTruncated bool // The host crashed, and the possible data loss has not been reported yet.
 }
@@ -252,6 +260,7 @@ func (t *tenantDB) openLocked(interim tenantState) {
 		t.lastWrite.Store(t.ing.now().UnixMilli())
 		t.walErr.Store(nil)
 		t.skew.Store(0)
+		t.versions.Record(math.MinInt64, math.MaxInt64) // Repairs and the WAL replay may have dropped samples.
 	}
 	t.recordOpenResult(err == nil)
 	t.changed.Broadcast()

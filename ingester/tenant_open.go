@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/compression"
 
+	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
@@ -35,6 +36,8 @@ func (t *tenantDB) open() (*tsdb.DB, *prometheus.Registry, error) {
 	var reg *prometheus.Registry
 	openDB := func() (*tsdb.DB, error) {
 		t.resetSlotCounts()
+		t.seriesMemory.Store(0)
+		t.origins.reset()
 		reg = prometheus.NewRegistry()
 		labeled := prometheus.WrapRegistererWith(prometheus.Labels{"tenant": t.name}, reg)
 		return tsdb.Open(t.dir, slog.New(&tsdbLogHook{t.log.Handler(), t}), labeled, opts, stats)
@@ -67,16 +70,17 @@ func (t *tenantDB) open() (*tsdb.DB, *prometheus.Registry, error) {
 }
 
 // openProgress describes the progress of opening the tenant. It returns "" if the tenant is not being opened.
+// The text is public, so it must not name the tenant.
 func (t *tenantDB) openProgress() string {
 	state := t.currentState()
 	switch replay := t.replay.Load(); {
 	case state != stateOpening && state != stateReopening:
 		return ""
 	case replay == nil:
-		return fmt.Sprintf("%s: checking WAL and blocks", t.name)
+		return "checking WAL and blocks"
 	default:
 		s := replay.GetWALReplayStatus()
-		return fmt.Sprintf("%s: replaying WAL segment %d (%d to %d)", t.name, s.Current, s.Min, s.Max)
+		return fmt.Sprintf("replaying WAL segment %d (%d to %d)", s.Current, s.Min, s.Max)
 	}
 }
 
@@ -135,7 +139,8 @@ func (t *tenantDB) tsdbOptions(numSeries int64) *tsdb.Options {
 	// also uses isolation to wait for appenders before compacting the head, so barrierCompactor does that instead.
 	opts.IsolationDisabled = true
 	opts.NewCompactorFunc = t.newCompactor
-	opts.BlockQuerierFunc, opts.BlockChunkQuerierFunc = t.blockQuerier, t.blockChunkQuerier
+	opts.BlockQuerierFunc = t.blockQuerier
+	local.Configure(opts)
 	opts.BlockReloadInterval = min(cfg.MaintenanceInterval, time.Minute)
 	opts.StripeSize = t.reserveStripes(numSeries)
 	opts.OutOfOrderTimeWindow = cfg.tsdbOOOWindow()

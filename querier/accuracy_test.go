@@ -97,7 +97,7 @@ func (s *server) writeMonth(head *tsdb.Head) {
 
 func (s *server) writeAllResolutions(dir string, samples tsdb.BlockReader, from int64) error {
 	ctx := s.T.Context()
-	m, err := build.Write(ctx, dir, build.Input{
+	m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
 		From: from, To: from + 24*hour, Now: monthEnd, KeepReplicaLabels: querier.DefaultConfig().ReplicaLabels,
 		TSDBBlocks: []tsdb.BlockReader{samples}, Sources: []ulid.ULID{ulid.MustNew(uint64(from), nil)},
 	})
@@ -106,7 +106,7 @@ func (s *server) writeAllResolutions(dir string, samples tsdb.BlockReader, from 
 	}
 	day := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), 1<<20, nil), Tenant: testTenant}
 	for _, res := range downsample.Resolutions {
-		downsampled, err := build.Downsample(ctx, dir, day, res, downsample.DefaultValidRanges())
+		downsampled, err := build.Downsample(ctx, build.Output{Dir: dir}, day, res)
 		if err == nil {
 			err = catalog.Upload(ctx, s.Bucket, testTenant, dir, downsampled)
 		}
@@ -233,16 +233,16 @@ func (a *accuracy) measure(coarsest time.Duration) {
 	got := map[*accuracyRow][]flatResult{}
 	downsampled := map[*accuracyRow]bool{}
 	a.forEach(func(row *accuracyRow, _ int, q corpusQuery, e evaluation) {
-		before := pushdownCount(a.t, a.s.Registry, "downsampled")
+		before := scanCount(a.t, a.s.Registry, "downsampled")
 		got[row] = append(got[row], evalFlat(ctx, a.t, a.s.Querier.Engine(), a.s.Querier.Queryable(), q, e))
-		downsampled[row] = downsampled[row] || pushdownCount(a.t, a.s.Registry, "downsampled") > before
+		downsampled[row] = downsampled[row] || scanCount(a.t, a.s.Registry, "downsampled") > before
 	})
 	for _, row := range slices.Concat(a.functions, a.queries) {
-		cell := describeError(row.want, got[row])
-		if !downsampled[row] && cell == "exact" {
+		cell, footnotes := describeError(row.want, got[row]), a.footnotes(row.want, got[row])
+		if !downsampled[row] && cell == "exact" && footnotes == "" {
 			cell = "exact, from raw"
 		}
-		row.cells = append(row.cells, cell+a.footnotes(row.want, got[row]))
+		row.cells = append(row.cells, cell+footnotes)
 	}
 }
 
@@ -272,8 +272,8 @@ func describeError(want, got []flatResult) string {
 	switch {
 	case relative < 1e-9:
 		return "exact"
-	case relative < 0.0013: // Quantiles use per-day histograms, which round values by up to 0.13%.
-		return "within 0.13%"
+	case relative < 0.005: // Quantiles use per-day histograms, which round values by up to 0.5%.
+		return "within 0.5%"
 	}
 	return fmt.Sprintf("within %v%% of the largest value", math.Ceil(100*ofLargest))
 }

@@ -198,8 +198,8 @@ func TestAliasesOverlap(t *testing.T) {
 	}
 }
 
-// Pushdown applies whichever of its names a metric is stored under.
-func TestAliasesPushdown(t *testing.T) {
+// Blocks are read directly, whichever of its names a metric is stored under.
+func TestAliasesInBlocks(t *testing.T) {
 	skipIfShort(t)
 	s := newServer(t, nil)
 	reg := prometheus.NewRegistry()
@@ -208,10 +208,10 @@ func TestAliasesPushdown(t *testing.T) {
 	s.writeBlock(base, base+2*hour, s.Upload(queriertest.Gauge(oldName, base+1, base+2*hour)))
 	s.writeBlock(base+2*hour, base+4*hour, s.Upload(queriertest.Gauge(newName, base+2*hour+1, base+4*hour)))
 	for _, q := range []struct {
-		query     string
-		at        int64
-		want      string
-		pushdowns float64 // cumulative
+		query string
+		at    int64
+		want  string
+		scans float64 // cumulative
 	}{
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[1h]))", base + 2*hour - 1, "120", 1},
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP_CELSIUS[1h]))", base + 4*hour - 1, "120", 2},
@@ -220,13 +220,13 @@ func TestAliasesPushdown(t *testing.T) {
 		{"sum(count_over_time(DCGM_FI_DEV_GPU_TEMP[1h]))", base + 4*hour, "120", 5},
 	} {
 		require.Equal(t, map[string]string{"{}": q.want}, s.Vector(q.query, q.at), q.query)
-		require.Equal(t, q.pushdowns, pushdownCount(t, reg, "raw"), q.query)
+		require.Equal(t, q.scans, scanCount(t, reg, "raw"), q.query)
 	}
 }
 
-// The exporters are upgraded at different times on the second of three days. Pushdown over raw and downsampled blocks
-// must agree with the engine over the head.
-func TestAliasesPushdownMatchesEngine(t *testing.T) {
+// The exporters are upgraded at different times on the second of three days. Scans of raw and downsampled blocks
+// must agree with scans of the head.
+func TestAliasesInBlocksMatchHead(t *testing.T) {
 	skipIfShort(t)
 	const end = midnight + 3*24*hour
 	add := func(app storage.AppenderV2, from, to int64) {
@@ -271,8 +271,8 @@ func TestAliasesPushdownMatchesEngine(t *testing.T) {
 			}
 		}
 	}
-	if raw, downsampled := pushdownCount(t, reg, "raw"), pushdownCount(t, reg, "downsampled"); raw+downsampled < 3*7*4 {
-		t.Errorf("got %v raw and %v downsampled pushdowns, want one for each step, query and name", raw, downsampled)
+	if raw, downsampled := scanCount(t, reg, "raw"), scanCount(t, reg, "downsampled"); raw+downsampled < 3*7*4 {
+		t.Errorf("got %v raw and %v downsampled scans, want one for each step, query and name", raw, downsampled)
 	}
 }
 

@@ -3,6 +3,7 @@ package querier_test
 import (
 	"math"
 	"math/rand/v2"
+	"net/url"
 	"strconv"
 	"strings"
 	"testing"
@@ -14,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // The tests in this file cover backfills and deletions for days whose raw samples have expired. Such a day has only
@@ -75,15 +77,59 @@ func (l *lifecycle) requireSum(query string, want float64) {
 	require.InDelta(l.T, want, got, tolerance, query)
 }
 
-// If a backfill overlaps expired samples in part, the value distribution can only be estimated, and queries say so.
-func TestBackfillPartialOverlap(t *testing.T) {
+// Samples that arrive after the raw samples of their series have expired do not change its aggregates. Queries say so,
+// and can read them as raw samples.
+func TestBackfillExpiredSeries(t *testing.T) {
 	l := newLifecycle(t, hoursForever)
-	l.upload(0, 12*hour, minute, 0, "x")
+	l.upload(0, 12*hour, minute, 0, "x", "node", "a", "prometheus_replica", "1")
 	l.compactAll()
-	l.upload(6*hour, 24*hour, minute, 0, "x")
+	l.upload(6*hour, 24*hour, minute, 0, "x", "node", "a", "prometheus_replica", "2")
+	l.upload(0, 24*hour, minute, 0, "x", "node", "b")
+	for range 2 {
+		l.compactAll()
+		l.requireSum(`count_over_time(x{node="a"}[2d])`, 720)
+		l.requireSum(`count_over_time(x{node="b"}[2d])`, 1440)
+		const late = "arrived after the day's raw samples had expired"
+		require.Contains(t, l.queryAt(48*hour, "count_over_time(x[2d])").Body, late)
+		require.NotContains(t, l.queryAt(48*hour, `count_over_time(x{node="b"}[2d])`).Body, late)
+		form := url.Values{
+			"query": {`count_over_time(x{node="a"}[2d])`}, "time": {strconv.FormatInt((midnight+48*hour)/1000, 10)},
+			"max_source_resolution": {"0s"},
+		}
+		require.Contains(t, l.Get("/api/v1/query", form).Body, `"1080"`)
+	}
+}
+
+// A new series in an expired day is visible at once and at every later stage, even if the day arrives in two parts.
+func TestBackfillVisibleBeforeCompaction(t *testing.T) {
+	l := newLifecycle(t, hoursForever)
+	l.upload(0, 48*hour, minute, 1, "x", "cluster", "a")
 	l.compactAll()
-	l.requireSum(idleMinutes, 1440)
-	require.Contains(t, l.queryAt(48*hour, idleMinutes).Body, "is estimated")
+	check := func(minutes float64) {
+		t.Helper()
+		l.setRetention(400, l.rules...)
+		l.requireSum("count_over_time(x[2d])", 2880+minutes)
+		l.requireSum(`sum_over_time(x{cluster="b"}[2d])`, 7*minutes)
+		l.requireSum("quantile_over_time(0.5, x[2d])", 8)
+		l.requireSum("sum_over_time((x > bool 5)[2d:1m])", minutes)
+		l.requireSum("count_over_time(y[2d])", minutes)
+		l.requireSum("stddev_over_time(x[2d]) + 1", 2)
+		l.requireSum(`count_over_time({cluster="b",__name__!="y"}[2d])`, minutes)
+		require.NotContains(t, l.queryAt(48*hour, "count_over_time(x[2d])").Body, "arrived after")
+	}
+	for i := range int64(2) {
+		l.upload(i*12*hour, (i+1)*12*hour, minute, 7, "x", "cluster", "b")
+		l.upload(i*12*hour, (i+1)*12*hour, minute, 7, "y", "cluster", "b")
+		check(float64(i+1) * 720)
+		l.now = time.Now().Add(-10 * 24 * time.Hour) // Compact within the grace period that follows the upload.
+		l.compact(unlimitedUploads, 0)
+		check(float64(i+1) * 720)
+	}
+	l.compactAll()
+	check(1440)
+	raw, err := catalog.List(t.Context(), l.Bucket, testTenant, nil)
+	require.NoError(t, err)
+	require.Zero(t, catalog.Live(raw)[0].Samples, "the raw samples must have expired by now")
 }
 
 // Uploading expired samples again must not count them twice.
@@ -99,48 +145,6 @@ func TestBackfillDuplicates(t *testing.T) {
 	l.compactAll()
 	l.requireSum(idleMinutes, 600)
 	l.requireSum("quantile_over_time(0.5, x[2d])", 100)
-}
-
-func TestBackfillCountedOnceAcrossRewrites(t *testing.T) {
-	skipIfShort(t)
-	l := newLifecycle(t, hoursForever)
-	l.upload(12*hour, 24*hour, minute, 100, "x")
-	l.compactAll()
-	l.rules = nil
-	l.upload(0, 12*hour, minute, 0, "x")
-	l.compactAll()
-	for i := range int64(3) {
-		l.upload(i*hour, i*hour+minute, minute, 1, "other")
-		l.compactAll()
-		l.requireSum(idleMinutes, 720)
-	}
-}
-
-func TestBackfillDifferentScrapeInterval(t *testing.T) {
-	skipIfShort(t)
-	for _, to := range []int64{24 * hour, 23*hour + minute} {
-		l := newLifecycle(t, hoursForever)
-		l.upload(0, 23*hour, 15000, 0, "x")
-		l.compactAll()
-		l.upload(23*hour, to, minute, 100, "x")
-		l.compactAll()
-		l.requireSum(idleMinutes, 1380)
-	}
-}
-
-func TestBackfillHigherPrecision(t *testing.T) {
-	skipIfShort(t)
-	l := newLifecycle(t, hoursForever)
-	l.upload(0, 12*hour, minute, 1, "x")
-	l.compactAll()
-	l.upload(12*hour, 24*hour, minute, 1.5, "x")
-	l.compactAll()
-	l.requireSum("count_over_time(x[2d])", 1440)
-	l.requireSum("sum_over_time(x[1d] offset 11h)", 660*1.5)
-	l.requireSum("sum_over_time((x > bool 1)[1d:1m] offset 1d)", 720)
-	l.upload(0, 12*hour, minute, 1, "x")
-	l.compactAll()
-	l.requireSum(idleMinutes, 1440)
 }
 
 // Deleting by a replica label must hide the series even in a monthly block. Such blocks have no replica labels, so the
@@ -179,7 +183,7 @@ func TestBackfillHistogramStaleMarker(t *testing.T) {
 	l.upload(0, 12*hour, minute, nativeHistograms, "h")
 	l.upload(0, 12*hour, minute, 1, "secret")
 	l.compactAll()
-	l.upload(12*hour, 12*hour+minute, minute, math.Float64frombits(value.StaleNaN), "h")
+	l.upload(12*hour, 12*hour+minute, minute, math.Float64frombits(value.StaleNaN), "h", "node", "b")
 	l.upload(0, 24*hour, minute, 1, "x")
 	l.compactAll()
 	l.requireSum("count_over_time(x[2d])", 1440)
@@ -227,6 +231,7 @@ func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 	for _, m := range all {
 		if m.Resolution == hour {
 			objects = m.Objects(testTenant)
+			require.NoError(t, catalog.Unpublish(t.Context(), l.Bucket, m.Name())) // deletes the backup
 			require.NoError(t, l.Bucket.Upload(t.Context(), m.Name(), strings.NewReader("corrupt")))
 		}
 	}
@@ -278,4 +283,17 @@ func TestMonthlyBlockWrongReplicaLabel(t *testing.T) {
 	l.compactAll()
 	l.requireSum(`count_over_time(x{node="b"}[2d])`, 1440)
 	l.requireSum(`count_over_time(x[2d])`, 2880)
+}
+
+// Remote writes for an expired day are visible, or reported, while only the ingester has them.
+func TestBackfillInIngester(t *testing.T) {
+	l := newLifecycle(t, hoursForever)
+	l.upload(0, 24*hour, minute, 1, "x", "cluster", "a")
+	l.compactAll()
+	queriertest.Fill(t, l.Ingester.DB, queriertest.Combine(
+		queriertest.Sample(midnight+hour, 1, nil, "x", "cluster", "a"),
+		queriertest.Sample(midnight+hour, 1, nil, "x", "cluster", "b"),
+	))
+	l.requireSum("count_over_time(x[2d])", 1440+1)
+	require.Contains(t, l.queryAt(48*hour, "count_over_time(x[2d])").Body, "arrived after")
 }

@@ -89,7 +89,7 @@ func BenchmarkQuery(b *testing.B) {
 				b.ReportAllocs()
 				for b.Loop() {
 					w := &discard{header: http.Header{}}
-					s.API.ServeHTTP(w, r)
+					s.Handler.ServeHTTP(w, r)
 					if w.code != http.StatusOK {
 						b.Fatal(w.code)
 					}
@@ -139,7 +139,7 @@ func BenchmarkLabelValues(b *testing.B) {
 			r := httptest.NewRequest(http.MethodGet, "/api/v1/label/node/values?"+form.Encode(), nil)
 			for b.Loop() {
 				w := &discard{header: http.Header{}}
-				s.API.ServeHTTP(w, r)
+				s.Handler.ServeHTTP(w, r)
 				if w.code != http.StatusOK {
 					b.Fatal(w.code)
 				}

@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/storerpc"
@@ -36,7 +37,7 @@ func remoteIngester(
 ) func(*querier.Config, *querier.Options) {
 	return func(c *querier.Config, opts *querier.Options) {
 		server := grpc.NewServer()
-		storerpc.Register(server, opts.Ingesters.(storerpc.Reader))
+		storerpc.Register(server, opts.Ingesters.(storerpc.Reader), nil)
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
 		servers := make(chan error, 1)
@@ -76,7 +77,7 @@ func appendRandom(app storage.AppenderV2, metric string, params ...string) {
 // All selectors of a query share one budget of fetched bytes. Exceeding it is the query's fault, so it never yields a
 // partial response.
 func TestMaxFetchedBytes(t *testing.T) {
-	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxFetchedBytes = 170_000 }))
+	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxMemory = 170_000 }))
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x"); appendRandom(app, "y") })
 	for range 2 { // each request has its own budget
 		resp := s.Query("sum(rate(x[1h]))", base+hour)
@@ -86,17 +87,17 @@ func TestMaxFetchedBytes(t *testing.T) {
 		resp := s.Query("sum(rate(x[1h])) + sum(rate(y[1h]))", base+hour, "partial_response", partial)
 		require.Equal(t, http.StatusUnprocessableEntity, resp.Code, resp.Body)
 		require.Equal(t, "execution", resp.ErrorType)
-		require.Contains(t, resp.Error, "limit is 170000 (--query.max-fetched-bytes)")
+		require.Contains(t, resp.Error, "(--query.max-memory)")
 	}
 }
 
 // blockingIngester blocks selects for the metric "halt" until they are canceled.
-type blockingIngester struct{ querier.IngesterStore }
+type blockingIngester struct{ *queriertest.Ingester }
 
 func (h blockingIngester) ChunkQuerier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	q, covered, err := h.IngesterStore.ChunkQuerier(ctx, tenant, mint, maxt, skip)
+	q, covered, err := h.Ingester.ChunkQuerier(ctx, tenant, mint, maxt, skip)
 	return blockingQuerier{q}, covered, err
 }
 
@@ -114,9 +115,9 @@ func (q blockingQuerier) Select(
 // While one query holds the shared budget, others get a retryable error. The budget is released however a query ends.
 func TestMaxTotalFetchedBytes(t *testing.T) {
 	s := newServer(t, func(c *querier.Config, opts *querier.Options) {
-		opts.Ingesters = blockingIngester{opts.Ingesters}
+		opts.Ingesters = blockingIngester{opts.Ingesters.(*queriertest.Ingester)}
 		remoteIngester(t, 0, nil)(c, opts)
-		c.MaxFetchedBytes, c.MaxTotalFetchedBytes = 120_000, 120_000
+		c.MaxMemory, opts.Memory = 170_000, budget.NewPool(170_000)
 	})
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x"); appendRandom(app, "y") })
 	get := func(query string) queriertest.Response {
@@ -150,7 +151,7 @@ func TestMaxTotalFetchedBytes(t *testing.T) {
 	}, time.Minute, 10*time.Millisecond)
 	require.Equal(t, 503, resp.Code, resp.Body)
 	require.Equal(t, "unavailable", resp.ErrorType)
-	require.Contains(t, resp.Error, "limit is 120000 (--memory.limit); retry later")
+	require.Contains(t, resp.Error, "--memory.limit); retry later")
 
 	cancel()
 	require.ErrorIs(t, <-errc, context.Canceled)
@@ -159,7 +160,7 @@ func TestMaxTotalFetchedBytes(t *testing.T) {
 
 // Streamed chunks are not retained and do not count against the limit, unless HA replicas must be deduplicated.
 func TestStreamedRemoteReadFetchLimit(t *testing.T) {
-	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxFetchedBytes = 170_000 }))
+	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxMemory = 170_000 }))
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x"); appendRandom(app, "y") })
 	response, body := s.RemoteRead(base, base+hour, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
 	require.Equal(t, 200, response.StatusCode, "%s", body)
@@ -172,7 +173,7 @@ func TestStreamedRemoteReadFetchLimit(t *testing.T) {
 	})
 	response, body = s.RemoteRead(base, base+hour, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
 	require.Equal(t, http.StatusUnprocessableEntity, response.StatusCode, "%s", body)
-	require.Contains(t, string(body), "--query.max-fetched-bytes")
+	require.Contains(t, string(body), "--query.max-memory")
 }
 
 // Endpoints that can carry warnings report the missing ingesters. The others never return a partial response.

@@ -6,19 +6,15 @@ import (
 	"strings"
 	"time"
 
-	"github.com/grafana/regexp"
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/exec"
 )
 
 // Config configures the querier and its HTTP API. Start from DefaultConfig.
 type Config struct {
-	// DefaultTenant is used for requests without X-Scope-OrgID. If empty, the header is required.
-	DefaultTenant string
-
 	// ReplicaLabels identify HA replicas. Series that differ only in these labels are deduplicated.
 	ReplicaLabels []string
 	// TenantReplicaLabels overrides ReplicaLabels per tenant.
@@ -30,17 +26,19 @@ type Config struct {
 
 	// Timeout limits a query's duration, excluding time spent queued. The "timeout" parameter can lower it.
 	Timeout time.Duration
-	// MaxSamples limits the samples, 16 bytes each, that a query holds in memory at once.
-	MaxSamples int
-	// MaxFetchedBytes limits the label and chunk bytes that a request fetches from other processes, counting every
-	// replica. PromQL loads all selected series before evaluating.
-	MaxFetchedBytes int64
-	// MaxTotalFetchedBytes is the same limit across all in-flight requests. Exceeding it returns 503.
-	MaxTotalFetchedBytes int64
+	// MaxMemory limits the bytes that a request holds at once, including its response.
+	MaxMemory int64
+	// CacheBytes limits the memory of the results cache. Zero disables it. See VersionedStore.
+	CacheBytes int64
 	// MaxConcurrent limits concurrent sample and series requests. Further requests are queued.
 	MaxConcurrent int
+	// SplitSamples is the fewest samples, by estimate, that each querier must get for a query to be split among
+	// several. Zero disables splitting.
+	SplitSamples int64
 	// MaxWait is how long a request may be queued before it is rejected with 503.
 	MaxWait time.Duration
+	// SlowQueryThreshold is the duration from which a request is logged. Zero disables the log.
+	SlowQueryThreshold time.Duration
 	// LookbackDelta is how far back an instant selector looks for a sample.
 	LookbackDelta time.Duration
 	// MaxSeries and MaxLabels limit the size of series and label responses. Exceeding them is an error, because a
@@ -70,22 +68,20 @@ type Config struct {
 	// header overrides it.
 	StartTimestamps bool
 
-	// CORSOrigin is a fully anchored regular expression of allowed CORS origins.
-	CORSOrigin string
+	tune func(*exec.Env) // lets tests reach the paths of large queries
 }
 
 // DefaultConfig returns the default configuration. Limits match Prometheus' where it has an equivalent.
 func DefaultConfig() Config {
 	return Config{
-		DefaultTenant:        tenant.Default,
 		ReplicaLabels:        []string{"prometheus_replica", "__replica__"},
 		MetricAliases:        alias.DCGM(),
 		Timeout:              2 * time.Minute,
-		MaxSamples:           50_000_000,
-		MaxFetchedBytes:      1 << 30,
-		MaxTotalFetchedBytes: 2 << 30,
+		MaxMemory:            1 << 30,
 		MaxConcurrent:        20,
+		SplitSamples:         2_000_000,
 		MaxWait:              30 * time.Second,
+		SlowQueryThreshold:   10 * time.Second,
 		LookbackDelta:        5 * time.Minute,
 		MaxSeries:            2_000_000,
 		MaxLabels:            2_000_000,
@@ -95,7 +91,6 @@ func DefaultConfig() Config {
 		RemoteReadSamples:    50_000_000,
 		RemoteReadConcurrent: 10,
 		RemoteReadFrameBytes: 1 << 20,
-		CORSOrigin:           ".*",
 	}
 }
 
@@ -106,15 +101,11 @@ func (c *Config) replicaLabelsFor(tenant string) []string {
 	return c.ReplicaLabels
 }
 
-// allReplicaLabels returns the sorted union of all tenants' replica labels.
-func (c *Config) allReplicaLabels() []string {
-	all := slices.Clone(c.ReplicaLabels)
-	for _, override := range c.TenantReplicaLabels {
-		all = append(all, override...)
-	}
-	slices.Sort(all)
-	return slices.Compact(all)
-}
+// sampleBytes is the size of a float sample in Prometheus' engine.
+const sampleBytes = 16
+
+// maxSamples is the limit of Prometheus' engine, which does not know about memory budgets.
+func (c *Config) maxSamples() int { return int(max(1, c.MaxMemory/engineSampleBytes)) }
 
 // Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
@@ -126,22 +117,18 @@ func (c Config) Validate() error {
 			return fmt.Errorf("tenant %s: %w", name, err)
 		}
 	}
-	if c.DefaultTenant != "" {
-		if err := tenant.Validate(c.DefaultTenant); err != nil {
-			return err
-		}
-	}
 	for _, f := range []struct {
 		name  string
 		value int64
 		min   int64
 	}{
 		{"timeout", int64(c.Timeout), 1},
-		{"max samples", int64(c.MaxSamples), 1},
-		{"max fetched bytes", c.MaxFetchedBytes, 1},
-		{"max total fetched bytes", c.MaxTotalFetchedBytes, c.MaxFetchedBytes},
+		{"max memory", c.MaxMemory, 1},
+		{"cache size", c.CacheBytes, 0},
 		{"max concurrent", int64(c.MaxConcurrent), 1},
+		{"split samples", c.SplitSamples, 0},
 		{"max wait", int64(c.MaxWait), 0},
+		{"slow query threshold", int64(c.SlowQueryThreshold), 0},
 		{"lookback delta", int64(c.LookbackDelta), 1},
 		{"max series", int64(c.MaxSeries), 0},
 		{"max labels", int64(c.MaxLabels), 0},
@@ -160,15 +147,7 @@ func (c Config) Validate() error {
 		return series.Errorf(series.Invalid,
 			"querier: invalid bucket timeout ratio %g: must be in (0, 1]", c.BucketTimeoutRatio)
 	}
-	if _, err := c.CORSRegexp(); err != nil {
-		return series.Errorf(series.Invalid, "querier: parse CORS origin %q: %w", c.CORSOrigin, err)
-	}
 	return nil
-}
-
-// CORSRegexp compiles CORSOrigin, anchored as Prometheus' CORS handling expects.
-func (c Config) CORSRegexp() (*regexp.Regexp, error) {
-	return regexp.Compile("^(?:" + c.CORSOrigin + ")$")
 }
 
 func checkReplicaLabels(names []string) error {

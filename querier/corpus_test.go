@@ -7,6 +7,7 @@ import (
 	"maps"
 	"math"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -168,7 +169,12 @@ func TestCorpusMatchesReference(t *testing.T) {
 			want, _ := evalExact(ctx, t, reference, db, q, e)
 			got, _ := evalExact(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
 			found = found || len(want.series) > 0
-			if diff := diffExact(want, got); diff != "" {
+			diff := diffExact(want, got)
+			if diff != "" && dependsOnOrder.MatchString(q.text) {
+				diff = diffFlat(evalFlat(ctx, t, reference, db, q, e),
+					evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e))
+			}
+			if diff != "" {
 				t.Errorf("testdata/queries.txt:%d: %s, %s: %s", q.line, q.text, e.name, diff)
 			}
 		}
@@ -182,6 +188,9 @@ func TestCorpusMatchesReference(t *testing.T) {
 		t.Errorf("only %d queries have results", nonEmpty)
 	}
 }
+
+// dependsOnOrder matches the queries whose last bits, or sign of zero, depend on the order of the terms.
+var dependsOnOrder = regexp.MustCompile(roundsDifferently.String() + `|std(dev|var)\b|(min|max)\(specials`)
 
 // exactResult is a query result as text, including the bit pattern of every value.
 type exactResult struct {
@@ -260,8 +269,6 @@ func isOrdered(expr parser.Expr) bool {
 			return strings.HasPrefix(e.Func.Name, "sort")
 		case *parser.AggregateExpr:
 			return e.Op == parser.TOPK || e.Op == parser.BOTTOMK
-		case *parser.VectorSelector:
-			return true // unspecified, but the same as in the reference
 		default:
 			return false
 		}

@@ -1,24 +1,27 @@
 package querier_test
 
 import (
+	"context"
 	"fmt"
-	"math"
 	"os"
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/exec"
 	"github.com/varvedb/varve/querier/plan"
-	"github.com/varvedb/varve/querier/pushdown"
+	"github.com/varvedb/varve/querier/reader"
 )
 
 // A flipped bit anywhere in a block's files must either cause an error or leave the result unchanged.
-func TestPushdownDetectsBitFlips(t *testing.T) {
+func TestScansDetectBitFlips(t *testing.T) {
 	skipIfShort(t)
 	s := newServer(t, nil)
 	s.writeBlock(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
@@ -35,19 +38,25 @@ func TestPushdownDetectsBitFlips(t *testing.T) {
 	if err != nil || len(written.Raw) != 1 {
 		t.Fatalf("got %d blocks and error %v, want 1 block", len(written.Raw), err)
 	}
-	o := plan.Options{Steps: plan.Steps{Start: base, End: base + 2*hour, Step: 600_000}, Lookback: 300_000}
 	evaluate := func() (values []string) {
 		r := scan.NewReader(&s.Objects, 1<<20, nil)
+		open := func(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
+			leaf, err := reader.Open(ctx, r, plan.Request{Scan: sc, Tenant: testTenant, Ranges: scan.FullRanges(written.Raw)})
+			if err != nil {
+				return nil, err
+			}
+			return leaf, nil
+		}
 		for _, text := range []string{"energy_total", `sum by (node) (rate(ratio{gpu!="3"}[20m]))`} {
 			expr, err := corpusParser().ParseExpr(text)
 			if err != nil {
 				t.Fatal(err)
 			}
-			q := plan.Request{
-				Scans:  plan.Find(&expr, o),
-				Tenant: testTenant, Ranges: scan.FullRanges(written.Raw), MaxSamples: math.MaxInt64,
-			}
-			found, _, err := pushdown.Evaluate(t.Context(), r, q)
+			root := plan.New(&parser.EvalStmt{
+				Expr: expr, Start: time.UnixMilli(base), End: time.UnixMilli(base + 2*hour),
+				Interval: 10 * time.Minute, LookbackDelta: 5 * time.Minute,
+			}, plan.Options{})
+			found, _, err := exec.New(root, exec.Env{Open: open, RowsPerWorker: 1}).Run(t.Context(), false)
 			values = append(values, fmt.Sprint(found, err))
 			if err != nil {
 				values[len(values)-1] = ""

@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"math"
@@ -10,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
@@ -18,7 +20,9 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
@@ -86,7 +90,7 @@ func TestDownsampledOnly(t *testing.T) {
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
 	s.queryAt(threeDays, "sum(avg_over_time((x * 2)[1d:1m]))").requireValue(t, "6", "no longer available")
-	s.queryAt(threeDays, "sum(max_over_time(x[1d]) or stddev_over_time(x[1d]))").requireValue(t, "3", "expired")
+	s.queryAt(threeDays, "sum(max_over_time(x[1d]) or stddev_over_time(x[1d]))").requireValue(t, "3", "estimated")
 	s.queryAt(threeDays, "topk(scalar(count(x)) - 1, x)").requireValue(t, "2", "")
 	require.Less(t, s.queryAt(threeDays, "double_exponential_smoothing(x[1d:1h], 2, 2)").Code, 500)
 	s.queryAt(threeDays, `absent_over_time(x[1d]) or vector(7)`).requireValue(t, "7", "")
@@ -102,7 +106,7 @@ func TestDownsampledOnly(t *testing.T) {
 	}
 	s.setRetention(10, `{team="a"} raw 1d, 1h 1y`, `{team="c"} raw 1d`, `{} raw 1y`)
 	s.queryAt(30*hour+minute, "sum(x)").requireValue(t, "3", "no longer available")
-	s.queryAt(threeDays, "sum(sum_over_time((x < bool 5)[3d:1m]))").requireValue(t, "8640", "daily value distributions")
+	s.queryAt(threeDays, "sum(sum_over_time((x < bool 5)[3d:1m]))").requireValue(t, "8640", "expired")
 	s.setRetention(10, "{} raw 1d, 1h 9d") // the first day has expired at every resolution
 	s.queryAt(threeDays, sumOfX).requireValue(t, "8640", "expired")
 }
@@ -121,7 +125,7 @@ func TestDownsampledOnlyInstantSelector(t *testing.T) {
 		s.queryAt(at, "sum(x)").requireValue(t, want, "no longer available")
 		s.queryAt(at, "sum(avg_over_time(x[1m]))").requireValue(t, want, "no longer available")
 	}
-	s.queryAt(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").requireValue(t, "603", "intervals of 1d")
+	s.queryAt(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").requireValue(t, "602", "estimated")
 }
 
 // A backfill or tombstone that the compactor has yet to apply must not hide a day that has only downsampled data.
@@ -132,13 +136,13 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 		mustAppend(t, app, labels.FromStrings("__name__", "y"), midnight+30*hour, 1)
 	})
 	s.setRetention(10, hourlyOnly)
-	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "predates a backfill")
+	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "") // the hidden raw samples still exist
 	team := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", "b")}
-	tombstone, err := block.NewTombstone(midnight+1, midnight+2*hour, team, time.Now().Add(time.Second))
+	tombstone, err := block.NewTombstone(midnight+1, midnight+2*hour, time.Now(), 0, team)
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, tombstone))
 	s.setRetention(10, hourlyOnly)
-	s.queryAt(threeDays, sumOfX).requireValue(t, "12720", "deletion")
+	s.queryAt(threeDays, sumOfX).requireValue(t, "12720", "") // so do those that the deletion cuts through
 }
 
 // Corruption of a day's only remaining block must cause an error, not an incomplete result.
@@ -151,6 +155,7 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 		object := month.Objects(testTenant)[0]
 		if corruptManifest {
 			object = month.Name()
+			require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, object)) // also removes its backup
 		}
 		require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
 		s.setRetention(10)
@@ -158,7 +163,7 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 		finer, _ := catalog.ListDownsampled(t.Context(), s.Bucket, testTenant, nil)
 		for _, m := range append(written, finer...) {
 			if !m.IsPartOfMonth() {
-				require.NoError(t, s.Bucket.Delete(t.Context(), m.Name()))
+				require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, m.Name()))
 			}
 			if m.Resolution == 0 { // what the compactor leaves after raw samples expire
 				require.NoError(t, catalog.Publish(t.Context(), s.Bucket, testTenant, m.Without(block.Filter{{Hidden: true}})))
@@ -198,17 +203,87 @@ func TestDownsampledOnlyAliases(t *testing.T) {
 	s.queryAt(30*hour, "count(count_over_time("+ratio+"[1d]))").requireValue(t, "2", "expired")
 }
 
-// Many Thanos users set partial_response=true on every request, so it must not disable pushdown.
+// Many Thanos users set partial_response=true on every request, so it must not rule out aggregates.
 func TestDownsampledPartialResponse(t *testing.T) {
 	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	s.setRetention(10)
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
-	require.Positive(t, pushdownCount(t, s.Registry, "downsampled"))
+	require.Positive(t, scanCount(t, s.Registry, "downsampled"))
 	s.setRetention(10, hourlyOnly)
 	s.Ingester.FailWith(errors.New("ingester is down"))
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "ingester is down")
 	require.GreaterOrEqual(t, s.queryAt(threeDays, sumOfX).Code, 500)
+}
+
+func TestRemoteReadOfExpiredSamples(t *testing.T) {
+	s, _ := newMonthServer(t, twoTeams...)
+	for rule, wantCode := range map[string]int{
+		hourlyOnly:                 400,
+		"{} raw 1d":                400,
+		`{team="a"} raw 1d, 1h 1y`: 400,
+		`{team="c"} raw 1d, 1h 1y`: 200,
+		"{} raw 1y":                200,
+	} {
+		s.setRetention(10, rule)
+		for _, kind := range queriertest.ReadResponseTypes {
+			resp, body := s.RemoteRead(midnight, midnight+threeDays, kind)
+			require.Equal(t, wantCode, resp.StatusCode, "%s, %s: %s", rule, kind, body)
+			if wantCode == 400 {
+				require.Contains(t, string(body), "expired before "+time.UnixMilli(midnight+threeDays).UTC().Format(time.RFC3339))
+			}
+			resp, _ = s.RemoteRead(midnight, midnight+threeDays, kind, "allow_expired", "true")
+			require.Equal(t, 200, resp.StatusCode)
+			resp, _ = s.RemoteRead(midnight+threeDays, midnight+2*threeDays, kind)
+			require.Equal(t, 200, resp.StatusCode)
+		}
+	}
+}
+
+func TestRemoteReadOfDeduplicatedReplica(t *testing.T) {
+	s := newServer(t, nil)
+	s.writeBlock(midnight, midnight+24*hour, s.Upload(func(app storage.AppenderV2) {
+		for _, replica := range []string{"a", "b"} {
+			mustAppend(t, app, labels.FromStrings("__name__", "x", "prometheus_replica", replica), midnight+hour, 1)
+		}
+	}))
+	read := func(match labels.MatchType) error {
+		require.NoError(t, s.Store.Sync(t.Context(), testTenant))
+		ctx := tenant.NewContext(t.Context(), testTenant)
+		ctx = querier.WithRequestOptions(ctx, querier.RequestOptions{RequireComplete: true})
+		q, err := s.Querier.Queryable().Querier(midnight, midnight+24*hour)
+		require.NoError(t, err)
+		defer q.Close()
+		return q.Select(ctx, false, nil, labels.MustNewMatcher(match, "prometheus_replica", "a")).Err()
+	}
+	require.NoError(t, read(labels.MatchEqual))
+	blocks, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
+	require.NoError(t, err)
+	for _, m := range blocks {
+		if len(m.ReplicaLabels) == 0 {
+			require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, m.Name()))
+		}
+	}
+	for _, match := range []labels.MatchType{labels.MatchEqual, labels.MatchNotEqual} {
+		require.ErrorContains(t, read(match), "HA deduplication has removed the label prometheus_replica")
+	}
+}
+
+// slowListing is a bucket store whose block list arrives too late for planning, but in time for the engine.
+type slowListing struct{ *store.Store }
+
+func (slowListing) Compacted(context.Context, string, []string) (catalog.Compacted, error) {
+	return catalog.Compacted{}, context.DeadlineExceeded
+}
+
+func TestDownsampledOnlySlowListing(t *testing.T) {
+	s, _ := newMonthServer(t, twoTeams...)
+	s.setRetention(10, hourlyOnly)
+	slow := slowListing{s.Querier.Options().Bucket.(*store.Store)}
+	s.Registry = prometheus.NewRegistry()
+	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Bucket = slow })
+	require.Equal(t, 503, s.queryAt(threeDays, sumOfX).Code)
+	require.Contains(t, s.queryAt(threeDays, sumOfX, "partial_response", "true").Body, "partial response")
 }
 
 // A replica label is configured only after the raw samples have expired, so the aggregates were never deduplicated.
@@ -250,8 +325,8 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 	require.NotContains(t, s.queryAt(threeDays, "x").Body, "instance")
 }
 
-// In Grafana, days begin at midnight in the user's time zone. Such ranges are read from raw samples, or rounded to UTC
-// days with an annotation once those have expired.
+// In Grafana, days begin at midnight in the user's time zone. Such ranges are read from raw samples, or estimated with
+// an annotation once those have expired.
 func TestIdleTimeInNonUTCDays(t *testing.T) {
 	skipIfShort(t)
 	add := func(app storage.AppenderV2, from, to int64) {
@@ -286,29 +361,29 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 				e := evaluation{start: end - 40*24*hour, end: end, step: 24 * time.Hour}
 				want := evalFlat(ctx, t, referenceEngine(), db, corpusQuery{text: text}, e)
 				got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
+				tolerance := 1e-9
 				if rule == hourlyOnly {
-					require.NotEmpty(t, got.values, text)
-					require.Contains(t, fmt.Sprint(got.annotations), "intervals of 1d")
-					continue
+					tolerance = 0.05
+					require.Contains(t, fmt.Sprint(got.annotations), "estimated from intervals of 1h")
 				}
 				require.Equal(t, want.keys, got.keys, text)
-				require.InDeltaSlice(t, want.values, got.values, 1e-9*maxValue, text)
+				require.InDeltaSlice(t, want.values, got.values, tolerance*maxValue, text)
 			}
 		}
 	}
 }
 
-// Tombstones are kept for a week. During that time, blocks without matching series must remain eligible for pushdown.
-func TestUnrelatedTombstoneKeepsPushdown(t *testing.T) {
+// Tombstones are kept for a week. During that time, blocks without matching series must still be read directly.
+func TestUnrelatedTombstoneKeepsAggregates(t *testing.T) {
 	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	for _, team := range []string{"junk", "b"} {
 		matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", team)}
-		tombstone, err := block.NewTombstone(0, math.MaxInt64, matchers, time.Now().Add(time.Second))
+		tombstone, err := block.NewTombstone(0, math.MaxInt64, time.Now(), 0, matchers)
 		require.NoError(t, err)
 		require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, tombstone))
 		s.setRetention(10)
 		s.queryAt(threeDays, sumOfX).requireValue(t, map[string]string{"junk": "12960", "b": "4320"}[team], "")
-		require.Equal(t, team == "junk", pushdownCount(t, s.Registry, "downsampled") > 0)
+		require.Equal(t, team == "junk", scanCount(t, s.Registry, "downsampled") > 0)
 	}
 }

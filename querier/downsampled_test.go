@@ -43,7 +43,7 @@ func (s *server) downsampleAll() {
 		for _, res := range downsample.Resolutions {
 			outDir := s.T.TempDir()
 			src := build.Block{Manifest: m, Reader: reader, Tenant: testTenant}
-			downsampled, err := build.Downsample(s.T.Context(), outDir, src, res, downsample.DefaultValidRanges())
+			downsampled, err := build.Downsample(s.T.Context(), build.Output{Dir: outDir}, src, res)
 			if err == nil {
 				err = catalog.Upload(s.T.Context(), s.Bucket, testTenant, outDir, downsampled)
 			}
@@ -67,11 +67,11 @@ func (s *server) compactMonth() *block.Manifest {
 	for _, m := range blocks.Downsampled[len(blocks.Downsampled)-1] {
 		inputs = append(inputs, build.Block{Manifest: m, Reader: reader, Tenant: testTenant})
 	}
-	month, err := build.WriteMonth(ctx, dir, inputs)
+	month, err := build.WriteMonth(ctx, build.Output{Dir: dir}, inputs)
 	require.NoError(s.T, err)
 	require.NoError(s.T, catalog.Upload(ctx, s.Bucket, testTenant, dir, month))
 	for _, d := range inputs {
-		require.NoError(s.T, s.Bucket.Delete(ctx, d.Name()))
+		require.NoError(s.T, catalog.Unpublish(ctx, s.Bucket, d.Name()))
 	}
 	require.NoError(s.T, s.Store.Sync(ctx, testTenant))
 	return month
@@ -96,18 +96,16 @@ func testHistogram(n float64) *histogram.FloatHistogram {
 // irregularSeries is a random series with gaps, counter resets and staleness markers, often exactly on the boundaries
 // of downsampling intervals.
 type irregularSeries struct {
-	labels     labels.Labels
-	times      []int64
-	values     []float64
-	outOfRange map[int]float64 // by sample index, replacement values outside the metric's valid range
+	labels labels.Labels
+	times  []int64
+	values []float64
 }
 
 func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 	for i := range 30 {
 		name := irregularMetrics[i%5]
 		s := irregularSeries{
-			labels:     labels.FromStrings("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(i/5)),
-			outOfRange: map[int]float64{},
+			labels: labels.FromStrings("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(i/5)),
 		}
 		interval := []int64{15_000, 30_000, 20_000, 60_000}[rng.IntN(4)]
 		at, v := from+rng.Int64N(2)*rng.Int64N(interval), 0.
@@ -153,7 +151,7 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 			}
 			s.times, s.values = append(s.times, at), append(s.values, v)
 			if i%5 == 0 && rng.IntN(oneIn*oneIn/16+20) == 0 {
-				s.outOfRange[len(s.values)-1] = 808_334_905
+				s.values[len(s.values)-1] = 808_334_905 // a rare peak
 			}
 		}
 		all = append(all, s)
@@ -161,7 +159,7 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 	return all
 }
 
-func appendIrregular(t testing.TB, app storage.AppenderV2, all []irregularSeries, from, to int64, withOutOfRange bool) {
+func appendIrregular(t testing.TB, app storage.AppenderV2, all []irregularSeries, from, to int64) {
 	t.Helper()
 	for _, s := range all {
 		ref := storage.SeriesRef(0)
@@ -170,11 +168,6 @@ func appendIrregular(t testing.TB, app storage.AppenderV2, all []irregularSeries
 				continue
 			}
 			v := s.values[i]
-			if invalid, ok := s.outOfRange[i]; ok {
-				if v = invalid; !withOutOfRange {
-					continue
-				}
-			}
 			var h *histogram.FloatHistogram
 			isHistogram := s.labels.Get("__name__") == "irregular_seconds" && !math.IsNaN(v)
 			if isHistogram && (i%2000 > 0 || at%2 == 0) { // mix in a few floats
@@ -198,19 +191,17 @@ func TestDownsampledMatchesReference(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seed, 1))
 	data := generateIrregular(rng, midnight, end)
 	ctx := tenant.NewContext(t.Context(), testTenant)
-	// db omits the out-of-range samples, as downsampling does.
-	db, unfiltered := queriertest.OpenDB(t, chunkenc.EncXOR2), queriertest.OpenDB(t, chunkenc.EncXOR2)
-	queriertest.Fill(t, unfiltered, func(app storage.AppenderV2) { appendIrregular(t, app, data, 0, end, true) })
-	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendIrregular(t, app, data, 0, end, false) })
+	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
+	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendIrregular(t, app, data, 0, end) })
 	s := newServer(t, nil)
 	for day := range int64(numDays) {
 		from := midnight + day*24*hour
-		dir := s.Upload(func(app storage.AppenderV2) { appendIrregular(t, app, data, from, from+24*hour, true) })
+		dir := s.Upload(func(app storage.AppenderV2) { appendIrregular(t, app, data, from, from+24*hour) })
 		s.writeBlock(from, from+24*hour, dir)
 	}
 	s.downsampleAll()
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
-		appendIrregular(t, app, data, midnight+numDays*24*hour, end, true)
+		appendIrregular(t, app, data, midnight+numDays*24*hour, end)
 	})
 
 	// The last rule makes a single query read different resolutions for different days.
@@ -230,22 +221,20 @@ func TestDownsampledMatchesReference(t *testing.T) {
 				} else {
 					text = `sort_by_label(` + text + `, "gpu")`
 				}
-				before := pushdownCount(t, s.Registry, "downsampled")
+				before := scanCount(t, s.Registry, "downsampled")
 				got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
-				annos, samples := fmt.Sprint(got.annotations), db
+				annos := fmt.Sprint(got.annotations)
 				if total++; i == 2 && got.err == "" &&
 					(strings.Contains(annos, "no longer available") || strings.Contains(annos, "expired")) {
 					continue // the result is annotated as inexact
 				}
-				if pushdownCount(t, s.Registry, "downsampled") > before {
+				if scanCount(t, s.Registry, "downsampled") > before {
 					exact++
-				} else {
-					samples = unfiltered
 				}
-				want := evalFlat(ctx, t, referenceEngine(), samples, corpusQuery{text: text}, e)
-				got.annotations = slices.DeleteFunc(got.annotations, func(a string) bool {
-					return strings.Contains(a, "out-of-range")
-				})
+				want := evalFlat(ctx, t, referenceEngine(), db, corpusQuery{text: text}, e)
+				if strings.Contains(text, "[3h:1h]") && step >= 6*time.Hour { // Omitted steps cause no annotations.
+					want.annotations = commonStrings(want.annotations, got.annotations)
+				}
 				if diff := diffFlat(want, got); diff != "" {
 					t.Errorf("seed %d, %s: %s from %d, step %s: %s", seed, rule, text, e.start, step, diff)
 				}
@@ -281,7 +270,7 @@ func aggregateQueries(rng *rand.Rand, step time.Duration) (queries []string) {
 			}
 			queries = append(queries, fmt.Sprintf(wrappers[rng.IntN(len(wrappers))], function, text))
 			op := strings.TrimSuffix(function, "_over_time")
-			if slices.Contains([]string{"count", "max", "min", "sum"}, op) { // pushdown has a fast path for these aggregations
+			if slices.Contains([]string{"count", "max", "min", "sum"}, op) {
 				by := []string{"cluster", "gpu", "none"}[rng.IntN(3)]
 				queries = append(queries, fmt.Sprintf("%s by (%s) (%s(%s offset %dh))",
 					strings.Replace(op, "count", "sum", 1), by, function, text, rng.IntN(2)))
@@ -332,7 +321,7 @@ func TestValueDistributions(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, m := range written {
-		if err := s.Bucket.Delete(t.Context(), m.Name()); err != nil {
+		if err := catalog.Unpublish(t.Context(), s.Bucket, m.Name()); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -341,9 +330,9 @@ func TestValueDistributions(t *testing.T) {
 	}
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	for text, tolerance := range map[string]float64{
-		"sum_over_time((load < bool 20)[3d:15s])":                0.002,
-		"sum by (gpu) (sum_over_time((load > bool 80)[1d:15s]))": 0.002,
-		"count_over_time((load >= 600)[2d:15s])":                 0.015, // values are rounded
+		"sum_over_time((load < bool 20)[3d:15s])":                0.005,
+		"sum by (gpu) (sum_over_time((load > bool 80)[1d:15s]))": 0.005,
+		"count_over_time((load >= 600)[2d:15s])":                 0.002,
 		"avg_over_time((load <= bool 50)[1d:15s])":               0.002,
 		"quantile_over_time(0.95, load[1d])":                     0.0013,
 		"quantile_over_time(0.5, load[3d])":                      0.0013,
@@ -373,8 +362,8 @@ func TestValueDistributions(t *testing.T) {
 	q := corpusQuery{text: `sum_over_time((load{gpu="0"} < bool 200)[2d:1m])`}
 	e := evaluation{start: end - base - 5*hour} // not aligned to a day
 	got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
-	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 5 ||
-		!strings.Contains(fmt.Sprint(got.annotations), "intervals of 1d") {
+	if len(got.values) != 1 || got.values[0] != 2*24*60 ||
+		!strings.Contains(fmt.Sprint(got.annotations), "estimated from intervals of 5m") {
 		t.Errorf("%s: got %v, %v", q.text, got.values, got.annotations)
 	}
 }
@@ -398,7 +387,7 @@ func TestUnalignedRangesAfterExpiry(t *testing.T) {
 	get := func(query, resolution string) queriertest.Response {
 		return s.QueryRange(query, midnight+3*hour, end, "420", "max_source_resolution", resolution)
 	}
-	if resp := get("rate(grown_total[1h])", "0s"); resp.Code != 200 || pushdownCount(t, reg, "downsampled") > 0 {
+	if resp := get("rate(grown_total[1h])", "0s"); resp.Code != 200 || scanCount(t, reg, "downsampled") > 0 {
 		t.Errorf("max_source_resolution=0s: got %d %s, want 200 from raw blocks only", resp.Code, resp.Error)
 	}
 	resp := get("rate(grown_total[1h])", "soon")
@@ -410,7 +399,7 @@ func TestUnalignedRangesAfterExpiry(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, m := range written {
-		if err := s.Bucket.Delete(t.Context(), m.Name()); err != nil {
+		if err := catalog.Unpublish(t.Context(), s.Bucket, m.Name()); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -1,225 +1,296 @@
 package querier
 
 import (
+	"cmp"
 	"context"
-	"regexp"
-	"regexp/syntax"
-	"strings"
+	"errors"
+	"log/slog"
+	"runtime"
 	"time"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/stats"
 
-	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/samples"
+	"github.com/varvedb/varve/querier/exec"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/split"
+	"github.com/varvedb/varve/querier/steps"
 )
 
-// engine wraps the PromQL engine with aliases, pushdown and error classification. It also rejects queries that would
-// allocate unbounded memory before the sample limit takes effect.
+// engine implements promql.QueryEngine with plans and the executor. Prometheus' engine parses and validates queries,
+// and evaluates the nodes of a plan that have no operator.
 type engine struct {
-	*promql.Engine
-	maxSamples int
+	prometheus *promql.Engine
+	cfg        Config
+	metrics    *metrics
+	log        *slog.Logger
+	splitter   *splitter // may be nil
+
+	checkLength func(ctx context.Context, millis float64) error
 }
 
 func (e engine) NewInstantQuery(
 	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time,
 ) (promql.Query, error) {
-	query, err := e.Engine.NewInstantQuery(ctx, wrapQueryable(q), opts, qs, ts)
-	return e.wrapQuery(query, err, q, opts)
+	return e.newQuery(ctx, q, opts, func() (promql.Query, error) {
+		return e.prometheus.NewInstantQuery(ctx, q, opts, qs, ts)
+	})
 }
 
 func (e engine) NewRangeQuery(
 	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
 ) (promql.Query, error) {
-	query, err := e.Engine.NewRangeQuery(ctx, wrapQueryable(q), opts, qs, start, end, step)
-	return e.wrapQuery(query, err, q, opts)
+	return e.newQuery(ctx, q, opts, func() (promql.Query, error) {
+		return e.prometheus.NewRangeQuery(ctx, q, opts, qs, start, end, step)
+	})
 }
 
-// wrapQueryable adds the layers that apply only to PromQL: metric aliases and inserted staleness markers.
-func wrapQueryable(q storage.Queryable) storage.Queryable {
-	if f, ok := q.(*fanout); ok {
-		q = aliasQueryable{f}
-	}
-	return staleMarkerQueryable{q}
-}
-
-func (e engine) wrapQuery(
-	query promql.Query, err error, q storage.Queryable, opts promql.QueryOpts,
+func (e engine) newQuery(
+	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, parse func() (promql.Query, error),
 ) (promql.Query, error) {
+	parsed, err := parse()
 	if err != nil {
 		return nil, err
 	}
-	if s, ok := query.Statement().(*parser.EvalStmt); ok {
-		if err := checkMemoryUse(s, e.maxSamples); err != nil {
-			query.Close()
-			return nil, err
-		}
-		if f, ok := q.(*fanout); ok && f.pushdown != nil {
-			query = pushdownQuery{query, f.pushdown, s, opts}
-		}
+	statement := parsed.Statement().(*parser.EvalStmt)
+	length := queryMillis(statement, e.cfg.LookbackDelta)
+	if err := cmp.Or(checkStatement(statement), e.checkLength(ctx, length)); err != nil {
+		return nil, err
 	}
-	return classifyingQuery{query}, nil
+	result := &query{Query: parsed, e: e, queryable: q, parse: parse, startTimestamps: e.cfg.StartTimestamps}
+	if opts != nil && opts.UseStartTimestamps() != nil {
+		result.startTimestamps = *opts.UseStartTimestamps()
+	}
+	result.canceled, result.cancel = context.WithCancel(context.Background())
+	return result, nil
 }
 
-// checkMemoryUse rejects statements whose subqueries or derived label values would allocate too much memory.
-func checkMemoryUse(s *parser.EvalStmt, maxSteps int) error {
-	// Compute this as the engine does, including the overflow for extreme timestamps.
-	rangeMillis := s.End.UnixNano()/1e6 - s.Start.UnixNano()/1e6
-	if err := checkSubqueries(s.Expr, float64(max(0, rangeMillis)), 0, float64(maxSteps)); err != nil {
-		return err
-	}
-	_, err := labelSizes(s.Expr)
-	return err
+// query implements promql.Query.
+type query struct {
+	promql.Query    // never executed; it supplies the statement and holds the statistics
+	e               engine
+	queryable       storage.Queryable
+	parse           func() (promql.Query, error)
+	startTimestamps bool
+	tasks           []split.Task // nil unless the query is split
+	splitReason     string       // why the query is split or not; empty outside a cluster
+	// run, if set, replaces exec.Execution.Run, in order to evaluate or to merge the shards of a split query.
+	run func(context.Context, *exec.Execution, *plan.Node) promql.Result
+
+	canceled context.Context
+	cancel   context.CancelFunc
 }
 
-// checkSubqueries rejects nested subqueries with more than maxSteps steps in total, because the engine preallocates 16
-// bytes per step. rangeMillis is the length of the time range that node is evaluated over, and steps is the number of
-// steps of the enclosing subqueries.
-func checkSubqueries(node parser.Node, rangeMillis, steps, maxSteps float64) error {
-	switch n := node.(type) {
-	case *parser.StepInvariantExpr:
-		rangeMillis = 0 // evaluated once
-	case *parser.SubqueryExpr:
-		step := n.Step
-		if step == 0 {
-			step = subqueryStep * time.Millisecond
-		}
-		if step < time.Millisecond {
-			return series.Errorf(series.Invalid, "invalid subquery [%s:%s]: step must be at least 1ms",
-				model.Duration(n.Range), step)
-		}
-		if n.Timestamp != nil {
-			rangeMillis = 0 // every outer step uses the same range
-		}
-		rangeMillis += float64(n.Range.Milliseconds())
-		steps += rangeMillis / float64(step.Milliseconds())
-		if steps > maxSteps {
-			return series.Errorf(series.Invalid,
-				"subquery [%s:%s] has %.0f steps including enclosing subqueries, limit is %.0f (--query.max-samples)",
-				model.Duration(n.Range), model.Duration(step), steps, maxSteps)
-		}
+func (q *query) Cancel() { q.cancel() }
+
+func (q *query) Exec(ctx context.Context) *promql.Result {
+	if e := requestOptions(ctx).explanation; e != nil {
+		return q.explain(ctx, e)
 	}
-	for child := range parser.ChildrenIter(node) {
-		if err := checkSubqueries(child, rangeMillis, steps, maxSteps); err != nil {
-			return err
-		}
-	}
-	return nil
+	result, _ := q.exec(ctx, false)
+	return result
 }
 
-const (
-	// storedLabelBytes is the assumed size of a stored label value.
-	storedLabelBytes = 32
-	// maxDerivedLabelBytes limits the estimated output of label_join and label_replace. Nested calls can double a
-	// value's size at each level.
-	maxDerivedLabelBytes = 64 << 10
-)
+// exec evaluates the query, and with analyze also explains it.
+func (q *query) exec(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
+	ctx, cancel := context.WithTimeout(ctx, q.e.cfg.Timeout)
+	defer cancel()
+	defer context.AfterFunc(q.canceled, cancel)()
+	defer q.recordStats(ctx)()
 
-// labelSizes estimates the bytes of each label value that node creates. It fails if one exceeds maxDerivedLabelBytes.
-func labelSizes(node parser.Node) (map[string]int, error) {
-	sizes := map[string]int{}
-	for child := range parser.ChildrenIter(node) {
-		childSizes, err := labelSizes(child)
-		if err != nil {
-			return nil, err
-		}
-		if len(childSizes) > len(sizes) {
-			sizes, childSizes = childSizes, sizes
-		}
-		for name, size := range childSizes {
-			sizes[name] = max(sizes[name], size)
-		}
+	if memory := budget.FromContext(ctx); subqueryBytes(q.Statement().(*parser.EvalStmt)) > memory.Limit() {
+		return &promql.Result{Err: asAPIError(ctx, memory.Exceeded())}, nil
 	}
-	call, ok := node.(*parser.Call)
-	if !ok || call.Func.Name != "label_join" && call.Func.Name != "label_replace" {
-		return sizes, nil
+
+	var result *promql.Result
+	var explanation *plan.Explanation
+	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
+	if q.tasks != nil && !analyze {
+		result = q.execSplit(ctx, q.tasks)
 	}
-	labelSize := func(name string) int {
-		if size, ok := sizes[name]; ok {
-			return size
-		}
-		return storedLabelBytes
+	if result == nil {
+		result, explanation = q.execLocally(ctx, analyze)
 	}
-	var args []string
-	for _, arg := range call.Args[1:] {
-		args = append(args, stringArg(arg))
-	}
-	target, size := args[0], 0
-	if call.Func.Name == "label_join" {
-		separator, sources := args[1], args[2:]
-		size = len(separator) * max(0, len(sources)-1)
-		for _, source := range sources {
-			size += labelSize(source)
-		}
-	} else {
-		// The label is unchanged if the pattern does not match.
-		size = max(labelSize(target), maxReplacementBytes(args[1], args[3], labelSize(args[2])))
-	}
-	if size > maxDerivedLabelBytes {
-		return nil, series.Errorf(series.Invalid,
-			"%s would create %d-byte values for label %q from %d-byte inputs, limit is %d",
-			call.Func.Name, size, target, storedLabelBytes, maxDerivedLabelBytes)
-	}
-	sizes[target] = size
-	return sizes, nil
+	result.Err = classifyQueryError(ctx, result.Err)
+	return result, explanation
 }
 
-func stringArg(arg parser.Expr) string {
+// execLocally is like exec, but does not split the query, and leaves its timeout and errors to the caller.
+func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
+	var avoid error
+	parsed, mixedTypes := q.Query, false
 	for {
-		switch a := arg.(type) {
-		case *parser.ParenExpr:
-			arg = a.Expr
-		case *parser.StepInvariantExpr:
-			arg = a.Expr
-		case *parser.StringLiteral:
-			return a.Val
+		scans := q.newScans(ctx, analyze)
+		scans.avoid, scans.mixedTypes = avoid, mixedTypes
+		result, explanation := q.attempt(ctx, parsed, scans)
+		switch cause := scans.readFailure(); {
+		case cause == nil || result.Err == nil || ctx.Err() != nil:
+			return result, explanation
+		case errors.Is(cause, samples.ErrHistograms) && !mixedTypes:
+			mixedTypes = true
+		case avoid == nil:
+			avoid = cause // The regular read path may do better, for example with the inputs of a quarantined block.
 		default:
-			return ""
+			return result, explanation
+		}
+		var err error
+		if parsed, err = q.parse(); err != nil { // Planning modifies the statement.
+			return &promql.Result{Err: err}, nil
 		}
 	}
 }
 
-// maxReplacementBytes returns an upper bound on the size of an expanded label_replace template.
-func maxReplacementBytes(template, pattern string, inputBytes int) int {
-	pattern = "^(?s:" + pattern + ")$" // anchored as in the engine
-	compiled, err := regexp.Compile(pattern)
-	if err != nil {
-		return 0 // the engine will report the error
+// plan returns the plan for a parsed query.
+func (q *query) plan(ctx context.Context, parsed promql.Query) *plan.Node {
+	opts := plan.Options{SubqueryStep: subqueryStep, StartTimestamps: q.startTimestamps}
+	if f, ok := q.queryable.(*fanout); ok {
+		opts.ReplicaLabels, opts.LabelAliases = f.replicaLabels(ctx), f.renamesLabels(ctx)
 	}
-	tree, err := syntax.Parse(pattern, syntax.Perl)
-	if err != nil {
+	return plan.New(parsed.Statement().(*parser.EvalStmt), opts)
+}
+
+// rowsPerWorker is the size of a scan, in samples or aggregates, from which each further goroutine pays off.
+const rowsPerWorker = 1 << 17
+
+// The result of a repeated subexpression may take up to 1/sharedDivisor of the query's memory.
+const sharedDivisor = 4
+
+// attempt plans and executes the query once. Only its result remains reserved, because a request can make many
+// attempts: for pieces, and after errors.
+func (q *query) attempt(
+	ctx context.Context, parsed promql.Query, scans *scanOpener,
+) (result *promql.Result, _ *plan.Explanation) {
+	ctx, endScope := budget.Scope(ctx)
+	defer func() { endScope(resultBytes(result)) }()
+	defer scans.close()
+	root := q.plan(ctx, parsed)
+	env := exec.Env{
+		Open: scans.open, Fallback: q.fallback, Analyze: scans.analyze,
+		Workers: fair.Parallelism(ctx, runtime.GOMAXPROCS(0)), RowsPerWorker: rowsPerWorker,
+		MaxShared: min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
+	}
+	if q.e.cfg.tune != nil {
+		q.e.cfg.tune(&env)
+	}
+	x := exec.New(root, env)
+	result = &promql.Result{}
+	if q.run != nil {
+		*result = q.run(ctx, x, root)
+	} else {
+		result.Value, result.Warnings, result.Err = x.Run(ctx, q.isInstant())
+	}
+	// Series can share a long label, but the results cache and a split query copy it for each of them.
+	memory := budget.FromContext(ctx)
+	if err := memory.Reserve(max(0, resultBytes(result)-memory.ScopePeak())); err != nil {
+		*result = promql.Result{Err: err}
+	}
+	if !scans.analyze {
+		return result, nil
+	}
+	return result, plan.Explain(root, x.Observe, scans.describe, q.describeSplit(root, true))
+}
+
+// resultBytes returns the memory of a result, which may be nil.
+func resultBytes(r *promql.Result) int64 {
+	if r == nil || r.Err != nil {
 		return 0
 	}
-	// Count references to capture groups by expanding the template with a distinct rune for each group.
-	const first, runeBytes = '\U000F0000', 4 // Unicode private use area
-	var groups strings.Builder
-	var match []int
-	for i := range compiled.NumSubexp() + 1 {
-		match = append(match, groups.Len(), groups.Len()+runeBytes)
-		groups.WriteRune(first + rune(i))
-	}
-	refs := make([]int, compiled.NumSubexp()+1)
-	literal := 0
-	for _, r := range string(compiled.ExpandString(nil, template, groups.String(), match)) {
-		if i := int(r - first); i >= 0 && i < len(refs) {
-			refs[i]++
-		} else {
-			literal += len(string(r))
-		}
-	}
-	return literal + inputBytes*(refs[0]+maxCopies(tree, refs))
+	return steps.ResultBytes(r.Value)
 }
 
-// maxCopies returns how many times one input byte can appear in the output, given the number of references to each
-// capture group. References add up only for nested groups, because sibling groups capture different bytes.
-func maxCopies(tree *syntax.Regexp, refs []int) int {
-	n := 0
-	for _, sub := range tree.Sub {
-		n = max(n, maxCopies(sub, refs))
+func (q *query) isInstant() bool {
+	s := q.Statement().(*parser.EvalStmt)
+	return s.Interval == 0 && s.Start.Equal(s.End)
+}
+
+// fallback implements exec.Env.Fallback.
+func (q *query) fallback(
+	ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string,
+) *promql.Result {
+	if reason != "" {
+		q.e.metrics.fallbacks.WithLabelValues(reason).Inc()
 	}
-	if tree.Op == syntax.OpCapture {
-		n += refs[tree.Cap]
+	queryable, lookback := q.queryable, q.Statement().(*parser.EvalStmt).LookbackDelta
+	if f, ok := queryable.(*fanout); ok {
+		queryable = aliasQueryable{f}
 	}
-	return n
+	if precomputed {
+		queryable, lookback = emptyQueryable{}, time.Millisecond
+	}
+	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)
+	start, end, step := time.UnixMilli(steps.Start), time.UnixMilli(steps.End), time.Duration(steps.Step)*time.Millisecond
+	if steps.Start == steps.End {
+		step = 0
+	}
+	// The engine only accepts text, so replace the expression of a placeholder.
+	meter := &engineMeter{Queryable: queryable, budget: budget.FromContext(ctx)}
+	defer meter.release()
+	placeholder, err := q.e.prometheus.NewRangeQuery(ctx, meter, opts, "0", start, end, step)
+	if err != nil {
+		return &promql.Result{Err: err}
+	}
+	statement := placeholder.Statement().(*parser.EvalStmt)
+	statement.Expr, meter.samples = expr, placeholder.Stats().Samples
+	stepBytes := subqueryBytes(statement)
+	if err := meter.budget.Reserve(stepBytes); err != nil {
+		return &promql.Result{Err: err}
+	}
+	defer meter.budget.Release(stepBytes)
+	if err := fair.Yield(ctx); err != nil { // The engine cannot yield, so it must start in a turn.
+		return &promql.Result{Err: err}
+	}
+	result := placeholder.Exec(withEstimates(ctx)) // It is not closed, because that would recycle the result.
+	if !precomputed {
+		querystats.FromContext(ctx).Samples.Add(meter.samples.SamplesRead)
+	}
+	if tooMany := promql.ErrTooManySamples(""); errors.As(result.Err, &tooMany) && budget.FromContext(ctx) != nil {
+		result.Err = budget.FromContext(ctx).Exceeded()
+	}
+	return result
+}
+
+type emptyQueryable struct{}
+
+func (emptyQueryable) Querier(int64, int64) (storage.Querier, error) {
+	return storage.NoopQuerier(), nil
+}
+
+// recordStats returns a function that records the time and the reads since the call in the query's statistics.
+func (q *query) recordStats(ctx context.Context) func() {
+	s, read := q.Stats(), querystats.FromContext(ctx)
+	seriesBefore, samplesBefore := read.Series.Load(), read.Samples.Load()
+	var timers []*stats.Timer
+	for _, name := range []stats.QueryTiming{stats.ExecTotalTime, stats.EvalTotalTime, stats.InnerEvalTime} {
+		timers = append(timers, s.Timers.GetTimer(name).Start())
+	}
+	return func() {
+		for _, timer := range timers {
+			timer.Stop()
+		}
+		s.Samples.TotalSeries, s.Samples.TotalSamples = read.Series.Load()-seriesBefore, read.Samples.Load()-samplesBefore
+		s.Samples.SamplesRead, s.Samples.PeakSamples = s.Samples.TotalSamples, int(budget.FromContext(ctx).Peak()/sampleBytes)
+	}
+}
+
+// newQuery returns a query that bypasses the results cache. A zero step stands for an instant query at start.
+func (q *Querier) newQuery(
+	ctx context.Context, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
+) (*query, error) {
+	var parsed promql.Query
+	var err error
+	if step == 0 {
+		parsed, err = q.engine.NewInstantQuery(ctx, q.stores, opts, qs, start)
+	} else {
+		parsed, err = q.engine.NewRangeQuery(ctx, q.stores, opts, qs, start, end, step)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return parsed.(*query), nil
 }

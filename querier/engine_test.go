@@ -5,7 +5,13 @@ import (
 	"net/url"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
@@ -21,8 +27,9 @@ func nested(call string, depth int) string {
 
 // The limits are low so that a query that slips through a broken check cannot exhaust memory.
 func TestEngineRejectsOversizedQueries(t *testing.T) {
-	s := newServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxSamples = 10_000 })
+	s := newServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 64 * 100_000 })
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "a", "v", "b", "w"))
+	const overBudget = "(--query.max-memory)"
 	joined := "x"
 	for i := range 20 {
 		joined = fmt.Sprintf(`label_join(%s,"l%d","-","a","b")`, joined, i)
@@ -32,19 +39,19 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 		hours   int // length of a range query with a 1m step; 0 for an instant query
 		wantErr string
 	}{
-		"subquery at the limit":       {`count_over_time(x[10s:1ms])`, 0, ""},
-		"subquery over the limit":     {`count_over_time(x[10001ms:1ms])`, 0, "[10s1ms:1ms] has 10001 steps"},
-		"top-level subquery":          {`vector(1)[20s:1ms]`, 0, "[20s:1ms] has 20000 steps"},
-		"default step at the limit":   {`count_over_time(x[10000m:])`, 0, ""},
-		"default step over the limit": {`count_over_time(x[10001m:])`, 0, "has 10001 steps"},
-		"long range query":            {`count_over_time(x[1h:1s])`, 2, "has 10800 steps"},
-		"short range query":           {`count_over_time(x[1h:1s] offset 1d)`, 1, ""},
-		"step-invariant subquery":     {`count_over_time(x[1h:1s] @ end())`, 2, ""},
-		"submillisecond step":         {`x[5m:0.0001]`, 0, "[5m:100µs]"},
+		"subquery below the limit":     {`count_over_time(x[50s:1ms])`, 0, ""},
+		"subquery over the limit":      {`count_over_time(x[100001ms:1ms])`, 0, overBudget},
+		"top-level subquery":           {`vector(1)[200s:1ms]`, 0, overBudget},
+		"default step below the limit": {`count_over_time(x[50000m:])`, 0, ""},
+		"default step over the limit":  {`count_over_time(x[100001m:])`, 0, overBudget},
+		"long range query":             {`count_over_time(x[1h:100ms])`, 2, overBudget},
+		"short range query":            {`count_over_time(x[1h:100ms] offset 1d)`, 1, ""},
+		"step-invariant subquery":      {`count_over_time(x[1h:100ms] @ end())`, 2, ""},
+		"submillisecond step":          {`x[5m:0.0001]`, 0, "[5m:100µs]"},
 
-		"nested":             {`max_over_time(count_over_time(x[1m:1s])[2h:1m])`, 0, ""},
-		"nested, long range": {`max_over_time(count_over_time(x[1m:1s])[3h:1m])`, 0, "[1m:1s] has 11040 steps"},
-		"nested, summed":     {`max_over_time(count_over_time(x[1ms:1ms])[6s:1ms])`, 0, "has 12001 steps"},
+		"nested":             {`max_over_time(count_over_time(x[1m:100ms])[2h:1m])`, 0, ""},
+		"nested, long range": {`max_over_time(count_over_time(x[1m:100ms])[3h:1m])`, 0, overBudget},
+		"nested, summed":     {`max_over_time(count_over_time(x[1ms:1ms])[60s:1ms])`, 0, overBudget},
 
 		"join at the limit": {nested(`label_join(%s,"a","","a","a")`, 11), 0, ""},
 		"join over the limit": {
@@ -73,9 +80,12 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 		resp := s.Do("POST", path, form)
 		switch {
 		case c.wantErr == "":
-			// An accepted query may still exceed the sample limit.
-			if resp.Code != 200 && !strings.Contains(resp.Error, "too many samples") {
+			if resp.Code != 200 {
 				t.Errorf("%s: got %d %s, want 200", name, resp.Code, resp.Body)
+			}
+		case c.wantErr == overBudget:
+			if resp.Code != 422 || !strings.Contains(resp.Error, overBudget) {
+				t.Errorf("%s: got %d %.300s, want 422", name, resp.Code, resp.Body)
 			}
 		case resp.Code != 400 || !strings.Contains(resp.Error, c.wantErr):
 			t.Errorf("%s: got %d %.300s, want 400 with %q", name, resp.Code, resp.Body, c.wantErr)
@@ -86,11 +96,40 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 		"query": {"count_over_time(x[1h:1h])"},
 		"start": {"-9300007000000000"}, "end": {"9300007000000000"}, "step": {"9000000000"},
 	})
-	if resp.Code != 400 || !strings.Contains(resp.Error, "[1h:1h] has") {
-		t.Errorf("overflowing timestamps: got %d %.300s, want 400", resp.Code, resp.Body)
+	if resp.Code != 422 || !strings.Contains(resp.Error, overBudget) {
+		t.Errorf("overflowing timestamps: got %d %.300s, want 422", resp.Code, resp.Body)
 	}
 	resp = s.Query(`label_replace(x,"a","$1","a","(")`, base)
 	if resp.Code != 422 || !strings.Contains(resp.Error, "invalid regular expression") {
 		t.Errorf("invalid pattern: got %d %s, want 422 from the engine", resp.Code, resp.Body)
 	}
+}
+
+// A result is too large before it reaches the results cache, which would copy its labels.
+func TestResultWithSharedLongLabel(t *testing.T) {
+	s := newServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 4 << 20 })
+	query := `count_values("` + strings.Repeat("x", 10_000) + `", vector(time()))`
+	resp := s.Do("POST", "/api/v1/explain",
+		queriertest.RangeParams(base, base+hour, "query", query, "step", "4s", "analyze", "true"))
+	require.Equal(t, 422, resp.Code, "%.200s", resp.Body)
+	require.Contains(t, resp.Error, "--query.max-memory")
+}
+
+// A request evaluates a query several times if it is cut into pieces or retried, all with the same budget.
+func TestEvaluationKeepsOnlyItsResultReserved(t *testing.T) {
+	s := newServer(t, nil)
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		for i := range 2000 {
+			queriertest.Sample(base, 1, nil, "x", "i", fmt.Sprint(i))(app)
+		}
+	})
+	memory := budget.NewPool(1 << 30).NewBudget(1 << 30)
+	ctx := budget.NewContext(tenant.NewContext(t.Context(), queriertest.Tenant), memory)
+	q, err := s.Querier.Engine().NewInstantQuery(ctx, s.Querier.Queryable(), nil, "count(x)", time.UnixMilli(base))
+	require.NoError(t, err)
+	defer q.Close()
+	require.NoError(t, q.Exec(ctx).Err)
+	require.Greater(t, memory.Peak(), int64(100<<10))
+	require.Positive(t, memory.Used())
+	require.Less(t, memory.Used(), int64(1<<10))
 }

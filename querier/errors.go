@@ -1,16 +1,18 @@
 package querier
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/storerpc"
 )
 
 // statusClientClosed is the status Prometheus uses when the client has disconnected.
@@ -23,11 +25,13 @@ func ClassifyError(ctx context.Context, err error) (code int, errorType string) 
 	code = kind.HTTPStatus()
 	var limitErr *seriesLimitError
 	switch {
+	case budget.Preempted(ctx) != nil:
+		return http.StatusServiceUnavailable, "unavailable"
 	case errors.Is(ctx.Err(), context.Canceled):
 		return statusClientClosed, "canceled"
 	case ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded):
 		return http.StatusServiceUnavailable, "timeout"
-	case errors.As(err, &limitErr), kind == series.Limited && errors.Is(err, storerpc.ErrBudget):
+	case errors.As(err, &limitErr), kind == series.Limited && errors.Is(err, budget.ErrExceeded):
 		return http.StatusUnprocessableEntity, "execution" // not retryable, like the sample limit
 	case kind == series.Limited:
 		return code, "too_many_requests"
@@ -53,7 +57,11 @@ func asAPIError(ctx context.Context, err error) error {
 	if err == nil || errors.As(err, &apiErr) {
 		return err
 	}
+	err = cmp.Or(budget.Preempted(ctx), err)
 	code, errorType := ClassifyError(ctx, err)
+	if errorType == "timeout" { // Use the engine's wording, whichever step the deadline interrupts.
+		err = fmt.Errorf("query timed out: %w", err)
+	}
 	return &apiError{err, code, errorType}
 }
 
@@ -89,24 +97,21 @@ func (e *apiError) As(target any) bool {
 	return false
 }
 
-// classifyingQuery classifies the context and iterator errors that the engine returns unwrapped. The API would
-// otherwise blame them on the query.
-type classifyingQuery struct{ promql.Query }
-
-func (q classifyingQuery) Exec(ctx context.Context) *promql.Result {
-	result := q.Query.Exec(ctx)
+// classifyQueryError classifies the context and storage errors of a query. The API would otherwise blame them on the
+// query.
+func classifyQueryError(ctx context.Context, err error) error {
 	var seriesErr *series.Error
-	switch err := result.Err; {
+	switch {
 	case err == nil:
 	case errors.Is(err, storage.ErrNotFound):
 		// Head truncation can remove an inactive series just as a query starts to read it. A retry finds the series in
 		// the block that was cut from the head.
 		err = series.Errorf(series.Unavailable, "head was compacted during the query, please retry: %w", err)
-		result.Err = asAPIError(ctx, err)
+		return asAPIError(ctx, err)
 	case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded), errors.As(err, &seriesErr):
-		result.Err = asAPIError(ctx, err)
+		return asAPIError(ctx, err)
 	}
-	return result
+	return err
 }
 
 // StatusCode returns the HTTP status code for an error from Engine or Queryable. It returns false for errors that

@@ -17,6 +17,7 @@ import (
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/storerpc"
@@ -25,15 +26,18 @@ import (
 
 // fanout merges two stores, the ingesters and the bucket, into one Queryable. It opens the ingesters first, and then
 // the bucket, skipping the blocks that the ingesters still serve from their local disks (the "covered" blocks).
+// Remote ingesters cannot report those in time (see blockSkipper), so they skip the blocks that the bucket serves
+// instead, unless the request allows a partial response.
 type fanout struct {
-	ingesters IngesterStore
+	ingesters restrictedIngesters
 	bucket    Store // may be nil
 	cfg       Config
 	now       func() time.Time
 	metrics   *metrics
 
-	completeSince func() time.Time // see Options.IngestersCompleteSince; may be nil
-	pushdown      *pushdownReader  // nil if the bucket store does not support pushdown
+	completeSince func() time.Time          // see Options.IngestersCompleteSince; may be nil
+	lostRanges    func() []series.LostRange // may be nil
+	compacted     *compactedReader          // nil if the bucket store gives no direct access to its blocks
 	aliases       *alias.Table
 
 	// haTenants is the set of tenants seen with HA replicas. Deduplication needs samples from outside the query range.
@@ -44,28 +48,32 @@ type fanout struct {
 // Querier implements storage.Queryable. It opens nothing yet, because the tenant is known only from the context of a
 // later call.
 func (f *fanout) Querier(mint, maxt int64) (storage.Querier, error) {
-	return f.newSampleQuerier(mint, maxt), nil
+	open := func() storage.Querier { return labelAliasQuerier{f.newSampleQuerier(mint, maxt)} }
+	return &tenantsQuerier{f: f, open: open}, nil
 }
 
 func (f *fanout) newSampleQuerier(mint, maxt int64) *sampleQuerier {
 	q := &sampleQuerier{mint: mint, maxt: maxt, now: f.now().UnixMilli()}
 	q.f, q.padded.f = f, f
-	q.open = f.sampleOpener(mint, maxt, f.openQuerier, storage.ChainedSeriesMerge)
-	from, to := dedup.ReadRange(mint, maxt, q.now)
-	q.padded.open = f.sampleOpener(from, to, f.seekableQuerier, mergeChunks(from, to))
+	q.open = f.sampleOpener(mint, maxt)
+	q.padded.open = f.sampleOpener(dedup.ReadRange(mint, maxt, q.now))
 	return q
 }
 
-// sampleOpener returns a function that opens a merged querier over the ingesters and the bucket.
-func (f *fanout) sampleOpener(
-	mint, maxt int64, open openFunc[storage.Querier], merge storage.VerticalSeriesMergeFunc,
-) func(context.Context) (storage.Querier, annotations.Annotations, error) {
-	return func(ctx context.Context) (storage.Querier, annotations.Annotations, error) {
-		queriers, warnings, err := openStores(ctx, f, mint, maxt, open)
+// storeQueriers holds a querier for each store. As a storage.Querier, it merges their results in label order.
+type storeQueriers struct {
+	storage.Querier
+	each []storage.Querier
+}
+
+// sampleOpener returns a function that opens the ingesters and the bucket.
+func (f *fanout) sampleOpener(mint, maxt int64) func(context.Context) (*storeQueriers, annotations.Annotations, error) {
+	return func(ctx context.Context) (*storeQueriers, annotations.Annotations, error) {
+		queriers, warnings, err := openStores(ctx, f, mint, maxt, f.openQuerier)
 		if err != nil {
 			return nil, nil, err
 		}
-		return storage.NewMergeQuerier(queriers, nil, merge), warnings, nil
+		return &storeQueriers{storage.NewMergeQuerier(queriers, nil, storage.ChainedSeriesMerge), queriers}, warnings, nil
 	}
 }
 
@@ -81,18 +89,11 @@ func (f *fanout) openQuerier(
 	return &bestEffortQuerier{Querier: q, deadline: deadline}, covered, nil
 }
 
-// seekableQuerier is like openQuerier, but its iterators skip chunks without decoding them.
-func (f *fanout) seekableQuerier(
-	ctx context.Context, s Store, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	return f.openQuerier(ctx, seekable{s}, tenant, mint, maxt, skip)
-}
-
 // ChunkQuerier implements storage.ChunkQueryable for remote read. It returns only chunk encodings that Prometheus 2.40
 // and later understand.
 func (f *fanout) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
 	q := &chunkQuerier{samples: f.newSampleQuerier(mint, maxt)}
-	q.f = f
+	q.f, q.tenants = f, &tenantsQuerier{f: f, open: func() storage.Querier { return f.newSampleQuerier(mint, maxt) }}
 	q.open = func(ctx context.Context) (storage.ChunkQuerier, annotations.Annotations, error) {
 		queriers, warnings, err := openStores(ctx, f, mint, maxt, openChunkQuerier)
 		if err != nil {
@@ -112,6 +113,9 @@ func openChunkQuerier(
 
 // ExemplarQuerier implements storage.ExemplarQueryable. Only ingesters store exemplars.
 func (f *fanout) ExemplarQuerier(ctx context.Context) (storage.ExemplarQuerier, error) {
+	if hasSeveralTenants(ctx) {
+		return f.tenantsExemplars(ctx), nil
+	}
 	tenantID, err := tenant.FromContext(ctx)
 	if err != nil {
 		return nil, asAPIError(ctx, err)
@@ -120,18 +124,27 @@ func (f *fanout) ExemplarQuerier(ctx context.Context) (storage.ExemplarQuerier, 
 	if err != nil {
 		return nil, asAPIError(ctx, err)
 	}
-	return exemplarQuerier{q, ctx, f}, nil
+	return exemplarQuerier{q, ctx, f, tenantID}, nil
 }
 
-// exemplarQuerier deduplicates HA replicas and classifies errors for the API.
+// exemplarQuerier applies tombstones, deduplicates HA replicas and classifies errors for the API.
 type exemplarQuerier struct {
 	storage.ExemplarQuerier
-	ctx context.Context
-	f   *fanout
+	ctx    context.Context
+	f      *fanout
+	tenant string
 }
 
 func (q exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+	if q.f.compacted != nil { // load the tenant's tombstones, but serve exemplars even if the bucket is down
+		_, _ = q.f.compacted.compactedBlocks(q.ctx, q.tenant, nil)
+	}
+	tombstones, err := listTombstones(q.f.bucket, q.tenant, start, end)
+	if err != nil {
+		return nil, asAPIError(q.ctx, err)
+	}
 	results, err := q.ExemplarQuerier.Select(start, end, matchers...)
+	results = maskExemplars(results, tombstones)
 	if results == nil {
 		results = []exemplar.QueryResult{} // encode as [], not null
 	}
@@ -167,37 +180,63 @@ func openStores[Q storage.LabelQuerier](
 	}
 	bucketCtx, cancel := f.withBucketTimeout(ctx)
 	defer cancel()
-	q, _, err = open(bucketCtx, f.bucket, tenantID, mint, maxt, covered)
+	q, covered, err = open(bucketCtx, f.bucket, tenantID, mint, maxt, covered)
+	tombstones, corruptErr := listTombstones(f.bucket, tenantID, mint, maxt)
 	if len(queriers) > 0 {
-		queriers[0] = maskQuerier(queriers[0], listTombstones(f.bucket, tenantID, mint, maxt), mint, maxt)
+		// A partial response needs the ingesters' copy if reading a block from the bucket fails.
+		if s, ok := any(queriers[0]).(blockSkipper); ok && err == nil && !series.PartialAllowed(ctx) {
+			s.SkipBlocks(covered)
+		}
+		queriers[0] = maskQuerier(queriers[0], tombstones, mint, maxt)
+	}
+	if err == nil {
+		queriers = append(queriers, q)
 	}
 	switch {
+	case corruptErr != nil:
+		closeAll(queriers)
+		return nil, nil, corruptErr
 	case err == nil:
-		queriers = append(queriers, q)
 	case series.PartialAllowed(ctx):
-		warnings.Add(fmt.Errorf("partial response: failed to query bucket: %w", err))
+		warnings.Add(bucketWarning(err))
 	case series.KindOf(err) == series.Unavailable && ctx.Err() == nil &&
 		!requestOptions(ctx).NoWarnings && f.ingestersCover(mint):
 		warnings.Add(fmt.Errorf("bucket is unavailable, result contains ingester data only: %w", err))
 	default:
-		for _, q := range queriers {
-			q.Close()
-		}
+		closeAll(queriers)
 		return nil, nil, fmt.Errorf("query bucket: %w", err)
 	}
 	return queriers, warnings, nil
+}
+
+func closeAll[Q storage.LabelQuerier](queriers []Q) {
+	for _, q := range queriers {
+		q.Close()
+	}
 }
 
 func ingesterWarning(err error) error {
 	return fmt.Errorf("partial response: failed to query ingesters: %w", err)
 }
 
+func bucketWarning(err error) error {
+	return fmt.Errorf("partial response: failed to query bucket: %w", err)
+}
+
 // dataLossWarnings returns a warning for each known loss of ingester data that overlaps [mint, maxt].
-func (f *fanout) dataLossWarnings(tenant string, mint, maxt int64) annotations.Annotations {
-	if reporter, ok := f.ingesters.(dataLossReporter); ok {
-		return reporter.DataLossWarnings(tenant, mint, maxt)
+func (f *fanout) dataLossWarnings(tenant string, mint, maxt int64) (warnings annotations.Annotations) {
+	if reporter, ok := f.ingesters.unrestricted.(dataLossReporter); ok {
+		warnings = reporter.DataLossWarnings(tenant, mint, maxt)
 	}
-	return nil
+	if f.lostRanges == nil {
+		return warnings
+	}
+	for _, r := range f.lostRanges() {
+		if r.From <= maxt && mint <= r.To {
+			warnings.Add(fmt.Errorf("samples from %s may be missing, because the disks that had them were lost", r))
+		}
+	}
+	return warnings
 }
 
 // withBucketTimeout limits bucket reads to a fraction of the remaining time, leaving enough to respond without them.
@@ -256,7 +295,7 @@ func (l *lazyQuerier[Q]) LabelValues(
 		return nil, nil, err
 	}
 	values, queryWarnings, err := q.LabelValues(ctx, name, hints, matchers...)
-	return l.labelResult(ctx, "values of label "+name, values, warnings, queryWarnings, err)
+	return l.f.labelResult(ctx, "values of label "+name, values, warnings, queryWarnings, err)
 }
 
 func (l *lazyQuerier[Q]) LabelNames(
@@ -267,17 +306,17 @@ func (l *lazyQuerier[Q]) LabelNames(
 		return nil, nil, err
 	}
 	names, queryWarnings, err := q.LabelNames(ctx, hints, matchers...)
-	return l.labelResult(ctx, "label names", names, warnings, queryWarnings, err)
+	return l.f.labelResult(ctx, "label names", names, warnings, queryWarnings, err)
 }
 
 // labelResult enforces Config.MaxLabels and merges warnings.
-func (l *lazyQuerier[Q]) labelResult(
+func (f *fanout) labelResult(
 	ctx context.Context, kind string, values []string, openWarnings, queryWarnings annotations.Annotations, err error,
 ) ([]string, annotations.Annotations, error) {
 	if err != nil {
 		return nil, nil, asAPIError(ctx, err)
 	}
-	if limit := l.f.cfg.MaxLabels; limit > 0 && len(values) > limit {
+	if limit := f.cfg.MaxLabels; limit > 0 && len(values) > limit {
 		return nil, nil, fmt.Errorf("result has %d %s, limit is %d; narrow the request with match[] or limit",
 			len(values), kind, limit)
 	}
@@ -298,9 +337,9 @@ func (l *lazyQuerier[Q]) Close() error {
 
 // sampleQuerier serves PromQL and the series and label endpoints.
 type sampleQuerier struct {
-	lazyQuerier[storage.Querier]
-	mint, maxt, now int64                        // Unix ms
-	padded          lazyQuerier[storage.Querier] // wider range, merged by chunk; for HA replicas and long ranges
+	lazyQuerier[*storeQueriers]
+	mint, maxt, now int64                       // Unix ms
+	padded          lazyQuerier[*storeQueriers] // wider range, for HA replicas
 }
 
 func (s *sampleQuerier) Close() error {
@@ -320,8 +359,8 @@ func (s *sampleQuerier) LabelValues(
 	if len(matchers) == 0 || s.mint <= v1.MinTime.UnixMilli() && s.maxt >= v1.MaxTime.UnixMilli() {
 		return s.lazyQuerier.LabelValues(ctx, name, hints, matchers...)
 	}
-	if s.f.pushdown != nil {
-		if values, annos, ok := s.f.pushdown.labelValues(ctx, name, s.mint, s.maxt, matchers); ok {
+	if s.f.compacted != nil {
+		if values, annos, ok := s.f.compacted.labelValues(ctx, name, s.mint, s.maxt, matchers); ok {
 			return values[:applyLabelLimit(hints, len(values))], annos, nil
 		}
 	}
@@ -329,18 +368,19 @@ func (s *sampleQuerier) LabelValues(
 		ctx = withoutDedup(ctx) // deduplication would drop the requested label
 	}
 	seriesHints := &storage.SelectHints{Start: s.mint, End: s.maxt, Func: "series", Limit: maxExactSeries + 1}
-	set, deduped := s.selectSeries(ctx, false, seriesHints, matchers, true)
+	set := s.newDedupSet(ctx, false, seriesHints, matchers)
+	set.noRetry = true
 	found := map[string]struct{}{}
 	n := 0
 	for ; n <= maxExactSeries && set.Next(); n++ {
-		if value := set.At().Labels().Get(name); value != "" {
+		if value := asSeries(set.At()).Get(name); value != "" {
 			found[value] = struct{}{}
 		}
 	}
 	if set.Err() != nil {
 		return nil, nil, set.Err()
 	}
-	if n > maxExactSeries || deduped != nil && deduped.truncated {
+	if n > maxExactSeries || set.truncated {
 		return s.lazyQuerier.LabelValues(ctx, name, hints, matchers...)
 	}
 	values := slices.Sorted(maps.Keys(found))
@@ -357,72 +397,35 @@ func applyLabelLimit(hints *storage.LabelHints, n int) int {
 func (s *sampleQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
-	set, _ := s.selectSeries(ctx, sorted, hints, matchers, false)
-	return set
+	if err := s.f.checkComplete(ctx, s.mint, s.maxt, matchers); err != nil {
+		return storage.ErrSeriesSet(err)
+	}
+	estimates := s.f.selectEstimates(ctx, hints, matchers)
+	if limit := s.f.cfg.MaxSeries; limit > 0 && isSeriesLookup(hints) && (hints.Limit == 0 || hints.Limit > limit) {
+		limited := *hints
+		limited.Limit, hints = limit+1, &limited // enough to find that the result is too large
+	}
+	var set storage.SeriesSet = s.newDedupSet(ctx, sorted, hints, matchers)
+	if estimates != nil {
+		return estimates.addTo(set, sorted)
+	}
+	return s.f.checkLookup(ctx, set, hints)
 }
 
-// selectSeries implements Select. It also returns the dedupSet, or nil if there are no replica labels. If deduplication
-// leaves fewer than hints.Limit series although more may exist, it reads again with a higher limit. With noRetry, it
-// only sets dedupSet.truncated.
-func (s *sampleQuerier) selectSeries(
-	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers []*labels.Matcher, noRetry bool,
-) (storage.SeriesSet, *dedupSet) {
-	// The parser passes the replica labels that the query groups by as synthetic matchers; see grouping.go.
-	matchers, groupedBy := extractGroupingLabels(matchers)
-	replicaLabels := subtract(s.f.replicaLabels(ctx, matchers), groupedBy)
-	read := func(hints *storage.SelectHints, padded bool) storage.SeriesSet {
-		open := s.get
-		if padded || isLongRange(hints) {
-			open = s.padded.get
-		}
-		if padded {
-			paddedHints := storage.SelectHints{Start: s.mint, End: s.maxt} // remote read may omit hints
-			if hints != nil {
-				paddedHints = *hints
-			}
-			paddedHints.Start, paddedHints.End = dedup.ReadRange(paddedHints.Start, paddedHints.End, s.now)
-			hints = &paddedHints
-		}
-		q, warnings, err := open(ctx)
-		if err != nil {
-			return storage.ErrSeriesSet(err)
-		}
-		return &apiSeriesSet{q.Select(ctx, sorted, hints, slices.Clone(matchers)...), ctx, warnings}
-	}
-	var set storage.SeriesSet
-	var deduped *dedupSet
-	if len(replicaLabels) == 0 {
-		set = read(hints, false)
-	} else {
-		name, _ := tenant.FromContext(ctx)
-		deduped = &dedupSet{
-			q: s, tenant: name, replicaLabels: replicaLabels, sorted: sorted, noRetry: noRetry,
-			hints: hints, open: read,
-		}
-		deduped.init()
-		set = deduped
-	}
-	if series.PartialAllowed(ctx) {
-		// Start reading now, because the series endpoint collects warnings before its first call to Next.
+// isSeriesLookup reports whether a Select needs only labels.
+func isSeriesLookup(hints *storage.SelectHints) bool { return hints != nil && hints.Func == "series" }
+
+// checkLookup prepares a set for the series endpoint.
+func (f *fanout) checkLookup(ctx context.Context, set storage.SeriesSet, hints *storage.SelectHints) storage.SeriesSet {
+	if series.PartialAllowed(ctx) || isSeriesLookup(hints) {
+		// Start reading now, because the endpoint collects warnings before its first call to Next.
 		set = peek(set)
 	}
-	if hints != nil && hints.Func == "series" {
-		set = LimitSeries(set, s.f.cfg.MaxSeries)
+	if isSeriesLookup(hints) {
+		set = LimitSeries(set, f.cfg.MaxSeries)
 	}
-	return set, deduped
+	return set
 }
-
-// apiSeriesSet adds the warnings from openStores and classifies errors for the API.
-type apiSeriesSet struct {
-	storage.SeriesSet
-	ctx          context.Context
-	openWarnings annotations.Annotations
-}
-
-// Next checks for cancellation because not every store or caller does.
-func (a *apiSeriesSet) Next() bool { return a.ctx.Err() == nil && a.SeriesSet.Next() }
-
-func (a *apiSeriesSet) Err() error { return iterationError(a.ctx, a.SeriesSet.Err()) }
 
 // iterationError reports err, or else ctx.Err(), to RequestOptions.OnError and classifies it for the API.
 func iterationError(ctx context.Context, err error) error {
@@ -430,13 +433,6 @@ func iterationError(ctx context.Context, err error) error {
 		reportError(ctx, err)
 	}
 	return asAPIError(ctx, err)
-}
-
-func (a *apiSeriesSet) Warnings() annotations.Annotations {
-	var merged annotations.Annotations
-	merged.Merge(a.openWarnings)
-	merged.Merge(a.SeriesSet.Warnings())
-	return merged
 }
 
 type limitedSet struct {
@@ -507,7 +503,7 @@ func (b *bestEffortQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
 	set := peek(b.Querier.Select(b.withDeadline(ctx), sorted, hints, matchers...))
-	if err := set.Err(); err != nil && ctx.Err() == nil && !errors.Is(err, storerpc.ErrBudget) {
+	if err := set.Err(); err != nil && ctx.Err() == nil && !errors.Is(err, budget.ErrExceeded) {
 		var warnings annotations.Annotations
 		warnings.Merge(set.Warnings())
 		return warningsOnly(warnings.Add(fmt.Errorf("partial response: failed to query ingesters or bucket: %w", err)))
@@ -532,7 +528,7 @@ func (b *bestEffortQuerier) LabelNames(
 func errorToWarning(
 	ctx context.Context, values []string, warnings annotations.Annotations, err error,
 ) ([]string, annotations.Annotations, error) {
-	if err == nil || ctx.Err() != nil || errors.Is(err, storerpc.ErrBudget) {
+	if err == nil || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
 		return values, warnings, err
 	}
 	return nil, warnings.Add(fmt.Errorf("partial response: failed to query ingesters or bucket: %w", err)), nil
@@ -566,16 +562,20 @@ func (w warningsOnly) Warnings() annotations.Annotations { return annotations.An
 // chunkQuerier serves streamed remote reads.
 type chunkQuerier struct {
 	lazyQuerier[storage.ChunkQuerier]
-	samples *sampleQuerier // for series that need deduplication
+	samples *sampleQuerier  // for series that need deduplication
+	tenants *tenantsQuerier // for requests with several tenants
 }
 
 func (c *chunkQuerier) Close() error {
-	return errors.Join(c.lazyQuerier.Close(), c.samples.Close())
+	return errors.Join(c.lazyQuerier.Close(), c.samples.Close(), c.tenants.Close())
 }
 
 func (c *chunkQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
+	if hasSeveralTenants(ctx) {
+		return &portableSet{storage.NewSeriesSetToChunkSet(c.tenants.Select(ctx, true, hints, matchers...)), ctx}
+	}
 	needsDedup, err := c.hasAnyLabel(ctx, c.f.replicaLabels(ctx, matchers), matchers)
 	if err != nil {
 		reportError(ctx, err)
@@ -583,15 +583,17 @@ func (c *chunkQuerier) Select(
 	}
 	if needsDedup {
 		// Deduplicated series have no stored chunks, so encode new ones.
-		set := c.samples.Select(ctx, sorted, hints, slices.Clone(matchers)...)
+		set := c.samples.Select(ctx, true, hints, slices.Clone(matchers)...)
 		return &portableSet{storage.NewSeriesSetToChunkSet(set), ctx}
 	}
 	q, _, err := c.get(ctx)
+	if err == nil {
+		err = c.f.checkComplete(ctx, c.samples.mint, c.samples.maxt, matchers)
+	}
 	if err != nil {
 		return storage.ErrChunkSeriesSet(err)
 	}
-	// Streamed series are not retained, so they do not count against the fetched bytes limit.
-	ctx = storerpc.WithBudget(ctx, nil)
+	ctx = storerpc.Streaming(ctx)
 	return &portableSet{q.Select(ctx, sorted, hints, slices.Clone(matchers)...), ctx}
 }
 

@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -52,6 +53,7 @@ type lifecycle struct {
 	now     time.Time // the compactor's clock
 	rules   []string
 	present [3][48]bool // by team and hour
+	sealed  [3][2]bool  // by team and day; the raw samples may have expired, which rules out further backfill
 	deleted [3]bool     // by team; if set, check skips the query that needs the daily counts of each value
 }
 
@@ -69,11 +71,17 @@ func (l *lifecycle) pickRange(op string) (team int, from, to int64) {
 
 func (l *lifecycle) backfill() {
 	team, from, to := l.pickRange("backfill")
+	tombstones, err := catalog.ListTombstones(l.T.Context(), l.Bucket, testTenant)
+	require.NoError(l.T, err)
+	guests := labels.FromStrings("__name__", "x", "team", "guests", "upload", fmt.Sprint(l.rng.Uint64()))
 	l.Upload(func(app storage.AppenderV2) {
 		for at := from*hour + 1000; at < to*hour; at += hour / samplesPerHour {
-			l.present[team][at/hour] = true
-			for _, name := range []string{fmt.Sprint(team), "guests"} {
-				mustAppend(l.T, app, labels.FromStrings("__name__", "x", "team", name), midnight+at, 2)
+			mustAppend(l.T, app, guests, midnight+at, 2)
+			if !l.sealed[team][at/day] {
+				l.present[team][at/hour] = !slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool {
+					return t.From <= midnight+at && midnight+at < t.To && t.Matches(labels.FromStrings("team", fmt.Sprint(team)).Get)
+				})
+				mustAppend(l.T, app, labels.FromStrings("__name__", "x", "team", fmt.Sprint(team)), midnight+at, 2)
 			}
 		}
 	})
@@ -89,10 +97,9 @@ func (l *lifecycle) deleteRandom() {
 // delete publishes a tombstone for the series with the given label in [mint, maxt] (Unix ms).
 func (l *lifecycle) delete(mint, maxt int64, name, value string) {
 	matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, name, value)}
-	tombstone, err := block.NewTombstone(mint, maxt, matchers, time.Now())
+	tombstone, err := block.NewTombstone(mint, maxt, time.Now(), 0, matchers)
 	require.NoError(l.T, err)
 	require.NoError(l.T, catalog.PublishTombstone(l.T.Context(), l.Bucket, testTenant, tombstone))
-	time.Sleep(2 * time.Millisecond) // blocks and tombstones are ordered by their ULIDs' milliseconds
 }
 
 func (l *lifecycle) changeRules() {
@@ -118,15 +125,22 @@ func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 	cfg, failing := compactor.DefaultConfig(2*time.Hour), &failingUploads{Bucket: l.Bucket}
 	cfg.Dir, cfg.WaitPeriod = l.T.TempDir(), max(cfg.WaitPeriod, waitPeriod)
 	cfg.MinTombstoneAge *= time.Duration(1 + 1000*l.rng.IntN(2))
+	cfg.DownsampleAll = l.rng.IntN(2) == 0
 	failing.remaining.Store(maxUploads)
 	rules, err := retention.Parse(l.rules)
 	require.NoError(l.T, err)
 	c, err := compactor.New(cfg, compactor.Options{
 		ReplicaLabels: func(string) []string { return append([]string{"prometheus_replica"}, l.replicaLabels...) },
-		Bucket:        &bucket.Client{Bucket: failing}, Retention: rules, Now: func() time.Time { return l.now },
+		Bucket:        &bucket.Client{Bucket: failing}, Retention: retention.Fixed(rules),
+		Now:    func() time.Time { return l.now },
 		Logger: slog.New(slog.NewTextHandler(l.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
 	})
 	require.NoError(l.T, err)
+	for team, hours := range l.present {
+		for h, present := range hours {
+			l.sealed[team][h/24] = l.sealed[team][h/24] || present && len(rules) > 0
+		}
+	}
 	for _, days := range []int{2, 8, 1} {
 		l.now = l.now.AddDate(0, 0, days)
 		for i := 0; c.RunOnce(l.T.Context()); i++ {

@@ -3,22 +3,34 @@ package querier
 import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	"github.com/varvedb/varve/querier/plan"
 )
 
 type metrics struct {
 	partial   prometheus.Counter
-	pushdowns *prometheus.CounterVec
+	scans     *prometheus.CounterVec
+	fallbacks *prometheus.CounterVec
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	return &metrics{
-		partial: promauto.With(reg).NewCounter(prometheus.CounterOpts{
+	factory := promauto.With(reg)
+	m := &metrics{
+		partial: factory.NewCounter(prometheus.CounterOpts{
 			Name: "varve_queries_partial_total",
 			Help: "Total number of reads that warned that data from the ingesters or the bucket may be missing.",
 		}),
-		pushdowns: promauto.With(reg).NewCounterVec(prometheus.CounterOpts{
-			Name: "varve_query_pushdowns_total",
-			Help: "Total number of scans eligible for pushdown, by source: raw, downsampled, or engine (fallback).",
+		scans: factory.NewCounterVec(prometheus.CounterOpts{
+			Name: "varve_query_scans_total",
+			Help: "Total number of scans, by the most compact data they read: downsampled, raw (compacted) or recent.",
 		}, []string{"source"}),
+		fallbacks: factory.NewCounterVec(prometheus.CounterOpts{
+			Name: "varve_query_fallbacks_total",
+			Help: "Total number of plan nodes that Prometheus' engine evaluated, by reason.",
+		}, []string{"reason"}),
 	}
+	for _, reason := range plan.Reasons {
+		m.fallbacks.WithLabelValues(reason)
+	}
+	return m
 }

@@ -62,8 +62,7 @@ func (g queryGenerator) withTimes(text string) oracleQuery {
 
 // In query templates, V stands for an instant vector, M for a range vector, and G for an optional grouping clause.
 
-// callTemplates returns a template for every PromQL function and for topk and similar aggregations. Those aggregations
-// must not be applied to function results, because they break ties by input order, which is random there.
+// callTemplates returns a template for every PromQL function and for topk and similar aggregations.
 func callTemplates(t testing.TB) []string {
 	t.Helper()
 	templates := []string{
@@ -72,6 +71,8 @@ func callTemplates(t testing.TB) []string {
 		`label_replace(V, "gpu", "gpu-$1", "gpu", "(.*)")`, `label_join(V, "where", "/", "cluster", "gpu")`,
 		`info(V)`, `info(V, {version=~".+"})`, `sort_by_label(V, "gpu")`, `sort_by_label_desc(V, "gpu", "cluster")`,
 		`quantile_over_time(0.9, M)`, `predict_linear(M, 3600)`, `double_exponential_smoothing(M, 0.5, 0.3)`,
+		`quantile_over_time(time() % 7 / 6, M)`, `quantile_over_time(scalar(count(util)) / 100, M)`,
+		`predict_linear(M, time() % 3600)`, `double_exponential_smoothing(M, 0.5, 0.1 + time() % 7 / 10)`,
 		`integral(M, 1)`, `vector(scalar(V))`, `V * pi()`, `V + max_of(2, 3) - min_of(1, 2)`, `V - time()`,
 		`V + start() - end() + range() - step()`,
 		`topk G (2, V)`, `bottomk G (1, V)`, `limitk G (2, V)`, `count_values G ("value", V)`,
@@ -175,7 +176,7 @@ func (g queryGenerator) randomQueries(data []oracleSeries, n int) (queries []ora
 		promqlsmith.WithEnableOffset(true), promqlsmith.WithEnableAtModifier(true), promqlsmith.WithMaxDepth(4),
 		promqlsmith.WithAtModifierMaxTimestamp(oracleEnd), // the default is the current time, which is not reproducible
 		// Exclude quantile, because the engine shifts an @ modifier in its parameter with each step, beyond the range
-		// it selected. For topk and similar aggregations, see callTemplates.
+		// it selected. The same goes for topk and similar aggregations.
 		promqlsmith.WithEnabledAggrs([]parser.ItemType{parser.SUM, parser.AVG, parser.MIN, parser.MAX, parser.COUNT,
 			parser.GROUP, parser.STDDEV, parser.STDVAR, parser.COUNT_VALUES}))
 	for range n {

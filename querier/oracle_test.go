@@ -2,6 +2,7 @@ package querier_test
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -11,6 +12,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -29,8 +31,10 @@ import (
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/versions"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
+	"github.com/varvedb/varve/querier/plan"
 )
 
 // TestOracle compares Varve's HTTP responses with those of an oracle: Prometheus' engine over a single TSDB, with no
@@ -41,48 +45,141 @@ func TestOracle(t *testing.T) {
 	seed := testSeed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	data := oracleData(rng)
+	m, gen := newOracleMatrix(t, data, data), queryGenerator{rng}
+	for _, q := range append(gen.fixedQueries(t), gen.randomQueries(data, numQueries(t, 600))...) {
+		m.check(q)
+	}
+	for _, text := range []string{ // Most subquery steps are omitted, except within a fallback.
+		`max_over_time(limit_ratio(scalar(count(util)) / 1000 + 0.5, util)[10m:1m])`,
+		`max_over_time(predict_linear(drift[10m], time() / 1e6)[10m:1m])`,
+		`count_over_time(topk(scalar(vector(time() / time())), native_int or util)[10m:1m])`,
+		`avg_over_time(rate(native_float[5m])[10m:1m])`,
+		`max_over_time(info(util)[10m:1m])`,
+	} {
+		want := m.check(oracleQuery{text, base + hour, base + 30*hour, 5*time.Hour + time.Second})
+		if !want.hasResult() {
+			t.Errorf("%s: no result", text)
+		}
+	}
+	m.requireCoverage()
+}
+
+// numQueries returns the number of random expressions for a test that runs n by default.
+func numQueries(t testing.TB, n uint64) int {
+	if testing.Short() {
+		n /= 5
+	}
+	return int(envUint(t, "VARVE_ORACLE", n))
+}
+
+// oracleMatrix runs queries on each layout of the data, and with each way of executing them.
+type oracleMatrix struct {
+	t       *testing.T
+	oracle  *oracle
+	layouts []oracleLayout
+
+	queries, results, errors, failures int
+}
+
+// oracleLayout holds several queriers that read the same storage.
+type oracleLayout struct {
+	name     string
+	queriers map[string]*server // by oracleModes
+}
+
+// oracleModes lists the ways of executing a query.
+var oracleModes = []string{"default", "parts", "remote", "cache", "split"}
+
+// newOracleMatrix stores sent in Varve. The oracle gets data, which is what PromQL should make of it.
+func newOracleMatrix(t *testing.T, data, sent []oracleSeries) *oracleMatrix {
 	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
 	queriertest.Fill(t, db, func(app storage.AppenderV2) {
 		appendOracle(t, app, data, func(sample) bool { return true })
 	})
-	o := &oracle{referenceEngine(), db}
-	servers := map[string]*server{
-		"head":        newHeadServer(t, data),
-		"uncompacted": newBucketServer(t, data, nil),
-		"compacted":   newBucketServer(t, data, runCompactor(t)),
-	}
+	m := &oracleMatrix{t: t, oracle: &oracle{engine: referenceEngine(), db: db}}
+	m.addLayout("head", newHeadServer(t, sent))
+	m.addLayout("uncompacted", newBucketServer(t, sent, nil))
+	m.addLayout("compacted", newBucketServer(t, sent, runCompactor(t)))
+	return m
+}
 
-	gen := queryGenerator{rng}
-	numRandom := uint64(1000)
-	if testing.Short() {
-		numRandom = 100
+func (m *oracleMatrix) addLayout(name string, s *server) {
+	listen := func(configure func(*querier.Config, *querier.Options)) *server {
+		other := &server{Server: &queriertest.Server{
+			T: m.t, Ingester: s.Ingester, Bucket: s.Bucket, Store: s.Store, Registry: prometheus.NewRegistry(),
+		}}
+		other.Listen(configure)
+		return other
 	}
-	queries := append(gen.fixedQueries(t), gen.randomQueries(data, int(envUint(t, "VARVE_ORACLE", numRandom)))...)
-	results, failures := 0, 0
-	for _, q := range queries {
-		want := o.execute(t, q)
-		if want.Status == "success" && !bytes.HasSuffix(want.Data, []byte(`"result":[]}`)) {
-			results++
+	m.layouts = append(m.layouts, oracleLayout{name, map[string]*server{
+		"default": s,
+		"parts":   listen(func(c *querier.Config, _ *querier.Options) { c.Tune(3, 0) }),
+		// Most repeated subexpressions are too large to keep.
+		"remote": listen(remoteIngester(m.t, 0, func(c *querier.Config) { c.Tune(2, 300) })),
+		"split":  startQueriers(m.t, s, nil)[0].server,
+		"cache": listen(func(c *querier.Config, opts *querier.Options) {
+			c.CacheBytes, opts.Ingesters = 64<<20, unchangingIngester{s.Ingester}
+		}),
+	}})
+}
+
+// unchangingIngester supports the results cache, provided that nothing is appended to it.
+type unchangingIngester struct{ *queriertest.Ingester }
+
+func (unchangingIngester) AddVersions(context.Context, string, versions.Hours) error { return nil }
+
+// check runs q once on each layout, taking the modes in turn, and returns the oracle's response.
+func (m *oracleMatrix) check(q oracleQuery) apiResponse {
+	m.t.Helper()
+	want := m.oracle.execute(m.t, q, inputOrder)
+	if m.queries++; want.hasResult() {
+		m.results++
+	} else if want.ErrorType == "execution" {
+		m.errors++
+	}
+	for i, layout := range m.layouts {
+		mode := oracleModes[(m.queries+i)%len(oracleModes)]
+		s := layout.queriers[mode]
+		if step := q.step.Milliseconds(); mode == "cache" && step > 0 { // Cache some steps in the middle.
+			third := (q.end - q.start) / step / 3 * step
+			s.execute(oracleQuery{q.text, q.start + third, q.end - third, q.step})
 		}
-		for name, s := range servers {
-			if name == "compacted" && strings.Contains(q.text, "count_values") {
-				continue // turning values into labels exposes rounding differences
+		if diff := m.oracle.diff(m.t, q, want, s.execute(q)); diff != "" {
+			m.t.Errorf("%s, %s, VARVE_SEED=%d: %s\n%s", layout.name, mode, testSeed(m.t), q, diff)
+			if m.failures++; m.failures == 20 {
+				m.t.Fatal("too many failures")
 			}
-			if diff := o.diff(t, q, want, s.execute(q)); diff != "" {
-				t.Errorf("%s, VARVE_SEED=%d: %s\n%s", name, seed, q, diff)
-				if failures++; failures == 20 {
-					t.Fatal("too many failures")
-				}
-			}
+			break
 		}
 	}
-	reg := servers["compacted"].Registry
-	if n := pushdownCount(t, reg, "raw"); int(n) < len(queries)/10 {
-		t.Errorf("got %v pushdowns and %v fallbacks, want at least %d pushdowns",
-			n, pushdownCount(t, reg, "engine"), len(queries)/10)
+	return want
+}
+
+// requireCoverage fails if too few queries have taken the paths that the matrix is meant to test.
+func (m *oracleMatrix) requireCoverage() {
+	total := func(layouts []oracleLayout, metric, label string) (n int) {
+		for _, layout := range layouts {
+			for _, s := range layout.queriers {
+				n += int(counterValue(m.t, s.Registry, metric, label))
+			}
+		}
+		return n
 	}
-	if results < len(queries)/3 {
-		t.Errorf("VARVE_SEED=%d: only %d of %d queries have results", seed, results, len(queries))
+	compacted := m.layouts[len(m.layouts)-1:]
+	for _, c := range []struct {
+		what      string
+		got, want int
+	}{
+		{"results", m.results, m.queries / 3},
+		{"errors", m.errors, m.queries / 300},
+		{"raw scans", total(compacted, "varve_query_scans_total", "raw"), m.queries / 10},
+		{"downsampled scans", total(compacted, "varve_query_scans_total", "downsampled"), m.queries / 50},
+		{"remote pieces", total(m.layouts, "varve_query_pieces_total", "remote"), m.queries / 10},
+		{"cache hits", total(m.layouts, "varve_query_cache_requests_total", "hit"), m.queries / 20},
+	} {
+		if m.t.Logf("%d %s in %d queries", c.got, c.what, m.queries); c.got < c.want {
+			m.t.Errorf("VARVE_SEED=%d: want at least %d %s", testSeed(m.t), c.want, c.what)
+		}
 	}
 }
 
@@ -191,13 +288,19 @@ type apiResponse struct {
 	Warnings, Infos []string
 }
 
+func (r apiResponse) hasResult() bool {
+	return r.Status == "success" && !bytes.HasSuffix(r.Data, []byte(`"result":[]}`))
+}
+
 type oracle struct {
 	engine promql.QueryEngine
 	db     storage.Queryable
+	// singleFault promises that the operands of a query's outermost operator succeed at the query's own steps.
+	singleFault bool
 }
 
 // execute runs q and encodes the result as Prometheus' API does.
-func (o *oracle) execute(t testing.TB, q oracleQuery) (r apiResponse) {
+func (o *oracle) execute(t testing.TB, q oracleQuery, ties tieBreak) (r apiResponse) {
 	t.Helper()
 	var query promql.Query
 	var err error
@@ -209,6 +312,8 @@ func (o *oracle) execute(t testing.TB, q oracleQuery) (r apiResponse) {
 	if err != nil {
 		return apiResponse{Status: "error", ErrorType: "bad_data", Error: `invalid parameter "query": ` + err.Error()}
 	}
+	oneStep := q.step == 0 || q.end-q.start < q.step.Milliseconds()
+	ties.apply(t, &query.Statement().(*parser.EvalStmt).Expr, oneStep)
 	defer query.Close()
 	result := query.Exec(t.Context())
 	if result.Err != nil {
@@ -227,18 +332,94 @@ func (o *oracle) execute(t testing.TB, q oracleQuery) (r apiResponse) {
 	return r
 }
 
-// diff describes how got differs from want, or returns "" if it matches any of several runs of the oracle. The engine
-// sums values and compares 0 with -0 in map order, so more than one result can be correct.
+// diff describes how got differs from want, or returns "" if it is another response that Prometheus may give. Those
+// depend on the order in which its engine meets the series, which is often that of a map.
 func (o *oracle) diff(t testing.TB, q oracleQuery, want, got apiResponse) string {
 	t.Helper()
-	diff := diffResponses(q, want, got)
+	// Prometheus has no aliases, and hence no annotations about them.
+	got.Infos = slices.DeleteFunc(got.Infos, func(info string) bool { return strings.Contains(info, " alias") })
+	if isDuplicateError(want) && isDuplicateError(got) {
+		return o.diffDuplicateErrors(t, q, got)
+	}
+	if countsRoundedValues(q) {
+		want.Data = got.Data
+	}
+	compare := func(want apiResponse) string {
+		diff := diffResponses(q, want, got)
+		if diff == "" || !o.omitsSteps(t, q) {
+			return diff
+		}
+		if want.ErrorType == "execution" && got.Status == "success" {
+			return ""
+		}
+		want.Warnings, want.Infos = commonStrings(want.Warnings, got.Warnings), commonStrings(want.Infos, got.Infos)
+		return diffResponses(q, want, got)
+	}
+	diff := compare(want)
 	for attempt := 0; diff != "" && attempt < 50; attempt++ {
-		if diffResponses(q, o.execute(t, q), got) == "" {
+		if compare(o.execute(t, q, max(inputOrder, labelsWin-tieBreak(attempt)))) == "" {
 			return ""
 		}
 	}
 	return diff
 }
+
+// omitsSteps reports whether Varve omits steps of a subquery, and with them their errors and annotations.
+func (o *oracle) omitsSteps(t testing.TB, q oracleQuery) bool {
+	start, end := time.UnixMilli(q.start), time.UnixMilli(max(q.start, q.end))
+	query, err := o.engine.NewRangeQuery(t.Context(), o.db, nil, q.text, start, end, q.step)
+	if err != nil {
+		return false
+	}
+	defer query.Close()
+	root := plan.New(query.Statement().(*parser.EvalStmt), plan.Options{SubqueryStep: minute})
+	return slices.ContainsFunc(root.Nodes(), func(n *plan.Node) bool { return n.Steps != n.Steps.Dense() })
+}
+
+func commonStrings(a, b []string) []string {
+	return slices.DeleteFunc(slices.Clone(a), func(s string) bool { return !slices.Contains(b, s) })
+}
+
+func isDuplicateError(r apiResponse) bool {
+	return strings.HasPrefix(r.Error, "found duplicate series") || strings.HasPrefix(r.Error, "multiple matches") ||
+		strings.HasSuffix(r.Error, "same labelset")
+}
+
+// diffDuplicateErrors checks an error about duplicate series. If a query has several such faults, Prometheus reports
+// that of the first operator and step, and Varve the first that a stream runs into.
+func (o *oracle) diffDuplicateErrors(t testing.TB, q oracleQuery, got apiResponse) string {
+	t.Helper()
+	want := o.execute(t, q, labelsWin)
+	if got.Error == want.Error || !o.singleFault || subqueryRange.MatchString(q.text) {
+		return ""
+	}
+	for at := q.start; q.step > 0 && at <= q.end; at += q.step.Milliseconds() {
+		text := strings.NewReplacer("start()", queriertest.Seconds(q.start), "end()", queriertest.Seconds(q.end))
+		if o.execute(t, oracleQuery{text: text.Replace(q.text), start: at}, labelsWin).Error == got.Error {
+			return ""
+		}
+	}
+	return fmt.Sprintf("got error %q, want %q", got.Error, want.Error)
+}
+
+var subqueryRange = regexp.MustCompile(`\[\w+:\w*]`)
+
+// countsRoundedValues reports whether q makes labels of values that depend on the order of their terms.
+func countsRoundedValues(q oracleQuery) (found bool) {
+	expr, err := corpusParser().ParseExpr(q.text)
+	if err != nil || !strings.Contains(q.text, "count_values") {
+		return false
+	}
+	parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
+		if e, ok := node.(*parser.AggregateExpr); ok && e.Op == parser.COUNT_VALUES {
+			found = found || roundedOperation.MatchString(e.Expr.String())
+		}
+		return nil
+	})
+	return found
+}
+
+var roundedOperation = regexp.MustCompile(`\b(avg|stddev|stdvar|sum_over_time|rate|increase|delta)`)
 
 // diffResponses describes the first difference between two responses, or returns "" if there is none.
 func diffResponses(q oracleQuery, want, got apiResponse) string {
@@ -264,8 +445,17 @@ func comparableAnnotations(annos []string) []string {
 	if len(annos) > 10 {
 		return annos[10:]
 	}
-	return slices.Sorted(slices.Values(annos))
+	annos = slices.Clone(annos)
+	for i := range annos {
+		annos[i] = monotonicityCount.ReplaceAllString(annos[i], "$1")
+	}
+	slices.Sort(annos)
+	return annos
 }
+
+// monotonicityCount matches the number of samples in the annotation about nonmonotonic buckets, which Prometheus counts
+// several times, and the position, which is that of any of the calls.
+var monotonicityCount = regexp.MustCompile(`, over -?\d+ samples( from .*) \(\d+:\d+\)$`)
 
 // decodeData decodes a response's data. Unordered vectors are sorted by labels.
 func decodeData(q oracleQuery, resp apiResponse) map[string]any {
@@ -275,7 +465,7 @@ func decodeData(q oracleQuery, resp apiResponse) map[string]any {
 	}
 	expr, err := corpusParser().ParseExpr(q.text)
 	if series, ok := data["result"].([]any); ok && data["resultType"] == "vector" && err == nil {
-		if _, selector := expr.(*parser.VectorSelector); selector || !isOrdered(expr) {
+		if !keepsOrder(expr) {
 			labelsOf := func(one any) string { return fmt.Sprint(one.(map[string]any)["metric"]) }
 			slices.SortFunc(series, func(a, b any) int { return strings.Compare(labelsOf(a), labelsOf(b)) })
 		}

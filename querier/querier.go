@@ -11,6 +11,9 @@ import (
 	"github.com/prometheus/prometheus/util/features"
 
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier/split"
 )
 
 // Options holds the dependencies of a Querier.
@@ -23,7 +26,15 @@ type Options struct {
 	// the ingester that held them has left. During a bucket outage, a query must start after this time, and within
 	// Config.IngesterRetention, to be served from the ingesters alone. It is nil outside a cluster.
 	IngestersCompleteSince func() time.Time
-	Logger                 *slog.Logger
+	// LostRanges returns the time ranges over which all queries get a warning about lost samples. It may be nil.
+	LostRanges func() []series.LostRange
+	// Queriers returns the queriers that share large queries, including this one, sorted by name. It is nil outside a
+	// cluster.
+	Queriers func() []split.Querier
+	// Memory is shared by the budgets of all requests, and provides the tenants' limits. It defaults to twice
+	// Config.MaxMemory, without such limits.
+	Memory *budget.Pool
+	Logger *slog.Logger
 	// Registerer registers the querier and engine metrics. It may be nil.
 	Registerer prometheus.Registerer
 	// Now defaults to time.Now.
@@ -37,6 +48,7 @@ type Querier struct {
 
 	stores   *fanout
 	engine   engine
+	cached   promql.QueryEngine // engine behind the results cache
 	parser   parser.Parser
 	features features.Collector
 }
@@ -49,30 +61,43 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	if opts.Now == nil {
 		opts.Now = time.Now
 	}
+	if opts.Memory == nil {
+		opts.Memory = budget.NewPool(2 * cfg.MaxMemory)
+	}
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
+	ingesters := restrictedIngesters{opts.Ingesters}
+	opts.Ingesters = ingesters
 	q := &Querier{cfg: cfg, opts: opts, features: features.NewRegistry()}
 	q.stores = &fanout{
-		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
-		completeSince: opts.IngestersCompleteSince, aliases: alias.NewTable(cfg.MetricAliases),
+		ingesters: ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
+		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges,
+		aliases: alias.NewTable(cfg.MetricAliases),
 	}
 	q.parser = parser.NewParser(parser.Options{
 		// Always enabled: existing dashboards and rules may use these features, and other queries are unaffected.
 		EnableExperimentalFunctions: true,
 		EnableBinopFillModifiers:    true,
 	})
-	if bucket, ok := opts.Bucket.(pushdownStore); ok && bucket.Reader() != nil {
-		q.stores.pushdown = &pushdownReader{q.stores, bucket, bucket.Reader(), opts.Logger}
+	if bucket, ok := opts.Bucket.(compactedStore); ok && bucket.Reader() != nil {
+		q.stores.compacted = &compactedReader{q.stores, bucket, bucket.Reader()}
 	}
-	q.engine = engine{promql.NewEngine(q.engineOptions()), cfg.MaxSamples}
+	q.engine = engine{
+		promql.NewEngine(q.engineOptions()), cfg, q.stores.metrics, opts.Logger, newSplitter(q), q.CheckLength,
+	}
+	var err error
+	if q.cached, err = q.withCache(q.engine); err != nil {
+		return nil, err
+	}
 	return q, nil
 }
 
-// Engine returns the PromQL engine. It enforces the sample limit and the timeout; the caller must limit concurrency.
-func (q *Querier) Engine() promql.QueryEngine { return q.engine }
+// Engine returns the PromQL engine. It enforces the timeout, and the memory budget in a query's context. The caller
+// must limit concurrency.
+func (q *Querier) Engine() promql.QueryEngine { return q.cached }
 
-// Queryable returns a merged view of the ingesters and the bucket. Query contexts must carry a tenant.
+// Queryable returns a merged view of the ingesters and the bucket. Query contexts must carry the tenants.
 func (q *Querier) Queryable() Queryable { return q.stores }
 
 // Queryable provides samples, chunks and exemplars.
@@ -84,7 +109,7 @@ type Queryable interface {
 // Config returns the querier's configuration.
 func (q *Querier) Config() Config { return q.cfg }
 
-// Options returns the querier's dependencies, with defaults applied.
+// Options returns the querier's dependencies, with defaults applied. Its Ingesters apply a request's restriction.
 func (q *Querier) Options() Options { return q.opts }
 
 // Parser returns a parser that accepts the same PromQL as Engine.
@@ -99,17 +124,16 @@ const subqueryStep = 60_000
 func (q *Querier) engineOptions() promql.EngineOpts {
 	return promql.EngineOpts{
 		Logger:                   q.opts.Logger,
-		Reg:                      q.opts.Registerer,
-		MaxSamples:               q.cfg.MaxSamples,
+		MaxSamples:               q.cfg.maxSamples(),
 		Timeout:                  q.cfg.Timeout,
 		LookbackDelta:            q.cfg.LookbackDelta,
 		NoStepSubqueryIntervalFn: func(int64) int64 { return subqueryStep },
 		EnableAtModifier:         true,
 		EnableNegativeOffset:     true,
-		EnablePerStepStats:       true,
+		EnableQueryCost:          true,  // makes the engine check for cancellation at every step, not once per series
 		EnableDelayedNameRemoval: false, // Prometheus' default
 		UseStartTimestamps:       q.cfg.StartTimestamps,
 		FeatureRegistry:          q.features,
-		Parser:                   replicaGroupingParser{q.parser, q.cfg.allReplicaLabels()},
+		Parser:                   q.parser,
 	}
 }

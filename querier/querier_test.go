@@ -246,14 +246,17 @@ func (lossyIngester) DataLossWarnings(string, int64, int64) (warnings annotation
 }
 
 // Samples that an ingester has lost are gone permanently, so retrying cannot help. Queries warn about the loss, and
-// remote read, which cannot carry warnings, still succeeds.
+// remote read, which cannot carry warnings, succeeds only with allow_expired.
 func TestRemoteReadAfterIngesterDataLoss(t *testing.T) {
 	s := newServer(t, func(_ *querier.Config, o *querier.Options) {
 		o.Ingesters = lossyIngester{o.Ingesters.(*queriertest.Ingester)}
 	})
 	s.Upload(queriertest.Gauge("x", base, base+hour))
 	for _, kind := range queriertest.ReadResponseTypes {
-		response, _ := s.RemoteRead(base, base+hour, kind)
+		response, body := s.RemoteRead(base, base+hour, kind)
+		require.Equal(t, http.StatusBadRequest, response.StatusCode, kind)
+		require.Contains(t, string(body), "data loss")
+		response, _ = s.RemoteRead(base, base+hour, kind, "allow_expired", "true")
 		require.Equal(t, http.StatusOK, response.StatusCode, kind)
 	}
 	resp := s.Query("count_over_time(x[3h])", base+3*hour)
@@ -413,8 +416,6 @@ func TestInvalidConfig(t *testing.T) {
 		"zero timeout":        func(c *querier.Config) { c.Timeout = 0 },
 		"zero bucket timeout": func(c *querier.Config) { c.BucketTimeoutRatio = 0 },
 		"zero concurrency":    func(c *querier.Config) { c.MaxConcurrent = 0 },
-		"tenant with a slash": func(c *querier.Config) { c.DefaultTenant = "a/b" },
-		"invalid CORS origin": func(c *querier.Config) { c.CORSOrigin = "(" },
 	} {
 		cfg := querier.DefaultConfig()
 		configure(&cfg)

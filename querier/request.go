@@ -10,14 +10,20 @@ import (
 type RequestOptions struct {
 	// NoDedup returns HA replicas as separate series.
 	NoDedup bool
-	// NoAliases disables metric aliases.
+	// NoAliases disables metric and label aliases.
 	NoAliases bool
 	// NoWarnings indicates that the response cannot carry warnings, so an unavailable bucket must fail the request.
 	NoWarnings bool
+	// RequireComplete fails a read of raw samples if some of them have expired, where PromQL would add an annotation.
+	RequireComplete bool
 	// MaxResolution is the coarsest resolution to read. Nil allows all resolutions; zero allows only raw samples.
 	MaxResolution *time.Duration
+	// NoCache bypasses the results cache, which is then neither read nor written.
+	NoCache bool
 	// OnError, if set, is called with each ingester or bucket error. It must be safe for concurrent use.
 	OnError func(context.Context, error)
+
+	explanation *Explanation // set by WithExplanation
 }
 
 type requestOptionsKey struct{}

@@ -26,7 +26,7 @@ func (s *server) setRetention(daysLater int64, ruleTexts ...string) {
 	}
 	now := func() time.Time { return time.UnixMilli(midnight + daysLater*24*hour) }
 	bucketStore, err := store.Open(store.DefaultConfig(), store.Options{
-		Bucket: s.Bucket, Objects: &s.Objects, Retention: rules, Now: now,
+		Bucket: s.Bucket, Objects: &s.Objects, Retention: retention.Fixed(rules), Now: now,
 	})
 	if err != nil {
 		s.T.Fatal(err)
@@ -77,10 +77,10 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 		annotated  bool
 	}{
 		{"x", hour, "60", 7, rules, 2, false},
-		{"x", hour, "60", 8, rules, 2, true}, // the last value of each hour
+		{"x", hour, "60", 8, rules, 2, true}, // estimated from 1h aggregates
 		{"x", hour, "60", 8, nil, 2, false},
 		{"sum by (team) (x)", hour, "60", 8, rules, 2, true},
-		{"deriv(x[10m])", hour, "60", 8, rules, 0, true},
+		{"deriv(x[10m])", hour, "60", 8, rules, 2, true},
 		{hourly, hour, "3600", 8, rules, 2, false},
 		{"y", hour, "60", 7, rules, 2, false},
 		{"y", hour, "60", 8, rules, 1, true},

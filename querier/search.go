@@ -6,28 +6,51 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/pkg/fair"
 )
 
 // SearchLabelNames implements storage.Searcher, which backs /api/v1/search.
-func (s *sampleQuerier) SearchLabelNames(
+func (s budgetedQuerier) SearchLabelNames(
 	ctx context.Context, hints *storage.SearchHints, matchers ...*labels.Matcher,
 ) storage.SearchResultSet {
 	names, warnings, err := s.LabelNames(ctx, nil, matchers...)
-	return searchResults(names, hints, warnings, err)
+	return searchResults(ctx, names, hints, warnings, err)
 }
 
-func (s *sampleQuerier) SearchLabelValues(
+func (s budgetedQuerier) SearchLabelValues(
 	ctx context.Context, name string, hints *storage.SearchHints, matchers ...*labels.Matcher,
 ) storage.SearchResultSet {
 	values, warnings, err := s.LabelValues(ctx, name, nil, matchers...)
-	return searchResults(values, hints, warnings, err)
+	return searchResults(ctx, values, hints, warnings, err)
 }
 
 func searchResults(
-	sorted []string, hints *storage.SearchHints, warnings annotations.Annotations, err error,
+	ctx context.Context, sorted []string, hints *storage.SearchHints, warnings annotations.Annotations, err error,
 ) storage.SearchResultSet {
 	if err != nil {
 		return storage.ErrSearchResultSet(err, warnings)
 	}
-	return storage.NewSearchResultSetFromSlice(storage.ApplySearchHints(sorted, hints), warnings)
+	if hints != nil && hints.Filter != nil {
+		hints = new(*hints)
+		hints.Filter = yieldingFilter{ctx, hints.Filter}
+	}
+	results := storage.ApplySearchHints(sorted, hints)
+	if err := ctx.Err(); err != nil {
+		return storage.ErrSearchResultSet(err, warnings)
+	}
+	return storage.NewSearchResultSetFromSlice(results, warnings)
+}
+
+// yieldingFilter lets other clients run between values, and rejects all of them once ctx is done.
+type yieldingFilter struct {
+	ctx    context.Context
+	filter storage.Filter
+}
+
+func (f yieldingFilter) Accept(value string) (accepted bool, score float64) {
+	if fair.Yield(f.ctx) != nil {
+		return false, 0
+	}
+	return f.filter.Accept(value)
 }

@@ -39,6 +39,12 @@ type IngesterStore interface {
 	HeadStats(ctx context.Context, tenant, label string, limit int) (stats *tsdb.Stats, chunks int64, err error)
 }
 
+// blockSkipper is an optional interface for a querier that contacts the ingesters only in Select, and so cannot report
+// the blocks that it covers. It skips those that the bucket covers instead.
+type blockSkipper interface {
+	SkipBlocks(series.BlockSet)
+}
+
 // dataLossReporter is an optional interface for an IngesterStore that can warn about samples lost in a time range.
 type dataLossReporter interface {
 	DataLossWarnings(tenant string, mint, maxt int64) annotations.Annotations

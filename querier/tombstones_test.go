@@ -1,7 +1,6 @@
 package querier_test
 
 import (
-	"context"
 	"net/http"
 	"net/url"
 	"slices"
@@ -12,28 +11,20 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/api"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
 // enableDeletion restarts the querier with the admin API enabled and now as its clock.
 func (s *server) enableDeletion(now func() time.Time) {
+	require.NoError(s.T, s.Store.Sync(s.T.Context(), testTenant))
 	s.Registry = prometheus.NewRegistry()
 	s.Listen(func(_ *querier.Config, o *querier.Options) {
 		o.Now = now
-		s.APIOptions.Delete = func(ctx context.Context, tenant string, mint, maxt int64, matchers []*labels.Matcher) error {
-			tombstone, err := block.NewTombstone(mint, maxt, matchers, now())
-			if err == nil {
-				err = catalog.PublishTombstone(ctx, s.Bucket, tenant, tombstone)
-			}
-			if err == nil {
-				err = s.Store.Sync(ctx, tenant)
-			}
-			return err
-		}
+		s.APIOptions.Admin = &api.AdminOptions{Bucket: s.Bucket, GracePeriod: time.Hour, Reload: s.Store.Sync}
 	})
 }
 
@@ -48,8 +39,7 @@ func appendTeams(t *testing.T, app storage.AppenderV2, from, to int64, teams ...
 	}
 }
 
-// A tombstone masks earlier writes, in both the bucket and the ingesters and on every endpoint. Later writes stay
-// visible.
+// A tombstone masks samples in both the bucket and the ingesters, on every endpoint.
 func TestDeletedSeries(t *testing.T) {
 	s := newServer(t, nil)
 	now := time.Now()
@@ -62,7 +52,6 @@ func TestDeletedSeries(t *testing.T) {
 	s.downsampleAll()
 	last := now.UnixMilli()
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendTeams(t, app, end, last, "a", "b") })
-	now = time.Now() // after the blocks were cut
 	s.enableDeletion(func() time.Time { return now })
 
 	count := func(query string) (counts []string) {
@@ -99,7 +88,7 @@ func TestDeletedSeries(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", query, got, want)
 		}
 	}
-	form := queriertest.RangeParams(end-hour, last, "match[]", "x")
+	form := queriertest.RangeParams(end-hour, last+hour, "match[]", "x")
 	for _, path := range []string{"/api/v1/series", "/api/v1/label/team/values"} {
 		resp := s.Get(path, form)
 		if resp.Code != 200 || strings.Contains(resp.Body, `"a"`) || !strings.Contains(resp.Body, `"b"`) {
@@ -107,11 +96,11 @@ func TestDeletedSeries(t *testing.T) {
 		}
 	}
 
-	// Blocks cut after the deletion are not masked.
+	// Blocks that an ingester uploads later are masked too.
 	s.Upload(func(app storage.AppenderV2) { appendTeams(t, app, end-38*hour, end-37*hour, "a") })
 	for _, query := range queries {
-		if got := count(query); !slices.Equal(got, []string{"2520", before[1]}) {
-			t.Errorf("%s after backfill: got %v, want 2520 for team a", query, got)
+		if got := count(query); !slices.Equal(got, []string{"2460", before[1]}) {
+			t.Errorf("%s after an upload: got %v, want 2460 for team a", query, got)
 		}
 	}
 	now = now.Add(time.Hour)

@@ -20,4 +20,13 @@ jobs:
       - uses: actions/checkout@v4
       # The container's user does not own the checkout, which would make Go's VCS stamping fail.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # make test-integration installs MinIO with micromamba and Azurite with npm.
+      - run: apt-get update -qq && apt-get install -y -qq bzip2
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
       - run: .ci/run

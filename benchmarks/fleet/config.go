@@ -86,6 +86,8 @@ type Config struct {
 	Training   bool // metrics of each training process (rank)
 	VLLM       bool // vLLM engines on inference nodes
 	HostSeries int  // node_exporter-like series per node; 0 for none
+	// Kubelet adds the cAdvisor and kube-state-metrics series of each node and its pods.
+	Kubelet bool
 	// BMSTimestamps is the fraction of CDUs that expose explicit timestamps from the building management system. These
 	// lag the scrape and sometimes repeat.
 	BMSTimestamps float64

@@ -38,8 +38,8 @@ func newHostSource(base baseSource) source {
 	return s
 }
 
-// addSeries adds series i. The mix is 40% CPU time, 20% constant counters, and 10% each of network, InfiniBand, memory
-// and file system metrics.
+// addSeries adds series i. The mix is 40% CPU time, 20% each of network and file system metrics, and 10% each of
+// InfiniBand and system metrics.
 func (s *hostSource) addSeries(i int, add func(name, kind string, ls []label, read hostReader)) {
 	modes := [...]string{"idle", "user", "system", "iowait"}
 	k := s.node.key.child(300).child(uint64(i))
@@ -61,18 +61,45 @@ func (s *hostSource) addSeries(i int, add func(name, kind string, ls []label, re
 			return math.Floor(k.between(1e6, 2e10) * s.uptime(t, noise))
 		})
 	case 6:
-		add("node_memory_bytes", gauge, []label{{"kind", fmt.Sprintf("k%d", n)}}, func(_ int64, noise randKey) float64 {
-			return 4096 * math.Floor(k.between(1e4, 5e8)*(1+0.002*noise.normal()))
-		})
+		s.addSystemSeries(n, k, add)
 	case 7:
-		ls := []label{{"mountpoint", fmt.Sprintf("/mnt/%d", n)}}
-		add("node_filesystem_avail_bytes", gauge, ls, func(t int64, _ randKey) float64 {
+		add("node_filesystem_avail_bytes", gauge, mountLabels(n), func(t int64, _ randKey) float64 {
 			return 4096 * math.Floor(k.between(1e6, 1e9)-float64(t/(10*minute)%1000))
 		})
+	case 8:
+		add("node_filesystem_size_bytes", gauge, mountLabels(n), constantly(4096e9))
 	default:
-		add("node_vmstat_events", counter, []label{{"event", fmt.Sprintf("e%d", i)}}, func(int64, randKey) float64 {
-			return math.Floor(k.uniform() * 1000)
+		ls := []label{{"device", fmt.Sprintf("eth%d", n)}}
+		add("node_network_transmit_bytes_total", counter, ls, func(t int64, noise randKey) float64 {
+			return math.Floor(k.between(1e4, 1e7) * s.uptime(t, noise))
 		})
+	}
+}
+
+func mountLabels(n int) []label {
+	return []label{{"mountpoint", fmt.Sprintf("/mnt/%d", n)}, {"fstype", [...]string{"ext4", "xfs", "tmpfs"}[n%3]}}
+}
+
+// addSystemSeries adds the nth series that describes the whole host.
+func (s *hostSource) addSystemSeries(n int, k randKey, add func(name, kind string, ls []label, read hostReader)) {
+	memory := func(_ int64, noise randKey) float64 {
+		return 4096 * math.Floor(k.between(1e4, 5e8)*(1+0.002*noise.normal()))
+	}
+	switch n {
+	case 0:
+		add("node_memory_MemAvailable_bytes", gauge, nil, memory)
+	case 1:
+		add("node_memory_MemTotal_bytes", gauge, nil, constantly(2<<40))
+	case 2:
+		add("node_load1", gauge, nil, func(_ int64, noise randKey) float64 {
+			return roundTo(noise.logNormal(k.between(0.5, 8), 0.2), 2)
+		})
+	case 3:
+		add("node_boot_time_seconds", gauge, nil, func(int64, randKey) float64 { return float64(s.driver.loadedAt / second) })
+	case 4:
+		add("node_uname_info", gauge, []label{{"nodename", s.node.name}, {"release", "6.8.0"}}, constantly(1))
+	default:
+		add("node_memory_bytes", gauge, []label{{"kind", fmt.Sprintf("k%d", n)}}, memory)
 	}
 }
 

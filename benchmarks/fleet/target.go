@@ -15,6 +15,8 @@ const (
 
 	ncclTarget   TargetKind = "nccl"   // NCCL Inspector, which profiles communication between GPUs
 	tritonTarget TargetKind = "triton" // Triton inference servers on a node
+
+	kubeletTarget TargetKind = "kubelet" // cAdvisor and kube-state-metrics
 )
 
 // Target is a scrape target.
@@ -48,7 +50,7 @@ func (tg *Target) Labels(t int64) map[string]string {
 
 var targetPorts = map[TargetKind]int{
 	NodeTarget: 9400, cduTarget: 9500, trainTarget: 9600, vllmTarget: 8000, hostTarget: 9100,
-	ncclTarget: 9101, tritonTarget: 8002,
+	ncclTarget: 9101, tritonTarget: 8002, kubeletTarget: 10250,
 }
 
 // noReplica replaces an HA replica number to request a target's own output, rather than what Prometheus stores.
@@ -124,6 +126,9 @@ func (f *Fleet) addTargets() {
 		if f.cfg.Triton && n.role == roleInference {
 			add(tritonTarget, n.name, "triton", n, nil)
 		}
+		if f.cfg.Kubelet {
+			add(kubeletTarget, n.name, "kubelet", n, nil)
+		}
 	}
 }
 
@@ -146,6 +151,8 @@ func (tg *Target) newSource(replica int) source {
 		return &ncclSource{baseSource: base}
 	case tritonTarget:
 		return &tritonSource{baseSource: base}
+	case kubeletTarget:
+		return &kubeletSource{baseSource: base}
 	default:
 		return newHostSource(base)
 	}

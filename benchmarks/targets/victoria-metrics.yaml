@@ -20,3 +20,5 @@ history:
   mergeURL: http://127.0.0.1:{{port}}/internal/force_merge
   metricsURL: http://127.0.0.1:{{port}}/metrics
   busy: [vm_active_merges]
+  sampleDirs: [small, big] # Persisted caches are not counted.
+  indexDirs: [indexdb]

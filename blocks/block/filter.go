@@ -32,6 +32,16 @@ func (s Selector) String() string {
 	return "{" + strings.Join(texts, ",") + "}"
 }
 
+// Uses returns the first of the label names that s matches on, or "" if there is none.
+func (s Selector) Uses(names []string) string {
+	for _, m := range s {
+		if slices.Contains(names, m.Name) {
+			return m.Name
+		}
+	}
+	return ""
+}
+
 // MarshalText implements encoding.TextMarshaler, using PromQL syntax.
 func (s Selector) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
@@ -77,6 +87,16 @@ func excludes(a, b *labels.Matcher) bool {
 		(a.Type == labels.MatchEqual && !b.Matches(a.Value) || b.Type == labels.MatchEqual && !a.Matches(b.Value))
 }
 
+// Hides reports whether f hides a series.
+func (f Filter) Hides(ls labels.Labels) bool {
+	for _, c := range f {
+		if !slices.ContainsFunc(c.Series, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }) {
+			return c.Hidden
+		}
+	}
+	return false
+}
+
 func (f Filter) hidesAll() bool {
 	visible := func(c Clause) bool { return !c.Hidden }
 	return len(f) > 0 && len(f[len(f)-1].Series) == 0 && !slices.ContainsFunc(f, visible)
@@ -102,15 +122,7 @@ func (m *Manifest) Without(filters ...Filter) *Manifest {
 	if len(view.Expired) == len(m.Expired) {
 		return m
 	}
-	view.Data = nil
-	fullyExpired := func(metric string) bool { return !view.MayContain(MetricSelector(metric)) }
-	for _, f := range m.Data {
-		f.Metrics = slices.DeleteFunc(slices.Clone(f.Metrics), fullyExpired)
-		if len(f.Metrics) > 0 {
-			view.Data = append(view.Data, f)
-		}
-	}
-	return &view
+	return view.withoutMetrics(func(metric string) bool { return !view.MayContain(MetricSelector(metric)) })
 }
 
 // UnionFilters returns a copy of filters, extended by the non-empty filters in extra that it does not already contain.
@@ -133,12 +145,19 @@ func restrictAll(filters []Filter, matchers []*labels.Matcher) (restricted []Fil
 
 // Hidden returns the Expired filters that apply to the matching series. It is empty if no such series has expired.
 func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
+	// A filter on a label that deduplication removed afterward has already been applied, and would now misfire.
+	obsolete := func(f Filter) bool {
+		return slices.ContainsFunc(f, func(c Clause) bool { return c.Series.Uses(m.ReplicaLabels) != "" })
+	}
+	if len(m.ReplicaLabels) > 0 && slices.ContainsFunc(m.Expired, obsolete) {
+		return restrictAll(slices.DeleteFunc(slices.Clone(m.Expired), obsolete), matchers)
+	}
 	return restrictAll(m.Expired, matchers)
 }
 
-// Missing is like Hidden but adds the PartiallyExpired filters, so it describes every series that may lack samples.
+// Missing returns filters that describe every matching series that retention may have removed from the block.
 func (m *Manifest) Missing(matchers []*labels.Matcher) []Filter {
-	return UnionFilters(m.Hidden(matchers), restrictAll(m.PartiallyExpired, matchers))
+	return UnionFilters(restrictAll(m.Expired, matchers), restrictAll(m.PartiallyExpired, matchers))
 }
 
 // FullyRetained reports whether none of the block's data has expired.

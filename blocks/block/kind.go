@@ -5,8 +5,6 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
-
-	"github.com/varvedb/varve/blocks/downsample"
 )
 
 // AggregateKind describes how a metric was downsampled on a given day. The kinds differ mainly in the accuracy of the
@@ -18,9 +16,6 @@ const (
 	KindExact AggregateKind = ""
 	// KindRounded is like KindExact, but some series had so many distinct values that they were rounded.
 	KindRounded AggregateKind = "rounded"
-	// KindEstimated is like KindRounded, but the counts are estimates. Backfill arrived after the day's raw samples had
-	// expired, so there is no telling which backfilled samples had already been counted.
-	KindEstimated AggregateKind = "estimated"
 	// KindCounter metrics have aggregates but no value distribution.
 	KindCounter AggregateKind = "counter"
 	// KindHistogram metrics contain native histograms; see downsample.Point.
@@ -50,13 +45,4 @@ func (m *Manifest) HasHistograms(matchers []*labels.Matcher) bool {
 	return slices.ContainsFunc(m.Data, func(f File) bool {
 		return f.RowType == HistogramRows && slices.ContainsFunc(f.MatchingMetrics(matchers), isHistogram)
 	})
-}
-
-// ValidRange returns the bounds outside which a metric's samples were excluded from downsampling.
-func (m *Manifest) ValidRange(metric string) downsample.ValidRange {
-	valid := m.ValidRanges.ForMetric(metric)
-	if _, unbounded := slices.BinarySearch(m.UnboundedMetrics, metric); unbounded {
-		return valid.WithoutBounds()
-	}
-	return valid
 }

@@ -3,10 +3,13 @@ package block
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"io"
 	"path"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/common/model"
@@ -46,27 +49,36 @@ type Manifest struct {
 	Labels []string `json:"labels,omitzero"`
 	// Expired describes the series removed by retention. A series is hidden if any filter hides it.
 	Expired []Filter `json:"expired,omitempty"`
-	// PartiallyExpired describes series that expired and were then backfilled. They are visible but incomplete.
+	// PartiallyExpired holds filters that were applied before other series were backfilled. Some matching series have
+	// been removed, and those that are present are visible.
+	//
+	// INVARIANT: retention removes whole series from a day, and samples are never added to a removed series while its
+	// aggregates exist. A series in a compacted day is therefore complete. See scan.ExpiredSeries.
 	PartiallyExpired []Filter `json:"partially_expired,omitempty"`
 
 	// Resolution is the aggregation interval in milliseconds, or 0 for a raw block.
 	Resolution int64 `json:"resolution,omitempty"`
 	// Kinds holds the aggregate kind by metric name. An entry in Days lists only those that differ from its month's.
 	Kinds map[string]AggregateKind `json:"aggregate_kinds,omitempty"`
-	// ValidRanges are the value bounds applied during downsampling, and OutOfRange counts the samples they excluded, by
-	// metric. UnboundedMetrics, sorted, lists the metrics whose bounds were ignored as implausibly narrow.
-	ValidRanges      downsample.ValidRanges `json:"valid_ranges,omitempty"`
-	OutOfRange       map[string]int64       `json:"out_of_range,omitempty"`
-	UnboundedMetrics []string               `json:"unbounded_metrics,omitempty"`
+	// OmittedBytes is the estimated size of the metrics that a partial block omits, and 0 for a complete block. In an
+	// entry in Days, Omitted lists those of them that the monthly block has for other days, sorted.
+	OmittedBytes int64    `json:"omitted_bytes,omitempty"`
+	Omitted      []string `json:"omitted,omitempty"`
 	// Days holds the per-day metadata of a monthly block; see SplitDays. Revision is 1 for a new monthly block and
 	// increases with each rewrite.
 	Days     []*Manifest `json:"days,omitempty"`
 	Revision int         `json:"revision,omitempty"`
 
-	Series      int    `json:"series,omitzero"`  // Distinct label sets, ignoring __name__.
-	Samples     int64  `json:"samples,omitzero"` // Raw samples stored or represented.
-	SeriesTable File   `json:"series_table,omitzero"`
-	Data        []File `json:"data,omitzero"`
+	Series    int   `json:"series,omitzero"`     // Distinct combinations of metric name and label set.
+	LabelSets int   `json:"label_sets,omitzero"` // Rows of the series table.
+	Samples   int64 `json:"samples,omitzero"`    // Raw samples stored or represented.
+	// LargeMetrics holds the sample counts of a raw block's largest metrics, by which compaction divides its work.
+	LargeMetrics map[string]int64 `json:"large_metrics,omitempty"`
+	SeriesTable  File             `json:"series_table,omitzero"`
+	Data         []File           `json:"data,omitzero"`
+
+	// Damage is set if the manifest's object is missing or corrupt, so that it was read from its backup.
+	Damage error `json:"-"`
 
 	name       string       // Object name in the bucket.
 	month      *Manifest    // Monthly block that stores this day, or nil.
@@ -156,11 +168,11 @@ func (m *Manifest) Bytes() (sum int64) {
 
 // Encode returns the manifest's JSON and sets its object name, which includes a hash of that JSON.
 func (m *Manifest) Encode(tenant string) ([]byte, error) {
-	data, err := json.MarshalIndent(m, "", "\t")
+	data, err := json.Marshal(m)
 	if err != nil {
 		return nil, err
 	}
-	dir, name := RawDir, m.Dir()
+	dir, name := RawDir, m.startName()
 	if res, ok := downsample.ByWidth(m.Resolution); ok {
 		dir, name = DownsampledDir, name+"-"+res.Name
 	}
@@ -171,33 +183,45 @@ func (m *Manifest) Encode(tenant string) ([]byte, error) {
 	return data, nil
 }
 
-// DecodeManifest parses the manifest object with the given name. All errors are of kind series.Corrupt.
+// ErrUnsupportedVersion marks a manifest that a newer release has written. Readers treat its time range as unreadable.
+// Nothing is known about the objects that it refers to, so the tenant's blocks must not be rewritten or deleted.
+var ErrUnsupportedVersion = errors.New("unsupported format version")
+
+// DecodeManifest parses the manifest object with the given name. All errors are of kind series.Corrupt, and may wrap
+// ErrUnsupportedVersion.
 func DecodeManifest(name string, data []byte) (*Manifest, error) {
 	if !strings.HasSuffix(name, hashSuffix(data)) {
 		return nil, series.Errorf(series.Corrupt, "manifest %s is corrupt: its %d bytes do not match the hash in its name",
 			name, len(data))
 	}
 	m := &Manifest{name: name}
-	if err := json.Unmarshal(data, m); err != nil {
-		return nil, series.Errorf(series.Corrupt, "parse %s: %w", name, err)
+	err := json.Unmarshal(data, m)
+	if err != nil { // In another version, the other fields may have different types.
+		var header struct{ Version int }
+		_ = json.Unmarshal(data, &header)
+		m.Version = cmp.Or(header.Version, Version)
 	}
-	if m.Version != Version || m.From >= m.To {
-		return nil, series.Errorf(series.Corrupt, "parse %s: unsupported version %d or invalid time range [%d, %d)",
-			name, m.Version, m.From, m.To)
+	switch {
+	case m.Version != Version:
+		err = fmt.Errorf("%w %d: this release reads version %d, upgrade Varve", ErrUnsupportedVersion, m.Version, Version)
+	case err == nil && m.From >= m.To:
+		err = fmt.Errorf("invalid time range [%d, %d)", m.From, m.To)
+	}
+	if err != nil {
+		return nil, series.Errorf(series.Corrupt, "parse %s: %w", name, err)
 	}
 	return m, nil
 }
 
 // CorruptManifest returns a placeholder for an unreadable manifest. It covers the whole day or month given by the name.
 func CorruptManifest(name string, err error) *Manifest {
-	firstDay, _ := ParseStartDay(name)
-	m := &Manifest{From: firstDay.From, To: firstDay.To, name: name, err: err}
+	period, _ := ParsePeriod(name)
+	m := &Manifest{From: period.From, To: period.To, name: name, err: err}
 	if path.Base(path.Dir(name)) == DownsampledDir {
 		m.Resolution = -1 // Downsampled, at an unknown resolution.
 	}
 	if strings.Contains(path.Base(name), monthTag) {
-		m.To = MonthRange(m.From).To
-		for from, day := m.From, firstDay.To-firstDay.From; from < m.To; from += day {
+		for from, day := m.From, 24*time.Hour.Milliseconds(); from < m.To; from += day {
 			m.Days = append(m.Days, &Manifest{From: from, To: from + day})
 		}
 	}
@@ -216,10 +240,12 @@ func compareBlocks(a, b *Manifest) int {
 	)
 }
 
-// CompareVersions orders blocks with the same sources from newest to oldest. Retention adds Expired filters and monthly
-// rewrites raise Revision, so more of either means newer. The name breaks ties, so that all readers agree.
+// CompareVersions orders blocks with the same sources from newest to oldest. A complete block replaces a partial one.
+// Retention adds Expired filters and monthly rewrites raise Revision, so more of either means newer. The name breaks
+// ties, so that all readers agree.
 func CompareVersions(a, b *Manifest) int {
-	return cmp.Or(cmp.Compare(len(b.Expired), len(a.Expired)), cmp.Compare(b.Revision, a.Revision),
+	return cmp.Or(cmp.Compare(min(a.OmittedBytes, 1), min(b.OmittedBytes, 1)),
+		cmp.Compare(len(b.Expired), len(a.Expired)), cmp.Compare(b.Revision, a.Revision),
 		strings.Compare(a.name, b.name))
 }
 
@@ -272,8 +298,9 @@ func (m *Manifest) Deduplicated(replicaLabels []string) bool {
 
 // HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.
 func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {
-	return slices.ContainsFunc(m.Labels, func(name string) bool {
-		return slices.Contains(replicaLabels, name) && !slices.Contains(m.SingleReplicaLabels, name)
+	return slices.ContainsFunc(replicaLabels, func(name string) bool {
+		_, present := slices.BinarySearch(m.Labels, name)
+		return present && !slices.Contains(m.SingleReplicaLabels, name)
 	})
 }
 

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/varvedb/varve/blocks/downsample"
 )
 
 // RootPrefix is the bucket prefix of all blocks. No tenant can be named "__varve__", so it cannot collide with one.
@@ -24,9 +26,46 @@ const (
 // TombstonePrefix returns the bucket prefix of a tenant's tombstones.
 func TombstonePrefix(tenant string) string { return path.Join(TenantPrefix(tenant), "tombstones") }
 
-// Dir returns the directory of the block's files, relative to TenantPrefix.
-func (m *Manifest) Dir() string {
-	from := time.UnixMilli(m.WholeBlock().From).UTC()
+// Tables of raw blocks. The data files of downsampled blocks belong to the table named by File.RowType.
+const (
+	SeriesTable  = "series"
+	SamplesTable = "samples"
+)
+
+// FileDir returns the directory for a file of the block, relative to TenantPrefix. typeName identifies the file's
+// schema if the table has several, and replicaLabels are the tenant's HA replica labels.
+//
+// Varve finds files through manifests, so the layout is for other readers: the directory of a table holds each sample
+// once. Blocks whose samples are also stored in a deduplicated daily block, or will be, have tables of their own.
+func (m *Manifest) FileDir(table, typeName string, replicaLabels []string) string {
+	resolution := "raw"
+	if res, ok := downsample.ByWidth(m.Resolution); ok {
+		resolution = res.Name
+	}
+	switch {
+	case m.To-m.From < 24*time.Hour.Milliseconds():
+		table = "uncompacted_" + table
+	case m.HasHAReplicas(replicaLabels):
+		table = "replica_" + table
+	}
+	if typeName != "" {
+		table = path.Join(table, "type="+typeName)
+	}
+	return path.Join("resolution="+resolution, table, m.periodDir())
+}
+
+// periodDir names the month of a monthly block, and the day on which any other block starts.
+func (m *Manifest) periodDir() string {
+	whole, layout := m.WholeBlock(), time.DateOnly
+	if whole.TimeRange() == MonthRange(whole.From) {
+		layout = "2006-01"
+	}
+	return "period=" + time.UnixMilli(whole.From).UTC().Format(layout)
+}
+
+// startName returns the beginning of the manifest's name.
+func (m *Manifest) startName() string {
+	from := time.UnixMilli(m.From).UTC()
 	if from.Equal(from.Truncate(24 * time.Hour)) {
 		return from.Format(time.DateOnly)
 	}
@@ -42,9 +81,9 @@ func (m *Manifest) Objects(tenant string) (names []string) {
 }
 
 // MayBelongToCorrupt reports whether the object could be a file of a block whose manifest is corrupt.
-func MayBelongToCorrupt(blocks []*Manifest, tenant, object string) bool {
+func MayBelongToCorrupt(blocks []*Manifest, object string) bool {
 	return slices.ContainsFunc(blocks, func(m *Manifest) bool {
-		return m.err != nil && strings.HasPrefix(object, path.Join(TenantPrefix(tenant), m.Dir()))
+		return m.err != nil && path.Base(path.Dir(object)) == m.periodDir()
 	})
 }
 
@@ -55,10 +94,14 @@ func hashSuffix(data []byte) string {
 	return "-" + hex.EncodeToString(hash[:8]) + ".json"
 }
 
-// ParseStartDay returns the UTC day on which a block starts, or false if name is not a manifest name.
-func ParseStartDay(name string) (TimeRange, bool) {
+// ParsePeriod returns the UTC day on which a block starts, or its month if it is monthly. It returns false if name is
+// not a manifest name.
+func ParsePeriod(name string) (TimeRange, bool) {
 	base := path.Base(name)
 	from, err := time.Parse(time.DateOnly, base[:min(len(base), len(time.DateOnly))])
-	day := TimeRange{from.UnixMilli(), from.AddDate(0, 0, 1).UnixMilli()}
-	return day, err == nil && strings.HasSuffix(base, ".json")
+	period := TimeRange{from.UnixMilli(), from.AddDate(0, 0, 1).UnixMilli()}
+	if strings.Contains(base, monthTag) {
+		period = MonthRange(period.From)
+	}
+	return period, err == nil && strings.HasSuffix(base, ".json")
 }

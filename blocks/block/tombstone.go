@@ -1,7 +1,11 @@
 package block
 
 import (
+	"encoding/json"
+	"math"
+	"path"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -10,23 +14,51 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Tombstone is a stored delete request. It masks (hides from queries) matching samples that were ingested before it was
-// created, until the compactor purges them by rewriting their blocks. A rewritten block lists the tombstone's ID as a
-// source, so it supersedes the original and is downsampled again.
+// Tombstone is a stored delete request. While it is active, it masks (hides from queries) the matching samples in all
+// ingesters and in every block that does not list its ID as a source, and distributors reject the samples that it would
+// mask. A block that is rewritten without the masked samples lists the ID, so it supersedes the original and is
+// downsampled again. See docs/design/deletion.md.
 type Tombstone struct {
-	ID     ulid.ULID `json:"-"`    // Encodes the creation time.
-	From   int64     `json:"from"` // Unix milliseconds, inclusive.
-	To     int64     `json:"to"`   // Unix milliseconds, exclusive.
-	Series Selector  `json:"series"`
+	ID     ulid.ULID  `json:"-"`      // Encodes the creation time.
+	From   int64      `json:"from"`   // Unix milliseconds, inclusive.
+	To     int64      `json:"to"`     // Unix milliseconds, exclusive. Never after the creation time.
+	Series []Selector `json:"series"` // A series is deleted if any selector matches its stored labels.
+	// CancelableUntil is the end of the grace period, in Unix milliseconds.
+	CancelableUntil int64 `json:"cancelable_until"`
+
+	State TombstoneState `json:"-"`
+	// Err is non-nil if the stored tombstone is corrupt. Series and the time range then cover everything that it may
+	// have deleted, and reading any of that fails.
+	Err error `json:"-"`
 }
 
-// NewTombstone returns a tombstone for [mint, maxt], in Unix milliseconds, truncated to end before now. It returns a
-// series.Invalid error if the range is empty or all matchers match the empty string.
-func NewTombstone(mint, maxt int64, matchers []*labels.Matcher, now time.Time) (*Tombstone, error) {
-	t := &Tombstone{From: mint, To: min(maxt, now.UnixMilli()-1) + 1, Series: matchers}
-	if !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches("") }) {
-		return nil, series.Errorf(series.Invalid,
-			"delete series: %s needs a non-empty matcher; use {__name__=~\".+\"} to delete all series", t.Series)
+// TombstoneState is a stage in the life of a tombstone: pending, and then either canceled, or committed and eventually
+// completed.
+type TombstoneState string
+
+// Tombstone states.
+const (
+	TombstonePending   TombstoneState = "pending"   // Masks samples, but they must not be removed.
+	TombstoneCanceled  TombstoneState = "canceled"  // Has no effect.
+	TombstoneCommitted TombstoneState = "committed" // Can no longer be canceled, so its samples may be removed.
+	TombstoneCompleted TombstoneState = "completed" // No masked samples exist anymore, so it has no further effect.
+)
+
+// Active reports whether a tombstone in this state masks samples.
+func (s TombstoneState) Active() bool { return s == TombstonePending || s == TombstoneCommitted }
+
+// NewTombstone returns a pending tombstone for [mint, maxt], in Unix milliseconds, truncated to end before now. It
+// returns a series.Invalid error if the range is empty or all matchers of a selector match the empty string.
+func NewTombstone(mint, maxt int64, now time.Time, grace time.Duration, selectors ...Selector) (*Tombstone, error) {
+	t := &Tombstone{
+		From: mint, To: min(maxt, now.UnixMilli()-1) + 1, Series: selectors,
+		CancelableUntil: now.Add(grace).UnixMilli(), State: TombstonePending,
+	}
+	for _, s := range selectors {
+		if !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return !m.Matches("") }) {
+			return nil, series.Errorf(series.Invalid,
+				"delete series: %s needs a non-empty matcher; use {__name__=~\".+\"} to delete all series", s)
+		}
 	}
 	if t.From >= t.To {
 		return nil, series.Errorf(series.Invalid, "delete series: time range %s to %s is empty or in the future",
@@ -37,42 +69,101 @@ func NewTombstone(mint, maxt int64, matchers []*labels.Matcher, now time.Time) (
 	return t, err
 }
 
-// A tombstone must mask only samples that were ingested before its creation. Samples have no ingestion time, so it is
-// inferred from when their source TSDB block was cut. But samples stay in an ingester's head for hours, or longer after
-// downtime, so a TSDB block cut after the tombstone was created may still hold samples ingested before it.
-//
-// A tombstone therefore also applies to TSDB blocks cut up to maxCutDelay after its creation. The exception is a block
-// that ends maxHeadAge or more before the creation: its samples were too old to be in the head, so they are backfill.
-const (
-	maxHeadAge  = 12 * time.Hour
-	maxCutDelay = 24 * time.Hour
-)
+// Encode returns the tombstone's object name, which includes a hash of its JSON, and that JSON.
+func (t *Tombstone) Encode(tenant string) (name string, data []byte, err error) {
+	data, err = json.Marshal(t)
+	return path.Join(TombstonePrefix(tenant), t.ID.String()+hashSuffix(data)), data, err
+}
 
-// appliesTo reports whether m may contain samples ingested before the tombstone was created.
-func (t *Tombstone) appliesTo(m *Manifest) bool {
-	created := int64(t.ID.Time())
-	recent := m.To > created-maxHeadAge.Milliseconds()
-	return slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool {
-		cut := int64(id.Time())
-		return cut <= created || recent && cut <= created+maxCutDelay.Milliseconds()
+// DecodeTombstone parses the object with the given name. It reports corruption in the result's Err field.
+func DecodeTombstone(id ulid.ULID, name string, data []byte) *Tombstone {
+	t := &Tombstone{ID: id}
+	if strings.HasSuffix(name, hashSuffix(data)) && json.Unmarshal(data, t) == nil {
+		return t
+	}
+	return &Tombstone{
+		ID: id, From: math.MinInt64, To: int64(id.Time()), Series: []Selector{{}}, CancelableUntil: math.MaxInt64,
+		Err: series.Errorf(series.Corrupt, "tombstone %s is corrupt, so it is unknown which samples are deleted; "+
+			"restore the object, or remove it and repeat the deletion", name),
+	}
+}
+
+// TimeRange returns the deleted time range.
+func (t *Tombstone) TimeRange() TimeRange { return TimeRange{t.From, t.To} }
+
+// Cancelable reports whether the tombstone is pending and its grace period has not ended.
+func (t *Tombstone) Cancelable(now time.Time) bool {
+	return t.State == TombstonePending && now.UnixMilli() < t.CancelableUntil
+}
+
+// Status names the state for users: pending, purging, completed, canceled or corrupt.
+func (t *Tombstone) Status(now time.Time) string {
+	switch {
+	case !t.State.Active():
+		return string(t.State)
+	case t.Err != nil:
+		return "corrupt"
+	case t.Cancelable(now):
+		return string(TombstonePending)
+	default:
+		return "purging"
+	}
+}
+
+// Matches reports whether a series is selected. value returns the value of one of its labels, or "" if it is absent.
+func (t *Tombstone) Matches(value func(name string) string) bool {
+	return slices.ContainsFunc(t.Series, func(s Selector) bool {
+		return !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return !m.Matches(value(m.Name)) })
 	})
 }
 
-// AttachTombstones returns the blocks, each with the overlapping tombstones that have not yet been applied to it. It
-// does not modify the given manifests.
+// UsesLabel reports whether any selector has a matcher on the label.
+func (t *Tombstone) UsesLabel(name string) bool {
+	return slices.ContainsFunc(slices.Concat(t.Series...), func(m *labels.Matcher) bool { return m.Name == name })
+}
+
+// SelectorsFor returns the selectors that may select some of the matching series.
+func (t *Tombstone) SelectorsFor(matchers []*labels.Matcher) []Selector {
+	return slices.DeleteFunc(slices.Clone(t.Series), func(s Selector) bool {
+		return slices.ContainsFunc(s, func(a *labels.Matcher) bool {
+			return slices.ContainsFunc(matchers, func(b *labels.Matcher) bool { return excludes(a, b) })
+		})
+	})
+}
+
+// AttachTombstones returns the blocks, each with the overlapping tombstones that have not yet been applied to it, in
+// place of any attached before. It does not modify the given manifests.
 func AttachTombstones(blocks []*Manifest, tombstones []*Tombstone) []*Manifest {
 	out := slices.Clone(blocks)
 	for i, m := range blocks {
-		pending := slices.DeleteFunc(slices.Clone(tombstones), func(t *Tombstone) bool {
-			return t.From >= m.To || t.To <= m.From || m.HasSource(t.ID)
-		})
-		if len(pending) > 0 || len(m.tombstones) > 0 {
+		masking := slices.DeleteFunc(slices.Clone(tombstones), func(t *Tombstone) bool { return !t.Masks(m) })
+		if len(masking) > 0 || len(m.tombstones) > 0 {
 			clone := *m
-			clone.tombstones = pending
+			clone.tombstones = masking
 			out[i] = &clone
 		}
 	}
 	return out
+}
+
+// Masks reports whether the tombstone overlaps the block and has not been applied to it.
+func (t *Tombstone) Masks(m *Manifest) bool {
+	return t.TimeRange().Overlaps(m.TimeRange()) && !m.HasSource(t.ID)
+}
+
+// Splits reports whether the tombstone starts or ends within a day. The day's aggregates must then be computed again
+// from raw samples. A sample at midnight is aggregated on its own, so it may fall on either side.
+func (t *Tombstone) Splits(day TimeRange) (starts, ends bool) {
+	within := func(ts int64) bool { return ts > day.From+1 && ts < day.To }
+	return within(t.From), within(t.To)
+}
+
+// SplitBy reports whether any of the tombstones masks only part of the time range of the block, which is a day.
+func (m *Manifest) SplitBy(tombstones []*Tombstone) bool {
+	return slices.ContainsFunc(tombstones, func(t *Tombstone) bool {
+		starts, ends := t.Splits(m.TimeRange())
+		return t.Masks(m) && (starts || ends)
+	})
 }
 
 // Tombstones returns the tombstones that overlap the block and have not been applied to it; see AttachTombstones.
@@ -80,14 +171,14 @@ func (m *Manifest) Tombstones() []*Tombstone { return m.tombstones }
 
 // MaskingTombstones returns the tombstones that may mask matching series, based on the manifest alone.
 func (m *Manifest) MaskingTombstones(matchers []*labels.Matcher) (masking []*Tombstone) {
-	for _, t := range m.tombstones {
-		disjoint := slices.ContainsFunc(t.Series, func(a *labels.Matcher) bool {
-			return slices.ContainsFunc(matchers, func(b *labels.Matcher) bool { return excludes(a, b) })
+	mayMask := func(s Selector) bool {
+		return m.err != nil || slices.ContainsFunc(m.Data, func(f File) bool {
+			f.Metrics = f.MatchingMetrics(matchers) // Usually one name, which spares testing a regexp against all.
+			return len(f.Metrics) > 0 && len(f.MatchingMetrics(s)) > 0
 		})
-		mayMask := func(f File) bool {
-			return len(f.MatchingMetrics(t.Series)) > 0 && len(f.MatchingMetrics(matchers)) > 0
-		}
-		if !disjoint && t.appliesTo(m) && (m.err != nil || slices.ContainsFunc(m.Data, mayMask)) {
+	}
+	for _, t := range m.tombstones {
+		if slices.ContainsFunc(t.SelectorsFor(matchers), mayMask) {
 			masking = append(masking, t)
 		}
 	}
@@ -99,9 +190,4 @@ func (m *Manifest) WithoutTombstones() *Manifest {
 	clone := *m
 	clone.tombstones = nil
 	return &clone
-}
-
-// PostdatesTombstone reports whether all of the block's data was ingested after one of its attached tombstones.
-func (m *Manifest) PostdatesTombstone() bool {
-	return slices.ContainsFunc(m.tombstones, func(t *Tombstone) bool { return !t.appliesTo(m) })
 }

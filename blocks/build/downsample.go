@@ -13,18 +13,17 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// Downsample writes a downsampled version of a raw block into dir and returns its manifest. The result has the same
-// sources and deduplication state, and excludes samples outside the valid ranges. previous lists earlier versions at
-// this resolution; if some of a metric's series have expired, they tell whether it is a counter or histogram.
+// Downsample writes a downsampled version of a raw block and returns its manifest. The result has the same
+// sources and deduplication state. previous lists earlier versions at this resolution; if some of a metric's series
+// have expired, they tell whether it is a counter or histogram.
 func Downsample(
-	ctx context.Context, dir string, b Block, res downsample.Resolution, valid downsample.ValidRanges,
-	previous ...*block.Manifest,
+	ctx context.Context, out Output, b Block, res downsample.Resolution, previous ...*block.Manifest,
 ) (*block.Manifest, error) {
 	q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, b.From, b.To-1)
-	m, err := writeDownsampled(ctx, dir, &rawBlockInput{Block: b, querier: q}, &block.Manifest{
-		From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels, Series: b.Series,
-		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels, ValidRanges: valid,
-		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired,
+	m, err := writeDownsampled(ctx, out, &rawBlockInput{Block: b, querier: q}, &block.Manifest{
+		From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels, LabelSets: b.LabelSets,
+		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels,
+		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired, OmittedBytes: b.OmittedBytes,
 	}, previous...)
 	return m, errors.Join(err, q.Close())
 }
@@ -33,6 +32,10 @@ func Downsample(
 type downsampleInput interface {
 	writeTable(ctx context.Context, w *writer) error
 	MetricNames() []string
+	// blocks returns the Parquet blocks that the samples are read from.
+	blocks() []Block
+	// fork returns an input for use by another goroutine.
+	fork() downsampleInput
 	// eachSeries calls f for each series of a metric in ID order. f must not retain the samples. If the metric has
 	// native histograms, eachSeries returns false without calling f.
 	eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error)
@@ -48,32 +51,45 @@ type (
 
 // writeDownsampled writes the block described by m and fills in the rest of m.
 func writeDownsampled(
-	ctx context.Context, dir string, src downsampleInput, m *block.Manifest, previous ...*block.Manifest,
-) (_ *block.Manifest, err error) {
+	ctx context.Context, out Output, src downsampleInput, m *block.Manifest, previous ...*block.Manifest,
+) (*block.Manifest, error) {
 	res, _ := downsample.ByWidth(m.Resolution)
 	if !res.HasDistribution(m.From, m.To) {
 		res.DistributionWidth = 0
 	}
-	m.Version, m.Kinds, m.OutOfRange = block.Version, map[string]block.AggregateKind{}, map[string]int64{}
-	w := &downsampleWriter{
-		writer: newWriter(dir, m, Input{}), src: src, res: res, previous: previous,
-		builder: downsample.Builder{Resolution: res, From: m.From, To: m.To},
-	}
-	defer func() { err = errors.Join(err, w.close()) }()
-	if err := src.writeTable(ctx, w.writer); err != nil {
+	m.Version, m.Kinds = block.Version, map[string]block.AggregateKind{}
+	w := newWriter(out, m, Input{From: m.From, To: m.To, Blocks: src.blocks()})
+	if err := src.writeTable(ctx, w); err != nil {
 		return nil, fmt.Errorf("write series table: %w", err)
 	}
-	return m, w.writeAll(ctx, src.MetricNames(), w.writeMetric)
+	return m, w.writeAll(ctx, src.MetricNames(), func(shard *writer) metricFunc {
+		return (&downsampleWriter{
+			writer: shard, src: src.fork(), res: res, previous: previous,
+			builder: downsample.Builder{Resolution: res, From: m.From, To: m.To},
+		}).writeMetric
+	})
 }
 
 type rawBlockInput struct {
 	Block
 	querier *scan.Querier
 	samples downsample.Samples // Reused for each series.
+
+	skip      int // Number of series to skip after each one that is read.
+	numSeries int // Of the current metric, including the skipped ones.
+}
+
+func (b *rawBlockInput) blocks() []Block { return []Block{b.Block} }
+
+func (b *rawBlockInput) fork() downsampleInput {
+	return &rawBlockInput{Block: b.Block, querier: b.querier.Clone(), skip: b.skip}
 }
 
 // writeTable copies the raw block's series table, so that row numbers stay valid.
 func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
+	if len(b.Data) == 0 {
+		return w.encodeTable(nil, nil, nil)
+	}
 	table := b.SeriesTable
 	src := io.NewSectionReader(b.Reader.Open(ctx, b.Tenant, table), 0, table.Bytes)
 	return w.writeTableFile(
@@ -83,14 +99,12 @@ func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
 }
 
 func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error) {
-	if err := b.querier.Close(); err != nil { // Release the previous metric.
-		return false, err
-	}
 	selected, err := b.querier.SelectMetric(ctx, metric)
 	if err != nil || selected.HasHistograms() {
 		return false, err
 	}
-	for i := range selected.Len() {
+	b.numSeries = selected.Len()
+	for i := 0; i < selected.Len(); i += 1 + b.skip {
 		id, row := selected.At(i)
 		if err := selected.Samples(i, &b.samples); err != nil {
 			return false, err
@@ -108,7 +122,8 @@ func (b *rawBlockInput) eachHistogram(ctx context.Context, metric string, f poin
 		return err
 	}
 	var points []downsample.Point
-	for i := range selected.Len() {
+	b.numSeries = selected.Len()
+	for i := 0; i < selected.Len(); i += 1 + b.skip {
 		id, row := selected.At(i)
 		points, err = downsample.AppendPoints(points[:0], selected.Chunk(i).Chunk.Iterator(nil), b.From, b.To-1)
 		if err == nil {
@@ -133,35 +148,30 @@ type downsampleWriter struct {
 // writeMetric reads a metric twice: first to find out how it behaves, then to downsample it.
 func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error {
 	var profile downsample.Profile
-	valid := w.manifest.ValidRanges.ForMetric(metric)
 	onlyFloats, err := w.src.eachSeries(ctx, metric, func(_ encoding.ID, _ uint32, s *downsample.Samples) error {
-		profile.Add(s, valid)
+		profile.Add(s)
 		return nil
 	})
 	if err != nil {
 		return err
 	}
 	// If some series have expired, the remaining ones may misrepresent the metric's kind.
-	partial := len(w.manifest.Missing(block.MetricSelector(metric))) > 0
+	someExpired := len(w.manifest.Missing(block.MetricSelector(metric))) > 0
 	hadKind := func(kind block.AggregateKind) bool {
 		return slices.ContainsFunc(w.previous, func(old *block.Manifest) bool { return old.Kind(metric) == kind })
 	}
-	if !onlyFloats || partial && hadKind(block.KindHistogram) {
+	if !onlyFloats || someExpired && hadKind(block.KindHistogram) {
 		return w.writeHistograms(ctx, metric)
 	}
-	if profile.RangeTooNarrow() {
-		w.manifest.UnboundedMetrics = append(w.manifest.UnboundedMetrics, metric)
-		valid = valid.WithoutBounds()
-	}
 	w.builder.DistributionWidth = w.res.DistributionWidth
-	if w.res.DistributionWidth > 0 && profile.IsCounter() && (!partial || hadKind(block.KindCounter)) {
+	if w.res.DistributionWidth > 0 && profile.IsCounter() && (!someExpired || hadKind(block.KindCounter)) {
 		w.builder.DistributionWidth, w.manifest.Kinds[metric] = 0, block.KindCounter
 	}
 	w.isGauge = profile.IsGauge()
 	sections := sectionWriter{w: w.writer, metric: metric}
 	_, err = w.src.eachSeries(ctx, metric, func(id encoding.ID, row uint32, s *downsample.Samples) error {
 		profile.NormalizeScale(s)
-		return w.writeSeries(&sections, id, row, s, valid)
+		return w.writeSeries(&sections, id, row, s)
 	})
 	return errors.Join(err, sections.end())
 }
@@ -180,20 +190,15 @@ func (w *downsampleWriter) writeHistograms(ctx context.Context, metric string) e
 }
 
 func (w *downsampleWriter) writeSeries(
-	sections *sectionWriter, id encoding.ID, row uint32, s *downsample.Samples, valid downsample.ValidRange,
+	sections *sectionWriter, id encoding.ID, row uint32, s *downsample.Samples,
 ) error {
-	if !w.builder.Build(s, valid) { // A decimal sum might overflow.
+	if !w.builder.Build(s) { // A decimal sum might overflow.
 		downsample.ToFloats(s.Values, s.Scale)
 		s.Scale = encoding.FloatScale
-		w.builder.Build(s, valid)
+		w.builder.Build(s)
 	}
 	w.manifest.Samples += int64(len(s.Values))
 	b := &w.builder
-	for _, n := range b.Aggregates.Columns[encoding.OutOfRange] {
-		if n > 0 {
-			w.manifest.OutOfRange[sections.metric] += n
-		}
-	}
 	if b.Distribution.Rounded {
 		w.manifest.Kinds[sections.metric] = block.KindRounded
 	}
@@ -203,6 +208,6 @@ func (w *downsampleWriter) writeSeries(
 		sections.writeRows(aggKind, id, row, b.Aggregates.Project(aggKind.Columns())...),
 		sections.writeRows(encoding.Kind{Scale: s.Scale}, id, row, b.Boundary.Times, b.Boundary.Values),
 		sections.writeRows(encoding.Kind{Scale: s.Scale, RowType: encoding.DistributionRows}, id, row,
-			b.Distribution.Ends, b.Distribution.Values, b.Distribution.Counts, b.Distribution.Intervals),
+			b.Distribution.Columns()...),
 	)
 }

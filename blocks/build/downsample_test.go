@@ -74,10 +74,10 @@ func BenchmarkDownsample(b *testing.B) {
 				b.ReportMetric(float64(out.Bytes())/float64(m.Bytes()), "size/raw")
 			})
 		}
-		measure("raw", func() (*block.Manifest, error) { return Write(b.Context(), dir, in) })
+		measure("raw", func() (*block.Manifest, error) { return Write(b.Context(), Output{Dir: dir}, in) })
 		for _, res := range downsample.Resolutions {
 			measure(res.Name, func() (*block.Manifest, error) {
-				return Downsample(b.Context(), dir, Block{m, newDirReader(dir), "t"}, res, downsample.DefaultValidRanges())
+				return Downsample(b.Context(), Output{Dir: dir}, Block{m, newDirReader(dir), "t"}, res)
 			})
 		}
 	}

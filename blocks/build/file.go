@@ -14,6 +14,7 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
@@ -24,17 +25,17 @@ import (
 type sectionWriter struct {
 	w      *writer
 	metric string
-	scale  int
 	open   map[encoding.Kind]*file
+	last   encoding.ID // The series written last.
 }
 
-// writeSamples writes the series that writer.merge has buffered.
-func (s *sectionWriter) writeSamples(id encoding.ID) error {
+// writeSamples writes the series that writer.merge has buffered at the given scale.
+func (s *sectionWriter) writeSamples(id encoding.ID, scale int) error {
 	row := s.w.tableRows[id]
 	for _, group := range []struct {
-		buf   *samples
+		buf   *columns
 		scale int
-	}{{&s.w.decimals, s.scale}, {&s.w.floats, encoding.FloatScale}} {
+	}{{&s.w.decimals, scale}, {&s.w.floats, encoding.FloatScale}} {
 		kind := encoding.Kind{Scale: group.scale, HasStarts: group.buf.hasStarts}
 		if err := s.writeRows(kind, id, row, group.buf.times, group.buf.values, group.buf.starts); err != nil {
 			return err
@@ -42,7 +43,7 @@ func (s *sectionWriter) writeSamples(id encoding.ID) error {
 		s.w.manifest.Samples += int64(len(group.buf.times))
 	}
 	for _, c := range s.w.histograms {
-		f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale})
+		f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale}, id)
 		if err == nil {
 			data := append([]byte{byte(c.Chunk.Encoding())}, c.Chunk.Bytes()...)
 			err = f.encoder.WriteChunk(id, row, c.MinTime, c.MaxTime, data)
@@ -67,7 +68,7 @@ func (s *sectionWriter) writePoints(id encoding.ID, row uint32, points []downsam
 	if err != nil {
 		return err
 	}
-	f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale})
+	f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale}, id)
 	if err != nil {
 		return err
 	}
@@ -78,15 +79,18 @@ func (s *sectionWriter) writeRows(kind encoding.Kind, id encoding.ID, row uint32
 	if len(columns[0]) == 0 {
 		return nil
 	}
-	f, err := s.file(kind)
+	f, err := s.file(kind, id)
 	if err != nil {
 		return err
 	}
 	return f.encoder.Write(id, row, columns...)
 }
 
-// file returns the open file of a kind, starting the metric's section on first use.
-func (s *sectionWriter) file(kind encoding.Kind) (*file, error) {
+// file returns the open file of a kind for rows of the given series, starting the metric's section on first use.
+func (s *sectionWriter) file(kind encoding.Kind, id encoding.ID) (*file, error) {
+	if len(s.open) == 0 || id != s.last { // Series arrive in order.
+		s.w.manifest.Series, s.last = s.w.manifest.Series+1, id
+	}
 	if f := s.open[kind]; f != nil {
 		return f, nil
 	}
@@ -130,7 +134,7 @@ type file struct {
 }
 
 func (w *writer) create() (*file, error) {
-	f, err := os.CreateTemp(w.dir, "writing-*")
+	f, err := os.CreateTemp(w.out.Dir, "writing-*")
 	if err != nil {
 		return nil, err
 	}
@@ -152,7 +156,7 @@ func (w *writer) writeTableFile(write func(io.Writer) error, verify verifyFunc) 
 	if err := write(f); err != nil {
 		return err
 	}
-	if w.manifest.SeriesTable, err = w.commit(f, verify); err != nil {
+	if w.manifest.SeriesTable, err = w.commit(f, w.fileDir(block.SeriesTable, ""), verify); err != nil {
 		return err
 	}
 	return w.notify(w.manifest.SeriesTable)
@@ -165,6 +169,10 @@ func (w *writer) kinds() []encoding.Kind {
 	})
 }
 
+// longTermEffortBytes is the part of each file of a daily or monthly raw block that gets the strongest compression. It
+// covers the files of small tenants, which have the most overhead per sample, and adds little work for large ones.
+const longTermEffortBytes = 1 << 20
+
 func (w *writer) file(kind encoding.Kind) (*file, error) {
 	if f := w.files[kind]; f != nil {
 		return f, nil
@@ -173,10 +181,9 @@ func (w *writer) file(kind encoding.Kind) (*file, error) {
 	if err != nil {
 		return nil, err
 	}
-	if w.manifest.Resolution > 0 {
-		f.encoder = encoding.NewDownsampledWriter(f, kind)
-	} else {
-		f.encoder = encoding.NewWriter(f, kind)
+	f.encoder = encoding.NewWriter(f, kind)
+	if m := w.manifest; m.Resolution == 0 && m.To-m.From >= (24*time.Hour).Milliseconds() {
+		f.encoder.EffortBytes = longTermEffortBytes
 	}
 	if len(w.manifest.Days) > 0 {
 		f.encoder.MaxRowGroupRows = monthlyRowGroupRows
@@ -194,7 +201,7 @@ func (w *writer) finish(kind encoding.Kind) error {
 		return err
 	}
 	footer := int64(0)
-	desc, err := w.commit(f, func(r io.ReaderAt, size int64) error {
+	desc, err := w.commit(f, w.fileDir(w.table(kind), kind.TypeName()), func(r io.ReaderAt, size int64) error {
 		written, err := encoding.Open(r, size)
 		if err != nil {
 			return err
@@ -224,11 +231,22 @@ func (w *writer) rowType(kind encoding.Kind) string {
 	return block.BoundaryRows
 }
 
+func (w *writer) table(kind encoding.Kind) string {
+	if kind.Scale == encoding.ChunkScale {
+		return block.HistogramRows
+	}
+	return cmp.Or(w.rowType(kind), block.SamplesTable)
+}
+
+func (w *writer) fileDir(table, typeName string) string {
+	return w.manifest.FileDir(table, typeName, union(w.in.KeepReplicaLabels, w.in.TenantReplicaLabels))
+}
+
 func (w *writer) notify(desc block.File) error {
-	if w.in.onFile == nil {
+	if w.out.OnFile == nil {
 		return nil
 	}
-	return w.in.onFile(desc)
+	return w.out.OnFile(desc)
 }
 
 // fileName derives a name from the content hash and the block's inputs. Including the inputs keeps different blocks
@@ -236,17 +254,17 @@ func (w *writer) notify(desc block.File) error {
 func (w *writer) fileName(hash []byte) string {
 	inputs := fmt.Append(nil, w.in.ReplicaLabels, w.manifest.Resolution, w.manifest.Revision)
 	for _, d := range w.manifest.SplitDays() {
-		inputs = fmt.Append(inputs, d.Sources, d.Expired)
+		inputs = fmt.Append(inputs, d.From, d.To, d.Sources, d.Expired, d.OmittedBytes)
 	}
 	inputHash := sha256.Sum256(inputs)
-	return path.Join(w.manifest.Dir(), hex.EncodeToString(hash[:16])+"."+hex.EncodeToString(inputHash[:4])+".parquet")
+	return hex.EncodeToString(hash[:16]) + "." + hex.EncodeToString(inputHash[:4]) + ".parquet"
 }
 
 // verifyFunc reads a file back and checks its contents.
 type verifyFunc func(r io.ReaderAt, size int64) error
 
-// commit flushes f, verifies it and moves it to its final name.
-func (w *writer) commit(f *file, verify verifyFunc) (desc block.File, err error) {
+// commit flushes f, verifies it and moves it to its final name. dir is its directory in the bucket.
+func (w *writer) commit(f *file, dir string, verify verifyFunc) (desc block.File, err error) {
 	if err := f.out.Flush(); err != nil {
 		return desc, err
 	}
@@ -254,12 +272,12 @@ func (w *writer) commit(f *file, verify verifyFunc) (desc block.File, err error)
 	if err != nil {
 		return desc, err
 	}
-	desc = block.File{Name: w.fileName(f.hash.Sum(nil)), Bytes: info.Size()}
+	desc = block.File{Name: path.Join(dir, w.fileName(f.hash.Sum(nil))), Bytes: info.Size()}
 	if err := verify(f.tmp, desc.Bytes); err != nil {
 		return desc, fmt.Errorf("verify %s: %w", desc.Name, err)
 	}
 	if desc.MetadataChecksum, err = encoding.MetadataChecksum(f.tmp, desc.Bytes); err != nil {
 		return desc, fmt.Errorf("verify %s: %w", desc.Name, err)
 	}
-	return desc, os.Rename(f.tmp.Name(), filepath.Join(w.dir, path.Base(desc.Name)))
+	return desc, os.Rename(f.tmp.Name(), filepath.Join(w.out.Dir, path.Base(desc.Name)))
 }

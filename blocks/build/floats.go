@@ -21,20 +21,23 @@ type FloatSource interface {
 	EachSeries(metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) error
 }
 
-// DownsampleFloats is like Downsample, but reads from src and applies the default valid ranges. Benchmarks use it to
-// generate years of data without writing raw blocks.
+// DownsampleFloats is like Downsample, but reads from src. Benchmarks use it to generate years of data without writing
+// raw blocks.
 func DownsampleFloats(
 	ctx context.Context, dir string, tr block.TimeRange, source ulid.ULID, src FloatSource, res downsample.Resolution,
 ) (*block.Manifest, error) {
-	return writeDownsampled(ctx, dir, floatInput{src}, &block.Manifest{
+	return writeDownsampled(ctx, Output{Dir: dir}, floatInput{src}, &block.Manifest{
 		From: tr.From, To: tr.To, Resolution: res.Width, Sources: []ulid.ULID{source},
-		ValidRanges: downsample.DefaultValidRanges(),
 	})
 }
 
 type floatInput struct{ src FloatSource }
 
 func (in floatInput) MetricNames() []string { return in.src.Metrics() }
+
+func (floatInput) blocks() []Block { return nil }
+
+func (in floatInput) fork() downsampleInput { return in }
 
 func (in floatInput) eachSeries(_ context.Context, metric string, f samplesFunc) (bool, error) {
 	return true, in.src.EachSeries(metric, f)

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/index"
 
+	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 )
 
@@ -25,6 +26,10 @@ type inputReader interface {
 	labels(ref uint64) (labels.Labels, error)
 	// metrics returns all metric names, including "" if there are unnamed series. eachLabelSet must be called first.
 	metrics(ctx context.Context) ([]string, error)
+	// prepare must be called after the output's series table is written, and before the methods below.
+	prepare(ctx context.Context, makeKey keyFunc) error
+	// fork returns a reader for another goroutine to select metrics with. It need not be closed.
+	fork() inputReader
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
 	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
 	// chunks returns the chunks that overlap [from, to] for a reference from selectMetric. Meta.Ref is repurposed as a
@@ -60,6 +65,12 @@ func newTSDBReader(b tsdb.BlockReader) (inputReader, error) {
 }
 
 func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b.chunkReader.Close()) }
+
+func (*tsdbReader) prepare(context.Context, keyFunc) error { return nil }
+
+func (b *tsdbReader) fork() inputReader {
+	return &tsdbReader{indexReader: b.indexReader, chunkReader: b.chunkReader}
+}
 
 func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
 	name, value := index.AllPostingsKey()
@@ -140,8 +151,8 @@ type parquetReader struct {
 	Block
 	querier *scan.Querier
 
-	keys        []seriesKey     // Indexed by series table row.
-	labelSets   *scan.LabelSets // Held only while the output's series table is written.
+	keys        []seriesKey         // Indexed by series table row.
+	labelSets   *encoding.LabelSets // Held only while the output's series table is written.
 	builder     labels.ScratchBuilder
 	builderUses int                // builder retains every string, so it is replaced after many uses.
 	selected    *scan.MetricSeries // Series of the current metric.
@@ -157,7 +168,7 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 	if err != nil {
 		return err
 	}
-	sets, err := t.LabelSets(ctx)
+	sets, err := t.UncachedLabelSets(ctx)
 	if err != nil {
 		return err
 	}
@@ -167,7 +178,7 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 			return err
 		}
 	}
-	p.labelSets, p.keys = &sets, make([]seriesKey, len(t.IDs))
+	p.labelSets, p.keys = sets, make([]seriesKey, len(t.IDs))
 	for row := range p.keys {
 		if used == nil || used[row] {
 			ls, _ := p.labels(uint64(row))
@@ -187,19 +198,19 @@ func (p *parquetReader) labels(ref uint64) (labels.Labels, error) {
 
 func (p *parquetReader) metrics(context.Context) ([]string, error) { return p.MetricNames(), nil }
 
-func (p *parquetReader) selectMetric(
-	ctx context.Context, name string, makeKey keyFunc, f func(uint64, seriesKey),
-) error {
+func (p *parquetReader) prepare(ctx context.Context, makeKey keyFunc) (err error) {
 	if p.keys == nil { // The block lies outside the output's time range, so eachLabelSet skipped it.
-		err := p.eachLabelSet(ctx, p.From, p.To, func(_ uint64, ls labels.Labels) seriesKey { return makeKey(ls) })
-		if err != nil {
-			return err
-		}
+		err = p.eachLabelSet(ctx, p.From, p.To, func(_ uint64, ls labels.Labels) seriesKey { return makeKey(ls) })
 	}
-	p.labelSets = nil // Free the label columns.
-	if err := p.querier.Close(); err != nil {
-		return err
-	}
+	p.labelSets = nil // Free the labels.
+	return err
+}
+
+func (p *parquetReader) fork() inputReader {
+	return &parquetReader{Block: p.Block, querier: p.querier.Clone(), keys: p.keys}
+}
+
+func (p *parquetReader) selectMetric(ctx context.Context, name string, _ keyFunc, f func(uint64, seriesKey)) error {
 	var err error
 	if p.selected, err = p.querier.SelectMetric(ctx, name); err != nil {
 		return err

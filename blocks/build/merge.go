@@ -14,9 +14,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
 // inputSeries identifies a series in one input block.
@@ -35,12 +35,13 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 	if err != nil {
 		return err
 	}
-	sections := sectionWriter{w: w, metric: metric, scale: scale}
+	sections := sectionWriter{w: w, metric: metric}
 	for copies := range runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
-		if err := w.merge(metric, copies, scale, math.MaxInt); err != nil {
+		seriesScale, err := w.mergeAtBestScale(metric, copies, scale)
+		if err != nil {
 			return err
 		}
-		if err := errors.Join(sections.writeSamples(copies[0].id), ctx.Err()); err != nil {
+		if err := errors.Join(sections.writeSamples(copies[0].id, seriesScale), ctx.Err()); err != nil {
 			return err
 		}
 	}
@@ -97,6 +98,29 @@ func (w *writer) detectScale(metric string, inputs []inputSeries) (int, error) {
 	return encoding.DetectScale(values), nil
 }
 
+// mergeAtBestScale buffers a series like merge and returns its scale. That is the metric's scale, so that a query reads
+// few files, unless too many values do not fit: the series may have been idle when the metric's scale was chosen.
+func (w *writer) mergeAtBestScale(metric string, copies []inputSeries, scale int) (int, error) {
+	const minOutliers, maxSamples = 64, 512
+	err := w.merge(metric, copies, scale, math.MaxInt)
+	n := len(w.decimals.values) + len(w.floats.values)
+	if err != nil || scale == encoding.FloatScale || len(w.floats.values) < max(minOutliers, n/encoding.OutlierRatio) {
+		return scale, err
+	}
+	values := make([]float64, 0, maxSamples)
+	for i := 0; i < n; i += 1 + n/maxSamples {
+		if k := i - len(w.decimals.values); k < 0 {
+			values = append(values, encoding.Float(w.decimals.values[i], scale))
+		} else {
+			values = append(values, encoding.Float(w.floats.values[k], encoding.FloatScale))
+		}
+	}
+	if own := encoding.DetectScale(values); own != scale {
+		return own, w.merge(metric, copies, own, math.MaxInt)
+	}
+	return scale, nil
+}
+
 // merge combines the copies of one series, one per input and HA replica, and buffers up to limit samples in w.decimals,
 // w.floats and w.histograms. copies must be sorted by HA replica.
 func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) error {
@@ -107,13 +131,6 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	hasHAReplicas := copies[0].haReplica != copies[len(copies)-1].haReplica
 	if hasHAReplicas {
 		from, to = dedup.ReadRange(from, to, w.in.Now)
-	} else if limit == math.MaxInt {
-		if ok, err := w.concat(copies); ok || err != nil {
-			for i, p := range w.joined.Points {
-				w.add(p.T, p.F, w.joined.StartAt(i), scale)
-			}
-			return err
-		}
 	}
 	haReplicas := make([]dedup.Replica, 0, 2)
 	for run := range runs(copies, func(s inputSeries) int32 { return s.haReplica }) {
@@ -128,15 +145,24 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 		merged := replicas.MergeWeighted(labels.EmptyLabels(), chunkLists, from, to)
 		haReplicas = append(haReplicas, dedup.Replica{ID: w.haReplicas[run[0].haReplica], Samples: merged})
 	}
-	iterate := func(it chunkenc.Iterator) chunkenc.Iterator {
-		if !hasHAReplicas {
-			return haReplicas[0].Samples.Iterator(it)
-		}
-		return dedup.Iterate(it, dedup.Series{
-			Replicas: haReplicas, From: w.in.From, To: w.in.To - 1, Now: w.in.Now, Up: metric == "up",
-		})
+	merged := haReplicas[0].Samples
+	if hasHAReplicas {
+		merged = dedup.Series{Replicas: haReplicas, From: w.in.From, To: w.in.To - 1, Now: w.in.Now, Up: metric == "up"}
 	}
-	w.iterator = iterate(w.iterator)
+	if samples.HasHistograms(merged) {
+		return w.addMixed(merged, scale, limit)
+	}
+	w.merged.Truncate(0)
+	err := samples.Append(&w.merged, merged, from, to, limit)
+	for i, t := range w.merged.Times[:min(limit, w.merged.Len())] {
+		w.add(t, w.merged.At(i), w.merged.StartAt(i), scale)
+	}
+	return err
+}
+
+// addMixed buffers up to limit samples of a series that may have native histograms.
+func (w *writer) addMixed(merged chunkenc.Iterable, scale, limit int) error {
+	w.iterator = merged.Iterator(w.iterator)
 	hasHistograms := false
 	for ; limit > 0; limit-- {
 		switch w.iterator.Next() {
@@ -144,7 +170,7 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 			if err := w.iterator.Err(); err != nil || !hasHistograms {
 				return err
 			}
-			return w.encodeHistograms(onlyHistograms{iterate(nil)})
+			return w.encodeHistograms(onlyHistograms{merged.Iterator(nil)})
 		case chunkenc.ValFloat:
 			t, v := w.iterator.At()
 			w.add(t, v, w.iterator.AtST(), scale)
@@ -163,49 +189,6 @@ func (w *writer) add(t int64, v float64, start int64, scale int) {
 		}
 	}
 	w.floats.add(t, int64(math.Float64bits(v)), start)
-}
-
-// concat is the fast path of merge, for floats from Parquet blocks. It concatenates the copies into w.joined. It
-// returns false unless each copy starts after the previous one or repeats it exactly, as ingester replicas usually do.
-func (w *writer) concat(copies []inputSeries) (ok bool, err error) {
-	w.joined.Reset()
-	last := 0 // Start of the previous copy in w.joined.
-	for _, s := range copies {
-		r, ok := w.inputs[s.input].(*parquetReader)
-		if !ok {
-			return false, nil
-		}
-		if r.From >= w.in.To || r.To <= w.in.From {
-			continue // Adjacent block, needed only for deduplication.
-		}
-		hasHistograms, err := r.selected.Floats(int(s.ref), &w.scratch)
-		if hasHistograms || err != nil {
-			return false, err
-		}
-		switch n := len(w.joined.Points); {
-		case len(w.scratch.Points) == 0:
-		case n == 0 || w.joined.Points[n-1].T < w.scratch.Points[0].T:
-			last = n
-			w.joined.Add(w.scratch.Points, w.scratch.Starts)
-		case !endsWith(&w.joined, &w.scratch, last):
-			return false, nil
-		}
-	}
-	return true, nil
-}
-
-// endsWith reports whether the samples of s, starting at index from, are bit-identical to those of o.
-func endsWith(s, o *scan.FloatIterator, from int) bool {
-	if len(s.Points)-from != len(o.Points) {
-		return false
-	}
-	for i, p := range o.Points {
-		q := s.Points[from+i]
-		if p.T != q.T || math.Float64bits(p.F) != math.Float64bits(q.F) || o.StartAt(i) != s.StartAt(from+i) {
-			return false
-		}
-	}
-	return true
 }
 
 type onlyHistograms struct{ chunkenc.Iterator }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 
@@ -15,10 +14,13 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// RewriteDownsampled rewrites one day of downsampled data into dir, dropping expired and deleted data. After backfill,
-// several versions of the day may be given (see backfill.go). The first must be built from the raw samples that still
-// exist; the others supply data whose raw samples have expired.
-func RewriteDownsampled(ctx context.Context, dir string, blocks ...Block) (*block.Manifest, error) {
+// RewriteDownsampled rewrites one day of downsampled data, dropping expired and deleted data. After backfill, several
+// versions of the day may be given. The first must be built from the raw samples that still exist; the others supply
+// the series whose raw samples have expired.
+//
+// Each series is copied whole from the first version that has it. Aggregates of the same series and day are never
+// merged, because they do not reveal which samples they have in common.
+func RewriteDownsampled(ctx context.Context, out Output, blocks ...Block) (*block.Manifest, error) {
 	m := mergeManifests(blocks)
 	if len(blocks) > 1 {
 		m.PartiallyExpired = nil
@@ -32,7 +34,7 @@ func RewriteDownsampled(ctx context.Context, dir string, blocks ...Block) (*bloc
 		in.ReplicaLabels = union(in.ReplicaLabels, b.SingleReplicaLabels)
 	}
 	in.ReplicaLabels = droppableLabels(in.ReplicaLabels, blocks)
-	return m, rewrite(ctx, dir, m, in)
+	return m, rewrite(ctx, out, m, in)
 }
 
 // droppableLabels returns the HA replica labels that distinguish no series within any of the blocks. The others must
@@ -49,9 +51,9 @@ const (
 	monthlyRowGroupRows = 12 << 20
 )
 
-// WriteMonth combines downsampled daily blocks into a monthly block in dir, dropping expired and deleted data. The
+// WriteMonth combines downsampled daily blocks into a monthly block, dropping expired and deleted data. The
 // blocks must be sorted, lie in one month and share a Reader. Either all or none of them must be deduplicated.
-func WriteMonth(ctx context.Context, dir string, blocks []Block) (*block.Manifest, error) {
+func WriteMonth(ctx context.Context, out Output, blocks []Block) (*block.Manifest, error) {
 	month := block.MonthRange(blocks[0].From)
 	m := &block.Manifest{
 		Version: block.Version, From: month.From, To: month.To,
@@ -72,7 +74,13 @@ func WriteMonth(ctx context.Context, dir string, blocks []Block) (*block.Manifes
 	for _, b := range block.JoinAll(manifests) {
 		in.Blocks = append(in.Blocks, Block{b, blocks[0].Reader, blocks[0].Tenant})
 	}
-	return m, rewrite(ctx, dir, m, in)
+	err := rewrite(ctx, out, m, in)
+	for i, b := range blocks {
+		if b.Partial() {
+			m.Days[i].Omitted = slices.DeleteFunc(m.MetricNames(), b.HasMetric)
+		}
+	}
+	return m, err
 }
 
 // kindOverrides returns the aggregate kinds in which a day differs from its month.
@@ -92,11 +100,9 @@ func kindOverrides(month, day map[string]block.AggregateKind) map[string]block.A
 func mergeManifests(blocks []Block) *block.Manifest {
 	first := blocks[0]
 	m := &block.Manifest{
-		From: first.From, To: first.To, ValidRanges: first.ValidRanges,
-		Kinds: map[string]block.AggregateKind{}, OutOfRange: map[string]int64{},
+		From: first.From, To: first.To, OmittedBytes: first.OmittedBytes, Kinds: map[string]block.AggregateKind{},
 	}
-	// Take every version's sources, even IDs of tombstones that no longer exist, so that the result supersedes them
-	// all.
+	// Take every version's sources, even IDs of completed tombstones, so that the result supersedes them all.
 	for _, b := range blocks {
 		m.Sources = append(m.Sources, b.Sources...)
 	}
@@ -107,8 +113,6 @@ func mergeManifests(blocks []Block) *block.Manifest {
 				m.Kinds[metric] = kind
 			}
 		}
-		maps.Copy(m.OutOfRange, b.OutOfRange)
-		m.UnboundedMetrics = union(m.UnboundedMetrics, b.UnboundedMetrics)
 	}
 	return m
 }
@@ -118,21 +122,18 @@ func union(a, b []string) []string {
 }
 
 // rewrite copies the input rows into new files and fills in the rest of m.
-func rewrite(ctx context.Context, dir string, m *block.Manifest, in Input) (err error) {
+func rewrite(ctx context.Context, out Output, m *block.Manifest, in Input) (err error) {
 	in.From, in.To = m.From, m.To
-	w := &rewriter{writer: newWriter(dir, m, in)}
+	w := newWriter(out, m, in)
 	defer func() { err = errors.Join(err, w.close()) }()
 	metrics, err := w.begin(ctx)
 	if err != nil {
 		return err
 	}
-	for _, r := range w.inputs {
-		r.(*parquetReader).labelSets = nil // Free the label columns.
-	}
-	return w.writeAll(ctx, metrics, w.writeMetric)
+	return w.writeAll(ctx, metrics, func(shard *writer) metricFunc { return (&rewriter{writer: shard}).writeMetric })
 }
 
-// rewriter copies the rows of downsampled blocks without aggregating them again.
+// rewriter copies the rows of blocks without merging or aggregating them again.
 type rewriter struct {
 	*writer
 	buffers []*rowBuffer // Rows of the current series, one buffer per kind.
@@ -150,6 +151,8 @@ type inputRange struct {
 	source *scan.Source
 	cursor *scan.Cursor
 }
+
+func (r inputRange) hasHistograms() bool { return r.source.Scale == encoding.ChunkScale }
 
 func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	var ranges []inputRange
@@ -172,10 +175,11 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	slices.SortFunc(ranges, func(a, b inputRange) int {
 		return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.input, b.input), cmp.Compare(a.Source, b.Source))
 	})
-	if len(w.manifest.Days) == 0 && len(w.in.Blocks) > 1 {
-		var err error
-		if ranges, err = w.dropSupersededRows(ctx, metric, ranges); err != nil {
-			return err
+	if len(w.manifest.Days) == 0 {
+		ranges = firstVersions(ranges)
+		if slices.ContainsFunc(ranges, func(r inputRange) bool { return r.hasHistograms() != ranges[0].hasHistograms() }) {
+			return errors.New("cannot downsample backfill for a metric with both floats and native histograms; " +
+				"the backfilled samples stay in raw blocks")
 		}
 	}
 	sections := sectionWriter{w: w.writer, metric: metric}
@@ -187,22 +191,30 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	return errors.Join(sections.end(), ctx.Err())
 }
 
-func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) (err error) {
-	id := ranges[0].ID
-	fromOtherInput := func(r inputRange) bool { return r.input != ranges[0].input }
-	if len(w.manifest.Days) == 0 && slices.ContainsFunc(ranges, fromOtherInput) {
-		err = w.mergeVersions(sections, ranges)
-	} else {
-		err = w.copyRows(sections, ranges)
+// firstVersions keeps only the ranges of each series' first input. ranges must be sorted by series and input.
+func firstVersions(ranges []inputRange) (kept []inputRange) {
+	for run := range runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
+		for _, r := range run {
+			if r.input == run[0].input {
+				kept = append(kept, r)
+			}
+		}
 	}
-	if err != nil {
+	return kept
+}
+
+func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) error {
+	id := ranges[0].ID
+	if err := w.copyRows(sections, ranges); err != nil {
 		return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
 	}
 	for _, buf := range w.buffers {
 		if err := sections.writeRows(buf.kind, id, w.tableRows[id], buf.columns...); err != nil {
 			return err
 		}
-		if buf.kind.RowType == encoding.AggregateRows {
+		if w.manifest.Resolution == 0 {
+			w.manifest.Samples += int64(len(buf.columns[0]))
+		} else if buf.kind.RowType == encoding.AggregateRows {
 			for _, n := range buf.counts() {
 				w.manifest.Samples += n
 			}
@@ -218,10 +230,13 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) (er
 func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err error) {
 	for _, r := range ranges {
 		var points []downsample.Point
-		if r.hasHistograms() {
-			points, err = r.cursor.Histograms(*r.RowRange, nil)
-		} else {
+		switch {
+		case !r.hasHistograms():
 			err = r.cursor.Rows(*r.RowRange, w.buffer(r.source.Kind).columns)
+		case w.manifest.Resolution == 0:
+			err = w.copyChunks(sections, r)
+		default:
+			points, err = r.cursor.Histograms(*r.RowRange, nil)
 		}
 		if err == nil {
 			err = sections.writePoints(r.ID, w.tableRows[r.ID], points)

@@ -30,16 +30,16 @@ func (s Shipper) Upload(
 	in := Input{
 		TSDBBlocks: []tsdb.BlockReader{b}, Sources: meta.Compaction.Sources,
 		KeepReplicaLabels: s.KeepReplicaLabels, targetFileSize: s.TargetFileSize,
-		onFile: func(f block.File) error {
-			if err := catalog.UploadFile(ctx, bkt, tenant, dir, f); err != nil {
-				return err
-			}
-			return os.Remove(filepath.Join(dir, path.Base(f.Name)))
-		},
 	}
+	out := Output{Dir: dir, OnFile: func(f block.File) error {
+		if err := catalog.UploadFile(ctx, bkt, tenant, dir, f); err != nil {
+			return err
+		}
+		return os.Remove(filepath.Join(dir, path.Base(f.Name)))
+	}}
 	for _, tr := range split(s.Ranges, meta) {
 		in.From, in.To = tr.From, tr.To
-		m, err := Write(ctx, dir, in)
+		m, err := Write(ctx, out, in)
 		if err != nil {
 			return written, err
 		}

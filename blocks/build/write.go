@@ -21,7 +21,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/dedup"
-	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
 // Input describes a raw block to write.
@@ -38,14 +38,28 @@ type Input struct {
 	// KeepReplicaLabels are the HA replica labels of a block that is not to be deduplicated. If no two series differ in
 	// them alone, they are recorded as SingleReplicaLabels, which saves writing a deduplicated block later.
 	KeepReplicaLabels []string
-	Now               int64 // Unix milliseconds.
+	// TenantReplicaLabels are the configured HA replica labels, if neither field above holds them. They only affect
+	// the names of the files; see block.Manifest.FileDir.
+	TenantReplicaLabels []string
+	Now                 int64 // Unix milliseconds.
 
-	// onFile, if set, is called for each completed file and may delete it.
-	onFile         func(block.File) error
 	targetFileSize int64 // See Shipper.
 }
 
-// Block is an existing Parquet block used as input.
+// Output says where and how to write a block's files. It does not affect their content.
+type Output struct {
+	// Dir is the existing directory that receives the files.
+	Dir string
+	// Concurrency is the number of goroutines that write the metrics of a large block. The default is 1.
+	Concurrency int
+	// OnFile, if set, is called for each completed file, possibly concurrently. It may delete the file.
+	OnFile func(block.File) error
+
+	shardSamples int64 // Replaces minShardSamples in tests.
+}
+
+// Block is an existing Parquet block used as input. Each of its files is released from Reader once it is no longer
+// needed.
 type Block struct {
 	*block.Manifest
 	Reader *scan.Reader
@@ -54,14 +68,10 @@ type Block struct {
 
 const defaultFileSize = 128 << 20
 
-// Write writes a raw block into the existing directory dir, verifies its files and returns its manifest. It holds all
-// label sets and a few megabytes of samples in memory.
-func Write(ctx context.Context, dir string, in Input) (m *block.Manifest, err error) {
-	defer func() {
-		if p := recover(); p != nil { // TSDB index readers can panic on corrupt input.
-			m, err = nil, series.Errorf(series.Corrupt, "read blocks: %v", p)
-		}
-	}()
+// Write writes a raw block, verifies its files and returns its manifest. It holds all label sets in memory, and for
+// each goroutine the index of one metric and a few megabytes of samples.
+func Write(ctx context.Context, out Output, in Input) (m *block.Manifest, err error) {
+	defer func() { err = errors.Join(err, corruptIfPanicked(recover())) }()
 	m = &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
 	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
@@ -69,19 +79,19 @@ func Write(ctx context.Context, dir string, in Input) (m *block.Manifest, err er
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
 	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
-	w := newWriter(dir, m, in)
+	w := newWriter(out, m, in)
 	defer func() { err = errors.Join(err, w.close()) }()
 	metrics, err := w.begin(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return m, w.writeAll(ctx, metrics, w.writeMetric)
+	return m, w.writeAll(ctx, metrics, func(shard *writer) metricFunc { return shard.writeMetric })
 }
 
-func newWriter(dir string, m *block.Manifest, in Input) *writer {
+func newWriter(out Output, m *block.Manifest, in Input) *writer {
 	in.targetFileSize = cmp.Or(in.targetFileSize, defaultFileSize)
 	return &writer{
-		in: in, dir: dir, manifest: m, hasher: encoding.Hasher{Without: union(in.ReplicaLabels, in.KeepReplicaLabels)},
+		in: in, out: out, manifest: m, hasher: encoding.Hasher{Without: union(in.ReplicaLabels, in.KeepReplicaLabels)},
 		haReplicaIndex: map[string]int32{}, tableRows: map[encoding.ID]uint32{}, files: map[encoding.Kind]*file{},
 	}
 }
@@ -101,24 +111,11 @@ func (w *writer) begin(ctx context.Context) ([]string, error) {
 			return nil, err
 		}
 		metrics = union(metrics, names)
+		if err := r.prepare(ctx, w.key); err != nil {
+			return nil, err
+		}
 	}
 	return metrics, nil
-}
-
-func (w *writer) writeAll(
-	ctx context.Context, metrics []string, write func(ctx context.Context, metric string) error,
-) error {
-	for _, metric := range metrics {
-		if err := write(ctx, metric); err != nil {
-			return fmt.Errorf("write %s: %w", metric, err)
-		}
-	}
-	for _, kind := range w.kinds() {
-		if err := w.finish(kind); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // inherit copies the inputs' retention filters to m and, if addTombstones is set, adds their tombstones to its sources.
@@ -142,10 +139,10 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	m.Sources = slices.Compact(m.Sources)
 }
 
-// writer writes the files of one block into dir and records them in manifest.
+// writer writes the files of one block and records them in manifest.
 type writer struct {
 	in             Input
-	dir            string
+	out            Output
 	manifest       *block.Manifest
 	inputs         []inputReader
 	hasher         encoding.Hasher
@@ -157,24 +154,23 @@ type writer struct {
 	// Buffers reused across series.
 	replicaValues []string
 	iterator      chunkenc.Iterator
-	joined        scan.FloatIterator
-	scratch       scan.FloatIterator
-	decimals      samples
-	floats        samples
+	merged        samples.Floats
+	decimals      columns
+	floats        columns
 	histograms    []chunks.Meta
 }
 
-// samples buffers one series in the representation that encoding.Writer accepts.
-type samples struct {
+// columns buffers one series in the representation that encoding.Writer accepts.
+type columns struct {
 	times, values, starts []int64
 	hasStarts             bool
 }
 
-func (s *samples) clear() {
-	*s = samples{times: s.times[:0], values: s.values[:0], starts: s.starts[:0]}
+func (s *columns) clear() {
+	*s = columns{times: s.times[:0], values: s.values[:0], starts: s.starts[:0]}
 }
 
-func (s *samples) add(t, v, start int64) {
+func (s *columns) add(t, v, start int64) {
 	s.times, s.values, s.starts = append(s.times, t), append(s.values, v), append(s.starts, start)
 	s.hasStarts = s.hasStarts || start != 0
 }
@@ -203,7 +199,13 @@ func (w *writer) close() error {
 	for _, r := range w.inputs {
 		errs = append(errs, r.close())
 	}
-	for _, f := range w.files { // Files remain open only after an error.
+	return errors.Join(errs...)
+}
+
+// closeFiles closes the files that remain open after an error.
+func (w *writer) closeFiles() error {
+	var errs []error
+	for _, f := range w.files {
 		errs = append(errs, f.tmp.Close())
 	}
 	return errors.Join(errs...)
@@ -297,15 +299,18 @@ func (w *writer) writeTable(ctx context.Context) error {
 	})
 }
 
-// encodeTable writes a series table with the given sorted IDs and a column for each label name except __name__.
+// encodeTable writes a series table with the given sorted IDs and the named labels, except __name__.
 func (w *writer) encodeTable(ids []encoding.ID, names map[string]bool, row func(int) (labels.Labels, error)) error {
 	delete(names, model.MetricNameLabel)
-	w.manifest.Labels, w.manifest.Series = slices.Sorted(maps.Keys(names)), len(ids)
+	w.manifest.Labels, w.manifest.LabelSets = slices.Sorted(maps.Keys(names)), len(ids)
 	write := func(dst io.Writer) error { return encoding.WriteTable(dst, ids, w.manifest.Labels, row) }
 	return w.writeTableFile(write, func(r io.ReaderAt, size int64) error {
 		table, err := encoding.OpenTable(r, size)
 		if err == nil && !slices.Equal(table.IDs, ids) {
 			err = errors.New("series IDs differ from those written")
+		}
+		if err == nil {
+			_, err = table.ReadLabelSets(r)
 		}
 		return err
 	})

@@ -77,7 +77,7 @@ func deduplicated(in Input, replicaLabels ...string) Input {
 func mustWrite(t testing.TB, in Input) (*block.Manifest, string) {
 	t.Helper()
 	dir := t.TempDir()
-	m, err := Write(t.Context(), dir, in)
+	m, err := Write(t.Context(), Output{Dir: dir}, in)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -204,8 +204,8 @@ func TestWriteLossless(t *testing.T) {
 		blocks = append(blocks, createTSDBBlock(t, all))
 	}
 	m, dir := mustWrite(t, deduplicated(dayInput(blocks...), "replica"))
-	if m.Series != 30 || m.Samples == 0 {
-		t.Errorf("got %d label sets and %d samples, want 30 label sets and some samples", m.Series, m.Samples)
+	if m.LabelSets != 30 || m.Samples == 0 {
+		t.Errorf("got %d label sets and %d samples, want 30 label sets and some samples", m.LabelSets, m.Samples)
 	}
 	for name, all := range want {
 		got := readBack(t, m, dir, name)
@@ -374,7 +374,7 @@ func TestWriteSingleReplica(t *testing.T) {
 		{series(0, "a", "0"), series(0, "a", "1")}, {series(1, "b", "0")}, {series(2, "a", "0"), series(2, "b", "0")},
 	} {
 		from := from + int64(day)*24*hour
-		m, err := Write(t.Context(), dir, Input{
+		m, err := Write(t.Context(), Output{Dir: dir}, Input{
 			From: from, To: from + 24*hour, Now: from + 48*hour,
 			TSDBBlocks: []tsdb.BlockReader{createTSDBBlock(t, input)}, KeepReplicaLabels: replicaLabels,
 		})
@@ -495,7 +495,7 @@ func BenchmarkWrite(b *testing.B) {
 			b.ResetTimer()
 			for b.Loop() {
 				var err error
-				if m, err = Write(context.Background(), b.TempDir(), in); err != nil {
+				if m, err = Write(context.Background(), Output{Dir: b.TempDir()}, in); err != nil {
 					b.Fatal(err)
 				}
 			}

@@ -32,17 +32,19 @@ func Fetch(ctx context.Context, bkt objstore.BucketReader, tenant, dir string, m
 	group.SetLimit(4)
 	for _, file := range m.Files() {
 		group.Go(func() error {
-			err := fetchFile(groupCtx, bkt, path.Join(block.TenantPrefix(tenant), file.Name), dir, file)
-			if bkt.IsObjNotFoundErr(err) {
-				err = series.Errorf(series.Corrupt, "%w", err)
-			}
-			return err
+			return FetchFile(groupCtx, bkt, path.Join(block.TenantPrefix(tenant), file.Name), file.Bytes, dir)
 		})
 	}
 	return group.Wait()
 }
 
-func fetchFile(ctx context.Context, bkt objstore.BucketReader, object, dir string, file block.File) (err error) {
+// FetchFile is like Fetch for the file with the given object name and size.
+func FetchFile(ctx context.Context, bkt objstore.BucketReader, object string, size int64, dir string) (err error) {
+	defer func() {
+		if bkt.IsObjNotFoundErr(err) {
+			err = series.Errorf(series.Corrupt, "%w", err)
+		}
+	}()
 	r, err := bkt.Get(ctx, object)
 	if err != nil {
 		return fmt.Errorf("read %s: %w", object, err)
@@ -51,7 +53,7 @@ func fetchFile(ctx context.Context, bkt objstore.BucketReader, object, dir strin
 	hash := sha256.New()
 	var dst io.Writer = hash
 	if dir != "" {
-		f, err := os.Create(filepath.Join(dir, path.Base(file.Name)))
+		f, err := os.Create(filepath.Join(dir, path.Base(object)))
 		if err != nil {
 			return err
 		}
@@ -62,10 +64,10 @@ func fetchFile(ctx context.Context, bkt objstore.BucketReader, object, dir strin
 	if err != nil {
 		return fmt.Errorf("read %s: %w", object, err)
 	}
-	if !strings.HasPrefix(path.Base(file.Name), hex.EncodeToString(hash.Sum(nil)[:16])+".") {
+	if !strings.HasPrefix(path.Base(object), hex.EncodeToString(hash.Sum(nil)[:16])+".") {
 		return series.Errorf(series.Corrupt,
 			"file %s is corrupt: its content does not match the hash in its name (read %d of %d bytes)",
-			object, n, file.Bytes)
+			object, n, size)
 	}
 	return nil
 }
@@ -88,12 +90,12 @@ func MissingTSDBBlocks(
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return nil, err
 	}
-	live := Live(blocks)
+	live := Live(block.Overlapping(blocks, bounds.From, bounds.To))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentReads)
 	for i, m := range live {
 		group.Go(func() error {
-			ok, err := filesPresent(groupCtx, bkt, tenant, m)
+			ok, err := FilesPresent(groupCtx, bkt, tenant, m)
 			if !ok {
 				live[i] = nil
 			}
@@ -113,8 +115,8 @@ func MissingTSDBBlocks(
 	return missing, nil
 }
 
-// filesPresent reports whether all of a block's files exist with the expected sizes.
-func filesPresent(ctx context.Context, bkt objstore.BucketReader, tenant string, m *block.Manifest) (bool, error) {
+// FilesPresent reports whether all of a block's files exist with the expected sizes.
+func FilesPresent(ctx context.Context, bkt objstore.BucketReader, tenant string, m *block.Manifest) (bool, error) {
 	if m.Err() != nil {
 		return false, nil
 	}

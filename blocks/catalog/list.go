@@ -5,8 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"path"
+	"slices"
+	"strings"
 
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
@@ -31,18 +34,19 @@ func Tenants(ctx context.Context, bkt objstore.BucketReader) (tenants []string, 
 // maxConcurrentReads limits parallel bucket requests. A year of data has about 750 raw manifests.
 const maxConcurrentReads = 64
 
-// List returns a tenant's raw blocks, sorted by start time and with tombstones attached. Manifests in known are not
-// downloaded again.
+// List returns a tenant's raw blocks, sorted by start time and with tombstones attached. Monthly blocks are split
+// into days. Manifests in known are not downloaded again.
 //
 // On error, List also returns the manifests that it could read. A series.Corrupt error means that the list is
-// nevertheless complete: corrupt manifests appear in it as placeholders with a non-nil Err.
+// nevertheless complete: a missing or corrupt manifest is read from its backup, or else appears as a placeholder with a
+// non-nil Err.
 func List(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
 ) ([]*block.Manifest, error) {
 	return listRange(ctx, bkt, tenant, block.RawDir, known, allTime)
 }
 
-// ListDownsampled is like List for downsampled blocks. Monthly blocks are split into days.
+// ListDownsampled is like List for downsampled blocks.
 func ListDownsampled(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
 ) ([]*block.Manifest, error) {
@@ -51,7 +55,7 @@ func ListDownsampled(
 
 var allTime = block.TimeRange{From: math.MinInt64, To: math.MaxInt64}
 
-// listRange is like List for the manifests in dir whose start day overlaps tr.
+// listRange is like List for the manifests in dir whose day or month overlaps tr.
 func listRange(
 	ctx context.Context, bkt objstore.BucketReader, tenant, dir string, known []*block.Manifest, tr block.TimeRange,
 ) (blocks []*block.Manifest, err error) {
@@ -85,32 +89,27 @@ func listOnce(
 	for _, m := range known {
 		byName[m.Name()] = m.WholeBlock()
 	}
-	var names []string
-	err := bkt.Iter(ctx, dir+"/", func(name string) error {
-		if day, ok := block.ParseStartDay(name); ok && day.Overlaps(tr) {
-			names = append(names, name)
-		}
-		return nil
-	})
+	listed, err := listManifests(ctx, bkt, dir, tr)
 	if err != nil {
-		return known, fmt.Errorf("list %s: %w", dir, err)
+		return known, err
 	}
+	names := slices.Sorted(maps.Keys(listed))
 	manifests, corrupt := make([]*block.Manifest, len(names)), make([]error, len(names))
 	var group errgroup.Group // No shared context: one failure must not cancel the other reads.
 	group.SetLimit(maxConcurrentReads)
 	for i, name := range names {
-		if manifests[i] = byName[name]; manifests[i] != nil && manifests[i].Err() == nil {
+		if m := byName[name]; m != nil && m.Err() == nil && m.Damage == nil && listed[name] {
+			manifests[i] = m
 			continue
 		}
 		group.Go(func() error {
-			manifests[i] = nil
-			data, err := readObject(ctx, bkt, name)
-			if err == nil {
-				manifests[i], err = block.DecodeManifest(name, data)
-			}
+			m, _, err := readManifest(ctx, bkt, name)
 			switch {
 			case err == nil:
+				manifests[i], corrupt[i] = m, m.Damage
 				return nil
+			case bkt.IsObjNotFoundErr(err) && !listed[name]:
+				return nil // Deleted after the backups were listed. The later listing of manifests reflects that.
 			case bkt.IsObjNotFoundErr(err):
 				return fmt.Errorf("%w: %w", errListChanged, err)
 			case series.KindOf(err) == series.Corrupt:
@@ -132,13 +131,37 @@ func listOnce(
 	return blocks, cmp.Or(err, errors.Join(corrupt...))
 }
 
+// listManifests returns the names of the manifests in dir whose day or month overlaps tr. A name maps to false if only
+// its backup was found.
+func listManifests(
+	ctx context.Context, bkt objstore.BucketReader, dir string, tr block.TimeRange,
+) (map[string]bool, error) {
+	listed := map[string]bool{}
+	for _, prefix := range []string{backupPrefix(dir), dir} {
+		err := bkt.Iter(ctx, prefix+"/", func(object string) error {
+			name := path.Join(dir, path.Base(object))
+			if prefix != dir {
+				name = strings.TrimSuffix(name, ".gz")
+			}
+			if period, ok := block.ParsePeriod(name); ok && period.Overlaps(tr) {
+				listed[name] = prefix == dir
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, fmt.Errorf("list %s: %w", prefix, err)
+		}
+	}
+	return listed, nil
+}
+
 func readObject(ctx context.Context, bkt objstore.BucketReader, name string) ([]byte, error) {
 	r, err := bkt.Get(ctx, name)
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
 	defer r.Close()
-	data, err := bucket.ReadAllLimited(r, bucket.MaxMetadataBytes)
+	data, err := bucket.ReadAllLimited(r, maxManifestBytes)
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
 	}

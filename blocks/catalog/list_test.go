@@ -95,13 +95,49 @@ func TestListConcurrentReplacement(t *testing.T) {
 		t.Fatal(err)
 	}
 	bkt := &replacingBucket{inner, func() {
-		if err := errors.Join(Publish(t.Context(), inner, "t", next), inner.Delete(t.Context(), old.Name())); err != nil {
+		if err := errors.Join(Publish(t.Context(), inner, "t", next), Unpublish(t.Context(), inner, old.Name())); err != nil {
 			t.Error(err)
 		}
 	}}
 	all, err := List(t.Context(), bkt, "t", nil)
 	if err != nil || len(all) != 1 || all[0].Name() != next.Name() {
 		t.Errorf("got %v, %v, want only the replacement", all, err)
+	}
+}
+
+// cleaningBucket calls clean before each listing of raw manifests, which follows the listing of their backups.
+type cleaningBucket struct {
+	objstore.Bucket
+	clean func() error
+}
+
+func (c cleaningBucket) Iter(ctx context.Context, dir string, f func(string) error, o ...objstore.IterOption) error {
+	if dir == path.Join(block.TenantPrefix("t"), block.RawDir)+"/" {
+		if err := c.clean(); err != nil {
+			return err
+		}
+	}
+	return c.Bucket.Iter(ctx, dir, f, o...)
+}
+
+// A listing succeeds even if cleanup keeps deleting blocks whose backups it has already seen.
+func TestListDuringCleanup(t *testing.T) {
+	inner := objstore.NewInMemBucket()
+	var names []string
+	for i := range int64(10) {
+		m := &block.Manifest{Version: 1, To: 24 * hour, Samples: i}
+		if err := Publish(t.Context(), inner, "t", m); err != nil {
+			t.Fatal(err)
+		}
+		names = append(names, m.Name())
+	}
+	all, err := List(t.Context(), cleaningBucket{inner, func() error {
+		name := names[0]
+		names = names[1:]
+		return Unpublish(t.Context(), inner, name)
+	}}, "t", nil)
+	if err != nil || len(all) != len(names) {
+		t.Errorf("got %d blocks and error %v, want %d blocks", len(all), err, len(names))
 	}
 }
 
@@ -124,6 +160,9 @@ func TestListCorruptManifest(t *testing.T) {
 	}
 	data, err := io.ReadAll(r)
 	if err != nil {
+		t.Fatal(err)
+	}
+	if err := Unpublish(t.Context(), bkt, m.Name()); err != nil { // Deletes the backup.
 		t.Fatal(err)
 	}
 	for i := range data {

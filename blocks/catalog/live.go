@@ -157,7 +157,7 @@ func DownsampledOnly(live, downsampled []*block.Manifest) (out []*block.Manifest
 		for _, m := range blocks {
 			raw, expired := compacted.Expired(m.TimeRange(), nil)
 			covers := func(o *block.Manifest) bool { return o != nil && o.Covers(m, nil) && !m.Exceeds(o, nil) }
-			if expired && !covers(raw) && !covers(coarser[m.From]) {
+			if expired && !m.Partial() && !covers(raw) && !covers(coarser[m.From]) {
 				out, coarser[m.From] = append(out, m), m
 			}
 		}

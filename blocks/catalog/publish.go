@@ -1,7 +1,6 @@
 package catalog
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"path"
@@ -50,8 +49,5 @@ func Publish(ctx context.Context, bkt objstore.Bucket, tenant string, m *block.M
 	if err != nil {
 		return err
 	}
-	if err := bkt.Upload(ctx, m.Name(), bytes.NewReader(data)); err != nil {
-		return fmt.Errorf("upload %s: %w", m.Name(), err)
-	}
-	return nil
+	return writeManifest(ctx, bkt, m.Name(), data)
 }

@@ -3,11 +3,12 @@ package catalog
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"path"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/thanos-io/objstore"
@@ -16,68 +17,158 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func tombstoneName(tenant string, t *block.Tombstone) string {
-	return path.Join(block.TombstonePrefix(tenant), t.ID.String()+".json")
+// A tombstone changes state when an empty marker object is written next to it. Nothing is overwritten or deleted, so a
+// crash cannot leave a transition half done.
+//
+// Canceling and committing exclude each other without relying on clocks or conditional writes. Each side writes its own
+// marker and then looks for the other's, so at least one of them notices a race:
+//
+//	cancel: write "canceled", and report success only if "locked" does not exist.
+//	commit: write "locked", and write "committed" only if "canceled" does not exist.
+//
+// If a cancellation loses the race, it leaves its marker behind, so "committed" takes precedence over "canceled".
+const lockedMarker block.TombstoneState = "locked"
+
+func markerName(tenant string, id ulid.ULID, marker block.TombstoneState) string {
+	return path.Join(block.TombstonePrefix(tenant), id.String()+"."+string(marker))
 }
 
-// PublishTombstone uploads a tombstone, which makes it visible to readers.
+func writeMarker(ctx context.Context, bkt objstore.Bucket, name string) error {
+	if err := bkt.Upload(ctx, name, strings.NewReader("")); err != nil {
+		return fmt.Errorf("upload %s: %w", name, err)
+	}
+	return nil
+}
+
+func hasMarker(ctx context.Context, bkt objstore.Bucket, name string) (bool, error) {
+	exists, err := bkt.Exists(ctx, name)
+	if err != nil {
+		return false, fmt.Errorf("check for %s: %w", name, err)
+	}
+	return exists, nil
+}
+
+// PublishTombstone uploads a new tombstone, which makes it visible to readers.
 func PublishTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t *block.Tombstone) error {
-	data, err := json.Marshal(t)
+	name, data, err := t.Encode(tenant)
 	if err != nil {
 		return err
 	}
-	if err := bkt.Upload(ctx, tombstoneName(tenant, t), bytes.NewReader(data)); err != nil {
-		return fmt.Errorf("upload %s: %w", tombstoneName(tenant, t), err)
+	if err := bkt.Upload(ctx, name, bytes.NewReader(data)); err != nil {
+		return fmt.Errorf("upload %s: %w", name, err)
 	}
 	return nil
 }
 
-// DeleteTombstone removes a tombstone if it exists. The samples that it masks must already be purged.
-func DeleteTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t *block.Tombstone) error {
-	if err := bkt.Delete(ctx, tombstoneName(tenant, t)); err != nil && !bkt.IsObjNotFoundErr(err) {
-		return fmt.Errorf("delete %s: %w", tombstoneName(tenant, t), err)
+// CancelTombstone cancels a tombstone. If it returns nil, no sample has been or will be removed because of t. It
+// returns a series.Invalid error if it is too late.
+func CancelTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t *block.Tombstone, now time.Time) error {
+	if t.State == block.TombstoneCanceled {
+		// A canceled tombstone can still be committed only if it was already locked.
+		return checkUnlocked(ctx, bkt, tenant, t)
 	}
+	locked, err := hasMarker(ctx, bkt, markerName(tenant, t.ID, lockedMarker))
+	if err != nil {
+		return err
+	}
+	if locked || !t.Cancelable(now) {
+		return series.Errorf(series.Invalid, "cannot cancel deletion %s: its grace period has ended", t.ID)
+	}
+	if err := writeMarker(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCanceled)); err != nil {
+		return err
+	}
+	return checkUnlocked(ctx, bkt, tenant, t)
+}
+
+func checkUnlocked(ctx context.Context, bkt objstore.Bucket, tenant string, t *block.Tombstone) error {
+	locked, err := hasMarker(ctx, bkt, markerName(tenant, t.ID, lockedMarker))
+	if locked {
+		return series.Errorf(series.Invalid, "cannot confirm the cancellation of deletion %s: its grace period ended "+
+			"at the same time; list the deletions to see which took effect", t.ID)
+	}
+	return err
+}
+
+// CommitTombstone ends the grace period of a pending tombstone and updates t.State. The new state is canceled if the
+// tombstone has been canceled since it was listed.
+func CommitTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t *block.Tombstone) error {
+	if err := writeMarker(ctx, bkt, markerName(tenant, t.ID, lockedMarker)); err != nil {
+		return err
+	}
+	canceled, err := hasMarker(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCanceled))
+	if err != nil {
+		return err
+	}
+	if canceled {
+		t.State = block.TombstoneCanceled
+		return nil
+	}
+	if err := writeMarker(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCommitted)); err != nil {
+		return err
+	}
+	t.State = block.TombstoneCommitted
 	return nil
 }
 
-// ListTombstones returns a tenant's tombstones in creation order. After a series.Corrupt error, the result still
-// contains all readable tombstones.
+// CompleteTombstone deactivates a committed tombstone. The samples that it masks must no longer exist anywhere.
+func CompleteTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t *block.Tombstone) error {
+	return writeMarker(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCompleted))
+}
+
+// ListTombstones returns a tenant's active tombstones in creation order. After a series.Corrupt error, the result is
+// nevertheless complete: corrupt tombstones appear in it with a non-nil Err.
 func ListTombstones(ctx context.Context, bkt objstore.BucketReader, tenant string) ([]*block.Tombstone, error) {
-	var tombstones []*block.Tombstone
-	var corrupt []error
-	err := bkt.Iter(ctx, block.TombstonePrefix(tenant)+"/", func(name string) error {
-		id, err := ulid.ParseStrict(strings.TrimSuffix(path.Base(name), ".json"))
-		if err != nil {
-			return nil // Not a tombstone.
-		}
-		t, err := readTombstone(ctx, bkt, name)
-		switch {
-		case bkt.IsObjNotFoundErr(err):
-			return nil // Deleted since the listing.
-		case series.KindOf(err) == series.Corrupt:
-			corrupt = append(corrupt, err)
-			return nil
-		case err != nil:
-			return err
-		}
-		t.ID = id
-		tombstones = append(tombstones, t)
+	return listTombstones(ctx, bkt, tenant, block.TombstoneState.Active)
+}
+
+// ListAllTombstones is like ListTombstones but includes the canceled and completed ones.
+func ListAllTombstones(ctx context.Context, bkt objstore.BucketReader, tenant string) ([]*block.Tombstone, error) {
+	return listTombstones(ctx, bkt, tenant, func(block.TombstoneState) bool { return true })
+}
+
+func listTombstones(
+	ctx context.Context, bkt objstore.BucketReader, tenant string, include func(block.TombstoneState) bool,
+) (tombstones []*block.Tombstone, err error) {
+	var names []string
+	err = bkt.Iter(ctx, block.TombstonePrefix(tenant)+"/", func(name string) error {
+		names = append(names, name)
 		return nil
 	})
 	if err != nil {
 		return nil, fmt.Errorf("list tombstones of tenant %s: %w", tenant, err)
 	}
+	slices.Sort(names)
+	var corrupt []error
+	for _, name := range names {
+		base := path.Base(name)
+		id, err := ulid.ParseStrict(base[:min(len(base), ulid.EncodedSize)])
+		if err != nil || path.Ext(base) != ".json" {
+			continue // Not a tombstone.
+		}
+		state := tombstoneState(tenant, id, names)
+		if !include(state) {
+			continue
+		}
+		data, err := readObject(ctx, bkt, name)
+		if err != nil && series.KindOf(err) != series.Corrupt {
+			return nil, err
+		}
+		t := block.DecodeTombstone(id, name, data)
+		if t.State = state; state.Active() {
+			corrupt = append(corrupt, t.Err)
+		}
+		tombstones = append(tombstones, t)
+	}
 	return tombstones, errors.Join(corrupt...)
 }
 
-func readTombstone(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Tombstone, error) {
-	data, err := readObject(ctx, bkt, name)
-	if err != nil {
-		return nil, err
+// tombstoneState derives a tombstone's state from the sorted names of the objects in its directory.
+func tombstoneState(tenant string, id ulid.ULID, names []string) block.TombstoneState {
+	byPrecedence := []block.TombstoneState{block.TombstoneCompleted, block.TombstoneCommitted, block.TombstoneCanceled}
+	for _, state := range byPrecedence {
+		if _, ok := slices.BinarySearch(names, markerName(tenant, id, state)); ok {
+			return state
+		}
 	}
-	t := &block.Tombstone{}
-	if err := json.Unmarshal(data, t); err != nil {
-		return nil, series.Errorf(series.Corrupt, "tombstone %s is corrupt, so its delete request is ignored: %w", name, err)
-	}
-	return t, nil
+	return block.TombstonePending
 }

@@ -1,6 +1,7 @@
 package downsample
 
 import (
+	"cmp"
 	"math"
 
 	"github.com/prometheus/prometheus/util/kahansum"
@@ -98,9 +99,9 @@ func (a *Aggregates) Monotonic() bool {
 	return true
 }
 
-// MergeTail converts the given columns to a common scale. The aggregates from index start on are in the given scale,
-// and the earlier ones are in a.Scale.
-func (a *Aggregates) MergeTail(start, scale int, columns []encoding.Column) {
+// MergeTail converts the non-empty columns to a common scale. The aggregates from index start on are in the given
+// scale, and the earlier ones are in a.Scale.
+func (a *Aggregates) MergeTail(start, scale int) {
 	switch {
 	case start == 0:
 		a.Scale = scale
@@ -109,9 +110,9 @@ func (a *Aggregates) MergeTail(start, scale int, columns []encoding.Column) {
 		return
 	}
 	var head, tail [][]int64
-	for _, c := range columns {
-		if c.IsScaled() {
-			head, tail = append(head, a.Columns[c][:start]), append(tail, a.Columns[c][start:])
+	for c, values := range a.Columns {
+		if encoding.Column(c).IsScaled() && len(values) > 0 {
+			head, tail = append(head, values[:start]), append(tail, values[start:])
 		}
 	}
 	common := max(a.Scale, scale)
@@ -149,9 +150,6 @@ type Builder struct {
 	Boundary     Samples
 	Distribution Distribution // Empty if DistributionWidth is 0.
 	acc          accumulator
-	pending      []int64  // Values not yet added to Distribution.
-	pendingEnd   int64    // End of the day that the pending values belong to.
-	covered      coverage // Time covered by the pending values.
 }
 
 // accumulator is the aggregate of the current interval.
@@ -162,22 +160,19 @@ type accumulator struct {
 	first, firstTime, last, lastTime int64
 	correction                       int64 // Sum of the values preceding each counter reset.
 	resets, changes                  int64
-	stale, outOfRange                int64
+	stale                            int64
 	magnitude                        int64   // OR of all absolute values, for overflow detection.
 	floatSum, sumComp                float64 // The Comp fields are Kahan summation compensations.
-	floatCorrection, correctionComp  float64
+	// overflow replaces a sum of finite values that overflowed, so that readers can tell it from an infinite sample.
+	overflow                        float64
+	floatCorrection, correctionComp float64
 }
 
-// Build downsamples a series. Samples outside the valid range are counted but otherwise ignored. If a decimal sum might
-// overflow, Build returns false, and the caller must retry with floats.
-func (b *Builder) Build(s *Samples, valid ValidRange) bool {
+// Build downsamples a series. If a decimal sum might overflow, it returns false, and the caller must retry with floats.
+func (b *Builder) Build(s *Samples) bool {
 	b.Aggregates.reset(s.Scale)
 	b.Boundary = Samples{b.Boundary.Times[:0], b.Boundary.Values[:0], s.Scale}
-	b.Distribution.reset()
-	b.Distribution.Scale = s.Scale
-	b.acc, b.pending, b.pendingEnd = accumulator{end: math.MinInt64}, b.pending[:0], math.MinInt64
-	b.covered = coverage{}
-	isValid := valid.Predicate(s.Scale)
+	b.acc = accumulator{end: math.MinInt64}
 	for i, t := range s.Times {
 		v := s.Values[i]
 		if t > b.acc.end {
@@ -188,45 +183,19 @@ func (b *Builder) Build(s *Samples, valid ValidRange) bool {
 		}
 		switch {
 		case IsStale(v, s.Scale):
-			b.acc.stale = 1
-			b.covered.closeAt(t)
-		case !isValid(v):
-			b.acc.outOfRange++
+			b.acc.stale = max(b.acc.stale, 1+b.acc.end-t)
+			continue
+		case s.Scale == encoding.FloatScale:
+			b.acc.addFloat(t, v)
 		default:
-			if s.Scale == encoding.FloatScale {
-				b.acc.addFloat(t, v)
-			} else {
-				b.acc.addDecimal(t, v)
-			}
-			if b.acc.end-t < b.BoundaryWidth {
-				b.Boundary.add(t, v)
-			}
-			if b.DistributionWidth > 0 {
-				b.observe(t, v)
-			}
+			b.acc.addDecimal(t, v)
+		}
+		if b.acc.end-t < b.BoundaryWidth {
+			b.Boundary.add(t, v)
 		}
 	}
-	b.covered.endDay(b.To)
-	b.flushDistribution()
+	b.Distribution.build(s, b.DistributionWidth)
 	return b.flush()
-}
-
-func (b *Builder) observe(t, v int64) {
-	b.covered.closeAt(t)
-	if t > b.pendingEnd {
-		b.flushDistribution()
-		b.pendingEnd = IntervalEnd(t, b.DistributionWidth)
-	}
-	b.covered.lastTime, b.covered.open = t, true
-	b.pending = append(b.pending, v)
-}
-
-func (b *Builder) flushDistribution() {
-	if len(b.pending) > 0 {
-		n := int64(len(b.pending))
-		b.Distribution.add(b.rowTime(b.pendingEnd), (b.covered.sum+n/2)/n, b.pending)
-		b.pending, b.covered.sum = b.pending[:0], 0
-	}
 }
 
 // rowTime returns the timestamp of the row for the interval that ends at end; see MidnightOffset.
@@ -277,7 +246,11 @@ func (a *accumulator) addFloat(t, bits int64) {
 	if v > hi || math.IsNaN(hi) {
 		a.max = bits
 	}
-	a.floatSum, a.sumComp = kahansum.Inc(v, a.floatSum, a.sumComp)
+	sum, comp := kahansum.Inc(v, a.floatSum, a.sumComp)
+	if math.IsInf(sum, 0) && !math.IsInf(v, 0) && !math.IsInf(a.floatSum, 0) {
+		a.overflow = math.Copysign(math.MaxFloat64, sum)
+	}
+	a.floatSum, a.sumComp = sum, comp
 	a.count++
 	a.last, a.lastTime, a.stale = bits, t, 0
 }
@@ -301,12 +274,12 @@ const maxDecimal = 1e18
 func (b *Builder) flush() bool {
 	a := &b.acc
 	if b.Aggregates.Scale == encoding.FloatScale {
-		a.sum = int64(math.Float64bits(a.floatSum + a.sumComp))
+		a.sum = int64(math.Float64bits(cmp.Or(a.overflow, a.floatSum+a.sumComp)))
 		a.correction = int64(math.Float64bits(a.floatCorrection + a.correctionComp))
 	} else if float64(a.magnitude)*2*float64(a.count) >= maxDecimal {
 		return false
 	}
-	if a.count == 0 && a.outOfRange == 0 && a.stale == 0 {
+	if a.count == 0 && a.stale == 0 {
 		return true // No interval has started yet.
 	}
 	if a.count == 0 {
@@ -331,6 +304,5 @@ func (b *Builder) flush() bool {
 	put(encoding.Resets, a.resets)
 	put(encoding.Changes, a.changes)
 	put(encoding.Stale, a.stale)
-	put(encoding.OutOfRange, a.outOfRange)
 	return true
 }

@@ -1,48 +1,65 @@
 package downsample
 
 import (
+	"bytes"
 	"math"
 	"slices"
+	"strconv"
 
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// Distribution counts how often each value of a series occurred on each day, for queries such as "time spent idle".
+// Distributions record what a subquery sees if it has this step and lookback delta, which are the PromQL defaults.
+// Both are in milliseconds.
+const (
+	DistributionStep     = minute
+	DistributionLookback = 5 * minute
+)
+
+// Distribution holds the values that a series had on each day, for quantiles and queries such as "time spent idle".
+//
+// A day has one row per value, stamped with the end of the day. The row counts both the samples with that value and
+// the "minutes": the subquery steps strictly between the two midnights that see one of these samples.
+//
+// The steps around midnight depend on two days, which are downsampled independently, so the querier resolves them:
+//   - For the day's last sample, Carry is the number of steps from the next midnight on that are within its lookback.
+//   - A sample exactly at midnight is counted in the midnight row (see MidnightOffset), with one minute.
+//   - Otherwise the midnight row is empty, and its Carry is the number of steps before the day's first sample or stale
+//     marker. The row is omitted in the usual case that the first sample follows within one step.
 type Distribution struct {
-	Ends, Values, Counts []int64 // Each row is the end of a day, a value and its count. Sorted by Ends.
-	Intervals            []int64 // Mean time in ms that each sample of that day stands for; see coverage.
-	Scale                int     // Number of decimal places of Values, or encoding.FloatScale.
-	Rounded              bool    // Set by Builder if rounding changed a value.
+	Ends, Values, Counts, Minutes, Carry []int64 // Sorted by Ends.
+
+	Scale   int  // Number of decimal places of Values, or encoding.FloatScale.
+	Rounded bool // Set by Builder if rounding changed a value.
+
+	scratch []int64
 }
 
-func (d *Distribution) reset() {
-	*d = Distribution{d.Ends[:0], d.Values[:0], d.Counts[:0], d.Intervals[:0], encoding.FloatScale, false}
+// Columns returns the rows in the form that encoding.Writer accepts.
+func (d *Distribution) Columns() [][]int64 {
+	return [][]int64{d.Ends, d.Values, d.Counts, d.Minutes, d.Carry}
 }
 
-// lookback is PromQL's default lookback delta in milliseconds.
-const lookback = 5 * minute
-
-// coverage accumulates the time during which a series has a value. A sample lasts until the next sample or stale
-// marker, but at most lookback. As in a PromQL subquery, a missed scrape thus counts, but a pause between jobs does
-// not.
-type coverage struct {
-	sum          int64 // Total in ms.
-	lastDuration int64 // Duration of the previous sample in ms.
-	lastTime     int64 // Timestamp of the latest sample.
-	open         bool  // The latest sample is not yet included in sum.
+func (d *Distribution) truncate(n int) {
+	d.Ends, d.Values, d.Counts, d.Minutes, d.Carry = d.Ends[:n], d.Values[:n], d.Counts[:n], d.Minutes[:n], d.Carry[:n]
 }
 
-func (c *coverage) closeAt(t int64) {
-	if c.open {
-		c.lastDuration, c.open = min(t-c.lastTime, lookback), false
-		c.sum += c.lastDuration
+func (d *Distribution) addRow(end, value, count, minutes, carry int64) {
+	d.Ends, d.Values, d.Counts = append(d.Ends, end), append(d.Values, value), append(d.Counts, count)
+	d.Minutes, d.Carry = append(d.Minutes, minutes), append(d.Carry, carry)
+}
+
+// build replaces d with the distribution of s over days of the given width. If width is 0, it leaves d empty.
+func (d *Distribution) build(s *Samples, width int64) {
+	d.truncate(0)
+	d.Scale, d.Rounded = s.Scale, false
+	for times, values := s.Times, s.Values; width > 0 && len(times) > 0; {
+		end := IntervalEnd(times[0]+1, width)
+		n, _ := slices.BinarySearch(times, end)
+		d.addDay(end-width, end, times[:n], values[:n])
+		times, values = times[n:], values[n:]
 	}
 }
-
-// endDay extends the day's last sample to the next expected scrape, where the next day's coverage starts.
-func (c *coverage) endDay(end int64) { c.closeAt(max(end, c.lastTime+c.lastDuration)) }
-
-func (d *Distribution) numRows() int { return len(d.Ends) }
 
 // maxExactValues is the number of distinct values per series and day above which values are rounded.
 const maxExactValues = 128
@@ -51,20 +68,49 @@ const maxExactValues = 128
 // used in queries.
 const frequentValueRatio = 16
 
-// add appends the distribution of the day that ends at end. It may reorder values.
-func (d *Distribution) add(end, interval int64, values []int64) {
-	start := d.numRows()
-	d.count(values)
-	if len(d.Values)-start > maxExactValues {
-		d.round(start, int64(len(values)/frequentValueRatio))
+// addDay appends the rows for the samples and stale markers in [from, to).
+func (d *Distribution) addDay(from, to int64, times, values []int64) {
+	nextStep := func(t int64) int64 { return (t - from + DistributionStep - 1) / DistributionStep }
+	switch before, stale := nextStep(times[0]), IsStale(values[0], d.Scale); {
+	case before == 0 && !stale:
+		d.addRow(from+MidnightOffset, values[0], 1, 1, 0)
+	case before > 1 || stale:
+		d.addRow(from+MidnightOffset, 0, 0, 0, min(before, DistributionLookback/DistributionStep))
 	}
-	for range d.Values[start:] {
-		d.Ends, d.Intervals = append(d.Ends, end), append(d.Intervals, interval)
+	start := len(d.Ends)
+	d.count(to, values)
+	rowOf := func(value int64) int {
+		i, _ := slices.BinarySearch(d.Values[start:], value)
+		return start + i
+	}
+	for i, t := range times {
+		if IsStale(values[i], d.Scale) {
+			continue
+		}
+		until := t + DistributionLookback
+		if i+1 < len(times) {
+			until = min(until, times[i+1])
+		} else {
+			d.Carry[rowOf(values[i])] = max(0, nextStep(until)-nextStep(to))
+		}
+		if t == from {
+			d.Counts[rowOf(values[i])]-- // The midnight row has this sample.
+		}
+		if steps := nextStep(min(until, to)) - max(1, nextStep(t)); steps > 0 {
+			d.Minutes[rowOf(values[i])] += steps
+		}
+	}
+	if len(d.Ends)-start > maxExactValues {
+		d.round(start, int64(len(values)/frequentValueRatio))
 	}
 }
 
-// count appends the distinct values in ascending order, with their counts.
-func (d *Distribution) count(values []int64) {
+// count appends a row with the count of each distinct value, in ascending order. It ignores stale markers.
+func (d *Distribution) count(end int64, values []int64) {
+	d.scratch = slices.DeleteFunc(append(d.scratch[:0], values...), func(v int64) bool { return IsStale(v, d.Scale) })
+	if values = d.scratch; len(values) == 0 {
+		return
+	}
 	var buckets [256]int64 // Most gauges span a narrow range, which allows a counting sort.
 	if lo := slices.Min(values); uint64(slices.Max(values)-lo) < uint64(len(buckets)) {
 		for _, value := range values {
@@ -72,7 +118,7 @@ func (d *Distribution) count(values []int64) {
 		}
 		for i, n := range buckets {
 			if n > 0 {
-				d.Values, d.Counts = append(d.Values, lo+int64(i)), append(d.Counts, n)
+				d.addRow(end, lo+int64(i), n, 0, 0)
 			}
 		}
 		return
@@ -80,7 +126,7 @@ func (d *Distribution) count(values []int64) {
 	slices.Sort(values)
 	for i, value := range values {
 		if i == 0 || value != values[i-1] {
-			d.Values, d.Counts = append(d.Values, value), append(d.Counts, 0)
+			d.addRow(end, value, 0, 0, 0)
 		}
 		d.Counts[len(d.Counts)-1]++
 	}
@@ -94,58 +140,61 @@ func (d *Distribution) round(start int, maxCount int64) {
 		round = roundFloat
 	}
 	for i := start; i < len(d.Values); i++ {
-		value, count := round(d.Values[i]), d.Counts[i]
-		if count > maxCount {
-			value = d.Values[i]
+		value, count, minutes, carry := d.Values[i], d.Counts[i], d.Minutes[i], d.Carry[i]
+		if count <= maxCount {
+			value = round(value)
 		}
 		d.Rounded = d.Rounded || value != d.Values[i]
 		if n > start && d.Values[n-1] == value {
-			d.Counts[n-1] += count
-			continue
+			n--
+			count, minutes, carry = count+d.Counts[n], minutes+d.Minutes[n], carry+d.Carry[n]
 		}
-		d.Values[n], d.Counts[n] = value, count
+		d.Values[n], d.Counts[n], d.Minutes[n], d.Carry[n] = value, count, minutes, carry
 		n++
 	}
-	d.Values, d.Counts = d.Values[:n], d.Counts[:n]
+	d.truncate(n)
 }
 
-// Decimals (values scaled to integers) up to exactUpTo are never rounded.
-const exactUpTo = 1000
-
-// roundDecimal reduces v to three or four significant digits, with an error of at most 0.13%. Round numbers stay exact,
-// which matters because query thresholds, such as a GPU's power cap, tend to be round.
+// roundDecimal returns v if it has at most three significant digits, and otherwise the midpoint of the two such
+// numbers around it. The error is at most 0.5%, and no comparison with a three-digit threshold changes its result.
 func roundDecimal(v int64) int64 {
 	if v < 0 {
 		return -roundDecimal(-v)
 	}
 	unit := int64(1)
-	for v/unit >= 10*exactUpTo {
+	for v/unit >= 1000 {
 		unit *= 10
 	}
-	switch leading := v / unit; {
-	case leading < exactUpTo:
+	if v%unit == 0 {
 		return v
-	case leading < 2*exactUpTo:
-		unit *= 2
-	case leading < 5*exactUpTo:
-		unit *= 5
-	default:
-		unit *= 10
 	}
-	return (v + unit/2) / unit * unit
+	return v - v%unit + unit/2
 }
 
-// roundFloat is like roundDecimal for float64 bits.
+// roundFloat is like roundDecimal for float64 bits. It works on the shortest decimal form, which orders values exactly
+// as the parsed thresholds are ordered. Scaling by powers of ten would misplace values next to a threshold.
 func roundFloat(bits int64) int64 {
-	f := encoding.Float(bits, encoding.FloatScale)
-	if size := math.Abs(f); !(size > 1e-280 && size < 1e280) { // Includes 0, NaN and infinities.
+	f, buf := fromBits(bits), [32]byte{}
+	text, exponent := scientific(buf[:0], f)
+	if exponent <= threeDigits {
 		return bits
 	}
-	places := 9 - int(math.Floor(math.Log10(math.Abs(f))))
-	if places < 0 {
-		f = float64(roundDecimal(int64(f/math.Pow10(-places)))) * math.Pow10(-places)
-	} else {
-		f = float64(roundDecimal(int64(f*math.Pow10(places)))) / math.Pow10(places)
-	}
-	return int64(math.Float64bits(f))
+	text[threeDigits] = '5'
+	midpoint, _ := strconv.ParseFloat(string(append(text[:threeDigits+1], text[exponent:]...)), 64) // Always valid.
+	return int64(math.Float64bits(math.Copysign(midpoint, f)))
+}
+
+const threeDigits = len("1.23")
+
+// scientific formats the magnitude of f as in 1.23e+04, and returns the index of the "e", or -1 if f is not finite.
+func scientific(buf []byte, f float64) (text []byte, exponent int) {
+	text = strconv.AppendFloat(buf, math.Abs(f), 'e', -1, 64)
+	return text, bytes.IndexByte(text, 'e')
+}
+
+// SurvivesRounding reports whether comparisons with threshold give the same results on rounded distributions as on the
+// original values. That is the case if it has at most three significant digits.
+func SurvivesRounding(threshold float64) bool {
+	_, exponent := scientific(nil, threshold)
+	return exponent <= threeDigits
 }

@@ -2,5 +2,5 @@
 // samples (raw samples from the end of each interval) and value distributions (how often each value occurred in a day).
 //
 // Over whole intervals, the supported PromQL functions return the same result from aggregates as from raw samples,
-// apart from rounding and the exclusion of out-of-range samples. See docs/design/downsampling.md.
+// apart from rounding. See docs/design/downsampling.md.
 package downsample

@@ -2,7 +2,6 @@ package downsample
 
 import (
 	"fmt"
-	"math"
 	"slices"
 	"sort"
 
@@ -106,32 +105,6 @@ func DecodePoints(dst []Point, b []byte) ([]Point, error) {
 		dst = append(dst, p)
 	}
 	return dst, nil
-}
-
-// MergePoints merges two downsampled versions of a series. For each interval of width milliseconds, it keeps the
-// version that represents more samples, preferring a on ties.
-func MergePoints(a, b []Point, width int64) (kept []Point) {
-	next := func(points []Point) int64 {
-		if len(points) == 0 {
-			return math.MaxInt64
-		}
-		return IntervalEnd(points[0].T, width)
-	}
-	samples := func(points []Point) (n int) {
-		for _, p := range points {
-			n += 1 + p.Skipped
-		}
-		return n
-	}
-	for len(a)+len(b) > 0 {
-		end := min(next(a), next(b))
-		best, other := a[:CountUpTo(a, end)], b[:CountUpTo(b, end)]
-		if a, b = a[len(best):], b[len(other):]; samples(other) > samples(best) {
-			best = other
-		}
-		kept = append(kept, best...)
-	}
-	return kept
 }
 
 // CountUpTo returns the number of points at or before t.

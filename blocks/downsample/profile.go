@@ -5,7 +5,7 @@ import "github.com/varvedb/varve/blocks/encoding"
 // Profile records the observed behavior of a metric. It is used instead of the declared type, which exporters often get
 // wrong.
 type Profile struct {
-	samples, outOfRange, increases, decreases int
+	samples, increases, decreases int
 
 	scale       int // Scale of the decimal series.
 	hasDecimals bool
@@ -20,11 +20,10 @@ func (p *Profile) NormalizeScale(series *Samples) {
 }
 
 // Add records the samples of one series.
-func (p *Profile) Add(series *Samples, valid ValidRange) {
+func (p *Profile) Add(series *Samples) {
 	if series.Scale != encoding.FloatScale {
 		p.scale, p.hasDecimals = series.Scale, true
 	}
-	isValid := valid.Predicate(series.Scale)
 	last, hasLast := 0., false
 	for _, v := range series.Values {
 		if IsStale(v, series.Scale) {
@@ -32,12 +31,6 @@ func (p *Profile) Add(series *Samples, valid ValidRange) {
 		}
 		p.samples++
 		f := encoding.Float(v, series.Scale)
-		if !isValid(v) {
-			if !isBlank(f) { // DCGM's "no data" sentinels do not suggest that the bounds are wrong.
-				p.outOfRange++
-			}
-			continue
-		}
 		switch {
 		case !hasLast:
 		case f > last:
@@ -48,9 +41,6 @@ func (p *Profile) Add(series *Samples, valid ValidRange) {
 		last, hasLast = f, true
 	}
 }
-
-// RangeTooNarrow reports whether more than 0.1% of the samples are out of range, which suggests a misconfigured range.
-func (p *Profile) RangeTooNarrow() bool { return p.outOfRange > p.samples/1000 }
 
 // An event is frequent if it occurs in more than one in frequentEventRatio samples.
 const frequentEventRatio = 50

@@ -5,8 +5,10 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
 // Samples holds the time-ordered float samples of one series. Values are kept as scaled integers (decimals) as long as
@@ -24,6 +26,17 @@ const StaleMarker = math.MinInt64
 func (s *Samples) At(i int) float64 { return encoding.Float(s.Values[i], s.Scale) }
 
 func (s *Samples) add(t, v int64) { s.Times, s.Values = append(s.Times, t), append(s.Values, v) }
+
+// AppendSeries appends at least the needed samples of src in [mint, maxt] as float64 bits, to be followed by a call to
+// MergeTail. If Times is shorter than Values, it is padded first. It returns samples.ErrHistograms for native
+// histograms.
+func (s *Samples) AppendSeries(src chunkenc.Iterable, mint, maxt int64, needed samples.Spans) error {
+	times := slices.Grow(s.Times, len(s.Values)-len(s.Times))[:len(s.Values)]
+	floats := samples.Floats{Times: times, Values: s.Values, Needed: needed}
+	err := samples.Append(&floats, src, mint, maxt, samples.All)
+	s.Times, s.Values = floats.Times, floats.Values
+	return err
+}
 
 // MergeTail merges the samples from index start on, which were appended in the given scale, with the earlier ones.
 // Afterward all samples share s.Scale and are sorted by time.
@@ -85,35 +98,56 @@ func ToFloats(values []int64, scale int) {
 
 // toDecimals converts float64 bits to decimals in place. If any value does not fit, it leaves the slice unchanged and
 // returns false.
-func toDecimals(values []int64, scale int) bool {
+func toDecimals(values []int64, scale int) bool { return convertDecimals(values, scale) == len(values) }
+
+// convertDecimals is like toDecimals, but returns the number of values before the first that does not fit.
+func convertDecimals(values []int64, scale int) int {
 	for i, v := range values {
+		if d := int64(math.Float64frombits(uint64(v))); scale == 0 && d>>53 == 0 &&
+			math.Float64bits(float64(d)) == uint64(v) { // Fast path for the most common values.
+			values[i] = d
+			continue
+		}
 		d, ok := encoding.ToDecimal(encoding.Float(v, encoding.FloatScale), scale)
 		if uint64(v) == value.StaleNaN {
 			d, ok = StaleMarker, true
 		}
 		if !ok {
 			ToFloats(values[:i], scale)
-			return false
+			return i
 		}
 		values[i] = d
 	}
-	return true
+	return len(values)
 }
 
 // TryDecimals converts the values to decimals if that is lossless, and reports whether they are now decimals.
 func (s *Samples) TryDecimals() bool {
-	for scale := 0; s.Scale == encoding.FloatScale && scale <= encoding.MaxScale; scale++ {
-		if toDecimals(s.Values, scale) {
-			s.Scale = scale
-		}
+	if s.Scale != encoding.FloatScale {
+		return true
 	}
-	return s.Scale != encoding.FloatScale
+	misfit := 0. // the value that ruled out the last scale, and most likely rules out the next
+	for scale := range encoding.MaxScale + 1 {
+		if _, ok := encoding.ToDecimal(misfit, scale); !ok {
+			continue
+		}
+		n := convertDecimals(s.Values, scale)
+		if n == len(s.Values) {
+			s.Scale = scale
+			return true
+		}
+		misfit = s.At(n)
+	}
+	return false
 }
 
 // DropStale removes stale markers from the samples from index start on, which are encoded in the given scale.
 func (s *Samples) DropStale(start, scale int) {
 	n := start
-	for i := start; i < len(s.Values); i++ {
+	for n < len(s.Values) && !IsStale(s.Values[n], scale) {
+		n++
+	}
+	for i := n; i < len(s.Values); i++ {
 		if IsStale(s.Values[i], scale) {
 			continue
 		}

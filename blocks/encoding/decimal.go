@@ -39,14 +39,16 @@ func Float(v int64, scale int) float64 {
 	return FromDecimal(v, scale)
 }
 
-// Up to one in outlierRatio values of a metric may fail to fit its scale. Such outliers are stored as floats.
-const outlierRatio = 100
+// OutlierRatio limits the values that a scale gives up in order to be smaller: one in OutlierRatio. Values that do not
+// fit their series' scale are stored as floats.
+const OutlierRatio = 100
 
-// DetectScale returns the smallest scale that represents 99% of the values exactly, or FloatScale if there is none. NaN
-// and infinities are ignored.
+// DetectScale returns the smallest scale that represents 99% of the values that any scale represents. It returns
+// FloatScale if those are fewer than two thirds of all. That leaves room for rounding errors, which exporters introduce
+// in up to a third of their values when they multiply by 0.001, for example. NaN and infinities are ignored.
 func DetectScale(values []float64) int {
 	counts := [MaxScale + 1]int{} // Number of values by the smallest scale that fits them.
-	n := 0
+	n, decimals := 0, 0
 	for _, v := range values {
 		if math.IsNaN(v) || math.IsInf(v, 0) {
 			continue
@@ -55,13 +57,14 @@ func DetectScale(values []float64) int {
 		for scale := range counts {
 			if _, ok := ToDecimal(v, scale); ok {
 				counts[scale]++
+				decimals++
 				break
 			}
 		}
 	}
 	fit := 0
 	for scale, count := range counts {
-		if fit += count; fit >= n-n/outlierRatio {
+		if fit += count; fit >= decimals-n/OutlierRatio && 3*decimals >= 2*n {
 			return scale
 		}
 	}

@@ -2,16 +2,12 @@ package encoding
 
 import (
 	"bytes"
-	"encoding/base64"
 	"fmt"
 	"math"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"testing"
 
-	"github.com/parquet-go/bitpack"
-	"github.com/parquet-go/parquet-go/encoding/delta"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 )
@@ -43,7 +39,7 @@ func TestDecimalRoundTrip(t *testing.T) {
 	}
 }
 
-// The scale is the number of decimal places that represents 99% of the values exactly, or FloatScale if none does.
+// The scale is the number of decimal places that represents nearly all decimal values, or FloatScale if they are few.
 func TestDetectScale(t *testing.T) {
 	mostly := func(v float64, other ...float64) []float64 {
 		return append(slices.Repeat([]float64{v}, 1000), other...)
@@ -58,6 +54,8 @@ func TestDetectScale(t *testing.T) {
 		{mostly(71, 0.125, math.NaN(), math.Inf(1), 1<<63), 0},
 		{mostly(0.30000000000000004, 1), FloatScale},
 		{mostly(math.Pi), FloatScale},
+		{mostly(0.7, slices.Repeat([]float64{0.30000000000000004}, 400)...), 1},
+		{mostly(0.7, slices.Repeat([]float64{0.30000000000000004}, 600)...), FloatScale},
 		{mostly(1e17), 0},
 		{mostly(1e19), FloatScale},
 	} {
@@ -246,57 +244,9 @@ func TestSamplesRoundTrip(t *testing.T) {
 		if err := f.Verify(r); err != nil {
 			t.Error(err)
 		}
-		corrupted := 0
-		for i := range f.file.Metadata().KeyValueMetadata {
-			pair := &f.file.Metadata().KeyValueMetadata[i]
-			sec, err := f.Section(strings.TrimPrefix(pair.Key, sectionKeyPrefix))
-			if err != nil {
-				t.Fatal(err)
-			}
-			sec.checksum++
-			pair.Value = base64.RawStdEncoding.EncodeToString(sec.encode())
-			corrupted++
-		}
-		if err := f.Verify(r); err == nil || corrupted == 0 {
-			t.Errorf("corrupted the checksums of %d sections, and Verify returned %v; want an error", corrupted, err)
-		}
-	}
-}
-
-// The decoder must agree with parquet-go at every bit width.
-func TestPageDecoder(t *testing.T) {
-	rng := rand.New(rand.NewPCG(9, 10))
-	for i := range 2 * 65 { // Widths 0 to 64, each with and without byte alignment.
-		width, aligned := i/2, i%2 == 1
-		for _, n := range []int{1, 2, 32, 128, 129, 130, 1000} {
-			want := make([]int64, n)
-			for i := 1; i < n; i++ {
-				want[i] = want[i-1] + int64(rng.Uint64()>>(64-width)) - int64(width)
-			}
-			page, err := new(delta.BinaryPackedEncoding).EncodeInt64(nil, want)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if aligned { // parquet-go must be able to decode the aligned encoding.
-				page, _ = new(alignedDelta).EncodeInt64(nil, want)
-				if got, err := new(delta.BinaryPackedEncoding).DecodeInt64(nil, page); err != nil || !slices.Equal(got, want) {
-					t.Errorf("%d aligned values of %d bits: %v", n, width, err)
-				}
-			}
-			page = slices.Grow(page, bitpack.PaddingInt64)
-			var d pageDecoder
-			err = d.reset(page, int64(n))
-			got := slices.Clone(d.values)
-			for err == nil && len(got) < n {
-				err = d.next()
-				got = append(got, d.values...)
-			}
-			if err != nil || !slices.Equal(got, want) {
-				t.Errorf("%d values of %d bits: %v", n, width, err)
-			}
-			if err := d.reset(page, int64(n)+1); err == nil {
-				t.Errorf("page with %d values accepted for %d rows", n, n+1)
-			}
+		f.directory.checksum++
+		if err := f.Verify(r); err == nil {
+			t.Error("Verify accepted a wrong checksum")
 		}
 	}
 }

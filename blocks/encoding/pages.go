@@ -1,12 +1,13 @@
 package encoding
 
 import (
-	"encoding/binary"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"io"
 	"slices"
 	"sort"
+	"sync"
 
 	"github.com/parquet-go/bitpack"
 	"github.com/parquet-go/parquet-go"
@@ -28,17 +29,64 @@ type columnReader struct {
 	bufOffset   int64                 // File offset of buf.
 	lastPageEnd int64                 // File offset just past the last page read.
 	page        []byte                // Decompressed current page.
+	encoding    format.Encoding       // Of the current page.
 	first, end  int64                 // The page holds rows [first, end).
+
+	dictionary []byte // PLAIN-encoded dictionary of the row group; empty until a page needs it.
+
+	pageBuf, dictionaryBuf []byte // Back page and dictionary, unless those are cached.
 
 	decoder pageDecoder
 	row     int64 // File row of decoder.values[0].
+
+	// See appendRows.
+	next   int64   // Row after the last one decoded.
+	reach  int64   // How far reads have been seen to go back, doubled; 0 if they never have.
+	recent []int64 // Values of the rows before next.
 }
 
 func (cr *columnReader) reset(f *File, r io.ReaderAt, name string, column int) {
-	*cr = columnReader{file: f, r: r, name: name, column: column, buf: cr.buf[:0], page: cr.page[:0]}
+	*cr = columnReader{
+		file: f, r: r, name: name, column: column, buf: cr.buf[:0], recent: cr.recent[:0],
+		pageBuf: cr.pageBuf, dictionaryBuf: cr.dictionaryBuf,
+	}
 }
 
-// append appends the values of rows [first, first+n) to dst. Floats are returned as bits.
+// maxReach limits how many rows a read may go back and still be served from recently decoded values.
+const maxReach = 1 << 15
+
+// appendRows appends the values of rows [first, first+n) to dst. Floats are returned as bits.
+//
+// Going back means decoding a page again from its start, yet some readers visit nearby series out of order: IDs that
+// ignore a renamed label or a replica label keep only the order of localities. Once that happens, the reader retains
+// as many decoded rows as it has been asked to go back, so that each row is still decoded about once.
+func (cr *columnReader) appendRows(dst []int64, first, n int64) (_ []int64, err error) {
+	start, distance := cr.next-int64(len(cr.recent)), cr.next-first
+	if first < start && distance <= maxReach {
+		cr.reach = max(cr.reach, 2*distance)
+	}
+	if cr.reach == 0 || n > maxReach || distance > maxReach || first < 0 {
+		cr.next, cr.recent = first+n, cr.recent[:0]
+		return cr.append(dst, first, n)
+	}
+	switch {
+	case first < start || -distance > cr.reach:
+		start, cr.recent = max(0, first-cr.reach/2), cr.recent[:0]
+		cr.next = start
+	case int64(len(cr.recent)) > 2*cr.reach && distance <= cr.reach:
+		start, cr.recent = cr.next-cr.reach, cr.recent[:copy(cr.recent, cr.recent[int64(len(cr.recent))-cr.reach:])]
+	}
+	if first+n > cr.next {
+		if cr.recent, err = cr.append(cr.recent, cr.next, first+n-cr.next); err != nil {
+			cr.recent = cr.recent[:0]
+			return dst, err
+		}
+		cr.next = first + n
+	}
+	return append(dst, cr.recent[first-start:][:n]...), nil
+}
+
+// append is like appendRows, but always decodes.
 func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err error) {
 	defer func() {
 		if err = wrapReadError(cr.name, recover(), err); err != nil {
@@ -73,6 +121,12 @@ func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err erro
 			}
 			first, n = first+deltaBlockSize, n-deltaBlockSize
 			cr.row, cr.decoder.values = first, nil
+		case first >= end+deltaBlockSize:
+			n := (first - end) / deltaBlockSize
+			if err := cr.decoder.skip(n); err != nil {
+				return dst, err
+			}
+			cr.row, cr.decoder.values = end+n*deltaBlockSize, nil
 		default:
 			if err := cr.decoder.next(); err != nil {
 				return dst, err
@@ -91,6 +145,7 @@ func (cr *columnReader) load(row int64) error {
 	}
 	if cr.pages == nil || row < groups[cr.group] || row >= groups[cr.group+1] {
 		cr.group = sort.Search(len(groups), func(i int) bool { return groups[i] > row }) - 1
+		cr.dictionary = nil
 		var err error
 		if cr.pages, err = cr.file.pageLocations(cr.r, cr.group, cr.column); err != nil {
 			return err
@@ -105,7 +160,7 @@ func (cr *columnReader) load(row int64) error {
 	if i+1 < len(cr.pages) {
 		last = groupStart + cr.pages[i+1].FirstRowIndex
 	}
-	if err := cr.read(cr.pages[i].Offset, int(cr.pages[i].CompressedPageSize)); err != nil {
+	if err := cr.read(cr.pages[i], last-first); err != nil {
 		return fmt.Errorf("page %d of %d: %w", i, len(cr.pages), err)
 	}
 	cr.first, cr.end = first, last
@@ -137,7 +192,7 @@ func (f *File) pageLocations(r io.ReaderAt, group, column int) ([]format.PageLoc
 // checkPages verifies that the pages exactly tile the column chunk. The offset index has no checksum, and a wrong
 // offset would return another series' samples. A wrong row index is detected later, from the page's value count.
 func checkPages(pages []format.PageLocation, chunk *format.ColumnMetaData, size int64) error {
-	pos, end := chunk.DataPageOffset, chunk.DataPageOffset+chunk.TotalCompressedSize
+	pos, end := chunk.DataPageOffset, chunkEnd(chunk)
 	for i, p := range pages {
 		if p.Offset != pos || p.CompressedPageSize < 0 {
 			return fmt.Errorf("page %d starts at offset %d, want %d", i, p.Offset, pos)
@@ -150,28 +205,89 @@ func checkPages(pages []format.PageLocation, chunk *format.ColumnMetaData, size 
 	return nil
 }
 
-// read loads a page and verifies its checksum. The page header has no checksum, but a wrong size in it is caught by
-// comparison with the offset index.
-func (cr *columnReader) read(offset int64, size int) error {
-	raw, err := cr.bytes(offset, size)
+// read loads a data page that must have the given number of rows, and the dictionary if the page needs it.
+func (cr *columnReader) read(location format.PageLocation, rows int64) error {
+	p, err := cr.fetch(location.Offset, &cr.pageBuf, func() ([]byte, error) {
+		return cr.bytes(location.Offset, int(location.CompressedPageSize))
+	})
 	if err != nil {
 		return err
 	}
+	if p.rows != rows {
+		return fmt.Errorf("page has %d rows, want %d", p.rows, rows)
+	}
+	cr.page, cr.encoding = p.data, p.encoding
+	if cr.encoding != format.RLEDictionary || len(cr.dictionary) > 0 {
+		return nil
+	}
+	chunk := cr.chunk()
+	start, size := chunkStart(chunk), chunk.DataPageOffset-chunkStart(chunk)
+	if size <= 0 || size > cr.file.file.Size() {
+		return errors.New("missing dictionary page")
+	}
+	p, err = cr.fetch(start, &cr.dictionaryBuf, func() ([]byte, error) {
+		raw := make([]byte, size) // Reading into cr.buf would discard the pages that were read ahead.
+		if n, err := cr.r.ReadAt(raw, start); n < len(raw) {
+			return nil, fmt.Errorf("read %d bytes at offset %d: %w", size, start, err)
+		}
+		return raw, nil
+	})
+	cr.dictionary = p.data
+	return err
+}
+
+var pageBuffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// fetch returns the page at a file offset from the cache, or else decompresses what read returns into buf.
+func (cr *columnReader) fetch(offset int64, buf *[]byte, read func() ([]byte, error)) (page, error) {
+	cache, key := cr.file.cache, pageKey{cr.file.cacheID, offset}
+	if cache != nil {
+		if p, ok := cache.get(key); ok {
+			return p, nil
+		}
+	}
+	raw, err := read()
+	if err != nil {
+		return page{}, err
+	}
+	if cache != nil { // The page is copied, so the cursor needs no buffer of its own.
+		buf = pageBuffers.Get().(*[]byte)
+		defer pageBuffers.Put(buf)
+	}
 	var header format.PageHeader
+	if *buf, err = decodePage(*buf, raw, &header); err != nil {
+		return page{}, err
+	}
+	*buf = slices.Grow(*buf, bitpack.PaddingInt64)
+	p := page{*buf, header.DataPageHeader.V.Encoding, int64(header.DataPageHeader.V.NumValues)}
+	if cache != nil {
+		p.data = append(make([]byte, 0, len(p.data)+bitpack.PaddingInt64), p.data...)
+		cache.put(key, p)
+	}
+	return p, nil
+}
+
+func (cr *columnReader) chunk() *format.ColumnMetaData {
+	return &cr.file.file.Metadata().RowGroups[cr.group].Columns[cr.column].MetaData
+}
+
+// decodePage verifies a page's checksum and decompresses it into dst. The page header has no checksum, but a wrong size
+// in it is caught by comparison with the offset index, and a wrong encoding by pageDecoder.reset.
+func decodePage(dst, raw []byte, header *format.PageHeader) ([]byte, error) {
 	in := new(thrift.CompactProtocol).NewReaderFromBytes(raw)
-	if err := thrift.NewDecoder(in).Decode(&header); err != nil {
-		return fmt.Errorf("decode page header: %w", err)
+	if err := thrift.NewDecoder(in).Decode(header); err != nil {
+		return nil, fmt.Errorf("decode page header: %w", err)
 	}
 	data := raw[in.BytesRead():]
 	if n, crc := int(header.CompressedPageSize), crc32.ChecksumIEEE(data); n != len(data) || crc != uint32(header.CRC) {
-		return fmt.Errorf("corrupt page: got %d bytes with checksum %08x, want %d bytes with checksum %08x",
+		return nil, fmt.Errorf("corrupt page: got %d bytes with checksum %08x, want %d bytes with checksum %08x",
 			len(data), crc, n, uint32(header.CRC))
 	}
-	if cr.page, err = parquet.Zstd.Decode(cr.page, data); err != nil {
-		return fmt.Errorf("decompress page: %w", err)
+	dst, err := parquet.Zstd.Decode(dst, data)
+	if err != nil {
+		return nil, fmt.Errorf("decompress page: %w", err)
 	}
-	cr.page = slices.Grow(cr.page, bitpack.PaddingInt64)
-	return nil
+	return dst, nil
 }
 
 // readAheadBytes is the read size when pages are accessed sequentially.
@@ -182,8 +298,7 @@ func (cr *columnReader) bytes(offset int64, size int) ([]byte, error) {
 	if pos := offset - cr.bufOffset; pos < 0 || pos+int64(size) > int64(len(cr.buf)) {
 		want := size
 		if offset == cr.lastPageEnd {
-			chunk := &cr.file.file.Metadata().RowGroups[cr.group].Columns[cr.column].MetaData
-			want = max(size, int(min(readAheadBytes, chunk.DataPageOffset+chunk.TotalCompressedSize-offset)))
+			want = max(size, int(min(readAheadBytes, chunkEnd(cr.chunk())-offset)))
 		}
 		cr.buf = slices.Grow(cr.buf[:0], want)[:want]
 		if n, err := cr.r.ReadAt(cr.buf, offset); n < want {
@@ -198,108 +313,5 @@ func (cr *columnReader) bytes(offset int64, size int) ([]byte, error) {
 
 func (cr *columnReader) rewind() error {
 	cr.row = cr.first
-	return cr.decoder.reset(cr.page, cr.end-cr.first)
-}
-
-// DELTA_BINARY_PACKED stores values in blocks (unrelated to TSDB blocks). Each value is the sum of its predecessor, the
-// block's minimum delta and a bit-packed remainder. A block is split into miniblocks, each with its own bit width.
-const (
-	deltaBlockSize = 128
-	miniblocks     = 4
-	miniblockSize  = deltaBlockSize / miniblocks
-)
-
-// pageDecoder decodes a page one block at a time.
-type pageDecoder struct {
-	floats    bool    // The page holds PLAIN-encoded doubles.
-	values    []int64 // Values of the current block.
-	rest      []byte  // Undecoded bytes.
-	remaining int64   // Number of undecoded values.
-	last      int64   // Last decoded value.
-	block     [deltaBlockSize]int64
-}
-
-// reset starts decoding a page and checks that it has the expected number of rows.
-func (d *pageDecoder) reset(page []byte, rows int64) error {
-	d.values, d.rest, d.remaining = nil, page, rows
-	if d.floats {
-		if int64(len(page)) != 8*rows {
-			return fmt.Errorf("invalid page size %d for %d floats", len(page), rows)
-		}
-		return nil
-	}
-	var header [3]uint64
-	for i := range header {
-		n := 0
-		header[i], n = binary.Uvarint(page)
-		page = page[max(n, 0):]
-	}
-	first, n := binary.Varint(page)
-	if want := [3]uint64{deltaBlockSize, miniblocks, uint64(rows)}; header != want || n <= 0 {
-		return fmt.Errorf("invalid delta header %d, want %d", header, want)
-	}
-	d.block[0], d.last = first, first
-	d.values, d.rest, d.remaining = d.block[:1], page[n:], rows-1
-	return nil
-}
-
-func (d *pageDecoder) next() error {
-	n := min(d.remaining, deltaBlockSize)
-	err := d.decode(&d.block)
-	d.values = d.block[:n]
-	return err
-}
-
-func (d *pageDecoder) decode(dst *[deltaBlockSize]int64) error {
-	n := min(d.remaining, deltaBlockSize)
-	d.remaining -= n
-	if d.floats {
-		for i := range dst[:n] {
-			dst[i] = int64(binary.LittleEndian.Uint64(d.rest[8*i:]))
-		}
-		d.rest = d.rest[8*n:]
-		return nil
-	}
-	minDelta, size := binary.Varint(d.rest)
-	if size <= 0 || len(d.rest) < size+miniblocks || n == 0 {
-		return fmt.Errorf("truncated page: %d values missing", d.remaining+n)
-	}
-	widths, rest := [miniblocks]byte(d.rest[size:]), d.rest[size+miniblocks:]
-	last := d.last
-	if widths == [miniblocks]byte{} { // Constant delta, typical of timestamps.
-		for i := range dst {
-			last += minDelta
-			dst[i] = last
-		}
-		d.last, d.rest = last, rest
-		return nil
-	}
-	for i := 0; i < miniblocks; {
-		j := i + 1 // Unpack adjacent miniblocks of equal width in one call.
-		for j < miniblocks && widths[j] == widths[i] {
-			j++
-		}
-		width, out := widths[i], dst[i*miniblockSize:j*miniblockSize]
-		size := int(width) * len(out) / 8
-		if width > 64 || size > len(rest) {
-			return fmt.Errorf("cannot unpack %d values of %d bits from %d bytes", len(out), width, len(rest))
-		}
-		if width == 0 {
-			clear(out)
-		} else {
-			bitpack.Unpack(out, rest[:size], uint(width))
-		}
-		i, rest = j, rest[size:]
-	}
-	for i := 0; i < len(dst); i += 4 { // Unrolled to shorten the dependency chain of the prefix sum.
-		vals := (*[4]int64)(dst[i:])
-		a := minDelta + vals[0]
-		b := a + minDelta + vals[1]
-		c := b + minDelta + vals[2]
-		next := last + c + minDelta + vals[3]
-		vals[0], vals[1], vals[2], vals[3] = last+a, last+b, last+c, next
-		last = next
-	}
-	d.last, d.rest = last, rest
-	return nil
+	return cr.decoder.reset(cr.encoding, cr.page, cr.dictionary, cr.end-cr.first)
 }

@@ -1,12 +1,11 @@
 package encoding
 
 import (
-	"encoding/base64"
-	"encoding/binary"
+	"cmp"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 	"sync/atomic"
 
 	"github.com/parquet-go/parquet-go"
@@ -18,8 +17,12 @@ type File struct {
 	Kind
 	indexes       columnIndexes
 	file          *parquet.File
+	directory     directory
+	sections      map[string]*directoryEntry                // By metric name.
 	groupStarts   []int64                                   // First row of each row group, then the row count.
 	offsetIndexes [][]atomic.Pointer[[]format.PageLocation] // Cached offset indexes by row group and column.
+	cache         *PageCache                                // May be nil.
+	cacheID       uint64
 }
 
 // Open reads the metadata of the data file in r.
@@ -36,6 +39,14 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	for _, g := range f.file.RowGroups() {
 		f.groupStarts = append(f.groupStarts, f.numRows()+g.NumRows())
 		f.offsetIndexes = append(f.offsetIndexes, make([]atomic.Pointer[[]format.PageLocation], numColumns))
+	}
+	encoded, _ := f.file.Lookup(directoryKey)
+	if f.directory, err = decodeDirectory(encoded, f.numRows()); err != nil {
+		return nil, fmt.Errorf("decode section directory: %w", err)
+	}
+	f.sections = make(map[string]*directoryEntry, len(f.directory.entries))
+	for i, e := range f.directory.entries {
+		f.sections[e.metric] = &f.directory.entries[i]
 	}
 	if f.indexes.chunk >= 0 {
 		f.Scale = ChunkScale
@@ -65,69 +76,21 @@ func (f *File) numRows() int64 { return f.groupStarts[len(f.groupStarts)-1] }
 // MemorySize estimates the memory held by f, in bytes.
 func (f *File) MemorySize() int64 {
 	sum := int64(4<<10) * int64(len(f.groupStarts)) // About 4 KiB of parsed metadata per row group.
-	for _, pair := range f.file.Metadata().KeyValueMetadata {
-		sum += int64(len(pair.Value))
+	for _, e := range f.directory.entries {
+		sum += 128 + 3*int64(len(e.metric)+len(e.runs)) // The encoded directory is also retained.
 	}
 	return sum
 }
 
 // Section returns the location of a metric's rows, or nil if the file does not contain the metric.
 func (f *File) Section(metric string) (*Section, error) {
-	encoded, ok := f.file.Lookup(sectionKeyPrefix + metric)
-	if !ok {
+	e := f.sections[metric]
+	if e == nil {
 		return nil, nil
 	}
-	sec, err := decodeSection(encoded, f.numRows())
+	sec, err := e.section()
 	if err != nil {
 		return nil, fmt.Errorf("decode section index of %s: %w", metric, err)
-	}
-	return sec, nil
-}
-
-// decodeSection parses a section index from the file metadata and validates it against the file's row count.
-func decodeSection(encoded string, rows int64) (*Section, error) {
-	encoded, isCompressed := strings.CutPrefix(encoded, zstdPrefix)
-	b, err := base64.RawStdEncoding.DecodeString(encoded)
-	if err == nil && isCompressed {
-		b, err = parquet.Zstd.Decode(nil, b)
-	}
-	if err != nil {
-		return nil, err
-	}
-	truncated := false
-	nextByte := func() (n int64) {
-		if truncated = truncated || len(b) == 0; !truncated {
-			n, b = int64(b[0]), b[1:]
-		}
-		return n
-	}
-	next := func() uint64 {
-		n, size := binary.Uvarint(b)
-		if size <= 0 {
-			truncated = true
-			return 0
-		}
-		b = b[size:]
-		return n
-	}
-	sec := &Section{First: int64(next()), checksum: checksum(next())}
-	n := next()
-	if n > uint64(len(b)) || truncated {
-		return nil, fmt.Errorf("truncated index: %d bytes for %d series", len(b), n)
-	}
-	from, size := binary.Varint(b)
-	b, truncated = b[max(0, size):], truncated || size <= 0
-	width := int64(next())
-	sec.Series = make([]Run, n) // Each time bound is one byte: its offset from "from", in units of width/255.
-	row := uint32(0)
-	for i := range sec.Series {
-		row += uint32(next())
-		sec.Series[i] = Run{Row: row, N: uint32(next())}
-		sec.Series[i].From, sec.Series[i].To = from+nextByte()*width/255, from+(nextByte()*width+254)/255
-	}
-	end := sec.First + sec.numRows()
-	if truncated || len(b) > 0 || sec.First < 0 || end < sec.First || end > rows {
-		return nil, fmt.Errorf("invalid index: rows [%d, %d) of %d, %d trailing bytes", sec.First, end, rows, len(b))
 	}
 	return sec, nil
 }
@@ -149,15 +112,21 @@ func (f *File) ByteRanges(sec *Section, cols ...Column) (ranges [][2]int64) {
 				continue
 			}
 			data := &group.Columns[column].MetaData
-			from := data.DataPageOffset // These columns have no dictionary page.
+			from := chunkStart(data)
 			if n := len(ranges); n > 0 && from-ranges[n-1][1] <= maxCoalesceGap {
 				from, ranges = ranges[n-1][0], ranges[:n-1]
 			}
-			ranges = append(ranges, [2]int64{from, data.DataPageOffset + data.TotalCompressedSize})
+			ranges = append(ranges, [2]int64{from, chunkEnd(data)})
 		}
 	}
 	return ranges
 }
+
+// chunkStart and chunkEnd return the half-open byte range of a column chunk, including its dictionary page.
+func chunkStart(c *format.ColumnMetaData) int64 {
+	return cmp.Or(c.DictionaryPageOffset, c.DataPageOffset)
+}
+func chunkEnd(c *format.ColumnMetaData) int64 { return chunkStart(c) + c.TotalCompressedSize }
 
 // maxCoalesceGap is the largest gap that is read instead of starting a new range. Transferring this many bytes from an
 // object store takes about as long as making another request.
@@ -174,46 +143,35 @@ func (f *File) FooterSize() int64 {
 	return f.file.Size() - from
 }
 
-// Size estimates the compressed size in bytes of rows [first, first+n), assuming equal-sized rows within a row group.
+// Size estimates the compressed size in bytes of rows [first, first+n), assuming equal-sized rows within a section.
 func (f *File) Size(first, n int64) (bytes int64) {
-	for i, group := range f.file.Metadata().RowGroups {
-		rows := min(first+n, f.groupStarts[i+1]) - max(first, f.groupStarts[i])
-		if rows <= 0 {
-			continue
-		}
-		total := int64(0)
-		for _, column := range group.Columns {
-			total += column.MetaData.TotalCompressedSize
-		}
-		bytes += int64(float64(total) * float64(rows) / float64(f.groupStarts[i+1]-f.groupStarts[i]))
-	}
+	f.directory.eachOverlap(first, first+n, func(e *directoryEntry, rows int64) {
+		bytes += int64(float64(e.bytes) * float64(rows) / float64(e.rows))
+	})
 	return bytes
 }
 
-// Verify reads all rows from r and checks them against the section checksums.
+// Verify reads all rows from r and checks them against the checksum of the rows that were written.
 func (f *File) Verify(r io.ReaderAt) error {
+	var sum checksum
 	cursor := f.Cursor(r)
-	for _, pair := range f.file.Metadata().KeyValueMetadata {
-		metric, ok := strings.CutPrefix(pair.Key, sectionKeyPrefix)
-		if !ok {
-			continue
-		}
-		sec, err := f.Section(metric)
+	for _, e := range f.directory.entries {
+		sec, err := f.Section(e.metric)
 		if err != nil {
 			return err
 		}
-		got, err := cursor.checksum(sec)
-		if err != nil {
+		if sum, err = cursor.checksum(sum, sec); err != nil {
 			return err
 		}
-		if got != sec.checksum {
-			return fmt.Errorf("checksum mismatch for metric %s", metric)
-		}
+	}
+	if sum != f.directory.checksum {
+		return errors.New("row checksum mismatch")
 	}
 	return nil
 }
 
-func (c *Cursor) checksum(sec *Section) (sum checksum, err error) {
+// checksum adds the rows of a section to sum.
+func (c *Cursor) checksum(sum checksum, sec *Section) (_ checksum, err error) {
 	if c.file.Scale == ChunkScale {
 		err = c.file.EachChunk(c.r, sec.First, sec.numRows(), func(chunk []byte) error {
 			sum.addChunk(chunk)
@@ -261,7 +219,6 @@ func (c *Cursor) Reset(f *File, r io.ReaderAt) {
 
 func (c *Cursor) reset(cr *columnReader, col Column) {
 	cr.reset(c.file, c.r, "column "+columnTypes[col].name, c.file.indexes.numeric[col])
-	cr.decoder.floats = c.file.Scale == FloatScale && columnTypes[col].valueType == scaledType
 }
 
 // Read appends the values of col in rows [first, first+n) to dst, in the representation that Writer.Write accepts.
@@ -270,5 +227,15 @@ func (c *Cursor) Read(col Column, dst []int64, first, n int64) ([]int64, error) 
 		c.readers[col] = &columnReader{}
 		c.reset(c.readers[col], col)
 	}
-	return c.readers[col].append(dst, first, n)
+	return c.readers[col].appendRows(dst, first, n)
+}
+
+// MemorySize returns the size of the cursor's buffers in bytes.
+func (c *Cursor) MemorySize() (bytes int64) {
+	for _, r := range c.readers {
+		if r != nil {
+			bytes += int64(cap(r.buf) + cap(r.page) + cap(r.dictionary))
+		}
+	}
+	return bytes
 }

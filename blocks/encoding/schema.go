@@ -1,10 +1,13 @@
 package encoding
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/parquet-go/parquet-go"
-	"github.com/parquet-go/parquet-go/encoding"
+	"github.com/parquet-go/parquet-go/deprecated"
+	"github.com/parquet-go/parquet-go/encoding/thrift"
+	"github.com/parquet-go/parquet-go/format"
 )
 
 // Kind determines the schema of a data file.
@@ -19,6 +22,28 @@ type Kind struct {
 	Monotonic bool
 }
 
+// TypeName identifies the schema among those of a RowType, as in "double" or "fixed16.2" (16 digits before the decimal
+// point and 2 after it). It is empty for native histograms, which have only one schema.
+//
+// INVARIANT: names sort from the most to the least precise. DuckDB and PyArrow cast all files to the schema of the
+// first, and DuckDB rounds silently if that has fewer decimal places.
+func (k Kind) TypeName() string {
+	name := fmt.Sprintf("fixed%02d.%d", 18-k.Scale, k.Scale)
+	switch k.Scale {
+	case ChunkScale:
+		return ""
+	case FloatScale:
+		name = "double"
+	}
+	if k.HasStarts {
+		name += "_start"
+	}
+	if k.Monotonic {
+		name += "_monotonic"
+	}
+	return name
+}
+
 // ChunkScale is the Scale of files whose rows are opaque chunks of native histograms instead of numbers.
 const ChunkScale = -2
 
@@ -30,7 +55,7 @@ const (
 	SampleRows RowType = iota
 	// AggregateRows summarize one series over a left-open interval.
 	AggregateRows
-	// DistributionRows hold a value and the number of samples that had it during a day.
+	// DistributionRows hold a value, the number of samples that had it during a day, and its Minutes and Carry.
 	DistributionRows
 )
 
@@ -53,9 +78,9 @@ const (
 	ResetCorrection // Sum of the values preceding each counter reset.
 	Resets
 	Changes
-	Stale      // 1 if a stale marker follows the last sample.
-	OutOfRange // Number of samples excluded as implausible; see downsample.ValidRange.
-	Interval   // In DistributionRows, the series' mean time between samples that day, in ms.
+	Stale   // 0, or if a stale marker follows the last sample, 1 + the ms from it to the end of the interval.
+	Minutes // In DistributionRows, the number of 1m subquery steps that see the value.
+	Carry   // In DistributionRows, the steps that cross midnight; see downsample.Distribution.
 
 	// ColumnCount is the number of numeric columns.
 	ColumnCount
@@ -82,11 +107,11 @@ var columnTypes = [ColumnCount]struct {
 	Last: {"last", scaledType}, LastTime: {"last_time", timestampType},
 	ResetCorrection: {"reset_correction", scaledType}, Resets: {"resets", integerType},
 	Changes: {"changes", integerType}, Stale: {"stale", integerType},
-	OutOfRange: {"out_of_range", integerType}, Interval: {"interval_ms", integerType},
+	Minutes: {"minutes", integerType}, Carry: {"carry", integerType},
 }
 
 var (
-	monotonicColumns = []Column{Time, Count, Sum, First, FirstTime, Last, LastTime, Changes, Stale, OutOfRange}
+	monotonicColumns = []Column{Time, Count, Sum, First, FirstTime, Last, LastTime, Changes, Stale}
 	aggregateColumns = append(slices.Clone(monotonicColumns), Min, Max, Resets, ResetCorrection)
 )
 
@@ -98,7 +123,7 @@ func (k Kind) Columns() []Column {
 	case k.RowType == AggregateRows:
 		return aggregateColumns
 	case k.RowType == DistributionRows:
-		return []Column{Time, Value, Count, Interval}
+		return []Column{Time, Value, Count, Minutes, Carry}
 	case k.HasStarts:
 		return []Column{Time, Value, Start}
 	}
@@ -131,53 +156,45 @@ func detectRowType(indexes *columnIndexes) RowType {
 	return SampleRows
 }
 
-func (k Kind) schema(intEncoding encoding.Encoding) *parquet.Schema {
-	group := parquet.Group{
-		"metric": parquet.Encoded(parquet.String(), &parquet.RLEDictionary),
-		"series": parquet.Encoded(parquet.UUID(), &parquet.RLEDictionary),
-	}
-	if k.Scale == ChunkScale {
-		group["time"], group["chunk"] = columnNode(Time, k.Scale, intEncoding), parquet.Leaf(parquet.ByteArrayType)
-		return parquet.NewSchema("samples", group)
-	}
-	for _, c := range k.Columns() {
-		group[columnTypes[c].name] = columnNode(c, k.Scale, intEncoding)
-	}
-	if k.RowType == SampleRows {
-		return parquet.NewSchema("samples", group)
-	}
-	return parquet.NewSchema("samples", orderedGroup{group})
-}
-
-// columnOrder is the physical column order in downsampled files. Columns used by the same PromQL function are adjacent
-// so that one range request fetches them.
+// columnOrder is the physical order of the numeric columns. Those used by the same PromQL function are adjacent so that
+// one range request fetches them.
+//
+// INVARIANT: every Column is listed.
 var columnOrder = []Column{
-	Min, Max, Time, Count, OutOfRange, Value, Interval, Sum, Stale,
+	Start, Min, Max, Time, Count, Value, Minutes, Carry, Sum, Stale,
 	LastTime, Last, FirstTime, First, ResetCorrection, Resets, Changes,
 }
 
-// orderedGroup sorts its fields by columnOrder, whereas parquet.Group sorts them by name.
-type orderedGroup struct{ parquet.Group }
-
-func (g orderedGroup) Fields() []parquet.Field {
-	index := func(f parquet.Field) int {
-		return slices.IndexFunc(columnOrder, func(c Column) bool { return columnTypes[c].name == f.Name() })
+// The columns that are not numeric.
+var (
+	metricElement = format.SchemaElement{
+		Name: "metric", Type: thrift.New(format.ByteArray),
+		LogicalType: format.LogicalType{Value: &format.StringType{}}, ConvertedType: thrift.New(deprecated.UTF8),
 	}
-	fields := g.Group.Fields()
-	slices.SortStableFunc(fields, func(a, b parquet.Field) int { return index(a) - index(b) })
-	return fields
-}
+	seriesElement = format.SchemaElement{
+		Name: "series", Type: thrift.New(format.FixedLenByteArray), TypeLength: thrift.New[int32](16),
+		LogicalType: format.LogicalType{Value: &format.UUIDType{}},
+	}
+	chunkElement = format.SchemaElement{Name: "chunk", Type: thrift.New(format.ByteArray)}
+)
 
-func columnNode(c Column, scale int, intEncoding encoding.Encoding) parquet.Node {
+func columnElement(c Column, scale int) format.SchemaElement {
+	const precision = 18
+	e := format.SchemaElement{Name: columnTypes[c].name, Type: thrift.New(format.Int64)}
 	switch typ := columnTypes[c].valueType; {
 	case typ == timestampType:
-		return parquet.Encoded(parquet.Timestamp(parquet.Millisecond), intEncoding)
-	case typ == integerType:
-		return parquet.Encoded(parquet.Int(64), intEncoding)
-	case scale == FloatScale:
-		return parquet.Leaf(parquet.DoubleType)
+		e.LogicalType.Value = &format.TimestampType{
+			IsAdjustedToUTC: true, Unit: format.TimeUnit{Value: &format.MilliSeconds{}},
+		}
+		e.ConvertedType = thrift.New(deprecated.TimestampMillis)
+	case typ == scaledType && scale == FloatScale:
+		e.Type = thrift.New(format.Double)
+	case typ == scaledType:
+		e.LogicalType.Value = &format.DecimalType{Scale: int32(scale), Precision: precision}
+		e.ConvertedType = thrift.New(deprecated.Decimal)
+		e.Scale, e.Precision = thrift.New(int32(scale)), thrift.New[int32](precision)
 	}
-	return parquet.Encoded(parquet.Decimal(scale, 18, parquet.Int64Type), intEncoding)
+	return e
 }
 
 // columnIndexes holds the position of each column in a file's schema, or -1 if it is absent.

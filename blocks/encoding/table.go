@@ -1,168 +1,328 @@
 package encoding
 
 import (
+	"bytes"
+	"cmp"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"hash/crc32"
 	"io"
+	"iter"
 	"slices"
 
 	"github.com/parquet-go/parquet-go"
+	"github.com/parquet-go/parquet-go/encoding/rle"
+	"github.com/parquet-go/parquet-go/format"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// writeBatchRows is the number of rows passed to the Parquet writer per call.
-const writeBatchRows = 4096
-
-// defaultRowGroupRows bounds the writer's memory, because it buffers a whole compressed row group.
-const defaultRowGroupRows = 1 << 20
-
-// WriteTable writes a block's series table, with one row per ID and one column per label name. ids must be sorted, and
-// names must not include __name__. Labels not in names are ignored; absent labels are stored as empty strings.
-func WriteTable(w io.Writer, ids []ID, names []string, rowLabels func(row int) (labels.Labels, error)) error {
-	names = slices.Compact(slices.Sorted(slices.Values(names)))
-	group, root := parquet.Group{}, parquet.Group{"series": parquet.UUID()}
-	for _, name := range names {
-		group[name] = parquet.Encoded(parquet.String(), &parquet.RLEDictionary)
-	}
-	if len(names) > 0 {
-		root["labels"] = group
-	}
-	out := parquet.NewGenericWriter[any](w, parquet.NewSchema("series", root), parquet.Compression(&parquet.Zstd))
-	values := make([][]parquet.Value, len(names)+1) // Columns are sorted by name, so the ID is last.
-	for from := 0; from < len(ids); from += writeBatchRows {
-		to := min(from+writeBatchRows, len(ids))
-		for row := from; row < to; row++ {
-			ls, err := rowLabels(row)
-			if err != nil {
-				return fmt.Errorf("read labels of series %d of %d: %w", row, len(ids), err)
-			}
-			for i, name := range names {
-				values[i] = append(values[i], parquet.ByteArrayValue([]byte(ls.Get(name))).Level(0, 0, i))
-			}
-			id, idColumn := ids[row].Bytes(), len(names)
-			values[idColumn] = append(values[idColumn], parquet.FixedLenByteArrayValue(id[:]).Level(0, 0, idColumn))
-		}
-		if err := writeRows(out, values); err != nil {
-			return err
-		}
-		if to%defaultRowGroupRows == 0 {
-			if err := out.Flush(); err != nil {
-				return err
-			}
-		}
-	}
-	return out.Close()
+// SeriesTable holds the IDs and label names of a block's label sets, which exclude metric names. Label values are read
+// on demand.
+type SeriesTable struct {
+	// IDs holds the ID of each row, in ascending order.
+	IDs   []ID
+	file  *parquet.File
+	names []string // Sorted label names.
+	// A shape is the sorted list of a row's label names. Most tables have few distinct shapes.
+	shapes    [][]string
+	rowShapes []uint32 // Index into shapes, by row.
 }
 
-// writeRows writes the buffered columns and truncates them.
-func writeRows(out *parquet.GenericWriter[any], values [][]parquet.Value) error {
-	for i, column := range out.ColumnWriters() {
-		if _, err := column.WriteRowValues(values[i]); err != nil {
-			return err
+// OpenTable opens the series table in r.
+func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
+	defer func() { err = wrapReadError("series table", recover(), err) }()
+	t = &SeriesTable{}
+	if t.file, err = open(r, size); err != nil {
+		return nil, err
+	}
+	if columns := t.file.Schema().Columns(); len(columns) != valueColumn+1 || columns[idColumn][0] != "series" {
+		return nil, fmt.Errorf("unexpected columns %v", columns)
+	}
+	c := tableChunk{file: t.file, r: r}
+	for group := range t.file.Metadata().RowGroups {
+		if err := t.readGroup(&c, group); err != nil {
+			return nil, fmt.Errorf("row group %d: %w", group, err)
 		}
-		values[i] = values[i][:0]
+	}
+	slices.Sort(t.names)
+	t.names = slices.Clone(slices.Compact(t.names))
+	return t, nil
+}
+
+// readGroup appends the IDs and label names of a row group.
+func (t *SeriesTable) readGroup(c *tableChunk, group int) error {
+	if err := c.read(group, idColumn); err != nil {
+		return err
+	}
+	if len(c.page) != 16*c.rows {
+		return fmt.Errorf("got %d bytes for %d IDs", len(c.page), c.rows)
+	}
+	t.IDs, t.rowShapes = slices.Grow(t.IDs, c.rows), slices.Grow(t.rowShapes, c.rows)
+	for id := range slices.Chunk(c.page, 16) {
+		t.IDs = append(t.IDs, decodeID(id))
+	}
+
+	if err := c.read(group, nameColumn); err != nil {
+		return err
+	}
+	repetitions, definitions, err := c.levels()
+	if err != nil {
+		return err
+	}
+	names, known := c.appendEntries(nil), map[string]uint32{} // Shapes by their encoded indexes.
+	t.names = append(t.names, names...)
+	for first := 0; len(repetitions) > 0; {
+		levels := cmp.Or(1+bytes.IndexByte(repetitions[1:], 0), len(repetitions))
+		n := levels * int(definitions[0]) // A row without labels has one level too.
+		key := c.indexes[first*c.width : (first+n)*c.width]
+		shape, ok := known[string(key)]
+		if !ok {
+			shape, t.shapes = uint32(len(t.shapes)), append(t.shapes, make([]string, n))
+			known[string(key)] = shape
+			for i := range n {
+				t.shapes[shape][i] = names[c.index(first+i)]
+			}
+		}
+		t.rowShapes = append(t.rowShapes, shape)
+		repetitions, definitions, first = repetitions[levels:], definitions[levels:], first+n
+	}
+	if len(t.rowShapes) != len(t.IDs) {
+		return fmt.Errorf("got %d label sets for %d IDs", len(t.rowShapes), len(t.IDs))
 	}
 	return nil
 }
 
-// SeriesTable holds the label sets of a block, without metric names.
-type SeriesTable struct {
-	// IDs holds the ID of each row, in ascending order.
-	IDs     []ID
-	file    *parquet.File
-	names   []string       // Sorted label names.
-	columns map[string]int // Column index by label name.
+// eachValueChunk calls f with the label values of each row group and the shapes of its rows.
+func (t *SeriesTable) eachValueChunk(r io.ReaderAt, f func(c *tableChunk, rowShapes []uint32)) error {
+	c, rowShapes := tableChunk{file: t.file, r: r}, t.rowShapes
+	for group := range t.file.Metadata().RowGroups {
+		if err := c.read(group, valueColumn); err != nil {
+			return fmt.Errorf("row group %d: %w", group, err)
+		}
+		f(&c, rowShapes[:c.rows])
+		rowShapes = rowShapes[c.rows:]
+	}
+	return nil
 }
 
-// LabelColumn is a dictionary-encoded label: the value of a row is Values[Indexes[row]]. Values may contain duplicates.
-type LabelColumn struct {
-	Values  []string
-	Indexes []uint32
+// tableChunk holds one column chunk of a series table, in the layout that WriteTable produces. Unlike parquet-go's
+// reader, it can pick one label of each row without decoding the others. Its methods panic on malformed pages.
+type tableChunk struct {
+	file *parquet.File
+	r    io.ReaderAt
+
+	rows, values          int // values counts the levels of a label column.
+	raw, page, dictionary []byte
+	// For a label column:
+	offsets       []int     // Start of each dictionary entry, and then the end of the last.
+	encodedLevels [2][]byte // Repetition and definition levels.
+	width         int       // Bytes per index.
+	indexes       []byte
 }
 
-// OpenTable opens the series table in r and loads its IDs.
-func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
-	defer func() { err = wrapReadError("series table", recover(), err) }()
-	t = &SeriesTable{columns: map[string]int{}}
-	if t.file, err = open(r, size); err != nil {
-		return nil, err
+func (c *tableChunk) read(group, column int) (err error) {
+	g := &c.file.Metadata().RowGroups[group]
+	meta := &g.Columns[column].MetaData
+	start, size := cmp.Or(meta.DictionaryPageOffset, meta.DataPageOffset), meta.TotalCompressedSize
+	if size > c.file.Size() {
+		return fmt.Errorf("column chunk of %d bytes exceeds the file size", size)
 	}
-	idColumn := -1
-	for i, path := range t.file.Schema().Columns() {
-		switch {
-		case len(path) == 1 && path[0] == "series":
-			idColumn = i
-		case len(path) == 2 && path[0] == "labels":
-			t.names, t.columns[path[1]] = append(t.names, path[1]), i
-		}
+	c.rows, c.values, c.raw = int(g.NumRows), int(meta.NumValues), slices.Grow(c.raw[:0], int(size))[:size]
+	if n, err := c.r.ReadAt(c.raw, start); n < len(c.raw) {
+		return fmt.Errorf("read %d bytes at offset %d: %w", size, start, err)
 	}
-	slices.Sort(t.names)
-	if idColumn < 0 {
-		return nil, errors.New("missing series column")
+	dictionary, page := c.raw[:meta.DataPageOffset-start], c.raw[meta.DataPageOffset-start:]
+	if c.page, err = decodePage(c.page, page, &format.PageHeader{}); err != nil || column == idColumn {
+		return err
 	}
-	t.IDs = make([]ID, 0, t.file.NumRows())
-	err = eachPage(t.file, r, idColumn, func(p parquet.Page) error {
-		data := p.Data()
-		bytes, width := data.FixedLenByteArray()
-		if width != 16 {
-			return fmt.Errorf("invalid series ID length %d", width)
-		}
-		for ; len(bytes) >= width; bytes = bytes[width:] {
-			t.IDs = append(t.IDs, decodeID(bytes))
-		}
-		return nil
-	})
-	if err == nil && int64(len(t.IDs)) != t.file.NumRows() {
-		err = fmt.Errorf("table has %d rows but %d IDs", t.file.NumRows(), len(t.IDs))
+	if c.dictionary, err = decodePage(c.dictionary, dictionary, &format.PageHeader{}); err != nil {
+		return err
 	}
-	return t, err
+	c.offsets = append(c.offsets[:0], 0)
+	for pos := 0; pos < len(c.dictionary); {
+		pos += 4 + int(binary.LittleEndian.Uint32(c.dictionary[pos:]))
+		c.offsets = append(c.offsets, pos)
+	}
+	c.page = append(c.page, 0, 0, 0) // index reads four bytes.
+	rest := c.page
+	for i := range c.encodedLevels {
+		end := 4 + binary.LittleEndian.Uint32(rest)
+		c.encodedLevels[i], rest = rest[4:end], rest[end:]
+	}
+	_, n := binary.Uvarint(rest[1:]) // The header of the only run.
+	c.width, c.indexes = int(rest[0]/8), rest[1+n:]
+	return nil
+}
+
+func (c *tableChunk) levels() (repetitions, definitions []byte, err error) {
+	decoder := rle.Encoding{BitWidth: 1}
+	if repetitions, err = decoder.DecodeLevels(nil, c.encodedLevels[0]); err == nil {
+		definitions, err = decoder.DecodeLevels(nil, c.encodedLevels[1])
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	return repetitions[:c.values], definitions[:c.values], nil
+}
+
+// index returns the dictionary index of the chunk's ith label.
+func (c *tableChunk) index(i int) uint32 {
+	return binary.LittleEndian.Uint32(c.indexes[i*c.width:]) & uint32(1<<(8*c.width)-1)
+}
+
+// appendEntries appends the dictionary to dst.
+func (c *tableChunk) appendEntries(dst []string) []string {
+	all := string(c.dictionary)
+	for i, end := range c.offsets[1:] {
+		dst = append(dst, all[c.offsets[i]+4:end])
+	}
+	return dst
+}
+
+// MemorySize estimates the memory held by t, in bytes.
+func (t *SeriesTable) MemorySize() int64 {
+	size := 4<<10 + int64(len(t.IDs))*20 + stringsSize(t.names)
+	for _, shape := range t.shapes {
+		size += 24 + int64(len(shape))*16
+	}
+	return size
+}
+
+func stringsSize(values []string) (size int64) {
+	for _, v := range values {
+		size += int64(len(v)) + 16
+	}
+	return size
 }
 
 // Names returns the sorted label names. The caller must not modify the result.
 func (t *SeriesTable) Names() []string { return t.names }
 
+// NamesIn yields the label names of the rows that a mask selects (nil for all), possibly more than once.
+func (t *SeriesTable) NamesIn(rows []bool) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		seen := make([]bool, len(t.shapes))
+		for row, shape := range t.rowShapes {
+			if seen[shape] || rows != nil && !rows[row] {
+				continue
+			}
+			seen[shape] = true
+			for _, name := range t.shapes[shape] {
+				if !yield(name) {
+					return
+				}
+			}
+		}
+	}
+}
+
 // Has reports whether any series has the label.
 func (t *SeriesTable) Has(label string) bool {
-	_, ok := t.columns[label]
+	_, ok := slices.BinarySearch(t.names, label)
 	return ok
 }
 
-// ReadLabel reads a label's column from r. It returns nil if no series has the label.
+// LabelColumn is a dictionary-encoded label: the value of a row is Values[Indexes[row]], which is empty if the row
+// lacks the label. Values may contain duplicates.
+type LabelColumn struct {
+	Values  []string
+	Indexes []uint32
+}
+
+// MemorySize estimates the memory held by c, in bytes.
+func (c *LabelColumn) MemorySize() int64 { return int64(len(c.Indexes))*4 + stringsSize(c.Values) }
+
+// ReadLabel reads one label of all rows from r. It returns nil if no series has the label. It has to decompress all
+// labels, but needs much less memory than ReadLabelSets.
 func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (col *LabelColumn, err error) {
-	defer func() { err = wrapReadError("label column "+name, recover(), err) }()
-	column, ok := t.columns[name]
-	if !ok {
+	defer func() { err = wrapReadError("label "+name, recover(), err) }()
+	if !t.Has(name) {
 		return nil, nil
 	}
-	col = &LabelColumn{Indexes: make([]uint32, 0, len(t.IDs))}
-	var last parquet.Dictionary // Each row group has its own dictionary.
-	first := uint32(0)          // Offset of that dictionary in col.Values.
-	err = eachPage(t.file, r, column, func(p parquet.Page) error {
-		dictionary := p.Dictionary()
-		if dictionary == nil {
-			return errors.New("page has no dictionary")
-		}
-		if dictionary != last {
-			last, first = dictionary, uint32(len(col.Values))
-			for i := range dictionary.Len() {
-				col.Values = append(col.Values, string(dictionary.Index(int32(i)).ByteArray()))
-			}
-		}
-		data := p.Data()
-		for _, i := range data.Int32() {
-			if int(i) < 0 || int(i) >= dictionary.Len() {
-				return fmt.Errorf("index %d out of range: dictionary has %d values", i, dictionary.Len())
-			}
-			col.Indexes = append(col.Indexes, first+uint32(i))
-		}
-		return nil
-	})
-	if err == nil && len(col.Indexes) != len(t.IDs) {
-		err = fmt.Errorf("got %d values for %d rows", len(col.Indexes), len(t.IDs))
+	positions := make([]int, len(t.shapes))
+	for i, shape := range t.shapes {
+		positions[i] = slices.Index(shape, name)
 	}
-	return col, err
+	col = &LabelColumn{Values: []string{""}, Indexes: make([]uint32, 0, len(t.IDs))}
+	return col, t.eachValueChunk(r, func(c *tableChunk, rowShapes []uint32) {
+		copied, first := make([]uint32, len(c.offsets)-1), 0 // Index into col.Values by dictionary index, or 0.
+		for _, shape := range rowShapes {
+			value := uint32(0)
+			if pos := positions[shape]; pos >= 0 {
+				i := c.index(first + pos)
+				if copied[i] == 0 {
+					copied[i] = uint32(len(col.Values))
+					col.Values = append(col.Values, string(c.dictionary[c.offsets[i]+4:c.offsets[i+1]]))
+				}
+				value = copied[i]
+			}
+			col.Indexes, first = append(col.Indexes, value), first+len(t.shapes[shape])
+		}
+	})
+}
+
+// LabelSets holds all labels of a series table.
+type LabelSets struct {
+	table   *SeriesTable
+	values  []string
+	indexes []uint32 // Index into values for each label of each row.
+	starts  []int    // Position of each row in indexes.
+}
+
+// ReadLabelSets reads all labels from r.
+func (t *SeriesTable) ReadLabelSets(r io.ReaderAt) (s *LabelSets, err error) {
+	defer func() { err = wrapReadError("labels", recover(), err) }()
+	s = &LabelSets{table: t, starts: make([]int, len(t.IDs))}
+	total := 0
+	for row, shape := range t.rowShapes {
+		s.starts[row], total = total, total+len(t.shapes[shape])
+	}
+	s.indexes = make([]uint32, 0, total)
+	return s, t.eachValueChunk(r, func(c *tableChunk, rowShapes []uint32) {
+		first, n := uint32(len(s.values)), 0
+		s.values = c.appendEntries(s.values)
+		for _, shape := range rowShapes {
+			n += len(t.shapes[shape])
+		}
+		for i := range n {
+			index := first + c.index(i)
+			_, s.indexes = s.values[index], append(s.indexes, index) // Fail now if the index is out of range.
+		}
+	})
+}
+
+// MemorySize estimates the memory held by s, in bytes.
+func (s *LabelSets) MemorySize() int64 {
+	return int64(len(s.indexes))*4 + int64(len(s.starts))*8 + stringsSize(s.values)
+}
+
+// All yields the names and values of a row's labels, sorted by name.
+func (s *LabelSets) All(row uint32) iter.Seq2[string, string] {
+	return func(yield func(name, value string) bool) {
+		indexes := s.indexes[s.starts[row]:]
+		for i, name := range s.table.shapes[s.table.rowShapes[row]] {
+			if !yield(name, s.values[indexes[i]]) {
+				return
+			}
+		}
+	}
+}
+
+// Labels returns the label set of a row. It includes __name__ unless metric is empty.
+func (s *LabelSets) Labels(b *labels.ScratchBuilder, metric string, row uint32) labels.Labels {
+	b.Reset()
+	for name, value := range s.All(row) {
+		if metric != "" && name > model.MetricNameLabel {
+			b.Add(model.MetricNameLabel, metric)
+			metric = ""
+		}
+		b.Add(name, value)
+	}
+	if metric != "" {
+		b.Add(model.MetricNameLabel, metric)
+	}
+	return b.Labels()
 }
 
 // open opens a Parquet file. It defers loading page indexes, and skips the leading magic bytes to save a request.
@@ -187,30 +347,6 @@ func MetadataChecksum(r io.ReaderAt, size int64) (uint32, error) {
 		return 0, fmt.Errorf("read last %d of %d bytes: %w", length, size, err)
 	}
 	return crc32.Checksum(metadata, crc32.MakeTable(crc32.Castagnoli)), nil
-}
-
-func eachPage(f *parquet.File, r io.ReaderAt, column int, read func(parquet.Page) error) error {
-	for _, group := range f.RowGroups() {
-		pages := group.ColumnChunks()[column].(*parquet.FileColumnChunk).PagesFrom(r)
-		for {
-			page, err := pages.ReadPage()
-			if err == nil {
-				err = read(page)
-				parquet.Release(page)
-			}
-			if errors.Is(err, io.EOF) {
-				break
-			}
-			if err != nil {
-				pages.Close()
-				return err
-			}
-		}
-		if err := pages.Close(); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // wrapReadError adds context to err, or to a panic recovered from the Parquet reader. Callers use bucket.Classify to

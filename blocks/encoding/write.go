@@ -1,151 +1,122 @@
 package encoding
 
 import (
-	"encoding/base64"
+	"cmp"
 	"encoding/binary"
+	"errors"
 	"io"
 	"math"
+	"slices"
 
-	"github.com/cespare/xxhash/v2"
-	"github.com/parquet-go/parquet-go"
+	"github.com/parquet-go/parquet-go/encoding/thrift"
+	"github.com/parquet-go/parquet-go/format"
 )
 
 // Writer writes a data file of one Kind, one metric at a time.
 type Writer struct {
-	// MaxRowGroupRows limits a row group's size. Larger groups need more memory to write but fewer requests to read.
+	// MaxRowGroupRows limits a row group's size, except that a series of numbers is never split. Larger groups need
+	// more memory to write but fewer requests to read.
 	MaxRowGroupRows int64
+	// EffortBytes is how many more compressed bytes of numeric pages get zstd's best level. A megabyte takes about
+	// 0.2 CPU seconds.
+	EffortBytes int
 
-	kind          Kind
-	compressIndex bool
-	indexes       columnIndexes
-	dst           countingWriter
-	out           *parquet.GenericWriter[any]
-	rows          int64 // Rows in the file.
-	groupRows     int64 // Rows flushed to the current row group.
-	sections      []Section
-	values        [][]parquet.Value // Buffered rows, by column.
-	// Backing storage for the metric name and IDs that buffered values reference.
-	metric     []byte
-	ids        []byte
-	series     parquet.Value // ID of the series being written.
-	chunkBytes int           // Total size of the buffered chunks.
+	out             countingWriter
+	metrics, series *keyWriter
+	numbers         []*numericWriter // In the order of Kind.Columns.
+	chunks          *bytesWriter     // Only in files with ChunkScale.
+	columns         []*chunkWriter   // All of the above, in file order.
+
+	directory directory
+	runs      []Run // Runs of the last section, until it ends.
+	rows      int64 // Rows in the file.
+
+	meta             format.FileMetaData     // Describes the completed row groups.
+	pages            [][]format.PageLocation // Of each completed column chunk.
+	minTime, maxTime int64                   // Of the current row group.
 }
 
-// Section describes the contiguous rows of one metric in a file.
-type Section struct {
-	First    int64  // First row in the file.
-	Series   []Run  // Sorted by ID.
-	metric   string // Only set while writing.
-	checksum checksum
-}
-
-func (sec *Section) numRows() (n int64) {
-	for _, run := range sec.Series {
-		n += int64(run.N)
-	}
-	return n
-}
-
-// checksum is an order-dependent hash of a section's rows.
-type checksum uint64
-
-func (c *checksum) add(times, values []int64) {
-	sum := uint64(*c)
-	for i, t := range times {
-		sum = (sum^uint64(t))*0x9e3779b97f4a7c15 + uint64(values[i])
-		sum ^= sum >> 32
-	}
-	*c = checksum(sum)
-}
-
-// addColumns hashes rows given in column-major order. There must be at least two columns.
-func (c *checksum) addColumns(data [][]int64) {
-	c.add(data[0], data[1])
-	for _, column := range data[2:] {
-		c.add(column, column)
-	}
-}
-
-func (c *checksum) addChunk(chunk []byte) {
-	c.add([]int64{int64(len(chunk))}, []int64{int64(xxhash.Sum64(chunk))})
-}
-
-// Run describes the consecutive, time-ordered rows of one series. Each run in a section starts where the last one ends.
-type Run struct {
-	Row uint32 // Row in the series table.
-	N   uint32 // Number of rows.
-	// From and To are inclusive bounds on the timestamps, in Unix milliseconds. Each is stored in one byte, so it is
-	// rounded outward by up to 1/255 of the section's time range.
-	From, To int64
-}
-
+// countingWriter tracks the file offset and keeps the first error.
 type countingWriter struct {
-	io.Writer
-	n int64
+	w   io.Writer
+	n   int64
+	err error
 }
 
-func (c *countingWriter) Write(p []byte) (int, error) {
-	n, err := c.Writer.Write(p)
-	c.n += int64(n)
-	return n, err
-}
-
-// pageBytes is the decoded size of a page, the least that must be read for one series. Halving it makes GPU utilization
-// files 9% larger; doubling it makes them 6% smaller but at least doubles the time to read one series.
-const pageBytes = 128 << 10
-
-// sectionKeyPrefix, followed by a metric name, is the Parquet metadata key of the section index: the encoded Section.
-const sectionKeyPrefix = "varve.section/"
-
-// zstdPrefix marks a compressed section index.
-const zstdPrefix = "zstd:"
-
-// NewWriter returns a Writer for a file of a raw block.
-func NewWriter(w io.Writer, kind Kind) *Writer {
-	return newWriter(w, kind, kind.schema(&parquet.DeltaBinaryPacked))
-}
-
-// NewDownsampledWriter returns a Writer tuned for few rows per series. It byte-aligns deltas and compresses the section
-// indexes, which make up much of such a file.
-func NewDownsampledWriter(w io.Writer, kind Kind) *Writer {
-	out := newWriter(w, kind, kind.schema(&alignedDelta{}))
-	out.compressIndex = true
-	return out
-}
-
-func newWriter(w io.Writer, kind Kind, schema *parquet.Schema) *Writer {
-	out := &Writer{
-		MaxRowGroupRows: defaultRowGroupRows, kind: kind, indexes: indexColumns(schema), dst: countingWriter{Writer: w},
-		values: make([][]parquet.Value, len(schema.Columns())),
+func (c *countingWriter) write(p []byte) {
+	if c.n += int64(len(p)); c.err == nil {
+		_, c.err = c.w.Write(p)
 	}
-	out.out = parquet.NewGenericWriter[any](&out.dst, schema, parquet.Compression(&parquet.Zstd),
-		parquet.PageBufferSize(pageBytes),
-		parquet.SkipPageBounds("chunk"), parquet.SkipPageStatistics("chunk")) // Statistics would copy entire chunks.
-	return out
 }
 
-// Once a row group has minRowGroupRows rows, the next metric starts a new one, so that reading one metric fetches
-// little data from others.
-const minRowGroupRows = 1 << 16
+const magic = "PAR1"
+
+// NewWriter returns a Writer for a file of the given kind.
+func NewWriter(out io.Writer, kind Kind) *Writer {
+	w := &Writer{
+		MaxRowGroupRows: 1 << 20, out: countingWriter{w: out},
+		metrics: newKeyWriter(metricElement), series: newKeyWriter(seriesElement),
+		minTime: math.MaxInt64, maxTime: math.MinInt64,
+	}
+	w.columns = []*chunkWriter{w.metrics.chunkWriter, w.series.chunkWriter}
+	columns := kind.Columns()
+	if kind.Scale == ChunkScale {
+		columns, w.chunks = []Column{Time}, &bytesWriter{chunkWriter: &chunkWriter{element: chunkElement}}
+		w.columns = append(w.columns, w.chunks.chunkWriter)
+	}
+	for _, c := range columns {
+		w.numbers = append(w.numbers, newNumericWriter(c, kind.Scale, &w.EffortBytes))
+	}
+	for _, c := range columnOrder {
+		if i := slices.Index(columns, c); i >= 0 {
+			w.columns = append(w.columns, w.numbers[i].chunkWriter)
+		}
+	}
+	w.out.write([]byte(magic))
+	return w
+}
 
 // Begin starts the section of a metric. It must be called at most once per metric.
 func (w *Writer) Begin(metric string) error {
-	if err := w.End(); err != nil {
-		return err
-	}
-	w.sections = append(w.sections, Section{metric: metric, First: w.rows})
-	w.metric = []byte(metric)
-	return nil
+	err := w.End()
+	w.directory.entries = append(w.directory.entries, directoryEntry{metric: metric, first: w.rows})
+	w.runs = []Run{}
+	return err
 }
+
+// Once a row group has minRowGroupRows rows and minRowGroupBytes bytes, the next metric starts a new one, so that
+// reading one metric fetches little data from others. Each row group repeats the series IDs and some metadata.
+const (
+	minRowGroupRows  = 1 << 16
+	minRowGroupBytes = 128 << 10
+)
 
 // End finishes the current section and, unless the row group is still small, flushes it so that Size includes it.
 // Calling End before Begin or Close is optional.
 func (w *Writer) End() error {
-	if w.groupRows+int64(len(w.values[0])) < minRowGroupRows {
+	if w.runs == nil {
+		return nil
+	}
+	w.section().setRuns(w.runs)
+	w.runs = nil
+	for _, c := range w.numbers {
+		if err := c.endMetric(); err != nil {
+			return err
+		}
+	}
+	size := 0
+	for _, c := range w.columns {
+		size += len(c.data)
+	}
+	if w.groupRows() < minRowGroupRows || size+len(w.series.entries) < minRowGroupBytes {
 		return nil
 	}
 	return w.endGroup()
 }
+
+func (w *Writer) section() *directoryEntry { return &w.directory.entries[len(w.directory.entries)-1] }
+
+func (w *Writer) groupRows() int64 { return w.rows - w.meta.NumRows }
 
 // Write appends one series to the current section. Series must be written in ID order. data has one slice for each of
 // Kind.Columns. Timestamps are Unix milliseconds, with 0 for a missing start timestamp; values are decimals in the
@@ -155,123 +126,117 @@ func (w *Writer) Write(id ID, row uint32, data ...[]int64) error {
 	if len(times) == 0 {
 		return nil
 	}
-	sec := w.beginRun(id, Run{row, uint32(len(times)), times[0], times[len(times)-1]})
-	columns := w.kind.Columns()
-	sec.checksum.addColumns(data[:len(columns)])
-	for i := range times { // Required columns need no definition levels.
-		for k, c := range columns {
-			value := parquet.Int64Value(data[k][i])
-			if w.kind.Scale == FloatScale && columnTypes[c].valueType == scaledType {
-				value = parquet.DoubleValue(math.Float64frombits(uint64(data[k][i])))
-			}
-			idx := w.indexes.numeric[c]
-			w.values[idx] = append(w.values[idx], value)
-		}
-		if err := w.endRow(); err != nil {
-			return err
-		}
-	}
-	return nil
+	w.runs = append(w.runs, Run{row, uint32(len(times)), times[0], times[len(times)-1]})
+	w.directory.checksum.addColumns(data[:len(w.numbers)])
+	return w.writeRows(id, data)
 }
 
 // WriteChunk appends a chunk that covers [from, to], in Unix milliseconds, to a file with ChunkScale. The chunks of a
 // series must be written consecutively.
 func (w *Writer) WriteChunk(id ID, row uint32, from, to int64, chunk []byte) error {
-	sec := &w.sections[len(w.sections)-1]
-	if n := len(sec.Series); n > 0 && sec.Series[n-1].Row == row {
-		sec.Series[n-1].N++
-		sec.Series[n-1].To = to
-		w.rows++
+	if n := len(w.runs); n > 0 && w.runs[n-1].Row == row {
+		w.runs[n-1].N++
+		w.runs[n-1].To = to
 	} else {
-		sec = w.beginRun(id, Run{row, 1, from, to})
+		w.runs = append(w.runs, Run{row, 1, from, to})
 	}
-	sec.checksum.addChunk(chunk)
-	w.chunkBytes += len(chunk)
-	idx := w.indexes
-	w.values[idx.numeric[Time]] = append(w.values[idx.numeric[Time]], parquet.Int64Value(from))
-	w.values[idx.chunk] = append(w.values[idx.chunk], parquet.ByteArrayValue(chunk))
-	return w.endRow()
-}
-
-func (w *Writer) beginRun(id ID, run Run) *Section {
-	sec := &w.sections[len(w.sections)-1]
-	sec.Series = append(sec.Series, run)
-	w.rows += int64(run.N)
-	if len(w.ids)+16 > cap(w.ids) { // Allocate instead of reusing w.ids, which buffered values still reference.
-		w.ids = make([]byte, 0, 16*writeBatchRows)
-	}
-	bytes := id.Bytes()
-	w.ids = append(w.ids, bytes[:]...)
-	w.series = parquet.FixedLenByteArrayValue(w.ids[len(w.ids)-16:])
-	return sec
-}
-
-// endRow fills in the metric and series columns and flushes the buffer if it is full.
-func (w *Writer) endRow() error {
-	idx := w.indexes
-	w.values[idx.metric] = append(w.values[idx.metric], parquet.ByteArrayValue(w.metric))
-	w.values[idx.series] = append(w.values[idx.series], w.series)
-	if len(w.values[0]) < writeBatchRows && w.chunkBytes < pageBytes {
-		return nil
-	}
-	return w.flush()
-}
-
-func (w *Writer) flush() error {
-	w.groupRows, w.chunkBytes = w.groupRows+int64(len(w.values[0])), 0
-	if err := writeRows(w.out, w.values); err != nil || w.groupRows < w.MaxRowGroupRows {
+	w.directory.checksum.addChunk(chunk)
+	if err := w.chunks.write(chunk); err != nil {
 		return err
+	}
+	return w.writeRows(id, [][]int64{{from}})
+}
+
+// writeRows appends rows of one series to the key and numeric columns.
+func (w *Writer) writeRows(id ID, data [][]int64) error {
+	times, key := data[0], id.Bytes()
+	w.metrics.write(w.section().metric, len(times))
+	w.series.write(string(key[:]), len(times))
+	for i, c := range w.numbers {
+		if err := c.write(data[i][:len(times)]); err != nil {
+			return err
+		}
+	}
+	w.minTime, w.maxTime = min(w.minTime, times[0]), max(w.maxTime, times[len(times)-1])
+	w.section().rows += int64(len(times))
+	if w.rows += int64(len(times)); w.groupRows() < w.MaxRowGroupRows {
+		return nil
 	}
 	return w.endGroup()
 }
 
+// endGroup writes the current row group. It has statistics only for the columns that rows are sorted by, which let
+// other readers skip it.
 func (w *Writer) endGroup() error {
-	if err := writeRows(w.out, w.values); err != nil {
-		return err
+	if w.groupRows() == 0 {
+		return nil
 	}
-	w.groupRows = 0
-	return w.out.Flush()
+	err := errors.Join(w.metrics.endChunk(), w.series.endChunk())
+	for _, c := range w.numbers {
+		err = errors.Join(err, c.endChunk())
+	}
+	if w.chunks != nil {
+		err = errors.Join(err, w.chunks.flushPage())
+	}
+	w.numbers[0].meta.Statistics = format.Statistics{
+		MinValue: binary.LittleEndian.AppendUint64(nil, uint64(w.minTime)),
+		MaxValue: binary.LittleEndian.AppendUint64(nil, uint64(w.maxTime)),
+	}
+	group := format.RowGroup{NumRows: w.groupRows(), FileOffset: w.out.n, Ordinal: int16(len(w.meta.RowGroups))}
+	for _, c := range w.columns {
+		w.attribute(c)
+		meta, pages := c.writeTo(&w.out)
+		group.Columns, w.pages = append(group.Columns, format.ColumnChunk{MetaData: meta}), append(w.pages, pages)
+		group.TotalByteSize += meta.TotalUncompressedSize
+		group.TotalCompressedSize += meta.TotalCompressedSize
+	}
+	w.meta.RowGroups, w.meta.NumRows = append(w.meta.RowGroups, group), w.rows
+	w.minTime, w.maxTime = math.MaxInt64, math.MinInt64
+	return cmp.Or(err, w.out.err)
+}
+
+// attribute divides each page of a column chunk among the sections that have rows in it.
+func (w *Writer) attribute(c *chunkWriter) {
+	divide := func(first, end, bytes int64) {
+		w.directory.eachOverlap(first, end, func(e *directoryEntry, rows int64) { e.bytes += bytes * rows / (end - first) })
+	}
+	end := w.rows
+	for _, p := range slices.Backward(c.pages) {
+		first := w.meta.NumRows + p.FirstRowIndex
+		divide(first, end, int64(p.CompressedPageSize))
+		end = first
+	}
+	divide(w.meta.NumRows, w.rows, int64(len(c.dictionary)))
 }
 
 // Size returns the number of bytes written, excluding the current row group.
-func (w *Writer) Size() int64 { return w.dst.n }
+func (w *Writer) Size() int64 { return w.out.n }
 
-// Close flushes buffered rows and writes the file metadata.
+// Close flushes buffered rows and writes the offset indexes and the file metadata.
 func (w *Writer) Close() error {
-	if err := w.flush(); err != nil {
+	if err := errors.Join(w.End(), w.endGroup()); err != nil {
 		return err
 	}
-	for _, sec := range w.sections {
-		index, prefix, err := sec.encode(), "", error(nil)
-		if w.compressIndex {
-			prefix = zstdPrefix
-			if index, err = parquet.Zstd.Encode(nil, index); err != nil {
-				return err
-			}
+	for i, pages := range w.pages {
+		index, err := thrift.Marshal(new(thrift.CompactProtocol), &format.OffsetIndex{PageLocations: pages})
+		if err != nil {
+			return err
 		}
-		// Metadata values must be text.
-		w.out.SetKeyValueMetadata(sectionKeyPrefix+sec.metric, prefix+base64.RawStdEncoding.EncodeToString(index))
+		chunk := &w.meta.RowGroups[i/len(w.columns)].Columns[i%len(w.columns)]
+		chunk.OffsetIndexOffset, chunk.OffsetIndexLength = w.out.n, int32(len(index))
+		w.out.write(index)
 	}
-	return w.out.Close()
-}
-
-// encode serializes the section index as specified in docs/reference/storage-format.md.
-func (sec *Section) encode() []byte {
-	b := make([]byte, 0, 48+5*len(sec.Series))
-	b = binary.AppendUvarint(b, uint64(sec.First))
-	b = binary.AppendUvarint(b, uint64(sec.checksum))
-	b = binary.AppendUvarint(b, uint64(len(sec.Series)))
-	from, to := int64(math.MaxInt64), int64(math.MinInt64)
-	for _, r := range sec.Series {
-		from, to = min(from, r.From), max(to, r.To)
+	// Readers trust statistics only if the file names its writer, in this form.
+	w.meta.Version, w.meta.CreatedBy = 2, "varve version 1.0.0 (build 1)"
+	w.meta.Schema = []format.SchemaElement{{Name: "samples", NumChildren: thrift.New(int32(len(w.columns)))}}
+	for _, c := range w.columns {
+		element := c.element
+		element.RepetitionType = thrift.New(format.Required)
+		w.meta.Schema = append(w.meta.Schema, element)
+		w.meta.ColumnOrders = append(w.meta.ColumnOrders, format.ColumnOrder{Value: &format.TypeDefinedOrder{}})
 	}
-	width := max(1, to-from)
-	b = binary.AppendUvarint(binary.AppendVarint(b, from), uint64(width))
-	last := uint32(0)
-	for _, r := range sec.Series {
-		b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(r.Row-last)), uint64(r.N))
-		b = append(b, byte((r.From-from)*255/width), byte(((r.To-from)*255+width-1)/width))
-		last = r.Row
-	}
-	return b
+	w.meta.KeyValueMetadata = []format.KeyValue{{Key: directoryKey, Value: w.directory.encode()}}
+	footer, err := thrift.Marshal(new(thrift.CompactProtocol), &w.meta)
+	w.out.write(append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), magic...))
+	return cmp.Or(err, w.out.err)
 }

@@ -1,16 +1,16 @@
-// Package exporter converts a tenant's raw Parquet blocks to TSDB blocks or OpenMetrics text.
+// Package exporter converts a tenant's blocks to TSDB blocks, OpenMetrics text, or a flat Parquet or CSV table.
 //
 // It works one day at a time and never modifies the bucket. A day that is already compacted and deduplicated as
 // requested is read directly. Any other day is first merged into a temporary local block.
 package exporter
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -20,7 +20,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -67,23 +66,31 @@ type writer interface {
 
 // Run exports the selected series to target. It skips corrupt days and returns a series.Corrupt error for them after
 // exporting the rest.
-func Run(ctx context.Context, cfg Config, target Target) (err error) {
+func Run(ctx context.Context, cfg Config, target Target) error {
+	return run(ctx, cfg, func(e *exporter) error {
+		days, err := e.days(block.TimeRange{From: e.From, To: e.To})
+		if err != nil {
+			return err
+		}
+		s := &seriesExporter{exporter: e, target: target}
+		if err := e.forEachDay(ctx, days, target.concurrency(), s.exportDay); err != nil {
+			return err
+		}
+		return s.report()
+	})
+}
+
+// run validates cfg, lists the bucket and calls export.
+func run(ctx context.Context, cfg Config, export func(*exporter) error) (err error) {
 	if err := validate(cfg); err != nil {
 		return err
 	}
 	if len(cfg.Match) == 0 {
 		cfg.Match = [][]*labels.Matcher{nil}
 	}
-	e := &exporter{Config: cfg, target: target}
+	e := &exporter{Config: cfg}
 	if e.inventory, err = inventory.Load(ctx, cfg.Bucket, cfg.Tenant, nil); err != nil {
 		return err
-	}
-	set := e.inventory.LiveSet(inventory.Raw)
-	days := splitDays(set.Live, cfg.From, cfg.To)
-	e.unreadable = block.Overlapping(set.Unreadable, cfg.From, cfg.To)
-	if len(days) == 0 && len(e.unreadable) == 0 {
-		return series.Errorf(series.Invalid, "tenant %s has no samples%s in the bucket%s", cfg.Tenant, e.formatRange(),
-			availableRangeHint(set.Live))
 	}
 	workDir, cleanup, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))
 	if err != nil {
@@ -96,17 +103,10 @@ func Run(ctx context.Context, cfg Config, target Target) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, objects.Close()) }()
-	e.workDir, e.reader, e.totalDays = workDir, scan.NewReader(objects, tableCacheBytes, nil), len(days)
+	e.workDir, e.reader = workDir, scan.NewReader(objects, tableCacheBytes, nil)
 	e.progress = cliutil.NewProgress(cfg.Progress, cfg.Now)
-	err = e.exportDays(ctx, days)
-	e.progress.End()
-	if err != nil {
-		if ctx.Err() != nil {
-			err = errors.New("export interrupted")
-		}
-		return fmt.Errorf("stopped after %s: %w", cliutil.Plural(e.doneDays, "day"), err)
-	}
-	return e.report()
+	defer e.progress.End()
+	return export(e)
 }
 
 const (
@@ -123,7 +123,7 @@ func validate(cfg Config) error {
 			cliutil.Time(cfg.From), cliutil.Time(cfg.To))
 	}
 	for _, m := range slices.Concat(cfg.Match...) {
-		if slices.Contains(cfg.ReplicaLabels, m.Name) && !m.Matches("") {
+		if slices.Contains(cfg.ReplicaLabels, m.Name) {
 			return series.Errorf(series.Invalid, "matcher %s uses an HA replica label, which deduplication removes; "+
 				"use --no-dedup to export individual HA replicas", m)
 		}
@@ -131,58 +131,75 @@ func validate(cfg Config) error {
 	return nil
 }
 
+// exporter holds the state that all formats share.
 type exporter struct {
 	Config
-	target     Target
-	workDir    string
-	reader     *scan.Reader
-	progress   *cliutil.Progress
-	unreadable []*block.Manifest
-	totalDays  int
+	workDir  string
+	reader   *scan.Reader
+	progress *cliutil.Progress
 
-	mu           sync.Mutex // Guards the fields below while days are exported.
-	inventory    *inventory.Inventory
-	doneDays     int
-	existingDays int // Days that were already exported.
-	samples      int64
-	dedupOnly    []string // Days exported deduplicated because the individual HA replicas are gone.
-	failed       []error  // One per unreadable day.
+	mu              sync.Mutex // Guards the fields below while days are exported.
+	inventory       *inventory.Inventory
+	doneDays        int
+	exportedSamples int64
+	dedupOnly       []string // Days exported deduplicated because the individual HA replicas are gone.
+	expiredDays     []string // Days on which selected series may have expired at the requested resolution.
 }
 
-func (e *exporter) exportDays(ctx context.Context, days []block.TimeRange) error {
+// days returns the days in tr that have blocks of any resolution, clipped to tr.
+func (e *exporter) days(tr block.TimeRange) ([]block.TimeRange, error) {
+	days := splitDays(e.inventory.Days(), tr.From, tr.To)
+	if len(days) == 0 {
+		return nil, series.Errorf(series.Invalid, "tenant %s has no samples%s in the bucket%s", e.Tenant,
+			e.formatRange(), availableRangeHint(e.inventory.Days()))
+	}
+	return days, nil
+}
+
+func (e *exporter) forEachDay(
+	ctx context.Context, days []block.TimeRange, concurrency int, export func(context.Context, block.TimeRange) error,
+) error {
+	defer e.progress.End()
 	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(e.target.concurrency())
+	group.SetLimit(concurrency)
 	for _, timeRange := range days {
 		group.Go(func() error {
 			if groupCtx.Err() != nil {
 				return groupCtx.Err()
 			}
-			e.showProgress("exporting " + cliutil.Day(timeRange.From))
-			samples, err := e.exportDay(groupCtx, timeRange)
+			e.showProgress(len(days), "exporting "+cliutil.Day(timeRange.From))
+			if err := export(groupCtx, timeRange); err != nil {
+				return err
+			}
 			e.mu.Lock()
 			defer e.mu.Unlock()
-			e.samples += samples
-			if series.KindOf(err) == series.Corrupt {
-				e.failed, err = append(e.failed, fmt.Errorf("%s: %w", cliutil.Day(timeRange.From), err)), nil
-			}
-			if err == nil {
-				e.doneDays++
-			}
-			return err
+			e.doneDays++
+			return nil
 		})
 	}
-	return group.Wait()
+	err := group.Wait()
+	if err == nil {
+		return nil
+	}
+	if ctx.Err() != nil {
+		err = errors.New("export interrupted")
+	}
+	return fmt.Errorf("stopped after %s: %w", cliutil.Plural(e.doneDays, "day"), err)
 }
 
-func (e *exporter) showProgress(status string) {
+func (e *exporter) showProgress(totalDays int, status string) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.progress.Show(fmt.Sprintf("%d of %d days, %s samples%s; %s", e.doneDays, e.totalDays, cliutil.Count(e.samples),
-		e.progress.ETA(int64(e.doneDays), int64(e.totalDays)), status))
+	e.progress.Show(fmt.Sprintf("%d of %d days, %s samples%s; %s", e.doneDays, totalDays,
+		cliutil.Count(e.exportedSamples), e.progress.ETA(int64(e.doneDays), int64(totalDays)), status))
+}
+
+func (e *exporter) plan(timeRange block.TimeRange, width int64) sources {
+	return planSources(e.inventory.Days(), timeRange, width, e.ReplicaLabels, e.Now().UnixMilli())
 }
 
 // reloadAndPlan plans a day from a fresh listing, because compactors may delete blocks during a long export.
-func (e *exporter) reloadAndPlan(ctx context.Context, timeRange block.TimeRange) (p dayPlan, err error) {
+func (e *exporter) reloadAndPlan(ctx context.Context, timeRange block.TimeRange, width int64) (p sources, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	next, err := inventory.Load(ctx, e.Bucket, e.Tenant, e.inventory)
@@ -190,49 +207,75 @@ func (e *exporter) reloadAndPlan(ctx context.Context, timeRange block.TimeRange)
 		return p, err
 	}
 	e.inventory = next
-	p = planDay(next.LiveSet(inventory.Raw), timeRange, e.ReplicaLabels, e.Now().UnixMilli())
-	if p.direct != nil && len(p.direct.ReplicaLabels) > 0 && len(e.ReplicaLabels) == 0 {
+	p = e.plan(timeRange, width)
+	if len(e.ReplicaLabels) == 0 && p.deduplicated() {
 		e.dedupOnly = append(e.dedupOnly, cliutil.Day(timeRange.From))
+	}
+	if slices.ContainsFunc(e.Match, p.incomplete) {
+		e.expiredDays = append(e.expiredDays, cliutil.Day(timeRange.From))
 	}
 	return p, nil
 }
 
-func (e *exporter) exportDay(ctx context.Context, timeRange block.TimeRange) (samples int64, err error) {
-	p, err := e.reloadAndPlan(ctx, timeRange)
-	if err != nil || p.direct == nil && len(p.inputs) == 0 {
-		return 0, err
-	}
-	w, err := e.target.newWriter(ctx, p.TimeRange, e.fingerprint(p))
+// seriesExporter exports raw samples to a Target. exporter.mu guards its counters.
+type seriesExporter struct {
+	*exporter
+	target       Target
+	writtenDays  int
+	existingDays int     // Days that were already exported.
+	failed       []error // One per unreadable day.
+}
+
+// exportDay records corruption instead of returning it, so that the other days are still exported.
+func (e *seriesExporter) exportDay(ctx context.Context, timeRange block.TimeRange) error {
+	p, err := e.reloadAndPlan(ctx, timeRange, 0)
 	if err != nil {
-		return 0, err
+		return err
+	}
+	err = cmp.Or(e.writeDay(ctx, p), p.err)
+	if series.KindOf(err) != series.Corrupt {
+		return err
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.failed = append(e.failed, fmt.Errorf("%s: %w", cliutil.Day(timeRange.From), err))
+	return nil
+}
+
+func (e *seriesExporter) writeDay(ctx context.Context, p sources) (err error) {
+	if len(p.live) == 0 {
+		return nil
+	}
+	w, err := e.target.newWriter(ctx, p.TimeRange, e.fingerprint(p.dayPlan))
+	if err != nil {
+		return err
 	}
 	if w == nil {
 		e.mu.Lock()
 		defer e.mu.Unlock()
 		e.existingDays++
-		return 0, nil
+		return nil
 	}
 	defer func() { err = errors.Join(err, w.close()) }()
-	m, r := p.direct, e.reader
-	if m == nil {
-		dir, err := os.MkdirTemp(e.workDir, "day-*")
+	day, samples := rawDay{exporter: e.exporter, plan: p.dayPlan}, int64(0)
+	defer day.close()
+	for _, metric := range e.selectedMetrics(p.live...) {
+		err := day.eachSeries(ctx, metric, func(s outputSeries) error {
+			n, err := w.add(s)
+			samples += n
+			return err
+		})
 		if err != nil {
-			return 0, err
+			return err
 		}
-		defer os.RemoveAll(dir) // Run removes the parent directory if this fails.
-		if m, err = e.mergeInputs(ctx, dir, p); err != nil {
-			return 0, err
-		}
-		r = scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
 	}
-	samples, err = e.copyBlock(ctx, r, m, p.TimeRange, w)
-	if err == nil {
-		err = w.commit()
+	if err := w.commit(); err != nil {
+		return err
 	}
-	if err != nil {
-		return 0, err
-	}
-	return samples, nil
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.writtenDays, e.exportedSamples = e.writtenDays+1, e.exportedSamples+samples
+	return nil
 }
 
 // fingerprint hashes the export options and the inputs of p.
@@ -246,14 +289,4 @@ func (e *exporter) fingerprint(p dayPlan) [sha256.Size]byte {
 		fmt.Fprintf(hash, " %d %d %q %q", m.From, m.To, m.Sources, m.ReplicaLabels)
 	}
 	return [sha256.Size]byte(hash.Sum(nil))
-}
-
-// mergeInputs merges and deduplicates p.inputs into a temporary block in dir.
-func (e *exporter) mergeInputs(ctx context.Context, dir string, p dayPlan) (*block.Manifest, error) {
-	in := build.Input{From: p.From, To: p.To, ReplicaLabels: e.ReplicaLabels, Now: e.Now().UnixMilli()}
-	for _, m := range p.inputs {
-		in.Blocks = append(in.Blocks, build.Block{Manifest: m, Reader: e.reader, Tenant: e.Tenant})
-		in.Sources = append(in.Sources, m.Sources...)
-	}
-	return build.Write(ctx, dir, in)
 }

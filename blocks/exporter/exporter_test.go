@@ -26,6 +26,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -59,6 +60,7 @@ type fixture struct {
 	ingested samples
 	config   Config
 	out      bytes.Buffer
+	now      time.Time // The compactor's clock.
 }
 
 func newFixture(t *testing.T) *fixture {
@@ -183,17 +185,40 @@ func readBlocks(t testing.TB, dir string) samples {
 	return got
 }
 
-func (f *fixture) compact() {
+func (f *fixture) compact() { f.compactAt(nil, time.Now().Add(time.Hour)) }
+
+// compactAt runs a compactor until it is idle, at each of the given times.
+func (f *fixture) compactAt(rules retention.Rules, times ...time.Time) {
 	f.Helper()
 	cfg := compactor.DefaultConfig(2 * time.Hour)
-	cfg.Dir = f.TempDir()
+	cfg.Dir, cfg.DownsampleAll = f.TempDir(), true
 	c, err := compactor.New(cfg, compactor.Options{
-		Bucket: f.bucket, Now: func() time.Time { return time.Now().Add(time.Hour) },
+		Bucket: f.bucket, Now: func() time.Time { return f.now }, Retention: retention.Fixed(rules),
 		ReplicaLabels: func(string) []string { return []string{"replica"} },
 	})
 	require.NoError(f, err)
-	for c.RunOnce(f.Context()) {
+	for _, f.now = range times {
+		for c.RunOnce(f.Context()) {
+		}
 	}
+}
+
+// expire applies retention rules to a compacted bucket and waits for the expired data to be deleted.
+func (f *fixture) expire(texts ...string) {
+	f.Helper()
+	rules, err := retention.Parse(texts)
+	require.NoError(f, err)
+	f.compactAt(rules, f.now.AddDate(0, 0, 2), f.now.AddDate(0, 0, 20), f.now.AddDate(0, 0, 21))
+}
+
+// delete publishes a tombstone for [mint, maxt].
+func (f *fixture) delete(selector string, mint, maxt int64) {
+	f.Helper()
+	var matchers block.Selector
+	require.NoError(f, matchers.UnmarshalText([]byte(selector)))
+	tombstone, err := block.NewTombstone(mint, maxt, f.now, 0, matchers)
+	require.NoError(f, err)
+	require.NoError(f, catalog.PublishTombstone(f.Context(), f.bucket, testTenant, tombstone))
 }
 
 func withDedup(c *Config) { c.ReplicaLabels = []string{"replica"} }
@@ -279,6 +304,25 @@ func TestExportResume(t *testing.T) {
 	require.NoError(t, f.run(NewTSDBTarget(dir), nil))
 	require.Contains(t, f.out.String(), "already exported: 1 day")
 	require.Equal(t, f.ingested, readBlocks(t, dir))
+}
+
+// Exports into one directory add up to blocks that do not overlap, which readBlocks checks.
+func TestExportIntoEarlierExport(t *testing.T) {
+	f, dir := newFixture(t), t.TempDir()
+	for _, selector := range []string{"util", `{UUID="GPU-1"}`, "util"} {
+		require.NoError(t, f.run(NewTSDBTarget(dir), selecting(selector)))
+	}
+	require.Contains(t, f.out.String(), "already exported: 2 days")
+	require.Equal(t, f.export(selecting("util", `{UUID="GPU-1"}`)), readBlocks(t, dir))
+
+	buildtest.Upload(t, f.bucket, testTenant,
+		blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, testDay.UnixMilli()+26*hour) }), "replica")
+	require.NoError(t, f.run(NewTSDBTarget(dir), nil))
+	require.Equal(t, f.ingested, readBlocks(t, dir))
+
+	foreign := blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, testDay.UnixMilli()) })
+	require.ErrorContains(t, f.run(NewTSDBTarget(filepath.Dir(foreign)), nil), "was not written by an export")
+	require.DirExists(t, foreign)
 }
 
 // interruptingTarget cancels the export just before a commit.

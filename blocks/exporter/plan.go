@@ -5,9 +5,13 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
+
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 const dayMillis = int64(24 * time.Hour / time.Millisecond)
@@ -59,4 +63,90 @@ func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, no
 	}
 	p.inputs = block.Overlapping(set.Live, from, to+1)
 	return p
+}
+
+// sources lists the blocks that can supply one day at a given resolution.
+type sources struct {
+	dayPlan
+	live []*block.Manifest // The raw blocks that are not superseded.
+	// Of the best block of the resolution and of each finer one, coarsest first, downsampled has those that can replace
+	// raw samples, and current those that are up to date and deduplicated as requested.
+	downsampled, current []*block.Manifest
+	err                  error // Non-nil if a block that the day needs is unusable.
+}
+
+// planSources selects from blocks, which are sorted and split into days, those for tr at a resolution of width
+// milliseconds, or 0 for raw samples. See planDay for the other arguments.
+func planSources(blocks []*block.Manifest, tr block.TimeRange, width int64, replicaLabels []string, now int64) sources {
+	var raw, intact, corrupt []*block.Manifest
+	for _, m := range blocks {
+		switch {
+		case m.Resolution == 0:
+			raw = append(raw, m)
+		case width == 0 || m.Resolution > width || !m.TimeRange().Overlaps(tr):
+		case m.Err() != nil:
+			corrupt = append(corrupt, m)
+		default:
+			intact = append(intact, m)
+		}
+	}
+	set := catalog.NewLiveSet(raw, func(*block.Manifest) bool { return false })
+	s := sources{dayPlan: planDay(set, tr, replicaLabels, now), live: block.Overlapping(set.Live, tr.From, tr.To)}
+	for _, best := range slices.Backward(catalog.Fallbacks(intact, nil, replicaLabels)) {
+		s.current = append(s.current, catalog.FullyCompacted(best, set.Live, replicaLabels)...)
+		s.downsampled = append(s.downsampled, slices.DeleteFunc(best, (*block.Manifest).Partial)...)
+	}
+	needed := block.Overlapping(set.Unreadable, tr.From, tr.To)
+	if s.expired(nil) {
+		needed = slices.Concat(needed, corrupt, s.downsampled)
+	}
+	for _, m := range needed {
+		if s.err = cmp.Or(s.err, m.Err()); s.err == nil && m.HasHAReplicas(replicaLabels) {
+			s.err = series.Errorf(series.Invalid, "the raw samples of %s expired before its HA replicas were "+
+				"deduplicated; use --no-dedup", cliutil.Day(tr.From))
+		}
+	}
+	return s
+}
+
+// expired reports whether raw samples of matching series may have expired.
+func (s *sources) expired(matchers []*labels.Matcher) bool {
+	_, expired := (&catalog.Compacted{Live: s.live}).Expired(s.TimeRange, matchers)
+	return expired
+}
+
+// incomplete reports whether matching series may have expired from all sources.
+func (s *sources) incomplete(matchers []*labels.Matcher) bool {
+	complete := func(m *block.Manifest) bool { return len(m.Missing(matchers)) == 0 }
+	return s.err == nil && s.expired(matchers) && !slices.ContainsFunc(s.downsampled, complete)
+}
+
+// hidden reports whether retention has removed the series from a raw block.
+func (s *sources) hidden(ls labels.Labels) bool {
+	hides := func(f block.Filter) bool {
+		i := slices.IndexFunc(f, func(c block.Clause) bool { return matches(ls, c.Series) })
+		return i >= 0 && f[i].Hidden
+	}
+	return slices.ContainsFunc(s.live, func(m *block.Manifest) bool { return slices.ContainsFunc(m.Expired, hides) })
+}
+
+// deduplicated reports whether HA deduplication has removed labels from the data that would be read.
+func (s *sources) deduplicated() bool {
+	blocks := s.live
+	if s.expired(nil) {
+		blocks = slices.Concat(blocks, s.downsampled)
+	}
+	return slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 })
+}
+
+// precomputed returns a downsampled block that has all of a metric's data, or nil if there is none. A block with
+// tombstones does not qualify, because it can only drop whole intervals.
+func (s *sources) precomputed(metric string) *block.Manifest {
+	selector := block.MetricSelector(metric)
+	for _, m := range s.current {
+		if m.HasMetric(metric) && len(m.Missing(selector))+len(m.MaskingTombstones(selector)) == 0 {
+			return m
+		}
+	}
+	return nil
 }

@@ -3,6 +3,7 @@ package exporter
 import (
 	"context"
 	"errors"
+	"os"
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -11,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/replicas"
 )
@@ -35,29 +37,87 @@ type noSTIterator struct{ chunkenc.Iterator }
 
 func (noSTIterator) AtST() int64 { return 0 }
 
-// copyBlock writes the selected series of m to w, one metric at a time to match the storage order.
-func (e *exporter) copyBlock(
-	ctx context.Context, r *scan.Reader, m *block.Manifest, tr block.TimeRange, w writer,
-) (samples int64, err error) {
-	for _, name := range m.MetricNames() {
-		for i, match := range e.Match {
-			q := r.Querier(e.Tenant, []*block.Manifest{m}, tr.From, tr.To-1)
-			// Unsorted selection reads the file sequentially.
-			set := q.Chunks().Select(ctx, false, nil, append(block.MetricSelector(name), match...)...)
-			n, err := e.copySeries(set, e.Match[:i], tr, w)
-			samples += n
-			if err = errors.Join(err, q.Close()); err != nil {
-				return samples, err
+// selectedMetrics returns the sorted names of the metrics in blocks that may have selected series.
+func (e *exporter) selectedMetrics(blocks ...*block.Manifest) (names []string) {
+	for _, m := range blocks {
+		for _, file := range m.Data {
+			for _, match := range e.Match {
+				names = append(names, file.MatchingMetrics(match)...)
 			}
 		}
 	}
-	return samples, nil
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
-// copySeries writes set to w, omitting series that an earlier selector has already matched.
-func (e *exporter) copySeries(
-	set storage.ChunkSeriesSet, earlier [][]*labels.Matcher, tr block.TimeRange, w writer,
-) (samples int64, err error) {
+// rawDay reads the raw samples of a day.
+type rawDay struct {
+	*exporter
+	plan dayPlan
+
+	// These are set on first use, because merging is expensive and a table may not need raw samples.
+	block       *block.Manifest
+	blockReader *scan.Reader
+	tempDir     string
+}
+
+func (d *rawDay) close() {
+	_ = os.RemoveAll(d.tempDir) // run removes the parent directory if this fails.
+}
+
+// open selects the day's block or, if there is none, merges and deduplicates the inputs into a temporary one.
+func (d *rawDay) open(ctx context.Context) (err error) {
+	if d.block, d.blockReader = d.plan.direct, d.reader; d.block != nil {
+		return nil
+	}
+	if d.tempDir, err = os.MkdirTemp(d.workDir, "day-*"); err != nil {
+		return err
+	}
+	in := build.Input{From: d.plan.From, To: d.plan.To, ReplicaLabels: d.ReplicaLabels, Now: d.Now().UnixMilli()}
+	for _, m := range d.plan.inputs {
+		in.Blocks = append(in.Blocks, build.Block{Manifest: d.narrow(m), Reader: d.reader, Tenant: d.Tenant})
+		in.Sources = append(in.Sources, m.Sources...)
+	}
+	d.blockReader = scan.NewReader(scan.Dir(d.tempDir), tableCacheBytes, nil)
+	d.block, err = build.Write(ctx, build.Output{Dir: d.tempDir}, in)
+	return err
+}
+
+// narrow returns a view of m that has only the selected metrics.
+func (e *exporter) narrow(m *block.Manifest) *block.Manifest {
+	view := *m
+	view.Data = nil
+	for _, file := range m.Data {
+		if file.Metrics = e.selectedMetrics(&block.Manifest{Data: []block.File{file}}); len(file.Metrics) > 0 {
+			view.Data = append(view.Data, file)
+		}
+	}
+	return &view
+}
+
+// eachSeries calls f for each selected series of a metric.
+func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSeries) error) error {
+	if d.plan.direct == nil && len(d.plan.inputs) == 0 {
+		return nil
+	}
+	if d.block == nil {
+		if err := d.open(ctx); err != nil {
+			return err
+		}
+	}
+	for i, match := range d.Match {
+		q := d.blockReader.Querier(d.Tenant, []*block.Manifest{d.block}, d.plan.From, d.plan.To-1)
+		// Unsorted selection reads the file sequentially.
+		set := q.Chunks().Select(ctx, false, nil, append(block.MetricSelector(metric), match...)...)
+		if err := errors.Join(d.eachInSet(set, d.Match[:i], f), q.Close()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// eachInSet calls f for each series in set, except those that an earlier selector has already matched.
+func (d *rawDay) eachInSet(set storage.ChunkSeriesSet, earlier [][]*labels.Matcher, f func(outputSeries) error) error {
 	builder := labels.NewBuilder(labels.EmptyLabels())
 	var iterator chunks.Iterator
 	for set.Next() {
@@ -69,19 +129,18 @@ func (e *exporter) copySeries(
 		iterator = s.Iterator(iterator)
 		metas, err := storage.ExpandChunks(iterator)
 		if err != nil {
-			return samples, err
+			return err
 		}
 		builder.Reset(ls)
-		n, err := w.add(outputSeries{
-			replicas.MergeWeighted(ls, [][]chunks.Meta{metas}, tr.From, tr.To-1),
-			builder.Del(e.ReplicaLabels...).Labels(),
+		err = f(outputSeries{
+			replicas.MergeWeighted(ls, [][]chunks.Meta{metas}, d.plan.From, d.plan.To-1),
+			builder.Del(d.ReplicaLabels...).Labels(),
 		})
-		samples += n
 		if err != nil {
-			return samples, err
+			return err
 		}
 	}
-	return samples, set.Err()
+	return set.Err()
 }
 
 func matches(ls labels.Labels, matchers []*labels.Matcher) bool {

@@ -5,9 +5,9 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -38,37 +38,52 @@ func maxTime(blocks []*block.Manifest) (end int64) {
 	return end
 }
 
-// report prints a summary of the export. It returns an error if any day was unreadable.
-func (e *exporter) report() error {
-	printf := func(format string, args ...any) { fmt.Fprintf(e.Out, format+"\n", args...) }
-	exported := e.doneDays - e.existingDays - len(e.failed)
-	printf("exported %s from tenant %s: %d samples", cliutil.Plural(exported, "day"), e.Tenant, e.samples)
-	if e.existingDays > 0 {
-		printf("already exported: %s", cliutil.Plural(e.existingDays, "day"))
+func (e *exporter) printf(format string, args ...any) { fmt.Fprintf(e.Out, format+"\n", args...) }
+
+func (e *exporter) describeExpired() string {
+	first, last := slices.Min(e.expiredDays), slices.Max(e.expiredDays)
+	if first != last {
+		first += " to " + last
 	}
+	return fmt.Sprintf("some or all selected series have expired at this resolution on %s (%s); "+
+		"a Parquet or CSV export with a coarser --resolution may have them", cliutil.Plural(len(e.expiredDays), "day"), first)
+}
+
+// reportOmissions prints which of the requested data the bucket could not supply.
+func (e *exporter) reportOmissions() {
 	if len(e.dedupOnly) > 0 {
-		printf("only deduplicated data is available for %s: %s",
+		e.printf("only deduplicated data is available for %s: %s",
 			cliutil.Plural(len(e.dedupOnly), "day"), strings.Join(e.dedupOnly, ", "))
 	}
+	if len(e.expiredDays) > 0 {
+		e.printf("skipped: %s", e.describeExpired())
+	}
+	if end := maxTime(e.inventory.Days()); end < min(e.To, e.Now().UnixMilli()) {
+		e.printf("the bucket has no samples after %s; any that ingesters have not uploaded yet were not exported",
+			cliutil.Time(end))
+	} else if e.To > e.Now().Add(-uploadDelay).UnixMilli() {
+		e.printf("samples that ingesters have not uploaded yet were not exported")
+	}
+}
+
+// uploadDelay is about the longest time for which a sample is only on ingesters.
+const uploadDelay = 4 * time.Hour
+
+// report prints a summary of the export. It returns an error if any day was unreadable.
+func (e *seriesExporter) report() error {
+	e.printf("exported %s from tenant %s: %d samples", cliutil.Plural(e.writtenDays, "day"), e.Tenant, e.exportedSamples)
+	if e.existingDays > 0 {
+		e.printf("already exported: %s", cliutil.Plural(e.existingDays, "day"))
+	}
 	for _, desc := range e.target.skipped() {
-		printf("skipped: %s", desc)
+		e.printf("skipped: %s", desc)
 	}
-	live := e.inventory.LiveSet(inventory.Raw).Live
-	expired := slices.DeleteFunc(block.Overlapping(live, e.From, e.To), (*block.Manifest).FullyRetained)
-	if len(expired) > 0 {
-		printf("skipped: expired samples before %s (downsampled data is not exported)", cliutil.Time(maxTime(expired)))
-	}
-	if end := maxTime(live); end < min(e.To, e.Now().UnixMilli()) {
-		printf("the bucket ends at %s; newer samples were not exported", cliutil.Time(end))
-	}
-	for _, m := range e.unreadable {
-		printf("skipped: unreadable block %s", m.Name())
-	}
+	e.reportOmissions()
 	for _, err := range e.failed {
-		printf("skipped: %v", err)
+		e.printf("skipped: %v", err)
 	}
-	if n := len(e.unreadable) + len(e.failed); n > 0 {
-		return series.Errorf(series.Corrupt, "failed to read %s; see above", cliutil.Plural(n, "day"))
+	if len(e.failed) > 0 {
+		return series.Errorf(series.Corrupt, "failed to read %s; see above", cliutil.Plural(len(e.failed), "day"))
 	}
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"maps"
 	"os"
@@ -27,10 +28,13 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
 )
 
-// NewTSDBTarget returns a Target that writes one TSDB block per day to dir. The random part of each ULID is replaced by
-// a hash of the inputs and export options, so repeating an export writes only the missing blocks.
+// NewTSDBTarget returns a Target that writes one TSDB block per day to dir. Each block records a hash of its inputs and
+// export options, so repeating an export writes only the missing blocks. Blocks never overlap: those of an earlier
+// export are merged with the new ones, and an overlap with any other block is an error.
 func NewTSDBTarget(dir string) Target { return &tsdbTarget{dir: dir, maxRunBytes: 64 << 20} }
 
 type tsdbTarget struct {
@@ -56,22 +60,59 @@ func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerpr
 	if err := errors.Join(w.id.SetTime(ulid.Now()), w.id.SetEntropy(fingerprint[:10])); err != nil {
 		return nil, err
 	}
+	w.hints = []string{fmt.Sprintf("%s%x", exportHint, fingerprint[:16])}
 	for _, f := range entries {
 		name, isTmp := strings.CutSuffix(f.Name(), tmpSuffix)
 		id, err := ulid.ParseStrict(name)
-		switch {
-		case err != nil || !bytes.Equal(id.Entropy(), w.id.Entropy()):
-		case !isTmp:
-			return nil, nil
-		default: // Left over from an interrupted export.
-			if err := os.RemoveAll(filepath.Join(t.dir, f.Name())); err != nil {
-				return nil, err
-			}
+		if dir := filepath.Join(t.dir, f.Name()); err != nil {
+			continue
+		} else if !isTmp {
+			err = w.adopt(dir)
+		} else if bytes.Equal(id.Entropy(), w.id.Entropy()) { // Left over from an interrupted export.
+			err = os.RemoveAll(dir)
 		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	if len(w.replaces) == 1 && slices.Contains(w.hints[1:], w.hints[0]) {
+		return nil, nil
 	}
 	w.finalDir = filepath.Join(t.dir, w.id.String())
 	w.tmpDir = w.finalDir + tmpSuffix
 	return w, os.Mkdir(w.tmpDir, 0o777)
+}
+
+// exportHint starts the compaction hints that mark a block as exported. One fingerprint follows in each.
+const exportHint = "varve-export-"
+
+// adopt arranges for the block in dir to be merged into the new block, if they overlap.
+func (w *tsdbWriter) adopt(dir string) error {
+	meta, err := readMeta(dir)
+	if errors.Is(err, fs.ErrNotExist) { // The writer of another day has just replaced it.
+		return nil
+	}
+	if err != nil || !w.timeRange.Overlaps(block.TimeRange{From: meta.MinTime, To: meta.MaxTime}) {
+		return err
+	}
+	if !slices.ContainsFunc(meta.Compaction.Hints, func(h string) bool { return strings.HasPrefix(h, exportHint) }) {
+		return series.Errorf(series.Invalid, "block %s overlaps %s and was not written by an export; "+
+			"use another directory or time range", dir, cliutil.Day(w.timeRange.From))
+	}
+	w.replaces, w.hints = append(w.replaces, dir), append(w.hints, meta.Compaction.Hints...)
+	return nil
+}
+
+func readMeta(dir string) (tsdb.BlockMeta, error) {
+	buf, err := os.ReadFile(filepath.Join(dir, bucket.MetaFile))
+	if err != nil {
+		return tsdb.BlockMeta{}, err
+	}
+	meta, err := bucket.ParseMeta(buf)
+	if err != nil {
+		return tsdb.BlockMeta{}, fmt.Errorf("read block %s: %w", dir, err)
+	}
+	return meta.BlockMeta, nil
 }
 
 // tsdbWriter writes one TSDB block using an external merge sort. Series arrive by metric name, but TSDB orders them by
@@ -84,6 +125,8 @@ type tsdbWriter struct {
 	finalDir    string
 	tmpDir      string
 	maxRunBytes int
+	hints       []string // See exportHint.
+	replaces    []string // Directories of earlier exports to merge into the block.
 
 	run      []encodedSeries
 	runBytes int
@@ -175,7 +218,7 @@ func addSeriesStats(stats *tsdb.BlockStats, metas []chunks.Meta) {
 
 func writeMeta(dir string, meta tsdb.BlockMeta) error {
 	meta.Version = 1
-	meta.Compaction = tsdb.BlockMetaCompaction{Level: 1, Sources: []ulid.ULID{meta.ULID}}
+	meta.Compaction = tsdb.BlockMetaCompaction{Level: 1, Sources: []ulid.ULID{meta.ULID}, Hints: meta.Compaction.Hints}
 	buf, err := json.MarshalIndent(meta, "", "\t")
 	if err != nil {
 		return err
@@ -197,6 +240,7 @@ func (w *tsdbWriter) commit() error {
 	if len(w.runs) == 0 {
 		return nil
 	}
+	w.runs = append(w.runs, w.replaces...)
 	result := w.runs[0]
 	if len(w.runs) > 1 {
 		log := slog.New(slog.DiscardHandler)
@@ -210,17 +254,21 @@ func (w *tsdbWriter) commit() error {
 		}
 		result = filepath.Join(w.tmpDir, ids[0].String())
 	}
-	buf, err := os.ReadFile(filepath.Join(result, bucket.MetaFile))
+	meta, err := readMeta(result)
 	if err != nil {
 		return err
 	}
-	meta, err := bucket.ParseMeta(buf)
-	if err != nil {
+	meta.ULID, meta.Compaction.Hints = w.id, slices.Compact(slices.Sorted(slices.Values(w.hints)))
+	if err := writeMeta(result, meta); err != nil {
 		return err
 	}
-	meta.ULID = w.id
-	if err := writeMeta(result, meta.BlockMeta); err != nil {
+	if err := fileutil.Rename(result, w.finalDir); err != nil {
 		return err
 	}
-	return fileutil.Rename(result, w.finalDir)
+	for _, dir := range w.replaces { // Moving a block is atomic, unlike deleting it. close removes w.tmpDir.
+		if err := os.Rename(dir, filepath.Join(w.tmpDir, filepath.Base(dir))); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -9,9 +9,11 @@ import (
 	"path"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/tombstones"
 
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -25,6 +27,9 @@ type blockCache struct {
 	dir          string // Existing directory for temporary copies.
 	labels       map[string]string
 	showProgress func(status string)
+
+	keepOutOfRange bool
+	diverted       *atomic.Int64 // Counts the out-of-range readings of opened blocks.
 
 	mu     sync.Mutex // Guards blocks and each entry's refs.
 	blocks map[ulid.ULID]*cacheEntry
@@ -141,8 +146,24 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 	if err = c.applyTombstones(ctx, o); err != nil || o.block == nil {
 		return o, err
 	}
-	o.blockView, err = newBlockView(ctx, o.block, externalLabels(b.Meta, c.labels))
+	reader, err := c.divertOutOfRange(ctx, o.block)
+	if err != nil {
+		return o, err
+	}
+	o.blockView, err = newBlockView(ctx, reader, externalLabels(b.Meta, c.labels))
 	return o, err
+}
+
+func (c *blockCache) divertOutOfRange(ctx context.Context, b tsdb.BlockReader) (tsdb.BlockReader, error) {
+	if c.keepOutOfRange {
+		return b, nil
+	}
+	view, err := newDivertedView(ctx, b)
+	if err != nil || view.readings == 0 {
+		return b, err
+	}
+	c.diverted.Add(view.readings)
+	return view, nil
 }
 
 func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, err error) {
@@ -151,7 +172,10 @@ func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, 
 	if dir, err = os.MkdirTemp(c.dir, "block-*"); err != nil {
 		return "", err
 	}
-	return dir, bucket.DownloadTSDBBlock(ctx, c.source, b.Meta, dir)
+	if err := bucket.DownloadTSDBBlock(ctx, c.source, b.Meta, dir); err != nil || b.tombstones == nil {
+		return dir, err
+	}
+	return dir, os.WriteFile(filepath.Join(dir, tombstones.TombstonesFilename), b.tombstones, 0o666)
 }
 
 // applyTombstones replaces o.block with a copy that omits the samples covered by its TSDB tombstones, or with nil if no

@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -23,9 +24,12 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -36,22 +40,42 @@ type Config struct {
 	Bucket *bucket.Client // Destination bucket.
 	Tenant string         // Destination tenant.
 	// Labels are added to every series that does not already have them.
-	Labels      map[string]string
-	Dir         string // For temporary files.
-	Concurrency int    // Number of days converted in parallel.
-	DryRun      bool
-	Now         func() time.Time
-	Out         io.Writer // Receives the final report.
-	Progress    io.Writer // Receives progress updates.
+	Labels         map[string]string
+	ReplicaLabels  []string // The tenant's HA replica labels.
+	Dir            string   // For temporary files.
+	Concurrency    int      // Number of days converted in parallel.
+	KeepOutOfRange bool     // Do not divert out-of-range GPU readings; see package outofrange.
+	DryRun         bool
+	Now            func() time.Time
+	Out            io.Writer // Receives the final report.
+	Progress       io.Writer // Receives progress updates.
+	// Retention holds the tenant's rules. If it is empty, the rules that the compactor has recorded in the bucket apply.
+	Retention retention.Rules
 }
 
-// Run imports the days that the tenant does not have yet. It skips corrupt TSDB blocks and returns a series.Corrupt
-// error for them after importing the rest.
+// Run imports the days that the tenant does not have yet. It skips corrupt TSDB blocks and the series that retention
+// rules out, and returns an error for them after importing the rest.
 func Run(ctx context.Context, cfg Config) (err error) {
 	if err := tenant.Validate(cfg.Tenant); err != nil {
 		return err
 	}
 	im := &importer{Config: cfg, sourceBlocks: map[ulid.ULID]*sourceBlock{}, finishedDays: map[int64]bool{}}
+	if im.tombstones, err = catalog.ListAllTombstones(ctx, im.Bucket, im.Tenant); err != nil {
+		return err
+	}
+	canceled := func(t *block.Tombstone) bool { return t.State == block.TombstoneCanceled }
+	im.tombstones = slices.DeleteFunc(im.tombstones, canceled)
+	if len(im.Retention) == 0 {
+		if im.Retention, err = retention.Recorded(ctx, im.Bucket, im.Tenant); err != nil {
+			return fmt.Errorf("read recorded retention rules: %w", err)
+		}
+	}
+	objects, err := rangecache.New(rangecache.Config{}, im.Bucket, nil, nil)
+	if err != nil {
+		return err
+	}
+	defer objects.Close()
+	im.reader = scan.NewReader(objects, tableCacheBytes, nil)
 	if err := im.replan(ctx); err != nil {
 		return err
 	}
@@ -90,16 +114,24 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		return fmt.Errorf("%w; run the same command again to resume", err)
 	}
 	im.printSkipped()
-	return im.corruptionError()
+	return errors.Join(im.corruptionError(), im.reportRetention())
 }
+
+// tableCacheBytes limits the memory used to cache the series labels of the tenant's blocks.
+const tableCacheBytes = 64 << 20
 
 type importer struct {
 	Config
+	diverted atomic.Int64 // Out-of-range readings in the TSDB blocks opened so far.
+
 	workDir      string
 	sourceBlocks map[ulid.ULID]*sourceBlock
 	manifestErr  error // Corrupt manifests in the destination.
-	// tombstones are the tenant's earlier delete requests. Imported blocks list them as sources, which marks them as
-	// already applied, because otherwise they could hide the imported samples.
+	reader       *scan.Reader
+	// The tenant's complete raw blocks, those of them that are live, and its current downsampled blocks.
+	existing, live, downsampled []*block.Manifest
+	// tombstones are the tenant's deletions at the start of the import, except canceled ones. Imported blocks list them
+	// as sources, so that they do not mask the imported samples.
 	tombstones []*block.Tombstone
 	plan       plan
 	progress   *progress
@@ -107,8 +139,10 @@ type importer struct {
 	mu           sync.Mutex     // Guards the fields below while days are imported.
 	finishedDays map[int64]bool // By start of day.
 	uploaded     []*block.Manifest
-	failed       []error // One per failed day.
-	existingDays int     // Days that were already imported.
+	uploadedDays []dayPlan
+	failed       []error           // One per failed day.
+	checks       []*retentionCheck // One per day on which retention affects some series.
+	existingDays int               // Days that were already imported.
 }
 
 // replan lists the source and the destination and updates im.plan.
@@ -120,19 +154,32 @@ func (im *importer) replan(ctx context.Context) error {
 	for _, b := range blocks {
 		im.sourceBlocks[b.ULID] = b
 	}
-	existing, err := catalog.List(ctx, im.Bucket, im.Tenant, nil)
-	if err != nil && series.KindOf(err) != series.Corrupt {
+	if err := im.listDestination(ctx); err != nil {
 		return err
 	}
-	im.manifestErr = err
-	if existing, err = im.filterComplete(ctx, existing); err != nil {
-		return err
-	}
-	if im.tombstones, err = catalog.ListTombstones(ctx, im.Bucket, im.Tenant); err != nil {
-		return err
-	}
-	im.plan = newPlan(blocks, existing, im.Now())
+	im.plan = newPlan(blocks, im.existing, im.fingerprint, im.Now())
 	im.plan.days = slices.DeleteFunc(im.plan.days, func(d dayPlan) bool { return im.finishedDays[d.from] })
+	return nil
+}
+
+func (im *importer) listDestination(ctx context.Context) (err error) {
+	raw, rawErr := catalog.List(ctx, im.Bucket, im.Tenant, nil)
+	downsampled, downsampledErr := catalog.ListDownsampled(ctx, im.Bucket, im.Tenant, nil)
+	for _, err := range []error{rawErr, downsampledErr} {
+		if err != nil && series.KindOf(err) != series.Corrupt || errors.Is(err, block.ErrUnsupportedVersion) {
+			return err
+		}
+	}
+	im.manifestErr = rawErr
+	if im.existing, err = im.filterComplete(ctx, raw); err != nil {
+		return err
+	}
+	downsampled = slices.DeleteFunc(downsampled, func(m *block.Manifest) bool { return m.Err() != nil })
+	// Aggregates make way for imported samples only if their deletion cannot be canceled anymore.
+	uncommitted := func(t *block.Tombstone) bool { return t.State != block.TombstoneCommitted }
+	downsampled = block.AttachTombstones(downsampled, slices.DeleteFunc(slices.Clone(im.tombstones), uncommitted))
+	im.live, im.downsampled = catalog.Live(im.existing), slices.Concat(catalog.Fallbacks(downsampled, nil, nil)...)
+	block.Sort(im.downsampled)
 	return nil
 }
 
@@ -177,7 +224,7 @@ func checkDiskSpace(dir string, need int64) error {
 func (im *importer) importAll(ctx context.Context) (err error) {
 	cache := &blockCache{
 		source: im.Source, dir: im.workDir, labels: im.Labels, showProgress: im.progress.show,
-		blocks: map[ulid.ULID]*cacheEntry{},
+		blocks: map[ulid.ULID]*cacheEntry{}, keepOutOfRange: im.KeepOutOfRange, diverted: &im.diverted,
 	}
 	defer func() { err = errors.Join(err, cache.reset(nil)) }()
 	for {
@@ -241,7 +288,7 @@ func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
 		im.failed = append(im.failed, err)
 	}
 	if m.Samples > 0 {
-		im.uploaded = append(im.uploaded, m)
+		im.uploaded, im.uploadedDays = append(im.uploaded, m), append(im.uploadedDays, d)
 	}
 	im.progress.finishDay(d, m)
 }
@@ -262,11 +309,7 @@ func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) e
 // series.Corrupt error if an input is unreadable despite having passed verification.
 func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, dir string) (*block.Manifest, error) {
 	in := build.Input{From: d.from, To: d.to, Sources: slices.Clone(d.sources), Now: im.Now().UnixMilli()}
-	for _, tomb := range im.tombstones {
-		if tomb.From < d.to && tomb.To > d.from {
-			in.Sources = append(in.Sources, tomb.ID)
-		}
-	}
+	in.TenantReplicaLabels = im.ReplicaLabels
 	for _, b := range d.blocks {
 		opened, err := cache.get(ctx, b)
 		if errors.Is(err, errBlockUnavailable) || series.KindOf(err) == series.Corrupt {
@@ -280,9 +323,17 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 			in.TSDBBlocks = append(in.TSDBBlocks, opened.blockView)
 		}
 	}
+	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
+		return &block.Manifest{}, err
+	}
+	for _, tomb := range im.tombstones {
+		if tomb.State.Active() && tomb.TimeRange().Overlaps(d.timeRange()) {
+			in.Sources = append(in.Sources, tomb.ID)
+		}
+	}
 	inputs := cliutil.Plural(len(in.TSDBBlocks), "block")
 	im.progress.show(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))
-	m, err := build.Write(ctx, dir, in)
+	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
 	if bucket.Classify(err) != bucket.Transient {
 		return nil, series.Errorf(series.Corrupt, "%w", err)
 	}

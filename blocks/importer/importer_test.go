@@ -25,8 +25,12 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -95,7 +99,7 @@ func (env *testEnv) sampleCounts() map[string]int {
 	all, err := catalog.List(env.Context(), env.Bucket, env.Tenant, nil)
 	require.NoError(env, err)
 	counts := map[string]int{}
-	for _, m := range all {
+	for _, m := range catalog.Live(all) {
 		open := func(file block.File) *os.File {
 			f, err := os.Open(filepath.Join(env.Bucket.LocalDir, block.TenantPrefix(env.Tenant), file.Name))
 			require.NoError(env, err)
@@ -135,7 +139,9 @@ func (env *testEnv) sampleCounts() map[string]int {
 func (env *testEnv) objects() (names []string) {
 	env.Helper()
 	require.NoError(env, env.Bucket.Iter(env.Context(), block.TenantPrefix(env.Tenant)+"/", func(name string) error {
-		names = append(names, name)
+		if _, isBackup := catalog.BackupOf(env.Tenant, name); !isBackup {
+			names = append(names, name)
+		}
 		return nil
 	}, objstore.WithRecursiveIter()))
 	slices.Sort(names)
@@ -178,7 +184,7 @@ func TestImportThanos(t *testing.T) {
 	require.Contains(t, env.out.String(), "already imported: 2 days")
 	require.Equal(t, before, env.objects())
 	// A day that has lost a file is imported again.
-	require.NoError(t, env.Bucket.Delete(t.Context(), before[0]))
+	require.NoError(t, env.Bucket.Delete(t.Context(), before[len(before)-1]))
 	require.NoError(t, env.run(source, ""))
 	require.Contains(t, env.out.String(), "imported 1 day into tenant acme")
 	require.Equal(t, before, env.objects())
@@ -233,6 +239,11 @@ func TestImportPrometheus(t *testing.T) {
 		"15 util{cluster=eu,gpu=0}": 24, "15 util{cluster=eu,gpu=1}": 6, "15 rpc_seconds{cluster=eu}": 1,
 	}, env.sampleCounts())
 	require.Contains(t, env.out.String(), "samples after 2025-06-15 03:50:00")
+
+	remote := newTestEnv(t) // Tombstones also apply to blocks that must be downloaded.
+	remote.Labels, remote.Source = env.Labels, &bucket.Client{Bucket: env.Source.Bucket}
+	require.NoError(t, Run(t.Context(), remote.Config))
+	require.Equal(t, env.sampleCounts(), remote.sampleCounts())
 }
 
 // Corrupt blocks are skipped, and the blocks they superseded are imported instead.
@@ -369,7 +380,7 @@ func TestImportAfterTombstone(t *testing.T) {
 	addTombstone := func() {
 		t.Helper()
 		maxt := baseTime.AddDate(0, 1, 0).UnixMilli()
-		tomb, err := block.NewTombstone(0, maxt, block.MetricSelector("util"), time.Now().Add(time.Hour))
+		tomb, err := block.NewTombstone(0, maxt, time.Now(), time.Hour, block.MetricSelector("util"))
 		require.NoError(t, err)
 		require.NoError(t, catalog.PublishTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
 	}
@@ -388,4 +399,161 @@ func TestImportAfterTombstone(t *testing.T) {
 	require.Zero(t, countMasked())
 	addTombstone()
 	require.Equal(t, 2, countMasked(), "a tombstone created after the import must apply to both days")
+}
+
+// Importing the same blocks again restores deleted samples, however far the deletion has progressed.
+func TestImportAgainAfterDeletion(t *testing.T) {
+	for _, state := range []block.TombstoneState{
+		block.TombstonePending, block.TombstoneCanceled, block.TombstoneCompleted,
+	} {
+		env, source, ctx := newTestEnv(t), t.TempDir(), t.Context()
+		writeBlock(t, source, nil, gauge(0, 30, "util"))
+		require.NoError(t, env.run(source, ""))
+		tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), time.Hour, block.MetricSelector("util"))
+		require.NoError(t, err)
+		require.NoError(t, catalog.PublishTombstone(ctx, env.Bucket, env.Tenant, tomb))
+		want := 3 // The deletion overlaps the first of two days.
+		switch state {
+		case block.TombstoneCanceled:
+			require.NoError(t, catalog.CancelTombstone(ctx, env.Bucket, env.Tenant, tomb, time.Now()))
+			want = 2
+		case block.TombstoneCompleted:
+			require.NoError(t, catalog.CompleteTombstone(ctx, env.Bucket, env.Tenant, tomb))
+		}
+		named := tomb.ID.String() + " of " + tomb.Series[0].String()
+		env.DryRun = true
+		require.NoError(t, env.run(source, ""))
+		require.Equal(t, want == 3, strings.Contains(env.out.String(), named), "%s: %s", state, &env.out)
+		env.DryRun = false
+		for i := range 2 { // The second run is a true repeat.
+			require.NoError(t, env.run(source, ""))
+			require.Equal(t, want == 3 && i == 0, strings.Contains(env.out.String(), named), "%s: %s", state, &env.out)
+			all, err := catalog.List(ctx, env.Bucket, env.Tenant, nil)
+			require.NoError(t, err)
+			require.Len(t, catalog.Live(all), want, state)
+			require.True(t, slices.ContainsFunc(all, func(m *block.Manifest) bool {
+				return m.From <= tomb.To && len(m.Tombstones()) == 0
+			}), "%s: the first day must have an unmasked block", state)
+		}
+	}
+}
+
+func TestImportIgnoresDeletionOutsideBlock(t *testing.T) {
+	env, source := newTestEnv(t), t.TempDir()
+	writeBlock(t, source, nil, gauge(2, 4, "util"))
+	require.NoError(t, env.run(source, ""))
+	tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), time.Hour, block.MetricSelector("util"))
+	require.NoError(t, err)
+	require.NoError(t, catalog.PublishTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
+	require.NoError(t, env.run(source, ""))
+	require.Contains(t, env.out.String(), "already imported: 1 day")
+}
+
+// Whatever changes the imported data makes an import new work. Only a true repeat is skipped.
+func TestImportIdentity(t *testing.T) {
+	env, source := newTestEnv(t), t.TempDir()
+	dir := writeBlock(t, source, nil, gauge(0, 4, "util"), gauge(0, 4, "secret"))
+	now := env.Now()
+	env.Now = func() time.Time { return now }
+	for _, step := range []struct {
+		name   string
+		change func()
+		want   string
+	}{
+		{"wrong label", func() { env.Labels = map[string]string{"cluster": "ue"} }, "15 util{cluster=ue}"},
+		{"right label", func() { env.Labels = map[string]string{"cluster": "eu"} }, "15 util{cluster=eu}"},
+		{"external label", func() {
+			editMeta(t, dir, func(m *bucket.Meta) { m.Thanos.Labels = map[string]string{"cluster": "us"} })
+		}, "15 util{cluster=us}"},
+		{"source tombstone", func() {
+			b, err := tsdb.OpenBlock(nil, dir, nil, nil)
+			require.NoError(t, err)
+			require.NoError(t, b.Delete(t.Context(), 0, now.UnixMilli(), block.MetricSelector("secret")...))
+			require.NoError(t, b.Close())
+		}, "15 util{cluster=eu}"},
+		{"tenant", func() { env.Tenant = "other" }, "15 util{cluster=eu}"},
+	} {
+		step.change()
+		require.NoError(t, env.run(source, ""))
+		require.Contains(t, env.out.String(), "imported 1 day", step.name)
+		require.Contains(t, env.sampleCounts(), step.want, step.name)
+		before := env.objects()
+		now = now.Add(time.Hour)
+		require.NoError(t, env.run(source, ""))
+		require.Contains(t, env.out.String(), "already imported: 1 day", step.name)
+		require.Equal(t, before, env.objects(), step.name)
+	}
+}
+
+// expireRaw downsamples the tenant's blocks to 1h and then removes their raw samples, as the compactor would.
+func (env *testEnv) expireRaw() {
+	env.Helper()
+	raw, err := catalog.List(env.Context(), env.Bucket, env.Tenant, nil)
+	require.NoError(env, err)
+	for _, m := range raw {
+		dir := env.TempDir()
+		require.NoError(env, catalog.Fetch(env.Context(), env.Bucket, env.Tenant, dir, m))
+		in := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), 1<<20, nil), Tenant: env.Tenant}
+		hourly, err := build.Downsample(env.Context(), build.Output{Dir: dir}, in, downsample.Coarsest())
+		require.NoError(env, err)
+		require.NoError(env, catalog.Upload(env.Context(), env.Bucket, env.Tenant, dir, hourly))
+		require.NoError(env, catalog.Publish(env.Context(), env.Bucket, env.Tenant, m.Without(block.Filter{{Hidden: true}})))
+	}
+}
+
+// Series whose raw samples of a day have expired are rejected for that day. Everything else is imported.
+func TestImportExpiredSeries(t *testing.T) {
+	env, first, second := newTestEnv(t), t.TempDir(), t.TempDir()
+	env.ReplicaLabels = []string{"replica"}
+	writeBlock(t, first, map[string]string{"replica": "a"}, gauge(0, 12, "util", "gpu", "0"), gauge(0, 12, "gone"))
+	require.NoError(t, env.run(first, ""))
+	env.expireRaw()
+	require.ErrorContains(t, env.run(first, ""), "raw samples have expired", "a repeat cannot restore them")
+
+	for from := 12; from < 26; from += 2 {
+		writeBlock(t, second, map[string]string{"replica": "b"}, gauge(from, from+2, "gone"),
+			gauge(from, from+2, "util", "gpu", "0"), gauge(from, from+2, "util", "gpu", "1"), gauge(from, from+2, "new"))
+	}
+	var objects []string
+	for i := range 2 {
+		env.Now = func() time.Time { return baseTime.AddDate(1, 0, i) }
+		err := env.run(second, "")
+		require.ErrorContains(t, err, "2025-06-15: 2 series whose raw samples have expired")
+		require.ErrorContains(t, err, `{__name__="util", gpu="0", replica="b"}`)
+		require.Equal(t, map[string]int{
+			"15 util{gpu=1,replica=b}": 72, "15 new{replica=b}": 72, "16 new{replica=b}": 12, "16 gone{replica=b}": 12,
+			"16 util{gpu=0,replica=b}": 12, "16 util{gpu=1,replica=b}": 12,
+		}, env.sampleCounts())
+		if i > 0 {
+			require.Equal(t, objects, env.objects())
+		}
+		objects = env.objects()
+	}
+
+	// Deleting the aggregates makes way for the import, but only once the deletion cannot bring them back.
+	selectors := []block.Selector{block.MetricSelector("util"), block.MetricSelector("gone")}
+	tomb, err := block.NewTombstone(0, env.Now().UnixMilli(), env.Now(), time.Hour, selectors...)
+	require.NoError(t, err)
+	require.NoError(t, catalog.PublishTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
+	require.ErrorContains(t, env.run(second, ""), "2 series whose raw samples have expired")
+	require.NoError(t, catalog.CommitTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
+	require.NoError(t, env.run(second, ""))
+}
+
+// Data that is older than every retention period is reported, whether the rules are given or found in the bucket.
+func TestImportPastRetention(t *testing.T) {
+	source := t.TempDir()
+	writeBlock(t, source, nil, gauge(0, 48, "util"), gauge(0, 48, "debug"))
+	rules, err := retention.Parse([]string{"debug raw 1d", "{} raw 1d, 1h 364d"})
+	require.NoError(t, err)
+	for _, recorded := range []bool{false, true} {
+		env := newTestEnv(t)
+		if env.Retention = rules; recorded {
+			env.Retention = nil
+			require.NoError(t, retention.Record(t.Context(), env.Bucket, env.Tenant, rules, baseTime))
+		}
+		require.ErrorContains(t, env.run(source, ""), "2025-06-15: 2 series older than every retention period")
+		require.Contains(t, env.out.String(), "warning: 2025-06-16: queries will not return 1 series older than every")
+		require.Equal(t, map[string]int{"16 util{}": 144, "16 debug{}": 144}, env.sampleCounts())
+	}
 }

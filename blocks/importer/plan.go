@@ -18,6 +18,8 @@ type sourceBlock struct {
 	bytes int64      // Total file size.
 	skip  skipReason // Empty if the block is usable.
 	err   error      // Set if the block is corrupt.
+
+	tombstones []byte // Content of the tombstones file, or nil if the block has no tombstones.
 }
 
 // skipReason explains in the report why a TSDB block was not imported.
@@ -35,7 +37,7 @@ const (
 type dayPlan struct {
 	from, to int64 // Half-open, in Unix milliseconds.
 	blocks   []*sourceBlock
-	sources  []ulid.ULID // Union of the blocks' compaction sources.
+	sources  []ulid.ULID // Derived from the blocks' compaction sources; see deriveSources.
 	bytes    int64       // Input size, prorated by overlap with the day.
 }
 
@@ -54,8 +56,8 @@ const dayMillis = int64(24 * time.Hour / time.Millisecond)
 // hour after its range ends, and Thanos then has to upload it.
 const minDayAge = 3 * time.Hour
 
-// newPlan assigns TSDB blocks to days, omitting the days that the tenant's existing blocks cover. It does no I/O.
-func newPlan(blocks []*sourceBlock, existing []*block.Manifest, now time.Time) plan {
+// newPlan assigns TSDB blocks to days, omitting what the tenant's existing blocks already contain. It does no I/O.
+func newPlan(blocks []*sourceBlock, existing []*block.Manifest, fingerprint fingerprintFunc, now time.Time) plan {
 	p := plan{skipped: map[skipReason][]*sourceBlock{}}
 	var usable []*sourceBlock
 	for _, b := range blocks {
@@ -73,11 +75,11 @@ func newPlan(blocks []*sourceBlock, existing []*block.Manifest, now time.Time) p
 		return slices.Contains(rawDays, from)
 	})
 	for _, from := range rawDays {
-		d := planDay(usable, from)
+		d := planDay(usable, existing, from, fingerprint, now)
 		switch {
 		case now.Sub(time.UnixMilli(d.to)) < minDayAge:
 			p.tooRecent = append(p.tooRecent, from)
-		case slices.ContainsFunc(existing, func(m *block.Manifest) bool { return coversDay(m, d) }):
+		case len(d.blocks) == 0:
 			p.existingDays++
 		default:
 			p.days = append(p.days, d)
@@ -99,10 +101,11 @@ func reasonToSkip(b *sourceBlock, blocks []*sourceBlock) skipReason {
 	return ""
 }
 
-// supersedes reports whether a has all of b's sources and covers its time range. On equal sources, the older one wins.
+// supersedes reports whether a has all of b's sources and covers its time range. On equal sources, the older one wins,
+// unless the two are copies with different external labels.
 func supersedes(a, b *sourceBlock) bool {
 	numA, numB := len(a.Compaction.Sources), len(b.Compaction.Sources)
-	if numA < numB || numA == numB && a.ULID.Compare(b.ULID) >= 0 ||
+	if numA < numB || numA == numB && (a.ULID.Compare(b.ULID) >= 0 || !maps.Equal(a.Thanos.Labels, b.Thanos.Labels)) ||
 		a.MinTime > b.MinTime || a.MaxTime < b.MaxTime ||
 		a.Thanos.Downsample != b.Thanos.Downsample {
 		return false
@@ -131,14 +134,21 @@ func dayStarts(blocks []*sourceBlock) []int64 {
 
 func midnight(t int64) int64 { return t - ((t%dayMillis)+dayMillis)%dayMillis }
 
-func planDay(blocks []*sourceBlock, from int64) dayPlan {
+// planDay selects the blocks that overlap the day and have not been imported into it.
+func planDay(
+	blocks []*sourceBlock, existing []*block.Manifest, from int64, fingerprint fingerprintFunc, now time.Time,
+) dayPlan {
 	d := dayPlan{from: from, to: from + dayMillis}
+	imported := sourcesOfDay(existing, d.timeRange())
 	for _, b := range blocks {
-		end := block.TSDBRange(b.BlockMeta).To
-		if b.MinTime < d.to && end > d.from {
-			d.blocks = append(d.blocks, b)
-			d.sources = append(d.sources, b.Compaction.Sources...)
-			fraction := float64(min(end, d.to)-max(b.MinTime, d.from)) / float64(end-b.MinTime)
+		tr := block.TSDBRange(b.BlockMeta)
+		if !tr.Overlaps(d.timeRange()) {
+			continue
+		}
+		sources := deriveSources(b.Compaction.Sources, fingerprint(b, d.timeRange()), now)
+		if !imported.containsAll(sources) {
+			d.blocks, d.sources = append(d.blocks, b), append(d.sources, sources...)
+			fraction := float64(min(tr.To, d.to)-max(tr.From, d.from)) / float64(tr.To-tr.From)
 			d.bytes += int64(fraction * float64(b.bytes))
 		}
 	}
@@ -147,9 +157,7 @@ func planDay(blocks []*sourceBlock, from int64) dayPlan {
 	return d
 }
 
-func coversDay(m *block.Manifest, d dayPlan) bool {
-	return m.From == d.from && m.To == d.to && containsAll(m.Sources, d.sources)
-}
+func (d dayPlan) timeRange() block.TimeRange { return block.TimeRange{From: d.from, To: d.to} }
 
 // peakDiskUsage estimates the scratch space in bytes for the days in progress and, if download is set, their inputs.
 func (p *plan) peakDiskUsage(download bool, concurrency int) (peak int64) {

@@ -58,6 +58,8 @@ func shard(name string) func(*sourceBlock) {
 	}
 }
 
+func noFingerprint(*sourceBlock, block.TimeRange) string { return "" }
+
 func markCorrupt(b *sourceBlock) { b.skip = skipCorrupt }
 
 func markDownsampled(b *sourceBlock) { b.Thanos.Downsample.Resolution = 300_000 }
@@ -100,7 +102,7 @@ func TestPlan(t *testing.T) {
 		from := baseTime.AddDate(0, 0, day)
 		m := &block.Manifest{From: from.UnixMilli(), To: from.UnixMilli() + dayMillis}
 		for _, s := range sources {
-			m.Sources = append(m.Sources, testULID(s))
+			m.Sources = append(m.Sources, deriveSources([]ulid.ULID{testULID(s)}, "", baseTime)...)
 		}
 		return m
 	}
@@ -164,14 +166,20 @@ func TestPlan(t *testing.T) {
 		"imported day is missing a source": {
 			blocks:   []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 2, 4)},
 			existing: []*block.Manifest{existing(0, 1)},
-			want:     "15: 1 2 of 2",
+			want:     "15: 2 of 1",
+		},
+		"copies with different labels": {
+			blocks: []*sourceBlock{testBlock(1, 0, 2), testBlock(2, 0, 2, 1).with(func(b *sourceBlock) {
+				b.Thanos.Labels = map[string]string{"cluster": "eu"}
+			})},
+			want: "15: 1 2 of 1",
 		},
 	} {
 		now := baseTime.AddDate(1, 0, 0)
 		if c.nowHours > 0 {
 			now = baseTime.Add(time.Duration(c.nowHours) * time.Hour)
 		}
-		p := newPlan(c.blocks, c.existing, now)
+		p := newPlan(c.blocks, c.existing, noFingerprint, now)
 		if got := p.format(); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
@@ -182,7 +190,7 @@ func TestPlan(t *testing.T) {
 func TestPeakDiskUsage(t *testing.T) {
 	// Each block has 1000 bytes. The first two days each get 1500 bytes of input: half of block 1 and one other block.
 	blocks := []*sourceBlock{testBlock(1, 0, 48), testBlock(2, 0, 24), testBlock(3, 24, 48), testBlock(4, 72, 96)}
-	p := newPlan(blocks, nil, baseTime.AddDate(1, 0, 0))
+	p := newPlan(blocks, nil, noFingerprint, baseTime.AddDate(1, 0, 0))
 	for _, c := range []struct {
 		download          bool
 		concurrency, want int

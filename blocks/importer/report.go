@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -20,11 +22,19 @@ func (im *importer) printPlan() {
 	for _, d := range im.plan.days {
 		im.printf("%s  %s, %s", cliutil.Day(d.from), cliutil.Plural(len(d.blocks), "block"), cliutil.Bytes(d.bytes))
 		bytes += d.bytes
+		c := im.newRetentionCheck(d)
+		if c.expiredSeries != nil {
+			im.printf("  series whose raw samples of this day have expired would be rejected")
+		}
+		if c.outlivedFilter != nil {
+			im.printf("  for some or all series, this day is older than every retention period")
+		}
 	}
 	im.printf("would import %s from %s (%s) into tenant %s in %s", cliutil.Plural(len(im.plan.days), "day"),
 		location(im.Source), cliutil.Bytes(bytes), im.Tenant, location(im.Bucket))
 	diskBytes := im.plan.peakDiskUsage(im.Source.LocalDir == "", im.Concurrency)
 	im.printf("would use up to %s of temporary space in %s", cliutil.Bytes(diskBytes), im.Dir)
+	im.printOverridden("would override", im.plan.days)
 }
 
 func (im *importer) printSummary() {
@@ -32,12 +42,37 @@ func (im *importer) printSummary() {
 	for _, m := range im.uploaded {
 		maxSeries, samples, bytes = max(maxSeries, m.Series), samples+m.Samples, bytes+m.Bytes()
 	}
-	im.printf("imported %s into tenant %s in %s: %d samples, %s, up to %d label sets per day",
+	im.printf("imported %s into tenant %s in %s: %d samples, %s, up to %d series per day",
 		cliutil.Plural(len(im.uploaded), "day"), im.Tenant, location(im.Bucket),
 		samples, cliutil.Bytes(bytes), maxSeries)
+	im.printOverridden("overrode", im.uploadedDays)
+}
+
+// printOverridden names the deletions whose samples an import of the days restores, if the source has any.
+func (im *importer) printOverridden(verb string, days []dayPlan) {
+	for _, t := range im.tombstones {
+		n := 0
+		for _, d := range days {
+			if slices.ContainsFunc(d.blocks, func(b *sourceBlock) bool { return b.touchedBy(t, d.timeRange()) }) {
+				n++
+			}
+		}
+		if n == 0 {
+			continue
+		}
+		var selectors []string
+		for _, s := range t.Series {
+			selectors = append(selectors, s.String())
+		}
+		im.printf("warning: %s deletion %s of %s on %s; repeat the deletion if the source has matching samples",
+			verb, t.ID, strings.Join(selectors, " or "), cliutil.Plural(n, "day"))
+	}
 }
 
 func (im *importer) printSkipped() {
+	if n := im.diverted.Load(); n > 0 {
+		im.printf("diverted to %s: %s", outofrange.MetricName, cliutil.Plural(int(n), "out-of-range reading"))
+	}
 	if im.existingDays > 0 {
 		im.printf("already imported: %s", cliutil.Plural(im.existingDays, "day"))
 	}
@@ -71,6 +106,40 @@ func (im *importer) printSkipped() {
 		}
 		im.printf("skipped: samples after %s (still in the Prometheus WAL)", cliutil.Time(end))
 	}
+}
+
+// reportRetention lists the series that retention affects, and returns an error if any were not imported.
+func (im *importer) reportRetention() error {
+	slices.SortFunc(im.checks, func(a, b *retentionCheck) int { return cmp.Compare(a.day.From, b.day.From) })
+	var rejected []string
+	reject := func(c *retentionCheck, reason string) {
+		rejected = append(rejected, cliutil.Day(c.day.From)+": "+reason)
+		im.printf("rejected: %s", rejected[len(rejected)-1])
+	}
+	for _, c := range im.checks {
+		if c.expired.n > 0 {
+			reject(c, c.expired.describe("whose raw samples have expired, so that their aggregates cannot be updated"))
+			im.printf("to replace such series, delete them for the whole day and call clean_tombstones first")
+		}
+		switch outlived := c.outlived.describe("older than every retention period (--retention)"); {
+		case c.outlived.n == 0:
+		case c.visible:
+			im.printf("warning: %s: queries will not return %s", cliutil.Day(c.day.From), outlived)
+		default:
+			reject(c, outlived)
+		}
+	}
+	switch len(rejected) {
+	case 0:
+		return nil
+	case 1:
+		return series.Errorf(series.Invalid, "rejected samples of %s", rejected[0])
+	}
+	return series.Errorf(series.Invalid, "rejected samples of %s; see above for %d more", rejected[0], len(rejected)-1)
+}
+
+func (t *seriesTally) describe(property string) string {
+	return fmt.Sprintf("%d series %s, such as %s", t.n, property, strings.Join(t.examples, ", "))
 }
 
 // corruptionError returns an error if any data was skipped because of corruption.

@@ -3,6 +3,7 @@ package importer
 import (
 	"context"
 	"fmt"
+	"io"
 	"os"
 	"path"
 	"path/filepath"
@@ -10,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/tsdb/tombstones"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
@@ -147,7 +149,26 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 		}
 		return nil, err
 	}
+	if err := b.readTombstones(ctx, source); err != nil {
+		return nil, fmt.Errorf("read tombstones of block %s: %w", id, err)
+	}
 	return b, b.sumFileSizes(ctx, source)
+}
+
+func (b *sourceBlock) readTombstones(ctx context.Context, source *bucket.Client) error {
+	if b.Stats.NumTombstones == 0 {
+		return nil
+	}
+	r, err := source.Get(ctx, path.Join(b.ULID.String(), tombstones.TombstonesFilename))
+	if source.IsObjNotFoundErr(err) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer r.Close()
+	b.tombstones, err = io.ReadAll(r)
+	return err
 }
 
 func (b *sourceBlock) sumFileSizes(ctx context.Context, source *bucket.Client) error {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -51,27 +52,53 @@ func (e *Expiry) add(m *block.Manifest, deleteAt time.Time, bytes int64) {
 	e.Bytes += bytes
 }
 
+// LiveBlocks returns the blocks of all resolutions that queries use, with monthly blocks split into days.
+func (inv *Inventory) LiveBlocks(replicaLabels []string) []*block.Manifest {
+	states := inv.states(replicaLabels)
+	return slices.DeleteFunc(inv.splitDays(), func(m *block.Manifest) bool { return states[m.WholeBlock()] != stateLive })
+}
+
 // Expired returns the data that has expired under rules, which last changed at since. It reads block metadata from the
-// bucket.
+// bucket. keptDays counts the days with raw samples that stay past their period in place of larger aggregates.
 func (inv *Inventory) Expired(
 	ctx context.Context, r *scan.Reader, rules retention.Rules, replicaLabels []string, since, now time.Time,
-) (rows []Expiry, err error) {
-	states := inv.states(replicaLabels)
+) (rows []Expiry, keptDays int, err error) {
 	downsampled := slices.DeleteFunc(inv.splitDays(), func(m *block.Manifest) bool { return m.Resolution <= 0 })
-	byResolution := map[string][]Expiry{}
-	cache := map[string]int64{}
-	for _, m := range inv.splitDays() {
-		if states[m.WholeBlock()] != stateLive {
-			continue
+	// The compactor completes partial blocks when the raw samples are due, so assume that it has done so.
+	raw := inv.LiveSet(Raw)
+	var rebuilt []*block.Manifest
+	for _, m := range catalog.FullyCompacted(raw.Intact, raw.Live, replicaLabels) {
+		complete, err := rules.FullDownsampling(m, downsampled, now, func(f block.Filter) (int64, error) {
+			return r.ReclaimableBytes(ctx, inv.tenant, m, f)
+		})
+		if err != nil {
+			return nil, 0, err
 		}
+		rebuilt = append(rebuilt, complete...)
+	}
+	downsampled = append(downsampled, rebuilt...)
+	byResolution := map[string][]Expiry{}
+	cache, kept := map[string]int64{}, map[string]bool{}
+	withoutPartial := slices.DeleteFunc(slices.Clone(downsampled), (*block.Manifest).Partial)
+	for _, m := range inv.LiveBlocks(replicaLabels) {
 		resolution := resolutionName(m)
 		if byResolution[resolution] == nil {
 			byResolution[resolution] = make([]Expiry, len(rules))
 		}
+		due := rules.ExpiredByRule(m, withoutPartial, now) // What would expire without a size budget.
 		for i, filter := range rules.ExpiredByRule(m, downsampled, now) {
 			bytes, err := inv.reclaimableBytes(ctx, r, m, filter, cache)
 			if err != nil {
-				return nil, err
+				return nil, 0, err
+			}
+			if m.Resolution == 0 && !due[i].Equal(filter) {
+				dueBytes, err := inv.reclaimableBytes(ctx, r, m, due[i], cache)
+				if err != nil {
+					return nil, 0, err
+				}
+				if dueBytes > bytes {
+					kept[cliutil.Day(m.From)] = true
+				}
 			}
 			if bytes > 0 {
 				byResolution[resolution][i].add(m, rules[i].DeletionTime(m, since), bytes)
@@ -86,7 +113,7 @@ func (inv *Inventory) Expired(
 			}
 		}
 	}
-	return rows, nil
+	return rows, len(kept), nil
 }
 
 // reclaimableBytes estimates the size of the data in m that filter hides, memoizing results in cache. It assumes that

@@ -5,6 +5,7 @@ package inventory
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 
 	"github.com/thanos-io/objstore"
@@ -29,8 +30,7 @@ func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *I
 		prev = &Inventory{}
 	}
 	inv := &Inventory{tenant: tenant}
-	var err error
-	inv.Manifests, err = catalog.List(ctx, bkt, tenant, prev.Manifests)
+	raw, err := catalog.List(ctx, bkt, tenant, prev.Manifests)
 	if err != nil && series.KindOf(err) != series.Corrupt { // Corrupt manifests are still listed.
 		return nil, err
 	}
@@ -38,15 +38,21 @@ func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *I
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return nil, err
 	}
-	inv.allBlocks = slices.Concat(inv.Manifests, downsampled)
-	for _, m := range downsampled {
-		if !slices.Contains(inv.Manifests, m.WholeBlock()) {
-			inv.Manifests = append(inv.Manifests, m.WholeBlock())
+	inv.allBlocks = slices.Concat(raw, downsampled)
+	block.Sort(inv.allBlocks)
+	seen := map[string]bool{}
+	for _, m := range slices.Concat(raw, downsampled) {
+		if !seen[m.Name()] {
+			seen[m.Name()], inv.Manifests = true, append(inv.Manifests, m.WholeBlock())
 		}
 	}
 	slices.SortStableFunc(inv.Manifests, func(a, b *block.Manifest) int { return cmp.Compare(a.From, b.From) })
 	return inv, nil
 }
+
+// Days returns the blocks of all resolutions, sorted by start time, with monthly blocks split into days and tombstones
+// attached. The caller must not modify the result.
+func (inv *Inventory) Days() []*block.Manifest { return inv.allBlocks }
 
 // splitDays returns all blocks sorted by time, with monthly blocks split into days.
 func (inv *Inventory) splitDays() (blocks []*block.Manifest) {
@@ -77,9 +83,10 @@ func (inv *Inventory) LiveSet(resolution string) catalog.LiveSet {
 
 // Values of Block.State.
 const (
-	stateLive       = "live"
-	stateSuperseded = "superseded"
-	stateCorrupt    = "corrupt"
+	stateLive        = "live"
+	stateSuperseded  = "superseded"
+	stateCorrupt     = "corrupt"
+	stateUnsupported = "unsupported"
 )
 
 // states returns the state of each block. A deduplicated copy of a live block also counts as live, as queries use it.
@@ -96,6 +103,9 @@ func (inv *Inventory) states(replicaLabels []string) map[*block.Manifest]string 
 		}
 		for _, m := range set.Unreadable {
 			states[m.WholeBlock()] = stateCorrupt
+			if errors.Is(m.Err(), block.ErrUnsupportedVersion) {
+				states[m.WholeBlock()] = stateUnsupported
+			}
 		}
 	}
 	return states

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/parquet-go/parquet-go"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
@@ -45,7 +46,7 @@ func TestBlockStates(t *testing.T) {
 	upload(t, bkt, day)
 	upload(t, bkt, day.Add(2*time.Hour))
 	cfg := compactor.DefaultConfig(2 * time.Hour)
-	cfg.Dir = t.TempDir()
+	cfg.Dir, cfg.DownsampleAll = t.TempDir(), true
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, ReplicaLabels: replicaLabels, Now: func() time.Time { return time.Now().Add(time.Hour) },
 	})
@@ -70,6 +71,16 @@ func TestBlockStates(t *testing.T) {
 		"2 00:00 raw, separate, live",
 	}, rows())
 
+	// The bucket has the first day's samples in 2h blocks, for both HA replicas and deduplicated. The table has them once.
+	files, err := filepath.Glob(filepath.Join(bkt.LocalDir, "*/*/*/resolution=raw/samples/*/period=2026-03-01/*"))
+	require.NoError(t, err)
+	require.Len(t, files, 1)
+	samples, err := parquet.ReadFile[struct {
+		Metric string `parquet:"metric"`
+	}](files[0])
+	require.NoError(t, err)
+	require.Len(t, samples, 240)
+
 	verify := func() []inventory.Corruption {
 		v := inventory.Verifier{
 			Bucket: bkt, ReplicaLabels: replicaLabels, Progress: cliutil.NewProgress(io.Discard, time.Now),
@@ -81,11 +92,17 @@ func TestBlockStates(t *testing.T) {
 	}
 	dir := filepath.Join(bkt.LocalDir, "__varve__/blocks", tenant)
 	// Deleting the files of a superseded block goes unnoticed, but a truncated live manifest is reported.
-	require.NoError(t, os.RemoveAll(filepath.Join(dir, "2026-03-01T02-00-00.000")))
+	superseded := filepath.Join(dir, "resolution=raw/uncompacted_samples/type=fixed18.0/period=2026-03-01")
+	require.DirExists(t, superseded)
+	require.NoError(t, os.RemoveAll(superseded))
 	require.Empty(t, verify())
 	last, err := filepath.Glob(filepath.Join(dir, "manifests/2026-03-02*"))
 	require.NoError(t, err)
-	require.NoError(t, os.Truncate(last[0], 10))
+	require.NoError(t, os.Remove(last[0]))
+	require.Contains(t, verify()[0].Error, filepath.Base(last[0])+" is missing; using its backup")
+	require.NoError(t, os.Truncate(filepath.Join(dir, "backup/manifests", filepath.Base(last[0])+".gz"), 10))
+	require.Len(t, verify(), 1)
+	require.NoError(t, os.WriteFile(last[0], []byte("{"), 0o600))
 	require.Contains(t, rows(), "2 00:00 raw, -, corrupt")
 	corrupt := verify()
 	require.Len(t, corrupt, 1)

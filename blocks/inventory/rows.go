@@ -3,6 +3,7 @@ package inventory
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/thanos-io/objstore"
@@ -82,7 +83,9 @@ type Block struct {
 	From           time.Time `json:"from"`
 	To             time.Time `json:"to"`
 	Resolution     string    `json:"resolution"`
-	Series         int       `json:"series"` // Distinct label sets, ignoring the metric name.
+	Partial        bool      `json:"partial,omitempty"` // Some metrics are omitted on some days to save space.
+	Series         int       `json:"series"`
+	LabelSets      int       `json:"label_sets"` // Distinct label sets, ignoring the metric name.
 	Samples        int64     `json:"samples"`
 	Bytes          int64     `json:"bytes"`
 	BytesPerSample float64   `json:"bytes_per_sample"`
@@ -92,14 +95,18 @@ type Block struct {
 
 // Cells implements cliutil.Row.
 func (b Block) Cells() [][2]string {
+	if b.Partial {
+		b.Resolution += " (partial)"
+	}
 	return [][2]string{
 		{"FROM", timeCell(b.From)},
 		{"TO", timeCell(b.To)},
 		{"RESOLUTION", b.Resolution},
-		{"LABEL SETS", fmt.Sprint(b.Series)},
+		{"SERIES", fmt.Sprint(b.Series)},
+		{"LABEL SETS", fmt.Sprint(b.LabelSets)},
 		{"SAMPLES", cliutil.Count(b.Samples)},
 		{"BYTES", cliutil.Bytes(b.Bytes)},
-		{"B/SAMPLE", fmt.Sprintf("%.2f", b.BytesPerSample)},
+		{"B/SAMPLE", perSampleCell(b.BytesPerSample)},
 		{"HA REPLICAS", b.HAReplicas},
 		{"STATE", b.State},
 	}
@@ -112,7 +119,8 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 	for _, m := range inv.Manifests {
 		rows = append(rows, Block{
 			Name: m.Name(), From: utcTime(m.From), To: utcTime(m.To), Resolution: resolutionName(m),
-			Series: m.Series, Samples: m.Samples, Bytes: m.Bytes(),
+			Series: m.Series, LabelSets: m.LabelSets, Samples: m.Samples, Bytes: m.Bytes(),
+			Partial:        slices.ContainsFunc(m.SplitDays(), (*block.Manifest).Partial),
 			BytesPerSample: perSample(m.Bytes(), m.Samples),
 			HAReplicas:     haStatus(m, replicaLabels), State: states[m],
 		})
@@ -120,7 +128,20 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 	return rows
 }
 
-func perSample(bytes, samples int64) float64 { return float64(bytes) / float64(max(1, samples)) }
+// perSample returns 0 if there are no samples.
+func perSample(bytes, samples int64) float64 {
+	if samples == 0 {
+		return 0
+	}
+	return float64(bytes) / float64(samples)
+}
+
+func perSampleCell(bytes float64) string {
+	if bytes == 0 {
+		return "-"
+	}
+	return fmt.Sprintf("%.2f", bytes)
+}
 
 func haStatus(m *block.Manifest, replicaLabels []string) string {
 	switch {

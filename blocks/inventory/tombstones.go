@@ -3,6 +3,7 @@ package inventory
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -12,10 +13,12 @@ import (
 
 // Tombstone is a report row that shows a delete request and how far the removal of its samples has progressed.
 type Tombstone struct {
-	Created time.Time `json:"created"`
-	Series  string    `json:"series"`
-	From    time.Time `json:"from,omitzero"` // Zero if unbounded.
-	To      time.Time `json:"to"`
+	ID      string           `json:"id"`
+	State   string           `json:"state"` // See block.Tombstone.Status.
+	Created time.Time        `json:"created"`
+	Series  []block.Selector `json:"series"`
+	From    time.Time        `json:"from,omitzero"` // Zero if unbounded.
+	To      time.Time        `json:"to"`
 	// Live and Superseded count the blocks, in use and awaiting deletion respectively, that still have matching data.
 	Live       int `json:"live_blocks"`
 	Superseded int `json:"superseded_blocks"`
@@ -23,15 +26,20 @@ type Tombstone struct {
 
 // Cells implements cliutil.Row.
 func (t Tombstone) Cells() [][2]string {
-	state := "purged"
+	state := t.State
 	if t.Live > 0 {
-		state = "hidden from queries; " + cliutil.Plural(t.Live, "block") + " to rewrite"
+		state += "; " + cliutil.Plural(t.Live, "block") + " to rewrite"
 	} else if t.Superseded > 0 {
-		state = "rewritten; superseded blocks remain until --compactor.deletion-delay elapses"
+		state += "; superseded blocks remain until --compactor.deletion-delay elapses"
+	}
+	var selectors []string
+	for _, s := range t.Series {
+		selectors = append(selectors, s.String())
 	}
 	return [][2]string{
+		{"ID", t.ID},
 		{"CREATED", timeCell(t.Created)},
-		{"SELECTOR", t.Series},
+		{"SELECTOR", strings.Join(selectors, " or ")},
 		{"FROM", timeCell(t.From)},
 		{"TO", timeCell(t.To)},
 		{"STATE", state},
@@ -40,9 +48,12 @@ func (t Tombstone) Cells() [][2]string {
 
 // Tombstone returns the report row for t. It reads block metadata from the bucket.
 func (inv *Inventory) Tombstone(
-	ctx context.Context, r *scan.Reader, t *block.Tombstone, replicaLabels []string,
+	ctx context.Context, r *scan.Reader, t *block.Tombstone, replicaLabels []string, now time.Time,
 ) (Tombstone, error) {
-	row := Tombstone{Created: utcTime(int64(t.ID.Time())), Series: t.Series.String(), To: utcTime(max(0, t.To-1))}
+	row := Tombstone{
+		ID: t.ID.String(), State: t.Status(now), Created: utcTime(int64(t.ID.Time())),
+		Series: t.Series, To: utcTime(max(0, t.To-1)),
+	}
 	if t.From > 0 {
 		row.From = utcTime(t.From)
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// Usage is the storage used by a metric in one day, or in one month for monthly blocks. Each ingester's copy counts
+// Usage is the storage used by a metric in one day, or in one month for monthly aggregates. Each ingester's copy counts
 // until the compactor merges them. The HA-deduplicated version of a block does not count while the original exists. In
 // downsampled blocks, each aggregate counts as one sample.
 type Usage struct {
@@ -32,16 +32,28 @@ func (u Usage) Cells() [][2]string {
 	return [][2]string{
 		{"DAY", u.Day},
 		{"METRIC", u.Metric},
-		{"SERIES", fmt.Sprint(u.Series)},
-		{"SAMPLES", cliutil.Count(u.Samples)},
+		{"SERIES (ALL REPLICAS)", fmt.Sprint(u.Series)},
+		{"SAMPLES (ALL REPLICAS)", cliutil.Count(u.Samples)},
 		{"BYTES", cliutil.Bytes(u.Bytes)},
-		{"B/SAMPLE", fmt.Sprintf("%.2f", u.BytesPerSample)},
+		{"B/SAMPLE", perSampleCell(u.BytesPerSample)},
 	}
 }
 
-// formatPeriod returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly.
+// AggregateUsage is a Usage of downsampled blocks, which are deduplicated and have a row per series and interval.
+type AggregateUsage Usage
+
+// Cells implements cliutil.Row.
+func (u AggregateUsage) Cells() [][2]string {
+	cells := Usage(u).Cells()
+	for i, header := range []string{"PERIOD", "METRIC", "SERIES", "ROWS", "BYTES", "B/ROW"} {
+		cells[i][0] = header
+	}
+	return cells
+}
+
+// formatPeriod returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly and downsampled.
 func formatPeriod(m *block.Manifest) string {
-	if m.IsPartOfMonth() {
+	if m.IsPartOfMonth() && m.Resolution > 0 {
 		return utcTime(m.From).Format("2006-01")
 	}
 	return cliutil.Day(m.From)
@@ -50,7 +62,7 @@ func formatPeriod(m *block.Manifest) string {
 // Periods returns the sorted days and months that have data at the named resolution.
 func (inv *Inventory) Periods(resolution string) (periods []string) {
 	for _, m := range inv.LiveSet(resolution).Live {
-		if len(m.Data) > 0 {
+		if len(m.Data) > 0 && m.MayContain(nil) {
 			periods = append(periods, formatPeriod(m))
 		}
 	}
@@ -68,7 +80,10 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 		if formatPeriod(m) != period || slices.Contains(blocks, m.WholeBlock()) {
 			continue
 		}
-		blocks = append(blocks, m.WholeBlock())
+		if m.Resolution > 0 {
+			m = m.WholeBlock()
+		}
+		blocks = append(blocks, m)
 		for _, name := range m.MetricNames() {
 			names[name] = true
 		}
@@ -81,7 +96,9 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 		if err := inv.measure(ctx, r, blocks, &u); err != nil {
 			return nil, err
 		}
-		rows = append(rows, u)
+		if u.Series > 0 { // A monthly block also lists the metrics of other days.
+			rows = append(rows, u)
+		}
 	}
 	slices.SortFunc(rows, func(a, b Usage) int {
 		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), strings.Compare(a.Metric, b.Metric))

@@ -51,6 +51,9 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 	for i, m := range inv.Manifests {
 		v.Progress.Show(fmt.Sprintf("%s: %d of %d blocks, %s; reading %s", tenant, i, len(inv.Manifests),
 			cliutil.Bytes(v.Bytes), cliutil.Day(m.From)))
+		if m.Damage != nil {
+			corrupt = append(corrupt, Corruption{tenant, cliutil.Time(m.From), m.Name(), m.Damage.Error()})
+		}
 		if states[m] == stateSuperseded {
 			continue
 		}
@@ -76,6 +79,9 @@ func (v *Verifier) check(ctx context.Context, tenant string, m *block.Manifest) 
 	}
 	if bucket.Classify(err) == bucket.Transient {
 		return nil, err
+	}
+	if m.Err() != nil || m.Damage != nil { // The listing may have found only the manifest's backup.
+		return err, nil
 	}
 	exists, existsErr := v.Bucket.Exists(ctx, m.Name())
 	if existsErr != nil || !exists {

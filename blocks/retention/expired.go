@@ -1,9 +1,13 @@
 package retention
 
 import (
+	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
@@ -38,8 +42,16 @@ func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now
 	return f
 }
 
-// ExpiredByRule returns one filter per rule, hiding the series of m that have expired under that rule.
+// ExpiredByRule returns one filter per rule, hiding the series of m that have expired under that rule. If m has
+// yet to be downsampled, they hide what will expire as soon as it is.
 func (rules Rules) ExpiredByRule(m *block.Manifest, downsampled []*block.Manifest, now time.Time) []block.Filter {
+	for _, res := range downsample.Resolutions {
+		exists := func(o *block.Manifest) bool { return o.Resolution == res.Width && o.Supersedes(m) }
+		if !slices.ContainsFunc(downsampled, exists) {
+			planned := &block.Manifest{From: m.From, To: m.To, Sources: m.Sources, Resolution: res.Width}
+			downsampled = append(slices.Clip(downsampled), planned)
+		}
+	}
 	f := rules.filter(m, downsampled, now)
 	filters := make([]block.Filter, len(rules))
 	for i := range rules {
@@ -53,18 +65,60 @@ func (rules Rules) ExpiredByRule(m *block.Manifest, downsampled []*block.Manifes
 
 func (rules Rules) filter(m *block.Manifest, downsampled []*block.Manifest, now time.Time) (f block.Filter) {
 	for _, r := range rules {
-		hidden := r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, downsampled, f, now)
+		if r.matchers.Uses(m.ReplicaLabels) != "" { // The rule might match any series that its other matchers select.
+			removed := func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }
+			f = append(f, block.Clause{Series: slices.DeleteFunc(slices.Clone(r.matchers), removed)})
+			continue
+		}
+		hidden := r.pastRetention(m.Resolution, m.To, now) && (m.Partial() || r.isDownsampled(m, downsampled, f, now))
 		f = append(f, block.Clause{Series: r.matchers, Hidden: hidden})
 	}
 	return f
 }
 
+// Unevaluable describes the blocks from which deduplication, under an earlier configuration, removed a label that a
+// rule matches on. Nothing that the rule might match expires from them.
+type Unevaluable struct {
+	Rule, Label string
+	Blocks      int
+	block.TimeRange
+}
+
+// String describes the problem to an operator.
+func (u Unevaluable) String() string {
+	day := func(t int64) string { return time.UnixMilli(t).UTC().Format(time.DateOnly) }
+	return fmt.Sprintf("rule %s matches on the label %s, which deduplication has removed from blocks from %s to %s",
+		u.Rule, u.Label, day(u.From), day(u.To-1))
+}
+
+// Unevaluable returns the rules that cannot be evaluated on some of the blocks.
+func (rules Rules) Unevaluable(blocks []*block.Manifest) (found []Unevaluable) {
+	for _, r := range rules {
+		u := Unevaluable{Rule: r.Text, TimeRange: block.TimeRange{From: math.MaxInt64, To: math.MinInt64}}
+		for _, m := range blocks {
+			if label := r.matchers.Uses(m.ReplicaLabels); label != "" {
+				u.Label, u.Blocks, u.From, u.To = label, u.Blocks+1, min(u.From, m.From), max(u.To, m.To)
+			}
+		}
+		if u.Blocks > 0 {
+			found = append(found, u)
+		}
+	}
+	return found
+}
+
+// PastAllRetention returns a filter, with one clause per rule, that hides the series for which data that ends at to
+// (Unix ms) is older than every retention period. It returns nil if there are none.
+func (rules Rules) PastAllRetention(to int64, now time.Time) block.Filter {
+	return rules.expired(&block.Manifest{To: to, Resolution: downsample.Coarsest().Width}, nil, now)
+}
+
 // DeletionTime returns the earliest time at which the series of m that expire under r may be deleted. since is the time
 // of the last rule change.
 func (r *Rule) DeletionTime(m *block.Manifest, since time.Time) time.Time {
-	expiry := time.UnixMilli(m.WholeBlock().To).Add(r.period(m.Resolution))
-	if since.After(expiry) {
-		expiry = since
+	expiry := time.UnixMilli(m.RewriteUnit().To).Add(r.period(m.Resolution))
+	if start := graceStart(m, since); start.After(expiry) {
+		expiry = start
 	}
 	return expiry.Add(GracePeriod)
 }
@@ -76,7 +130,8 @@ func (r *Rule) isDownsampled(
 ) bool {
 	for _, res := range downsample.Resolutions {
 		covers := func(o *block.Manifest) bool {
-			return o.Resolution == res.Width && o.Supersedes(m) &&
+			return o.Resolution == res.Width && !o.Partial() && o.Supersedes(m) &&
+				(m.Resolution > 0 || !o.SplitBy(o.MaskingTombstones(r.matchers))) && // It would lose whole intervals.
 				(!r.mayHaveExpired(o, preceding) || o.Covers(m, r.matchers))
 		}
 		required := res.Width > m.Resolution && !r.pastRetention(res.Width, m.To, now)

@@ -20,7 +20,7 @@ func TestExpired(t *testing.T) {
 	// manifest returns a block for the first day of 1970, built from the TSDB block numbered source.
 	manifest := func(resolution time.Duration, source byte) *block.Manifest {
 		return &block.Manifest{
-			To: day.Milliseconds(), Sources: []ulid.ULID{{source}}, Resolution: resolution.Milliseconds(),
+			To: day.Milliseconds(), Sources: []ulid.ULID{{15: source}}, Resolution: resolution.Milliseconds(),
 		}
 	}
 	raw, res5m, res1h := manifest(0, 1), manifest(5*time.Minute, 1), manifest(time.Hour, 1)
@@ -62,4 +62,9 @@ func TestExpired(t *testing.T) {
 		f = rules.Deletable(c.manifest, c.downsampled, time.Time{}, now.Add(GracePeriod))
 		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
 	}
+
+	backfilled, arrived := manifest(0, 1), time.UnixMilli(0).Add(100*day)
+	require.NoError(t, backfilled.Sources[0].SetTime(ulid.Timestamp(arrived)))
+	require.Empty(t, rules.Deletable(backfilled, nil, time.Time{}, arrived.Add(GracePeriod-time.Hour)))
+	require.NotEmpty(t, rules.Deletable(backfilled, nil, time.Time{}, arrived.Add(GracePeriod)))
 }

@@ -37,31 +37,48 @@ func listRecords(ctx context.Context, bkt objstore.BucketReader, tenant string) 
 	return names, err
 }
 
-// ActiveSince returns the time at which rules took effect for a tenant. ok is false if there is no valid record or the
-// latest one holds different rules.
+// ActiveSince returns the time at which rules took effect for a tenant. ok is false if the latest record holds
+// different rules. A missing or corrupt record holds none.
 func ActiveSince(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, rules Rules,
 ) (since time.Time, ok bool, err error) {
+	texts, since, err := readRecord(ctx, bkt, tenant)
+	return since, slices.Equal(texts, rules.Strings()), err
+}
+
+// Recorded returns the rules that a compactor last recorded for a tenant, if any.
+func Recorded(ctx context.Context, bkt objstore.BucketReader, tenant string) (Rules, error) {
+	texts, _, err := readRecord(ctx, bkt, tenant)
+	if err != nil {
+		return nil, err
+	}
+	return Parse(texts)
+}
+
+// readRecord returns the rules in the latest record and its time. texts is nil if there is no valid record.
+func readRecord(
+	ctx context.Context, bkt objstore.BucketReader, tenant string,
+) (texts []string, since time.Time, err error) {
 	names, err := listRecords(ctx, bkt, tenant)
 	if err != nil || len(names) == 0 {
-		return since, false, err
+		return nil, since, err
 	}
 	latest := slices.Max(names)
 	r, err := bkt.Get(ctx, latest)
 	if err != nil {
-		return since, false, fmt.Errorf("read %s: %w", latest, err)
+		return nil, since, fmt.Errorf("read %s: %w", latest, err)
 	}
 	defer r.Close()
 	data, err := bucket.ReadAllLimited(r, bucket.MaxMetadataBytes)
 	if err != nil {
-		return since, false, fmt.Errorf("read %s: %w", latest, err)
+		return nil, since, fmt.Errorf("read %s: %w", latest, err)
 	}
 	var record ruleRecord
 	ms, parseErr := strconv.ParseInt(strings.TrimSuffix(path.Base(latest), ".json"), 10, 64)
 	if json.Unmarshal(data, &record) != nil || parseErr != nil {
-		return since, false, nil // Treat a corrupt record like a rule change, which restarts the grace period.
+		return nil, since, nil // Treat a corrupt record like a rule change, which restarts the grace period.
 	}
-	return time.UnixMilli(ms), slices.Equal(record.Rules, rules.Strings()), nil
+	return record.Rules, time.UnixMilli(ms), nil
 }
 
 // Record stores rules as the tenant's rules as of now and deletes earlier records.
@@ -89,10 +106,21 @@ func Record(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rules
 }
 
 // Deletable returns a filter for the expired series of m whose grace period has elapsed, given that the rules last
-// changed at since. The days of a monthly block become deletable together because deletion rewrites all of its files.
+// changed at since. Days that are rewritten together become deletable together; see block.Manifest.RewriteUnit.
 func (rules Rules) Deletable(m *block.Manifest, downsampled []*block.Manifest, since, now time.Time) block.Filter {
-	if now.Sub(since) < GracePeriod {
+	if now.Sub(graceStart(m, since)) < GracePeriod {
 		return nil
 	}
-	return rules.expired(m.WholeBlock(), downsampled, now.Add(-GracePeriod))
+	whole := *m.RewriteUnit()
+	whole.ReplicaLabels = m.ReplicaLabels
+	return rules.expired(&whole, downsampled, now.Add(-GracePeriod))
+}
+
+// graceStart returns the earliest start of the grace period of m, given that the rules last changed at since. For raw
+// samples it also restarts with each backfill, so that an old day can arrive in several parts.
+func graceStart(m *block.Manifest, since time.Time) time.Time {
+	if arrived := time.UnixMilli(m.NewestSourceTime()); m.Resolution == 0 && arrived.After(since) {
+		return arrived
+	}
+	return since
 }

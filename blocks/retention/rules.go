@@ -14,19 +14,17 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Rule sets the retention periods of the series that match a selector.
 type Rule struct {
 	Text     string
-	Tenant   string // Empty for all tenants.
-	matchers []*labels.Matcher
+	matchers block.Selector
 	// periods maps a resolution in milliseconds (0 for raw) to its configured retention period.
 	periods map[int64]time.Duration
 }
@@ -39,8 +37,8 @@ const minPeriod = 24 * time.Hour
 // Rules is an ordered list in which the first matching rule applies. Series that match no rule are kept indefinitely.
 type Rules []Rule
 
-// Parse parses rules such as `{job="a"} raw 7d, 1h 1y`, optionally prefixed with a tenant name. Errors identify the
-// rule and the position within it.
+// Parse parses rules such as `up{job="a"} raw 7d, 1h 1y`: a PromQL selector and periods. Errors identify the rule
+// and the position within it.
 func Parse(texts []string) (rules Rules, err error) {
 	for i, text := range texts {
 		r, pos, err := parse(text)
@@ -55,16 +53,17 @@ func Parse(texts []string) (rules Rules, err error) {
 // parse parses a single rule. On error, pos is the byte offset of the problem.
 func parse(text string) (r Rule, pos int, err error) {
 	r = Rule{Text: text, periods: map[int64]time.Duration{}}
-	start := strings.IndexByte(text, '{')
-	if start < 0 {
-		return r, 0, errors.New(`expected a selector in braces and periods, such as '{job="a"} raw 30d' or '{} raw 1y'`)
+	start := len(text) - len(strings.TrimLeft(text, " \t"))
+	end := start + strings.IndexAny(text[start:]+" ", "{ \t")
+	switch name, rest := text[start:end], strings.TrimSpace(text[end:]); {
+	case strings.HasPrefix(text[end:], "{"):
+		end = selectorEnd(text, end)
+	case strings.HasPrefix(rest, "{"):
+		return r, start, fmt.Errorf("%s is ambiguous: write %[1]s{...} for a metric; a tenant's rules go into its section "+
+			"of the limits file", name)
+	case !strings.ContainsAny(strings.Split(rest, ",")[0], " \t"):
+		return r, start, errors.New(`expected a selector and periods, such as 'up{job="a"} raw 30d' or '{} raw 1y'`)
 	}
-	if r.Tenant = strings.TrimSpace(text[:start]); r.Tenant != "" {
-		if err := tenant.Validate(r.Tenant); err != nil {
-			return r, 0, err
-		}
-	}
-	end := selectorEnd(text, start)
 	if r.matchers, err = parser.NewParser(parser.Options{}).ParseMetricSelector(text[start:end]); err != nil {
 		return r, start, err
 	}
@@ -132,14 +131,23 @@ func (r *Rule) parsePeriod(fields []string) error {
 	return nil
 }
 
-// ForTenant returns the rules that apply to tenant.
-func (rules Rules) ForTenant(tenant string) (matched Rules) {
-	for _, r := range rules {
-		if r.Tenant == "" || r.Tenant == tenant {
-			matched = append(matched, r)
-		}
+// Func returns the current rules of a tenant.
+type Func func(tenant string) Rules
+
+// For calls f. A nil Func has no rules.
+func (f Func) For(tenant string) Rules {
+	if f == nil {
+		return nil
 	}
-	return matched
+	return f(tenant)
+}
+
+// Fixed returns a Func that gives every tenant the same rules.
+func Fixed(rules Rules) Func { return func(string) Rules { return rules } }
+
+// Equal reports whether both lists have the same rules.
+func (rules Rules) Equal(other Rules) bool {
+	return slices.EqualFunc(rules, other, func(a, b Rule) bool { return a.Text == b.Text })
 }
 
 // Strings returns the source text of each rule.

@@ -5,10 +5,11 @@ import (
 	"math"
 	"slices"
 
-	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
 // Cursor reads rows from a Source. It is not safe for concurrent use. Time bounds are inclusive Unix milliseconds.
@@ -18,8 +19,6 @@ type Cursor struct {
 	src      *Source
 	columns  *encoding.Cursor
 	times    []int64
-	values   []int64
-	starts   []int64
 	firstRow int64 // The last readTimes call selected rows [firstRow, firstRow+numRows).
 	numRows  int
 }
@@ -66,6 +65,26 @@ func (c *Cursor) Samples(rr RowRange, mint, maxt int64, times, values []int64) (
 		return times, values, err
 	}
 	values, err = c.read(encoding.Value, values, c.firstRow, c.numRows)
+	return times, values, err
+}
+
+// SamplesIn is like Samples, but decodes and appends only the values at the needed timestamps.
+func (c *Cursor) SamplesIn(
+	needed samples.Spans, rr RowRange, mint, maxt int64, times, values []int64,
+) (_, _ []int64, err error) {
+	start := len(times)
+	if times, err = c.readTimes(rr, mint, maxt, times); err != nil || c.numRows == 0 {
+		return times, values, err
+	}
+	all, next := samples.Floats{Times: times}, start
+	times = times[:start]
+	for from, to := range needed.Within(all.Times[start], all.Times[all.Len()-1]) {
+		i, j := all.Between(next, all.Len(), from, to)
+		if values, err = c.read(encoding.Value, values, c.firstRow+int64(i-start), j-i); err != nil {
+			break
+		}
+		times, next = append(times, all.Times[i:j]...), j
+	}
 	return times, values, err
 }
 
@@ -117,27 +136,30 @@ func (c *Cursor) Aggregates(rr RowRange, mint, maxt int64, dst *downsample.Aggre
 		}
 		scale = downsample.Convert(scaled, scale, c.src.Factor)
 	}
-	dst.MergeTail(start, scale, c.src.scanRange.Columns)
+	dst.MergeTail(start, scale)
 	return nil
 }
 
 // Distribution replaces dst with the unmasked value distributions (daily counts of each value) of rr that overlap
-// [mint, maxt]. Unless intervals is set, dst.Intervals is filled with zeros.
-func (c *Cursor) Distribution(rr RowRange, mint, maxt int64, intervals bool, dst *downsample.Distribution) (err error) {
-	cols := [][]int64{dst.Ends[:0], dst.Values[:0], dst.Counts[:0], dst.Intervals[:0]}
-	if cols[0], err = c.readTimes(rr, mint, maxt, cols[0]); err != nil {
+// [mint, maxt]. It reads the minutes and the sample counts only if requested, and leaves them empty otherwise.
+func (c *Cursor) Distribution(
+	rr RowRange, mint, maxt int64, minutes, counts bool, dst *downsample.Distribution,
+) (err error) {
+	cols := dst.Columns()
+	if cols[0], err = c.readTimes(rr, mint, maxt, cols[0][:0]); err != nil {
 		return err
 	}
-	for i, column := range []encoding.Column{encoding.Value, encoding.Count, encoding.Interval} {
-		if column == encoding.Interval && !intervals {
-			cols[i+1] = append(cols[i+1], make([]int64, c.numRows)...)
-		} else if cols[i+1], err = c.read(column, cols[i+1], c.firstRow, c.numRows); err != nil {
-			return err
+	for i, column := range c.src.Columns()[1:] {
+		cols[i+1] = cols[i+1][:0]
+		if column == encoding.Value || column == encoding.Count && counts || column != encoding.Count && minutes {
+			if cols[i+1], err = c.read(column, cols[i+1], c.firstRow, c.numRows); err != nil {
+				return err
+			}
 		}
 	}
 	c.src.dropMasked(rr.Row, 0, cols)
-	scale := c.src.ApplyFactor(cols[1])
-	*dst = downsample.Distribution{Ends: cols[0], Values: cols[1], Counts: cols[2], Intervals: cols[3], Scale: scale}
+	dst.Scale = c.src.ApplyFactor(cols[1])
+	dst.Ends, dst.Values, dst.Counts, dst.Minutes, dst.Carry = cols[0], cols[1], cols[2], cols[3], cols[4]
 	return nil
 }
 
@@ -164,26 +186,22 @@ func (c *Cursor) Values(rr RowRange, dst []int64) ([]int64, error) {
 	return c.read(encoding.Value, dst, rr.First, int(rr.N))
 }
 
-// points is like Samples but decodes the values.
-func (c *Cursor) points(rr RowRange, mint, maxt int64, dst []promql.FPoint) (_ []promql.FPoint, err error) {
-	if c.times, c.values, err = c.Samples(rr, mint, maxt, c.times[:0], c.values[:0]); err != nil {
-		return dst, err
+// floats appends the unmasked samples of rr in [mint, maxt] to dst.
+func (c *Cursor) floats(rr RowRange, mint, maxt int64, dst *samples.Floats) (err error) {
+	start := dst.Len()
+	if dst.Times, dst.Values, err = c.Samples(rr, mint, maxt, dst.Times, dst.Values); err == nil && c.src.HasStarts {
+		dst.PadStarts(start)
+		dst.Starts, err = c.read(encoding.Start, dst.Starts, c.firstRow, c.numRows)
 	}
-	dst = slices.Grow(dst, len(c.times))
-	for i, t := range c.times {
-		dst = append(dst, promql.FPoint{T: t, F: encoding.Float(c.values[i], c.src.Scale)})
+	if err != nil {
+		dst.Truncate(start)
+		return err
 	}
-	return dst, nil
-}
-
-// startTimestamps returns the start timestamps for the last points call, or nil if there are none. The result is valid
-// until the next call.
-func (c *Cursor) startTimestamps() (_ []int64, err error) {
-	if !c.src.HasStarts || c.numRows == 0 {
-		return nil, nil
-	}
-	c.starts, err = c.read(encoding.Start, c.starts[:0], c.firstRow, c.numRows)
-	return c.starts, err
+	downsample.ToFloats(dst.Values[start:], c.src.Scale)
+	columns := [][]int64{dst.Times, dst.Values, dst.Starts}
+	c.src.dropMasked(rr.Row, start, columns)
+	dst.Times, dst.Values, dst.Starts = columns[0], columns[1], columns[2]
+	return nil
 }
 
 // Rows appends the unmasked rows of a series to dst, which has one slice per column of the file.
@@ -200,3 +218,18 @@ func (c *Cursor) Rows(rr RowRange, dst [][]int64) (err error) {
 	}
 	return err
 }
+
+// EachChunk calls f with each raw native histogram chunk in rr and its first timestamp. It does not apply tombstones.
+func (c *Cursor) EachChunk(rr RowRange, f func(from int64, chunk chunkenc.Chunk) error) (err error) {
+	if c.times, err = c.read(encoding.Time, c.times[:0], rr.First, int(rr.N)); err != nil {
+		return err
+	}
+	chunks, err := c.src.histograms(c.ctx, rr)
+	for i := 0; err == nil && i < len(chunks); i++ {
+		err = f(c.times[i], chunks[i].Chunk)
+	}
+	return err
+}
+
+// MemorySize returns the size of the cursor's buffers in bytes.
+func (c *Cursor) MemorySize() int64 { return c.columns.MemorySize() + 8*int64(cap(c.times)) }

@@ -12,7 +12,8 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// MetricSeries gives indexed access to one metric's series in one block. It is valid until its Querier is closed.
+// MetricSeries gives indexed access to one metric's series in one block. It is valid until its Querier selects
+// another metric or is closed.
 type MetricSeries struct{ sel *selection }
 
 // SelectMetric returns a metric's series in the order of the block's series table. It does not load their labels, which
@@ -25,8 +26,28 @@ func (q *Querier) SelectMetric(ctx context.Context, metric string) (*MetricSerie
 	}
 	slices.SortStableFunc(ranges, func(a, b RowRange) int { return cmp.Compare(a.Row, b.Row) })
 	s.group(ranges, func(a, b RowRange) bool { return a.Row == b.Row })
-	q.track(s)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.metric != nil {
+		s.inheritCursors(q.metric)
+		q.metric.close()
+	}
+	q.metric = s
 	return &MetricSeries{s}, nil
+}
+
+// inheritCursors takes over the cursors of files that both selections read. Thousands of small metrics can share a
+// page, which would otherwise be decoded again for each of them.
+func (s *selection) inheritCursors(prev *selection) {
+	for i, c := range prev.cursors {
+		if c == nil || c.ctx != s.ctx {
+			continue
+		}
+		if k := slices.IndexFunc(s.sources, func(src *Source) bool { return src.File == c.src.File }); k >= 0 {
+			c.src, s.cursors[k], prev.cursors[i] = s.sources[k], c, nil
+			s.openCursors++
+		}
+	}
 }
 
 // Len returns the number of series.
@@ -45,12 +66,6 @@ func (m *MetricSeries) HasHistograms() bool {
 
 // Chunk returns series i as one lazily decoded chunk. Its Ref is not a reference but a weight; see selection.metas.
 func (m *MetricSeries) Chunk(i int) chunks.Meta { return m.sel.metas(m.sel.series[i])[0] }
-
-// Floats reads the float samples of series i into dst and reports whether the series also has native histograms.
-func (m *MetricSeries) Floats(i int, dst *FloatIterator) (hasHistograms bool, err error) {
-	histograms, err := m.sel.read(m.sel.series[i].ranges, dst)
-	return len(histograms) > 0, err
-}
 
 // Samples replaces dst with the float samples of series i, applying tombstones and keeping decimals where possible.
 func (m *MetricSeries) Samples(i int, dst *downsample.Samples) (err error) {

@@ -2,6 +2,7 @@ package scan
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -15,10 +16,12 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Querier implements storage.Querier over blocks. Pushdown bypasses it and reads columns through a Cursor.
+// Querier implements storage.Querier over blocks. Direct scans bypass it and read columns through a Cursor.
 type Querier struct {
 	reader      *Reader
 	tenant      string
@@ -26,8 +29,9 @@ type Querier struct {
 	downsampled []*block.Manifest // See WithDownsampled.
 	mint, maxt  int64             // Inclusive, in Unix milliseconds.
 
-	mu         sync.Mutex // Guards selections.
+	mu         sync.Mutex // Guards the fields below.
 	selections []*selection
+	metric     *selection // From the last SelectMetric call.
 }
 
 // MaxTime is the largest supported inclusive end time. Adding 1 to it does not overflow.
@@ -37,6 +41,13 @@ const MaxTime = math.MaxInt64 - 1
 // contain duplicate samples.
 func (r *Reader) Querier(tenant string, blocks []*block.Manifest, mint, maxt int64) *Querier {
 	return &Querier{reader: r, tenant: tenant, blocks: blocks, mint: mint, maxt: min(maxt, MaxTime)}
+}
+
+// Clone returns a querier for the same blocks and time range that is closed independently.
+func (q *Querier) Clone() *Querier {
+	return &Querier{
+		reader: q.reader, tenant: q.tenant, blocks: q.blocks, downsampled: q.downsampled, mint: q.mint, maxt: q.maxt,
+	}
 }
 
 // WithDownsampled adds downsampled blocks, sorted by start time, to series and label lookups. This keeps series
@@ -63,15 +74,18 @@ func (q *Querier) Close() error {
 	for _, s := range q.selections {
 		s.close()
 	}
-	q.selections = nil
+	if q.metric != nil {
+		q.metric.close()
+	}
+	q.selections, q.metric = nil, nil
 	return nil
 }
 
-// Select implements storage.Querier. It always sorts, so that users see series in the same order as with TSDB.
+// Select implements storage.Querier. The series are of type *stored.Series.
 func (q *Querier) Select(
-	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
-	s, err := q.newSelection(ctx, true, hints, matchers)
+	s, err := q.newSelection(ctx, sorted, hints, matchers)
 	if err != nil {
 		return storage.ErrSeriesSet(err)
 	}
@@ -117,13 +131,8 @@ func (q *Querier) LabelNames(
 	return q.collectLabels(ctx, hints, matchers, func(blocks []*block.Manifest, names map[string]struct{}) error {
 		return q.eachTable(ctx, blocks, matchers, func(t *SeriesTable, rows []bool) error {
 			names[model.MetricNameLabel] = struct{}{}
-			for _, name := range t.Names() {
-				if _, ok := names[name]; ok {
-					continue
-				}
-				if err := t.eachValue(ctx, name, rows, func(string) { names[name] = struct{}{} }); err != nil {
-					return err
-				}
+			for name := range t.NamesIn(rows) {
+				names[name] = struct{}{}
 			}
 			return nil
 		})
@@ -153,11 +162,13 @@ func readPartial(
 	ctx context.Context, blocks []*block.Manifest, read func([]*block.Manifest) error,
 ) (readable []*block.Manifest, annos annotations.Annotations, err error) {
 	err = read(blocks)
-	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil {
+	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
 		return blocks, nil, err
 	}
 	for _, m := range blocks {
-		if err := read([]*block.Manifest{m}); err != nil {
+		if err := read([]*block.Manifest{m}); errors.Is(err, budget.ErrExceeded) {
+			return nil, nil, err
+		} else if err != nil {
 			annos.Add(fmt.Errorf("partial response: skipped unreadable block: %w", err))
 		} else {
 			readable = append(readable, m)
@@ -175,27 +186,34 @@ func (q *Querier) metrics(
 	ctx context.Context, blocks []*block.Manifest, matchers []*labels.Matcher, add func(string),
 ) error {
 	overlapping := block.Overlapping(blocks, q.mint, q.maxt+1)
-	if slices.ContainsFunc(matchers, isLabelMatcher) {
-		sources, ranges, err := q.reader.Find(ctx, q.tenant, matchers, FullRanges(overlapping), q.mint, q.maxt, false)
-		for _, rr := range ranges {
-			add(sources[rr.Source].Metric)
-		}
-		return err
-	}
+	var search []*block.Manifest // Blocks for which the manifest does not tell.
 	for _, m := range overlapping {
+		if slices.ContainsFunc(matchers, isLabelMatcher) || m.IsPartOfRawMonth() || restriction.FromContext(ctx).Applies() {
+			search = append(search, m)
+			continue
+		}
 		for _, file := range m.Data {
 			for _, name := range file.MatchingMetrics(matchers) {
-				add(name)
+				if !metricMasked(m, name) {
+					add(name)
+				}
 			}
 		}
 	}
-	return nil
+	sources, err := q.reader.SourcesWithin(
+		ctx, budget.FromContext(ctx), q.tenant, matchers, FullRanges(search), q.mint, q.maxt, false)
+	for _, s := range sources {
+		add(s.Metric)
+	}
+	return err
 }
 
 // eachTable calls f with the series table of each block that has matching series, and a mask of the matching rows.
 func (q *Querier) eachTable(
 	ctx context.Context, blocks []*block.Manifest, matchers []*labels.Matcher, f func(*SeriesTable, []bool) error,
 ) error {
+	// Without a matcher on the metric name, the restriction is a single selector, which the table alone can apply.
+	restricted := slices.Concat(matchers, slices.Concat(restriction.FromContext(ctx).Stored...))
 	for _, m := range block.Overlapping(blocks, q.mint, q.maxt+1) {
 		if len(m.Data) == 0 && m.Err() == nil {
 			continue // Fully expired.
@@ -205,10 +223,11 @@ func (q *Querier) eachTable(
 			return err
 		}
 		var rows []bool
-		if slices.ContainsFunc(matchers, isNameMatcher) || len(m.Hidden(nil))+len(m.MaskingTombstones(nil)) > 0 {
+		if slices.ContainsFunc(restricted, isNameMatcher) || m.IsPartOfRawMonth() ||
+			len(m.Hidden(nil))+len(m.MaskingTombstones(nil)) > 0 {
 			rows, err = t.UsedRows(ctx, matchers, q.mint, q.maxt)
 		} else {
-			rows, err = t.matchRows(ctx, matchers)
+			rows, err = t.matchRows(ctx, restricted)
 		}
 		if err == nil && (rows == nil || slices.Contains(rows, true)) {
 			err = f(t, rows)

@@ -4,12 +4,14 @@ import (
 	"context"
 	"io"
 	"path"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -19,7 +21,7 @@ type ObjectReader interface {
 	At(ctx context.Context, name string, size int64) io.ReaderAt
 	// Prefetch caches the byte range [from, to) of an object.
 	Prefetch(ctx context.Context, name string, size, from, to int64) error
-	// Evict drops any cached data of an object that appears to be corrupt.
+	// Evict drops any cached data of an object that appears to be corrupt or is no longer needed.
 	Evict(name string, size int64)
 }
 
@@ -33,11 +35,22 @@ type Reader struct {
 	cache       map[string]*cacheEntry
 	cachedBytes int64
 
-	cursors sync.Pool // Holds *encoding.Cursor; allocating one costs more than reading a page.
+	pages   *encoding.PageCache // May be nil.
+	cursors sync.Pool           // Holds *encoding.Cursor; allocating one costs more than reading a page.
 }
+
+// CachePages makes r keep up to maxBytes of decompressed pages. It must be called before r is used.
+func (r *Reader) CachePages(maxBytes int64) { r.pages = encoding.NewPageCache(maxBytes) }
 
 // CacheSize returns the approximate capacity of the cache in bytes.
 func (r *Reader) CacheSize() int64 { return r.cacheSize }
+
+// CachedBytes returns the approximate size of the cached metadata and pages.
+func (r *Reader) CachedBytes() int64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.cachedBytes + r.pages.Size()
+}
 
 type cacheEntry struct {
 	loading  chan struct{} // Cancelable lock, held while loading value.
@@ -57,6 +70,20 @@ func NewReader(
 // Open returns a reader for the unverified bytes of a block file.
 func (r *Reader) Open(ctx context.Context, tenant string, file block.File) io.ReaderAt {
 	return r.objects.At(ctx, path.Join(block.TenantPrefix(tenant), file.Name), file.Bytes)
+}
+
+// Release drops a file that will not be read again soon from all caches.
+func (r *Reader) Release(tenant string, file block.File) {
+	object := path.Join(block.TenantPrefix(tenant), file.Name)
+	r.objects.Evict(object, file.Bytes)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for name, entry := range r.cache {
+		if strings.HasPrefix(name, object) { // Includes values derived from a series table.
+			r.cachedBytes -= entry.bytes
+			delete(r.cache, name)
+		}
+	}
 }
 
 // retryCorrupt calls read and, on corruption, evicts the object and retries once. The cache may hold bytes that were
@@ -103,6 +130,7 @@ func getOrLoad[T any](ctx context.Context, r *Reader, name string, load func() (
 	if ok {
 		return value, nil
 	}
+	fair.Idle(ctx)
 	select {
 	case entry.loading <- struct{}{}:
 		defer func() { <-entry.loading }()
@@ -146,6 +174,9 @@ func getOrLoad[T any](ctx context.Context, r *Reader, name string, load func() (
 	return value, nil
 }
 
+// Files up to this size are fetched whole, which is faster than separate requests for the footer and each column.
+const smallFileSize = 1 << 20
+
 // openFile returns a data file with verified metadata.
 func (r *Reader) openFile(ctx context.Context, object string, file block.File) (*encoding.File, error) {
 	from := file.Bytes - file.FooterBytes
@@ -166,6 +197,7 @@ func (r *Reader) openFile(ctx context.Context, object string, file block.File) (
 		if err != nil {
 			return nil, 0, err
 		}
+		f.CachePages(r.pages)
 		return f, f.MemorySize(), nil
 	})
 }

@@ -25,21 +25,17 @@ func RetentionAnnotations(blocks []*block.Manifest, matchers []*labels.Matcher) 
 	return nil
 }
 
-// retainedRows takes a mask of series table rows and clears those whose series have expired for the metric.
-func (t *SeriesTable) retainedRows(ctx context.Context, rows []bool, metric string) ([]bool, error) {
-	if len(t.manifest.Expired) == 0 {
-		return rows, nil
+// FilterRows returns a mask of the rows that no filter hides. The caller must not modify it.
+func (t *SeriesTable) FilterRows(ctx context.Context, filters []block.Filter) ([]bool, error) {
+	if len(filters) == 0 {
+		return nil, nil
 	}
-	return t.FilterRows(ctx, rows, t.manifest.Hidden(block.MetricSelector(metric)))
+	return t.cachedMask(ctx, fmt.Sprint(filters), func() ([]bool, error) { return t.filterRows(ctx, filters) })
 }
 
-// FilterRows returns rows (nil for all) with the series that any filter hides cleared. It does not modify rows.
-func (t *SeriesTable) FilterRows(ctx context.Context, rows []bool, filters []block.Filter) ([]bool, error) {
+func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([]bool, error) {
+	visible := slices.Repeat([]bool{true}, len(t.IDs))
 	for _, f := range filters {
-		visible := slices.Clone(rows)
-		if rows == nil {
-			visible = slices.Repeat([]bool{true}, len(t.IDs))
-		}
 		decided := make([]bool, len(t.IDs))
 		for _, c := range f {
 			matched, err := t.matchRows(ctx, c.Series)
@@ -52,9 +48,8 @@ func (t *SeriesTable) FilterRows(ctx context.Context, rows []bool, filters []blo
 				}
 			}
 		}
-		rows = visible
 	}
-	return rows, nil
+	return visible, nil
 }
 
 // UsedRows returns a mask of the matching rows that have visible data in [mint, maxt].
@@ -82,7 +77,7 @@ func (r *Reader) ReclaimableBytes(
 	before := *m
 	before.Data = nil
 	for _, file := range m.Data {
-		if remaining[file.Name] {
+		if remaining[file.Name] || m.IsPartOfMonth() { // Other days share the files of a month.
 			before.Data = append(before.Data, file)
 		} else {
 			bytes += file.Bytes

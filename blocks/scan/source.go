@@ -6,6 +6,8 @@ import (
 	"io"
 	"path"
 	"slices"
+	"sort"
+	"unsafe"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -15,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/dedup"
 )
 
@@ -30,6 +33,10 @@ type Range struct {
 	Coarse bool
 	// HAReplicas is set if the block has separate aggregates for each HA replica.
 	HAReplicas bool
+	// Outdated is set if the day may have raw samples that the downsampled block lacks.
+	Outdated bool
+	// Shard selects series by their stored IDs.
+	Shard encoding.Shard
 
 	allFiles bool // Read files of every row type.
 }
@@ -86,16 +93,30 @@ type Source struct {
 	readerAt  io.ReaderAt // Shared by all cursors; opening it costs as much as reading a page.
 }
 
+// MemorySize returns the bytes that the source holds, apart from what it shares with the Reader's cache.
+func (s *Source) MemorySize() int64 {
+	return int64(unsafe.Sizeof(*s)) + int64(cap(s.Series))*int64(unsafe.Sizeof(RowRange{}))
+}
+
 func (s *Source) readError(ctx context.Context, err error) error {
 	return s.reader.readError(ctx, s.Table.tenant, s.manifest, s.object, err)
 }
 
 const maxConcurrentLookups = 16
 
-// Sources finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
-// range. If prefetch is set, Sources also fetches the pages that hold the series.
+// Sources finds the matching series with data in [mint, maxt], in Unix milliseconds, that the restriction of ctx
+// permits. The result is ordered by scan range. If prefetch is set, Sources also fetches the pages that hold the
+// series.
 func (r *Reader) Sources(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
+) ([]*Source, error) {
+	return r.SourcesWithin(ctx, nil, tenant, matchers, ranges, mint, maxt, prefetch)
+}
+
+// SourcesWithin is like Sources, but reserves the MemorySize of each source from memory as it goes.
+func (r *Reader) SourcesWithin(
+	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, ranges []Range,
+	mint, maxt int64, prefetch bool,
 ) ([]*Source, error) {
 	perRange := make([][]*Source, len(ranges))
 	group, groupCtx := errgroup.WithContext(ctx)
@@ -105,7 +126,7 @@ func (r *Reader) Sources(
 			continue
 		}
 		group.Go(func() (err error) {
-			perRange[i], err = r.findInBlock(groupCtx, tenant, matchers, sr, mint, maxt, prefetch)
+			perRange[i], err = r.findInBlock(groupCtx, memory, tenant, matchers, sr, mint, maxt, prefetch)
 			return err
 		})
 	}
@@ -126,11 +147,11 @@ func (r *Reader) Sources(
 	return sources, nil
 }
 
-// Find is like Sources but moves the Series of all sources into a single list.
+// Find is like SourcesWithin the budget of ctx, but moves the Series of all sources into a single list.
 func (r *Reader) Find(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
 ) ([]*Source, []RowRange, error) {
-	sources, err := r.Sources(ctx, tenant, matchers, ranges, mint, maxt, prefetch)
+	sources, err := r.SourcesWithin(ctx, budget.FromContext(ctx), tenant, matchers, ranges, mint, maxt, prefetch)
 	lists := make([][]RowRange, len(sources))
 	for i, s := range sources {
 		lists[i], s.Series = s.Series, nil
@@ -162,7 +183,8 @@ func (r *Reader) eachSource(
 }
 
 func (r *Reader) findInBlock(
-	ctx context.Context, tenant string, matchers []*labels.Matcher, sr Range, mint, maxt int64, prefetch bool,
+	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, sr Range,
+	mint, maxt int64, prefetch bool,
 ) (sources []*Source, err error) {
 	m := sr.Manifest
 	var t *SeriesTable // Loaded only if some file has a matching metric.
@@ -190,14 +212,17 @@ func (r *Reader) findInBlock(
 				File: file, Metric: names[i], Table: t,
 				scanRange: sr, manifest: m, object: object, fileSize: desc.Bytes, reader: r,
 			}
-			var retained []bool
-			if retained, err = t.retainedRows(ctx, rows, names[i]); err == nil {
+			var visible []bool
+			if visible, err = t.visibleRows(ctx, names[i]); err == nil {
 				s.masks, err = t.masks(ctx, names[i])
 			}
 			if err != nil {
 				return nil, err
 			}
-			if s.Series, err = s.find(ctx, retained, mint, maxt, prefetch); len(s.Series) > 0 {
+			if s.Series, err = s.find(ctx, rows, visible, mint, maxt, prefetch); len(s.Series) > 0 {
+				if err := memory.Reserve(s.MemorySize()); err != nil {
+					return nil, err
+				}
 				sources = append(sources, s)
 			}
 		}
@@ -254,44 +279,106 @@ func (s *Source) prefetchColumns() []encoding.Column {
 func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
 	from, to := s.scanRange.TimeRange.From, s.scanRange.TimeRange.To
 	if s.RowType == encoding.SampleRows {
+		mint, maxt = max(mint, from), min(maxt, to-1)
+		if width := s.Resolution(); s.scanRange.Coarse && s.Scale != encoding.ChunkScale {
+			// An estimate takes all boundary samples of its interval, so that it does not depend on the query range.
+			mint, maxt = downsample.IntervalEnd(mint, width)-width+1, downsample.IntervalEnd(maxt, width)
+		}
 		return max(mint, from), min(maxt, to-1)
 	}
 	lastRow := downsample.IntervalEnd(min(maxt, to), s.width()) + downsample.MidnightOffset
 	return max(mint, from+downsample.MidnightOffset), min(lastRow, to)
 }
 
-// find returns the row ranges that overlap [mint, maxt] for the series table rows selected by rows (nil for all).
+// inShard returns the part of a section that holds the scan range's shard.
+func (s *Source) inShard(section *encoding.Section) *encoding.Section {
+	shard := s.scanRange.Shard
+	if shard == (encoding.Shard{}) {
+		return section
+	}
+	search := func(locality uint64) int {
+		return sort.Search(len(section.Series), func(i int) bool {
+			row := int(section.Series[i].Row)
+			return row >= len(s.Table.IDs) || s.Table.IDs[row].Locality >= locality // find reports a corrupt row.
+		})
+	}
+	from, to, first := search(shard.From), len(section.Series), section.First
+	if shard.To != 0 {
+		to = max(from, search(shard.To))
+	}
+	for _, run := range section.Series[:from] {
+		first += int64(run.N)
+	}
+	return &encoding.Section{First: first, Series: section.Series[from:to]}
+}
+
+// section returns the source's section, which must not be modified. Decoding it costs more than reading a few of its
+// series, but little compared to reading all of them, so only selective queries cache it.
+func (s *Source) section(ctx context.Context, selective bool) (*encoding.Section, error) {
+	if !selective {
+		return s.Section(s.Metric)
+	}
+	return getOrLoad(ctx, s.reader, s.object+" section "+s.Metric, func() (*encoding.Section, int64, error) {
+		section, err := s.Section(s.Metric)
+		if section == nil {
+			return nil, 0, err
+		}
+		return section, 256 + int64(len(section.Series))*int64(unsafe.Sizeof(encoding.Run{})), nil
+	})
+}
+
+// countSelected returns the number of runs in a mask of series table rows. A nil mask selects all.
+func countSelected(runs []encoding.Run, rows []bool) (n int) {
+	if rows == nil {
+		return len(runs)
+	}
+	for i := range runs {
+		if row := int(runs[i].Row); row < len(rows) && rows[row] {
+			n++
+		}
+	}
+	return n
+}
+
+// find returns the row ranges that overlap [mint, maxt] for the series table rows that both masks select.
 func (s *Source) find(
-	ctx context.Context, rows []bool, mint, maxt int64, prefetch bool,
+	ctx context.Context, rows, visible []bool, mint, maxt int64, prefetch bool,
 ) (ranges []RowRange, err error) {
 	mint, maxt = s.Bounds(mint, maxt)
-	section, err := s.Section(s.Metric)
+	section, err := s.section(ctx, rows != nil)
 	if err == nil && section == nil {
 		err = fmt.Errorf("metric %s is listed in the manifest but missing from the file", s.Metric)
 	}
 	if err != nil {
 		return nil, err
 	}
-	first, n := section.First, int64(0)
-	if rows == nil {
-		ranges = make([]RowRange, 0, len(section.Series))
-	}
+	section = s.inShard(section)
+	next, n, days := section.First, int64(0), s.newDayClipper(ctx)
+	ranges = make([]RowRange, 0, countSelected(section.Series, rows))
 	for _, run := range section.Series {
 		if int(run.Row) >= len(s.Table.IDs) {
 			return nil, fmt.Errorf("series row %d out of range: table has %d rows", run.Row, len(s.Table.IDs))
 		}
+		first := next
+		next += int64(run.N)
+		if rows != nil && !rows[run.Row] || visible != nil && !visible[run.Row] || run.From > maxt || run.To < mint {
+			continue
+		}
+		if days != nil && (run.From < mint || run.To > maxt) {
+			if first, run, err = days.clip(first, run); err != nil {
+				return nil, err
+			}
+		}
 		overlap := block.TimeRange{From: max(run.From, mint), To: min(run.To, maxt) + 1}
-		if (rows == nil || rows[run.Row]) && overlap.From < overlap.To &&
-			(len(s.masks) == 0 || !s.fullyMasked(run.Row, overlap)) {
+		if run.N > 0 && overlap.From < overlap.To && (len(s.masks) == 0 || !s.fullyMasked(run.Row, overlap)) {
 			ranges = append(ranges, RowRange{
 				ID: s.Table.IDs[run.Row], From: s.scanRange.TimeRange.From, First: first, N: run.N, Row: run.Row,
 				Inside: run.From >= mint && run.To <= maxt,
 			})
 			n += int64(run.N)
 		}
-		first += int64(run.N)
 	}
-	if prefetch && n > (first-section.First)/8 { // Sparse selections read their pages on demand.
+	if prefetch && n > (next-section.First)/8 { // Sparse selections read their pages on demand.
 		for _, byteRange := range s.ByteRanges(section, s.prefetchColumns()...) {
 			if err := s.reader.objects.Prefetch(ctx, s.object, s.fileSize, byteRange[0], byteRange[1]); err != nil {
 				return nil, err
@@ -299,6 +386,40 @@ func (s *Source) find(
 		}
 	}
 	return ranges, nil
+}
+
+// dayClipper narrows the rows of a monthly raw block to some of its days, which then read exactly like daily blocks.
+// Such blocks are small, so it is affordable to decode timestamps even for a lookup.
+type dayClipper struct {
+	block.TimeRange
+	cursor *encoding.Cursor
+	chunks bool
+	times  []int64
+}
+
+// newDayClipper returns nil unless s is part of a monthly raw block.
+func (s *Source) newDayClipper(ctx context.Context) *dayClipper {
+	if !s.manifest.IsPartOfRawMonth() {
+		return nil
+	}
+	cursor := s.File.Cursor(s.reader.objects.At(ctx, s.object, s.fileSize))
+	return &dayClipper{TimeRange: s.manifest.TimeRange(), cursor: cursor, chunks: s.Scale == encoding.ChunkScale}
+}
+
+// clip takes a run and its first row, and returns the part that lies within the days. That part may be empty.
+func (c *dayClipper) clip(first int64, run encoding.Run) (_ int64, _ encoding.Run, err error) {
+	if c.times, err = c.cursor.Read(encoding.Time, c.times[:0], first, int64(run.N)); err != nil {
+		return 0, run, err
+	}
+	from, _ := slices.BinarySearch(c.times, c.From)
+	to, _ := slices.BinarySearch(c.times, c.To)
+	if run.N = uint32(to - from); run.N > 0 {
+		run.From, run.To = c.times[from], c.times[to-1]
+	}
+	if c.chunks { // A row has the first timestamp of its chunk, which ends on the same day.
+		run.To = c.To - 1
+	}
+	return first + int64(from), run, nil
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.

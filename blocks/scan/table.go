@@ -1,7 +1,10 @@
 package scan
 
 import (
+	"bytes"
 	"context"
+	"fmt"
+	"io"
 	"path"
 	"slices"
 	"strings"
@@ -12,9 +15,11 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/pkg/series"
 )
 
-// SeriesTable holds a block's label sets, one per row. Label columns are loaded on demand through the Reader's cache.
+// SeriesTable holds a block's label sets, one per row. Label values are loaded on demand through the Reader's cache.
 type SeriesTable struct {
 	*encoding.SeriesTable
 	reader   *Reader
@@ -23,71 +28,107 @@ type SeriesTable struct {
 	object   string
 }
 
-// Files up to these sizes are fetched whole, which is faster than separate requests for the footer and each column. The
-// monthly limit is higher because the IDs, which are always needed, make up much of such a table.
-const (
-	smallFileSize         = 1 << 20
-	smallMonthlyTableSize = 32 << 20
-)
-
 // SeriesTable opens the series table of a block.
 func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manifest) (*SeriesTable, error) {
 	if m.Err() != nil {
 		return nil, r.readError(ctx, tenant, m, m.Name(), m.Err())
 	}
+	if err := checkRestriction(ctx, m); err != nil {
+		return nil, err
+	}
 	file := m.SeriesTable
 	t := &SeriesTable{reader: r, tenant: tenant, manifest: m, object: path.Join(block.TenantPrefix(tenant), file.Name)}
 	var err error
-	t.SeriesTable, err = getOrLoad(ctx, r, t.object, func() (table *encoding.SeriesTable, bytes int64, err error) {
-		err = r.retryCorrupt(t.object, file.Bytes, func() (err error) {
-			if file.Bytes <= smallFileSize || m.IsPartOfMonth() && file.Bytes <= smallMonthlyTableSize {
-				if err := r.objects.Prefetch(ctx, t.object, file.Bytes, 0, file.Bytes); err != nil {
-					return err
-				}
-			}
-			ra := r.objects.At(ctx, t.object, file.Bytes)
-			if err = file.VerifyMetadata(ra); err == nil {
-				table, err = encoding.OpenTable(ra, file.Bytes)
-			}
-			return err
-		})
-		if err != nil {
-			return nil, 0, err
+	t.SeriesTable, err = cachedPart(ctx, t, "", func(ra io.ReaderAt) (*encoding.SeriesTable, error) {
+		if err := file.VerifyMetadata(ra); err != nil {
+			return nil, err
 		}
-		return table, int64(len(table.IDs))*16 + 1<<12, nil // 16 bytes per ID, plus metadata.
+		return encoding.OpenTable(ra, file.Bytes)
 	})
-	return t, r.readError(ctx, tenant, m, t.object, err)
+	return t, err
 }
 
-// Column returns a label's column, or nil if no series has the label.
+// readPart decodes part of a table. It fetches the whole file, because the parts of any label are spread all over it.
+func readPart[T any](ctx context.Context, t *SeriesTable, decode func(io.ReaderAt) (T, error)) (part T, err error) {
+	objects, size := t.reader.objects, t.manifest.SeriesTable.Bytes
+	err = t.reader.retryCorrupt(t.object, size, func() (err error) {
+		if err = objects.Prefetch(ctx, t.object, size, 0, size); err == nil {
+			part, err = decode(objects.At(ctx, t.object, size))
+		}
+		return err
+	})
+	return part, t.reader.readError(ctx, t.tenant, t.manifest, t.object, err)
+}
+
+// cachedPart is like readPart, but caches the result under the table's name followed by key.
+func cachedPart[T interface{ MemorySize() int64 }](
+	ctx context.Context, t *SeriesTable, key string, decode func(io.ReaderAt) (T, error),
+) (T, error) {
+	return getOrLoad(ctx, t.reader, t.object+key, func() (T, int64, error) {
+		part, err := readPart(ctx, t, decode)
+		if err != nil {
+			return part, 0, err
+		}
+		return part, part.MemorySize(), nil
+	})
+}
+
+// Column returns a label's column, or nil if no series has the label. Loading it decompresses all labels, so use
+// LabelSets to read more than a few.
 func (t *SeriesTable) Column(ctx context.Context, label string) (*encoding.LabelColumn, error) {
 	if !t.Has(label) {
 		return nil, nil
 	}
-	key, size := t.object+"\xff"+label, t.manifest.SeriesTable.Bytes
-	column, err := getOrLoad(ctx, t.reader, key, func() (column *encoding.LabelColumn, bytes int64, err error) {
-		err = t.reader.retryCorrupt(t.object, size, func() (err error) {
-			column, err = t.ReadLabel(t.reader.objects.At(ctx, t.object, size), label)
-			return err
-		})
+	return cachedPart(ctx, t, " column "+label, func(r io.ReaderAt) (*encoding.LabelColumn, error) {
+		return t.ReadLabel(r, label)
+	})
+}
+
+// LabelSets returns all labels.
+func (t *SeriesTable) LabelSets(ctx context.Context) (*encoding.LabelSets, error) {
+	return cachedPart(ctx, t, " labels", t.ReadLabelSets)
+}
+
+// setsPerGroup is the number of adjacent rows whose label sets are encoded and cached together.
+const setsPerGroup = 128
+
+// storedSets returns the label sets of rows [group*setsPerGroup, (group+1)*setsPerGroup). Queries share them, and with
+// them the IDs that HA deduplication computes.
+func (t *SeriesTable) storedSets(ctx context.Context, group uint32) ([]*stored.LabelSet, error) {
+	return getOrLoad(ctx, t.reader, fmt.Sprint(t.object, " sets ", group), func() ([]*stored.LabelSet, int64, error) {
+		all, err := t.LabelSets(ctx)
 		if err != nil {
 			return nil, 0, err
 		}
-		return column, ColumnSize(column), nil
+		first := group * setsPerGroup
+		sets, size := make([]*stored.LabelSet, min(setsPerGroup, len(t.IDs)-int(first))), 0
+		var buf []byte
+		for i := range sets {
+			buf = buf[:0]
+			for name, value := range all.All(first + uint32(i)) {
+				buf = series.AppendLabel(buf, name, value)
+			}
+			sets[i], size = stored.ParseName(bytes.Clone(buf)).Set, size+len(buf)+stored.LabelSetBytes
+		}
+		return sets, int64(size), nil
 	})
-	return column, t.reader.readError(ctx, t.tenant, t.manifest, t.object, err)
+}
+
+// UncachedLabelSets is like LabelSets for callers that need them only once.
+func (t *SeriesTable) UncachedLabelSets(ctx context.Context) (*encoding.LabelSets, error) {
+	return readPart(ctx, t, t.ReadLabelSets)
 }
 
 // IDsBy returns the result of hash for each row. It is cached under key, which must uniquely identify the function.
 func (t *SeriesTable) IDsBy(
 	ctx context.Context, key string, hash func(labels.Labels) encoding.ID,
 ) ([]encoding.ID, error) {
-	return getOrLoad(ctx, t.reader, t.object+"\xff\xff\xff"+key, func() ([]encoding.ID, int64, error) {
+	return getOrLoad(ctx, t.reader, t.object+" ids "+key, func() ([]encoding.ID, int64, error) {
 		sets, err := t.LabelSets(ctx)
 		if err != nil {
 			return nil, 0, err
 		}
-		ids, builder := make([]encoding.ID, len(t.IDs)), labels.NewScratchBuilder(len(sets.names))
+		ids, builder := make([]encoding.ID, len(t.IDs)), labels.NewScratchBuilder(32)
 		for row := range ids {
 			ids[row] = hash(sets.Labels(&builder, "", uint32(row)))
 		}
@@ -95,35 +136,32 @@ func (t *SeriesTable) IDsBy(
 	})
 }
 
-// AliasedIDs returns the ID that each row would have if its labels were renamed by the {old, new} pairs in names. The
-// result is cached per table, so names must be the same in every call.
+// AliasedIDs returns the ID that each row would have if its labels were renamed by the {from, to} pairs in names.
 func (t *SeriesTable) AliasedIDs(ctx context.Context, names [][2]string) ([]encoding.ID, error) {
 	if !slices.ContainsFunc(names, func(pair [2]string) bool { return t.Has(pair[0]) }) {
 		return t.IDs, nil
 	}
-	return getOrLoad(ctx, t.reader, t.object+"\xff\xff", func() ([]encoding.ID, int64, error) {
+	return getOrLoad(ctx, t.reader, fmt.Sprint(t.object, " aliased ids ", names), func() ([]encoding.ID, int64, error) {
 		sets, err := t.LabelSets(ctx)
 		if err != nil {
 			return nil, 0, err
 		}
-		columns := make([]renamedColumn, 0, len(sets.names))
-		for i, name := range sets.names {
-			// Stored IDs do not hash SingleReplicaLabels, so leave them out here too, or the IDs would not match.
-			if sets.columns[i] != nil && !slices.Contains(t.manifest.SingleReplicaLabels, name) {
-				columns = append(columns, renamedColumn{name, sets.columns[i], nil})
-			}
-		}
-		for _, pair := range names {
-			columns = rename(columns, pair)
-		}
 		ids := make([]encoding.ID, len(t.IDs))
+		var ls []labels.Label
 		var buf []byte
 		for row := range ids {
-			buf = buf[:0]
-			for _, c := range columns {
-				if v := c.value(uint32(row)); v != "" {
-					buf = append(append(append(append(buf, c.name...), 0xff), v...), 0xff)
+			ls, buf = ls[:0], buf[:0]
+			for name, value := range sets.All(uint32(row)) {
+				// Stored IDs do not hash SingleReplicaLabels, so leave them out here too, or the IDs would not match.
+				if !slices.Contains(t.manifest.SingleReplicaLabels, name) {
+					ls = append(ls, labels.Label{Name: name, Value: value})
 				}
+			}
+			for _, pair := range names {
+				ls = rename(ls, pair)
+			}
+			for _, l := range ls {
+				buf = append(append(append(append(buf, l.Name...), 0xff), l.Value...), 0xff)
 			}
 			ids[row] = encoding.ID{Locality: t.IDs[row].Locality, Hash: xxhash.Sum64(buf)}
 		}
@@ -131,47 +169,31 @@ func (t *SeriesTable) AliasedIDs(ctx context.Context, names [][2]string) ([]enco
 	})
 }
 
-// renamedColumn is a label column that falls back to the label's old name where it is empty.
-type renamedColumn struct {
-	name string
-	*encoding.LabelColumn
-	old *encoding.LabelColumn
-}
-
-func (c *renamedColumn) value(row uint32) (v string) {
-	if c.LabelColumn != nil {
-		v = c.Values[c.Indexes[row]]
-	}
-	if v == "" && c.old != nil {
-		v = c.old.Values[c.old.Indexes[row]]
-	}
-	return v
-}
-
-// rename applies an {old, new} pair to columns sorted by name, preserving the order.
-func rename(columns []renamedColumn, pair [2]string) []renamedColumn {
-	byName := func(c renamedColumn, name string) int { return strings.Compare(c.name, name) }
-	from, ok := slices.BinarySearchFunc(columns, pair[0], byName)
+// rename applies a {from, to} pair to labels sorted by name, preserving the order, unless their values differ.
+func rename(ls []labels.Label, pair [2]string) []labels.Label {
+	byName := func(l labels.Label, name string) int { return strings.Compare(l.Name, name) }
+	from, ok := slices.BinarySearchFunc(ls, pair[0], byName)
 	if !ok {
-		return columns
+		return ls
 	}
-	old := columns[from].LabelColumn
-	columns = slices.Delete(columns, from, from+1)
-	to, ok := slices.BinarySearchFunc(columns, pair[1], byName)
-	if !ok {
-		columns = slices.Insert(columns, to, renamedColumn{name: pair[1]})
+	renamed := labels.Label{Name: pair[1], Value: ls[from].Value}
+	if to, ok := slices.BinarySearchFunc(ls, pair[1], byName); ok && ls[to] != renamed {
+		return ls
 	}
-	columns[to].old = old
-	return columns
+	ls = slices.Delete(ls, from, from+1)
+	if to, ok := slices.BinarySearchFunc(ls, pair[1], byName); !ok {
+		ls = slices.Insert(ls, to, renamed)
+	}
+	return ls
 }
 
-// ColumnSize estimates the memory held by a label column, in bytes.
-func ColumnSize(column *encoding.LabelColumn) int64 {
-	size := int64(len(column.Indexes)) * 4
-	for _, v := range column.Values {
-		size += int64(len(v)) + 16
-	}
-	return size
+// cachedMask caches a row mask that would otherwise be computed again for each metric. key must identify the mask,
+// which the caller must not modify.
+func (t *SeriesTable) cachedMask(ctx context.Context, key string, compute func() ([]bool, error)) ([]bool, error) {
+	return getOrLoad(ctx, t.reader, t.object+" mask "+key, func() ([]bool, int64, error) {
+		rows, err := compute()
+		return rows, int64(len(rows) + len(key) + 256), err
+	})
 }
 
 // matchRows returns a mask of the rows that satisfy matchers, ignoring those on __name__.
@@ -220,41 +242,4 @@ func (t *SeriesTable) eachValue(ctx context.Context, name string, rows []bool, f
 		}
 	}
 	return nil
-}
-
-// LabelSets holds all label columns of a series table.
-type LabelSets struct {
-	names   []string // Sorted, including __name__.
-	columns []*encoding.LabelColumn
-}
-
-// LabelSets loads all label columns.
-func (t *SeriesTable) LabelSets(ctx context.Context) (sets LabelSets, err error) {
-	sets.names = slices.Clone(t.Names())
-	i, _ := slices.BinarySearch(sets.names, model.MetricNameLabel)
-	sets.names = slices.Insert(sets.names, i, model.MetricNameLabel)
-	sets.columns = make([]*encoding.LabelColumn, len(sets.names))
-	for i, name := range sets.names {
-		if name != model.MetricNameLabel {
-			if sets.columns[i], err = t.Column(ctx, name); err != nil {
-				return sets, err
-			}
-		}
-	}
-	return sets, nil
-}
-
-// Labels returns the label set of a row. It includes __name__ unless metric is empty.
-func (s *LabelSets) Labels(b *labels.ScratchBuilder, metric string, row uint32) labels.Labels {
-	b.Reset()
-	for i, name := range s.names {
-		value := metric
-		if c := s.columns[i]; c != nil {
-			value = c.Values[c.Indexes[row]]
-		}
-		if value != "" {
-			b.Add(name, value)
-		}
-	}
-	return b.Labels()
 }

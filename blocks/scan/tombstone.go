@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -25,12 +24,18 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, e
 	if len(t.manifest.Tombstones()) == 0 { // Fast path.
 		return nil, nil
 	}
-	for _, tomb := range t.manifest.MaskingTombstones(block.MetricSelector(metric)) {
-		rows, err := t.matchRows(ctx, tomb.Series)
-		if err != nil {
-			return nil, err
+	selector := block.MetricSelector(metric)
+	for _, tomb := range t.manifest.MaskingTombstones(selector) {
+		if tomb.Err != nil {
+			return nil, tomb.Err
 		}
-		masks = append(masks, mask{block.TimeRange{From: tomb.From, To: tomb.To}, rows})
+		for _, s := range tomb.SelectorsFor(selector) {
+			rows, err := t.cachedMask(ctx, s.String(), func() ([]bool, error) { return t.matchRows(ctx, s) })
+			if err != nil {
+				return nil, err
+			}
+			masks = append(masks, mask{tomb.TimeRange(), rows})
+		}
 	}
 	return masks, nil
 }
@@ -68,11 +73,11 @@ func (s *Source) dropMasked(row uint32, from int, columns [][]int64) {
 	if len(gaps) == 0 {
 		return
 	}
-	times := slices.Clone(columns[0])
+	times := slices.Clone(columns[0][from:])
 	for c, column := range columns {
 		kept := column[:min(from, len(column))]
 		for i := from; i < len(column); i++ {
-			if !slices.ContainsFunc(gaps, s.rowInterval(times[i]).Overlaps) {
+			if !slices.ContainsFunc(gaps, s.rowInterval(times[i-from]).Overlaps) {
 				kept = append(kept, column[i])
 			}
 		}
@@ -114,21 +119,6 @@ func (it *maskedIterator) skipMasked(kind chunkenc.ValueType) chunkenc.ValueType
 	return kind
 }
 
-// maskPoints removes the points in gaps, and their start timestamps, in place.
-func maskPoints(gaps []block.TimeRange, points []promql.FPoint, starts []int64) ([]promql.FPoint, []int64) {
-	n := 0
-	for i, p := range points {
-		if inGaps(gaps, p.T) {
-			continue
-		}
-		if points[n] = p; i < len(starts) {
-			starts[n] = starts[i]
-		}
-		n++
-	}
-	return points[:n], starts[:min(n, len(starts))]
-}
-
 // UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
 // file metadata, because an attached tombstone proves nothing: if it matches no series in a block, the block is not
 // rewritten and the tombstone stays attached.
@@ -138,13 +128,15 @@ func (r *Reader) UnmaskedRanges(
 ) []block.TimeRange {
 	memo := map[string]bool{}
 	matches := func(m *block.Manifest, tomb block.Tombstone) bool {
-		onReplicaLabel := func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }
-		if slices.ContainsFunc(tomb.Series, onReplicaLabel) {
+		if slices.ContainsFunc(m.ReplicaLabels, tomb.UsesLabel) {
 			return true // A deduplicated block does not record which HA replica a sample came from.
 		}
 		key := m.Name() + tomb.ID.String()
 		if _, ok := memo[key]; !ok {
-			tomb.Series = slices.Concat(tomb.Series, matchers)
+			tomb.Series = tomb.SelectorsFor(matchers)
+			for i, s := range tomb.Series {
+				tomb.Series[i] = slices.Concat(s, matchers)
+			}
 			found, err := r.MatchesTombstone(ctx, tenant, m.WholeBlock(), &tomb)
 			memo[key] = found || err != nil // On error, assume a match; reading the block will report the error.
 		}
@@ -159,7 +151,7 @@ func (r *Reader) UnmaskedRanges(
 			// has no match either. That block is usually monthly, so one lookup replaces a lookup per day.
 			provesUnmasked := func(c *block.Manifest) bool {
 				return c.Supersedes(m) && !c.HasSource(tomb.ID) && c.Covers(m, matchers) && !m.Exceeds(c, matchers) &&
-					!matches(c, *tomb)
+					!c.Omits(block.Overlapping(compacted.Live, m.From, m.To), matchers) && !matches(c, *tomb)
 			}
 			if slices.ContainsFunc(times, tr.Overlaps) &&
 				!slices.ContainsFunc(block.Overlapping(coarsest, m.From, m.To), provesUnmasked) && matches(m, *tomb) {
@@ -170,8 +162,9 @@ func (r *Reader) UnmaskedRanges(
 	return times
 }
 
-// MatchesTombstone reports whether file metadata shows samples within a tombstone's selector and time range. It returns
-// true for a corrupt manifest, whose contents are unknown.
+// MatchesTombstone reports whether file metadata shows samples within a tombstone's selector and time range. For a day
+// of a monthly block, the series must also have rows on that day. It returns true for a corrupt manifest, whose
+// contents are unknown.
 func (r *Reader) MatchesTombstone(
 	ctx context.Context, tenant string, m *block.Manifest, tomb *block.Tombstone,
 ) (found bool, err error) {
@@ -179,6 +172,98 @@ func (r *Reader) MatchesTombstone(
 		return true, nil
 	}
 	mint, maxt := tomb.From, min(tomb.To, MaxTime)
-	err = r.eachSource(ctx, tenant, m.WithoutTombstones(), tomb.Series, mint, maxt, func(*Source) { found = true })
+	var readErr error
+	check := func(src *Source) {
+		cursor := src.Cursor(ctx)
+		defer cursor.Close()
+		for i := 0; i < len(src.Series) && !found && readErr == nil; i++ {
+			found, readErr = cursor.hasRows(src.Series[i])
+		}
+	}
+	for i := 0; i < len(tomb.Series) && !found && err == nil; i++ {
+		if err = r.eachSource(ctx, tenant, m.WithoutTombstones(), tomb.Series[i], mint, maxt, check); err == nil {
+			err = readErr
+		}
+	}
 	return found, err
+}
+
+// metricMasked reports whether a tombstone masks all samples of a metric in m. It uses only the manifest.
+func metricMasked(m *block.Manifest, metric string) bool {
+	return slices.ContainsFunc(m.Tombstones(), func(t *block.Tombstone) bool {
+		allSeries := func(s block.Selector) bool { return !slices.ContainsFunc(s, isLabelMatcher) }
+		return t.Err == nil && t.From <= m.From && t.To >= m.To &&
+			slices.ContainsFunc(t.SelectorsFor(block.MetricSelector(metric)), allSeries)
+	})
+}
+
+// EachAggregated calls f for the expired series that satisfy matchers and have unmasked aggregates within tr. first and
+// last are the timestamps of the first and last sample in those aggregates, in Unix milliseconds. f may be called
+// several times for a series. e may be nil.
+func (e *ExpiredSeries) EachAggregated(
+	ctx context.Context, matchers []*labels.Matcher, tr block.TimeRange, f func(ls labels.Labels, first, last int64),
+) error {
+	if e == nil || !slices.ContainsFunc(e.raw, func(m *block.Manifest) bool { return len(m.Missing(matchers)) > 0 }) {
+		return nil
+	}
+	columns := slices.Sorted(slices.Values([]encoding.Column{encoding.Count, encoding.FirstTime, encoding.LastTime}))
+	var ranges []Range
+	for _, m := range e.downsampled {
+		ranges = append(ranges, Range{TimeRange: m.TimeRange(), Manifest: m, Columns: columns, Histograms: true})
+	}
+	sources, err := e.reader.Sources(ctx, e.tenant, matchers, ranges, math.MinInt64, MaxTime, true)
+	if err != nil {
+		return err
+	}
+	builder := labels.NewScratchBuilder(0)
+	for _, src := range sources {
+		sets, err := src.Table.LabelSets(ctx)
+		if err != nil {
+			return err
+		}
+		expired, err := e.rowRanges(ctx, src)
+		if err != nil {
+			return err
+		}
+		cursor := src.Cursor(ctx)
+		for _, rr := range expired {
+			first, last, err := cursor.extent(rr, tr)
+			if err != nil {
+				return err
+			}
+			if first <= last {
+				f(sets.Labels(&builder, src.Metric, rr.Row), first, last)
+			}
+		}
+		cursor.Close()
+	}
+	return nil
+}
+
+// extent returns the first and last sample time of the unmasked downsampled rows of rr that overlap tr. If there are
+// none, first is greater than last.
+func (c *Cursor) extent(rr RowRange, tr block.TimeRange) (first, last int64, err error) {
+	first, last = math.MaxInt64, math.MinInt64
+	add := func(from, to int64) {
+		if from < tr.To && to >= tr.From {
+			first, last = min(first, from), max(last, to)
+		}
+	}
+	if c.src.Scale == encoding.ChunkScale {
+		points, err := c.Histograms(rr, nil)
+		for _, p := range points {
+			add(p.T, p.T)
+		}
+		return first, last, err
+	}
+	var rows downsample.Aggregates
+	if err := c.Aggregates(rr, math.MinInt64, c.src.manifest.To, &rows); err != nil {
+		return 0, 0, err
+	}
+	for i, count := range rows.Columns[encoding.Count] {
+		if count > 0 {
+			add(rows.Columns[encoding.FirstTime][i], rows.Columns[encoding.LastTime][i])
+		}
+	}
+	return first, last, nil
 }

@@ -15,6 +15,10 @@ type Config struct {
 	// MaxSnapshotAge is how long a snapshot remains usable while syncs fail. It must be shorter than the time for which
 	// ingesters keep their local copies of uploaded blocks, or queries could miss samples.
 	MaxSnapshotAge time.Duration
+	// MetadataCacheBytes limits the memory used to cache series tables and Parquet metadata.
+	MetadataCacheBytes int64
+	// PageCacheBytes limits the memory used to cache decompressed pages. Zero disables that cache.
+	PageCacheBytes int64
 	// maxTenants limits the number of cached snapshots.
 	maxTenants int
 }
@@ -22,10 +26,11 @@ type Config struct {
 // DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	return Config{
-		SyncInterval:   time.Minute,
-		syncTimeout:    time.Minute,
-		MaxSnapshotAge: 10 * time.Minute,
-		maxTenants:     10_000,
+		SyncInterval:       time.Minute,
+		syncTimeout:        time.Minute,
+		MaxSnapshotAge:     10 * time.Minute,
+		MetadataCacheBytes: 256 << 20,
+		maxTenants:         10_000,
 	}
 }
 

@@ -3,6 +3,7 @@ package store
 import (
 	"context"
 	"crypto/sha256"
+	"fmt"
 	"log/slog"
 	"slices"
 	"time"
@@ -26,7 +27,7 @@ type Options struct {
 	// Objects reads byte ranges of block files, usually through a cache.
 	Objects scan.ObjectReader
 	// Retention determines which series have expired and are hidden from queries.
-	Retention  retention.Rules
+	Retention  retention.Func
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	// Now defaults to time.Now.
@@ -38,9 +39,6 @@ type Store struct {
 	syncer *syncer
 	reader *scan.Reader
 }
-
-// metadataCacheBytes limits the memory used to cache series tables and Parquet metadata.
-const metadataCacheBytes = 256 << 20
 
 // Open returns a Store and starts its background sync. Tenants are loaded on their first query.
 func Open(cfg Config, opts Options) (*Store, error) {
@@ -54,7 +52,11 @@ func Open(cfg Config, opts Options) (*Store, error) {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
 	s := startSyncer(cfg, opts)
-	return &Store{syncer: s, reader: scan.NewReader(opts.Objects, metadataCacheBytes, s.quarantine)}, nil
+	reader := scan.NewReader(opts.Objects, cfg.MetadataCacheBytes, s.quarantine)
+	if cfg.PageCacheBytes > 0 {
+		reader.CachePages(cfg.PageCacheBytes)
+	}
+	return &Store{syncer: s, reader: reader}, nil
 }
 
 // Sync reloads the tenant's block list from the bucket immediately.
@@ -80,7 +82,7 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 
 // syntheticULID derives a stable ULID for a Parquet block, which has none of its own.
 func syntheticULID(m *block.Manifest) (id ulid.ULID) {
-	hash := sha256.Sum256([]byte(m.Name()))
+	hash := sha256.Sum256(fmt.Append(nil, m.Name(), m.From))
 	copy(id[:], hash[:])
 	_ = id.SetTime(uint64(max(0, m.NewestSourceTime()))) // Cannot overflow: taken from another ULID.
 	return id
@@ -95,8 +97,18 @@ func (s *Store) Compacted(ctx context.Context, tenant string, replicaLabels []st
 	return snap.compacted(replicaLabels), nil
 }
 
-// Tombstones returns the tenant's tombstones that overlap [mint, maxt], in Unix milliseconds. It uses the current
-// snapshot without syncing.
+// Stored returns the tenant's raw blocks and then its downsampled blocks, each sorted by start time. visible has the
+// same blocks as queries see them. An element differs only if retention may hide series that it has yet to delete.
+func (s *Store) Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error) {
+	snap, err := s.syncer.get(ctx, tenant)
+	if err != nil {
+		return nil, nil, err
+	}
+	return snap.stored, slices.Concat(snap.queryableRaw, snap.intactDownsampled), nil
+}
+
+// Tombstones returns the tenant's active tombstones that overlap [mint, maxt], in Unix milliseconds. It uses the
+// current snapshot without syncing.
 func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block.Tombstone) {
 	snap := s.syncer.tenant(tenant).current.Load()
 	if snap == nil {
@@ -120,49 +132,63 @@ func (s *Store) Close() error {
 }
 
 // Querier returns a querier over the tenant's samples in [mint, maxt]. skip lists the TSDB blocks that ingesters
-// already serve for this query; blocks built only from those are omitted. The returned BlockSet is always nil.
+// already serve for this query; blocks built only from those are omitted. The returned BlockSet lists
+// recent TSDB blocks that the querier reads.
 func (s *Store) Querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	q, err := s.querier(ctx, tenant, mint, maxt, skip)
+	q, covered, err := s.querier(ctx, tenant, mint, maxt, skip)
 	if q == nil {
 		return storage.NoopQuerier(), nil, err
 	}
-	return q, nil, nil
+	return q, covered, nil
 }
 
 // ChunkQuerier is like Querier but returns chunks.
 func (s *Store) ChunkQuerier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	q, err := s.querier(ctx, tenant, mint, maxt, skip)
+	q, covered, err := s.querier(ctx, tenant, mint, maxt, skip)
 	if q == nil {
 		return storage.NoopChunkedQuerier(), nil, err
 	}
-	return q.Chunks(), nil, nil
+	return q.Chunks(), covered, nil
 }
 
 // querier returns nil if no block needs to be read.
 func (s *Store) querier(
 	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (*scan.Querier, error) {
+) (*scan.Querier, series.BlockSet, error) {
 	snap, err := s.syncer.get(ctx, tenant)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	var blocks []*block.Manifest
 	overlaps := func(m *block.Manifest) bool { return m.From <= maxt && m.To > mint }
 	notSkipped := func(id ulid.ULID) bool { return !skip.Has(id) }
 	for _, m := range snap.queryableRaw {
 		skipped := len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, notSkipped)
-		// If the block was ingested after a delete request, read it even if it is in skip. The tombstone does not apply
-		// to the block, but it masks the ingester's copy, so skipping the block would lose those samples.
-		if overlaps(m) && (!skipped || m.PostdatesTombstone()) {
+		if overlaps(m) && !skipped {
 			blocks = append(blocks, m)
 		}
 	}
 	if len(blocks) == 0 && !slices.ContainsFunc(snap.downsampledOnly, overlaps) {
-		return nil, nil
+		return nil, nil, nil
 	}
-	return s.reader.Querier(tenant, blocks, mint, maxt).WithDownsampled(snap.downsampledOnly), nil
+	covered := coveredSources(blocks)
+	return s.reader.Querier(tenant, block.JoinAll(blocks), mint, maxt).WithDownsampled(snap.downsampledOnly), covered, nil
+}
+
+// coveredSources returns the TSDB blocks whose samples blocks contain as they were received. It ignores daily blocks,
+// whose sources are many and have usually left the ingesters.
+func coveredSources(blocks []*block.Manifest) series.BlockSet {
+	covered := series.BlockSet{}
+	for _, m := range blocks {
+		if m.To-m.From < (24*time.Hour).Milliseconds() && len(m.ReplicaLabels) == 0 {
+			for _, id := range m.Sources {
+				covered[id] = struct{}{}
+			}
+		}
+	}
+	return covered
 }

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -255,6 +256,28 @@ func TestMaxSnapshotAge(t *testing.T) {
 	env.requireSamples(0, blockRange, samplesPerBlock)
 }
 
+func TestConcurrentSyncsShareListing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
+		env := newTestEnv(t, bkt, nil)
+		lock := env.store.syncer.tenant(testTenant).syncLock
+		lock <- struct{}{}
+		results := make(chan error, 3)
+		for range cap(results) {
+			go func() { results <- env.store.Sync(t.Context(), testTenant) }()
+		}
+		synctest.Wait()
+		env.advance(time.Millisecond)
+		<-lock
+		for range cap(results) {
+			require.NoError(t, <-results)
+		}
+		require.Equal(t, 1, bkt.listings(testTenant))
+		env.sync()
+		require.Equal(t, 2, bkt.listings(testTenant))
+	})
+}
+
 // An initial sync that exceeds syncTimeout makes progress across attempts.
 func TestSyncResumesAfterTimeout(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket(), manifestReadsLeft: &atomic.Int64{}}
@@ -388,6 +411,7 @@ func TestCorruptManifest(t *testing.T) {
 	env.upload(testTenant, 24*hour)
 	all, err := catalog.List(t.Context(), env.bkt, testTenant, nil)
 	require.NoError(t, err)
+	require.NoError(t, catalog.Unpublish(t.Context(), env.bkt, all[0].Name())) // Deletes the backup.
 	require.NoError(t, env.bkt.Upload(t.Context(), all[0].Name(), bytes.NewReader([]byte("{"))))
 	env.sync()
 	_, err = env.countSamples(t.Context(), 0, blockRange, nil)

@@ -17,7 +17,10 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/versions"
 )
 
 // listing is what a sync found in the bucket for a tenant.
@@ -28,9 +31,11 @@ type listing struct {
 }
 
 // snapshot is an immutable view of a tenant's blocks. It is derived from a listing by hiding expired series and setting
-// aside quarantined blocks, in which a query has found corruption. All lists are sorted by start time.
+// aside quarantined blocks, in which a query has found corruption. Lists are sorted by start time.
 type snapshot struct {
 	listing
+	rules              retention.Rules
+	stored             []*block.Manifest // queryableRaw, then intactDownsampled, without the rules applied.
 	intactRaw          []*block.Manifest
 	queryableRaw       []*block.Manifest // Not superseded, or corrupt with no other copy of their data.
 	numUnreadable      int               // Unreadable blocks in queryableRaw.
@@ -38,6 +43,8 @@ type snapshot struct {
 	corruptDownsampled []*block.Manifest
 	downsampledOnly    []*block.Manifest // Blocks with series whose raw data has expired.
 	compactedCache     sync.Map          // Maps joined replica labels to a catalog.Compacted.
+	versions           *versions.Log     // Shared by all snapshots of the tenant.
+	hash               uint64            // See Store.ListVersion.
 }
 
 func (s *snapshot) empty() bool {
@@ -64,19 +71,28 @@ func (s *syncer) installSnapshot(t *tenantState, l listing) {
 		_, ok := t.quarantined[m.Name()]
 		return ok || m.Resolution < 0 // A negative resolution marks a corrupt downsampled manifest.
 	}
-	set, rules := catalog.NewLiveSet(l.raw, isCorrupt), s.retention.ForTenant(t.name)
+	set, rules := catalog.NewLiveSet(l.raw, isCorrupt), s.retention.For(t.name)
 	intact := slices.DeleteFunc(slices.Clone(l.downsampled), isCorrupt)
 	corrupt := slices.DeleteFunc(slices.Clone(l.downsampled), func(m *block.Manifest) bool { return !isCorrupt(m) })
+	// While backfill awaits downsampling, all raw samples of its day stay visible, so that queries can merge them.
+	outdated := func(m *block.Manifest) bool { return !m.SupersedesAll(set.Live) }
+	current := slices.DeleteFunc(slices.Clone(intact), outdated)
 	next := &snapshot{
 		listing:            l,
-		intactRaw:          rules.Apply(set.Intact, intact, l.syncedAt),
-		queryableRaw:       rules.Apply(set.Queryable(), intact, l.syncedAt),
+		rules:              rules,
+		versions:           &t.versions,
+		stored:             slices.Concat(set.Queryable(), intact),
+		intactRaw:          rules.Apply(set.Intact, current, l.syncedAt),
+		queryableRaw:       rules.Apply(set.Queryable(), current, l.syncedAt),
 		numUnreadable:      len(set.Unreadable),
 		intactDownsampled:  rules.Apply(intact, intact, l.syncedAt),
 		corruptDownsampled: rules.Apply(corrupt, intact, l.syncedAt),
 	}
 	next.downsampledOnly = catalog.DownsampledOnly(next.queryableRaw, next.intactDownsampled)
+	items := next.items()
+	next.hash = hashItems(items)
 	t.current.Store(next)
+	t.versions.Track(items)
 }
 
 // syncer maintains the snapshots of recently queried tenants.
@@ -85,7 +101,7 @@ type syncer struct {
 	bucket      objstore.BucketReader
 	log         *slog.Logger
 	now         func() time.Time
-	retention   retention.Rules
+	retention   retention.Func
 	failures    prometheus.Counter
 	corruptions prometheus.Counter
 
@@ -131,9 +147,10 @@ func (s *syncer) close() {
 }
 
 type tenantState struct {
-	name    string
-	current atomic.Pointer[snapshot]
-	lastUse atomic.Int64 // Unix ms.
+	name     string
+	current  atomic.Pointer[snapshot]
+	lastUse  atomic.Int64 // Unix ms.
+	versions versions.Log
 	// syncLock is a cancelable mutex held during a sync. It guards the four fields below. raw and downsampled are kept
 	// even if the sync fails, so that the next one does not download those manifests again.
 	syncLock    chan struct{}
@@ -159,6 +176,7 @@ const retryAfter = 5 * time.Second
 // previous snapshot unless that is older than MaxSnapshotAge.
 func (s *syncer) get(ctx context.Context, tenant string) (*snapshot, error) {
 	t := s.tenant(tenant)
+	s.applyRetention(t)
 	current := t.current.Load()
 	if current != nil && s.now().Sub(current.syncedAt) <= s.staleAfter(current) {
 		return current, nil
@@ -177,6 +195,22 @@ func (s *syncer) get(ctx context.Context, tenant string) (*snapshot, error) {
 	}
 }
 
+// applyRetention derives a new snapshot from the last listing if the tenant's retention rules have changed.
+func (s *syncer) applyRetention(t *tenantState) {
+	outdated := func() bool {
+		current := t.current.Load()
+		return current != nil && !current.rules.Equal(s.retention.For(t.name))
+	}
+	if !outdated() {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if outdated() {
+		s.installSnapshot(t, t.current.Load().listing)
+	}
+}
+
 // staleAfter returns the age at which a query must sync snap. It is shorter for empty snapshots, which are not synced
 // in the background.
 func (s *syncer) staleAfter(snap *snapshot) time.Duration {
@@ -186,12 +220,17 @@ func (s *syncer) staleAfter(snap *snapshot) time.Duration {
 	return 2 * s.cfg.SyncInterval
 }
 
-// sync updates the tenant's snapshot. Unless force is set, it reuses the result of a concurrent sync or a recent
-// failure. If ctx is canceled, the sync continues in the background for the benefit of later callers.
+// sync updates the tenant's snapshot. It reuses a listing that started after the call and, unless force is set, the
+// result of any concurrent sync or a recent failure. If ctx is canceled, the sync continues in the background for the
+// benefit of later callers.
 func (s *syncer) sync(ctx context.Context, t *tenantState, force bool) error {
-	before := t.current.Load()
+	before, called := t.current.Load(), s.now()
 	if err := acquire(ctx, t.syncLock); err != nil {
 		return err
+	}
+	if current := t.current.Load(); current != before && current != nil && current.syncedAt.After(called) {
+		<-t.syncLock
+		return nil
 	}
 	if !force {
 		if current := t.current.Load(); current != nil && (before == nil || current.syncedAt.After(before.syncedAt)) {
@@ -222,6 +261,7 @@ func (s *syncer) sync(ctx context.Context, t *tenantState, force bool) error {
 }
 
 func acquire(ctx context.Context, c chan struct{}) error {
+	fair.Idle(ctx)
 	select {
 	case c <- struct{}{}:
 		return nil
@@ -262,28 +302,28 @@ func (s *syncer) syncLocked(t *tenantState) error {
 
 // loadSnapshot lists the bucket and installs a new snapshot. It never installs a partial listing.
 func (s *syncer) loadSnapshot(ctx context.Context, t *tenantState) error {
-	syncedAt := s.now()
+	ctx, syncedAt := bucket.WithPass(ctx), s.now()
 	raw, err := catalog.List(ctx, s.bucket, t.name, t.raw)
 	t.raw = raw
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return err
 	}
 	if err != nil {
-		s.log.Error("corrupt manifest or tombstone; queries may fail or return deleted samples",
-			"tenant", t.name, "err", err)
+		s.log.Error("damaged manifest or tombstone", "tenant", t.name, "err", err)
 	}
 	t.downsampled, err = catalog.ListDownsampled(ctx, s.bucket, t.name, t.downsampled)
 	if err != nil && series.KindOf(err) != series.Corrupt {
 		return err
 	}
 	if err != nil {
-		s.log.Error("corrupt downsampled manifest or tombstone; using raw blocks where possible",
-			"tenant", t.name, "err", err)
+		s.log.Error("damaged downsampled manifest or tombstone", "tenant", t.name, "err", err)
 	}
 	tombstones, err := catalog.ListTombstones(ctx, s.bucket, t.name)
 	if err != nil && series.KindOf(err) != series.Corrupt { // Corruption was logged above.
 		return err
 	}
+	// A deletion may have been created or canceled between the listings. All data must agree on that.
+	raw, t.downsampled = block.AttachTombstones(raw, tombstones), block.AttachTombstones(t.downsampled, tombstones)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	elapsed := func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= quarantineDuration }

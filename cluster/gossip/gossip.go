@@ -24,11 +24,14 @@ import (
 	"github.com/hashicorp/memberlist"
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/pkg/loglimit"
+	"github.com/varvedb/varve/pkg/transport"
 )
 
 // Config configures gossip.
 type Config struct {
-	Self Meta // Process, generation and Started are filled in if zero.
+	Self Meta // Process and Started are filled in if zero.
 	// Cluster is the memberlist label. Messages with a different label are dropped.
 	Cluster string
 	// Listen is the host:port to bind for UDP and TCP.
@@ -38,13 +41,14 @@ type Config struct {
 	Advertise string
 	// Join lists the host:port of seed members and may include this member. DNS names are resolved periodically.
 	Join []string
-	// Keys are AES keys of 16, 24 or 32 bytes. The first encrypts and all decrypt, which allows rolling key rotation.
-	// If there are none, gossip is not encrypted.
-	Keys [][]byte
+	// Secret authenticates and encrypts all messages. If it is nil, anyone who can reach the port can join.
+	Secret *transport.Secret
 	// rejoinInterval is how often seeds and unreachable members are contacted to heal partitions.
 	rejoinInterval time.Duration
 	// Fast speeds up failure detection at the cost of more traffic. It is meant for tests.
 	Fast bool
+	// Handle serves the requests that members send with Call. It may be nil.
+	Handle func(ctx context.Context, request []byte) error
 }
 
 // DefaultConfig returns the default configuration. The caller must set Self and Listen.
@@ -64,11 +68,6 @@ func (c *Config) validate() error {
 	for _, a := range c.Join {
 		if _, _, err := net.SplitHostPort(a); err != nil {
 			return fmt.Errorf("gossip: invalid join address %q: %w", a, err)
-		}
-	}
-	for _, k := range c.Keys {
-		if err := memberlist.ValidateKey(k); err != nil {
-			return fmt.Errorf("gossip: invalid key of %d bytes: %w", len(k), err)
 		}
 	}
 	if c.rejoinInterval <= 0 {
@@ -98,9 +97,11 @@ type Gossip struct {
 	address         string // Cached because memberlist mutates its copy concurrently.
 	current         atomic.Pointer[Snapshot]
 	invalidMessages prometheus.Counter
-	logLimiter      *logLimiter
+	logLimiter      loglimit.Limiter
 
+	joined          chan struct{} // See Joined.
 	sawIncompatible atomic.Bool
+	calls           sync.Map // Maps the ID of each pending Call to the channel for its result.
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -115,10 +116,7 @@ type Gossip struct {
 	members        *members
 	selfChanged    chan struct{} // Wakes broadcastLoop.
 	membersChanged chan struct{} // Wakes publishLoop.
-	hasYielded     bool          // Set by Yield.
-
-	newerProcess   chan Meta
-	yieldedProcess chan Meta
+	started        bool          // Whether list and ctx are set. Memberlist delivers messages before that.
 }
 
 // Start opens the listener and joins the cluster in the background. reg may be nil.
@@ -127,9 +125,9 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 		return nil, err
 	}
 	g := &Gossip{
-		cfg: cfg, log: log, now: now, self: cfg.Self, members: newMembers(), logLimiter: newLogLimiter(),
+		cfg: cfg, log: log, now: now, self: cfg.Self, members: newMembers(),
 		selfChanged: make(chan struct{}, 1), membersChanged: make(chan struct{}, 1),
-		newerProcess: make(chan Meta, 1), yieldedProcess: make(chan Meta, 1),
+		joined: make(chan struct{}),
 	}
 	g.initIdentity()
 	g.current.Store(g.members.snapshot())
@@ -143,6 +141,9 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 	}
 	g.address = g.list.LocalNode().Address()
 	g.ctx, g.cancel = context.WithCancel(context.Background())
+	g.mu.Lock()
+	g.started = true
+	g.mu.Unlock()
 	g.wg.Go(func() { g.publishLoop(g.ctx) })
 	g.broadcastWG.Go(func() { g.broadcastLoop(g.ctx) })
 	g.wg.Go(func() { g.rejoinLoop(g.ctx) })
@@ -158,9 +159,6 @@ func (g *Gossip) initIdentity() {
 		self.Started = g.now()
 	}
 	self.Started = self.Started.Truncate(time.Millisecond)
-	if self.generation == 0 {
-		self.generation = uint64(self.Started.UnixMilli())
-	}
 }
 
 func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
@@ -178,13 +176,6 @@ func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 	// Only two updates fit in a packet, so at the default 15 packets/s a full cluster restart would take minutes to
 	// converge. The shorter interval adds no traffic when idle.
 	c.GossipInterval = 100 * time.Millisecond
-	if len(g.cfg.Keys) > 0 {
-		keys, err := memberlist.NewKeyring(g.cfg.Keys, g.cfg.Keys[0])
-		if err != nil {
-			return nil, fmt.Errorf("gossip: create keyring: %w", err)
-		}
-		c.Keyring = keys
-	}
 	if g.cfg.Fast {
 		c.ProbeInterval, c.ProbeTimeout = 400*time.Millisecond, 200*time.Millisecond
 		c.GossipInterval, c.PushPullInterval = 50*time.Millisecond, 2*time.Second
@@ -192,7 +183,16 @@ func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 		c.GossipToTheDeadTime = 2 * time.Second
 	}
 	c.Delegate, c.Events, c.Alive, c.Ping = delegate{g}, delegate{g}, delegate{g}, delegate{g}
-	c.Logger = log.New(logWriter{g.log, g.logLimiter, g.now}, "", 0)
+	c.Logger = log.New(logWriter{g.log, &g.logLimiter, g.now}, "", 0)
+	if secret := g.cfg.Secret; secret != nil {
+		var err error
+		if c.Keyring, err = memberlist.NewKeyring(secret.GossipKeys, secret.GossipKeys[0]); err != nil {
+			return nil, fmt.Errorf("gossip: create keyring: %w", err)
+		}
+		if err := listenSecurely(c, secret.TLS); err != nil {
+			return nil, fmt.Errorf("gossip: listen on %s: %w", g.cfg.Listen, err)
+		}
+	}
 	return c, nil
 }
 
@@ -203,13 +203,13 @@ func (g *Gossip) Address() string { return g.address }
 func (g *Gossip) Snapshot() *Snapshot { return g.current.Load() }
 
 // Update applies change to the local metadata and broadcasts the result asynchronously. Changes to Name, Process,
-// Started and conflictsWith are ignored.
+// Started and Bucket are ignored.
 func (g *Gossip) Update(change func(*Meta)) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	s := g.self
 	change(&s)
-	s.Name, s.Process, s.Started, s.conflictsWith = g.self.Name, g.self.Process, g.self.Started, g.self.conflictsWith
+	s.Name, s.Process, s.Started, s.Bucket = g.self.Name, g.self.Process, g.self.Started, g.self.Bucket
 	if s == g.self {
 		return nil
 	}
@@ -219,22 +219,6 @@ func (g *Gossip) Update(change func(*Meta)) error {
 	g.self = s
 	notify(g.selfChanged)
 	return nil
-}
-
-// NewerProcess delivers a newer live process with this member's name. The receiver must shut this process down.
-func (g *Gossip) NewerProcess() <-chan Meta { return g.newerProcess }
-
-// YieldedProcess delivers an older process that ran concurrently under this member's name and has called Yield. Samples
-// accepted by that process are missing locally.
-func (g *Gossip) YieldedProcess() <-chan Meta { return g.yieldedProcess }
-
-// Yield announces that this process has given up its name to a newer one.
-func (g *Gossip) Yield(to Meta) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.hasYielded = true
-	g.self.conflictsWith, g.self.generation = to.Process, 0 // generation 0 makes peers prefer the newer process.
-	notify(g.selfChanged)
 }
 
 func notify(c chan struct{}) {
@@ -292,8 +276,10 @@ func (g *Gossip) Close() error {
 }
 
 func (g *Gossip) rejoinLoop(ctx context.Context) {
+	joined := sync.OnceFunc(func() { close(g.joined) })
 	for {
-		g.joinMissing(ctx)
+		g.joinMissing(ctx, joined)
+		joined()
 		g.expire()
 		pause := g.cfg.rejoinInterval/2 + rand.N(g.cfg.rejoinInterval)
 		if len(g.list.Members()) == 1 {
@@ -310,8 +296,8 @@ func (g *Gossip) rejoinLoop(ctx context.Context) {
 // maxConcurrentJoins limits parallel dials. Dialing a dead host takes 10 s and must not delay the other joins.
 const maxConcurrentJoins = 16
 
-// joinMissing contacts unreachable members and seeds that are not yet members.
-func (g *Gossip) joinMissing(ctx context.Context) {
+// joinMissing contacts unreachable members and seeds that are not yet members. It calls joined after each success.
+func (g *Gossip) joinMissing(ctx context.Context, joined func()) {
 	var missing []string
 	for _, m := range g.Snapshot().Members {
 		if !m.Alive {
@@ -329,6 +315,8 @@ func (g *Gossip) joinMissing(ctx context.Context) {
 			}
 			if _, err := g.list.Join([]string{address}); err != nil {
 				g.handleJoinError(address, err)
+			} else {
+				joined()
 			}
 			return nil
 		})
@@ -346,16 +334,17 @@ func (g *Gossip) resolveSeeds(ctx context.Context) []string {
 	return slices.Concat(addrs...)
 }
 
-// handleJoinError logs a failed join. It warns only if the peer responded, which suggests a mismatched key or cluster
-// name.
+// handleJoinError logs a failed join. It warns only if the peer responded, which suggests a mismatched secret or
+// cluster name.
 func (g *Gossip) handleJoinError(address string, err error) {
 	text := err.Error() // Memberlist does not wrap the cause.
-	switch {
-	case strings.Contains(text, "dial tcp") || strings.Contains(text, "i/o timeout"):
+	if strings.Contains(text, "dial tcp") || strings.Contains(text, "i/o timeout") ||
+		strings.Contains(text, context.DeadlineExceeded.Error()) {
 		g.log.Debug("member unreachable", "address", address, "err", err)
 		return
-	case g.logLimiter.allow(address, g.now()):
-		g.log.Warn("cannot join incompatible peer, check its port, the gossip keys, cluster name and replication factor",
+	}
+	if g.logLimiter.Allow(address, g.now()) {
+		g.log.Warn("cannot join incompatible peer, check its port, the cluster secret, name and replication factor",
 			"address", address, "err", err)
 	}
 	g.sawIncompatible.Store(true)
@@ -409,14 +398,10 @@ func resolve(ctx context.Context, hostPort string, log *slog.Logger) []string {
 	return ips
 }
 
-// memberRetention is how long an unreachable member stays listed. It is also how long a departure is remembered, so
-// that stale gossip from a partitioned peer cannot resurrect the process.
-const memberRetention = 7 * 24 * time.Hour
-
 func (g *Gossip) expire() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.members.expire(g.now().Add(-memberRetention)) > 0 {
+	if g.members.expire(g.now()) {
 		g.scheduleSnapshot()
 	}
 }
@@ -454,7 +439,7 @@ func (d delegate) NodeMeta(int) []byte {
 	return d.g.self.encode(nil)
 }
 
-// NotifyAlive rejects processes that have left or have invalid metadata.
+// NotifyAlive rejects processes that have left, use another bucket or have invalid metadata.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	meta, err := d.g.decodeNode(n)
 	if err != nil {
@@ -462,6 +447,13 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	}
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()
+	if meta.Bucket != d.g.self.Bucket {
+		if meta.State == Active && meta.Roles.Has(Ingester) {
+			d.g.members.foreign[meta.Name] = d.g.now()
+			d.g.scheduleSnapshot()
+		}
+		return errors.New("member uses another bucket")
+	}
 	if d.g.members.hasLeft(&meta) {
 		return errors.New("member has left")
 	}
@@ -482,13 +474,12 @@ func (d delegate) handleAlive(n *memberlist.Node) {
 	g := d.g
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.resolveNameConflict(&meta)
+	g.supersede(&meta)
 	if meta.State == Left {
 		g.members.markGone(&meta, true, g.now())
 	} else {
 		g.members.markAlive(meta, n.Address(), g.now())
 	}
-	g.advertiseConflict()
 	g.scheduleSnapshot()
 }
 
@@ -503,45 +494,7 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.members.markGone(&meta, meta.State == Left, g.now())
-	g.advertiseConflict()
 	g.scheduleSnapshot()
-}
-
-// nameClaimPeriod is how long after startup another process with the same name is assumed to be a dead predecessor.
-const nameClaimPeriod = time.Minute
-
-// resolveNameConflict handles gossip about another process with the local node name. The caller must hold mu.
-//
-// If the other's conflictsWith is the local process ID, both are running, and the older one must shut down. Separately,
-// the other may be a dead predecessor with a higher generation, because its clock was ahead. Peers prefer the highest
-// generation, so a recently started process raises its own above it.
-func (g *Gossip) resolveNameConflict(other *Meta) {
-	if other.Name != g.self.Name || other.Process == g.self.Process || g.hasYielded {
-		return
-	}
-	if other.conflictsWith == g.self.Process {
-		ch := g.yieldedProcess
-		if other.newerThan(&g.self) {
-			ch = g.newerProcess
-		}
-		select {
-		case ch <- *other:
-		default: // A notification is already pending.
-		}
-	}
-	if other.generation >= g.self.generation && g.now().Sub(g.self.Started) <= nameClaimPeriod {
-		g.self.generation = other.generation + 1
-		notify(g.selfChanged)
-	}
-}
-
-// advertiseConflict points conflictsWith at the oldest live process with the local name, which makes that process shut
-// down. The caller must hold mu.
-func (g *Gossip) advertiseConflict() {
-	if oldest := g.members.oldestConflict(&g.self); oldest != g.self.conflictsWith && !g.hasYielded {
-		g.self.conflictsWith = oldest
-		notify(g.selfChanged)
-	}
 }
 
 func (g *Gossip) decodeNode(n *memberlist.Node) (Meta, error) {
@@ -583,6 +536,5 @@ func (d delegate) MergeRemoteState(buf []byte, _ bool) {
 	}
 }
 
-// NotifyMsg and GetBroadcasts are no-ops because Varve sends no user messages.
-func (delegate) NotifyMsg([]byte)                {}
+// GetBroadcasts is a no-op because Varve broadcasts no user messages.
 func (delegate) GetBroadcasts(int, int) [][]byte { return nil }

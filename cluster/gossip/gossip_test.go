@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -29,7 +30,7 @@ func TestMain(m *testing.M) {
 
 // testCluster starts members on loopback, using the first as the seed.
 type testCluster struct {
-	t       *testing.T
+	t       testing.TB
 	seed    string
 	mu      sync.Mutex
 	members []*Gossip
@@ -53,6 +54,9 @@ func (tc *testCluster) startWith(name string, log *slog.Logger, change func(*Con
 	}
 	g, err := Start(c, log, nil, time.Now)
 	require.NoError(tc.t, err)
+	if c.Self.State == Active {
+		g.ClaimName()
+	}
 	if tc.seed == "" {
 		tc.seed = g.Address()
 	}
@@ -199,7 +203,7 @@ func TestRestartReplacesPredecessor(t *testing.T) {
 	tc.waitFor(a, "both", alive("a", "b"))
 	require.NoError(t, b.Close())
 	restarted := tc.start("b", func(c *Config) {
-		c.Self.GRPC, c.Self.generation = "127.0.0.1:2", 5
+		c.Self.GRPC, c.Self.Started = "127.0.0.1:2", time.Now().Add(-30*time.Second)
 	})
 	isNew := func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Alive && m.GRPC == "127.0.0.1:2" }
 	tc.waitFor(a, "the new b", isNew)
@@ -271,25 +275,29 @@ func TestJoinConcurrently(t *testing.T) {
 
 func TestIncompatiblePeersIgnored(t *testing.T) {
 	t.Parallel()
-	key, other := bytes.Repeat([]byte{1}, 32), bytes.Repeat([]byte{2}, 32)
+	old, next := randomSecret(), randomSecret()
+	secret := withSecrets(t, old)
 	tc := &testCluster{t: t}
-	a := tc.start("a", func(c *Config) { c.Keys = [][]byte{key} })
-	for name, change := range map[string]func(*Config){
-		"plain":   nil,
-		"another": func(c *Config) { c.Keys = [][]byte{other} },
-		"cluster": func(c *Config) { c.Keys, c.Cluster = [][]byte{key}, "another" },
-	} {
-		tc.start(name, change)
+	a := tc.start("a", secret)
+	strangers := map[string]*Gossip{
+		"plain":   tc.start("plain", nil),
+		"secret":  tc.start("secret", withSecrets(t, next)),
+		"cluster": tc.start("cluster", func(c *Config) { secret(c); c.Cluster = "another" }),
+		"bucket":  tc.start("bucket", func(c *Config) { secret(c); c.Self.Bucket = 1 }),
 	}
-	// During key rotation, members with both keys interoperate regardless of the key order.
-	b := tc.start("b", func(c *Config) { c.Keys = [][]byte{key, other} })
+	tc.waitFor(a, "the foreign ingester", func(s *Snapshot) bool { return slices.Equal(s.Foreign, []string{"bucket"}) })
+	tc.waitFor(strangers["bucket"], "a", func(s *Snapshot) bool { return slices.Contains(s.Foreign, "a") })
+	// During a rotation, members with both secrets interoperate regardless of their order.
+	b := tc.start("b", withSecrets(t, old, next))
 	tc.waitFor(b, "a", func(s *Snapshot) bool { return s.Get("a") != nil })
-	c := tc.start("c", func(c *Config) { c.Keys, c.Join = [][]byte{other, key}, []string{b.Address()} })
+	c := tc.start("c", func(c *Config) { withSecrets(t, next, old)(c); c.Join = []string{b.Address()} })
 	tc.waitFor(c, "b", func(s *Snapshot) bool { return s.Get("b") != nil })
 	tc.waitFor(b, "c", func(s *Snapshot) bool { return s.Get("c") != nil })
-	time.Sleep(time.Second)
-	for _, name := range []string{"plain", "another", "cluster"} {
+	for name, g := range strangers {
+		<-g.Joined()
 		require.Nil(t, a.Snapshot().Get(name), name)
+		require.Nil(t, g.Snapshot().Get("a"), name)
+		require.Equal(t, name != "bucket", g.SawIncompatiblePeer(), name)
 	}
 }
 
@@ -309,7 +317,6 @@ func TestConfigValidate(t *testing.T) {
 		`address ""`:           func(c *Config) { c.Listen = "" },
 		"invalid port":         func(c *Config) { c.Listen = "127.0.0.1:http" },
 		"invalid join address": func(c *Config) { c.Join = []string{"host"} },
-		"key of 5 bytes":       func(c *Config) { c.Keys = [][]byte{[]byte("12345")} },
 		"positive":             func(c *Config) { c.rejoinInterval = 0 },
 	} {
 		c := good()
@@ -323,37 +330,25 @@ func TestConfigValidate(t *testing.T) {
 	require.Equal(t, Ingester|Compactor, r)
 }
 
-// Repeated joins with the wrong key are logged once on each side.
+// Repeated joins with the wrong secret are logged once on each side.
 func TestLogRateLimit(t *testing.T) {
 	t.Parallel()
-	s, at := newLogLimiter(), time.Unix(1000, 0)
-	require.True(t, s.allow("a", at))
-	require.True(t, s.allow("b", at))
-	require.False(t, s.allow("a", at.Add(59*time.Second)))
-	require.True(t, s.allow("a", at.Add(time.Minute)))
-	for i := range 3 * maxLogKeys {
-		s.allow(fmt.Sprint(i), at)
-	}
-	require.LessOrEqual(t, len(s.last), maxLogKeys)
-	require.Equal(t, "no key from=10.0.0.1", withoutPort("no key from=10.0.0.1:4711"))
-	require.Equal(t, "suspect: 5", withoutPort("suspect: 5"))
-
 	var seedLog, joinerLog syncBuffer
 	logTo := func(b *syncBuffer) *slog.Logger { return slog.New(slog.NewTextHandler(b, nil)) }
 	tc := &testCluster{t: t}
-	a := tc.startWith("a", logTo(&seedLog), func(c *Config) { c.Keys = [][]byte{bytes.Repeat([]byte{1}, 32)} })
-	b := tc.startWith("b", logTo(&joinerLog), func(c *Config) { c.Keys = [][]byte{bytes.Repeat([]byte{2}, 32)} })
-	const decryptErr = "no installed keys could decrypt the message"
+	a := tc.startWith("a", logTo(&seedLog), withSecrets(t, randomSecret()))
+	b := tc.startWith("b", logTo(&joinerLog), withSecrets(t, randomSecret()))
+	const rejection = "tls: bad certificate"
 	require.Eventually(t, func() bool {
-		return strings.Contains(joinerLog.String(), "cannot join") && strings.Contains(seedLog.String(), decryptErr)
+		return strings.Contains(joinerLog.String(), "cannot join") && strings.Contains(seedLog.String(), rejection)
 	}, time.Minute, 10*time.Millisecond)
 	time.Sleep(2 * time.Second) // Allow several more attempts.
 	require.NoError(t, b.Close())
 	require.NoError(t, a.Close())
 	require.Equal(t, 1, strings.Count(joinerLog.String(), "cannot join"), joinerLog.String())
-	require.Contains(t, joinerLog.String(), decryptErr)
+	require.Contains(t, joinerLog.String(), "certificate signed by unknown authority")
 	require.Contains(t, joinerLog.String(), "address="+tc.seed)
-	require.Equal(t, 1, strings.Count(seedLog.String(), decryptErr), seedLog.String())
+	require.Equal(t, 1, strings.Count(seedLog.String(), rejection), seedLog.String())
 }
 
 // syncBuffer is a buffer that is safe for concurrent use.
@@ -508,51 +503,22 @@ func node(s *Meta) *memberlist.Node {
 	return &memberlist.Node{Name: s.Name + "/0", Addr: net.IPv4(127, 0, 0, 1), Port: 1, Meta: s.encode(nil)}
 }
 
-func TestNameConflictNewerWins(t *testing.T) {
+// Peers keep using the process that has claimed a name, and only the newcomer sees a rival, whatever its clock says.
+func TestNewcomerHasRival(t *testing.T) {
 	t.Parallel()
-	start := time.Now()
-	for desc, later := range map[string]time.Duration{"different start times": time.Hour, "same start time": 0} {
-		t.Run(desc, func(t *testing.T) {
-			tc := &testCluster{t: t}
-			tc.start("a", nil)
-			older := tc.start("b", func(c *Config) { c.Self.Process, c.Self.Started = 1, start.Add(-later) })
-			newer := tc.start("b", func(c *Config) { c.Self.Process, c.Self.Started = 2, start })
-			var other Meta
-			select {
-			case other = <-older.NewerProcess():
-			case <-time.After(3 * time.Minute):
-				t.Fatal("older process did not detect the conflict")
-			}
-			require.Equal(t, uint64(2), other.Process)
-			older.Yield(other)
-			select {
-			case other = <-newer.YieldedProcess():
-			case <-time.After(3 * time.Minute):
-				t.Fatal("newer process was not notified of the yield")
-			}
-			require.Equal(t, uint64(1), other.Process)
-			require.Empty(t, newer.NewerProcess(), "only one process may yield")
-			tc.waitFor(tc.members[0], "the newer process", func(s *Snapshot) bool {
-				m := s.Get("b")
-				return m != nil && m.Process == 2
-			})
-		})
-	}
-}
-
-// Stale gossip about a predecessor is not a name conflict, regardless of clock skew and generation.
-func TestRestartIsNotNameConflict(t *testing.T) {
 	for _, ahead := range []time.Duration{-time.Hour, time.Hour} {
 		tc := &testCluster{t: t}
-		b := tc.start("b", nil)
-		before := Meta{Name: "b", Process: 7, conflictsWith: 5, Started: time.Now().Add(ahead), State: Active}
-		for generation := range uint64(3) {
-			before.generation = uint64(before.Started.UnixMilli()) + generation
-			delegate{b}.NotifyUpdate(node(&before))
-		}
-		delegate{b}.NotifyLeave(node(&before))
-		require.Empty(t, b.NewerProcess())
-		require.Empty(t, b.YieldedProcess())
-		tc.waitFor(b, "itself", func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Process == b.self.Process })
+		holder := tc.start("b", func(c *Config) { c.Self.Process = 2 })
+		require.NoError(t, holder.broadcast(time.Second))
+		newcomer := tc.start("b", func(c *Config) {
+			c.Self.Process, c.Self.State, c.Self.Started = 1, Starting, time.Now().Add(ahead)
+		})
+		<-newcomer.Joined()
+		require.Len(t, newcomer.Rivals(), 1)
+		peer := tc.start("a", func(c *Config) { c.Join = []string{newcomer.Address()} })
+		<-peer.Joined()
+		tc.waitFor(holder, "the peer", alive("a", "b"))
+		require.Empty(t, holder.Rivals())
+		require.EqualValues(t, 2, holder.Snapshot().Get("b").Process)
 	}
 }

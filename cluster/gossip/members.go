@@ -23,6 +23,8 @@ type Snapshot struct {
 	Members []Member // INVARIANT: sorted by name, without duplicates.
 	// Left maps node names to the time of their most recent graceful departure.
 	Left map[string]time.Time
+	// Foreign lists the active ingesters that were recently rejected because they use another bucket, sorted by name.
+	Foreign []string
 
 	superseded chan struct{}
 }
@@ -46,8 +48,9 @@ func (s *Snapshot) aliveAt(address string) bool {
 // members is the membership table. It is keyed by process ID rather than name, so that a restarted member takes over
 // immediately, even before its predecessor is declared dead.
 type members struct {
-	known map[uint64]Member
-	left  map[uint64]leaveRecord
+	known   map[uint64]Member
+	left    map[uint64]leaveRecord
+	foreign map[string]time.Time // When each member in Snapshot.Foreign was last seen.
 }
 
 type leaveRecord struct {
@@ -56,7 +59,7 @@ type leaveRecord struct {
 }
 
 func newMembers() *members {
-	return &members{known: map[uint64]Member{}, left: map[uint64]leaveRecord{}}
+	return &members{known: map[uint64]Member{}, left: map[uint64]leaveRecord{}, foreign: map[string]time.Time{}}
 }
 
 // markAlive adds or updates a live process and drops its dead predecessors.
@@ -88,20 +91,6 @@ func (l *members) markGone(meta *Meta, graceful bool, now time.Time) {
 	}
 }
 
-// oldestConflict returns the ID of the oldest live process that shares s's name and predates s, or 0.
-func (l *members) oldestConflict(s *Meta) uint64 {
-	oldest := s
-	for _, m := range l.known {
-		if m.Name == s.Name && m.Alive && oldest.newerThan(&m.Meta) {
-			oldest = &m.Meta
-		}
-	}
-	if oldest == s {
-		return 0
-	}
-	return oldest.Process
-}
-
 func (l *members) countByName(name string) int {
 	n := 0
 	for _, m := range l.known {
@@ -117,17 +106,27 @@ func (l *members) hasLeft(meta *Meta) bool {
 	return ok
 }
 
-// expire drops unreachable members and leave records older than cutoff, and returns the number of members dropped.
-func (l *members) expire(cutoff time.Time) (dropped int) {
-	n := len(l.known)
+const (
+	// memberRetention is how long an unreachable member stays listed. It is also how long a departure is remembered, so
+	// that stale gossip from a partitioned peer cannot resurrect the process.
+	memberRetention = 7 * 24 * time.Hour
+	// foreignRetention exceeds the rejoin interval, so a foreign ingester stays listed while a seed knows it.
+	foreignRetention = time.Minute
+)
+
+// expire drops old unreachable members, leave records and foreign ingesters. It reports whether it dropped a member.
+func (l *members) expire(now time.Time) bool {
+	n, cutoff := len(l.known)+len(l.foreign), now.Add(-memberRetention)
 	maps.DeleteFunc(l.known, func(_ uint64, m Member) bool { return !m.Alive && m.Since.Before(cutoff) })
 	maps.DeleteFunc(l.left, func(_ uint64, rec leaveRecord) bool { return rec.at.Before(cutoff) })
-	return n - len(l.known)
+	maps.DeleteFunc(l.foreign, func(_ string, seen time.Time) bool { return now.Sub(seen) > foreignRetention })
+	return len(l.known)+len(l.foreign) < n
 }
 
 // snapshot selects one process per name, preferring live processes and then the highest generation.
 func (l *members) snapshot() *Snapshot {
 	s := &Snapshot{Left: map[string]time.Time{}, superseded: make(chan struct{})}
+	s.Foreign = slices.Sorted(maps.Keys(l.foreign))
 	for _, rec := range l.left {
 		if rec.at.After(s.Left[rec.name]) {
 			s.Left[rec.name] = rec.at

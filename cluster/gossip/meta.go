@@ -90,7 +90,7 @@ func (s State) String() string {
 //	128 bytes  Held, see slots.Set
 //	6 strings  Name, Zone, Host, GRPC, HTTP and Version, each prefixed with a length byte
 //	2 bytes    PendingUploads
-//	8 bytes    conflictsWith
+//	8 bytes    Bucket
 //	1 byte     flags: 0x01 for ReadOnly
 type Meta struct {
 	Name    string // Identifies the member across restarts and address changes.
@@ -100,6 +100,7 @@ type Meta struct {
 	State   State
 	Process uint64 // Random ID chosen at startup.
 	// generation orders processes with the same name. The live process with the highest generation is the member.
+	// It is 0 unless the process has claimed the name.
 	generation     uint64
 	Started        time.Time // Truncated to milliseconds.
 	GRPC           string    // Advertised host:port.
@@ -111,10 +112,8 @@ type Meta struct {
 	FreshDisk bool
 	// DataLoss is set if the ingester lost samples before uploading them. The registry records the affected slots.
 	DataLoss bool
-	// conflictsWith is the ID of another process with the same name, or 0: either an older process that must shut down,
-	// or the newer process that this one yielded to. A process that sees its own ID here knows that both ran
-	// concurrently, because a dead predecessor could not have learned that ID.
-	conflictsWith uint64
+	// Bucket is a hash of the identity of the bucket. Members with different buckets ignore each other.
+	Bucket uint64
 	// ReadOnly is set if the ingester is persistently rejecting writes because its disk is full.
 	ReadOnly bool
 }
@@ -162,9 +161,18 @@ func (s *Meta) validate() error {
 	return nil
 }
 
-// newerThan reports whether s started after o. The process ID breaks ties, so all members agree on the order.
-func (s *Meta) newerThan(o *Meta) bool {
-	return cmp.Or(s.Started.Compare(o.Started), cmp.Compare(s.Process, o.Process)) > 0
+func (s *Meta) claimed() bool { return s.generation != 0 }
+
+// precedes reports whether s has a better claim to a name than o: it alone has claimed the name, or else it alone is
+// past starting, or else it started first. The process ID breaks ties, so all members agree on the order.
+func (s *Meta) precedes(o *Meta) bool {
+	if s.claimed() != o.claimed() {
+		return s.claimed()
+	}
+	if (s.State == Starting) != (o.State == Starting) {
+		return o.State == Starting
+	}
+	return cmp.Or(s.Started.Compare(o.Started), cmp.Compare(s.Process, o.Process)) < 0
 }
 
 // encode appends the encoding of s to dst. s must be valid.
@@ -186,7 +194,7 @@ func (s *Meta) encode(dst []byte) []byte {
 		dst = append(dst, *t...)
 	}
 	dst = binary.BigEndian.AppendUint16(dst, s.PendingUploads)
-	dst = binary.BigEndian.AppendUint64(dst, s.conflictsWith)
+	dst = binary.BigEndian.AppendUint64(dst, s.Bucket)
 	if s.ReadOnly {
 		return append(dst, flagReadOnly)
 	}
@@ -219,7 +227,7 @@ func decode(b []byte) (Meta, error) {
 		return s, fmt.Errorf("truncated metadata for member %q", s.Name)
 	}
 	s.PendingUploads = binary.BigEndian.Uint16(b)
-	s.conflictsWith = binary.BigEndian.Uint64(b[2:])
+	s.Bucket = binary.BigEndian.Uint64(b[2:])
 	s.ReadOnly = b[2+8]&flagReadOnly != 0
 	return s, s.validate()
 }

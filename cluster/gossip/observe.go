@@ -4,10 +4,11 @@ import (
 	"context"
 	"log/slog"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/varvedb/varve/pkg/loglimit"
 )
 
 func (g *Gossip) registerMetrics(reg prometheus.Registerer) {
@@ -44,7 +45,7 @@ var memberlistLevels = map[string]slog.Level{
 // logWriter forwards memberlist's log lines to a slog.Logger and rate-limits repeated errors.
 type logWriter struct {
 	log     *slog.Logger
-	limiter *logLimiter
+	limiter *loglimit.Limiter
 	now     func() time.Time
 }
 
@@ -56,45 +57,8 @@ func (w logWriter) Write(line []byte) (int, error) {
 			text, level = rest, l
 		}
 	}
-	if level >= slog.LevelWarn && !w.limiter.allow(withoutPort(text), w.now()) {
-		return len(line), nil
+	if level < slog.LevelInfo || w.limiter.Allow(text, w.now()) {
+		w.log.Log(context.Background(), level, loglimit.Cut(strings.TrimPrefix(text, "memberlist: ")))
 	}
-	w.log.Log(context.Background(), level, strings.TrimPrefix(text, "memberlist: "))
 	return len(line), nil
-}
-
-// withoutPort strips the ephemeral source port from a log line, so that repeated errors compare equal.
-func withoutPort(text string) string {
-	if i := strings.LastIndex(text, " from="); i >= 0 {
-		if j := strings.LastIndexByte(text[i:], ':'); j >= 0 {
-			return text[:i+j]
-		}
-	}
-	return text
-}
-
-// logLimiter allows each distinct message once per logInterval.
-type logLimiter struct {
-	mu   sync.Mutex
-	last map[string]time.Time
-}
-
-const (
-	logInterval = time.Minute
-	maxLogKeys  = 1000
-)
-
-func newLogLimiter() *logLimiter { return &logLimiter{last: map[string]time.Time{}} }
-
-func (s *logLimiter) allow(key string, now time.Time) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if at, ok := s.last[key]; ok && now.Sub(at) < logInterval {
-		return false
-	}
-	if len(s.last) >= maxLogKeys {
-		clear(s.last)
-	}
-	s.last[key] = now
-	return true
 }

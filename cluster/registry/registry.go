@@ -8,6 +8,7 @@ package registry
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -22,12 +23,16 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
 const dir = "__varve__/ingesters"
 
-// Entry is the record of one ingester, unless UnderReplicated is set.
+// MarkerSuffix is appended to an ingester's name to name its under-replication marker.
+const MarkerSuffix = " (under-replicated)"
+
+// Entry is the record of one ingester, unless UnderReplicated or LostRange is set.
 type Entry struct {
 	Name string
 	Zone string
@@ -56,10 +61,15 @@ type Entry struct {
 	LostWatermark int64
 	// UnderReplicated makes the entry an under-replication marker. It describes no ingester, but warns that as of
 	// Written, samples in the Held slots that were not yet uploaded may have only one replica left.
+	// Lost is set if the ingester's data was given up.
 	UnderReplicated bool
+	// LostRange makes the entry a record of samples that recovery could not bring back. It describes no ingester.
+	LostRange *series.LostRange
 	// RecoveryUploads records that this ingester has uploaded all of its own data in response to data loss elsewhere.
 	// It maps the name of the entry that reported the loss to the time of the loss, in Unix milliseconds.
 	RecoveryUploads map[string]int64
+	// HasCompactor is set while the ingester sees a compactor or is waiting for one to restart.
+	HasCompactor bool
 }
 
 // EffectiveWatermark returns Watermark, capped at LostWatermark while there is data loss, because the lost samples were
@@ -69,6 +79,12 @@ func (e *Entry) EffectiveWatermark() int64 {
 		return min(e.Watermark, e.LostWatermark)
 	}
 	return e.Watermark
+}
+
+// KnownWatermark is like EffectiveWatermark, but if only one of Watermark and LostWatermark is known, it returns that
+// one. It suits reports of what was lost, but not the decision to skip an ingester.
+func (e *Entry) KnownWatermark() int64 {
+	return cmp.Or(e.EffectiveWatermark(), e.LostWatermark, e.Watermark)
 }
 
 // HeldOrLost returns every slot for which the ingester may have acknowledged samples that are not in the bucket.
@@ -93,7 +109,10 @@ type entryJSON struct {
 	LostWatermark   int64 `json:"lost_watermark,omitempty"`
 	UnderReplicated bool  `json:"under_replicated,omitempty"`
 
+	LostRange *series.LostRange `json:"lost_range,omitempty"`
+
 	RecoveryUploads map[string]int64 `json:"recovery_uploads,omitempty"`
+	HasCompactor    bool             `json:"has_compactor,omitempty"`
 }
 
 func entryDir(name string) string { return path.Join(dir, url.PathEscape(name)+".d") }
@@ -122,7 +141,8 @@ func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now ti
 	d := entryJSON{
 		Version: 1, Name: e.Name, Zone: e.Zone, Host: e.Host, Cluster: e.Cluster, Written: e.Written.UTC(),
 		Held: &e.Held, Joining: e.Joining, DiskGeneration: e.DiskGeneration, Watermark: e.Watermark,
-		UnderReplicated: e.UnderReplicated, RecoveryUploads: e.RecoveryUploads,
+		UnderReplicated: e.UnderReplicated, RecoveryUploads: e.RecoveryUploads, HasCompactor: e.HasCompactor,
+		LostRange: e.LostRange,
 	}
 	if !e.Lost.Empty() {
 		at := e.LostAt.UTC()
@@ -297,6 +317,7 @@ func decodeEntry(content []byte) *Entry {
 		Name: d.Name, Zone: d.Zone, Host: d.Host, Cluster: d.Cluster, Written: d.Written,
 		Held: *d.Held, Joining: d.Joining, DiskGeneration: d.DiskGeneration, Watermark: d.Watermark,
 		LostWatermark: d.LostWatermark, UnderReplicated: d.UnderReplicated, RecoveryUploads: d.RecoveryUploads,
+		HasCompactor: d.HasCompactor, LostRange: d.LostRange,
 	}
 	if d.LostAt != nil {
 		e.Lost, e.LostAt = d.Lost, *d.LostAt

@@ -21,7 +21,7 @@ import (
 // function on the cluster described by its input lines:
 //
 //	member NAME [state=S] [roles=R] [dead=T] [started=T] [held=SLOTS] [owns=SLOTS] [fresh] [data-loss] [read-only]
-//	entry NAME [cluster=ID] [written=T] [held=SLOTS] [lost=SLOTS] [lost-at=T] [joining]
+//	entry NAME [cluster=ID] [written=T] [held=SLOTS] [lost=SLOTS] [lost-at=T] [joining] [has-compactor]
 //
 // Times are offsets from noon and default to 0. Members are live, active ingesters by default. The restart timeout is
 // 10 minutes, and the local member is "self" in cluster "prod".
@@ -46,8 +46,6 @@ func runCommand(t *testing.T, d *datadriven.TestData) string {
 		for _, r := range findReplicas(s, entries, a.time("read"), owned, a.time("now")) {
 			out = append(out, formatReplica(r))
 		}
-	case "compactors":
-		out = compactors(s)
 	case "check-bucket":
 		if err := CheckBucket(s, entries, "self", "prod"); err != nil {
 			return err.Error()
@@ -78,10 +76,13 @@ func parseCluster(t *testing.T, input string) (*gossip.Snapshot, []registry.Entr
 			m.Started, m.Held, owned[name] = a.time("started"), a.slots("held"), a.slots("owns")
 			m.FreshDisk, m.DataLoss, m.ReadOnly = a.HasArg("fresh"), a.HasArg("data-loss"), a.HasArg("read-only")
 			s.Members = append(s.Members, m)
+		case "foreign":
+			s.Foreign = append(s.Foreign, name)
 		case "entry":
 			e := registry.Entry{
 				Name: name, Zone: "z", Host: "host-" + name, Cluster: a.value("cluster"),
 				Written: a.time("written"), Held: a.slots("held"), Joining: a.HasArg("joining"),
+				HasCompactor: a.HasArg("has-compactor"),
 			}
 			if a.HasArg("lost") {
 				e.Lost, e.LostAt = a.slots("lost"), a.time("lost-at")

@@ -55,14 +55,12 @@ func (l *Loss) PendingUploaders(ingesters []registry.Entry) (names []string) {
 	return names
 }
 
-// PeersWithLoss returns the other ingesters that have also lost data in any of l's slots.
-func (l *Loss) PeersWithLoss(ingesters []registry.Entry) (names []string) {
-	for _, e := range ingesters {
-		if common := e.Lost.Intersection(l.Slots); e.Name != l.Name && !common.Empty() {
-			names = append(names, e.Name)
-		}
-	}
-	return names
+// HasSurvivor reports whether an ingester that shares a slot with l has not lost data itself.
+func (l *Loss) HasSurvivor(ingesters []registry.Entry) bool {
+	return slices.ContainsFunc(ingesters, func(e registry.Entry) bool {
+		common := e.Held.Intersection(l.Slots)
+		return e.Lost.Empty() && !common.Empty()
+	})
 }
 
 // abandonedIngesters returns the ingesters that are not expected to return; see abandonAfter. An ingester unknown to

@@ -87,6 +87,23 @@ func CountDistributors(s *gossip.Snapshot, now time.Time) int {
 	return n
 }
 
+// Queriers returns the members among which the querier named self splits large queries, sorted by name: itself, and
+// the active queriers that serve gRPC. They must run the same version, because each plans its piece on its own. The
+// result is empty if self is not a querier.
+func Queriers(s *gossip.Snapshot, self string) (queriers []gossip.Member) {
+	local := s.Get(self)
+	if local == nil || !local.Roles.Has(gossip.Querier) {
+		return nil
+	}
+	for _, m := range s.Members {
+		serves := m.Roles.Has(gossip.Querier) && m.Alive && m.State == gossip.Active && m.GRPC != ""
+		if m.Name == self || serves && m.Version == local.Version {
+			queriers = append(queriers, m)
+		}
+	}
+	return queriers
+}
+
 // HeldByPeers returns the slots (shards) for which ingesters other than the named one have data. It uses the registry
 // only for ingesters unknown to gossip, because registry entries also list owned slots that have no samples.
 func HeldByPeers(name string, s *gossip.Snapshot, entries []registry.Entry) (held slots.Set) {
@@ -118,7 +135,8 @@ func checkClock(lag, gracePeriod time.Duration) error {
 }
 
 // CheckBucket returns an error if the registry belongs to another cluster or lists none of the active peers. Ingesters
-// register before becoming active, so such peers must be using a different bucket.
+// register before becoming active, so such peers must be using a different bucket. It also returns an error if the
+// bucket is unused and gossip has found a cluster with another one.
 func CheckBucket(s *gossip.Snapshot, entries []registry.Entry, self, clusterID string) error {
 	var active []string
 	for _, m := range s.Members {
@@ -134,6 +152,11 @@ func CheckBucket(s *gossip.Snapshot, entries []registry.Entry, self, clusterID s
 					"check --objstore.config-file, --cluster.name and --replication-factor",
 				e.Name, e.Cluster, clusterID)
 		}
+	}
+	// Only a bucket that has never had an active ingester is in doubt, so a stranger cannot disturb a running cluster.
+	if len(s.Foreign) > 0 && len(active) == 0 && len(OtherIngesters("", entries)) == 0 {
+		return series.Errorf(series.Unavailable, "bucket mismatch: active ingesters %s use another bucket; "+
+			"check --objstore.config-file", FormatNames(s.Foreign))
 	}
 	isActive := func(e registry.Entry) bool { return slices.Contains(active, e.Name) }
 	if len(active) > 0 && !slices.ContainsFunc(entries, isActive) {

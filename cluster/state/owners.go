@@ -136,18 +136,3 @@ func UnwritableWithout(members []slots.Member, name string, rf int) (n int) {
 	}
 	return n
 }
-
-// compactors returns the names of the active compactors or, if there are none, of the active ingesters.
-func compactors(s *gossip.Snapshot) (names []string) {
-	for _, role := range []gossip.Role{gossip.Compactor, gossip.Ingester} {
-		for _, m := range s.Members {
-			if m.Roles.Has(role) && m.Alive && m.State == gossip.Active {
-				names = append(names, m.Name)
-			}
-		}
-		if len(names) > 0 {
-			return names
-		}
-	}
-	return nil
-}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
@@ -21,7 +22,7 @@ type Config struct {
 	ClusterID           string // Expected value of registry.Entry.Cluster.
 	Roles               gossip.Role
 	ReplicationFactor   int
-	RestartTimeout      time.Duration // How long an unreachable ingester keeps its slots.
+	RestartTimeout      time.Duration // How long an unreachable ingester keeps its slots, and a compactor its jobs.
 	CreationGracePeriod time.Duration // How far in the future a sample may be.
 	PropagationDelay    time.Duration // How long ingesters wait before using a newly registered slot.
 	VisibleAfter        time.Duration // How long until all queriers see an uploaded block.
@@ -51,19 +52,24 @@ type State struct {
 	Owned        map[string]slots.Set // By node name.
 	FormerOwners []Ownership          // Assignments that ended within HandoverPeriod.
 	Compactors   slots.Rendezvous     // Members that share the compaction jobs.
+	HasCompactor bool                 // Whether a member with the compactor role is running or may be restarting.
 
 	Replicas         []Replica // INVARIANT: sorted by name.
 	Losses           []Loss    // Unresolved data loss.
 	CompleteSince    time.Time // Samples before this time may no longer be on Replicas, only in the bucket.
 	PartitionedSince time.Time // Since when enough ingesters to form a write quorum have been unreachable, or zero.
 
+	LostRanges      []series.LostRange // INVARIANT: sorted and disjoint.
+	UnrecordedRange *series.LostRange  // The part of LostRanges that is only implied by Losses, if any.
+
 	ClockErr  error // Set if the local clock is skewed.
 	BucketErr error // Set if the member appears to use the wrong bucket.
 
-	movedAt        time.Time      // Last change of ownership.
-	mismatchSince  time.Time      // When CheckBucket started failing.
-	nextCandidates []slots.Member // What Candidates will be in takeoverLeadTime if no unreachable member returns.
-	nextOwned      slots.Set      // Slots that the local ingester would own, given nextCandidates.
+	movedAt         time.Time      // Last change of ownership.
+	compactorSeenAt time.Time      // See the function of the same name.
+	mismatchSince   time.Time      // When CheckBucket started failing.
+	nextCandidates  []slots.Member // What Candidates will be in takeoverLeadTime if no unreachable member returns.
+	nextOwned       slots.Set      // Slots that the local ingester would own, given nextCandidates.
 }
 
 // Initial returns the state of a member that has not observed the cluster yet.
@@ -75,14 +81,14 @@ func Initial(replicationFactor int) *State {
 func Next(prev *State, cfg Config, in Input) *State {
 	ingesters, markers := SplitMarkers(in.Registry)
 	entries := withoutDeparted(ingesters, in.RegistryReadAt, in.Gossip)
+	abandoned := abandonedIngesters(in.Gossip, entries, in.StartedAt, in.Now)
 	s := &State{
 		Gossip:         in.Gossip,
 		Entries:        entries,
 		Markers:        markers,
 		RegistryReadAt: in.RegistryReadAt,
 		OtherIngesters: OtherIngesters(cfg.NodeName, entries),
-		Compactors:     slots.NewRendezvous(compactors(in.Gossip)...),
-		Losses:         Losses(entries, markers, abandonedIngesters(in.Gossip, entries, in.StartedAt, in.Now)),
+		Losses:         Losses(entries, markers, abandoned),
 		ClockErr:       checkClock(in.ClockLag, cfg.CreationGracePeriod),
 	}
 	if err := CheckBucket(in.Gossip, entries, cfg.NodeName, cfg.ClusterID); err != nil && !in.RegistryReadAt.IsZero() {
@@ -96,6 +102,8 @@ func Next(prev *State, cfg Config, in Input) *State {
 	}
 	s.deriveOwners(prev, cfg, in)
 	s.deriveReplicas(prev, cfg, in)
+	s.deriveCompactors(prev, cfg, in)
+	s.deriveLostRanges(cfg, in, abandoned)
 	return s
 }
 
@@ -124,12 +132,12 @@ func registryChanged(prev, s *gossip.Snapshot) bool {
 	})
 }
 
-// SplitMarkers separates ingester entries from under-replication markers.
+// SplitMarkers separates ingester entries from under-replication markers. It omits lost ranges.
 func SplitMarkers(entries []registry.Entry) (ingesters, markers []registry.Entry) {
 	for _, e := range entries {
 		if e.UnderReplicated {
 			markers = append(markers, e)
-		} else {
+		} else if e.LostRange == nil {
 			ingesters = append(ingesters, e)
 		}
 	}

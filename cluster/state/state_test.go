@@ -160,3 +160,24 @@ func TestBoundMissingData(t *testing.T) {
 	require.Equal(t, []int64{0, 0, 0}, bounds(&firstContact, alive, dead, Replica{Name: "suspect", Suspect: true}),
 		"the dead and the suspect ingester may still be accepting writes together, across a partition")
 }
+
+func TestQueriers(t *testing.T) {
+	querier := func(name string, change func(*gossip.Member)) gossip.Member {
+		m := gossip.Member{Alive: true, Meta: gossip.Meta{
+			Name: name, Roles: gossip.Querier, State: gossip.Active, GRPC: name + ":9434", Version: "1",
+		}}
+		change(&m)
+		return m
+	}
+	s := &gossip.Snapshot{Members: []gossip.Member{
+		querier("all-in-one", func(m *gossip.Member) { m.Roles |= gossip.Ingester }),
+		querier("dead", func(m *gossip.Member) { m.Alive = false }),
+		querier("ingester", func(m *gossip.Member) { m.Roles = gossip.Ingester }),
+		querier("newer", func(m *gossip.Member) { m.Version = "2" }),
+		querier("no-server", func(m *gossip.Member) { m.GRPC = "" }),
+		querier("self", func(m *gossip.Member) { m.GRPC = "" }),
+		querier("starting", func(m *gossip.Member) { m.State = gossip.Starting }),
+	}}
+	require.Equal(t, []gossip.Member{s.Members[0], s.Members[5]}, Queriers(s, "self"))
+	require.Empty(t, Queriers(s, "ingester"))
+}

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -44,6 +45,8 @@ type loadCommand struct {
 	DryRun         bool          `help:"Generate and encode requests without sending them."`
 	JSON           bool          `name:"json" help:"Print the report as JSON."`
 	Progress       time.Duration `default:"10s" help:"Progress logging interval; 0 to disable."`
+
+	cliutil.ClientFlags
 }
 
 // Run sends samples until it reaches --to, --duration or --samples, or ctx is canceled.
@@ -115,10 +118,15 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	if c.Rate > 0 {
 		l.limiter = rate.NewLimiter(rate.Limit(c.Rate), max(c.SamplesPerSend*2, int(c.Rate/10)))
 	}
+	tlsConfig, err := c.TLSConfig()
+	if err = errors.Join(err, c.Authorize(&http.Request{Header: http.Header{}})); err != nil {
+		return nil, err
+	}
 	l.client = &http.Client{
 		Timeout: c.Timeout,
 		Transport: &http.Transport{
 			MaxIdleConnsPerHost: c.Concurrency, MaxConnsPerHost: c.Concurrency, DisableCompression: true,
+			TLSClientConfig: tlsConfig,
 		},
 	}
 	return l, nil

@@ -14,6 +14,7 @@ type prometheusCommand struct {
 	WriteURL     string        `default:"http://127.0.0.1:9433/api/v1/write" help:"Remote write URL; empty to disable."`
 	Protocol     string        `default:"1.0" enum:"1.0,2.0" help:"Remote write protocol: ${enum}."`
 	Tenant       string        `help:"Value of X-Scope-OrgID."`
+	TokenFile    string        `type:"path" placeholder:"FILE" help:"File from which Prometheus reads its token."`
 	Interval     time.Duration `default:"15s" help:"Scrape interval."`
 	ReplicaLabel string        `default:"prometheus_replica" help:"External label that identifies the HA replica."`
 }
@@ -45,6 +46,9 @@ func (c *prometheusCommand) Run(stdout io.Writer) error {
 		}
 		if c.Tenant != "" {
 			fmt.Fprintf(&b, "    headers:\n      X-Scope-OrgID: %q\n", c.Tenant)
+		}
+		if c.TokenFile != "" {
+			fmt.Fprintf(&b, "    authorization:\n      credentials_file: %q\n", c.TokenFile)
 		}
 		b.WriteString("    queue_config:\n      max_samples_per_send: 2000\n")
 	}

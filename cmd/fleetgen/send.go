@@ -91,6 +91,9 @@ func (s *sender) post(body []byte) (response, error) {
 	if s.load.cmd.Tenant != "" {
 		req.Header.Set(tenant.Header, s.load.cmd.Tenant)
 	}
+	if err := s.load.cmd.Authorize(req); err != nil {
+		return response{written: -1}, err
+	}
 	resp, err := s.load.client.Do(req)
 	if err != nil {
 		return response{written: -1}, err

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -24,7 +25,7 @@ type bucketCmd struct {
 	Inspect          bucketInspectCmd    `cmd:"" help:"Show storage usage by metric."`
 	Verify           bucketVerifyCmd     `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
 	Tombstones       bucketTombstonesCmd `cmd:"" help:"List tombstones (series deletion requests) and their progress."`
-	RetentionPreview bucketRetentionCmd  `cmd:"" help:"Show what has expired under --retention, and when it will be deleted."`
+	RetentionPreview bucketRetentionCmd  `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
 	dedupFlags
@@ -157,7 +158,14 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 		e.progress.End()
 		fmt.Fprintf(e.stderr, "no matching data at resolution %s; run \"varve bucket ls\" to list blocks\n", c.Resolution)
 	}
-	return printRows(e, rows)
+	if c.Resolution == inventory.Raw {
+		return printRows(e, rows)
+	}
+	aggregates := make([]inventory.AggregateUsage, len(rows))
+	for i, u := range rows {
+		aggregates[i] = inventory.AggregateUsage(u)
+	}
+	return printRows(e, aggregates)
 }
 
 // selectPeriods returns the days (2026-12-20) and months (2026-12) among periods that --day and --metric select.
@@ -220,7 +228,7 @@ func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
 	if err := tenant.Validate(c.Tenant); err != nil {
 		return err
 	}
-	tombstones, err := catalog.ListTombstones(e.ctx, e.bucket, c.Tenant)
+	tombstones, err := catalog.ListAllTombstones(e.ctx, e.bucket, c.Tenant)
 	if err != nil {
 		return err
 	}
@@ -231,7 +239,7 @@ func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
 	rows := make([]inventory.Tombstone, len(tombstones))
 	for i, t := range tombstones {
 		e.showProgress(i, len(tombstones), "tombstones")
-		if rows[i], err = inv.Tombstone(e.ctx, e.reader, t, e.flags.replicaLabels(c.Tenant)); err != nil {
+		if rows[i], err = inv.Tombstone(e.ctx, e.reader, t, e.flags.replicaLabels(c.Tenant), e.now()); err != nil {
 			return err
 		}
 	}
@@ -245,7 +253,7 @@ type bucketRetentionCmd struct {
 func (c *bucketRetentionCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.preview) }
 
 func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
-	rules, err := e.flags.parseRules()
+	configured, err := e.flags.retentionLimits(&e.flags.dedupFlags)
 	if err != nil {
 		return err
 	}
@@ -253,28 +261,51 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
-	rows := []inventory.Expiry{}
+	rows, numRules := []inventory.Expiry{}, 0
 	for i, name := range tenants {
 		e.showProgress(i, len(tenants), "tenants")
-		expired, err := e.expired(name, rules.ForTenant(name))
+		tenantRules := configured.retention(name)
+		if len(e.flags.Retention) == 0 && e.flags.LimitsFile == "" {
+			if tenantRules, err = e.recordedRules(name); err != nil {
+				return err
+			}
+		}
+		numRules += len(tenantRules)
+		expired, err := e.expired(name, tenantRules)
 		if err != nil {
 			return err
 		}
 		rows = append(rows, expired...)
 	}
 	e.progress.End()
-	for _, r := range rules {
-		if c.Tenant == "" && r.Tenant != "" && !slices.Contains(tenants, r.Tenant) {
-			fmt.Fprintf(e.stderr, "warning: a retention rule refers to tenant %s, which has no blocks\n", r.Tenant)
+	for _, name := range slices.Sorted(maps.Keys(configured.Tenants)) {
+		if c.Tenant == "" && !slices.Contains(tenants, name) {
+			fmt.Fprintf(e.stderr, "warning: the limits file refers to tenant %s, which has no blocks\n", name)
 		}
 	}
 	fmt.Fprintln(e.stderr, "preview only: nothing was deleted")
-	fmt.Fprintln(e.stderr, "data that must be downsampled before it can expire is not listed until it has been")
 	if len(rows) == 0 && !e.flags.JSON {
-		_, err := fmt.Fprintf(e.stdout, "no data has expired under %s\n", cliutil.Plural(len(rules), "rule"))
+		_, err := fmt.Fprintf(e.stdout, "no data has expired under %s\n", cliutil.Plural(numRules, "rule"))
 		return err
 	}
 	return printRows(e, rows)
+}
+
+// recordedRules returns and prints the rules that a compactor last recorded for a tenant.
+func (e *bucketEnv) recordedRules(name string) (retention.Rules, error) {
+	if err := tenant.Validate(name); err != nil {
+		return nil, err
+	}
+	rules, err := retention.Recorded(e.ctx, e.bucket, name)
+	if err != nil {
+		return nil, fmt.Errorf("read recorded retention rules of tenant %s: %w", name, err)
+	}
+	if len(rules) > 0 {
+		e.progress.End()
+		fmt.Fprintf(e.stderr, "tenant %s: using the rules recorded in the bucket: %s\n",
+			name, strings.Join(rules.Strings(), "; "))
+	}
+	return rules, nil
 }
 
 // expired returns a tenant's expired data. If no server has used these rules yet, they are assumed to take effect now.
@@ -286,7 +317,11 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 	if err != nil {
 		return nil, err
 	}
-	now := time.Now()
+	for _, u := range rules.Unevaluable(inv.LiveBlocks(e.flags.replicaLabels(name))) {
+		e.progress.End()
+		fmt.Fprintf(e.stderr, "warning: tenant %s: %s; series that it might match do not expire there\n", name, u)
+	}
+	now := e.now()
 	since, recorded, err := retention.ActiveSince(e.ctx, e.bucket, name, rules)
 	if err != nil {
 		return nil, err
@@ -294,5 +329,11 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 	if !recorded {
 		since = now
 	}
-	return inv.Expired(e.ctx, e.reader, rules, e.flags.replicaLabels(name), since, now)
+	rows, keptDays, err := inv.Expired(e.ctx, e.reader, rules, e.flags.replicaLabels(name), since, now)
+	if keptDays > 0 {
+		e.progress.End()
+		fmt.Fprintf(e.stderr, "tenant %s: raw samples of %s stay past their period in place of larger aggregates; "+
+			"see --compactor.downsample-all\n", name, cliutil.Plural(keptDays, "day"))
+	}
+	return rows, err
 }

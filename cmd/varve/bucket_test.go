@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -44,11 +45,12 @@ func TestBucketLsAndInspect(t *testing.T) {
 	require.Regexp(t, `^acme 2026-12-20 14:00 2026-12-20 16:00 1 480 \d.* KiB$`, tenants[1])
 	blocks := tableLines(runBucket("ls", "--tenant=acme"))
 	require.Len(t, blocks, 2)
-	require.Regexp(t, `^2026-12-20 14:00 2026-12-20 16:00 raw 2 480 \d.* separate live$`, blocks[1])
+	require.Regexp(t, `^2026-12-20 14:00 2026-12-20 16:00 raw 4 2 480 \d.* separate live$`, blocks[1])
 	var rows []inventory.Block
 	require.NoError(t, json.Unmarshal([]byte(runBucket("ls", "--tenant=acme", "--json")), &rows))
 	require.Len(t, rows, 1)
 	require.EqualValues(t, 480, rows[0].Samples)
+	require.Equal(t, []int{4, 2}, []int{rows[0].Series, rows[0].LabelSets})
 
 	require.Len(t, tableLines(runBucket("inspect", "--tenant=acme")), 3)
 	require.Len(t, tableLines(runBucket("inspect", "--tenant=acme", "--top=1")), 2)
@@ -74,8 +76,11 @@ func TestBucketRetentionPreview(t *testing.T) {
 	}
 	require.Empty(t, runBucket())
 	require.Empty(t, runBucket("--retention={} raw 30d"))
-	require.Empty(t, runBucket("--retention={} raw 1d, 1h 1y"), "raw data must not expire before it is downsampled")
-	require.Empty(t, runBucket("--retention=other {} raw 1d"))
+	require.Len(t, runBucket("--retention={} raw 1d, 1h 1y"), 1, "days that have yet to be downsampled must be listed")
+	for tenant, rows := range map[string]int{"other": 0, "acme": 1} {
+		file := writeConfig(t, "{tenants: {"+tenant+": {retention: ['{} raw 1d']}}}")
+		require.Len(t, runBucket("--limits.file="+file), rows)
+	}
 	all := runBucket("--retention={} raw 1d", "--tenant=acme")
 	require.Len(t, all, 1)
 	require.Equal(t, from, all[0].From)
@@ -89,6 +94,14 @@ func TestBucketRetentionPreview(t *testing.T) {
 	out, err := execute(t, "bucket", "--storage.path", dir, "retention-preview", "--retention={} raw 1d")
 	require.NoError(t, err)
 	require.Regexp(t, `^acme \{\} raw 1d raw `, tableLines(out)[1])
+
+	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
+	require.NoError(t, err)
+	rules, err := retention.Parse([]string{"{} raw 1d"})
+	require.NoError(t, err)
+	require.NoError(t, retention.Record(t.Context(), bkt, "acme", rules, time.Now()))
+	require.Len(t, runBucket(), 1, "recorded rules apply by default")
+	require.Empty(t, runBucket("--retention={} raw 30d"))
 }
 
 func TestBucketVerify(t *testing.T) {
@@ -104,7 +117,7 @@ func TestBucketVerify(t *testing.T) {
 	require.NoError(t, err)
 	require.Empty(t, out)
 
-	files, err := filepath.Glob(filepath.Join(dir, "bucket/__varve__/blocks/acme/*/*.parquet"))
+	files, err := filepath.Glob(filepath.Join(dir, "bucket/__varve__/blocks/acme/resolution=raw/*series/*/*.parquet"))
 	require.NoError(t, err)
 	for _, name := range []string{files[0], files[len(files)-1]} {
 		content, err := os.ReadFile(name)
@@ -134,7 +147,7 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 		require.NoError(t, err)
 	}))
 	cfg, now := compactor.DefaultConfig(2*time.Hour), time.Now()
-	cfg.Dir = t.TempDir()
+	cfg.Dir, cfg.DownsampleAll = t.TempDir(), true
 	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: func() time.Time { return now }})
 	require.NoError(t, err)
 	compact := func() { // Two passes a day apart, so that the second deletes the blocks that the first superseded.
@@ -145,19 +158,40 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 		}
 	}
 	compact()
-	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect", "--resolution=5m")[1])
+	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect")[1])
+	require.Regexp(t, `^2026-10 junk 1 1 `, runBucket("inspect", "--resolution=5m", "--metric=junk")[1])
 	require.Regexp(t, `^2026-10 up 2 6 `, runBucket("inspect", "--resolution=1h", "--day=2026-10-20", "--metric=up")[1])
 
 	require.Len(t, runBucket("inspect", "--resolution=1h", "--day=2026-10"), 4)
+	require.Equal(t, "PERIOD METRIC SERIES ROWS BYTES B/ROW", runBucket("inspect", "--resolution=1h")[0])
 
 	junk := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "junk")}
-	tombstone, err := block.NewTombstone(math.MinInt64, math.MaxInt64, junk, time.Now())
+	tombstone, err := block.NewTombstone(math.MinInt64, math.MaxInt64, time.Now().Add(-time.Hour), 0, junk)
 	require.NoError(t, err)
 	require.NoError(t, catalog.PublishTombstone(t.Context(), bkt, "acme", tombstone))
-	require.Regexp(t, `{__name__="junk"} - .* hidden from queries; 3 blocks to rewrite$`, runBucket("tombstones")[1])
+	require.Regexp(t, `{__name__="junk"} - .* purging; 3 blocks to rewrite$`, runBucket("tombstones")[1])
 	for c.RunOnce(t.Context()) {
 	}
 	require.Contains(t, runBucket("tombstones")[1], "superseded blocks remain")
 	compact()
-	require.Regexp(t, `purged$`, runBucket("tombstones")[1])
+	require.Regexp(t, `(purging|completed)$`, runBucket("tombstones")[1])
+}
+
+func TestRetentionOnReplicaLabelRejected(t *testing.T) {
+	dir := testStore(t, time.Date(2026, 10, 20, 14, 0, 0, 0, time.UTC))
+	for want, rules := range map[string]string{
+		"cannot match on prometheus_replica, an HA": `retention: ['{prometheus_replica="a"} raw forever', '{} raw 5d']`,
+		"tenant acme: .* cannot match on pod, an HA": `retention: ['{pod="a"} raw 5d']` +
+			"\ndeduplication: {tenant-replica-label: acme=pod}",
+	} {
+		config := writeConfig(t, "storage: {path: "+dir+"}\n"+rules)
+		for _, command := range [][]string{
+			{"config", "check", config},
+			{"bucket", "retention-preview", "--config.file", config},
+			{"import", "--tenant=a", "--config.file", config, dir},
+		} {
+			_, err := execute(t, command...)
+			require.Regexp(t, want, err, command)
+		}
+	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -8,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"runtime"
 	"time"
 
 	"github.com/varvedb/varve/blocks/store"
@@ -16,43 +18,48 @@ import (
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/querier"
 )
 
 type configCheckCmd struct {
-	Args []string `arg:"" name:"file" passthrough:"partial" help:"Configuration file, optionally followed by the server's command-line flags."`
+	Args []string `arg:"" name:"config" passthrough:"all" help:"The server's configuration file, its command-line flags, or the file followed by flags."`
 }
 
 func (*configCheckCmd) Help() string {
-	return `Validates keys, values, retention rules and listen addresses without opening a port or contacting the bucket.
-The contents of the object store configuration, node names and peer addresses are checked only at startup.
+	return `Validates keys, values, listen addresses and the limits and credentials files without opening a port or
+contacting the bucket. The object store configuration, node names and peer addresses are checked only at startup.
 
 Examples:
 
 	varve config check varve.yaml
-	varve config check varve.yaml --target=ingester`
+	varve config check varve.yaml --target=ingester
+	varve config check --limits.file=limits.yaml --auth.credentials-file=credentials.yaml`
 }
 
 func (c *configCheckCmd) Run(e env) error {
-	file, flags := c.Args[0], c.Args[1:]
-	if file == "" {
+	subject, args := "configuration", append([]string{"serve"}, c.Args...)
+	if file := c.Args[0]; file == "" {
 		return errors.New("file name is empty")
+	} else if file[0] != '-' {
+		subject, args[1] = file, "--config.file="+file
 	}
-	cmds, _, err := parse(append([]string{"serve", "--config.file=" + file}, flags...), e.stdout, e.stderr)
+	cmds, _, err := parse(args, e.stdout, e.stderr)
 	if err == nil {
 		err = cmds.Serve.validateComponents()
 	}
 	if err == nil {
-		_, err = fmt.Fprintln(e.stdout, file, "is valid")
+		_, err = fmt.Fprintln(e.stdout, subject, "is valid")
 	}
 	return err
 }
 
 // validateComponents validates the configuration of every enabled component without creating the component.
 func (f *serveCmd) validateComponents() error {
-	var errs []error
+	errs := []error{f.validateWeb()}
 	if f.roles.Has(gossip.Distributor) {
 		errs = append(errs, f.distributorConfig().Validate())
 	}
@@ -74,27 +81,31 @@ func (f *serveCmd) validateComponents() error {
 		}
 	}
 	check("web.listen-address", f.Web.ListenAddress, validateAddress)
-	check("objstore.config-file", f.ObjstoreConfigFile, func(path string) error { _, err := os.Stat(path); return err })
+	check("auth.credentials-file", f.Auth.CredentialsFile, validateCredentialsFile)
+	check("objstore.config-file", f.ObjstoreConfigFile, func(path string) error {
+		_, err := os.Stat(path)
+		return withoutPath(err)
+	})
 	if f.clustered() {
 		check("grpc.listen-address", f.GRPC.ListenAddress, validateAddress)
 		check("gossip.listen-address", f.Gossip.ListenAddress, validateAddress)
-		check("gossip.key-file", f.Gossip.KeyFile, validateKeyFile)
+		errs = append(errs, new(f.clusterConfig(nil)).Validate())
 	}
 	return errors.Join(errs...)
+}
+
+func validateCredentialsFile(path string) error {
+	content, err := os.ReadFile(path)
+	if err == nil {
+		err = auth.ValidateCredentials(content)
+	}
+	return err
 }
 
 func validateAddress(address string) error {
 	_, port, err := net.SplitHostPort(address)
 	if err == nil {
 		_, err = net.LookupPort("tcp", port)
-	}
-	return err
-}
-
-func validateKeyFile(path string) error {
-	text, err := os.ReadFile(path)
-	if err == nil {
-		_, err = transport.ParseKeys(text)
 	}
 	return err
 }
@@ -107,7 +118,7 @@ func (f *serveCmd) compacts() bool {
 func (f *serveCmd) logger(w io.Writer) *slog.Logger {
 	var level slog.Level
 	_ = level.UnmarshalText([]byte(f.Log.Level)) // Cannot fail: the flag accepts only valid levels.
-	options := &slog.HandlerOptions{Level: level}
+	w, options := secret.Writer(w), &slog.HandlerOptions{Level: level}
 	if f.Log.Format == "json" {
 		return slog.New(slog.NewJSONHandler(w, options))
 	}
@@ -116,25 +127,20 @@ func (f *serveCmd) logger(w io.Writer) *slog.Logger {
 
 // now is the clock used by all components. Tests offset it with --clock-skew.
 func (f *serveCmd) now() time.Time {
-	now := time.Now()
+	now := f.clock()
 	if f.ClockSkew == 0 || now.UnixMilli() < f.ClockSkewFrom {
 		return now
 	}
 	return now.Add(f.ClockSkew)
 }
 
-// defaultTenant returns the tenant of requests without a tenant header, or "" if they must be rejected.
-func (f *serveCmd) defaultTenant() string {
-	if f.Tenant.Required {
-		return ""
-	}
-	return f.Tenant.Default
-}
-
 // grpcTLS returns the TLS settings for gRPC. log, which may be nil, receives certificate reload events.
 func (f *serveCmd) grpcTLS(log *slog.Logger) transport.TLS {
 	g := f.GRPC
-	return transport.TLS{CertFile: g.CertFile, KeyFile: g.KeyFile, CAFile: g.CAFile, ServerName: g.ServerName, Log: log}
+	return transport.TLS{
+		Secret: f.clusterSecret, Log: log,
+		CertFile: g.CertFile, KeyFile: g.KeyFile, CAFile: g.CAFile, ServerName: g.ServerName,
+	}
 }
 
 func (f *serveCmd) slotKeys() slots.Keys {
@@ -155,7 +161,7 @@ func (f *serveCmd) clusterConfig(log *slog.Logger) cluster.Config {
 		GossipListenAddress:  f.Gossip.ListenAddress,
 		AdvertiseAddress:     f.Cluster.AdvertiseAddress,
 		Join:                 f.Cluster.Join,
-		GossipKeyFile:        f.Gossip.KeyFile,
+		Insecure:             f.Cluster.Insecure,
 		FastGossip:           f.Gossip.Fast,
 		RestartTimeout:       f.Cluster.RestartTimeout,
 		CreationGracePeriod:  f.Limits.CreationGracePeriod,
@@ -183,8 +189,8 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 	c.IdleTimeout = f.Ingester.IdleTimeout
 	c.MinFreeDisk = int64(f.Ingester.MinFreeDisk)
 	c.MemoryLimit = int64(f.MemoryLimit)
+	c.IndexCacheBytes = f.memory.indexCache
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
-	c.MaxSeries = f.Limits.MaxGlobalSeriesPerTenant
 	c.SeriesLimitGracePeriod = f.Limits.SeriesGrace
 	c.MaxExemplars = f.Limits.MaxExemplars
 	c.MaxTenants = f.Limits.MaxTenants
@@ -194,11 +200,12 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 func (f *serveCmd) compactorConfig() compactor.Config {
 	c := compactor.DefaultConfig(f.Ingester.BlockDuration)
 	c.Dir = filepath.Join(f.StoragePath, "compactor")
+	c.Concurrency = cmp.Or(f.Compactor.Concurrency,
+		defaultCompactorConcurrency(f.roles, runtime.GOMAXPROCS(0), int64(f.MemoryLimit)))
 	c.Interval = f.Compactor.Interval
 	c.WaitPeriod = f.Compactor.WaitPeriod
-	c.ValidRanges = f.validRanges
+	c.DownsampleAll = f.Compactor.DownsampleAll
 	c.HAReplicaRetention = f.Compactor.HAReplicaRetention
-	c.MinTombstoneAge = max(c.MinTombstoneAge, f.Ingester.LocalRetention+24*time.Hour)
 	// Superseded blocks must be kept until even the longest query on the oldest usable block list has finished.
 	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.bucketStoreConfig().MaxSnapshotAge+f.Query.Timeout)
 	// Leave headroom so that compaction never makes an ingester on the same disk reject writes.
@@ -206,9 +213,18 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	return c
 }
 
+// defaultCompactorConcurrency allows one goroutine per CPU and GiB of memory, and leaves half of them to any other
+// roles. Beyond 16, the largest metric usually determines the duration of a job.
+func defaultCompactorConcurrency(roles gossip.Role, cpus int, memoryLimit int64) int {
+	n := int(min(int64(cpus), memoryLimit>>30))
+	if roles != gossip.Compactor {
+		n /= 2
+	}
+	return min(max(1, n), 16)
+}
+
 func (f *serveCmd) distributorConfig() distributor.Config {
 	c := distributor.DefaultConfig()
-	c.DefaultTenant = f.defaultTenant()
 	c.MaxBodyBytes = int(f.Write.MaxBody)
 	c.MaxRequestBytes = int(f.Write.MaxDecoded) * (c.MaxRequestBytes / c.MaxDecodedBytes)
 	c.MaxDecodedBytes = int(f.Write.MaxDecoded)
@@ -221,25 +237,24 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	}
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
 	c.PromoteResourceAttributes = f.PromoteResourceAttributes
-	c.IngestionRate = f.Limits.IngestionRate
-	c.IngestionBurstSize = f.Limits.IngestionBurstSize
 	c.RetrySeriesLimit = f.Limits.SeriesRetry
 	c.MaxLabelNamesPerSeries = f.Limits.MaxLabelNamesPerSeries
 	c.MaxLabelNameLength = f.Limits.MaxLabelNameLength
 	c.MaxLabelValueLength = f.Limits.MaxLabelValueLength
 	c.MaxTenants = f.Limits.MaxTenants
+	c.DivertOutOfRange = !f.KeepOutOfRange
 	c.Exemplars = f.Limits.MaxExemplars > 0
 	return c
 }
 
 func (f *serveCmd) querierConfig() querier.Config {
 	c := querier.DefaultConfig()
-	c.DefaultTenant = f.defaultTenant()
 	c.Timeout = f.Query.Timeout
-	c.MaxSamples = f.Query.MaxSamples
-	c.MaxFetchedBytes = int64(f.Query.MaxFetchedBytes)
-	c.MaxTotalFetchedBytes = max(int64(f.MemoryLimit/2), c.MaxFetchedBytes)
+	c.MaxMemory = int64(f.Query.MaxMemory)
+	c.CacheBytes = f.memory.resultsCache
+	c.SlowQueryThreshold = f.Query.LogQueriesLongerThan
 	c.MaxConcurrent = f.Query.MaxConcurrent
+	c.SplitSamples = f.Query.SplitSamples
 	c.LookbackDelta = f.Query.LookbackDelta
 	c.StartTimestamps = f.Query.StartTimestamps
 	c.MetricAliases = f.aliases
@@ -254,6 +269,7 @@ func (f *serveCmd) querierConfig() querier.Config {
 func (f *serveCmd) bucketStoreConfig() store.Config {
 	c := store.DefaultConfig()
 	c.SyncInterval = f.BucketStore.SyncInterval
+	c.MetadataCacheBytes, c.PageCacheBytes = f.memory.metadataCache, f.memory.pageCache
 	// Ingesters assume that queriers see an uploaded block after VisibleAfter, so older block lists must not be used.
 	c.MaxSnapshotAge = max(f.Ingester.VisibleAfter-c.SyncInterval, c.SyncInterval)
 	return c

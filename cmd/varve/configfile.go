@@ -12,6 +12,8 @@ import (
 
 	"github.com/alecthomas/kong"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/secret"
 )
 
 // configFile is a kong.Resolver that reads flag values from a YAML file. Each flag name is a key path, so
@@ -21,7 +23,7 @@ import (
 //	  timeout: 3m
 type configFile struct {
 	path   string
-	text   string
+	text   string                  // Without comments, which may hold secrets.
 	values map[string]*configValue // By flag name.
 }
 
@@ -54,19 +56,31 @@ func readConfigFile(path string) (*configFile, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read config file: %w", err)
 	}
-	c.text = string(text)
 	var doc, extra yaml.Node
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	switch err := decoder.Decode(&doc); {
 	case errors.Is(err, io.EOF):
 		return c, nil
 	case err != nil:
-		return nil, fmt.Errorf("parse %s: %w", path, err)
+		return nil, fmt.Errorf("parse %s: %w", path, secret.YAMLError(err))
 	}
 	if decoder.Decode(&extra) == nil {
 		return nil, c.errorf(extra.Line, "multiple YAML documents are not supported")
 	}
-	return c, c.flatten("", doc.Content[0])
+	if err := c.flatten("", doc.Content[0]); err != nil {
+		return nil, err
+	}
+	dropComments(&doc)
+	text, err = yaml.Marshal(&doc)
+	c.text = string(text)
+	return c, err
+}
+
+func dropComments(n *yaml.Node) {
+	n.HeadComment, n.LineComment, n.FootComment = "", "", ""
+	for _, child := range n.Content {
+		dropComments(child)
+	}
 }
 
 func (c *configFile) flatten(key string, n *yaml.Node) error {
@@ -76,6 +90,10 @@ func (c *configFile) flatten(key string, n *yaml.Node) error {
 	switch n.Kind {
 	case yaml.MappingNode:
 		for i := 0; i < len(n.Content); i += 2 {
+			// A missing space, as in {key:value}, makes the value part of the key, which errors would then quote.
+			if strings.ContainsAny(n.Content[i].Value, ":= ") {
+				return c.errorf(n.Content[i].Line, "keys must not contain colons, equals signs or spaces")
+			}
 			if err := c.flatten(strings.TrimPrefix(key+"."+n.Content[i].Value, "."), n.Content[i+1]); err != nil {
 				return err
 			}
@@ -84,7 +102,7 @@ func (c *configFile) flatten(key string, n *yaml.Node) error {
 	case yaml.SequenceNode:
 		items := make([]any, 0, len(n.Content))
 		for _, item := range n.Content {
-			if item.Kind != yaml.ScalarNode {
+			if item.Kind != yaml.ScalarNode && key != "" { // set rejects a list at the top level.
 				return c.errorf(item.Line, "items of %s must be scalars", key)
 			}
 			items = append(items, item.Value)

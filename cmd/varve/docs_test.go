@@ -54,7 +54,7 @@ func checkGenerated(t *testing.T, name, want string) {
 	}
 	got, err := os.ReadFile(path)
 	require.NoError(t, err)
-	require.Equal(t, generatedNotice+want, string(got), "%s is out of date; run make docs", path)
+	require.True(t, generatedNotice+want == string(got), "%s is out of date; run make docs", path)
 }
 
 var escapeCell = strings.NewReplacer("|", `\|`, "*", `\*`, "_", `\_`, "<", `\<`).Replace

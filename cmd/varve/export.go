@@ -1,7 +1,7 @@
 package main
 
 import (
-	"context"
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -15,18 +15,20 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql/parser"
 
+	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/exporter"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 type exportCmd struct {
-	Output  string   `arg:"" type:"path" help:"Directory for TSDB blocks, or file for OpenMetrics text (- for standard output)."`
-	Tenant  string   `required:"" placeholder:"NAME" help:"Tenant to export."`
-	MinTime string   `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to the oldest sample."`
-	MaxTime string   `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
-	Match   []string `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the series that match any selector."`
-	Format  string   `enum:"blocks,openmetrics" default:"blocks" help:"Output format. One of: ${enum}."`
-	Dedup   bool     `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do. Use --no-dedup to export every replica."`
+	Output     string   `arg:"" type:"path" help:"Directory for TSDB blocks, or file for the other formats (- for standard output)."`
+	Tenant     string   `required:"" placeholder:"NAME" help:"Tenant to export."`
+	MinTime    string   `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to the oldest sample."`
+	MaxTime    string   `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
+	Match      []string `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the series that match any selector."`
+	Format     string   `enum:"auto,blocks,openmetrics,parquet,csv" default:"auto" help:"Output format. One of: ${enum}. The default writes blocks unless the output ends in .parquet or .csv. Parquet and CSV are flat tables with a column per label."`
+	Resolution string   `enum:"raw,5m,1h" default:"raw" help:"Resolution of a Parquet or CSV table: a row per sample (raw), or per series and interval (5m or 1h)."`
+	Dedup      bool     `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do. Use --no-dedup to export every replica."`
 
 	dedupFlags
 	storageFlags
@@ -40,10 +42,17 @@ and running the command again writes only the missing blocks.
 Examples:
 
 	varve export --tenant=anonymous --min-time=-30d blocks/
-	varve export --tenant=anonymous --match=DCGM_FI_DEV_GPU_TEMP --format=openmetrics -`
+	varve export --tenant=anonymous --match=DCGM_FI_DEV_GPU_TEMP --format=openmetrics -
+	varve export --tenant=anonymous --match=DCGM_FI_DEV_GPU_UTIL --resolution=1h util.parquet`
 }
 
 func (c *exportCmd) Run(e env) error {
+	if c.Format == "auto" {
+		c.Format = strings.ToLower(strings.TrimPrefix(filepath.Ext(c.Output), "."))
+		if tableFormats()[c.Format] == nil {
+			c.Format = "blocks"
+		}
+	}
 	cfg, err := c.config(time.Now())
 	if err != nil {
 		return err
@@ -55,29 +64,81 @@ func (c *exportCmd) Run(e env) error {
 	if c.Format == "blocks" {
 		return exporter.Run(e.ctx, cfg, exporter.NewTSDBTarget(c.Output))
 	}
+	// Hold the report back until the file is in place: if standard output is a closed pipe, printing ends the process.
+	var report bytes.Buffer
+	out := e.stdout
 	if c.Output == "-" {
-		cfg.Out = e.stderr
-		return exportOpenMetrics(e.ctx, cfg, e.stdout)
+		out = e.stderr
 	}
-	file, err := os.Create(c.Output)
-	if err != nil {
-		return err
-	}
-	return errors.Join(exportOpenMetrics(e.ctx, cfg, file), file.Close())
-}
-
-// exportOpenMetrics ends the output with "# EOF" unless the export was aborted. Corrupt blocks do not abort it.
-func exportOpenMetrics(ctx context.Context, cfg exporter.Config, w io.Writer) error {
-	target := exporter.NewOpenMetricsTarget(w)
-	err := exporter.Run(ctx, cfg, target)
-	if err == nil || series.KindOf(err) == series.Corrupt {
-		err = errors.Join(err, target.Close())
+	cfg.Out = &report
+	err = c.exportFile(e, cfg)
+	if err == nil || c.Format == "openmetrics" && series.KindOf(err) == series.Corrupt {
+		fmt.Fprint(out, report.String())
 	}
 	return err
 }
 
+func (c *exportCmd) exportFile(e env, cfg exporter.Config) error {
+	if c.Format == "openmetrics" {
+		return c.exportOpenMetrics(e, cfg)
+	}
+	table := exporter.Table{Format: tableFormats()[c.Format]}
+	for _, res := range downsample.Resolutions {
+		if res.Name == c.Resolution {
+			table.Resolution = res.Width
+		}
+	}
+	return c.writeOutput(e, func(w io.Writer) error { return exporter.RunTable(e.ctx, cfg, table, w) })
+}
+
+func tableFormats() map[string]exporter.Format {
+	return map[string]exporter.Format{"parquet": exporter.Parquet, "csv": exporter.CSV}
+}
+
+// exportOpenMetrics ends the output with "# EOF" unless the export was aborted. Corrupt blocks do not abort it.
+func (c *exportCmd) exportOpenMetrics(e env, cfg exporter.Config) error {
+	var corruption error
+	err := c.writeOutput(e, func(w io.Writer) error {
+		target := exporter.NewOpenMetricsTarget(w)
+		err := exporter.Run(e.ctx, cfg, target)
+		if err != nil && series.KindOf(err) != series.Corrupt {
+			return err
+		}
+		corruption = err
+		return target.Close()
+	})
+	return errors.Join(err, corruption)
+}
+
+// writeOutput calls write and then moves its output into place, so that a failed export leaves no partial file and
+// keeps an earlier one. Standard output, pipes, devices and links are written directly.
+func (c *exportCmd) writeOutput(e env, write func(io.Writer) error) error {
+	if c.Output == "-" {
+		return write(e.stdout)
+	}
+	name := filepath.Join(filepath.Dir(c.Output), fmt.Sprintf(".%s.%d.tmp", filepath.Base(c.Output), os.Getpid()))
+	if info, err := os.Lstat(c.Output); err == nil && !info.Mode().IsRegular() {
+		name = c.Output
+	}
+	file, err := os.Create(name)
+	if err != nil {
+		return fmt.Errorf("create %s: %w", c.Output, errors.Unwrap(err))
+	}
+	if name == c.Output {
+		return errors.Join(write(file), file.Close())
+	}
+	defer os.Remove(name)
+	if err := errors.Join(write(file), file.Sync(), file.Close()); err != nil {
+		return err
+	}
+	return os.Rename(name, c.Output)
+}
+
 func (c *exportCmd) config(now time.Time) (cfg exporter.Config, err error) {
 	cfg = exporter.Config{Tenant: c.Tenant, Dir: filepath.Join(c.StoragePath, "export"), Now: time.Now}
+	if c.Resolution != "raw" && tableFormats()[c.Format] == nil {
+		return cfg, fmt.Errorf("--resolution=%s requires --format=parquet or --format=csv", c.Resolution)
+	}
 	if c.Dedup {
 		cfg.ReplicaLabels = c.replicaLabels(c.Tenant)
 	}

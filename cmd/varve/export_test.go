@@ -1,6 +1,7 @@
 package main
 
 import (
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -58,7 +59,7 @@ func TestExport(t *testing.T) {
 	out, err := execute(t, append(command, "--min-time=2026-12-20T15:00:00Z", blocks)...)
 	require.NoError(t, err)
 	require.Contains(t, out, "exported 1 day from tenant acme: 120 samples\n")
-	require.Contains(t, out, "the bucket ends at 2026-12-20 16:00:00; newer samples were not exported")
+	require.Contains(t, out, "the bucket has no samples after 2026-12-20 16:00:00")
 	_, err = execute(t, append(command, "--min-time=1797778800", "--format=openmetrics", text)...)
 	require.NoError(t, err)
 	toStdout, err := execute(t, append(command, "--min-time=1797778800", "--format=openmetrics", "-")...)
@@ -92,4 +93,47 @@ func TestExport(t *testing.T) {
 	promtool(t, "tsdb", "create-blocks-from", "openmetrics", text, imported)
 	require.Len(t, dump(blocks), 120)
 	require.Equal(t, dump(blocks), dump(imported))
+}
+
+type writerFunc func([]byte) (int, error)
+
+func (f writerFunc) Write(p []byte) (int, error) { return f(p) }
+
+func TestExportTable(t *testing.T) {
+	dir, outDir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)), t.TempDir()
+	command := []string{"export", "--storage.path", dir, "--tenant=acme", "--match=up", "--resolution=1h"}
+	const want = `time,metric,count,sum,avg,min,max,first,last,reset_correction,gpu
+2026-12-20T14:00:00.000Z,up,1,0.0,0.0,0.0,0.0,0.0,0.0,0.0,0
+2026-12-20T15:00:00.000Z,up,60,442.5,7.375,0.0,14.75,0.25,0.0,14.75,0
+2026-12-20T16:00:00.000Z,up,59,442.5,7.5,0.25,14.75,0.25,14.75,0.0,0
+`
+	out, err := execute(t, append(command, "--format=csv", "-")...)
+	require.NoError(t, err)
+	require.Equal(t, want, out)
+	file := filepath.Join(outDir, "table")
+	out, err = execute(t, append(command, "--format=csv", file)...)
+	require.NoError(t, err)
+	require.Contains(t, out, "exported 3 rows from tenant acme")
+
+	inferred := filepath.Join(t.TempDir(), "table.csv")
+	checkFile := writerFunc(func(report []byte) (int, error) {
+		written, err := os.ReadFile(inferred)
+		require.NoError(t, err, "the file must be in place before the report is printed")
+		require.Equal(t, want, string(written))
+		return len(report), nil
+	})
+	require.NoError(t, run(env{t.Context(), checkFile, io.Discard, time.Now}, append(command, inferred)))
+	require.FileExists(t, inferred)
+
+	_, err = execute(t, append(command, file)...)
+	require.ErrorContains(t, err, "--resolution=1h requires --format=parquet or --format=csv")
+	require.NoError(t, os.RemoveAll(filepath.Join(dir, "bucket/__varve__/blocks/acme/resolution=raw")))
+	_, err = execute(t, append(command, "--format=parquet", file)...)
+	require.Error(t, err)
+	written, err := os.ReadFile(file)
+	require.NoError(t, err)
+	require.Equal(t, want, string(written), "a failed export must keep the earlier file")
+	entries, err := os.ReadDir(outDir)
+	require.NoError(t, err)
+	require.Len(t, entries, 1)
 }

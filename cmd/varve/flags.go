@@ -10,10 +10,10 @@ import (
 	"github.com/alecthomas/kong"
 	"github.com/alecthomas/units"
 
-	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/transport"
 )
 
@@ -22,20 +22,27 @@ type serveCmd struct {
 	Target []string `default:"all" placeholder:"ROLE" group:"Server" help:"Roles to run: all, or any of distributor, ingester, querier and compactor. Ingesters run compaction if the cluster has no compactor."`
 
 	Web struct {
-		ListenAddress  string `name:"listen-address" default:"127.0.0.1:9433" placeholder:"ADDRESS" help:"Address to listen on for writes, queries and telemetry. Use :9433 to listen on all interfaces."`
-		ConfigFile     string `name:"config.file" type:"path" placeholder:"FILE" help:"Configuration file for TLS and basic authentication, in Prometheus' format."`
-		EnableAdminAPI bool   `name:"enable-admin-api" help:"Enable POST /api/v1/admin/tsdb/delete_series."`
+		ListenAddress  string   `name:"listen-address" default:"127.0.0.1:9433" placeholder:"ADDRESS" help:"Address to listen on for writes, queries and telemetry. Use :9433 to listen on all interfaces, which requires an --auth flag."`
+		CertFile       string   `name:"tls.cert-file" type:"path" placeholder:"FILE" help:"TLS certificate of the HTTP port. Enables HTTPS. The TLS files are reloaded when they change."`
+		KeyFile        string   `name:"tls.key-file" type:"path" placeholder:"FILE" help:"Private key of the TLS certificate."`
+		ClientCAFile   string   `name:"tls.client-ca-file" type:"path" placeholder:"FILE" help:"CA certificates for verifying the client certificates that the credentials file names."`
+		CORSOrigins    []string `name:"cors.origin" placeholder:"ORIGIN" help:"Origins, such as https://example.com, whose web pages may call the API. Other sites can neither read responses nor post requests."`
+		EnableAdminAPI bool     `name:"enable-admin-api" help:"Enable the endpoints under /api/v1/admin/tsdb, which delete series."`
 	} `embed:"" prefix:"web." group:"Server"`
+	Auth struct {
+		CredentialsFile string       `type:"path" placeholder:"FILE" help:"File of tokens, client certificates and OIDC issuers, with their tenants and scopes. It is reloaded when it changes. See varve token create."`
+		AnonymousScopes []auth.Scope `placeholder:"SCOPE" help:"Scopes of requests without credentials, on whichever tenant they name: any of read, write, rules, admin and metrics. Use it behind a gateway that sets X-Scope-OrgID. Without either --auth flag, requests have all scopes, and Varve listens only on loopback."`
+	} `embed:"" prefix:"auth." group:"Server"`
 	ShutdownDelay time.Duration `default:"5s" group:"Server" help:"How long a distributor or querier in a cluster keeps serving after SIGTERM while reporting not ready, so that load balancers can remove it."`
 	Log           struct {
 		Level  string `enum:"debug,info,warn,error" default:"info" help:"Only log messages with this severity or above. One of: ${enum}."`
 		Format string `enum:"logfmt,json" default:"logfmt" help:"Output format of log messages. One of: ${enum}."`
 	} `embed:"" prefix:"log." group:"Server"`
 	Tenant struct {
-		Default  string `default:"anonymous" placeholder:"NAME" help:"Tenant of requests without an X-Scope-OrgID header."`
-		Required bool   `help:"Reject requests without an X-Scope-OrgID header."`
+		Default  string `default:"anonymous" placeholder:"NAME" help:"Tenant of requests without an X-Scope-OrgID header, unless their credential has a single tenant."`
+		Required bool   `help:"Reject requests without an X-Scope-OrgID header, unless their credential has a single tenant."`
 	} `embed:"" prefix:"tenant." group:"Server"`
-	MemoryLimit   units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Above 80% of the limit, new series are rejected, with 503 for two minutes and then with 400. Existing series are still accepted. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
+	MemoryLimit   units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Queries and their caches get shares of it and yield to writes. When the rest of the process uses more than 70%, new series are rejected, with 503 for two minutes and then with 400. Existing series are still accepted. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
 	ClockSkew     time.Duration    `hidden:"" group:"Server" help:"Offset added to the clock. For tests."`
 	ClockSkewFrom int64            `hidden:"" group:"Server" help:"Time (Unix ms) from which --clock-skew applies. For tests."`
 
@@ -52,10 +59,14 @@ type serveCmd struct {
 		MaintenanceInterval  time.Duration    `default:"30s" hidden:"" help:"Interval between upload attempts. For tests."`
 	} `embed:"" prefix:"ingester." group:"Ingester"`
 
+	Deletion struct {
+		GracePeriod time.Duration `default:"24h" help:"How long a series deletion can be canceled before the compactor purges its data. The data is hidden immediately. The value of the querier that receives the request applies."`
+	} `embed:"" prefix:"deletion." group:"Storage"`
 	Compactor struct {
+		Concurrency        int           `placeholder:"N" help:"Number of CPUs that compact and downsample a large block. Memory and disk usage grow with it. Defaults to one per CPU and GiB of --memory.limit, half of that if the process has other roles, and at most 16."`
 		DeletionDelay      time.Duration `default:"2h" help:"How long to keep blocks in the bucket after compaction has replaced them."`
+		DownsampleAll      bool          `help:"Write every metric at every resolution. By default, metrics are omitted where downsampled data would add more than 50% to the raw samples at a 15s scrape interval, or 100% at longer intervals."`
 		HAReplicaRetention time.Duration `name:"ha-replica-retention" default:"720h" help:"How long to keep the samples of every HA replica, counted from the end of their day. After that, only deduplicated series remain."`
-		ValidRanges        []string      `default:"dcgm" placeholder:"METRIC=MIN..MAX" help:"Valid ranges of metrics, such as dcgm,coolant_*_celsius=0..90. Out-of-range samples stay in raw data but are excluded from downsampled aggregates. The first matching entry applies, and dcgm stands for the built-in DCGM ranges. Empty to disable."`
 		Interval           time.Duration `default:"5m" hidden:"" help:"Interval between compaction runs. For tests."`
 		WaitPeriod         time.Duration `default:"10m" hidden:"" help:"Time without uploads before a range is compacted. For tests."`
 	} `embed:"" prefix:"compactor." group:"Compactor"`
@@ -63,32 +74,37 @@ type serveCmd struct {
 	Write struct {
 		MaxBody          units.Base2Bytes `default:"16MiB" help:"Maximum size of a compressed request body. Larger requests are rejected with 413."`
 		MaxDecoded       units.Base2Bytes `default:"32MiB" help:"Maximum size of a request body after decompression."`
-		MaxInflightBytes units.Base2Bytes `default:"1GiB" help:"Maximum memory used by all in-flight write requests. Further requests are rejected with 503. Must be at least --write.max-body plus three times --write.max-decoded."`
+		MaxInflightBytes units.Base2Bytes `default:"1GiB" help:"Maximum memory used by all in-flight write requests. Further requests are rejected with 503, but tenants that hold less than an equal share may exceed it by a quarter. Must be at least --write.max-body plus three times --write.max-decoded."`
 	} `embed:"" prefix:"write." group:"Writes"`
+	outOfRangeFlags
 	PromoteResourceAttributes []string `name:"otlp.promote-resource-attributes" default:"host.name,k8s.node.name,k8s.cluster.name,k8s.namespace.name,k8s.pod.name" placeholder:"NAME" group:"Writes" help:"OTLP resource attributes to promote to labels."`
 
 	Limits struct {
-		MaxGlobalSeriesPerTenant int           `default:"0" help:"Maximum number of active series per tenant across the cluster, before replication. Further series are rejected with 400. 0 to disable."`
-		SeriesGrace              time.Duration `default:"1h" hidden:"" help:"How long an ingester may exceed the series limit after taking over series from another ingester. For tests."`
-		SeriesRetry              bool          `help:"Respond with 429 instead of 400 when the series limit is reached. Senders that retry on 429 then do not drop the rejected samples, but the retries delay their other samples."`
-		IngestionRate            float64       `default:"0" help:"Per-tenant ingestion rate limit in samples per second. Requests above it are rejected with 429. The limit is divided evenly among distributors, so requests must be balanced across them. 0 to disable."`
-		IngestionBurstSize       int           `default:"1000000" help:"Per-tenant ingestion burst size in samples."`
-		CreationGracePeriod      time.Duration `default:"10m" help:"How far into the future a sample's timestamp may be."`
-		MaxLabelNamesPerSeries   int           `default:"256" help:"Maximum number of labels per series, including the metric name."`
-		MaxLabelNameLength       int           `default:"1024" help:"Maximum length of a label name in bytes."`
-		MaxLabelValueLength      int           `default:"8192" help:"Maximum length of a label value in bytes."`
-		MaxExemplars             int           `default:"20000" help:"Maximum number of exemplars kept in memory per tenant. 0 to disable exemplars."`
-		MaxTenants               int           `default:"1000" help:"Maximum number of tenants per ingester. Writes for further tenants are rejected with 400. Each tenant with an open TSDB uses about 1 MB of memory."`
+		MaxGlobalSeriesPerTenant int              `default:"0" help:"Maximum number of active series per tenant across the cluster, before replication. Further series are rejected with 400. 0 to disable."`
+		SeriesGrace              time.Duration    `default:"1h" hidden:"" help:"How long an ingester may exceed the series limit after taking over series from another ingester. For tests."`
+		SeriesRetry              bool             `help:"Respond with 429 instead of 400 when the series limit is reached. Senders that retry on 429 then do not drop the rejected samples, but the retries delay their other samples."`
+		IngestionRate            float64          `default:"0" help:"Per-tenant ingestion rate limit in samples per second. Requests above it are rejected with 429. The limit is divided evenly among distributors, so requests must be balanced across them. 0 to disable."`
+		IngestionBurstSize       int              `default:"1000000" help:"Per-tenant ingestion burst size in samples."`
+		MaxConcurrentQueries     int              `default:"0" help:"Maximum number of a tenant's queries that run at once on one querier. Further queries are queued. 0 to disable."`
+		MaxQueryMemory           units.Base2Bytes `placeholder:"SIZE" help:"Maximum memory that all queries of a tenant use together in one process. 0 to disable."`
+		MaxQueryLength           time.Duration    `default:"0s" help:"Maximum time range that a PromQL query or remote read may cover, including the ranges of its selectors and subqueries. 0 to disable."`
+		CreationGracePeriod      time.Duration    `default:"10m" help:"How far into the future a sample's timestamp may be."`
+		MaxLabelNamesPerSeries   int              `default:"256" help:"Maximum number of labels per series, including the metric name."`
+		MaxLabelNameLength       int              `default:"1024" help:"Maximum length of a label name in bytes."`
+		MaxLabelValueLength      int              `default:"8192" help:"Maximum length of a label value in bytes."`
+		MaxExemplars             int              `default:"20000" help:"Maximum number of exemplars kept in memory per tenant. 0 to disable exemplars."`
+		MaxTenants               int              `default:"1000" help:"Maximum number of tenants per ingester. Writes for further tenants are rejected with 400. Each tenant with an open TSDB uses about 1 MB of memory."`
 	} `embed:"" prefix:"limits." group:"Limits"`
 
 	Query struct {
-		Timeout         time.Duration    `default:"2m" help:"Maximum time a query may take before being aborted."`
-		MaxSamples      int              `default:"50000000" help:"Maximum number of samples a single query can load into memory."`
-		MaxFetchedBytes units.Base2Bytes `placeholder:"SIZE" help:"Maximum size of the labels and chunks a query can fetch from remote ingesters, counting every replica. Defaults to a quarter of --memory.limit. All queries together may use half of --memory.limit."`
-		MaxConcurrent   int              `default:"20" help:"Maximum number of queries executed concurrently. Further queries are queued."`
-		LookbackDelta   time.Duration    `default:"5m" help:"Maximum lookback duration for retrieving metrics during expression evaluation."`
-		MetricAliases   []string         `default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"Aliases for renamed metrics, such as dcgm,new_bytes=old_kb*1024. A query for either name returns the samples of both, converted to that name's unit. dcgm stands for the metrics renamed by dcgm-exporter. Empty to disable."`
-		StartTimestamps bool             `help:"Use start timestamps in rate and related functions, like Prometheus' use-start-timestamps feature."`
+		Timeout              time.Duration     `default:"2m" help:"Maximum time a query may take before being aborted."`
+		MaxMemory            units.Base2Bytes  `placeholder:"SIZE" help:"Maximum memory a single query can use, including its response. Larger queries are rejected with 422. Defaults to a quarter of --memory.limit. All queries together may use half of it."`
+		CacheSize            *units.Base2Bytes `placeholder:"SIZE" help:"Memory for the results of range queries, which lets a refreshing dashboard evaluate only its newest steps. 0 disables the cache. Defaults to 1/32 of --memory.limit, and at most 1GiB."`
+		MaxConcurrent        int               `default:"20" help:"Maximum number of queries executed concurrently. Further queries are queued, but tenants that run fewer than an equal share may exceed it by about a quarter."`
+		LogQueriesLongerThan time.Duration     `default:"10s" help:"Log read requests that take at least this long, with their tenant, query, memory and what they read. 0 to disable."`
+		SplitSamples         int64             `default:"2000000" help:"In a cluster, split a query among as many queriers as can each be given this many samples, by estimate. 0 disables splitting."`
+		LookbackDelta        time.Duration     `default:"5m" help:"Maximum lookback duration for retrieving metrics during expression evaluation."`
+		StartTimestamps      bool              `help:"Use start timestamps in rate and related functions, like Prometheus' use-start-timestamps feature."`
 	} `embed:"" prefix:"query." group:"Queries"`
 	BucketStore struct {
 		SyncInterval time.Duration    `default:"1m" hidden:"" help:"Interval between syncs of the block list. For tests."`
@@ -99,8 +115,10 @@ type serveCmd struct {
 	Cluster struct {
 		Join             []string      `placeholder:"ADDRESS" help:"Gossip addresses of members to join. DNS names are resolved periodically."`
 		Name             string        `default:"varve" help:"Name of the cluster. Must be the same on all members."`
+		SecretFile       string        `type:"path" placeholder:"FILE" help:"File with the secret that authenticates and encrypts gossip and gRPC. Create it with 'openssl rand -base64 32'. To rotate it, list several, one per line: the first is used, and all are accepted. The file is read at startup."`
+		Insecure         bool          `help:"Allow gossip and gRPC to listen beyond loopback without --cluster.secret-file. Anyone who can reach those ports can then read and write all data."`
 		AdvertiseAddress string        `placeholder:"IP" help:"IP address to advertise to other members. Defaults to the listen address, or else a private address of this host."`
-		RestartTimeout   time.Duration `default:"10m" help:"How long to wait for an unreachable ingester to return before assigning its series to other ingesters."`
+		RestartTimeout   time.Duration `default:"10m" help:"How long to wait for an unreachable ingester to return before assigning its series to other ingesters, and for the last compactor to return before ingesters run its jobs."`
 	} `embed:"" prefix:"cluster." group:"Cluster"`
 	ReplicationFactor int `default:"3" group:"Cluster" help:"Number of ingesters that store each series. A write is acknowledged once a quorum of them has stored it."`
 	Node              struct {
@@ -110,12 +128,11 @@ type serveCmd struct {
 	} `embed:"" prefix:"node." group:"Cluster"`
 	Gossip struct {
 		ListenAddress string `placeholder:"ADDRESS" help:"Address to listen on for gossip (UDP and TCP). Clustering is enabled if this flag or --cluster.join is set, or if --target is not all. Defaults to :9435 in a cluster."`
-		KeyFile       string `type:"path" placeholder:"FILE" help:"File of base64 gossip encryption keys, one per line. Messages are encrypted with the first key and can be decrypted with any."`
 		Fast          bool   `hidden:"" help:"Detect failures faster. For tests on one host."`
 	} `embed:"" prefix:"gossip." group:"Cluster"`
 	GRPC struct {
-		ListenAddress string `default:":9434" placeholder:"ADDRESS" help:"Address on which an ingester listens for gRPC requests from distributors and queriers."`
-		CertFile      string `name:"tls.cert-file" type:"path" placeholder:"FILE" help:"TLS certificate of this member. Enables TLS for gRPC."`
+		ListenAddress string `default:":9434" placeholder:"ADDRESS" help:"Address on which an ingester or a querier listens for gRPC requests from other members."`
+		CertFile      string `name:"tls.cert-file" type:"path" placeholder:"FILE" help:"TLS certificate of this member for gRPC, instead of the one derived from --cluster.secret-file. Requires a key and a CA file."`
 		KeyFile       string `name:"tls.key-file" type:"path" placeholder:"FILE" help:"Private key of the TLS certificate."`
 		CAFile        string `name:"tls.ca-file" type:"path" placeholder:"FILE" help:"CA certificates for verifying other members. Both clients and servers must present a certificate."`
 		ServerName    string `name:"tls.server-name" placeholder:"NAME" help:"Name expected in the certificates of all members."`
@@ -128,8 +145,10 @@ type serveCmd struct {
 	// Derived from the flags by the complete method.
 	roles         gossip.Role
 	aliases       []alias.Pair
-	validRanges   downsample.ValidRanges
-	rules         retention.Rules
+	limits        *tenantLimits // At startup.
+	clock         func() time.Time
+	memory        memoryShares
+	clusterSecret *transport.Secret // Nil without --cluster.secret-file.
 	hostDefaulted bool              // --node.host was not set.
 	flagValues    map[string]string // For /api/v1/status/flags.
 	configYAML    string            // For /api/v1/status/config.
@@ -140,6 +159,10 @@ type storageFlags struct {
 	ConfigFile         string `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Dots in flag names become nested keys, so --query.timeout=3m is written as query: {timeout: 3m}. Command-line flags take precedence, and unknown keys are rejected."`
 	StoragePath        string `name:"storage.path" default:"data" type:"path" placeholder:"DIR" group:"Storage" help:"Base directory for local data."`
 	ObjstoreConfigFile string `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path."`
+}
+
+type outOfRangeFlags struct {
+	KeepOutOfRange bool `name:"write.keep-out-of-range" group:"Writes" help:"Store sentinels and impossible values of DCGM metrics as they are, instead of diverting them to the metric varve_out_of_range."`
 }
 
 type dedupFlags struct {
@@ -154,40 +177,42 @@ func (f *dedupFlags) replicaLabels(tenant string) []string {
 	return splitList(f.ReplicaLabels...)
 }
 
+// retentionFlags determine the retention rules. They include the metric aliases, because rules follow them.
 type retentionFlags struct {
-	Retention []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', optionally prefixed with a tenant name. Repeat the flag for several rules; the first that matches a series applies. The 5m resolution is kept only if the rule lists it. The 1h resolution is kept at least as long as any other. Series that match no rule are kept indefinitely."`
+	LimitsFile    string   `name:"limits.file" type:"path" placeholder:"FILE" group:"Limits" help:"YAML file of limits, retention and relabeling rules per tenant, which override the flags. It is reloaded when it changes, on SIGHUP and on POST /-/reload."`
+	MetricAliases []string `name:"query.metric-aliases" group:"Queries" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"Aliases for renamed metrics, such as dcgm,new_bytes=old_kb*1024. A query for either name returns the samples of both, converted to that name's unit. dcgm stands for the metrics and labels renamed by dcgm-exporter. Empty to disable."`
+	Retention     []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', for tenants without rules in --limits.file. Repeat the flag for several rules; the first that matches a series applies. The 5m resolution is kept only if the rule lists it. The 1h resolution is kept at least as long as any other. Series that match no rule are kept indefinitely."`
 }
 
-func (f *retentionFlags) parseRules() (retention.Rules, error) {
-	rules, err := retention.Parse(f.Retention)
+func (f *retentionFlags) parseAliases() ([]alias.Pair, error) {
+	pairs, err := alias.Parse(splitList(f.MetricAliases...))
 	if err != nil {
-		return nil, fmt.Errorf("--retention: %w", err)
+		return nil, fmt.Errorf("--query.metric-aliases: %w", err)
 	}
-	return rules, nil
+	return pairs, nil
 }
 
 // complete validates the parsed flags and fills in the values that are derived from them.
 func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
+	f.clock = time.Now
 	if f.allRoles() {
 		f.roles = gossip.Distributor | gossip.Ingester | gossip.Querier | gossip.Compactor
 	} else if f.roles, err = gossip.ParseRole(strings.Join(f.Target, ",")); err != nil {
 		return fmt.Errorf("--target: %w", err)
-	}
-	if err := transport.ValidateWeb(f.Web.ConfigFile); err != nil {
-		return fmt.Errorf("--web.config.file: %w", err)
 	}
 	if f.clustered() {
 		if err := f.completeCluster(); err != nil {
 			return err
 		}
 	}
-	if f.aliases, err = alias.Parse(splitList(f.Query.MetricAliases...)); err != nil {
-		return fmt.Errorf("--query.metric-aliases: %w", err)
+	if f.aliases, err = f.parseAliases(); err != nil {
+		return err
 	}
-	if f.validRanges, err = downsample.ParseValidRanges(splitList(f.Compactor.ValidRanges...)); err != nil {
-		return fmt.Errorf("--compactor.valid-ranges: %w", err)
+	defaults := f.defaultLimits()
+	if err := defaults.Validate(); err != nil {
+		return fmt.Errorf("invalid --limits flag: %w", err)
 	}
-	if f.rules, err = f.parseRules(); err != nil {
+	if f.limits, err = f.readLimits(defaults, &f.dedupFlags); err != nil {
 		return err
 	}
 	if f.MemoryLimit == 0 {
@@ -195,16 +220,36 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 	} else if f.MemoryLimit < minMemoryLimit {
 		return fmt.Errorf("--memory.limit: must be at least %s, got %s", minMemoryLimit, f.MemoryLimit)
 	}
-	f.Query.MaxFetchedBytes = cmp.Or(f.Query.MaxFetchedBytes, f.MemoryLimit/4)
+	f.memory = divideMemory(int64(f.MemoryLimit))
+	f.Query.CacheSize = cmp.Or(f.Query.CacheSize, new(units.Base2Bytes(f.memory.resultsCache)))
+	if size := *f.Query.CacheSize; size < 0 || size > f.MemoryLimit/4 {
+		return fmt.Errorf("--query.cache-size: must be between 0 and %s, a quarter of --memory.limit, got %s",
+			f.MemoryLimit/4, size)
+	}
+	f.memory.resultsCache = int64(*f.Query.CacheSize)
+	f.Query.MaxMemory = cmp.Or(f.Query.MaxMemory, units.Base2Bytes(f.memory.queries/2))
+	if f.Query.MaxMemory < 0 || int64(f.Query.MaxMemory) > f.memory.queries {
+		return fmt.Errorf("--query.max-memory: must be positive and at most %s, the queries' share of --memory.limit, got %s",
+			units.Base2Bytes(f.memory.queries), f.Query.MaxMemory)
+	}
 
-	f.configYAML, f.flagValues = file.text, map[string]string{}
+	f.configYAML, f.flagValues = secret.Scrub(file.text), map[string]string{}
 	for _, flag := range flags {
-		f.flagValues[flag.Name] = fmt.Sprint(flag.Target.Interface())
+		f.flagValues[flag.Name] = secret.Scrub(fmt.Sprint(flag.Target.Interface()))
 	}
 	return nil
 }
 
 func (f *serveCmd) completeCluster() error {
+	if f.Cluster.SecretFile != "" {
+		text, err := os.ReadFile(f.Cluster.SecretFile)
+		if err == nil {
+			f.clusterSecret, err = transport.ParseSecret(text)
+		}
+		if err != nil {
+			return fmt.Errorf("--cluster.secret-file: %w", err)
+		}
+	}
 	if err := f.grpcTLS(nil).Validate(); err != nil {
 		return fmt.Errorf("--grpc.tls: %w", err)
 	}

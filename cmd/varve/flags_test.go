@@ -86,7 +86,7 @@ func TestInvalidConfigFile(t *testing.T) {
 		{"query:\n  timeout: many\n", `varve.yaml:2: --query.timeout: invalid duration "many"`},
 		{"cluster:\n  join: [{a: b}]\n", "varve.yaml:2: items of cluster.join must be scalars"},
 		{"web: {listen-address: a}\n---\nfoo: 1\n", "varve.yaml:2: multiple YAML documents"},
-		{"http: [", "varve.yaml: yaml: line 1"},
+		{"http: [", "varve.yaml: line 1"},
 		{"a: &a {b: *a}\n", "varve.yaml:1: keys are nested too deeply"},
 		{"- a\n", "varve.yaml:1: expected a mapping"},
 		{"\nmemory.limit: 1MiB\n", "varve.yaml:2: --memory.limit: must be at least 128MiB"},
@@ -172,20 +172,25 @@ func TestMetricAliases(t *testing.T) {
 }
 
 func TestRetentionRules(t *testing.T) {
-	want := []string{`{__name__=~"a|b", c="}"} raw 7d, 1h 1y`, `team {} raw 1y`}
+	want := []string{`{__name__=~"a|b", c="}"} raw 7d, 1h 1y`, `{} raw 1y`}
 	for _, c := range []struct {
 		file  string
 		flags []string
 	}{
-		{file: "retention:\n- '" + want[0] + "'\n- 'team {} raw 1y'\n"},
+		{file: "retention:\n- '" + want[0] + "'\n- '{} raw 1y'\n"},
 		{flags: []string{"--retention=" + want[0], "--retention=" + want[1]}},
 	} {
 		f, err := parseServe(t, c.file, c.flags...)
 		require.NoError(t, err)
-		require.Equal(t, want, f.rules.Strings())
+		require.Equal(t, want, f.limits.retention("a").Strings())
 	}
 	_, err := parseServe(t, "web: {listen-address: ':1'}\nretention: ['{} raw 7d', '{} raw 8x']")
 	require.ErrorContains(t, err, `varve.yaml:2: --retention: rule 2, {} raw 8x: at " raw 8x": invalid period "8x"`)
+}
+
+// secretFlag replaces the cluster secret that the Kubernetes manifests mount.
+func secretFlag(t *testing.T) string {
+	return "--cluster.secret-file=" + writeConfig(t, "kTqvXo3mFh1Zy8bWc5uJd0RgN7eLsPa2VxHi6tYnB4E=")
 }
 
 func TestKubernetesManifestFlags(t *testing.T) {
@@ -208,7 +213,7 @@ func TestKubernetesManifestFlags(t *testing.T) {
 		for i := range args {
 			args[i] = expand.Replace(args[i])
 		}
-		f, err := parseServe(t, "", args...)
+		f, err := parseServe(t, "", append(args, secretFlag(t))...)
 		require.NoError(t, err, role)
 		require.Equal(t, role, f.roles.String())
 		require.Equal(t, []string{"varve-gossip:9435"}, f.Cluster.Join)

@@ -1,43 +1,130 @@
 package main
 
 import (
+	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"html/template"
+	"log"
 	"log/slog"
+	"net"
 	"net/http"
-	"net/http/pprof"
+	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/loglimit"
+	"github.com/varvedb/varve/pkg/transport"
 )
 
+// authConfig returns the guard's configuration. Without any flags, it allows everything, which requires loopback.
+func (f *serveCmd) authConfig() (auth.Config, error) {
+	c := auth.Config{AnonymousScopes: f.Auth.AnonymousScopes, Origins: f.Web.CORSOrigins, Now: f.now}
+	if !f.Tenant.Required {
+		c.DefaultTenant = f.Tenant.Default
+	}
+	if f.Auth.CredentialsFile == "" && len(c.AnonymousScopes) == 0 {
+		if host, _, err := net.SplitHostPort(f.Web.ListenAddress); err == nil && !auth.IsLoopback(host) {
+			return c, fmt.Errorf("--web.listen-address=%s is not a loopback address, so Varve must know whom to admit: "+
+				`set --auth.credentials-file (see "varve token create --help"), or, if a gateway or firewall keeps others `+
+				"out, set --auth.anonymous-scopes=read,write,metrics", f.Web.ListenAddress)
+		}
+		c.AnonymousScopes, c.LocalOnly = auth.AllScopes(), true
+	}
+	return c, nil
+}
+
+// webTLS returns the TLS configuration of the HTTP port, or nil. log, which may be nil, receives reload events.
+func (f *serveCmd) webTLS(log *slog.Logger) (*tls.Config, error) {
+	files := transport.TLS{CertFile: f.Web.CertFile, KeyFile: f.Web.KeyFile, CAFile: f.Web.ClientCAFile, Log: log}
+	c, err := files.HTTPServerConfig()
+	if err != nil {
+		return nil, fmt.Errorf("--web.tls: %w", err)
+	}
+	return c, nil
+}
+
+// validateWeb checks the flags and files that secure the HTTP port.
+func (f *serveCmd) validateWeb() error {
+	cfg, err := f.authConfig()
+	if err == nil {
+		_, err = auth.NewGuard(cfg)
+	}
+	if err == nil {
+		_, err = f.webTLS(nil)
+	}
+	return err
+}
+
+// listen loads the credentials and opens the HTTP port.
+func (s *server) listen() error {
+	cfg, err := s.flags.authConfig()
+	if err != nil {
+		return err
+	}
+	cfg.Logger, cfg.Registerer = s.log.With("component", "audit"), s.registry
+	if s.guard, err = auth.NewGuard(cfg); err != nil {
+		return err
+	}
+	if err := s.reloader.watch("credentials", s.flags.Auth.CredentialsFile, s.guard.Load); err != nil {
+		return err
+	}
+	tlsConfig, err := s.flags.webTLS(s.log.With("component", "http"))
+	if err != nil {
+		return err
+	}
+	if s.listener, err = net.Listen("tcp", s.flags.Web.ListenAddress); err != nil {
+		return fmt.Errorf("listen on --web.listen-address: %w", err)
+	}
+	if host, _, _ := net.SplitHostPort(s.flags.Web.ListenAddress); !auth.IsLoopback(host) {
+		if len(cfg.AnonymousScopes) > 0 {
+			s.log.Warn("anyone who can reach the HTTP port has these scopes on all tenants", "scopes", cfg.AnonymousScopes)
+		}
+		if s.flags.Auth.CredentialsFile != "" && tlsConfig == nil {
+			s.log.Warn("tokens are sent unencrypted unless a proxy adds TLS; set --web.tls.cert-file")
+		}
+	}
+	if tlsConfig != nil {
+		s.listener = tls.NewListener(s.listener, tlsConfig)
+	}
+	return nil
+}
+
+func (f *serveCmd) webScheme() string {
+	if f.Web.CertFile != "" {
+		return "https"
+	}
+	return "http"
+}
+
 func (s *server) newHTTPServer() *http.Server {
-	mux := http.NewServeMux()
-	s.registerOperational(mux)
-	if s.distributor != nil {
-		s.distributor.Register(mux)
-	}
-	if s.queryAPI != nil {
-		mux.Handle("/api/v1/", s.queryAPI)
-		mux.Handle("/federate", s.queryAPI)
-	}
-	// Mimir and Cortex serve the Prometheus API under /prometheus. Management endpoints are not mounted there, so that
-	// a proxy can expose the whole prefix.
-	for _, path := range []string{"/api/", "/otlp/", "/federate", "/version", "/-/"} {
-		mux.Handle("/prometheus"+path, http.StripPrefix("/prometheus", mux))
-	}
-	if s.cluster != nil {
-		s.cluster.Register(mux, s.ready)
-	}
 	return &http.Server{
-		Handler:           s.closeWhenStopping(mux),
+		Handler:           s.closeWhenStopping(newRouter(s.guard, s.routes())),
+		MaxHeaderBytes:    128 << 10, // Headers are read before authentication. Longer queries can use POST.
 		ReadHeaderTimeout: 10 * time.Second,
 		ReadTimeout:       2 * time.Minute, // The distributor applies a stricter deadline to stalled writes.
 		IdleTimeout:       5 * time.Minute,
-		ErrorLog:          slog.NewLogLogger(s.log.With("component", "http").Handler(), slog.LevelWarn),
+		ErrorLog:          log.New(&httpErrorLog{log: s.log.With("component", "http")}, "", 0),
 	}
+}
+
+// httpErrorLog receives the errors of net/http. It limits all but panics, because any client can cause them.
+type httpErrorLog struct {
+	log     *slog.Logger
+	limiter loglimit.Limiter
+}
+
+func (l *httpErrorLog) Write(line []byte) (int, error) {
+	text := strings.TrimSpace(string(line))
+	if _, rest, _ := strings.Cut(text, ": "); strings.HasPrefix(rest, "panic serving") {
+		l.log.Error(text)
+	} else if l.limiter.Allow(text, time.Now()) {
+		l.log.Warn(loglimit.Cut(text))
+	}
+	return len(line), nil
 }
 
 // closeWhenStopping disables keep-alive once shutdown has begun. Behind a TCP load balancer, clients would otherwise
@@ -51,34 +138,29 @@ func (s *server) closeWhenStopping(h http.Handler) http.Handler {
 	})
 }
 
-// registerOperational mounts the health, telemetry and debug endpoints, which every role serves.
-func (s *server) registerOperational(mux *http.ServeMux) {
+func (s *server) metricsHandler() http.Handler {
 	gatherers := prometheus.Gatherers{s.registry}
 	if s.ingester != nil {
 		gatherers = append(gatherers, s.ingester)
 	}
-	mux.Handle("/metrics", promhttp.HandlerFor(gatherers, promhttp.HandlerOpts{EnableOpenMetrics: true}))
-	mux.HandleFunc("/-/ready", s.serveReady)
-	mux.HandleFunc("/-/healthy", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "Varve is healthy.") })
-	mux.HandleFunc("/version", func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(buildInfo().Response()) // Fails only if the client disconnected.
-	})
-	mux.HandleFunc("/debug/pprof/", pprof.Index)
-	mux.HandleFunc("/debug/pprof/cmdline", pprof.Cmdline)
-	mux.HandleFunc("/debug/pprof/profile", pprof.Profile)
-	mux.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
-	mux.HandleFunc("/debug/pprof/trace", pprof.Trace)
-	mux.HandleFunc("/{$}", func(w http.ResponseWriter, r *http.Request) {
-		w.Header().Set("Content-Type", "text/html; charset=utf-8")
-		_ = landingPage.Execute(w, struct{ Host, Version string }{r.Host, versionText()})
-	})
+	return promhttp.HandlerFor(gatherers, promhttp.HandlerOpts{EnableOpenMetrics: true})
+}
+
+func serveVersion(w http.ResponseWriter, _ *http.Request) {
+	w.Header().Set("Content-Type", "application/json")
+	_ = json.NewEncoder(w).Encode(buildInfo().Response()) // Fails only if the client disconnected.
+}
+
+func (s *server) serveLandingPage(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Type", "text/html; charset=utf-8")
+	_ = landingPage.Execute(w, struct{ URL, Version string }{s.flags.webScheme() + "://" + r.Host, versionText()})
 }
 
 func (s *server) serveReady(w http.ResponseWriter, r *http.Request) {
 	check := s.ready
 	// If no load balancer routes to this process, readiness only paces rolling restarts, so use the stricter check.
-	if r.FormValue("next") == "true" || !s.loadBalanced() {
+	// This route is public, so it must not read a body, as FormValue would.
+	if r.URL.Query().Get("next") == "true" || !s.loadBalanced() {
 		check = s.readyForNext
 	}
 	if err := check(); err != nil {
@@ -98,8 +180,8 @@ code,pre{background:#8882;border-radius:4px;padding:.1rem .3rem}pre{padding:.8re
 <p>{{.Version}}</p>
 <p>To send samples, add this to your Prometheus configuration:</p>
 <pre>remote_write:
-  - url: http://{{.Host}}/api/v1/write</pre>
-<p>To query them from Grafana, add a <b>Prometheus</b> data source with the URL <code>http://{{.Host}}</code>.</p>
+  - url: {{.URL}}/api/v1/write</pre>
+<p>To query them from Grafana, add a <b>Prometheus</b> data source with the URL <code>{{.URL}}</code>.</p>
 <ul>
 <li><a href="/-/ready">Readiness</a></li>
 <li><a href="/metrics">Metrics</a></li>

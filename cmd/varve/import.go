@@ -3,7 +3,6 @@ package main
 import (
 	"path/filepath"
 	"runtime"
-	"time"
 
 	"github.com/varvedb/varve/blocks/importer"
 )
@@ -15,12 +14,15 @@ type importCmd struct {
 	Label      map[string]string `mapsep:"none" placeholder:"NAME=VALUE" help:"Label to add to series that lack it. Prometheus does not store its external labels in blocks, so pass them here to make imported series match remote-written ones. Can be repeated."`
 	DryRun     bool              `help:"Print what would be imported without writing anything."`
 
+	outOfRangeFlags
+	dedupFlags
+	retentionFlags
 	storageFlags
 }
 
 func (*importCmd) Help() string {
 	return `Pass the server's --config.file or storage flags to select the destination. The server can keep running.
-Days that were already imported are skipped, so an interrupted import can be resumed by running it again.
+Days that were already imported with the same options are skipped, so running an interrupted import again resumes it.
 
 Examples:
 
@@ -30,6 +32,10 @@ Examples:
 }
 
 func (c *importCmd) Run(e env) error {
+	tenants, err := c.retentionLimits(&c.dedupFlags)
+	if err != nil {
+		return err
+	}
 	source, err := importer.OpenSource(e.ctx, c.Source, c.FromTenant)
 	if err != nil {
 		return err
@@ -39,8 +45,9 @@ func (c *importCmd) Run(e env) error {
 		return err
 	}
 	return importer.Run(e.ctx, importer.Config{
-		Source: source, Bucket: bkt, Tenant: c.Tenant, Labels: c.Label,
+		Source: source, Bucket: bkt, Tenant: c.Tenant, Labels: c.Label, ReplicaLabels: c.replicaLabels(c.Tenant),
 		Dir: filepath.Join(c.StoragePath, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: c.DryRun,
-		Now: time.Now, Out: e.stdout, Progress: e.stderr,
+		Now: e.now, Out: e.stdout, Progress: e.stderr, KeepOutOfRange: c.KeepOutOfRange,
+		Retention: tenants.retention(c.Tenant),
 	})
 }

@@ -18,9 +18,10 @@ const module = "github.com/varvedb/varve/"
 var layerings = []string{
 	"cmd > benchmarks e2e deploy docs > cluster > distributor ingester querier compactor > blocks > pkg > proto",
 	"blocks/exporter > blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
-		"blocks/catalog blocks/retention > blocks/block > blocks/downsample > blocks/encoding",
-	"querier/internal/queriertest > querier/api > querier > querier/pushdown querier/quorum > querier/plan > " +
-		"querier/internal",
+		"blocks/catalog blocks/local blocks/retention > blocks/block blocks/stored > " +
+		"blocks/downsample > blocks/encoding",
+	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
+		"querier/rangefn querier/split > querier/steps > querier/plan querier/stream > querier/internal",
 	"cluster > cluster/state > cluster/gossip cluster/registry",
 	"pkg > pkg/series",
 }
@@ -33,12 +34,12 @@ var restricted = map[string]string{
 	"github.com/golang/snappy":                "pkg/remotewrite benchmarks ingester/walrepair querier",
 	"github.com/hashicorp/memberlist":         "cluster/gossip",
 	"github.com/thanos-io/objstore/providers": "pkg/bucket",
-	"google.golang.org/grpc":                  "ingester/remote proto cluster pkg/transport pkg/storerpc",
+	"google.golang.org/grpc":                  "ingester/remote proto cluster pkg/transport pkg/storerpc querier/split",
 
 	"github.com/prometheus/prometheus/storage/remote/otlptranslator": "distributor",
 	"github.com/prometheus/prometheus/web/api/v1":                    "querier",
 	"github.com/prometheus/prometheus/tsdb": "ingester querier compactor blocks benchmarks " +
-		"pkg/bucket pkg/dedup pkg/alias pkg/replicas pkg/storerpc",
+		"pkg/bucket pkg/dedup pkg/alias pkg/replicas pkg/samples pkg/storerpc",
 }
 
 func within(pkg, dir string) bool { return pkg == dir || strings.HasPrefix(pkg, dir+"/") }
@@ -108,7 +109,7 @@ func TestImportRulesRejectViolations(t *testing.T) {
 		{"benchmarks", module + "querier"},
 		{"blocks/catalog", module + "blocks/scan"},
 		{"blocks/store", module + "blocks/importer"},
-		{"querier/plan", module + "querier/pushdown"},
+		{"querier/plan", module + "querier/reader"},
 		{"cluster/state", module + "cluster"},
 		{"pkg/series", module + "pkg/tenant"},
 		{"ingester", "google.golang.org/grpc/codes"},

@@ -8,7 +8,6 @@ import (
 
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/transport"
 )
 
 // run serves until ctx is canceled, the member leaves its cluster or the HTTP server fails, and then shuts down.
@@ -16,8 +15,8 @@ func (s *server) run(ctx context.Context) error {
 	ctx, s.shutdown = context.WithCancel(ctx)
 	defer s.shutdown()
 	serveErr := make(chan error, 1)
-	go func() { serveErr <- transport.ServeHTTP(s.listener, s.http, s.flags.Web.ConfigFile, s.log) }()
-	s.log.Info("listening", "http", "http://"+s.listener.Addr().String(), "data", s.flags.StoragePath,
+	go func() { serveErr <- s.http.Serve(s.listener) }()
+	s.log.Info("listening", "http", s.flags.webScheme()+"://"+s.listener.Addr().String(), "data", s.flags.StoragePath,
 		"bucket", s.bucket.Name(), "version", versionText())
 
 	backgroundCtx, stopBackground := context.WithCancel(context.Background())
@@ -32,7 +31,10 @@ func (s *server) run(ctx context.Context) error {
 
 	err := s.start(ctx)
 	if err == nil {
-		s.log.Info("ready")
+		s.log.Info("started")
+		if s.standalone != nil {
+			s.background.Go(func() error { s.standalone.Run(backgroundCtx, s.ingester.NextWatermark); return nil })
+		}
 		if s.compactor != nil {
 			s.background.Go(func() error { return s.compactor.Run(backgroundCtx) })
 		}
@@ -61,7 +63,7 @@ func (s *server) run(ctx context.Context) error {
 // start starts the stateful components. Gossip starts before the WAL replay, so that peers wait for this ingester
 // instead of assigning its series to others.
 func (s *server) start(ctx context.Context) error {
-	// Lock the data directory first. If another process is using it, gossiping the same name would make that one exit.
+	// Lock the data directory first. A name conflict with another process that uses it would write to it.
 	if s.ingester != nil {
 		if err := s.ingester.Lock(); err != nil {
 			return err
@@ -102,6 +104,9 @@ func (s *server) ready() error {
 	}
 	if s.cluster != nil {
 		return s.cluster.Ready()
+	}
+	if s.standalone != nil {
+		return s.standalone.Ready()
 	}
 	return nil
 }

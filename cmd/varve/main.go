@@ -16,14 +16,20 @@ import (
 
 	"github.com/alecthomas/kong"
 	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/pkg/secret"
 )
 
 // cli is the command tree. Each command is a struct of flags with a Run method.
 type cli struct {
 	Serve  serveCmd  `cmd:"" default:"withargs" help:"Run the server (default)."`
+	Query  queryCmd  `cmd:"" help:"Run a PromQL query on a server, or show its plan."`
 	Import importCmd `cmd:"" help:"Import TSDB blocks from Prometheus, Thanos, Mimir or Cortex."`
-	Export exportCmd `cmd:"" help:"Export samples as TSDB blocks or OpenMetrics text."`
+	Export exportCmd `cmd:"" help:"Export samples as TSDB blocks, OpenMetrics text, or a Parquet or CSV table."`
 	Bucket bucketCmd `cmd:"" help:"Examine the bucket."`
+	Token  struct {
+		Create tokenCreateCmd `cmd:"" help:"Create a token and add it to a credentials file."`
+	} `cmd:"" help:"Manage access tokens."`
 	Config struct {
 		Check configCheckCmd `cmd:"" help:"Validate a configuration file."`
 	} `cmd:"" help:"Work with configuration files."`
@@ -38,33 +44,34 @@ const description = `Varve is a long-term metrics store for GPU fleets.
 Without arguments, it runs a complete store on 127.0.0.1:9433 and keeps its data in ./data. Run "varve serve --help"
 for the server's flags.`
 
-// env holds the context and output streams that are passed to a command's Run method.
+// env holds the context, output streams and clock that are passed to a command's Run method.
 type env struct {
 	ctx            context.Context
 	stdout, stderr io.Writer
+	now            func() time.Time
 }
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	if err := run(ctx, os.Args[1:], os.Stdout, os.Stderr); err != nil {
+	if err := run(env{ctx, os.Stdout, os.Stderr, time.Now}, os.Args[1:]); err != nil {
 		fmt.Fprintln(os.Stderr, "varve:", err)
 		os.Exit(1)
 	}
 }
 
-func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
-	if done, err := completeCommandLine(stdout); done || err != nil {
+func run(e env, args []string) error {
+	if done, err := completeCommandLine(e.stdout); done || err != nil {
 		return err
 	}
-	_, parsed, err := parse(args, stdout, stderr)
+	_, parsed, err := parse(args, e.stdout, e.stderr)
 	if err == nil {
-		err = parsed.Run(env{ctx, stdout, stderr})
+		err = parsed.Run(e)
 	}
 	if errors.Is(err, errExit) {
 		return nil
 	}
-	return err
+	return secret.NewRedactor(nil).Redact(err)
 }
 
 // errExit is returned by parse after it has handled --help or --version.
@@ -108,20 +115,24 @@ func flagHelp(v *kong.Value) string {
 	return v.Help
 }
 
-// decodeDuration accepts durations in Go's format and in Prometheus', which adds days, weeks and years.
 func decodeDuration(ctx *kong.DecodeContext, target reflect.Value) error {
 	var text string
 	if err := ctx.Scan.PopValueInto("duration", &text); err != nil {
 		return err
 	}
-	d, err := time.ParseDuration(text)
-	if err != nil {
-		promDuration, err := model.ParseDuration(text)
-		if err != nil {
-			return fmt.Errorf("invalid duration %q: expected a value such as 90s, 2h or 1d", text)
-		}
-		d = time.Duration(promDuration)
-	}
+	d, err := parseDuration(text)
 	target.SetInt(int64(d))
-	return nil
+	return err
+}
+
+// parseDuration accepts durations in Go's format and in Prometheus', which adds days, weeks and years.
+func parseDuration(text string) (time.Duration, error) {
+	if d, err := time.ParseDuration(text); err == nil {
+		return d, nil
+	}
+	d, err := model.ParseDuration(text)
+	if err != nil {
+		return 0, fmt.Errorf("invalid duration %q: expected a value such as 90s, 2h or 1d", text)
+	}
+	return time.Duration(d), nil
 }

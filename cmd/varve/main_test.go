@@ -2,9 +2,12 @@ package main
 
 import (
 	"bytes"
+	"encoding/json"
 	"io"
+	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -13,7 +16,7 @@ import (
 func execute(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	var out bytes.Buffer
-	err := run(t.Context(), args, &out, io.Discard)
+	err := run(env{t.Context(), &out, io.Discard, time.Now}, args)
 	return out.String(), err
 }
 
@@ -66,22 +69,50 @@ func TestConfigCheck(t *testing.T) {
 	require.Contains(t, out, "varve.yaml is valid")
 	require.NoDirExists(t, storage)
 
+	// The image's arguments and the Kubernetes manifests listen on all interfaces.
+	dockerfile, err := os.ReadFile("../../deploy/Dockerfile")
+	require.NoError(t, err)
+	_, cmd, _ := strings.Cut(string(dockerfile), "\nCMD ")
+	var args []string
+	require.NoError(t, json.Unmarshal([]byte(cmd), &args))
+	args = append([]string{"config", "check", writeConfig(t, "log.level: info")}, args...)
+	_, err = execute(t, args...)
+	require.ErrorContains(t, err, "must know whom to admit")
+	_, err = execute(t, append(args, "--auth.anonymous-scopes=read,write")...)
+	require.NoError(t, err)
+	_, err = execute(t, "config", "check", "../../deploy/kubernetes/varve.yaml", secretFlag(t))
+	require.ErrorContains(t, err, "open /etc/varve-credentials/credentials.yaml")
+	require.NoError(t, validateCredentialsFile("../../deploy/kubernetes/credentials.yaml"))
+
 	config := writeConfig(t, "memory.limit: 1GiB")
 	_, err = execute(t, "config", "check", config, "--tenant.required=false")
 	require.NoError(t, err)
 	_, err = execute(t, "config", "check", config, "--memory.limit=2MiB")
 	require.Regexp(t, "^--memory.limit: ", err, "the file must not be blamed for a command-line value")
+	_, err = execute(t, "config", "check", "--limits.file", writeConfig(t, "tenants: {a: {max_series: 5}}"))
+	require.NoError(t, err)
+	_, err = execute(t, "config", "check", "--limits.file="+config)
+	require.ErrorContains(t, err, "line 1")
 	_, err = execute(t, "config", "check", "")
 	require.Error(t, err)
 
 	for _, c := range []struct{ config, flags, want string }{
 		{"query: {timeuot: 1m}", "", "varve.yaml:1: unknown key query.timeuot"},
 		{"retention: ['{} raw 8x']", "", "varve.yaml:1: --retention: rule 1"},
+		{"limits.ingestion-rate: -1", "", "ingestion_rate must not be negative"},
+		{"limits: {ingestion-rate: 5, ingestion-burst-size: 0}", "", "ingestion_burst_size must be positive"},
 		{"limits.max-tenants: 0", "", "tenants"}, // Rejected by a component, not by the parser.
 		{"objstore.config-file: /no/such/file", "", "--objstore.config-file: "},
 		{"web.listen-address: 9433", "", "--web.listen-address: address 9433: missing port"},
+		{"web.listen-address: ':9433'", "", "set --auth.credentials-file"},
+		{"auth.credentials-file: main.go", "", "--auth.credentials-file: "},
+		{"auth.anonymous-scopes: [root]", "", `unknown scope "root"`},
+		{"web.cors.origin: ['*']", "", "CORS origin"},
+		{"web.tls.cert-file: main.go", "", "--web.tls: "},
+		{"tenant.default: a/b", "", "default tenant"},
 		{"gossip.listen-address: ':99999'", "", "--gossip.listen-address: "},
-		{"gossip.key-file: main.go", "--target=querier", "--gossip.key-file: "},
+		{"cluster.secret-file: main.go", "--target=querier", "--cluster.secret-file: line 1: secret is not base64"},
+		{"cluster.name: x", "--target=compactor", "--gossip.listen-address=:9435 is not a loopback IP address"},
 		{"replication-factor: 0", "--target=ingester", "varve.yaml:1: --replication-factor"},
 	} {
 		out, err := execute(t, append([]string{"config", "check", writeConfig(t, c.config)}, strings.Fields(c.flags)...)...)

@@ -10,6 +10,8 @@ import (
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/alecthomas/units"
+
+	"github.com/varvedb/varve/pkg/budget"
 )
 
 // minMemoryLimit is the smallest --memory.limit that leaves space for a TSDB head.
@@ -28,35 +30,61 @@ func defaultMemoryLimit() int64 {
 	return int64(available / 10 * 9)
 }
 
+// memoryShares divides the read path's part of --memory.limit. All sizes are in bytes.
+type memoryShares struct {
+	queries       int64 // all running queries and unsent responses
+	metadataCache int64 // series tables and Parquet metadata of bucket blocks
+	pageCache     int64 // decompressed pages of bucket blocks
+	resultsCache  int64
+	indexCache    int64 // series of the ingester's local blocks
+}
+
+func divideMemory(limit int64) memoryShares {
+	return memoryShares{
+		queries:       limit / 2,
+		metadataCache: min(limit/16, 4<<30),
+		pageCache:     min(limit/32, 1<<30),
+		resultsCache:  min(limit/32, 1<<30),
+		indexCache:    min(limit/32, 1<<30),
+	}
+}
+
 // By default, Go lets the heap double between collections. Varve's heap is mostly long-lived head series, and appending
 // to an existing series does not allocate, so collections are rare at any GOGC. A smaller headroom therefore saves
-// gigabytes of memory at little CPU cost.
+// gigabytes of memory at little CPU cost. Queries do allocate, so the headroom grows back to Go's default while they
+// account for much of the garbage. A small heap may then grow further, because one collection costs as much as several
+// queries.
 const (
-	minHeadroom     = 64 << 20 // bytes
-	headroomPercent = 16       // of the live heap
-	maxGCPercent    = 100      // Go's default
+	minHeadroom      = 64 << 20  // bytes
+	headroomPercent  = 16        // of the live heap
+	queryHeadroom    = 16        // times the bytes that queries reserved during the last cycle
+	maxHeadroom      = 256 << 20 // bytes, or the live heap if that is larger
+	defaultGCPercent = 100
 )
 
-// gcPercent returns the GOGC value to use when the live heap has the given size in bytes.
-func gcPercent(live uint64) int {
-	headroom := max(minHeadroom, live*headroomPercent/100)
-	if live == 0 || headroom >= live*maxGCPercent/100 {
-		return maxGCPercent
+// gcPercent returns the GOGC value to use, given the size of the live heap and how much queries have reserved since
+// the previous collection, both in bytes.
+func gcPercent(live, queried uint64) int {
+	if live == 0 {
+		return defaultGCPercent
 	}
+	headroom := max(min(minHeadroom, live), live*headroomPercent/100, min(queried*queryHeadroom, max(maxHeadroom, live)))
 	return int((headroom*100 + live/2) / live)
 }
 
 // tuneGC adjusts GOGC after each collection until ctx is canceled. It does nothing if GOGC is set in the environment.
-func tuneGC(ctx context.Context) {
+func tuneGC(ctx context.Context, queries *budget.Pool) {
 	if os.Getenv("GOGC") != "" {
 		return
 	}
 	live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
-	current := maxGCPercent
+	current, reserved := defaultGCPercent, int64(0)
 	for {
 		metrics.Read(live)
+		queried := queries.Total() - reserved
+		reserved += queried
 		// SetGCPercent stops the world, so skip small changes.
-		if p := gcPercent(live[0].Value.Uint64()); p < current*9/10 || p > current*11/10 {
+		if p := gcPercent(live[0].Value.Uint64(), uint64(queried)); p < current*9/10 || p > current*11/10 {
 			current = p
 			debug.SetGCPercent(p)
 		}

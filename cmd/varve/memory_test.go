@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"math"
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
@@ -9,6 +10,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/pkg/budget"
 )
 
 func TestGCPercent(t *testing.T) {
@@ -25,8 +29,12 @@ func TestGCPercent(t *testing.T) {
 		{1024 * mib, 16}, // headroomPercent from here on
 		{64 * 1024 * mib, 16},
 	} {
-		require.Equal(t, test.want, gcPercent(test.live), "%d MiB live", test.live/mib)
+		require.Equal(t, test.want, gcPercent(test.live, 0), "%d MiB live", test.live/mib)
 	}
+	require.Equal(t, 16, gcPercent(1024*mib, mib), "occasional queries")
+	require.Equal(t, 50, gcPercent(1024*mib, 32*mib))
+	require.Equal(t, 100, gcPercent(1024*mib, 500*mib))
+	require.Equal(t, 200, gcPercent(128*mib, 500*mib), "a small heap")
 }
 
 // GOGC follows the live heap unless the user has set it.
@@ -40,16 +48,33 @@ func TestTuneGC(t *testing.T) {
 	ballast := make([]byte, 300<<20)
 
 	t.Setenv("GOGC", "77")
-	tuneGC(t.Context()) // Returns immediately.
+	queries := budget.NewPool(1 << 30)
+	tuneGC(t.Context(), queries) // Returns immediately.
 	require.EqualValues(t, 100, percent())
 
 	t.Setenv("GOGC", "")
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan struct{})
-	go func() { tuneGC(ctx); close(done) }()
+	go func() { tuneGC(ctx, queries); close(done) }()
+	require.Eventually(t, func() bool { runtime.GC(); return percent() < 30 }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool {
+		b := queries.NewBudget(1 << 30)
+		defer b.Close()
+		err := b.Reserve(100 << 20)
+		runtime.GC()
+		return err == nil && percent() == 100
+	}, time.Minute, time.Millisecond)
 	require.Eventually(t, func() bool { runtime.GC(); return percent() < 30 }, time.Minute, time.Millisecond)
 	runtime.KeepAlive(ballast)
 	require.Eventually(t, func() bool { runtime.GC(); return percent() > 60 }, time.Minute, time.Millisecond)
 	stop()
 	<-done
+}
+
+func TestDefaultCompactorConcurrency(t *testing.T) {
+	require.Equal(t, 8, defaultCompactorConcurrency(gossip.Compactor, 8, math.MaxInt64))
+	require.Equal(t, 4, defaultCompactorConcurrency(gossip.Compactor, 64, 4<<30))
+	require.Equal(t, 16, defaultCompactorConcurrency(gossip.Compactor, 64, 256<<30))
+	require.Equal(t, 4, defaultCompactorConcurrency(gossip.Ingester, 8, 32<<30))
+	require.Equal(t, 1, defaultCompactorConcurrency(gossip.Ingester|gossip.Compactor, 1, 512<<20))
 }

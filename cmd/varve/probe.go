@@ -19,9 +19,9 @@ const (
 	probeTimeout  = 15 * time.Second
 )
 
-// bucketProbe checks access to the bucket at startup. If the bucket rejects the probe, the process is not ready, which
-// exposes a wrong bucket name or wrong credentials during deployment. Readiness ignores the probe if the same bucket
-// has passed before, because ingesters must keep accepting samples during a bucket outage.
+// bucketProbe checks access to the bucket at startup. The process is not ready until the probe passes, which exposes a
+// wrong endpoint, name or credentials during deployment. Readiness ignores the probe if the same bucket has passed
+// before, because writes must continue during a bucket outage.
 //
 // A nil *bucketProbe is always ready.
 type bucketProbe struct {
@@ -33,18 +33,19 @@ type bucketProbe struct {
 	result       atomic.Pointer[error] // Nil until the first attempt finishes.
 }
 
-// newBucketProbe returns nil for a filesystem bucket, which is checked when it is opened, and for a process that is
-// only a distributor, which can work without the bucket.
+// newBucketProbe returns nil for a filesystem bucket, which is checked when it is opened.
 func newBucketProbe(bkt *bucket.Client, roles gossip.Role, dir string, log *slog.Logger) *bucketProbe {
-	if bkt.LocalDir != "" || roles == gossip.Distributor {
+	if bkt.LocalDir != "" {
 		return nil
 	}
 	p := &bucketProbe{bucket: bkt, log: log, markerFile: filepath.Join(dir, "bucket-probed")}
 	p.needsWrite = roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor)
 	location, _ := os.ReadFile(p.markerFile) // An unreadable marker counts as absent.
-	p.passedBefore = string(location) == bkt.Location
+	p.passedBefore = string(location) == p.location()
 	return p
 }
+
+func (p *bucketProbe) location() string { return p.bucket.Location + "\n" + p.bucket.Endpoint }
 
 // run probes the bucket until it succeeds or ctx is canceled.
 func (p *bucketProbe) run(ctx context.Context) {
@@ -74,13 +75,13 @@ func (p *bucketProbe) try(ctx context.Context) error {
 	defer cancel()
 	err := p.bucket.Probe(ctx, p.needsWrite)
 	if err == nil && !p.passedBefore {
-		err = disk.WriteFile(p.markerFile, []byte(p.bucket.Location))
+		err = disk.WriteFile(p.markerFile, []byte(p.location()))
 	}
 	p.result.Store(&err)
 	return err
 }
 
-// ready returns an error while the first probe is pending or the bucket rejects it. Transient errors are tolerated.
+// ready returns an error until the bucket has passed a probe.
 func (p *bucketProbe) ready() error {
 	if p == nil || p.passedBefore {
 		return nil
@@ -89,8 +90,5 @@ func (p *bucketProbe) ready() error {
 	if result == nil {
 		return series.Errorf(series.Unavailable, "waiting for bucket %s to respond", p.bucket.Location)
 	}
-	if series.KindOf(*result) == series.Invalid {
-		return *result
-	}
-	return nil
+	return *result
 }

@@ -8,12 +8,17 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // s3Server is a fake S3 server that can be made to reject requests.
@@ -66,6 +71,7 @@ func TestNotReadyWhileBucketRejectsProbe(t *testing.T) {
 		"read-only credentials":  {reject(403, "AccessDenied", "PUT"), "upload __varve__/probe: "},
 		"write-only credentials": {reject(403, "AccessDenied", "GET"), "list objects: "},
 		"wrong region":           {reject(301, "PermanentRedirect"), "check the bucket name"},
+		"unavailable":            {reject(503, "SlowDown"), "check the endpoint"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -88,19 +94,14 @@ func TestNotReadyWhileBucketRejectsProbe(t *testing.T) {
 	}
 }
 
-// Transient bucket errors never block readiness, and neither do rejections once the bucket has passed a probe.
+// Once a bucket has passed a probe, its errors no longer block readiness, even after a restart.
 func TestReadyDuringBucketOutage(t *testing.T) {
 	t.Parallel()
 	s := newS3Server(t)
 	require.NoError(t, s.backend.CreateBucket("metrics"))
-	unavailable := func(*http.Request) (int, string) { return 503, "SlowDown" }
-	s.reject.Store(&unavailable)
 	args := []string{"--storage.path=" + t.TempDir(), "--objstore.config-file=" + s.config}
 	srv, stop := startServer(t, args...)
 	srv.waitReady(t, 200, "")
-	srv.writeSample(t)
-	s.reject.Store(nil)
-	require.NoError(t, srv.probe.try(t.Context()))
 	stop()
 
 	denied := func(*http.Request) (int, string) { return 403, "AccessDenied" }
@@ -115,8 +116,39 @@ func TestReadyDuringBucketOutage(t *testing.T) {
 	// A different bucket must pass its own probe.
 	config, err := os.ReadFile(s.config)
 	require.NoError(t, err)
-	misspelled := bytes.Replace(config, []byte("bucket: metrics"), []byte("bucket: metrcis"), 1)
-	require.NoError(t, os.WriteFile(s.config, misspelled, 0o600))
-	srv, _ = startServer(t, args...)
-	srv.waitReady(t, 503, "probe bucket S3 metrcis/some/where")
+	for _, c := range []struct{ old, new, want string }{
+		{"bucket: metrics", "bucket: metrcis", "probe bucket S3 metrcis/some/where"},
+		{`endpoint: "127.0.0.1:`, `endpoint: "127.0.0.2:`, "connect: "},
+	} {
+		require.NoError(t, os.WriteFile(s.config, bytes.Replace(config, []byte(c.old), []byte(c.new), 1), 0o600))
+		srv, stop = startServer(t, args...)
+		srv.waitReady(t, 503, c.want)
+		stop()
+	}
+}
+
+func TestEveryRoleProbesTheBucket(t *testing.T) {
+	for _, role := range []gossip.Role{gossip.Distributor, gossip.Ingester, gossip.Querier, gossip.Compactor} {
+		require.Error(t, newBucketProbe(&bucket.Client{}, role, t.TempDir(), nil).ready(), role)
+	}
+}
+
+// A single process that starts with an empty disk reports the samples that it may not have uploaded.
+func TestStandaloneDiskWiped(t *testing.T) {
+	t.Parallel()
+	s := newS3Server(t)
+	require.NoError(t, s.backend.CreateBucket("metrics"))
+	first, second := t.TempDir(), t.TempDir()
+	for _, dir := range []string{first, first, second, second} {
+		srv, stop := startServer(t, "--storage.path="+dir, "--objstore.config-file="+s.config)
+		srv.waitReady(t, 200, "ready")
+		if dir == second {
+			require.Eventually(t, func() bool { return len(srv.lostRanges()) == 1 }, time.Minute, 10*time.Millisecond)
+		}
+		_, recent := srv.request(t, http.MethodGet, "/api/v1/query?query=x", "")
+		require.Equal(t, dir == second, strings.Contains(recent, "may be missing"), recent)
+		_, old := srv.request(t, http.MethodGet, "/api/v1/query?query=x%20offset%2010h", "")
+		require.NotContains(t, old, "warnings")
+		stop()
+	}
 }

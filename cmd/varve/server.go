@@ -2,23 +2,23 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
 	"os"
+	"os/signal"
 	"path/filepath"
+	"runtime"
 	"runtime/debug"
 	"sync/atomic"
-	"time"
+	"syscall"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
-	"github.com/prometheus/prometheus/model/labels"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
@@ -26,8 +26,12 @@ import (
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/api"
 	"github.com/varvedb/varve/querier/quorum"
@@ -39,18 +43,21 @@ remote_write at /api/v1/write, and add Varve to Grafana as a Prometheus data sou
 
 Examples:
 
-	varve serve --web.listen-address=:9433 --storage.path=/var/lib/varve
+	varve serve --web.listen-address=:9433 --auth.credentials-file=credentials.yaml --storage.path=/var/lib/varve
 	varve serve --retention='{} raw 90d, 1h 5y' --objstore.config-file=s3.yaml
-	varve serve --target=ingester --cluster.join=varve-gossip:9435 --objstore.config-file=s3.yaml`
+	varve serve --target=ingester --cluster.join=gossip:9435 --cluster.secret-file=secret --objstore.config-file=s3.yaml`
 }
 
 func (f *serveCmd) Run(e env) error {
-	go tuneGC(e.ctx)
 	debug.SetMemoryLimit(int64(f.MemoryLimit))
+	hangup := make(chan os.Signal, 1)
+	signal.Notify(hangup, syscall.SIGHUP) // Never stopped: SIGHUP must not kill the process during shutdown either.
 	s, err := newServer(e.ctx, f, f.logger(e.stderr))
 	if err != nil {
 		return err
 	}
+	go tuneGC(e.ctx, s.queries)
+	go s.reloader.run(e.ctx, hangup)
 	return s.run(e.ctx)
 }
 
@@ -59,13 +66,19 @@ func (f *serveCmd) Run(e env) error {
 // In a standalone process, the distributor and the querier call the ingester directly. In a cluster, they reach the
 // ingesters over gRPC through a replicate.Replicator and a quorum.Store. See docs/design/architecture.md.
 type server struct {
-	log      *slog.Logger
-	flags    *serveCmd
-	registry *prometheus.Registry
+	log       *slog.Logger
+	flags     *serveCmd
+	registry  *prometheus.Registry
+	queries   *budget.Pool
+	scheduler *fair.Scheduler
+	reloader  *reloader
+
+	currentLimits atomic.Pointer[tenantLimits]
 
 	bucket      *bucket.Client
 	probe       *bucketProbe
-	cluster     *cluster.Cluster // Nil if standalone.
+	cluster     *cluster.Cluster    // Nil if standalone.
+	standalone  *cluster.Standalone // Nil in a cluster, and if the bucket is in the data directory.
 	ingester    *ingester.Ingester
 	rangeCache  *rangecache.Reader
 	bucketStore *store.Store
@@ -75,6 +88,7 @@ type server struct {
 	compactor   *compactor.Compactor
 
 	listener   net.Listener
+	guard      *auth.Guard
 	http       *http.Server
 	background errgroup.Group
 	stopping   atomic.Bool
@@ -85,10 +99,16 @@ type server struct {
 // newServer wires the components without starting them. It opens the listener first, so that a port conflict is
 // reported before a long WAL replay.
 func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, err error) {
-	s := &server{log: log, flags: f, registry: prometheus.NewRegistry()}
+	s := &server{log: log, flags: f, registry: prometheus.NewRegistry(), queries: budget.NewPool(f.memory.queries)}
 	s.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	if s.listener, err = net.Listen("tcp", f.Web.ListenAddress); err != nil {
-		return nil, fmt.Errorf("listen on --web.listen-address: %w", err)
+	s.reloader = newReloader(log.With("component", "reloader"), s.registry)
+	if err := s.initLimits(); err != nil {
+		return nil, err
+	}
+	s.scheduler = fair.NewScheduler(runtime.GOMAXPROCS(0))
+	s.queries.Scheduler, s.queries.Limits = s.scheduler, s.limits
+	if err := s.listen(); err != nil {
+		return nil, err
 	}
 	defer func() {
 		if err != nil {
@@ -116,6 +136,10 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 			}
 		}
 	}
+	s.registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_lost_ranges",
+		Help: "Number of time ranges in which samples may have been lost with their disks. Queries over them get a warning.",
+	}, func() float64 { return float64(len(s.lostRanges())) }))
 	s.http = s.newHTTPServer()
 	return s, nil
 }
@@ -126,7 +150,7 @@ func (f *storageFlags) openBucket(ctx context.Context) (*bucket.Client, error) {
 	}
 	config, err := os.ReadFile(f.ObjstoreConfigFile)
 	if err != nil {
-		return nil, fmt.Errorf("read --objstore.config-file: %w", err)
+		return nil, fmt.Errorf("read --objstore.config-file: %w", withoutPath(err))
 	}
 	bkt, err := bucket.Open(ctx, config)
 	if err == nil {
@@ -141,6 +165,14 @@ func (f *storageFlags) openBucket(ctx context.Context) (*bucket.Client, error) {
 	return bkt, nil
 }
 
+// withoutPath removes the path from an error of package os. A user may have passed a file's secret content instead.
+func withoutPath(err error) error {
+	if pathErr, ok := errors.AsType[*os.PathError](err); ok {
+		return pathErr.Err
+	}
+	return err
+}
+
 func (s *server) initIngester() (err error) {
 	options := ingester.Options{
 		Bucket:        s.bucket.Bucket,
@@ -148,15 +180,22 @@ func (s *server) initIngester() (err error) {
 		Registerer:    s.registry,
 		Now:           s.flags.now,
 		ReplicaLabels: s.flags.replicaLabels,
+		Queries:       s.queries,
+		Scheduler:     s.scheduler,
 	}
 	if s.flags.clustered() {
-		options.SlotKeys = new(s.flags.slotKeys())
+		options.SlotKeys, options.ReplicationFactor = new(s.flags.slotKeys()), s.flags.ReplicationFactor
 		cluster.SetIngesterHooks(&options, func() *cluster.Cluster { return s.cluster })
 	} else {
 		crashed, err := cluster.NewBootMarker(s.flags.StoragePath).HostCrashed()
 		options.HostCrashed = crashed || err != nil // Assume a crash if the boot marker is unreadable.
+		if s.flags.ObjstoreConfigFile != "" {
+			s.standalone = cluster.NewStandalone(s.bucket, s.flags.StoragePath, s.flags.now(), options.Logger)
+		}
 	}
-	s.ingester, err = ingester.New(s.flags.ingesterConfig(), options)
+	cfg := s.flags.ingesterConfig()
+	cfg.Limits = s.limits
+	s.ingester, err = ingester.New(cfg, options)
 	return err
 }
 
@@ -169,12 +208,18 @@ func (s *server) initCluster() (err error) {
 		}
 	}
 	log := s.log.With("component", "cluster")
-	s.cluster, err = cluster.New(s.flags.clusterConfig(log), cluster.Options{
+	cfg := s.flags.clusterConfig(log)
+	if cfg.BucketIdentity, err = s.bucket.Identity(); err != nil {
+		return fmt.Errorf("identify bucket: %w", err)
+	}
+	s.cluster, err = cluster.New(cfg, cluster.Options{
 		Bucket:   s.bucket,
 		Ingester: s.ingester,
 		Logger:   log,
 		HTTPAddr: s.listener.Addr(),
 		Shutdown: func() { s.shutdown() },
+
+		ReloadTombstones: s.reloadTombstones,
 	})
 	return err
 }
@@ -189,7 +234,7 @@ func (s *server) initBucketStore() (err error) {
 	}
 	s.bucketStore, err = store.Open(s.flags.bucketStoreConfig(), store.Options{
 		Bucket:     s.bucket.Bucket,
-		Retention:  s.flags.rules,
+		Retention:  s.retention,
 		Objects:    s.rangeCache,
 		Logger:     s.log.With("component", "bucket-store"),
 		Registerer: s.registry,
@@ -199,9 +244,12 @@ func (s *server) initBucketStore() (err error) {
 }
 
 func (s *server) initQuerier() error {
+	s.queries.AddCache(s.bucketStore.Reader().CachedBytes)
 	options := querier.Options{
 		Ingesters:  s.ingester,
 		Bucket:     s.bucketStore,
+		LostRanges: s.lostRanges,
+		Memory:     s.queries,
 		Logger:     s.log.With("component", "querier"),
 		Registerer: s.registry,
 		Now:        s.flags.now,
@@ -211,6 +259,7 @@ func (s *server) initQuerier() error {
 		cfg.Keys = s.flags.slotKeys()
 		options.Ingesters = quorum.New(cfg, s.cluster.ReadView, s.registry)
 		options.IngestersCompleteSince = s.cluster.CompleteSince
+		options.Queriers = s.cluster.Queriers
 	}
 	q, err := querier.New(s.flags.querierConfig(), options)
 	if err != nil {
@@ -222,29 +271,48 @@ func (s *server) initQuerier() error {
 		Build:         buildInfo(),
 		Flags:         s.flags.flagValues,
 		ConfigYAML:    s.flags.configYAML,
+		ReloadStatus:  s.reloader.status,
 	}
 	if s.flags.Web.EnableAdminAPI {
-		apiOptions.Delete = s.deleteSeries
+		apiOptions.Admin = &api.AdminOptions{
+			Bucket: s.bucket, GracePeriod: s.flags.Deletion.GracePeriod, Reload: s.reloadTombstonesEverywhere,
+		}
 	}
 	s.queryAPI, err = api.New(q, apiOptions)
+	if err == nil && s.cluster != nil {
+		s.cluster.ServePieces(s.queryAPI)
+	}
 	return err
 }
 
-// deleteSeries publishes a tombstone. It takes effect in this process immediately, and in others at their next sync.
-func (s *server) deleteSeries(ctx context.Context, tenant string, mint, maxt int64, matchers []*labels.Matcher) error {
-	t, err := block.NewTombstone(mint, maxt, matchers, s.flags.now())
-	if err == nil {
-		err = catalog.PublishTombstone(ctx, s.bucket, tenant, t)
-	}
-	if err != nil {
-		return err
-	}
-	s.log.Info("created tombstone", "tenant", tenant, "series", t.Series.String(),
-		"from", time.UnixMilli(max(0, t.From)).UTC(), "to", time.UnixMilli(t.To).UTC())
-	if err := s.bucketStore.Sync(ctx, tenant); err != nil {
-		s.log.Warn("failed to sync bucket, deleted series stay visible until the next sync", "tenant", tenant, "err", err)
+// lostRanges returns the time ranges in which acknowledged samples may be permanently missing.
+func (s *server) lostRanges() []series.LostRange {
+	switch {
+	case s.cluster != nil:
+		return s.cluster.LostRanges()
+	case s.standalone != nil:
+		return s.standalone.LostRanges()
 	}
 	return nil
+}
+
+// reloadTombstones makes this process apply the tenant's current tombstones to writes and queries.
+func (s *server) reloadTombstones(ctx context.Context, tenant string) (err error) {
+	if s.distributor != nil {
+		err = s.distributor.ReloadTombstones(ctx, tenant)
+	}
+	if s.bucketStore != nil {
+		err = errors.Join(err, s.bucketStore.Sync(ctx, tenant))
+	}
+	return err
+}
+
+func (s *server) reloadTombstonesEverywhere(ctx context.Context, tenant string) error {
+	err := s.reloadTombstones(ctx, tenant)
+	if s.cluster != nil {
+		err = errors.Join(err, s.cluster.ReloadTombstones(ctx, tenant))
+	}
+	return err
 }
 
 // The distributor detects this optional interface with a type assertion, so a mismatch would otherwise go unnoticed.
@@ -252,6 +320,7 @@ var _ distributor.Admitter = (*ingester.Ingester)(nil)
 
 func (s *server) initDistributor() (err error) {
 	cfg := s.flags.distributorConfig()
+	cfg.Limits = s.limits
 	var appender distributor.Appender = s.ingester
 	if s.cluster != nil {
 		replicationCfg := replicate.DefaultConfig()
@@ -266,16 +335,21 @@ func (s *server) initDistributor() (err error) {
 		appender = s.cluster.GuardClockSkew(s.replicator)
 	}
 	s.distributor, err = distributor.New(cfg, appender, s.registry, s.log.With("component", "distributor"), s.flags.now)
-	if err == nil && s.cluster != nil {
+	if err != nil {
+		return err
+	}
+	s.distributor.SetBucket(s.bucket)
+	s.distributor.SetScheduler(s.scheduler)
+	if s.cluster != nil {
 		s.distributor.SetInstanceCount(s.cluster.Distributors)
 	}
-	return err
+	return nil
 }
 
 func (s *server) initCompactor() (err error) {
 	options := compactor.Options{
 		Bucket:        s.bucket,
-		Retention:     s.flags.rules,
+		Retention:     s.retention,
 		ReplicaLabels: s.flags.replicaLabels,
 		Logger:        s.log.With("component", "compactor"),
 		Registerer:    s.registry,
@@ -283,6 +357,9 @@ func (s *server) initCompactor() (err error) {
 	}
 	if s.cluster != nil {
 		options.Owns = s.cluster.OwnsCompaction
+		options.CheckIngesters = s.cluster.CheckNoSamplesBefore
+	} else if s.ingester != nil {
+		options.CheckIngesters = s.ingester.CheckNoSamplesBefore
 	}
 	s.compactor, err = compactor.New(s.flags.compactorConfig(), options)
 	return err

@@ -85,7 +85,7 @@ func TestWarnsAboutDefaultHostInKubernetes(t *testing.T) {
 	t.Setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
 	for _, host := range []string{"", "machine"} {
 		f, err := parseServe(t, "", "--target=ingester", "--node.host="+host, "--storage.path="+t.TempDir(),
-			"--web.listen-address=127.0.0.1:0", "--grpc.listen-address=127.0.0.1:0")
+			"--web.listen-address=127.0.0.1:0", "--grpc.listen-address=127.0.0.1:0", "--gossip.listen-address=127.0.0.1:0")
 		require.NoError(t, err)
 		var log bytes.Buffer
 		s, err := newServer(t.Context(), f, slog.New(slog.NewTextHandler(&log, nil)))

@@ -64,10 +64,14 @@ spec:
             limits: {memory: 8Gi}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
+            - {name: cluster, mountPath: /etc/varve-cluster}
             - {name: data, mountPath: /var/lib/varve}
+            - {name: credentials, mountPath: /etc/varve-credentials}
             - {name: config, mountPath: /etc/varve}
             - {name: bucket, mountPath: /etc/varve-bucket}
       volumes:
+        - {name: credentials, secret: {secretName: varve-credentials}}
+        - {name: cluster, secret: {secretName: varve-cluster}}
         - {name: config, configMap: {name: varve}}
         - {name: bucket, secret: {secretName: varve-bucket}}
   volumeClaimTemplates:

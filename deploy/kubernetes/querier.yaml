@@ -32,6 +32,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
           ports:
             - {name: http, containerPort: 9433}
+            - {name: grpc, containerPort: 9434}
             - {name: gossip, containerPort: 9435}
             - {name: gossip-udp, containerPort: 9435, protocol: UDP}
           readinessProbe:
@@ -46,10 +47,14 @@ spec:
             limits: {memory: 8Gi}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
+            - {name: cluster, mountPath: /etc/varve-cluster}
             - {name: data, mountPath: /var/lib/varve}
+            - {name: credentials, mountPath: /etc/varve-credentials}
             - {name: config, mountPath: /etc/varve}
             - {name: bucket, mountPath: /etc/varve-bucket}
       volumes:
+        - {name: credentials, secret: {secretName: varve-credentials}}
+        - {name: cluster, secret: {secretName: varve-cluster}}
         - {name: config, configMap: {name: varve}}
         - {name: bucket, secret: {secretName: varve-bucket}}
         - name: data # Cache of byte ranges read from the bucket.

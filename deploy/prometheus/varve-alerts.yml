@@ -1,4 +1,4 @@
-# Alerts for Varve itself. See docs/guides/operations.md and docs/guides/cluster.md for how to respond.
+# Alerts for Varve itself. Each has an entry in docs/guides/runbook.md.
 groups:
   - name: varve
     rules:
@@ -11,6 +11,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: More than 5% of write requests fail.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvewriteerrors
           description: >-
             {{ $value | printf "%.2g" }} write requests per second fail with a 5xx status. Senders buffer samples for a
             limited time only.
@@ -22,6 +23,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 5% of queries fail.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvequeryerrors
           description: >-
             Queries fail with a 5xx status. Ingesters or the bucket may be unavailable.
       - alert: VarveSamplesDiscarded
@@ -30,6 +32,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Samples are being discarded.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvesamplesdiscarded
           description: >-
             Samples are permanently rejected with reason {{ $labels.reason }}. The error responses to the senders name
             the affected series.
@@ -38,8 +41,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Samples were neither stored nor rejected.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvesamplesunaccounted
           description: >-
             This is a bug in Varve. Please report it.
+
+      # Configuration.
+      - alert: VarveConfigReloadFailed
+        expr: varve_config_last_reload_successful == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A configuration file cannot be reloaded.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveconfigreloadfailed
+          description: >-
+            {{ $labels.instance }} still uses the previous {{ $labels.file }} file, and would fail to start. Its log
+            gives the line and the reason.
 
       # Storage and resources.
       - alert: VarveIngesterDiskFull
@@ -48,6 +64,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: An ingester is out of disk space.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingesterdiskfull
           description: >-
             {{ $labels.instance }} rejects writes because its disk is full or its data directory is missing.
       - alert: VarveIngesterMemoryFull
@@ -56,6 +73,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: An ingester has reached its memory limit.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingestermemoryfull
           description: >-
             {{ $labels.instance }} rejects new series until memory is freed.
       - alert: VarveIngesterTenantFailed
@@ -64,6 +82,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: An ingester cannot open or write to a tenant's TSDB.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingestertenantfailed
           description: >-
             The TSDBs of {{ $value }} tenants have failed on {{ $labels.instance }}. See its log for the cause.
       - alert: VarveIngesterCorruption
@@ -73,6 +92,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: An ingester found a corrupt WAL or TSDB block.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingestercorruption
           description: >-
             {{ $labels.instance }} has lost acknowledged samples. Other replicas may still have them.
       - alert: VarveBlocksUnreadable
@@ -81,6 +101,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Blocks in the bucket cannot be read.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveblocksunreadable
           description: >-
             Queries that overlap these blocks fail. The log of {{ $labels.instance }} names the affected files.
       - alert: VarveUploadedBlocksMissing
@@ -88,6 +109,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Uploaded blocks have disappeared from the bucket.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveuploadedblocksmissing
           description: >-
             Check for lifecycle rules and other clients that delete objects from the bucket.
       - alert: VarveIngesterNotShippingBlocks
@@ -96,6 +118,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An ingester is not uploading its blocks.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingesternotshippingblocks
           description: >-
             {{ $labels.instance }} has had blocks pending upload for 3 hours.
       - alert: VarveCompactorStalled
@@ -104,6 +127,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Compaction is not making progress.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvecompactorstalled
           description: >-
             No compactor has completed a run for {{ $value | humanizeDuration }}. Long-range queries will slow down.
 
@@ -114,6 +138,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A member's clock is out of sync.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveclockskew
           description: >-
             The clock of {{ $labels.instance }} differs from the cluster median by {{ $value | humanizeDuration }}. A
             member whose clock is off by several minutes rejects writes.
@@ -123,6 +148,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Ingesters are unreachable.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingesterunreachable
           description: >-
             {{ $value }} ingesters stopped responding without leaving the cluster. If another ingester with the same
             series fails, writes and queries will fail.
@@ -132,6 +158,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Ingesters have lost data.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingesterdataloss
           description: >-
             {{ $value }} ingesters have lost acknowledged samples. The other ingesters are uploading their copies to
             the bucket. Do not restart them until this alert resolves.
@@ -143,5 +170,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Writes to an ingester are failing.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvereplicationfailing
           description: >-
             Distributors cannot replicate writes to {{ $labels.ingester }}.
+      - alert: VarveSamplesLost
+        expr: max(varve_lost_ranges) > (max(varve_lost_ranges offset 1h) or vector(0))
+        labels: {severity: critical}
+        annotations:
+          summary: Acknowledged samples may be permanently lost.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvesampleslost
+          description: >-
+            The disks that held them were lost before they were uploaded. Queries over their time range carry a warning.

@@ -13,9 +13,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/distributor"
+	"github.com/varvedb/varve/pkg/auth/authtest"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Senders drop data on a 4xx response. If one ingester accepts a sample, one rejects it and the third is unreachable,
@@ -47,7 +49,7 @@ func TestConflictWithUnreachableIngester(t *testing.T) {
 			require.NoError(t, err)
 			mux := http.NewServeMux()
 			d.Register(mux)
-			server := httptest.NewServer(mux)
+			server := httptest.NewServer(authtest.Open(tenant.Default, mux))
 			defer server.Close()
 			// write sends the value v for the series node="0", and a sample that never conflicts for node="1". It
 			// returns the status and the number of samples written.

@@ -8,7 +8,7 @@
 //   - A sample is rejected permanently only if no retry could reach a quorum.
 //   - Sub-batches that share a series are sent to each owner in request order.
 //   - A slow owner does not delay requests that have a quorum without it. Its sub-batches wait in a bounded queue and
-//     are dropped when the queue is full.
+//     are dropped when the queue is full. Tenants share that queue fairly.
 package replicate
 
 import (
@@ -16,11 +16,11 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -114,8 +114,8 @@ type View struct {
 type Owner struct {
 	name         string
 	ingester     Ingester
-	pending      atomic.Int64 // Number of in-flight sub-batches.
-	backlogBytes atomic.Int64 // Size of the in-flight sub-batches whose requests have returned.
+	pending      fair.Quota // Number of in-flight sub-batches.
+	backlogBytes fair.Quota // Size of the in-flight sub-batches whose requests have returned.
 }
 
 // NewOwner returns an Owner for the named ingester. If ingester is nil, all writes to the owner fail.

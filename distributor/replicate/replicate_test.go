@@ -907,7 +907,7 @@ func TestFullQueuePreservesOrder(t *testing.T) {
 	send(2, 0) // Dropped, because the queue is full.
 	close(second)
 	pending := &tc.view.Ingesters[2].pending
-	require.Eventually(t, func() bool { return pending.Load() == 1 }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return pending.Used() == 1 }, time.Minute, time.Millisecond)
 	send(3, 0)
 	slow.requireCalls(t, 2, "the third sample of node 0 waits for the first")
 	close(first)
@@ -960,7 +960,28 @@ func TestQueueLengthLimit(t *testing.T) {
 	tc.ingesters[0].mu.Lock()
 	require.LessOrEqual(t, tc.ingesters[0].calls, 4)
 	tc.ingesters[0].mu.Unlock()
-	require.LessOrEqual(t, tc.view.Ingesters[0].pending.Load(), int64(4))
+	require.LessOrEqual(t, tc.view.Ingesters[0].pending.Used(), int64(4))
+}
+
+func TestFullQueueAdmitsOtherTenants(t *testing.T) {
+	for _, configure := range []func(*Config){
+		func(c *Config) { c.queueLength = 4 }, func(c *Config) { c.QueueBytes = 4 * fakeSize },
+	} {
+		tc := newTestCluster(t, 3, configure)
+		slow := tc.view.Ingesters[0]
+		tc.ingesters[0].hang = make(chan struct{})
+		for round := range int64(5) {
+			_, err := tc.send(t.Context(), round, 1, 0)
+			require.NoError(t, err)
+		}
+		require.EqualValues(t, 4, slow.pending.Used())
+		b := &series.Batch{
+			Samples: []series.Sample{{}},
+			Entries: []series.Entry{{Labels: series.LabelBytes(nodeLabels(1)), Samples: series.Range{To: 1}}},
+		}
+		require.NoError(t, tc.Append(t.Context(), "b", b, &series.AppendResult{}))
+		require.EqualValues(t, 5, slow.pending.Used())
+	}
 }
 
 // Once an owner's backlog exceeds QueueBytes, it is skipped until it catches up.
@@ -973,8 +994,8 @@ func TestQueueBytesLimit(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, 5, res.Samples)
 	}
-	require.EqualValues(t, 3, tc.view.Ingesters[0].pending.Load())
-	require.GreaterOrEqual(t, tc.view.Ingesters[0].backlogBytes.Load(), int64(3*fakeSize))
+	require.EqualValues(t, 3, tc.view.Ingesters[0].pending.Used())
+	require.GreaterOrEqual(t, tc.view.Ingesters[0].backlogBytes.Used(), int64(3*fakeSize))
 
 	slow.mu.Lock()
 	slow.hang = nil
@@ -982,7 +1003,7 @@ func TestQueueBytesLimit(t *testing.T) {
 	close(hang)
 	tc.Close()
 	for _, owner := range tc.view.Ingesters {
-		require.Zero(t, owner.backlogBytes.Load())
+		require.Zero(t, owner.backlogBytes.Used())
 	}
 	_, err := tc.send(t.Context(), 20, 1, nodes(5)...)
 	require.NoError(t, err)

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -77,6 +78,7 @@ func (req *request) replicate(ctx context.Context, v *View) error {
 	for _, sb := range req.subBatches {
 		req.send(sb, func() Call { return sb.owner.ingester.NewCall(req.tenant, &sb.batch) })
 	}
+	fair.Idle(ctx)
 	return req.wait(ctx)
 }
 

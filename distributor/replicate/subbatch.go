@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -25,8 +26,9 @@ type subBatch struct {
 	done         chan struct{}     // Closed when the sub-batch has been delivered or has failed.
 	finishOnce   sync.Once
 
-	size  int64        // Bytes retained while in flight.
-	state atomic.Int32 // One of the constants below.
+	size    int64         // Bytes retained while in flight.
+	backlog *fair.Account // The tenant's part of owner.backlogBytes.
+	state   atomic.Int32  // One of the constants below.
 }
 
 const (
@@ -70,21 +72,25 @@ func (req *request) send(sb *subBatch, newCall func() Call) {
 		req.skip(sb, series.Errorf(series.Unavailable, "ingester %s: no usable address", sb.owner.name))
 		return
 	}
-	backlog := sb.owner.backlogBytes.Load()
-	if n := sb.owner.pending.Add(1); n > int64(req.r.cfg.queueLength) || backlog >= req.r.cfg.QueueBytes {
-		sb.owner.pending.Add(-1)
+	client := fair.Client{Tenant: req.tenant}
+	pending, backlog := sb.owner.pending.Open(client), sb.owner.backlogBytes.Open(client)
+	if !backlog.Allows(1, req.r.cfg.QueueBytes) || !pending.Take(1, int64(req.r.cfg.queueLength)) {
+		pending.Close()
+		backlog.Close()
 		req.r.metrics.queueFull.WithLabelValues(sb.owner.name).Inc()
-		req.skip(sb, series.Errorf(series.Unavailable,
-			"ingester %s is too slow: send queue is full (%d batches, %d bytes)", sb.owner.name, n-1, backlog))
+		req.skip(sb, series.Errorf(series.Unavailable, "ingester %s is too slow: send queue is full (%d batches, %d bytes)",
+			sb.owner.name, sb.owner.pending.Used(), sb.owner.backlogBytes.Used()))
 		return
 	}
 	call := newCall()
 	const perEntry = 16 // Size of an element of sb.refs.
-	sb.size = int64(call.Size() + perEntry*len(sb.refs))
+	sb.size, sb.backlog = int64(call.Size()+perEntry*len(sb.refs)), backlog
 	sb.state.Store(stateInFlight)
 	r, table, responses, id := req.r, req.table, req.responses, req.id
 	r.sending.Go(func() {
-		defer sb.owner.pending.Add(-1)
+		defer backlog.Close()
+		defer pending.Close()
+		defer pending.Add(-1)
 		ctx, cancel := context.WithTimeout(context.Background(), r.cfg.timeout)
 		defer cancel()
 		sb.waitForPredecessors(ctx)
@@ -140,7 +146,7 @@ func (req *request) skip(sb *subBatch, err error) {
 // is no longer needed is released.
 func (sb *subBatch) detach(t *refTable, id uint32) {
 	if sb.state.CompareAndSwap(stateInFlight, stateDetached) {
-		sb.owner.backlogBytes.Add(sb.size)
+		sb.backlog.Add(sb.size)
 	} else {
 		sb.refs = nil
 	}
@@ -159,7 +165,7 @@ func (sb *subBatch) complete(resend bool) (done bool) {
 		state = stateResending
 	}
 	if sb.state.Swap(state) == stateDetached {
-		sb.owner.backlogBytes.Add(-sb.size)
+		sb.backlog.Add(-sb.size)
 		return true
 	}
 	return !resend

@@ -16,21 +16,32 @@
 SET TimeZone = 'UTC';
 SET VARIABLE prefix = concat(
     getvariable('bucket'), '/__varve__/blocks/', coalesce(getvariable('tenant'), 'anonymous'), '/');
+SET VARIABLE manifest_files = (
+    SELECT coalesce(list(file), error('no blocks in ' || getvariable('prefix') || '; check the bucket and the tenant'))
+    FROM glob([getvariable('prefix') || 'manifests/*.json', getvariable('prefix') || 'downsampled/*.json']));
 
 -- One row per block, or per day of a monthly block.
 CREATE OR REPLACE TEMP TABLE manifests AS
-SELECT filename AS name, d."from" AS min_time, d."to" AS max_time, d.sources, series_table.name AS table_file,
+SELECT filename AS name, d."from" AS min_time, d."to" AS max_time, epoch_ms(d."from")::DATE AS stored_day, d.sources,
     CASE resolution WHEN 300_000 THEN '5m' WHEN 3_600_000 THEN '1h' ELSE 'raw' END AS resolution,
-    {expired: len(coalesce(d.expired, [])), revision: coalesce(revision, 0), name: filename} AS version, data,
+    {complete: d.omitted_bytes IS NULL, expired: len(coalesce(d.expired, [])), revision: coalesce(revision, 0),
+        name: filename} AS version,
+    d.expired IS NULL AND d.partially_expired IS NULL AS fully_retained,
     list_has_all(coalesce(single_replica_labels, []), list_intersect(coalesce(labels, []), replica_labels))
-        AS deduplicated
+        AS deduplicated,
+    labels, series_table.name AS table_file, data, coalesce(d.omitted, []) AS omitted,
+    map_concat(aggregate_kinds, d.aggregate_kinds) AS kinds
 FROM (SELECT coalesce(getvariable('replica_labels'), ['prometheus_replica', '__replica__']) AS replica_labels),
-    (SELECT *, unnest(coalesce(days, [{"from": "from", "to": "to", sources: sources, expired: expired}])) AS d
-    FROM read_json(getvariable('prefix') || '*/????-??-??*.json', filename = true, columns = {
+    (SELECT *, unnest(coalesce(days, [{"from": "from", "to": "to", sources: sources, expired: expired,
+        partially_expired: partially_expired, omitted_bytes: omitted_bytes, omitted: NULL,
+        aggregate_kinds: NULL}])) AS d
+    FROM read_json(getvariable('manifest_files'), filename = true, hive_partitioning = false, columns = {
         "from": 'BIGINT', "to": 'BIGINT', resolution: 'BIGINT', sources: 'VARCHAR[]', labels: 'VARCHAR[]',
-        single_replica_labels: 'VARCHAR[]', expired: 'JSON[]', revision: 'BIGINT', series_table: 'STRUCT(name VARCHAR)',
-        days: 'STRUCT("from" BIGINT, "to" BIGINT, sources VARCHAR[], expired JSON[])[]',
-        data: 'STRUCT(name VARCHAR, row_type VARCHAR, metrics VARCHAR[])[]'}));
+        single_replica_labels: 'VARCHAR[]', expired: 'JSON[]', partially_expired: 'JSON[]', revision: 'BIGINT',
+        omitted_bytes: 'BIGINT', aggregate_kinds: 'MAP(VARCHAR, VARCHAR)',
+        series_table: 'STRUCT(name VARCHAR)', data: 'STRUCT(name VARCHAR, metrics VARCHAR[])[]',
+        days: 'STRUCT("from" BIGINT, "to" BIGINT, sources VARCHAR[], expired JSON[], partially_expired JSON[],
+            omitted_bytes BIGINT, omitted VARCHAR[], aggregate_kinds MAP(VARCHAR, VARCHAR))[]'}));
 
 -- For each time range and resolution, choose one deduplicated block that contains all sources. Prefer the longest
 -- block, then the newest version.
@@ -46,67 +57,125 @@ SELECT m.* FROM compacted m ANTI JOIN compacted o
 ON m.resolution = o.resolution AND m.min_time < o.max_time AND m.max_time > o.min_time
     AND (o.max_time - o.min_time, o.version) > (m.max_time - m.min_time, m.version);
 
--- Days of a monthly block that must be skipped because they were backfilled.
-CREATE OR REPLACE TEMP TABLE superseded_days AS
-SELECT getvariable('prefix') || unnest(data).name AS filename, to_timestamp(min_time / 1000)::DATE AS day
-FROM manifests ANTI JOIN chosen USING (name, min_time) SEMI JOIN (SELECT name FROM chosen) USING (name);
+-- The files and days to read for each table and metric. A downsampled table can lack a metric on some days. The raw
+-- samples of those days are listed under the table's name followed by 'from raw'.
+CREATE OR REPLACE TEMP TABLE contents AS
+WITH stored AS (
+    SELECT resolution || ' ' || regexp_extract(file.name, '/(?:uncompacted_|replica_)?(\w+)/', 1) AS source, metric,
+        stored_day, getvariable('prefix') || file.name AS filename, getvariable('prefix') || table_file AS table_file
+    FROM (SELECT *, unnest(file.metrics) AS metric
+        FROM (SELECT resolution, stored_day, table_file, omitted, kinds, unnest(data) AS file FROM chosen))
+    WHERE NOT list_contains(omitted, metric)
+        AND NOT (source = '1h distributions' AND kinds[metric] IS NOT DISTINCT FROM 'counter'))
+FROM stored
+UNION ALL
+SELECT wanted || ' from raw', r.* EXCLUDE source
+FROM stored r CROSS JOIN (VALUES ('5m aggregates'), ('1h aggregates'), ('1h distributions')) AS t(wanted)
+ANTI JOIN stored s ON s.source = wanted AND s.metric = r.metric AND s.stored_day = r.stored_day
+WHERE r.source = 'raw samples';
 
--- Data files by resolution, row type and metric.
+-- Functions that read files accept variables, but not subqueries.
 SET VARIABLE files = (
     SELECT map(list(key), list(files)) FROM (
-        SELECT concat_ws(' ', resolution, file.row_type, metric) AS key,
-            list(getvariable('prefix') || file.name) AS files
-        FROM (SELECT *, unnest(file.metrics) AS metric
-            FROM (SELECT DISTINCT resolution, unnest(data) AS file FROM chosen))
-        GROUP BY key));
-SET VARIABLE series_tables = (
-    SELECT map(list(resolution), list(files))
-    FROM (SELECT resolution, list(DISTINCT getvariable('prefix') || table_file) AS files FROM chosen
-        GROUP BY resolution));
+        SELECT source || ' ' || metric AS key,
+            {data: list(DISTINCT filename), series: list(DISTINCT table_file)} AS files
+        FROM contents GROUP BY key));
+SET VARIABLE any_series_table = (SELECT getvariable('prefix') || any_value(table_file) FROM chosen);
+SET VARIABLE label_columns = (
+    SELECT string_agg(format(', coalesce(labels[''{}''], '''') AS "{}"', replace(name, '''', ''''''),
+        replace(name, '"', '""')), '' ORDER BY name)
+    FROM (SELECT DISTINCT unnest(labels) AS name FROM chosen));
 
-CREATE OR REPLACE TEMP MACRO data_files(key) AS coalesce(
-    getvariable('files')[key], error('no fully compacted block contains ' || key));
-
--- Labels by series ID. Absent labels are empty strings.
-CREATE OR REPLACE TEMP MACRO series_labels(res) AS TABLE
-SELECT series, coalesce(any_value(COLUMNS(* EXCLUDE series)), '')
-FROM (SELECT series, unnest(labels) FROM read_parquet(getvariable('series_tables')[res], union_by_name = true))
+CREATE OR REPLACE TEMP MACRO series_files(source, metric) AS coalesce(
+    nullif(list_concat(getvariable('files')[source || ' ' || metric].series,
+        getvariable('files')[source || ' from raw ' || metric].series), []),
+    ['no fully compacted block has ' || source || ' of ' || metric]); -- Appears in the "No files found" error.
+CREATE OR REPLACE TEMP MACRO label_maps(source, metric) AS TABLE
+SELECT series, any_value(labels) AS labels FROM read_parquet(series_files(source, metric), union_by_name = true)
 GROUP BY series;
 
--- Adds the UTC day. Timestamps mark the end of an interval, so midnight belongs to the previous day.
-CREATE OR REPLACE TEMP MACRO metric_rows(kind, metric_name) AS TABLE
-FROM (SELECT *, epoch_ms(epoch_ms(time) - 1)::DATE AS day
-    FROM read_parquet(data_files(kind || ' ' || metric_name), union_by_name = true, filename = true))
-ANTI JOIN superseded_days USING (filename, day)
+-- Labels by series ID, one column each. Absent labels are empty strings.
+CREATE OR REPLACE TEMP MACRO series_labels(source, metric) AS TABLE
+FROM query(concat('SELECT series', getvariable('label_columns'),
+    ' FROM label_maps(''', source, ''', ''', replace(metric, '''', ''''''), ''')'));
+
+-- The rows of a metric in one of the tables in contents. The empty row supplies the columns that no file has, and makes
+-- values floats. If there are no files, a series table stands in, none of whose rows match.
+CREATE OR REPLACE TEMP MACRO metric_rows(source_name, metric_name) AS TABLE
+FROM (SELECT *, epoch_ms(epoch_ms(time) - (source_name NOT LIKE '%raw%')::INT)::DATE AS stored_day
+    FROM (FROM read_parquet(
+            coalesce(getvariable('files')[source_name || ' ' || metric_name].data, [getvariable('any_series_table')]),
+            union_by_name = true, filename = true, hive_partitioning = false)
+        UNION ALL BY NAME
+        SELECT '' AS metric, now() AS time, time AS first_time, time AS last_time,
+            0::DOUBLE AS value, value AS sum, value AS first, value AS last, value AS min, value AS max,
+            value AS reset_correction, 0 AS count, 0 AS resets, 0 AS changes, 0 AS minutes, 0 AS carry
+        WHERE false))
+SEMI JOIN (FROM contents WHERE source = source_name AND metric = metric_name) USING (filename, stored_day)
 WHERE metric = metric_name;
+
+-- Intervals are left-open and timestamps mark their end, so midnight belongs to the previous day.
+CREATE OR REPLACE TEMP MACRO day_of(t) AS epoch_ms(epoch_ms(t) - 1)::DATE;
+CREATE OR REPLACE TEMP MACRO round_up(ms, width) AS (ms + width - 1) // width * width;
 
 -- Excludes NaN values, including stale markers.
 CREATE OR REPLACE TEMP MACRO samples(metric_name) AS TABLE
 SELECT r.*, l.* EXCLUDE series
-FROM (SELECT series, time, day, value::DOUBLE AS value FROM metric_rows('raw', metric_name)) AS r
-JOIN series_labels('raw') AS l USING (series)
+FROM (SELECT series, time, day_of(time) AS day, value FROM metric_rows('raw samples', metric_name)) AS r
+JOIN series_labels('raw samples', metric_name) AS l USING (series)
 WHERE NOT isnan(r.value);
 
+-- The rows of distributions files; see docs/reference/storage-format.md. A sample counts for each whole minute until the
+-- next sample, for at most five minutes. Those of its minutes that fall on the next day are in carry.
+CREATE OR REPLACE TEMP MACRO distribution_rows(metric_name) AS TABLE
+WITH raw AS (
+    SELECT series, stored_day, value, epoch_ms(time) AS ms, epoch_ms(stored_day) AS day_start,
+        lead(ms) OVER (PARTITION BY series, stored_day ORDER BY time) AS next_ms,
+        round_up(ms, 60_000) AS first_minute, round_up(least(ms + 300_000, next_ms), 60_000) AS end_minute,
+        greatest(0, end_minute - day_start - 86_400_000) // 60_000 AS carry
+    FROM metric_rows('1h distributions from raw', metric_name))
+SELECT series, stored_day, epoch_ms(time) % 2 = 1 AS at_midnight, value, count, minutes, carry
+FROM metric_rows('1h distributions', metric_name)
+UNION ALL
+SELECT series, stored_day, ms = day_start, value, count(*), sum((end_minute - first_minute) // 60_000 - carry)::BIGINT,
+    max(carry)
+FROM raw WHERE NOT isnan(value) GROUP BY ALL
+UNION ALL
+SELECT series, stored_day, true, 0, 0, 0, min(first_minute - day_start) // 60_000 FROM raw GROUP BY series, stored_day;
+
+-- A day's last sample carries over until the first sample of the next day.
 CREATE OR REPLACE TEMP MACRO value_counts(metric_name) AS TABLE
+WITH d AS MATERIALIZED (FROM distribution_rows(metric_name)),
+    next_day AS (
+        SELECT series, stored_day - 1 AS stored_day,
+            coalesce(min(if(count = 0, carry, 0)) FILTER (at_midnight), 1) AS minutes_before_first
+        FROM d GROUP BY ALL)
 SELECT r.*, l.* EXCLUDE series
-FROM (SELECT series, day, value::DOUBLE AS value, count, count * interval_ms / 1000 AS seconds
-    FROM metric_rows('1h distributions', metric_name)) AS r
-JOIN series_labels('1h') AS l USING (series);
+FROM (SELECT series, stored_day - at_midnight::INT AS day, value, count,
+        60 * (minutes + least(carry, minutes_before_first)) AS seconds
+    FROM d LEFT JOIN next_day USING (series, stored_day) WHERE count > 0) AS r
+JOIN series_labels('1h distributions', metric_name) AS l USING (series);
 
 -- Restores the columns that monotonic files omit, and removes the 1 ms offset of rows for samples at midnight.
 CREATE OR REPLACE TEMP MACRO aggregate_rows(res, metric_name) AS TABLE
-SELECT series, to_timestamp(epoch_ms(time) // 1000) AS time, epoch_ms(epoch_ms(time) - 2)::DATE AS day,
-    count, sum, first, first_time, last, last_time, coalesce(min, first) AS min,
-    coalesce(max, last) AS max, coalesce(reset_correction, 0) AS reset_correction,
-    coalesce(resets, 0) AS resets, changes, out_of_range
-FROM (FROM metric_rows(res || ' aggregates', metric_name) UNION ALL BY NAME
-    SELECT 0::DOUBLE AS sum, sum AS first, sum AS last, sum AS min, sum AS max,
-        sum AS reset_correction, 0 AS resets WHERE false)
-WHERE count > 0;
+SELECT series, time, day_of(time) AS day, * EXCLUDE (series, time)
+FROM (SELECT series, to_timestamp(epoch_ms(time) // 1000) AS time, count, sum, first, first_time, last, last_time,
+        coalesce(min, first) AS min, coalesce(max, last) AS max, coalesce(reset_correction, 0) AS reset_correction,
+        coalesce(resets, 0) AS resets, changes
+    FROM metric_rows(res || ' aggregates', metric_name) WHERE count > 0
+    UNION ALL
+    SELECT series, to_timestamp(interval_end // 1000), count(*), sum(value), arg_min(value, time), min(time),
+        arg_max(value, time), max(time), min(value), max(value), sum(if(value < previous, previous, 0)),
+        count(*) FILTER (value < previous), count(*) FILTER (value <> previous)
+    FROM (SELECT *, lag(value) OVER (PARTITION BY series, stored_day, interval_end ORDER BY time) AS previous
+        FROM (SELECT series, time, value, stored_day,
+                round_up(epoch_ms(time), if(res = '5m', 300_000, 3_600_000)) AS interval_end
+            FROM metric_rows(res || ' aggregates from raw', metric_name) WHERE NOT isnan(value)))
+    GROUP BY series, stored_day, interval_end);
 
 CREATE OR REPLACE TEMP MACRO aggregates(res, metric_name) AS TABLE
 SELECT r.*, l.* EXCLUDE series
-FROM aggregate_rows(res, metric_name) AS r JOIN series_labels(res) AS l USING (series);
+FROM aggregate_rows(res, metric_name) AS r JOIN series_labels(res || ' aggregates', metric_name) AS l USING (series);
 
 -- Measured from the last sample before each interval to the last sample in it, accounting for counter resets.
 CREATE OR REPLACE TEMP MACRO increases(metric_name) AS TABLE
@@ -115,7 +184,7 @@ FROM (SELECT series, time, day, last - first + reset_correction + CASE
         WHEN previous IS NULL THEN 0 WHEN first < previous THEN first ELSE first - previous END AS increase
     FROM (SELECT *, lag(last) OVER (PARTITION BY series ORDER BY last_time) AS previous
         FROM aggregate_rows('1h', metric_name))) AS r
-JOIN series_labels('1h') AS l USING (series);
+JOIN series_labels('1h aggregates', metric_name) AS l USING (series);
 
 -- Report the available time range at each resolution, and the days that are not fully compacted yet.
 SELECT resolution, to_timestamp(min(min_time) / 1000) AS "from", to_timestamp(max(max_time) / 1000) AS "to",
@@ -124,6 +193,7 @@ FROM (SELECT resolution, min_time, max_time, NULL AS day FROM chosen
     UNION ALL
     SELECT l.resolution, NULL, NULL, to_timestamp(m.min_time / 1000)::DATE
     FROM manifests m CROSS JOIN (VALUES ('raw'), ('5m'), ('1h')) AS l(resolution)
-    ANTI JOIN chosen c ON c.resolution = l.resolution AND c.min_time <= m.min_time AND c.max_time >= m.max_time
+    ANTI JOIN chosen c ON (c.resolution = l.resolution OR c.resolution = 'raw' AND c.fully_retained)
+        AND c.min_time <= m.min_time AND c.max_time >= m.max_time
     WHERE m.resolution = 'raw')
 GROUP BY resolution ORDER BY resolution DESC;

@@ -58,6 +58,7 @@ type Call struct {
 	out        *ingesterpb.AppendResponse
 	entries    []int // batch index of each request entry; nil if the full batch is sent
 	numEntries int   // entries in the request
+	numSamples int   // samples and exemplars in the request
 	encoder    remotewrite.EncoderV2
 	body       []byte
 	unknown    []int
@@ -137,6 +138,14 @@ func (call *Call) add(b *series.Batch, i int) {
 		call.lastTime = s.T
 		in.Values = append(in.Values, s.V)
 	}
+	call.numSamples += len(samples)
+	call.endEntry(e)
+}
+
+func (call *Call) endEntry(e *series.Entry) {
+	if e.Origin != 0 {
+		call.in.Origins = append(pad(call.in.Origins, call.numEntries, 0), e.Origin)
+	}
 	call.numEntries++
 }
 
@@ -165,13 +174,14 @@ func (call *Call) addLabeled(b *series.Batch, i int) {
 		call.encoder.Exemplar(x)
 	}
 	call.in.LabeledIndexes = append(call.in.LabeledIndexes, uint32(call.numEntries))
-	call.numEntries++
+	call.numSamples += e.Samples.Len() + e.Histograms.Len() + e.Exemplars.Len()
+	call.endEntry(e)
 }
 
 // Size returns the request's in-memory size in bytes.
 func (call *Call) Size() int {
 	in := &call.in
-	return 8*(len(in.Refs)+len(in.Timestamps)+len(in.Values)+len(in.StartOffsets)) +
+	return 8*(len(in.Refs)+len(in.Timestamps)+len(in.Values)+len(in.StartOffsets)+len(in.Origins)) +
 		4*(len(in.Counts)+len(in.LabeledIndexes)) + call.encoder.Len() + len(in.Labeled)
 }
 
@@ -221,6 +231,9 @@ func (call *Call) validate(out *ingesterpb.AppendResponse) error {
 func (call *Call) validateEntry(entry, count uint32, positions []uint32) error {
 	if int(entry) >= call.numEntries {
 		return fmt.Errorf("series index %d out of range (%d sent)", entry, call.numEntries)
+	}
+	if len(positions) == 0 && int(count) > call.numSamples {
+		return fmt.Errorf("series %d: got a count of %d samples (%d sent)", entry, count, call.numSamples)
 	}
 	if len(positions) > 0 && len(positions) != int(count) {
 		return fmt.Errorf("series %d: got %d sample indexes for %d samples", entry, len(positions), count)
@@ -310,10 +323,10 @@ func (call *Call) Release() {
 	in := &call.in
 	*in = ingesterpb.AppendRequest{
 		Refs: in.Refs[:0], Counts: in.Counts[:0], Timestamps: in.Timestamps[:0], Values: in.Values[:0],
-		StartOffsets: in.StartOffsets[:0], LabeledIndexes: in.LabeledIndexes[:0],
+		StartOffsets: in.StartOffsets[:0], LabeledIndexes: in.LabeledIndexes[:0], Origins: in.Origins[:0],
 	}
 	call.encoder.Reset()
 	call.out, call.entries, call.unknown = nil, nil, call.unknown[:0]
-	call.numEntries, call.lastRef, call.lastTime = 0, 0, 0
+	call.numEntries, call.numSamples, call.lastRef, call.lastTime = 0, 0, 0, 0
 	call.client.calls.Put(call)
 }

@@ -1,12 +1,12 @@
 package remote
 
 import (
-	"sync/atomic"
 	"unsafe"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/ingesterpb"
 )
@@ -14,7 +14,7 @@ import (
 // inflightLimiter limits the memory used by concurrent writes. Each distributor limits its own queue for a slow
 // ingester, but only the ingester can limit their sum.
 type inflightLimiter struct {
-	used     atomic.Int64
+	quota    fair.Quota
 	limit    int64
 	rejected prometheus.Counter
 }
@@ -27,25 +27,25 @@ func (l *inflightLimiter) register(reg prometheus.Registerer) {
 	promauto.With(reg).NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "varve_ingester_inflight_bytes",
 		Help: "Estimated memory used by in-flight append requests, in bytes.",
-	}, func() float64 { return float64(l.used.Load()) })
+	}, func() float64 { return float64(l.quota.Used()) })
 }
 
 // admit reserves memory for a request and returns the number of bytes the caller must release. The request's own size
 // is excluded from the check so that oversized requests can succeed. Requests with labels, which may be slow because
-// they create series, are rejected once half the limit is in use. That leaves room for samples of existing series.
-func (l *inflightLimiter) admit(in *ingesterpb.AppendRequest) (reserved int64, err error) {
-	limit := l.limit
-	if len(in.GetLabeled()) > 0 {
-		limit /= 2
+// they create series, are rejected once their tenant uses half the limit. That leaves room for samples of existing
+// series.
+func (l *inflightLimiter) admit(account *fair.Account, in *ingesterpb.AppendRequest) (reserved int64, err error) {
+	used, limit := l.quota.Used(), l.limit
+	if len(in.GetLabeled()) > 0 && account.TenantUsed() >= limit/2 {
+		used, limit = account.TenantUsed(), limit/2
+	} else if account.Allows(1, limit) {
+		reserved = requestSize(in)
+		account.Add(reserved)
+		return reserved, nil
 	}
-	reserved = requestSize(in)
-	if before := l.used.Add(reserved) - reserved; before >= limit {
-		l.used.Add(-reserved)
-		l.rejected.Inc()
-		return 0, series.Errorf(series.Unavailable,
-			"ingester overloaded: %d bytes of writes in flight (limit %d)", before, limit)
-	}
-	return reserved, nil
+	l.rejected.Inc()
+	return 0, series.Errorf(series.Unavailable,
+		"ingester overloaded: %d bytes of writes in flight (limit %d)", used, limit)
 }
 
 // requestSize estimates the bytes used by a request and its decoded batch, excluding resolved labels.
@@ -57,6 +57,7 @@ func requestSize(in *ingesterpb.AppendRequest) int64 {
 	)
 	entries, samples := len(in.GetRefs())+len(in.GetLabeledIndexes()), len(in.GetValues())
 	numbers := entries + samples + len(in.GetCounts()) + len(in.GetTimestamps()) + len(in.GetStartOffsets())
+	numbers += len(in.GetOrigins())
 	size := perNumber*numbers + perSample*samples + perEntry*entries
 	size += 2 * len(in.GetLabeled()) // The decoded form is about as large as the encoded one.
 	for _, m := range in.GetMetadata() {

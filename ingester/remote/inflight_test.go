@@ -41,10 +41,11 @@ func TestInflightLimit(t *testing.T) {
 		e.Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
 		byRef.Samples, byRef.Entries = append(byRef.Samples, series.Sample{T: at(0)}), append(byRef.Entries, e)
 	}
+	tenant := "a"
 	send := func(b *series.Batch) (chan error, bool) {
 		done := make(chan error, 1)
 		go func() {
-			_, err := s.Append(context.Background(), &client.NewCall("a", b).in)
+			_, err := s.Append(context.Background(), &client.NewCall(tenant, b).in)
 			done <- err
 		}()
 		select {
@@ -71,17 +72,22 @@ func TestInflightLimit(t *testing.T) {
 	}
 	sendAll(labeled, limit/2)
 	sendAll(byRef, limit)
-	used := s.inflight.used.Load()
+	used := s.inflight.quota.Used()
 	require.Greater(t, used, int64(limit)-1)
 	require.Less(t, used, int64(limit+limit/8))
 	require.Equal(t, 2.0, testutil.ToFloat64(s.inflight.rejected))
+
+	tenant = "b"
+	done, admitted := send(labeled)
+	require.True(t, admitted, "another tenant is below its share")
+	pending = append(pending, done)
 
 	close(ingester.release)
 	for _, done := range pending {
 		require.NoError(t, <-done)
 	}
-	require.Zero(t, s.inflight.used.Load())
-	_, admitted := send(labeled)
+	require.Zero(t, s.inflight.quota.Used())
+	_, admitted = send(labeled)
 	require.True(t, admitted, "request should be admitted after the others finish")
 }
 
@@ -91,5 +97,5 @@ func TestInflightLimitOversizedRequest(t *testing.T) {
 	in := &ingesterpb.AppendRequest{Tenant: "a", Refs: []int64{1}, Timestamps: []int64{1}, Values: []float64{1}}
 	_, err := s.Append(context.Background(), in)
 	require.NoError(t, err)
-	require.Zero(t, s.inflight.used.Load())
+	require.Zero(t, s.inflight.quota.Used())
 }

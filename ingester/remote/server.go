@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/transport"
@@ -61,11 +62,13 @@ func (s *Server) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ing
 		req.res.OnRejected, req.res.OnShed, req.res.OnDropped = req.onRejected, req.onShed, req.onDropped
 	}
 	defer s.recycle(req)
-	reserved, err := s.inflight.admit(in)
+	account := s.inflight.quota.Open(fair.Client{Tenant: in.GetTenant()})
+	defer account.Close()
+	reserved, err := s.inflight.admit(account, in)
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	defer func() { s.inflight.used.Add(-reserved) }()
+	defer func() { account.Add(-reserved) }()
 	if err := req.decode(in); err != nil {
 		// Report Internal, not Invalid: the fault lies with the distributor, which may run a different version, and a
 		// 4xx response would make the remote write sender drop its samples.
@@ -74,7 +77,7 @@ func (s *Server) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ing
 	}
 	if n := int64(len(req.arena)); n > 0 { // The label size is only known after decoding.
 		reserved += n
-		s.inflight.used.Add(n)
+		account.Add(n)
 	}
 	if err := s.appender.Append(ctx, in.GetTenant(), &req.batch, &req.res); err != nil {
 		return nil, transport.ToStatus(err)
@@ -110,6 +113,12 @@ func (req *request) decode(in *ingesterpb.AppendRequest) error {
 	}
 	if err := req.restoreOrder(in.GetLabeledIndexes()); err != nil {
 		return err
+	}
+	if len(in.GetOrigins()) > len(req.batch.Entries) {
+		return fmt.Errorf("got %d origins for %d series", len(in.GetOrigins()), len(req.batch.Entries))
+	}
+	for i, origin := range in.GetOrigins() {
+		req.batch.Entries[i].Origin = origin
 	}
 	for _, m := range in.GetMetadata() {
 		req.batch.Metadata = append(req.batch.Metadata, series.Metadata{

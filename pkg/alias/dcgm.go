@@ -1,30 +1,5 @@
 package alias
 
-import (
-	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
-)
-
-// RenamedLabels lists the labels that dcgm-exporter has renamed on all of its series, as {old, new} pairs. Series that
-// differ only in which of the two names they use are treated as the same series.
-var RenamedLabels = [][2]string{{"Hostname", "hostname"}, {"DCGM_FI_DRIVER_VERSION", "DCGM_FI_SYSTEM_DRIVER_VERSION"}}
-
-// NormalizeLabels replaces the old names in RenamedLabels with the new ones.
-func NormalizeLabels(ls labels.Labels) labels.Labels {
-	b := labels.NewBuilder(ls)
-	for _, names := range RenamedLabels {
-		if v := ls.Get(names[0]); v != "" && !ls.Has(names[1]) {
-			b.Del(names[0]).Set(names[1], v)
-		}
-	}
-	return b.Labels()
-}
-
-// SeriesKey returns a key that is equal for series that differ only in their metric name and in RenamedLabels.
-func SeriesKey(ls labels.Labels) string {
-	return string(NormalizeLabels(labels.NewBuilder(ls).Del(model.MetricNameLabel).Labels()).Bytes(nil))
-}
-
 // DCGM returns the aliases for the metrics that NVIDIA's dcgm-exporter renamed in version 4.9, followed by those for
 // the lower-case names of version 1.x. In each pair, Alias is the older name, and Name = Alias * Factor.
 func DCGM() []Pair {

@@ -5,6 +5,7 @@ package alias
 
 import (
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -31,7 +32,10 @@ type Alias struct {
 }
 
 // Table maps metric names to their aliases. It is immutable, and a nil Table is empty.
-type Table struct{ aliases map[string][]Alias }
+type Table struct {
+	aliases map[string][]Alias
+	hasDCGM bool
+}
 
 // NewTable builds a table from pairs. Aliases are symmetric and transitive. If two pairs have the same names, the later
 // one wins.
@@ -47,9 +51,10 @@ func NewTable(pairs []Pair) *Table {
 		edges[p.Name] = append(edges[p.Name], Alias{Name: p.Alias, Factor: p.Factor})
 		edges[p.Alias] = append(edges[p.Alias], Alias{Name: p.Name, Factor: 1 / p.Factor})
 	}
-	t := &Table{map[string][]Alias{}}
+	t := &Table{aliases: map[string][]Alias{}}
 	for name := range edges {
 		t.aliases[name] = reachable(name, edges)
+		t.hasDCGM = t.hasDCGM || IsDCGM(name)
 	}
 	return t
 }
@@ -68,6 +73,14 @@ func reachable(name string, edges map[string][]Alias) []Alias {
 	return queue[1:]
 }
 
+// Names returns the sorted names of all metrics that have aliases.
+func (t *Table) Names() []string {
+	if t == nil {
+		return nil
+	}
+	return slices.Sorted(maps.Keys(t.aliases))
+}
+
 // Aliases returns the aliases of metric in order of precedence. The caller must not modify the result.
 func (t *Table) Aliases(metric string) []Alias {
 	if t == nil {
@@ -75,6 +88,9 @@ func (t *Table) Aliases(metric string) []Alias {
 	}
 	return t.aliases[metric]
 }
+
+// RenamesLabels reports whether RenamedLabels applies, which it does if any DCGM metric has an alias.
+func (t *Table) RenamesLabels() bool { return t != nil && t.hasDCGM }
 
 // Parse parses flag values. "dcgm" expands to the built-in aliases that DCGM returns. "new=old*1e6" declares that
 // metric old was renamed to new, and that its values must be multiplied by 1e6 to match. The factor is optional.
@@ -113,6 +129,11 @@ func Matchers(matchers []*labels.Matcher, names []string) []*labels.Matcher {
 
 // Annotation returns the PromQL info annotation that tells the user that the result for metric includes alias.
 func Annotation(metric, alias string) error {
-	return fmt.Errorf("%w: metric %s includes samples of its alias %s, converted to the same unit",
+	return fmt.Errorf("%w: metric %s includes samples of its alias %s"+annotationSuffix,
 		annotations.PromQLInfo, metric, alias)
 }
+
+const annotationSuffix = ", converted to the same unit"
+
+// IsAnnotation reports whether err came from Annotation, possibly in another process.
+func IsAnnotation(err error) bool { return strings.HasSuffix(err.Error(), annotationSuffix) }

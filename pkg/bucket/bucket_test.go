@@ -17,10 +17,10 @@ import (
 
 func TestOpenInvalidConfig(t *testing.T) {
 	for name, c := range map[string]struct{ input, want string }{
-		"unknown key":          {"type: S3\nnonsense: 1\n", "nonsense"},
+		"unknown key":          {"type: S3\nnonsense: 1\n", "line 2: unknown key"},
 		"unknown type":         {"type: TAPE\n", "FILESYSTEM, S3, GCS or AZURE"},
 		"missing directory":    {"type: FILESYSTEM\nconfig: {}\n", "config.directory is missing"},
-		"unknown provider key": {"type: S3\nconfig: {bukket: x}\n", "bukket"},
+		"unknown provider key": {"type: S3\nconfig: {bukket: x}\n", "line 2: unknown key"},
 		"invalid YAML":         {"type: [", "parse bucket configuration"},
 	} {
 		_, err := Open(context.Background(), []byte(c.input))

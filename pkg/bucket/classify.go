@@ -29,11 +29,14 @@ const (
 // Classify returns the class of an error from opening or reading a block. Unrecognized errors are classified as Corrupt
 // because TSDB has no error type for block corruption. Callers must therefore confirm Corrupt with a second read.
 func Classify(err error) ErrorClass {
+	if err == nil { // Return before the targets of errors.As are allocated.
+		return Transient
+	}
 	var seriesErr *series.Error
 	var errno syscall.Errno
 	var netErr net.Error
 	switch {
-	case err == nil, errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return Transient
 	case errors.Is(err, os.ErrClosed), errors.Is(err, tsdb.ErrClosing):
 		return Transient

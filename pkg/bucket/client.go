@@ -5,7 +5,6 @@
 package bucket
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -22,15 +21,7 @@ import (
 	"github.com/thanos-io/objstore/providers/filesystem"
 	"github.com/thanos-io/objstore/providers/gcs"
 	"github.com/thanos-io/objstore/providers/s3"
-	"go.yaml.in/yaml/v3"
 )
-
-// clientConfig is the Thanos objstore configuration format.
-type clientConfig struct {
-	Type   string    `yaml:"type"` // FILESYSTEM, S3, GCS or AZURE
-	Prefix string    `yaml:"prefix"`
-	Config yaml.Node `yaml:"config"` // provider-specific
-}
 
 // Client is an open bucket.
 type Client struct {
@@ -39,6 +30,8 @@ type Client struct {
 	LocalDir string
 	// Location identifies the bucket in messages by its type, name and prefix.
 	Location string
+	// Endpoint is the configured server or storage account, if any.
+	Endpoint string
 }
 
 // OpenDir opens a local directory as a bucket, creating it if necessary.
@@ -61,59 +54,51 @@ func OpenDir(dir string) (*Client, error) {
 	return &Client{Bucket: &fsBucket{Bucket: bkt, root: abs, info: info}, LocalDir: abs}, nil
 }
 
-// Open opens a bucket from a YAML configuration in the Thanos objstore format. It rejects unknown keys.
+// Open opens a bucket from a YAML configuration in the Thanos objstore format. It rejects unknown keys. Neither its
+// errors nor those of the bucket contain credentials.
 func Open(ctx context.Context, data []byte) (*Client, error) {
-	var cfg clientConfig
-	decoder := yaml.NewDecoder(bytes.NewReader(data))
-	decoder.KnownFields(true)
-	if err := decoder.Decode(&cfg); err != nil {
+	cfg, err := parseConfig(data)
+	if err != nil {
 		return nil, fmt.Errorf("parse bucket configuration: %w", err)
 	}
-	provider, err := yaml.Marshal(&cfg.Config)
+	client, err := openProvider(ctx, cfg)
 	if err != nil {
-		return nil, fmt.Errorf("encode provider configuration: %w", err)
+		return nil, fmt.Errorf("open %s bucket: %w", cfg.kind, cfg.redact(err))
 	}
-	client, err := openProvider(ctx, strings.ToUpper(cfg.Type), provider)
-	if err != nil {
-		return nil, fmt.Errorf("open bucket of type %q: %w", cfg.Type, err)
+	client.Location = cfg.kind + " " + client.Name()
+	client.Endpoint = strings.Trim(cfg.public["storage_account"]+"."+cfg.public["endpoint"], ".")
+	if cfg.prefix != "" {
+		client.Location += "/" + cfg.prefix
+		client.Bucket = objstore.NewPrefixedBucket(client.Bucket, cfg.prefix)
 	}
-	client.Location = strings.ToUpper(cfg.Type) + " " + client.Name()
-	if prefix := strings.Trim(cfg.Prefix, "/"); prefix != "" {
-		client.Location += "/" + prefix
-		client.Bucket = objstore.NewPrefixedBucket(client.Bucket, prefix)
-		if client.LocalDir != "" {
-			client.LocalDir = filepath.Join(client.LocalDir, filepath.FromSlash(prefix))
-		}
+	if client.LocalDir == "" {
+		client.Bucket = CacheListings(client.Bucket)
+	} else {
+		client.LocalDir = filepath.Join(client.LocalDir, filepath.FromSlash(cfg.prefix))
 	}
 	return client, nil
 }
 
-func openProvider(ctx context.Context, kind string, config []byte) (*Client, error) {
+func openProvider(ctx context.Context, cfg *config) (*Client, error) {
 	var bkt objstore.Bucket
 	var err error
-	switch kind {
-	case "FILESYSTEM":
-		var dir filesystem.Config
-		if err := yaml.Unmarshal(config, &dir); err != nil {
-			return nil, fmt.Errorf("parse config: %w", err)
-		}
-		if dir.Directory == "" {
+	switch cfg.kind {
+	case "S3":
+		bkt, err = s3.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", nil)
+	case "GCS":
+		bkt, err = gcs.NewBucket(ctx, kitlog.NewNopLogger(), cfg.provider, "varve", nil)
+	case "AZURE":
+		bkt, err = azure.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", nil)
+	default:
+		if cfg.public["directory"] == "" {
 			return nil, errors.New("config.directory is missing")
 		}
-		return OpenDir(dir.Directory)
-	case "S3":
-		bkt, err = s3.NewBucket(kitlog.NewNopLogger(), config, "varve", nil)
-	case "GCS":
-		bkt, err = gcs.NewBucket(ctx, kitlog.NewNopLogger(), config, "varve", nil)
-	case "AZURE":
-		bkt, err = azure.NewBucket(kitlog.NewNopLogger(), config, "varve", nil)
-	default:
-		return nil, errors.New("type must be FILESYSTEM, S3, GCS or AZURE")
+		return OpenDir(cfg.public["directory"])
 	}
 	if err != nil {
 		return nil, err
 	}
-	return &Client{Bucket: resumingBucket{bkt}}, nil
+	return &Client{Bucket: resumingBucket{redactingBucket{bkt, cfg.redactor}}}, nil
 }
 
 // fsBucket adds atomic, crash-safe uploads and unmount detection to objstore's filesystem provider.

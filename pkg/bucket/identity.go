@@ -45,6 +45,19 @@ func (c *Client) CheckIdentity(stateFile string) error {
 	return nil
 }
 
+// Identity returns a value that is the same for all clients of a bucket: the ID of a filesystem bucket, wherever it is
+// mounted, or else Location. It sends no requests, so it cannot tell apart equal bucket names at different endpoints.
+func (c *Client) Identity() (string, error) {
+	if c.LocalDir == "" {
+		return c.Location, nil
+	}
+	idFile := filepath.Join(c.LocalDir, identityFile)
+	if id, err := readID(idFile); err != nil || id != "" {
+		return id, err
+	}
+	return createIdentity(idFile)
+}
+
 // createIdentity assigns the bucket an ID and returns it. If another process wins the race, it returns that ID instead.
 func createIdentity(idFile string) (string, error) {
 	tmp := idFile + "-" + rand.Text()

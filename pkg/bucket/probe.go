@@ -46,7 +46,7 @@ func IsRejection(err error) bool {
 }
 
 func (c *Client) probeError(op string, err error) error {
-	kind, hint := series.Unavailable, ""
+	kind, hint := series.Unavailable, "; check the endpoint and the network"
 	if IsRejection(err) {
 		kind, hint = series.Invalid, "; check the bucket name, credentials and permissions"
 	}

@@ -1,4 +1,5 @@
-// Package cliutil formats command output: progress, tables, sizes, counts and times. Times are always in UTC.
+// Package cliutil formats command output: progress, tables, sizes, counts and times. Times are always in UTC. It also
+// has the flags that commands share.
 package cliutil
 
 import (

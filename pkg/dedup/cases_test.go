@@ -129,9 +129,9 @@ func TestStaleMarkerSuppressedByValue(t *testing.T) {
 	require.Equal(t, "0:1 15.5:2 ", format(got))
 	got = deduplicate(t, newReplicas(t, a[:2], secs(0, 1, 15, stale))...)
 	require.Equal(t, "0:1 15:S ", format(got))
-	// With a single sample, b's scrape interval is assumed to be an hour, so its next sample is not overdue.
-	got = deduplicate(t, newReplicas(t, a[:2], secs(5, 1))...)
-	require.Equal(t, "0:1 ", format(got), "a's stale marker must be dropped, because the series has not ended on b")
+	// b has a single sample, and its next one is not yet overdue.
+	got = deduplicateAt(t, 18_000, newReplicas(t, a[:2], secs(5, 1))...)
+	require.Equal(t, "5:1 ", format(got), "a's stale marker must be dropped, because the series has not ended on b")
 }
 
 func TestStaleMarkerEmittedOnce(t *testing.T) {

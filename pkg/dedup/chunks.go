@@ -27,14 +27,6 @@ type chunksIterator struct {
 	typ  chunkenc.ValueType
 }
 
-// Inner returns the current chunk's iterator, which the caller may advance directly. See wrappingIterator.
-func (c *chunksIterator) Inner() chunkenc.Iterator {
-	if !c.open {
-		return c
-	}
-	return c.it
-}
-
 func (c *chunksIterator) Next() chunkenc.ValueType {
 	if c.open {
 		if c.typ = c.it.Next(); c.typ != chunkenc.ValNone {
@@ -68,7 +60,6 @@ func (c *chunksIterator) openNext() bool {
 
 func (c *chunksIterator) Seek(t int64) chunkenc.ValueType {
 	if c.typ != chunkenc.ValNone && c.it.AtT() >= t {
-		c.typ = c.it.Seek(t) // refresh typ, which is out of date if the caller advanced c.it through Inner
 		return c.typ
 	}
 	if len(c.rest) > 0 && c.rest[0].MaxTime < t {

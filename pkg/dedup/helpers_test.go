@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
 var stale = math.Float64frombits(value.StaleNaN)
@@ -163,6 +164,7 @@ func deduplicate(t testing.TB, in ...dedup.Replica) []sample {
 
 func deduplicateAt(t testing.TB, now int64, in ...dedup.Replica) []sample {
 	want := read(t, dedup.Iterate(nil, seriesAt(now, in...)))
+	requireSameInBulk(t, want, seriesAt(now, in...))
 	in = slices.Clone(in)
 	for range in {
 		in = append(in[1:], in[0])
@@ -171,6 +173,19 @@ func deduplicateAt(t testing.TB, now int64, in ...dedup.Replica) []sample {
 	slices.Reverse(in)
 	requireSamples(t, want, read(t, dedup.Iterate(nil, seriesAt(now, in...))))
 	return want
+}
+
+// requireSameInBulk checks that AppendFloats returns want, unless that has native histograms.
+func requireSameInBulk(t testing.TB, want []sample, in dedup.Series) {
+	var bulk samples.Iterator
+	err := in.AppendFloats(&bulk.Floats, math.MinInt64, math.MaxInt64, samples.All)
+	if slices.ContainsFunc(want, func(s sample) bool { return s.h != nil }) {
+		require.ErrorIs(t, err, samples.ErrHistograms)
+		require.True(t, in.HasHistograms())
+		return
+	}
+	require.NoError(t, err)
+	requireSamples(t, want, read(t, &bulk))
 }
 
 // requireSamples compares samples bit for bit.

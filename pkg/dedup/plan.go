@@ -1,24 +1,9 @@
 package dedup
 
 import (
-	"cmp"
 	"math"
 	"slices"
-
-	"github.com/prometheus/prometheus/model/value"
 )
-
-// point is a sample reduced to what is needed to detect gaps and counter resets. In this file, a "value" is a point
-// that is not missing, and a "stale marker" is one that is.
-type point struct {
-	t int64 // Unix ms
-	// v is the float value or histogram count. It is noValue for a stale marker or an `up` of 0.
-	v float64
-}
-
-var noValue = math.Float64frombits(value.StaleNaN)
-
-func (p point) missing() bool { return p.v != p.v && value.IsStaleNaN(p.v) }
 
 // run is a sequence of consecutive samples from one HA replica: either values without a gap, or only stale markers.
 type run struct {
@@ -27,8 +12,6 @@ type run struct {
 	interval  int64 // scrape interval, ms
 	endsStale bool  // followed by a stale marker
 	firstT    int64 // from, before splice moved it back; counter reset hints up to this timestamp are unreliable
-
-	points []point // decoded samples, or nil to read them again; only for floats without start timestamps
 }
 
 // reaches reports whether r continues to end without a gap.
@@ -40,51 +23,84 @@ func withinInterval(elapsed, interval int64) bool { return elapsed <= interval+i
 // probeSamples is the number of samples used to estimate a scrape interval.
 const probeSamples = 4
 
-// estimateInterval estimates the scrape interval as the median of the first three steps between points, which tolerates
-// one missed scrape or scraper restart. With fewer than two points it returns one hour.
-func estimateInterval(points []point) int64 {
-	n := min(len(points), probeSamples) - 1
+// estimateInterval estimates the scrape interval as the shortest of the first three steps between points, unless the
+// other two are equal, as around a scraper restart. With fewer than two points it returns one hour. regular reports
+// whether there are three steps and none of them is a gap.
+func estimateInterval(points points) (interval int64, regular bool) {
+	n := min(points.len(), probeSamples) - 1
 	if n < 1 {
-		return window
+		return window, false
 	}
 	var steps [probeSamples - 1]int64
 	for i := range n {
-		steps[i] = points[i+1].t - points[i].t
+		steps[i] = points.times[i+1] - points.times[i]
 	}
 	slices.Sort(steps[:n])
-	return steps[(n-1)/2]
+	interval = steps[0]
+	if n < len(steps) {
+		return interval, false
+	}
+	if withinInterval(steps[2], steps[1]) {
+		interval = steps[1]
+	}
+	return interval, steps[2] <= longestStep(steps[0])
 }
+
+// longestStep returns the longest time between two samples, in ms, that does not indicate a missing scrape.
+func longestStep(interval int64) int64 { return interval + interval/2 }
+
+// isSlower reports whether a scrape interval is substantially longer than another.
+func isSlower(interval, other int64) bool { return interval-other > other/4 }
 
 // windowPoints holds every HA replica's points for one window, the hour for which runs are being selected.
 type windowPoints struct {
-	points [][]point // indexed by replica
-	start  int64     // Unix ms
-	end    int64     // Unix ms; no later samples are expected
-	runs   []run     // scratch space for candidates
+	points []points // indexed by replica
+	start  int64    // Unix ms
+	limit  int64    // Unix ms, exclusive; see windowEnd
+	end    int64    // limit, or the current time if the window is still open; no later samples are expected
+	runs   []run    // scratch space for candidates
+}
+
+// interval returns the scrape interval at the start of points. Few or irregular points may be all that an outage has
+// left of a replica, so the shortest interval of any replica then applies. Otherwise a replica that failed after its
+// first scrape would appear to span the window, and the others' samples would be lost.
+func (s *windowPoints) interval(points points) int64 {
+	interval, regular := estimateInterval(points)
+	for i := 0; !regular && i < len(s.points); i++ {
+		other, _ := estimateInterval(s.points[i])
+		interval = min(interval, other)
+	}
+	return interval
 }
 
 // runAfter returns the run that starts at the replica's first value after t, if any. The run ends at the first gap: a
 // stale marker or a step of more than 1.5 intervals.
 func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 	points := s.points[replica]
-	i := search(points, t+1)
-	for i < len(points) && points[i].missing() {
+	i := points.search(t + 1)
+	for i < points.len() && points.missing(i) {
 		i++
 	}
-	if i == len(points) {
+	if i == points.len() {
 		return run{}, false
 	}
-	ts, interval := points[i].t, estimateInterval(points[max(0, min(i, len(points)-probeSamples)):])
-	r := run{replica: replica, from: ts, to: ts, firstT: ts, interval: interval}
-	for i++; i < len(points) && !points[i].missing() && points[i].t-r.to <= r.interval+r.interval/2; i++ {
-		r.to = points[i].t
-	}
-	r.endsStale = i < len(points) && points[i].missing()
+	r := points.runFrom(i, s.interval(points.slice(max(0, min(i, points.len()-probeSamples)), points.len())))
+	r.replica = replica
 	return r, true
 }
 
+// runFrom returns the run that starts at value i, for replica 0.
+func (p points) runFrom(i int, interval int64) run {
+	times, values, from := p.times, p.values[:p.len()], p.times[i]
+	to, longest := from, longestStep(interval)
+	for i++; i < len(times) && values[i] != noValue && times[i]-to <= longest; i++ {
+		to = times[i]
+	}
+	return run{from: from, to: to, firstT: from, interval: interval, endsStale: i < len(times) && p.missing(i)}
+}
+
 // candidates returns each replica's next run after t, in replica order, except for runs that:
-//   - start more than about one interval after the earliest run,
+//   - start an interval or more after the earliest run,
 //   - would leave a gap after t, although the earliest run would not, or
 //   - have a scrape interval over 25% longer than the shortest of the remaining runs.
 //
@@ -102,12 +118,12 @@ func (s *windowPoints) candidates(t int64) []run {
 		if t < s.start { // a replica without a gap has a sample within the window's first interval
 			last, maxGap = s.start, r.interval-1
 		}
-		return !withinInterval(r.from-first, r.interval) || first-last <= maxGap && r.from-last > maxGap
+		return r.from-first >= r.interval || first-last <= maxGap && r.from-last > maxGap
 	})
 	for _, r := range s.runs {
 		fastest = min(fastest, r.interval)
 	}
-	return slices.DeleteFunc(s.runs, func(r run) bool { return r.interval-fastest > fastest/4 })
+	return slices.DeleteFunc(s.runs, func(r run) bool { return isSlower(r.interval, fastest) })
 }
 
 // longestRun returns the candidate after t that extends furthest. Runs tie if they end within one interval of each
@@ -130,7 +146,8 @@ func (s *windowPoints) cover() (selected []run) {
 	last := run{replica: -1, to: math.MinInt64}
 	for {
 		next, ok := s.longestRun(last.to)
-		if ok && last.replica >= 0 && next.replica != last.replica && next.to-last.to <= last.interval &&
+		if ok && last.replica >= 0 && next.replica != last.replica &&
+			next.to-last.to < min(last.interval, next.interval) &&
 			(next.endsStale || len(s.candidates(last.to+last.interval)) == 0) {
 			last.to = next.to // skip next: the series has ended, and next's replica only happened to scrape it last
 			continue
@@ -165,17 +182,15 @@ func (s *windowPoints) staleMarkers(last run, until int64) (m run, ok bool) {
 
 // staleMarkersOf returns a replica's stale markers in (after, until), except where another replica has a value.
 func (s *windowPoints) staleMarkersOf(replica int, after, until int64) (m run, ok bool) {
-	for _, p := range s.points[replica][search(s.points[replica], after+1):] {
-		if p.t >= until {
-			break
-		}
-		if !p.missing() || s.hasValueAt(p.t, replica) {
+	points := s.points[replica]
+	for i := points.search(after + 1); i < points.len() && points.times[i] < until; i++ {
+		if !points.missing(i) || s.hasValueAt(points.times[i], replica) {
 			continue
 		}
 		if !ok {
-			m, ok = run{replica: replica, from: p.t, interval: estimateInterval(s.points[replica])}, true
+			m, ok = run{replica: replica, from: points.times[i], interval: s.interval(points)}, true
 		}
-		m.to = p.t
+		m.to = points.times[i]
 	}
 	return m, ok
 }
@@ -187,22 +202,16 @@ const deliveryDelay = 15_000
 // returns true if a replica's last point is a value and its next scrape is not yet overdue at the end of the window.
 func (s *windowPoints) hasValueAt(t int64, exclude int) bool {
 	for replica, points := range s.points {
-		if replica == exclude || len(points) == 0 {
+		if replica == exclude || points.len() == 0 {
 			continue
 		}
-		i, interval := search(points, t), estimateInterval(points)
-		if i < len(points) && !points[i].missing() && withinInterval(points[i].t-t, interval) ||
-			i == len(points) && !points[i-1].missing() && s.end-points[i-1].t <= interval+interval/2+deliveryDelay {
+		i, interval := points.search(t), s.interval(points)
+		if i < points.len() && !points.missing(i) && withinInterval(points.times[i]-t, interval) ||
+			i == points.len() && !points.missing(i-1) && s.end-points.times[i-1] <= interval+interval/2+deliveryDelay {
 			return true
 		}
 	}
 	return false
-}
-
-// search returns the index of the first point at or after t, or len(points).
-func search(points []point, t int64) int {
-	i, _ := slices.BinarySearchFunc(points, t, func(p point, t int64) int { return cmp.Compare(p.t, t) })
-	return i
 }
 
 // maxSkew is the largest clock skew between HA replicas, in ms, that is compensated for when switching between them.
@@ -217,37 +226,40 @@ func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 //
 // It aims for a step of 1/3 to 4/3 intervals, because a shorter step makes PromQL's rate underestimate the interval and
 // extrapolate too little. Clock skew can make a counter decrease at the switch, which would look like a reset, so it
-// then drops outgoing points back to one that is not above the first incoming value. It does not do so for a series
-// that decreases more than once, which is taken to be a gauge. See docs/design/deduplication.md.
-func switchPoint(outgoing, incoming []point, switchIdx int, interval int64) (last, first int) {
-	last = len(outgoing) - 1
-	if switchIdx > 0 && !incoming[switchIdx-1].missing() && last >= 0 &&
-		incoming[switchIdx-1].t-outgoing[last].t >= interval/3 {
+// then drops up to maxSkew of outgoing points, back to one that is not above the first incoming value. It does not do
+// so for a series that decreases more than once, which is taken to be a gauge. See docs/design/deduplication.md.
+func switchPoint(outgoing, incoming points, switchIdx int, interval int64) (last, first int) {
+	last = outgoing.len() - 1
+	if switchIdx > 0 && !incoming.missing(switchIdx-1) && last >= 0 &&
+		incoming.times[switchIdx-1]-outgoing.times[last] >= interval/3 {
 		switchIdx-- // the preceding incoming point, from the previous window, also fits after outgoing and shortens the step
 	}
-	next := incoming[switchIdx]
-	last = search(outgoing, next.t-interval/3+1) - 1
-	if last < 0 || outgoing[last].missing() || next.missing() {
+	nextTime, next := incoming.times[switchIdx], incoming.value(switchIdx)
+	last = outgoing.search(nextTime-interval/3+1) - 1
+	if last < 0 || outgoing.missing(last) || incoming.missing(switchIdx) {
 		return last, switchIdx
 	}
-	decreasesOut, outgoingReset := countDecreases(outgoing[:last+1])
-	decreasesBefore, incomingReset := countDecreases(incoming[:switchIdx+1])
-	decreasesAfter, _ := countDecreases(incoming[switchIdx:])
+	decreasesOut, outgoingReset := countDecreases(outgoing.slice(0, last+1))
+	decreasesBefore, incomingReset := countDecreases(incoming.slice(0, switchIdx+1))
+	decreasesAfter, _ := countDecreases(incoming.slice(switchIdx, incoming.len()))
 	if decreasesOut > 1 || decreasesBefore > 1 || decreasesAfter > 1 {
 		return last, switchIdx
 	}
 	// Search outgoing[low:i+1], the points that are on the same side of any real counter reset as next.
 	i, low := last, outgoingReset
 	switch {
-	case decreasesOut == 1 && decreasesAfter == 1 && next.v > (outgoing[outgoingReset-1].v+outgoing[last].v)/2:
+	case decreasesOut == 1 && decreasesAfter == 1 && next > (outgoing.value(outgoingReset-1)+outgoing.value(last))/2:
 		// next is nearer the value before outgoing's reset, so incoming has yet to see that reset. Switch before it,
 		// because otherwise it would be emitted twice.
 		i, low = outgoingReset-1, 0
-	case decreasesBefore == 1 && outgoing[last].v > incoming[incomingReset-1].v/2:
+	case decreasesBefore == 1 && outgoing.value(last) > incoming.value(incomingReset-1)/2:
 		return last, switchIdx // only incoming has seen the reset, so the decrease at the switch is real
 	}
 	for ; i >= low; i-- {
-		if outgoing[i].v > next.v {
+		if i < last && nextTime-outgoing.times[i+1] >= maxSkew {
+			break
+		}
+		if outgoing.value(i) > next {
 			continue
 		}
 		if last-i > minTrend && countIncreases(outgoing) < minTrend {
@@ -261,9 +273,9 @@ func switchPoint(outgoing, incoming []point, switchIdx int, interval int64) (las
 // minTrend is the number of samples needed to tell a trend from noise.
 const minTrend = 3
 
-func countIncreases(points []point) (n int) {
-	for i := 1; i < len(points); i++ {
-		if points[i].v > points[i-1].v {
+func countIncreases(points points) (n int) {
+	for i := 1; i < points.len(); i++ {
+		if points.value(i) > points.value(i-1) {
 			n++
 		}
 	}
@@ -271,9 +283,9 @@ func countIncreases(points []point) (n int) {
 }
 
 // countDecreases returns the number of decreases and the index of the last one.
-func countDecreases(points []point) (n, last int) {
-	for i := 1; i < len(points); i++ {
-		if points[i].v < points[i-1].v {
+func countDecreases(points points) (n, last int) {
+	for i := 1; i < points.len(); i++ {
+		if points.value(i) < points.value(i-1) {
 			n, last = n+1, i
 		}
 	}

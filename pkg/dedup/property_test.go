@@ -190,7 +190,9 @@ func TestQueryRangeIndependence(t *testing.T) {
 				maxt := mint + rng.Int64N(now-mint+1)
 				from, to := dedup.ReadRange(mint, maxt, now)
 				in := newReplicas(t, s.between(from, min(to, now))...)
-				got := read(t, dedup.Iterate(nil, dedup.Series{Replicas: in, From: mint, To: maxt, Now: now}))
+				series := dedup.Series{Replicas: in, From: mint, To: maxt, Now: now}
+				got := read(t, dedup.Iterate(nil, series))
+				requireSameInBulk(t, got, series)
 				requireSamples(t, within(mint, maxt, full), within(math.MinInt64, math.MaxInt64, got),
 					"seed %d, %v, [%d, %d] at %d", seed, k, mint, maxt, now)
 			}

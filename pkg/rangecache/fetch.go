@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -24,6 +25,7 @@ type flight struct {
 // covers the following segments up to end (exclusive) or to the first that is already cached or in flight.
 func (o *object) fetch(first, end int64) (*flight, error) {
 	r := o.reader
+	fair.Idle(o.ctx)
 	for {
 		r.mu.Lock()
 		fl := r.inflight[o.key(first)]
@@ -67,11 +69,9 @@ func (o *object) execute(fl *flight) {
 		o.reader.mu.Unlock()
 		close(fl.done)
 	}()
-	select {
-	case o.reader.requestSem <- struct{}{}:
-		defer func() { <-o.reader.requestSem }()
-	case <-o.ctx.Done():
-		fl.err = o.ctx.Err()
+	slot := o.reader.requests.Request(fair.Reader(o.ctx))
+	defer slot.Release()
+	if fl.err = slot.Wait(o.ctx); fl.err != nil {
 		return
 	}
 	dl := &download{obj: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}

@@ -19,6 +19,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/querystats"
 )
 
 const (
@@ -49,7 +52,7 @@ type Reader struct {
 	cache        *cache
 	metrics      *metrics
 	stallTimeout time.Duration // time allowed per segment in a download's first attempt
-	requestSem   chan struct{} // semaphore for bucket requests
+	requests     *fair.Gate    // semaphore for bucket requests
 
 	mu       sync.Mutex // guards inflight
 	inflight map[key]*flight
@@ -64,7 +67,7 @@ func New(cfg Config, bkt objstore.BucketReader, logger *slog.Logger, reg prometh
 	r := &Reader{
 		bkt: bkt, local: provider != nil && provider.Provider() == objstore.FILESYSTEM,
 		metrics: newMetrics(reg), stallTimeout: 2 * time.Second,
-		requestSem: make(chan struct{}, maxRequests), inflight: map[key]*flight{},
+		requests: fair.NewGate(maxRequests, nil), inflight: map[key]*flight{},
 	}
 	if r.local || cfg.Dir == "" {
 		cfg.Bytes = 0
@@ -124,14 +127,14 @@ func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64
 type object struct {
 	reader *Reader
 	ctx    context.Context
-	stats  *Stats
+	stats  *querystats.Stats
 	name   string
 	size   int64
 	id     [16]byte // cache key prefix
 }
 
 func (r *Reader) object(ctx context.Context, name string, size int64) *object {
-	o := &object{reader: r, ctx: ctx, stats: StatsFromContext(ctx), name: name, size: size}
+	o := &object{reader: r, ctx: ctx, stats: querystats.FromContext(ctx), name: name, size: size}
 	hash := sha256.Sum256(fmt.Appendf(nil, "%d %s", size, name))
 	copy(o.id[:], hash[:])
 	return o

@@ -23,6 +23,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/leaks"
+	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -344,17 +345,17 @@ func TestPrefetchCoalescesRequests(t *testing.T) {
 	size := int64(len(s.content))
 	s.checkRead(20*segment, 20*segment+1)
 	s.gets.Store(0)
-	ctx, stats := rangecache.WithStats(t.Context())
+	ctx, stats := querystats.NewContext(t.Context())
 	require.NoError(t, s.Prefetch(ctx, name, size, segment+7, 2*size))
 	require.EqualValues(t, 2, s.gets.Load(), "expected one request on each side of the cached segment")
-	require.EqualValues(t, 2, stats.Requests.Load())
-	require.EqualValues(t, size-2*segment, stats.Bytes.Load()) // all but segment 0 and the cached one
+	require.EqualValues(t, 2, stats.BucketRequests.Load())
+	require.EqualValues(t, size-2*segment, stats.BucketBytes.Load()) // all but segment 0 and the cached one
 	require.Zero(t, s.checkRead(segment, len(s.content)))
 	require.Zero(t, stats.CacheBytes.Load())
 	_, err := s.At(ctx, name, size).ReadAt(make([]byte, 10), 2*segment-5)
 	require.NoError(t, err)
 	require.EqualValues(t, 10, stats.CacheBytes.Load())
-	require.EqualValues(t, 2, stats.Requests.Load())
+	require.EqualValues(t, 2, stats.BucketRequests.Load())
 }
 
 func TestConcurrentReadsShareRequest(t *testing.T) {

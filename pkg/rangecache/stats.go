@@ -1,44 +1,17 @@
 package rangecache
 
 import (
-	"context"
-	"sync/atomic"
-
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// Stats holds one query's read counters.
-type Stats struct {
-	// Requests and Bytes count bucket reads, including those from a filesystem bucket.
-	Requests, Bytes atomic.Int64
-	// CacheBytes counts bytes served from the cache.
-	CacheBytes atomic.Int64
-}
-
-type statsKey struct{}
-
-// WithStats returns a context whose reads are counted in the returned Stats.
-func WithStats(ctx context.Context) (context.Context, *Stats) {
-	s := &Stats{}
-	return context.WithValue(ctx, statsKey{}, s), s
-}
-
-// StatsFromContext returns the Stats attached to ctx, or empty Stats if there are none.
-func StatsFromContext(ctx context.Context) *Stats {
-	if s, ok := ctx.Value(statsKey{}).(*Stats); ok {
-		return s
-	}
-	return &Stats{}
-}
-
 func (o *object) countRequest() {
-	o.stats.Requests.Add(1)
+	o.stats.BucketRequests.Add(1)
 	o.reader.metrics.requests.Inc()
 }
 
 func (o *object) countFetched(bytes int) {
-	o.stats.Bytes.Add(int64(bytes))
+	o.stats.BucketBytes.Add(int64(bytes))
 	o.reader.metrics.bytes.Add(float64(bytes))
 }
 

@@ -13,6 +13,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
+
+	"github.com/varvedb/varve/pkg/samples"
 )
 
 type point struct {
@@ -43,6 +45,12 @@ func readPoints(t require.TestingT, it chunkenc.Iterator) (points []point) {
 	require.NoError(t, it.Err())
 	require.Equal(t, chunkenc.ValNone, it.Next(), "iterator must stay exhausted")
 	return points
+}
+
+func readFloats(t require.TestingT, r *Series, limit int) []point {
+	var it samples.Iterator
+	require.NoError(t, r.AppendFloats(&it.Floats, math.MinInt64, math.MaxInt64, limit))
+	return readPoints(t, &it)
 }
 
 // readChunks decodes r.Chunks and checks that they do not overlap.
@@ -104,6 +112,11 @@ func TestMerge(t *testing.T) {
 		it := r.Iterator(nil)
 		require.Equal(t, expected, readPoints(t, it))
 		require.Equal(t, expected, readPoints(t, r.Iterator(it)), "reused iterator")
+		require.Equal(t, expected, readFloats(t, r, samples.All))
+		limit := rapid.IntRange(1, 10).Draw(t, "limit")
+		first := readFloats(t, r, limit)
+		require.GreaterOrEqual(t, len(first), min(limit, len(expected)))
+		require.Equal(t, expected[:len(first)], first)
 		if mint == 0 && maxt == 700 { // Chunks ignores the range
 			require.Equal(t, expected, readChunks(t, r))
 		}
@@ -147,6 +160,7 @@ func TestMergeMajorityWins(t *testing.T) {
 		}
 		got := readPoints(t, Merge(labels.EmptyLabels(), metas, 0, 10).Iterator(nil))
 		require.Equal(t, []point{{1, 1}, {2, 2}}, got[:2], fmt.Sprint(i))
+		require.Equal(t, got, readFloats(t, Merge(labels.EmptyLabels(), metas, 0, 10), samples.All), fmt.Sprint(i))
 	}
 }
 

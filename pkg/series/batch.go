@@ -3,6 +3,7 @@ package series
 import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/model/value"
 )
 
 // Batch holds the data of one write request for one tenant. Entries are in request order and refer to ranges of the
@@ -27,7 +28,10 @@ type Entry struct {
 	Labels LabelBytes
 	// Ref is an input and an output of an append. On input it is the reference that the same appender previously
 	// assigned to these labels, or zero. On output it is the reference to use next, or zero if the series was rejected.
-	Ref        Ref
+	Ref Ref
+	// Origin is a hash of the labels that the client sent if relabeling has changed them, and otherwise 0.
+	Origin uint64
+
 	Samples    Range // Indexes Batch.Samples.
 	Histograms Range // Indexes Batch.Histograms.
 	Exemplars  Range // Indexes Batch.Exemplars.
@@ -59,6 +63,17 @@ type Histogram struct {
 	ST, T int64
 	H     *histogram.Histogram
 	FH    *histogram.FloatHistogram
+}
+
+// IsStale reports whether a sample, given as its histogram or else its float value, is a staleness marker.
+func IsStale(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) bool {
+	switch {
+	case h != nil:
+		v = h.Sum
+	case fh != nil:
+		v = fh.Sum
+	}
+	return value.IsStaleNaN(v)
 }
 
 // Exemplar is an exemplar of a series. Labels is sorted and may be empty. T is in Unix milliseconds, or 0 if unknown.

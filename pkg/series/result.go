@@ -25,6 +25,7 @@ const (
 	ReasonTimestampInvalid Reason = "timestamp_invalid"
 	ReasonTooOld           Reason = "too_old"
 	ReasonConflict         Reason = "conflicting_value"
+	ReasonDeleted          Reason = "deleted"
 	ReasonInvalidHistogram Reason = "invalid_histogram"
 	ReasonMixedSamples     Reason = "floats_and_histograms"
 
@@ -32,6 +33,8 @@ const (
 	ReasonDeltaTemporality Reason = "delta_temporality"
 	ReasonUntranslatable   Reason = "untranslatable"
 
+	// Relabeling has given the series the same labels as another one that is receiving samples.
+	ReasonRelabelCollision Reason = "relabel_collision"
 	// The tenant has reached its series limit.
 	ReasonSeriesLimit Reason = "series_limit"
 	// The ingester has lacked memory for new series for so long that it rejects them instead of asking for a retry,

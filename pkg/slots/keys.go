@@ -12,7 +12,8 @@ import (
 )
 
 // Keys names the labels that determine a series' slot (its shard). Cluster and Node are lists of alternatives, of which
-// the first one present in the series is used. All Varve processes must use the same Keys.
+// the first one present in the series is used. A node label whose value is not a host name (see series.IsHostName)
+// counts as absent. All Varve processes must use the same Keys.
 type Keys struct {
 	Cluster []string // labels that name the monitored cluster
 	Node    []string // labels that name the monitored machine
@@ -53,7 +54,7 @@ const separator = 0xff
 // replicas. A series without a node label is hashed by all its labels except the replica labels, so that a large
 // exporter cannot overload one slot.
 func (k *Keys) Slot(tenant string, ls series.LabelBytes) Slot {
-	cluster, node := firstValue(ls, k.Cluster), firstValue(ls, k.Node)
+	cluster, node := firstValue(ls, k.Cluster, notEmpty[[]byte]), firstValue(ls, k.Node, series.IsHostName[[]byte])
 	if len(node) == 0 {
 		return k.labelSetSlot(tenant, ls)
 	}
@@ -62,21 +63,24 @@ func (k *Keys) Slot(tenant string, ls series.LabelBytes) Slot {
 
 // SlotForLabels is like Slot, but takes labels.Labels.
 func (k *Keys) SlotForLabels(tenant string, ls labels.Labels) Slot {
-	cluster, node := firstValue(ls, k.Cluster), firstValue(ls, k.Node)
+	cluster, node := firstValue(ls, k.Cluster, notEmpty[string]), firstValue(ls, k.Node, series.IsHostName[string])
 	if node == "" {
 		return k.labelSetSlot(tenant, series.AppendLabels(nil, ls))
 	}
 	return nodeSlot(tenant, cluster, node)
 }
 
-// firstValue returns the first non-empty value among the named labels.
-func firstValue[V string | []byte, L interface{ Get(name string) V }](ls L, names []string) (value V) {
+func notEmpty[V string | []byte](value V) bool { return len(value) > 0 }
+
+// firstValue returns the first usable value among the named labels, or an empty one.
+func firstValue[V string | []byte, L interface{ Get(name string) V }](ls L, names []string, usable func(V) bool) V {
 	for _, name := range names {
-		if value = ls.Get(name); len(value) > 0 {
-			break
+		if value := ls.Get(name); usable(value) {
+			return value
 		}
 	}
-	return value
+	var none V
+	return none
 }
 
 // nodeSlot returns xxhash64(tenant 0xff cluster 0xff node) modulo Count.
@@ -117,11 +121,11 @@ const maxPairs = 2 * Count
 // Matching returns the slots that may contain matching series. It returns all slots unless the matchers restrict both
 // the cluster and the node to finite sets.
 func (k *Keys) Matching(tenant string, matchers []*labels.Matcher) Set {
-	clusters, ok := firstValues(k.Cluster, matchers)
+	clusters, ok := firstValues(k.Cluster, notEmpty[string], matchers)
 	if !ok {
 		return All()
 	}
-	nodes, ok := firstValues(k.Node, matchers)
+	nodes, ok := firstValues(k.Node, series.IsHostName[string], matchers)
 	if !ok || slices.Contains(nodes, "") || len(clusters)*len(nodes) > maxPairs {
 		return All() // "" selects series without a node label, which can be in any slot.
 	}
@@ -135,17 +139,17 @@ func (k *Keys) Matching(tenant string, matchers []*labels.Matcher) Set {
 }
 
 // firstValues returns every value that firstValue can yield for a series that satisfies matchers, including "" if the
-// series may have none of the labels. ok is false if the matchers do not limit the values to a finite set.
-func firstValues(names []string, matchers []*labels.Matcher) (values []string, ok bool) {
+// series may have no usable value. ok is false if the matchers do not limit the values to a finite set.
+func firstValues(names []string, usable func(string) bool, matchers []*labels.Matcher) (values []string, ok bool) {
 	for _, name := range names {
 		allowed, ok := possibleValues(name, matchers)
 		if !ok {
 			return nil, false
 		}
 		n := len(allowed)
-		allowed = slices.DeleteFunc(allowed, func(v string) bool { return v == "" })
+		allowed = slices.DeleteFunc(allowed, func(v string) bool { return !usable(v) })
 		values = append(values, allowed...)
-		if len(allowed) == n { // "" was not allowed, so the label is present and later names are never used.
+		if len(allowed) == n { // The label has a usable value, so later names are never used.
 			return values, true
 		}
 	}

@@ -119,6 +119,28 @@ func TestSlotWithoutNodeLabel(t *testing.T) {
 	require.Greater(t, len(used), 1000)
 }
 
+// A fleet spreads over the slots even if all of its machines have the same value in a node label.
+func TestSlotWithNodeLabelThatIsNoHostName(t *testing.T) {
+	k := DefaultKeys()
+	for _, node := range []string{"0", "1", "-1", "localhost"} {
+		var used Set
+		for host := range 2000 {
+			pairs := []string{
+				"__name__", "node_memory_numa_MemFree", "cluster", "eu", "instance", fmt.Sprint("n", host), "node", node,
+			}
+			slot := k.Slot("a", encodeLabels(pairs...))
+			require.Equal(t, slot, k.SlotForLabels("a", labels.FromStrings(pairs...)))
+			require.Equal(t, slot, k.Slot("a", encodeLabels(append(pairs, "prometheus_replica", "b")...)))
+			used.Add(slot)
+		}
+		require.Greater(t, used.Len(), 800, node) // A uniform hash uses 879 on average.
+
+		// Another node label keeps the series with the rest of its machine, which may be named by its address.
+		require.Equal(t, k.Slot("a", encodeLabels("node", "10.0.0.1")),
+			k.Slot("a", encodeLabels("kubernetes_node", "10.0.0.1", "node", node)))
+	}
+}
+
 func TestMatching(t *testing.T) {
 	k := Keys{Cluster: []string{"cluster"}, Node: []string{"node", "Hostname"}, replica: []string{"replica"}}
 	matching := func(selector string) Set {
@@ -144,6 +166,8 @@ func TestMatching(t *testing.T) {
 		`cluster="eu", Hostname="n1", node="n2"`:   Of(eu2),
 		`cluster="eu", Hostname="n1", node=~"n2|"`: Of(eu1, eu2),
 		`cluster="eu", node="", Hostname=""`:       All(),
+		`cluster="eu", node="0"`:                   All(),
+		`cluster="eu", node="0", Hostname="n1"`:    Of(eu1),
 		`cluster="", node="n1"`:                    Of(node("", "n1")),
 	} {
 		require.Equal(t, want, matching(selector), selector)
@@ -160,9 +184,9 @@ func TestMatchingNoFalseNegatives(t *testing.T) {
 		t.Skip("needs 100,000 random cases to find enough that prune slots")
 	}
 	k := DefaultKeys()
-	values := []string{"", "", "n1", "n2", "n3"}
+	values := []string{"", "", "n1", "n2", "n3", "0"}
 	names := []string{"cluster", "node", "Hostname", "hostname", "kubernetes_node", "replica", "x"}
-	patterns := []string{"n1", "n1|n2", "n[12]|", "n.", ".*", "", "(?i)N1", "n1|n3"}
+	patterns := []string{"n1", "n1|n2", "n[12]|", "n.", ".*", "", "(?i)N1", "n1|n3", "0|n1"}
 	narrowed := 0
 	for seed := range uint64(100_000) {
 		rnd := rand.New(rand.NewPCG(seed, 1))

@@ -3,6 +3,7 @@ package storerpc
 import (
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
@@ -10,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -25,16 +27,16 @@ func TestBudget(t *testing.T) {
 		size += 1000 + len(series.AppendLabels(nil, ls))
 	}
 	c := dialStore(t, newServer(fake))
-	read := func(b *Budget) (n int, err error) {
-		set := selectAll(WithBudget(t.Context(), b), c)
+	read := func(b *budget.Budget) (n int, err error) {
+		set := selectAll(budget.NewContext(t.Context(), b), c)
 		defer set.stop()
 		for set.Next() {
 			n++
 		}
 		return n, set.Err()
 	}
-	pool := NewPool(1<<30, "")
-	enough := pool.NewBudget(int64(2*size), "--the.flag")
+	pool := budget.NewPool(1 << 30)
+	enough := pool.NewBudget(int64(2 * size))
 	for range 2 {
 		n, err := read(enough)
 		require.NoError(t, err)
@@ -42,13 +44,12 @@ func TestBudget(t *testing.T) {
 	}
 	n, err := read(enough)
 	require.Zero(t, n)
-	require.ErrorIs(t, err, ErrBudget)
+	require.ErrorIs(t, err, budget.ErrExceeded)
 
-	n, err = read(pool.NewBudget(int64(size-1), "--the.flag"))
+	n, err = read(pool.NewBudget(int64(size - 1)))
 	require.Positive(t, n)
-	require.ErrorIs(t, err, ErrBudget)
+	require.ErrorIs(t, err, budget.ErrExceeded)
 	require.Equal(t, series.Limited, series.KindOf(err))
-	require.ErrorContains(t, err, fmt.Sprintf("query fetched %d bytes, limit is %d (--the.flag)", size, size-1))
 
 	n, err = read(nil)
 	require.NoError(t, err)
@@ -62,33 +63,31 @@ func TestBudgetLabelValues(t *testing.T) {
 	q, _, err := c.ChunkQuerier(t.Context(), "a", at(0), at(1e9), nil)
 	require.NoError(t, err)
 	defer q.Close()
-	pool := NewPool(1<<30, "")
-	_, _, err = q.LabelValues(WithBudget(t.Context(), pool.NewBudget(1000, "")), "i", &storage.LabelHints{})
-	require.ErrorIs(t, err, ErrBudget)
-	_, _, err = q.LabelValues(WithBudget(t.Context(), pool.NewBudget(1<<20, "")), "i", &storage.LabelHints{})
+	pool := budget.NewPool(1 << 30)
+	_, _, err = q.LabelValues(budget.NewContext(t.Context(), pool.NewBudget(1000)), "i", &storage.LabelHints{})
+	require.ErrorIs(t, err, budget.ErrExceeded)
+	_, _, err = q.LabelValues(budget.NewContext(t.Context(), pool.NewBudget(1<<20)), "i", &storage.LabelHints{})
 	require.NoError(t, err)
 }
 
-// Budgets hold pool capacity until released. Small queries may exceed the pool.
-func TestPool(t *testing.T) {
-	pool := NewPool(1000, "--the.flag")
-	one, two, small := pool.NewBudget(800, ""), pool.NewBudget(800, ""), pool.NewBudget(800, "")
-	require.NoError(t, one.charge(600))
-	require.NoError(t, two.charge(400))
-	err := two.charge(1)
-	require.ErrorIs(t, err, ErrBudget)
-	require.Equal(t, series.Unavailable, series.KindOf(err))
-	require.ErrorContains(t, err, "in-flight queries fetched 1001 bytes, limit is 1000 (--the.flag)")
-	require.NoError(t, small.charge(5)) // a query counts as small up to 1/200 of the pool
-	require.Error(t, small.charge(1))
-	require.Equal(t, int64(1007), pool.Used())
-
-	one.Release()
-	require.Equal(t, int64(407), pool.Used())
-	require.NoError(t, two.charge(300))
-	two.Release()
-	two.Release()
-	small.Release()
-	require.NoError(t, two.charge(100), "charge after Release must be ignored")
-	require.Zero(t, pool.Used())
+// Preemption releases the querier of a read whose client has stopped receiving.
+func TestPreemptStalledSelect(t *testing.T) {
+	chunk, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, frameBytes))
+	require.NoError(t, err)
+	fake, pool := &fakeReader{}, budget.NewPool(1<<30)
+	for i := range 400 { // More than flow control lets through.
+		ls := labels.FromStrings("n", fmt.Sprintf("%03d", i))
+		fake.series = append(fake.series, newSeries(ls, chunks.Meta{Chunk: chunk}))
+	}
+	set := selectAll(t.Context(), dialStore(t, &storeServer{ingester: fake, pool: pool}))
+	defer set.stop()
+	require.True(t, set.Next())
+	pool.Drain(true, func() {})
+	require.Eventually(t, func() bool { return fake.open.Load() == 0 }, 20*time.Second, time.Millisecond)
+	for set.Next() {
+	}
+	require.ErrorContains(t, set.Err(), "free memory for writes")
+	require.Equal(t, series.Unavailable, series.KindOf(set.Err()))
 }
+
+func newServer(ingester Reader) *storeServer { return &storeServer{ingester: ingester} }

@@ -14,6 +14,8 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"google.golang.org/grpc"
 
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/storepb"
 )
@@ -26,7 +28,8 @@ type chunkSet struct {
 	stop    func() // cancels the stream, releasing the ingester's resources
 	stream  grpc.ServerStreamingClient[storepb.SelectFrame]
 	builder *labelBuilder
-	budget  *Budget
+	budget  *budget.Budget
+	stats   *querystats.Stats
 
 	frame    frame
 	cur      *chunkSeries
@@ -94,7 +97,9 @@ func (s *chunkSet) receive() {
 		s.fail(s.client.rpcError(s.ctx, err))
 		return
 	}
-	if err := s.budget.charge(len(in.GetLabels()) + len(in.GetData())); err != nil {
+	size := int64(len(in.GetLabels()) + len(in.GetData()))
+	s.stats.IngesterBytes.Add(size)
+	if err := s.budget.Reserve(size); err != nil {
 		s.fail(err)
 		return
 	}
@@ -229,7 +234,7 @@ func headerBytes(e chunkenc.Encoding) int {
 // Next.
 type labelBuilder struct {
 	mu      sync.Mutex
-	builder labels.ScratchBuilder
+	builder *labels.ScratchBuilder // created on first use, because its symbol table is expensive
 }
 
 type chunkSeries struct {
@@ -243,7 +248,10 @@ func (s *chunkSeries) Labels() labels.Labels {
 	s.builder.mu.Lock()
 	defer s.builder.mu.Unlock()
 	if s.labels.IsEmpty() {
-		s.labels = s.labelBytes.Labels(&s.builder.builder)
+		if s.builder.builder == nil {
+			s.builder.builder = new(labels.NewScratchBuilder(16))
+		}
+		s.labels = s.labelBytes.Labels(s.builder.builder)
 	}
 	return s.labels
 }

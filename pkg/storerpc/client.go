@@ -17,6 +17,8 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"google.golang.org/grpc"
 
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/storepb"
@@ -45,13 +47,15 @@ func (c *Client) invalidResponse(err error) error {
 	return series.Errorf(series.Internal, "invalid response from %s: %w", c.peer, err)
 }
 
-// ChunkQuerier implements Reader, but ignores the blocks to skip and reports no blocks. It sends no request itself.
+// ChunkQuerier implements Reader, but reports no blocks, and skips blocks only in Select. It sends no request itself.
 // The series and chunks that Select returns remain valid after Next.
 func (c *Client) ChunkQuerier(
-	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+	_ context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
 	lifetime, stop := context.WithCancel(context.Background())
-	return &querier{client: c, tenant: tenant, mint: mint, maxt: maxt, lifetime: lifetime, stop: stop}, nil, nil
+	return &querier{
+		client: c, tenant: tenant, mint: mint, maxt: maxt, skip: skip, lifetime: lifetime, stop: stop,
+	}, nil, nil
 }
 
 // querier is a remote storage.ChunkQuerier.
@@ -59,6 +63,7 @@ type querier struct {
 	client     *Client
 	tenant     string
 	mint, maxt int64
+	skip       series.BlockSet
 
 	lifetime context.Context // canceled by Close
 	stop     context.CancelFunc
@@ -111,14 +116,13 @@ func (r *querier) labels(
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	budget := budgetFromContext(ctx)
 	stream, err := call(ctx, in)
 	for err == nil {
 		var f *storepb.LabelsFrame
 		if f, err = stream.Recv(); err != nil {
 			break
 		}
-		if err := budget.charge(len(f.GetData())); err != nil {
+		if err := budget.FromContext(ctx).Reserve(int64(len(f.GetData()))); err != nil {
 			return nil, nil, err
 		}
 		if values, err = appendStrings(values, f); err != nil {
@@ -163,17 +167,25 @@ func (r *querier) Select(
 	unwatch := context.AfterFunc(r.lifetime, cancel)
 	s := &chunkSet{
 		client: r.client, ctx: ctx, stop: func() { unwatch(); cancel() },
-		budget: budgetFromContext(ctx), builder: &labelBuilder{builder: labels.NewScratchBuilder(16)},
+		budget: frameBudget(ctx), stats: querystats.FromContext(ctx),
+		builder: &labelBuilder{},
 	}
 	var err error
 	s.stream, err = r.client.rpc.Select(ctx, &storepb.SelectRequest{
 		Tenant: r.tenant, Mint: r.mint, Maxt: r.maxt, Matchers: toMatchers(matchers), Hints: toHints(hints),
-		LabelsOnly: hints != nil && hints.Func == "series",
+		LabelsOnly: hints != nil && hints.Func == "series", SkipBlocks: toBlocks(r.skip),
 	})
 	if err != nil {
 		s.fail(r.client.rpcError(ctx, err))
 	}
 	return s
+}
+
+func toBlocks(set series.BlockSet) (ids [][]byte) {
+	for id := range set {
+		ids = append(ids, id[:])
+	}
+	return ids
 }
 
 func toMatchers(matchers []*labels.Matcher) (out []*storepb.LabelMatcher) {
@@ -286,4 +298,19 @@ func fromStats(in []*storepb.Stat) (stats []index.Stat) {
 		stats = append(stats, index.Stat{Name: s.GetName(), Count: s.GetCount()})
 	}
 	return stats
+}
+
+type streamingKey struct{}
+
+// Streaming returns a context for a caller that does not retain the series that it selects. What it receives then does
+// not count against its budget.
+func Streaming(ctx context.Context) context.Context {
+	return context.WithValue(ctx, streamingKey{}, true)
+}
+
+func frameBudget(ctx context.Context) *budget.Budget {
+	if ctx.Value(streamingKey{}) != nil {
+		return nil
+	}
+	return budget.FromContext(ctx)
 }

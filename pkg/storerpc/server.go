@@ -4,11 +4,11 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"strings"
 	"sync"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/storage"
@@ -18,14 +18,19 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"google.golang.org/grpc"
 
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/pkg/versions"
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// Register registers a store service backed by ingester.
-func Register(s grpc.ServiceRegistrar, ingester Reader) {
-	storepb.RegisterStoreServer(s, newServer(ingester))
+// Register registers a store service backed by ingester. Reads of series and labels are admitted by pool, which may be
+// nil.
+func Register(s grpc.ServiceRegistrar, ingester Reader, pool *budget.Pool) {
+	storepb.RegisterStoreServer(s, &storeServer{ingester: ingester, pool: pool})
 }
 
 // Reader is an ingester's read API. See ingester.Ingester for the method contracts.
@@ -36,16 +41,41 @@ type Reader interface {
 	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
+	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }
 
 // storeServer implements storepb.StoreServer. It is safe for concurrent use.
 type storeServer struct {
 	storepb.UnimplementedStoreServer
 	ingester Reader
+	pool     *budget.Pool
 	frames   sync.Pool // of *storepb.SelectFrame
 }
 
-func newServer(ingester Reader) *storeServer { return &storeServer{ingester: ingester} }
+// serve admits a read and runs it. If the read is preempted, serve returns without waiting for it, because only the end
+// of the RPC interrupts a Send to a stalled client. Both read and serve return gRPC statuses.
+func (s *storeServer) serve(ctx context.Context, tenantID string, read func(context.Context) error) error {
+	ctx, memory, err := s.pool.AdmitRead(tenant.NewContext(ctx, tenantID))
+	if err != nil {
+		return transport.ToStatus(err)
+	}
+	done := make(chan error, 1)
+	go func() {
+		defer memory.Close()
+		fair.Stream(ctx)
+		_ = fair.Yield(ctx) // The read reports cancellation.
+		done <- read(ctx)
+	}()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		if err := budget.Preempted(ctx); err != nil {
+			return transport.ToStatus(err)
+		}
+		return <-done
+	}
+}
 
 // frameBytes is the target size of a frame, one message of a response stream. If a client stalls, gRPC flow control
 // blocks the server after a few frames.
@@ -56,30 +86,35 @@ func (s *storeServer) Select(in *storepb.SelectRequest, stream grpc.ServerStream
 	if err != nil {
 		return invalidRequest("select", in.GetTenant(), err)
 	}
-	ctx := stream.Context()
-	q, _, err := s.ingester.ChunkQuerier(ctx, in.GetTenant(), in.GetMint(), in.GetMaxt(), nil)
+	skip, err := fromBlocks(in.GetSkipBlocks())
 	if err != nil {
-		return transport.ToStatus(err)
+		return invalidRequest("select", in.GetTenant(), err)
 	}
-	defer q.Close()
-	frame := s.getFrame()
-	defer s.putFrame(frame)
-	w := &frameWriter{set: q.Select(ctx, true, fromHints(in.GetHints()), matchers...), stream: stream, frame: frame}
-	return w.writeAll(ctx, in.GetLabelsOnly())
+	return s.serve(stream.Context(), in.GetTenant(), func(ctx context.Context) error {
+		q, _, err := s.ingester.ChunkQuerier(ctx, in.GetTenant(), in.GetMint(), in.GetMaxt(), skip)
+		if err != nil {
+			return transport.ToStatus(err)
+		}
+		defer q.Close()
+		frame := s.getFrame()
+		defer s.putFrame(frame)
+		w := &frameWriter{set: q.Select(ctx, true, fromHints(in.GetHints()), matchers...), stream: stream, frame: frame}
+		return w.writeAll(ctx, in.GetLabelsOnly())
+	})
 }
 
-func invalidRequest(op, tenant string, err error) error {
-	return transport.ToStatus(series.Errorf(series.Invalid, "%s for tenant %s: %w", op, tenant, err))
+func invalidRequest(op, tenantID string, err error) error {
+	return transport.ToStatus(series.Errorf(series.Invalid, "%s for tenant %s: %w", op, tenantID, err))
 }
 
 func (w *frameWriter) writeAll(ctx context.Context, labelsOnly bool) error {
 	var it chunks.Iterator
 	for w.set.Next() {
-		if err := ctx.Err(); err != nil {
+		if err := fair.Yield(ctx); err != nil {
 			return transport.ToStatus(err) // not every series set checks the context
 		}
 		cur := w.set.At()
-		if err := w.addSeries(cur.Labels()); err != nil {
+		if err := w.addSeries(cur); err != nil {
 			return err
 		}
 		if labelsOnly {
@@ -142,7 +177,7 @@ func resetFrame(f *storepb.SelectFrame) {
 	}
 }
 
-func (w *frameWriter) addSeries(ls labels.Labels) error {
+func (w *frameWriter) addSeries(s storage.ChunkSeries) error {
 	if w.full(0) {
 		if err := w.flush(); err != nil {
 			return err
@@ -150,10 +185,18 @@ func (w *frameWriter) addSeries(ls labels.Labels) error {
 	}
 	f := w.frame
 	before := len(f.Labels)
-	f.Labels = series.AppendLabels(f.Labels, ls)
+	f.Labels = AppendLabels(f.Labels, s)
 	f.LabelSizes = append(f.LabelSizes, uint32(len(f.Labels)-before))
 	f.ChunkCounts = append(f.ChunkCounts, 0)
 	return nil
+}
+
+// AppendLabels appends the labels of s to dst as series.LabelBytes. It avoids building them if s has them encoded.
+func AppendLabels(dst []byte, s storage.ChunkSeries) []byte {
+	if encoded, ok := s.(interface{ AppendLabelBytes([]byte) []byte }); ok {
+		return encoded.AppendLabelBytes(dst)
+	}
+	return series.AppendLabels(dst, s.Labels())
 }
 
 // addChunk appends a chunk to the current series.
@@ -240,16 +283,18 @@ func (s *storeServer) labels(in *storepb.LabelsRequest, stream labelsStream, que
 	if err != nil {
 		return invalidRequest("query labels", in.GetTenant(), err)
 	}
-	q, _, err := s.ingester.ChunkQuerier(stream.Context(), in.GetTenant(), in.GetMint(), in.GetMaxt(), nil)
-	if err != nil {
-		return transport.ToStatus(err)
-	}
-	defer q.Close()
-	values, warnings, err := query(q, stream.Context(), &storage.LabelHints{Limit: int(in.GetLimit())}, matchers...)
-	if err != nil {
-		return transport.ToStatus(err)
-	}
-	return sendLabels(stream, values, warnings)
+	return s.serve(stream.Context(), in.GetTenant(), func(ctx context.Context) error {
+		q, _, err := s.ingester.ChunkQuerier(ctx, in.GetTenant(), in.GetMint(), in.GetMaxt(), nil)
+		if err != nil {
+			return transport.ToStatus(err)
+		}
+		defer q.Close()
+		values, warnings, err := query(q, ctx, &storage.LabelHints{Limit: int(in.GetLimit())}, matchers...)
+		if err != nil {
+			return transport.ToStatus(err)
+		}
+		return sendLabels(stream, values, warnings)
+	})
 }
 
 // sendLabels streams values in frames. It copies them, because they may point into a memory-mapped block.
@@ -317,8 +362,11 @@ func (s *storeServer) Metadata(ctx context.Context, in *storepb.MetadataRequest)
 	return out, nil
 }
 
+// maxHeadStats bounds the limit of a HeadStats request, because the TSDB allocates that many entries up front.
+const maxHeadStats = 100_000
+
 func (s *storeServer) HeadStats(ctx context.Context, in *storepb.HeadStatsRequest) (*storepb.HeadStatsResponse, error) {
-	if in.GetLimit() < 0 || in.GetLimit() > math.MaxInt32 {
+	if in.GetLimit() < 0 || in.GetLimit() > maxHeadStats {
 		return nil, transport.ToStatus(series.Errorf(series.Invalid, "invalid head stats limit %d", in.GetLimit()))
 	}
 	stats, n, err := s.ingester.HeadStats(ctx, in.GetTenant(), in.GetLabelName(), int(in.GetLimit()))
@@ -343,6 +391,18 @@ func toStats(stats []index.Stat) (out []*storepb.Stat) {
 		out = append(out, &storepb.Stat{Name: s.Name, Count: s.Count})
 	}
 	return out
+}
+
+func fromBlocks(in [][]byte) (series.BlockSet, error) {
+	set := make(series.BlockSet, len(in))
+	for i, b := range in {
+		var id ulid.ULID
+		if err := id.UnmarshalBinary(b); err != nil {
+			return nil, fmt.Errorf("block %d: %w", i, err)
+		}
+		set[id] = struct{}{}
+	}
+	return set, nil
 }
 
 func fromMatchers(in []*storepb.LabelMatcher) ([]*labels.Matcher, error) {

@@ -4,6 +4,7 @@ package tenant
 import (
 	"context"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -11,6 +12,9 @@ import (
 
 // Header is the HTTP header that holds the tenant name, as in Cortex and Mimir.
 const Header = "X-Scope-OrgID"
+
+// Label holds the tenant of each series in a query of several tenants, as in Mimir.
+const Label = "__tenant_id__"
 
 // Default is the tenant of requests without the header.
 const Default = "anonymous"
@@ -23,18 +27,17 @@ const maxNameLength = 128
 func Validate(name string) error {
 	switch {
 	case name == "":
-		return series.Errorf(series.Invalid, "tenant name in %s is empty", Header)
+		return series.Errorf(series.Invalid, "tenant name is empty")
 	case len(name) > maxNameLength:
-		return series.Errorf(series.Invalid,
-			"tenant name in %s is too long: %d bytes, limit is %d", Header, len(name), maxNameLength)
-	case name == "." || name == ".." || name == "__varve__":
-		return series.Errorf(series.Invalid, "tenant name %q in %s is reserved", name, Header)
+		return series.Errorf(series.Invalid, "tenant name is too long: %d bytes, limit is %d", len(name), maxNameLength)
+	case name == "." || name == ".." || name == "__varve__" || name == "*":
+		return series.Errorf(series.Invalid, "tenant name %q is reserved", name)
 	}
 	for i := range len(name) {
 		if !isValidChar(name[i]) {
 			return series.Errorf(series.Invalid,
-				"tenant name %.40q in %s has invalid character %q at byte %d; use letters, digits and %s",
-				name, Header, name[i:i+1], i, punctuation)
+				"tenant name %.40q has invalid character %q at byte %d; use letters, digits and %s",
+				name, name[i:i+1], i, punctuation)
 		}
 	}
 	return nil
@@ -47,33 +50,52 @@ func isValidChar(c byte) bool {
 		strings.IndexByte(punctuation, c) >= 0
 }
 
-// FromRequest returns the validated tenant name of r, or fallback if the header is missing. An empty fallback makes the
-// header required. Repeated headers are rejected so that a client cannot override one that a proxy has added.
-func FromRequest(r *http.Request, fallback string) (string, error) {
-	values := r.Header.Values(Header)
-	switch {
-	case len(values) == 0 && fallback == "":
-		return "", series.Errorf(series.Invalid, "missing tenant: header %s is required", Header)
-	case len(values) == 0:
-		return fallback, nil
-	case len(values) > 1:
-		return "", series.Errorf(series.Invalid, "header %s must be set once, got %d values", Header, len(values))
+// maxPerRequest limits the number of tenants in a header, because a query reads each of them.
+const maxPerRequest = 100
+
+// FromHeader returns the validated, sorted and distinct tenant names in h, which are separated by "|" as in Mimir. It
+// returns nil if the header is missing. A repeated header is rejected, so that a client cannot override one that a
+// proxy has added.
+func FromHeader(h http.Header) ([]string, error) {
+	values := h.Values(Header)
+	if len(values) == 0 {
+		return nil, nil
 	}
-	return values[0], Validate(values[0])
+	if len(values) > 1 {
+		return nil, series.Errorf(series.Invalid, "must be set once, got %d values", len(values))
+	}
+	names := strings.SplitN(values[0], "|", maxPerRequest+1)
+	if len(names) > maxPerRequest {
+		return nil, series.Errorf(series.Invalid, "must not name more than %d tenants", maxPerRequest)
+	}
+	for _, name := range names {
+		if err := Validate(name); err != nil {
+			return nil, err
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names), nil
 }
 
 type contextKey struct{}
 
-// NewContext returns a context that carries the tenant.
-func NewContext(ctx context.Context, name string) context.Context {
-	return context.WithValue(ctx, contextKey{}, name)
+// NewContext returns a context that carries the tenants of a request. Only queries can have more than one.
+func NewContext(ctx context.Context, names ...string) context.Context {
+	return context.WithValue(ctx, contextKey{}, names)
 }
 
-// FromContext returns the tenant stored by NewContext. A missing tenant is a bug. It is reported as an error because
-// falling back to a default could expose another tenant's data.
+// AllFromContext returns the tenants stored by NewContext. The caller must not modify them.
+func AllFromContext(ctx context.Context) []string {
+	names, _ := ctx.Value(contextKey{}).([]string)
+	return names
+}
+
+// FromContext returns the only tenant stored by NewContext. Any other number of tenants is a bug. It is reported as an
+// error because falling back to a default could expose another tenant's data.
 func FromContext(ctx context.Context) (string, error) {
-	if name, ok := ctx.Value(contextKey{}).(string); ok && name != "" {
-		return name, nil
+	names := AllFromContext(ctx)
+	if len(names) != 1 || names[0] == "" {
+		return "", series.Errorf(series.Internal, "BUG: expected one tenant in context, got %q", names)
 	}
-	return "", series.Errorf(series.Internal, "BUG: no tenant in context")
+	return names[0], nil
 }

@@ -22,36 +22,27 @@ func TestValidate(t *testing.T) {
 	}
 }
 
-func TestFromRequest(t *testing.T) {
-	for name, c := range map[string]struct {
-		headers  []string
-		fallback string
-		want     string
-		wantErr  bool
-	}{
-		"no header":               {nil, Default, Default, false},
-		"required header missing": {nil, "", "", true},
-		"one header":              {[]string{"a"}, Default, "a", false},
-		"empty header":            {[]string{""}, Default, "", true},
-		"repeated header":         {[]string{"a", "a"}, Default, "", true},
-		"path traversal":          {[]string{"../a"}, Default, "", true},
+func TestFromHeader(t *testing.T) {
+	parse := func(values ...string) ([]string, error) {
+		return FromHeader(http.Header{http.CanonicalHeaderKey(Header): values})
+	}
+	for value, want := range map[string][]string{"a": {"a"}, "b|a|b": {"a", "b"}} {
+		got, err := parse(value)
+		require.NoError(t, err)
+		require.Equal(t, want, got)
+	}
+	for _, bad := range [][]string{
+		{""}, {"a", "a"}, {"../b"}, {"a|.."}, {"a|"}, {"__varve__"}, {"*"}, {strings.Repeat("a|", 100) + "a"},
 	} {
-		r := &http.Request{Header: http.Header{}}
-		for _, h := range c.headers {
-			r.Header.Add(Header, h)
-		}
-		got, err := FromRequest(r, c.fallback)
-		if c.wantErr {
-			require.Equal(t, series.Invalid, series.KindOf(err), name)
-			continue
-		}
-		require.NoError(t, err, name)
-		require.Equal(t, c.want, got, name)
+		_, err := parse(bad...)
+		require.Equal(t, series.Invalid, series.KindOf(err), bad)
 	}
 }
 
 func TestFromContext(t *testing.T) {
 	_, err := FromContext(context.Background())
+	require.Equal(t, series.Internal, series.KindOf(err))
+	_, err = FromContext(NewContext(context.Background(), "a", "b"))
 	require.Equal(t, series.Internal, series.KindOf(err))
 	got, err := FromContext(NewContext(context.Background(), "a"))
 	require.NoError(t, err)

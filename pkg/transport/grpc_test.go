@@ -71,17 +71,14 @@ func TestHandshake(t *testing.T) {
 	named := member
 	named.ServerName = "varve.internal"
 	nameOnly := ca.member("varve.internal")
-	noClientAuth := member
-	noClientAuth.CAFile = ""
 	for name, c := range map[string]struct {
 		server, client TLS
 		encrypted      bool
 	}{
-		"plaintext":                      {TLS{}, TLS{}, false},
-		"TLS without client certificate": {noClientAuth, TLS{CAFile: ca.file}, true},
-		"mTLS with IP address":           {member, ca.member(), true},
-		"mTLS with shared server name":   {named, named, true},
-		"mTLS ignores client names":      {member, nameOnly, true},
+		"plaintext":                    {TLS{}, TLS{}, false},
+		"mTLS with IP address":         {member, ca.member(), true},
+		"mTLS with shared server name": {named, named, true},
+		"mTLS ignores client names":    {member, nameOnly, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			serial, err := probe(t, c.client, serve(t, c.server))
@@ -100,20 +97,17 @@ func TestHandshakeErrors(t *testing.T) {
 	ca.issue(expired, -time.Hour)
 	misnamed := member
 	misnamed.ServerName = "other.internal"
-	systemRoots := TLS{CertFile: member.CertFile, KeyFile: member.KeyFile}
 	for name, c := range map[string]struct {
 		server, client TLS
 		want           []string
 	}{
-		"missing client certificate":    {member, TLS{CAFile: ca.file}, []string{"certificate required"}},
-		"untrusted client":              {member, trusting, []string{"unknown certificate authority"}},
-		"expired client certificate":    {member, expired, []string{"expired certificate"}},
-		"plaintext client":              {member, TLS{}, []string{"connected in plaintext", "may require TLS"}},
-		"untrusted server":              {untrusted, member, []string{"signed by unknown authority", "127.0.0.1"}},
-		"server name mismatch":          {member, misnamed, []string{"valid for varve.internal, not other.internal"}},
-		"expired server certificate":    {expired, member, []string{"has expired"}},
-		"plaintext server":              {TLS{}, member, []string{"does not look like a TLS handshake"}},
-		"server CA not in system roots": {member, systemRoots, []string{"unknown authority"}},
+		"untrusted client":           {member, trusting, []string{"unknown certificate authority"}},
+		"expired client certificate": {member, expired, []string{"expired certificate"}},
+		"plaintext client":           {member, TLS{}, nil},
+		"untrusted server":           {untrusted, member, []string{"signed by unknown authority", "127.0.0.1"}},
+		"server name mismatch":       {member, misnamed, []string{"valid for varve.internal, not other.internal"}},
+		"expired server certificate": {expired, member, []string{"has expired"}},
+		"plaintext server":           {TLS{}, member, []string{"does not look like a TLS handshake"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			address := serve(t, c.server)
@@ -144,9 +138,9 @@ func TestHandshakeErrorsLogged(t *testing.T) {
 	conn, err := net.Dial("tcp", address) // a TCP health check must not be logged
 	require.NoError(t, err)
 	require.NoError(t, conn.Close())
-	_, err = probe(t, TLS{CAFile: ca.file}, address)
+	_, err = probe(t, TLS{}, address)
 	require.Error(t, err)
-	eventually(t, func() bool { return log.count("client didn't provide a certificate") > 0 })
+	eventually(t, func() bool { return log.count("does not look like a TLS handshake") > 0 })
 	require.Equal(t, 2, log.count("rejected TLS connection"), "each reason must be logged once")
 	require.Equal(t, 2, log.count("from=127.0.0.1"))
 }
@@ -166,7 +160,7 @@ func TestMinTLSVersion(t *testing.T) {
 	address := serve(t, member)
 	pool, err := readCAs(ca.file)
 	require.NoError(t, err)
-	outdated := &tls.Config{RootCAs: pool, MinVersion: tls.VersionTLS10, MaxVersion: tls.VersionTLS11}
+	outdated := &tls.Config{RootCAs: pool, MinVersion: tls.VersionTLS10, MaxVersion: tls.VersionTLS12}
 	_, err = tls.Dial("tcp", address, outdated)
 	require.ErrorContains(t, err, "protocol version")
 }
@@ -311,25 +305,27 @@ func TestValidate(t *testing.T) {
 	twoCAs := file("two.pem", caPEM, []byte("# a comment\n"), caPEM)
 	emptyCA, truncatedCA := file("empty.pem", []byte("not PEM")), file("cut.pem", caPEM, caPEM[:100])
 	malformedCA := file("junk.pem", encode("CERTIFICATE", []byte("junk")))
+	files := func(cert, key, ca string) TLS { return TLS{CertFile: cert, KeyFile: key, CAFile: ca} }
+	incomplete := []string{"needs a certificate, a key and a CA"}
 	for name, c := range map[string]struct {
 		tls  TLS
 		want []string // nil if valid
 	}{
 		"plaintext":           {TLS{}, nil},
 		"mutual TLS":          {good, nil},
-		"only a CA":           {TLS{CAFile: ca.file}, nil},
-		"several CAs":         {TLS{CAFile: twoCAs}, nil},
-		"no key":              {TLS{CertFile: cert}, []string{cert, "no key file"}},
-		"no certificate":      {TLS{KeyFile: key, CAFile: ca.file}, []string{key, "no certificate file"}},
-		"only a server name":  {TLS{ServerName: "varve"}, []string{`"varve"`, "requires a certificate or CA"}},
-		"missing certificate": {TLS{CertFile: "/no.crt", KeyFile: key}, []string{"read TLS certificate", "/no.crt"}},
-		"missing key":         {TLS{CertFile: cert, KeyFile: "/no.key"}, []string{"read TLS key", "/no.key"}},
-		"mismatched key":      {TLS{CertFile: cert, KeyFile: other.KeyFile}, []string{other.KeyFile, "does not match"}},
-		"missing CA file":     {TLS{CAFile: "/no.pem"}, []string{"read TLS CA file", "/no.pem"}},
-		"empty CA file":       {TLS{CAFile: emptyCA}, []string{"empty.pem", "no certificates found"}},
-		"key in CA file":      {TLS{CAFile: key}, []string{key, "PRIVATE KEY"}},
-		"truncated CA file":   {TLS{CAFile: truncatedCA}, []string{"cut.pem", "after certificate 1"}},
-		"malformed CA":        {TLS{CAFile: malformedCA}, []string{"junk.pem", "certificate 1"}},
+		"several CAs":         {files(cert, key, twoCAs), nil},
+		"no CA":               {files(cert, key, ""), incomplete},
+		"no key":              {files(cert, "", ca.file), incomplete},
+		"no certificate":      {files("", key, ca.file), incomplete},
+		"only a server name":  {TLS{ServerName: "varve"}, incomplete},
+		"missing certificate": {files("/no.crt", key, ca.file), []string{"read TLS certificate", "/no.crt"}},
+		"missing key":         {files(cert, "/no.key", ca.file), []string{"read TLS key", "/no.key"}},
+		"mismatched key":      {files(cert, other.KeyFile, ca.file), []string{other.KeyFile, "does not match"}},
+		"missing CA file":     {files(cert, key, "/no.pem"), []string{"read TLS CA file", "/no.pem"}},
+		"empty CA file":       {files(cert, key, emptyCA), []string{"empty.pem", "no certificates found"}},
+		"key in CA file":      {files(cert, key, key), []string{key, "PRIVATE KEY"}},
+		"truncated CA file":   {files(cert, key, truncatedCA), []string{"cut.pem", "after certificate 1"}},
+		"malformed CA":        {files(cert, key, malformedCA), []string{"junk.pem", "certificate 1"}},
 	} {
 		err := c.tls.Validate()
 		if c.want == nil {
@@ -344,8 +340,6 @@ func TestValidate(t *testing.T) {
 		_, err = DialOptions(c.tls)
 		require.Error(t, err, name)
 	}
-	_, err := TLS{CAFile: ca.file}.serverCredentials()
-	require.ErrorContains(t, err, "server needs a certificate")
 }
 
 func copyFiles(t *testing.T, to string, from ...string) {

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -8,29 +9,35 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/credentials"
+
+	"github.com/varvedb/varve/pkg/loglimit"
 )
 
-// serverCredentials adds certificate reloading and handshake failure reporting to gRPC's TLS credentials.
-type serverCredentials struct {
-	credentials.TransportCredentials
+// mutualTLS wraps gRPC's TLS credentials to use the latest configuration for each handshake and to report failures.
+type mutualTLS struct {
+	credentials.TransportCredentials // Provides only the methods other than handshakes.
+
+	latest     func() configs
+	serverName string // defaults to the dialed host
 	rejections *rejectionLog
 }
 
-func newServerCredentials(f *reloader) serverCredentials {
-	creds := credentials.NewTLS(&tls.Config{
-		MinVersion:         tls.VersionTLS12,
-		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return f.latest().server, nil },
-	})
-	return serverCredentials{creds, &rejectionLog{log: f.cfg.Log, last: map[string]time.Time{}}}
+func newMutualTLS(latest func() configs, serverName string, log *slog.Logger) mutualTLS {
+	return mutualTLS{tls13(&tls.Config{}), latest, serverName, &rejectionLog{log: log}}
 }
 
-func (c serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func tls13(c *tls.Config) credentials.TransportCredentials {
+	c = c.Clone()
+	c.MinVersion = tls.VersionTLS13
+	return credentials.NewTLS(c)
+}
+
+func (c mutualTLS) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	lc := &lingerConn{Conn: raw}
-	conn, info, err := c.TransportCredentials.ServerHandshake(lc)
+	conn, info, err := tls13(c.latest().server).ServerHandshake(lc)
 	if err != nil {
 		c.rejections.record(raw.RemoteAddr(), err, time.Now())
 		return nil, nil, err
@@ -39,43 +46,33 @@ func (c serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	return conn, info, nil
 }
 
-func (c serverCredentials) Clone() credentials.TransportCredentials {
-	return serverCredentials{c.TransportCredentials.Clone(), c.rejections}
+func (c mutualTLS) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	authority = cmp.Or(c.serverName, authority)
+	conn, info, err := tls13(c.latest().client).ClientHandshake(ctx, authority, raw)
+	if err != nil {
+		return nil, nil, fmt.Errorf("TLS handshake with %s (server name %s): %w", raw.RemoteAddr(), authority, err)
+	}
+	return conn, info, nil
 }
+
+func (c mutualTLS) Clone() credentials.TransportCredentials { return c }
 
 // rejectionLog logs failed handshakes, which gRPC does not report.
 type rejectionLog struct {
-	log *slog.Logger
-
-	mu   sync.Mutex           // guards last
-	last map[string]time.Time // last log time by host and error
+	log     *slog.Logger
+	limiter loglimit.Limiter
 }
-
-// Rejected clients keep retrying, so each host and error is logged once per interval.
-const (
-	rejectionLogInterval = time.Minute
-	maxTrackedRejections = 1000
-)
 
 func (r *rejectionLog) record(from net.Addr, err error, now time.Time) {
 	if errors.Is(err, io.EOF) {
 		return // TCP health check or port scan
 	}
-	host, _, splitErr := net.SplitHostPort(from.String())
-	if splitErr != nil {
-		host = from.String()
+	host, _, _ := net.SplitHostPort(from.String())
+	if r.limiter.Allow(host+" "+err.Error(), now) {
+		r.log.Warn("rejected TLS connection", "from", host, "err", loglimit.Cut(err.Error()))
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	key := host + " " + err.Error()
-	if at, ok := r.last[key]; ok && now.Sub(at) < rejectionLogInterval {
-		return
-	}
-	if len(r.last) >= maxTrackedRejections {
-		clear(r.last)
-	}
-	r.last[key] = now
-	r.log.Warn("rejected TLS connection", "from", host, "err", err)
 }
 
 // lingerTimeout is how long a rejected client has to read the TLS alert.
@@ -94,81 +91,4 @@ func (l *lingerConn) Close() error {
 		_, _ = io.Copy(io.Discard, l.Conn) // until EOF or the deadline
 	}
 	return l.Conn.Close()
-}
-
-// clientCredentials uses the latest TLS files for each handshake.
-type clientCredentials struct {
-	files *reloader
-	name  string // defaults to the dialed host
-}
-
-func (c *clientCredentials) ClientHandshake(
-	ctx context.Context, authority string, raw net.Conn,
-) (net.Conn, credentials.AuthInfo, error) {
-	if c.name != "" {
-		authority = c.name
-	}
-	conn, info, err := credentials.NewTLS(c.files.latest().client).ClientHandshake(ctx, authority, raw)
-	if err != nil {
-		return nil, nil, fmt.Errorf("TLS handshake with %s (server name %s): %w", raw.RemoteAddr(), authority, err)
-	}
-	return conn, info, nil
-}
-
-func (c *clientCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("BUG: client credentials used by a server")
-}
-
-// Info includes the server name, which gRPC uses as the :authority header.
-func (c *clientCredentials) Info() credentials.ProtocolInfo {
-	//nolint:staticcheck // gRPC still reads the deprecated field, and it keeps :authority equal to the verified name.
-	return credentials.ProtocolInfo{SecurityProtocol: "tls", ServerName: c.name}
-}
-
-func (c *clientCredentials) Clone() credentials.TransportCredentials {
-	clone := *c
-	return &clone
-}
-
-func (c *clientCredentials) OverrideServerName(name string) error {
-	c.name = name
-	return nil
-}
-
-// plainCredentials wraps plaintext connections in hintConn, because dialing a TLS server otherwise fails with a bare
-// EOF.
-type plainCredentials struct {
-	credentials.TransportCredentials
-}
-
-func (c plainCredentials) ClientHandshake(
-	ctx context.Context, authority string, raw net.Conn,
-) (net.Conn, credentials.AuthInfo, error) {
-	conn, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, raw)
-	if err != nil {
-		return nil, nil, err
-	}
-	return &hintConn{Conn: conn}, info, nil
-}
-
-func (c plainCredentials) Clone() credentials.TransportCredentials {
-	return plainCredentials{c.TransportCredentials.Clone()}
-}
-
-// hintConn adds a TLS hint to read errors that occur before the first byte.
-type hintConn struct {
-	net.Conn
-	received bool // accessed only by the reading goroutine
-}
-
-func (c *hintConn) Read(p []byte) (int, error) {
-	n, err := c.Conn.Read(p)
-	if n > 0 {
-		c.received = true
-	}
-	if err != nil && !c.received {
-		err = fmt.Errorf("%w before first byte from %s (connected in plaintext; the server may require TLS)",
-			err, c.RemoteAddr())
-	}
-	return n, err
 }

@@ -1,8 +1,9 @@
-// Package transport configures communication between processes: gRPC options and TLS, HTTP TLS and authentication, and
-// gossip keys. It preserves error kinds across gRPC and never falls back to plaintext on an invalid configuration.
+// Package transport configures communication between processes: gRPC options, TLS for gRPC and HTTP, and the cluster
+// secret. It preserves error kinds across gRPC and never falls back to plaintext on an invalid configuration.
 package transport
 
 import (
+	"context"
 	"time"
 
 	"google.golang.org/grpc"
@@ -10,6 +11,8 @@ import (
 	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/mem"
+
+	"github.com/varvedb/varve/pkg/fair"
 )
 
 const (
@@ -28,16 +31,19 @@ const (
 	pingTimeout = 3 * time.Second
 	// minPingInterval must be less than pingInterval, because servers disconnect clients that ping more often.
 	minPingInterval = 5 * time.Second
+	// handshakeTimeout limits how long an unauthenticated client can keep a connection open.
+	handshakeTimeout = 10 * time.Second
 )
 
 // ServerOptions returns the options for a member's gRPC server.
 func ServerOptions(t TLS) ([]grpc.ServerOption, error) {
-	creds, err := t.serverCredentials()
+	creds, err := t.credentials()
 	if err != nil {
 		return nil, err
 	}
 	return []grpc.ServerOption{
 		grpc.Creds(creds),
+		grpc.ConnectionTimeout(handshakeTimeout),
 		experimental.BufferPool(mem.DefaultBufferPool()), // the pool from buffers.go, rather than gRPC's original one
 		grpc.MaxRecvMsgSize(MaxMessage),
 		grpc.MaxSendMsgSize(MaxMessage),
@@ -52,7 +58,7 @@ func ServerOptions(t TLS) ([]grpc.ServerOption, error) {
 
 // DialOptions returns the options for connecting to a server that uses ServerOptions.
 func DialOptions(t TLS) ([]grpc.DialOption, error) {
-	creds, err := t.clientCredentials()
+	creds, err := t.credentials()
 	if err != nil {
 		return nil, err
 	}
@@ -61,6 +67,7 @@ func DialOptions(t TLS) ([]grpc.DialOption, error) {
 		experimental.WithBufferPool(mem.DefaultBufferPool()),
 		// HTTPS_PROXY is meant for object storage and would route member traffic out of the cluster.
 		grpc.WithNoProxy(),
+		grpc.WithChainUnaryInterceptor(idleDuringCall),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessage), grpc.MaxCallSendMsgSize(MaxMessage)),
 		grpc.WithInitialWindowSize(streamWindow),
 		grpc.WithInitialConnWindowSize(connectionWindow),
@@ -76,4 +83,13 @@ func DialOptions(t TLS) ([]grpc.DialOption, error) {
 			MinConnectTimeout: 2 * time.Second,
 		}),
 	}, nil
+}
+
+// idleDuringCall gives up the caller's turn on a processor while it waits for the response.
+func idleDuringCall(
+	ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+	opts ...grpc.CallOption,
+) error {
+	fair.Idle(ctx)
+	return invoke(ctx, method, in, out, conn, opts...)
 }

@@ -38,8 +38,10 @@ type AppendRequest struct {
 	// Batch index of each labeled entry, in increasing order. Entries sent by reference fill the other indexes in order.
 	LabeledIndexes []uint32          `protobuf:"varint,9,rep,packed,name=labeled_indexes,json=labeledIndexes,proto3" json:"labeled_indexes,omitempty"`
 	Metadata       []*MetricMetadata `protobuf:"bytes,10,rep,name=metadata,proto3" json:"metadata,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The series.Entry.Origin of each entry, by batch index. Trailing zeros are omitted.
+	Origins       []uint64 `protobuf:"fixed64,11,rep,packed,name=origins,proto3" json:"origins,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AppendRequest) Reset() {
@@ -138,6 +140,13 @@ func (x *AppendRequest) GetLabeledIndexes() []uint32 {
 func (x *AppendRequest) GetMetadata() []*MetricMetadata {
 	if x != nil {
 		return x.Metadata
+	}
+	return nil
+}
+
+func (x *AppendRequest) GetOrigins() []uint64 {
+	if x != nil {
+		return x.Origins
 	}
 	return nil
 }
@@ -553,7 +562,7 @@ var File_ingester_proto protoreflect.FileDescriptor
 
 const file_ingester_proto_rawDesc = "" +
 	"\n" +
-	"\x0eingester.proto\x12\x11varve.ingester.v1\"\xc8\x02\n" +
+	"\x0eingester.proto\x12\x11varve.ingester.v1\"\xe2\x02\n" +
 	"\rAppendRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x06R\x05epoch\x12\x12\n" +
@@ -567,7 +576,8 @@ const file_ingester_proto_rawDesc = "" +
 	"\alabeled\x18\b \x01(\fR\alabeled\x12'\n" +
 	"\x0flabeled_indexes\x18\t \x03(\rR\x0elabeledIndexes\x12=\n" +
 	"\bmetadata\x18\n" +
-	" \x03(\v2!.varve.ingester.v1.MetricMetadataR\bmetadata\"z\n" +
+	" \x03(\v2!.varve.ingester.v1.MetricMetadataR\bmetadata\x12\x18\n" +
+	"\aorigins\x18\v \x03(\x06R\aorigins\"z\n" +
 	"\x0eMetricMetadata\x12,\n" +
 	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +

@@ -135,6 +135,7 @@ type SelectRequest struct {
 	Matchers      []*LabelMatcher        `protobuf:"bytes,4,rep,name=matchers,proto3" json:"matchers,omitempty"`
 	Hints         *ReadHints             `protobuf:"bytes,5,opt,name=hints,proto3" json:"hints,omitempty"`
 	LabelsOnly    bool                   `protobuf:"varint,6,opt,name=labels_only,json=labelsOnly,proto3" json:"labels_only,omitempty"` // Omit chunks, as for the series API.
+	SkipBlocks    [][]byte               `protobuf:"bytes,7,rep,name=skip_blocks,json=skipBlocks,proto3" json:"skip_blocks,omitempty"`  // ULIDs of local blocks that the querier reads from the bucket instead.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -209,6 +210,13 @@ func (x *SelectRequest) GetLabelsOnly() bool {
 		return x.LabelsOnly
 	}
 	return false
+}
+
+func (x *SelectRequest) GetSkipBlocks() [][]byte {
+	if x != nil {
+		return x.SkipBlocks
+	}
+	return nil
 }
 
 // ReadHints mirrors Prometheus' storage.SelectHints.
@@ -1262,6 +1270,110 @@ func (x *HeadStatsResponse) GetSeriesByLabelPair() []*Stat {
 	return nil
 }
 
+type VersionsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	FirstHour     int64                  `protobuf:"varint,2,opt,name=first_hour,json=firstHour,proto3" json:"first_hour,omitempty"` // Hours since the Unix epoch.
+	Hours         uint32                 `protobuf:"varint,3,opt,name=hours,proto3" json:"hours,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VersionsRequest) Reset() {
+	*x = VersionsRequest{}
+	mi := &file_store_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VersionsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VersionsRequest) ProtoMessage() {}
+
+func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VersionsRequest.ProtoReflect.Descriptor instead.
+func (*VersionsRequest) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *VersionsRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *VersionsRequest) GetFirstHour() int64 {
+	if x != nil {
+		return x.FirstHour
+	}
+	return 0
+}
+
+func (x *VersionsRequest) GetHours() uint32 {
+	if x != nil {
+		return x.Hours
+	}
+	return 0
+}
+
+type VersionsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Versions      []uint64               `protobuf:"fixed64,1,rep,packed,name=versions,proto3" json:"versions,omitempty"` // One per hour.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VersionsResponse) Reset() {
+	*x = VersionsResponse{}
+	mi := &file_store_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VersionsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VersionsResponse) ProtoMessage() {}
+
+func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VersionsResponse.ProtoReflect.Descriptor instead.
+func (*VersionsResponse) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *VersionsResponse) GetVersions() []uint64 {
+	if x != nil {
+		return x.Versions
+	}
+	return nil
+}
+
 var File_store_proto protoreflect.FileDescriptor
 
 const file_store_proto_rawDesc = "" +
@@ -1272,7 +1384,7 @@ const file_store_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\"I\n" +
 	"\rLabelMatchers\x128\n" +
-	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xdb\x01\n" +
+	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xfc\x01\n" +
 	"\rSelectRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04mint\x18\x02 \x01(\x03R\x04mint\x12\x12\n" +
@@ -1280,7 +1392,9 @@ const file_store_proto_rawDesc = "" +
 	"\bmatchers\x18\x04 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\x12/\n" +
 	"\x05hints\x18\x05 \x01(\v2\x19.varve.store.v1.ReadHintsR\x05hints\x12\x1f\n" +
 	"\vlabels_only\x18\x06 \x01(\bR\n" +
-	"labelsOnly\"\xfc\x02\n" +
+	"labelsOnly\x12\x1f\n" +
+	"\vskip_blocks\x18\a \x03(\fR\n" +
+	"skipBlocks\"\xfc\x02\n" +
 	"\tReadHints\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\x03R\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\x03R\x03end\x12\x14\n" +
@@ -1368,7 +1482,14 @@ const file_store_proto_rawDesc = "" +
 	"\x0fvalues_by_label\x18\b \x03(\v2\x14.varve.store.v1.StatR\rvaluesByLabel\x12:\n" +
 	"\x0ebytes_by_label\x18\t \x03(\v2\x14.varve.store.v1.StatR\fbytesByLabel\x12E\n" +
 	"\x14series_by_label_pair\x18\n" +
-	" \x03(\v2\x14.varve.store.v1.StatR\x11seriesByLabelPair2\xdb\x03\n" +
+	" \x03(\v2\x14.varve.store.v1.StatR\x11seriesByLabelPair\"^\n" +
+	"\x0fVersionsRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1d\n" +
+	"\n" +
+	"first_hour\x18\x02 \x01(\x03R\tfirstHour\x12\x14\n" +
+	"\x05hours\x18\x03 \x01(\rR\x05hours\".\n" +
+	"\x10VersionsResponse\x12\x1a\n" +
+	"\bversions\x18\x01 \x03(\x06R\bversions2\xaa\x04\n" +
 	"\x05Store\x12F\n" +
 	"\x06Select\x12\x1d.varve.store.v1.SelectRequest\x1a\x1b.varve.store.v1.SelectFrame0\x01\x12J\n" +
 	"\n" +
@@ -1376,7 +1497,8 @@ const file_store_proto_rawDesc = "" +
 	"\vLabelValues\x12\x1d.varve.store.v1.LabelsRequest\x1a\x1b.varve.store.v1.LabelsFrame0\x01\x12P\n" +
 	"\tExemplars\x12 .varve.store.v1.ExemplarsRequest\x1a!.varve.store.v1.ExemplarsResponse\x12M\n" +
 	"\bMetadata\x12\x1f.varve.store.v1.MetadataRequest\x1a .varve.store.v1.MetadataResponse\x12P\n" +
-	"\tHeadStats\x12 .varve.store.v1.HeadStatsRequest\x1a!.varve.store.v1.HeadStatsResponseB(Z&github.com/varvedb/varve/proto/storepbb\x06proto3"
+	"\tHeadStats\x12 .varve.store.v1.HeadStatsRequest\x1a!.varve.store.v1.HeadStatsResponse\x12M\n" +
+	"\bVersions\x12\x1f.varve.store.v1.VersionsRequest\x1a .varve.store.v1.VersionsResponseB(Z&github.com/varvedb/varve/proto/storepbb\x06proto3"
 
 var (
 	file_store_proto_rawDescOnce sync.Once
@@ -1390,7 +1512,7 @@ func file_store_proto_rawDescGZIP() []byte {
 	return file_store_proto_rawDescData
 }
 
-var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_store_proto_goTypes = []any{
 	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
 	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
@@ -1409,6 +1531,8 @@ var file_store_proto_goTypes = []any{
 	(*HeadStatsRequest)(nil),  // 14: varve.store.v1.HeadStatsRequest
 	(*Stat)(nil),              // 15: varve.store.v1.Stat
 	(*HeadStatsResponse)(nil), // 16: varve.store.v1.HeadStatsResponse
+	(*VersionsRequest)(nil),   // 17: varve.store.v1.VersionsRequest
+	(*VersionsResponse)(nil),  // 18: varve.store.v1.VersionsResponse
 }
 var file_store_proto_depIdxs = []int32{
 	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
@@ -1429,14 +1553,16 @@ var file_store_proto_depIdxs = []int32{
 	7,  // 15: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
 	11, // 16: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
 	14, // 17: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	4,  // 18: varve.store.v1.Store.Select:output_type -> varve.store.v1.SelectFrame
-	6,  // 19: varve.store.v1.Store.LabelNames:output_type -> varve.store.v1.LabelsFrame
-	6,  // 20: varve.store.v1.Store.LabelValues:output_type -> varve.store.v1.LabelsFrame
-	10, // 21: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	13, // 22: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	16, // 23: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	18, // [18:24] is the sub-list for method output_type
-	12, // [12:18] is the sub-list for method input_type
+	17, // 18: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	4,  // 19: varve.store.v1.Store.Select:output_type -> varve.store.v1.SelectFrame
+	6,  // 20: varve.store.v1.Store.LabelNames:output_type -> varve.store.v1.LabelsFrame
+	6,  // 21: varve.store.v1.Store.LabelValues:output_type -> varve.store.v1.LabelsFrame
+	10, // 22: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	13, // 23: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	16, // 24: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	18, // 25: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	19, // [19:26] is the sub-list for method output_type
+	12, // [12:19] is the sub-list for method input_type
 	12, // [12:12] is the sub-list for extension type_name
 	12, // [12:12] is the sub-list for extension extendee
 	0,  // [0:12] is the sub-list for field type_name
@@ -1453,7 +1579,7 @@ func file_store_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_store_proto_rawDesc), len(file_store_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,7 @@ const (
 	Store_Exemplars_FullMethodName   = "/varve.store.v1.Store/Exemplars"
 	Store_Metadata_FullMethodName    = "/varve.store.v1.Store/Metadata"
 	Store_HeadStats_FullMethodName   = "/varve.store.v1.Store/HeadStats"
+	Store_Versions_FullMethodName    = "/varve.store.v1.Store/Versions"
 )
 
 // StoreClient is the client API for Store service.
@@ -41,6 +42,8 @@ type StoreClient interface {
 	Exemplars(ctx context.Context, in *ExemplarsRequest, opts ...grpc.CallOption) (*ExemplarsResponse, error)
 	Metadata(ctx context.Context, in *MetadataRequest, opts ...grpc.CallOption) (*MetadataResponse, error)
 	HeadStats(ctx context.Context, in *HeadStatsRequest, opts ...grpc.CallOption) (*HeadStatsResponse, error)
+	// Versions returns, for each hour, a number that changes when the ingester's samples in that hour do.
+	Versions(ctx context.Context, in *VersionsRequest, opts ...grpc.CallOption) (*VersionsResponse, error)
 }
 
 type storeClient struct {
@@ -138,6 +141,16 @@ func (c *storeClient) HeadStats(ctx context.Context, in *HeadStatsRequest, opts 
 	return out, nil
 }
 
+func (c *storeClient) Versions(ctx context.Context, in *VersionsRequest, opts ...grpc.CallOption) (*VersionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(VersionsResponse)
+	err := c.cc.Invoke(ctx, Store_Versions_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // StoreServer is the server API for Store service.
 // All implementations must embed UnimplementedStoreServer
 // for forward compatibility.
@@ -152,6 +165,8 @@ type StoreServer interface {
 	Exemplars(context.Context, *ExemplarsRequest) (*ExemplarsResponse, error)
 	Metadata(context.Context, *MetadataRequest) (*MetadataResponse, error)
 	HeadStats(context.Context, *HeadStatsRequest) (*HeadStatsResponse, error)
+	// Versions returns, for each hour, a number that changes when the ingester's samples in that hour do.
+	Versions(context.Context, *VersionsRequest) (*VersionsResponse, error)
 	mustEmbedUnimplementedStoreServer()
 }
 
@@ -179,6 +194,9 @@ func (UnimplementedStoreServer) Metadata(context.Context, *MetadataRequest) (*Me
 }
 func (UnimplementedStoreServer) HeadStats(context.Context, *HeadStatsRequest) (*HeadStatsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method HeadStats not implemented")
+}
+func (UnimplementedStoreServer) Versions(context.Context, *VersionsRequest) (*VersionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Versions not implemented")
 }
 func (UnimplementedStoreServer) mustEmbedUnimplementedStoreServer() {}
 func (UnimplementedStoreServer) testEmbeddedByValue()               {}
@@ -288,6 +306,24 @@ func _Store_HeadStats_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Store_Versions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(VersionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StoreServer).Versions(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Store_Versions_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StoreServer).Versions(ctx, req.(*VersionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Store_ServiceDesc is the grpc.ServiceDesc for Store service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -306,6 +342,10 @@ var Store_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "HeadStats",
 			Handler:    _Store_HeadStats_Handler,
+		},
+		{
+			MethodName: "Versions",
+			Handler:    _Store_Versions_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -2,43 +2,278 @@ package api
 
 import (
 	"context"
+	"fmt"
+	"math"
 	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/util/annotations"
+	v1 "github.com/prometheus/prometheus/web/api/v1"
+	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// admin implements the TSDB interface behind Prometheus' admin endpoints.
-type admin struct {
-	delete func(ctx context.Context, tenant string, mint, maxt int64, matchers []*labels.Matcher) error
+// AdminOptions configures the endpoints that delete series.
+type AdminOptions struct {
+	// Bucket stores the tombstones.
+	Bucket objstore.Bucket
+	// GracePeriod is how long a deletion can be canceled.
+	GracePeriod time.Duration
+	// Reload makes all queriers and distributors reload a tenant's tombstones. Its error says which have not.
+	Reload func(ctx context.Context, tenant string) error
 }
 
-func (a *API) serveAdminDisabled(w http.ResponseWriter, _ *http.Request) {
-	a.writeError(w, http.StatusForbidden, "forbidden", "admin API is disabled; enable it with --web.enable-admin-api")
+// deletionIDHeader carries the ID of a new deletion, because Prometheus' response has no body.
+const deletionIDHeader = "X-Varve-Deletion-Id"
+
+// adminFunc handles a request to an admin endpoint. If it returns neither data nor warnings, the status is 204.
+type adminFunc func(
+	w http.ResponseWriter, r *http.Request, tenant string,
+) (data any, warnings annotations.Annotations, err error)
+
+func (a *API) admin(handle adminFunc) http.Handler {
+	return a.wrap(func(w http.ResponseWriter, r *http.Request) {
+		if a.opts.Admin == nil {
+			a.writeError(w, http.StatusForbidden, "forbidden", "admin API is disabled; enable it with --web.enable-admin-api")
+			return
+		}
+		tenantID, err := tenant.FromContext(r.Context())
+		if err != nil {
+			a.respondError(w, r, err)
+			return
+		}
+		switch data, warnings, err := handle(w, r, tenantID); {
+		case err != nil:
+			a.respondError(w, r, err)
+		case data == nil && len(warnings) == 0:
+			w.WriteHeader(http.StatusNoContent)
+		default:
+			texts, _ := warnings.AsStrings("", 0, 0)
+			slices.Sort(texts)
+			a.write(w, http.StatusOK, response{Status: "success", Data: data, Warnings: texts})
+		}
+	})
 }
 
-func (a admin) Delete(ctx context.Context, mint, maxt int64, matchers ...*labels.Matcher) error {
-	tenantID, err := tenant.FromContext(ctx)
+func (a *API) deleteSeries(
+	w http.ResponseWriter, r *http.Request, tenant string,
+) (data any, warnings annotations.Annotations, err error) {
+	ctx := r.Context()
+	dryRun, err := boolParam(r.Form, "dry_run", false)
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
-	return a.delete(ctx, tenantID, mint, maxt, matchers)
+	t, maxt, err := a.parseDeletion(r.Form)
+	if err != nil {
+		return nil, nil, err
+	}
+	if err := a.checkTenantExists(ctx, tenant); err != nil {
+		return nil, nil, err
+	}
+	checked, err := a.querier.CheckDeletion(ctx, tenant, t)
+	if err != nil {
+		return nil, nil, err
+	}
+	warnings = checked.Remaining(ctx, maxt)
+	if dryRun {
+		preview, extra, err := checked.Preview(ctx)
+		return preview, warnings.Merge(extra), err
+	}
+	if err := catalog.PublishTombstone(ctx, a.opts.Admin.Bucket, tenant, t); err != nil {
+		return nil, nil, series.Errorf(series.Unavailable, "delete series: %w", err)
+	}
+	a.log.Info("created deletion", "tenant", tenant, "id", t.ID, "series", t.Series,
+		"from", time.UnixMilli(max(0, t.From)).UTC(), "to", time.UnixMilli(t.To).UTC())
+	w.Header().Set(deletionIDHeader, t.ID.String())
+	if warnings.Merge(a.reloadTombstones(ctx, tenant)); len(warnings) == 0 {
+		return nil, nil, nil
+	}
+	return describeDeletion(t, a.deps.Now()), warnings, nil
 }
 
-// CleanTombstones is a no-op because the compactor purges deleted data automatically.
-func (admin) CleanTombstones() error { return nil }
-
-func (admin) Snapshot(string, bool) error {
-	return series.Errorf(series.Invalid, "snapshots are not supported; use \"varve export\" to create TSDB blocks")
+// checkTenantExists fails if the tenant has no data. A tombstone would create it in the bucket, regardless of the limit
+// on tenants.
+func (a *API) checkTenantExists(ctx context.Context, tenant string) error {
+	tenants, err := catalog.Tenants(ctx, a.opts.Admin.Bucket)
+	if err != nil {
+		return series.Errorf(series.Unavailable, "delete series: %w", err)
+	}
+	if slices.Contains(tenants, tenant) {
+		return nil
+	}
+	head, _, err := a.deps.Ingesters.HeadStats(ctx, tenant, model.MetricNameLabel, 1)
+	if err == nil && head == nil {
+		return series.Errorf(series.Invalid, "tenant %s has no data to delete", tenant)
+	}
+	return err
 }
 
-func (admin) Stats(string, int) (*tsdb.Stats, error) {
-	return nil, series.Errorf(series.Invalid, "TSDB stats are not supported")
+// deletionParams are the parameters of delete_series. Others are rejected, because ignoring a misspelled "dry_run" or
+// "end" would delete data.
+var deletionParams = []string{"match[]", "start", "end", "dry_run"}
+
+// parseDeletion returns the tombstone that form describes, and the requested end in Unix milliseconds.
+func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, err error) {
+	for name, values := range form {
+		if !slices.Contains(deletionParams, name) {
+			return nil, 0, series.Errorf(series.Invalid, "unknown parameter %q: expected one of %q", name, deletionParams)
+		}
+		if name != "match[]" && len(values) > 1 || name == "dry_run" && values[0] == "" {
+			return nil, 0, series.Errorf(series.Invalid, "invalid parameter %q: must have exactly one value", name)
+		}
+	}
+	if len(form["match[]"]) == 0 {
+		return nil, 0, series.Errorf(series.Invalid, "no match[] parameter provided")
+	}
+	var selectors []block.Selector
+	for _, text := range form["match[]"] {
+		matchers, err := a.querier.Parser().ParseMetricSelector(text)
+		if err != nil {
+			return nil, 0, series.Errorf(series.Invalid, "invalid parameter %q: %w", "match[]", err)
+		}
+		selectors = append(selectors, matchers)
+	}
+	mint, err := timeParam(form, "start", v1.MinTime)
+	if err != nil {
+		return nil, 0, err
+	}
+	if maxt, err = timeParam(form, "end", v1.MaxTime); err != nil {
+		return nil, 0, err
+	}
+	t, err = block.NewTombstone(mint, maxt, a.deps.Now(), a.opts.Admin.GracePeriod, selectors...)
+	return t, maxt, err
 }
 
-func (admin) WALReplayStatus() (tsdb.WALReplayStatus, error) { return tsdb.WALReplayStatus{}, nil }
+// timeParam parses Unix seconds or RFC 3339, and returns Unix milliseconds. unbounded is the default.
+func timeParam(form url.Values, name string, unbounded time.Time) (int64, error) {
+	text := form.Get(name)
+	if text == "" || text == unbounded.Format(time.RFC3339Nano) { // Prometheus' client sends these extreme times.
+		return unbounded.UnixMilli(), nil
+	}
+	if t, err := time.Parse(time.RFC3339Nano, text); err == nil {
+		return t.UnixMilli(), nil
+	}
+	seconds, err := strconv.ParseFloat(text, 64)
+	if err != nil || math.IsNaN(seconds) {
+		return 0, series.Errorf(series.Invalid, "invalid parameter %q: must be Unix seconds or RFC 3339, got %q", name, text)
+	}
+	return int64(math.Round(min(max(seconds, float64(v1.MinTime.Unix())), float64(v1.MaxTime.Unix())) * 1000)), nil
+}
 
-func (admin) BlockMetas() ([]tsdb.BlockMeta, error) { return []tsdb.BlockMeta{}, nil }
+// reloadTimeout limits the wait for other processes after a tombstone has changed.
+const reloadTimeout = 15 * time.Second
+
+// reloadTombstones applies a change to the tombstones everywhere, even if the client has disconnected.
+func (a *API) reloadTombstones(ctx context.Context, tenant string) (warnings annotations.Annotations) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), reloadTimeout)
+	defer cancel()
+	if err := a.opts.Admin.Reload(ctx, tenant); err != nil {
+		warnings.Add(fmt.Errorf("the request is stored, but some processes may apply it to queries and writes only "+
+			"after they next list the bucket, normally within two minutes: %w", err))
+	}
+	return warnings
+}
+
+// deletion describes a tombstone to users.
+type deletion struct {
+	ID              string           `json:"id"`
+	State           string           `json:"state"`
+	Selectors       []block.Selector `json:"selectors,omitempty"`
+	Start           time.Time        `json:"start,omitzero"` // zero if unbounded
+	End             time.Time        `json:"end,omitzero"`
+	Created         time.Time        `json:"created"`
+	CancelableUntil time.Time        `json:"cancelableUntil,omitzero"`
+	Error           string           `json:"error,omitempty"`
+}
+
+func describeDeletion(t *block.Tombstone, now time.Time) deletion {
+	d := deletion{ID: t.ID.String(), State: t.Status(now), Created: t.ID.Timestamp().UTC()}
+	if t.Err != nil {
+		d.Error = t.Err.Error()
+		return d
+	}
+	d.Selectors, d.CancelableUntil = t.Series, time.UnixMilli(t.CancelableUntil).UTC()
+	if start := time.UnixMilli(t.From).UTC(); start.Year() > 0 {
+		d.Start = start
+	}
+	if end := time.UnixMilli(t.To - 1).UTC(); end.Year() > 0 {
+		d.End = end
+	}
+	return d
+}
+
+// allTombstones returns the tenant's tombstones in every state, including corrupt ones.
+func (a *API) allTombstones(ctx context.Context, tenant string) ([]*block.Tombstone, error) {
+	tombstones, err := catalog.ListAllTombstones(ctx, a.opts.Admin.Bucket, tenant)
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return nil, series.Errorf(series.Unavailable, "%w", err)
+	}
+	return tombstones, nil
+}
+
+func (a *API) listDeletions(
+	_ http.ResponseWriter, r *http.Request, tenant string,
+) (any, annotations.Annotations, error) {
+	tombstones, err := a.allTombstones(r.Context(), tenant)
+	deletions := []deletion{}
+	for _, t := range tombstones {
+		deletions = append(deletions, describeDeletion(t, a.deps.Now()))
+	}
+	return deletions, nil, err
+}
+
+func (a *API) cancelDeletion(
+	_ http.ResponseWriter, r *http.Request, tenant string,
+) (any, annotations.Annotations, error) {
+	ctx, id := r.Context(), r.Form.Get("id")
+	tombstones, err := a.allTombstones(ctx, tenant)
+	if err != nil {
+		return nil, nil, err
+	}
+	i := slices.IndexFunc(tombstones, func(t *block.Tombstone) bool { return t.ID.String() == id })
+	if i < 0 {
+		return nil, nil, series.Errorf(series.Invalid, "invalid parameter %q: tenant %s has no deletion %q", "id", tenant, id)
+	}
+	if err := catalog.CancelTombstone(ctx, a.opts.Admin.Bucket, tenant, tombstones[i], a.deps.Now()); err != nil {
+		return nil, nil, err
+	}
+	a.log.Info("canceled deletion", "tenant", tenant, "id", id)
+	return nil, a.reloadTombstones(ctx, tenant), nil
+}
+
+// cleanTombstones ends the grace period of the tenant's deletions, so that the compactor purges their data at once.
+func (a *API) cleanTombstones(
+	_ http.ResponseWriter, r *http.Request, tenant string,
+) (any, annotations.Annotations, error) {
+	if len(r.Form) > 0 {
+		return nil, nil, series.Errorf(series.Invalid, "clean_tombstones takes no parameters: it applies to all deletions")
+	}
+	tombstones, err := a.allTombstones(r.Context(), tenant)
+	if err != nil {
+		return nil, nil, err
+	}
+	var warnings annotations.Annotations
+	for _, t := range tombstones {
+		if t.State.Active() && t.Err != nil {
+			warnings.Add(t.Err)
+		} else if t.State == block.TombstonePending {
+			if err := catalog.CommitTombstone(r.Context(), a.opts.Admin.Bucket, tenant, t); err != nil {
+				return nil, nil, series.Errorf(series.Unavailable, "%w", err)
+			}
+		}
+	}
+	return nil, warnings, nil
+}
+
+func rejectSnapshot(http.ResponseWriter, *http.Request, string) (any, annotations.Annotations, error) {
+	return nil, nil, series.Errorf(series.Invalid,
+		"snapshots are not supported; use \"varve export\" to create TSDB blocks")
+}

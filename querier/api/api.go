@@ -1,29 +1,33 @@
 // Package api serves the Prometheus HTTP API and /federate on top of a querier.
 //
-// It wraps Prometheus' own handlers with tenant resolution and limits on concurrency, size and duration, and replaces
-// those that cannot be made tenant-aware. Endpoints that cannot carry warnings never return partial responses.
+// It wraps Prometheus' own handlers with limits on concurrency, size and duration, and replaces those that cannot be
+// made tenant-aware. Endpoints that cannot carry warnings never return partial responses.
 package api
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
+	"math"
 	"net/http"
 	"os"
 	"runtime"
 	"runtime/debug"
+	"sync"
 	"time"
 
+	"github.com/grafana/regexp"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/common/route"
 	promconfig "github.com/prometheus/prometheus/config"
-	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/features"
 	"github.com/prometheus/prometheus/util/notifications"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
-	"github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -42,30 +46,31 @@ type BuildInfo struct {
 type Options struct {
 	// Gatherer backs /api/v1/status/self_metrics. It may be nil.
 	Gatherer prometheus.Gatherer
-	// Delete deletes a tenant's matching samples in [mint, maxt] (Unix ms). If nil, the admin API is disabled.
-	Delete func(ctx context.Context, tenant string, mint, maxt int64, matchers []*labels.Matcher) error
+	// Admin enables the admin API. It may be nil.
+	Admin *AdminOptions
 	// AcceptsWrites advertises the remote write and OTLP receivers in /api/v1/features.
 	AcceptsWrites bool
 	// Build, Flags and ConfigYAML are served under /api/v1/status.
 	Build      BuildInfo
 	Flags      map[string]string
 	ConfigYAML string
+	// ReloadStatus reports whether the last reload succeeded, and the time of the last success, if any. It may be nil.
+	ReloadStatus func() (ok bool, last time.Time)
 }
 
 // API is an http.Handler that serves the Prometheus HTTP API.
 type API struct {
-	querier  *querier.Querier
-	cfg      querier.Config
-	deps     querier.Options
-	opts     Options
-	log      *slog.Logger
-	started  time.Time
-	metrics  *metrics
-	upstream *v1.API
+	querier *querier.Querier
+	cfg     querier.Config
+	deps    querier.Options
+	opts    Options
+	log     *slog.Logger
+	started time.Time
+	metrics *metrics
 
 	queryGate      *gate
 	remoteReadGate *gate
-	fetchPool      *storerpc.Pool
+	active         sync.Map // set of *request
 	endpoints      map[string]*endpoint
 	compress       func(http.Handler) http.Handler
 }
@@ -83,36 +88,35 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 		querier: q, cfg: cfg, deps: deps, opts: opts,
 		log: deps.Logger, started: deps.Now(), metrics: newMetrics(deps.Registerer),
 	}
-	a.queryGate = newGate("queries", cfg.MaxConcurrent, cfg.MaxWait, a.metrics)
-	a.remoteReadGate = newGate("remote_reads", cfg.RemoteReadConcurrent, cfg.MaxWait, a.metrics)
-	a.fetchPool = storerpc.NewPool(cfg.MaxTotalFetchedBytes, "--memory.limit")
-	promauto.With(deps.Registerer).NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "varve_queries_read_bytes",
-		Help: "Label and chunk bytes that in-flight read requests have fetched from other processes.",
-	}, func() float64 { return float64(a.fetchPool.Used()) })
-	var err error
-	if a.upstream, err = a.newUpstream(a.features()); err != nil {
-		return nil, err
+	a.queryGate = a.newGate("queries", cfg.MaxConcurrent)
+	a.remoteReadGate = a.newGate("remote_reads", cfg.RemoteReadConcurrent)
+	if deps.Registerer != nil {
+		deps.Registerer.MustRegister(tenantUsage{a})
 	}
-	if a.compress, err = newCompressor(); err != nil {
+	promauto.With(deps.Registerer).NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_queries_memory_bytes",
+		Help: "Memory reserved by in-flight read requests, including responses that are being sent.",
+	}, func() float64 { return float64(deps.Memory.Used()) })
+	promauto.With(deps.Registerer).NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_queries_memory_limit_bytes",
+		Help: "Memory that all read requests together may reserve. It shrinks when an ingester in the process needs memory.",
+	}, func() float64 { return float64(deps.Memory.Limit()) })
+	var err error
+	if a.compress, err = a.newCompressor(); err != nil {
 		return nil, err
 	}
 	router := route.New()
-	a.upstream.Register(router)
+	a.newUpstream(a.features()).Register(router)
 	a.endpoints = a.routes(router)
 	return a, nil
 }
 
 // newUpstream builds Prometheus' API. Its metadata and TSDB status handlers do not pass on the context that carries the
 // tenant, so API.routes substitutes its own.
-func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
-	origin, err := a.cfg.CORSRegexp()
-	if err != nil {
-		return nil, fmt.Errorf("parse CORS origin: %w", err)
-	}
+func (a *API) newUpstream(registry features.Collector) *v1.API {
 	upstream := v1.NewAPI(
-		a.querier.Engine(),
-		a.querier.Queryable(),
+		boundEngine{a.querier.Engine(), a.querier.Queryable()},
+		querier.Budgeted(a.querier.Queryable()),
 		nil, // appendable: the distributor handles writes
 		a.querier.Queryable(),
 		func(context.Context) v1.ScrapePoolsRetriever { return noopRetriever{} },
@@ -122,18 +126,18 @@ func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
 		a.opts.Flags,
 		v1.GlobalURLOptions{},
 		func(h http.HandlerFunc) http.HandlerFunc { return h }, // no readiness check; unready ingesters fail the read
-		admin{a.opts.Delete},
-		"",                   // TSDB directory
-		a.opts.Delete != nil, // admin API
-		true,                 // search API
-		0,                    // search limit: Config.MaxLabels applies instead
+		noopTSDB{},
+		"",    // TSDB directory
+		false, // admin API
+		true,  // search API
+		0,     // search limit: Config.MaxLabels applies instead
 		a.log,
 		func(context.Context) v1.RulesRetriever { return noopRetriever{} },
 		a.cfg.RemoteReadSamples,
-		a.cfg.RemoteReadConcurrent,
+		math.MaxInt32, // concurrent remote reads: remoteReadGate limits them instead
 		a.cfg.RemoteReadFrameBytes,
-		false, // agent
-		origin,
+		false,                    // agent
+		regexp.MustCompile(`^$`), // CORS origins: none, because the caller handles CORS
 		a.runtimeInfo,
 		&v1.PrometheusVersion{Version: prometheusVersion},
 		func() []notifications.Notification { return []notifications.Notification{} },
@@ -156,7 +160,26 @@ func (a *API) newUpstream(registry features.Collector) (*v1.API, error) {
 	)
 	upstream.ClearCodecs()
 	upstream.InstallCodec(jsonCodec{})
-	return upstream, nil
+	return upstream
+}
+
+// boundEngine evaluates queries on its own queryable. The one that Prometheus' API passes accounts for responses that
+// are built directly from storage.
+type boundEngine struct {
+	engine    promql.QueryEngine
+	queryable storage.Queryable
+}
+
+func (e boundEngine) NewInstantQuery(
+	ctx context.Context, _ storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time,
+) (promql.Query, error) {
+	return e.engine.NewInstantQuery(ctx, e.queryable, opts, qs, ts)
+}
+
+func (e boundEngine) NewRangeQuery(
+	ctx context.Context, _ storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
+) (promql.Query, error) {
+	return e.engine.NewRangeQuery(ctx, e.queryable, opts, qs, start, end, step)
 }
 
 // features adds the server's features to those of the engine.
@@ -177,7 +200,7 @@ func (a *API) features() features.Collector {
 	for _, name := range []string{"lifecycle", "query_cost"} {
 		r.Disable(features.API, name)
 	}
-	r.Set(features.API, "admin", a.opts.Delete != nil)
+	r.Set(features.API, "admin", a.opts.Admin != nil)
 	for _, name := range []string{"exemplar_storage", "native_histograms", "st_storage"} {
 		r.Enable(features.TSDB, name)
 	}
@@ -193,13 +216,17 @@ func (a *API) runtimeInfo() (v1.RuntimeInfo, error) {
 	if err != nil {
 		return v1.RuntimeInfo{}, fmt.Errorf("get hostname: %w", err)
 	}
+	reloaded, reloadTime := true, time.Time{}
+	if a.opts.ReloadStatus != nil {
+		reloaded, reloadTime = a.opts.ReloadStatus()
+	}
 	return v1.RuntimeInfo{
 		StartTime:           a.started,
 		CWD:                 dir,
 		Hostname:            host,
 		ServerTime:          a.deps.Now().UTC(),
-		ReloadConfigSuccess: true,
-		LastConfigTime:      a.started,
+		ReloadConfigSuccess: reloaded,
+		LastConfigTime:      cmp.Or(reloadTime, a.started),
 		GoroutineCount:      runtime.NumGoroutine(),
 		GOMAXPROCS:          runtime.GOMAXPROCS(0),
 		GOMEMLIMIT:          debug.SetMemoryLimit(-1),

@@ -34,8 +34,9 @@ func TestResponsesMatchPrometheus(t *testing.T) {
 	t.Parallel()
 	s := queriertest.NewServer(t, nil)
 	const until = base + 20*step
-	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("up", base, until, "job", "a"))
+	// Prometheus returns the series of its head in order of creation, and Varve in label order.
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("up", base, until, "job", "b", "gpu", "0"))
+	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("up", base, until, "job", "a"))
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("power", base, until, "gpu", "0"))
 	text, err := os.ReadFile("testdata/api.txt")
 	require.NoError(t, err)
@@ -284,7 +285,7 @@ func TestTimeoutAndCancellationStatus(t *testing.T) {
 		r, err := http.NewRequestWithContext(ctx, http.MethodGet, path+"?"+form.Encode(), nil)
 		require.NoError(t, err)
 		client := &slowClient{header: http.Header{}, read: func(*slowClient) error { return nil }}
-		s.API.ServeHTTP(client, r)
+		s.Handler.ServeHTTP(client, r)
 		require.Equal(t, 499, client.code, path)
 	}
 	ctx, cancel := context.WithCancel(t.Context())

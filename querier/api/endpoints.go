@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -69,13 +70,22 @@ func (a *API) serveMetadata(w http.ResponseWriter, r *http.Request) {
 	a.respond(w, result, warnings)
 }
 
-// metadata returns the metadata of a metric family, or of all families if family is empty.
-func (a *API) metadata(r *http.Request, family string) (map[string][]metadata.Metadata, error) {
-	name, err := tenant.FromContext(r.Context())
-	if err != nil {
-		return nil, err
+// metadata returns the distinct metadata that the request's tenants have for a metric family, or for all families if
+// family is empty. On error, the result is valid but may be incomplete.
+func (a *API) metadata(r *http.Request, family string) (all map[string][]metadata.Metadata, err error) {
+	all = map[string][]metadata.Metadata{}
+	for _, tenantID := range tenant.AllFromContext(r.Context()) {
+		byFamily, tenantErr := a.deps.Ingesters.Metadata(r.Context(), tenantID, family)
+		err = cmp.Or(err, tenantErr)
+		for name, entries := range byFamily {
+			for _, m := range entries {
+				if !slices.Contains(all[name], m) {
+					all[name] = append(all[name], m)
+				}
+			}
+		}
 	}
-	return a.deps.Ingesters.Metadata(r.Context(), name, family)
+	return all, err
 }
 
 // maxTSDBStats matches Prometheus' limit.

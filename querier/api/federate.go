@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
 )
@@ -56,6 +57,12 @@ func (a *API) serveFederate(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
+// Approximate memory of a sample and of each of its labels, including their protobuf messages.
+const (
+	federatedSampleBytes = 384
+	federatedLabelBytes  = 112
+)
+
 // latestSamples returns the latest sample of each matching series within the lookback delta, sorted by family. It omits
 // stale series.
 func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) (promql.Vector, error) {
@@ -80,6 +87,13 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 		if s, ok := latestSample(it, now); ok && cur.Labels().Has(model.MetricNameLabel) {
 			s.Metric = cur.Labels()
 			samples = append(samples, s)
+			bytes := federatedSampleBytes + federatedLabelBytes*s.Metric.Len() + budget.LabelsSize(s.Metric)
+			if s.H != nil {
+				bytes += 2 * s.H.Size()
+			}
+			if err := budget.FromContext(ctx).Reserve(int64(bytes)); err != nil {
+				return nil, err
+			}
 		}
 		if it.Err() != nil {
 			return nil, it.Err()

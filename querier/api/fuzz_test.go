@@ -17,7 +17,7 @@ import (
 // another format.
 func FuzzServeHTTP(f *testing.F) {
 	s := queriertest.NewServer(f, func(c *querier.Config, _ *querier.Options) {
-		c.MaxSamples, c.MaxBodyBytes, c.Timeout = 10_000, 1<<16, time.Second
+		c.MaxMemory, c.MaxBodyBytes, c.Timeout = 1<<20, 1<<16, time.Second
 	})
 	queriertest.Fill(f, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "job", "a"))
 	for _, seed := range [][5]string{
@@ -48,7 +48,7 @@ func FuzzServeHTTP(f *testing.F) {
 			r.Header.Set("X-Scope-OrgID", tenant)
 		}
 		w := httptest.NewRecorder()
-		s.API.ServeHTTP(w, r)
+		s.Handler.ServeHTTP(w, r)
 		if w.Code == http.StatusNoContent || strings.HasSuffix(path, "/read") || strings.HasSuffix(path, "/openapi.yaml") {
 			return
 		}

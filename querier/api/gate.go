@@ -2,54 +2,68 @@ package api
 
 import (
 	"context"
-	"time"
+	"fmt"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 // gate limits the number of concurrent requests. Its queue is bounded by wait time, not by length.
 type gate struct {
+	*fair.Gate
 	name     string
-	slots    chan struct{}
-	maxWait  time.Duration
+	slots    int
 	waiting  prometheus.Gauge
 	rejected prometheus.Counter
 }
 
-func newGate(name string, slots int, maxWait time.Duration, m *metrics) *gate {
+func (a *API) newGate(name string, slots int) *gate {
 	return &gate{
+		Gate:     fair.NewGate(slots, a.tenantSlots),
 		name:     name,
-		slots:    make(chan struct{}, slots),
-		maxWait:  maxWait,
-		waiting:  m.waiting.WithLabelValues(name),
-		rejected: m.rejected.WithLabelValues(name),
+		slots:    slots,
+		waiting:  a.metrics.waiting.WithLabelValues(name),
+		rejected: a.metrics.rejected.WithLabelValues(name),
 	}
 }
 
-// acquire waits for the request's turn, and must be followed by release. It fails if ctx is done or maxWait elapses.
-func (g *gate) acquire(ctx context.Context) error {
-	select {
-	case g.slots <- struct{}{}:
-		return nil
-	default:
+// tenantSlots returns the tenant's limit at each gate, or 0 if it has none.
+func (a *API) tenantSlots(tenant string) int {
+	return a.deps.Memory.Limits.For(tenant).MaxConcurrentQueries
+}
+
+// acquire waits for a slot of g, until ctx is done or Config.MaxWait elapses. It is released by startSending or finish.
+func (a *API) acquire(ctx context.Context, q *request, g *gate) error {
+	if slot := q.claim(g); !slot.Granted() {
+		if err := q.budget.Suspend(ctx, func() error { return a.wait(ctx, slot, g) }); err != nil {
+			return err
+		}
 	}
+	q.start()
+	return fair.Yield(ctx)
+}
+
+func (a *API) wait(ctx context.Context, slot *fair.Slot, g *gate) error {
 	g.waiting.Inc()
 	defer g.waiting.Dec()
-	timer := time.NewTimer(g.maxWait)
-	defer timer.Stop()
-	select {
-	case g.slots <- struct{}{}:
-		return nil
-	case <-ctx.Done():
+	waitCtx, cancel := context.WithTimeout(ctx, a.cfg.MaxWait)
+	defer cancel()
+	if slot.Wait(waitCtx) == nil || ctx.Err() != nil {
 		return ctx.Err()
-	case <-timer.C:
-		g.rejected.Inc()
-		return series.Errorf(series.Unavailable,
-			"too many concurrent requests: limit of %d %s reached, timed out after %s in queue",
-			cap(g.slots), g.name, g.maxWait)
 	}
+	g.rejected.Inc()
+	return series.Errorf(series.Unavailable, "too many concurrent requests: timed out after %s in queue; %s",
+		a.cfg.MaxWait, a.describeLimit(ctx, g))
 }
 
-func (g *gate) release() { <-g.slots }
+func (a *API) describeLimit(ctx context.Context, g *gate) string {
+	text := fmt.Sprintf("the limit is %d %s", g.slots, g.name)
+	for name := range fair.Reader(ctx).Tenants() {
+		if n := a.tenantSlots(name); n > 0 {
+			text += fmt.Sprintf(", and %d for the tenant %s (--limits.max-concurrent-queries)", n, name)
+		}
+	}
+	return text
+}

@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,12 +20,11 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/prometheus/prometheus/storage/remote"
-	"github.com/prometheus/prometheus/util/httputil"
 
-	"github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/storerpc"
-	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -45,7 +45,8 @@ type endpoint struct {
 // labelValuesPath is the only parameterized path.
 const labelValuesPath = "/label/:name/values"
 
-// routes returns the endpoints by path, with the same methods as in Prometheus.
+// routes returns the endpoints by path, with the same methods as in Prometheus. Each also needs a policy in
+// cmd/varve/routes.go.
 func (a *API) routes(router http.Handler) map[string]*endpoint {
 	api := a.compress(router)
 	get, getPost := []string{http.MethodGet}, []string{http.MethodGet, http.MethodPost}
@@ -57,6 +58,7 @@ func (a *API) routes(router http.Handler) map[string]*endpoint {
 		}
 	}
 	add(api, a.queryGate, getPost, "/query", "/query_range", "/query_exemplars", "/labels", "/series")
+	add(a.wrap(a.serveExplain(router)), a.queryGate, getPost, "/explain")
 	add(api, a.queryGate, get, labelValuesPath)
 	add(api, a.queryGate, getPost, "/format_query", "/parse_query")
 	add(a.compress(a.withMetadata(router)), a.queryGate, getPost, "/search/metric_names")
@@ -64,14 +66,16 @@ func (a *API) routes(router http.Handler) map[string]*endpoint {
 	add(api, nil, get, "/scrape_pools", "/scrape_pools/config", "/targets", "/targets/metadata", "/targets/relabel_steps",
 		"/alertmanagers", "/alerts", "/rules", "/features", "/notifications", "/notifications/live", "/openapi.yaml",
 		"/status/runtimeinfo", "/status/flags", "/status/self_metrics", "/status/walreplay")
-	adminHandler := api
-	if a.opts.Delete == nil {
-		adminHandler = a.wrap(a.serveAdminDisabled)
-	}
-	add(adminHandler, nil, postPut, "/admin/tsdb/delete_series", "/admin/tsdb/clean_tombstones", "/admin/tsdb/snapshot")
+	add(a.admin(a.deleteSeries), a.queryGate, postPut, "/admin/tsdb/delete_series")
+	add(a.admin(a.listDeletions), nil, get, "/admin/tsdb/deletions")
+	add(a.admin(a.cancelDeletion), nil, postPut, "/admin/tsdb/cancel_deletion")
+	add(a.admin(a.cleanTombstones), nil, postPut, "/admin/tsdb/clean_tombstones")
+	add(a.admin(rejectSnapshot), nil, postPut, "/admin/tsdb/snapshot")
 	add(a.wrap(a.serveMetadata), a.queryGate, get, "/metadata")
 	add(a.wrap(a.serveTSDBStatus), a.queryGate, get, "/status/tsdb")
 	add(a.wrap(a.serveBlocks), a.queryGate, get, "/status/tsdb/blocks")
+	add(a.wrap(a.serveActiveQueries), nil, get, "/status/active_queries")
+	add(a.wrap(a.serveAllActiveQueries), nil, get, "/admin/active_queries")
 	add(a.wrap(a.serveBuildInfo), nil, get, "/status/buildinfo")
 	add(a.wrap(a.serveConfig), nil, get, "/status/config")
 	add(router, a.remoteReadGate, []string{http.MethodPost}, "/read") // handles its own compression
@@ -83,18 +87,16 @@ func (a *API) routes(router http.Handler) map[string]*endpoint {
 	return table
 }
 
-// wrap adds CORS headers and compression to a handler implemented in this package.
-func (a *API) wrap(serve func(http.ResponseWriter, *http.Request)) http.Handler {
-	return a.compress(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		httputil.SetCORS(w, a.upstream.CORSOrigin, r)
-		serve(w, r)
-	}))
-}
+// wrap adds compression to a handler implemented in this package.
+func (a *API) wrap(serve http.HandlerFunc) http.Handler { return a.compress(serve) }
+
+// compressionLevel takes about half the CPU time of the default level, for query results that are 5% larger.
+const compressionLevel = 2
 
 // newCompressor returns gzip middleware. It hides Accept-Encoding from the wrapped handler because Prometheus' API
 // allocates a new compressor for every response, which takes more memory than most queries.
-func newCompressor() (func(http.Handler) http.Handler, error) {
-	compress, err := gzhttp.NewWrapper(gzhttp.EnableZstd(false))
+func (a *API) newCompressor() (func(http.Handler) http.Handler, error) {
+	compress, err := gzhttp.NewWrapper(gzhttp.EnableZstd(false), gzhttp.CompressionLevel(compressionLevel))
 	if err != nil {
 		return nil, fmt.Errorf("set up compression: %w", err)
 	}
@@ -103,12 +105,13 @@ func newCompressor() (func(http.Handler) http.Handler, error) {
 			r = r.WithContext(r.Context()) // copy, since handlers must not modify the request
 			r.Header = maps.Clone(r.Header)
 			r.Header.Del("Accept-Encoding")
-			h.ServeHTTP(w, r)
+			a.withSender(h, w, r)
 		}))
 	}, nil
 }
 
-// ServeHTTP serves /federate and /api/v1. Unknown paths and methods get a JSON error, as Prometheus clients expect.
+// ServeHTTP serves /federate and /api/v1. Unknown paths and methods get a JSON error, as Prometheus clients expect. The
+// caller must authorize the request and put its tenants into the context.
 func (a *API) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	start := time.Now()
 	dw := newDeadlineWriter(w, a.cfg.WriteTimeout)
@@ -122,23 +125,17 @@ func (a *API) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		a.metrics.duration.WithLabelValues(name, strconv.Itoa(dw.code)).Observe(time.Since(start).Seconds())
 	}()
 	switch {
-	case r.Method == http.MethodOptions:
-		httputil.SetCORS(dw, a.upstream.CORSOrigin, r)
-		dw.WriteHeader(http.StatusNoContent)
 	case e == nil:
-		a.rejectWithCORS(dw, r, http.StatusNotFound, "not_found", fmt.Sprintf("unknown endpoint %s", r.URL.Path))
+		a.writeError(dw, http.StatusNotFound, "not_found", fmt.Sprintf("unknown endpoint %s", r.URL.Path))
 	case !slices.Contains(e.methods, r.Method):
 		dw.Header().Set("Allow", strings.Join(append(slices.Clone(e.methods), http.MethodOptions), ", "))
 		message := fmt.Sprintf("%s supports %s, not %s", r.URL.Path, strings.Join(e.methods, " and "), r.Method)
-		a.rejectWithCORS(dw, r, http.StatusMethodNotAllowed, "bad_data", message)
+		a.writeError(dw, http.StatusMethodNotAllowed, "bad_data", message)
 	default:
-		a.serve(dw, r, e)
+		if err := a.serve(dw, r, e); err != nil {
+			a.respondError(dw, r, err)
+		}
 	}
-}
-
-func (a *API) rejectWithCORS(w http.ResponseWriter, r *http.Request, code int, errorType, message string) {
-	httputil.SetCORS(w, a.upstream.CORSOrigin, r)
-	a.writeError(w, code, errorType, message)
 }
 
 func (a *API) lookup(path string) *endpoint {
@@ -156,44 +153,53 @@ func (a *API) lookup(path string) *endpoint {
 // requestTimeoutFactor limits a whole request, including writing the response, to this multiple of the query timeout.
 const requestTimeoutFactor = 5
 
-// serve applies the size, concurrency and time limits and calls the endpoint's handler.
-func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) {
-	ctx, err := a.prepare(w, r, e)
+// serve applies the size, memory, concurrency and time limits and calls the endpoint's handler. If it returns an error,
+// it has not responded.
+func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) (err error) {
+	ctx := r.Context()
+	if e.gate == nil {
+		if ctx, err = a.prepare(ctx, w, r, e); err == nil {
+			e.call(ctx, w, r)
+		}
+		return err
+	}
+
+	admitted, q, err := a.admit(ctx, description{Endpoint: e.name, Client: r.RemoteAddr})
 	if err != nil {
-		httputil.SetCORS(w, a.upstream.CORSOrigin, r)
-		var tooLarge *http.MaxBytesError
-		if errors.As(err, &tooLarge) {
-			message := fmt.Sprintf("request body exceeds the limit of %d bytes", tooLarge.Limit)
-			a.writeError(w, http.StatusRequestEntityTooLarge, "bad_data", message)
-			return
-		}
-		a.respondError(w, r, err)
-		return
+		return err
 	}
-	budget := a.fetchPool.NewBudget(a.cfg.MaxFetchedBytes, "--query.max-fetched-bytes")
-	defer budget.Release()
-	ctx = storerpc.WithBudget(ctx, budget)
-	if e.gate != nil {
-		if err := e.gate.acquire(ctx); err != nil {
-			httputil.SetCORS(w, a.upstream.CORSOrigin, r)
-			a.respondError(w, r, err)
-			return
+	defer func() {
+		code := w.code
+		if err != nil {
+			err = cmp.Or(budget.Preempted(admitted), err)
+			code, _ = querier.ClassifyError(admitted, err)
 		}
-		defer e.gate.release()
-		a.metrics.inFlight.Inc()
-		defer a.metrics.inFlight.Dec()
-		// The engine has its own timeout, but other endpoints rely on this one. Remote read keeps reading data while it
-		// streams the response, so it gets the longer timeout.
-		timeout, requestTimeout := a.cfg.Timeout, requestTimeoutFactor*a.cfg.Timeout
-		if e.remoteRead {
-			timeout = requestTimeout
-		}
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, timeout)
-		defer cancel()
-		w.end = time.Now().Add(requestTimeout)
+		a.finish(q, code)
+	}()
+	defer w.abortOnPreemption(admitted)()
+	ctx, err = a.prepare(admitted, w, r, e)
+	q.setParameters(r.Form)
+	if err != nil {
+		return err
 	}
-	ctx, _ = rangecache.WithStats(ctx)
+	if err := a.acquire(ctx, q, e.gate); err != nil {
+		return err
+	}
+	// The engine has its own timeout, but other endpoints rely on this one. Remote read keeps reading data while it
+	// streams the response, so it gets the longer timeout.
+	timeout, requestTimeout := a.cfg.Timeout, requestTimeoutFactor*a.cfg.Timeout
+	if e.remoteRead {
+		timeout = requestTimeout
+		fair.Stream(ctx)
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	w.end = time.Now().Add(requestTimeout)
+	e.call(ctx, w, r)
+	return nil
+}
+
+func (e *endpoint) call(ctx context.Context, w http.ResponseWriter, r *http.Request) {
 	inner := r.WithContext(ctx)
 	u := *r.URL
 	u.Path, u.RawPath = strings.TrimPrefix(u.Path, apiPath), "" // Prometheus' router expects no prefix
@@ -201,25 +207,75 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) {
 	e.handler.ServeHTTP(w, inner)
 }
 
-// rewriteReadRequest rewrites a remote read's matchers from (a|b) to the faster a|b. It also validates them, because
-// Prometheus' handler reports invalid matchers as internal errors. Decoding errors are left to that handler.
-func rewriteReadRequest(r *http.Request, body []byte) ([]byte, error) {
-	r.Body = io.NopCloser(bytes.NewReader(body))
-	req, err := remote.DecodeReadRequest(r)
-	if err != nil {
-		return body, nil
+// budgetedBody reserves memory for a request body as it arrives: for the buffer, its growth and the decoded copy.
+type budgetedBody struct {
+	io.ReadCloser
+	budget *budget.Budget
+}
+
+func (b budgetedBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	return n, cmp.Or(b.budget.Reserve(3*int64(n)), err)
+}
+
+func bodyError(op string, err error) error {
+	if errors.Is(err, budget.ErrExceeded) {
+		return err
 	}
-	regexpBytes := 0
-	for i, query := range req.Queries {
+	return series.Errorf(series.Invalid, "%s: %w", op, err)
+}
+
+// maxReadRequestBytes is the decoded size above which Prometheus rejects a remote read request.
+const maxReadRequestBytes = 32 << 20
+
+// decodeReadRequest decodes a remote read request, if its size allows that.
+func decodeReadRequest(body []byte, memory *budget.Budget) (*prompb.ReadRequest, error) {
+	size, err := remotewrite.DecodedLen(body, maxReadRequestBytes)
+	if err != nil {
+		return nil, err
+	}
+	if err := memory.Reserve(int64(size) * parsedTextFactor); err != nil {
+		return nil, err
+	}
+	encoded, err := remotewrite.Decompress(nil, body, maxReadRequestBytes)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkReadRequest(encoded); err != nil {
+		return nil, err
+	}
+	var req prompb.ReadRequest
+	if err := req.Unmarshal(encoded); err != nil {
+		return nil, series.Errorf(series.Invalid, "decode remote read request: %w", err)
+	}
+	return &req, nil
+}
+
+// rewriteReadRequest rewrites a remote read's matchers from (a|b) to the faster a|b. It also validates them, because
+// Prometheus' handler reports invalid matchers as internal errors.
+func (a *API) rewriteReadRequest(ctx context.Context, body []byte) ([]byte, error) {
+	memory := budget.FromContext(ctx)
+	req, err := decodeReadRequest(body, memory)
+	if err != nil {
+		return nil, err
+	}
+	var size requestSize
+	for _, query := range req.Queries {
+		if err := a.querier.CheckLength(ctx, readMillis(query)); err != nil {
+			return nil, err
+		}
+		size.matchers += len(query.Matchers)
 		for _, m := range query.Matchers {
 			if m.Type == prompb.LabelMatcher_RE || m.Type == prompb.LabelMatcher_NRE {
 				m.Value = unwrapSet(m.Value)
-				regexpBytes += compiledBytes(m.Value)
+				size.addMatcherRegexp(m.Value)
 			}
 		}
-		if err := checkRegexpBytes(regexpBytes); err != nil {
-			return nil, err
-		}
+	}
+	if err := size.reserve(memory); err != nil {
+		return nil, err
+	}
+	for i, query := range req.Queries {
 		if _, err := remote.FromLabelMatchers(query.Matchers); err != nil {
 			return nil, series.Errorf(series.Invalid, "remote read query %d: %w", i+1, err)
 		}
@@ -231,33 +287,38 @@ func rewriteReadRequest(r *http.Request, body []byte) ([]byte, error) {
 	return snappy.Encode(nil, encoded), nil
 }
 
-// prepare validates and normalizes the request, and returns a context with its tenant and options.
-func (a *API) prepare(w *deadlineWriter, r *http.Request, e *endpoint) (context.Context, error) {
-	tenantID, err := tenant.FromRequest(r, a.cfg.DefaultTenant)
-	if err != nil {
-		return nil, err
+// readMillis returns the length of the time range that a remote read query covers. Hints can override its bounds.
+func readMillis(q *prompb.Query) float64 {
+	start, end := q.StartTimestampMs, q.EndTimestampMs
+	if h := q.Hints; h != nil && (h.StartMs != 0 || h.EndMs != 0) {
+		start, end = min(start, h.StartMs), max(end, h.EndMs)
 	}
-	ctx := tenant.NewContext(r.Context(), tenantID)
-	r.Body = http.MaxBytesReader(w.ResponseWriter, r.Body, a.cfg.MaxBodyBytes)
+	return float64(end) - float64(start)
+}
+
+// prepare reads, validates and normalizes the request, and adds its options to ctx.
+func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e *endpoint) (context.Context, error) {
+	memory := budget.FromContext(ctx)
+	r.Body = budgetedBody{http.MaxBytesReader(w.ResponseWriter, r.Body, a.cfg.MaxBodyBytes), memory}
 	if e.remoteRead {
 		body, err := io.ReadAll(r.Body)
 		if err != nil {
-			return nil, series.Errorf(series.Invalid, "read body: %w", err)
+			return nil, bodyError("read body", err)
 		}
-		if body, err = rewriteReadRequest(r, body); err != nil {
+		if err := fair.Yield(ctx); err != nil {
+			return nil, err
+		}
+		if body, err = a.rewriteReadRequest(ctx, body); err != nil {
 			return nil, err
 		}
 		r.Body = io.NopCloser(bytes.NewReader(body))
 		w.errStatus = &errorStatus{}
-		return parseOptions(ctx, w, e, r.URL.Query())
+		return parseOptions(ctx, w, e, r.Header, r.URL.Query())
 	}
 	if err := r.ParseForm(); err != nil {
-		return nil, series.Errorf(series.Invalid, "parse form: %w", err)
+		return nil, bodyError("parse form", err)
 	}
-	if err := dedupSelectors(r.Form); err != nil {
-		return nil, err
-	}
-	if err := checkQueries(r.Form, e.name == "format_query"); err != nil {
+	if err := cmp.Or(fair.Yield(ctx), dedupSelectors(r.Form)); err != nil {
 		return nil, err
 	}
 	if e.name != "format_query" && e.name != "parse_query" { // these echo the expression
@@ -267,16 +328,21 @@ func (a *API) prepare(w *deadlineWriter, r *http.Request, e *endpoint) (context.
 			}
 		}
 	}
-	if e.name == "query_range" {
+	if err := checkQueries(r.Form, e.name == "format_query", memory); err != nil {
+		return nil, err
+	}
+	if e.name == "query_range" || e.name == "explain" {
 		if err := checkStep(r.Form); err != nil {
 			return nil, err
 		}
 	}
-	return parseOptions(ctx, w, e, r.Form)
+	return parseOptions(ctx, w, e, r.Header, r.Form)
 }
 
 // parseOptions adds the parameters that extend Prometheus' API to ctx.
-func parseOptions(ctx context.Context, w *deadlineWriter, e *endpoint, form url.Values) (context.Context, error) {
+func parseOptions(
+	ctx context.Context, w *deadlineWriter, e *endpoint, header http.Header, form url.Values,
+) (context.Context, error) {
 	partial, err := boolParam(form, "partial_response", false)
 	if err != nil {
 		return nil, err
@@ -291,8 +357,15 @@ func parseOptions(ctx context.Context, w *deadlineWriter, e *endpoint, form url.
 	}
 	// NoWarnings makes a bucket outage an error. Federation is exempt, because the ingesters hold all that it reads.
 	opts := querier.RequestOptions{NoDedup: !dedup, NoAliases: !aliases, NoWarnings: e.noWarnings && e.name != "federate"}
-	if w.errStatus != nil {
-		opts.OnError = w.errStatus.record
+	opts.NoAliases = opts.NoAliases || e.remoteRead || e.name == "federate" // These copy data, so they use stored names.
+	// Statistics describe the evaluation of all steps.
+	opts.NoCache = hasNoStore(header) || form.Get("stats") != ""
+	if e.remoteRead {
+		allowExpired, err := boolParam(form, "allow_expired", false)
+		if err != nil {
+			return nil, err
+		}
+		opts.RequireComplete, opts.OnError = !allowExpired, w.errStatus.record
 	}
 	if text := form.Get("max_source_resolution"); text != "" && text != "auto" {
 		resolution, err := model.ParseDuration(text)
@@ -306,6 +379,16 @@ func parseOptions(ctx context.Context, w *deadlineWriter, e *endpoint, form url.
 		ctx = series.AllowPartial(ctx)
 	}
 	return querier.WithRequestOptions(ctx, opts), nil
+}
+
+// hasNoStore reports whether a request has the no-store directive of RFC 9111.
+func hasNoStore(header http.Header) bool {
+	for directive := range strings.SplitSeq(strings.Join(header.Values("Cache-Control"), ","), ",") {
+		if strings.EqualFold(strings.TrimSpace(directive), "no-store") {
+			return true
+		}
+	}
+	return false
 }
 
 func boolParam(form url.Values, name string, fallback bool) (bool, error) {

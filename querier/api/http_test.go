@@ -174,23 +174,6 @@ func TestCompression(t *testing.T) {
 	}
 }
 
-func TestCORS(t *testing.T) {
-	s := queriertest.NewServer(t, nil)
-	for _, path := range []string{
-		"/api/v1/query?query=1", "/api/v1/metadata", "/api/v1/nosuch", "/api/v1/query?partial_response=maybe",
-	} {
-		resp := s.Do("GET", path, nil, "Origin", "http://grafana.example")
-		if got := resp.Header.Get("Access-Control-Allow-Origin"); got != "*" {
-			t.Errorf("GET %s: allowed origin is %q, want *", path, got)
-		}
-	}
-	resp := s.Do("OPTIONS", "/api/v1/query", nil, "Origin", "http://grafana.example")
-	methods := resp.Header.Get("Access-Control-Allow-Methods")
-	if resp.Code != http.StatusNoContent || methods == "" {
-		t.Errorf("OPTIONS: got %d with methods %q, want 204 with methods", resp.Code, methods)
-	}
-}
-
 func TestMetadataParameters(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	s.Ingester.Families = map[string][]metadata.Metadata{
@@ -231,7 +214,7 @@ func TestMetadataParameters(t *testing.T) {
 }
 
 func TestTenantIsolation(t *testing.T) {
-	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.DefaultTenant = "" })
+	s := queriertest.NewServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 	cases := map[string]struct {
 		header []string
@@ -240,7 +223,6 @@ func TestTenantIsolation(t *testing.T) {
 	}{
 		"owning tenant":  {[]string{"X-Scope-OrgID", testTenant}, 200, `["x"]`},
 		"other tenant":   {[]string{"X-Scope-OrgID", "other"}, 200, `[]`},
-		"no tenant":      {nil, 400, ``},
 		"path traversal": {[]string{"X-Scope-OrgID", "../fleet"}, 400, ``},
 		"two tenants":    {[]string{"X-Scope-OrgID", testTenant, "X-Scope-OrgID", "other"}, 400, ``},
 	}
@@ -288,7 +270,7 @@ func TestErrorStatusCodes(t *testing.T) {
 
 func TestLimits(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
-		c.MaxSamples, c.MaxSeries, c.MaxLabels = 1000, 3, 3
+		c.MaxMemory, c.MaxSeries, c.MaxLabels = 384<<10, 3, 3
 	})
 	for i := range 4 {
 		pairs := []string{"i", fmt.Sprint(i), fmt.Sprintf("l%d", i), "v"}
@@ -303,8 +285,8 @@ func TestLimits(t *testing.T) {
 	}{
 		"few samples": {"/query", url.Values{"query": {"x"}, "time": {queriertest.Seconds(base)}}, 200, "", ""},
 		"too many samples": {
-			"/query_range", queriertest.RangeParams(base, base+hour, "query", "x", "step", "1"),
-			422, "execution", "too many samples",
+			"/query_range", queriertest.RangeParams(base, base+hour, "query", "x", "step", "0.4"),
+			422, "execution", "--query.max-memory",
 		},
 		"too many points": {
 			"/query_range", queriertest.RangeParams(0, 99_999_000, "query", "x", "step", "1"),

@@ -1,11 +1,16 @@
 package api
 
 import (
+	"bytes"
 	"encoding/json"
+	"fmt"
+	"io"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
+	"github.com/klauspost/compress/gzip"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
@@ -19,9 +24,9 @@ func TestJSONMatchesPrometheus(t *testing.T) {
 	values := []float64{
 		0, math.Copysign(0, -1), 1, -17, 0.1, 1e-6, 9.9e-7, 123456.789, 1e15, 1e15 - 1, -1e15, 1e20, 1e21,
 		1 << 53, -1 << 63, 5e-324,
-		math.NaN(), math.Inf(1), math.Inf(-1), math.MaxFloat64, 1. / 3,
+		math.NaN(), math.Inf(1), math.Inf(-1), math.MaxFloat64, 1. / 3, .001, -.001, .0005, 1.1, -250.25, 999999999999.999,
 	}
-	times := []int64{0, 1, 20, 300, 1760059800000, 1760059800007, -1, -1500}
+	times := []int64{0, 1, 20, 300, 1760059800000, 1760059800007, -1, -1500, -math.MaxInt64}
 	texts := []string{"", "a", `"`, `\`, "<b>&", "é", "\x01\n\t", "\xff", "\u2028", "GPU-1", "a\x7f"}
 	metric := func() labels.Labels {
 		b := labels.NewScratchBuilder(3)
@@ -31,21 +36,26 @@ func TestJSONMatchesPrometheus(t *testing.T) {
 		return b.Labels()
 	}
 	at := func() int64 { return times[rng.IntN(len(times))] }
-	value := func() float64 { return values[rng.IntN(len(values))] }
+	value := func() float64 {
+		if rng.IntN(2) == 0 {
+			return float64(rng.Int64N(int64(math.Pow10(1+rng.IntN(17))))) / math.Pow10(rng.IntN(5))
+		}
+		return values[rng.IntN(len(values))]
+	}
 	for i := range 3000 {
 		var vector promql.Vector
 		var matrix promql.Matrix
 		for range rng.IntN(4) {
 			vector = append(vector, promql.Sample{Metric: metric(), T: at(), F: value()})
 			s := promql.Series{Metric: metric()}
-			for range rng.IntN(4) {
+			for range rng.IntN(4) + 9000*max(0, 5-i) { // some results span several writes
 				s.Floats = append(s.Floats, promql.FPoint{T: at(), F: value()})
 			}
 			matrix = append(matrix, s)
 		}
 		if i%10 == 0 && len(vector) > 0 {
 			h := &histogram.FloatHistogram{Count: 1, Sum: 2}
-			vector[0].H, matrix[0].Histograms = h, []promql.HPoint{{H: h}}
+			vector[0].H, matrix[0].Histograms = h, slices.Repeat([]promql.HPoint{{H: h}}, 1+i)
 		}
 		for _, result := range []parser.Value{
 			vector, matrix, promql.Scalar{T: at(), V: value()}, promql.String{V: `"result":[]`},
@@ -56,8 +66,9 @@ func TestJSONMatchesPrometheus(t *testing.T) {
 			}
 			want, err := v1.JSONCodec{}.Encode(r)
 			require.NoError(t, err)
-			got, err := jsonCodec{}.Encode(r)
-			require.NoError(t, err)
+			var buf bytes.Buffer
+			require.NoError(t, writeResult(&buf, r))
+			got := buf.Bytes()
 			if string(got) != string(want) { // escaping may differ
 				var a, b any
 				require.NoError(t, json.Unmarshal(want, &a))
@@ -69,24 +80,38 @@ func TestJSONMatchesPrometheus(t *testing.T) {
 }
 
 func BenchmarkJSON(b *testing.B) {
-	matrix := make(promql.Matrix, 100)
+	matrix, rng := make(promql.Matrix, 100), rand.New(rand.NewPCG(1, 2))
 	for i := range matrix {
 		matrix[i].Metric = labels.FromStrings("__name__", "util", "cluster", "a", "UUID", "GPU-c0ffee",
 			"node", "gpu-node-17")
 		for k := range int64(720) {
-			p := promql.FPoint{T: 1760059800000 + k*120_000, F: float64(k * int64(i) % 101)}
+			p := promql.FPoint{T: 1760059800000 + k*120_000, F: float64(rng.IntN(100_000)) / []float64{1000, 1, 7}[i%3]}
 			matrix[i].Floats = append(matrix[i].Floats, p)
 		}
 	}
 	r := &v1.Response{Status: "success", Data: &v1.QueryData{ResultType: matrix.Type(), Result: matrix}}
-	for name, c := range map[string]v1.Codec{"Varve": jsonCodec{}, "Prometheus": v1.JSONCodec{}} {
-		b.Run(name, func(b *testing.B) {
-			b.ReportAllocs()
+	for _, level := range []int{compressionLevel, gzip.DefaultCompression} {
+		b.Run(fmt.Sprint("gzip", level), func(b *testing.B) {
+			var buf bytes.Buffer
+			w, _ := gzip.NewWriterLevel(&buf, level)
 			for b.Loop() {
-				if _, err := c.Encode(r); err != nil {
-					b.Fatal(err)
-				}
+				buf.Reset()
+				w.Reset(&buf)
+				require.NoError(b, writeResult(w, r))
+				w.Close()
 			}
+			b.ReportMetric(float64(buf.Len()), "bytes")
 		})
 	}
+	b.Run("Varve", func(b *testing.B) {
+		for b.Loop() {
+			require.NoError(b, writeResult(io.Discard, r))
+		}
+	})
+	b.Run("Prometheus", func(b *testing.B) {
+		for b.Loop() {
+			_, err := v1.JSONCodec{}.Encode(r)
+			require.NoError(b, err)
+		}
+	})
 }

@@ -12,6 +12,40 @@ type metrics struct {
 	rejected *prometheus.CounterVec
 }
 
+var (
+	descTenantQueries = prometheus.NewDesc("varve_tenant_queries",
+		"Number of read requests by tenant and state: queued, running or sending. Absent while a tenant has none.",
+		[]string{"tenant", "state"}, nil)
+	descTenantMemory = prometheus.NewDesc("varve_tenant_query_memory_bytes",
+		"Memory reserved by the read requests of a tenant. Absent while it has none.", []string{"tenant"}, nil)
+)
+
+// tenantUsage implements prometheus.Collector for the active requests.
+type tenantUsage struct{ api *API }
+
+func (tenantUsage) Describe(ch chan<- *prometheus.Desc) {
+	ch <- descTenantQueries
+	ch <- descTenantMemory
+}
+
+func (u tenantUsage) Collect(ch chan<- prometheus.Metric) {
+	requests, memory := map[[2]string]float64{}, map[string]float64{}
+	for key := range u.api.active.Range {
+		q := key.(*request)
+		status := q.status()
+		for name := range q.client.Tenants() {
+			requests[[2]string{name, status.State}]++
+			memory[name] += float64(status.Memory)
+		}
+	}
+	for labels, n := range requests {
+		ch <- prometheus.MustNewConstMetric(descTenantQueries, prometheus.GaugeValue, n, labels[:]...)
+	}
+	for tenant, bytes := range memory {
+		ch <- prometheus.MustNewConstMetric(descTenantMemory, prometheus.GaugeValue, bytes, tenant)
+	}
+}
+
 func newMetrics(reg prometheus.Registerer) *metrics {
 	factory := promauto.With(reg)
 	return &metrics{

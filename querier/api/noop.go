@@ -6,6 +6,8 @@ import (
 	"github.com/prometheus/prometheus/config"
 	"github.com/prometheus/prometheus/rules"
 	"github.com/prometheus/prometheus/scrape"
+	"github.com/prometheus/prometheus/tsdb"
+	v1 "github.com/prometheus/prometheus/web/api/v1"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -37,3 +39,8 @@ func (noopRetriever) DroppedAlertmanagers() []*url.URL { return []*url.URL{} }
 func (noopRetriever) RuleGroups() []*rules.Group { return []*rules.Group{} }
 
 func (noopRetriever) AlertingRules() []*rules.AlertingRule { return []*rules.AlertingRule{} }
+
+// noopTSDB reports that no WAL is being replayed. API.routes replaces all other handlers that use a TSDB.
+type noopTSDB struct{ v1.TSDBAdminStats }
+
+func (noopTSDB) WALReplayStatus() (tsdb.WALReplayStatus, error) { return tsdb.WALReplayStatus{}, nil }

@@ -18,26 +18,37 @@ func TestCheckQueries(t *testing.T) {
 	}{
 		"simple query":     {`sum by (node) (rate(x{a="b"}[5m]))`, true, true},
 		"1 MB literal set": {`x{node=~"` + strings.Repeat("node-00001|", 100_000) + `"}`, true, true},
-		"2 MB regexp":      {`x{node=~"(` + strings.Repeat(`node\\.1|`, 250_000) + `)"}`, false, false},
+		"2 MB regexp":      {`x{node=~"(` + strings.Repeat(`node\\.1|`, 270_000) + `)"}`, false, false},
 		"brackets in strings": {
 			`x{a="` + strings.Repeat("(", 20_000) + `", b='\'` + strings.Repeat("[", 20_000) + `'}`, true, true,
 		},
-		"many matchers":       {"a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
-		"600 long selectors":  {strings.Repeat(longSelector+" or ", 600) + "a", true, true},
-		"3000 selectors":      {strings.Repeat("a or ", 3000) + "a", true, false},
-		"sum of 10,000":       {strings.Repeat("1+", 9999) + "1", true, false},
-		"sum of 10,002":       {strings.Repeat("1+", 10_001) + "1", false, false},
-		"10,000 parentheses":  {strings.Repeat("(", 10_000) + "1" + strings.Repeat(")", 10_000), true, false},
-		"10,001 parentheses":  {strings.Repeat("(", 10_001) + "1" + strings.Repeat(")", 10_001), false, false},
-		"many signs":          {strings.Repeat("-", 10_001) + "a", false, false},
-		"many subqueries":     {"a" + strings.Repeat("[1h:]", 10_001), false, false},
-		"quote in comment":    {"#\"\n" + strings.Repeat("(", 10_001), false, false},
-		"unterminated string": {`x{a="`, true, true}, // left for the parser to reject
-		"trailing backslash":  {`"\`, true, true},
+		"repetition":            {`x{a=~"GPU-[0-9a-f]{8}(-[0-9a-f]{4}){3}.{1000}"}`, true, true},
+		"many repetitions":      {`x{a=~"` + strings.Repeat("(a.{1000})", 21) + `"}`, false, false},
+		"escaped repetitions":   {`x{a=~"` + strings.Repeat(`(a.\x7b1000})`, 21) + `"}`, false, false},
+		"repetitions in a call": {`label_replace(x,"a","","b","` + strings.Repeat("(.?){900}", 9) + `")`, false, false},
+		"many matchers":         {"a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
+		"too many matchers":     {"a{" + strings.Repeat(`b!="",`, maxMatchers+1) + "}", false, false},
+		"quoted names":          {"{" + strings.Repeat(`"b",`, maxMatchers+1) + "}", false, false},
+		"narrow classes":        {`x{a=~"` + strings.Repeat(`n-[0-9]\\d|`, 1000) + `"}`, true, true},
+		"negated classes":       {`{` + strings.Repeat(`a=~"[^-]+",`, maxWideClasses+1) + `}`, false, false},
+		"Unicode classes":       {`x{a=~"` + strings.Repeat(`\x5cpL`, maxWideClasses+1) + `"}`, false, false},
+		"wide ranges":           {`x{a=~"(?i)` + strings.Repeat("[B-\U0001e942]", maxWideClasses+1) + `"}`, false, false},
+		"literal set in a call": {`label_replace(x,"a","","b","` + strings.Repeat("node-1|", 300_000) + `")`, false, false},
+		"600 long selectors":    {strings.Repeat(longSelector+" or ", 600) + "a", true, true},
+		"3000 selectors":        {strings.Repeat("a or ", 3000) + "a", true, false},
+		"sum of 10,000":         {strings.Repeat("1+", 9999) + "1", true, false},
+		"sum of 10,002":         {strings.Repeat("1+", 10_001) + "1", false, false},
+		"10,000 parentheses":    {strings.Repeat("(", 10_000) + "1" + strings.Repeat(")", 10_000), true, false},
+		"10,001 parentheses":    {strings.Repeat("(", 10_001) + "1" + strings.Repeat(")", 10_001), false, false},
+		"many signs":            {strings.Repeat("-", 10_001) + "a", false, false},
+		"many subqueries":       {"a" + strings.Repeat("[1h:]", 10_001), false, false},
+		"quote in comment":      {"#\"\n" + strings.Repeat("(", 10_001), false, false},
+		"unterminated string":   {`x{a="`, true, true}, // left for the parser to reject
+		"trailing backslash":    {`"\`, true, true},
 	} {
 		for _, parameter := range []string{"query", "match[]"} {
 			for format, ok := range map[bool]bool{false: c.canParse, true: c.canFormat} {
-				err := checkQueries(url.Values{parameter: {"up", c.text}}, format)
+				err := checkQueries(url.Values{parameter: {"up", c.text}}, format, nil)
 				if ok {
 					require.NoError(t, err, name)
 				} else {

@@ -20,6 +20,8 @@ import (
 	"github.com/prometheus/prometheus/storage/remote"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
@@ -48,6 +50,25 @@ func TestRemoteReadInvalidMatcher(t *testing.T) {
 		if response.StatusCode != 400 || !strings.Contains(string(body), "remote read query 2") || err != nil {
 			t.Errorf("%s: got %d %s, %v", kind, response.StatusCode, body, err)
 		}
+	}
+}
+
+// A few bytes of protobuf can decode into many messages, so they are counted first.
+func TestRemoteReadRequestSize(t *testing.T) {
+	s := queriertest.NewServer(t, nil)
+	query := func(fields []byte) []byte { return protowire.AppendBytes([]byte{0x0a}, fields) }
+	for want, encoded := range map[string][]byte{
+		"10001 queries":        bytes.Repeat(query(nil), 10_001),
+		"60000 label matchers": bytes.Repeat(query(bytes.Repeat([]byte{0x1a, 0}, 30_000)), 2),
+		"invalid field number": append(protowire.AppendVarint(nil, (1<<32|1)<<3|2), 0), // decodes as a query
+	} {
+		body := bytes.NewReader(snappy.Encode(nil, encoded))
+		response, err := http.Post(s.URL+"/api/v1/read", "application/x-protobuf", body)
+		require.NoError(t, err)
+		text, err := io.ReadAll(response.Body)
+		require.NoError(t, errors.Join(err, response.Body.Close()))
+		require.Equal(t, http.StatusBadRequest, response.StatusCode, want)
+		require.Contains(t, string(text), want)
 	}
 }
 
@@ -201,7 +222,7 @@ func serveRead(ctx context.Context, s *queriertest.Server, c *slowClient) (abort
 			aborted = true
 		}
 	}()
-	s.API.ServeHTTP(c, r)
+	s.Handler.ServeHTTP(c, r)
 	return false
 }
 

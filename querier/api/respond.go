@@ -4,15 +4,18 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
+	"slices"
 	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -23,6 +26,7 @@ type response struct {
 	ErrorType string   `json:"errorType,omitempty"`
 	Error     string   `json:"error,omitempty"`
 	Warnings  []string `json:"warnings,omitempty"`
+	Infos     []string `json:"infos,omitempty"`
 }
 
 func (a *API) respond(w http.ResponseWriter, data any, warnings annotations.Annotations) {
@@ -31,6 +35,12 @@ func (a *API) respond(w http.ResponseWriter, data any, warnings annotations.Anno
 }
 
 func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {
+	if tooLarge, ok := errors.AsType[*http.MaxBytesError](err); ok {
+		message := fmt.Sprintf("request body exceeds the limit of %d bytes", tooLarge.Limit)
+		a.writeError(w, http.StatusRequestEntityTooLarge, "bad_data", message)
+		return
+	}
+	err = cmp.Or(budget.Preempted(r.Context()), err)
 	code, errorType := querier.ClassifyError(r.Context(), err)
 	if errorType == "unavailable" {
 		w.Header().Set("Retry-After", "5")
@@ -65,6 +75,9 @@ type deadlineWriter struct {
 	end       time.Time // hard limit; zero means none
 	code      int
 	errStatus *errorStatus // set for remote read, whose handler reports every read error as 500
+
+	sending atomic.Bool // a successful response has started
+	aborted atomic.Bool
 }
 
 // writeSize is the number of bytes a client must read within each deadlineWriter.timeout to stay connected.
@@ -81,6 +94,9 @@ func (w *deadlineWriter) WriteHeader(code int) {
 	if w.code == 0 {
 		w.code = code
 	}
+	if h := w.Header(); len(h["Vary"]) > 1 { // Both the compressor and Prometheus' API add Accept-Encoding.
+		h["Vary"] = slices.Compact(slices.Sorted(slices.Values(h["Vary"])))
+	}
 	w.ResponseWriter.WriteHeader(code)
 }
 
@@ -88,6 +104,7 @@ func (w *deadlineWriter) Write(p []byte) (int, error) {
 	if w.code == 0 {
 		w.code = http.StatusOK
 	}
+	w.sending.Store(w.code == http.StatusOK)
 	written := 0
 	for {
 		chunk := p[written:min(written+writeSize, len(p))]
@@ -115,6 +132,27 @@ func (w *deadlineWriter) extend() {
 		deadline = w.end
 	}
 	_ = w.control.SetWriteDeadline(deadline)
+	if w.aborted.Load() { // checked last, so that a concurrent abort cannot be undone
+		_ = w.control.SetWriteDeadline(time.Now())
+	}
+}
+
+// abortOnPreemption interrupts the response if the query of ctx is preempted after it has started writing. A query that
+// is preempted earlier responds with an error. The handler must call stop before it returns.
+func (w *deadlineWriter) abortOnPreemption(ctx context.Context) (stop func()) {
+	done := make(chan struct{})
+	cancel := context.AfterFunc(ctx, func() {
+		defer close(done)
+		if budget.Preempted(ctx) != nil && w.sending.Load() {
+			w.aborted.Store(true)
+			_ = w.control.SetWriteDeadline(time.Now())
+		}
+	})
+	return func() {
+		if !cancel() {
+			<-done
+		}
+	}
 }
 
 // Unwrap exposes the underlying writer to http.ResponseController.

@@ -8,9 +8,9 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/util/httputil"
 
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier"
 )
 
 // withMetadata implements include_metadata for metric name searches. Prometheus' handler takes metadata from scrape
@@ -21,7 +21,6 @@ func (a *API) withMetadata(search http.Handler) http.Handler {
 		if err == nil && include {
 			families, err := a.metadata(r, "")
 			if err != nil && !series.PartialAllowed(r.Context()) {
-				httputil.SetCORS(w, a.upstream.CORSOrigin, r)
 				a.respondError(w, r, err)
 				return
 			}
@@ -73,15 +72,6 @@ func (mw *metadataWriter) Write(line []byte) (int, error) {
 
 func (mw *metadataWriter) Flush() { _ = mw.control.Flush() } // the next write reports any error
 
-// suffixes lists the suffixes that each metric type appends to its family name.
-var suffixes = map[model.MetricType][]string{
-	model.MetricTypeCounter:        {"_total"},
-	model.MetricTypeInfo:           {"_info"},
-	model.MetricTypeSummary:        {"_sum", "_count"},
-	model.MetricTypeHistogram:      {"_bucket", "_sum", "_count"},
-	model.MetricTypeGaugeHistogram: {"_bucket", "_sum", "_count", "_gsum", "_gcount"},
-}
-
 // lookupMetadata returns the metadata of a metric or its family, or the zero value.
 func lookupMetadata(families map[string][]metadata.Metadata, metric string) metadata.Metadata {
 	if exact := families[metric]; len(exact) > 0 {
@@ -89,7 +79,7 @@ func lookupMetadata(families map[string][]metadata.Metadata, metric string) meta
 	}
 	if i := strings.LastIndexByte(metric, '_'); i > 0 {
 		for _, m := range families[metric[:i]] {
-			if slices.Contains(suffixes[m.Type], metric[i:]) {
+			if slices.Contains(querier.FamilySuffixes[m.Type], metric[i:]) {
 				return m
 			}
 		}

@@ -5,13 +5,15 @@ import (
 
 	"github.com/prometheus/prometheus/util/stats"
 
-	"github.com/varvedb/varve/pkg/rangecache"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/querystats"
 )
 
-// queryStats extends Prometheus' query statistics with block reads.
+// queryStats extends Prometheus' query statistics with block reads and memory.
 type queryStats struct {
 	*stats.BuiltinStats
-	Blocks blockStats `json:"blocks"`
+	Blocks     blockStats `json:"blocks"`
+	PeakMemory int64      `json:"peakMemoryBytes"`
 }
 
 type blockStats struct {
@@ -22,9 +24,14 @@ type blockStats struct {
 
 // renderStats implements v1.StatsRenderer.
 func renderStats(ctx context.Context, s *stats.Statistics, param string) stats.QueryStats {
-	if param == "" {
-		return nil
+	var rendered stats.QueryStats
+	if param != "" {
+		builtin, read := stats.NewQueryStats(s).Builtin(), querystats.FromContext(ctx)
+		blocks := blockStats{read.BucketRequests.Load(), read.BucketBytes.Load(), read.CacheBytes.Load()}
+		rendered = &queryStats{&builtin, blocks, budget.FromContext(ctx).Peak()}
 	}
-	builtin, read := stats.NewQueryStats(s).Builtin(), rangecache.StatsFromContext(ctx)
-	return &queryStats{&builtin, blockStats{read.Requests.Load(), read.Bytes.Load(), read.CacheBytes.Load()}}
+	if sender, ok := ctx.Value(senderKey{}).(*sender); ok {
+		return senderStats{rendered, sender}
+	}
+	return rendered
 }

@@ -1,73 +1,70 @@
 package plan
 
 import (
+	"fmt"
+	"math"
 	"slices"
 	"time"
 
-	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/alias"
 )
 
 // DayMillis is one UTC day, the period over which a value distribution counts how often a series had each value.
 const DayMillis = 24 * int64(time.Hour/time.Millisecond)
 
-// maxRawRange is the longest range over which threshold and quantile scans prefer raw samples to value distributions.
-// Longer ranges are too slow: a year of 1,000 GPUs has two billion samples per metric.
-const maxRawRange = 35 * DayMillis
+// maxSampleDays is the number of days up to which a scan reads every sample if value distributions would only
+// approximate the result. More would be too slow: a year of 1,000 GPUs has two billion samples per metric.
+const maxSampleDays = 35
 
-// isThreshold reports whether the scan measures time above or below a threshold over at least a day, as in
-// sum_over_time((x < bool 5)[30d:1m]).
-func (s *Scan) isThreshold() bool {
-	if s.Call == nil || s.Inner == nil || s.Inner.Inner != nil || s.Inner.Call != nil || s.Inner.Comparison == nil ||
-		s.Inner.Offset != 0 || s.Range < DayMillis {
-		return false
-	}
-	switch s.Call.Func.Name {
-	case "sum_over_time", "avg_over_time", "count_over_time":
-		return true
-	}
-	return false
-}
-
-// Quantile returns q if the scan is quantile_over_time over a selector, with 0 <= q <= 1.
+// Quantile returns q if the scan is quantile_over_time over at least a day, with a constant 0 <= q <= 1.
 func (s *Scan) Quantile() (q float64, ok bool) {
-	if s.Inner != nil || s.FuncName() != "quantile_over_time" {
+	if s.Func != "quantile_over_time" || s.Range < DayMillis || s.Params == nil {
 		return 0, false
 	}
-	n := s.Call.Args[0].(*parser.NumberLiteral) // guaranteed by Find
-	return n.Val, n.Val >= 0 && n.Val <= 1
+	return s.Params[0], s.Params[0] >= 0 && s.Params[0] <= 1
 }
 
-// usesDistributions reports whether to evaluate the scans from value distributions rather than aggregates (sum, count
-// and so on per interval). Quantiles always use them. Threshold scans may, unless an expired day has only aggregates.
-func (req *Request) usesDistributions(cands []candidates) bool {
-	sc := req.Scans[0]
-	if _, ok := sc.Quantile(); ok || !sc.isThreshold() {
-		return ok
+// distributionChooser returns a function that chooses between a day's value distribution and its samples, or nil if
+// the scan should not read distributions at all.
+func (req *Request) distributionChooser(cands []candidates) func(candidates) scan.Range {
+	if _, quantile := req.Quantile(); !quantile && req.Threshold == nil {
+		return nil
 	}
-	aggregatesOnly := func(c candidates) bool { return c.downsampledOnly && req.chooseDistribution(c).Manifest == nil }
-	if slices.ContainsFunc(cands, aggregatesOnly) {
-		return false
+	// A distribution can neither be split where a range ends, nor merged sample by sample with that of an alias.
+	isRough := func(c candidates, r scan.Range) bool {
+		hasLabel := func(name string) bool { return slices.Contains(c.raw.Labels, name) }
+		mayMerge := c.raw == nil || req.Spellings.Merges(hasLabel)
+		return r.Distributions && (r.Coarse || mayMerge && !c.downsampledOnly)
 	}
-	// Aggregates are still preferable if they are exact, which they are if the subquery steps align with them. Over a
-	// long range they must also be as coarse as the block with the distributions, or reading them is too slow.
-	return slices.ContainsFunc(cands, func(c candidates) bool {
+	roughDays := 0
+	for _, c := range cands {
+		if isRough(c, req.chooseDistribution(c)) {
+			roughDays++
+		}
+	}
+	choose := func(c candidates) scan.Range {
+		if r := req.chooseDistribution(c); roughDays > maxSampleDays || !isRough(c, r) {
+			return r
+		}
+		return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+	}
+	beatsAggregates := func(c candidates) bool {
 		r := req.chooseAggregates(c)
-		exact := r.Manifest != nil && r.Resolution > 0 && !r.Coarse
-		dist := req.chooseDistribution(c)
-		return dist.Distributions && (!exact || req.isLong() && r.Resolution < dist.Resolution)
-	})
+		return (r.Manifest == nil || r.Resolution == 0 || r.Coarse) && choose(c).Distributions
+	}
+	if !slices.ContainsFunc(cands, beatsAggregates) {
+		return nil
+	}
+	return choose
 }
 
-func (req *Request) isLong() bool {
-	mint, maxt := req.Bounds()
-	return maxt-mint > maxRawRange
-}
-
-// chooseDistribution chooses between a day's value distribution and its raw samples.
+// chooseDistribution returns a day's value distribution if it is accurate enough or the raw samples have expired, and
+// the raw block otherwise.
 func (req *Request) chooseDistribution(c candidates) scan.Range {
 	for _, m := range c.downsampled {
 		res, ok := downsample.ByWidth(m.Resolution)
@@ -77,11 +74,42 @@ func (req *Request) chooseDistribution(c candidates) scan.Range {
 		if !res.HasDistribution(m.From, m.To) || req.hasKind(m, block.KindCounter) {
 			continue
 		}
-		r := scan.Range{TimeRange: c.TimeRange, Manifest: m, Distributions: true}
-		aligned, _ := isAligned(req.Scans, Granularity(r), 0, c.TimeRange)
-		if r.Coarse = !aligned; aligned && req.isLong() || c.downsampledOnly {
-			return r
+		mint, maxt := req.Bounds()
+		accurate := maxt-mint > maxSampleDays*DayMillis // rounding barely affects quantiles
+		if req.Threshold != nil {
+			accurate = req.thresholdsExact(m)
+		}
+		aligned, _ := req.isAligned(DayMillis, 0, c.TimeRange)
+		if aligned && accurate || c.downsampledOnly {
+			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Distributions: true, Coarse: !aligned}
 		}
 	}
 	return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+}
+
+// thresholdsExact reports whether the distributions in m give the threshold scan the same results as raw samples.
+func (req *Request) thresholdsExact(m *block.Manifest) bool {
+	shiftsDigits := func(o alias.Alias) bool { // a unit conversion that does more than move the decimal point
+		return m.Kind(o.Name) == block.KindRounded && o.Factor != math.Pow10(int(math.Round(math.Log10(o.Factor))))
+	}
+	t := req.Threshold
+	if t.Steps.Step != downsample.DistributionStep || t.Range != downsample.DistributionLookback {
+		return false
+	}
+	sumsValues := !t.ReturnBool && req.Func != "count_over_time"
+	return !req.hasKind(m, block.KindRounded) ||
+		!sumsValues && downsample.SurvivesRounding(t.Number) && !slices.ContainsFunc(req.Aliases, shiftsDigits)
+}
+
+// annotateDistributions describes how results from the distributions in m may be inexact.
+func (req *Request) annotateDistributions(annos *annotations.Annotations, m *block.Manifest) {
+	switch {
+	case req.Threshold != nil && !req.thresholdsExact(m):
+		annos.Add(fmt.Errorf("%w: raw samples of %s have expired; the result is estimated from daily value distributions, "+
+			"which are exact only for 1m steps, a 5m lookback delta and thresholds of up to three significant digits",
+			annotations.PromQLInfo, req.Metric))
+	case req.Threshold == nil && req.hasKind(m, block.KindRounded):
+		annos.Add(fmt.Errorf("%w: daily value distributions of %s are rounded by up to 0.5%%; "+
+			"set max_source_resolution=0s to read raw samples", annotations.PromQLInfo, req.Metric))
+	}
 }

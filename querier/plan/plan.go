@@ -1,415 +1,328 @@
+// Package plan turns a PromQL statement into a logical plan, and chooses the blocks and resolutions for the plan's
+// scans. It performs no I/O: package exec runs the plan, and package reader its scans. See docs/design/queries.md.
+//
+// For each time range, the planner prefers the coarsest resolution that gives the same result as the raw samples. It
+// settles for an approximation only if the raw samples have expired, or for long quantile queries. Approximate results
+// are annotated.
 package plan
 
 import (
-	"fmt"
 	"slices"
-	"sort"
+	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/util/annotations"
-
-	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/scan"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// SplitRanges returns the block-covered time ranges that overlap [mint, maxt] (Unix ms), split at every block boundary
-// and UTC midnight.
-func SplitRanges(blocks catalog.Compacted, mint, maxt int64) (ranges []block.TimeRange) {
-	lists := append(slices.Concat(blocks.Downsampled, blocks.Fallback), blocks.Raw)
-	var cuts []int64
-	for _, manifests := range lists {
-		for _, m := range manifests {
-			if m.From > maxt || m.To <= mint {
-				continue
-			}
-			cuts = append(cuts, m.From, m.To)
-			for at := downsample.IntervalEnd(m.From+1, DayMillis); at < m.To; at += DayMillis {
-				cuts = append(cuts, at)
-			}
-		}
-	}
-	slices.Sort(cuts)
-	cuts = slices.Compact(cuts)
-	for i := 1; i < len(cuts); i++ {
-		tr := block.TimeRange{From: cuts[i-1], To: cuts[i]}
-		covered := slices.ContainsFunc(lists, func(ms []*block.Manifest) bool { return covering(ms, tr) != nil })
-		if covered && tr.From <= maxt && tr.To > mint {
-			ranges = append(ranges, tr)
-		}
-	}
-	return ranges
+// Op is the operation of a Node.
+type Op string
+
+// The operations. Unless noted, the inputs of a node are the operands of its expression other than strings, in order.
+const (
+	OpNumber            Op = "number"    // Node.Value; no inputs
+	OpScan              Op = "scan"      // Node.Scan; its inputs are its Window.StepParams
+	OpSubquery          Op = "subquery"  // Node.Window over the input that has other steps; no Func at the root
+	OpRepeat            Op = "repeat"    // repeats its input, which has one step, at every step
+	OpBinary            Op = "binary"    // any binary operator
+	OpNegate            Op = "negate"    // unary minus
+	OpAggregate         Op = "aggregate" // any aggregation
+	OpMap               Op = "map"       // a function of each sample, such as abs or clamp
+	OpGenerate          Op = "generate"  // a function without a vector argument, such as time or vector
+	OpRelabel           Op = "relabel"   // label_replace or label_join
+	OpAbsent            Op = "absent"    // absent or absent_over_time; its input has a value wherever there is a sample
+	OpScalar            Op = "scalar"
+	OpSort              Op = "sort"
+	OpHistogramQuantile Op = "histogram_quantile"
+	// OpFallback is evaluated by Prometheus' engine, for Node.Reason. If it has no inputs, the engine evaluates the
+	// whole expression and reads the selectors in it.
+	OpFallback Op = "fallback"
+
+	opRange Op = "range" // a range selector, until a pass has merged it with its function
+	opCall  Op = "call"  // a function, until a pass has classified it
+)
+
+// Reasons for a fallback to Prometheus' engine.
+const (
+	ReasonFunction        = "function"          // a function without an operator, such as info
+	ReasonModifier        = "modifier"          // anchored, smoothed, fill, or an @ that is not step-invariant
+	ReasonParameter       = "parameter"         // an invalid parameter
+	ReasonResultType      = "result_type"       // the query returns raw samples or a string
+	ReasonStartTimestamps = "start_timestamps"  // counter functions that use start timestamps
+	ReasonHistograms      = "native_histograms" // the operator supports only floats
+)
+
+// Reasons lists all reasons for a fallback.
+var Reasons = []string{
+	ReasonFunction, ReasonModifier, ReasonParameter, ReasonResultType, ReasonStartTimestamps, ReasonHistograms,
 }
 
-// covering returns the block that contains tr, or nil. The manifests must be sorted and disjoint.
-func covering(manifests []*block.Manifest, tr block.TimeRange) *block.Manifest {
-	i := sort.Search(len(manifests), func(i int) bool { return manifests[i].From > tr.From }) - 1
-	if i < 0 || manifests[i].To < tr.To {
+// Node is an operation in a plan. A plan is a directed acyclic graph: a repeated subexpression is a single node.
+type Node struct {
+	Op     Op
+	Expr   parser.Expr // what the node evaluates
+	Steps  Steps
+	Inputs []*Node
+
+	Value  float64 // OpNumber
+	Scan   *Scan   // OpScan
+	Window *Window // OpSubquery
+	Reason string  // OpFallback
+	// Shared is set if the node is the input of more than one node, or more than once of the same node.
+	Shared bool
+}
+
+// Options holds the settings that a plan depends on.
+type Options struct {
+	SubqueryStep int64 // default subquery step, ms
+	// ReplicaLabels are the sorted labels that identify HA replicas. It is empty if deduplication is off.
+	ReplicaLabels []string
+	// LabelAliases enables the aliases of renamed labels.
+	LabelAliases bool
+	// StartTimestamps indicates that counter functions use start timestamps.
+	StartTimestamps bool
+}
+
+// planner holds the state of New.
+type planner struct {
+	Options
+	lookback int64 // ms
+}
+
+// New returns the plan for a statement that Prometheus' engine has preprocessed. It adds marks to the matchers of the
+// statement's selectors, so that they mean the same to a scan and to the fallback.
+func New(s *parser.EvalStmt, o Options) *Node {
+	p := planner{o, s.LookbackDelta.Milliseconds()}
+	keepReplicaLabels(s.Expr, o.ReplicaLabels)
+	if o.LabelAliases {
+		markSpellings(s.Expr)
+	}
+	// Truncate as the engine does, including the overflow for extreme timestamps.
+	steps := Steps{Start: s.Start.UnixNano() / 1e6, End: s.End.UnixNano() / 1e6, Step: max(1, s.Interval.Milliseconds())}
+	root := p.lower(s.Expr, steps)
+	for _, pass := range []func(*Node) *Node{
+		foldConstants, p.pushDownRangeFunctions, pushDownThresholds, classifyCalls, markFallbacks,
+	} {
+		root = rewrite(root, pass)
+	}
+	root = shareSubexpressions(root)
+	projectLabels(root)
+	return root
+}
+
+// rewrite applies pass to each node of a tree, inputs first.
+func rewrite(n *Node, pass func(*Node) *Node) *Node {
+	for i, input := range n.Inputs {
+		n.Inputs[i] = rewrite(input, pass)
+	}
+	return pass(n)
+}
+
+// Nodes returns the nodes of a plan, each once and before its inputs. Of two siblings, the later comes first.
+func (n *Node) Nodes() []*Node {
+	var nodes []*Node
+	seen := map[*Node]bool{}
+	var visit func(*Node)
+	visit = func(n *Node) {
+		if !seen[n] {
+			seen[n] = true
+			for _, input := range n.Inputs {
+				visit(input)
+			}
+			nodes = append(nodes, n)
+		}
+	}
+	visit(n)
+	slices.Reverse(nodes)
+	return nodes
+}
+
+// FuncName returns the name of the function that n calls, or "".
+func (n *Node) FuncName() string {
+	if call, ok := n.Expr.(*parser.Call); ok {
+		return call.Func.Name
+	}
+	return ""
+}
+
+// lower returns the tree of nodes that mirrors expr.
+func (p planner) lower(expr parser.Expr, steps Steps) *Node {
+	n := &Node{Expr: expr, Steps: steps}
+	switch e := expr.(type) {
+	case *parser.ParenExpr:
+		return p.lower(e.Expr, steps)
+	case *parser.NumberLiteral:
+		n.Op, n.Value = OpNumber, e.Val
+	case *parser.StringLiteral:
+		return wholeFallback(n, ReasonResultType)
+	case *parser.VectorSelector:
+		n.Op = OpScan
+		return p.lowerSelector(n, e, p.lookback)
+	case *parser.MatrixSelector:
+		n.Op = opRange
+		return p.lowerSelector(n, e.VectorSelector.(*parser.VectorSelector), e.Range.Milliseconds())
+	case *parser.SubqueryExpr:
+		return p.lowerSubquery(n, e)
+	case *parser.StepInvariantExpr:
+		if n.Op, steps.End, steps.sparse = OpRepeat, steps.Start, nil; n.Steps.Len() == 1 {
+			return p.lower(e.Expr, steps)
+		}
+	case *parser.UnaryExpr:
+		if e.Op != parser.SUB {
+			return p.lower(e.Expr, steps)
+		}
+		n.Op = OpNegate
+	case *parser.BinaryExpr:
+		n.Op = OpBinary
+	case *parser.AggregateExpr:
+		n.Op = OpAggregate
+	case *parser.Call:
+		n.Op = opCall
+	}
+	for _, operand := range operands(expr) {
+		n.Inputs = append(n.Inputs, p.lower(*operand, steps))
+	}
+	return n
+}
+
+// operands returns pointers to the operands of expr other than strings.
+func operands(expr parser.Expr) (all []*parser.Expr) {
+	switch e := expr.(type) {
+	case *parser.StepInvariantExpr:
+		all = append(all, &e.Expr)
+	case *parser.SubqueryExpr:
+		all = append(all, &e.Expr)
+	case *parser.UnaryExpr:
+		all = append(all, &e.Expr)
+	case *parser.BinaryExpr:
+		all = append(all, &e.LHS, &e.RHS)
+	case *parser.AggregateExpr:
+		all = append(all, &e.Param, &e.Expr)
+	case *parser.Call:
+		for i := range e.Args {
+			all = append(all, &e.Args[i])
+		}
+	}
+	return slices.DeleteFunc(all, func(e *parser.Expr) bool {
+		if *e == nil {
+			return true
+		}
+		_, isBinary := (*e).(*parser.BinaryExpr) // never a string, and its Type takes time linear in its depth
+		return !isBinary && (*e).Type() == parser.ValueTypeString
+	})
+}
+
+// FallbackBounds returns the timestamps, in Unix ms, between which Prometheus' engine reads samples to evaluate n.Expr.
+func (n *Node) FallbackBounds(lookback time.Duration) (mint, maxt int64) {
+	return promql.FindMinMaxTime(&parser.EvalStmt{
+		Expr: n.Expr, Start: time.UnixMilli(n.Steps.Start), End: time.UnixMilli(n.Steps.End), LookbackDelta: lookback,
+	})
+}
+
+// WithInputs returns a copy of n.Expr in which the given expressions replace those of n.Inputs. The engine can then
+// evaluate this one node.
+func (n *Node) WithInputs(inputs []parser.Expr) parser.Expr {
+	expr := shallowCopy(n.Expr)
+	for i, operand := range operands(expr) {
+		if _, ok := (*operand).(*parser.SubqueryExpr); ok {
+			*operand = shallowCopy(*operand)
+			operand = operands(*operand)[0]
+		}
+		*operand = &parser.ParenExpr{Expr: inputs[i], PosRange: (*operand).PositionRange()}
+	}
+	return expr
+}
+
+func shallowCopy(expr parser.Expr) parser.Expr {
+	switch e := expr.(type) {
+	case *parser.StepInvariantExpr:
+		return new(*e)
+	case *parser.SubqueryExpr:
+		return new(*e)
+	case *parser.UnaryExpr:
+		return new(*e)
+	case *parser.BinaryExpr:
+		return new(*e)
+	case *parser.AggregateExpr:
+		return new(*e)
+	case *parser.Call:
+		return &parser.Call{Func: e.Func, Args: slices.Clone(e.Args), PosRange: e.PosRange}
+	}
+	return expr
+}
+
+// wholeFallback returns a node that leaves all of n.Expr to the engine.
+func wholeFallback(n *Node, reason string) *Node {
+	return &Node{Op: OpFallback, Expr: n.Expr, Steps: n.Steps, Reason: reason}
+}
+
+func (p planner) lowerSelector(n *Node, s *parser.VectorSelector, rangeMillis int64) *Node {
+	offset, ok := fixedOffset(n.Steps, s.OriginalOffset, s.Timestamp)
+	if !ok || s.Anchored || s.Smoothed {
+		return wholeFallback(n, ReasonModifier)
+	}
+	n.Scan = Select(s.LabelMatchers, p.ReplicaLabels)
+	n.Scan.Window = Window{Steps: n.Steps, Offset: offset, Range: rangeMillis}
+	n.Scan.SkipBuckets = s.SkipHistogramBuckets
+	return n
+}
+
+// lowerSubquery plans the body of a subquery, which is evaluated at the multiples of its step in all outer ranges.
+func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
+	offset, ok := fixedOffset(n.Steps, s.OriginalOffset, s.Timestamp)
+	inner := Steps{Step: s.Step.Milliseconds(), End: n.Steps.At(n.Steps.Len()-1) - offset}
+	if inner.Step == 0 {
+		inner.Step = p.SubqueryStep
+	}
+	rangeStart := n.Steps.Start - offset - s.Range.Milliseconds() // ranges are left-open
+	if inner.Start = rangeStart / inner.Step * inner.Step; inner.Start <= rangeStart {
+		inner.Start += inner.Step
+	}
+	// If a subquery starts at the same time as its parent, the engine shifts each @ inside it by the subquery's offset.
+	if !ok || inner.Start == n.Steps.Start && offset != 0 && usesAt(s.Expr) {
+		return wholeFallback(n, ReasonModifier)
+	}
+	if inner.End < inner.Start {
+		return wholeFallback(n, ReasonParameter)
+	}
+	n.Window = &Window{Steps: n.Steps, Offset: offset, Range: s.Range.Milliseconds()}
+	n.Op, n.Inputs = OpSubquery, []*Node{p.lower(s.Expr, inner.within(n.Window.Spans()))}
+	return n
+}
+
+// fixedOffset combines the offset and @ modifiers into one offset in ms. It returns false if that would vary by step,
+// as with predict_linear over an @ selector.
+func fixedOffset(steps Steps, offset time.Duration, at *int64) (int64, bool) {
+	if at == nil {
+		return offset.Milliseconds(), true
+	}
+	return offset.Milliseconds() + steps.Start - *at, steps.Len() == 1
+}
+
+func usesAt(expr parser.Expr) (found bool) {
+	parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
+		switch n := node.(type) {
+		case *parser.VectorSelector:
+			found = found || n.Timestamp != nil
+		case *parser.SubqueryExpr:
+			found = found || n.Timestamp != nil
+		}
 		return nil
-	}
-	return manifests[i]
-}
-
-// candidates holds the blocks usable for a time range. Retention can expire different series at each resolution, so
-// only the blocks that retain the most matching series qualify. Whichever is read, the result has the same series.
-type candidates struct {
-	block.TimeRange
-	raw             *block.Manifest   // nil if expired, or if the regular read path must read the range
-	downsampled     []*block.Manifest // finest resolution first
-	downsampledOnly bool              // some series' raw samples have expired
-	fallback        bool              // the downsampled blocks may lack backfilled samples
-}
-
-// candidates returns the blocks usable for s. clean means that compacted blocks hold all samples in s and no tombstone
-// applies. An unclean range is left to the querier's regular read path, which is accurate but reads only raw samples.
-// If those have expired, the range is served from blocks.Fallback, which may be out of date.
-func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clean bool) candidates {
-	c, selectors := candidates{TimeRange: s}, req.selectors()
-	var best *block.Manifest // the block that retains the most matching series
-	expired := slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) (ok bool) {
-		best, ok = blocks.Expired(s, matchers)
-		return ok
 	})
-	covers := func(m, other *block.Manifest) bool {
-		return !slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return !m.Covers(other, matchers) })
-	}
-	exceeds := func(m, other *block.Manifest) bool {
-		return covers(m, other) &&
-			slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return m.Exceeds(other, matchers) })
-	}
-	if !expired {
-		best = &block.Manifest{} // stands for raw data from which nothing has expired
-	}
-	var fallback []*block.Manifest
-	for i := range blocks.Downsampled {
-		m := covering(blocks.Downsampled[i], s)
-		if m == nil || !clean {
-			m = covering(blocks.Fallback[i], s)
-			fallback = append(fallback, m)
-		}
-		// If a monthly block's manifest is corrupt (negative resolution), it is unknown which days have data. Such days
-		// keep a raw manifest even after expiry, so without one (best is nil), skip the block rather than fail the
-		// query.
-		if m == nil || m.Resolution < 0 && best == nil || !slices.ContainsFunc(selectors, m.MayContain) {
-			continue
-		}
-		if c.downsampled = append(c.downsampled, m); best == nil || exceeds(m, best) {
-			best, c.downsampledOnly = m, true
-		}
-	}
-	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
-		return !covers(m, best) || c.downsampledOnly && exceeds(best, m)
-	})
-	isFallback := func(m *block.Manifest) bool { return slices.Contains(fallback, m) }
-	current := slices.DeleteFunc(slices.Clone(c.downsampled), isFallback)
-	if c.fallback = c.downsampledOnly && len(current) == 0; !c.fallback {
-		c.downsampled = current
-	}
-	// If the raw block holds the metric under several aliases, leave the range to the regular read path to merge them.
-	if m := covering(blocks.Raw, s); m != nil && clean && !c.downsampledOnly && len(metricsIn(m, req.metricNames())) < 2 {
-		c.raw = m
-	}
-	return c
+	return found
 }
 
-// NeedsDownsampled reports whether any of the ranges has matching series whose raw samples have expired. Falling back
-// to the engine would omit them.
-func (req *Request) NeedsDownsampled(blocks catalog.Compacted, ranges []block.TimeRange) bool {
-	return slices.ContainsFunc(ranges, func(s block.TimeRange) bool {
-		return req.candidates(blocks, s, true).downsampledOnly
-	})
-}
-
-// Plan sets req.Ranges by choosing a block for each range from SplitRanges. clean lists the ranges whose samples are
-// all compacted and unaffected by tombstones. For native histograms, Plan also reduces req.Scans to their selectors and
-// functions. It returns annotations for any approximations.
-func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRange) (annos annotations.Annotations) {
-	cands := make([]candidates, len(ranges))
-	downsampledOnly, histograms, matchers := false, false, req.Matchers()
-	for i, s := range ranges {
-		cands[i] = req.candidates(blocks, s, slices.Contains(clean, s))
-		downsampledOnly = downsampledOnly || cands[i].downsampledOnly
-		histograms = histograms ||
-			slices.ContainsFunc(cands[i].downsampled, func(m *block.Manifest) bool { return m.HasHistograms(matchers) })
-	}
-	choose := req.chooseAggregates
-	switch {
-	case histograms:
-		req.Scans, choose = baseScans(req.Scans), req.chooseHistograms
-	case req.usesDistributions(cands):
-		choose = req.chooseDistribution
-	}
-	var chosen []scan.Range
-	for _, c := range cands {
-		if r := choose(c); r.Manifest != nil {
-			r.HAReplicas = r.HasHAReplicas(req.ReplicaLabels)
-			chosen = append(chosen, r)
-			req.annotate(&annos, r, c)
+// StringArg returns the value of a string argument.
+func StringArg(arg parser.Expr) string {
+	for {
+		switch a := arg.(type) {
+		case *parser.ParenExpr:
+			arg = a.Expr
+		case *parser.StepInvariantExpr:
+			arg = a.Expr
+		case *parser.StringLiteral:
+			return a.Val
+		default:
+			return ""
 		}
 	}
-	if !downsampledOnly && !req.worthDownsampling(chosen) {
-		chosen, annos = nil, nil
-		for _, c := range cands {
-			chosen = append(chosen, scan.Range{TimeRange: c.TimeRange, Manifest: c.raw})
-		}
-	}
-	req.Ranges = nil
-	needed := req.columnsFor(chosen)
-	for _, r := range chosen {
-		r.Columns = needed
-		req.Ranges = appendRange(req.Ranges, r)
-	}
-	return annos
-}
-
-// annotate describes how results from r may be inexact. Package pushdown adds the annotation for r.Coarse.
-func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c candidates) {
-	sc := req.Scans[0]
-	if c.fallback {
-		annos.Add(fmt.Errorf("%w: raw samples of %s have expired, and some downsampled data predates "+
-			"a backfill, a deletion or a change to --deduplication.replica-label",
-			annotations.PromQLInfo, block.Selector(sc.Matchers)))
-	}
-	if r.HAReplicas {
-		annos.Add(fmt.Errorf("%w: HA replicas of %s were not deduplicated before raw samples expired; "+
-			"using the replica with the most samples per interval", annotations.PromQLInfo, block.Selector(sc.Matchers)))
-	}
-	if !r.Distributions {
-		return
-	}
-	if sc.isThreshold() {
-		annos.Add(fmt.Errorf("%w: time above or below the threshold for %s is computed from daily value distributions; "+
-			"set max_source_resolution=0s to evaluate each subquery step", annotations.PromQLInfo, sc.Metric))
-	}
-	if req.hasKind(r.Manifest, block.KindEstimated) {
-		annos.Add(fmt.Errorf("%w: the value distribution of %s is estimated on days where "+
-			"backfilled samples overlap expired ones", annotations.PromQLInfo, sc.Metric))
-	}
-	if req.hasKind(r.Manifest, block.KindRounded) {
-		annos.Add(fmt.Errorf("%w: daily value distributions of %s are rounded by up to 0.13%%; "+
-			"set max_source_resolution=0s to read raw samples", annotations.PromQLInfo, sc.Metric))
-	}
-}
-
-// hasKind reports whether m stores the metric or one of its aliases with the given aggregate kind.
-func (req *Request) hasKind(m *block.Manifest, kind block.AggregateKind) bool {
-	return slices.ContainsFunc(req.metricNames(), func(name string) bool { return m.Kind(name) == kind })
-}
-
-// RawRanges maps time ranges to the raw blocks that cover them.
-func RawRanges(blocks []*block.Manifest, ranges []block.TimeRange) (scanRanges []scan.Range) {
-	for _, s := range ranges {
-		scanRanges = appendRange(scanRanges, scan.Range{TimeRange: s, Manifest: covering(blocks, s)})
-	}
-	return scanRanges
-}
-
-// chooseAggregates returns the coarsest exact resolution. If there is none, it returns the raw block, or the finest
-// resolution if raw samples have expired.
-func (req *Request) chooseAggregates(c candidates) scan.Range {
-	if slices.ContainsFunc(req.Scans, func(sc *Scan) bool { return !sc.supportsAggregates() }) {
-		return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
-	}
-	for _, m := range slices.Backward(c.downsampled) {
-		res, ok := downsample.ByWidth(m.Resolution)
-		if !ok { // corrupt block: reading it reports the error
-			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
-		}
-		exact, needsBoundary := isExact(req.Scans, res, c.TimeRange)
-		if exact && (!needsBoundary || !m.HasHAReplicas(req.ReplicaLabels)) {
-			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary}
-		}
-	}
-	if c.downsampledOnly {
-		return scan.Range{TimeRange: c.TimeRange, Manifest: c.downsampled[0], Coarse: true}
-	}
-	return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
-}
-
-// columnsFor returns the sorted aggregate columns that the scans need from ranges.
-func (req *Request) columnsFor(scanRanges []scan.Range) (columns []encoding.Column) {
-	var need [encoding.ColumnCount]bool
-	add := func(cond bool, cols ...encoding.Column) {
-		for _, c := range cols {
-			need[c] = need[c] || cond
-		}
-	}
-	for _, r := range scanRanges {
-		if r.Manifest == nil || r.Resolution == 0 || r.Histograms {
-			continue
-		}
-		for _, sc := range req.Scans {
-			add(!r.Distributions, encoding.Count)
-			add(!r.Distributions, AggregateColumns[sc.innermost().FuncName()]...)
-			add(!r.Distributions && r.Coarse && sc.IsInstant(), encoding.First)
-		}
-		add(!r.Distributions && r.Coarse, encoding.FirstTime, encoding.LastTime)
-		add(r.Boundary, encoding.Last, encoding.LastTime) // the last boundary sample is stored in the aggregate
-		add(r.HAReplicas, encoding.Count)
-		// Needed to merge aliases.
-		add(len(req.Aliases) > 0, encoding.Count, encoding.FirstTime, encoding.LastTime)
-		for name := range r.OutOfRange {
-			add(req.Scans[0].Metric == "" || slices.Contains(req.metricNames(), name), encoding.OutOfRange)
-		}
-	}
-	for c, needed := range need {
-		if needed {
-			columns = append(columns, encoding.Column(c))
-		}
-	}
-	return columns
-}
-
-// appendRange appends r unless it has no block. It extends the previous range instead if both are adjacent and read the
-// same files.
-func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
-	if r.Manifest == nil {
-		return scanRanges
-	}
-	if n := len(scanRanges); n > 0 && scanRanges[n-1].TimeRange.To == r.TimeRange.From && sameMode(scanRanges[n-1], r) {
-		last, merged := &scanRanges[n-1], r.Manifest
-		if last.Manifest != r.Manifest {
-			merged = last.Join(r.Manifest)
-		}
-		if merged != nil {
-			last.Manifest, last.TimeRange.To, last.Boundary = merged, r.TimeRange.To, last.Boundary || r.Boundary
-			return scanRanges
-		}
-	}
-	return append(scanRanges, r)
-}
-
-func sameMode(a, b scan.Range) bool {
-	return a.Coarse == b.Coarse && a.HAReplicas == b.HAReplicas
-}
-
-// isExact reports whether res gives the same results as raw samples within s, and whether that requires boundary
-// samples: the raw samples that downsampling keeps from the end of each interval.
-func isExact(scans []*Scan, res downsample.Resolution, s block.TimeRange) (exact, needsBoundary bool) {
-	var innermost []*Scan
-	for _, sc := range scans {
-		innermost = append(innermost, sc.innermost())
-	}
-	return isAligned(innermost, res.Width, res.BoundaryWidth, s)
-}
-
-// isAligned reports whether all selector ranges start and end on multiples of width within s. A range may also start up
-// to boundaryWidth earlier, in which case needsBoundary is true.
-func isAligned(scans []*Scan, width, boundaryWidth int64, s block.TimeRange) (exact, needsBoundary bool) {
-	for _, sc := range scans {
-		endsAligned := allSteps(sc.Steps, sc.Offset, s, width, func(end int64) bool { return end%width == 0 })
-		if !endsAligned {
-			return false, false
-		}
-		if sc.Call == nil {
-			continue
-		}
-		startsAligned := allSteps(sc.Steps, sc.Offset+sc.Range, s, width, func(start int64) bool {
-			rest := downsample.IntervalEnd(start, width) - start
-			needsBoundary = needsBoundary || rest > 0
-			return rest <= boundaryWidth
-		})
-		if !startsAligned {
-			return false, false
-		}
-	}
-	return true, needsBoundary
-}
-
-// allSteps reports whether f holds for each step timestamp, less offset, that falls in s. f may depend only on t modulo
-// width, so one check is enough if the step is a multiple of width.
-func allSteps(steps Steps, offset int64, s block.TimeRange, width int64, f func(t int64) bool) bool {
-	for step := steps.Ceil(s.From + offset); step < steps.Len(); step++ {
-		t := steps.At(step) - offset
-		if t >= s.To {
-			return true
-		}
-		if !f(t) {
-			return false
-		}
-		if steps.Step%width == 0 {
-			return true
-		}
-	}
-	return true
-}
-
-// worthDownsampling reports whether downsampled blocks cover more than two thirds of the data's time range. Otherwise
-// reading only raw samples is faster, because a mixed read converts each sample to an aggregate.
-func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
-	if len(scanRanges) == 0 {
-		return false
-	}
-	mint, maxt := req.Bounds()
-	// Assume that up to one day of raw samples follows the last block.
-	downsampled, raw := int64(0), min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis)
-	for _, r := range scanRanges {
-		if length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint); r.Resolution > 0 {
-			downsampled += length
-		} else {
-			raw += length
-		}
-	}
-	return downsampled > 2*raw
-}
-
-// AggregateColumns maps each function that can use aggregates to the columns it needs. The empty name stands for an
-// instant selector. Other functions need raw samples.
-var AggregateColumns = map[string][]encoding.Column{
-	"":                  {encoding.Last, encoding.LastTime, encoding.Stale},
-	"avg_over_time":     {encoding.Sum},
-	"changes":           {encoding.First, encoding.Last, encoding.Changes},
-	"count_over_time":   {},
-	"delta":             {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime},
-	"first_over_time":   {encoding.First},
-	"increase":          {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime, encoding.ResetCorrection},
-	"last_over_time":    {encoding.Last},
-	"max_over_time":     {encoding.Max},
-	"min_over_time":     {encoding.Min},
-	"present_over_time": {},
-	"rate":              {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime, encoding.ResetCorrection},
-	"resets":            {encoding.First, encoding.Last, encoding.Resets},
-	"sum_over_time":     {encoding.Sum},
-}
-
-func (s *Scan) supportsAggregates() bool {
-	_, ok := AggregateColumns[s.innermost().FuncName()]
-	return ok
-}
-
-// Granularity returns the smallest interval, in ms, that a downsampled range can distinguish.
-func Granularity(r scan.Range) int64 {
-	if r.Distributions {
-		return DayMillis
-	}
-	return r.Resolution
-}
-
-// baseScans strips each scan down to its selector and function.
-func baseScans(scans []*Scan) (bases []*Scan) {
-	for _, sc := range scans {
-		if sc.base != nil {
-			sc = sc.base
-		}
-		sc := *sc
-		sc.Aggregation = nil // added for absent
-		bases = append(bases, &sc)
-	}
-	return bases
-}
-
-// chooseHistograms chooses a downsampled block for native histograms. It never chooses a raw block.
-func (req *Request) chooseHistograms(c candidates) scan.Range {
-	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
-		return m.Resolution > 0 && m.Kind(req.Scans[0].Metric) != block.KindHistogram
-	})
-	unsupported := func(sc *Scan) bool { return sc.FuncName() == "changes" } // needs every sample
-	if c.raw = nil; len(c.downsampled) == 0 || len(req.Aliases) > 0 || slices.ContainsFunc(req.Scans, unsupported) {
-		return scan.Range{}
-	}
-	r := req.chooseAggregates(c)
-	r.Boundary, r.Histograms = false, true
-	return r
 }

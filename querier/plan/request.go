@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/prometheus/common/model"
@@ -13,96 +14,88 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
-// Request is a group of scans and the data to evaluate them on.
-//
-// INVARIANT: Scans is not empty and all scans have the same matchers, so each sample is read once.
+// Request is a scan and the data to evaluate it on.
 type Request struct {
-	Scans       []*Scan
+	*Scan
 	Tenant      string
 	Ranges      []scan.Range  // set by Plan; sorted by time
-	StoreSeries []StoreSeries // data for the time that Ranges does not cover
+	StoreSeries []StoreSeries // data for the time that Ranges does not cover, and replacements for Outdated ranges
 	// Aliases lists the other names that the metric is stored under.
 	Aliases []alias.Alias
-	// ReplicaLabels are dropped from all results.
-	ReplicaLabels []string
-	// MaxSamples limits the number of values held in memory.
-	MaxSamples int64
+	// MixedTypes is set if a metric is known to have series of floats as well as of native histograms.
+	MixedTypes bool
+	// DownsampledOnly is set by Plan if some of the raw samples have expired.
+	DownsampledOnly bool
+	// Notes say why periods are not read from more compact data. Where they overlap, the last one applies.
+	Notes []Note
 }
 
 // StoreSeries is a series from the querier's regular read path, which merges the ingesters and the bucket.
 type StoreSeries struct {
-	ID      encoding.ID
-	From    int64 // Unix ms; samples outside [From, To] are ignored
-	To      int64
-	Labels  labels.Labels
-	Samples storage.Series
+	From, To int64 // Unix ms; samples outside [From, To] are ignored
+	Series
 }
 
-// Group groups scans that can share a read, such as the operands of a ratio. Scans with disjoint time ranges stay
-// separate.
-func Group(scans []*Scan) (groups [][]*Scan) {
-	length := func(group []*Scan) int64 {
-		mint, maxt := Request{Scans: group}.Bounds()
-		return maxt - mint
-	}
-	for _, sc := range scans {
-		i := slices.IndexFunc(groups, func(group []*Scan) bool {
-			sameMatcher := func(a, b *labels.Matcher) bool { return a.Type == b.Type && a.Name == b.Name && a.Value == b.Value }
-			return sc.sameRowType(group[0]) && slices.EqualFunc(group[0].Matchers, sc.Matchers, sameMatcher) &&
-				length(append(slices.Clone(group), sc)) <= length(group)+length([]*Scan{sc})
-		})
-		if i < 0 {
-			groups = append(groups, []*Scan{sc})
-		} else {
-			groups[i] = append(groups[i], sc)
-		}
-	}
-	return groups
-}
-
-// Bounds returns the closed interval of sample timestamps that the scans read, in Unix ms.
-func (req Request) Bounds() (mint, maxt int64) {
-	mint, maxt = req.Scans[0].Bounds()
-	for _, sc := range req.Scans[1:] {
-		from, to := sc.Bounds()
-		mint, maxt = min(mint, from), max(maxt, to)
-	}
-	return mint, maxt
+// Series is the type of every series on the regular read path. Its methods read labels without building the label set,
+// as Labels does. Different series may be used concurrently.
+type Series interface {
+	storage.Series
+	samples.Reader
+	// ID identifies the labels other than the metric name.
+	ID() encoding.ID
+	// Get returns the value of a label, which may be __name__, or "" if the series lacks it.
+	Get(name string) string
+	// AppendLabels appends all labels to dst, sorted by name.
+	AppendLabels(dst []labels.Label) []labels.Label
 }
 
 // metricNames returns the queried metric name followed by its aliases.
 func (req *Request) metricNames() []string {
-	names := []string{req.Scans[0].Metric}
+	names := []string{req.Metric}
 	for _, o := range req.Aliases {
 		names = append(names, o.Name)
 	}
 	return names
 }
 
-// Matchers returns the selector's matchers, expanded to include aliases.
-func (req *Request) Matchers() []*labels.Matcher {
-	if len(req.Aliases) == 0 {
-		return slices.Clone(req.Scans[0].Matchers)
-	}
-	return alias.Matchers(req.Scans[0].Matchers, req.metricNames())
-}
-
-// selectors returns one set of matchers per metric name.
-func (req *Request) selectors() [][]*labels.Matcher {
-	selectors := [][]*labels.Matcher{req.Scans[0].Matchers}
-	for _, o := range req.Aliases {
-		selectors = append(selectors, req.selectorFor(o.Name))
+// Selectors returns disjoint selectors for the stored series that the scans read, under any of their aliases.
+func (req *Request) Selectors() [][]*labels.Matcher {
+	selectors := req.labelSelectors()
+	for i := 0; len(req.Aliases) > 0 && i < len(selectors); i++ {
+		selectors[i] = alias.Matchers(selectors[i], req.metricNames())
 	}
 	return selectors
 }
 
-// selectorFor returns the matchers with the metric name replaced.
-func (req *Request) selectorFor(name string) []*labels.Matcher {
+// labelSelectors is like Selectors, but ignores metric aliases.
+func (req *Request) labelSelectors() [][]*labels.Matcher {
+	matchers := slices.Clone(req.Matchers)
+	if req.LabelAliases {
+		return alias.Selectors(matchers)
+	}
+	return [][]*labels.Matcher{matchers}
+}
+
+// selectorsByName is like Selectors, with separate selectors for each metric name.
+func (req *Request) selectorsByName() [][]*labels.Matcher {
+	selectors := req.labelSelectors()
+	for _, o := range req.Aliases {
+		selectors = append(selectors, req.selectorsFor(o.Name)...)
+	}
+	return selectors
+}
+
+// selectorsFor returns labelSelectors with the metric name replaced.
+func (req *Request) selectorsFor(name string) [][]*labels.Matcher {
 	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
-	return append(slices.DeleteFunc(slices.Clone(req.Scans[0].Matchers), isName),
-		labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, name))
+	selectors := req.labelSelectors()
+	for i, matchers := range selectors {
+		selectors[i] = append(slices.DeleteFunc(matchers, isName), block.MetricSelector(name)...)
+	}
+	return selectors
 }
 
 // RetentionAnnotations returns annotations for matching series that have expired from the planned ranges. Most aliases
@@ -113,10 +106,16 @@ func (req *Request) RetentionAnnotations(aliases []alias.Alias) annotations.Anno
 	for _, p := range req.Ranges {
 		manifests = append(manifests, p.Manifest)
 	}
-	annos := scan.RetentionAnnotations(manifests, req.Scans[0].Matchers)
-	if len(annos) == 0 && len(scan.RetentionAnnotations(manifests, req.selectorFor("any"))) == 0 { // made-up name
+	annotate := func(selectors [][]*labels.Matcher) (annos annotations.Annotations) {
+		for _, matchers := range selectors {
+			annos.Merge(scan.RetentionAnnotations(manifests, matchers))
+		}
+		return annos
+	}
+	annos := annotate(req.labelSelectors())
+	if len(annos) == 0 && len(annotate(req.selectorsFor("any"))) == 0 { // made-up name
 		for _, o := range aliases {
-			annos.Merge(scan.RetentionAnnotations(manifests, req.selectorFor(o.Name)))
+			annos.Merge(annotate(req.selectorsFor(o.Name)))
 		}
 	}
 	return annos
@@ -152,12 +151,15 @@ func HasAliases(aliases []alias.Alias, blocks catalog.Compacted, ranges []block.
 	return false
 }
 
+// IDKey identifies the function that IDFunc returns, for caching its results.
+func (req *Request) IDKey() string {
+	return fmt.Sprintf("%q %v", req.ReplicaLabels, req.Spellings)
+}
+
 // IDFunc returns a function that computes series IDs, ignoring replica labels and normalizing aliased label names. The
 // function is not safe for concurrent use.
 func (req *Request) IDFunc() func(labels.Labels) encoding.ID {
 	hasher := encoding.Hasher{Without: req.ReplicaLabels}
-	if len(req.Aliases) == 0 {
-		return hasher.ID
-	}
-	return func(ls labels.Labels) encoding.ID { return hasher.ID(alias.NormalizeLabels(ls)) }
+	spellings := req.Spellings
+	return func(ls labels.Labels) encoding.ID { return hasher.ID(spellings.Normalize(ls)) }
 }

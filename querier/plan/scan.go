@@ -1,145 +1,253 @@
 package plan
 
 import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/promql/parser/posrange"
+
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
-// Scan is the unit of pushdown: a selector with an optional range function, comparison and aggregation applied to it,
-// as in sum by (job) (rate(x[5m]) > 1).
-type Scan struct {
-	// Node is the scan's position in the AST, where its result is substituted.
-	Node *parser.Expr
-
-	Metric      string            // empty if the selector may match several metrics
-	Matchers    []*labels.Matcher // including the metric name
-	Call        *parser.Call      // nil for an instant selector
-	Aggregation *parser.AggregateExpr
-
-	// Steps holds the evaluation timestamps.
-	Steps  Steps
-	Offset int64 // ms
-	Range  int64 // ms; the lookback delta for an instant selector
-
-	Args       parser.Expressions // arguments to pass to Call's implementation
-	Inner      *Scan              // set if Call's argument is a subquery
-	Comparison *Comparison        // may be nil
-	// Absent inverts the result: it is 1 at the steps where no series has a value.
-	Absent bool
-	// base is the scan of just the selector and its function, the only part that is pushed down for native histograms.
-	// It is nil until saveBase is called.
-	base *Scan
-
-	// Dense indicates that the scan returns about as many values as it reads. Pushdown would double memory use without
-	// saving time, so it is worthwhile only if the raw samples have expired.
-	Dense bool
-}
-
-// saveBase stores a copy of the scan in base before an aggregation, comparison or subquery first extends it.
-func (s *Scan) saveBase(node *parser.Expr) {
-	if s.base == nil {
-		base := *s
-		base.Node, s.base = node, &base
-	}
-}
-
-// sameRowType reports whether both scans can be evaluated from the same data: raw samples, aggregates or distributions.
-func (s *Scan) sameRowType(o *Scan) bool {
-	_, quantile := s.Quantile()
-	_, other := o.Quantile()
-	return s.Dense == o.Dense && s.supportsAggregates() == o.supportsAggregates() &&
-		s.isThreshold() == o.isThreshold() && quantile == other
-}
-
-// Bounds returns the closed interval of sample timestamps that the scan reads, in Unix ms.
-func (s *Scan) Bounds() (mint, maxt int64) {
-	if s.Inner != nil {
-		return s.Inner.Bounds()
-	}
-	last := s.Steps.At(s.Steps.Len() - 1) // may be before Steps.End
-	return s.Steps.Start - s.Offset - s.Range + 1, last - s.Offset
-}
-
-// IsInstant reports whether the innermost selector is an instant selector.
-func (s *Scan) IsInstant() bool {
-	return s.innermost().Call == nil
-}
-
-// KeepsName reports whether results retain the metric name before aggregation.
-func (s *Scan) KeepsName() bool {
-	switch {
-	case s.Comparison != nil && s.Comparison.returnBool:
-		return false
-	case s.Call != nil && s.Call.Func.Name != "last_over_time" && s.Call.Func.Name != "first_over_time":
-		return false
-	case s.Inner != nil:
-		return s.Inner.KeepsName()
-	}
-	return true
-}
-
-func (s *Scan) innermost() *Scan {
-	if s.Inner != nil {
-		return s.Inner.innermost()
-	}
-	return s
-}
-
-// FuncName returns the name of the scan's function, or "" for an instant selector.
-func (s *Scan) FuncName() string {
-	if s.Call == nil {
-		return ""
-	}
-	return s.Call.Func.Name
-}
-
 // Steps describes evenly spaced evaluation timestamps in Unix ms. An instant query has one step.
-type Steps struct{ Start, End, Step int64 }
+//
+// The body of a subquery may have sparse steps, which omit the timestamps between the ranges of the outer steps.
+type Steps struct {
+	Start, End, Step int64
+	sparse           *sparseSteps // nil unless some timestamps are omitted
+}
+
+// sparseSteps numbers the multiples of step in a set of spans, starting at Steps.Start.
+type sparseSteps struct {
+	samples.Spans
+	step    int64
+	perSpan int64 // INVARIANT: Length is perSpan * step, so that all spans have the same number of steps.
+	skipped int64 // steps before Steps.Start
+}
+
+func (s *sparseSteps) at(i int) int64 {
+	n := int64(i) + s.skipped
+	return s.first(n/s.perSpan) + n%s.perSpan*s.step
+}
+
+// first returns the first step in a span.
+func (s *sparseSteps) first(span int64) int64 {
+	return downsample.IntervalEnd(s.Origin+span*s.Period, s.step)
+}
+
+// before returns the number of steps before t, which must not precede the first span.
+func (s *sparseSteps) before(t int64) int64 {
+	span := (t - s.Origin) / s.Period
+	return span*s.perSpan + min(s.perSpan, (t-s.first(span)+s.step-1)/s.step) - s.skipped
+}
+
+// within omits steps outside the needed spans, if those are at least half of them. Start must be a multiple of Step,
+// and not precede the spans.
+func (s Steps) within(needed samples.Spans) Steps {
+	perSpan := (needed.Length + s.Step - 1) / s.Step
+	if needed.Length = perSpan * s.Step; needed.Period == 0 || needed.Length > needed.Period/2 {
+		return s
+	}
+	fewer := s
+	fewer.sparse = &sparseSteps{Spans: needed, step: s.Step, perSpan: perSpan}
+	fewer.sparse.skipped = fewer.sparse.before(s.Start)
+	if fewer.At(0) != s.Start || fewer.Len() < 2 { // Operators treat a single step differently.
+		return s
+	}
+	return fewer
+}
+
+// Dense returns the steps with none omitted.
+func (s Steps) Dense() Steps { return Steps{Start: s.Start, End: s.End, Step: s.Step} }
 
 // Len returns the number of steps.
-func (s Steps) Len() int { return int((s.End-s.Start)/s.Step) + 1 }
+func (s Steps) Len() int {
+	if s.sparse != nil {
+		return int(s.sparse.before(s.End + 1))
+	}
+	return int((s.End-s.Start)/s.Step) + 1
+}
 
 // At returns the timestamp of a step.
-func (s Steps) At(step int) int64 { return s.Start + int64(step)*s.Step }
+func (s Steps) At(step int) int64 {
+	if s.sparse != nil {
+		return s.sparse.at(step)
+	}
+	return s.Start + int64(step)*s.Step
+}
+
+// Slice returns steps i to j-1 of dense steps.
+func (s Steps) Slice(i, j int) Steps { return Steps{Start: s.At(i), End: s.At(j - 1), Step: s.Step} }
+
+// Times returns the start and end with which to evaluate s as a piece of a longer query. They differ even for a single
+// step, because PromQL otherwise behaves as in an instant query: step() is 0, and sort adds no warning.
+func (s Steps) Times() (start, end time.Time) {
+	return time.UnixMilli(s.Start), time.UnixMilli(max(s.End, s.Start+1))
+}
 
 // Ceil returns the index of the first step at or after t.
 func (s Steps) Ceil(t int64) int {
 	if t <= s.Start {
 		return 0
 	}
+	if s.sparse != nil {
+		return int(s.sparse.before(t))
+	}
 	return int((t - s.Start + s.Step - 1) / s.Step)
 }
 
-// Comparison compares values with a constant.
-type Comparison struct {
-	op         parser.ItemType
-	number     float64
-	returnBool bool // the bool modifier
+// Window is a function of the samples in (t-Offset-Range, t-Offset], for each step t.
+type Window struct {
+	Func   string             // "" for an instant selector, which takes the latest sample
+	Params []float64          // the scalar arguments of Func, if all of them are constants
+	Args   parser.Expressions // the arguments that Prometheus' implementation of Func expects
+	Steps  Steps
+	Offset int64 // ms
+	Range  int64 // ms; the lookback delta for an instant selector
+
+	// StepParams replaces Params otherwise. The executor sets it from the node's inputs, with a value for each step or
+	// a single one for all of them.
+	StepParams [][]float64
 }
 
-func (c *Comparison) matches(v float64) bool {
-	switch c.op {
-	case parser.EQLC:
-		return v == c.number
-	case parser.NEQ:
-		return v != c.number
-	case parser.GTR:
-		return v > c.number
-	case parser.LSS:
-		return v < c.number
-	case parser.GTE:
-		return v >= c.number
+// Param returns scalar argument i for the step at a timestamp.
+func (w *Window) Param(i int, at int64) float64 {
+	if w.StepParams == nil {
+		return w.Params[i]
 	}
-	return v <= c.number
+	return w.StepParams[i][min(w.Steps.Ceil(at), len(w.StepParams[i])-1)]
+}
+
+// Spans returns a set of timestamps that covers the range of each step.
+func (w *Window) Spans() samples.Spans {
+	spans := samples.Spans{Origin: w.Steps.Start, Period: w.Steps.Step, Length: 1}
+	if w.Steps.sparse != nil {
+		spans = w.Steps.sparse.Spans
+	}
+	reach := max(0, w.Range-1)
+	spans.Origin, spans.Length = spans.Origin-w.Offset-reach, spans.Length+reach
+	if w.Steps.Len() == 1 {
+		return samples.Spans{}
+	}
+	return spans.IfGapsReach(1)
+}
+
+// IsInstant reports whether the window looks only at the latest sample, and therefore at staleness markers.
+func (w *Window) IsInstant() bool { return w.Func == "" || w.Func == "timestamp" }
+
+// KeepsName reports whether results retain the metric name, type and unit.
+func (w *Window) KeepsName() bool {
+	return w.Func == "" || w.Func == "last_over_time" || w.Func == "first_over_time"
+}
+
+// DoubtsCounter reports whether Prometheus annotates results for the metric with "might not be a counter".
+func (w *Window) DoubtsCounter(metric string) bool {
+	hasSuffix := func(suffix string) bool { return strings.HasSuffix(metric, suffix) }
+	return (w.Func == "rate" || w.Func == "increase") && metric != "" &&
+		!slices.ContainsFunc([]string{"_total", "_sum", "_count", "_bucket"}, hasSuffix)
+}
+
+// rangeArg returns the range argument from which Prometheus' functions read the window's range and offset.
+func (w *Window) rangeArg(pos posrange.PositionRange) parser.Expr {
+	selector := &parser.VectorSelector{Offset: time.Duration(w.Offset) * time.Millisecond, PosRange: pos}
+	length := time.Duration(w.Range) * time.Millisecond
+	return &parser.MatrixSelector{VectorSelector: selector, Range: length, EndPos: pos.End}
+}
+
+// IsCounterFunc reports whether a PromQL function treats each decrease as a counter reset.
+func IsCounterFunc(name string) bool {
+	return name == "rate" || name == "irate" || name == "increase" || name == "resets"
+}
+
+// Scan is a leaf of a plan: a selector and the function that is applied to its samples, as in rate(x[5m]).
+type Scan struct {
+	Window
+	// Threshold, if set, is evaluated on the samples first, and Window on its results.
+	Threshold *Threshold
+
+	Metric   string            // empty if the selector may match several metrics
+	Matchers []*labels.Matcher // including the metric name
+	// LabelAliases is set if Matchers follow renamed labels, and Spellings says how results name them.
+	LabelAliases bool
+	Spellings    alias.Spellings
+	// ReplicaLabels are the labels to deduplicate on. KeepsReplicas is set if the query matches or groups on another
+	// of the tenant's replica labels.
+	ReplicaLabels []string
+	KeepsReplicas bool
+	Projection    Projection
+	// SkipBuckets is set if the query needs only the count and sum of native histograms.
+	SkipBuckets bool
+	Shard       encoding.Shard // the series to read; all unless the query is split
+
+	marked []*labels.Matcher
+}
+
+// Select returns a scan without a Window for the matchers of a selector, which may include marks. replicaLabels are
+// the tenant's.
+func Select(matchers []*labels.Matcher, replicaLabels []string) *Scan {
+	sc := &Scan{marked: slices.DeleteFunc(slices.Clone(matchers), matchesAll)}
+	matchers, grouped := ExtractGroupingLabels(sc.marked)
+	sc.Matchers, sc.Spellings, sc.LabelAliases = alias.Unmark(matchers)
+	sc.ReplicaLabels, sc.KeepsReplicas = Subtract(replicaLabels, grouped), len(intersect(replicaLabels, grouped)) > 0
+	for _, m := range sc.Matchers {
+		if slices.Contains(replicaLabels, m.Name) {
+			if sc.KeepsReplicas = true; !m.Matches("") {
+				sc.ReplicaLabels = Subtract(sc.ReplicaLabels, []string{m.Name})
+			}
+		}
+		if m.Name == model.MetricNameLabel && m.Type == labels.MatchEqual {
+			sc.Metric = m.Value
+		}
+	}
+	return sc
+}
+
+// WithSelector returns a scan that evaluates the same function as s on other series. See Select for the parameters.
+func (s *Scan) WithSelector(matchers []*labels.Matcher, replicaLabels []string) *Scan {
+	sc := Select(matchers, replicaLabels)
+	sc.Window, sc.Threshold = s.Window, s.Threshold
+	sc.Projection, sc.SkipBuckets, sc.Shard = s.Projection, s.SkipBuckets, s.Shard
+	return sc
+}
+
+// matchesAll reports whether m is label=~".*", which is what dashboards make of a variable that is set to "All". Scans
+// omit such matchers, so that they neither cost time nor restrict the choice of blocks.
+func matchesAll(m *labels.Matcher) bool {
+	return m.Type == labels.MatchRegexp && strings.TrimRight(strings.TrimLeft(m.Value, "^("), ")$") == ".*"
+}
+
+// QueryMatchers returns the selector with its marks, which is the form that the querier's regular read path takes.
+func (s *Scan) QueryMatchers() []*labels.Matcher { return s.marked }
+
+// Inner returns the window that is evaluated on the stored samples.
+func (s *Scan) Inner() *Window {
+	if s.Threshold != nil {
+		return &s.Threshold.Window
+	}
+	return &s.Window
+}
+
+// Bounds returns the closed interval of sample timestamps that the scan reads, in Unix ms.
+func (s *Scan) Bounds() (mint, maxt int64) {
+	w := s.Inner()
+	last := w.Steps.At(w.Steps.Len() - 1) // may be before Steps.End
+	return w.Steps.Start - w.Offset - w.Range + 1, last - w.Offset
+}
+
+// Threshold is the body of a subquery that compares an instant selector with a constant, as in (x < bool 5)[30d:1m].
+type Threshold struct {
+	Window
+	Op         parser.ItemType
+	Number     float64
+	ReturnBool bool
 }
 
 // Apply returns the result of the comparison for v, or false if v is filtered out.
-func (c *Comparison) Apply(v float64) (float64, bool) {
-	switch matches := c.matches(v); {
-	case !c.returnBool:
-		return v, matches
-	case matches:
-		return 1, true
-	}
-	return 0, true
-}
+func (t *Threshold) Apply(v float64) (float64, bool) { return Apply(t.Op, t.ReturnBool, v, t.Number) }

@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/storerpc"
 )
 
 // nonSelectCalls returns the read operations other than Select, by name.
@@ -89,14 +89,14 @@ func TestDeadlineNotAttributedToIngesters(t *testing.T) {
 func TestBudgetErrorAbortsQuery(t *testing.T) {
 	fx := newFixture(t, 3)
 	fx.addSeries("m node-1 0", []point{{1, 7}})
-	errOverBudget := series.Errorf(series.Limited, "%w: 7 bytes", storerpc.ErrBudget)
+	errOverBudget := series.Errorf(series.Limited, "%w: 7 bytes", budget.ErrExceeded)
 	fx.fakes[2].err = errOverBudget
 	for _, ctx := range []context.Context{t.Context(), series.AllowPartial(t.Context())} {
 		_, _, err := fx.query(ctx, eq("__name__", "m"))
-		require.ErrorIs(t, err, storerpc.ErrBudget)
+		require.ErrorIs(t, err, budget.ErrExceeded)
 		require.Equal(t, series.Limited, series.KindOf(err))
 		_, err = fx.nonSelectCalls(ctx)["label values"]()
-		require.ErrorIs(t, err, storerpc.ErrBudget)
+		require.ErrorIs(t, err, budget.ErrExceeded)
 	}
 }
 

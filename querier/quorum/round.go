@@ -10,9 +10,10 @@ import (
 
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/storerpc"
 )
 
 // round sends one request to a set of ingesters and reads their streams of T concurrently. The standbys, ingesters that
@@ -146,6 +147,7 @@ const slowCheckInterval = 50 * time.Millisecond
 
 // await blocks until m has a value or is done. The round has been blocked since start.
 func (r *round[T]) await(m *reader[T], start time.Time) {
+	fair.Idle(r.ctx)
 	ticker := time.NewTicker(slowCheckInterval)
 	defer ticker.Stop()
 	for r.isPending(m) {
@@ -185,7 +187,7 @@ func (r *round[T]) name(m *reader[T]) string { return r.q.view.Members[m.member]
 
 // markFailed records an ingester's failure and hedges if the remaining ingesters are not a quorum.
 func (r *round[T]) markFailed(m *reader[T], err error) {
-	if errors.Is(err, storerpc.ErrBudget) || r.ctx.Err() != nil {
+	if errors.Is(err, budget.ErrExceeded) || r.ctx.Err() != nil {
 		r.err = cmp.Or(r.ctxErr(), err)
 		return
 	}
@@ -280,7 +282,7 @@ var errTimeout = errors.New("timed out")
 
 // orWarning converts a quorum error to a warning if ctx allows partial responses.
 func orWarning(ctx context.Context, err error) (annotations.Annotations, error) {
-	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil || errors.Is(err, storerpc.ErrBudget) {
+	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
 		return nil, err
 	}
 	var warnings annotations.Annotations

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/blocks/stored"
 	"github.com/varvedb/varve/pkg/replicas"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
@@ -71,8 +72,7 @@ func (q *querier) selectSeries(
 
 // seriesReplica is one ingester's replica of a series.
 type seriesReplica struct {
-	series storage.ChunkSeries
-	bytes  series.LabelBytes // compared in encoded form, so labels are decoded once per series
+	bytes  series.LabelBytes
 	chunks []chunks.Meta
 }
 
@@ -81,7 +81,7 @@ func (q *querier) streamSeries(
 	ctx context.Context, ing Ingester, hints *storage.SelectHints, matchers []*labels.Matcher,
 	yield func(seriesReplica) bool,
 ) (annotations.Annotations, error) {
-	iq, _, err := ing.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, nil)
+	iq, _, err := ing.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, q.skip)
 	if err != nil {
 		return nil, err
 	}
@@ -96,7 +96,7 @@ func (q *querier) streamSeries(
 		if err != nil {
 			return nil, err
 		}
-		if !yield(seriesReplica{s, labelBytes(s), metas}) {
+		if !yield(seriesReplica{labelBytes(s), metas}) {
 			return nil, ctx.Err()
 		}
 	}
@@ -108,7 +108,7 @@ func labelBytes(s storage.ChunkSeries) series.LabelBytes {
 	if enc, ok := s.(interface{ LabelBytes() series.LabelBytes }); ok {
 		return enc.LabelBytes()
 	}
-	return series.AppendLabels(nil, s.Labels())
+	return storerpc.AppendLabels(nil, s)
 }
 
 // seriesSet merges the ingesters' streams. It implements storage.SeriesSet.
@@ -118,7 +118,7 @@ type seriesSet struct {
 	maxt int64
 
 	last       series.LabelBytes // labels of current; nil before the first series
-	current    *replicas.Series
+	current    *stored.Series
 	chunkSets  [][]chunks.Meta
 	tiebreaker standbyChunks // consulted if replicas disagree on a sample; nil if there are no standbys
 }
@@ -154,10 +154,11 @@ func (s *seriesSet) Next() bool {
 			r.ready = false
 		}
 	}
-	s.current = replicas.Merge(first.series.Labels(), chunkSets, s.mint, s.maxt)
+	merged := replicas.Merge(labels.EmptyLabels(), chunkSets, s.mint, s.maxt)
 	if len(s.standby) > 0 { // otherwise every replica has been queried
-		s.current.SetStandby(s.tiebreaker, s.last)
+		merged.SetStandby(s.tiebreaker, s.last)
 	}
+	s.current = &stored.Series{Name: stored.ParseName(s.last), Loader: stored.Loaded{Series: merged}}
 	clear(chunkSets)
 	s.chunkSets = chunkSets
 	return true

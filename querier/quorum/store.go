@@ -3,6 +3,7 @@ package quorum
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -54,7 +55,7 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 }
 
 // Querier implements querier.Store. No ingester is contacted until the matchers are known, so it cannot report which
-// blocks the ingesters cover. Data that they have uploaded but still hold is therefore read from the bucket too.
+// blocks the ingesters cover. Use SkipBlocks to avoid reading those from both the ingesters and the bucket.
 func (s *Store) Querier(
 	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
@@ -64,9 +65,6 @@ func (s *Store) Querier(
 	}
 	return &sampleQuerier{q}, nil, nil
 }
-
-// SeekSkipsChunks is a marker method. It tells package querier that Seek already skips chunks without decoding them.
-func (s *Store) SeekSkipsChunks() {}
 
 // ChunkQuerier implements querier.Store.
 func (s *Store) ChunkQuerier(
@@ -97,6 +95,7 @@ type querier struct {
 	view       *View
 	tenant     string
 	mint, maxt int64
+	skip       series.BlockSet
 
 	lifetime context.Context // canceled by Close
 	stop     context.CancelFunc
@@ -105,6 +104,9 @@ type querier struct {
 	mu       sync.Mutex             // guards inBucket
 	inBucket map[string]func() bool // by ingester name; caches isUploaded
 }
+
+// SkipBlocks makes the ingesters omit local blocks that the caller reads from the bucket. It must precede any Select.
+func (q *querier) SkipBlocks(blocks series.BlockSet) { q.skip = blocks }
 
 func (q *querier) newTracker(ctx context.Context, wanted slots.Set) *failureTracker {
 	return newFailureTracker(q.view, wanted, q.mint, func(member string) bool { return q.isUploaded(ctx, member) })
@@ -415,4 +417,15 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		m.hedged.WithLabelValues(reason)
 	}
 	return m
+}
+
+// DescribeSlots says how many slots the selectors can match, and how many ingesters hold them.
+func (s *Store) DescribeSlots(tenant string, selectors [][]*labels.Matcher) string {
+	var wanted slots.Set
+	for _, matchers := range selectors {
+		wanted = wanted.Union(s.cfg.Keys.Matching(tenant, matchers))
+	}
+	view := s.view()
+	return fmt.Sprintf("%d of %d slots, on %d of %d ingesters",
+		wanted.Len(), slots.Count, len(view.readSet(wanted)), len(view.Members))
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/pkg/versions"
 )
 
 func TestMain(m *testing.M) { leaks.Main(m) }
@@ -35,6 +36,7 @@ type fakeIngester struct {
 	calls     atomic.Int64
 	exemplars []exemplar.QueryResult
 	meta      map[string][]metadata.Metadata
+	versions  versions.Log
 }
 
 func (f *fakeIngester) parse(text string) labels.Labels {
@@ -69,6 +71,14 @@ func (f *fakeIngester) HeadStats(ctx context.Context, _, _ string, _ int) (*tsdb
 		return nil, 0, err
 	}
 	return &tsdb.Stats{NumSeries: uint64(len(f.series))}, int64(2 * len(f.series)), f.err
+}
+
+func (f *fakeIngester) AddVersions(ctx context.Context, _ string, dst versions.Hours) error {
+	if err := f.wait(ctx); err != nil {
+		return err
+	}
+	f.versions.AddTo(dst)
+	return f.err
 }
 
 type fakeExemplars struct {
@@ -321,6 +331,11 @@ func TestMatchersPruneReadSet(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, map[string][]point{"m node-7 0": {{1, 7}}}, got)
 	require.Equal(t, 3, fx.takeCalls())
+	describe := func(matchers ...*labels.Matcher) string {
+		return fx.store.DescribeSlots("a", [][]*labels.Matcher{matchers})
+	}
+	require.Equal(t, "1024 of 1024 slots, on 12 of 12 ingesters", describe(eq("__name__", "m")))
+	require.Equal(t, "1 of 1024 slots, on 3 of 12 ingesters", describe(eq("cluster", "c"), eq("node", "node-7")))
 
 	twoNodes := labels.MustNewMatcher(labels.MatchRegexp, "node", "node-7|node-8")
 	got, _, err = fx.query(t.Context(), eq("cluster", "c"), twoNodes)

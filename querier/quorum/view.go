@@ -23,6 +23,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/pkg/versions"
 )
 
 // Ingester is the read API of a local or remote ingester.
@@ -33,6 +34,7 @@ type Ingester interface {
 	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
+	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }
 
 // Member is a snapshot of an ingester's state.

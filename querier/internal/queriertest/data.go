@@ -12,6 +12,8 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/local"
 )
 
 // Tenant is the tenant that holds the test data.
@@ -36,6 +38,7 @@ func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
 	opts.MaxBlockDuration = opts.MinBlockDuration
 	opts.RetentionDuration = 0
 	opts.StripeSize = 64
+	local.Configure(opts)
 	return opts
 }
 

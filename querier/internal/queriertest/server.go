@@ -28,6 +28,7 @@ import (
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/pkg/auth/authtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/querier"
@@ -46,6 +47,8 @@ type Server struct {
 	Registry *prometheus.Registry
 
 	API *api.API
+	// Handler passes requests to API with the tenants from their header, or else Tenant.
+	Handler http.Handler
 	// APIOptions take effect at the next call to Listen.
 	APIOptions api.Options
 }
@@ -80,7 +83,6 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 	s.T.Helper()
 	cfg := querier.DefaultConfig()
-	cfg.DefaultTenant = Tenant
 	opts := querier.Options{Ingesters: s.Ingester, Bucket: s.Store, Registerer: s.Registry}
 	if configure != nil {
 		configure(&cfg, &opts)
@@ -93,7 +95,8 @@ func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 	if s.API, err = api.New(s.Querier, s.APIOptions); err != nil {
 		s.T.Fatal(err)
 	}
-	web := httptest.NewServer(s.API)
+	s.Handler = authtest.Open(Tenant, s.API)
+	web := httptest.NewServer(s.Handler)
 	s.T.Cleanup(web.Close)
 	s.URL = web.URL
 }

@@ -2,8 +2,10 @@ package queriertest
 
 import (
 	"context"
+	"errors"
 	"io"
 	"path/filepath"
+	"sync"
 	"sync/atomic"
 
 	"github.com/prometheus/prometheus/model/exemplar"
@@ -12,16 +14,21 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/versions"
 	"github.com/varvedb/varve/querier"
 )
 
 // Ingester is a querier.IngesterStore that serves Tenant from a plain TSDB.
 type Ingester struct {
 	DB       *tsdb.DB
+	Others   map[string]*tsdb.DB // by tenant; they have samples and exemplars only
 	Families map[string][]metadata.Metadata
 	err      atomic.Pointer[error]
+	cache    *local.Cache
+	once     sync.Once // creates cache
 	// Hang, if set, makes every call send on the channel and then block until its context is done.
 	Hang atomic.Pointer[chan struct{}]
 }
@@ -44,40 +51,46 @@ func (ing *Ingester) ready(ctx context.Context) error {
 // FailWith makes all subsequent calls return err.
 func (ing *Ingester) FailWith(err error) { ing.err.Store(&err) }
 
-func (ing *Ingester) blockSet() series.BlockSet {
-	set := series.BlockSet{}
-	for _, b := range ing.DB.Blocks() {
-		set[b.Meta().ULID] = struct{}{}
+// db returns nil for an unknown tenant.
+func (ing *Ingester) db(tenant string) *tsdb.DB {
+	if tenant == Tenant {
+		return ing.DB
 	}
-	return set
+	return ing.Others[tenant]
+}
+
+// open returns nil if the tenant has no samples.
+func (ing *Ingester) open(
+	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+) (*local.Querier, error) {
+	if err := ing.ready(ctx); err != nil || ing.db(tenant) == nil {
+		return nil, err
+	}
+	ing.once.Do(func() { ing.cache = local.NewCache(64 << 20) })
+	wrap := func(b tsdb.BlockReader) tsdb.BlockReader { return b }
+	return local.Open(ing.db(tenant), ing.cache, wrap, mint, maxt, skip)
 }
 
 // Querier implements querier.Store.
 func (ing *Ingester) Querier(
-	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.Querier, series.BlockSet, error) {
-	if err := ing.ready(ctx); err != nil {
-		return nil, nil, err
+	q, err := ing.open(ctx, tenant, mint, maxt, skip)
+	if q == nil {
+		return storage.NoopQuerier(), nil, err
 	}
-	if tenant != Tenant || ing.DB == nil {
-		return storage.NoopQuerier(), nil, nil
-	}
-	q, err := ing.DB.Querier(mint, maxt)
-	return q, ing.blockSet(), err
+	return q, q.Blocks, nil
 }
 
 // ChunkQuerier implements querier.Store.
 func (ing *Ingester) ChunkQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
+	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
 ) (storage.ChunkQuerier, series.BlockSet, error) {
-	if err := ing.ready(ctx); err != nil {
-		return nil, nil, err
+	q, err := ing.open(ctx, tenant, mint, maxt, skip)
+	if q == nil {
+		return storage.NoopChunkedQuerier(), nil, err
 	}
-	if tenant != Tenant || ing.DB == nil {
-		return storage.NoopChunkedQuerier(), nil, nil
-	}
-	q, err := ing.DB.ChunkQuerier(mint, maxt)
-	return q, ing.blockSet(), err
+	return q.Chunks(), q.Blocks, nil
 }
 
 // ExemplarQuerier implements querier.IngesterStore.
@@ -85,10 +98,10 @@ func (ing *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storag
 	if err := ing.ready(ctx); err != nil {
 		return nil, err
 	}
-	if tenant != Tenant {
+	if ing.db(tenant) == nil {
 		return noExemplars{}, nil
 	}
-	return ing.DB.ExemplarQuerier(ctx)
+	return ing.db(tenant).ExemplarQuerier(ctx)
 }
 
 // Metadata implements querier.IngesterStore.
@@ -111,6 +124,11 @@ func (ing *Ingester) HeadStats(ctx context.Context, tenant, label string, limit 
 		return nil, 0, err
 	}
 	return ing.DB.Head().Stats(label, limit), 42, nil
+}
+
+// AddVersions implements storerpc.Reader. It always fails, because a plain TSDB does not track its changes.
+func (*Ingester) AddVersions(context.Context, string, versions.Hours) error {
+	return errors.ErrUnsupported
 }
 
 // noExemplars is the exemplar querier for unknown tenants.

@@ -1,0 +1,135 @@
+package fleet
+
+import (
+	"math"
+	"slices"
+)
+
+// kubeletSource simulates what cAdvisor and kube-state-metrics report about a node and its pods. A real cluster has one
+// kube-state-metrics target, whose labels its series get here, so that queries must join to find a pod's node.
+type kubeletSource struct {
+	baseSource
+	readers [][]hostReader // parallel to the groups and their values
+	valid   span           // times during which the set of pods does not change
+}
+
+// seriesList collects the series of a group with the functions that compute them.
+type seriesList struct {
+	extra   []extraSeries
+	readers []hostReader
+}
+
+func (l *seriesList) add(name, kind string, read hostReader, ls ...label) {
+	f := &family{name: name, kind: kind, help: "Kubernetes metric."}
+	if i := slices.IndexFunc(l.extra, func(x extraSeries) bool { return x.name == name }); i >= 0 {
+		f = l.extra[i].family
+	}
+	l.extra, l.readers = append(l.extra, extraSeries{family: f, name: name, labels: ls}), append(l.readers, read)
+}
+
+func constantly(v float64) hostReader { return func(int64, randKey) float64 { return v } }
+
+func (s *kubeletSource) refresh(t int64) bool {
+	if !s.valid.contains(t) {
+		s.build(t)
+	}
+	if s.nodeDownAt(t) {
+		return false
+	}
+	if s.startCollection(t) {
+		for i, g := range s.current {
+			noise := s.node.key.child(310).child(uint64(t)).child(uint64(i))
+			for k, read := range s.readers[i] {
+				g.vals[k] = read(t, noise)
+			}
+		}
+	}
+	return true
+}
+
+// build lists the series of the node, its daemon and the pods that have GPUs at t.
+func (s *kubeletSource) build(t int64) {
+	n := s.node
+	s.current, s.readers, s.filled, s.valid = nil, nil, false, always
+	var state, usage seriesList
+	node := label{"node", n.name}
+	const allocatable = "kube_node_status_allocatable"
+	state.add(allocatable, gauge, constantly(112), node, label{"resource", "cpu"})
+	state.add(allocatable, gauge, constantly(2<<40), node, label{"resource", "memory"})
+	state.add(allocatable, gauge, constantly(float64(s.fleet.cfg.GPUsPerNode)), node, label{"resource", "nvidia_com_gpu"})
+	ready := label{"condition", "Ready"}
+	state.add("kube_node_status_condition", gauge, constantly(1), node, ready, label{"status", "true"})
+	state.add("kube_node_status_condition", gauge, constantly(0), node, ready, label{"status", "false"})
+
+	daemon := &job{key: n.key.child(311), name: "node-agent", namespace: "kube-system", container: "agent"}
+	daemon.allocatedAt = epoch
+	s.addPod(daemon, "DaemonSet", 0, &state, &usage)
+	for gpu := 0; gpu < s.fleet.cfg.GPUsPerNode; {
+		j := s.fleet.jobAt(n, gpu, t)
+		gpus, owner := j.numGPUs, "ReplicaSet"
+		if n.role == roleTraining {
+			gpus, owner = s.fleet.cfg.GPUsPerNode, "Job"
+		}
+		gpu += gpus
+		s.valid = s.valid.intersect(span{j.start, j.end}).intersect(splitAt(j.allocatedAt, t))
+		// Only training jobs have a pod on each of their nodes.
+		elsewhere := n.role == roleTraining && j.kind != jobTraining && n.indexInCluster != j.firstUnit
+		if j.kind != jobNone && j.slurmID == "" && t >= j.allocatedAt && !elsewhere {
+			s.addPod(j, owner, float64(gpus), &state, &usage)
+		}
+	}
+
+	spec := s.target.groupSpec(s.replica, exporter{}, nil)
+	s.current = append(s.current, newGroup(spec, nil, usage.extra))
+	spec.target = append(slices.DeleteFunc(spec.target, func(l label) bool {
+		return !slices.Contains([]string{"cluster", "region", "prometheus", s.fleet.cfg.ReplicaLabel}, l.name)
+	}), label{"job", "kube-state-metrics"}, label{"instance", "kube-state-metrics:8080"})
+	s.current = append(s.current, newGroup(spec, nil, state.extra))
+	s.readers = [][]hostReader{usage.readers, state.readers}
+}
+
+// addPod adds a pod's kube-state-metrics series to state, and its cAdvisor series to usage.
+func (s *kubeletSource) addPod(j *job, owner string, gpus float64, state, usage *seriesList) {
+	k := j.key.child(312).child(uint64(s.node.index))
+	node, container := label{"node", s.node.name}, label{"container", j.container}
+	pod := func(ls ...label) []label {
+		return append(ls, label{"namespace", j.namespace}, label{"pod", j.pod(s.node.indexInCluster)},
+			label{"uid", podSuffix(k, 32)})
+	}
+	cores, memory := 0.5+12*gpus, (1+128*gpus)*(1<<30)
+	state.add("kube_pod_info", gauge, constantly(1), pod(node, label{"host_ip", s.node.address()})...)
+	state.add("kube_pod_owner", gauge, constantly(1), pod(label{"owner_kind", owner}, label{"owner_name", j.name})...)
+	for _, phase := range []string{"Pending", "Running"} {
+		state.add("kube_pod_status_phase", gauge, func(t int64, _ randKey) float64 {
+			return boolToFloat(t < j.readyAt() == (phase == "Pending"))
+		}, pod(label{"phase", phase})...)
+	}
+	resource := func(kind, name string, v float64) {
+		state.add("kube_pod_container_resource_"+kind, gauge, constantly(v), pod(node, container, label{"resource", name})...)
+	}
+	resource("requests", "cpu", cores)
+	resource("requests", "memory", memory)
+	if gpus > 0 {
+		resource("requests", "nvidia_com_gpu", gpus)
+	}
+	resource("limits", "memory", 1.25*memory)
+	state.add("kube_pod_container_status_restarts_total", counter, func(t int64, _ randKey) float64 {
+		return k.child(1).eventCount(seconds(t-j.allocatedAt), k.child(2).logNormal(seconds(2*day), 1.5))
+	}, pod(container)...)
+
+	// Counters lag by up to a second, which makes their rates vary.
+	total := func(perSecond float64, decimals int) hostReader {
+		return func(t int64, noise randKey) float64 {
+			return roundTo(perSecond*max(0, seconds(t-j.allocatedAt)-noise.child(uint64(k)).uniform()), decimals)
+		}
+	}
+	ls := pod(container, label{"image", "registry.example.com/" + j.container + ":1.0"})
+	usage.add("container_cpu_usage_seconds_total", counter, total(cores*k.child(3).between(0.05, 0.95), 6), ls...)
+	usage.add("container_cpu_cfs_periods_total", counter, total(10, 0), ls...)
+	usage.add("container_cpu_cfs_throttled_periods_total", counter, total(max(0, k.child(4).between(-6, 6)), 0), ls...)
+	usage.add("container_network_receive_bytes_total", counter, total(k.child(5).logNormal(1e6, 2), 0),
+		pod(label{"interface", "eth0"})...)
+	usage.add("container_memory_working_set_bytes", gauge, func(_ int64, noise randKey) float64 {
+		return 4096 * math.Floor(memory/4096*k.child(6).between(0.1, 1.1)*(1+0.001*noise.child(uint64(k)).normal()))
+	}, ls...)
+}

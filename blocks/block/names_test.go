@@ -1,0 +1,41 @@
+package block
+
+import (
+	"errors"
+	"path"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestFileDir(t *testing.T) {
+	const hour = 3_600_000
+	from := time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC).UnixMilli()
+	replica := []string{"replica"}
+	for _, c := range []struct {
+		m    Manifest
+		want string
+	}{
+		{Manifest{To: 24}, "resolution=raw/t/type=double/period=2026-12-01"},
+		{Manifest{From: 2, To: 4, Labels: replica}, "resolution=raw/uncompacted_t/type=double/period=2026-12-01"},
+		{Manifest{To: 24, Labels: replica}, "resolution=raw/replica_t/type=double/period=2026-12-01"},
+		{Manifest{To: 24, Labels: replica, SingleReplicaLabels: replica}, "resolution=raw/t/type=double/period=2026-12-01"},
+		{Manifest{From: 24, To: 48, Resolution: 300_000}, "resolution=5m/t/type=double/period=2026-12-02"},
+		{Manifest{To: 31 * 24, Resolution: hour, Days: []*Manifest{{}}}, "resolution=1h/t/type=double/period=2026-12"},
+	} {
+		m := &c.m
+		m.From, m.To = from+m.From*hour, from+m.To*hour
+		require.Equal(t, c.want, m.FileDir("t", "double", replica))
+
+		_, err := m.Encode("a")
+		require.NoError(t, err)
+		file := path.Join(TenantPrefix("a"), c.want, "x.parquet")
+		require.Less(t, m.Name(), file, "cleanup deletes in name order, and manifests must go first")
+
+		corrupt := CorruptManifest(m.Name(), errors.New("corrupt")).SplitDays()
+		require.True(t, MayBelongToCorrupt(corrupt, file), file)
+		require.False(t, MayBelongToCorrupt(corrupt, path.Join(file, "../../period=2026-12-03/x.parquet")), file)
+		require.False(t, MayBelongToCorrupt([]*Manifest{m}, file), file)
+	}
+}

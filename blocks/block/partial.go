@@ -1,0 +1,51 @@
+package block
+
+import (
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+)
+
+// Partial reports whether a downsampled block omits some of its raw block's metrics to save space. Such a block only
+// speeds up queries. It never replaces raw samples, so retention does not count it, and it can be dropped at any time.
+func (m *Manifest) Partial() bool { return m.OmittedBytes > 0 }
+
+// HasMetric reports whether the block stores a metric.
+func (m *Manifest) HasMetric(metric string) bool {
+	contains := func(names []string) bool {
+		_, ok := slices.BinarySearch(names, metric)
+		return ok
+	}
+	return !contains(m.Omitted) && slices.ContainsFunc(m.Data, func(f File) bool { return contains(f.Metrics) })
+}
+
+// Omits reports whether m is partial and lacks a matching metric that one of the raw blocks for its day has.
+func (m *Manifest) Omits(raw []*Manifest, matchers []*labels.Matcher) bool {
+	if !m.Partial() {
+		return false
+	}
+	lacks := func(metric string) bool { return !m.HasMetric(metric) }
+	return len(raw) == 0 || slices.ContainsFunc(raw, func(o *Manifest) bool {
+		return o.err != nil ||
+			slices.ContainsFunc(o.Data, func(f File) bool { return slices.ContainsFunc(f.MatchingMetrics(matchers), lacks) })
+	})
+}
+
+// OnlyMetrics returns a copy of m that hides all metrics but the given sorted ones. It is only for reading.
+func (m *Manifest) OnlyMetrics(metrics []string) *Manifest {
+	return m.withoutMetrics(func(metric string) bool {
+		_, ok := slices.BinarySearch(metrics, metric)
+		return !ok
+	})
+}
+
+func (m *Manifest) withoutMetrics(hide func(metric string) bool) *Manifest {
+	view := *m
+	view.Data = nil
+	for _, f := range m.Data {
+		if f.Metrics = slices.DeleteFunc(slices.Clone(f.Metrics), hide); len(f.Metrics) > 0 {
+			view.Data = append(view.Data, f)
+		}
+	}
+	return &view
+}

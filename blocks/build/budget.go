@@ -1,0 +1,289 @@
+package build
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// An aggregate has a dozen columns, so it takes as much space as many raw samples. To keep downsampling from
+// multiplying the size of the bucket, the resolutions of a day share a budget, and omit the metrics that do not fit.
+// See docs/design/downsampling.md.
+
+const (
+	// The budget is a fraction of the size of the raw samples. It is denseBudget if most samples are less than
+	// denseInterval (ms) apart, and sparseBudget otherwise.
+	denseInterval = 25_000
+	denseBudget   = 0.5
+	sparseBudget  = 1.0
+
+	// A metric is essential to the coarsest resolution, and written whatever the budget, if that divides its rows by
+	// largeReduction and it has essentialSamples a day. A year of such a metric is slow to scan, however small it is.
+	largeReduction   = 40
+	essentialSamples = 250_000
+
+	// trialSamples is about the number of samples that are downsampled to estimate the size of each metric.
+	trialSamples = 8 << 20
+
+	// maxStagedBytes is the largest budget for which a block stays on disk until it is known to fit. The files of larger
+	// blocks go to Output.OnFile as they are completed, even if the attempt is then discarded.
+	maxStagedBytes = 256 << 20
+)
+
+// DownsampleWithinBudget is like Downsample, but omits metrics to stay within the day's budget, of which the coarser
+// resolutions have already spent the given number of bytes. The result may be partial; see block.Manifest.Partial.
+func DownsampleWithinBudget(
+	ctx context.Context, out Output, b Block, res downsample.Resolution, spent int64,
+) (*block.Manifest, error) {
+	costs, err := estimateCosts(ctx, out, b, res)
+	if err != nil {
+		return nil, fmt.Errorf("estimate size: %w", err)
+	}
+	limit := budget(b.Manifest, costs, res) - spent
+	essential := rank(costs, res)
+	n := affordable(costs, essential, limit-b.SeriesTable.Bytes)
+	for margin := int64(1); ; margin *= 2 {
+		attempt, staged := out, n > essential && limit <= maxStagedBytes && out.OnFile != nil
+		if staged {
+			attempt.OnFile = nil
+		}
+		m, err := downsampleSubset(ctx, attempt, b, res, costs[:n], costs[n:])
+		if err != nil {
+			return nil, err
+		}
+		excess := StoredBytes(m) - limit
+		accepted := excess <= 0 || n == essential
+		if staged {
+			err = releaseStaged(out, m, accepted)
+		}
+		if accepted || err != nil {
+			return m, err
+		}
+		// The estimates were too low. The growing margin bounds the number of attempts.
+		n = affordable(costs[:n], essential, totalBytes(costs[:n])-margin*(excess+limit/50))
+	}
+}
+
+// releaseStaged passes the files of m to out.OnFile if m is accepted, and deletes them otherwise.
+func releaseStaged(out Output, m *block.Manifest, accepted bool) (err error) {
+	for _, f := range m.Files() {
+		if accepted {
+			err = out.OnFile(f)
+		} else {
+			err = os.Remove(filepath.Join(out.Dir, path.Base(f.Name)))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// StoredBytes returns the size of a block's files, plus an allowance for its manifest and its backup.
+func StoredBytes(m *block.Manifest) int64 {
+	data, _ := json.Marshal(m) // An error would recur when the manifest is published.
+	return m.Bytes() + int64(len(data))*3/2
+}
+
+// metricCost is what it takes to downsample a metric.
+type metricCost struct {
+	metric  string
+	samples int64 // Raw samples.
+	rows    int64 // Intervals with samples, summed over all series.
+	bytes   int64
+}
+
+func (c metricCost) greatlyReduced(res downsample.Resolution) bool {
+	return res == downsample.Coarsest() && c.samples >= largeReduction*c.rows
+}
+
+func totalBytes(costs []metricCost) (sum int64) {
+	for _, c := range costs {
+		sum += c.bytes
+	}
+	return sum
+}
+
+// budget returns the number of bytes that all downsampled blocks of a day may take together. It counts only the data
+// pages of the raw block, because a monthly block eliminates most of the rest.
+func budget(raw *block.Manifest, costs []metricCost, res downsample.Resolution) int64 {
+	var pages, dense, all int64
+	for _, f := range raw.Data {
+		pages += f.Bytes - f.FooterBytes
+	}
+	for _, c := range costs {
+		if all += c.samples; c.rows*res.Width < c.samples*denseInterval {
+			dense += c.samples
+		}
+	}
+	if 2*dense >= all {
+		return int64(denseBudget * float64(pages))
+	}
+	return int64(sparseBudget * float64(pages))
+}
+
+// rank sorts costs by priority: first the essential metrics, whose number it returns, and then the others by bytes per
+// row that they save a scan.
+func rank(costs []metricCost, res downsample.Resolution) (essential int) {
+	price := func(c metricCost) float64 {
+		if c.greatlyReduced(res) && c.samples >= essentialSamples {
+			return -1
+		}
+		return float64(c.bytes) / float64(max(1, c.samples-c.rows))
+	}
+	slices.SortStableFunc(costs, func(a, b metricCost) int { return cmp.Compare(price(a), price(b)) })
+	for essential < len(costs) && price(costs[essential]) < 0 {
+		essential++
+	}
+	return essential
+}
+
+// affordable returns how many of the ranked metrics to write in limit bytes, which is at least essential.
+func affordable(costs []metricCost, essential int, limit int64) (n int) {
+	if totalBytes(costs) <= limit {
+		return len(costs) // Only a complete block can replace raw samples, so even metrics that save nothing are useful.
+	}
+	for _, c := range costs {
+		if limit -= c.bytes; n >= essential && (limit < 0 || c.samples < 2*c.rows) {
+			break
+		}
+		n++
+	}
+	return n
+}
+
+func downsampleSubset(
+	ctx context.Context, out Output, b Block, res downsample.Resolution, kept, omitted []metricCost,
+) (*block.Manifest, error) {
+	var metrics []string
+	for _, c := range kept {
+		metrics = append(metrics, c.metric)
+	}
+	slices.Sort(metrics)
+	b.Manifest = b.OnlyMetrics(metrics)
+	if len(omitted) > 0 {
+		// The size of a greatly reduced metric is mostly overhead that the days of a monthly block share. It is no
+		// reason to keep raw samples past their retention.
+		isFree := func(c metricCost) bool { return c.greatlyReduced(res) }
+		b.OmittedBytes = 1 + totalBytes(slices.DeleteFunc(slices.Clone(omitted), isFree))
+	}
+	return Downsample(ctx, out, b, res)
+}
+
+// estimateCosts downsamples evenly spaced series of each metric into a temporary directory, and extrapolates
+// from the result. It uses all series of a small block.
+func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Resolution) (_ []metricCost, err error) {
+	dir, err := os.MkdirTemp(out.Dir, "trial-*")
+	if err != nil {
+		return nil, err
+	}
+	q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, b.From, b.To-1)
+	defer func() { err = errors.Join(err, q.Close(), os.RemoveAll(dir)) }()
+	in := &trialInput{
+		rawBlockInput: &rawBlockInput{Block: b, querier: q, skip: int(b.Samples / trialSamples)},
+		width:         res.Width, metrics: map[string]*trialMetric{},
+	}
+	for _, metric := range b.MetricNames() {
+		in.metrics[metric] = &trialMetric{}
+	}
+	out = Output{Dir: dir, Concurrency: out.Concurrency}
+	m, err := writeDownsampled(ctx, out, in, &block.Manifest{From: b.From, To: b.To, Resolution: res.Width})
+	if err != nil {
+		return nil, err
+	}
+	for _, f := range m.Data {
+		if err := in.measure(filepath.Join(dir, path.Base(f.Name)), f); err != nil {
+			return nil, err
+		}
+	}
+	var costs []metricCost
+	for _, metric := range b.MetricNames() {
+		t := in.metrics[metric]
+		scale := func(n int64) int64 { return n * t.allSeries / max(1, t.series) }
+		costs = append(costs, metricCost{metric, scale(t.samples), scale(t.rows), scale(t.bytes)})
+	}
+	return costs, nil
+}
+
+// trialInput counts the samples that it supplies.
+type trialInput struct {
+	*rawBlockInput
+	width   int64 // Of the resolution, in milliseconds.
+	metrics map[string]*trialMetric
+}
+
+type trialMetric struct {
+	metricCost
+	series, allSeries int64 // In the trial, and in the block.
+}
+
+func (t *trialMetric) addSeries(n int, time func(i int) int64, width int64) {
+	t.series, t.samples = t.series+1, t.samples+int64(n)
+	for i, end := 0, int64(0); i < n; i++ {
+		if i == 0 || time(i) > end {
+			t.rows, end = t.rows+1, downsample.IntervalEnd(time(i), width)
+		}
+	}
+}
+
+func (in *trialInput) fork() downsampleInput {
+	return &trialInput{in.rawBlockInput.fork().(*rawBlockInput), in.width, in.metrics}
+}
+
+// writeTable writes nothing, because the trial's files are only measured.
+func (in *trialInput) writeTable(context.Context, *writer) error { return nil }
+
+func (in *trialInput) eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error) {
+	t := in.metrics[metric]
+	*t = trialMetric{} // A metric is read more than once.
+	defer func() { t.allSeries = int64(in.numSeries) }()
+	return in.rawBlockInput.eachSeries(ctx, metric, func(id encoding.ID, row uint32, s *downsample.Samples) error {
+		t.addSeries(len(s.Times), func(i int) int64 { return s.Times[i] }, in.width)
+		return f(id, row, s)
+	})
+}
+
+func (in *trialInput) eachHistogram(ctx context.Context, metric string, f pointsFunc) error {
+	t := in.metrics[metric]
+	*t = trialMetric{}
+	defer func() { t.allSeries = int64(in.numSeries) }()
+	return in.rawBlockInput.eachHistogram(ctx, metric, func(id encoding.ID, row uint32, points []downsample.Point) error {
+		t.addSeries(len(points), func(i int) int64 { return points[i].T }, in.width)
+		return f(id, row, points)
+	})
+}
+
+// measure divides the size of a file among its metrics.
+func (in *trialInput) measure(name string, desc block.File) error {
+	f, err := os.Open(name)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	file, err := encoding.Open(f, desc.Bytes)
+	if err != nil {
+		return err
+	}
+	for _, metric := range desc.Metrics {
+		section, err := file.Section(metric)
+		if err != nil {
+			return err
+		}
+		rows := int64(0)
+		for _, run := range section.Series {
+			rows += int64(run.N)
+		}
+		in.metrics[metric].bytes += file.Size(section.First, rows) + desc.FooterBytes/int64(len(desc.Metrics))
+	}
+	return nil
+}

@@ -1,0 +1,198 @@
+package encoding
+
+import (
+	"encoding/binary"
+	"hash/crc32"
+	"math/bits"
+	"slices"
+	"sync"
+
+	"github.com/klauspost/compress/zstd"
+	"github.com/parquet-go/parquet-go/encoding/thrift"
+	"github.com/parquet-go/parquet-go/format"
+)
+
+// Pools of zstd encoders. The best level saves 2-6%, for ten times the CPU time.
+var (
+	defaultCompressors = newCompressors(zstd.SpeedDefault)
+	bestCompressors    = newCompressors(zstd.SpeedBestCompression)
+)
+
+func newCompressors(level zstd.EncoderLevel) *sync.Pool {
+	return &sync.Pool{New: func() any {
+		e, _ := zstd.NewWriter(nil, // The options are valid.
+			zstd.WithEncoderLevel(level), zstd.WithEncoderConcurrency(1), zstd.WithWindowSize(1<<20),
+			zstd.WithEncoderCRC(false),              // Pages have checksums.
+			zstd.WithAllLitEntropyCompression(true)) // Noisy values have no repetitions, but skewed byte frequencies.
+		return e
+	}}
+}
+
+func compress(dst, src []byte) []byte { return compressWith(defaultCompressors, dst, src) }
+
+func compressWith(pool *sync.Pool, dst, src []byte) []byte {
+	e := pool.Get().(*zstd.Encoder)
+	defer pool.Put(e)
+	return e.EncodeAll(src, dst)
+}
+
+// encodedPage holds the contents of a page before and after compression.
+type encodedPage struct{ raw, compressed []byte }
+
+func (p *encodedPage) compress() { p.compressed = compress(p.compressed[:0], p.raw) }
+
+// recompress tries the best level on a compressed page, unless the page is too small to gain from it.
+func (p *encodedPage) recompress() {
+	const minSize = 512
+	if len(p.compressed) < minSize {
+		return
+	}
+	if b := compressWith(bestCompressors, nil, p.raw); len(b) < len(p.compressed) {
+		p.compressed = b
+	}
+}
+
+// chunkWriter buffers the pages of one column in the current row group. It replaces parquet-go's writer, which uses
+// one encoding for a whole column and boxes every value.
+type chunkWriter struct {
+	element    format.SchemaElement
+	meta       format.ColumnMetaData
+	dictionary []byte                // The dictionary page, if any.
+	data       []byte                // The data pages.
+	pages      []format.PageLocation // Offsets are relative to data.
+}
+
+func (c *chunkWriter) addPage(p *encodedPage, encoding format.Encoding, rows int) (err error) {
+	start := len(c.data)
+	c.data, err = c.appendPage(c.data, p, encoding, format.PageHeader{
+		Type: format.DataPage,
+		DataPageHeader: thrift.New(format.DataPageHeader{ // Required columns store no levels.
+			NumValues: int32(rows), Encoding: encoding,
+			DefinitionLevelEncoding: format.RLE, RepetitionLevelEncoding: format.RLE,
+		}),
+	})
+	c.pages = append(c.pages, format.PageLocation{
+		Offset: int64(start), CompressedPageSize: int32(len(c.data) - start), FirstRowIndex: c.meta.NumValues,
+	})
+	c.meta.NumValues += int64(rows)
+	return err
+}
+
+// setDictionary sets the dictionary to n PLAIN-encoded entries.
+func (c *chunkWriter) setDictionary(entries []byte, n int) (err error) {
+	p := encodedPage{raw: entries}
+	p.compress()
+	c.dictionary, err = c.appendPage(nil, &p, format.Plain, format.PageHeader{
+		Type:                 format.DictionaryPage,
+		DictionaryPageHeader: thrift.New(format.DictionaryPageHeader{NumValues: int32(n), Encoding: format.Plain}),
+	})
+	return err
+}
+
+func (c *chunkWriter) appendPage(
+	dst []byte, p *encodedPage, encoding format.Encoding, header format.PageHeader,
+) ([]byte, error) {
+	header.UncompressedPageSize, header.CompressedPageSize = int32(len(p.raw)), int32(len(p.compressed))
+	header.CRC = int32(crc32.ChecksumIEEE(p.compressed))
+	encoded, err := thrift.Marshal(new(thrift.CompactProtocol), &header)
+	if !slices.Contains(c.meta.Encoding, encoding) {
+		c.meta.Encoding = append(c.meta.Encoding, encoding)
+	}
+	c.meta.TotalUncompressedSize += int64(len(encoded) + len(p.raw))
+	c.meta.TotalCompressedSize += int64(len(encoded) + len(p.compressed))
+	return append(append(dst, encoded...), p.compressed...), err
+}
+
+// writeTo writes the column chunk, returns its metadata and page locations, and resets c for the next row group.
+func (c *chunkWriter) writeTo(out *countingWriter) (format.ColumnMetaData, []format.PageLocation) {
+	meta, pages := c.meta, c.pages
+	meta.Type, meta.PathInSchema, meta.Codec = c.element.Type.V, []string{c.element.Name}, format.Zstd
+	if len(c.dictionary) > 0 {
+		meta.DictionaryPageOffset = out.n
+		out.write(c.dictionary)
+	}
+	meta.DataPageOffset = out.n
+	out.write(c.data)
+	for i := range pages {
+		pages[i].Offset += meta.DataPageOffset
+	}
+	*c = chunkWriter{element: c.element, data: c.data[:0]}
+	return meta, pages
+}
+
+// keyWriter writes the metric or series column, which consist of long runs, as a dictionary and one page.
+type keyWriter struct {
+	*chunkWriter
+	lookup   map[string]int // Index in the dictionary.
+	entries  []byte         // PLAIN-encoded dictionary.
+	runs     []keyRun
+	min, max string
+}
+
+type keyRun struct{ index, rows int }
+
+func newKeyWriter(element format.SchemaElement) *keyWriter {
+	return &keyWriter{chunkWriter: &chunkWriter{element: element}, lookup: map[string]int{}}
+}
+
+func (w *keyWriter) write(key string, rows int) {
+	index, ok := w.lookup[key]
+	if !ok {
+		if index = len(w.lookup); index == 0 {
+			w.min, w.max = key, key
+		}
+		if w.element.Type.V == format.ByteArray {
+			w.entries = binary.LittleEndian.AppendUint32(w.entries, uint32(len(key)))
+		}
+		w.lookup[key], w.entries, w.min, w.max = index, append(w.entries, key...), min(w.min, key), max(w.max, key)
+	}
+	if n := len(w.runs); n > 0 && w.runs[n-1].index == index {
+		w.runs[n-1].rows += rows
+	} else {
+		w.runs = append(w.runs, keyRun{index, rows})
+	}
+}
+
+// endChunk completes the column chunk's page, dictionary and statistics.
+func (w *keyWriter) endChunk() error {
+	width := max(1, bits.Len(uint(len(w.lookup)-1)))
+	p, rows := encodedPage{raw: []byte{byte(width)}}, 0
+	for _, run := range w.runs {
+		p.raw = appendBytes(binary.AppendUvarint(p.raw, uint64(run.rows)<<1), []int64{int64(run.index)}, (width+7)/8)
+		rows += run.rows
+	}
+	p.compress()
+	w.meta.Statistics = format.Statistics{MinValue: []byte(w.min), MaxValue: []byte(w.max)}
+	if err := w.setDictionary(w.entries, len(w.lookup)); err != nil {
+		return err
+	}
+	clear(w.lookup)
+	w.entries, w.runs = w.entries[:0], w.runs[:0]
+	return w.addPage(&p, format.RLEDictionary, rows)
+}
+
+// bytesWriter writes the column of native histogram chunks.
+type bytesWriter struct {
+	*chunkWriter
+	page encodedPage
+	rows int // Rows in page.
+}
+
+func (w *bytesWriter) write(value []byte) error {
+	const pageSize = 128 << 10
+	w.page.raw = append(binary.LittleEndian.AppendUint32(w.page.raw, uint32(len(value))), value...)
+	if w.rows++; len(w.page.raw) < pageSize {
+		return nil
+	}
+	return w.flushPage()
+}
+
+func (w *bytesWriter) flushPage() error {
+	if w.rows == 0 {
+		return nil
+	}
+	w.page.compress()
+	err := w.addPage(&w.page, format.Plain, w.rows)
+	w.page.raw, w.rows = w.page.raw[:0], 0
+	return err
+}

@@ -1,0 +1,214 @@
+package encoding
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/parquet-go/bitpack"
+	"github.com/parquet-go/parquet-go/format"
+	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
+)
+
+// pageDecoder decodes a page of numericWriter in batches of deltaBlockSize values.
+type pageDecoder struct {
+	encoding  format.Encoding
+	values    []int64 // Values of the current batch.
+	rest      []byte  // Undecoded bytes.
+	remaining int64   // Number of undecoded values.
+	batch     [deltaBlockSize]int64
+
+	// PLAIN and RLE_DICTIONARY pages.
+	width      int    // Bytes per row.
+	dictionary []byte // PLAIN-encoded entries.
+
+	// DELTA_BINARY_PACKED pages.
+	last      int64  // Last decoded value.
+	base      int64  // Of the current block.
+	widths    []byte // Of the current block's remaining miniblocks.
+	numWidths uint64 // Miniblocks per block.
+}
+
+// reset starts decoding a page and checks that it has the expected number of rows.
+func (d *pageDecoder) reset(encoding format.Encoding, page, dictionary []byte, rows int64) error {
+	d.encoding, d.values, d.remaining, d.dictionary, d.widths = encoding, nil, rows, dictionary, nil
+	ok := false
+	switch {
+	case encoding == format.Plain:
+		d.rest, d.width, ok = page, 8, int64(len(page)) == 8*rows
+	case encoding == format.RLEDictionary && len(page) > 0:
+		d.width = int(page[0] / 8)
+		d.rest, ok = bytes.CutPrefix(page, appendIndexHeader(make([]byte, 0, 16), d.width, rows))
+		ok = ok && (d.width == 1 || d.width == 2) && int64(len(d.rest)) == (rows+7)/8*8*int64(d.width)
+	case encoding == format.DeltaBinaryPacked:
+		in := tsdbenc.Decbuf{B: page}
+		blockSize := in.Uvarint64()
+		d.numWidths = in.Uvarint64()
+		ok = blockSize > 0 && blockSize%deltaBlockSize == 0 && d.numWidths == blockSize/miniblockSize &&
+			in.Uvarint64() == uint64(rows)
+		d.last = in.Varint64()
+		d.batch[0], ok = d.last, ok && in.Err() == nil
+		d.values, d.rest, d.remaining = d.batch[:1], in.B, rows-1
+	}
+	if !ok {
+		return fmt.Errorf("invalid %s page of %d bytes for %d rows", encoding, len(page), rows)
+	}
+	return nil
+}
+
+// next decodes the next batch into d.values.
+func (d *pageDecoder) next() error {
+	n := min(d.remaining, deltaBlockSize)
+	err := d.decode(&d.batch)
+	d.values = d.batch[:n]
+	return err
+}
+
+// decode decodes the next batch into dst.
+func (d *pageDecoder) decode(dst *[deltaBlockSize]int64) error {
+	n := min(d.remaining, deltaBlockSize)
+	if n == 0 {
+		return errTruncatedPage
+	}
+	d.remaining -= n
+	if d.encoding == format.DeltaBinaryPacked {
+		return d.decodeDeltas(dst)
+	}
+	src, out, dictionary := d.rest[:int(n)*d.width], dst[:n], d.dictionary
+	d.rest = d.rest[len(src):]
+	switch d.width { // An index beyond the dictionary panics, which columnReader.append reports as an error.
+	case 1:
+		for i, index := range src[:len(out)] {
+			out[i] = int64(binary.LittleEndian.Uint64(dictionary[8*int(index):]))
+		}
+	case 2:
+		for i := range out {
+			out[i] = int64(binary.LittleEndian.Uint64(dictionary[8*int(binary.LittleEndian.Uint16(src[2*i:])):]))
+		}
+	default:
+		for i := range out {
+			out[i] = int64(binary.LittleEndian.Uint64(src[8*i:]))
+		}
+	}
+	return nil
+}
+
+var errTruncatedPage = errors.New("truncated page")
+
+// skip discards n full batches, which must remain in the page. It only sums the deltas.
+func (d *pageDecoder) skip(n int64) error {
+	d.remaining -= n * deltaBlockSize
+	if d.encoding != format.DeltaBinaryPacked {
+		d.rest = d.rest[int(n)*deltaBlockSize*d.width:]
+		return nil
+	}
+	for range n {
+		if err := d.readBlockHeader(); err != nil {
+			return err
+		}
+		for _, width := range d.widths[:miniblocks] {
+			size := int(width) * miniblockSize / 8
+			switch {
+			case width == 0:
+				continue
+			case width > 64 || size > len(d.rest):
+				return errTruncatedPage
+			case width == 8:
+				d.last += sumBytes((*[miniblockSize]byte)(d.rest))
+			default:
+				bitpack.Unpack(d.batch[:miniblockSize], d.rest[:size], uint(width))
+				sum := d.last
+				for _, delta := range d.batch[:miniblockSize] {
+					sum += delta
+				}
+				d.last = sum
+			}
+			d.rest = d.rest[size:]
+		}
+		d.last, d.widths = d.last+deltaBlockSize*d.base, d.widths[miniblocks:]
+	}
+	return nil
+}
+
+// sumBytes adds eight bytes at a time, in four 16-bit lanes. The total is at most 32 * 255, so nothing overflows.
+func sumBytes(b *[miniblockSize]byte) int64 {
+	const evenBytes, lanes = 0x00ff00ff00ff00ff, 0x0001000100010001
+	sum := uint64(0)
+	for i := 0; i < len(b); i += 8 {
+		word := binary.LittleEndian.Uint64(b[i:])
+		sum += word&evenBytes + word>>8&evenBytes
+	}
+	return int64(sum * lanes >> 48)
+}
+
+// readBlockHeader starts the next block if the current one is exhausted.
+func (d *pageDecoder) readBlockHeader() error {
+	if len(d.widths) > 0 {
+		return nil
+	}
+	base, size := binary.Varint(d.rest)
+	if size <= 0 || uint64(len(d.rest)-size) < d.numWidths {
+		return errTruncatedPage
+	}
+	d.base, d.widths, d.rest = base, d.rest[size:][:d.numWidths], d.rest[size:][d.numWidths:]
+	return nil
+}
+
+func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
+	if err := d.readBlockHeader(); err != nil {
+		return err
+	}
+	widths, rest, base, last := [miniblocks]byte(d.widths), d.rest, d.base, d.last
+	d.widths = d.widths[miniblocks:]
+	switch {
+	case widths == [miniblocks]byte{}: // Constant delta, typical of timestamps.
+		for i := 0; i < len(dst); i += 4 {
+			vals := (*[4]int64)(dst[i:])
+			vals[0], vals[1], vals[2], vals[3] = last+base, last+2*base, last+3*base, last+4*base
+			last += 4 * base
+		}
+		d.last = last
+		return nil
+	case widths == [miniblocks]byte{8, 8, 8, 8} && len(rest) >= deltaBlockSize:
+		src := (*[deltaBlockSize]byte)(rest)
+		for i := 0; i < len(dst); i += 4 {
+			in, vals := (*[4]byte)(src[i:]), (*[4]int64)(dst[i:])
+			a := last + (base + int64(in[0]))
+			b := a + (base + int64(in[1]))
+			c := b + (base + int64(in[2]))
+			last = c + (base + int64(in[3]))
+			vals[0], vals[1], vals[2], vals[3] = a, b, c, last
+		}
+		d.last, d.rest = last, rest[deltaBlockSize:]
+		return nil
+	}
+	for i := 0; i < miniblocks; {
+		j := i + 1 // Unpack adjacent miniblocks of equal width in one call.
+		for j < miniblocks && widths[j] == widths[i] {
+			j++
+		}
+		width, out := widths[i], dst[i*miniblockSize:j*miniblockSize]
+		size := int(width) * len(out) / 8
+		if width > 64 || size > len(rest) {
+			return fmt.Errorf("cannot unpack %d values of %d bits from %d bytes", len(out), width, len(rest))
+		}
+		if width == 0 {
+			clear(out)
+		} else {
+			bitpack.Unpack(out, rest[:size], uint(width))
+		}
+		i, rest = j, rest[size:]
+	}
+	for i := 0; i < len(dst); i += 4 { // Unrolled to shorten the dependency chain of the prefix sum.
+		vals := (*[4]int64)(dst[i:])
+		a := base + vals[0]
+		b := a + base + vals[1]
+		c := b + base + vals[2]
+		next := last + c + base + vals[3]
+		vals[0], vals[1], vals[2], vals[3] = last+a, last+b, last+c, next
+		last = next
+	}
+	d.last, d.rest = last, rest
+	return nil
+}

@@ -1,0 +1,247 @@
+package encoding
+
+import (
+	"encoding/binary"
+	"math"
+	"slices"
+
+	"github.com/parquet-go/parquet-go"
+	"github.com/parquet-go/parquet-go/format"
+)
+
+const (
+	// valuePageRows is the least that must be decompressed to read one series. Halving it makes GPU utilization files
+	// 9% larger; doubling it makes them 6% smaller but at least doubles the time to read one series.
+	valuePageRows = 1 << 14
+	// Timestamps get larger pages. The series of a target share them, and zstd finds repetitions only within a page.
+	// Such pages are also quick to decompress and to skip through.
+	timePageRows = 1 << 16
+
+	// maxDictionarySize limits a column chunk's dictionary, which must be loaded to read any page that uses it.
+	maxDictionarySize = 1 << 13
+	// dictionaryEntryBytes is the typical compressed size of a dictionary entry.
+	dictionaryEntryBytes = 2
+
+	// These weigh scan speed against size: a layout must save one stored byte for this many that it adds before
+	// compression. Values decompress at about a nanosecond per byte; timestamps have long matches and are much faster.
+	valueRawBytesPerByte = 12
+	timeRawBytesPerByte  = 64
+
+	// trialInterval is the number of pages after which the encodings are compared again, even if the data looks alike.
+	trialInterval = 16
+)
+
+// pageLayout is one way to encode a page of numbers. Which is smallest after compression depends on the data.
+type pageLayout int
+
+const (
+	plainLayout      pageLayout = iota // Doubles, for which Parquet has no delta encoding.
+	packedLayout                       // Deltas in the fewest bits: noisy counters.
+	ascendingLayout                    // See appendAscending: timestamps and slow counters.
+	alignedLayout                      // See appendAligned: most gauges.
+	dictionaryLayout                   // Few distinct values, such as clock frequencies.
+)
+
+// The candidate layouts. dictionaryLayout comes last, because trying it adds to the dictionary.
+var (
+	doubleLayouts    = []pageLayout{plainLayout, dictionaryLayout}
+	timestampLayouts = []pageLayout{packedLayout, ascendingLayout, alignedLayout}
+	integerLayouts   = []pageLayout{packedLayout, ascendingLayout, alignedLayout, dictionaryLayout}
+)
+
+func (l pageLayout) encoding() format.Encoding {
+	switch l {
+	case plainLayout:
+		return format.Plain
+	case dictionaryLayout:
+		return format.RLEDictionary
+	}
+	return format.DeltaBinaryPacked
+}
+
+// numericWriter splits a numeric column into pages and chooses their layout by trial.
+type numericWriter struct {
+	*chunkWriter
+	layouts         []pageLayout
+	pageRows        int
+	rawBytesPerByte int
+	effort          *int    // See Writer.EffortBytes.
+	values          []int64 // Rows of the next page.
+
+	layout      pageLayout // Winner of the last trial.
+	trialBytes  int        // Its compressed size.
+	untilTrial  int        // Pages left before the next trial.
+	best, trial encodedPage
+
+	entries []int64          // The column chunk's dictionary.
+	lookup  map[int64]uint16 // Inverse of entries.
+	indexes []uint16
+}
+
+func newNumericWriter(c Column, scale int, effort *int) *numericWriter {
+	w := &numericWriter{
+		chunkWriter: &chunkWriter{element: columnElement(c, scale)},
+		layouts:     integerLayouts, pageRows: valuePageRows, rawBytesPerByte: valueRawBytesPerByte,
+		effort: effort, lookup: map[int64]uint16{},
+	}
+	switch {
+	case columnTypes[c].valueType == timestampType:
+		w.layouts, w.pageRows, w.rawBytesPerByte = timestampLayouts, timePageRows, timeRawBytesPerByte
+	case c.IsScaled() && scale == FloatScale:
+		w.layouts = doubleLayouts
+	}
+	return w
+}
+
+func (w *numericWriter) write(values []int64) error {
+	for len(values) > 0 {
+		n := min(len(values), w.pageRows-len(w.values))
+		if w.values, values = append(w.values, values[:n]...), values[n:]; len(w.values) == w.pageRows {
+			if err := w.flushPage(); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// endMetric ends the page, so that the next metric gets its own layout and compression statistics. A page with little
+// in it stays open, because that gains less than another page costs.
+func (w *numericWriter) endMetric() error {
+	const minRows, minChanges = 4096, 512
+	if w.pageRows == timePageRows {
+		return nil
+	}
+	changes := 0
+	for i := 1; i < len(w.values); i++ {
+		if w.values[i] != w.values[i-1] {
+			changes++
+		}
+	}
+	if len(w.values) < minRows && changes < minChanges {
+		w.untilTrial = 0
+		return nil
+	}
+	err := w.flushPage()
+	w.untilTrial = 0
+	return err
+}
+
+// endChunk completes the column chunk's pages and dictionary.
+func (w *numericWriter) endChunk() error {
+	if err := w.flushPage(); err != nil || len(w.entries) == 0 {
+		return err
+	}
+	err := w.setDictionary(appendBytes(nil, w.entries, 8), len(w.entries))
+	w.truncateDictionary(0)
+	return err
+}
+
+// flushPage writes the buffered rows. To save CPU time, it keeps the previous layout while the pages stay within a
+// factor of two in size.
+func (w *numericWriter) flushPage() error {
+	if len(w.values) == 0 {
+		return nil
+	}
+	entries := len(w.entries)
+	w.untilTrial--
+	if w.untilTrial < 0 || !w.encode(&w.best, w.layout) ||
+		len(w.best.compressed) > 2*w.trialBytes || len(w.best.compressed) < w.trialBytes/2 {
+		w.truncateDictionary(entries)
+		w.runTrial()
+	}
+	if *w.effort > 0 {
+		*w.effort -= len(w.best.compressed)
+		w.best.recompress()
+	}
+	err := w.addPage(&w.best, w.layout.encoding(), len(w.values))
+	w.values = w.values[:0]
+	return err
+}
+
+// runTrial encodes the page in every layout and leaves the best result in w.best.
+func (w *numericWriter) runTrial() {
+	entries, bestCost := len(w.entries), math.MaxInt
+	for _, layout := range w.layouts {
+		if !w.encode(&w.trial, layout) {
+			continue
+		}
+		cost := len(w.trial.compressed) + dictionaryEntryBytes*(len(w.entries)-entries) +
+			len(w.trial.raw)/w.rawBytesPerByte
+		if cost < bestCost {
+			w.best, w.trial, w.layout, bestCost = w.trial, w.best, layout, cost
+		}
+	}
+	if w.layout != dictionaryLayout {
+		w.truncateDictionary(entries)
+	}
+	w.trialBytes, w.untilTrial = len(w.best.compressed), trialInterval
+}
+
+// encode encodes the buffered rows into p, and reports whether the layout can represent them.
+func (w *numericWriter) encode(p *encodedPage, layout pageLayout) bool {
+	ok := true
+	switch layout {
+	case plainLayout:
+		p.raw = appendBytes(p.raw[:0], w.values, 8)
+	case packedLayout:
+		p.raw, _ = parquet.DeltaBinaryPacked.EncodeInt64(p.raw[:0], w.values) // It never fails.
+	case ascendingLayout:
+		p.raw, ok = appendAscending(p.raw[:0], w.values)
+	case alignedLayout:
+		p.raw = appendAligned(p.raw[:0], w.values)
+	case dictionaryLayout:
+		if ok = w.onlyDictionaryPages(); ok {
+			p.raw, ok = w.appendIndexes(p.raw[:0])
+		}
+	}
+	if ok {
+		p.compress()
+	}
+	return ok
+}
+
+// onlyDictionaryPages reports whether every page of the column chunk so far uses the dictionary. Only then may the next
+// one: Spark silently returns wrong values if a chunk switches to the dictionary from another encoding.
+func (w *numericWriter) onlyDictionaryPages() bool {
+	return !slices.ContainsFunc(w.meta.Encoding, func(e format.Encoding) bool { return e != format.RLEDictionary })
+}
+
+// appendIndexes adds the buffered values to the dictionary and encodes their indexes as one bit-packed run of whole
+// bytes. It returns false if the values repeat too rarely or do not fit in the dictionary.
+func (w *numericWriter) appendIndexes(dst []byte) ([]byte, bool) {
+	limit := min(maxDictionarySize, len(w.entries)+len(w.values)/4)
+	index, usedBits := uint16(0), uint16(1)
+	w.indexes = w.indexes[:0]
+	for i, v := range w.values {
+		if i == 0 || v != w.values[i-1] {
+			var ok bool
+			if index, ok = w.lookup[v]; !ok {
+				if len(w.entries) == limit {
+					return dst, false
+				}
+				index = uint16(len(w.entries))
+				w.lookup[v], w.entries = index, append(w.entries, v)
+			}
+		}
+		w.indexes, usedBits = append(w.indexes, index), usedBits|index
+	}
+	for len(w.indexes)%8 != 0 {
+		w.indexes = append(w.indexes, index)
+	}
+	width := byteWidth(uint64(usedBits))
+	return appendBytes(appendIndexHeader(dst, width, int64(len(w.values))), w.indexes, width), true
+}
+
+// appendIndexHeader appends the start of a dictionary-encoded page: the bit width, and the length of its only run in
+// groups of eight.
+func appendIndexHeader(dst []byte, width int, rows int64) []byte {
+	return binary.AppendUvarint(append(dst, byte(8*width)), uint64((rows+7)/8<<1|1))
+}
+
+func (w *numericWriter) truncateDictionary(n int) {
+	for _, v := range w.entries[n:] {
+		delete(w.lookup, v)
+	}
+	w.entries = w.entries[:n]
+}

@@ -1,0 +1,72 @@
+package encoding
+
+import (
+	"bytes"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+type countingReader struct {
+	io.ReaderAt
+	bytes int
+}
+
+func (r *countingReader) ReadAt(p []byte, offset int64) (int, error) {
+	r.bytes += len(p)
+	return r.ReaderAt.ReadAt(p, offset)
+}
+
+// writeColumn returns a file whose value column holds the returned values, in many pages.
+func writeColumn(t *testing.T, rng *rand.Rand) (*File, *countingReader, []int64) {
+	var file bytes.Buffer
+	var all []int64
+	w := NewWriter(&file, Kind{})
+	require.NoError(t, w.Begin("x"))
+	for row := range 300 {
+		s := randomSamples(rng, uint32(row), 1000)
+		require.NoError(t, w.Write(ID{uint64(row), 1}, s.row, s.times, s.values, nil))
+		all = append(all, s.values...)
+	}
+	require.NoError(t, w.Close())
+	r := &countingReader{ReaderAt: bytes.NewReader(file.Bytes())}
+	f, err := Open(r, int64(file.Len()))
+	require.NoError(t, err)
+	return f, r, all
+}
+
+// Reads return the same values in any order, with no cache, one that thrashes and one that holds everything.
+func TestReadsInAnyOrder(t *testing.T) {
+	rng := rand.New(rand.NewPCG(5, 6))
+	f, r, all := writeColumn(t, rng)
+	for _, cache := range []*PageCache{nil, NewPageCache(300 << 10), NewPageCache(1 << 30)} {
+		f.CachePages(cache)
+		for _, jump := range []int{10, 3000, 100_000} {
+			cursor, first := f.Cursor(r), 0
+			for range 500 {
+				first = min(max(0, first+rng.IntN(2*jump)-jump*2/3), len(all)-1)
+				n := min(rng.IntN(2*jump), len(all)-first)
+				got, err := cursor.Read(Value, nil, int64(first), int64(n))
+				require.NoError(t, err)
+				require.True(t, slices.Equal(all[first:first+n], got), "%d rows from %d", n, first)
+			}
+		}
+		if cache != nil {
+			require.LessOrEqual(t, 2*cache.youngBytes, cache.maxBytes)
+		}
+	}
+}
+
+func TestCachedPagesAreNotReadAgain(t *testing.T) {
+	f, r, all := writeColumn(t, rand.New(rand.NewPCG(7, 8)))
+	f.CachePages(NewPageCache(1 << 30))
+	for range 2 {
+		r.bytes = 0
+		_, err := f.Cursor(r).Read(Value, nil, 0, int64(len(all)))
+		require.NoError(t, err)
+	}
+	require.Zero(t, r.bytes)
+}

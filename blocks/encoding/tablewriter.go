@@ -1,0 +1,164 @@
+package encoding
+
+import (
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/parquet-go/parquet-go/deprecated"
+	"github.com/parquet-go/parquet-go/encoding/rle"
+	"github.com/parquet-go/parquet-go/encoding/thrift"
+	"github.com/parquet-go/parquet-go/format"
+	"github.com/prometheus/prometheus/model/labels"
+)
+
+// The leaf columns of a series table. Labels are stored as a map, so that the cost of a table depends only on the
+// labels that its series have, and all tables have the same schema.
+const (
+	idColumn = iota
+	nameColumn
+	valueColumn
+)
+
+func tableSchema() []format.SchemaElement {
+	required, two := thrift.New(format.Required), thrift.New[int32](2)
+	id, key, value := seriesElement, metricElement, metricElement
+	id.RepetitionType, key.RepetitionType, value.RepetitionType = required, required, required
+	key.Name, value.Name = "key", "value"
+	return []format.SchemaElement{
+		{Name: "series", NumChildren: two},
+		id,
+		{
+			Name: "labels", RepetitionType: required, NumChildren: thrift.New[int32](1),
+			LogicalType: format.LogicalType{Value: &format.MapType{}}, ConvertedType: thrift.New(deprecated.Map),
+		},
+		{Name: "key_value", RepetitionType: thrift.New(format.Repeated), NumChildren: two},
+		key, value,
+	}
+}
+
+// A row group of a series table has one page per column. It ends after tableGroupRows rows, which usually keeps
+// dictionary indexes within two bytes, or once its distinct names and values reach tableGroupBytes.
+const (
+	tableGroupRows  = 16 << 10
+	tableGroupBytes = 16 << 20
+)
+
+// WriteTable writes a block's series table, with one row per ID. ids must be sorted. Only the labels in names, which
+// must not include __name__, are stored.
+func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int) (labels.Labels, error)) error {
+	w := tableWriter{out: countingWriter{w: out}, stored: make(map[string]bool, len(names))}
+	for _, name := range names {
+		w.stored[name] = true
+	}
+	w.out.write([]byte(magic))
+	for row, id := range ids {
+		ls, err := rowLabels(row)
+		if err != nil {
+			return fmt.Errorf("read labels of series %d of %d: %w", row, len(ids), err)
+		}
+		w.add(id, ls)
+		if w.rows == tableGroupRows || len(w.names.entries)+len(w.values.entries) >= tableGroupBytes || row == len(ids)-1 {
+			if err := w.endGroup(); err != nil {
+				return err
+			}
+		}
+	}
+	w.meta.Version, w.meta.Schema = 1, tableSchema()
+	footer, err := thrift.Marshal(new(thrift.CompactProtocol), &w.meta)
+	w.out.write(append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), magic...))
+	return cmp.Or(err, w.out.err)
+}
+
+type tableWriter struct {
+	out    countingWriter
+	stored map[string]bool
+	meta   format.FileMetaData
+
+	// The current row group. It has one repetition and definition level for each label and each row without labels.
+	rows                     int
+	ids                      encodedPage
+	names, values            dictionaryColumn
+	repetitions, definitions []byte
+}
+
+func (w *tableWriter) add(id ID, ls labels.Labels) {
+	bytes, repetition := id.Bytes(), byte(0) // Level 0 starts a row.
+	w.rows, w.ids.raw = w.rows+1, append(w.ids.raw, bytes[:]...)
+	ls.Range(func(l labels.Label) {
+		if w.stored[l.Name] && l.Value != "" {
+			w.names.add(l.Name)
+			w.values.add(l.Value)
+			w.repetitions, w.definitions, repetition = append(w.repetitions, repetition), append(w.definitions, 1), 1
+		}
+	})
+	if repetition == 0 {
+		w.repetitions, w.definitions = append(w.repetitions, 0), append(w.definitions, 0)
+	}
+}
+
+func (w *tableWriter) endGroup() error {
+	var levels []byte
+	for _, list := range [][]byte{w.repetitions, w.definitions} {
+		encoded, err := (&rle.Encoding{BitWidth: 1}).EncodeLevels(nil, list)
+		if err != nil {
+			return err
+		}
+		levels = append(binary.LittleEndian.AppendUint32(levels, uint32(len(encoded))), encoded...)
+	}
+	schema := tableSchema()
+	chunks := [...]chunkWriter{{element: schema[1]}, {element: schema[4]}, {element: schema[5]}}
+	w.ids.compress()
+	err := errors.Join(chunks[idColumn].addPage(&w.ids, format.Plain, w.rows),
+		w.names.encode(&chunks[nameColumn], levels, len(w.definitions)),
+		w.values.encode(&chunks[valueColumn], levels, len(w.definitions)))
+	group := format.RowGroup{NumRows: int64(w.rows), FileOffset: w.out.n}
+	for i := range chunks {
+		meta, _ := chunks[i].writeTo(&w.out)
+		if i != idColumn {
+			meta.PathInSchema = append([]string{"labels", "key_value"}, meta.PathInSchema...)
+		}
+		group.Columns = append(group.Columns, format.ColumnChunk{MetaData: meta})
+		group.TotalByteSize += meta.TotalUncompressedSize
+	}
+	w.meta.RowGroups, w.meta.NumRows = append(w.meta.RowGroups, group), w.meta.NumRows+group.NumRows
+	*w = tableWriter{out: w.out, stored: w.stored, meta: w.meta}
+	return err
+}
+
+// dictionaryColumn buffers the strings of one column chunk.
+type dictionaryColumn struct {
+	lookup  map[string]uint32 // Index in the dictionary.
+	entries []byte            // PLAIN-encoded dictionary.
+	indexes []uint32
+}
+
+func (c *dictionaryColumn) add(s string) {
+	if c.lookup == nil {
+		c.lookup = map[string]uint32{}
+	}
+	index, ok := c.lookup[s]
+	if !ok {
+		index = uint32(len(c.lookup))
+		c.lookup[s], c.entries = index, append(binary.LittleEndian.AppendUint32(c.entries, uint32(len(s))), s...)
+	}
+	c.indexes = append(c.indexes, index)
+}
+
+// encode writes the dictionary and a page that starts with n encoded levels. Indexes take whole bytes: adjacent rows
+// share most of their labels, but zstd finds those repetitions only if they are byte-aligned.
+func (c *dictionaryColumn) encode(dst *chunkWriter, levels []byte, n int) error {
+	width, rows := max(1, byteWidth(uint64(len(c.lookup)))), len(c.indexes)
+	p := encodedPage{raw: slices.Clip(levels)}
+	if rows == 0 {
+		p.raw = append(p.raw, byte(8*width))
+	} else {
+		padded := append(c.indexes, make([]uint32, -rows&7)...) // The run consists of groups of eight.
+		p.raw = appendBytes(appendIndexHeader(p.raw, width, int64(rows)), padded, width)
+	}
+	p.compress()
+	return errors.Join(dst.setDictionary(c.entries, len(c.lookup)), dst.addPage(&p, format.RLEDictionary, n))
+}

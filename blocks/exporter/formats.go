@@ -1,0 +1,225 @@
+package exporter
+
+import (
+	"bufio"
+	"encoding/csv"
+	"errors"
+	"io"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/parquet-go/parquet-go"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Format is the file format of a table: CSV or Parquet.
+type Format func(io.Writer, *schema) (tableWriter, error)
+
+// The formats of a table. CSV follows RFC 4180 and has a header.
+var (
+	CSV     Format = newCSVWriter
+	Parquet Format = newParquetWriter
+)
+
+type tableWriter interface {
+	// write appends rows of one series. labelValues has an element for each of the schema's labels.
+	write(metric string, labelValues []string, rows []row) error
+	// close completes the output.
+	close() error
+}
+
+type csvWriter struct {
+	*schema
+	out    *csv.Writer
+	record []string
+}
+
+func newCSVWriter(w io.Writer, s *schema) (tableWriter, error) {
+	out := csv.NewWriter(bufio.NewWriterSize(w, 1<<20)) // csv.Writer adopts the buffer, and flushes it.
+	return &csvWriter{schema: s, out: out}, out.Write(s.columns())
+}
+
+func (w *csvWriter) write(metric string, labelValues []string, rows []row) (err error) {
+	for i := range rows {
+		r := &rows[i]
+		w.record = append(w.record[:0], formatTime(r.time), metric)
+		if w.hasCount {
+			w.record = append(w.record, strconv.FormatInt(r.count, 10))
+		}
+		for _, c := range w.floats {
+			text := ""
+			if r.count > 0 {
+				text = formatFloat(c.value(r))
+			}
+			w.record = append(w.record, text)
+		}
+		if w.hasHistograms {
+			var text []byte
+			if r.histogram != nil {
+				text, err = histogramJSON(r.histogram)
+			}
+			w.record = append(w.record, string(text))
+		}
+		w.record = append(w.record, labelValues...)
+		if err := errors.Join(err, w.out.Write(w.record)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func formatTime(t int64) string { return time.UnixMilli(t).UTC().Format("2006-01-02T15:04:05.000Z") }
+
+// formatFloat formats v losslessly and never as an integer, because readers infer a column's type from its first rows.
+func formatFloat(v float64) string {
+	if math.IsInf(v, 0) {
+		return strings.TrimPrefix(strings.ToLower(strconv.FormatFloat(v, 'g', -1, 64)), "+")
+	}
+	text := strconv.FormatFloat(v, 'g', -1, 64)
+	if !strings.ContainsAny(text, ".eN") {
+		text += ".0"
+	}
+	return text
+}
+
+func (w *csvWriter) close() error {
+	w.out.Flush()
+	return w.out.Error()
+}
+
+// These limits bound the memory of a parquetWriter, which buffers a page per column and a compressed row group.
+const (
+	maxParquetLabels = 2_000
+	pageBytes        = 64 << 10
+	batchValues      = 1 << 16
+	rowGroupValues   = 16 << 20
+)
+
+type parquetWriter struct {
+	*schema
+	out       *parquet.GenericWriter[any]
+	values    [][]parquet.Value // Buffered rows, by column.
+	groupRows int               // Rows in the current row group.
+}
+
+func newParquetWriter(w io.Writer, s *schema) (tableWriter, error) {
+	if len(s.labels) > maxParquetLabels {
+		return nil, series.Errorf(series.Invalid, "the selected series have %d label names, but a Parquet table can "+
+			"have at most %d; narrow --match or use --format=csv", len(s.labels), maxParquetLabels)
+	}
+	text := parquet.Encoded(parquet.String(), &parquet.RLEDictionary)
+	nodes := []parquet.Node{parquet.Encoded(parquet.Timestamp(parquet.Millisecond), &parquet.DeltaBinaryPacked), text}
+	if s.hasCount {
+		nodes = append(nodes, parquet.Int(64))
+	}
+	for range s.floats {
+		nodes = append(nodes, parquet.Optional(parquet.Leaf(parquet.DoubleType)))
+	}
+	if s.hasHistograms {
+		nodes = append(nodes, parquet.Optional(parquet.String()))
+	}
+	nodes = append(nodes, slices.Repeat([]parquet.Node{text}, len(s.labels))...)
+	group := orderedGroup{parquet.Group{}, s.columns()}
+	for i, name := range group.order {
+		group.Group[name] = nodes[i]
+	}
+	out := parquet.NewGenericWriter[any](w, parquet.NewSchema("table", group),
+		parquet.Compression(&parquet.Zstd), parquet.PageBufferSize(pageBytes))
+	return &parquetWriter{schema: s, out: out, values: make([][]parquet.Value, len(nodes))}, nil
+}
+
+// orderedGroup has its fields in the given order, whereas parquet.Group sorts them by name.
+type orderedGroup struct {
+	parquet.Group
+	order []string
+}
+
+func (g orderedGroup) Fields() []parquet.Field {
+	byName := map[string]parquet.Field{}
+	for _, f := range g.Group.Fields() {
+		byName[f.Name()] = f
+	}
+	fields := make([]parquet.Field, len(g.order))
+	for i, name := range g.order {
+		fields[i] = byName[name]
+	}
+	return fields
+}
+
+func (w *parquetWriter) write(metric string, labelValues []string, rows []row) error {
+	metricValue, labels := parquet.ValueOf(metric), make([]parquet.Value, len(labelValues))
+	for i, v := range labelValues {
+		labels[i] = parquet.ValueOf(v)
+	}
+	for i := range rows {
+		if err := w.appendRow(metricValue, labels, &rows[i]); err != nil {
+			return err
+		}
+		if len(w.values)*len(w.values[0]) >= batchValues {
+			if err := w.flush(); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (w *parquetWriter) appendRow(metric parquet.Value, labels []parquet.Value, r *row) error {
+	column := 0
+	put := func(v parquet.Value, definitionLevel int) {
+		w.values[column] = append(w.values[column], v.Level(0, definitionLevel, column))
+		column++
+	}
+	put(parquet.Int64Value(r.time), 0)
+	put(metric, 0)
+	if w.hasCount {
+		put(parquet.Int64Value(r.count), 0)
+	}
+	for _, c := range w.floats {
+		if r.count > 0 {
+			put(parquet.DoubleValue(c.value(r)), 1)
+		} else {
+			put(parquet.NullValue(), 0)
+		}
+	}
+	if r.histogram != nil {
+		text, err := histogramJSON(r.histogram)
+		if err != nil {
+			return err
+		}
+		put(parquet.ByteArrayValue(text), 1)
+	} else if w.hasHistograms {
+		put(parquet.NullValue(), 0)
+	}
+	for _, v := range labels {
+		put(v, 0)
+	}
+	return nil
+}
+
+// flush passes the buffered rows to the Parquet writer.
+func (w *parquetWriter) flush() error {
+	w.groupRows += len(w.values[0])
+	for i, column := range w.out.ColumnWriters() {
+		if _, err := column.WriteRowValues(w.values[i]); err != nil {
+			return err
+		}
+		w.values[i] = w.values[i][:0]
+	}
+	if w.groupRows*len(w.values) < rowGroupValues {
+		return nil
+	}
+	w.groupRows = 0
+	return w.out.Flush()
+}
+
+func (w *parquetWriter) close() error {
+	if err := w.flush(); err != nil {
+		return err
+	}
+	return w.out.Close()
+}

@@ -1,0 +1,87 @@
+package importer
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// One TSDB block can yield different data, depending on how it is imported, so imported blocks do not list its sources
+// as they are. They list derived IDs instead. The timestamp of such an ID is the time of the import, because that is
+// when the samples reach the bucket. The rest is a hash of the original ID and a fingerprint, and identifies the work:
+// an import is a repeat if and only if the tenant already has the same hashes.
+
+// fingerprintFunc describes everything, apart from its sources, that determines what a TSDB block contributes to a day.
+type fingerprintFunc func(b *sourceBlock, day block.TimeRange) string
+
+// fingerprint is a fingerprintFunc. Every option that changes the imported data must be part of it.
+func (im *importer) fingerprint(b *sourceBlock, day block.TimeRange) string {
+	var deletions []ulid.ULID // Each may have removed samples of an earlier import.
+	for _, t := range im.tombstones {
+		if b.touchedBy(t, day) {
+			deletions = append(deletions, t.ID)
+		}
+	}
+	var expired []string // So may retention.
+	for _, m := range block.Overlapping(im.live, day.From, day.To) {
+		for _, f := range slices.Concat(m.Expired, m.PartiallyExpired) {
+			expired = append(expired, fmt.Sprint(f))
+		}
+	}
+	slices.Sort(expired)
+	return fmt.Sprintf("labels=%s tombstones=%x deletions=%s expired=%s keep-out-of-range=%t",
+		labels.New(externalLabels(b.Meta, im.Labels)...), b.tombstones, deletions, expired, im.KeepOutOfRange)
+}
+
+// touchedBy reports whether the time range of a deletion overlaps the part of b that lies within day.
+func (b *sourceBlock) touchedBy(t *block.Tombstone, day block.TimeRange) bool {
+	return t.TimeRange().Overlaps(day) && t.TimeRange().Overlaps(block.TSDBRange(b.BlockMeta))
+}
+
+// deriveSources returns the IDs under which sources are imported at the given time.
+func deriveSources(sources []ulid.ULID, fingerprint string, now time.Time) []ulid.ULID {
+	ids := make([]ulid.ULID, len(sources))
+	for i, source := range sources {
+		hash := sha256.Sum256(append(source[:], fingerprint...))
+		_ = ids[i].SetTime(ulid.Timestamp(now)) // Fails only after the year 10889.
+		_ = ids[i].SetEntropy(hash[:entropyBytes])
+	}
+	return ids
+}
+
+// untimed returns ids without their timestamps.
+func untimed(ids []ulid.ULID) []ulid.ULID {
+	ids = slices.Clone(ids)
+	for i := range ids {
+		_ = ids[i].SetTime(0)
+	}
+	return ids
+}
+
+const entropyBytes = 10
+
+// importedSources is a set of derived IDs that ignores their timestamps.
+type importedSources map[string]bool
+
+// sourcesOfDay returns the sources of the daily blocks for day. existing must be sorted by start time.
+func sourcesOfDay(existing []*block.Manifest, day block.TimeRange) importedSources {
+	set := importedSources{}
+	for _, m := range block.Overlapping(existing, day.From, day.To) {
+		for _, id := range m.Sources {
+			if m.TimeRange() == day {
+				set[string(id.Entropy())] = true
+			}
+		}
+	}
+	return set
+}
+
+func (s importedSources) containsAll(ids []ulid.ULID) bool {
+	return !slices.ContainsFunc(ids, func(id ulid.ULID) bool { return !s[string(id.Entropy())] })
+}

@@ -1,0 +1,202 @@
+package importer
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/index"
+
+	"github.com/varvedb/varve/pkg/outofrange"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// divertedView presents a TSDB block as if its out-of-range readings had been written to their own series. It splits
+// the affected chunks when they are read, so it holds no samples. Like blockView, it overrides only the methods that
+// package build uses.
+type divertedView struct {
+	tsdb.BlockReader
+	series   map[storage.SeriesRef][]chunks.Meta   // Chunks of the affected series and of their diverted series.
+	split    map[chunks.ChunkRef]*outofrange.Range // The affected chunks.
+	added    []storage.SeriesRef                   // The diverted series, sorted.
+	readings int64                                 // Number of diverted samples.
+}
+
+// divertedBit turns the reference of a series or chunk into that of its out-of-range readings. Real references are
+// file offsets, which never have this bit.
+const divertedBit = 1 << 62
+
+// newDivertedView reads all series of b that have a range.
+func newDivertedView(ctx context.Context, b tsdb.BlockReader) (_ *divertedView, err error) {
+	v := &divertedView{
+		BlockReader: b, series: map[storage.SeriesRef][]chunks.Meta{}, split: map[chunks.ChunkRef]*outofrange.Range{},
+	}
+	ix, err := b.Index()
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, ix.Close()) }()
+	data, err := b.Chunks()
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, data.Close()) }()
+
+	p := ix.PostingsForLabelMatching(ctx, model.MetricNameLabel, func(name string) bool {
+		return outofrange.ForMetric(name) != nil
+	})
+	builder := labels.NewScratchBuilder(32)
+	var metas []chunks.Meta
+	for p.Next() {
+		if err := errors.Join(ctx.Err(), ix.Series(p.At(), &builder, &metas)); err != nil {
+			return nil, err
+		}
+		r := outofrange.ForMetric(builder.Labels().Get(model.MetricNameLabel))
+		if err := v.addSeries(data, p.At(), metas, r); err != nil {
+			return nil, err
+		}
+	}
+	v.added = slices.DeleteFunc(slices.Sorted(maps.Keys(v.series)), func(ref storage.SeriesRef) bool {
+		return ref&divertedBit == 0
+	})
+	return v, p.Err()
+}
+
+// addSeries records how to split a series, if it has out-of-range readings.
+func (v *divertedView) addSeries(
+	data tsdb.ChunkReader, ref storage.SeriesRef, metas []chunks.Meta, r *outofrange.Range,
+) error {
+	var kept, diverted []chunks.Meta
+	var it chunkenc.Iterator
+	for _, m := range metas {
+		c, _, err := data.ChunkOrIterable(m)
+		if err != nil {
+			return err
+		}
+		in, out := chunkPart{Meta: chunks.Meta{Ref: m.Ref}}, chunkPart{Meta: chunks.Meta{Ref: m.Ref | divertedBit}}
+		for it = c.Iterator(it); it.Next() == chunkenc.ValFloat; {
+			if t, value := it.At(); r.Excludes(value) {
+				out.add(t)
+			} else {
+				in.add(t)
+			}
+		}
+		if it.Err() != nil {
+			return it.Err()
+		}
+		if out.samples == 0 {
+			kept = append(kept, m)
+			continue
+		}
+		if in.samples > 0 {
+			kept = append(kept, in.Meta)
+		}
+		diverted, v.split[m.Ref], v.readings = append(diverted, out.Meta), r, v.readings+out.samples
+	}
+	if len(diverted) > 0 {
+		v.series[ref], v.series[ref|divertedBit] = kept, diverted
+	}
+	return nil
+}
+
+// chunkPart describes a subset of a chunk's samples.
+type chunkPart struct {
+	chunks.Meta
+	samples int64
+}
+
+func (p *chunkPart) add(t int64) {
+	if p.samples == 0 {
+		p.MinTime = t
+	}
+	p.MaxTime = t
+	p.samples++
+}
+
+func (v *divertedView) Index() (tsdb.IndexReader, error) {
+	ix, err := v.BlockReader.Index()
+	return divertedIndex{ix, v}, err
+}
+
+func (v *divertedView) Chunks() (tsdb.ChunkReader, error) {
+	data, err := v.BlockReader.Chunks()
+	return divertedChunks{data, v}, err
+}
+
+type divertedIndex struct {
+	tsdb.IndexReader
+	view *divertedView
+}
+
+func (ix divertedIndex) LabelValues(
+	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, error) {
+	values, err := ix.IndexReader.LabelValues(ctx, name, hints, matchers...)
+	if name == model.MetricNameLabel && !slices.Contains(values, outofrange.MetricName) {
+		values = append(slices.Clip(values), outofrange.MetricName)
+	}
+	return values, err
+}
+
+func (ix divertedIndex) Postings(ctx context.Context, name string, values ...string) (index.Postings, error) {
+	p, err := ix.IndexReader.Postings(ctx, name, values...)
+	all, _ := index.AllPostingsKey()
+	if err == nil && (name == all || name == model.MetricNameLabel && slices.Contains(values, outofrange.MetricName)) {
+		p = index.Merge(ctx, p, index.NewListPostings(ix.view.added))
+	}
+	return p, err
+}
+
+func (ix divertedIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
+	if err := ix.IndexReader.Series(ref&^divertedBit, b, metas); err != nil {
+		return err
+	}
+	if replaced, ok := ix.view.series[ref]; ok && metas != nil {
+		*metas = append((*metas)[:0], replaced...)
+	}
+	if ref&divertedBit != 0 {
+		diverted := series.LabelBytes(outofrange.AppendLabels(nil, series.AppendLabels(nil, b.Labels())))
+		b.Reset()
+		for name, value, rest, ok := diverted.Next(); ok; name, value, rest, ok = rest.Next() {
+			b.Add(string(name), string(value))
+		}
+	}
+	return nil
+}
+
+type divertedChunks struct {
+	tsdb.ChunkReader
+	view *divertedView
+}
+
+func (data divertedChunks) ChunkOrIterable(m chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
+	diverted := m.Ref&divertedBit != 0
+	m.Ref &^= divertedBit
+	whole, iterable, err := data.ChunkReader.ChunkOrIterable(m)
+	r := data.view.split[m.Ref]
+	if err != nil || r == nil {
+		return whole, iterable, err
+	}
+	part, err := chunkenc.NewEmptyChunk(whole.Encoding())
+	if err != nil {
+		return nil, nil, err
+	}
+	app, err := part.Appender()
+	if err != nil {
+		return nil, nil, err
+	}
+	it := whole.Iterator(nil)
+	for it.Next() == chunkenc.ValFloat {
+		if t, value := it.At(); r.Excludes(value) == diverted {
+			app.Append(it.AtST(), t, value)
+		}
+	}
+	return part, nil, it.Err()
+}

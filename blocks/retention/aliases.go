@@ -1,0 +1,150 @@
+package retention
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/grafana/regexp"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// WithAliases returns rules under which aliases can extend the retention of a series, but never shorten it. A selector
+// can be read in two ways: on the stored names, or as a query reads it, following metric and label aliases. Each series
+// gets the longer periods of the two readings. Where these differ, a generated rule precedes the configured one.
+func (rules Rules) WithAliases(table *alias.Table) (expanded Rules, err error) {
+	for i, r := range rules {
+		var exceptions Rules
+		for k, other := range append(slices.Clip(rules), keepAll) {
+			readings := other.asQueried(table)
+			if k < i && readings.shadow(r) >= 0 && other.outlasts(r) {
+				return nil, series.Errorf(series.Invalid, "rule %d, %s: unreachable, because rule %d, %s, keeps the same "+
+					"series under an alias; reverse their order", i+1, r.Text, k+1, other.Text)
+			}
+			for _, reading := range readings {
+				if both, ok := r.intersect(reading); ok && slices.Concat(expanded, exceptions).shadow(both) < 0 {
+					exceptions = append(exceptions, both)
+				}
+			}
+			if readings.shadow(r) >= 0 {
+				break
+			}
+		}
+		for len(exceptions) > 0 && !exceptions[len(exceptions)-1].outlasts(r) {
+			exceptions = exceptions[:len(exceptions)-1]
+		}
+		expanded = append(append(expanded, exceptions...), r)
+	}
+	return expanded, nil
+}
+
+// keepAll is the implicit last rule.
+var keepAll = Rule{periods: map[int64]time.Duration{
+	0: forever, downsample.Resolutions[0].Width: forever, downsample.Coarsest().Width: forever,
+}}
+
+// asQueried returns copies of r whose selectors together match the stored series that a query for r's selector returns.
+func (r *Rule) asQueried(table *alias.Table) (readings Rules) {
+	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
+	var added, removed []string
+	for _, name := range table.Names() {
+		stored, queried := true, true
+		for _, m := range r.matchers {
+			if isName(m) {
+				stored, queried = stored && m.Matches(name), queried && matchesMetric(m, name, table)
+			}
+		}
+		if queried && !stored {
+			added = append(added, name)
+		} else if stored && !queried {
+			removed = append(removed, name)
+		}
+	}
+	selectors := [][]*labels.Matcher{r.matchers}
+	if len(removed) > 0 {
+		selectors[0] = append(slices.Clip(r.matchers), nameMatcher(labels.MatchNotRegexp, removed))
+	}
+	if len(added) > 0 {
+		selectors = append(selectors, alias.Matchers(r.matchers, added))
+	}
+	for _, selector := range selectors {
+		// A series with the stored label matches in both readings, unless a matcher also accepts the label's absence.
+		if !table.RenamesLabels() || !slices.ContainsFunc(selector, acceptsRenamed) {
+			readings = append(readings, r.withMatchers(selector))
+		}
+		if table.RenamesLabels() {
+			for _, matchers := range alias.Selectors(selector) {
+				readings = append(readings, r.withMatchers(matchers))
+			}
+		}
+	}
+	return readings
+}
+
+// matchesMetric reports whether m selects a metric under any of its names or, if m is negative, excludes it under none.
+func matchesMetric(m *labels.Matcher, name string, table *alias.Table) bool {
+	positive := m.Type == labels.MatchEqual || m.Type == labels.MatchRegexp
+	decides := func(a alias.Alias) bool { return m.Matches(a.Name) == positive }
+	return (decides(alias.Alias{Name: name}) || slices.ContainsFunc(table.Aliases(name), decides)) == positive
+}
+
+// acceptsRenamed reports whether m is on a renamed label, and matches series that have it under the other name.
+func acceptsRenamed(m *labels.Matcher) bool {
+	return alias.Named(m.Name) != alias.Spellings{} && m.Matches("")
+}
+
+func nameMatcher(t labels.MatchType, names []string) *labels.Matcher {
+	quoted := make([]string, len(names))
+	for i, name := range names {
+		quoted[i] = regexp.QuoteMeta(name)
+	}
+	return labels.MustNewMatcher(t, model.MetricNameLabel, strings.Join(quoted, "|"))
+}
+
+func (r *Rule) withMatchers(matchers []*labels.Matcher) Rule {
+	return Rule{matchers: matchers, periods: r.periods}
+}
+
+// intersect returns a rule for the series that both r and o match, with the longer of their periods. It returns false
+// if there are provably no such series.
+func (r *Rule) intersect(o Rule) (both Rule, ok bool) {
+	both = Rule{matchers: slices.Clone(r.matchers), periods: maps.Clone(r.periods)}
+	for _, m := range o.matchers {
+		if !both.implies(m) {
+			both.matchers = append(both.matchers, m)
+		}
+	}
+	for res, period := range o.periods {
+		both.periods[res] = max(both.periods[res], period)
+	}
+	both.Text = both.format()
+	return both, !both.contradictory()
+}
+
+// outlasts reports whether r keeps some resolution for longer than o does.
+func (r *Rule) outlasts(o Rule) bool {
+	return slices.ContainsFunc(slices.Collect(maps.Keys(r.periods)), func(res int64) bool {
+		return r.period(res) > o.period(res)
+	})
+}
+
+// format returns r in the syntax that Parse accepts.
+func (r *Rule) format() string {
+	var periods []string
+	for _, width := range slices.Sorted(maps.Keys(r.periods)) {
+		res, _ := downsample.ByWidth(width)
+		period := "forever"
+		if r.periods[width] != forever {
+			period = model.Duration(r.periods[width]).String()
+		}
+		periods = append(periods, cmp.Or(res.Name, "raw")+" "+period)
+	}
+	return r.matchers.String() + " " + strings.Join(periods, ", ")
+}

@@ -1,0 +1,62 @@
+package store
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/versions"
+)
+
+// AddVersions adds the versions of the tenant's blocks, tombstones and retention to dst, which must cover whole days.
+//
+// Call it after adding those of the ingesters. Once raw samples have expired, any sample of a day can decide whether
+// the day is read from aggregates, so AddVersions gives all hours of such a day the same version.
+func (s *Store) AddVersions(ctx context.Context, tenant string, dst versions.Hours) error {
+	snap, err := s.syncer.get(ctx, tenant)
+	if err != nil {
+		return err
+	}
+	snap.versions.AddTo(dst)
+	for _, m := range snap.downsampledOnly {
+		dst.Link(m.From, m.To-1)
+	}
+	return nil
+}
+
+// ListVersion returns a hash of the tenant's blocks, tombstones and retention, which is the same in all processes that
+// agree on them, and the time since they were listed.
+func (s *Store) ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error) {
+	snap, err := s.syncer.get(ctx, tenant)
+	if err != nil {
+		return 0, 0, err
+	}
+	return snap.hash, s.syncer.now().Sub(snap.syncedAt), nil
+}
+
+func hashItems(items map[versions.Item]bool) (hash uint64) {
+	for item := range items {
+		hash += xxhash.Sum64String(item.ID) * uint64(item.MinTime|1) // The days of a month share an ID.
+	}
+	return hash
+}
+
+// items describes everything in the snapshot that can affect the result of a query.
+func (s *snapshot) items() map[versions.Item]bool {
+	items := map[versions.Item]bool{}
+	lists := [][]*block.Manifest{s.intactRaw, s.queryableRaw, s.intactDownsampled, s.corruptDownsampled}
+	for list, manifests := range lists {
+		for _, m := range manifests {
+			// The name includes a hash of the manifest, but not the filters that retention has added since.
+			id := fmt.Sprintln(list, m.Name(), m.Expired)
+			items[versions.Item{ID: id, MinTime: m.From, MaxTime: m.To - 1}] = true
+		}
+	}
+	for _, t := range s.tombstones {
+		items[versions.Item{ID: t.ID.String(), MinTime: t.From, MaxTime: t.To - 1}] = true
+	}
+	return items
+}

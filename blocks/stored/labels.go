@@ -1,0 +1,235 @@
+package stored
+
+import (
+	"cmp"
+	"encoding/binary"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"unsafe"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Name identifies a series by its metric name and its other labels. It is immutable and safe for concurrent use.
+type Name struct {
+	Metric string // Empty if the series has no metric name.
+	Set    *LabelSet
+}
+
+// LabelSet holds the labels of a series other than its metric name. An exporter usually gives many metrics the same
+// labels, so their series can share one.
+type LabelSet struct {
+	key      SetKey
+	identity atomic.Pointer[identity] // The last result of Identifier.Identify.
+}
+
+// LabelSetBytes approximates the heap size of a LabelSet and its entry in a cache, excluding the encoded labels.
+const LabelSetBytes = 200
+
+// SetKey is a map key that is equal for equal label sets.
+type SetKey struct {
+	before, after string // The labels that sort before and after __name__, as series.LabelBytes.
+}
+
+// Key returns the set's map key.
+func (s *LabelSet) Key() SetKey { return s.key }
+
+// Size returns the size of the encoded labels in bytes.
+func (k SetKey) Size() int { return len(k.before) + len(k.after) }
+
+// ParseName returns the name that b encodes. b must be canonical. The result refers to it, so it must not change.
+func ParseName(b series.LabelBytes) Name {
+	metric, key := Split(b)
+	return Name{metric, &LabelSet{key: key}}
+}
+
+// Split is like ParseName, but does not allocate. The results are valid only while b is unchanged.
+func Split(b series.LabelBytes) (metric string, key SetKey) {
+	all := unsafe.String(unsafe.SliceData(b), len(b))
+	for rest := all; rest != ""; {
+		name, value, next := nextLabel(rest)
+		if name >= model.MetricNameLabel {
+			before := all[:len(all)-len(rest)]
+			if name == model.MetricNameLabel {
+				return value, SetKey{before, next}
+			}
+			return "", SetKey{before, rest}
+		}
+		rest = next
+	}
+	return "", SetKey{before: all}
+}
+
+// nextLabel is series.LabelBytes.Next for a non-empty string that is known to be well-formed.
+func nextLabel(s string) (name, value, rest string) {
+	if s[1] < 0x80 { // All three lengths take one byte.
+		end, nameEnd := 2+int(s[1]), 4+int(s[3])
+		return s[4:nameEnd], s[nameEnd+2 : end], s[end:]
+	}
+	pair, rest := nextField(s)
+	name, pair = nextField(pair)
+	value, _ = nextField(pair)
+	return name, value, rest
+}
+
+func nextField(s string) (content, rest string) {
+	n, width := binary.Uvarint(unsafe.Slice(unsafe.StringData(s), len(s))[1:])
+	return s[1+width:][:n], s[1+width+int(n):]
+}
+
+// Get returns the value of a label, which may be __name__, or "" if the series lacks it.
+func (n Name) Get(label string) string {
+	if label == model.MetricNameLabel {
+		return n.Metric
+	}
+	rest := n.Set.key.after
+	if label < model.MetricNameLabel {
+		rest = n.Set.key.before
+	}
+	for rest != "" {
+		name, value, next := nextLabel(rest)
+		if name == label {
+			return value
+		}
+		if label == "" || name[0] > label[0] {
+			break
+		}
+		rest = next
+	}
+	return ""
+}
+
+// Append appends the labels that are not listed in without to dst, sorted by name.
+func (n Name) Append(dst []labels.Label, without []string) []labels.Label {
+	dst = appendDecoded(dst, n.Set.key.before, without)
+	if n.Metric != "" {
+		dst = append(dst, labels.Label{Name: model.MetricNameLabel, Value: n.Metric})
+	}
+	return appendDecoded(dst, n.Set.key.after, without)
+}
+
+func appendDecoded(dst []labels.Label, encoded string, without []string) []labels.Label {
+	for encoded != "" {
+		var l labels.Label
+		if l.Name, l.Value, encoded = nextLabel(encoded); !slices.Contains(without, l.Name) {
+			dst = append(dst, l)
+		}
+	}
+	return dst
+}
+
+// AppendLabelBytes appends the labels to dst, encoded as series.LabelBytes.
+func (n Name) AppendLabelBytes(dst []byte) []byte {
+	dst = append(dst, n.Set.key.before...)
+	if n.Metric != "" {
+		dst = series.AppendLabel(dst, model.MetricNameLabel, n.Metric)
+	}
+	return append(dst, n.Set.key.after...)
+}
+
+// Build returns the labels that are not listed in without.
+func (n Name) Build(without []string) labels.Labels {
+	return BuildLabels(n.Append(make([]labels.Label, 0, 32), without))
+}
+
+// builder builds label sets that share a symbol table.
+type builder struct {
+	labels.ScratchBuilder
+	bytes int // An upper bound on the size of the table.
+}
+
+var builders = sync.Pool{New: func() any { return &builder{ScratchBuilder: labels.NewScratchBuilder(32)} }}
+
+// maxBuilderBytes bounds the symbol table of a pooled builder, which never shrinks.
+const maxBuilderBytes = 4 << 20
+
+// BuildLabels converts labels that are sorted by name. Unlike labels.New, it rarely allocates a symbol table, which
+// costs as much as building 20 label sets.
+func BuildLabels(list []labels.Label) labels.Labels {
+	b := builders.Get().(*builder)
+	b.Reset()
+	for _, l := range list {
+		b.Add(l.Name, l.Value)
+		b.bytes += len(l.Name) + len(l.Value)
+	}
+	ls := b.Labels()
+	if b.bytes < maxBuilderBytes {
+		builders.Put(b)
+	}
+	return ls
+}
+
+// Compare orders names like labels.Compare.
+func (n Name) Compare(o Name) int {
+	if n.Metric == "" || o.Metric == "" {
+		return series.LabelBytes(n.AppendLabelBytes(nil)).Compare(o.AppendLabelBytes(nil))
+	}
+	// The name whose first part ends sooner continues with __name__, which sorts after the other's next label.
+	if c := compareEncoded(n.Set.key.before, o.Set.key.before, -1); c != 0 {
+		return c
+	}
+	if c := strings.Compare(n.Metric, o.Metric); c != 0 {
+		return c
+	}
+	return compareEncoded(n.Set.key.after, o.Set.key.after, 1)
+}
+
+// compareEncoded compares labels pairwise. If one list is a prefix of the other, it compares their lengths times sign.
+func compareEncoded(a, b string, sign int) int {
+	for a != "" && b != "" {
+		if n := 2 + int(a[1]); a[1] < 0x80 && n <= len(b) && a[:n] == b[:n] {
+			a, b = a[n:], b[n:]
+			continue
+		}
+		aName, aValue, aRest := nextLabel(a)
+		bName, bValue, bRest := nextLabel(b)
+		if c := cmp.Or(strings.Compare(aName, bName), strings.Compare(aValue, bValue)); c != 0 {
+			return c
+		}
+		a, b = aRest, bRest
+	}
+	return sign * (len(a) - len(b))
+}
+
+type identity struct {
+	replicaLabels []string
+	id            encoding.ID
+	replica       string
+}
+
+// Identifier tells which label sets are HA replicas of each other. It is not safe for concurrent use.
+type Identifier struct {
+	// ReplicaLabels must be sorted, and must not be modified afterwards.
+	ReplicaLabels []string
+
+	hasher encoding.Hasher
+	buf    []labels.Label
+	values []string
+}
+
+// Identify returns the ID of s without the replica labels, and the values of those labels joined by 0xff, which is
+// invalid UTF-8 and so occurs in no value.
+func (i *Identifier) Identify(s *LabelSet) (id encoding.ID, replica string) {
+	known := s.identity.Load()
+	if known == nil || !slices.Equal(known.replicaLabels, i.ReplicaLabels) {
+		i.buf = Name{Set: s}.Append(i.buf[:0], nil)
+		i.values = append(i.values[:0], make([]string, len(i.ReplicaLabels))...)
+		kept := i.buf[:0]
+		for _, l := range i.buf {
+			if k := slices.Index(i.ReplicaLabels, l.Name); k >= 0 {
+				i.values[k] = l.Value
+			} else {
+				kept = append(kept, l)
+			}
+		}
+		known = &identity{i.ReplicaLabels, i.hasher.SliceID(kept), strings.Join(i.values, "\xff")}
+		s.identity.Store(known)
+	}
+	return known.id, known.replica
+}

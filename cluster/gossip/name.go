@@ -1,0 +1,55 @@
+package gossip
+
+import "time"
+
+// A process joins without a claim to its node name, so that peers keep using a running process with the same name. It
+// calls ClaimName once none of its Rivals has responded.
+
+// Joined returns a channel that is closed when the member has fetched the membership from a seed or has tried them all.
+func (g *Gossip) Joined() <-chan struct{} { return g.joined }
+
+// Rivals returns the processes that have a better claim to this member's name. They are alive according to gossip,
+// which is also true of a predecessor that has only just died.
+func (g *Gossip) Rivals() (rivals []Member) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, m := range g.members.known {
+		if m.Name == g.self.Name && m.Alive && m.address != g.address && m.precedes(&g.self) {
+			rivals = append(rivals, m)
+		}
+	}
+	return rivals
+}
+
+// ClaimName makes peers prefer this process to earlier ones with the same name.
+func (g *Gossip) ClaimName() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.self.generation = uint64(g.self.Started.UnixMilli())
+	for _, m := range g.members.known {
+		g.supersede(&m.Meta)
+	}
+	notify(g.selfChanged)
+}
+
+// YieldName withdraws the claim.
+func (g *Gossip) YieldName() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.self.generation = 0
+	notify(g.selfChanged)
+}
+
+// nameClaimPeriod is how long after startup another process with the same name is assumed to be a dead predecessor.
+const nameClaimPeriod = time.Minute
+
+// supersede raises the generation of a claim above that of a predecessor whose clock was ahead, because peers prefer
+// the highest generation. The caller must hold mu.
+func (g *Gossip) supersede(other *Meta) {
+	self := &g.self
+	if other.Name == self.Name && other.Process != self.Process && self.claimed() &&
+		other.generation >= self.generation && g.now().Sub(self.Started) <= nameClaimPeriod {
+		self.generation = other.generation + 1
+		notify(g.selfChanged)
+	}
+}

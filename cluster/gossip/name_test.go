@@ -1,0 +1,15 @@
+package gossip
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestServingProcessKeepsItsName(t *testing.T) {
+	serving := &Meta{State: Active, generation: 2, Started: time.Unix(2, 0)}
+	earlier := &Meta{State: Starting, generation: 1, Started: time.Unix(1, 0)}
+	require.True(t, serving.precedes(earlier))
+	require.False(t, earlier.precedes(serving))
+}

@@ -1,0 +1,45 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// If a write quorum of a slot loses its data, recovery cannot bring back every sample. Each member derives the affected
+// time range from the losses in the registry. Before any of them is cleared, the range gets an entry of its own, which
+// stays until an operator dismisses it.
+
+// LostRanges returns the time ranges in which acknowledged samples may be permanently missing, in order.
+func (c *Cluster) LostRanges() []series.LostRange { return c.current.Load().LostRanges }
+
+func (c *Cluster) recordLostRange(ctx context.Context, r series.LostRange) error {
+	now := c.cfg.Now()
+	e := registry.Entry{Name: fmt.Sprintf("lost range %d-%d", r.From, r.To), LostRange: &r, Written: now}
+	defer notify(c.wakeRegistryReader)
+	return new(registry.Writer).Write(ctx, c.bucket, e, now)
+}
+
+// dismissLostRanges removes all lost ranges from the registry.
+func (c *Cluster) dismissLostRanges(ctx context.Context) error {
+	if c.current.Load().HasDataLoss() {
+		return series.Errorf(series.Unavailable, "cannot dismiss lost ranges until data loss recovery has completed")
+	}
+	entries, err := registry.NewReader(c.bucket).List(ctx)
+	if err != nil {
+		return err
+	}
+	defer notify(c.wakeRegistryReader)
+	for _, e := range entries {
+		if e.LostRange == nil {
+			continue
+		}
+		if err := registry.Remove(ctx, c.bucket, e.Name); err != nil {
+			return err
+		}
+		c.log.Warn("dismissed lost range at operator request", "range", e.LostRange.String())
+	}
+	return nil
+}

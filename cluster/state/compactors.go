@@ -1,0 +1,40 @@
+package state
+
+import (
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// deriveCompactors assigns the compaction jobs to the active compactors. Ingesters run them only if the cluster has had
+// no compactor for RestartTimeout, because a job can take hours of CPU time and gigabytes of memory.
+func (s *State) deriveCompactors(prev *State, cfg Config, in Input) {
+	s.compactorSeenAt = compactorSeenAt(prev, in)
+	s.HasCompactor = !s.compactorSeenAt.IsZero() && in.Now.Sub(s.compactorSeenAt) <= cfg.RestartTimeout
+	role := gossip.Compactor
+	if !s.HasCompactor && !in.RegistryReadAt.IsZero() {
+		role = gossip.Ingester
+	}
+	var names []string
+	for _, m := range in.Gossip.Members {
+		if m.Roles.Has(role) && m.Alive && m.State == gossip.Active {
+			names = append(names, m.Name)
+		}
+	}
+	s.Compactors = slots.NewRendezvous(names...)
+}
+
+// compactorSeenAt returns the last time at which the member knows that the cluster had a compactor, or zero. Gossip
+// does not tell a new process about members that are down, so it learns of them from its first read of the registry.
+func compactorSeenAt(prev *State, in Input) time.Time {
+	isRunning := func(m gossip.Member) bool { return m.Alive && m.Roles.Has(gossip.Compactor) }
+	hasCompactor := func(e registry.Entry) bool { return e.HasCompactor }
+	if slices.ContainsFunc(in.Gossip.Members, isRunning) ||
+		prev.RegistryReadAt.IsZero() && slices.ContainsFunc(in.Registry, hasCompactor) {
+		return in.Now
+	}
+	return prev.compactorSeenAt
+}

@@ -1,0 +1,52 @@
+package state
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestCompactors(t *testing.T) {
+	const (
+		ingesters = "member a\nmember b\nmember dead dead=0\nmember leaving state=leaving\n"
+		running   = ingesters + "member c roles=compactor"
+		starting  = running + " state=starting"
+		killed    = running + " dead=0"
+		recorded  = ingesters + "entry b has-compactor"
+	)
+	type step struct {
+		minute  int
+		cluster string // In the syntax of TestDataDriven. Empty before the first read of the registry.
+		owners  string
+	}
+	for name, steps := range map[string][]step{
+		"no compactor":      {{0, "", ""}, {0, ingesters, "a b"}, {1, running, "c"}},
+		"clean restart":     {{0, running, "c"}, {1, ingesters, ""}, {9, starting, ""}, {19, ingesters, ""}},
+		"killed":            {{0, running, "c"}, {10, killed, ""}, {11, killed, "a b"}, {12, running, "c"}},
+		"removed":           {{0, running, "c"}, {10, recorded, ""}, {11, recorded, "a b"}},
+		"ingester restarts": {{0, "", ""}, {1, recorded, ""}, {11, recorded, ""}, {12, recorded, "a b"}},
+		"other compactor":   {{0, running, "c"}, {1, killed + "\nmember d roles=(ingester,compactor)", "d"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, cfg := Initial(1), Config{NodeName: "a", ReplicationFactor: 1, RestartTimeout: 10 * time.Minute}
+			for _, step := range steps {
+				in := Input{Now: noon.Add(time.Duration(step.minute) * time.Minute), StartedAt: noon}
+				if in.Gossip, in.Registry, _ = parseCluster(t, ingesters); step.cluster != "" {
+					in.Gossip, in.Registry, _ = parseCluster(t, step.cluster)
+					in.RegistryReadAt = in.Now
+				}
+				s = Next(s, cfg, in)
+				owners := map[string]bool{}
+				for job := range 100 {
+					owners[s.Compactors.Owner(fmt.Sprint(job))] = true
+				}
+				require.Equal(t, step.owners, strings.Join(slices.Sorted(maps.Keys(owners)), " "), "minute %d", step.minute)
+			}
+		})
+	}
+}

@@ -1,0 +1,24 @@
+package main
+
+import (
+	"bytes"
+	"log"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestHTTPErrorLogIsLimited(t *testing.T) {
+	var out bytes.Buffer
+	errorLog := log.New(&httpErrorLog{log: slog.New(slog.NewTextHandler(&out, nil))}, "", 0)
+	long := strings.Repeat("x", 50_000)
+	for port := range 10 {
+		errorLog.Printf("http: TLS handshake error from 10.0.0.1:%d: panic serving %s", port, long)
+	}
+	require.Equal(t, 1, strings.Count(out.String(), "\n"))
+	require.Less(t, out.Len(), 2000)
+	errorLog.Printf("http2: panic serving 10.0.0.1:1: %s", long)
+	require.Contains(t, out.String(), long)
+}

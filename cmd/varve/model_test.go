@@ -1,0 +1,121 @@
+package main
+
+import (
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// storeModel is what a store should contain. It knows nothing of blocks or compaction.
+type storeModel struct {
+	now     time.Time
+	rules   []modelRule
+	samples map[sampleID]*sampleState
+}
+
+// sampleID identifies a sample as one HA replica sent it.
+type sampleID struct {
+	name, team, replica string
+	t                   int64 // Unix ms
+}
+
+// value is the same for all HA replicas, and increases so that deduplication has no reason to drop a sample.
+func (id sampleID) value() float64 { return float64((id.t - earliest.UnixMilli()) / 60_000) }
+
+func (id sampleID) labels() labels.Labels {
+	return labels.FromStrings("__name__", id.name, "team", id.team, "prometheus_replica", id.replica).WithoutEmpty()
+}
+
+func (id sampleID) matches(selector block.Selector) bool {
+	return !slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
+		switch m.Name {
+		case "team":
+			return !m.Matches(id.team)
+		case "prometheus_replica":
+			return !m.Matches(id.replica)
+		default:
+			return !m.Matches(id.name)
+		}
+	})
+}
+
+type sampleState struct {
+	deletedBy []string // IDs of the deletions that have not been canceled.
+	// rawLost and lost are set once retention was allowed to destroy the raw sample, and its aggregates too.
+	rawLost, lost bool
+}
+
+// modelRule keeps raw samples for raw, and 1h aggregates for hourly.
+type modelRule struct {
+	selector    block.Selector
+	raw, hourly time.Duration
+}
+
+const day = 24 * time.Hour
+
+// expired reports whether a raw sample and its aggregates are past their retention periods at the given time.
+func (m *storeModel) expired(id sampleID, at time.Time) (raw, aggregates bool) {
+	age := at.Sub(time.UnixMilli(id.t).Truncate(day).Add(day))
+	for _, r := range m.rules {
+		if id.matches(r.selector) {
+			return age >= r.raw, age >= r.hourly
+		}
+	}
+	return false, false
+}
+
+func (m *storeModel) add(id sampleID) { m.samples[id] = &sampleState{} }
+
+// delete deletes the matching samples in [from, to).
+func (m *storeModel) delete(deletion string, selector block.Selector, from, to int64) {
+	for id, s := range m.samples {
+		if id.t >= from && id.t < to && id.matches(selector) {
+			s.deletedBy = append(s.deletedBy, deletion)
+		}
+	}
+}
+
+func (m *storeModel) cancel(deletion string) {
+	for _, s := range m.samples {
+		s.deletedBy = slices.DeleteFunc(s.deletedBy, func(id string) bool { return id == deletion })
+	}
+}
+
+// compact allows the store to destroy what expired more than a week ago.
+func (m *storeModel) compact() {
+	for id, s := range m.samples {
+		raw, aggregates := m.expired(id, m.now.Add(-7*day))
+		s.rawLost, s.lost = s.rawLost || raw, s.lost || aggregates
+	}
+}
+
+// visible returns the deduplicated samples of a metric that a query may return, mapped to whether it must. A query for
+// raw samples may lack more than one that can use aggregates.
+func (m *storeModel) visible(name string, raw bool) map[sampleID]bool {
+	required := map[sampleID]bool{}
+	for id, s := range m.samples {
+		if id.name != name || len(s.deletedBy) > 0 {
+			continue
+		}
+		rawExpired, expired := m.expired(id, m.now)
+		optional := s.lost || expired || raw && (s.rawLost || rawExpired)
+		id.replica = ""
+		required[id] = required[id] || !optional
+	}
+	return required
+}
+
+// mayLackRaw reports whether any raw sample of a series may be hidden or destroyed on the day of id.
+func (m *storeModel) mayLackRaw(id sampleID) bool {
+	for other, s := range m.samples {
+		if s.rawLost && other.name == id.name && other.team == id.team &&
+			other.t/day.Milliseconds() == id.t/day.Milliseconds() {
+			return true
+		}
+	}
+	raw, _ := m.expired(id, m.now)
+	return raw
+}

@@ -1,0 +1,96 @@
+package main
+
+import (
+	"encoding/json"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/stretchr/testify/require"
+)
+
+func TestQuery(t *testing.T) {
+	s, _ := startServer(t, "--storage.path="+t.TempDir())
+	s.waitReady(t, 200, "ready")
+	s.writeSample(t)
+	query := func(args ...string) (string, error) {
+		return execute(t, append([]string{"query", "--url=http://" + s.listener.Addr().String()}, args...)...)
+	}
+	for _, c := range []struct{ args, output, err string }{
+		{args: "x", output: `^TIME +VALUE +SERIES\n20\S+Z +1 +x\n$`},
+		{args: "x[1h]", output: `^x\n  20\S+Z  1\n$`},
+		{args: "--tenant=other x", output: `^empty result\n$`},
+		{args: "--time=60 time()", output: `\n1970-01-01T00:01:00Z +60 +\{\}\n$`},
+		{args: `--time=60 "text"`, output: `\n1970-01-01T00:01:00Z +text +\{\}\n$`},
+		{args: "--start=1 --end=61 --step=1m time()", output: `^\{\}\n  \S+:00:01Z  1\n  \S+:01:01Z  61\n$`},
+		{args: "--start=1 --end=61 --step=60 time()+0", output: `^\{\}\n  \S+:00:01Z  1\n  \S+:01:01Z  61\n$`},
+		{args: "--start=1 --step=often x", output: "^$", err: `--step: invalid duration "often"`},
+		{args: "--explain sum(x)", output: `^aggregate sum\n(?s:.*)└─ scan x\n(?s:.*)deduplication: \w+(, \w+)*\n.*\n$`},
+		{args: "--explain --param=dedup=false x", output: `deduplication: off`},
+		{args: "--explain --start=-1h --step=5m x", output: `steps: \S+[05]:00Z to \S+ every 5m\n`},
+		{args: "--analyze sum(x)", output: `scan x\n(?s:.*)series=1 samples=1 .*\ntotal: `},
+		{args: "--analyze label_join(x,'','')", output: `^relabel label_join`, err: "invalid destination label"},
+		{args: "sum(", output: "^$", err: "query failed (400 Bad Request)"},
+		{args: "--step=1m x", output: "^$", err: "require --start"},
+		{args: "--time=0 --start=0 x", output: "^$", err: "can't be used together"},
+		{args: "--start=yesterday x", output: "^$", err: `--start: invalid time "yesterday"`},
+		{args: "--url=localhost:9433 x", output: "^$", err: "--url: expected"},
+	} {
+		out, err := query(strings.Fields(c.args)...)
+		if c.err == "" {
+			require.NoError(t, err, c.args)
+		} else {
+			require.ErrorContains(t, err, c.err, c.args)
+		}
+		require.Regexp(t, c.output, out, c.args)
+	}
+
+	out, err := query("--format=json", "--explain", "x")
+	require.NoError(t, err)
+	var resp struct {
+		Data struct{ Plan struct{ Operator string } }
+	}
+	require.NoError(t, json.Unmarshal([]byte(out), &resp))
+	require.Equal(t, "scan", resp.Data.Plan.Operator)
+
+	for _, noCache := range []string{"false", "true", "true", "false"} {
+		_, err = query("--no-cache="+noCache, "--start=-1d", "x")
+		require.NoError(t, err)
+	}
+	_, metrics := s.request(t, http.MethodGet, "/metrics", "")
+	require.Contains(t, metrics, `varve_query_cache_requests_total{result="hit"} 1`)
+}
+
+func TestPrintResult(t *testing.T) {
+	const a, b = `"metric":{"__name__":"x","job":"j","gpu":"0"}`, `"metric":{"__name__":"x","job":"j","pod":"p"}`
+	const histogram = `[3,{"count":"2","sum":"5"}]`
+	var out strings.Builder
+	require.NoError(t, printResult(&out, model.ValMatrix, json.RawMessage(
+		`[{`+a+`,"values":[[1,"-1e+21"], [2.5, "NaN"]]},{`+b+`,"histograms":[`+histogram+`]}]`)))
+	require.NoError(t, printResult(&out, model.ValVector, json.RawMessage(
+		`[{`+a+`,"value":[3,"+Inf"]},{`+b+`,"histogram":`+histogram+`}]`)))
+	require.Equal(t, `common labels: x{job="j"}
+
+{gpu="0"}
+  1970-01-01T00:00:01Z  -1e+21
+  1970-01-01T00:00:02.5Z  NaN
+{pod="p"}
+  1970-01-01T00:00:03Z  Count: 2.000000, Sum: 5.000000, Buckets: []
+common labels: x{job="j"}
+
+TIME                  VALUE                                        SERIES
+1970-01-01T00:00:03Z  +Inf                                         {gpu="0"}
+1970-01-01T00:00:03Z  Count: 2.000000, Sum: 5.000000, Buckets: []  {pod="p"}
+`, out.String())
+}
+
+func TestDefaultStep(t *testing.T) {
+	const day = 24 * time.Hour
+	for length, want := range map[time.Duration]time.Duration{
+		0: 15 * time.Second, time.Hour: 15 * time.Second, day: 10 * time.Minute, 7 * day: time.Hour, 365 * day: 2 * day,
+	} {
+		require.Equal(t, want, defaultStep(length), length)
+	}
+}

@@ -1,0 +1,155 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
+
+// reloadPollInterval is how often files are checked for changes. Reading them by path, unlike file system
+// notifications, also detects swapped symbolic links, as in a Kubernetes volume, and works on network file systems.
+const reloadPollInterval = time.Second
+
+// reloader applies configuration files at run time: when they change, on SIGHUP and on POST /-/reload. Each file
+// succeeds or fails on its own.
+type reloader struct {
+	log         *slog.Logger
+	successful  *prometheus.GaugeVec
+	successTime *prometheus.GaugeVec
+
+	mu    sync.Mutex // Serializes reloads, so that older content never replaces newer content.
+	files []*watchedFile
+}
+
+type watchedFile struct {
+	name, path string
+	apply      func(content []byte) error
+	polled     fileState // At the last poll.
+	loaded     fileState // At the last attempt to apply the file, whether or not it succeeded.
+	failed     bool      // The last attempt failed.
+	appliedAt  time.Time
+}
+
+// fileState is the content of a file, or the reason why it cannot be read.
+type fileState struct{ content, err string }
+
+func readFileState(path string) fileState {
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return fileState{err: err.Error()}
+	}
+	return fileState{content: string(content)}
+}
+
+func newReloader(log *slog.Logger, reg prometheus.Registerer) *reloader {
+	return &reloader{
+		log: log,
+		successful: promauto.With(reg).NewGaugeVec(prometheus.GaugeOpts{
+			Name: "varve_config_last_reload_successful",
+			Help: "Whether the last attempt to reload a file succeeded. If not, its previous content stays in effect.",
+		}, []string{"file"}),
+		successTime: promauto.With(reg).NewGaugeVec(prometheus.GaugeOpts{
+			Name: "varve_config_last_reload_success_timestamp_seconds",
+			Help: "Time of the last successful reload of a file.",
+		}, []string{"file"}),
+	}
+}
+
+// watch calls apply with the content of the file at path, now and on every reload. If apply fails, it must leave the
+// running configuration unchanged. Its error is logged and sent to the client of /-/reload, so it must not quote
+// secrets. name identifies the file in metrics. An empty path is ignored.
+func (r *reloader) watch(name, path string, apply func(content []byte) error) error {
+	if path == "" {
+		return nil
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	f := &watchedFile{name: name, path: path, apply: apply}
+	r.files = append(r.files, f)
+	return r.load(f, readFileState(path))
+}
+
+func (r *reloader) load(f *watchedFile, state fileState) error {
+	f.polled, f.loaded = state, state
+	err := errors.New(state.err)
+	if state.err == "" {
+		err = f.apply([]byte(state.content))
+	}
+	if f.failed = err != nil; f.failed {
+		r.successful.WithLabelValues(f.name).Set(0)
+		return fmt.Errorf("load %s file %s: %w", f.name, f.path, err)
+	}
+	r.successful.WithLabelValues(f.name).Set(1)
+	f.appliedAt = time.Now()
+	r.successTime.WithLabelValues(f.name).Set(float64(f.appliedAt.Unix()))
+	return nil
+}
+
+// reload applies all files if force is set. Otherwise it applies those that have changed and then stayed the same
+// since the previous call, which skips a file that is still being written.
+func (r *reloader) reload(force bool) (errs error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, f := range r.files {
+		state := readFileState(f.path)
+		if !force && (state == f.loaded || state != f.polled) {
+			f.polled = state
+			continue
+		}
+		if err := r.load(f, state); err != nil {
+			r.log.Error("failed to reload file, keeping the running configuration", "file", f.name, "err", err)
+			errs = errors.Join(errs, err)
+		} else {
+			r.log.Info("reloaded file", "file", f.name, "path", f.path)
+		}
+	}
+	return errs
+}
+
+// status reports whether the last reload of every file succeeded, and when a file was last applied.
+func (r *reloader) status() (ok bool, last time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	ok = true
+	for _, f := range r.files {
+		ok = ok && !f.failed
+		if f.appliedAt.After(last) {
+			last = f.appliedAt
+		}
+	}
+	return ok, last
+}
+
+// run reloads changed files, and all files on each signal from hangup, until ctx is canceled.
+func (r *reloader) run(ctx context.Context, hangup <-chan os.Signal) {
+	ticker := time.NewTicker(reloadPollInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-hangup:
+			_ = r.reload(true) // Errors are logged.
+		case <-ticker.C:
+			_ = r.reload(false)
+		}
+	}
+}
+
+// ServeHTTP reloads all files of this process. As in Prometheus, a failure is a 500.
+func (r *reloader) ServeHTTP(w http.ResponseWriter, req *http.Request) {
+	if req.Method != http.MethodPost && req.Method != http.MethodPut {
+		w.Header().Set("Allow", "POST, PUT")
+		http.Error(w, "method not allowed, use POST", http.StatusMethodNotAllowed)
+	} else if err := r.reload(true); err != nil {
+		http.Error(w, err.Error(), http.StatusInternalServerError)
+	}
+}

@@ -1,0 +1,61 @@
+package main
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// A token's matchers and tenants reach the real ingester through every endpoint that returns series.
+func TestRestrictedToken(t *testing.T) {
+	t.Parallel()
+	file := fmt.Sprintf("- {name: team, tenants: [a, b], scopes: [read], matchers: '{team=\"own\"}', token_sha256: %x}\n",
+		sha256.Sum256([]byte("token")))
+	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--auth.credentials-file="+writeConfig(t, file),
+		"--auth.anonymous-scopes=read,write")
+	s.waitReady(t, 200, "ready")
+	for _, name := range []string{"a", "b", "c"} {
+		for _, team := range []string{"own", "secret"} {
+			body := fmt.Sprintf(`{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{"name":"%s_%s","description":"help",
+				"gauge":{"dataPoints":[{"timeUnixNano":"%d","asDouble":1,
+				"attributes":[{"key":"team","value":{"stringValue":%[1]q}}]}]}}]}]}]}`,
+				team, name, time.Now().Add(-time.Minute).UnixNano())
+			r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/otlp/v1/metrics", strings.NewReader(body))
+			r.Header.Set("Content-Type", "application/json")
+			r.Header.Set(tenant.Header, name)
+			w := httptest.NewRecorder()
+			s.http.Handler.ServeHTTP(w, r)
+			require.Equal(t, 200, w.Code, w.Body)
+		}
+	}
+	params := "?" + url.Values{"query": {`{team=~".+"}`}, "match[]": {`{team=~".+"}`}}.Encode()
+	for _, path := range []string{
+		"/api/v1/query", "/api/v1/series", "/api/v1/label/__name__/values", "/api/v1/search/metric_names",
+		"/api/v1/metadata", "/api/v1/status/tsdb", "/federate",
+	} {
+		_, body := s.send(t, "GET", path+params, tenant.Header, "a")
+		require.Contains(t, body, "secret_a", path)
+		for _, tenants := range []string{"a", "b|a"} {
+			status, body := s.send(t, "GET", path+params, tenant.Header, tenants, "Authorization", "Bearer token")
+			if tenants != "a" && path == "/api/v1/status/tsdb" {
+				require.Equal(t, 400, status, body)
+				continue
+			}
+			require.Contains(t, body, "own_a", path)
+			require.Equal(t, tenants != "a", strings.Contains(body, "own_b"), "%s: %s", path, body)
+			require.NotContains(t, body, "own_c", path)
+			require.NotContains(t, body, "secret", path)
+		}
+		status, _ := s.send(t, "GET", path+params, tenant.Header, "a|c", "Authorization", "Bearer token")
+		require.Equal(t, 403, status, path)
+	}
+}

@@ -1,0 +1,102 @@
+package main
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/pprof"
+	"strings"
+
+	"github.com/varvedb/varve/pkg/auth"
+)
+
+// route is a path pattern of http.ServeMux, with the policy that guards its handler.
+type route struct {
+	pattern string
+	policy  auth.Policy
+	handler http.Handler
+}
+
+// routes lists every endpoint of this process. A request for any other path never reaches a component.
+func (s *server) routes() (routes []route) {
+	var (
+		public = auth.Policy{Public: true}
+		// Static information that any reader may see.
+		info = auth.Policy{Scope: auth.Read, Tenancy: auth.NoTenant, Matchers: true}
+		// Reads that enforce label matchers and accept several tenants.
+		query = auth.Policy{Scope: auth.Read, Tenancy: auth.ManyTenants, Matchers: true}
+		// Reads that reveal something about all series of a tenant.
+		readTenant  = auth.Policy{Scope: auth.Read}
+		write       = auth.Policy{Scope: auth.Write}
+		adminTenant = auth.Policy{Scope: auth.Admin}
+		adminServer = auth.Policy{Scope: auth.Admin, Tenancy: auth.AllTenants}
+		metrics     = auth.Policy{Scope: auth.Metrics, Tenancy: auth.AllTenants}
+	)
+	add := func(policy auth.Policy, h http.HandlerFunc, patterns ...string) {
+		for _, pattern := range patterns {
+			routes = append(routes, route{pattern, policy, h})
+			// Mimir and Cortex serve the Prometheus API under /prometheus. The endpoints that manage the server are not
+			// mounted there, so that a proxy can expose the whole prefix.
+			if policy.Tenancy != auth.AllTenants || strings.HasPrefix(pattern, "/api/") {
+				routes = append(routes, route{"/prometheus" + pattern, policy, h})
+			}
+		}
+	}
+
+	add(public, s.serveReady, "/-/ready")
+	add(public, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "Varve is healthy.") }, "/-/healthy")
+	add(info, s.serveLandingPage, "/{$}")
+	add(info, serveVersion, "/version")
+	add(metrics, s.metricsHandler().ServeHTTP, "/metrics")
+	add(adminServer, s.reloader.ServeHTTP, "/-/reload")
+	add(adminServer, pprof.Index, "/debug/pprof/")
+	add(adminServer, pprof.Profile, "/debug/pprof/profile")
+	add(adminServer, pprof.Symbol, "/debug/pprof/symbol")
+	add(adminServer, pprof.Trace, "/debug/pprof/trace")
+	if s.cluster != nil {
+		mux := http.NewServeMux()
+		s.cluster.Register(mux, s.ready)
+		add(adminServer, mux.ServeHTTP, "/cluster", "/cluster/leave", "/cluster/forget")
+	}
+	if s.distributor != nil {
+		mux := http.NewServeMux()
+		s.distributor.Register(mux)
+		add(write, mux.ServeHTTP, "/api/v1/write", "/api/v1/push", "/otlp/v1/metrics", "/api/v1/otlp/v1/metrics")
+	}
+	if s.queryAPI != nil {
+		api := func(policy auth.Policy, paths ...string) {
+			for _, path := range paths {
+				add(policy, s.queryAPI.ServeHTTP, "/api/v1/"+path)
+			}
+		}
+		add(query, s.queryAPI.ServeHTTP, "/federate")
+		api(query, "query", "query_range", "query_exemplars", "explain", "series", "labels", "label/{name}/values",
+			"search/metric_names", "search/label_names", "search/label_values", "read", "metadata", "format_query",
+			"parse_query", "status/active_queries")
+		api(auth.Policy{Scope: auth.Read, Matchers: true}, "status/tsdb")
+		api(readTenant, "status/tsdb/blocks", "rules", "alerts")
+		api(info, "status/buildinfo", "status/walreplay", "features", "openapi.yaml", "notifications", "notifications/live",
+			"alertmanagers", "scrape_pools", "scrape_pools/config", "targets", "targets/metadata", "targets/relabel_steps")
+		api(adminTenant, "admin/tsdb/delete_series", "admin/tsdb/deletions", "admin/tsdb/cancel_deletion",
+			"admin/tsdb/clean_tombstones", "admin/tsdb/snapshot")
+		api(adminServer, "admin/active_queries", "status/config", "status/flags", "status/runtimeinfo")
+		api(metrics, "status/self_metrics")
+	}
+	return routes
+}
+
+// newRouter serves the routes through the guard.
+func newRouter(guard *auth.Guard, routes []route) http.Handler {
+	mux := http.NewServeMux()
+	for _, r := range routes {
+		h := guard.Protect(r.policy, r.handler)
+		if strings.HasPrefix(r.pattern, "/prometheus/") {
+			// This copies the request, so inside the guard it would hide the parsed body from the audit log.
+			h = http.StripPrefix("/prometheus", h)
+		}
+		mux.Handle(r.pattern, h)
+	}
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		auth.WriteError(w, http.StatusNotFound, "not_found", fmt.Sprintf("unknown endpoint %.256s", r.URL.Path))
+	})
+	return mux
+}

@@ -1,0 +1,71 @@
+package compactor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// holdBackLateSamples returns the merges that add no samples to a series whose raw samples have expired. The importer
+// rejects such samples, but an ingester can still upload them. Merging them would pass them off as the complete series
+// and replace its aggregates, so their day stays as it is until the aggregates expire or an operator intervenes.
+func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merges []mergeJob) ([]mergeJob, error) {
+	var errs []error
+	known := t.state.lateSamples
+	t.state.lateSamples, t.state.heldDays = map[string]bool{}, nil
+	merges = slices.DeleteFunc(merges, func(j mergeJob) bool {
+		if !slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return !m.FullyRetained() }) {
+			return false
+		}
+		downsampled := retainedDownsampled(block.Overlapping(t.downsampled, j.From, j.To), t.replicaLabels)
+		key := fmt.Sprint(j.From, t.replicaLabels)
+		for _, m := range slices.Concat(j.inputs, downsampled) {
+			key += fmt.Sprint(m.Name(), len(m.Tombstones()))
+		}
+		late, ok := known[key]
+		if !ok {
+			var err error
+			if late, err = c.findLateSamples(ctx, t, j, downsampled); err != nil {
+				errs = append(errs, fmt.Errorf("%s: look for expired series: %w", j.describe(), err))
+				return true
+			}
+		}
+		if t.state.lateSamples[key] = late; late {
+			t.state.heldDays = append(t.state.heldDays, j.TimeRange)
+		}
+		return late
+	})
+	return merges, errors.Join(errs...)
+}
+
+// findLateSamples logs each input of j that has samples of an expired series, and reports whether there is any.
+func (c *Compactor) findLateSamples(
+	ctx context.Context, t *tenantView, j mergeJob, downsampled []*block.Manifest,
+) (found bool, err error) {
+	reader, closeReader, err := c.openReader()
+	if err != nil {
+		return false, err
+	}
+	defer closeReader()
+	expired := reader.ExpiredSeries(t.name, j.TimeRange, j.inputs, downsampled, t.replicaLabels)
+	if expired == nil {
+		return false, nil
+	}
+	for _, m := range j.inputs {
+		example, err := expired.FirstIn(ctx, m)
+		if err != nil {
+			return false, err
+		}
+		if !example.IsEmpty() {
+			found = true
+			c.log.Warn("not compacting day, samples arrived for a series whose raw samples have expired",
+				"tenant", t.name, "day", time.UnixMilli(j.From).UTC().Format(time.DateOnly),
+				"block", m.Name(), "series", example.String())
+		}
+	}
+	return found, nil
+}

@@ -1,0 +1,186 @@
+package compactor
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/rangecache"
+)
+
+// newRealEnv uploads up to one day of a real dataset, with its values moved to the given scrape interval.
+func newRealEnv(t *testing.T, dataset string, interval time.Duration) *testEnv {
+	series, err := realdata.Load(dataset)
+	require.NoError(t, err)
+	for _, s := range series {
+		for i := range s.Times {
+			s.Times[i] = testDay.UnixMilli() + int64(i)*interval.Milliseconds()
+		}
+	}
+	series = realdata.Between(series, testDay.UnixMilli(), testDay.UnixMilli()+24*hour)
+	return newBudgetedEnv(t, series)
+}
+
+// newBudgetedEnv uploads series as daily blocks.
+func newBudgetedEnv(t *testing.T, series []realdata.Series) *testEnv {
+	dir, err := realdata.WriteBlock(t.Context(), t.TempDir(), series)
+	require.NoError(t, err)
+	b, err := tsdb.OpenBlock(nil, dir, nil, nil)
+	require.NoError(t, err)
+	defer b.Close()
+	env, shipper := &testEnv{t: t, bucket: newMemBucket(), budgeted: true}, build.Shipper{Ranges: block.Ranges(2 * hour)}
+	_, err = shipper.Upload(t.Context(), env.bucket, tenant, t.TempDir(), b)
+	require.NoError(t, err)
+	return env
+}
+
+// storedBytes returns the size of the blocks' objects, including manifests.
+func (env *testEnv) storedBytes(blocks ...*block.Manifest) (sum int64) {
+	for name := range objectNames(tenant, blocks) {
+		attrs, err := env.bucket.Attributes(env.t.Context(), name)
+		require.NoError(env.t, err)
+		sum += attrs.Size
+	}
+	return sum
+}
+
+// downsampledAt returns the current block of a resolution, in an environment with one day.
+func (env *testEnv) downsampledAt(resolution int64) *block.Manifest {
+	blocks := retainedDownsampled(env.downsampledBlocks(), nil)
+	return blocks[slices.IndexFunc(blocks, func(m *block.Manifest) bool { return m.Resolution == resolution })]
+}
+
+// requireNoOrphans checks that every Parquet file in the bucket belongs to a block.
+func (env *testEnv) requireNoOrphans() {
+	raw, err := catalog.List(env.t.Context(), env.bucket, tenant, nil)
+	require.NoError(env.t, err)
+	known := objectNames(tenant, slices.Concat(raw, env.downsampledBlocks()))
+	require.NoError(env.t, env.bucket.Iter(env.t.Context(), "", func(name string) error {
+		require.True(env.t, known[name] || !strings.HasSuffix(name, ".parquet"), "%s belongs to no block", name)
+		return nil
+	}, objstore.WithRecursiveIter()))
+}
+
+func TestDownsamplingBudget(t *testing.T) {
+	for _, dataset := range []string{"dcgm-10m", "hpc", "node-10m"} {
+		for _, seconds := range []time.Duration{15, 30, 60, 300, 600} {
+			interval := seconds * time.Second
+			t.Run(fmt.Sprint(dataset, "/", interval), func(t *testing.T) {
+				if testing.Short() && dataset != "dcgm-10m" {
+					t.Skip("skipping further datasets in short mode")
+				}
+				env := newRealEnv(t, dataset, interval)
+				env.compactAt(env.newCompactor(afterWait), afterWait)
+				day, fine, coarse := env.liveBlocks()[0], env.downsampledAt(hour/12), env.downsampledAt(hour)
+				raw := float64(env.storedBytes(day))
+				ratio := 1 + float64(env.storedBytes(fine, coarse))/raw
+				t.Logf("raw %.2f B/sample, all resolutions %.2f times that; of %d metrics, 5m has %d and 1h has %d (%.2f)",
+					raw/float64(day.Samples), ratio, len(day.MetricNames()), len(fine.MetricNames()),
+					len(coarse.MetricNames()), float64(env.storedBytes(coarse))/raw)
+				env.requireNoOrphans()
+				if interval == 15*time.Second {
+					require.LessOrEqual(t, ratio, 1.5)
+				}
+				require.LessOrEqual(t, ratio, 2.)
+				if interval <= time.Minute && dataset != "node-10m" { // A single node is fast to scan anyway.
+					require.False(t, coarse.Partial(), "long queries need the 1h resolution")
+				}
+				if interval >= 5*time.Minute {
+					require.Empty(t, fine.Data, "5m aggregates would save no rows")
+				}
+			})
+		}
+	}
+}
+
+// The files of a day with a few GPUs and long scrape intervals are mostly overhead, which a monthly block shares.
+func TestSmallDaysShareBlocks(t *testing.T) {
+	series, err := realdata.Load("dcgm-sparse")
+	require.NoError(t, err)
+	month := block.MonthRange(time.Date(2025, time.February, 1, 0, 0, 0, 0, time.UTC).UnixMilli())
+	series = realdata.Between(series, month.From, month.To)
+	_, _, samples := realdata.Bounds(series)
+	env := newBudgetedEnv(t, series)
+	daily, c := env.storedBytes(env.liveBlocks()...), env.newCompactor(afterWait)
+	env.compactAt(c, afterWait)
+	env.compactAt(c, afterWait.Add(3*time.Hour))
+	raw, downsampled := env.storedBytes(env.liveBlocks()...), env.storedBytes(env.downsampledBlocks()...)
+	t.Logf("B/sample: daily raw blocks %.2f, monthly raw block %.2f, all resolutions %.2f",
+		float64(daily)/float64(samples), float64(raw)/float64(samples), float64(raw+downsampled)/float64(samples))
+	require.Less(t, raw, daily*3/4)
+	require.LessOrEqual(t, downsampled, raw)
+	for _, m := range slices.Concat(env.liveBlocks(), env.downsampledBlocks()) {
+		require.Equal(t, month, m.WholeBlock().TimeRange())
+	}
+}
+
+// Raw samples expire only if the resolutions that replace them take less space, and the preview says the same.
+func TestRetentionOfOmittedMetrics(t *testing.T) {
+	for _, c := range []struct {
+		interval time.Duration
+		rule     string
+		expires  bool
+	}{
+		{15 * time.Second, `{} raw 1d, 1h 1y`, true},
+		{15 * time.Second, `{} raw 1d, 5m 1y`, true},
+		{15 * time.Second, `{__name__="cpu_load"} raw 1d, 5m 1y`, false}, // 5m for all metrics would outweigh one.
+		{5 * time.Minute, `{} raw 1d, 5m 1y`, false},
+		{5 * time.Minute, `{} raw 1d, 5m 2d, 1h 1y`, true},
+		{30 * time.Minute, `{} raw 1d, 1h 1y`, false},
+		{30 * time.Minute, `{} raw 1d, 1h 2d`, true},
+	} {
+		t.Run(fmt.Sprint(c.interval, " ", c.rule), func(t *testing.T) {
+			env := newRealEnv(t, "hpc", c.interval)
+			compactor := env.newCompactor(afterWait)
+			env.compactAt(compactor, afterWait)
+			day := env.liveBlocks()[0]
+			require.True(t, env.downsampledAt(hour/12).Partial())
+			before := env.storedBytes(day, env.downsampledAt(hour/12), env.downsampledAt(hour))
+
+			rules, err := retention.Parse([]string{c.rule})
+			require.NoError(t, err)
+			compactor.retention = retention.Fixed(rules)
+			require.Equal(t, c.expires, env.previewExpiresRaw(rules, afterWait))
+			env.compactAt(compactor, afterWait)
+			env.compactAt(compactor, afterWait.AddDate(0, 0, 8))
+			raw, fine, coarse := env.liveBlocks()[0], env.downsampledAt(hour/12), env.downsampledAt(hour)
+			require.LessOrEqual(t, env.storedBytes(raw, fine, coarse), before+1000, "only manifests may grow")
+			if !c.expires {
+				require.Equal(t, day.Name(), raw.Name())
+				return
+			}
+			require.Empty(t, raw.Data)
+			for period, m := range map[string]*block.Manifest{"5m 1y": fine, "1y": coarse} {
+				if strings.HasSuffix(c.rule, period) {
+					require.Equal(t, day.Samples, m.Samples, "the aggregates must represent every sample")
+				}
+			}
+		})
+	}
+}
+
+func (env *testEnv) previewExpiresRaw(rules retention.Rules, now time.Time) bool {
+	inv, err := inventory.Load(env.t.Context(), env.bucket, tenant, nil)
+	require.NoError(env.t, err)
+	objects, err := rangecache.New(rangecache.Config{}, env.bucket, nil, nil)
+	require.NoError(env.t, err)
+	defer objects.Close()
+	rows, keptDays, err := inv.Expired(env.t.Context(), scan.NewReader(objects, 1<<20, nil), rules, nil, now, now)
+	require.NoError(env.t, err)
+	expires := slices.ContainsFunc(rows, func(e inventory.Expiry) bool { return e.Resolution == inventory.Raw })
+	require.Equal(env.t, !expires, keptDays == 1, "the preview must report raw samples that stay past their period")
+	return expires
+}

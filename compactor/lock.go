@@ -1,0 +1,68 @@
+package compactor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+)
+
+// Two compactors can both believe that they own a tenant, for example during a network partition. If their views or
+// replica labels differ, each may regard as redundant the block that the other one keeps. Cleanup therefore modifies
+// the bucket only while it holds the tenant's lock.
+//
+// Each contender uploads its own lock object and then lists the others. Listings are consistent, so of two contenders
+// at least one sees the other and withdraws. The lock of a crashed compactor expires like an abandoned upload, by the
+// observer's clock.
+
+// maxLockDuration is half the time for which a lock must have been observed before it expires.
+const maxLockDuration = catalog.MaxUploadDuration
+
+// unlockTimeout limits the attempt to release a lock during shutdown.
+const unlockTimeout = 10 * time.Second
+
+// withLock runs f unless another compactor holds the tenant's lock. It ignores the lock objects in expired.
+func (c *Compactor) withLock(
+	ctx context.Context, tenant string, expired map[string]bool, f func(context.Context) error,
+) (err error) {
+	dir := path.Join(block.TenantPrefix(tenant), "locks")
+	own := path.Join(dir, c.id)
+	ctx, cancel := context.WithTimeout(ctx, maxLockDuration)
+	defer cancel()
+	defer func() {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), unlockTimeout)
+		defer cancel()
+		err = errors.Join(err, c.deleteObject(ctx, own))
+	}()
+	if err := c.bucket.Upload(ctx, own, strings.NewReader(c.now().UTC().Format(time.RFC3339))); err != nil {
+		return fmt.Errorf("upload %s: %w", own, err)
+	}
+	holder := ""
+	err = c.bucket.Iter(ctx, dir+"/", func(name string) error {
+		if name != own && !expired[name] {
+			holder = name
+		}
+		return nil
+	})
+	if err != nil {
+		return fmt.Errorf("list %s: %w", dir, err)
+	}
+	if holder != "" {
+		c.log.Info("postponing cleanup, another compactor holds the lock", "tenant", tenant, "lock", holder)
+		return nil
+	}
+	return f(ctx)
+}
+
+// deleteObject deletes an object if it exists.
+func (c *Compactor) deleteObject(ctx context.Context, name string) error {
+	if err := c.bucket.Delete(ctx, name); err != nil && !c.bucket.IsObjNotFoundErr(err) {
+		return fmt.Errorf("delete %s: %w", name, err)
+	}
+	return nil
+}

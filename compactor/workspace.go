@@ -1,0 +1,197 @@
+package compactor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// workspace is a job's temporary directory. It holds only the files of the metrics that are being written: an input
+// file is downloaded when it is first read and deleted when package build releases it, and an output file is deleted
+// as soon as it is uploaded.
+type workspace struct {
+	c      *Compactor
+	tenant string
+	dir    string
+	reader *scan.Reader
+	blocks []*block.Manifest // All inputs so far.
+
+	files      sync.Map     // Holds an *inputFile by object name.
+	inputBytes atomic.Int64 // Size of the input files on disk.
+}
+
+// inputFile is the local copy of an object.
+type inputFile struct {
+	mu      sync.Mutex // Held while downloading.
+	present bool
+	corrupt bool // The last download found the object missing or corrupt.
+}
+
+func (c *Compactor) newWorkspace(tenant string) (*workspace, error) {
+	if err := os.MkdirAll(c.cfg.Dir, 0o777); err != nil {
+		return nil, err
+	}
+	dir, err := os.MkdirTemp(c.cfg.Dir, "job-*")
+	if err != nil {
+		return nil, err
+	}
+	w := &workspace{c: c, tenant: tenant, dir: dir}
+	// Every metric needs the series tables of all inputs, so any smaller cache would thrash.
+	w.reader = scan.NewReader(w, math.MaxInt64, nil)
+	return w, os.Mkdir(w.inputDir(), 0o777)
+}
+
+// inputDir is separate because a rebuilt file can have the name of an input.
+func (w *workspace) inputDir() string { return filepath.Join(w.dir, "inputs") }
+
+// close reports corrupt inputs to the compactor and removes the directory.
+func (w *workspace) close() error {
+	for _, m := range w.blocks {
+		if slices.ContainsFunc(m.Objects(w.tenant), func(object string) bool { return w.file(object).corrupt }) {
+			w.c.markCorrupt(m)
+		}
+	}
+	return os.RemoveAll(w.dir)
+}
+
+// open returns blocks in the bucket as build inputs.
+func (w *workspace) open(blocks ...*block.Manifest) (inputs []build.Block) {
+	w.blocks = append(w.blocks, blocks...)
+	for _, m := range blocks {
+		inputs = append(inputs, build.Block{Manifest: m, Reader: w.reader, Tenant: w.tenant})
+	}
+	return inputs
+}
+
+func (w *workspace) file(object string) *inputFile {
+	f, _ := w.files.LoadOrStore(object, &inputFile{})
+	return f.(*inputFile)
+}
+
+// At implements scan.ObjectReader.
+func (w *workspace) At(ctx context.Context, object string, size int64) io.ReaderAt {
+	f, local := w.file(object), scan.Dir(w.inputDir()).At(ctx, object, size)
+	return readerAtFunc(func(p []byte, off int64) (int, error) {
+		if err := w.download(ctx, f, object, size); err != nil {
+			return 0, err
+		}
+		return local.ReadAt(p, off)
+	})
+}
+
+type readerAtFunc func(p []byte, off int64) (int, error)
+
+func (f readerAtFunc) ReadAt(p []byte, off int64) (int, error) { return f(p, off) }
+
+// Prefetch implements scan.ObjectReader. It downloads the whole object, because only then can its hash be verified.
+func (w *workspace) Prefetch(ctx context.Context, object string, size, _, _ int64) error {
+	return w.download(ctx, w.file(object), object, size)
+}
+
+// Evict implements scan.ObjectReader.
+func (w *workspace) Evict(object string, size int64) {
+	f := w.file(object)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.present {
+		f.present = false
+		w.inputBytes.Add(-size)
+		_ = os.Remove(filepath.Join(w.inputDir(), path.Base(object))) // If this fails, close reports it.
+	}
+}
+
+func (w *workspace) download(ctx context.Context, f *inputFile, object string, size int64) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.present {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(size))
+	defer cancel()
+	// Besides the file itself, leave room for output of the same size as the inputs.
+	err := w.checkDiskSpace(size + w.inputBytes.Add(size))
+	if err == nil {
+		err = catalog.FetchFile(ctx, w.c.bucket, object, size, w.inputDir())
+	}
+	f.present, f.corrupt = err == nil, series.KindOf(err) == series.Corrupt
+	if err != nil {
+		w.inputBytes.Add(-size)
+	}
+	if err != nil && !f.corrupt { // Readers treat unclassified errors as corruption.
+		err = series.Errorf(series.Unavailable, "%w", err)
+	}
+	return err
+}
+
+// checkDiskSpace returns an error unless need bytes can be written. The disk may be shared with an ingester's WAL and
+// must not fill up.
+func (w *workspace) checkDiskSpace(need int64) error {
+	need += w.c.cfg.MinFreeDisk
+	free, err := disk.Free(w.dir)
+	if err == nil && free < need {
+		err = fmt.Errorf("insufficient disk space in %s: %d MiB free, %d MiB required", w.c.cfg.Dir, free>>20, need>>20)
+	}
+	return err
+}
+
+// upload calls write to build a block, uploads its files as they are completed, and publishes it.
+func (w *workspace) upload(
+	ctx context.Context, write func(build.Output) (*block.Manifest, error),
+) (*block.Manifest, error) {
+	c, start := w.c, time.Now()
+	lease := c.newLease(w.tenant)
+	defer lease.release(ctx)
+	m, err := write(build.Output{Dir: w.dir, Concurrency: c.cfg.Concurrency, OnFile: func(f block.File) error {
+		lease.hold(ctx, f)
+		ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(f.Bytes))
+		defer cancel()
+		return errors.Join(catalog.UploadFile(ctx, c.bucket, w.tenant, w.dir, f),
+			os.Remove(filepath.Join(w.dir, path.Base(f.Name))))
+	}})
+	if err != nil {
+		return nil, err
+	}
+	if err := w.publish(ctx, m); err != nil {
+		return nil, err
+	}
+	delete(c.corrupt, m.Name()) // A rebuilt block can have the same name.
+	c.metrics.blocksWritten.Inc()
+	c.metrics.samplesWritten.Add(float64(m.Samples))
+	c.log.Info("uploaded block", "tenant", w.tenant,
+		"from", time.UnixMilli(m.From).UTC(), "to", time.UnixMilli(m.To).UTC(),
+		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(),
+		"resolution", time.Duration(m.Resolution)*time.Millisecond,
+		"replica_labels", strings.Join(m.ReplicaLabels, ","), "duration", time.Since(start).Round(time.Millisecond))
+	return m, nil
+}
+
+// publish uploads the manifest, unless the lease has lapsed and cleanup has deleted one of the block's files.
+func (w *workspace) publish(ctx context.Context, m *block.Manifest) error {
+	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
+	defer cancel()
+	switch ok, err := catalog.FilesPresent(ctx, w.c.bucket, w.tenant, m); {
+	case err != nil:
+		return err
+	case !ok:
+		return errors.New("publish block: some of its files were deleted after their upload")
+	}
+	return catalog.Publish(ctx, w.c.bucket, w.tenant, m)
+}

@@ -1,0 +1,51 @@
+package distributor
+
+import (
+	"slices"
+
+	"github.com/varvedb/varve/pkg/outofrange"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// appendOutOfRange adds a batch entry for req.outOfRange, the readings that filterSamples took from the series source.
+func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
+	samples := req.outOfRange
+	req.outOfRange = samples[:0]
+	req.scratch = source.appendLabels(req.scratch[:0])
+	n := len(req.scratch)
+	req.scratch = outofrange.AppendLabels(req.scratch, req.scratch)
+	raw := req.scratch[n:]
+
+	// Unlike lookupRaw, this leaves the predictions alone, because the next request will probably not have this series.
+	// It also skips validation: the source is valid, and the added label must not count against the sender's limit.
+	h := t.cache.hash(raw)
+	e := t.cache.find(h, raw)
+	if e == nil {
+		if err := req.memory.grow(len(raw) + entryOverhead); err != nil {
+			return err
+		}
+		e = t.cache.insert(h, raw, nil)
+	}
+	if e.nonCanonical == dropped { // A client has sent this very series, and a rule drops it.
+		req.relabelDrops.Samples += len(samples)
+		req.received -= len(samples)
+		return nil
+	}
+	if v := e.validationError(); v != nil { // A client has sent this very series, with too many labels.
+		req.local.Rejected.Add(v.reason, len(samples), func() string { return v.message })
+		return nil
+	}
+
+	samples = slices.DeleteFunc(samples, func(s series.Sample) bool { return !req.checkNotDeleted(s.T, e) })
+	if len(samples) == 0 {
+		return nil
+	}
+
+	b := &req.batch
+	at := rangeAt(len(b.Samples))
+	b.Samples = append(b.Samples, samples...)
+	at.To = uint32(len(b.Samples))
+	b.Entries, req.entries = append(b.Entries, series.Entry{Ref: e.ref(), Samples: at}), append(req.entries, e)
+	req.diverted += len(samples)
+	return nil
+}

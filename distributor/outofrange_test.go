@@ -1,0 +1,64 @@
+package distributor
+
+import (
+	"math"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
+)
+
+const gpuUtil = "DCGM_FI_DEV_GPU_UTIL"
+
+func TestOutOfRangeReadingsAreDiverted(t *testing.T) {
+	const (
+		source   = `{__name__="DCGM_FI_DEV_GPU_UTIL", gpu="0"}`
+		diverted = `{__name__="varve_out_of_range", gpu="0", source_metric="DCGM_FI_DEV_GPU_UTIL"}`
+	)
+	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
+		// The source series has as many labels as the limit allows.
+		srv := newTestServer(t, func(c *Config) { c.MaxLabelNamesPerSeries = 2 })
+		keepAll := newTestServer(t, func(c *Config) { c.DivertOutOfRange = false })
+		at := ms(testNow)
+		for i := range int64(3) { // Later requests use the label cache.
+			e := remotewrite.NewEncoder(p)
+			e.Series(rawLabels("__name__", gpuUtil, "gpu", "0"))
+			for k, v := range []float64{60, 2147483634, 61, math.Float64frombits(value.StaleNaN)} {
+				e.Sample(0, at+4*i+int64(k), v)
+			}
+			for _, name := range []string{"DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_POWER_USAGE:node_sum"} {
+				e.Series(rawLabels("__name__", name, "gpu", "0"))
+				e.Sample(0, at+i, 1<<47)
+			}
+			for _, s := range []*testServer{srv, keepAll} {
+				resp := s.post(p, e.Snappy())
+				require.Equal(t, 204, resp.code, resp.body)
+			}
+		}
+		require.Len(t, srv.store.values(source), 9)
+		require.Equal(t, 61., srv.store.values(source)[at+2])
+		require.True(t, value.IsStaleNaN(srv.store.values(source)[at+3]))
+		require.Equal(t, map[int64]float64{at + 1: 2147483634, at + 5: 2147483634, at + 9: 2147483634},
+			srv.store.values(diverted))
+		require.Empty(t, srv.store.values(`{__name__="DCGM_FI_DEV_POWER_USAGE", gpu="0"}`))
+		require.Len(t, srv.store.values(`{__name__="DCGM_FI_DEV_POWER_USAGE:node_sum", gpu="0"}`), 3)
+		require.Equal(t, 6., testutil.ToFloat64(srv.metrics.diverted))
+		require.Equal(t, 18., testutil.ToFloat64(srv.metrics.samples))
+
+		require.Len(t, keepAll.store.values(source), 12)
+		require.Empty(t, keepAll.store.values(diverted))
+	}
+}
+
+func TestOTLPOutOfRangeReadingsAreDiverted(t *testing.T) {
+	srv := newTestServer(t, func(c *Config) { c.PromoteResourceAttributes = nil })
+	o := newOTLPBuilder()
+	o.gauge(gpuUtil, 808334905, testNow)
+	rejected, _ := partialSuccess(t, srv.export(o.proto(t)))
+	require.Zero(t, rejected)
+	require.Equal(t, map[int64]float64{ms(testNow): 808334905}, srv.store.values(
+		`{__name__="varve_out_of_range", instance="i-1", job="trainer", source_metric="DCGM_FI_DEV_GPU_UTIL"}`))
+}

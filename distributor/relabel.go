@@ -1,0 +1,94 @@
+package distributor
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/relabel"
+	"github.com/prometheus/prometheus/model/value"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Relabeling runs only when a label set is first seen. The labelCache keeps the outcome, and is replaced when the
+// tenant's rules change.
+
+// resolve relabels and validates raw labels. It returns nil if they can be stored as they are, and an error for
+// malformed protobuf. Validation comes last, so that a rule can remove a label that is too long.
+func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCanonical, error) {
+	relabeled, origin := raw, uint64(0)
+	if len(rules) > 0 && lv.load(raw) {
+		before := lv.encodeBuilder()
+		if !relabel.ProcessBuilder(&lv.builder, rules...) {
+			return dropped, nil
+		}
+		if after := lv.encodeBuilder(); !bytes.Equal(before, after) {
+			relabeled, origin = after, xxhash.Sum64(before)|1
+		}
+	}
+	canonical, invalid, err := lv.validate(relabeled)
+	switch {
+	case invalid != nil:
+		if origin != 0 {
+			invalid.message += " after relabeling"
+		}
+		return &nonCanonical{invalid: invalid}, nil
+	case err != nil || bytes.Equal(canonical, raw):
+		return nil, err
+	}
+	return &nonCanonical{labels: bytes.Clone(canonical), origin: origin}, nil
+}
+
+// dropped marks the label sets that relabeling drops.
+var dropped = &nonCanonical{}
+
+// load fills lv.builder with raw. It returns false for labels that are malformed, repeated or far too many, all of
+// which validate rejects. The builder takes quadratic time.
+func (lv *labelValidator) load(raw []byte) bool {
+	lv.builder.Reset(labels.EmptyLabels())
+	for n := 0; len(raw) > 0; {
+		name, value, rest, err := remotewrite.NextLabel(raw)
+		if raw = rest; err == nil && len(value) == 0 {
+			continue
+		}
+		if n++; err != nil || n > 2*lv.maxLabels || lv.builder.Get(string(name)) != "" {
+			return false
+		}
+		lv.builder.Set(string(name), string(value))
+	}
+	return true
+}
+
+// encodeBuilder returns the labels of lv.builder in canonical form.
+func (lv *labelValidator) encodeBuilder() []byte {
+	lv.pairs = lv.pairs[:0]
+	lv.builder.Range(func(l labels.Label) { lv.pairs = append(lv.pairs, labelPair{bytesOf(l.Name), bytesOf(l.Value)}) })
+	slices.SortFunc(lv.pairs, compareNames)
+	return bytes.Clone(lv.encode())
+}
+
+// dropSeries removes a series that relabeling drops. It is neither an error nor charged to the rate limit.
+func (req *request) dropSeries(s *remotewrite.Series) {
+	req.relabelDrops.Samples += s.Samples.Len()
+	req.relabelDrops.Histograms += s.Histograms.Len() + s.BadHistograms
+	req.relabelDrops.Exemplars += s.Exemplars.Len()
+	req.removeFromBatch(s)
+}
+
+// advanceStaleMarkers moves the staleness markers of a relabeled series 1 ms earlier. When a dropped label changes its
+// value, the marker of the old series and the first sample of the new one have the same timestamp, and would conflict.
+func (req *request) advanceStaleMarkers(s *remotewrite.Series) {
+	for i := s.Samples.From; i < s.Samples.To; i++ {
+		if x := &req.batch.Samples[i]; value.IsStaleNaN(x.V) {
+			x.T--
+		}
+	}
+	for i := s.Histograms.From; i < s.Histograms.To; i++ {
+		if x := &req.batch.Histograms[i]; series.IsStale(0, x.H, x.FH) {
+			x.T--
+		}
+	}
+}

@@ -1,0 +1,125 @@
+package distributor
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/semaphore"
+	"golang.org/x/sync/singleflight"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// An active tombstone masks everything that matches it in the ingesters, no matter when it was written. Such samples
+// are rejected, because they would be acknowledged and yet never be returned.
+
+const (
+	// tombstoneRefreshInterval is how often the tombstones of a tenant with writes are listed. Only a distributor that
+	// has missed a call to ReloadTombstones depends on it to learn of a new one.
+	tombstoneRefreshInterval = time.Minute
+	// tombstoneLoadTimeout limits one listing.
+	tombstoneLoadTimeout = 30 * time.Second
+	// maxTombstoneWait is how long a tenant's first write waits for the listing. Ingestion must continue while the
+	// bucket is unavailable.
+	maxTombstoneWait = 2 * time.Second
+)
+
+// tombstoneCache holds a tenant's active tombstones.
+type tombstoneCache struct {
+	active    atomic.Pointer[[]*block.Tombstone]
+	checkedAt atomic.Int64 // When the last listing succeeded or failed, in Unix milliseconds.
+	refresh   singleflight.Group
+	loading   *semaphore.Weighted // Keeps an older listing from replacing a newer one.
+}
+
+// SetBucket makes the distributor reject the samples that the tombstones in bkt mask. It must be called before the
+// first write.
+func (d *Distributor) SetBucket(bkt objstore.BucketReader) { d.bucket = bkt }
+
+// ReloadTombstones makes all later writes of the tenant observe the tombstones that are in the bucket now.
+func (d *Distributor) ReloadTombstones(ctx context.Context, tenant string) error {
+	d.tenants.mu.RLock()
+	t := d.tenants.byName[tenant]
+	d.tenants.mu.RUnlock()
+	if t == nil {
+		return nil // The tenant's next write loads them.
+	}
+	return d.loadTombstones(ctx, t)
+}
+
+func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error {
+	c := t.tombstones
+	if err := c.loading.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer c.loading.Release(1)
+	defer func() { c.checkedAt.Store(d.now().UnixMilli()) }()
+	active, err := catalog.ListTombstones(ctx, d.bucket, t.name)
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return err
+	}
+	// A corrupt tombstone matches every series. It makes queries fail, but must not make senders drop their samples.
+	active = slices.DeleteFunc(active, func(t *block.Tombstone) bool { return t.Err != nil })
+	c.active.Store(&active)
+	return nil
+}
+
+// activeTombstones returns the tenant's tombstones as of now, in Unix milliseconds. It refreshes them in the
+// background, and waits for that only if the tenant is new or has been idle.
+func (d *Distributor) activeTombstones(t *tenantState, now int64) []*block.Tombstone {
+	c, interval := t.tombstones, tombstoneRefreshInterval.Milliseconds()
+	if checkedAt := c.checkedAt.Load(); d.bucket != nil && now-checkedAt >= interval {
+		done := c.refresh.DoChan("", func() (any, error) {
+			ctx, cancel := context.WithTimeout(context.Background(), tombstoneLoadTimeout)
+			defer cancel()
+			if err := d.loadTombstones(ctx, t); err != nil {
+				d.logger.Warn("failed to list tombstones, writes into deleted ranges may be accepted but stay hidden",
+					"tenant", t.name, "err", err)
+			}
+			return nil, nil
+		})
+		if now-checkedAt >= 2*interval {
+			select {
+			case <-done:
+			case <-time.After(maxTombstoneWait):
+				c.checkedAt.CompareAndSwap(checkedAt, now) // Spare the next writes the wait.
+			}
+		}
+	}
+	if active := c.active.Load(); active != nil {
+		return *active
+	}
+	return nil
+}
+
+// setTombstones makes the request reject the samples that the tombstones mask.
+func (req *request) setTombstones(tombstones []*block.Tombstone) {
+	req.tombstones, req.minUndeleted = tombstones, minTimestamp
+	for _, t := range tombstones {
+		req.minUndeleted = max(req.minUndeleted, t.To)
+	}
+}
+
+// checkNotDeleted reports whether no tombstone masks the sample of e at t. Otherwise it records the rejection.
+func (req *request) checkNotDeleted(t int64, e *cacheEntry) bool {
+	for _, tomb := range req.tombstones {
+		if t < tomb.From || t >= tomb.To {
+			continue
+		}
+		req.scratch = e.appendLabels(req.scratch[:0])
+		if tomb.Matches(func(name string) string { return string(series.LabelBytes(req.scratch).Get(name)) }) {
+			req.local.Rejected.Add(series.ReasonDeleted, 1, func() string {
+				return fmt.Sprintf("series %s: timestamp %d is covered by deletion %s, which is still in progress; "+
+					"cancel it, wait until it has completed, or use \"varve import\"", e, t, tomb.ID)
+			})
+			return false
+		}
+	}
+	return true
+}

@@ -1,0 +1,84 @@
+package distributor
+
+import (
+	"bytes"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+	"go.opentelemetry.io/collector/pdata/pmetric/pmetricotlp"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/outofrange"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// deleteMetric publishes a tombstone for the samples of a metric from 20 to 10 ms before testNow.
+func (s *testServer) deleteMetric(bkt objstore.Bucket, metric string) *block.Tombstone {
+	tomb, err := block.NewTombstone(ms(testNow)-20, ms(testNow)-10, testNow, time.Hour, block.MetricSelector(metric))
+	require.NoError(s.t, err)
+	require.NoError(s.t, catalog.PublishTombstone(s.t.Context(), bkt, "anonymous", tomb))
+	return tomb
+}
+
+// writeBefore writes samples of a metric at the given numbers of milliseconds before testNow.
+func (s *testServer) writeBefore(p remotewrite.Protocol, metric string, value float64, ages ...int64) response {
+	e := remotewrite.NewEncoder(p)
+	e.Series(rawLabels("__name__", metric))
+	for _, age := range ages {
+		e.Sample(0, ms(testNow)-age, value)
+	}
+	return s.post(p, e.Snappy())
+}
+
+func TestWriteIntoDeletedRange(t *testing.T) {
+	s, bkt := newTestServer(t, nil), objstore.NewInMemBucket()
+	s.SetBucket(bkt)
+	x := s.deleteMetric(bkt, "x") // Before the first write, as after a restart.
+	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
+		resp := s.writeBefore(p, "x", 1, 21, 20, 10, 9)
+		require.Equal(t, http.StatusBadRequest, resp.code)
+		require.Contains(t, resp.body, x.ID.String())
+		require.Equal(t, http.StatusNoContent, s.writeBefore(p, "y", 1, 15).code)
+	}
+	require.Equal(t, map[int64]float64{ms(testNow) - 21: 1, ms(testNow) - 9: 1}, s.store.values(`{__name__="x"}`))
+	require.EqualValues(t, 4, s.discarded(series.ReasonDeleted))
+
+	otlp := newOTLPBuilder()
+	otlp.gauge("x", 1, testNow.Add(-15*time.Millisecond))
+	body, err := pmetricotlp.NewExportRequestFromMetrics(otlp.md).MarshalJSON()
+	require.NoError(t, err)
+	resp := s.send(http.MethodPost, otlpPath, remotewrite.Protocol1, bytes.NewReader(body),
+		"Content-Type", typeJSON, "Content-Encoding", "")
+	require.Contains(t, resp.body, x.ID.String())
+
+	diverted := s.deleteMetric(bkt, outofrange.MetricName)
+	y := s.deleteMetric(bkt, "y")
+	require.NoError(t, s.ReloadTombstones(t.Context(), "anonymous"))
+	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).body, y.ID.String())
+	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "DCGM_FI_DEV_GPU_UTIL", 1e9, 15).body, diverted.ID.String())
+
+	// A distributor that is not notified learns of changes by itself. A corrupt tombstone rejects nothing.
+	require.NoError(t, catalog.CancelTombstone(t.Context(), bkt, "anonymous", y, testNow))
+	name, _, err := x.Encode("anonymous")
+	require.NoError(t, err)
+	require.NoError(t, bkt.Upload(t.Context(), name, strings.NewReader("corrupt")))
+	s.advance(2 * tombstoneRefreshInterval)
+	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
+}
+
+func TestRelabelingReloadKeepsTombstones(t *testing.T) {
+	var current limits.Tenant
+	s := newTestServer(t, func(c *Config) { c.Limits = func(string) *limits.Tenant { return &current } })
+	before := s.tenants.get("a", testNow)
+	current.Relabeling.Key = "changed"
+	after := s.tenants.get("a", testNow)
+	require.NotSame(t, before, after)
+	require.Same(t, before.tombstones, after.tombstones)
+}

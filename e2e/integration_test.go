@@ -1,0 +1,308 @@
+package e2e
+
+import (
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// TestIntegration takes data through its whole life cycle on real object stores. Every process and command has only the
+// access that docs/guides/object-storage.md asks for.
+func TestIntegration(t *testing.T) {
+	if os.Getenv("VARVE_INTEGRATION") == "" {
+		t.Skip("run make test-integration to enable this test")
+	}
+	for name, start := range map[string]func(*testing.T) objectStore{"MinIO": startMinIO, "Azurite": startAzurite} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			today := time.Now().UTC().Truncate(oneDay)
+			l := &lifeCycle{
+				t: t, objectStore: start(t), writtenDay: today.AddDate(0, 0, -3), importedDay: today.AddDate(0, 0, -70),
+			}
+			l.importDay()
+			l.writeAndDelete()
+			l.compact()
+			l.expireAndCleanUp()
+			l.restartFromBucket()
+			l.export()
+			if l.s3Address != "" {
+				l.readDirectly()
+			}
+		})
+	}
+}
+
+const (
+	oneDay        = 24 * time.Hour
+	samplesPerDay = 24 * 60
+	lifeCycleRule = `--retention={__name__="old"} raw 10d, 1h forever`
+	gracePeriods  = 10 * oneDay // Longer than those of deletion and retention.
+)
+
+// lifeCycle has two days of samples, one a minute:
+//
+//   - On writtenDay, an HA pair writes util{gpu} = 7, watts{gpu} = 0.25 and secret = 1. secret is then deleted.
+//   - importedDay has old = 2 and kept = 3. The raw samples of old then expire.
+type lifeCycle struct {
+	t *testing.T
+	objectStore
+	writtenDay, importedDay time.Time
+}
+
+// varve runs a command with the given bucket configuration and returns its standard output.
+func (l *lifeCycle) varve(config string, args ...string) string {
+	l.t.Helper()
+	args = append(args, "--objstore.config-file="+config, "--storage.path="+l.t.TempDir(), "--tenant=anonymous")
+	return runTool(l.t, nil, filepath.Join(binDir, "varve"), args...)
+}
+
+// sums returns the sum of each metric's samples on both days.
+func (l *lifeCycle) sums(s *server) map[string]string {
+	l.t.Helper()
+	sums := map[string]string{}
+	for _, metric := range []string{"util", "watts", "secret", "old", "kept"} {
+		for _, day := range []time.Time{l.importedDay, l.writtenDay} {
+			resp := s.query("sum(sum_over_time("+metric+"[1d]))", day.Add(oneDay))
+			require.Equal(l.t, "success", resp.Status, resp.Error)
+			require.Empty(l.t, resp.Warnings)
+			for _, r := range resp.result(l.t) {
+				sums[metric] += strings.Trim(string(r.Value[1]), `"`)
+			}
+		}
+	}
+	return sums
+}
+
+func sumsAfterDeletion() map[string]string {
+	return map[string]string{"util": "20160", "watts": "720", "old": "2880", "kept": "4320"}
+}
+
+// sampleTime returns the time of sample k of a day, in Unix milliseconds. None falls on midnight.
+func sampleTime(day time.Time, k int) int64 {
+	return day.Add(time.Duration(k)*time.Minute + time.Second).UnixMilli()
+}
+
+func (l *lifeCycle) importDay() {
+	block := blocktest.Write(l.t, func(app storage.AppenderV2) {
+		for k := range samplesPerDay {
+			for name, v := range map[string]float64{"old": 2, "kept": 3} {
+				ls := labels.FromStrings("__name__", name, "gpu", "0")
+				_, err := app.Append(0, ls, 0, sampleTime(l.importedDay, k), v, nil, nil, storage.AppendV2Options{})
+				require.NoError(l.t, err)
+			}
+		}
+	})
+	require.Contains(l.t, l.varve(l.writer, "import", filepath.Dir(block)), "imported 1 day")
+}
+
+// writeAndDelete runs a cluster until its only ingester has uploaded everything and left.
+func (l *lifeCycle) writeAndDelete() {
+	c := newCluster(l.t, "--replication-factor=1", "--compactor.downsample-all")
+	// Ingesters cut 2h blocks only from recent samples, so go back to the end of the day.
+	skew := time.Until(l.writtenDay.Add(oneDay))
+	c.beforeStart = func(n *node) { n.skew = skew }
+	c.bucketConfig = l.writer
+	ingester := c.start("ingester", "ingester")
+	c.bucketConfig = l.querier
+	front := c.start("front", "distributor,querier", "--web.enable-admin-api")
+	c.waitSettled(1)
+	for hour := range 24 {
+		front.writeWithRetry(remotewrite.Protocol1, l.writeRequest(hour))
+	}
+	waitFor(l.t, "2h blocks are uploaded", func() bool {
+		headStart := metricValue(l.t, ingester.server, "prometheus_tsdb_head_min_time")
+		return headStart >= float64(sampleTime(l.writtenDay, 19*60)) &&
+			metricValue(l.t, ingester.server, "varve_ingester_blocks_pending_upload") == 0
+	})
+	require.NotEmpty(l.t, l.objects("/uncompacted_samples/"))
+	want := sumsAfterDeletion()
+	want["secret"] = "1440"
+	require.Equal(l.t, want, l.sums(front.server))
+
+	resp, err := http.PostForm(front.url+"/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {"secret"}})
+	require.NoError(l.t, err)
+	resp.Body.Close()
+	require.Equal(l.t, http.StatusNoContent, resp.StatusCode)
+	require.Equal(l.t, sumsAfterDeletion(), l.sums(front.server))
+
+	require.Equal(l.t, http.StatusAccepted, postStatus(ingester.url+"/cluster/leave?force=true"))
+	waitFor(l.t, "the ingester has left", ingester.exited)
+	ingester.requireSuccess()
+	front.interrupt()
+}
+
+func (l *lifeCycle) writeRequest(hour int) []byte {
+	e := remotewrite.NewEncoder(remotewrite.Protocol1)
+	for _, replica := range []string{"a", "b"} {
+		for _, s := range []struct {
+			name, gpu string
+			value     float64
+		}{{"util", "0", 7}, {"util", "1", 7}, {"watts", "0", 0.25}, {"watts", "1", 0.25}, {"secret", "0", 1}} {
+			e.Series(series.FromStrings("__name__", s.name, "gpu", s.gpu, "prometheus_replica", replica))
+			for k := hour * 60; k < (hour+1)*60; k++ {
+				e.Sample(0, sampleTime(l.writtenDay, k), s.value)
+			}
+		}
+	}
+	return e.Snappy()
+}
+
+func (l *lifeCycle) startCompactor(args ...string) *node {
+	c := newCluster(l.t, "--replication-factor=1", lifeCycleRule, "--compactor.downsample-all",
+		"--compactor.interval=500ms", "--compactor.wait-period=1s")
+	c.bucketConfig = l.writer
+	compactor := c.start("compactor", "compactor", args...)
+	compactor.waitReady()
+	return compactor
+}
+
+func (l *lifeCycle) blocks() (blocks []inventory.Block) {
+	mustUnmarshal(l.t, []byte(l.varve(l.reader, "bucket", "ls", "--json")), &blocks)
+	return blocks
+}
+
+func (l *lifeCycle) compact() {
+	compactor := l.startCompactor()
+	waitFor(l.t, "both days are downsampled and the rules are recorded", func() bool {
+		require.False(l.t, compactor.exitsWithin(time.Second), "the compactor exited")
+		blocks := l.blocks()
+		downsampled := func(day time.Time) bool {
+			return slices.ContainsFunc(blocks, func(b inventory.Block) bool {
+				return b.Resolution == "1h" && !day.Before(b.From) && day.Before(b.To)
+			})
+		}
+		return downsampled(l.importedDay) && downsampled(l.writtenDay) && len(l.objects("/retention/")) > 0
+	})
+	compactor.interrupt()
+}
+
+// objects returns the names of the objects that contain text.
+func (l *lifeCycle) objects(text string) (names []string) {
+	config, err := os.ReadFile(l.reader)
+	require.NoError(l.t, err)
+	bkt, err := bucket.Open(l.t.Context(), config)
+	require.NoError(l.t, err)
+	defer bkt.Close()
+	require.NoError(l.t, bkt.Iter(l.t.Context(), "", func(name string) error {
+		if strings.Contains(name, text) {
+			names = append(names, name)
+		}
+		return nil
+	}, objstore.WithRecursiveIter()))
+	return names
+}
+
+// expireAndCleanUp runs compactors whose clocks jump past the grace periods and the deletion delay. A compactor deletes
+// only what it found to be superseded before the jump, so this takes several rounds.
+func (l *lifeCycle) expireAndCleanUp() {
+	// For each resolution, the imported day and the written one. The largest block has both HA replicas.
+	want := []string{
+		"1h: 2 series", "1h: 4 series", "5m: 1 series", "5m: 4 series", "raw: 1 series", "raw: 4 series", "raw: 8 series",
+		"7 series tables, 3 files of samples, 0 uncompacted files",
+	}
+	var got []string
+	for round := 1; round <= 6 && !slices.Equal(want, got); round++ {
+		jump := time.Now().Add(time.Duration(round) * 2 * time.Second)
+		compactor := l.startCompactor("--clock-skew="+gracePeriods.String(),
+			fmt.Sprintf("--clock-skew-from=%d", jump.UnixMilli()))
+		for range 2 { // The first pass to end after the jump may have started before it.
+			waitFor(l.t, "the compactor is idle", func() bool {
+				lastPass := metricValue(l.t, compactor.server, "varve_compactor_last_success_timestamp_seconds")
+				return lastPass > float64(jump.Add(gracePeriods).Unix()) &&
+					metricValue(l.t, compactor.server, "varve_compactor_todo_compactions") == 0
+			})
+			jump = time.Now()
+		}
+		compactor.interrupt()
+		got = nil
+		for _, b := range l.blocks() {
+			got = append(got, fmt.Sprintf("%s: %d series", b.Resolution, b.Series))
+		}
+		slices.Sort(got)
+		got = append(got, fmt.Sprintf("%d series tables, %d files of samples, %d uncompacted files",
+			len(l.objects("series/period=")), len(l.objects("/samples/")), len(l.objects("/uncompacted_"))))
+	}
+	require.Equal(l.t, want, got)
+	require.Equal(l.t, "[]\n", l.varve(l.reader, "bucket", "verify", "--json"))
+}
+
+func (l *lifeCycle) restartFromBucket() {
+	s := startVarve(l.t, l.t.TempDir(), "--objstore.config-file="+l.writer, lifeCycleRule,
+		"--clock-skew="+gracePeriods.String())
+	require.Equal(l.t, sumsAfterDeletion(), l.sums(s))
+	s.interrupt()
+}
+
+func (l *lifeCycle) python(script string, args ...string) string {
+	l.t.Helper()
+	env := []string{
+		"AWS_ENDPOINT_URL=http://" + l.s3Address, "AWS_REGION=us-east-1", "AWS_EC2_METADATA_DISABLED=true",
+		"AWS_ACCESS_KEY_ID=reader", "AWS_SECRET_ACCESS_KEY=" + minioSecret,
+	}
+	args = append([]string{"-c", "import sys, pandas as pd, polars as pl\n" + script}, args...)
+	return runTool(l.t, env, toolPath(l.t, "conda/bin/python"), args...)
+}
+
+func (l *lifeCycle) export() {
+	dir := l.t.TempDir()
+	for _, format := range []string{"parquet", "csv"} {
+		for _, resolution := range []string{"raw", "1h"} {
+			l.varve(l.reader, "export", "--format="+format, "--resolution="+resolution,
+				filepath.Join(dir, resolution+"."+format))
+		}
+	}
+	const script = `
+for name, column in ("raw", "value"), ("1h", "sum"):
+    path = f"{sys.argv[1]}/{name}"
+    tables = [pd.read_parquet(path + ".parquet"), pd.read_csv(path + ".csv"),
+              pl.read_parquet(path + ".parquet").to_pandas(), pl.read_csv(path + ".csv").to_pandas()]
+    print(*{str(t.groupby(["metric"])[column].sum().to_dict()) for t in tables})`
+	require.Equal(l.t, "{'kept': 4320.0, 'util': 20160.0, 'watts': 720.0}\n"+
+		"{'kept': 4320.0, 'old': 2880.0, 'util': 20160.0, 'watts': 720.0}\n", l.python(script, dir))
+	require.Contains(l.t, l.varve(l.reader, "export", filepath.Join(dir, "blocks")), "2 days from tenant anonymous: 7200")
+}
+
+// readDirectly reads the bucket as docs/guides/analytics.md describes. The values have different decimal scales.
+func (l *lifeCycle) readDirectly() {
+	const samples = "s3://metrics/varve/__varve__/blocks/anonymous/resolution=raw/samples"
+	const script = `
+import pyarrow as pa
+schema = pa.schema([("metric", pa.string()), ("series", pa.binary(16)), ("period", pa.string()),
+                    ("time", pa.timestamp("ms", "UTC")), ("value", pa.float64())])
+print(len(t := pd.read_parquet(sys.argv[1], schema=schema)), float(t.value.sum()))
+print(len(t := pl.read_parquet(sys.argv[1] + "/type=fixed16.2/")), float(t["value"].sum()))`
+	require.Equal(l.t, "7200 25200.0\n2880 720.0\n", l.python(script, samples))
+
+	duckDB := func(commands ...string) string {
+		connect := fmt.Sprintf("LOAD httpfs; CREATE SECRET (TYPE s3, KEY_ID 'reader', SECRET '%s', ENDPOINT '%s', "+
+			"URL_STYLE 'path', USE_SSL false)", minioSecret, l.s3Address)
+		args := []string{"-unsigned", "-bail", "-csv", "-noheader", "-c", connect} // conda-forge does not sign httpfs.
+		for _, command := range commands {
+			args = append(args, "-c", command)
+		}
+		lines := strings.Fields(runTool(l.t, nil, toolPath(l.t, "conda/bin/duckdb"), args...))
+		return lines[len(lines)-1]
+	}
+	require.Equal(l.t, "7200,25200.00",
+		duckDB("SELECT count(*), sum(value) FROM read_parquet('"+samples+"/**/*.parquet', union_by_name = true)"))
+	require.Equal(l.t, "360.0,2880.0", duckDB("SET VARIABLE bucket = 's3://metrics/varve'",
+		".read ../docs/guides/analytics.sql",
+		"SELECT (SELECT sum(value) FROM samples('watts') WHERE gpu = '1'), (SELECT sum(sum) FROM aggregates('1h', 'old'))"))
+}

@@ -1,0 +1,267 @@
+package ingester
+
+import (
+	"context"
+	runtimemetrics "runtime/metrics"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Writes and queries share one heap, and writes have priority.
+//
+// Memory becomes full only on a measurement that was taken after draining the queries and collecting garbage, and that
+// excludes their caches and reservations. Neither the garbage of queries nor inaccurate budgets therefore cause a write
+// to be rejected. The exception is unreserved memory of a query that is still running a second after its preemption.
+
+// Thresholds in percent of Config.MemoryLimit. The rest of the limit is for garbage, stacks and fragmentation.
+const (
+	measurePercent   = 80 // The heap is measured when it reaches this size, including garbage but excluding queries.
+	fullPercent      = 70 // Memory becomes full when this much is live, excluding queries.
+	recoveredPercent = 65 // Memory stays full until at most this much is live, excluding queries.
+	ceilingPercent   = 90 // Queries may use what the rest of the process leaves of this.
+	urgentPercent    = 95 // Large queries are preempted when this much is live in total.
+	minQueryPercent  = 5  // Queries may always use this much.
+	growthPercent    = 3  // New series may use this much while a measurement is in progress. Further ones wait for it.
+	reservePercent   = 8  // New series may use this much while memory is full; see seriesReserve.
+)
+
+const (
+	// seriesBytes is the approximate memory of a series in the head.
+	seriesBytes = 1300
+	// fullMeasureInterval is the minimum time between measurements while memory is full, since they disturb queries.
+	fullMeasureInterval = 30 * time.Second
+)
+
+// heapStats describes the process's heap, in bytes.
+type heapStats struct {
+	live int64 // Objects marked live by the last GC cycle.
+	used int64 // Live objects plus everything allocated since, including garbage.
+}
+
+func readHeapStats() heapStats {
+	s := []runtimemetrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
+	runtimemetrics.Read(s)
+	return heapStats{live: int64(s[0].Value.Uint64()), used: int64(s[1].Value.Uint64())}
+}
+
+// memoryMonitor holds the state of checkMemory.
+type memoryMonitor struct {
+	mu         sync.Mutex // Serializes checkMemory, and guards the next two fields.
+	lastLive   int64
+	measuredAt time.Time
+
+	measuring atomic.Bool
+	created   atomic.Int64                    // Series created during the current measurement.
+	shared    atomic.Bool                     // Whether the ingester has several tenants.
+	overShare atomic.Pointer[map[string]bool] // INVARIANT: Not nil while memory is full.
+	reserve   seriesReserve
+}
+
+// seriesReserve is the memory for new series while memory is full. It is only for tenants below their share of the
+// head. Each may take from it as long as it holds less than what is left, so the first gets at most half, and the next
+// half of the rest. This is the dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking, 1998).
+type seriesReserve struct {
+	mu   sync.Mutex
+	left int64
+	held map[string]int64 // Bytes by tenant.
+}
+
+func (r *seriesReserve) reset(bytes int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.left, r.held = bytes, map[string]int64{}
+}
+
+func (r *seriesReserve) admits(tenant string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.held[tenant]+seriesBytes <= r.left-seriesBytes
+}
+
+// add charges bytes to the tenant. If they are negative, it returns at most what the tenant holds.
+func (r *seriesReserve) add(tenant string, bytes int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	bytes = max(bytes, -r.held[tenant])
+	r.held[tenant] += bytes
+	r.left -= bytes
+}
+
+// memoryAdmits reports whether there is memory for another series of the tenant.
+func (t *tenantDB) memoryAdmits() bool {
+	return !t.ing.memFull.Load() || t.belowShare() && t.ing.memory.reserve.admits(t.name)
+}
+
+// belowShare reports whether memory is full because of other tenants.
+func (t *tenantDB) belowShare() bool {
+	m := &t.ing.memory
+	return t.ing.memFull.Load() && m.shared.Load() && !(*m.overShare.Load())[t.name]
+}
+
+// tenantsOverShare returns the tenants that have at least an equal share of the memory of all series. The share is the
+// mean of the tenants' sizes, weighted by size, so that a crowd of tiny tenants does not shrink it.
+func (i *Ingester) tenantsOverShare() map[string]bool {
+	sizes, over := map[string]float64{}, map[string]bool{}
+	var sum, squares float64
+	for _, t := range i.sortedTenants() {
+		if t.head.Load() != nil {
+			n := float64(t.seriesMemory.Load() >> 10) // In KiB, the products below are exact.
+			sizes[t.name], sum, squares = n, sum+n, squares+n*n
+		}
+	}
+	for name, n := range sizes {
+		over[name] = n > 0 && n*sum >= squares
+	}
+	return over
+}
+
+// chargeSeries accounts for a series that has been created (sign 1) or deleted (sign -1).
+func (t *tenantDB) chargeSeries(ls labels.Labels, sign int64) {
+	bytes := sign * int64(seriesBytes+budget.LabelsSize(ls))
+	t.seriesMemory.Add(bytes)
+	if t.ing.memFull.Load() && t.head.Load() != nil { // WAL replay is exempt.
+		t.ing.memory.reserve.add(t.name, bytes)
+	}
+}
+
+// maxHistogramBytesWhenFull is the size of about 500 buckets. Client libraries usually stop at 160.
+const maxHistogramBytesWhenFull = 4 << 10
+
+// checkHistogramMemory rejects a large native histogram while memory is full. The head keeps several copies of the
+// latest buckets of each series, so existing series could otherwise grow without bound.
+func (t *tenantDB) checkHistogramMemory(s *series.Histogram) error {
+	i := t.ing
+	if !i.memFull.Load() {
+		return nil
+	}
+	h := s.FH
+	if h == nil {
+		h = s.H.ToFloat(nil)
+	}
+	if h.Size() <= maxHistogramBytesWhenFull {
+		return nil
+	}
+	permanent := !t.belowShare() && i.memoryTimeoutExpired(i.memFullSince.Load())
+	return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, largeHistogram: true}
+}
+
+func (i *Ingester) percentOfLimit(percent int64) int64 {
+	return int64(float64(i.cfg.MemoryLimit) * float64(percent) / 100)
+}
+
+// memoryLoop keeps memFull up to date.
+func (i *Ingester) memoryLoop(ctx context.Context) {
+	ticker := time.NewTicker(100 * time.Millisecond) // New series can consume 100 MB per second.
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+			i.checkMemory()
+		}
+	}
+}
+
+// checkMemory updates memFull and the memory limit of queries, and triggers an eviction when memory becomes full.
+func (i *Ingester) checkMemory() {
+	if i.cfg.MemoryLimit == 0 {
+		return
+	}
+	i.memory.mu.Lock()
+	defer i.memory.mu.Unlock()
+	i.limitQueries()
+	full := i.isMemoryFull()
+	if full {
+		i.memory.overShare.Store(new(i.tenantsOverShare()))
+	}
+	if full == i.memFull.Load() {
+		return
+	}
+	i.memory.reserve.reset(i.percentOfLimit(reservePercent))
+	i.memFullSince.Store(i.now().UnixMilli())
+	i.memFull.Store(full)
+	h := i.opts.readHeap()
+	log := i.log.With("heap_bytes", h.used, "live_bytes", h.live, "memory_limit", i.cfg.MemoryLimit)
+	if full {
+		log.Error("memory is full, rejecting new series")
+		i.notifyEviction()
+	} else {
+		log.Info("memory is no longer full, accepting new series")
+	}
+}
+
+// limitQueries adjusts the queries' pool to what the rest of the process has left, once per GC cycle.
+func (i *Ingester) limitQueries() {
+	if live := i.opts.readHeap().live; live != i.memory.lastLive {
+		i.memory.lastLive = live
+		others := max(0, live-i.opts.Queries.ResetPeak())
+		i.opts.Queries.SetLimit(max(i.percentOfLimit(ceilingPercent)-others, i.percentOfLimit(minQueryPercent)))
+	}
+}
+
+// isMemoryFull reports whether new series must be rejected. It measures the heap if cheap readings leave that open.
+func (i *Ingester) isMemoryFull() bool {
+	h, cached, reserved := i.opts.readHeap(), i.opts.Queries.Cached(), i.opts.Queries.Used()
+	urgent := h.live > i.percentOfLimit(urgentPercent)
+	if !i.memFull.Load() {
+		suspect := urgent || h.used-cached-reserved > i.percentOfLimit(measurePercent)
+		return suspect && i.heapExceeds(i.percentOfLimit(fullPercent))
+	}
+	recovered := i.percentOfLimit(recoveredPercent)
+	switch {
+	case h.live-cached <= recovered:
+		return false
+	case reserved == 0 || time.Since(i.memory.measuredAt) < fullMeasureInterval:
+		return true
+	case urgent || h.live-cached-reserved <= recovered:
+		return i.heapExceeds(recovered)
+	}
+	return true
+}
+
+// heapExceeds reports whether the live heap exceeds bytes without queries and their caches. It drains the queries
+// unless the answer is no even with them running.
+func (i *Ingester) heapExceeds(bytes int64) (exceeds bool) {
+	i.memory.created.Store(0)
+	i.memory.measuring.Store(true)
+	defer i.memory.measuring.Store(false)
+	var live int64
+	measure := func() {
+		i.opts.collectGarbage()
+		live, i.memory.measuredAt = i.opts.readHeap().live, time.Now()
+		exceeds = live-i.opts.Queries.Cached()-i.opts.Queries.Used() > bytes
+	}
+	measure()
+	if urgent := live > i.percentOfLimit(urgentPercent); exceeds || urgent {
+		i.opts.Queries.Drain(urgent, func() {
+			i.opts.collectGarbage() // What queries have left in a sync.Pool survives one cycle.
+			measure()
+		})
+	}
+	return exceeds
+}
+
+// awaitSeriesCreation delays a batch that may have new series while it is about to be decided whether they fit: during
+// a measurement that has used up growthPercent, and while an eviction is preempting queries.
+func (t *tenantDB) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
+	i, e := t.ing, &t.eviction
+	mustWait := func() bool {
+		return i.memory.measuring.Load() && i.memory.created.Load()*seriesBytes > i.percentOfLimit(growthPercent) ||
+			e.removingSince.Load() != 0 && time.Since(*e.writtenAt.Load()) < maxEvictionWait
+	}
+	if mustWait() && slices.ContainsFunc(b.Entries, func(e series.Entry) bool { return e.Ref.ID == 0 }) {
+		fair.Idle(ctx)
+		for ctx.Err() == nil && mustWait() {
+			time.Sleep(10 * time.Millisecond)
+		}
+	}
+}

@@ -1,0 +1,170 @@
+package ingester
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+func TestMemoryFull(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
+	for _, step := range []struct {
+		live, used int64
+		want       bool
+	}{
+		{600, 720, false},
+		{700, 990, false}, // Garbage does not count.
+		{701, 801, true},
+		{660, 700, true}, // Still above the lower threshold.
+		{650, 801, false},
+		{660, 700, false},
+	} {
+		ti.setHeap(step.live, step.used)
+		require.Equal(t, step.want, ti.memFull.Load(), "%+v", step)
+	}
+	require.Positive(t, readHeapStats().used)
+}
+
+// The tenant that has filled the memory cannot keep others from creating series.
+func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
+	const limit = 10 << 20
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
+	flood := func(tenant, suffix string, n int) int {
+		b := new(batch)
+		for i := range n {
+			b.floats(metric(fmt.Sprint("m", i, suffix)), sampleAt(0, 1))
+		}
+		return ti.append(tenant, b).Samples
+	}
+	for tenant, n := range map[string]int{"a": 1000, "b": 400, "c": 1, "d": 1, "e": 1} {
+		require.Equal(t, n, flood(tenant, "", n))
+	}
+	ti.setHeap(limit, limit)
+	require.Zero(t, flood("a", "more", 1000))
+	const reserve = limit * reservePercent / 100
+	require.InEpsilon(t, reserve/2/(4*seriesBytes), flood("b", strings.Repeat("x", 3*seriesBytes), 1000), .05)
+	require.InEpsilon(t, reserve/4/seriesBytes, flood("new", "", 1000), .05)
+
+	ti.memFullSince.Store(0)
+	for name, permanent := range map[string]bool{"a": true, "b": false} {
+		db, err := ti.tenant(name, false)
+		require.NoError(t, err)
+		var full *memoryFullError
+		require.ErrorAs(t, seriesLifecycle{db}.checkMemory(), &full)
+		require.Equal(t, permanent, full.permanent, name)
+	}
+}
+
+// A few series with huge labels must not make a tenant with many ordinary series look like the largest.
+func TestShareCountsLabels(t *testing.T) {
+	const limit = 10 << 20
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
+	for tenant, c := range map[string]struct{ series, bytes int }{"many": {100, 10}, "large": {10, 100_000}} {
+		b := new(batch)
+		for i := range c.series {
+			b.floats(metric(fmt.Sprint(strings.Repeat("x", c.bytes), i)), sampleAt(0, 1))
+		}
+		require.Equal(t, c.series, ti.append(tenant, b).Samples)
+	}
+	ti.setHeap(limit, limit)
+	for tenant, want := range map[string]int{"many": 1, "large": 0} {
+		require.Equal(t, want, ti.append(tenant, new(batch).floats(metric("new"), sampleAt(0, 1))).Samples, tenant)
+	}
+}
+
+func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
+	at := sampleAt(0, 1).T
+	send := func(buckets int) (stored, shed int) {
+		h := testHistogram(1)
+		h.PositiveSpans[0].Length = uint32(buckets)
+		h.PositiveBuckets = append([]int64{1, -1}, make([]int64, buckets-2)...)
+		at++
+		res := ti.append("a", new(batch).histogram(metric("h"), series.Histogram{T: at, H: h}))
+		return res.Histograms, res.Shed
+	}
+	for _, c := range []struct{ heap, buckets, stored int }{{100, 1000, 1}, {1000, 2000, 0}, {1000, 160, 1}} {
+		ti.setHeap(int64(c.heap), int64(c.heap))
+		stored, shed := send(c.buckets)
+		require.Equal(t, []int{c.stored, 1 - c.stored}, []int{stored, shed}, "%+v", c)
+	}
+}
+
+func TestQueriesDoNotFillMemory(t *testing.T) {
+	for name, c := range map[string]struct {
+		reserved, cached, live int64
+		preempted              bool
+	}{
+		"reserved":          {reserved: 300, live: 850},
+		"cached":            {cached: 150, live: 850},
+		"not accounted for": {reserved: 100, live: 900, preempted: true},
+		"urgent":            {reserved: 400, live: 960, preempted: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
+			pool := ti.Queries()
+			pool.AddCache(func() int64 { return c.cached })
+			ctx, b, err := pool.Admit(t.Context(), 1000)
+			require.NoError(t, err)
+			require.NoError(t, b.Reserve(c.reserved))
+			context.AfterFunc(ctx, func() {
+				ti.heap.Store(&heapStats{live: 500, used: 500})
+				b.Close()
+			})
+			ti.setHeap(c.live, 990)
+			require.Equal(t, 1, ti.append("a", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
+			require.Equal(t, c.preempted, budget.Preempted(ctx) != nil)
+		})
+	}
+}
+
+func TestQueriesGetWhatWritesLeave(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
+	for live, want := range map[int64]int64{100: 800, 600: 300, 890: 50} {
+		ti.setHeap(live, live)
+		require.Equal(t, want, ti.Queries().Limit())
+	}
+}
+
+// A query that blocks an eviction is preempted, and new series wait for that instead of being rejected.
+func TestEvictionPreemptsQueries(t *testing.T) {
+	skipIfShort(t)
+	ti := newWithStaleSeries(t, nil)
+	ti.setHeap(790, 801)
+	ctx, b, err := ti.Queries().Admit(t.Context(), 1000)
+	require.NoError(t, err)
+	defer b.Close()
+	openCtx, cancel := context.WithCancel(ctx) // The querier outlives the context that opened it.
+	q, _, err := ti.Querier(openCtx, "a", at(0), at(time.Hour), nil)
+	cancel()
+	require.NoError(t, err)
+
+	// Another query has closed its querier on the head, and reads only older samples.
+	otherCtx, other, err := ti.Queries().Admit(t.Context(), 1000)
+	require.NoError(t, err)
+	defer other.Close()
+	closed, _, err := ti.Querier(otherCtx, "a", at(0), at(time.Hour), nil)
+	require.NoError(t, err)
+	require.NoError(t, closed.Close())
+	older, _, err := ti.Querier(otherCtx, "a", at(-48*time.Hour), at(-24*time.Hour), nil)
+	require.NoError(t, err)
+	defer older.Close()
+
+	context.AfterFunc(ctx, func() { q.Close() })
+	done := make(chan struct{})
+	go func() { defer close(done); ti.runEviction(t.Context()) }()
+	removing := func() bool { return ti.sortedTenants()[0].eviction.removingSince.Load() != 0 }
+	require.Eventually(t, removing, time.Minute, time.Millisecond)
+	ti.setHeap(0, 0)
+	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("new"), sampleAt(20*time.Second, 1))).Samples)
+	require.Error(t, budget.Preempted(ctx))
+	require.NoError(t, budget.Preempted(otherCtx))
+	<-done
+}

@@ -1,0 +1,137 @@
+package ingester
+
+import (
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/storage"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Relabeling can give several of the series that clients send, the origins, the same labels. That is harmless if one
+// origin succeeds the other, as when a dropped label changes its value. If they overlap in time, their samples would be
+// interleaved, so only one origin is stored and the others are rejected. Ingesters decide this, because the origins may
+// arrive through different distributors. See series.Entry.Origin.
+
+// origins holds the originState of each relabeled series in a head.
+type origins struct {
+	byRef sync.Map     // From storage.SeriesRef to *originState.
+	n     atomic.Int64 // Size of byRef, which spares tenants without relabeling the lookup.
+}
+
+func (o *origins) get(ref storage.SeriesRef) *originState {
+	s, _ := o.byRef.Load(ref)
+	state, _ := s.(*originState)
+	return state
+}
+
+// add records the first sample of a relabeled series.
+func (o *origins) add(ref storage.SeriesRef, origin uint64, t int64, stale bool) {
+	if _, loaded := o.byRef.LoadOrStore(ref, &originState{owner: origin, since: t, last: t, ended: stale}); !loaded {
+		o.n.Add(1)
+	}
+}
+
+func (o *origins) remove(ref storage.SeriesRef) {
+	if o.n.Load() == 0 {
+		return
+	}
+	if _, loaded := o.byRef.LoadAndDelete(ref); loaded {
+		o.n.Add(-1)
+	}
+}
+
+// reset must be called before the head is opened.
+func (o *origins) reset() {
+	o.byRef.Clear()
+	o.n.Store(0)
+}
+
+// originState decides which origin may write to a series. Its size does not depend on the number of origins. Times are
+// sample timestamps in Unix ms.
+type originState struct {
+	mu          sync.Mutex
+	owner       uint64
+	since, last int64 // The owner's first and newest sample.
+	ended       bool  // The newest sample is a staleness marker.
+
+	// displaced is an earlier owner that had not ended. If it returns before displacedUntil, origins are alternating.
+	displaced      uint64
+	displacedUntil int64
+	// contestedUntil is set by a collision. Until then, no origin can take over from an active owner.
+	contestedUntil int64
+}
+
+type originVerdict int
+
+const (
+	originAccepted originVerdict = iota
+	originIgnored                // A staleness marker that must not end the series of another origin.
+	originCollides
+)
+
+// admit decides what happens to a sample of origin at t.
+func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	timeout := seriesIdleTimeout.Milliseconds()
+	active := !s.ended && t < s.last+timeout
+	switch {
+	case origin == s.owner:
+	case stale:
+		if origin == s.displaced {
+			s.displacedUntil = 0
+		}
+		return originIgnored
+	case t < s.since: // A delayed or resent sample of a predecessor.
+		return originAccepted
+	case t > s.last && origin == s.displaced && t < s.displacedUntil && origin > s.owner:
+		// The owner may have ended without a staleness marker, so it wins only if it returns in turn.
+		s.owner, s.displaced, s.displacedUntil = origin, s.owner, t+timeout
+		return originCollides
+	case t <= s.last, origin == s.displaced && t < s.displacedUntil, active && t < s.contestedUntil:
+		// The lowest origin wins, so that all replicas store the same one, in whichever order requests reach them.
+		s.owner, s.displacedUntil, s.contestedUntil = min(s.owner, origin), 0, t+timeout
+		return originCollides
+	default:
+		if active && t >= s.displacedUntil {
+			s.displaced, s.displacedUntil = s.owner, t+timeout
+		}
+		s.owner, s.since = origin, t
+	}
+	if t >= s.last {
+		s.last, s.ended = t, stale
+	}
+	return originAccepted
+}
+
+// appendSample appends one float or histogram sample unless it collides with another origin, and reports whether it
+// counts as stored.
+func (a *batchAppender) appendSample(
+	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+) (stored bool, err error) {
+	origins := &a.tenant.origins
+	if a.origin == 0 && origins.n.Load() == 0 {
+		return a.storeSample(st, at, v, h, fh)
+	}
+	state, stale := origins.get(a.ref), series.IsStale(v, h, fh)
+	if state == nil {
+		if stored, err = a.storeSample(st, at, v, h, fh); stored && a.origin != 0 && a.ref != 0 {
+			origins.add(a.ref, a.origin, at, stale)
+		}
+		return stored, err
+	}
+	switch state.admit(a.origin, at, stale) {
+	case originIgnored:
+		return true, nil
+	case originCollides:
+		a.reject(series.ReasonRelabelCollision, func() string {
+			return "metric_relabel_configs give several concurrent series these labels, and only one can be stored; " +
+				"keep the label that distinguishes them, or drop the metric"
+		})
+		return false, nil
+	}
+	return a.storeSample(st, at, v, h, fh)
+}

@@ -1,0 +1,54 @@
+package ingester
+
+import (
+	"context"
+	"slices"
+
+	"github.com/varvedb/varve/pkg/versions"
+)
+
+// AddVersions adds the versions of the tenant's local samples to dst. They reflect every acknowledged write.
+func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Hours) error {
+	t, err := i.acquireForRead(tenant)
+	if t == nil || err != nil {
+		return err
+	}
+	defer t.release()
+	// Deleting a local block can change results: retention applies only to its copy in the bucket.
+	blocks := map[versions.Item]bool{}
+	for _, b := range t.db.Blocks() {
+		blocks[versions.Item{ID: b.Meta().ULID.String(), MinTime: b.MinTime(), MaxTime: b.MaxTime() - 1}] = true
+	}
+	t.versions.Track(blocks)
+	t.versions.AddTo(dst)
+	return nil
+}
+
+// writtenHours is the set of hours to which a request has written.
+type writtenHours struct {
+	from, to int64   // The hour of the last sample, as a half-open range in Unix ms.
+	starts   []int64 // Sorted.
+}
+
+// add is called for every sample, so it must stay cheap enough to be inlined.
+func (w *writtenHours) add(at int64) {
+	if at < w.from || at >= w.to {
+		w.addHour(at)
+	}
+}
+
+func (w *writtenHours) addHour(at int64) {
+	w.from = versions.HourOf(at) * versions.Hour
+	w.to = w.from + versions.Hour
+	if i, found := slices.BinarySearch(w.starts, w.from); !found {
+		w.starts = slices.Insert(w.starts, i, w.from)
+	}
+}
+
+// flush records a change to each hour, and empties the set.
+func (w *writtenHours) flush(log *versions.Log) {
+	for _, start := range w.starts {
+		log.Record(start, start)
+	}
+	*w = writtenHours{starts: w.starts[:0]}
+}

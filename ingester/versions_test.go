@@ -1,0 +1,35 @@
+package ingester
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/versions"
+)
+
+func TestVersions(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	first, second := sampleAt(-time.Hour, 1), sampleAt(0, 1)
+	// changed reports whether f changes the versions of the hours of the two samples.
+	changed := func(f func()) [2]bool {
+		read := func() []uint64 {
+			hours, _ := versions.ForDays(first.T, second.T)
+			require.NoError(t, ti.AddVersions(t.Context(), "a", hours))
+			return hours.Within(first.T, second.T)
+		}
+		before := read()
+		f()
+		after := read()
+		return [2]bool{before[0] != after[0], before[1] != after[1]}
+	}
+	x := metric("x")
+	ti.append("a", new(batch).floats(x, second))
+	require.Equal(t, [2]bool{}, changed(func() { ti.append("b", new(batch).floats(x, first, second)) }), "other tenant")
+	require.Equal(t, [2]bool{true, false}, changed(func() { ti.append("a", new(batch).floats(x, first)) }))
+	require.Equal(t, [2]bool{true, true}, changed(func() { ti.append("a", new(batch).floats(x, first, second)) }))
+	require.Equal(t, [2]bool{true, true}, changed(func() { require.NoError(t, ti.tenants["a"].reopen()) }))
+	require.Equal(t, [2]bool{true, true}, changed(func() { require.NoError(t, ti.Flush(t.Context())) }), "new blocks")
+	require.Equal(t, [2]bool{true, true}, changed(ti.restart))
+}

@@ -1,0 +1,206 @@
+package auth
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/secret"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// Credential is an entry of the credentials file, which is a YAML list. See docs/guides/security.md for the fields.
+type Credential struct {
+	Name     string    `yaml:"name"`
+	Tenants  []string  `yaml:"tenants,flow"`
+	Scopes   []Scope   `yaml:"scopes,flow"`
+	Matchers string    `yaml:"matchers,omitempty"`
+	Expires  time.Time `yaml:"expires,omitempty"`
+
+	// Exactly one of these identifies the client. They are written last, so that an entry that is cut short is invalid
+	// instead of losing its restrictions.
+	Certificate string `yaml:"certificate,omitempty"`
+	OIDC        *OIDC  `yaml:"oidc,omitempty"`
+	TokenSHA256 string `yaml:"token_sha256,omitempty"`
+}
+
+// NewToken returns a token with at least 128 random bits, and the value for Credential.TokenSHA256. Such a token cannot
+// be guessed, so it needs no slow password hash, which would let anyone exhaust the server's CPU.
+func NewToken() (token, hash string) {
+	token = "varve_" + rand.Text()
+	sum := sha256.Sum256([]byte(token))
+	return token, hex.EncodeToString(sum[:])
+}
+
+type digest = [sha256.Size]byte
+
+// grant gives a principal's permissions to a client until a given time.
+type grant struct {
+	Principal
+	expires time.Time // Zero for never.
+}
+
+func (g *grant) expired(now time.Time) bool { return !g.expires.IsZero() && !now.Before(g.expires) }
+
+// orRenewal chooses between the grant that a client has matched so far, which may be nil, and the next match. The first
+// applies. Once it has expired, only one with the same name replaces it, because another may grant more.
+func (g *grant) orRenewal(next *grant, now time.Time) *grant {
+	if g == nil || g.expired(now) && next.Name == g.Name {
+		return next
+	}
+	return g
+}
+
+// Validate returns an error for the first invalid field.
+func (c *Credential) Validate() error {
+	_, err := c.grant()
+	return err
+}
+
+func (c *Credential) grant() (_ *grant, err error) {
+	if c.Name == "" || strings.Contains(c.Name, ":") { // Basic authentication ends the user name at a colon.
+		return nil, errors.New("name is required and must not contain a colon")
+	}
+	if len(c.Tenants) == 0 || len(c.Scopes) == 0 {
+		return nil, errors.New("tenants and scopes are required")
+	}
+	for _, name := range c.Tenants {
+		if err := tenant.Validate(name); err != nil && name != AnyTenant {
+			return nil, err
+		}
+	}
+	if err := validateScopes(c.Scopes); err != nil {
+		return nil, err
+	}
+	g := &grant{Principal{Name: c.Name, Tenants: c.Tenants, Scopes: c.Scopes}, c.Expires}
+	if slices.Contains(c.Scopes, Metrics) && !g.HasTenant(AnyTenant) {
+		return nil, fmt.Errorf("the metrics scope reveals all tenants, so tenants must be [%q]", AnyTenant)
+	}
+	if c.Matchers != "" {
+		if g.Matchers, err = parser.NewParser(parser.Options{}).ParseMetricSelector(c.Matchers); err != nil {
+			return nil, fmt.Errorf("matchers: %w", err)
+		}
+		if len(g.Matchers) == 0 {
+			return nil, errors.New("matchers: the selector is empty")
+		}
+		if slices.ContainsFunc(g.Matchers, func(m *labels.Matcher) bool { return m.Name == tenant.Label }) {
+			return nil, fmt.Errorf("matchers: %s is not a stored label; list the tenants instead", tenant.Label)
+		}
+		if slices.ContainsFunc(c.Scopes, func(s Scope) bool { return s != Read }) {
+			return nil, errors.New("a credential with matchers can have only the read scope")
+		}
+	}
+	return g, nil
+}
+
+func validateScopes(scopes []Scope) error {
+	for _, s := range scopes {
+		if !slices.Contains(AllScopes(), s) {
+			return fmt.Errorf("unknown scope %q: expected one of %q", s, AllScopes())
+		}
+	}
+	return nil
+}
+
+// credentials is a parsed credentials file.
+type credentials struct {
+	tokens       map[digest]*grant
+	certificates []certificateGrant
+	oidc         []oidcGrant
+	issuers      map[string]*issuer
+	verified     jwtCache
+}
+
+type certificateGrant struct {
+	*grant
+	name string
+}
+
+// ValidateCredentials checks the content of a credentials file without contacting OIDC issuers.
+func ValidateCredentials(content []byte) error {
+	_, err := parseCredentials(content)
+	return err
+}
+
+func parseCredentials(content []byte) (*credentials, error) {
+	if len(bytes.TrimSpace(content)) == 0 { // Most likely, the file is being rewritten.
+		return nil, errors.New("the file is empty; to have no credentials, leave a comment in it")
+	}
+	// Only a decoder rejects unknown keys, and only nodes have line numbers.
+	strict := yaml.NewDecoder(bytes.NewReader(content))
+	strict.KnownFields(true)
+	if err := strict.Decode(new([]Credential)); err != nil && !errors.Is(err, io.EOF) {
+		return nil, secret.YAMLError(err) // Someone may have pasted a token instead of its hash.
+	}
+	if err := strict.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
+		return nil, errors.New("unexpected content after the first YAML document")
+	}
+	var nodes []yaml.Node
+	if err := yaml.Unmarshal(content, &nodes); err != nil {
+		return nil, secret.YAMLError(err)
+	}
+	all := &credentials{tokens: map[digest]*grant{}, issuers: map[string]*issuer{}}
+	for _, node := range nodes {
+		var c Credential
+		if err := errors.Join(rejectBlanks(&node), secret.YAMLError(node.Decode(&c))); err != nil {
+			return nil, err
+		}
+		if err := all.add(&c); err != nil {
+			return nil, fmt.Errorf("line %d: credential %q: %w", node.Line, c.Name, err)
+		}
+	}
+	return all, nil
+}
+
+// rejectBlanks fails if a value is null or empty. A template with an unset variable must not lift a restriction.
+func rejectBlanks(node *yaml.Node) error {
+	if node.Kind == yaml.ScalarNode && (node.Value == "" || node.Tag == "!!null") {
+		return fmt.Errorf("line %d: value is missing", node.Line)
+	}
+	for _, child := range node.Content {
+		if err := rejectBlanks(child); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (all *credentials) add(c *Credential) error {
+	g, err := c.grant()
+	if err != nil {
+		return err
+	}
+	switch token, certificate, oidc := c.TokenSHA256 != "", c.Certificate != "", c.OIDC != nil; {
+	case token && !certificate && !oidc:
+		hash, err := hex.DecodeString(c.TokenSHA256)
+		if err != nil || len(hash) != sha256.Size || digest(hash) == sha256.Sum256(nil) {
+			return errors.New(`token_sha256 must be the SHA-256 hash of a token in 64 hex digits; use "varve token create"`)
+		}
+		if other := all.tokens[digest(hash)]; other != nil {
+			return fmt.Errorf("credential %q has the same token", other.Name)
+		}
+		all.tokens[digest(hash)] = g
+	case certificate && !token && !oidc:
+		all.certificates = append(all.certificates, certificateGrant{g, c.Certificate})
+	case oidc && !token && !certificate:
+		if err := c.OIDC.validate(); err != nil {
+			return fmt.Errorf("oidc: %w", err)
+		}
+		all.oidc = append(all.oidc, oidcGrant{g, c.OIDC})
+		all.issuers[c.OIDC.Issuer] = newIssuer(c.OIDC.Issuer)
+	default:
+		return errors.New("exactly one of token_sha256, certificate and oidc is required")
+	}
+	return nil
+}

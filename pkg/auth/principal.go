@@ -1,0 +1,66 @@
+// Package auth authenticates HTTP requests and decides which endpoints and tenants they may use. It denies whatever a
+// route and a credential do not both allow. See docs/guides/security.md.
+package auth
+
+import (
+	"context"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/restriction"
+)
+
+// Scope is a class of endpoints. No scope implies another.
+type Scope string
+
+// Scopes.
+const (
+	Read    Scope = "read"    // Queries.
+	Write   Scope = "write"   // Remote write and OTLP.
+	Rules   Scope = "rules"   // Changes to recording and alerting rules.
+	Admin   Scope = "admin"   // Deletion and, for a principal with all tenants, management of the server.
+	Metrics Scope = "metrics" // The server's own metrics.
+)
+
+// AllScopes returns every scope.
+func AllScopes() []Scope { return []Scope{Read, Write, Rules, Admin, Metrics} }
+
+// AnyTenant stands for all tenants in Principal.Tenants.
+const AnyTenant = "*"
+
+// Principal is the identity and the permissions of a client. It is shared between requests and must not be modified.
+type Principal struct {
+	// Name is the name of the credential, followed for a JWT by a colon and its subject. It is empty for anonymous
+	// requests.
+	Name string
+	// Tenants are the tenants that the client may name, or AnyTenant. The tenants of a request are in its context; see
+	// package tenant.
+	Tenants []string
+	// Scopes are the classes of endpoints that the client may use.
+	Scopes []Scope
+	// Matchers restrict reads to the series that match all of them.
+	// INVARIANT: If there are any, Read is the only scope.
+	Matchers []*labels.Matcher
+}
+
+// HasTenant reports whether p may access the tenant. For AnyTenant, it reports whether p may access all tenants.
+func (p *Principal) HasTenant(name string) bool {
+	return slices.Contains(p.Tenants, name) || slices.Contains(p.Tenants, AnyTenant)
+}
+
+type contextKey struct{}
+
+// NewContext returns a context that carries p, and in which only the series that p.Matchers select can be read.
+func NewContext(ctx context.Context, p *Principal) context.Context {
+	return context.WithValue(restriction.NewContext(ctx, p.Matchers), contextKey{}, p)
+}
+
+// FromContext returns the principal stored by NewContext. For work that no client requested, it returns a principal
+// without a name, permissions or matchers. It never returns nil.
+func FromContext(ctx context.Context) *Principal {
+	if p, ok := ctx.Value(contextKey{}).(*Principal); ok {
+		return p
+	}
+	return &Principal{}
+}

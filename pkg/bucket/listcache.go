@@ -1,0 +1,270 @@
+package bucket
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	mathrand "math/rand/v2"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/fair"
+)
+
+// Processes discover changes by listing the bucket, but providers charge over ten times as much for a LIST request as
+// for a GET request. Each tenant and the registry therefore have a change marker: a small object that writers overwrite
+// with a random value, and that readers fetch to learn whether their previous listings still hold.
+//
+// A writer updates the marker before and after each write, unless it has done so within markInterval. A reader reuses
+// only listings that it started at least settleTime after it first saw the marker's current value. A listing therefore
+// shows every write that has succeeded, like an uncached one. It also shows a write whose process crashed, unless that
+// write took several seconds. Only durations are compared, so clocks need not agree.
+const (
+	markerPrefix = "__varve__/changes/"
+	markInterval = 5 * time.Second
+	// markTimeout limits the update after a write.
+	markTimeout = 30 * time.Second
+	// INVARIANT: settleTime exceeds markInterval.
+	settleTime = 2 * markInterval
+	// maxListingAge bounds how long a change without a marker update, such as a manual one, goes unnoticed.
+	maxListingAge = time.Hour
+	// maxMarkers bounds the memory that requests for nonexistent tenants can take.
+	maxMarkers = 100_000
+)
+
+// markerOf returns the change marker that covers an object or directory, or "" if there is none.
+func markerOf(name string) string {
+	if strings.HasPrefix(name, "__varve__/ingesters/") {
+		return markerPrefix + "ingesters"
+	}
+	rest, inBlocks := strings.CutPrefix(name, "__varve__/blocks/")
+	if tenant, _, inTenant := strings.Cut(rest, "/"); inBlocks && inTenant {
+		return markerPrefix + "blocks/" + tenant
+	}
+	return ""
+}
+
+// CacheListings returns a bucket that maintains change markers and uses them to avoid LIST requests. Open applies it
+// to remote buckets. All writers of a bucket must use it.
+func CacheListings(bkt objstore.Bucket) objstore.Bucket {
+	return &listCache{Bucket: bkt, caches: map[string]*markerCache{}, markedAt: map[string]time.Time{}}
+}
+
+type listCache struct {
+	objstore.Bucket
+
+	mu        sync.Mutex              // Guards the fields below and those of each markerCache.
+	caches    map[string]*markerCache // By marker.
+	markedAt  map[string]time.Time    // A time after which the marker is known to have changed, by marker.
+	clearedAt time.Time
+}
+
+// markerCache holds the listings that are valid while a marker has a certain value.
+type markerCache struct {
+	value    string
+	seenAt   time.Time // When value was first read.
+	pass     any       // The pass that need not read the marker again, if any; see WithPass.
+	listings map[listingKey][]objstore.IterObjectAttributes
+}
+
+type listingKey struct {
+	dir    string
+	params objstore.IterParams
+}
+
+type passKey struct{}
+
+// WithPass returns a context whose listings share one read of the change marker. They may therefore miss what other
+// processes write after the first of them. Once one of them is not served from the cache, later ones are as recent.
+func WithPass(ctx context.Context) context.Context {
+	return context.WithValue(ctx, passKey{}, new(int))
+}
+
+func (c *listCache) Iter(ctx context.Context, dir string, f func(string) error, options ...objstore.IterOption) error {
+	return c.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error { return f(o.Name) }, options...)
+}
+
+func (c *listCache) IterWithAttributes(
+	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, options ...objstore.IterOption,
+) error {
+	fair.Idle(ctx)
+	if markerOf(dir) == "" {
+		return c.Bucket.IterWithAttributes(ctx, dir, f, options...)
+	}
+	objects, err := c.list(ctx, dir, options)
+	for i := 0; i < len(objects) && err == nil; i++ {
+		err = f(objects[i])
+	}
+	return err
+}
+
+func (c *listCache) list(
+	ctx context.Context, dir string, options []objstore.IterOption,
+) ([]objstore.IterObjectAttributes, error) {
+	cache, err := c.validCache(ctx, markerOf(dir))
+	if err != nil {
+		return nil, err
+	}
+	key := listingKey{dir, objstore.ApplyIterOptions(options...)}
+	c.mu.Lock()
+	objects, hit := cache.listings[key]
+	if !hit {
+		cache.pass = nil
+	}
+	settled := time.Since(cache.seenAt) >= settleTime
+	c.mu.Unlock()
+	if hit {
+		return objects, nil
+	}
+	collect := func(o objstore.IterObjectAttributes) error { objects = append(objects, o); return nil }
+	if err := c.Bucket.IterWithAttributes(ctx, dir, collect, options...); err != nil {
+		return nil, err
+	}
+	if settled {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		cache.listings[key] = objects
+	}
+	return objects, nil
+}
+
+// validCache returns the cache for the marker's current value.
+func (c *listCache) validCache(ctx context.Context, marker string) (*markerCache, error) {
+	pass := ctx.Value(passKey{})
+	c.mu.Lock()
+	c.expire()
+	cache := c.caches[marker]
+	checked := cache != nil && pass != nil && cache.pass == pass
+	c.mu.Unlock()
+	if checked {
+		return cache, nil
+	}
+	value, err := c.readMarker(ctx, marker)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", marker, err)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if cache = c.caches[marker]; cache == nil || cache.value != value {
+		cache = &markerCache{value: value, seenAt: time.Now(), listings: map[listingKey][]objstore.IterObjectAttributes{}}
+		c.caches[marker] = cache
+	}
+	cache.pass = pass
+	return cache, nil
+}
+
+// expire drops all listings every maxListingAge, and the caches that had none. The caller must hold c.mu.
+func (c *listCache) expire() {
+	if time.Since(c.clearedAt) < maxListingAge && len(c.caches) < maxMarkers {
+		return
+	}
+	for marker, cache := range c.caches {
+		if len(cache.listings) == 0 || len(c.caches) > maxMarkers/2 {
+			delete(c.caches, marker)
+		}
+		clear(cache.listings)
+	}
+	clear(c.markedAt)
+	c.clearedAt = time.Now()
+}
+
+// readMarker returns "" if the marker does not exist.
+func (c *listCache) readMarker(ctx context.Context, marker string) (string, error) {
+	var value []byte
+	r, err := c.Bucket.Get(ctx, marker)
+	if err == nil {
+		defer r.Close()
+		// Stopping before the end saves the request with which resumingReader checks for truncation.
+		value, err = io.ReadAll(io.LimitReader(r, 16))
+	}
+	if c.IsObjNotFoundErr(err) {
+		return "", nil
+	}
+	return string(value), err
+}
+
+// Get drops the cached listings if the object is missing, so that a caller that lists again does not find it again.
+func (c *listCache) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	fair.Idle(ctx)
+	r, err := c.Bucket.Get(ctx, name)
+	if c.IsObjNotFoundErr(err) {
+		c.drop(markerOf(name))
+	}
+	return r, err
+}
+
+func (c *listCache) drop(marker string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.caches, marker)
+}
+
+func (c *listCache) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+	return c.write(ctx, name, func() error { return c.Bucket.Upload(ctx, name, r, o...) })
+}
+
+func (c *listCache) Delete(ctx context.Context, name string) error {
+	return c.write(ctx, name, func() error { return c.Bucket.Delete(ctx, name) })
+}
+
+// write calls f, which changes the named object, between two calls to mark.
+func (c *listCache) write(ctx context.Context, name string, f func() error) error {
+	fair.Idle(ctx)
+	marker := markerOf(name)
+	if marker == "" {
+		return f()
+	}
+	defer c.drop(marker)
+	if err := c.mark(ctx, marker); err != nil {
+		return err
+	}
+	err := f()
+	// Readers must learn of the write even if its caller has given up.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), markTimeout)
+	defer cancel()
+	if markErr := c.mark(ctx, marker); err == nil { // A write that reports an error may still have taken effect.
+		err = markErr
+	}
+	return err
+}
+
+// mark ensures that the marker has changed within the last markInterval.
+func (c *listCache) mark(ctx context.Context, marker string) error {
+	for attempt := 0; ; attempt++ {
+		c.mu.Lock()
+		start, last := time.Now(), c.markedAt[marker]
+		c.mu.Unlock()
+		// Also check the wall clock, because the monotonic clock stops while the host is suspended.
+		if max(start.Sub(last), start.Round(0).Sub(last)) < markInterval {
+			return nil
+		}
+		err := c.Bucket.Upload(ctx, marker, strings.NewReader(rand.Text()))
+		// GCS throttles writes to one object at one per second. Another writer's update is as good as this one.
+		throttled := err != nil && httpStatus(err) == http.StatusTooManyRequests
+		if err == nil || throttled && c.awaitChange(ctx, marker) {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			c.markedAt[marker] = start
+			return nil
+		}
+		if !throttled || attempt == 10 || ctx.Err() != nil {
+			return fmt.Errorf("upload %s: %w", marker, err)
+		}
+	}
+}
+
+// awaitChange waits for a few seconds, and reports whether the marker is known to have changed meanwhile.
+func (c *listCache) awaitChange(ctx context.Context, marker string) bool {
+	before, errBefore := c.readMarker(ctx, marker)
+	select {
+	case <-ctx.Done():
+	case <-time.After(time.Second + mathrand.N(2*time.Second)):
+	}
+	after, errAfter := c.readMarker(ctx, marker)
+	return errBefore == nil && errAfter == nil && before != after
+}

@@ -1,0 +1,187 @@
+package budget
+
+import (
+	"context"
+	"math"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+func TestBudget(t *testing.T) {
+	pool := NewPool(1 << 30)
+	b := FromContext(NewContext(t.Context(), pool.NewBudget(2<<20)))
+	require.NoError(t, b.Reserve(2<<20))
+	b.Release(1 << 20)
+	for _, bytes := range []int64{1<<20 + 1, math.MaxInt64, -1} {
+		err := b.Reserve(bytes)
+		require.ErrorIs(t, err, ErrExceeded)
+		require.Equal(t, series.Limited, series.KindOf(err))
+		require.ErrorContains(t, err, "more than 2MiB (--query.max-memory)")
+	}
+	require.Equal(t, []int64{1 << 20, 1 << 20, 2 << 20}, []int64{pool.Used(), b.Used(), b.Peak()})
+
+	b.Close()
+	require.NoError(t, b.Reserve(100))
+	b.Release(1 << 20)
+	b.Close()
+	require.Zero(t, pool.Used())
+}
+
+func TestScope(t *testing.T) {
+	pool := NewPool(1000)
+	ctx, query, err := pool.Admit(t.Context(), 100)
+	require.NoError(t, err)
+	defer query.Close()
+	require.NoError(t, query.Reserve(10))
+	outer, endOuter := Scope(ctx)
+	inner, endInner := Scope(outer)
+	b := FromContext(inner)
+	require.NoError(t, b.Reserve(80))
+	require.ErrorIs(t, b.Reserve(11), ErrExceeded)
+	require.Equal(t, []int64{90, 90, 90}, []int64{pool.Used(), b.Used(), b.Peak()})
+
+	endInner(30)
+	b.Release(80) // A goroutine may outlive the scope.
+	require.NoError(t, b.Reserve(5))
+	require.EqualValues(t, 40, pool.Used())
+	endOuter(0)
+	require.Equal(t, []int64{10, 10, 90}, []int64{pool.Used(), query.Used(), query.Peak()})
+
+	b.Preempt()
+	require.ErrorIs(t, Preempted(ctx), ErrExceeded)
+}
+
+func TestNilBudgetIsUnlimited(t *testing.T) {
+	b := FromContext(t.Context())
+	require.NoError(t, b.Reserve(b.Limit()))
+	b.Release(1)
+	b.Close()
+	require.Zero(t, b.Peak())
+}
+
+func TestPool(t *testing.T) {
+	pool := NewPool(1000)
+	one, two := pool.NewBudget(800), pool.NewBudget(800)
+	require.NoError(t, one.Reserve(600))
+	require.NoError(t, two.Reserve(400))
+	err := two.Reserve(1)
+	require.ErrorIs(t, err, ErrExceeded)
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+
+	// Small queries may overdraw the pool, but not without bound.
+	require.Error(t, pool.NewBudget(800).Reserve(6))
+	for range 25 {
+		require.NoError(t, pool.NewBudget(800).Reserve(5))
+	}
+	require.Error(t, pool.NewBudget(800).Reserve(5))
+
+	one.Close()
+	require.NoError(t, two.Reserve(300))
+}
+
+func TestDrain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pool := NewPool(1600)
+		// run starts a query that takes the given time unless it is preempted.
+		run := func(bytes int64, duration time.Duration) <-chan error {
+			result := make(chan error, 1)
+			go func() {
+				ctx, b, _ := pool.Admit(t.Context(), 1600)
+				defer b.Close()
+				_ = b.Reserve(bytes)
+				select {
+				case <-ctx.Done():
+				case <-time.After(duration):
+				}
+				result <- Preempted(ctx)
+			}()
+			synctest.Wait()
+			return result
+		}
+		short, long, large := run(100, time.Second), run(0, time.Hour), run(101, time.Second)
+		var late <-chan error
+		pool.Drain(true, func() {
+			late = run(500, time.Second)
+			require.Zero(t, pool.Used())
+		})
+		require.NoError(t, <-short)
+		require.NoError(t, <-late)
+		require.ErrorIs(t, <-long, ErrExceeded)
+		require.Equal(t, series.Unavailable, series.KindOf(<-large))
+
+		large = run(1000, time.Second)
+		pool.Drain(false, func() {})
+		require.NoError(t, <-large)
+	})
+}
+
+func TestDrainHoldsBackReadsOnlyAfterQueries(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pool := NewPool(1000)
+		ctx, query, _ := pool.Admit(t.Context(), 1000)
+		read := func() error {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			_, b, err := pool.AdmitRead(ctx)
+			b.Close()
+			return err
+		}
+		result := make(chan error, 1)
+		time.AfterFunc(time.Second, func() { result <- read(); query.Close() })
+		pool.Drain(false, func() { require.ErrorIs(t, read(), context.DeadlineExceeded) })
+		require.NoError(t, <-result)
+		require.NoError(t, Preempted(ctx))
+	})
+}
+
+func TestDrainIgnoresSuspendedQueries(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pool := NewPool(1000)
+		ctx, b, _ := pool.Admit(t.Context(), 1000)
+		defer b.Close()
+		require.NoError(t, b.Suspend(ctx, func() error { pool.Drain(true, func() {}); return nil }))
+		require.NoError(t, Preempted(ctx))
+		pool.Drain(true, func() {})
+		require.Error(t, Preempted(ctx))
+	})
+}
+
+func TestSetLimit(t *testing.T) {
+	pool := NewPool(1000)
+	b := pool.NewBudget(2000)
+	pool.SetLimit(100)
+	require.Equal(t, series.Unavailable, series.KindOf(b.Reserve(101)))
+	pool.SetLimit(2000)
+	require.Error(t, b.Reserve(1001))
+	require.NoError(t, b.Reserve(1000))
+	b.Release(700)
+	require.Equal(t, []int64{1000, 300}, []int64{pool.ResetPeak(), pool.ResetPeak()})
+}
+
+func TestTenants(t *testing.T) {
+	pool := NewPool(1000)
+	reserve := func(bytes int64, tenants ...string) error {
+		_, b, err := pool.Admit(tenant.NewContext(t.Context(), tenants...), 1000)
+		require.NoError(t, err)
+		return b.Reserve(bytes)
+	}
+	pool.Limits = func(name string) *limits.Tenant {
+		return &limits.Tenant{MaxQueryMemory: map[string]int64{"b": 100}[name]}
+	}
+	require.Equal(t, series.Limited, series.KindOf(reserve(101, "a", "b")))
+	require.NoError(t, reserve(100, "a", "b"))
+	require.Equal(t, series.Unavailable, series.KindOf(reserve(1, "b")))
+
+	require.NoError(t, reserve(900, "a"))
+	for range 100 {
+		_ = reserve(5, "c")
+	}
+	require.EqualValues(t, 1250, pool.Used(), "there is only one overdraft")
+}

@@ -1,0 +1,229 @@
+package budget
+
+import (
+	"context"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// A query that holds at most 1/smallQueryDivisor of the pool may use its overdraft, so that a few large queries cannot
+// starve the rest.
+const smallQueryDivisor = 200
+
+// Pool limits the memory of all queries in a process. A tenant or principal that holds less than its share may overdraw
+// it; see fair.Quota. It is safe for concurrent use.
+type Pool struct {
+	// Limits and Scheduler are optional, and must be set before the first query. Each admitted query is a task of the
+	// scheduler until its budget is closed.
+	Limits    limits.Func
+	Scheduler *fair.Scheduler
+
+	capacity           int64
+	quota              fair.Quota
+	limit, peak, total atomic.Int64
+
+	mu       sync.Mutex
+	admitted map[*Budget]struct{}
+	resumed  chan struct{} // Closed when admission resumes. Nil unless the pool is draining.
+	caches   []func() int64
+}
+
+// NewPool returns a pool of capacity bytes.
+func NewPool(capacity int64) *Pool {
+	p := &Pool{capacity: capacity, admitted: map[*Budget]struct{}{}}
+	p.limit.Store(capacity)
+	return p
+}
+
+// Limit returns the number of bytes that queries may currently reserve.
+func (p *Pool) Limit() int64 { return p.limit.Load() }
+
+// SetLimit changes the limit for new reservations. The limit never exceeds the pool's capacity.
+func (p *Pool) SetLimit(bytes int64) { p.limit.Store(min(bytes, p.capacity)) }
+
+// Used returns the number of bytes that queries have reserved.
+func (p *Pool) Used() int64 { return p.quota.Used() }
+
+// Total returns the sum of all reservations so far in bytes, including those that have been released.
+func (p *Pool) Total() int64 { return p.total.Load() }
+
+// ResetPeak returns the highest value that Used has had since the previous call.
+func (p *Pool) ResetPeak() int64 { return p.peak.Swap(p.Used()) }
+
+// AddCache registers a cache that queries fill. size returns its current size in bytes. Caches have limits of their own
+// and do not draw from the pool.
+func (p *Pool) AddCache(size func() int64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.caches = append(p.caches, size)
+}
+
+// Cached returns the total size of the registered caches in bytes.
+func (p *Pool) Cached() (bytes int64) {
+	p.mu.Lock()
+	caches := p.caches
+	p.mu.Unlock()
+	for _, size := range caches {
+		bytes += size()
+	}
+	return bytes
+}
+
+// NewBudget returns a budget of limit bytes, which the caller must Close. Requests should use Admit instead.
+func (p *Pool) NewBudget(limit int64) *Budget {
+	return &Budget{limit: limit, pool: p, account: p.quota.Open(fair.Client{})}
+}
+
+// Admit starts a request with a budget of limit bytes, which the caller must Close. The returned context carries the
+// budget and ends with it. The budget is charged to the client of ctx, whose tenants' limits also apply. Admit waits
+// while the pool is draining, and fails only if ctx is done. A nil Pool returns a nil Budget.
+func (p *Pool) Admit(ctx context.Context, limit int64) (context.Context, *Budget, error) {
+	return p.admit(ctx, &Budget{limit: limit, pool: p})
+}
+
+// AdmitRead is like Admit, for a read on behalf of a query that may be running in this process. Drain waits for such
+// queries, so their reads are held back only when none are left. A read has no limit of its own.
+func (p *Pool) AdmitRead(ctx context.Context) (context.Context, *Budget, error) {
+	return p.admit(ctx, &Budget{limit: math.MaxInt64, pool: p, isRead: true})
+}
+
+func (p *Pool) admit(ctx context.Context, b *Budget) (context.Context, *Budget, error) {
+	if p == nil {
+		return ctx, nil, nil
+	}
+	client := fair.Reader(ctx)
+	for name := range client.Tenants() {
+		if limit := p.tenantLimit(name); limit > 0 && (b.tenantLimit == 0 || limit < b.tenantLimit) {
+			b.tenantLimit, b.limit = limit, min(b.limit, limit)
+		}
+	}
+	b.account = p.quota.Open(client)
+	ctx, b.task = p.Scheduler.Begin(ctx, client)
+	ctx, b.cancel = context.WithCancelCause(ctx)
+	if err := p.add(ctx, b); err != nil {
+		b.Close()
+		return ctx, nil, err
+	}
+	return NewContext(ctx, b), b, nil
+}
+
+func (p *Pool) tenantLimit(tenant string) int64 { return p.Limits.For(tenant).MaxQueryMemory }
+
+// add lists b as running, after waiting for Drain if it must.
+func (p *Pool) add(ctx context.Context, b *Budget) error {
+	p.mu.Lock()
+	for p.resumed != nil && (!b.isRead || !p.hasQueries()) {
+		resumed := p.resumed
+		p.mu.Unlock()
+		select {
+		case <-resumed:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		p.mu.Lock()
+	}
+	defer p.mu.Unlock()
+	p.admitted[b] = struct{}{}
+	return nil
+}
+
+// hasQueries reports whether anything other than reads is running. The caller must hold p.mu.
+func (p *Pool) hasQueries() bool {
+	for b := range p.admitted {
+		if !b.isRead {
+			return true
+		}
+	}
+	return false
+}
+
+// Suspend calls wait, during which the query must not allocate. Meanwhile, Drain neither waits for the query nor
+// preempts it. If wait succeeds, Suspend then waits as Admit does. b must be from Admit.
+func (b *Budget) Suspend(ctx context.Context, wait func() error) error {
+	if b == nil {
+		return wait()
+	}
+	b.pool.remove(b)
+	fair.Idle(ctx)
+	if err := wait(); err != nil {
+		return err
+	}
+	return b.pool.add(ctx, b)
+}
+
+const (
+	// drainGrace is how long Drain lets queries finish. If it is urgent, that applies only to those that hold at most
+	// 1/graceDivisor of the pool.
+	drainGrace   = 2 * time.Second
+	graceDivisor = 16
+	// cancelGrace is how long Drain waits for canceled queries.
+	cancelGrace = time.Second
+)
+
+// Drain calls f at a time when no queries are running. It holds back new queries until f returns, and preempts those
+// that do not finish soon, or at once if they are large and memory is needed urgently. If a query ignores that, f is
+// called anyway. Calls must not overlap.
+func (p *Pool) Drain(urgent bool, f func()) {
+	p.mu.Lock()
+	p.resumed = make(chan struct{})
+	p.mu.Unlock()
+	defer func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		close(p.resumed)
+		p.resumed = nil
+	}()
+	if urgent {
+		p.preemptFor(drainGrace, p.capacity/graceDivisor)
+	} else {
+		p.preemptFor(drainGrace, math.MaxInt64)
+	}
+	p.preemptFor(cancelGrace, -1)
+	f()
+}
+
+// preemptFor preempts queries that hold more than the given bytes, until none are running or timeout has passed.
+func (p *Pool) preemptFor(timeout time.Duration, bytes int64) {
+	for end := time.Now().Add(timeout); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
+		p.mu.Lock()
+		running := len(p.admitted)
+		for b := range p.admitted {
+			if b.Used() > bytes {
+				b.Preempt()
+			}
+		}
+		p.mu.Unlock()
+		if running == 0 {
+			return
+		}
+	}
+}
+
+func (p *Pool) remove(b *Budget) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.admitted, b)
+}
+
+// take reserves bytes for a query that will then hold total bytes.
+func (p *Pool) take(account *fair.Account, bytes, total int64) error {
+	take := account.Take
+	if total <= p.capacity/smallQueryDivisor {
+		take = account.TakeSmall
+	}
+	if !take(bytes, p.Limit()) {
+		return series.Errorf(series.Unavailable, "%w: all queries together may use %s (a share of --memory.limit); "+
+			"retry later", ErrExceeded, format(p.Limit()))
+	}
+	p.total.Add(bytes)
+	if used := p.Used(); used > p.peak.Load() {
+		p.peak.Store(used) // A lost update is harmless, because the peak only feeds an estimate.
+	}
+	return nil
+}

@@ -1,0 +1,96 @@
+package dedup_test
+
+import (
+	"maps"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"testing"
+)
+
+// intermittent returns the samples of a scraper that is up for random periods of three hours, often very short ones.
+// Its timestamps are offset plus a multiple of interval, in ms.
+func intermittent(rng *rand.Rand, interval, offset int64, value func(t int64) float64) (all []sample) {
+	const start, end = 1000 * 3600_000, 1003 * 3600_000
+	for t, up := int64(start), rng.IntN(2) == 0; t < end; up = !up {
+		until := t + []int64{interval, 2 * interval, rng.Int64N(40 * 60_000), rng.Int64N(2 * 3600_000)}[rng.IntN(4)]
+		if rng.IntN(4) == 0 {
+			until = (t/3600_000+1)*3600_000 + interval*rng.Int64N(3) // change state just after a window starts
+		}
+		for ; t < min(until, end); t += interval {
+			if up {
+				all = append(all, sample{t: t + offset, v: value(t + offset)})
+			}
+		}
+	}
+	return all
+}
+
+// A replica that fails right after its first scrape of an hour must not be selected for the whole hour.
+func TestFailureAfterFirstScrapeOfHour(t *testing.T) {
+	a, b := generate(0, 3601, 300, linear), generate(4800, 7200, 300, linear)
+	for _, in := range [][]sample{a, a[len(a)-1:]} {
+		requireSamples(t, slices.Concat(in, b), deduplicate(t, newReplicas(t, in, b)...))
+	}
+}
+
+// Whatever the outages, a sample is dropped only in favor of a nearby one. If the replicas of a counter have the same
+// timestamps, none is dropped.
+func TestIntermittentReplicas(t *testing.T) {
+	const maxSkew = 300_000
+	counter := func(t int64) float64 { return float64(t / 1000) }
+	gauge := func(t int64) float64 { return 300 + 100*rand.New(rand.NewPCG(uint64(t), 0)).Float64() }
+	for _, interval := range []int64{15_000, 60_000, 300_000, 600_000} {
+		for _, c := range []struct {
+			value               func(int64) float64
+			offset, maxDistance int64
+		}{
+			{counter, 0, 0}, {counter, interval / 4, interval}, {counter, interval * 3 / 4, interval},
+			{gauge, 0, maxSkew - 1}, {gauge, interval / 2, max(interval, maxSkew)},
+		} {
+			for seed := range 2 * seeds() {
+				rng := rand.New(rand.NewPCG(seed, 11))
+				a, b := intermittent(rng, interval, 0, c.value), intermittent(rng, interval, c.offset, c.value)
+				got, checked := deduplicate(t, newReplicas(t, a, b)...), unambiguousHours(interval, a, b)
+				for _, s := range slices.Concat(a, b) {
+					if d := distance(got, s.t); checked[s.t/3600_000] && d > c.maxDistance {
+						t.Fatalf("interval %d, offset %d, seed %d: the sample at %d is %d ms from the nearest output",
+							interval, c.offset, seed, s.t, d)
+					}
+				}
+			}
+		}
+	}
+}
+
+// unambiguousHours returns the hours in which a replica starts with two consecutive scrapes, and no replica has two
+// similar gaps in a row. In other hours, outages may be indistinguishable from a long scrape interval.
+func unambiguousHours(interval int64, replicas ...[]sample) map[int64]bool {
+	hours, periodic := map[int64]bool{}, map[int64]bool{}
+	for _, in := range replicas {
+		var steps []int64 // in the current hour
+		for i := 1; i < len(in); i++ {
+			hour, step := in[i].t/3600_000, in[i].t-in[i-1].t
+			if in[i-1].t/3600_000 != hour {
+				steps = nil
+				continue
+			}
+			hours[hour] = hours[hour] || steps == nil && step == interval
+			similar := func(other int64) bool { return other > interval && max(step, other) <= min(step, other)*3/2 }
+			periodic[hour] = periodic[hour] || slices.ContainsFunc(steps[max(0, len(steps)-2):], similar)
+			steps = append(steps, step)
+		}
+	}
+	maps.DeleteFunc(hours, func(hour int64, _ bool) bool { return periodic[hour] })
+	return hours
+}
+
+// distance returns the time in ms from t to the nearest sample.
+func distance(all []sample, t int64) int64 {
+	i, _ := slices.BinarySearchFunc(all, t, func(s sample, t int64) int { return int(s.t - t) })
+	d := int64(math.MaxInt64)
+	for _, s := range all[max(0, i-1):min(len(all), i+1)] {
+		d = min(d, max(s.t-t, t-s.t))
+	}
+	return d
+}

@@ -1,0 +1,111 @@
+package dedup
+
+import (
+	"math"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Iterate returns an iterator over the deduplicated samples. To save allocations, pass one from an earlier call as it.
+func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
+	s, ok := it.(*iterator)
+	if !ok {
+		s = &iterator{}
+	}
+	s.rest, s.err = s.planner.plan(in)
+	s.it, s.typ, s.from, s.to = nil, chunkenc.ValNone, in.From, in.To
+	for i := range s.planner.replicas {
+		if r := &s.planner.replicas[i]; r.hasHistograms && r.complete {
+			r.it = r.Samples.Iterator(r.it)
+		} else {
+			r.buf.Rewind()
+		}
+	}
+	return s
+}
+
+// Iterator implements chunkenc.Iterable.
+func (s Series) Iterator(it chunkenc.Iterator) chunkenc.Iterator { return Iterate(it, s) }
+
+// iterator is a chunkenc.Iterator over the samples of planned runs.
+type iterator struct {
+	planner  planner
+	from, to int64             // inclusive range of the output
+	rest     []run             // the current run and those after it
+	it       chunkenc.Iterator // the current run's replica
+
+	typ chunkenc.ValueType
+	t   int64
+	err error
+}
+
+func (s *iterator) Next() chunkenc.ValueType {
+	switch {
+	case s.typ == chunkenc.ValNone:
+		return s.Seek(math.MinInt64)
+	case s.t >= s.rest[0].to:
+		return s.Seek(s.t + 1)
+	}
+	return s.load(s.it.Next())
+}
+
+func (s *iterator) Seek(t int64) chunkenc.ValueType {
+	if s.typ != chunkenc.ValNone && s.t >= t {
+		return s.typ
+	}
+	for t = max(t, s.from); len(s.rest) > 0 && s.rest[0].to < t; {
+		s.rest = s.rest[1:]
+	}
+	if len(s.rest) == 0 {
+		s.typ = chunkenc.ValNone
+		return s.typ
+	}
+	r := &s.planner.replicas[s.rest[0].replica]
+	if s.it = &r.buf; r.hasHistograms {
+		s.it = r.it
+	}
+	return s.load(s.it.Seek(max(t, s.rest[0].from)))
+}
+
+// load makes the replica's sample current.
+func (s *iterator) load(typ chunkenc.ValueType) chunkenc.ValueType {
+	if typ != chunkenc.ValNone {
+		s.t = s.it.AtT()
+	} else if s.err = s.it.Err(); s.err == nil {
+		s.err = series.Errorf(series.Internal, "deduplicate: HA replica %q ended early, before timestamp %d",
+			s.planner.replicas[s.rest[0].replica].ID, s.rest[0].to)
+	}
+	if s.typ = typ; s.err != nil || s.t > s.to {
+		s.typ, s.rest = chunkenc.ValNone, nil
+	}
+	return s.typ
+}
+
+func (s *iterator) At() (int64, float64) { return s.it.At() }
+
+// AtHistogram implements chunkenc.Iterator. It clears the counter reset hint at the start of a run, where the hint may
+// refer to a sample that was not emitted.
+func (s *iterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
+	t, h := s.it.AtHistogram(h)
+	if s.t <= s.rest[0].firstT && h.CounterResetHint != histogram.GaugeType {
+		h.CounterResetHint = histogram.UnknownCounterReset
+	}
+	return t, h
+}
+
+func (s *iterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
+	t, h := s.it.AtFloatHistogram(h)
+	if s.t <= s.rest[0].firstT && h.CounterResetHint != histogram.GaugeType {
+		h.CounterResetHint = histogram.UnknownCounterReset
+	}
+	return t, h
+}
+
+func (s *iterator) AtT() int64 { return s.t }
+
+func (s *iterator) AtST() int64 { return s.it.AtST() }
+
+func (s *iterator) Err() error { return s.err }

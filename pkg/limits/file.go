@@ -1,0 +1,199 @@
+package limits
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/alecthomas/units"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/relabel"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// Set holds the limits of all tenants. It is immutable.
+type Set struct {
+	Defaults Tenant             // For tenants that are not in Tenants.
+	Tenants  map[string]*Tenant // Complete, with the defaults filled in.
+}
+
+// For returns the limits of a tenant.
+func (s *Set) For(name string) *Tenant {
+	if t := s.Tenants[name]; t != nil {
+		return t
+	}
+	return &s.Defaults
+}
+
+// Parse parses a limits file, whose format docs/guides/limits.md describes. A tenant's section overrides the file's
+// defaults, which override the given ones, key by key. Errors name the line.
+func Parse(content []byte, defaults Tenant) (*Set, error) {
+	root, err := parseDocument(content)
+	if err != nil {
+		return nil, err
+	}
+	s := &Set{Defaults: defaults, Tenants: map[string]*Tenant{}}
+	// Keys are visited in sorted order, so the defaults are complete before the tenants copy them.
+	return s, eachKey(root, func(key string, value *yaml.Node) error {
+		switch key {
+		case "defaults":
+			return s.Defaults.override(value)
+		case "tenants":
+			return eachKey(value, func(name string, value *yaml.Node) error {
+				s.Tenants[name] = new(s.Defaults)
+				return cmp.Or(tenant.Validate(name), s.Tenants[name].override(value))
+			})
+		}
+		return errors.New("unknown key, expected defaults or tenants")
+	})
+}
+
+func parseDocument(content []byte) (*yaml.Node, error) {
+	var doc, extra yaml.Node
+	decoder := yaml.NewDecoder(bytes.NewReader(content))
+	if err := decoder.Decode(&doc); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	if doc.IsZero() { // Most likely, the file is being rewritten.
+		return nil, errors.New(`the file is empty; to set no limits, write "{}"`)
+	}
+	if err := decoder.Decode(&extra); !errors.Is(err, io.EOF) {
+		return nil, cmp.Or(err, fmt.Errorf("line %d: multiple YAML documents are not supported", extra.Line))
+	}
+	return doc.Content[0], nil
+}
+
+// lineError is an error at a line of the file.
+type lineError struct{ error }
+
+// atLine prefixes err with its line and key, unless it already has those of a nested key.
+func atLine(line int, key string, err error) error {
+	if err == nil || errors.As(err, &lineError{}) {
+		return err
+	}
+	if typeErr, ok := errors.AsType[*yaml.TypeError](err); ok {
+		return lineError{errors.New(typeErr.Errors[0])} // It starts with the line.
+	}
+	return lineError{fmt.Errorf("line %d: %s: %w", line, key, err)}
+}
+
+// eachKey calls f for the keys of a mapping in sorted order. It resolves aliases and merge keys, and rejects
+// duplicates.
+func eachKey(mapping *yaml.Node, f func(key string, value *yaml.Node) error) error {
+	if mapping.Kind != yaml.MappingNode && mapping.ShortTag() != "!!null" {
+		return lineError{fmt.Errorf("line %d: expected keys and values", mapping.Line)}
+	}
+	var values map[string]yaml.Node
+	if err := mapping.Decode(&values); err != nil {
+		return atLine(mapping.Line, "mapping", err)
+	}
+	lines := map[string]int{} // Merged keys are missing.
+	for pair := range slices.Chunk(mapping.Content, 2) {
+		lines[pair[0].Value] = pair[0].Line
+	}
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		value := new(values[key])
+		if err := f(key, cmp.Or(value.Alias, value)); err != nil {
+			return atLine(cmp.Or(lines[key], value.Line), key, err)
+		}
+	}
+	return nil
+}
+
+// override sets the limits that a section of the file lists.
+func (t *Tenant) override(section *yaml.Node) error {
+	err := eachKey(section, func(key string, value *yaml.Node) error {
+		if value.ShortTag() == "!!null" {
+			return errors.New("missing value")
+		}
+		return t.set(key, value)
+	})
+	return cmp.Or(err, t.Validate())
+}
+
+func (t *Tenant) set(key string, value *yaml.Node) (err error) {
+	switch key {
+	case "max_series":
+		t.MaxSeries, err = parseNumber[int](value)
+	case "ingestion_rate":
+		t.IngestionRate, err = parseNumber[float64](value)
+	case "ingestion_burst_size":
+		t.IngestionBurstSize, err = parseNumber[int](value)
+	case "metric_relabel_configs":
+		t.Relabeling, err = parseRelabeling(value)
+	case "max_concurrent_queries":
+		t.MaxConcurrentQueries, err = parseNumber[int](value)
+	case "max_query_memory":
+		size, err := units.ParseBase2Bytes(value.Value)
+		if t.MaxQueryMemory = int64(size); err != nil || size < 0 || value.Value == "" {
+			return fmt.Errorf("expected a size such as 512MiB, got %q", value.Value)
+		}
+	case "max_query_length":
+		length, err := model.ParseDuration(value.Value)
+		if t.MaxQueryLength = time.Duration(length); err != nil {
+			return fmt.Errorf("expected a duration such as 31d, got %q", value.Value)
+		}
+	case "retention":
+		t.RetentionLine = value.Line
+		t.Retention, err = parseRetention(value)
+	default:
+		return errors.New("unknown limit")
+	}
+	return err
+}
+
+// parseNumber is stricter than the YAML decoder, which would truncate 0.5 to the integer 0, and so lift the limit.
+func parseNumber[T int | float64](value *yaml.Node) (T, error) {
+	var f float64
+	if err := value.Decode(&f); err != nil || !(f >= 0 && f < math.MaxInt64) {
+		return 0, fmt.Errorf("expected a non-negative number, got %q", value.Value)
+	}
+	if float64(T(f)) != f {
+		return 0, fmt.Errorf("expected an integer, got %q", value.Value)
+	}
+	return T(f), nil
+}
+
+func parseRetention(list *yaml.Node) (rules []string, err error) {
+	if list.Kind != yaml.SequenceNode {
+		return nil, errors.New("expected a list of rules")
+	}
+	if err = list.Decode(&rules); err == nil && len(rules) < len(list.Content) { // The decoder skips empty items.
+		err = errors.New("missing rule")
+	}
+	return rules, err
+}
+
+var relabelKeys = []string{"source_labels", "separator", "regex", "modulus", "target_label", "replacement", "action"}
+
+func parseRelabeling(list *yaml.Node) (r Relabeling, err error) {
+	if list.Kind != yaml.SequenceNode {
+		return r, errors.New("expected a list of rules")
+	}
+	for _, item := range list.Content {
+		// The decoder ignores unknown keys, so a misspelled regex would make the rule match every series.
+		err := eachKey(cmp.Or(item.Alias, item), func(key string, _ *yaml.Node) error {
+			if !slices.Contains(relabelKeys, key) {
+				return errors.New("unknown key in relabeling rule")
+			}
+			return nil
+		})
+		c := &relabel.Config{}
+		if err = cmp.Or(err, item.Decode(c), c.Validate(model.UTF8Validation)); err != nil {
+			return r, atLine(item.Line, "relabeling rule", err)
+		}
+		r.Rules = append(r.Rules, c)
+		r.Key += fmt.Sprintf("%q %d\n", []any{
+			c.Action, []model.LabelName(c.SourceLabels), c.Separator, c.Regex.String(), c.TargetLabel, c.Replacement,
+		}, c.Modulus)
+	}
+	return r, nil
+}

@@ -1,0 +1,89 @@
+package outofrange
+
+import (
+	"fmt"
+	"math"
+	"strings"
+)
+
+// ranges maps metric names to their ranges. It is never modified.
+var ranges = dcgmRanges()
+
+// dcgmRanges covers the names of all dcgm-exporter versions. The bounds are far beyond current hardware. Where an
+// exporter converts units, they are also below the converted blank values. Some DCGM versions report the old unit under
+// the new name, so the bounds of a new name allow for both.
+func dcgmRanges() map[string]*Range {
+	const dev, prof, v1 = "DCGM_FI_DEV_", "DCGM_FI_PROF_", "dcgm_"
+	all := map[string]*Range{}
+	add := func(r *Range, prefix, names string) {
+		for name := range strings.FieldsSeq(names) {
+			all[prefix+name] = r
+		}
+	}
+
+	percent := &Range{max: 100}
+	add(percent, dev, "GPU_UTIL MEM_COPY_UTIL ENC_UTIL DEC_UTIL")
+	add(percent, v1, "gpu_utilization mem_copy_utilization enc_utilization dec_utilization")
+
+	// A ratio may be a percentage, and one computed from sampled hardware counters can overshoot slightly.
+	ratio := &Range{max: 110}
+	add(ratio, dev, "GPU_UTIL_RATIO MEMORY_UTIL_RATIO ENC_UTIL_RATIO DEC_UTIL_RATIO FB_USED_PERCENT")
+	add(ratio, prof, `GR_ENGINE_ACTIVE SM_ACTIVE SM_OCCUPANCY DRAM_ACTIVE PIPE_TENSOR_ACTIVE PIPE_FP64_ACTIVE
+		PIPE_FP32_ACTIVE PIPE_FP16_ACTIVE PIPE_INT_ACTIVE PIPE_TENSOR_IMMA_ACTIVE PIPE_TENSOR_HMMA_ACTIVE
+		PIPE_TENSOR_DFMA_ACTIVE GR_ENGINE_UTIL_RATIO SM_UTIL_RATIO DRAM_UTIL_RATIO TENSOR_UTIL_RATIO`)
+	add(ratio, v1+"fi_prof_", "gr_engine_active sm_active sm_occupancy dram_active pipe_tensor_active")
+
+	celsius := &Range{min: -273.15, max: 250}
+	add(celsius, dev, `GPU_TEMP MEMORY_TEMP GPU_TEMP_CELSIUS MEMORY_TEMP_CELSIUS GPU_TEMP_LIMIT GPU_MAX_OP_TEMP
+		MEM_MAX_OP_TEMP SLOWDOWN_TEMP SHUTDOWN_TEMP`)
+	add(celsius, v1, "gpu_temp memory_temp")
+
+	watts := &Range{max: 1e5}
+	add(watts, dev, `POWER_USAGE POWER_USAGE_INSTANT BOARD_POWER_WATTS ENFORCED_POWER_LIMIT POWER_MGMT_LIMIT
+		POWER_MGMT_LIMIT_MIN POWER_MGMT_LIMIT_MAX POWER_MGMT_LIMIT_DEF`)
+	add(watts, v1, "power_usage")
+
+	megahertz := &Range{max: 1e6}
+	add(megahertz, dev, "SM_CLOCK MEM_CLOCK VIDEO_CLOCK APP_SM_CLOCK APP_MEM_CLOCK MAX_SM_CLOCK MAX_MEM_CLOCK")
+	add(megahertz, v1, "sm_clock memory_clock")
+	add(&Range{max: 1e12}, dev, "SM_CLOCK_HERTZ MEMORY_CLOCK_HERTZ") // Whole megahertz never equal an int32 blank.
+
+	mebibytes := &Range{max: 1 << 30} // 1 PiB.
+	add(mebibytes, dev, "FB_USED FB_FREE FB_RESERVED FB_TOTAL BAR1_USED BAR1_FREE BAR1_TOTAL")
+	add(mebibytes, v1, "fb_used fb_free")
+	add(&Range{max: 1 << 50, reaches2G: true}, dev,
+		"FB_USED_BYTES FB_FREE_BYTES FB_RESERVED_BYTES FB_CAPACITY_BYTES NVLINK_THROUGHPUT_BYTES_PER_SECOND")
+
+	// In millijoules, the bound is 10 kW for 28 years.
+	add(&Range{max: 9e15, reaches2G: true}, dev, "GPU_ENERGY_JOULES_TOTAL")
+
+	// Codes, states and counts of physical parts are only checked for blank and negative values.
+	small := &Range{max: math.MaxFloat64}
+	add(small, dev, `XID_ERRORS XID_ERROR VGPU_LICENSE_STATUS PSTATE MIG_MODE FABRIC_MANAGER_STATUS PERSISTENCE_MODE
+		COMPUTE_MODE CC_MODE VIRTUAL_MODE ECC_CURRENT FAN_SPEED CLOCKS_EVENT_REASONS CLOCK_THROTTLE_REASONS
+		PCIE_LINK_GEN PCIE_LINK_WIDTH PCIE_MAX_LINK_GEN PCIE_MAX_LINK_WIDTH RETIRED_SBE RETIRED_DBE RETIRED_PENDING
+		CORRECTABLE_REMAPPED_ROWS UNCORRECTABLE_REMAPPED_ROWS ROW_REMAP_CORRECTABLE_TOTAL ROW_REMAP_UNCORRECTABLE_TOTAL
+		ROW_REMAP_FAILURE ROW_REMAP_FAILED ROW_REMAP_PENDING`)
+	add(small, dev+"BANKS_REMAP_ROWS_AVAIL_", "MAX HIGH PARTIAL LOW NONE")
+	add(small, v1, "xid_errors")
+
+	counter := &Range{max: math.MaxFloat64, reaches2G: true}
+	add(counter, dev, `TOTAL_ENERGY_CONSUMPTION PCIE_REPLAY_COUNTER PCIE_REPLAY_TOTAL PCIE_TX_THROUGHPUT
+		PCIE_RX_THROUGHPUT NVLINK_THROUGHPUT_TOTAL POWER_VIOLATION THERMAL_VIOLATION SYNC_BOOST_VIOLATION
+		BOARD_LIMIT_VIOLATION LOW_UTIL_VIOLATION RELIABILITY_VIOLATION TOTAL_APP_CLOCKS_VIOLATION
+		TOTAL_BASE_CLOCKS_VIOLATION`)
+	add(counter, prof, "PCIE_TX_BYTES PCIE_RX_BYTES NVLINK_TX_BYTES NVLINK_RX_BYTES")
+	add(counter, v1, "total_energy_consumption pcie_replay_counter nvlink_bandwidth_total")
+	for kind := range strings.FieldsSeq("SBE_VOL DBE_VOL SBE_AGG DBE_AGG") {
+		add(counter, dev+"ECC_"+kind+"_", "TOTAL DEV L1 L2 REG TEX SRM")
+	}
+	const nvlinks = 18
+	for kind := range strings.FieldsSeq(
+		"BANDWIDTH CRC_FLIT_ERROR_COUNT CRC_DATA_ERROR_COUNT REPLAY_ERROR_COUNT RECOVERY_ERROR_COUNT") {
+		add(counter, dev+"NVLINK_"+kind, "_TOTAL")
+		for link := range nvlinks {
+			add(counter, dev+"NVLINK_"+kind, fmt.Sprint("_L", link))
+		}
+	}
+	return all
+}

@@ -1,0 +1,46 @@
+package samples
+
+import (
+	"iter"
+	"math"
+)
+
+// Spans is a periodic set of timestamps: [Origin+k*Period, Origin+k*Period+Length) for all k >= 0, in ms. The zero
+// value contains every timestamp. A query whose ranges are shorter than its step needs only such a set of samples.
+type Spans struct{ Origin, Period, Length int64 }
+
+// Next returns the first timestamp at or after t in the set, and the last one in the same span.
+func (s Spans) Next(t int64) (from, to int64) {
+	if s.Period == 0 {
+		return t, math.MaxInt64
+	}
+	t = max(t, s.Origin)
+	start := t - (t-s.Origin)%s.Period
+	if t >= start+s.Length {
+		start += s.Period
+	}
+	return max(t, start), start + s.Length - 1
+}
+
+// Overlaps reports whether the set has a timestamp in [mint, maxt].
+func (s Spans) Overlaps(mint, maxt int64) bool {
+	from, _ := s.Next(mint)
+	return from <= maxt
+}
+
+// Within yields the closed intervals that the set has in common with [mint, maxt].
+func (s Spans) Within(mint, maxt int64) iter.Seq2[int64, int64] {
+	return func(yield func(from, to int64) bool) {
+		for from, to := s.Next(mint); from <= maxt && yield(from, min(to, maxt)) && to < maxt; {
+			from, to = s.Next(to + 1)
+		}
+	}
+}
+
+// IfGapsReach returns s if its gaps are at least gap ms long, and otherwise the set of all timestamps.
+func (s Spans) IfGapsReach(gap int64) Spans {
+	if s.Period-s.Length < gap {
+		return Spans{}
+	}
+	return s
+}

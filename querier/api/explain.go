@@ -1,0 +1,59 @@
+package api
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+
+	"github.com/varvedb/varve/querier"
+)
+
+// explainData is the payload of /api/v1/explain.
+type explainData struct {
+	*querier.Explanation
+	Text string `json:"text"`
+}
+
+// serveExplain serves /api/v1/explain. It passes the request to Prometheus' handler for instant or range queries, so
+// that parameters, errors and annotations are those of the query, and replaces the result with the plan.
+func (a *API) serveExplain(router http.Handler) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		analyze, err := boolParam(r.Form, "analyze", false)
+		if err != nil {
+			a.respondError(w, r, err)
+			return
+		}
+		ctx, explanation := querier.WithExplanation(r.Context(), analyze)
+		query := r.Clone(context.WithValue(ctx, senderKey{}, nil)) // The result is not streamed to the client.
+		query.URL.Path = "/query"
+		if r.Form.Has("start") || r.Form.Has("end") || r.Form.Has("step") {
+			query.URL.Path = "/query_range"
+		}
+		query.Header.Del("Accept")
+		buffered := &bufferedResponse{header: http.Header{}, code: http.StatusOK}
+		router.ServeHTTP(buffered, query)
+
+		var resp response
+		if err := json.Unmarshal(buffered.Bytes(), &resp); err != nil {
+			a.respondError(w, r, fmt.Errorf("decode query response: %w", err))
+			return
+		}
+		if resp.Data = nil; explanation.Plan != nil {
+			resp.Data = explainData{explanation, explanation.String()}
+		}
+		a.write(w, buffered.code, resp)
+	}
+}
+
+// bufferedResponse is an http.ResponseWriter that keeps the response in memory.
+type bufferedResponse struct {
+	bytes.Buffer
+	header http.Header
+	code   int
+}
+
+func (b *bufferedResponse) Header() http.Header { return b.header }
+
+func (b *bufferedResponse) WriteHeader(code int) { b.code = code }

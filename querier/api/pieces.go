@@ -1,0 +1,55 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"net/http"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/split"
+)
+
+// ServePiece implements split.Handler. A piece is subject to the same limits as a query, but does not wait for a slot.
+func (a *API) ServePiece(
+	ctx context.Context, p *split.Piece, send func(context.Context, *split.Result) error,
+) (err error) {
+	if ctx, err = querier.PieceContext(ctx, p); err != nil {
+		return err
+	}
+	desc := description{Endpoint: "piece", Query: truncate(string(p.GetQuery())), Client: truncate(p.GetCoordinator())}
+	if p.GetStep() > 0 {
+		desc.Start, desc.End, desc.Step = formatTime(p.GetStart()), formatTime(p.GetEnd()), formatStep(p.GetStep())
+	} else {
+		desc.Time = formatTime(p.GetStart())
+	}
+	admitted, q, err := a.admit(ctx, desc)
+	if err != nil {
+		return err
+	}
+	defer func() { a.finish(q, pieceStatus(admitted, err)) }()
+	if !q.claim(a.queryGate).Granted() {
+		return series.Errorf(series.Unavailable, "all query slots are in use; %s", a.describeLimit(ctx, a.queryGate))
+	}
+	q.start()
+	ctx, cancel := context.WithTimeout(admitted, a.cfg.Timeout)
+	defer cancel()
+	result, err := a.querier.EvaluatePiece(ctx, p)
+	if err != nil {
+		return err
+	}
+	q.startSending(ctx, 0)
+	return send(ctx, result)
+}
+
+// pieceStatus returns the HTTP status that stands for the outcome of a piece in the slow-query log.
+func pieceStatus(ctx context.Context, err error) int {
+	if err == nil {
+		return http.StatusOK
+	}
+	if _, ok := errors.AsType[*split.QueryError](err); ok {
+		return http.StatusUnprocessableEntity
+	}
+	code, _ := querier.ClassifyError(ctx, err)
+	return code
+}

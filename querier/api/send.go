@@ -1,0 +1,122 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+
+	"github.com/prometheus/prometheus/util/stats"
+	v1 "github.com/prometheus/prometheus/web/api/v1"
+
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/querier/steps"
+)
+
+// Prometheus' API has its codec encode a response into one buffer, and passes the codec no context. To stream a query
+// result instead, renderStats puts the request's sender into the response, the codec hands the response over to that
+// sender and returns no bytes, and the sender encodes the result when the API writes the empty body.
+
+// sender is the http.ResponseWriter of a limited request, in front of the compressor.
+type sender struct {
+	http.ResponseWriter
+	api  *API
+	r    *http.Request
+	req  *request
+	base int64 // bytes reserved for the request itself
+
+	result  *v1.Response // the query result to stream, or nil
+	started bool
+	failed  bool // an error has been sent in place of the result
+}
+
+type senderKey struct{}
+
+// senderStats carries a sender to the codec in place of the statistics, which may be nil.
+type senderStats struct {
+	stats.QueryStats
+	sender *sender
+}
+
+// withSender calls h with a sender, if the request is limited.
+func (a *API) withSender(h http.Handler, w http.ResponseWriter, r *http.Request) {
+	if q := requestFromContext(r.Context()); q != nil {
+		s := &sender{ResponseWriter: w, api: a, r: r, req: q, base: q.budget.Used()}
+		w, r = s, r.WithContext(context.WithValue(r.Context(), senderKey{}, s))
+	}
+	h.ServeHTTP(w, r)
+}
+
+// WriteHeader adjusts the budget to the result, which is all that the query still holds.
+func (s *sender) WriteHeader(code int) {
+	if s.result != nil {
+		b := s.req.budget
+		missing := s.base + steps.ResultBytes(s.result.Data.(*v1.QueryData).Result) - b.Used()
+		b.Release(max(0, -missing))
+		if err := b.Reserve(max(0, missing)); err != nil {
+			s.failed = true
+			s.api.respondError(s.ResponseWriter, s.r, err)
+			return
+		}
+		s.Header().Set("Cache-Status", cacheStatus(s.req.stats.CachedSteps.Load(), s.req.stats.Steps.Load()))
+	}
+	s.ResponseWriter.WriteHeader(code)
+}
+
+// cacheStatus describes the use of the results cache in the format of RFC 9211.
+func cacheStatus(cached, total int64) string {
+	outcome := "fwd=partial"
+	switch {
+	case total == 0:
+		return "Varve; fwd=bypass"
+	case cached == 0:
+		outcome = "fwd=miss"
+	case cached == total:
+		outcome = "hit"
+	}
+	return fmt.Sprintf(`Varve; %s; detail="%d of %d steps cached"`, outcome, cached, total)
+}
+
+func (s *sender) Write(p []byte) (int, error) {
+	if !s.started {
+		s.started = true
+		s.req.startSending(s.r.Context(), int64(cap(p)))
+	}
+	switch {
+	case s.failed:
+	case s.result == nil:
+		return yieldingWriter{s.r.Context(), s.ResponseWriter}.Write(p)
+	default:
+		if err := writeResult(yieldingWriter{s.r.Context(), s.ResponseWriter}, s.result); err != nil {
+			s.api.log.Debug("failed to write response", "err", err)
+			panic(http.ErrAbortHandler) // a truncated response must not end normally
+		}
+	}
+	return len(p), nil
+}
+
+// yieldingWriter lets other clients run between the pieces of a response, since encoding and compressing a large one
+// takes longer than most queries.
+type yieldingWriter struct {
+	ctx context.Context
+	w   io.Writer
+}
+
+func (y yieldingWriter) Write(p []byte) (written int, err error) {
+	for len(p)-written >= writeSize && err == nil {
+		var n int
+		n, err = y.w.Write(p[written : written+writeSize])
+		written += n
+		_ = fair.Yield(y.ctx) // The response may outlast the query's timeout.
+	}
+	if err != nil {
+		return written, err
+	}
+	n, err := y.w.Write(p[written:])
+	return written + n, err
+}
+
+// Flush implements http.Flusher, which the search endpoints need.
+func (s *sender) Flush() {
+	_ = http.NewResponseController(s.ResponseWriter).Flush() // the next write reports any error
+}

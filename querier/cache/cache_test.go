@@ -1,0 +1,194 @@
+package cache
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"regexp"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/promql/promqltest"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/versions"
+)
+
+// fixture is a Source, and an engine that counts the steps it evaluates and can add a warning.
+type fixture struct {
+	promql.QueryEngine
+	t      *testing.T
+	data   storage.Queryable
+	cached *Engine
+
+	log         versions.Log
+	versionsErr error
+	warning     error
+	evaluated   int
+}
+
+func newFixture(t *testing.T, maxBytes int64) *fixture {
+	// Each series, and each cause of an annotation, exists for only part of the 1,000 minutes.
+	data := promqltest.LoadedStorage(t, `load 1m
+		gauge{a="1"} 0+1x300
+		gauge{a="2"} _x600 0+2x100
+		mixed _x200 1x50 {{count:1 sum:1}}+{{count:1 sum:2}}x300
+		h_bucket{le="1"} 1x100 5x50 1x300 7x20 1x530
+		h_bucket{le="+Inf"} 2x1000`)
+	f := &fixture{QueryEngine: promqltest.NewTestEngine(t, false, 0, 1e6), t: t, data: data}
+	f.cached = Wrap(f, Options{
+		MaxBytes: maxBytes, Source: f, Parser: parser.NewParser(parser.Options{}), LookbackDelta: 5 * time.Minute,
+		Now: func() time.Time { return time.Unix(900*60, 0) },
+	})
+	return f
+}
+
+func (*fixture) Scope(context.Context) (string, bool)                   { return "", true }
+func (*fixture) Independent(context.Context, string, int64, int64) bool { return true }
+
+func (f *fixture) AddVersions(_ context.Context, dst versions.Hours) error {
+	f.log.AddTo(dst)
+	return f.versionsErr
+}
+
+func (f *fixture) NewRangeQuery(
+	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
+) (promql.Query, error) {
+	query, err := f.QueryEngine.NewRangeQuery(ctx, q, opts, qs, start, end, step)
+	return countingQuery{query, f, int(end.Sub(start)/step) + 1}, err
+}
+
+type countingQuery struct {
+	promql.Query
+	f     *fixture
+	steps int
+}
+
+func (q countingQuery) Exec(ctx context.Context) *promql.Result {
+	q.f.evaluated += q.steps
+	result := q.Query.Exec(ctx)
+	if q.f.warning != nil {
+		result.Warnings.Add(q.f.warning)
+	}
+	return result
+}
+
+var sampleCount = regexp.MustCompile(`over \S+ samples`)
+
+// run checks a query for the minutes from start to end, and returns the number of steps that it evaluated.
+func (f *fixture) run(text string, start, end int) int {
+	exec := func(engine promql.QueryEngine) (string, []string) {
+		q, err := engine.NewRangeQuery(f.t.Context(), f.data, nil, text,
+			time.Unix(int64(start)*60, 0), time.Unix(int64(end)*60, 0), time.Minute)
+		require.NoError(f.t, err)
+		defer q.Close()
+		result := q.Exec(f.t.Context())
+		require.NoError(f.t, result.Err)
+		warnings, infos := result.Warnings.AsStrings(text, 0, 0)
+		for i := range infos { // Prometheus doubles this count at each step, so it is meaningless.
+			infos[i] = sampleCount.ReplaceAllString(infos[i], "")
+		}
+		return result.Value.String(), append(warnings, infos...)
+	}
+	want, wantAnnos := exec(f)
+	f.evaluated = 0
+	got, gotAnnos := exec(f.cached)
+	require.Equal(f.t, want, got, "%s from %d to %d", text, start, end)
+	require.ElementsMatch(f.t, wantAnnos, gotAnnos, "%s from %d to %d", text, start, end)
+	return f.evaluated
+}
+
+func TestMovingRangesMatchEngine(t *testing.T) {
+	f, rng := newFixture(t, 1<<20), rand.New(rand.NewPCG(1, 2))
+	for _, query := range []string{
+		`rate(gauge[5m])`, `rate(mixed[5m])`, `mixed`, `sort(gauge)`, `histogram_quantile(0.5, h_bucket)`,
+		`max_over_time(histogram_quantile(0.5, h_bucket)[30m:])`, `time()`,
+	} {
+		for start := -50; start < 800; start += rng.IntN(40) - 10 {
+			if rng.IntN(4) == 0 {
+				at := rng.Int64N(1000 * 60_000)
+				f.log.Record(at, at)
+			}
+			f.run(query, start, start+400+rng.IntN(3))
+		}
+	}
+}
+
+func TestAnnotationsDoNotDefeatTheCache(t *testing.T) {
+	f := newFixture(t, 1<<20)
+	for _, query := range []string{`rate(gauge[5m])`, `histogram_quantile(0.5, h_bucket)`} {
+		evaluated := 0
+		for start := 100; start < 130; start++ {
+			evaluated += f.run(query, start, start+400) // The annotation does not apply to the newest steps.
+		}
+		require.Less(t, evaluated, 30*400/5, query)
+	}
+	f.run(`histogram_quantile(0.9, h_bucket)`, 100, 950)
+	require.Less(t, f.run(`histogram_quantile(0.9, h_bucket)`, 101, 951), 850/5, "want the first refresh to be cheap")
+}
+
+func TestOnlyChangedStepsAreEvaluated(t *testing.T) {
+	f := newFixture(t, 1<<20)
+	require.Equal(t, 601, f.run(`gauge`, 0, 600))
+	require.Zero(t, f.run(`gauge`, 100, 500))
+	f.log.Record(200*60_000, 200*60_000)
+	require.Equal(t, 80, f.run(`gauge`, 0, 600), "want the hour and a margin on each side")
+	require.Equal(t, 1, f.run(`gauge`, 1, 601))
+
+	f.versionsErr = errors.New("unreachable")
+	require.Equal(t, 601, f.run(`gauge`, 1, 601))
+}
+
+func TestPartialResponsesAreNotCached(t *testing.T) {
+	f := newFixture(t, 1<<20)
+	f.warning = errors.New("partial response")
+	f.run(`gauge`, 0, 500)
+	f.warning = nil
+	require.Equal(t, 501, f.run(`gauge`, 0, 500))
+	f.warning = errors.New("partial response")
+	require.Equal(t, 100, f.run(`gauge`, 0, 600))
+	f.warning = nil
+	require.Equal(t, 100, f.run(`gauge`, 0, 600))
+}
+
+func TestSizeIsBounded(t *testing.T) {
+	const maxBytes = 40_000
+	f := newFixture(t, maxBytes)
+	f.run(`gauge`, 0, 100)
+	for i := range 50 {
+		f.run(fmt.Sprint("gauge + ", i), 0, 100)
+		require.Zero(t, f.run(`gauge`, 0, 100), "a recently used entry must stay")
+		require.LessOrEqual(t, f.cached.entries.size(), int64(maxBytes))
+	}
+	require.NotZero(t, f.run(`gauge + 0`, 0, 100))
+	f.run(`h_bucket`, 0, 500)
+	require.NotZero(t, f.run(`h_bucket`, 0, 500), "want a large result not to be cached")
+
+	f.run(`gauge`, 200, 300)
+	require.Zero(t, f.run(`gauge`, 0, 100)+f.run(`gauge`, 200, 300), "want separate entries for separate times")
+}
+
+func TestCachedResultCountsAgainstBudget(t *testing.T) {
+	f := newFixture(t, 1<<20)
+	f.run(`gauge`, 0, 300)
+	// exec returns the bytes that remain reserved. The fixture's engine reserves none.
+	exec := func(limit int64) int64 {
+		memory := budget.NewPool(1 << 20).NewBudget(limit)
+		ctx := budget.NewContext(t.Context(), memory)
+		q, err := f.cached.NewRangeQuery(ctx, f.data, nil, `gauge`, time.Unix(0, 0), time.Unix(300*60, 0), time.Minute)
+		require.NoError(t, err)
+		defer q.Close()
+		f.evaluated = 0
+		require.NoError(t, q.Exec(ctx).Err)
+		return memory.Used()
+	}
+	require.Greater(t, exec(1<<20), int64(16*301))
+	require.Zero(t, f.evaluated)
+	require.Zero(t, exec(1000))
+	require.Equal(t, 301, f.evaluated, "want the engine to decide whether the result fits")
+}

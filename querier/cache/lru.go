@@ -1,0 +1,189 @@
+package cache
+
+import (
+	"container/list"
+	"slices"
+	"sync"
+	"time"
+	"unsafe"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/versions"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/steps"
+)
+
+// key identifies the queries that have the same result at any step that they share.
+type key struct {
+	scope, query    string
+	step, lookback  time.Duration
+	phase           int64  // of the steps, in ms
+	startTimestamps string // empty for the default
+}
+
+// entry holds the result of a run of steps. It is immutable.
+type entry struct {
+	key      key
+	steps    plan.Steps
+	versions versions.Hours // from before the steps were evaluated
+	// matrix has no labels. They are encoded separately, because they would keep the symbol tables of their blocks alive.
+	matrix promql.Matrix
+	labels []series.LabelBytes
+	notes  []note
+	bytes  int64
+}
+
+// note holds the annotations of a run of steps. Steps without a note have none.
+type note struct {
+	steps plan.Steps
+	annos annotations.Annotations
+	// exact is false if the steps were evaluated along with others, which may have caused some of the annotations.
+	exact bool
+}
+
+// within returns the part of n that is in r.
+func (n note) within(r plan.Steps) (_ note, ok bool) {
+	common, ok := intersect(n.steps, r)
+	return note{common, n.annos, n.exact && common == n.steps}, ok
+}
+
+// intersect returns the steps that a and b, which must have the same step and phase, have in common.
+func intersect(a, b plan.Steps) (_ plan.Steps, ok bool) {
+	common := plan.Steps{Start: max(a.Start, b.Start), End: min(a.End, b.End), Step: a.Step}
+	return common, common.Start <= common.End
+}
+
+// Approximate heap sizes in bytes, including bookkeeping.
+const (
+	entryBytes      = 512
+	annotationBytes = 1024
+	seriesBytes     = int64(unsafe.Sizeof(promql.Series{}) + unsafe.Sizeof(series.LabelBytes{}))
+	pointBytes      = int64(unsafe.Sizeof(promql.FPoint{}))
+)
+
+// newEntry copies the steps r of a result. It returns nil if they take more than maxBytes.
+func newEntry(k key, r plan.Steps, v versions.Hours, m promql.Matrix, notes []note, maxBytes int64) *entry {
+	m = steps.Trim(m, r)
+	e := &entry{key: k, steps: r, versions: v, bytes: entryBytes + int64(len(k.scope)+len(k.query)+8*len(v.Values))}
+	if steps.ResultBytes(m) > maxBytes {
+		return nil
+	}
+	e.matrix, e.labels = make(promql.Matrix, len(m)), make([]series.LabelBytes, len(m))
+	var buf []byte
+	for i, s := range m {
+		buf = series.AppendLabels(buf[:0], s.Metric)
+		e.labels[i] = slices.Clone(buf)
+		e.matrix[i] = promql.Series{Floats: append([]promql.FPoint(nil), s.Floats...)}
+		e.bytes += int64(cap(e.labels[i]))
+		for _, p := range s.Histograms {
+			e.matrix[i].Histograms = append(e.matrix[i].Histograms, promql.HPoint{T: p.T, H: p.H.Copy()})
+			e.bytes += int64(p.H.Size())
+		}
+		e.bytes += seriesBytes + pointBytes*int64(cap(e.matrix[i].Floats)+cap(e.matrix[i].Histograms))
+	}
+	for _, n := range notes {
+		if n, ok := n.within(r); ok && len(n.annos) > 0 {
+			e.notes = append(e.notes, n)
+			for text := range n.annos {
+				e.bytes += annotationBytes + 2*int64(len(text))
+			}
+		}
+	}
+	if e.bytes > maxBytes {
+		return nil
+	}
+	return e
+}
+
+// result returns the entry's series. The caller must not modify their points.
+func (e *entry) result() promql.Matrix {
+	m, builder := slices.Clone(e.matrix), labels.NewScratchBuilder(16)
+	for i := range m {
+		m[i].Metric = e.labels[i].Labels(&builder)
+	}
+	return m
+}
+
+// lru holds entries up to a total size, and evicts the least recently used. It is safe for concurrent use.
+type lru struct {
+	maxBytes int64
+
+	mu    sync.Mutex
+	bytes int64
+	order list.List // of *entry, most recently used first
+	// INVARIANT: the entries of a key have no steps in common, and number at most maxEntriesPerKey.
+	byKey map[key][]*list.Element
+}
+
+// maxEntriesPerKey lets a few dashboards show one query for different times, and keeps lookups short.
+const maxEntriesPerKey = 8
+
+// get returns the entry that has the most steps of r, or nil.
+func (c *lru) get(k key, r plan.Steps) *entry {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var best *list.Element
+	most := 0
+	for _, el := range c.byKey[k] {
+		if common, ok := intersect(el.Value.(*entry).steps, r); ok && common.Len() > most {
+			best, most = el, common.Len()
+		}
+	}
+	if best == nil {
+		return nil
+	}
+	c.order.MoveToFront(best)
+	return best.Value.(*entry)
+}
+
+// put adds e in place of the entries that it overlaps, and returns how many others it evicted to make room.
+func (c *lru) put(e *entry) (evicted int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.removeOverlapping(e.key, e.steps)
+	if others := c.byKey[e.key]; len(others) >= maxEntriesPerKey {
+		c.remove(others[0])
+	}
+	if c.byKey == nil {
+		c.byKey = map[key][]*list.Element{}
+	}
+	c.byKey[e.key] = append(c.byKey[e.key], c.order.PushFront(e))
+	for c.bytes += e.bytes; c.bytes > c.maxBytes; evicted++ {
+		c.remove(c.order.Back())
+	}
+	return evicted
+}
+
+// delete removes the entries that have steps of r.
+func (c *lru) delete(k key, r plan.Steps) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.removeOverlapping(k, r)
+}
+
+func (c *lru) removeOverlapping(k key, r plan.Steps) {
+	for _, el := range slices.Clone(c.byKey[k]) {
+		if _, overlaps := intersect(el.Value.(*entry).steps, r); overlaps {
+			c.remove(el)
+		}
+	}
+}
+
+func (c *lru) remove(el *list.Element) {
+	e := c.order.Remove(el).(*entry)
+	c.bytes -= e.bytes
+	c.byKey[e.key] = slices.DeleteFunc(c.byKey[e.key], func(other *list.Element) bool { return other == el })
+	if len(c.byKey[e.key]) == 0 {
+		delete(c.byKey, e.key)
+	}
+}
+
+func (c *lru) size() int64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.bytes
+}

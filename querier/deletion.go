@@ -1,0 +1,348 @@
+package querier
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/outofrange"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// deletionStore is a Store whose blocks a deletion can be checked against.
+type deletionStore interface {
+	compactedStore
+	Sync(ctx context.Context, tenant string) error
+	Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error)
+}
+
+// Deletion is a delete request that has been validated against the stored data, but not yet published.
+type Deletion struct {
+	f             *fanout
+	bucket        deletionStore
+	reader        *scan.Reader
+	tenant        string
+	tombstone     *block.Tombstone
+	requested     []block.Selector // the tombstone's selectors before they were translated to stored labels
+	replicaLabels []string
+	blocks        catalog.Compacted
+	aggregated    []*block.Manifest // downsampled blocks with series whose raw samples have expired
+}
+
+// CheckDeletion returns a series.Invalid error if the tombstone could remove samples that it does not select, or keep
+// some that it does. It translates the tombstone's selectors to stored labels, so that they select the same series as
+// in a query, whichever name a renamed label has. ctx must carry the tenant.
+func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tombstone) (*Deletion, error) {
+	bucket, ok := q.opts.Bucket.(deletionStore)
+	if !ok {
+		return nil, errors.New("delete series: the store does not support deletion")
+	}
+	d := &Deletion{
+		f: q.stores, bucket: bucket, reader: bucket.Reader(), tenant: tenant, tombstone: t, requested: t.Series,
+		replicaLabels: slices.Sorted(slices.Values(q.cfg.replicaLabelsFor(tenant))),
+	}
+	t.Series = d.storedSelectors(t.Series...)
+	err := bucket.Sync(ctx, tenant)
+	if err == nil {
+		d.blocks, err = bucket.Compacted(ctx, tenant, d.replicaLabels)
+	}
+	if err != nil {
+		return nil, series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
+	}
+	downsampled := slices.Concat(d.blocks.Fallback...)
+	block.Sort(downsampled)
+	d.aggregated = catalog.DownsampledOnly(d.blocks.Live, downsampled)
+	if err := d.checkReplicaLabels(slices.Concat(d.blocks.Live, d.blocks.Raw, downsampled)); err != nil {
+		return nil, err
+	}
+	return d, d.checkWholeDays(ctx)
+}
+
+func (d *Deletion) storedSelectors(selectors ...block.Selector) (stored []block.Selector) {
+	if !d.f.aliases.RenamesLabels() {
+		return selectors
+	}
+	for _, sel := range selectors {
+		for _, s := range alias.Selectors(sel) {
+			stored = append(stored, s)
+		}
+	}
+	return stored
+}
+
+// checkReplicaLabels rejects matchers on labels that deduplication removes or has removed.
+func (d *Deletion) checkReplicaLabels(blocks []*block.Manifest) error {
+	const why = "deduplicated series do not have it, so the selector would delete too much or too little"
+	if i := slices.IndexFunc(d.replicaLabels, d.tombstone.UsesLabel); i >= 0 {
+		return series.Errorf(series.Invalid, "delete series: cannot match on the HA replica label %s: %s",
+			d.replicaLabels[i], why)
+	}
+	for _, m := range blocks {
+		removed := slices.Concat(m.ReplicaLabels, m.SingleReplicaLabels)
+		if i := slices.IndexFunc(removed, d.tombstone.UsesLabel); i >= 0 && m.TimeRange().Overlaps(d.tombstone.TimeRange()) {
+			return series.Errorf(series.Invalid,
+				"delete series: cannot match on %s, which was an HA replica label when %s was compacted: %s",
+				removed[i], time.UnixMilli(m.From).UTC().Format(time.DateOnly), why)
+		}
+	}
+	return nil
+}
+
+// checkWholeDays rejects a time range that starts or ends within a day of which a selected series has only aggregates.
+// They include the day's value distribution, which cannot be split.
+func (d *Deletion) checkWholeDays(ctx context.Context) error {
+	t := d.tombstone
+	outer, inner := t.TimeRange(), t.TimeRange()
+	for _, m := range block.Overlapping(d.aggregated, t.From, t.To) {
+		cutsStart, cutsEnd := t.Splits(m.TimeRange())
+		if !cutsStart && !cutsEnd {
+			continue
+		}
+		found := false
+		for _, s := range t.Series {
+			// Include the series that other deletions mask, because those may be canceled.
+			err := d.expiredSeries(d.blocks.Live, m.WithoutTombstones()).EachAggregated(ctx, s, m.TimeRange(),
+				func(labels.Labels, int64, int64) { found = true })
+			if err != nil {
+				return err
+			}
+		}
+		if found && cutsStart {
+			outer.From, inner.From = m.From, m.To
+		}
+		if found && cutsEnd {
+			outer.To, inner.To = m.To, m.From
+		}
+	}
+	if outer == t.TimeRange() {
+		return nil
+	}
+	advice := "use " + rangeParams(outer) + " to delete those days entirely"
+	if inner.From < inner.To {
+		advice += ", or " + rangeParams(inner) + " to keep them"
+	}
+	return series.Errorf(series.Invalid, "delete series: the time range covers part of a UTC day whose raw samples "+
+		"have expired, and the remaining aggregates cannot be split; %s", advice)
+}
+
+// expiredSeries returns the series of the downsampled day m whose samples have expired from the raw blocks.
+func (d *Deletion) expiredSeries(raw []*block.Manifest, m *block.Manifest) *scan.ExpiredSeries {
+	return d.reader.ExpiredSeries(d.tenant, m.TimeRange(), raw, []*block.Manifest{m}, d.replicaLabels)
+}
+
+// rangeParams formats tr as parameters of the HTTP API.
+func rangeParams(tr block.TimeRange) string {
+	end := "end=" + time.UnixMilli(tr.To-1).UTC().Format(time.RFC3339Nano)
+	if tr.From < -365*1970*plan.DayMillis { // unbounded: RFC 3339 cannot express it
+		return end
+	}
+	return "start=" + time.UnixMilli(tr.From).UTC().Format(time.RFC3339Nano) + "&" + end
+}
+
+// DeletionPreview describes the data that a deletion would remove.
+type DeletionPreview struct {
+	// SeriesCount counts the series that would lose samples. HA replicas count as one series.
+	SeriesCount int             `json:"seriesCount"`
+	Examples    []labels.Labels `json:"examples"`
+	// MinTime and MaxTime are the timestamps of the first and the last sample. They are zero if there is none.
+	MinTime time.Time `json:"minTime,omitzero"`
+	MaxTime time.Time `json:"maxTime,omitzero"`
+}
+
+const maxPreviewExamples = 10
+
+// Preview reads the samples that the deletion would remove, including expired ones that are still stored.
+func (d *Deletion) Preview(ctx context.Context) (DeletionPreview, annotations.Annotations, error) {
+	s := survey{Deletion: d}
+	if err := s.run(ctx, d.tombstone.TimeRange(), d.tombstone.Series...); err != nil {
+		return DeletionPreview{}, nil, err
+	}
+	if err := s.addExpired(ctx); err != nil {
+		return DeletionPreview{}, nil, err
+	}
+	p := DeletionPreview{SeriesCount: len(s.seen), Examples: append([]labels.Labels{}, s.examples...)}
+	if p.SeriesCount > 0 {
+		p.MinTime, p.MaxTime = time.UnixMilli(s.first).UTC(), time.UnixMilli(s.last).UTC()
+	}
+	return p, s.warnings, nil
+}
+
+// Remaining returns a warning for the data that the user may expect the deletion to remove, although it does not. maxt
+// is the requested end in Unix milliseconds, which the tombstone truncates to its creation time.
+func (d *Deletion) Remaining(ctx context.Context, maxt int64) (warnings annotations.Annotations) {
+	check := func(tr block.TimeRange, sel block.Selector, skip func(labels.Labels) bool, reason string) {
+		s := survey{Deletion: d, skip: skip}
+		if err := s.run(ctx, tr, d.storedSelectors(sel)...); err != nil {
+			warnings.Add(fmt.Errorf("failed to check whether series of %s remain: %w", sel, err))
+		} else if len(s.seen) > 0 {
+			warnings.Add(fmt.Errorf("%d series of %s %s", len(s.seen), sel, reason))
+		}
+	}
+	t := d.tombstone
+	selected := func(ls labels.Labels) bool { return t.Matches(ls.Get) }
+	for _, sel := range d.requested {
+		for _, other := range d.relatedSelectors(sel) {
+			check(t.TimeRange(), other, selected, fmt.Sprintf(
+				"are not deleted, although they hold samples of %s under another name; delete them explicitly", sel))
+		}
+		if maxt >= t.To {
+			check(block.TimeRange{From: t.To, To: min(maxt, scan.MaxTime-1) + 1}, sel, nil,
+				"keep their samples that are dated after the time of this request")
+		}
+	}
+	return warnings
+}
+
+// relatedSelectors returns selectors for the series that hold samples of sel under other metric names: its aliases, and
+// its out-of-range readings.
+func (d *Deletion) relatedSelectors(sel block.Selector) (related []block.Selector) {
+	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
+	selectsName := func(name string) bool {
+		return !slices.ContainsFunc(sel, func(m *labels.Matcher) bool { return isName(m) && !m.Matches(name) })
+	}
+	for _, name := range d.f.aliases.Names() {
+		if !selectsName(name) && slices.ContainsFunc(aliasNames(d.f.aliases.Aliases(name)), selectsName) {
+			related = append(related, append(block.MetricSelector(name), slices.DeleteFunc(slices.Clone(sel), isName)...))
+		}
+	}
+	if selectsName(outofrange.MetricName) {
+		return related
+	}
+	diverted := block.MetricSelector(outofrange.MetricName)
+	for _, m := range sel {
+		if isName(m) {
+			m = labels.MustNewMatcher(m.Type, outofrange.SourceLabel, m.Value) // cannot fail: m has the same value
+		}
+		diverted = append(diverted, m)
+	}
+	return append(related, diverted)
+}
+
+// survey finds the series that have visible samples in a time range, at any resolution. Like a tombstone, it matches
+// stored labels.
+type survey struct {
+	*Deletion
+	skip func(labels.Labels) bool // may be nil
+
+	seen        map[uint64]struct{} // hashes of the series without their replica labels
+	examples    []labels.Labels     // sorted
+	first, last int64               // Unix ms
+	warnings    annotations.Annotations
+}
+
+func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block.Selector) error {
+	s.seen, s.first, s.last = map[uint64]struct{}{}, math.MaxInt64, math.MinInt64
+	// Series are not retained, so they do not count against the fetched bytes limit.
+	ctx = budget.NewContext(WithRequestOptions(ctx, RequestOptions{NoDedup: true, NoAliases: true}), nil)
+	for _, sel := range selectors {
+		// Read the stores directly, because they stream, while sampleQuerier.Select holds all series.
+		q, warnings, err := s.f.newSampleQuerier(tr.From, tr.To-1).get(ctx)
+		if err != nil {
+			return err
+		}
+		s.warnings.Merge(warnings)
+		if err := s.readRaw(ctx, q, tr, sel, s.add); err != nil {
+			return asAPIError(ctx, err)
+		}
+		for _, m := range block.Overlapping(s.aggregated, tr.From, tr.To) {
+			if err := s.expiredSeries(s.blocks.Live, m).EachAggregated(ctx, sel, tr, s.add); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// addExpired adds the tombstone's samples that retention hides but has not deleted yet, and warns if there are any.
+func (s *survey) addExpired(ctx context.Context) error {
+	stored, visible, err := s.bucket.Stored(ctx, s.tenant)
+	if err != nil {
+		return series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
+	}
+	isDownsampled := func(m *block.Manifest) bool { return m.Resolution != 0 }
+	raw := slices.DeleteFunc(slices.Clone(stored), isDownsampled)
+	ctx, tr, found := budget.NewContext(ctx, nil), s.tombstone.TimeRange(), false
+	for i, m := range stored {
+		if m == visible[i] || !m.TimeRange().Overlaps(tr) {
+			continue
+		}
+		for _, sel := range s.tombstone.Series {
+			hidden := visible[i].Hidden(sel)
+			add := func(ls labels.Labels, first, last int64) {
+				if slices.ContainsFunc(hidden, func(f block.Filter) bool { return f.Hides(ls) }) {
+					found = true
+					s.add(ls, first, last)
+				}
+			}
+			switch {
+			case len(hidden) == 0:
+			case isDownsampled(m):
+				err = s.expiredSeries(raw, m).EachAggregated(ctx, sel, tr, add)
+			default:
+				err = s.readRaw(ctx, s.reader.Querier(s.tenant, stored[i:i+1], tr.From, tr.To-1), tr, sel, add)
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+	if found {
+		s.warnings.Add(errors.New("the deletion includes samples that have expired but are still stored; " +
+			"reverting the retention rule will no longer restore them"))
+	}
+	return nil
+}
+
+// readRaw calls add for each series of sel that has samples in tr. It closes q.
+func (s *survey) readRaw(
+	ctx context.Context, q storage.Querier, tr block.TimeRange, sel block.Selector,
+	add func(ls labels.Labels, first, last int64),
+) error {
+	defer q.Close()
+	set := q.Select(ctx, false, &storage.SelectHints{Start: tr.From, End: tr.To - 1}, sel...)
+	var it chunkenc.Iterator
+	for ctx.Err() == nil && set.Next() {
+		it = set.At().Iterator(it)
+		if it.Seek(tr.From) != chunkenc.ValNone && it.AtT() < tr.To {
+			first, last := it.AtT(), it.AtT()
+			// Skip the samples that cannot extend the time range found so far.
+			for kind := it.Seek(max(first, s.last)); kind != chunkenc.ValNone && it.AtT() < tr.To; kind = it.Next() {
+				last = it.AtT()
+			}
+			add(set.At().Labels(), first, last)
+		}
+		if it.Err() != nil {
+			return it.Err()
+		}
+	}
+	s.warnings.Merge(set.Warnings())
+	return cmp.Or(set.Err(), ctx.Err())
+}
+
+func (s *survey) add(ls labels.Labels, first, last int64) {
+	if s.skip != nil && s.skip(ls) {
+		return
+	}
+	s.first, s.last = min(s.first, first), max(s.last, last)
+	ls = labels.NewBuilder(ls).Del(s.replicaLabels...).Labels()
+	s.seen[ls.Hash()] = struct{}{}
+	if i, found := slices.BinarySearchFunc(s.examples, ls, labels.Compare); !found && i < maxPreviewExamples {
+		s.examples = slices.Insert(s.examples[:min(len(s.examples), maxPreviewExamples-1)], i, ls.Copy())
+	}
+}

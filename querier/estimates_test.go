@@ -1,0 +1,364 @@
+package querier_test
+
+import (
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/internal/queriertest"
+)
+
+// history holds the same series in a server, at every resolution, and in a reference database.
+type history struct {
+	*server
+	db *tsdb.DB
+}
+
+// newHistory stores the given number of days from midnight on.
+func newHistory(t *testing.T, days int64, data []irregularSeries) history {
+	h := history{newServer(t, nil), queriertest.OpenDB(t, chunkenc.EncXOR2)}
+	for from := midnight; from < midnight+days*day; from += day {
+		add := func(app storage.AppenderV2) { appendIrregular(t, app, data, from, from+day) }
+		queriertest.Fill(t, h.db, add)
+		h.writeBlock(from, from+day, h.Upload(add))
+	}
+	h.downsampleAll()
+	return h
+}
+
+// both evaluates a query with the reference engine and on the server. Times are in ms after midnight.
+func (h history) both(query string, start, end, step int64) (want, got flatResult) {
+	ctx, q := tenant.NewContext(h.T.Context(), testTenant), corpusQuery{text: query}
+	e := evaluation{start: midnight - base + start, end: midnight - base + end}
+	e.step = time.Duration(step) * time.Millisecond
+	want = evalFlat(ctx, h.T, referenceEngine(), h.db, q, e)
+	got = evalFlat(ctx, h.T, h.Querier.Engine(), h.Querier.Queryable(), q, e)
+	require.Empty(h.T, want.err+got.err, query)
+	return want, got
+}
+
+// scraped returns a series with a sample every interval in [from, to), in ms after midnight.
+func scraped(ls labels.Labels, from, to, interval int64, f func(at int64) float64) irregularSeries {
+	s := irregularSeries{labels: ls}
+	for at := from; at < to; at += interval {
+		s.times, s.values = append(s.times, midnight+at), append(s.values, f(at))
+	}
+	return s
+}
+
+func (s irregularSeries) staleAt(at int64) irregularSeries {
+	s.times, s.values = append(s.times, midnight+at), append(s.values, math.Float64frombits(value.StaleNaN))
+	return s
+}
+
+func metric(name string, pairs ...string) labels.Labels {
+	return labels.FromStrings(append(pairs, "__name__", name)...)
+}
+
+// Minutes above a threshold are the same from distributions as from raw samples, whatever the length of the range.
+func TestTimeAboveThreshold(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	h := newHistory(t, 3, []irregularSeries{
+		scraped(metric("below"), 0, threeDays, 15*second, func(int64) float64 { return 699.5 + 0.45*rng.Float64() }),
+		scraped(metric("noise"), 0, threeDays, 15*second, func(int64) float64 {
+			return math.Round(699_800+200*rng.NormFloat64()) / 1000
+		}),
+		func() irregularSeries {
+			high := scraped(metric("mixed"), day+second, day+12*hour, 15*second, func(int64) float64 { return 710 })
+			low := scraped(metric("mixed"), day+12*hour+second, threeDays, minute, func(int64) float64 { return 100 })
+			return irregularSeries{high.labels, append(high.times, low.times...), append(high.values, low.values...)}
+		}(),
+		scraped(metric("sparse"), 0, threeDays, 10*minute, func(int64) float64 { return 710 }),
+	})
+	for _, rule := range []string{"{} raw 1y, 1h 1y", hourlyOnly} {
+		h.setRetention(10, rule)
+		for _, name := range []string{"below", "noise", "mixed", "sparse"} {
+			before := scanCount(t, h.Registry, "downsampled")
+			want, got := h.both("sum_over_time(("+name+" >= bool 700)[1d:1m])", -40*day, threeDays, day)
+			require.Empty(t, diffFlat(want, got), "%s: %s", rule, name)
+			require.Greater(t, scanCount(t, h.Registry, "downsampled"), before)
+		}
+		// Distributions cannot answer these exactly.
+		for _, query := range []string{
+			"sum_over_time((noise >= bool 699.8)[40d:1m])", "sum_over_time((noise >= 700)[40d:1m])",
+			"sum_over_time((noise >= bool 700)[40d:15s])", "sum_over_time((noise >= bool 700)[40d:7m])",
+		} {
+			want, got := h.both(query, threeDays, 0, 0)
+			if rule == hourlyOnly {
+				require.Contains(t, fmt.Sprint(got.annotations), "estimated from daily value distributions", query)
+			} else {
+				require.Empty(t, diffFlat(want, got), query)
+			}
+		}
+		annotation := map[string]string{hourlyOnly: "5m lookback delta"}[rule]
+		resp := h.QueryRange("sum_over_time((sparse >= bool 700)[1d:1m])", midnight-40*day, midnight+2*day, "86400",
+			"lookback_delta", "15m")
+		require.Equal(t, 2, strings.Count(resp.Body, `"1440"`), resp.Body)
+		require.Contains(t, resp.Body, annotation)
+	}
+}
+
+// Distributions stay exact through an alias's unit conversion, or raw samples are read.
+func TestThresholdsThroughAliases(t *testing.T) {
+	const percent, ratio = "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_GPU_UTIL_RATIO"
+	rng := rand.New(rand.NewPCG(1, 2))
+	around := func(v float64) func(int64) float64 {
+		return func(int64) float64 { return math.Round(v*(1e5+500*rng.NormFloat64())) / 1e5 }
+	}
+	h := newHistory(t, 3, []irregularSeries{ // renamed during the second day
+		scraped(metric(percent), second, 30*hour, 15*second, around(70)),
+		scraped(metric(ratio), 30*hour+second, threeDays, 15*second, around(0.7)),
+	})
+	for _, comparison := range []string{percent + " >= bool 70.1", ratio + " < bool 0.699", percent + " == bool 70"} {
+		get := func(params ...string) queriertest.Response {
+			query := "sum_over_time((" + comparison + ")[1d:1m])"
+			return h.QueryRange(query, midnight-40*day, midnight+threeDays, "86400", params...)
+		}
+		h.setRetention(10)
+		want := get("max_source_resolution", "0s")
+		require.JSONEq(t, string(want.Data), string(get().Data), comparison)
+		require.Positive(t, scanCount(t, h.Registry, "downsampled"))
+		h.setRetention(10, hourlyOnly)
+		require.Contains(t, get().Body, "merged per downsampling interval", comparison) // the day with both names
+	}
+}
+
+// eventfulSeries returns series whose gaps, staleness markers and changes of interval cluster around midnight.
+func eventfulSeries(rng *rand.Rand, days int64) (all []irregularSeries) {
+	for i := range 24 {
+		s := irregularSeries{labels: metric("x", "i", fmt.Sprint(i))}
+		unit, interval := []float64{1, -1, 1e-12, -0.001}[i%4], minute
+		for at := rng.Int64N(2) * rng.Int64N(day); at < days*day; at += interval {
+			odds := 300
+			if toMidnight := day - at%day; toMidnight < 6*minute || at%day < 6*minute {
+				if odds = 12; toMidnight < interval && rng.IntN(3) == 0 {
+					at += toMidnight
+				}
+			}
+			v := unit * (700 + math.Round(rng.NormFloat64()*float64(1+i%3*500))/1000)
+			switch rng.IntN(odds) {
+			case 0:
+				interval = []int64{15 * second, 47 * second, minute, 4 * minute, 7 * minute}[rng.IntN(5)]
+			case 1:
+				at += rng.Int64N([]int64{10 * minute, 10 * minute, 8 * hour}[rng.IntN(3)])
+			case 2:
+				v = math.Float64frombits(value.StaleNaN)
+			case 3:
+				v = []float64{math.NaN(), math.Inf(1), 0}[rng.IntN(3)]
+			}
+			s.times, s.values = append(s.times, midnight+at), append(s.values, v)
+		}
+		all = append(all, s)
+	}
+	return all
+}
+
+// Set VARVE_SEED to reproduce a run.
+func TestThresholdsMatchReference(t *testing.T) {
+	skipIfShort(t)
+	seed := testSeed(t)
+	t.Logf("VARVE_SEED=%d", seed)
+	rng := rand.New(rand.NewPCG(seed, 3))
+	const days = 5
+	h := newHistory(t, days, eventfulSeries(rng, days))
+	h.compactMonth()
+	for _, rule := range []string{"{} raw 1y, 1h 1y", "{} raw 7d, 1h 1y", hourlyOnly} {
+		h.setRetention(10, rule)
+		for _, op := range []string{"==", "!=", ">", ">=", "<", "<="} {
+			for _, form := range []string{
+				"sum_over_time((x %[1]s bool %[2]s)[%[3]s:1m])", "avg_over_time((%[2]s %[1]s bool x)[%[3]s:])",
+				"count_over_time((x %[1]s %[2]s)[%[3]s:1m])", "count_over_time((%[2]s %[1]s x)[%[3]s:1m] offset 1d)",
+			} {
+				threshold := []string{"700", "701", "-700", "-699", "7e-10", "-0.7", "0"}[rng.IntN(7)]
+				query, start := fmt.Sprintf(form, op, threshold, []string{"1d", "2d", "40d"}[rng.IntN(3)]), int64(0)
+				if rule == "{} raw 1y, 1h 1y" && rng.IntN(2) == 0 { // raw samples serve the days that ranges split
+					query, start = fmt.Sprintf(form, op, threshold, "100h"), days*day-rng.Int64N(hour*20)
+				}
+				want, got := h.both(query, start, days*day+day, day*int64(1+start/day))
+				require.Empty(t, diffFlat(want, got), "%s: %s from %d", rule, query, start)
+			}
+		}
+		require.Greater(t, scanCount(t, h.Registry, "downsampled"), 20.)
+	}
+}
+
+// A graph of many non-UTC days reads distributions for the nearest UTC days instead of estimating every step.
+func TestLongUnalignedThresholdGraph(t *testing.T) {
+	skipIfShort(t)
+	const days = 38
+	h := newHistory(t, days, []irregularSeries{
+		scraped(metric("x"), second, days*day, 5*minute, func(at int64) float64 { return float64(at % day / hour) }),
+	})
+	h.setRetention(50, hourlyOnly)
+	for _, query := range []string{"sum_over_time((x < bool 6)[1d:1m])", "quantile_over_time(0.5, x[1d])"} {
+		want, got := h.both(query, day+8*hour, days*day, day)
+		require.Equal(t, want.keys, got.keys, query)
+		require.InDeltaSlice(t, want.values, got.values, 1, query)
+		require.Contains(t, fmt.Sprint(got.annotations), "rounded to intervals of 1d", query)
+	}
+}
+
+// When only aggregates remain, series still begin and end where they did, and every function has an estimate.
+func TestEstimatesAfterExpiry(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	one, seconds := func(int64) float64 { return 1 }, func(at int64) float64 { return float64(at) / 1000 }
+	data := []irregularSeries{
+		scraped(metric("up"), 0, 2*day, 15*second, func(at int64) float64 {
+			if at > 10*hour+15*minute && at <= 10*hour+45*minute {
+				return 0
+			}
+			return 1
+		}),
+		scraped(metric("steady_total"), 0, 2*day, 15*second, seconds),
+		scraped(metric("restarted_total"), 0, 2*day, 15*second, func(at int64) float64 {
+			return seconds(at % (7*hour + 20*minute))
+		}),
+		scraped(metric("free"), 0, 2*day, 15*second, func(at int64) float64 { return 1e6 - seconds(at) }),
+		scraped(metric("noise"), 0, 2*day, 15*second, func(int64) float64 { return 300 + 20*rng.NormFloat64() }),
+		// appendIrregular stores this metric as native histograms.
+		scraped(metric("irregular_seconds"), 0, 9*hour, 15*second, func(at int64) float64 { return 400 + seconds(at) }),
+	}
+	for i := range int64(9) {
+		pod, from := fmt.Sprint(i), 5*hour+i*20*minute+7*second
+		data = append(data,
+			scraped(metric("pod_info", "pod", pod), from, from+20*minute, 15*second, one).staleAt(from+20*minute),
+			scraped(metric("pod_total", "pod", pod), from, from+20*minute, 15*second, func(at int64) float64 {
+				return seconds(at - from)
+			}).staleAt(from+20*minute))
+	}
+	h := newHistory(t, 2, data)
+	for _, rule := range []string{hourlyOnly, "{} raw 1d, 5m 1y, 1h 1y"} {
+		h.setRetention(10, rule)
+		for query, tolerance := range map[string]float64{
+			"count(pod_info)": 0, "count(timestamp(pod_info))": 0, "count(count_over_time(pod_info[2m]))": 0,
+			"sum(rate(pod_total[5m]) * on (pod) pod_info)": 1e-6, "sum(irate(pod_total[5m]))": 1e-6,
+			"min_over_time(up[1d:1m] @ " + fmt.Sprint((midnight+day)/1000) + ")": 0,
+			"avg_over_time(up[1d:1m] @ " + fmt.Sprint((midnight+day)/1000) + ")": 1e-9,
+			"irate(steady_total[5m])": 1e-6, "idelta(steady_total[5m])": 1e-6, "deriv(free[10m])": 1e-6,
+			"predict_linear(free[1h], 4 * 3600)": 1e-6, "double_exponential_smoothing(free[1h], 0.5, 0.5)": 1e-6,
+			"quantile_over_time(0.5, steady_total[30m])": 1e-6, "rate(restarted_total[10m])": 0.01,
+			"resets(restarted_total[25m])": 0, "irate(restarted_total[5m]) > bool 1.1": 0,
+			"stddev_over_time(noise[3h])": 0.3, "stdvar_over_time(noise[3h])": 0.6, "avg_over_time(noise[20m])": 0.05,
+			`sum(count_over_time({__name__=~"pod_info|other"}[7m]))`: 0,
+			"histogram_count(irate(irregular_seconds[5m]))":          1e-6,
+			"histogram_count(rate(irregular_seconds[5m]))":           1e-6,
+		} {
+			want, got := h.both(query, 4*hour+13*second, 8*hour+10*minute, 61*second)
+			require.NotEmpty(t, want.keys, query)
+			require.Equal(t, want.keys, got.keys, "%s: %s", rule, query)
+			for i, v := range want.values {
+				require.InDelta(t, v, got.values[i], tolerance*math.Abs(v), "%s: %s: %s", rule, query, want.keys[i])
+			}
+			require.Contains(t, fmt.Sprint(got.annotations), "estimated from intervals", query)
+		}
+		for _, query := range []string{"idelta(noise[5m])", "irate(restarted_total[1h])"} {
+			want, got := h.both(query, hour, day, hour) // boundary samples precede these steps
+			require.InDeltaSlice(t, want.values, got.values, 1e-9, query)
+		}
+	}
+}
+
+// A spike among the boundary samples stays where it was, whether a scan or the regular read path estimates it.
+func TestEstimatesInEveryPlan(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	h := newHistory(t, 1, []irregularSeries{scraped(metric("y"), 3*second, day, 15*second, func(at int64) float64 {
+		if at%hour == hour-27*second {
+			return 1000
+		}
+		return float64(rng.IntN(100)) / 10
+	})})
+	h.setRetention(10, hourlyOnly)
+	for _, form := range []string{"max_over_time(%s[10m])", "avg_over_time(%s[10m])", "sum(%s)"} {
+		want, pushed := h.both(fmt.Sprintf(form, "y"), hour, 3*hour+30*minute, 20*second)
+		_, engine := h.both(fmt.Sprintf(form, `{__name__=~"y"}`), hour, 3*hour+30*minute, 20*second)
+		require.Equal(t, want.keys, pushed.keys, form)
+		require.InDeltaSlice(t, engine.values, pushed.values, 1e-9, form)
+		require.InDeltaSlice(t, want.values, pushed.values, 10, form)
+	}
+}
+
+// A series that still has its raw samples is not estimated just because another one has expired.
+func TestEstimatesOnlyForExpiredSeries(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	random := func(int64) float64 { return float64(rng.IntN(100)) }
+	h := newHistory(t, 1, []irregularSeries{
+		scraped(metric("x", "team", "a"), 0, day, minute, random), scraped(metric("x", "team", "b"), 0, day, minute, random),
+	})
+	h.setRetention(10, `{team="a"} raw 1d, 1h 1y`, "{} raw 1y, 1h 1y")
+	want, got := h.both("deriv(x[10m])", hour, day, 7*minute)
+	require.Equal(t, want.keys, got.keys)
+	half := len(want.values) / 2
+	require.NotEqual(t, want.values[:half], got.values[:half])
+	require.Equal(t, want.values[half:], got.values[half:])
+
+	// A late sample must not replace the rest of its day.
+	h.Upload(func(app storage.AppenderV2) { mustAppend(t, app, metric("x", "team", "a"), midnight+hour+1, 5) })
+	h.setRetention(10, `{team="a"} raw 1d, 1h 1y`, "{} raw 1y, 1h 1y")
+	_, got = h.both("deriv(x[10m])", hour, day, 7*minute)
+	require.Equal(t, want.keys, got.keys)
+}
+
+// On real telemetry, estimates exist at the same steps as the true results and are close to them on average.
+func TestEstimatesOfRealData(t *testing.T) {
+	skipIfShort(t)
+	var data []irregularSeries
+	for dataset, names := range map[string][]string{
+		"dcgm-jitter": {"DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION"},
+		"hpc":         {"cpu_load", "mem_bw"},
+	} {
+		all, err := realdata.Load(dataset)
+		require.NoError(t, err)
+		first, _, _ := realdata.Bounds(all)
+		for _, s := range all {
+			if slices.Contains(names, s.Labels.Get("__name__")) {
+				for i := range s.Times {
+					s.Times[i] += midnight - first
+				}
+				data = append(data, irregularSeries{s.Labels, s.Times, s.Values})
+			}
+		}
+	}
+	h := newHistory(t, 1, data)
+	h.setRetention(10, hourlyOnly)
+	for _, query := range []string{
+		"sum_over_time((DCGM_FI_DEV_POWER_USAGE >= bool 250)[1d:1m])", "count_over_time((DCGM_FI_DEV_GPU_UTIL < 5)[1d:1m])",
+		"avg_over_time((cpu_load > bool 10)[1d:1m])",
+	} {
+		want, got := h.both(query, day, 0, 0)
+		require.NotEmpty(t, want.keys, query)
+		require.Empty(t, diffFlat(want, got), query)
+	}
+	for query, tolerance := range map[string]float64{ // of the mean absolute error, relative to the mean
+		"count(DCGM_FI_DEV_GPU_UTIL)":                                0,
+		"sum(mem_bw)":                                                0.03,
+		"sum(DCGM_FI_DEV_POWER_USAGE)":                               0.2,
+		"avg(avg_over_time(DCGM_FI_DEV_POWER_USAGE[90m]))":           0.04,
+		"avg(stddev_over_time(DCGM_FI_DEV_GPU_UTIL[3h]))":            0.1,
+		"avg(stddev_over_time(mem_bw[3h]))":                          0.3,
+		"sum(sum_over_time((DCGM_FI_DEV_GPU_UTIL < bool 5)[6h:1m]))": 0.06,
+		"avg(quantile_over_time(0.95, DCGM_FI_DEV_POWER_USAGE[6h]))": 0.25,
+		"sum(rate(DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION[30m]))":       0.08,
+	} {
+		want, got := h.both(query, hour, 23*hour, 37*minute)
+		require.NotEmpty(t, want.keys, query)
+		require.Equal(t, want.keys, got.keys, query)
+		var total, diff float64
+		for i, v := range want.values {
+			total, diff = total+math.Abs(v), diff+math.Abs(v-got.values[i])
+		}
+		require.LessOrEqual(t, diff/total, tolerance, query)
+	}
+}

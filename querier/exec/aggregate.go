@@ -1,0 +1,394 @@
+package exec
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/kahansum"
+
+	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/rangefn"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// aggregate evaluates an aggregation. param is nil if it has no scalar parameter.
+func (n *node) aggregate(param scalar, in stream.Stream) (value, error) {
+	e := n.Expr.(*parser.AggregateExpr)
+	by := newGrouping(e.Grouping, e.Without)
+	switch e.Op {
+	case parser.SUM:
+		result := func(c *sum, _ int) (float64, bool) { return c.sum + c.comp, c.n > 0 }
+		return reduce(n, in, by, addSums, (*sum).merge, result)
+	case parser.AVG:
+		return reduce(n, in, by, addMeans, (*mean).merge, (*mean).result)
+	case parser.COUNT, parser.GROUP:
+		return count(n, in, by, e.Op == parser.GROUP)
+	case parser.MIN, parser.MAX:
+		return extremes(n, in, by, e.Op == parser.MAX)
+	case parser.STDDEV, parser.STDVAR:
+		return reduce(n, in, by, addMoments, (*moments).merge, func(c *moments, _ int) (float64, bool) {
+			if e.Op == parser.STDDEV {
+				return math.Sqrt(c.squares / c.n), c.n > 0
+			}
+			return c.squares / c.n, c.n > 0
+		})
+	case parser.QUANTILE:
+		return quantile(n, in, by, param)
+	case parser.COUNT_VALUES:
+		return countValues(n, in, e)
+	case parser.LIMIT_RATIO:
+		return limitRatio(in, param)
+	}
+	return n.topK(in, by, param, e.Op)
+}
+
+// reduce aggregates each group into one series. C is the state of a group at one step. add adds the points of a series
+// to the cells of a window that starts at step first, and returns the bytes that it has allocated.
+func reduce[C any](
+	n *node, in stream.Stream, by grouping,
+	add func(cells []C, first int, points []stream.Point) int, merge func(dst, src *C),
+	result func(c *C, step int) (float64, bool),
+) (value, error) {
+	if n.merging {
+		add = addStates(merge)
+	}
+	steps := n.Steps.Len()
+	groups, err := groupBy(n, in, by, func(w *window[C], s *stream.Series, m *meter) {
+		w.cover(s.Points, steps, m)
+		m.bytes += add(w.cells, w.first, s.Points)
+	}, mergeWindows(merge))
+	list := sortedGroups(groups)
+	return value{Stream: generated(by.schema(in.Schema), len(list), func(i int, out *stream.Series) {
+		g := list[i]
+		out.ID.Hash, out.Labels, list[i] = g.key, g.labels, nil
+		for k := range g.state.cells {
+			if n.partial {
+				out.Points = appendState(out.Points, g.state.first+k, &g.state.cells[k])
+			} else if v, ok := result(&g.state.cells[k], g.state.first+k); ok {
+				out.Points = append(out.Points, stream.Point{Step: g.state.first + k, V: v})
+			}
+		}
+	}, n.releaser())}, err
+}
+
+// sum is a compensated sum of n values.
+type sum struct {
+	sum, comp float64
+	n         int32
+}
+
+// twoSum returns a+b and its rounding error, which is NaN on overflow. This is Knuth's algorithm. It gives the same
+// result as kahansum.Inc, without branches.
+func twoSum(a, b float64) (total, err float64) {
+	total = a + b
+	rounded := total - a
+	return total, (a - (total - rounded)) + (b - rounded)
+}
+
+func addSums(cells []sum, first int, points []stream.Point) int {
+	for _, p := range points {
+		c := &cells[p.Step-first]
+		if total, err := twoSum(c.sum, p.V); !math.IsNaN(err) {
+			c.sum, c.comp = total, c.comp+err
+		} else {
+			c.sum, c.comp = kahansum.Inc(p.V, c.sum, c.comp)
+		}
+		c.n++
+	}
+	return 0
+}
+
+func (c *sum) merge(o *sum) {
+	c.sum, c.comp = kahansum.Inc(o.sum, c.sum, c.comp)
+	if !math.IsInf(c.sum, 0) {
+		c.comp += o.comp
+	}
+	c.n += o.n
+}
+
+// mean is a sum that scales its terms down instead of overflowing.
+type mean struct {
+	sum, comp float64
+	n         int32
+	scaled    bool // by overflowScale
+}
+
+// overflowScale is small enough for any number of terms. As a power of two, it causes no rounding.
+const overflowScale = 0x1p-32
+
+func addMeans(cells []mean, first int, points []stream.Point) int {
+	for _, p := range points {
+		c := &cells[p.Step-first]
+		if total, err := twoSum(c.sum, p.V); !c.scaled && !math.IsNaN(err) {
+			c.sum, c.comp, c.n = total, c.comp+err, c.n+1
+		} else {
+			c.merge(&mean{sum: p.V, n: 1})
+		}
+	}
+	return 0
+}
+
+func (c *mean) merge(o *mean) {
+	if c.scaled || o.scaled || math.IsInf(c.sum+o.sum, 0) {
+		c.scale()
+		o.scale()
+	}
+	total := sum{c.sum, c.comp, c.n}
+	total.merge(&sum{o.sum, o.comp, o.n})
+	c.sum, c.comp, c.n = total.sum, total.comp, total.n
+}
+
+func (c *mean) scale() {
+	if !c.scaled {
+		c.sum, c.comp, c.scaled = c.sum*overflowScale, c.comp*overflowScale, true
+	}
+}
+
+func (c *mean) result(int) (float64, bool) {
+	v := c.sum/float64(c.n) + c.comp/float64(c.n)
+	if c.scaled {
+		v /= overflowScale
+	}
+	return v, c.n > 0
+}
+
+// count counts the series of each group. With presence, it returns 1 instead.
+func count(n *node, in stream.Stream, by grouping, presence bool) (value, error) {
+	return reduce(n, in, by, addCounts, mergeCounts, func(c *int32, _ int) (float64, bool) {
+		if presence {
+			return 1, *c > 0
+		}
+		return float64(*c), *c > 0
+	})
+}
+
+func addCounts(cells []int32, first int, points []stream.Point) int {
+	for _, p := range points {
+		cells[p.Step-first]++
+	}
+	return 0
+}
+
+func mergeCounts(dst, src *int32) { *dst += *src }
+
+// extreme is a minimum or a maximum. Any number replaces NaN.
+type extreme struct {
+	v  float64
+	ok bool
+}
+
+func (c *extreme) add(v float64, isMax bool) {
+	if !c.ok || isMax && v > c.v || !isMax && v < c.v || c.v != c.v {
+		*c = extreme{v, true}
+	}
+}
+
+func extremes(n *node, in stream.Stream, by grouping, isMax bool) (value, error) {
+	return reduce(n, in, by, func(cells []extreme, first int, points []stream.Point) int {
+		for _, p := range points {
+			cells[p.Step-first].add(p.V, isMax)
+		}
+		return 0
+	}, func(dst, src *extreme) {
+		if src.ok {
+			dst.add(src.v, isMax)
+		}
+	}, func(c *extreme, _ int) (float64, bool) { return c.v, c.ok })
+}
+
+// moments holds the mean of n values and the sum of their squared deviations from it.
+type moments struct{ n, mean, squares float64 }
+
+// addMoments uses Welford's algorithm.
+func addMoments(cells []moments, first int, points []stream.Point) int {
+	for _, p := range points {
+		c := &cells[p.Step-first]
+		delta := p.V - c.mean
+		c.n++
+		c.mean += delta / c.n
+		c.squares += delta * (p.V - c.mean)
+	}
+	return 0
+}
+
+// merge uses the pairwise formula of Chan, Golub and LeVeque.
+func (c *moments) merge(o *moments) {
+	if c.n == 0 || o.n == 0 {
+		if c.n == 0 {
+			*c = *o
+		}
+		return
+	}
+	n, delta := c.n+o.n, o.mean-c.mean
+	*c = moments{n, c.mean + delta*o.n/n, c.squares + o.squares + delta*delta*c.n*o.n/n}
+}
+
+func quantile(n *node, in stream.Stream, by grouping, q scalar) (value, error) {
+	if slices.ContainsFunc(q, func(v float64) bool { return !(v >= 0 && v <= 1) }) {
+		return value{}, needsEngineError{reason: plan.ReasonParameter}
+	}
+	return reduce(n, in, by, func(cells [][]float64, first int, points []stream.Point) (bytes int) {
+		for _, p := range points {
+			c := &cells[p.Step-first]
+			before := cap(*c)
+			*c = append(*c, p.V)
+			bytes += 8 * (cap(*c) - before)
+		}
+		return bytes
+	}, func(dst, src *[]float64) { *dst = append(*dst, *src...) }, func(c *[]float64, step int) (float64, bool) {
+		if len(*c) == 0 {
+			return 0, false
+		}
+		return rangefn.Quantile(q.at(step), *c), true
+	})
+}
+
+// valueBlock identifies blockSteps consecutive counts of a value. Blocks suit both the values that recur at every step
+// and those that occur only once.
+type valueBlock struct {
+	bits  uint64
+	index int
+}
+
+const blockSteps = 16
+
+type valueCounts map[valueBlock]*[blockSteps]int32
+
+func (c *valueCounts) block(key valueBlock, m *meter) *[blockSteps]int32 {
+	if *c == nil {
+		*c = valueCounts{}
+	}
+	counts := (*c)[key]
+	if counts == nil {
+		counts = new([blockSteps]int32)
+		(*c)[key], m.bytes = counts, m.bytes+groupBytes
+	}
+	return counts
+}
+
+func (c *valueCounts) add(s *stream.Series, m *meter) {
+	var last valueBlock
+	var counts *[blockSteps]int32
+	for _, p := range s.Points {
+		if math.IsNaN(p.V) {
+			p.V = math.NaN()
+		}
+		if key := (valueBlock{math.Float64bits(p.V), p.Step / blockSteps}); counts == nil || key != last {
+			last, counts = key, c.block(key, m)
+		}
+		counts[p.Step%blockSteps]++
+	}
+}
+
+func (c *valueCounts) merge(o *valueCounts) {
+	for key, src := range *o {
+		dst := c.block(key, &meter{}) // o has paid for it
+		for i := range src {
+			dst[i] += src[i]
+		}
+	}
+}
+
+// countValues returns a series for each group and distinct value.
+func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, error) {
+	label := plan.StringArg(e.Param)
+	if !model.UTF8Validation.IsValidLabelName(label) {
+		return value{}, needsEngineError{reason: plan.ReasonParameter}
+	}
+	names := slices.DeleteFunc(slices.Clone(e.Grouping), func(name string) bool { return name == label })
+	with, rest := newGrouping(append(names, label), false), newGrouping(names, false)
+	if e.Without {
+		with, rest = newGrouping(e.Grouping, true), newGrouping(append(names, label), true)
+	}
+	if n.merging || !with.keeps(label) { // The shards have added the label, or the grouping drops it.
+		return count(n, in, with, false)
+	}
+	groups, err := groupBy(n, in, rest, (*valueCounts).add, (*valueCounts).merge)
+	type result struct {
+		*group[valueCounts]
+		blocks []valueBlock
+	}
+	var results []result
+	for _, g := range sortedGroups(groups) {
+		keys := slices.AppendSeq(make([]valueBlock, 0, len(g.state)), maps.Keys(g.state))
+		sortFunc(n, keys, func(a, b valueBlock) int { return cmp.Or(cmp.Compare(a.bits, b.bits), a.index-b.index) })
+		for first, i := 0, 1; i <= len(keys); i++ {
+			if i == len(keys) || keys[i].bits != keys[first].bits {
+				results, first = append(results, result{g, keys[first:i]}), i
+			}
+		}
+	}
+	schema := stream.Schema{
+		Has:           func(name string) bool { return name == label || rest.keeps(name) && in.Has(name) },
+		MixedMetadata: rest.schema(in.Schema).MixedMetadata || slices.Contains(metadataLabels, label),
+	}
+	return value{Stream: generated(schema, len(results), func(i int, out *stream.Series) {
+		r := results[i]
+		text := strconv.FormatFloat(math.Float64frombits(r.blocks[0].bits), 'f', -1, 64)
+		out.Labels = r.labels.With([]labels.Label{{Name: label, Value: text}})
+		for _, key := range r.blocks {
+			for k, count := range r.state[key] {
+				if count > 0 {
+					out.Points = append(out.Points, stream.Point{Step: key.index*blockSteps + k, V: float64(count)})
+				}
+			}
+		}
+	}, n.releaser())}, err
+}
+
+// limitRatio keeps the series that Prometheus' sampler selects by the hash of their labels.
+func limitRatio(in stream.Stream, ratio scalar) (value, error) {
+	if in.Ordered || slices.ContainsFunc(ratio, func(r float64) bool { return !(math.Abs(r) <= 1) }) {
+		return value{}, needsEngineError{reason: plan.ReasonParameter}
+	}
+	return value{Stream: transform(in, func() func(*stream.Series) error {
+		var sampler promql.HashRatioSampler
+		var list []labels.Label
+		return func(s *stream.Series) error {
+			list = s.Labels.List(list)
+			offset := sampler.SampleOffset(new(stored.BuildLabels(list)))
+			s.Points = slices.DeleteFunc(s.Points, func(p stream.Point) bool {
+				return !sampler.AddRatioSampleWithOffset(ratio.at(p.Step), offset)
+			})
+			return nil
+		}
+	})}, nil
+}
+
+// fragments returns a stream in which each float series of in may become several. newFunc is called once per part. Its
+// result sets out from the leading points of s, and returns how many it has consumed.
+func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) (int, error)) stream.Stream {
+	result := in
+	result.Open = func(part int) stream.Iterator {
+		next, f := in.Open(part), newFunc()
+		var rest, out stream.Series
+		return func() (*stream.Series, error) {
+			for {
+				if len(rest.Points) == 0 {
+					s, err := next()
+					if s == nil || err != nil {
+						return nil, err
+					}
+					rest = *s
+				}
+				out = stream.Series{ID: rest.ID}
+				consumed, err := f(&rest, &out)
+				if rest.Points = rest.Points[consumed:]; err != nil {
+					return nil, err
+				}
+				if len(out.Points) > 0 {
+					return &out, nil
+				}
+			}
+		}
+	}
+	return result
+}

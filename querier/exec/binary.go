@@ -1,0 +1,254 @@
+package exec
+
+import (
+	"slices"
+
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+func (n *node) negate(in value) (_ value, err error) {
+	if in.scalar != nil {
+		s, err := n.newScalar(func(step int) float64 { return -in.scalar.at(step) })
+		return value{scalar: s}, err
+	}
+	return value{Stream: n.dropMetadata(each(in.Stream, func(s *stream.Series) {
+		for i := range s.Points {
+			s.Points[i].V = -s.Points[i].V
+		}
+	}))}, nil
+}
+
+// isFilter reports whether an operator returns samples of one operand unchanged, including their metric name.
+func isFilter(e *parser.BinaryExpr) bool {
+	return e.Op.IsComparisonOperator() && !e.ReturnBool || e.Op.IsSetOperator()
+}
+
+func (n *node) binary(left, right value) (value, error) {
+	e := n.Expr.(*parser.BinaryExpr)
+	var out stream.Stream
+	var err error
+	switch m := e.VectorMatching; {
+	case left.scalar != nil && right.scalar != nil:
+		s, err := n.newScalar(func(step int) float64 {
+			v, _ := plan.Apply(e.Op, true, left.scalar.at(step), right.scalar.at(step))
+			return v
+		})
+		return value{scalar: s}, err
+	case right.scalar != nil:
+		out = n.withScalar(e, left.Stream, right.scalar, false)
+	case left.scalar != nil:
+		out = n.withScalar(e, right.Stream, left.scalar, true)
+	case left.IDScheme != "" && left.IDScheme == right.IDScheme && !m.On && len(m.MatchingLabels) == 0 &&
+		(m.Card == parser.CardOneToOne || m.Card == parser.CardManyToMany):
+		n.algorithm, out = "merge join", mergeJoin(e, left.Stream, right.Stream)
+	case e.Op.IsSetOperator():
+		n.algorithm = "hash join"
+		out, err = n.setOperation(e, left.Stream, right.Stream)
+	default:
+		n.algorithm = "hash join"
+		out, err = n.hashJoin(e, left.Stream, right.Stream)
+	}
+	return value{Stream: out}, err
+}
+
+// basicArithmetic is the part of plan.Apply that is small enough to be inlined. For other operators it returns a and
+// false.
+func basicArithmetic(op parser.ItemType, a, b float64) (float64, bool) {
+	switch op {
+	case parser.DIV:
+		return a / b, true
+	case parser.MUL:
+		return a * b, true
+	case parser.SUB:
+		return a - b, true
+	case parser.ADD:
+		return a + b, true
+	}
+	return a, false
+}
+
+// withScalar evaluates an operator between a vector and a scalar. swap is set if the scalar is on the left.
+func (n *node) withScalar(e *parser.BinaryExpr, in stream.Stream, operand scalar, swap bool) stream.Stream {
+	op, returnBool, filter := e.Op, e.ReturnBool, isFilter(e)
+	out := each(in, func(s *stream.Series) {
+		kept := s.Points[:0]
+		for _, p := range s.Points {
+			a, b := p.V, operand.at(p.Step)
+			if swap {
+				a, b = b, a
+			}
+			v, ok := basicArithmetic(op, a, b)
+			if !ok {
+				v, ok = plan.Apply(op, returnBool, a, b)
+			}
+			if ok {
+				if !filter {
+					p.V = v
+				}
+				kept = append(kept, p)
+			}
+		}
+		s.Points = kept
+	})
+	if filter {
+		return out
+	}
+	return n.dropMetadata(out)
+}
+
+// mergeJoin evaluates an operator with default matching on streams of the same IDScheme. Matching series have equal
+// IDs, so it neither looks at labels nor retains anything.
+func mergeJoin(e *parser.BinaryExpr, left, right stream.Stream) stream.Stream {
+	out := left
+	out.Open = func(part int) stream.Iterator {
+		j := &merger{e: e, next: [2]stream.Iterator{left.Open(part), right.Open(part)}, used: [2]bool{true, true}}
+		return j.iterate
+	}
+	switch {
+	case e.Op == parser.LOR:
+		out.Schema = unionSchema(left.Schema, right.Schema)
+	case !isFilter(e):
+		out = stripMetadata(out) // IDs are unique, so there can be no duplicates
+	}
+	return out
+}
+
+// merger iterates over one part of a merge join.
+type merger struct {
+	e    *parser.BinaryExpr
+	next [2]stream.Iterator
+	head [2]*stream.Series // nil at the end
+	used [2]bool           // head must be advanced
+}
+
+// iterate implements stream.Iterator. It reads both inputs to the end, because they may yet fail or add annotations.
+func (j *merger) iterate() (_ *stream.Series, err error) {
+	op := j.e.Op
+	for {
+		for i := range j.head {
+			if j.used[i] {
+				if j.head[i], err = j.next[i](); err != nil {
+					return nil, err
+				}
+				j.used[i] = false
+			}
+		}
+		left, right := j.head[0], j.head[1]
+		var out *stream.Series
+		switch {
+		case left == nil && right == nil:
+			return nil, nil
+		case right == nil || left != nil && left.ID.Compare(right.ID) < 0:
+			if j.used[0] = true; op == parser.LOR || op == parser.LUNLESS {
+				out = left
+			}
+		case left == nil || left.ID != right.ID:
+			if j.used[1] = true; op == parser.LOR {
+				out = right
+			}
+		case op == parser.LOR: // What remains of right is returned in the next round.
+			right.Points, j.used[0], out = combine(parser.LUNLESS, false, right.Points, left.Points), true, left
+		default:
+			left.Points, j.used, out = combine(op, j.e.ReturnBool, left.Points, right.Points), [2]bool{true, true}, left
+		}
+		if out != nil && len(out.Points) > 0 {
+			return out, nil
+		}
+	}
+}
+
+// combine applies an operator other than or to the points of two matching series. It overwrites left.
+func combine(op parser.ItemType, returnBool bool, left, right []stream.Point) []stream.Point {
+	kept, i := left[:0], 0
+	for _, p := range left {
+		for i < len(right) && right[i].Step < p.Step {
+			i++
+		}
+		ok := i < len(right) && right[i].Step == p.Step
+		switch {
+		case op == parser.LUNLESS:
+			ok = !ok
+		case ok && op != parser.LAND:
+			if p.V, ok = basicArithmetic(op, p.V, right[i].V); !ok {
+				p.V, ok = plan.Apply(op, returnBool, p.V, right[i].V)
+			}
+		}
+		if ok {
+			kept = append(kept, p)
+		}
+	}
+	return kept
+}
+
+// unionSchema describes the result of or.
+func unionSchema(left, right stream.Schema) stream.Schema {
+	has := func(name string) bool { return left.Has(name) || right.Has(name) }
+	return stream.Schema{Has: has, MixedMetadata: slices.ContainsFunc(metadataLabels, has), Fragmented: true}
+}
+
+// setOperation evaluates and, or and unless. It notes the steps at which each match group occurs in one operand, and
+// filters the other.
+func (n *node) setOperation(e *parser.BinaryExpr, left, right stream.Stream) (stream.Stream, error) {
+	by := newGrouping(e.VectorMatching.MatchingLabels, !e.VectorMatching.On)
+	if e.Op != parser.LOR {
+		return n.filterBy(by, left, right, e.Op == parser.LAND)
+	}
+	t, err := n.materialize(left, 0)
+	if err != nil {
+		return stream.Stream{}, err
+	}
+	left = t.stream()
+	right, err = n.filterBy(by, right, t.stream(), false)
+	out := stream.Stream{Schema: unionSchema(left.Schema, right.Schema), Parts: max(left.Parts, right.Parts)}
+	if out.Ordered = left.Ordered || right.Ordered; out.Ordered {
+		out.Parts = 1
+	}
+	out.Open = func(part int) stream.Iterator {
+		var rest []stream.Iterator
+		for _, in := range []stream.Stream{left, right} {
+			for i := part; i < in.Parts; i += out.Parts {
+				rest = append(rest, in.Open(i))
+			}
+		}
+		return func() (*stream.Series, error) {
+			for ; len(rest) > 0; rest = rest[1:] {
+				if s, err := rest[0](); s != nil || err != nil {
+					return s, err
+				}
+			}
+			return nil, nil
+		}
+	}
+	return out, err
+}
+
+// filterBy keeps the points of in for which it equals want whether other has a matching one.
+func (n *node) filterBy(by grouping, in, other stream.Stream, want bool) (stream.Stream, error) {
+	steps := n.Steps.Len()
+	groups, err := groupBy(n, other, by, func(w *window[bool], s *stream.Series, m *meter) {
+		w.cover(s.Points, steps, m)
+		for _, p := range s.Points {
+			*w.at(p.Step) = true
+		}
+	}, mergeWindows(func(dst, src *bool) { *dst = *dst || *src }))
+	return transform(in, func() func(*stream.Series) error {
+		keyer := by.newKeyer()
+		return func(s *stream.Series) error {
+			var present window[bool]
+			if g := groups[keyer.key(&s.Labels)]; g != nil {
+				present = g.state
+			}
+			kept := s.Points[:0]
+			for _, p := range s.Points {
+				if c := present.find(p.Step); (c != nil && *c) == want {
+					kept = append(kept, p)
+				}
+			}
+			s.Points = kept
+			return nil
+		}
+	}), err
+}

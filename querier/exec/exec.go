@@ -1,0 +1,633 @@
+// Package exec executes query plans with operators that stream series by series.
+//
+// Most operators transform one series at a time, on as many goroutines as the stream has parts. The others, such as
+// aggregations, consume their input when they are built, and retain only what their result needs. All retained memory
+// counts against the budget in the query's context.
+//
+// Results, errors and annotations are those of Prometheus' engine, which also evaluates the nodes that have no operator
+// here. See docs/design/queries.md.
+package exec
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// Leaf is an open scan. See reader.Reader for the methods.
+type Leaf interface {
+	Schema() stream.Schema
+	Size() int64
+	Split(n int) []encoding.ID
+	Read(ctx context.Context, from, to *encoding.ID, keep func(*stream.Labels) bool) stream.Iterator
+	Err() error
+	RowsRead() int64
+	Annotations() annotations.Annotations
+}
+
+// Env is what an execution needs from the querier.
+type Env struct {
+	// Open opens a scan. It is called concurrently. It returns nil if native histograms require the fallback.
+	Open func(ctx context.Context, sc *plan.Scan) (Leaf, error)
+	// Fallback evaluates expr with Prometheus' engine, as an instant query if steps ends at its start. If precomputed
+	// is set, every selector in expr already has its series, with samples exactly at the steps.
+	Fallback func(ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string) *promql.Result
+	// Workers is the maximum number of parts per stream, and RowsPerWorker the scan size that justifies each of them.
+	Workers       int
+	RowsPerWorker int64
+	// MaxShared limits the bytes that are kept of the result of a shared node. Zero means no limit.
+	MaxShared int64
+	// Analyze collects the statistics for Observe.
+	Analyze bool
+}
+
+// Execution is one run of a plan.
+type Execution struct {
+	env     Env
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+	budget  *budget.Budget
+	root    *plan.Node
+	outputs []*plan.Node // the root, or the nodes passed to RunShard
+	isShard bool
+	nodes   map[*plan.Node]*node
+	bounds  []encoding.ID // between the parts of every scan
+	// overlap is the time, in ns, by which the goroutines of finished drains have exceeded the elapsed time.
+	overlap atomic.Int64
+}
+
+// node is the state of a plan node.
+type node struct {
+	*plan.Node
+	x    *Execution
+	leaf Leaf
+	// result is set if the node has been evaluated for all of its consumers. tooLarge is set if that was given up.
+	result   func() value
+	tooLarge bool
+	// shards is set by Merge. partial is set if the node is an aggregation that returns states, and merging if it
+	// receives them.
+	shards           promql.Matrix
+	partial, merging bool
+
+	// See semijoin.go.
+	newFilter             func() func(*stream.Labels) bool
+	scanSize              int64
+	sizeKnown, aggregated bool
+
+	mu        sync.Mutex // guards annos
+	annos     annotations.Annotations
+	algorithm string
+
+	held                                atomic.Int64 // reserved bytes
+	numSeries, numSamples, bytes, nanos atomic.Int64 // for Observe
+	lookupTime                          time.Duration
+}
+
+// value is the result of a node: a scalar, or else a stream.
+type value struct {
+	stream.Stream
+	scalar scalar
+}
+
+// scalar holds a value for each step, or a single one for all of them.
+type scalar []float64
+
+func (s scalar) at(step int) float64 {
+	if len(s) == 1 {
+		return s[0]
+	}
+	return s[step]
+}
+
+// New returns an execution of the plan with the given root.
+func New(root *plan.Node, env Env) *Execution {
+	x := &Execution{env: env, root: root, outputs: []*plan.Node{root}, nodes: map[*plan.Node]*node{}}
+	for _, n := range root.Nodes() {
+		x.nodes[n] = &node{Node: n, x: x}
+	}
+	return x
+}
+
+// Run executes the plan. The result of a range query is a sorted matrix. That of an instant query has the type of the
+// expression, and is sorted by labels unless the expression orders it. The result stays reserved in the budget.
+func (x *Execution) Run(ctx context.Context, instant bool) (parser.Value, annotations.Annotations, error) {
+	var result parser.Value
+	annos, err := x.run(ctx, func() (err error) {
+		result, err = x.nodes[x.root].evaluate(instant)
+		return err
+	})
+	if err != nil {
+		return nil, annos, err
+	}
+	return result, annos, nil
+}
+
+// run opens the scans and calls evaluate. It returns the annotations of all nodes.
+func (x *Execution) run(ctx context.Context, evaluate func() error) (annotations.Annotations, error) {
+	x.ctx, x.cancel = context.WithCancelCause(ctx)
+	defer x.cancel(nil)
+	x.budget = budget.FromContext(ctx)
+	err := protect(func() error {
+		if err := x.openScans(); err != nil {
+			return err
+		}
+		return evaluate()
+	})
+	var annos annotations.Annotations
+	for _, pn := range byLastUse(x.root) { // A later annotation replaces an equal one, as in Prometheus.
+		n := x.nodes[pn]
+		if n.leaf != nil {
+			annos.Merge(n.leaf.Annotations())
+			if leafErr := n.leaf.Err(); leafErr != nil { // Missing labels may have caused err.
+				err = leafErr
+			}
+		}
+		annos.Merge(n.annos)
+		if !slices.Contains(x.outputs, pn) || err != nil {
+			n.release()
+		}
+	}
+	return annos, err
+}
+
+// byLastUse returns the nodes in the order in which Prometheus would finish the last occurrence of each.
+func byLastUse(root *plan.Node) (nodes []*plan.Node) {
+	seen := map[*plan.Node]bool{}
+	var visit func(*plan.Node)
+	visit = func(n *plan.Node) {
+		if !seen[n] {
+			seen[n], nodes = true, append(nodes, n)
+			for _, input := range slices.Backward(n.Inputs) {
+				visit(input)
+			}
+		}
+	}
+	visit(root)
+	slices.Reverse(nodes)
+	return nodes
+}
+
+// protect converts panics to errors. Prometheus' functions panic with an error if a parameter is invalid.
+func protect(f func() error) (err error) {
+	defer func() {
+		switch p := recover().(type) {
+		case nil:
+		case runtime.Error:
+			err = series.Errorf(series.Internal, "BUG: panic in query execution: %w\n%s", p, debug.Stack())
+		case error:
+			err = p
+		default:
+			err = fmt.Errorf("%v", p)
+		}
+	}()
+	return f()
+}
+
+// maxConcurrentOpens limits how many scans look up their series at a time.
+const maxConcurrentOpens = 4
+
+// openScans opens the scans that the outputs need, and divides the series IDs into parts according to the largest.
+func (x *Execution) openScans() error {
+	var scans []*node
+	needed := map[*plan.Node]bool{}
+	for _, n := range x.root.Nodes() {
+		if !needed[n] && !slices.Contains(x.outputs, n) || x.nodes[n].shards != nil {
+			continue
+		}
+		for _, input := range n.Inputs {
+			needed[input] = true
+		}
+		if n.Op == plan.OpScan {
+			scans = append(scans, x.nodes[n])
+		}
+	}
+	err := x.parallel(len(scans), maxConcurrentOpens, func(i int) error {
+		defer func(start time.Time) { scans[i].lookupTime = time.Since(start) }(time.Now())
+		leaf, err := x.env.Open(x.ctx, scans[i].Scan)
+		if err == nil {
+			scans[i].leaf = leaf
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	var largest int64
+	for _, n := range scans {
+		if n.leaf == nil {
+			continue
+		}
+		if size := n.leaf.Size(); size > largest {
+			largest, x.bounds = size, n.leaf.Split(int(min(int64(x.env.Workers), size/x.env.RowsPerWorker)))
+		}
+	}
+	return nil
+}
+
+// parallel calls f for each index below n. The first error cancels the execution, unless a node will
+// recover from it.
+func (x *Execution) parallel(n, limit int, f func(i int) error) error {
+	if n == 1 {
+		return f(0)
+	}
+	var group errgroup.Group
+	group.SetLimit(max(1, limit))
+	for i := range n {
+		group.Go(func() error {
+			defer fair.Fork(x.ctx)()
+			err := protect(func() error { return f(i) })
+			if err != nil && !errors.Is(err, errTooLarge) && !errors.Is(err, errIrregular) {
+				x.cancel(err)
+			}
+			return err
+		})
+	}
+	if err := group.Wait(); x.ctx.Err() == nil {
+		return err
+	}
+	return context.Cause(x.ctx)
+}
+
+// checkInterval is the number of series and points after which a loop yields and checks for cancellation.
+const checkInterval = 1 << 12
+
+// drain reads the parts of a stream concurrently. newSink returns the function that receives the series of a part. It
+// reports the memory that it retains to the meter.
+func (n *node) drain(in stream.Stream, newSink func(part int, m *meter) func(*stream.Series) error) error {
+	defer n.x.addTime(&n.x.overlap, -1)()
+	return n.x.parallel(in.Parts, in.Parts, func(part int) error {
+		defer n.x.addTime(&n.x.overlap, 1)()
+		m := &meter{n: n}
+		next, sink := in.Open(part), newSink(part, m)
+		for work := 0; ; {
+			s, err := next()
+			if s == nil || err != nil {
+				return cmp.Or(err, m.flush(0))
+			}
+			work += 1 + len(s.Points) + len(s.Histograms)
+			if err := sink(s); err != nil {
+				return err
+			}
+			if err := m.flush(meterBatch); err != nil {
+				return err
+			}
+			if work > checkInterval {
+				if work = 0; fair.Yield(n.x.ctx) != nil {
+					return n.x.ctx.Err()
+				}
+			}
+		}
+	})
+}
+
+// meter counts the bytes that one goroutine retains for a node, and reserves them in batches.
+type meter struct {
+	n     *node
+	bytes int
+}
+
+const meterBatch = 32 << 10
+
+func (m *meter) flush(atLeast int) error {
+	if m.bytes == 0 || m.bytes < atLeast {
+		return nil
+	}
+	bytes := m.bytes
+	m.bytes = 0
+	return m.n.reserve(int64(bytes))
+}
+
+// reserve charges bytes to the query's budget until release is called or the query ends.
+func (n *node) reserve(bytes int64) error {
+	if err := n.x.budget.Reserve(bytes); err != nil {
+		return err
+	}
+	n.held.Add(bytes)
+	n.bytes.Add(bytes)
+	return nil
+}
+
+// releaser returns a function that releases what the node holds now, but not what it reserves later.
+func (n *node) releaser() func() {
+	bytes := n.held.Load()
+	return sync.OnceFunc(func() {
+		n.held.Add(-bytes)
+		n.x.budget.Release(bytes)
+	})
+}
+
+func (n *node) release() { n.x.budget.Release(n.held.Swap(0)) }
+
+// annotationBytes approximates the size of an annotation, including its copies in the result.
+const annotationBytes = 768
+
+// annotate adds annotations to the result. A parameter can cause a distinct one at each step, so it reserves memory for
+// them, and panics with an error if that fails or the query is canceled. See protect.
+func (n *node) annotate(annos annotations.Annotations) {
+	if len(annos) > 0 {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		before := len(n.annos)
+		n.annos.Merge(annos)
+		if err := cmp.Or(n.x.budget.Reserve(int64(len(n.annos)-before)*annotationBytes), n.x.ctx.Err()); err != nil {
+			panic(err)
+		}
+	}
+}
+
+func (n *node) warn(err error) { n.annotate(annotations.New().Add(err)) }
+
+// errTooLarge stops the evaluation of a shared node whose result is not worth keeping.
+var errTooLarge = errors.New("shared result is too large")
+
+// build returns the node's value. A shared node is evaluated once and kept, unless that takes too much memory. Each
+// consumer then gets a stream of its own, which trades CPU for memory.
+func (n *node) build() (v value, err error) {
+	if n.result != nil {
+		return n.result(), nil
+	}
+	if v, err = n.buildMeasured(); err != nil || !n.Shared || n.tooLarge || n.result != nil {
+		return v, err
+	}
+	if v.scalar != nil {
+		n.result = func() value { return v }
+		return v, nil
+	}
+	t, err := n.materialize(v.Stream, n.x.env.MaxShared)
+	if n.tooLarge = errors.Is(err, errTooLarge); n.tooLarge {
+		n.release()
+		return n.buildMeasured()
+	}
+	n.result = func() value { return value{Stream: t.stream()} }
+	return n.result(), err
+}
+
+// buildMeasured builds the node's operator, and counts its output if the execution is analyzed.
+func (n *node) buildMeasured() (value, error) {
+	stop, overlap := n.measure(), n.x.overlap.Load()
+	v, err := n.buildOperator()
+	n.nanos.Add(n.x.overlap.Load() - overlap)
+	if stop(); err != nil {
+		return v, err
+	}
+	if v.Open != nil {
+		v.Stream = n.cancelable(v.Stream)
+	}
+	if !n.x.env.Analyze {
+		return v, nil
+	}
+	if v.scalar != nil {
+		n.numSeries.Add(1)
+		n.numSamples.Add(int64(n.Steps.Len()))
+		return v, nil
+	}
+	open := v.Open
+	v.Open = func(part int) stream.Iterator {
+		next := open(part)
+		return func() (*stream.Series, error) {
+			defer n.measure()()
+			s, err := next()
+			if s != nil {
+				n.numSeries.Add(1)
+				n.numSamples.Add(int64(len(s.Points) + len(s.Histograms)))
+			}
+			return s, err
+		}
+	}
+	return v, nil
+}
+
+// cancelable checks for cancellation between the series of in. The check in drain is not enough, because a single call
+// there can pass a long series through many operators, or many series through one that drops them all.
+func (n *node) cancelable(in stream.Stream) stream.Stream {
+	out := in
+	out.Open = func(part int) stream.Iterator {
+		next, work := in.Open(part), 0
+		return func() (*stream.Series, error) {
+			s, err := next()
+			if s == nil {
+				return nil, err
+			}
+			if work += 1 + len(s.Points) + len(s.Histograms); work > checkInterval {
+				if work = 0; fair.Yield(n.x.ctx) != nil {
+					return nil, n.x.ctx.Err()
+				}
+			}
+			return s, err
+		}
+	}
+	return out
+}
+
+// sortFunc is like slices.SortFunc, but panics with the context's error once the query is canceled. See protect.
+func sortFunc[T any](n *node, list []T, compare func(a, b T) int) {
+	work := 0
+	slices.SortFunc(list, func(a, b T) int {
+		if work++; work%checkInterval == 0 && fair.Yield(n.x.ctx) != nil {
+			panic(n.x.ctx.Err())
+		}
+		return compare(a, b)
+	})
+}
+
+// measure returns a function that adds the time since the call to the node's statistics.
+func (n *node) measure() func() { return n.x.addTime(&n.nanos, 1) }
+
+// addTime returns a function that adds sign times the ns since the call to total, if the execution is analyzed.
+func (x *Execution) addTime(total *atomic.Int64, sign int64) func() {
+	if !x.env.Analyze {
+		return func() {}
+	}
+	start := time.Now()
+	return func() { total.Add(sign * int64(time.Since(start))) }
+}
+
+// needsEngineError is returned by an operator to have the node evaluated by Prometheus' engine.
+type needsEngineError struct {
+	reason   string
+	consumed bool // the operator has read its inputs, so they must be built again
+}
+
+func (e needsEngineError) Error() string { return "BUG: unhandled fallback: " + e.reason }
+
+func (n *node) buildOperator() (v value, err error) {
+	if err := fair.Yield(n.x.ctx); err != nil {
+		return v, err
+	}
+	if n.shards != nil {
+		return n.mergeShards()
+	}
+	inputs, err := n.buildInputs()
+	if err != nil {
+		return v, err
+	}
+	if n.Op == plan.OpGenerate || n.Op == plan.OpAbsent || n.Op == plan.OpRepeat { // for the points that it creates
+		if err := n.reserve(int64(pointBytes) * int64(n.Steps.Len())); err != nil {
+			return v, err
+		}
+	}
+	v, err = n.operator(inputs)
+	if needs := (needsEngineError{}); errors.As(err, &needs) {
+		if n.x.isShard && (n.partial || len(inputs) == 0) {
+			return v, ErrNeedsAllSeries
+		}
+		if needs.consumed {
+			n.release()
+			if inputs, err = n.buildInputs(); err != nil {
+				return v, err
+			}
+		}
+		return n.fallback(inputs, needs.reason)
+	}
+	return v, err
+}
+
+func (n *node) buildInputs() (inputs []value, err error) {
+	if n.Op == plan.OpScan { // If it falls back, the engine evaluates its parameters too.
+		return nil, nil
+	}
+	if e, ok := n.Expr.(*parser.BinaryExpr); ok && n.Op == plan.OpBinary && e.VectorMatching != nil {
+		return n.buildJoinInputs(e)
+	}
+	inputs = make([]value, len(n.Inputs))
+	for i, input := range n.Inputs {
+		if n.Op == plan.OpSubquery && i == n.SubqueryInput() {
+			if err := n.reserveSteps(input.Steps); err != nil {
+				return nil, err
+			}
+		}
+		if inputs[i], err = n.x.nodes[input].build(); err != nil {
+			return nil, err
+		}
+	}
+	return inputs, nil
+}
+
+// bytesPerStep is what the buffers of one series in a subquery may take.
+const bytesPerStep = 48
+
+// reserveSteps rejects a subquery with too many steps before anything is allocated for them.
+func (n *node) reserveSteps(steps plan.Steps) error {
+	return n.reserve(min(int64(steps.Len()), 1<<50) * bytesPerStep * int64(len(n.x.bounds)+1))
+}
+
+// operator returns the node's value, given those of its inputs.
+func (n *node) operator(in []value) (value, error) {
+	switch n.Op {
+	case plan.OpNumber:
+		return value{scalar: scalar{n.Value}}, nil
+	case plan.OpScan:
+		return n.scan()
+	case plan.OpRepeat:
+		return n.repeat(in[0]), nil
+	case plan.OpMap:
+		return n.mapSamples(in[0].Stream, in[1:]), nil
+	case plan.OpGenerate:
+		return n.generate(in)
+	case plan.OpRelabel:
+		return n.relabel(in[0].Stream)
+	case plan.OpAbsent:
+		return n.absent(in[0].Stream)
+	case plan.OpScalar:
+		return n.toScalar(in[0].Stream)
+	case plan.OpFallback:
+		return value{}, needsEngineError{reason: n.Reason}
+	}
+	if slices.ContainsFunc(in, func(v value) bool { return v.Histograms }) {
+		if n.partial {
+			return value{}, ErrNeedsAllSeries
+		}
+		return n.histogramOperator(in)
+	}
+	switch n.Op {
+	case plan.OpSubquery:
+		return n.subquery(in)
+	case plan.OpNegate:
+		return n.negate(in[0])
+	case plan.OpBinary:
+		return n.binary(in[0], in[1])
+	case plan.OpAggregate:
+		return n.aggregate(in[0].scalar, in[len(in)-1].Stream)
+	case plan.OpSort:
+		return n.sort(in[0].Stream)
+	case plan.OpHistogramQuantile:
+		return n.histogramQuantile(in[0].scalar, in[1].Stream)
+	}
+	return value{}, fmt.Errorf("BUG: no operator for %q", n.Op)
+}
+
+func (n *node) scan() (value, error) {
+	if n.leaf == nil {
+		return value{}, needsEngineError{reason: plan.ReasonHistograms}
+	}
+	// A comparison with bool drops the type and the unit, which joins series before the range function sees them.
+	if t := n.Scan.Threshold; t != nil && t.ReturnBool && n.leaf.Schema().MixedMetadata {
+		return value{}, needsEngineError{reason: plan.ReasonModifier}
+	}
+	params := make([]value, len(n.Inputs))
+	for i, input := range n.Inputs {
+		var err error
+		if params[i], err = n.x.nodes[input].build(); err != nil {
+			return value{}, err
+		}
+	}
+	if err := n.setParams(&n.Scan.Window, params); err != nil {
+		return value{}, err
+	}
+	bounds := n.x.bounds
+	out := stream.Stream{Schema: n.leaf.Schema(), Parts: len(bounds) + 1, Open: func(part int) stream.Iterator {
+		var from, to *encoding.ID
+		if part > 0 {
+			from = &bounds[part-1]
+		}
+		if part < len(bounds) {
+			to = &bounds[part]
+		}
+		var keep func(*stream.Labels) bool
+		if n.newFilter != nil {
+			keep = n.newFilter()
+		}
+		return n.leaf.Read(n.x.ctx, from, to, keep)
+	}}
+	if !n.Scan.KeepsName() {
+		out = n.dropMetadata(out)
+	}
+	return value{Stream: out}, nil
+}
+
+// Observe adds the algorithm and the statistics of a node to its explanation. It requires Env.Analyze.
+func (x *Execution) Observe(pn *plan.Node, e *plan.Explanation) {
+	n := x.nodes[pn]
+	if n.algorithm != "" && n.Op != plan.OpFallback {
+		e.Details = append(e.Details, n.algorithm)
+	}
+	if n.tooLarge {
+		e.Details = append(e.Details, "evaluated for each use: too large to keep")
+	}
+	e.Stats = &plan.Stats{
+		Series: n.numSeries.Load(), Samples: n.numSamples.Load(), Bytes: n.bytes.Load(),
+		Seconds: time.Duration(n.nanos.Load()).Seconds(), LookupSeconds: n.lookupTime.Seconds(),
+	}
+	if n.leaf != nil {
+		e.Stats.SamplesRead = n.leaf.RowsRead()
+	}
+}

@@ -1,0 +1,368 @@
+package exec
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"strconv"
+	"unsafe"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/rangefn"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// transform returns in with a function applied to each series in place, and without the series that it leaves empty.
+// newFunc is called once per part.
+func transform(in stream.Stream, newFunc func() func(*stream.Series) error) stream.Stream {
+	out := in
+	out.Open = func(part int) stream.Iterator {
+		next, f := in.Open(part), newFunc()
+		return func() (*stream.Series, error) {
+			for {
+				s, err := next()
+				if s == nil || err != nil {
+					return nil, err
+				}
+				if err := f(s); err != nil {
+					return nil, err
+				}
+				if len(s.Points)+len(s.Histograms) > 0 {
+					return s, nil
+				}
+			}
+		}
+	}
+	return out
+}
+
+// each is like transform, for a function that has no state and cannot fail.
+func each(in stream.Stream, f func(*stream.Series)) stream.Stream {
+	return transform(in, func() func(*stream.Series) error {
+		return func(s *stream.Series) error { f(s); return nil }
+	})
+}
+
+// repeat extends a value with one step to all steps.
+func (n *node) repeat(in value) value {
+	if in.scalar != nil {
+		return in
+	}
+	in.Ordered = false
+	steps := n.Steps.Len()
+	return value{Stream: each(in.Stream, func(s *stream.Series) {
+		for step := 1; step < steps && len(s.Points) > 0; step++ {
+			s.Points = append(s.Points, stream.Point{Step: step, V: s.Points[0].V})
+		}
+		for step := 1; step < steps && len(s.Histograms) > 0; step++ {
+			s.Histograms = append(s.Histograms, stream.HPoint{Step: step, H: s.Histograms[0].H})
+		}
+	})}
+}
+
+// setParams passes the scalars among inputs to a range function, unless it has constant parameters.
+func (n *node) setParams(w *plan.Window, inputs []value) error {
+	if w.Params != nil {
+		return nil
+	}
+	w.StepParams = nil
+	var warnings int64 // Each invalid quantile may cause a distinct one.
+	for _, in := range inputs {
+		if in.scalar != nil {
+			w.StepParams = append(w.StepParams, in.scalar)
+		}
+		for _, q := range in.scalar {
+			if w.Func == "quantile_over_time" && !(q >= 0 && q <= 1) {
+				warnings++
+			}
+		}
+	}
+	return n.reserve(warnings * annotationBytes)
+}
+
+// subquery applies a range function to the results of a subquery's body.
+func (n *node) subquery(inputs []value) (_ value, err error) {
+	if err := n.setParams(n.Window, inputs); err != nil {
+		return value{}, err
+	}
+	in := inputs[n.SubqueryInput()].Stream
+	if in.Fragmented {
+		if in, err = n.defragment(in); err != nil {
+			return value{}, err
+		}
+	}
+	steps := n.Inputs[n.SubqueryInput()].Steps
+	in.Ordered = in.Ordered && n.Steps.Len() == 1
+	out := transform(in, func() func(*stream.Series) error {
+		f := rangefn.New(n.Window)
+		var samples rangefn.Samples
+		return func(s *stream.Series) (err error) {
+			samples.SetPoints(steps, s.Points)
+			f.Metric = s.Labels.Name
+			s.Points, err = f.Eval(n.x.ctx, &samples, s.Points[:0])
+			n.annotate(f.Annotations)
+			f.Annotations = nil
+			return err
+		}
+	})
+	if !n.Window.KeepsName() {
+		out = n.dropMetadata(out)
+	}
+	return value{Stream: out}, nil
+}
+
+// defragment joins the series that have equal labels.
+func (n *node) defragment(in stream.Stream) (stream.Stream, error) {
+	groups, err := groupBy(n, in, grouping{without: true}, func(points *[]stream.Point, s *stream.Series, m *meter) {
+		*points = append(*points, s.Points...)
+		m.bytes += 2 * pointBytes * len(s.Points)
+	}, func(dst, src *[]stream.Point) { *dst = append(*dst, *src...) })
+	list, schema := sortedGroups(groups), in.Schema
+	schema.Fragmented, schema.IDScheme = false, ""
+	return generated(schema, len(list), func(i int, out *stream.Series) {
+		out.Labels, out.Points = list[i].labels, append(out.Points, list[i].state...)
+		slices.SortFunc(out.Points, func(a, b stream.Point) int { return a.Step - b.Step })
+	}, nil), err
+}
+
+// caller calls the implementation of a function in Prometheus.
+type caller struct {
+	function promql.FunctionCall
+	args     parser.Expressions
+	values   []promql.Vector // by argument
+	helper   promql.EvalNodeHelper
+}
+
+func (n *node) newCaller() *caller {
+	c := &caller{function: promql.FunctionCalls[n.FuncName()], args: n.Expr.(*parser.Call).Args}
+	for range c.args {
+		c.values = append(c.values, make(promql.Vector, 1))
+	}
+	return c
+}
+
+// call evaluates the function. params are its last arguments, which are taken at the given step.
+func (c *caller) call(params []value, step int) promql.Vector {
+	for i, param := range params {
+		c.values[len(c.values)-len(params)+i][0].F = param.scalar.at(step)
+	}
+	out, _ := c.function(c.values, nil, c.args, &c.helper) // none of these functions returns annotations
+	c.helper.Out = out[:0]
+	return out
+}
+
+// mapBatch is the number of samples per call of a function, as a vector. Each such function returns a result either
+// for all floats or for none, and likewise for histograms.
+const mapBatch = 256
+
+// mapSamples applies a function to each sample.
+func (n *node) mapSamples(in stream.Stream, params []value) value {
+	batch := mapBatch
+	if slices.ContainsFunc(params, func(v value) bool { return len(v.scalar) > 1 }) {
+		batch = 1
+	}
+	out := transform(in, func() func(*stream.Series) error {
+		c := n.newCaller()
+		return func(s *stream.Series) error {
+			kept := s.Points[:0]
+			for points := s.Points; len(points) > 0; points = points[len(c.values[0]):] {
+				if err := fair.Yield(n.x.ctx); err != nil {
+					return err
+				}
+				c.values[0] = c.values[0][:0]
+				for _, p := range points[:min(batch, len(points))] {
+					c.values[0] = append(c.values[0], promql.Sample{T: n.Steps.At(p.Step), F: p.V})
+				}
+				results := c.call(params, points[0].Step)
+				for i := range results {
+					kept = append(kept, stream.Point{Step: points[i].Step, V: results[i].F})
+				}
+			}
+			for _, p := range s.Histograms {
+				c.values[0] = append(c.values[0][:0], promql.Sample{T: n.Steps.At(p.Step), H: p.H})
+				if results := c.call(params, p.Step); len(results) > 0 {
+					kept = append(kept, stream.Point{Step: p.Step, V: results[0].F})
+				}
+			}
+			if len(s.Histograms) > 0 {
+				slices.SortFunc(kept, func(a, b stream.Point) int { return a.Step - b.Step })
+			}
+			s.Points, s.Histograms = kept, s.Histograms[:0]
+			return nil
+		}
+	})
+	out.Histograms = false
+	return value{Stream: n.dropMetadata(out)}
+}
+
+// newScalar computes a scalar at every step.
+func (n *node) newScalar(at func(step int) float64) (scalar, error) {
+	if err := n.reserve(8 * int64(n.Steps.Len())); err != nil {
+		return nil, err
+	}
+	s := make(scalar, n.Steps.Len())
+	for step := range s {
+		if s[step] = at(step); step%checkInterval == 0 && fair.Yield(n.x.ctx) != nil {
+			return nil, n.x.ctx.Err()
+		}
+	}
+	return s, nil
+}
+
+// generate evaluates a function of scalars and the time.
+func (n *node) generate(params []value) (value, error) {
+	c := n.newCaller()
+	s, err := n.newScalar(func(step int) float64 {
+		c.helper.Ts = n.Steps.At(step)
+		return c.call(params, step)[0].F
+	})
+	if n.Expr.Type() == parser.ValueTypeScalar {
+		return value{scalar: s}, err
+	}
+	return value{Stream: scalarStream(s, n.Steps)}, err
+}
+
+// tally is the number of floats at a step, and one of them.
+type tally struct {
+	n int
+	v float64
+}
+
+// tallies counts the samples at each step, with or without native histograms.
+func (n *node) tallies(in stream.Stream, histograms bool) (*window[tally], error) {
+	steps := n.Steps.Len()
+	groups, err := groupBy(n, in, grouping{}, func(w *window[tally], s *stream.Series, m *meter) {
+		w.cover(s.Points, steps, m)
+		for _, p := range s.Points {
+			*w.at(p.Step) = tally{w.at(p.Step).n + 1, p.V}
+		}
+		for i := 0; histograms && i < len(s.Histograms); i++ {
+			w.cover([]stream.Point{{Step: s.Histograms[i].Step}}, steps, m)
+			w.at(s.Histograms[i].Step).n++
+		}
+	}, mergeWindows(func(dst, src *tally) {
+		if src.n > 0 {
+			*dst = tally{dst.n + src.n, src.v}
+		}
+	}))
+	for _, g := range groups {
+		return &g.state, err
+	}
+	return &window[tally]{}, err
+}
+
+func (n *node) toScalar(in stream.Stream) (value, error) {
+	w, err := n.tallies(in, false)
+	if err != nil {
+		return value{}, err
+	}
+	s, err := n.newScalar(func(step int) float64 {
+		if t := w.find(step); t != nil && t.n == 1 {
+			return t.v
+		}
+		return math.NaN()
+	})
+	return value{scalar: s}, err
+}
+
+func (n *node) absent(in stream.Stream) (value, error) {
+	w, err := n.tallies(in, true)
+	ls := plan.AbsentLabels(n.Expr.(*parser.Call))
+	return value{Stream: generated(stream.Schema{Has: ls.Has}, 1, func(_ int, out *stream.Series) {
+		out.Labels = stream.FromLabels(ls)
+		for step := range n.Steps.Len() {
+			if t := w.find(step); t == nil || t.n == 0 {
+				out.Points = append(out.Points, stream.Point{Step: step, V: 1})
+			}
+		}
+	}, nil)}, err
+}
+
+// sort orders the series of a single step. At several steps it has no effect.
+func (n *node) sort(in stream.Stream) (value, error) {
+	if n.Steps.Start != n.Steps.End {
+		n.warn(annotations.NewSortInRangeQueryWarning(n.Expr.PositionRange()))
+	}
+	if n.Steps.Len() > 1 {
+		return value{Stream: in}, nil
+	}
+	matrix, err := n.collect(value{Stream: in}, n.Steps)
+	if err != nil {
+		return value{}, err
+	}
+	c := n.newCaller()
+	c.values[0] = toVector(matrix)
+	t, err := n.fromEngine(c.call(nil, 0))
+	t.Schema = stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata, Ordered: true}
+	return value{Stream: t.stream()}, err
+}
+
+// bucket is the series of one bucket of a classic histogram.
+type bucket struct {
+	upperBound float64
+	points     []stream.Point
+}
+
+// histogramQuantile evaluates histogram_quantile on classic histograms.
+func (n *node) histogramQuantile(q scalar, in stream.Stream) (value, error) {
+	args := n.Expr.(*parser.Call).Args
+	n.checkQuantiles(q)
+	by := grouping{names: []string{model.BucketLabel}, without: true}
+	groups, err := groupBy(n, in, by, func(buckets *[]bucket, s *stream.Series, m *meter) {
+		le := s.Labels.Get(model.BucketLabel)
+		upperBound, err := strconv.ParseFloat(le, 64)
+		if err != nil || math.IsNaN(upperBound) {
+			n.warn(annotations.NewBadBucketLabelWarning("", le, args[1].PositionRange()))
+			return
+		}
+		*buckets = append(*buckets, bucket{upperBound, slices.Clone(s.Points)})
+		m.bytes += 2*int(unsafe.Sizeof(bucket{})) + pointBytes*len(s.Points)
+	}, func(dst, src *[]bucket) { *dst = append(*dst, *src...) })
+	list := sortedGroups(groups)
+	var counts promql.Buckets
+	out := generated(by.schema(in.Schema), len(list), func(i int, out *stream.Series) {
+		buckets := list[i].state
+		slices.SortFunc(buckets, func(a, b bucket) int { return cmp.Compare(a.upperBound, b.upperBound) })
+		out.Labels = list[i].labels
+		for step := nextStep(buckets); step < math.MaxInt; step = nextStep(buckets) {
+			counts = counts[:0]
+			for k := range buckets {
+				if b := &buckets[k]; len(b.points) > 0 && b.points[0].Step == step {
+					counts, b.points = append(counts, promql.Bucket{UpperBound: b.upperBound, Count: b.points[0].V}), b.points[1:]
+				}
+			}
+			v, forced, _, low, high, diff := promql.BucketQuantile(q.at(step), counts)
+			if out.Points = append(out.Points, stream.Point{Step: step, V: v}); forced {
+				pos := args[1].PositionRange()
+				n.warn(annotations.NewHistogramQuantileForcedMonotonicityInfo("", pos, n.Steps.At(step), low, high, diff))
+			}
+		}
+	}, n.releaser())
+	out.IDScheme = ""
+	return value{Stream: n.dropMetadata(out)}, err
+}
+
+func (n *node) checkQuantiles(q scalar) {
+	for _, v := range q {
+		if !(v >= 0 && v <= 1) {
+			n.warn(annotations.NewInvalidQuantileWarning(v, n.Expr.(*parser.Call).Args[0].PositionRange()))
+		}
+	}
+}
+
+// nextStep returns the first step at which a bucket has a point, or math.MaxInt.
+func nextStep(buckets []bucket) int {
+	step := math.MaxInt
+	for i := range buckets {
+		if len(buckets[i].points) > 0 {
+			step = min(step, buckets[i].points[0].Step)
+		}
+	}
+	return step
+}

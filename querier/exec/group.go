@@ -1,0 +1,210 @@
+package exec
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"unsafe"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// grouping selects the labels that series are grouped or matched by: the sorted names, or with without all others.
+type grouping struct {
+	names   []string
+	without bool
+}
+
+// newGrouping returns the grouping of a by, without, on or ignoring clause. The exclusive forms also drop the metadata.
+func newGrouping(names []string, without bool) grouping {
+	if without {
+		names = slices.Concat(names, metadataLabels)
+	}
+	return grouping{slices.Compact(slices.Sorted(slices.Values(names))), without}
+}
+
+func (g grouping) keeps(name string) bool { return slices.Contains(g.names, name) != g.without }
+
+// schema describes the groups of a stream, in the order of sortedGroups and with their keys as IDs.
+func (g grouping) schema(in stream.Schema) stream.Schema {
+	out := stream.Schema{Has: func(name string) bool { return g.keeps(name) && in.Has(name) }}
+	if slices.ContainsFunc(metadataLabels, out.Has) {
+		out.MixedMetadata = in.MixedMetadata
+	} else {
+		out.IDScheme = "group key"
+	}
+	return out
+}
+
+// keyer computes the keys of series under a grouping. It is not safe for concurrent use.
+type keyer struct {
+	grouping
+	list []labels.Label // the labels that the last key was computed from
+	buf  []byte
+}
+
+func (g grouping) newKeyer() *keyer { return &keyer{grouping: g} }
+
+// key hashes the selected labels. Like Prometheus, it assumes that 64 bits do not collide within a query.
+func (k *keyer) key(ls *stream.Labels) uint64 {
+	if k.without {
+		k.list = ls.List(k.list)
+		for _, name := range k.names {
+			k.list = stream.Set(k.list, labels.Label{Name: name})
+		}
+	} else {
+		k.list = k.list[:0]
+		for _, name := range k.names {
+			if value := ls.Get(name); value != "" {
+				k.list = append(k.list, labels.Label{Name: name, Value: value})
+			}
+		}
+	}
+	buf := k.buf[:0]
+	for i := range k.list {
+		buf = append(append(append(append(buf, k.list[i].Name...), 0xff), k.list[i].Value...), 0xff)
+	}
+	k.buf = buf
+	return xxhash.Sum64(buf)
+}
+
+// group holds the state of the series with one key.
+type group[S any] struct {
+	key    uint64
+	labels stream.Labels
+	state  S
+}
+
+// groupBytes approximates the size of a group and its map entry.
+const groupBytes = 160
+
+// groupBy reads a stream and adds each series to the state of its group. Each part has groups of its own, which are
+// merged at the end.
+func groupBy[S any](
+	n *node, in stream.Stream, by grouping, add func(*S, *stream.Series, *meter), merge func(dst, src *S),
+) (map[uint64]*group[S], error) {
+	var deleted []labels.Label
+	if by.without {
+		deleted = deletions(slices.DeleteFunc(slices.Clone(by.names), isName), in.Has)
+	}
+	parts := make([]map[uint64]*group[S], in.Parts)
+	err := n.drain(in, func(part int, m *meter) func(*stream.Series) error {
+		groups, keyer := map[uint64]*group[S]{}, by.newKeyer()
+		parts[part] = groups
+		var g *group[S] // Series of the same cluster, node or GPU are adjacent, which often saves the lookup.
+		return func(s *stream.Series) error {
+			if g != nil && !by.without && len(by.names) == 0 {
+				add(&g.state, s, m)
+				return nil
+			}
+			if key := keyer.key(&s.Labels); g == nil || g.key != key {
+				if g = groups[key]; g == nil {
+					g = &group[S]{key: key, labels: keyer.labels(&s.Labels, deleted)}
+					groups[key], m.bytes = g, m.bytes+groupBytes+g.labels.EditBytes()
+				}
+			}
+			add(&g.state, s, m)
+			return nil
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	for _, groups := range parts[1:] {
+		for key, g := range groups {
+			if dst := parts[0][key]; dst != nil {
+				merge(&dst.state, &g.state)
+			} else {
+				parts[0][key] = g
+			}
+		}
+	}
+	return parts[0], n.x.ctx.Err()
+}
+
+func isName(name string) bool { return name == model.MetricNameLabel }
+
+// labels returns the labels of the group of ls, the argument of the last call to key. deleted are the edits that
+// implement an exclusive grouping, except for the metric name.
+func (k *keyer) labels(ls *stream.Labels, deleted []labels.Label) stream.Labels {
+	if !k.without {
+		return stream.Labels{}.With(slices.Clone(k.list))
+	}
+	out := ls.With(deleted)
+	if !k.keeps(model.MetricNameLabel) {
+		out.Name = ""
+	}
+	return out
+}
+
+// sortedGroups returns the groups in order of their keys.
+func sortedGroups[S any](groups map[uint64]*group[S]) []*group[S] {
+	return slices.SortedFunc(maps.Values(groups), func(a, b *group[S]) int { return cmp.Compare(a.key, b.key) })
+}
+
+// window holds a cell for each of a range of steps. It grows on demand, so that a group of short-lived series costs
+// only about the steps at which it exists.
+type window[C any] struct {
+	first int
+	cells []C
+}
+
+// at returns the cell of a step that the window covers.
+func (w *window[C]) at(step int) *C { return &w.cells[step-w.first] }
+
+// find is like at, but returns nil for other steps.
+func (w *window[C]) find(step int) *C {
+	if i := step - w.first; uint(i) < uint(len(w.cells)) {
+		return &w.cells[i]
+	}
+	return nil
+}
+
+// cover extends the window to the steps of points, which are below steps.
+func (w *window[C]) cover(points []stream.Point, steps int, m *meter) {
+	if len(points) == 0 {
+		return
+	}
+	from, to := points[0].Step, points[len(points)-1].Step+1
+	if from >= w.first && to <= w.first+len(w.cells) {
+		return
+	}
+	// Overshoot in the direction of growth, which amortizes the copying.
+	if slack := len(w.cells) / 2; from < w.first {
+		from = max(0, from-slack)
+	} else {
+		to = min(steps, to+slack)
+	}
+	before := len(w.cells)
+	w.extend(from, to)
+	m.bytes += (len(w.cells) - before) * int(unsafe.Sizeof(w.cells[0]))
+}
+
+func (w *window[C]) extend(from, to int) {
+	if len(w.cells) == 0 {
+		w.first = from
+	}
+	from, to = min(from, w.first), max(to, w.first+len(w.cells))
+	if to-from > len(w.cells) {
+		cells := make([]C, to-from)
+		copy(cells[w.first-from:], w.cells)
+		w.first, w.cells = from, cells
+	}
+}
+
+// mergeWindows returns a function that merges two windows cell by cell.
+func mergeWindows[C any](merge func(dst, src *C)) func(dst, src *window[C]) {
+	return func(dst, src *window[C]) {
+		if len(src.cells) == 0 {
+			return
+		}
+		dst.extend(src.first, src.first+len(src.cells))
+		for i := range src.cells {
+			merge(dst.at(src.first+i), &src.cells[i])
+		}
+	}
+}

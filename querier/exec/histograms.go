@@ -1,0 +1,124 @@
+package exec
+
+import (
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// The operators in this file cover the usual query on native histograms, histogram_quantile(q, sum(rate(x[5m]))). They
+// give up on irregular input, such as a mix with floats, where Prometheus' result and annotations depend on the order
+// of the series.
+var errIrregular = needsEngineError{reason: plan.ReasonHistograms, consumed: true}
+
+// histogramOperator returns the value of a node that has native histograms in its last input.
+func (n *node) histogramOperator(in []value) (value, error) {
+	if e, ok := n.Expr.(*parser.AggregateExpr); ok && e.Op == parser.SUM {
+		return n.sumHistograms(in[0].Stream, newGrouping(e.Grouping, e.Without))
+	}
+	if n.Op == plan.OpHistogramQuantile {
+		return n.nativeQuantile(in[0].scalar, in[1].Stream)
+	}
+	return value{}, needsEngineError{reason: plan.ReasonHistograms}
+}
+
+// histogramSum is a compensated sum of native histograms.
+type histogramSum struct {
+	sum, comp *histogram.FloatHistogram
+	hints     [histogram.GaugeType + 1]bool // the counter reset hints of the terms
+	irregular bool
+}
+
+// add adds h, and returns the bytes that it has allocated.
+func (c *histogramSum) add(h *histogram.FloatHistogram) int {
+	if c.sum == nil {
+		c.sum = h.Copy()
+		return 2 * h.Size()
+	}
+	before := c.sum.Size()
+	comp, _, reconciled, err := c.sum.KahanAdd(h, c.comp)
+	c.comp, c.irregular = comp, c.irregular || reconciled || err != nil
+	return 2 * max(0, c.sum.Size()-before)
+}
+
+// result returns the sum, or nil if there are no terms.
+func (c *histogramSum) result() *histogram.FloatHistogram {
+	if c.comp != nil && !c.irregular {
+		_, _, _, err := c.sum.Add(c.comp)
+		c.comp, c.irregular = nil, err != nil
+	}
+	return c.sum
+}
+
+func (c *histogramSum) merge(o *histogramSum) {
+	for _, h := range []*histogram.FloatHistogram{o.sum, o.comp} { // Adding these first would round off the compensation.
+		if h != nil {
+			c.add(h)
+		}
+	}
+	for hint, seen := range o.hints {
+		c.hints[hint] = c.hints[hint] || seen
+	}
+	c.irregular = c.irregular || o.irregular
+}
+
+func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
+	steps := n.Steps.Len()
+	groups, err := groupBy(n, rejectFloats(in), by, func(w *window[histogramSum], s *stream.Series, m *meter) {
+		w.cover([]stream.Point{{Step: s.Histograms[0].Step}, {Step: s.Histograms[len(s.Histograms)-1].Step}}, steps, m)
+		for _, p := range s.Histograms {
+			c := w.at(p.Step)
+			m.bytes, c.hints[p.H.CounterResetHint] = m.bytes+c.add(p.H), true
+		}
+	}, mergeWindows((*histogramSum).merge))
+	list := sortedGroups(groups)
+	for _, g := range list {
+		for i := range g.state.cells {
+			c := &g.state.cells[i]
+			if c.result(); c.irregular || c.hints[histogram.CounterReset] && c.hints[histogram.NotCounterReset] {
+				return value{}, errIrregular
+			}
+		}
+	}
+	schema := by.schema(in.Schema)
+	schema.Histograms = true
+	return value{Stream: generated(schema, len(list), func(i int, out *stream.Series) {
+		out.ID.Hash, out.Labels = list[i].key, list[i].labels
+		for k, c := range list[i].state.cells {
+			if c.sum != nil {
+				out.Histograms = append(out.Histograms, stream.HPoint{Step: list[i].state.first + k, H: c.sum.Compact(0)})
+			}
+		}
+	}, n.releaser())}, err
+}
+
+func rejectFloats(in stream.Stream) stream.Stream {
+	return transform(in, func() func(*stream.Series) error {
+		return func(s *stream.Series) error {
+			if len(s.Points) > 0 {
+				return errIrregular
+			}
+			return nil
+		}
+	})
+}
+
+// nativeQuantile evaluates histogram_quantile on native histograms.
+func (n *node) nativeQuantile(q scalar, in stream.Stream) (value, error) {
+	n.checkQuantiles(q)
+	pos := n.Expr.(*parser.Call).Args[1].PositionRange()
+	out := each(rejectFloats(in), func(s *stream.Series) {
+		for _, p := range s.Histograms {
+			v, annos := promql.HistogramQuantile(q.at(p.Step), p.H, "", pos)
+			s.Points = append(s.Points, stream.Point{Step: p.Step, V: v})
+			n.annotate(annos)
+		}
+		s.Histograms = s.Histograms[:0]
+	})
+	out.Histograms = false
+	t, err := n.materialize(out, 0) // Nothing can be returned until all series are known to be regular.
+	return value{Stream: n.dropMetadata(t.stream())}, err
+}

@@ -1,0 +1,277 @@
+package exec
+
+import (
+	"cmp"
+	"errors"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"unsafe"
+
+	"github.com/prometheus/prometheus/model/labels"
+	promvalue "github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// The texts are those of Prometheus.
+var (
+	errImplicitMany = errors.New(
+		"multiple matches for labels: many-to-one matching must be explicit (group_left/group_right)")
+	errAmbiguousGroup = errors.New("multiple matches for labels: grouping labels must ensure unique matches")
+)
+
+// partner is a series on the "one" side of a join.
+type partner struct {
+	labels  stream.Labels
+	include []labels.Label // the edits that group_left or group_right makes
+}
+
+// match is a match group's sample on the "one" side at a step.
+type match struct {
+	v float64
+	*partner
+	taken uint32 // set atomically by the first series of a one-to-one join that matches it
+}
+
+// join evaluates an arithmetic or comparison operator between vectors. It holds the "one" side in a hash table by match
+// group and step, and streams the "many" side past it.
+type join struct {
+	*node
+	*parser.BinaryExpr
+	by      grouping
+	swapped bool // the "one" side is on the left
+	groups  map[uint64]*group[window[match]]
+
+	mu sync.Mutex // guards duplicates
+	// duplicates holds, by step, the series of the "one" side that share a match group with another.
+	duplicates map[int][]*partner
+}
+
+func (n *node) hashJoin(e *parser.BinaryExpr, many, one stream.Stream) (out stream.Stream, err error) {
+	m := e.VectorMatching
+	j := &join{
+		node: n, BinaryExpr: e, by: newGrouping(m.MatchingLabels, !m.On), swapped: m.Card == parser.CardOneToMany,
+		duplicates: map[int][]*partner{},
+	}
+	if j.swapped {
+		many, one = one, many
+	}
+	if err = j.load(one); err == nil && len(j.duplicates) > 0 {
+		many, err = j.rejectDuplicates(many)
+	}
+	if err != nil {
+		return out, err
+	}
+	if m.Card == parser.CardOneToOne {
+		return j.oneToOne(many), nil
+	}
+	return j.manyToOne(many, one.Schema), nil
+}
+
+// load builds the hash table.
+func (j *join) load(one stream.Stream) (err error) {
+	steps, include := j.Steps.Len(), slices.Compact(slices.Sorted(slices.Values(j.VectorMatching.Include)))
+	put := func(dst *match, src match, step int) int {
+		if dst.partner == nil {
+			*dst = src
+			return 0
+		}
+		j.mu.Lock()
+		defer j.mu.Unlock()
+		j.duplicates[step] = append(j.duplicates[step], dst.partner, src.partner)
+		return 32
+	}
+	j.groups, err = groupBy(j.node, one, j.by, func(w *window[match], s *stream.Series, m *meter) {
+		p := &partner{labels: s.Labels, include: make([]labels.Label, len(include))}
+		for i, name := range include {
+			p.include[i] = labels.Label{Name: name, Value: s.Labels.Get(name)}
+		}
+		m.bytes += int(unsafe.Sizeof(*p)) + labelBytes*len(include) + s.Labels.EditBytes()
+		w.cover(s.Points, steps, m)
+		for _, point := range s.Points {
+			m.bytes += put(w.at(point.Step), match{v: point.V, partner: p}, point.Step)
+		}
+	}, func(dst, src *window[match]) {
+		dst.extend(src.first, src.first+len(src.cells))
+		for i, c := range src.cells {
+			if c.partner != nil {
+				put(dst.at(src.first+i), c, src.first+i)
+			}
+		}
+	})
+	return err
+}
+
+// rejectDuplicates fails if the "many" side has any sample at a step with duplicates, and otherwise returns that side.
+// Prometheus' engine evaluates the first such step, to produce the error that users know.
+func (j *join) rejectDuplicates(many stream.Stream) (stream.Stream, error) {
+	t, err := j.materialize(many, 0)
+	if err != nil {
+		return many, err
+	}
+	w, err := j.tallies(t.stream(), false)
+	first := math.MaxInt
+	for step := range j.duplicates {
+		if c := w.find(step); c != nil && c.n > 0 {
+			first = min(first, step)
+		}
+	}
+	if err != nil || first == math.MaxInt {
+		return t.stream(), err
+	}
+	var partners []*partner
+	seen := map[*partner]bool{}
+	for _, p := range j.duplicates[first] {
+		if !seen[p] {
+			seen[p], partners = true, append(partners, p)
+		}
+	}
+	at := plan.Steps{Start: j.Steps.At(first), End: j.Steps.At(first), Step: 1}
+	fill := func(i int, out *stream.Series) {
+		out.Labels, out.Points = partners[i].labels, append(out.Points, stream.Point{})
+	}
+	sides := []value{{scalar: scalar{0}}, {Stream: generated(stream.Schema{}, len(partners), fill, nil)}}
+	var operands []parser.Expr
+	for _, side := range sides {
+		matrix, err := j.collect(side, at)
+		if err != nil {
+			return many, err
+		}
+		operands = append(operands, precomputed(matrix))
+	}
+	if j.swapped {
+		slices.Reverse(operands)
+	}
+	result := j.x.env.Fallback(j.x.ctx, j.WithInputs(operands), at, true, "")
+	return many, cmp.Or(result.Err, errors.New("BUG: no error for duplicate series in a match group"))
+}
+
+// apply evaluates the operator on a point of the "many" side, and appends the result unless it is filtered out.
+func (j *join) apply(dst []stream.Point, p stream.Point, c *match) []stream.Point {
+	a, b := p.V, c.v
+	if j.swapped {
+		a, b = b, a
+	}
+	if v, ok := plan.Apply(j.Op, j.ReturnBool, a, b); ok {
+		return append(dst, stream.Point{Step: p.Step, V: v})
+	}
+	return dst
+}
+
+// oneToOne returns series with the labels of the match group, and the metadata that a filter keeps.
+func (j *join) oneToOne(left stream.Stream) stream.Stream {
+	m := j.VectorMatching
+	kept := grouping{slices.Compact(slices.Sorted(slices.Values(m.MatchingLabels))), !m.On}
+	var deleted []labels.Label
+	if !m.On {
+		deleted = deletions(kept.names, left.Has)
+	}
+	out := transform(left, func() func(*stream.Series) error {
+		keyer := j.by.newKeyer()
+		return func(s *stream.Series) error {
+			g, points := j.groups[keyer.key(&s.Labels)], s.Points
+			if s.Points = points[:0]; g == nil {
+				return nil
+			}
+			for _, p := range points {
+				if c := g.state.find(p.Step); c != nil && c.partner != nil {
+					if atomic.SwapUint32(&c.taken, 1) != 0 {
+						return errImplicitMany
+					}
+					s.Points = j.apply(s.Points, p, c)
+				}
+			}
+			if m.On {
+				s.Labels = g.labels
+			} else {
+				s.Labels = s.Labels.With(deleted)
+			}
+			return nil
+		}
+	})
+	out.Has = func(name string) bool { return kept.keeps(name) && left.Has(name) }
+	if m.On || len(deleted) > 0 {
+		out.IDScheme, out.Fragmented = "", true
+	}
+	if isFilter(j.BinaryExpr) {
+		return out
+	}
+	// Match groups differ in other labels than the metadata, unless the query matches on it.
+	if m.On && slices.ContainsFunc(metadataLabels, out.Has) {
+		return j.dropMetadata(out)
+	}
+	out.Fragmented = out.Fragmented || out.MixedMetadata
+	return stripMetadata(out)
+}
+
+// manyToOne returns the series of the "many" side with the labels that they take from their partners. A series whose
+// partner changes those labels over time is split into fragments.
+func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
+	include, filter := j.VectorMatching.Include, isFilter(j.BinaryExpr)
+	var dropped []labels.Label
+	if !filter {
+		dropped = deletions(metadataLabels[1:], many.Has)
+	}
+	mayCollide := !filter && many.MixedMetadata || slices.ContainsFunc(include, many.Has)
+	// A sample that a comparison filters out still counts as a duplicate, so it is only marked at first.
+	out := fragments(many, func() func(s, out *stream.Series) (int, error) {
+		keyer := j.by.newKeyer()
+		return func(s, out *stream.Series) (int, error) {
+			g := j.groups[keyer.key(&s.Labels)]
+			if g == nil {
+				return len(s.Points), nil
+			}
+			var current *partner
+			points, i := s.Points[:0], 0
+			for ; i < len(s.Points); i++ {
+				p := s.Points[i]
+				c := g.state.find(p.Step)
+				if c == nil || c.partner == nil {
+					continue
+				}
+				if current != nil && current != c.partner && !slices.Equal(current.include, c.include) {
+					break
+				}
+				before := len(points)
+				if current, points = c.partner, j.apply(points, p, c); len(points) == before && mayCollide {
+					points = append(points, stream.Point{Step: p.Step, V: filteredOut})
+				}
+			}
+			if current != nil {
+				if out.Labels, out.Points = s.Labels.With(dropped), slices.Clip(points); !filter {
+					out.Labels.Name = ""
+				}
+				out.Labels = out.Labels.With(current.include)
+			}
+			return i, nil
+		}
+	})
+	out.Has = func(name string) bool {
+		if slices.Contains(include, name) {
+			return one.Has(name)
+		}
+		return (filter || !slices.Contains(metadataLabels, name)) && many.Has(name)
+	}
+	isMetadata := func(name string) bool { return slices.Contains(metadataLabels, name) }
+	out.MixedMetadata = filter && many.MixedMetadata || slices.ContainsFunc(include, isMetadata)
+	if len(include) > 0 {
+		out.IDScheme, out.Fragmented = "", true
+	}
+	if !mayCollide {
+		return out
+	}
+	errDuplicate := errAmbiguousGroup
+	if m := j.VectorMatching; m.On && slices.Contains(m.MatchingLabels, metadataLabels[0]) && !filter {
+		errDuplicate = errSameLabels // The duplicates come from the match groups of different metrics.
+	}
+	return each(j.requireUnique(out, errDuplicate), func(s *stream.Series) {
+		s.Points = slices.DeleteFunc(s.Points, func(p stream.Point) bool { return promvalue.IsStaleNaN(p.V) })
+	})
+}
+
+// filteredOut marks a point for removal. No operator returns a staleness marker.
+var filteredOut = math.Float64frombits(promvalue.StaleNaN)

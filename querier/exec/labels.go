@@ -1,0 +1,168 @@
+package exec
+
+import (
+	"errors"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/schema"
+
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+var errSameLabels = errors.New("vector cannot contain metrics with the same labelset")
+
+// metadataLabels are the labels that arithmetic and most functions drop, sorted.
+var metadataLabels = []string{model.MetricNameLabel, model.MetricTypeLabel, model.MetricUnitLabel}
+
+// deletions returns the edits that delete those of the sorted names that series may have.
+func deletions(names []string, has func(string) bool) (edits []labels.Label) {
+	for _, name := range names {
+		if has(name) {
+			edits = append(edits, labels.Label{Name: name})
+		}
+	}
+	return edits
+}
+
+// dropMetadata drops the metric name, type and unit. That fails if it makes two series equal at some step.
+func (n *node) dropMetadata(in stream.Stream) stream.Stream {
+	out := stripMetadata(in)
+	if in.MixedMetadata {
+		out = n.requireUnique(out, errSameLabels)
+	}
+	return out
+}
+
+// stripMetadata is like dropMetadata, but does not look for duplicates.
+func stripMetadata(in stream.Stream) stream.Stream {
+	if !slices.ContainsFunc(metadataLabels, in.Has) {
+		return in
+	}
+	edits := deletions(metadataLabels[1:], in.Has)
+	out := each(in, func(s *stream.Series) {
+		if s.Labels.Name = ""; len(edits) > 0 {
+			s.Labels = s.Labels.With(edits)
+		}
+	})
+	out.Has = func(name string) bool { return !schema.IsMetadataLabel(name) && in.Has(name) }
+	out.MixedMetadata = false
+	return out
+}
+
+// span is the range of steps [from, to).
+type span struct{ from, to int }
+
+// requireUnique returns a stream that fails with errDuplicate if two series have the same labels at the same step.
+// Series that are equal at different steps pass as fragments, so none has to be held back.
+func (n *node) requireUnique(in stream.Stream, errDuplicate error) stream.Stream {
+	var mu sync.Mutex
+	seen, m := map[uint64][]span{}, &meter{n: n}
+	out := transform(in, func() func(*stream.Series) error {
+		keyer := grouping{without: true}.newKeyer()
+		return func(s *stream.Series) error {
+			key := keyer.key(&s.Labels)
+			mu.Lock()
+			defer mu.Unlock()
+			spans := seen[key]
+			before, start := cap(spans), len(spans)
+			add := func(step int) {
+				if last := len(spans) - 1; last >= start && spans[last].to == step {
+					spans[last].to++
+				} else {
+					spans = append(spans, span{step, step + 1})
+				}
+			}
+			for _, p := range s.Points {
+				add(p.Step)
+			}
+			for _, p := range s.Histograms {
+				add(p.Step)
+			}
+			if start > 0 {
+				slices.SortFunc(spans, func(a, b span) int { return a.from - b.from })
+				for i := 1; i < len(spans); i++ {
+					if spans[i].from < spans[i-1].to {
+						return errDuplicate
+					}
+				}
+			}
+			seen[key], m.bytes = spans, m.bytes+groupBytes+16*(cap(spans)-before)
+			return m.flush(meterBatch)
+		}
+	})
+	out.Fragmented, out.IDScheme = true, ""
+	return out
+}
+
+// maxCachedEdits limits how many results of a label function each goroutine remembers.
+const maxCachedEdits = 1 << 12
+
+// relabel evaluates label_replace and label_join.
+func (n *node) relabel(in stream.Stream) (value, error) {
+	call := n.Expr.(*parser.Call)
+	target, sources := plan.StringArg(call.Args[1]), plan.SourceLabels(call)
+	separator, compute := plan.StringArg(call.Args[2]), func(joined string) (string, bool) { return joined, true }
+	valid := model.UTF8Validation.IsValidLabelName(target)
+	if call.Func.Name == "label_replace" {
+		template := separator
+		pattern, err := regexp.Compile("^(?s:" + plan.StringArg(call.Args[4]) + ")$")
+		valid, compute = valid && err == nil, func(source string) (string, bool) {
+			match := pattern.FindStringSubmatchIndex(source)
+			if match == nil {
+				return "", false
+			}
+			return string(pattern.ExpandString(nil, template, source, match)), true
+		}
+	} else {
+		for _, source := range sources {
+			valid = valid && model.UTF8Validation.IsValidLabelName(source)
+		}
+	}
+	if !valid {
+		return value{}, needsEngineError{reason: plan.ReasonParameter} // it reports the error
+	}
+	out := transform(in, func() func(*stream.Series) error {
+		values, cache := make([]string, len(sources)), map[string][]labels.Label{}
+		m := &meter{n: n}
+		return func(s *stream.Series) error {
+			for i, name := range sources {
+				values[i] = s.Labels.Get(name)
+			}
+			input := strings.Join(values, separator)
+			edits, ok := cache[input]
+			if !ok {
+				if err := fair.Yield(n.x.ctx); err != nil { // A pattern can take milliseconds to match.
+					return err
+				}
+				if output, changed := compute(input); changed {
+					edits = []labels.Label{{Name: target, Value: output}}
+					m.bytes += len(output)
+				}
+				if len(cache) == maxCachedEdits {
+					clear(cache)
+				}
+				cache[input] = edits
+			}
+			s.Labels = s.Labels.With(edits)
+			return m.flush(meterBatch)
+		}
+	})
+	out.Has = func(name string) bool { return name == target || in.Has(name) }
+	out.MixedMetadata = in.MixedMetadata || schema.IsMetadataLabel(target)
+	if target != model.MetricNameLabel {
+		out.IDScheme = ""
+	}
+	// Series can become equal only if they differed in the target label.
+	if in.Has(target) && (in.MixedMetadata || !schema.IsMetadataLabel(target)) {
+		out = n.requireUnique(out, errSameLabels)
+	}
+	return value{Stream: out}, nil
+}

@@ -1,0 +1,377 @@
+package exec
+
+import (
+	"cmp"
+	"slices"
+	"sync/atomic"
+	"unsafe"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/storage"
+
+	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// Sizes for memory accounting, in bytes.
+const (
+	pointBytes  = int(unsafe.Sizeof(stream.Point{}))
+	seriesBytes = int(unsafe.Sizeof(stream.Series{}))
+	labelBytes  = int(unsafe.Sizeof(labels.Label{}))
+)
+
+func sizeOf(s *stream.Series) int {
+	bytes := seriesBytes + s.Labels.EditBytes() + pointBytes*(len(s.Points)+len(s.Histograms))
+	for _, p := range s.Histograms {
+		bytes += p.H.Size()
+	}
+	return bytes
+}
+
+// evaluate returns the result of the root node.
+func (n *node) evaluate(instant bool) (parser.Value, error) {
+	kind, source := n.Expr.Type(), n
+	switch {
+	case n.Op == plan.OpFallback && len(n.Inputs) == 0 && instant:
+		defer n.measure()()
+		result := n.x.env.Fallback(n.x.ctx, n.Expr, n.Steps, false, n.Reason)
+		n.annotate(result.Warnings)
+		n.count(result.Value)
+		return result.Value, result.Err
+	case kind == parser.ValueTypeMatrix: // a subquery
+		source = n.x.nodes[n.Inputs[0]]
+		if err := n.reserveSteps(source.Steps); err != nil {
+			return nil, err
+		}
+	}
+	v, err := source.build()
+	if err != nil {
+		return nil, err
+	}
+	if v.scalar != nil && instant {
+		return promql.Scalar{T: n.Steps.Start, V: v.scalar[0]}, nil
+	}
+	instant = instant && kind == parser.ValueTypeVector
+	v.Ordered = v.Ordered && instant
+	matrix, err := n.collect(v, source.Steps)
+	if source != n {
+		n.count(matrix)
+		n.nanos.Store(source.nanos.Load())
+	}
+	if err != nil || !instant {
+		return matrix, err
+	}
+	return toVector(matrix), nil
+}
+
+// count records the size of a result that did not pass through buildMeasured.
+func (n *node) count(result parser.Value) {
+	numSeries, numSamples := 0, 0
+	switch result := result.(type) {
+	case promql.Matrix:
+		numSeries, numSamples = len(result), result.TotalSamples()
+	case promql.Vector:
+		numSeries, numSamples = len(result), len(result)
+	case promql.Scalar, promql.String:
+		numSeries, numSamples = 1, 1
+	}
+	n.numSeries.Store(int64(numSeries))
+	n.numSamples.Store(int64(numSamples))
+}
+
+// toVector converts a matrix with one step.
+func toVector(matrix promql.Matrix) promql.Vector {
+	vector := make(promql.Vector, len(matrix))
+	for i, s := range matrix {
+		if len(s.Floats) > 0 {
+			vector[i] = promql.Sample{Metric: s.Metric, T: s.Floats[0].T, F: s.Floats[0].F}
+		} else {
+			vector[i] = promql.Sample{Metric: s.Metric, T: s.Histograms[0].T, H: s.Histograms[0].H}
+		}
+	}
+	return vector
+}
+
+// usualLabelsBytes is the size up to which the strings of a label set are assumed to be shared with other series.
+// Building a larger one may copy them, and a query can add a long label to any number of series.
+const usualLabelsBytes = 1 << 10
+
+// collect converts a value to Prometheus' representation, sorted by labels unless it is ordered.
+func (n *node) collect(v value, steps plan.Steps) (promql.Matrix, error) {
+	if v.scalar != nil {
+		v.Stream = scalarStream(v.scalar, steps)
+	}
+	parts := make([]promql.Matrix, v.Parts)
+	err := n.drain(v.Stream, func(part int, m *meter) func(*stream.Series) error {
+		var list []labels.Label
+		return func(s *stream.Series) error {
+			out := promql.Series{Metric: labels.EmptyLabels()}
+			list = s.Labels.List(list)
+			if len(list) > 0 {
+				out.Metric = stored.BuildLabels(list)
+			}
+			if len(s.Points) > 0 {
+				out.Floats = make([]promql.FPoint, len(s.Points))
+			}
+			for i, p := range s.Points {
+				out.Floats[i] = promql.FPoint{T: steps.At(p.Step), F: p.V}
+			}
+			for _, p := range s.Histograms {
+				out.Histograms = append(out.Histograms, promql.HPoint{T: steps.At(p.Step), H: p.H})
+			}
+			parts[part] = append(parts[part], out)
+			m.bytes += sizeOf(s) + labelBytes*len(list) + max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)
+			return nil
+		}
+	})
+	matrix := append(promql.Matrix{}, slices.Concat(parts...)...)
+	if err != nil || v.Ordered {
+		return matrix, err
+	}
+	sortFunc(n, matrix, func(a, b promql.Series) int { return labels.Compare(a.Metric, b.Metric) })
+	if v.Fragmented {
+		matrix = joinFragments(matrix)
+	}
+	return matrix, nil
+}
+
+// joinFragments merges adjacent series with equal labels.
+func joinFragments(matrix promql.Matrix) promql.Matrix {
+	joined := matrix[:0]
+	for i := 0; i < len(matrix); {
+		s, first := matrix[i], i
+		for i++; i < len(matrix) && labels.Equal(matrix[i].Metric, s.Metric); i++ {
+			s.Floats, s.Histograms = append(s.Floats, matrix[i].Floats...), append(s.Histograms, matrix[i].Histograms...)
+		}
+		if i > first+1 {
+			slices.SortFunc(s.Floats, func(a, b promql.FPoint) int { return cmp.Compare(a.T, b.T) })
+			slices.SortFunc(s.Histograms, func(a, b promql.HPoint) int { return cmp.Compare(a.T, b.T) })
+		}
+		joined = append(joined, s)
+	}
+	return joined
+}
+
+// scalarStream returns a scalar as a series without labels.
+func scalarStream(s scalar, steps plan.Steps) stream.Stream {
+	return generated(stream.Schema{Has: hasNone}, 1, func(_ int, out *stream.Series) {
+		out.Points = slices.Grow(out.Points, steps.Len())
+		for step := range steps.Len() {
+			out.Points = append(out.Points, stream.Point{Step: step, V: s.at(step)})
+		}
+	}, nil)
+}
+
+func hasNone(string) bool { return false }
+
+// generated returns a stream with one part, in which fill produces each of n series. It skips those that have no
+// points. done, if not nil, is called at the end.
+func generated(schema stream.Schema, n int, fill func(i int, out *stream.Series), done func()) stream.Stream {
+	return stream.Stream{Schema: schema, Parts: 1, Open: func(int) stream.Iterator {
+		var out stream.Series
+		i := 0
+		return func() (*stream.Series, error) {
+			for i < n {
+				out = stream.Series{Points: out.Points[:0], Histograms: out.Histograms[:0]}
+				fill(i, &out)
+				i++
+				if len(out.Points)+len(out.Histograms) > 0 {
+					return &out, nil
+				}
+			}
+			if done != nil {
+				done()
+			}
+			return nil, nil
+		}
+	}}
+}
+
+// table is a stream that is held in memory, and can be read any number of times.
+type table struct {
+	stream.Schema
+	parts [][][]stream.Series // each in chunks, which unlike a single slice need no copying as they grow
+}
+
+// materialize reads a stream into a table. It returns errTooLarge beyond limit bytes, unless limit is 0.
+func (n *node) materialize(in stream.Stream, limit int64) (*table, error) {
+	const maxChunk, maxArena = 1 << 10, 1 << 13
+	t := &table{in.Schema, make([][][]stream.Series, in.Parts)}
+	var total atomic.Int64
+	return t, n.drain(in, func(part int, m *meter) func(*stream.Series) error {
+		var chunk []stream.Series
+		var arena []stream.Point
+		return func(s *stream.Series) error {
+			if len(chunk) == cap(chunk) {
+				chunk = make([]stream.Series, 0, min(2*len(chunk)+1, maxChunk))
+				t.parts[part] = append(t.parts[part], nil)
+			}
+			if len(arena)+len(s.Points) > cap(arena) {
+				arena = make([]stream.Point, 0, max(len(s.Points), min(2*cap(arena), maxArena)))
+			}
+			arena = append(arena, s.Points...)
+			chunk = append(chunk, stream.Series{
+				ID: s.ID, Labels: s.Labels, Points: arena[len(arena)-len(s.Points):], Histograms: slices.Clone(s.Histograms),
+			})
+			t.parts[part][len(t.parts[part])-1] = chunk
+			size := sizeOf(s)
+			m.bytes += size
+			if limit > 0 && total.Add(int64(size)) > limit {
+				return errTooLarge
+			}
+			return nil
+		}
+	})
+}
+
+func (t *table) stream() stream.Stream {
+	return stream.Stream{Schema: t.Schema, Parts: len(t.parts), Open: func(part int) stream.Iterator {
+		var out stream.Series
+		var chunk []stream.Series
+		chunks := t.parts[part]
+		return func() (*stream.Series, error) {
+			for len(chunk) == 0 {
+				if len(chunks) == 0 {
+					return nil, nil
+				}
+				chunk, chunks = chunks[0], chunks[1:]
+			}
+			s := &chunk[0]
+			out.ID, out.Labels, chunk = s.ID, s.Labels, chunk[1:]
+			out.Points, out.Histograms = append(out.Points[:0], s.Points...), append(out.Histograms[:0], s.Histograms...)
+			return &out, nil
+		}
+	}}
+}
+
+// fallback evaluates the node with Prometheus' engine, on the values of its inputs. The node is never a scalar.
+func (n *node) fallback(inputs []value, reason string) (value, error) {
+	n.algorithm = plan.DescribeFallback(reason)
+	expr := n.Expr
+	if len(inputs) > 0 {
+		operands := make([]parser.Expr, len(inputs))
+		for i, input := range inputs {
+			matrix, err := n.collectForEngine(input, n.Inputs[i].Steps)
+			if err != nil {
+				return value{}, err
+			}
+			if err := n.reserve(n.engineBytes(matrix)); err != nil {
+				return value{}, err
+			}
+			operands[i] = precomputed(matrix)
+			if input.scalar != nil {
+				operands[i] = &parser.Call{Func: parser.Functions["scalar"], Args: parser.Expressions{operands[i]}}
+			}
+		}
+		expr = n.WithInputs(operands)
+	}
+	result := n.x.env.Fallback(n.x.ctx, expr, n.Steps, len(inputs) > 0, reason)
+	n.annotate(result.Warnings)
+	if result.Err != nil {
+		return value{}, result.Err
+	}
+	n.release()
+	if matrix, ok := result.Value.(promql.Matrix); ok && n.Steps != n.Steps.Dense() {
+		result.Value = dropOmittedSteps(matrix, n.Steps)
+	}
+	t, err := n.fromEngine(result.Value)
+	// Always keep the result, because the engine modifies the expression and cannot evaluate it again.
+	n.result = func() value { return value{Stream: t.stream()} }
+	t.Ordered = n.Steps.Len() == 1 && (n.Op == plan.OpSort || isTopK(n.Expr) ||
+		slices.ContainsFunc(inputs, func(v value) bool { return v.Ordered }) || len(inputs) == 0)
+	return n.result(), err
+}
+
+// collectForEngine is like collect. The engine evaluates even the steps that sparse steps omit, so a scalar gets the
+// value of a neighboring step there. It would otherwise be NaN, which is an error in some parameters.
+func (n *node) collectForEngine(v value, steps plan.Steps) (promql.Matrix, error) {
+	dense := steps.Dense()
+	if v.scalar == nil || steps == dense {
+		return n.collect(v, steps)
+	}
+	if err := n.reserveSteps(dense); err != nil {
+		return nil, err
+	}
+	filled := make(scalar, dense.Len())
+	for i := range filled {
+		filled[i] = v.scalar[min(steps.Ceil(dense.At(i)), len(v.scalar)-1)]
+	}
+	return n.collect(value{scalar: filled}, dense)
+}
+
+// dropOmittedSteps removes the points that are not at one of the steps, and the series that have no others.
+func dropOmittedSteps(matrix promql.Matrix, steps plan.Steps) promql.Matrix {
+	omitted := func(t int64) bool { return steps.At(steps.Ceil(t)) != t }
+	for i, s := range matrix {
+		matrix[i].Floats = slices.DeleteFunc(s.Floats, func(p promql.FPoint) bool { return omitted(p.T) })
+		matrix[i].Histograms = slices.DeleteFunc(s.Histograms, func(p promql.HPoint) bool { return omitted(p.T) })
+	}
+	return slices.DeleteFunc(matrix, func(s promql.Series) bool { return len(s.Floats)+len(s.Histograms) == 0 })
+}
+
+// maxPreallocatedPoints is the most points that Prometheus' engine allocates for a series in advance.
+const maxPreallocatedPoints = 5000
+
+// engineBytes estimates the memory that Prometheus' engine takes to evaluate the node on one input: a copy of the
+// input, and unless the node aggregates, an output series with as many points as the node has steps.
+func (n *node) engineBytes(input promql.Matrix) (bytes int64) {
+	steps := n.Steps.Dense().Len()
+	for _, s := range input {
+		points, size := len(s.Floats)+len(s.Histograms), pointBytes
+		if len(s.Histograms) > 0 {
+			size += s.Histograms[len(s.Histograms)/2].H.Size()
+		}
+		bytes += int64(seriesBytes + points*size)
+		switch n.Op {
+		case plan.OpAggregate:
+		case plan.OpSubquery: // One input point can yield a result at every step.
+			bytes += int64(steps) * int64(size)
+		default:
+			bytes += int64(points*size + max(0, min(steps, maxPreallocatedPoints)-points)*pointBytes)
+		}
+	}
+	return bytes
+}
+
+// precomputed returns a selector that yields the given series.
+func precomputed(matrix promql.Matrix) parser.Expr {
+	selector := &parser.VectorSelector{Series: make([]storage.Series, len(matrix))}
+	for i, s := range matrix {
+		selector.Series[i] = promql.NewStorageSeries(s)
+	}
+	return selector
+}
+
+// fromEngine converts a result of Prometheus' engine.
+func (n *node) fromEngine(result parser.Value) (*table, error) {
+	var matrix promql.Matrix
+	switch result := result.(type) {
+	case promql.Matrix:
+		matrix = result
+	case promql.Vector:
+		for _, s := range result {
+			if s.H != nil {
+				matrix = append(matrix, promql.Series{Metric: s.Metric, Histograms: []promql.HPoint{{T: s.T, H: s.H}}})
+			} else {
+				matrix = append(matrix, promql.Series{Metric: s.Metric, Floats: []promql.FPoint{{T: s.T, F: s.F}}})
+			}
+		}
+	}
+	all, bytes := make([]stream.Series, 0, len(matrix)), 0
+	schema := stream.Schema{Has: func(string) bool { return true }, MixedMetadata: true}
+	for _, s := range matrix {
+		out := stream.Series{Labels: stream.FromLabels(s.Metric), Points: make([]stream.Point, len(s.Floats))}
+		for i, p := range s.Floats {
+			out.Points[i] = stream.Point{Step: n.Steps.Ceil(p.T), V: p.F}
+		}
+		for _, p := range s.Histograms {
+			out.Histograms, schema.Histograms = append(out.Histograms, stream.HPoint{Step: n.Steps.Ceil(p.T), H: p.H}), true
+		}
+		all, bytes = append(all, out), bytes+sizeOf(&out)+labelBytes*s.Metric.Len()
+	}
+	return &table{schema, [][][]stream.Series{{all}}}, n.reserve(int64(bytes))
+}

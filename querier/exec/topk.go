@@ -1,0 +1,147 @@
+package exec
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"unsafe"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+func isTopK(expr parser.Expr) bool {
+	e, ok := expr.(*parser.AggregateExpr)
+	return ok && (e.Op == parser.TOPK || e.Op == parser.BOTTOMK)
+}
+
+// contender is a series that has been among the first k at some step.
+type contender struct {
+	labels stream.Labels
+	list   []labels.Label // built on the first tie
+	points []stream.Point // filled in at the end
+}
+
+func (c *contender) sorted() []labels.Label {
+	if len(c.list) == 0 {
+		c.list = c.labels.List(c.list)
+	}
+	return c.list
+}
+
+// entry is a series' value at one step.
+type entry struct {
+	v float64
+	*contender
+}
+
+// ranking orders entries for topk, bottomk or limitk.
+type ranking struct {
+	sign float64 // 1, -1 or 0
+}
+
+// compare is negative if a ranks before b. NaN ranks last. Ties go to the lower labels, as they mostly do in
+// Prometheus. That makes the result independent of the order in which series are read.
+func (r ranking) compare(a, b entry) int {
+	if r.sign != 0 {
+		if order := cmp.Compare(r.sign*b.v, r.sign*a.v); order != 0 {
+			return order
+		}
+	}
+	return stream.Compare(a.sorted(), b.sorted())
+}
+
+// offer adds e to a heap of the first k entries, which has the last of them at its root, and reports if e is in it.
+func (r ranking) offer(heap *[]entry, k int, e entry) bool {
+	h := *heap
+	if len(h) < k {
+		h = append(h, e)
+		for i := len(h) - 1; i > 0 && r.compare(h[i], h[(i-1)/2]) > 0; i = (i - 1) / 2 {
+			h[i], h[(i-1)/2] = h[(i-1)/2], h[i]
+		}
+		*heap = h
+		return true
+	}
+	if k < 1 || r.sign*e.v < r.sign*h[0].v || r.compare(e, h[0]) >= 0 {
+		return false
+	}
+	i := 0
+	for child := 1; child < len(h); i, child = child, 2*child+1 {
+		if child+1 < len(h) && r.compare(h[child+1], h[child]) > 0 {
+			child++
+		}
+		if r.compare(h[child], e) <= 0 {
+			break
+		}
+		h[i] = h[child]
+	}
+	h[i] = e
+	return true
+}
+
+// leaders holds a group's first k entries at each step.
+type leaders struct {
+	window[[]entry]
+	spare *contender // has not entered any heap, so the next series can reuse it
+}
+
+// entryBytes is charged for each entry. It includes a share of a contender, most of which have many entries.
+const entryBytes = 4 * int(unsafe.Sizeof(entry{}))
+
+// topK evaluates topk, bottomk and limitk. It holds k entries per group and step, however many series there are.
+func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemType) (value, error) {
+	invalid := func(k float64) bool { return !(math.Abs(k) < 1<<62) }
+	if slices.ContainsFunc(param, invalid) || in.Ordered && op == parser.LIMITK {
+		return value{}, needsEngineError{reason: plan.ReasonParameter}
+	}
+	r, steps := ranking{map[parser.ItemType]float64{parser.TOPK: 1, parser.BOTTOMK: -1}[op]}, n.Steps.Len()
+	groups, err := groupBy(n, in, by, func(l *leaders, s *stream.Series, m *meter) {
+		if l.cover(s.Points, steps, m); l.spare == nil {
+			l.spare = &contender{}
+		}
+		c := l.spare
+		c.labels, c.list = s.Labels, c.list[:0]
+		charged := m.bytes
+		for _, p := range s.Points {
+			heap := l.at(p.Step)
+			if before := len(*heap); r.offer(heap, int(param.at(p.Step)), entry{p.V, c}) {
+				l.spare, m.bytes = nil, m.bytes+entryBytes*(len(*heap)-before)
+			}
+		}
+		if m.bytes > charged { // Otherwise c has replaced another contender.
+			m.bytes += int(unsafe.Sizeof(*c)) + labelBytes*cap(c.list) + c.labels.EditBytes()
+		}
+	}, func(dst, src *leaders) {
+		dst.extend(src.first, src.first+len(src.cells))
+		for i, heap := range src.cells {
+			for _, e := range heap {
+				r.offer(dst.at(src.first+i), int(param.at(src.first+i)), e)
+			}
+		}
+	})
+	list := sortedGroups(groups)
+	if steps == 1 {
+		sortFunc(n, list, func(a, b *group[leaders]) int { return stream.Compare(a.labels.List(nil), b.labels.List(nil)) })
+	}
+	var winners []*contender
+	for _, g := range list {
+		for i, heap := range g.state.cells {
+			if steps == 1 {
+				sortFunc(n, heap, r.compare)
+			}
+			for _, e := range heap {
+				if len(e.points) == 0 {
+					winners = append(winners, e.contender)
+				}
+				e.points = append(e.points, stream.Point{Step: g.state.first + i, V: e.v})
+			}
+		}
+	}
+	schema := stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata, Fragmented: in.Fragmented, Ordered: steps == 1}
+	return value{Stream: generated(schema, len(winners), func(i int, out *stream.Series) {
+		out.Labels, out.Points = winners[i].labels, append(out.Points, winners[i].points...)
+	}, n.releaser())}, err
+}

@@ -1,0 +1,214 @@
+package querier
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/restriction"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// Explanation describes how a query is evaluated.
+type Explanation struct {
+	// Plan is nil if the query failed before it was planned.
+	Plan *plan.Explanation `json:"plan"`
+	// Total is nil unless the query was analyzed.
+	Total *Total `json:"total,omitempty"`
+
+	analyze bool
+}
+
+// Total describes the execution of a whole query. Its fields correspond to those of plan.Stats.
+type Total struct {
+	SamplesRead int64   `json:"samplesRead"`
+	BytesRead   int64   `json:"bytesRead"`
+	PeakBytes   int64   `json:"peakBytes"`
+	Seconds     float64 `json:"seconds"` // elapsed
+}
+
+const legend = `
+time includes a node's inputs and lookup_time. It adds up concurrent goroutines, so it can exceed elapsed.
+bytes is the memory of the node itself, and at the root includes the result. peak_bytes is the most held at one time.
+`
+
+// String formats the plan as a tree, followed by the total.
+func (e *Explanation) String() string {
+	text := e.Plan.String()
+	if t := e.Total; t != nil {
+		text += fmt.Sprintf("total: elapsed=%s peak_bytes=%d samples_read=%d bytes_read=%d\n%s",
+			plan.FormatSeconds(t.Seconds), t.PeakBytes, t.SamplesRead, t.BytesRead, legend)
+	}
+	return text
+}
+
+// WithExplanation returns a context in which executing a query fills in the returned Explanation, bypassing the results
+// cache. The query's result is empty, apart from annotations. With analyze, the query is evaluated, and is explained
+// even if it fails. Otherwise, only the blocks to read are chosen.
+func WithExplanation(ctx context.Context, analyze bool) (context.Context, *Explanation) {
+	opts := requestOptions(ctx)
+	opts.explanation, opts.NoCache = &Explanation{analyze: analyze}, true
+	return WithRequestOptions(ctx, opts), opts.explanation
+}
+
+func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Result) {
+	if e.analyze {
+		start, read := time.Now(), querystats.FromContext(ctx)
+		result, e.Plan = q.exec(ctx, true)
+		e.Total = &Total{read.Samples.Load(), read.Bytes(), budget.FromContext(ctx).Peak(), time.Since(start).Seconds()}
+		if e.Plan == nil { // The query was rejected before it started.
+			_, e.Plan = q.planScans(ctx)
+		}
+	} else {
+		result, e.Plan = q.planScans(ctx)
+	}
+	result.Value = promql.Vector{}
+	return result
+}
+
+// planScans explains the query without reading its series.
+func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanation) {
+	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
+	root, scans, result := q.plan(ctx, q.Query), q.newScans(ctx, false), &promql.Result{}
+	defer scans.close()
+	var parts []tenantScan
+	for _, n := range root.Nodes() {
+		if n.Op == plan.OpScan {
+			parts = append(parts, scans.byTenant(n.Scan)...)
+		}
+	}
+	for _, s := range parts {
+		leaf, err := s.o.plan(s.o.ctx, s.Scan)
+		if err != nil {
+			result.Err = asAPIError(ctx, err)
+			break
+		}
+		result.Warnings.Merge(leaf.annos)
+	}
+	return result, plan.Explain(root, scans.describe, q.describeSplit(root, false))
+}
+
+// describe adds what a node reads to its explanation.
+func (o *scanOpener) describe(n *plan.Node, e *plan.Explanation) {
+	switch {
+	case o.f == nil:
+	case n.Op == plan.OpScan:
+		for _, s := range o.byTenant(n.Scan) {
+			l := o.leaves[s.Scan]
+			if l == nil {
+				continue
+			}
+			mint, maxt := s.Bounds()
+			req := l.req
+			req.Notes = append(l.uncompactedDays(), req.Notes...) // Later notes take precedence.
+			e.Details = append(e.Details, s.label(append(s.o.describeSelector(s.Scan, mint, maxt), req.Describe()...))...)
+			if l.read != nil {
+				e.Stats.BytesRead, e.Stats.Bytes = e.Stats.BytesRead+l.read.Bytes(), e.Stats.Bytes+l.memory.ScopePeak()
+			}
+		}
+	case n.Op == plan.OpFallback && len(n.Inputs) == 0:
+		e.Details = append(e.Details, o.describeFallback(n)...)
+	}
+}
+
+// label prefixes lines with the tenant, if the request has several.
+func (s tenantScan) label(lines []string) []string {
+	for i := 0; s.tenant != "" && i < len(lines); i++ {
+		lines[i] = "tenant " + s.tenant + ": " + lines[i]
+	}
+	return lines
+}
+
+// uncompactedDays says what would keep each daily block from being read directly. It may include days that have another
+// block for that purpose, which the planner's notes cover.
+func (l *leaf) uncompactedDays() (notes []plan.Note) {
+	replicaLabels := l.o.f.replicaLabels(l.o.ctx)
+	for _, m := range l.live {
+		note := plan.Note{TimeRange: m.TimeRange(), Reason: "the daily block "}
+		switch {
+		case m.To-m.From != plan.DayMillis || m.Err() != nil || l.o.f.ingestersCover(m.From):
+			continue
+		case len(block.Overlapping(l.live, m.From, m.To)) > 1:
+			note.Reason += "has not been merged with later blocks yet"
+		case m.NeedsDeduplication(replicaLabels):
+			note.Reason += "has not been deduplicated yet"
+		default:
+			note.Reason += "was compacted with other replica labels"
+		}
+		notes = append(notes, note)
+	}
+	return notes
+}
+
+// describeFallback describes the selectors that Prometheus' engine reads by itself.
+func (o *scanOpener) describeFallback(n *plan.Node) (lines []string) {
+	mint, maxt := n.FallbackBounds(o.lookback)
+	selectors := parser.ExtractSelectors(n.Expr)
+	for _, matchers := range selectors {
+		sc := plan.Select(matchers, o.f.replicaLabels(o.ctx))
+		sc.Projection.All = true
+		lines = append(lines, "selector: "+sc.Selector())
+		details := sc.Details()
+		for _, s := range o.byTenant(sc) {
+			details = append(details, s.label(s.o.describeSelector(s.Scan, mint, maxt))...)
+		}
+		for _, line := range details {
+			lines = append(lines, "  "+line)
+		}
+	}
+	if len(selectors) > 0 {
+		lines = append(lines, plan.DescribeRead(mint, maxt, plan.MergedSamples))
+	}
+	return lines
+}
+
+// slotDescriber is an optional interface for an IngesterStore that reads only the slots that selectors can match.
+type slotDescriber interface {
+	DescribeSlots(tenant string, selectors [][]*labels.Matcher) string
+}
+
+// describeSelector lists the metric aliases, tombstones and ingesters of a selector in [mint, maxt] (Unix ms).
+func (o *scanOpener) describeSelector(sc *plan.Scan, mint, maxt int64) (lines []string) {
+	tenantID, _ := tenant.FromContext(o.ctx) // Without a tenant, there is nothing to find.
+	req := plan.Request{Scan: sc}
+	if _, req.Aliases = o.f.lookupAliases(o.ctx, sc.Matchers); len(req.Aliases) > 0 {
+		lines = append(lines, "metric aliases: "+strings.Join(aliasNames(req.Aliases), ", "))
+	}
+	selectors := req.Selectors()
+	if o.f.compacted != nil { // A scan of recent data may not have loaded the tenant's tombstones yet.
+		_, _ = o.f.compacted.compactedBlocks(o.ctx, tenantID, nil)
+	}
+	tombstones, err := listTombstones(o.f.bucket, tenantID, mint, maxt)
+	if restriction.FromContext(o.ctx).Applies() {
+		tombstones = nil // They may name other series.
+	} else if err != nil {
+		lines = append(lines, "tombstone: "+err.Error())
+	}
+	for _, t := range tombstones {
+		var deleted []string
+		for _, matchers := range selectors {
+			for _, s := range t.SelectorsFor(matchers) {
+				deleted = append(deleted, s.String())
+			}
+		}
+		if slices.Sort(deleted); len(deleted) > 0 {
+			lines = append(lines, fmt.Sprintf("tombstone: %s masks %s from %s to %s", t.ID,
+				strings.Join(slices.Compact(deleted), " or "),
+				plan.FormatTime(max(t.From, mint-1)), plan.FormatTime(min(t.To-1, maxt))))
+		}
+	}
+	if ingesters, ok := o.f.ingesters.unrestricted.(slotDescriber); ok {
+		lines = append(lines, "ingesters: "+ingesters.DescribeSlots(tenantID, selectors))
+	}
+	return lines
+}

@@ -1,0 +1,16 @@
+package querier
+
+import "github.com/varvedb/varve/querier/exec"
+
+// Tune divides even the smallest scan among the given number of goroutines. If maxShared is not zero, it limits the
+// bytes that are kept of a repeated subexpression.
+func (c *Config) Tune(workers int, maxShared int64) {
+	c.tune = func(env *exec.Env) {
+		if env.Workers, env.RowsPerWorker = workers, 1; maxShared > 0 {
+			env.MaxShared = maxShared
+		}
+	}
+}
+
+// ConfigHash returns the hash that a piece must have for q to evaluate it.
+func (q *Querier) ConfigHash() uint64 { return q.engine.splitter.configHash }

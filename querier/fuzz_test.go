@@ -1,0 +1,41 @@
+package querier_test
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/varvedb/varve/pkg/transport/transporttest"
+	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
+	"github.com/varvedb/varve/querier/split"
+)
+
+// FuzzPiece checks that no piece from another querier makes this one panic.
+func FuzzPiece(f *testing.F) {
+	s := queriertest.NewServer(f, func(c *querier.Config, o *querier.Options) {
+		c.MaxMemory, c.Timeout, o.Queriers = 16<<20, time.Second, func() []split.Querier { return nil }
+	})
+	s.Upload(queriertest.Gauge("x", base, base+hour, "job", "a"))
+	serve := func(ctx context.Context, p *split.Piece) error {
+		p.Tenant, p.ConfigHash = queriertest.Tenant, s.Querier.ConfigHash()
+		return s.API.ServePiece(ctx, p, func(context.Context, *split.Result) error { return nil })
+	}
+	for _, p := range []*split.Piece{
+		{Query: []byte("rate(x[5m])"), Start: base, End: base + hour, Step: 60_000, LookbackDelta: 300_000},
+		{Query: []byte("sum by (job) (x)"), Start: base + hour, End: base + hour, Nodes: []uint32{0}, ShardTo: 1 << 63},
+	} {
+		require.NoError(f, serve(f.Context(), p))
+		f.Add(transporttest.Encode(p))
+	}
+	f.Fuzz(func(t *testing.T, encoded []byte) {
+		if p := (&split.Piece{}); proto.Unmarshal(encoded, p) == nil {
+			if err := serve(t.Context(), p); err != nil {
+				require.NotRegexp(t, "panic|runtime error", err.Error())
+			}
+		}
+	})
+}

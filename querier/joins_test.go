@@ -1,0 +1,70 @@
+package querier_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/internal/queriertest"
+)
+
+// A join reads only the series of its large operand that the small one can match, unless the others could change the
+// outcome.
+func TestJoinSkipsUnmatchedSeries(t *testing.T) {
+	t.Parallel()
+	const nodes, gpus = 20, 4
+	s := newServer(t, nil)
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		for at := base; at <= base+hour; at += minute {
+			for i := range nodes * gpus {
+				node := fmt.Sprint("n", i/gpus)
+				for _, name := range []string{"util", "used", "energy"} {
+					mustAppend(t, app, labels.FromStrings("__name__", name, "node", node, "gpu", fmt.Sprint(i%gpus)), at, float64(i))
+				}
+				if i%gpus == 0 {
+					mustAppend(t, app, labels.FromStrings("__name__", "info", "node", node, "rack", fmt.Sprint(i%3)), at, 1)
+				}
+				if i%gpus == 0 || i == nodes*gpus-1 { // the last node has two series
+					mustAppend(t, app, labels.FromStrings("__name__", "owner", "node", node, "team", fmt.Sprint(i)), at, 1)
+				}
+			}
+		}
+	})
+	const all = nodes * gpus
+	for query, wantSeries := range map[string]int64{
+		`util{node="n1"} / used`:                                      2 * gpus,
+		`abs(used) * 2 / util{node="n1"}`:                             2 * gpus,
+		`util{node="n1"} unless on (node) used > 5`:                   2 * gpus,
+		`util{node="n1", gpu="0"} * on (node) group_left (rack) info`: 2,
+		`util * on (node) group_left (rack) info{node=~"n1|n2"}`:      2*gpus + 2,
+		`info{node="n1"} * on (node) group_right (rack) util`:         gpus + 1,
+		`sum by (node) (util{node="n1"}) / sum by (node) (used)`:      2 * gpus,
+		`avg by (node) (util) and topk(2, max by (node) (used))`:      all + 2*gpus,
+		`max_over_time(util[10m:]) and on (node) info{node="n1"}`:     gpus + 1,
+		// Every series matters to the result, or may cause an annotation.
+		`util unless on (node) info{node="n1"}`:               all + 1,
+		`util or on (node) info{node="n1"}`:                   all + 1,
+		`topk(3, util) and on (node) info{node="n1"}`:         all + 1,
+		`sum by (gpu) (util) and on (node) info{node="n1"}`:   all + 1,
+		`rate(energy[5m]) and on (node) info{node="missing"}`: all,
+		`(util and on (node) info{node="n1"}) or util`:        all + 1,
+		// These fail because of series without a match.
+		`util{node="n1", gpu="0"} * on (node) group_left (team) owner`: -1,
+		`util{gpu="0", node!="n19"} * on (node) owner{node="n19"}`:     -1,
+	} {
+		ctx, stats := querystats.NewContext(tenant.NewContext(t.Context(), testTenant))
+		c, e := corpusQuery{text: query}, evaluation{start: 0, end: hour, step: 5 * time.Minute}
+		want, _ := evalExact(ctx, t, referenceEngine(), s.Ingester.DB, c, e)
+		got, _ := evalExact(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), c, e)
+		require.Empty(t, diffExact(want, got), query)
+		if wantSeries >= 0 {
+			require.Equal(t, wantSeries, stats.Series.Load(), query)
+		}
+	}
+}

@@ -1,0 +1,141 @@
+package querier
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/restriction"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/exec"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/split"
+)
+
+// newPiece returns a piece that covers the whole query.
+func (q *query) newPiece() *split.Piece {
+	s := q.Statement().(*parser.EvalStmt)
+	return &split.Piece{
+		Query: []byte(q.String()), Start: s.Start.UnixMilli(), End: s.End.UnixMilli(), Step: s.Interval.Milliseconds(),
+		LookbackDelta: s.LookbackDelta.Milliseconds(), StartTimestamps: q.startTimestamps,
+	}
+}
+
+// setRequestOptions copies the restriction and the request options of ctx to a piece, for PieceContext.
+func setRequestOptions(ctx context.Context, p *split.Piece) {
+	opts := requestOptions(ctx)
+	p.PartialResponse, p.NoDedup, p.NoAliases = series.PartialAllowed(ctx), opts.NoDedup, opts.NoAliases
+	p.Restriction = restriction.FromContext(ctx).Selector
+	if opts.MaxResolution != nil {
+		p.MaxResolution = new(opts.MaxResolution.Milliseconds())
+	}
+}
+
+// PieceContext returns a context with the tenant, restriction and request options of another querier's piece.
+func PieceContext(ctx context.Context, p *split.Piece) (context.Context, error) {
+	if err := tenant.Validate(p.GetTenant()); err != nil {
+		return nil, err
+	}
+	if text := p.GetRestriction(); text != "" {
+		var matchers block.Selector
+		if err := matchers.UnmarshalText([]byte(text)); err != nil {
+			return nil, err
+		}
+		ctx = restriction.NewContext(ctx, matchers)
+	}
+	opts := RequestOptions{NoDedup: p.GetNoDedup(), NoAliases: p.GetNoAliases()}
+	if p.MaxResolution != nil {
+		opts.MaxResolution = new(time.Duration(p.GetMaxResolution()) * time.Millisecond)
+	}
+	if p.GetPartialResponse() {
+		ctx = series.AllowPartial(ctx)
+	}
+	return WithRequestOptions(tenant.NewContext(ctx, p.GetTenant()), opts), nil
+}
+
+// EvaluatePiece evaluates a piece for another querier, without splitting it or using the results cache. ctx must come
+// from PieceContext. The caller must limit concurrency. Errors that the other querier would meet too are returned as
+// *split.QueryError.
+func (q *Querier) EvaluatePiece(ctx context.Context, p *split.Piece) (*split.Result, error) {
+	s := q.engine.splitter
+	if s == nil || p.GetConfigHash() != s.configHash {
+		return nil, series.Errorf(series.Unavailable, "queriers have different replica labels or metric aliases")
+	}
+	if err := s.catchUp(ctx, p); err != nil {
+		return nil, err
+	}
+	result, err := s.evaluate(ctx, p)
+	if err == nil || ctx.Err() != nil || errors.Is(err, exec.ErrNeedsAllSeries) {
+		return result, err
+	}
+	code, classified := StatusCode(err)
+	_, isStorage := errors.AsType[promql.ErrStorage](err)
+	if !classified && !isStorage || code == http.StatusBadRequest || code == http.StatusUnprocessableEntity {
+		return nil, &split.QueryError{Message: err.Error(), BadData: code == http.StatusBadRequest}
+	}
+	return nil, err
+}
+
+// catchUp syncs the block list if the coordinator may know of changes that this querier does not. Otherwise the piece
+// could miss an import or a deletion, and the coordinator would cache that result as current.
+func (s *splitter) catchUp(ctx context.Context, p *split.Piece) error {
+	hash, age, err := s.bucket.ListVersion(ctx, p.GetTenant())
+	if err != nil || hash == p.GetBlocksHash() || age.Milliseconds() < p.GetBlocksAge() {
+		return err
+	}
+	return s.bucket.Sync(ctx, p.GetTenant())
+}
+
+// evaluate evaluates a piece in this process.
+func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result, error) {
+	lookback, step := time.Duration(p.GetLookbackDelta())*time.Millisecond, time.Duration(p.GetStep())*time.Millisecond
+	opts := promql.NewPrometheusQueryOpts(false, lookback, new(p.GetStartTimestamps()))
+	q, err := s.newQuery(ctx, opts, string(p.GetQuery()), time.UnixMilli(p.GetStart()), time.UnixMilli(p.GetEnd()), step)
+	if err != nil {
+		return nil, series.Errorf(series.Internal, "prepare piece: %w", err) // The coordinator has accepted the query.
+	}
+	var matrices []promql.Matrix
+	if len(p.GetNodes()) > 0 {
+		q.run = func(ctx context.Context, x *exec.Execution, root *plan.Node) (r promql.Result) {
+			matrices, r.Warnings, r.Err = runShard(ctx, x, root, p)
+			r.Value = slices.Concat(matrices...) // so that they remain reserved
+			return r
+		}
+	}
+	result, _ := q.execLocally(ctx, false)
+	if result.Err != nil {
+		return nil, classifyQueryError(ctx, result.Err)
+	}
+	if len(p.GetNodes()) == 0 {
+		matrix, err := result.Matrix()
+		return &split.Result{Matrices: []promql.Matrix{matrix}, Annotations: result.Warnings}, err
+	}
+	return &split.Result{Matrices: matrices, Annotations: result.Warnings}, nil
+}
+
+// runShard evaluates the nodes of a piece that was cut by series.
+func runShard(
+	ctx context.Context, x *exec.Execution, root *plan.Node, p *split.Piece,
+) ([]promql.Matrix, annotations.Annotations, error) {
+	var nodes []plan.Shardable
+	shardable := plan.FindShardable(root)
+	for _, i := range p.GetNodes() {
+		if int(i) >= len(shardable) {
+			return nil, nil, series.Errorf(series.Internal, "plan has no shardable node %d", i)
+		}
+		nodes = append(nodes, shardable[i])
+	}
+	for _, sc := range root.Scans() {
+		sc.Shard = encoding.Shard{From: p.GetShardFrom(), To: p.GetShardTo()}
+	}
+	return x.RunShard(ctx, nodes)
+}

@@ -1,0 +1,430 @@
+package plan
+
+import (
+	"fmt"
+	"slices"
+	"sort"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+)
+
+// SplitRanges returns the block-covered time ranges that overlap [mint, maxt] (Unix ms), split at every block boundary
+// and UTC midnight.
+func SplitRanges(blocks catalog.Compacted, mint, maxt int64) (ranges []block.TimeRange) {
+	lists := append(slices.Concat(blocks.Downsampled, blocks.Fallback), blocks.Raw)
+	var cuts []int64
+	for _, manifests := range lists {
+		for _, m := range manifests {
+			if m.From > maxt || m.To <= mint {
+				continue
+			}
+			cuts = append(cuts, m.From, m.To)
+			for at := downsample.IntervalEnd(m.From+1, DayMillis); at < m.To; at += DayMillis {
+				cuts = append(cuts, at)
+			}
+		}
+	}
+	slices.Sort(cuts)
+	cuts = slices.Compact(cuts)
+	for i := 1; i < len(cuts); i++ {
+		tr := block.TimeRange{From: cuts[i-1], To: cuts[i]}
+		covered := slices.ContainsFunc(lists, func(ms []*block.Manifest) bool { return covering(ms, tr) != nil })
+		if covered && tr.From <= maxt && tr.To > mint {
+			ranges = append(ranges, tr)
+		}
+	}
+	return ranges
+}
+
+// covering returns the block that contains tr, or nil. The manifests must be sorted and disjoint.
+func covering(manifests []*block.Manifest, tr block.TimeRange) *block.Manifest {
+	i := sort.Search(len(manifests), func(i int) bool { return manifests[i].From > tr.From }) - 1
+	if i < 0 || manifests[i].To < tr.To {
+		return nil
+	}
+	return manifests[i]
+}
+
+// candidates holds the blocks usable for a time range. Retention can expire different series at each resolution, so
+// only the blocks that retain the most matching series qualify. Whichever is read, the result has the same series.
+type candidates struct {
+	block.TimeRange
+	raw             *block.Manifest   // nil if expired, or if the regular read path must read the range
+	downsampled     []*block.Manifest // finest resolution first
+	downsampledOnly bool              // some series' raw samples have expired
+	fallback        bool              // the downsampled blocks may lack backfilled samples
+}
+
+// candidates returns the blocks usable for s. clean means that compacted blocks hold all samples in s and no tombstone
+// applies. An unclean range is left to the querier's regular read path, which is accurate but reads only raw samples.
+// If those have expired, the range is served from blocks.Fallback, which may be out of date.
+func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clean bool) candidates {
+	c, selectors := candidates{TimeRange: s}, req.selectorsByName()
+	var best *block.Manifest // the block that retains the most matching series
+	expired := slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) (ok bool) {
+		best, ok = blocks.Expired(s, matchers)
+		return ok
+	})
+	covers := func(m, other *block.Manifest) bool {
+		return !slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return !m.Covers(other, matchers) })
+	}
+	exceeds := func(m, other *block.Manifest) bool {
+		return covers(m, other) &&
+			slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return m.Exceeds(other, matchers) })
+	}
+	if !expired {
+		best = &block.Manifest{} // stands for raw data from which nothing has expired
+	}
+	var fallback []*block.Manifest
+	for i := range blocks.Downsampled {
+		m := covering(blocks.Downsampled[i], s)
+		if m == nil || !clean {
+			m = covering(blocks.Fallback[i], s)
+			fallback = append(fallback, m)
+		}
+		// If a monthly block's manifest is corrupt (negative resolution), it is unknown which days have data. Such days
+		// keep a raw manifest even after expiry, so without one (best is nil), skip the block rather than fail the
+		// query.
+		if m == nil || m.Resolution < 0 && best == nil || !slices.ContainsFunc(selectors, m.MayContain) {
+			continue
+		}
+		omits := func(matchers []*labels.Matcher) bool {
+			return m.Omits(block.Overlapping(blocks.Live, s.From, s.To), matchers)
+		}
+		if m.Partial() && slices.ContainsFunc(selectors, omits) {
+			continue
+		}
+		if c.downsampled = append(c.downsampled, m); !m.Partial() && (best == nil || exceeds(m, best)) {
+			best, c.downsampledOnly = m, true
+		}
+	}
+	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
+		return !covers(m, best) || c.downsampledOnly && (m.Partial() || exceeds(best, m))
+	})
+	isFallback := func(m *block.Manifest) bool { return slices.Contains(fallback, m) }
+	current := slices.DeleteFunc(slices.Clone(c.downsampled), isFallback)
+	if c.fallback = c.downsampledOnly && len(current) == 0; !c.fallback {
+		c.downsampled = current
+	}
+	// If the raw block holds the metric under several aliases, leave the range to the regular read path to merge them.
+	if m := covering(blocks.Raw, s); m != nil && clean && !c.downsampledOnly && len(metricsIn(m, req.metricNames())) < 2 {
+		c.raw = m
+	}
+	return c
+}
+
+// NeedsDownsampled reports whether any of the ranges has matching series whose raw samples have expired.
+func (req *Request) NeedsDownsampled(blocks catalog.Compacted, ranges []block.TimeRange) bool {
+	return slices.ContainsFunc(ranges, func(s block.TimeRange) bool {
+		return req.candidates(blocks, s, true).downsampledOnly
+	})
+}
+
+// Plan sets req.Ranges by choosing a block for each range from SplitRanges. clean lists the ranges whose samples are
+// all compacted and unaffected by tombstones. It returns annotations for any approximations.
+func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRange) (annos annotations.Annotations) {
+	cands := make([]candidates, len(ranges))
+	downsampledOnly, histograms, selectors := false, false, req.Selectors()
+	for i, s := range ranges {
+		cands[i] = req.candidates(blocks, s, slices.Contains(clean, s))
+		downsampledOnly = downsampledOnly || cands[i].downsampledOnly
+		histograms = histograms || slices.ContainsFunc(cands[i].downsampled, func(m *block.Manifest) bool {
+			return slices.ContainsFunc(selectors, m.HasHistograms)
+		})
+	}
+	req.DownsampledOnly = downsampledOnly
+	choose := req.chooseAggregates
+	if histograms {
+		choose = req.histogramChooser(cands)
+	} else if chooser := req.distributionChooser(cands); chooser != nil {
+		choose = chooser
+	}
+	var chosen []scan.Range
+	for _, c := range cands {
+		r := choose(c)
+		if slices.Contains(clean, c.TimeRange) {
+			req.Note(c.TimeRange, req.whyNotCoarser(c, r, len(blocks.Downsampled), histograms))
+		}
+		if r.Manifest != nil {
+			r.HAReplicas = r.HasHAReplicas(req.ReplicaLabels)
+			r.Outdated = c.fallback && (!slices.Contains(clean, c.TimeRange) || !r.SupersedesAll(blocks.Live))
+			chosen = append(chosen, r)
+			req.annotate(&annos, r, c)
+		}
+	}
+	if !downsampledOnly && !req.worthDownsampling(chosen) {
+		for _, r := range chosen {
+			if r.Resolution > 0 {
+				req.Note(r.TimeRange, "aggregates cover too little of the scan to be faster")
+			}
+		}
+		chosen, annos = nil, nil
+		for _, c := range cands {
+			chosen = append(chosen, scan.Range{TimeRange: c.TimeRange, Manifest: c.raw})
+		}
+	}
+	req.Ranges = nil
+	needsBoundary := slices.ContainsFunc(chosen, func(r scan.Range) bool { return r.Boundary })
+	for _, r := range chosen {
+		r.Columns = req.columnsFor(r, needsBoundary)
+		req.Ranges = appendRange(req.Ranges, r)
+	}
+	return annos
+}
+
+// annotate describes how results from r may be inexact. Package reader adds the annotation for r.Coarse.
+func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c candidates) {
+	if c.fallback {
+		annos.Add(fmt.Errorf("%w: raw samples of %s have expired, and some downsampled data predates "+
+			"a backfill, a deletion or a change to --deduplication.replica-label",
+			annotations.PromQLInfo, block.Selector(req.Matchers)))
+	}
+	if r.HAReplicas {
+		annos.Add(fmt.Errorf("%w: HA replicas of %s were not deduplicated before raw samples expired; "+
+			"using the replica with the most samples per interval", annotations.PromQLInfo, block.Selector(req.Matchers)))
+	}
+	if r.Distributions {
+		req.annotateDistributions(annos, r.Manifest)
+	}
+}
+
+// hasKind reports whether m stores the metric or one of its aliases with the given aggregate kind.
+func (req *Request) hasKind(m *block.Manifest, kind block.AggregateKind) bool {
+	return slices.ContainsFunc(req.metricNames(), func(name string) bool { return m.Kind(name) == kind })
+}
+
+// RawRanges maps time ranges to the raw blocks that cover them.
+func RawRanges(blocks []*block.Manifest, ranges []block.TimeRange) (scanRanges []scan.Range) {
+	for _, s := range ranges {
+		scanRanges = appendRange(scanRanges, scan.Range{TimeRange: s, Manifest: covering(blocks, s)})
+	}
+	return scanRanges
+}
+
+// chooseAggregates returns the coarsest exact resolution. If there is none, it returns the raw block, or the finest
+// resolution if raw samples have expired.
+func (req *Request) chooseAggregates(c candidates) scan.Range {
+	if _, ok := AggregateColumns[req.Inner().Func]; !ok {
+		return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+	}
+	for _, m := range slices.Backward(c.downsampled) {
+		res, ok := downsample.ByWidth(m.Resolution)
+		if !ok { // corrupt block: reading it reports the error
+			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
+		}
+		exact, needsBoundary := req.Inner().isAligned(res.Width, res.BoundaryWidth, c.TimeRange)
+		if exact && (!needsBoundary || !m.HasHAReplicas(req.ReplicaLabels)) {
+			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary}
+		}
+	}
+	if c.downsampledOnly {
+		return req.coarseRange(c)
+	}
+	return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+}
+
+// coarseRange returns the range from which expired samples are estimated.
+func (req *Request) coarseRange(c candidates) scan.Range {
+	r := scan.Range{TimeRange: c.TimeRange, Manifest: c.downsampled[0], Coarse: true}
+	r.HAReplicas = r.HasHAReplicas(req.ReplicaLabels)
+	r.Boundary = !r.HAReplicas
+	return r
+}
+
+// columnsFor returns the sorted aggregate columns that the scan needs from r. needsBoundary indicates that the plan
+// reads boundary samples.
+func (req *Request) columnsFor(r scan.Range, needsBoundary bool) (columns []encoding.Column) {
+	if r.Manifest == nil || r.Resolution == 0 || r.Histograms {
+		return nil
+	}
+	if r.Coarse && !r.Distributions {
+		return allColumns
+	}
+	add := func(cond bool, cols ...encoding.Column) {
+		if cond {
+			columns = append(columns, cols...)
+		}
+	}
+	add(!r.Distributions, AggregateColumns[req.Inner().Func]...)
+	add(!r.Distributions || r.HAReplicas, encoding.Count)
+	add(needsBoundary, encoding.Last, encoding.LastTime) // the last boundary sample is stored in the aggregate
+	add(len(req.Aliases) > 0, AliasColumns...)
+	slices.Sort(columns)
+	return slices.Compact(columns)
+}
+
+// AliasColumns lists the aggregate columns that are needed to merge aliases.
+var AliasColumns = []encoding.Column{encoding.Count, encoding.FirstTime, encoding.LastTime}
+
+// allColumns lists every aggregate column. Estimating the samples within an interval takes all of them.
+var allColumns = slices.Sorted(slices.Values(encoding.Kind{RowType: encoding.AggregateRows}.Columns()[1:]))
+
+// PlanExpired sets req.Ranges to the finest remaining resolution for those of ranges in which raw samples of matching
+// series have expired. It returns annotations about that data's accuracy.
+func (req *Request) PlanExpired(blocks catalog.Compacted, ranges []block.TimeRange) (annos annotations.Annotations) {
+	req.Ranges = nil
+	for _, s := range ranges {
+		if c := req.candidates(blocks, s, true); c.downsampledOnly {
+			r := req.coarseRange(c)
+			r.Columns, r.Histograms = allColumns, true
+			req.annotate(&annos, r, c)
+			req.Ranges = appendRange(req.Ranges, r)
+		}
+	}
+	return annos
+}
+
+// appendRange appends r unless it has no block. It extends the previous range instead if both are adjacent and read the
+// same files.
+func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
+	if r.Manifest == nil {
+		return scanRanges
+	}
+	if n := len(scanRanges); n > 0 && scanRanges[n-1].TimeRange.To == r.TimeRange.From && sameMode(scanRanges[n-1], r) {
+		last, merged := &scanRanges[n-1], r.Manifest
+		if last.Manifest != r.Manifest {
+			merged = last.Join(r.Manifest)
+		}
+		if merged != nil {
+			last.Manifest, last.TimeRange.To, last.Boundary = merged, r.TimeRange.To, last.Boundary || r.Boundary
+			return scanRanges
+		}
+	}
+	return append(scanRanges, r)
+}
+
+func sameMode(a, b scan.Range) bool {
+	return a.Coarse == b.Coarse && a.HAReplicas == b.HAReplicas && !a.Outdated && !b.Outdated
+}
+
+// isAligned reports whether all ranges of the window start and end on multiples of width within s, so that aggregates
+// of that width give the same results as raw samples. A range may also start up to boundaryWidth earlier. That takes
+// boundary samples, the raw samples that downsampling keeps from the end of each interval.
+func (w *Window) isAligned(width, boundaryWidth int64, s block.TimeRange) (exact, needsBoundary bool) {
+	exact = allSteps(w.Steps, w.Offset, s, width, func(end int64) bool { return end%width == 0 })
+	if !exact || w.IsInstant() {
+		return exact, false
+	}
+	exact = allSteps(w.Steps, w.Offset+w.Range, s, width, func(start int64) bool {
+		rest := downsample.IntervalEnd(start, width) - start
+		needsBoundary = needsBoundary || rest > 0
+		return rest <= boundaryWidth
+	})
+	return exact, exact && needsBoundary
+}
+
+// allSteps reports whether f holds for each step timestamp, less offset, that falls in s. f may depend only on t modulo
+// width, so one check is enough if the step is a multiple of width.
+func allSteps(steps Steps, offset int64, s block.TimeRange, width int64, f func(t int64) bool) bool {
+	for step := steps.Ceil(s.From + offset); step < steps.Len(); step++ {
+		t := steps.At(step) - offset
+		if t >= s.To {
+			return true
+		}
+		if !f(t) {
+			return false
+		}
+		if steps.Step%width == 0 {
+			return true
+		}
+	}
+	return true
+}
+
+// worthDownsampling reports whether downsampled blocks cover more than two thirds of the data's time range. Otherwise
+// reading only raw samples is faster, because a mixed read converts each sample to an aggregate.
+func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
+	if len(scanRanges) == 0 {
+		return false
+	}
+	mint, maxt := req.Bounds()
+	// Assume that up to one day of raw samples follows the last block.
+	downsampled, raw := int64(0), min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis)
+	for _, r := range scanRanges {
+		if length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint); r.Resolution > 0 {
+			downsampled += length
+		} else {
+			raw += length
+		}
+	}
+	return downsampled > 2*raw
+}
+
+// AggregateColumns maps each function that can use aggregates to the columns it needs. The empty name stands for an
+// instant selector. Other functions need raw samples.
+var AggregateColumns = map[string][]encoding.Column{
+	"":                  {encoding.Last, encoding.LastTime, encoding.Stale},
+	"avg_over_time":     {encoding.Sum},
+	"changes":           {encoding.First, encoding.Last, encoding.Changes},
+	"count_over_time":   {},
+	"delta":             {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime},
+	"first_over_time":   {encoding.First},
+	"increase":          {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime, encoding.ResetCorrection},
+	"last_over_time":    {encoding.Last},
+	"max_over_time":     {encoding.Max},
+	"min_over_time":     {encoding.Min},
+	"present_over_time": {},
+	"rate":              {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime, encoding.ResetCorrection},
+	"resets":            {encoding.First, encoding.Last, encoding.Resets},
+	"sum_over_time":     {encoding.Sum},
+	"timestamp":         {encoding.Last, encoding.LastTime, encoding.Stale},
+}
+
+// Granularity returns the smallest interval, in ms, that a downsampled range can distinguish.
+func Granularity(r scan.Range) int64 {
+	if r.Distributions {
+		return DayMillis
+	}
+	return r.Resolution
+}
+
+// minRoundedIntervals is the length, in downsampling intervals, from which an unaligned range of native histograms is
+// rounded to whole intervals. Estimating each histogram of a longer range would be slow and gain little.
+const minRoundedIntervals = 4
+
+// histogramChooser returns a function that chooses the blocks for native histograms. If some range is too short to
+// round, it chooses none, and the scan is evaluated on estimated samples.
+func (req *Request) histogramChooser(cands []candidates) func(candidates) scan.Range {
+	for _, c := range cands {
+		r := req.chooseHistograms(c)
+		if r.Coarse && !req.IsInstant() && req.Range < minRoundedIntervals*r.Resolution {
+			return func(candidates) scan.Range { return scan.Range{} }
+		}
+	}
+	return req.chooseHistograms
+}
+
+// chooseHistograms chooses a downsampled block for native histograms. It never chooses a raw block.
+func (req *Request) chooseHistograms(c candidates) scan.Range {
+	c.downsampled = slices.DeleteFunc(slices.Clone(c.downsampled), func(m *block.Manifest) bool {
+		return m.Resolution > 0 && m.Kind(req.Metric) != block.KindHistogram
+	})
+	needsAll := req.Func == "changes" || req.Func == "timestamp" // samples, not just the retained ones
+	if c.raw = nil; len(c.downsampled) == 0 || len(req.Aliases) > 0 || needsAll {
+		return scan.Range{}
+	}
+	r := req.chooseAggregates(c)
+	r.Boundary, r.Histograms = false, true
+	return r
+}
+
+// Gaps returns the closed intervals within [mint, maxt] that ranges do not cover.
+func Gaps(ranges []scan.Range, mint, maxt int64) (gaps [][2]int64) {
+	for _, r := range ranges {
+		if r.TimeRange.From > mint {
+			gaps = append(gaps, [2]int64{mint, r.TimeRange.From - 1})
+		}
+		mint = max(mint, r.TimeRange.To)
+	}
+	if mint <= maxt {
+		gaps = append(gaps, [2]int64{mint, maxt})
+	}
+	return gaps
+}

@@ -1,0 +1,450 @@
+package plan
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/alias"
+)
+
+// Explanation describes a node of a plan and its inputs.
+type Explanation struct {
+	Operator Op     `json:"operator"`
+	Text     string `json:"text,omitempty"`
+	// Shared numbers the nodes that are used more than once, from 1. Only the first use has the remaining fields.
+	Shared  int            `json:"shared,omitempty"`
+	Details []string       `json:"details,omitempty"`
+	Stats   *Stats         `json:"stats,omitempty"`
+	Inputs  []*Explanation `json:"inputs,omitempty"`
+}
+
+// Stats describes the execution of a node.
+type Stats struct {
+	Series  int64 `json:"series"`  // returned
+	Samples int64 `json:"samples"` // returned
+	// SamplesRead and BytesRead are the samples or aggregates that a scan decoded, and the bytes that it fetched from
+	// the bucket, its cache and remote ingesters.
+	SamplesRead int64 `json:"samplesRead,omitempty"`
+	BytesRead   int64 `json:"bytesRead,omitempty"`
+	// Bytes is the memory that the node reserved. That of the root includes the result.
+	Bytes int64 `json:"bytes"`
+	// Seconds includes the node's inputs and their lookups, and adds up the time of concurrent goroutines.
+	Seconds float64 `json:"seconds"`
+	// LookupSeconds is the part of Seconds that a scan took to find its series.
+	LookupSeconds float64 `json:"lookupSeconds,omitempty"`
+}
+
+// Explain describes a plan. The observers can add what planning the reads and executing each node has shown.
+func Explain(root *Node, observers ...func(*Node, *Explanation)) *Explanation {
+	shared, lookups := map[*Node]int{}, 0.0
+	var explain func(n *Node, outer Steps) *Explanation
+	explain = func(n *Node, outer Steps) *Explanation {
+		e := &Explanation{Operator: n.Op, Text: n.String(), Shared: shared[n]}
+		if e.Shared > 0 {
+			return e
+		}
+		if n.Shared {
+			e.Shared = len(shared) + 1
+			shared[n] = e.Shared
+		}
+		if n.Steps != outer && n.Op != OpNumber {
+			e.Details = append(e.Details, "steps: "+n.Steps.String())
+		}
+		if n.Scan != nil {
+			e.Details = append(e.Details, "labels: "+n.Scan.Projection.String())
+			e.Details = append(e.Details, n.Scan.Details()...)
+		}
+		if n.Op == OpFallback {
+			e.Details = append(e.Details, DescribeFallback(n.Reason))
+		}
+		for _, observe := range observers {
+			observe(n, e)
+		}
+		before := lookups
+		for _, input := range n.Inputs {
+			e.Inputs = append(e.Inputs, explain(input, n.Steps))
+		}
+		if e.Stats != nil { // Scans look up their series before any node runs, so observers report that time separately.
+			lookups += e.Stats.LookupSeconds
+			e.Stats.Seconds += lookups - before
+		}
+		return e
+	}
+	return explain(root, Steps{})
+}
+
+// DescribeFallback returns the line for a node that Prometheus' engine evaluates.
+func DescribeFallback(reason string) string {
+	return "evaluated by Prometheus' engine, reason: " + reason
+}
+
+// String formats the plan as a tree.
+func (e *Explanation) String() string {
+	var b strings.Builder
+	e.format(&b, "", "")
+	return b.String()
+}
+
+// maxIndent limits the bytes of indentation, which would otherwise be quadratic in the depth of the plan.
+const maxIndent = 200
+
+func (e *Explanation) format(b *strings.Builder, first, rest string) {
+	b.WriteString(first + strings.TrimSpace(string(e.Operator)+" "+e.Text))
+	if e.Shared > 0 {
+		fmt.Fprintf(b, "  [shared #%d]", e.Shared)
+	}
+	b.WriteByte('\n')
+	details, indent := e.Details, rest+"    "
+	if len(e.Inputs) > 0 {
+		indent = rest + "│   "
+	}
+	if e.Stats != nil {
+		details = append(details[:len(details):len(details)], e.Stats.String())
+	}
+	for _, line := range details {
+		b.WriteString(indent + line + "\n")
+	}
+	for i, input := range e.Inputs {
+		switch {
+		case len(rest) > maxIndent:
+			input.format(b, rest+"… ", rest)
+		case i+1 < len(e.Inputs):
+			input.format(b, rest+"├─ ", rest+"│  ")
+		default:
+			input.format(b, rest+"└─ ", rest+"   ")
+		}
+	}
+}
+
+func (s *Stats) String() string {
+	text := fmt.Sprintf("series=%d samples=%d bytes=%d time=%s", s.Series, s.Samples, s.Bytes, FormatSeconds(s.Seconds))
+	if s.LookupSeconds > 0 {
+		text += fmt.Sprintf(" lookup_time=%s samples_read=%d bytes_read=%d",
+			FormatSeconds(s.LookupSeconds), s.SamplesRead, s.BytesRead)
+	}
+	return text
+}
+
+// FormatSeconds formats a measured duration.
+func FormatSeconds(seconds float64) string {
+	return time.Duration(seconds * float64(time.Second)).Round(time.Microsecond).String()
+}
+
+// String describes the node without its operation and inputs. Apart from those, its steps and a scan's marks, it
+// includes everything that the node's result depends on.
+func (n *Node) String() string {
+	switch {
+	case n.Op == OpNumber:
+		return formatFloat(n.Value)
+	case n.Op == OpScan:
+		operand := n.Scan.Selector()
+		if t := n.Scan.Threshold; t != nil {
+			comparison := &parser.BinaryExpr{Op: t.Op, ReturnBool: t.ReturnBool}
+			operand = fmt.Sprintf("(%s %s %s)", operand, comparison.ShortString(), formatFloat(t.Number))
+			return n.Scan.format(operand, ":"+formatDuration(t.Steps.Step))
+		}
+		return n.Scan.format(operand, "")
+	case n.Op == OpSubquery:
+		return n.Window.format("", ":"+formatDuration(n.Inputs[n.SubqueryInput()].Steps.Step))
+	case n.Op == OpAbsent:
+		return strings.TrimSuffix(AbsentLabels(n.Expr.(*parser.Call)).String(), "{}")
+	case n.Op == OpFallback && len(n.Inputs) == 0:
+		return stripMarks(n.Expr)
+	}
+	switch e := n.Expr.(type) {
+	case *parser.BinaryExpr:
+		return e.ShortString()
+	case *parser.AggregateExpr:
+		if e.Op == parser.COUNT_VALUES {
+			return strings.TrimSpace(e.ShortString()) + " " + strconv.Quote(StringArg(e.Param))
+		}
+		return strings.TrimSpace(e.ShortString())
+	case *parser.Call:
+		words := []string{e.Func.Name}
+		for _, arg := range e.Args {
+			if arg.Type() == parser.ValueTypeString {
+				words = append(words, strconv.Quote(StringArg(arg)))
+			}
+		}
+		if words[0] == string(n.Op) {
+			words = words[1:]
+		}
+		return strings.Join(words, " ")
+	}
+	return ""
+}
+
+// stripMarks formats expr as it was before the plan's passes marked its selectors.
+func stripMarks(expr parser.Expr) string {
+	var selectors []*parser.VectorSelector
+	parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
+		if s, ok := node.(*parser.VectorSelector); ok {
+			selectors = append(selectors, s)
+		}
+		return nil
+	})
+	for _, s := range selectors {
+		marked := s.LabelMatchers
+		s.LabelMatchers, _ = ExtractGroupingLabels(marked)
+		s.LabelMatchers, _, _ = alias.Unmark(s.LabelMatchers)
+		defer func() { s.LabelMatchers = marked }()
+	}
+	return expr.String()
+}
+
+// SubqueryInput returns the index of the input that is the body of an OpSubquery node.
+func (n *Node) SubqueryInput() int {
+	return max(0, slices.IndexFunc(n.Window.Args, func(arg parser.Expr) bool {
+		_, ok := arg.(*parser.MatrixSelector)
+		return ok
+	}))
+}
+
+// format writes the window as PromQL. step is what follows the range within the brackets.
+func (w *Window) format(operand, step string) string {
+	if !w.IsInstant() || step != "" {
+		operand += "[" + formatDuration(w.Range) + step + "]"
+	}
+	if w.Offset != 0 {
+		operand += " offset " + formatDuration(w.Offset)
+	}
+	if w.Func == "" {
+		return operand
+	}
+	var args []string
+	params := w.Params
+	for _, arg := range w.Args {
+		if _, ok := arg.(*parser.MatrixSelector); ok {
+			args = append(args, operand)
+		} else if w.Params == nil {
+			args = append(args, "_") // an input
+		} else {
+			args, params = append(args, formatFloat(params[0])), params[1:]
+		}
+	}
+	return w.Func + "(" + strings.Join(args, ", ") + ")"
+}
+
+// Selector formats the scan's selector.
+func (s *Scan) Selector() string {
+	i := slices.IndexFunc(s.Matchers, func(m *labels.Matcher) bool {
+		return m.Name == model.MetricNameLabel && m.Type == labels.MatchEqual &&
+			model.LegacyValidation.IsValidMetricName(m.Value)
+	})
+	switch {
+	case i < 0:
+		return block.Selector(s.Matchers).String()
+	case len(s.Matchers) == 1:
+		return s.Matchers[i].Value
+	}
+	return s.Matchers[i].Value + block.Selector(slices.Concat(s.Matchers[:i], s.Matchers[i+1:])).String()
+}
+
+func (p Projection) String() string {
+	switch {
+	case p.All:
+		return "all"
+	case len(p.Names) == 0:
+		return "none"
+	}
+	return strings.Join(p.Names, ", ")
+}
+
+// Details describes how the scan deduplicates HA replicas and names renamed labels.
+func (s *Scan) Details() []string {
+	lines := []string{"deduplication: off"}
+	if len(s.ReplicaLabels) > 0 {
+		lines[0] = "deduplication: " + strings.Join(s.ReplicaLabels, ", ")
+	}
+	var aliases []string
+	for i, pair := range alias.RenamedLabels {
+		switch both := pair[0] + "/" + pair[1]; s.Spellings[i] {
+		case alias.AsStored:
+			if s.Projection.All {
+				aliases = append(aliases, both+" as stored")
+			}
+		case alias.OldName:
+			aliases = append(aliases, both+" as "+pair[0])
+		case alias.NewName:
+			aliases = append(aliases, both+" as "+pair[1])
+		case alias.OldName | alias.NewName:
+			aliases = append(aliases, both+" as both")
+		}
+	}
+	if s.LabelAliases && len(aliases) > 0 {
+		lines = append(lines, "label aliases: "+strings.Join(aliases, ", "))
+	}
+	return lines
+}
+
+func (s Steps) String() string {
+	if s.Len() == 1 {
+		return FormatTime(s.Start)
+	}
+	text := fmt.Sprintf("%s to %s every %s", FormatTime(s.Start), FormatTime(s.At(s.Len()-1)), formatDuration(s.Step))
+	if p := s.sparse; p != nil {
+		text += fmt.Sprintf(", for %s of every %s from %s",
+			formatDuration(p.Length), formatDuration(p.Period), FormatTime(p.Origin))
+	}
+	return text
+}
+
+// FormatTime formats a timestamp in Unix ms.
+func FormatTime(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339Nano) }
+
+func formatDuration(ms int64) string {
+	return model.Duration(time.Duration(ms) * time.Millisecond).String()
+}
+
+func formatFloat(v float64) string { return strconv.FormatFloat(v, 'g', -1, 64) }
+
+// Note says why a period is read the way it is.
+type Note struct {
+	block.TimeRange
+	Reason string
+}
+
+// Note adds to req.Notes.
+func (req *Request) Note(period block.TimeRange, reason string) {
+	req.Notes = append(req.Notes, Note{period, reason})
+}
+
+// NoteExcluded adds a note for each of the ranges that kept lacks. kept must be a subsequence of them.
+func (req *Request) NoteExcluded(ranges, kept []block.TimeRange, reason string) {
+	for _, r := range ranges {
+		if len(kept) > 0 && kept[0] == r {
+			kept = kept[1:]
+		} else {
+			req.Note(r, reason)
+		}
+	}
+}
+
+// whyNotCoarser returns what kept the planner from choosing more compact data than r, or "" if there is none. The
+// request allows the given number of downsampled resolutions.
+func (req *Request) whyNotCoarser(c candidates, r scan.Range, resolutions int, histograms bool) string {
+	next := 0 // the index of the next coarser resolution
+	for r.Manifest != nil && next < len(downsample.Resolutions) && downsample.Resolutions[next].Width <= r.Resolution {
+		next++
+	}
+	_, supported := AggregateColumns[req.Inner().Func]
+	_, quantile := req.Quantile()
+	switch {
+	case r.Coarse || r.Manifest == nil && c.downsampledOnly:
+		return "raw samples have expired, and are estimated from aggregates"
+	case r.Distributions || next == len(downsample.Resolutions):
+		return ""
+	case r.Manifest == nil && c.raw != nil && histograms:
+		return "native histograms are read directly only from aligned aggregates"
+	case r.Manifest == nil && c.raw == nil && len(req.Aliases) > 0:
+		return "aliases of the metric must be merged"
+	case !supported && !quantile:
+		return req.Inner().Func + " cannot be computed from aggregates"
+	case next >= resolutions:
+		return "limited by max_source_resolution"
+	}
+	i := slices.IndexFunc(c.downsampled, func(m *block.Manifest) bool {
+		return m.Resolution >= downsample.Resolutions[next].Width
+	})
+	switch {
+	case i < 0:
+		return "no " + downsample.Resolutions[next].Name + " block has the selected series"
+	case quantile:
+		return fmt.Sprintf("daily value distributions are used only for whole days, beyond %d days", maxSampleDays)
+	}
+	res, _ := downsample.ByWidth(c.downsampled[i].Resolution) // A corrupt block would have been chosen.
+	if exact, _ := req.Inner().isAligned(max(1, res.Width), res.BoundaryWidth, c.TimeRange); exact {
+		return "the " + res.Name + " block does not give the exact result"
+	}
+	return "steps or ranges are not multiples of " + res.Name
+}
+
+// Describe returns a line for each period of the scan that is read in a different way, or for a different reason.
+func (req *Request) Describe() (lines []string) {
+	mint, maxt := req.Bounds()
+	cuts := []int64{mint, maxt + 1}
+	for _, r := range req.Ranges {
+		cuts = append(cuts, r.TimeRange.From, r.TimeRange.To)
+	}
+	for _, note := range req.Notes {
+		cuts = append(cuts, note.From, note.To)
+	}
+	slices.Sort(cuts)
+	cuts = slices.DeleteFunc(slices.Compact(cuts), func(t int64) bool { return t < mint || t > maxt+1 })
+	for i := 0; i+1 < len(cuts); {
+		from, how := cuts[i], req.describeAt(cuts[i])
+		for i++; i+1 < len(cuts) && req.describeAt(cuts[i]) == how; {
+			i++
+		}
+		lines = append(lines, DescribeRead(from, cuts[i]-1, how))
+	}
+	return lines
+}
+
+// MergedSamples describes the data of the querier's regular read path.
+const MergedSamples = "samples merged from the ingesters and the bucket"
+
+// DescribeRead returns the line for a closed interval in Unix ms. It omits milliseconds that would only reflect
+// whether the interval is open or closed.
+func DescribeRead(mint, maxt int64, how string) string {
+	if mint == maxt {
+		return fmt.Sprintf("read at %s: %s", FormatTime(mint), how)
+	}
+	if mint%1000 == 1 {
+		mint--
+	}
+	if maxt%1000 == 999 {
+		maxt++
+	}
+	return fmt.Sprintf("read %s to %s: %s", FormatTime(mint), FormatTime(maxt), how)
+}
+
+// describeAt says which data the scan reads for time t, and why.
+func (req *Request) describeAt(t int64) string {
+	how, reason := MergedSamples, "recent, or no compacted block"
+	for _, r := range req.Ranges {
+		if r.TimeRange.From <= t && t < r.TimeRange.To {
+			how, reason = describeRange(r), ""
+		}
+	}
+	for _, note := range req.Notes {
+		if note.From <= t && t < note.To {
+			reason = note.Reason
+		}
+	}
+	if reason == "" {
+		return how
+	}
+	return how + " (" + reason + ")"
+}
+
+func describeRange(r scan.Range) string {
+	text := formatDuration(r.Resolution) + " aggregates"
+	switch {
+	case r.Resolution <= 0:
+		return "raw samples from compacted blocks"
+	case r.Distributions:
+		text = "daily value distributions"
+	case r.Histograms:
+		text = formatDuration(r.Resolution) + " native histograms"
+	case r.Boundary:
+		text += " and boundary samples"
+	}
+	if r.Outdated {
+		text += " and backfilled samples"
+	}
+	if r.Coarse {
+		text += ", approximate"
+	}
+	return text
+}

@@ -1,0 +1,329 @@
+package plan
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/promql/parser/posrange"
+	"github.com/prometheus/prometheus/schema"
+
+	"github.com/varvedb/varve/blocks/stored"
+)
+
+// foldConstants evaluates arithmetic on numbers, so that later passes see 4 * 3600 as a constant parameter.
+func foldConstants(n *Node) *Node {
+	if len(n.Inputs) == 0 || slices.ContainsFunc(n.Inputs, isNotNumber) {
+		return n
+	}
+	folded := &Node{Op: OpNumber, Expr: n.Expr, Steps: n.Steps, Value: n.Inputs[0].Value}
+	switch n.Op {
+	case OpRepeat:
+	case OpNegate:
+		folded.Value = -folded.Value
+	case OpBinary:
+		op := n.Expr.(*parser.BinaryExpr).Op
+		if isTrim(op) {
+			return n
+		}
+		folded.Value, _ = Apply(op, true, n.Inputs[0].Value, n.Inputs[1].Value)
+	default:
+		return n
+	}
+	return folded
+}
+
+func isNotNumber(n *Node) bool { return n.Op != OpNumber }
+
+func isTrim(op parser.ItemType) bool { return op == parser.TRIM_LOWER || op == parser.TRIM_UPPER }
+
+// pushDownRangeFunctions merges a function with the selector or subquery that it is applied to. A scan then returns
+// one value per step instead of every sample, and can compute it from aggregates.
+func (p planner) pushDownRangeFunctions(n *Node) *Node {
+	call, ok := n.Expr.(*parser.Call)
+	if !ok || n.Op != opCall {
+		return n
+	}
+	name := call.Func.Name
+	at := slices.IndexFunc(call.Args, func(arg parser.Expr) bool {
+		_, isSelector := arg.(*parser.VectorSelector)
+		return arg.Type() == parser.ValueTypeMatrix || isSelector && (name == "timestamp" || name == "start_timestamp")
+	})
+	if at < 0 {
+		return n
+	}
+	operand, params := n.Inputs[at], slices.Concat(n.Inputs[:at], n.Inputs[at+1:])
+	switch instant, _ := call.Args[at].(*parser.VectorSelector); {
+	case operand.Op == OpFallback:
+		return wholeFallback(n, operand.Reason)
+	case instant != nil && instant.Timestamp != nil && instant.OriginalOffset != 0:
+		return wholeFallback(n, ReasonModifier) // The engine applies this offset when it selects, but not when it reads.
+	case name == "start_timestamp", p.StartTimestamps && IsCounterFunc(name) && operand.Op == opRange:
+		return wholeFallback(n, ReasonStartTimestamps)
+	}
+	w, pos := operand.Window, posrange.PositionRange{} // In Prometheus' annotations, a subquery has no position.
+	var constants []float64
+	if !slices.ContainsFunc(params, isNotNumber) {
+		for _, param := range params {
+			constants = append(constants, param.Value)
+		}
+		params = nil
+	}
+	if n.Scan = operand.Scan; n.Scan != nil {
+		n.Op, n.Inputs, w, pos = OpScan, params, &n.Scan.Window, call.Args[at].PositionRange()
+	} else {
+		n.Op, n.Inputs[at], n.Window = OpSubquery, operand.Inputs[0], w
+	}
+	w.Func, w.Params, w.Args = name, constants, slices.Clone(call.Args)
+	w.Args[at] = w.rangeArg(pos)
+	if name != "absent_over_time" {
+		return n
+	}
+	w.Func = "last_over_time" // it keeps the metric name, so series cannot collide
+	n.Expr = &parser.Call{Func: parser.Functions[w.Func], Args: call.Args, PosRange: call.PosRange}
+	return &Node{Op: OpAbsent, Expr: call, Steps: n.Steps, Inputs: []*Node{n}}
+}
+
+// pushDownThresholds turns time above or below a threshold, as in sum_over_time((x < bool 5)[30d:1m]), into a single
+// scan, because daily value distributions answer it without reading samples.
+func pushDownThresholds(n *Node) *Node {
+	if n.Op != OpSubquery || n.Window.Range < DayMillis || n.Inputs[0].Op != OpBinary ||
+		!slices.Contains([]string{"sum_over_time", "avg_over_time", "count_over_time"}, n.Window.Func) {
+		return n
+	}
+	e := n.Inputs[0].Expr.(*parser.BinaryExpr)
+	operand, number, op := n.Inputs[0].Inputs[0], n.Inputs[0].Inputs[1], e.Op
+	if operand.Op == OpNumber {
+		operand, number, op = number, operand, mirrored[op]
+	}
+	sc := operand.Scan
+	if mirrored[op] == 0 || number.Op != OpNumber || sc == nil || sc.Func != "" || sc.Offset != 0 || sc.Metric == "" {
+		return n
+	}
+	sc.Steps = sc.Steps.Dense() // Value distributions may round the ranges.
+	sc.Window, sc.Threshold = *n.Window, &Threshold{sc.Window, op, number.Value, e.ReturnBool}
+	return &Node{Op: OpScan, Expr: n.Expr, Steps: n.Steps, Scan: sc}
+}
+
+// mirrored maps each comparison operator to its equivalent with the operands swapped.
+var mirrored = map[parser.ItemType]parser.ItemType{
+	parser.EQLC: parser.EQLC, parser.NEQ: parser.NEQ,
+	parser.GTR: parser.LSS, parser.LSS: parser.GTR, parser.GTE: parser.LTE, parser.LTE: parser.GTE,
+}
+
+// sampleFuncs lists the functions whose result for a sample depends only on that sample and on scalar arguments.
+var sampleFuncs = strings.Fields(`abs acos acosh asin asinh atan atanh ceil clamp clamp_max clamp_min cos cosh deg exp
+	floor ln log10 log2 rad round sgn sin sinh sqrt tan tanh timestamp
+	day_of_month day_of_week day_of_year days_in_month hour minute month year
+	histogram_avg histogram_count histogram_stddev histogram_stdvar histogram_sum`)
+
+// classifyCalls chooses the operation for each remaining function.
+func classifyCalls(n *Node) *Node {
+	if n.Op != opCall {
+		return n
+	}
+	isVector := func(input *Node) bool { return input.Expr.Type() == parser.ValueTypeVector }
+	switch name := n.FuncName(); {
+	case name == "info": // it inspects the selectors in its arguments
+		return wholeFallback(n, ReasonFunction)
+	case !slices.ContainsFunc(n.Inputs, isVector):
+		n.Op = OpGenerate
+	case slices.Contains(sampleFuncs, name):
+		n.Op = OpMap
+	case name == "label_replace" || name == "label_join":
+		n.Op = OpRelabel
+	case strings.HasPrefix(name, "sort"):
+		n.Op = OpSort
+	case name == "absent" || name == "scalar" || name == "histogram_quantile":
+		n.Op = Op(name)
+	default:
+		n.Op, n.Reason = OpFallback, ReasonFunction
+	}
+	return n
+}
+
+// markFallbacks leaves the constructs without an operator to the engine. Their inputs are still executed as usual.
+func markFallbacks(n *Node) *Node {
+	switch e := n.Expr.(type) {
+	case *parser.MatrixSelector:
+		return wholeFallback(n, ReasonResultType)
+	case *parser.BinaryExpr:
+		if m := e.VectorMatching; m != nil && (m.FillValues.LHS != nil || m.FillValues.RHS != nil) {
+			n.Op, n.Reason = OpFallback, ReasonModifier
+		} else if isTrim(e.Op) {
+			n.Op, n.Reason = OpFallback, ReasonHistograms
+		}
+	}
+	return n
+}
+
+// shareSubexpressions merges equal nodes, so that they are evaluated once. The last occurrence survives, because its
+// position is the one that Prometheus reports in annotations.
+func shareSubexpressions(root *Node) *Node {
+	if !slices.ContainsFunc(root.Nodes(), func(n *Node) bool { return len(n.Inputs) > 1 }) {
+		return root // A chain has nothing to share.
+	}
+	canonical := map[string]*Node{}
+	var share func(*Node) *Node
+	share = func(n *Node) *Node {
+		for i, input := range slices.Backward(n.Inputs) {
+			n.Inputs[i] = share(input)
+		}
+		if n.Op == OpNumber || n.Op == OpFallback { // the engine's result may depend on the enclosing expression
+			return n
+		}
+		key := fmt.Append(nil, n.Op, n.Steps, n.String())
+		if n.Scan != nil {
+			key = fmt.Append(key, n.Scan.QueryMatchers(), n.Scan.SkipBuckets)
+		}
+		for _, input := range n.Inputs {
+			if input.Op == OpNumber {
+				key = fmt.Appendf(key, " #%x", math.Float64bits(input.Value))
+			} else {
+				key = fmt.Appendf(key, " %p", input)
+			}
+		}
+		if canonical[string(key)] == nil {
+			canonical[string(key)] = n
+		}
+		return canonical[string(key)]
+	}
+	root = share(root)
+	used := map[*Node]bool{}
+	for _, n := range root.Nodes() {
+		for _, input := range n.Inputs {
+			input.Shared, used[input] = used[input], true
+		}
+	}
+	return root
+}
+
+// Projection lists the labels that the consumers of a scan look at, apart from the metric name. It only determines
+// which labels are loaded together: any other label is still available on demand.
+type Projection struct {
+	All   bool
+	Names []string // sorted; empty if All is set
+}
+
+func (p Projection) with(names ...string) Projection {
+	if p.All {
+		return p
+	}
+	names = slices.Compact(slices.Sorted(slices.Values(slices.Concat(p.Names, names))))
+	return Projection{Names: slices.DeleteFunc(names, func(name string) bool { return name == model.MetricNameLabel })}
+}
+
+// projectLabels tells each scan which labels are needed.
+func projectLabels(root *Node) {
+	needs := map[*Node]Projection{root: {All: true}}
+	for _, n := range root.Nodes() {
+		if n.Scan != nil {
+			n.Scan.Projection = needs[n]
+		}
+		for i, input := range n.Inputs {
+			if p := inputProjection(n, i, needs[n]); p.All {
+				needs[input] = p
+			} else {
+				needs[input] = needs[input].with(p.Names...)
+			}
+		}
+	}
+}
+
+// inputProjection returns the labels that n needs from input i, if out is needed from n.
+func inputProjection(n *Node, i int, out Projection) Projection {
+	all := Projection{All: true}
+	switch n.Op {
+	case OpAbsent, OpScalar:
+		return Projection{}
+	case OpRelabel:
+		return out.with(SourceLabels(n.Expr.(*parser.Call))...)
+	case OpFallback, OpSort, OpHistogramQuantile:
+		return all
+	case OpAggregate:
+		if e := n.Expr.(*parser.AggregateExpr); !e.Without && !SelectsSeries(e.Op) {
+			return Projection{}.with(e.Grouping...)
+		}
+		return all
+	case OpBinary:
+		e := n.Expr.(*parser.BinaryExpr)
+		m := e.VectorMatching
+		if m == nil {
+			return out
+		}
+		if !m.On && len(m.MatchingLabels) > 0 {
+			return all
+		}
+		if oneSide := (i == 0) == (m.Card == parser.CardOneToMany); oneSide && e.Op != parser.LOR ||
+			m.On && m.Card == parser.CardOneToOne {
+			out = Projection{}.with(m.Include...)
+		}
+		return out.with(m.MatchingLabels...) // default matching compares series IDs
+	}
+	return out
+}
+
+// Apply evaluates a binary operator on two floats. It returns false if a comparison without the bool modifier filters
+// the sample out; otherwise the value of such a comparison is a.
+func Apply(op parser.ItemType, returnBool bool, a, b float64) (float64, bool) {
+	var holds bool
+	switch op {
+	case parser.ADD:
+		return a + b, true
+	case parser.SUB:
+		return a - b, true
+	case parser.MUL:
+		return a * b, true
+	case parser.DIV:
+		return a / b, true
+	case parser.POW:
+		return math.Pow(a, b), true
+	case parser.MOD:
+		return math.Mod(a, b), true
+	case parser.ATAN2:
+		return math.Atan2(a, b), true
+	case parser.EQLC:
+		holds = a == b
+	case parser.NEQ:
+		holds = a != b
+	case parser.GTR:
+		holds = a > b
+	case parser.LSS:
+		holds = a < b
+	case parser.GTE:
+		holds = a >= b
+	case parser.LTE:
+		holds = a <= b
+	}
+	switch {
+	case !returnBool:
+		return a, holds
+	case holds:
+		return 1, true
+	}
+	return 0, true
+}
+
+// AbsentLabels returns the labels of the result of absent or absent_over_time. As in Prometheus, they come from a
+// selector argument, and include a label only if its first equality matcher is also its last matcher.
+func AbsentLabels(call *parser.Call) labels.Labels {
+	arg, list := call.Args[0], []labels.Label(nil)
+	if matrix, ok := arg.(*parser.MatrixSelector); ok {
+		arg = matrix.VectorSelector
+	}
+	selector, ok := arg.(*parser.VectorSelector)
+	for i := 0; ok && i < len(selector.LabelMatchers); i++ {
+		m, matchers := selector.LabelMatchers[i], selector.LabelMatchers
+		same := func(o *labels.Matcher) bool { return o.Name == m.Name }
+		first := slices.IndexFunc(matchers, func(o *labels.Matcher) bool { return same(o) && o.Type == labels.MatchEqual })
+		if first == i && !slices.ContainsFunc(matchers[i+1:], same) && !schema.IsMetadataLabel(m.Name) && m.Value != "" {
+			list = append(list, labels.Label{Name: m.Name, Value: m.Value})
+		}
+	}
+	slices.SortFunc(list, func(a, b labels.Label) int { return strings.Compare(a.Name, b.Name) })
+	return stored.BuildLabels(list)
+}

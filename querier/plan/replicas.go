@@ -1,0 +1,136 @@
+package plan
+
+import (
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+)
+
+// keepReplicaLabels keeps HA replicas separate if a query groups by a replica label, as in sum by (prometheus_replica)
+// (rate(x[5m])). It adds a mark to the selectors concerned: an always-true matcher on that label.
+func keepReplicaLabels(expr parser.Expr, replicaLabels []string) {
+	if len(replicaLabels) > 0 {
+		replicaMarker{replicaLabels}.mark(expr, nil)
+	}
+}
+
+type replicaMarker struct{ replicaLabels []string }
+
+// mark marks the selectors under node so that its result retains the replica labels in keep.
+func (p replicaMarker) mark(node parser.Node, keep []string) {
+	switch n := node.(type) {
+	case *parser.VectorSelector:
+		for _, label := range keep {
+			n.LabelMatchers = append(n.LabelMatchers, labels.MustNewMatcher(labels.MatchNotEqual, label, markValue))
+		}
+	case *parser.AggregateExpr:
+		if n.Param != nil {
+			p.mark(n.Param, nil)
+		}
+		p.mark(n.Expr, p.keepInAggregation(n, keep))
+	case *parser.BinaryExpr:
+		left, right := keepInOperands(n, keep)
+		p.mark(n.LHS, left)
+		p.mark(n.RHS, right)
+	case *parser.Call:
+		for i, arg := range n.Args {
+			// The second argument of info only selects labels.
+			if dropsLabels[n.Func.Name] || n.Func.Name == "info" && i > 0 {
+				p.mark(arg, nil)
+			} else {
+				p.mark(arg, keep)
+			}
+		}
+	default:
+		for child := range parser.ChildrenIter(n) {
+			p.mark(child, keep)
+		}
+	}
+}
+
+// dropsLabels is the set of functions that discard the labels of their input series.
+var dropsLabels = map[string]bool{"scalar": true, "absent": true, "absent_over_time": true}
+
+// keepInAggregation returns the replica labels that the aggregation's input must retain.
+func (p replicaMarker) keepInAggregation(n *parser.AggregateExpr, keep []string) []string {
+	grouped := intersect(p.replicaLabels, n.Grouping)
+	if SelectsSeries(n.Op) {
+		if n.Without {
+			return keep
+		}
+		return union(keep, grouped)
+	}
+	if n.Without {
+		return Subtract(keep, grouped)
+	}
+	return grouped
+}
+
+// SelectsSeries reports whether an aggregation returns some of its input series, with all of their labels.
+func SelectsSeries(op parser.ItemType) bool {
+	return op == parser.TOPK || op == parser.BOTTOMK || op == parser.LIMITK || op == parser.LIMIT_RATIO
+}
+
+// keepInOperands returns the replica labels that each operand must retain. The operand that supplies the result's
+// labels retains all of keep; the other retains those used for matching or included by a group modifier.
+func keepInOperands(n *parser.BinaryExpr, keep []string) (left, right []string) {
+	m := n.VectorMatching
+	if m == nil || n.Op == parser.LOR {
+		return keep, keep
+	}
+	matched := Subtract(keep, m.MatchingLabels)
+	if m.On {
+		matched = intersect(keep, m.MatchingLabels)
+	}
+	many, one := Subtract(keep, m.Include), union(matched, intersect(keep, m.Include))
+	switch m.Card {
+	case parser.CardManyToOne:
+		return many, one
+	case parser.CardOneToMany:
+		return one, many
+	case parser.CardManyToMany: // and, unless
+		return keep, matched
+	}
+	return matched, matched
+}
+
+func intersect(a, b []string) (common []string) {
+	for _, name := range a {
+		if slices.Contains(b, name) {
+			common = append(common, name)
+		}
+	}
+	return common
+}
+
+// Subtract returns the names in a that are not in b.
+func Subtract(a, b []string) (rest []string) {
+	for _, name := range a {
+		if !slices.Contains(b, name) {
+			rest = append(rest, name)
+		}
+	}
+	return rest
+}
+
+func union(a, b []string) []string { return append(Subtract(a, b), b...) }
+
+// markValue is invalid UTF-8, so no label has this value and a mark, label!=markValue, matches every series.
+const markValue = "\xff keep"
+
+// ExtractGroupingLabels separates the marks from the real matchers. Deduplication must preserve keep.
+func ExtractGroupingLabels(matchers []*labels.Matcher) (rest []*labels.Matcher, keep []string) {
+	marked := func(m *labels.Matcher) bool { return m.Type == labels.MatchNotEqual && m.Value == markValue }
+	if !slices.ContainsFunc(matchers, marked) {
+		return matchers, nil
+	}
+	for _, m := range matchers {
+		if marked(m) {
+			keep = append(keep, m.Name)
+		} else {
+			rest = append(rest, m)
+		}
+	}
+	return rest, keep
+}

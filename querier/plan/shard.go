@@ -1,0 +1,84 @@
+package plan
+
+import (
+	"slices"
+
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// Shardable is a node that several queriers can evaluate, each on one encoding.Shard of the series.
+//
+// The shard of a series depends only on its locality labels, such as cluster and node. As long as a plan keeps those
+// and matches on them, series that it combines, or that could turn out to be duplicates, are in the same shard.
+type Shardable struct {
+	*Node
+	// Partial is set for an aggregation whose groups span shards, so that the results must be merged. Otherwise they
+	// only need to be concatenated.
+	Partial bool
+}
+
+// FindShardable returns the highest shardable nodes of a plan, in a deterministic order.
+func FindShardable(root *Node) (found []Shardable) {
+	nodes := root.Nodes()
+	constant, withinShard := map[*Node]bool{}, map[*Node]bool{}
+	sharded := func(n *Node) bool { // The inputs are shards of series, or scalars that need no data.
+		return slices.ContainsFunc(n.Inputs, func(in *Node) bool { return withinShard[in] }) &&
+			!slices.ContainsFunc(n.Inputs, func(in *Node) bool { return !withinShard[in] && !constant[in] })
+	}
+	for _, n := range slices.Backward(nodes) {
+		constantInputs := !slices.ContainsFunc(n.Inputs, func(in *Node) bool { return !constant[in] })
+		constant[n] = mayBeConstant(n) && constantInputs
+		withinShard[n] = n.Op == OpScan && constantInputs || sharded(n) && keepsLocality(n)
+	}
+	needed := map[*Node]bool{root: true}
+	for _, n := range nodes {
+		switch {
+		case !needed[n]:
+		case withinShard[n] || n.Op == OpAggregate && sharded(n):
+			found = append(found, Shardable{n, !withinShard[n]})
+		default:
+			for _, input := range n.Inputs {
+				needed[input] = true
+			}
+		}
+	}
+	return found
+}
+
+// mayBeConstant reports whether n is a scalar that depends at most on the time, provided that its inputs are.
+func mayBeConstant(n *Node) bool {
+	return n.Op == OpNumber || n.Op == OpBinary || n.Op == OpNegate || n.Op == OpRepeat ||
+		n.Op == OpGenerate && n.Expr.Type() == parser.ValueTypeScalar
+}
+
+// keepsLocality reports whether each result of n depends only on input series with the same locality labels.
+func keepsLocality(n *Node) bool {
+	keeps := func(dropped ...string) bool { return !slices.ContainsFunc(dropped, encoding.IsLocalityLabel) }
+	switch n.Op {
+	case OpMap, OpNegate, OpHistogramQuantile:
+		return true
+	case OpSubquery:
+		return n.Window.Func != ""
+	case OpRelabel:
+		return keeps(StringArg(n.Expr.(*parser.Call).Args[1]))
+	case OpBinary:
+		m := n.Expr.(*parser.BinaryExpr).VectorMatching
+		return m == nil || !m.On && keeps(m.MatchingLabels...)
+	case OpAggregate: // The order of topk is part of its result, and count_values sets a label.
+		e := n.Expr.(*parser.AggregateExpr)
+		return e.Without && keeps(e.Grouping...) && !SelectsSeries(e.Op) && e.Op != parser.COUNT_VALUES
+	}
+	return false
+}
+
+// Scans returns the scans at and below n.
+func (n *Node) Scans() (scans []*Scan) {
+	for _, node := range n.Nodes() {
+		if node.Op == OpScan {
+			scans = append(scans, node.Scan)
+		}
+	}
+	return scans
+}

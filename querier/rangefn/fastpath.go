@@ -1,0 +1,507 @@
+package rangefn
+
+import (
+	"cmp"
+	"math"
+	"math/bits"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/util/kahansum"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// fastPath implements common range functions more efficiently than the engine, mostly on scaled integers.
+type fastPath struct {
+	*Samples
+
+	total     int64 // sum of samples [from, to)
+	magnitude int64 // bitwise OR of the summed magnitudes, to detect overflow
+	from, to  int
+
+	floatSum floatSum
+	moments  slidingMoments
+	sorted   sortedRange
+	counts   []int // see countTransitions
+
+	resets   []int // indexes of counter resets
+	resetPos int   // first reset that is not before the range
+	shape    rangeShape
+	factor   float64 // extrapolates a delta over shape, unless the counter is close to zero
+
+	keys     []int64 // per-sample integers that sort like the values
+	keyBuf   []int64 // backs keys for float samples
+	scratch  []int64
+	extremes slidingExtremes
+	leaders  []int // see loadTimeOfExtreme
+
+	special bool // buildKeys has seen NaN or -0
+	found   int  // see contains
+}
+
+// load starts a new series and returns its implementation, or nil if there is none. reference is Prometheus'
+// implementation, for single steps that a fast path cannot evaluate accurately.
+func (f *fastPath) load(w *plan.Window, s *Samples, reference rangeFunc) rangeFunc {
+	f.Samples, f.found = s, 0
+	switch w.Func {
+	case "count_over_time":
+		return func(low, high int, _ int64) (float64, bool) { return float64(high - low), true }
+	case "present_over_time":
+		return func(int, int, int64) (float64, bool) { return 1, true }
+	case "first_over_time":
+		return func(low, _ int, _ int64) (float64, bool) { return s.At(low), true }
+	case "last_over_time":
+		return func(_, high int, _ int64) (float64, bool) { return s.At(high - 1), true }
+	case "ts_of_first_over_time":
+		return func(low, _ int, _ int64) (float64, bool) { return float64(s.Times[low]) / 1000, true }
+	case "ts_of_last_over_time":
+		return func(_, high int, _ int64) (float64, bool) { return float64(s.Times[high-1]) / 1000, true }
+	case "ts_of_max_over_time":
+		return f.loadTimeOfExtreme(1)
+	case "ts_of_min_over_time":
+		return f.loadTimeOfExtreme(-1)
+	case "quantile_over_time":
+		return f.loadQuantile(w, reference)
+	case "mad_over_time":
+		return f.loadMedianDeviation()
+	case "max_over_time":
+		return f.loadExtreme(w, 1)
+	case "min_over_time":
+		return f.loadExtreme(w, -1)
+	case "sum_over_time", "avg_over_time":
+		return f.loadSum(w.Func == "avg_over_time", reference)
+	case "stddev_over_time", "stdvar_over_time":
+		return f.loadVariance(w, reference)
+	case "deriv", "predict_linear":
+		return f.loadRegression(w, reference)
+	case "rate", "increase", "delta":
+		return f.loadIncrease(w)
+	case "irate", "idelta":
+		return f.loadLastStep(w.Func == "irate")
+	case "changes", "resets":
+		f.countTransitions(w.Func == "resets")
+		return func(low, high int, _ int64) (float64, bool) { return float64(f.counts[high-1] - f.counts[low]), true }
+	}
+	return nil
+}
+
+// overlaps reports whether each sample is in at least n of the window's ranges.
+func overlaps(w *plan.Window, n int64) bool {
+	return w.Steps.Len() >= int(n) && w.Range/n >= w.Steps.Step
+}
+
+// contains reports whether a value in [low, high) matches, and leaves the index of the first in f.found. match must be
+// the same throughout a series, and neither bound may decrease between calls.
+func (f *fastPath) contains(low, high int, match func(float64) bool) bool {
+	for f.found = max(f.found, low); f.found < high; f.found++ {
+		if match(f.At(f.found)) {
+			return true
+		}
+	}
+	return false
+}
+
+func isZero(v float64) bool      { return v == 0 }
+func isNotFinite(v float64) bool { return !(math.Abs(v) <= math.MaxFloat64) }
+
+// isHuge reports whether v is finite, but so large that the order of summation can decide an overflow.
+func isHuge(v float64) bool { return math.Abs(v) >= 1e290 && !math.IsInf(v, 0) }
+
+func (f *fastPath) loadQuantile(w *plan.Window, reference rangeFunc) rangeFunc {
+	f.buildKeys(1)
+	f.sorted.to = 0
+	slides := overlaps(w, minSortedOverlap)
+	return func(low, high int, at int64) (float64, bool) {
+		switch q := w.Param(0, at); {
+		case !(q >= 0 && q <= 1):
+			return reference(low, low+1, at) // The result and its warning do not depend on the samples.
+		case slides:
+			return f.sortedQuantile(q, f.sorted.slide(f.keys, low, high)), true
+		default:
+			return f.quantile(q, low, high), true
+		}
+	}
+}
+
+// loadExtreme loads the maximum, or the minimum if sign is -1.
+func (f *fastPath) loadExtreme(w *plan.Window, sign int64) rangeFunc {
+	f.buildKeys(sign)
+	f.extremes.mid = 0
+	if !overlaps(w, 2) {
+		return func(low, high int, _ int64) (float64, bool) {
+			return f.extremeValue(extremeKey(sign, f.keys[low:high]), low, high), true
+		}
+	}
+	return func(low, high int, _ int64) (float64, bool) {
+		return f.extremeValue(f.extreme(sign, low, high), low, high), true
+	}
+}
+
+// extremeValue returns the value of the extreme key in [low, high). As in Prometheus, the first zero wins whatever its
+// sign, and the last NaN if there are no numbers.
+func (f *fastPath) extremeValue(key int64, low, high int) float64 {
+	switch v := f.keyValue(key); {
+	case f.special && math.IsNaN(v):
+		return f.At(high - 1)
+	case f.special && v == 0 && f.contains(low, high, isZero):
+		return f.At(f.found)
+	default:
+		return v
+	}
+}
+
+// loadTimeOfExtreme loads the time of the last maximum, or of the last minimum if sign is -1. f.leaders is a monotonic
+// queue of the samples that beat all later ones.
+func (f *fastPath) loadTimeOfExtreme(sign float64) rangeFunc {
+	f.leaders, f.to = slices.Grow(f.leaders[:0], len(f.Values)), 0
+	queue := f.leaders
+	return func(low, high int, _ int64) (float64, bool) {
+		for f.to = max(f.to, low); f.to < high; f.to++ {
+			for v := sign * f.At(f.to); len(queue) > 0; queue = queue[:len(queue)-1] {
+				if last := sign * f.At(queue[len(queue)-1]); cmp.Less(v, last) {
+					break
+				}
+			}
+			queue = append(queue, f.to)
+		}
+		for queue[0] < low {
+			queue = queue[1:]
+		}
+		return float64(f.Times[queue[0]]) / 1000, true
+	}
+}
+
+func (f *fastPath) loadSum(mean bool, reference rangeFunc) rangeFunc {
+	f.from, f.to, f.floatSum.mid = 0, 0, 0
+	if f.TryDecimals() {
+		return func(low, high int, _ int64) (float64, bool) {
+			if mean {
+				return f.sum(low, high) / float64(high-low), true
+			}
+			return f.sum(low, high), true
+		}
+	}
+	return func(low, high int, at int64) (float64, bool) {
+		if f.contains(low, high, isHuge) {
+			return reference(low, high, at)
+		}
+		total := f.floatSum.eval(f.Samples, low, high)
+		if n := float64(high - low); mean {
+			return total.sum/n + total.err/n, true
+		}
+		return total.sum + total.err, true
+	}
+}
+
+func (f *fastPath) loadVariance(w *plan.Window, reference rangeFunc) rangeFunc {
+	f.moments.mid, f.moments.overlaps = 0, overlaps(w, minMomentsOverlap)
+	root := w.Func == "stddev_over_time"
+	return func(low, high int, at int64) (float64, bool) {
+		switch v, reliable := f.moments.variance(f.Samples, low, high); {
+		case reliable && root:
+			return math.Sqrt(v), true
+		case reliable:
+			return v, true
+		case f.contains(low, high, isNotFinite):
+			return math.NaN(), true
+		}
+		return reference(low, high, at)
+	}
+}
+
+func (f *fastPath) loadRegression(w *plan.Window, reference rangeFunc) rangeFunc {
+	if !overlaps(w, minMomentsOverlap) { // sliding would save little, and it rounds differently
+		return nil
+	}
+	f.moments.mid, f.moments.overlaps = 0, true
+	predict := w.Func == "predict_linear"
+	return func(low, high int, at int64) (float64, bool) {
+		if high-low < 2 {
+			return 0, false
+		}
+		if predict {
+			l, ahead := f.moments.regression(f.Samples, low, high, at), w.Param(0, at)
+			if v := l.slope*ahead + l.intercept; accurate(v, l.slopeErr*math.Abs(ahead)+l.interceptErr) {
+				return v, true
+			}
+		} else if l := f.moments.regression(f.Samples, low, high, f.Times[low]); accurate(l.slope, l.slopeErr) {
+			return l.slope, true
+		}
+		// With samples on both sides of the step, Prometheus may predict an infinity instead.
+		if (!predict || f.Times[high-1] <= at || f.Times[low] >= at) && f.contains(low, high, isNotFinite) {
+			return math.NaN(), true
+		}
+		return reference(low, high, at)
+	}
+}
+
+// rangeShape is what extrapolation depends on. It rarely changes between steps, because scrapes are regular.
+type rangeShape struct {
+	toStart, toEnd int64 // ms between the bounds and the nearest samples
+	samples        int
+}
+
+func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
+	seconds, counter := 1., w.Func != "delta"
+	if w.Func == "rate" {
+		seconds = (time.Duration(w.Range) * time.Millisecond).Seconds()
+	}
+	if f.resets, f.resetPos = f.resets[:0], 0; counter {
+		f.findResets()
+	}
+	return func(low, high int, at int64) (float64, bool) {
+		n, s := high-low, f.Samples
+		if n < 2 {
+			return 0, false
+		}
+		firstValue := s.At(low)
+		delta := s.At(high-1) - firstValue
+		for i := f.resetPos; i < len(f.resets) && f.resets[i] < high; i++ {
+			if f.resets[i] <= low {
+				f.resetPos++
+			} else {
+				delta += s.At(f.resets[i] - 1)
+			}
+		}
+		first, last, start, end := s.Times[low], s.Times[high-1], at-w.Offset-w.Range, at-w.Offset
+		if counter && (n == 2 || firstValue <= delta) && delta > 0 { // Extrapolation may stop at zero.
+			factor := ExtrapolationFactor(delta, firstValue, first, last, float64(n), start, end, true)
+			return delta * (factor / seconds), true
+		}
+		if shape := (rangeShape{first - start, end - last, n}); shape != f.shape {
+			f.shape, f.factor = shape, ExtrapolationFactor(0, 0, first, last, float64(n), start, end, false)/seconds
+		}
+		return delta * f.factor, true
+	}
+}
+
+// loadLastStep loads idelta, or irate if perSecond is set.
+func (f *fastPath) loadLastStep(perSecond bool) rangeFunc {
+	return func(low, high int, _ int64) (float64, bool) {
+		if high-low < 2 {
+			return 0, false
+		}
+		prev, last := f.At(high-2), f.At(high-1)
+		if !perSecond {
+			return last - prev, true
+		}
+		if last < prev { // a counter reset
+			prev = 0
+		}
+		return (last - prev) / (float64(f.Times[high-1]-f.Times[high-2]) / 1000), true
+	}
+}
+
+// countTransitions sets counts[i] to the number of changes, or only of decreases, up to sample i.
+func (f *fastPath) countTransitions(decreases bool) {
+	f.counts = slices.Grow(f.counts[:0], len(f.Values))[:len(f.Values)]
+	n, prev := 0, f.At(0)
+	for i := range f.counts {
+		v := f.At(i)
+		if decreases {
+			n += boolToInt(v < prev)
+		} else {
+			n += boolToInt(v != prev) & boolToInt(!math.IsNaN(v) || !math.IsNaN(prev))
+		}
+		f.counts[i], prev = n, v
+	}
+}
+
+// buildKeys fills keys. NaN sorts first, or last if sign is -1, and -0 sorts before 0.
+func (f *fastPath) buildKeys(sign int64) {
+	f.keys, f.special = f.Values, false
+	if f.Scale != encoding.FloatScale {
+		return
+	}
+	keys := slices.Grow(f.keyBuf[:0], len(f.Values))[:len(f.Values)]
+	for i, v := range f.Values {
+		keys[i] = flip(v)
+		if math.IsNaN(math.Float64frombits(uint64(v))) {
+			keys[i], f.special = math.MinInt64^sign>>63, true // the key of another NaN
+		} else if v == math.MinInt64 {
+			f.special = true
+		}
+	}
+	f.keys, f.keyBuf = keys, keys
+}
+
+// flip converts between float bits and order-preserving integers. It is its own inverse.
+func flip(v int64) int64 { return v ^ v>>63&math.MaxInt64 }
+
+func (f *fastPath) keyValue(key int64) float64 {
+	if f.Scale == encoding.FloatScale {
+		key = flip(key)
+	}
+	return encoding.Float(key, f.Scale)
+}
+
+// quantile returns the q-quantile of samples [low, high) with linear interpolation, for 0 <= q <= 1.
+func (f *fastPath) quantile(q float64, low, high int) float64 {
+	f.scratch = append(f.scratch[:0], f.keys[low:high]...)
+	rank := q * float64(high-low-1)
+	below := int(rank)
+	frac := rank - float64(below)
+	quickselect(f.scratch, below)
+	value := f.keyValue(f.scratch[below])
+	if frac == 0 {
+		return value
+	}
+	return value*(1-frac) + f.keyValue(extremeKey(-1, f.scratch[below+1:]))*frac
+}
+
+// quickselect partitions keys around the element that belongs at index n. The inner loops are branch-free.
+func quickselect(keys []int64, n int) {
+	for low, high := 0, len(keys); high-low > 1; {
+		a, b, c := keys[low], keys[(low+high)/2], keys[high-1]
+		pivot := max(min(a, b), min(max(a, b), c))
+		rest := keys[low:high]
+		less := 0
+		for i, k := range rest {
+			rest[i], rest[less] = rest[less], k
+			less += boolToInt(k < pivot)
+		}
+		if n < low+less {
+			high = low + less
+			continue
+		}
+		rest = rest[less:]
+		same := 0
+		for i, k := range rest {
+			rest[i], rest[same] = rest[same], k
+			same += boolToInt(k == pivot)
+		}
+		if low += less + same; n < low {
+			return
+		}
+	}
+}
+
+// boolToInt compiles to branch-free code.
+func boolToInt(b bool) int {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+// extremeKey returns the largest key, or the smallest if sign is -1.
+func extremeKey(sign int64, keys []int64) int64 {
+	best := keys[0]
+	if sign < 0 {
+		for _, k := range keys {
+			best = min(best, k)
+		}
+		return best
+	}
+	for _, k := range keys {
+		best = max(best, k)
+	}
+	return best
+}
+
+// slidingExtremes is the state of fastPath.extreme. It splits the range like floatSum, which needs no unpredictable
+// branches, unlike a monotonic queue.
+type slidingExtremes struct {
+	older   []int64 // older[i] is the maximum of the i+1 keys before mid
+	newer   int64   // the maximum of keys [mid, to)
+	mid, to int
+}
+
+// extreme is like extremeKey for overlapping ranges. Neither bound may decrease between calls.
+func (f *fastPath) extreme(sign int64, low, high int) int64 {
+	e, invert := &f.extremes, sign>>63 // inverting all bits reverses the order
+	if low >= e.mid {
+		e.older, e.newer, e.mid, e.to = slices.Grow(e.older[:0], high-low)[:high-low], math.MinInt64, high, high
+		best := int64(math.MinInt64)
+		for i := range e.older {
+			best = max(best, f.keys[high-1-i]^invert)
+			e.older[i] = best
+		}
+	}
+	newer := e.newer
+	for _, k := range f.keys[e.to:high] {
+		newer = max(newer, k^invert)
+	}
+	e.newer, e.to = newer, high
+	return max(e.older[e.mid-1-low], newer) ^ invert
+}
+
+// sum returns the sum of samples [low, high). Neither bound may decrease between calls. The running sum is an integer,
+// so it accumulates no error; if it could overflow, the range is summed as floats instead.
+func (f *fastPath) sum(low, high int) float64 {
+	if low >= f.to {
+		f.total, f.magnitude, f.from, f.to = 0, 0, low, low
+	}
+	total, magnitude := f.total, f.magnitude
+	for _, d := range f.Values[f.to:high] {
+		total += d
+		magnitude |= d ^ d>>63
+	}
+	for _, d := range f.Values[f.from:low] {
+		total -= d
+	}
+	f.total, f.magnitude, f.from, f.to = total, magnitude, low, high
+	if bits.Len64(uint64(magnitude))+bits.Len(uint(high-low)) < 64 {
+		return encoding.FromDecimal(total, f.Scale)
+	}
+	sum, comp := 0., 0.
+	for i := low; i < high; i++ {
+		sum, comp = kahansum.Inc(f.At(i), sum, comp)
+	}
+	return sum + comp
+}
+
+func (f *fastPath) findResets() {
+	if f.Scale == encoding.FloatScale {
+		last := f.At(0)
+		for i, bits := range f.Values {
+			v := math.Float64frombits(uint64(bits))
+			if v < last {
+				f.resets = append(f.resets, i)
+			}
+			last = v
+		}
+		return
+	}
+	last := f.Values[0]
+	for i, d := range f.Values {
+		if d < last {
+			f.resets = append(f.resets, i)
+		}
+		last = d
+	}
+}
+
+// ExtrapolationFactor scales a delta over n samples in [first, last] to the range (start, end]. It matches Prometheus'
+// extrapolatedRate bit for bit: extrapolate to a range bound if a sample is close to it, otherwise by half an interval,
+// and never below zero for a counter.
+func ExtrapolationFactor(
+	delta, firstValue float64, first, last int64, n float64, start, end int64, counter bool,
+) float64 {
+	toStart, toEnd := float64(first-start)/1000, float64(end-last)/1000
+	sampled := float64(last-first) / 1000
+	interval := sampled / (n - 1)
+	if toStart >= interval*1.1 {
+		toStart = interval / 2
+	}
+	if counter && delta > 0 && firstValue >= 0 {
+		toStart = min(toStart, sampled*(firstValue/delta))
+	}
+	if toEnd >= interval*1.1 {
+		toEnd = interval / 2
+	}
+	return (sampled + toStart + toEnd) / sampled
+}
+
+// Quantile returns the q-quantile of values with linear interpolation, for 0 <= q <= 1. It reorders values. NaN sorts
+// first, as in Prometheus.
+func Quantile(q float64, values []float64) float64 {
+	slices.Sort(values)
+	below, frac := math.Modf(q * float64(len(values)-1))
+	if frac == 0 {
+		return values[int(below)]
+	}
+	return values[int(below)]*(1-frac) + values[int(below)+1]*frac
+}

@@ -1,0 +1,93 @@
+package rangefn
+
+import (
+	"math"
+	"slices"
+	"sort"
+)
+
+// minSortedOverlap is the number of steps per range from which keeping the range sorted is faster than a selection at
+// each step.
+const minSortedOverlap = 12
+
+// sortedRange keeps the keys of a sliding range sorted.
+type sortedRange struct {
+	sorted   []int64 // keys [from, to)
+	from, to int
+
+	spare, leaving, entering []int64
+}
+
+// slide returns keys[low:high] in sorted order. Neither bound may decrease between calls.
+func (r *sortedRange) slide(keys []int64, low, high int) []int64 {
+	if low >= r.to {
+		r.sorted, r.from, r.to = r.sorted[:0], low, low
+	}
+	r.leaving, r.entering = append(r.leaving[:0], keys[r.from:low]...), append(r.entering[:0], keys[r.to:high]...)
+	r.from, r.to = low, high
+	slices.Sort(r.leaving)
+	slices.Sort(r.entering)
+	rest, merged, leaving, entering := r.sorted, r.spare[:0], r.leaving, r.entering
+	for len(leaving)+len(entering) > 0 {
+		switch {
+		case len(leaving) == 0 || len(entering) > 0 && entering[0] < leaving[0]:
+			i := lowerBound(rest, entering[0])
+			merged, rest, entering = append(append(merged, rest[:i]...), entering[0]), rest[i:], entering[1:]
+		case len(entering) == 0 || leaving[0] < entering[0]:
+			i := lowerBound(rest, leaving[0])
+			merged, rest, leaving = append(merged, rest[:i]...), rest[i+1:], leaving[1:]
+		default:
+			leaving, entering = leaving[1:], entering[1:]
+		}
+	}
+	r.sorted, r.spare = append(merged, rest...), r.sorted
+	return r.sorted
+}
+
+// lowerBound is slices.BinarySearch without branches, which would be mispredicted half of the time.
+func lowerBound(sorted []int64, key int64) int {
+	i := 0
+	for n := len(sorted); n > 0; n /= 2 {
+		i += (n - n/2) & -boolToInt(sorted[i+n/2] < key)
+	}
+	return i
+}
+
+// sortedQuantile returns the q-quantile of sorted keys with linear interpolation, for 0 <= q <= 1.
+func (f *fastPath) sortedQuantile(q float64, keys []int64) float64 {
+	rank := q * float64(len(keys)-1)
+	below := int(rank)
+	value, frac := f.keyValue(keys[below]), rank-float64(below)
+	if frac == 0 {
+		return value
+	}
+	return value*(1-frac) + f.keyValue(keys[below+1])*frac
+}
+
+// loadMedianDeviation loads the median absolute deviation from the median.
+func (f *fastPath) loadMedianDeviation() rangeFunc {
+	f.buildKeys(1)
+	f.sorted.to = 0
+	return func(low, high int, _ int64) (float64, bool) {
+		keys := f.sorted.slide(f.keys, low, high)
+		median, k := f.sortedQuantile(0.5, keys), (len(keys)-1)/2
+		if isNotFinite(median) || math.IsNaN(f.keyValue(keys[0])) {
+			return math.NaN(), true
+		}
+		deviation := func(i int) float64 {
+			if i < 0 || i >= len(keys) {
+				return math.Inf(1)
+			}
+			return math.Abs(f.keyValue(keys[i]) - median)
+		}
+		// The k+1 values closest to the median are adjacent. They start at i, and the next closest is beside them.
+		i := sort.Search(len(keys)-k-1, func(i int) bool {
+			return median-f.keyValue(keys[i]) <= f.keyValue(keys[i+k+1])-median
+		})
+		v := max(deviation(i), deviation(i+k))
+		if len(keys)%2 == 0 {
+			v = v*0.5 + min(deviation(i-1), deviation(i+k+1))*0.5
+		}
+		return v, true
+	}
+}

@@ -1,0 +1,188 @@
+// Package rangefn evaluates instant selectors and range functions at every step, one series at a time. Scans apply it
+// to stored samples, and subqueries to the results of their body.
+//
+// Common functions have implementations that slide over a series. The rest call those of Prometheus for each step.
+package rangefn
+
+import (
+	"context"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// Func evaluates a window. It is not safe for concurrent use.
+type Func struct {
+	*plan.Window
+	// Metric is the name of the current series, for annotations.
+	Metric string
+	// Annotations accumulates over all series.
+	Annotations annotations.Annotations
+
+	checked string // the last name that CheckCounterName has seen
+	params  []promql.Vector
+	matrix  promql.Matrix
+	helper  promql.EvalNodeHelper
+	fast    fastPath
+}
+
+// New returns a Func for w.
+func New(w *plan.Window) *Func {
+	f := &Func{Window: w, matrix: promql.Matrix{{}}}
+	for range max(len(w.Params), len(w.StepParams)) {
+		f.params = append(f.params, promql.Vector{{}})
+	}
+	f.helper.Out = make(promql.Vector, 0, 1)
+	return f
+}
+
+// checkInterval is the number of samples, summed over ranges, after which Eval checks for cancellation.
+const checkInterval = 1 << 18
+
+// Eval appends the result at each step that has one. s may include staleness markers only if the window IsInstant. Its
+// timestamps may be omitted if IgnoresTimes and all samples are in range. Like Prometheus' functions, it panics with an
+// error if a parameter is invalid.
+func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stream.Point, error) {
+	if len(s.Values) == 0 {
+		return dst, nil
+	}
+	if f.IsInstant() {
+		return f.evalInstant(s, dst), nil
+	}
+	eval, before := f.function(s), len(dst)
+	if len(s.Times) == 0 {
+		if v, ok := eval(0, len(s.Values), f.Steps.Start); ok {
+			dst = append(dst, stream.Point{V: v})
+		}
+		return dst, nil
+	}
+	w, times, low, high, work := f.Window, s.Times, 0, 0, 0
+	size, stride := 0, 0 // size and advance of the previous range in samples, used as search hints
+	for step, steps := w.Steps.Ceil(times[0]+w.Offset), w.Steps.Len(); step < steps; step++ {
+		at := w.Steps.At(step)
+		end, prevHigh := at-w.Offset, high
+		high = after(times, end, high, high+stride)
+		low = after(times, end-w.Range, low, high-size)
+		size, stride = high-low, high-prevHigh
+		if low == high {
+			if high == len(times) {
+				break
+			}
+			step = max(step, w.Steps.Ceil(times[high]+w.Offset)-1)
+			continue
+		}
+		if v, ok := eval(low, high, at); ok {
+			dst = append(dst, stream.Point{Step: step, V: v})
+		}
+		if work += size; work > checkInterval {
+			if work = 0; fair.Yield(ctx) != nil {
+				return dst, ctx.Err()
+			}
+		}
+	}
+	if len(dst) > before {
+		f.CheckCounterName()
+	}
+	return dst, nil
+}
+
+// evalInstant implements Eval for a window that looks only at the latest sample.
+func (f *Func) evalInstant(s *Samples, dst []stream.Point) []stream.Point {
+	w, times, high, stride, timestamp := f.Window, s.Times, 0, 0, f.Func == "timestamp"
+	lookback := max(1, w.Range) // Even if it is under 1 ms, a sample at the step counts.
+	for step, steps := w.Steps.Ceil(times[0]+w.Offset), w.Steps.Len(); step < steps; step++ {
+		end, prevHigh := w.Steps.At(step)-w.Offset, high
+		high = after(times, end, high, high+stride)
+		stride = high - prevHigh
+		switch t := times[high-1]; {
+		case t <= end-lookback && high == len(times):
+			return dst
+		case t <= end-lookback:
+			step = w.Steps.Ceil(times[high]+w.Offset) - 1
+		case downsample.IsStale(s.Values[high-1], s.Scale):
+		case timestamp:
+			dst = append(dst, stream.Point{Step: step, V: float64(t) / 1000})
+		default:
+			dst = append(dst, stream.Point{Step: step, V: s.At(high - 1)})
+		}
+	}
+	return dst
+}
+
+// IgnoresTimes reports whether the window has a single step and a function that does not look at timestamps.
+func (f *Func) IgnoresTimes() bool {
+	switch f.Func {
+	case "avg_over_time", "count_over_time", "max_over_time", "min_over_time", "quantile_over_time",
+		"stddev_over_time", "stdvar_over_time", "sum_over_time":
+		return f.Steps.Len() == 1
+	}
+	return false
+}
+
+// rangeFunc evaluates the samples [low, high), of which there is at least one, at a timestamp. Neither bound may
+// decrease between calls.
+type rangeFunc func(low, high int, at int64) (float64, bool)
+
+// function returns the implementation for a series.
+func (f *Func) function(s *Samples) rangeFunc {
+	function := promql.FunctionCalls[f.Func]
+	reference := func(low, high int, at int64) (float64, bool) {
+		f.matrix[0].Floats, f.matrix[0].Histograms = s.floats()[low:high], nil
+		out := f.call(function, f.Args, at)
+		if len(out) == 0 {
+			return 0, false
+		}
+		return out[0].F, true
+	}
+	if fast := f.fast.load(f.Window, s, reference); fast != nil {
+		return fast
+	}
+	return reference
+}
+
+func (f *Func) call(function promql.FunctionCall, args parser.Expressions, at int64) promql.Vector {
+	f.helper.Ts = at
+	for i := range f.params {
+		f.params[i][0].F = f.Param(i, at)
+	}
+	out, annos := function(f.params, f.matrix, args, &f.helper)
+	if len(annos) > 0 {
+		f.Annotations.Merge(annos)
+	}
+	f.helper.Out = out[:0]
+	return out
+}
+
+// Call applies one of Prometheus' functions to the samples of a single range, which may include native histograms.
+func (f *Func) Call(name string, args parser.Expressions, at int64, samples promql.Series) (promql.Sample, bool) {
+	if len(samples.Floats)+len(samples.Histograms) == 0 {
+		return promql.Sample{}, false
+	}
+	if samples.Metric = f.matrix[0].Metric; samples.Metric.Get(model.MetricNameLabel) != f.Metric {
+		samples.Metric = labels.FromStrings(model.MetricNameLabel, f.Metric)
+	}
+	f.matrix[0] = samples
+	if out := f.call(promql.FunctionCalls[name], args, at); len(out) > 0 {
+		return out[0], true
+	}
+	return promql.Sample{}, false
+}
+
+// CheckCounterName adds Prometheus' "might not be a counter" annotation if it applies. Call it for a series with float
+// results.
+func (f *Func) CheckCounterName() {
+	if f.Metric == f.checked {
+		return
+	}
+	if f.checked = f.Metric; f.DoubtsCounter(f.Metric) {
+		f.Annotations.Add(annotations.NewPossibleNonCounterInfo(f.Metric, f.Args[0].PositionRange()))
+	}
+}

@@ -1,0 +1,62 @@
+package rangefn
+
+import (
+	"math"
+	"slices"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// Samples buffers the raw samples of one series.
+type Samples struct {
+	downsample.Samples
+	points []promql.FPoint // built on demand by floats
+}
+
+// Reset clears the buffer and reserves space for n values.
+func (s *Samples) Reset(n int) {
+	s.Times, s.Values, s.points = s.Times[:0], slices.Grow(s.Values[:0], n), s.points[:0]
+}
+
+// floats returns the samples in the engine's representation.
+func (s *Samples) floats() []promql.FPoint {
+	if len(s.points) != len(s.Values) {
+		s.points = slices.Grow(s.points[:0], len(s.Values))[:len(s.Values)]
+		for i := range s.points {
+			s.points[i].F = s.At(i)
+		}
+		for i, t := range s.Times {
+			s.points[i].T = t
+		}
+	}
+	return s.points
+}
+
+// after returns the first index at or after from whose timestamp exceeds t. It starts at guess, or just before, if that
+// is not too far.
+func after(times []int64, t int64, from, guess int) int {
+	if uint(guess-1) < uint(len(times)) && times[guess-1] <= t {
+		from = guess
+	} else if uint(guess-2) < uint(len(times)) && times[guess-2] <= t {
+		from = guess - 1
+	}
+	for from < len(times) && times[from] <= t {
+		from++
+	}
+	return from
+}
+
+// SetPoints replaces the samples with the results of a subquery.
+func (s *Samples) SetPoints(steps plan.Steps, points []stream.Point) {
+	s.Reset(len(points))
+	s.Times, s.Values = slices.Grow(s.Times, len(points))[:len(points)], s.Values[:len(points)]
+	s.Scale = encoding.FloatScale
+	for i, p := range points {
+		s.Times[i], s.Values[i] = steps.At(p.Step), int64(math.Float64bits(p.V))
+	}
+}

@@ -1,0 +1,53 @@
+package rangefn
+
+import (
+	"github.com/prometheus/prometheus/util/kahansum"
+
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// SlidingSum sums a column over a sliding range.
+type SlidingSum struct {
+	fast   fastPath
+	column Samples
+}
+
+// Load starts a new column; see downsample.Samples for the meaning of scale.
+func (t *SlidingSum) Load(values []int64, scale int) {
+	t.column.Values, t.column.Scale, t.fast.Samples = values, scale, &t.column
+	t.fast.from, t.fast.to = 0, 0
+}
+
+// Eval returns the sum of [low, high). Neither bound may decrease between calls.
+func (t *SlidingSum) Eval(low, high int) float64 {
+	if low >= high {
+		return 0
+	}
+	if t.fast.Scale != encoding.FloatScale {
+		return t.fast.sum(low, high)
+	}
+	sum, comp := 0., 0.
+	for i := low; i < high; i++ {
+		sum, comp = kahansum.Inc(t.fast.At(i), sum, comp)
+	}
+	return sum + comp
+}
+
+// SlidingExtreme finds a column's minimum or maximum over a sliding range.
+type SlidingExtreme struct {
+	fast   fastPath
+	column Samples
+	sign   int64
+}
+
+// Load starts a new column. sign is 1 for the maximum and -1 for the minimum.
+func (e *SlidingExtreme) Load(values []int64, scale int, sign int64) {
+	e.column.Values, e.column.Scale, e.fast.Samples, e.sign = values, scale, &e.column, sign
+	e.fast.extremes.mid, e.fast.found = 0, 0
+	e.fast.buildKeys(sign)
+}
+
+// Eval returns the extreme of [low, high). Neither bound may decrease between calls.
+func (e *SlidingExtreme) Eval(low, high int) float64 {
+	return e.fast.extremeValue(e.fast.extreme(e.sign, low, high), low, high)
+}

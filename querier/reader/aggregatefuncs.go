@@ -1,0 +1,343 @@
+package reader
+
+import (
+	"math"
+	"slices"
+	"sort"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/rangefn"
+)
+
+// aggEvaluator evaluates a function over a sliding range of aggregates, each of which summarizes one downsampling
+// interval. It uses only the columns that the function needs.
+type aggEvaluator struct {
+	aggs        *aggregates
+	function    string                                            // "" for an instant selector
+	result      func(*aggEvaluator, *plan.Window) (float64, bool) // nil for an instant selector or timestamp
+	acc         summary                                           // of the current range
+	needs       [encoding.ColumnCount]bool
+	start, end  int64               // current range (start, end], Unix ms
+	low, high   int                 // aggregates in the range
+	widthAt     func(t int64) int64 // see Reader.widthAt; nil if all ranges are aligned
+	boundaryPos int                 // first raw sample of aggs.boundary in the range
+	models      [2]sampleModel      // of the aggregates that the range's start and end fall in
+	parts       [2][]summary        // of those aggregates; see aggregates.split
+	modeled     [2]int              // indexes of those aggregates, or -1
+
+	counts, sum rangefn.SlidingSum
+	// Index 0 sums what happened within aggregates, and index 1 what happened between one aggregate and the next.
+	correction, resets, changes [2]rangefn.SlidingSum
+	transitions                 [encoding.ColumnCount][]int64 // backs index 1
+	min, max                    rangefn.SlidingExtreme
+}
+
+// summary describes consecutive samples.
+type summary struct {
+	n                           float64 // sample count
+	sum, min, max               float64
+	first, last                 float64
+	firstAt, lastAt             int64 // Unix ms
+	correction, resets, changes float64
+}
+
+// merge appends the later samples that o describes.
+func (s *summary) merge(o summary) {
+	if s.n == 0 || o.n == 0 {
+		if s.n == 0 {
+			*s = o
+		}
+		return
+	}
+	correction, resets, changes := transition(s.last, o.first)
+	s.correction = s.correction + correction + o.correction
+	s.resets, s.changes = s.resets+resets+o.resets, s.changes+changes+o.changes
+	s.n, s.sum, s.last, s.lastAt = s.n+o.n, s.sum+o.sum, o.last, o.lastAt
+	if o.min < s.min || math.IsNaN(s.min) {
+		s.min = o.min
+	}
+	if o.max > s.max || math.IsNaN(s.max) {
+		s.max = o.max
+	}
+}
+
+// transition returns the resets and changes from value a to b, and the correction: the value that a reset discarded.
+func transition(a, b float64) (correction, resets, changes float64) {
+	if b < a {
+		correction, resets = a, 1
+	}
+	if b != a && (!math.IsNaN(a) || !math.IsNaN(b)) {
+		changes = 1
+	}
+	return correction, resets, changes
+}
+
+func sampleSummary(t int64, v float64) summary {
+	return summary{n: 1, sum: v, min: v, max: v, first: v, last: v, firstAt: t, lastAt: t}
+}
+
+// load starts a new series.
+func (s *aggEvaluator) load(aggs *aggregates, function string) {
+	if s.aggs == nil {
+		for _, c := range plan.AggregateColumns[function] {
+			s.needs[c] = true
+		}
+		s.result = aggregateFuncs[function]
+	}
+	s.aggs, s.function, s.low, s.high, s.boundaryPos = aggs, function, 0, 0, 0
+	s.modeled = [2]int{-1, -1}
+	s.counts.Load(aggs.Columns[encoding.Count], 0)
+	if s.needs[encoding.Sum] {
+		s.sum.Load(aggs.Columns[encoding.Sum], aggs.Scale)
+	}
+	if s.needs[encoding.Min] {
+		s.min.Load(aggs.Columns[encoding.Min], aggs.Scale, -1)
+	}
+	if s.needs[encoding.Max] {
+		s.max.Load(aggs.Columns[encoding.Max], aggs.Scale, 1)
+	}
+	s.loadTransitions(encoding.ResetCorrection, &s.correction)
+	s.loadTransitions(encoding.Resets, &s.resets)
+	s.loadTransitions(encoding.Changes, &s.changes)
+}
+
+// loadTransitions loads a column that also accrues between adjacent aggregates, if the function needs it.
+func (s *aggEvaluator) loadTransitions(c encoding.Column, t *[2]rangefn.SlidingSum) {
+	if !s.needs[c] {
+		return
+	}
+	scale := 0
+	if c.IsScaled() {
+		scale = s.aggs.Scale
+	}
+	t[0].Load(s.aggs.Columns[c], scale)
+	first, last := s.aggs.Columns[encoding.First], s.aggs.Columns[encoding.Last]
+	transitions := append(s.transitions[c][:0], 0)
+	for i := 1; i < len(first); i++ {
+		a, b, delta := encoding.Float(last[i-1], s.aggs.Scale), encoding.Float(first[i], s.aggs.Scale), int64(0)
+		switch isReset := b < a; {
+		case c == encoding.ResetCorrection && isReset:
+			delta = last[i-1]
+		case c == encoding.Resets && isReset, c == encoding.Changes && b != a && (!math.IsNaN(a) || !math.IsNaN(b)):
+			delta = 1
+		}
+		transitions = append(transitions, delta)
+	}
+	s.transitions[c] = transitions
+	t[1].Load(transitions, scale)
+}
+
+// move locates the aggregates in a range. Neither bound may decrease between calls.
+func (s *aggEvaluator) move(start, end int64) {
+	s.start, s.end = start, end
+	ends, starts, low, high := s.aggs.Columns[encoding.Time], s.aggs.starts, s.low, s.high
+	for high < len(ends) && ends[high] <= end {
+		high++
+	}
+	for low < len(starts) && starts[low] < start {
+		low++
+	}
+	s.low, s.high = low, high
+}
+
+// model returns the estimated samples of aggregate i, and the known samples that follow them.
+func (s *aggEvaluator) model(i int) (_ *sampleModel, known []summary) {
+	slot := boolToInt(s.modeled[1] == i)
+	if s.modeled[slot] != i {
+		slot = boolToInt(s.modeled[1] < s.modeled[0]) // ranges only move forward
+		s.modeled[slot], s.parts[slot] = i, s.aggs.split(i, s.parts[slot])
+		if all, head := s.aggs.summary(i), &s.parts[slot][0]; head.min == all.min && head.max == all.max {
+			s.parts[slot] = append(s.parts[slot][:0], all) // the boundary samples locate neither extreme
+		}
+		s.models[slot].fit(s.parts[slot][0], plan.IsCounterFunc(s.function))
+	}
+	return &s.models[slot], s.parts[slot][1:]
+}
+
+// overlapping returns the indexes of all aggregates that overlap the range, even if only in part. Several aggregates
+// share an interval if the metric was renamed within it.
+func (s *aggEvaluator) overlapping() (low, high int) {
+	low, high = s.low, s.high
+	for low > 0 && s.aggs.Columns[encoding.Time][low-1] > s.start {
+		low--
+	}
+	for high < len(s.aggs.starts) && s.aggs.starts[high] < s.end {
+		high++
+	}
+	return low, high
+}
+
+// exhausted reports whether there are no samples after start.
+func (s *aggEvaluator) exhausted(start int64) bool {
+	ends := s.aggs.Columns[encoding.Time]
+	return start >= ends[len(ends)-1]
+}
+
+// value evaluates the window's function over the current range. It returns false if there is no result.
+func (s *aggEvaluator) value(w *plan.Window) (float64, bool) {
+	if s.result == nil {
+		t, v, ok := s.latest()
+		if w.Func != "" {
+			v = float64(t) / 1000
+		}
+		return v, ok
+	}
+	s.acc = summary{}
+	s.summarize(&s.acc)
+	if low, high := s.overlapping(); low < s.low || high > s.high {
+		s.acc = s.addPartial(s.acc, low, high)
+	}
+	if s.acc.n == 0 {
+		return 0, false
+	}
+	return s.result(s, w)
+}
+
+// aggregateFuncs computes each range function of plan.AggregateColumns from the summary of a non-empty range.
+var aggregateFuncs = map[string]func(s *aggEvaluator, w *plan.Window) (float64, bool){
+	"avg_over_time":     func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.sum / s.acc.n, true },
+	"changes":           func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.changes, true },
+	"count_over_time":   func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.n, true },
+	"first_over_time":   func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.first, true },
+	"last_over_time":    func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.last, true },
+	"max_over_time":     func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.max, true },
+	"min_over_time":     func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.min, true },
+	"present_over_time": func(*aggEvaluator, *plan.Window) (float64, bool) { return 1, true },
+	"resets":            func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.resets, true },
+	"sum_over_time":     func(s *aggEvaluator, _ *plan.Window) (float64, bool) { return s.acc.sum, true },
+	"delta": func(s *aggEvaluator, _ *plan.Window) (float64, bool) {
+		return s.acc.extrapolate(s.start, s.end, false)
+	},
+	"increase": func(s *aggEvaluator, _ *plan.Window) (float64, bool) {
+		return s.acc.extrapolate(s.start, s.end, true)
+	},
+	"rate": func(s *aggEvaluator, w *plan.Window) (float64, bool) {
+		v, ok := s.acc.extrapolate(s.start, s.end, true)
+		return v / (float64(w.Range) / 1000), ok
+	},
+}
+
+// latest returns the last sample in the range, unless the series has since gone stale.
+func (s *aggEvaluator) latest() (t int64, v float64, ok bool) {
+	cols := &s.aggs.Columns
+	_, high := s.overlapping()
+	for i := high - 1; i >= s.high; i-- { // A step falls inside an aggregate only if no finer data exists.
+		if at, stale := s.aggs.staleAt(i); stale && at <= s.end {
+			return 0, 0, false
+		}
+		if cols[encoding.Count][i] > 0 && cols[encoding.FirstTime][i] <= s.end {
+			m, known := s.model(i)
+			for _, sample := range slices.Backward(known) {
+				if sample.lastAt <= s.end {
+					return sample.lastAt, sample.last, sample.lastAt > s.start
+				}
+			}
+			last := m.countUpTo(s.end) - 1
+			return m.time(last), m.value(last), m.time(last) > s.start
+		}
+	}
+	for i := s.high - 1; i >= 0 && cols[encoding.Stale][i] == 0; i-- {
+		if cols[encoding.Count][i] > 0 {
+			t = cols[encoding.LastTime][i]
+			return t, encoding.Float(cols[encoding.Last][i], s.aggs.Scale), t > s.start
+		}
+	}
+	return 0, 0, false
+}
+
+// addPartial extends whole, the summary of the aggregates within the range, with the overlapping parts of the other
+// aggregates in [low, high). They are estimated, unless boundary samples cover them.
+func (s *aggEvaluator) addPartial(whole summary, low, high int) (acc summary) {
+	estimate := func(from, to int) {
+		for i := from; i < to; i++ {
+			m, known := s.model(i)
+			acc.merge(m.summarize(s.start, s.end, s.needs[encoding.Min] || s.needs[encoding.Max]))
+			for _, sample := range known {
+				if sample.lastAt > s.start && sample.lastAt <= s.end {
+					acc.merge(sample)
+				}
+			}
+		}
+	}
+	if low < s.low && (s.widthAt == nil || s.widthAt(s.start) == 0) {
+		acc = s.summarizeBoundary()
+	} else {
+		estimate(low, s.low)
+	}
+	acc.merge(whole)
+	estimate(max(s.low, s.high), high)
+	return acc
+}
+
+// summarizeBoundary summarizes the samples of the partial interval at the start of the range.
+func (s *aggEvaluator) summarizeBoundary() (acc summary) {
+	ends := s.aggs.Columns[encoding.Time]
+	boundary := &s.aggs.boundary
+	rest := boundary.Times[s.boundaryPos:]
+	s.boundaryPos += sort.Search(len(rest), func(i int) bool { return rest[i] > s.start })
+	for i := s.boundaryPos; i < len(boundary.Times) && boundary.Times[i] <= ends[s.low-1]; i++ {
+		acc.merge(sampleSummary(boundary.Times[i], boundary.At(i)))
+	}
+	if at := s.aggs.Columns[encoding.LastTime][s.low-1]; at > s.start {
+		acc.merge(sampleSummary(at, encoding.Float(s.aggs.Columns[encoding.Last][s.low-1], s.aggs.Scale)))
+	}
+	return acc
+}
+
+// summarize summarizes the aggregates that are entirely within the range.
+func (s *aggEvaluator) summarize(acc *summary) {
+	low, high := s.low, s.high
+	if low >= high {
+		return
+	}
+	acc.n = s.counts.Eval(low, high)
+	at := func(c encoding.Column, i int) float64 { return encoding.Float(s.aggs.Columns[c][i], s.aggs.Scale) }
+	if s.needs[encoding.Sum] {
+		acc.sum = s.sum.Eval(low, high)
+	}
+	if s.needs[encoding.Min] {
+		acc.min = s.min.Eval(low, high)
+	}
+	if s.needs[encoding.Max] {
+		acc.max = s.max.Eval(low, high)
+	}
+	if s.needs[encoding.First] {
+		acc.first = at(encoding.First, low)
+	}
+	if s.needs[encoding.Last] {
+		acc.last = at(encoding.Last, high-1)
+	}
+	if s.needs[encoding.FirstTime] {
+		acc.firstAt, acc.lastAt = s.aggs.Columns[encoding.FirstTime][low], s.aggs.Columns[encoding.LastTime][high-1]
+	}
+	both := func(t *[2]rangefn.SlidingSum) float64 { return t[0].Eval(low, high) + t[1].Eval(low+1, high) }
+	if s.needs[encoding.ResetCorrection] {
+		acc.correction = both(&s.correction)
+	}
+	if s.needs[encoding.Resets] {
+		acc.resets = both(&s.resets)
+	}
+	if s.needs[encoding.Changes] {
+		acc.changes = both(&s.changes)
+	}
+}
+
+// extrapolate returns the delta, or the counter increase, extrapolated to the range.
+func (s *summary) extrapolate(start, end int64, counter bool) (float64, bool) {
+	if s.n < 2 {
+		return 0, false
+	}
+	delta := s.last - s.first
+	if counter {
+		delta += s.correction
+	}
+	return delta * rangefn.ExtrapolationFactor(delta, s.first, s.firstAt, s.lastAt, s.n, start, end, counter), true
+}
+
+func boolToInt(b bool) int {
+	if b {
+		return 1
+	}
+	return 0
+}

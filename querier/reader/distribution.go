@@ -1,0 +1,391 @@
+package reader
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"sort"
+
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/rangefn"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// A value distribution counts how often a series had each value on one day. Distributions serve quantiles and threshold
+// scans such as sum_over_time((util < bool 5)[30d:1m]).
+
+// distSeries holds a series as daily distributions where the plan uses them, and as samples elsewhere.
+type distSeries struct {
+	samples rangefn.Samples
+	days    []distDay               // sorted by time
+	values  []weighted              // all days' values; see distDay.from
+	counts  []weighted              // values weighted by samples, if both counts and minutes were read
+	buf     downsample.Distribution // read buffer
+	inRange []weighted              // buffer of collect
+}
+
+// distDay holds one day's rows from one file, or its midnight row; see downsample.Distribution.
+type distDay struct {
+	time     int64   // end of the day, or 1 ms into it for the midnight row
+	samples  int64   // 0 if the counts were not read
+	row      uint32  // series table row, which identifies the HA replica
+	from, to int     // range in distSeries.values
+	lead     int64   // steps from midnight on that the day's weights leave out
+	carry    int64   // steps from the next midnight on that can see the day's last sample
+	carried  float64 // value of that sample, if carry > 0
+}
+
+func (d *distDay) isMidnight() bool { return d.time != downsample.RowEnd(d.time) }
+
+const (
+	minuteMillis  = downsample.DistributionStep
+	lookbackSteps = downsample.DistributionLookback / downsample.DistributionStep
+)
+
+// add appends the rows in c.buf. duplicates holds, by end of day, the number of samples that another alias also covers.
+// Their values are unknown, so all weights of that day are reduced proportionally.
+func (c *distSeries) add(row uint32, duplicates map[int64]int64) {
+	var prev distDay
+	for i := 0; i < len(c.buf.Ends); {
+		day := distDay{time: c.buf.Ends[i], row: row, lead: 1}
+		i = c.addValues(&day, i)
+		if prev.time == day.time-plan.DayMillis+downsample.MidnightOffset {
+			day.lead = prev.lead
+		}
+		prev = day
+		if dropped := duplicates[downsample.RowEnd(day.time)]; dropped > 0 && day.samples > 0 {
+			if dropped >= day.samples {
+				continue
+			}
+			for k := day.from; k < day.to; k++ {
+				c.values[k].n *= float64(day.samples-dropped) / float64(day.samples)
+			}
+		}
+		c.days = append(c.days, day)
+	}
+}
+
+// addValues appends the values of day, starting at row i of c.buf, and returns the next row. They are weighted by
+// minutes if those were read, and otherwise by samples.
+func (c *distSeries) addValues(day *distDay, i int) int {
+	rows := &c.buf
+	end := i + sort.Search(len(rows.Ends)-i, func(k int) bool { return rows.Ends[i+k] > day.time })
+	day.from = len(c.values)
+	if len(rows.Counts) > 0 {
+		for _, n := range rows.Counts[i:end] {
+			day.samples += n
+		}
+	}
+	switch {
+	case len(rows.Minutes) == 0:
+		c.values = appendWeighted(c.values, rows.Values[i:end], rows.Counts[i:end], rows.Scale)
+		kept := slices.DeleteFunc(c.values[day.from:], func(w weighted) bool { return w.n == 0 })
+		c.values = c.values[:day.from+len(kept)]
+	case day.isMidnight() && rows.Minutes[i] == 0:
+		day.lead = rows.Carry[i]
+	default:
+		c.values = appendWeighted(c.values, rows.Values[i:end], rows.Minutes[i:end], rows.Scale)
+		if len(rows.Counts) > 0 {
+			c.counts = appendWeighted(c.counts, rows.Values[i:end], rows.Counts[i:end], rows.Scale)
+		}
+		if k := slices.IndexFunc(rows.Carry[i:end], func(n int64) bool { return n > 0 }); k >= 0 {
+			last := &c.values[day.from+k]
+			day.carry, day.carried = rows.Carry[i+k], last.v
+			last.n -= float64(lookbackSteps - day.carry) // addEdges accounts for these steps
+		}
+	}
+	day.to = len(c.values)
+	return end
+}
+
+func appendWeighted(dst []weighted, values, weights []int64, scale int) []weighted {
+	dst = slices.Grow(dst, len(values))[:len(dst)+len(values)]
+	added, weights := dst[len(dst)-len(values):], weights[:len(values)]
+	for i, v := range values {
+		added[i] = weighted{encoding.Float(v, scale), float64(weights[i])}
+	}
+	return dst
+}
+
+// nextDay splits off the entries of the first day in days. A midnight row belongs to the day that it starts.
+func nextDay(days []distDay) (end int64, day, rest []distDay) {
+	end, n := downsample.IntervalEnd(days[0].time, plan.DayMillis), 1
+	for n < len(days) && days[n].time <= end {
+		n++
+	}
+	return end, days[:n], days[n:]
+}
+
+// span returns the period [from, to) whose steps the weights of a day count.
+func span(end int64, day []distDay) (from, to int64) {
+	lead, carry := day[0].lead, int64(0)
+	for i := range day {
+		lead, carry = min(lead, day[i].lead), max(carry, day[i].carry)
+	}
+	if to = end; carry > 0 {
+		to -= (lookbackSteps - carry) * minuteMillis
+	}
+	return end - plan.DayMillis + lead*minuteMillis, to
+}
+
+// addEdges appends stand-ins for the samples that the steps around midnight see: for each day, the sample exactly at
+// its start, a staleness marker where its weights take over, and its last sample. Those steps are then evaluated as
+// usual, whether the neighboring day has a distribution or raw samples.
+func (c *distSeries) addEdges(days []distDay) {
+	s, start := &c.samples, len(c.samples.Values)
+	add := func(t int64, v float64) {
+		if n := len(s.Times); n == 0 || t > s.Times[n-1] { // several aliases may supply the same sample
+			s.Times, s.Values = append(s.Times, t), append(s.Values, int64(math.Float64bits(v)))
+		}
+	}
+	for len(days) > 0 {
+		end, day, rest := nextDay(days)
+		from, to := span(end, day)
+		for _, d := range day {
+			if d.isMidnight() && d.from < d.to {
+				add(end-plan.DayMillis, c.values[d.from].v)
+			}
+		}
+		add(from, staleNaN)
+		for _, d := range day {
+			if d.carry > 0 {
+				add(to-1, d.carried)
+			}
+		}
+		days = rest
+	}
+	s.MergeTail(start, encoding.FloatScale)
+}
+
+func (w *worker) loadDist(rows []rowRange) error {
+	c := &w.dist
+	c.samples.Reset(0)
+	c.days, c.values, c.counts = c.days[:0], c.values[:0], c.counts[:0]
+	return forEachRange(rows, w.loadDistRange)
+}
+
+func (w *worker) loadDistRange(rows []rowRange) error {
+	if !w.reader.isDownsampled(rows[0]) {
+		return w.loadDistSamples(rows)
+	}
+	p, start := w.reader.sources[rows[0].Source].Range(), len(w.dist.days)
+	w.aggregates.reset(p.Columns)
+	if err := w.loadDownsampled(rows); err != nil { // called only to fill w.duplicates
+		return err
+	}
+	inner, first := w.reader.Threshold, storedSeries{}
+	for _, s := range rows {
+		src := w.reader.sources[s.Source]
+		if src.RowType != encoding.DistributionRows {
+			continue
+		}
+		if err := w.cursor(s).Distribution(s, w.mint, w.maxt, inner != nil, w.needsCounts, &w.dist.buf); err != nil {
+			return err
+		}
+		if first = cmp.Or(first, w.reader.storedAs(s)); first != w.reader.storedAs(s) && w.reader.merges() {
+			w.reader.overlaps.Store(true)
+		}
+		w.dist.add(s.Row, w.duplicates[w.reader.storedAs(s)])
+	}
+	if p.HAReplicas {
+		w.dist.days = append(w.dist.days[:start], dedupDays(w.dist.days[start:])...)
+	}
+	slices.SortStableFunc(w.dist.days[start:], func(a, b distDay) int { return cmp.Compare(a.time, b.time) })
+	if inner != nil {
+		w.dist.addEdges(w.dist.days[start:])
+	}
+	return nil
+}
+
+// loadDistSamples reads raw samples.
+func (w *worker) loadDistSamples(rows []rowRange) error {
+	if err := w.load(rows, w.needed); err != nil {
+		return err
+	}
+	buf, to := &w.samples, &w.dist.samples
+	start := len(to.Values)
+	to.Times, to.Values = append(to.Times, buf.Times...), append(to.Values, buf.Values...)
+	to.MergeTail(start, buf.Scale)
+	return nil
+}
+
+var countAndSum = []encoding.Column{encoding.Count, encoding.Sum}
+
+// evalThreshold computes the time spent above or below a threshold. It turns the subquery's results into aggregates:
+// one per step that is evaluated on samples, and one for the other steps of each day with a distribution. The latter is
+// placed at noon, which is safe because ranges do not split such days.
+func (w *worker) evalThreshold(dst []stream.Point) ([]stream.Point, error) {
+	ds, aggs := &w.dist, &w.subqueryAggs
+	days := ds.days
+	aggs.reset(countAndSum)
+	add := func(t int64, count, sum float64) {
+		aggs.Columns[encoding.Time], aggs.starts = append(aggs.Columns[encoding.Time], t), append(aggs.starts, t-1)
+		aggs.Columns[encoding.Count] = append(aggs.Columns[encoding.Count], int64(count))
+		aggs.Columns[encoding.Sum] = append(aggs.Columns[encoding.Sum], int64(math.Float64bits(sum)))
+	}
+	addDaysBefore := func(t int64) {
+		for len(days) > 0 && downsample.IntervalEnd(days[0].time, plan.DayMillis)-plan.DayMillis/2 < t {
+			end, day, rest := nextDay(days)
+			if count, sum := tallyDay(w.reader.Threshold, ds, end, day); count > 0 {
+				add(end-plan.DayMillis/2, count, sum)
+			}
+			days = rest
+		}
+	}
+	t := w.reader.Threshold
+	points, err := w.inner.Eval(w.ctx, &ds.samples, dst)
+	for _, p := range points {
+		if v, ok := t.Apply(p.V); ok {
+			addDaysBefore(t.Steps.At(p.Step))
+			add(t.Steps.At(p.Step), 1, v)
+		}
+	}
+	addDaysBefore(math.MaxInt64)
+	return w.outer.overAggregates(aggs, w.outer.Steps.Len(), true, points[:0]), err
+}
+
+// needsCounts reports whether rd needs the counts of distributions. Threshold scans do only to compare aliases or
+// HA replicas, and to estimate other steps and lookback deltas than the distributions were made for.
+func (rd *Reader) needsCounts() bool {
+	t := rd.Threshold
+	return len(rd.columns) > 0 || t == nil || t.Steps.Step < minuteMillis || t.Range != downsample.DistributionLookback
+}
+
+// tally adds up weighted values. count and sum cover the results of a comparison, and total all of its inputs.
+type tally struct{ total, count, sum float64 }
+
+func (t *tally) add(values []weighted, c *plan.Threshold) {
+	total, count, sum := t.total, t.count, t.sum
+	for _, w := range values {
+		total += w.n
+		if v, ok := c.Apply(w.v); ok && w.n > 0 {
+			count, sum = count+w.n, sum+w.n*v
+		}
+	}
+	*t = tally{total, count, sum}
+}
+
+// tallyDay returns the number of subquery steps with a result within a day's span, and the sum of those results.
+func tallyDay(t *plan.Threshold, ds *distSeries, end int64, day []distDay) (count, sum float64) {
+	var minutes, samples tally
+	for _, d := range day {
+		if d.isMidnight() {
+			continue
+		}
+		if minutes.add(ds.values[d.from:d.to], t); len(ds.counts) > 0 {
+			samples.add(ds.counts[d.from:d.to], t)
+		}
+	}
+	if minutes.total == 0 {
+		return 0, 0
+	}
+	// Scale the minutes to other steps and lookback deltas. For the defaults, steps is minutes.total.
+	from, to := span(end, day)
+	step, length := t.Steps.Step, float64(to-from)/minuteMillis
+	steps := minutes.total
+	if lookback := float64(t.Range) / minuteMillis; lookback != lookbackSteps {
+		// The lookback delta matters only if samples are further apart than it or than the default.
+		if minutes.total/samples.total > min(lookback, lookbackSteps-0.5) {
+			steps = min(lookback*samples.total, length)
+		}
+	}
+	steps *= float64((downsample.IntervalEnd(to, step)-downsample.IntervalEnd(from, step))/step) / length
+	best := minutes
+	if step < minuteMillis && samples.total > minutes.total && agree(t, minutes, samples) {
+		best = samples // shorter steps also see the samples between the minutes
+	}
+	if best.count == 0 {
+		return 0, 0
+	}
+	count = math.Round(best.count * steps / best.total)
+	return count, best.sum * count / best.count
+}
+
+// agree reports whether the comparison holds for the same share of minutes as of samples, within four standard errors.
+// Otherwise the scrape interval varied, and the samples misrepresent time.
+func agree(threshold *plan.Threshold, minutes, samples tally) bool {
+	share := func(t tally) float64 {
+		if !threshold.ReturnBool { // a filter
+			return t.count / t.total
+		}
+		return t.sum / t.total
+	}
+	p := share(samples)
+	return math.Abs(share(minutes)-p) <= 4*math.Sqrt(p*(1-p)/minutes.total)
+}
+
+// weighted is a value and its number of samples or minutes.
+type weighted struct{ v, n float64 }
+
+// bounds returns an interval that contains all samples.
+func (c *distSeries) bounds() (first, last int64) {
+	first, last = math.MaxInt64, math.MinInt64
+	if times := c.samples.Times; len(times) > 0 {
+		first, last = times[0], times[len(times)-1]
+	}
+	if n := len(c.days); n > 0 {
+		first, last = min(first, c.days[0].time-plan.DayMillis+1), max(last, c.days[n-1].time)
+	}
+	return first, last
+}
+
+func (w *worker) evalQuantile(dst []stream.Point) []stream.Point {
+	first, last := w.dist.bounds()
+	if first > last {
+		return dst
+	}
+	c := w.outer
+	for step, steps := c.Steps.Ceil(first+c.Offset), c.Steps.Len(); step < steps && w.ctx.Err() == nil; step++ {
+		end := c.Steps.At(step) - c.Offset
+		if end-c.Range >= last {
+			break
+		}
+		if values := w.dist.collect(c.roundRange(end-c.Range, end)); len(values) > 0 {
+			dst = append(dst, stream.Point{Step: step, V: weightedQuantile(c.Params[0], values)})
+		}
+	}
+	return dst
+}
+
+// collect returns the values in (start, end]. The result is valid until the next call.
+func (c *distSeries) collect(start, end int64) []weighted {
+	c.inRange = c.inRange[:0]
+	times := c.samples.Times
+	for i, _ := slices.BinarySearch(times, start+1); i < len(times) && times[i] <= end; i++ {
+		c.inRange = append(c.inRange, weighted{c.samples.At(i), 1})
+	}
+	i := sort.Search(len(c.days), func(i int) bool { return downsample.RowEnd(c.days[i].time) > start })
+	for ; i < len(c.days) && downsample.RowEnd(c.days[i].time) <= end; i++ {
+		c.inRange = append(c.inRange, c.values[c.days[i].from:c.days[i].to]...)
+	}
+	return c.inRange
+}
+
+// weightedQuantile returns the q-quantile, interpolating linearly between values.
+func weightedQuantile(q float64, values []weighted) float64 {
+	total, sorted := 0., true // a single day is already sorted
+	for i, w := range values {
+		total, sorted = total+w.n, sorted && (i == 0 || values[i-1].v <= w.v)
+	}
+	if !sorted {
+		// NaN sorts first, as in the engine.
+		slices.SortFunc(values, func(a, b weighted) int { return cmp.Compare(a.v, b.v) })
+	}
+	rank := q * (total - 1)
+	low, frac := math.Floor(rank), rank-math.Floor(rank)
+	// Search from the top, since high quantiles are the most common.
+	i, below := len(values)-1, total-values[len(values)-1].n
+	for ; i > 0 && below > low; below -= values[i].n {
+		i--
+	}
+	next := values[i].v
+	if frac == 0 {
+		return next
+	}
+	if i+1 < len(values) && low+1 >= below+values[i].n {
+		next = values[i+1].v
+	}
+	return values[i].v*(1-frac) + next*frac
+}

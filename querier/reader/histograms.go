@@ -1,0 +1,186 @@
+package reader
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/rangefn"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// A scan that may meet native histograms reads each series as a list of points, and runs Prometheus' function on each
+// range. Downsampling retains some samples as points, each with the count and sum of the samples skipped after it. The
+// function's result is then corrected for the skipped samples.
+
+// loadPoints reads the row ranges of one series into w.points.
+func (w *worker) loadPoints(rows []rowRange) (err error) {
+	w.points = w.points[:0]
+	for _, s := range rows {
+		if s.Source < 0 { // Not read from Parquet: the complement of Source is an index into StoreSeries.
+			ss := &w.reader.StoreSeries[^s.Source]
+			if w.reader.downsampled != nil {
+				w.points, err = downsample.AppendPoints(w.points, ss.Iterator(nil), ss.From, ss.To)
+			} else {
+				w.points, err = w.appendRawPoints(w.points, ss, w.reader.SkipBuckets)
+			}
+		} else {
+			mid := len(w.points)
+			w.points, err = w.cursor(s).Histograms(s, w.points)
+			if p := w.reader.sources[s.Source].Range(); p.HAReplicas { // Another HA replica may cover the same time.
+				start := downsample.CountUpTo(w.points[:mid], p.TimeRange.From-1)
+				w.points = append(w.points[:start], dedupPoints(w.points[start:mid], w.points[mid:], p.Resolution)...)
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkPoints is the number of histograms that are decoded between checks of the budget and the context.
+const checkPoints = 1 << 10
+
+// appendRawPoints is like downsample.AppendPoints, but keeps counter reset hints.
+func (w *worker) appendRawPoints(
+	dst []downsample.Point, s *plan.StoreSeries, skipBuckets bool,
+) ([]downsample.Point, error) {
+	it := s.Iterator(nil)
+	if skipBuckets {
+		it = promql.NewHistogramStatsIterator(it)
+	}
+	if it.Next() == chunkenc.ValNone { // The statistics iterator cannot start with Seek.
+		return dst, it.Err()
+	}
+	for kind := it.Seek(s.From); kind != chunkenc.ValNone && it.AtT() <= s.To; kind = it.Next() {
+		var p downsample.Point
+		if kind == chunkenc.ValFloat {
+			p.T, p.F = it.At()
+		} else if p.T, p.H = it.AtFloatHistogram(&histogram.FloatHistogram{}); value.IsStaleNaN(p.H.Sum) {
+			p.F, p.H = p.H.Sum, nil
+		}
+		if dst = append(dst, p); p.H != nil && len(dst)%checkPoints == 0 {
+			if err := cmp.Or(w.reserveAtLeast(int64(len(dst)*p.H.Size())), w.ctx.Err()); err != nil {
+				return dst, err
+			}
+		}
+	}
+	return dst, it.Err()
+}
+
+// evalPoints evaluates the scan on w.points.
+func (w *worker) evalPoints(out *stream.Series) error {
+	if len(w.points) == 0 {
+		return nil
+	}
+	c, bytes := w.outer, int64(0)
+	for _, p := range w.points {
+		if p.H != nil {
+			bytes += int64(p.H.Size())
+		}
+	}
+	for step := range c.Steps.Len() {
+		switch v, ok := w.evalPointsAt(c.Steps.At(step)); {
+		case ok && v.H != nil:
+			out.Histograms, bytes = append(out.Histograms, stream.HPoint{Step: step, H: v.H}), bytes+int64(v.H.Size())
+		case ok:
+			out.Points = append(out.Points, stream.Point{Step: step, V: v.F})
+			c.CheckCounterName()
+		}
+		if err := cmp.Or(w.grow(bytes), w.ctx.Err()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// evalPointsAt returns the scan's value at a timestamp, or false if there is none.
+func (w *worker) evalPointsAt(at int64) (promql.Sample, bool) {
+	c, all := w.outer, w.points
+	end := at - c.Offset
+	start := end - c.Range
+	if c.IsInstant() {
+		n := downsample.CountUpTo(all, end)
+		if n == 0 {
+			return promql.Sample{}, false
+		}
+		p := all[n-1] // also represents any samples skipped after it
+		ok := !value.IsStaleNaN(p.F) && (p.T > start || p.Skipped > 0)
+		if c.Func.Func == "timestamp" {
+			return promql.Sample{F: float64(p.T) / 1000}, ok
+		}
+		return promql.Sample{F: p.F, H: p.H}, ok
+	}
+	from, to := c.roundRange(start, end)
+	points := all[downsample.CountUpTo(all, from):downsample.CountUpTo(all, to)]
+	if slices.ContainsFunc(points, func(p downsample.Point) bool { return p.Skipped > 0 }) {
+		return w.evalDownsampled(points, from, to)
+	}
+	w.fill(all[downsample.CountUpTo(all, start):downsample.CountUpTo(all, end)], false)
+	return c.Call(c.Func.Func, c.Args, at, w.inRange)
+}
+
+// evalDownsampled evaluates a range in which samples were skipped.
+func (w *worker) evalDownsampled(points []downsample.Point, start, end int64) (v promql.Sample, ok bool) {
+	c := w.outer
+	name := c.Func.Func
+	n := w.fill(points, name == "sum_over_time" || name == "avg_over_time")
+	factor := float64(c.Range) / float64(end-start) // 1, unless the range was rounded
+	switch name {
+	case "count_over_time":
+		return promql.Sample{F: n * factor}, true
+	case "avg_over_time":
+		factor = 1 / n
+		fallthrough
+	case "sum_over_time":
+		v, ok = c.Call("sum_over_time", c.Args, end, w.inRange)
+	case "rate":
+		name, factor = "increase", factor/(time.Duration(c.Range)*time.Millisecond).Seconds()
+		fallthrough
+	case "increase", "delta":
+		all := w.inRange.Histograms
+		first, last := all[0], all[len(all)-1]
+		// Use exactly the sampled range, so that the engine does not extrapolate.
+		selector := *c.Args[0].(*parser.MatrixSelector)
+		selector.Range = time.Duration(last.T-first.T) * time.Millisecond
+		if v, ok = c.Call(name, parser.Expressions{&selector}, last.T+c.Offset, w.inRange); ok {
+			factor *= rangefn.ExtrapolationFactor(v.H.Count, first.H.Count, first.T, last.T, n, start, end, name == "increase")
+		}
+	default:
+		return c.Call(name, c.Args, end+c.Offset, w.inRange)
+	}
+	if ok {
+		v.H.Mul(factor)
+	}
+	return v, ok
+}
+
+// fill loads points into w.inRange and returns the number of raw samples they represent. With withSums, it adds each
+// sum of skipped samples as an extra sample.
+func (w *worker) fill(points []downsample.Point, withSums bool) (n float64) {
+	s := &w.inRange
+	s.Floats, s.Histograms = s.Floats[:0], s.Histograms[:0]
+	for _, p := range points {
+		switch {
+		case p.H != nil:
+			s.Histograms = append(s.Histograms, promql.HPoint{T: p.T, H: p.H})
+		case value.IsStaleNaN(p.F):
+			continue
+		default:
+			s.Floats = append(s.Floats, promql.FPoint{T: p.T, F: p.F})
+		}
+		if n += float64(1 + p.Skipped); withSums && p.Sum != nil {
+			s.Histograms = append(s.Histograms, promql.HPoint{T: p.T, H: p.Sum})
+		}
+	}
+	return n
+}

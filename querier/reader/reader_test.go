@@ -1,0 +1,113 @@
+package reader
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+)
+
+type countingObjects struct {
+	memObjects
+	n atomic.Int64
+}
+
+func (c *countingObjects) At(ctx context.Context, name string, size int64) io.ReaderAt {
+	c.n.Add(1)
+	return c.memObjects.At(ctx, name, size)
+}
+
+// Each block's labels are read once per query, even if they do not fit in the reader's cache.
+func TestLabelsReadOnce(t *testing.T) {
+	const n = 3
+	objects, blocks := buildBlocks(t, 96, n)
+	c := &countingObjects{memObjects: objects}
+	results, err := readAll(t, scan.NewReader(c, 1, nil), "sum by (namespace, pod) (util)", baseTime+n*day, blocks)
+	check(t, err)
+	// Per block: the series table, the data file, two labels and the samples.
+	if limit := int64(n * 5); c.n.Load() > limit || len(results) < 100 {
+		t.Errorf("%d series took %d reads, want at most %d", len(results), c.n.Load(), limit)
+	}
+}
+
+// corruptCache flips one bit of an object until the cached copy is evicted.
+type corruptCache struct {
+	memObjects
+	name    string
+	at      int
+	evicted bool
+}
+
+func (c *corruptCache) At(ctx context.Context, name string, size int64) io.ReaderAt {
+	if strings.HasSuffix(name, c.name) && !c.evicted {
+		corrupt := slices.Clone(c.memObjects[c.name])
+		corrupt[c.at] ^= 1 << (c.at % 8)
+		return bytes.NewReader(corrupt)
+	}
+	return c.memObjects.At(ctx, name, size)
+}
+
+func (c *corruptCache) Evict(string, int64) { c.evicted = true }
+
+func TestRetryAfterCacheCorruption(t *testing.T) {
+	objects, blocks := buildBlocks(t, 2, 1)
+	const query = "sum by (pod) (sum_over_time(util[1h]))"
+	want, err := readAll(t, scan.NewReader(objects, 1<<20, nil), query, baseTime+day, blocks)
+	check(t, err)
+	for name, object := range objects {
+		for i := 0; i < len(object); i += 1 + (len(object)-i)/100 { // denser toward the footer
+			f := &corruptCache{memObjects: objects, name: name, at: i}
+			got, err := readAll(t, scan.NewReader(f, 1<<20, nil), query, baseTime+day, blocks)
+			if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
+				t.Errorf("%s, byte %d of %d: got %.300v, %v", name, i, len(object), got, err)
+			}
+		}
+	}
+}
+
+func TestMergeOrder(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for n := range 300 {
+		var all, got []rowRange
+		var lists [][]rowRange
+		for range 1 + n%40 {
+			start := len(all)
+			from, row := random.Int64N(5), uint64(0)
+			for range 1 + random.IntN(6) {
+				row += random.Uint64N(4)
+				all = append(all, rowRange{ID: encoding.ID{Hash: row}, From: from, First: int64(len(all))})
+			}
+			lists = append(lists, all[start:])
+		}
+		want := slices.Clone(all)
+		slices.SortStableFunc(want, func(a, b rowRange) int {
+			if a.ID != b.ID {
+				return a.ID.Compare(b.ID)
+			}
+			return int(a.From - b.From)
+		})
+		rd := &Reader{metrics: []metricRows{{lists: lists}}}
+		bounds := []*encoding.ID{nil}
+		for _, id := range rd.Split(1 + n%5) {
+			bounds = append(bounds, &id)
+		}
+		for i, to := range append(bounds[1:], nil) {
+			for m := rd.merge(IDRange{bounds[i], to}); m.next(); got = append(got, m.rows...) {
+				if id := m.rows[0].ID; id != m.rows[len(m.rows)-1].ID || len(got) > 0 && got[len(got)-1].ID == id {
+					t.Errorf("%v is not exactly one series", m.rows)
+				}
+			}
+		}
+		if !slices.Equal(got, want) {
+			t.Fatalf("%v is sorted as %v, want %v", all, got, want)
+		}
+	}
+}

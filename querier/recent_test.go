@@ -1,0 +1,164 @@
+package querier_test
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"sync/atomic"
+	"testing"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
+)
+
+// recentEnd is the end of the data that fillRecent writes.
+const recentEnd = base + 7*hour + hour/2
+
+// fillRecent writes the temperatures of GPUs from an HA pair. Each GPU changes its pod every three hours. The first six
+// hours are in local blocks, which it returns the directories of.
+func fillRecent(t testing.TB, s *server, gpus int) (dirs []string) {
+	db, b := s.Ingester.DB, labels.NewScratchBuilder(0)
+	queriertest.Fill(t, db, func(app storage.AppenderV2) {
+		for i := range 2 * gpus {
+			var ls labels.Labels
+			var ref storage.SeriesRef
+			gpu, pod := i/2, int64(-1)
+			for at := base + int64(i%2)*7000; at < recentEnd; at += 30_000 {
+				if next := (at + int64(gpu)*hour/7) / (3 * hour); next != pod {
+					b.Reset()
+					pairs := []string{
+						"DCGM_FI_DRIVER_VERSION", "570.86.15", "Hostname", fmt.Sprintf("gpu-node-%04d", gpu/8),
+						"UUID", fmt.Sprintf("GPU-%036d", gpu), "__name__", "DCGM_FI_DEV_GPU_TEMP",
+						"cluster", fmt.Sprint("cluster-", gpu/128), "container", "trainer", "device", fmt.Sprint("nvidia", gpu%8),
+						"gpu", fmt.Sprint(gpu % 8), "instance", fmt.Sprintf("10.0.0.%d:9400", gpu/8), "job", "dcgm-exporter",
+						"modelName", "NVIDIA H100 80GB HBM3", "namespace", "research", "pod", fmt.Sprint("job-", gpu/8, "-", next),
+						"prometheus_replica", fmt.Sprint(i % 2),
+					}
+					for k := 0; k < len(pairs); k += 2 {
+						b.Add(pairs[k], pairs[k+1])
+					}
+					ls, ref, pod = b.Labels(), 0, next
+				}
+				ref, _ = app.Append(ref, ls, 0, at, float64(40+(at/30_000*int64(gpu+1))%23), nil, nil, storage.AppendV2Options{})
+			}
+		}
+	})
+	for from := base; from < base+6*hour; from += 2 * hour {
+		require.NoError(t, db.CompactHead(rangeHead(db, from, from+2*hour-1)))
+	}
+	for _, block := range db.Blocks() {
+		dirs = append(dirs, block.Dir())
+	}
+	return dirs
+}
+
+// blockCounter records how many local blocks the last request to an ingester covered.
+type blockCounter struct {
+	*queriertest.Ingester
+	blocks *atomic.Int64
+}
+
+func (c blockCounter) ChunkQuerier(
+	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
+) (storage.ChunkQuerier, series.BlockSet, error) {
+	q, covered, err := c.Ingester.ChunkQuerier(ctx, tenant, mint, maxt, skip)
+	c.blocks.Store(int64(len(covered)))
+	return q, covered, err
+}
+
+func TestClusterReadsUploadedBlocksOnce(t *testing.T) {
+	var blocks atomic.Int64
+	s := newServer(t, func(c *querier.Config, opts *querier.Options) {
+		opts.Ingesters = blockCounter{opts.Ingesters.(*queriertest.Ingester), &blocks}
+		remoteIngester(t, 0, nil)(c, opts)
+	})
+	dirs := fillRecent(t, s, 4)
+	const query = "sum_over_time(DCGM_FI_DEV_GPU_TEMP[8h])"
+	want := s.Vector(query, recentEnd)
+	require.NotEmpty(t, want)
+	require.EqualValues(t, 3, blocks.Load())
+
+	s.UploadDir(dirs[0])
+	s.UploadDir(dirs[2])
+	require.Equal(t, want, s.Vector(query, recentEnd))
+	require.EqualValues(t, 1, blocks.Load())
+
+	require.Equal(t, want, s.Vector(query, recentEnd, "partial_response", "true"))
+	require.EqualValues(t, 3, blocks.Load(), "a partial response must not depend on the bucket")
+}
+
+// Queries skip the second HA replica if it is known not to be faster, which must not hide the hours in which it is.
+func TestFasterReplicaWinsInEveryStore(t *testing.T) {
+	s := newServer(t, nil)
+	scrape := func(fromHour, toHour int64) func(storage.AppenderV2) {
+		return func(app storage.AppenderV2) {
+			for h := fromHour; h < toHour; h++ {
+				for i := range int64(2 * 7) { // Replica 1 is faster only for the series that is named after the hour.
+					ls := labels.FromStrings("__name__", "x", "hour", fmt.Sprint(i/2), "prometheus_replica", fmt.Sprint(i%2))
+					interval := minute
+					if i%2 == 1 && i/2 == h {
+						interval /= 2
+					}
+					for at := base + h*hour + 1000; at < base+(h+1)*hour; at += interval {
+						_, err := app.Append(0, ls, 0, at, 1, nil, nil, storage.AppendV2Options{})
+						require.NoError(t, err)
+					}
+				}
+			}
+		}
+	}
+	s.Upload(scrape(0, 2))
+	queriertest.Fill(t, s.Ingester.DB, scrape(2, 6))
+	require.NoError(t, s.Ingester.DB.CompactHead(rangeHead(s.Ingester.DB, base+2*hour, base+4*hour-1)))
+	want := map[string]string{`{hour="6"}`: "360"}
+	for h := range 6 {
+		want[fmt.Sprintf(`{hour="%d"}`, h)] = "420"
+	}
+	for range 2 {
+		require.Equal(t, want, s.Vector("count_over_time(x[6h])", base+6*hour))
+	}
+}
+
+// BenchmarkRecent queries the last hours of 384 GPUs through the HTTP handler.
+func BenchmarkRecent(b *testing.B) {
+	s := newServer(b, nil)
+	for _, dir := range fillRecent(b, s, 384) {
+		s.UploadDir(dir)
+	}
+	const average = "avg(DCGM_FI_DEV_GPU_TEMP)"
+	instant := func(query string) string {
+		return "/api/v1/query?" + url.Values{"query": {query}, "time": {queriertest.Seconds(recentEnd)}}.Encode()
+	}
+	for _, mode := range []string{"single", "cluster"} {
+		if mode == "cluster" {
+			s.Listen(func(c *querier.Config, opts *querier.Options) {
+				opts.Registerer = nil
+				remoteIngester(b, 0, nil)(c, opts)
+			})
+		}
+		for _, c := range [][2]string{
+			{"6h", "/api/v1/query_range?" +
+				queriertest.RangeParams(recentEnd-6*hour, recentEnd, "query", average, "step", "60").Encode()},
+			{"instant", instant(average)},
+			{"selective", instant(`DCGM_FI_DEV_GPU_TEMP{Hostname="gpu-node-0001", gpu="0"} > 0`)},
+		} {
+			b.Run(mode+"/"+c[0], func(b *testing.B) {
+				b.ReportAllocs()
+				start := cpuTime(b)
+				for b.Loop() {
+					w := &discard{header: http.Header{}}
+					s.Handler.ServeHTTP(w, httptest.NewRequest(http.MethodGet, c[1], nil))
+					require.Equal(b, http.StatusOK, w.code)
+				}
+				b.ReportMetric(float64((cpuTime(b)-start).Microseconds())/float64(b.N), "cpu-µs/op")
+			})
+		}
+	}
+}

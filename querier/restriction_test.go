@@ -1,0 +1,158 @@
+package querier_test
+
+import (
+	"cmp"
+	"encoding/json"
+	"math/rand/v2"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/storage"
+	v1 "github.com/prometheus/prometheus/web/api/v1"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/querier/internal/queriertest"
+)
+
+func TestRestrictionMatchesReference(t *testing.T) {
+	t.Parallel()
+	rng := rand.New(rand.NewPCG(testSeed(t), 2))
+	data := viewData(rng)
+	stored := newLayouts(t, map[string][]oracleSeries{testTenant: data}, true)
+	for _, c := range []struct {
+		selector string
+		permits  func(labels.Labels) bool
+	}{
+		{`{cluster="a"}`, func(ls labels.Labels) bool { return ls.Get("cluster") == "a" }},
+		{`{Hostname!~"n1|n2",__name__!="power_watts",gpu!="2"}`, func(ls labels.Labels) bool {
+			host := cmp.Or(ls.Get("Hostname"), ls.Get("hostname"))
+			return host != "n1" && host != "n2" && ls.Get("__name__") != "power_watts" && ls.Get("gpu") != "2"
+		}},
+	} {
+		permitted := slices.DeleteFunc(slices.Clone(data), func(s oracleSeries) bool { return !c.permits(s.labels) })
+		reference := newLayouts(t, map[string][]oracleSeries{testTenant: permitted}, false)
+		view := func(s *server) *server { return s.view(c.selector, testTenant) }
+		requireSameView(t, reference, stored, view, viewQueries(t, rng, data))
+		for _, mode := range []string{"default", "remote"} {
+			require.Equal(t, reference[0].queriers["default"].cardinality(), view(stored[0].queriers[mode]).cardinality())
+		}
+	}
+	require.Positive(t, splitMember{server: stored[2].queriers["split"]}.pieces("remote"))
+}
+
+// cardinality returns the statistics of the head that depend only on its series.
+func (s *server) cardinality() (status v1.TSDBStatus) {
+	resp := s.Get("/api/v1/status/tsdb", url.Values{"limit": {"1000"}})
+	require.NoError(s.T, json.Unmarshal(resp.Data, &status), resp.Body)
+	require.Positive(s.T, status.HeadStats.NumSeries)
+	status.HeadStats.ChunkCount, status.HeadStats.MinTime, status.HeadStats.MaxTime = 0, 0, 0
+	for _, stats := range [][]v1.TSDBStat{
+		status.SeriesCountByMetricName, status.LabelValueCountByLabelName, status.MemoryInBytesByLabelName,
+		status.SeriesCountByLabelValuePair,
+	} {
+		slices.SortFunc(stats, func(a, b v1.TSDBStat) int { return strings.Compare(a.Name, b.Name) })
+	}
+	return status
+}
+
+// newTeamsServer returns a server with a compacted day and a head, in which all names of one team contain "secret".
+func newTeamsServer(t *testing.T) *server {
+	s := newServer(t, nil)
+	fill := func(from, to int64) func(storage.AppenderV2) {
+		return queriertest.Combine(
+			queriertest.Gauge("x", from, to, "team", "a", "prometheus_replica", "0"),
+			queriertest.Gauge("x", from, to, "team", "a", "prometheus_replica", "1"),
+			queriertest.Gauge("latency_count", from, to, "team", "a"),
+			queriertest.Gauge("x", from, to, "team", "secret"), queriertest.Gauge("secret_total", from, to, "team", "secret"))
+	}
+	s.writeBlock(midnight, midnight+day, s.Upload(fill(midnight, midnight+day)))
+	queriertest.Fill(t, s.Ingester.DB, fill(midnight+day, midnight+day+3*hour))
+	return s
+}
+
+func TestParametersCannotWidenRestriction(t *testing.T) {
+	team := newTeamsServer(t).view(`{team="a"}`, testTenant)
+	resp := team.Do(http.MethodPost, "/api/v1/series?match[]=x", url.Values{"match[]": {`{team="secret"}`}})
+	require.JSONEq(t, `[{"__name__":"x","team":"a"}]`, string(resp.Data))
+	require.Equal(t, []string{"a"}, team.Get("/api/v1/label/team/values", nil).Strings(t))
+}
+
+func TestRestrictedMetadata(t *testing.T) {
+	s := newTeamsServer(t)
+	s.Ingester.Families = map[string][]metadata.Metadata{
+		"x": {{Type: model.MetricTypeGauge}}, "secret": {{Type: model.MetricTypeCounter}},
+		"latency": {{Type: model.MetricTypeSummary}, {Type: model.MetricTypeGauge, Help: "secret"}},
+	}
+	team := s.view(`{team="a"}`, testTenant)
+	require.JSONEq(t, `{"x":[{"type":"gauge","help":"","unit":""}],"latency":[{"type":"summary","help":"","unit":""}]}`,
+		string(team.Get("/api/v1/metadata", nil).Data))
+	require.JSONEq(t, `{}`, string(team.Get("/api/v1/metadata", url.Values{"metric": {"secret"}}).Data))
+}
+
+func TestRestrictedPlansAndStatistics(t *testing.T) {
+	s := newTeamsServer(t)
+	s.enableDeletion(func() time.Time { return time.UnixMilli(midnight + 2*day) })
+	deletion := queriertest.RangeParams(midnight, midnight+hour, "match[]", `{team="secret"}`)
+	require.Less(t, s.Do(http.MethodPost, "/api/v1/admin/tsdb/delete_series", deletion).Code, 300)
+	s = startQueriers(t, s, nil)[0].server
+	team := s.view(`{team="a"}`, testTenant)
+	form := queriertest.RangeParams(midnight, midnight+day, "query", "x", "step", "1h", "analyze", "true")
+	for _, leak := range []string{"secret", "estimated work of", "series=2"} {
+		require.Contains(t, s.Get("/api/v1/explain", form).Body, leak)
+		require.NotContains(t, team.Get("/api/v1/explain", form).Body, leak)
+	}
+	require.Contains(t, team.Get("/api/v1/explain", form).Body, "series=1")
+}
+
+func TestRestrictedActiveQueries(t *testing.T) {
+	s, entered := newTeamsServer(t), make(chan struct{})
+	s.Ingester.Hang.Store(&entered)
+	team := s.view(`{team="a"}`, testTenant)
+	for query, client := range map[string]*server{
+		"own": team, "admin": s, "other": s.view(`{team="b"}`, testTenant), "both": s.view("", testTenant, "other"),
+	} {
+		defer client.startInBackground("/api/v1/query", url.Values{"query": {query}})()
+		<-entered
+	}
+	listed := func(client *server) (queries []string) {
+		var list []struct{ Query string }
+		require.NoError(t, json.Unmarshal(client.Get("/api/v1/status/active_queries", nil).Data, &list))
+		for _, q := range list {
+			queries = append(queries, q.Query)
+		}
+		return queries
+	}
+	require.Equal(t, []string{"own"}, listed(team))
+	require.ElementsMatch(t, []string{"own", "admin", "other"}, listed(s))
+	require.Equal(t, []string{"both"}, listed(s.view("", testTenant, "other")))
+}
+
+// Deduplicated blocks mix the samples of all replicas, so they must not pass a matcher that excludes one.
+func TestRestrictionOnReplicaLabel(t *testing.T) {
+	s := newTeamsServer(t)
+	client := s.view(`{prometheus_replica!~"0|1"}`, testTenant)
+	require.Empty(t, client.Vector(`x{team="a"}`, midnight+day+2*hour))
+	require.Empty(t, client.Vector(`x{team="a"}`, midnight+hour))
+	blocks, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
+	require.NoError(t, err)
+	for _, m := range blocks {
+		if len(m.ReplicaLabels) == 0 {
+			require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, m.Name()))
+		}
+	}
+	require.NoError(t, s.Store.Sync(t.Context(), testTenant))
+	for _, resp := range []queriertest.Response{
+		client.Query(`x{team="a"}`, midnight+hour), client.Get("/api/v1/label/team/values", nil),
+	} {
+		require.Equal(t, http.StatusBadRequest, resp.Code, resp.Body)
+		require.Contains(t, resp.Error, "restricted by the label prometheus_replica")
+	}
+}

@@ -1,0 +1,305 @@
+package querier
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/restriction"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/exec"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/split"
+	"github.com/varvedb/varve/querier/steps"
+)
+
+// A large query is cut into pieces for several queriers, either by time or by series. Cutting by time suits almost any
+// range query. Cutting by series suits instant queries and long windows, but only the shardable nodes of their plans.
+
+// syncedStore is a Store whose block list can be compared with that of another querier.
+type syncedStore interface {
+	ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error)
+	Sync(ctx context.Context, tenant string) error
+}
+
+// splitter splits queries, and evaluates the pieces of other queriers.
+type splitter struct {
+	*Querier
+	bucket      syncedStore
+	coordinator *split.Coordinator
+	configHash  uint64
+}
+
+// newSplitter returns nil if q cannot take part in split queries.
+func newSplitter(q *Querier) *splitter {
+	coordinator := split.NewCoordinator(q.opts.Logger, q.opts.Registerer)
+	bucket, ok := q.opts.Bucket.(syncedStore)
+	if !ok || q.opts.Queriers == nil || q.stores.compacted == nil {
+		return nil
+	}
+	settings := fmt.Sprint(q.cfg.ReplicaLabels, q.cfg.TenantReplicaLabels, q.cfg.MetricAliases)
+	return &splitter{q, bucket, coordinator, xxhash.Sum64String(settings)}
+}
+
+// split returns the tasks of a query, or nil if it should run in this querier alone, and the reason for the decision.
+// Errors are left for that run to report.
+func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason string) {
+	if s == nil || q.queryable != s.stores {
+		return nil, ""
+	}
+	tenantID, err := tenant.FromContext(ctx)
+	queriers := s.opts.Queriers()
+	switch {
+	case err != nil:
+		return nil, "only queries of a single tenant are split"
+	case s.cfg.SplitSamples == 0:
+		return nil, "--query.split-samples is 0"
+	case len(queriers) < 2:
+		return nil, "no other querier with this version is active"
+	}
+	planCtx, cancel := withCheckTimeout(ctx)
+	defer cancel()
+	parsed, err := q.parse() // Planning modifies the statement.
+	if err != nil {
+		return nil, err.Error()
+	}
+	root := q.plan(planCtx, parsed)
+	work, err := s.estimate(planCtx, tenantID, root, q.Statement().(*parser.EvalStmt).LookbackDelta)
+	if err != nil {
+		return nil, "failed to estimate the work: " + err.Error()
+	}
+	all := slices.Collect(maps.Values(work))
+	total, compacted := split.Sum(all)
+	reason = fmt.Sprintf("estimated work of %.0f samples, %.0f of them in compacted blocks; "+
+		"each piece needs %d (--query.split-samples)", total, compacted, s.cfg.SplitSamples)
+	if restriction.FromContext(ctx).Applies() { // The estimate counts other series too.
+		reason = "by the estimated work (--query.split-samples)"
+	}
+	n := split.Count(all, s.cfg.SplitSamples, len(queriers))
+	if n < 2 {
+		return nil, reason
+	}
+	pieces, notByTime := s.cutByTime(q, all, n)
+	if len(pieces) < n {
+		bySeries, notBySeries := s.cutBySeries(planCtx, tenantID, q, root, work, n)
+		if len(bySeries) > len(pieces) {
+			pieces = bySeries
+		}
+		if len(pieces) < 2 {
+			return nil, fmt.Sprintf("%s; by time: %s; by series: %s", reason, notByTime, notBySeries)
+		}
+	}
+	hash, age, err := s.bucket.ListVersion(planCtx, tenantID)
+	if err != nil {
+		return nil, "failed to list blocks: " + err.Error()
+	}
+	mint, maxt := promql.FindMinMaxTime(q.Statement().(*parser.EvalStmt))
+	if s.mixesSpellings(ctx, q.String(), mint, maxt) { // It sets its own timeout.
+		return nil, "the range may have both names of a renamed label"
+	}
+	for _, p := range pieces {
+		p.Tenant, p.ConfigHash, p.BlocksHash, p.BlocksAge = tenantID, s.configHash, hash, age.Milliseconds()
+		setRequestOptions(ctx, p)
+	}
+	return split.Assign(pieces, queriers), reason
+}
+
+// estimate returns the work of each scan in a plan, and of each selector that Prometheus' engine reads.
+func (s *splitter) estimate(
+	ctx context.Context, tenantID string, root *plan.Node, lookback time.Duration,
+) (map[*plan.Scan]split.Work, error) {
+	replicaLabels := slices.Sorted(slices.Values(s.cfg.replicaLabelsFor(tenantID)))
+	blocks, err := s.stores.compacted.compactedBlocks(ctx, tenantID, replicaLabels)
+	if err != nil {
+		return nil, err
+	}
+	scans := root.Scans()
+	for _, n := range root.Nodes() {
+		if n.Op == plan.OpFallback && len(n.Inputs) == 0 {
+			mint, maxt := n.FallbackBounds(lookback)
+			for _, matchers := range parser.ExtractSelectors(n.Expr) {
+				sc := plan.Select(matchers, nil)
+				sc.Window = plan.Window{Func: "unknown", Steps: plan.Steps{Start: maxt, End: maxt, Step: 1}, Range: maxt - mint}
+				scans = append(scans, sc)
+			}
+		}
+	}
+	work := map[*plan.Scan]split.Work{}
+	for _, sc := range scans {
+		usable := blocks
+		if sc.KeepsReplicas || requestOptions(ctx).NoDedup {
+			usable = catalog.Compacted{Live: blocks.Live}
+		}
+		_, aliases := s.stores.lookupAliases(ctx, sc.Matchers)
+		work[sc] = split.Estimate(sc, aliases, usable, s.opts.Now().UnixMilli())
+		if ctx.Err() != nil {
+			return nil, ctx.Err()
+		}
+	}
+	return work, nil
+}
+
+// cutByTime returns up to n pieces that each evaluate a range of steps, and the reason in case they are fewer than two.
+func (s *splitter) cutByTime(q *query, work []split.Work, n int) (pieces []*split.Piece, whyNot string) {
+	if q.isInstant() {
+		return nil, "the query has one step"
+	}
+	stmt := *q.Statement().(*parser.EvalStmt)
+	var err error
+	if stmt.Expr, err = s.parser.ParseExpr(q.String()); err != nil {
+		return nil, err.Error()
+	}
+	if _, ok := steps.Analyze(stmt); !ok || slices.ContainsFunc(work, func(w split.Work) bool { return w.Annotated }) {
+		return nil, "results or annotations depend on the whole range"
+	}
+	for _, r := range split.ByTime(steps.NewRange(stmt.Start, stmt.End, stmt.Interval), work, n) {
+		p := q.newPiece()
+		start, end := r.Times()
+		p.Start, p.End = start.UnixMilli(), end.UnixMilli()
+		pieces = append(pieces, p)
+	}
+	return pieces, "the windows overlap too much, or the work is in too few steps"
+}
+
+// cutBySeries returns up to n pieces that each evaluate the large shardable nodes of a plan on a shard, and the
+// reason in case they are fewer than two.
+func (s *splitter) cutBySeries(
+	ctx context.Context, tenantID string, q *query, root *plan.Node, work map[*plan.Scan]split.Work, n int,
+) (pieces []*split.Piece, whyNot string) {
+	var nodes []uint32
+	var sharded []split.Work
+	for i, node := range plan.FindShardable(root) {
+		var below []split.Work
+		for _, sc := range node.Scans() {
+			below = append(below, work[sc])
+		}
+		if split.WorthSharding(node, below, s.cfg.SplitSamples) {
+			nodes, sharded = append(nodes, uint32(i)), append(sharded, below...)
+		}
+	}
+	if len(nodes) == 0 {
+		return nil, "no subexpression that can run per shard reads enough from compacted blocks for what it returns"
+	}
+	// The newest block of the largest scan shows how the series are distributed.
+	sharded = slices.DeleteFunc(sharded, func(w split.Work) bool { return len(w.Ranges) == 0 })
+	largest := slices.MaxFunc(sharded, func(a, b split.Work) int { return cmp.Compare(a.Total(), b.Total()) })
+	mint, maxt := largest.Bounds()
+	var sample []scan.RowRange
+	for _, matchers := range largest.Selectors() {
+		newest := largest.Ranges[len(largest.Ranges)-1:]
+		_, rows, err := s.stores.compacted.reader.Find(ctx, tenantID, matchers, newest, mint, maxt, false)
+		if err != nil {
+			return nil, "failed to look up series: " + err.Error()
+		}
+		sample = append(sample, rows...)
+	}
+	for _, shard := range split.BySeries(sample, split.Count(sharded, s.cfg.SplitSamples, n)) {
+		p := q.newPiece()
+		p.Nodes, p.ShardFrom, p.ShardTo = nodes, shard.From, shard.To
+		pieces = append(pieces, p)
+	}
+	return pieces, "too few series with distinct cluster, node or GPU labels, or too little work in them"
+}
+
+// execSplit evaluates a query as the given tasks. It returns nil if the query turns out not to be divisible.
+func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *promql.Result) {
+	ctx, endScope := budget.Scope(ctx)
+	defer func() { endScope(resultBytes(result)) }()
+	results, err := q.e.splitter.runTasks(ctx, tasks)
+	if queryErr, ok := errors.AsType[*split.QueryError](err); ok && queryErr.BadData {
+		err = series.Errorf(series.Invalid, "%w", err)
+	}
+	if errors.Is(err, exec.ErrNeedsAllSeries) {
+		return nil
+	} else if err != nil {
+		return &promql.Result{Err: err}
+	}
+	// byNode returns the i-th matrix of each result.
+	byNode := func(i int) (matrices []promql.Matrix) {
+		for _, r := range results {
+			matrices = append(matrices, r.Matrices[i])
+		}
+		return matrices
+	}
+	if nodes := tasks[0].Piece.GetNodes(); len(nodes) == 0 {
+		result = &promql.Result{}
+		result.Value, result.Err = steps.Concat(budget.FromContext(ctx), byNode(0)...)
+	} else {
+		q.run = func(ctx context.Context, x *exec.Execution, root *plan.Node) (r promql.Result) {
+			shardable := plan.FindShardable(root)
+			for i, node := range nodes {
+				x.Merge(shardable[node], byNode(i))
+			}
+			r.Value, r.Warnings, r.Err = x.Run(ctx, q.isInstant())
+			return r
+		}
+		result, _ = q.execLocally(ctx, false)
+	}
+	var annos []annotations.Annotations
+	for _, r := range results {
+		annos = append(annos, r.Annotations)
+	}
+	result.Warnings = steps.MergeAnnotations(append(annos, result.Warnings)...)
+	return result
+}
+
+// runTasks returns the result of each task. Only those remain reserved, and not the duplicates from hedged pieces.
+func (s *splitter) runTasks(ctx context.Context, tasks []split.Task) ([]*split.Result, error) {
+	ctx, endScope := budget.Scope(ctx)
+	results, err := s.coordinator.Run(ctx, tasks, s.evaluate)
+	var bytes int64
+	for _, r := range results {
+		for _, m := range r.Matrices {
+			bytes += steps.ResultBytes(m)
+		}
+	}
+	endScope(bytes)
+	return results, err
+}
+
+// describeSplit returns a function that adds how and why the query is split to the explanation of its plan.
+func (q *query) describeSplit(root *plan.Node, analyze bool) func(*plan.Node, *plan.Explanation) {
+	tasks, details := q.tasks, map[*plan.Node][]string{}
+	switch {
+	case tasks != nil && analyze:
+		details[root] = []string{"would be split, but is analyzed in this querier alone: " + q.splitReason}
+	case tasks != nil:
+		details[root] = []string{"split: " + q.splitReason}
+	case q.splitReason != "":
+		details[root] = []string{"not split: " + q.splitReason}
+	}
+	var names []string
+	for _, t := range tasks {
+		p := t.Piece
+		if names = append(names, t.Querier.Name); len(p.GetNodes()) == 0 {
+			r := plan.Steps{Start: p.GetStart(), End: p.GetEnd(), Step: p.GetStep()}
+			details[root] = append(details[root], fmt.Sprintf("split by time: %s on %s", r, t.Querier.Name))
+		}
+	}
+	if len(tasks) > 0 {
+		shardable := plan.FindShardable(root)
+		for _, i := range tasks[0].Piece.GetNodes() {
+			how := "concatenated"
+			if shardable[i].Partial {
+				how = "partial aggregations merged"
+			}
+			n := shardable[i].Node
+			details[n] = append(details[n], fmt.Sprintf("split by series: on %s; %s", strings.Join(names, ", "), how))
+		}
+	}
+	return func(n *plan.Node, e *plan.Explanation) { e.Details = append(e.Details, details[n]...) }
+}

@@ -1,0 +1,243 @@
+package split
+
+import (
+	"errors"
+	"fmt"
+	"reflect"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"unsafe"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser/posrange"
+	"github.com/prometheus/prometheus/tsdb/encoding"
+	"github.com/prometheus/prometheus/tsdb/record"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/proto/querierpb"
+	"github.com/varvedb/varve/querier/steps"
+)
+
+// timeCoder converts between timestamps and deltas of deltas.
+type timeCoder struct{ last, delta int64 }
+
+func (c *timeCoder) encode(t int64) int64 {
+	prev := c.delta
+	c.last, c.delta = t, t-c.last
+	return c.delta - prev
+}
+
+func (c *timeCoder) decode(encoded int64) int64 {
+	c.delta += encoded
+	c.last += c.delta
+	return c.last
+}
+
+func encodeSeries(s promql.Series) *querierpb.Series {
+	out := &querierpb.Series{
+		Labels: series.AppendLabels(nil, s.Metric),
+		Times:  make([]int64, 0, len(s.Floats)+len(s.Histograms)),
+		Floats: make([]float64, 0, len(s.Floats)),
+	}
+	var times timeCoder
+	for _, p := range s.Floats {
+		out.Times, out.Floats = append(out.Times, times.encode(p.T)), append(out.Floats, p.F)
+	}
+	var buf encoding.Encbuf
+	for _, p := range s.Histograms {
+		out.Times = append(out.Times, times.encode(p.T))
+		record.EncodeFloatHistogram(&buf, p.H)
+	}
+	out.Histograms = buf.Get()
+	return out
+}
+
+// decodedBytes returns the approximate memory that decodeSeries allocates for the series.
+func decodedBytes(encoded []*querierpb.Series) int64 {
+	const seriesBytes, pointBytes = int(unsafe.Sizeof(promql.Series{})), int(unsafe.Sizeof(promql.FPoint{}))
+	const histogramBytes = int(unsafe.Sizeof(histogram.FloatHistogram{}))
+	size := 0
+	for _, s := range encoded {
+		size += seriesBytes + len(s.Labels) + pointBytes*len(s.Times)
+		size += histogramBytes*max(0, len(s.Times)-len(s.Floats)) + len(s.Histograms)
+	}
+	return int64(size)
+}
+
+func decodeSeries(in *querierpb.Series, builder *labels.ScratchBuilder) (s promql.Series, err error) {
+	if len(in.Floats) > len(in.Times) {
+		return s, fmt.Errorf("%d values have %d timestamps", len(in.Floats), len(in.Times))
+	}
+	if len(in.Labels) > 0 { // Unlike a stored series, a result may have no labels.
+		if err := series.LabelBytes(in.Labels).Validate(); err != nil {
+			return s, err
+		}
+	}
+	s.Metric = series.LabelBytes(in.Labels).Labels(builder)
+	var times timeCoder
+	if len(in.Floats) > 0 {
+		s.Floats = make([]promql.FPoint, len(in.Floats))
+	}
+	for i, f := range in.Floats {
+		s.Floats[i] = promql.FPoint{T: times.decode(in.Times[i]), F: f}
+	}
+	buf := encoding.Decbuf{B: in.Histograms}
+	for _, t := range in.Times[len(in.Floats):] {
+		if !fitsHistogram(buf) {
+			return s, errors.New("truncated histogram")
+		}
+		h := &histogram.FloatHistogram{}
+		record.DecodeFloatHistogram(&buf, h)
+		s.Histograms = append(s.Histograms, promql.HPoint{T: times.decode(t), H: h})
+	}
+	return s, buf.Err()
+}
+
+// fitsHistogram reports whether buf holds all of its next histogram. Prometheus' decoder allocates the declared number
+// of spans and buckets without checking.
+func fitsHistogram(buf encoding.Decbuf) bool {
+	buf.Byte() // counter reset hint
+	floatLists := 2
+	if histogram.IsCustomBucketsSchema(int32(buf.Varint64())) {
+		floatLists++
+	}
+	buf.Skip(4 * 8) // zero threshold, zero count, count and sum
+	for range 2 {
+		for spans := buf.Uvarint64(); spans > 0 && buf.Err() == nil; spans-- {
+			buf.Varint64()
+			buf.Uvarint64()
+		}
+	}
+	for range floatLists {
+		buf.Skip(8 * int(min(buf.Uvarint64(), uint64(buf.Len())+1)))
+	}
+	return buf.Err() == nil
+}
+
+func encodeAnnotations(annos annotations.Annotations, query string) (out []*querierpb.Annotation) {
+	for _, err := range annos {
+		encoded := &querierpb.Annotation{
+			Key:  []byte(err.Error()),
+			Info: errors.Is(err, annotations.PromQLInfo), PromqlWarning: errors.Is(err, annotations.PromQLWarning),
+		}
+		if steps.IsSummary(err) {
+			encoded.Occurrences = encodeOccurrences(err)
+		}
+		if a, ok := errors.AsType[promqlAnnotation](err); ok {
+			a.SetQuery(query)
+		}
+		encoded.Text = []byte(err.Error())
+		out = append(out, encoded)
+	}
+	return out
+}
+
+func decodeAnnotations(in []*querierpb.Annotation) (annos annotations.Annotations) {
+	for _, a := range in {
+		if o := a.GetOccurrences(); o != nil {
+			annos.Add(decodeOccurrences(o, a.GetInfo()))
+		} else {
+			annos.Add(&remoteAnnotation{encoded: a})
+		}
+	}
+	return annos
+}
+
+// promqlAnnotation is the interface through which Prometheus merges annotations and adds their positions.
+type promqlAnnotation interface {
+	error
+	Unwrap() error
+	SetQuery(query string)
+	Merge(other error) error
+}
+
+// remoteAnnotation is a promqlAnnotation from another querier.
+type remoteAnnotation struct {
+	encoded      *querierpb.Annotation
+	showPosition bool
+}
+
+func (a *remoteAnnotation) Error() string {
+	if a.showPosition {
+		return string(a.encoded.GetText())
+	}
+	return string(a.encoded.GetKey())
+}
+
+func (a *remoteAnnotation) Unwrap() error {
+	switch {
+	case a.encoded.GetInfo():
+		return annotations.PromQLInfo
+	case a.encoded.GetPromqlWarning():
+		return annotations.PromQLWarning
+	}
+	return nil
+}
+
+func (a *remoteAnnotation) SetQuery(query string) { a.showPosition = query != "" }
+func (a *remoteAnnotation) Merge(error) error     { return a }
+
+// encodeOccurrences returns the details of an annotation for which steps.IsSummary is true. They must be merged across
+// pieces, and Prometheus offers no way to read them other than reflection.
+func encodeOccurrences(err error) *querierpb.Occurrences {
+	field := reflect.ValueOf(err).Elem().FieldByName
+	position := field("PositionRange").Interface().(posrange.PositionRange)
+	o := &querierpb.Occurrences{
+		PositionStart: int64(position.Start), PositionEnd: int64(position.End), Count: field("count").Int(),
+	}
+	if errors.Is(err, annotations.StartTimeOverlapWarning) {
+		o.MetricName = []byte(field("metricName").String())
+		return o
+	}
+	_, quoted, _ := strings.Cut(errors.Unwrap(err).Error(), " for metric name ")
+	name, _ := strconv.Unquote(quoted) // empty if there is no name
+	o.MetricName, o.MinTime, o.MaxTime = []byte(name), field("minTs").Int(), field("maxTs").Int()
+	o.MinBucket, o.MaxBucket, o.MaxDiff = field("minBucket").Float(), field("maxBucket").Float(), field("maxDiff").Float()
+	o.Count++ // This one counts from 0.
+	return o
+}
+
+func decodeOccurrences(o *querierpb.Occurrences, info bool) error {
+	name := string(o.MetricName)
+	position := posrange.PositionRange{Start: posrange.Pos(o.PositionStart), End: posrange.Pos(o.PositionEnd)}
+	one := func(t int64) error {
+		if !info {
+			return annotations.NewStartTimeOverlapWarning(name, position)
+		}
+		return annotations.NewHistogramQuantileForcedMonotonicityInfo(name, position, t, o.MinBucket, o.MaxBucket, o.MaxDiff)
+	}
+	// Only merging raises the count, so the other occurrences are added in powers of two.
+	sum, power := one(o.MinTime), one(o.MaxTime)
+	for n := o.Count - 1; n > 0; n >>= 1 {
+		a, _ := errors.AsType[promqlAnnotation](power)
+		if n&1 == 1 {
+			sum = a.Merge(sum)
+		}
+		power = a.Merge(power)
+	}
+	return sum
+}
+
+func counters(s *querystats.Stats) []*atomic.Int64 {
+	return []*atomic.Int64{&s.Series, &s.Samples, &s.BucketRequests, &s.BucketBytes, &s.CacheBytes, &s.IngesterBytes}
+}
+
+func encodeStats(s *querystats.Stats) (values []int64) {
+	for _, c := range counters(s) {
+		values = append(values, c.Load())
+	}
+	return values
+}
+
+func addStats(s *querystats.Stats, values []int64) {
+	for i, c := range counters(s) {
+		if i < len(values) {
+			c.Add(values[i])
+		}
+	}
+}

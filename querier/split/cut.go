@@ -1,0 +1,112 @@
+package split
+
+import (
+	"slices"
+	"sort"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// Sum returns the work of some scans in samples, and the part of it that is in compacted blocks.
+func Sum(work []Work) (total, compacted float64) {
+	for _, w := range work {
+		total, compacted = total+w.Total(), compacted+w.Compacted
+	}
+	return total, compacted
+}
+
+// Count returns the number of pieces for some scans: one per querier, unless each would have less than minSamples.
+func Count(work []Work, minSamples int64, queriers int) int {
+	total, _ := Sum(work)
+	return int(max(1, min(total/float64(minSamples), float64(queriers))))
+}
+
+// maxOverlap limits the samples that are read twice, because windows reach across a cut, as a fraction of all samples.
+const maxOverlap = 0.15
+
+// ByTime cuts the steps of a query into at most n ranges with similar work. It returns fewer if windows are long.
+func ByTime(r plan.Steps, work []Work, n int) (ranges []plan.Steps) {
+	overlap := int64(0)
+	for _, w := range work {
+		mint, maxt := w.Bounds()
+		overlap = max(overlap, maxt-mint-(r.End-r.Start)-r.Step)
+	}
+	if overlap > 0 {
+		n = min(n, 1+int(maxOverlap*float64(r.End-r.Start+overlap)/float64(overlap)))
+	}
+	// upTo returns the work for the steps up to t.
+	upTo := func(t int64) (samples float64) {
+		for _, w := range work {
+			_, maxt := w.Bounds()
+			for _, l := range w.Loads {
+				samples += l.Samples * float64(min(max(t+maxt-r.End, l.From), l.To)-l.From) / float64(l.To-l.From)
+			}
+		}
+		return samples
+	}
+	first, last, from := upTo(r.Start-r.Step), upTo(r.End), 0
+	for i := 1; i < n; i++ {
+		target := first + (last-first)*float64(i)/float64(n)
+		to := sort.Search(r.Len(), func(step int) bool { return upTo(r.At(step)-r.Step/2) > target })
+		if from < to && to < r.Len() {
+			ranges, from = append(ranges, r.Slice(from, to)), to
+		}
+	}
+	return append(ranges, r.Slice(from, r.Len()))
+}
+
+// minRowsPerPoint is how many samples or aggregates must be read for each point that is sent without being aggregated.
+// Otherwise, sending the points and their labels adds too much to the cost of computing them.
+const minRowsPerPoint = 100
+
+// WorthSharding reports whether to evaluate a node by shard, given the work of its scans.
+func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
+	reduces := func(w Work) bool {
+		mint, maxt := w.Bounds()
+		return len(w.Ranges) > 0 &&
+			(s.Partial || (maxt-mint)/max(w.Ranges[0].Resolution, defaultInterval)/int64(s.Steps.Len()) >= minRowsPerPoint)
+	}
+	_, compacted := Sum(work)
+	return compacted >= float64(minSamples) && slices.ContainsFunc(work, reduces) &&
+		!slices.ContainsFunc(work, func(w Work) bool { return w.Estimated })
+}
+
+// BySeries divides all series into at most n shards, each of which has a similar part of the rows in sample.
+func BySeries(sample []scan.RowRange, n int) (shards []encoding.Shard) {
+	slices.SortFunc(sample, func(a, b scan.RowRange) int { return a.ID.Compare(b.ID) })
+	var total, rows int64
+	for _, r := range sample {
+		total += int64(r.N)
+	}
+	var from uint64
+	for i, r := range sample {
+		if i > 0 && r.ID.Locality != sample[i-1].ID.Locality && len(shards)+1 < n &&
+			rows*int64(n) >= total*int64(len(shards)+1) {
+			shards, from = append(shards, encoding.Shard{From: from, To: r.ID.Locality}), r.ID.Locality
+		}
+		rows += int64(r.N)
+	}
+	return append(shards, encoding.Shard{From: from})
+}
+
+// Assign assigns each piece to a different querier. queriers must be sorted by name, and at least as many as pieces.
+//
+// The result does not depend on the coordinator, and keeps the pieces in order. Each querier therefore keeps reading,
+// and caching, the same part of a dashboard's data. If there are more queriers than pieces, neighbors take turns by
+// query.
+func Assign(pieces []*Piece, queriers []Querier) []Task {
+	tasks := make([]Task, len(pieces))
+	self := slices.IndexFunc(queriers, func(q Querier) bool { return q.Evaluate == nil })
+	for i, p := range pieces {
+		if self >= 0 {
+			p.Coordinator = queriers[self].Name
+		}
+		turn := int(xxhash.Sum64(p.GetQuery()) % uint64(len(queriers)))
+		tasks[i] = Task{p, queriers[(i*len(queriers)+turn)/len(pieces)]}
+	}
+	return tasks
+}

@@ -1,0 +1,88 @@
+package split
+
+import (
+	"testing"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+const hour, day = plan.DayMillis / 24, plan.DayMillis
+
+// estimate returns the work for the steps in r on daily blocks, in which metric x has the given numbers of samples.
+func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matcher) []Work {
+	var blocks catalog.Compacted
+	for i, n := range samples {
+		blocks.Raw = append(blocks.Raw, &block.Manifest{
+			From: int64(i) * day, To: int64(i+1) * day, Samples: 10 * n, LargeMetrics: map[string]int64{"x": n},
+			Data: []block.File{{Metrics: []string{"x", "y"}}},
+		})
+	}
+	blocks.Live = blocks.Raw
+	sc := plan.Select(append(block.MetricSelector("x"), extra...), nil)
+	sc.Window = plan.Window{Func: "rate", Steps: plan.Steps(r), Range: window}
+	return []Work{Estimate(sc, nil, blocks, 5*day)}
+}
+
+func TestCount(t *testing.T) {
+	r, days := plan.Steps{Start: hour, End: 4 * day, Step: hour}, []int64{1000, 1000, 1000, 1000}
+	work := estimate(r, hour, days)
+	require.InDelta(t, 4000, work[0].Total(), 1)
+	require.Equal(t, 1, Count(work, 2100, 8))
+	require.Equal(t, 3, Count(work, 1100, 8))
+	require.Equal(t, 8, Count(work, 1, 8))
+	require.Equal(t, 1, Count(estimate(r, hour, days, labels.MustNewMatcher(labels.MatchEqual, "node", "a")), 1100, 8))
+
+	r.End = 10 * day // The fifth day is still in the ingesters, and the rest is in the future.
+	require.InDelta(t, 4000+1000*uncompactedCost, estimate(r, hour, days)[0].Total(), 1)
+}
+
+func TestByTime(t *testing.T) {
+	r, days := plan.Steps{Start: hour, End: 4 * day, Step: hour}, []int64{1000, 1000, 1000, 3000}
+	require.Equal(t, []plan.Steps{r.Slice(0, 48), r.Slice(48, 80), r.Slice(80, 96)},
+		ByTime(r, estimate(r, hour, days), 3))
+	require.Len(t, ByTime(r, estimate(r, 12*hour, days), 4), 2, "windows overlap too much for more")
+	require.Equal(t, []plan.Steps{r}, ByTime(r, estimate(r, 2*day, days), 4))
+	r.Step = 2 * day
+	r = r.Slice(0, 2)
+	require.Equal(t, []plan.Steps{r.Slice(0, 1), r.Slice(1, 2)}, ByTime(r, estimate(r, 2*day, []int64{1, 1, 1}), 100))
+}
+
+func TestBySeries(t *testing.T) {
+	sample := func(localities ...uint64) (rows []scan.RowRange) {
+		for i, l := range localities {
+			rows = append(rows, scan.RowRange{ID: encoding.ID{Locality: l, Hash: uint64(i)}, N: 10})
+		}
+		return rows
+	}
+	require.Equal(t, []encoding.Shard{{To: 3}, {From: 3, To: 5}, {From: 5}}, BySeries(sample(6, 5, 4, 3, 2, 1), 3))
+	require.Equal(t, []encoding.Shard{{To: 9}, {From: 9}}, BySeries(sample(0, 0, 0, 9), 4))
+	require.Equal(t, []encoding.Shard{{}}, BySeries(sample(7, 7), 4))
+	require.Equal(t, []encoding.Shard{{}}, BySeries(nil, 4))
+}
+
+func TestAssign(t *testing.T) {
+	queriers := []Querier{{Name: "a"}, {Name: "b"}, {Name: "c"}, {Name: "d"}}
+	used := map[string]bool{}
+	for _, query := range []string{"u", "v", "w", "x", "y", "z", "1", "2", "3"} {
+		names := func(n int) (s string) {
+			pieces := make([]*Piece, n)
+			for i := range pieces {
+				pieces[i] = &Piece{Query: []byte(query)}
+			}
+			for _, task := range Assign(pieces, queriers) {
+				s += task.Querier.Name
+			}
+			return s
+		}
+		require.Equal(t, "abcd", names(4))
+		used[names(2)] = true
+	}
+	require.Equal(t, map[string]bool{"ac": true, "bd": true}, used)
+}

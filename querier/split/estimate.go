@@ -1,0 +1,169 @@
+package split
+
+import (
+	"cmp"
+	"slices"
+	"sort"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// Load is work that is spread evenly over the time [From, To), in Unix ms. Its unit is the cost of reading one sample
+// from a compacted block.
+type Load struct {
+	From, To int64
+	Samples  float64
+}
+
+// Work is an estimate of what a scan reads.
+type Work struct {
+	plan.Request // with the blocks that the scan would read if no samples were backfilled or deleted
+	Loads        []Load
+	// Compacted is the part of the loads that is in compacted blocks. Only that divides well by series.
+	Compacted float64
+	// Annotated is set if the result may have annotations about its accuracy, which depend on the query's range.
+	Annotated bool
+	// Estimated is set if the regular read path may have to estimate expired samples. It cannot do so for one shard.
+	Estimated bool
+}
+
+// Total returns the sum of the loads.
+func (w Work) Total() (samples float64) {
+	for _, l := range w.Loads {
+		samples += l.Samples
+	}
+	return samples
+}
+
+// Assumptions about what manifests do not record.
+const (
+	defaultInterval = 30_000 // between scrapes, in ms
+	aggregateCost   = 6      // of one aggregate, in samples
+	uncompactedCost = 4      // of one sample on the regular read path, counting each of its copies
+	selectivity     = 0.25   // fraction of the series that have a given label value
+)
+
+// Estimate estimates the work of a scan from manifests alone. aliases are those of its metric, and now is in Unix ms.
+func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, now int64) Work {
+	w := Work{Request: plan.Request{Scan: sc}}
+	mint, maxt := sc.Bounds()
+	if ranges := plan.SplitRanges(blocks, mint, maxt); len(ranges) > 0 {
+		if plan.HasAliases(aliases, blocks, ranges) {
+			w.Aliases = aliases
+		}
+		annos := w.Plan(blocks, ranges, ranges)
+		w.Estimated = w.DownsampledOnly && slices.ContainsFunc(ranges, func(r block.TimeRange) bool {
+			return !w.reads(r) && w.NeedsDownsampled(blocks, []block.TimeRange{r})
+		})
+		w.Annotated = w.Estimated || len(annos)+len(w.RetentionAnnotations(aliases)) > 0 ||
+			slices.ContainsFunc(w.Ranges, func(r scan.Range) bool { return r.Coarse })
+	}
+
+	share, interval := w.share(blocks, aliases), scrapeInterval(blocks)
+	add := func(r block.TimeRange, samplesPerMilli float64) {
+		if from, to := max(r.From, mint), min(r.To, maxt+1); from < to {
+			w.Loads = append(w.Loads, Load{from, to, share * samplesPerMilli * float64(to-from)})
+		}
+	}
+	for _, r := range w.Ranges {
+		if r.Resolution > 0 {
+			add(r.TimeRange, density(r.WholeBlock())*aggregateCost*interval/float64(r.Resolution))
+		} else {
+			add(r.TimeRange, density(r.WholeBlock()))
+		}
+	}
+	w.Compacted = w.Total()
+	newest := int64(0)
+	for _, m := range blocks.Live {
+		if newest = max(newest, m.To); m.To > mint && m.From <= maxt && !w.reads(m.TimeRange()) {
+			add(m.TimeRange(), density(m)*uncompactedCost)
+		}
+	}
+	for _, m := range blocks.Live {
+		if m.To == newest { // Assume that the ingesters have received samples at the same rate since.
+			add(block.TimeRange{From: newest, To: min(now, newest+plan.DayMillis)}, density(m)*uncompactedCost)
+		}
+	}
+	return w
+}
+
+// reads reports whether the scan reads compacted blocks for the start of r.
+func (w *Work) reads(r block.TimeRange) bool {
+	mint, _ := w.Bounds()
+	t := max(r.From, mint)
+	i := sort.Search(len(w.Ranges), func(i int) bool { return w.Ranges[i].TimeRange.To > t })
+	return i < len(w.Ranges) && w.Ranges[i].TimeRange.From <= t
+}
+
+// scrapeInterval estimates the time between a series' samples, in ms, from the newest daily block. Series churn makes
+// it longer, and indeed makes aggregates more costly to read.
+func scrapeInterval(blocks catalog.Compacted) float64 {
+	for _, m := range slices.Backward(blocks.Raw) {
+		if m.To-m.From == plan.DayMillis && m.Samples > 0 && !m.IsPartOfMonth() {
+			return min(float64(plan.DayMillis)*float64(m.Series)/float64(m.Samples), 10*defaultInterval)
+		}
+	}
+	return defaultInterval
+}
+
+// density returns the samples per ms that a block stores or represents.
+func density(m *block.Manifest) float64 {
+	return float64(m.Samples) / float64(cmp.Or(int64(len(m.Days))*plan.DayMillis, m.To-m.From))
+}
+
+// share returns the fraction of all samples that the scan selects, judging by the last block that it reads.
+func (w *Work) share(blocks catalog.Compacted, aliases []alias.Alias) float64 {
+	_, maxt := w.Bounds()
+	var last *block.Manifest
+	if len(w.Ranges) > 0 {
+		last = w.Ranges[len(w.Ranges)-1].Manifest
+	}
+	for _, m := range blocks.Live { // Only raw blocks know their large metrics.
+		if m.From <= maxt && m.Samples > 0 {
+			last = m
+		}
+	}
+	if last == nil {
+		return 0
+	}
+	share := metricShare(last.WholeBlock(), w.Matchers)
+	for _, a := range aliases {
+		share += metricShare(last.WholeBlock(), block.MetricSelector(a.Name))
+	}
+	for _, m := range w.Matchers {
+		if m.Name != model.MetricNameLabel && m.Type == labels.MatchEqual {
+			share *= selectivity
+		}
+	}
+	return share
+}
+
+// metricShare returns the fraction of a block's samples that belong to the metrics that match.
+func metricShare(m *block.Manifest, matchers []*labels.Matcher) (share float64) {
+	var names []string
+	for _, f := range m.Data {
+		names = append(names, f.MatchingMetrics(matchers)...)
+	}
+	if len(names) == 0 || m.Samples == 0 {
+		return 0
+	}
+	rest := m.Samples
+	for _, n := range m.LargeMetrics {
+		rest -= n
+	}
+	average := int64(-1) // of the other metrics
+	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
+		if m.LargeMetrics[name] == 0 && average < 0 {
+			average = rest / int64(max(1, len(m.MetricNames())-len(m.LargeMetrics)))
+		}
+		share += float64(cmp.Or(m.LargeMetrics[name], average)) / float64(m.Samples)
+	}
+	return share
+}

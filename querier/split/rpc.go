@@ -1,0 +1,140 @@
+package split
+
+import (
+	"context"
+	"errors"
+	"io"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"google.golang.org/grpc"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/querierpb"
+)
+
+// Handler evaluates pieces for other queriers.
+type Handler interface {
+	// ServePiece evaluates a piece and passes the result to send, along with the context that counted its reads. An
+	// error means that this querier cannot evaluate the piece, unless it is a *QueryError.
+	ServePiece(ctx context.Context, piece *Piece, send func(context.Context, *Result) error) error
+}
+
+// QueryError is an error that any querier would return for a piece, so that a retry is pointless.
+type QueryError struct {
+	Message string
+	BadData bool // The HTTP status is 400 instead of 422.
+}
+
+// Error returns the message.
+func (e *QueryError) Error() string { return e.Message }
+
+// Register registers the querier service.
+func Register(s grpc.ServiceRegistrar, h Handler) {
+	querierpb.RegisterQuerierServer(s, server{handler: h})
+}
+
+type server struct {
+	querierpb.UnimplementedQuerierServer
+	handler Handler
+}
+
+func (s server) Evaluate(piece *Piece, stream frameStream) (err error) {
+	defer recoverTo(&err)
+	err = s.handler.ServePiece(stream.Context(), piece, func(ctx context.Context, r *Result) error {
+		return sendResult(stream, r, string(piece.GetQuery()), querystats.FromContext(ctx))
+	})
+	if e, ok := errors.AsType[*QueryError](err); ok {
+		queryErr := &querierpb.QueryError{Message: []byte(e.Message), BadData: e.BadData}
+		return stream.Send(&querierpb.Frame{Summary: &querierpb.Summary{Error: queryErr}})
+	}
+	return transport.ToStatus(err)
+}
+
+// frameBytes is the target size of a frame.
+const frameBytes = 256 << 10
+
+type frameStream = grpc.ServerStreamingServer[querierpb.Frame]
+
+func sendResult(stream frameStream, r *Result, query string, read *querystats.Stats) error {
+	frame, size := &querierpb.Frame{}, 0
+	for node, matrix := range r.Matrices {
+		for _, s := range matrix {
+			encoded := encodeSeries(s)
+			encoded.Node, frame.Series = uint32(node), append(frame.Series, encoded)
+			size += len(encoded.Labels) + len(encoded.Times) + 8*len(encoded.Floats) + len(encoded.Histograms)
+			if size >= frameBytes {
+				if err := stream.Send(frame); err != nil {
+					return err
+				}
+				frame, size = &querierpb.Frame{}, 0
+			}
+		}
+	}
+	frame.Summary = &querierpb.Summary{Annotations: encodeAnnotations(r.Annotations, query), Stats: encodeStats(read)}
+	return stream.Send(frame)
+}
+
+// Client sends pieces to another querier.
+type Client struct {
+	name string
+	rpc  querierpb.QuerierClient
+}
+
+// NewClient returns a client for the querier with the given node name.
+func NewClient(name string, conn grpc.ClientConnInterface) *Client {
+	return &Client{name: "querier " + name, rpc: querierpb.NewQuerierClient(conn)}
+}
+
+// Evaluate evaluates a piece. It charges the result to the budget of ctx, and adds what the querier has read to the
+// statistics of ctx.
+func (c *Client) Evaluate(ctx context.Context, piece *Piece) (_ *Result, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stream, err := c.rpc.Evaluate(ctx, piece)
+	if err != nil {
+		return nil, transport.FromStatus(c.name, err)
+	}
+	memory, reserved := budget.FromContext(ctx), int64(0)
+	defer func() {
+		if err != nil {
+			memory.Release(reserved)
+		}
+	}()
+	result := &Result{Matrices: make([]promql.Matrix, max(1, len(piece.GetNodes())))}
+	builder := labels.NewScratchBuilder(0)
+	for {
+		frame, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return nil, series.Errorf(series.Internal, "%s: result ended without a summary", c.name)
+		} else if err != nil {
+			return nil, transport.FromStatus(c.name, err)
+		}
+		size := decodedBytes(frame.GetSeries())
+		if err := memory.Reserve(size); err != nil {
+			return nil, err
+		}
+		reserved += size
+		for _, encoded := range frame.GetSeries() {
+			s, err := decodeSeries(encoded, &builder)
+			if int(encoded.GetNode()) >= len(result.Matrices) {
+				err = errors.New("unknown node")
+			}
+			if err != nil {
+				return nil, series.Errorf(series.Internal, "%s: decode result: %w", c.name, err)
+			}
+			result.Matrices[encoded.GetNode()] = append(result.Matrices[encoded.GetNode()], s)
+		}
+		if summary := frame.GetSummary(); summary != nil {
+			if e := summary.GetError(); e != nil {
+				return nil, &QueryError{Message: string(e.GetMessage()), BadData: e.GetBadData()}
+			}
+			result.Annotations = decodeAnnotations(summary.GetAnnotations())
+			addStats(querystats.FromContext(ctx), summary.GetStats())
+			return result, nil
+		}
+	}
+}

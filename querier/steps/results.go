@@ -1,0 +1,161 @@
+package steps
+
+import (
+	"errors"
+	"reflect"
+	"slices"
+	"sort"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// Trim returns the series of m that have points in r, with only those points. It shares memory with m.
+func Trim(m promql.Matrix, r plan.Steps) promql.Matrix {
+	trimmed := make(promql.Matrix, 0, len(m))
+	for _, s := range m {
+		s.Floats = trim(s.Floats, r, func(p promql.FPoint) int64 { return p.T })
+		s.Histograms = trim(s.Histograms, r, func(p promql.HPoint) int64 { return p.T })
+		if len(s.Floats)+len(s.Histograms) > 0 {
+			trimmed = append(trimmed, s)
+		}
+	}
+	return trimmed
+}
+
+func trim[P any](points []P, r plan.Steps, timestamp func(P) int64) []P {
+	points = points[sort.Search(len(points), func(i int) bool { return timestamp(points[i]) >= r.Start }):]
+	return points[:sort.Search(len(points), func(i int) bool { return timestamp(points[i]) > r.End })]
+}
+
+// Approximate heap sizes in bytes.
+const seriesBytes, pointBytes = 96, 16
+
+// ResultBytes returns the approximate memory of a query result, which may be nil.
+func ResultBytes(result parser.Value) int64 {
+	bytes := 0
+	switch result := result.(type) {
+	case promql.Matrix:
+		bytes = copyBytes(result)
+		for _, s := range result {
+			bytes += budget.LabelsSize(s.Metric)
+			for _, p := range s.Histograms {
+				bytes += p.H.Size()
+			}
+		}
+	case promql.Vector:
+		for _, s := range result {
+			bytes += seriesBytes + budget.LabelsSize(s.Metric)
+			if s.H != nil {
+				bytes += s.H.Size()
+			}
+		}
+	}
+	return int64(bytes)
+}
+
+// copyBytes returns the memory of a copy of m that shares its labels and histograms.
+func copyBytes(m promql.Matrix) (bytes int) {
+	for _, s := range m {
+		bytes += seriesBytes + pointBytes*(len(s.Floats)+len(s.Histograms))
+	}
+	return bytes
+}
+
+// Concat joins the results of consecutive pieces of a query, given in time order. Like the engine's results, the pieces
+// and the result are sorted by labels. The points are copied, and reserved in memory, which may be nil. Labels and
+// histograms are shared.
+func Concat(memory *budget.Budget, pieces ...promql.Matrix) (promql.Matrix, error) {
+	bytes := 0
+	for _, m := range pieces {
+		bytes += copyBytes(m)
+	}
+	if err := memory.Reserve(int64(bytes)); err != nil {
+		return nil, err
+	}
+	pieces = slices.Clone(pieces)
+	joined := promql.Matrix{}
+	var next []int // the pieces that start with the lowest labels
+	for {
+		next = next[:0]
+		for i, m := range pieces {
+			if len(m) == 0 {
+				continue
+			}
+			order := -1
+			if len(next) > 0 {
+				order = labels.Compare(m[0].Metric, pieces[next[0]][0].Metric)
+			}
+			if order < 0 {
+				next = next[:0]
+			}
+			if order <= 0 {
+				next = append(next, i)
+			}
+		}
+		if len(next) == 0 {
+			return joined, nil
+		}
+		s, floats, histograms := promql.Series{Metric: pieces[next[0]][0].Metric}, 0, 0
+		for _, i := range next {
+			floats, histograms = floats+len(pieces[i][0].Floats), histograms+len(pieces[i][0].Histograms)
+		}
+		s.Floats, s.Histograms = slices.Grow(s.Floats, floats), slices.Grow(s.Histograms, histograms)
+		for _, i := range next {
+			s.Floats = append(s.Floats, pieces[i][0].Floats...)
+			s.Histograms = append(s.Histograms, pieces[i][0].Histograms...)
+			pieces[i] = pieces[i][1:]
+		}
+		joined = append(joined, s)
+	}
+}
+
+// MergeAnnotations returns the annotations of a query, given those of its pieces. The result shares no mutable state
+// with them, which matters because Prometheus modifies annotations when it merges or formats them.
+func MergeAnnotations(pieces ...annotations.Annotations) (merged annotations.Annotations) {
+	for _, annos := range pieces {
+		for _, err := range annos {
+			merged.Add(clone(err))
+		}
+	}
+	return merged
+}
+
+// mutableAnnotation is an annotation of the PromQL engine. It shows its position in the query once it has the query.
+type mutableAnnotation interface {
+	error
+	SetQuery(string)
+}
+
+func clone(annotation error) error {
+	if _, ok := annotation.(mutableAnnotation); !ok {
+		return annotation
+	}
+	c := reflect.New(reflect.TypeOf(annotation).Elem()) // The types are unexported and have no method to copy them.
+	c.Elem().Set(reflect.ValueOf(annotation).Elem())
+	return c.Interface().(error)
+}
+
+// Composes reports whether a query has the annotation if and only if one of its pieces has it. That holds for those of
+// PromQL and of metric aliases. Those about retention and estimates describe a range, or the blocks chosen for it.
+func Composes(annotation error) bool {
+	if positioned, ok := clone(annotation).(mutableAnnotation); ok {
+		if positioned.SetQuery("query"); positioned.Error() != annotation.Error() {
+			return true
+		}
+	}
+	return alias.IsAnnotation(annotation)
+}
+
+// IsSummary reports whether an annotation's text counts the steps or samples that caused it. Any other annotation reads
+// the same for every range that it applies to.
+func IsSummary(annotation error) bool {
+	return errors.Is(annotation, annotations.HistogramQuantileForcedMonotonicityInfo) ||
+		errors.Is(annotation, annotations.StartTimeOverlapWarning)
+}

@@ -1,0 +1,149 @@
+// Package steps cuts a range query into runs of consecutive steps, and joins their results. It performs no I/O.
+package steps
+
+import (
+	"strings"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// NewRange returns the steps of a range query. step must be at least 1ms, and end must not be before start.
+func NewRange(start, end time.Time, step time.Duration) plan.Steps {
+	r := plan.Steps{Start: start.UnixMilli(), End: end.UnixMilli(), Step: step.Milliseconds()}
+	return r.Slice(0, r.Len())
+}
+
+// Reach locates the samples that a step reads: for a step at t, those in [t+From, t+To], in ms. It excludes the margins
+// that HA deduplication and aliases add.
+type Reach struct {
+	From, To int64
+	// Gaps is set if a selector or a subquery has samples between two steps that neither step uses.
+	Gaps bool
+	// Summaries is set if the query is likely to have annotations for which IsSummary is true.
+	Summaries bool
+}
+
+const (
+	day = 24 * time.Hour
+	// maxExactSpan is the time span beyond which the planner may answer from daily value distributions.
+	maxExactSpan = 35 * day
+	// maxTime bounds timestamps and offsets, in ms, so that their sums cannot overflow when converted to nanoseconds.
+	maxTime = 1 << 42
+)
+
+// Analyze reports whether a range query can be evaluated in pieces, because the result of each step is independent of
+// the query's start and end. If so, it also returns the samples that a step reads. s.Expr must come straight from the
+// parser, and is modified.
+//
+// Analyze sees only the query. The labels of a result can also depend on the range if the data has renamed labels.
+func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
+	start, end := s.Start.UnixMilli(), s.End.UnixMilli()
+	if s.Interval < 2*time.Millisecond || start >= end || start < -maxTime || end > maxTime || usesRange(s.Expr) {
+		return Reach{}, false
+	}
+	var err error
+	if s.Expr, err = promql.PreprocessExpr(s.Expr, s.Start, s.End, s.Interval); err != nil {
+		return Reach{}, false
+	}
+	s.Start, s.End = time.UnixMilli(0), time.UnixMilli(0)
+	from, to := promql.FindMinMaxTime(&s)
+	if from > to || from < -maxTime || to > maxTime ||
+		end+to-(start+from) > maxExactSpan.Milliseconds() && mayUseDistributions(s.Expr) {
+		return Reach{}, false
+	}
+	return Reach{from, to, hasGaps(s), contains(s.Expr, isHistogramQuantile)}, true
+}
+
+func hasGaps(s parser.EvalStmt) bool {
+	switch n := s.Expr.(type) {
+	case *parser.VectorSelector:
+		return s.LookbackDelta < s.Interval
+	case *parser.MatrixSelector:
+		return n.Range < s.Interval
+	case *parser.SubqueryExpr:
+		return true // Its first and last steps depend on the outer ones.
+	}
+	for child := range parser.ChildrenIter(s.Expr) {
+		if s.Expr = child.(parser.Expr); hasGaps(s) {
+			return true
+		}
+	}
+	return false
+}
+
+func isHistogramQuantile(node parser.Node) bool {
+	call, ok := node.(*parser.Call)
+	return ok && strings.HasPrefix(call.Func.Name, "histogram_quantile")
+}
+
+func isSort(node parser.Node) bool {
+	call, ok := node.(*parser.Call)
+	return ok && strings.HasPrefix(call.Func.Name, "sort")
+}
+
+// usesRange reports whether the result of a step may depend on which other steps are evaluated with it.
+func usesRange(expr parser.Expr) bool {
+	return contains(expr, func(node parser.Node) bool {
+		switch n := node.(type) {
+		case *parser.VectorSelector:
+			// Even with a fixed timestamp, the engine evaluates some expressions around @ only at the first step.
+			return n.Timestamp != nil || n.StartOrEnd != 0 || callsRange(n.OriginalOffsetExpr)
+		case *parser.MatrixSelector:
+			return callsRange(n.RangeExpr)
+		case *parser.SubqueryExpr:
+			// sort warns only if the subquery has several steps, which it may not have in a piece.
+			return n.Timestamp != nil || n.StartOrEnd != 0 || contains(n.Expr, isSort) ||
+				callsRange(n.OriginalOffsetExpr) || callsRange(n.RangeExpr) || callsRange(n.StepExpr)
+		case *parser.Call:
+			return n.Func.Name == "start" || n.Func.Name == "end" || n.Func.Name == "range"
+		case *parser.AggregateExpr:
+			// limitk depends on the order of its input. Parameters are validated over all steps at once.
+			return n.Op == parser.LIMITK || n.Param != nil && contains(n.Param, isCall)
+		}
+		return false
+	})
+}
+
+// isCall matches the nodes through which a scalar can vary over time.
+func isCall(node parser.Node) bool {
+	_, ok := node.(*parser.Call)
+	return ok
+}
+
+// callsRange reports whether a duration expression, which may be nil, contains range().
+func callsRange(expr parser.Expr) bool {
+	d, _ := expr.(*parser.DurationExpr)
+	return d != nil && (d.Op == parser.RANGE || callsRange(d.LHS) || callsRange(d.RHS))
+}
+
+// mayUseDistributions reports whether expr has a quantile or a subquery over at least a day.
+func mayUseDistributions(expr parser.Expr) bool {
+	return contains(expr, func(node parser.Node) bool {
+		switch n := node.(type) {
+		case *parser.SubqueryExpr:
+			return n.Range >= day
+		case *parser.Call:
+			if n.Func.Name == "quantile_over_time" {
+				selector, ok := n.Args[1].(*parser.MatrixSelector)
+				return ok && selector.Range >= day
+			}
+		}
+		return false
+	})
+}
+
+func contains(node parser.Node, match func(parser.Node) bool) bool {
+	if match(node) {
+		return true
+	}
+	for child := range parser.ChildrenIter(node) {
+		if contains(child, match) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,372 @@
+package querier
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/exec"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// A request for several tenants reads each of them as a request for that tenant alone would, and adds tenant.Label to
+// its series. Everything below this file handles one tenant, and fails on a context with more.
+
+func hasSeveralTenants(ctx context.Context) bool { return len(tenant.AllFromContext(ctx)) > 1 }
+
+// originalPrefix renames a stored label that would collide with tenant.Label, as in Mimir. It also renames a stored
+// label that would collide with such a new name.
+const originalPrefix = "original_"
+
+// exposedName returns the name that a stored label has in a request for several tenants.
+func exposedName(name string) string {
+	if rest, ok := strings.CutSuffix(name, tenant.Label); ok && strings.ReplaceAll(rest, originalPrefix, "") == "" {
+		return originalPrefix + name
+	}
+	return name
+}
+
+// storedName is the inverse of exposedName.
+func storedName(name string) string {
+	if rest, ok := strings.CutPrefix(name, originalPrefix); ok && exposedName(rest) == name {
+		return rest
+	}
+	return name
+}
+
+// addTenant modifies the sorted labels of a stored series.
+func addTenant(list []labels.Label, tenantID string) []labels.Label {
+	renamed := false
+	for i, l := range list {
+		list[i].Name = exposedName(l.Name)
+		renamed = renamed || list[i].Name != l.Name
+	}
+	if renamed {
+		slices.SortFunc(list, func(a, b labels.Label) int { return strings.Compare(a.Name, b.Name) })
+	}
+	return stream.Set(list, labels.Label{Name: tenant.Label, Value: tenantID})
+}
+
+// tenantSelector is the part of a selector that concerns one tenant.
+type tenantSelector struct {
+	ctx      context.Context // with only this tenant
+	tenant   string
+	matchers []*labels.Matcher // on stored labels
+}
+
+// selectTenants returns a selector for each of the request's tenants that matchers do not exclude.
+func selectTenants(ctx context.Context, matchers []*labels.Matcher) (selectors []tenantSelector) {
+	for _, tenantID := range tenant.AllFromContext(ctx) {
+		s, matches := tenantSelector{ctx: tenant.NewContext(ctx, tenantID), tenant: tenantID}, true
+		for _, m := range matchers {
+			if m.Name == tenant.Label {
+				matches = matches && m.Matches(tenantID)
+				continue
+			}
+			clone := *m
+			clone.Name, s.matchers = storedName(m.Name), append(s.matchers, &clone)
+		}
+		if matches {
+			selectors = append(selectors, s)
+		}
+	}
+	return selectors
+}
+
+// seriesMatchers is like s.matchers, but never empty, because TSDB selects no series without a matcher.
+func (s tenantSelector) seriesMatchers() []*labels.Matcher {
+	if slices.ContainsFunc(s.matchers, func(m *labels.Matcher) bool { return !m.Matches("") }) {
+		return s.matchers
+	}
+	return append(s.matchers, labels.MustNewMatcher(labels.MatchNotEqual, model.MetricNameLabel, ""))
+}
+
+// tenantsQuerier extends queriers for a single tenant to any number of tenants.
+type tenantsQuerier struct {
+	f    *fanout
+	open func() storage.Querier
+
+	mu       sync.Mutex // guards byTenant
+	byTenant map[string]storage.Querier
+}
+
+// of returns the querier for the only tenant of ctx. If there is none, that querier reports it.
+func (q *tenantsQuerier) of(ctx context.Context) storage.Querier {
+	tenantID, _ := tenant.FromContext(ctx)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.byTenant == nil {
+		q.byTenant = map[string]storage.Querier{}
+	}
+	if q.byTenant[tenantID] == nil {
+		q.byTenant[tenantID] = q.open()
+	}
+	return q.byTenant[tenantID]
+}
+
+func (q *tenantsQuerier) Close() (err error) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, inner := range q.byTenant {
+		err = errors.Join(err, inner.Close())
+	}
+	return err
+}
+
+// Select always sorts the series of several tenants.
+func (q *tenantsQuerier) Select(
+	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.SeriesSet {
+	if !hasSeveralTenants(ctx) {
+		return q.of(ctx).Select(ctx, sorted, hints, matchers...)
+	}
+	all, hasher := &seriesList{}, &encoding.Hasher{}
+	var buf []labels.Label
+	for _, s := range selectTenants(ctx, matchers) {
+		from := len(all.Series)
+		if readAll(all, q.of(s.ctx).Select(s.ctx, sorted, hints, s.seriesMatchers()...)); all.Error != nil {
+			return all
+		}
+		for i := from; i < len(all.Series); i++ {
+			buf = addTenant(all.Series[i].AppendLabels(buf[:0]), s.tenant)
+			all.Series[i] = withLabels(all.Series[i], stored.BuildLabels(buf), hasher)
+		}
+	}
+	if sortSeries(all.Series, true); hints != nil && hints.Limit > 0 {
+		all.Series = all.Series[:min(len(all.Series), hints.Limit)]
+	}
+	return q.f.checkLookup(ctx, all, hints)
+}
+
+func (q *tenantsQuerier) LabelNames(
+	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	if !hasSeveralTenants(ctx) {
+		return q.of(ctx).LabelNames(ctx, hints, matchers...)
+	}
+	var u labelUnion
+	for _, s := range selectTenants(ctx, matchers) {
+		if err := u.add(q.of(s.ctx).LabelNames(s.ctx, nil, s.matchers...)); err != nil {
+			return nil, nil, err
+		}
+	}
+	for i, name := range u.values {
+		u.values[i] = exposedName(name)
+	}
+	if len(u.values) > 0 {
+		u.values = append(u.values, tenant.Label)
+	}
+	return u.result(ctx, q.f, "label names", hints)
+}
+
+func (q *tenantsQuerier) LabelValues(
+	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	if !hasSeveralTenants(ctx) {
+		return q.of(ctx).LabelValues(ctx, name, hints, matchers...)
+	}
+	var u labelUnion
+	for _, s := range selectTenants(ctx, matchers) {
+		lookup := storedName(name)
+		if name == tenant.Label { // Any metric name shows that the tenant has a matching series.
+			lookup = model.MetricNameLabel
+		}
+		values, annos, err := q.of(s.ctx).LabelValues(s.ctx, lookup, hints, s.matchers...)
+		if name == tenant.Label && len(values) > 0 {
+			values = []string{s.tenant}
+		}
+		if err := u.add(values, annos, err); err != nil {
+			return nil, nil, err
+		}
+	}
+	return u.result(ctx, q.f, "values of label "+name, hints)
+}
+
+// tenantsExemplars returns the exemplar querier for a request with several tenants.
+func (f *fanout) tenantsExemplars(ctx context.Context) exemplarFunc {
+	return func(start, end int64, selectors ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+		byTenant := map[string][][]*labels.Matcher{}
+		for _, matchers := range selectors {
+			for _, s := range selectTenants(ctx, matchers) {
+				byTenant[s.tenant] = append(byTenant[s.tenant], s.seriesMatchers())
+			}
+		}
+		all := []exemplar.QueryResult{} // encode as [], not null
+		for tenantID, selectors := range byTenant {
+			q, err := f.ExemplarQuerier(tenant.NewContext(ctx, tenantID))
+			if err != nil {
+				return nil, err
+			}
+			results, err := q.Select(start, end, selectors...)
+			if err != nil {
+				return nil, err
+			}
+			for _, r := range results {
+				ls := stream.FromLabels(r.SeriesLabels)
+				r.SeriesLabels = stored.BuildLabels(addTenant(ls.List(nil), tenantID))
+				all = append(all, r)
+			}
+		}
+		slices.SortFunc(all, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
+		return all, nil
+	}
+}
+
+// tenantScan is the part of a scan that reads one tenant.
+type tenantScan struct {
+	*plan.Scan
+	o      *scanOpener // whose context has only this tenant
+	tenant string      // empty unless the request has several
+}
+
+// byTenant divides a scan among the tenants that it can match. It always returns the same result for the same scan.
+func (o *scanOpener) byTenant(sc *plan.Scan) []tenantScan {
+	if o.f == nil || !hasSeveralTenants(o.ctx) {
+		return []tenantScan{{Scan: sc, o: o}}
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.divided[sc] == nil {
+		for _, s := range selectTenants(o.ctx, sc.QueryMatchers()) {
+			single := *o
+			single.ctx = s.ctx
+			part := sc.WithSelector(s.seriesMatchers(), o.f.replicaLabels(s.ctx))
+			o.divided[sc] = append(o.divided[sc], tenantScan{part, &single, s.tenant})
+		}
+	}
+	return o.divided[sc]
+}
+
+// open implements exec.Env.Open.
+func (o *scanOpener) open(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
+	if o.f == nil || !hasSeveralTenants(ctx) {
+		return o.openTenant(ctx, sc)
+	}
+	all := &tenantsLeaf{whole: sc, scans: o.byTenant(sc)}
+	for _, s := range all.scans {
+		l, err := s.o.openTenant(tenant.NewContext(ctx, s.tenant), s.Scan)
+		if l == nil {
+			return nil, err
+		}
+		all.leaves = append(all.leaves, l)
+	}
+	return all, nil
+}
+
+// tenantsLeaf implements exec.Leaf by reading one tenant after the other.
+type tenantsLeaf struct {
+	whole      *plan.Scan
+	scans      []tenantScan
+	leaves     []exec.Leaf // parallel to scans
+	copyParams sync.Once
+}
+
+// Schema has no IDScheme, because series IDs do not include the tenant.
+func (t *tenantsLeaf) Schema() (s stream.Schema) {
+	s.MixedMetadata = t.whole.Metric == ""
+	for _, l := range t.leaves {
+		s.MixedMetadata, s.Histograms = s.MixedMetadata || l.Schema().MixedMetadata, s.Histograms || l.Schema().Histograms
+	}
+	s.Has = func(name string) bool {
+		return name == tenant.Label ||
+			slices.ContainsFunc(t.leaves, func(l exec.Leaf) bool { return l.Schema().Has(storedName(name)) })
+	}
+	return s
+}
+
+func (t *tenantsLeaf) Size() (rows int64) {
+	for _, l := range t.leaves {
+		rows += l.Size()
+	}
+	return rows
+}
+
+func (t *tenantsLeaf) RowsRead() (rows int64) {
+	for _, l := range t.leaves {
+		rows += l.RowsRead()
+	}
+	return rows
+}
+
+func (t *tenantsLeaf) Err() (err error) {
+	for _, l := range t.leaves {
+		err = cmp.Or(err, l.Err())
+	}
+	return err
+}
+
+func (t *tenantsLeaf) Annotations() (annos annotations.Annotations) {
+	for _, l := range t.leaves {
+		annos.Merge(l.Annotations())
+	}
+	return annos
+}
+
+func (t *tenantsLeaf) Split(n int) []encoding.ID {
+	if len(t.leaves) == 0 {
+		return nil
+	}
+	return slices.MaxFunc(t.leaves, func(a, b exec.Leaf) int { return cmp.Compare(a.Size(), b.Size()) }).Split(n)
+}
+
+func (t *tenantsLeaf) Read(ctx context.Context, from, to *encoding.ID, keep func(*stream.Labels) bool) stream.Iterator {
+	t.copyParams.Do(func() { // The executor sets them after it has opened the scan.
+		for _, s := range t.scans {
+			s.StepParams = t.whole.StepParams
+		}
+	})
+	i, next := 0, stream.Iterator(nil)
+	expose := func(ls stream.Labels) stream.Labels {
+		ls.Table = tenantLabels{ls.Table, t.scans[i].tenant}
+		return ls
+	}
+	var keepStored func(*stream.Labels) bool
+	if keep != nil {
+		keepStored = func(ls *stream.Labels) bool { return keep(new(expose(*ls))) }
+	}
+	return func() (*stream.Series, error) {
+		for ; i < len(t.leaves); i, next = i+1, nil {
+			if next == nil {
+				next = t.leaves[i].Read(tenant.NewContext(ctx, t.scans[i].tenant), from, to, keepStored)
+			}
+			s, err := next()
+			if s != nil {
+				s.Labels = expose(s.Labels)
+			}
+			if s != nil || err != nil {
+				return s, err
+			}
+		}
+		return nil, nil
+	}
+}
+
+// tenantLabels is the stream.LabelTable of a tenant's series in a request for several tenants.
+type tenantLabels struct {
+	stored stream.LabelTable
+	tenant string
+}
+
+func (t tenantLabels) Get(row uint32, name string) string {
+	if name == tenant.Label {
+		return t.tenant
+	}
+	return t.stored.Get(row, storedName(name))
+}
+
+func (t tenantLabels) Append(dst []labels.Label, row uint32) []labels.Label {
+	return append(dst, addTenant(t.stored.Append(dst[len(dst):], row), t.tenant)...)
+}

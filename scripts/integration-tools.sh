@@ -1,0 +1,36 @@
+#!/usr/bin/env bash
+# Installs the programs that make test-integration needs into .tools, unless these versions are already present:
+#   .tools/conda  MinIO and its client, the DuckDB CLI with httpfs, pandas and Polars (from conda-forge)
+#   .tools/npm    Azurite, the Azure Storage emulator (from npm)
+set -euo pipefail
+cd "$(dirname "$0")/.."
+mkdir -p .tools
+
+# require PROGRAM PURPOSE
+require() {
+  if ! command -v "$1" >/dev/null; then
+    echo "make test-integration needs $1 on the PATH to install $2. make test does not need it." >&2
+    exit 1
+  fi
+}
+
+conda_packages=(
+  minio-server=2025.01.20 minio-client=2025.08.13 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1
+  pandas=3 pyarrow=24 polars=1
+)
+if [ "$(cat .tools/conda.version 2>/dev/null)" != "${conda_packages[*]}" ]; then
+  require micromamba "MinIO, DuckDB, pandas and Polars from conda-forge"
+  rm -rf .tools/conda .tools/conda.version
+  micromamba create --quiet --yes --prefix "$PWD/.tools/conda" --channel conda-forge "${conda_packages[@]}"
+  echo "${conda_packages[*]}" >.tools/conda.version
+fi
+
+azurite=azurite@3.35.0
+require node "and run Azurite"
+if [ "$(cat .tools/npm.version 2>/dev/null)" != "$azurite" ]; then
+  require npm Azurite
+  rm -rf .tools/npm .tools/npm.version
+  mkdir .tools/npm
+  npm install --prefix .tools/npm --no-package-lock --ignore-scripts --no-audit --no-fund --loglevel=error "$azurite"
+  echo "$azurite" >.tools/npm.version
+fi
