@@ -76,8 +76,8 @@ type deadlineWriter struct {
 	code      int
 	errStatus *errorStatus // set for remote read, whose handler reports every read error as 500
 
-	sending atomic.Bool // a successful response has started
-	aborted atomic.Bool
+	sending   atomic.Bool // a successful response has started
+	preempted atomic.Bool
 }
 
 // writeSize is the number of bytes a client must read within each deadlineWriter.timeout to stay connected.
@@ -132,21 +132,24 @@ func (w *deadlineWriter) extend() {
 		deadline = w.end
 	}
 	_ = w.control.SetWriteDeadline(deadline)
-	if w.aborted.Load() { // checked last, so that a concurrent abort cannot be undone
+	w.abortIfPreempted() // last, so that a concurrent abort cannot be undone
+}
+
+// abortIfPreempted is called after either flag is set, so their order does not matter.
+func (w *deadlineWriter) abortIfPreempted() {
+	if w.preempted.Load() && w.sending.Load() {
 		_ = w.control.SetWriteDeadline(time.Now())
 	}
 }
 
-// abortOnPreemption interrupts the response if the query of ctx is preempted after it has started writing. A query that
-// is preempted earlier responds with an error. The handler must call stop before it returns.
+// abortOnPreemption interrupts a successful response if the query of ctx is preempted. An error response is still sent.
+// The handler must call stop before it returns.
 func (w *deadlineWriter) abortOnPreemption(ctx context.Context) (stop func()) {
 	done := make(chan struct{})
 	cancel := context.AfterFunc(ctx, func() {
 		defer close(done)
-		if budget.Preempted(ctx) != nil && w.sending.Load() {
-			w.aborted.Store(true)
-			_ = w.control.SetWriteDeadline(time.Now())
-		}
+		w.preempted.Store(budget.Preempted(ctx) != nil)
+		w.abortIfPreempted()
 	})
 	return func() {
 		if !cancel() {

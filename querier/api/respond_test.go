@@ -1,0 +1,41 @@
+package api
+
+import (
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/budget"
+)
+
+type deadlineRecorder struct {
+	*httptest.ResponseRecorder
+	deadline time.Time
+}
+
+func (r *deadlineRecorder) SetWriteDeadline(t time.Time) error {
+	r.deadline = t
+	return nil
+}
+
+// A query can be preempted after it has produced its result, but before it has written the first byte.
+func TestPreemptionBeforeFirstWrite(t *testing.T) {
+	for code, aborted := range map[int]bool{http.StatusOK: true, http.StatusServiceUnavailable: false} {
+		ctx, b, err := budget.NewPool(1<<20).Admit(context.Background(), 1<<20)
+		require.NoError(t, err)
+		recorder := &deadlineRecorder{ResponseRecorder: httptest.NewRecorder()}
+		w := newDeadlineWriter(recorder, time.Hour)
+		stop := w.abortOnPreemption(ctx)
+		b.Preempt()
+		stop()
+		w.WriteHeader(code)
+		_, err = w.Write([]byte("{}"))
+		require.NoError(t, err)
+		require.Equal(t, aborted, !recorder.deadline.After(time.Now()), "status %d", code)
+		b.Close()
+	}
+}
