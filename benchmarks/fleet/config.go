@@ -35,12 +35,14 @@ var versions = []Version{v17, v482, v483, v490}
 
 // Config describes a fleet. Equal configurations always produce identical samples.
 type Config struct {
-	Seed        uint64
-	Clusters    int // nodes are divided evenly among clusters
-	Nodes       int // total across clusters
-	GPUsPerNode int
-	Profile     Profile
-	Metrics     []string // subset of the profile, by pre-4.9 name; empty selects all
+	Seed         uint64
+	Clusters     int // nodes are divided evenly among clusters
+	Nodes        int // total across clusters
+	GPUsPerNode  int
+	NodesPerRack int        // 0 means 4
+	Convention   Convention // exporter and labels; empty means Mixed
+	Profile      Profile
+	Metrics      []string // subset of the profile, by pre-4.9 name; empty selects all
 
 	// ScrapeInterval is how often Prometheus scrapes, and CollectInterval how often the exporter reads the hardware.
 	// Values repeat between collections.
@@ -63,6 +65,14 @@ type Config struct {
 	Failures float64
 	Churn    float64 // job and pod turnover
 	Rollouts float64 // 0 or 1: exporter and driver rollouts, and GPU replacements
+
+	// Inject adds failures at fixed times. Random failures that would overlap them on a node are dropped.
+	Inject []Injection
+
+	// NoIdleJobs removes the notebooks, 5% of all jobs, that hold GPUs without using them.
+	NoIdleJobs bool
+	// WastefulTeam names a team, such as "robotics", that leaves its GPUs idle in 60% of its jobs.
+	WastefulTeam string
 
 	// PowerCaps lowers the power limit of all GPUs once a week, for 2 to 12 hours.
 	PowerCaps bool
@@ -129,10 +139,11 @@ func DefaultConfig() Config {
 // maxNodes is limited by the address and node name formats.
 const maxNodes = 200_000
 
+func invalid(format string, args ...any) error {
+	return series.Errorf(series.Invalid, "fleet configuration: "+format, args...)
+}
+
 func (c *Config) validate() error {
-	invalid := func(format string, args ...any) error {
-		return series.Errorf(series.Invalid, "fleet configuration: "+format, args...)
-	}
 	switch {
 	case c.Nodes < 1 || c.Nodes > maxNodes:
 		return invalid("invalid node count %d: must be 1 to %d", c.Nodes, maxNodes)
@@ -140,6 +151,17 @@ func (c *Config) validate() error {
 		return invalid("invalid cluster count %d: must be 1 to 200 and at most the node count (%d)", c.Clusters, c.Nodes)
 	case c.GPUsPerNode < 1 || c.GPUsPerNode > 16:
 		return invalid("invalid GPUs per node %d: must be 1 to 16", c.GPUsPerNode)
+	case c.NodesPerRack < 0:
+		return invalid("invalid nodes per rack %d: must not be negative", c.NodesPerRack)
+	case !slices.Contains(conventions, c.Convention):
+		return invalid("invalid convention %q: must be one of %q", c.Convention, conventions)
+	case c.Convention != Mixed && (c.Kubernetes || c.Exporter == v17):
+		return invalid("convention %q excludes the Kubernetes option and exporter %s", c.Convention, v17)
+	case !c.Convention.isDCGM() && (len(c.Metrics) > 0 || c.Exporter == v490 || !c.UpgradeAt.IsZero() ||
+		c.Sentinels > 0 || c.EXP || c.PodUID || c.DRA || c.NVLink || c.NVSwitch || c.Grace > 0):
+		return invalid("convention %q excludes the options of dcgm-exporter", c.Convention)
+	case c.WastefulTeam != "" && !slices.Contains(teams[:], c.WastefulTeam):
+		return invalid("invalid wasteful team %q: must be one of %q", c.WastefulTeam, teams)
 	case c.Profile != Default25 && c.Profile != H100Full:
 		return invalid("invalid profile %q: must be %q or %q", c.Profile, Default25, H100Full)
 	case !slices.Contains(versions, c.Exporter):

@@ -1,13 +1,16 @@
 package fleet
 
 import (
+	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
 )
 
 // dcgmSource simulates a node's dcgm-exporter, which exposes the hardware readings of NVIDIA's Data Center GPU Manager.
+// It also stands in for the other GPU exporters, which expose the same readings under other names.
 type dcgmSource struct {
 	baseSource
 	rack          *rack
@@ -22,7 +25,7 @@ type dcgmSource struct {
 
 	coolantLoss *Failure // the rack's active coolant loss, or nil
 	gpus        []gpuReading
-	gpuGroups   [][]*group // indexed by GPU; empty for a GPU that has fallen off the bus
+	gpuGroups   [][]*group // indexed by GPU; empty for a GPU that has vanished
 	entities    []entity   // links, switches and CPUs; their groups follow the GPUs' in baseSource.current
 	groupsValid span       // collection times for which the groups' labels are valid
 }
@@ -104,7 +107,7 @@ func (s *dcgmSource) updateNodeState(t int64) {
 func (f *Fleet) nextBusFailure(n *gpuNode, t int64) int64 {
 	for period := floorDiv(t-epoch, failurePeriod); period <= floorDiv(t+hour-epoch, failurePeriod); period++ {
 		failure := f.failureIn(n, period)
-		if failure != nil && failure.Kind == offTheBus && failure.At > t && failure.At <= t+hour {
+		if failure != nil && failure.leavesBus() && failure.At > t && failure.At <= t+hour {
 			return failure.At
 		}
 	}
@@ -146,12 +149,21 @@ func (s *dcgmSource) setGPUGroups(byGPU [][]*group) {
 	}
 }
 
-// relabelGPU looks up the job, board and errors of GPU i at the given time and returns its groups. It narrows
-// s.groupsValid to the time during which none of them changes.
+// relabelGPU returns the groups of GPU i at the given time.
 func (s *dcgmSource) relabelGPU(i int, at int64) []*group {
+	gpu := s.lookUpGPU(i, at)
+	if gpu.failure.is(vanished, at) {
+		return nil
+	}
+	return s.buildGroups(gpu, cmp.Or(gpu.frozenAt, at))
+}
+
+// lookUpGPU looks up the job, board, partitions and errors of GPU i at the given time. It narrows s.groupsValid to the
+// time during which none of them changes.
+func (s *dcgmSource) lookUpGPU(i int, at int64) *gpuReading {
 	gpu := &s.gpus[i]
 	failure, valid := s.fleet.failureAt(s.node, at)
-	frozen := failure.active(at) && failure.Kind == firmwareHang && failure.affects(i)
+	frozen := (failure.is(firmwareHang, at) || failure.is(offTheBus, at)) && failure.affects(i)
 	failureValid := valid
 	if frozen {
 		at = s.lastScheduledCollection(failure.At)
@@ -165,6 +177,9 @@ func (s *dcgmSource) relabelGPU(i int, at int64) []*group {
 	valid = valid.intersect(v)
 	lastXID, v := s.fleet.lastXID(s.node, i, s.driver.loadedAt, at, failure)
 	valid = valid.intersect(v)
+	if frozen && failure.Kind == offTheBus {
+		lastXID = xid{code: failure.XID, at: failure.At}
+	}
 	if lastXID.code != 0 { // The DCGM_EXP families report an XID (a driver error) for five minutes.
 		valid = valid.intersect(splitAt(lastXID.at+5*minute, at))
 	}
@@ -181,35 +196,38 @@ func (s *dcgmSource) relabelGPU(i int, at int64) []*group {
 	}
 	gpu.powerBias = 1 + 0.04*(board.key.child(2).uniform()-0.5)
 	gpu.remappedRows = s.fleet.remappedRows(s.node, i, board, at)
-	var groups []*group
-	if offBus := failure.active(at) && failure.Kind == offTheBus && failure.affects(i); !offBus {
-		groups, v = s.buildGroups(gpu, at)
+	if s.node.role == roleMIG && s.exporter.version != v17 {
+		gpu.partitions, v = s.fleet.migLayout(s.node, i, at)
 		valid = valid.intersect(v)
 	}
 	if frozen {
 		valid = failureValid
 	}
 	s.groupsValid = s.groupsValid.intersect(valid)
-	return groups
+	return gpu
 }
+
+// offBus reports whether the readings are frozen by XID 79.
+func (g *gpuReading) offBus() bool { return g.frozenAt != 0 && g.failure.Kind == offTheBus }
 
 // buildGroups returns a GPU's groups: one per Multi-Instance GPU (MIG) partition, or one for the whole device plus one
 // per pod that shares it by time slicing.
-func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) ([]*group, span) {
+func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) []*group {
 	metrics := s.fleet.metrics.forVersion(s.exporter.version)
-	valid := always
 	var groups []*group
 	switch {
 	case s.exporter.version == v17: // 1.x supports neither MIG nor time slicing.
 		ls := s.legacyLabels(gpu)
-		if s.node.role != roleMIG && gpu.job.kind != jobNone && collectedAt >= gpu.job.allocatedAt {
+		if s.node.role != roleMIG && gpu.job.holdsGPUs(collectedAt) {
 			ls = append(ls, s.legacyPodLabels(gpu)...)
 		}
 		groups = append(groups, s.metricsGroup(gpu, metrics, ls, s.node.role == roleMIG))
+	case s.fleet.cfg.Convention == AMD:
+		groups = s.amdGroups(gpu, metrics, collectedAt)
+	case s.fleet.cfg.Convention == NvidiaSMI:
+		groups = append(groups, s.smiGroup(gpu))
 	case s.node.role == roleMIG:
-		var layout []migInstance
-		layout, valid = s.fleet.migLayout(s.node, gpu.index, collectedAt)
-		for _, instance := range layout {
+		for _, instance := range gpu.partitions {
 			ls := slices.Insert(s.deviceLabels(gpu), 5, // after modelName
 				label{"GPU_I_PROFILE", instance.profile.name}, label{"GPU_I_ID", strconv.Itoa(instance.id)})
 			if instance.pod != nil {
@@ -218,23 +236,24 @@ func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) ([]*group, 
 			}
 			groups = append(groups, s.metricsGroup(gpu, metrics, ls, true))
 		}
-	case s.node.timeSliced && gpu.job.kind != jobNone && collectedAt >= gpu.job.allocatedAt:
+	case s.node.timeSliced && gpu.job.holdsGPUs(collectedAt):
 		groups = append(groups, s.metricsGroup(gpu, metrics, s.deviceLabels(gpu), false))
-		for slice := range 2 + gpu.job.key.child(70).pick(3) {
-			ls := append(s.deviceLabels(gpu), s.podLabels(gpu, slice)...)
+		for slice := range gpu.job.timeSlices() { // Time slicing uses the device plugin, so there is no DRA claim.
+			ls := append(s.deviceLabels(gpu), s.workloadLabels(gpu.job.workload(s.node, slice))...)
 			groups = append(groups, s.metricsGroup(gpu, metrics, append(ls, label{"vgpu", strconv.Itoa(slice)}), false))
 		}
 	default:
 		ls := s.deviceLabels(gpu)
-		if gpu.job.kind != jobNone && collectedAt >= gpu.job.allocatedAt {
-			ls = append(ls, s.podLabels(gpu, -1)...)
+		if gpu.job.holdsGPUs(collectedAt) {
+			w := gpu.job.workload(s.node, -1)
+			ls = slices.Concat(ls, s.workloadLabels(w), s.claimLabels(gpu, w, nil))
 		}
 		groups = append(groups, s.metricsGroup(gpu, metrics, ls, false))
 	}
 	if s.hasEXP() {
 		groups = append(groups, s.expGroup(gpu, collectedAt))
 	}
-	return groups, valid
+	return groups
 }
 
 // hasEXP reports whether each GPU's last group holds the DCGM_EXP families.
@@ -260,37 +279,28 @@ func (s *dcgmSource) deviceLabels(gpu *gpuReading) []label {
 }
 
 func (s *dcgmSource) hostLabel() label {
-	if s.exporter.version == v482 {
+	if v := s.exporter.version; v == v482 || v == v483 && s.fleet.cfg.Convention != Mixed {
 		return label{"Hostname", s.node.name}
 	}
 	return label{"hostname", s.node.name}
-}
-
-// podLabels identifies the pod or Slurm job using the GPU. slice is -1 without time slicing.
-func (s *dcgmSource) podLabels(gpu *gpuReading, slice int) []label {
-	j := gpu.job
-	if j.slurmID != "" {
-		return []label{{"hpc_job", j.slurmID}}
-	}
-	w := workload{
-		key: j.key.child(72).child(uint64(s.node.indexInCluster)), container: j.container, namespace: j.namespace,
-		pod: j.pod(s.node.indexInCluster),
-	}
-	if slice >= 0 { // Time slicing uses the device plugin, so there is no DRA claim.
-		k := j.key.child(71).child(uint64(slice))
-		w.key, w.pod = k, fmt.Sprintf("%s-%s", j.name, podSuffix(k, 5))
-		return s.workloadLabels(&w)
-	}
-	return append(s.workloadLabels(&w), s.claimLabels(gpu, &w, nil)...)
 }
 
 // workload is a container that uses all or part of a GPU.
 type workload struct {
 	key                       randKey // per pod
 	container, namespace, pod string
+	job                       string // shared by the pods of a job
+	slurmID                   string // empty for Kubernetes jobs
 }
 
+// workloadLabels identifies a pod or Slurm job.
 func (s *dcgmSource) workloadLabels(w *workload) []label {
+	if s.fleet.cfg.Convention == Standalone {
+		return nil
+	}
+	if w.slurmID != "" {
+		return []label{{"hpc_job", w.slurmID}}
+	}
 	ls := []label{{"container", w.container}, {"namespace", w.namespace}, {"pod", w.pod}}
 	switch {
 	case s.fleet.cfg.PodUID:
@@ -303,7 +313,7 @@ func (s *dcgmSource) workloadLabels(w *workload) []label {
 
 // claimLabels returns the Kubernetes dynamic resource allocation (DRA) labels of the GPU, or of instance if not nil.
 func (s *dcgmSource) claimLabels(gpu *gpuReading, w *workload, instance *migInstance) []label {
-	if !s.fleet.cfg.DRA {
+	if !s.fleet.cfg.DRA || w.slurmID != "" || s.fleet.cfg.Convention == Standalone {
 		return nil
 	}
 	device := fmt.Sprintf("gpu-%d", gpu.index)
@@ -380,9 +390,9 @@ func (s *dcgmSource) expGroup(gpu *gpuReading, collectedAt int64) *group {
 func (s *dcgmSource) peerStatuses(gpu int, collectedAt int64) []int {
 	states := make([]int, len(s.gpus))
 	failure, _ := s.fleet.failureAt(s.node, collectedAt)
-	linkDown := failure.active(collectedAt) && (failure.Kind == linkError || failure.Kind == offTheBus)
+	linkDown := failure.active(collectedAt) && (failure.Kind == linkError || failure.leavesBus())
 	for peer := range states {
-		if s.node.role == roleMIG || linkDown && (failure.GPU == gpu || failure.GPU == peer) {
+		if s.node.role == roleMIG || linkDown && (failure.affects(gpu) || failure.affects(peer)) {
 			states[peer] = peerNotSupported
 		}
 	}
@@ -432,18 +442,28 @@ func (s *dcgmSource) fillGPU(i int) {
 // fillGroup sets the values of a group built by metricsGroup. index is its position among the GPU's groups.
 func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, metrics []*metric, index int) {
 	mig := s.node.role == roleMIG
+	amd := s.fleet.cfg.Convention == AMD
+	part, memory := gpu, 1.0
 	if mig {
-		// Give each instance its own profiling values. Power and temperature are already set for the whole device.
-		gpu.sampleKey = gpu.sampleKey.child(uint64(1000 + index))
+		part, memory = gpu.partition(index)
 	}
 	next := 0
 	for k, m := range metrics {
 		if mig && m.noMIG {
 			continue
 		}
-		v := m.value(gpu)
-		if k == gpu.blankIndex {
+		var v float64
+		switch {
+		case m.needsBus && gpu.offBus():
+			v = absent
+		case k == gpu.blankIndex:
 			v = m.fieldType.blankValue(gpu.blankReason)
+		case m.memory:
+			v = math.Floor(m.value(part) * memory)
+		case amd:
+			v = amdValue(m, gpu, index)
+		default:
+			v = m.value(part)
 		}
 		if m.isXID {
 			grp.vals[len(grp.vals)-1] = v
@@ -451,6 +471,9 @@ func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, metrics []*metric, i
 		}
 		grp.vals[next] = v
 		next++
+	}
+	if s.fleet.cfg.Convention == NvidiaSMI {
+		copy(grp.vals[next:], []float64{1, 1, math.Floor(seconds(gpu.xid.at))}) // See smiGroup.
 	}
 }
 
@@ -460,7 +483,11 @@ func (s *dcgmSource) fillEXP(gpu *gpuReading, grp *group) {
 	v := grp.vals
 	const noXID, withXID, noClockEvent, firstClockEvent = 0, 1, 2, 3 // indices in v
 	v[noXID], v[withXID] = 0, absent
-	if age := gpu.t - gpu.xid.at; gpu.xid.code != 0 && age < 5*minute {
+	now := gpu.t
+	if gpu.offBus() {
+		now = s.collectedAt
+	}
+	if age := now - gpu.xid.at; gpu.xid.code != 0 && age < 5*minute {
 		v[noXID], v[withXID] = absent, float64(min(1+age/minute, 3))
 	}
 	noEvents := true
@@ -491,12 +518,14 @@ func (s *dcgmSource) countClockEvents(gpu *gpuReading, bits uint64) float64 {
 var failedWatch = map[FailureKind]string{
 	memoryError: "MEM", overheating: "THERMAL", coolantLoss: "THERMAL",
 	linkError: "NVLINK", narrowLink: "PCIE", firmwareHang: "DRIVER",
+	offTheBus: "PCIE", pcieErrors: "PCIE", hotDie: "THERMAL", hotMemory: "THERMAL", throttling: "THERMAL",
+	remapFailure: "MEM", xidOnly: "DRIVER",
 }
 
 // health returns the status of a health watch: 0 for pass, 10 for a warning and 20 for a failure.
 func (s *dcgmSource) health(gpu *gpuReading, watch string) float64 {
 	failure := gpu.failure
-	if !failure.active(gpu.t) {
+	if !failure.active(gpu.t) && !gpu.offBus() || failure.Kind == straggler || failure.Kind == idleJob {
 		return 0
 	}
 	switch {

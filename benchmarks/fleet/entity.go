@@ -88,8 +88,8 @@ func (s *dcgmSource) relabelEntities() {
 	}
 }
 
-// entityIDs lists the node's entities. Switches and CPUs follow the ports and cores they aggregate. A GPU that fell off
-// the bus has no links, but its switch ports remain.
+// entityIDs lists the node's entities. Switches and CPUs follow the ports and cores they aggregate. A GPU that has
+// vanished has no links, but its switch ports remain.
 func (s *dcgmSource) entityIDs() (ids []entityID) {
 	cfg := &s.fleet.cfg
 	if s.exporter.version == v17 {
@@ -202,7 +202,7 @@ func (s *dcgmSource) hostReading(t int64) hostReading {
 	n := 0.0
 	for i := range s.gpus {
 		if len(s.gpuGroups[i]) == 0 {
-			continue // The GPU is off the bus, so its reading is outdated.
+			continue // The GPU has vanished, so its reading is outdated.
 		}
 		n++
 		linkLoad, cpuLoad := s.gpus[i].hostLoad()

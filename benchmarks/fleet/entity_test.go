@@ -294,7 +294,7 @@ func TestLinksAfterBusFailure(t *testing.T) {
 		n := f.node(failure.Node)
 		u := f.driverUpgradeTime(n, f.upgradesBefore(n, failure.At))
 		d, _ := f.driverAt(n, failure.At)
-		if failure.Kind != offTheBus || failure.At-d.loadedAt < hour || u < failure.Until || failure.Until-failure.At < hour {
+		if failure.Kind != vanished || failure.At-d.loadedAt < hour || u < failure.Until || failure.Until-failure.At < hour {
 			continue
 		}
 		c := scrapeRange(f, f.target("/node/"+failure.Node+"/metrics"), failure.At-10*minute, failure.At+10*minute)

@@ -1,10 +1,13 @@
 package fleet
 
+import "slices"
+
 // FailureKind identifies a failure mode. Many are reported as an XID, which is an NVIDIA driver error code.
 type FailureKind uint8
 
 const (
-	// offTheBus is XID 79: a GPU disappears from the PCIe bus. Scrapes slow down for ten minutes, then its series end.
+	// offTheBus is XID 79: a GPU drops off the PCIe bus. Its readings freeze, and its memory and energy series
+	// end.
 	offTheBus FailureKind = iota + 1
 	// memoryError is XID 48, 63, 64, 94 or 95, after which a memory row is remapped to a spare.
 	memoryError
@@ -22,11 +25,33 @@ const (
 	narrowLink
 	// coolantLoss reduces coolant flow, heating the entire rack.
 	coolantLoss
+	// vanished is like offTheBus, but all of the GPU's series end.
+	vanished
+
+	// The remaining kinds occur only when injected.
+
+	// hotDie raises the GPU temperature to 95 °C within ten minutes.
+	hotDie
+	// hotMemory raises the memory temperature to 105 °C over two hours, with no other symptom.
+	hotMemory
+	// throttling holds a busy GPU at 88 °C and lowers its clock.
+	throttling
+	// remapFailure sets the flag that a memory row could not be remapped.
+	remapFailure
+	// xidOnly reports an XID, with no other symptom.
+	xidOnly
+	// pcieErrors causes ten PCIe replays a minute.
+	pcieErrors
+	// straggler gives one GPU of a training job 60% of the activity and power of the others.
+	straggler
+	// idleJob allocates GPUs to a job that does not use them.
+	idleJob
 )
 
 var failureNames = [...]string{
 	"", "off_the_bus", "memory_error", "thermal", "link_error", "firmware", "node_down", "hang", "narrow_link",
-	"coolant_loss",
+	"coolant_loss", "vanished", "gpu_hot", "memory_hot", "throttling", "remap_failure", "xid", "pcie_replays",
+	"straggler", "idle",
 }
 
 // String returns the kind's name.
@@ -34,14 +59,31 @@ func (k FailureKind) String() string { return failureNames[k] }
 
 // Failure is a node or GPU failure. Times are Unix milliseconds.
 type Failure struct {
-	Kind  FailureKind
-	GPU   int // -1 if the whole node is affected
-	At    int64
-	Until int64 // repair time; the node then reboots, except after a host engine hang
-	XID   int   // 0 if none
-	Node  string
-	key   randKey
+	Kind     FailureKind
+	GPU      int // -1 if the whole node is affected
+	At       int64
+	Until    int64 // repair time; after most kinds, the node then reboots
+	XID      int   // 0 if none
+	Node     string
+	key      randKey
+	injected bool
 }
+
+// reboots reports whether the node reboots when the failure is repaired.
+func (f *Failure) reboots() bool {
+	return !slices.Contains([]FailureKind{hostEngineHang, hotDie, hotMemory, straggler, idleJob}, f.Kind)
+}
+
+// overlaps reports whether f and o, each followed by a reboot, have any time in common.
+func (f *Failure) overlaps(o *Failure) bool {
+	return f.At < o.Until+rebootDuration && o.At < f.Until+rebootDuration
+}
+
+// leavesBus reports whether the failure is XID 79. Scrapes slow down for ten minutes before a random one.
+func (f *Failure) leavesBus() bool { return f.Kind == offTheBus || f.Kind == vanished }
+
+// is reports whether a failure of the given kind is active at t.
+func (f *Failure) is(kind FailureKind, t int64) bool { return f.active(t) && f.Kind == kind }
 
 func (f *Failure) active(t int64) bool { return f != nil && f.At <= t && t < f.Until }
 
@@ -62,6 +104,11 @@ func (f *Fleet) failureIn(n *gpuNode, period int64) *Failure {
 	}
 	if prev := f.drawFailure(n, period-1); prev != nil && prev.Until+rebootDuration > failure.At {
 		return nil // The previous failure is still being repaired.
+	}
+	for i := range n.injected {
+		if n.injected[i].overlaps(failure) {
+			return nil
+		}
 	}
 	return failure
 }
@@ -84,6 +131,9 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	switch u := k.child(5).uniform(); {
 	case u < 0.26:
 		failure.Kind = offTheBus
+		if k.child(6).uniform() < 0.25 {
+			failure.Kind = vanished
+		}
 		setDuration(2, 24)
 		pickXID(79)
 	case u < 0.48:
@@ -114,9 +164,25 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	return failure
 }
 
-// failureAt returns the latest failure of n that started by t in the current or previous period, and the span over
-// which that result is valid. The failure may already be repaired.
+// failureAt returns the latest failure of n that started by t, and the span over which that result is valid. The
+// failure may already be repaired.
 func (f *Fleet) failureAt(n *gpuNode, t int64) (*Failure, span) {
+	failure, valid := f.randomFailureAt(n, t)
+	for i := range n.injected {
+		x := &n.injected[i]
+		valid = valid.intersect(x.steadyAround(t))
+		if x.At <= t && (failure == nil || x.At > failure.At) {
+			failure = x
+		}
+	}
+	return failure, valid
+}
+
+// steadyAround returns the span around t in which the failure neither starts nor ends.
+func (f *Failure) steadyAround(t int64) span { return splitAt(f.At, t).intersect(splitAt(f.Until, t)) }
+
+// randomFailureAt is like failureAt for the random failures of the current and previous period.
+func (f *Fleet) randomFailureAt(n *gpuNode, t int64) (*Failure, span) {
 	period := floorDiv(t-epoch, failurePeriod)
 	valid := span{epoch + period*failurePeriod, epoch + (period+1)*failurePeriod}
 	if period == 0 {
@@ -138,17 +204,23 @@ func (f *Fleet) failureAt(n *gpuNode, t int64) (*Failure, span) {
 
 // lastRepair returns the time of the last repair in (after, t] that rebooted n.
 func (f *Fleet) lastRepair(n *gpuNode, t, after int64) (int64, bool) {
+	repaired := false
+	for i := range n.injected {
+		if x := &n.injected[i]; x.reboots() && x.Until <= t && x.Until > after {
+			after, repaired = x.Until, true
+		}
+	}
 	if f.cfg.Failures == 0 {
-		return 0, false
+		return after, repaired
 	}
 	last := max(after, epoch)
 	for period := floorDiv(t-epoch, failurePeriod); epoch+(period+2)*failurePeriod > last && period >= 0; period-- {
 		failure := f.failureIn(n, period)
-		if failure != nil && failure.Kind != hostEngineHang && failure.Until <= t && failure.Until > after {
+		if failure != nil && failure.reboots() && failure.Until <= t && failure.Until > after {
 			return failure.Until, true
 		}
 	}
-	return 0, false
+	return after, repaired
 }
 
 // Failures returns the node and GPU failures that start in [from, to), in Unix milliseconds.
@@ -159,6 +231,11 @@ func (f *Fleet) Failures(from, to int64) []Failure {
 		for period := floorDiv(from-epoch, failurePeriod); period <= floorDiv(to-epoch, failurePeriod); period++ {
 			if failure := f.failureIn(n, period); failure != nil && failure.At >= from && failure.At < to {
 				failures = append(failures, *failure)
+			}
+		}
+		for _, x := range n.injected {
+			if x.At >= from && x.At < to {
+				failures = append(failures, x)
 			}
 		}
 	}
@@ -183,15 +260,27 @@ func (r *rack) coolantLossIn(period int64) *Failure {
 func (r *rack) coolantLossAt(t int64) (*Failure, span) {
 	period := floorDiv(t-epoch, coolantPeriod)
 	valid := span{epoch + period*coolantPeriod, epoch + (period+1)*coolantPeriod}
-	loss := r.coolantLossIn(period)
-	if loss == nil {
-		return nil, valid
+	var active *Failure
+	for _, loss := range r.coolantLosses(t, t) {
+		valid = valid.intersect(loss.steadyAround(t))
+		if loss.active(t) {
+			active = loss
+		}
 	}
-	valid = valid.intersect(splitAt(loss.At, t)).intersect(splitAt(loss.Until, t))
-	if !loss.active(t) {
-		return nil, valid
+	return active, valid
+}
+
+// coolantLosses returns the random coolant losses of the periods from from to to, followed by all injected ones.
+func (r *rack) coolantLosses(from, to int64) (losses []*Failure) {
+	for period := floorDiv(from-epoch, coolantPeriod); period <= floorDiv(to-epoch, coolantPeriod); period++ {
+		if loss := r.coolantLossIn(period); loss != nil {
+			losses = append(losses, loss)
+		}
 	}
-	return loss, valid
+	for i := range r.injected {
+		losses = append(losses, &r.injected[i])
+	}
+	return losses
 }
 
 // flowFactor returns the coolant flow at t relative to normal. It drops over five minutes and recovers over two.
@@ -201,5 +290,7 @@ func (f *Failure) flowFactor(t int64) float64 {
 	}
 	down := min(1, float64(t-f.At)/float64(5*minute))
 	recovery := min(1, float64(f.Until-t)/float64(2*minute))
-	return 1 - 0.54*min(down, recovery)
+	return 1 - maxFlowLoss*min(down, recovery)
 }
+
+const maxFlowLoss = 0.54

@@ -1,4 +1,4 @@
-// Package fleet simulates the metrics of a GPU fleet: NVIDIA's dcgm-exporter, cooling units, training jobs and
+// Package fleet simulates the metrics of a GPU fleet: GPU exporters, cooling units, training jobs and
 // inference servers.
 //
 // Every value is a pure function of the seed, the hardware component and the time, so a simulation can start at any
@@ -12,6 +12,7 @@
 package fleet
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
@@ -74,10 +75,11 @@ type gpuNode struct {
 	rackIndex      int // index in Fleet.racks
 	role           role
 	pool           nodePool
-	liquid         bool // liquid-cooled
-	timeSliced     bool // several pods share each GPU
-	grace          bool // has Grace CPUs
-	failureProne   bool // fails ten times as often as other nodes
+	liquid         bool      // liquid-cooled
+	timeSliced     bool      // several pods share each GPU
+	grace          bool      // has Grace CPUs
+	failureProne   bool      // fails ten times as often as other nodes
+	injected       []Failure // INVARIANT: they do not overlap, reboots included
 }
 
 // nodePool is a range of nodes that share a job schedule, and that one job may span. Its size is a power of two.
@@ -94,13 +96,15 @@ type rack struct {
 	region  string
 	liquid  bool
 
-	fleet *Fleet
-	key   randKey
-	nodes []*gpuNode
+	fleet    *Fleet
+	key      randKey
+	nodes    []*gpuNode
+	injected []Failure // coolant losses
 }
 
 // New builds the fleet that cfg describes.
 func New(cfg Config) (*Fleet, error) {
+	cfg.Convention = cmp.Or(cfg.Convention, Mixed)
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
@@ -120,6 +124,11 @@ func New(cfg Config) (*Fleet, error) {
 	}
 	f.addRacks()
 	f.addTargets()
+	for i, in := range cfg.Inject {
+		if err := f.inject(in, f.key.child(8).child(uint64(i))); err != nil {
+			return nil, invalid("inject %s into %q: %v", in.Kind, in.Target, err)
+		}
+	}
 	return f, nil
 }
 
@@ -131,7 +140,7 @@ func (f *Fleet) addCluster(cluster, numNodes int) {
 	name := fmt.Sprintf("gpu-%s-%02d", region, cluster+1)
 	clusterKey := f.key.child(1).child(uint64(cluster))
 	roles := f.assignRoles(numNodes)
-	const perRack = 4
+	perRack := cmp.Or(f.cfg.NodesPerRack, 4)
 	for i := range numNodes {
 		nodeKey := clusterKey.child(2).child(uint64(i))
 		rackNumber := i / perRack
@@ -148,7 +157,8 @@ func (f *Fleet) addCluster(cluster, numNodes int) {
 			grace:        nodeKey.child(3).uniform() < f.cfg.Grace,
 			failureProne: nodeKey.child(1).uniform() < 0.05,
 		}
-		node.timeSliced = node.role == roleInference && nodeKey.child(2).uniform() < f.cfg.TimeSlicing
+		node.timeSliced = node.role == roleInference && nodeKey.child(2).uniform() < f.cfg.TimeSlicing &&
+			(f.cfg.Convention == Mixed || f.cfg.Convention.isOperator())
 		node.partition = node.role.String()
 		f.nodes = append(f.nodes, node)
 	}

@@ -23,11 +23,12 @@ type gpuReading struct {
 	driver       driver
 	job          *job
 	failure      *Failure // active failure, or nil
-	frozenAt     int64    // time of the firmware hang, or 0
+	frozenAt     int64    // time at which the readings froze, or 0
 	xid          xid
 	powerBias    float64 // power draw relative to an average GPU
 	remappedRows float64 // memory rows replaced by spares after uncorrectable errors
 	meter        meter
+	partitions   []migInstance // nil unless the GPU is partitioned
 
 	// Set on every collection.
 	t                    int64
@@ -111,7 +112,7 @@ func (m *meter) startSegment(f *Fleet, n *gpuNode, gpu int) {
 // powerFactor returns the power draw during the failure relative to normal.
 func (f *Failure) powerFactor() float64 {
 	switch f.Kind {
-	case overheating:
+	case overheating, throttling, straggler:
 		return 0.6
 	case narrowLink:
 		return 0.85
@@ -179,9 +180,9 @@ func laggedPowerAt(j *job, t int64) laggedPower {
 	return lagged
 }
 
-// collect fills in the reading for collection time t.
-func (g *gpuReading) collect(t int64, lagged laggedPower, interval int64) {
-	f, failure := g.fleet, g.failure
+// measure sets the gauges for collection time t.
+func (g *gpuReading) measure(t int64, lagged laggedPower, interval int64) {
+	failure := g.failure
 	g.t = t
 	tick := uint64(t / interval)
 	g.sampleKey = g.node.key.child(60).child(uint64(g.index)).child(tick)
@@ -200,7 +201,12 @@ func (g *gpuReading) collect(t int64, lagged laggedPower, interval int64) {
 	g.instantWatts = min(g.watts+0.02*g.watts*g.sampleKey.child(2).normal()*min(1, noise*noise), g.cap.watts*1.03)
 	g.setClocks(uncapped)
 	g.setTemperatures(lagged, factor)
+}
 
+// collect sets the gauges and counters for collection time t.
+func (g *gpuReading) collect(t int64, lagged laggedPower, interval int64) {
+	f := g.fleet
+	g.measure(t, lagged, interval)
 	f.advanceMeter(&g.meter, g.node, g.index, g.driver.loadedAt, t)
 	// Counters lag the collection by up to half an interval.
 	at := t - int64(0.5*float64(interval)*g.sampleKey.child(3).uniform())
@@ -247,7 +253,7 @@ func (g *gpuReading) setClocks(uncapped float64) {
 	}
 	if failure := g.failure; failure.active(g.t) && g.phase != phaseIdle {
 		switch failure.Kind {
-		case overheating:
+		case overheating, throttling:
 			g.smClock = math.Max(idleClock, g.smClock-clockStep*math.Floor(60*failure.ramp(g.t, 20*minute)))
 			if failure.ramp(g.t, 20*minute) > 0.3 {
 				g.throttleReasons |= reasonSlowdown | reasonSoftThermal | reasonHardThermal
@@ -279,7 +285,18 @@ func (g *gpuReading) setTemperatures(lagged laggedPower, factor float64) {
 		case overheating:
 			memory += (104 - memory) * failure.ramp(g.t, 30*minute)
 			die += 12 * failure.ramp(g.t, 30*minute)
+		case hotDie:
+			die += (95 - die) * failure.ramp(g.t, 10*minute)
+		case throttling:
+			die += (88 - die) * failure.ramp(g.t, 5*minute)
+		case hotMemory:
+			memory += (105 - memory) * failure.ramp(g.t, 2*hour)
 		case coolantLoss:
+			if failure.injected { // Overheat every GPU, whatever its load.
+				severity := (1 - failure.flowFactor(g.t)) / maxFlowLoss
+				die, memory = die+(93-die)*severity, memory+(99-memory)*severity
+				break
+			}
 			die += 45 * (1 - failure.flowFactor(g.t))
 			memory += 50 * (1 - failure.flowFactor(g.t))
 		}
@@ -291,10 +308,10 @@ func (g *gpuReading) setTemperatures(lagged laggedPower, factor float64) {
 // throttledNanos returns the thermal throttling time since the driver was loaded.
 func (g *gpuReading) throttledNanos(t int64) float64 {
 	ms := int64(0)
-	if failure := g.failure; failure.active(t) && failure.Kind == overheating {
+	if failure := g.failure; failure.is(overheating, t) || failure.is(throttling, t) {
 		ms += max(0, t-failure.At-10*minute) * 7 / 10
 	}
-	if g.node.liquid {
+	if g.node.liquid || len(g.fleet.nodeRack(g.node).injected) > 0 {
 		ms += g.node.coolantThrottledMillis(g.driver.loadedAt, t)
 	}
 	return float64(ms) * 1e6
@@ -315,16 +332,30 @@ func (g *gpuReading) pickBlank() {
 // garbageValues are invalid GPU_UTIL values observed in production.
 var garbageValues = [...]float64{1980, 2619, 127622, 627618, 808334905, 4294967295}
 
-func (g *gpuReading) util() float64 {
+// reportedUtil is util with occasional garbage.
+func (g *gpuReading) reportedUtil() float64 {
 	if gb := g.fleet.cfg.Garbage; gb > 0 {
 		if draw := g.sampleKey.child(9); draw.uniform() < gb {
 			return garbageValues[draw.child(1).pick(len(garbageValues))]
 		}
 	}
+	return g.util()
+}
+
+// pace returns the GPU's activity relative to the others of its training job.
+func (g *gpuReading) pace() float64 {
+	if g.failure.is(straggler, g.t) {
+		return g.failure.powerFactor()
+	}
+	return 1
+}
+
+// util returns the utilization in percent.
+func (g *gpuReading) util() float64 {
 	draw := g.sampleKey.child(10)
 	switch g.phase {
 	case phaseBusy:
-		return 98 + math.Floor(3*draw.uniform())
+		return math.Floor(98*g.pace()) + math.Floor(3*draw.uniform())
 	case phaseCheckpoint:
 		return math.Floor(20 * draw.uniform())
 	case phaseLoad:
@@ -402,11 +433,22 @@ func (f *Fleet) lastXID(n *gpuNode, gpu int, loaded, t int64, failure *Failure) 
 	return last, valid
 }
 
+// A board with maxRemappedRows reports a remapping failure.
+const maxRemappedRows = 8
+
 // remappedRows counts the memory rows of b that were remapped after errors, on n or on the node it swaps boards with.
 func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	rows := 0.0
 	if k := b.key.child(30); k.uniform() < 0.03 {
 		rows = math.Floor(k.child(1).logNormal(1, 0.8)) // remapped during burn-in
+	}
+	if f.cfg.Failures == 0 {
+		rows = min(rows, maxRemappedRows-1)
+	}
+	for _, x := range n.injected {
+		if x.Kind == memoryError && x.affects(gpu) && x.At <= t && x.At >= b.installedAt {
+			rows++
+		}
 	}
 	if f.cfg.Failures == 0 {
 		return rows
@@ -437,11 +479,7 @@ func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 func (n *gpuNode) coolantThrottledMillis(from, t int64) int64 {
 	r := n.fleet.nodeRack(n)
 	ms := int64(0)
-	for period := floorDiv(from-epoch, coolantPeriod); period <= floorDiv(t-epoch, coolantPeriod); period++ {
-		loss := r.coolantLossIn(period)
-		if loss == nil {
-			continue
-		}
+	for _, loss := range r.coolantLosses(from, t) {
 		// Throttling starts at 70% flow, three minutes after the pump fails, and is active half of the time.
 		a, b := max(loss.At+3*minute, from), min(loss.Until-minute, t)
 		ms += max(0, b-a) / 2

@@ -44,6 +44,24 @@ type job struct {
 	caps               []powerCap // temporary power limits during the job
 }
 
+func (j *job) holdsGPUs(t int64) bool { return j.kind != jobNone && t >= j.allocatedAt }
+
+// timeSlices returns the number of pods that share each of the job's GPUs on a time-sliced node.
+func (j *job) timeSlices() int { return 2 + j.key.child(70).pick(3) }
+
+// workload returns the job's container on n. slice is -1 without time slicing.
+func (j *job) workload(n *gpuNode, slice int) *workload {
+	w := &workload{
+		key: j.key.child(72).child(uint64(n.indexInCluster)), container: j.container, namespace: j.namespace,
+		pod: j.pod(n.indexInCluster), job: j.name, slurmID: j.slurmID,
+	}
+	if slice >= 0 {
+		w.key = j.key.child(71).child(uint64(slice))
+		w.pod, w.slurmID = fmt.Sprintf("%s-%s", j.name, podSuffix(w.key, 5)), ""
+	}
+	return w
+}
+
 // readyAt returns the time at which the job finishes loading and starts its work.
 func (j *job) readyAt() int64 { return j.allocatedAt + j.loadTime }
 
@@ -56,8 +74,24 @@ const (
 // GPU-weighted median job duration of 6 hours, with a tail of up to a month.
 var stopProbability = [...]float64{.053, .113, .127, .136, .21, .334, .5, .65, .72, .78, 1}
 
-// jobAt returns the job on the given GPU of n at t.
+// jobAt returns the job on the given GPU of n at t. An injected failure may suspend the scheduled job for its own.
 func (f *Fleet) jobAt(n *gpuNode, gpu int, t int64) *job {
+	j := f.scheduledJobAt(n, gpu, t)
+	for i := range n.injected {
+		x := &n.injected[i]
+		if !x.needsJob() {
+			continue
+		}
+		if x.active(t) && (x.Kind != idleJob || x.affects(gpu)) {
+			return f.injectedJob(n, x)
+		}
+		valid := x.steadyAround(t)
+		j.start, j.end = max(j.start, valid.from), min(j.end, valid.to)
+	}
+	return j
+}
+
+func (f *Fleet) scheduledJobAt(n *gpuNode, gpu int, t int64) *job {
 	pool, unit := n.pool, n.indexInCluster
 	if n.role != roleTraining { // Jobs do not span nodes, so the pool consists of this node's GPUs.
 		offset := int64(n.key.child(11).uniform() * float64(scheduleWindow))
@@ -91,7 +125,30 @@ func (f *Fleet) jobAt(n *gpuNode, gpu int, t int64) *job {
 			k = k.child(1004)
 		}
 	}
-	return f.newJob(n, k.child(2000), start, end, first, size)
+	k = k.child(2000)
+	j := f.newJob(n, k, f.drawJobKind(n, k), span{start, end}, first, size)
+	if j.kind != jobNone && j.namespace == f.cfg.WastefulTeam && n.role != roleMIG && k.child(11).uniform() < 0.6 {
+		j.kind = jobIdle
+	}
+	return j
+}
+
+func (f *Fleet) drawJobKind(n *gpuNode, k randKey) jobKind {
+	u := k.child(2).uniform()
+	switch {
+	case n.role == roleTraining && u < 0.8:
+		return jobTraining
+	case n.role == roleInference && u < 0.85,
+		// The pods of a partitioned GPU do not depend on its job, so they are idle whenever it has none.
+		n.role == roleMIG && (u < 0.9 || f.cfg.NoIdleJobs):
+		return jobInference
+	case n.role == roleVideo && u < 0.9:
+		return jobVideo
+	case u > 0.95 && !f.cfg.NoIdleJobs:
+		return jobIdle
+	default:
+		return jobNone
+	}
 }
 
 // jobWithHistory is like jobAt but also sets prevWatts.
@@ -113,21 +170,11 @@ func (f *Fleet) stopSplitting(k randKey, length int64) bool {
 }
 
 // newJob derives a job's properties from its key.
-func (f *Fleet) newJob(n *gpuNode, k randKey, start, end int64, firstUnit, numUnits int) *job {
-	j := &job{key: k, start: start, end: end, firstUnit: firstUnit, numUnits: numUnits}
+func (f *Fleet) newJob(n *gpuNode, k randKey, kind jobKind, when span, firstUnit, numUnits int) *job {
+	start, end := when.from, when.to
+	j := &job{key: k, kind: kind, start: start, end: end, firstUnit: firstUnit, numUnits: numUnits}
 	gap := int64(k.child(1).between(45, 600)) * second
 	j.allocatedAt = start + min(gap, (end-start)/10)
-	u := k.child(2).uniform()
-	switch {
-	case n.role == roleTraining && u < 0.8:
-		j.kind = jobTraining
-	case n.role == roleInference && u < 0.85, n.role == roleMIG && u < 0.9:
-		j.kind = jobInference
-	case n.role == roleVideo && u < 0.9:
-		j.kind = jobVideo
-	case u > 0.95:
-		j.kind = jobIdle
-	}
 	if n.role == roleTraining {
 		j.numGPUs = numUnits * f.cfg.GPUsPerNode
 	} else {
@@ -163,7 +210,9 @@ func (f *Fleet) nameJob(j *job) {
 	if j.kind == jobNone {
 		return
 	}
-	id := uint64(j.key.child(20)) % 1_000_000
+	if f.cfg.Convention == Slurm {
+		j.slurmID = slurmID(j.key)
+	}
 	j.namespace = teams[j.key.child(21).pick(len(teams))]
 	suffix := podSuffix(j.key.child(22), 5)
 	switch j.kind {
@@ -171,8 +220,8 @@ func (f *Fleet) nameJob(j *job) {
 		models := [...]string{"llm-7b", "llm-70b", "moe-8x22b", "diffusion-xl", "asr-large"}
 		j.name = fmt.Sprintf("%s-pretrain-%s", models[j.key.child(23).pick(len(models))], suffix)
 		j.container = "trainer"
-		if j.key.child(24).uniform() < 0.5 {
-			j.slurmID = fmt.Sprint(1_000_000 + id)
+		if f.cfg.Convention == Mixed && j.key.child(24).uniform() < 0.5 {
+			j.slurmID = slurmID(j.key)
 		}
 	case jobInference:
 		model := vllmModels[j.key.child(23).pick(len(vllmModels))]
@@ -186,14 +235,14 @@ func (f *Fleet) nameJob(j *job) {
 	}
 }
 
+func slurmID(k randKey) string { return fmt.Sprint(1_000_000 + uint64(k.child(20))%1_000_000) }
+
 // pod returns the name of the job's pod on a node. Training jobs have one worker per node.
 func (j *job) pod(indexInCluster int) string {
-	switch j.kind {
-	case jobTraining:
+	if j.container == "trainer" {
 		return fmt.Sprintf("%s-worker-%d", j.name, indexInCluster-j.firstUnit)
-	default:
-		return fmt.Sprintf("%s-%s", j.name, podSuffix(j.key.child(26), 5))
 	}
+	return fmt.Sprintf("%s-%s", j.name, podSuffix(j.key.child(26), 5))
 }
 
 func podSuffix(k randKey, n int) string {

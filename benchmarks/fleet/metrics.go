@@ -35,6 +35,8 @@ type metric struct {
 	// mul and div convert the reading to the exposed unit.
 	mul, div    float64
 	noMIG       bool // not exposed for Multi-Instance GPU (MIG) partitions
+	memory      bool // an amount of memory, which partitions divide among them
+	needsBus    bool // not exposed for a GPU that is off the bus
 	fieldType   fieldType
 	isXID       bool   // reports the last driver error (XID), with err_code and err_msg labels
 	encodedName []byte // encoded __name__ label
@@ -133,12 +135,20 @@ func newMetricSets(cfg Config) metricSets {
 		s.v48 = slices.DeleteFunc(s.v48, func(m *metric) bool { return !slices.Contains(cfg.Metrics, m.name) })
 	}
 	for _, m := range s.v48 {
+		m.memory = strings.Contains(m.name, "_FB_") && !strings.HasSuffix(m.name, "_PERCENT")
+		m.needsBus = strings.Contains(m.name, "_FB_") || strings.Contains(m.name, "_ENERGY_")
 		r := *m
 		if to, ok := renamedIn49[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
 			r.name, r.mul, r.div = "DCGM_FI_"+to.name, to.mul, to.div
 			r.decimals = m.decimals || to.div != 1
 		}
 		s.v49 = append(s.v49, &r)
+	}
+	switch cfg.Convention {
+	case AMD:
+		s.v48 = amdMetrics()
+	case NvidiaSMI:
+		s.v48 = smiMetrics()
 	}
 	s.perGPU = len(s.v48)
 	s.legacy = legacyMetrics(s.v48)
@@ -257,7 +267,8 @@ func defaultMetrics() []*metric {
 		define(classMonotonic, counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).",
 			func(g *gpuReading) float64 { return floorNonNeg(g.joules * 1000) }),
 		define(classEvent, counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*gpuReading).pcieReplays),
-		define(classSmallInt, gauge, "DEV_GPU_UTIL", "GPU utilization (%).", (*gpuReading).util).withoutMIG().asInt32(),
+		define(classSmallInt, gauge, "DEV_GPU_UTIL", "GPU utilization (%).",
+			(*gpuReading).reportedUtil).withoutMIG().asInt32(),
 		define(classSmallInt, gauge, "DEV_MEM_COPY_UTIL", "Memory utilization (%).",
 			(*gpuReading).memCopyUtil).withoutMIG().asInt32(),
 		define(classConstant, gauge, "DEV_ENC_UTIL", "Encoder utilization (%).",
@@ -274,8 +285,7 @@ func defaultMetrics() []*metric {
 			func(g *gpuReading) float64 { return g.remappedRows }),
 		define(classEvent, counter, "DEV_CORRECTABLE_REMAPPED_ROWS", "Rows remapped for correctable errors.",
 			(*gpuReading).correctableRows),
-		define(classState, gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.",
-			func(g *gpuReading) float64 { return boolToFloat(g.remappedRows >= 8) }),
+		define(classState, gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.", (*gpuReading).remapFailed),
 		define(classNoisy, counter, "DEV_NVLINK_BANDWIDTH_TOTAL", "NVLink bandwidth, all lanes (MB/s).",
 			(*gpuReading).nvlinkBandwidth),
 		define(classConstant, gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU license status.", zero),
@@ -416,9 +426,7 @@ func addMemoryErrorMetrics(add addMetricFunc) {
 	add(classEvent, counter, "DEV_RETIRED_SBE", "Pages retired for single-bit errors.", zero)
 	add(classEvent, counter, "DEV_RETIRED_DBE", "Pages retired for double-bit errors.", zero)
 	add(classEvent, counter, "DEV_RETIRED_PENDING", "Pages waiting to be retired.", zero)
-	add(classState, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", func(g *gpuReading) float64 {
-		return boolToFloat(g.failure.active(g.t) && g.failure.Kind == memoryError)
-	})
+	add(classState, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", (*gpuReading).remapPending)
 	for i, level := range []string{"MAX", "HIGH", "PARTIAL", "LOW", "NONE"} {
 		add(classEvent, gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.",
 			func(g *gpuReading) float64 { return g.banksWithSpareRows(i) })
@@ -428,12 +436,7 @@ func addMemoryErrorMetrics(add addMetricFunc) {
 // addLinkMetrics adds the PCIe link and NVLink metrics.
 func addLinkMetrics(add addMetricFunc) {
 	add(classConstant, gauge, "DEV_PCIE_LINK_GEN", "PCIe generation in use.", fixed(5)).asInt32()
-	add(classConstant, gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", func(g *gpuReading) float64 {
-		if g.failure.active(g.t) && g.failure.Kind == narrowLink {
-			return 8
-		}
-		return 16
-	}).asInt32()
+	add(classConstant, gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", (*gpuReading).pcieWidth).asInt32()
 	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_GEN", "Maximum PCIe generation.", fixed(5)).asInt32()
 	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16)).asInt32()
 	for i, kind := range []string{"CRC_FLIT", "CRC_DATA", "REPLAY", "RECOVERY"} {
@@ -459,14 +462,31 @@ func boolToFloat(b bool) float64 {
 	return 0
 }
 
+func (g *gpuReading) remapFailed() float64 {
+	return boolToFloat(g.remappedRows >= maxRemappedRows || g.failure.is(remapFailure, g.t))
+}
+
+func (g *gpuReading) remapPending() float64 { return boolToFloat(g.failure.is(memoryError, g.t)) }
+
+func (g *gpuReading) pcieWidth() float64 {
+	if g.failure.is(narrowLink, g.t) {
+		return 8
+	}
+	return 16
+}
+
 // pcieReplays counts PCIe retransmissions. They occur on 0.5% of boards, at widely varying rates.
 func (g *gpuReading) pcieReplays() float64 {
+	n := 0.0
+	if g.failure.is(pcieErrors, g.t) {
+		n = g.failure.key.eventCount(seconds(g.t-g.failure.At), 6)
+	}
 	k := g.board.key.child(10)
-	if k.uniform() >= 0.005 {
-		return 0
+	if k.uniform() >= 0.005 || g.fleet.cfg.Failures == 0 {
+		return n
 	}
 	rate := math.Pow(10, k.child(1).between(-1, 2)) // per hour
-	return k.child(2).eventCount(seconds(g.t-g.driver.loadedAt), 3600/rate)
+	return n + k.child(2).eventCount(seconds(g.t-g.driver.loadedAt), 3600/rate)
 }
 
 func (g *gpuReading) correctableRows() float64 {
@@ -564,7 +584,7 @@ func (g *gpuReading) pcieBytes(stream uint64) float64 {
 func (g *gpuReading) engineActive() float64 {
 	switch g.phase {
 	case phaseBusy:
-		return ratio(g.normal(13, 0.97, 0.01))
+		return ratio(g.pace() * g.normal(13, 0.97, 0.01))
 	case phaseServe:
 		return ratio(0.15 + g.load*g.normal(13, 0.75, 0.08))
 	case phaseVideo:
@@ -582,7 +602,7 @@ func (g *gpuReading) tensorActive() float64 {
 	case g.phase == phaseBusy && g.communicating:
 		return ratio(0.2 * g.sampleKey.child(14).uniform())
 	case g.phase == phaseBusy:
-		return ratio(g.normal(14, 0.62, 0.04))
+		return ratio(g.pace() * g.normal(14, 0.62, 0.04))
 	case g.phase == phaseServe:
 		return ratio(0.05 + g.load*g.normal(14, 0.3, 0.05))
 	case g.phase == phaseVideo:
@@ -609,7 +629,7 @@ func (g *gpuReading) dramActive() float64 {
 func (g *gpuReading) pipeActive(stream uint64, busy, serve, other float64) float64 {
 	switch g.phase {
 	case phaseBusy:
-		return ratio(busy * g.normal(stream, 1, 0.05))
+		return ratio(g.pace() * busy * g.normal(stream, 1, 0.05))
 	case phaseServe:
 		return ratio(serve * g.load * g.normal(stream, 1, 0.15))
 	case phaseIdle:
@@ -673,7 +693,7 @@ func (g *gpuReading) banksWithSpareRows(level int) float64 {
 // link failures, always on a single lane.
 func (g *gpuReading) linkErrors(kind, lane int) float64 {
 	k := g.board.key.child(13)
-	faultyBoard := k.uniform() < 0.004
+	faultyBoard := k.uniform() < 0.004 && g.fleet.cfg.Failures != 0
 	failing := g.failure.active(g.t) && g.failure.Kind == linkError
 	if !faultyBoard && !failing {
 		return 0

@@ -10,18 +10,26 @@ type migInstance struct {
 
 type migProfile struct {
 	name   string
-	number int // NVML profile ID
-	slices int // memory slices, out of eight
+	number int     // NVML profile ID
+	slices int     // memory slices, out of eight
+	share  float64 // fraction of the GPU's compute capacity
 }
 
 // migLayouts lists the ways to partition a GPU into equal instances. Their instance IDs overlap, so an ID can refer to
 // a different profile after the GPU is repartitioned.
-var migLayouts = [...]struct {
+var migLayouts = []partitioning{
+	{migProfile{"1g.10gb", 19, 1, 1.0 / 7}, 7, 1}, {migProfile{"2g.20gb", 14, 2, 2.0 / 7}, 3, 1},
+	{migProfile{"3g.40gb", 9, 4, 3.0 / 7}, 2, 1}, {migProfile{"7g.80gb", 0, 8, 1}, 1, 0},
+}
+
+// amdLayouts lists the compute partition modes that take the place of MIG on AMD GPUs.
+var amdLayouts = []partitioning{
+	{migProfile{"cpx", 0, 1, 0.125}, 8, 0}, {migProfile{"qpx", 0, 2, 0.25}, 4, 0}, {migProfile{"dpx", 0, 4, 0.5}, 2, 0},
+}
+
+type partitioning struct {
 	migProfile
 	instances, firstID int
-}{
-	{migProfile{"1g.10gb", 19, 1}, 7, 1}, {migProfile{"2g.20gb", 14, 2}, 3, 1},
-	{migProfile{"3g.40gb", 9, 4}, 2, 1}, {migProfile{"7g.80gb", 0, 8}, 1, 0},
 }
 
 // migLayout returns the instances of a GPU at t. GPUs are repartitioned every 12 hours.
@@ -32,16 +40,39 @@ func (f *Fleet) migLayout(n *gpuNode, gpu int, t int64) ([]migInstance, span) {
 	cycle := floorDiv(t-epoch-offset, period)
 	from := epoch + offset + cycle*period
 	draw := k.child(2).child(uint64(cycle))
-	layout := migLayouts[draw.pick(len(migLayouts))]
+	layouts := migLayouts
+	if f.cfg.Convention == AMD {
+		layouts = amdLayouts
+	}
+	layout := layouts[draw.pick(len(layouts))]
 	var instances []migInstance
 	for i := range layout.instances {
 		instance := migInstance{profile: layout.migProfile, id: layout.firstID + i, firstSlice: i * layout.slices}
 		if podKey := draw.child(uint64(10 + i)); podKey.uniform() < 0.8 {
 			model := vllmModels[podKey.child(1).pick(len(vllmModels))]
 			pod := "mig-" + model.short + "-" + podSuffix(podKey.child(2), 5)
-			instance.pod = &workload{key: podKey, container: "vllm", namespace: "inference", pod: pod}
+			instance.pod = &workload{key: podKey, container: "vllm", namespace: "inference", pod: pod, job: pod}
+			if f.cfg.Convention == Slurm {
+				instance.pod.slurmID = slurmID(podKey)
+			}
 		}
 		instances = append(instances, instance)
 	}
 	return instances, span{from, from + period}
+}
+
+// partition returns the reading of partition i and its fraction of the memory. Call it once per collection for each
+// partition, in order: each call draws new profiling values. Power and temperature remain those of the whole board.
+func (g *gpuReading) partition(i int) (r *gpuReading, memory float64) {
+	g.sampleKey = g.sampleKey.child(uint64(1000 + i))
+	if g.fleet.cfg.Convention == Mixed || g.partitions == nil {
+		return g, 1
+	}
+	r = g
+	if g.partitions[i].pod == nil {
+		free := *g
+		free.phase, free.job = phaseIdle, &job{}
+		r = &free
+	}
+	return r, float64(g.partitions[i].profile.slices) / 8
 }

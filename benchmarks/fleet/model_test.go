@@ -304,7 +304,11 @@ func TestEnergyMatchesPower(t *testing.T) {
 	power, energy := byGPU(c, "DCGM_FI_DEV_POWER_USAGE"), byGPU(c, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION")
 	resets, checked := 0, 0
 	for id, es := range energy {
-		ps := power[id]
+		// A GPU that is off the bus reports power but no energy.
+		ps := slices.DeleteFunc(power[id], func(p point) bool {
+			_, found := slices.BinarySearchFunc(es, p.t, func(e point, t int64) int { return cmp.Compare(e.t, t) })
+			return !found
+		})
 		if len(ps) != len(es) {
 			t.Fatalf("%s: %d power and %d energy samples", id, len(ps), len(es))
 		}
@@ -707,7 +711,7 @@ func TestFailureSignatures(t *testing.T) {
 		})
 		return ups
 	}
-	withFailure(t, offTheBus, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+	withFailure(t, vanished, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
 		c := scrapeRange(f, tg, failure.At-30*minute, failure.At+20*minute)
 		before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", failure.GPU, failure.At+minute)
 		if len(before) == 0 || len(after) != 0 {

@@ -1,13 +1,16 @@
 package fleet
 
-import "fmt"
+import (
+	"fmt"
+	"slices"
+)
 
 // TargetKind identifies the exporter behind a target.
 type TargetKind string
 
 // Target kinds. The value is also the first segment of the target's path.
 const (
-	NodeTarget  TargetKind = "node"  // dcgm-exporter
+	NodeTarget  TargetKind = "node"  // GPU exporter
 	cduTarget   TargetKind = "cdu"   // coolant distribution unit of a rack
 	trainTarget TargetKind = "train" // training processes on a node
 	vllmTarget  TargetKind = "vllm"  // inference engines on a node
@@ -58,7 +61,13 @@ const noReplica = -1
 
 // groupSpec returns the specification of a group with the exporter labels ls, as seen by the given HA replica.
 func (tg *Target) groupSpec(replica int, e exporter, ls []label) groupSpec {
-	return groupSpec{page: replica == noReplica, exporter: ls, target: tg.labels(replica, e)}
+	target := tg.labels(replica, e)
+	if tg.Kind == NodeTarget && tg.fleet.cfg.Convention == OperatorHonor {
+		target = slices.DeleteFunc(target, func(t label) bool {
+			return slices.ContainsFunc(ls, func(l label) bool { return l.name == t.name })
+		})
+	}
+	return groupSpec{page: replica == noReplica, exporter: ls, target: target}
 }
 
 // labels returns the target labels, plus the HA replica's external labels unless replica is noReplica.
@@ -73,7 +82,10 @@ func (tg *Target) labels(replica int, e exporter) []label {
 		ls = append(ls, label{"cluster", n.cluster}, label{"region", n.region}, label{"node", n.name},
 			label{"rack", n.rack}, label{"zone", n.zone}, label{"partition", n.partition}, label{"team", n.team},
 			label{"instance", fmt.Sprintf("%s:%d", address, targetPorts[tg.Kind])})
-		if cfg.Kubernetes && tg.Kind == NodeTarget {
+		if tg.Kind == NodeTarget && cfg.Convention != Mixed {
+			ls = cfg.Convention.targetLabels(n, e)
+		}
+		if tg.Kind == NodeTarget && (cfg.Kubernetes || cfg.Convention.isOperator()) {
 			ls = append(ls, label{"namespace", "gpu-operator"}, label{"pod", e.pod},
 				label{"container", "nvidia-dcgm-exporter"}, label{"endpoint", "gpu-metrics"},
 				label{"service", "nvidia-dcgm-exporter"})

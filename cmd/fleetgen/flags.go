@@ -1,9 +1,11 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"net/url"
+	"strconv"
 	"strings"
 	"time"
 
@@ -18,6 +20,8 @@ type fleetFlags struct {
 	Clusters        int           `default:"1" help:"Number of clusters."`
 	Nodes           int           `default:"10" help:"Total number of nodes."`
 	GPUs            int           `default:"8" name:"gpus-per-node" help:"GPUs per node."`
+	NodesPerRack    int           `default:"4" help:"Nodes per rack."`
+	Convention      string        `default:"mixed" enum:"mixed,operator,operator-honor,standalone,slurm,amd,nvidia-smi" help:"GPU exporter and its labels: ${enum}."`
 	Profile         string        `default:"default-25" enum:"default-25,h100-147" help:"Metrics per GPU: ${enum}."`
 	Interval        time.Duration `default:"15s" help:"Scrape interval."`
 	Collect         time.Duration `default:"30s" help:"Exporter collection interval. Values repeat between collections."`
@@ -29,6 +33,9 @@ type fleetFlags struct {
 	TimeSlicing     float64       `default:"0.05" help:"Fraction of inference nodes with time-sliced GPUs."`
 	Liquid          float64       `default:"0.5" help:"Fraction of racks with liquid cooling."`
 	Failures        float64       `default:"1" help:"Failure rate multiplier; 1 is 4 failures per 1,000 node-days."`
+	Inject          []string      `placeholder:"KIND[=XID]@START[/DURATION]:TARGET" help:"Inject a failure, such as off_the_bus@-2h/30m:node-00003/2. TARGET is a node, NODE/GPU, a rack such as r0001, or all. Without a duration, the failure stays. Kinds: ${failures}."`
+	NoIdleJobs      bool          `help:"Omit the notebooks that hold GPUs without using them."`
+	WastefulTeam    string        `placeholder:"TEAM" help:"Team, such as robotics, that leaves its GPUs idle in 60% of its jobs."`
 	Churn           float64       `default:"1" help:"Job churn multiplier; 1 is about 3 label changes per GPU-day."`
 	Rollouts        float64       `default:"1" help:"Simulate driver and exporter rollouts and GPU swaps: 1 or 0."`
 	PowerCaps       bool          `help:"Lower the power limit of all GPUs for 2 to 12 hours a week."`
@@ -68,6 +75,15 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 		NoJitter: f.NoJitter, EXP: f.EXP, Cooling: !f.NoCooling, Training: !f.NoTraining, VLLM: !f.NoVLLM,
 		HostSeries: f.HostSeries, TargetSeries: !f.NoTargetSeries, Kubernetes: f.Kubernetes, Outages: f.Outages,
 		ReplicaLabel: f.ReplicaLabel, ReplicaPrefix: "prometheus-k8s-",
+		NodesPerRack: f.NodesPerRack, Convention: fleet.Convention(f.Convention),
+		NoIdleJobs: f.NoIdleJobs, WastefulTeam: f.WastefulTeam,
+	}
+	for _, s := range f.Inject {
+		in, err := parseInjection(s, now)
+		if err != nil {
+			return nil, fmt.Errorf("--inject=%s: %w", s, err)
+		}
+		cfg.Inject = append(cfg.Inject, in)
 	}
 	if f.UpgradeAt != "" {
 		at, err := parseTime(f.UpgradeAt, now)
@@ -77,6 +93,28 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 		cfg.UpgradeAt = at
 	}
 	return fleet.New(cfg)
+}
+
+// parseInjection parses KIND[=XID]@START[/DURATION]:TARGET.
+func parseInjection(s string, now time.Time) (in fleet.Injection, err error) {
+	kind, rest, _ := strings.Cut(s, "@")
+	colon := strings.LastIndexByte(rest, ':') // START may contain colons.
+	if colon < 0 {
+		return in, errors.New("want KIND[=XID]@START[/DURATION]:TARGET")
+	}
+	kind, xid, hasXID := strings.Cut(kind, "=")
+	in.Kind, in.Target = kind, rest[colon+1:]
+	if hasXID {
+		if in.XID, err = strconv.Atoi(xid); err != nil {
+			return in, fmt.Errorf("parse XID: %w", err)
+		}
+	}
+	start, duration, _ := strings.Cut(rest[:colon], "/")
+	if in.Start, err = parseTime(start, now); err != nil {
+		return in, err
+	}
+	in.Duration, err = parseDuration(duration)
+	return in, err
 }
 
 // parseTime parses "now", an offset from now (-14d, +1h) or an RFC 3339 timestamp.

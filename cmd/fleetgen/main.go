@@ -10,9 +10,12 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"strings"
 	"syscall"
 
 	"github.com/alecthomas/kong"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
 )
 
 func main() {
@@ -49,6 +52,7 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 		kong.Name("fleetgen"),
 		kong.Description("Simulate the metrics of a GPU fleet. "+
 			"Samples depend only on the seed and flags, not on the start time."),
+		kong.Vars{"failures": strings.Join(fleet.FailureKinds(), ", ")},
 		kong.Writers(stdout, os.Stderr),
 		kong.Exit(func(int) { panic(errHelp) }),
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true}),

@@ -11,6 +11,7 @@ type prometheusCommand struct {
 	HAReplica    string        `default:"a" enum:"a,b" help:"HA replica to configure: ${enum}."`
 	ServeURL     string        `default:"http://127.0.0.1:9500" help:"URL of 'fleetgen serve'."`
 	FileSD       string        `name:"file-sd" placeholder:"FILE" help:"Use this file_sd file instead of HTTP service discovery."`
+	HonorLabels  bool          `help:"Set honor_labels, which 'serve --convention=operator-honor' needs."`
 	WriteURL     string        `default:"http://127.0.0.1:9433/api/v1/write" help:"Remote write URL; empty to disable."`
 	Protocol     string        `default:"1.0" enum:"1.0,2.0" help:"Remote write protocol: ${enum}."`
 	Tenant       string        `help:"Value of X-Scope-OrgID."`
@@ -32,6 +33,9 @@ func (c *prometheusCommand) Run(stdout io.Writer) error {
 		c.ReplicaLabel, replica)
 	// The job, the path and all other target labels come from service discovery.
 	b.WriteString("scrape_configs:\n  - job_name: fleet\n")
+	if c.HonorLabels {
+		b.WriteString("    honor_labels: true\n")
+	}
 	if c.FileSD != "" {
 		fmt.Fprintf(&b, "    file_sd_configs:\n      - files: [%q]\n        refresh_interval: 30s\n", c.FileSD)
 	} else {

@@ -1,0 +1,242 @@
+package fleet
+
+import (
+	"cmp"
+	"io"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+func healthy(c *Config) {
+	c.Failures, c.Rollouts, c.Garbage, c.NoIdleJobs, c.NoJitter = 0, 0, 0, true, true
+}
+
+// readings returns the values of a GPU by short metric name, from the next scrape of s at or after t.
+func readings(s *Scraper, gpu int, t int64) map[string]float64 {
+	for s.At() < t {
+		s.Scrape(&countingAppender{})
+	}
+	c := newRecorder()
+	s.Scrape(c)
+	values := map[string]float64{}
+	for k, ps := range c.series {
+		if ls := series.LabelBytes(k); string(ls.Get("gpu")) == strconv.Itoa(gpu) && !value.IsStaleNaN(ps[0].v) {
+			values[strings.TrimPrefix(string(ls.Get("__name__")), "DCGM_FI_DEV_")] = ps[0].v
+		}
+	}
+	return values
+}
+
+func TestInject(t *testing.T) {
+	type values = map[string]float64
+	tests := map[string]struct {
+		target       string
+		xid          int
+		health       Health
+		frozen       bool
+		above, below values
+	}{
+		"gpu_hot":       {above: values{"GPU_TEMP": 92}},
+		"memory_hot":    {above: values{"MEMORY_TEMP": 102}},
+		"thermal":       {above: values{"MEMORY_TEMP": 100, "THERMAL_VIOLATION": 0}},
+		"throttling":    {above: values{"GPU_TEMP": 85, "THERMAL_VIOLATION": 0}, below: values{"SM_CLOCK": 1200}},
+		"coolant_loss":  {target: "r0001", above: values{"GPU_TEMP": 90, "MEMORY_TEMP": 96, "THERMAL_VIOLATION": 0}},
+		"memory_error":  {health: Dead, above: values{"ECC_DBE_VOL_TOTAL": 0, "UNCORRECTABLE_REMAPPED_ROWS": 0}},
+		"remap_failure": {health: Dead, above: values{"ROW_REMAP_FAILURE": 0, "XID_ERRORS": 63}},
+		"xid":           {xid: 13, above: values{"XID_ERRORS": 12}},
+		"link_error":    {above: values{"NVLINK_REPLAY_ERROR_COUNT_TOTAL": 100}},
+		"pcie_replays":  {above: values{"PCIE_REPLAY_COUNTER": 1000}},
+		"narrow_link":   {below: values{"PCIE_LINK_WIDTH": 16}},
+		"off_the_bus":   {health: Dead, frozen: true, above: values{"XID_ERRORS": 78}},
+		"firmware":      {health: Dead, frozen: true, below: values{"XID_ERRORS": 1}},
+		"hang":          {target: "node-00002", frozen: true, below: values{"XID_ERRORS": 1}},
+		"vanished":      {health: Missing},
+		"node_down":     {target: "gpu-eu-01-node-00002", health: Missing},
+		"straggler":     {above: values{"GPU_UTIL": 50}, below: values{"GPU_UTIL": 65, "POWER_USAGE": 480}},
+		"idle":          {above: values{"FB_USED": 0}, below: values{"GPU_UTIL": 1}},
+	}
+	require.ElementsMatch(t, FailureKinds(), slices.Collect(maps.Keys(tests)))
+	for kind, tt := range tests {
+		t.Run(kind, func(t *testing.T) {
+			f := testFleet(t, func(c *Config) {
+				healthy(c)
+				c.Profile, c.Liquid, c.ScrapeInterval = H100Full, 0, 5*time.Minute
+				c.Inject = []Injection{{
+					Kind: kind, Target: cmp.Or(tt.target, "node-00002/3"), XID: tt.xid,
+					Start: time.UnixMilli(testTime), Duration: 3 * time.Hour,
+				}}
+			})
+			tg := f.target("/node/gpu-eu-01-node-00002/metrics")
+			s := f.NewScraper(tg, 0, testTime-20*minute)
+			before, early, late := readings(s, 3, 0), readings(s, 3, testTime+hour), readings(s, 3, testTime+2*hour)
+			require.Equal(t, late, readings(f.NewScraper(tg, 0, testTime+2*hour), 3, 0), "depends on earlier scrapes")
+			for name, limit := range tt.above {
+				require.Greater(t, late[name], limit, name)
+			}
+			for name, limit := range tt.below {
+				require.Contains(t, late, name)
+				require.Less(t, late[name], limit, name)
+			}
+			require.Equal(t, tt.health == Missing, len(late) == 0)
+			require.Equal(t, tt.frozen, len(late) > 0 && maps.Equal(early, late))
+
+			truth := f.GPUAt(1, 3, testTime+2*hour)
+			require.Equal(t, cmp.Or(tt.health, Healthy), truth.Health)
+			require.Equal(t, tt.frozen, truth.Frozen)
+			require.Equal(t, kind, truth.Failure.Kind.String())
+			require.Equal(t, tt.target != "", f.GPUAt(1, 4, testTime+2*hour).Failure != nil)
+			require.Nil(t, f.GPUAt(4, 3, testTime+2*hour).Failure)
+
+			const energy = "TOTAL_ENERGY_CONSUMPTION"
+			for _, name := range []string{energy, "FB_USED"} {
+				_, ok := late[name]
+				require.Equal(t, kind != "off_the_bus" && tt.health != Missing, ok, name)
+			}
+			after := readings(s, 3, testTime+3*hour+10*minute)
+			require.Len(t, after, len(before))
+			require.Zero(t, after["XID_ERRORS"])
+			require.Equal(t, truth.Failure.reboots() && kind != "coolant_loss", after[energy] < before[energy])
+			require.Equal(t, Healthy, f.GPUAt(1, 3, s.At()).Health)
+		})
+	}
+}
+
+func TestInvalidInjections(t *testing.T) {
+	for want, in := range map[string]Injection{
+		"kind must be":    {Kind: "fire", Target: "all"},
+		"no such node":    {Kind: "hang", Target: "node-00011"},
+		"needs a rack":    {Kind: "coolant_loss", Target: "node-00002"},
+		"GPU must be":     {Kind: "idle", Target: "node-00002/8"},
+		"XID must be":     {Kind: "xid", Target: "node-00002"},
+		"partitioned":     {Kind: "idle", Target: "node-00010"},
+		"another failure": {Kind: "hang", Target: "r0001"},
+	} {
+		c := DefaultConfig()
+		in.Start = time.UnixMilli(testTime)
+		c.Inject = []Injection{{Kind: "vanished", Target: "node-00001/0", Start: in.Start}, in}
+		_, err := New(c)
+		require.ErrorContains(t, err, want)
+	}
+}
+
+func TestHealthyFleet(t *testing.T) {
+	f := testFleet(t, func(c *Config) { healthy(c); c.Nodes = 200 })
+	for i := range f.nodes {
+		s := newDCGMSource(baseSource{fleet: f, node: &f.nodes[i]}).(*dcgmSource)
+		s.updateNodeState(testTime)
+		for index := range 8 {
+			g := s.lookUpGPU(index, testTime)
+			g.measure(testTime, laggedPowerAt(g.job, testTime), s.interval)
+			require.Zero(t, g.pcieReplays()+g.linkErrors(replayErrors, allLanes)+g.remapFailed())
+			require.NotEqual(t, jobIdle, g.job.kind)
+			require.Less(t, max(g.temp, g.memTemp), 85.0)
+		}
+	}
+}
+
+func TestWastefulTeam(t *testing.T) {
+	f := testFleet(t, func(c *Config) { healthy(c); c.WastefulTeam = "robotics" })
+	held, idle := map[string]float64{}, map[string]float64{}
+	for at := testTime; at < testTime+60*day; at += 6 * hour {
+		for _, g := range f.GPUs(at) {
+			for _, o := range g.Owners {
+				held[o.Team] += o.Share
+				idle[o.Team] += o.Share * boolToFloat(g.Utilization == 0)
+			}
+		}
+	}
+	require.Contains(t, held, "robotics")
+	for team := range held {
+		require.Equal(t, team == "robotics", idle[team] > 0.2*held[team], team)
+	}
+}
+
+// TestConventionsAgreeWithTruth reads each convention as a user would, including partitioned and time-sliced GPUs.
+func TestConventionsAgreeWithTruth(t *testing.T) {
+	const dcgmPower, dcgmUtil = "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_GPU_UTIL"
+	for convention, tt := range map[Convention]struct {
+		power, util, id, node, workload string
+		without                         []string
+	}{
+		Mixed:         {dcgmPower, dcgmUtil, "UUID", "node", "pod", nil},
+		Operator:      {dcgmPower, dcgmUtil, "UUID", "Hostname", "exported_pod", []string{"hpc_job", "team"}},
+		OperatorHonor: {dcgmPower, dcgmUtil, "UUID", "Hostname", "pod", []string{"hpc_job", "exported_pod"}},
+		Standalone:    {dcgmPower, dcgmUtil, "UUID", "Hostname", "", []string{"node", "rack", "pod", "hpc_job"}},
+		Slurm:         {dcgmPower, dcgmUtil, "UUID", "Hostname", "hpc_job", []string{"pod", "namespace"}},
+		AMD:           {"gpu_power_usage", "gpu_gfx_activity", "serial_number", "hostname", "pod", []string{"node"}},
+		NvidiaSMI:     {"nvidia_smi_power_draw_watts", "", "uuid", "instance", "", []string{"node", "pod"}},
+	} {
+		t.Run(string(convention), func(t *testing.T) {
+			f := testFleet(t, func(c *Config) {
+				healthy(c)
+				c.Convention, c.Nodes, c.MIG, c.TimeSlicing = convention, 16, 0.2, 0.7
+			})
+			free, shared := 0, 0
+			for node := range f.nodes {
+				tg := f.target("/node/" + f.nodes[node].name + "/metrics")
+				require.NoError(t, f.NewPage(tg).Write(io.Discard, testTime, false))
+				s, c := f.NewScraper(tg, 0, testTime), newRecorder()
+				at := s.At()
+				s.Scrape(c)
+				for index := range 8 {
+					truth := f.GPUAt(node, index, at)
+					each := func(name string, do func(get func(string) string, v float64)) {
+						c.each(name, func(ls series.LabelBytes, ps []point) {
+							if get := func(l string) string { return string(ls.Get(l)) }; get(tt.id) == truth.ID {
+								do(get, ps[0].v)
+							}
+						})
+					}
+					var watts, memory, active float64
+					var got, want []string
+					each(tt.power, func(get func(string) string, v float64) {
+						watts = max(watts, v)
+						require.Equal(t, truth.Node, strings.TrimSuffix(get(tt.node), ":9835"))
+						for _, name := range tt.without {
+							require.Empty(t, get(name), name)
+						}
+						w := cmp.Or(get(tt.workload), get("hpc_job"))
+						isExporter := strings.HasPrefix(get("pod"), "nvidia-dcgm-exporter")
+						require.Equal(t, convention.isOperator() && (convention == Operator || get("namespace") == "gpu-operator"),
+							isExporter)
+						if w != "" && !strings.HasPrefix(w, "nvidia-dcgm-exporter") {
+							got = append(got, w)
+						}
+					})
+					require.InDelta(t, truth.Watts, watts, 0.5)
+					for _, o := range truth.Owners {
+						want = append(want, o.Workload)
+					}
+					if tt.workload != "" {
+						require.Equal(t, want, got)
+					}
+					each(tt.util, func(_ func(string) string, v float64) { require.Equal(t, truth.Utilization, v/100) })
+					if f.nodes[node].role == roleMIG && convention.isDCGM() {
+						each("DCGM_FI_PROF_GR_ENGINE_ACTIVE", func(get func(string) string, v float64) {
+							active += v * float64(get("GPU_I_PROFILE")[0]-'0') / 7
+						})
+						require.InDelta(t, truth.Utilization, active, 1e-9)
+						each("DCGM_FI_DEV_FB_USED", func(_ func(string) string, v float64) { memory += v })
+						require.True(t, memory < fbTotal || convention == Mixed, "instances use %v MiB", memory)
+					}
+					if len(want) == 0 {
+						free++
+					} else if len(want) > 1 {
+						shared++
+					}
+				}
+			}
+			require.Positive(t, free)
+			require.Positive(t, shared)
+		})
+	}
+}
