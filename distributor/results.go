@@ -1,0 +1,65 @@
+package distributor
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// resultBatchBytes is the size from which a batch of rule results is written.
+const resultBatchBytes = 512 << 10
+
+// WriteResults writes the results of rules in order, as if they had been sent by remote write. They count toward the
+// ingestion rate, but are not rejected by it, so that a flood of samples cannot stop alerts. It returns the samples that
+// were permanently rejected. An error is retryable, and means that later series were not written.
+func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
+	rejected, encoder := &series.Rejections{}, remotewrite.NewEncoder(remotewrite.Protocol1)
+	var ls []byte
+	for i, s := range m {
+		ls = series.AppendLabels(ls[:0], s.Metric)
+		encoder.Series(ls)
+		for _, p := range s.Floats {
+			encoder.Sample(0, p.T, p.F)
+		}
+		for _, p := range s.Histograms {
+			encoder.Histogram(series.Histogram{T: p.T, FH: p.H})
+		}
+		if encoder.Len() < min(resultBatchBytes, d.cfg.MaxDecodedBytes/2) && i < len(m)-1 {
+			continue
+		}
+		if err := d.writeBatch(ctx, tenant, encoder, rejected); err != nil {
+			return rejected, series.Errorf(series.Unavailable, "write rule results: %w", err)
+		}
+		encoder.Reset()
+	}
+	return rejected, nil
+}
+
+func (d *Distributor) writeBatch(
+	ctx context.Context, tenant string, encoder remotewrite.Encoder, rejected *series.Rejections,
+) error {
+	t, req, client := d.tenants.get(tenant, d.now()), d.getRequest(), fair.Writer(ctx, tenant)
+	defer d.putRequest(req)
+	req.memory = d.reserve(client)
+	req.setTombstones(d.activeTombstones(t, req.now))
+	ctx, req.task = d.scheduler.Begin(ctx, client)
+	req.decoded = encoder.AppendBody(req.decoded[:0])
+	if err := cmp.Or(fair.Yield(ctx), d.scan(t, req, remotewrite.Protocol1, req.decoded)); err != nil {
+		return err
+	}
+	// A sender expects its relabeling to drop series, but a rule would silently lose its result.
+	rejected.Add(reasonRelabeled, req.relabelDrops.Samples+req.relabelDrops.Histograms, func() string {
+		return "the tenant's metric_relabel_configs drop the result"
+	})
+	var res series.AppendResult
+	err := d.commit(ctx, t, req, &res)
+	rejected.Merge(&res.Rejected)
+	return err
+}
+
+const reasonRelabeled series.Reason = "dropped_by_relabeling"

@@ -1,0 +1,236 @@
+package rules
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/template"
+)
+
+// Alert is an instance of an alerting rule. Times are steps in Unix milliseconds, or 0 if they do not apply.
+type Alert struct {
+	Labels      labels.Labels `json:"labels"`
+	Annotations labels.Labels `json:"annotations"`
+	Value       Value         `json:"value"`
+
+	ActiveAt   int64 `json:"active_at"`
+	FiredAt    int64 `json:"fired_at,omitempty"`
+	ResolvedAt int64 `json:"resolved_at,omitempty"`
+	// KeepFiringSince is the step since which only keep_firing_for has kept the alert firing.
+	KeepFiringSince int64 `json:"keep_firing_since,omitempty"`
+}
+
+// State returns pending, firing or inactive.
+func (a *Alert) State() string {
+	switch {
+	case a.ResolvedAt != 0:
+		return "inactive"
+	case a.FiredAt != 0:
+		return "firing"
+	}
+	return "pending"
+}
+
+// Value is a float that is encoded as a string, as in Prometheus' API, so that it can be NaN.
+type Value float64
+
+// MarshalText implements encoding.TextMarshaler.
+func (v Value) MarshalText() ([]byte, error) {
+	return strconv.AppendFloat(nil, float64(v), 'e', -1, 64), nil
+}
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (v *Value) UnmarshalText(text []byte) (err error) {
+	*(*float64)(v), err = strconv.ParseFloat(string(text), 64)
+	return err
+}
+
+// resolvedRetention is how long a resolved alert is kept, so that it can be sent again. It matches Prometheus.
+const resolvedRetention = 15 * time.Minute
+
+// match is a sample that an alerting expression has returned.
+type match struct {
+	sample promql.Sample
+	labels labels.Labels // Of the alert.
+}
+
+// evalAlerts advances a rule's alerts by the result of its expression. If the evaluation is live, it returns the series
+// that describe them. On error, the alerts are unchanged.
+func (e *Evaluator) evalAlerts(
+	ctx context.Context, s *State, m promql.Matrix, steps Steps, query QueryFunc,
+) (promql.Matrix, error) {
+	x := &expander{ctx: ctx, rule: s.Rule, query: query, env: e.env}
+	byStep, err := x.matches(m, steps)
+	if err != nil {
+		return nil, err
+	}
+	for i, matches := range byStep {
+		t := steps.Start + int64(i)*steps.Interval
+		for hash, found := range matches {
+			a := s.Alerts[hash]
+			if a == nil || a.ResolvedAt != 0 {
+				a = &Alert{Labels: found.labels, ActiveAt: t}
+				s.Alerts[hash] = a
+			}
+			if a.Value = Value(found.sample.F); e.env.Live {
+				a.Annotations = x.annotations(found.sample)
+			}
+		}
+		for hash, a := range s.Alerts {
+			if _, present := matches[hash]; !e.advance(s, a, present, t) {
+				delete(s.Alerts, hash)
+			}
+		}
+	}
+	if !e.env.Live {
+		return nil, nil
+	}
+	return alertSeries(s.Alerts, steps.End), nil
+}
+
+// advance moves an alert to step t, with the same transitions as Prometheus. It returns false if the alert has ended.
+func (e *Evaluator) advance(s *State, a *Alert, present bool, t int64) (keep bool) {
+	switch {
+	case a.ResolvedAt != 0:
+		return t-a.ResolvedAt <= resolvedRetention.Milliseconds()
+	case present:
+		a.KeepFiringSince = 0
+		// Unlike in Prometheus, raising "for" does not return an alert to pending, which would resolve it falsely.
+		if a.FiredAt == 0 && t-a.ActiveAt >= s.Rule.For.Milliseconds() {
+			a.FiredAt = t
+		}
+	case t < e.HoldUntil:
+	case a.FiredAt == 0:
+		return false
+	default:
+		if a.KeepFiringSince == 0 {
+			a.KeepFiringSince = t
+		}
+		if t-a.KeepFiringSince >= s.Rule.KeepFiringFor.Milliseconds() {
+			e.resolve(s, a, t)
+		}
+	}
+	return true
+}
+
+func (e *Evaluator) resolve(s *State, a *Alert, t int64) {
+	if a.FiredAt == 0 || a.ResolvedAt != 0 {
+		return
+	}
+	if a.ResolvedAt = t; e.env.OnResolve != nil {
+		e.env.OnResolve(s.Rule, *a)
+	}
+}
+
+func alertSeries(alerts map[uint64]*Alert, t int64) (m promql.Matrix) {
+	b := labels.NewBuilder(labels.EmptyLabels())
+	for _, a := range alerts {
+		if a.ResolvedAt != 0 {
+			continue
+		}
+		b.Reset(a.Labels)
+		b.Set(model.MetricNameLabel, "ALERTS_FOR_STATE")
+		m = append(m, promql.Series{Metric: b.Labels(), Floats: []promql.FPoint{{T: t, F: float64(a.ActiveAt / 1000)}}})
+		b.Set(model.MetricNameLabel, "ALERTS").Set("alertstate", a.State())
+		m = append(m, promql.Series{Metric: b.Labels(), Floats: []promql.FPoint{{T: t, F: 1}}})
+	}
+	return m
+}
+
+// expander expands the templates of an alerting rule.
+type expander struct {
+	ctx   context.Context
+	rule  *Rule
+	query QueryFunc
+	env   Env
+
+	queryErr error // A retryable failure of a template's query.
+}
+
+// timeDependent matches the templates whose result can change while a series keeps its labels.
+var timeDependent = regexp.MustCompile(`[$.][vV]alue|query|now`)
+
+// matches returns the samples of each step, by the hash of their alert's labels.
+func (x *expander) matches(m promql.Matrix, steps Steps) ([]map[uint64]match, error) {
+	byStep, perSample := make([]map[uint64]match, steps.Len()), timeDependent.MatchString(x.rule.Labels.String())
+	for _, s := range m {
+		ls, hash := labels.EmptyLabels(), uint64(0)
+		for i := range len(s.Floats) + len(s.Histograms) {
+			sample := promql.Sample{Metric: s.Metric}
+			if k := i - len(s.Floats); k < 0 {
+				sample.T, sample.F = s.Floats[i].T, s.Floats[i].F
+			} else {
+				sample.T, sample.H = s.Histograms[k].T, s.Histograms[k].H
+			}
+			if i == 0 || perSample {
+				ls = x.labels(sample)
+				hash = ls.Hash()
+			}
+			matches := &byStep[steps.Index(sample.T)]
+			if _, duplicate := (*matches)[hash]; duplicate {
+				return nil, duplicateError(ls)
+			} else if *matches == nil {
+				*matches = map[uint64]match{}
+			}
+			(*matches)[hash] = match{sample, ls}
+		}
+	}
+	return byStep, x.queryErr // A label that holds an error message would make a new alert and resolve the old one.
+}
+
+func (x *expander) labels(s promql.Sample) labels.Labels {
+	b := labels.NewBuilder(s.Metric).Del(model.MetricNameLabel)
+	x.rule.Labels.Range(func(l labels.Label) { b.Set(l.Name, x.expand(l.Value, s)) })
+	return b.Set(model.AlertNameLabel, x.rule.Name).Labels()
+}
+
+func (x *expander) annotations(s promql.Sample) labels.Labels {
+	b := labels.NewScratchBuilder(x.rule.Annotations.Len()) // It has its own symbol table, so the text can be freed.
+	x.rule.Annotations.Range(func(l labels.Label) { b.Add(l.Name, x.expand(l.Value, s)) })
+	return b.Labels()
+}
+
+// templateVariables are those that Prometheus documents for alert templates.
+const templateVariables = "{{$labels := .Labels}}{{$value := .Value}}" +
+	"{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}"
+
+func (x *expander) expand(text string, s promql.Sample) string {
+	if !strings.Contains(text, "{{") {
+		return text
+	}
+	externalURL := ""
+	if x.env.ExternalURL != nil {
+		externalURL = x.env.ExternalURL.String()
+	}
+	data := template.AlertTemplateData(s.Metric.Map(), map[string]string{}, externalURL, s)
+	result, err := template.NewTemplateExpander(x.ctx, templateVariables+text, "__alert_"+x.rule.Name, data,
+		model.Time(s.T), x.instantQuery, x.env.ExternalURL, nil).Expand()
+	if err != nil {
+		return fmt.Sprintf("<error expanding template: %s>", err)
+	}
+	return result
+}
+
+func (x *expander) instantQuery(ctx context.Context, expr string, t time.Time) (v promql.Vector, err error) {
+	m, err := x.query(ctx, Query{Expr: expr, Steps: At(t.UnixMilli())})
+	if Retryable(err) {
+		x.queryErr = err
+	}
+	for _, s := range m {
+		sample := promql.Sample{Metric: s.Metric, T: t.UnixMilli()}
+		if len(s.Floats) > 0 {
+			sample.F = s.Floats[0].F
+		} else {
+			sample.H = s.Histograms[0].H
+		}
+		v = append(v, sample)
+	}
+	return v, err
+}

@@ -1,0 +1,43 @@
+package rules
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+)
+
+// Firing is a period in which an alert would have fired.
+type Firing struct {
+	Labels labels.Labels `json:"labels"`
+	Start  time.Time     `json:"start"`
+	End    time.Time     `json:"end"`
+	// Ongoing is set if the alert was still firing at End, the end of the backtest.
+	Ongoing bool `json:"ongoing,omitempty"`
+}
+
+// Backtest returns the firings of the replay's alerting rules, sorted by start time. All alerts start out inactive.
+func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
+	add := func(a Alert, end int64) {
+		firings = append(firings,
+			Firing{a.Labels, time.UnixMilli(a.FiredAt).UTC(), time.UnixMilli(end).UTC(), a.ResolvedAt == 0})
+	}
+	r.OnResolve, r.Linger = func(_ *Rule, a Alert) { add(a, a.ResolvedAt) }, math.MaxInt64
+	evaluators, err := r.Run(ctx)
+	for _, e := range evaluators {
+		for _, s := range e.States {
+			for _, a := range s.Alerts {
+				if a.State() == "firing" {
+					add(*a, r.To)
+				}
+			}
+		}
+	}
+	slices.SortFunc(firings, func(a, b Firing) int {
+		return cmp.Or(a.Start.Compare(b.Start), labels.Compare(a.Labels, b.Labels))
+	})
+	return firings, err
+}

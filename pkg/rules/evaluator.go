@@ -1,0 +1,268 @@
+package rules
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Env connects an Evaluator to its surroundings.
+type Env struct {
+	Query QueryFunc
+	// Append receives the result of each rule, with staleness markers, before the next rule is evaluated. An error that
+	// is not Retryable means that some samples were rejected and the others stored.
+	Append func(context.Context, *Rule, promql.Matrix) error
+	// Linger is passed to Custom.New.
+	Linger time.Duration
+	// Live enables annotations and the series ALERTS and ALERTS_FOR_STATE.
+	Live        bool
+	ExternalURL *url.URL // For templates.
+	// OnResolve, if set, is called when a firing alert resolves.
+	OnResolve func(*Rule, Alert)
+
+	wrap func(*Rule, *Query) // Lets a replay direct a query to its overlay.
+}
+
+// Evaluator holds the state of a group between evaluations. It is not safe for concurrent use.
+type Evaluator struct {
+	Group *Group
+	// States is parallel to Group.Rules.
+	States []*State
+	// Idle is ErrInactive or ErrPaused if a Recorder returned it in the last evaluation.
+	Idle error
+	// HoldUntil is a time in Unix milliseconds before which alerts do not resolve.
+	HoldUntil int64
+
+	env     Env
+	removed []*State // Rules whose series and alerts have yet to be ended.
+	points  int      // Samples that the last evaluation read from queries.
+}
+
+// State is the state of one rule.
+type State struct {
+	Rule *Rule
+	// Key identifies the rule across changes of its group.
+	Key string
+	// Alerts holds the pending, firing and recently resolved alerts, by the hash of their labels.
+	Alerts map[uint64]*Alert
+	// Err and Duration describe the last evaluation.
+	Err      error
+	Duration time.Duration
+
+	previous map[uint64]labels.Labels // The series that had a value at the last step.
+	recorder Recorder
+	skipped  bool // The last evaluation stored no result.
+}
+
+// NewEvaluator returns an evaluator without any state.
+func NewEvaluator(g *Group, env Env) *Evaluator {
+	e := &Evaluator{env: env}
+	e.Update(g)
+	return e
+}
+
+// Update replaces the group. Rules that keep their name and labels keep their state. The next evaluation ends the
+// series and resolves the alerts of the others.
+func (e *Evaluator) Update(g *Group) {
+	old, seen := e.States, map[string]int{}
+	e.Group, e.States = g, nil
+	for _, r := range g.Rules {
+		key := fmt.Sprint(r.Name, r.Labels)
+		seen[key]++
+		s := &State{Key: fmt.Sprint(key, seen[key]), Alerts: map[uint64]*Alert{}}
+		if i := slices.IndexFunc(old, func(o *State) bool { return o.Key == s.Key }); i >= 0 {
+			s, old = old[i], slices.Delete(old, i, i+1)
+		}
+		if s.Rule, s.recorder = r, nil; r.Custom != nil {
+			s.recorder = r.Custom.New(e.env.Linger)
+		}
+		e.States = append(e.States, s)
+	}
+	e.removed = append(e.removed, old...)
+}
+
+// Restore adds saved alerts, by State.Key, and their pending ones only if keepPending is set. They replace the alerts
+// with the same labels, unless those have got further. The next evaluation resolves those of unknown rules.
+func (e *Evaluator) Restore(saved map[string][]*Alert, keepPending bool) {
+	for key, alerts := range saved {
+		i := slices.IndexFunc(e.States, func(s *State) bool { return s.Key == key })
+		s := &State{Rule: &Rule{Expr: &parser.VectorSelector{Name: "ALERTS"}}, Alerts: map[uint64]*Alert{}}
+		if i >= 0 {
+			s = e.States[i]
+		} else {
+			e.removed = append(e.removed, s)
+		}
+		for _, a := range alerts {
+			if a == nil || a.FiredAt == 0 && !keepPending {
+				continue
+			}
+			hash := a.Labels.Hash()
+			if own := s.Alerts[hash]; own == nil || a.ResolvedAt == 0 && own.ResolvedAt == 0 && own.FiredAt == 0 {
+				s.Alerts[hash] = a
+			}
+		}
+	}
+}
+
+// Eval evaluates the rules at the given steps, and returns their errors. A rule that fails keeps its series and alerts
+// as they are, and so do the rules that read its result.
+func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
+	e.Idle, e.points = nil, 0
+	for i, s := range e.States {
+		start := time.Now()
+		s.skipped, s.Err = true, e.checkInputs(s.Rule, e.States[:i])
+		if s.Err == nil && !errors.Is(e.Idle, ErrPaused) {
+			s.Err = e.evalRule(ctx, s, steps)
+		}
+		if s.Duration = time.Since(start); s.Err != nil {
+			errs = append(errs, fmt.Errorf("rule %s: %w", s.Rule.Name, s.Err))
+		}
+	}
+	// This comes last, so that a marker cannot displace the value of a rule that has taken over a series.
+	e.removed = slices.DeleteFunc(e.removed, func(s *State) bool {
+		for _, a := range s.Alerts {
+			e.resolve(s, a, steps.Start)
+		}
+		return !Retryable(e.store(ctx, s, nil, steps))
+	})
+	return errs
+}
+
+func (e *Evaluator) checkInputs(r *Rule, earlier []*State) error {
+	for _, s := range earlier {
+		if s.skipped && s.Err != nil && (r.Reads(s.Rule) || s.recorder != nil) {
+			return series.Errorf(series.KindOf(s.Err), "not evaluated, because rule %s failed", s.Rule.Name)
+		}
+	}
+	return nil
+}
+
+func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
+	r := s.Rule
+	query := func(ctx context.Context, q Query) (promql.Matrix, error) {
+		if e.env.wrap != nil {
+			e.env.wrap(r, &q)
+		}
+		m, err := e.env.Query(ctx, q)
+		e.points += m.TotalSamples()
+		return m, err
+	}
+	var m promql.Matrix
+	var err error
+	switch {
+	case e.Idle != nil:
+	case s.recorder != nil:
+		if m, err = s.recorder.Record(ctx, query, steps); errors.Is(err, ErrInactive) || errors.Is(err, ErrPaused) {
+			e.Idle, err = err, nil
+		}
+	default:
+		if m, err = query(ctx, Query{Expr: r.Expr.String(), Steps: steps}); err == nil {
+			err = checkLimit(m, steps, e.Group.Limit)
+		}
+		if err == nil && !r.Alerting {
+			m, err = relabel(m, r)
+		}
+	}
+	if err == nil && r.Alerting {
+		m, err = e.evalAlerts(ctx, s, m, steps, query)
+	}
+	if err != nil || errors.Is(e.Idle, ErrPaused) {
+		return err
+	}
+	return e.store(ctx, s, m, steps)
+}
+
+func checkLimit(m promql.Matrix, steps Steps, limit int) error {
+	if limit <= 0 || len(m) <= limit {
+		return nil
+	}
+	counts, times := make([]int, steps.Len()), []int64(nil)
+	for _, s := range m {
+		times = timestamps(times, s)
+		for _, t := range times {
+			counts[steps.Index(t)]++
+		}
+	}
+	if n := slices.Max(counts); n > limit {
+		return fmt.Errorf("result has %d series, but the group's limit is %d", n, limit)
+	}
+	return nil
+}
+
+// relabel gives the result of a recording rule its name and labels.
+func relabel(m promql.Matrix, r *Rule) (promql.Matrix, error) {
+	b := labels.NewBuilder(labels.EmptyLabels())
+	for i := range m {
+		b.Reset(m[i].Metric)
+		b.Set(model.MetricNameLabel, r.Name)
+		r.Labels.Range(func(l labels.Label) { b.Set(l.Name, l.Value) })
+		m[i].Metric = b.Labels()
+	}
+	m, conflict := merge(m)
+	if !conflict.IsEmpty() {
+		return nil, duplicateError(conflict)
+	}
+	return m, nil
+}
+
+func duplicateError(ls labels.Labels) error {
+	return fmt.Errorf("result has several series with the labels %s after applying the rule's labels", ls)
+}
+
+// store adds staleness markers to a rule's result and appends it.
+func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps Steps) (err error) {
+	m, current := markStale(m, s.previous, steps)
+	if len(m) > 0 {
+		err = e.env.Append(ctx, s.Rule, m)
+	}
+	if !Retryable(err) {
+		s.previous, s.skipped = current, false
+	}
+	return err
+}
+
+// markStale adds a marker at each step at which a series loses its value. previous holds the series that had a value at
+// the preceding step, and current those that have one at the last step.
+func markStale(
+	m promql.Matrix, previous map[uint64]labels.Labels, steps Steps,
+) (_ promql.Matrix, current map[uint64]labels.Labels) {
+	current, seen := make(map[uint64]labels.Labels, len(m)), make(map[uint64]bool, len(m))
+	var times []int64
+	for i := range m {
+		s, hash := &m[i], m[i].Metric.Hash()
+		times, seen[hash] = timestamps(times, *s), true
+		n := len(s.Floats)
+		s.Floats = slices.Clip(s.Floats) // Series may share an array.
+		if _, ok := previous[hash]; ok && times[0] != steps.Start {
+			s.Floats = append(s.Floats, staleAt(steps.Start))
+		}
+		for k, t := range times {
+			if t == steps.End {
+				current[hash] = s.Metric
+			} else if k+1 == len(times) || times[k+1] != t+steps.Interval {
+				s.Floats = append(s.Floats, staleAt(t+steps.Interval))
+			}
+		}
+		if len(s.Floats) > n {
+			slices.SortFunc(s.Floats, func(a, b promql.FPoint) int { return cmp.Compare(a.T, b.T) })
+		}
+	}
+	var ended promql.Matrix
+	for hash, ls := range previous {
+		if !seen[hash] {
+			ended = append(ended, promql.Series{Metric: ls, Floats: []promql.FPoint{staleAt(steps.Start)}})
+		}
+	}
+	return append(ended, m...), current // A Recorder relies on its last series being written last.
+}

@@ -1,0 +1,206 @@
+// Package rules evaluates groups of Prometheus recording and alerting rules. It performs no I/O of its own.
+//
+// Unlike Prometheus' rules package, it evaluates a group over a range of steps, with one range query per rule. Live
+// evaluation is the case of a single step, so catch-up, backfill and backtests share its code and its results. The
+// state of alerts is plain data that can be saved and restored.
+package rules
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/rulefmt"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Group is a list of rules that are evaluated in order. It is immutable.
+type Group struct {
+	File, Name string
+	// Interval separates the steps, whose timestamps are multiples of it.
+	Interval time.Duration
+	// Offset is how long after its timestamp a step is evaluated, so that its samples can arrive.
+	Offset time.Duration
+	// Limit is the most series or alerts that a rule may produce at one step. Zero means no limit.
+	Limit int
+	Rules []*Rule
+}
+
+// Rule is a recording or alerting rule. It is immutable.
+type Rule struct {
+	Name     string
+	Expr     parser.Expr
+	Alerting bool
+	// Labels include those of the group. For alerting rules, their values and the annotations are templates.
+	Labels, Annotations labels.Labels
+	For, KeepFiringFor  time.Duration
+
+	// Inputs select the series that the rule reads, and Output those that it records. Output is nil for an alert.
+	Inputs []Selector
+	Output Selector
+	// Custom, if set, computes the rule's result in place of Expr.
+	Custom *Custom
+}
+
+// Custom describes a recording rule that is implemented in Go, because it needs state.
+type Custom struct {
+	// New returns a recorder that keeps recording for up to linger after its inputs have ended.
+	New func(linger time.Duration) Recorder
+	// Heartbeat selects a series that has a sample at each step that was recorded.
+	Heartbeat Selector
+	// Source identifies the definition, so that changes can be detected.
+	Source string
+}
+
+// Recorder computes the result of a custom rule.
+type Recorder interface {
+	// Record returns named series with samples at the given steps, which never move backward between calls. It may
+	// return ErrInactive or ErrPaused.
+	Record(ctx context.Context, query QueryFunc, steps Steps) (promql.Matrix, error)
+}
+
+// A Recorder returns these errors if it has no result at any step. The later rules of its group are not evaluated.
+var (
+	// ErrInactive means that the group has nothing to watch. Its series end, and its alerts resolve.
+	ErrInactive = errors.New("rule group is inactive")
+	// ErrPaused means that the group's inputs have been absent for long. Its alerts keep their state.
+	ErrPaused = errors.New("rule group is paused")
+)
+
+// Defaults are the settings of groups that do not specify them.
+type Defaults struct{ Interval, Offset time.Duration }
+
+// MinInterval is the shortest interval that a group may have.
+const MinInterval = time.Second
+
+func newParser() parser.Parser {
+	return parser.NewParser(parser.Options{EnableExperimentalFunctions: true, EnableBinopFillModifiers: true})
+}
+
+// Parse parses a Prometheus rule file. Its errors are of kind series.Invalid, and name the file and the line.
+func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
+	parsed, errs := rulefmt.Parse(content, false, model.UTF8Validation, newParser(), slog.New(slog.DiscardHandler))
+	if len(errs) == 0 && hasSecondDocument(content) {
+		errs = append(errs, errors.New("multiple YAML documents are not supported"))
+	}
+	var groups []*Group
+	for i := 0; len(errs) == 0 && i < len(parsed.Groups); i++ {
+		g, err := newGroup(file, parsed.Groups[i], defaults)
+		if groups = append(groups, g); err != nil {
+			errs = append(errs, fmt.Errorf("group %q: %w", g.Name, err))
+		}
+	}
+	if len(errs) == 0 {
+		return groups, nil
+	}
+	for i, err := range errs {
+		errs[i] = fmt.Errorf("%s: %w", file, err)
+	}
+	return nil, series.Errorf(series.Invalid, "%w", errors.Join(errs...))
+}
+
+// hasSecondDocument detects content that Prometheus would ignore.
+func hasSecondDocument(content []byte) bool {
+	decoder := yaml.NewDecoder(bytes.NewReader(content))
+	for i := 0; ; i++ {
+		var doc any
+		if err := decoder.Decode(&doc); err != nil || i > 0 && doc != nil {
+			return !errors.Is(err, io.EOF)
+		}
+	}
+}
+
+func newGroup(file string, spec rulefmt.RuleGroup, defaults Defaults) (*Group, error) {
+	g := &Group{
+		File: file, Name: spec.Name, Limit: spec.Limit,
+		Interval: cmp.Or(time.Duration(spec.Interval), defaults.Interval), Offset: defaults.Offset,
+	}
+	if spec.QueryOffset != nil {
+		g.Offset = time.Duration(*spec.QueryOffset)
+	}
+	if g.Interval < MinInterval {
+		return g, fmt.Errorf("interval must be at least %s, got %s", MinInterval, g.Interval)
+	}
+	for _, s := range spec.Rules {
+		expr, err := newParser().ParseExpr(s.Expr)
+		if err != nil {
+			return g, err
+		}
+		merged := map[string]string{}
+		maps.Copy(merged, spec.Labels)
+		maps.Copy(merged, s.Labels)
+		r := &Rule{
+			Name: s.Record + s.Alert, Expr: expr, Alerting: s.Alert != "",
+			Labels: labels.FromMap(merged), Annotations: labels.FromMap(s.Annotations),
+			For: time.Duration(s.For), KeepFiringFor: time.Duration(s.KeepFiringFor),
+		}
+		if t := expr.Type(); t != parser.ValueTypeVector && t != parser.ValueTypeScalar {
+			return g, fmt.Errorf("rule %q: expression must return an instant vector or a scalar, not a %s",
+				r.Name, parser.DocumentedType(t))
+		}
+		for _, matchers := range parser.ExtractSelectors(expr) {
+			r.Inputs = append(r.Inputs, matchers)
+		}
+		if !r.Alerting {
+			r.Output = Named(r.Name)
+			r.Labels.Range(func(l labels.Label) {
+				r.Output = append(r.Output, labels.MustNewMatcher(labels.MatchEqual, l.Name, l.Value))
+			})
+		}
+		g.Rules = append(g.Rules, r)
+	}
+	return g, nil
+}
+
+// Fingerprint is equal for groups that give the same results.
+func (g *Group) Fingerprint() string {
+	b := fmt.Append(nil, g.Interval, g.Offset, g.Limit)
+	for _, r := range g.Rules {
+		b = fmt.Appendf(b, "\n%q %s %t %s %s %s %s", r.Name, r.Expr, r.Alerting, r.Labels, r.Annotations, r.For,
+			r.KeepFiringFor)
+		if r.Custom != nil {
+			b = append(b, r.Custom.Source...)
+		}
+	}
+	return string(b)
+}
+
+// Recording returns a copy of g without its alerting rules.
+func (g *Group) Recording() *Group {
+	clone := *g
+	clone.Rules = slices.DeleteFunc(slices.Clone(g.Rules), func(r *Rule) bool { return r.Alerting })
+	return &clone
+}
+
+// Reads reports whether r may read series that o records.
+func (r *Rule) Reads(o *Rule) bool {
+	return o.Output != nil && slices.ContainsFunc(r.Inputs, o.Output.Overlaps)
+}
+
+// rangeDependent matches the PromQL whose result depends on the bounds of a range query. A match inside a string only
+// costs time.
+var rangeDependent = regexp.MustCompile(`\b(start|end|step|range)\(\)`)
+
+// sequential reports whether evaluating the rules over a range could differ from evaluating them step by step.
+func sequential(rules []*Rule) bool {
+	for i, r := range rules {
+		if rangeDependent.MatchString(r.Expr.String()) || slices.ContainsFunc(rules[i:], r.Reads) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,143 @@
+package rules
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Steps are the timestamps Start, Start+Interval and so on up to End, inclusive, in Unix milliseconds.
+type Steps struct{ Start, End, Interval int64 }
+
+// StepsIn returns the multiples of interval in [from, to], in Unix milliseconds. They must not be negative.
+func StepsIn(from, to int64, interval time.Duration) Steps {
+	ms := interval.Milliseconds()
+	return Steps{(from + ms - 1) / ms * ms, to / ms * ms, ms}
+}
+
+// At returns the single step t.
+func At(t int64) Steps { return Steps{t, t, 1} }
+
+// Len returns the number of steps.
+func (s Steps) Len() int { return int(max(0, (s.End-s.Start+s.Interval)/s.Interval)) }
+
+// Index returns the position of the step t.
+func (s Steps) Index(t int64) int { return int((t - s.Start) / s.Interval) }
+
+// Query is a PromQL expression and the steps at which to evaluate it.
+type Query struct {
+	Expr  string
+	Steps Steps
+	// Lookback replaces the engine's lookback delta, unless it is zero.
+	Lookback time.Duration
+	// Internal exempts a query that Varve has written from the tenant's maximum query length.
+	Internal bool
+	// Wrap, if set, returns the storage to query in place of the given one.
+	Wrap func(storage.Queryable) storage.Queryable
+}
+
+// QueryFunc evaluates a query. It fails rather than return a partial result. The caller may modify the result.
+type QueryFunc func(context.Context, Query) (promql.Matrix, error)
+
+// Exec evaluates q with an engine.
+func (q Query) Exec(ctx context.Context, engine promql.QueryEngine, source storage.Queryable) (promql.Matrix, error) {
+	if q.Wrap != nil {
+		source = q.Wrap(source)
+	}
+	query, err := engine.NewRangeQuery(ctx, source, promql.NewPrometheusQueryOpts(false, q.Lookback, nil), q.Expr,
+		time.UnixMilli(q.Steps.Start), time.UnixMilli(q.Steps.End), time.Duration(q.Steps.Interval)*time.Millisecond)
+	if err != nil {
+		return nil, err
+	}
+	return query.Exec(ctx).Matrix() // The query is not closed, because that would recycle the result.
+}
+
+// Retryable reports whether an error is due to the state of the system rather than to the rule.
+func Retryable(err error) bool { return err != nil && series.KindOf(err) == series.Unavailable }
+
+// merge combines the series that have the same labels. At a shared timestamp, a value takes precedence over a staleness
+// marker. conflict is the label set of a series that has two values at one timestamp; the first of them is kept.
+func merge(m promql.Matrix) (merged promql.Matrix, conflict labels.Labels) {
+	merged, conflict = m[:0], labels.EmptyLabels()
+	index := make(map[uint64]int, len(m))
+	for _, s := range m {
+		hash := s.Metric.Hash()
+		i, ok := index[hash]
+		if !ok {
+			index[hash], merged = len(merged), append(merged, s)
+			continue
+		}
+		t := &merged[i]
+		t.Floats, t.Histograms = slices.Concat(t.Floats, s.Floats), slices.Concat(t.Histograms, s.Histograms)
+		slices.SortStableFunc(t.Floats, func(a, b promql.FPoint) int {
+			return cmp.Or(cmp.Compare(a.T, b.T), cmp.Compare(staleRank(a), staleRank(b)))
+		})
+		t.Floats = slices.CompactFunc(t.Floats, func(a, b promql.FPoint) bool {
+			if a.T == b.T && staleRank(a)+staleRank(b) == 0 {
+				conflict = s.Metric
+			}
+			return a.T == b.T
+		})
+		slices.SortStableFunc(t.Histograms, func(a, b promql.HPoint) int { return cmp.Compare(a.T, b.T) })
+		t.Histograms = slices.CompactFunc(t.Histograms, func(a, b promql.HPoint) bool {
+			if a.T == b.T {
+				conflict = s.Metric
+			}
+			return a.T == b.T
+		})
+	}
+	return merged, conflict
+}
+
+func staleRank(p promql.FPoint) int {
+	if value.IsStaleNaN(p.F) {
+		return 1
+	}
+	return 0
+}
+
+func staleAt(t int64) promql.FPoint {
+	return promql.FPoint{T: t, F: math.Float64frombits(value.StaleNaN)}
+}
+
+// timestamps returns the sorted timestamps of a series' floats and histograms. It reuses buf.
+func timestamps(buf []int64, s promql.Series) []int64 {
+	buf = buf[:0]
+	for _, p := range s.Floats {
+		buf = append(buf, p.T)
+	}
+	for _, p := range s.Histograms {
+		buf = append(buf, p.T)
+	}
+	if len(s.Floats) > 0 && len(s.Histograms) > 0 {
+		slices.Sort(buf)
+	}
+	return buf
+}
+
+// Filter returns the samples of m whose timestamps satisfy keep. It does not modify m.
+func Filter(m promql.Matrix, keep func(t int64) bool) (kept promql.Matrix) {
+	for _, s := range m {
+		s.Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return !keep(p.T) })
+		s.Histograms = slices.DeleteFunc(slices.Clone(s.Histograms), func(p promql.HPoint) bool { return !keep(p.T) })
+		if len(s.Floats)+len(s.Histograms) > 0 {
+			kept = append(kept, s)
+		}
+	}
+	return kept
+}
+
+// Concat joins the results of one query over consecutive steps.
+func Concat(a, b promql.Matrix) promql.Matrix {
+	m, _ := merge(append(a, b...))
+	return m
+}

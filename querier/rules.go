@@ -1,0 +1,58 @@
+package querier
+
+import (
+	"context"
+	"errors"
+	"net/http"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Evaluate is a rules.QueryFunc for the tenant of ctx. It bypasses the results cache. The caller must limit
+// concurrency. A query that exceeds a limit is repeated in halves.
+func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matrix, error) {
+	m, err := q.evaluate(ctx, query)
+	steps := query.Steps
+	if kind := series.KindOf(err); err == nil || steps.Len() == 1 || kind != series.Limited && kind != series.Invalid {
+		return m, err
+	}
+	query.Steps.End = steps.Start + int64(steps.Len()/2-1)*steps.Interval
+	if m, err = q.Evaluate(ctx, query); err != nil {
+		return nil, err
+	}
+	query.Steps.Start, query.Steps.End = query.Steps.End+steps.Interval, steps.End
+	rest, err := q.Evaluate(ctx, query)
+	return rules.Concat(m, rest), err
+}
+
+func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matrix, error) {
+	ctx, memory, err := q.opts.Memory.Admit(ctx, q.cfg.MaxMemory)
+	if err != nil {
+		return nil, err
+	}
+	defer memory.Close()
+	engine, source := q.engine, storage.Queryable(q.stores)
+	if query.Wrap != nil {
+		source = aliasQueryable{q.stores}
+	}
+	if query.Internal {
+		engine.checkLength = func(context.Context, float64) error { return nil }
+	}
+	m, err := query.Exec(ctx, engine, source)
+	if err == nil {
+		return m, nil
+	}
+	// Failures of storage and timeouts say nothing about the rule, so they are all retryable.
+	if code, ok := StatusCode(err); ok && code >= http.StatusInternalServerError || ctx.Err() != nil ||
+		errors.As(err, new(promql.ErrQueryTimeout)) {
+		err = series.Errorf(series.Unavailable, "%w", err)
+	} else if errors.Is(err, budget.ErrExceeded) {
+		err = series.Errorf(series.Limited, "%w", err)
+	}
+	return nil, err
+}
