@@ -1,0 +1,201 @@
+package gpu
+
+import (
+	"math"
+	"strconv"
+	"time"
+)
+
+// device is the state of one physical GPU. Times are in Unix milliseconds.
+type device struct {
+	id string
+	identity
+	added    int64 // When it entered the inventory, or 0 if that is unknown.
+	removed  bool  // It is no longer in the inventory.
+	restored bool  // sampleTime is only an upper bound.
+
+	// sampleTime is the timestamp of its newest sample, and previousTime that of the newest before it.
+	sampleTime, previousTime int64
+	// interval estimates the time between samples. It errs on the long side.
+	interval int64
+
+	last           vitals // The last value of each, even if it is no longer reported.
+	unchangedSince int64
+	repeats        int // Consecutive samples in which the vitals have not changed.
+	changes        int // Consecutive samples since the latched fault in which they have.
+
+	xid            event // The last XID, while the exporter reports it.
+	fault          event // The latched XID.
+	reportedSince  int64 // Since when the exporter has declared it unhealthy.
+	ownershipKnown bool
+
+	observation
+}
+
+// identity holds the labels of a GPU.
+type identity struct {
+	cluster, rack, node, index     string
+	model, vendor, slot, scheduler string
+	job                            string // The scrape job, which is not recorded.
+}
+
+// observation holds what the sources say about a GPU at the current step.
+type observation struct {
+	info, owners, partitions, xids []*row
+	readings                       []*row // One per signal.
+	unhealthy                      bool
+}
+
+func (o *observation) reset() {
+	*o = observation{
+		info: o.info[:0], owners: o.owners[:0], partitions: o.partitions[:0], xids: o.xids[:0], readings: o.readings[:0],
+	}
+}
+
+// reading returns the value of a signal, or NaN.
+func (o *observation) reading(signal string) float64 {
+	for _, r := range o.readings {
+		if r.signal == signal {
+			return r.value
+		}
+	}
+	return math.NaN()
+}
+
+// vitals are the readings that keep changing on a working GPU. NaN means unknown.
+type vitals struct{ power, temperature, energy float64 }
+
+// event is an XID and the time of its first sample. The zero value means none.
+type event struct {
+	code int
+	time int64
+}
+
+func (e event) labels() []string {
+	return []string{"xid", strconv.Itoa(e.code), "class", xidClass(e.code)}
+}
+
+// Reasons for which a GPU is unhealthy.
+const (
+	reasonMissing  = "missing"
+	reasonFrozen   = "frozen"
+	reasonXID      = "xid"
+	reasonReported = "reported"
+)
+
+const (
+	// minSilence is how long a GPU counts as reporting after its last sample. It matches PromQL's lookback delta.
+	minSilence = 5 * time.Minute
+	// A GPU is frozen once its vitals have stayed the same for this long, and in this many further samples.
+	frozenAfter      = 10 * time.Minute
+	minFrozenRepeats = 2
+	// minLiveChanges is how many consecutive samples must change to show that a GPU works. After a fault, power and
+	// energy can still change once.
+	minLiveChanges = 2
+	// resetRatio is the fraction of its last value below which the energy counter has been reset. Smaller decreases
+	// occur when deduplication switches between HA replicas.
+	resetRatio = 0.99
+)
+
+// update applies the current observation.
+func (d *device) update() {
+	newest := int64(0)
+	for _, r := range d.info {
+		newest = max(newest, millis(r.value))
+	}
+	if d.restored && newest != 0 {
+		d.sampleTime, d.restored = 0, false
+	}
+	if newest > d.sampleTime {
+		if d.sampleTime != 0 {
+			d.interval = min(max(newest-d.sampleTime, d.interval*3/4), lookback.Milliseconds())
+		}
+		d.previousTime, d.sampleTime = d.sampleTime, newest
+		d.updateVitals()
+		d.updateXID()
+	}
+	if !d.unhealthy {
+		d.reportedSince = 0
+	} else if d.reportedSince == 0 {
+		d.reportedSince = d.sampleTime
+	}
+}
+
+func (d *device) updateVitals() {
+	now := vitals{d.reading(signalPower), d.reading(signalTemperature), d.reading(signalEnergy)}
+	if now.energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
+		d.fault = event{}
+	}
+	changed := false
+	for _, v := range [][2]*float64{
+		{&d.last.power, &now.power}, {&d.last.temperature, &now.temperature}, {&d.last.energy, &now.energy},
+	} {
+		if last, value := v[0], *v[1]; !math.IsNaN(value) {
+			changed, *last = changed || !math.IsNaN(*last) && *last != value, value
+		}
+	}
+	if changed || d.unchangedSince == 0 {
+		d.unchangedSince, d.repeats = d.sampleTime, 0
+	} else {
+		d.repeats++
+	}
+	if d.changes++; !changed && d.changes <= minLiveChanges {
+		d.changes = 0
+	}
+}
+
+// updateXID detects new XIDs. An exporter keeps reporting the last code, so only a change is an event.
+func (d *device) updateXID() {
+	current := event{}
+	for _, r := range d.xids {
+		e := event{int(r.value), d.sampleTime}
+		if code, err := strconv.Atoi(r.get("xid")); err == nil { // The value is then the time of the event.
+			e = event{code, millis(r.value)}
+		} else if e.code == d.xid.code {
+			e = d.xid
+		}
+		if e.code > 0 && e.time > d.xid.time {
+			d.latch(e)
+		}
+		if e.code > 0 && e.time > current.time {
+			current = e
+		}
+	}
+	d.xid = current
+	// Without an energy counter, the only sign of a reboot is that a lost GPU works again.
+	if math.IsNaN(d.last.energy) && xidClass(d.fault.code) == classNode && !d.lost() && d.xid.code != d.fault.code {
+		d.fault = event{}
+	}
+}
+
+func (d *device) latch(e event) {
+	class := xidClass(e.code)
+	if class == classNode && xidClass(d.fault.code) != classNode || class == classReset && d.fault.code == 0 {
+		d.fault, d.changes = e, 0
+	}
+}
+
+// reporting reports whether the GPU has a current sample at time t.
+func (d *device) reporting(t int64) bool {
+	return len(d.info) > 0 && t-d.sampleTime <= max(minSilence.Milliseconds(), d.interval*3/2)
+}
+
+// current reports whether a row whose value is a timestamp belongs to the GPU's latest scrape. Without staleness
+// markers, a series whose labels have changed would otherwise count for the whole lookback.
+func (d *device) current(r *row) bool { return millis(r.value) > d.previousTime }
+
+// frozen reports whether the GPU's readings have stopped changing. Whole watts alone can be constant on an idle GPU.
+func (d *device) frozen() bool {
+	p := d.last.power
+	return !math.IsNaN(p) && (!math.IsNaN(d.last.energy) || p != math.Trunc(p)) &&
+		d.repeats >= minFrozenRepeats && d.sampleTime-d.unchangedSince >= frozenAfter.Milliseconds()
+}
+
+// lost reports whether the GPU has fallen off the bus, after which an exporter keeps reporting its last readings.
+func (d *device) lost() bool {
+	return xidClass(d.fault.code) == classNode && d.changes < minLiveChanges
+}
+
+func millis(seconds float64) int64 { return int64(math.Round(seconds * 1000)) }
+
+func seconds(millis int64) float64 { return float64(millis) / 1000 }

@@ -1,0 +1,100 @@
+package gpu
+
+import (
+	"math"
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// output collects the series of one call of tracker.run.
+type output struct {
+	steps     rules.Steps
+	series    promql.Matrix
+	byLabels  map[uint64]int // Indexes series.
+	byDevice  map[*device]*deviceOutput
+	builder   *labels.Builder
+	heartbeat []promql.FPoint
+
+	// The step and the GPU that are being recorded.
+	time    int64
+	device  *device
+	current *deviceOutput
+}
+
+// deviceOutput remembers the series of a GPU, so that their labels are not built again at each step.
+type deviceOutput struct {
+	identity identity
+	series   []deviceSeries
+}
+
+type deviceSeries struct {
+	metric string
+	extra  []string
+	index  int
+}
+
+func newOutput(steps rules.Steps) *output {
+	return &output{
+		steps: steps, byLabels: map[uint64]int{}, byDevice: map[*device]*deviceOutput{},
+		builder: labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()),
+	}
+}
+
+// begin selects the GPU that add records.
+func (o *output) begin(d *device) {
+	o.device, o.current = d, o.byDevice[d]
+	if o.current == nil || o.current.identity != d.identity {
+		o.current = &deviceOutput{identity: d.identity}
+		o.byDevice[d] = o.current
+	}
+}
+
+// add records a value, unless it is NaN. extra holds the names and values of labels other than those of the GPU.
+func (o *output) add(metric string, v float64, extra ...string) {
+	if math.IsNaN(v) {
+		return
+	}
+	known := o.current.series
+	i := slices.IndexFunc(known, func(s deviceSeries) bool { return s.metric == metric && slices.Equal(s.extra, extra) })
+	if i < 0 {
+		i, known = len(known), append(known, deviceSeries{metric, slices.Clone(extra), o.create(metric, extra)})
+		o.current.series = known
+	}
+	s := &o.series[known[i].index]
+	s.Floats = append(s.Floats, promql.FPoint{T: o.time, F: v})
+}
+
+// create returns the index of a series of the current GPU.
+func (o *output) create(metric string, extra []string) int {
+	d, b := o.device, o.builder
+	b.Reset(labels.EmptyLabels())
+	for pair := range slices.Chunk(extra, 2) {
+		b.Set(pair[0], pair[1])
+	}
+	b.Set(model.MetricNameLabel, metric).Set("cluster", d.cluster).Set("rack", d.rack).Set("node", d.node)
+	ls := b.Set("gpu", d.index).Set("uuid", d.id).Labels()
+	hash := ls.Hash()
+	index, ok := o.byLabels[hash]
+	if !ok {
+		index, o.byLabels[hash] = len(o.series), len(o.series)
+		o.series = append(o.series, promql.Series{Metric: ls})
+		if len(extra) == 0 { // Such series rarely end.
+			o.series[index].Floats = make([]promql.FPoint, 0, o.steps.Len()-o.steps.Index(o.time))
+		}
+	}
+	return index
+}
+
+// matrix returns the series. The heartbeat is last, so that a step whose heartbeat is stored is complete.
+func (o *output) matrix() promql.Matrix {
+	if len(o.heartbeat) == 0 {
+		return nil
+	}
+	ls := labels.FromStrings(model.MetricNameLabel, metricHeartbeat)
+	return append(o.series, promql.Series{Metric: ls, Floats: o.heartbeat})
+}

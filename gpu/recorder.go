@@ -1,0 +1,195 @@
+package gpu
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// lookback is the lookback delta of source rules. It allows for scrape intervals of up to ten minutes. GPUs that are
+// scraped more often go missing sooner; see device.reporting.
+const lookback = 15 * time.Minute
+
+// recorder implements rules.Recorder. It runs the queries on behalf of a tracker.
+type recorder struct {
+	cfg     Config
+	sources []source
+	linger  time.Duration
+	tracker *tracker // Nil until it has been restored.
+}
+
+func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (promql.Matrix, error) {
+	if r.tracker == nil {
+		t, err := r.restore(ctx, query, steps.Start)
+		if err != nil {
+			return nil, fmt.Errorf("restore GPU inventory: %w", err)
+		}
+		r.tracker = t
+	}
+	t := r.tracker
+	rows, err := r.readSources(ctx, query, steps)
+	if err != nil {
+		return nil, err
+	}
+	var actions promql.Matrix
+	if len(rows) > 0 || len(t.devices) > 0 {
+		// An action can be written a while after its timestamp, and applying it twice is harmless.
+		since := time.Duration(max(0, steps.End-cmp.Or(t.time, steps.Start))) * time.Millisecond
+		expr := fmt.Sprintf("max_over_time(%s[%s])", ActionMetric, model.Duration(since+lookback))
+		actions, err = query(ctx, rules.Query{Expr: expr, Steps: rules.At(steps.End), Internal: true})
+		if err != nil {
+			return nil, fmt.Errorf("read operator actions: %w", err)
+		}
+	}
+	m := t.run(rows, actions, steps, r.linger)
+	switch {
+	case len(m) > 0:
+		return m, nil
+	case len(t.devices) > 0:
+		return nil, rules.ErrPaused
+	}
+	return nil, rules.ErrInactive
+}
+
+// readSources evaluates the source rules. It returns no rows if no GPU is reporting or in the inventory.
+func (r *recorder) readSources(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (rows []*row, err error) {
+	read := func(list []*rules.Rule) (found bool) {
+		for _, rule := range list {
+			if err != nil {
+				break
+			}
+			var m promql.Matrix
+			if m, err = query(ctx, rules.Query{Expr: rule.Expr.String(), Steps: steps, Lookback: lookback}); err != nil {
+				err = fmt.Errorf("evaluate %s: %w", rule.Name, err)
+			}
+			rows, found = appendRows(rows, rule, m), found || len(m) > 0
+		}
+		return found
+	}
+	for _, s := range r.sources {
+		if read(s.info) {
+			read(s.signals)
+		}
+	}
+	for _, s := range r.sources {
+		if len(s.info) == 0 && (len(rows) > 0 || len(r.tracker.devices) > 0) {
+			read(s.signals)
+		}
+	}
+	return rows, err
+}
+
+// restore returns a tracker with the state of the last step that was recorded before the given time. The model's own
+// series hold that state, so a new ruler, a catch-up and a backfill all start in the same way.
+func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, before int64) (*tracker, error) {
+	t := &tracker{cfg: r.cfg, devices: map[string]*device{}}
+	expr := fmt.Sprintf("max(last_over_time(%s[%s]))", metricHeartbeat, model.Duration(r.cfg.Expiry+lookback))
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(before - 1), Internal: true})
+	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
+		return t, err
+	}
+	t.time = millis(m[0].Floats[0].F)
+	for _, metric := range []string{metricInfo, metricFault, metricXID, metricEnergy, metricAllocated} {
+		// The short lookback leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
+		m, err := query(ctx, rules.Query{Expr: metric, Steps: rules.At(t.time), Lookback: time.Millisecond, Internal: true})
+		if err != nil {
+			return nil, err
+		}
+		for _, s := range m {
+			if len(s.Floats) > 0 {
+				t.restore(metric, s.Metric.Get, s.Floats[0].F)
+			}
+		}
+	}
+	return t, nil
+}
+
+// restore applies one recorded sample. Those of metricInfo must come first.
+func (t *tracker) restore(metric string, get func(label string) string, v float64) {
+	d := t.devices[get("uuid")]
+	code, _ := strconv.Atoi(get("xid"))
+	switch {
+	case metric == metricInfo:
+		d = t.add(get("uuid"))
+		d.identity = identity{
+			cluster: get("cluster"), rack: get("rack"), node: get("node"), index: get("gpu"),
+			model: get("model"), vendor: get("vendor"), slot: get("pci_bus_id"), scheduler: get("scheduler"),
+		}
+		d.sampleTime, d.added, d.restored = t.time, 0, true
+	case d == nil:
+	case metric == metricXID:
+		d.xid = event{code, millis(v)}
+	case metric == metricEnergy:
+		d.last.energy = v
+	case metric == metricAllocated:
+		d.ownershipKnown = true
+	case get("reason") == reasonMissing:
+		d.sampleTime, d.restored = millis(v), false
+	case get("reason") == reasonFrozen:
+		d.unchangedSince, d.repeats = millis(v), minFrozenRepeats
+	case get("reason") == reasonXID:
+		d.fault = event{code, millis(v)}
+	case get("reason") == reasonReported:
+		d.reportedSince = millis(v)
+	}
+}
+
+// row is one series of a source rule.
+type row struct {
+	promql.Series
+	rule   *rules.Rule
+	signal string
+	metric string // The name under which a reading is recorded.
+	id     string // Of the GPU. Empty for a signal about a node or a workload.
+
+	value float64 // At the current step.
+
+	// These cache what is derived from the labels.
+	device    *device
+	identity  *identity
+	owner     *owner
+	ownerKey  workloadKey
+	ownerInfo []*row
+}
+
+// get returns a label as the rule would record it.
+func (r *row) get(name string) string {
+	if v := r.rule.Labels.Get(name); v != "" {
+		return v
+	}
+	return r.Metric.Get(name)
+}
+
+// first returns the first of the labels that the row has.
+func (r *row) first(names []string) string {
+	for _, name := range names {
+		if v := r.get(name); v != "" {
+			return v
+		}
+	}
+	return ""
+}
+
+func appendRows(rows []*row, rule *rules.Rule, m promql.Matrix) []*row {
+	idLabels := append(strings.Fields(rule.Labels.Get("id_labels")), "uuid", "UUID")
+	added, signal := make([]row, len(m)), signalOf(rule)
+	metric := modelPrefix + signal
+	for i, s := range m {
+		r := &added[i]
+		r.Series, r.rule, r.signal, r.metric = s, rule, signal, metric
+		r.id = NormalizeID(r.first(idLabels))
+		rows = append(rows, r)
+	}
+	return rows
+}
+
+// NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on whether NVIDIA's prefix is part of it.
+func NormalizeID(id string) string { return strings.TrimPrefix(id, "GPU-") }

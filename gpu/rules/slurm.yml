@@ -1,0 +1,22 @@
+# slurm_exporter, and Slurm's own metrics.
+groups:
+  - name: varve.gpu.slurm
+    rules:
+      # Neither maps jobs to accounts. A site can export slurm_job_info{job_id, account, user} to do so.
+      - record: source:gpu_workload_info
+        expr: |
+          label_replace(label_replace(label_replace(slurm_job_info,
+            "workload", "$1", "job_id", "(.+)"),
+            "pod", "", "", ""),
+            "namespace", "", "", "")
+
+      - record: varve:scheduler_gpus
+        labels: {scheduler: slurm, state: capacity}
+        expr: max by (cluster) (slurm_gpus_total) or sum by (cluster) (max by (cluster, node) (slurm_node_gpus))
+      - record: varve:scheduler_gpus
+        labels: {scheduler: slurm, state: allocated}
+        expr: max by (cluster) (slurm_gpus_alloc or slurm_jobs_gpus_alloc)
+      # Slurm counts queued jobs, not GPUs. Each needs at least one, if it needs any.
+      - record: varve:scheduler_queued_jobs
+        labels: {scheduler: slurm}
+        expr: max by (cluster) (slurm_jobs_pending)

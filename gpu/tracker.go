@@ -1,0 +1,287 @@
+package gpu
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"net"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the source rules. It performs
+// no I/O.
+type tracker struct {
+	cfg     Config
+	time    int64 // The last step, in Unix milliseconds, or 0.
+	devices map[string]*device
+
+	// What the schedulers report at the current step.
+	nodes     map[nodeKey][]*row
+	clusters  map[string]bool // Those that have nodes.
+	aliases   map[nodeKey]string
+	workloads map[workloadKey][]*row
+}
+
+type nodeKey struct{ cluster, node string }
+
+func (t *tracker) add(id string) *device {
+	nan := math.NaN()
+	d := &device{id: id, added: t.time, interval: lookback.Milliseconds(), last: vitals{nan, nan, nan}}
+	t.devices[id] = d
+	return d
+}
+
+// run advances the tracker through the steps and returns the model's series.
+//
+// It stops recording once no GPU has reported for linger. Ingesters accept late samples only within a window behind the
+// tenant's newest sample, so recording through an outage would make them reject the backlog of the senders.
+func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps, linger time.Duration) promql.Matrix {
+	out := newOutput(steps)
+	for at := steps.Start; at <= steps.End; at += steps.Interval {
+		t.time = at
+		t.observe(rows)
+		lastSample, reporting := int64(0), false
+		for _, d := range t.devices {
+			if d.update(); d.reporting(at) {
+				t.identify(d)
+				reporting = true
+			}
+			lastSample = max(lastSample, d.sampleTime)
+		}
+		before := len(t.devices)
+		t.apply(actions)
+		t.prune()
+		// The step at which the inventory becomes empty is recorded too, so that a restore finds it empty.
+		if before > 0 && (reporting || at-lastSample <= linger.Milliseconds()) {
+			t.record(out)
+		}
+	}
+	return out.matrix()
+}
+
+// observe distributes the rows that have a value at the current step.
+func (t *tracker) observe(rows []*row) {
+	t.nodes, t.clusters = make(map[nodeKey][]*row, len(t.nodes)), map[string]bool{}
+	t.aliases, t.workloads = map[nodeKey]string{}, map[workloadKey][]*row{}
+	for _, d := range t.devices {
+		d.reset()
+	}
+	for _, r := range rows {
+		if len(r.Floats) == 0 || r.Floats[0].T != t.time {
+			continue
+		}
+		if r.value, r.Floats = r.Floats[0].F, r.Floats[1:]; math.IsNaN(r.value) || math.IsInf(r.value, 0) {
+			continue
+		}
+		switch r.signal {
+		case signalNodeInfo:
+			key := nodeKey{r.first(t.cfg.ClusterLabels), r.get("node")}
+			t.nodes[key], t.clusters[key.cluster] = append(t.nodes[key], r), true
+		case signalNodeAlias:
+			t.aliases[nodeKey{r.first(t.cfg.ClusterLabels), r.get("alias")}] = r.get("node")
+		case signalWorkloadInfo:
+			key := keyOfWorkload(r.first(t.cfg.ClusterLabels), r)
+			t.workloads[key] = append(t.workloads[key], r)
+		default:
+			t.observeDevice(r)
+		}
+	}
+}
+
+func (t *tracker) observeDevice(r *row) {
+	if r.device == nil || r.device.removed {
+		r.device = t.devices[r.id]
+	}
+	// A GPU that has left the inventory must not return because its last sample is still within the lookback.
+	if r.device == nil && r.id != "" && r.signal == signalInfo && t.time-millis(r.value) < minSilence.Milliseconds() {
+		r.device = t.add(r.id)
+	}
+	d := r.device
+	switch {
+	case d == nil:
+	case r.signal == signalInfo:
+		d.info = append(d.info, r)
+	case r.signal == signalOwner:
+		d.owners = append(d.owners, r)
+	case r.signal == signalPartition:
+		d.partitions = append(d.partitions, r)
+	case r.signal == signalXID:
+		d.xids = append(d.xids, r)
+	case r.signal == signalUnhealthy:
+		d.unhealthy = d.unhealthy || r.value != 0
+	case math.IsNaN(d.reading(r.signal)): // The first rule that has a value takes precedence.
+		d.readings = append(d.readings, r)
+		d.unhealthy = d.unhealthy || r.signal == signalRemapFailed && r.value != 0
+	}
+}
+
+// identify updates the labels of a reporting GPU.
+func (t *tracker) identify(d *device) {
+	var r *row
+	for _, c := range d.info { // If several exporters report the GPU, always choose the same one.
+		if d.current(c) && (r == nil ||
+			c.rule == r.rule && cmp.Or(cmp.Compare(c.get("job"), r.get("job")), cmp.Compare(r.value, c.value)) < 0) {
+			r = c
+		}
+	}
+	if r == nil {
+		return
+	}
+	if r.identity == nil {
+		r.identity = &identity{
+			cluster: r.first(t.cfg.ClusterLabels), rack: r.first(t.cfg.RackLabels), node: t.nodeOf(r), index: r.get("gpu"),
+			model: r.get("model"), vendor: r.get("vendor"), slot: r.get("pci_bus_id"), job: r.get("job"),
+		}
+	}
+	id := *r.identity
+	id.node = cmp.Or(t.aliases[nodeKey{id.cluster, id.node}], id.node)
+	for _, n := range t.nodes[nodeKey{id.cluster, id.node}] {
+		id.rack, id.scheduler = cmp.Or(id.rack, n.first(t.cfg.RackLabels)), cmp.Or(id.scheduler, n.get("scheduler"))
+	}
+	if id.cluster == d.cluster && id.node == d.node {
+		id.rack, id.scheduler = cmp.Or(id.rack, d.rack), cmp.Or(id.scheduler, d.scheduler)
+	}
+	d.identity = id
+}
+
+func (t *tracker) nodeOf(r *row) string {
+	for _, name := range t.cfg.NodeLabels {
+		if v := r.get(name); series.IsHostName(v) {
+			return v
+		}
+	}
+	if host, _, err := net.SplitHostPort(r.get("instance")); err == nil {
+		return host
+	}
+	return r.get("instance")
+}
+
+// apply carries out the operator's actions that precede the current step.
+func (t *tracker) apply(actions promql.Matrix) {
+	for _, a := range actions {
+		d := t.devices[a.Metric.Get("uuid")]
+		if d == nil || len(a.Floats) == 0 || millis(a.Floats[0].F) > t.time {
+			continue
+		}
+		switch at := millis(a.Floats[0].F); a.Metric.Get("action") {
+		case ActionRetire:
+			d.removed = d.removed || d.sampleTime <= at && !d.reporting(t.time)
+		case ActionClear:
+			if d.fault.time <= at {
+				d.fault = event{}
+			}
+		}
+	}
+}
+
+// prune removes the missing GPUs that have been retired, replaced or scaled down, or have expired.
+func (t *tracker) prune() {
+	missing := map[nodeKey][]*device{}
+	for _, d := range t.devices {
+		if key := (nodeKey{d.cluster, d.node}); !d.reporting(t.time) {
+			missing[key] = append(missing[key], d)
+			scaledDown := d.scheduler != "" && t.clusters[d.cluster] && t.nodes[key] == nil
+			d.removed = d.removed || scaledDown || t.time-d.sampleTime > t.cfg.Expiry.Milliseconds()
+		}
+	}
+	if len(missing) == 0 {
+		return
+	}
+	for _, d := range t.devices {
+		for _, m := range missing[nodeKey{d.cluster, d.node}] {
+			m.removed = m.removed || d.reporting(t.time) && d.replaces(m)
+		}
+	}
+	maps.DeleteFunc(t.devices, func(_ string, d *device) bool { return d.removed })
+}
+
+// replaces reports whether d has taken the place of a missing GPU of its node. When a GPU is lost, the others can move
+// up to its index, so the index counts only for a GPU that was added afterward.
+func (d *device) replaces(missing *device) bool {
+	if d.node == "" || d.slot != "" && missing.slot != "" {
+		return d.node != "" && d.slot == missing.slot
+	}
+	return d.index != "" && d.index == missing.index && d.added > missing.sampleTime
+}
+
+// record adds the current step to out.
+func (t *tracker) record(out *output) {
+	out.time = t.time
+	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
+	for _, d := range t.devices {
+		d.owners = slices.DeleteFunc(d.owners, func(r *row) bool { return !d.current(r) })
+		if slices.ContainsFunc(d.owners, func(r *row) bool { return t.ownerOf(d, r).workload != "" }) {
+			attributed[[2]string{d.cluster, d.job}] = true
+		}
+	}
+	for _, d := range t.devices {
+		out.begin(d)
+		reporting := d.reporting(t.time)
+		t.recordHealth(out, d, reporting)
+		if !math.IsNaN(d.last.energy) { // It stays constant while the GPU is down, so that a reset can be detected.
+			out.add(metricEnergy, d.last.energy)
+		}
+		if !reporting {
+			continue
+		}
+		utilization, power := math.NaN(), math.NaN()
+		if !d.frozen() && !d.lost() {
+			utilization, power = recordReadings(out, d), d.reading(signalPower)
+		}
+		d.ownershipKnown = d.ownershipKnown || len(d.owners) > 0 || attributed[[2]string{d.cluster, d.job}]
+		if d.ownershipKnown {
+			out.add(metricAllocated, float64(min(1, len(d.owners))))
+			t.recordOwners(out, d, utilization, power)
+		}
+	}
+	out.heartbeat = append(out.heartbeat, promql.FPoint{T: t.time, F: seconds(t.time)})
+}
+
+func (t *tracker) recordHealth(out *output, d *device, reporting bool) {
+	out.add(metricInfo, 1, "model", d.model, "vendor", d.vendor, "pci_bus_id", d.slot, "scheduler", d.scheduler)
+	healthy := 1.0
+	fault := func(reason string, since int64, more ...string) {
+		healthy = 0
+		out.add(metricFault, seconds(since), append(more, "reason", reason)...)
+	}
+	switch {
+	case !reporting:
+		fault(reasonMissing, d.sampleTime)
+	case d.frozen():
+		fault(reasonFrozen, d.unchangedSince)
+	}
+	if d.fault.code != 0 {
+		fault(reasonXID, d.fault.time, d.fault.labels()...)
+	}
+	if d.reportedSince != 0 {
+		fault(reasonReported, d.reportedSince)
+	}
+	if d.xid.code != 0 {
+		out.add(metricXID, seconds(d.xid.time), d.xid.labels()...)
+	}
+	out.add(metricHealthy, healthy)
+}
+
+// recordReadings returns the utilization, or NaN. That of a partitioned GPU is the weighted sum of its partitions'.
+func recordReadings(out *output, d *device) (utilization float64) {
+	for _, r := range d.readings {
+		if r.signal != signalEnergy {
+			out.add(r.metric, r.value)
+		}
+	}
+	if utilization = d.reading(signalUtilization); !math.IsNaN(utilization) || len(d.partitions) == 0 {
+		return utilization
+	}
+	utilization = 0
+	for _, p := range d.partitions {
+		utilization += p.value * parseShare(p.get("share"))
+	}
+	out.add(metricUtilization, min(1, utilization))
+	return min(1, utilization)
+}

@@ -1,0 +1,30 @@
+package gpu
+
+// Classes of XID errors. They follow the actions in NVIDIA's XID catalog, https://docs.nvidia.com/deploy/xid-errors/.
+const (
+	classApplication = "application" // The job must be restarted.
+	classSecondary   = "secondary"   // A consequence of another error.
+	classWatch       = "watch"       // No immediate action.
+	classLink        = "link"        // An NVLink error.
+	classReset       = "reset"       // The GPU is unhealthy until it is reset.
+	classNode        = "node"        // The GPU is unhealthy until its node is rebooted or repaired.
+	classUnknown     = "unknown"
+)
+
+func xidClass(code int) string {
+	switch code {
+	case 8, 11, 13, 25, 31, 32, 69, 94:
+		return classApplication
+	case 43, 45, 154:
+		return classSecondary
+	case 63, 92, 121, 157:
+		return classWatch
+	case 74, 144, 145, 146, 147, 148, 149, 150:
+		return classLink
+	case 46, 48, 62, 64, 95, 109, 110, 119, 120, 136, 140, 143, 155, 156, 158, 171, 172:
+		return classReset
+	case 54, 79:
+		return classNode
+	}
+	return classUnknown
+}
