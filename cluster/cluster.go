@@ -48,6 +48,7 @@ type Cluster struct {
 	log      *slog.Logger
 
 	reloadTombstones func(ctx context.Context, tenant string) error
+	ruleStates       func(tenant string) ([]byte, error)
 
 	processID uint64 // See gossip.Meta.Process.
 	gossip    *gossip.Gossip
@@ -104,6 +105,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 		shutdown:           opts.Shutdown,
 		log:                opts.Logger,
 		reloadTombstones:   opts.ReloadTombstones,
+		ruleStates:         opts.RuleStates,
 		processID:          rand.Uint64(),
 		peers:              map[string]*peer{},
 		wakeViewLoop:       make(chan struct{}, 1),

@@ -52,6 +52,6 @@ func FuzzHandleCall(f *testing.F) {
 			require.NoError(t, tenant.Validate(name))
 			return nil
 		}}
-		_ = c.handleCall(t.Context(), request)
+		_, _ = c.handleCall(t.Context(), request)
 	})
 }

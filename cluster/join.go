@@ -166,7 +166,7 @@ func (c *Cluster) checkDiscovery() error {
 	registryUnread := v.read.Err != nil
 	// Queries need the registry, but a member that also takes writes must be able to restart during a bucket outage.
 	writesOnly := c.cfg.Roles.Has(gossip.Distributor) && c.registryFailed.Load()
-	needsRegistry := c.cfg.Roles.Has(gossip.Querier) && !writesOnly
+	needsRegistry := c.cfg.Roles.Queries() && !writesOnly
 	switch {
 	case v.BucketErr != nil:
 		return v.BucketErr
@@ -174,9 +174,9 @@ func (c *Cluster) checkDiscovery() error {
 		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Err)
 	case len(v.OtherIngesters) > 0 && c.firstContact.Load() == nil && !c.isAlone():
 		return clusterNotFoundError(v.OtherIngesters)
-	case c.cfg.Roles.Has(gossip.Distributor) && !c.sawWritable.Load():
+	case c.cfg.Roles.Writes() && !c.sawWritable.Load():
 		return series.Errorf(series.Unavailable, "distributor is starting: no writable ingester found")
-	case c.cfg.Roles.Has(gossip.Querier) && len(v.read.Members) == 0:
+	case c.cfg.Roles.Queries() && len(v.read.Members) == 0:
 		return series.Errorf(series.Unavailable, "querier is starting: no ingester found")
 	}
 	return nil

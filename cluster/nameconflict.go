@@ -55,7 +55,8 @@ func (c *Cluster) callRival(ctx context.Context, rival gossip.Member, req nameRe
 	}
 	ctx, cancel := context.WithTimeout(ctx, nameTimeout)
 	defer cancel()
-	return c.gossip.Call(ctx, rival, data)
+	_, err = c.gossip.Call(ctx, rival, data)
+	return err
 }
 
 // yieldName shuts the process down in favor of holder. claimed is whether this process has been using the name.

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
@@ -33,7 +32,7 @@ func (c *Cluster) registryReadLoop(ctx context.Context) {
 		interval := idleReadInterval
 		err := c.readRegistry(ctx, reader)
 		switch v := c.current.Load(); {
-		case c.cfg.Roles.Has(gossip.Querier) || v.HasDataLoss():
+		case c.cfg.Roles.Queries() || v.HasDataLoss():
 			interval = c.cfg.registryPollInterval(!v.PartitionedSince.IsZero())
 		case err != nil || c.firstContact.Load() == nil:
 			interval = registryInterval
@@ -68,7 +67,7 @@ func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) err
 		c.registration.invalidate() // A peer removed the entry while this ingester was unreachable.
 		changed = true
 	}
-	if changed || c.cfg.Roles.Has(gossip.Querier) { // Queriers also track how old their copy is.
+	if changed || c.cfg.Roles.Queries() { // Queriers also track how old their copy is.
 		c.refreshViews()
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/querier/quorum"
 	"github.com/varvedb/varve/querier/split"
 )
@@ -19,6 +20,7 @@ type views struct {
 	write    *replicate.View
 	read     *quorum.View
 	queriers []split.Querier
+	rulers   slots.Rendezvous
 }
 
 // WriteView returns the ingesters that currently own each slot (shard), for distributors.
@@ -38,6 +40,12 @@ func (c *Cluster) CompleteSince() time.Time { return c.current.Load().CompleteSi
 // differ, a job may briefly have two owners or none.
 func (c *Cluster) OwnsCompaction(key string) bool {
 	return c.current.Load().Compactors.Owner(key) == c.cfg.NodeName
+}
+
+// OwnsRuleGroup reports whether the rule group with the given key is assigned to this member. While members' views
+// differ, a group may briefly have two owners or none.
+func (c *Cluster) OwnsRuleGroup(key string) bool {
+	return c.current.Load().rulers.Owner(key) == c.cfg.NodeName
 }
 
 // viewLoop rebuilds the views whenever their inputs change.
@@ -97,6 +105,7 @@ func (c *Cluster) updateViews(s *gossip.Snapshot) {
 	c.connect(s, next.Replicas)
 	c.current.Store(&views{
 		State: *next, write: c.buildWriteView(next), read: c.buildReadView(next), queriers: c.buildQueriers(s),
+		rulers: state.Rulers(s),
 	})
 	if c.ingester != nil {
 		c.ingester.OwnershipChanged()

@@ -118,7 +118,12 @@ func (c *Compactor) writeResolutions(
 				return nil, err
 			}
 			fresh := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), tableCacheBytes, nil), Tenant: b.Tenant}
-			return build.RewriteDownsampled(ctx, out, slices.Insert(w.open(old...), 0, fresh)...)
+			inputs := []build.Block{fresh}
+			for _, o := range w.open(old...) {
+				o.Manifest = o.ExpiredIn(b.Manifest)
+				inputs = append(inputs, o)
+			}
+			return build.RewriteDownsampled(ctx, out, inputs...)
 		})
 		if err != nil {
 			return fmt.Errorf("write resolution %s: %w", res.Name, err)

@@ -46,6 +46,7 @@ func TestTokenRotation(t *testing.T) {
 	write(tokenFile, token)
 
 	varve := startProcess(t, filepath.Join(binDir, "varve"), "--web.listen-address="+addr, "--storage.path="+dir,
+		"--no-gpu.model",
 		"--auth.credentials-file="+credentials, "--web.tls.cert-file="+serverKeys.cert,
 		"--web.tls.key-file="+serverKeys.key, "--web.tls.client-ca-file="+ca.file)
 	client := ca.client()

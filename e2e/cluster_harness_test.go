@@ -111,6 +111,7 @@ func (c *cluster) start(name, role string, args ...string) *node {
 		"--web.listen-address=" + n.http, "--gossip.listen-address=" + n.gossip, "--grpc.listen-address=" + n.grpc,
 		"--cluster.join=" + strings.Join(c.seeds, ","), "--cluster.secret-file=" + c.secretFile, "--gossip.fast",
 		"--storage.path=" + n.dir(), "--objstore.config-file=" + c.bucketConfig, "--memory.limit=512MiB",
+		"--no-gpu.model", // See startVarveAt.
 		"--shutdown-delay=0s", "--bucket-store.sync-interval=1s",
 		"--ingester.visible-after=3s", "--ingester.maintenance-interval=1s",
 	}, c.args, n.args)

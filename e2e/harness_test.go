@@ -306,7 +306,8 @@ func startVarve(t *testing.T, dir string, args ...string) *server {
 func startVarveAt(t *testing.T, addr, dir string, args ...string) *server {
 	t.Helper()
 	s := &server{url: "http://" + addr}
-	args = append([]string{"--web.listen-address=" + addr, "--storage.path=" + dir}, args...)
+	// The GPU model would add series at unpredictable times. A test that wants it passes --gpu.model.
+	args = append([]string{"--web.listen-address=" + addr, "--storage.path=" + dir, "--no-gpu.model"}, args...)
 	s.process = startProcess(t, filepath.Join(binDir, "varve"), args...)
 	s.waitReady()
 	return s

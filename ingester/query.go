@@ -201,3 +201,11 @@ func (i *Ingester) HeadStats(_ context.Context, tenant, label string, limit int)
 	}
 	return nil, 0, series.Errorf(series.Internal, "BUG: TSDB has no metric %s", chunksMetric)
 }
+
+// Tenants returns the names of the tenants that have local samples.
+func (i *Ingester) Tenants() (names []string) {
+	for _, t := range i.sortedTenants() {
+		names = append(names, t.name)
+	}
+	return names
+}

@@ -12,7 +12,7 @@ trap 'kill $pids 2>/dev/null || true; wait' EXIT
 trap 'exit 0' INT TERM
 seed=$1
 member() { # name, role, gossip, gRPC, HTTP
-  "$varve" --target="$2" --node.name="$1" --node.host="$1" --gossip.listen-address="127.0.0.1:$3" \
+  "$varve" --target="$2" --no-gpu.model --node.name="$1" --node.host="$1" --gossip.listen-address="127.0.0.1:$3" \
     --grpc.listen-address="127.0.0.1:$4" --web.listen-address="127.0.0.1:$5" --cluster.join="127.0.0.1:$seed" \
     --storage.path="$dir/$1" --objstore.config-file="$dir/bucket.yaml" --replication-factor=3 --log.level=warn &
   pids="$pids $!"

@@ -5,6 +5,7 @@ version: [--version]
 args:
   - --web.listen-address=127.0.0.1:{{port}}
   - --storage.path={{dir}}/data
+  - --no-gpu.model # The peers evaluate no rules either. The rules benchmark measures the model.
 writeURL: http://127.0.0.1:{{port}}/api/v1/write
 queryURL: http://127.0.0.1:{{port}}
 readyURL: http://127.0.0.1:{{port}}/-/ready

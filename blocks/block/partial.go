@@ -49,3 +49,9 @@ func (m *Manifest) withoutMetrics(hide func(metric string) bool) *Manifest {
 	}
 	return &view
 }
+
+// ExpiredIn returns a view of a downsampled block with only the metrics of which raw may lack series. For the others,
+// raw is complete, so a series that it does not have has been removed by a backfill of rules.
+func (m *Manifest) ExpiredIn(raw *Manifest) *Manifest {
+	return m.withoutMetrics(func(metric string) bool { return len(raw.Missing(MetricSelector(metric))) == 0 })
+}

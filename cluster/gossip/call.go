@@ -13,37 +13,41 @@ import (
 
 // message is a request or a response, sent over its own TCP connection to the recipient's gossip port.
 type message struct {
-	ID      uint64          `json:"id"`
-	To      uint64          `json:"to,omitempty"`       // Process ID of a request's recipient.
-	ReplyTo string          `json:"reply_to,omitempty"` // Gossip address of the caller. Empty in a response.
-	Request json.RawMessage `json:"request,omitempty"`
-	Error   string          `json:"error,omitempty"`
+	ID       uint64          `json:"id"`
+	To       uint64          `json:"to,omitempty"`       // Process ID of a request's recipient.
+	ReplyTo  string          `json:"reply_to,omitempty"` // Gossip address of the caller. Empty in a response.
+	Request  json.RawMessage `json:"request,omitempty"`
+	Response json.RawMessage `json:"response,omitempty"`
+	Error    string          `json:"error,omitempty"`
 }
 
 // callTimeout limits both the wait for a response and the handler.
 const callTimeout = 10 * time.Second
 
-// Call passes a JSON request to the Config.Handle function of m and returns its error. It reaches members of every
-// role, whereas only ingesters serve gRPC, but it is meant for rare requests.
-func (g *Gossip) Call(ctx context.Context, m Member, request []byte) error {
+// Call passes a JSON request to the Config.Handle function of m and returns its result. It reaches members of every
+// role, whereas only some serve gRPC, but it is meant for infrequent requests.
+func (g *Gossip) Call(ctx context.Context, m Member, request []byte) ([]byte, error) {
 	if !m.Alive {
-		return errors.New("unreachable")
+		return nil, errors.New("unreachable")
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	id, result := rand.Uint64(), make(chan error, 2)
+	id, result := rand.Uint64(), make(chan message, 2)
 	g.calls.Store(id, result)
 	defer g.calls.Delete(id)
 	go func() { // Sending ignores ctx.
 		if err := g.send(m.address, message{ID: id, To: m.Process, ReplyTo: g.address, Request: request}); err != nil {
-			result <- err
+			result <- message{Error: err.Error()}
 		}
 	}()
 	select {
-	case err := <-result:
-		return err
+	case msg := <-result:
+		if msg.Error != "" {
+			return nil, errors.New(msg.Error)
+		}
+		return msg.Response, nil
 	case <-ctx.Done():
-		return ctx.Err()
+		return nil, ctx.Err()
 	}
 }
 
@@ -69,11 +73,7 @@ func (d delegate) NotifyMsg(data []byte) {
 	if msg.ReplyTo != "" {
 		go d.g.respond(msg)
 	} else if result, ok := d.g.calls.LoadAndDelete(msg.ID); ok {
-		var err error
-		if msg.Error != "" {
-			err = errors.New(msg.Error)
-		}
-		result.(chan error) <- err
+		result.(chan message) <- msg
 	}
 }
 
@@ -87,9 +87,10 @@ func (g *Gossip) respond(request message) {
 	ctx, cancel := context.WithTimeout(g.ctx, callTimeout)
 	defer cancel()
 	response := message{ID: request.ID}
+	var err error
 	if request.To != self {
 		response.Error = "its address now belongs to another process"
-	} else if err := g.cfg.Handle(ctx, request.Request); err != nil {
+	} else if response.Response, err = g.cfg.Handle(ctx, request.Request); err != nil {
 		response.Error = err.Error()
 	}
 	if err := g.send(request.ReplyTo, response); err != nil {

@@ -13,17 +13,21 @@ func TestCall(t *testing.T) {
 	tc := &testCluster{t: t}
 	a := tc.start("a", nil)
 	tc.start("b", func(c *Config) {
-		c.Handle = func(_ context.Context, request []byte) error {
+		c.Handle = func(_ context.Context, request []byte) ([]byte, error) {
 			if string(request) != `"ok"` {
-				return errors.New(string(request))
+				return nil, errors.New(string(request))
 			}
-			return nil
+			return []byte("1"), nil
 		}
 	})
 	tc.waitFor(a, "both members", alive("a", "b"))
 	b := *a.Snapshot().Get("b")
-	require.NoError(t, a.Call(t.Context(), b, []byte(`"ok"`)))
-	require.EqualError(t, a.Call(t.Context(), b, []byte(`"bad"`)), `"bad"`)
+	response, err := a.Call(t.Context(), b, []byte(`"ok"`))
+	require.NoError(t, err)
+	require.Equal(t, "1", string(response))
+	_, err = a.Call(t.Context(), b, []byte(`"bad"`))
+	require.EqualError(t, err, `"bad"`)
 	b.Process++
-	require.ErrorContains(t, a.Call(t.Context(), b, []byte(`"ok"`)), "another process")
+	_, err = a.Call(t.Context(), b, []byte(`"ok"`))
+	require.ErrorContains(t, err, "another process")
 }

@@ -47,8 +47,8 @@ type Config struct {
 	rejoinInterval time.Duration
 	// Fast speeds up failure detection at the cost of more traffic. It is meant for tests.
 	Fast bool
-	// Handle serves the requests that members send with Call. It may be nil.
-	Handle func(ctx context.Context, request []byte) error
+	// Handle serves the requests that members send with Call. Both are JSON. It may be nil.
+	Handle func(ctx context.Context, request []byte) (response []byte, err error)
 }
 
 // DefaultConfig returns the default configuration. The caller must set Self and Listen.

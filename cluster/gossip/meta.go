@@ -21,12 +21,19 @@ const (
 	Ingester
 	Querier
 	Compactor
+	Ruler
 )
 
-var roleNames = []string{"distributor", "ingester", "querier", "compactor"}
+var roleNames = []string{"distributor", "ingester", "querier", "compactor", "ruler"}
 
 // Has reports whether r includes every role in o.
 func (r Role) Has(o Role) bool { return r&o == o }
+
+// Queries reports whether the roles include one that runs queries.
+func (r Role) Queries() bool { return r&(Querier|Ruler) != 0 }
+
+// Writes reports whether the roles include one that writes to ingesters.
+func (r Role) Writes() bool { return r&(Distributor|Ruler) != 0 }
 
 // String returns the comma-separated role names.
 func (r Role) String() string {

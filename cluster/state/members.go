@@ -174,3 +174,14 @@ func FormatNames(names []string) string {
 	}
 	return strings.Join(names, ", ")
 }
+
+// Rulers assigns the rule groups to the active rulers.
+func Rulers(s *gossip.Snapshot) slots.Rendezvous {
+	var names []string
+	for _, m := range s.Members {
+		if m.Roles.Has(gossip.Ruler) && m.Alive && (m.State == gossip.Active || m.State == gossip.Leaving) {
+			names = append(names, m.Name)
+		}
+	}
+	return slots.NewRendezvous(names...)
+}

@@ -35,7 +35,7 @@ func (s *State) deriveReplicas(prev *State, cfg Config, in Input) {
 	s.PartitionedSince = partitionedSince(s.Replicas, cfg.ReplicationFactor, prev.PartitionedSince, in.Now)
 	// During a possible partition, a querier that cannot read the registry does not know which slots have moved.
 	partitioned := !s.PartitionedSince.IsZero() && in.Now.Sub(s.PartitionedSince) > cfg.PropagationDelay
-	if cfg.Roles.Has(gossip.Querier) && partitioned && in.Now.Sub(s.RegistryReadAt) > cfg.PropagationDelay {
+	if cfg.Roles.Queries() && partitioned && in.Now.Sub(s.RegistryReadAt) > cfg.PropagationDelay {
 		assumeAllSlots(s.Replicas)
 	}
 	boundMissingData(s.Replicas, in.FirstContact, cfg)

@@ -30,7 +30,7 @@ type configCheckCmd struct {
 }
 
 func (*configCheckCmd) Help() string {
-	return `Validates keys, values, listen addresses and the limits and credentials files without opening a port or
+	return `Validates keys, values, listen addresses and the limits, credentials and rule files without opening a port or
 contacting the bucket. The object store configuration, node names and peer addresses are checked only at startup.
 
 Examples:
@@ -60,14 +60,14 @@ func (c *configCheckCmd) Run(e env) error {
 // validateComponents validates the configuration of every enabled component without creating the component.
 func (f *serveCmd) validateComponents() error {
 	errs := []error{f.validateWeb()}
-	if f.roles.Has(gossip.Distributor) {
+	if f.roles.Writes() {
 		errs = append(errs, f.distributorConfig().Validate())
 	}
 	if f.roles.Has(gossip.Ingester) {
 		errs = append(errs, f.ingesterConfig().Validate())
 	}
-	if f.roles.Has(gossip.Querier) {
-		errs = append(errs, f.querierConfig().Validate(), f.bucketStoreConfig().Validate())
+	if f.roles.Queries() {
+		errs = append(errs, f.querierConfig().Validate(), f.bucketStoreConfig().Validate(), f.rulerConfig("").Validate())
 	}
 	if f.compacts() {
 		errs = append(errs, f.compactorConfig().Validate())
@@ -82,6 +82,7 @@ func (f *serveCmd) validateComponents() error {
 	}
 	check("web.listen-address", f.Web.ListenAddress, validateAddress)
 	check("auth.credentials-file", f.Auth.CredentialsFile, validateCredentialsFile)
+	check("rules.dir", f.Rules.Dir, f.validateRulesDir)
 	check("objstore.config-file", f.ObjstoreConfigFile, func(path string) error {
 		_, err := os.Stat(path)
 		return withoutPath(err)

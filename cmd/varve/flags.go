@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"net/url"
 	"os"
 	"strings"
 	"time"
@@ -19,7 +20,7 @@ import (
 
 // serveCmd holds the server's flags. Run `make docs` after changing them.
 type serveCmd struct {
-	Target []string `default:"all" placeholder:"ROLE" group:"Server" help:"Roles to run: all, or any of distributor, ingester, querier and compactor. Ingesters run compaction if the cluster has no compactor."`
+	Target []string `default:"all" placeholder:"ROLE" group:"Server" help:"Roles to run: all, or any of distributor, ingester, querier, compactor and ruler. Ingesters run compaction if the cluster has no compactor."`
 
 	Web struct {
 		ListenAddress  string   `name:"listen-address" default:"127.0.0.1:9433" placeholder:"ADDRESS" help:"Address to listen on for writes, queries and telemetry. Use :9433 to listen on all interfaces, which requires an --auth flag."`
@@ -27,6 +28,7 @@ type serveCmd struct {
 		KeyFile        string   `name:"tls.key-file" type:"path" placeholder:"FILE" help:"Private key of the TLS certificate."`
 		ClientCAFile   string   `name:"tls.client-ca-file" type:"path" placeholder:"FILE" help:"CA certificates for verifying the client certificates that the credentials file names."`
 		CORSOrigins    []string `name:"cors.origin" placeholder:"ORIGIN" help:"Origins, such as https://example.com, whose web pages may call the API. Other sites can neither read responses nor post requests."`
+		ExternalURL    *url.URL `placeholder:"URL" help:"URL under which users reach Varve, for the links in alerts. Defaults to the listen address."`
 		EnableAdminAPI bool     `name:"enable-admin-api" help:"Enable the endpoints under /api/v1/admin/tsdb, which delete series."`
 	} `embed:"" prefix:"web." group:"Server"`
 	Auth struct {
@@ -88,6 +90,8 @@ type serveCmd struct {
 		MaxConcurrentQueries     int              `default:"0" help:"Maximum number of a tenant's queries that run at once on one querier. Further queries are queued. 0 to disable."`
 		MaxQueryMemory           units.Base2Bytes `placeholder:"SIZE" help:"Maximum memory that all queries of a tenant use together in one process. 0 to disable."`
 		MaxQueryLength           time.Duration    `default:"0s" help:"Maximum time range that a PromQL query or remote read may cover, including the ranges of its selectors and subqueries. 0 to disable."`
+		MaxRuleGroups            int              `default:"500" help:"Maximum number of rule groups that a tenant can store through the API. 0 to disable."`
+		MaxRulesPerGroup         int              `default:"200" help:"Maximum number of rules in a group that is stored through the API. 0 to disable."`
 		CreationGracePeriod      time.Duration    `default:"10m" help:"How far into the future a sample's timestamp may be."`
 		MaxLabelNamesPerSeries   int              `default:"256" help:"Maximum number of labels per series, including the metric name."`
 		MaxLabelNameLength       int              `default:"1024" help:"Maximum length of a label name in bytes."`
@@ -111,6 +115,7 @@ type serveCmd struct {
 		CacheSize    units.Base2Bytes `default:"20GiB" help:"Size of the disk cache for data read from object storage. Not used with a filesystem bucket."`
 	} `embed:"" prefix:"bucket-store." group:"Queries"`
 	dedupFlags
+	rulerFlags
 
 	Cluster struct {
 		Join             []string      `placeholder:"ADDRESS" help:"Gossip addresses of members to join. DNS names are resolved periodically."`
@@ -196,7 +201,7 @@ func (f *retentionFlags) parseAliases() ([]alias.Pair, error) {
 func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 	f.clock = time.Now
 	if f.allRoles() {
-		f.roles = gossip.Distributor | gossip.Ingester | gossip.Querier | gossip.Compactor
+		f.roles = gossip.Distributor | gossip.Ingester | gossip.Querier | gossip.Compactor | gossip.Ruler
 	} else if f.roles, err = gossip.ParseRole(strings.Join(f.Target, ",")); err != nil {
 		return fmt.Errorf("--target: %w", err)
 	}

@@ -16,7 +16,8 @@ const module = "github.com/varvedb/varve/"
 // layers, so packages in the same layer never import each other. A name also covers its subpackages, unless they are
 // listed themselves.
 var layerings = []string{
-	"cmd > benchmarks e2e deploy docs > cluster > distributor ingester querier compactor > blocks > pkg > proto",
+	"cmd > benchmarks e2e deploy docs > cluster > distributor ingester querier compactor ruler > gpu > " +
+		"blocks > pkg > proto",
 	"blocks/exporter > blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
 		"blocks/catalog blocks/local blocks/retention > blocks/block blocks/stored > " +
 		"blocks/downsample > blocks/encoding",
@@ -38,8 +39,8 @@ var restricted = map[string]string{
 
 	"github.com/prometheus/prometheus/storage/remote/otlptranslator": "distributor",
 	"github.com/prometheus/prometheus/web/api/v1":                    "querier",
-	"github.com/prometheus/prometheus/tsdb": "ingester querier compactor blocks benchmarks " +
-		"pkg/bucket pkg/dedup pkg/alias pkg/replicas pkg/samples pkg/storerpc",
+	"github.com/prometheus/prometheus/tsdb": "ingester querier compactor ruler blocks benchmarks " +
+		"pkg/bucket pkg/rules pkg/dedup pkg/alias pkg/replicas pkg/samples pkg/storerpc",
 }
 
 func within(pkg, dir string) bool { return pkg == dir || strings.HasPrefix(pkg, dir+"/") }

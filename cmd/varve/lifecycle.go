@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/cluster"
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -37,6 +38,9 @@ func (s *server) run(ctx context.Context) error {
 		}
 		if s.compactor != nil {
 			s.background.Go(func() error { return s.compactor.Run(backgroundCtx) })
+		}
+		if s.flags.roles.Has(gossip.Ruler) {
+			s.background.Go(func() error { s.ruler.Run(backgroundCtx); return nil })
 		}
 		select {
 		case <-ctx.Done():
@@ -122,7 +126,7 @@ func (s *server) readyForNext() error {
 
 // loadBalanced reports whether the process serves client requests that another member could take over.
 func (s *server) loadBalanced() bool {
-	return s.cluster != nil && (s.distributor != nil || s.queryAPI != nil)
+	return s.cluster != nil && (s.flags.roles.Has(gossip.Distributor) || s.queryAPI != nil)
 }
 
 // drain marks the process as not ready and gives load balancers time to notice.

@@ -166,7 +166,7 @@ func (s *simulation) flags() []string {
 func (s *simulation) parseServe() (*serveCmd, error) {
 	c, _, err := parse(append(s.flags(),
 		"--web.listen-address=127.0.0.1:0", "--web.enable-admin-api", "--query.metric-aliases=dcgm,y=x*1",
-		"--compactor.ha-replica-retention=3d", "--ingester.min-free-disk=1MiB",
+		"--compactor.ha-replica-retention=3d", "--ingester.min-free-disk=1MiB", "--no-gpu.model",
 		"--ingester.maintenance-interval=50ms", fmt.Sprint("--compactor.downsample-all=", s.downsampleAll),
 	), io.Discard, io.Discard)
 	if err != nil {

@@ -23,6 +23,8 @@ func (f *serveCmd) defaultLimits() limits.Tenant {
 		MaxConcurrentQueries: f.Limits.MaxConcurrentQueries,
 		MaxQueryMemory:       int64(f.Limits.MaxQueryMemory),
 		MaxQueryLength:       f.Limits.MaxQueryLength,
+		MaxRuleGroups:        f.Limits.MaxRuleGroups,
+		MaxRulesPerGroup:     f.Limits.MaxRulesPerGroup,
 	}
 }
 

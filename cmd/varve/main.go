@@ -27,6 +27,8 @@ type cli struct {
 	Import importCmd `cmd:"" help:"Import TSDB blocks from Prometheus, Thanos, Mimir or Cortex."`
 	Export exportCmd `cmd:"" help:"Export samples as TSDB blocks, OpenMetrics text, or a Parquet or CSV table."`
 	Bucket bucketCmd `cmd:"" help:"Examine the bucket."`
+	Rules  rulesCmd  `cmd:"" help:"Check rules, and evaluate them over the past."`
+	GPU    gpuCmd    `cmd:"" name:"gpu" help:"Examine and manage the GPU model."`
 	Token  struct {
 		Create tokenCreateCmd `cmd:"" help:"Create a token and add it to a credentials file."`
 	} `cmd:"" help:"Manage access tokens."`

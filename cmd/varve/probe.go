@@ -39,7 +39,7 @@ func newBucketProbe(bkt *bucket.Client, roles gossip.Role, dir string, log *slog
 		return nil
 	}
 	p := &bucketProbe{bucket: bkt, log: log, markerFile: filepath.Join(dir, "bucket-probed")}
-	p.needsWrite = roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor)
+	p.needsWrite = roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor) || roles.Has(gossip.Ruler)
 	location, _ := os.ReadFile(p.markerFile) // An unreadable marker counts as absent.
 	p.passedBefore = string(location) == p.location()
 	return p

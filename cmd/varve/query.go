@@ -16,15 +16,10 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-
-	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 type queryCmd struct {
 	Query   string            `arg:"" help:"PromQL expression."`
-	URL     *url.URL          `default:"http://127.0.0.1:9433" placeholder:"URL" help:"Address of a server with the querier role."`
-	Tenant  string            `placeholder:"NAME" help:"Tenant to query. Defaults to the credential's only tenant, or else the server's default tenant."`
 	Time    string            `xor:"start,end,step" placeholder:"TIME" help:"Time of an instant query: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to now."`
 	Start   string            `xor:"start" placeholder:"TIME" help:"Start of a range query, in the same formats."`
 	End     string            `xor:"end" placeholder:"TIME" help:"End of a range query, in the same formats. Defaults to now."`
@@ -35,7 +30,7 @@ type queryCmd struct {
 	Analyze bool              `help:"Run the query, and print the plan with statistics instead of the result."`
 	Format  string            `enum:"text,json" default:"text" help:"Output format: the result or plan (text), or the API's response (json)."`
 
-	cliutil.ClientFlags
+	serverFlags
 }
 
 func (*queryCmd) Help() string {
@@ -161,27 +156,11 @@ func defaultStep(length time.Duration) time.Duration {
 func formatSeconds(ms int64) string { return strconv.FormatFloat(float64(ms)/1000, 'f', -1, 64) }
 
 func (c *queryCmd) post(e env, endpoint string, form url.Values) (status string, body []byte, err error) {
-	if c.URL.Host == "" {
-		return "", nil, fmt.Errorf("--url: expected a value such as http://127.0.0.1:9433, got %q", c.URL.Redacted())
-	}
-	target := c.URL.JoinPath("api/v1", endpoint).String()
-	req, err := http.NewRequestWithContext(e.ctx, http.MethodPost, target, strings.NewReader(form.Encode()))
-	if err != nil {
-		return "", nil, err
-	}
-	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-	if req.Close = true; c.Tenant != "" {
-		req.Header.Set(tenant.Header, c.Tenant)
-	}
+	header := http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}
 	if c.NoCache {
-		req.Header.Set("Cache-Control", "no-store")
+		header.Set("Cache-Control", "no-store")
 	}
-	tlsConfig, err := c.TLSConfig()
-	if err = errors.Join(err, c.Authorize(req)); err != nil {
-		return "", nil, err
-	}
-	client := http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: tlsConfig}}
-	resp, err := client.Do(req)
+	resp, err := c.send(e.ctx, endpoint, nil, header, []byte(form.Encode()))
 	if err != nil {
 		return "", nil, err
 	}

@@ -31,6 +31,7 @@ type reloader struct {
 
 type watchedFile struct {
 	name, path string
+	read       func(path string) ([]byte, error)
 	apply      func(content []byte) error
 	polled     fileState // At the last poll.
 	loaded     fileState // At the last attempt to apply the file, whether or not it succeeded.
@@ -41,8 +42,8 @@ type watchedFile struct {
 // fileState is the content of a file, or the reason why it cannot be read.
 type fileState struct{ content, err string }
 
-func readFileState(path string) fileState {
-	content, err := os.ReadFile(path)
+func (f *watchedFile) state() fileState {
+	content, err := f.read(f.path)
 	if err != nil {
 		return fileState{err: err.Error()}
 	}
@@ -67,14 +68,19 @@ func newReloader(log *slog.Logger, reg prometheus.Registerer) *reloader {
 // running configuration unchanged. Its error is logged and sent to the client of /-/reload, so it must not quote
 // secrets. name identifies the file in metrics. An empty path is ignored.
 func (r *reloader) watch(name, path string, apply func(content []byte) error) error {
+	return r.watchWith(name, path, os.ReadFile, apply)
+}
+
+// watchWith is like watch, but gets the content from read.
+func (r *reloader) watchWith(name, path string, read func(string) ([]byte, error), apply func([]byte) error) error {
 	if path == "" {
 		return nil
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	f := &watchedFile{name: name, path: path, apply: apply}
+	f := &watchedFile{name: name, path: path, read: read, apply: apply}
 	r.files = append(r.files, f)
-	return r.load(f, readFileState(path))
+	return r.load(f, f.state())
 }
 
 func (r *reloader) load(f *watchedFile, state fileState) error {
@@ -99,7 +105,7 @@ func (r *reloader) reload(force bool) (errs error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, f := range r.files {
-		state := readFileState(f.path)
+		state := f.state()
 		if !force && (state == f.loaded || state != f.polled) {
 			f.polled = state
 			continue

@@ -6,6 +6,7 @@ import (
 	"net/http/pprof"
 	"strings"
 
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/auth"
 )
 
@@ -57,7 +58,7 @@ func (s *server) routes() (routes []route) {
 		s.cluster.Register(mux, s.ready)
 		add(adminServer, mux.ServeHTTP, "/cluster", "/cluster/leave", "/cluster/forget")
 	}
-	if s.distributor != nil {
+	if s.flags.roles.Has(gossip.Distributor) {
 		mux := http.NewServeMux()
 		s.distributor.Register(mux)
 		add(write, mux.ServeHTTP, "/api/v1/write", "/api/v1/push", "/otlp/v1/metrics", "/api/v1/otlp/v1/metrics")
@@ -73,13 +74,22 @@ func (s *server) routes() (routes []route) {
 			"search/metric_names", "search/label_names", "search/label_values", "read", "metadata", "format_query",
 			"parse_query", "status/active_queries")
 		api(auth.Policy{Scope: auth.Read, Matchers: true}, "status/tsdb")
-		api(readTenant, "status/tsdb/blocks", "rules", "alerts")
+		api(readTenant, "status/tsdb/blocks")
 		api(info, "status/buildinfo", "status/walreplay", "features", "openapi.yaml", "notifications", "notifications/live",
-			"alertmanagers", "scrape_pools", "scrape_pools/config", "targets", "targets/metadata", "targets/relabel_steps")
+			"scrape_pools", "scrape_pools/config", "targets", "targets/metadata", "targets/relabel_steps")
 		api(adminTenant, "admin/tsdb/delete_series", "admin/tsdb/deletions", "admin/tsdb/cancel_deletion",
 			"admin/tsdb/clean_tombstones", "admin/tsdb/snapshot")
 		api(adminServer, "admin/active_queries", "status/config", "status/flags", "status/runtimeinfo")
 		api(metrics, "status/self_metrics")
+	}
+	if s.ruler != nil {
+		rules := s.ruler.Handler().ServeHTTP
+		add(readTenant, rules, "/api/v1/rules", "/api/v1/alerts")
+		add(info, rules, "/api/v1/alertmanagers")
+		add(auth.Policy{Scope: auth.Read, Matchers: true}, rules, "/api/v1/rules/backtest")
+		add(adminTenant, rules, "/api/v1/rules/backfill") // It removes series.
+		add(auth.Policy{Scope: auth.Rules}, rules,
+			"/config/v1/rules", "/config/v1/rules/{namespace}", "/config/v1/rules/{namespace}/{group}")
 	}
 	return routes
 }

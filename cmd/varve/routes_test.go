@@ -48,11 +48,12 @@ var access = map[string]string{
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
 		search/metric_names search/label_names search/label_values read /federate metadata format_query parse_query
 		status/active_queries`,
-	"reader restricted": "status/tsdb",
+	"reader restricted": "status/tsdb rules/backtest",
+	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
 	"reader":            "status/tsdb/blocks rules alerts",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
-		admin/tsdb/clean_tombstones admin/tsdb/snapshot`,
+		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill`,
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
 		/cluster/leave /cluster/forget admin/active_queries status/config status/flags status/runtimeinfo`,
 	"scraper": "/metrics status/self_metrics",

@@ -35,6 +35,7 @@ import (
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/api"
 	"github.com/varvedb/varve/querier/quorum"
+	"github.com/varvedb/varve/ruler"
 )
 
 func (*serveCmd) Help() string {
@@ -82,10 +83,12 @@ type server struct {
 	ingester    *ingester.Ingester
 	rangeCache  *rangecache.Reader
 	bucketStore *store.Store
-	queryAPI    *api.API
+	querier     *querier.Querier
+	queryAPI    *api.API              // Nil without the querier role, although a ruler has a querier.
 	replicator  *replicate.Replicator // Nil if standalone.
 	distributor *distributor.Distributor
 	compactor   *compactor.Compactor
+	ruler       *ruler.Ruler // A querier has one too, which only serves the API.
 
 	listener   net.Listener
 	guard      *auth.Guard
@@ -125,9 +128,10 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	}{
 		{f.roles.Has(gossip.Ingester), s.initIngester},
 		{f.clustered(), s.initCluster},
-		{f.roles.Has(gossip.Querier), s.initBucketStore},
-		{f.roles.Has(gossip.Querier), s.initQuerier},
-		{f.roles.Has(gossip.Distributor), s.initDistributor},
+		{f.roles.Queries(), s.initBucketStore},
+		{f.roles.Queries(), s.initQuerier},
+		{f.roles.Writes(), s.initDistributor},
+		{f.roles.Queries(), s.initRuler},
 		{f.compacts(), s.initCompactor},
 	} {
 		if component.enabled {
@@ -220,6 +224,7 @@ func (s *server) initCluster() (err error) {
 		Shutdown: func() { s.shutdown() },
 
 		ReloadTombstones: s.reloadTombstones,
+		RuleStates:       func(tenant string) ([]byte, error) { return s.ruler.Status(tenant) },
 	})
 	return err
 }
@@ -262,12 +267,13 @@ func (s *server) initQuerier() error {
 		options.Queriers = s.cluster.Queriers
 	}
 	q, err := querier.New(s.flags.querierConfig(), options)
-	if err != nil {
+	if s.querier = q; err != nil || !s.flags.roles.Has(gossip.Querier) {
 		return err
 	}
 	apiOptions := api.Options{
 		Gatherer:      s.registry,
 		AcceptsWrites: s.flags.roles.Has(gossip.Distributor),
+		ServesRules:   true,
 		Build:         buildInfo(),
 		Flags:         s.flags.flagValues,
 		ConfigYAML:    s.flags.configYAML,

@@ -21,7 +21,7 @@ import (
 // startServer runs a server in this process until stop is called or the test ends.
 func startServer(t *testing.T, args ...string) (s *server, stop func()) {
 	t.Helper()
-	f, err := parseServe(t, "", append([]string{"--web.listen-address=127.0.0.1:0"}, args...)...)
+	f, err := parseServe(t, "", append([]string{"--web.listen-address=127.0.0.1:0", "--no-gpu.model"}, args...)...)
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)

@@ -17,8 +17,8 @@ import (
 )
 
 // Processes discover changes by listing the bucket, but providers charge over ten times as much for a LIST request as
-// for a GET request. Each tenant and the registry therefore have a change marker: a small object that writers overwrite
-// with a random value, and that readers fetch to learn whether their previous listings still hold.
+// for a GET request. Each tenant, the registry and the rule groups therefore have a change marker: a small object that
+// writers overwrite with a random value, and that readers fetch to learn whether their previous listings still hold.
 //
 // A writer updates the marker before and after each write, unless it has done so within markInterval. A reader reuses
 // only listings that it started at least settleTime after it first saw the marker's current value. A listing therefore
@@ -41,6 +41,9 @@ const (
 func markerOf(name string) string {
 	if strings.HasPrefix(name, "__varve__/ingesters/") {
 		return markerPrefix + "ingesters"
+	}
+	if strings.HasPrefix(name, "__varve__/rules/") {
+		return markerPrefix + "rules"
 	}
 	rest, inBlocks := strings.CutPrefix(name, "__varve__/blocks/")
 	if tenant, _, inTenant := strings.Cut(rest, "/"); inBlocks && inTenant {

@@ -141,6 +141,10 @@ func (t *Tenant) set(key string, value *yaml.Node) (err error) {
 		if t.MaxQueryLength = time.Duration(length); err != nil {
 			return fmt.Errorf("expected a duration such as 31d, got %q", value.Value)
 		}
+	case "max_rule_groups":
+		t.MaxRuleGroups, err = parseNumber[int](value)
+	case "max_rules_per_group":
+		t.MaxRulesPerGroup, err = parseNumber[int](value)
 	case "retention":
 		t.RetentionLine = value.Line
 		t.Retention, err = parseRetention(value)

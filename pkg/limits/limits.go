@@ -27,6 +27,9 @@ type Tenant struct {
 	// MaxQueryLength limits the time range that a request reads.
 	MaxQueryLength time.Duration
 
+	// MaxRuleGroups and MaxRulesPerGroup limit the rule groups that are stored through the API.
+	MaxRuleGroups, MaxRulesPerGroup int
+
 	// Retention lists retention rules in the syntax of package retention.
 	Retention []string
 	// RetentionLine is the line of the file that sets Retention, or 0.
@@ -50,6 +53,8 @@ func (t *Tenant) Values() map[string]float64 {
 		"max_concurrent_queries": float64(t.MaxConcurrentQueries),
 		"max_query_memory":       float64(t.MaxQueryMemory),
 		"max_query_length":       t.MaxQueryLength.Seconds(),
+		"max_rule_groups":        float64(t.MaxRuleGroups),
+		"max_rules_per_group":    float64(t.MaxRulesPerGroup),
 		"retention":              float64(len(t.Retention)),
 	}
 }

@@ -50,6 +50,8 @@ type Options struct {
 	Admin *AdminOptions
 	// AcceptsWrites advertises the remote write and OTLP receivers in /api/v1/features.
 	AcceptsWrites bool
+	// ServesRules advertises the rule configuration API to the clients that may use it.
+	ServesRules bool
 	// Build, Flags and ConfigYAML are served under /api/v1/status.
 	Build      BuildInfo
 	Flags      map[string]string

@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -158,16 +159,19 @@ func (a *API) serveBlocks(w http.ResponseWriter, r *http.Request) {
 	a.respond(w, map[string][]tsdb.BlockMeta{"blocks": metas}, nil)
 }
 
-// versionResponse extends Prometheus' build information with Varve's name and version. It must not have a "features"
-// key, or Grafana would treat the data source as Mimir.
+// versionResponse extends Prometheus' build information with Varve's name and version.
 type versionResponse struct {
 	v1.PrometheusVersion
 	Application        string `json:"application"`
 	ApplicationVersion string `json:"applicationVersion"`
+	// Features makes Grafana treat the data source as Mimir, and offer to edit its rules.
+	Features map[string]string `json:"features,omitempty"`
 }
 
 // Response returns the payload of /version and /api/v1/status/buildinfo.
-func (b BuildInfo) Response() any {
+func (b BuildInfo) Response() any { return b.response() }
+
+func (b BuildInfo) response() versionResponse {
 	return versionResponse{
 		PrometheusVersion: v1.PrometheusVersion{
 			Version:   prometheusVersion,
@@ -180,8 +184,12 @@ func (b BuildInfo) Response() any {
 	}
 }
 
-func (a *API) serveBuildInfo(w http.ResponseWriter, _ *http.Request) {
-	a.respond(w, a.opts.Build.Response(), nil)
+func (a *API) serveBuildInfo(w http.ResponseWriter, r *http.Request) {
+	info := a.opts.Build.response()
+	if p := auth.FromContext(r.Context()); a.opts.ServesRules && slices.Contains(p.Scopes, auth.Rules) {
+		info.Features = map[string]string{"ruler_config_api": "true"}
+	}
+	a.respond(w, info, nil)
 }
 
 func (a *API) serveConfig(w http.ResponseWriter, _ *http.Request) {

@@ -30,7 +30,6 @@ func FuzzServeHTTP(f *testing.F) {
 		{"GET", "/api/v1/metadata", "limit=-9223372036854775809", "", ""},
 		{"OPTIONS", "/api/v1//", "", "", ""},
 		{"GET", "/api/v1/query_exemplars", "query=x+{}&start=a", "", ""},
-		{"GET", "/api/v1/rules", "type=alert&group_limit=1&match[]={a=\"b\"}", "", ""},
 		{"GET", "/api/v1/query", "query=x&partial_response=1&timeout=1&stats=all&lookback_delta=1h", "", ""},
 		{"GET", "/api/v1/query_range", "query=x[5m:0.0001]&start=1&end=1&step=0.0001", "", ""},
 		{"GET", "/api/v1/query", "query=label_replace(x[1ms:1ms],\"a\",\"$1$1\",\"a\",\"(.*)\")", "", ""},

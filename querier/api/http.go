@@ -64,7 +64,7 @@ func (a *API) routes(router http.Handler) map[string]*endpoint {
 	add(a.compress(a.withMetadata(router)), a.queryGate, getPost, "/search/metric_names")
 	add(api, a.queryGate, getPost, "/search/label_names", "/search/label_values")
 	add(api, nil, get, "/scrape_pools", "/scrape_pools/config", "/targets", "/targets/metadata", "/targets/relabel_steps",
-		"/alertmanagers", "/alerts", "/rules", "/features", "/notifications", "/notifications/live", "/openapi.yaml",
+		"/features", "/notifications", "/notifications/live", "/openapi.yaml",
 		"/status/runtimeinfo", "/status/flags", "/status/self_metrics", "/status/walreplay")
 	add(a.admin(a.deleteSeries), a.queryGate, postPut, "/admin/tsdb/delete_series")
 	add(a.admin(a.listDeletions), nil, get, "/admin/tsdb/deletions")

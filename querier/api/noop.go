@@ -12,8 +12,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// noopRetriever provides empty responses for the scrape, rule and Alertmanager endpoints, which have no equivalent in
-// Varve.
+// noopRetriever provides empty responses for the scrape endpoints, which have no equivalent in Varve. Prometheus' API
+// also requires the methods for rules and Alertmanagers, whose endpoints package ruler serves.
 type noopRetriever struct{}
 
 func (noopRetriever) ScrapePools() []string { return []string{} }

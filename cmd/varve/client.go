@@ -1,0 +1,85 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// serverFlags select a server and a tenant, for the commands that use the HTTP API.
+type serverFlags struct {
+	URL    *url.URL `default:"http://127.0.0.1:9433" placeholder:"URL" help:"Address of a server with the querier role."`
+	Tenant string   `placeholder:"NAME" help:"Tenant. Defaults to the credential's only tenant, or else the server's default tenant."`
+
+	cliutil.ClientFlags
+}
+
+// send posts a request to an endpoint under /api/v1. The caller must close the body of the response.
+func (f *serverFlags) send(
+	ctx context.Context, endpoint string, params url.Values, header http.Header, body []byte,
+) (*http.Response, error) {
+	if f.URL.Host == "" {
+		return nil, fmt.Errorf("--url: expected a value such as http://127.0.0.1:9433, got %q", f.URL.Redacted())
+	}
+	target := f.URL.JoinPath("api/v1", endpoint)
+	target.RawQuery = params.Encode()
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target.String(), bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	maps.Copy(req.Header, header)
+	if req.Close = true; f.Tenant != "" {
+		req.Header.Set(tenant.Header, f.Tenant)
+	}
+	tlsConfig, err := f.TLSConfig()
+	if err = errors.Join(err, f.Authorize(req)); err != nil {
+		return nil, err
+	}
+	client := http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: tlsConfig}}
+	return client.Do(req)
+}
+
+// call is like send, but returns the message of an unsuccessful response as an error.
+func (f *serverFlags) call(
+	ctx context.Context, endpoint string, params url.Values, header http.Header, body []byte,
+) (io.ReadCloser, error) {
+	resp, err := f.send(ctx, endpoint, params, header, body)
+	if err != nil {
+		return nil, err
+	}
+	if resp.StatusCode < http.StatusMultipleChoices {
+		return resp.Body, nil
+	}
+	defer resp.Body.Close()
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
+	failure := struct{ Error string }{strings.TrimSpace(string(text))}
+	_ = json.Unmarshal(text, &failure) // Not all errors are JSON.
+	return nil, fmt.Errorf("%s: %s", resp.Status, failure.Error)
+}
+
+// vector runs an instant query. params may set further parameters, such as the time.
+func (f *serverFlags) vector(ctx context.Context, query string, params url.Values) (model.Vector, error) {
+	form := url.Values{"query": {query}}
+	maps.Copy(form, params)
+	header := http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}
+	body, err := f.call(ctx, "query", nil, header, []byte(form.Encode()))
+	if err != nil {
+		return nil, err
+	}
+	defer body.Close()
+	var resp struct{ Data struct{ Result model.Vector } }
+	err = json.NewDecoder(body).Decode(&resp)
+	return resp.Data.Result, err
+}

@@ -1,0 +1,101 @@
+package main
+
+import (
+	"context"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler"
+)
+
+type rulerFlags struct {
+	Rules struct {
+		Dir                string        `type:"path" placeholder:"DIR" help:"Directory of Prometheus rule files, as DIR/<tenant>/*.yml. It is reloaded when it changes, and must be the same on all rulers."`
+		EvaluationInterval time.Duration `default:"1m" help:"Interval of the GPU model, and of the groups that do not set one."`
+		QueryOffset        time.Duration `default:"1m" help:"How long to wait for samples before evaluating rules at their time. A group's query_offset overrides it."`
+		MaxConcurrent      int           `default:"8" help:"Maximum number of queries that rules run at once in one process."`
+		PollInterval       time.Duration `default:"10s" hidden:"" help:"Interval between listings of stored groups and tenants. For tests."`
+	} `embed:"" prefix:"rules." group:"Rules"`
+	Alertmanager struct {
+		URL            []string `sep:"none" placeholder:"URL" help:"Alertmanager to send all alerts to, such as http://alertmanager:9093. Repeat the flag for each member of a cluster, or prefix the URL with dns+ or dnssrv+ to look them up."`
+		HTTPConfigFile string   `name:"http-config-file" type:"path" placeholder:"FILE" help:"Authentication and TLS settings for Alertmanagers, in the format of Prometheus' http_config."`
+	} `embed:"" prefix:"alertmanager." group:"Rules"`
+	GPU struct {
+		Model      bool          `default:"true" negatable:"" help:"Record the GPU model and evaluate the built-in alerts for tenants that send GPU metrics."`
+		TeamLabels []string      `default:"team,label_team,account,exported_namespace,namespace" placeholder:"LABEL" help:"Labels that name the team of a workload; the first one present is used."`
+		RackLabels []string      `default:"rack,label_rack" placeholder:"LABEL" help:"Labels that name the rack of a GPU or of its node; the first one present is used."`
+		Expiry     time.Duration `default:"168h" help:"How long a missing GPU stays in the inventory unless it is replaced or retired."`
+	} `embed:"" prefix:"gpu." group:"Rules"`
+}
+
+func (f *rulerFlags) ruleDefaults() rules.Defaults {
+	return rules.Defaults{Interval: f.Rules.EvaluationInterval, Offset: f.Rules.QueryOffset}
+}
+
+func (f *rulerFlags) validateRulesDir(dir string) error {
+	content, err := ruler.ReadDir(dir)
+	if err != nil {
+		return err
+	}
+	return ruler.CheckDir(content, f.ruleDefaults())
+}
+
+// rulerConfig returns the configuration of a ruler that listens on the given address.
+func (f *serveCmd) rulerConfig(address string) ruler.Config {
+	c := ruler.Config{
+		Defaults: f.ruleDefaults(), Evaluates: f.roles.Has(gossip.Ruler),
+		MaxConcurrent: f.Rules.MaxConcurrent, PollInterval: f.Rules.PollInterval,
+		CatchUpWindow:    f.Ingester.OutOfOrderTimeWindow * 9 / 10, // A catch-up takes time.
+		AlertmanagerURLs: f.Alertmanager.URL, AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
+		ExternalURL: &url.URL{Scheme: f.webScheme(), Host: address}, DefaultTenant: f.Tenant.Default,
+		Dir:         filepath.Join(f.StoragePath, "ruler"),
+		BlockRanges: block.Ranges(f.Ingester.BlockDuration.Milliseconds()),
+	}
+	if u := f.Web.ExternalURL; u != nil {
+		c.ExternalURL = &url.URL{Scheme: u.Scheme, Host: u.Host, Path: strings.TrimSuffix(u.Path, "/")}
+	}
+	if f.GPU.Model {
+		model := gpu.DefaultConfig()
+		model.Defaults, model.Expiry = c.Defaults, f.GPU.Expiry
+		model.TeamLabels, model.RackLabels = splitList(f.GPU.TeamLabels...), splitList(f.GPU.RackLabels...)
+		model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
+		model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
+		c.GPU = &model
+	}
+	return c
+}
+
+// withCustom puts the configured labels that are not among the defaults in front of them.
+func withCustom(configured, defaults []string) []string {
+	isDefault := func(name string) bool { return slices.Contains(defaults, name) }
+	return append(slices.DeleteFunc(slices.Clone(configured), isDefault), defaults...)
+}
+
+func (s *server) initRuler() (err error) {
+	options := ruler.Options{
+		Bucket: s.bucket, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
+		ReplicaLabels: s.flags.replicaLabels, Limits: s.limits,
+		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now,
+	}
+	if s.distributor != nil {
+		options.Write = s.distributor.WriteResults
+	}
+	if c := s.cluster; c != nil {
+		options.Owns, options.Peers = c.OwnsRuleGroup, c.RuleStates
+		options.Tenants, options.CheckIngesters = c.Tenants, c.CheckNoSamplesBefore
+	} else {
+		options.Tenants = func(context.Context) ([]string, error) { return s.ingester.Tenants(), nil }
+		options.CheckIngesters = s.ingester.CheckNoSamplesBefore
+	}
+	if s.ruler, err = ruler.New(s.flags.rulerConfig(s.listener.Addr().String()), options); err != nil {
+		return err
+	}
+	return s.reloader.watchWith("rules", s.flags.Rules.Dir, ruler.ReadDir, s.ruler.LoadDir)
+}

@@ -1,0 +1,204 @@
+package main
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/rules/backtest"
+	"github.com/varvedb/varve/ruler"
+)
+
+type rulesCmd struct {
+	Check    rulesCheckCmd    `cmd:"" help:"Validate rule files."`
+	Backtest rulesBacktestCmd `cmd:"" help:"Report when alerts would have fired in the past. Writes nothing."`
+	Backfill rulesBackfillCmd `cmd:"" help:"Compute recording rules over the past, replacing their series."`
+}
+
+type rulesCheckCmd struct {
+	Files []string `arg:"" name:"file" type:"existingfile" help:"Prometheus rule files."`
+}
+
+func (c *rulesCheckCmd) Run(e env) (errs error) {
+	for _, file := range c.Files {
+		var groups []*rules.Group
+		content, err := os.ReadFile(file)
+		if err == nil {
+			groups, err = rules.Parse(file, content, gpu.DefaultConfig().Defaults)
+		}
+		if errs = errors.Join(errs, err); err == nil {
+			n := 0
+			for _, g := range groups {
+				n += len(g.Rules)
+			}
+			fmt.Fprintf(e.stdout, "%s is valid: %s\n", file, cliutil.Plural(n, "rule"))
+		}
+	}
+	return errs
+}
+
+// replayFlags are shared by backtests and backfills.
+type replayFlags struct {
+	File  string `arg:"" optional:"" type:"existingfile" help:"Prometheus rule file. Can be omitted with --gpu."`
+	Start string `required:"" placeholder:"TIME" help:"Start of the time range: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -30d."`
+	End   string `placeholder:"TIME" help:"End of the time range, in the same formats. Defaults to now."`
+	GPU   bool   `name:"gpu" help:"Compute the GPU model as well, instead of reading its stored series."`
+
+	serverFlags
+}
+
+// replay sends the file to an endpoint and passes the events of the response to handle.
+func (c *replayFlags) replay(
+	e env, endpoint string, params url.Values, handle func(ruler.Event),
+) (start, end time.Time, err error) {
+	from, err := parseTime(c.Start, e.now(), 0)
+	if err != nil {
+		return start, end, fmt.Errorf("--start: %w", err)
+	}
+	to, err := parseTime(c.End, e.now(), e.now().UnixMilli())
+	if err != nil {
+		return start, end, fmt.Errorf("--end: %w", err)
+	}
+	start, end = time.UnixMilli(from).UTC(), time.UnixMilli(min(to, e.now().UnixMilli())).UTC()
+	var content []byte
+	if c.File != "" {
+		content, err = os.ReadFile(c.File)
+	} else if !c.GPU {
+		err = errors.New("expected a rule file, --gpu, or both")
+	}
+	if err != nil {
+		return start, end, err
+	}
+	params.Set("file", c.File)
+	params.Set("start", formatSeconds(from))
+	params.Set("end", formatSeconds(to))
+	params.Set("gpu", strconv.FormatBool(c.GPU))
+	body, err := c.call(e.ctx, "rules/"+endpoint, params, map[string][]string{"Content-Type": {"application/yaml"}}, content)
+	if err != nil {
+		return start, end, err
+	}
+	defer body.Close()
+	return start, end, readEvents(e, body, handle)
+}
+
+func readEvents(e env, body io.Reader, handle func(ruler.Event)) error {
+	progress := cliutil.NewProgress(e.stderr, e.now)
+	defer progress.End()
+	for decoder := json.NewDecoder(body); ; {
+		var event ruler.Event
+		switch err := decoder.Decode(&event); {
+		case err != nil:
+			return fmt.Errorf("response ended early: %w", err)
+		case event.Error != "":
+			return errors.New(event.Error)
+		case event.Done:
+			return nil
+		case event.Day != nil:
+			progress.End()
+		}
+		if handle(event); event.Progress > 0 {
+			progress.Show(fmt.Sprintf("%.0f%%%s", 100*event.Progress, progress.ETA(int64(event.Progress*1e6), 1e6)))
+		}
+	}
+}
+
+type rulesBacktestCmd struct {
+	Incidents string        `type:"existingfile" placeholder:"FILE" help:"CSV file of known incidents to score the alerts against. Its columns are start, optionally end, and labels that an alert must have, such as node."`
+	MaxLead   time.Duration `default:"2h" help:"How long before an incident a firing counts as a warning of it."`
+	Firings   int           `default:"10" placeholder:"N" help:"Number of firings to list for each alert."`
+	JSON      bool          `help:"Print the report as JSON, with all firings."`
+
+	replayFlags
+}
+
+func (*rulesBacktestCmd) Help() string {
+	return `Recording rules in the file are computed in memory. With --gpu and no alerts in the file, the built-in alerts
+are tested. Each firing counts as one notification, before Alertmanager groups or repeats them.
+
+Examples:
+
+	varve rules backtest --start=-30d alerts.yml
+	varve rules backtest --start=2026-01-01 --gpu --incidents=incidents.csv`
+}
+
+func (c *rulesBacktestCmd) Run(e env) error {
+	var incidents []backtest.Incident
+	if c.Incidents != "" {
+		content, err := os.ReadFile(c.Incidents)
+		if err == nil {
+			incidents, err = backtest.ParseIncidents(bytes.NewReader(content))
+		}
+		if err != nil {
+			return fmt.Errorf("%s: %w", c.Incidents, err)
+		}
+	}
+	var names []string
+	var firings []rules.Firing
+	start, end, err := c.replay(e, "backtest", url.Values{}, func(event ruler.Event) {
+		names, firings = append(names, event.Alerts...), append(firings, event.Firings...)
+	})
+	if err != nil {
+		return err
+	}
+	report := backtest.NewReport(start, end, names, firings)
+	if c.Incidents != "" {
+		report.Score(incidents, c.MaxLead)
+	}
+	if c.JSON {
+		return json.NewEncoder(e.stdout).Encode(report)
+	}
+	return report.Print(e.stdout, c.Firings)
+}
+
+type rulesBackfillCmd struct {
+	DryRun bool `help:"Print the series that would be replaced, without writing anything."`
+	Force  bool `help:"Also compute the days whose rules and samples have not changed since their last backfill."`
+
+	replayFlags
+}
+
+func (*rulesBackfillCmd) Help() string {
+	return `For each UTC day in the time range, all series that have a rule's name and static labels are replaced in one
+step, at every resolution. This needs the admin scope. Days that are up to date are skipped, so running an interrupted
+backfill again resumes it. Days whose raw samples have expired are left alone. On days that ingesters still hold,
+results are only added where there are none.
+
+Examples:
+
+	varve rules backfill --start=-90d rules.yml
+	varve rules backfill --start=2026-12-01 --end=2026-12-03 --gpu`
+}
+
+func (c *rulesBackfillCmd) Run(e env) error {
+	counts := map[ruler.Outcome]int{}
+	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "force": {strconv.FormatBool(c.Force)}}
+	_, _, err := c.replay(e, "backfill", params, func(event ruler.Event) {
+		if c.DryRun && event.Series != nil {
+			fmt.Fprintf(e.stdout, "The backfill would replace:\n  %s\n", strings.Join(event.Series, "\n  "))
+		}
+		if d := event.Day; d != nil {
+			counts[d.Outcome]++
+			line := fmt.Sprintf("%s  %-9s %9s samples  %s", d.Day.Format(time.DateOnly), d.Outcome, cliutil.Count(d.Samples),
+				d.Reason)
+			fmt.Fprintln(e.stdout, strings.TrimSpace(line))
+		}
+	})
+	if err != nil && len(counts) > 0 {
+		return fmt.Errorf("%w; run the same command again to resume", err)
+	}
+	if err == nil && !c.DryRun {
+		fmt.Fprintf(e.stdout, "Days: %d replaced, %d filled, %d unchanged, %d skipped.\n",
+			counts[ruler.Replaced], counts[ruler.Filled], counts[ruler.Unchanged], counts[ruler.Skipped])
+	}
+	return err
+}

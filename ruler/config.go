@@ -1,0 +1,94 @@
+// Package ruler evaluates the rule groups of all tenants, sends their alerts to Alertmanagers, and computes rules over
+// the past. See docs/design/ruler.md.
+package ruler
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/url"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Config configures a Ruler.
+type Config struct {
+	rules.Defaults
+	// Evaluates is set if the process has the ruler role. Otherwise it only serves the HTTP API.
+	Evaluates bool
+	// MaxConcurrent limits the queries of rules that run at once.
+	MaxConcurrent int
+	// PollInterval is how often the stored groups and the tenants are listed.
+	PollInterval time.Duration
+	// CatchUpWindow is the age up to which missed results can be written to the ingesters. Older ones go to the bucket.
+	CatchUpWindow time.Duration
+	// GPU configures the GPU model. Nil disables it.
+	GPU *gpu.Config
+
+	// AlertmanagerURLs may have the prefix dns+ or dnssrv+, and a user name and password.
+	AlertmanagerURLs []string
+	// AlertmanagerHTTPConfigFile names a file with Prometheus' HTTP client settings. It may be empty.
+	AlertmanagerHTTPConfigFile string
+	// ExternalURL is the base of the links in alerts.
+	ExternalURL *url.URL
+	// DefaultTenant is the tenant whose alerts do not get the label varve_tenant.
+	DefaultTenant string
+
+	// Dir holds temporary files. BlockRanges are the time ranges of blocks.
+	Dir         string
+	BlockRanges block.Ranges
+}
+
+// Validate returns an error for an invalid setting.
+func (c Config) Validate() error {
+	switch {
+	case c.Interval < rules.MinInterval:
+		return fmt.Errorf("--rules.evaluation-interval: must be at least %s, got %s", rules.MinInterval, c.Interval)
+	case c.Offset < 0:
+		return fmt.Errorf("--rules.query-offset: must not be negative, got %s", c.Offset)
+	case c.MaxConcurrent < 1 || c.PollInterval <= 0:
+		return errors.New("--rules.max-concurrent and --rules.poll-interval must be positive")
+	case c.GPU != nil && c.GPU.Expiry <= 0:
+		return fmt.Errorf("--gpu.expiry: must be positive, got %s", c.GPU.Expiry)
+	}
+	_, err := parseAlertmanagers(c)
+	return err
+}
+
+// Options holds the dependencies of a Ruler.
+type Options struct {
+	Bucket objstore.Bucket
+	Blocks *store.Store
+	// Query evaluates a query for the tenant of its context.
+	Query rules.QueryFunc
+	// Write stores results, and returns those that were rejected. It is nil unless Config.Evaluates is set.
+	Write func(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error)
+	// Ready returns an error while the process cannot query or write.
+	Ready func() error
+	// Tenants returns the tenants that have samples in ingesters. The result may be valid in spite of an error.
+	Tenants func(context.Context) ([]string, error)
+	// CheckIngesters returns nil only if no ingester has samples of the tenant before the time in Unix milliseconds.
+	CheckIngesters func(ctx context.Context, tenant string, before int64) error
+	ReplicaLabels  func(tenant string) []string
+	Limits         limits.Func
+
+	// Owns reports whether this ruler evaluates the group with the given key. Peers calls Status on the other rulers,
+	// and its result is valid in spite of an error. Both are nil outside a cluster.
+	Owns  func(key string) bool
+	Peers func(ctx context.Context, tenant string) ([][]byte, error)
+
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
+	Now        func() time.Time
+}

@@ -1,0 +1,391 @@
+package ruler
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/prometheus/model/rulefmt"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// Handler returns the handler of the rule endpoints. The caller must authorize requests and put their tenant into the
+// context.
+func (r *Ruler) Handler() http.Handler {
+	mux := http.NewServeMux()
+	for pattern, serve := range map[string]func(http.ResponseWriter, *http.Request, string) error{
+		"GET /api/v1/rules":           r.serveRules,
+		"GET /api/v1/alerts":          r.serveAlerts,
+		"GET /api/v1/alertmanagers":   r.serveAlertmanagers,
+		"POST /api/v1/rules/backtest": r.serveBacktest,
+		"POST /api/v1/rules/backfill": r.serveBackfill,
+		// Mimir's ruler configuration API.
+		"GET /config/v1/rules":                        r.getGroups,
+		"GET /config/v1/rules/{namespace}":            r.getGroups,
+		"GET /config/v1/rules/{namespace}/{group}":    r.getGroups,
+		"POST /config/v1/rules/{namespace}":           r.setGroup,
+		"DELETE /config/v1/rules/{namespace}":         r.deleteGroups,
+		"DELETE /config/v1/rules/{namespace}/{group}": r.deleteGroups,
+	} {
+		mux.HandleFunc(pattern, func(w http.ResponseWriter, req *http.Request) {
+			name, _ := tenant.FromContext(req.Context()) // The list of Alertmanagers has none.
+			req.Body = http.MaxBytesReader(w, req.Body, maxGroupBytes)
+			if err := serve(w, req, name); err != nil {
+				writeError(w, err)
+			}
+		})
+	}
+	return mux
+}
+
+var errNotFound = errors.New("not found")
+
+func writeError(w http.ResponseWriter, err error) {
+	switch kind := series.KindOf(err); {
+	case errors.Is(err, errNotFound):
+		auth.WriteError(w, http.StatusNotFound, "not_found", err.Error())
+	case kind == series.Invalid:
+		auth.WriteError(w, http.StatusBadRequest, "bad_data", err.Error())
+	default:
+		auth.WriteError(w, http.StatusServiceUnavailable, "unavailable", err.Error())
+	}
+}
+
+func respond(w http.ResponseWriter, data any, warnings []string) error {
+	w.Header().Set("Content-Type", "application/json")
+	_ = json.NewEncoder(w).Encode(struct { // This fails only if the client has disconnected.
+		Status   string   `json:"status"`
+		Data     any      `json:"data"`
+		Warnings []string `json:"warnings,omitempty"`
+	}{"success", data, warnings})
+	return nil
+}
+
+func respondAccepted(w http.ResponseWriter) error {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(http.StatusAccepted)
+	return respond(w, nil, nil)
+}
+
+// storedGroups returns the tenant's stored groups that the path names. Naming none that exists is an error.
+func (r *Ruler) storedGroups(req *http.Request, tenant string) (found []storedGroup, err error) {
+	if err := r.source.sync(req.Context(), tenant); err != nil {
+		return nil, err
+	}
+	namespace, name := req.PathValue("namespace"), req.PathValue("group")
+	_, objects := r.source.entries(tenant)
+	for _, e := range objects {
+		s := e.stored
+		if s.Name != "" && (namespace == "" || s.Namespace == namespace) && (name == "" || s.Name == name) {
+			found = append(found, s)
+		}
+	}
+	slices.SortFunc(found, func(a, b storedGroup) int { return strings.Compare(a.Name, b.Name) })
+	switch { // Grafana recognizes these messages.
+	case len(found) == 0 && name != "":
+		err = fmt.Errorf("group does not exist: %w", errNotFound)
+	case len(found) == 0 && namespace != "":
+		err = fmt.Errorf("no rule groups found: %w", errNotFound)
+	}
+	return found, err
+}
+
+func (r *Ruler) getGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
+	stored, err := r.storedGroups(req, tenant)
+	if err != nil {
+		return err
+	}
+	byNamespace := map[string][]rulefmt.RuleGroup{}
+	for _, s := range stored {
+		var file rulefmt.RuleGroups
+		if err := yaml.Unmarshal([]byte(s.File), &file); err != nil {
+			return err
+		}
+		byNamespace[s.Namespace] = append(byNamespace[s.Namespace], file.Groups...)
+	}
+	var result any = byNamespace
+	if req.PathValue("group") != "" {
+		result = byNamespace[stored[0].Namespace][0]
+	}
+	w.Header().Set("Content-Type", "application/yaml")
+	_ = yaml.NewEncoder(w).Encode(result) // This fails only if the client has disconnected.
+	return nil
+}
+
+const maxNameLength = 1024
+
+func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string) error {
+	body, err := io.ReadAll(req.Body)
+	if err != nil {
+		return invalid("read rule group: %w", err)
+	}
+	s, group, err := r.parseGroup(req.PathValue("namespace"), body)
+	if err != nil {
+		return err
+	}
+	if err := r.source.sync(req.Context(), tenant); err != nil {
+		return err
+	}
+	if err := r.checkLimits(tenant, group); err != nil {
+		return err
+	}
+	data, err := json.Marshal(s)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(req.Context(), bucketTimeout)
+	defer cancel()
+	name := groupsPrefix + groupID(tenant, s.Namespace, s.Name)
+	if err := r.opts.Bucket.Upload(ctx, name, bytes.NewReader(data)); err != nil {
+		return fmt.Errorf("store rule group: %w", err)
+	}
+	_ = r.source.sync(req.Context(), tenant) // If this fails, the group takes effect at the next poll.
+	return respondAccepted(w)
+}
+
+// parseGroup validates the body of a request. Unknown fields are errors, so a tenant can name no files or URLs.
+func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rules.Group, err error) {
+	if len(namespace) > maxNameLength || slices.Contains(strings.Split(namespace, "/"), "..") || namespace == gpu.File {
+		return s, nil, invalid("invalid namespace: it is reserved, too long, or has the element ..")
+	}
+	var spec rulefmt.RuleGroup
+	decoder := yaml.NewDecoder(bytes.NewReader(body))
+	decoder.KnownFields(true)
+	if err := decoder.Decode(&spec); err != nil {
+		return s, nil, invalid("parse rule group: %w", err)
+	}
+	if len(spec.Rules) == 0 || len(spec.Name) > maxNameLength {
+		return s, nil, invalid("a rule group needs at least one rule, and a name of at most %d bytes", maxNameLength)
+	}
+	file, err := yaml.Marshal(rulefmt.RuleGroups{Groups: []rulefmt.RuleGroup{spec}})
+	if err != nil || len(file) > maxGroupBytes { // YAML aliases can expand a small request.
+		return s, nil, invalid("rule group is larger than %d bytes", maxGroupBytes)
+	}
+	groups, err := rules.Parse(namespace, file, r.cfg.Defaults)
+	if err != nil { // The positions refer to the file, which the client has not seen. The rule's number remains.
+		return s, nil, invalid("%s", position.ReplaceAllString(err.Error(), "$1"))
+	}
+	return storedGroup{namespace, spec.Name, string(file)}, groups[0], nil
+}
+
+var position = regexp.MustCompile(`(?:\d+:\d+: )+(group ")`)
+
+func (r *Ruler) checkLimits(tenant string, g *rules.Group) error {
+	files, objects := r.source.entries(tenant)
+	isSame := func(e *entry) bool {
+		return slices.ContainsFunc(e.groups, func(o *rules.Group) bool { return o.File == g.File && o.Name == g.Name })
+	}
+	switch l := r.opts.Limits.For(tenant); {
+	case slices.ContainsFunc(files, isSame):
+		return invalid("group %q is defined by the file %s in --rules.dir", g.Name, g.File)
+	case l.MaxRulesPerGroup > 0 && len(g.Rules) > l.MaxRulesPerGroup:
+		return invalid("group has %d rules, but max_rules_per_group is %d", len(g.Rules), l.MaxRulesPerGroup)
+	case l.MaxRuleGroups > 0 && len(objects) >= l.MaxRuleGroups && !slices.ContainsFunc(objects, isSame):
+		return invalid("tenant has %d stored groups, and max_rule_groups is %d", len(objects), l.MaxRuleGroups)
+	}
+	return nil
+}
+
+func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
+	stored, err := r.storedGroups(req, tenant)
+	if name := req.PathValue("group"); name != "" && errors.Is(err, errNotFound) { // Its object may be corrupt.
+		stored = []storedGroup{{Namespace: req.PathValue("namespace"), Name: name}}
+		object := groupsPrefix + groupID(tenant, stored[0].Namespace, name)
+		if exists, _ := r.opts.Bucket.Exists(req.Context(), object); exists {
+			err = nil
+		}
+	}
+	for i := 0; err == nil && i < len(stored); i++ {
+		err = r.opts.Bucket.Delete(req.Context(), groupsPrefix+groupID(tenant, stored[i].Namespace, stored[i].Name))
+		if r.opts.Bucket.IsObjNotFoundErr(err) {
+			err = nil
+		}
+	}
+	if err != nil {
+		return err
+	}
+	_ = r.source.sync(req.Context(), tenant) // If this fails, the groups stop at the next poll.
+	return respondAccepted(w)
+}
+
+// Event is one line of the response to a backtest or backfill. Such a response is complete only if it ends with Done.
+type Event struct {
+	// Progress is the fraction of the time range that has been evaluated.
+	Progress float64 `json:"progress,omitempty"`
+	// Alerts names the rules of a backtest, and Series selects what a backfill replaces.
+	Alerts  []string       `json:"alerts,omitempty"`
+	Series  []string       `json:"series,omitempty"`
+	Firings []rules.Firing `json:"firings,omitempty"`
+	Day     *DayResult     `json:"day,omitempty"`
+	Error   string         `json:"error,omitempty"`
+	Done    bool           `json:"done,omitempty"`
+}
+
+// stream starts a response of newline-delimited JSON.
+func stream(w http.ResponseWriter) (send func(Event), finish func(error) error) {
+	w.Header().Set("Content-Type", "application/x-ndjson")
+	control := http.NewResponseController(w)
+	_ = control.SetReadDeadline(time.Time{}) // The server's read timeout would cancel the request.
+	send = func(e Event) {
+		_ = control.SetWriteDeadline(time.Now().Add(time.Minute))
+		_, _ = json.NewEncoder(w).Encode(e), control.Flush() // A failure cancels the request's context.
+	}
+	return send, func(err error) error {
+		if err != nil {
+			send(Event{Error: err.Error()})
+		} else {
+			send(Event{Done: true})
+		}
+		return nil
+	}
+}
+
+// replayRequest is a request for a backtest or a backfill. Its body is a rule file.
+type replayRequest struct {
+	groups   []*rules.Group
+	from, to int64 // Inclusive Unix milliseconds.
+	// model is the tenant's GPU model, with the file's groups that extend it. It is nil unless the file has such
+	// groups or the request has the parameter gpu=true.
+	model *rules.Group
+}
+
+// minTime is the earliest timestamp that distributors accept, 2000-01-01.
+const minTime = 946_684_800_000
+
+func (r *Ruler) parseReplay(req *http.Request, tenant string) (p replayRequest, err error) {
+	params := req.URL.Query()
+	for name, t := range map[string]*int64{"start": &p.from, "end": &p.to} {
+		seconds, err := strconv.ParseFloat(params.Get(name), 64)
+		if err != nil || !(seconds >= minTime/1000 && seconds < 1e12) {
+			return p, invalid("%s must be a time after the year 2000 in Unix seconds, got %q", name, params.Get(name))
+		}
+		*t = int64(seconds * 1000)
+	}
+	if p.to = min(p.to, r.opts.Now().UnixMilli()); p.from > p.to {
+		return p, invalid("start must be before end, and in the past")
+	}
+	body, err := io.ReadAll(req.Body)
+	if err != nil {
+		return p, invalid("read rule file: %w", err)
+	}
+	groups, err := rules.Parse(cmp.Or(params.Get("file"), "request"), body, r.cfg.Defaults)
+	if err != nil {
+		return p, err
+	}
+	if params.Get("gpu") != "true" && !slices.ContainsFunc(groups, gpu.Extends) {
+		p.groups = groups
+		return p, nil
+	}
+	if r.model == nil {
+		return p, invalid("the GPU model is disabled by --no-gpu.model")
+	}
+	if err := r.source.sync(req.Context(), tenant); err != nil {
+		return p, err
+	}
+	own, _ := r.source.groups(tenant)
+	own = slices.DeleteFunc(own, func(g *rules.Group) bool { return !gpu.Extends(g) })
+	groups = r.withModel(append(own, groups...))
+	p.groups, p.model = groups[:len(groups)-1], groups[len(groups)-1]
+	return p, nil
+}
+
+// serveBacktest reports when alerts would have fired. With other alerts in the file, the model only supplies series.
+func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant string) error {
+	p, err := r.parseReplay(req, tenant)
+	if err != nil {
+		return err
+	}
+	if p.model != nil && len(alertNames(p.groups)) > 0 {
+		p.groups = append(p.groups, p.model.Recording())
+	} else if p.model != nil {
+		p.groups = append(p.groups, p.model)
+	}
+	names := alertNames(p.groups)
+	if len(names) == 0 {
+		return invalid("the file has no alerting rules")
+	}
+	slot := r.replays.Request(fair.Reader(req.Context()))
+	defer slot.Release()
+	send, finish := stream(w)
+	if send(Event{Alerts: names}); slot.Wait(req.Context()) != nil {
+		return nil
+	}
+	firings, err := rules.Backtest(req.Context(), rules.Replay{
+		Groups: p.groups, From: p.from, To: p.to, Query: r.query,
+		Progress: func(t int64) { send(Event{Progress: float64(t-p.from+1) / float64(p.to-p.from+1)}) },
+	})
+	for chunk := range slices.Chunk(firings, 1000) {
+		send(Event{Firings: chunk})
+	}
+	return finish(err)
+}
+
+func alertNames(groups []*rules.Group) (names []string) {
+	for _, g := range groups {
+		for _, rule := range g.Rules {
+			if rule.Alerting && !slices.Contains(names, rule.Name) {
+				names = append(names, rule.Name)
+			}
+		}
+	}
+	return names
+}
+
+// serveBackfill computes recording rules over the days that overlap the time range.
+func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant string) error {
+	p, err := r.parseReplay(req, tenant)
+	if err != nil {
+		return err
+	}
+	b := &backfill{Ruler: r, tenant: tenant, force: req.URL.Query().Get("force") == "true"}
+	for _, g := range append(p.groups, p.model) {
+		if g != nil && len(g.Recording().Rules) > 0 {
+			b.groups = append(b.groups, g.Recording())
+		}
+	}
+	if len(b.groups) == 0 {
+		return invalid("the file has no recording rules")
+	}
+	if err := cmp.Or(r.source.sync(req.Context(), tenant), b.checkOwnership()); err != nil {
+		return err
+	}
+	var selectors []string
+	for _, rule := range b.rules() {
+		for _, s := range rule.Output.ByMetric() {
+			selectors = append(selectors, s.String())
+		}
+	}
+	send, finish := stream(w)
+	if send(Event{Series: selectors}); req.URL.Query().Get("dry_run") == "true" {
+		return finish(nil)
+	}
+	first := r.cfg.BlockRanges.Day(p.from)
+	for day := first; day == first || day.From < p.to; day = r.cfg.BlockRanges.Day(day.To) {
+		res, err := b.day(req.Context(), day)
+		if errors.Is(err, errDayChanged) {
+			res, err = b.day(req.Context(), day)
+		}
+		if err != nil {
+			return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
+		}
+		send(Event{Day: &res, Progress: min(1, float64(day.To-first.From)/float64(max(1, p.to-first.From)))})
+	}
+	return finish(nil)
+}

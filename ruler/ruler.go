@@ -1,0 +1,265 @@
+package ruler
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"github.com/prometheus/prometheus/promql"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// Ruler runs the rule groups that this process owns, and serves the HTTP API for rules. It is safe for concurrent use.
+type Ruler struct {
+	cfg     Config
+	opts    Options
+	source  *source
+	model   *gpu.Model // Nil if it is disabled.
+	sender  *sender
+	gate    *fair.Gate
+	metrics metrics
+	// replays limits backfills and backtests, whose results take memory outside the budget of queries.
+	replays *fair.Gate
+	// building serializes the writing of blocks.
+	building *semaphore.Weighted
+
+	mu      sync.Mutex
+	runners map[string]*runner // By groupID.
+	tenants map[string]bool    // Those that have had samples.
+}
+
+type metrics struct {
+	evaluations, failures, missed, seconds *prometheus.CounterVec
+	groups, gaps                           prometheus.Gauge
+	backgroundFailures                     *prometheus.CounterVec
+}
+
+// New returns a Ruler. If cfg.Evaluates is set, the caller must call Run.
+func New(cfg Config, opts Options) (_ *Ruler, err error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	if opts.Owns == nil {
+		opts.Owns = func(string) bool { return true }
+	}
+	r := &Ruler{
+		cfg: cfg, opts: opts, runners: map[string]*runner{}, tenants: map[string]bool{},
+		source: &source{
+			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
+		},
+		gate:     fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
+		replays:  fair.NewGate(2, nil),
+		building: semaphore.NewWeighted(1),
+		metrics:  newMetrics(opts.Registerer),
+	}
+	if cfg.GPU != nil {
+		if r.model, err = gpu.New(*cfg.GPU); err != nil {
+			return nil, err
+		}
+	}
+	r.sender, err = newSender(cfg, opts)
+	return r, err
+}
+
+func newMetrics(reg prometheus.Registerer) metrics {
+	counter := func(name, help, label string) *prometheus.CounterVec {
+		return promauto.With(reg).NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{label})
+	}
+	gauge := func(name, help string) prometheus.Gauge {
+		return promauto.With(reg).NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
+	}
+	return metrics{
+		evaluations: counter("varve_ruler_evaluations_total", "Evaluations of rule groups.", "tenant"),
+		failures:    counter("varve_ruler_rule_failures_total", "Evaluations of rules that failed.", "tenant"),
+		seconds:     counter("varve_ruler_evaluation_seconds_total", "Time spent evaluating rule groups.", "tenant"),
+		missed: counter("varve_ruler_missed_evaluations_total",
+			"Evaluations of rule groups that were skipped because the previous one took too long.", "tenant"),
+		backgroundFailures: counter("varve_ruler_operation_failures_total",
+			"Failures of the operations sync, checkpoint, catch_up and backfill. All of them are retried.", "operation"),
+		groups: gauge("varve_ruler_groups", "Rule groups that this ruler evaluates, including one GPU model per tenant."),
+		gaps:   gauge("varve_ruler_gaps", "Time ranges whose recording rules have yet to be caught up."),
+	}
+}
+
+// fail logs and counts the failure of a background operation, unless ctx has ended it.
+func (r *Ruler) fail(ctx context.Context, operation, message string, err error, args ...any) {
+	if err != nil && ctx.Err() == nil {
+		r.metrics.backgroundFailures.WithLabelValues(operation).Inc()
+		r.opts.Logger.Warn(message, append(args, "err", err)...)
+	}
+}
+
+// LoadDir replaces the groups of the rules directory with those in content, a result of ReadDir. A file that has errors
+// keeps its previous groups. The other files take effect.
+func (r *Ruler) LoadDir(content []byte) error { return r.source.loadDir(content) }
+
+// reconcileInterval is how often changes of groups and of their owners are applied.
+const reconcileInterval = 250 * time.Millisecond
+
+// Run evaluates rules until ctx is canceled.
+func (r *Ruler) Run(ctx context.Context) {
+	for r.opts.Ready() != nil {
+		if !sleep(ctx, reconcileInterval) {
+			return
+		}
+	}
+	defer r.sender.start()()
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	r.poll(ctx) // The stored groups may override the model, which should not run without them.
+	wg.Go(func() {
+		for sleep(ctx, r.cfg.PollInterval) {
+			r.poll(ctx)
+		}
+	})
+	if r.model != nil {
+		wg.Go(func() { r.maintainModels(ctx) })
+	}
+	var desired map[string]definition
+	for known := [2]int{-1}; ctx.Err() == nil; sleep(ctx, reconcileInterval) {
+		names, version := r.source.tenants()
+		tenants := r.knownTenants()
+		if current := [2]int{version, len(tenants)}; current != known {
+			known, desired = current, r.definitions(append(names, tenants...))
+		}
+		r.reconcile(ctx, &wg, desired)
+	}
+}
+
+// poll reloads the stored groups, and looks for tenants that may need the GPU model.
+func (r *Ruler) poll(ctx context.Context) {
+	r.fail(ctx, "sync", "failed to reload stored rule groups", r.source.sync(ctx, ""))
+	if r.model != nil {
+		names, err := r.opts.Tenants(ctx)
+		r.addTenants(names)
+		if err != nil { // The other replicas have the same tenants.
+			r.opts.Logger.Debug("failed to list the tenants of some ingesters", "err", err)
+		}
+	}
+}
+
+// addStoredTenants adds the tenants that have blocks, and may have no samples in ingesters.
+func (r *Ruler) addStoredTenants(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	names, err := catalog.Tenants(ctx, r.opts.Bucket)
+	r.addTenants(names)
+	return err
+}
+
+func (r *Ruler) addTenants(names []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, name := range names {
+		if tenant.Validate(name) == nil {
+			r.tenants[name] = true
+		}
+	}
+}
+
+func (r *Ruler) knownTenants() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Collect(maps.Keys(r.tenants))
+}
+
+// definition is a group that some ruler should evaluate.
+type definition struct {
+	tenant      string
+	group       *rules.Group
+	fingerprint string
+}
+
+func (r *Ruler) definitions(tenants []string) map[string]definition {
+	desired := map[string]definition{}
+	slices.Sort(tenants)
+	for _, name := range slices.Compact(tenants) {
+		groups, _ := r.groups(name)
+		for _, g := range groups {
+			desired[groupID(name, g.File, g.Name)] = definition{name, g, g.Fingerprint()}
+		}
+	}
+	return desired
+}
+
+// groups returns the groups of a tenant, and the errors of loading them. The GPU model is last.
+func (r *Ruler) groups(tenant string) (groups []*rules.Group, errs []error) {
+	groups, errs = r.source.groups(tenant)
+	return r.withModel(groups), errs
+}
+
+// withModel replaces the groups that extend the GPU model with the model itself, which it adds last.
+func (r *Ruler) withModel(groups []*rules.Group) (merged []*rules.Group) {
+	var overrides []*rules.Group
+	for _, g := range groups {
+		if gpu.Extends(g) {
+			overrides = append(overrides, g)
+		} else if !isModel(g) {
+			merged = append(merged, g)
+		}
+	}
+	if r.model == nil {
+		return merged
+	}
+	return append(merged, r.model.Group(overrides))
+}
+
+func isModel(g *rules.Group) bool { return g.File == gpu.File && g.Name == gpu.GroupName }
+
+// reconcile starts, updates and stops runners.
+func (r *Ruler) reconcile(ctx context.Context, wg *sync.WaitGroup, desired map[string]definition) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for id, run := range r.runners {
+		switch d, ok := desired[id]; {
+		case run.done.Load():
+			delete(r.runners, id)
+		case !r.opts.Owns(id):
+			run.stop() // The group has moved, so its series and alerts go on.
+		case !ok:
+			run.update(nil)
+		default:
+			run.update(&d)
+		}
+	}
+	for id, d := range desired {
+		if r.runners[id] == nil && r.opts.Owns(id) {
+			ctx, stop := context.WithCancel(tenant.NewContext(ctx, d.tenant))
+			run := newRunner(r, id, d, stop)
+			r.runners[id] = run
+			wg.Go(func() { run.run(ctx) })
+		}
+	}
+	r.metrics.groups.Set(float64(len(r.runners)))
+}
+
+// query is a rules.QueryFunc that takes turns with the other tenants' rules.
+func (r *Ruler) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	slot := r.gate.Request(fair.Reader(ctx))
+	defer slot.Release()
+	if err := slot.Wait(ctx); err != nil {
+		return nil, errors.Join(err, ctx.Err())
+	}
+	return r.opts.Query(ctx, q)
+}
+
+// sleep returns false if ctx is done first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}

@@ -1,0 +1,282 @@
+package ruler
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/notifier"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/util/strutil"
+
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const (
+	// resendInterval is how often firing alerts are renewed, whether or not their rules can be evaluated. Alertmanager
+	// resolves them after alertValidity, which allows for a takeover and two lost requests.
+	resendInterval = time.Minute
+	alertValidity  = 5 * time.Minute
+	// linger is how long the GPU model is recorded after the last GPU has stopped reporting. Ingesters accept samples
+	// that are an hour older than the tenant's newest even without an out-of-order window.
+	linger = 45 * time.Minute
+	// After a pause of this length, recorded series may have left the lookback, and other groups need time to resume.
+	longPause = 4 * time.Minute
+	// tenantLabel keeps the alerts of different tenants apart in Alertmanager.
+	tenantLabel = "varve_tenant"
+)
+
+// runner evaluates one group on its schedule.
+type runner struct {
+	*Ruler
+	id, tenant string
+	log        *slog.Logger
+	stop       context.CancelFunc
+	done       atomic.Bool
+
+	wanted  atomic.Pointer[definition] // Nil once the group has been deleted.
+	changed chan struct{}
+	status  atomic.Pointer[groupStatus] // Nil until the first evaluation.
+	gaps    gapList
+
+	// Only the goroutine of run uses these.
+	evaluator *rules.Evaluator
+	progress  progress
+	resolved  []*notifier.Alert // Since the last evaluation. The alerts of removed rules appear nowhere else.
+	lastError string
+
+	sendMu   sync.Mutex
+	outgoing []*notifier.Alert // As of the last evaluation.
+	sentAt   time.Time
+}
+
+func newRunner(r *Ruler, id string, d definition, stop context.CancelFunc) *runner {
+	run := &runner{
+		Ruler: r, id: id, tenant: d.tenant, stop: stop, changed: make(chan struct{}, 1),
+		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
+	}
+	run.wanted.Store(&d)
+	run.evaluator = rules.NewEvaluator(d.group, rules.Env{
+		Query: r.query, Linger: linger, Live: true, ExternalURL: r.cfg.ExternalURL,
+		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.write(ctx, m) },
+		OnResolve: func(rule *rules.Rule, a rules.Alert) {
+			run.resolved = append(run.resolved, run.notification(rule, &a))
+		},
+	})
+	return run
+}
+
+// update replaces the group's definition. Nil deletes the group.
+func (r *runner) update(d *definition) {
+	if old := r.wanted.Load(); old == d || old != nil && d != nil && old.fingerprint == d.fingerprint {
+		return
+	}
+	r.wanted.Store(d)
+	select {
+	case r.changed <- struct{}{}:
+	default:
+	}
+}
+
+func (r *runner) run(ctx context.Context) {
+	defer r.done.Store(true)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer r.stop()
+	r.restore(ctx)
+	wg.Go(func() { r.renewAlerts(ctx) })
+	wg.Go(func() { r.catchUp(ctx) })
+	for last := int64(0); ctx.Err() == nil; {
+		d, g := r.wanted.Load(), r.evaluator.Group
+		if d == nil {
+			r.delete(ctx, last)
+			return
+		}
+		if d.group != g {
+			g = d.group
+			r.evaluator.Update(g)
+		}
+		// Spread the groups, but not over their whole interval, which would delay alerts.
+		interval := g.Interval.Milliseconds()
+		delay := g.Offset.Milliseconds() + int64(xxhash.Sum64String(r.id)%uint64(min(interval, 60_000)/4))
+		now := r.opts.Now().UnixMilli()
+		if t := (now - delay) / interval * interval; t > last {
+			if last > 0 {
+				r.metrics.missed.WithLabelValues(r.tenant).Add(float64(max(0, (t-last)/interval-1)))
+			}
+			r.evaluate(ctx, rules.Steps{Start: t, End: t, Interval: interval})
+			last = t
+			continue
+		}
+		select {
+		case <-ctx.Done():
+		case <-r.changed:
+		case <-time.After(time.Duration(interval-(now-delay)%interval) * time.Millisecond):
+		}
+	}
+	r.save(context.WithoutCancel(ctx), true)
+}
+
+// evaluate evaluates one step, notifies the Alertmanagers and saves the state.
+func (r *runner) evaluate(ctx context.Context, step rules.Steps) {
+	r.restore(ctx)
+	e, p, start := r.evaluator, &r.progress, time.Now()
+	if p.evaluated > 0 && step.Start-p.evaluated > max(longPause.Milliseconds(), step.Interval) {
+		e.HoldUntil = step.Start + 2*r.cfg.Interval.Milliseconds()
+	}
+	errs := e.Eval(ctx, step)
+	if ctx.Err() != nil {
+		return
+	}
+	r.metrics.evaluations.WithLabelValues(r.tenant).Inc()
+	r.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
+	r.metrics.seconds.WithLabelValues(r.tenant).Add(time.Since(start).Seconds())
+	if text := fmt.Sprint(errs); len(errs) > 0 && text != r.lastError {
+		r.log.Warn("failed to evaluate rules", "failed", len(errs), "err", errs[0])
+	}
+	r.lastError = fmt.Sprint(errs)
+	r.advance(step)
+	r.status.Store(newGroupStatus(e, r.opts.Now(), time.Since(start)))
+	r.notify()
+	r.save(ctx, false)
+}
+
+// advance records the progress of the group. The steps since the last complete one become a gap.
+func (r *runner) advance(step rules.Steps) {
+	p, records := &r.progress, r.records()
+	// A slow alert does not make the results of recording rules incomplete.
+	failed := func(s *rules.State) bool { return rules.Retryable(s.Err) && (!s.Rule.Alerting || !records) }
+	if slices.ContainsFunc(r.evaluator.States, failed) {
+		return
+	}
+	// The gap includes this step, at which only a catch-up knows which of the previous owner's series have ended.
+	interrupted := p.takenOver || step.Start > p.evaluated+step.Interval
+	if records && r.evaluator.Idle == nil && interrupted && p.evaluated > 0 && step.Start > p.evaluated {
+		r.gaps.add(gap{p.evaluated + 1, step.Start})
+	}
+	p.takenOver, p.evaluated = false, max(p.evaluated, step.Start)
+}
+
+// records reports whether the group has recording rules.
+func (r *runner) records() bool {
+	return slices.ContainsFunc(r.evaluator.Group.Rules, func(rule *rules.Rule) bool { return !rule.Alerting })
+}
+
+// delete ends the group's series and alerts, and removes its checkpoint.
+func (r *runner) delete(ctx context.Context, last int64) {
+	empty := *r.evaluator.Group
+	empty.Rules = nil
+	r.evaluator.Update(&empty)
+	r.evaluator.Eval(ctx, rules.At(max(last+1, r.opts.Now().Add(-empty.Offset).UnixMilli())))
+	r.notify()
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	if err := r.opts.Bucket.Delete(ctx, checkpointPrefix+r.id); err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+		r.log.Warn("failed to delete checkpoint", "err", err)
+	}
+}
+
+// write stores results. After a takeover, some are already stored, so conflicts are not errors.
+func (r *runner) write(ctx context.Context, m promql.Matrix) error {
+	rejected, err := r.opts.Write(ctx, r.tenant, m)
+	if err != nil {
+		return err
+	}
+	n := 0
+	rejected.Each(func(reason series.Reason, count int) {
+		if reason != series.ReasonConflict {
+			n += count
+		}
+	})
+	switch {
+	case rejected.Has(series.ReasonTooOld):
+		return fmt.Errorf("%w: %w", errTooOld, rejected)
+	case n > 0:
+		return fmt.Errorf("results were rejected: %w", rejected)
+	}
+	return nil
+}
+
+var errTooOld = errors.New("results are too old for the ingesters")
+
+// notify sends the firing and recently resolved alerts.
+func (r *runner) notify() {
+	r.sendMu.Lock()
+	defer r.sendMu.Unlock()
+	r.outgoing, r.resolved = mergeAlerts(r.resolved, r.notifications()), nil
+	r.send()
+}
+
+func (r *runner) notifications() (alerts []*notifier.Alert) {
+	for _, s := range r.evaluator.States {
+		for _, a := range s.Alerts {
+			if a.FiredAt != 0 {
+				alerts = append(alerts, r.notification(s.Rule, a))
+			}
+		}
+	}
+	return alerts
+}
+
+// mergeAlerts returns one alert for each label set. Rules that differ only in their thresholds can share labels, and
+// then an alert that fires takes precedence over one that has resolved.
+func mergeAlerts(lists ...[]*notifier.Alert) (merged []*notifier.Alert) {
+	index := map[uint64]int{}
+	for _, list := range lists {
+		for _, a := range list {
+			if i, ok := index[a.Hash()]; !ok {
+				index[a.Hash()], merged = len(merged), append(merged, a)
+			} else if a.EndsAt.IsZero() {
+				merged[i] = a
+			}
+		}
+	}
+	return merged
+}
+
+// notification converts an alert. Its EndsAt is zero while it fires.
+func (r *runner) notification(rule *rules.Rule, a *rules.Alert) *notifier.Alert {
+	b := labels.NewBuilder(a.Labels).Del(tenantLabel)
+	if r.tenant != r.cfg.DefaultTenant {
+		b.Set(tenantLabel, r.tenant)
+	}
+	n := &notifier.Alert{
+		Labels: b.Labels(), Annotations: a.Annotations, StartsAt: time.UnixMilli(a.FiredAt),
+		GeneratorURL: r.cfg.ExternalURL.String() + strutil.TableLinkForExpression(rule.Expr.String()),
+	}
+	if a.ResolvedAt != 0 {
+		n.EndsAt = time.UnixMilli(a.ResolvedAt)
+	}
+	return n
+}
+
+// send queues r.outgoing. The caller must hold r.sendMu.
+func (r *runner) send() {
+	r.sentAt = time.Now()
+	alerts := make([]*notifier.Alert, len(r.outgoing))
+	for i, a := range r.outgoing {
+		if alerts[i] = new(*a); a.EndsAt.IsZero() {
+			alerts[i].EndsAt = r.opts.Now().Add(alertValidity)
+		}
+	}
+	r.sender.Send(alerts...)
+}
+
+// renewAlerts keeps alerts from expiring while an evaluation hangs, and between those of a group with a long interval.
+func (r *runner) renewAlerts(ctx context.Context) {
+	for sleep(ctx, resendInterval/4) {
+		r.sendMu.Lock()
+		if time.Since(r.sentAt) > resendInterval {
+			r.send()
+		}
+		r.sendMu.Unlock()
+	}
+}

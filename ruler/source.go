@@ -1,0 +1,263 @@
+package ruler
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// source holds the rule groups of all tenants, from the rules directory and from the bucket. A file or object that
+// cannot be loaded keeps its last good version.
+type source struct {
+	defaults rules.Defaults
+	bucket   objstore.Bucket
+	syncing  *semaphore.Weighted // Keeps an older listing from replacing a newer one.
+
+	mu             sync.Mutex
+	files, objects map[string]*entry // By "<tenant>/<name>".
+	version        int               // Counts the changes.
+}
+
+// entry is a rule file, or an object that holds one group. It is immutable.
+type entry struct {
+	groups []*rules.Group
+	err    error
+
+	stored             storedGroup
+	modified, loadedAt time.Time
+	// confirmed is set once the object has been read again a while later. Modification times have a resolution of up to
+	// a second, so they cannot reveal a second write within that time.
+	confirmed bool
+}
+
+// storedGroup is the content of an object.
+type storedGroup struct {
+	Namespace string `json:"namespace"`
+	Name      string `json:"name"`
+	// File is a Prometheus rule file with that one group.
+	File string `json:"file"`
+}
+
+const (
+	groupsPrefix  = "__varve__/rules/"
+	maxGroupBytes = 4 << 20
+	confirmAfter  = 2 * time.Second
+	bucketTimeout = 10 * time.Second
+)
+
+// groupID identifies a group across the cluster. It is safe to use as an object name, whatever the names contain.
+func groupID(tenant, file, name string) string {
+	return fmt.Sprintf("%s/%.16x.json", tenant, sha256.Sum256(fmt.Appendf(nil, "%q%q", file, name)))
+}
+
+// ReadDir returns an encoding of the files DIR/<tenant>/*.yml and *.yaml for LoadDir. It is equal for equal files.
+func ReadDir(dir string) ([]byte, error) {
+	tenants, err := os.ReadDir(dir)
+	if err != nil {
+		return nil, err
+	}
+	files := map[string][]byte{}
+	isRuleFile := func(name string) bool { return path.Ext(name) == ".yml" || path.Ext(name) == ".yaml" }
+	for _, t := range tenants {
+		if strings.HasPrefix(t.Name(), ".") { // Kubernetes keeps the versions of a volume in hidden directories.
+			continue
+		}
+		if info, err := os.Stat(filepath.Join(dir, t.Name())); err == nil && !info.IsDir() {
+			if isRuleFile(t.Name()) {
+				files[t.Name()] = nil // LoadDir reports it.
+			}
+			continue
+		}
+		entries, err := os.ReadDir(filepath.Join(dir, t.Name()))
+		for _, e := range entries {
+			if name := t.Name() + "/" + e.Name(); err == nil && isRuleFile(name) && !strings.HasPrefix(e.Name(), ".") {
+				files[name], err = os.ReadFile(filepath.Join(dir, name))
+			}
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return json.Marshal(files)
+}
+
+// CheckDir returns the errors that LoadDir would.
+func CheckDir(content []byte, defaults rules.Defaults) error {
+	return (&source{defaults: defaults}).loadDir(content)
+}
+
+func (s *source) loadDir(content []byte) (errs error) {
+	var files map[string][]byte
+	if err := json.Unmarshal(content, &files); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	next := map[string]*entry{}
+	for _, key := range slices.Sorted(maps.Keys(files)) {
+		name, file, ok := strings.Cut(key, "/")
+		if !ok {
+			errs = errors.Join(errs, fmt.Errorf("%s must be in the directory of a tenant, such as %s/", key, tenant.Default))
+			continue
+		}
+		e := &entry{}
+		if e.err = tenant.Validate(name); e.err == nil {
+			e.groups, e.err = rules.Parse(file, files[key], s.defaults)
+		}
+		if old := s.files[key]; e.err != nil && old != nil {
+			e.groups = old.groups
+		}
+		if next[key] = e; e.err != nil {
+			errs = errors.Join(errs, fmt.Errorf("tenant %s: %w", name, e.err))
+		}
+	}
+	s.files = next
+	s.version++
+	return errs
+}
+
+// sync reloads the stored groups of a tenant, or of all tenants if it is empty. A failed listing removes nothing.
+func (s *source) sync(ctx context.Context, tenant string) error {
+	if err := s.syncing.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer s.syncing.Release(1)
+	listCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	prefix, listed := strings.TrimPrefix(tenant+"/", "/"), map[string]time.Time{}
+	err := s.bucket.IterWithAttributes(listCtx, groupsPrefix+prefix, func(o objstore.IterObjectAttributes) error {
+		if path.Ext(o.Name) == ".json" {
+			listed[strings.TrimPrefix(o.Name, groupsPrefix)], _ = o.LastModified()
+		}
+		return nil
+	}, objstore.WithRecursiveIter(), objstore.WithUpdatedAt())
+	if err != nil {
+		return series.Errorf(series.Unavailable, "list rule groups: %w", err)
+	}
+	s.mu.Lock()
+	next := maps.Clone(s.objects)
+	s.mu.Unlock()
+	n := len(next)
+	maps.DeleteFunc(next, func(key string, _ *entry) bool {
+		_, exists := listed[key]
+		return !exists && strings.HasPrefix(key, prefix)
+	})
+	changed := len(next) != n
+	for key, modified := range listed {
+		old := cmp.Or(next[key], &entry{})
+		if old.confirmed && old.modified.Equal(modified) || ctx.Err() != nil {
+			continue
+		}
+		e := s.load(ctx, key, old, modified)
+		next[key], changed = e, changed || e.stored != old.stored
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.objects = next; changed {
+		s.version++
+	}
+	return ctx.Err()
+}
+
+func (s *source) load(ctx context.Context, key string, old *entry, modified time.Time) *entry {
+	e := &entry{groups: old.groups, stored: old.stored, modified: modified, loadedAt: time.Now()}
+	if old.modified.Equal(modified) && !old.loadedAt.IsZero() {
+		e.loadedAt, e.confirmed = old.loadedAt, time.Since(old.loadedAt) > confirmAfter
+	}
+	var stored storedGroup
+	var groups []*rules.Group
+	data, err := readObject(ctx, s.bucket, groupsPrefix+key, 2*maxGroupBytes)
+	if err == nil {
+		err = json.Unmarshal(data, &stored)
+	}
+	if err == nil && stored != old.stored {
+		if groups, err = rules.Parse(stored.Namespace, []byte(stored.File), s.defaults); err == nil {
+			e.groups, e.stored = groups, stored
+		}
+	}
+	if err != nil {
+		e.confirmed, e.err = false, fmt.Errorf("load stored rule group %s: %w", groupsPrefix+key, err)
+	}
+	return e
+}
+
+func readObject(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	r, err := bkt.Get(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	defer r.Close()
+	return bucket.ReadAllLimited(r, limit)
+}
+
+// tenants returns the tenants that have groups, and a number that changes whenever any group does.
+func (s *source) tenants() (names []string, version int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, entries := range []map[string]*entry{s.files, s.objects} {
+		for key := range entries {
+			names = append(names, path.Dir(key))
+		}
+	}
+	return names, s.version
+}
+
+// entries returns a tenant's files and its stored groups, each in a stable order.
+func (s *source) entries(tenant string) (files, objects []*entry) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	of := func(entries map[string]*entry) (found []*entry) {
+		var keys []string
+		for key := range entries {
+			if path.Dir(key) == tenant {
+				keys = append(keys, key)
+			}
+		}
+		slices.Sort(keys)
+		for _, key := range keys {
+			found = append(found, entries[key])
+		}
+		return found
+	}
+	return of(s.files), of(s.objects)
+}
+
+// groups returns a tenant's groups, and the errors of loading them. A file hides a stored group of the same name.
+func (s *source) groups(tenant string) (groups []*rules.Group, errs []error) {
+	seen := map[[2]string]bool{}
+	files, objects := s.entries(tenant)
+	for _, e := range slices.Concat(files, objects) {
+		if e.err != nil {
+			errs = append(errs, e.err)
+		}
+		for _, g := range e.groups {
+			if key := [2]string{g.File, g.Name}; !seen[key] {
+				seen[key], groups = true, append(groups, g)
+			} else {
+				errs = append(errs, fmt.Errorf("stored group %q is hidden by that in the file %s", g.Name, g.File))
+			}
+		}
+	}
+	return groups, errs
+}

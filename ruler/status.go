@@ -1,0 +1,292 @@
+package ruler
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// These types have the JSON form of Prometheus' API, with additions.
+
+type groupStatus struct {
+	Name           string        `json:"name"`
+	File           string        `json:"file"`
+	Rules          []*ruleStatus `json:"rules"`
+	Interval       float64       `json:"interval"`
+	Limit          int           `json:"limit"`
+	EvaluationTime float64       `json:"evaluationTime"`
+	LastEvaluation time.Time     `json:"lastEvaluation"`
+	// Gaps are the time ranges that have yet to be caught up.
+	Gaps []string `json:"gaps,omitempty"`
+	// Inactive is set for the GPU model of a tenant without GPUs. Such a group is not listed.
+	Inactive bool `json:"inactive,omitempty"`
+}
+
+type ruleStatus struct {
+	Type           string        `json:"type"`
+	Name           string        `json:"name"`
+	Query          string        `json:"query"`
+	Labels         labels.Labels `json:"labels"`
+	Health         string        `json:"health"`
+	LastError      string        `json:"lastError,omitempty"`
+	EvaluationTime float64       `json:"evaluationTime"`
+	LastEvaluation time.Time     `json:"lastEvaluation"`
+
+	// Alerting rules only.
+	State         string         `json:"state,omitempty"`
+	Duration      *float64       `json:"duration,omitempty"`
+	KeepFiringFor *float64       `json:"keepFiringFor,omitempty"`
+	Annotations   *labels.Labels `json:"annotations,omitempty"`
+	Alerts        []*alertStatus `json:"alerts,omitzero"`
+}
+
+type alertStatus struct {
+	Labels          labels.Labels `json:"labels"`
+	Annotations     labels.Labels `json:"annotations"`
+	State           string        `json:"state"`
+	ActiveAt        time.Time     `json:"activeAt"`
+	KeepFiringSince time.Time     `json:"keepFiringSince,omitzero"`
+	Value           rules.Value   `json:"value"`
+}
+
+// newGroupStatus describes a group that was last evaluated at the given time, or never if that is zero.
+func newGroupStatus(e *rules.Evaluator, at time.Time, took time.Duration) *groupStatus {
+	g := &groupStatus{
+		Name: e.Group.Name, File: e.Group.File, Rules: []*ruleStatus{}, Interval: e.Group.Interval.Seconds(),
+		Limit: e.Group.Limit, EvaluationTime: took.Seconds(), LastEvaluation: at,
+		Inactive: errors.Is(e.Idle, rules.ErrInactive) || at.IsZero() && isModel(e.Group),
+	}
+	for _, s := range e.States {
+		r := &ruleStatus{
+			Type: "recording", Name: s.Rule.Name, Query: s.Rule.Expr.String(), Labels: s.Rule.Labels,
+			Health: "ok", EvaluationTime: s.Duration.Seconds(), LastEvaluation: at,
+		}
+		if at.IsZero() {
+			r.Health = "unknown"
+		} else if s.Err != nil {
+			r.Health, r.LastError = "err", s.Err.Error()
+		}
+		if g.Rules = append(g.Rules, r); s.Rule.Alerting {
+			r.addAlerts(s)
+		}
+	}
+	return g
+}
+
+func (r *ruleStatus) addAlerts(s *rules.State) {
+	r.Type, r.State, r.Annotations, r.Alerts = "alerting", "inactive", &s.Rule.Annotations, []*alertStatus{}
+	r.Duration, r.KeepFiringFor = new(s.Rule.For.Seconds()), new(s.Rule.KeepFiringFor.Seconds())
+	if r.Health == "unknown" {
+		r.State = "unknown"
+	}
+	for _, a := range s.Alerts {
+		if a.ResolvedAt != 0 {
+			continue
+		}
+		status := &alertStatus{
+			Labels: a.Labels, Annotations: a.Annotations, State: a.State(), ActiveAt: time.UnixMilli(a.ActiveAt).UTC(),
+			Value: a.Value,
+		}
+		if a.KeepFiringSince != 0 {
+			status.KeepFiringSince = time.UnixMilli(a.KeepFiringSince).UTC()
+		}
+		if r.Alerts = append(r.Alerts, status); r.State != "firing" {
+			r.State = status.State
+		}
+	}
+	slices.SortFunc(r.Alerts, func(a, b *alertStatus) int { return labels.Compare(a.Labels, b.Labels) })
+}
+
+// tenantStatus is what one process knows about a tenant's groups.
+type tenantStatus struct {
+	Groups        []*groupStatus `json:"groups"`
+	Warnings      []string       `json:"warnings"`
+	Alertmanagers []string       `json:"alertmanagers"`
+}
+
+// Status returns the state of a tenant's groups on this ruler, for Options.Peers.
+func (r *Ruler) Status(tenant string) ([]byte, error) { return json.Marshal(r.localStatus(tenant)) }
+
+func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
+	groups, errs := r.groups(tenant)
+	for _, err := range errs {
+		s.Warnings = append(s.Warnings, err.Error())
+	}
+	for _, u := range r.sender.Alertmanagers() {
+		s.Alertmanagers = append(s.Alertmanagers, u.String())
+	}
+	for _, g := range groups {
+		r.mu.Lock()
+		run := r.runners[groupID(tenant, g.File, g.Name)]
+		r.mu.Unlock()
+		if run == nil || run.status.Load() == nil {
+			s.Groups = append(s.Groups, newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0))
+			continue
+		}
+		status := *run.status.Load()
+		for _, g := range run.gaps.list() {
+			status.Gaps = append(status.Gaps, g.String())
+		}
+		s.Groups = append(s.Groups, &status)
+	}
+	return s
+}
+
+// clusterStatus merges the states of all rulers. Each group appears once, as of its latest evaluation.
+func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatus) {
+	var parts []tenantStatus
+	unreachable := false
+	if r.opts.Peers != nil {
+		responses, err := r.opts.Peers(ctx, tenant)
+		for _, data := range responses {
+			parts = append(parts, tenantStatus{})
+			err = errors.Join(err, json.Unmarshal(data, &parts[len(parts)-1]))
+		}
+		if unreachable = err != nil; unreachable {
+			s.Warnings = append(s.Warnings, fmt.Sprint("failed to get the state of some rulers: ", err))
+		}
+	}
+	if len(parts) == 0 && !r.cfg.Evaluates {
+		s.Warnings = append(s.Warnings, "no ruler is running")
+		if err := r.source.sync(ctx, tenant); err != nil {
+			s.Warnings = append(s.Warnings, err.Error())
+		}
+	}
+	if len(parts) == 0 || r.cfg.Evaluates {
+		parts = append(parts, r.localStatus(tenant))
+	}
+	for _, p := range parts {
+		s.Groups, s.Warnings = append(s.Groups, p.Groups...), append(s.Warnings, p.Warnings...)
+		s.Alertmanagers = append(s.Alertmanagers, p.Alertmanagers...)
+	}
+	slices.SortFunc(s.Groups, func(a, b *groupStatus) int {
+		return cmp.Or(cmp.Compare(a.File, b.File), cmp.Compare(a.Name, b.Name), b.LastEvaluation.Compare(a.LastEvaluation))
+	})
+	s.Groups = slices.CompactFunc(s.Groups, func(a, b *groupStatus) bool { return a.File == b.File && a.Name == b.Name })
+	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {
+		return g.Inactive && !(unreachable && g.LastEvaluation.IsZero())
+	})
+	if slices.ContainsFunc(s.Groups, func(g *groupStatus) bool { return g.LastEvaluation.IsZero() }) {
+		s.Warnings = append(s.Warnings, "the state of some groups is unknown, so alerts may be missing")
+	}
+	slices.Sort(s.Warnings)
+	slices.Sort(s.Alertmanagers)
+	s.Warnings, s.Alertmanagers = slices.Compact(s.Warnings), slices.Compact(s.Alertmanagers)
+	return s
+}
+
+// serveRules serves /api/v1/rules with the parameters of Prometheus.
+func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant string) error {
+	params := req.URL.Query()
+	filter, err := newRuleFilter(params)
+	if err != nil {
+		return err
+	}
+	limit, err := strconv.Atoi(cmp.Or(params.Get("group_limit"), "0"))
+	if err != nil || limit <= 0 && (params.Has("group_limit") || params.Has("group_next_token")) {
+		return invalid("group_limit must be a positive integer, got %q", params.Get("group_limit"))
+	}
+	status := r.clusterStatus(req.Context(), tenant)
+	result := struct {
+		Groups []*groupStatus `json:"groups"`
+		Next   string         `json:"groupNextToken,omitempty"`
+	}{Groups: []*groupStatus{}}
+	skipTo := params.Get("group_next_token")
+	for _, g := range status.Groups {
+		token := groupID("", g.File, g.Name)[1:33]
+		if token == skipTo {
+			skipTo = ""
+		}
+		if g = filter.apply(g); g == nil || skipTo != "" {
+			continue
+		}
+		if limit > 0 && len(result.Groups) == limit {
+			result.Next = token
+			break
+		}
+		result.Groups = append(result.Groups, g)
+	}
+	if skipTo != "" {
+		return invalid("group_next_token %q names no group; have the rules changed?", skipTo)
+	}
+	return respond(w, result, status.Warnings)
+}
+
+type ruleFilter struct {
+	params        url.Values
+	selectors     [][]*labels.Matcher
+	excludeAlerts bool
+}
+
+func newRuleFilter(params url.Values) (f ruleFilter, err error) {
+	if kind := params.Get("type"); kind != "" && kind != "alert" && kind != "record" {
+		return f, invalid("type must be alert or record, got %q", kind)
+	}
+	if f.selectors, err = parser.NewParser(parser.Options{}).ParseMetricSelectors(params["match[]"]); err != nil {
+		return f, invalid("match[]: %w", err)
+	}
+	if f.excludeAlerts, err = strconv.ParseBool(cmp.Or(params.Get("exclude_alerts"), "false")); err != nil {
+		return f, invalid("exclude_alerts must be true or false, got %q", params.Get("exclude_alerts"))
+	}
+	f.params = params
+	return f, nil
+}
+
+// apply returns the matching rules of g, or nil if there are none.
+func (f ruleFilter) apply(g *groupStatus) *groupStatus {
+	allows := func(param, value string) bool { return !f.params.Has(param) || slices.Contains(f.params[param], value) }
+	if !allows("file[]", g.File) || !allows("rule_group[]", g.Name) {
+		return nil
+	}
+	filtered := *g
+	filtered.Rules = nil
+	for _, r := range g.Rules {
+		matches := func(s []*labels.Matcher) bool { return rules.Selector(s).Matches(r.Labels) }
+		if kind := f.params.Get("type"); kind != "" && kind+"ing" != r.Type || !allows("rule_name[]", r.Name) ||
+			len(f.selectors) > 0 && !slices.ContainsFunc(f.selectors, matches) {
+			continue
+		}
+		if f.excludeAlerts {
+			r = new(*r)
+			r.Alerts = nil
+		}
+		filtered.Rules = append(filtered.Rules, r)
+	}
+	if len(filtered.Rules) == 0 {
+		return nil
+	}
+	return &filtered
+}
+
+func (r *Ruler) serveAlerts(w http.ResponseWriter, req *http.Request, tenant string) error {
+	status, alerts := r.clusterStatus(req.Context(), tenant), []*alertStatus{}
+	for _, g := range status.Groups {
+		for _, rule := range g.Rules {
+			alerts = append(alerts, rule.Alerts...)
+		}
+	}
+	return respond(w, map[string]any{"alerts": alerts}, status.Warnings)
+}
+
+func (r *Ruler) serveAlertmanagers(w http.ResponseWriter, req *http.Request, _ string) error {
+	active := []map[string]string{}
+	for _, u := range r.clusterStatus(req.Context(), r.cfg.DefaultTenant).Alertmanagers {
+		active = append(active, map[string]string{"url": u})
+	}
+	return respond(w, map[string]any{"activeAlertmanagers": active, "droppedAlertmanagers": []any{}}, nil)
+}
+
+func invalid(format string, args ...any) error { return series.Errorf(series.Invalid, format, args...) }
