@@ -1,7 +1,364 @@
+# Alerts on the GPU model. They read only series named varve:*, so they work for every vendor. Each has an entry in
+# docs/guides/gpu-alerts.md. Critical alerts are meant to page.
+#
+# A sample stays in the model until the next scrape, so "for" also works with long scrape intervals.
 groups:
   - name: varve.gpu.alerts
     rules:
+      # Cooling.
+      - record: varve:rack_gpu_temperature_celsius
+        expr: avg by (cluster, rack) (varve:gpu_temperature_celsius{rack!=""})
+      - record: varve:rack_gpu_power_watts
+        expr: avg by (cluster, rack) (varve:gpu_power_watts{rack!=""})
+      - record: varve:node_hot_gpus
+        expr: |
+          count by (cluster, rack, node) (
+            varve:gpu_temperature_headroom_celsius <= 3 or varve:gpu_memory_temperature_headroom_celsius <= 5)
+      # Either many GPUs on several nodes are near their limit, or the rack heats up without drawing more power. A job
+      # that starts heats a rack just as fast, but its power rises first.
+      - record: varve:rack_cooling_fault
+        expr: |
+          group by (cluster, rack) (
+            (
+              sum by (cluster, rack) (varve:node_hot_gpus)
+                >= count by (cluster, rack) (varve:gpu_temperature_celsius{rack!=""}) / 4
+              and count by (cluster, rack) (varve:node_hot_gpus) > 1
+            ) or (
+              varve:rack_gpu_temperature_celsius
+                - max_over_time(varve:rack_gpu_temperature_celsius[15m] offset 5m) >= 10
+              and max_over_time(varve:rack_gpu_power_watts[5m])
+                <= 1.15 * avg_over_time(varve:rack_gpu_power_watts[15m] offset 5m)
+            )
+          )
+      - alert: GPURackCoolingFailure
+        expr: max_over_time(varve:rack_cooling_fault[10m])
+        labels: {severity: critical}
+        annotations:
+          summary: The GPUs of rack {{ $labels.rack }} are overheating together.
+          action: Check the rack's coolant flow or air supply. If cooling cannot be restored at once, drain the rack.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpurackcoolingfailure
+      - alert: GPUTemperatureHigh
+        expr: |
+          varve:gpu_temperature_headroom_celsius <= 3
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 5m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} is within 3 °C of its temperature limit.
+          action: Check the node's fans or cold plates, and its inlet temperature.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputemperaturehigh
+      - alert: GPUTemperatureCritical
+        expr: |
+          varve:gpu_temperature_headroom_celsius <= 0
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 3m
+        keep_firing_for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has reached its temperature limit.
+          action: Drain the node or lower the GPU's power limit, and repair its cooling.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputemperaturecritical
+      - alert: GPUMemoryTemperatureHigh
+        expr: |
+          varve:gpu_memory_temperature_headroom_celsius <= 5
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 5m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The memory of GPU {{ $labels.gpu }} of {{ $labels.node }} is within 5 °C of its temperature limit.
+          action: Check the node's fans or cold plates, and its inlet temperature.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpumemorytemperaturehigh
       - alert: GPUMemoryTemperatureCritical
-        expr: varve:gpu_memory_temperature_headroom_celsius <= 0
+        expr: |
+          varve:gpu_memory_temperature_headroom_celsius <= 0
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 3m
+        keep_firing_for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: The memory of GPU {{ $labels.gpu }} of {{ $labels.node }} has reached its temperature limit.
+          action: Drain the node or lower the GPU's power limit, and repair its cooling.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpumemorytemperaturecritical
+      # dcgm-exporter omits throttled time by default. A hot, busy GPU with a low clock stands in for it.
+      - alert: GPUThermalThrottling
+        expr: |
+          (
+            varve:gpu_thermal_throttling_ratio > 0.1
+            or (
+              (varve:gpu_temperature_headroom_celsius <= 3 or varve:gpu_memory_temperature_headroom_celsius <= 0)
+              and varve:gpu_utilization_ratio > 0.5
+              and varve:gpu_clock_hertz < on (cluster, node) group_left ()
+                0.8 * max by (cluster, node) (varve:gpu_clock_hertz)
+            )
+          )
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 5m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} is slowed down by its temperature.
+          action: Move synchronous jobs off the node, and check its cooling.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputhermalthrottling
+
+      # XID errors.
+      - alert: GPULost
+        expr: max by (cluster, rack, node, gpu, uuid, xid) (varve:gpu_fault_timestamp_seconds{class="node"})
+        labels: {severity: critical}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has lost its bus or its power (XID {{ $labels.xid }}).
+          action: >-
+            Drain and reboot the node. If it happens again, check the GPU's seating and power cables, and call the
+            vendor.
+          workloads: &workloads >-
+            {{ range printf "varve:gpu_workload_share_ratio{uuid=%q,workload!=''}" $labels.uuid | query -}}
+            {{ with .Labels.team }}{{ . }}/{{ end }}{{ .Labels.workload }} {{ end }}
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpulost
+      - alert: GPUNeedsReset
+        expr: |
+          max by (cluster, rack, node, gpu, uuid, xid) (varve:gpu_fault_timestamp_seconds{class="reset", xid!~"136|155|156"})
+          unless on (uuid) varve:gpu_row_remap_failed
+        labels: {severity: critical}
+        annotations: &GPUNeedsReset
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} needs a reset after XID {{ $labels.xid }}.
+          action: Drain the GPU and reset it. Reboot the node if that fails.
+          workloads: *workloads
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuneedsreset
+      - alert: GPUNeedsReset
+        expr: max by (cluster, rack, node, gpu, uuid, xid) (varve:gpu_fault_timestamp_seconds{xid=~"136|155|156"})
+        labels: {severity: warning}
+        annotations: *GPUNeedsReset
+      # The other classes are events, whose alerts last for 30 minutes. XID 43 and 45 only follow other errors.
+      - alert: GPUApplicationError
+        expr: |
+          max by (cluster, rack, node, gpu, uuid, xid) (
+            time() - varve:gpu_xid_timestamp_seconds{class="application", xid!="94"}) < 1800
+        labels: {severity: info}
+        annotations: &GPUApplicationError
+          summary: A job on GPU {{ $labels.gpu }} of {{ $labels.node }} has failed with XID {{ $labels.xid }}.
+          action: Restart the job. Suspect the GPU only if different jobs fail on it.
+          workloads: *workloads
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuapplicationerror
+      - alert: GPUApplicationError
+        expr: |
+          max by (cluster, rack, node, gpu, uuid, xid) (
+            time() - varve:gpu_xid_timestamp_seconds{xid="94"}) < 1800
+        labels: {severity: warning}
+        annotations: *GPUApplicationError
+      - alert: GPUDegrading
+        expr: |
+          max by (cluster, rack, node, gpu, uuid, xid) (
+            time() - varve:gpu_xid_timestamp_seconds{class="watch", xid!="63"}) < 1800
+        labels: {severity: warning}
+        annotations: &GPUDegrading
+          summary: >-
+            GPU {{ $labels.gpu }} of {{ $labels.node }} has recovered from a hardware error (XID {{ $labels.xid }}).
+          action: Reset the GPU when it is next free. Tell the vendor if the error recurs.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpudegrading
+      - alert: GPUDegrading
+        expr: |
+          max by (cluster, rack, node, gpu, uuid, xid) (
+            time() - varve:gpu_xid_timestamp_seconds{xid="63"}) < 1800
+        labels: {severity: info}
+        annotations: *GPUDegrading
+      - alert: GPUUnclassifiedXID
+        expr: |
+          max by (cluster, rack, node, gpu, uuid, xid) (
+            time() - varve:gpu_xid_timestamp_seconds{class="unknown"}
+            or time() - varve:gpu_xid_timestamp_seconds{xid="154"}) < 1800
+          unless on (uuid) varve:gpu_fault_timestamp_seconds{reason="xid"}
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has reported XID {{ $labels.xid }}.
+          action: Read the node's kernel log, and look the code up at https://docs.nvidia.com/deploy/xid-errors/.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuunclassifiedxid
+
+      # Memory.
+      - alert: GPURowRemapFailed
+        expr: varve:gpu_row_remap_failed
+        labels: {severity: critical}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} could not replace a faulty memory row.
+          action: Drain the GPU and have it replaced.
+          workloads: *workloads
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpurowremapfailed
+      - alert: GPURowRemapPending
+        expr: varve:gpu_row_remap_pending unless on (uuid) varve:gpu_fault_timestamp_seconds
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has a faulty memory row that is still to be replaced.
+          action: Reset the GPU when its job has ended.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpurowremappending
+      - alert: GPUUncorrectableMemoryErrors
+        expr: |
+          (varve:gpu_uncorrected_ecc_errors or varve:gpu_recent_uncorrectable_remapped_rows)
+          unless on (uuid) varve:gpu_fault_timestamp_seconds
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has had an uncorrectable memory error.
+          action: Restart the affected job from a checkpoint. Reset the GPU when it is free, and run diagnostics.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuuncorrectablememoryerrors
+      - alert: GPUCorrectedMemoryErrors
+        expr: varve:gpu_recent_corrected_ecc_errors > 1000
+        keep_firing_for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has corrected {{ $value }} memory errors in 25 minutes.
+          action: Run diagnostics when the GPU is next free.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpucorrectedmemoryerrors
+      - alert: GPUUnhealthy
+        expr: |
+          max by (cluster, rack, node, gpu, uuid) (varve:gpu_fault_timestamp_seconds{reason="reported"})
+          unless on (uuid) (varve:gpu_fault_timestamp_seconds{reason="xid"} or varve:gpu_row_remap_failed)
         for: 2m
         labels: {severity: critical}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} is unhealthy according to its exporter.
+          action: Drain the GPU, and read the node's kernel log for the cause.
+          workloads: *workloads
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuunhealthy
+
+      # Links.
+      - alert: GPULinkErrors
+        expr: |
+          varve:gpu_recent_link_errors > 100
+          or max by (cluster, rack, node, gpu, uuid) (time() - varve:gpu_xid_timestamp_seconds{class="link"}) < 1800
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has NVLink errors.
+          action: Check both ends of the link in the kernel log. Drain the node if the errors continue.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpulinkerrors
+      - alert: GPUPCIeReplays
+        expr: varve:gpu_recent_pcie_replays > 100
+        keep_firing_for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has repeated {{ $value }} PCIe transfers in 25 minutes.
+          action: Reseat the GPU and its riser at the next opportunity.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpupciereplays
+      - alert: GPUPCIeWidthDegraded
+        expr: varve:gpu_pcie_width_ratio < 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of {{ $labels.node }} uses {{ $value | humanizePercentage }} of its PCIe lanes.
+          action: Reboot the node, and reseat the GPU if the link stays narrow.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpupciewidthdegraded
+
+      # Missing and frozen GPUs.
+      - record: varve:node_reporting_gpus
+        expr: |
+          count by (cluster, node) (varve:gpu_info unless on (uuid) varve:gpu_fault_timestamp_seconds{reason="missing"})
+      - record: varve:node_silent_gpus
+        expr: |
+          count by (cluster, rack, node, scheduler) (
+            varve:gpu_info unless on (cluster, node) varve:node_reporting_gpus)
+      - record: varve:cluster_silent_nodes
+        expr: count by (cluster) (varve:node_silent_gpus unless on (cluster) varve:node_reporting_gpus) > 1
+      - alert: GPUMissing
+        expr: |
+          max by (cluster, rack, node, gpu, uuid) (varve:gpu_fault_timestamp_seconds{reason="missing"})
+          and on (cluster, node) varve:node_reporting_gpus
+          unless on (uuid) varve:gpu_fault_timestamp_seconds{class="node"}
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            GPU {{ $labels.gpu }} of {{ $labels.node }} has disappeared, while the node's other GPUs still report.
+          action: Drain and reboot the node. If the GPU was removed on purpose, run varve gpu retire.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpumissing
+      # Only a scheduler can tell a failed node from one that an autoscaler has removed. 15 minutes allow for a reboot.
+      - alert: GPUNodeSilent
+        expr: |
+          sum by (cluster, rack, node) (varve:node_silent_gpus{scheduler!=""})
+          unless on (cluster) varve:cluster_silent_nodes
+        for: 15m
+        labels: {severity: critical}
+        annotations: &GPUNodeSilent
+          summary: None of the {{ $value }} GPUs of {{ $labels.node }} is reporting.
+          action: Check the node and its exporter. If the node was removed on purpose, run varve gpu retire --node.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpunodesilent
+      - alert: GPUNodeSilent
+        expr: |
+          sum by (cluster, rack, node) (varve:node_silent_gpus{scheduler=""})
+          unless on (cluster) varve:cluster_silent_nodes
+        for: 15m
+        labels: {severity: warning}
+        annotations: *GPUNodeSilent
+      - alert: GPUClusterSilent
+        expr: varve:cluster_silent_nodes and on (cluster) varve:node_silent_gpus{scheduler!=""}
+        for: 10m
+        labels: {severity: critical}
+        annotations: &GPUClusterSilent
+          summary: None of the {{ $value }} GPU nodes{{ with $labels.cluster }} of {{ . }}{{ end }} is reporting.
+          action: >-
+            Check the cluster's Prometheus, its remote write and the exporters. No other GPU alert can fire until then.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuclustersilent
+      - alert: GPUClusterSilent
+        expr: varve:cluster_silent_nodes unless on (cluster) varve:node_silent_gpus{scheduler!=""}
+        for: 10m
+        labels: {severity: warning}
+        annotations: *GPUClusterSilent
+      - record: varve:node_frozen_gpus
+        expr: |
+          count by (cluster, rack, node) (
+            varve:gpu_fault_timestamp_seconds{reason="frozen"} unless on (uuid) varve:gpu_fault_timestamp_seconds{reason="xid"})
+      - alert: GPUNodeTelemetryFrozen
+        expr: varve:node_frozen_gpus > 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The readings of {{ $value }} GPUs of {{ $labels.node }} have stopped changing.
+          action: Restart the exporter and its host engine. If nvidia-smi hangs too, drain and reboot the node.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpunodetelemetryfrozen
+      - alert: GPUTelemetryFrozen
+        expr: |
+          max by (cluster, rack, node, gpu, uuid) (varve:gpu_fault_timestamp_seconds{reason="frozen"})
+          unless on (uuid) varve:gpu_fault_timestamp_seconds{reason="xid"}
+          unless on (cluster, node) varve:node_frozen_gpus > 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The readings of GPU {{ $labels.gpu }} of {{ $labels.node }} have stopped changing.
+          action: Read the node's kernel log. Reset the GPU if it does not respond, and otherwise restart the exporter.
+          workloads: *workloads
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputelemetryfrozen
+
+      # Workloads.
+      # Utilization stays high while a GPU waits for its peers, so this compares power. It does so within a node, whose
+      # GPUs are sampled at the same moment of the job.
+      - alert: GPUStraggler
+        expr: |
+          max by (cluster, rack, node, gpu, uuid, team, workload) (
+            (avg_over_time(varve:gpu_workload_power_watts[15m]) and varve:gpu_workload_share_ratio{workload!=""} == 1)
+            / on (cluster, node, namespace, workload) group_left ()
+            quantile by (cluster, node, namespace, workload) (0.5, avg_over_time(varve:gpu_workload_power_watts[15m])) < 0.75
+            and on (cluster, node, namespace, workload)
+            count by (cluster, node, namespace, workload) (avg_over_time(varve:gpu_workload_busy_ratio[15m]) > 0.7) >= 3
+          )
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 15m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            GPU {{ $labels.gpu }} of {{ $labels.node }} draws {{ $value | humanizePercentage }} of the power of its
+            peers in {{ $labels.workload }}.
+          action: Look for throttling or link errors on the GPU. If there are none, check how the job divides its work.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpustraggler
+      - alert: GPUAllocatedButIdle
+        expr: |
+          sum by (cluster, team, workload) (
+            varve:gpu_workload_share_ratio{workload!=""} and varve:gpu_workload_busy_ratio)
+          > 20 * sum by (cluster, team, workload) (varve:gpu_workload_busy_ratio)
+          unless on (cluster, team, workload) (varve:gpu_workload_share_ratio and on (uuid) varve:gpu_healthy == 0)
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: >-
+            {{ $labels.workload }} has held {{ $value | humanize }} GPUs for an hour without using them.
+          action: Ask the owner to release the GPUs.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuallocatedbutidle
