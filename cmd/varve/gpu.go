@@ -2,26 +2,110 @@ package main
 
 import (
 	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"net/http"
 	"net/url"
 	"slices"
 	"strings"
+	"text/tabwriter"
+	"time"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 type gpuCmd struct {
+	Doctor gpuDoctorCmd `cmd:"" help:"Report the exporters and GPUs found, the alerts that cannot fire, and wrong units."`
 	Retire gpuRetireCmd `cmd:"" help:"Remove missing GPUs from the inventory."`
 	Clear  gpuClearCmd  `cmd:"" help:"Mark GPUs as healthy again after an XID error, if no reset has been detected."`
 	Rules  gpuRulesCmd  `cmd:"" help:"List or print the built-in rule files."`
+}
+
+type gpuDoctorCmd struct {
+	Time string `placeholder:"TIME" help:"Time to examine: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -30d. Defaults to now."`
+	JSON bool   `help:"Print the report as JSON."`
+
+	serverFlags
+}
+
+func (*gpuDoctorCmd) Help() string {
+	return `This evaluates the built-in rules of this binary, without a tenant's changes to them, and works even if the
+model is not recorded. Findings do not affect the exit status.`
+}
+
+func (c *gpuDoctorCmd) Run(e env) error {
+	at, err := parseTime(c.Time, e.now(), e.now().Truncate(time.Second).UnixMilli())
+	if err != nil {
+		return fmt.Errorf("--time: %w", err)
+	}
+	m, err := gpu.New(gpu.DefaultConfig())
+	if err != nil {
+		return err
+	}
+	d, err := m.Diagnose(e.ctx, c.evaluate, time.UnixMilli(at))
+	if err != nil {
+		return err
+	}
+	if c.JSON {
+		return json.NewEncoder(e.stdout).Encode(d)
+	}
+	return printDiagnosis(e.stdout, d)
+}
+
+func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
+	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	state := "not running"
+	if d.ModelRunning {
+		state = "running"
+	}
+	if !d.LastRecorded.IsZero() {
+		state += ", last recorded for " + d.LastRecorded.Format(time.RFC3339)
+	}
+	fmt.Fprintf(w, "Time:\t%s\nModel:\t%s\n", d.Time.Format(time.RFC3339), state)
+	for _, e := range d.Exporters {
+		facts := append([]string{e.Name, cliutil.Plural(e.GPUs, "GPU")}, e.Conventions...)
+		if e.ScrapeInterval > 0 {
+			facts = append(facts, "scraped every "+model.Duration(e.ScrapeInterval*float64(time.Second)).String())
+		}
+		fmt.Fprintf(w, "Exporter:\t%s\n", strings.Join(facts, ", "))
+	}
+	c := d.GPUs
+	fmt.Fprintf(w, "GPUs:\t%d reporting (%d allocated, %d free, %d unknown), %d missing\n",
+		c.Reporting, c.Allocated, c.Free, c.AllocationUnknown, c.Missing)
+	if c.Reporting+c.Missing > 0 {
+		fmt.Fprint(w, "\nLABEL\tGPUS\tVALUES\tFROM\n")
+		for _, l := range d.Labels {
+			fmt.Fprintf(w, "%s\t%d\t%d\t%s\n", l.Name, l.GPUs, l.Values, cmp.Or(strings.Join(l.From, ", "), "-"))
+		}
+	}
+	limited := slices.DeleteFunc(slices.Clone(d.Alerts), func(a gpu.AlertCoverage) bool { return a.Status == gpu.Covered })
+	if len(d.Alerts) > 0 {
+		fmt.Fprintf(w, "\nAlerts that have all they need: %d\n", len(d.Alerts)-len(limited))
+	}
+	for i, a := range limited {
+		if i == 0 {
+			fmt.Fprint(w, "\nALERT\tSTATUS\tGPUS\tLACKS\n")
+		}
+		fmt.Fprintf(w, "%s\t%s\t%d\t%s\n", a.Alert, a.Status, a.GPUs, strings.Join(a.Lacks, ", "))
+	}
+	for _, e := range d.Exporters {
+		if len(e.Enable) > 0 {
+			fmt.Fprintf(w, "\n%s:\n  %s\n", e.Where, strings.Join(e.Enable, "\n  "))
+		}
+	}
+	for _, p := range d.Problems {
+		fmt.Fprintf(w, "\n%s\n  %s\n", p.Summary, p.Fix)
+	}
+	return w.Flush()
 }
 
 // gpuActionFlags select the GPUs of an action.

@@ -1,0 +1,214 @@
+package main
+
+import (
+	"encoding/json"
+	"net/http"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// patient is a tenant that varve gpu doctor examines. It implements fleet.Appender.
+type patient struct {
+	t       *testing.T
+	flags   serverFlags
+	at      time.Time
+	encoder remotewrite.Encoder
+}
+
+func startClinic(t *testing.T, args ...string) (admit func(t *testing.T) *patient) {
+	s, _ := startServer(t, append(args, "--storage.path="+t.TempDir())...)
+	s.waitReady(t, http.StatusOK, "")
+	return func(t *testing.T) *patient {
+		return &patient{
+			t: t, at: time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC), encoder: remotewrite.NewEncoder(remotewrite.Protocol1),
+			flags: serverFlags{
+				URL:    &url.URL{Scheme: "http", Host: s.listener.Addr().String()},
+				Tenant: strings.ReplaceAll(t.Name(), "/", "-"),
+			},
+		}
+	}
+}
+
+func (p *patient) Sample(ls series.LabelBytes, _, t int64, v float64) {
+	p.encoder.Series(ls)
+	p.encoder.Sample(0, t, v)
+}
+func (*patient) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (*patient) Exemplar(series.LabelBytes, int64, float64)                      {}
+
+// add writes a sample for each of the last 20 minutes, growing by slope per second.
+func (p *patient) add(name string, v, slope float64, more ...string) {
+	ls := series.AppendLabels(nil, labels.FromStrings(append(more, "__name__", name)...))
+	for s := -1200; s <= 0; s += 60 {
+		p.Sample(ls, 0, p.at.UnixMilli()+int64(s)*1000, v+slope*float64(s))
+	}
+}
+
+func (p *patient) examine(args ...string) string {
+	if body := p.encoder.Snappy(); p.encoder.Len() > 0 {
+		header := http.Header{}
+		remotewrite.SetRequestHeaders(header, remotewrite.Protocol1)
+		resp, err := p.flags.call(p.t.Context(), "write", nil, header, body)
+		require.NoError(p.t, err)
+		require.NoError(p.t, resp.Close())
+		p.encoder.Reset()
+	}
+	out, err := execute(p.t, append([]string{"gpu", "doctor", "--url=" + p.flags.URL.String(),
+		"--tenant=" + p.flags.Tenant, "--time=" + p.at.Format(time.RFC3339)}, args...)...)
+	require.NoError(p.t, err)
+	return regexp.MustCompile(" +").ReplaceAllString(out, " ")
+}
+
+func TestDoctorOnExporterPages(t *testing.T) {
+	pages, err := realdata.ExporterPages()
+	require.NoError(t, err)
+	admit := startClinic(t)
+	for page, want := range map[string][]string{
+		"operator-exported": {"8 reporting (1 allocated, 7 free, 0 unknown)", "workloads in exported_pod"},
+		"operator-honor":    {"16 reporting (1 allocated, 15 free, 0 unknown)", "workloads in pod"},
+		"helm-default":      {"1 reporting (0 allocated, 0 free, 1 unknown)"},
+		"t4-busy":           {"1 reporting (0 allocated, 0 free, 1 unknown)", "2.0 to 4.8", "GPULost unconfirmed"},
+		"vgpu":              {"1 reporting", "DCGM_FI_DEV_GPU_TEMP, gauge, "},
+		"mig":               {"1 reporting (1 allocated", "MIG"},
+		"fraction":          {"2 reporting (1 allocated, 1 free"},
+		"smi":               {"1 reporting", "nvidia_gpu_exporter, 1 GPU"},
+		"smi-mig":           {"1 reporting"},
+		"amd":               {"1 reporting", "device-metrics-exporter, 1 GPU", `"GPU_ECC_UNCORRECT_TOTAL",`},
+	} {
+		t.Run(page, func(t *testing.T) {
+			p := admit(t)
+			for _, s := range pages[page] {
+				p.Sample(series.AppendLabels(nil, s.Labels), 0, s.Times[0], s.Values[0])
+			}
+			out := p.examine()
+			for _, text := range want {
+				assert.Contains(t, out, text)
+			}
+			assert.NotContains(t, out, "seems to hold")
+		})
+	}
+}
+
+func TestDoctorOnConventions(t *testing.T) {
+	admit := startClinic(t)
+	const throttling = "DCGM_FI_DEV_THERMAL_VIOLATION, counter, "
+	for _, c := range []struct {
+		convention     fleet.Convention
+		exporter       fleet.Version
+		profile        fleet.Profile
+		want, unwanted []string
+	}{
+		{fleet.Operator, "4.8.2", fleet.Default25, []string{"exported_pod", throttling}, []string{"rack label"}},
+		{fleet.OperatorHonor, "4.9.0", fleet.Default25, []string{"names of 4.9", "rack 16 1 rack"}, []string{"to 4.8"}},
+		{fleet.Mixed, "1.7", fleet.Default25, []string{"names of 1.x"}, nil},
+		{fleet.Slurm, "4.8.3", fleet.H100Full, []string{"Slurm jobs in hpc_job"}, []string{throttling, "workload labels"}},
+		{fleet.Standalone, "4.8.2", fleet.Default25, []string{
+			"node 16 2 Hostname", "16 unknown", "cannot fire 16 rack label", "cannot fire 16 workload labels",
+			"fallback 16 DCGM_FI_DEV_MEM_MAX_OP_TEMP",
+		}, nil},
+		{fleet.AMD, "4.8.3", fleet.Default25, []string{"cannot fire 16 support by the exporter"}, []string{"DCGM"}},
+		{fleet.NvidiaSMI, "4.8.3", fleet.Default25, []string{"node 16 2 instance"}, []string{"DCGM"}},
+	} {
+		t.Run(string(c.convention), func(t *testing.T) {
+			cfg := fleet.DefaultConfig()
+			cfg.Nodes, cfg.Convention, cfg.Exporter, cfg.Profile = 2, c.convention, c.exporter, c.profile
+			cfg.Failures, cfg.Rollouts, cfg.ScrapeInterval = 0, 0, 2*time.Minute
+			cfg.Cooling, cfg.Training, cfg.VLLM = false, false, false
+			f, err := fleet.New(cfg)
+			require.NoError(t, err)
+			p := admit(t)
+			for i := range f.Targets() {
+				s := f.NewScraper(&f.Targets()[i], 0, p.at.Add(-15*time.Minute).UnixMilli())
+				for s.At() <= p.at.UnixMilli() {
+					s.Scrape(p)
+				}
+			}
+			out := p.examine()
+			for _, text := range append(c.want, "16 reporting", "scraped every 2m", "Model: not running") {
+				assert.Contains(t, out, text)
+			}
+			for _, text := range append(c.unwanted, "seems to hold", "impossible") {
+				assert.NotContains(t, out, text)
+			}
+		})
+	}
+}
+
+func TestDoctorFindsWrongUnits(t *testing.T) {
+	write := func(p *patient) {
+		for name, v := range map[string][2]float64{
+			"GPU_TEMP_CELSIUS": {60}, "BOARD_POWER_WATTS": {500}, "GPU_UTIL_RATIO": {87}, "FB_USED_BYTES": {80_000},
+			"FB_FREE_BYTES": {1000}, "GPU_ENERGY_JOULES_TOTAL": {1e12, 500e3}, "SM_CLOCK_HERTZ": {1980},
+		} {
+			p.add("DCGM_FI_DEV_"+name, v[0], v[1], "UUID", "GPU-1")
+		}
+	}
+	admit := startClinic(t)
+	p := admit(t)
+	write(p)
+	out := p.examine()
+	assert.Contains(t, out, "On 1 GPU, DCGM_FI_DEV_GPU_UTIL_RATIO seems to hold percent instead of a ratio.")
+	var aliases []string
+	for _, m := range regexp.MustCompile(`--query.metric-aliases='dcgm,(.*)'`).FindAllStringSubmatch(out, -1) {
+		aliases = append(aliases, m[1])
+	}
+	require.Len(t, aliases, 4, out)
+
+	t.Run("fixed", func(t *testing.T) {
+		p := startClinic(t, "--query.metric-aliases=dcgm,"+strings.Join(aliases, ","))(t)
+		write(p)
+		out := p.examine()
+		assert.Contains(t, out, "1 reporting")
+		assert.NotContains(t, out, "seems to hold")
+	})
+	t.Run("old-names", func(t *testing.T) {
+		p := admit(t)
+		p.add("DCGM_FI_DEV_GPU_UTIL", 0.87, 0, "UUID", "GPU-1")
+		p.add("DCGM_FI_DEV_POWER_USAGE", 500e3, 0, "UUID", "GPU-1")
+		out := p.examine()
+		assert.Contains(t, out, "DCGM_FI_DEV_GPU_UTIL seems to hold a ratio instead of percent")
+		assert.Contains(t, out, "source:gpu_utilization_ratio of the group varve.gpu.dcgm with its expression * 100;")
+		assert.Contains(t, out, "1 series of DCGM_FI_DEV_POWER_USAGE keep having impossible values")
+	})
+}
+
+func TestDoctorReadsRecordedModel(t *testing.T) {
+	p := startClinic(t)(t)
+	assert.Contains(t, p.examine(), "No GPU has reported")
+
+	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1")
+	p.add("varve:gpu_model_timestamp_seconds", float64(p.at.Unix()), 1)
+	p.add("varve:gpu_info", 1, 0, "uuid", "1", "rack", "from-a-flag")
+	p.add("varve:gpu_info", 1, 0, "uuid", "2", "rack", "from-a-flag")
+	p.add("varve:gpu_fault_timestamp_seconds", 1, 0, "uuid", "2", "reason", "missing")
+	var got struct {
+		ModelRunning bool
+		GPUs         struct{ Reporting, Missing int }
+		Alerts       []struct {
+			Status string
+			Lacks  []string
+		}
+	}
+	require.NoError(t, json.Unmarshal([]byte(p.examine("--json")), &got))
+	assert.True(t, got.ModelRunning)
+	assert.Equal(t, struct{ Reporting, Missing int }{1, 1}, got.GPUs)
+	require.NotEmpty(t, got.Alerts)
+	for _, a := range got.Alerts {
+		assert.Equal(t, a.Status == "ok", len(a.Lacks) == 0)
+		assert.False(t, slices.Contains(a.Lacks, "rack label"))
+	}
+}
