@@ -149,7 +149,7 @@ func (m *Model) trackerRule(sources []source) *rules.Rule {
 		Name: modelPrefix + signalInfo, Expr: &parser.VectorSelector{Name: sourcePrefix + signalInfo},
 		Labels: labels.EmptyLabels(), Annotations: labels.EmptyLabels(),
 	}
-	definition, names := fmt.Sprint(m.cfg), trackedMetrics()
+	definition, names := fmt.Sprint(m.cfg), append(trackedMetrics(), ledgerMetrics()...)
 	for _, s := range sources {
 		for _, rule := range slices.Concat(s.info, s.signals) {
 			definition += fmt.Sprint(rule.Name, rule.Labels, rule.Expr)

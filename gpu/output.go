@@ -17,6 +17,8 @@ type output struct {
 	series    promql.Matrix
 	byLabels  map[uint64]int // Indexes series.
 	byDevice  map[*device]*deviceOutput
+	sums      map[string]int // By key; see sum.
+	key       []byte
 	builder   *labels.Builder
 	heartbeat []promql.FPoint
 
@@ -40,7 +42,7 @@ type deviceSeries struct {
 
 func newOutput(steps rules.Steps) *output {
 	return &output{
-		steps: steps, byLabels: map[uint64]int{}, byDevice: map[*device]*deviceOutput{},
+		steps: steps, byLabels: map[uint64]int{}, byDevice: map[*device]*deviceOutput{}, sums: map[string]int{},
 		builder: labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()),
 	}
 }
@@ -65,27 +67,61 @@ func (o *output) add(metric string, v float64, extra ...string) {
 		i, known = len(known), append(known, deviceSeries{metric, slices.Clone(extra), o.create(metric, extra)})
 		o.current.series = known
 	}
-	s := &o.series[known[i].index]
-	s.Floats = append(s.Floats, promql.FPoint{T: o.time, F: v})
+	o.accumulate(known[i].index, v)
+}
+
+// accumulate adds v to the current sample of a series.
+func (o *output) accumulate(index int, v float64) {
+	s := &o.series[index]
+	if n := len(s.Floats); n > 0 && s.Floats[n-1].T == o.time {
+		s.Floats[n-1].F += v
+	} else {
+		s.Floats = append(s.Floats, promql.FPoint{T: o.time, F: v})
+	}
+}
+
+// sum is like add for a series that does not belong to one GPU. pairs holds the names and values of all its labels.
+func (o *output) sum(metric string, v float64, pairs []string) {
+	if math.IsNaN(v) {
+		return
+	}
+	o.key = append(o.key[:0], metric...)
+	for _, s := range pairs {
+		o.key = append(append(o.key, 0xff), s...)
+	}
+	index, ok := o.sums[string(o.key)]
+	if !ok {
+		index = o.indexOf(o.reset(metric, pairs).Labels())
+		o.sums[string(o.key)] = index
+	}
+	o.accumulate(index, v)
+}
+
+func (o *output) reset(metric string, pairs []string) *labels.Builder {
+	o.builder.Reset(labels.EmptyLabels())
+	for pair := range slices.Chunk(pairs, 2) {
+		o.builder.Set(pair[0], pair[1])
+	}
+	return o.builder.Set(model.MetricNameLabel, metric)
 }
 
 // create returns the index of a series of the current GPU.
 func (o *output) create(metric string, extra []string) int {
-	d, b := o.device, o.builder
-	b.Reset(labels.EmptyLabels())
-	for pair := range slices.Chunk(extra, 2) {
-		b.Set(pair[0], pair[1])
+	d := o.device
+	b := o.reset(metric, extra).Set("cluster", d.cluster).Set("rack", d.rack).Set("node", d.node)
+	index := o.indexOf(b.Set("gpu", d.index).Set("uuid", d.id).Labels())
+	if len(extra) == 0 { // Such series rarely end.
+		o.series[index].Floats = slices.Grow(o.series[index].Floats, o.steps.Len()-o.steps.Index(o.time))
 	}
-	b.Set(model.MetricNameLabel, metric).Set("cluster", d.cluster).Set("rack", d.rack).Set("node", d.node)
-	ls := b.Set("gpu", d.index).Set("uuid", d.id).Labels()
+	return index
+}
+
+func (o *output) indexOf(ls labels.Labels) int {
 	hash := ls.Hash()
 	index, ok := o.byLabels[hash]
 	if !ok {
 		index, o.byLabels[hash] = len(o.series), len(o.series)
 		o.series = append(o.series, promql.Series{Metric: ls})
-		if len(extra) == 0 { // Such series rarely end.
-			o.series[index].Floats = make([]promql.FPoint, 0, o.steps.Len()-o.steps.Index(o.time))
-		}
 	}
 	return index
 }

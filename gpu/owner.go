@@ -76,10 +76,11 @@ func parseShare(text string) float64 {
 type usage struct {
 	*owner
 	share, busy float64
+	active      float64 // The part of share that is not idle.
 }
 
 // recordOwners divides a GPU among its workloads. Those that share a partition get equal parts of it.
-func (t *tracker) recordOwners(out *output, d *device, utilization, power float64) {
+func (t *tracker) recordOwners(out *output, d *device, utilization, power float64) (usages []usage) {
 	var holders []*owner
 	for _, r := range d.owners {
 		o := t.ownerOf(d, r)
@@ -91,7 +92,6 @@ func (t *tracker) recordOwners(out *output, d *device, utilization, power float6
 			holders = append(holders, o)
 		}
 	}
-	var usages []usage
 	total := 0.0
 	for _, o := range holders {
 		sharers, activity := 0.0, utilization
@@ -111,11 +111,17 @@ func (t *tracker) recordOwners(out *output, d *device, utilization, power float6
 		}
 		share := o.share / sharers
 		usages[i].share, usages[i].busy, total = usages[i].share+share, usages[i].busy+share*activity, total+share
+		if activity >= busyThreshold {
+			usages[i].active += share
+		}
 	}
 	scale := 1 / max(1, total) // Sources may disagree, but a GPU is never counted twice.
-	for _, u := range usages {
-		out.add(metricShare, u.share*scale, u.labels...)
-		out.add(metricWorkloadBusy, u.busy*scale, u.labels...)
-		out.add(metricWorkloadPower, u.share*scale*power, u.labels...)
+	for i := range usages {
+		u := &usages[i]
+		u.share, u.busy, u.active = u.share*scale, u.busy*scale, u.active*scale
+		out.add(metricShare, u.share, u.labels...)
+		out.add(metricWorkloadBusy, u.busy, u.labels...)
+		out.add(metricWorkloadPower, u.share*power, u.labels...)
 	}
+	return usages
 }

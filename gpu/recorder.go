@@ -87,16 +87,17 @@ func (r *recorder) readSources(ctx context.Context, query rules.QueryFunc, steps
 	return rows, err
 }
 
-// restore returns a tracker with the state of the last step that was recorded before the given time. The model's own
+// restore returns a tracker with the state of the last step that was recorded up to the given time. The model's own
 // series hold that state, so a new ruler, a catch-up and a backfill all start in the same way.
-func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, before int64) (*tracker, error) {
+func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int64) (*tracker, error) {
 	t := &tracker{cfg: r.cfg, devices: map[string]*device{}}
 	expr := fmt.Sprintf("max(last_over_time(%s[%s]))", metricHeartbeat, model.Duration(r.cfg.Expiry+lookback))
-	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(before - 1), Internal: true})
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(until), Internal: true})
 	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
 		return t, err
 	}
 	t.time = millis(m[0].Floats[0].F)
+	t.restoredAt = t.time
 	for _, metric := range []string{metricInfo, metricFault, metricXID, metricEnergy, metricAllocated} {
 		// The short lookback leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
 		m, err := query(ctx, rules.Query{Expr: metric, Steps: rules.At(t.time), Lookback: time.Millisecond, Internal: true})
@@ -116,6 +117,9 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, before in
 func (t *tracker) restore(metric string, get func(label string) string, v float64) {
 	d := t.devices[get("uuid")]
 	code, _ := strconv.Atoi(get("xid"))
+	if d != nil && metric == metricFault {
+		d.failed = true
+	}
 	switch {
 	case metric == metricInfo:
 		d = t.add(get("uuid"))

@@ -17,9 +17,10 @@ import (
 // tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the source rules. It performs
 // no I/O.
 type tracker struct {
-	cfg     Config
-	time    int64 // The last step, in Unix milliseconds, or 0.
-	devices map[string]*device
+	cfg        Config
+	time       int64 // The last step, in Unix milliseconds, or 0.
+	restoredAt int64 // The step from which the state was restored, or 0.
+	devices    map[string]*device
 
 	// What the schedulers report at the current step.
 	nodes     map[nodeKey][]*row
@@ -220,6 +221,7 @@ func (t *tracker) record(out *output) {
 			attributed[[2]string{d.cluster, d.job}] = true
 		}
 	}
+	ledger := newLedger(out, t.time > t.restoredAt)
 	for _, d := range t.devices {
 		out.begin(d)
 		reporting := d.reporting(t.time)
@@ -227,19 +229,22 @@ func (t *tracker) record(out *output) {
 		if !math.IsNaN(d.last.energy) { // It stays constant while the GPU is down, so that a reset can be detected.
 			out.add(metricEnergy, d.last.energy)
 		}
+		utilization, power, usages := math.NaN(), math.NaN(), []usage(nil)
 		if !reporting {
+			ledger.add(d, false, utilization, power, nil)
 			continue
 		}
-		utilization, power := math.NaN(), math.NaN()
 		if !d.frozen() && !d.lost() {
 			utilization, power = recordReadings(out, d), d.reading(signalPower)
 		}
 		d.ownershipKnown = d.ownershipKnown || len(d.owners) > 0 || attributed[[2]string{d.cluster, d.job}]
 		if d.ownershipKnown {
 			out.add(metricAllocated, float64(min(1, len(d.owners))))
-			t.recordOwners(out, d, utilization, power)
+			usages = t.recordOwners(out, d, utilization, power)
 		}
+		ledger.add(d, true, utilization, power, usages)
 	}
+	ledger.finish()
 	out.heartbeat = append(out.heartbeat, promql.FPoint{T: t.time, F: seconds(t.time)})
 }
 

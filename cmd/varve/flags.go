@@ -12,6 +12,7 @@ import (
 	"github.com/alecthomas/units"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/secret"
@@ -116,6 +117,7 @@ type serveCmd struct {
 	} `embed:"" prefix:"bucket-store." group:"Queries"`
 	dedupFlags
 	rulerFlags
+	capacityFlags
 
 	Cluster struct {
 		Join             []string      `placeholder:"ADDRESS" help:"Gossip addresses of members to join. DNS names are resolved periodically."`
@@ -150,6 +152,7 @@ type serveCmd struct {
 	// Derived from the flags by the complete method.
 	roles         gossip.Role
 	aliases       []alias.Pair
+	capacity      capacity.Settings
 	limits        *tenantLimits // At startup.
 	clock         func() time.Time
 	memory        memoryShares
@@ -211,6 +214,9 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 		}
 	}
 	if f.aliases, err = f.parseAliases(); err != nil {
+		return err
+	}
+	if f.capacity, err = f.capacitySettings(); err != nil {
 		return err
 	}
 	defaults := f.defaultLimits()

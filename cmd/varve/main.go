@@ -22,14 +22,15 @@ import (
 
 // cli is the command tree. Each command is a struct of flags with a Run method.
 type cli struct {
-	Serve  serveCmd  `cmd:"" default:"withargs" help:"Run the server (default)."`
-	Query  queryCmd  `cmd:"" help:"Run a PromQL query on a server, or show its plan."`
-	Import importCmd `cmd:"" help:"Import TSDB blocks from Prometheus, Thanos, Mimir or Cortex."`
-	Export exportCmd `cmd:"" help:"Export samples as TSDB blocks, OpenMetrics text, or a Parquet or CSV table."`
-	Bucket bucketCmd `cmd:"" help:"Examine the bucket."`
-	Rules  rulesCmd  `cmd:"" help:"Check rules, and evaluate them over the past."`
-	GPU    gpuCmd    `cmd:"" name:"gpu" help:"Examine and manage the GPU model."`
-	Token  struct {
+	Serve    serveCmd    `cmd:"" default:"withargs" help:"Run the server (default)."`
+	Query    queryCmd    `cmd:"" help:"Run a PromQL query on a server, or show its plan."`
+	Capacity capacityCmd `cmd:"" help:"Report on the use, waste, cost, failures and future of a GPU fleet."`
+	Import   importCmd   `cmd:"" help:"Import TSDB blocks from Prometheus, Thanos, Mimir or Cortex."`
+	Export   exportCmd   `cmd:"" help:"Export samples as TSDB blocks, OpenMetrics text, or a Parquet or CSV table."`
+	Bucket   bucketCmd   `cmd:"" help:"Examine the bucket."`
+	Rules    rulesCmd    `cmd:"" help:"Check rules, and evaluate them over the past."`
+	GPU      gpuCmd      `cmd:"" name:"gpu" help:"Examine and manage the GPU model."`
+	Token    struct {
 		Create tokenCreateCmd `cmd:"" help:"Create a token and add it to a credentials file."`
 	} `cmd:"" help:"Manage access tokens."`
 	Config struct {

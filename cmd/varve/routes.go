@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/auth"
 )
 
@@ -74,6 +75,8 @@ func (s *server) routes() (routes []route) {
 			"search/metric_names", "search/label_names", "search/label_values", "read", "metadata", "format_query",
 			"parse_query", "status/active_queries")
 		api(auth.Policy{Scope: auth.Read, Matchers: true}, "status/tsdb")
+		reports := capacity.NewHandler(s.flags.capacity, s.querier.Evaluate, s.flags.now)
+		add(auth.Policy{Scope: auth.Read, Matchers: true}, reports.ServeHTTP, "/api/v1/capacity")
 		api(readTenant, "status/tsdb/blocks")
 		api(info, "status/buildinfo", "status/walreplay", "features", "openapi.yaml", "notifications", "notifications/live",
 			"scrape_pools", "scrape_pools/config", "targets", "targets/metadata", "targets/relabel_steps")

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -41,6 +42,8 @@ type Query struct {
 	Lookback time.Duration
 	// Internal exempts a query that Varve has written from the tenant's maximum query length.
 	Internal bool
+	// OnAnnotations, if set, receives the warnings and infos of the query.
+	OnAnnotations func(annotations.Annotations)
 	// Wrap, if set, returns the storage to query in place of the given one.
 	Wrap func(storage.Queryable) storage.Queryable
 }
@@ -58,7 +61,11 @@ func (q Query) Exec(ctx context.Context, engine promql.QueryEngine, source stora
 	if err != nil {
 		return nil, err
 	}
-	return query.Exec(ctx).Matrix() // The query is not closed, because that would recycle the result.
+	result := query.Exec(ctx) // The query is not closed, because that would recycle the result.
+	if q.OnAnnotations != nil {
+		q.OnAnnotations(result.Warnings)
+	}
+	return result.Matrix()
 }
 
 // Retryable reports whether an error is due to the state of the system rather than to the rule.

@@ -1,0 +1,78 @@
+package main
+
+import (
+	"fmt"
+	"io"
+	"net/url"
+	"strconv"
+
+	"github.com/varvedb/varve/gpu/capacity"
+)
+
+// capacityFlags are the server's defaults for capacity reports.
+type capacityFlags struct {
+	Capacity struct {
+		Timezone    string   `default:"UTC" placeholder:"ZONE" help:"Time zone of the days and months in capacity reports, such as Europe/Berlin."`
+		Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name contains MODEL, or else for all others. Repeat the flag for several models. Without it, reports show no costs."`
+		EnergyPrice float64  `placeholder:"PRICE" help:"Price of a kWh."`
+		Currency    string   `default:"USD" placeholder:"NAME" help:"Currency of the prices."`
+	} `embed:"" prefix:"capacity." group:"Rules"`
+}
+
+func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
+	c := f.Capacity
+	s := capacity.Settings{Timezone: c.Timezone, Prices: c.Price, EnergyPrice: c.EnergyPrice, Currency: c.Currency}
+	if _, err := capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now()); err != nil {
+		return s, fmt.Errorf("invalid --capacity flag: %w", err)
+	}
+	return s, nil
+}
+
+type capacityCmd struct {
+	Range       string   `xor:"start,end" placeholder:"NAME" help:"Calendar range: this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday."`
+	Start       string   `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
+	End         string   `xor:"end" placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now."`
+	Timezone    string   `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
+	Period      string   `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
+	Cluster     string   `placeholder:"NAME" help:"Report on one cluster only."`
+	Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name contains MODEL, or else for all others. Can be repeated. Defaults to the server's --capacity.price."`
+	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
+	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
+
+	JSON   bool   `xor:"format" help:"Print the API's response."`
+	CSV    bool   `xor:"format" help:"Print CSV, with one figure per line."`
+	Table  string `xor:"format" placeholder:"NAME" help:"Print one table as CSV: teams, workloads, periods, clusters, models, racks or offenders."`
+	HTML   bool   `xor:"format" help:"Print a self-contained web page with charts."`
+	PromQL bool   `name:"promql" help:"Show the query behind each figure. The other formats always do."`
+
+	serverFlags
+}
+
+func (*capacityCmd) Help() string {
+	return `Examples:
+
+	varve capacity --range=last-week
+	varve capacity --range=last-month --timezone=America/New_York --price=H100=2.50 --price=1.20 --html > report.html
+	varve capacity --start=2026-01-01 --table=teams > teams.csv`
+}
+
+func (c *capacityCmd) Run(e env) error {
+	format := "text"
+	for name, chosen := range map[string]bool{"json": c.JSON, "csv": c.CSV || c.Table != "", "html": c.HTML} {
+		if chosen {
+			format = name
+		}
+	}
+	params := url.Values{
+		"range": {c.Range}, "start": {c.Start}, "end": {c.End}, "timezone": {c.Timezone}, "period": {c.Period},
+		"cluster": {c.Cluster}, "price": c.Price, "energy_price": {c.EnergyPrice}, "currency": {c.Currency},
+		"format": {format}, "table": {c.Table}, "promql": {strconv.FormatBool(c.PromQL)},
+	}
+	body, err := c.call(e.ctx, "capacity", params, nil, nil)
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	_, err = io.Copy(e.stdout, body)
+	return err
+}

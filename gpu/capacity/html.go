@@ -1,0 +1,126 @@
+package capacity
+
+import (
+	_ "embed"
+	"fmt"
+	"html/template"
+	"io"
+	"slices"
+	"strings"
+	"time"
+)
+
+//go:embed report.html
+var reportTemplate string
+
+// WriteHTML writes the report as one page without scripts or external resources.
+func (r *Report) WriteHTML(w io.Writer) error {
+	t, err := template.New("report").Funcs(template.FuncMap{
+		"format": r.format, "unit": r.unit, "heading": r.heading, "provisional": r.provisionalNote,
+		"forecastTitle": r.forecastTitle, "periodChart": r.periodChart, "forecastChart": r.forecastChart,
+	}).Parse(reportTemplate)
+	if err != nil {
+		return err
+	}
+	return t.Execute(w, r)
+}
+
+// chart is an SVG chart whose plot area starts at the origin.
+type chart struct {
+	Legend []Column
+	Bars   []bar
+	Lines  []line
+	YTicks []tick
+	XTicks []tick
+}
+
+const chartWidth, chartHeight = 900, 220
+
+type bar struct {
+	X, Y, Width, Height float64
+	Class, Title        string
+}
+
+type line struct{ Class, Points string }
+
+type tick struct {
+	At    float64
+	Label string
+}
+
+// scaleY adds ticks up to a round number that is at least top, and returns the position of a value.
+func (c *chart) scaleY(r *Report, top float64) func(float64) float64 {
+	step := 1.0
+	for i := 0; 5*step < top; i++ {
+		step *= []float64{2, 2.5, 2}[i%3]
+	}
+	ticks := 1.0
+	for ticks*step < top {
+		ticks++
+	}
+	y := func(v float64) float64 { return chartHeight * (1 - min(1, max(0, v/(ticks*step)))) }
+	for i := 0.0; i <= ticks; i++ {
+		c.YTicks = append(c.YTicks, tick{y(i * step), r.format(Column{}, i*step)})
+	}
+	return y
+}
+
+// periodChart stacks the states of each period.
+func (r *Report) periodChart(t *Table) (c chart) {
+	top := 0.0
+	for _, row := range t.Rows {
+		sum := 0.0
+		for i, column := range t.Columns {
+			if v, _ := row[i].(float64); column.Unit == unitHours {
+				sum += v
+			}
+		}
+		top = max(top, sum)
+	}
+	y, width := c.scaleY(r, top), chartWidth/float64(len(t.Rows))
+	c.Legend = slices.DeleteFunc(slices.Clone(t.Columns), func(c Column) bool { return c.Unit != unitHours })
+	for k, row := range t.Rows {
+		x, sum := float64(k)*width, 0.0
+		if k%(1+len(t.Rows)/8) == 0 {
+			c.XTicks = append(c.XTicks, tick{x + width/2, fmt.Sprint(row[0])})
+		}
+		for i, column := range t.Columns {
+			if v, _ := row[i].(float64); column.Unit == unitHours && v > 0 {
+				title := fmt.Sprintf("%s, %s: %s GPU-hours", row[0], column.Title, r.format(column, v))
+				c.Bars = append(c.Bars, bar{x + width/10, y(sum + v), width * 0.8, y(sum) - y(sum+v), column.ID, title})
+				sum += v
+			}
+		}
+	}
+	return c
+}
+
+// forecastChart shows the history, and the trend for up to as many days again.
+func (r *Report) forecastChart(f Forecast) (c chart) {
+	first, _ := time.Parse(time.DateOnly, f.History[0].Date)
+	index := func(d Day) float64 {
+		date, _ := time.Parse(time.DateOnly, d.Date)
+		return date.Sub(first).Hours() / 24
+	}
+	last := index(f.History[len(f.History)-1])
+	future := f.Trend.Demand + f.Trend.PerDay*last
+	top := future
+	for _, d := range f.History {
+		top = max(top, d.demand(), d.Capacity)
+	}
+	y := c.scaleY(r, top)
+	point := func(i, v float64) string { return fmt.Sprintf("%.1f,%.1f", chartWidth*i/(2*last), y(v)) }
+	var demand, capacity []string
+	for _, d := range f.History {
+		demand, capacity = append(demand, point(index(d), d.demand())), append(capacity, point(index(d), d.Capacity))
+	}
+	c.Legend = []Column{{ID: "busy", Title: "Demand"}, {ID: "idle", Title: "Trend"}, {ID: "unknown", Title: "Healthy GPUs"}}
+	c.Lines = []line{
+		{"unknown", strings.Join(append(capacity, point(2*last, f.Trend.Capacity)), " ")},
+		{"busy", strings.Join(demand, " ")}, {"idle dashed", point(last, f.Trend.Demand) + " " + point(2*last, future)},
+	}
+	for i := 0.0; i < 2*last; i += 1 + float64(int(last/3)) {
+		c.XTicks = append(c.XTicks, tick{chartWidth * i / (2 * last), first.AddDate(0, 0, int(i)).Format(time.DateOnly)})
+	}
+	return c
+}

@@ -1,0 +1,85 @@
+package capacity
+
+import (
+	"bytes"
+	"encoding/json"
+	"net/http"
+	"time"
+
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Handler serves /api/v1/capacity. The caller must authorize requests and put their tenant into the context.
+type Handler struct {
+	settings Settings
+	query    rules.QueryFunc
+	now      func() time.Time
+	gate     *fair.Gate
+}
+
+// maxConcurrent limits the reports that are built at once. Further ones wait their tenant's turn.
+const maxConcurrent = 4
+
+// NewHandler returns a handler that uses settings as the defaults of requests.
+func NewHandler(settings Settings, query rules.QueryFunc, now func() time.Time) *Handler {
+	return &Handler{settings, query, now, fair.NewGate(maxConcurrent, nil)}
+}
+
+func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if r.Method != http.MethodGet && r.Method != http.MethodPost {
+		w.Header().Set("Allow", "GET, POST")
+		auth.WriteError(w, http.StatusMethodNotAllowed, "bad_data", "method not allowed, use GET")
+		return
+	}
+	contentType, body, err := h.render(r)
+	switch kind := series.KindOf(err); {
+	case err == nil:
+		w.Header().Set("Content-Type", contentType)
+		w.Header().Set("X-Content-Type-Options", "nosniff")
+		w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'")
+		_, _ = w.Write(body) // This fails only if the client has disconnected.
+	case kind == series.Invalid:
+		auth.WriteError(w, http.StatusBadRequest, "bad_data", err.Error())
+	case kind == series.Unavailable:
+		auth.WriteError(w, http.StatusServiceUnavailable, "unavailable", err.Error())
+	default:
+		auth.WriteError(w, http.StatusUnprocessableEntity, "execution", err.Error())
+	}
+}
+
+func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {
+	params := r.URL.Query()
+	req, err := ParseRequest(params, h.settings, h.now())
+	if err != nil {
+		return "", nil, err
+	}
+	slot := h.gate.Request(fair.Reader(r.Context()))
+	defer slot.Release()
+	if err := slot.Wait(r.Context()); err != nil {
+		return "", nil, err
+	}
+	report, err := Build(r.Context(), h.query, req)
+	if err != nil {
+		return "", nil, err
+	}
+	var out bytes.Buffer
+	switch format := params.Get("format"); format {
+	case "", "json":
+		contentType = "application/json"
+		err = json.NewEncoder(&out).Encode(map[string]any{"status": "success", "data": report})
+	case "text":
+		contentType, err = "text/plain; charset=utf-8", report.WriteText(&out, params.Get("promql") == "true")
+	case "html":
+		contentType, err = "text/html; charset=utf-8", report.WriteHTML(&out)
+	case "csv":
+		if contentType, err = "text/csv; charset=utf-8", report.WriteCSV(&out, params.Get("table")); err != nil {
+			err = series.Errorf(series.Invalid, "%w", err)
+		}
+	default:
+		err = series.Errorf(series.Invalid, "format must be json, text, csv or html, got %q", format)
+	}
+	return contentType, out.Bytes(), err
+}

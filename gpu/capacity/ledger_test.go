@@ -1,0 +1,278 @@
+package capacity
+
+import (
+	"context"
+	"math"
+	"net/url"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// store is a TSDB head with Prometheus' engine.
+type store struct {
+	t      *testing.T
+	head   *tsdb.Head
+	engine *promql.Engine
+	app    storage.Appender
+	refs   map[string]storage.SeriesRef
+}
+
+func newStore(t *testing.T) *store {
+	opts := tsdb.DefaultHeadOptions()
+	opts.ChunkDirRoot, opts.ChunkRange, opts.IsolationDisabled = t.TempDir(), 1<<40, true
+	head, err := tsdb.NewHead(nil, nil, nil, nil, opts, nil)
+	require.NoError(t, err)
+	require.NoError(t, head.Init(math.MinInt64))
+	t.Cleanup(func() { require.NoError(t, head.Close()) })
+	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e9, Timeout: time.Hour})
+	return &store{t: t, head: head, engine: engine, refs: map[string]storage.SeriesRef{}}
+}
+
+func (s *store) Querier(mint, maxt int64) (storage.Querier, error) {
+	return tsdb.NewBlockQuerier(tsdb.NewRangeHead(s.head, mint, maxt), mint, maxt)
+}
+
+func (s *store) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	return q.Exec(ctx, s.engine, s)
+}
+
+func (s *store) append(ctx context.Context, m promql.Matrix) (err error) {
+	app := s.head.Appender(ctx)
+	for _, series := range m {
+		ref := storage.SeriesRef(0)
+		for _, p := range series.Floats {
+			if ref, err = app.Append(ref, series.Metric, p.T, p.F); err != nil {
+				return err
+			}
+		}
+	}
+	return app.Commit()
+}
+
+func (s *store) Sample(ls series.LabelBytes, _, t int64, v float64) {
+	ref, lset := s.refs[string(ls)], labels.EmptyLabels()
+	if ref == 0 {
+		lset = ls.Labels(new(labels.NewScratchBuilder(0)))
+	}
+	ref, err := s.app.Append(ref, lset, t, v)
+	if s.refs[string(ls)] = ref; err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+func (*store) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (*store) Exemplar(series.LabelBytes, int64, float64)                      {}
+
+// record computes the model in (from, to].
+func (s *store) record(from, to time.Time, interval time.Duration) {
+	cfg := gpu.DefaultConfig()
+	cfg.Interval, cfg.TeamLabels = interval, []string{"exported_namespace", "namespace"}
+	model, err := gpu.New(cfg)
+	require.NoError(s.t, err)
+	group := model.Group(nil).Recording()
+	group.Rules = group.Rules[:1]
+	_, err = rules.Replay{
+		Groups: []*rules.Group{group}, From: from.UnixMilli() + 1, To: to.UnixMilli(), Query: s.query, Append: s.append,
+	}.Run(s.t.Context())
+	require.NoError(s.t, err)
+}
+
+// vector returns the values of an instant query by the values of a label.
+func (s *store) vector(expr string, at time.Time, label string) map[string]float64 {
+	m, err := s.query(s.t.Context(), rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli())})
+	require.NoError(s.t, err, expr)
+	values := map[string]float64{}
+	for _, series := range m {
+		values[series.Metric.Get(label)] = series.Floats[0].F
+	}
+	return values
+}
+
+func (s *store) report(params string, now time.Time) *Report {
+	values, err := url.ParseQuery(params)
+	require.NoError(s.t, err)
+	req, err := ParseRequest(values, Settings{Currency: "EUR"}, now)
+	require.NoError(s.t, err)
+	report, err := Build(s.t.Context(), s.query, req)
+	require.NoError(s.t, err)
+	return report
+}
+
+func (r *Report) figure(id string) float64 {
+	for _, f := range r.Summary {
+		if f.ID == id {
+			return f.Value.(float64)
+		}
+	}
+	panic(id)
+}
+
+// table returns the rows of a table as maps from column IDs to cells.
+func (r *Report) table(id string) (rows []map[string]any) {
+	for _, t := range r.Tables {
+		for i := 0; t.ID == id && i < len(t.Rows); i++ {
+			rows = append(rows, map[string]any{})
+			for k, c := range t.Columns {
+				rows[i][c.ID] = t.Rows[i][k]
+			}
+		}
+	}
+	return rows
+}
+
+func TestLedgerMatchesSimulation(t *testing.T) {
+	t.Parallel()
+	from := time.Date(2026, 3, 2, 0, 0, 0, 0, time.UTC)
+	to := from.Add(12 * time.Hour)
+	cfg := fleet.DefaultConfig()
+	cfg.Nodes, cfg.Convention, cfg.WastefulTeam = 8, fleet.Operator, "robotics"
+	cfg.ScrapeInterval, cfg.Inference, cfg.MIG, cfg.TimeSlicing, cfg.Churn = 30*time.Second, .3, .15, .5, 4
+	cfg.Failures, cfg.Rollouts, cfg.Garbage, cfg.Cooling, cfg.Training, cfg.VLLM = 0, 0, 0, false, false, false
+	cfg.Inject = []fleet.Injection{
+		{Kind: "off_the_bus", Target: "node-00001/2", Start: from.Add(2 * time.Hour), Duration: 3 * time.Hour},
+		{Kind: "vanished", Target: "node-00002/1", Start: from.Add(3 * time.Hour), Duration: 2 * time.Hour},
+		{Kind: "node_down", Target: "node-00003", Start: from.Add(7 * time.Hour), Duration: time.Hour},
+	}
+	fl, err := fleet.New(cfg)
+	require.NoError(t, err)
+	s := newStore(t)
+	for i := range fl.Targets() {
+		for scraper := fl.NewScraper(&fl.Targets()[i], 0, from.Add(-time.Hour).UnixMilli()); scraper.At() <= to.UnixMilli(); {
+			s.app = s.head.Appender(t.Context())
+			scraper.Scrape(s)
+			require.NoError(t, s.app.Commit())
+		}
+	}
+	// A restart in the middle of the faults must neither drop nor repeat anything.
+	s.record(from, from.Add(250*time.Minute), time.Minute)
+	s.record(from.Add(250*time.Minute), to, time.Minute)
+
+	t.Run("every hour of every GPU has 3600 seconds", func(t *testing.T) {
+		for at := from.Add(time.Hour); !at.After(to); at = at.Add(time.Hour) {
+			hours := s.vector("sum by (uuid) (sum_over_time(varve:ledger_gpu_seconds[1h]))", at, "uuid")
+			require.Len(t, hours, 64)
+			for id, seconds := range hours {
+				require.Equal(t, 3600.0, seconds, "%s at %s", id, at)
+			}
+		}
+		require.NotEmpty(t, s.vector("min_over_time(varve:ledger_gpu_seconds[12h]) < 30", to, "uuid"), "no GPU is shared")
+	})
+
+	report := s.report("start=2026-03-02&price=H100=3&price=1.5&energy_price=0.2", to)
+	t.Run("teams match the ground truth", func(t *testing.T) {
+		const step = 30 * time.Second
+		held, health, energy := map[string]float64{}, map[fleet.Health]float64{}, 0.0
+		for at := from.Add(step / 2); at.Before(to); at = at.Add(step) {
+			for _, g := range fl.GPUs(at.UnixMilli()) {
+				health[g.Health], energy = health[g.Health]+step.Hours(), energy+g.Watts*step.Hours()/1000
+				for _, o := range g.Owners {
+					if g.Health == fleet.Healthy {
+						held[o.Team] += o.Share * step.Hours()
+					}
+				}
+			}
+		}
+		rows := report.table("teams")
+		require.Len(t, rows, len(held))
+		for _, row := range rows {
+			got, want := row["busy"].(float64)+row["idle"].(float64), held[row["team"].(string)]
+			t.Logf("%s: %.2f GPU-hours, truth %.2f (%+.2f%%)", row["team"], got, want, 100*(got/want-1))
+			require.InEpsilon(t, want, got, 0.005, row["team"])
+		}
+		require.Equal(t, 64*12.0, report.figure("total"))
+		require.InDelta(t, health[fleet.Dead]+health[fleet.Missing], report.figure("unhealthy")+report.figure("unknown"), .3)
+		require.InDelta(t, 3, report.figure("unhealthy"), .2)
+		require.InEpsilon(t, energy, report.figure("energy"), 0.005)
+	})
+
+	t.Run("failures are counted once", func(t *testing.T) {
+		reasons := []any{}
+		for _, row := range report.table("offenders") {
+			require.Equal(t, 1.0, row["failures"])
+			reasons = append(reasons, row["reasons"])
+		}
+		require.Equal(t, []any{"xid 79", "missing"}, reasons)
+	})
+
+	t.Run("each query gives its figure", func(t *testing.T) {
+		check := func(c Column, row map[string]any, value any) {
+			m, err := s.query(t.Context(), rules.Query{Expr: c.Query, Steps: rules.At(report.End.UnixMilli())})
+			require.NoError(t, err, c.Query)
+			got := 0.0 // PromQL has no row where the report has a zero.
+			for _, series := range m {
+				matches := true
+				series.Metric.Range(func(l labels.Label) { matches = matches && row[l.Name] == l.Value })
+				if matches && (row["team"] == nil || row["team"] == series.Metric.Get("team")) {
+					got = series.Floats[0].F
+				}
+			}
+			require.InDelta(t, value, got, 1e-6, "%s in %v", c.Query, row)
+		}
+		for _, f := range report.Summary {
+			check(f.Column, nil, f.Value)
+		}
+		for _, table := range report.Tables {
+			require.NotEmpty(t, table.Rows, table.ID)
+			for i, row := range report.table(table.ID) {
+				for _, c := range table.Columns {
+					if c.Query != "" && table.ID != "periods" && row[c.ID] != nil && i < 2 {
+						check(c, row, row[c.ID])
+					}
+				}
+			}
+		}
+	})
+
+	t.Run("days follow the time zone", func(t *testing.T) {
+		rows := s.report("start=2026-03-01&timezone=America/St_Johns", to).table("periods") // UTC-3:30.
+		require.Len(t, rows, 2)
+		for i, hours := range []float64{3.5, 8.5} {
+			sum := 0.0
+			for _, state := range []string{gpu.Busy, gpu.Idle, gpu.Free, gpu.Unhealthy, gpu.Unknown} {
+				sum += rows[i][state].(float64)
+			}
+			require.InDelta(t, 64*hours, sum, 1e-9)
+			require.Equal(t, "provisional", rows[i]["status"])
+		}
+	})
+}
+
+// In these data, a third of the hours with a utilization of at least 5% belong to GPUs that are dead.
+func TestLedgerOfRealIncidents(t *testing.T) {
+	t.Parallel()
+	all, err := realdata.Load("dcgm-sparse")
+	require.NoError(t, err)
+	s := newStore(t)
+	for _, raw := range all {
+		series := promql.Series{Metric: raw.Labels}
+		for i, at := range raw.Times {
+			series.Floats = append(series.Floats, promql.FPoint{T: at, F: raw.Values[i]})
+		}
+		require.NoError(t, s.append(t.Context(), promql.Matrix{series}))
+	}
+	first, last, _ := realdata.Bounds(all)
+	from, to := time.UnixMilli(first).Add(-time.Hour), time.UnixMilli(last).Add(time.Hour)
+	s.record(from, to, 10*time.Minute)
+	report := s.report("start="+from.UTC().Format(time.DateOnly), to)
+	t.Logf("unhealthy %.1f, busy %.1f GPU-hours", report.figure("unhealthy"), report.figure("busy"))
+	require.InEpsilon(t, 1878.7, report.figure("unhealthy"), 0.005)
+	require.InEpsilon(t, 4115.3-1357.3, report.figure("busy"), 0.005)
+	require.Zero(t, report.figure("idle"))
+	require.Contains(t, report.Notes[1], "exporter reports no workloads")
+	worst := report.table("offenders")[0]
+	require.Equal(t, 6.0, worst["failures"])
+	require.Contains(t, worst["node"], "6a5e")
+}

@@ -1,0 +1,190 @@
+package capacity
+
+import (
+	"cmp"
+	"encoding/csv"
+	"fmt"
+	"io"
+	"math"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+	"unicode"
+)
+
+// format returns a cell as people read it.
+func (r *Report) format(c Column, value any) string {
+	v, ok := value.(float64)
+	switch text, _ := value.(string); {
+	case c.ID == "status" && text == "":
+		return ""
+	case !ok: // A label's value must not be able to control the terminal.
+		return cmp.Or(strings.Map(func(r rune) rune {
+			if unicode.IsControl(r) {
+				return unicode.ReplacementChar
+			}
+			return r
+		}, text), "-")
+	case c.Unit == unitRatio:
+		return fmt.Sprintf("%.1f%%", 100*v)
+	case v == math.Trunc(v) || math.Abs(v) >= 100 && c.Unit != unitRate:
+		digits := fmt.Sprintf("%.0f", v)
+		for i := len(digits) - 3; i > 0; i -= 3 {
+			digits = digits[:i] + "," + digits[i:]
+		}
+		return digits
+	}
+	return fmt.Sprintf("%.1f", v)
+}
+
+// unit returns the unit to show beside a column's title.
+func (r *Report) unit(c Column) string {
+	switch c.Unit {
+	case unitCurrency:
+		return r.Currency
+	case unitRatio, unitCount:
+		return ""
+	}
+	return c.Unit
+}
+
+const timeFormat = "2006-01-02 15:04"
+
+func (r *Report) heading() string {
+	return fmt.Sprintf("%s to %s, %s", r.Start.Format(timeFormat), r.End.Format(timeFormat), r.Timezone)
+}
+
+// provisionalNote is empty if the whole report is final.
+func (r *Report) provisionalNote() string {
+	if !r.End.After(r.ProvisionalFrom) {
+		return ""
+	}
+	return fmt.Sprintf("Hours from %s on are provisional, because late samples may still change them.",
+		r.ProvisionalFrom.Format(timeFormat))
+}
+
+// WriteText writes the report as text tables. With queries set, it adds the PromQL of each figure.
+func (r *Report) WriteText(out io.Writer, queries bool) error {
+	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	line := func(text string) {
+		if text != "" {
+			fmt.Fprintln(w, text)
+		}
+	}
+	query := func(title, expr string) {
+		if queries && expr != "" {
+			fmt.Fprintf(w, "  # %s: %s\n", title, expr)
+		}
+	}
+	fmt.Fprintf(w, "GPU capacity, %s\n\n", r.heading())
+	for _, f := range r.Summary {
+		fmt.Fprintf(w, "%s\t%s\n", f.Title, strings.TrimSpace(r.format(f.Column, f.Value)+" "+r.unit(f.Column)))
+	}
+	for _, f := range r.Summary {
+		query(f.Title, f.Query)
+	}
+	for _, f := range r.Forecasts {
+		fmt.Fprintf(w, "\n%s\n%s\n", r.forecastTitle(f), strings.ReplaceAll(f.Summary, ". ", ".\n"))
+		for _, name := range []string{"allocated", "queued", "capacity"} {
+			query(name, f.Queries[name])
+		}
+	}
+	for _, t := range r.Tables {
+		if len(t.Rows) == 0 {
+			continue
+		}
+		var titles, units []string
+		for _, c := range t.Columns {
+			titles, units = append(titles, strings.ToUpper(cmp.Or(shortTitles[c.ID], c.Title))), append(units, r.unit(c))
+		}
+		fmt.Fprintf(w, "\n%s\n%s\n%s\n", t.Title, strings.Join(titles, "\t"), strings.Join(units, "\t"))
+		for _, row := range t.Rows {
+			cells := make([]string, len(row))
+			for i, value := range row {
+				cells[i] = r.format(t.Columns[i], value)
+			}
+			line(strings.Join(cells, "\t"))
+		}
+		if queries || t.ID != "periods" {
+			line(t.Note)
+		}
+		for _, c := range t.Columns {
+			query(c.Title, c.Query)
+		}
+	}
+	fmt.Fprintln(w)
+	for _, note := range append(r.Notes, r.provisionalNote()) {
+		line(note)
+	}
+	return w.Flush()
+}
+
+// shortTitles keep text tables narrow.
+var shortTitles = map[string]string{
+	"idle": "Idle", "idleRatio": "Idle share", "idleCost": "Idle cost", "energyCost": "Energy cost",
+	"fragmentation": "Fragm.", "utilization": "Util.",
+}
+
+func (r *Report) forecastTitle(f Forecast) string {
+	if f.Cluster == "" {
+		return "Forecast"
+	}
+	return "Forecast for " + r.format(Column{}, f.Cluster)
+}
+
+// WriteCSV writes one table, or with an empty ID the whole report with one figure and its query per line.
+func (r *Report) WriteCSV(out io.Writer, tableID string) error {
+	text := func(value any) string {
+		if v, ok := value.(float64); ok {
+			return strconv.FormatFloat(v, 'f', -1, 64)
+		}
+		s, _ := value.(string)
+		if s != "" && strings.ContainsRune("=+-@\t\r", rune(s[0])) { // A spreadsheet would evaluate it.
+			return "'" + s
+		}
+		return s
+	}
+	records := [][]string{{"table", "row", "figure", "value", "unit", "query"}}
+	add := func(table, row string, c Column, value any) {
+		records = append(records, []string{table, text(row), c.ID, text(value), cmp.Or(r.unit(c), c.Unit), c.Query})
+	}
+	for _, f := range r.Summary {
+		add("summary", "", f.Column, f.Value)
+	}
+	for _, f := range r.Forecasts {
+		add("forecasts", f.Cluster, Column{ID: "summary"}, f.Summary)
+	}
+	for _, note := range r.Notes {
+		add("notes", "", Column{ID: "note"}, note)
+	}
+	var ids []string
+	for _, t := range r.Tables {
+		wide := make([][]string, 1+len(t.Rows))
+		for i, c := range t.Columns {
+			wide[0] = append(wide[0], c.ID)
+			for k, row := range t.Rows {
+				if wide[k+1] = append(wide[k+1], text(row[i])); c.Unit != "" {
+					add(t.ID, t.rowName(row), c, row[i])
+				}
+			}
+		}
+		if ids = append(ids, t.ID); t.ID == tableID {
+			return csv.NewWriter(out).WriteAll(wide)
+		}
+	}
+	if tableID != "" {
+		return fmt.Errorf("table must be one of %s, got %q", strings.Join(ids, ", "), tableID)
+	}
+	return csv.NewWriter(out).WriteAll(records)
+}
+
+// rowName lists the labels of a row.
+func (t *Table) rowName(row []any) string {
+	var pairs []string
+	for i, c := range t.Columns {
+		if value, _ := row[i].(string); value != "" {
+			pairs = append(pairs, c.ID+"="+value)
+		}
+	}
+	return strings.Join(pairs, ";")
+}

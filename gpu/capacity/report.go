@@ -1,0 +1,381 @@
+package capacity
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// Report is a capacity report. Its queries are instant queries at End, unless their table says otherwise.
+type Report struct {
+	Start    time.Time `json:"start"`
+	End      time.Time `json:"end"`
+	Timezone string    `json:"timezone"`
+	Period   string    `json:"period"`
+	Currency string    `json:"currency"`
+	// ProvisionalFrom is the time from which the ledger may still be corrected for late samples.
+	ProvisionalFrom time.Time `json:"provisionalFrom"`
+
+	Summary   []Figure   `json:"summary"`
+	Tables    []*Table   `json:"tables"`
+	Forecasts []Forecast `json:"forecasts"`
+	// Notes say what the figures lack or assume.
+	Notes []string `json:"notes"`
+}
+
+// Column describes a figure, or a column of a table. A column of labels has neither unit nor query.
+type Column struct {
+	ID    string `json:"id"`
+	Title string `json:"title"`
+	Unit  string `json:"unit,omitempty"`
+	Query string `json:"query,omitempty"`
+}
+
+// Units.
+const (
+	unitHours    = "GPU-hours"
+	unitRatio    = "ratio"
+	unitEnergy   = "kWh"
+	unitCurrency = "currency"
+	unitCount    = "count"
+	unitRate     = "per 1,000 GPU-days"
+)
+
+// Figure is a single number. Its value is nil if it is undefined.
+type Figure struct {
+	Column
+	Value any `json:"value"`
+}
+
+// Table has a string or a number, which may be nil, in each cell.
+type Table struct {
+	ID      string   `json:"id"`
+	Title   string   `json:"title"`
+	Note    string   `json:"note,omitempty"`
+	Columns []Column `json:"columns"`
+	Rows    [][]any  `json:"rows"`
+}
+
+// measure is a numeric column, with a function that computes it for the row with the given key.
+type measure struct {
+	Column
+	value func(key string) float64
+}
+
+const (
+	topRows = 20
+	// settleTime is how long after the end of a UTC day its ledger is normally final; see docs/design/ruler.md.
+	settleTime = 9 * time.Hour
+)
+
+// Build runs the queries of a report and computes it.
+func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, error) {
+	d, err := r.read(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	b := builder{&r, d}
+	report := &Report{
+		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
+		ProvisionalFrom: r.Now.Add(-settleTime).Truncate(24 * time.Hour), Notes: b.notes(), Forecasts: b.forecasts(),
+	}
+	for _, m := range b.fleetMeasures() {
+		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
+	}
+	report.Tables = []*Table{
+		b.teams(), b.workloads(), b.periods(report.ProvisionalFrom), b.clusters(),
+		b.failureRates("models", "Failures by model", "model"), b.failureRates("racks", "Failures by rack", "cluster", "rack"),
+		b.offenders(),
+	}
+	return report, nil
+}
+
+type builder struct {
+	*Request
+	*data
+}
+
+func cell(v float64) any {
+	if math.IsNaN(v) || math.IsInf(v, 0) {
+		return nil
+	}
+	return v
+}
+
+// table returns a table with a row for each key, sorted by the measure with the given ID, largest first.
+func table(id, title string, by, keys []string, measures []measure, sortBy string, limit int) *Table {
+	t := &Table{ID: id, Title: title, Rows: [][]any{}}
+	for _, name := range by {
+		title := strings.ToUpper(name[:1]) + name[1:]
+		if name == "gpu" || name == "uuid" {
+			title = strings.ToUpper(name)
+		}
+		t.Columns = append(t.Columns, Column{ID: name, Title: title})
+	}
+	order := map[string]float64{}
+	for _, m := range measures {
+		for i := 0; m.ID == sortBy && i < len(keys); i++ {
+			order[keys[i]] = m.value(keys[i])
+		}
+		t.Columns = append(t.Columns, m.Column)
+	}
+	slices.SortFunc(keys, func(a, b string) int { return cmp.Or(cmp.Compare(order[b], order[a]), cmp.Compare(a, b)) })
+	for _, key := range keys[:min(limit, len(keys))] {
+		var row []any
+		for value := range strings.SplitSeq(key, keySeparator) {
+			row = append(row, value)
+		}
+		for _, m := range measures {
+			row = append(row, cell(m.value(key)))
+		}
+		t.Rows = append(t.Rows, row)
+	}
+	return t
+}
+
+// hours returns the measure of the time in some states, or in all, given the groups of a metric.
+func (b builder) hours(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
+	var matchers []string
+	if len(states) > 0 {
+		matchers = append(matchers, inState(states...))
+	}
+	return measure{Column{id, title, unitHours, b.total(metric, by, matchers...) + " / 3600"}, func(key string) float64 {
+		if len(states) == 0 {
+			return groups[key].sum() / 3600
+		}
+		return groups[key].where("state", states...).sum() / 3600
+	}}
+}
+
+func ratio(id, title string, numerator, denominator measure) measure {
+	query := strings.TrimSuffix(numerator.Query, " / 3600") + " / " + strings.TrimSuffix(denominator.Query, " / 3600")
+	return measure{Column{id, title, unitRatio, query}, func(key string) float64 {
+		return numerator.value(key) / denominator.value(key)
+	}}
+}
+
+// waste returns the measures of allocated time.
+func (b builder) waste(metric string, by []string, groups map[string]amounts) []measure {
+	idle := b.hours("idle", "Allocated but idle", metric, by, groups, gpu.Idle)
+	measures := []measure{
+		b.hours("busy", "Busy", metric, by, groups, gpu.Busy), idle,
+		ratio("idleRatio", "Idle share of allocation", idle, b.hours("", "", metric, by, groups, gpu.Busy, gpu.Idle)),
+	}
+	if len(b.prices) == 0 {
+		return measures
+	}
+	cost := func(key string) (sum float64) {
+		for _, x := range groups[key].where("state", gpu.Idle) {
+			sum += x.value / 3600 * b.priceOf(x.Get("model"))
+		}
+		return sum
+	}
+	return append(measures, measure{Column{"idleCost", "Cost of idle time", unitCurrency, b.idleCost(metric, by)}, cost})
+}
+
+func (b builder) energyMeasures(by []string) []measure {
+	groups := b.energy.groups(by...)
+	energy := measure{
+		Column{"energy", "Energy", unitEnergy, b.total(gpu.LedgerTeamJoules, by) + " / 3.6e6"},
+		func(key string) float64 { return groups[key].sum() / 3.6e6 },
+	}
+	if b.energyPrice == 0 {
+		return []measure{energy}
+	}
+	return []measure{energy, {
+		Column{"energyCost", "Cost of energy", unitCurrency, fmt.Sprintf("%s * %g", energy.Query, b.energyPrice)},
+		func(key string) float64 { return energy.value(key) * b.energyPrice },
+	}}
+}
+
+// fleetMeasures describe the whole fleet, or its parts with the given labels.
+func (b builder) fleetMeasures(by ...string) []measure {
+	groups, stranded := b.data.teams.groups(by...), b.stranded.groups(by...)
+	hours := func(id, title string, states ...string) measure {
+		return b.hours(id, title, gpu.LedgerTeamSeconds, by, groups, states...)
+	}
+	free, observed := hours("free", "Free", gpu.Free), hours("", "", gpu.Busy, gpu.Idle, gpu.Free, gpu.Unhealthy)
+	return slices.Concat(
+		[]measure{hours("total", "Inventory"), ratio("utilization", "Utilization", hours("", "", gpu.Busy), observed)},
+		b.waste(gpu.LedgerTeamSeconds, by, groups),
+		[]measure{
+			free, ratio("fragmentation", "Fragmentation", b.hours("", "", gpu.LedgerStrandedSeconds, by, stranded), free),
+			hours("unhealthy", "Unhealthy", gpu.Unhealthy), hours("unknown", "Unknown", gpu.Unknown),
+		},
+		b.energyMeasures(by),
+	)
+}
+
+func keys(groups map[string]amounts) []string { return slices.Collect(maps.Keys(groups)) }
+
+func (b builder) teams() *Table {
+	by := []string{"team"}
+	groups := b.data.teams.groups(by...)
+	measures := append(b.waste(gpu.LedgerTeamSeconds, by, groups), b.energyMeasures(by)...)
+	names := keys(b.data.teams.where("state", gpu.Busy, gpu.Idle).groups(by...))
+	t := table("teams", "Teams", by, names, measures, "idle", math.MaxInt)
+	if slices.Contains(names, "") {
+		t.Note = "The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
+	}
+	return t
+}
+
+func (b builder) workloads() *Table {
+	by := []string{"cluster", "team", "workload"}
+	wasteful := keys(b.data.workloads.where("state", gpu.Idle).groups(by...))
+	measures := b.waste(gpu.LedgerWorkloadSeconds, by, b.data.workloads.groups(by...))
+	return table("workloads", "Most wasteful workloads", by, wasteful, measures, "idle", topRows)
+}
+
+func (b builder) clusters() *Table {
+	by := []string{"cluster"}
+	t := table("clusters", "Clusters", by, keys(b.data.teams.groups(by...)), b.fleetMeasures(by...), "total", math.MaxInt)
+	t.Note = "Fragmentation is the share of free time in nodes whose other GPUs are in use."
+	return t
+}
+
+func (b builder) failureCount(by []string) measure {
+	groups := b.failures.groups(by...)
+	return measure{
+		Column{"failures", "Failures", unitCount, b.total(gpu.LedgerFailures, by)},
+		func(key string) float64 { return groups[key].sum() },
+	}
+}
+
+func (b builder) failureRates(id, title string, by ...string) *Table {
+	groups := b.racks.groups(by...)
+	total, failures := b.hours("total", "Inventory", gpu.LedgerRackSeconds, by, groups), b.failureCount(by)
+	rate := measure{
+		Column{"failureRate", "Failure rate", unitRate, fmt.Sprintf("24000 * %s / (%s)", failures.Query, total.Query)},
+		func(key string) float64 { return 24000 * failures.value(key) / total.value(key) },
+	}
+	unhealthy := b.hours("unhealthy", "Unhealthy", gpu.LedgerRackSeconds, by, groups, gpu.Unhealthy)
+	return table(id, title, by, keys(groups), []measure{total, failures, rate, unhealthy}, "failureRate", topRows)
+}
+
+// offenders lists the GPUs that have failed most often.
+func (b builder) offenders() *Table {
+	by := []string{"uuid"}
+	failures, downtime, faults := b.failures.groups(by...), b.downtime.groups(by...), b.faults.groups(by...)
+	count, hours := b.failureCount(by), b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
+	ids := slices.Compact(slices.Sorted(slices.Values(append(keys(failures), keys(downtime)...))))
+	slices.SortStableFunc(ids, func(x, y string) int {
+		return cmp.Or(cmp.Compare(count.value(y), count.value(x)), cmp.Compare(hours.value(y), hours.value(x)))
+	})
+	t := table("offenders", "Repeat offenders", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
+		nil, []measure{count, hours}, "", 0)
+	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a GPU that leaves its node."
+	for _, id := range ids[:min(topRows, len(ids))] {
+		known := append(slices.Clone(failures[id]), faults[id]...)
+		list := func(a amounts, label string) string {
+			values := slices.DeleteFunc(keys(a.groups(label)), func(v string) bool { return v == "" })
+			return strings.Join(slices.Sorted(slices.Values(values)), ", ")
+		}
+		status := "working"
+		if len(faults[id]) > 0 {
+			status = "down (" + list(faults[id], "reason") + ")"
+		}
+		t.Rows = append(t.Rows, []any{
+			list(known, "cluster"), list(known, "node"), list(known, "gpu"), id, list(known, "model"),
+			list(failures[id], "reason"), status, count.value(id), hours.value(id),
+		})
+	}
+	return t
+}
+
+// sumByPeriod adds up the steps of a series that lie after from, by the Unix time at which their period starts.
+func (b builder) sumByPeriod(sums map[int64]float64, s promql.Series, period string, from time.Time) {
+	for _, p := range s.Floats {
+		if start := time.UnixMilli(p.T).Add(-b.step); !start.Before(from) && !math.IsNaN(p.F) {
+			sums[periodStart(start.In(b.Start.Location()), period).Unix()] += p.F
+		}
+	}
+}
+
+func (b builder) periods(provisionalFrom time.Time) *Table {
+	t := &Table{
+		ID: "periods", Title: "By " + b.Period, Rows: [][]any{},
+		Columns: []Column{{ID: "period", Title: "From"}, {ID: "status", Title: "Status"}},
+		Note:    fmt.Sprintf("The queries give one step of %s. A row is the sum of its steps.", model.Duration(b.step)),
+	}
+	var columns []map[int64]float64
+	add := func(c Column, m promql.Matrix, state string, divisor float64) {
+		sums := map[int64]float64{}
+		for _, s := range m {
+			if s.Metric.Get("state") == state {
+				b.sumByPeriod(sums, s, b.Period, b.Start)
+			}
+		}
+		for start := range sums {
+			sums[start] /= divisor
+		}
+		t.Columns, columns = append(t.Columns, c), append(columns, sums)
+	}
+	for _, s := range [][2]string{
+		{gpu.Busy, "Busy"}, {gpu.Idle, "Allocated but idle"}, {gpu.Free, "Free"}, {gpu.Unhealthy, "Unhealthy"},
+		{gpu.Unknown, "Unknown"},
+	} {
+		query := b.sumOver(gpu.LedgerTeamSeconds, b.step, nil, inState(s[0])) + " / 3600"
+		add(Column{s[0], s[1], unitHours, query}, b.seconds, s[0], 3600)
+	}
+	add(Column{"energy", "Energy", unitEnergy, b.sumOver(gpu.LedgerTeamJoules, b.step, nil) + " / 3.6e6"}, b.joules, "", 3.6e6)
+	for at := b.Start; at.Before(b.End); {
+		start, status := periodStart(at, b.Period), ""
+		for at.Before(b.End) && periodStart(at, b.Period).Equal(start) {
+			at = at.Add(b.step)
+		}
+		if at.After(provisionalFrom) {
+			status = "provisional"
+		} else if start.Before(b.Start) || periodStart(at, b.Period).Equal(start) {
+			status = "partial"
+		}
+		row, recorded := []any{start.Format(time.DateOnly), status}, false
+		for _, sums := range columns {
+			row, recorded = append(row, sums[start.Unix()]), recorded || sums[start.Unix()] > 0
+		}
+		if recorded || len(t.Rows) > 0 {
+			t.Rows = append(t.Rows, row)
+		}
+	}
+	return t
+}
+
+func (b builder) notes() []string {
+	notes := []string{}
+	if len(b.data.teams) == 0 {
+		return append(notes, "The ledger has no entries in this time range. Run varve gpu doctor to see which GPUs Varve finds.")
+	}
+	recorded := map[int64]float64{}
+	for _, s := range b.recorded {
+		b.sumByPeriod(recorded, s, "year", b.Start)
+	}
+	missing := b.lastInstant().Sub(b.Start).Hours()
+	for _, seconds := range recorded {
+		missing -= seconds / 3600
+	}
+	if len(recorded) > 0 && missing >= 1 {
+		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.0f of the %.0f hours in this time range, "+
+			"because no GPU was reporting or their history has yet to be computed.", missing, b.lastInstant().Sub(b.Start).Hours()))
+	}
+	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
+		notes = append(notes, fmt.Sprintf("%.0f GPU-hours count as free but may have been allocated, because their "+
+			"exporter reports no workloads.", hours))
+	}
+	for _, name := range slices.Sorted(maps.Keys(b.data.teams.groups("model"))) {
+		if len(b.prices) > 0 && !slices.ContainsFunc(b.prices, func(p price) bool { return strings.Contains(name, p.model) }) {
+			notes = append(notes, fmt.Sprintf("Costs leave out the model %q, which has no price.", name))
+		}
+	}
+	return append(notes, b.warnings...)
+}

@@ -1,0 +1,137 @@
+package capacity
+
+import (
+	"encoding/csv"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu"
+)
+
+func TestParseRequest(t *testing.T) {
+	now := time.Date(2026, 11, 4, 10, 20, 0, 0, time.UTC) // A Wednesday.
+	for params, want := range map[string]string{
+		"":                 "2026-10-05T00:00:00Z 2026-11-04T11:00:00Z day",
+		"start=-1y":        "2025-11-04T10:00:00Z 2026-11-04T11:00:00Z month",
+		"range=last-month": "2026-10-01T00:00:00Z 2026-11-01T00:00:00Z day",
+		"range=this-year":  "2026-01-01T00:00:00Z 2026-11-04T11:00:00Z month",
+		"start=2026-11-01&end=2030-01-01&timezone=Asia/Kathmandu&period=week": "2026-11-01T00:00:00+05:45 " +
+			"2026-11-04T17:00:00+05:45 week",
+		"range=last-week&timezone=America/New_York": "2026-10-26T00:00:00-04:00 2026-11-02T00:00:00-05:00 day",
+
+		"range=yesterday":  "range must be",
+		"timezone=Mars":    "timezone must be",
+		"start=monday":     "start must be a value",
+		"start=2027-01-01": "start must be in the past",
+		"start=1990-01-01": "by at most",
+		"period=hour":      "period must be",
+		"price=H100":       "a price must be",
+		"energy_price=NaN": "a price must be",
+	} {
+		values, err := url.ParseQuery(params)
+		require.NoError(t, err)
+		if r, err := ParseRequest(values, Settings{}, now); err != nil {
+			require.ErrorContains(t, err, want, params)
+		} else {
+			require.Equal(t, want, r.Start.Format(time.RFC3339)+" "+r.End.Format(time.RFC3339)+" "+r.Period, params)
+		}
+	}
+}
+
+const hostile = "=<img src=x onerror=alert(1)>\x1b[2J"
+
+// newLedger stores an hourly ledger of 100 GPUs. What the demand on a day exceeds is queued.
+func newLedger(t *testing.T, days int, demand func(day int) float64) (_ *store, end time.Time) {
+	s, start := newStore(t), time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
+	add := func(value func(demand float64) float64, pairs ...string) {
+		series := promql.Series{Metric: labels.FromStrings(append([]string{"__name__"}, pairs...)...)}
+		for h := range 24 * days {
+			at := start.Add(time.Duration(h+1) * time.Hour).UnixMilli()
+			series.Floats = append(series.Floats, promql.FPoint{T: at, F: value(demand(h / 24))})
+		}
+		require.NoError(t, s.append(t.Context(), promql.Matrix{series}))
+	}
+	add(func(float64) float64 { return 3600 }, gpu.LedgerRecordedSeconds)
+	add(func(d float64) float64 { return 3600 * min(100, d) }, gpu.LedgerTeamSeconds, "state", gpu.Idle, "team", hostile)
+	add(func(d float64) float64 { return 3600 * max(0, 100-d) }, gpu.LedgerTeamSeconds, "state", gpu.Free)
+	add(func(d float64) float64 { return max(0, d-100) }, queuedMetric, "state", "queued")
+	return s, start.AddDate(0, 0, days)
+}
+
+func TestForecast(t *testing.T) {
+	forecast := func(days int, demand func(int) float64) Forecast {
+		s, end := newLedger(t, days, demand)
+		f := s.report("", end.Add(time.Minute)).Forecasts[0]
+		last := f.History[len(f.History)-1]
+		for name, want := range map[string]float64{"allocated": last.Allocated, "queued": last.Queued, "capacity": 100} {
+			require.InDelta(t, want, s.vector(f.Queries[name], end, "")[""], 1e-6, name)
+		}
+		return f
+	}
+	weekend := func(day int) float64 { return float64(day % 7 / 5 * -14) }
+
+	// The weekly mean is 4 below the line, so it reaches 100 on day 128.
+	f := forecast(70, func(day int) float64 { return 40 + 0.5*float64(day) + weekend(day) })
+	require.InDelta(t, 0.5, f.Trend.PerDay, 1e-9)
+	require.Contains(t, []string{"2026-05-13", "2026-05-14"}, f.Trend.RunsOut)
+	require.Less(t, f.Trend.Earliest, f.Trend.RunsOut)
+	require.Greater(t, f.Trend.Latest, f.Trend.RunsOut)
+
+	f = forecast(70, func(day int) float64 { return 60 + weekend(day) })
+	require.Empty(t, f.Trend.RunsOut)
+	require.Contains(t, f.Summary, "does not run out")
+
+	f = forecast(42, func(day int) float64 { return 101 + float64(day) }) // The allocation alone is flat.
+	require.InDelta(t, 1, f.Trend.PerDay, 1e-9)
+	require.InDelta(t, 0, f.Trend.Error, 1e-9)
+	require.Contains(t, f.Summary, "has run out")
+
+	noise := rand.New(rand.NewPCG(1, 2)).Perm(70)
+	require.Greater(t, forecast(70, func(day int) float64 { return float64(noise[day]) }).Trend.Error, 10.0)
+
+	f = forecast(27, func(day int) float64 { return float64(day) + 1 })
+	require.Nil(t, f.Trend)
+	require.Equal(t, "No forecast: it needs 28 days of history, and there are 27.", f.Summary)
+}
+
+func TestFormats(t *testing.T) {
+	s, end := newLedger(t, 35, func(day int) float64 { return 50 + float64(day) })
+	h := NewHandler(Settings{Prices: []string{"2"}, Currency: "EUR"}, s.query, func() time.Time { return end })
+	get := func(params string, code int) string {
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/?range=last-week&"+params, nil))
+		require.Equal(t, code, w.Code, w.Body)
+		return w.Body.String()
+	}
+	// The demand on the last seven days is 78 to 84 GPUs.
+	text := get("format=text&promql=true", http.StatusOK)
+	require.Regexp(t, `Cost of idle time +27,216 EUR`, text)
+	require.Contains(t, text, "sum_over_time(varve:ledger_team_seconds")
+	require.NotContains(t, text, "\x1b")
+
+	page := get("format=html", http.StatusOK)
+	require.Equal(t, 2, strings.Count(page, "<svg"))
+	require.Contains(t, page, "&lt;img src=x")
+	require.NotRegexp(t, `<img|<script|https?://|ZgotmplZ|NaN`, page)
+
+	records, err := csv.NewReader(strings.NewReader(get("format=csv&table=teams", http.StatusOK))).ReadAll()
+	require.NoError(t, err)
+	require.Equal(t, [][]string{
+		{"team", "busy", "idle", "idleRatio", "idleCost", "energy"}, {"'" + hostile, "0", "13608", "1", "27216", "0"},
+	}, records)
+	require.Contains(t, get("format=csv", http.StatusOK), "summary,,idleCost,27216,EUR,")
+	require.Contains(t, get("", http.StatusOK), `"runsOut":"2026-02-2`)
+
+	require.Contains(t, get("format=csv&table=x", http.StatusBadRequest), "table must be one of teams")
+	require.Contains(t, get("format=x", http.StatusBadRequest), "format must be")
+	require.Contains(t, get("cluster=none&format=html", http.StatusOK), "The ledger has no entries")
+}

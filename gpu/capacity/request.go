@@ -1,0 +1,183 @@
+// Package capacity builds capacity reports from the GPU ledger. A report is a function of the results of a few PromQL
+// queries, and gives for each of its figures a query that reproduces it. See docs/guides/capacity.md.
+package capacity
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	_ "time/tzdata" // A static binary may run without a time zone database.
+
+	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Settings are the choices that a server configures and a request may override.
+type Settings struct {
+	Timezone string
+	// Prices are those of a GPU-hour, as PRICE or MODEL=PRICE. MODEL is any part of a GPU's model name. The first that
+	// matches applies, and a price without a model applies to the rest.
+	Prices []string
+	// EnergyPrice is that of a kWh, or 0.
+	EnergyPrice float64
+	Currency    string
+}
+
+// Request describes a report.
+type Request struct {
+	// Start and End are whole hours in their location, which is the report's time zone.
+	Start, End time.Time
+	Now        time.Time
+	Period     string // day, week or month.
+	Cluster    string // Empty for all.
+
+	prices      []price // Those with a model come first.
+	energyPrice float64
+	currency    string
+}
+
+type price struct {
+	model   string
+	perHour float64
+}
+
+const maxLength = 10 * 366 * 24 * time.Hour
+
+// ParseRequest reads the parameters of the HTTP API. Its errors are of kind series.Invalid.
+func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Request, err error) {
+	defer func() {
+		if err != nil {
+			err = series.Errorf(series.Invalid, "%w", err)
+		}
+	}()
+	zone := cmp.Or(params.Get("timezone"), defaults.Timezone, "UTC")
+	location, err := time.LoadLocation(zone)
+	if err != nil {
+		return r, fmt.Errorf("timezone must be a name such as Europe/Berlin, got %q", zone)
+	}
+	r = Request{Now: now.In(location), Cluster: params.Get("cluster"), energyPrice: defaults.EnergyPrice}
+	r.currency = cmp.Or(params.Get("currency"), defaults.Currency)
+	if err := r.parseRange(params); err != nil {
+		return r, err
+	}
+	switch r.Period = params.Get("period"); {
+	case r.Period == "" && r.End.Sub(r.Start) > 100*24*time.Hour:
+		r.Period = "month"
+	case r.Period == "":
+		r.Period = "day"
+	case !slices.Contains([]string{"day", "week", "month"}, r.Period):
+		return r, fmt.Errorf("period must be day, week or month, got %q", r.Period)
+	}
+	if text := params.Get("energy_price"); text != "" {
+		if r.energyPrice, err = parsePrice(text); err != nil {
+			return r, err
+		}
+	}
+	if params.Has("price") {
+		defaults.Prices = params["price"]
+	}
+	for _, text := range defaults.Prices {
+		i := strings.LastIndex(text, "=")
+		p := price{model: text[:max(0, i)]}
+		if p.perHour, err = parsePrice(text[i+1:]); err != nil {
+			return r, err
+		}
+		r.prices = append(r.prices, p)
+	}
+	slices.SortStableFunc(r.prices, func(a, b price) int { return min(len(b.model), 1) - min(len(a.model), 1) })
+	return r, nil
+}
+
+func parsePrice(text string) (float64, error) {
+	v, err := strconv.ParseFloat(text, 64)
+	if err != nil || !(v >= 0) || math.IsInf(v, 0) {
+		return 0, fmt.Errorf("a price must be a number such as 2.50, got %q", text)
+	}
+	return v, nil
+}
+
+func (r *Request) parseRange(params url.Values) (err error) {
+	if name := params.Get("range"); name != "" {
+		which, period, _ := strings.Cut(name, "-")
+		if which != "this" && which != "last" || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
+			return fmt.Errorf("range must be this- or last- followed by day, week, month or year, got %q", name)
+		}
+		if r.Start, r.End = periodStart(r.Now, period), r.Now; which == "last" {
+			r.Start, r.End = periodStart(r.Start.Add(-time.Hour), period), r.Start
+		}
+	} else {
+		if r.End, err = r.parseTime("end", params.Get("end"), r.Now); err != nil {
+			return err
+		}
+		if r.Start, err = r.parseTime("start", params.Get("start"), periodStart(r.End, "day").AddDate(0, 0, -30)); err != nil {
+			return err
+		}
+	}
+	if r.End.After(r.Now) {
+		r.End = r.Now
+	}
+	if !r.Start.Before(r.End) || r.End.Sub(r.Start) > maxLength {
+		return fmt.Errorf("start must be in the past and before end, by at most %s", model.Duration(maxLength))
+	}
+	r.Start, r.End = hourStart(r.Start), hourStart(r.End.Add(time.Hour-1))
+	return nil
+}
+
+func (r *Request) parseTime(name, text string, fallback time.Time) (time.Time, error) {
+	location := r.Now.Location()
+	for _, layout := range []string{time.RFC3339, time.DateOnly} {
+		if t, err := time.ParseInLocation(layout, text, location); err == nil {
+			return t.In(location), nil
+		}
+	}
+	if d, err := model.ParseDuration(strings.TrimPrefix(text, "-")); err == nil && text[0] == '-' {
+		return r.Now.Add(-time.Duration(d)), nil
+	}
+	if seconds, err := strconv.ParseFloat(text, 64); err == nil && seconds >= 0 && seconds < 1e11 {
+		return time.Unix(int64(seconds), 0).In(location), nil
+	}
+	if text == "" {
+		return fallback, nil
+	}
+	return fallback, fmt.Errorf("%s must be a value such as 2026-12-01, 2026-12-01T14:00:00Z, 1797775200 or -30d, got %q",
+		name, text)
+}
+
+func hourStart(t time.Time) time.Time {
+	return t.Add(-time.Duration(t.Minute())*time.Minute - time.Duration(t.Second())*time.Second -
+		time.Duration(t.Nanosecond()))
+}
+
+// periodStart returns the start of the day, week, month or year of t in its location. Weeks start on Monday.
+func periodStart(t time.Time, period string) time.Time {
+	year, month, day := t.Date()
+	switch period {
+	case "week":
+		day -= (int(t.Weekday()) + 6) % 7
+	case "month":
+		day = 1
+	case "year":
+		month, day = time.January, 1
+	}
+	start := time.Date(year, month, day, 0, 0, 0, 0, t.Location())
+	if start.Hour() == 23 { // Daylight saving time has skipped midnight.
+		return start.Add(time.Hour)
+	}
+	return start
+}
+
+// priceOf returns the price of a GPU-hour, or 0.
+func (r *Request) priceOf(gpuModel string) float64 {
+	for _, p := range r.prices {
+		if strings.Contains(gpuModel, p.model) {
+			return p.perHour
+		}
+	}
+	return 0
+}

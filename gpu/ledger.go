@@ -1,0 +1,211 @@
+package gpu
+
+import (
+	"math"
+	"slices"
+)
+
+// The ledger accounts for the time and energy of every GPU in the inventory. Each sample holds the amount for the
+// interval that ends at its step, so sum_over_time gives the total for any range, at any resolution. The metrics for
+// workloads, teams and racks are sums of those for GPUs, which keeps reports over years cheap.
+const (
+	LedgerGPUSeconds      = "varve:ledger_gpu_seconds"
+	LedgerGPUJoules       = "varve:ledger_gpu_joules"
+	LedgerWorkloadSeconds = "varve:ledger_workload_seconds"
+	LedgerTeamSeconds     = "varve:ledger_team_seconds"
+	LedgerTeamJoules      = "varve:ledger_team_joules"
+	LedgerRackSeconds     = "varve:ledger_rack_seconds"
+	// LedgerStrandedSeconds is the free time of GPUs in nodes whose other GPUs are in use.
+	LedgerStrandedSeconds = "varve:ledger_stranded_seconds"
+	// LedgerFailures is 1 at the step at which a GPU fails.
+	LedgerFailures = "varve:ledger_gpu_failures"
+	// LedgerRecordedSeconds is the length of each step that has been recorded.
+	LedgerRecordedSeconds = "varve:ledger_recorded_seconds"
+)
+
+func ledgerMetrics() []string {
+	return []string{
+		LedgerGPUSeconds, LedgerGPUJoules, LedgerWorkloadSeconds, LedgerTeamSeconds, LedgerTeamJoules, LedgerRackSeconds,
+		LedgerStrandedSeconds, LedgerFailures, LedgerRecordedSeconds,
+	}
+}
+
+// Values of the ledger's "state" label.
+const (
+	Busy      = "busy"
+	Idle      = "idle" // Allocated, but not busy.
+	Free      = "free"
+	Unhealthy = "unhealthy"
+	Unknown   = "unknown"
+)
+
+// busyThreshold is the utilization from which a GPU or a partition is busy.
+const busyThreshold = 0.05
+
+// quantum is the unit of the ledger in seconds. Its multiples are exact in binary and in decimal, so the shares of a GPU
+// add up to exactly 3,600 seconds an hour, in any order and in any tool.
+const quantum = 1.0 / 64
+
+// entry is a part of one GPU's time.
+type entry struct {
+	state string
+	owner *owner // Nil if no workload holds this part.
+	share float64
+}
+
+// divide splits the current step of a GPU. The shares add up to 1. utilization is NaN if it is unknown.
+func divide(entries []entry, d *device, reporting bool, utilization float64, usages []usage) []entry {
+	rest, state := 1.0, ""
+	switch {
+	case reporting && (d.fault.code != 0 || d.frozen() || d.reportedSince != 0):
+		state = Unhealthy
+	case !reporting || math.IsNaN(utilization):
+		state = Unknown
+	}
+	active := 0.0
+	for _, u := range usages {
+		if rest, active = rest-u.share, active+u.active; state != "" {
+			entries = append(entries, entry{state, u.owner, u.share})
+		} else {
+			entries = append(entries, entry{Busy, u.owner, u.active}, entry{Idle, u.owner, u.share - u.active})
+		}
+	}
+	if state != "" {
+		return append(entries, entry{state, nil, rest})
+	}
+	unowned := 0.0 // The share that is busy without a known workload.
+	for _, p := range d.partitions {
+		if p.value >= busyThreshold {
+			unowned += parseShare(p.get("share"))
+		}
+	}
+	if len(d.partitions) == 0 && len(usages) == 0 && utilization >= busyThreshold {
+		unowned = 1
+	}
+	unowned = min(rest, max(0, unowned-active))
+	return append(entries, entry{Busy, nil, unowned}, entry{Free, nil, rest - unowned})
+}
+
+// ledger records the entries of one step.
+type ledger struct {
+	out     *output
+	seconds float64 // The length of the step.
+	entries []entry
+	labels  []string
+	nodes   map[nodeKey]*nodeUse
+	failing []*device // Missing GPUs, which count as failures if the rest of their node reports.
+}
+
+type nodeUse struct {
+	reporting, inUse bool
+	free             []*device
+}
+
+// newLedger returns a ledger that records nothing unless isNew is set. A step that is booked twice with different
+// results would count twice.
+func newLedger(out *output, isNew bool) *ledger {
+	if !isNew {
+		return nil
+	}
+	return &ledger{out: out, seconds: seconds(out.steps.Interval), nodes: map[nodeKey]*nodeUse{}}
+}
+
+// add records the GPU that is selected in the output. power is NaN if it is unknown.
+func (l *ledger) add(d *device, reporting bool, utilization, power float64, usages []usage) {
+	if l == nil {
+		return
+	}
+	key := nodeKey{d.cluster, d.node}
+	if l.nodes[key] == nil {
+		l.nodes[key] = &nodeUse{}
+	}
+	node := l.nodes[key]
+	node.reporting = node.reporting || reporting
+	l.entries = divide(l.entries[:0], d, reporting, utilization, usages)
+	total, booked := 0.0, 0.0
+	for i, e := range l.entries {
+		// Rounding the running total, rather than each entry, keeps the sum exact.
+		total += e.share
+		upTo := min(l.seconds, math.Round(total*l.seconds/quantum)*quantum)
+		if i == len(l.entries)-1 {
+			upTo = l.seconds
+		}
+		if upTo <= booked {
+			continue
+		}
+		l.book(d, e, upTo-booked, math.Round((upTo-booked)*power))
+		if node.inUse = node.inUse || e.state == Busy || e.state == Idle; e.state == Free && upTo-booked == l.seconds {
+			node.free = append(node.free, d)
+		}
+		booked = upTo
+	}
+	unhealthy := l.entries[len(l.entries)-1].state == Unhealthy
+	switch {
+	case d.failed:
+	case unhealthy:
+		l.out.add(LedgerFailures, 1, "model", d.model, "reason", d.failure())
+	case !reporting:
+		l.failing = append(l.failing, d)
+	}
+	d.failed = unhealthy || !reporting
+}
+
+// failure returns the reason for which a GPU is unhealthy.
+func (d *device) failure() string {
+	switch {
+	case d.fault.code != 0:
+		return reasonXID + " " + d.fault.labels()[1]
+	case d.reportedSince != 0:
+		return reasonReported
+	}
+	return reasonFrozen
+}
+
+func (l *ledger) book(d *device, e entry, seconds, joules float64) {
+	ownership := ""
+	if !d.ownershipKnown && e.state != Unknown {
+		ownership = "unknown"
+	}
+	l.labels = append(l.labels[:0], "cluster", d.cluster, "model", d.model, "state", e.state, "ownership", ownership)
+	common := len(l.labels)
+	l.out.sum(LedgerRackSeconds, seconds, append(l.labels, "rack", d.rack))
+	// The labels of the team precede those of the workload. A pod's name would only multiply the series.
+	var ofWorkload []string
+	if e.owner != nil {
+		for pair := range slices.Chunk(e.owner.labels, 2) {
+			if name := pair[0]; name == "workload" || name == "user" {
+				ofWorkload = append(ofWorkload, pair...)
+			} else if name != "pod" {
+				l.labels = append(l.labels, pair...)
+			}
+		}
+	}
+	l.out.sum(LedgerTeamSeconds, seconds, l.labels)
+	l.out.sum(LedgerTeamJoules, joules, l.labels)
+	if l.labels = append(l.labels, ofWorkload...); len(l.labels) > common {
+		l.out.sum(LedgerWorkloadSeconds, seconds, l.labels)
+	}
+	l.out.add(LedgerGPUSeconds, seconds, l.labels...)
+	l.out.add(LedgerGPUJoules, joules, l.labels...)
+}
+
+// finish records what depends on all GPUs of a node.
+func (l *ledger) finish() {
+	if l == nil {
+		return
+	}
+	for _, node := range l.nodes {
+		for _, d := range node.free {
+			if node.inUse {
+				l.out.sum(LedgerStrandedSeconds, l.seconds, []string{"cluster", d.cluster, "model", d.model})
+			}
+		}
+	}
+	for _, d := range l.failing {
+		if l.nodes[nodeKey{d.cluster, d.node}].reporting {
+			l.out.begin(d)
+			l.out.add(LedgerFailures, 1, "model", d.model, "reason", reasonMissing)
+		}
+	}
+	l.out.sum(LedgerRecordedSeconds, l.seconds, nil)
+}
