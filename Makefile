@@ -26,8 +26,22 @@ cluster: build ## Run an eight-process cluster on loopback with a simulated GPU 
 	./scripts/cluster.sh
 
 .PHONY: build
-build: ## Build bin/varve and bin/fleetgen.
+build: ui ## Build bin/varve and bin/fleetgen.
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o bin/ ./cmd/...
+
+.PHONY: ui
+ifeq ($(shell node -p 'parseInt(process.versions.node) >= 20' 2>/dev/null),true)
+ui: web/dist/index.html ## Build the web UI, which the next build of Varve embeds. It is skipped without Node.js.
+else
+ui:
+	@echo "Skipping the web UI, which needs Node.js 20 or later."
+endif
+
+web/dist/index.html: web/node_modules/.package-lock.json web/scripts/build.js $(shell find web/src)
+	cd web && node scripts/build.js
+
+web/node_modules/.package-lock.json: web/package-lock.json
+	cd web && npm ci
 
 .PHONY: tools
 tools: ## Install Prometheus and DuckDB, which some tests compare against, into .tools.

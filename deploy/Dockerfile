@@ -1,10 +1,16 @@
 # Builds an image with varve and fleetgen and no shell. Run from the repository root:
 #   docker build -f deploy/Dockerfile -t varve .
+FROM node:22-bookworm-slim AS ui
+WORKDIR /src/web
+COPY web .
+RUN npm ci && node scripts/build.js
+
 FROM golang:1.26-bookworm AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
+COPY --from=ui /src/web/dist web/dist
 ARG VERSION=dev
 RUN CGO_ENABLED=0 go build -tags dedupelabels -trimpath -ldflags "-s -w -X main.version=${VERSION}" \
     -o /out/ ./cmd/varve ./cmd/fleetgen \

@@ -4,7 +4,6 @@ import (
 	"crypto/tls"
 	"encoding/json"
 	"fmt"
-	"html/template"
 	"log"
 	"log/slog"
 	"net"
@@ -151,11 +150,6 @@ func serveVersion(w http.ResponseWriter, _ *http.Request) {
 	_ = json.NewEncoder(w).Encode(buildInfo().Response()) // Fails only if the client disconnected.
 }
 
-func (s *server) serveLandingPage(w http.ResponseWriter, r *http.Request) {
-	w.Header().Set("Content-Type", "text/html; charset=utf-8")
-	_ = landingPage.Execute(w, struct{ URL, Version string }{s.flags.webScheme() + "://" + r.Host, versionText()})
-}
-
 func (s *server) serveReady(w http.ResponseWriter, r *http.Request) {
 	check := s.ready
 	// If no load balancer routes to this process, readiness only paces rolling restarts, so use the stricter check.
@@ -169,25 +163,3 @@ func (s *server) serveReady(w http.ResponseWriter, r *http.Request) {
 	}
 	fmt.Fprintln(w, "Varve is ready.")
 }
-
-var landingPage = template.Must(template.New("landing").Parse(`<!doctype html>
-<html lang="en"><title>Varve</title>
-<style>
-body{font:16px/1.5 system-ui,sans-serif;max-width:46rem;margin:3rem auto;padding:0 1rem}
-code,pre{background:#8882;border-radius:4px;padding:.1rem .3rem}pre{padding:.8rem}
-</style>
-<h1>Varve</h1>
-<p>{{.Version}}</p>
-<p>To send samples, add this to your Prometheus configuration:</p>
-<pre>remote_write:
-  - url: {{.URL}}/api/v1/write</pre>
-<p>To query them from Grafana, add a <b>Prometheus</b> data source with the URL <code>{{.URL}}</code>.</p>
-<ul>
-<li><a href="/-/ready">Readiness</a></li>
-<li><a href="/metrics">Metrics</a></li>
-<li><a href="/api/v1/status/tsdb">TSDB status</a></li>
-<li><a href="/api/v1/labels">Label names</a></li>
-<li><a href="/debug/pprof/">Profiles</a></li>
-</ul>
-</html>
-`))

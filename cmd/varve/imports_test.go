@@ -16,7 +16,7 @@ const module = "github.com/varvedb/varve/"
 // layers, so packages in the same layer never import each other. A name also covers its subpackages, unless they are
 // listed themselves.
 var layerings = []string{
-	"cmd > benchmarks e2e deploy docs > cluster > distributor ingester querier compactor ruler > gpu > " +
+	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > gpu > " +
 		"blocks > pkg > proto",
 	"blocks/exporter > blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
 		"blocks/catalog blocks/local blocks/retention > blocks/block blocks/stored > " +

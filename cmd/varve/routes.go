@@ -9,6 +9,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/web"
 )
 
 // route is a path pattern of http.ServeMux, with the policy that guards its handler.
@@ -46,7 +47,7 @@ func (s *server) routes() (routes []route) {
 
 	add(public, s.serveReady, "/-/ready")
 	add(public, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "Varve is healthy.") }, "/-/healthy")
-	add(info, s.serveLandingPage, "/{$}")
+	add(public, web.Handler().ServeHTTP, web.Patterns()...)
 	add(info, serveVersion, "/version")
 	add(metrics, s.metricsHandler().ServeHTTP, "/metrics")
 	add(adminServer, s.reloader.ServeHTTP, "/-/reload")

@@ -41,8 +41,8 @@ var clients = []struct{ name, permissions, header string }{
 // access lists who may use which paths. It deliberately repeats the route table, so that granting access takes two
 // changes. Paths without a leading slash are under /api/v1.
 var access = map[string]string{
-	"everyone": "/-/ready /-/healthy",
-	"reader restricted multi neighbor": `/{$} /version status/buildinfo status/walreplay features openapi.yaml
+	"everyone": "/-/ready /-/healthy /{$} /node /gpu /workload /capacity /graph /alerts /status /assets/{file}",
+	"reader restricted multi neighbor": `/version status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata
 		targets/relabel_steps`,
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
