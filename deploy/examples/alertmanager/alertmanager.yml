@@ -1,0 +1,42 @@
+# Routes the built-in GPU alerts, which docs/guides/gpu-alerts.md lists. Replace the webhooks with your own receivers.
+route:
+  receiver: tickets
+  group_by: [alertname, cluster, rack, node] # A fault often hits several GPUs of a node.
+  repeat_interval: 24h
+  routes:
+    # Hardware is down or at risk.
+    - receiver: pager
+      matchers: [severity="critical"]
+      repeat_interval: 4h
+
+    # Alerts about a workload go to its team. A straggler can be a hardware fault, so it also continues to the tickets.
+    - receiver: other-teams
+      matchers: [team!=""]
+      group_by: [alertname, cluster, team, workload]
+      continue: true
+      routes:
+        - {receiver: team-research, matchers: [team="research"]}
+        - {receiver: team-inference, matchers: [team=~"inference|serving"]}
+
+    - receiver: nobody
+      matchers: [severity="info"]
+    - receiver: tickets
+
+# Hold back a GPU's other alerts while it has a critical one.
+inhibit_rules:
+  - source_matchers: [severity="critical", uuid!=""]
+    target_matchers: [severity!="critical"]
+    equal: [uuid]
+
+receivers:
+  - name: pager
+    webhook_configs: [{url: "https://hooks.example.net/pager"}]
+  - name: tickets
+    webhook_configs: [{url: "https://hooks.example.net/tickets"}]
+  - name: team-research
+    webhook_configs: [{url: "https://hooks.example.net/research"}]
+  - name: team-inference
+    webhook_configs: [{url: "https://hooks.example.net/inference"}]
+  - name: other-teams
+    webhook_configs: [{url: "https://hooks.example.net/gpu-users"}]
+  - name: nobody

@@ -1,0 +1,39 @@
+# Prometheus for a Slurm cluster. gpu-jobs.sh and job-info.sh attribute its GPUs to jobs and accounts.
+global:
+  scrape_interval: 30s
+  external_labels:
+    cluster: hpc-1
+    prometheus_replica: a # Give a second server the value b.
+
+scrape_configs:
+  - job_name: dcgm-exporter
+    static_configs:
+      - targets: [gpu001:9400, gpu002:9400]
+        labels: {rack: r01}
+      - targets: [gpu003:9400, gpu004:9400]
+        labels: {rack: r02}
+    relabel_configs:
+      - {source_labels: [__address__], regex: '([^.:]+).*', target_label: node}
+
+  # The host that runs job-info.sh.
+  - job_name: node-exporter
+    static_configs:
+      - targets: [slurmctld:9100]
+
+  # Capacity and the queue. They need Slurm 25.11, with MetricsType=metrics/openmetrics in slurm.conf. Each scrape takes
+  # locks in the controller, hence the longer interval.
+  - job_name: slurm
+    scrape_interval: 1m
+    static_configs:
+      - targets: [slurmctld:6817]
+        labels: {endpoint: jobs}
+      - targets: [slurmctld:6817]
+        labels: {endpoint: nodes}
+    relabel_configs:
+      - {source_labels: [endpoint], target_label: __metrics_path__, replacement: /metrics/$1}
+
+remote_write:
+  - url: https://varve.example.net/api/v1/write
+    authorization: {credentials_file: /etc/prometheus/varve.token}
+    queue_config:
+      retry_on_http_429: true

@@ -1,0 +1,73 @@
+package deploy_test
+
+import (
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"github.com/prometheus/prometheus/config"
+	"github.com/stretchr/testify/require"
+	"go.yaml.in/yaml/v3"
+)
+
+func TestExampleScrapeConfigs(t *testing.T) {
+	var collector struct {
+		Receivers struct{ Prometheus struct{ Config any } }
+	}
+	require.NoError(t, yaml.Unmarshal(readFile(t, "examples/opentelemetry-collector/config.yaml"), &collector))
+	receiver, err := yaml.Marshal(collector.Receivers.Prometheus.Config)
+	require.NoError(t, err)
+	for name, text := range map[string][]byte{
+		"slurm":     readFile(t, "examples/slurm/prometheus.yml"),
+		"vmagent":   readFile(t, "examples/vmagent/scrape.yml"),
+		"collector": receiver,
+	} {
+		cfg, err := config.Load(string(text), slog.New(slog.DiscardHandler))
+		require.NoError(t, err, name)
+		require.NotEmpty(t, cfg.ScrapeConfigs, name)
+	}
+}
+
+func TestSlurmGPUJobs(t *testing.T) {
+	if _, err := exec.LookPath("flock"); err != nil {
+		t.Skip("flock is not installed")
+	}
+	dir := filepath.Join(t.TempDir(), "jobs")
+	run := func(context, job, gpus string) {
+		cmd := exec.Command("examples/slurm/gpu-jobs.sh")
+		cmd.Env = []string{
+			"GPU_JOBS_DIR=" + dir, "SLURM_SCRIPT_CONTEXT=" + context, "SLURM_JOB_ID=" + job, "SLURM_JOB_GPUS=" + gpus,
+		}
+		out, err := cmd.CombinedOutput()
+		require.NoError(t, err)
+		require.Empty(t, string(out))
+	}
+	run("prolog_slurmd", "5", "") // A job without GPUs.
+	run("epilog_slurmd", "5", "")
+	run("prolog_slurmd", "1", "0,1")
+	run("prolog_slurmd", "11", "1,2")
+	require.Equal(t, "1\n11\n", string(readFile(t, dir+"/1")))
+	run("epilog_slurmd", "1", "")
+	for gpu, want := range map[string]string{"0": "", "1": "11\n", "2": "11\n"} {
+		require.Equal(t, want, string(readFile(t, filepath.Join(dir, gpu))), "GPU %s", gpu)
+	}
+}
+
+func TestSlurmJobInfo(t *testing.T) {
+	dir := t.TempDir()
+	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
+	file := filepath.Join(dir, "slurm.prom")
+	run := func(squeue string) error {
+		require.NoError(t, os.WriteFile(filepath.Join(dir, "squeue"), []byte("#!/bin/sh\n"+squeue), 0o700))
+		return exec.Command("examples/slurm/job-info.sh", file).Run()
+	}
+	require.NoError(t, run(`echo '7|"physics"|ada'; echo '8|(null)|bob'`))
+	require.Error(t, run("exit 1"))
+	require.Equal(t, `slurm_job_info{job_id="7",account="physics",user="ada"} 1
+slurm_job_info{job_id="8",account="",user="bob"} 1
+`, string(readFile(t, file)), "a failure must keep the last jobs")
+	require.NoError(t, run("true"))
+	require.Empty(t, readFile(t, file))
+}
