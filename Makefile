@@ -4,6 +4,7 @@ GO ?= go
 export GOFLAGS := $(strip $(GOFLAGS) -tags=dedupelabels)
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null)
 LDFLAGS := -s -w -X main.version=$(VERSION)
+PLATFORMS ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64
 FUZZTIME ?= 30s
 GOLANGCI_LINT_VERSION := v2.15.0
 GOLANGCI_LINT := .tools/golangci-lint-$(GOLANGCI_LINT_VERSION)
@@ -47,6 +48,11 @@ web/node_modules/.package-lock.json: web/package-lock.json
 tools: ## Install Prometheus and DuckDB, which some tests compare against, into .tools.
 	./scripts/tools.sh
 
+# ui succeeds without Node.js, so dist also asks for its result.
+.PHONY: dist
+dist: ui web/dist/index.html ## Build release archives with the UI for PLATFORMS, and their checksums, in dist/.
+	GO='$(GO)' ./scripts/dist.sh '$(VERSION)' '$(LDFLAGS)' $(PLATFORMS)
+
 # e2e takes longest, so it is listed first.
 .PHONY: test
 test: ## Run all tests.
@@ -57,8 +63,9 @@ test-short: ## Run the tests except e2e and the slowest cases, in about two minu
 	$(GO) test -short $$($(GO) list ./... | grep -v '/e2e$$')
 
 .PHONY: test-integration
-test-integration: ## Run the data life cycle against MinIO and Azurite (needs micromamba and npm to install them).
+test-integration: ## Test against MinIO, Azurite and Helm (needs micromamba and npm to install them).
 	./scripts/integration-tools.sh
+	VARVE_INTEGRATION=1 $(GO) test -count=1 -run '^TestHelm' ./deploy
 	VARVE_INTEGRATION=1 VARVE_TOOLS_REQUIRED=1 $(GO) test -count=1 -timeout 20m -run '^TestIntegration$$' ./e2e
 
 .PHONY: race

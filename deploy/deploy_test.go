@@ -81,11 +81,11 @@ func readCompose(t *testing.T) compose {
 func TestYAMLFilesParse(t *testing.T) {
 	n := 0
 	err := filepath.WalkDir(".", func(path string, e fs.DirEntry, err error) error {
+		if err == nil && e.Name() == "templates" { // TestHelm renders them.
+			return filepath.SkipDir
+		}
 		if err != nil || e.IsDir() || filepath.Ext(path) != ".yaml" && filepath.Ext(path) != ".yml" {
 			return err
-		}
-		if e.Name() == "credentials.yaml" { // It has only comments. A test in cmd/varve validates it.
-			return nil
 		}
 		n++
 		var doc map[string]any

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs the programs that make test-integration needs into .tools, unless these versions are already present:
 #   .tools/conda  MinIO and its client, the DuckDB CLI with httpfs, pandas and Polars (from conda-forge)
+#   .tools/helm   Helm (from conda-forge)
 #   .tools/npm    Azurite, the Azure Storage emulator (from npm)
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -14,16 +15,22 @@ require() {
   fi
 }
 
-conda_packages=(
-  minio-server=2025.01.20 minio-client=2025.08.13 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1
+# conda_env NAME PURPOSE PACKAGE... creates .tools/NAME. Changing one environment does not reinstall the others.
+conda_env() {
+  local prefix=$PWD/.tools/$1 purpose=$2
+  shift 2
+  if [ "$(cat "$prefix.version" 2>/dev/null)" != "$*" ]; then
+    require micromamba "$purpose from conda-forge"
+    rm -rf "$prefix" "$prefix.version"
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$@"
+    echo "$*" >"$prefix.version"
+  fi
+}
+
+conda_env conda "MinIO, DuckDB, pandas and Polars" \
+  minio-server=2025.01.20 minio-client=2025.08.13 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1 \
   pandas=3 pyarrow=24 polars=1
-)
-if [ "$(cat .tools/conda.version 2>/dev/null)" != "${conda_packages[*]}" ]; then
-  require micromamba "MinIO, DuckDB, pandas and Polars from conda-forge"
-  rm -rf .tools/conda .tools/conda.version
-  micromamba create --quiet --yes --prefix "$PWD/.tools/conda" --channel conda-forge "${conda_packages[@]}"
-  echo "${conda_packages[*]}" >.tools/conda.version
-fi
+conda_env helm Helm kubernetes-helm=4.2.0
 
 azurite=azurite@3.35.0
 require node "and run Azurite"

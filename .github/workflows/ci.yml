@@ -20,7 +20,7 @@ jobs:
       - uses: actions/checkout@v4
       # The container's user does not own the checkout, which would make Go's VCS stamping fail.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # make test-integration installs MinIO with micromamba and Azurite with npm.
+      # make test-integration installs MinIO and Helm with micromamba and Azurite with npm.
       - run: apt-get update -qq && apt-get install -y -qq bzip2
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -69,7 +69,7 @@ func TestConfigCheck(t *testing.T) {
 	require.Contains(t, out, "varve.yaml is valid")
 	require.NoDirExists(t, storage)
 
-	// The image's arguments and the Kubernetes manifests listen on all interfaces.
+	// The image's arguments listen on all interfaces.
 	dockerfile, err := os.ReadFile("../../deploy/Dockerfile")
 	require.NoError(t, err)
 	_, cmd, _ := strings.Cut(string(dockerfile), "\nCMD ")
@@ -80,9 +80,8 @@ func TestConfigCheck(t *testing.T) {
 	require.ErrorContains(t, err, "must know whom to admit")
 	_, err = execute(t, append(args, "--auth.anonymous-scopes=read,write")...)
 	require.NoError(t, err)
-	_, err = execute(t, "config", "check", "../../deploy/kubernetes/varve.yaml", secretFlag(t))
-	require.ErrorContains(t, err, "open /etc/varve-credentials/credentials.yaml")
-	require.NoError(t, validateCredentialsFile("../../deploy/kubernetes/credentials.yaml"))
+	_, err = execute(t, "config", "check", writeConfig(t, "auth.credentials-file: /missing/credentials.yaml"))
+	require.ErrorContains(t, err, "open /missing/credentials.yaml")
 
 	config := writeConfig(t, "memory.limit: 1GiB")
 	_, err = execute(t, "config", "check", config, "--tenant.required=false")

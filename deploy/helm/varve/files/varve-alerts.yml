@@ -1,0 +1,1 @@
+../../../prometheus/varve-alerts.yml

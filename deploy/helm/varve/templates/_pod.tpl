@@ -1,0 +1,193 @@
+{{/* The pod template of a role. It takes a list of the root context and the role. */}}
+{{- define "varve.pod" -}}
+{{- $ := first . -}}
+{{- $role := last . -}}
+{{- $v := $.Values -}}
+{{- $name := include "varve.name" $ -}}
+{{- $cluster := eq $v.mode "cluster" -}}
+{{- $zones := ternary $v.cluster.zones list (eq $role "ingester") -}}
+{{- $pod := deepCopy $v.pod -}}
+{{- range $key, $value := get $v $role }}{{ $_ := set $pod $key $value }}{{ end -}}
+{{- $selector := set (include "varve.selector" $ | fromYaml) "app.kubernetes.io/component" $role -}}
+{{- $configured := include "varve.flags" $v.config | splitList " " -}}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty $v.tls.existingSecret) -}}
+{{- /* Queriers need the rules for backfills, and list the Alertmanagers. */ -}}
+{{- $hasRules := has $role (list "single" "ruler" "querier") -}}
+
+{{- /* The Secrets to mount, by their directory in /etc/varve. */ -}}
+{{- $secrets := dict
+  "credentials" ($v.auth.existingSecret | default (ternary "" (print $name "-credentials") (empty $v.auth.credentials)))
+  "bucket" ($v.objstore.existingSecret | default (ternary "" (print $name "-bucket") (empty $v.objstore.config)))
+  "cluster" (ternary ($v.cluster.existingSecret | default (print $name "-cluster")) "" $cluster)
+  "alertmanager" (ternary $v.alertmanager.existingSecret "" $hasRules)
+  "tls" $v.tls.existingSecret -}}
+
+metadata:
+  labels:
+    {{- merge (deepCopy $selector) ($pod.labels | default dict) | toYaml | nindent 4 }}
+  annotations:
+    {{- /* Varve reloads its other files, so they must not restart the pods. */}}
+    checksum/config: {{ list $v.config $v.objstore.config | toJson | sha256sum | quote }}
+    {{- with $pod.annotations }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  serviceAccountName: {{ $name }}
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: 300 {{- /* Lets in-flight requests finish. */}}
+  securityContext: {{ toJson $v.podSecurityContext }}
+  {{- with $v.image.pullSecrets }}
+  imagePullSecrets:
+    {{- range . }}
+    - name: {{ quote . }}
+    {{- end }}
+  {{- end }}
+  {{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
+  {{- with get $pod $key }}
+  {{ $key }}: {{ toJson . }}
+  {{- end }}
+  {{- end }}
+  {{- if or $zones $pod.affinity }}
+  affinity:
+    {{- with $pod.affinity }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- with $zones }}
+    nodeAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        nodeSelectorTerms:
+          - matchExpressions:
+              - {key: topology.kubernetes.io/zone, operator: In, values: {{ toJson . }}}
+    {{- end }}
+  {{- end }}
+  {{- if $cluster }}
+  topologySpreadConstraints:
+    - topologyKey: kubernetes.io/hostname
+      maxSkew: 1
+      labelSelector: {matchLabels: {{ toJson $selector }}}
+      {{- if eq $role "ingester" }}
+      {{- /* Replicas never share a host, so writes would lack a quorum on fewer hosts. */}}
+      minDomains: {{ $v.cluster.replicationFactor }}
+      whenUnsatisfiable: DoNotSchedule
+      {{- else }}
+      whenUnsatisfiable: ScheduleAnyway
+      {{- end }}
+    - topologyKey: topology.kubernetes.io/zone
+      maxSkew: 1
+      labelSelector: {matchLabels: {{ toJson $selector }}}
+      {{- with $zones }}
+      minDomains: {{ len . }}
+      whenUnsatisfiable: DoNotSchedule
+      {{- else }}
+      whenUnsatisfiable: ScheduleAnyway
+      {{- end }}
+  {{- end }}
+  containers:
+    - name: varve
+      image: {{ print $v.image.repository ":" ($v.image.tag | default $.Chart.AppVersion) | quote }}
+      imagePullPolicy: {{ $v.image.pullPolicy }}
+      args:
+        - --config.file=/etc/varve/config/varve.yaml
+        - --limits.file=/etc/varve/config/limits.yaml
+        - --storage.path=/var/lib/varve
+        - --web.listen-address=:9433
+        {{- if and $v.ingress.enabled $hasRules (not (has "web.external-url" $configured)) }}
+        - --web.external-url={{ include "varve.ingressURL" $ }}
+        {{- end }}
+        {{- if $secrets.tls }}
+        - --web.tls.cert-file=/etc/varve/tls/tls.crt
+        - --web.tls.key-file=/etc/varve/tls/tls.key
+        {{- end }}
+        {{- if $secrets.credentials }}
+        - --auth.credentials-file=/etc/varve/credentials/credentials.yaml
+        {{- end }}
+        {{- with $v.auth.anonymousScopes }}
+        - --auth.anonymous-scopes={{ join "," . }}
+        {{- end }}
+        {{- if $secrets.bucket }}
+        - --objstore.config-file=/etc/varve/bucket/bucket.yaml
+        {{- end }}
+        {{- if $hasRules }}
+        {{- if $v.rules }}
+        - --rules.dir=/etc/varve/rules
+        {{- end }}
+        {{- range $v.alertmanager.urls }}
+        - {{ print "--alertmanager.url=" . | quote }}
+        {{- end }}
+        {{- end }}
+        {{- if $secrets.alertmanager }}
+        - --alertmanager.http-config-file=/etc/varve/alertmanager/http-config.yaml
+        {{- end }}
+        {{- if $cluster }}
+        - --target={{ $role }}
+        - --cluster.join={{ $name }}-headless:9435
+        - --cluster.secret-file=/etc/varve/cluster/cluster-secret
+        - --cluster.advertise-address=$(POD_IP)
+        - --replication-factor={{ $v.cluster.replicationFactor }}
+        - --node.name=$(POD_NAME)
+        - --node.host=$(NODE_NAME)
+        - --node.zone=$(NODE_ZONE)
+        {{- end }}
+        {{- with $pod.extraArgs }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- if or $cluster $pod.extraEnv }}
+      env:
+        {{- if $cluster }}
+        - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+        {{- /* Kubernetes 1.35 and later copy this label from the node. On older versions, it is empty. */}}
+        - {name: NODE_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
+        {{- end }}
+        {{- with $pod.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- end }}
+      {{- with $pod.extraEnvFrom }}
+      envFrom: {{ toJson . }}
+      {{- end }}
+      ports:
+        - {name: http, containerPort: 9433, protocol: TCP}
+        {{- if $cluster }}
+        - {name: grpc, containerPort: 9434, protocol: TCP}
+        - {name: gossip, containerPort: 9435, protocol: TCP}
+        - {name: gossip-udp, containerPort: 9435, protocol: UDP}
+        {{- end }}
+      readinessProbe:
+        httpGet: {path: /-/ready, port: http, scheme: {{ $scheme }}}
+        periodSeconds: 2
+      livenessProbe:
+        httpGet: {path: /-/healthy, port: http, scheme: {{ $scheme }}}
+        timeoutSeconds: 10
+        failureThreshold: 6
+      resources: {{ toJson $pod.resources }}
+      securityContext: {{ toJson $v.securityContext }}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/varve}
+        - {name: config, mountPath: /etc/varve/config}
+        {{- if and $hasRules $v.rules }}
+        - {name: rules, mountPath: /etc/varve/rules}
+        {{- end }}
+        {{- range $dir, $secret := $secrets }}
+        {{- if $secret }}
+        - {name: {{ $dir }}, mountPath: /etc/varve/{{ $dir }}}
+        {{- end }}
+        {{- end }}
+        {{- with $pod.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
+  volumes:
+    {{- with $pod.scratchSize }}
+    - {name: data, emptyDir: {sizeLimit: {{ . }}}}
+    {{- end }}
+    - {name: config, configMap: {name: {{ $name }}}}
+    {{- if and $hasRules $v.rules }}
+    - name: rules
+      configMap:
+        name: {{ $name }}-rules
+        items:
+          {{- range $tenant, $files := $v.rules }}
+          {{- range $file, $_ := $files }}
+          - {key: {{ sha256sum $tenant | trunc 8 }}-{{ $file }}, path: {{ print $tenant "/" $file | quote }}}
+          {{- end }}
+          {{- end }}
+    {{- end }}
+    {{- range $dir, $secret := $secrets }}
+    {{- if $secret }}
+    - {name: {{ $dir }}, secret: {secretName: {{ quote $secret }}}}
+    {{- end }}
+    {{- end }}
+    {{- with $pod.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
+{{- end -}}

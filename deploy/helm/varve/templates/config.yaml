@@ -1,0 +1,21 @@
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "varve.metadata" (list . "") | nindent 2 }}
+data:
+  varve.yaml: {{ include "varve.file" .Values.config }}
+  limits.yaml: {{ include "varve.file" .Values.limits }}
+{{- with .Values.rules }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "varve.metadata" (list $ "rules") | nindent 2 }}
+data:
+  {{- range $tenant, $files := . }}
+  {{- range $file, $content := $files }}
+  {{- /* Keys allow fewer characters than tenant names. */}}
+  {{ sha256sum $tenant | trunc 8 }}-{{ $file }}: {{ include "varve.file" $content }}
+  {{- end }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,184 @@
+# single runs all roles in one pod. cluster runs each role as its own workload, and needs a bucket.
+mode: single
+
+# The prefix of all object names. Defaults to the release name, followed by -varve unless it contains that word.
+fullnameOverride: ""
+
+image:
+  # Required. Build the image from deploy/Dockerfile and push it to your registry.
+  repository: ""
+  tag: "" # Defaults to the chart's appVersion.
+  pullPolicy: IfNotPresent
+  pullSecrets: [] # Names of Secrets.
+
+# Who is admitted. At least one of these is required. See docs/guides/security.md.
+auth:
+  # The credentials file that `varve token create` writes, as text or as a list. It has hashes, not tokens. Changes take
+  # effect without a restart.
+  credentials: null
+  # Instead, a Secret with that file under the key credentials.yaml.
+  existingSecret: ""
+  # What anyone who can reach the port may do: any of read, write, rules, admin and metrics.
+  anonymousScopes: []
+
+tls:
+  # A Secret of type kubernetes.io/tls. It switches the HTTP port to HTTPS, and is mounted at /etc/varve/tls.
+  existingSecret: ""
+
+# The bucket. Without one, a single node keeps its blocks on its volume. See docs/guides/object-storage.md.
+objstore:
+  # For example, {type: S3, config: {bucket: varve, endpoint: s3.eu-west-1.amazonaws.com}}.
+  config: {}
+  # Instead, a Secret with that configuration under the key bucket.yaml.
+  existingSecret: ""
+
+# Further flags for all roles, such as {query: {timeout: 5m}, retention: ['{} raw 30d, 1h 2y']}. Changes restart the
+# pods. See docs/reference/configuration.md.
+config: {}
+
+# Limits, retention and relabeling per tenant. Changes take effect without a restart. See docs/guides/limits.md.
+limits: {}
+
+# Prometheus rule files by tenant and file name, as text or as objects. Edits take effect without a restart. The GPU
+# model and its alerts are built in.
+#   fleet:
+#     team.yml:
+#       groups: [...]
+rules: {}
+
+alertmanager:
+  # Every member of the Alertmanager cluster, such as dns+http://alertmanager-operated.monitoring.svc:9093.
+  urls: []
+  # A Secret with authentication and TLS settings under the key http-config.yaml. It is mounted at
+  # /etc/varve/alertmanager, so that file can refer to other keys.
+  existingSecret: ""
+
+# Settings of cluster mode. See docs/guides/cluster.md.
+cluster:
+  # It cannot be changed by an upgrade.
+  replicationFactor: 3
+  # Values of the node label topology.kubernetes.io/zone. Ingesters then run only in these zones, evenly spread, so the
+  # cluster survives the loss of one. This needs Kubernetes 1.35. Without a list, zones are used where possible.
+  zones: []
+  # A Secret with the output of `openssl rand -base64 32` under the key cluster-secret. By default, the chart generates
+  # one and keeps it across upgrades. Set this if you render the chart without access to the cluster, as Argo CD and
+  # `helm template` do.
+  existingSecret: ""
+
+# Settings of all pods. Each role below can set the same keys, which replace these.
+pod:
+  annotations: {}
+  labels: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+  extraArgs: []
+  extraEnv: []
+  extraEnvFrom: []
+  extraVolumes: []
+  extraVolumeMounts: []
+
+# Varve sizes its caches and query limits from the memory limit. See docs/guides/sizing.md.
+single:
+  resources:
+    requests: {cpu: "1", memory: 4Gi}
+    limits: {memory: 4Gi}
+  persistence: {size: 100Gi, storageClass: ""}
+
+ingester:
+  # Before lowering this, make the last pod leave the cluster. See docs/guides/cluster.md.
+  replicas: 3
+  resources:
+    requests: {cpu: "2", memory: 8Gi}
+    limits: {memory: 8Gi}
+  persistence: {size: 100Gi, storageClass: ""}
+
+distributor:
+  replicas: 2
+  resources:
+    requests: {cpu: "1", memory: 2Gi}
+    limits: {memory: 2Gi}
+  scratchSize: 1Gi
+
+querier:
+  replicas: 2
+  resources:
+    requests: {cpu: "2", memory: 8Gi}
+    limits: {memory: 8Gi}
+  scratchSize: 50Gi # For the cache of the bucket, and for backfills.
+
+ruler:
+  replicas: 2 # With 0, there are no rules, no alerts and no GPU model.
+  resources:
+    requests: {cpu: "1", memory: 4Gi}
+    limits: {memory: 4Gi}
+  scratchSize: 50Gi
+
+compactor:
+  replicas: 1 # With 0, the ingesters compact.
+  resources:
+    requests: {cpu: "1", memory: 4Gi}
+    limits: {memory: 4Gi}
+  scratchSize: 50Gi # For building blocks.
+
+# On OpenShift, which assigns the IDs, set fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# Varve does not use the Kubernetes API. The account exists for workload identity, which can grant access to the bucket.
+serviceAccount:
+  annotations: {}
+
+# The services NAME-write and NAME-read, on port 9433. They have the same names in both modes.
+service:
+  type: ClusterIP
+  annotations: {}
+
+# Only members can reach the gRPC and gossip ports, provided that the network plugin enforces policies.
+networkPolicy:
+  enabled: true
+  # The NetworkPolicy peers that can reach the HTTP port. By default, anyone can.
+  httpFrom: []
+
+# In cluster mode, evict at most one pod of each role at a time.
+podDisruptionBudget:
+  enabled: true
+
+# One host name for writes, queries and the UI.
+ingress:
+  enabled: false
+  host: ""
+  className: ""
+  annotations: {}
+  tlsSecret: ""
+
+# The next two need the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  labels: {}
+  interval: 30s
+  # A Secret with a token under the key token. It needs the metrics scope on all tenants.
+  tokenSecret: ""
+  # How Prometheus verifies the certificate in tls.existingSecret.
+  tlsConfig: {}
+
+# Alerts on Varve itself. Prometheus evaluates them, so they still fire when Varve is down.
+prometheusRule:
+  enabled: false
+  labels: {}
+
+# A ConfigMap per dashboard, for Grafana's sidecar.
+dashboards:
+  enabled: false
+  namespace: "" # Defaults to that of the release.
+  labels: {grafana_dashboard: "1"}
+  annotations: {}

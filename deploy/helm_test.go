@@ -1,0 +1,508 @@
+package deploy_test
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/pem"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	appsv1 "k8s.io/api/apps/v1"
+	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
+	policyv1 "k8s.io/api/policy/v1"
+	"sigs.k8s.io/yaml"
+)
+
+const (
+	chart = "helm/varve"
+
+	minimalValues = "--values=testdata/values-minimal.yaml"
+	clusterValues = "--values=testdata/values-cluster.yaml"
+	fullValues    = "--values=testdata/values-full.yaml"
+	threeZones    = "--set=cluster.zones={a,b,c}"
+)
+
+func requireIntegration(t *testing.T) {
+	t.Helper()
+	if os.Getenv("VARVE_INTEGRATION") == "" {
+		t.Skip("run make test-integration to enable this test")
+	}
+}
+
+// helm runs Helm, and returns its standard output. An error includes its standard error.
+func helm(args ...string) (string, error) {
+	var stderr bytes.Buffer
+	cmd := exec.Command("../.tools/helm/bin/helm", args...)
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		err = fmt.Errorf("helm %s: %w\n%s%s", args[0], err, out, &stderr)
+	}
+	return string(out), err
+}
+
+// helmRelease holds the objects of a rendered chart by name.
+type helmRelease struct {
+	workloads  map[string]workload
+	services   map[string]corev1.Service
+	configMaps map[string]corev1.ConfigMap
+	secrets    map[string]corev1.Secret
+	accounts   map[string]corev1.ServiceAccount
+	budgets    map[string]policyv1.PodDisruptionBudget
+	policies   map[string]networkingv1.NetworkPolicy
+	ingresses  map[string]networkingv1.Ingress
+	custom     map[string][]byte // By kind.
+}
+
+// workload is a Deployment or a StatefulSet.
+type workload struct {
+	corev1.PodTemplateSpec
+	selector map[string]string
+	claims   []corev1.PersistentVolumeClaim
+}
+
+// decodeInto adds a document to a map. Unknown fields, duplicate fields and duplicate names are errors.
+func decodeInto[T any](t *testing.T, objects *map[string]T, name, doc string) T {
+	t.Helper()
+	var object T
+	require.NoError(t, yaml.UnmarshalStrict([]byte(doc), &object), doc)
+	if *objects == nil {
+		*objects = map[string]T{}
+	}
+	require.NotContains(t, *objects, name)
+	(*objects)[name] = object
+	return object
+}
+
+// render renders the chart as the release varve, and decodes it with the types of the Kubernetes API.
+func render(t *testing.T, args ...string) helmRelease {
+	t.Helper()
+	out, err := helm(append([]string{"template", "varve", chart, "--namespace=metrics", minimalValues}, args...)...)
+	require.NoError(t, err)
+	r := helmRelease{workloads: map[string]workload{}, custom: map[string][]byte{}}
+	for _, doc := range strings.Split("\n"+out, "\n---\n")[1:] {
+		var head struct {
+			Kind     string
+			Metadata struct{ Name, Namespace string }
+		}
+		require.NoError(t, yaml.Unmarshal([]byte(doc), &head))
+		require.Equal(t, "metrics", head.Metadata.Namespace, doc)
+		switch name := head.Metadata.Name; head.Kind {
+		case "Deployment":
+			s := decodeInto(t, new(map[string]appsv1.Deployment), name, doc).Spec
+			r.workloads[name] = workload{s.Template, s.Selector.MatchLabels, nil}
+		case "StatefulSet":
+			s := decodeInto(t, new(map[string]appsv1.StatefulSet), name, doc).Spec
+			r.workloads[name] = workload{s.Template, s.Selector.MatchLabels, s.VolumeClaimTemplates}
+		case "Service":
+			decodeInto(t, &r.services, name, doc)
+		case "ConfigMap":
+			decodeInto(t, &r.configMaps, name, doc)
+		case "Secret":
+			decodeInto(t, &r.secrets, name, doc)
+		case "ServiceAccount":
+			decodeInto(t, &r.accounts, name, doc)
+		case "PodDisruptionBudget":
+			decodeInto(t, &r.budgets, name, doc)
+		case "NetworkPolicy":
+			decodeInto(t, &r.policies, name, doc)
+		case "Ingress":
+			decodeInto(t, &r.ingresses, name, doc)
+		case "ServiceMonitor", "PrometheusRule":
+			r.custom[head.Kind] = []byte(doc)
+		default:
+			t.Fatalf("unexpected kind %q", head.Kind)
+		}
+	}
+	return r
+}
+
+func matches(selector, labels map[string]string) bool {
+	for name, value := range selector {
+		if labels[name] != value {
+			return false
+		}
+	}
+	return len(selector) > 0
+}
+
+// selected returns the sorted names of the workloads whose pods match a selector.
+func (r helmRelease) selected(selector map[string]string) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.workloads)), func(name string) bool {
+		return !matches(selector, r.workloads[name].Labels)
+	})
+}
+
+// TestHelm lints and renders the chart, and checks each pod's security, references and configuration.
+func TestHelm(t *testing.T) {
+	requireIntegration(t)
+	varve := filepath.Join(t.TempDir(), "varve")
+	out, err := exec.Command("go", "build", "-o", varve, "../cmd/varve").CombinedOutput()
+	require.NoError(t, err, "%s", out)
+
+	for name, args := range map[string][]string{
+		"single":            nil,
+		"single, full":      {fullValues},
+		"single, anonymous": {"--set=auth.credentials=null,auth.anonymousScopes={read,write}"},
+		"cluster":           {clusterValues},
+		"cluster, full":     {clusterValues, fullValues, threeZones},
+		"cluster, existing secrets": {
+			"--set=mode=cluster,auth.credentials=null,auth.existingSecret=my-credentials",
+			"--set=objstore.existingSecret=my-bucket,cluster.existingSecret=my-cluster",
+		},
+		"kube-prometheus-stack": {"--values=examples/kube-prometheus-stack/varve-values.yaml"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			_, err := helm(append([]string{"lint", "--strict", chart, minimalValues}, args...)...)
+			require.NoError(t, err)
+			r := render(t, args...)
+
+			all, writer, reader := []string{"varve"}, "varve", "varve"
+			if strings.HasPrefix(name, "cluster") {
+				writer, reader = "varve-distributor", "varve-querier"
+				all = []string{"varve-compactor", writer, "varve-ingester", reader, "varve-ruler"}
+				require.True(t, r.services["varve-headless"].Spec.PublishNotReadyAddresses)
+				for _, name := range all {
+					require.Equal(t, []string{name}, r.selected(r.budgets[name].Spec.Selector.MatchLabels))
+					require.Subset(t, r.workloads[name].Spec.Containers[0].Args,
+						[]string{"--target=" + strings.TrimPrefix(name, "varve-"), "--cluster.join=varve-headless:9435"})
+				}
+			}
+			require.ElementsMatch(t, all, slices.Collect(maps.Keys(r.workloads)))
+			for service, want := range map[string][]string{
+				"varve-headless": all, "varve-write": {writer}, "varve-read": {reader},
+			} {
+				spec := r.services[service].Spec
+				require.Equal(t, want, r.selected(spec.Selector), service)
+				for _, p := range spec.Ports {
+					for _, name := range want {
+						require.Contains(t, r.workloads[name].Spec.Containers[0].Ports,
+							corev1.ContainerPort{Name: p.Name, ContainerPort: p.Port, Protocol: p.Protocol})
+					}
+				}
+			}
+			require.Equal(t, all, r.selected(r.policies["varve"].Spec.PodSelector.MatchLabels))
+			for name, w := range r.workloads {
+				require.Equal(t, []string{name}, r.selected(w.selector))
+				require.Contains(t, r.accounts, w.Spec.ServiceAccountName)
+				checkRestricted(t, w.Spec)
+				checkPorts(t, w.Spec.Containers[0], r.policies["varve"].Spec)
+				checkConfig(t, varve, r, w)
+			}
+		})
+	}
+}
+
+// checkRestricted checks that a pod meets the "restricted" Pod Security Standard and cannot change its image.
+func checkRestricted(t *testing.T, pod corev1.PodSpec) {
+	t.Helper()
+	require.Len(t, pod.Containers, 1)
+	c := pod.Containers[0].SecurityContext
+	require.Equal(t, new(true), pod.SecurityContext.RunAsNonRoot)
+	require.Equal(t, corev1.SeccompProfileTypeRuntimeDefault, pod.SecurityContext.SeccompProfile.Type)
+	require.Equal(t, new(false), pod.AutomountServiceAccountToken)
+	require.Equal(t, new(false), c.AllowPrivilegeEscalation)
+	require.Equal(t, new(true), c.ReadOnlyRootFilesystem)
+	require.Equal(t, &corev1.Capabilities{Drop: []corev1.Capability{"ALL"}}, c.Capabilities)
+	// The kubelet can verify only a numeric user.
+	require.Regexp(t, fmt.Sprintf(`(?m)^USER [1-9]\d*:%d$`, *pod.SecurityContext.FSGroup),
+		string(readFile(t, "Dockerfile")))
+}
+
+// checkPorts checks that the probes use the HTTP port, and that the policy opens the other ports only to members.
+func checkPorts(t *testing.T, c corev1.Container, policy networkingv1.NetworkPolicySpec) {
+	t.Helper()
+	secure := slices.ContainsFunc(c.Args, func(a string) bool { return strings.HasPrefix(a, "--web.tls.cert-file") })
+	for _, p := range []*corev1.Probe{c.ReadinessProbe, c.LivenessProbe} {
+		require.Equal(t, "http", p.HTTPGet.Port.StrVal)
+		require.Equal(t, secure, p.HTTPGet.Scheme == corev1.URISchemeHTTPS)
+	}
+	members := []networkingv1.NetworkPolicyPeer{{PodSelector: &policy.PodSelector}}
+	for _, port := range c.Ports {
+		rules := slices.DeleteFunc(slices.Clone(policy.Ingress), func(r networkingv1.NetworkPolicyIngressRule) bool {
+			return len(r.Ports) > 0 && !slices.ContainsFunc(r.Ports, func(p networkingv1.NetworkPolicyPort) bool {
+				return p.Port.IntVal == port.ContainerPort && *p.Protocol == port.Protocol
+			})
+		})
+		require.Len(t, rules, 1, port.Name)
+		if port.Name == "http" {
+			require.NotEqual(t, members, rules[0].From)
+		} else {
+			require.Equal(t, members, rules[0].From, port.Name)
+		}
+	}
+}
+
+// checkConfig recreates a container's volumes in a directory, and runs varve config check with its arguments.
+func checkConfig(t *testing.T, varve string, r helmRelease, w workload) {
+	t.Helper()
+	volumes := map[string]map[string][]byte{}
+	for _, claim := range w.claims {
+		volumes[claim.Name] = nil
+	}
+	for _, v := range w.Spec.Volumes {
+		require.NotContains(t, volumes, v.Name)
+		volumes[v.Name] = r.files(t, v)
+	}
+	c, root := w.Spec.Containers[0], t.TempDir()
+	var replacements []string
+	for _, m := range c.VolumeMounts {
+		require.Contains(t, volumes, m.Name)
+		replacements = append(replacements, m.MountPath, root+m.MountPath)
+	}
+	for _, e := range c.Env {
+		value := cmp.Or(map[string]string{"POD_IP": "10.0.0.1"}[e.Name], "example")
+		replacements = append(replacements, "$("+e.Name+")", value)
+	}
+	expand := strings.NewReplacer(replacements...).Replace
+	for _, m := range c.VolumeMounts {
+		for name, content := range volumes[m.Name] {
+			path := filepath.Join(root, m.MountPath, name)
+			require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o700))
+			require.NoError(t, os.WriteFile(path, []byte(expand(string(content))), 0o600))
+		}
+	}
+	args := []string{"config", "check"}
+	for _, a := range c.Args {
+		a = expand(a)
+		require.NotContains(t, a, "$(", "undefined variable")
+		if _, value, _ := strings.Cut(a, "="); strings.HasPrefix(value, "/") {
+			require.Contains(t, value, root, "path is not on a volume")
+		}
+		args = append(args, a)
+	}
+	// Varve derives its limit from that of the container.
+	args = append(args, fmt.Sprintf("--memory.limit=%dMiB", c.Resources.Limits.Memory().Value()*9/10>>20))
+	out, err := exec.Command(varve, args...).CombinedOutput()
+	require.NoError(t, err, "%v\n%s", c.Args, out)
+}
+
+// files returns the files of a volume by their relative path.
+func (r helmRelease) files(t *testing.T, v corev1.Volume) map[string][]byte {
+	t.Helper()
+	files := map[string][]byte{}
+	switch {
+	case v.Secret != nil && strings.HasPrefix(v.Secret.SecretName, "my-"):
+		return existingSecret(t, v.Secret.SecretName)
+	case v.Secret != nil:
+		require.Contains(t, r.secrets, v.Secret.SecretName)
+		return r.secrets[v.Secret.SecretName].Data
+	case v.ConfigMap != nil:
+		require.Contains(t, r.configMaps, v.ConfigMap.Name)
+		data := r.configMaps[v.ConfigMap.Name].Data
+		for _, item := range v.ConfigMap.Items {
+			require.Contains(t, data, item.Key)
+			files[item.Path] = []byte(data[item.Key])
+		}
+		if len(files) == 0 {
+			for key, content := range data {
+				files[key] = []byte(content)
+			}
+		}
+	}
+	return files
+}
+
+// existingSecret returns a Secret that a user would create, with the keys that values.yaml asks for.
+func existingSecret(t *testing.T, name string) map[string][]byte {
+	t.Helper()
+	switch name {
+	case "my-credentials":
+		return map[string][]byte{"credentials.yaml": []byte("- {name: a, tenants: [a], scopes: [read], certificate: a}")}
+	case "my-bucket":
+		return map[string][]byte{"bucket.yaml": []byte("{type: GCS, config: {bucket: varve}}")}
+	case "my-cluster":
+		return map[string][]byte{"cluster-secret": base64.StdEncoding.AppendEncode(nil, []byte(rand.Text()+rand.Text()))}
+	case "my-alertmanager":
+		return map[string][]byte{"http-config.yaml": []byte("authorization: {credentials: token}")}
+	}
+	require.Equal(t, "my-tls", name)
+	public, private, err := ed25519.GenerateKey(nil)
+	require.NoError(t, err)
+	certificate, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, public, private)
+	require.NoError(t, err)
+	key, err := x509.MarshalPKCS8PrivateKey(private)
+	require.NoError(t, err)
+	return map[string][]byte{
+		"tls.crt": pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate}),
+		"tls.key": pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}),
+	}
+}
+
+func TestHelmOptions(t *testing.T) {
+	requireIntegration(t)
+	r := render(t, clusterValues, fullValues, threeZones)
+
+	ingester, ruler := r.workloads["varve-ingester"].Spec, r.workloads["varve-ruler"].Spec
+	require.Equal(t, map[string]string{"disk": "nvme"}, ingester.NodeSelector)
+	require.Equal(t, map[string]string{"pool": "general"}, ruler.NodeSelector)
+	require.Nil(t, ruler.Affinity.NodeAffinity)
+	terms := ingester.Affinity.NodeAffinity.RequiredDuringSchedulingIgnoredDuringExecution.NodeSelectorTerms
+	require.Equal(t, []string{"a", "b", "c"}, terms[0].MatchExpressions[0].Values)
+	require.Len(t, ingester.TopologySpreadConstraints, 2)
+	for _, c := range ingester.TopologySpreadConstraints {
+		require.Equal(t, corev1.DoNotSchedule, c.WhenUnsatisfiable)
+		require.Equal(t, new(int32(3)), c.MinDomains)
+	}
+
+	require.Subset(t, ruler.Containers[0].Args, []string{
+		"--rules.dir=/etc/varve/rules", "--web.external-url=https://varve.example.net",
+		"--alertmanager.url=dns+http://alertmanager-operated.monitoring.svc:9093",
+		"--alertmanager.url=https://alerts.example.net",
+	})
+	rules := r.files(t, ruler.Volumes[slices.IndexFunc(ruler.Volumes, func(v corev1.Volume) bool {
+		return v.Name == "rules"
+	})])
+	require.ElementsMatch(t, []string{"fleet/text.yml", "team(a)/object.yaml"}, slices.Collect(maps.Keys(rules)))
+	require.Contains(t, string(rules["team(a)/object.yaml"]), "{{ $labels.instance }} is down.")
+
+	backends := map[string]string{}
+	for _, p := range r.ingresses["varve"].Spec.Rules[0].HTTP.Paths {
+		backends[p.Path] = p.Backend.Service.Name
+	}
+	require.Subset(t, backends, map[string]string{
+		"/": "varve-read", "/api/v1/write": "varve-write", "/otlp": "varve-write", "/prometheus/api/v1/push": "varve-write",
+	})
+
+	// Several matching services would make Prometheus scrape each pod more than once.
+	var monitor struct {
+		Spec struct {
+			Selector struct{ MatchLabels map[string]string }
+		}
+	}
+	require.NoError(t, yaml.Unmarshal(r.custom["ServiceMonitor"], &monitor))
+	for name, s := range r.services {
+		require.Equal(t, name == "varve-headless", matches(monitor.Spec.Selector.MatchLabels, s.Labels), name)
+	}
+
+	var got, want map[string]any
+	require.NoError(t, yaml.Unmarshal(r.custom["PrometheusRule"], &got))
+	require.NoError(t, yaml.Unmarshal(readFile(t, "prometheus/varve-alerts.yml"), &want))
+	require.Equal(t, want, got["spec"])
+
+	dashboards, err := filepath.Glob("grafana/dashboards/*.json")
+	require.NoError(t, err)
+	require.NotEmpty(t, dashboards)
+	for _, path := range dashboards {
+		file := filepath.Base(path)
+		c := r.configMaps["varve-dashboard-"+strings.TrimSuffix(file, ".json")]
+		require.Equal(t, "1", c.Labels["grafana_dashboard"], file)
+		require.JSONEq(t, string(readFile(t, path)), c.Data["varve-"+file])
+	}
+}
+
+// TestHelmRestarts checks that changes restart the pods only if Varve does not reload them.
+func TestHelmRestarts(t *testing.T) {
+	requireIntegration(t)
+	before := render(t, clusterValues, fullValues).workloads
+	for change, restarts := range map[string]bool{
+		"config.log.level=debug":                              true,
+		"objstore.config.prefix=other":                        true,
+		"auth.credentials[0].name=other":                      false,
+		"limits.defaults.max_series=1":                        false,
+		`rules.team(a).object\.yaml.groups[0].interval=1m30s`: false,
+	} {
+		after := render(t, clusterValues, fullValues, "--set="+change).workloads
+		for name, w := range before {
+			require.Equal(t, restarts, w.String() != new(after[name]).String(), "%s: %s", change, name)
+		}
+	}
+}
+
+// TestHelmUpgrade renders the chart against an API server that holds the objects of a cluster.
+func TestHelmUpgrade(t *testing.T) {
+	requireIntegration(t)
+	const secret = "the secret of the first installation"
+	resources := func(version string, kinds ...string) string {
+		for i, kind := range kinds {
+			kinds[i] = fmt.Sprintf(`{"name": "%ss", "kind": %q, "namespaced": true}`, strings.ToLower(kind), kind)
+		}
+		return fmt.Sprintf(`{"groupVersion": %q, "resources": [%s]}`, version, strings.Join(kinds, ","))
+	}
+	responses := map[string]string{
+		"/version":      `{"major": "1", "minor": "36", "gitVersion": "v1.36.0"}`,
+		"/api":          `{"versions": ["v1"]}`,
+		"/apis":         `{"groups": [{"name": "apps", "versions": [{"groupVersion": "apps/v1", "version": "v1"}]}]}`,
+		"/api/v1":       resources("v1", "ConfigMap", "Secret", "Service", "ServiceAccount"),
+		"/apis/apps/v1": resources("apps/v1", "Deployment", "StatefulSet"),
+		"/api/v1/namespaces/metrics/secrets/varve-cluster": fmt.Sprintf(
+			`{"apiVersion": "v1", "kind": "Secret", "data": {"cluster-secret": %q}}`,
+			base64.StdEncoding.EncodeToString([]byte(secret))),
+		"/apis/apps/v1/namespaces/metrics/statefulsets/varve-ingester": `{"apiVersion": "apps/v1", "kind": "StatefulSet"}`,
+	}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		response, ok := responses[r.URL.Path]
+		if !ok {
+			http.NotFound(w, r)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		fmt.Fprint(w, response)
+	}))
+	defer server.Close()
+	t.Setenv("KUBECONFIG", os.DevNull)
+	t.Setenv("KUBECACHEDIR", t.TempDir())
+	t.Setenv("HELM_KUBEAPISERVER", server.URL)
+
+	generated := func(args ...string) string {
+		s := render(t, append(args, clusterValues)...).secrets["varve-cluster"]
+		require.Equal(t, new(true), s.Immutable)
+		return string(s.Data["cluster-secret"])
+	}
+	require.NotEqual(t, generated(), generated())
+	upgrade := []string{
+		"--is-upgrade", "--dry-run=server", "--disable-openapi-validation",
+		"--set=networkPolicy.enabled=false,podDisruptionBudget.enabled=false", // The server lacks their APIs.
+	}
+	require.Equal(t, secret, generated(upgrade...))
+
+	_, err := helm(append([]string{"template", "varve", chart, "--namespace=metrics", minimalValues}, upgrade...)...)
+	require.ErrorContains(t, err, "mode cannot change in an upgrade")
+}
+
+func TestHelmInvalidValues(t *testing.T) {
+	requireIntegration(t)
+	for _, c := range []struct{ args, want string }{
+		{"--set=image.repository=,auth.credentials=null", `image.repository is required.*\n- auth.credentials or`},
+		{"--set=auth.existingSecret=a", "only one of auth.credentials"},
+		{"--set=auth.anonymousScopes={everything}", "/auth/anonymousScopes/0"},
+		{"--set=mode=distributed", "/mode"},
+		{"--set=mode=cluster", "needs a bucket"},
+		{"--set=querier.replica=3", "/querier.*'replica' not allowed"},
+		{"--set=querier.replicas=0", "/querier/replicas"},
+		{"--set=rules.fleet.alerts=text", "'alerts' does not match"},
+		{"--set=alertmanager.urls={alertmanager:9093}", "/alertmanager/urls/0"},
+		{"--set=config.web.listen-address=:80", "config.web.listen-address is set by the chart"},
+		{`--set=config.rules\.dir=/rules`, "config.rules.dir is set by the chart"},
+		{"--set=ingress.enabled=true", "ingress.host is required"},
+		{"--set=serviceMonitor.enabled=true", "serviceMonitor.tokenSecret is required"},
+		{"--set=serviceMonitor.enabled=true,tls.existingSecret=a", "serviceMonitor.tlsConfig is required"},
+		{threeZones, "cluster.zones needs mode: cluster"},
+		{clusterValues + " --set=objstore.existingSecret=a", "only one of objstore.config"},
+		{clusterValues + " --set=objstore.config.type=filesystem", "cannot share a FILESYSTEM bucket"},
+		{clusterValues + " --set=ingester.replicas=2", "at least cluster.replicationFactor"},
+		{clusterValues + " --set=ruler.replicas=0 " + fullValues, "no effect while ruler.replicas is 0"},
+		{clusterValues + " --set=cluster.zones={a,b}", "a zone for each of the 3 replicas"},
+		{clusterValues + " --set=ingester.replicas=4 " + threeZones, "multiple of the 3 zones"},
+		{clusterValues + " --kube-version=1.34.2-eks " + threeZones, "needs Kubernetes 1.35"},
+		{clusterValues + " --set=pod.affinity.nodeAffinity.a=b " + threeZones, "sets the ingesters' nodeAffinity"},
+	} {
+		_, err := helm(append([]string{"template", chart, minimalValues}, strings.Fields(c.args)...)...)
+		require.Error(t, err, c.args)
+		require.Regexp(t, c.want, err.Error(), c.args)
+	}
+}

@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Builds the release archives and their checksums in dist/. Run it with make dist, which builds the UI first.
+# Usage: dist.sh VERSION LDFLAGS OS/ARCH...
+set -euo pipefail
+cd "$(dirname "$0")/.."
+version=${1:?set VERSION, because this is not a Git checkout} ldflags=$2
+shift 2
+: "${1:?no platforms are selected}"
+
+rm -rf dist
+for platform in "$@"; do
+  name=varve-$version.${platform/\//-}
+  echo "Building dist/$name.tar.gz"
+  mkdir -p "dist/$name"
+  CGO_ENABLED=0 GOOS=${platform%/*} GOARCH=${platform#*/} \
+    "${GO:-go}" build -trimpath -ldflags "$ldflags" -o "dist/$name/" ./cmd/varve
+  cp LICENSE README.md CHANGELOG.md "dist/$name"
+  # Without COPYFILE_DISABLE, the tar of macOS adds a file of attributes for each file.
+  COPYFILE_DISABLE=1 tar -C dist --owner=0 --group=0 --numeric-owner -czf "dist/$name.tar.gz" "$name"
+  rm -r "dist/$name"
+done
+
+cd dist
+if command -v sha256sum >/dev/null; then sha256=(sha256sum); else sha256=(shasum -a 256); fi
+"${sha256[@]}" -- *.tar.gz | tee sha256sums.txt
