@@ -2,22 +2,39 @@
 # Installs the external programs that some tests need into .tools, unless they are already present:
 #   .tools/prometheus-2  Debian's Prometheus, used as an older remote write sender
 #   .tools/promtool-2    Debian's promtool, used as an older reader of TSDB blocks
+#   .tools/alertmanager  Debian's Alertmanager, used to count the notifications that rulers cause
 #   .tools/prometheus-3  the Prometheus version that Varve links, used as the PromQL reference
 #   .tools/duckdb        DuckDB, used as an independent reader of the bucket (requires a C compiler)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p .tools
 
+tmp=$(mktemp -d)
+trap 'rm -rf "$tmp"' EXIT
+
+# unpack PACKAGE extracts a Debian package into $tmp.
+unpack() (
+  cd "$tmp"
+  apt-get download "$1" >/dev/null 2>&1 || { apt-get update -qq && apt-get download "$1" >/dev/null; }
+  dpkg -x "$1"_*.deb .
+)
+
 if [ ! -x .tools/prometheus-2 ] || [ ! -x .tools/promtool-2 ]; then
-  tmp=$(mktemp -d)
-  trap 'rm -rf "$tmp"' EXIT
-  (
-    cd "$tmp"
-    apt-get download prometheus >/dev/null 2>&1 || { apt-get update -qq && apt-get download prometheus >/dev/null; }
-    dpkg -x prometheus_*.deb .
-  )
+  unpack prometheus
   cp "$tmp/usr/bin/prometheus" .tools/prometheus-2
   cp "$tmp/usr/bin/promtool" .tools/promtool-2
+fi
+
+# Debian's Alertmanager reads its templates from a fixed directory in /usr/share. To run it without installing it,
+# replace that path in the binary with a relative one of the same length, and start it from a wrapper.
+if [ ! -x .tools/alertmanager ]; then
+  unpack prometheus-alertmanager
+  mkdir -p .tools/alertmanager.d/usr/share
+  cp -r "$tmp/usr/share/prometheus" .tools/alertmanager.d/usr/share
+  LC_ALL=C sed 's|/usr/share/prometheus/alertmanager|usr//share/prometheus/alertmanager|g' \
+    "$tmp/usr/bin/prometheus-alertmanager" >.tools/alertmanager.d/alertmanager
+  printf '#!/bin/sh\ncd "$0.d" && exec ./alertmanager "$@"\n' >.tools/alertmanager
+  chmod +x .tools/alertmanager .tools/alertmanager.d/alertmanager
 fi
 
 # dedupelabels must match Varve's Makefile: the tag changes the label hash by which limit_ratio selects series, and
