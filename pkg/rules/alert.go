@@ -1,9 +1,11 @@
 package rules
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/template"
 )
 
@@ -38,6 +41,19 @@ func (a *Alert) State() string {
 	return "pending"
 }
 
+// resume adjusts an alert that has expired in Alertmanager during an outage. It returns false if nothing is left of it.
+func (a *Alert) resume(outage time.Duration) bool {
+	switch {
+	case a.ResolvedAt != 0:
+		return false
+	case a.FiredAt != 0: // Sending it would page again, so that waits until its expression returns it.
+		a.FiredAt, a.KeepFiringSince = 0, 0
+		return true
+	}
+	a.ActiveAt += outage.Milliseconds() // Time in which nobody looked does not count toward "for".
+	return outage <= outageTolerance
+}
+
 // Value is a float that is encoded as a string, as in Prometheus' API, so that it can be NaN.
 type Value float64
 
@@ -55,6 +71,9 @@ func (v *Value) UnmarshalText(text []byte) (err error) {
 // resolvedRetention is how long a resolved alert is kept, so that it can be sent again. It matches Prometheus.
 const resolvedRetention = 15 * time.Minute
 
+// After a pause of this length, recorded series may have left the lookback.
+const longPause = 4 * time.Minute
+
 // match is a sample that an alerting expression has returned.
 type match struct {
 	sample promql.Sample
@@ -71,6 +90,10 @@ func (e *Evaluator) evalAlerts(
 	if err != nil {
 		return nil, err
 	}
+	if s.advancedAt > 0 && steps.Start-s.advancedAt > max(longPause.Milliseconds(), steps.Interval) {
+		s.resumedAt = steps.Start
+	}
+	s.advancedAt = steps.End
 	for i, matches := range byStep {
 		t := steps.Start + int64(i)*steps.Interval
 		for hash, found := range matches {
@@ -106,7 +129,7 @@ func (e *Evaluator) advance(s *State, a *Alert, present bool, t int64) (keep boo
 		if a.FiredAt == 0 && t-a.ActiveAt >= s.Rule.For.Milliseconds() {
 			a.FiredAt = t
 		}
-	case t < e.HoldUntil:
+	case a.ActiveAt < s.resumedAt && t < s.resumedAt+e.env.Hold.Milliseconds():
 	case a.FiredAt == 0:
 		return false
 	default:
@@ -232,5 +255,24 @@ func (x *expander) instantQuery(ctx context.Context, expr string, t time.Time) (
 		}
 		v = append(v, sample)
 	}
+	if sign := valueOrder(expr); sign != 0 {
+		slices.SortStableFunc(v, func(a, b promql.Sample) int { return cmp.Compare(-sign*b.F, -sign*a.F) }) // NaN is last.
+	}
 	return v, err
+}
+
+// valueOrder returns 1 if an instant query sorts its result by ascending value, -1 if by descending value, and
+// otherwise 0. The range queries that evaluate rules sort by labels.
+func valueOrder(expr string) float64 {
+	parsed, _ := newParser().ParseExpr(expr)
+	order := map[string]float64{"sort": 1, "bottomk": 1, "sort_desc": -1, "topk": -1}
+	switch e := parsed.(type) {
+	case *parser.Call:
+		if e.Func != nil {
+			return order[e.Func.Name]
+		}
+	case *parser.AggregateExpr:
+		return order[e.Op.String()]
+	}
+	return 0
 }

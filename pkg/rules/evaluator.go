@@ -28,6 +28,8 @@ type Env struct {
 	// Live enables annotations and the series ALERTS and ALERTS_FOR_STATE.
 	Live        bool
 	ExternalURL *url.URL // For templates.
+	// Hold is how long a rule keeps its alerts after a long pause, so that the rules that record its inputs can resume.
+	Hold time.Duration
 	// OnResolve, if set, is called when a firing alert resolves.
 	OnResolve func(*Rule, Alert)
 
@@ -41,8 +43,6 @@ type Evaluator struct {
 	States []*State
 	// Idle is ErrInactive or ErrPaused if a Recorder returned it in the last evaluation.
 	Idle error
-	// HoldUntil is a time in Unix milliseconds before which alerts do not resolve.
-	HoldUntil int64
 
 	env     Env
 	removed []*State // Rules whose series and alerts have yet to be ended.
@@ -56,13 +56,16 @@ type State struct {
 	Key string
 	// Alerts holds the pending, firing and recently resolved alerts, by the hash of their labels.
 	Alerts map[uint64]*Alert
-	// Err and Duration describe the last evaluation.
+	// Err and Duration describe the last evaluation, if Ran is set.
+	Ran      bool
 	Err      error
 	Duration time.Duration
 
 	previous map[uint64]labels.Labels // The series that had a value at the last step.
 	recorder Recorder
 	skipped  bool // The last evaluation stored no result.
+	// advancedAt is the step that Alerts reflect, and resumedAt the first one after the last long pause.
+	advancedAt, resumedAt int64
 }
 
 // NewEvaluator returns an evaluator without any state.
@@ -78,11 +81,12 @@ func (e *Evaluator) Update(g *Group) {
 	old, seen := e.States, map[string]int{}
 	e.Group, e.States = g, nil
 	for _, r := range g.Rules {
-		key := fmt.Sprint(r.Name, r.Labels)
+		key := fmt.Sprintf("%t %s%s", r.Alerting, r.Name, r.Labels)
 		seen[key]++
 		s := &State{Key: fmt.Sprint(key, seen[key]), Alerts: map[uint64]*Alert{}}
 		if i := slices.IndexFunc(old, func(o *State) bool { return o.Key == s.Key }); i >= 0 {
-			s, old = old[i], slices.Delete(old, i, i+1)
+			s = old[i]
+			old = slices.Delete(old, i, i+1)
 		}
 		if s.Rule, s.recorder = r, nil; r.Custom != nil {
 			s.recorder = r.Custom.New(e.env.Linger)
@@ -92,25 +96,37 @@ func (e *Evaluator) Update(g *Group) {
 	e.removed = append(e.removed, old...)
 }
 
-// Restore adds saved alerts, by State.Key, and their pending ones only if keepPending is set. They replace the alerts
-// with the same labels, unless those have got further. The next evaluation resolves those of unknown rules.
-func (e *Evaluator) Restore(saved map[string][]*Alert, keepPending bool) {
+// outageTolerance is the longest outage across which a pending alert keeps its progress. It matches Prometheus.
+const outageTolerance = time.Hour
+
+// Restore takes over the alerts, by State.Key, that another evaluator had at a step. They replace those of a rule that
+// has not reached that step, and are otherwise merged in. The next evaluation resolves the alerts of unknown rules.
+//
+// outage is how long nobody has sent the alerts if they have expired in Alertmanager, and otherwise zero.
+func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.Duration) {
+	states := map[string]*State{}
+	for _, s := range e.States {
+		if states[s.Key] = s; step > s.advancedAt {
+			s.Alerts, s.advancedAt = map[uint64]*Alert{}, step
+		}
+	}
 	for key, alerts := range saved {
-		i := slices.IndexFunc(e.States, func(s *State) bool { return s.Key == key })
-		s := &State{Rule: &Rule{Expr: &parser.VectorSelector{Name: "ALERTS"}}, Alerts: map[uint64]*Alert{}}
-		if i >= 0 {
-			s = e.States[i]
-		} else {
+		s := states[key]
+		if s == nil {
+			s = &State{Rule: &Rule{Expr: &parser.VectorSelector{Name: "ALERTS"}}, Alerts: map[uint64]*Alert{}}
 			e.removed = append(e.removed, s)
 		}
 		for _, a := range alerts {
-			if a == nil || a.FiredAt == 0 && !keepPending {
+			if a == nil || outage > 0 && !a.resume(outage) {
 				continue
 			}
 			hash := a.Labels.Hash()
 			if own := s.Alerts[hash]; own == nil || a.ResolvedAt == 0 && own.ResolvedAt == 0 && own.FiredAt == 0 {
 				s.Alerts[hash] = a
 			}
+		}
+		if s.previous == nil && outage == 0 { // The other evaluator's series need markers when they end.
+			_, s.previous = markStale(alertSeries(s.Alerts, step), nil, At(step))
 		}
 	}
 }
@@ -121,7 +137,7 @@ func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
 	e.Idle, e.points = nil, 0
 	for i, s := range e.States {
 		start := time.Now()
-		s.skipped, s.Err = true, e.checkInputs(s.Rule, e.States[:i])
+		s.Ran, s.skipped, s.Err = true, true, e.checkInputs(s.Rule, e.States[:i])
 		if s.Err == nil && !errors.Is(e.Idle, ErrPaused) {
 			s.Err = e.evalRule(ctx, s, steps)
 		}

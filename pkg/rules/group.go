@@ -16,6 +16,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -94,14 +95,24 @@ func newParser() parser.Parser {
 // Parse parses a Prometheus rule file. Its errors are of kind series.Invalid, and name the file and the line.
 func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
 	parsed, errs := rulefmt.Parse(content, false, model.UTF8Validation, newParser(), slog.New(slog.DiscardHandler))
+	errs = slices.CompactFunc(errs, func(a, b error) bool { return a.Error() == b.Error() }) // It decodes twice.
+	for i, err := range errs {
+		errs[i] = withPosition(content, err)
+	}
 	if len(errs) == 0 && hasSecondDocument(content) {
 		errs = append(errs, errors.New("multiple YAML documents are not supported"))
 	}
+	var nodes struct{ Groups []groupNodes }
+	if len(errs) == 0 {
+		if err := yaml.Unmarshal(content, &nodes); err != nil {
+			errs = append(errs, err)
+		}
+	}
 	var groups []*Group
 	for i := 0; len(errs) == 0 && i < len(parsed.Groups); i++ {
-		g, err := newGroup(file, parsed.Groups[i], defaults)
+		g, err := newGroup(file, parsed.Groups[i], nodes.Groups[i], defaults)
 		if groups = append(groups, g); err != nil {
-			errs = append(errs, fmt.Errorf("group %q: %w", g.Name, err))
+			errs = append(errs, err)
 		}
 	}
 	if len(errs) == 0 {
@@ -111,6 +122,38 @@ func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
 		errs[i] = fmt.Errorf("%s: %w", file, err)
 	}
 	return nil, series.Errorf(series.Invalid, "%w", errors.Join(errs...))
+}
+
+var hasPosition = regexp.MustCompile(`^(yaml: |[1-9]\d*:\d+: )`)
+
+// withPosition adds the line and column of the rule or group to those errors of Prometheus' parser that have none.
+func withPosition(content []byte, err error) error {
+	var file struct{ Groups []yaml.Node }
+	if hasPosition.MatchString(err.Error()) || yaml.Unmarshal(content, &file) != nil {
+		return err
+	}
+	text, seen := strings.ReplaceAll(err.Error(), "0:0: ", ""), map[string]bool{}
+	at := func(n yaml.Node) error { return fmt.Errorf("%d:%d: %s", n.Line, n.Column, text) }
+	causes := func(n yaml.Node, spec any) bool { return fmt.Sprint(n.Decode(spec)) == text }
+	invalid, _ := errors.AsType[*rulefmt.Error](err)
+	for _, node := range file.Groups {
+		var g struct {
+			Name  string
+			Rules []yaml.Node
+		}
+		_ = node.Decode(&g) // Such errors have positions.
+		for i, rule := range g.Rules {
+			if invalid != nil && invalid.Group == g.Name && invalid.Rule == i+1 || causes(rule, new(rulefmt.Rule)) {
+				return at(rule)
+			}
+		}
+		if causes(node, new(rulefmt.RuleGroup)) || g.Name == "" && strings.HasPrefix(text, "Groupname") ||
+			seen[g.Name] && strings.HasPrefix(text, `groupname: "`+g.Name+`"`) {
+			return at(node)
+		}
+		seen[g.Name] = true
+	}
+	return err
 }
 
 // hasSecondDocument detects content that Prometheus would ignore.
@@ -124,7 +167,16 @@ func hasSecondDocument(content []byte) bool {
 	}
 }
 
-func newGroup(file string, spec rulefmt.RuleGroup, defaults Defaults) (*Group, error) {
+// groupNodes holds the positions of the fields that Varve checks more strictly than Prometheus.
+type groupNodes struct {
+	Interval yaml.Node
+	Rules    []struct{ Expr yaml.Node }
+}
+
+func newGroup(file string, spec rulefmt.RuleGroup, nodes groupNodes, defaults Defaults) (*Group, error) {
+	errorAt := func(n yaml.Node, format string, args ...any) error {
+		return fmt.Errorf("%d:%d: group %q: %w", n.Line, n.Column, spec.Name, fmt.Errorf(format, args...))
+	}
 	g := &Group{
 		File: file, Name: spec.Name, Limit: spec.Limit,
 		Interval: cmp.Or(time.Duration(spec.Interval), defaults.Interval), Offset: defaults.Offset,
@@ -133,9 +185,9 @@ func newGroup(file string, spec rulefmt.RuleGroup, defaults Defaults) (*Group, e
 		g.Offset = time.Duration(*spec.QueryOffset)
 	}
 	if g.Interval < MinInterval {
-		return g, fmt.Errorf("interval must be at least %s, got %s", MinInterval, g.Interval)
+		return g, errorAt(nodes.Interval, "interval must be at least %s, got %s", MinInterval, g.Interval)
 	}
-	for _, s := range spec.Rules {
+	for i, s := range spec.Rules {
 		expr, err := newParser().ParseExpr(s.Expr)
 		if err != nil {
 			return g, err
@@ -149,7 +201,7 @@ func newGroup(file string, spec rulefmt.RuleGroup, defaults Defaults) (*Group, e
 			For: time.Duration(s.For), KeepFiringFor: time.Duration(s.KeepFiringFor),
 		}
 		if t := expr.Type(); t != parser.ValueTypeVector && t != parser.ValueTypeScalar {
-			return g, fmt.Errorf("rule %q: expression must return an instant vector or a scalar, not a %s",
+			return g, errorAt(nodes.Rules[i].Expr, "rule %q: expression must return an instant vector or a scalar, not a %s",
 				r.Name, parser.DocumentedType(t))
 		}
 		for _, matchers := range parser.ExtractSelectors(expr) {

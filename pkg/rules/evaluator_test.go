@@ -1,0 +1,134 @@
+package rules_test
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+func TestParseErrorsNameFileAndLine(t *testing.T) {
+	const head = "groups:\n- name: g\n  rules:\n  - record: ok\n    expr: up\n"
+	for content, want := range map[string]string{
+		head + "  - alert: A\n    expr: sum(\n":                      `7:11: group "g", rule 2, "A": could not parse`,
+		head + "  - alert: A\n    exprr: up\n":                       "line 7: field exprr not found",
+		head + "  - record: r\n    expr: up\n    for: 1m\n":          `6:13: group "g", rule 2, "r": invalid field 'for'`,
+		head + "  - alert: A\n    expr: up\n    for: soon\n":         `6:5: not a valid duration string: "soon"`,
+		head + "  - alert: A\n    expr: up\n    labels: {a: '{{'}\n": `6:5: group "g", rule 2, "A": label "a"`,
+		head + "  - alert: A\n    expr: up[5m]\n":                    `7:11: group "g": rule "A": expression must`,
+		head + "- name: g\n":                                         `6:3: groupname: "g" is repeated`,
+		head + "- name: h\n  interval: 5ms\n":                        `7:13: group "h": interval must be at least 1s`,
+		head + "\t- x":                                               "yaml: line ",
+		head + "---\n" + head:                                        "multiple YAML documents",
+	} {
+		_, err := rules.Parse("gpu.yml", []byte(content), rules.Defaults{Interval: time.Minute})
+		if assert.ErrorContains(t, err, want, content) {
+			assert.ErrorContains(t, err, "gpu.yml: ")
+			assert.Equal(t, series.Invalid, series.KindOf(err))
+		}
+	}
+}
+
+// bench evaluates a group step by step. Each expression returns one series for each of its values.
+type bench struct {
+	*rules.Evaluator
+	t      *testing.T
+	step   int64
+	values map[string][]float64
+	errs   map[string]error
+}
+
+func newBench(t *testing.T, group string) *bench {
+	b := &bench{t: t, step: firstStep, values: map[string][]float64{}, errs: map[string]error{}}
+	b.Evaluator = rules.NewEvaluator(b.parse(group), rules.Env{
+		Live: true, Hold: 2 * time.Minute, Append: func(context.Context, *rules.Rule, promql.Matrix) error { return nil },
+		Query: func(_ context.Context, q rules.Query) (m promql.Matrix, _ error) {
+			for i, v := range b.values[q.Expr] {
+				m = append(m, promql.Series{
+					Metric: labels.FromStrings("gpu", string(rune('0'+i))), Floats: []promql.FPoint{{T: q.Steps.Start, F: v}},
+				})
+			}
+			return m, b.errs[q.Expr]
+		},
+	})
+	return b
+}
+
+func (b *bench) parse(group string) *rules.Group {
+	content := []byte("groups: [{name: g, " + group + "}]")
+	groups, err := rules.Parse("f.yml", content, rules.Defaults{Interval: time.Minute})
+	require.NoError(b.t, err)
+	return groups[0]
+}
+
+// next evaluates n steps, and returns the name and state of each alert.
+func (b *bench) next(n int) (states []string) {
+	for range n {
+		b.step += stepMs
+		b.Eval(b.t.Context(), rules.Steps{Start: b.step, End: b.step, Interval: stepMs})
+	}
+	for _, s := range b.States {
+		for _, a := range s.Alerts {
+			states = append(states, s.Rule.Name+" "+a.State())
+		}
+	}
+	slices.Sort(states)
+	return states
+}
+
+func TestFailuresKeepAlerts(t *testing.T) {
+	unavailable := series.Errorf(series.Unavailable, "no quorum")
+	for name, breakRule := range map[string]func(*bench){
+		"limit":          func(b *bench) { b.values["r"] = []float64{1, 1, 1} },
+		"input":          func(b *bench) { b.values["r"], b.errs["x"] = nil, unavailable },
+		"label template": func(b *bench) { b.errs["y"] = unavailable },
+	} {
+		b := newBench(t, `limit: 2, rules: [{record: r, expr: x},
+			{alert: A, expr: r, labels: {n: '{{ query "y" | len }}'}}]`)
+		b.values["r"] = []float64{1}
+		require.Equal(t, []string{"A firing"}, b.next(1), name)
+		breakRule(b)
+		require.Equal(t, []string{"A firing"}, b.next(20), name)
+		require.Error(t, b.States[1].Err, name)
+	}
+}
+
+func TestAlertsAreHeldAfterLongPause(t *testing.T) {
+	b := newBench(t, "rules: [{alert: A, expr: x}, {alert: B, expr: y}]")
+	b.values["x"], b.values["y"] = []float64{1}, []float64{1}
+	b.next(1)
+	b.errs["x"] = series.Errorf(series.Unavailable, "timeout")
+	b.next(10)
+	clear(b.values)
+	require.Equal(t, []string{"A firing", "B inactive"}, b.next(1), "a failing rule must not hold the others")
+	clear(b.errs)
+	require.Equal(t, []string{"A firing", "B inactive"}, b.next(2))
+	require.Equal(t, []string{"A inactive", "B inactive"}, b.next(1))
+}
+
+func TestUpdateKeepsOnlyTheStateOfRemainingAlerts(t *testing.T) {
+	b := newBench(t, "rules: [{alert: A, expr: x}, {alert: B, expr: x}]")
+	b.values["x"] = []float64{1}
+	b.next(1)
+	b.Update(b.parse("rules: [{record: B, expr: x}, {alert: A, expr: x, for: 1h}]"))
+	require.Equal(t, []string{"A firing"}, b.next(1))
+}
+
+func TestTemplateQueriesAreSortedByValue(t *testing.T) {
+	for expr, want := range map[string]string{"sort_desc(y)": "9", "topk(3, y)": "9", "sort(y)": "2", "y": "5"} {
+		b := newBench(t, `rules: [{alert: A, expr: x, annotations: {a: '{{ query "`+expr+`" | first | value }}'}}]`)
+		b.values["x"], b.values[expr] = []float64{1}, []float64{5, 9, 2}
+		require.Len(t, b.next(1), 1)
+		for _, a := range b.States[0].Alerts {
+			require.Equal(t, want, a.Annotations.Get("a"), expr)
+		}
+	}
+}
