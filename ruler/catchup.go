@@ -37,6 +37,9 @@ const maxGaps = 16
 func (l *gapList) add(g gap) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if g.From > g.To {
+		return
+	}
 	if n := len(l.gaps); n > 0 && (n >= maxGaps || g.From <= l.gaps[n-1].To+1) {
 		l.gaps[n-1] = gap{min(l.gaps[n-1].From, g.From), max(l.gaps[n-1].To, g.To)}
 	} else {
@@ -68,12 +71,17 @@ const maxGapAge = 7 * 24 * time.Hour
 // catchUp fills the group's gaps in the background, newest first, so that live alerts do not wait for it. It evaluates
 // no alerts, so episodes that have ended page no one.
 func (r *runner) catchUp(ctx context.Context) {
-	reported := 0
+	reported, idleAt := 0, time.Now()
 	defer func() { r.metrics.gaps.Sub(float64(reported)) }()
 	for backoff := time.Second; sleep(ctx, backoff); {
 		gaps, d := r.gaps.list(), r.wanted.Load()
 		r.metrics.gaps.Add(float64(len(gaps) - reported))
-		if reported = len(gaps); d == nil {
+		if reported = len(gaps); d == nil || len(gaps) == 0 {
+			idleAt = time.Now()
+			continue
+		}
+		if time.Since(idleAt) < maxInputWait && r.inputsHaveGaps(ctx, d.group) {
+			backoff = min(2*backoff, 30*time.Second)
 			continue
 		}
 		var failure error
@@ -88,6 +96,28 @@ func (r *runner) catchUp(ctx context.Context) {
 			backoff = time.Second
 		}
 	}
+}
+
+// maxInputWait bounds the wait for other groups, which may fail for good or wait for this one.
+const maxInputWait = 15 * time.Minute
+
+// inputsHaveGaps reports whether a group that records series for this one has yet to catch up. Results that were
+// computed without those series could not be corrected.
+func (r *runner) inputsHaveGaps(ctx context.Context, group *rules.Group) bool {
+	inputs, _ := r.groups(r.tenant)
+	inputs = slices.DeleteFunc(inputs, func(g *rules.Group) bool {
+		reads := func(rule *rules.Rule) bool { return !rule.Alerting && slices.ContainsFunc(g.Rules, rule.Reads) }
+		return g.File == group.File && g.Name == group.Name || !slices.ContainsFunc(group.Rules, reads)
+	})
+	if len(inputs) == 0 {
+		return false
+	}
+	status, _ := r.mergedStatus(ctx, r.tenant)
+	return slices.ContainsFunc(status.Groups, func(s *groupStatus) bool {
+		isInput := func(g *rules.Group) bool { return g.File == s.File && g.Name == s.Name }
+		failing := func(rule *ruleStatus) bool { return rule.Type == "recording" && rule.Health != "ok" }
+		return slices.ContainsFunc(inputs, isInput) && (len(s.Gaps) > 0 || slices.ContainsFunc(s.Rules, failing))
+	})
 }
 
 // fillGap writes the recent part of a gap to the ingesters, and the rest to the bucket.

@@ -16,41 +16,46 @@ import (
 // state, so unlike the series ALERTS_FOR_STATE, it is complete at once and covers keep_firing_for.
 type checkpoint struct {
 	// Evaluated is the last complete step, in Unix milliseconds. It may be checkpointInterval out of date.
-	Evaluated int64                     `json:"evaluated"`
-	Gaps      []gap                     `json:"gaps,omitempty"`
-	Alerts    map[string][]*rules.Alert `json:"alerts,omitempty"` // By rules.State.Key.
+	Evaluated int64 `json:"evaluated"`
+	// SavedAt is when the checkpoint was written, and so about when its alerts were last sent.
+	SavedAt int64                     `json:"saved_at"`
+	Gaps    []gap                     `json:"gaps,omitempty"`
+	Alerts  map[string][]*rules.Alert `json:"alerts,omitempty"` // By rules.State.Key.
 }
 
 const (
 	checkpointPrefix   = "__varve__/ruler/"
 	checkpointInterval = 5 * time.Minute
 	maxCheckpointBytes = 1 << 30
-	// outageTolerance is the longest pause across which a pending alert keeps its start. It matches Prometheus.
-	outageTolerance = time.Hour
+	// A group with alerts is saved more often, so that the next owner can tell whether they have expired.
+	alertCheckpointInterval = resendInterval * 3 / 4
+	// A ruler that fails to evaluate skips some steps. Otherwise it could overwrite each checkpoint of a ruler that
+	// succeeds before reading it.
+	failingCheckpointInterval = resendInterval * 5 / 2
 )
 
 // progress tracks a group's evaluations and its checkpoint.
 type progress struct {
 	evaluated int64 // The last complete step, or 0.
 	takenOver bool  // That step was evaluated by another runner.
+	failing   bool  // The last step was not complete.
 
-	restored bool // The checkpoint has been read, so it may be overwritten.
-	saved    uint64
+	restored bool   // The checkpoint has been read, so it may be overwritten.
+	saved    uint64 // Its hash.
 	savedAt  time.Time
 }
 
-// restore merges the group's checkpoint into its state, unless it has done so. While the bucket is unavailable, the
-// group is evaluated without it, because a late alert is better than none.
+// restore reads the group's checkpoint and merges it into the state. After that has succeeded once, it does so only if
+// another ruler has got further, as when this one was frozen or cut off from the cluster. While the bucket is
+// unavailable, the group is evaluated without its checkpoint, because a late alert is better than none.
 func (r *runner) restore(ctx context.Context) {
-	p := &r.progress
-	if p.restored {
+	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
+	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+		r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
 		return
 	}
-	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
-	if p.restored = err == nil || r.opts.Bucket.IsObjNotFoundErr(err); err != nil {
-		if !p.restored {
-			r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
-		}
+	p, now, first := &r.progress, r.opts.Now(), !r.progress.restored
+	if p.restored = true; err != nil {
 		return
 	}
 	var c checkpoint
@@ -58,40 +63,69 @@ func (r *runner) restore(ctx context.Context) {
 		r.fail(ctx, "checkpoint", "ignoring corrupt checkpoint", err, "group", r.id)
 		return
 	}
-	if p.evaluated > c.Evaluated { // The catch-up also repeats the steps that this runner has evaluated.
-		c.Gaps = append(c.Gaps, gap{c.Evaluated + 1, p.evaluated})
-	} else {
+	switch c.Evaluated = min(c.Evaluated, now.UnixMilli()); { // The writer's clock may have been wrong.
+	case c.Evaluated > p.evaluated:
 		p.evaluated, p.takenOver = c.Evaluated, true
+	case !first:
+		return
+	case c.Evaluated > 0: // The catch-up also repeats the steps that this runner has evaluated.
+		c.Gaps = append(c.Gaps, gap{c.Evaluated + 1, p.evaluated})
 	}
 	for _, g := range c.Gaps {
 		r.gaps.add(g)
 	}
-	g := r.evaluator.Group
-	outage := r.opts.Now().Sub(time.UnixMilli(c.Evaluated)) - g.Offset - g.Interval
-	r.evaluator.Restore(c.Alerts, outage <= outageTolerance)
-	p.savedAt = time.Now()
+	outage := now.Sub(time.UnixMilli(c.SavedAt))
+	if outage <= alertValidity+max(r.evaluator.Group.Interval, resendInterval) {
+		outage = 0
+	}
+	p.saved, p.savedAt = c.hash(), time.Now()
+	if r.evaluator.Restore(c.Alerts, c.Evaluated, outage); !first {
+		p.saved = r.snapshot().hash() // The other ruler keeps saving, whatever gaps this one has in addition.
+	}
 	r.sendMu.Lock()
 	defer r.sendMu.Unlock()
-	// They are renewed only if the first evaluation takes long, because they may have resolved in the meantime.
-	r.outgoing, r.sentAt = r.notifications(), time.Now().Add(-resendInterval/2)
+	r.outgoing = r.notifications()
+	r.postponeRenewal()
 }
 
-// save writes the checkpoint if its alerts or gaps have changed. Mere progress is saved less often, unless force is set.
-func (r *runner) save(ctx context.Context, force bool) {
-	p := &r.progress
-	c := checkpoint{Evaluated: p.evaluated, Gaps: r.gaps.list(), Alerts: map[string][]*rules.Alert{}}
-	var state uint64 // Independent of the order of alerts.
-	for _, g := range c.Gaps {
-		state += xxhash.Sum64(fmt.Append(nil, g))
-	}
+func (r *runner) snapshot() checkpoint {
+	c := checkpoint{r.progress.evaluated, r.opts.Now().UnixMilli(), r.gaps.list(), map[string][]*rules.Alert{}}
 	for _, s := range r.evaluator.States {
-		for hash, a := range s.Alerts {
+		for _, a := range s.Alerts {
 			c.Alerts[s.Key] = append(c.Alerts[s.Key], a)
-			state += xxhash.Sum64(fmt.Append(nil, s.Key, hash, a.ActiveAt, a.FiredAt, a.ResolvedAt, a.KeepFiringSince))
 		}
 	}
-	needsProgress := len(c.Alerts) > 0 || r.records() && r.evaluator.Idle == nil && p.evaluated > 0
-	due := needsProgress && (force || time.Since(p.savedAt) >= checkpointInterval)
+	return c
+}
+
+// hash covers the gaps and the states of the alerts, in any order. It is 0 if there are none.
+func (c checkpoint) hash() (sum uint64) {
+	for _, g := range c.Gaps {
+		sum += xxhash.Sum64(fmt.Append(nil, g))
+	}
+	for key, alerts := range c.Alerts {
+		for _, a := range alerts {
+			if a != nil {
+				sum += xxhash.Sum64(fmt.Append(nil, key, a.Labels.Hash(), a.ActiveAt, a.FiredAt, a.ResolvedAt, a.KeepFiringSince))
+			}
+		}
+	}
+	return sum
+}
+
+// save writes the checkpoint if its alerts or gaps have changed. Mere progress is saved less often, unless forced.
+func (r *runner) save(ctx context.Context, force bool) {
+	p, c := &r.progress, r.snapshot()
+	var due bool
+	switch age := time.Since(p.savedAt); {
+	case len(c.Alerts) > 0 && p.failing:
+		due = age >= failingCheckpointInterval
+	case len(c.Alerts) > 0:
+		due = force || age >= alertCheckpointInterval
+	case r.records() && r.evaluator.Idle == nil && p.evaluated > 0:
+		due = force || age >= checkpointInterval
+	}
+	state := c.hash()
 	if !p.restored || state == p.saved && !due {
 		return
 	}

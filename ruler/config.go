@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
+	"net/http"
 	"net/url"
 	"time"
 
@@ -66,6 +68,12 @@ func (c Config) Validate() error {
 	return err
 }
 
+// Resolver is implemented by net.Resolver.
+type Resolver interface {
+	LookupHost(ctx context.Context, host string) ([]string, error)
+	LookupSRV(ctx context.Context, service, proto, name string) (string, []*net.SRV, error)
+}
+
 // Options holds the dependencies of a Ruler.
 type Options struct {
 	Bucket objstore.Bucket
@@ -87,6 +95,10 @@ type Options struct {
 	// and its result is valid in spite of an error. Both are nil outside a cluster.
 	Owns  func(key string) bool
 	Peers func(ctx context.Context, tenant string) ([][]byte, error)
+
+	// Resolver looks up Alertmanagers, and Do sends requests to them. They default to the network.
+	Resolver Resolver
+	Do       func(*http.Client, *http.Request) (*http.Response, error)
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer

@@ -171,6 +171,9 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 	if err := decoder.Decode(&spec); err != nil {
 		return s, nil, invalid("parse rule group: %w", err)
 	}
+	if err := decoder.Decode(new(any)); !errors.Is(err, io.EOF) {
+		return s, nil, invalid("parse rule group: multiple YAML documents are not supported")
+	}
 	if len(spec.Rules) == 0 || len(spec.Name) > maxNameLength {
 		return s, nil, invalid("a rule group needs at least one rule, and a name of at most %d bytes", maxNameLength)
 	}
@@ -185,7 +188,7 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 	return storedGroup{namespace, spec.Name, string(file)}, groups[0], nil
 }
 
-var position = regexp.MustCompile(`(?:\d+:\d+: )+(group ")`)
+var position = regexp.MustCompile(`(?:\d+:\d+: )+([gG]roup)`)
 
 func (r *Ruler) checkLimits(tenant string, g *rules.Group) error {
 	files, objects := r.source.entries(tenant)

@@ -5,11 +5,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"net"
+	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	commonconfig "github.com/prometheus/common/config"
@@ -17,6 +21,8 @@ import (
 	"github.com/prometheus/prometheus/config"
 	"github.com/prometheus/prometheus/discovery/targetgroup"
 	"github.com/prometheus/prometheus/notifier"
+
+	"github.com/varvedb/varve/pkg/secret"
 )
 
 // alertmanager is one --alertmanager.url.
@@ -30,9 +36,11 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 	client := &commonconfig.DefaultHTTPClientConfig
 	if c.AlertmanagerHTTPConfigFile != "" {
 		if client, _, err = commonconfig.LoadHTTPConfigFile(c.AlertmanagerHTTPConfigFile); err != nil {
-			// The YAML parser quotes values, which may be secrets.
-			reason, _, _ := strings.Cut(err.Error(), "`")
-			return nil, fmt.Errorf("--alertmanager.http-config-file: %s", reason)
+			// Other errors quote values, which may be secrets.
+			if !errors.As(err, new(*fs.PathError)) && !strings.HasPrefix(err.Error(), "at most one of") {
+				err = secret.YAMLError(err)
+			}
+			return nil, fmt.Errorf("--alertmanager.http-config-file: %w", err)
 		}
 	}
 	for i, text := range c.AlertmanagerURLs {
@@ -44,7 +52,9 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 		if lookup, scheme, ok := strings.Cut(u.Scheme, "+"); ok && (lookup == "dns" || lookup == "dnssrv") {
 			am.lookup, u.Scheme = lookup, scheme
 		}
-		if u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
+		// An unescaped delimiter in a password would move the rest of it to where it is not redacted.
+		misparsed := strings.Contains(u.Path+u.RawQuery+u.Fragment, "@")
+		if u.Host == "" || u.Scheme != "http" && u.Scheme != "https" || misparsed {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d is invalid: expected a value such as "+
 				"http://alertmanager:9093, optionally with the prefix dns+ or dnssrv+", i+1)
 		}
@@ -65,16 +75,16 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 }
 
 // resolve returns the addresses of the Alertmanagers behind the URL.
-func (am alertmanager) resolve(ctx context.Context) (addresses []string, err error) {
+func (am alertmanager) resolve(ctx context.Context, resolver Resolver) (addresses []string, err error) {
 	switch am.lookup {
 	case "dns":
-		ips, err := net.DefaultResolver.LookupHost(ctx, am.url.Hostname())
+		ips, err := resolver.LookupHost(ctx, am.url.Hostname())
 		for _, ip := range ips {
 			addresses = append(addresses, net.JoinHostPort(ip, cmp.Or(am.url.Port(), "9093")))
 		}
 		return addresses, err
 	case "dnssrv":
-		_, records, err := net.DefaultResolver.LookupSRV(ctx, "", "", am.url.Hostname())
+		_, records, err := resolver.LookupSRV(ctx, "", "", am.url.Hostname())
 		for _, r := range records {
 			addresses = append(addresses, net.JoinHostPort(strings.TrimSuffix(r.Target, "."), strconv.Itoa(int(r.Port))))
 		}
@@ -95,7 +105,10 @@ const (
 type sender struct {
 	*notifier.Manager
 	alertmanagers []alertmanager
+	resolver      Resolver
 	log           *slog.Logger
+	// addresses holds the current []string of each Alertmanager URL, by its index.
+	addresses sync.Map
 }
 
 func newSender(cfg Config, opts Options) (*sender, error) {
@@ -103,13 +116,34 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 	if err != nil {
 		return nil, err
 	}
-	options := &notifier.Options{QueueCapacity: queueCapacity, DrainOnShutdown: true, Registerer: opts.Registerer}
-	s := &sender{notifier.NewManager(options, model.UTF8Validation, opts.Logger), list, opts.Logger}
+	s := &sender{alertmanagers: list, resolver: cmp.Or[Resolver](opts.Resolver, net.DefaultResolver), log: opts.Logger}
+	if opts.Do == nil {
+		opts.Do = (*http.Client).Do
+	}
+	s.Manager = notifier.NewManager(&notifier.Options{
+		QueueCapacity: queueCapacity, DrainOnShutdown: true, Registerer: opts.Registerer,
+		Do: func(ctx context.Context, client *http.Client, req *http.Request) (*http.Response, error) {
+			// The notifier drains the queue of an address that is gone, and blocks all other alerts until that is done.
+			if !s.isCurrent(req.URL.Host) {
+				return nil, errors.New("the address is no longer in use")
+			}
+			return opts.Do(client, req.WithContext(ctx))
+		},
+	}, model.UTF8Validation, opts.Logger)
 	var c config.Config
 	for i := range list {
 		c.AlertingConfig.AlertmanagerConfigs = append(c.AlertingConfig.AlertmanagerConfigs, &list[i].config)
 	}
 	return s, s.ApplyConfig(&c)
+}
+
+func (s *sender) isCurrent(address string) bool {
+	for _, addresses := range s.addresses.Range {
+		if slices.Contains(addresses.([]string), address) {
+			return true
+		}
+	}
+	return false
 }
 
 // start resolves the Alertmanagers once, and then keeps them up to date until stop is called.
@@ -137,6 +171,7 @@ func (s *sender) start() (stop func()) {
 		case <-done:
 		case <-time.After(drainTimeout):
 			s.log.Warn("timed out sending the remaining alerts")
+			s.addresses.Clear()
 		}
 	}
 }
@@ -147,13 +182,14 @@ func (s *sender) discover(ctx context.Context) map[string][]*targetgroup.Group {
 	defer cancel()
 	sets := map[string][]*targetgroup.Group{}
 	for i, am := range s.alertmanagers {
-		addresses, err := am.resolve(ctx)
+		addresses, err := am.resolve(ctx, s.resolver)
 		if len(addresses) == 0 {
 			if !errors.Is(ctx.Err(), context.Canceled) {
 				s.log.Warn("failed to resolve Alertmanager", "host", am.url.Host, "err", err)
 			}
 			continue
 		}
+		s.addresses.Store(i, addresses)
 		group := &targetgroup.Group{}
 		for _, address := range addresses {
 			group.Targets = append(group.Targets, model.LabelSet{model.AddressLabel: model.LabelValue(address)})

@@ -1,6 +1,7 @@
 package ruler
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -33,6 +34,7 @@ type Ruler struct {
 	replays *fair.Gate
 	// building serializes the writing of blocks.
 	building *semaphore.Weighted
+	ready    chan struct{} // See waitReady.
 
 	mu      sync.Mutex
 	runners map[string]*runner // By groupID.
@@ -54,7 +56,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		opts.Owns = func(string) bool { return true }
 	}
 	r := &Ruler{
-		cfg: cfg, opts: opts, runners: map[string]*runner{}, tenants: map[string]bool{},
+		cfg: cfg, opts: opts, runners: map[string]*runner{}, tenants: map[string]bool{}, ready: make(chan struct{}),
 		source: &source{
 			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
@@ -109,23 +111,28 @@ const reconcileInterval = 250 * time.Millisecond
 
 // Run evaluates rules until ctx is canceled.
 func (r *Ruler) Run(ctx context.Context) {
-	for r.opts.Ready() != nil {
-		if !sleep(ctx, reconcileInterval) {
-			return
-		}
-	}
 	defer r.sender.start()()
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	r.poll(ctx) // The stored groups may override the model, which should not run without them.
+	r.poll(ctx)
 	wg.Go(func() {
 		for sleep(ctx, r.cfg.PollInterval) {
 			r.poll(ctx)
 		}
 	})
-	if r.model != nil {
-		wg.Go(func() { r.maintainModels(ctx) })
-	}
+	wg.Go(func() {
+		for r.opts.Ready() != nil {
+			if !sleep(ctx, reconcileInterval) {
+				return
+			}
+		}
+		close(r.ready)
+		for r.model != nil && sleep(ctx, reconcileInterval) {
+			if r.source.listed.Load() {
+				r.maintainModels(ctx)
+			}
+		}
+	})
 	var desired map[string]definition
 	for known := [2]int{-1}; ctx.Err() == nil; sleep(ctx, reconcileInterval) {
 		names, version := r.source.tenants()
@@ -137,9 +144,19 @@ func (r *Ruler) Run(ctx context.Context) {
 	}
 }
 
+// waitReady waits until the process has been ready once. It returns false if ctx is done first.
+func (r *Ruler) waitReady(ctx context.Context) bool {
+	select {
+	case <-r.ready:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
 // poll reloads the stored groups, and looks for tenants that may need the GPU model.
 func (r *Ruler) poll(ctx context.Context) {
-	r.fail(ctx, "sync", "failed to reload stored rule groups", r.source.sync(ctx, ""))
+	r.fail(ctx, "sync", "failed to reload stored rule groups", cmp.Or(r.source.sync(ctx, ""), r.source.storedErr()))
 	if r.model != nil {
 		names, err := r.opts.Tenants(ctx)
 		r.addTenants(names)
@@ -187,7 +204,10 @@ func (r *Ruler) definitions(tenants []string) map[string]definition {
 	for _, name := range slices.Compact(tenants) {
 		groups, _ := r.groups(name)
 		for _, g := range groups {
-			desired[groupID(name, g.File, g.Name)] = definition{name, g, g.Fingerprint()}
+			// Stored groups may override the model's rules, so it would send the wrong alerts without them.
+			if !isModel(g) || r.source.listed.Load() {
+				desired[groupID(name, g.File, g.Name)] = definition{name, g, g.Fingerprint()}
+			}
 		}
 	}
 	return desired

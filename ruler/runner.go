@@ -28,8 +28,6 @@ const (
 	// linger is how long the GPU model is recorded after the last GPU has stopped reporting. Ingesters accept samples
 	// that are an hour older than the tenant's newest even without an out-of-order window.
 	linger = 45 * time.Minute
-	// After a pause of this length, recorded series may have left the lookback, and other groups need time to resume.
-	longPause = 4 * time.Minute
 	// tenantLabel keeps the alerts of different tenants apart in Alertmanager.
 	tenantLabel = "varve_tenant"
 )
@@ -52,6 +50,7 @@ type runner struct {
 	progress  progress
 	resolved  []*notifier.Alert // Since the last evaluation. The alerts of removed rules appear nowhere else.
 	lastError string
+	store     func(context.Context, promql.Matrix) error
 
 	sendMu   sync.Mutex
 	outgoing []*notifier.Alert // As of the last evaluation.
@@ -64,9 +63,10 @@ func newRunner(r *Ruler, id string, d definition, stop context.CancelFunc) *runn
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
 	}
 	run.wanted.Store(&d)
+	run.store = run.write
 	run.evaluator = rules.NewEvaluator(d.group, rules.Env{
-		Query: r.query, Linger: linger, Live: true, ExternalURL: r.cfg.ExternalURL,
-		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.write(ctx, m) },
+		Query: r.query, Linger: linger, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
+		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
 		OnResolve: func(rule *rules.Rule, a rules.Alert) {
 			run.resolved = append(run.resolved, run.notification(rule, &a))
 		},
@@ -92,7 +92,10 @@ func (r *runner) run(ctx context.Context) {
 	defer wg.Wait()
 	defer r.stop()
 	r.restore(ctx)
-	wg.Go(func() { r.renewAlerts(ctx) })
+	wg.Go(func() { r.renewAlerts(ctx) }) // The other rulers count on this one even while it cannot query yet.
+	if !r.waitReady(ctx) {
+		return
+	}
 	wg.Go(func() { r.catchUp(ctx) })
 	for last := int64(0); ctx.Err() == nil; {
 		d, g := r.wanted.Load(), r.evaluator.Group
@@ -103,17 +106,25 @@ func (r *runner) run(ctx context.Context) {
 		if d.group != g {
 			g = d.group
 			r.evaluator.Update(g)
+			if s := r.status.Load(); s != nil {
+				r.status.Store(newGroupStatus(r.evaluator, s.LastEvaluation, s.EvaluationTime))
+			}
 		}
 		// Spread the groups, but not over their whole interval, which would delay alerts.
 		interval := g.Interval.Milliseconds()
 		delay := g.Offset.Milliseconds() + int64(xxhash.Sum64String(r.id)%uint64(min(interval, 60_000)/4))
 		now := r.opts.Now().UnixMilli()
 		if t := (now - delay) / interval * interval; t > last {
-			if last > 0 {
-				r.metrics.missed.WithLabelValues(r.tenant).Add(float64(max(0, (t-last)/interval-1)))
+			missed := last > 0 && t > last+interval
+			if missed {
+				r.metrics.missed.WithLabelValues(r.tenant).Add(float64((t-last)/interval - 1))
 			}
-			r.evaluate(ctx, rules.Steps{Start: t, End: t, Interval: interval})
-			last = t
+			if missed || !r.progress.restored && last > 0 {
+				r.restore(ctx)
+			}
+			// The previous owner's clock may be ahead. An earlier step would undo the changes of its alerts.
+			last = max(t, r.progress.evaluated/interval*interval)
+			r.evaluate(ctx, rules.Steps{Start: last, End: last, Interval: interval})
 			continue
 		}
 		select {
@@ -127,24 +138,23 @@ func (r *runner) run(ctx context.Context) {
 
 // evaluate evaluates one step, notifies the Alertmanagers and saves the state.
 func (r *runner) evaluate(ctx context.Context, step rules.Steps) {
-	r.restore(ctx)
-	e, p, start := r.evaluator, &r.progress, time.Now()
-	if p.evaluated > 0 && step.Start-p.evaluated > max(longPause.Milliseconds(), step.Interval) {
-		e.HoldUntil = step.Start + 2*r.cfg.Interval.Milliseconds()
-	}
-	errs := e.Eval(ctx, step)
+	start := time.Now()
+	errs := r.evaluator.Eval(ctx, step)
 	if ctx.Err() != nil {
 		return
 	}
+	took := time.Since(start)
 	r.metrics.evaluations.WithLabelValues(r.tenant).Inc()
 	r.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
-	r.metrics.seconds.WithLabelValues(r.tenant).Add(time.Since(start).Seconds())
+	r.metrics.seconds.WithLabelValues(r.tenant).Add(took.Seconds())
 	if text := fmt.Sprint(errs); len(errs) > 0 && text != r.lastError {
 		r.log.Warn("failed to evaluate rules", "failed", len(errs), "err", errs[0])
 	}
 	r.lastError = fmt.Sprint(errs)
-	r.advance(step)
-	r.status.Store(newGroupStatus(e, r.opts.Now(), time.Since(start)))
+	if r.advance(step); r.progress.failing || took > r.evaluator.Group.Interval {
+		r.restore(ctx) // Another ruler may be doing better. This one must not contradict it.
+	}
+	r.status.Store(newGroupStatus(r.evaluator, r.opts.Now(), took.Seconds()))
 	r.notify()
 	r.save(ctx, false)
 }
@@ -154,7 +164,7 @@ func (r *runner) advance(step rules.Steps) {
 	p, records := &r.progress, r.records()
 	// A slow alert does not make the results of recording rules incomplete.
 	failed := func(s *rules.State) bool { return rules.Retryable(s.Err) && (!s.Rule.Alerting || !records) }
-	if slices.ContainsFunc(r.evaluator.States, failed) {
+	if p.failing = slices.ContainsFunc(r.evaluator.States, failed); p.failing {
 		return
 	}
 	// The gap includes this step, at which only a catch-up knows which of the previous owner's series have ended.
@@ -170,17 +180,29 @@ func (r *runner) records() bool {
 	return slices.ContainsFunc(r.evaluator.Group.Rules, func(rule *rules.Rule) bool { return !rule.Alerting })
 }
 
-// delete ends the group's series and alerts, and removes its checkpoint.
+// delete resolves the group's alerts, removes its checkpoint, and ends its series at the step after last.
 func (r *runner) delete(ctx context.Context, last int64) {
+	var markers promql.Matrix
+	r.store = func(_ context.Context, m promql.Matrix) error { markers = append(markers, m...); return nil }
 	empty := *r.evaluator.Group
 	empty.Rules = nil
+	end := time.UnixMilli(max(last, r.progress.evaluated)).Add(empty.Interval)
 	r.evaluator.Update(&empty)
-	r.evaluator.Eval(ctx, rules.At(max(last+1, r.opts.Now().Add(-empty.Offset).UnixMilli())))
+	r.evaluator.Eval(ctx, rules.At(end.UnixMilli()))
 	r.notify()
-	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	deleteCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	if err := r.opts.Bucket.Delete(ctx, checkpointPrefix+r.id); err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+	err := r.opts.Bucket.Delete(deleteCtx, checkpointPrefix+r.id)
+	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
 		r.log.Warn("failed to delete checkpoint", "err", err)
+	}
+	r.done.Store(true) // The group may be created again.
+	// If the rules have only moved to another group, its results come first, and the markers are rejected.
+	wait := end.Add(empty.Offset + min(empty.Interval, time.Minute)).Sub(r.opts.Now())
+	if len(markers) > 0 && sleep(ctx, wait) {
+		if err := r.write(ctx, markers); err != nil {
+			r.log.Warn("failed to end the series of a deleted group", "err", err)
+		}
 	}
 }
 
@@ -253,7 +275,7 @@ func (r *runner) notification(rule *rules.Rule, a *rules.Alert) *notifier.Alert 
 		GeneratorURL: r.cfg.ExternalURL.String() + strutil.TableLinkForExpression(rule.Expr.String()),
 	}
 	if a.ResolvedAt != 0 {
-		n.EndsAt = time.UnixMilli(a.ResolvedAt)
+		n.EndsAt = time.UnixMilli(min(a.ResolvedAt, r.opts.Now().UnixMilli()))
 	}
 	return n
 }
@@ -274,9 +296,15 @@ func (r *runner) send() {
 func (r *runner) renewAlerts(ctx context.Context) {
 	for sleep(ctx, resendInterval/4) {
 		r.sendMu.Lock()
-		if time.Since(r.sentAt) > resendInterval {
+		if age := time.Since(r.sentAt); age > 2*resendInterval { // The process was frozen.
+			r.postponeRenewal()
+		} else if age > resendInterval {
 			r.send()
 		}
 		r.sendMu.Unlock()
 	}
 }
+
+// postponeRenewal gives an evaluation time to go first, because the alerts may have resolved in the meantime. The
+// caller must hold r.sendMu.
+func (r *runner) postponeRenewal() { r.sentAt = time.Now().Add(-resendInterval / 2) }

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/thanos-io/objstore"
@@ -31,6 +32,7 @@ type source struct {
 	defaults rules.Defaults
 	bucket   objstore.Bucket
 	syncing  *semaphore.Weighted // Keeps an older listing from replacing a newer one.
+	listed   atomic.Bool         // The stored groups of all tenants have been listed once.
 
 	mu             sync.Mutex
 	files, objects map[string]*entry // By "<tenant>/<name>".
@@ -172,10 +174,22 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.objects = next; changed {
+	if s.objects = next; tenant == "" && !s.listed.Swap(true) || changed {
 		s.version++
 	}
 	return ctx.Err()
+}
+
+// storedErr returns the error of one of the stored groups that could not be loaded.
+func (s *source) storedErr() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, e := range s.objects {
+		if e.err != nil {
+			return e.err
+		}
+	}
+	return nil
 }
 
 func (s *source) load(ctx context.Context, key string, old *entry, modified time.Time) *entry {
@@ -194,8 +208,9 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 			e.groups, e.stored = groups, stored
 		}
 	}
-	if err != nil {
-		e.confirmed, e.err = false, fmt.Errorf("load stored rule group %s: %w", groupsPrefix+key, err)
+	// An object that is missing has been deleted since the listing.
+	if e.confirmed = e.confirmed && err == nil; err != nil && !s.bucket.IsObjNotFoundErr(err) {
+		e.err = fmt.Errorf("load stored rule group %s: %w", groupsPrefix+key, err)
 	}
 	return e
 }

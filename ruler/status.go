@@ -10,6 +10,7 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -63,10 +64,10 @@ type alertStatus struct {
 }
 
 // newGroupStatus describes a group that was last evaluated at the given time, or never if that is zero.
-func newGroupStatus(e *rules.Evaluator, at time.Time, took time.Duration) *groupStatus {
+func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64) *groupStatus {
 	g := &groupStatus{
 		Name: e.Group.Name, File: e.Group.File, Rules: []*ruleStatus{}, Interval: e.Group.Interval.Seconds(),
-		Limit: e.Group.Limit, EvaluationTime: took.Seconds(), LastEvaluation: at,
+		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at,
 		Inactive: errors.Is(e.Idle, rules.ErrInactive) || at.IsZero() && isModel(e.Group),
 	}
 	for _, s := range e.States {
@@ -74,8 +75,8 @@ func newGroupStatus(e *rules.Evaluator, at time.Time, took time.Duration) *group
 			Type: "recording", Name: s.Rule.Name, Query: s.Rule.Expr.String(), Labels: s.Rule.Labels,
 			Health: "ok", EvaluationTime: s.Duration.Seconds(), LastEvaluation: at,
 		}
-		if at.IsZero() {
-			r.Health = "unknown"
+		if !s.Ran {
+			r.Health, r.LastEvaluation = "unknown", time.Time{}
 		} else if s.Err != nil {
 			r.Health, r.LastError = "err", s.Err.Error()
 		}
@@ -145,10 +146,9 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 	return s
 }
 
-// clusterStatus merges the states of all rulers. Each group appears once, as of its latest evaluation.
-func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatus) {
+// mergedStatus merges the states of all rulers. Each group appears once, as of its latest evaluation.
+func (r *Ruler) mergedStatus(ctx context.Context, tenant string) (s tenantStatus, unreachable bool) {
 	var parts []tenantStatus
-	unreachable := false
 	if r.opts.Peers != nil {
 		responses, err := r.opts.Peers(ctx, tenant)
 		for _, data := range responses {
@@ -176,6 +176,12 @@ func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatu
 		return cmp.Or(cmp.Compare(a.File, b.File), cmp.Compare(a.Name, b.Name), b.LastEvaluation.Compare(a.LastEvaluation))
 	})
 	s.Groups = slices.CompactFunc(s.Groups, func(a, b *groupStatus) bool { return a.File == b.File && a.Name == b.Name })
+	return s, unreachable
+}
+
+// clusterStatus returns the state of a tenant's groups as the API shows it.
+func (r *Ruler) clusterStatus(ctx context.Context, tenant string) tenantStatus {
+	s, unreachable := r.mergedStatus(ctx, tenant)
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {
 		return g.Inactive && !(unreachable && g.LastEvaluation.IsZero())
 	})
@@ -227,13 +233,14 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 
 type ruleFilter struct {
 	params        url.Values
+	kind          string
 	selectors     [][]*labels.Matcher
 	excludeAlerts bool
 }
 
 func newRuleFilter(params url.Values) (f ruleFilter, err error) {
-	if kind := params.Get("type"); kind != "" && kind != "alert" && kind != "record" {
-		return f, invalid("type must be alert or record, got %q", kind)
+	if f.kind = strings.ToLower(params.Get("type")); f.kind != "" && f.kind != "alert" && f.kind != "record" {
+		return f, invalid("type must be alert or record, got %q", f.kind)
 	}
 	if f.selectors, err = parser.NewParser(parser.Options{}).ParseMetricSelectors(params["match[]"]); err != nil {
 		return f, invalid("match[]: %w", err)
@@ -255,7 +262,7 @@ func (f ruleFilter) apply(g *groupStatus) *groupStatus {
 	filtered.Rules = nil
 	for _, r := range g.Rules {
 		matches := func(s []*labels.Matcher) bool { return rules.Selector(s).Matches(r.Labels) }
-		if kind := f.params.Get("type"); kind != "" && kind+"ing" != r.Type || !allows("rule_name[]", r.Name) ||
+		if f.kind != "" && f.kind+"ing" != r.Type || !allows("rule_name[]", r.Name) ||
 			len(f.selectors) > 0 && !slices.ContainsFunc(f.selectors, matches) {
 			continue
 		}

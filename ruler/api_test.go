@@ -1,0 +1,241 @@
+package ruler_test
+
+import (
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/ruler"
+)
+
+const configPath = "/config/v1/rules"
+
+// expect sends a request to the configuration API, and checks the status and that the response contains text.
+func (m *member) expect(tenant, method, path, body string, status int, text string) {
+	m.w.t.Helper()
+	rec := m.request(tenant, method, configPath+path, body)
+	assert.Equal(m.w.t, status, rec.Code, "%s %s: %s", method, path, rec.Body)
+	assert.Contains(m.w.t, rec.Body.String(), text)
+}
+
+func (m *member) post(tenant, namespace, name string) {
+	m.w.t.Helper()
+	m.expect(tenant, http.MethodPost, "/"+url.PathEscape(namespace),
+		fmt.Sprintf("{name: %q, rules: [{record: one, expr: '1'}]}", name), http.StatusAccepted, `"status":"success"`)
+}
+
+// listing returns "file/group/rule:health" for each rule.
+func (s shown) listing() (list []string) {
+	for _, g := range s.Data.Groups {
+		for _, r := range g.Rules {
+			list = append(list, fmt.Sprintf("%s/%s/%s:%s", g.File, g.Name, r.Name, r.Health))
+		}
+	}
+	return list
+}
+
+func TestConfigurationAPI(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		m := w.run("querier")
+		// Grafana probes for a group that does not exist, and looks for these messages.
+		m.expect("a", http.MethodGet, "/test/test", "", http.StatusNotFound, "group does not exist")
+		m.expect("a", http.MethodGet, "/test", "", http.StatusNotFound, "no rule groups found")
+		m.expect("a", http.MethodGet, "", "", http.StatusOK, "{}")
+		const group = `{name: g, interval: 30s, query_offset: 2m, limit: 3, labels: {team: x}, rules: [
+			{alert: Hot, expr: "temp\n  > 90\n", for: 5m, keep_firing_for: 1m, annotations: {a: '{{ $value }}'}}]}`
+		m.post("a", "ns", "g")
+		m.expect("a", http.MethodPost, "/ns", group, http.StatusAccepted, "")
+		for path, want := range map[string]string{"": "ns: [" + group + "]", "/ns": "ns: [" + group + "]", "/ns/g": group} {
+			rec := m.request("a", http.MethodGet, configPath+path, "")
+			require.Equal(t, "application/yaml", rec.Header().Get("Content-Type"))
+			require.YAMLEq(t, want, rec.Body.String())
+		}
+		m.expect("b", http.MethodGet, "/ns/g", "", http.StatusNotFound, "")
+		m.expect("b", http.MethodDelete, "/ns", "", http.StatusNotFound, "")
+		require.Contains(t, m.get("a", "rules").Warnings, "no ruler is running")
+
+		m.post("a", "ns", "h")
+		m.post("a", "ns", "i")
+		m.expect("a", http.MethodDelete, "/ns/g", "", http.StatusAccepted, "")
+		m.expect("a", http.MethodDelete, "/ns/g", "", http.StatusNotFound, "")
+		m.expect("a", http.MethodGet, "/ns/h", "", http.StatusOK, "name: h")
+		m.expect("a", http.MethodDelete, "/ns", "", http.StatusAccepted, "")
+		require.Empty(t, w.bucket.Objects())
+	})
+}
+
+func TestInvalidGroupsAreRejected(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		m := w.run("querier")
+		const rules = "rules: [{alert: A, expr: up}]"
+		for body, want := range map[string]string{
+			"":                                     "parse rule group",
+			"name: g":                              "at least one rule",
+			rules:                                  "must not be empty",
+			"groups: [{name: g}]":                  "field groups not found",
+			"name: g\n" + rules + "\n---\nname: h": "multiple YAML documents",
+			"name: g\ninterval: 1ms\n" + rules:     "at least 1s",
+			"name: g\nrules: [{alert: A, expr: 'up >'}]":         `ns: group \"g\", rule 1, \"A\": could not parse`,
+			"name: g\nsource_tenants: [b]\n" + rules:             "line 2: field source_tenants not found",
+			"name: g\nalertmanager_url: http://x\n" + rules:      "field alertmanager_url not found",
+			"name: g\npassword_file: /etc/passwd\n" + rules:      "field password_file not found",
+			"name: g\nhttp_headers: {X: {files: [f]}}\n" + rules: "field http_headers not found",
+			"name: g\nrules: [{alert: A, expr: up, url: x}]":     "field url not found",
+			"name: " + strings.Repeat("g", 5<<20):                "too large",
+		} {
+			m.expect("a", http.MethodPost, "/ns", body, http.StatusBadRequest, want)
+		}
+		require.Empty(t, w.bucket.Objects())
+	})
+}
+
+func TestGroupLimits(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		w.configure = func(_ *ruler.Config, o *ruler.Options) {
+			o.Limits = limits.Fixed(limits.Tenant{MaxRuleGroups: 2, MaxRulesPerGroup: 1})
+		}
+		w.setRules(countRule, hotRule) // Limits do not apply to files.
+		m, other := w.run("r1"), w.run("querier")
+		other.post("a", "ns", "g")
+		other.post("a", "ns", "h")
+		m.expect("a", http.MethodPost, "/x", "{name: i, rules: ["+hotRule+"]}", 400, "max_rule_groups is 2")
+		m.expect("a", http.MethodPost, "/ns", "{name: g, rules: ["+hotRule+", "+countRule+"]}", 400, "max_rules_per_group")
+		m.expect("a", http.MethodPost, "/f.yml", "{name: g, rules: ["+hotRule+"]}", 400, "defined by the file f.yml")
+		m.post("a", "ns", "g")
+		m.post("b", "ns", "i")
+	})
+}
+
+func TestSpecialCharactersInNames(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		const name = "hot + 50%?"
+		m := w.run("querier")
+		w.run("r1")
+		m.post("a", "gpu/eu", name)
+		m.post("a", "gpu%2Feu", name)
+		w.until(1)
+		require.Equal(t, []string{"gpu%2Feu/hot + 50%?/one:ok", "gpu/eu/hot + 50%?/one:ok"}, m.get("a", "rules").listing())
+		m.expect("a", http.MethodGet, "/gpu%2Feu", "", http.StatusOK, "gpu/eu:\n")
+		m.expect("a", http.MethodDelete, "/gpu%2Feu/"+url.PathEscape(name), "", http.StatusAccepted, "")
+		m.expect("a", http.MethodGet, "/gpu%252Feu/"+url.PathEscape(name), "", http.StatusOK, name)
+		w.until(2)
+		require.Equal(t, []string{"gpu%2Feu/hot + 50%?/one:ok"}, m.get("a", "rules").listing())
+	})
+}
+
+func TestUnreadableGroupsKeepRunning(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		querier := w.run("querier")
+		querier.post("a", "ns", "g")
+		object := slices.Collect(maps.Keys(w.bucket.Objects()))[0]
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(2.5)
+		require.NoError(t, w.bucket.Upload(t.Context(), object, strings.NewReader("{corrupt")))
+		querier.post("b", "ns", "h")
+		w.until(3.5)
+		require.Positive(t, m.metric("varve_ruler_operation_failures_total"))
+		w.failList.Store(new(""))
+		querier.expect("a", http.MethodGet, "", "", http.StatusServiceUnavailable, "list rule groups")
+		w.until(8.5)
+		a, b := querier.get("a", "rules"), querier.get("b", "rules")
+		require.Equal(t, []string{"ns/g/one:ok", "ns/h/one:ok"}, append(a.listing(), b.listing()...))
+		require.Contains(t, strings.Join(a.Warnings, ""), object)
+		require.Empty(t, b.Warnings)
+		require.Equal(t, "0-7:1", w.points("one"))
+
+		w.failList.Store(nil)
+		w.run("querier").expect("a", http.MethodDelete, "/ns/g", "", http.StatusAccepted, "")
+		w.until(9)
+		require.Empty(t, m.get("a", "rules").listing())
+	})
+}
+
+func TestRulesAPIDuringTakeover(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		querier := w.run("querier")
+		for i := range 30 {
+			querier.expect("a", http.MethodPost, "/ns", fmt.Sprintf("{name: g%d, rules: [{alert: A%[1]d, expr: '1'}]}", i),
+				http.StatusAccepted, "")
+		}
+		victim, survivor := w.run("r1"), w.run("r2")
+		w.run("r3")
+		w.until(2.5)
+		victim.kill()
+		incomplete := 0
+		for ; time.Now().Before(w.minute(3.5)); time.Sleep(2500 * time.Millisecond) {
+			for _, m := range []*member{querier, survivor} {
+				s := m.get("a", "rules")
+				require.Len(t, slices.Compact(s.listing()), 30)
+				if strings.Contains(fmt.Sprint(s.listing()), "unknown") {
+					incomplete++
+					require.NotEmpty(t, s.Warnings)
+				}
+				alerts := m.get("a", "alerts")
+				require.True(t, len(alerts.Data.Alerts) == 30 || len(alerts.Data.Alerts) < 30 && len(alerts.Warnings) > 0)
+			}
+		}
+		require.Positive(t, incomplete)
+		require.Empty(t, querier.get("a", "alerts").Warnings)
+	})
+}
+
+func TestRulesAPIMatchesPrometheus(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 10, 0, forever)
+		w.setRules(countRule, "{alert: Hot, expr: temp > 90, labels: {severity: page}, annotations: {a: '{{ $value }}'}}")
+		require.NoError(t, w.setFile("a/z.yml", "groups: [{name: h, rules: [{alert: Cold, expr: temp < 0, for: 5m}]}]"))
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(1.6)
+		const alert = `{"labels": {"alertname": "Hot", "gpu": "0", "severity": "page"}, "annotations": {"a": "95"},
+			"state": "firing", "activeAt": "2000-01-02T00:00:00Z", "value": "9.5e+01"}`
+		times := fmt.Sprintf(`"evaluationTime": 0, "lastEvaluation": %q`, w.minute(1.5).Format(time.RFC3339))
+		require.JSONEq(t, `{"status": "success", "data": {"groups": [
+			{"name": "g", "file": "f.yml", "interval": 60, "limit": 0, `+times+`, "rules": [
+				{"type": "recording", "name": "gpus", "query": "count(temp)", "labels": {}, "health": "ok", `+times+`},
+				{"type": "alerting", "name": "Hot", "query": "temp > 90", "labels": {"severity": "page"}, "health": "ok",
+					"state": "firing", "duration": 0, "keepFiringFor": 0, "annotations": {"a": "{{ $value }}"},
+					"alerts": [`+alert+`], `+times+`}]},
+			{"name": "h", "file": "z.yml", "interval": 60, "limit": 0, `+times+`, "rules": [
+				{"type": "alerting", "name": "Cold", "query": "temp < 0", "labels": {}, "health": "ok", "state": "inactive",
+					"duration": 300, "keepFiringFor": 0, "annotations": {}, "alerts": [], `+times+`}]}]}}`,
+			m.request("a", http.MethodGet, "/api/v1/rules", "").Body.String())
+		require.JSONEq(t, `{"status": "success", "data": {"alerts": [`+alert+`]}}`,
+			m.request("a", http.MethodGet, "/api/v1/alerts", "").Body.String())
+
+		const gpus, hot, cold = "f.yml/g/gpus:ok", "f.yml/g/Hot:ok", "z.yml/h/Cold:ok"
+		token := m.get("a", "rules?group_limit=1").Data.GroupNextToken
+		for params, want := range map[string][]string{
+			"type=alert":                        {hot, cold},
+			"type=RECORD":                       {gpus},
+			"rule_name[]=gpus&rule_name[]=Cold": {gpus, cold},
+			"rule_group[]=h":                    {cold},
+			"file[]=f.yml&type=alert":           {hot},
+			"file[]=none":                       nil,
+			"match[]={severity=%22page%22}":     {hot},
+			"group_limit=1":                     {gpus, hot},
+
+			"group_limit=1&group_next_token=" + token: {cold},
+		} {
+			assert.Equal(t, want, m.get("a", "rules?"+params).listing(), params)
+		}
+		require.Empty(t, m.get("a", "rules?exclude_alerts=true").Data.Groups[0].Rules[1].Alerts)
+		require.Len(t, m.get("a", "rules").Data.Groups[0].Rules[1].Alerts, 1)
+		for _, params := range []string{
+			"type=x", "match[]={", "exclude_alerts=x", "group_limit=0", "group_next_token=" + token,
+			"group_limit=1&group_next_token=x",
+		} {
+			assert.Equal(t, http.StatusBadRequest, m.request("a", http.MethodGet, "/api/v1/rules?"+params, "").Code, params)
+		}
+	})
+}

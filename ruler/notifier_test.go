@@ -1,0 +1,140 @@
+package ruler_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/ruler"
+)
+
+func TestHangingAlertmanagerDoesNotAffectOthers(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var want []string
+		for gpu := range 1200 {
+			w.temp(gpu, 16, 0, forever)
+			want = append(want, "1-")
+		}
+		w.setRules("{alert: Hot, expr: temp > 90}")
+		w.alertmanager("dead:9093").hangs.Store(true)
+		w.configure = func(c *ruler.Config, _ *ruler.Options) {
+			c.AlertmanagerURLs = []string{"http://dead:9093", "http://am:9093"}
+		}
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(16.3)
+		w.requirePages(want...)
+		require.Positive(t, m.metric("prometheus_notifications_dropped_total"))
+		require.Positive(t, m.metric("prometheus_notifications_queue_length"))
+		m.stop()
+		require.LessOrEqual(t, time.Since(w.minute(16.3)), 5*time.Second)
+	})
+}
+
+// fakeDNS resolves all names to the same hosts, and fails if there are none.
+type fakeDNS struct{ hosts atomic.Pointer[[]string] }
+
+func (d *fakeDNS) LookupHost(context.Context, string) ([]string, error) {
+	if hosts := d.hosts.Load(); hosts != nil {
+		return *hosts, nil
+	}
+	return nil, errors.New("server misbehaving")
+}
+
+func (d *fakeDNS) LookupSRV(ctx context.Context, _, _, name string) (_ string, records []*net.SRV, _ error) {
+	hosts, err := d.LookupHost(ctx, name)
+	for _, host := range hosts {
+		records = append(records, &net.SRV{Target: host + ".", Port: 9093})
+	}
+	return "", records, err
+}
+
+func TestAlertmanagerDiscovery(t *testing.T) {
+	for _, url := range []string{"dns+http://all", "dnssrv+http://_web._tcp.all"} {
+		simulate(t, func(t *testing.T, w *world) {
+			var want []string
+			for gpu := range 20 {
+				w.temp(gpu, 20, 0, forever)
+				want = append(want, "2-")
+			}
+			// The hanging Alertmanager has queued alerts when it disappears.
+			require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, interval: 2s, rules: [{alert: Hot, expr: temp > 90}]}]"))
+			w.alertmanager("dead:9093").hangs.Store(true)
+			dns := &fakeDNS{}
+			dns.hosts.Store(&[]string{"dead"})
+			w.configure = func(c *ruler.Config, o *ruler.Options) { c.AlertmanagerURLs, o.Resolver = []string{url}, dns }
+			w.until(1.1)
+			m := w.run("r1")
+			w.until(2.5)
+			dns.hosts.Store(&[]string{"am"})
+			w.until(2.7)
+			w.requirePages(want...)
+			dns.hosts.Store(nil) // A failed lookup keeps the addresses.
+			w.until(4)
+			require.JSONEq(t, `{"status": "success", "data": {"droppedAlertmanagers": [],
+				"activeAlertmanagers": [{"url": "http://am:9093/api/v2/alerts"}]}}`,
+				m.request("a", http.MethodGet, "/api/v1/alertmanagers", "").Body.String())
+		})
+	}
+}
+
+func TestAlertsOfOtherTenantsAreLabeled(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		for tenant, claimed := range map[string]string{"a": "b", "b": "a"} {
+			require.NoError(t, w.setFile(tenant+"/f.yml",
+				"groups: [{name: g, rules: [{alert: A, expr: vector(1), labels: {varve_tenant: "+claimed+"}}]}]"))
+		}
+		w.run("r1")
+		w.until(1)
+		require.Equal(t, map[string]string{`{alertname="A"}`: "0-", `{alertname="A", varve_tenant="b"}`: "0-"},
+			w.alertmanager("am:9093").history())
+	})
+}
+
+func TestAlertmanagerAuthentication(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "http.yml")
+	require.NoError(t, os.WriteFile(file, []byte("authorization: {credentials: token}"), 0o600))
+	for _, c := range []struct{ url, file, want string }{
+		{"http://u:p%2F@%s/prefix", "", "/prefix/api/v2/alerts Basic dTpwLw=="},
+		{"dns+http://%s", file, "/api/v2/alerts Bearer token"},
+	} {
+		// The client that the ruler has configured is used outside virtual time.
+		var client atomic.Pointer[http.Client]
+		var target atomic.Pointer[string]
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Got", fmt.Sprint(r.URL.Path, " ", r.Header.Get("Authorization")))
+		}))
+		defer server.Close()
+		simulate(t, func(_ *testing.T, w *world) {
+			w.setRules("{alert: A, expr: vector(1)}")
+			dns := &fakeDNS{}
+			dns.hosts.Store(&[]string{server.Listener.Addr().(*net.TCPAddr).IP.String()})
+			w.configure = func(cfg *ruler.Config, o *ruler.Options) {
+				cfg.AlertmanagerURLs = []string{strings.Replace(c.url, "%s", server.Listener.Addr().String(), 1)}
+				cfg.AlertmanagerHTTPConfigFile, o.Resolver = c.file, dns
+				o.Do = func(c *http.Client, req *http.Request) (*http.Response, error) {
+					client.Store(c)
+					target.Store(new(req.URL.String()))
+					return nil, errDown
+				}
+			}
+			w.run("r1")
+			w.until(1)
+		})
+		resp, err := client.Load().Get(*target.Load())
+		require.NoError(t, err)
+		require.NoError(t, resp.Body.Close())
+		require.Equal(t, c.want, resp.Header.Get("Got"))
+	}
+}

@@ -1,0 +1,392 @@
+package ruler_test
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"math"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/ruler"
+)
+
+const (
+	hotRule   = "{alert: Hot, expr: temp > 90, for: 5m}"
+	countRule = "{record: gpus, expr: count(temp)}"
+	forever   = math.MaxInt
+)
+
+func TestFailedQueriesKeepAlertsAndSeries(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 30, 0, forever)
+		for gpu := 1; gpu < 16; gpu++ {
+			w.temp(gpu, 30)
+		}
+		w.setRules(countRule, hotRule)
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(10.5)
+		m.failQueries.Store(true)
+		w.until(20.5)
+		for _, r := range m.get("a", "rules").Data.Groups[0].Rules {
+			require.Equal(t, []string{"err", errDown.Error()}, []string{r.Health, r.LastError})
+		}
+		require.Equal(t, "0-9:16", w.points("gpus"))
+		m.failQueries.Store(false)
+		w.until(25.5)
+		require.Equal(t, "0-24:16", w.points("gpus"))
+		w.requirePages("6-")
+	})
+}
+
+func TestAlertsAreRenewedBetweenEvaluations(t *testing.T) {
+	for name, group := range map[string]string{"long interval": "interval: 30m", "query hangs": "interval: 1m"} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(t *testing.T, w *world) {
+				w.temp(0, 60, 0, forever)
+				require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, "+group+", rules: [{alert: Hot, expr: temp > 90}]}]"))
+				w.configure = func(_ *ruler.Config, o *ruler.Options) {
+					o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+						if time.Now().After(w.minute(3)) {
+							<-ctx.Done()
+						}
+						return w.query(ctx, q)
+					}
+				}
+				w.until(1.5)
+				w.run("r1")
+				w.until(25)
+				w.requirePages("1-")
+			})
+		})
+	}
+}
+
+func TestGroupMovesWithItsState(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 60, 0, forever)
+		w.temp(1, 60, 21, forever) // Pending during the first move, and firing before the second.
+		w.temp(2, 60, 0, 25)       // Resolves at the new owner's first step.
+		w.setRules("{record: hot, expr: temp > 90}", hotRule)
+		w.until(1.5)
+		r1, r2, querier := w.run("r1"), w.run("r2"), w.run("querier")
+		w.until(25.9)
+		first, _ := owner(r1, r2)
+		first.kill()
+		requireActive := func() {
+			require.Equal(t, []shownAlert{{"firing", w.minute(0).UTC()}, {"firing", w.minute(21).UTC()}},
+				querier.get("a", "alerts").Data.Alerts)
+		}
+		w.until(27.5)
+		requireActive()
+		w.until(35.9)
+		restarted := w.run(first.name)
+		w.until(40.5)
+		require.EqualValues(t, 1, restarted.metric("varve_ruler_groups"))
+		requireActive()
+		w.requirePages("6-", "27-", "6-26")
+		require.Equal(t, "0-39:95|21-39:95|0-24:95 25:stale", w.points("hot"))
+		require.Equal(t, "5-39:1|26-39:1|5-24:1 25:stale|0-4:1 5:stale|21-25:1 26:stale|0-4:1 5:stale", w.points("ALERTS"))
+	})
+}
+
+func TestRestartKeepsKeepFiringFor(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		w.temp(0, 60, 0, 10)
+		w.setRules("{alert: Hot, expr: temp > 90, for: 5m, keep_firing_for: 30m}")
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(15.5)
+		m.kill()
+		w.until(16.5)
+		w.run("r1")
+		w.until(60)
+		w.requirePages("6-41")
+	})
+}
+
+func TestNewOwnerRenewsAlertsBeforeItIsReady(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 30, 0, forever)
+		w.setRules(hotRule)
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(10.5)
+		m.kill()
+		m = w.run("r1", func(m *member) { m.notReady.Store(true) })
+		w.until(20.5)
+		require.Zero(t, m.metric("varve_ruler_evaluations_total"))
+		m.notReady.Store(false)
+		w.until(30)
+		w.requirePages("6-")
+	})
+}
+
+func TestNewOwnerWithLateClockDoesNotGoBack(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		w.temp(0, 30, 10, forever)
+		w.setRules("{alert: Hot, expr: temp > 90}")
+		m := w.run("r1")
+		w.until(11.3)
+		m.kill()
+		w.configure = func(_ *ruler.Config, o *ruler.Options) {
+			o.Now = func() time.Time { return time.Now().Add(-40 * time.Second) }
+		}
+		w.run("r1")
+		w.until(15)
+		w.requirePages("11-")
+	})
+}
+
+func TestUnreadableCheckpointIsMergedLater(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 30, 0, forever)
+		w.setRules(hotRule)
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(10.5)
+		m.kill()
+		w.failGet.Store(new(""))
+		m = w.run("r1")
+		w.until(12.5)
+		require.Equal(t, "pending", m.get("a", "alerts").Data.Alerts[0].State)
+		w.failGet.Store(nil)
+		w.until(20)
+		require.Equal(t, []shownAlert{{"firing", w.minute(0).UTC()}}, m.get("a", "alerts").Data.Alerts)
+		w.requirePages("6-")
+	})
+}
+
+// A pending alert that has ended must leave the checkpoint, or the next owner would count "for" from its start.
+func TestEndedPendingAlertDoesNotReturn(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		w.temp(0, 30, 0, 3, 6, 9)
+		w.setRules(hotRule)
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(3.5)
+		m.kill()
+		w.until(4.5)
+		m = w.run("r1")
+		w.until(6.5)
+		m.kill()
+		w.until(7.5)
+		w.run("r1")
+		w.until(15)
+		w.requirePages()
+	})
+}
+
+// A ruler that is cut off owns all groups in its own view, and cannot evaluate them.
+func TestIsolatedRulerFollowsTheCheckpoint(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 60, 0, 15)
+		w.temp(1, 60, 12, forever)
+		w.setRules(hotRule)
+		w.until(1.5)
+		r1, r2 := w.run("r1"), w.run("r2")
+		w.until(10.5)
+		m, _ := owner(r1, r2)
+		m.isolated.Store(true)
+		m.failQueries.Store(true)
+		query := func() map[string]string { return w.alertmanager("am:9093").history() }
+		w.until(18.5) // Within one step, the rulers may disagree.
+		before := query()
+		require.Regexp(t, `^6-16( 16-17)?$`, before[`{alertname="Hot", gpu="0"}`])
+		require.Equal(t, "18-", before[`{alertname="Hot", gpu="1"}`])
+		w.until(30.5)
+		m.isolated.Store(false)
+		m.failQueries.Store(false)
+		w.until(45)
+		require.Equal(t, before, query())
+		require.Equal(t, []shownAlert{{"firing", w.minute(12).UTC()}}, m.get("a", "alerts").Data.Alerts)
+	})
+}
+
+func TestRulesWaitForLateSamples(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		const expr = "'sum(count_over_time(temp[1m]))'"
+		require.NoError(t, w.setFile("a/f.yml", `groups:
+- {name: default, rules: [{record: patient, expr: `+expr+`}]}
+- {name: override, query_offset: 0s, rules: [{record: hasty, expr: `+expr+`}]}`))
+		for at := time.Duration(0); at < 10*time.Minute; at += 15 * time.Second {
+			for gpu, delay := range []time.Duration{0, 40 * time.Second} {
+				time.AfterFunc(at+delay-time.Millisecond, func() {
+					w.write("a", promql.Matrix{{
+						Metric: labels.FromStrings("__name__", "temp", "gpu", fmt.Sprint(gpu)),
+						Floats: []promql.FPoint{{T: w.start.Add(at).UnixMilli()}},
+					}})
+				})
+			}
+		}
+		w.until(3.5)
+		w.run("r1")
+		w.until(9.5)
+		require.Equal(t, "2-8:8", w.points("patient"))
+		require.Regexp(t, `[4-]9:[56]$`, w.points("hasty"))
+		w.until(11)
+	})
+}
+
+func TestRulesSeeEarlierResults(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.setRules("{record: x, expr: vector(time())}", "{record: y, expr: x + 1}", "{record: z, expr: y - x}",
+			"{record: lag, expr: y - time()}")
+		w.configure = func(_ *ruler.Config, o *ruler.Options) {
+			write := o.Write
+			o.Write = func(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
+				time.Sleep(2 * time.Second)
+				return write(ctx, tenant, m)
+			}
+		}
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(5.5)
+		m.kill()
+		w.until(15.5)
+		w.run("r1")
+		w.until(20.5)
+		require.Equal(t, []string{"0-19:1", "0-19:1"}, []string{w.points("z"), w.points("lag")})
+	})
+}
+
+func TestCatchUpAfterOutage(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 60, 20, 30)         // Only during the outage.
+		w.temp(1, 60, 0, 20)          // Ends during the outage.
+		w.temp(2, 60, 0, forever)     // Goes on.
+		w.temp(3, 60, 8, 10, 39, 41)  // Pending at both ends of the outage.
+		const slow = 20 * time.Second // The group that records the input of the other catches up last.
+		require.NoError(t, w.setFile("a/f.yml", `groups:
+- {name: g, rules: [`+countRule+`, {alert: Hot, expr: temp > 90, for: 5m, keep_firing_for: 10m}]}
+- {name: dependent, rules: [{record: twice, expr: 2 * gpus}]}`))
+		w.configure = func(_ *ruler.Config, o *ruler.Options) {
+			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				if q.Expr == "count(temp)" && q.Steps.Len() > 1 {
+					time.Sleep(slow)
+				}
+				return w.query(ctx, q)
+			}
+		}
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(10.5)
+		m.kill()
+		w.until(40.5)
+		m = w.run("r1")
+		w.until(40.6)
+		require.Len(t, m.get("a", "rules?rule_group[]=g").Data.Groups[0].Gaps, 1)
+		w.requirePages("", "6-15", "6-15 40-")
+		w.until(50.5)
+		require.Equal(t, "0-49:4", w.points("gpus"))
+		require.Regexp(t, "^[01]-49:8$", w.points("twice")) // The order of the groups decides about the first step.
+		require.Zero(t, m.metric("varve_ruler_gaps"))
+		w.requirePages("", "6-15", "6-15 40-")
+	})
+}
+
+// memoryObjects reads the blocks of an in-memory bucket.
+type memoryObjects struct{ *objstore.InMemBucket }
+
+func (memoryObjects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
+func (memoryObjects) Evict(string, int64)                                         {}
+
+func (o memoryObjects) At(_ context.Context, name string, _ int64) io.ReaderAt {
+	return bytes.NewReader(o.Objects()[name])
+}
+
+func TestCatchUpWritesOldResultsToTheBucket(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		blocks, err := store.Open(store.DefaultConfig(), store.Options{Bucket: w.bucket, Objects: memoryObjects{w.bucket}})
+		require.NoError(t, err)
+		defer blocks.Close()
+		w.configure = func(_ *ruler.Config, o *ruler.Options) { o.Blocks = blocks }
+		w.temp(0, 200, 100, 110)
+		w.setRules(countRule, hotRule)
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(10.5)
+		m.stop()
+		w.until(190.5)
+		m = w.run("r1")
+		w.until(195.5)
+		require.Empty(t, m.get("a", "rules").Data.Groups[0].Gaps)
+		require.Equal(t, "0-9:1 83-194:1", w.points("gpus"))
+		w.requirePages()
+
+		require.NoError(t, blocks.Sync(t.Context(), "a"))
+		q, _, err := blocks.Querier(t.Context(), "a", 0, time.Now().UnixMilli(), nil)
+		require.NoError(t, err)
+		defer q.Close()
+		set := q.Select(t.Context(), true, nil, rules.Named("gpus")...)
+		require.True(t, set.Next(), set.Err())
+		var s promql.Series
+		for it := set.At().Iterator(nil); it.Next() != 0; {
+			at, v := it.At()
+			s.Floats = append(s.Floats, promql.FPoint{T: at, F: v})
+		}
+		require.Equal(t, "10-82:1", w.describe(promql.Matrix{s}))
+	})
+}
+
+func TestReload(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 30, 0, forever)
+		w.setRules(countRule, hotRule)
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(8.5)
+		const reason = `f.yml: 5:11: group "g", rule 1, "Hot": could not parse expression`
+		err := w.setFile("a/f.yml", "groups:\n- name: g\n  rules:\n  - alert: Hot\n    expr: temp >")
+		require.ErrorContains(t, err, reason)
+		require.Error(t, w.setFile("b/f.yml", "groups: [{name: g, rules: [{record: one, expr: '1'}]}]"))
+		w.until(12.5)
+		require.Contains(t, strings.Join(m.get("a", "rules").Warnings, ""), reason)
+		require.Equal(t, "0-11:1", w.points("gpus"))
+		other := m.get("b", "rules")
+		require.Empty(t, other.Warnings)
+		require.Equal(t, "ok", other.Data.Groups[0].Rules[0].Health)
+
+		w.setRules("{alert: Hot, expr: temp > 80, for: 1h}", "{record: new, expr: '1'}")
+		w.until(12.6)
+		list := m.get("a", "rules").Data.Groups[0].Rules
+		require.Equal(t, []string{"temp > 80", "unknown"}, []string{list[0].Query, list[1].Health})
+		w.until(15.5)
+		require.Equal(t, "0-11:1 12:stale", w.points("gpus"))
+		w.requirePages("6-")
+
+		require.NoError(t, w.setFile("a/f.yml", ""))
+		w.until(20)
+		w.requirePages("6-15")
+		require.Equal(t, "12-14:1 15:stale", w.points("new"))
+		require.Equal(t, "5-14:1 15:stale|0-4:1 5:stale", w.points("ALERTS"))
+		require.Empty(t, m.get("a", "rules").Data.Groups)
+		for name := range w.bucket.Objects() {
+			require.NotContains(t, name, "/a/")
+		}
+	})
+}
+
+func TestRenamingAGroupLeavesNoHole(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 30)
+		w.setRules(countRule)
+		w.until(1.5)
+		w.run("r1")
+		w.until(5.5)
+		require.NoError(t, w.setFile("a/f.yml", "groups: [{name: renamed, rules: ["+countRule+"]}]"))
+		w.until(10.5)
+		require.Equal(t, "0-9:1", w.points("gpus"))
+	})
+}
