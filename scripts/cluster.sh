@@ -1,6 +1,6 @@
 #!/bin/sh
-# Runs a cluster on loopback: three ingesters, two distributors, two queriers and a compactor sharing a filesystem
-# bucket, and a simulated fleet that writes to one distributor. Ctrl-C stops all processes.
+# Runs a cluster on loopback: three ingesters, two distributors, two queriers, two rulers and a compactor sharing a
+# filesystem bucket, and a simulated fleet that writes to one distributor. Ctrl-C stops all processes.
 #
 #   DATA    data directory (default data-cluster); $DATA/NAME.sh restarts the member NAME
 #   NODES   number of simulated nodes (default 16)
@@ -33,8 +33,10 @@ member distributor-2 distributor 9540
 member querier-1 querier 9550
 member querier-2 querier 9560
 member compactor-1 compactor 9570
+member ruler-1 ruler 9580
+member ruler-2 ruler 9590
 
-for port in 9500 9510 9520 9530 9540 9550 9560 9570; do
+for port in 9500 9510 9520 9530 9540 9550 9560 9570 9580 9590; do
   tries=0
   until curl -sf "http://127.0.0.1:$port/-/ready" >/dev/null; do
     tries=$((tries + 1))
@@ -46,6 +48,7 @@ echo
 echo "Remote write:   http://127.0.0.1:9530/api/v1/write or http://127.0.0.1:9540/api/v1/write"
 echo "Query API:      http://127.0.0.1:9550 or http://127.0.0.1:9560 (add one to Grafana as a Prometheus data source)"
 echo "Cluster status: http://127.0.0.1:9550/cluster"
+echo "Alerts:         http://127.0.0.1:9550/api/v1/alerts"
 echo "Processes:     $members"
 echo "Try kill -9 on ingester-1, then restart it with: sh $data/ingester-1.sh"
 echo "Press Ctrl-C to stop all processes."

@@ -181,3 +181,65 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvesampleslost
           description: >-
             The disks that held them were lost before they were uploaded. Queries over their time range carry a warning.
+
+      # Rules. Evaluate these alerts outside Varve, or they fail together with its ruler.
+      - alert: VarveRulerNotEvaluating
+        expr: |
+          sum by (instance) (varve_ruler_groups) > 0
+          unless sum by (instance) (rate(varve_ruler_evaluations_total[15m])) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A ruler does not evaluate its groups.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varverulernotevaluating
+          description: >-
+            {{ $labels.instance }} owns {{ $value }} rule groups, but has not evaluated any for 15 minutes.
+      - alert: VarveRulesFailing
+        expr: sum by (tenant) (rate(varve_ruler_rule_failures_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Rules are failing.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varverulesfailing
+          description: >-
+            Rules of tenant {{ $labels.tenant }} fail, so their alerts can neither fire nor resolve.
+      - alert: VarveRulerMissedEvaluations
+        expr: sum by (tenant) (rate(varve_ruler_missed_evaluations_total[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Rule groups take longer than their interval.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varverulermissedevaluations
+          description: >-
+            Groups of tenant {{ $labels.tenant }} skip evaluations, which delays their alerts.
+      - alert: VarveRulerOperationsFailing
+        expr: sum by (operation) (rate(varve_ruler_operation_failures_total[10m])) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: A background operation of the ruler keeps failing.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveruleroperationsfailing
+          description: >-
+            The operation {{ $labels.operation }} has been failing for 20 minutes.
+      - alert: VarveRulerNotificationsFailing
+        expr: |
+          sum by (instance, alertmanager) (rate(prometheus_notifications_dropped_total[5m])) > 0
+          and on (instance) varve_ruler_groups
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: Alerts do not reach an Alertmanager.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varverulernotificationsfailing
+          description: >-
+            {{ $labels.instance }} fails to send alerts to {{ $labels.alertmanager }}.
+      - alert: VarveRulerHasNoAlertmanager
+        expr: |
+          prometheus_notifications_alertmanagers_discovered == 0
+          and on (instance) varve_ruler_groups > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A ruler sends its alerts nowhere.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varverulerhasnoalertmanager
+          description: >-
+            {{ $labels.instance }} evaluates rules, but knows no Alertmanager.
