@@ -32,6 +32,7 @@ type output struct {
 type deviceOutput struct {
 	identity identity
 	series   []deviceSeries
+	next     int // Follows the series that was added last. Steps usually add theirs in the same order.
 }
 
 type deviceSeries struct {
@@ -62,11 +63,16 @@ func (o *output) add(metric string, v float64, extra ...string) {
 		return
 	}
 	known := o.current.series
-	i := slices.IndexFunc(known, func(s deviceSeries) bool { return s.metric == metric && slices.Equal(s.extra, extra) })
+	matches := func(s deviceSeries) bool { return s.metric == metric && slices.Equal(s.extra, extra) }
+	i := o.current.next
+	if i == len(known) || !matches(known[i]) {
+		i = slices.IndexFunc(known, matches)
+	}
 	if i < 0 {
 		i, known = len(known), append(known, deviceSeries{metric, slices.Clone(extra), o.create(metric, extra)})
 		o.current.series = known
 	}
+	o.current.next = i + 1
 	o.accumulate(known[i].index, v)
 }
 

@@ -8,11 +8,14 @@ import (
 	"fmt"
 	"math"
 	"os"
+	"path"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
@@ -37,8 +40,10 @@ type backfill struct {
 	*Ruler
 	tenant  string
 	groups  []*rules.Group // Without alerts.
-	force   bool           // Replace days that are up to date.
 	lenient bool           // See rules.Replay.
+
+	force        bool // Replace days that are up to date.
+	allowRemoval bool // Skip checkRemoval.
 }
 
 // DayResult reports the backfill of one day.
@@ -47,6 +52,8 @@ type DayResult struct {
 	Outcome Outcome   `json:"outcome"`
 	Reason  string    `json:"reason,omitempty"`
 	Samples int64     `json:"samples"`
+
+	refused bool // The day was skipped because of checkRemoval, so waiting will not help.
 }
 
 // Outcome says what a backfill did to a day.
@@ -67,19 +74,34 @@ func (b *backfill) rules() (all []*rules.Rule) {
 	return all
 }
 
+// reach returns how far the rules read before a step, apart from the lookback delta, in milliseconds.
+func (b *backfill) reach() (ms int64) {
+	for _, r := range b.rules() {
+		ms = max(ms, r.Reach().Milliseconds())
+	}
+	return ms
+}
+
+func (b *backfill) hasModel() bool { return slices.ContainsFunc(b.groups, isModel) }
+
 // checkOwnership returns an error if the backfill would remove series that one of the tenant's other rules records.
 func (b *backfill) checkOwnership() error {
 	running, _ := b.Ruler.groups(b.tenant)
+	all := b.rules()
 	for _, g := range running {
-		if slices.ContainsFunc(b.groups, func(o *rules.Group) bool { return o.Name == g.Name }) {
-			continue // The backfill has another version of this group.
+		// The backfill may have another version of this group. The file's name counts only if the group's is ambiguous.
+		ambiguous := slices.ContainsFunc(running, func(o *rules.Group) bool { return o != g && o.Name == g.Name })
+		if slices.ContainsFunc(b.groups, func(o *rules.Group) bool {
+			return o.Name == g.Name && isModel(o) == isModel(g) && (!ambiguous || path.Base(o.File) == g.File)
+		}) {
+			continue
 		}
-		for _, other := range g.Rules {
+		for _, other := range g.Recording().Rules {
 			same := func(r *rules.Rule) bool {
-				return r.Name == other.Name && r.Output.String() == other.Output.String() && r.Expr.String() == other.Expr.String()
+				return r.Output.String() == other.Output.String() && r.Expr.String() == other.Expr.String()
 			}
-			overlaps := func(r *rules.Rule) bool { return other.Output != nil && r.Output.Overlaps(other.Output) }
-			if all := b.rules(); slices.ContainsFunc(all, overlaps) && !slices.ContainsFunc(all, same) {
+			overlaps := func(r *rules.Rule) bool { return r.Output.Overlaps(other.Output) }
+			if slices.ContainsFunc(all, overlaps) && !slices.ContainsFunc(all, same) {
 				return series.Errorf(series.Invalid, "the backfill would replace %s, which group %q of %s also records; "+
 					"backfill both groups together, or give their rules distinct labels", other.Output, g.Name, g.File)
 			}
@@ -97,13 +119,14 @@ func (b *backfill) day(ctx context.Context, day block.TimeRange) (DayResult, err
 		day.To = min(day.To, b.opts.Now().Add(-g.Offset).UnixMilli())
 	}
 	res, err := b.fill(ctx, day)
-	res.Reason = cmp.Or(res.Reason, "existing results are kept while ingesters hold samples of this day")
+	res.Reason = cmp.Or(res.Reason, "existing results are kept while ingesters may hold samples of this day")
 	return res, err
 }
 
 // settled reports whether all of a day's samples are in the bucket only, and the ruler will write no more of them.
 func (r *Ruler) settled(ctx context.Context, tenant string, day block.TimeRange) bool {
-	return r.opts.Now().Add(-r.cfg.CatchUpWindow).UnixMilli() >= day.To && r.opts.CheckIngesters(ctx, tenant, day.To) == nil
+	ended := r.opts.Now().Add(-r.cfg.CatchUpWindow).UnixMilli() >= day.To
+	return ended && r.opts.CheckIngesters(ctx, tenant, day.To) == nil
 }
 
 // fill adds results at the steps of tr at which their rule has none. tr must lie within one day.
@@ -114,7 +137,7 @@ func (b *backfill) fill(ctx context.Context, tr block.TimeRange) (res DayResult,
 		return res, err
 	}
 	defer release()
-	if res.Reason, err = b.checkRetention(ctx, tr); err != nil || res.Reason != "" {
+	if res.Reason, err = b.syncAndCheckRetention(ctx, tr); err != nil || res.Reason != "" {
 		return res, err
 	}
 	covered := map[*rules.Rule]map[int64]bool{}
@@ -125,9 +148,14 @@ func (b *backfill) fill(ctx context.Context, tr block.TimeRange) (res DayResult,
 			}
 		}
 	}
-	// The model must not report GPUs as missing where their samples may still be on the way.
-	head, err := b.compute(ctx, tr, 0, func(r *rules.Rule, m promql.Matrix) promql.Matrix {
-		return rules.Filter(m, func(t int64) bool { return !covered[r][t] })
+	// The model does not linger, because it must not report GPUs as missing whose samples may still be on the way. It
+	// starts early to see their last samples. Otherwise each fill would take them for present a while longer.
+	computed := tr
+	if b.hasModel() {
+		computed.From -= (20 * time.Minute).Milliseconds()
+	}
+	head, err := b.compute(ctx, computed, 0, func(r *rules.Rule, m promql.Matrix) promql.Matrix {
+		return rules.Filter(m, func(t int64) bool { return t >= tr.From && !covered[r][t] })
 	})
 	if err != nil {
 		return res, err
@@ -143,7 +171,13 @@ func (b *backfill) fill(ctx context.Context, tr block.TimeRange) (res DayResult,
 		span = b.cfg.BlockRanges.Day(tr.From)
 	}
 	in.From, in.To, res.Outcome = span.From, span.To, Filled
-	return res, b.publish(ctx, head.dir, in, nil)
+	_, err = b.publish(ctx, head.dir, in, func() error {
+		if reason, err := b.syncAndCheckRetention(ctx, tr); reason == "" {
+			return err
+		}
+		return errDayChanged
+	})
+	return res, err
 }
 
 // coverage returns the steps whose preceding interval holds a result of the rule.
@@ -166,74 +200,178 @@ func (b *backfill) coverage(ctx context.Context, r *rules.Rule, steps rules.Step
 	return covered, err
 }
 
-// errDayChanged means that a day got new blocks while it was being computed.
-var errDayChanged = series.Errorf(series.Unavailable, "the day's blocks changed during the backfill; try again")
+// errDayChanged means that a day's blocks, deletions or retention changed while it was being computed.
+var errDayChanged = series.Errorf(series.Unavailable, "the day's data changed during the backfill; try again")
 
 // replace rewrites a settled day with new results.
 func (b *backfill) replace(ctx context.Context, day block.TimeRange) (res DayResult, err error) {
-	res = DayResult{Day: time.UnixMilli(day.From).UTC(), Outcome: Skipped}
-	release, err := b.acquire(ctx)
+	w := &rewrite{backfill: b, day: day, stale: b.force}
+	for range 3 {
+		if res, err = w.try(ctx); !errors.Is(err, errDayChanged) {
+			break
+		}
+	}
+	return res, err
+}
+
+// rewrite holds the state of replace between attempts.
+type rewrite struct {
+	*backfill
+	day   block.TimeRange
+	stale bool // The day must be rewritten, whatever its sources say.
+	// outrun names the block of an earlier attempt if another rewrite of the same blocks was published beside it. That
+	// block holds the series that the other one has replaced, so it is superseded without being read.
+	outrun string
+}
+
+func (w *rewrite) try(ctx context.Context) (res DayResult, err error) {
+	res = DayResult{Day: time.UnixMilli(w.day.From).UTC(), Outcome: Skipped}
+	release, err := w.acquire(ctx)
 	if err != nil {
 		return res, err
 	}
 	defer release()
-	old, err := b.listDay(ctx, day)
+	old, err := w.listDay(ctx, w.day)
 	if err != nil {
 		return res, err
 	}
-	id := b.sourceID(b.kind(true), old.inputs)
-	if !b.force && slices.Equal(old.newestBackfill.Entropy(), id.Entropy()) {
+	id, latest := w.sourceID(w.kind(true), old.inputs), old.latestChange()
+	if !w.stale && slices.Equal(latest.Entropy(), id.Entropy()) {
 		res.Outcome, res.Reason = Unchanged, "already computed with these rules and samples"
 		return res, nil
 	}
-	if res.Reason, err = b.checkRetention(ctx, day); err != nil || res.Reason != "" {
+	_ = id.SetTime(max(id.Time(), latest.Time()+1)) // Keeps the order of changes if clocks disagree.
+	if res.Reason, err = w.syncAndCheckRetention(ctx, w.day); err != nil || res.Reason != "" {
 		return res, err
 	}
 	if res.Reason = old.obstacle(); res.Reason != "" {
 		return res, nil
 	}
-	produced := map[*rules.Rule]bool{}
-	head, err := b.compute(ctx, day, math.MaxInt64, func(r *rules.Rule, m promql.Matrix) promql.Matrix {
-		produced[r] = produced[r] || countValues(m) > 0
+	made := map[*rules.Rule]*output{}
+	for _, r := range w.rules() {
+		made[r] = &output{series: map[uint64]bool{}}
+	}
+	head, err := w.compute(ctx, w.day, linger, func(r *rules.Rule, m promql.Matrix) promql.Matrix {
+		made[r].add(r, m)
 		return m
 	})
 	if err != nil {
 		return res, err
 	}
 	defer head.close()
-	mask := &block.Tombstone{ID: id, From: day.From, To: day.To, State: block.TombstoneCommitted}
-	for _, r := range b.rules() {
-		if mask.Series = append(mask.Series, block.Selector(r.Output)); r.Reads(r) && !produced[r] {
-			res.Reason = fmt.Sprintf("rule %s only reads the series that it would replace", r.Name)
-			return res, nil
-		}
+	mask := &block.Tombstone{ID: id, From: w.day.From, To: w.day.To, State: block.TombstoneCommitted}
+	for _, r := range w.rules() {
+		mask.Series = append(mask.Series, block.Selector(r.Output))
 	}
-	blocks := block.AttachTombstones(old.live, append(old.committed(), mask))
+	blocks := slices.DeleteFunc(slices.Clone(old.live), func(m *block.Manifest) bool { return m.Name() == w.outrun })
+	blocks = block.AttachTombstones(blocks, append(old.committed(), mask))
 	masks := func(m *block.Manifest) bool { return slices.Contains(m.MaskingTombstones(nil), mask) }
-	if res.Samples = head.samples; head.samples == 0 && !slices.ContainsFunc(blocks, masks) {
+	if removes := slices.ContainsFunc(blocks, masks); !removes && head.samples == 0 {
 		res.Outcome, res.Reason = Unchanged, "the rules have no results"
 		return res, nil
+	} else if removes && !w.allowRemoval {
+		if res.Reason, err = w.checkRemoval(ctx, made); err != nil || res.Reason != "" {
+			res.refused = true
+			return res, err
+		}
 	}
-	res.Outcome = Replaced
-	return res, b.publish(ctx, head.dir, b.rewriteInput(day, head, blocks, id), func() error {
-		current, err := b.listDay(ctx, day)
-		if err == nil && (!slices.Equal(current.sources, old.sources) || len(current.committed()) != len(old.committed())) {
-			return errDayChanged // The compactor could merge the old series back in.
+	res.Outcome, res.Samples = Replaced, head.samples
+	sources := append(slices.Clip(old.sources), id)
+	for _, t := range old.committed() { // They must not mask the results, even if they mask no block.
+		sources = append(sources, t.ID)
+	}
+	return res, w.commit(ctx, head.dir, old, w.input(head, blocks, sources))
+}
+
+// commit publishes the day's new block. A block that appears beside it may hold the old series, and the compactor would
+// merge them back in. Of two writers that list the day after publishing, at least one sees the other.
+func (w *rewrite) commit(ctx context.Context, dir string, old storedDay, in build.Input) error {
+	m, err := w.publish(ctx, dir, in, func() error {
+		reason, err := w.syncAndCheckRetention(ctx, w.day)
+		current, listErr := w.listDay(ctx, w.day)
+		if err = errors.Join(err, listErr); err == nil && (reason != "" || !current.equal(old)) {
+			return errDayChanged
 		}
 		return err
 	})
+	if err != nil {
+		return err
+	}
+	current, err := w.listDay(ctx, w.day)
+	for _, o := range current.live {
+		if m.Supersedes(o) || o.Supersedes(m) {
+			continue
+		}
+		if w.stale, err = true, errDayChanged; o.TimeRange() == w.day && o.SupersedesAll(old.live) {
+			w.outrun = m.Name()
+		}
+	}
+	return err
 }
 
-// rewriteInput describes a block that merges the results with a day's blocks, as the compactor would.
-func (b *backfill) rewriteInput(day block.TimeRange, head *results, blocks []*block.Manifest, id ulid.ULID) build.Input {
+// output summarizes the results of a rule for one day.
+type output struct {
+	series     map[uint64]bool // By the hash of their labels, without the name.
+	heartbeats int
+}
+
+func (o *output) add(r *rules.Rule, m promql.Matrix) {
+	for i, s := range m {
+		n := countValues(m[i : i+1])
+		if n > 0 {
+			hash, _ := s.Metric.HashWithoutLabels(nil)
+			o.series[hash] = true
+		}
+		if r.Custom != nil && r.Custom.Heartbeat.Matches(s.Metric) {
+			o.heartbeats += int(n)
+		}
+	}
+}
+
+// checkRemoval returns the reason why replacing the stored series may destroy what cannot be computed again, or "".
+// Storage does not record who wrote a series, nor whether the inputs of a result were imported with it or still exist.
+func (w *rewrite) checkRemoval(ctx context.Context, made map[*rules.Rule]*output) (reason string, err error) {
+	const advice = "; use --allow-removal to replace them anyway"
+	for _, g := range w.groups {
+		for _, r := range g.Rules {
+			if r.Custom != nil || len(made[r].series) == 0 {
+				stored, err := w.coverage(ctx, r, rules.StepsIn(w.day.From, w.day.To-1, g.Interval))
+				lost := time.Duration(len(stored)-made[r].heartbeats) * g.Interval
+				if err != nil || lost > 0 && r.Custom == nil || lost > linger {
+					return fmt.Sprintf("rule %s has no results where it has stored series%s", r.Name, advice), err
+				}
+			}
+			if strings.Contains(r.Name, ":") && !r.Reads(r) {
+				continue // By convention, only recording rules use such names.
+			}
+			scraped := append(slices.Clip(r.Output), labels.MustNewMatcher(labels.MatchNotEqual, model.InstanceLabel, ""))
+			expr := fmt.Sprintf("count_over_time(%s[%dms])", scraped, w.day.To-w.day.From)
+			stored, err := w.query(ctx, rules.Query{Expr: expr, Steps: rules.At(w.day.To - 1), Internal: true})
+			if err != nil {
+				return "", err
+			}
+			for _, s := range stored {
+				hash, _ := s.Metric.HashWithoutLabels(nil)
+				computes := func(o *rules.Rule) bool { return o.Name == r.Name && made[o].series[hash] }
+				if r.Reads(r) || !slices.ContainsFunc(w.rules(), computes) {
+					return fmt.Sprintf("series such as %s%s look scraped, not recorded%s", r.Name, s.Metric, advice), nil
+				}
+			}
+		}
+	}
+	return "", nil
+}
+
+// input describes a block that merges the results with a day's blocks, as the compactor would.
+func (w *rewrite) input(head *results, blocks []*block.Manifest, sources []ulid.ULID) build.Input {
 	in := build.Input{
-		From: day.From, To: day.To, TSDBBlocks: []tsdb.BlockReader{head}, Sources: []ulid.ULID{id},
-		KeepReplicaLabels: b.opts.ReplicaLabels(b.tenant), Now: b.opts.Now().UnixMilli(),
+		From: w.day.From, To: w.day.To, TSDBBlocks: []tsdb.BlockReader{head}, Sources: sources,
+		KeepReplicaLabels: w.opts.ReplicaLabels(w.tenant), Now: w.opts.Now().UnixMilli(),
 	}
 	for _, m := range blocks {
-		in.Blocks = append(in.Blocks, build.Block{Manifest: m, Reader: b.opts.Blocks.Reader(), Tenant: b.tenant})
-		if in.Sources = append(in.Sources, m.Sources...); len(m.ReplicaLabels) > 0 {
-			in.ReplicaLabels, in.KeepReplicaLabels = b.opts.ReplicaLabels(b.tenant), nil
+		in.Blocks = append(in.Blocks, build.Block{Manifest: m, Reader: w.opts.Blocks.Reader(), Tenant: w.tenant})
+		if len(m.ReplicaLabels) > 0 {
+			in.ReplicaLabels, in.KeepReplicaLabels = w.opts.ReplicaLabels(w.tenant), nil
 		}
 	}
 	return in
@@ -251,34 +389,49 @@ func (b *backfill) acquire(ctx context.Context) (release func(), err error) {
 	return func() { b.building.Release(1); slot.Release() }, nil
 }
 
-// checkRetention returns the reason why retention rules out computing a range, or "".
-func (b *backfill) checkRetention(ctx context.Context, tr block.TimeRange) (reason string, err error) {
-	if err := b.opts.Blocks.Sync(ctx, b.tenant); err != nil { // Queries must see all that the rewrite will.
+// syncAndCheckRetention lets queries see all blocks that have been listed, and calls checkRetention.
+func (b *backfill) syncAndCheckRetention(ctx context.Context, tr block.TimeRange) (reason string, err error) {
+	if err := b.opts.Blocks.Sync(ctx, b.tenant); err != nil {
 		return "", err
 	}
 	_, visible, err := b.opts.Blocks.Stored(ctx, b.tenant)
+	return b.checkRetention(visible, tr), err
+}
+
+// checkRetention returns the reason why retention rules out computing a range, or "". visible are the tenant's raw and
+// downsampled blocks as queries see them.
+func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange) (reason string) {
 	var raw, downsampled bool
+	earliest := tr.From - b.reach()
 	for _, m := range visible {
-		if !m.TimeRange().Overlaps(tr) {
-			continue
-		}
-		if raw, downsampled = raw || m.Resolution == 0, downsampled || m.Resolution != 0; m.Resolution != 0 {
+		within := m.TimeRange().Overlaps(tr)
+		raw, downsampled = raw || within && m.Resolution == 0, downsampled || within && m.Resolution != 0
+		if m.Resolution != 0 || m.FullyRetained() || m.To <= earliest || m.From >= tr.To {
 			continue
 		}
 		for _, r := range b.rules() {
-			for _, selector := range append(slices.Clip(r.Inputs), r.Output) {
+			var needed []rules.Selector
+			// Short ranges must not rule out the oldest day that has raw samples.
+			if reach := r.Reach(); within || reach > time.Hour && m.To > tr.From-reach.Milliseconds() {
+				needed = slices.Clip(r.Inputs)
+			}
+			// The compactor keeps the old aggregates of a whole metric if any of its series may have expired.
+			if name := r.Output[:1]; within {
+				needed = append(needed, name)
+			}
+			for _, selector := range needed {
 				for _, s := range selector.ByMetric() {
 					if len(m.Missing(s)) > 0 {
-						return fmt.Sprintf("raw samples of %s have expired", s), err
+						return fmt.Sprintf("raw samples of %s have expired", s)
 					}
 				}
 			}
 		}
 	}
 	if downsampled && !raw {
-		reason = "the raw samples have expired"
+		return "the raw samples have expired"
 	}
-	return reason, err
+	return ""
 }
 
 // results is a temporary TSDB head.
@@ -352,40 +505,40 @@ func countValues(m promql.Matrix) (n int64) {
 // minFreeDisk is left free so that a backfill does not make an ingester on the same disk reject writes.
 const minFreeDisk = 512 << 20
 
-// publish writes and uploads a block. check, if set, is called just before the block becomes visible.
-func (b *backfill) publish(ctx context.Context, dir string, in build.Input, check func() error) error {
+// publish writes and uploads a block. It calls check just before the block becomes visible.
+func (b *backfill) publish(
+	ctx context.Context, dir string, in build.Input, check func() error,
+) (*block.Manifest, error) {
 	need := int64(minFreeDisk)
 	for _, m := range in.Blocks {
 		need += m.Bytes()
 	}
 	if free, err := disk.Free(dir); err == nil && free < need {
-		return series.Errorf(series.Unavailable, "insufficient disk space in %s: %d bytes free, need %d", dir, free, need)
+		return nil, series.Errorf(series.Unavailable,
+			"insufficient disk space in %s: %d bytes free, need %d", dir, free, need)
 	}
 	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
 	if err != nil {
-		return fmt.Errorf("write block: %w", err)
+		return nil, fmt.Errorf("write block: %w", err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, catalog.MaxUploadDuration)
 	defer cancel()
 	for _, file := range m.Files() {
 		if err := catalog.UploadFile(ctx, b.opts.Bucket, b.tenant, dir, file); err != nil {
-			return err
+			return nil, err
 		}
 	}
-	if check != nil {
-		err = check()
+	if err := check(); err != nil {
+		return nil, err
 	}
-	if err == nil {
-		err = catalog.Publish(ctx, b.opts.Bucket, b.tenant, m)
+	if err := catalog.Publish(ctx, b.opts.Bucket, b.tenant, m); err != nil {
+		return nil, err
 	}
-	if err == nil {
-		err = b.opts.Blocks.Sync(ctx, b.tenant) // The next day's rules read this one's results.
-	}
-	return err
+	return m, b.opts.Blocks.Sync(ctx, b.tenant) // The next day's rules read this one's results.
 }
 
 // The ID of the source that a backfill adds to a day records what it has computed, so no other state is needed to
-// resume. After its time, it has three bytes for its kind, four for the day's other sources and three for the rules.
+// resume. After its time, it has three bytes for its kind, four for storedDay.inputs and three for the rules.
 const (
 	kindRulesReplace = "RuR"
 	kindRulesFill    = "RuF"
@@ -394,7 +547,7 @@ const (
 )
 
 func (b *backfill) kind(replace bool) string {
-	switch model := slices.ContainsFunc(b.groups, isModel); {
+	switch model := b.hasModel(); {
 	case model && replace:
 		return kindModelReplace
 	case model:
@@ -412,8 +565,11 @@ func isBackfill(id ulid.ULID) bool {
 }
 
 func hashSources(sources []ulid.ULID) [4]byte {
-	sum := sha256.Sum256(fmt.Append(nil, sources))
-	return [4]byte(sum[:4])
+	h := sha256.New()
+	for _, id := range sources {
+		h.Write(id[:])
+	}
+	return [4]byte(h.Sum(nil))
 }
 
 func (b *backfill) sourceID(kind string, inputs []ulid.ULID) (id ulid.ULID) {
@@ -433,10 +589,11 @@ func (b *backfill) sourceID(kind string, inputs []ulid.ULID) (id ulid.ULID) {
 // storedDay describes the raw blocks of a day.
 type storedDay struct {
 	live       []*block.Manifest
-	tombstones []*block.Tombstone // The active ones that overlap the day.
-	// sources are sorted. inputs leaves out those that backfills and deletions have added, and is not nil.
-	sources, inputs []ulid.ULID
-	newestBackfill  ulid.ULID
+	tombstones []*block.Tombstone // Those that overlap the day, in any state.
+	sources    []ulid.ULID        // Sorted.
+	// inputs are the sorted sources of this day and of the earlier ones that its results depend on, without those that
+	// backfills and deletions have added. They are not nil.
+	inputs []ulid.ULID
 }
 
 // listDay reads the current state of a day from the bucket.
@@ -447,29 +604,50 @@ func (b *backfill) listDay(ctx context.Context, day block.TimeRange) (storedDay,
 		return storedDay{}, err
 	}
 	tombstones, err := catalog.ListAllTombstones(ctx, b.opts.Bucket, b.tenant)
-	return newStoredDay(day, catalog.Live(raw), tombstones), err
+	return b.storedDay(day, catalog.Live(raw), tombstones), err
 }
 
-func newStoredDay(day block.TimeRange, live []*block.Manifest, tombstones []*block.Tombstone) storedDay {
-	d := storedDay{live: block.Overlapping(live, day.From, day.To), inputs: []ulid.ULID{}}
-	for _, m := range d.live {
-		d.sources = append(d.sources, m.Sources...)
+func (b *backfill) storedDay(day block.TimeRange, live []*block.Manifest, tombstones []*block.Tombstone) storedDay {
+	reach := b.reach() + 1 // The lookback reaches into the previous day.
+	if b.hasModel() {
+		reach = max(reach, b.cfg.GPU.Expiry.Milliseconds()) // So does the inventory.
 	}
-	slices.SortFunc(d.sources, ulid.ULID.Compare)
-	d.sources = slices.Compact(d.sources)
-	for _, id := range d.sources {
-		if isBackfill(id) {
-			d.newestBackfill = id
-		} else if !slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool { return t.ID == id }) {
-			d.inputs = append(d.inputs, id)
-		}
-	}
+	d := storedDay{live: block.Overlapping(live, day.From, day.To)}
+	d.sources, d.inputs = sourcesOf(d.live), sourcesOf(block.Overlapping(live, day.From-reach, day.To))
+	d.inputs = slices.DeleteFunc(d.inputs, func(id ulid.ULID) bool {
+		return isBackfill(id) || slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool { return t.ID == id })
+	})
 	for _, t := range tombstones {
-		if t.State.Active() && t.TimeRange().Overlaps(day) {
+		if t.TimeRange().Overlaps(day) {
 			d.tombstones = append(d.tombstones, t)
 		}
 	}
 	return d
+}
+
+func sourcesOf(blocks []*block.Manifest) []ulid.ULID {
+	sources := []ulid.ULID{}
+	for _, m := range blocks {
+		sources = append(sources, m.Sources...)
+	}
+	slices.SortFunc(sources, ulid.ULID.Compare)
+	return slices.Compact(sources)
+}
+
+func (d storedDay) equal(o storedDay) bool {
+	same := func(a, b *block.Tombstone) bool { return a.ID == b.ID && a.State == b.State }
+	return slices.Equal(d.sources, o.sources) && slices.EqualFunc(d.tombstones, o.tombstones, same)
+}
+
+// latestChange returns the ID of the day's latest backfill or deletion, or zero.
+func (d storedDay) latestChange() ulid.ULID {
+	changes := slices.DeleteFunc(slices.Clone(d.sources), func(id ulid.ULID) bool { return !isBackfill(id) })
+	for _, t := range d.tombstones {
+		if t.State != block.TombstoneCanceled {
+			changes = append(changes, t.ID)
+		}
+	}
+	return slices.MaxFunc(append(changes, ulid.ULID{}), ulid.ULID.Compare)
 }
 
 // committed returns the tombstones that a rewrite may apply.
@@ -490,7 +668,7 @@ func (d storedDay) obstacle() string {
 	}
 	for _, t := range d.tombstones {
 		// Results computed without the deleted samples would be wrong if the deletion were canceled.
-		if t.State == block.TombstonePending && slices.ContainsFunc(d.live, t.Masks) {
+		if t.State == block.TombstonePending && (len(d.live) == 0 || slices.ContainsFunc(d.live, t.Masks)) {
 			return "a deletion that covers this day can still be canceled"
 		}
 	}

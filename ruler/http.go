@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net/http"
 	"regexp"
 	"slices"
@@ -249,6 +250,7 @@ func stream(w http.ResponseWriter) (send func(Event), finish func(error) error) 
 	send = func(e Event) {
 		_ = control.SetWriteDeadline(time.Now().Add(time.Minute))
 		_, _ = json.NewEncoder(w).Encode(e), control.Flush() // A failure cancels the request's context.
+		_ = control.SetWriteDeadline(time.Time{})            // HTTP/2 would reset the stream while a day is being computed.
 	}
 	return send, func(err error) error {
 		if err != nil {
@@ -279,7 +281,7 @@ func (r *Ruler) parseReplay(req *http.Request, tenant string) (p replayRequest, 
 		if err != nil || !(seconds >= minTime/1000 && seconds < 1e12) {
 			return p, invalid("%s must be a time after the year 2000 in Unix seconds, got %q", name, params.Get(name))
 		}
-		*t = int64(seconds * 1000)
+		*t = int64(math.Round(seconds * 1000))
 	}
 	if p.to = min(p.to, r.opts.Now().UnixMilli()); p.from > p.to {
 		return p, invalid("start must be before end, and in the past")
@@ -357,7 +359,8 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		return err
 	}
-	b := &backfill{Ruler: r, tenant: tenant, force: req.URL.Query().Get("force") == "true"}
+	isSet := func(param string) bool { return req.URL.Query().Get(param) == "true" }
+	b := &backfill{Ruler: r, tenant: tenant, force: isSet("force"), allowRemoval: isSet("allow_removal")}
 	for _, g := range append(p.groups, p.model) {
 		if g != nil && len(g.Recording().Rules) > 0 {
 			b.groups = append(b.groups, g.Recording())
@@ -376,15 +379,12 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 		}
 	}
 	send, finish := stream(w)
-	if send(Event{Series: selectors}); req.URL.Query().Get("dry_run") == "true" {
+	if send(Event{Series: selectors}); isSet("dry_run") {
 		return finish(nil)
 	}
 	first := r.cfg.BlockRanges.Day(p.from)
 	for day := first; day == first || day.From < p.to; day = r.cfg.BlockRanges.Day(day.To) {
 		res, err := b.day(req.Context(), day)
-		if errors.Is(err, errDayChanged) {
-			res, err = b.day(req.Context(), day)
-		}
 		if err != nil {
 			return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
 		}

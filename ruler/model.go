@@ -1,7 +1,9 @@
 package ruler
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -20,19 +23,18 @@ const (
 	recentDays = 3
 	// A source that was created this long after the end of its day comes from an import or a late sender.
 	lateSourceAge = 6 * time.Hour
-	// storedTenantsInterval is how often the bucket is listed for tenants.
-	storedTenantsInterval = 5 * time.Minute
+	// maxPolledTenants is the number of tenants up to which their blocks are listed at every pass, so that an import is
+	// noticed within seconds. With more, the store's own listing once a minute has to do.
+	maxPolledTenants = 10
 )
 
 // maintainModels backfills the GPU model of the tenants that this ruler owns, wherever history has arrived that live
 // evaluation did not see.
 func (r *Ruler) maintainModels(ctx context.Context) {
 	histories := map[string]*history{}
-	var listedAt time.Time
-	for ctx.Err() == nil {
-		if time.Since(listedAt) > min(storedTenantsInterval, 30*r.cfg.PollInterval) {
+	for pass := 0; ctx.Err() == nil; pass++ {
+		if pass%6 == 0 || len(r.knownTenants()) == 0 {
 			r.fail(ctx, "backfill", "failed to list tenants", r.addStoredTenants(ctx))
-			listedAt = time.Now()
 		}
 		for _, name := range r.knownTenants() {
 			if !r.opts.Owns(groupID(name, gpu.File, gpu.GroupName)) {
@@ -40,66 +42,100 @@ func (r *Ruler) maintainModels(ctx context.Context) {
 				continue
 			}
 			if histories[name] == nil {
-				histories[name] = &history{days: map[int64]dayState{}}
+				histories[name] = &history{days: map[int64]dayState{}, backoff: r.cfg.PollInterval}
 			}
-			if h := histories[name]; time.Now().After(h.retryAt) {
-				if err := r.maintainModel(tenant.NewContext(ctx, name), name, h); err != nil {
-					r.fail(ctx, "backfill", "failed to backfill GPU model", err, "tenant", name)
-					h.retryAt = time.Now().Add(30 * r.cfg.PollInterval)
-				}
+			h := histories[name]
+			if time.Now().Before(h.retryAt) {
+				continue
+			}
+			err := r.maintainModel(tenant.NewContext(ctx, name), name, h, len(histories) <= maxPolledTenants)
+			r.fail(ctx, "backfill", "failed to backfill GPU model", err, "tenant", name)
+			if h.backoff = min(2*h.backoff, time.Hour); err == nil {
+				h.backoff = r.cfg.PollInterval
+			} else {
+				h.retryAt = time.Now().Add(h.backoff)
 			}
 		}
-		sleep(ctx, 3*r.cfg.PollInterval)
+		sleep(ctx, r.cfg.PollInterval)
 	}
 }
 
 // history remembers what maintainModel has seen of a tenant, to avoid repeating work that found nothing to do.
 type history struct {
-	days    map[int64]dayState // By start time.
+	version   uint64             // Of the block list at the last pass.
+	days      map[int64]dayState // By start time.
+	checkedAt time.Time
+	// gaps describes those of the last fill, which have been the same since gapsSince.
+	gaps                string
+	gapsSince, filledAt time.Time
+
+	backoff time.Duration
 	retryAt time.Time
 }
 
 type dayState struct {
-	seen    [4]byte // The hash of the day's sources at the last pass.
-	done    bool    // The day is settled and has been dealt with for those sources.
+	inputs  [4]byte // The hash of storedDay.inputs.
+	done    bool    // The day is settled and has been dealt with for those inputs.
 	skipped time.Time
-	gaps    string // Those that were last filled.
+}
+
+// update forgets the state of the days whose inputs have changed, and reports whether there are any.
+func (h *history) update(b *backfill, live []*block.Manifest, version uint64) (changed bool) {
+	if version == h.version && len(h.days) > 0 {
+		return false
+	}
+	h.version, h.checkedAt = version, time.Time{}
+	for _, day := range b.daysToCheck(live) {
+		state, inputs := h.days[day.From], hashSources(b.storedDay(day, live, nil).inputs)
+		if state.inputs != inputs {
+			h.days[day.From], h.gaps, changed = dayState{inputs: inputs}, "", true
+		}
+	}
+	return changed
 }
 
 // maintainModel makes one pass over a tenant's days. It goes forward, because each day starts with the inventory of the
-// previous one.
-func (r *Ruler) maintainModel(ctx context.Context, name string, h *history) error {
-	stored, _, err := r.opts.Blocks.Stored(ctx, name)
-	if err != nil {
+// previous one. A day that fails does not hold up the others.
+func (r *Ruler) maintainModel(ctx context.Context, name string, h *history, sync bool) (errs error) {
+	if sync {
+		if err := r.opts.Blocks.Sync(ctx, name); err != nil {
+			return err
+		}
+	}
+	version, _, versionErr := r.opts.Blocks.ListVersion(ctx, name)
+	stored, visible, err := r.opts.Blocks.Stored(ctx, name)
+	if err = cmp.Or(err, versionErr); err != nil {
 		return err
 	}
-	live := catalog.Live(slices.DeleteFunc(slices.Clone(stored), func(m *block.Manifest) bool { return m.Resolution != 0 }))
+	live := slices.DeleteFunc(slices.Clone(stored), func(m *block.Manifest) bool { return m.Resolution != 0 })
 	groups, _ := r.groups(name)
 	b := &backfill{Ruler: r, tenant: name, groups: []*rules.Group{groups[len(groups)-1].Recording()}}
-	settled, id := true, groupID(name, gpu.File, gpu.GroupName)
-	for _, day := range r.daysToCheck(live) {
-		state, sources := h.days[day.From], hashSources(newStoredDay(day, live, nil).inputs)
-		if state.seen != sources { // Wait for one more pass, in case more blocks are on their way.
-			h.days[day.From] = dayState{seen: sources}
-			if day.To < r.opts.Now().UnixMilli() {
-				continue
-			}
-			state = h.days[day.From]
-		}
-		if state.done || time.Since(state.skipped) < time.Hour || !r.opts.Owns(id) {
-			continue
-		}
-		if settled = settled && r.settled(ctx, name, day); settled {
-			err = b.maintainSettled(ctx, day, live, &state)
-		} else {
-			err = b.maintainRecent(ctx, day, &state)
-		}
-		if err != nil {
-			return fmt.Errorf("%s: %w", time.UnixMilli(day.From).UTC().Format(time.DateOnly), err)
-		}
-		h.days[day.From] = state
+	// An import goes backward, so wait for a pass without new blocks.
+	if first := len(h.days) == 0; h.update(b, live, version) && !first || time.Since(h.checkedAt) < 3*r.cfg.PollInterval {
+		return nil
 	}
-	return nil
+	h.checkedAt = time.Now()
+	var recent []block.TimeRange
+	for _, day := range r.daysToCheck(live) {
+		state := h.days[day.From]
+		switch {
+		case ctx.Err() != nil || !r.opts.Owns(groupID(name, gpu.File, gpu.GroupName)):
+			return errs
+		case state.done || time.Since(state.skipped) < 60*r.cfg.PollInterval || b.checkRetention(visible, day) != "":
+		case len(recent) > 0 || !r.settled(ctx, name, day):
+			recent = append(recent, day)
+		case len(block.Overlapping(live, day.From, day.To)) > 0: // Otherwise its history may yet reach the ingesters.
+			if state.done, err = b.maintainSettled(ctx, day, live); err != nil {
+				err = fmt.Errorf("%s: %w", cliutil.Day(day.From), err)
+			} else if !state.done {
+				state.skipped = time.Now()
+			}
+			if h.days[day.From], errs = state, errors.Join(errs, err); rules.Retryable(err) {
+				return errs
+			}
+		}
+	}
+	return errors.Join(errs, b.maintainRecent(ctx, recent, h))
 }
 
 // daysToCheck returns the days that have blocks and the most recent ones, in order.
@@ -115,64 +151,68 @@ func (r *Ruler) daysToCheck(live []*block.Manifest) (days []block.TimeRange) {
 	return slices.Compact(days)
 }
 
-// maintainSettled computes a day again, unless live evaluation or an earlier backfill has seen all of its samples.
+// maintainSettled computes a day again, unless live evaluation or an earlier backfill has seen all of its samples. done
+// is false if the day has to wait.
 func (b *backfill) maintainSettled(
-	ctx context.Context, day block.TimeRange, live []*block.Manifest, state *dayState,
-) error {
+	ctx context.Context, day block.TimeRange, live []*block.Manifest,
+) (done bool, err error) {
 	tombstones, err := catalog.ListAllTombstones(ctx, b.opts.Bucket, b.tenant)
 	if err != nil {
-		return err
+		return false, err
 	}
-	d := newStoredDay(day, live, tombstones)
-	upToDate := func(id ulid.ULID) bool {
-		return kindOf(id) == kindModelReplace && [4]byte(id[9:13]) == hashSources(d.inputs)
+	d := b.storedDay(day, live, tombstones)
+	hash := hashSources(d.inputs)
+	upToDate := func(id ulid.ULID) bool { return kindOf(id) == kindModelReplace && [4]byte(id[9:13]) == hash }
+	if slices.ContainsFunc(d.sources, upToDate) {
+		return true, nil
 	}
-	if state.done = len(d.inputs) == 0 || slices.ContainsFunc(d.sources, upToDate); state.done {
-		return nil
+	unseen := func(id ulid.ULID) bool { // By live evaluation.
+		late := int64(id.Time()) > day.To+lateSourceAge.Milliseconds() && slices.Contains(d.inputs, id)
+		return late || kindOf(id) == kindModelFill || kindOf(id) == kindModelReplace
 	}
-	late := func(id ulid.ULID) bool { return int64(id.Time()) > day.To+lateSourceAge.Milliseconds() }
-	filled := func(id ulid.ULID) bool { return kindOf(id) == kindModelFill }
-	if !slices.ContainsFunc(d.inputs, late) && !slices.ContainsFunc(d.sources, filled) {
-		gaps, err := b.modelGaps(ctx, day)
-		if state.done = len(gaps) == 0; state.done || err != nil {
-			return err
+	if !slices.ContainsFunc(d.sources, unseen) {
+		if gaps, err := b.modelGaps(ctx, day); len(gaps) == 0 || err != nil {
+			return err == nil, err
 		}
 	}
 	if err := b.checkOwnership(); err != nil {
-		return err
+		return false, err
 	}
 	res, err := b.replace(ctx, day)
-	if state.done = res.Outcome != Skipped; !state.done {
-		state.skipped = time.Now()
-	}
 	b.logResult(res, err)
-	return err
+	return err == nil && (res.Outcome != Skipped || res.refused), err
 }
 
-// maintainRecent fills the gaps of a day that is still in the ingesters.
-func (b *backfill) maintainRecent(ctx context.Context, day block.TimeRange, state *dayState) error {
+// maintainRecent fills the gaps of the days that are still in the ingesters.
+func (b *backfill) maintainRecent(ctx context.Context, days []block.TimeRange, h *history) error {
 	now := b.opts.Now()
-	day.To = min(day.To, now.Add(-b.cfg.Offset).UnixMilli())
-	gaps, err := b.modelGaps(ctx, day)
-	if err != nil {
-		return err
+	end := now.Add(-b.cfg.Offset).UnixMilli()
+	var gaps []block.TimeRange
+	for _, day := range days {
+		found, err := b.modelGaps(ctx, block.TimeRange{From: day.From, To: min(day.To, end)})
+		if gaps = append(gaps, found...); err != nil {
+			return err
+		}
 	}
 	// A gap that reaches the present may be an outage whose backlog is still arriving. Revisit it once an hour.
-	if n := len(gaps); n > 0 && gaps[n-1].To == day.To {
-		if gaps[n-1].To = min(day.To, now.Add(-time.Hour).Truncate(time.Hour).UnixMilli()); gaps[n-1].To <= gaps[n-1].From {
+	if n := len(gaps); n > 0 && gaps[n-1].To == end {
+		if gaps[n-1].To = min(end, now.Add(-time.Hour).Truncate(time.Hour).UnixMilli()); gaps[n-1].To <= gaps[n-1].From {
 			gaps = gaps[:n-1]
 		}
 	}
-	if fmt.Sprint(gaps) == state.gaps {
+	// Samples can arrive in a gap without any sign, so try again at growing intervals.
+	if key := fmt.Sprint(gaps); key != h.gaps {
+		h.gaps, h.gapsSince = key, time.Now()
+	} else if time.Since(h.filledAt) < h.filledAt.Sub(h.gapsSince) {
 		return nil
 	}
 	for _, tr := range gaps {
 		res, err := b.fill(ctx, tr)
 		if b.logResult(res, err); err != nil {
-			return err
+			return fmt.Errorf("%s: %w", cliutil.Day(tr.From), err)
 		}
 	}
-	state.gaps = fmt.Sprint(gaps)
+	h.filledAt = time.Now()
 	return nil
 }
 
@@ -193,8 +233,12 @@ func (b *backfill) modelGaps(ctx context.Context, tr block.TimeRange) (gaps []bl
 }
 
 func (b *backfill) logResult(res DayResult, err error) {
-	if err == nil && (res.Outcome == Replaced || res.Outcome == Filled) {
-		b.opts.Logger.Info("backfilled GPU model", "tenant", b.tenant, "day", res.Day.Format(time.DateOnly),
-			"outcome", res.Outcome, "samples", res.Samples)
+	log := b.opts.Logger.With("tenant", b.tenant, "day", res.Day.Format(time.DateOnly))
+	switch {
+	case err != nil || res.Outcome == Unchanged:
+	case res.Outcome == Skipped:
+		log.Info("skipped backfill of GPU model", "reason", res.Reason)
+	default:
+		log.Info("backfilled GPU model", "outcome", res.Outcome, "samples", res.Samples)
 	}
 }

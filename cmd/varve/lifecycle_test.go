@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
@@ -52,7 +53,7 @@ func TestLifecycleMatchesModel(t *testing.T) {
 			s := newSimulation(t, seed)
 			steps := []func(){
 				s.write, s.write, s.importBlock, s.importBlock, s.importBlock, s.delete, s.delete, s.cancelDeletion,
-				s.changeRules, s.advance, s.advance, s.compact, s.compact, s.compactFully, s.crash,
+				s.changeRules, s.advance, s.advance, s.compact, s.compact, s.compactFully, s.crash, s.backfill, s.backfill,
 			}
 			for range 80 {
 				steps[s.rng.IntN(len(steps))]()
@@ -69,6 +70,9 @@ const (
 	slot = 30 * time.Minute
 )
 
+// modelMetrics are written or imported, except for z, which is backfilled.
+var modelMetrics = []string{"x", "y", "z"}
+
 // simulationStart is later than the real clock, from which TSDB takes the IDs of its blocks.
 var simulationStart = time.Date(2100, 1, 28, 22, 0, 0, 0, time.UTC)
 
@@ -84,6 +88,7 @@ type simulation struct {
 	serverLog *os.File
 	// Without downsampleAll, so few series are usually kept raw, because their aggregates would be larger.
 	downsampleAll bool
+	serveFlags    []string
 
 	server    *server
 	stop      func()
@@ -105,9 +110,9 @@ type modelDeletion struct {
 	from, to     int64
 }
 
-func newSimulation(t *testing.T, seed uint64) *simulation {
+func newSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation {
 	s := &simulation{t: t, rng: rand.New(rand.NewPCG(seed, 23)), dir: t.TempDir(), downsampleAll: seed%3 != 2}
-	s.samples = map[sampleID]*sampleState{}
+	s.samples, s.serveFlags = map[sampleID]*sampleState{}, serveFlags
 	s.setTime(simulationStart)
 	var err error
 	s.serverLog, err = os.Create(filepath.Join(t.TempDir(), "log"))
@@ -164,11 +169,11 @@ func (s *simulation) flags() []string {
 }
 
 func (s *simulation) parseServe() (*serveCmd, error) {
-	c, _, err := parse(append(s.flags(),
+	c, _, err := parse(slices.Concat(s.flags(), []string{
 		"--web.listen-address=127.0.0.1:0", "--web.enable-admin-api", "--query.metric-aliases=dcgm,y=x*1",
 		"--compactor.ha-replica-retention=3d", "--ingester.min-free-disk=1MiB", "--no-gpu.model",
 		"--ingester.maintenance-interval=50ms", fmt.Sprint("--compactor.downsample-all=", s.downsampleAll),
-	), io.Discard, io.Discard)
+	}, s.serveFlags), io.Discard, io.Discard)
 	if err != nil {
 		return nil, err
 	}
@@ -243,6 +248,10 @@ func (s *simulation) write() {
 	body, err := (&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series}}).Marshal()
 	require.NoError(s.t, err)
 	resp := s.post("/api/v1/write", nil, snappy.Encode(nil, body))
+	for strings.Contains(resp.Body.String(), "being flushed") { // The clock has just passed the idle timeout.
+		time.Sleep(10 * time.Millisecond)
+		resp = s.post("/api/v1/write", nil, snappy.Encode(nil, body))
+	}
 	s.logf("write %s: %d %s", describe(samples), resp.Code, resp.Body)
 	if resp.Code == http.StatusBadRequest {
 		require.True(s.t, slices.ContainsFunc(s.deletions, func(d modelDeletion) bool {
@@ -357,10 +366,52 @@ func (s *simulation) delete() {
 
 // series returns a sample at time t for each series, whether or not it exists.
 func (*simulation) series(t int64) (ids []sampleID) {
-	for _, name := range []string{"x", "y"} {
+	for _, name := range modelMetrics {
 		ids = append(ids, sampleID{name: name, team: "0", t: t}, sampleID{name: name, team: "1", t: t})
 	}
 	return ids
+}
+
+// backfill replaces the metric z on a past day with the series of one team, from a random time of the day on.
+func (s *simulation) backfill() {
+	from, _ := s.randomRange()
+	start, team := from.Truncate(day), pick(s, "0", "1")
+	if s.now.Sub(start) < 2*day || !s.leftIngesters(start.Add(day)) {
+		return
+	}
+	expr := fmt.Sprintf(`label_replace((vector(time()) >= %d) / 60 - %d, "team", "%s", "", "")`,
+		from.Unix(), earliest.Unix()/60, team)
+	out, err := s.replay("backfill", ruleFile("z", expr), start, start.Add(day))
+	s.logf("backfill z{team=%q} from %s: %q", team, from.Format("01-02 15:04"), out)
+	require.NoError(s.t, err)
+	if strings.Contains(out, "1 skipped") {
+		require.Regexp(s.t, "expired|waiting for the compactor|can still be canceled", out)
+		return
+	}
+	if strings.Contains(out, "1 unchanged") { // The model must already have these samples.
+		require.Contains(s.t, s.samples, sampleID{name: "z", team: team, t: from.UnixMilli()})
+		return
+	}
+	maps.DeleteFunc(s.samples, func(id sampleID, _ *sampleState) bool {
+		return id.name == "z" && time.UnixMilli(id.t).Truncate(day).Equal(start)
+	})
+	for t := from; t.Before(start.Add(day)); t = t.Add(time.Minute) {
+		s.add(sampleID{name: "z", team: team, t: t.UnixMilli()})
+	}
+	if !slices.ContainsFunc(s.days, start.Equal) {
+		s.days = append(s.days, start)
+	}
+}
+
+// leftIngesters gives the ingester a moment to drop its uploaded samples before t, and reports whether it has none.
+func (s *simulation) leftIngesters(t time.Time) bool {
+	for range 100 {
+		if s.server.ingester.CheckNoSamplesBefore(s.t.Context(), modelTenant, t.UnixMilli()) == nil {
+			return true
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
+	return false
 }
 
 func (s *simulation) cancelDeletion() {
@@ -440,6 +491,7 @@ func (s *simulation) crash() {
 type crashingBucket struct {
 	objstore.Bucket
 	writes, crashAt atomic.Int64
+	beforeManifest  atomic.Pointer[func()] // Called once, before a manifest is uploaded.
 }
 
 func (b *crashingBucket) write(op func() error) error {
@@ -450,6 +502,11 @@ func (b *crashingBucket) write(op func() error) error {
 }
 
 func (b *crashingBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+	if strings.Contains(name, "/"+block.RawDir+"/") {
+		if f := b.beforeManifest.Swap(nil); f != nil {
+			(*f)()
+		}
+	}
 	return b.write(func() error { return b.Bucket.Upload(ctx, name, r, o...) })
 }
 
@@ -487,7 +544,7 @@ func (s *simulation) query(path, name string, params url.Values) map[sampleID]fl
 
 func (s *simulation) check() {
 	require.NoError(s.t, s.server.bucketStore.Sync(s.t.Context(), modelTenant))
-	for _, name := range []string{"x", "y"} {
+	for _, name := range modelMetrics {
 		s.checkRaw(name)
 		s.checkAggregates(name, pick(s, time.Hour, day))
 	}

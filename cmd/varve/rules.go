@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
 	"net/url"
 	"os"
 	"strconv"
@@ -83,7 +84,7 @@ func (c *replayFlags) replay(
 	params.Set("start", formatSeconds(from))
 	params.Set("end", formatSeconds(to))
 	params.Set("gpu", strconv.FormatBool(c.GPU))
-	body, err := c.call(e.ctx, "rules/"+endpoint, params, map[string][]string{"Content-Type": {"application/yaml"}}, content)
+	body, err := c.call(e.ctx, "rules/"+endpoint, params, http.Header{"Content-Type": {"application/yaml"}}, content)
 	if err != nil {
 		return start, end, err
 	}
@@ -161,8 +162,9 @@ func (c *rulesBacktestCmd) Run(e env) error {
 }
 
 type rulesBackfillCmd struct {
-	DryRun bool `help:"Print the series that would be replaced, without writing anything."`
-	Force  bool `help:"Also compute the days whose rules and samples have not changed since their last backfill."`
+	DryRun       bool `help:"Print the series that would be replaced, without writing anything."`
+	Force        bool `help:"Also compute the days whose rules and samples have not changed since their last backfill."`
+	AllowRemoval bool `help:"Also replace series that look scraped, and those of rules that have no results."`
 
 	replayFlags
 }
@@ -182,6 +184,7 @@ Examples:
 func (c *rulesBackfillCmd) Run(e env) error {
 	counts := map[ruler.Outcome]int{}
 	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "force": {strconv.FormatBool(c.Force)}}
+	params.Set("allow_removal", strconv.FormatBool(c.AllowRemoval))
 	_, _, err := c.replay(e, "backfill", params, func(event ruler.Event) {
 		if c.DryRun && event.Series != nil {
 			fmt.Fprintf(e.stdout, "The backfill would replace:\n  %s\n", strings.Join(event.Series, "\n  "))

@@ -50,7 +50,8 @@ type Rule struct {
 	Labels, Annotations labels.Labels
 	For, KeepFiringFor  time.Duration
 
-	// Inputs select the series that the rule reads, and Output those that it records. Output is nil for an alert.
+	// Inputs select the series that the rule reads, and Output those that it records. Output is nil for an alert,
+	// and otherwise starts with the matcher for the metric name.
 	Inputs []Selector
 	Output Selector
 	// Custom, if set, computes the rule's result in place of Expr.

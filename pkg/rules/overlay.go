@@ -38,13 +38,15 @@ func newOverlay(rules []*Rule, from int64) *overlay {
 		}
 		if slices.ContainsFunc(rules, r.Reads) {
 			o.readers[r], o.inputs = true, append(o.inputs, r.Inputs...)
-			o.reach = max(o.reach, (reach(r.Expr) + maxLookback).Milliseconds())
+			o.reach = max(o.reach, (r.Reach() + maxLookback).Milliseconds())
 		}
 	}
 	return o
 }
 
-// reach returns how far before the evaluation time an expression reads, apart from the lookback delta.
+// Reach returns how far before the evaluation time the rule's expression reads, apart from the lookback delta.
+func (r *Rule) Reach() time.Duration { return reach(r.Expr) }
+
 func reach(node parser.Node) (d time.Duration) {
 	for child := range parser.ChildrenIter(node) {
 		d = max(d, reach(child))

@@ -200,7 +200,7 @@ func (a *Alert) printFirings(w io.Writer, n int) {
 func (r *Report) printIncidents(w io.Writer) (hits int) {
 	fmt.Fprintln(w, "\nINCIDENT\tLABELS\tFIRST ALERT\tLEAD TIME")
 	for _, in := range r.Incidents {
-		result := "missed\t"
+		result := "missed\t-"
 		if in.DetectedBy != "" {
 			hits++
 			if result = in.DetectedBy + "\t" + duration(in.LeadSeconds) + " before"; in.LeadSeconds <= 0 {

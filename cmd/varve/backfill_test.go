@@ -1,0 +1,480 @@
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/golang/snappy"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/prompb"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+)
+
+// pastDay returns the start of day n of the tests' history, which begins ten days before the simulation.
+func pastDay(n int) time.Time {
+	return simulationStart.Truncate(day).Add(time.Duration(n-10) * day)
+}
+
+// ruleFile returns a file with one group for each pair of a name and an expression.
+func ruleFile(pairs ...string) string {
+	file := "groups:\n"
+	for p := range slices.Chunk(pairs, 2) {
+		file += fmt.Sprintf("- {name: %q, rules: [{record: %[1]q, expr: %q}]}\n", p[0], p[1])
+	}
+	return file
+}
+
+// replay runs varve rules backfill or backtest. file may be empty.
+func (s *simulation) replay(command, file string, from, to time.Time, args ...string) (string, error) {
+	args = append([]string{
+		"rules", command, "--url=http://" + s.server.listener.Addr().String(),
+		"--start=" + from.Format(time.RFC3339), "--end=" + to.Format(time.RFC3339),
+	}, args...)
+	if file != "" {
+		args = append(args, writeConfig(s.t, file))
+	}
+	var out strings.Builder
+	err := run(env{s.t.Context(), &out, io.Discard, s.readClock}, args)
+	return out.String(), err
+}
+
+// requireBackfill backfills days from the first one on, and checks their outcomes, which are separated by spaces.
+func (s *simulation) requireBackfill(file string, first int, outcomes string, args ...string) string {
+	s.t.Helper()
+	want := strings.Fields(outcomes)
+	out, err := s.replay("backfill", file, pastDay(first), pastDay(first+len(want)), args...)
+	require.NoError(s.t, err)
+	for i, outcome := range want {
+		require.Contains(s.t, out, pastDay(first+i).Format(time.DateOnly)+"  "+outcome)
+	}
+	return out
+}
+
+// pastSeries has a sample each minute in [from, to).
+type pastSeries struct {
+	selector string
+	from, to time.Time
+}
+
+// each calls f with each sample. The values differ in their low bits, which aggregates must not disturb.
+func (p pastSeries) each(f func(ls labels.Labels, t int64, v float64)) {
+	b := labels.NewBuilder(labels.EmptyLabels())
+	for _, m := range selector(p.selector) {
+		b.Set(m.Name, m.Value)
+	}
+	for ls, t := b.Labels(), p.from; t.Before(p.to); t = t.Add(time.Minute) {
+		f(ls, t.UnixMilli(), 50+math.Sin(float64(t.Unix())))
+	}
+}
+
+// importSeries imports one block. The metric hist has native histograms.
+func (s *simulation) importSeries(series ...pastSeries) {
+	dir := blocktest.Write(s.t, func(app storage.AppenderV2) {
+		for _, p := range series {
+			p.each(func(ls labels.Labels, t int64, v float64) {
+				h := tsdbutil.GenerateTestFloatHistogram((t - p.from.UnixMilli()) / 60_000)
+				if p.selector != "hist" {
+					h = nil
+				}
+				_, err := app.Append(0, ls, 0, t, v, nil, h, storage.AppendV2Options{})
+				require.NoError(s.t, err)
+			})
+		}
+	})
+	args := append([]string{"import", filepath.Dir(dir), "--tenant=" + modelTenant}, s.flags()...)
+	require.NoError(s.t, run(env{s.t.Context(), io.Discard, io.Discard, s.readClock}, args))
+}
+
+// sendSeries sends one request by remote write.
+func (s *simulation) sendSeries(series ...pastSeries) {
+	var req prompb.WriteRequest
+	for _, p := range series {
+		var ts prompb.TimeSeries
+		p.each(func(ls labels.Labels, t int64, v float64) {
+			ts.Labels, ts.Samples = prompb.FromLabels(ls, nil), append(ts.Samples, prompb.Sample{Timestamp: t, Value: v})
+		})
+		req.Timeseries = append(req.Timeseries, ts)
+	}
+	body, err := req.Marshal()
+	require.NoError(s.t, err)
+	resp := s.post("/api/v1/write", nil, snappy.Encode(nil, body))
+	require.Equal(s.t, http.StatusNoContent, resp.Code, resp.Body)
+}
+
+// result returns the result of an instant query as JSON. params are pairs of a name and a value.
+func (s *simulation) result(query string, at time.Time, params ...string) string {
+	form := url.Values{"query": {query}, "time": {seconds(at.UnixMilli())}}
+	for p := range slices.Chunk(params, 2) {
+		form.Set(p[0], p[1])
+	}
+	require.NoError(s.t, s.server.bucketStore.Sync(s.t.Context(), modelTenant))
+	resp := s.post("/api/v1/query", form, nil)
+	require.Equal(s.t, http.StatusOK, resp.Code, resp.Body)
+	var body struct {
+		Data struct{ Result json.RawMessage }
+	}
+	require.NoError(s.t, json.Unmarshal(resp.Body.Bytes(), &body))
+	return string(body.Data.Result)
+}
+
+// values returns the values of an instant query, separated by spaces.
+func (s *simulation) values(query string, at time.Time, params ...string) string {
+	var vector []struct{ Value [2]any }
+	require.NoError(s.t, json.Unmarshal([]byte(s.result(query, at, params...)), &vector))
+	var values []string
+	for _, sample := range vector {
+		values = append(values, fmt.Sprint(sample.Value[1]))
+	}
+	return strings.Join(values, " ")
+}
+
+// requireValues checks a query at every resolution.
+func (s *simulation) requireValues(want, query string, at time.Time) {
+	s.t.Helper()
+	for _, resolution := range []string{"0s", "5m", "1h"} {
+		require.Equal(s.t, want, s.values(query, at, "max_source_resolution", resolution), "%s at %s", query, resolution)
+	}
+}
+
+// storedMetrics returns the metrics in the day's blocks of a resolution, which is in milliseconds.
+func (s *simulation) storedMetrics(n int, resolution int64) (names []string) {
+	require.NoError(s.t, s.server.bucketStore.Sync(s.t.Context(), modelTenant))
+	stored, _, err := s.server.bucketStore.Stored(s.t.Context(), modelTenant)
+	require.NoError(s.t, err)
+	for _, m := range stored {
+		if m.From == pastDay(n).UnixMilli() && m.Resolution == resolution {
+			names = append(names, m.MetricNames()...)
+		}
+	}
+	return names
+}
+
+func TestBackfillDependentRules(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"hist", pastDay(0), pastDay(1)}, pastSeries{"in", pastDay(0), pastDay(1)})
+	file := ruleFile("c", "b - a", "b", "a + 1", "a", "vector(time())", "lag", "a - a offset 1h",
+		"h:rate", "rate(hist[5m])", "h:count", "histogram_count(h:rate)", "in:now", "in and timestamp(in) == time()")
+	out, err := s.replay("backfill", file, pastDay(0), pastDay(2), "--dry-run")
+	require.NoError(t, err)
+	require.Contains(t, out, `{__name__="h:rate"}`)
+	require.Empty(t, s.values("a", pastDay(1)))
+
+	s.requireBackfill(file, 0, "replaced replaced")
+	require.Equal(t, "2880", s.values("sum_over_time(c[3d])", pastDay(2)))
+	require.Equal(t, "1", s.values("max_over_time(c[3d])", pastDay(2)))
+	require.Equal(t, "3600", s.values("min_over_time(lag[3d])", pastDay(2)))
+	require.Equal(t, "2820", s.values("count_over_time(lag[3d])", pastDay(2)))
+	at := pastDay(0).Add(7 * time.Hour)
+	require.Equal(t, s.result("sum(rate(hist[5m]))", at), s.result("sum(h:rate)", at))
+	require.Equal(t, s.values("histogram_count(rate(hist[5m]))", at), s.values("h:count", at))
+	// Staleness markers end series, even at the first step of a day.
+	require.NotEmpty(t, s.values("in:now", pastDay(1).Add(-time.Second)))
+	require.Empty(t, s.values("in:now", pastDay(1)))
+	require.Empty(t, s.values("h:rate", pastDay(1).Add(4*time.Minute)))
+
+	// A rule that reads itself continues from the previous day, and ignores the results that it replaces.
+	counter := "groups: [{name: g, interval: 4m, rules: [{record: n, expr: (sum(n) or vector(0)) + 1}]}]"
+	for range 2 {
+		s.requireBackfill(counter, 0, "replaced replaced", "--force")
+		require.Equal(t, "720", s.values("n", pastDay(2).Add(-time.Second)))
+	}
+}
+
+func TestBackfillReplacesOnlyItsSeries(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, "--compactor.ha-replica-retention=35d")
+	s.importSeries(
+		pastSeries{`in{i="1",prometheus_replica="a"}`, pastDay(0), pastDay(3)},
+		pastSeries{`in{i="1",prometheus_replica="b"}`, pastDay(0).Add(time.Second), pastDay(3)},
+		pastSeries{`in:count{owner="other"}`, pastDay(0), pastDay(3)}, pastSeries{"hist", pastDay(0), pastDay(1)})
+	others := func() string {
+		const query = `{__name__=~".+",owner!="rule"}[4d]`
+		return s.result(query, pastDay(3)) + s.result(query, pastDay(3), "dedup", "false")
+	}
+	rule := func(expr string) string {
+		return fmt.Sprintf("groups: [{name: g, rules: [{record: 'in:count', labels: {owner: rule}, expr: %q}]}]", expr)
+	}
+	const total = `sum_over_time(in:count{owner="rule"}[5d])`
+	s.setTime(s.now.Add(time.Hour))
+	s.compact()
+	want := others()
+	s.requireBackfill(rule("count by (i) (in)"), 0, "replaced replaced replaced")
+	s.requireBackfill(rule("count by (i) (in)"), 0, "unchanged unchanged unchanged")
+	s.compactFully()
+	s.requireValues("4320", total, pastDay(4))
+
+	s.requireBackfill(rule("2 * count(in)"), 0, "replaced replaced replaced")
+	s.requireValues("8640", total, pastDay(4))
+	require.True(t, want == others())
+	s.compactFully()
+	s.requireValues("8640", total, pastDay(4))
+	require.True(t, want == others())
+
+	// The days are now in monthly blocks, and lose their HA replicas. A day depends on the one before it.
+	s.compactFully()
+	s.importSeries(pastSeries{`in{i="2"}`, pastDay(1), pastDay(1).Add(56 * time.Minute)})
+	require.Contains(t, s.requireBackfill(rule("2 * count(in)"), 1, "skipped"), "waiting for the compactor")
+	s.compactFully()
+	want = others()
+	s.requireBackfill(rule("2 * count(in)"), 0, "unchanged replaced replaced")
+	s.requireValues("8760", total, pastDay(4))
+	s.compactFully()
+	s.requireValues("8760", total, pastDay(4))
+	require.True(t, want == others())
+}
+
+func TestBackfillResumesAfterCrash(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(2)})
+	for n := int64(1); ; n++ {
+		file := ruleFile("r", fmt.Sprintf(`label_replace(vector(1), "version", "%d", "", "")`, n))
+		s.bucket.crashAt.Store(s.bucket.writes.Load() + n)
+		out, err := s.replay("backfill", file, pastDay(0), pastDay(2))
+		s.bucket.crashAt.Store(0)
+		for d := 1; d <= 2 && n > 1; d++ { // Each day has one whole version.
+			require.Equal(t, "1440", s.values("count_over_time(r[1d])", pastDay(d).Add(-time.Second)), n)
+		}
+		if err == nil {
+			require.Greater(t, n, int64(8))
+			break
+		}
+		resumed, err := s.replay("backfill", file, pastDay(0), pastDay(2))
+		require.NoError(t, err)
+		require.GreaterOrEqual(t, strings.Count(resumed, "already computed"), strings.Count(out, "replaced"))
+		require.Equal(t, "2880", s.values(fmt.Sprintf(`count_over_time(r{version="%d"}[3d])`, n), pastDay(2)))
+	}
+	s.compactFully()
+	s.requireValues("2880", "count_over_time(r[5d])", pastDay(4))
+	s.requireValues("2880", "count_over_time(in[5d])", pastDay(4))
+}
+
+// Two processes rewrite one day, and neither sees the other before it publishes its block.
+func TestConcurrentBackfills(t *testing.T) {
+	t.Parallel()
+	flag := "--objstore.config-file=" + writeConfig(t, "{type: FILESYSTEM, config: {directory: "+t.TempDir()+"}}")
+	s, other := newSimulation(t, 0, flag), newSimulation(t, 0, flag)
+	const old = `label_replace(vector(1), "old", "true", "", "")`
+	s.requireBackfill(ruleFile("a", old, "b", old), 0, "replaced")
+	s.bucket.beforeManifest.Store(new(func() {
+		_, err := other.replay("backfill", ruleFile("b", "vector(2)"), pastDay(0), pastDay(1))
+		assert.NoError(t, err)
+	}))
+	s.requireBackfill(ruleFile("a", "vector(3)"), 0, "replaced")
+	s.compactFully()
+	s.requireValues("4320", "sum_over_time(a[3d])", pastDay(2))
+	s.requireValues("2880", "sum_over_time(b[3d])", pastDay(2))
+}
+
+func TestBackfillAndRetention(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)}, pastSeries{"brief", pastDay(0), pastDay(1)})
+	s.requireBackfill(ruleFile("r", `label_replace(in > bool 0, "old", "true", "", "")`, "b", "brief > bool 0"), 0,
+		"replaced")
+	s.rules = []modelRule{{selector("brief"), day, 1000 * day}}
+	s.restart()
+	s.setTime(s.now.Add(time.Hour))
+	s.compact()
+	for range 2 { // First hidden, and then deleted.
+		require.Contains(t, s.requireBackfill(ruleFile("b", "2 * brief"), 0, "skipped"), "have expired")
+		s.requireBackfill(ruleFile("b", "avg_over_time(brief[1d])"), 1, "skipped")
+		s.compactFully()
+	}
+	require.NotContains(t, s.storedMetrics(0, 0), "brief")
+
+	// The aggregates of an unrelated metric survive, and those of the old series do not.
+	s.requireBackfill(ruleFile("r", "2 * (in > bool 0)"), 0, "replaced")
+	for range 2 {
+		s.requireValues("2880", "sum_over_time(r[3d])", pastDay(2))
+		s.requireValues("1440", "sum_over_time(b[3d])", pastDay(2))
+		require.Equal(t, "1440", s.values("count_over_time(brief[3d])", pastDay(2)))
+		s.compactFully()
+	}
+	resp := s.post("/api/v1/series", url.Values{"match[]": {"r"}}, nil)
+	require.JSONEq(t, `{"status":"success","data":[{"__name__":"r"}]}`, resp.Body.String())
+
+	// If any series of the rule's metric has expired, the old aggregates of all would be kept.
+	s.rules = append(s.rules, modelRule{selector(`r{team="1"}`), day, 1000 * day})
+	s.restart()
+	s.requireBackfill("groups: [{name: g, rules: [{record: r, labels: {team: '0'}, expr: in}]}]", 0, "skipped")
+}
+
+func TestBackfillAndDeletions(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{`in{i="1"}`, pastDay(0), pastDay(1)}, pastSeries{`in{i="2"}`, pastDay(0), pastDay(1)})
+	file := ruleFile("r", "count(in)")
+	remove := func(match string) string {
+		s.setTime(s.now.Add(time.Minute))
+		resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {match}}, nil)
+		require.Less(t, resp.Code, 300, resp.Body)
+		return resp.Header().Get("X-Varve-Deletion-Id")
+	}
+	s.requireBackfill(file, 0, "replaced")
+	id := remove(`in{i="2"}`)
+	require.Contains(t, s.requireBackfill(file, 0, "skipped"), "can still be canceled")
+	require.Equal(t, http.StatusNoContent, s.post("/api/v1/admin/tsdb/cancel_deletion", url.Values{"id": {id}}, nil).Code)
+	s.requireBackfill(file, 0, "unchanged")
+	for _, match := range []string{`in{i="2"}`, "r"} {
+		remove(match)
+		s.setTime(s.now.Add(2 * day))
+		s.compact()
+		s.requireBackfill(file, 0, "replaced")
+		s.compactFully()
+		s.requireValues("1440", "sum_over_time(r[3d])", pastDay(2))
+		s.requireValues("1440", "count_over_time(in[3d])", pastDay(2))
+	}
+}
+
+func TestBackfillKeepsWhatItCannotCompute(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, modelTenant), 0o777))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, modelTenant, "a.yml"), []byte(ruleFile("r:live", "none")), 0o666))
+	s := newSimulation(t, 0, "--rules.dir="+dir)
+	s.importSeries(pastSeries{`in{instance="a"}`, pastDay(0), pastDay(1)}, pastSeries{"r:old", pastDay(0), pastDay(1)})
+	for _, file := range []string{ruleFile("in", "vector(1)"), ruleFile("in", "2 * in or vector(1)")} {
+		require.Contains(t, s.requireBackfill(file, 0, "skipped"), `in{instance="a"} look scraped`)
+	}
+	require.Contains(t, s.requireBackfill(ruleFile("r:old", "typo"), 0, "skipped", "--force"), "has no results")
+	_, err := s.replay("backfill", "groups: [{name: g, rules: [{record: 'r:live', expr: in}]}]", pastDay(0), pastDay(1))
+	require.ErrorContains(t, err, `group "r:live" of a.yml also records`)
+	require.Equal(t, "2", s.values(`count({__name__=~".+"})`, pastDay(1)))
+
+	s.requireBackfill(ruleFile("r:live", "in", "copy", "in"), 0, "replaced")
+	s.requireBackfill(ruleFile("copy", "2 * in"), 0, "replaced")
+	s.requireBackfill(ruleFile("r:old", "typo"), 0, "replaced", "--allow-removal")
+	require.Equal(t, []string{"copy", "in", "r:live"}, s.storedMetrics(0, 0))
+}
+
+func TestBackfillFillsRecentDays(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	start := s.now.Add(-time.Hour)
+	s.sendSeries(pastSeries{"in", start, s.now}, pastSeries{"r", start.Add(20 * time.Minute), start.Add(30 * time.Minute)})
+	kept := s.result("r[10m]", start.Add(29*time.Minute))
+	s.requireBackfill(ruleFile("r", "-in"), 10, "filled")
+	s.requireBackfill(ruleFile("r", "-in"), 10, "unchanged")
+	for range 2 {
+		require.Equal(t, kept, s.result("r[10m]", start.Add(29*time.Minute)))
+		require.Equal(t, "59", s.values("count_over_time(r[1d])", simulationStart))
+		s.compactFully()
+	}
+}
+
+var gpuModelFlags = []string{"--gpu.model", "--rules.poll-interval=20ms"}
+
+func gpuSeries(uuid string, from, to time.Time) pastSeries {
+	return pastSeries{fmt.Sprintf(`DCGM_FI_DEV_POWER_USAGE{UUID=%q,gpu=%[1]q,Hostname="node"}`, uuid), from, to}
+}
+
+func (s *simulation) waitValues(want, query string, at time.Time) {
+	s.t.Helper()
+	for start := time.Now(); s.values(query, at) != want && time.Since(start) < time.Minute; {
+		time.Sleep(20 * time.Millisecond)
+	}
+	require.Equal(s.t, want, s.values(query, at), query)
+}
+
+// waitBackfills waits until the log reports at least n automatic backfills with the outcome, and returns their days.
+func (s *simulation) waitBackfills(outcome string, n int) (days []int) {
+	s.t.Helper()
+	require.Eventually(s.t, func() bool {
+		text, _ := os.ReadFile(s.serverLog.Name())
+		days = nil
+		for line := range strings.Lines(string(text)) {
+			for d := range 20 {
+				if strings.Contains(line, "day="+pastDay(d).Format(time.DateOnly)+" outcome="+outcome) {
+					days = append(days, d)
+				}
+			}
+		}
+		return len(days) >= n
+	}, time.Minute, 20*time.Millisecond)
+	return days
+}
+
+func TestGPUModelIsBackfilledAfterImport(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, gpuModelFlags...)
+	s.stop()
+	end := pastDay(2).Add(time.Hour)
+	s.importSeries(gpuSeries("0", pastDay(0), end), gpuSeries("1", pastDay(0), pastDay(0).Add(time.Hour)))
+	s.start()
+	require.Equal(t, []int{0, 1, 2}, s.waitBackfills("replaced", 3))
+	require.Equal(t, "1 0", s.values("varve:gpu_healthy", end))
+
+	// Neither compaction nor a restart repeats the work. Older history changes the inventory of the following days.
+	s.compactFully()
+	s.restart()
+	s.importSeries(gpuSeries("2", pastDay(1), pastDay(1).Add(time.Hour)))
+	require.Equal(t, []int{0, 1, 2, 1, 2}, s.waitBackfills("replaced", 5))
+	require.Equal(t, "1 0 0", s.values("varve:gpu_healthy", end))
+	s.requireBackfill("", 0, "unchanged unchanged unchanged", "--gpu")
+
+	// The model outlives its inputs.
+	resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {"DCGM_FI_DEV_POWER_USAGE"}}, nil)
+	require.Less(t, resp.Code, 300, resp.Body)
+	s.compactFully()
+	s.importSeries(pastSeries{"unrelated", pastDay(1), pastDay(2)})
+	require.Eventually(t, func() bool {
+		text, _ := os.ReadFile(s.serverLog.Name())
+		return strings.Contains(string(text), "has no results")
+	}, time.Minute, 20*time.Millisecond)
+	require.Equal(t, "1 0 0", s.values("varve:gpu_healthy", pastDay(1).Add(12*time.Hour)))
+}
+
+func TestGPUModelIsBackfilledAfterRemoteWrite(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, gpuModelFlags...)
+	start, end := pastDay(10).Add(-time.Hour), pastDay(10).Add(time.Hour)
+	s.sendSeries(gpuSeries("0", start, end), gpuSeries("1", start, start.Add(30*time.Minute)))
+	require.Equal(t, []int{9, 10}, s.waitBackfills("filled", 2))
+	require.Equal(t, "1 0", s.values("varve:gpu_healthy", end))
+
+	// Once the days have left the ingester, they are computed from all of their samples.
+	require.NoError(t, s.server.ingester.Flush(t.Context()))
+	s.setTime(s.now.Add(day))
+	require.Equal(t, []int{9, 10}, s.waitBackfills("replaced", 2))
+	require.Equal(t, []int{9, 10}, s.waitBackfills("filled", 2))
+	require.Equal(t, "0 0", s.values("varve:gpu_healthy", end.Add(30*time.Minute)))
+	require.Empty(t, s.values("varve:gpu_healthy", end.Add(time.Hour)))
+}
+
+// The model must not advance the tenant's out-of-order window during an outage of all senders.
+func TestGPUModelAcceptsBacklog(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, gpuModelFlags...)
+	outage := s.now
+	s.sendSeries(gpuSeries("0", outage.Add(-10*time.Minute), outage))
+	for _, d := range []time.Duration{2 * time.Minute, 40 * time.Minute, 3 * time.Hour, 5 * time.Hour} {
+		s.stop() // A restart evaluates the rules at once.
+		s.setTime(outage.Add(d))
+		s.start()
+		require.Eventually(t, func() bool {
+			_, body := s.server.request(t, http.MethodGet, "/api/v1/rules", "")
+			return strings.Contains(body, `"lastEvaluation":"`+s.readClock().Format("2006-01-02T15:04"))
+		}, time.Minute, 20*time.Millisecond)
+	}
+	require.Equal(t, "0", s.values("varve:gpu_healthy", outage.Add(40*time.Minute)))
+	s.sendSeries(gpuSeries("0", outage, s.now))
+	require.NoError(t, s.server.ingester.Flush(t.Context()))
+	s.waitValues("180", "sum_over_time(varve:gpu_healthy[3h])", outage.Add(4*time.Hour-time.Minute))
+}

@@ -1,0 +1,112 @@
+package main
+
+import (
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/rules/backtest"
+)
+
+const backtestFile = `groups:
+- name: alerts
+  rules:
+  - {alert: Hot, expr: "node:hot > 0", for: 10m}
+  - {alert: Never, expr: hot < 0}
+- name: recording
+  rules:
+  - {record: "node:hot", expr: "count by (node) (hot)"}
+`
+
+func TestBacktestReport(t *testing.T) {
+	t.Parallel()
+	credentials := fmt.Sprintf("- {name: a, tenants: [%s], scopes: [read], matchers: '{node=\"a\"}', token_sha256: %x}",
+		modelTenant, sha256.Sum256([]byte("token")))
+	s := newSimulation(t, 0, "--auth.credentials-file="+writeConfig(t, credentials), "--auth.anonymous-scopes=read")
+	at := func(hour float64) time.Time { return pastDay(0).Add(time.Duration(hour * float64(time.Hour))) }
+	s.importSeries(
+		pastSeries{`hot{node="a"}`, at(1), at(2)}, pastSeries{`hot{node="b"}`, at(23.5), at(24.5)},
+		pastSeries{`hot{node="c"}`, at(5), at(5.05)}, pastSeries{`hot{node="d"}`, at(47), at(48)})
+	incidents := writeConfig(t, `start,end,node
+2100-01-18T01:30:00Z,,a
+2100-01-18T05:00:00Z,2100-01-18T06:00:00Z,c
+2100-01-18T23:35:00Z,,b
+2099-01-01T00:00:00Z,,d
+`)
+	writes := s.bucket.writes.Load()
+	out, err := s.replay("backtest", backtestFile, at(0), at(48), "--incidents="+incidents)
+	require.NoError(t, err)
+	require.Equal(t, `Backtest from 2100-01-18 00:00 to 2100-01-20 00:00 UTC
+
+Hot
+  2100-01-18 01:10  54m           {node="a"}
+  2100-01-18 23:40  54m           {node="b"}
+  2100-01-19 23:10  50m, ongoing  {node="d"}
+
+ALERT  FIRINGS  PER WEEK  TIME FIRING  HITS  FALSE ALARMS
+Hot    3        10.5      2h38m        2     1
+Never  0        0.0       0s           0     0
+
+Firings: 3, or 10.5 notifications a week before Alertmanager groups them.
+
+INCIDENT          LABELS      FIRST ALERT  LEAD TIME
+2100-01-18 01:30  {node="a"}  Hot          20m before
+2100-01-18 05:00  {node="c"}  missed       -
+2100-01-18 23:35  {node="b"}  Hot          5m after
+
+Incidents in the time range: 2 found, 1 missed. False alarms: 1.
+`, out)
+	require.Equal(t, writes, s.bucket.writes.Load())
+	require.Empty(t, s.values("node:hot or ALERTS", at(1.5)))
+
+	// A token's matchers apply to plain queries, to those that also read results from memory, and to templates.
+	token := "--token-file=" + writeConfig(t, "token")
+	for _, rule := range []string{
+		`{alert: A, expr: hot}`,
+		`{record: r, expr: vector(1)}, {alert: A, expr: hot and on () r}`,
+		`{alert: A, expr: 'hot{node="a"}', labels: {other: '{{ range query "hot offset -23h" }}leak{{ end }}'}}`,
+	} {
+		out, err := s.replay("backtest", "groups: [{name: g, rules: ["+rule+"]}]", at(0), at(48), "--json", token)
+		require.NoError(t, err)
+		var report backtest.Report
+		require.NoError(t, json.Unmarshal([]byte(out), &report))
+		require.Len(t, report.Alerts[0].Firings, 1, rule)
+		require.Equal(t, `{alertname="A", node="a"}`, report.Alerts[0].Firings[0].Labels.String())
+	}
+	_, err = s.replay("backfill", backtestFile, at(0), at(48), token)
+	require.ErrorContains(t, err, "403")
+}
+
+func TestReplayRejectsBadInput(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	const alert = "groups: [{name: g, rules: [{alert: A, expr: %q}]}]"
+	incidents := func(text string) []string { return []string{"--incidents=" + writeConfig(t, text)} }
+	for _, c := range []struct {
+		command, file string
+		args          []string
+		want          string
+	}{
+		{"backtest", "", nil, "expected a rule file"},
+		{"backtest", "", []string{"--gpu"}, "--no-gpu.model"},
+		{"backtest", ruleFile("r", "up"), nil, "no alerting rules"},
+		{"backfill", fmt.Sprintf(alert, "up"), nil, "no recording rules"},
+		{"backtest", fmt.Sprintf(alert, "up +"), nil, `1:45: group "g", rule 1, "A": could not parse expression`},
+		{"backtest", backtestFile, []string{"--start=2200-01-01"}, "start must be before end"},
+		{"backfill", backtestFile, []string{"--start=1970-01-02"}, "after the year 2000"},
+		{"backfill", backtestFile, []string{"--end=soon"}, "--end"},
+		{"backtest", backtestFile, incidents("node\na"), "expected a header"},
+		{"backtest", backtestFile, incidents("start\n\nnoon"), "line 3: start must be a time"},
+		{"backfill", ruleFile("r", `label_replace(vector(1), "a", "", "", "(")`), nil, "backfill 2100-01-18: evaluate"},
+	} {
+		_, err := s.replay(c.command, c.file, pastDay(0), pastDay(1), c.args...)
+		require.ErrorContains(t, err, c.want)
+	}
+	status, body := s.server.request(t, http.MethodPost, "/api/v1/rules/backtest?start=NaN&end=1", backtestFile)
+	require.Equal(t, http.StatusBadRequest, status, body)
+}
