@@ -24,6 +24,7 @@ type command struct {
 	Split     splitFlags     `cmd:"" help:"Measure how several queriers share large queries on the data of the corpus."`
 	Isolation isolationFlags `cmd:"" help:"Measure the queries and writes of one tenant while another floods Varve."`
 	Compact   compactFlags   `cmd:"" help:"Measure the compaction of a day against fleet size and concurrency."`
+	Capacity  capacityFlags  `cmd:"" help:"Measure a capacity report over a year."`
 	Thanos    thanosFlags    `cmd:"" help:"Compare the query cost and downsampling accuracy of Varve and Thanos."`
 }
 
@@ -89,6 +90,8 @@ func main() {
 		err = isolation(ctx, c.Isolation, os.Stdout)
 	case k.Command() == "compact":
 		err = compact(ctx, c.Compact, os.Stdout)
+	case k.Command() == "capacity":
+		err = capacityReport(ctx, c.Capacity, os.Stdout, os.Stderr)
 	case k.Command() == "thanos":
 		err = thanos(ctx, c.Thanos, os.Stdout, os.Stderr)
 	default:
