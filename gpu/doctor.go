@@ -271,7 +271,7 @@ func (d *doctor) modelSeries(rows []*row, steps rules.Steps) promql.Matrix {
 	d.report("Run a server with the ruler role and without --no-gpu.model. It starts within three minutes of the first "+
 		"samples. For history, see varve rules backfill --gpu.", "The model is not recorded, so no alert is evaluated.")
 	t := &tracker{cfg: d.model.cfg, devices: map[string]*device{}}
-	return rules.Filter(t.run(rows, nil, steps, lookback), func(t int64) bool { return t == steps.End })
+	return rules.Filter(t.run(rows, nil, steps, lookback), func(p promql.FPoint) bool { return p.T == steps.End })
 }
 
 // count fills in the census and the labels.

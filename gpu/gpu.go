@@ -6,6 +6,7 @@
 package gpu
 
 import (
+	"context"
 	"embed"
 	"fmt"
 	"io/fs"
@@ -164,6 +165,9 @@ func (m *Model) trackerRule(sources []source) *rules.Rule {
 	r.Custom = &rules.Custom{
 		New: func(linger time.Duration) rules.Recorder {
 			return &recorder{cfg: m.cfg, sources: sources, linger: linger}
+		},
+		Outdated: func(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (bool, error) {
+			return hasLateSamples(ctx, sources, query, steps)
 		},
 		Heartbeat: rules.Named(metricHeartbeat), Source: definition,
 	}

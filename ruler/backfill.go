@@ -155,7 +155,7 @@ func (b *backfill) fill(ctx context.Context, tr block.TimeRange) (res DayResult,
 		computed.From -= (20 * time.Minute).Milliseconds()
 	}
 	head, err := b.compute(ctx, computed, 0, func(r *rules.Rule, m promql.Matrix) promql.Matrix {
-		return rules.Filter(m, func(t int64) bool { return t >= tr.From && !covered[r][t] })
+		return rules.Filter(m, func(p promql.FPoint) bool { return p.T >= tr.From && !covered[r][p.T] })
 	})
 	if err != nil {
 		return res, err

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -127,9 +128,14 @@ func (r *runner) fillGap(ctx context.Context, group *rules.Group, g gap) error {
 	if old.From > g.From {
 		r.log.Warn("gap is too old to be caught up, use varve rules backfill", "gap", gap{g.From, old.From}.String())
 	}
+	b := &backfill{Ruler: r.Ruler, tenant: r.tenant, groups: []*rules.Group{group}, lenient: true}
 	if from := max(g.From, old.To+1); from <= g.To && len(group.Rules) > 0 {
-		_, err := rules.Replay{
-			Groups: []*rules.Group{group}, From: from, To: g.To, Query: r.query, Linger: linger, Lenient: true,
+		filter, err := b.skipRecorded(ctx, group, gap{from, g.To})
+		if err != nil {
+			return err
+		}
+		_, err = rules.Replay{
+			Groups: b.groups, From: from, To: g.To, Query: r.query, Linger: linger, Lenient: true, Filter: filter,
 			Append: func(ctx context.Context, m promql.Matrix) error {
 				if err := r.write(ctx, m); rules.Retryable(err) || errors.Is(err, errTooOld) {
 					return err
@@ -143,7 +149,6 @@ func (r *runner) fillGap(ctx context.Context, group *rules.Group, g gap) error {
 			return err
 		}
 	}
-	b := &backfill{Ruler: r.Ruler, tenant: r.tenant, groups: []*rules.Group{group}, lenient: true}
 	for from := old.From; from <= old.To && len(group.Rules) > 0; from = r.cfg.BlockRanges.Day(from).To {
 		if _, err := b.fill(ctx, block.TimeRange{From: from, To: min(old.To+1, r.cfg.BlockRanges.Day(from).To)}); err != nil {
 			return err
@@ -152,4 +157,20 @@ func (r *runner) fillGap(ctx context.Context, group *rules.Group, g gap) error {
 	r.gaps.remove(g)
 	r.log.Debug("caught up recording rules", "gap", g.String())
 	return nil
+}
+
+// skipRecorded returns a rules.Replay.Filter that leaves only staleness markers at the steps that a custom rule has
+// already recorded. Late samples can move a GPU's time to another series of the ledger, which would count it twice.
+func (b *backfill) skipRecorded(
+	ctx context.Context, group *rules.Group, g gap,
+) (_ func(*rules.Rule, promql.Matrix) promql.Matrix, err error) {
+	covered := map[*rules.Rule]map[int64]bool{}
+	for _, r := range group.Rules {
+		if r.Custom != nil && err == nil {
+			covered[r], err = b.coverage(ctx, r, rules.StepsIn(g.From, g.To, group.Interval))
+		}
+	}
+	return func(r *rules.Rule, m promql.Matrix) promql.Matrix {
+		return rules.Filter(m, func(p promql.FPoint) bool { return !covered[r][p.T] || value.IsStaleNaN(p.F) })
+	}, err
 }

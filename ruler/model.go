@@ -171,7 +171,12 @@ func (b *backfill) maintainSettled(
 		return late || kindOf(id) == kindModelFill || kindOf(id) == kindModelReplace
 	}
 	if !slices.ContainsFunc(d.sources, unseen) {
-		if gaps, err := b.modelGaps(ctx, day); len(gaps) == 0 || err != nil {
+		gaps, err := b.modelGaps(ctx, day)
+		outdated, g := len(gaps) > 0, b.groups[0]
+		if err == nil && !outdated {
+			outdated, err = g.Rules[0].Custom.Outdated(ctx, b.query, rules.StepsIn(day.From, day.To-1, g.Interval))
+		}
+		if !outdated || err != nil {
 			return err == nil, err
 		}
 	}

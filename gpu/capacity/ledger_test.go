@@ -76,8 +76,8 @@ func (s *store) Sample(ls series.LabelBytes, _, t int64, v float64) {
 func (*store) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
 func (*store) Exemplar(series.LabelBytes, int64, float64)                      {}
 
-// record computes the model in (from, to].
-func (s *store) record(from, to time.Time, interval time.Duration) {
+// record computes the model in (from, to], and returns its rule.
+func (s *store) record(from, to time.Time, interval time.Duration) *rules.Rule {
 	cfg := gpu.DefaultConfig()
 	cfg.Interval, cfg.TeamLabels = interval, []string{"exported_namespace", "namespace"}
 	model, err := gpu.New(cfg)
@@ -88,6 +88,7 @@ func (s *store) record(from, to time.Time, interval time.Duration) {
 		Groups: []*rules.Group{group}, From: from.UnixMilli() + 1, To: to.UnixMilli(), Query: s.query, Append: s.append,
 	}.Run(s.t.Context())
 	require.NoError(s.t, err)
+	return group.Rules[0]
 }
 
 // vector returns the values of an instant query by the values of a label.
@@ -275,4 +276,29 @@ func TestLedgerOfRealIncidents(t *testing.T) {
 	worst := report.table("offenders")[0]
 	require.Equal(t, 6.0, worst["failures"])
 	require.Contains(t, worst["node"], "6a5e")
+}
+
+func TestLateSamplesOutdateTheLedger(t *testing.T) {
+	s, start := newStore(t), time.Date(2026, 3, 2, 0, 0, 0, 0, time.UTC)
+	send := func(id string, from, to int) {
+		series := promql.Series{Metric: labels.FromStrings("__name__", "DCGM_FI_DEV_GPU_UTIL", "UUID", id)}
+		for minute := from; minute <= to; minute++ {
+			series.Floats = append(series.Floats, promql.FPoint{T: start.Add(time.Duration(minute) * time.Minute).UnixMilli()})
+		}
+		require.NoError(t, s.append(t.Context(), promql.Matrix{series}))
+	}
+	send("a", 0, 60)
+	send("b", 0, 30)
+	end := start.Add(time.Hour)
+	rule := s.record(start, end, time.Minute)
+	require.Equal(t, map[string]float64{"free": 95, "unknown": 25},
+		s.vector("sum by (state) (sum_over_time(varve:ledger_team_seconds[1h])) / 60", end, "state"))
+	for _, want := range []bool{false, true} {
+		outdated, err := rule.Custom.Outdated(t.Context(), s.query, rules.StepsIn(start.UnixMilli(), end.UnixMilli(), time.Minute))
+		require.NoError(t, err)
+		require.Equal(t, want, outdated)
+		if !want {
+			send("b", 31, 60)
+		}
+	}
 }

@@ -131,11 +131,13 @@ func timestamps(buf []int64, s promql.Series) []int64 {
 	return buf
 }
 
-// Filter returns the samples of m whose timestamps satisfy keep. It does not modify m.
-func Filter(m promql.Matrix, keep func(t int64) bool) (kept promql.Matrix) {
+// Filter returns the samples of m that satisfy keep, which gets only the timestamp of a histogram. It does not modify m.
+func Filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix) {
 	for _, s := range m {
-		s.Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return !keep(p.T) })
-		s.Histograms = slices.DeleteFunc(slices.Clone(s.Histograms), func(p promql.HPoint) bool { return !keep(p.T) })
+		s.Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return !keep(p) })
+		s.Histograms = slices.DeleteFunc(slices.Clone(s.Histograms), func(p promql.HPoint) bool {
+			return !keep(promql.FPoint{T: p.T})
+		})
 		if len(s.Floats)+len(s.Histograms) > 0 {
 			kept = append(kept, s)
 		}

@@ -1,0 +1,52 @@
+package gpu
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// lateSampleStride is the number of steps between the checks for late samples. A GPU goes missing only after several.
+const lateSampleStride = 5
+
+// hasLateSamples reports whether the model has recorded a GPU as missing at a time for which samples have since arrived.
+func hasLateSamples(ctx context.Context, sources []source, query rules.QueryFunc, steps rules.Steps) (bool, error) {
+	steps.Interval *= lateSampleStride
+	expr := fmt.Sprintf("max by (uuid) (%s{reason=%q})", metricFault, reasonMissing)
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
+	if err != nil || len(m) == 0 {
+		return false, err
+	}
+	type key struct {
+		id   string
+		step int64
+	}
+	lastSeen := map[key]float64{}
+	for _, s := range m {
+		for _, p := range s.Floats {
+			lastSeen[key{s.Metric.Get("uuid"), p.T}] = p.F
+		}
+	}
+	for _, s := range sources {
+		for _, rule := range s.info {
+			m, err := query(ctx, rules.Query{Expr: rule.Expr.String(), Steps: steps, Lookback: lookback, Internal: true})
+			if err != nil {
+				return false, err
+			}
+			for _, r := range appendRows(nil, rule, m) {
+				isLate := func(p promql.FPoint) bool {
+					seen, missing := lastSeen[key{r.id, p.T}]
+					return missing && p.F > seen
+				}
+				if slices.ContainsFunc(r.Floats, isLate) {
+					return true, nil
+				}
+			}
+		}
+	}
+	return false, nil
+}
