@@ -49,6 +49,7 @@ func (s *server) routes() (routes []route) {
 	add(public, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "Varve is healthy.") }, "/-/healthy")
 	add(public, web.Handler().ServeHTTP, web.Patterns()...)
 	add(info, serveVersion, "/version")
+	add(info, s.serveSession, "/api/v1/status/session")
 	add(metrics, s.metricsHandler().ServeHTTP, "/metrics")
 	add(adminServer, s.reloader.ServeHTTP, "/-/reload")
 	add(adminServer, pprof.Index, "/debug/pprof/")
@@ -79,6 +80,7 @@ func (s *server) routes() (routes []route) {
 		reports := capacity.NewHandler(s.flags.capacity, s.querier.Evaluate, s.flags.now)
 		add(auth.Policy{Scope: auth.Read, Matchers: true}, reports.ServeHTTP, "/api/v1/capacity")
 		api(readTenant, "status/tsdb/blocks")
+		add(readTenant, s.serveTenantStatus, "/api/v1/status/tenant")
 		api(info, "status/buildinfo", "status/walreplay", "features", "openapi.yaml", "notifications", "notifications/live",
 			"scrape_pools", "scrape_pools/config", "targets", "targets/metadata", "targets/relabel_steps")
 		api(adminTenant, "admin/tsdb/delete_series", "admin/tsdb/deletions", "admin/tsdb/cancel_deletion",

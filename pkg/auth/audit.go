@@ -46,6 +46,9 @@ func (g *Guard) reject(w http.ResponseWriter, r *http.Request, p *Principal, err
 	case http.StatusUnauthorized:
 		errorType = "unauthorized"
 		w.Header()["Www-Authenticate"] = []string{`Basic realm="Varve"`, `Bearer realm="Varve"`}
+		if r.Header.Get("X-Requested-With") != "" { // A browser would answer Basic with its own dialog, over the web UI's.
+			w.Header().Set("Www-Authenticate", `Bearer realm="Varve"`)
+		}
 	}
 	WriteError(w, d.code, errorType, d.message)
 }

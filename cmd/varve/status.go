@@ -1,0 +1,77 @@
+package main
+
+import (
+	"encoding/json"
+	"net/http"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+func respond(w http.ResponseWriter, data any) {
+	w.Header().Set("Content-Type", "application/json")
+	// This fails only if the client has disconnected.
+	_ = json.NewEncoder(w).Encode(map[string]any{"status": "success", "data": data})
+}
+
+// serveSession tells a client what its credential allows, and what this process serves.
+func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
+	p, matchers, defaultTenant := auth.FromContext(r.Context()), []string{}, ""
+	for _, m := range p.Matchers {
+		matchers = append(matchers, m.String())
+	}
+	if f := s.flags.Tenant; !f.Required && p.HasTenant(f.Default) {
+		defaultTenant = f.Default
+	}
+	respond(w, map[string]any{
+		"credential": p.Name, "tenants": p.Tenants, "matchers": matchers, "defaultTenant": defaultTenant,
+		"version": buildInfo().Version, "querier": s.queryAPI != nil, "cluster": s.cluster != nil,
+	})
+}
+
+// serveTenantStatus reports a tenant's limits, its retention rules, and what it has in the bucket.
+func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
+	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
+	l := s.limits(name)
+	stored, _, err := s.bucketStore.Stored(r.Context(), name)
+	status := map[string]any{
+		"limits": l.Values(), "retention": append([]string{}, l.Retention...), "resolutions": summarizeBlocks(stored),
+	}
+	if err != nil { // The limits are of use even so.
+		status["bucketError"] = err.Error()
+	}
+	if p := auth.FromContext(r.Context()); p.HasTenant(auth.AnyTenant) && slices.Contains(p.Scopes, auth.Admin) {
+		status["bucket"] = s.bucket.Name()
+	}
+	respond(w, status)
+}
+
+// resolutionStatus sums up the blocks of one resolution. Times are Unix seconds.
+type resolutionStatus struct {
+	Seconds int64 `json:"seconds"` // 0 for raw samples.
+	Blocks  int   `json:"blocks"`
+	Bytes   int64 `json:"bytes"`
+	From    int64 `json:"from"`
+	To      int64 `json:"to"`
+}
+
+// summarizeBlocks takes blocks and days of monthly blocks, and returns their totals from the finest resolution on.
+func summarizeBlocks(manifests []*block.Manifest) []resolutionStatus {
+	totals, seen := []resolutionStatus{}, map[*block.Manifest]bool{}
+	for _, m := range manifests {
+		i, found := slices.BinarySearchFunc(totals, m.Resolution/1000, func(t resolutionStatus, seconds int64) int {
+			return int(t.Seconds - seconds)
+		})
+		if !found {
+			totals = slices.Insert(totals, i, resolutionStatus{Seconds: m.Resolution / 1000, From: m.From / 1000})
+		}
+		t := &totals[i]
+		t.From, t.To = min(t.From, m.From/1000), max(t.To, m.To/1000)
+		if whole := m.WholeBlock(); !seen[whole] {
+			seen[whole], t.Blocks, t.Bytes = true, t.Blocks+1, t.Bytes+whole.Bytes()
+		}
+	}
+	return totals
+}
