@@ -62,6 +62,10 @@ test: ## Run all tests.
 test-short: ## Run the tests except e2e and the slowest cases, in about two minutes.
 	$(GO) test -short $$($(GO) list ./... | grep -v '/e2e$$')
 
+.PHONY: test-ui
+test-ui: build ## Check the web UI's types and run its browser tests (needs Node.js and Chromium).
+	cd web && npx tsc && node --test test/ui.test.js
+
 .PHONY: test-integration
 test-integration: ## Test against MinIO, Azurite and Helm (needs micromamba and npm to install them).
 	./scripts/integration-tools.sh
@@ -99,6 +103,14 @@ fuzz: ## Run each fuzz test for FUZZTIME.
 .PHONY: bench
 bench: ## Run the Go microbenchmarks.
 	$(GO) test -run '^$$' -bench . -benchmem ./pkg/... ./distributor/... ./ingester/... ./querier/...
+
+.PHONY: bench-ui
+bench-ui: build ## Measure the fleet page with 10,000 GPUs (needs Node.js and Chromium).
+	cd web && node scripts/benchmark.js
+
+.PHONY: screenshot
+screenshot: build ## Make docs/images/fleet.png from the demo (needs Node.js and Chromium).
+	cd web && node scripts/screenshot.js
 
 .PHONY: lint
 lint: $(GOLANGCI_LINT) ## Run golangci-lint, and check go.mod and the import rules.

@@ -1,4 +1,140 @@
-import { render } from "preact";
+import { type FunctionComponent, render } from "preact";
+import { useEffect, useErrorBoundary, useState } from "preact/hooks";
+import { Field, IconButton } from "./components/controls";
+import { Loaded, Notice } from "./components/layout";
+import { type Session, SessionContext, getToken, setToken, useLoad } from "./lib/api";
+import { ThemeContext, useThemeSetting } from "./lib/theme";
+import { currentPage, href, interceptLink, param, setParams, useLocation } from "./lib/url";
+import { AlertsPage } from "./pages/alerts";
+import { CapacityPage } from "./pages/capacity";
+import { FleetPage } from "./pages/fleet";
+import { GPUPage, NodePage } from "./pages/hardware";
+import { QueryPage } from "./pages/query";
+import { StatusPage } from "./pages/status";
+import { WorkloadPage } from "./pages/workload";
 import "./style.css";
 
-render(<h1>Varve</h1>, document.body);
+// web.go lists the same paths.
+const pages: Record<string, FunctionComponent> = {
+  "": FleetPage,
+  node: NodePage,
+  gpu: GPUPage,
+  workload: WorkloadPage,
+  capacity: CapacityPage,
+  graph: QueryPage,
+  alerts: AlertsPage,
+  status: StatusPage,
+};
+const menu = { "": "Fleet", capacity: "Capacity", graph: "Query", alerts: "Alerts", status: "Status" };
+
+function App() {
+  useLocation();
+  const [theme, toggleTheme] = useThemeSetting();
+  const [denial, setDenial] = useState<string>();
+  useEffect(() => addEventListener("unauthorized", (e) => setDenial((e as CustomEvent).detail)), []);
+  const session = useLoad(async (api) => {
+    const session = await api.get<Session>("status/session");
+    const { tenants, defaultTenant } = session;
+    const ambiguous = tenants.length > 1 && !tenants.includes("*") && !tenants.includes(defaultTenant);
+    if (ambiguous && !param("tenant")) setParams({ tenant: tenants[0] }, "replaceState");
+    return session;
+  }, []);
+  const section = currentPage() in menu ? currentPage() : "";
+  // A page starts afresh when its subject changes, so that it never shows the previous subject's data.
+  const subject = [currentPage(), ...["tenant", "node", "uuid", "workload"].map((name) => param(name))].join("\n");
+  return (
+    <ThemeContext value={theme}>
+      <header class="top">
+        <a class="brand" href={href("")}>
+          <img src="assets/icon.svg" alt="" />
+          Varve
+        </a>
+        <nav aria-label="Pages">
+          {Object.entries(menu).map(([page, title]) => (
+            <a href={href(page)} aria-current={page === section ? "page" : undefined}>
+              {title}
+            </a>
+          ))}
+        </nav>
+        <div class="controls">
+          {session.data && <Identity session={session.data} />}
+          {getToken() && <button onClick={() => setToken("")}>Sign out</button>}
+          <IconButton icon="theme" label="Switch theme" onClick={toggleTheme} />
+        </div>
+      </header>
+      <main>
+        {denial !== undefined || session.error?.status === 403 ? (
+          <SignIn reason={denial ?? session.error!.message} />
+        ) : (
+          <Loaded load={session} what="the session">
+            {(session) => <Page key={subject} session={session} />}
+          </Loaded>
+        )}
+      </main>
+    </ThemeContext>
+  );
+}
+
+function Page({ session }: { session: Session }) {
+  const [error] = useErrorBoundary(console.error);
+  const Content = pages[currentPage()] ?? FleetPage;
+  if (error) return <Notice tone="bad">This page could not be drawn: {String(error)}</Notice>;
+  if (!session.querier) return <Notice>This Varve process serves no queries. Open the address of a querier.</Notice>;
+  return (
+    <SessionContext value={session}>
+      <Content />
+    </SessionContext>
+  );
+}
+
+function Identity({ session: { tenants, defaultTenant, matchers, credential } }: { session: Session }) {
+  const named = tenants.filter((tenant) => tenant !== "*");
+  return (
+    <>
+      {matchers.length > 0 && (
+        <span class="badge" title={`The credential ${credential} sees only series with these labels.`}>
+          {matchers.join(", ")}
+        </span>
+      )}
+      <label class="tenant">
+        <span>Tenant</span>
+        <Field
+          label="Tenant"
+          value={param("tenant")}
+          placeholder={tenants.length === 1 && named.length ? named[0] : defaultTenant}
+          suggestions={named}
+          onChange={(tenant) => setParams({ tenant: tenant.trim() })}
+        />
+      </label>
+    </>
+  );
+}
+
+function SignIn({ reason }: { reason: string }) {
+  const submit = (event: Event) => {
+    event.preventDefault();
+    setToken(String(new FormData(event.target as HTMLFormElement).get("token")).trim());
+  };
+  return (
+    <form class="card sign-in" onSubmit={submit}>
+      <h1>Sign in</h1>
+      <p class="muted">
+        Enter a token with the read scope. It is kept only in this tab. An administrator can make one with{" "}
+        <code>varve token create</code>.
+      </p>
+      {getToken() && <Notice tone="bad">The token was rejected: {reason}</Notice>}
+      <input name="token" type="password" aria-label="Token" placeholder="Token" pattern="[ -~]+" required autofocus />
+      <button class="primary">Sign in</button>
+    </form>
+  );
+}
+
+addEventListener("click", interceptLink);
+addEventListener("keydown", (event) => {
+  const search = document.querySelector<HTMLElement>("input[type=search]");
+  if (event.key === "/" && search && !(event.target as Element).matches("input, textarea")) {
+    event.preventDefault();
+    search.focus();
+  }
+});
+render(<App />, document.body);

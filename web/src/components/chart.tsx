@@ -1,0 +1,221 @@
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
+import uPlot from "uplot";
+import "uplot/dist/uPlot.min.css";
+import type { Value } from "../lib/api";
+import { type Unit, dateFormat, format, formatDate, formatTime } from "../lib/format";
+import { category, cssValue, useTheme } from "../lib/theme";
+import { DAY, MINUTE, type SetWindow } from "../lib/time";
+import { Empty, Swatch, Tooltip, useWidth } from "./layout";
+
+export interface Line {
+  label: string;
+  values: Value[];
+  /** The name of a CSS variable. */
+  color?: string;
+  dashed?: boolean;
+}
+
+export interface ChartProps {
+  times: number[];
+  lines: Line[];
+  unit?: Unit;
+  /** Areas and bars are stacked. */
+  kind?: "lines" | "areas" | "bars";
+  /** Says that times are local midnights. */
+  days?: boolean;
+  height?: number;
+  /** A time to mark with a vertical line. */
+  marker?: number;
+  onZoom?: SetWindow;
+}
+
+const [MAX_LEGEND, MAX_TOOLTIP] = [16, 10];
+
+export function Chart(props: ChartProps) {
+  if (!props.lines.some((line) => line.values.some((v) => v !== null))) {
+    return <Empty>No data in this time range.</Empty>;
+  }
+  return <Plot {...props} lines={props.lines.map((line, i) => ({ color: category(i), ...line }))} />;
+}
+
+function Plot(props: ChartProps) {
+  const ref = useRef<HTMLDivElement>(null);
+  const [width, theme] = [useWidth(ref), useTheme()];
+  const [only, setOnly] = useState<string>();
+  const [allNames, setAllNames] = useState(false);
+  const [cursor, setCursor] = useState<{ index: number; x: number; y: number; value: number }>();
+  const isolated = props.lines.filter((line) => line.label === only);
+  const lines = isolated.length ? isolated : props.lines;
+  const latest = useRef(props);
+  latest.current = props;
+
+  // Parents build new arrays each time they render, but the arrays of values change only with new data.
+  const inputs = [width, theme, only, props.kind, props.marker, props.times[0], props.times.at(-1), useVersion(lines)];
+  useLayoutEffect(() => {
+    if (!width) return;
+    const [options, data] = configure({ ...props, lines }, width);
+    options.hooks!.setCursor = [
+      (u) => {
+        const { idx, left = -1, top = -1 } = u.cursor;
+        const box = u.over.getBoundingClientRect();
+        const at = { index: idx!, x: box.left + left, y: box.top + top, value: u.posToVal(top, "y") };
+        setCursor(idx == null || left < 0 ? undefined : at);
+      },
+    ];
+    options.hooks!.setSelect = [
+      (u) => {
+        const [from, to] = [u.select.left, u.select.left + u.select.width].map((x) => u.posToVal(x, "x"));
+        if (u.select.width > 4) latest.current.onZoom?.(Math.ceil((to - from) / MINUTE) * MINUTE, Math.round(to));
+        u.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
+      },
+    ];
+    const plot = new uPlot(options, data, ref.current!);
+    return () => (plot.destroy(), setCursor(undefined));
+  }, inputs);
+
+  return (
+    <div class="chart">
+      <div ref={ref} role="img" aria-label="Chart" style={{ height: `${props.height ?? 190}px` }} />
+      {cursor && props.times[cursor.index] && (
+        <Tooltip x={cursor.x} y={cursor.y}>
+          <b>{(props.days ? formatDate : formatTime)(props.times[cursor.index])}</b>
+          {nearest(lines, cursor.index, cursor.value).map((line) => (
+            <div class="row">
+              <Swatch color={line.color!} />
+              <span>{line.label}</span>
+              <b>{format(line.values[cursor.index], props.unit)}</b>
+            </div>
+          ))}
+        </Tooltip>
+      )}
+      {props.lines.some((line) => line.label) && (
+        <div class="legend">
+          {props.lines.slice(0, allNames ? undefined : MAX_LEGEND).map((line) => (
+            <button
+              class={lines.includes(line) ? undefined : "off"}
+              aria-pressed={line.label === only}
+              onClick={() => setOnly(line.label === only ? undefined : line.label)}
+            >
+              <Swatch color={line.color!} />
+              {line.label}
+            </button>
+          ))}
+          {!allNames && props.lines.length > MAX_LEGEND && (
+            <button onClick={() => setAllNames(true)}>and {props.lines.length - MAX_LEGEND} more</button>
+          )}
+        </div>
+      )}
+    </div>
+  );
+}
+
+/** Returns a number that changes when the lines have other arrays of values. */
+function useVersion(lines: Line[]) {
+  const seen = useRef({ lines, version: 0 }).current;
+  if (lines.length !== seen.lines.length || lines.some((line, i) => line.values !== seen.lines[i].values)) {
+    seen.version++;
+  }
+  seen.lines = lines;
+  return seen.version;
+}
+
+/** Returns the lines that have a value at an index or, if they are too many, those closest to the pointer. */
+function nearest(lines: Line[], index: number, value: number) {
+  const present = lines.filter((line) => line.values[index] != null);
+  if (present.length <= MAX_TOOLTIP) return present;
+  const distance = (line: Line) => Math.abs(line.values[index]! - value);
+  return present.sort((a, b) => distance(a) - distance(b)).slice(0, MAX_TOOLTIP);
+}
+
+const tickFormats = {
+  second: dateFormat({ timeStyle: "medium" }),
+  minute: dateFormat({ timeStyle: "short" }),
+  day: dateFormat({ month: "short", day: "numeric" }),
+  month: dateFormat({ month: "short", year: "numeric" }),
+};
+
+function timeTick(time: number, spacing: number) {
+  if (spacing >= 28 * DAY) return tickFormats.month(time);
+  if (spacing >= DAY || tickFormats.second(time) === "00:00:00") return tickFormats.day(time);
+  return (spacing < MINUTE ? tickFormats.second : tickFormats.minute)(time);
+}
+
+function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.AlignedData] {
+  const { times, unit, kind = "lines", marker } = props;
+  let { lines } = props;
+  if (kind !== "lines") {
+    // Each line becomes the running total. The largest is drawn first, and the others cover it.
+    const known = times.map((_, i) => lines.some((line) => line.values[i] !== null));
+    const total = times.map(() => 0);
+    const stack = (line: Line) => line.values.map((v, i) => (known[i] ? (total[i] += v ?? 0) : null));
+    lines = lines.map((line) => ({ ...line, values: stack(line) })).reverse();
+  }
+  const margin = kind === "bars" ? ((times[1] ?? times[0] + DAY) - times[0]) / 2 : 0;
+  const axis: uPlot.Axis = { stroke: cssValue("muted"), font: `11px ${cssValue("font")}`, ticks: { show: false } };
+  const paths = {
+    lines: undefined,
+    areas: uPlot.paths.stepped!({ align: -1 }),
+    bars: uPlot.paths.bars!({ size: [0.72, 64] }),
+  };
+  const options: uPlot.Options = {
+    width,
+    height: props.height ?? 190,
+    padding: [8, 8, 0, 0],
+    legend: { show: false },
+    cursor: { y: false, points: { show: false }, drag: { x: !!props.onZoom, setScale: false } },
+    scales: {
+      x: { range: [times[0] - margin, times.at(-1)! + margin] },
+      y: {
+        range: (_, low, high) => {
+          if (low === null) return [0, 1];
+          if (unit === "ratio") return [0, Math.max(1, high)];
+          const fromZero = kind !== "lines" || (unit !== "celsius" && unit !== "precise");
+          return uPlot.rangeNum(fromZero ? Math.min(0, low) : low, high, 0.1, true);
+        },
+      },
+    },
+    axes: [
+      {
+        ...axis,
+        size: 26,
+        space: 80,
+        grid: { show: false },
+        incrs: props.days ? [1, 2, 7, 14, 30, 60, 90, 180, 365].map((n) => n * DAY) : undefined,
+        values: (_, ticks, _axis, _space, spacing) => ticks.map((t) => timeTick(t, spacing)),
+      },
+      {
+        ...axis,
+        size: (_, labels) => 12 + 6.5 * Math.max(4, ...(labels ?? []).map((label) => label.length)),
+        space: 26,
+        grid: { stroke: cssValue("line"), width: 1 },
+        incrs: unit === "bytes" ? Array.from({ length: 55 }, (_, i) => 2 ** i) : undefined,
+        values: (_, ticks) => ticks.map((v) => format(v, unit)),
+      },
+    ],
+    series: [
+      {},
+      ...lines.map(({ color, dashed, values }): uPlot.Series => {
+        const stroke = cssValue(color!);
+        if (kind !== "lines") return { fill: stroke, width: 0, paths: paths[kind], points: { show: false } };
+        const lone = values.flatMap((v, i) => (v !== null && values[i - 1] == null && values[i + 1] == null ? i : []));
+        return {
+          stroke,
+          width: 1.5,
+          dash: dashed ? [6, 5] : undefined,
+          fill: lines.length === 1 ? `${stroke}1c` : undefined,
+          points: { show: false, filter: lone.length ? lone : null, size: 4, fill: stroke },
+        };
+      }),
+    ],
+    hooks: {
+      draw: [
+        ({ ctx, bbox, valToPos }) => {
+          if (marker === undefined) return;
+          ctx.fillStyle = cssValue("text");
+          ctx.fillRect(valToPos(marker, "x", true) - devicePixelRatio, bbox.top, 2 * devicePixelRatio, bbox.height);
+        },
+      ],
+    },
+  };
+  return [options, [times, ...lines.map((line) => line.values)]];
+}

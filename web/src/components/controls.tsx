@@ -1,0 +1,135 @@
+import type { ComponentProps } from "preact";
+import { useEffect, useRef, useState } from "preact/hooks";
+import { type SetWindow, type Window, clock, formatDuration, parseDuration, parseTime } from "../lib/time";
+import { param, setParams } from "../lib/url";
+import { Icon } from "./layout";
+
+interface ChoiceProps {
+  label: string;
+  /** The text of each value. */
+  options: Record<string, string>;
+  value: string;
+  onChange(value: string): void;
+}
+
+export function Segmented({ label, options, value, onChange }: ChoiceProps) {
+  return (
+    <div class="segmented" role="group" aria-label={label}>
+      {Object.entries(options).map(([key, text]) => (
+        <button key={key} type="button" aria-pressed={key === value} onClick={() => onChange(key)}>
+          {text}
+        </button>
+      ))}
+    </div>
+  );
+}
+
+export function Select({ label, options, value, onChange }: ChoiceProps) {
+  return (
+    <select aria-label={label} value={value} onChange={(e) => onChange(e.currentTarget.value)}>
+      {Object.entries(Object.hasOwn(options, value) ? options : { ...options, [value]: value }).map(([key, text]) => (
+        <option value={key}>{text}</option>
+      ))}
+    </select>
+  );
+}
+
+export function IconButton(props: { icon: ComponentProps<typeof Icon>["name"]; label: string; onClick(): void }) {
+  return (
+    <button type="button" class="icon-button" aria-label={props.label} title={props.label} onClick={props.onClick}>
+      <Icon name={props.icon} />
+    </button>
+  );
+}
+
+/** Returns the state of an input that follows value, and reports changes once the user pauses. */
+export function useDraft<T>(value: T, commit: (value: T) => void, delay = 150) {
+  const [draft, setDraft] = useState(value);
+  const timer = useRef(0);
+  useEffect(() => void (timer.current || setDraft(value)), [value]);
+  useEffect(() => () => clearTimeout(timer.current), []);
+  const change = (next: T) => {
+    setDraft(next);
+    clearTimeout(timer.current);
+    timer.current = setTimeout(() => ((timer.current = 0), commit(next)), delay);
+  };
+  return [draft, change] as const;
+}
+
+/** Edits the parameter q. The key / focuses it. */
+export function Search({ placeholder }: { placeholder: string }) {
+  const [text, setText] = useDraft(param("q"), (q) => setParams({ q }, "replaceState"));
+  const onInput = (e: Event) => setText((e.currentTarget as HTMLInputElement).value);
+  return <input type="search" aria-label="Search" placeholder={placeholder} value={text} onInput={onInput} />;
+}
+
+/** Returns a function that reports whether some texts together contain each word of the parameter q. */
+export function searchFilter() {
+  const words = param("q").toLowerCase().split(/\s+/).filter(Boolean);
+  return (texts: () => string[]) => {
+    const text = words.length ? texts().join("\n").toLowerCase() : "";
+    return words.every((word) => text.includes(word));
+  };
+}
+
+interface FieldProps {
+  label: string;
+  value: string;
+  type?: "text" | "date" | "datetime-local";
+  placeholder?: string;
+  suggestions?: string[];
+  onChange(value: string): void;
+}
+
+/** An input that reports its value on Enter, on losing focus, or when a date is picked. */
+export function Field({ label, value, type = "text", placeholder, suggestions, onChange }: FieldProps) {
+  const ref = useRef<HTMLInputElement>(null);
+  useEffect(() => void (ref.current!.value === value || (ref.current!.value = value)), [value]);
+  const list = suggestions && `${label.replaceAll(" ", "-")}-list`;
+  // While a year is being typed, it is 2, 20 and 202.
+  const report = () => (type === "text" || ref.current!.validity.valid) && onChange(ref.current!.value);
+  const attributes = { type: type as "text", min: type === "date" ? "2000-01-01" : "2000-01-01T00:00", list };
+  return (
+    <>
+      <input ref={ref} aria-label={label} title={label} placeholder={placeholder} onChange={report} {...attributes} />
+      {list && (
+        <datalist id={list}>
+          {suggestions.map((s) => (
+            <option value={s} />
+          ))}
+        </datalist>
+      )}
+    </>
+  );
+}
+
+const localInput = (seconds: number) =>
+  new Date((seconds - new Date(seconds * 1000).getTimezoneOffset() * 60) * 1000).toISOString().slice(0, 16);
+
+/** Chooses the length and the end of a window. With instant, it chooses only the end. */
+export function TimePicker(props: { window: Window; onChange: SetWindow; instant?: boolean }) {
+  const { range, end, live } = props.window;
+  const moveTo = (time: number) => props.onChange(range, time < clock() ? Math.round(time) : undefined);
+  const lengths = ["1h", "6h", "1d", "7d", "30d", "1y"];
+  const current = formatDuration(range, 2);
+  return (
+    <div class="controls">
+      {!props.instant && (
+        <Segmented
+          label="Time range"
+          options={Object.fromEntries([...lengths, current].map((length) => [length, length]))}
+          value={current}
+          onChange={(length) => props.onChange(parseDuration(length), live ? undefined : end)}
+        />
+      )}
+      <div class="joined">
+        <IconButton icon="left" label="Earlier" onClick={() => moveTo(end - range / 2)} />
+        <Field label="End time" type="datetime-local" value={localInput(end)} onChange={(t) => moveTo(parseTime(t))} />
+        <IconButton icon="right" label="Later" onClick={() => moveTo(end + range / 2)} />
+        <button type="button" aria-pressed={live} onClick={() => moveTo(Infinity)}>
+          Now
+        </button>
+      </div>
+    </div>
+  );
+}

@@ -1,0 +1,159 @@
+// The building blocks of pages.
+import type { ComponentChildren, RefObject } from "preact";
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import type { Labels, Load } from "../lib/api";
+import { type State, states } from "../lib/model";
+
+type Children = { children?: ComponentChildren };
+
+export function PageHeader(props: Children & { title: string; above?: ComponentChildren; below?: ComponentChildren }) {
+  useEffect(() => void (document.title = `${props.title} · Varve`), [props.title]);
+  return (
+    <header class="page-header">
+      <div>
+        {props.above && <div class="crumbs">{props.above}</div>}
+        <h1>{props.title}</h1>
+        {props.below && <div class="subtitle">{props.below}</div>}
+      </div>
+      <div class="controls">{props.children}</div>
+    </header>
+  );
+}
+
+export function Card(props: Children & { title: string; note?: string; actions?: ComponentChildren; wide?: boolean }) {
+  return (
+    <section class={props.wide ? "card wide" : "card"} aria-label={props.title}>
+      <header>
+        <div>
+          <h2>{props.title}</h2>
+          {props.note && <p class="muted">{props.note}</p>}
+        </div>
+        <div class="controls">{props.actions}</div>
+      </header>
+      {props.children}
+    </section>
+  );
+}
+
+export function Tile(props: { label: string; value: string; detail?: ComponentChildren; color?: string }) {
+  return (
+    <div class="tile" role="group" aria-label={props.label}>
+      <div class="label">
+        {props.color && <Swatch color={props.color} />}
+        {props.label}
+      </div>
+      <div class="value">{props.value}</div>
+      <div class="detail">{props.detail}</div>
+    </div>
+  );
+}
+
+/** color names a CSS variable. */
+export const Swatch = ({ color }: { color: string }) => <i class="swatch" style={{ background: `var(--${color})` }} />;
+
+export const Badge = ({ tone, children }: Children & { tone?: "good" | "warning" | "bad" }) => (
+  <span class={`badge ${tone ?? ""}`}>{children}</span>
+);
+
+export const StateLabel = ({ state }: { state: State }) => (
+  <span class="nowrap">
+    <Swatch color={state} />
+    {states[state]}
+  </span>
+);
+
+export const Notice = ({ tone, children }: Children & { tone?: "warning" | "bad" }) => (
+  <div class={`notice ${tone ?? ""}`} role={tone === "bad" ? "alert" : "status"}>
+    {children}
+  </div>
+);
+
+export const Empty = ({ children }: Children) => <div class="empty">{children}</div>;
+
+export const LabelList = ({ labels }: { labels: Labels }) => (
+  <span class="labels">
+    {Object.entries(labels).map(([name, value]) => (
+      <code>{`${name}=${value}`}</code>
+    ))}
+  </span>
+);
+
+export function Facts({ facts }: { facts: Record<string, ComponentChildren> }) {
+  const known = Object.entries(facts).filter(([, value]) => value);
+  return (
+    <dl class="facts">
+      {known.map(([name, value]) => (
+        <div>
+          <dt>{name}</dt>
+          <dd>{value}</dd>
+        </div>
+      ))}
+    </dl>
+  );
+}
+
+/** Shows the result of a load with its warnings, or why there is none. what completes "Could not load". */
+export function Loaded<T>(props: { load: Load<T>; what: string; children: (data: T) => ComponentChildren }) {
+  const { data, error, warnings, loading, retry } = props.load;
+  if (error && !loading) {
+    return error.status === 403 ? (
+      <Notice>
+        <b>You do not have access to {props.what}.</b> <span class="muted">{error.message}</span>
+      </Notice>
+    ) : (
+      <Notice tone="bad">
+        <b>Could not load {props.what}.</b> <span>{error.message}</span> <button onClick={retry}>Retry</button>
+      </Notice>
+    );
+  }
+  return (
+    <div class="loaded" aria-busy={loading}>
+      {warnings.map((warning) => (
+        <Notice tone="warning">{warning}</Notice>
+      ))}
+      {data === undefined ? <div class="skeleton" /> : props.children(data)}
+    </div>
+  );
+}
+
+/** A box at a point of the viewport that stays within it. */
+export function Tooltip({ x, y, children }: Children & { x: number; y: number }) {
+  const ref = useRef<HTMLDivElement>(null);
+  useLayoutEffect(() => {
+    const { offsetWidth: width, offsetHeight: height, style } = ref.current!;
+    style.left = `${x + width + 32 < innerWidth ? x + 16 : Math.max(0, x - width - 16)}px`;
+    style.top = `${Math.max(0, Math.min(y + 16, innerHeight - height - 8))}px`;
+  });
+  return (
+    <div class="tooltip" role="tooltip" ref={ref}>
+      {children}
+    </div>
+  );
+}
+
+export function useWidth(ref: RefObject<HTMLElement | null>) {
+  const [width, setWidth] = useState(0);
+  useLayoutEffect(() => {
+    const element = ref.current!;
+    const observer = new ResizeObserver(() => requestAnimationFrame(() => setWidth(element.clientWidth)));
+    observer.observe(element);
+    setWidth(element.clientWidth);
+    return () => observer.disconnect();
+  }, []);
+  return width;
+}
+
+const icons = {
+  left: "M10 3 5 8l5 5",
+  right: "m6 3 5 5-5 5",
+  close: "m4 4 8 8m0-8-8 8",
+  code: "M5.5 4.5 2 8l3.5 3.5m5-7L14 8l-3.5 3.5",
+  download: "M8 2v8M5 7l3 3 3-3M3 13.5h10",
+  theme: "M13.5 9.5a5.8 5.8 0 1 1-7-7 5 5 0 0 0 7 7Z",
+};
+
+export const Icon = ({ name }: { name: keyof typeof icons }) => (
+  <svg class="icon" viewBox="0 0 16 16" aria-hidden="true">
+    <path d={icons[name]} />
+  </svg>
+);

@@ -1,0 +1,104 @@
+import type { ComponentChildren } from "preact";
+import { useState } from "preact/hooks";
+import { type Unit, compareText, format } from "../lib/format";
+import { max } from "../lib/math";
+import { param, setParams } from "../lib/url";
+import { Empty } from "./layout";
+
+export interface Column<Row> {
+  title: string;
+  /** The value to sort by and, without render, to show. A column without any value is hidden. */
+  value(row: Row): string | number | null | undefined;
+  render?(row: Row): ComponentChildren;
+  link?(row: Row): string | undefined;
+  /** Makes the column numeric. */
+  unit?: Unit;
+  /** The color of a bar beside each number. It is full at the largest number, or at 100% for a ratio. */
+  bar?: string;
+  /** Goes below the title, for a unit that the numbers do not show. */
+  caption?: string;
+  /** Lets long text wrap. */
+  wrap?: boolean;
+}
+
+interface Props<Row> {
+  /** Names the parameter that holds the sort order. */
+  id: string;
+  columns: Column<NoInfer<Row>>[];
+  rows: Row[];
+  empty?: ComponentChildren;
+  limit?: number;
+}
+
+const missing = (v: unknown) => v == null || v === "" || Number.isNaN(v);
+
+export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, ...props }: Props<Row>) {
+  const [shown, setShown] = useState(limit);
+  if (!rows.length) return <Empty>{empty}</Empty>;
+  const columns = props.columns.filter((c) => rows.some((row) => !missing(c.value(row))));
+  const order = param(`sort.${id}`);
+  const descending = order.startsWith("-");
+  const sortBy = columns.find((c) => c.title === order.replace(/^-/, ""));
+  if (sortBy) {
+    rows = rows.toSorted((x, y) => {
+      const [a, b] = [sortBy.value(x), sortBy.value(y)];
+      if (missing(a) || missing(b)) return +missing(a) - +missing(b);
+      return (typeof a === "number" ? a - (b as number) : compareText(a!, b as string)) * (descending ? -1 : 1);
+    });
+  }
+  const sort = (c: Column<Row>) =>
+    setParams({ [`sort.${id}`]: ((c === sortBy ? !descending : c.unit) ? "-" : "") + c.title }, "replaceState");
+  const full = columns.map((c) => (c.bar && c.unit !== "ratio" && max(rows.map(c.value) as number[])) || 1);
+  return (
+    <>
+      <div class="table">
+        <table>
+          <thead>
+            <tr>
+              {columns.map((c) => (
+                <th
+                  class={c.unit && "number"}
+                  aria-sort={c === sortBy ? (descending ? "descending" : "ascending") : undefined}
+                >
+                  <button onClick={() => sort(c)}>{c.title}</button>
+                  {c.caption && <small>{c.caption}</small>}
+                </th>
+              ))}
+            </tr>
+          </thead>
+          <tbody>
+            {rows.slice(0, shown).map((row) => (
+              <tr>
+                {columns.map((column, i) => (
+                  <Cell column={column} row={row} full={full[i]} />
+                ))}
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
+      {rows.length > shown && (
+        <button class="more" onClick={() => setShown(shown * 4)}>
+          Show more ({format(shown)} of {format(rows.length)})
+        </button>
+      )}
+    </>
+  );
+}
+
+function Cell<Row>({ column: c, row, full }: { column: Column<Row>; row: Row; full: number }) {
+  const value = c.value(row);
+  if (missing(value)) return <td class={c.unit ? "number muted" : "muted"}>–</td>;
+  const content = c.render?.(row) ?? (c.unit ? format(value as number, c.unit) : value);
+  const link = c.link?.(row);
+  return (
+    <td class={c.unit ? "number" : c.wrap ? "wrap" : undefined}>
+      {link ? <a href={link}>{content}</a> : content}
+      {c.bar && (
+        <span class="bar">
+          <i style={{ width: `${Math.min(100, (100 * (value as number)) / full)}%`, background: `var(--${c.bar})` }} />
+        </span>
+      )}
+    </td>
+  );
+}

@@ -1,0 +1,166 @@
+// The client of Varve's HTTP API.
+import { createContext } from "preact";
+import { useContext, useEffect, useState } from "preact/hooks";
+import { type Window, steps } from "./time";
+import { type Params, baseURL, param, search } from "./url";
+
+export type Labels = Record<string, string>;
+export type Value = number | null;
+export type Sample = { labels: Labels; value: number };
+/** A series with one value for each step of a window. */
+export type Series = { labels: Labels; values: Value[] };
+
+/** A series as the query endpoints return it. */
+export interface RawSeries {
+  metric: Labels;
+  value?: [number, string];
+  values?: [number, string][];
+  histogram?: [number, { count: string; sum: string }];
+  histograms?: [number, { count: string; sum: string }][];
+}
+
+export interface Session {
+  version: string;
+  credential: string;
+  tenants: string[];
+  defaultTenant: string;
+  matchers: string[];
+  querier: boolean;
+  cluster: boolean;
+}
+
+export const SessionContext = createContext<Session>(undefined!);
+export const useSession = () => useContext(SessionContext);
+
+class APIError extends Error {
+  constructor(
+    message: string,
+    readonly status: number,
+  ) {
+    super(message);
+  }
+}
+
+// Other Varves can share this origin under other prefixes, and must not be sent this one's token.
+const tokenKey = `varve.token:${baseURL()}`;
+export const getToken = () => sessionStorage.getItem(tokenKey);
+
+export function setToken(token: string) {
+  sessionStorage.setItem(tokenKey, token);
+  location.reload(); // Nothing that the previous credential has read stays in memory.
+}
+
+/** Like fetch, with the credential and the tenant. A 401 response also dispatches "unauthorized" on the window. */
+export async function authorizedFetch(url: RequestInfo, init: RequestInit = {}) {
+  const headers = new Headers(init.headers);
+  headers.set("X-Requested-With", "fetch"); // Keeps the browser from asking for a password itself.
+  if (getToken()) headers.set("Authorization", `Bearer ${getToken()}`);
+  if (param("tenant")) headers.set("X-Scope-OrgID", param("tenant"));
+  const response = await fetch(url, { ...init, headers });
+  if (response.status === 401) dispatchEvent(new CustomEvent("unauthorized", { detail: await errorText(response) }));
+  return response;
+}
+
+async function errorText(response: Response): Promise<string> {
+  const text = await response.clone().text();
+  try {
+    return JSON.parse(text).error ?? text;
+  } catch {
+    return `${response.status} ${response.statusText} ${text.slice(0, 300)}`; // Probably from a proxy.
+  }
+}
+
+/** Makes the requests of one load, and collects their warnings. */
+export class Client {
+  readonly warnings = new Set<string>();
+
+  constructor(private signal?: AbortSignal) {}
+
+  async send(path: string, params: Params = {}, init: RequestInit = {}) {
+    const response = await authorizedFetch(path + search(params), { ...init, signal: this.signal }).catch((error) => {
+      throw new APIError(`Cannot reach Varve for ${path}: ${error.message}`, 0);
+    });
+    if (!response.ok) throw new APIError(await errorText(response), response.status);
+    return response;
+  }
+
+  /** Returns the data of an endpoint under /api/v1. */
+  async get<T>(path: string, params: Params = {}, init?: RequestInit): Promise<T> {
+    const body = await (await this.send(`api/v1/${path}`, params, init)).json();
+    for (const warning of [...(body.warnings ?? []), ...(body.infos ?? [])]) this.warnings.add(warning);
+    return body.data;
+  }
+
+  /** Like get, for parameters that may be too long for a URL. */
+  post<T>(path: string, params: Params) {
+    return this.get<T>(path, {}, { method: "POST", body: new URLSearchParams(search(params)) });
+  }
+
+  async query(query: string, time: number, params?: Params): Promise<Sample[]> {
+    const { result } = await this.post<{ result: RawSeries[] }>("query", { query, time, ...params });
+    return result.map((s) => ({ labels: s.metric, value: Number(s.value?.[1]) }));
+  }
+
+  async queryRange(query: string, window: Window, params?: Params): Promise<Series[]> {
+    const times = steps(window);
+    const range = { start: times[0], end: times.at(-1), step: window.step };
+    const { result } = await this.post<{ result: RawSeries[] }>("query_range", { query, ...range, ...params });
+    return result.map((s) => {
+      if (s.histograms) this.warnings.add("Native histograms are not drawn. Use histogram_quantile, or the table.");
+      const values = Array<Value>(times.length).fill(null);
+      for (const [t, v] of s.values ?? []) if (isFinite(+v)) values[Math.round((t - times[0]) / window.step)] = +v;
+      return { labels: s.metric, values };
+    });
+  }
+
+  /** Yields the objects of a response in newline-delimited JSON. */
+  async *stream<T>(path: string, params: Params, body: string): AsyncGenerator<T> {
+    const response = await this.send(`api/v1/${path}`, params, { method: "POST", body });
+    const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
+    for (let rest = "", chunk; !(chunk = await reader.read()).done;) {
+      const lines = (rest + chunk.value).split("\n");
+      rest = lines.pop()!;
+      for (const line of lines) yield JSON.parse(line);
+    }
+  }
+}
+
+export interface Load<T> {
+  /** The latest result. It stays while the next one loads, so that views do not flicker. */
+  data?: T;
+  error?: Error & { status?: number };
+  warnings: string[];
+  loading: boolean;
+  retry(): void;
+}
+
+/** Runs load whenever the JSON form of its inputs changes, and cancels the previous run. */
+export function useLoad<T>(load: (api: Client) => Promise<T>, inputs: unknown[]): Load<T> {
+  const [attempt, setAttempt] = useState(0);
+  const [state, setState] = useState<{ key?: string; data?: T; error?: Error; warnings: string[] }>({ warnings: [] });
+  const key = JSON.stringify([inputs, attempt]);
+  useEffect(() => {
+    const controller = new AbortController();
+    const api = new Client(controller.signal);
+    const finish = (result: { data?: T; error?: Error }) => {
+      if (!controller.signal.aborted) setState({ key, warnings: [...api.warnings], ...result });
+    };
+    load(api).then(
+      (data) => finish({ data }),
+      (error) => finish({ error }),
+    );
+    return () => controller.abort();
+  }, [key]);
+  return { ...state, loading: state.key !== key, retry: () => setAttempt(attempt + 1) };
+}
+
+/** Returns a PromQL selector's braces. An empty value matches an absent label, and an undefined one is left out. */
+export function selector(labels: Partial<Labels>) {
+  const quoted = (name: string) => (/^[a-zA-Z_]\w*$/.test(name) ? name : JSON.stringify(name));
+  const pairs = Object.entries(labels).filter(([, value]) => value !== undefined);
+  return `{${pairs.map(([name, value]) => `${quoted(name)}=${JSON.stringify(value)}`).join(", ")}}`;
+}
+
+export function seriesName({ __name__: name = "", ...labels }: Labels) {
+  return name && !Object.keys(labels).length ? name : name + selector(labels);
+}

@@ -1,0 +1,60 @@
+// What the heat map's colors can stand for.
+import { type Unit, compareText, format } from "./format";
+import { groupBy, max } from "./math";
+import { type GPU, type State, states } from "./model";
+import { CATEGORIES, category, cssValue, rampColor } from "./theme";
+
+export interface Coloring {
+  /** Returns undefined if the GPU lacks the reading. */
+  color(gpu: GPU): string | undefined;
+  text(gpu: GPU): string;
+  /** The legend has a ramp or keys. Colors are the names of CSS variables. */
+  ramp?: { name: string; low: string; high: string };
+  keys?: { label: string; color: string }[];
+}
+
+function scale(field: "utilization" | "temperature" | "power", unit: Unit, low: number, high: number): Coloring {
+  const name = `ramp-${field}`;
+  const colors = Array.from({ length: 101 }, (_, i) => rampColor(name, i / 100));
+  return {
+    color: ({ [field]: v }) =>
+      v === undefined ? undefined : colors[Math.round(100 * Math.max(0, Math.min(1, (v - low) / (high - low))))],
+    text: (gpu) => format(gpu[field], unit),
+    ramp: { name, low: format(low, unit), high: format(high, unit) },
+  };
+}
+
+function byHealth(): Coloring {
+  return {
+    color: (gpu) => (gpu.state === "unknown" ? undefined : cssValue(gpu.state)),
+    text: (gpu) => gpu.state,
+    keys: (["busy", "idle", "free"] as State[]).map((state) => ({ label: states[state], color: state })),
+  };
+}
+
+/** The largest teams get a color each. They are assigned by name, so that they rarely change over time. */
+function byTeam(gpus: GPU[]): Coloring {
+  const team = (gpu: GPU) => gpu.owners[0]?.team;
+  const sizes = [...groupBy(gpus.filter(team), team)].sort((a, b) => b[1].length - a[1].length);
+  const names = sizes.slice(0, CATEGORIES).map(([name]) => name);
+  const colors = new Map(names.sort(compareText).map((name, i) => [name, category(i)]));
+  const color = (gpu: GPU) => colors.get(team(gpu)) ?? (gpu.owners.length ? "muted" : "free");
+  return {
+    color: (gpu) => (gpu.state === "unknown" && !gpu.owners.length ? undefined : cssValue(color(gpu))),
+    text: (gpu) => (gpu.owners.length ? "" : "free"),
+    keys: [
+      ...[...colors].map(([label, color]) => ({ label, color })),
+      ...(gpus.some((gpu) => color(gpu) === "muted") ? [{ label: "Other", color: "muted" }] : []),
+      { label: "No workload", color: "free" },
+    ],
+  };
+}
+
+/** Each takes the whole fleet, so that a search does not change the colors. */
+export const colorings = {
+  utilization: () => scale("utilization", "ratio", 0, 1),
+  temperature: () => scale("temperature", "celsius", 30, 90),
+  power: (gpus: GPU[]) => scale("power", "watts", 0, 100 * Math.ceil((max(gpus.map((g) => g.power)) || 100) / 100)),
+  health: byHealth,
+  team: byTeam,
+};

@@ -1,0 +1,58 @@
+import type { Value } from "./api";
+
+/** Returns a number with about three significant digits, or more if it is at least 1,000. */
+function plain(v: number) {
+  const size = Math.abs(v);
+  if (size && size < 0.01) return v.toPrecision(2);
+  return v.toLocaleString("en-US", { maximumFractionDigits: size >= 100 ? 0 : size >= 1 ? 1 : 2 });
+}
+
+function scaled(v: number, base: number, suffixes: string[]) {
+  let i = 0;
+  for (; Math.abs(v) >= base && i < suffixes.length - 1; i++) v /= base;
+  return +v.toPrecision(Math.abs(v) >= 1000 ? 4 : 3) + suffixes[i];
+}
+
+const withUnit = (base: number, prefixes: string[], unit: string) => (v: number) =>
+  scaled(
+    v,
+    base,
+    prefixes.map((prefix) => ` ${prefix}${unit}`),
+  );
+
+const si = ["", "k", "M", "G", "T", "P"];
+
+const formats = {
+  number: plain,
+  /** For values of any size that may be close together, such as those of a query. */
+  precise: (v: number) => {
+    const power = Math.max(0, Math.min(5, Math.floor(Math.log10(Math.abs(v)) / 3)));
+    return +(v / 1000 ** power).toPrecision(6) + si[power];
+  },
+  signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
+  ratio: (v: number) => `${Math.round(100 * v)}%`,
+  celsius: (v: number) => `${Math.round(v)} °C`,
+  watts: withUnit(1000, si, "W"),
+  hertz: withUnit(1000, si, "Hz"),
+  kWh: withUnit(1000, si.slice(1), "Wh"),
+  bytes: withUnit(1024, ["", "Ki", "Mi", "Gi", "Ti", "Pi"], "B"),
+  seconds: (v: number) => (v < 1 ? `${plain(v * 1000)} ms` : `${plain(v)} s`),
+};
+
+export type Unit = keyof typeof formats;
+
+export const format = (v: Value | undefined, unit: Unit = "number") =>
+  v == null || !isFinite(v) ? "–" : formats[unit](v);
+
+export const plural = (n: number, noun: string) => `${plain(n)} ${noun}${n === 1 ? "" : "s"}`;
+
+export const dateFormat = (options: Intl.DateTimeFormatOptions) => {
+  const formatter = new Intl.DateTimeFormat("en-US", { hourCycle: "h23", ...options });
+  return (seconds: number) => formatter.format(seconds * 1000);
+};
+
+export const formatDate = dateFormat({ dateStyle: "medium" });
+export const formatTime = dateFormat({ dateStyle: "medium", timeStyle: "short" });
+
+/** Orders text with numbers as people do: node-2 before node-10. */
+export const compareText = new Intl.Collator("en", { numeric: true }).compare;

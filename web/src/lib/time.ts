@@ -1,0 +1,79 @@
+// Times and durations are in seconds, as in the API.
+import { useEffect, useState } from "preact/hooks";
+import { param, setParams } from "./url";
+
+export const [MINUTE, HOUR, DAY] = [60, 3600, 86400];
+const units = { y: 365 * DAY, w: 7 * DAY, d: DAY, h: HOUR, m: MINUTE, s: 1 };
+
+/** Parses a Prometheus duration such as 1h30m. It returns 0 if the text is invalid. */
+export function parseDuration(text: string) {
+  if (!/^(\d+[ywdhms])+$/.test(text)) return 0;
+  return [...text.matchAll(/(\d+)(.)/g)].reduce((sum, [, n, unit]) => sum + +n * units[unit as "s"], 0);
+}
+
+/** Returns a Prometheus duration, cut to its largest units. */
+export function formatDuration(seconds: number, maxUnits = Infinity) {
+  const parts = [];
+  seconds = Math.round(seconds);
+  for (const [unit, length] of Object.entries(units)) {
+    if (unit === "w" || (seconds < length && !parts.length)) continue;
+    parts.push(seconds >= length ? Math.floor(seconds / length) + unit : "");
+    seconds %= length;
+  }
+  return parts.slice(0, maxUnits).join("") || "0s";
+}
+
+export interface Window {
+  range: number;
+  end: number;
+  step: number;
+  /** Whether end follows the clock. */
+  live: boolean;
+}
+
+/** Changes a window. Without an end, it follows the clock. */
+export type SetWindow = (range: number, end?: number) => void;
+
+const stepChoices = "1s 5s 15s 30s 1m 2m 5m 10m 30m 1h 3h 6h 12h 1d 7d".split(" ").map(parseDuration);
+const maxSteps = 400;
+
+export function makeWindow(range: number, end: number | undefined, now: number, minStep = 1): Window {
+  const step = stepChoices.find((s) => s >= minStep && range / s <= maxSteps) ?? Math.ceil(range / maxSteps);
+  return { range, end: end ?? now, step, live: end === undefined };
+}
+
+/** Returns the times of a window's steps. They are multiples of the step, so that caches and aggregates apply. */
+export function steps({ range, end, step }: Window) {
+  const last = Math.floor(end / step) * step;
+  const count = Math.floor(range / step) + 1;
+  return Array.from({ length: count }, (_, i) => last - (count - 1 - i) * step);
+}
+
+/** Extends a window to the end of its last step. This suits queries that give the average or maximum of a step. */
+export const withLastStep = (w: Window) => (w.step > MINUTE ? { ...w, end: Math.ceil(w.end / w.step) * w.step } : w);
+
+export const clock = () => Math.floor(Date.now() / 1000);
+
+/** Returns the time, which advances at the interval while the page is visible. */
+export function useNow(interval = MINUTE) {
+  const [now, setNow] = useState(clock);
+  useEffect(() => {
+    const tick = () => document.hidden || setNow(clock());
+    const timer = setInterval(tick, interval * 1000);
+    document.addEventListener("visibilitychange", tick);
+    return () => (clearInterval(timer), document.removeEventListener("visibilitychange", tick));
+  }, [interval]);
+  return now;
+}
+
+/** Returns a parameter that holds Unix seconds, unless it is absent or invalid. */
+export const timeParam = (name: string) => (/^\d{1,10}$/.test(param(name)) ? Number(param(name)) : undefined);
+
+/** Returns the window in the parameters range and end, with steps no finer than the GPU model's. */
+export function useWindow(defaultRange = 6 * HOUR) {
+  return makeWindow(parseDuration(param("range")) || defaultRange, timeParam("end"), useNow(), MINUTE);
+}
+
+export const setWindow: SetWindow = (range, end) => setParams({ range: formatDuration(range), end, at: undefined });
+
+export const parseTime = (text: string) => Date.parse(text) / 1000;

@@ -1,0 +1,234 @@
+import { Search, Segmented, searchFilter } from "../components/controls";
+import { Badge, Card, Empty, Facts, LabelList, Loaded, Notice, PageHeader, Tile } from "../components/layout";
+import { Table } from "../components/table";
+import { type Labels, useLoad } from "../lib/api";
+import { compareText, format, plural } from "../lib/format";
+import { graphLink } from "../lib/links";
+import { gpuName, links, workloadName } from "../lib/model";
+import { formatDuration, parseTime, useNow } from "../lib/time";
+import { choice, href, setParams } from "../lib/url";
+import { Backtest } from "./backtest";
+
+interface Alert {
+  labels: Labels;
+  annotations: Labels;
+  state: "firing" | "pending";
+  activeAt: string;
+}
+
+interface Rule {
+  type: "alerting" | "recording";
+  name: string;
+  query: string;
+  labels: Labels;
+  lastError?: string;
+  state?: string;
+  duration?: number;
+  keepFiringFor?: number;
+  annotations?: Labels;
+  alerts?: Alert[];
+}
+
+interface Group {
+  name: string;
+  file: string;
+  interval: number;
+  evaluationTime: number;
+  gaps?: string[];
+  rules: Rule[];
+}
+
+const tabs = { active: "Active", rules: "Rules", backtest: "Backtest" };
+
+export function AlertsPage() {
+  const tab = choice("tab", tabs);
+  return (
+    <>
+      <PageHeader title="Alerts">
+        {tab !== "backtest" && <Search placeholder="Search alerts, rules and labels" />}
+        <Segmented label="View" options={tabs} value={tab} onChange={(tab) => setParams({ tab })} />
+      </PageHeader>
+      {tab === "backtest" ? <Backtest /> : <Current tab={tab} />}
+    </>
+  );
+}
+
+function Current({ tab }: { tab: "active" | "rules" }) {
+  const now = useNow(30);
+  const load = useLoad((api) => api.get<{ groups: Group[] }>("rules"), [now]);
+  return (
+    <Loaded load={load} what="the rules and alerts">
+      {({ groups }) => (tab === "active" ? <Active groups={groups} now={now} /> : <Rules groups={groups} />)}
+    </Loaded>
+  );
+}
+
+const isFiring = (alert: Alert) => alert.state === "firing";
+const isCritical = (alert: Alert) => isFiring(alert) && alert.labels.severity === "critical";
+const urgency = (alerts: Alert[]) => +alerts.some(isCritical) + +alerts.some(isFiring);
+const toneOf = (alerts: Alert[]) => ([undefined, "warning", "bad"] as const)[urgency(alerts)];
+
+function Active({ groups, now }: { groups: Group[]; now: number }) {
+  const rules = groups.flatMap((g) => g.rules);
+  const all = rules.flatMap((r) => r.alerts ?? []);
+  const matches = searchFilter();
+  const shown = (alert: Alert) =>
+    matches(() => [alert.state, ...[alert.labels, alert.annotations].flatMap(Object.values)]);
+  const active = rules
+    .map((rule) => ({ rule, alerts: rule.alerts?.filter(shown) ?? [] }))
+    .filter(({ alerts }) => alerts.length)
+    .sort((a, b) => urgency(b.alerts) - urgency(a.alerts) || compareText(a.rule.name, b.rule.name));
+  const [firing, critical] = [all.filter(isFiring).length, all.filter(isCritical).length];
+  return (
+    <>
+      <div class="tiles">
+        <Tile label="Critical" color="unhealthy" value={format(critical)} detail="firing" />
+        <Tile label="Other severities" color="idle" value={format(firing - critical)} detail="firing" />
+        <Tile label="Pending" color="free" value={format(all.length - firing)} detail="not firing yet" />
+        <Tile
+          label="Rules that fail"
+          value={format(rules.filter((r) => r.lastError).length)}
+          detail={<a href={href("alerts", { tab: "rules" })}>of {plural(rules.length, "rule")}</a>}
+        />
+      </div>
+      {active.map(({ rule, alerts }) => (
+        <Card title={rule.name} note={alerts[0].annotations.action} actions={<RuleLinks rule={rule} />}>
+          <Table
+            id="alerts"
+            rows={alerts}
+            limit={5}
+            columns={[
+              {
+                title: "State",
+                value: (a) => a.state,
+                render: (a) => (
+                  <Badge tone={toneOf([a])}>{isFiring(a) ? (a.labels.severity ?? a.state) : a.state}</Badge>
+                ),
+              },
+              {
+                title: "Alert",
+                wrap: true,
+                value: (a) => JSON.stringify(a.labels),
+                render: (a) => <AlertText alert={a} />,
+              },
+              { title: "Subject", value: (a) => subjectOf(a.labels)?.name, link: (a) => subjectOf(a.labels)?.link },
+              {
+                title: "Active for",
+                unit: "seconds",
+                value: (a) => now - parseTime(a.activeAt),
+                render: (a) => formatDuration(Math.max(0, now - parseTime(a.activeAt)), 2),
+              },
+            ]}
+          />
+        </Card>
+      ))}
+      {!active.length && (
+        <Card title="Active alerts">
+          <Empty>{all.length ? "No alert matches." : "No alerts are firing or pending."}</Empty>
+        </Card>
+      )}
+    </>
+  );
+}
+
+/** Returns the most specific part of the fleet that an alert's labels name. */
+function subjectOf(l: Labels) {
+  if (l.uuid) return { name: gpuName(l), link: links.gpu(l, {}) };
+  if (l.workload) return { name: workloadName(l), link: links.workload(l, {}) };
+  if (l.node) return { name: l.node, link: links.node(l, {}) };
+  if (l.rack) return { name: l.rack, link: links.fleet({ cluster: l.cluster, rack: l.rack, color: "temperature" }) };
+}
+
+function AlertText({ alert }: { alert: Alert }) {
+  const { summary, action: _action, runbook_url: _runbook, ...others } = alert.annotations;
+  const { alertname: _name, severity: _severity, ...labels } = alert.labels;
+  return (
+    <>
+      <div>{summary}</div>
+      {Object.entries(others).map(([name, text]) => text && <div class="muted">{`${name}: ${text}`}</div>)}
+      <LabelList labels={labels} />
+    </>
+  );
+}
+
+function RuleLinks({ rule }: { rule: Rule }) {
+  const runbook = (rule.alerts?.[0] ?? rule).annotations?.runbook_url ?? "";
+  return (
+    <>
+      {/^https?:\/\//.test(runbook) && (
+        <a class="button" href={runbook} target="_blank" rel="noreferrer">
+          Runbook
+        </a>
+      )}
+      <a class="button" href={graphLink(rule.query)}>
+        Graph
+      </a>
+      {rule.type === "alerting" && (
+        <a class="button" href={href("alerts", { tab: "backtest", rules: ruleFile(rule) })}>
+          Backtest
+        </a>
+      )}
+    </>
+  );
+}
+
+function ruleFile({ name, query, duration, keepFiringFor }: Rule) {
+  const fields = [
+    `alert: ${JSON.stringify(name)}`,
+    `expr: |\n          ${query.trim().replaceAll("\n", "\n          ")}`,
+    duration && `for: ${formatDuration(duration)}`,
+    keepFiringFor && `keep_firing_for: ${formatDuration(keepFiringFor)}`,
+  ];
+  return `groups:\n  - name: backtest\n    rules:\n      - ${fields.filter(Boolean).join("\n        ")}\n`;
+}
+
+function Rules({ groups }: { groups: Group[] }) {
+  const matches = searchFilter();
+  const found = groups
+    .map((g) => ({ ...g, rules: g.rules.filter((r) => matches(() => [g.name, r.name, r.query, r.state ?? ""])) }))
+    .filter((g) => g.rules.length);
+  if (!found.length) {
+    return (
+      <Card title="Rules">
+        <Empty>
+          {groups.length ? "No rule matches." : "There are no rules. Add some with --rules.dir or mimirtool."}
+        </Empty>
+      </Card>
+    );
+  }
+  return found.map((g) => (
+    <Card
+      key={`${g.file}\n${g.name}`}
+      title={g.name}
+      note={`${g.file} · Every ${formatDuration(g.interval)} · Last took ${format(g.evaluationTime, "seconds")}`}
+    >
+      {g.gaps && <Notice tone="warning">Not yet caught up: {g.gaps.join(", ")}</Notice>}
+      <div>
+        {g.rules.map((rule) => (
+          <RuleRow rule={rule} />
+        ))}
+      </div>
+    </Card>
+  ));
+}
+
+function RuleRow({ rule }: { rule: Rule }) {
+  const { alerts = [], lastError } = rule;
+  const count = alerts.filter((alert) => alert.state === rule.state).length;
+  return (
+    <details class="rule">
+      <summary>
+        <span>{rule.name}</span>
+        {lastError && <Badge tone="bad">error</Badge>}
+        {count > 0 && <Badge tone={toneOf(alerts)}>{`${count} ${rule.state}`}</Badge>}
+        <span class="muted">{rule.type === "recording" ? "recording" : rule.labels.severity}</span>
+      </summary>
+      {lastError && <Notice tone="bad">{lastError}</Notice>}
+      <pre>{rule.query}</pre>
+      <Facts facts={{ for: rule.duration && formatDuration(rule.duration), ...rule.annotations }} />
+      <div class="controls">
+        <RuleLinks rule={rule} />
+      </div>
+    </details>
+  );
+}

@@ -1,0 +1,219 @@
+import { useMemo } from "preact/hooks";
+
+import { Search, Segmented, TimePicker, searchFilter, useDraft } from "../components/controls";
+import { HeatMap } from "../components/heatmap";
+import { Badge, Card, Empty, Icon, Loaded, PageHeader, Swatch } from "../components/layout";
+import { GPUTiles, StatesPanel, columns } from "../components/panels";
+import { Table } from "../components/table";
+import { useLoad, useSession } from "../lib/api";
+import { type Coloring, colorings } from "../lib/coloring";
+import { format, formatTime } from "../lib/format";
+import { groupBy, mean } from "../lib/math";
+import { type GPU, faultName, loadGPUs, workloadKey } from "../lib/model";
+import { useTheme } from "../lib/theme";
+import { DAY, type Window, formatDuration, setWindow, steps, timeParam, useWindow } from "../lib/time";
+import { choice, param, setParams } from "../lib/url";
+import { NoGPUs } from "./welcome";
+
+const modes = {
+  utilization: "Utilization",
+  temperature: "Temperature",
+  power: "Power",
+  health: "Health",
+  team: "Team",
+};
+const filterNames = ["cluster", "rack", "team"] as const;
+
+export function FleetPage() {
+  const restricted = useSession().matchers.length > 0;
+  const window = useWindow(DAY);
+  const time = timeParam("at") ?? window.end;
+  const load = useLoad(async (api) => ({ time, gpus: await loadGPUs(api, {}, time, restricted) }), [time]);
+  const filters = filterNames.filter((name) => param(name));
+  const live = window.live && !param("at");
+  return (
+    <>
+      <PageHeader title="Fleet" below={live ? "Live" : formatTime(time)}>
+        {filters.map((name) => (
+          <button class="chip" title="Remove this filter" onClick={() => setParams({ [name]: undefined })}>
+            {name}: {param(name)} <Icon name="close" />
+          </button>
+        ))}
+        <Search placeholder="Search nodes, racks, teams, workloads" />
+        <TimePicker window={window} onChange={setWindow} />
+      </PageHeader>
+      <Loaded load={load} what="the fleet">
+        {({ gpus, time }) => (gpus.length || !live ? <Fleet {...{ gpus, time, window }} /> : <NoGPUs time={time} />)}
+      </Loaded>
+    </>
+  );
+}
+
+function Fleet({ gpus: all, time, window }: { gpus: GPU[]; time: number; window: Window }) {
+  const [cluster, rack, team] = filterNames.map((name) => param(name) || undefined);
+  const gpus = useMemo(() => {
+    const matches = searchFilter();
+    return all.filter(
+      ({ labels, owners, faults, state }) =>
+        (!cluster || labels.cluster === cluster) &&
+        (!rack || labels.rack === rack) &&
+        (!team || owners.some((owner) => owner.team === team)) &&
+        matches(() => [
+          state,
+          ...[labels, ...owners].flatMap(Object.values),
+          ...faults.map((f) => faultName(f.labels)),
+        ]),
+    );
+  }, [all, cluster, rack, team, param("q")]);
+  const mode = choice("color", modes);
+  const coloring = useMemo(() => colorings[mode](all), [all, mode, useTheme()]);
+  const metric = rack ? (team ? "gpu_seconds" : "rack_seconds") : "team_seconds";
+  return (
+    <>
+      {gpus.length > 0 && <GPUTiles gpus={gpus} />}
+      <Card
+        title="GPUs"
+        actions={<Segmented label="Color by" options={modes} value={mode} onChange={(color) => setParams({ color })} />}
+      >
+        {gpus.length ? (
+          <HeatMap gpus={gpus} coloring={coloring} />
+        ) : (
+          <Empty>{all.length ? "No GPU matches." : "No GPUs were reporting at this time."}</Empty>
+        )}
+        <footer>
+          <Legend coloring={coloring} />
+          <Slider window={window} />
+        </footer>
+      </Card>
+      <StatesPanel
+        metric={metric}
+        labels={{ cluster, rack, team }}
+        window={window}
+        height={150}
+        marker={timeParam("at")}
+      />
+      <div class="grid">
+        <Attention gpus={gpus} time={time} />
+        <Workloads gpus={gpus} />
+      </div>
+    </>
+  );
+}
+
+function Legend({ coloring: { ramp, keys } }: { coloring: Coloring }) {
+  return (
+    <div class="legend">
+      {ramp && (
+        <span>
+          {ramp.low}
+          <i class="ramp" style={{ background: `linear-gradient(to right, var(--${ramp.name}))` }} />
+          {ramp.high}
+        </span>
+      )}
+      {[...(keys ?? []), { label: "Unhealthy", color: "unhealthy" }].map(({ label, color }) => (
+        <span>
+          <Swatch color={color} />
+          {label}
+        </span>
+      ))}
+      <span>
+        <i class="swatch hollow" />
+        No reading
+      </span>
+    </div>
+  );
+}
+
+/** Chooses the instant that the page shows. Its last position is the end of the window. */
+function Slider({ window }: { window: Window }) {
+  const times = steps(window);
+  const end = times.at(-1)!;
+  const [time, setTime] = useDraft(timeParam("at") ?? end, (t) =>
+    setParams({ at: t < end ? t : undefined }, "replaceState"),
+  );
+  const text = time === end && window.live ? "Now" : formatTime(time);
+  return (
+    <label class="slider">
+      <span>{formatDuration(window.range, 2)} earlier</span>
+      <input
+        type="range"
+        aria-label="Time"
+        aria-valuetext={text}
+        min={times[0]}
+        max={end}
+        step={window.step}
+        value={time}
+        onInput={(e) => setTime(e.currentTarget.valueAsNumber)}
+      />
+      <output>{text}</output>
+    </label>
+  );
+}
+
+/** Lists the GPUs that have a fault, or are close to a temperature limit. */
+function Attention({ gpus, time }: { gpus: GPU[]; time: number }) {
+  const restricted = useSession().matchers.length > 0;
+  // These are the thresholds of the alerts.
+  const query = "varve:gpu_temperature_headroom_celsius <= 3 or varve:gpu_memory_temperature_headroom_celsius <= 5";
+  const load = useLoad(async (api) => new Set((await api.query(query, time)).map((s) => s.labels.uuid)), [time]);
+  const problem = (g: GPU) => g.faults.map((f) => faultName(f.labels)).join(", ") || "Too hot";
+  const rank = (g: GPU) => (g.state === "unhealthy" ? 0 : g.faults.length ? 2 : 1);
+  return (
+    <Card title="Needs attention" note="GPUs with a fault, or close to a temperature limit">
+      <Loaded load={load} what="the temperature limits">
+        {(hot) => (
+          <Table
+            id="attention"
+            limit={8}
+            rows={gpus.filter((g) => g.faults.length || hot.has(g.labels.uuid)).sort((a, b) => rank(a) - rank(b))}
+            empty={restricted ? "No faults that this credential may see." : "No faults, and no GPU is too hot."}
+            columns={[
+              columns.gpu,
+              { title: "Rack", value: (g) => g.labels.rack },
+              {
+                title: "Problem",
+                value: problem,
+                render: (g) => <Badge tone={rank(g) ? "warning" : "bad"}>{problem(g)}</Badge>,
+              },
+              {
+                title: "For",
+                value: (g) => g.faults[0]?.value,
+                render: (g) => formatDuration(time - g.faults[0].value, 2),
+              },
+              { title: "Temperature", unit: "celsius", value: (g) => g.temperature },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Workloads({ gpus }: { gpus: GPU[] }) {
+  const rows = useMemo(() => {
+    const held = gpus.flatMap((gpu) => gpu.owners.map((labels) => ({ gpu, labels })));
+    const rows = [...groupBy(held, (h) => workloadKey(h.labels)).values()].map((parts) => ({
+      labels: parts[0].labels,
+      gpus: parts.length,
+      idle: parts.filter((p) => p.gpu.state === "idle").length,
+      utilization: mean(parts.map((p) => p.gpu.utilization)),
+    }));
+    return rows.sort((a, b) => b.idle - a.idle || b.gpus - a.gpus);
+  }, [gpus]);
+  return (
+    <Card title="Workloads" note={`${format(rows.length)} on these GPUs, those with the most idle GPUs first`}>
+      <Table
+        id="workloads"
+        limit={8}
+        rows={rows}
+        empty="No exporter names a workload on these GPUs."
+        columns={[
+          columns.workload,
+          { title: "GPUs", unit: "number", value: (w) => w.gpus },
+          { title: "Idle", unit: "number", value: (w) => w.idle },
+          { title: "Utilization", unit: "ratio", bar: "busy", value: (w) => w.utilization },
+        ]}
+      />
+    </Card>
+  );
+}

@@ -1,0 +1,136 @@
+// The pages of a node and of a GPU.
+import { TimePicker } from "../components/controls";
+import { Card, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
+import {
+  Crumbs,
+  FaultHistory,
+  GPUTiles,
+  ReadingPanels,
+  type Scope,
+  StatesPanel,
+  WorkloadHistory,
+  columns,
+} from "../components/panels";
+import { Table } from "../components/table";
+import { type Labels, useLoad, useSession } from "../lib/api";
+import { format, formatTime } from "../lib/format";
+import { type GPU, faultName, gpuName, links, loadGPUs, states, workloadName } from "../lib/model";
+import { setWindow, useWindow } from "../lib/time";
+import { param } from "../lib/url";
+
+/** Loads the GPUs that have the labels at the end of the window. */
+function useGPUs(labels: Partial<Labels>) {
+  const [window, restricted] = [useWindow(), useSession().matchers.length > 0];
+  const load = useLoad((api) => loadGPUs(api, labels, window.end, restricted), [labels, window.end]);
+  return { load, window, first: load.data?.[0]?.labels };
+}
+
+const absent = (noun: string) => (
+  <Notice>This {noun} is not in the inventory at the end of this time range, or your credential may not see it.</Notice>
+);
+
+export function NodePage() {
+  const labels = { cluster: param("cluster") || undefined, node: param("node") };
+  const { load, window, first } = useGPUs(labels);
+  return (
+    <>
+      <PageHeader
+        title={labels.node}
+        above={<Crumbs labels={first ?? {}} levels={["cluster", "rack"]} />}
+        below={first?.model}
+      >
+        <TimePicker window={window} onChange={setWindow} />
+      </PageHeader>
+      <Loaded load={load} what="the node">
+        {(gpus) => (gpus.length ? <NodeSummary gpus={gpus} /> : absent("node"))}
+      </Loaded>
+      <History labels={labels} window={window} />
+    </>
+  );
+}
+
+function NodeSummary({ gpus }: { gpus: GPU[] }) {
+  return (
+    <>
+      <GPUTiles gpus={gpus} />
+      <Card title="GPUs">
+        <Table
+          id="gpus"
+          rows={gpus}
+          limit={16}
+          columns={[
+            { ...columns.gpu, value: (g) => `GPU ${g.labels.gpu ?? g.labels.uuid}` },
+            { title: "State", value: (g) => g.state, render: (g) => <StateLabel state={g.state} /> },
+            { title: "Fault", value: (g) => g.faults.map((f) => faultName(f.labels)).join(", ") },
+            {
+              title: "Workloads",
+              value: (g) => g.owners.map(workloadName).join(),
+              render: (g) => <Owners gpu={g} />,
+              wrap: true,
+            },
+            { title: "Temperature", unit: "celsius", value: (g) => g.temperature },
+            { title: "Power", unit: "watts", value: (g) => g.power },
+            { title: "Utilization", unit: "ratio", bar: "busy", value: (g) => g.utilization },
+          ]}
+        />
+      </Card>
+    </>
+  );
+}
+
+const Owners = ({ gpu }: { gpu: GPU }) => (
+  <>{gpu.owners.map((owner, i) => [i > 0 && ", ", <a href={links.workload(owner)}>{workloadName(owner)}</a>])}</>
+);
+
+export function GPUPage() {
+  const labels = { uuid: param("uuid") };
+  const { load, window, first } = useGPUs(labels);
+  return (
+    <>
+      <PageHeader
+        title={first ? gpuName(first) : "GPU"}
+        above={<Crumbs labels={first ?? {}} levels={["cluster", "rack", "node"]} />}
+        below={[first?.model, labels.uuid].filter(Boolean).join(" · ")}
+      >
+        <TimePicker window={window} onChange={setWindow} />
+      </PageHeader>
+      <Loaded load={load} what="the GPU">
+        {([gpu]) => (gpu ? <GPUSummary gpu={gpu} /> : absent("GPU"))}
+      </Loaded>
+      <History labels={labels} window={window} />
+    </>
+  );
+}
+
+function GPUSummary({ gpu }: { gpu: GPU }) {
+  return (
+    <>
+      {gpu.faults.map((fault) => (
+        <Notice tone="bad">
+          <b>{faultName(fault.labels)}</b> since {formatTime(fault.value)}
+        </Notice>
+      ))}
+      <div class="tiles">
+        <Tile label="State" color={gpu.state} value={states[gpu.state]} detail={<Owners gpu={gpu} />} />
+        <Tile label="Utilization" value={format(gpu.utilization, "ratio")} />
+        <Tile label="Power" value={format(gpu.power, "watts")} />
+        <Tile label="Temperature" value={format(gpu.temperature, "celsius")} />
+      </div>
+    </>
+  );
+}
+
+function History(scope: Scope) {
+  return (
+    <div class="grid">
+      <WorkloadHistory {...scope} />
+      <FaultHistory {...scope} />
+      <StatesPanel
+        {...scope}
+        metric="gpu_seconds"
+        {...(scope.labels.uuid && { title: "Time by state", unit: "ratio" })}
+      />
+      <ReadingPanels {...scope} />
+    </div>
+  );
+}

@@ -1,0 +1,235 @@
+// The query page. Its parameters are those of Prometheus' /graph, so links to that work.
+import type { EditorView } from "@codemirror/view";
+import { useEffect, useRef, useState } from "preact/hooks";
+import { Chart } from "../components/chart";
+import { IconButton, Segmented, TimePicker } from "../components/controls";
+import { Empty, Loaded, PageHeader } from "../components/layout";
+import { Table } from "../components/table";
+import { type Client, type RawSeries, seriesName, useLoad } from "../lib/api";
+import { format, plural } from "../lib/format";
+import { queryTime } from "../lib/links";
+import {
+  HOUR,
+  type SetWindow,
+  type Window,
+  clock,
+  formatDuration,
+  makeWindow,
+  parseDuration,
+  parseTime,
+  steps,
+} from "../lib/time";
+import { type Params, param, setParams } from "../lib/url";
+
+const tabs = { graph: "Graph", table: "Table", explain: "Plan" };
+const [MAX_LINES, MAX_ROWS] = [200, 10_000];
+
+const examples = {
+  "GPUs by model": "count by (model) (varve:gpu_info)",
+  "Utilization by team":
+    "sum by (team) (varve:gpu_workload_busy_ratio) / sum by (team) (varve:gpu_workload_share_ratio)",
+  "Hottest GPU of each rack": "max by (cluster, rack) (varve:gpu_temperature_celsius)",
+  "Power by team": "sum by (team) (varve:gpu_workload_power_watts)",
+};
+
+export function QueryPage() {
+  const keys = [...new URLSearchParams(location.search).keys()];
+  const ids = [...new Set(keys.flatMap((key) => key.match(/^g(\d+)\./)?.[1] ?? []))].map(Number).sort((a, b) => a - b);
+  if (!ids.length) ids.push(0);
+  const add = () =>
+    setParams({ [`g${ids[0]}.tab`]: param(`g${ids[0]}.tab`, "graph"), [`g${ids.at(-1)! + 1}.tab`]: "graph" });
+  const remove = (id: number) =>
+    setParams(Object.fromEntries(keys.filter((k) => k.startsWith(`g${id}.`)).map((k) => [k, ""])));
+  return (
+    <>
+      <PageHeader title="Query">
+        <button onClick={add}>Add query</button>
+      </PageHeader>
+      {ids.map((id) => (
+        <QueryPanel key={id} prefix={`g${id}.`} onRemove={ids.length > 1 ? () => remove(id) : undefined} />
+      ))}
+    </>
+  );
+}
+
+function QueryPanel({ prefix, onRemove }: { prefix: string; onRemove?(): void }) {
+  const get = (name: string) => param(prefix + name);
+  const set = (params: Params) =>
+    setParams(Object.fromEntries(Object.entries(params).map(([k, v]) => [prefix + k, v])));
+  const expr = get("expr");
+  const tab = get("tab") === "explain" ? "explain" : ["table", "1"].includes(get("tab")) ? "table" : "graph";
+  const stacked = get("display_mode") === "stacked" || get("stacked") === "1";
+  const [now, setNow] = useState(clock);
+  const endText = get("end_input") || get("moment_input");
+  const end = parseTime(`${endText.replace(" ", "T").replace(/Z$/, "")}Z`) || undefined;
+  const window = makeWindow(parseDuration(get("range_input")) || HOUR, end, now);
+  const setWindow: SetWindow = (range, end) => {
+    setNow(clock());
+    set({ range_input: formatDuration(range), end_input: queryTime(end), moment_input: "" });
+  };
+
+  const host = useRef<HTMLDivElement>(null);
+  const [editor, setEditor] = useState<EditorView>();
+  const [runs, setRuns] = useState(0);
+  const execute = (text: string) => {
+    set({ expr: text.trim() });
+    setNow(clock());
+    setRuns((n) => n + 1);
+  };
+  const code = useLoad(() => import("../components/editor"), []);
+  useEffect(() => {
+    if (!code.data) return;
+    const view: EditorView = code.data.createEditor(host.current!, expr, () => execute(view.state.doc.toString()));
+    if (!expr) view.focus();
+    setEditor(view);
+    return () => view.destroy();
+  }, [code.data]);
+  useEffect(() => {
+    const { doc } = editor?.state ?? {};
+    if (doc && doc.toString().trim() !== expr) editor!.dispatch({ changes: { from: 0, to: doc.length, insert: expr } });
+  }, [editor, expr]);
+
+  const request = { expr, window, runs };
+  return (
+    <section class="card" aria-label="Query">
+      <div class="editor-row">
+        <div class="editor" ref={host} />
+        <button class="primary" onClick={() => execute(editor?.state.doc.toString() ?? expr)}>
+          Run
+        </button>
+        {onRemove && <IconButton icon="close" label="Remove query" onClick={onRemove} />}
+      </div>
+      {code.error && <Loaded load={code} what="the editor" children={() => null} />}
+      <header>
+        <div class="controls">
+          <Segmented label="View" options={tabs} value={tab} onChange={(tab) => set({ tab })} />
+          {tab === "graph" && (
+            <button aria-pressed={stacked} onClick={() => set({ display_mode: stacked ? "" : "stacked", stacked: "" })}>
+              Stacked
+            </button>
+          )}
+          {tab === "explain" && (
+            <button aria-pressed={!!get("analyze")} onClick={() => set({ analyze: get("analyze") ? "" : 1 })}>
+              Analyze
+            </button>
+          )}
+        </div>
+        <TimePicker window={window} onChange={setWindow} instant={tab === "table"} />
+      </header>
+      {!expr ? (
+        <Empty>
+          <p>Enter runs the query, and Ctrl+Space suggests names. Or start with an example:</p>
+          <div class="controls">
+            {Object.entries(examples).map(([title, example]) => (
+              <button onClick={() => execute(example)}>{title}</button>
+            ))}
+          </div>
+        </Empty>
+      ) : tab === "graph" ? (
+        <GraphView {...request} stacked={stacked} onZoom={setWindow} />
+      ) : tab === "table" ? (
+        <TableView {...request} id={prefix.slice(0, -1)} />
+      ) : (
+        <PlanView {...request} analyze={!!get("analyze")} />
+      )}
+    </section>
+  );
+}
+
+interface Request {
+  expr: string;
+  window: Window;
+  /** Counts how often the user has run a query, so that the same one can be run again. */
+  runs: number;
+}
+
+function useTimed<T>(load: (api: Client) => Promise<T>, inputs: unknown[]) {
+  return useLoad(async (api) => {
+    const start = performance.now();
+    return { result: await load(api), took: format((performance.now() - start) / 1000, "seconds") };
+  }, inputs);
+}
+
+function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean; onZoom: SetWindow }) {
+  const { expr, window } = request;
+  const load = useTimed(
+    async (api) => {
+      const series = await api.queryRange(expr, window, { limit: MAX_LINES });
+      return { times: steps(window), lines: series.map((s) => ({ label: seriesName(s.labels), values: s.values })) };
+    },
+    [request],
+  );
+  return (
+    <Loaded load={load} what="the result">
+      {({ result, took }) => (
+        <>
+          <Chart {...result} unit="precise" height={340} kind={stacked ? "areas" : "lines"} onZoom={onZoom} />
+          <p class="footnote">
+            {format(result.lines.length)} series in {took}, with a step of {formatDuration(window.step)}
+          </p>
+        </>
+      )}
+    </Loaded>
+  );
+}
+
+/** Returns the samples of a series as text. Those of a range vector have their times. */
+function samplesText({ value, values = [], histogram, histograms = [] }: RawSeries) {
+  const describe = (h: { count: string; sum: string }) => `{count: ${h.count}, sum: ${h.sum}}`;
+  if (value || histogram) return value?.[1] ?? describe(histogram![1]);
+  return [...values.map(([t, v]) => `${v} @${t}`), ...histograms.map(([t, h]) => `${describe(h)} @${t}`)].join("\n");
+}
+
+function TableView({ id, ...request }: Request & { id: string }) {
+  const load = useTimed(
+    async (api): Promise<RawSeries[]> => {
+      const params = { query: request.expr, time: request.window.end, limit: MAX_ROWS };
+      const { resultType, result } = await api.post<{ resultType: string; result: never }>("query", params);
+      return resultType === "scalar" || resultType === "string" ? [{ metric: {}, value: result }] : result;
+    },
+    [request],
+  );
+  return (
+    <Loaded load={load} what="the result">
+      {({ result, took }) => (
+        <>
+          <Table
+            id={id}
+            rows={result}
+            limit={50}
+            empty="The result is empty."
+            columns={[
+              {
+                title: "Series",
+                wrap: true,
+                value: (s) => seriesName(s.metric),
+                render: (s) => <code>{seriesName(s.metric)}</code>,
+              },
+              {
+                title: "Value",
+                unit: "precise",
+                value: (s) => Number(s.value?.[1]) || 0,
+                render: (s) => <code class="lines">{samplesText(s)}</code>,
+              },
+            ]}
+          />
+          <p class="footnote">
+            {plural(result.length, "row")} in {took}
+          </p>
+        </>
+      )}
+    </Loaded>
+  );
+}
+
+function PlanView(request: Request & { analyze: boolean }) {
+  const { expr: query, window, analyze } = request;
+  const times = steps(window);
+  const params = { query, start: times[0], end: times.at(-1), step: window.step, analyze: String(analyze) };
+  const load = useLoad((api) => api.post<{ text: string }>("explain", params), [request]);
+  return (
+    <Loaded load={load} what="the plan">
+      {({ text }) => <pre>{text}</pre>}
+    </Loaded>
+  );
+}

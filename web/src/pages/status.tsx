@@ -1,0 +1,171 @@
+import { Badge, Card, Empty, Facts, Loaded, Notice, PageHeader } from "../components/layout";
+import { Table } from "../components/table";
+import { type Labels, useLoad, useSession } from "../lib/api";
+import { format, formatTime } from "../lib/format";
+import { formatDuration, parseTime, useNow } from "../lib/time";
+import { Cardinality } from "./cardinality";
+
+/** See cmd/varve/status.go. */
+interface TenantStatus {
+  limits: Record<string, number>;
+  retention: string[];
+  bucket?: string;
+  bucketError?: string;
+  resolutions: { seconds: number; blocks: number; bytes: number; from: number; to: number }[];
+}
+
+export function StatusPage() {
+  const { version, credential } = useSession();
+  const now = useNow();
+  const tenant = useLoad((api) => api.get<TenantStatus>("status/tenant"), [now]);
+  return (
+    <>
+      <PageHeader title="Status" below={`Varve ${version}${credential && ` · Signed in as ${credential}`}`} />
+      <Cardinality maxSeries={tenant.data?.limits.max_series} />
+      <div class="grid">
+        <Card title="Limits" note="Of this tenant">
+          <Loaded load={tenant} what="the tenant's limits">
+            {({ limits }) => <Limits limits={limits} />}
+          </Loaded>
+        </Card>
+        <Card title="Bucket and retention" note="The first rule that matches a series applies.">
+          <Loaded load={tenant} what="the tenant's storage">
+            {(status) => <Storage {...status} />}
+          </Loaded>
+        </Card>
+      </div>
+      <ActiveQueries />
+      <Card title="Members">
+        {useSession().cluster ? <Members now={now} /> : <Empty>This is a single process, which runs all roles.</Empty>}
+      </Card>
+    </>
+  );
+}
+
+function Limits({ limits }: { limits: Record<string, number> }) {
+  const formats: Record<string, (v: number) => string> = {
+    ingestion_rate: (v) => `${format(v)} samples/s`,
+    max_query_memory: (v) => format(v, "bytes"),
+    max_query_length: formatDuration,
+  };
+  const { retention: _retention, metric_relabel_configs: _relabeling, ...bounds } = limits;
+  const text = (key: string, v: number) => (v ? (formats[key] ?? format)(v) : <span class="muted">No limit</span>);
+  return <Facts facts={Object.fromEntries(Object.entries(bounds).map(([key, v]) => [key, text(key, v)]))} />;
+}
+
+function Storage({ bucket, bucketError, retention, resolutions }: TenantStatus) {
+  return (
+    <>
+      <Facts
+        facts={{
+          Bucket: bucket,
+          Retention: retention.length ? <code class="lines">{retention.join("\n")}</code> : "Everything is kept.",
+        }}
+      />
+      {bucketError ? (
+        <Notice tone="bad">The bucket cannot be read: {bucketError}</Notice>
+      ) : (
+        <Table
+          id="bucket"
+          rows={resolutions}
+          empty="No blocks yet. Ingesters upload one for every two hours."
+          columns={[
+            {
+              title: "Resolution",
+              value: (r) => r.seconds,
+              render: (r) => (r.seconds ? formatDuration(r.seconds) : "Raw"),
+            },
+            { title: "From", value: (r) => r.from, render: (r) => formatTime(r.from) },
+            { title: "To", value: (r) => r.to, render: (r) => formatTime(r.to) },
+            { title: "Blocks", unit: "number", value: (r) => r.blocks },
+            { title: "Size", unit: "bytes", value: (r) => r.bytes },
+          ]}
+        />
+      )}
+    </>
+  );
+}
+
+type ActiveQuery = Record<"endpoint" | "query" | "state" | "client", string> &
+  Record<"durationSeconds" | "memoryBytes" | "series", number>;
+
+function ActiveQueries() {
+  const load = useLoad((api) => api.get<ActiveQuery[]>("status/active_queries"), [useNow(5)]);
+  return (
+    <Card title="Active queries" note="On this querier, refreshed every five seconds">
+      <Loaded load={load} what="the active queries">
+        {(queries) => (
+          <Table
+            id="queries"
+            rows={queries}
+            empty="No queries are running."
+            columns={[
+              {
+                title: "Query",
+                wrap: true,
+                value: (q) => q.query || q.endpoint,
+                render: (q) => <code>{q.query || q.endpoint}</code>,
+              },
+              { title: "State", value: (q) => q.state },
+              { title: "Client", value: (q) => q.client },
+              { title: "Series", unit: "number", value: (q) => q.series },
+              { title: "Memory", unit: "bytes", value: (q) => q.memoryBytes },
+              { title: "Duration", unit: "seconds", value: (q) => q.durationSeconds },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+/** See cluster/http.go. */
+interface Cluster {
+  name: string;
+  replicationFactor: number;
+  notReady?: string;
+  lostRanges?: string[];
+  slots: Record<"total" | "healthy" | "degraded" | "unavailable", number>;
+  members: (Labels & { alive: boolean; slotsOwned: number; blocksPendingUpload: number })[];
+}
+
+function Members({ now }: { now: number }) {
+  const load = useLoad(async (api): Promise<Cluster> => (await api.send("cluster", { format: "json" })).json(), [now]);
+  return (
+    <Loaded load={load} what="the cluster's members">
+      {({ name, replicationFactor, notReady, lostRanges, slots, members }) => (
+        <>
+          {notReady && <Notice tone="warning">Not ready: {notReady}</Notice>}
+          {lostRanges && <Notice tone="bad">Samples were lost: {lostRanges.join(", ")}</Notice>}
+          <Facts
+            facts={{
+              Cluster: name,
+              "Replication factor": replicationFactor,
+              Slots: `${slots.healthy} healthy, ${slots.degraded} degraded, ${slots.unavailable} unavailable`,
+            }}
+          />
+          <Table
+            id="members"
+            rows={members}
+            limit={20}
+            columns={[
+              { title: "Name", value: (m) => m.name },
+              { title: "Roles", value: (m) => m.roles },
+              {
+                title: "State",
+                value: (m) => m.state,
+                render: (m) => <Badge tone={m.alive && !m.error ? "good" : "bad"}>{m.alive ? m.state : "down"}</Badge>,
+              },
+              { title: "Error", wrap: true, value: (m) => m.error },
+              { title: "Zone", value: (m) => m.zone },
+              { title: "Version", value: (m) => m.version },
+              { title: "Started", value: (m) => m.started, render: (m) => formatTime(parseTime(m.started)) },
+              { title: "Slots", unit: "number", value: (m) => m.slotsOwned },
+              { title: "Pending uploads", unit: "number", value: (m) => m.blocksPendingUpload },
+            ]}
+          />
+        </>
+      )}
+    </Loaded>
+  );
+}

@@ -1,0 +1,104 @@
+// The fleet of the browser tests. It is sent as dcgm-exporter's metrics, so that the real model runs on it.
+import { createHash } from "node:crypto";
+import { eventually, startVarve, write } from "./harness.js";
+
+/** Text that would break out of HTML, PromQL or a URL. */
+export const HOSTILE = `<img src=x onerror=alert(1)>"}\\ &#'`;
+
+const train = { namespace: "vision", pod: "train" };
+const busy = { utilization: 95, power: 600, temperature: 70 };
+const idle = { utilization: 0, power: 70, temperature: 35 };
+const gpus = [
+  ...[0, 1, 2].map((gpu) => ({ node: "node-a", gpu, owner: train, ...busy })),
+  { node: "node-a", gpu: 3, owner: train, ...busy, power: 300 }, // A straggler.
+  ...[0, 1].map((gpu) => ({ node: "node-b", gpu, owner: { namespace: "robotics", pod: "notebook" }, ...idle })),
+  { node: "node-b", gpu: 2, ...idle },
+  { node: "node-b", gpu: 3, ...idle, xid: 79 },
+].map((g) => ({ ...g, cluster: "east", rack: g.node.replace("node", "rack"), model: "H100", id: g.node + g.gpu }));
+
+const hostileGPU = {
+  ...Object.fromEntries(["cluster", "rack", "node", "gpu", "model", "id"].map((name) => [name, HOSTILE])),
+  owner: { namespace: HOSTILE, pod: HOSTILE },
+  ...idle,
+};
+
+/** Returns an hour of samples. They reach into the future, so that no GPU goes missing while the tests run. */
+function samples(value) {
+  const now = Math.floor(Date.now() / 60_000) * 60;
+  return Array.from({ length: 70 }, (_, i) => [now + (i - 60) * 60, value(i)]);
+}
+
+function exporterSeries({ cluster, rack, node, gpu, model, id, owner, ...g }) {
+  const labels = { cluster, rack, Hostname: node, gpu, modelName: model, UUID: `GPU-${id}`, job: "dcgm", ...owner };
+  const readings = {
+    GPU_UTIL: () => g.utilization,
+    POWER_USAGE: (i) => g.power + (g.xid && i >= 40 ? 0 : i % 7) / 100, // Readings freeze after an XID.
+    GPU_TEMP: () => g.temperature,
+    XID_ERRORS: (i) => (i >= 40 && g.xid) || 0,
+  };
+  return Object.entries(readings).map(([name, value]) => ({
+    labels: { __name__: `DCGM_FI_DEV_${name}`, ...labels },
+    samples: samples(value),
+  }));
+}
+
+// Each token is the name of its credential.
+const credentials = Object.entries({
+  admin: { tenants: ["*"], scopes: ["read", "write", "rules", "admin"] },
+  robotics: { tenants: ["anonymous"], scopes: ["read"], matchers: '{team="robotics"}' },
+}).map(([name, grant]) => ({ name, token_sha256: createHash("sha256").update(name).digest("hex"), ...grant }));
+
+const hostileRules = {
+  name: HOSTILE,
+  interval: "5s",
+  rules: [
+    {
+      alert: "Hostile",
+      expr: "varve:gpu_info",
+      labels: { severity: HOSTILE },
+      annotations: { summary: HOSTILE, action: HOSTILE, other: HOSTILE, runbook_url: "javascript:alert(1)" },
+    },
+  ],
+};
+
+/** Starts a cluster of one member. The default tenant has the fleet, "hostile" has bad labels, and others nothing. */
+export async function startFleet() {
+  const varve = await startVarve(
+    [
+      "--auth.credentials-file=credentials.yaml",
+      "--retention={} raw 30d, 1h 5y",
+      "--limits.max-global-series-per-tenant=123456",
+      "--rules.poll-interval=1s",
+      "--rules.evaluation-interval=5s",
+      "--rules.query-offset=0s",
+      "--replication-factor=1",
+      "--gossip.fast",
+      "--gossip.listen-address=127.0.0.1:0",
+      "--grpc.listen-address=127.0.0.1:0",
+    ],
+    { "credentials.yaml": JSON.stringify(credentials) },
+  );
+  const as = (tenant) => ({ Authorization: "Bearer admin", "X-Scope-OrgID": tenant });
+  const hostileMetric = { labels: { __name__: HOSTILE, le: HOSTILE, [HOSTILE]: HOSTILE }, samples: samples(() => 1) };
+  await eventually(() => write(varve.url, gpus.flatMap(exporterSeries), as("anonymous")));
+  await eventually(() => write(varve.url, [...exporterSeries(hostileGPU), hostileMetric], as("hostile")));
+  const call = async (tenant, path, init) => {
+    const response = await fetch(`${varve.url}/${path}`, { headers: as(tenant), ...init });
+    if (!response.ok) throw new Error(`${path}: ${await response.text()}`);
+    return response.text();
+  };
+  const waitFor = (tenant, path, text) =>
+    eventually(async () => {
+      const body = await call(tenant, path);
+      if (!body.includes(text)) throw new Error(`${path} lacks ${text}: ${body}`);
+    });
+  await eventually(() =>
+    call("hostile", "config/v1/rules/test", { method: "POST", body: JSON.stringify(hostileRules) }),
+  );
+  const recorded = encodeURIComponent("sum_over_time(varve:ledger_recorded_seconds[2h]) > 3500");
+  await waitFor("anonymous", `api/v1/query?query=${recorded}`, "value");
+  await waitFor("anonymous", "api/v1/alerts", "GPULost");
+  await waitFor("hostile", `api/v1/query?query=${recorded}`, "value");
+  await waitFor("hostile", "api/v1/alerts", "Hostile");
+  return varve;
+}

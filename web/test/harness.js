@@ -1,0 +1,93 @@
+// Runs Varve and Chromium for the browser tests, the benchmark and the screenshot.
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { existsSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { delimiter, join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
+import { chromium } from "playwright-core";
+
+/** Generous, because a test must not fail for being on a busy machine. */
+export const TIMEOUT = Number(process.env.UI_TIMEOUT ?? 90_000);
+
+/** Calls check until it returns without throwing. */
+export async function eventually(check) {
+  for (const deadline = Date.now() + TIMEOUT; ; await sleep(100)) {
+    try {
+      return await check();
+    } catch (error) {
+      if (Date.now() > deadline) throw error;
+    }
+  }
+}
+
+export function launchBrowser() {
+  const names = ["chromium", "chromium-browser", "google-chrome"];
+  const candidates = process.env.PATH.split(delimiter).flatMap((dir) => names.map((name) => join(dir, name)));
+  const executablePath = process.env.CHROMIUM ?? candidates.find(existsSync);
+  if (!executablePath) throw new Error("Install Chromium, or set CHROMIUM to its path.");
+  return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
+}
+
+/** Starts bin/varve, or $VARVE, on a free port. It runs in a temporary directory that has the files. */
+export async function startVarve(args, files = {}) {
+  const cwd = mkdtempSync(join(tmpdir(), "varve-ui-"));
+  for (const [name, content] of Object.entries(files)) writeFileSync(join(cwd, name), content);
+  const binary = process.env.VARVE ?? fileURLToPath(new URL("../../bin/varve", import.meta.url));
+  const child = spawn(binary, ["--web.listen-address=127.0.0.1:0", ...args], { cwd });
+  const exited = once(child, "exit");
+  process.on("exit", () => child.kill("SIGKILL"));
+  let log = "";
+  child.stderr.on("data", (text) => (log += text));
+  const ready = eventually(async () => {
+    const [url] = log.match(/http:\/\/127\.0\.0\.1:\d+/);
+    if (!(await fetch(`${url}/-/ready`)).ok) throw new Error(`Varve is not ready:\n${log}`);
+    return url;
+  });
+  const url = await Promise.race([ready, exited.then(() => Promise.reject(new Error(`Varve exited:\n${log}`)))]);
+  const stop = async () => {
+    child.kill("SIGKILL");
+    await exited;
+    rmSync(cwd, { recursive: true });
+  };
+  return { url, stop };
+}
+
+function varint(n) {
+  const bytes = [];
+  for (; n >= 128; n = Math.floor(n / 128)) bytes.push((n % 128) + 128);
+  return [...bytes, n];
+}
+
+/** Encodes a length-delimited field of protobuf. */
+function field(number, ...parts) {
+  const body = Buffer.concat(parts.map((part) => Buffer.from(part)));
+  return Buffer.concat([Buffer.from([number * 8 + 2, ...varint(body.length)]), body]);
+}
+
+/** Sends series by remote write. Each has labels, and samples as pairs of Unix seconds and values. */
+export async function write(url, series, headers = {}) {
+  const encode = ({ labels, samples }) =>
+    field(
+      1,
+      ...Object.entries(labels).map(([name, value]) => field(1, field(1, name), field(2, String(value)))),
+      ...samples.map(([t, v]) => field(2, [9], new Float64Array([v]).buffer, [16, ...varint(t * 1000)])),
+    );
+  const message = Buffer.concat(series.map(encode));
+  // This is valid Snappy: the length, and then everything as one literal.
+  const header = Buffer.from([...varint(message.length), 63 << 2, 0, 0, 0, 0]);
+  header.writeUInt32LE(message.length - 1, header.length - 4);
+  const response = await fetch(`${url}/api/v1/write`, {
+    method: "POST",
+    headers: { "Content-Encoding": "snappy", ...headers },
+    body: Buffer.concat([header, message]),
+  });
+  if (!response.ok) throw new Error(`write: ${response.status} ${await response.text()}`);
+}
+
+/** Waits until a page has loaded everything that it shows. */
+export async function settled(page) {
+  await page.locator("h1").waitFor();
+  await page.waitForFunction(() => !document.querySelector("[aria-busy=true], progress"));
+}

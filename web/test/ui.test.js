@@ -1,0 +1,366 @@
+// Uses every page in Chromium, against a real Varve. Run it with "make test-ui".
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { createServer, request } from "node:http";
+import { after, before, test } from "node:test";
+import { HOSTILE, startFleet } from "./fixture.js";
+import { TIMEOUT, eventually, launchBrowser, settled } from "./harness.js";
+
+let browser, varve;
+before(() => Promise.all([launchBrowser().then((b) => (browser = b)), startFleet().then((v) => (varve = v))]));
+after(() => Promise.all([browser?.close(), varve?.stop()]));
+
+/**
+ * Declares a test that gets a signed-in page at a path. It fails on console errors, which include violations of the
+ * content security policy, on dialogs, and on requests to other origins. statuses lists the HTTP errors to expect.
+ */
+function uiTest(name, { path = "", token = "admin", statuses = [], base, ...options }, run) {
+  test(name, async (t) => {
+    const url = base ? await base(t) : varve.url;
+    const context = await browser.newContext({ baseURL: `${url}/`, timezoneId: "Asia/Kolkata", ...options });
+    t.after(() => context.close());
+    context.setDefaultTimeout(TIMEOUT);
+    const page = await context.newPage();
+    const problems = [];
+    page.on("console", (message) => {
+      const expected = statuses.some((status) => message.text().includes(`status of ${status}`));
+      if (message.type() === "error" && !expected) problems.push(`${message.text()} ${message.location().url}`);
+    });
+    page.on("pageerror", (error) => problems.push(error.stack));
+    page.on("dialog", (dialog) => (problems.push(`dialog: ${dialog.message()}`), dialog.dismiss()));
+    page.on("request", (r) => r.url().replace("blob:", "").startsWith(`${url}/`) || problems.push(r.url()));
+    if (token) await page.addInitScript(([k, v]) => sessionStorage.setItem(k, v), [`varve.token:${url}`, token]);
+    try {
+      await page.goto(`./${path}`);
+      await run(page);
+      await settled(page);
+    } catch (error) {
+      t.diagnostic(`${page.url()}\n${problems.join("\n")}\n${await page.locator("body").innerText()}`);
+      throw error;
+    }
+    assert.deepEqual(problems, []);
+  });
+}
+
+const card = (page, name) => page.getByRole("region", { name, exact: true });
+const button = (scope, name) => scope.getByRole("button", { name, exact: true });
+const link = (scope, name) => scope.getByRole("link", { name, exact: true }).first();
+const tile = (page, name) => page.getByRole("group", { name, exact: true }).locator(".value");
+const param = (page, name) => new URL(page.url()).searchParams.get(name);
+
+/** Waits until the text of the first match contains a string or matches a pattern. */
+const shows = (locator, hasText) => locator.first().filter({ hasText }).waitFor();
+
+/** Points at a chart until its tooltip has the text. A refresh closes the tooltip. */
+const hoverShows = (page, scope, text) =>
+  eventually(async () => {
+    const plot = scope.locator(".u-over").first();
+    const { width } = await plot.boundingBox();
+    for (const x of [width - 60, width - 40]) await plot.hover({ position: { x, y: 20 } });
+    assert.ok((await page.getByRole("tooltip").allTextContents()).join().includes(text));
+  });
+
+async function download(page, control) {
+  const [file] = await Promise.all([page.waitForEvent("download"), control.click()]);
+  return readFileSync(await file.path(), "utf8");
+}
+
+uiTest("fleet: search, colors, filters and time", {}, async (page) => {
+  await shows(tile(page, "GPUs"), /^8$/);
+  await shows(tile(page, "Allocated but idle"), /^2$/);
+  await shows(tile(page, "Power"), "2.31 kW");
+  await shows(card(page, "Needs attention").locator("tbody"), /node-b \/ 3.*XID 79/);
+  const map = page.getByRole("application");
+  const pictures = new Set();
+  for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
+    await button(page.getByRole("group", { name: "Color by" }), mode).click();
+    await eventually(async () => {
+      const picture = await map.evaluate((canvas) => canvas.toDataURL());
+      assert.ok(!pictures.has(picture), `${mode} looks like another mode`);
+      if (mode !== "Temperature" || (await page.getByText("90 °C").count())) pictures.add(picture);
+    });
+  }
+  await page.keyboard.press("/");
+  await page.keyboard.type("robotics");
+  await shows(tile(page, "GPUs"), /^2$/);
+  await page.reload(); // The URL has the state.
+  await shows(tile(page, "GPUs"), /^2$/);
+  await shows(card(page, "GPUs").locator(".legend"), "vision");
+  await page.getByRole("searchbox").fill("");
+  await shows(tile(page, "Unhealthy"), /^1$/);
+
+  await button(page, "1h").click();
+  const slider = page.locator("input[type=range][step='60']");
+  await slider.evaluate((input) => {
+    input.value = input.max - 45 * 60; // Before the XID.
+    input.dispatchEvent(new Event("input"));
+  });
+  await shows(tile(page, "Unhealthy"), /^0$/);
+  assert.ok(param(page, "at"));
+  await button(page, "Now").click();
+  await shows(tile(page, "Unhealthy"), /^1$/);
+
+  await map.click({ position: { x: 10, y: 34 } }); // The first rack's name.
+  await shows(tile(page, "GPUs"), /^4$/);
+  assert.equal(param(page, "rack"), "rack-a");
+  await page.goBack();
+  await shows(tile(page, "GPUs"), /^8$/);
+});
+
+uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, async (page) => {
+  await page.getByRole("application").focus();
+  await page.keyboard.press("Escape");
+  for (const [key, gpu] of [
+    ["ArrowRight", "node-a / 0"],
+    ["ArrowRight", "node-a / 1"],
+  ]) {
+    await page.keyboard.press(key);
+    await shows(page.getByRole("tooltip"), gpu);
+  }
+  await page.keyboard.press("Enter");
+  await shows(page.locator("h1"), "node-a / 1");
+  await shows(tile(page, "Power"), "600 W");
+  await shows(card(page, "Workloads"), "vision / train");
+  await hoverShows(page, card(page, "Utilization"), "95%");
+  await button(page, "1y").click();
+  await settled(page);
+  await button(page, "1h").click();
+
+  await link(page, "node-a").click();
+  await shows(tile(page, "GPUs"), /^4$/);
+  await button(card(page, "GPUs"), "Power").click();
+  await button(card(page, "GPUs"), "Power ↓").click();
+  await shows(card(page, "GPUs").locator("tbody tr"), /GPU 3.*300 W/);
+  await button(card(page, "Power"), "GPU 3").click();
+  await hoverShows(page, card(page, "Power"), "300 W");
+
+  await link(page, "vision / train").click();
+  await shows(card(page, "GPUs side by side").locator("tbody tr"), /node-a \/ 3.*Straggler 50%/);
+  assert.equal(await page.getByText("Straggler", { exact: true }).count(), 1);
+  await eventually(async () => {
+    const plot = card(page, "Power").locator(".u-over");
+    await plot.hover({ position: { x: 200, y: 50 } });
+    const { x, y } = await plot.boundingBox();
+    await page.mouse.down();
+    await page.mouse.move(x + 300, y + 50, { steps: 3 });
+    await page.mouse.up();
+    assert.match(param(page, "range"), /^\d+m$/);
+  });
+
+  await page.goto("./node?node=node-b");
+  await shows(card(page, "Faults").locator("tbody"), /GPU 3.*XID 79/);
+});
+
+uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (page) => {
+  await shows(card(page, "Teams").locator("tbody tr"), "robotics");
+  await shows(card(page, "Repeat offenders"), "down (xid)");
+  await page.getByPlaceholder("Price per GPU-hour").fill("H100=1000, 1");
+  await page.keyboard.press("Enter");
+  await shows(tile(page, "Cost of idle time"), /^[12],\d{3}$/); // Two GPUs for an hour.
+  assert.match(await download(page, button(card(page, "Teams"), "CSV")), /^robotics,/m);
+  assert.match(await download(page, button(page, "Report")), /<html[^]*robotics/);
+  await page.getByLabel("Time range").selectOption("last-year");
+  await page.getByLabel("Time range").selectOption("custom");
+  await page.getByLabel("First day").fill("2020-01-01");
+  await page.getByLabel("End, exclusive").fill("2020-01-08");
+  await shows(page.locator("main"), /Jan 1, 2020 to Jan 7, 2020.*no entries/);
+  await page.getByLabel("Time range").selectOption("");
+  await shows(card(page, "Teams"), "robotics");
+  await button(page, "PromQL").click();
+  await card(page, "Teams").locator(".queries a").nth(1).click();
+  await shows(card(page, "Query").locator("tbody"), 'team="robotics"');
+});
+
+uiTest("query: completion, views and several expressions", { path: "graph", statuses: [400] }, async (page) => {
+  const [first, second] = [0, 1].map((i) => card(page, "Query").nth(i));
+  await first.getByRole("textbox", { name: "Expression" }).pressSequentially("varve:gpu_power_w");
+  await page.getByRole("option", { name: "varve:gpu_power_watts" }).click();
+  await page.keyboard.press("Enter");
+  await hoverShows(page, first, 'uuid="node-a0"');
+  assert.equal(param(page, "g0.expr"), "varve:gpu_power_watts");
+  await button(first, "Stacked").click();
+  await button(first, "Plan").click();
+  await shows(first.locator("pre"), "scan");
+  await button(first, "Analyze").click();
+  await shows(first.locator("pre"), "samples");
+
+  await button(page, "Add query").click();
+  await second.getByRole("textbox", { name: "Expression" }).fill("sum(");
+  await button(second, "Run").click();
+  await shows(second.getByRole("alert"), "parse error");
+  await button(first, "Remove query").click();
+  await shows(first.getByRole("alert"), "parse error");
+
+  // These are the links of Prometheus and Alertmanager.
+  const warns = "rate(varve:gpu_power_watts[5m])";
+  await page.goto(`./graph?g0.expr=time()&g0.tab=1&g0.moment_input=2020-01-01 00:00:00&g1.expr=${warns}&g1.tab=0`);
+  await shows(first.locator("tbody"), "1577836800");
+  await shows(second.getByRole("status"), "might not be a counter");
+});
+
+uiTest("alerts, rules and backtests", { path: "alerts", statuses: [400] }, async (page) => {
+  await shows(card(page, "GPULost").locator("tbody"), /critical.*GPU 3 of node-b/);
+  await button(page, "Rules").click();
+  await page.getByRole("searchbox").fill("GPULost");
+  await page.locator("summary", { hasText: "GPUTemperatureHigh" }).waitFor({ state: "detached" });
+  await page.locator("summary", { hasText: "GPULost" }).click();
+  await link(page, "Backtest").click();
+  await shows(card(page, "Firings").locator("tbody"), /node=node-b.*ongoing/);
+  const file = page.getByLabel("Rule file");
+  await file.fill("groups: [{name: a, rules: [{alert: Busy, expr: 'varve:gpu_power_watts > 500'}]}]");
+  await button(page, "Run backtest").click();
+  await shows(card(page, "Result").locator("tbody tr"), /^Busy33/);
+  await file.fill("groups: nonsense");
+  await button(page, "Run backtest").click();
+  await shows(page.getByRole("alert"), "Could not load the backtest");
+});
+
+uiTest("status", { path: "status" }, async (page) => {
+  await shows(card(page, "Limits"), "123,456");
+  await shows(card(page, "Bucket and retention"), "{} raw 30d, 1h 5y");
+  await shows(card(page, "Members").locator("tbody"), "ingester");
+  await button(page, "1d").click();
+  await shows(page.getByRole("row", { name: "DCGM_FI_DEV_GPU_TEMP" }), "+8");
+  await link(page, "DCGM_FI_DEV_GPU_TEMP").click();
+  await shows(card(page, "Values by label").getByRole("row", { name: "Hostname" }), /2.*\+2/);
+});
+
+uiTest("a restricted token", { token: "", statuses: [401, 403] }, async (page) => {
+  for (const token of ["wrong", "robotics"]) {
+    await page.getByLabel("Token").fill(token);
+    await Promise.all([page.waitForEvent("load"), page.keyboard.press("Enter")]);
+    if (token === "wrong") await shows(page.getByRole("alert"), "invalid credentials");
+  }
+  await shows(tile(page, "GPUs"), /^2$/);
+  await shows(tile(page, "Power"), "140 W");
+  const visit = async (name, locator, text) => {
+    await link(page, name).click();
+    await shows(locator, text);
+    await settled(page);
+    assert.doesNotMatch(await page.locator("main").innerText(), /vision|node-a|Could not/);
+  };
+  await visit("robotics / notebook", page.locator("main"), "100% of the allocation");
+  await visit("node-b / 0", tile(page, "State"), "Allocated but idle");
+  await visit("Capacity", card(page, "Teams"), "robotics");
+  await visit("Alerts", page.locator("main"), "You do not have access to the rules and alerts");
+  await visit("Status", card(page, "Members"), "You do not have access");
+  await button(page, "Sign out").click();
+  await shows(page.locator("h1"), "Sign in");
+});
+
+// The policy is off, because it must not be the only defense.
+uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h", bypassCSP: true }, async (page) => {
+  const literal = async (locator, text = HOSTILE) => {
+    await shows(locator, text);
+    await settled(page);
+    assert.equal(await page.locator("main img, a[href^=javascript]").count(), 0);
+  };
+  const tag = HOSTILE.slice(0, HOSTILE.indexOf(">") + 1); // PromQL escapes the rest.
+  await button(page, "Team").click();
+  await literal(card(page, "GPUs").locator(".legend"));
+  await page.getByRole("application").press("ArrowDown");
+  await literal(page.getByRole("tooltip"));
+  await page.keyboard.press("Shift+Enter");
+  await literal(page.locator("h1"));
+  await hoverShows(page, card(page, "Power"), HOSTILE);
+  await link(page, `GPU ${HOSTILE}`).click();
+  await literal(page.locator("h1"), `${HOSTILE} / ${HOSTILE}`);
+  await link(card(page, "Workloads"), `${HOSTILE} / ${HOSTILE}`).click();
+  await literal(card(page, "GPUs side by side"));
+  await link(page, "Capacity").click();
+  await literal(card(page, "Most wasteful workloads"));
+  assert.doesNotMatch(await download(page, button(page, "Report")), /<img/);
+  await link(page, "Alerts").click();
+  await literal(card(page, "Hostile").locator("tbody"), `other: ${HOSTILE}`);
+  await link(card(page, "Hostile"), "Backtest").click();
+  await literal(card(page, "Firings"));
+  await button(page, "Rules").click();
+  await literal(card(page, HOSTILE));
+  await link(page, "Status").click();
+  await link(page, HOSTILE).click();
+  await literal(
+    card(page, "Values by label")
+      .getByRole("row", { name: HOSTILE })
+      .filter({ hasText: /1.*0|\+1/ }),
+  );
+
+  await link(page, "Query").click();
+  const editor = page.getByRole("textbox", { name: "Expression" });
+  await editor.pressSequentially('{le="');
+  await shows(page.getByRole("option"), tag);
+  await editor.fill('{le!=""}');
+  await button(page, "Run").click();
+  await hoverShows(page, card(page, "Query"), HOSTILE);
+  await literal(page.locator(".legend"));
+  await button(page, "Table").click();
+  await literal(page.locator("tbody"));
+});
+
+/** Starts a proxy that serves Varve under a prefix, and nothing else. */
+async function prefixProxy(t) {
+  const prefix = "/teams/gpu";
+  const proxy = createServer((req, res) => {
+    if (!req.url.startsWith(`${prefix}/`)) return res.writeHead(404).end();
+    const { method, headers } = req;
+    const forward = (answer) => answer.pipe(res.writeHead(answer.statusCode, answer.headers));
+    req.pipe(
+      request(varve.url + req.url.slice(prefix.length), { method, headers }, forward).on("error", () => res.destroy()),
+    );
+  });
+  await once(proxy.listen(0, "127.0.0.1"), "listening");
+  t.after(() => proxy.close().closeAllConnections());
+  return `http://127.0.0.1:${proxy.address().port}${prefix}`;
+}
+
+const phone = { viewport: { width: 360, height: 740 }, colorScheme: "dark" };
+
+uiTest("a path prefix, on a phone", { base: prefixProxy, ...phone }, async (page) => {
+  for (const [name, text] of [
+    ["Fleet", "XID 79"],
+    ["vision / train", "Straggler"],
+    ["node-a", "Peak temperature"],
+    ["Capacity", "robotics"],
+    ["Alerts", "GPULost"],
+    ["Status", "Replication factor"],
+    ["Query", "Enter a PromQL expression"],
+  ]) {
+    await link(page, name).click();
+    await shows(page.locator("main"), text);
+    await settled(page);
+    assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
+  }
+  await button(page, "Switch theme").click();
+  await page.locator("html[data-theme=light]").waitFor();
+  await page.reload();
+  await page.locator("html[data-theme=light]").waitFor();
+});
+
+uiTest("an empty store", {}, async (page) => {
+  await shows(tile(page, "GPUs"), /^8$/);
+  await page.getByRole("combobox", { name: "Tenant" }).fill("new");
+  await page.keyboard.press("Enter");
+  await shows(page.locator("pre"), `url: ${varve.url}/api/v1/write headers: {X-Scope-OrgID: "new"}`);
+  for (const [name, text] of [
+    ["Capacity", "The ledger has no entries"],
+    ["Alerts", "No alerts are firing"],
+    ["Status", "There are no series"],
+  ]) {
+    await link(page, name).click();
+    await shows(page.locator("main"), text);
+  }
+  for (const path of ["node?node=x", "gpu?uuid=x", "workload?workload=x"]) {
+    await page.goto(`./${path}&tenant=new`);
+    await shows(page.locator("main"), /not in the inventory|held no GPUs/);
+  }
+});
+
+uiTest("an API error", { path: "alerts", statuses: [503] }, async (page) => {
+  const json = { status: "error", error: "too few ingesters" };
+  await page.route("**/api/v1/query", (route) => route.fulfill({ status: 503, json }));
+  await link(page, "Fleet").click();
+  await shows(page.getByRole("alert"), "Could not load the fleet. too few ingesters");
+  await page.unrouteAll({ behavior: "wait" });
+  await button(page, "Retry").click();
+  await shows(tile(page, "GPUs"), /^8$/);
+});
