@@ -2,13 +2,13 @@
 import { launchBrowser, settled, startVarve, write } from "../test/harness.js";
 
 const [count = 10_000, picture] = process.argv.slice(2);
-const RUNS = 7;
+const RUNS = Number(process.env.RUNS ?? 7);
 const teams = ["vision", "speech", "robotics", "language", "search", "research"];
 
 /** Returns a number from 0 to 1 that depends only on n. */
 const noise = (n) => Math.abs(Math.sin(n * 12.9898) * 43758.5453) % 1;
 
-/** Returns 30 minutes of the model's series for a GPU. Nodes have 8 GPUs, racks 16 nodes, and jobs 4 nodes. */
+/** Returns 20 minutes of the model's series for a GPU. Nodes have 8 GPUs, racks 16 nodes, and jobs 4 nodes. */
 function modelSeries(i, now) {
   const [node, rack, job] = [i >> 3, i >> 7, i >> 5];
   const gpu = {
@@ -23,7 +23,7 @@ function modelSeries(i, now) {
   const failed = i % 997 === 500;
   const series = (name, value, labels = {}) => ({
     labels: { __name__: `varve:${name}`, ...(name.startsWith("gpu") && gpu), ...labels },
-    samples: Array.from({ length: 40 }, (_, step) => [now + (step - 30) * 60, value]),
+    samples: Array.from({ length: 20 }, (_, step) => [now + (step - 12) * 60, value]),
   });
   const state = failed ? "unhealthy" : load ? "busy" : owner ? "idle" : "free";
   return [

@@ -39,7 +39,7 @@ export async function startVarve(args, files = {}) {
   const exited = once(child, "exit");
   process.on("exit", () => child.kill("SIGKILL"));
   let log = "";
-  child.stderr.on("data", (text) => (log += text));
+  child.stderr.on("data", (chunk) => (log += chunk));
   const ready = eventually(async () => {
     const [url] = log.match(/http:\/\/127\.0\.0\.1:\d+/);
     if (!(await fetch(`${url}/-/ready`)).ok) throw new Error(`Varve is not ready:\n${log}`);
@@ -61,19 +61,16 @@ function varint(n) {
 }
 
 /** Encodes a length-delimited field of protobuf. */
-function field(number, ...parts) {
-  const body = Buffer.concat(parts.map((part) => Buffer.from(part)));
-  return Buffer.concat([Buffer.from([number * 8 + 2, ...varint(body.length)]), body]);
-}
+const field = (number, bytes) => [number * 8 + 2, ...varint(bytes.length)].concat(bytes);
+const text = (number, value) => field(number, [...Buffer.from(String(value))]);
 
 /** Sends series by remote write. Each has labels, and samples as pairs of Unix seconds and values. */
 export async function write(url, series, headers = {}) {
-  const encode = ({ labels, samples }) =>
-    field(
-      1,
-      ...Object.entries(labels).map(([name, value]) => field(1, field(1, name), field(2, String(value)))),
-      ...samples.map(([t, v]) => field(2, [9], new Float64Array([v]).buffer, [16, ...varint(t * 1000)])),
-    );
+  const double = Buffer.alloc(8);
+  const label = ([name, value]) => field(1, text(1, name).concat(text(2, value)));
+  const sample = ([t, v]) => (double.writeDoubleLE(v), field(2, [9, ...double, 16, ...varint(t * 1000)]));
+  const encode = (s) =>
+    Buffer.from(field(1, [].concat(...Object.entries(s.labels).map(label), ...s.samples.map(sample))));
   const message = Buffer.concat(series.map(encode));
   // This is valid Snappy: the length, and then everything as one literal.
   const header = Buffer.from([...varint(message.length), 63 << 2, 0, 0, 0, 0]);

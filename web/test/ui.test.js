@@ -75,12 +75,12 @@ uiTest("fleet: search, colors, filters and time", {}, async (page) => {
   const pictures = new Set();
   for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
     await button(page.getByRole("group", { name: "Color by" }), mode).click();
-    await eventually(async () => {
-      const picture = await map.evaluate((canvas) => canvas.toDataURL());
-      assert.ok(!pictures.has(picture), `${mode} looks like another mode`);
-      if (mode !== "Temperature" || (await page.getByText("90 °C").count())) pictures.add(picture);
-    });
+    await page.getByRole("button", { name: mode, exact: true, pressed: true }).waitFor();
+    pictures.add(await map.evaluate((canvas) => canvas.toDataURL()));
   }
+  assert.equal(pictures.size, 5);
+  await map.hover({ position: { x: 100, y: 80 } });
+  await shows(page.getByRole("tooltip"), /node-a \/ 0.*95%.*vision \/ train/);
   await page.keyboard.press("/");
   await page.keyboard.type("robotics");
   await shows(tile(page, "GPUs"), /^2$/);
@@ -136,7 +136,7 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
   await hoverShows(page, card(page, "Power"), "300 W");
 
   await link(page, "vision / train").click();
-  await shows(card(page, "GPUs side by side").locator("tbody tr"), /node-a \/ 3.*Straggler 50%/);
+  await shows(card(page, "GPUs side by side").locator("tbody tr"), /GPU 3.*Straggler 50%/);
   assert.equal(await page.getByText("Straggler", { exact: true }).count(), 1);
   await eventually(async () => {
     const plot = card(page, "Power").locator(".u-over");
@@ -238,10 +238,10 @@ uiTest("a restricted token", { token: "", statuses: [401, 403] }, async (page) =
     await link(page, name).click();
     await shows(locator, text);
     await settled(page);
-    assert.doesNotMatch(await page.locator("main").innerText(), /vision|node-a|Could not/);
+    assert.doesNotMatch(await page.locator("main").innerText(), /\bvision|node-a|Could not/);
   };
   await visit("robotics / notebook", page.locator("main"), "100% of the allocation");
-  await visit("node-b / 0", tile(page, "State"), "Allocated but idle");
+  await visit("GPU 0", tile(page, "State"), "Allocated but idle");
   await visit("Capacity", card(page, "Teams"), "robotics");
   await visit("Alerts", page.locator("main"), "You do not have access to the rules and alerts");
   await visit("Status", card(page, "Members"), "You do not have access");

@@ -127,6 +127,8 @@ function nearest(lines: Line[], index: number, value: number) {
   return present.sort((a, b) => distance(a) - distance(b)).slice(0, MAX_TOOLTIP);
 }
 
+const ROUND_STEPS = Array.from({ length: 120 }, (_, i) => Number(`${[1, 2, 5][i % 3]}e${Math.floor(i / 3) - 15}`));
+
 const tickFormats = {
   second: dateFormat({ timeStyle: "medium" }),
   minute: dateFormat({ timeStyle: "short" }),
@@ -169,8 +171,9 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
         range: (_, low, high) => {
           if (low === null) return [0, 1];
           if (unit === "ratio") return [0, Math.max(1, high)];
-          const fromZero = kind !== "lines" || (unit !== "celsius" && unit !== "precise");
-          return uPlot.rangeNum(fromZero ? Math.min(0, low) : low, high, 0.1, true);
+          if (unit === "celsius") return [Math.min(20, low), Math.max(90, high + 2)];
+          if (kind === "areas" && low >= 0 && high > 0) return [0, high];
+          return uPlot.rangeNum(kind === "lines" && unit === "precise" ? low : Math.min(0, low), high, 0.1, true);
         },
       },
     },
@@ -188,7 +191,7 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
         size: (_, labels) => 12 + 6.5 * Math.max(4, ...(labels ?? []).map((label) => label.length)),
         space: 26,
         grid: { stroke: cssValue("line"), width: 1 },
-        incrs: unit === "bytes" ? Array.from({ length: 55 }, (_, i) => 2 ** i) : undefined,
+        incrs: unit === "bytes" ? Array.from({ length: 55 }, (_, i) => 2 ** i) : ROUND_STEPS,
         values: (_, ticks) => ticks.map((v) => format(v, unit)),
       },
     ],

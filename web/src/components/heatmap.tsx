@@ -114,7 +114,8 @@ function draw(canvas: HTMLCanvasElement, plan: Floorplan, width: number, colorin
     const centered = box.kind === "gpu";
     ctx.font = `${font} ${cssValue("font")}`;
     // Names tend to differ at their ends, so a long one loses its start.
-    for (let rest = text; rest && ctx.measureText(text).width > box.width;) text = `…${(rest = rest.slice(1))}`;
+    const room = box.width - (centered ? 4 : 0);
+    for (let rest = text; rest && ctx.measureText(text).width > room;) text = `…${(rest = rest.slice(1))}`;
     ctx.fillStyle = color;
     ctx.textAlign = centered ? "center" : "left";
     ctx.fillText(text, box.x + (centered ? box.width / 2 : 0), box.y + box.height / 2 + 0.5);

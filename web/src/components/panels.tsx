@@ -68,14 +68,15 @@ export function StatesPanel({ metric, labels, window, ...props }: Scope & Partia
     Object.entries(states).flatMap(([state, label]) =>
       series.filter((s) => s.labels.state === state).map(({ values }) => ({ label, values, color: state })),
     );
-  const span = Math.max(window.step, MAX_INTERVAL);
+
   const seconds = (over: number) => ledger(metric, selector(labels), "state", over);
   const average = (over: number) =>
     `${seconds(over)} / on () group_left () ${ledger("recorded_seconds", "", "", over)}`;
-  let query = [...new Set([window.step, span])].map(average).join(" or on () ");
+  let query = [...new Set([window.step, Math.max(window.step, MAX_INTERVAL)])].map(average).join(" or on () ");
   if (useSession().matchers.length) {
     // The recorded time is hidden, so only spans that are certainly complete can be used.
-    query = `${seconds(span)} / ${span}`;
+    const complete = Math.max(window.step, 10 * MINUTE);
+    query = `${seconds(complete)} / ${complete}`;
     window = { ...window, end: Math.min(window.end, clock() - MODEL_DELAY) };
   }
   return <Panel title="GPUs by state" kind="areas" query={query} window={window} toLines={toLines} {...props} />;

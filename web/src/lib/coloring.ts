@@ -1,6 +1,6 @@
 // What the heat map's colors can stand for.
 import { type Unit, compareText, format } from "./format";
-import { groupBy, max } from "./math";
+import { clamp, groupBy, max } from "./math";
 import { type GPU, type State, states } from "./model";
 import { CATEGORIES, category, cssValue, rampColor } from "./theme";
 
@@ -18,7 +18,7 @@ function scale(field: "utilization" | "temperature" | "power", unit: Unit, low: 
   const colors = Array.from({ length: 101 }, (_, i) => rampColor(name, i / 100));
   return {
     color: ({ [field]: v }) =>
-      v === undefined ? undefined : colors[Math.round(100 * Math.max(0, Math.min(1, (v - low) / (high - low))))],
+      v === undefined ? undefined : colors[Math.round(100 * clamp((v - low) / (high - low), 0, 1))],
     text: (gpu) => format(gpu[field], unit),
     ramp: { name, low: format(low, unit), high: format(high, unit) },
   };
@@ -41,7 +41,7 @@ function byTeam(gpus: GPU[]): Coloring {
   const color = (gpu: GPU) => colors.get(team(gpu)) ?? (gpu.owners.length ? "muted" : "free");
   return {
     color: (gpu) => (gpu.state === "unknown" && !gpu.owners.length ? undefined : cssValue(color(gpu))),
-    text: (gpu) => (gpu.owners.length ? "" : "free"),
+    text: (gpu) => (gpu.owners.length ? (team(gpu) ?? "") : "free"),
     keys: [
       ...[...colors].map(([label, color]) => ({ label, color })),
       ...(gpus.some((gpu) => color(gpu) === "muted") ? [{ label: "Other", color: "muted" }] : []),

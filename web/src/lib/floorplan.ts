@@ -23,7 +23,7 @@ const ROW_HEIGHTS = [72, 56, 44, 34, 28, 24, 20, 17, 15, 12, 10, 8, 7, 6, 5];
 const TARGET_HEIGHT = 520;
 /** A longer rack, or a cluster without racks, continues in another block. */
 const MAX_ROWS = 18;
-const [CLUSTER_HEIGHT, RACK_HEIGHT, MIN_NAMED_ROW] = [26, 18, 15];
+const [CLUSTER_HEIGHT, RACK_HEIGHT, MIN_NAMED_ROW] = [28, 21, 15];
 
 /** gpus must be sorted by location. nameWidth is the room that a node's name needs. */
 export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorplan {

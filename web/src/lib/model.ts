@@ -32,7 +32,7 @@ export interface GPU {
 }
 
 /** The longest time between the model's samples that charts allow for. It is normally a minute. */
-export const MAX_INTERVAL = 10 * MINUTE;
+export const MAX_INTERVAL = 30 * MINUTE;
 
 /** How far the model can be behind the clock. */
 export const MODEL_DELAY = 2 * MINUTE;

@@ -204,9 +204,11 @@ function Rules({ groups }: { groups: Group[] }) {
     >
       {g.gaps && <Notice tone="warning">Not yet caught up: {g.gaps.join(", ")}</Notice>}
       <div>
-        {g.rules.map((rule) => (
-          <RuleRow rule={rule} />
-        ))}
+        {g.rules
+          .toSorted((a, b) => compareText(a.type, b.type))
+          .map((rule) => (
+            <RuleRow rule={rule} />
+          ))}
       </div>
     </Card>
   ));
@@ -219,6 +221,7 @@ function RuleRow({ rule }: { rule: Rule }) {
     <details class="rule">
       <summary>
         <span>{rule.name}</span>
+        {rule.type === "recording" && <LabelList labels={rule.labels} />}
         {lastError && <Badge tone="bad">error</Badge>}
         {count > 0 && <Badge tone={toneOf(alerts)}>{`${count} ${rule.state}`}</Badge>}
         <span class="muted">{rule.type === "recording" ? "recording" : rule.labels.severity}</span>

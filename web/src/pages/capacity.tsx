@@ -166,7 +166,7 @@ function unitText({ unit }: Measure, report: Report) {
 const explanations: Labels = {
   utilization: "of observed time was busy",
   idleRatio: "of allocated time",
-  fragmentation: "of free time, in partly used nodes",
+  fragmentation: "of free time is in used nodes",
   energy: "drawn by the GPUs",
 };
 
@@ -292,7 +292,10 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
   }, [forecast]);
   const [outcome, ...details] = summary.split(/(?<=\.) /);
   return (
-    <Card title={cluster ? `Forecast for ${cluster}` : "Forecast"}>
+    <Card
+      title={cluster ? `Forecast for ${cluster}` : "Forecast"}
+      note={history.at(-1) && `From the daily averages up to ${formatDate(dayOf(history.at(-1)!.date))}`}
+    >
       <p>
         <b>{outcome}</b> <span class="muted">{details.join(" ")}</span>
       </p>
@@ -336,7 +339,12 @@ function TableCard({ table, report }: { table: ReportTable; report: Report }) {
       note={table.note}
       actions={<Download file={`${table.id}.csv`} params={{ format: "csv", table: table.id }} text="CSV" />}
     >
-      <Table id={table.id} columns={columns} rows={table.rows} empty="None in this time range." />
+      <Table
+        id={table.id}
+        columns={columns}
+        rows={table.id === "periods" ? table.rows.toReversed() : table.rows}
+        empty="None in this time range."
+      />
       <Queries measures={table.columns} report={report} />
     </Card>
   );

@@ -133,8 +133,8 @@ function Slider({ window }: { window: Window }) {
   );
   const text = time === end && window.live ? "Now" : formatTime(time);
   return (
-    <label class="slider">
-      <span>{formatDuration(window.range, 2)} earlier</span>
+    <div class="slider">
+      <output>{text}</output>
       <input
         type="range"
         aria-label="Time"
@@ -145,8 +145,7 @@ function Slider({ window }: { window: Window }) {
         value={time}
         onInput={(e) => setTime(e.currentTarget.valueAsNumber)}
       />
-      <output>{text}</output>
-    </label>
+    </div>
   );
 }
 
@@ -169,12 +168,13 @@ function Attention({ gpus, time }: { gpus: GPU[]; time: number }) {
             empty={restricted ? "No faults that this credential may see." : "No faults, and no GPU is too hot."}
             columns={[
               columns.gpu,
-              { title: "Rack", value: (g) => g.labels.rack },
+
               {
                 title: "Problem",
                 value: problem,
                 render: (g) => <Badge tone={rank(g) ? "warning" : "bad"}>{problem(g)}</Badge>,
               },
+              { title: "Rack", value: (g) => g.labels.rack },
               {
                 title: "For",
                 value: (g) => g.faults[0]?.value,

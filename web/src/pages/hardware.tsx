@@ -66,7 +66,6 @@ function NodeSummary({ gpus }: { gpus: GPU[] }) {
               title: "Workloads",
               value: (g) => g.owners.map(workloadName).join(),
               render: (g) => <Owners gpu={g} />,
-              wrap: true,
             },
             { title: "Temperature", unit: "celsius", value: (g) => g.temperature },
             { title: "Power", unit: "watts", value: (g) => g.power },
@@ -103,18 +102,23 @@ export function GPUPage() {
 }
 
 function GPUSummary({ gpu }: { gpu: GPU }) {
+  const when = gpu.power === undefined && gpu.utilization === undefined ? "No reading" : "At the end of the time range";
   return (
     <>
-      {gpu.faults.map((fault) => (
+      {gpu.faults.length > 0 && (
         <Notice tone="bad">
-          <b>{faultName(fault.labels)}</b> since {formatTime(fault.value)}
+          {gpu.faults.map((fault) => (
+            <div>
+              <b>{faultName(fault.labels)}</b> since {formatTime(fault.value)}
+            </div>
+          ))}
         </Notice>
-      ))}
+      )}
       <div class="tiles">
         <Tile label="State" color={gpu.state} value={states[gpu.state]} detail={<Owners gpu={gpu} />} />
-        <Tile label="Utilization" value={format(gpu.utilization, "ratio")} />
-        <Tile label="Power" value={format(gpu.power, "watts")} />
-        <Tile label="Temperature" value={format(gpu.temperature, "celsius")} />
+        <Tile label="Utilization" value={format(gpu.utilization, "ratio")} detail={when} />
+        <Tile label="Power" value={format(gpu.power, "watts")} detail={when} />
+        <Tile label="Temperature" value={format(gpu.temperature, "celsius")} detail={when} />
       </div>
     </>
   );

@@ -196,7 +196,7 @@ function TableView({ id, ...request }: Request & { id: string }) {
           <Table
             id={id}
             rows={result}
-            limit={50}
+            limit={20}
             empty="The result is empty."
             columns={[
               {

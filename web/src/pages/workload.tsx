@@ -129,7 +129,9 @@ function Workload(props: { workload: Awaited<ReturnType<typeof loadWorkload>>; l
     >
       <Chart
         {...{ times, unit }}
-        lines={members.slice(0, MAX_LINES).map((m) => ({ label: gpuName(m.labels), values: m[field] }))}
+        lines={members
+          .slice(0, MAX_LINES)
+          .map((m) => ({ label: nodes > 1 ? gpuName(m.labels) : `GPU ${m.labels.gpu}`, values: m[field] }))}
         onZoom={setWindow}
       />
     </Card>
@@ -167,8 +169,8 @@ function Workload(props: { workload: Awaited<ReturnType<typeof loadWorkload>>; l
           rows={members}
           limit={16}
           columns={[
-            columns.gpu,
             { title: "Node", value: (m) => m.labels.node, link: (m) => links.node(m.labels) },
+            { ...columns.gpu, value: (m) => `GPU ${m.labels.gpu}` },
             {
               title: "Utilization over time",
               value: (m) => mean(m.utilization),
