@@ -29,6 +29,7 @@ function modelSeries(i, now) {
   return [
     series("gpu_info", 1, { model: "NVIDIA H100 80GB HBM3", vendor: "nvidia", pci_bus_id: `00000000:${i % 8}8:00.0` }),
     series("ledger_team_seconds", 60, { cluster: gpu.cluster, state, team: owner.team ?? "" }),
+    i === 0 && series("ledger_recorded_seconds", 60),
     owner && series("gpu_workload_share_ratio", 1, owner),
     failed && series("gpu_fault_timestamp_seconds", now - 3600, { reason: "xid", xid: "79", class: "node" }),
     !failed && series("gpu_utilization_ratio", load),
@@ -75,6 +76,8 @@ function watchFirstDraw() {
 
 const varve = await startVarve(["--no-gpu.model"]);
 const browser = await launchBrowser();
+const serverSeconds = async () =>
+  (await (await fetch(`${varve.url}/metrics`)).text()).match(/^process_cpu_seconds_total (.+)/m)[1];
 try {
   await writeFleet(varve.url);
   const results = {};
@@ -82,9 +85,16 @@ try {
   for (let run = 0; run < RUNS; run++) {
     const page = await browser.newPage({ viewport: { width: 1440, height: 900 } }); // It has an empty cache.
     await page.addInitScript(watchFirstDraw);
+    const devtools = await page.context().newCDPSession(page);
+    await devtools.send("Performance.enable", { timeDomain: "threadTicks" });
+    const serverBefore = await serverSeconds();
     await page.goto(`${varve.url}/?range=1h`);
     record("Open the page", await (await page.waitForFunction(() => window.drawn)).jsonValue());
     await settled(page);
+    // Unlike the elapsed time, these hardly depend on what else the machine is doing.
+    const { metrics } = await devtools.send("Performance.getMetrics");
+    record("CPU time of the page's main thread", 1000 * metrics.find((m) => m.name === "TaskDuration").value);
+    record("CPU time of Varve", 1000 * ((await serverSeconds()) - serverBefore));
     if (picture && run === 0) await page.screenshot({ path: picture, fullPage: true });
     const earlier = (await page.locator("[type=range]").getAttribute("max")) - 60 * (run + 2);
     for (const [name, ...action] of [

@@ -279,11 +279,8 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await literal(card(page, HOSTILE));
   await link(page, "Status").click();
   await link(page, HOSTILE).click();
-  await literal(
-    card(page, "Values by label")
-      .getByRole("row", { name: HOSTILE })
-      .filter({ hasText: /1.*0|\+1/ }),
-  );
+  await shows(card(page, "Values by label"), "Of one metric");
+  await literal(card(page, "Values by label").locator("tbody"));
 
   await link(page, "Query").click();
   const editor = page.getByRole("textbox", { name: "Expression" });

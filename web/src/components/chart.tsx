@@ -162,7 +162,7 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
   const options: uPlot.Options = {
     width,
     height: props.height ?? 190,
-    padding: [8, 8, 0, 0],
+    padding: [8, 18, 0, 0],
     legend: { show: false },
     cursor: { y: false, points: { show: false }, drag: { x: !!props.onZoom, setScale: false } },
     scales: {

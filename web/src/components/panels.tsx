@@ -19,7 +19,7 @@ import {
   workloadKey,
   workloadName,
 } from "../lib/model";
-import { HOUR, type Window, clock, formatDuration, setWindow, steps, withLastStep } from "../lib/time";
+import { HOUR, MINUTE, type Window, clock, formatDuration, setWindow, steps, withLastStep } from "../lib/time";
 import { Chart, type ChartProps, type Line } from "./chart";
 import { Badge, Card, Icon, Loaded, Tile } from "./layout";
 import { type Column, Table } from "./table";

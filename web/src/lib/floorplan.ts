@@ -18,9 +18,9 @@ export interface Floorplan {
   height: number;
 }
 
-/** Heights of a row. The largest with which the plan fits into TARGET_HEIGHT is used. */
+/** Heights of a row. The largest with which the plan fits on about a screen is used. */
 const ROW_HEIGHTS = [72, 56, 44, 34, 28, 24, 20, 17, 15, 12, 10, 8, 7, 6, 5];
-const TARGET_HEIGHT = 520;
+
 /** A longer rack, or a cluster without racks, continues in another block. */
 const MAX_ROWS = 18;
 const [CLUSTER_HEIGHT, RACK_HEIGHT, MIN_NAMED_ROW] = [28, 21, 15];
@@ -32,6 +32,8 @@ export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorpla
     by(cluster, (l) => l.rack).flatMap((rack) => split(by(rack, nodeKey))),
   );
   const slots = max(gpus.map((g) => g.slot)) + 1;
+  const largest = max(clusters.map((blocks) => blocks.length));
+  const targetHeight = gpus.length > 1000 ? 720 : 520;
   const rackHeight = gpus.some((g) => g.labels.rack) ? RACK_HEIGHT : 0;
 
   /** Places the blocks, which is cheap enough to try with each row height. */
@@ -39,9 +41,9 @@ export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorpla
     const [name, gap] = row >= MIN_NAMED_ROW ? [nameWidth, 24] : [0, 10];
     const minCell = row >= 20 ? Math.max(row, 42) : row; // Large cells have room for their value.
     const perLine = Math.floor((width + gap) / (name + slots * minCell + gap));
-    const count = clusters.flat().length;
-    const lines = Math.ceil(count / Math.max(1, perLine));
-    const columns = clusters.length > 1 && lines > 1 ? Math.max(1, perLine) : Math.ceil(count / lines);
+    // The largest cluster fills its lines evenly.
+    const lines = Math.ceil(largest / Math.max(1, perLine));
+    const columns = lines > 1 ? Math.ceil(largest / lines) : Math.max(1, Math.min(perLine, clusters.flat().length));
     const pitch = Math.min((width + gap) / columns, name + slots * 4 * row + gap);
     const blocks = [];
     let [column, top, bottom] = [0, 0, 0];
@@ -58,7 +60,7 @@ export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorpla
       if (cluster.length > columns) column = columns;
     }
     const cell = Math.floor((pitch - gap - name) / slots);
-    return { blocks, row, name, cell, pitch, height: Math.ceil(bottom), fits: perLine > 0 && bottom <= TARGET_HEIGHT };
+    return { blocks, row, name, cell, pitch, height: Math.ceil(bottom), fits: perLine > 0 && bottom <= targetHeight };
   };
   const plans = ROW_HEIGHTS.map(place);
   const { blocks, row, name, cell, pitch, height } = plans.find((plan) => plan.fits) ?? plans.at(-1)!;

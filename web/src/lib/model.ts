@@ -92,9 +92,10 @@ export async function loadGPUs(api: Client, labels: Partial<Labels>, time: numbe
     gpu.state = stateOf(gpu);
     return gpu;
   });
-  gpus.sort((a, b) => compareLocations(a.labels, b.labels));
-  for (const node of groupBy(gpus, (g) => nodeKey(g.labels)).values()) node.forEach((gpu, i) => (gpu.slot = i));
-  return gpus;
+  const order = (a: GPU, b: GPU) => compareLocations(a.labels, b.labels);
+  const nodes = [...groupBy(gpus, (g) => nodeKey(g.labels)).values()].sort((a, b) => order(a[0], b[0]));
+  for (const node of nodes) node.sort(order).forEach((gpu, i) => (gpu.slot = i));
+  return nodes.flat();
 }
 
 function stateOf({ faults, utilization, owners }: GPU): State {

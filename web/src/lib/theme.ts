@@ -13,7 +13,10 @@ export function useThemeSetting() {
   const current = () => localStorage.getItem("varve.theme") || system();
   const [theme, setTheme] = useState(current);
   useEffect(() => void (media.onchange = () => setTheme(current())), []);
-  document.documentElement.dataset.theme = theme; // This must precede the drawing of any canvas.
+  if (document.documentElement.dataset.theme !== theme) {
+    document.documentElement.dataset.theme = theme; // This must precede the drawing of any canvas.
+    resolved.clear();
+  }
   const toggle = () => {
     const next = theme === "dark" ? "light" : "dark";
     localStorage.setItem("varve.theme", next === system() ? "" : next);
@@ -26,10 +29,9 @@ const resolved = new Map<string, string>();
 
 /** Returns the value of the CSS variable --name. */
 export function cssValue(name: string) {
-  const root = document.documentElement;
-  const key = root.dataset.theme + name;
-  if (!resolved.has(key)) resolved.set(key, getComputedStyle(root).getPropertyValue(`--${name}`).trim());
-  return resolved.get(key)!;
+  if (!resolved.has(name))
+    resolved.set(name, getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim());
+  return resolved.get(name)!;
 }
 
 export const CATEGORIES = 8;
