@@ -2,6 +2,7 @@ package gpu
 
 import (
 	"math"
+	"slices"
 	"strconv"
 	"time"
 )
@@ -10,10 +11,22 @@ import (
 type device struct {
 	id string
 	identity
-	added    int64 // When it entered the inventory, or 0 if that is unknown.
-	removed  bool  // It is no longer in the inventory.
-	restored bool  // sampleTime is only an upper bound.
+	added   int64 // When it entered the inventory, or 0 if that is unknown.
+	removed bool  // It is no longer in the inventory.
 
+	history
+
+	xid            event // The last XID, while the exporter reports it.
+	fault          event // The latched XID.
+	reportedSince  int64 // Since when the exporter has declared it unhealthy.
+	ownershipKnown bool
+	failed         bool // It was unhealthy or missing at the previous step.
+
+	observation
+}
+
+// history summarizes the recent samples of a GPU. The model's series do not hold it, so a restore recomputes it.
+type history struct {
 	// sampleTime is the timestamp of its newest sample, and previousTime that of the newest before it.
 	sampleTime, previousTime int64
 	// interval estimates the time between samples. It errs on the long side.
@@ -23,14 +36,6 @@ type device struct {
 	unchangedSince int64
 	repeats        int // Consecutive samples in which the vitals have not changed.
 	changes        int // Consecutive samples since the latched fault in which they have.
-
-	xid            event // The last XID, while the exporter reports it.
-	fault          event // The latched XID.
-	reportedSince  int64 // Since when the exporter has declared it unhealthy.
-	ownershipKnown bool
-	failed         bool // It was unhealthy or missing at the previous step.
-
-	observation
 }
 
 // identity holds the labels of a GPU.
@@ -104,9 +109,6 @@ func (d *device) update() {
 	for _, r := range d.info {
 		newest = max(newest, millis(r.value))
 	}
-	if d.restored && newest != 0 {
-		d.sampleTime, d.restored = 0, false
-	}
 	if newest > d.sampleTime {
 		if d.sampleTime != 0 {
 			d.interval = min(max(newest-d.sampleTime, d.interval*3/4), lookback.Milliseconds())
@@ -163,15 +165,15 @@ func (d *device) updateXID() {
 		}
 	}
 	d.xid = current
-	// Without an energy counter, the only sign of a reboot is that a lost GPU works again.
-	if math.IsNaN(d.last.energy) && xidClass(d.fault.code) == classNode && !d.lost() && d.xid.code != d.fault.code {
+	// A GPU that had left the bus and works again has been rebooted, even if its energy counter is absent or has already
+	// passed its old value.
+	if d.fault.code == xidOffTheBus && !d.lost() && d.xid.code != d.fault.code {
 		d.fault = event{}
 	}
 }
 
 func (d *device) latch(e event) {
-	class := xidClass(e.code)
-	if class == classNode && xidClass(d.fault.code) != classNode || class == classReset && d.fault.code == 0 {
+	if xidRank(e.code) > xidRank(d.fault.code) {
 		d.fault, d.changes = e, 0
 	}
 }
@@ -181,9 +183,13 @@ func (d *device) reporting(t int64) bool {
 	return len(d.info) > 0 && t-d.sampleTime <= max(minSilence.Milliseconds(), d.interval*3/2)
 }
 
-// current reports whether a row whose value is a timestamp belongs to the GPU's latest scrape. Without staleness
-// markers, a series whose labels have changed would otherwise count for the whole lookback.
-func (d *device) current(r *row) bool { return millis(r.value) > d.previousTime }
+// current reports whether a row whose value is a timestamp belongs to its exporter's latest scrape of the GPU. Without
+// staleness markers, a series whose labels have changed would otherwise count for the whole lookback.
+func (d *device) current(r *row) bool {
+	return millis(r.value) > d.previousTime || !slices.ContainsFunc(d.info, func(i *row) bool {
+		return i.value > r.value && i.source == r.source && i.get("job") == r.get("job")
+	})
+}
 
 // frozen reports whether the GPU's readings have stopped changing. Whole watts alone can be constant on an idle GPU.
 func (d *device) frozen() bool {

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -35,16 +37,16 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 		r.tracker = t
 	}
 	t := r.tracker
-	rows, err := r.readSources(ctx, query, steps)
+	rows, err := readSources(ctx, query, r.sources, steps, len(t.devices) > 0)
 	if err != nil {
 		return nil, err
 	}
 	var actions promql.Matrix
 	if len(rows) > 0 || len(t.devices) > 0 {
 		// An action can be written a while after its timestamp, and applying it twice is harmless.
-		since := time.Duration(max(0, steps.End-cmp.Or(t.time, steps.Start))) * time.Millisecond
+		since := time.Duration(max(steps.Interval, steps.Start-cmp.Or(t.time, steps.Start))) * time.Millisecond
 		expr := fmt.Sprintf("max_over_time(%s[%s])", ActionMetric, model.Duration(since+lookback))
-		actions, err = query(ctx, rules.Query{Expr: expr, Steps: rules.At(steps.End), Internal: true})
+		actions, err = query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
 		if err != nil {
 			return nil, fmt.Errorf("read operator actions: %w", err)
 		}
@@ -60,8 +62,10 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 }
 
 // readSources evaluates the source rules. It returns no rows if no GPU is reporting or in the inventory.
-func (r *recorder) readSources(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (rows []*row, err error) {
-	read := func(list []*rules.Rule) (found bool) {
+func readSources(
+	ctx context.Context, query rules.QueryFunc, sources []source, steps rules.Steps, hasInventory bool,
+) (rows []*row, err error) {
+	read := func(source int, list []*rules.Rule) (found bool) {
 		for _, rule := range list {
 			if err != nil {
 				break
@@ -71,17 +75,20 @@ func (r *recorder) readSources(ctx context.Context, query rules.QueryFunc, steps
 				err = fmt.Errorf("evaluate %s: %w", rule.Name, err)
 			}
 			rows, found = appendRows(rows, rule, m), found || len(m) > 0
+			for _, r := range rows[len(rows)-len(m):] {
+				r.source = source
+			}
 		}
 		return found
 	}
-	for _, s := range r.sources {
-		if read(s.info) {
-			read(s.signals)
+	for i, s := range sources {
+		if read(i, s.info) {
+			read(i, s.signals)
 		}
 	}
-	for _, s := range r.sources {
-		if len(s.info) == 0 && (len(rows) > 0 || len(r.tracker.devices) > 0) {
-			read(s.signals)
+	for i, s := range sources {
+		if len(s.info) == 0 && (len(rows) > 0 || hasInventory) {
+			read(i, s.signals)
 		}
 	}
 	return rows, err
@@ -110,7 +117,54 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int
 			}
 		}
 	}
-	return t, nil
+	if len(t.devices) == 0 {
+		return t, nil
+	}
+	return t, r.restoreHistory(ctx, query, t)
+}
+
+// historyWindow holds three samples at the longest scrape interval, which is what it takes to find a GPU frozen.
+const historyWindow = 30 * time.Minute
+
+// restoreHistory recomputes the history of the GPUs from the samples that precede the tracker's last step.
+func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker) error {
+	sources := slices.Clone(r.sources)
+	for i, s := range sources {
+		sources[i].signals = slices.DeleteFunc(slices.Clone(s.signals), func(rule *rules.Rule) bool {
+			return !slices.Contains([]string{signalPower, signalTemperature, signalEnergy, signalXID}, signalOf(rule))
+		})
+	}
+	steps := rules.StepsIn(max(0, t.time-historyWindow.Milliseconds()), t.time, r.cfg.Interval)
+	if steps.Len() == 0 {
+		return nil
+	}
+	rows, err := readSources(ctx, query, sources, steps, false)
+	if err != nil {
+		return err
+	}
+	past := &tracker{cfg: r.cfg, devices: map[string]*device{}}
+	for past.time = steps.Start; past.time <= steps.End; past.time += steps.Interval {
+		past.observe(rows)
+		for _, d := range past.devices {
+			d.update()
+		}
+	}
+	for id, p := range past.devices {
+		d := t.devices[id]
+		if d == nil {
+			continue
+		}
+		if math.IsNaN(p.last.energy) {
+			p.last.energy = d.last.energy
+		}
+		if d.unchangedSince != 0 && d.unchangedSince < p.unchangedSince && p.unchangedSince <= p.added {
+			p.unchangedSince, p.repeats = d.unchangedSince, d.repeats // It froze before the window.
+		}
+		if d.history = p.history; p.added > steps.Start {
+			d.added = p.added
+		}
+	}
+	return nil
 }
 
 // restore applies one recorded sample. Those of metricInfo must come first.
@@ -127,7 +181,7 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 			cluster: get("cluster"), rack: get("rack"), node: get("node"), index: get("gpu"),
 			model: get("model"), vendor: get("vendor"), slot: get("pci_bus_id"), scheduler: get("scheduler"),
 		}
-		d.sampleTime, d.added, d.restored = t.time, 0, true
+		d.sampleTime, d.added = t.time, 0
 	case d == nil:
 	case metric == metricXID:
 		d.xid = event{code, millis(v)}
@@ -136,7 +190,7 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 	case metric == metricAllocated:
 		d.ownershipKnown = true
 	case get("reason") == reasonMissing:
-		d.sampleTime, d.restored = millis(v), false
+		d.sampleTime = millis(v)
 	case get("reason") == reasonFrozen:
 		d.unchangedSince, d.repeats = millis(v), minFrozenRepeats
 	case get("reason") == reasonXID:
@@ -150,6 +204,7 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 type row struct {
 	promql.Series
 	rule   *rules.Rule
+	source int // Identifies the group of the rule.
 	signal string
 	metric string // The name under which a reading is recorded.
 	id     string // Of the GPU. Empty for a signal about a node or a workload.

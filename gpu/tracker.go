@@ -6,6 +6,7 @@ import (
 	"math"
 	"net"
 	"slices"
+	"sort"
 	"time"
 
 	"github.com/prometheus/prometheus/promql"
@@ -33,7 +34,7 @@ type nodeKey struct{ cluster, node string }
 
 func (t *tracker) add(id string) *device {
 	nan := math.NaN()
-	d := &device{id: id, added: t.time, interval: lookback.Milliseconds(), last: vitals{nan, nan, nan}}
+	d := &device{id: id, added: t.time, history: history{interval: lookback.Milliseconds(), last: vitals{nan, nan, nan}}}
 	t.devices[id] = d
 	return d
 }
@@ -100,7 +101,8 @@ func (t *tracker) observeDevice(r *row) {
 		r.device = t.devices[r.id]
 	}
 	// A GPU that has left the inventory must not return because its last sample is still within the lookback.
-	if r.device == nil && r.id != "" && r.signal == signalInfo && t.time-millis(r.value) < minSilence.Milliseconds() {
+	if r.device == nil && r.id != "" && r.signal == signalInfo &&
+		t.time-millis(r.value) < max(minSilence, t.cfg.Interval).Milliseconds() {
 		r.device = t.add(r.id)
 	}
 	d := r.device
@@ -167,10 +169,11 @@ func (t *tracker) nodeOf(r *row) string {
 func (t *tracker) apply(actions promql.Matrix) {
 	for _, a := range actions {
 		d := t.devices[a.Metric.Get("uuid")]
-		if d == nil || len(a.Floats) == 0 || millis(a.Floats[0].F) > t.time {
+		due := sort.Search(len(a.Floats), func(i int) bool { return a.Floats[i].T > t.time })
+		if d == nil || due == 0 {
 			continue
 		}
-		switch at := millis(a.Floats[0].F); a.Metric.Get("action") {
+		switch at := millis(a.Floats[due-1].F); a.Metric.Get("action") {
 		case ActionRetire:
 			d.removed = d.removed || d.sampleTime <= at && !d.reporting(t.time)
 		case ActionClear:

@@ -11,6 +11,22 @@ const (
 	classUnknown     = "unknown"
 )
 
+// xidOffTheBus is the code with which a GPU stops responding altogether.
+const xidOffTheBus = 79
+
+// xidRank orders the codes that make a GPU unhealthy by their urgency. It is 0 for all others.
+func xidRank(code int) int {
+	switch class := xidClass(code); {
+	case class == classNode:
+		return 3
+	case code == 136 || code == 155 || code == 156: // Their alerts are warnings.
+		return 1
+	case class == classReset:
+		return 2
+	}
+	return 0
+}
+
 func xidClass(code int) string {
 	switch code {
 	case 8, 11, 13, 25, 31, 32, 69, 94:

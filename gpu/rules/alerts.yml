@@ -117,7 +117,8 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpulost
       - alert: GPUNeedsReset
         expr: |
-          max by (cluster, rack, node, gpu, uuid, xid) (varve:gpu_fault_timestamp_seconds{class="reset", xid!~"136|155|156"})
+          max by (cluster, rack, node, gpu, uuid, xid) (
+            varve:gpu_fault_timestamp_seconds{class="reset", xid!~"136|155|156"})
           unless on (uuid) varve:gpu_row_remap_failed
         labels: {severity: critical}
         annotations: &GPUNeedsReset
@@ -305,7 +306,8 @@ groups:
       - record: varve:node_frozen_gpus
         expr: |
           count by (cluster, rack, node) (
-            varve:gpu_fault_timestamp_seconds{reason="frozen"} unless on (uuid) varve:gpu_fault_timestamp_seconds{reason="xid"})
+            varve:gpu_fault_timestamp_seconds{reason="frozen"}
+            unless on (uuid) varve:gpu_fault_timestamp_seconds{reason="xid"})
       - alert: GPUNodeTelemetryFrozen
         expr: varve:node_frozen_gpus > 1
         for: 2m
@@ -335,7 +337,8 @@ groups:
           max by (cluster, rack, node, gpu, uuid, team, workload) (
             (avg_over_time(varve:gpu_workload_power_watts[15m]) and varve:gpu_workload_share_ratio{workload!=""} == 1)
             / on (cluster, node, namespace, workload) group_left ()
-            quantile by (cluster, node, namespace, workload) (0.5, avg_over_time(varve:gpu_workload_power_watts[15m])) < 0.75
+            quantile by (cluster, node, namespace, workload) (0.5, avg_over_time(varve:gpu_workload_power_watts[15m]))
+            < 0.75
             and on (cluster, node, namespace, workload)
             count by (cluster, node, namespace, workload) (avg_over_time(varve:gpu_workload_busy_ratio[15m]) > 0.7) >= 3
           )

@@ -36,7 +36,7 @@ groups:
       - record: source:gpu_owner
         expr: |
           label_replace(label_replace(label_replace(label_replace(label_replace(label_replace(
-            timestamp({__name__=~"(amd_)?gpu_used_vram", job_id!=""}),
+            max without (pod, namespace) (timestamp({__name__=~"(amd_)?gpu_used_vram", job_id!=""})),
             "workload", "$1", "job_id", "(.*)"),
             "user", "$1", "job_user", "(.*)"),
             "partition", "$1", "gpu_partition_id", "(\\d+)"),
@@ -94,7 +94,7 @@ groups:
         expr: max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_ecc_uncorrect_total"}) > 0
       - record: source:gpu_recent_pcie_replays
         expr: |
-          round(max by (serial_number, SERIAL_NUMBER) (increase({__name__=~"(amd_)?gpu_pcie_replay_count"}[25m])))
+          round(max by (serial_number, SERIAL_NUMBER) (increase({__name__=~"(amd_)?pcie_replay_count"}[25m])))
           > 0
       # Unlike in DCGM, 1 means healthy.
       - record: source:gpu_unhealthy

@@ -19,7 +19,7 @@ groups:
             "namespace", "$1", "exported_namespace", "(.*)"),
             "partition", "$1", "GPU_I_ID", "(.+)"),
             "share", "$1/7", "GPU_I_PROFILE", "(?:\\dc\\.)?(\\d)g.*"),
-            "share", "$1/4", "GPU_I_PROFILE", "(\\d)g\\.(?:6|12)gb.*")
+            "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
       # Otherwise it is in pod, unless that is the exporter's. Its name, its up series or other GPUs give it away.
       - record: source:gpu_owner
         expr: |
@@ -31,7 +31,13 @@ groups:
             unless on (instance, pod) (up{pod!=""} or DCGM_FI_DEV_GPU_TEMP{exported_pod!="", pod!~".*dcgm-exporter.*"}),
             "partition", "$1", "GPU_I_ID", "(.+)"),
             "share", "$1/7", "GPU_I_PROFILE", "(?:\\dc\\.)?(\\d)g.*"),
-            "share", "$1/4", "GPU_I_PROFILE", "(\\d)g\\.(?:6|12)gb.*")
+            "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
+      # Release 1.x has other names for these labels.
+      - record: source:gpu_owner
+        expr: |
+          label_replace(label_replace(timestamp(DCGM_FI_DEV_GPU_TEMP{pod_name!=""}),
+            "pod", "$1", "pod_name", "(.*)"),
+            "namespace", "$1", "pod_namespace", "(.*)")
       # Slurm, with --hpc-job-mapping-dir.
       - record: source:gpu_owner
         expr: |
@@ -42,7 +48,7 @@ groups:
             "namespace", "", "", ""),
             "partition", "$1", "GPU_I_ID", "(.+)"),
             "share", "$1/7", "GPU_I_PROFILE", "(?:\\dc\\.)?(\\d)g.*"),
-            "share", "$1/4", "GPU_I_PROFILE", "(\\d)g\\.(?:6|12)gb.*")
+            "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
       # The exporter often fails to map MIG instances to pods. One that holds memory is in use by an unknown workload.
       - record: source:gpu_owner
         expr: |
@@ -51,10 +57,13 @@ groups:
             "pod", "", "", ""),
             "partition", "$1", "GPU_I_ID", "(.+)"),
             "share", "$1/7", "GPU_I_PROFILE", "(?:\\dc\\.)?(\\d)g.*"),
-            "share", "$1/4", "GPU_I_PROFILE", "(\\d)g\\.(?:6|12)gb.*")
+            "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
 
       - record: source:gpu_utilization_ratio
         expr: max by (UUID, uuid) (DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}) / 100
+      # Profiling fields can stick at 0, so they are the second choice.
+      - record: source:gpu_utilization_ratio
+        expr: max by (UUID, uuid) (DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""})
       # MIG has no GPU_UTIL. A GPU has seven compute slices, except for the A30, whose profiles have 6 GB per slice.
       - record: source:gpu_partition_utilization_ratio
         expr: |
@@ -62,9 +71,9 @@ groups:
             max by (UUID, GPU_I_ID, GPU_I_PROFILE) (DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}),
             "partition", "$1", "GPU_I_ID", "(.+)"),
             "share", "$1/7", "GPU_I_PROFILE", "(?:\\dc\\.)?(\\d)g.*"),
-            "share", "$1/4", "GPU_I_PROFILE", "(\\d)g\\.(?:6|12)gb.*")
+            "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
       - record: source:gpu_tensor_activity_ratio
-        expr: max by (UUID) (DCGM_FI_PROF_PIPE_TENSOR_ACTIVE{GPU_I_ID=""})
+        expr: max by (UUID, uuid) (DCGM_FI_PROF_PIPE_TENSOR_ACTIVE{GPU_I_ID=""})
       # Memory, unlike the other fields, adds up over MIG instances.
       - record: source:gpu_memory_used_bytes
         expr: sum by (UUID, uuid) (max by (UUID, uuid, GPU_I_ID) (DCGM_FI_DEV_FB_USED)) * 2^20

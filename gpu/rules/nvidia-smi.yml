@@ -12,11 +12,12 @@ groups:
         expr: max by (uuid) (nvidia_smi_utilization_gpu_ratio)
       - record: source:gpu_partition_utilization_ratio
         expr: |
-          label_replace(label_replace(
+          label_replace(label_replace(label_replace(
             max by (uuid, gpu_instance_id) (nvidia_smi_mig_graphics_activity_ratio)
             * on (uuid, gpu_instance_id) group_right group by (uuid, gpu_instance_id, profile) (nvidia_smi_mig_info),
             "partition", "$1", "gpu_instance_id", "(.+)"),
-            "share", "$1/7", "profile", "(?:\\dc\\.)?(\\d)g.*")
+            "share", "$1/7", "profile", "(?:\\dc\\.)?(\\d)g.*"),
+            "share", "$1$2$3/4", "profile", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
       - record: source:gpu_memory_used_bytes
         expr: max by (uuid) (nvidia_smi_memory_used_bytes)
       - record: source:gpu_memory_total_bytes
@@ -33,7 +34,8 @@ groups:
         expr: max by (uuid) (nvidia_smi_temperature_memory) > 0
 
       - record: source:gpu_temperature_headroom_celsius
-        expr: (min by (uuid) (nvidia_smi_temperature_gpu_tlimit) or 87 - max by (uuid) (nvidia_smi_temperature_gpu)) <= 10
+        expr: |
+          (min by (uuid) (nvidia_smi_temperature_gpu_tlimit) or 87 - max by (uuid) (nvidia_smi_temperature_gpu)) <= 10
       - record: source:gpu_memory_temperature_headroom_celsius
         expr: 95 - max by (uuid) (nvidia_smi_temperature_memory) <= 10
       - record: source:gpu_thermal_throttling_ratio

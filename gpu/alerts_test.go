@@ -1,0 +1,283 @@
+package gpu
+
+import (
+	"cmp"
+	"encoding/csv"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+func TestAlertsAreDocumented(t *testing.T) {
+	runbook, err := os.ReadFile("../docs/guides/gpu-alerts.md")
+	require.NoError(t, err)
+	names := map[string]bool{}
+	for _, r := range defaultGroup(t, time.Minute).Rules {
+		if !r.Alerting {
+			continue
+		}
+		names[r.Name] = true
+		assert.Contains(t, []string{"critical", "warning", "info"}, r.Labels.Get("severity"), r.Name)
+		assert.NotEmpty(t, r.Annotations.Get("summary"), r.Name)
+		assert.NotEmpty(t, r.Annotations.Get("action"), r.Name)
+		assert.Regexp(t, "/docs/guides/gpu-alerts.md#"+strings.ToLower(r.Name)+"$", r.Annotations.Get("runbook_url"))
+		assert.True(t, strings.Contains(string(runbook), "\n### "+r.Name+"\n"), "%s has no runbook entry", r.Name)
+		for _, input := range r.Inputs {
+			assert.Contains(t, input.String(), `__name__="varve:`, r.Name)
+		}
+	}
+	assert.Len(t, names, strings.Count(string(runbook), "\n### "))
+}
+
+func TestAlertsWithPromtool(t *testing.T) {
+	t.Parallel()
+	const promtool = "../.tools/promtool-2"
+	if _, err := os.Stat(promtool); err != nil {
+		require.Empty(t, os.Getenv("VARVE_TOOLS_REQUIRED"), "%s is missing: run make tools", promtool)
+		t.Skipf("%s is missing: run make tools to enable this test", promtool)
+	}
+	for _, args := range []string{"check rules --lint-fatal rules/alerts.yml", "test rules testdata/alerts_test.yml"} {
+		out, err := exec.CommandContext(t.Context(), promtool, strings.Fields(args)...).CombinedOutput()
+		assert.NoError(t, err, "%s", out)
+	}
+}
+
+// Each failure lasts from minute 30 to the end. The test logs the delay of the first alert.
+func TestInjectedFailures(t *testing.T) {
+	t.Parallel()
+	const one, node, full = "node-00001/1", "node-00001", fleet.H100Full
+	cases := []struct {
+		kind, target string
+		xid          int
+		convention   fleet.Convention
+		profile      fleet.Profile
+		want         string // The alerts without their prefix. Each fires once.
+	}{
+		{kind: "gpu_hot", target: one, want: "TemperatureCritical:critical TemperatureHigh:warning"},
+		{
+			kind: "gpu_hot", target: one, convention: fleet.AMD,
+			want: "TemperatureCritical:critical TemperatureHigh:warning",
+		},
+		{
+			kind: "gpu_hot", target: one, convention: fleet.NvidiaSMI,
+			want: "TemperatureCritical:critical TemperatureHigh:warning",
+		},
+		{kind: "memory_hot", target: one, want: "MemoryTemperatureCritical:critical MemoryTemperatureHigh:warning"},
+		{
+			kind: "memory_hot", target: one, convention: fleet.AMD,
+			want: "MemoryTemperatureCritical:critical MemoryTemperatureHigh:warning",
+		},
+		{
+			kind: "throttling", target: one,
+			want: "Straggler:warning TemperatureCritical:critical TemperatureHigh:warning ThermalThrottling:warning",
+		},
+		{
+			kind: "throttling", target: one, profile: full,
+			want: "Straggler:warning TemperatureCritical:critical TemperatureHigh:warning ThermalThrottling:warning",
+		},
+		{
+			kind: "throttling", target: one, convention: fleet.AMD,
+			want: "Straggler:warning TemperatureHigh:warning ThermalThrottling:warning",
+		},
+		{
+			kind: "throttling", target: one, convention: fleet.NvidiaSMI,
+			want: "TemperatureCritical:critical TemperatureHigh:warning ThermalThrottling:warning",
+		},
+		{
+			kind: "thermal", target: one,
+			want: "MemoryTemperatureCritical:critical MemoryTemperatureHigh:warning Straggler:warning ThermalThrottling:warning",
+		},
+		{kind: "coolant_loss", target: "r0001", want: "RackCoolingFailure:critical"},
+		{kind: "memory_error", target: one, want: "NeedsReset:critical"},
+		{
+			kind: "memory_error", target: one, xid: 94,
+			want: "ApplicationError:warning UncorrectableMemoryErrors:warning",
+		},
+		{
+			kind: "memory_error", target: one, xid: 94, profile: full,
+			want: "ApplicationError:warning RowRemapPending:warning UncorrectableMemoryErrors:warning",
+		},
+		{kind: "memory_error", target: one, convention: fleet.AMD, want: "Unhealthy:critical"},
+		{kind: "memory_error", target: one, convention: fleet.NvidiaSMI, want: "NeedsReset:critical"},
+		{kind: "remap_failure", target: one, want: "RowRemapFailed:critical"},
+		{kind: "xid", target: one, xid: 13, want: "ApplicationError:info"},
+		{kind: "xid", target: one, xid: 43, want: ""},
+		{kind: "xid", target: one, xid: 63, want: "Degrading:info"},
+		{kind: "xid", target: one, xid: 92, want: "Degrading:warning"},
+		{kind: "xid", target: one, xid: 119, want: "NeedsReset:critical"},
+		{kind: "xid", target: one, xid: 154, want: "UnclassifiedXID:warning"},
+		{kind: "xid", target: one, xid: 999, want: "UnclassifiedXID:warning"},
+		{kind: "link_error", target: one, want: "LinkErrors:warning"},
+		{kind: "link_error", target: one, profile: full, want: "LinkErrors:warning"},
+		{kind: "pcie_replays", target: one, want: "PCIeReplays:warning"},
+		{kind: "narrow_link", target: one, profile: full, want: "PCIeWidthDegraded:warning"},
+		{kind: "off_the_bus", target: one, want: "Lost:critical"},
+		{kind: "off_the_bus", target: one, convention: fleet.AMD, want: "TelemetryFrozen:warning Unhealthy:critical"},
+		{kind: "off_the_bus", target: one, convention: fleet.NvidiaSMI, want: "Lost:critical"},
+		{kind: "vanished", target: one, want: "Missing:critical"},
+		{kind: "node_down", target: node, want: "NodeSilent:warning"},
+		{kind: "node_down", target: "all", want: "ClusterSilent:warning"},
+		{kind: "firmware", target: one, want: "TelemetryFrozen:warning"},
+		{kind: "hang", target: node, want: "NodeTelemetryFrozen:warning"},
+		{kind: "straggler", target: one, want: "Straggler:warning"},
+		{kind: "straggler", target: one, convention: fleet.Slurm, want: "Straggler:warning"},
+		{kind: "idle", target: node, want: "AllocatedButIdle:info"},
+	}
+	g, kinds := defaultGroup(t, time.Minute), []string(nil)
+	for _, c := range cases {
+		kinds = append(kinds, c.kind)
+		t.Run(strings.TrimSpace(fmt.Sprintln(c.kind, c.target, c.xid, c.convention, c.profile)), func(t *testing.T) {
+			t.Parallel()
+			cfg, start := quietFleet(cmp.Or(c.convention, fleet.Operator), 3, 4), origin.Add(30*time.Minute)
+			cfg.Profile, cfg.MIG, cfg.TimeSlicing = cmp.Or(c.profile, fleet.Default25), 0, 0
+			cfg.Inject = []fleet.Injection{{Kind: c.kind, Target: c.target, XID: c.xid, Start: start}}
+			end := minute(70)
+			if c.kind == "memory_hot" || c.kind == "idle" {
+				end = minute(120)
+			}
+			_, db := scrapeFleet(t, cfg, end)
+			o := replayGroup(t, g, db, minute(0), end)
+			assert.Equal(t, c.want, strings.NewReplacer("GPU", "", "=1", "").Replace(o.alerts()))
+			for _, f := range o.firings {
+				t.Logf("%s after %s", f.Labels.Get("alertname"), f.Start.Sub(start))
+				assert.False(t, f.Start.Before(start))
+				assert.Subset(t,
+					[]string{"alertname", "severity", "cluster", "rack", "node", "gpu", "uuid", "xid", "team", "workload"},
+					slices.Collect(maps.Keys(f.Labels.Map())))
+				if c.target == one {
+					assert.Regexp(t, one+"$", f.Labels.Get("node")+"/"+f.Labels.Get("gpu"))
+				}
+			}
+		})
+	}
+	assert.Subset(t, kinds, fleet.FailureKinds())
+}
+
+// thermalMetrics keep large fleets cheap.
+var thermalMetrics = []string{"DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_MEMORY_TEMP", "DCGM_FI_DEV_POWER_USAGE"}
+
+func TestRackFailureIsOnePage(t *testing.T) {
+	t.Parallel()
+	for _, interval := range []time.Duration{15 * time.Second, time.Minute, 5 * time.Minute} {
+		c, start := quietFleet(fleet.Operator, 18, 8), origin.Add(30*time.Minute)
+		c.NodesPerRack, c.Metrics, c.ScrapeInterval = 9, thermalMetrics, interval
+		c.Inject = []fleet.Injection{{Kind: "coolant_loss", Target: "r0002", Start: start, Duration: 30 * time.Minute}}
+		_, db := scrapeFleet(t, c, minute(90))
+		o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(90))
+		require.Equal(t, "GPURackCoolingFailure:critical=1", o.alerts(), interval)
+		assert.Equal(t, 72.0, o.by(minute(50), "varve:node_hot_gpus")[""])
+		assert.False(t, o.firings[0].Ongoing)
+		t.Logf("scrapes every %s: paged after %s", interval, o.firings[0].Start.Sub(start))
+	}
+}
+
+func TestHealthyFleetIsSilent(t *testing.T) {
+	if testing.Short() {
+		t.Skip("replays a lot of data")
+	}
+	t.Parallel()
+	for _, c := range []struct {
+		convention fleet.Convention
+		interval   time.Duration
+		hours      int
+	}{
+		{fleet.Operator, 5 * time.Minute, 7 * 24}, {fleet.Slurm, time.Minute, 12}, {fleet.AMD, 5 * time.Minute, 24},
+		{fleet.NvidiaSMI, 5 * time.Minute, 24},
+	} {
+		t.Run(string(c.convention), func(t *testing.T) {
+			t.Parallel()
+			cfg, end := quietFleet(c.convention, 6, 4), minute(60*c.hours)
+			cfg.ScrapeInterval, cfg.NodesPerRack, cfg.Churn, cfg.MIG, cfg.TimeSlicing = c.interval, 2, 10, 0.17, 0.5
+			cfg.PowerCaps = true
+			_, db := scrapeFleet(t, cfg, end)
+			o := replayGroup(t, defaultGroup(t, c.interval), db, minute(0), end)
+			assert.Empty(t, o.firings)
+			workloads := o.by(end, "last_over_time("+metricShare+"[8d])", "workload")
+			t.Logf("%d workloads in %d hours", len(workloads), c.hours)
+			assert.True(t, len(workloads) > 10 || c.convention == fleet.NvidiaSMI)
+		})
+	}
+}
+
+// The memory of 1,200 GPUs heats up to 105 °C in two hours, while their own temperature stays normal.
+func TestMemoryOfAClusterOverheats(t *testing.T) {
+	if testing.Short() {
+		t.Skip("replays a lot of data")
+	}
+	t.Parallel()
+	c, start := quietFleet(fleet.Operator, 150, 8), origin.Add(5*time.Minute)
+	c.NodesPerRack, c.Metrics, c.MIG, c.TimeSlicing = 9, thermalMetrics, 0, 0
+	c.Inject = []fleet.Injection{{Kind: "memory_hot", Target: "all", Start: start}}
+	_, db := scrapeFleet(t, c, minute(125))
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(125))
+	require.Len(t, o.at(minute(125), "varve:gpu_memory_temperature_celsius > 95"), 1200)
+
+	reached := func(expr string) time.Time {
+		var first int
+		_, err := fmt.Sscanf(o.spans(expr), "%d", &first)
+		require.NoError(t, err)
+		return time.UnixMilli(minute(first))
+	}
+	first := reached("varve:gpu_memory_temperature_celsius >= 95")
+	half := reached("count(varve:gpu_memory_temperature_celsius >= 95) >= 600")
+	pages := slices.DeleteFunc(slices.Clone(o.firings),
+		func(f rules.Firing) bool { return f.Labels.Get("severity") != "critical" })
+	require.NotEmpty(t, pages)
+	t.Logf("first page after %s, %s before the first GPU and %s before half of them reach 95 °C: %s",
+		pages[0].Start.Sub(start), first.Sub(pages[0].Start), half.Sub(pages[0].Start), o.alerts())
+	assert.GreaterOrEqual(t, first.Sub(pages[0].Start), 10*time.Minute)
+	assert.LessOrEqual(t, len(pages), 2*17) // There are 17 racks.
+}
+
+func TestRealIncidents(t *testing.T) {
+	if testing.Short() {
+		t.Skip("replays a lot of data")
+	}
+	t.Parallel()
+	data, err := realdata.Load("dcgm-sparse")
+	require.NoError(t, err)
+	incidents, err := csv.NewReader(strings.NewReader(realdata.IncidentsCSV)).ReadAll()
+	require.NoError(t, err)
+	from, to, _ := realdata.Bounds(data)
+	const step = 10 * time.Minute
+	o := replayGroup(t, defaultGroup(t, step), realDB(data), from, to)
+
+	others := outcome{firings: slices.Clone(o.firings)}
+	for _, incident := range incidents[1:] {
+		start, _ := time.Parse(time.RFC3339, incident[0])
+		end, _ := time.Parse(time.RFC3339, incident[1])
+		during := func(f rules.Firing) bool {
+			return f.Labels.Get("node") == incident[2] && !f.Start.Before(start) && f.Start.Before(end)
+		}
+		assert.True(t, slices.ContainsFunc(o.firings, func(f rules.Firing) bool {
+			return during(f) && f.Start.Equal(start) && f.Labels.Get("alertname") == "GPULost"
+		}), incident)
+		others.firings = slices.DeleteFunc(others.firings, during)
+	}
+	t.Logf("all alerts: %s", o.alerts())
+	// These are as they came out. The temperatures are real, and nodes go silent wherever a window of the data ends.
+	assert.Equal(t, "GPUApplicationError:info=3 GPUClusterSilent:warning=3 GPUMemoryTemperatureCritical:critical=35 "+
+		"GPUMemoryTemperatureHigh:warning=8 GPUNodeSilent:warning=9 GPUTemperatureCritical:critical=8 "+
+		"GPUTemperatureHigh:warning=13 GPUThermalThrottling:warning=17", others.alerts())
+
+	hours := func(expr string) float64 {
+		m, err := o.recorded.query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})
+		require.NoError(t, err)
+		return float64(m.TotalSamples()) * step.Hours()
+	}
+	const lost = metricFault + `{xid="79"}`
+	assert.InEpsilon(t, 1878.7, hours(lost+` unless on (uuid) `+metricFault+`{reason="missing"}`), 0.002)
+	assert.Zero(t, hours(metricUtilization+" and on (uuid) "+lost))
+}

@@ -1,0 +1,246 @@
+package gpu
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"sort"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/annotations"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// origin is the time at which scenarios begin.
+var origin = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+
+// minute returns the time n minutes after the origin, in Unix milliseconds.
+func minute(n int) int64 { return origin.UnixMilli() + int64(n)*60_000 }
+
+// memDB is a storage.Queryable that indexes series by metric name and encoded labels.
+type memDB map[string]map[string]*promql.Series
+
+func (db memDB) seriesOf(ls series.LabelBytes) *promql.Series {
+	if s := db[string(ls.Get("__name__"))][string(ls)]; s != nil {
+		return s
+	}
+	b := labels.NewScratchBuilder(0)
+	s := &promql.Series{Metric: slices.Clone(ls).Labels(&b)}
+	name := s.Metric.Get("__name__")
+	if db[name] == nil {
+		db[name] = map[string]*promql.Series{}
+	}
+	db[name][string(ls)] = s
+	return s
+}
+
+// insert appends samples, which must follow those of the same series.
+func (db memDB) insert(m ...promql.Series) {
+	for _, in := range m {
+		s := db.seriesOf(series.AppendLabels(nil, in.Metric))
+		s.Floats = append(s.Floats, in.Floats...)
+	}
+}
+
+// Sample implements fleet.Appender.
+func (db memDB) Sample(ls series.LabelBytes, _, t int64, v float64) {
+	s := db.seriesOf(ls)
+	s.Floats = append(s.Floats, promql.FPoint{T: t, F: v})
+}
+
+func (memDB) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (memDB) Exemplar(series.LabelBytes, int64, float64)                      {}
+
+// matrix returns the series that match, sorted by their labels.
+func (db memDB) matrix(matchers ...*labels.Matcher) (m promql.Matrix) {
+	for name, byLabels := range db {
+		if rules.Selector(matchers).Overlaps(rules.Named(name)) {
+			for _, s := range byLabels {
+				if rules.Selector(matchers).Matches(s.Metric) {
+					m = append(m, *s)
+				}
+			}
+		}
+	}
+	sort.Sort(m)
+	return m
+}
+
+func (db memDB) dropStaleMarkers() {
+	for _, byLabels := range db {
+		for _, s := range byLabels {
+			s.Floats = slices.DeleteFunc(s.Floats, func(p promql.FPoint) bool { return value.IsStaleNaN(p.F) })
+		}
+	}
+}
+
+func (db memDB) Querier(mint, maxt int64) (storage.Querier, error) {
+	return &storage.MockQuerier{
+		SelectMockFunction: func(_ bool, _ *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+			set := &memSet{}
+			for _, s := range db.matrix(matchers...) {
+				from := sort.Search(len(s.Floats), func(i int) bool { return s.Floats[i].T >= mint })
+				if s.Floats = s.Floats[from:]; len(s.Floats) > 0 && s.Floats[0].T <= maxt {
+					set.m = append(set.m, s)
+				}
+			}
+			return set
+		},
+	}, nil
+}
+
+type memSet struct {
+	m    promql.Matrix
+	next int
+}
+
+func (s *memSet) Next() bool                      { s.next++; return s.next <= len(s.m) }
+func (s *memSet) At() storage.Series              { return promql.NewStorageSeries(s.m[s.next-1]) }
+func (*memSet) Err() error                        { return nil }
+func (*memSet) Warnings() annotations.Annotations { return nil }
+
+// query implements rules.QueryFunc with Prometheus' engine.
+func (db memDB) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	return q.Exec(ctx, promql.NewEngine(promql.EngineOpts{MaxSamples: math.MaxInt32, Timeout: time.Hour}), db)
+}
+
+func realDB(in []realdata.Series) memDB {
+	db := memDB{}
+	for _, s := range in {
+		ls := series.AppendLabels(nil, s.Labels)
+		for i, t := range s.Times {
+			db.Sample(ls, 0, t, s.Values[i])
+		}
+	}
+	return db
+}
+
+// quietFleet configures a fleet that has nothing to alert on.
+func quietFleet(convention fleet.Convention, nodes, gpusPerNode int) fleet.Config {
+	c := fleet.DefaultConfig()
+	c.Convention, c.Nodes, c.GPUsPerNode, c.ScrapeInterval = convention, nodes, gpusPerNode, time.Minute
+	c.Failures, c.Rollouts, c.Garbage, c.NoIdleJobs = 0, 0, 0, true
+	return c
+}
+
+// scrapeFleet scrapes the GPU exporters of a fleet from the origin until a time.
+func scrapeFleet(t *testing.T, c fleet.Config, until int64) (*fleet.Fleet, memDB) {
+	t.Helper()
+	f, err := fleet.New(c)
+	require.NoError(t, err)
+	db := memDB{}
+	for i := range f.Targets() {
+		if target := &f.Targets()[i]; target.Kind == fleet.NodeTarget {
+			for s := f.NewScraper(target, 0, minute(0)); s.At() <= until; {
+				s.Scrape(db)
+			}
+		}
+	}
+	return f, db
+}
+
+func modelGroup(t *testing.T, cfg Config, overrides string) *rules.Group {
+	t.Helper()
+	m, err := New(cfg)
+	require.NoError(t, err)
+	groups, err := rules.Parse("test.yml", []byte(overrides), cfg.Defaults)
+	require.NoError(t, err)
+	return m.Group(groups)
+}
+
+func defaultGroup(t *testing.T, interval time.Duration) *rules.Group {
+	t.Helper()
+	cfg := DefaultConfig()
+	cfg.Interval = interval
+	return modelGroup(t, cfg, "")
+}
+
+// outcome is what a group has recorded, and when its alerts fired.
+type outcome struct {
+	t        *testing.T
+	recorded memDB
+	firings  []rules.Firing
+}
+
+func replayGroup(t *testing.T, g *rules.Group, db memDB, from, to int64) outcome {
+	t.Helper()
+	o := outcome{t: t, recorded: memDB{}}
+	var err error
+	o.firings, err = rules.Backtest(t.Context(), rules.Replay{
+		Groups: []*rules.Group{g}, From: from, To: to, Query: db.query,
+		Append: func(_ context.Context, m promql.Matrix) error {
+			o.recorded.insert(m...)
+			return nil
+		},
+	})
+	require.NoError(t, err)
+	return o
+}
+
+// at evaluates an expression on the recorded series.
+func (o outcome) at(t int64, expr string) promql.Matrix {
+	o.t.Helper()
+	m, err := o.recorded.query(o.t.Context(), rules.Query{Expr: expr, Steps: rules.At(t)})
+	require.NoError(o.t, err)
+	return m
+}
+
+// by sums the result of an expression by the values of labels, which it joins with slashes.
+func (o outcome) by(t int64, expr string, names ...string) map[string]float64 {
+	o.t.Helper()
+	sums := map[string]float64{}
+	for _, s := range o.at(t, expr) {
+		var key []string
+		for _, name := range names {
+			key = append(key, s.Metric.Get(name))
+		}
+		sums[strings.Join(key, "/")] += s.Floats[0].F
+	}
+	return sums
+}
+
+// spans lists the minutes in which an expression has a result, as in "0-9 20-29".
+func (o outcome) spans(expr string) string {
+	o.t.Helper()
+	last := o.at(minute(0)+366*24*3600_000, "last_over_time("+metricHeartbeat+"[2y])")[0].Floats[0].F
+	steps := rules.StepsIn(minute(0), millis(last), time.Minute)
+	m, err := o.recorded.query(o.t.Context(), rules.Query{Expr: "count(" + expr + ")", Steps: steps})
+	require.NoError(o.t, err)
+	var spans []string
+	for _, s := range m {
+		first := 0
+		for i, p := range s.Floats {
+			if i+1 == len(s.Floats) || s.Floats[i+1].T != p.T+steps.Interval {
+				spans, first = append(spans, fmt.Sprintf("%d-%d", steps.Index(s.Floats[first].T), steps.Index(p.T))), i+1
+			}
+		}
+	}
+	return strings.Join(spans, " ")
+}
+
+// alerts counts the firings, as in "GPULost:critical=1 GPUStraggler:warning=2".
+func (o outcome) alerts() string {
+	counts := map[string]int{}
+	for _, f := range o.firings {
+		counts[f.Labels.Get("alertname")+":"+f.Labels.Get("severity")]++
+	}
+	var list []string
+	for _, name := range slices.Sorted(maps.Keys(counts)) {
+		list = append(list, fmt.Sprint(name, "=", counts[name]))
+	}
+	return strings.Join(list, " ")
+}

@@ -1,0 +1,216 @@
+package gpu
+
+import (
+	"maps"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+)
+
+var allConventions = []fleet.Convention{
+	fleet.Mixed, fleet.Operator, fleet.OperatorHonor, fleet.Standalone, fleet.Slurm, fleet.AMD, fleet.NvidiaSMI,
+}
+
+func TestModelOfExporterPages(t *testing.T) {
+	t.Parallel()
+	pages, err := realdata.ExporterPages()
+	require.NoError(t, err)
+	const unknown = -1
+	want := map[string][2]float64{ // GPUs, and allocated GPUs.
+		"operator-exported": {8, 1}, "operator-honor": {16, 1}, "helm-default": {1, unknown}, "t4-busy": {1, unknown},
+		"vgpu": {1, unknown}, "mig": {1, 1}, "fraction": {2, 1}, "smi": {1, unknown}, "smi-mig": {1, unknown},
+		"amd": {1, unknown},
+	}
+	require.Len(t, pages, len(want))
+	g := defaultGroup(t, time.Minute)
+	for name, page := range pages {
+		o := replayGroup(t, g, realDB(page), minute(0), minute(0))
+		get := func(expr string) float64 { return o.by(minute(0), expr)[""] }
+		assert.Equal(t, want[name], [2]float64{get(metricInfo), get("sum(varve:gpu_allocated) or vector(-1)")}, name)
+		assert.Equal(t, want[name][0], get(metricHealthy), name)
+		assert.Empty(t, o.alerts(), name)
+		if name == "mig" {
+			assert.Equal(t, 112.252, get("varve:gpu_power_watts"))
+			assert.Equal(t, 6890.956, get(metricEnergy))
+			assert.Equal(t, float64(6+4384+6+13)*(1<<20), get("varve:gpu_memory_used_bytes"))
+			assert.InDelta(t, 0.408493/7, get(metricUtilization), 1e-9)
+			assert.InDelta(t, 1.0/7, get(metricShare), 1e-9)
+		}
+	}
+}
+
+func TestModelMatchesSimulator(t *testing.T) {
+	t.Parallel()
+	for _, convention := range allConventions {
+		t.Run(string(convention), func(t *testing.T) {
+			t.Parallel()
+			c := quietFleet(convention, 6, 4)
+			c.Inference, c.MIG, c.TimeSlicing, c.Churn, c.ScrapeInterval = 0.4, 0.3, 0.5, 20, 2*time.Minute
+			c.Inject = []fleet.Injection{
+				{Kind: "off_the_bus", Target: "node-00001/1", Start: origin.Add(30 * time.Minute), Duration: time.Hour},
+				{Kind: "vanished", Target: "node-00002/0", Start: origin.Add(45 * time.Minute), Duration: time.Hour},
+			}
+			f, db := scrapeFleet(t, c, minute(180))
+			o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(180))
+			seen := map[string]bool{}
+			for at := minute(5); at <= minute(180); at += minute(7) - minute(0) {
+				compareWithSimulator(t, f, o, at, seen)
+			}
+			assert.Subset(t, slices.Collect(maps.Keys(seen)), []string{"healthy", "dead", "missing", "free", "shared"})
+		})
+	}
+}
+
+// compareWithSimulator checks the model at one step, and notes in seen which situations it has checked.
+func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, seen map[string]bool) {
+	c := f.Config()
+	byGPU := func(expr string) map[string]float64 { return o.by(at, expr, "uuid") }
+	healthy, allocated, power := byGPU(metricHealthy), byGPU(metricAllocated), byGPU("varve:gpu_power_watts")
+	utilization, memory := byGPU(metricUtilization), byGPU("varve:gpu_memory_temperature_celsius")
+	shares, teams := byGPU(metricShare), o.by(at, metricShare, "uuid", "team")
+	if c.Convention == fleet.Mixed { // Its targets have a team label, which takes precedence.
+		teams = o.by(at, metricShare, "uuid", "namespace")
+	}
+	nodes, count := o.by(at, metricInfo, "uuid", "cluster", "node"), map[string]int{}
+	for _, s := range o.at(at, `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_workload_.*"}`) {
+		count[s.Metric.Get("uuid")]++
+	}
+	require.Len(t, healthy, c.Nodes*c.GPUsPerNode)
+	node := 0
+	for i := range f.Targets() {
+		target := &f.Targets()[i]
+		if target.Kind != fleet.NodeTarget {
+			continue
+		}
+		scraped := f.NewScraper(target, 0, at-c.ScrapeInterval.Milliseconds()+1).At()
+		for index := range c.GPUsPerNode {
+			g := f.GPUAt(node, index, scraped)
+			id := NormalizeID(g.ID)
+			where := []any{"%s/%d at minute %d: %+v", g.Node, index, (at - minute(0)) / 60_000, g}
+			seen[string(g.Health)], seen["free"] = true, seen["free"] || g.Health == fleet.Healthy && len(g.Owners) == 0
+			seen["shared"] = seen["shared"] || len(g.Owners) > 1
+			require.Contains(t, nodes, id+"/"+g.Cluster+"/"+g.Node, where...)
+			require.Equal(t, g.Health == fleet.Healthy, healthy[id] == 1, where...)
+			require.LessOrEqual(t, count[id], 13, where...)
+			if g.Health != fleet.Healthy {
+				continue
+			}
+			require.InDelta(t, g.Watts, power[id], 0.51, where...)
+			require.Equal(t, g.MemoryCelsius, memory[id], where...)
+			// The simulated nvidia-smi has no utilization under MIG.
+			if _, known := utilization[id]; known || c.Convention != fleet.NvidiaSMI {
+				require.InDelta(t, g.Utilization, utilization[id], 1e-5, where...)
+			}
+			if c.Convention == fleet.Standalone || c.Convention == fleet.NvidiaSMI {
+				require.NotContains(t, byGPU(metricShare+`{workload!=""}`), id, where...)
+				continue
+			}
+			share, byTeam := 0.0, map[string]float64{}
+			for _, owner := range g.Owners {
+				share += owner.Share
+				if strings.Contains(owner.Workload, "-") { // A pod.
+					byTeam[owner.Team] += owner.Share
+				}
+			}
+			if c.Convention != fleet.Mixed { // Its free MIG instances hold memory.
+				require.Contains(t, allocated, id, where...)
+				require.Equal(t, len(g.Owners) > 0, allocated[id] == 1, where...)
+				require.InDelta(t, share, shares[id], 1e-9, where...)
+			}
+			for team, want := range byTeam {
+				require.InDelta(t, want, teams[id+"/"+team], 1e-9, where...)
+			}
+		}
+		node++
+	}
+}
+
+func TestMIGShares(t *testing.T) {
+	t.Parallel()
+	want := map[string]float64{
+		"3g.40gb": 3.0 / 7, "1g.12gb": 1.0 / 7, "1g.10gb+me": 1.0 / 7, "7g.80gb": 1, "1c.2g.20gb": 2.0 / 7,
+		"1g.6gb": 0.25, "2g.12gb": 0.5, "4g.24gb": 1, // A30.
+	}
+	db := memDB{}
+	for profile := range want {
+		instance := `{UUID="` + profile + `", GPU_I_ID="1", GPU_I_PROFILE="` + profile + `", pod="p"}`
+		db.constant("DCGM_FI_DEV_GPU_TEMP"+instance, 0, 0, 40)
+		db.constant("DCGM_FI_PROF_GR_ENGINE_ACTIVE"+instance, 0, 0, 1)
+	}
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(0))
+	for _, metric := range []string{metricShare, metricUtilization, metricWorkloadBusy} {
+		assert.InDeltaMapValues(t, want, o.by(minute(0), metric, "uuid"), 1e-9, metric)
+	}
+}
+
+func TestSchedulerLabels(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	for series, v := range map[string]float64{
+		`DCGM_FI_DEV_GPU_TEMP{UUID="a", Hostname="dcgm-exporter-x", namespace="ml", pod="train-0-abcde"}`: 40,
+		`DCGM_FI_DEV_GPU_TEMP{UUID="b", Hostname="n2", namespace="web", pod="llm-5d8f7c9b64-x2x7k"}`:      40,
+		`DCGM_FI_DEV_GPU_TEMP{UUID="c", Hostname="n3", hpc_job="17"}`:                                     40,
+
+		`amd_gpu_power_usage{serial_number="d", hostname="n4"}`:                                                     90,
+		`amd_gpu_used_vram{serial_number="d", job_id="18", job_user="bo", namespace="amd", pod="metrics-exporter"}`: 9,
+
+		`kube_pod_info{pod="dcgm-exporter-x", node="n1"}`:                                           1,
+		`kube_node_labels{node="n1", label_rack="r1"}`:                                              1,
+		`kube_pod_labels{namespace="ml", pod="train-0-abcde", label_team="vision"}`:                 1,
+		`kube_pod_owner{namespace="ml", pod="train-0-abcde", owner_kind="Job", owner_name="train"}`: 1,
+		`kube_node_status_allocatable{node="n1", resource="nvidia_com_gpu"}`:                        8,
+		`kube_pod_status_phase{namespace="ml", pod="next", phase="Pending"}`:                        1,
+
+		`kube_pod_container_resource_requests{namespace="ml", pod="train-0-abcde", resource="nvidia_com_gpu", node="n1"}`: 1,
+		`kube_pod_container_resource_requests{namespace="ml", pod="next", resource="nvidia_com_gpu"}`:                     4,
+
+		`slurm_job_info{job_id="17", account="physics", user="al"}`: 1,
+	} {
+		db.constant(series, 0, 0, v)
+	}
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(0))
+	assert.Equal(t,
+		map[string]float64{"r1/n1/vision/train/": 1, "/n2/web/llm/": 1, "/n3/physics/17/al": 1, "/n4//18/bo": 1},
+		o.by(minute(0), metricShare, "rack", "node", "team", "workload", "user"))
+	assert.Equal(t, map[string]float64{"capacity": 8, "allocated": 1, "queued": 4},
+		o.by(minute(0), "varve:scheduler_gpus", "state"))
+}
+
+// The example in the reference changes a limit, turns an alert off and adds a vendor.
+func TestOverrideExample(t *testing.T) {
+	t.Parallel()
+	doc, err := os.ReadFile("../docs/reference/gpu-model.md")
+	require.NoError(t, err)
+	example := string(regexp.MustCompile("(?s)```yaml\n(.*?)```").FindSubmatch(doc)[1])
+	db := memDB{}
+	db.constant(`DCGM_FI_DEV_GPU_TEMP{UUID="a", Hostname="n1", pod="idle"}`, 0, 70, 78)
+	db.constant(`DCGM_FI_DEV_GPU_UTIL{UUID="a", Hostname="n1", pod="idle"}`, 0, 70, 0)
+	db.constant(`acme_power_milliwatts{serial="b", card="3", instance="n2:9000"}`, 0, 70, 250_000)
+	db.constant(`acme_memory_celsius{serial="b", card="3", instance="n2:9000"}`, 0, 70, 86)
+
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(70))
+	assert.Equal(t, "GPUAllocatedButIdle:info=1", o.alerts())
+	o = replayGroup(t, modelGroup(t, DefaultConfig(), example), db, minute(0), minute(70))
+	assert.Equal(t, "GPUMemoryTemperatureHigh:warning=1 GPUTemperatureHigh:warning=1", o.alerts())
+	assert.Equal(t, map[string]float64{"n2/3/b/acme": 250},
+		o.by(minute(70), "varve:gpu_power_watts * on (uuid) group_right varve:gpu_info", "node", "gpu", "uuid", "vendor"))
+}
+
+func TestReferenceListsAllSeries(t *testing.T) {
+	doc, err := os.ReadFile("../docs/reference/gpu-model.md")
+	require.NoError(t, err)
+	for _, r := range defaultGroup(t, time.Minute).Recording().Rules {
+		for name := range strings.SplitSeq(r.Output[0].Value, "|") {
+			assert.True(t, slices.Contains(ledgerMetrics(), name) || strings.Contains(string(doc), "`"+name+"`"), name)
+		}
+	}
+}

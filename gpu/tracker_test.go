@@ -1,0 +1,254 @@
+package gpu
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// scrape adds a sample every few minutes from one minute to another, and a staleness marker in place of the next.
+func (db memDB) scrape(series string, from, to, every int, v func(minute int) float64) {
+	ls, err := parser.NewParser(parser.Options{}).ParseMetric(series)
+	if err != nil {
+		panic(err)
+	}
+	s := promql.Series{Metric: ls}
+	for ; from <= to; from += every {
+		s.Floats = append(s.Floats, promql.FPoint{T: minute(from), F: v(from)})
+	}
+	s.Floats = append(s.Floats, promql.FPoint{T: minute(from), F: math.Float64frombits(value.StaleNaN)})
+	db.insert(s)
+}
+
+func (db memDB) constant(series string, from, to int, v float64) {
+	db.scrape(series, from, to, 1, func(int) float64 { return v })
+}
+
+// working adds the readings of a GPU whose driver was loaded just before the first of them.
+func (db memDB) working(labels string, from, to int) {
+	db.constant("DCGM_FI_DEV_GPU_TEMP{"+labels+"}", from, to, 40)
+	db.scrape("DCGM_FI_DEV_POWER_USAGE{"+labels+"}", from, to, 1, func(m int) float64 { return 100.5 + float64(m%2) })
+	db.scrape("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION{"+labels+"}", from, to, 1,
+		func(m int) float64 { return 6e6 * float64(m-from+1) })
+}
+
+func (db memDB) act(action, id string, at int) {
+	db.constant(fmt.Sprintf("%s{action=%q, uuid=%q}", ActionMetric, action, id), at, at, seconds(minute(at)))
+}
+
+const (
+	gpuA = `UUID="GPU-a", Hostname="n1", gpu="0"`
+	gpuB = `UUID="GPU-b", Hostname="n1", gpu="1"`
+	gpuC = `UUID="GPU-c", Hostname="n2", gpu="0"`
+	xidA = "DCGM_FI_DEV_XID_ERRORS{" + gpuA + "}"
+)
+
+// inventoryCases describe what happens to the GPU "a" in an hour, after which missing GPUs expire in 45 minutes.
+var inventoryCases = map[string]struct {
+	setup                     func(memDB)
+	listed, unhealthy, alerts string
+}{
+	"missing until it returns": {func(db memDB) {
+		db.working(gpuA, 0, 9)
+		db.working(gpuA, 40, 60)
+		db.working(gpuB, 0, 60)
+	}, "0-60", "10-39", "GPUMissing:critical=1"},
+	"missing without staleness markers": {func(db memDB) {
+		db.working(gpuA, 0, 19)
+		db.working(gpuB, 0, 60)
+		db.dropStaleMarkers()
+	}, "0-60", "25-60", "GPUMissing:critical=1"},
+	"expired": {func(db memDB) {
+		db.working(gpuA, 0, 9)
+		db.working(gpuB, 0, 60)
+	}, "0-54", "10-54", "GPUMissing:critical=1"},
+	"replaced in its slot": {func(db memDB) {
+		db.working(gpuA+`, pci_bus_id="1"`, 0, 9)
+		db.working(`UUID="other", Hostname="n1", gpu="0", pci_bus_id="2"`, 12, 60)
+		db.working(`UUID="new", Hostname="n1", gpu="1", pci_bus_id="1"`, 30, 60)
+	}, "0-29", "10-29", "GPUMissing:critical=1"},
+	"replaced at its index": {func(db memDB) {
+		db.working(gpuA, 0, 19)
+		db.working(`UUID="new", Hostname="n1", gpu="0"`, 22, 60)
+		db.dropStaleMarkers()
+	}, "0-24", "", ""},
+	"not replaced by a neighbor that moves up": {func(db memDB) {
+		db.working(gpuA, 0, 19)
+		db.working(gpuB, 0, 19)
+		db.working(`UUID="GPU-b", Hostname="n1", gpu="0"`, 20, 60)
+	}, "0-60", "20-60", "GPUMissing:critical=1"},
+	"retired, and added back": {func(db memDB) {
+		db.working(gpuA, 0, 9)
+		db.working(gpuA, 30, 34)
+		db.working(gpuC, 0, 60)
+		db.act(ActionRetire, "a", 5) // It is still reporting.
+		db.act(ActionRetire, "a", 20)
+		db.act(ActionRetire, "a", 45)
+	}, "0-19 30-44", "10-19 35-44", ""},
+	"scaled down": {func(db memDB) {
+		db.working(gpuA, 0, 9)
+		db.working(gpuC, 0, 60)
+		db.constant(`kube_node_info{node="n1"}`, 0, 14, 1)
+		db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
+	}, "0-14", "10-14", ""},
+	"silent node that Kubernetes lists": {func(db memDB) {
+		db.working(gpuA, 0, 19)
+		db.working(gpuB, 0, 19)
+		db.working(gpuC, 0, 60)
+		db.constant(`kube_node_info{node="n1"}`, 0, 60, 1)
+	}, "0-60", "20-60", "GPUNodeSilent:critical=1"},
+	"silent node without a scheduler": {func(db memDB) {
+		db.working(gpuA, 0, 19)
+		db.working(gpuC, 0, 60)
+	}, "0-60", "20-60", "GPUNodeSilent:warning=1"},
+	"silent cluster": {func(db memDB) {
+		db.working(gpuA, 0, 19)
+		db.working(gpuC, 0, 20)
+		db.constant(`kube_node_info{node="n1"}`, 0, 19, 1)
+		db.constant(`kube_node_info{node="n2"}`, 0, 19, 1)
+	}, "0-60", "20-60", "GPUClusterSilent:critical=1"},
+	"XID outlasts later codes and an exporter restart": {func(db memDB) {
+		db.working(gpuA, 0, 39)
+		db.working(gpuA, 42, 60)
+		db.constant(xidA, 10, 14, 48)
+		db.constant(xidA, 16, 19, 45)
+	}, "0-60", "10-41", "GPUNeedsReset:critical=1"},
+	"worse XID takes over": {func(db memDB) {
+		db.working(gpuA, 0, 60)
+		db.constant(xidA, 10, 14, 136)
+		db.constant(xidA, 16, 60, 48)
+	}, "0-60", "10-60", "GPUNeedsReset:critical=1 GPUNeedsReset:warning=1"},
+	"old XID after a reset": {func(db memDB) {
+		db.working(gpuA, 0, 29)
+		db.working(gpuA, 32, 60)
+		db.constant(xidA, 10, 60, 119)
+	}, "0-60", "10-31", "GPUNeedsReset:critical=1"},
+	"cleared twice": {func(db memDB) {
+		db.working(gpuA, 0, 60)
+		db.constant(xidA, 20, 38, 119)
+		db.constant(xidA, 40, 60, 120)
+		db.act(ActionClear, "a", 25)
+		db.act(ActionClear, "a", 45)
+	}, "0-60", "20-24 40-44", "GPUNeedsReset:critical=2"},
+	"lost before the model started": {func(db memDB) {
+		db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 43, 312.5)
+		db.constant(xidA, 0, 43, 79)
+		db.working(gpuA, 45, 60)
+	}, "0-60", "0-45", "GPULost:critical=1"},
+	"frozen": {func(db memDB) {
+		db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 1,
+			func(m int) float64 { return 300.5 + float64(min(m, 5)+max(m, 49)) })
+	}, "0-60", "15-49", "GPUTelemetryFrozen:warning=1"},
+	"frozen at ten-minute scrapes": {func(db memDB) {
+		db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 10, func(m int) float64 { return 300.5 + float64(min(m, 10)) })
+	}, "0-60", "30-60", "GPUTelemetryFrozen:warning=1"},
+	"idle at whole watts": {func(db memDB) {
+		db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 60)
+	}, "0-60", "", ""},
+}
+
+func inventoryGroup(t *testing.T) *rules.Group {
+	cfg := DefaultConfig()
+	cfg.Expiry = 45 * time.Minute
+	return modelGroup(t, cfg, "")
+}
+
+func TestInventory(t *testing.T) {
+	t.Parallel()
+	g := inventoryGroup(t)
+	for name, c := range inventoryCases {
+		db := memDB{}
+		c.setup(db)
+		o := replayGroup(t, g, db, minute(0), minute(60))
+		assert.Equal(t, c.listed, o.spans(`varve:gpu_info{uuid="a"}`), name)
+		assert.Equal(t, c.unhealthy, o.spans(`varve:gpu_healthy{uuid="a"} == 0`), name)
+		assert.Equal(t, c.alerts, o.alerts(), name)
+	}
+}
+
+// A ruler that takes over at any step records the same series as one that never stopped.
+func TestRestore(t *testing.T) {
+	t.Parallel()
+	tracker := inventoryGroup(t).Rules[0].Custom
+	for name, c := range inventoryCases {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			db := memDB{}
+			c.setup(db)
+			record := func(db memDB, from int) promql.Matrix {
+				m, err := tracker.New(time.Hour).Record(t.Context(), db.query, rules.StepsIn(minute(from), minute(60), time.Minute))
+				require.NoError(t, err)
+				return m
+			}
+			want := record(db, 0)
+			for from := 1; from <= 60; from++ {
+				stored, wanted, got := maps.Clone(db), memDB{}, memDB{}
+				stored.insert(rules.Filter(want, func(t int64) bool { return t < minute(from) })...)
+				wanted.insert(rules.Filter(want, func(t int64) bool { return t >= minute(from) })...)
+				got.insert(record(stored, from)...)
+				require.Equal(t, wanted.matrix().String(), got.matrix().String(), "restart at minute %d", from)
+			}
+		})
+	}
+}
+
+func TestScrapeIntervals(t *testing.T) {
+	t.Parallel()
+	g := defaultGroup(t, time.Minute)
+	for _, interval := range []time.Duration{5 * time.Second, 90 * time.Second, 5 * time.Minute, 10 * time.Minute} {
+		for _, markers := range []bool{true, false} {
+			c := quietFleet(fleet.Operator, 4, 2)
+			c.ScrapeInterval, c.MIG = interval, 0
+			for target, kind := range map[string]string{
+				"node-00001/0": "off_the_bus", "node-00002/1": "vanished", "node-00003": "hang",
+			} {
+				c.Inject = append(c.Inject, fleet.Injection{Kind: kind, Target: target, Start: origin.Add(time.Hour)})
+			}
+			_, db := scrapeFleet(t, c, minute(110))
+			if !markers {
+				db.dropStaleMarkers()
+			}
+			o, name := replayGroup(t, g, db, minute(0), minute(110)), fmt.Sprint(interval, " markers=", markers)
+			assert.Equal(t, "GPULost:critical=1 GPUMissing:critical=1 GPUNodeTelemetryFrozen:warning=1", o.alerts(), name)
+			assert.Regexp(t, `^[67]\d-110$`, o.spans("varve:gpu_healthy == 0"), name)
+		}
+	}
+}
+
+func TestOwnershipWithoutStalenessMarkers(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	db.working(gpuA+`, pod="first"`, 0, 9)
+	db.working(gpuA+`, pod="second"`, 10, 19)
+	db.working(gpuA, 20, 40)
+	db.dropStaleMarkers()
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(40))
+	assert.Equal(t, "0-9", o.spans(metricShare+`{workload="first"} == 1`))
+	assert.Equal(t, "10-19", o.spans(metricShare+`{workload="second"} == 1`))
+	assert.Equal(t, "20-40", o.spans(metricAllocated+" == 0"))
+}
+
+// The exporters take turns, spell the UUID differently, and only one of them knows the node and the workload.
+func TestTwoExporters(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	db.scrape(`DCGM_FI_DEV_GPU_TEMP{pod="train", `+gpuA+"}", 0, 30, 4, func(int) float64 { return 40 })
+	db.constant(`nvidia_smi_gpu_info{uuid="a", index="0", instance="10.0.0.1:9835"}`, 0, 30, 1)
+	db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 30, 41)
+	db.constant(`nvidia_smi_power_draw_watts{uuid="a"}`, 0, 30, 300)
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(30))
+	assert.Len(t, o.recorded[metricInfo], 1)
+	assert.Equal(t, "0-30", o.spans(`varve:gpu_temperature_celsius{node="n1"} == 40`))
+	assert.Equal(t, "0-30", o.spans(metricWorkloadPower+`{workload="train"} == 300`))
+}
