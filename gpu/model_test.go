@@ -159,6 +159,7 @@ func TestSchedulerLabels(t *testing.T) {
 		`DCGM_FI_DEV_GPU_TEMP{UUID="a", Hostname="dcgm-exporter-x", namespace="ml", pod="train-0-abcde"}`: 40,
 		`DCGM_FI_DEV_GPU_TEMP{UUID="b", Hostname="n2", namespace="web", pod="llm-5d8f7c9b64-x2x7k"}`:      40,
 		`DCGM_FI_DEV_GPU_TEMP{UUID="c", Hostname="n3", hpc_job="17"}`:                                     40,
+		`DCGM_FI_DEV_GPU_TEMP{uuid="e", node="n5", pod_namespace="old", pod_name="job"}`:                  40,
 
 		`amd_gpu_power_usage{serial_number="d", hostname="n4"}`:                                                     90,
 		`amd_gpu_used_vram{serial_number="d", job_id="18", job_user="bo", namespace="amd", pod="metrics-exporter"}`: 9,
@@ -179,7 +180,9 @@ func TestSchedulerLabels(t *testing.T) {
 	}
 	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(0))
 	assert.Equal(t,
-		map[string]float64{"r1/n1/vision/train/": 1, "/n2/web/llm/": 1, "/n3/physics/17/al": 1, "/n4//18/bo": 1},
+		map[string]float64{
+			"r1/n1/vision/train/": 1, "/n2/web/llm/": 1, "/n3/physics/17/al": 1, "/n4//18/bo": 1, "/n5/old/job/": 1,
+		},
 		o.by(minute(0), metricShare, "rack", "node", "team", "workload", "user"))
 	assert.Equal(t, map[string]float64{"capacity": 8, "allocated": 1, "queued": 4},
 		o.by(minute(0), "varve:scheduler_gpus", "state"))

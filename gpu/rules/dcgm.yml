@@ -61,9 +61,6 @@ groups:
 
       - record: source:gpu_utilization_ratio
         expr: max by (UUID, uuid) (DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}) / 100
-      # Profiling fields can stick at 0, so they are the second choice.
-      - record: source:gpu_utilization_ratio
-        expr: max by (UUID, uuid) (DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""})
       # MIG has no GPU_UTIL. A GPU has seven compute slices, except for the A30, whose profiles have 6 GB per slice.
       - record: source:gpu_partition_utilization_ratio
         expr: |

@@ -1,0 +1,151 @@
+package main
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"fmt"
+	"math"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// gpuBatch collects samples for one remote write request. It implements fleet.Appender.
+type gpuBatch struct{ encoder remotewrite.Encoder }
+
+func (b gpuBatch) Sample(ls series.LabelBytes, _, t int64, v float64) {
+	b.encoder.Series(ls)
+	b.encoder.Sample(0, t, v)
+}
+
+func (gpuBatch) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (gpuBatch) Exemplar(series.LabelBytes, int64, float64)                      {}
+
+func (s *server) writeGPUs(t *testing.T, fill func(gpuBatch)) {
+	t.Helper()
+	b := gpuBatch{remotewrite.NewEncoder(remotewrite.Protocol1)}
+	fill(b)
+	r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/api/v1/write", bytes.NewReader(b.encoder.Snappy()))
+	remotewrite.SetRequestHeaders(r.Header, remotewrite.Protocol1)
+	w := httptest.NewRecorder()
+	s.http.Handler.ServeHTTP(w, r)
+	require.Less(t, w.Code, 300, w.Body)
+}
+
+func startGPUServer(t *testing.T, args ...string) *server {
+	s, _ := startServer(t, append(args, "--storage.path="+t.TempDir(), "--gpu.model", "--rules.evaluation-interval=1s",
+		"--rules.query-offset=1s", "--rules.poll-interval=100ms")...)
+	s.waitReady(t, 200, "ready")
+	return s
+}
+
+// waitModel waits until an expression has a result.
+func (s *server) waitModel(t *testing.T, expr string, header ...string) {
+	t.Helper()
+	var body string
+	for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(100 * time.Millisecond) {
+		_, body = s.send(t, http.MethodGet, "/api/v1/query?query="+url.QueryEscape(expr), header...)
+		if strings.Contains(body, `"metric"`) {
+			return
+		}
+	}
+	t.Fatalf("%s has no result: %s", expr, body)
+}
+
+func TestGPUCommands(t *testing.T) {
+	t.Parallel()
+	file := fmt.Sprintf("- {name: team, tenants: [default], scopes: [read], matchers: '{namespace=\"own\"}', "+
+		"token_sha256: %x}\n", sha256.Sum256([]byte("token")))
+	s := startGPUServer(t, "--tenant.default=default", "--auth.credentials-file="+writeConfig(t, file),
+		"--auth.anonymous-scopes=read,write")
+	write := func(metric, id, namespace string, v float64) {
+		ls := labels.FromStrings("__name__", "DCGM_FI_DEV_"+metric, "UUID", "GPU-"+id, "Hostname", "n1", "gpu", id,
+			"namespace", namespace, "pod", namespace+"-job")
+		s.writeGPUs(t, func(b gpuBatch) { b.Sample(series.AppendLabels(nil, ls), 0, time.Now().UnixMilli(), v) })
+	}
+	gpu := func(args ...string) (string, error) {
+		return execute(t, append(append([]string{"gpu"}, args...), "--url=http://"+s.listener.Addr().String())...)
+	}
+	write("XID_ERRORS", "0", "own", 119)
+	write("GPU_UTIL", "0", "own", 50)
+	write("GPU_UTIL", "1", "secret", 100)
+	s.waitModel(t, `sum(varve:gpu_workload_busy_ratio) == 1.5`)
+	s.waitModel(t, `sum(varve:gpu_workload_busy_ratio) == 0.5`, "Authorization", "Bearer token")
+	s.waitModel(t, `ALERTS{alertname="GPUNeedsReset", alertstate="firing", uuid="0"}`)
+
+	_, err := gpu("retire", "--node=n1")
+	require.EqualError(t, err, "no selected GPU is missing")
+	out, err := gpu("clear", "GPU-0")
+	require.NoError(t, err)
+	require.Contains(t, out, "clear: node n1, GPU 0, 0\n")
+	s.waitModel(t, `sum(varve:gpu_healthy) == 2 unless on () ALERTS`)
+
+	write("GPU_UTIL", "1", "secret", math.Float64frombits(value.StaleNaN))
+	s.waitModel(t, `ALERTS{alertname="GPUMissing", uuid="1"}`)
+	out, err = gpu("retire", "--node=n1")
+	require.NoError(t, err)
+	require.Contains(t, out, "retire: node n1, GPU 1, 1\n")
+	s.waitModel(t, `count(varve:gpu_info) == 1 unless on () ALERTS`)
+
+	out, err = execute(t, "gpu", "rules")
+	require.NoError(t, err)
+	require.Contains(t, out, "alerts.yml\n")
+	out, err = execute(t, "gpu", "rules", "alerts.yml")
+	require.NoError(t, err)
+	require.Contains(t, out, "alert: GPUMissing")
+	_, err = execute(t, "gpu", "rules", "nosuch.yml")
+	require.ErrorContains(t, err, "dcgm.yml")
+}
+
+// The model relies on the querier for the names of other dcgm-exporter releases, and for deduplicating HA pairs.
+func TestGPUModelOfHAPairs(t *testing.T) {
+	t.Parallel()
+	for _, version := range []fleet.Version{"1.7", "4.9.0"} {
+		t.Run(string(version), func(t *testing.T) {
+			t.Parallel()
+			c, now := fleet.DefaultConfig(), time.Now()
+			c.Nodes, c.GPUsPerNode, c.Exporter, c.MIG, c.Failures, c.Rollouts, c.Garbage = 2, 4, version, 0, 0, 0, 0
+			c.Inject = []fleet.Injection{
+				{Kind: "off_the_bus", Target: "node-00001/1", Start: now.Add(-3 * time.Minute)},
+				{Kind: "straggler", Target: "node-00002/0", Start: now.Add(-time.Hour)}, // It brings a job that is busy.
+			}
+			f, err := fleet.New(c)
+			require.NoError(t, err)
+			s := startGPUServer(t)
+			s.writeGPUs(t, func(b gpuBatch) {
+				for i := range f.Targets() {
+					for replica := 0; replica < 2 && f.Targets()[i].Kind == fleet.NodeTarget; replica++ {
+						scraper := f.NewScraper(&f.Targets()[i], replica, now.Add(-5*time.Minute).UnixMilli())
+						for scraper.At() <= now.UnixMilli() {
+							scraper.Scrape(b)
+						}
+					}
+				}
+			})
+			const busy = `{node=~".*node-00002", gpu="1"}`
+			for _, expr := range []string{
+				"count(varve:gpu_info) == 8", "sum(varve:gpu_healthy) == 7", `count(ALERTS{alertname="GPULost"}) == 1`,
+				"count(varve:gpu_power_watts > 50 < 750) == 7", "count(varve:gpu_temperature_celsius > 20 < 80) == 7",
+				"count(varve:gpu_memory_total_bytes > 80e9 < 90e9) == 7", "varve:gpu_utilization_ratio" + busy + " > 0.9 <= 1",
+				"varve:gpu_clock_hertz" + busy + " > 1e9 < 2e9",
+			} {
+				s.waitModel(t, expr)
+			}
+			if version != "1.7" { // It does not name Slurm jobs.
+				s.waitModel(t, "sum(varve:gpu_workload_share_ratio"+busy+") == 1")
+			}
+		})
+	}
+}
