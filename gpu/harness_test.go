@@ -28,6 +28,11 @@ import (
 // origin is the time at which scenarios begin.
 var origin = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
+var (
+	testSymbols = labels.NewSymbolTable() // One per series would take gigabytes.
+	testEngine  = promql.NewEngine(promql.EngineOpts{MaxSamples: math.MaxInt32, Timeout: time.Hour})
+)
+
 // minute returns the time n minutes after the origin, in Unix milliseconds.
 func minute(n int) int64 { return origin.UnixMilli() + int64(n)*60_000 }
 
@@ -38,7 +43,7 @@ func (db memDB) seriesOf(ls series.LabelBytes) *promql.Series {
 	if s := db[string(ls.Get("__name__"))][string(ls)]; s != nil {
 		return s
 	}
-	b := labels.NewScratchBuilder(0)
+	b := labels.NewScratchBuilderWithSymbolTable(testSymbols, 0)
 	s := &promql.Series{Metric: slices.Clone(ls).Labels(&b)}
 	name := s.Metric.Get("__name__")
 	if db[name] == nil {
@@ -115,7 +120,7 @@ func (*memSet) Warnings() annotations.Annotations { return nil }
 
 // query implements rules.QueryFunc with Prometheus' engine.
 func (db memDB) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-	return q.Exec(ctx, promql.NewEngine(promql.EngineOpts{MaxSamples: math.MaxInt32, Timeout: time.Hour}), db)
+	return q.Exec(ctx, testEngine, db)
 }
 
 func realDB(in []realdata.Series) memDB {

@@ -80,6 +80,7 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 	if c.Convention == fleet.Mixed { // Its targets have a team label, which takes precedence.
 		teams = o.by(at, metricShare, "uuid", "namespace")
 	}
+	named := byGPU(metricShare + `{workload!=""}`)
 	nodes, count := o.by(at, metricInfo, "uuid", "cluster", "node"), map[string]int{}
 	for _, s := range o.at(at, `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_workload_.*"}`) {
 		count[s.Metric.Get("uuid")]++
@@ -111,7 +112,7 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 				require.InDelta(t, g.Utilization, utilization[id], 1e-5, where...)
 			}
 			if c.Convention == fleet.Standalone || c.Convention == fleet.NvidiaSMI {
-				require.NotContains(t, byGPU(metricShare+`{workload!=""}`), id, where...)
+				require.NotContains(t, named, id, where...)
 				continue
 			}
 			share, byTeam := 0.0, map[string]float64{}

@@ -1,6 +1,7 @@
 package gpu
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"math"
@@ -186,16 +187,27 @@ func TestRestore(t *testing.T) {
 			t.Parallel()
 			db := memDB{}
 			c.setup(db)
+			sources := map[string]promql.Matrix{} // Evaluating them again after each restart would take a minute.
 			record := func(db memDB, from int) promql.Matrix {
-				m, err := tracker.New(time.Hour).Record(t.Context(), db.query, rules.StepsIn(minute(from), minute(60), time.Minute))
+				query := func(ctx context.Context, q rules.Query) (_ promql.Matrix, err error) {
+					if q.Internal {
+						return db.query(ctx, q)
+					}
+					if _, ok := sources[q.Expr]; !ok { // The first run covers all steps.
+						sources[q.Expr], err = db.query(ctx, q)
+					}
+					wanted := func(p promql.FPoint) bool { return q.Steps.Start <= p.T && p.T <= q.Steps.End }
+					return rules.Filter(sources[q.Expr], wanted), err
+				}
+				m, err := tracker.New(time.Hour).Record(t.Context(), query, rules.StepsIn(minute(from), minute(60), time.Minute))
 				require.NoError(t, err)
 				return m
 			}
 			want := record(db, 0)
 			for from := 1; from <= 60; from++ {
 				stored, wanted, got := maps.Clone(db), memDB{}, memDB{}
-				stored.insert(rules.Filter(want, func(t int64) bool { return t < minute(from) })...)
-				wanted.insert(rules.Filter(want, func(t int64) bool { return t >= minute(from) })...)
+				stored.insert(rules.Filter(want, func(p promql.FPoint) bool { return p.T < minute(from) })...)
+				wanted.insert(rules.Filter(want, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
 				got.insert(record(stored, from)...)
 				require.Equal(t, wanted.matrix().String(), got.matrix().String(), "restart at minute %d", from)
 			}
