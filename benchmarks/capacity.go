@@ -69,7 +69,8 @@ func capacityReport(ctx context.Context, f capacityFlags, stdout, stderr io.Writ
 			if err = errors.Join(cpuErr, err); err != nil {
 				return err
 			}
-			fmt.Fprintf(stdout, "| %s | %s | %.2f | %.2f |\n", zone, run, time.Since(began).Seconds(), (after - before).Seconds())
+			fmt.Fprintf(stdout, "| %s | %s | %.2f | %.2f |\n",
+				zone, run, time.Since(began).Seconds(), (after - before).Seconds())
 		}
 	}
 	return nil

@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 //go:embed rules/*.yml
@@ -83,6 +84,21 @@ func New(cfg Config) (*Model, error) {
 		m.builtin = append(m.builtin, groups...)
 		return err
 	})
+}
+
+// Parse is like rules.Parse, but also checks the groups that extend the model. The automatic backfill replaces
+// their series, so they must not have the names of other metrics.
+func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group, error) {
+	groups, err := rules.Parse(file, content, defaults)
+	for _, g := range groups {
+		for _, r := range g.Recording().Rules {
+			if Extends(g) && !strings.HasPrefix(r.Name, "varve:") && !strings.HasPrefix(r.Name, sourcePrefix) {
+				return nil, series.Errorf(series.Invalid, "%s: group %q extends the GPU model, so the name of its rule %q "+
+					"must start with varve: or %s", file, g.Name, r.Name, sourcePrefix)
+			}
+		}
+	}
+	return groups, err
 }
 
 // Extends reports whether a tenant's group is part of the model rather than a group of its own.
@@ -151,7 +167,11 @@ func (m *Model) trackerRule(sources []source) *rules.Rule {
 		Labels: labels.EmptyLabels(), Annotations: labels.EmptyLabels(),
 	}
 	definition, names := fmt.Sprint(m.cfg), append(trackedMetrics(), ledgerMetrics()...)
+	var essential []rules.Selector
 	for _, s := range sources {
+		for _, rule := range s.info {
+			essential = append(essential, rule.Inputs...)
+		}
 		for _, rule := range slices.Concat(s.info, s.signals) {
 			definition += fmt.Sprint(rule.Name, rule.Labels, rule.Expr)
 			r.Inputs = append(r.Inputs, rule.Inputs...)
@@ -167,8 +187,12 @@ func (m *Model) trackerRule(sources []source) *rules.Rule {
 			return &recorder{cfg: m.cfg, sources: sources, linger: linger}
 		},
 		Outdated: func(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (bool, error) {
+			if incomplete, err := ledgerIsIncomplete(ctx, query, steps); incomplete || err != nil {
+				return incomplete, err
+			}
 			return hasLateSamples(ctx, sources, query, steps)
 		},
+		Essential: essential,
 		Heartbeat: rules.Named(metricHeartbeat), Source: definition,
 	}
 	return r

@@ -13,7 +13,7 @@ import (
 // lateSampleStride is the number of steps between the checks for late samples. A GPU goes missing only after several.
 const lateSampleStride = 5
 
-// hasLateSamples reports whether the model has recorded a GPU as missing at a time for which samples have since arrived.
+// hasLateSamples reports whether a GPU was recorded as missing at a time for which samples have since arrived.
 func hasLateSamples(ctx context.Context, sources []source, query rules.QueryFunc, steps rules.Steps) (bool, error) {
 	steps.Interval *= lateSampleStride
 	expr := fmt.Sprintf("max by (uuid) (%s{reason=%q})", metricFault, reasonMissing)
@@ -49,4 +49,13 @@ func hasLateSamples(ctx context.Context, sources []source, query rules.QueryFunc
 		}
 	}
 	return false, nil
+}
+
+// ledgerIsIncomplete reports whether some entries were rejected, as those of new workloads are at a series limit. The
+// series of racks rarely change, so their total shows what is missing.
+func ledgerIsIncomplete(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (bool, error) {
+	expr := fmt.Sprintf("sum(sum_over_time(%s[%dms])) - sum(sum_over_time(%s[%[2]dms])) > 1",
+		LedgerRackSeconds, steps.End-steps.Start+steps.Interval, LedgerGPUSeconds)
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(steps.End), Internal: true})
+	return len(m) > 0, err
 }

@@ -42,8 +42,8 @@ const (
 // busyThreshold is the utilization from which a GPU or a partition is busy.
 const busyThreshold = 0.05
 
-// quantum is the unit of the ledger in seconds. Its multiples are exact in binary and in decimal, so the shares of a GPU
-// add up to exactly 3,600 seconds an hour, in any order and in any tool.
+// quantum is the unit of the ledger in seconds. Its multiples are exact in binary and in decimal, so the shares of a
+// GPU add up to exactly 3,600 seconds an hour, in any order and in any tool.
 const quantum = 1.0 / 64
 
 // entry is a part of one GPU's time.

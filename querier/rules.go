@@ -3,6 +3,7 @@ package querier
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 
 	"github.com/prometheus/prometheus/promql"
@@ -27,6 +28,9 @@ func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	}
 	query.Steps.Start, query.Steps.End = query.Steps.End+steps.Interval, steps.End
 	rest, err := q.Evaluate(ctx, query)
+	if int64(m.TotalSamples()+rest.TotalSamples())*sampleBytes > q.cfg.MaxMemory {
+		return nil, fmt.Errorf("%w: the result is larger than --query.max-memory", budget.ErrExceeded)
+	}
 	return rules.Concat(m, rest), err
 }
 

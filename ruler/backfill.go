@@ -334,7 +334,8 @@ func (w *rewrite) checkRemoval(ctx context.Context, made map[*rules.Rule]*output
 	const advice = "; use --allow-removal to replace them anyway"
 	for _, g := range w.groups {
 		for _, r := range g.Rules {
-			if r.Custom != nil || len(made[r].series) == 0 {
+			// The model's heartbeat vouches for its other rules, some of which have results only during a fault.
+			if r.Custom != nil || len(made[r].series) == 0 && !isModel(g) {
 				stored, err := w.coverage(ctx, r, rules.StepsIn(w.day.From, w.day.To-1, g.Interval))
 				lost := time.Duration(len(stored)-made[r].heartbeats) * g.Interval
 				if err != nil || lost > 0 && r.Custom == nil || lost > linger {

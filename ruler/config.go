@@ -35,6 +35,8 @@ type Config struct {
 	PollInterval time.Duration
 	// CatchUpWindow is the age up to which missed results can be written to the ingesters. Older ones go to the bucket.
 	CatchUpWindow time.Duration
+	// EnableAdminAPI allows backfills that remove series which they cannot compute again.
+	EnableAdminAPI bool
 	// GPU configures the GPU model. Nil disables it.
 	GPU *gpu.Config
 

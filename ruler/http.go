@@ -16,6 +16,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/rulefmt"
 	"go.yaml.in/yaml/v3"
 
@@ -182,7 +183,7 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 	if err != nil || len(file) > maxGroupBytes { // YAML aliases can expand a small request.
 		return s, nil, invalid("rule group is larger than %d bytes", maxGroupBytes)
 	}
-	groups, err := rules.Parse(namespace, file, r.cfg.Defaults)
+	groups, err := gpu.Parse(namespace, file, r.cfg.Defaults)
 	if err != nil { // The positions refer to the file, which the client has not seen. The rule's number remains.
 		return s, nil, invalid("%s", position.ReplaceAllString(err.Error(), "$1"))
 	}
@@ -290,7 +291,7 @@ func (r *Ruler) parseReplay(req *http.Request, tenant string) (p replayRequest, 
 	if err != nil {
 		return p, invalid("read rule file: %w", err)
 	}
-	groups, err := rules.Parse(cmp.Or(params.Get("file"), "request"), body, r.cfg.Defaults)
+	groups, err := gpu.Parse(cmp.Or(params.Get("file"), "request"), body, r.cfg.Defaults)
 	if err != nil {
 		return p, err
 	}
@@ -326,6 +327,9 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	if len(names) == 0 {
 		return invalid("the file has no alerting rules")
 	}
+	if err := r.checkBacktest(req.Context(), tenant, p); err != nil {
+		return err
+	}
 	slot := r.replays.Request(fair.Reader(req.Context()))
 	defer slot.Release()
 	send, finish := stream(w)
@@ -340,6 +344,33 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 		send(Event{Firings: chunk})
 	}
 	return finish(err)
+}
+
+// maxBacktestSteps allows for almost four years at an interval of one minute.
+const maxBacktestSteps = 2_000_000
+
+// plainTemplate matches the templates that only insert labels or the value.
+var plainTemplate = regexp.MustCompile(`^([^{]|\{\{-? *(\$labels\.\w+|\$value) *-?\}\})*$`)
+
+// checkBacktest bounds the cost of a backtest, which any reader can request.
+func (r *Ruler) checkBacktest(ctx context.Context, tenant string, p replayRequest) (err error) {
+	if limit := r.opts.Limits.For(tenant).MaxQueryLength; limit > 0 && p.to-p.from > limit.Milliseconds() {
+		return invalid("time range is longer than max_query_length, which is %s", limit)
+	}
+	trusted := slices.Contains(auth.FromContext(ctx).Scopes, auth.Rules)
+	for _, g := range p.groups {
+		if n := rules.StepsIn(p.from, p.to, g.Interval).Len(); n > maxBacktestSteps {
+			return invalid("group %q has %d steps in the time range, but the limit is %d", g.Name, n, maxBacktestSteps)
+		}
+		for _, rule := range g.Rules {
+			rule.Labels.Range(func(l labels.Label) { // A template cannot be interrupted, and can take any amount of memory.
+				if !trusted && rule.Alerting && strings.Contains(l.Value, "{{") && !plainTemplate.MatchString(l.Value) {
+					err = invalid("the template of label %s of alert %s needs the rules scope", l.Name, rule.Name)
+				}
+			})
+		}
+	}
+	return err
 }
 
 func alertNames(groups []*rules.Group) (names []string) {
@@ -361,6 +392,9 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 	}
 	isSet := func(param string) bool { return req.URL.Query().Get(param) == "true" }
 	b := &backfill{Ruler: r, tenant: tenant, force: isSet("force"), allowRemoval: isSet("allow_removal")}
+	if b.allowRemoval && !r.cfg.EnableAdminAPI {
+		return invalid("allow_removal can delete any series, so it needs --web.enable-admin-api")
+	}
 	for _, g := range append(p.groups, p.model) {
 		if g != nil && len(g.Recording().Rules) > 0 {
 			b.groups = append(b.groups, g.Recording())

@@ -166,6 +166,9 @@ func (b *backfill) maintainSettled(
 	if slices.ContainsFunc(d.sources, upToDate) {
 		return true, nil
 	}
+	if found, err := b.hasGPUs(ctx, day); !found || err != nil {
+		return err == nil, err
+	}
 	unseen := func(id ulid.ULID) bool { // By live evaluation.
 		late := int64(id.Time()) > day.To+lateSourceAge.Milliseconds() && slices.Contains(d.inputs, id)
 		return late || kindOf(id) == kindModelFill || kindOf(id) == kindModelReplace
@@ -212,13 +215,32 @@ func (b *backfill) maintainRecent(ctx context.Context, days []block.TimeRange, h
 		return nil
 	}
 	for _, tr := range gaps {
-		res, err := b.fill(ctx, tr)
-		if b.logResult(res, err); err != nil {
+		found, err := b.hasGPUs(ctx, tr)
+		if found {
+			var res DayResult
+			res, err = b.fill(ctx, tr)
+			b.logResult(res, err)
+		}
+		if err != nil {
 			return fmt.Errorf("%s: %w", cliutil.Day(tr.From), err)
 		}
 	}
 	h.filledAt = time.Now()
 	return nil
+}
+
+// hasGPUs reports whether any GPU has samples in tr or shortly before. It spares other tenants the cost of a backfill.
+func (b *backfill) hasGPUs(ctx context.Context, tr block.TimeRange) (bool, error) {
+	for _, selector := range b.groups[0].Rules[0].Custom.Essential {
+		for _, s := range selector.ByMetric() {
+			expr := fmt.Sprintf("count(last_over_time(%s[%dms]))", s, tr.To-tr.From+time.Hour.Milliseconds())
+			m, err := b.query(ctx, rules.Query{Expr: expr, Steps: rules.At(tr.To), Internal: true})
+			if len(m) > 0 || err != nil {
+				return err == nil, err
+			}
+		}
+	}
+	return false, nil
 }
 
 // modelGaps returns the parts of tr in which the model has not been recorded.

@@ -61,7 +61,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
 		gate:     fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
-		replays:  fair.NewGate(2, nil),
+		replays:  fair.NewGate(2, func(string) int { return 1 }),
 		building: semaphore.NewWeighted(1),
 		metrics:  newMetrics(opts.Registerer),
 	}

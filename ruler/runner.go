@@ -190,6 +190,9 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.evaluator.Update(&empty)
 	r.evaluator.Eval(ctx, rules.At(end.UnixMilli()))
 	r.notify()
+	r.sendMu.Lock()
+	r.outgoing = nil // Repeating the resolutions would end the alerts of a group that takes this one's place.
+	r.sendMu.Unlock()
 	deleteCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 	err := r.opts.Bucket.Delete(deleteCtx, checkpointPrefix+r.id)

@@ -20,6 +20,7 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -123,7 +124,7 @@ func (s *source) loadDir(content []byte) (errs error) {
 		}
 		e := &entry{}
 		if e.err = tenant.Validate(name); e.err == nil {
-			e.groups, e.err = rules.Parse(file, files[key], s.defaults)
+			e.groups, e.err = gpu.Parse(file, files[key], s.defaults)
 		}
 		if old := s.files[key]; e.err != nil && old != nil {
 			e.groups = old.groups
@@ -204,7 +205,7 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 		err = json.Unmarshal(data, &stored)
 	}
 	if err == nil && stored != old.stored {
-		if groups, err = rules.Parse(stored.Namespace, []byte(stored.File), s.defaults); err == nil {
+		if groups, err = gpu.Parse(stored.Namespace, []byte(stored.File), s.defaults); err == nil {
 			e.groups, e.stored = groups, stored
 		}
 	}

@@ -434,10 +434,7 @@ func TestGPUModelIsBackfilledAfterImport(t *testing.T) {
 	require.Less(t, resp.Code, 300, resp.Body)
 	s.compactFully()
 	s.importSeries(pastSeries{"unrelated", pastDay(1), pastDay(2)})
-	require.Eventually(t, func() bool {
-		text, _ := os.ReadFile(s.serverLog.Name())
-		return strings.Contains(string(text), "has no results")
-	}, time.Minute, 20*time.Millisecond)
+	s.requireBackfill("", 1, "skipped", "--gpu")
 	require.Equal(t, "1 0 0", s.values("varve:gpu_healthy", pastDay(1).Add(12*time.Hour)))
 }
 

@@ -64,12 +64,11 @@ Incidents in the time range: 2 found, 1 missed. False alarms: 1.
 	require.Equal(t, writes, s.bucket.writes.Load())
 	require.Empty(t, s.values("node:hot or ALERTS", at(1.5)))
 
-	// A token's matchers apply to plain queries, to those that also read results from memory, and to templates.
+	// A token's matchers apply to plain queries, and to those that also read results from memory.
 	token := "--token-file=" + writeConfig(t, "token")
 	for _, rule := range []string{
 		`{alert: A, expr: hot}`,
 		`{record: r, expr: vector(1)}, {alert: A, expr: hot and on () r}`,
-		`{alert: A, expr: 'hot{node="a"}', labels: {other: '{{ range query "hot offset -23h" }}leak{{ end }}'}}`,
 	} {
 		out, err := s.replay("backtest", "groups: [{name: g, rules: ["+rule+"]}]", at(0), at(48), "--json", token)
 		require.NoError(t, err)
@@ -78,6 +77,9 @@ Incidents in the time range: 2 found, 1 missed. False alarms: 1.
 		require.Len(t, report.Alerts[0].Firings, 1, rule)
 		require.Equal(t, `{alertname="A", node="a"}`, report.Alerts[0].Firings[0].Labels.String())
 	}
+	leak := `{alert: A, expr: hot, labels: {other: '{{ range query "hot offset -23h" }}leak{{ end }}'}}`
+	_, err = s.replay("backtest", "groups: [{name: g, rules: ["+leak+"]}]", at(0), at(48), token)
+	require.ErrorContains(t, err, "needs the rules scope")
 	_, err = s.replay("backfill", backtestFile, at(0), at(48), token)
 	require.ErrorContains(t, err, "403")
 }

@@ -51,7 +51,8 @@ func (f *rulerFlags) validateRulesDir(dir string) error {
 func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	c := ruler.Config{
 		Defaults: f.ruleDefaults(), Evaluates: f.roles.Has(gossip.Ruler),
-		MaxConcurrent: f.Rules.MaxConcurrent, PollInterval: f.Rules.PollInterval,
+		EnableAdminAPI: f.Web.EnableAdminAPI,
+		MaxConcurrent:  f.Rules.MaxConcurrent, PollInterval: f.Rules.PollInterval,
 		CatchUpWindow:    f.Ingester.OutOfOrderTimeWindow * 9 / 10, // A catch-up takes time.
 		AlertmanagerURLs: f.Alertmanager.URL, AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
 		ExternalURL: &url.URL{Scheme: f.webScheme(), Host: address}, DefaultTenant: f.Tenant.Default,

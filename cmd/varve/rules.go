@@ -35,7 +35,7 @@ func (c *rulesCheckCmd) Run(e env) (errs error) {
 		var groups []*rules.Group
 		content, err := os.ReadFile(file)
 		if err == nil {
-			groups, err = rules.Parse(file, content, gpu.DefaultConfig().Defaults)
+			groups, err = gpu.Parse(file, content, gpu.DefaultConfig().Defaults)
 		}
 		if errs = errors.Join(errs, err); err == nil {
 			n := 0
@@ -164,7 +164,7 @@ func (c *rulesBacktestCmd) Run(e env) error {
 type rulesBackfillCmd struct {
 	DryRun       bool `help:"Print the series that would be replaced, without writing anything."`
 	Force        bool `help:"Also compute the days whose rules and samples have not changed since their last backfill."`
-	AllowRemoval bool `help:"Also replace series that look scraped, and those of rules that have no results."`
+	AllowRemoval bool `help:"Also replace series that look scraped, and those of rules that have no results. The server must run with --web.enable-admin-api."`
 
 	replayFlags
 }

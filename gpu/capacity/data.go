@@ -26,9 +26,9 @@ type data struct {
 	// Sums over each step since the start of the range or of the forecast's history.
 	seconds, joules, recorded, queued promql.Matrix
 	step                              time.Duration
-	// faults are those at the end of the range.
-	faults   amounts
-	warnings []string
+	// The faults and the inventory at the end of the range.
+	faults, inventory amounts
+	warnings          []string
 }
 
 // amounts is an instant vector.
@@ -108,7 +108,8 @@ func (r *Request) idleCost(metric string, by []string) string {
 		if earlier = append(earlier, regexp.QuoteMeta(p.model)); p.model != "" {
 			matchers = append(matchers, fmt.Sprintf("model=~%q", ".*"+regexp.QuoteMeta(p.model)+".*"))
 		}
-		terms = append(terms, fmt.Sprintf("%g * %s", p.perHour, r.total(metric, append(slices.Clip(by), "model"), matchers...)))
+		seconds := r.total(metric, append(slices.Clip(by), "model"), matchers...)
+		terms = append(terms, fmt.Sprintf("%g * %s", p.perHour, seconds))
 	}
 	if len(by) == 0 {
 		return "sum(" + strings.Join(terms, " or ") + ") / 3600"
@@ -167,6 +168,7 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 	total(&d.stranded, gpu.LedgerStrandedSeconds, "cluster")
 	total(&d.failures, gpu.LedgerFailures, "cluster rack node gpu uuid model reason")
 	instant(&d.faults, r.selector("varve:gpu_fault_timestamp_seconds"), r.lastInstant())
+	instant(&d.inventory, "group by (uuid) ("+r.selector("varve:gpu_healthy")+")", r.lastInstant())
 
 	steps := rules.Steps{Start: from.Add(d.step).UnixMilli(), End: r.End.UnixMilli(), Interval: d.step.Milliseconds()}
 	overTime := func(dst *promql.Matrix, expr string) { run(expr, steps, func(m promql.Matrix) { *dst = m }) }

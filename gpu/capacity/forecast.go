@@ -105,7 +105,7 @@ func (b builder) forecasts() []Forecast {
 			Cluster: name, History: b.history(clusters[name], recorded), IncludesQueue: len(clusters[name]["queued"]) > 0,
 			Queries: b.forecastQueries(),
 		}
-		f.predict()
+		f.predict(b.historyEnd())
 		forecasts = append(forecasts, f)
 	}
 	return forecasts
@@ -146,14 +146,18 @@ func (r *Request) forecastQueries() map[string]string {
 	}
 }
 
-// predict sets the trend and the summary from the history.
-func (f *Forecast) predict() {
+// predict sets the trend and the summary from the history, which should reach up to end.
+func (f *Forecast) predict(end time.Time) {
 	days := f.History
 	if len(days) < minHistoryDays {
 		f.Summary = fmt.Sprintf("No forecast: it needs %d days of history, and there are %d.", minHistoryDays, len(days))
 		return
 	}
 	last := days[len(days)-1]
+	if last.Date < end.AddDate(0, 0, -7).Format(time.DateOnly) {
+		f.Summary = fmt.Sprintf("No forecast: the history ends on %s.", last.Date)
+		return
+	}
 	line, t := fit(days), &Trend{HorizonDays: min(maxHorizonDays, (len(days)-minFitDays)/2)}
 	t.Demand, t.PerDay = line(last.index), line(1)-line(0)
 	var capacities []float64

@@ -114,7 +114,9 @@ func (r *Report) forecastChart(f Forecast) (c chart) {
 	for _, d := range f.History {
 		demand, capacity = append(demand, point(index(d), d.demand())), append(capacity, point(index(d), d.Capacity))
 	}
-	c.Legend = []Column{{ID: "busy", Title: "Demand"}, {ID: "idle", Title: "Trend"}, {ID: "unknown", Title: "Healthy GPUs"}}
+	c.Legend = []Column{
+		{ID: "busy", Title: "Demand"}, {ID: "idle", Title: "Trend"}, {ID: "unknown", Title: "Healthy GPUs"},
+	}
 	c.Lines = []line{
 		{"unknown", strings.Join(append(capacity, point(2*last, f.Trend.Capacity)), " ")},
 		{"busy", strings.Join(demand, " ")}, {"idle dashed", point(last, f.Trend.Demand) + " " + point(2*last, future)},

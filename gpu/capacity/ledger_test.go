@@ -294,7 +294,8 @@ func TestLateSamplesOutdateTheLedger(t *testing.T) {
 	require.Equal(t, map[string]float64{"free": 95, "unknown": 25},
 		s.vector("sum by (state) (sum_over_time(varve:ledger_team_seconds[1h])) / 60", end, "state"))
 	for _, want := range []bool{false, true} {
-		outdated, err := rule.Custom.Outdated(t.Context(), s.query, rules.StepsIn(start.UnixMilli(), end.UnixMilli(), time.Minute))
+		steps := rules.StepsIn(start.UnixMilli(), end.UnixMilli(), time.Minute)
+		outdated, err := rule.Custom.Outdated(t.Context(), s.query, steps)
 		require.NoError(t, err)
 		require.Equal(t, want, outdated)
 		if !want {

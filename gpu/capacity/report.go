@@ -95,8 +95,8 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	}
 	report.Tables = []*Table{
 		b.teams(), b.workloads(), b.periods(report.ProvisionalFrom), b.clusters(),
-		b.failureRates("models", "Failures by model", "model"), b.failureRates("racks", "Failures by rack", "cluster", "rack"),
-		b.offenders(),
+		b.failureRates("models", "Failures by model", "model"),
+		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.offenders(),
 	}
 	return report, nil
 }
@@ -268,23 +268,29 @@ func (b builder) failureRates(id, title string, by ...string) *Table {
 func (b builder) offenders() *Table {
 	by := []string{"uuid"}
 	failures, downtime, faults := b.failures.groups(by...), b.downtime.groups(by...), b.faults.groups(by...)
-	count, hours := b.failureCount(by), b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
+	count := b.failureCount(by)
+	hours := b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
 	ids := slices.Compact(slices.Sorted(slices.Values(append(keys(failures), keys(downtime)...))))
 	slices.SortStableFunc(ids, func(x, y string) int {
 		return cmp.Or(cmp.Compare(count.value(y), count.value(x)), cmp.Compare(hours.value(y), hours.value(x)))
 	})
 	t := table("offenders", "Repeat offenders", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
 		nil, []measure{count, hours}, "", 0)
-	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a GPU that leaves its node."
+	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a vanished GPU."
 	for _, id := range ids[:min(topRows, len(ids))] {
 		known := append(slices.Clone(failures[id]), faults[id]...)
 		list := func(a amounts, label string) string {
 			values := slices.DeleteFunc(keys(a.groups(label)), func(v string) bool { return v == "" })
 			return strings.Join(slices.Sorted(slices.Values(values)), ", ")
 		}
-		status := "working"
-		if len(faults[id]) > 0 {
+		status := ""
+		switch {
+		case len(faults[id]) > 0:
 			status = "down (" + list(faults[id], "reason") + ")"
+		case len(b.inventory.where("uuid", id)) > 0:
+			status = "working"
+		case len(b.inventory) > 0:
+			status = "removed"
 		}
 		t.Rows = append(t.Rows, []any{
 			list(known, "cluster"), list(known, "node"), list(known, "gpu"), id, list(known, "model"),
@@ -329,7 +335,8 @@ func (b builder) periods(provisionalFrom time.Time) *Table {
 		query := b.sumOver(gpu.LedgerTeamSeconds, b.step, nil, inState(s[0])) + " / 3600"
 		add(Column{s[0], s[1], unitHours, query}, b.seconds, s[0], 3600)
 	}
-	add(Column{"energy", "Energy", unitEnergy, b.sumOver(gpu.LedgerTeamJoules, b.step, nil) + " / 3.6e6"}, b.joules, "", 3.6e6)
+	query := b.sumOver(gpu.LedgerTeamJoules, b.step, nil) + " / 3.6e6"
+	add(Column{"energy", "Energy", unitEnergy, query}, b.joules, "", 3.6e6)
 	for at := b.Start; at.Before(b.End); {
 		start, status := periodStart(at, b.Period), ""
 		for at.Before(b.End) && periodStart(at, b.Period).Equal(start) {
@@ -354,26 +361,38 @@ func (b builder) periods(provisionalFrom time.Time) *Table {
 func (b builder) notes() []string {
 	notes := []string{}
 	if len(b.data.teams) == 0 {
-		return append(notes, "The ledger has no entries in this time range. Run varve gpu doctor to see which GPUs Varve finds.")
+		return append(notes, "The ledger has no entries in this time range. Run varve gpu doctor to see why.")
 	}
 	recorded := map[int64]float64{}
 	for _, s := range b.recorded {
 		b.sumByPeriod(recorded, s, "year", b.Start)
 	}
-	missing := b.lastInstant().Sub(b.Start).Hours()
+	length := b.lastInstant().Sub(b.Start).Hours()
+	missing := length
 	for _, seconds := range recorded {
 		missing -= seconds / 3600
 	}
 	if len(recorded) > 0 && missing >= 1 {
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.0f of the %.0f hours in this time range, "+
-			"because no GPU was reporting or their history has yet to be computed.", missing, b.lastInstant().Sub(b.Start).Hours()))
+			"because no GPU was reporting or their history has yet to be computed.", missing, length))
+	}
+	if hours := (b.racks.sum() - b.data.teams.sum()) / 3600; hours >= 0.5 {
+		notes = append(notes, fmt.Sprintf("%.0f GPU-hours are missing, because their entries were rejected; check the "+
+			"tenant's series limit.", hours))
+	}
+	clusters := b.data.teams.groups("cluster")
+	for _, s := range b.data.queued {
+		if name := s.Metric.Get("cluster"); clusters[name] == nil {
+			notes = append(notes, fmt.Sprintf("No forecast has the queue with cluster=%q, because no GPU has that label.", name))
+		}
 	}
 	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.0f GPU-hours count as free but may have been allocated, because their "+
 			"exporter reports no workloads.", hours))
 	}
 	for _, name := range slices.Sorted(maps.Keys(b.data.teams.groups("model"))) {
-		if len(b.prices) > 0 && !slices.ContainsFunc(b.prices, func(p price) bool { return strings.Contains(name, p.model) }) {
+		applies := func(p price) bool { return strings.Contains(name, p.model) }
+		if len(b.prices) > 0 && !slices.ContainsFunc(b.prices, applies) {
 			notes = append(notes, fmt.Sprintf("Costs leave out the model %q, which has no price.", name))
 		}
 	}

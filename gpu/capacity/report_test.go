@@ -98,6 +98,10 @@ func TestForecast(t *testing.T) {
 	noise := rand.New(rand.NewPCG(1, 2)).Perm(70)
 	require.Greater(t, forecast(70, func(day int) float64 { return float64(noise[day]) }).Trend.Error, 10.0)
 
+	s, end := newLedger(t, 42, func(int) float64 { return 50 })
+	f = s.report("", end.AddDate(0, 0, 10)).Forecasts[0]
+	require.Equal(t, "No forecast: the history ends on 2026-02-15.", f.Summary)
+
 	f = forecast(27, func(day int) float64 { return float64(day) + 1 })
 	require.Nil(t, f.Trend)
 	require.Equal(t, "No forecast: it needs 28 days of history, and there are 27.", f.Summary)

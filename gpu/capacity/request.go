@@ -47,7 +47,10 @@ type price struct {
 	perHour float64
 }
 
-const maxLength = 10 * 366 * 24 * time.Hour
+const (
+	maxLength = 10 * 366 * 24 * time.Hour
+	maxPrices = 32
+)
 
 // ParseRequest reads the parameters of the HTTP API. Its errors are of kind series.Invalid.
 func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Request, err error) {
@@ -82,6 +85,9 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 	if params.Has("price") {
 		defaults.Prices = params["price"]
 	}
+	if len(defaults.Prices) > maxPrices {
+		return r, fmt.Errorf("at most %d prices are allowed", maxPrices)
+	}
 	for _, text := range defaults.Prices {
 		i := strings.LastIndex(text, "=")
 		p := price{model: text[:max(0, i)]}
@@ -115,7 +121,8 @@ func (r *Request) parseRange(params url.Values) (err error) {
 		if r.End, err = r.parseTime("end", params.Get("end"), r.Now); err != nil {
 			return err
 		}
-		if r.Start, err = r.parseTime("start", params.Get("start"), periodStart(r.End, "day").AddDate(0, 0, -30)); err != nil {
+		fallback := periodStart(r.End, "day").AddDate(0, 0, -30)
+		if r.Start, err = r.parseTime("start", params.Get("start"), fallback); err != nil {
 			return err
 		}
 	}

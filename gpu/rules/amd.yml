@@ -26,7 +26,7 @@ groups:
       - record: source:gpu_owner
         expr: |
           label_replace(label_replace(label_replace(label_replace(label_replace(label_replace(
-            timestamp({__name__=~"(amd_)?gpu_used_vram", exported_pod!=""}),
+            max without (pod, namespace) (timestamp({__name__=~"(amd_)?gpu_used_vram", exported_pod!=""})),
             "pod", "$1", "exported_pod", "(.*)"),
             "namespace", "$1", "exported_namespace", "(.*)"),
             "partition", "$1", "gpu_partition_id", "(\\d+)"),

@@ -14,7 +14,8 @@ groups:
       - record: source:gpu_owner
         expr: |
           label_replace(label_replace(label_replace(label_replace(label_replace(
-            timestamp(DCGM_FI_DEV_GPU_TEMP{exported_pod!=""}) or timestamp(DCGM_FI_DEV_GPU_UTIL{exported_pod!=""}),
+            max without (pod, namespace) (
+              timestamp(DCGM_FI_DEV_GPU_TEMP{exported_pod!=""}) or timestamp(DCGM_FI_DEV_GPU_UTIL{exported_pod!=""})),
             "pod", "$1", "exported_pod", "(.*)"),
             "namespace", "$1", "exported_namespace", "(.*)"),
             "partition", "$1", "GPU_I_ID", "(.+)"),
@@ -41,20 +42,18 @@ groups:
       # Slurm, with --hpc-job-mapping-dir.
       - record: source:gpu_owner
         expr: |
-          label_replace(label_replace(label_replace(label_replace(label_replace(label_replace(
-            timestamp(DCGM_FI_DEV_GPU_TEMP{hpc_job!=""}) or timestamp(DCGM_FI_DEV_GPU_UTIL{hpc_job!=""}),
+          label_replace(label_replace(label_replace(label_replace(
+            max without (pod, namespace) (
+              timestamp(DCGM_FI_DEV_GPU_TEMP{hpc_job!=""}) or timestamp(DCGM_FI_DEV_GPU_UTIL{hpc_job!=""})),
             "workload", "$1", "hpc_job", "(.*)"),
-            "pod", "", "", ""),
-            "namespace", "", "", ""),
             "partition", "$1", "GPU_I_ID", "(.+)"),
             "share", "$1/7", "GPU_I_PROFILE", "(?:\\dc\\.)?(\\d)g.*"),
             "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
       # The exporter often fails to map MIG instances to pods. One that holds memory is in use by an unknown workload.
       - record: source:gpu_owner
         expr: |
-          label_replace(label_replace(label_replace(label_replace(
-            timestamp(DCGM_FI_DEV_FB_USED{GPU_I_ID!=""}) and DCGM_FI_DEV_FB_USED{GPU_I_ID!=""} > 256,
-            "pod", "", "", ""),
+          label_replace(label_replace(label_replace(
+            max without (pod) (timestamp(DCGM_FI_DEV_FB_USED{GPU_I_ID!=""}) and DCGM_FI_DEV_FB_USED{GPU_I_ID!=""} > 256),
             "partition", "$1", "GPU_I_ID", "(.+)"),
             "share", "$1/7", "GPU_I_PROFILE", "(?:\\dc\\.)?(\\d)g.*"),
             "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")

@@ -4,11 +4,7 @@ groups:
     rules:
       # Neither maps jobs to accounts. A site can export slurm_job_info{job_id, account, user} to do so.
       - record: source:gpu_workload_info
-        expr: |
-          label_replace(label_replace(label_replace(slurm_job_info,
-            "workload", "$1", "job_id", "(.+)"),
-            "pod", "", "", ""),
-            "namespace", "", "", "")
+        expr: label_replace(max without (pod, namespace) (slurm_job_info), "workload", "$1", "job_id", "(.+)")
 
       - record: varve:scheduler_gpus
         labels: {scheduler: slurm, state: capacity}

@@ -3,6 +3,7 @@ package rules
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -19,9 +20,17 @@ type Firing struct {
 	Ongoing bool `json:"ongoing,omitempty"`
 }
 
+const maxFirings = 200_000
+
 // Backtest returns the firings of the replay's alerting rules, sorted by start time. All alerts start out inactive.
 func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 	add := func(a Alert, end int64) {
+		if len(firings) > maxFirings {
+			cancel()
+			return
+		}
 		firings = append(firings,
 			Firing{a.Labels, time.UnixMilli(a.FiredAt).UTC(), time.UnixMilli(end).UTC(), a.ResolvedAt == 0})
 	}
@@ -35,6 +44,9 @@ func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
 				}
 			}
 		}
+	}
+	if len(firings) > maxFirings {
+		return nil, fmt.Errorf("the alerts fire more than %d times; shorten the time range", maxFirings)
 	}
 	slices.SortFunc(firings, func(a, b Firing) int {
 		return cmp.Or(a.Start.Compare(b.Start), labels.Compare(a.Labels, b.Labels))

@@ -64,6 +64,8 @@ type Custom struct {
 	New func(linger time.Duration) Recorder
 	// Heartbeat selects a series that has a sample at each step that was recorded.
 	Heartbeat Selector
+	// Essential selects the inputs of which at least one must have samples for the rule to have a result.
+	Essential []Selector
 	// Outdated reports whether samples have arrived that change what was recorded at the given steps.
 	Outdated func(context.Context, QueryFunc, Steps) (bool, error)
 	// Source identifies the definition, so that changes can be detected.

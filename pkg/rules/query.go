@@ -131,7 +131,8 @@ func timestamps(buf []int64, s promql.Series) []int64 {
 	return buf
 }
 
-// Filter returns the samples of m that satisfy keep, which gets only the timestamp of a histogram. It does not modify m.
+// Filter returns the samples of m that satisfy keep, which gets only the timestamp of a histogram.
+// It does not modify m.
 func Filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix) {
 	for _, s := range m {
 		s.Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return !keep(p) })
