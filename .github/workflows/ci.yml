@@ -20,8 +20,8 @@ jobs:
       - uses: actions/checkout@v4
       # The container's user does not own the checkout, which would make Go's VCS stamping fail.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # make test-integration installs MinIO and Helm with micromamba and Azurite with npm.
-      - run: apt-get update -qq && apt-get install -y -qq bzip2
+      # make test-integration installs MinIO and Helm with micromamba and Azurite with npm. make test-ui needs Chromium.
+      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends bzip2 chromium
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
