@@ -74,6 +74,9 @@ type Config struct {
 	// WastefulTeam names a team, such as "robotics", that leaves its GPUs idle in 60% of its jobs.
 	WastefulTeam string
 
+	// Demand, if set, leaves GPUs free while it is low, and queues the part of it that no job meets.
+	Demand *Demand
+
 	// PowerCaps lowers the power limit of all GPUs once a week, for 2 to 12 hours.
 	PowerCaps bool
 

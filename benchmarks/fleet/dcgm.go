@@ -98,8 +98,10 @@ func (s *dcgmSource) updateNodeState(t int64) {
 	s.nodeStateValid = s.nodeStateValid.intersect(v)
 	s.failure, v = s.fleet.failureAt(s.node, t)
 	s.nodeStateValid = s.nodeStateValid.intersect(v)
-	s.nextBusFailure = s.fleet.nextBusFailure(s.node, t)
-	s.nodeStateValid = s.nodeStateValid.intersect(span{always.from, s.lastScheduledCollection(t) + 10*minute})
+	if s.fleet.cfg.Failures > 0 { // Looking ahead means rebuilding all groups every ten minutes.
+		s.nextBusFailure = s.fleet.nextBusFailure(s.node, t)
+		s.nodeStateValid = s.nodeStateValid.intersect(span{always.from, s.lastScheduledCollection(t) + 10*minute})
+	}
 	s.groupsValid, s.filled = span{}, false
 }
 

@@ -126,7 +126,11 @@ func (f *Fleet) scheduledJobAt(n *gpuNode, gpu int, t int64) *job {
 		}
 	}
 	k = k.child(2000)
-	j := f.newJob(n, k, f.drawJobKind(n, k), span{start, end}, first, size)
+	kind := f.drawJobKind(n, k)
+	if d := f.cfg.Demand; d != nil && n.role != roleMIG && k.child(12).uniform() >= d.trend((start+end)/2) {
+		kind = jobNone
+	}
+	j := f.newJob(n, k, kind, span{start, end}, first, size)
 	if j.kind != jobNone && j.namespace == f.cfg.WastefulTeam && n.role != roleMIG && k.child(11).uniform() < 0.6 {
 		j.kind = jobIdle
 	}

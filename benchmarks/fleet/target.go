@@ -20,12 +20,13 @@ const (
 	tritonTarget TargetKind = "triton" // Triton inference servers on a node
 
 	kubeletTarget TargetKind = "kubelet" // cAdvisor and kube-state-metrics
+	queueTarget   TargetKind = "queue"   // kube-state-metrics of a cluster's pending pods
 )
 
 // Target is a scrape target.
 type Target struct {
 	Kind TargetKind
-	// Name is the node or rack name. It is unique within the kind.
+	// Name is the node, rack or cluster name. It is unique within the kind.
 	Name string
 	job  string
 
@@ -53,7 +54,7 @@ func (tg *Target) Labels(t int64) map[string]string {
 
 var targetPorts = map[TargetKind]int{
 	NodeTarget: 9400, cduTarget: 9500, trainTarget: 9600, vllmTarget: 8000, hostTarget: 9100,
-	ncclTarget: 9101, tritonTarget: 8002, kubeletTarget: 10250,
+	ncclTarget: 9101, tritonTarget: 8002, kubeletTarget: 10250, queueTarget: 8080,
 }
 
 // noReplica replaces an HA replica number to request a target's own output, rather than what Prometheus stores.
@@ -74,7 +75,10 @@ func (tg *Target) groupSpec(replica int, e exporter, ls []label) groupSpec {
 func (tg *Target) labels(replica int, e exporter) []label {
 	cfg := &tg.fleet.cfg
 	ls := []label{{"job", tg.job}}
-	if n := tg.node; n != nil {
+	if tg.Kind == queueTarget {
+		ls = append(ls, label{"cluster", tg.rack.cluster}, label{"region", tg.rack.region},
+			label{"instance", fmt.Sprintf("kube-state-metrics:%d", targetPorts[tg.Kind])})
+	} else if n := tg.node; n != nil {
 		address := e.ip
 		if tg.Kind != NodeTarget {
 			address = n.address()
@@ -142,6 +146,11 @@ func (f *Fleet) addTargets() {
 			add(kubeletTarget, n.name, "kubelet", n, nil)
 		}
 	}
+	for i := range f.racks {
+		if r := &f.racks[i]; f.cfg.Demand != nil && r.nodes[0].indexInCluster == 0 {
+			add(queueTarget, r.cluster, "pending-pods", nil, r)
+		}
+	}
 }
 
 // Targets returns all scrape targets. The caller must not modify the slice.
@@ -165,6 +174,8 @@ func (tg *Target) newSource(replica int) source {
 		return &tritonSource{baseSource: base}
 	case kubeletTarget:
 		return &kubeletSource{baseSource: base}
+	case queueTarget:
+		return &queueSource{baseSource: base}
 	default:
 		return newHostSource(base)
 	}

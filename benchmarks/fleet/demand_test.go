@@ -1,0 +1,31 @@
+package fleet
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestDemand(t *testing.T) {
+	f := testFleet(t, func(c *Config) {
+		c.Nodes, c.Clusters, c.Inference, c.Video, c.MIG, c.Failures = 50, 1, 1, 0, 0, 0
+		c.Demand = &Demand{At: time.UnixMilli(testTime), Level: 0.4, PerWeek: 0.1}
+	})
+	page := f.NewPage(&f.targets[len(f.targets)-1])
+	for weeks, want := range map[int64]float64{0: 160, 5: 360} {
+		at, allocated := testTime+weeks*week, 0.0
+		for i := range f.nodes {
+			for gpu := range f.cfg.GPUsPerNode {
+				allocated += boolToFloat(f.jobAt(&f.nodes[i], gpu, at).holdsGPUs(at))
+			}
+		}
+		var text bytes.Buffer
+		require.NoError(t, page.Write(&text, at, false))
+		queued := float64(gpusPerPendingPod * strings.Count(text.String(), `phase="Pending"`))
+		require.InEpsilon(t, 0.9*want, allocated, 0.25)
+		require.InEpsilon(t, want, allocated+queued, 0.1)
+	}
+}
