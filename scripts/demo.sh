@@ -1,38 +1,87 @@
 #!/usr/bin/env bash
-# Runs Varve and a simulated fleet that backfills six hours of data and then writes in real time. The backfill is
-# skipped if the data directory already exists, because its samples would be rejected as too old.
+# Runs Varve with a simulated fleet of 128 GPUs: five weeks of history, followed by live samples. The scenario is in
+# benchmarks/demo. Each run starts over, so that its incidents are current, but reuses the history of the same day.
 #
 #   LISTEN  HTTP listen address (default 127.0.0.1:9433)
 #   DATA    data directory (default ./data-demo)
-#   NODES   number of simulated nodes, each with 8 GPUs (default 16)
+#   BIN     directory of varve and fleetgen (default ./bin)
+#
+# Arguments are passed to varve.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 listen=${LISTEN:-127.0.0.1:9433}
 data=${DATA:-./data-demo}
-from=now
-[ -e "$data" ] || from=-6h
+bin=${BIN:-./bin}
+url=http://$listen
+store=$data/store
+log=$data/varve.log
+blocks=$store/bucket/__varve__/blocks
+start=$(date +%s)
+midnight=$(((start - 3 * 3600) / 86400 * 86400)) # As in benchmarks/demo.
+history=$data/history-$midnight
 
-if curl -s -o /dev/null "http://$listen/"; then
+if curl -s -o /dev/null "$url/"; then
   echo "$listen is already in use (by make run?). Stop that process, or run: LISTEN=127.0.0.1:9533 make demo" >&2
   exit 1
 fi
-./bin/varve --web.listen-address="$listen" --storage.path="$data" &
-varve=$!
-trap 'kill -INT "$varve" ${fleet:-} 2>/dev/null || true; wait' EXIT
-until curl -fs "http://$listen/-/ready" >/dev/null 2>&1; do
-  kill -0 "$varve" || exit 1
-  sleep 0.2
-done
-echo
-echo "Varve is running at http://$listen"
-echo "Add it to Grafana as a Prometheus data source and import deploy/grafana/dashboards/fleet.json."
-if [ "$from" = now ]; then
-  echo "$data already exists, skipping the backfill. Delete the directory to start over."
-else
-  echo "Backfilling six hours of data. Live samples follow in about 30 seconds."
+trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT
+
+# serve FLAG... starts Varve and waits until it is ready.
+serve() {
+  "$bin/varve" --web.listen-address="$listen" --storage.path="$store" "$@" 2>"$log" &
+  varve=$!
+  until curl -fs -o /dev/null "$url/-/ready"; do
+    kill -0 "$varve" 2>/dev/null || { cat "$log" >&2 && exit 1; }
+    sleep 0.1
+  done
+}
+
+# reset [DIR] empties the store. It then has only the blocks in DIR, and no trace of the servers that wrote them.
+reset() {
+  rm -rf "$store"
+  mkdir -p "$(dirname "$blocks")"
+  [ $# = 0 ] || cp -R "$1" "$blocks"
+}
+
+# generate PART INTERVAL START END DIR adds a part of the past and its GPU model to the store, and moves all blocks to
+# DIR. A ruler would compute the model by itself, but always at its own interval, and only after it has begun to
+# evaluate the present. So this server has none. It starts first, so that it does not compact the new blocks yet.
+generate() {
+  GOGC=400 serve --target=ingester,querier --replication-factor=1 --gossip.listen-address=127.0.0.1:0 \
+    --grpc.listen-address=127.0.0.1:0 --shutdown-delay=0s --rules.evaluation-interval="$2"
+  GOGC=400 "$bin/fleetgen" demo "$1" --start="$start" --bucket="$store/bucket"
+  "$bin/varve" rules backfill --url="$url" --gpu --start="$3" --end="$4" >/dev/null
+  kill "$varve"
+  wait "$varve"
+  rm -rf "$5"
+  mv "$blocks" "$5"
+}
+
+if [ ! -d "$history" ]; then
+  echo "Simulating five weeks of history, and computing their ledger..."
+  rm -rf "$data"/history-*
+  reset
+  generate history 30m $((midnight - 35 * 86400)) $((midnight - 1)) "$history"
 fi
-echo "Press Ctrl-C to stop. Data is kept in $data."
-echo
-./bin/fleetgen load --url "http://$listen/api/v1/write" --nodes="${NODES:-16}" --ha-pairs --from="$from" &
-fleet=$!
+echo "Simulating the last hours..."
+reset "$history"
+generate recent 1m "$midnight" "$start" "$data/past"
+reset "$data/past"
+
+# The lookback delta spans the interval of the GPU model in the history.
+serve --query.lookback-delta=30m --capacity.price=2.50 --capacity.energy-price=0.12 "$@"
+"$bin/fleetgen" demo live --start="$start" --url="$url" &
+cat <<END
+
+Varve is running at $url (after $SECONDS s). Some things to find out:
+
+  Which rack is overheating?
+  Which team wasted the most GPU-hours last week?
+  Which GPU should be replaced?
+  When does the cluster run out of GPUs?
+
+The last three are also in: $bin/varve capacity --url=$url
+For Grafana, add the address as a Prometheus data source, and import deploy/grafana/dashboards.
+The log is in $log. Press Ctrl-C to stop.
+END
 wait "$varve"

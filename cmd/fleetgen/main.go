@@ -32,6 +32,7 @@ type commands struct {
 	Serve            serveCommand      `cmd:"" help:"Serve all exporter endpoints and service discovery on one port."`
 	Load             loadCommand       `cmd:"" help:"Send historical or live samples by remote write."`
 	PrometheusConfig prometheusCommand `cmd:"" help:"Print a prometheus.yml that scrapes 'fleetgen serve' and writes to a store."`
+	Demo             demoCommand       `cmd:"" help:"Generate the data of 'make demo'."`
 	Failures         failuresCommand   `cmd:"" help:"List the simulated failures in a time range."`
 }
 

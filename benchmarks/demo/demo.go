@@ -1,0 +1,82 @@
+// Package demo defines the fleet that "make demo" shows, and writes its past to a bucket.
+package demo
+
+import (
+	"time"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+)
+
+const (
+	day         = 24 * time.Hour
+	historyDays = 35
+	// detailed is how long before the start all metrics are scraped at the live interval.
+	detailed = 3 * time.Hour
+)
+
+// Scenario is the demo that starts at a given time.
+type Scenario struct{ Start time.Time }
+
+// midnight ends the history. It is far enough back for the ruler to consider the day before it complete.
+func (s Scenario) midnight() time.Time { return s.Start.Add(-detailed).Truncate(day) }
+
+// Config returns the fleet: 128 GPUs in four racks. Nodes 1 to 7 train, 8 to 14 serve models, 15 transcodes video, and
+// 16 has MIG partitions.
+func (s Scenario) Config() fleet.Config {
+	cfg, midnight := fleet.DefaultConfig(), s.midnight()
+	cfg.Nodes, cfg.Inference, cfg.Convention, cfg.Kubelet = 16, 0.45, fleet.Operator, true
+	cfg.ScrapeInterval, cfg.NoJitter, cfg.Garbage = 30*time.Second, true, 0
+	cfg.NoIdleJobs, cfg.WastefulTeam = true, "robotics"
+	cfg.Demand = &fleet.Demand{At: midnight, Level: 0.85, PerWeek: 0.05}
+	// Random failures and GPU replacements would make the story depend on the date.
+	cfg.Failures, cfg.Rollouts = 0, 0
+	inject := func(kind, target string, start time.Time, duration time.Duration) {
+		cfg.Inject = append(cfg.Inject, fleet.Injection{Kind: kind, Target: target, Start: start, Duration: duration})
+	}
+	ago := func(hours time.Duration) time.Time { return midnight.Add(-hours * time.Hour) }
+	// Counters are integrated from the last reboot, so a recent one makes the simulation much cheaper.
+	inject("node_down", "all", ago(historyDays*24+1), time.Minute)
+	const worstGPU = "node-00006/3"
+	inject("memory_error", worstGPU, ago(590), 3*time.Hour)
+	inject("off_the_bus", worstGPU, ago(370), 7*time.Hour)
+	inject("off_the_bus", worstGPU, ago(205), 11*time.Hour)
+	inject("off_the_bus", worstGPU, ago(62), 14*time.Hour)
+	inject("node_down", "node-00013", ago(470), 20*time.Hour)
+	inject("firmware", "node-00002/6", ago(300), 2*time.Hour)
+	inject("memory_error", "node-00010/1", ago(130), 4*time.Hour)
+	inject("idle", "node-00014/0", ago(100), 0)
+
+	inject("straggler", "node-00007/5", s.Start.Add(-150*time.Minute), 0)
+	inject("off_the_bus", worstGPU, s.Start.Add(-95*time.Minute), 0)
+	inject("coolant_loss", "r0003", s.Start.Add(-25*time.Minute), 0)
+	return cfg
+}
+
+// Period is a time range, without its end, in which the fleet is scraped in one way.
+type Period struct {
+	From, To time.Time
+	Config   fleet.Config
+}
+
+// History returns the five weeks up to a recent midnight. They depend only on the date of that midnight.
+func (s Scenario) History() []Period {
+	return []Period{s.coarse(s.midnight().Add(-historyDays*day), s.midnight(), 15*time.Minute)}
+}
+
+// Recent returns the periods between the history and the start.
+func (s Scenario) Recent() []Period {
+	from := s.Start.Add(-detailed)
+	return []Period{s.coarse(s.midnight(), from, 2*time.Minute), {From: from, To: s.Start, Config: s.Config()}}
+}
+
+// coarse returns a period with little more than the GPU model needs.
+func (s Scenario) coarse(from, to time.Time, interval time.Duration) Period {
+	cfg := s.Config()
+	cfg.ScrapeInterval = interval
+	cfg.Training, cfg.VLLM, cfg.Cooling, cfg.Kubelet, cfg.TargetSeries = false, false, false, false, false
+	cfg.Metrics = []string{
+		"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_PROF_GR_ENGINE_ACTIVE", "DCGM_FI_DEV_FB_USED", "DCGM_FI_DEV_POWER_USAGE",
+		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_MEMORY_TEMP", "DCGM_FI_DEV_XID_ERRORS",
+	}
+	return Period{From: from, To: to, Config: cfg}
+}

@@ -1,0 +1,53 @@
+package demo
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+)
+
+// TestStory checks the ground truth behind the demo's questions, which must not depend on the day on which it runs.
+func TestStory(t *testing.T) {
+	for i := range 12 {
+		s := Scenario{Start: time.Date(2026, 11, 2, 1, 0, 0, 0, time.UTC).Add(time.Duration(i) * 751 * time.Hour)}
+		f, err := fleet.New(s.Config())
+		require.NoError(t, err)
+		idle := map[string]float64{}
+		for at := s.Start.Add(-7 * day); at.Before(s.Start); at = at.Add(11 * time.Hour) {
+			for _, gpu := range f.GPUs(at.UnixMilli()) {
+				for _, owner := range gpu.Owners {
+					if gpu.Health == fleet.Healthy && gpu.Utilization < 0.05 {
+						idle[owner.Team] += owner.Share
+					}
+				}
+			}
+		}
+		for team := range idle {
+			require.GreaterOrEqual(t, idle["robotics"], idle[team], "%s: %v", s.Start, idle)
+		}
+		hot := 0
+		for _, gpu := range f.GPUs(s.Start.UnixMilli()) {
+			if gpu.Rack == "gpu-eu-01-r0003" && gpu.Celsius >= 84 {
+				hot++
+			}
+		}
+		require.GreaterOrEqual(t, hot, 8, "%s: the alert needs a quarter of the rack", s.Start)
+	}
+}
+
+// TestHistoryDependsOnlyOnDate checks what allows scripts/demo.sh to reuse the history.
+func TestHistoryDependsOnlyOnDate(t *testing.T) {
+	midnight := time.Date(2026, 11, 2, 0, 0, 0, 0, time.UTC)
+	var states [][]fleet.GPU
+	for _, start := range []time.Time{midnight.Add(3 * time.Hour), midnight.Add(27*time.Hour - time.Second)} {
+		history := Scenario{Start: start}.History()[0]
+		require.Equal(t, midnight, history.To)
+		f, err := fleet.New(history.Config)
+		require.NoError(t, err)
+		states = append(states, f.GPUs(midnight.UnixMilli()))
+	}
+	require.Equal(t, states[0], states[1])
+}
