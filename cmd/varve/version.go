@@ -6,6 +6,8 @@ import (
 	"runtime"
 	"runtime/debug"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/varvedb/varve/querier/api"
 )
 
@@ -33,6 +35,15 @@ func buildInfo() api.BuildInfo {
 		}
 	}
 	return b
+}
+
+func buildInfoMetric() prometheus.Collector {
+	b := buildInfo()
+	info := prometheus.NewGaugeVec(prometheus.GaugeOpts{
+		Name: "varve_build_info", Help: "Always 1. The labels describe the binary.",
+	}, []string{"version", "revision"})
+	info.WithLabelValues(b.Version, b.Revision).Set(1)
+	return info
 }
 
 func versionText() string {
