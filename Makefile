@@ -126,6 +126,10 @@ $(GOLANGCI_LINT):
 docs: ## Regenerate the configuration and metrics references.
 	$(GO) test -run 'Reference$$' ./cmd/varve -update
 
+.PHONY: dashboards
+dashboards: ## Regenerate the Grafana dashboards.
+	$(GO) run ./deploy/grafana deploy/grafana/dashboards
+
 .PHONY: proto
 proto: ## Regenerate code from proto/*.proto (needs protoc).
 	$(INSTALL_TOOL) google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12

@@ -2,111 +2,259 @@ package e2e
 
 import (
 	"encoding/json"
+	"maps"
+	"math"
 	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
+	"regexp"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/demo"
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
 )
 
-// mayBeEmpty lists the panels that show faults, which a short simulation of a small fleet may not produce. It maps each
-// title to a query for the panel's input series, which must exist even if the panel is empty.
-var mayBeEmpty = map[string]string{
-	"Thermal throttling over the range": "DCGM_FI_DEV_THERMAL_VIOLATION",
-	"Nodes with missing GPUs":           "DCGM_FI_DEV_GPU_TEMP",
-	"NVLink replays over the range":     "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL",
-	"Degraded PCIe links": "DCGM_FI_DEV_PCIE_LINK_WIDTH and on (cluster, node, UUID) " +
-		"DCGM_FI_DEV_PCIE_MAX_LINK_WIDTH",
-	"Leaks": "coolant_leak_detected",
-}
+// view is what a dashboard shows. It maps the title of each panel to the results of its queries, and the name of each
+// variable, with a leading $, to a result with one series per value.
+type view map[string][]model.Matrix
 
-// maxValue returns the largest value in the result of an instant or range query, or 0 if there is no positive value.
-func maxValue(t *testing.T, data json.RawMessage) float64 {
+// value returns the result of a query that has one sample.
+func (v view) value(t *testing.T, title string, query int) float64 {
 	t.Helper()
-	var resp struct {
-		Result []struct {
-			Value  model.SamplePair
-			Values []model.SamplePair
-		}
-	}
-	mustUnmarshal(t, data, &resp)
-	largest := 0.0
-	for _, r := range resp.Result {
-		for _, p := range append(r.Values, r.Value) {
-			largest = max(largest, float64(p.Value))
-		}
-	}
-	return largest
+	require.Contains(t, v, title)
+	require.Len(t, v[title][query], 1, title)
+	return float64(v[title][query][0].Values[0].Value)
 }
 
-// TestDashboard runs every query of the fleet dashboard against two hours of a simulated fleet with frequent failures.
-// No query may fail, and every panel except those in mayBeEmpty must show data.
-func TestDashboard(t *testing.T) {
-	t.Parallel()
-	varve := startVarve(t, t.TempDir())
-	// The time is fixed for determinism. The samples are not rejected as too old, because the out-of-order window is
-	// measured from the tenant's newest sample rather than from the current time.
-	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
-	load := exec.Command(filepath.Join(binDir, "fleetgen"), "load", "--url="+varve.url+"/api/v1/write",
-		"--nodes=24", "--gpus-per-node=8", "--profile=h100-147", "--interval=1m",
-		"--failures=300", "--churn=20", "--mig=0.2", "--exp", "--garbage=1e-3",
-		"--from="+end.Add(-2*time.Hour).Format(time.RFC3339), "--to="+end.Format(time.RFC3339))
-	out, err := load.CombinedOutput()
-	require.NoError(t, err, "%s", out)
-	require.Contains(t, string(out), ", 0 rejected")
+// requireFull fails unless every query has a result other than NaN.
+func (v view) requireFull(t *testing.T) {
+	t.Helper()
+	require.Greater(t, len(v), 10)
+	for title, results := range v {
+		for i, m := range results {
+			assert.True(t, slices.ContainsFunc(m, func(s *model.SampleStream) bool {
+				return slices.ContainsFunc(s.Values, func(p model.SamplePair) bool { return !math.IsNaN(float64(p.Value)) })
+			}), "query %d of %q is empty", i, title)
+		}
+	}
+}
 
-	content, err := os.ReadFile("../deploy/grafana/dashboards/fleet.json")
+var labelValues = regexp.MustCompile(`^label_values\((.+), (\w+)\)$`)
+
+// openDashboard runs the queries of a dashboard as Grafana does. choices override the defaults of its variables.
+func openDashboard(t *testing.T, s *server, name string, end time.Time, length time.Duration, choices ...string) view {
+	t.Helper()
+	content, err := os.ReadFile("../deploy/grafana/dashboards/" + name + ".json")
 	require.NoError(t, err)
 	var dashboard struct {
+		Templating struct {
+			List []struct{ Name, Type, Query, AllValue string }
+		}
 		Panels []struct {
-			Title   string
-			Targets []struct {
+			Title, Type string
+			FieldConfig struct{ Defaults struct{ Unit string } }
+			Targets     []struct {
 				Expr    string
 				Instant bool
 			}
 		}
 	}
-	require.NoError(t, json.Unmarshal(content, &dashboard))
-	variables := strings.NewReplacer("$__rate_interval", "4m", "$__range", "2h", "$__interval", "1m",
-		"$cluster", ".*", "$rack", ".*", "$node", ".*", "$modelName", ".*", "$namespace", ".*")
-	queries := 0
-	for _, panel := range dashboard.Panels {
-		shown := len(panel.Targets) == 0 // Rows have no queries.
-		for _, target := range panel.Targets {
-			queries++
-			params := url.Values{"query": {variables.Replace(target.Expr)}}
-			path := "/api/v1/query"
-			if target.Instant {
-				params.Set("time", formatTime(end))
-			} else {
-				path = "/api/v1/query_range"
-				params.Set("start", formatTime(end.Add(-2*time.Hour)))
-				params.Set("end", formatTime(end))
-				params.Set("step", "300")
-			}
-			resp := varve.get(path, params)
-			require.Equal(t, "success", resp.Status, "panel %q: %s: %s", panel.Title, target.Expr, resp.Error)
-			require.Empty(t, resp.Warnings, "panel %q: %s", panel.Title, target.Expr)
-			if _, n := canonicalResults(t, resp.Data, false); n > 0 {
-				shown = true
-			}
-			isUtilization := strings.Contains(strings.ToLower(panel.Title), "utilization")
-			if isUtilization && !strings.Contains(target.Expr, "count(") {
-				require.LessOrEqual(t, maxValue(t, resp.Data), 100.0, "panel %q shows out-of-range values", panel.Title)
+	mustUnmarshal(t, content, &dashboard)
+	variables := map[string]string{"__range": model.Duration(length).String(), "__interval": "5m", "__rate_interval": "6m"}
+	expand := func(s string) string {
+		return os.Expand(s, func(name string) string {
+			require.Contains(t, variables, name)
+			return variables[name]
+		})
+	}
+	get := func(path string, params url.Values) json.RawMessage {
+		params.Set("start", formatTime(end.Add(-length)))
+		params.Set("end", formatTime(end))
+		resp := s.get("/api/v1/"+path, params)
+		require.Equal(t, "success", resp.Status, "%v: %s", params, resp.Error)
+		require.Empty(t, resp.Warnings, params)
+		return resp.Data
+	}
+	v := view{}
+	for _, variable := range dashboard.Templating.List {
+		value := variable.Query
+		if variable.Type == "query" {
+			args := labelValues.FindStringSubmatch(expand(variable.Query))
+			var values []string
+			mustUnmarshal(t, get("label/"+args[2]+"/values", url.Values{"match[]": {args[1]}}), &values)
+			v["$"+variable.Name] = []model.Matrix{slices.Repeat(model.Matrix{{Values: []model.SamplePair{{}}}}, len(values))}
+			if value = variable.AllValue; value == "" && len(values) > 0 {
+				value = values[0]
 			}
 		}
-		switch base := mayBeEmpty[panel.Title]; {
-		case shown:
-		case base != "":
-			require.NotEmpty(t, varve.instant(base, end), "the series for panel %q do not exist", panel.Title)
-		default:
-			t.Errorf("panel %q is empty: %s", panel.Title, variables.Replace(panel.Targets[0].Expr))
+		if i := slices.Index(choices, variable.Name); i >= 0 {
+			value = choices[i+1]
+		}
+		variables[variable.Name] = value
+	}
+	for _, panel := range dashboard.Panels {
+		for i, target := range panel.Targets {
+			require.Len(t, v[panel.Title], i, "the title %q is not unique", panel.Title)
+			params := url.Values{"query": {expand(target.Expr)}, "time": {formatTime(end)}, "step": {"300"}}
+			var matrix struct{ Result model.Matrix }
+			if target.Instant {
+				var vector struct{ Result model.Vector }
+				mustUnmarshal(t, get("query", params), &vector)
+				for _, s := range vector.Result {
+					point := model.SamplePair{Timestamp: s.Timestamp, Value: s.Value}
+					matrix.Result = append(matrix.Result, &model.SampleStream{Metric: s.Metric, Values: []model.SamplePair{point}})
+				}
+			} else {
+				mustUnmarshal(t, get("query_range", params), &matrix)
+			}
+			for _, s := range matrix.Result {
+				for _, p := range s.Values {
+					require.False(t, panel.FieldConfig.Defaults.Unit == "percentunit" && (p.Value < 0 || p.Value > 1.0001),
+						"%q shows %v", panel.Title, p.Value)
+				}
+			}
+			v[panel.Title] = append(v[panel.Title], matrix.Result)
 		}
 	}
-	require.Greater(t, queries, 50)
+	return v
+}
+
+var gpuDashboards = []string{"fleet", "node", "workloads", "capacity"}
+
+func backfillModel(t *testing.T, s *server, tenant string, at time.Time) {
+	t.Helper()
+	out, err := exec.Command(filepath.Join(binDir, "varve"), "rules", "backfill", "--gpu", "--url="+s.url,
+		"--tenant="+tenant, "--start="+formatTime(at.Add(-time.Minute)), "--end="+formatTime(at)).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+}
+
+// TestDashboards opens the dashboards on the last hours of the demo, and compares them with the simulator's truth.
+func TestDashboards(t *testing.T) {
+	t.Parallel()
+	dir, end := t.TempDir(), time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
+	cfg := demo.Scenario{Start: end}.Config()
+	cfg.ScrapeInterval = time.Minute
+	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
+	require.NoError(t, err)
+	periods := []demo.Period{{From: end.Add(-2 * time.Hour), To: end, Config: cfg}}
+	require.NoError(t, demo.Write(t.Context(), bkt, "demo", periods))
+	varve := startVarve(t, dir, "--gpu.model").withTenant("demo")
+	backfillModel(t, varve, "demo", end)
+	views := map[string]view{}
+	for _, name := range gpuDashboards {
+		views[name] = openDashboard(t, varve, name, end, 110*time.Minute)
+		t.Run(name, views[name].requireFull)
+	}
+
+	f, err := fleet.New(cfg)
+	require.NoError(t, err)
+	const deadNode, migNode = "gpu-eu-01-node-00006", "gpu-eu-01-node-00016"
+	var allocated, wattHours, migWattHours, busyHours float64
+	for _, gpu := range f.GPUs(end.UnixMilli()) {
+		allocated += min(1, float64(len(gpu.Owners)))
+	}
+	for at := end.Add(-110*time.Minute + 30*time.Second); at.Before(end); at = at.Add(5 * time.Minute) {
+		for _, gpu := range f.GPUs(at.UnixMilli()) {
+			if wattHours += gpu.Watts / 12; gpu.Node == migNode {
+				migWattHours += gpu.Watts / 12
+			}
+			if gpu.Utilization >= 0.05 {
+				busyHours += 1.0 / 12
+			}
+		}
+	}
+	counts := map[string]float64{"GPUs": 128, "Allocated": allocated, "Unhealthy": 1, "Overheating racks": 1}
+	for title, want := range counts {
+		assert.Equal(t, want, views["fleet"].value(t, title, 0), title)
+	}
+	capacity := views["capacity"]
+	assert.InDelta(t, 128*110.0/60, capacity.value(t, "GPU-hours", 0), 1e-9)
+	assert.InEpsilon(t, wattHours, capacity.value(t, "Energy", 0), 0.03)
+	assert.InEpsilon(t, busyHours, capacity.value(t, "Busy", 0)*capacity.value(t, "GPU-hours", 0), 0.05)
+	assert.Equal(t, 1.0, capacity.value(t, "Repeat offenders", 0))
+	assert.EqualValues(t, "5", slices.MaxFunc(views["workloads"]["Stragglers"][0], func(a, b *model.SampleStream) int {
+		return int(1000 * (a.Values[0].Value - b.Values[0].Value))
+	}).Metric["gpu"])
+
+	// Each MIG instance repeats the power of its board.
+	mig := openDashboard(t, varve, "node", end, 110*time.Minute, "node", migNode)
+	assert.Equal(t, 8.0, mig.value(t, "GPUs", 0))
+	assert.InEpsilon(t, migWattHours, mig.value(t, "Energy", 0), 0.03)
+
+	// The exporter of a dead GPU repeats its last utilization.
+	require.NotEmpty(t, varve.instant(`DCGM_FI_DEV_GPU_UTIL{node="`+deadNode+`", gpu="3"} > 50`, end))
+	dead := openDashboard(t, varve, "node", end, 90*time.Minute, "node", deadNode, "gpu", "3")
+	for i, want := range []float64{0, 0, 0, 1.5, 0} { // Busy, idle, free, unhealthy and unknown.
+		assert.Equal(t, want, dead.value(t, "Hours by GPU", i))
+	}
+
+	t.Run("server", func(t *testing.T) {
+		for i := range 3 { // A rate needs two samples, and the first scrape precedes all writes.
+			varve.instant("vector(1)", end)
+			require.NoError(t, demo.Monitor(t.Context(), varve.url, end.Add(time.Duration(i-2)*time.Minute)))
+		}
+		openDashboard(t, varve.withTenant(""), "server", end, time.Hour).requireFull(t)
+	})
+}
+
+// TestDashboardsOnExporterPages opens the dashboards on five scrapes of each real exporter page. Most panels are empty,
+// because a page has neither all fields nor any other exporter's metrics.
+func TestDashboardsOnExporterPages(t *testing.T) {
+	t.Parallel()
+	// These are from the README of realdata. NaN means that the page does not show allocation.
+	unknown := math.NaN()
+	truth := map[string]struct{ gpus, allocated float64 }{
+		"operator-exported": {8, 1}, "operator-honor": {16, 1}, "mig": {1, 1}, "fraction": {2, 1},
+		"helm-default": {1, unknown}, "t4-busy": {1, unknown}, "vgpu": {1, unknown},
+		"smi": {1, unknown}, "smi-mig": {1, unknown}, "amd": {1, unknown},
+	}
+	pages, err := realdata.ExporterPages()
+	require.NoError(t, err)
+	require.ElementsMatch(t, slices.Collect(maps.Keys(truth)), slices.Collect(maps.Keys(pages)))
+	varve, end := startVarve(t, t.TempDir(), "--gpu.model"), time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
+	for name, page := range pages {
+		t.Run(name, func(t *testing.T) {
+			tenant, enc, boardWatts := varve.withTenant(name), remotewrite.NewEncoder(remotewrite.Protocol1), 0.0
+			for _, s := range page {
+				enc.Series(series.AppendLabels(nil, s.Labels))
+				for i := range 5 {
+					enc.Sample(0, end.Add(time.Duration(i-4)*time.Minute).UnixMilli(), s.Values[0])
+				}
+				if s.Labels.Get("__name__") == "DCGM_FI_DEV_POWER_USAGE" {
+					boardWatts = max(boardWatts, s.Values[0])
+				}
+			}
+			tenant.writeWithRetry(remotewrite.Protocol1, enc.Snappy())
+			backfillModel(t, tenant, name, end)
+			views := map[string]view{}
+			for _, dashboard := range gpuDashboards {
+				views[dashboard] = openDashboard(t, tenant, dashboard, end, 5*time.Minute)
+			}
+			want := truth[name]
+			assert.Equal(t, want.gpus, views["fleet"].value(t, "GPUs", 0))
+			assert.Equal(t, 0.0, views["fleet"].value(t, "Unhealthy", 0))
+			assert.InDelta(t, want.gpus/12, views["capacity"].value(t, "GPU-hours", 0), 1e-9)
+			assert.NotEmpty(t, views["node"]["Inventory"][0])
+			if math.IsNaN(want.allocated) {
+				assert.Empty(t, views["fleet"]["Allocated"][0])
+			} else {
+				assert.Equal(t, want.allocated, views["fleet"].value(t, "Allocated", 0))
+			}
+			if name == "mig" {
+				assert.InEpsilon(t, boardWatts, views["fleet"].value(t, "Power", 0), 1e-9)
+				assert.InEpsilon(t, boardWatts/12, views["capacity"].value(t, "Energy", 0), 1e-3)
+			}
+		})
+	}
 }

@@ -31,11 +31,12 @@ var layerings = []string{
 var restricted = map[string]string{
 	module + "benchmarks": "benchmarks cmd/fleetgen",
 
-	"github.com/alecthomas/kong":              "cmd benchmarks",
-	"github.com/golang/snappy":                "pkg/remotewrite benchmarks ingester/walrepair querier",
-	"github.com/hashicorp/memberlist":         "cluster/gossip",
-	"github.com/thanos-io/objstore/providers": "pkg/bucket",
-	"google.golang.org/grpc":                  "ingester/remote proto cluster pkg/transport pkg/storerpc querier/split",
+	"github.com/alecthomas/kong":                "cmd benchmarks",
+	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks ingester/walrepair querier",
+	"github.com/grafana/grafana-foundation-sdk": "deploy/grafana",
+	"github.com/hashicorp/memberlist":           "cluster/gossip",
+	"github.com/thanos-io/objstore/providers":   "pkg/bucket",
+	"google.golang.org/grpc":                    "ingester/remote proto cluster pkg/transport pkg/storerpc querier/split",
 
 	"github.com/prometheus/prometheus/storage/remote/otlptranslator": "distributor",
 	"github.com/prometheus/prometheus/web/api/v1":                    "querier",

@@ -1,0 +1,195 @@
+package main
+
+import (
+	"fmt"
+
+	"github.com/grafana/grafana-foundation-sdk/go/dashboard"
+
+	"github.com/varvedb/varve/gpu"
+)
+
+// states are those of the ledger, with their colors.
+var states = []struct{ name, color string }{
+	{gpu.Busy, blue}, {gpu.Idle, orange}, {gpu.Free, skyBlue}, {gpu.Unhealthy, vermillion}, {gpu.Unknown, gray},
+}
+
+// total returns the sum of a ledger metric over the dashboard's range. matchers is empty or starts with a comma.
+func total(metric, by, matchers string) string {
+	if by != "" {
+		by = " by (" + by + ") "
+	}
+	return fmt.Sprintf("sum%s(sum_over_time(%s{$filter%s}[$__range]))", by, metric, matchers)
+}
+
+func hours(metric, by, state string) string {
+	return total(metric, by, fmt.Sprintf(", state=~%q", state)) + " / 3600"
+}
+
+// orZero is 0 rather than absent if the ledger has entries, but none that expr counts.
+func orZero(expr, metric, by string) string { return expr + " or 0 * " + total(metric, by, "") }
+
+func wattHours(metric, by string) string { return total(metric, by, "") + " / 3600" }
+
+// averageGPUs returns the average number of GPUs in a state during each step of a graph.
+func averageGPUs(metric, state string) string {
+	return fmt.Sprintf(`(sum(sum_over_time(%[1]s{$filter, state=~%[2]q}[$__interval]))
+		or 0 * sum(sum_over_time(%[1]s{$filter}[$__interval]))) / sum(sum_over_time(%[3]s[$__interval]))`,
+		metric, state, gpu.LedgerRecordedSeconds)
+}
+
+func (b *board) gpusByState(width uint32, metric string) {
+	var queries []query
+	for _, state := range states {
+		queries = append(queries, query{name: state.name, expr: averageGPUs(metric, state.name), color: state.color})
+	}
+	b.stack(width, "GPUs by state", "none",
+		"Idle GPUs are allocated, but less than 5% utilized. The state of a GPU that does not report is unknown.", queries...)
+}
+
+func (b *board) inventory(width uint32) {
+	b.stat(width, "GPUs", "none", "Physical GPUs in the inventory, including missing ones.",
+		`count(varve:gpu_info{$filter})`)
+	b.stat(width, "Allocated", "none", "GPUs of which a workload holds any part. Unknown if the exporter names none.",
+		`sum(varve:gpu_allocated{$filter})`)
+	b.alarm(width, "Unhealthy", "GPUs that are missing or frozen, or have a fatal XID or a reported fault.",
+		`sum(1 - varve:gpu_healthy{$filter})`)
+	b.stat(width, "Power", "watt", "Total power of the GPU boards.", `sum(varve:gpu_power_watts{$filter})`)
+}
+
+func fleet() *board {
+	b := newBoard("fleet", "GPU fleet", "now-6h", "1m", "The use and health of all GPUs.")
+	b.filter("cluster", "Cluster", "varve:gpu_info")
+	b.filter("rack", "Rack", "varve:gpu_info")
+
+	b.inventory(4)
+	b.stat(4, "Hottest GPU", "celsius", "The highest temperature of a die.", `max(varve:gpu_temperature_celsius{$filter})`)
+	b.alarm(4, "Overheating racks", "Racks whose cooling appears to have failed.",
+		`count(varve:rack_cooling_fault{$filter}) or 0 * count(varve:gpu_info{$filter})`)
+
+	b.row("Use")
+	b.gpusByState(12, gpu.LedgerRackSeconds)
+	b.graph(12, "Utilization", "percentunit", "Averages over the working GPUs. MIG hides tensor activity.",
+		query{name: "Utilization", expr: `avg(varve:gpu_utilization_ratio{$filter})`},
+		query{name: "Tensor activity", expr: `avg(varve:gpu_tensor_activity_ratio{$filter})`},
+		query{name: "Memory", expr: `sum(varve:gpu_memory_used_bytes{$filter} and varve:gpu_memory_total_bytes{$filter})
+			/ sum(varve:gpu_memory_total_bytes{$filter})`})
+	b.bars(12, "Allocated GPUs by team", "none", "Shared GPUs count by their shares.", "team",
+		`sum by (team) (varve:gpu_workload_share_ratio{$filter, team!=""})`)
+	b.bars(12, "Unused GPUs by team", "none", "Allocated GPUs times the fraction of the time in which no kernel runs.",
+		"team", `sum by (team) (
+			varve:gpu_workload_share_ratio{$filter, team!=""} - varve:gpu_workload_busy_ratio{$filter})`)
+
+	b.row("Power and cooling")
+	b.graph(8, "Total power", "watt", "Total power of the GPU boards.",
+		query{name: "Power", expr: `sum(varve:gpu_power_watts{$filter})`})
+	b.graph(8, "Temperature", "celsius", "The highest temperatures, and that of a typical GPU.",
+		query{name: "Median", expr: `quantile(0.5, varve:gpu_temperature_celsius{$filter})`},
+		query{name: "Hottest GPU", expr: `max(varve:gpu_temperature_celsius{$filter})`},
+		query{name: "Hottest memory", expr: `max(varve:gpu_memory_temperature_celsius{$filter})`, color: vermillion})
+	b.bars(8, "Hottest racks", "celsius", "The average temperature of each rack's GPUs.", "rack",
+		`max by (rack) (varve:rack_gpu_temperature_celsius{$filter})`)
+
+	b.row("Health")
+	b.table(12, "Faults", "Why GPUs are unhealthy now, and for how long.", "node gpu reason xid",
+		query{name: "Duration", unit: "s", expr: `topk(100, time() - varve:gpu_fault_timestamp_seconds{$filter})`})
+	b.table(12, "Hottest GPUs", "The 20 GPUs with the highest temperature.", "node gpu rack",
+		query{name: "Temperature", unit: "celsius", expr: `topk(20, varve:gpu_temperature_celsius{$filter})`})
+	return b
+}
+
+func node() *board {
+	b := newBoard("node", "Node and GPU", "now-6h", "1m", "The GPUs of one node, side by side.")
+	b.filter("cluster", "Cluster", "varve:gpu_info")
+	b.WithVariable(b.variable("node", "Node", "varve:gpu_info"))
+	b.matchers = append(b.matchers, `node="$node"`)
+	b.filter("gpu", "GPU", "varve:gpu_info")
+
+	b.inventory(4)
+	b.stat(4, "Energy", "watth", "Energy of the GPU boards in the time range.", wattHours(gpu.LedgerGPUJoules, ""))
+	b.alarm(4, "Failures", "How often a GPU became unhealthy in the time range.",
+		orZero(total(gpu.LedgerFailures, "", ""), gpu.LedgerGPUSeconds, ""))
+	now := func(name, unit, metric string) query {
+		return query{name: name, unit: unit, expr: "max by (gpu, uuid) (" + metric + "{$filter})"}
+	}
+	b.table(24, "Inventory", "A GPU has no readings while it is missing or frozen.", "gpu model uuid",
+		query{name: "Healthy", unit: "bool_yes_no", expr: `max by (gpu, uuid, model) (
+			varve:gpu_healthy{$filter} * on (uuid) group_left (model) varve:gpu_info{$filter})`},
+		now("Utilization", "percentunit", "varve:gpu_utilization_ratio"),
+		now("Memory", "bytes", "varve:gpu_memory_used_bytes"),
+		now("Power", "watt", "varve:gpu_power_watts"),
+		now("Temperature", "celsius", "varve:gpu_temperature_celsius"))
+
+	b.row("Readings")
+	reading := func(title, unit, description, metric string) {
+		b.graph(12, title, unit, description, query{name: perGPU, expr: "max by (gpu) (" + metric + "{$filter})"})
+	}
+	reading("Utilization", "percentunit", "The fraction of the time in which a kernel ran.", "varve:gpu_utilization_ratio")
+	reading("Memory used", "bytes", "Summed over a GPU's partitions.", "varve:gpu_memory_used_bytes")
+	reading("Board power", "watt", "A GPU that draws less than its peers slows their job.", "varve:gpu_power_watts")
+	reading("Clock", "hertz", "Heat and power limits lower it.", "varve:gpu_clock_hertz")
+	reading("Temperature", "celsius", "The temperature of the die.", "varve:gpu_temperature_celsius")
+	reading("Memory temperature", "celsius", "Only GPUs with HBM report it.", "varve:gpu_memory_temperature_celsius")
+
+	b.row("Ledger")
+	var columns []query
+	for _, state := range states {
+		expr := orZero(hours(gpu.LedgerGPUSeconds, "gpu", state.name), gpu.LedgerGPUSeconds, "gpu")
+		columns = append(columns, query{name: state.name, unit: gpuHours, expr: expr})
+	}
+	b.table(12, "Hours by GPU", "How each GPU spent the time range.", "gpu", columns...)
+	b.table(12, "Hours by workload", "Who held the GPUs in the time range.", "team workload state",
+		query{name: "GPU-hours", unit: gpuHours, expr: hours(gpu.LedgerGPUSeconds, "team, workload, state", ".+")})
+	return b
+}
+
+func capacity() *board {
+	b := newBoard("capacity", "GPU capacity", "now-30d", "1h",
+		"Where the GPU-hours went. For the date on which capacity runs out, see Varve's UI or 'varve capacity'.")
+	b.Refresh("")
+	b.filter("cluster", "Cluster", "varve:gpu_info")
+	b.WithVariable(dashboard.NewTextBoxVariableBuilder("price").Label("Price of a GPU-hour").
+		DefaultValue(dashboard.StringOrMap{String: new("2.5")}))
+
+	const teams, workloads = gpu.LedgerTeamSeconds, gpu.LedgerWorkloadSeconds
+	idle := orZero(hours(teams, "", gpu.Idle), teams, "")
+	b.stat(4, "GPU-hours", "short", "The time of all GPUs in the inventory.", hours(teams, "", ".+"))
+	b.stat(4, "Busy", "percentunit", "The part of it in which a working GPU was at least 5% utilized.",
+		"("+orZero(total(teams, "", `, state="busy"`), teams, "")+") / "+total(teams, "", ""))
+	b.stat(4, "Idle GPU-hours", "short", "The time in which GPUs were allocated, but not busy.", idle)
+	b.stat(4, "Cost of idle time", "short", "Idle GPU-hours times the price above.", "("+idle+") * $price")
+	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(gpu.LedgerTeamJoules, ""))
+	b.stat(4, "Failures", "none", "How often a GPU became unhealthy or left its node.",
+		orZero(total(gpu.LedgerFailures, "", ""), teams, ""))
+
+	b.row("Supply and demand")
+	b.gpusByState(12, teams)
+	allocated := averageGPUs(teams, "busy|idle")
+	b.graph(12, "Demand", "none", "Queued GPUs come from kube-state-metrics or Kueue.",
+		query{name: "Allocated", expr: allocated},
+		query{name: "Allocated and queued", expr: allocated + `
+			+ sum(sum_over_time(varve:scheduler_gpus{$filter, state="queued"}[$__interval]))
+			/ sum(count_over_time(` + gpu.LedgerRecordedSeconds + `[$__interval]))`},
+		query{name: "Healthy GPUs", expr: averageGPUs(teams, "busy|idle|free"), color: gray})
+
+	b.row("Waste")
+	ofTeams := func(metric, matchers string) string { return total(metric, "team", `, team!=""`+matchers) }
+	b.table(12, "Teams", "GPU-hours and energy of each team's workloads.", "team",
+		query{name: "Idle", unit: gpuHours, expr: ofTeams(teams, `, state="idle"`) + " / 3600"},
+		query{name: "Busy", unit: gpuHours, expr: ofTeams(teams, `, state="busy"`) + " / 3600"},
+		query{name: "Cost of idle time", unit: "locale", expr: ofTeams(teams, `, state="idle"`) + " / 3600 * $price"},
+		query{name: "Energy", unit: "watth", expr: ofTeams(gpu.LedgerTeamJoules, "") + " / 3600"})
+	b.table(12, "Most wasteful workloads", "The 20 workloads with the most idle GPU-hours.", "team workload",
+		query{name: "Idle", unit: gpuHours, expr: "topk(20, " + hours(workloads, "team, workload", gpu.Idle) + ")"})
+	b.graph(24, "Fragmentation", "none", "Free GPUs in nodes that are partly in use cannot take a job that needs a node.",
+		query{name: "Free", expr: averageGPUs(teams, gpu.Free), color: skyBlue},
+		query{name: "Free in partly used nodes", expr: fmt.Sprintf(
+			"sum(sum_over_time(%s{$filter}[$__interval])) / sum(sum_over_time(%s[$__interval]))",
+			gpu.LedgerStrandedSeconds, gpu.LedgerRecordedSeconds)})
+
+	b.row("Reliability")
+	b.table(14, "Repeat offenders", "The 20 GPUs that failed most often.", "node gpu uuid",
+		query{name: "Failures", unit: "none", expr: "topk(20, " + total(gpu.LedgerFailures, "node, gpu, uuid", "") + ")"})
+	b.bars(10, "GPU-hours lost by rack", "short", "The time in which GPUs were unhealthy or did not report.", "rack",
+		hours(gpu.LedgerRackSeconds, "rack", "unhealthy|unknown"))
+	return b
+}

@@ -1,0 +1,72 @@
+package main
+
+import (
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/grafana/grafana-foundation-sdk/go/prometheus"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu"
+)
+
+func TestDashboardsAreCurrent(t *testing.T) {
+	files, err := generate()
+	require.NoError(t, err)
+	entries, err := os.ReadDir("dashboards")
+	require.NoError(t, err)
+	var names []string
+	for _, e := range entries {
+		content, err := os.ReadFile("dashboards/" + e.Name())
+		require.NoError(t, err)
+		require.True(t, slices.Equal(files[e.Name()], content), "%s is out of date; run make dashboards", e.Name())
+		names = append(names, e.Name())
+	}
+	require.ElementsMatch(t, slices.Collect(maps.Keys(files)), names)
+}
+
+// TestPanels checks the layout, and that queries read only the permitted metrics and honor the dashboard's filter.
+// TestDashboards in e2e runs them.
+func TestPanels(t *testing.T) {
+	literals := strings.NewReplacer("$__rate_interval", "1m", "$__interval", "1m", "$__range", "1h", "$price", "1")
+	for b, metrics := range map[*board]string{
+		fleet(): "^varve:", node(): "^varve:", capacity(): "^varve:", workloads(): "^(varve:|vllm:|megatron_)",
+		server(): "^(varve|process)_",
+	} {
+		d, err := b.Build()
+		require.NoError(t, err)
+		widths := map[uint32]uint32{} // By position from the top.
+		for _, p := range d.Panels {
+			if p.Panel == nil {
+				continue
+			}
+			widths[p.Panel.GridPos.Y] += p.Panel.GridPos.W
+			for _, target := range p.Panel.Targets {
+				query := target.(prometheus.Dataquery).Expr
+				expr, err := parser.NewParser(parser.Options{}).ParseExpr(literals.Replace(query))
+				require.NoError(t, err, query)
+				parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
+					s, ok := n.(*parser.VectorSelector)
+					if !ok || s.Name == gpu.LedgerRecordedSeconds { // It has no labels.
+						return nil
+					}
+					require.Regexp(t, metrics, s.Name, query)
+					for _, want := range b.matchers {
+						require.True(t, slices.ContainsFunc(s.LabelMatchers, func(m *labels.Matcher) bool {
+							return m.String() == want
+						}), "%s lacks %s", s, want)
+					}
+					return nil
+				})
+			}
+		}
+		for y, width := range widths {
+			require.EqualValues(t, 24, width, "%s at %d", b.name, y)
+		}
+	}
+}

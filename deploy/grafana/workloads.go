@@ -1,0 +1,73 @@
+package main
+
+import "fmt"
+
+// quantiles returns the median and the 99th percentile of a histogram, whether it is stored as a classic or native one.
+func quantiles(metric, matchers string) []query {
+	expr := func(q float64) string {
+		return fmt.Sprintf(`histogram_quantile(%[1]g, sum by (le) (rate(%[2]s_bucket{%[3]s}[$__rate_interval])))
+			or histogram_quantile(%[1]g, sum(rate(%[2]s{%[3]s}[$__rate_interval])))`, q, metric, matchers)
+	}
+	return []query{{name: "Median", expr: expr(0.5)}, {name: "99th percentile", expr: expr(0.99)}}
+}
+
+func workloads() *board {
+	b := newBoard("workloads", "Training and inference", "now-3h", "30s",
+		"What workloads do with their GPUs. The training panels need Megatron's metrics, and the inference panels vLLM's.")
+	b.filter("cluster", "Cluster", "varve:gpu_info")
+	b.choose("team", "Team", "varve:gpu_workload_share_ratio")
+	b.choose("run", "Training run", "megatron_training_loss")
+	b.choose("model_name", "Served model", "vllm:num_requests_running")
+
+	const ofTeam = `{$filter, team=~"$team", workload!=""}`
+	sum := func(metric string) string { return "sum by (team, workload) (" + metric + ofTeam + ")" }
+	share := sum("varve:gpu_workload_share_ratio")
+	largest := func(expr string) string { return expr + " and topk(100, " + share + ")" }
+	b.table(12, "Workloads", "The 100 workloads that hold the most GPUs.", "team workload",
+		query{name: "GPUs", unit: "none", expr: largest(share)},
+		query{name: "Utilization", unit: "percentunit", expr: largest(sum("varve:gpu_workload_busy_ratio") + " / " + share)},
+		query{name: "Power", unit: "watt", expr: largest(sum("varve:gpu_workload_power_watts"))})
+	const power = "avg_over_time(varve:gpu_workload_power_watts" + ofTeam + "[15m])"
+	b.table(12, "Stragglers", "Busy GPUs that drew less power over 15 minutes than their workload's others in the node.",
+		"node gpu workload", query{name: "Shortfall", unit: "percentunit", expr: `topk(10, 1 - (` + power + `
+			and varve:gpu_workload_share_ratio` + ofTeam + ` == 1
+			and avg_over_time(varve:gpu_workload_busy_ratio` + ofTeam + `[15m]) > 0.3)
+			/ on (cluster, node, team, workload) group_left ()
+			quantile by (cluster, node, team, workload) (0.5, ` + power + `) > 0)`})
+
+	b.row("Training")
+	const ofRun = `{$filter, run=~"$run"}`
+	perRun := func(expr string) query { return query{name: "{{run}}", expr: expr} }
+	step := func(part string) string {
+		return "sum by (run) (rate(megatron_training_step_duration_ms_milliseconds_" + part + ofRun + "[$__rate_interval]))"
+	}
+	b.graph(12, "Loss", "none", "A gap can mean that the loss is NaN.",
+		perRun("max by (run) (megatron_training_loss"+ofRun+")"))
+	b.graph(12, "Step time", "ms", "The average duration of a step.", perRun(step("sum")+" / ("+step("count")+" > 0)"))
+	b.graph(12, "Training throughput", "suffix: tokens/s", "Tokens per second over all GPUs of a run.",
+		perRun("max by (run) (megatron_training_tokens_per_sec_per_second"+ofRun+")"))
+	b.graph(12, "Compute per GPU", "tflops", "Divide by the GPU's peak for the model FLOPS utilization.",
+		perRun("max by (run) (megatron_training_throughput_tflops_TFLOP_per_second"+ofRun+")"))
+
+	b.row("Inference")
+	const ofModel = `$filter, model_name=~"$model_name"`
+	rate := func(name, metric, matchers string) query {
+		return query{name: name, expr: "sum(rate(" + metric + "{" + ofModel + matchers + "}[$__rate_interval]))"}
+	}
+	b.graph(8, "Requests", "reqps", "Finished requests.",
+		rate("Completed", "vllm:request_success_total", `, finished_reason!="abort"`),
+		rate("Aborted", "vllm:request_success_total", `, finished_reason="abort"`))
+	b.graph(8, "Tokens", "short", "Tokens per second.",
+		rate("Generated", "vllm:generation_tokens_total", ""), rate("Prompt", "vllm:prompt_tokens_total", ""))
+	b.stack(8, "Concurrent requests", "short", "Requests wait when the engines are saturated.",
+		query{name: "Running", expr: "sum(vllm:num_requests_running{" + ofModel + "})"},
+		query{name: "Waiting", expr: "sum(vllm:num_requests_waiting{" + ofModel + "})"})
+	b.graph(8, "Time to first token", "s", "It includes the time in the queue.",
+		quantiles("vllm:time_to_first_token_seconds", ofModel)...)
+	b.graph(8, "Request latency", "s", "The time until the last token.",
+		quantiles("vllm:e2e_request_latency_seconds", ofModel)...)
+	b.graph(8, "KV cache", "percentunit", "An engine preempts requests when its cache is full.",
+		query{name: "Average", expr: "avg(vllm:kv_cache_usage_perc{" + ofModel + "})"},
+		query{name: "Fullest engine", expr: "max(vllm:kv_cache_usage_perc{" + ofModel + "})"})
+	return b
+}
