@@ -27,7 +27,7 @@ func (s Scenario) Config() fleet.Config {
 	cfg.Nodes, cfg.Inference, cfg.Convention, cfg.Kubelet = 16, 0.45, fleet.Operator, true
 	cfg.ScrapeInterval, cfg.NoJitter, cfg.Garbage = 30*time.Second, true, 0
 	cfg.NoIdleJobs, cfg.WastefulTeam = true, "robotics"
-	cfg.Demand = &fleet.Demand{At: midnight, Level: 0.85, PerWeek: 0.05}
+	cfg.Demand = &fleet.Demand{At: midnight, Level: 0.86, PerWeek: 0.07}
 	// Random failures and GPU replacements would make the story depend on the date.
 	cfg.Failures, cfg.Rollouts = 0, 0
 	inject := func(kind, target string, start time.Time, duration time.Duration) {

@@ -28,6 +28,14 @@ func TestStory(t *testing.T) {
 		for team := range idle {
 			require.GreaterOrEqual(t, idle["robotics"], idle[team], "%s: %v", s.Start, idle)
 		}
+		// The queue makes up for any lack of jobs, so demand grows unless there were too many at first.
+		allocated, first := 0.0, s.History()[0].From
+		for i := range 14 {
+			for _, gpu := range f.GPUs(first.Add(time.Duration(i) * day).UnixMilli()) {
+				allocated += min(1, float64(len(gpu.Owners))) / 14 / 128
+			}
+		}
+		require.Less(t, allocated, s.Config().Demand.Level-0.1, s.Start)
 		hot := 0
 		for _, gpu := range f.GPUs(s.Start.UnixMilli()) {
 			if gpu.Rack == "gpu-eu-01-r0003" && gpu.Celsius >= 84 {
