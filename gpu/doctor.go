@@ -327,7 +327,7 @@ type misreading struct {
 	unit       string
 }
 
-// misreadings judge the energy counter by its growth relative to the power.
+// misreadings check the energy counter by its growth relative to the power.
 var misreadings = []misreading{
 	{signalUtilization, 1.1, 110, 100, "percent instead of a ratio"},
 	{signalUtilization, 0, 0.0099, 0.01, "a ratio instead of percent"}, // Exporters report whole percent.

@@ -99,7 +99,7 @@ func (r *runner) catchUp(ctx context.Context) {
 	}
 }
 
-// maxInputWait bounds the wait for other groups, which may fail for good or wait for this one.
+// maxInputWait bounds the wait for other groups, which may fail permanently or wait for this one.
 const maxInputWait = 15 * time.Minute
 
 // inputsHaveGaps reports whether a group that records series for this one has yet to catch up. Results that were

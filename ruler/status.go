@@ -63,6 +63,16 @@ type alertStatus struct {
 	Value           rules.Value   `json:"value"`
 }
 
+// UnmarshalJSON implements json.Unmarshaler.
+func (a *alertStatus) UnmarshalJSON(data []byte) error {
+	type plain alertStatus
+	return json.Unmarshal(data, &struct {
+		*plain
+		Labels      *rules.SharedLabels `json:"labels"`
+		Annotations *rules.SharedLabels `json:"annotations"`
+	}{(*plain)(a), (*rules.SharedLabels)(&a.Labels), (*rules.SharedLabels)(&a.Annotations)})
+}
+
 // newGroupStatus describes a group that was last evaluated at the given time, or never if that is zero.
 func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64) *groupStatus {
 	g := &groupStatus{

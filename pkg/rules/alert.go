@@ -50,7 +50,7 @@ func (a *Alert) resume(outage time.Duration) bool {
 		a.FiredAt, a.KeepFiringSince = 0, 0
 		return true
 	}
-	a.ActiveAt += outage.Milliseconds() // Time in which nobody looked does not count toward "for".
+	a.ActiveAt += outage.Milliseconds() // The outage does not count toward "for".
 	return outage <= outageTolerance
 }
 
@@ -215,9 +215,11 @@ func (x *expander) labels(s promql.Sample) labels.Labels {
 }
 
 func (x *expander) annotations(s promql.Sample) labels.Labels {
-	b := labels.NewScratchBuilder(x.rule.Annotations.Len()) // It has its own symbol table, so the text can be freed.
-	x.rule.Annotations.Range(func(l labels.Label) { b.Add(l.Name, x.expand(l.Value, s)) })
-	return b.Labels()
+	expanded := x.rule.Annotations.Map()
+	for name, text := range expanded {
+		expanded[name] = x.expand(text, s)
+	}
+	return labelsFromMap(expanded) // In the series' symbol table, the text could not be freed.
 }
 
 // templateVariables are those that Prometheus documents for alert templates.

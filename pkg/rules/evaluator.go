@@ -102,7 +102,7 @@ const outageTolerance = time.Hour
 // Restore takes over the alerts, by State.Key, that another evaluator had at a step. They replace those of a rule that
 // has not reached that step, and are otherwise merged in. The next evaluation resolves the alerts of unknown rules.
 //
-// outage is how long nobody has sent the alerts if they have expired in Alertmanager, and otherwise zero.
+// outage is how long the alerts have gone unsent if they have expired in Alertmanager, and otherwise zero.
 func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.Duration) {
 	states := map[string]*State{}
 	for _, s := range e.States {

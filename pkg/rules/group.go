@@ -202,7 +202,7 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupNodes, defaults De
 		maps.Copy(merged, s.Labels)
 		r := &Rule{
 			Name: s.Record + s.Alert, Expr: expr, Alerting: s.Alert != "",
-			Labels: labels.FromMap(merged), Annotations: labels.FromMap(s.Annotations),
+			Labels: labelsFromMap(merged), Annotations: labelsFromMap(s.Annotations),
 			For: time.Duration(s.For), KeepFiringFor: time.Duration(s.KeepFiringFor),
 		}
 		if t := expr.Type(); t != parser.ValueTypeVector && t != parser.ValueTypeScalar {

@@ -1,0 +1,58 @@
+package rules
+
+import (
+	"encoding/json"
+	"sync"
+
+	"github.com/prometheus/prometheus/model/labels"
+)
+
+// With the build tag dedupelabels, labels.FromMap and JSON decoding give each label set a symbol table of its own,
+// which takes 18 kB. Label sets from this file share tables of up to maxSharedSymbols strings instead.
+const maxSharedSymbols = 1000
+
+var symbolTables = sync.Pool{New: func() any { return labels.NewSymbolTable() }}
+
+func labelsFromMap(m map[string]string) labels.Labels {
+	table := symbolTables.Get().(*labels.SymbolTable)
+	b := labels.NewScratchBuilderWithSymbolTable(table, len(m))
+	for name, value := range m {
+		b.Add(name, value)
+	}
+	b.Sort()
+	ls := b.Labels()
+	if table.Len() < maxSharedSymbols {
+		symbolTables.Put(table)
+	}
+	return ls
+}
+
+// SharedLabels is a destination for decoding one of many label sets.
+type SharedLabels labels.Labels
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (ls *SharedLabels) UnmarshalJSON(data []byte) error {
+	var m map[string]string
+	err := json.Unmarshal(data, &m)
+	*ls = SharedLabels(labelsFromMap(m))
+	return err
+}
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (a *Alert) UnmarshalJSON(data []byte) error {
+	type plain Alert
+	return json.Unmarshal(data, &struct {
+		*plain
+		Labels      *SharedLabels `json:"labels"`
+		Annotations *SharedLabels `json:"annotations"`
+	}{(*plain)(a), (*SharedLabels)(&a.Labels), (*SharedLabels)(&a.Annotations)})
+}
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (f *Firing) UnmarshalJSON(data []byte) error {
+	type plain Firing
+	return json.Unmarshal(data, &struct {
+		*plain
+		Labels *SharedLabels `json:"labels"`
+	}{(*plain)(f), (*SharedLabels)(&f.Labels)})
+}

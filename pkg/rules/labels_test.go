@@ -1,0 +1,29 @@
+package rules
+
+import (
+	"encoding/json"
+	"fmt"
+	"runtime"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestDecodedLabelsShareSymbolTables(t *testing.T) {
+	heap := func() int64 {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	alerts, firings, before := make([]Alert, 1000), make([]Firing, 1000), heap()
+	for i := range alerts {
+		data := fmt.Appendf(nil, `{"labels": {"gpu": "%d"}, "annotations": {"a": "b"}, "fired_at": 1, "ongoing": true}`, i)
+		require.NoError(t, json.Unmarshal(data, &alerts[i]))
+		require.NoError(t, json.Unmarshal(data, &firings[i]))
+	}
+	require.Less(t, heap()-before, int64(20<<20)) // A table for each would take 54 MB.
+	require.Equal(t, `{gpu="7"} {a="b"} firing`,
+		fmt.Sprint(alerts[7].Labels, alerts[7].Annotations, " ", alerts[7].State()))
+	require.Equal(t, `{gpu="7"} true`, fmt.Sprint(firings[7].Labels, firings[7].Ongoing))
+}
