@@ -23,6 +23,8 @@ type command struct {
 	Corpus    corpusFlags    `cmd:"" help:"Benchmark the queries of typical dashboards and rules, from an hour to a year."`
 	Split     splitFlags     `cmd:"" help:"Measure how several queriers share large queries on the data of the corpus."`
 	Isolation isolationFlags `cmd:"" help:"Measure the queries and writes of one tenant while another floods Varve."`
+	Rules     rulesFlags     `cmd:"" help:"Measure the CPU time of the GPU model and its alerts, beside vmalert."`
+	Backtest  backtestFlags  `cmd:"" help:"Measure backtests of single alerts over a month."`
 	Compact   compactFlags   `cmd:"" help:"Measure the compaction of a day against fleet size and concurrency."`
 	Capacity  capacityFlags  `cmd:"" help:"Measure a capacity report over a year."`
 	Thanos    thanosFlags    `cmd:"" help:"Compare the query cost and downsampling accuracy of Varve and Thanos."`
@@ -88,6 +90,10 @@ func main() {
 		err = splitQueries(ctx, c.Split, c.Split.Corpus.datasets(), os.Stdout, os.Stderr)
 	case k.Command() == "isolation":
 		err = isolation(ctx, c.Isolation, os.Stdout)
+	case k.Command() == "rules":
+		err = benchmarkRules(ctx, c.Rules, os.Stdout)
+	case k.Command() == "backtest":
+		err = benchmarkBacktest(ctx, c.Backtest, os.Stdout)
 	case k.Command() == "compact":
 		err = compact(ctx, c.Compact, os.Stdout)
 	case k.Command() == "capacity":
