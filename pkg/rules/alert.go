@@ -74,10 +74,21 @@ const resolvedRetention = 15 * time.Minute
 // After a pause of this length, recorded series may have left the lookback.
 const longPause = 4 * time.Minute
 
-// match is a sample that an alerting expression has returned.
-type match struct {
-	sample promql.Sample
-	labels labels.Labels // Of the alert.
+// match locates a sample in the result of an alerting expression. A backtest can have millions, so it has no pointers.
+type match struct{ step, series, index int32 }
+
+// sampleOf returns a float of s or, beyond those, a histogram.
+func sampleOf(s *promql.Series, i int) promql.Sample {
+	if k := i - len(s.Floats); k >= 0 {
+		return promql.Sample{Metric: s.Metric, T: s.Histograms[k].T, H: s.Histograms[k].H}
+	}
+	return promql.Sample{Metric: s.Metric, T: s.Floats[i].T, F: s.Floats[i].F}
+}
+
+// timeline holds the matches of one alert, sorted by step.
+type timeline struct {
+	labels  labels.Labels
+	matches []match
 }
 
 // evalAlerts advances a rule's alerts by the result of its expression. If the evaluation is live, it returns the series
@@ -86,7 +97,7 @@ func (e *Evaluator) evalAlerts(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps, query QueryFunc,
 ) (promql.Matrix, error) {
 	x := &expander{ctx: ctx, rule: s.Rule, query: query, env: e.env}
-	byStep, err := x.matches(m, steps)
+	timelines, err := x.timelines(m, steps)
 	if err != nil {
 		return nil, err
 	}
@@ -94,22 +105,33 @@ func (e *Evaluator) evalAlerts(
 		s.resumedAt = steps.Start
 	}
 	s.advancedAt = steps.End
-	for i, matches := range byStep {
-		t := steps.Start + int64(i)*steps.Interval
-		for hash, found := range matches {
-			a := s.Alerts[hash]
-			if a == nil || a.ResolvedAt != 0 {
-				a = &Alert{Labels: found.labels, ActiveAt: t}
-				s.Alerts[hash] = a
+	for hash := range s.Alerts {
+		if timelines[hash] == nil {
+			timelines[hash] = &timeline{}
+		}
+	}
+	for hash, line := range timelines { // Alerts are independent, so each goes through all steps in turn.
+		a, matches := s.Alerts[hash], line.matches
+		for i, n := 0, steps.Len(); i < n && (a != nil || len(matches) > 0); i++ {
+			if a == nil {
+				i = int(matches[0].step)
 			}
-			if a.Value = Value(found.sample.F); e.env.Live {
-				a.Annotations = x.annotations(found.sample)
+			t, present := steps.Start+int64(i)*steps.Interval, len(matches) > 0 && int(matches[0].step) == i
+			if present {
+				if a == nil || a.ResolvedAt != 0 {
+					a = &Alert{Labels: line.labels, ActiveAt: t}
+				}
+				sample := sampleOf(&m[matches[0].series], int(matches[0].index))
+				if a.Value, matches = Value(sample.F), matches[1:]; e.env.Live {
+					a.Annotations = x.annotations(sample)
+				}
+			}
+			if !e.advance(s, a, present, t) {
+				a = nil
 			}
 		}
-		for hash, a := range s.Alerts {
-			if _, present := matches[hash]; !e.advance(s, a, present, t) {
-				delete(s.Alerts, hash)
-			}
+		if s.Alerts[hash] = a; a == nil {
+			delete(s.Alerts, hash)
 		}
 	}
 	if !e.env.Live {
@@ -180,32 +202,32 @@ type expander struct {
 // timeDependent matches the templates whose result can change while a series keeps its labels.
 var timeDependent = regexp.MustCompile(`[$.][vV]alue|query|now`)
 
-// matches returns the samples of each step, by the hash of their alert's labels.
-func (x *expander) matches(m promql.Matrix, steps Steps) ([]map[uint64]match, error) {
-	byStep, perSample := make([]map[uint64]match, steps.Len()), timeDependent.MatchString(x.rule.Labels.String())
-	for _, s := range m {
-		ls, hash := labels.EmptyLabels(), uint64(0)
-		for i := range len(s.Floats) + len(s.Histograms) {
-			sample := promql.Sample{Metric: s.Metric}
-			if k := i - len(s.Floats); k < 0 {
-				sample.T, sample.F = s.Floats[i].T, s.Floats[i].F
-			} else {
-				sample.T, sample.H = s.Histograms[k].T, s.Histograms[k].H
-			}
+// timelines groups the samples by the hash of their alert's labels.
+func (x *expander) timelines(m promql.Matrix, steps Steps) (map[uint64]*timeline, error) {
+	timelines, perSample := map[uint64]*timeline{}, timeDependent.MatchString(x.rule.Labels.String())
+	for k := range m {
+		var line *timeline
+		for i := range len(m[k].Floats) + len(m[k].Histograms) {
+			sample := sampleOf(&m[k], i)
 			if i == 0 || perSample {
-				ls = x.labels(sample)
-				hash = ls.Hash()
+				ls := x.labels(sample)
+				if line = timelines[ls.Hash()]; line == nil {
+					line = &timeline{labels: ls}
+					timelines[ls.Hash()] = line
+				}
 			}
-			matches := &byStep[steps.Index(sample.T)]
-			if _, duplicate := (*matches)[hash]; duplicate {
-				return nil, duplicateError(ls)
-			} else if *matches == nil {
-				*matches = map[uint64]match{}
-			}
-			(*matches)[hash] = match{sample, ls}
+			line.matches = append(line.matches, match{int32(steps.Index(sample.T)), int32(k), int32(i)})
 		}
 	}
-	return byStep, x.queryErr // A label that holds an error message would make a new alert and resolve the old one.
+	for _, line := range timelines {
+		slices.SortFunc(line.matches, func(a, b match) int { return int(a.step - b.step) })
+		for i := 1; i < len(line.matches); i++ {
+			if line.matches[i].step == line.matches[i-1].step {
+				return nil, duplicateError(line.labels)
+			}
+		}
+	}
+	return timelines, x.queryErr // A label that holds an error message would make a new alert and resolve the old one.
 }
 
 func (x *expander) labels(s promql.Sample) labels.Labels {
