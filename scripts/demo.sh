@@ -15,7 +15,7 @@ bin=${BIN:-./bin}
 url=http://$listen
 store=$data/store
 log=$data/varve.log
-blocks=$store/bucket/__varve__/blocks
+blocks=$store/bucket/__varve__/blocks/anonymous
 start=$(date +%s)
 midnight=$(((start - 3 * 3600) / 86400 * 86400)) # As in benchmarks/demo.
 history=$data/history-$midnight
@@ -36,19 +36,23 @@ serve() {
   done
 }
 
-# reset [DIR] empties the store. It then has only the blocks in DIR, and no trace of the servers that wrote them.
+# reset empties the store, so that a server finds no trace of the previous one.
 reset() {
   rm -rf "$store"
   mkdir -p "$(dirname "$blocks")"
-  [ $# = 0 ] || cp -R "$1" "$blocks"
 }
 
-# generate PART INTERVAL START END DIR adds a part of the past and its GPU model to the store, and moves all blocks to
-# DIR. A ruler would compute the model by itself, but always at its own interval, and only after it has begun to
-# evaluate the present. So this server has none. It starts first, so that it does not compact the new blocks yet.
+# generate PART INTERVAL START END DIR writes a part of the past and its GPU model to DIR, along with the history if it
+# exists. A ruler would compute the model by itself, but always at its own interval, and only after it has begun to
+# evaluate the present. So this server has none. It starts without blocks, so that it spends no time on compaction.
 generate() {
+  reset
   GOGC=400 serve --target=ingester,querier --replication-factor=1 --gossip.listen-address=127.0.0.1:0 \
     --grpc.listen-address=127.0.0.1:0 --shutdown-delay=0s --rules.evaluation-interval="$2"
+  if [ -d "$history" ]; then
+    cp -R "$history" "$store/copy"
+    mv "$store/copy" "$blocks"
+  fi
   GOGC=400 "$bin/fleetgen" demo "$1" --start="$start" --bucket="$store/bucket"
   "$bin/varve" rules backfill --url="$url" --gpu --start="$3" --end="$4" >/dev/null
   kill "$varve"
@@ -60,13 +64,12 @@ generate() {
 if [ ! -d "$history" ]; then
   echo "Simulating five weeks of history, and computing their ledger..."
   rm -rf "$data"/history-*
-  reset
   generate history 30m $((midnight - 35 * 86400)) $((midnight - 1)) "$history"
 fi
 echo "Simulating the last hours..."
-reset "$history"
 generate recent 1m "$midnight" "$start" "$data/past"
-reset "$data/past"
+reset
+mv "$data/past" "$blocks"
 
 # The lookback delta spans the interval of the GPU model in the history.
 serve --query.lookback-delta=30m --capacity.price=2.50 --capacity.energy-price=0.12 "$@"
