@@ -104,7 +104,7 @@ func FuzzDelegate(f *testing.F) {
 		g := &Gossip{now: time.Now, members: newMembers(), self: Meta{Name: "a", Process: 1, Started: time.Now()}}
 		g.registerMetrics(nil)
 		g.ClaimName()
-		g.calls.Store(uint64(1), make(chan error, 1))
+		g.calls.Store(uint64(1), make(chan message, 1))
 		d, n := delegate{g}, &memberlist.Node{Name: name + "/0", Meta: meta}
 		if d.NotifyAlive(n) == nil {
 			d.NotifyJoin(n)
