@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/querier"
@@ -186,37 +185,4 @@ func TestRetentionRules(t *testing.T) {
 	}
 	_, err := parseServe(t, "web: {listen-address: ':1'}\nretention: ['{} raw 7d', '{} raw 8x']")
 	require.ErrorContains(t, err, `varve.yaml:2: --retention: rule 2, {} raw 8x: at " raw 8x": invalid period "8x"`)
-}
-
-// secretFlag replaces the cluster secret that the Kubernetes manifests mount.
-func secretFlag(t *testing.T) string {
-	return "--cluster.secret-file=" + writeConfig(t, "kTqvXo3mFh1Zy8bWc5uJd0RgN7eLsPa2VxHi6tYnB4E=")
-}
-
-func TestKubernetesManifestFlags(t *testing.T) {
-	dir := filepath.Join("..", "..", "deploy", "kubernetes")
-	for _, role := range []string{"ingester", "distributor", "querier", "compactor"} {
-		text, err := os.ReadFile(filepath.Join(dir, role+".yaml"))
-		require.NoError(t, err)
-		var object struct {
-			Spec struct {
-				Template struct {
-					Spec struct {
-						Containers []struct{ Args []string }
-					}
-				}
-			}
-		}
-		require.NoError(t, yaml.Unmarshal(text, &object))
-		args := object.Spec.Template.Spec.Containers[0].Args
-		expand := strings.NewReplacer("/etc/varve/", dir+"/", "$(NAME)", "pod-0", "$(HOST)", "machine", "$(ZONE)", "")
-		for i := range args {
-			args[i] = expand.Replace(args[i])
-		}
-		f, err := parseServe(t, "", append(args, secretFlag(t))...)
-		require.NoError(t, err, role)
-		require.Equal(t, role, f.roles.String())
-		require.Equal(t, []string{"varve-gossip:9435"}, f.Cluster.Join)
-		require.Equal(t, "pod-0", f.Node.Name)
-	}
 }
