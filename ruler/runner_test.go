@@ -223,7 +223,7 @@ func TestRulesWaitForLateSamples(t *testing.T) {
 		for at := time.Duration(0); at < 10*time.Minute; at += 15 * time.Second {
 			for gpu, delay := range []time.Duration{0, 40 * time.Second} {
 				time.AfterFunc(at+delay-time.Millisecond, func() {
-					w.write("a", promql.Matrix{{
+					_ = w.write("a", promql.Matrix{{
 						Metric: labels.FromStrings("__name__", "temp", "gpu", fmt.Sprint(gpu)),
 						Floats: []promql.FPoint{{T: w.start.Add(at).UnixMilli()}},
 					}})

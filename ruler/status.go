@@ -193,7 +193,7 @@ func (r *Ruler) mergedStatus(ctx context.Context, tenant string) (s tenantStatus
 func (r *Ruler) clusterStatus(ctx context.Context, tenant string) tenantStatus {
 	s, unreachable := r.mergedStatus(ctx, tenant)
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {
-		return g.Inactive && !(unreachable && g.LastEvaluation.IsZero())
+		return g.Inactive && (!unreachable || !g.LastEvaluation.IsZero())
 	})
 	if slices.ContainsFunc(s.Groups, func(g *groupStatus) bool { return g.LastEvaluation.IsZero() }) {
 		s.Warnings = append(s.Warnings, "the state of some groups is unknown, so alerts may be missing")

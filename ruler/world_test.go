@@ -113,7 +113,7 @@ func (w *world) temp(gpu, last int, hot ...int) {
 		passed, _ := slices.BinarySearch(hot, n+1)
 		s.Floats = append(s.Floats, promql.FPoint{T: w.minute(float64(n)).UnixMilli(), F: float64(60 + 35*(passed%2))})
 	}
-	w.write("a", promql.Matrix{s})
+	_ = w.write("a", promql.Matrix{s})
 }
 
 func (w *world) selectSeries(tenant string, matchers rules.Selector) (m promql.Matrix) {

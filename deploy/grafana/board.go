@@ -47,6 +47,7 @@ type board struct {
 
 func newBoard(name, title, from, interval, description string) *board {
 	const tag = "varve"
+	//nolint:staticcheck // Older Grafana versions cannot load the v2 schema that replaces this one.
 	b := &board{DashboardBuilder: dashboard.NewDashboardBuilder(title), name: name, interval: interval}
 	b.Uid("varve-"+name).Description(description).Tags([]string{tag}).Time(from, "now").Refresh("1m").
 		Tooltip(dashboard.DashboardCursorSyncCrosshair).
