@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
@@ -43,7 +44,7 @@ func capacityReport(ctx context.Context, f capacityFlags, stdout, stderr io.Writ
 	if err := fillLedger(ctx, dir, f.GPUs/8, start, end); err != nil {
 		return err
 	}
-	p, err := startInDir(ctx, server)
+	p, err := startInDir(ctx, server, "--compactor.wait-period=1s")
 	if err != nil {
 		return err
 	}
@@ -53,7 +54,7 @@ func capacityReport(ctx context.Context, f capacityFlags, stdout, stderr io.Writ
 		return err
 	}
 	fmt.Fprintf(stdout, "| time zone | run | seconds | CPU s |\n| --- | --- | ---: | ---: |\n")
-	for _, zone := range []string{"UTC", "America/New_York"} {
+	for _, zone := range []string{"UTC", "America/New_York", "Asia/Kolkata"} {
 		if err := p.restart(ctx); err != nil {
 			return err
 		}
@@ -62,7 +63,8 @@ func capacityReport(ctx context.Context, f capacityFlags, stdout, stderr io.Writ
 			before, cpuErr := p.cpu()
 			began := time.Now()
 			hours, err := reportedHours(ctx, p.target.QueryURL+"/api/v1/capacity?price=2&"+params.Encode())
-			if want := float64(f.GPUs / 8 * 8 * 24 * f.Days); err != nil || hours != want {
+			// A zone that is half an hour off widens the range, to hours that can only be estimated.
+			if want := float64(f.GPUs / 8 * 8 * 24 * f.Days); err != nil || math.Abs(hours-want) > float64(f.GPUs) {
 				return errors.Join(err, fmt.Errorf("report has %g GPU-hours, want %g", hours, want))
 			}
 			after, err := p.cpu()

@@ -40,6 +40,8 @@ type Owner struct {
 	Workload string  // pod name or Slurm job ID
 	Job      string  // name of the job, which may have several pods
 	Share    float64 // fraction of the GPU: its compute slices under MIG, and equal parts under time slicing
+	// Utilization is that of its MIG instance, or else of the whole GPU.
+	Utilization float64
 }
 
 // GPUs returns the result of GPUAt for all GPUs, ordered by node and index.
@@ -87,6 +89,7 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 	gpu.Watts, gpu.Celsius, gpu.MemoryCelsius = g.watts, g.temp, g.memTemp
 	if g.recoveryAction() == 0 {
 		gpu.Health, gpu.Utilization = Healthy, g.utilization()
+		g.setUtilization(gpu.Owners)
 	}
 	return gpu
 }
@@ -111,6 +114,19 @@ func (g *gpuReading) owners(t int64) (owners []Owner) {
 		add(g.job.workload(g.node, -1), 1)
 	}
 	return owners
+}
+
+// setUtilization completes the result of owners.
+func (g *gpuReading) setUtilization(owners []Owner) {
+	for i := range owners {
+		owners[i].Utilization = g.utilization()
+	}
+	for i, p := range g.partitions {
+		if p.pod != nil && len(owners) > 0 {
+			r, _ := g.partition(i)
+			owners[0].Utilization, owners = r.engineActive(), owners[1:]
+		}
+	}
 }
 
 func (g *gpuReading) utilization() float64 {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/json"
 	"fmt"
 	"io"
 	"net/url"
@@ -31,7 +32,7 @@ func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
 type capacityCmd struct {
 	Range       string   `xor:"start,end" placeholder:"NAME" help:"Calendar range: this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday."`
 	Start       string   `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
-	End         string   `xor:"end" placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now."`
+	End         string   `xor:"end" placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. The forecast is made as of this time. Defaults to now."`
 	Timezone    string   `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
 	Period      string   `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
 	Cluster     string   `placeholder:"NAME" help:"Report on one cluster only."`
@@ -43,7 +44,7 @@ type capacityCmd struct {
 	CSV    bool   `xor:"format" help:"Print CSV, with one figure per line."`
 	Table  string `xor:"format" placeholder:"NAME" help:"Print one table as CSV: teams, workloads, periods, clusters, models, racks or offenders."`
 	HTML   bool   `xor:"format" help:"Print a self-contained web page with charts."`
-	PromQL bool   `name:"promql" help:"Show the query behind each figure. The other formats always do."`
+	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON, HTML and --csv always include them."`
 
 	serverFlags
 }
@@ -58,7 +59,7 @@ func (*capacityCmd) Help() string {
 
 func (c *capacityCmd) Run(e env) error {
 	format := "text"
-	for name, chosen := range map[string]bool{"json": c.JSON, "csv": c.CSV || c.Table != "", "html": c.HTML} {
+	for name, chosen := range map[string]bool{"json": c.JSON || c.Table != "", "csv": c.CSV, "html": c.HTML} {
 		if chosen {
 			format = name
 		}
@@ -66,13 +67,24 @@ func (c *capacityCmd) Run(e env) error {
 	params := url.Values{
 		"range": {c.Range}, "start": {c.Start}, "end": {c.End}, "timezone": {c.Timezone}, "period": {c.Period},
 		"cluster": {c.Cluster}, "price": c.Price, "energy_price": {c.EnergyPrice}, "currency": {c.Currency},
-		"format": {format}, "table": {c.Table}, "promql": {strconv.FormatBool(c.PromQL)},
+		"format": {format}, "promql": {strconv.FormatBool(c.PromQL)},
 	}
 	body, err := c.call(e.ctx, "capacity", params, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer body.Close()
-	_, err = io.Copy(e.stdout, body)
-	return err
+	if c.Table == "" {
+		_, err = io.Copy(e.stdout, body)
+		return err
+	}
+	// One table has no room for the report's notes, so they go to standard error.
+	var response struct{ Data capacity.Report }
+	if err := json.NewDecoder(body).Decode(&response); err != nil {
+		return fmt.Errorf("read the report: %w", err)
+	}
+	for _, note := range response.Data.Caveats() {
+		fmt.Fprintln(e.stderr, note)
+	}
+	return response.Data.WriteCSV(e.stdout, c.Table)
 }

@@ -3,6 +3,8 @@ package capacity
 import (
 	"context"
 	"fmt"
+	"maps"
+	"math"
 	"regexp"
 	"slices"
 	"strings"
@@ -11,7 +13,6 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
 
@@ -23,13 +24,29 @@ import (
 type data struct {
 	// Totals over the report's range.
 	teams, energy, workloads, racks, stranded, failures, downtime amounts
-	// Sums over each step since the start of the range or of the forecast's history.
-	seconds, joules, recorded, queued promql.Matrix
-	step                              time.Duration
-	// The faults and the inventory at the end of the range.
+	// Sums over each local day, or part of one, of the range and of the forecast's history.
+	seconds, joules, recorded, queued, pastFailures timeline
+	// The faults and the inventory at AsOf.
 	faults, inventory amounts
 	warnings          []string
 }
+
+// timeline holds sums over consecutive intervals, by the Unix time at which each starts.
+type timeline map[int64]amounts
+
+// between returns the sums of the intervals that start in [from, to), by the Unix time at which their period starts.
+func (t timeline) between(from, to time.Time, period string) timeline {
+	periods := timeline{}
+	for _, start := range slices.Sorted(maps.Keys(t)) {
+		if at := time.Unix(start, 0).In(from.Location()); !at.Before(from) && at.Before(to) {
+			key := periodStart(at, period).Unix()
+			periods[key] = append(periods[key], t[start]...)
+		}
+	}
+	return periods
+}
+
+func (t timeline) all() amounts { return slices.Concat(slices.Collect(maps.Values(t))...) }
 
 // amounts is an instant vector.
 type amounts []amount
@@ -119,80 +136,127 @@ func (r *Request) idleCost(metric string, by []string) string {
 
 const queuedMetric = "varve:scheduler_gpus"
 
-// read runs the report's queries.
-func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error) {
-	d := &data{step: time.Hour}
-	from := r.historyStart()
-	if r.Start.Before(from) {
-		from = r.Start
+// reader runs queries, two at a time.
+type reader struct {
+	ctx   context.Context
+	query rules.QueryFunc
+	group *errgroup.Group
+
+	mu       sync.Mutex
+	warnings []string
+}
+
+// run evaluates expr, and calls store with each sample and its time in Unix milliseconds. Calls do not overlap.
+func (rd *reader) run(expr string, steps rules.Steps, store func(t int64, a amount)) error {
+	m, err := rd.query(rd.ctx, rules.Query{Expr: expr, Steps: steps, OnAnnotations: func(a annotations.Annotations) {
+		rd.mu.Lock()
+		defer rd.mu.Unlock()
+		warnings, infos := a.AsStrings("", 0, 0)
+		rd.warnings = slices.Concat(rd.warnings, warnings, infos)
+	}})
+	if err != nil {
+		return fmt.Errorf("query %s: %w", expr, err)
 	}
-	for t := from; t.Before(r.End); t = t.Add(30 * 24 * time.Hour) {
-		if _, offset := t.Zone(); offset%3600 != 0 { // Local days must consist of whole steps.
-			d.step = 15 * time.Minute
+	rd.mu.Lock()
+	defer rd.mu.Unlock()
+	for _, s := range m {
+		for _, p := range s.Floats {
+			if !math.IsNaN(p.F) {
+				store(p.T, amount{s.Metric, p.F})
+			}
 		}
 	}
-	var mu sync.Mutex
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(2)
-	run := func(expr string, steps rules.Steps, store func(promql.Matrix)) {
-		group.Go(func() error {
-			m, err := query(ctx, rules.Query{Expr: expr, Steps: steps, OnAnnotations: func(a annotations.Annotations) {
-				mu.Lock()
-				defer mu.Unlock()
-				warnings, infos := a.AsStrings("", 0, 0)
-				d.warnings = slices.Concat(d.warnings, warnings, infos)
-			}})
-			if store(m); err != nil {
-				return fmt.Errorf("query %s: %w", expr, err)
-			}
-			return nil
-		})
-	}
+	return nil
+}
+
+func (rd *reader) instant(dst *amounts, expr string, at time.Time) error {
+	return rd.run(expr, rules.At(at.UnixMilli()), func(_ int64, a amount) { *dst = append(*dst, a) })
+}
+
+// read runs the report's queries.
+func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error) {
+	d, rd := &data{}, &reader{query: query}
+	rd.group, rd.ctx = errgroup.WithContext(ctx)
+	rd.group.SetLimit(2)
+	rd.group.Go(func() error { return r.readWorkloads(rd, &d.workloads) })
+
 	instant := func(dst *amounts, expr string, at time.Time) {
-		run(expr, rules.At(at.UnixMilli()), func(m promql.Matrix) {
-			for _, s := range m {
-				if len(s.Floats) > 0 {
-					*dst = append(*dst, amount{s.Metric, s.Floats[0].F})
-				}
-			}
-		})
+		rd.group.Go(func() error { return rd.instant(dst, expr, at) })
 	}
 	total := func(dst *amounts, metric, by string, matchers ...string) {
 		instant(dst, r.total(metric, strings.Fields(by), matchers...), r.End)
 	}
-	total(&d.workloads, gpu.LedgerWorkloadSeconds, "cluster team workload model state", inState(gpu.Busy, gpu.Idle))
-	total(&d.downtime, gpu.LedgerGPUSeconds, "uuid state", inState(gpu.Unhealthy))
+	total(&d.downtime, gpu.LedgerGPUSeconds, "cluster node gpu uuid model state", inState(gpu.Unhealthy))
 	total(&d.teams, gpu.LedgerTeamSeconds, "cluster team model state ownership")
 	total(&d.energy, gpu.LedgerTeamJoules, "cluster team")
 	total(&d.racks, gpu.LedgerRackSeconds, "cluster rack model state")
 	total(&d.stranded, gpu.LedgerStrandedSeconds, "cluster")
 	total(&d.failures, gpu.LedgerFailures, "cluster rack node gpu uuid model reason")
-	instant(&d.faults, r.selector("varve:gpu_fault_timestamp_seconds"), r.lastInstant())
-	instant(&d.inventory, "group by (uuid) ("+r.selector("varve:gpu_healthy")+")", r.lastInstant())
+	instant(&d.faults, r.selector("varve:gpu_fault_timestamp_seconds"), r.AsOf)
+	instant(&d.inventory, "group by (uuid) ("+r.selector("varve:gpu_healthy")+")", r.AsOf)
 
-	steps := rules.Steps{Start: from.Add(d.step).UnixMilli(), End: r.End.UnixMilli(), Interval: d.step.Milliseconds()}
-	overTime := func(dst *promql.Matrix, expr string) { run(expr, steps, func(m promql.Matrix) { *dst = m }) }
-	overTime(&d.seconds, r.sumOver(gpu.LedgerTeamSeconds, d.step, []string{"cluster", "state"}))
-	overTime(&d.joules, r.sumOver(gpu.LedgerTeamJoules, d.step, nil))
-	overTime(&d.recorded, r.sumOver(gpu.LedgerRecordedSeconds, d.step, nil))
-	overTime(&d.queued, r.queued(d.step))
-	err := group.Wait()
-	slices.Sort(d.warnings)
-	d.warnings = slices.Compact(d.warnings)
+	daily := func(expr func(time.Duration) string) timeline {
+		t := timeline{}
+		for _, steps := range r.intervals() {
+			rd.group.Go(func() error {
+				return rd.run(expr(time.Duration(steps.Interval)*time.Millisecond), steps, func(end int64, a amount) {
+					start := (end - steps.Interval) / 1000
+					t[start] = append(t[start], a)
+				})
+			})
+		}
+		return t
+	}
+	sums := func(metric string, by ...string) timeline {
+		return daily(func(length time.Duration) string { return r.sumOver(metric, length, by) })
+	}
+	d.seconds, d.joules = sums(gpu.LedgerTeamSeconds, "cluster", "state"), sums(gpu.LedgerTeamJoules)
+	d.recorded, d.pastFailures = sums(gpu.LedgerRecordedSeconds), sums(gpu.LedgerFailures, "uuid")
+	d.queued = daily(r.queuedSeconds)
+
+	err := rd.group.Wait()
+	d.warnings = slices.Compact(slices.Sorted(slices.Values(rd.warnings)))
 	return d, err
 }
 
-// queued returns PromQL for the average number of GPUs that wait in each cluster's queue. A step without a sample had
-// an empty queue.
-func (r *Request) queued(d time.Duration) string {
-	return fmt.Sprintf("%s / scalar(sum(count_over_time(%s[%s])))",
-		r.sumOver(queuedMetric, d, []string{"cluster"}, `state="queued"`), gpu.LedgerRecordedSeconds, model.Duration(d))
+// readWorkloads ranks the workloads before it reads their details, because a year can have millions.
+func (r *Request) readWorkloads(rd *reader, dst *amounts) error {
+	var top amounts
+	idle := r.total(gpu.LedgerWorkloadSeconds, []string{"cluster", "team", "workload"}, inState(gpu.Idle))
+	if err := rd.instant(&top, fmt.Sprintf("topk(%d, %s)", topRows, idle), r.End); err != nil || len(top) == 0 {
+		return err
+	}
+	var names []string
+	for _, a := range top {
+		names = append(names, regexp.QuoteMeta(a.Get("workload")))
+	}
+	by, match := strings.Fields("cluster team workload model state"), fmt.Sprintf("workload=~%q", strings.Join(names, "|"))
+	return rd.instant(dst, r.total(gpu.LedgerWorkloadSeconds, by, inState(gpu.Busy, gpu.Idle), match), r.End)
 }
 
-// lastInstant returns the end of the range, unless that is still in the future.
-func (r *Request) lastInstant() time.Time {
-	if r.End.After(r.Now) {
-		return r.Now
+// intervals divides the range and the forecast's history at local midnights, and at the range's own ends. Each step is
+// the end of an interval. Consecutive intervals of one length share their Steps, so a year takes only a few queries.
+func (r *Request) intervals() (runs []rules.Steps) {
+	end := hourEnd(r.AsOf)
+	bounds := []int64{r.Start.UnixMilli(), r.End.UnixMilli(), end.UnixMilli()}
+	first := slices.MinFunc([]time.Time{r.Start, r.historyStart()}, time.Time.Compare)
+	for t := first; t.Before(end); t = nextDay(t) {
+		bounds = append(bounds, t.UnixMilli())
 	}
-	return r.End
+	bounds = slices.Compact(slices.Sorted(slices.Values(bounds)))
+	for i, t := range bounds[1:] {
+		if n, length := len(runs), t-bounds[i]; n > 0 && runs[n-1].Interval == length {
+			runs[n-1].End = t
+		} else {
+			runs = append(runs, rules.Steps{Start: t, End: t, Interval: length})
+		}
+	}
+	return runs
+}
+
+// queuedSeconds returns PromQL for the GPU-seconds that each cluster's queue has waited for. A step of the model
+// without a sample had an empty queue.
+func (r *Request) queuedSeconds(d time.Duration) string {
+	return fmt.Sprintf("%s * scalar(avg(avg_over_time(%s[%s])))",
+		r.sumOver(queuedMetric, d, []string{"cluster"}, `state="queued"`), gpu.LedgerRecordedSeconds, model.Duration(d))
 }

@@ -17,7 +17,7 @@ type Forecast struct {
 	// Summary states the result, or why there is none.
 	Summary string `json:"summary"`
 	History []Day  `json:"history"`
-	// Queries give the values of one Day, at its end.
+	// Queries give the values of a Day when they are evaluated at its end.
 	Queries map[string]string `json:"queries"`
 	// IncludesQueue is false if no scheduler reports queued GPUs. The demand is then a lower bound.
 	IncludesQueue bool `json:"includesQueue"`
@@ -62,47 +62,29 @@ const (
 	minHistoryDays = minFitDays + 14
 	maxHorizonDays = 28
 	maxRunOutDays  = 730
-	// Days of which less than this fraction was observed are left out.
-	minObserved = 0.5
+	// A day needs minRecorded of its hours, and minObserved of the GPUs that were observed in the week up to it.
+	minRecorded = 0.5
+	minObserved = 0.9
 )
 
 // historyEnd is the end of the last whole day.
-func (r *Request) historyEnd() time.Time { return periodStart(r.lastInstant(), "day") }
+func (r *Request) historyEnd() time.Time { return periodStart(r.AsOf, "day") }
 
 func (r *Request) historyStart() time.Time {
 	return periodStart(r.historyEnd().Add(-historyDays*24*time.Hour+12*time.Hour), "day")
 }
 
 func (b builder) forecasts() []Forecast {
-	sum := func(sums map[string]map[int64]float64, key string) map[int64]float64 {
-		if sums[key] == nil {
-			sums[key] = map[int64]float64{}
-		}
-		return sums[key]
-	}
-	from, recorded, clusters := b.historyStart(), map[int64]float64{}, map[string]map[string]map[int64]float64{}
-	for _, s := range b.recorded {
-		b.sumByPeriod(recorded, s, "day", from)
-	}
-	for _, s := range b.seconds {
-		name := s.Metric.Get("cluster")
-		if clusters[name] == nil {
-			clusters[name] = map[string]map[int64]float64{}
-		}
-		b.sumByPeriod(sum(clusters[name], s.Metric.Get("state")), s, "day", from)
-	}
-	for _, s := range b.data.queued {
-		if sums := clusters[s.Metric.Get("cluster")]; sums != nil {
-			b.sumByPeriod(sum(sums, "queued"), s, "day", from)
-		}
-	}
 	forecasts := []Forecast{}
-	if len(recorded) == 0 { // A restricted credential sees only its own share of the inventory.
+	if b.Restriction != "" { // The credential may see only a part of the demand and of the inventory.
 		return forecasts
 	}
-	for _, name := range slices.Sorted(maps.Keys(clusters)) {
+	days := func(t timeline) timeline { return t.between(b.historyStart(), b.historyEnd(), "day") }
+	seconds, recorded, queued := days(b.seconds), days(b.recorded), days(b.queued)
+	queues := b.queued.all().groups("cluster")
+	for _, name := range slices.Sorted(maps.Keys(b.seconds.all().groups("cluster"))) {
 		f := Forecast{
-			Cluster: name, History: b.history(clusters[name], recorded), IncludesQueue: len(clusters[name]["queued"]) > 0,
+			Cluster: name, History: b.history(name, seconds, recorded, queued), IncludesQueue: queues[name] != nil,
 			Queries: b.forecastQueries(),
 		}
 		f.predict(b.historyEnd())
@@ -111,38 +93,44 @@ func (b builder) forecasts() []Forecast {
 	return forecasts
 }
 
-// history converts daily sums to GPUs. Time in an unknown state is assumed to resemble the rest of its day.
-func (b builder) history(sums map[string]map[int64]float64, recorded map[int64]float64) []Day {
-	days := []Day{}
+// history converts a cluster's daily sums to GPUs. GPUs in an unknown state are neither demand nor capacity. Days with
+// unusually many of them are left out, because a gap in the telemetry would look like a drop in both.
+func (b builder) history(cluster string, seconds, recorded, queued timeline) []Day {
+	days, observed := []Day{}, []float64(nil)
 	for _, start := range slices.Sorted(maps.Keys(recorded)) {
-		date, seconds := time.Unix(start, 0).In(b.Start.Location()), recorded[start]
-		allocated := sums[gpu.Busy][start] + sums[gpu.Idle][start]
-		healthy := allocated + sums[gpu.Free][start]
-		observed := healthy + sums[gpu.Unhealthy][start]
-		scale := (observed + sums[gpu.Unknown][start]) / observed
-		if !date.Before(b.historyEnd()) || !(seconds/scale >= minObserved*24*3600) {
+		date, length := time.Unix(start, 0).In(b.Start.Location()), recorded[start].sum()
+		own := seconds[start].where("cluster", cluster)
+		gpus := func(states ...string) float64 { return own.where("state", states...).sum() / length }
+		known := gpus(gpu.Busy, gpu.Idle, gpu.Free, gpu.Unhealthy)
+		if length < minRecorded*24*3600 || known == 0 {
+			continue
+		}
+		if observed = append(observed, known); known < minObserved*median(observed[max(0, len(observed)-7):]) {
 			continue
 		}
 		days = append(days, Day{
-			Date: date.Format(time.DateOnly), Allocated: allocated * scale / seconds, Capacity: healthy * scale / seconds,
-			Queued: sums["queued"][start] * b.step.Seconds() / seconds,
-			index:  math.Round(date.Sub(b.historyStart()).Hours() / 24),
+			Date: date.Format(time.DateOnly), Allocated: gpus(gpu.Busy, gpu.Idle),
+			Capacity: gpus(gpu.Busy, gpu.Idle, gpu.Free), Queued: queued[start].where("cluster", cluster).sum() / length,
+			index: math.Round(date.Sub(b.historyStart()).Hours() / 24),
 		})
 	}
 	return days
 }
 
+func median(values []float64) float64 {
+	sorted := slices.Sorted(slices.Values(values))
+	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
+}
+
 func (r *Request) forecastQueries() map[string]string {
 	const day = 24 * time.Hour
-	seconds := func(matchers ...string) string {
-		return r.sumOver(gpu.LedgerTeamSeconds, day, []string{"cluster"}, matchers...)
-	}
+	perSecond := fmt.Sprintf(" / scalar(%s)", r.sumOver(gpu.LedgerRecordedSeconds, day, nil))
 	gpus := func(states ...string) string {
-		return fmt.Sprintf("%s / %s * %s / scalar(%s)", seconds(inState(states...)), seconds(`state!="unknown"`), seconds(),
-			r.sumOver(gpu.LedgerRecordedSeconds, day, nil))
+		return r.sumOver(gpu.LedgerTeamSeconds, day, []string{"cluster"}, inState(states...)) + perSecond
 	}
 	return map[string]string{
-		"allocated": gpus(gpu.Busy, gpu.Idle), "capacity": gpus(gpu.Busy, gpu.Idle, gpu.Free), "queued": r.queued(day),
+		"allocated": gpus(gpu.Busy, gpu.Idle), "capacity": gpus(gpu.Busy, gpu.Idle, gpu.Free),
+		"queued": r.queuedSeconds(day) + perSecond,
 	}
 }
 
@@ -164,7 +152,7 @@ func (f *Forecast) predict(end time.Time) {
 	for _, d := range days[len(days)-7:] {
 		capacities = append(capacities, d.Capacity)
 	}
-	t.Capacity = slices.Sorted(slices.Values(capacities))[3] // The median ignores a short outage.
+	t.Capacity = median(capacities) // The median ignores a short outage.
 	for known := minFitDays; known+t.HorizonDays <= len(days); known++ {
 		actual := days[known+t.HorizonDays-1]
 		t.Error, t.Trials = t.Error+math.Abs(fit(days[:known])(actual.index)-actual.demand()), t.Trials+1
@@ -215,8 +203,7 @@ func fit(days []Day) func(index float64) float64 {
 			}
 		}
 	}
-	slices.Sort(slopes) // Of eight days or more, two share a weekday.
-	slope, intercept := (slopes[(len(slopes)-1)/2]+slopes[len(slopes)/2])/2, 0.0
+	slope, intercept := median(slopes), 0.0 // Of eight days or more, two share a weekday.
 	recent := days[len(days)-minFitDays:]
 	for _, d := range recent {
 		intercept += (d.demand() - slope*d.index) / float64(len(recent))

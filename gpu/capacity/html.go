@@ -16,8 +16,8 @@ var reportTemplate string
 // WriteHTML writes the report as one page without scripts or external resources.
 func (r *Report) WriteHTML(w io.Writer) error {
 	t, err := template.New("report").Funcs(template.FuncMap{
-		"format": r.format, "unit": r.unit, "heading": r.heading, "provisional": r.provisionalNote,
-		"forecastTitle": r.forecastTitle, "periodChart": r.periodChart, "forecastChart": r.forecastChart,
+		"format": r.format, "unit": r.unit, "heading": r.heading, "forecastTitle": r.forecastTitle,
+		"periodChart": r.periodChart, "forecastChart": r.forecastChart,
 	}).Parse(reportTemplate)
 	if err != nil {
 		return err

@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -51,11 +52,15 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {
-	params := r.URL.Query()
+	if err := r.ParseForm(); err != nil {
+		return "", nil, series.Errorf(series.Invalid, "parse parameters: %w", err)
+	}
+	params := r.Form
 	req, err := ParseRequest(params, h.settings, h.now())
 	if err != nil {
 		return "", nil, err
 	}
+	req.Restriction = restriction.FromContext(r.Context()).Selector
 	slot := h.gate.Request(fair.Reader(r.Context()))
 	defer slot.Release()
 	if err := slot.Wait(r.Context()); err != nil {

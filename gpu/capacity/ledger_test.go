@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
@@ -37,7 +38,7 @@ func newStore(t *testing.T) *store {
 	require.NoError(t, err)
 	require.NoError(t, head.Init(math.MinInt64))
 	t.Cleanup(func() { require.NoError(t, head.Close()) })
-	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e9, Timeout: time.Hour})
+	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 1e9, Timeout: time.Hour, EnableAtModifier: true})
 	return &store{t: t, head: head, engine: engine, refs: map[string]storage.SeriesRef{}}
 }
 
@@ -79,7 +80,7 @@ func (*store) Exemplar(series.LabelBytes, int64, float64)                      {
 // record computes the model in (from, to], and returns its rule.
 func (s *store) record(from, to time.Time, interval time.Duration) *rules.Rule {
 	cfg := gpu.DefaultConfig()
-	cfg.Interval, cfg.TeamLabels = interval, []string{"exported_namespace", "namespace"}
+	cfg.Interval = interval
 	model, err := gpu.New(cfg)
 	require.NoError(s.t, err)
 	group := model.Group(nil).Recording()
@@ -175,23 +176,36 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 	report := s.report("start=2026-03-02&price=H100=3&price=1.5&energy_price=0.2", to)
 	t.Run("teams match the ground truth", func(t *testing.T) {
 		const step = 30 * time.Second
-		held, health, energy := map[string]float64{}, map[fleet.Health]float64{}, 0.0
+		type usage struct{ busy, idle, kWh float64 }
+		teams, health, energy := map[string]usage{}, map[fleet.Health]float64{}, 0.0
 		for at := from.Add(step / 2); at.Before(to); at = at.Add(step) {
 			for _, g := range fl.GPUs(at.UnixMilli()) {
-				health[g.Health], energy = health[g.Health]+step.Hours(), energy+g.Watts*step.Hours()/1000
+				kWh := g.Watts * step.Hours() / 1000
+				health[g.Health], energy = health[g.Health]+step.Hours(), energy+kWh
 				for _, o := range g.Owners {
-					if g.Health == fleet.Healthy {
-						held[o.Team] += o.Share * step.Hours()
+					u := teams[o.Team]
+					switch u.kWh += o.Share * kWh; {
+					case g.Health != fleet.Healthy:
+					case o.Utilization >= 0.05:
+						u.busy += o.Share * step.Hours()
+					default:
+						u.idle += o.Share * step.Hours()
 					}
+					teams[o.Team] = u
 				}
 			}
 		}
 		rows := report.table("teams")
-		require.Len(t, rows, len(held))
+		require.Len(t, rows, len(teams))
 		for _, row := range rows {
-			got, want := row["busy"].(float64)+row["idle"].(float64), held[row["team"].(string)]
-			t.Logf("%s: %.2f GPU-hours, truth %.2f (%+.2f%%)", row["team"], got, want, 100*(got/want-1))
-			require.InEpsilon(t, want, got, 0.005, row["team"])
+			got := usage{row["busy"].(float64), row["idle"].(float64), row["energy"].(float64)}
+			want := teams[row["team"].(string)]
+			t.Logf("%s: %.2f, truth %.2f", row["team"], got, want)
+			tolerance := 0.005 * (want.busy + want.idle)
+			assert.InDelta(t, want.busy+want.idle, got.busy+got.idle, tolerance, row["team"])
+			assert.InDelta(t, want.busy, got.busy, tolerance, row["team"])
+			assert.InDelta(t, want.idle, got.idle, tolerance, row["team"])
+			assert.InEpsilon(t, want.kWh, got.kWh, 0.01, row["team"]) // Power is sampled only once a minute.
 		}
 		require.Equal(t, 64*12.0, report.figure("total"))
 		require.InDelta(t, health[fleet.Dead]+health[fleet.Missing], report.figure("unhealthy")+report.figure("unknown"), .3)
@@ -229,7 +243,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			require.NotEmpty(t, table.Rows, table.ID)
 			for i, row := range report.table(table.ID) {
 				for _, c := range table.Columns {
-					if c.Query != "" && table.ID != "periods" && row[c.ID] != nil && i < 2 {
+					if c.Query != "" && row[c.ID] != nil && i < 2 {
 						check(c, row, row[c.ID])
 					}
 				}

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"text/tabwriter"
+	"time"
 	"unicode"
 )
 
@@ -54,13 +56,14 @@ func (r *Report) heading() string {
 	return fmt.Sprintf("%s to %s, %s", r.Start.Format(timeFormat), r.End.Format(timeFormat), r.Timezone)
 }
 
-// provisionalNote is empty if the whole report is final.
-func (r *Report) provisionalNote() string {
+// Caveats returns the notes, and says which hours are provisional.
+func (r *Report) Caveats() []string {
 	if !r.End.After(r.ProvisionalFrom) {
-		return ""
+		return r.Notes
 	}
-	return fmt.Sprintf("Hours from %s on are provisional, because late samples may still change them.",
-		r.ProvisionalFrom.Format(timeFormat))
+	return append(slices.Clip(r.Notes), fmt.Sprintf(
+		"Hours from %s on are provisional, because late samples may still change them.",
+		r.ProvisionalFrom.Format(timeFormat)))
 }
 
 // WriteText writes the report as text tables. With queries set, it adds the PromQL of each figure.
@@ -113,7 +116,7 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 		}
 	}
 	fmt.Fprintln(w)
-	for _, note := range append(r.Notes, r.provisionalNote()) {
+	for _, note := range r.Caveats() {
 		line(note)
 	}
 	return w.Flush()
@@ -122,14 +125,15 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 // shortTitles keep text tables narrow.
 var shortTitles = map[string]string{
 	"idle": "Idle", "idleRatio": "Idle share", "idleCost": "Idle cost", "energyCost": "Energy cost",
-	"fragmentation": "Fragm.", "utilization": "Util.",
+	"fragmentation": "Fragm.", "utilization": "Util.", "recentFailures": "In 6 months",
 }
 
 func (r *Report) forecastTitle(f Forecast) string {
-	if f.Cluster == "" {
-		return "Forecast"
+	title := "Forecast"
+	if f.Cluster != "" {
+		title += " for " + r.format(Column{}, f.Cluster)
 	}
-	return "Forecast for " + r.format(Column{}, f.Cluster)
+	return title + ", as of " + r.AsOf.Format(time.DateOnly)
 }
 
 // WriteCSV writes one table, or with an empty ID the whole report with one figure and its query per line.
@@ -154,7 +158,7 @@ func (r *Report) WriteCSV(out io.Writer, tableID string) error {
 	for _, f := range r.Forecasts {
 		add("forecasts", f.Cluster, Column{ID: "summary"}, f.Summary)
 	}
-	for _, note := range r.Notes {
+	for _, note := range r.Caveats() {
 		add("notes", "", Column{ID: "note"}, note)
 	}
 	var ids []string

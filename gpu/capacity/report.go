@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
@@ -24,6 +23,8 @@ type Report struct {
 	Timezone string    `json:"timezone"`
 	Period   string    `json:"period"`
 	Currency string    `json:"currency"`
+	// AsOf is the time of the forecasts and of the GPUs' status.
+	AsOf time.Time `json:"asOf"`
 	// ProvisionalFrom is the time from which the ledger may still be corrected for late samples.
 	ProvisionalFrom time.Time `json:"provisionalFrom"`
 
@@ -88,7 +89,8 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	b := builder{&r, d}
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
-		ProvisionalFrom: r.Now.Add(-settleTime).Truncate(24 * time.Hour), Notes: b.notes(), Forecasts: b.forecasts(),
+		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.Now.Add(-settleTime).Truncate(24 * time.Hour),
+		Notes: b.notes(), Forecasts: b.forecasts(),
 	}
 	for _, m := range b.fleetMeasures() {
 		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
@@ -264,21 +266,36 @@ func (b builder) failureRates(id, title string, by ...string) *Table {
 	return table(id, title, by, keys(groups), []measure{total, failures, rate, unhealthy}, "failureRate", topRows)
 }
 
-// offenders lists the GPUs that have failed most often.
+// recentFailures counts the failures since the start of the forecast's history, so that a short report also shows which
+// GPUs keep failing.
+func (b builder) recentFailures() measure {
+	from, to := b.historyStart(), hourEnd(b.AsOf)
+	groups := b.pastFailures.between(from, to, "year").all().groups("uuid")
+	query := fmt.Sprintf("sum by (uuid) (sum_over_time(%s[%s] @ %d))",
+		b.selector(gpu.LedgerFailures), model.Duration(to.Sub(from)), to.Unix())
+	return measure{
+		Column{"recentFailures", "Failures in 6 months", unitCount, query},
+		func(key string) float64 { return groups[key].sum() },
+	}
+}
+
+// offenders lists the GPUs that failed or were unhealthy in the range, starting with those that fail most often.
 func (b builder) offenders() *Table {
 	by := []string{"uuid"}
 	failures, downtime, faults := b.failures.groups(by...), b.downtime.groups(by...), b.faults.groups(by...)
-	count := b.failureCount(by)
+	count, recent := b.failureCount(by), b.recentFailures()
 	hours := b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
 	ids := slices.Compact(slices.Sorted(slices.Values(append(keys(failures), keys(downtime)...))))
 	slices.SortStableFunc(ids, func(x, y string) int {
-		return cmp.Or(cmp.Compare(count.value(y), count.value(x)), cmp.Compare(hours.value(y), hours.value(x)))
+		return cmp.Or(cmp.Compare(max(count.value(y), recent.value(y)), max(count.value(x), recent.value(x))),
+			cmp.Compare(hours.value(y), hours.value(x)))
 	})
 	t := table("offenders", "Repeat offenders", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
-		nil, []measure{count, hours}, "", 0)
-	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a vanished GPU."
+		nil, []measure{count, recent, hours}, "", 0)
+	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a vanished GPU. " +
+		"The status is as of " + b.AsOf.Format(timeFormat) + "."
 	for _, id := range ids[:min(topRows, len(ids))] {
-		known := append(slices.Clone(failures[id]), faults[id]...)
+		known := slices.Concat(failures[id], downtime[id], faults[id])
 		list := func(a amounts, label string) string {
 			values := slices.DeleteFunc(keys(a.groups(label)), func(v string) bool { return v == "" })
 			return strings.Join(slices.Sorted(slices.Values(values)), ", ")
@@ -294,85 +311,59 @@ func (b builder) offenders() *Table {
 		}
 		t.Rows = append(t.Rows, []any{
 			list(known, "cluster"), list(known, "node"), list(known, "gpu"), id, list(known, "model"),
-			list(failures[id], "reason"), status, count.value(id), hours.value(id),
+			list(failures[id], "reason"), status, count.value(id), recent.value(id), hours.value(id),
 		})
 	}
 	return t
-}
-
-// sumByPeriod adds up the steps of a series that lie after from, by the Unix time at which their period starts.
-func (b builder) sumByPeriod(sums map[int64]float64, s promql.Series, period string, from time.Time) {
-	for _, p := range s.Floats {
-		if start := time.UnixMilli(p.T).Add(-b.step); !start.Before(from) && !math.IsNaN(p.F) {
-			sums[periodStart(start.In(b.Start.Location()), period).Unix()] += p.F
-		}
-	}
 }
 
 func (b builder) periods(provisionalFrom time.Time) *Table {
 	t := &Table{
 		ID: "periods", Title: "By " + b.Period, Rows: [][]any{},
 		Columns: []Column{{ID: "period", Title: "From"}, {ID: "status", Title: "Status"}},
-		Note:    fmt.Sprintf("The queries give one step of %s. A row is the sum of its steps.", model.Duration(b.step)),
+		Note:    "To reproduce a row, evaluate the queries at its end, with its length as their range.",
 	}
-	var columns []map[int64]float64
-	add := func(c Column, m promql.Matrix, state string, divisor float64) {
-		sums := map[int64]float64{}
-		for _, s := range m {
-			if s.Metric.Get("state") == state {
-				b.sumByPeriod(sums, s, b.Period, b.Start)
-			}
-		}
-		for start := range sums {
-			sums[start] /= divisor
-		}
-		t.Columns, columns = append(t.Columns, c), append(columns, sums)
-	}
-	for _, s := range [][2]string{
+	length := time.Duration(map[string]int{"day": 1, "week": 7, "month": 30}[b.Period]) * 24 * time.Hour
+	states := [][2]string{
 		{gpu.Busy, "Busy"}, {gpu.Idle, "Allocated but idle"}, {gpu.Free, "Free"}, {gpu.Unhealthy, "Unhealthy"},
 		{gpu.Unknown, "Unknown"},
-	} {
-		query := b.sumOver(gpu.LedgerTeamSeconds, b.step, nil, inState(s[0])) + " / 3600"
-		add(Column{s[0], s[1], unitHours, query}, b.seconds, s[0], 3600)
 	}
-	query := b.sumOver(gpu.LedgerTeamJoules, b.step, nil) + " / 3.6e6"
-	add(Column{"energy", "Energy", unitEnergy, query}, b.joules, "", 3.6e6)
-	for at := b.Start; at.Before(b.End); {
-		start, status := periodStart(at, b.Period), ""
-		for at.Before(b.End) && periodStart(at, b.Period).Equal(start) {
-			at = at.Add(b.step)
+	for _, s := range states {
+		query := b.sumOver(gpu.LedgerTeamSeconds, length, nil, inState(s[0])) + " / 3600"
+		t.Columns = append(t.Columns, Column{s[0], s[1], unitHours, query})
+	}
+	query := b.sumOver(gpu.LedgerTeamJoules, length, nil) + " / 3.6e6"
+	t.Columns = append(t.Columns, Column{"energy", "Energy", unitEnergy, query})
+	seconds, joules := b.seconds.between(b.Start, b.End, b.Period), b.joules.between(b.Start, b.End, b.Period)
+	for end := b.Start; end.Before(b.End); {
+		start, status := periodStart(end, b.Period), ""
+		for periodStart(end, b.Period).Equal(start) {
+			end = nextDay(end)
 		}
-		if at.After(provisionalFrom) {
+		if end.After(provisionalFrom) && b.End.After(provisionalFrom) {
 			status = "provisional"
-		} else if start.Before(b.Start) || periodStart(at, b.Period).Equal(start) {
+		} else if start.Before(b.Start) || end.After(b.End) {
 			status = "partial"
 		}
-		row, recorded := []any{start.Format(time.DateOnly), status}, false
-		for _, sums := range columns {
-			row, recorded = append(row, sums[start.Unix()]), recorded || sums[start.Unix()] > 0
+		row := []any{start.Format(time.DateOnly), status}
+		for _, s := range states {
+			row = append(row, seconds[start.Unix()].where("state", s[0]).sum()/3600)
 		}
-		if recorded || len(t.Rows) > 0 {
-			t.Rows = append(t.Rows, row)
+		if len(seconds[start.Unix()]) > 0 || len(t.Rows) > 0 {
+			t.Rows = append(t.Rows, append(row, joules[start.Unix()].sum()/3.6e6))
 		}
 	}
 	return t
 }
 
-func (b builder) notes() []string {
-	notes := []string{}
-	if len(b.data.teams) == 0 {
-		return append(notes, "The ledger has no entries in this time range. Run varve gpu doctor to see why.")
+// coverageNotes say which hours the ledger lacks. They compare series that a restricted credential may see only in part.
+func (b builder) coverageNotes() (notes []string) {
+	if b.Restriction != "" {
+		return []string{fmt.Sprintf("This credential is restricted to %s. The figures cover only those series, and "+
+			"there is no forecast.", b.Restriction)}
 	}
-	recorded := map[int64]float64{}
-	for _, s := range b.recorded {
-		b.sumByPeriod(recorded, s, "year", b.Start)
-	}
-	length := b.lastInstant().Sub(b.Start).Hours()
-	missing := length
-	for _, seconds := range recorded {
-		missing -= seconds / 3600
-	}
-	if len(recorded) > 0 && missing >= 1 {
+	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
+	if missing := length - b.recorded.between(b.Start, b.End, "year").all().sum()/3600; missing >= 1 {
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.0f of the %.0f hours in this time range, "+
 			"because no GPU was reporting or their history has yet to be computed.", missing, length))
 	}
@@ -380,12 +371,21 @@ func (b builder) notes() []string {
 		notes = append(notes, fmt.Sprintf("%.0f GPU-hours are missing, because their entries were rejected; check the "+
 			"tenant's series limit.", hours))
 	}
-	clusters := b.data.teams.groups("cluster")
-	for _, s := range b.data.queued {
-		if name := s.Metric.Get("cluster"); clusters[name] == nil {
-			notes = append(notes, fmt.Sprintf("No forecast has the queue with cluster=%q, because no GPU has that label.", name))
+	clusters := b.seconds.all().groups("cluster")
+	for _, name := range slices.Sorted(maps.Keys(b.queued.all().groups("cluster"))) {
+		if clusters[name] == nil {
+			notes = append(notes, fmt.Sprintf("The queue of cluster %q is left out of the forecasts, because no GPU "+
+				"belongs to that cluster.", name))
 		}
 	}
+	return notes
+}
+
+func (b builder) notes() []string {
+	if len(b.data.teams) == 0 {
+		return []string{"The ledger has no entries in this time range. Run varve gpu doctor to see why."}
+	}
+	notes := append([]string{}, b.coverageNotes()...)
 	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.0f GPU-hours count as free but may have been allocated, because their "+
 			"exporter reports no workloads.", hours))

@@ -2,6 +2,7 @@ package capacity
 
 import (
 	"encoding/csv"
+	"fmt"
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
@@ -15,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/restriction"
 )
 
 func TestParseRequest(t *testing.T) {
@@ -36,6 +38,10 @@ func TestParseRequest(t *testing.T) {
 		"period=hour":      "period must be",
 		"price=H100":       "a price must be",
 		"energy_price=NaN": "a price must be",
+
+		"price=2&price=50":                    "the price 50 would never apply, because 2 precedes it",
+		"price=1&price=A1%3D2&price=A100%3D3": "the price A100=3 would never apply, because A1=2 precedes it",
+		"range=last-week&start=-1d":           "cannot be combined",
 	} {
 		values, err := url.ParseQuery(params)
 		require.NoError(t, err)
@@ -105,6 +111,75 @@ func TestForecast(t *testing.T) {
 	f = forecast(27, func(day int) float64 { return float64(day) + 1 })
 	require.Nil(t, f.Trend)
 	require.Equal(t, "No forecast: it needs 28 days of history, and there are 27.", f.Summary)
+}
+
+// GPUs that stay silent are not capacity, but a gap in the telemetry of the whole fleet changes nothing.
+func TestForecastWithUnknownTime(t *testing.T) {
+	s, start := newStore(t), time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
+	for h := range 24 * 60 {
+		gpus := map[string]float64{gpu.Busy: 60, gpu.Free: 40}
+		if h >= 24*50 {
+			gpus = map[string]float64{gpu.Busy: 60, gpu.Free: 24, gpu.Unknown: 16}
+		}
+		if h/12 == 2*58 {
+			gpus = map[string]float64{gpu.Unknown: 100}
+		}
+		s.add(start.Add(time.Duration(h+1)*time.Hour), 3600, gpu.LedgerRecordedSeconds)
+		for state, n := range gpus {
+			s.add(start.Add(time.Duration(h+1)*time.Hour), 3600*n, gpu.LedgerTeamSeconds, "state", state)
+		}
+	}
+	require.Contains(t, s.report("", start.AddDate(0, 0, 60)).Forecasts[0].Summary, "Demand is 60 of 84 healthy GPUs")
+}
+
+func (s *store) add(at time.Time, v float64, pairs ...string) {
+	ls := labels.FromStrings(append([]string{"__name__"}, pairs...)...)
+	series := promql.Series{Metric: ls, Floats: []promql.FPoint{{T: at.UnixMilli(), F: v}}}
+	require.NoError(s.t, s.append(s.t.Context(), promql.Matrix{series}))
+}
+
+// A report on last week says which GPU to replace and when capacity runs out now, unless it is given an end.
+func TestAsOf(t *testing.T) {
+	s, now := newLedger(t, 39, func(day int) float64 { return 50 + float64(day) }) // It ends on a Friday.
+	for id, daysAgo := range map[string][]int{"often": {30, 8, 2}, "twice": {9, 7}, "long ago": {25, 24, 23, 22}} {
+		for _, n := range daysAgo {
+			s.add(now.AddDate(0, 0, -n), 1, gpu.LedgerFailures, "uuid", id)
+		}
+	}
+	s.add(now, 1, "varve:gpu_fault_timestamp_seconds", "uuid", "often", "reason", "xid")
+	offenders := func(r *Report) (rows []string) {
+		for _, row := range r.table("offenders") {
+			rows = append(rows, fmt.Sprint(row["uuid"], ": ", row["failures"], row["recentFailures"], " ", row["status"]))
+		}
+		return rows
+	}
+	current, past := s.report("range=last-week", now), s.report("start=2026-02-02&end=2026-02-09", now)
+	require.Equal(t, past.Summary, current.Summary)
+	require.Equal(t, []string{"often: 1 3 down (xid)", "twice: 2 2 "}, offenders(current))
+	require.Equal(t, []string{"often: 1 2 ", "twice: 2 2 "}, offenders(past))
+	require.Len(t, current.Forecasts[0].History, 39)
+	require.Len(t, past.Forecasts[0].History, 35)
+}
+
+func TestDaysFollowDaylightSavingTime(t *testing.T) {
+	s, end := newLedger(t, 70, func(int) float64 { return 100 })
+	var hours []any
+	for _, row := range s.report("start=2026-03-07&end=2026-03-10&timezone=America/New_York", end).table("periods") {
+		hours = append(hours, row["idle"])
+	}
+	require.Equal(t, []any{2400.0, 2300.0, 2400.0}, hours)
+}
+
+func TestRestrictedCredential(t *testing.T) {
+	s, end := newLedger(t, 35, func(int) float64 { return 50 })
+	s.add(end, 1e9, gpu.LedgerRackSeconds) // It includes the time of other teams.
+	ctx := restriction.NewContext(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchRegexp, "team", "a|")})
+	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text"))
+	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	w := httptest.NewRecorder()
+	NewHandler(Settings{}, s.query, func() time.Time { return end }).ServeHTTP(w, r)
+	require.Contains(t, w.Body.String(), `restricted to {team=~"a|"}`)
+	require.NotRegexp(t, "Forecast|rejected", w.Body.String())
 }
 
 func TestFormats(t *testing.T) {

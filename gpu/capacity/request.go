@@ -4,6 +4,7 @@ package capacity
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"math"
 	"net/url"
@@ -34,8 +35,12 @@ type Request struct {
 	// Start and End are whole hours in their location, which is the report's time zone.
 	Start, End time.Time
 	Now        time.Time
-	Period     string // day, week or month.
-	Cluster    string // Empty for all.
+	// AsOf is the time of the forecasts and of the GPUs' status: the end if the request names one, and otherwise Now.
+	AsOf    time.Time
+	Period  string // day, week or month.
+	Cluster string // Empty for all.
+	// Restriction is the selector to which the credential is restricted, if any.
+	Restriction string
 
 	prices      []price // Those with a model come first.
 	energyPrice float64
@@ -45,6 +50,10 @@ type Request struct {
 type price struct {
 	model   string
 	perHour float64
+}
+
+func (p price) String() string {
+	return strings.TrimPrefix(fmt.Sprintf("%s=%g", p.model, p.perHour), "=")
 }
 
 const (
@@ -97,6 +106,11 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 		r.prices = append(r.prices, p)
 	}
 	slices.SortStableFunc(r.prices, func(a, b price) int { return min(len(b.model), 1) - min(len(a.model), 1) })
+	for i, p := range r.prices {
+		if k := slices.IndexFunc(r.prices, func(o price) bool { return strings.Contains(p.model, o.model) }); k < i {
+			return r, fmt.Errorf("the price %s would never apply, because %s precedes it", p, r.prices[k])
+		}
+	}
 	return r, nil
 }
 
@@ -110,6 +124,9 @@ func parsePrice(text string) (float64, error) {
 
 func (r *Request) parseRange(params url.Values) (err error) {
 	if name := params.Get("range"); name != "" {
+		if params.Get("start") != "" || params.Get("end") != "" {
+			return errors.New("range cannot be combined with start or end")
+		}
 		which, period, _ := strings.Cut(name, "-")
 		if which != "this" && which != "last" || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
 			return fmt.Errorf("range must be this- or last- followed by day, week, month or year, got %q", name)
@@ -132,7 +149,10 @@ func (r *Request) parseRange(params url.Values) (err error) {
 	if !r.Start.Before(r.End) || r.End.Sub(r.Start) > maxLength {
 		return fmt.Errorf("start must be in the past and before end, by at most %s", model.Duration(maxLength))
 	}
-	r.Start, r.End = hourStart(r.Start), hourStart(r.End.Add(time.Hour-1))
+	r.Start, r.End, r.AsOf = hourStart(r.Start), hourEnd(r.End), r.Now
+	if params.Get("end") != "" && r.End.Before(r.Now) {
+		r.AsOf = r.End
+	}
 	return nil
 }
 
@@ -159,6 +179,13 @@ func (r *Request) parseTime(name, text string, fallback time.Time) (time.Time, e
 func hourStart(t time.Time) time.Time {
 	return t.Add(-time.Duration(t.Minute())*time.Minute - time.Duration(t.Second())*time.Second -
 		time.Duration(t.Nanosecond()))
+}
+
+func hourEnd(t time.Time) time.Time { return hourStart(t.Add(time.Hour - 1)) }
+
+// nextDay returns the first local midnight after t.
+func nextDay(t time.Time) time.Time {
+	return periodStart(periodStart(t, "day").Add(36*time.Hour), "day")
 }
 
 // periodStart returns the start of the day, week, month or year of t in its location. Weeks start on Monday.

@@ -1,0 +1,61 @@
+package e2e
+
+import (
+	"encoding/csv"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// TestLedger imports a day of telemetry. The capacity report, PromQL and SQL must agree on each team's busy hours, also
+// after the raw samples have expired.
+func TestLedger(t *testing.T) {
+	t.Parallel()
+	toolPath(t, "duckdb")
+	start, dir := time.Date(2025, 6, 10, 0, 0, 0, 0, time.UTC), t.TempDir()
+	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(writeFleetBlock(t, start, start.Add(24*time.Hour))))
+	fast := []string{"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms"}
+	varve := startVarve(t, dir, "--gpu.model", "--target=all", "--compactor.interval=24h")
+	varve.waitLog("backfilled GPU model")
+
+	report := func() (valuesByLabels, string) {
+		cmd := exec.Command(filepath.Join(binDir, "varve"), "capacity", "--url="+varve.url, "--table=teams",
+			"--start=2025-06-10", "--end=2025-06-12")
+		var notes strings.Builder
+		cmd.Stderr = &notes
+		out, err := cmd.Output()
+		require.NoError(t, err, notes.String())
+		records, err := csv.NewReader(strings.NewReader(string(out))).ReadAll()
+		require.NoError(t, err)
+		require.Equal(t, []string{"team", "busy"}, records[0][:2])
+		hours := valuesByLabels{}
+		for _, record := range records[1:] {
+			if v, _ := strconv.ParseFloat(record[1], 64); v > 0 {
+				hours.put(map[string]string{"team": record[0]}, v)
+			}
+		}
+		return hours, notes.String()
+	}
+	want, notes := report()
+	require.Greater(t, len(want), 1)
+	require.Contains(t, notes, "no entries for 24 of the 48 hours")
+
+	varve.interrupt()
+	varve = startVarve(t, dir, append(fast, "--retention={} raw 30d, 1h 100y")...)
+	const promQL = `sum by (team) (sum_over_time(varve:ledger_team_seconds{state="busy"}[365d])) / 3600`
+	waitFor(t, "the raw samples have expired", func() bool {
+		out, _ := exec.Command(filepath.Join(binDir, "varve"), "query", "--url="+varve.url, "--time=2025-06-10T12:07:00Z",
+			"sum(sum_over_time(varve:ledger_team_seconds[1h]))").CombinedOutput()
+		return strings.Contains(string(out), "no longer available")
+	})
+	got, _ := report()
+	require.Equal(t, want, got)
+	require.Equal(t, want, varve.queryYear(promQL, false))
+	require.Equal(t, want, rowsToValues(queryDuckDB(t, filepath.Join(dir, "bucket"), `
+		SELECT team, sum(sum) / 3600 FROM aggregates('1h', 'varve:ledger_team_seconds') WHERE state = 'busy' GROUP BY ALL`)))
+}
