@@ -20,7 +20,7 @@ type device struct {
 	fault          event // The latched XID.
 	reportedSince  int64 // Since when the exporter has declared it unhealthy.
 	ownershipKnown bool
-	failed         bool // It was unhealthy or missing at the previous step.
+	failed         bool // The ledger has counted its current failure.
 
 	observation
 }

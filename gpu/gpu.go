@@ -193,7 +193,8 @@ func (m *Model) trackerRule(sources []source) *rules.Rule {
 			return hasLateSamples(ctx, sources, query, steps)
 		},
 		Essential: essential,
-		Heartbeat: rules.Named(metricHeartbeat), Source: definition,
+		Heartbeat: rules.Named(metricHeartbeat), StepLength: rules.Named(LedgerRecordedSeconds),
+		Observed: rules.Named(metricReporting), Source: definition,
 	}
 	return r
 }
@@ -240,13 +241,14 @@ const (
 	metricWorkloadPower = modelPrefix + "workload_power_watts"
 	metricUtilization   = modelPrefix + signalUtilization
 	metricEnergy        = modelPrefix + signalEnergy
+	metricReporting     = modelPrefix + "model_reporting_gpus"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
 )
 
 func trackedMetrics() []string {
 	return []string{
 		metricInfo, metricHealthy, metricFault, metricXID, metricAllocated, metricShare, metricWorkloadBusy,
-		metricWorkloadPower, metricUtilization, metricEnergy, metricHeartbeat,
+		metricWorkloadPower, metricUtilization, metricEnergy, metricReporting, metricHeartbeat,
 	}
 }
 

@@ -147,7 +147,7 @@ func (l *ledger) add(d *device, reporting bool, utilization, power float64, usag
 	case !reporting:
 		l.failing = append(l.failing, d)
 	}
-	d.failed = unhealthy || !reporting
+	d.failed = unhealthy || d.failed && !reporting
 }
 
 // failure returns the reason for which a GPU is unhealthy.
@@ -203,6 +203,7 @@ func (l *ledger) finish() {
 	}
 	for _, d := range l.failing {
 		if l.nodes[nodeKey{d.cluster, d.node}].reporting {
+			d.failed = true
 			l.out.begin(d)
 			l.out.add(LedgerFailures, 1, "model", d.model, "reason", reasonMissing)
 		}

@@ -120,7 +120,21 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int
 	if len(t.devices) == 0 {
 		return t, nil
 	}
+	t.restoreMissing()
 	return t, r.restoreHistory(ctx, query, t)
+}
+
+// restoreMissing marks the missing GPUs that have been counted as failures: those that stopped reporting before the
+// rest of their node.
+func (t *tracker) restoreMissing() {
+	newest := map[nodeKey]int64{}
+	for _, d := range t.devices {
+		key := nodeKey{d.cluster, d.node}
+		newest[key] = max(newest[key], d.sampleTime)
+	}
+	for _, d := range t.devices {
+		d.failed = d.failed || d.sampleTime < newest[nodeKey{d.cluster, d.node}]
+	}
 }
 
 // historyWindow holds three samples at the longest scrape interval, which is what it takes to find a GPU frozen.
@@ -171,7 +185,7 @@ func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 func (t *tracker) restore(metric string, get func(label string) string, v float64) {
 	d := t.devices[get("uuid")]
 	code, _ := strconv.Atoi(get("xid"))
-	if d != nil && metric == metricFault {
+	if d != nil && metric == metricFault && get("reason") != reasonMissing {
 		d.failed = true
 	}
 	switch {

@@ -237,6 +237,7 @@ func (t *tracker) record(out *output) {
 			ledger.add(d, false, utilization, power, nil)
 			continue
 		}
+		out.sum(metricReporting, 1, nil)
 		if !d.frozen() && !d.lost() {
 			utilization, power = recordReadings(out, d), d.reading(signalPower)
 		}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"strings"
 	"testing"
 	"time"
 
@@ -70,6 +71,17 @@ var inventoryCases = map[string]struct {
 		db.working(gpuB, 0, 60)
 		db.dropStaleMarkers()
 	}, "0-60", "25-60", "GPUMissing:critical=1"},
+	"missing after its node has rebooted": {func(db memDB) {
+		db.working(gpuA, 0, 19)
+		db.working(gpuB, 0, 19)
+		db.working(gpuB, 22, 60)
+		db.working(gpuC, 0, 60)
+	}, "0-60", "20-60", "GPUMissing:critical=1"},
+	"XID after a failed scrape": {func(db memDB) {
+		db.working(gpuA, 0, 19)
+		db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+`, job="x"}`, 21, 60, 1, func(m int) float64 { return 90.5 + float64(m) })
+		db.constant(xidA, 21, 60, 48)
+	}, "0-60", "20-60", "GPUNeedsReset:critical=1"},
 	"expired": {func(db memDB) {
 		db.working(gpuA, 0, 9)
 		db.working(gpuB, 0, 60)
@@ -175,6 +187,20 @@ func TestInventory(t *testing.T) {
 		assert.Equal(t, c.listed, o.spans(`varve:gpu_info{uuid="a"}`), name)
 		assert.Equal(t, c.unhealthy, o.spans(`varve:gpu_healthy{uuid="a"} == 0`), name)
 		assert.Equal(t, c.alerts, o.alerts(), name)
+	}
+}
+
+func TestFailuresAreCountedOnce(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]string{
+		"missing until it returns": "10", "missing after its node has rebooted": "22", "XID after a failed scrape": "21",
+		"XID outlasts later codes and an exporter restart": "10", "silent node without a scheduler": "",
+	} {
+		db := memDB{}
+		inventoryCases[name].setup(db)
+		o := replayGroup(t, inventoryGroup(t), db, minute(0), minute(60))
+		first, last, _ := strings.Cut(o.spans(LedgerFailures+`{uuid="a"}`), "-")
+		assert.Equal(t, [2]string{want, want}, [2]string{first, last}, name)
 	}
 }
 

@@ -180,24 +180,47 @@ func (b *backfill) fill(ctx context.Context, tr block.TimeRange) (res DayResult,
 	return res, err
 }
 
-// coverage returns the steps whose preceding interval holds a result of the rule.
+// maxStepLength is the longest earlier interval that coverage allows for.
+const maxStepLength = time.Hour
+
+// coverage returns the steps for which a rule has a result. A result of the model covers the whole interval with which
+// it was recorded, so that shortening the interval does not book the past a second time.
 func (b *backfill) coverage(ctx context.Context, r *rules.Rule, steps rules.Steps) (map[int64]bool, error) {
-	selector, covered := r.Output, map[int64]bool{}
-	if r.Custom != nil {
-		selector = r.Custom.Heartbeat
+	if r.Custom == nil || steps.Len() == 0 {
+		return b.stepsWith(ctx, r.Output, steps)
 	}
-	if steps.Len() == 0 {
-		return covered, nil
+	covered, err := b.stepsWith(ctx, r.Custom.Heartbeat, steps)
+	if err != nil || len(covered) == steps.Len() {
+		return covered, err
 	}
-	interval := model.Duration(time.Duration(steps.Interval) * time.Millisecond)
-	expr := fmt.Sprintf("count(count_over_time(%s[%s]))", selector, interval)
-	m, err := b.query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
+	ahead := steps
+	ahead.End += maxStepLength.Milliseconds() / steps.Interval * steps.Interval
+	expr := fmt.Sprintf("max(max_over_time(%s[%dms])) * 1000", r.Custom.StepLength, steps.Interval)
+	m, err := b.query(ctx, rules.Query{Expr: expr, Steps: ahead, Internal: true})
 	for _, s := range m {
 		for _, p := range s.Floats {
-			covered[p.T] = true
+			for t := p.T - steps.Interval; t >= max(steps.Start, p.T-int64(p.F)+steps.Interval); t -= steps.Interval {
+				covered[t] = true
+			}
 		}
 	}
 	return covered, err
+}
+
+// stepsWith returns the steps whose preceding interval holds a sample of the selector.
+func (b *backfill) stepsWith(ctx context.Context, selector rules.Selector, steps rules.Steps) (map[int64]bool, error) {
+	found := map[int64]bool{}
+	if steps.Len() == 0 {
+		return found, nil
+	}
+	expr := fmt.Sprintf("count(count_over_time(%s[%dms]))", selector, steps.Interval)
+	m, err := b.query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
+	for _, s := range m {
+		for _, p := range s.Floats {
+			found[p.T] = true
+		}
+	}
+	return found, err
 }
 
 // errDayChanged means that a day's blocks, deletions or retention changed while it was being computed.
@@ -249,9 +272,10 @@ func (w *rewrite) try(ctx context.Context) (res DayResult, err error) {
 	}
 	made := map[*rules.Rule]*output{}
 	for _, r := range w.rules() {
-		made[r] = &output{series: map[uint64]bool{}}
+		made[r] = &output{series: map[uint64]bool{}, observed: map[int64]bool{}}
 	}
-	head, err := w.compute(ctx, w.day, linger, func(r *rules.Rule, m promql.Matrix) promql.Matrix {
+	// No backlog can arrive for a settled day, so the model accounts for silent GPUs until they leave the inventory.
+	head, err := w.compute(ctx, w.day, math.MaxInt64, func(r *rules.Rule, m promql.Matrix) promql.Matrix {
 		made[r].add(r, m)
 		return m
 	})
@@ -311,19 +335,22 @@ func (w *rewrite) commit(ctx context.Context, dir string, old storedDay, in buil
 
 // output summarizes the results of a rule for one day.
 type output struct {
-	series     map[uint64]bool // By the hash of their labels, without the name.
-	heartbeats int
+	series   map[uint64]bool // By the hash of their labels, without the name.
+	observed map[int64]bool  // The steps that match rules.Custom.Observed.
 }
 
 func (o *output) add(r *rules.Rule, m promql.Matrix) {
 	for i, s := range m {
-		n := countValues(m[i : i+1])
-		if n > 0 {
+		if countValues(m[i:i+1]) > 0 {
 			hash, _ := s.Metric.HashWithoutLabels(nil)
 			o.series[hash] = true
 		}
-		if r.Custom != nil && r.Custom.Heartbeat.Matches(s.Metric) {
-			o.heartbeats += int(n)
+		if r.Custom != nil && r.Custom.Observed.Matches(s.Metric) {
+			for _, p := range s.Floats {
+				if !value.IsStaleNaN(p.F) {
+					o.observed[p.T] = true
+				}
+			}
 		}
 	}
 }
@@ -334,10 +361,14 @@ func (w *rewrite) checkRemoval(ctx context.Context, made map[*rules.Rule]*output
 	const advice = "; use --allow-removal to replace them anyway"
 	for _, g := range w.groups {
 		for _, r := range g.Rules {
-			// The model's heartbeat vouches for its other rules, some of which have results only during a fault.
+			// The model's tracker vouches for its other rules, some of which have results only during a fault.
 			if r.Custom != nil || len(made[r].series) == 0 && !isModel(g) {
-				stored, err := w.coverage(ctx, r, rules.StepsIn(w.day.From, w.day.To-1, g.Interval))
-				lost := time.Duration(len(stored)-made[r].heartbeats) * g.Interval
+				selector := r.Output
+				if r.Custom != nil {
+					selector = r.Custom.Observed
+				}
+				stored, err := w.stepsWith(ctx, selector, rules.StepsIn(w.day.From, w.day.To-1, g.Interval))
+				lost := time.Duration(len(stored)-len(made[r].observed)) * g.Interval
 				if err != nil || lost > 0 && r.Custom == nil || lost > linger {
 					return fmt.Sprintf("rule %s has no results where it has stored series%s", r.Name, advice), err
 				}

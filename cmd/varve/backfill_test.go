@@ -451,8 +451,22 @@ func TestGPUModelIsBackfilledAfterRemoteWrite(t *testing.T) {
 	s.setTime(s.now.Add(day))
 	require.Equal(t, []int{9, 10}, s.waitBackfills("replaced", 2))
 	require.Equal(t, []int{9, 10}, s.waitBackfills("filled", 2))
-	require.Equal(t, "0 0", s.values("varve:gpu_healthy", end.Add(30*time.Minute)))
-	require.Empty(t, s.values("varve:gpu_healthy", end.Add(time.Hour)))
+	// The ledger accounts for the rest of the day, although no GPU reported.
+	require.Equal(t, "0 0", s.values("varve:gpu_healthy", end.Add(20*time.Hour)))
+	require.Equal(t, "7200", s.values("sum(sum_over_time(varve:ledger_gpu_seconds[1h]))", end.Add(20*time.Hour)))
+}
+
+func TestGPUModelWithAShorterInterval(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, append(gpuModelFlags, "--rules.evaluation-interval=5m")...)
+	start, end := pastDay(10).Add(time.Minute), pastDay(10).Add(time.Hour)
+	s.sendSeries(gpuSeries("0", start, end.Add(30*time.Minute)))
+	s.waitBackfills("filled", 1)
+	s.serveFlags = gpuModelFlags
+	s.restart()
+	_, err := s.replay("backfill", "", pastDay(10), end, "--gpu")
+	require.NoError(t, err)
+	require.Equal(t, "3600", s.values("sum(sum_over_time(varve:ledger_gpu_seconds[1h]))", end))
 }
 
 // The model must not advance the tenant's out-of-order window during an outage of all senders.

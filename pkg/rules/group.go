@@ -64,6 +64,10 @@ type Custom struct {
 	New func(linger time.Duration) Recorder
 	// Heartbeat selects a series that has a sample at each step that was recorded.
 	Heartbeat Selector
+	// StepLength selects a series that holds the length of each recorded step in seconds.
+	StepLength Selector
+	// Observed selects series that have samples only at steps at which the rule had inputs.
+	Observed Selector
 	// Essential selects the inputs of which at least one must have samples for the rule to have a result.
 	Essential []Selector
 	// Outdated reports whether samples have arrived that change what was recorded at the given steps.
