@@ -8,7 +8,7 @@ const teams = ["vision", "speech", "robotics", "language", "search", "research"]
 /** Returns a number from 0 to 1 that depends only on n. */
 const noise = (n) => Math.abs(Math.sin(n * 12.9898) * 43758.5453) % 1;
 
-/** Returns 20 minutes of the model's series for a GPU. Nodes have 8 GPUs, racks 16 nodes, and jobs 4 nodes. */
+/** Returns half an hour of the model's series for a GPU. Nodes have 8 GPUs, racks 16 nodes, and jobs 4 nodes. */
 function modelSeries(i, now) {
   const [node, rack, job] = [i >> 3, i >> 7, i >> 5];
   const gpu = {
@@ -23,7 +23,7 @@ function modelSeries(i, now) {
   const failed = i % 997 === 500;
   const series = (name, value, labels = {}) => ({
     labels: { __name__: `varve:${name}`, ...(name.startsWith("gpu") && gpu), ...labels },
-    samples: Array.from({ length: 20 }, (_, step) => [now + (step - 12) * 60, value]),
+    samples: Array.from({ length: 28 }, (_, step) => [now + (step - 20) * 60, value]),
   });
   const state = failed ? "unhealthy" : load ? "busy" : owner ? "idle" : "free";
   return [
@@ -64,11 +64,14 @@ async function timeChange([selector, value]) {
   return performance.now() - start;
 }
 
-/** Runs in the page from its start, and notes when the first frame with the heat map is done. */
+/** Runs in the page from its start. It notes the end of the first frame with the heat map, and of that with all data. */
 function watchFirstDraw() {
+  window.times = {};
+  const note = (name) => setTimeout(() => (times[name] ??= performance.now()));
   const check = () => {
-    if (document.querySelector(".heatmap canvas")?.clientHeight > 0)
-      setTimeout(() => (window.drawn = performance.now()));
+    const drawn = document.querySelector(".heatmap canvas")?.clientHeight > 0;
+    if (drawn) note("drawn");
+    if (drawn && !document.querySelector("[aria-busy=true]")) note("complete");
     else requestAnimationFrame(check);
   };
   requestAnimationFrame(check);
@@ -88,15 +91,16 @@ try {
     const devtools = await page.context().newCDPSession(page);
     await devtools.send("Performance.enable", { timeDomain: "threadTicks" });
     const serverBefore = await serverSeconds();
-    await page.goto(`${varve.url}/?range=1h`);
-    record("Open the page", await (await page.waitForFunction(() => window.drawn)).jsonValue());
-    await settled(page);
+    await page.goto(varve.url);
+    const { drawn, complete } = await (await page.waitForFunction(() => window.times?.complete && times)).jsonValue();
+    record("Draw the heat map", drawn);
+    record("Complete the page", complete);
     // Unlike the elapsed time, these hardly depend on what else the machine is doing.
     const { metrics } = await devtools.send("Performance.getMetrics");
     record("CPU time of the page's main thread", 1000 * metrics.find((m) => m.name === "TaskDuration").value);
     record("CPU time of Varve", 1000 * ((await serverSeconds()) - serverBefore));
     if (picture && run === 0) await page.screenshot({ path: picture, fullPage: true });
-    const earlier = (await page.locator("[type=range]").getAttribute("max")) - 60 * (run + 2);
+    const earlier = (await page.locator("[type=range]").getAttribute("max")) - 300;
     for (const [name, ...action] of [
       ["Change the colors", "[aria-label='Color by'] button:nth-child(2)"],
       ["Move the time slider", "[type=range]", earlier],

@@ -7,7 +7,6 @@ async function startDemo() {
   const env = { ...process.env, LISTEN: "127.0.0.1:9533" };
   const demo = spawn("../scripts/demo.sh", { env, stdio: ["ignore", "pipe", "inherit"] });
   process.on("exit", () => demo.kill());
-  // The demo runs other servers on its address while it prepares the data.
   for await (const line of createInterface(demo.stdout)) {
     if (line.includes("Press Ctrl-C")) return `http://${env.LISTEN}`;
   }

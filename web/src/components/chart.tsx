@@ -3,6 +3,7 @@ import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 import type { Value } from "../lib/api";
 import { type Unit, dateFormat, format, formatDate, formatTime } from "../lib/format";
+import { clamp } from "../lib/math";
 import { category, cssValue, useTheme } from "../lib/theme";
 import { DAY, MINUTE, type SetWindow } from "../lib/time";
 import { Empty, Swatch, Tooltip, useWidth } from "./layout";
@@ -12,7 +13,8 @@ export interface Line {
   values: Value[];
   /** The name of a CSS variable. */
   color?: string;
-  dashed?: boolean;
+  /** Makes the line an estimate: dashed, in a band that reaches this far above and below it. */
+  margin?: number;
 }
 
 export interface ChartProps {
@@ -142,6 +144,15 @@ function timeTick(time: number, spacing: number) {
   return (spacing < MINUTE ? tickFormats.second : tickFormats.minute)(time);
 }
 
+function drawBand({ ctx, bbox, valToPos }: uPlot, times: number[], { values, margin, color }: Line) {
+  if (!margin) return;
+  const y = (v: number) => clamp(valToPos(v, "y", true), bbox.top, bbox.top + bbox.height);
+  const edge = (offset: number) =>
+    values.flatMap((v, i) => (v === null ? [] : `${valToPos(times[i], "x", true)} ${y(v + offset)}`));
+  ctx.fillStyle = `${cssValue(color!)}2e`;
+  ctx.fill(new Path2D(`M${[...edge(margin), ...edge(-margin).reverse()].join("L")}`));
+}
+
 function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.AlignedData] {
   const { times, unit, kind = "lines", marker } = props;
   let { lines } = props;
@@ -197,20 +208,21 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
     ],
     series: [
       {},
-      ...lines.map(({ color, dashed, values }): uPlot.Series => {
+      ...lines.map(({ color, margin, values }): uPlot.Series => {
         const stroke = cssValue(color!);
         if (kind !== "lines") return { fill: stroke, width: 0, paths: paths[kind], points: { show: false } };
         const lone = values.flatMap((v, i) => (v !== null && values[i - 1] == null && values[i + 1] == null ? i : []));
         return {
           stroke,
           width: 1.5,
-          dash: dashed ? [6, 5] : undefined,
+          dash: margin !== undefined ? [6, 5] : undefined,
           fill: lines.length === 1 ? `${stroke}1c` : undefined,
           points: { show: false, filter: lone.length ? lone : null, size: 4, fill: stroke },
         };
       }),
     ],
     hooks: {
+      drawAxes: [(plot) => lines.forEach((line) => drawBand(plot, times, line))],
       draw: [
         ({ ctx, bbox, valToPos }) => {
           if (marker === undefined) return;

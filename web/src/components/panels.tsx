@@ -1,6 +1,6 @@
 // The parts that the pages of the fleet, a node, a GPU and a workload have in common.
 
-import { type Labels, type Series, selector, useLoad, useSession } from "../lib/api";
+import { type Client, type Labels, type Series, selector, useLoad, useSession } from "../lib/api";
 import { type Unit, compareText, format, formatTime, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { groupBy, max, mean, sum } from "../lib/math";
@@ -82,15 +82,15 @@ export function StatesPanel({ metric, labels, window, ...props }: Scope & Partia
   return <Panel title="GPUs by state" kind="areas" query={query} window={window} toLines={toLines} {...props} />;
 }
 
-/** Each reading's title, name in the model, unit, and the function that summarizes a step. */
-const readings: [string, string, Unit, string][] = [
-  ["Utilization", "utilization_ratio", "ratio", "avg"],
-  ["Power", "power_watts", "watts", "avg"],
-  ["Peak temperature", "temperature_celsius", "celsius", "max"],
-  ["Peak memory temperature", "memory_temperature_celsius", "celsius", "max"],
-  ["Memory used", "memory_used_bytes", "bytes", "avg"],
-  ["Tensor activity", "tensor_activity_ratio", "ratio", "avg"],
-  ["Clock", "clock_hertz", "hertz", "avg"],
+/** Each reading's title, name in the model and unit. */
+const readings: [string, string, Unit][] = [
+  ["Utilization", "utilization_ratio", "ratio"],
+  ["Power", "power_watts", "watts"],
+  ["Peak temperature", "temperature_celsius", "celsius"],
+  ["Peak memory temperature", "memory_temperature_celsius", "celsius"],
+  ["Memory used", "memory_used_bytes", "bytes"],
+  ["Tensor activity", "tensor_activity_ratio", "ratio"],
+  ["Clock", "clock_hertz", "hertz"],
 ];
 
 /** Charts of the readings of one GPU, or of those of a node. */
@@ -102,8 +102,8 @@ export function ReadingPanels({ labels, window }: Scope) {
       .sort((a, b) => compareText(a.label, b.label));
   return (
     <>
-      {readings.map(([title, name, unit, fn], i) => {
-        const query = reading(name, selector(labels), labels.uuid ? "uuid" : "gpu", restricted, overStep(window, fn));
+      {readings.map(([title, name, unit], i) => {
+        const query = reading(name, selector(labels), labels.uuid ? "uuid" : "gpu", restricted, overStep(window));
         return <Panel {...{ title, query, unit, toLines }} window={withLastStep(window)} optional={i > 0} />;
       })}
     </>
@@ -120,15 +120,11 @@ export function GPUTiles({ gpus }: { gpus: GPU[] }) {
   const seesHealth = gpus.some((g) => g.labels.model || g.faults.length); // The inventory is not restricted.
   return (
     <div class="tiles">
-      <Tile
-        label="GPUs"
-        value={format(gpus.length)}
-        detail={`${plural(nodes, "node")}, ${format(count("free"))} free`}
-      />
+      <Tile label="GPUs" value={format(gpus.length)} detail={`in ${plural(nodes, "node")}`} />
       <Tile
         label="Utilization"
         value={format(mean(gpus.map((g) => g.utilization)), "ratio")}
-        detail={`${format(count("busy"))} busy`}
+        detail={`${format(count("busy"))} busy, ${format(count("free"))} free`}
       />
       <Tile
         label={states.idle}
@@ -136,12 +132,16 @@ export function GPUTiles({ gpus }: { gpus: GPU[] }) {
         value={format(count("idle"))}
         detail={`of ${format(allocated)} allocated`}
       />
-      <Tile label="Power" value={format(sum(power), "watts")} detail={`${format(mean(power), "watts")} per GPU`} />
-      {hottest && (
+      <Tile
+        label="Power"
+        value={format(sum(power), "watts")}
+        detail={mean(power) >= 0 && `${format(mean(power), "watts")} per GPU`}
+      />
+      {seesHealth && (
         <Tile
           label="Hottest"
           value={format(peak, "celsius")}
-          detail={<a href={links.gpu(hottest)}>{gpuName(hottest)}</a>}
+          detail={hottest && <a href={links.gpu(hottest)}>{gpuName(hottest)}</a>}
         />
       )}
       {seesHealth && (
@@ -204,27 +204,35 @@ export function WorkloadHistory({ labels, window }: Scope) {
   );
 }
 
-/** The faults and XID errors of the window. Their series hold the time of their start, so each value is one event. */
+/** Returns the faults and XID errors of a window. Their series hold the time of their start. */
+async function loadFaults(api: Client, { labels, window }: Scope) {
+  const match = selector(labels);
+  const range = (query: string) => api.queryRange(query, withLastStep(window));
+  const events = (metric: string) => range(overStep(window)(`varve:gpu_${metric}_timestamp_seconds${match}`, "max"));
+  const down = `${match.slice(0, -1)}, state=~"unhealthy|unknown"}`;
+  const [faults, xids, downtime] = await Promise.all([
+    events("fault"),
+    events("xid"),
+    range(ledger("gpu_seconds", down, "uuid", window.step)),
+  ]);
+  const harmless = xids.filter((x) => !["node", "reset"].includes(x.labels.class)); // The others are faults.
+  const sightings = [...faults, ...harmless].flatMap(({ labels, values }) =>
+    values.flatMap((start, step) => (start === null ? [] : { labels, start, step })),
+  );
+  // Symptoms that begin together, such as an XID and frozen readings, are one incident.
+  const incidents = [...groupBy(sightings, (s) => `${s.labels.uuid} ${s.start}`).values()].map((parts) => {
+    const { labels, start } = parts[0];
+    const seconds = downtime.find((s) => s.labels.uuid === labels.uuid)?.values ?? [];
+    const failed = new Set(parts.filter((p) => p.labels.reason).map((p) => p.step));
+    const names = [...new Set(parts.map((p) => faultName(p.labels)))].sort().reverse().join(", ");
+    return { labels, start, names, failed: failed.size > 0, down: sum([...failed].map((step) => seconds[step])) };
+  });
+  return incidents.sort((a, b) => b.start - a.start);
+}
+
 export function FaultHistory({ labels, window }: Scope) {
   const restricted = useSession().matchers.length > 0;
-  const events = (metric: string) =>
-    overStep(window, "max")(`varve:gpu_${metric}_timestamp_seconds${selector(labels)}`);
-  const load = useLoad(
-    async (api) => {
-      const times = steps(withLastStep(window)).map((t) => Math.min(t, window.end));
-      const read = async (metric: string) => {
-        const seen = (await api.queryRange(events(metric), withLastStep(window))).flatMap(({ labels, values }) =>
-          values.flatMap((start, i) => (start === null ? [] : { labels, start, last: times[i] })),
-        );
-        const key = (e: (typeof seen)[0]) => [e.labels.uuid, e.labels.reason, e.labels.xid, e.start].join();
-        return [...groupBy(seen, key).values()].map((sightings) => sightings.at(-1)!);
-      };
-      const [faults, xids] = await Promise.all([read("fault"), read("xid")]);
-      const harmless = xids.filter((x) => !["node", "reset"].includes(x.labels.class)); // The others are faults.
-      return [...faults, ...harmless].sort((a, b) => b.start - a.start);
-    },
-    [labels, window],
-  );
+  const load = useLoad((api) => loadFaults(api, { labels, window }), [labels, window]);
   return (
     <Card title="Faults" note="Failures and XID errors in this time range">
       <Loaded load={load} what="the faults">
@@ -239,15 +247,10 @@ export function FaultHistory({ labels, window }: Scope) {
               { ...columns.gpu, value: (r) => (labels.uuid ? undefined : `GPU ${r.labels.gpu}`) },
               {
                 title: "Fault",
-                value: (r) => faultName(r.labels),
-                render: (r) => <Badge tone={r.labels.reason ? "bad" : undefined}>{faultName(r.labels)}</Badge>,
+                value: (r) => r.names,
+                render: (r) => <Badge tone={r.failed ? "bad" : undefined}>{r.names}</Badge>,
               },
-              { title: "Class", value: (r) => r.labels.class },
-              {
-                title: "Seen for",
-                value: (r) => (r.labels.reason ? r.last - r.start : undefined),
-                render: (r) => formatDuration(r.last - r.start, 2),
-              },
+              { title: "Downtime", unit: "seconds", value: (r) => r.down, render: (r) => formatDuration(r.down, 2) },
             ]}
           />
         )}

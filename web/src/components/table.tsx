@@ -13,7 +13,7 @@ export interface Column<Row> {
   link?(row: Row): string | undefined;
   /** Makes the column numeric. */
   unit?: Unit;
-  /** The color of a bar beside each number. It is full at the largest number, or at 100% for a ratio. */
+  /** The color of a bar beside each number. The bars of a table share one scale, except that ratios end at 100%. */
   bar?: string;
   /** Goes below the title, for a unit that the numbers do not show. */
   caption?: string;
@@ -48,7 +48,7 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, .
   }
   const sort = (c: Column<Row>) =>
     setParams({ [`sort.${id}`]: ((c === sortBy ? !descending : c.unit) ? "-" : "") + c.title }, "replaceState");
-  const full = columns.map((c) => (c.bar && c.unit !== "ratio" && max(rows.map(c.value) as number[])) || 1);
+  const largest = max(columns.flatMap((c) => (c.bar && c.unit !== "ratio" ? (rows.map(c.value) as number[]) : [])));
   return (
     <>
       <div class="table">
@@ -69,8 +69,8 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, .
           <tbody>
             {rows.slice(0, shown).map((row) => (
               <tr>
-                {columns.map((column, i) => (
-                  <Cell column={column} row={row} full={full[i]} />
+                {columns.map((column) => (
+                  <Cell column={column} row={row} full={(column.unit !== "ratio" && largest) || 1} />
                 ))}
               </tr>
             ))}

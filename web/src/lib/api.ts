@@ -134,8 +134,11 @@ export interface Load<T> {
   retry(): void;
 }
 
-/** Runs load whenever the JSON form of its inputs changes, and cancels the previous run. */
-export function useLoad<T>(load: (api: Client) => Promise<T>, inputs: unknown[]): Load<T> {
+/**
+ * Runs load whenever the JSON form of its inputs changes, and cancels the previous run. A slow load can pass an
+ * incomplete result to preview, which is shown if there is no earlier one.
+ */
+export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Promise<T>, inputs: unknown[]): Load<T> {
   const [attempt, setAttempt] = useState(0);
   const [state, setState] = useState<{ key?: string; data?: T; error?: Error; warnings: string[] }>({ warnings: [] });
   const key = JSON.stringify([inputs, attempt]);
@@ -145,7 +148,8 @@ export function useLoad<T>(load: (api: Client) => Promise<T>, inputs: unknown[])
     const finish = (result: { data?: T; error?: Error }) => {
       if (!controller.signal.aborted) setState({ key, warnings: [...api.warnings], ...result });
     };
-    load(api).then(
+    const preview = (data: T) => controller.signal.aborted || setState((s) => (s.data ? s : { data, warnings: [] }));
+    load(api, preview).then(
       (data) => finish({ data }),
       (error) => finish({ error }),
     );

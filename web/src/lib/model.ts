@@ -37,23 +37,30 @@ export const MAX_INTERVAL = 30 * MINUTE;
 /** How far the model can be behind the clock. */
 export const MODEL_DELAY = 2 * MINUTE;
 
-const SHARE = "varve:gpu_workload_share_ratio";
+export const SHARE = "varve:gpu_workload_share_ratio";
+
+/** Wraps a selector so that it covers a step. fn names the function, such as avg for avg_over_time. */
+type Over = (series: string, fn: string) => string;
 
 /**
- * Returns the expression of a reading for each GPU. A restricted credential may see only the series of its workloads,
- * from which two readings can be derived. over wraps each selector, for example in a range function.
+ * Returns the expression of a GPU's utilization or power while workloads hold it, from the workloads' own series. Pods
+ * can follow each other within a step, so it divides totals instead of adding up averages.
  */
-export function reading(name: string, match: string, by: string, restricted: boolean, over = (s: string) => s) {
-  const own = (metric: string) => `sum by (${by}) (${over(metric + match)})`;
-  const direct = `max by (${by}) (${over(`varve:gpu_${name}${match}`)})`;
-  if (!restricted) return direct;
-  if (name === "utilization_ratio") return `${direct} or ${own("varve:gpu_workload_busy_ratio")} / ${own(SHARE)}`;
-  return name === "power_watts" ? `${direct} or ${own("varve:gpu_workload_power_watts")}` : direct;
+export function heldReading(name: "utilization_ratio" | "power_watts", match: string, by: string, over: Over) {
+  const total = (metric: string) => `sum by (${by}) (${over(metric + match, "sum")})`;
+  return `${total(`varve:gpu_workload_${name === "power_watts" ? name : "busy_ratio"}`)} / ${total(SHARE)}`;
 }
 
-/** Returns a function that makes a selector cover the whole of each step, which also lets it read aggregates. */
-export function overStep({ step }: Window, fn = "avg") {
-  return (series: string) => {
+/** Returns the expression of a reading for each GPU. A restricted credential may see only its workloads' series. */
+export function reading(name: string, match: string, by: string, restricted: boolean, over: Over = (s) => s) {
+  const direct = `max by (${by}) (${over(`varve:gpu_${name}${match}`, name.endsWith("celsius") ? "max" : "avg")})`;
+  const derivable = name === "utilization_ratio" || name === "power_watts";
+  return restricted && derivable ? `${direct} or ${heldReading(name, match, by, over)}` : direct;
+}
+
+/** Makes selectors cover the whole of each step of a window, which also lets them read aggregates. */
+export function overStep({ step }: Window): Over {
+  return (series, fn) => {
     const summary = `${fn}_over_time(${series}[${formatDuration(step)}])`;
     return step <= MINUTE ? series : step < MAX_INTERVAL ? `(${summary} or ${series})` : summary;
   };
@@ -63,43 +70,78 @@ export function overStep({ step }: Window, fn = "avg") {
 export const ledger = (metric: string, match: string, by: string, seconds: number) =>
   `sum by (${by}) (sum_over_time(varve:ledger_${metric}${match}[${formatDuration(seconds)}]))`;
 
-/** Returns the GPUs that match the labels at a time, in the order of their location. */
-export async function loadGPUs(api: Client, labels: Partial<Labels>, time: number, restricted: boolean) {
-  const match = selector(labels);
-  const byUUID = async (query: string) => groupBy(await api.query(query, time), (s) => s.labels.uuid);
-  const read = (name: string) => byUUID(reading(name, match, "uuid", restricted));
-  const location = "cluster, rack, node, gpu, uuid";
-  const own = restricted ? ` or on (uuid) group by (${location}) (${SHARE}${match})` : "";
-  const [inventory, owners, faults, utilization, power, temperature] = await Promise.all([
-    byUUID(`group by (${location}, model) (varve:gpu_info${match})${own}`),
-    byUUID(`sum by (uuid, cluster, team, workload, user) (${SHARE}${match})`),
-    byUUID(`max by (uuid, reason, xid) (varve:gpu_fault_timestamp_seconds${match})`),
-    read("utilization_ratio"),
-    read("power_watts"),
-    read("temperature_celsius"),
-  ]);
-  const gpus = [...inventory].map(([uuid, [{ labels }]]) => {
-    const gpu: GPU = {
-      labels,
-      slot: 0,
-      state: "unknown",
-      owners: (owners.get(uuid) ?? []).sort((a, b) => b.value - a.value).map((s) => s.labels),
-      faults: faults.get(uuid) ?? [],
-      utilization: utilization.get(uuid)?.[0].value,
-      power: power.get(uuid)?.[0].value,
-      temperature: temperature.get(uuid)?.[0].value,
-    };
-    gpu.state = stateOf(gpu);
-    return gpu;
-  });
-  const order = (a: GPU, b: GPU) => compareLocations(a.labels, b.labels);
-  const nodes = [...groupBy(gpus, (g) => nodeKey(g.labels)).values()].sort((a, b) => order(a[0], b[0]));
-  for (const node of nodes) node.sort(order).forEach((gpu, i) => (gpu.slot = i));
-  return nodes.flat();
+const readings = { utilization: "utilization_ratio", power: "power_watts", temperature: "temperature_celsius" };
+export type Reading = keyof typeof readings;
+
+/** Reads the GPUs that match some labels at one time. */
+export class Snapshot {
+  private match: string;
+
+  constructor(
+    private api: Client,
+    labels: Partial<Labels>,
+    private time: number,
+    private restricted: boolean,
+  ) {
+    this.match = selector(labels);
+  }
+
+  private query = (query: string) => this.api.query(query, this.time);
+  private read = (field: Reading) => this.query(reading(readings[field], this.match, "uuid", this.restricted));
+
+  /** Returns the GPUs in the order of their location, with their states and the given further readings. */
+  async load(fields: Reading[]) {
+    const { match } = this;
+    const location = "cluster, rack, node, gpu, uuid";
+    const own = this.restricted ? ` or on (uuid) group by (${location}) (${SHARE}${match})` : "";
+    fields = ["utilization", ...fields];
+    const [gpus, owners, faults, ...values] = await Promise.all([
+      this.query(`group by (${location}, model) (varve:gpu_info${match})${own}`).then(inventory),
+      this.query(`sum by (uuid, cluster, team, workload, user) (${SHARE}${match})`),
+      this.query(`max by (uuid, reason, xid) (varve:gpu_fault_timestamp_seconds${match})`),
+      ...fields.map(this.read),
+    ]);
+    for (const { labels } of owners.sort((a, b) => b.value - a.value)) gpus.get(labels.uuid)?.owners.push(labels);
+    for (const fault of faults) gpus.get(fault.labels.uuid)?.faults.push(fault);
+    assign(gpus, fields, values);
+    for (const gpu of gpus.values()) gpu.state = stateOf(gpu);
+    return [...gpus.values()];
+  }
+
+  /** Returns copies of the GPUs with more readings. */
+  async extend(gpus: GPU[], fields: Reading[]) {
+    const values = await Promise.all(fields.map(this.read));
+    const copies = new Map(gpus.map((gpu) => [gpu.labels.uuid, { ...gpu }]));
+    assign(copies, fields, values);
+    return [...copies.values()];
+  }
 }
 
+/** Returns GPUs by their UUID, in the order of their location. */
+function inventory(samples: Sample[]) {
+  const order = (a: Sample, b: Sample) => compareLocations(a.labels, b.labels);
+  const gpus = new Map<string, GPU>();
+  for (const node of [...groupBy(samples, (s) => nodeKey(s.labels)).values()].sort((a, b) => order(a[0], b[0]))) {
+    const unread = { state: "unknown", utilization: undefined, power: undefined, temperature: undefined } as const;
+    node
+      .sort(order)
+      .forEach(({ labels }, slot) => gpus.set(labels.uuid, { labels, slot, owners: [], faults: [], ...unread }));
+  }
+  return gpus;
+}
+
+function assign(gpus: Map<string, GPU>, fields: Reading[], values: Sample[][]) {
+  fields.forEach((field, i) => {
+    for (const { labels, value } of values[i]) {
+      const gpu = gpus.get(labels.uuid);
+      if (gpu) gpu[field] = value;
+    }
+  });
+}
+
+/** Follows the ledger, for which a GPU that does not report is unknown, whatever its last fault. */
 function stateOf({ faults, utilization, owners }: GPU): State {
-  if (faults.some((f) => f.labels.reason !== "missing")) return "unhealthy";
+  if (faults.length) return faults.some((f) => f.labels.reason === "missing") ? "unknown" : "unhealthy";
   if (utilization === undefined) return "unknown";
   return utilization >= BUSY_RATIO ? "busy" : owners.length ? "idle" : "free";
 }

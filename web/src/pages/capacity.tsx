@@ -32,12 +32,13 @@ interface Forecast {
   summary: string;
   history: { date: string; allocated: number; queued: number; capacity: number }[];
   queries: Record<string, string>;
-  trend?: { demand: number; perDay: number; capacity: number; runsOut?: string };
+  trend?: { demand: number; perDay: number; capacity: number; error: number; runsOut?: string };
 }
 
 interface Report {
   start: string;
   end: string;
+  asOf: string;
   timezone: string;
   currency: string;
   provisionalFrom: string;
@@ -59,8 +60,6 @@ const ranges = {
   custom: "Custom range",
 };
 
-const timezones = ["UTC", ...Intl.supportedValuesOf("timeZone")];
-
 /** Returns the API's parameters. The page's have the same names, but price is a list separated by commas. */
 function reportPath(more: Params = {}) {
   const params = new URLSearchParams(more as Labels);
@@ -73,6 +72,9 @@ function reportPath(more: Params = {}) {
 
 /** Returns the local midnight of a date or timestamp in the report's zone, so that it is shown as the same date. */
 const dayOf = (text: string) => parseTime(`${text.slice(0, 10)}T00:00`);
+
+/** Returns the start of a timestamp's day, at the same offset from UTC. */
+const midnight = (time: string) => time.replace(/T[\d:]+/, "T00:00:00");
 
 export function CapacityPage() {
   const load = useLoad((api) => api.get<Report>(reportPath()), [reportPath()]);
@@ -104,7 +106,7 @@ export function CapacityPage() {
         )}
         {field("timezone", "Time zone", {
           placeholder: `Time zone: ${report?.timezone ?? ""}`,
-          suggestions: timezones,
+          suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
         })}
         {field("price", "Price of a GPU-hour, such as 2.50 or H100=2.50, 1.20", { placeholder: "Price per GPU-hour" })}
         <button aria-pressed={!!param("promql")} onClick={() => setParams({ promql: param("promql") ? "" : 1 })}>
@@ -188,7 +190,7 @@ function ReportView({ report }: { report: Report }) {
           />
         ))}
       </div>
-      <Queries measures={report.summary} report={report} />
+      <Queries measures={report.summary} at={report.end} />
       <div class="grid">
         <PeriodChart table={table("periods")} wide={report.forecasts.length % 2 === 0} />
         {report.forecasts.map((forecast) => (
@@ -203,7 +205,7 @@ function ReportView({ report }: { report: Report }) {
 }
 
 /** Lists the query behind each figure, if the user has asked for that. */
-function Queries({ measures, report }: { measures: Pick<Measure, "title" | "query">[]; report: Report }) {
+function Queries({ measures, at }: { measures: Pick<Measure, "title" | "query">[]; at: string }) {
   if (!param("promql")) return null;
   return (
     <dl class="queries">
@@ -212,7 +214,7 @@ function Queries({ measures, report }: { measures: Pick<Measure, "title" | "quer
           query && [
             <dt>{title}</dt>,
             <dd>
-              <a href={tableLink(query, parseTime(report.end))}>
+              <a href={tableLink(query, parseTime(at))}>
                 <code>{query}</code>
               </a>
             </dd>,
@@ -240,7 +242,7 @@ function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean }) {
         <Select label="Period" options={periods} value={param("period")} onChange={(period) => setParams({ period })} />
       }
     >
-      <Chart kind="bars" days height={230} times={table.rows.map((row) => dayOf(row[0] as string))} lines={lines} />
+      <Chart kind="bars" days height={255} times={table.rows.map((row) => dayOf(row[0] as string))} lines={lines} />
     </Card>
   );
 }
@@ -263,30 +265,16 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
       color,
       values: [...values, ...future.map((_, i) => next(i + 1))],
     });
+    const capacity = history.map((d) => d.capacity);
+    const demand = history.map((d) => d.allocated + d.queued);
     const lines: Line[] = [
-      line(
-        "Healthy GPUs",
-        "muted",
-        history.map((d) => d.capacity),
-        () => trend!.capacity,
-      ),
-      line(
-        "Allocated and queued",
-        "busy",
-        history.map((d) => d.allocated + d.queued),
-      ),
+      line("Healthy GPUs", "muted", capacity, () => trend!.capacity),
+      line("Allocated and queued", "busy", demand),
     ];
     if (trend) {
-      const demand = (days: number) => Math.max(0, trend.demand + days * trend.perDay);
-      lines.push({
-        ...line(
-          "Forecast",
-          "idle",
-          past.map((t) => (t === last ? demand(0) : null)),
-          demand,
-        ),
-        dashed: true,
-      });
+      const expected = (days: number) => Math.max(0, trend.demand + days * trend.perDay);
+      const start = past.map((t) => (t === last ? expected(0) : null));
+      lines.push({ ...line("Forecast, with its past error", "idle", start, expected), margin: trend.error });
     }
     return { times: [...past, ...future], lines };
   }, [forecast]);
@@ -302,7 +290,7 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
       {history.length > 1 && <Chart days {...chart} />}
       <Queries
         measures={Object.entries(forecast.queries).map(([title, query]) => ({ title, query }))}
-        report={report}
+        at={midnight(report.asOf)}
       />
     </Card>
   );
@@ -345,7 +333,7 @@ function TableCard({ table, report }: { table: ReportTable; report: Report }) {
         rows={table.id === "periods" ? table.rows.toReversed() : table.rows}
         empty="None in this time range."
       />
-      <Queries measures={table.columns} report={report} />
+      <Queries measures={table.columns} at={table.id === "periods" ? midnight(report.end) : report.end} />
     </Card>
   );
 }

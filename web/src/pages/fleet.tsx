@@ -9,7 +9,7 @@ import { useLoad, useSession } from "../lib/api";
 import { type Coloring, colorings } from "../lib/coloring";
 import { format, formatTime } from "../lib/format";
 import { groupBy, mean } from "../lib/math";
-import { type GPU, faultName, loadGPUs, workloadKey } from "../lib/model";
+import { type GPU, type Reading, Snapshot, faultName, workloadKey } from "../lib/model";
 import { useTheme } from "../lib/theme";
 import { DAY, type Window, formatDuration, setWindow, steps, timeParam, useWindow } from "../lib/time";
 import { choice, param, setParams } from "../lib/url";
@@ -28,7 +28,17 @@ export function FleetPage() {
   const restricted = useSession().matchers.length > 0;
   const window = useWindow(DAY);
   const time = timeParam("at") ?? window.end;
-  const load = useLoad(async (api) => ({ time, gpus: await loadGPUs(api, {}, time, restricted) }), [time]);
+  const load = useLoad<{ time: number; gpus: GPU[] }>(
+    async (api, preview) => {
+      // The heat map does not wait for readings that it does not show.
+      const [snapshot, sensors] = [new Snapshot(api, {}, time, restricted), ["power", "temperature"] as Reading[]];
+      const [shown, others] = [true, false].map((is) => sensors.filter((s) => (s === param("color")) === is));
+      const gpus = await snapshot.load(shown);
+      preview({ time, gpus });
+      return { time, gpus: await snapshot.extend(gpus, others) };
+    },
+    [time],
+  );
   const filters = filterNames.filter((name) => param(name));
   const live = window.live && !param("at");
   return (
@@ -157,6 +167,7 @@ function Attention({ gpus, time }: { gpus: GPU[]; time: number }) {
   const load = useLoad(async (api) => new Set((await api.query(query, time)).map((s) => s.labels.uuid)), [time]);
   const problem = (g: GPU) => g.faults.map((f) => faultName(f.labels)).join(", ") || "Too hot";
   const rank = (g: GPU) => (g.state === "unhealthy" ? 0 : g.faults.length ? 2 : 1);
+  const byUrgency = (a: GPU, b: GPU) => rank(a) - rank(b) || (b.temperature ?? 0) - (a.temperature ?? 0);
   return (
     <Card title="Needs attention" note="GPUs with a fault, or close to a temperature limit">
       <Loaded load={load} what="the temperature limits">
@@ -164,11 +175,10 @@ function Attention({ gpus, time }: { gpus: GPU[]; time: number }) {
           <Table
             id="attention"
             limit={8}
-            rows={gpus.filter((g) => g.faults.length || hot.has(g.labels.uuid)).sort((a, b) => rank(a) - rank(b))}
+            rows={gpus.filter((g) => g.faults.length || hot.has(g.labels.uuid)).sort(byUrgency)}
             empty={restricted ? "No faults that this credential may see." : "No faults, and no GPU is too hot."}
             columns={[
               columns.gpu,
-
               {
                 title: "Problem",
                 value: problem,

@@ -14,14 +14,17 @@ import {
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { format, formatTime } from "../lib/format";
-import { type GPU, faultName, gpuName, links, loadGPUs, states, workloadName } from "../lib/model";
+import { type GPU, Snapshot, faultName, gpuName, links, states, workloadName } from "../lib/model";
 import { setWindow, useWindow } from "../lib/time";
 import { param } from "../lib/url";
 
 /** Loads the GPUs that have the labels at the end of the window. */
 function useGPUs(labels: Partial<Labels>) {
   const [window, restricted] = [useWindow(), useSession().matchers.length > 0];
-  const load = useLoad((api) => loadGPUs(api, labels, window.end, restricted), [labels, window.end]);
+  const load = useLoad(
+    (api) => new Snapshot(api, labels, window.end, restricted).load(["power", "temperature"]),
+    [labels, window.end],
+  );
   return { load, window, first: load.data?.[0]?.labels };
 }
 

@@ -1,4 +1,4 @@
-import { Badge, Card, Empty, Facts, Loaded, Notice, PageHeader } from "../components/layout";
+import { Badge, Card, Facts, Loaded, Notice, PageHeader } from "../components/layout";
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { format, formatTime } from "../lib/format";
@@ -15,12 +15,17 @@ interface TenantStatus {
 }
 
 export function StatusPage() {
-  const { version, credential } = useSession();
+  const { version, credential, cluster } = useSession();
   const now = useNow();
   const tenant = useLoad((api) => api.get<TenantStatus>("status/tenant"), [now]);
+  const facts = [
+    `Varve ${version}`,
+    !cluster && "One process with all roles",
+    credential && `Signed in as ${credential}`,
+  ];
   return (
     <>
-      <PageHeader title="Status" below={`Varve ${version}${credential && ` · Signed in as ${credential}`}`} />
+      <PageHeader title="Status" below={facts.filter(Boolean).join(" · ")} />
       <Cardinality maxSeries={tenant.data?.limits.max_series} />
       <div class="grid">
         <Card title="Limits" note="Of this tenant">
@@ -35,9 +40,11 @@ export function StatusPage() {
         </Card>
       </div>
       <ActiveQueries />
-      <Card title="Members">
-        {useSession().cluster ? <Members now={now} /> : <Empty>This is a single process, which runs all roles.</Empty>}
-      </Card>
+      {cluster && (
+        <Card title="Members">
+          <Members now={now} />
+        </Card>
+      )}
     </>
   );
 }
@@ -97,7 +104,7 @@ function ActiveQueries() {
         {(queries) => (
           <Table
             id="queries"
-            rows={queries}
+            rows={queries.filter((q) => !q.endpoint.startsWith("status/"))} // Those are this page's own.
             empty="No queries are running."
             columns={[
               {

@@ -56,8 +56,8 @@ export function NoGPUs({ time }: { time: number }) {
               <pre>varve gpu doctor --url={baseURL()}</pre>
             </li>
             <li>
-              <b>No GPUs yet?</b> <code>make demo</code> simulates a fleet. You can{" "}
-              <a href={href("graph")}>query</a> any other metrics as well.
+              <b>No GPUs yet?</b> <code>make demo</code> simulates a fleet. You can <a href={href("graph")}>query</a>{" "}
+              any other metrics as well.
             </li>
           </ol>
         </section>

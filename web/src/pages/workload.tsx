@@ -8,8 +8,8 @@ import { type Client, type Labels, type Value, selector, useLoad } from "../lib/
 import { format, formatTime, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { groupBy, max, mean, median, sum } from "../lib/math";
-import { compareLocations, gpuName, ledger, links, nodeKey, overStep } from "../lib/model";
-import { HOUR, MINUTE, type Window, setWindow, steps, useWindow, withLastStep } from "../lib/time";
+import { SHARE, compareLocations, gpuName, heldReading, ledger, links, nodeKey, overStep } from "../lib/model";
+import { HOUR, MINUTE, type Window, formatDuration, setWindow, steps, useWindow, withLastStep } from "../lib/time";
 import { param } from "../lib/url";
 
 /** One GPU's part in a workload. */
@@ -27,10 +27,12 @@ const isStraggler = (m: Member) => m.relativePower! < STRAGGLER_POWER;
 const MAX_LINES = 32;
 
 function queries(match: string, window: Window) {
-  const read = (metric: string) =>
-    `sum by (cluster, node, gpu, uuid) (${overStep(window)(`varve:gpu_workload_${metric}${match}`)})`;
-  const share = read("share_ratio");
-  return { share, utilization: `${read("busy_ratio")} / ${share}`, power: read("power_watts") };
+  const [by, over] = ["cluster, node, gpu, uuid", overStep(window)];
+  return {
+    share: `max by (${by}) (${over(SHARE + match, "max")})`,
+    utilization: heldReading("utilization_ratio", match, by, over),
+    power: heldReading("power_watts", match, by, over),
+  };
 }
 
 async function loadWorkload(api: Client, match: string, window: Window) {
@@ -162,7 +164,7 @@ function Workload(props: { workload: Awaited<ReturnType<typeof loadWorkload>>; l
       </div>
       <Card
         title="GPUs side by side"
-        note="Peers are the workload's busy GPUs in the same node, in its last 15 minutes."
+        note={`Peers are the workload's busy GPUs in the same node, in its last ${formatDuration(Math.max(STRAGGLER_TIME, window.step))}.`}
       >
         <Table
           id="members"
