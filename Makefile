@@ -31,11 +31,11 @@ build: ui ## Build bin/varve and bin/fleetgen.
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o bin/ ./cmd/...
 
 .PHONY: ui
-ifeq ($(shell node -p 'parseInt(process.versions.node) >= 20' 2>/dev/null),true)
+ifeq ($(shell command -v npm >/dev/null && node -p 'parseInt(process.versions.node) >= 20' 2>/dev/null),true)
 ui: web/dist/index.html ## Build the web UI, which the next build of Varve embeds. It is skipped without Node.js.
 else
 ui:
-	@echo "Skipping the web UI, which needs Node.js 20 or later."
+	@echo "Skipping the web UI, which needs Node.js 20 or later and npm."
 endif
 
 web/dist/index.html: web/node_modules/.package-lock.json web/scripts/build.js $(shell find web/src)

@@ -13,66 +13,68 @@ listen=${LISTEN:-127.0.0.1:9433}
 data=${DATA:-./data-demo}
 bin=${BIN:-./bin}
 url=http://$listen
-store=$data/store
 log=$data/varve.log
-blocks=$store/bucket/__varve__/blocks/anonymous
+blocks=bucket/__varve__/blocks/anonymous
 start=$(date +%s)
 midnight=$(((start - 3 * 3600) / 86400 * 86400)) # As in benchmarks/demo.
 history=$data/history-$midnight
 
+command -v curl >/dev/null || { echo "The demo needs curl." >&2 && exit 1; }
 if curl -s -o /dev/null "$url/"; then
   echo "$listen is already in use (by make run?). Stop that process, or run: LISTEN=127.0.0.1:9533 make demo" >&2
   exit 1
 fi
-trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT
+stop() {
+  kill $(jobs -p) 2>/dev/null || true
+  wait
+}
+trap stop EXIT
 
-# serve FLAG... starts Varve and waits until it is ready.
+# serve DIR LOG FLAG... starts Varve, waits until it is ready, and sets varve to its process ID and address to its URL.
 serve() {
-  "$bin/varve" --web.listen-address="$listen" --storage.path="$store" "$@" 2>"$log" &
+  "$bin/varve" --storage.path="$1" "${@:3}" 2>"$2" &
   varve=$!
-  until curl -fs -o /dev/null "$url/-/ready"; do
-    kill -0 "$varve" 2>/dev/null || { cat "$log" >&2 && exit 1; }
+  until address=$(grep -so 'http=http[^ ]*' "$2" | cut -c6-) && curl -fs -o /dev/null "$address/-/ready"; do
+    kill -0 "$varve" 2>/dev/null || { cat "$2" >&2 && exit 1; }
     sleep 0.1
   done
 }
 
-# reset empties the store, so that a server finds no trace of the previous one.
-reset() {
-  rm -rf "$store"
-  mkdir -p "$(dirname "$blocks")"
-}
-
-# generate PART INTERVAL START END DIR writes a part of the past and its GPU model to DIR, along with the history if it
-# exists. A ruler would compute the model by itself, but always at its own interval, and only after it has begun to
-# evaluate the present. So this server has none. It starts without blocks, so that it spends no time on compaction.
+# generate PART INTERVAL START END DIR writes the blocks of a part of the past and of its GPU model to DIR. A ruler would
+# compute the model by itself, but only at its own interval, so this server has none. It starts without blocks, so that
+# it spends no time on compaction.
 generate() {
-  reset
-  GOGC=400 serve --target=ingester,querier --replication-factor=1 --gossip.listen-address=127.0.0.1:0 \
-    --grpc.listen-address=127.0.0.1:0 --shutdown-delay=0s --rules.evaluation-interval="$2"
-  if [ -d "$history" ]; then
-    cp -R "$history" "$store/copy"
-    mv "$store/copy" "$blocks"
-  fi
-  GOGC=400 "$bin/fleetgen" demo "$1" --start="$start" --bucket="$store/bucket"
-  "$bin/varve" rules backfill --url="$url" --gpu --start="$3" --end="$4" >/dev/null
+  trap stop EXIT
+  export GOGC=400
+  local store=$data/tmp/$1
+  serve "$store" "$store.log" --target=ingester,querier --replication-factor=1 --shutdown-delay=0s \
+    --{web,gossip,grpc}.listen-address=127.0.0.1:0 --rules.evaluation-interval="$2" \
+    --ingester.out-of-order-time-window=200m # With this window, exactly the days before midnight count as complete.
+  "$bin/fleetgen" demo "$1" --start="$start" --bucket="$store/bucket"
+  "$bin/varve" rules backfill --url="$address" --gpu --start="$3" --end="$4" >/dev/null
   kill "$varve"
   wait "$varve"
-  rm -rf "$5"
-  mv "$blocks" "$5"
+  mv "$store/$blocks" "$5"
 }
 
+rm -rf "$data/tmp" "$data/store" "$log"
+mkdir -p "$data/tmp" "$(dirname "$data/store/$blocks")"
+echo "Simulating five weeks of a GPU fleet, and computing their ledger..."
+generate recent 1m "$midnight" "$start" "$data/store/$blocks" &
+recent=$!
 if [ ! -d "$history" ]; then
-  echo "Simulating five weeks of history, and computing their ledger..."
   rm -rf "$data"/history-*
-  generate history 30m $((midnight - 35 * 86400)) $((midnight - 1)) "$history"
+  # The history includes the step at midnight, which accounts for its last half hour.
+  generate history 30m $((midnight - 35 * 86400)) $((midnight + 1)) "$history" &
+  wait $!
 fi
-echo "Simulating the last hours..."
-generate recent 1m "$midnight" "$start" "$data/past"
-reset
-mv "$data/past" "$blocks"
+wait "$recent"
+cp -R "$history/." "$data/store/$blocks"
+rm -rf "$data/tmp"
 
 # The lookback delta spans the interval of the GPU model in the history.
-serve --query.lookback-delta=30m --capacity.price=2.50 --capacity.energy-price=0.12 "$@"
+serve "$data/store" "$log" --web.listen-address="$listen" --query.lookback-delta=30m \
+  --capacity.price=2.50 --capacity.energy-price=0.12 "$@"
 "$bin/fleetgen" demo live --start="$start" --url="$url" &
 cat <<END
 
