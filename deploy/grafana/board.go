@@ -49,12 +49,27 @@ func newBoard(name, title, from, interval, description string) *board {
 	const tag = "varve"
 	//nolint:staticcheck // Older Grafana versions cannot load the v2 schema that replaces this one.
 	b := &board{DashboardBuilder: dashboard.NewDashboardBuilder(title), name: name, interval: interval}
+	links, _ := dashboard.NewDashboardLinkBuilder("Varve").Type(dashboard.DashboardLinkTypeDashboards).
+		Tags([]string{tag}).IncludeVars(true).Build()
+	links.Placement = nil // The builder's default hides them in a menu.
 	b.Uid("varve-"+name).Description(description).Tags([]string{tag}).Time(from, "now").Refresh("1m").
 		Tooltip(dashboard.DashboardCursorSyncCrosshair).
-		Link(dashboard.NewDashboardLinkBuilder("Varve").Type(dashboard.DashboardLinkTypeDashboards).Tags([]string{tag}).
-			IncludeVars(true)).
-		WithVariable(dashboard.NewDatasourceVariableBuilder("datasource").Label("Data source").Type("prometheus"))
+		Link(built[dashboard.DashboardLink]{links}).
+		WithVariable(dashboard.NewDatasourceVariableBuilder("datasource").Label("Data source").Type("prometheus").
+			Current(option("Varve", "varve"))) // The UID in provisioning/ and in the examples.
 	return b
+}
+
+// built is a builder of a finished value.
+type built[T any] struct{ value T }
+
+func (b built[T]) Build() (T, error) { return b.value, nil }
+
+func option(text, value string) dashboard.VariableOption {
+	return dashboard.VariableOption{
+		Text:  dashboard.StringOrArrayOfString{String: &text},
+		Value: dashboard.StringOrArrayOfString{String: &value},
+	}
 }
 
 // variable adds a choice among the values that a label has in a metric.
@@ -67,10 +82,7 @@ func (b *board) variable(label, title, metric string) *dashboard.QueryVariableBu
 
 // choose adds a variable with any number of values. "All" also matches series that lack the label.
 func (b *board) choose(label, title, metric string) {
-	all := dashboard.VariableOption{
-		Text:  dashboard.StringOrArrayOfString{String: new("All")},
-		Value: dashboard.StringOrArrayOfString{String: new("$__all")},
-	}
+	all := option("All", "$__all")
 	b.WithVariable(b.variable(label, title, metric).Multi(true).IncludeAll(true).AllValue(".*").Current(all))
 }
 
@@ -131,7 +143,7 @@ func (b *board) alarm(width uint32, title, description, expr string) {
 func (b *board) statPanel(width uint32, title, unit, description, expr string) *stat.PanelBuilder {
 	return stat.NewPanelBuilder().Id(b.id()).Title(title).Description(description).Span(width).Height(4).
 		Datasource(datasource).WithTarget(b.target(0, query{expr: expr}).Instant()).Unit(unit).NoValue("Unknown").
-		ReduceOptions(lastValue()).GraphMode(common.BigValueGraphModeNone)
+		ReduceOptions(lastValue()).GraphMode(common.BigValueGraphModeNone).Orientation(common.VizOrientationAuto)
 }
 
 // graph adds lines over time.
@@ -188,6 +200,11 @@ func (b *board) bars(width uint32, title, unit, description, label, expr string)
 		ValueMode(common.BarGaugeValueModeText).NamePlacement(common.BarGaugeNamePlacementLeft))
 }
 
+// racks is like bars, for an expression that is grouped by cluster and rack.
+func (b *board) racks(width uint32, title, unit, description, expr string) {
+	b.bars(width, title, unit, description, "rack", "label_join("+expr+`, "rack", " ", "cluster", "rack")`)
+}
+
 // table adds a table of the labels, which are separated by spaces, and one column per query. Rows are joined on the
 // labels that the queries share. They are sorted by the first query, largest first, unless the first label is gpu.
 func (b *board) table(width uint32, title, description, labels string, columns ...query) {
@@ -225,7 +242,8 @@ func (b *board) table(width uint32, title, description, labels string, columns .
 	if names["node"] != "" {
 		p.OverrideByName("Node", []dashboard.DynamicConfigValue{{Id: "links", Value: []map[string]string{{
 			"title": "Show node",
-			"url":   "/d/varve-node?var-node=${__value.text}&${datasource:queryparam}&${cluster:queryparam}&${__url_time_range}",
+			"url": "/d/varve-node?var-cluster=${__data.fields.cluster}&var-node=${__value.text}" +
+				"&${datasource:queryparam}&${__url_time_range}",
 		}}}})
 	}
 	b.WithPanel(p.Targets(targets).SortBy([]cog.Builder[common.TableSortByFieldState]{sortBy}).

@@ -30,11 +30,15 @@ func orZero(expr, metric, by string) string { return expr + " or 0 * " + total(m
 
 func wattHours(metric, by string) string { return total(metric, by, "") + " / 3600" }
 
+// perRecordedSecond divides by the time that the ledger covers in each step of a graph. That series has no labels, so a
+// restricted credential cannot read it, and gets the whole step instead.
+const perRecordedSecond = " / (sum(sum_over_time(" + gpu.LedgerRecordedSeconds +
+	"[$__interval])) or vector($__interval))"
+
 // averageGPUs returns the average number of GPUs in a state during each step of a graph.
 func averageGPUs(metric, state string) string {
 	return fmt.Sprintf(`(sum(sum_over_time(%[1]s{$filter, state=~%[2]q}[$__interval]))
-		or 0 * sum(sum_over_time(%[1]s{$filter}[$__interval]))) / sum(sum_over_time(%[3]s[$__interval]))`,
-		metric, state, gpu.LedgerRecordedSeconds)
+		or 0 * sum(sum_over_time(%[1]s{$filter}[$__interval])))`, metric, state) + perRecordedSecond
 }
 
 func (b *board) gpusByState(width uint32, metric string) {
@@ -86,13 +90,13 @@ func fleet() *board {
 		query{name: "Median", expr: `quantile(0.5, varve:gpu_temperature_celsius{$filter})`},
 		query{name: "Hottest GPU", expr: `max(varve:gpu_temperature_celsius{$filter})`},
 		query{name: "Hottest memory", expr: `max(varve:gpu_memory_temperature_celsius{$filter})`, color: vermillion})
-	b.bars(8, "Hottest racks", "celsius", "The average temperature of each rack's GPUs.", "rack",
-		`max by (rack) (varve:rack_gpu_temperature_celsius{$filter})`)
+	b.racks(8, "Hottest racks", "celsius", "The average temperature of each rack's GPUs.",
+		`max by (cluster, rack) (varve:rack_gpu_temperature_celsius{$filter})`)
 
 	b.row("Health")
-	b.table(12, "Faults", "Why GPUs are unhealthy now, and for how long.", "node gpu reason xid",
+	b.table(12, "Faults", "Why GPUs are unhealthy now, and for how long.", "node gpu reason xid cluster",
 		query{name: "Duration", unit: "s", expr: `topk(100, time() - varve:gpu_fault_timestamp_seconds{$filter})`})
-	b.table(12, "Hottest GPUs", "The 20 GPUs with the highest temperature.", "node gpu rack",
+	b.table(12, "Hottest GPUs", "The 20 GPUs with the highest temperature.", "node gpu rack cluster",
 		query{name: "Temperature", unit: "celsius", expr: `topk(20, varve:gpu_temperature_celsius{$filter})`})
 	return b
 }
@@ -121,7 +125,7 @@ func node() *board {
 
 	b.row("Readings")
 	reading := func(title, unit, description, metric string) {
-		b.graph(12, title, unit, description, query{name: perGPU, expr: "max by (gpu) (" + metric + "{$filter})"})
+		b.graph(12, title, unit, description, query{name: perGPU, expr: "max by (cluster, gpu) (" + metric + "{$filter})"})
 	}
 	reading("Utilization", "percentunit", "The fraction of the time in which a kernel ran.", "varve:gpu_utilization_ratio")
 	reading("Memory used", "bytes", "Summed over a GPU's partitions.", "varve:gpu_memory_used_bytes")
@@ -133,12 +137,12 @@ func node() *board {
 	b.row("Ledger")
 	var columns []query
 	for _, state := range states {
-		expr := orZero(hours(gpu.LedgerGPUSeconds, "gpu", state.name), gpu.LedgerGPUSeconds, "gpu")
+		expr := orZero(hours(gpu.LedgerGPUSeconds, "cluster, gpu", state.name), gpu.LedgerGPUSeconds, "cluster, gpu")
 		columns = append(columns, query{name: state.name, unit: gpuHours, expr: expr})
 	}
-	b.table(12, "Hours by GPU", "How each GPU spent the time range.", "gpu", columns...)
-	b.table(12, "Hours by workload", "Who held the GPUs in the time range.", "team workload state",
-		query{name: "GPU-hours", unit: gpuHours, expr: hours(gpu.LedgerGPUSeconds, "team, workload, state", ".+")})
+	b.table(12, "Hours by GPU", "How each GPU spent the time range.", "gpu cluster", columns...)
+	b.table(12, "Hours by workload", "Who held the GPUs in the time range.", "team workload state cluster",
+		query{name: "GPU-hours", unit: gpuHours, expr: hours(gpu.LedgerGPUSeconds, "cluster, team, workload, state", ".+")})
 	return b
 }
 
@@ -146,9 +150,9 @@ func capacity() *board {
 	b := newBoard("capacity", "GPU capacity", "now-30d", "1h",
 		"Where the GPU-hours went. For the date on which capacity runs out, see Varve's UI or 'varve capacity'.")
 	b.Refresh("")
-	b.filter("cluster", "Cluster", "varve:gpu_info")
+	b.filter("cluster", "Cluster", gpu.LedgerTeamSeconds)
 	b.WithVariable(dashboard.NewTextBoxVariableBuilder("price").Label("Price of a GPU-hour").
-		DefaultValue(dashboard.StringOrMap{String: new("2.5")}))
+		DefaultValue(dashboard.StringOrMap{String: new("2.5")}).Current(option("2.5", "2.5")))
 
 	const teams, workloads = gpu.LedgerTeamSeconds, gpu.LedgerWorkloadSeconds
 	idle := orZero(hours(teams, "", gpu.Idle), teams, "")
@@ -159,7 +163,7 @@ func capacity() *board {
 	b.stat(4, "Cost of idle time", "short", "Idle GPU-hours times the price above.", "("+idle+") * $price")
 	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(gpu.LedgerTeamJoules, ""))
 	b.stat(4, "Failures", "none", "How often a GPU became unhealthy or left its node.",
-		orZero(total(gpu.LedgerFailures, "", ""), teams, ""))
+		orZero(total(gpu.LedgerFailures, "", ""), gpu.LedgerRackSeconds, "")) // Unknown to a team, rather than 0.
 
 	b.row("Supply and demand")
 	b.gpusByState(12, teams)
@@ -168,7 +172,8 @@ func capacity() *board {
 		query{name: "Allocated", expr: allocated},
 		query{name: "Allocated and queued", expr: allocated + `
 			+ sum(sum_over_time(varve:scheduler_gpus{$filter, state="queued"}[$__interval]))
-			/ sum(count_over_time(` + gpu.LedgerRecordedSeconds + `[$__interval]))`},
+			/ (sum(count_over_time(` + gpu.LedgerRecordedSeconds + `[$__interval]))
+			or max(count_over_time(varve:scheduler_gpus{$filter}[$__interval])))`},
 		query{name: "Healthy GPUs", expr: averageGPUs(teams, "busy|idle|free"), color: gray})
 
 	b.row("Waste")
@@ -176,20 +181,20 @@ func capacity() *board {
 	b.table(12, "Teams", "GPU-hours and energy of each team's workloads.", "team",
 		query{name: "Idle", unit: gpuHours, expr: ofTeams(teams, `, state="idle"`) + " / 3600"},
 		query{name: "Busy", unit: gpuHours, expr: ofTeams(teams, `, state="busy"`) + " / 3600"},
-		query{name: "Cost of idle time", unit: "locale", expr: ofTeams(teams, `, state="idle"`) + " / 3600 * $price"},
+		query{name: "Cost of idle time", unit: "short", expr: ofTeams(teams, `, state="idle"`) + " / 3600 * $price"},
 		query{name: "Energy", unit: "watth", expr: ofTeams(gpu.LedgerTeamJoules, "") + " / 3600"})
-	b.table(12, "Most wasteful workloads", "The 20 workloads with the most idle GPU-hours.", "team workload",
-		query{name: "Idle", unit: gpuHours, expr: "topk(20, " + hours(workloads, "team, workload", gpu.Idle) + ")"})
+	b.table(12, "Most wasteful workloads", "The 20 workloads with the most idle GPU-hours.", "team workload cluster",
+		query{name: "Idle", unit: gpuHours, expr: "topk(20, " + hours(workloads, "cluster, team, workload", gpu.Idle) + ")"})
 	b.graph(24, "Fragmentation", "none", "Free GPUs in nodes that are partly in use cannot take a job that needs a node.",
 		query{name: "Free", expr: averageGPUs(teams, gpu.Free), color: skyBlue},
 		query{name: "Free in partly used nodes", expr: fmt.Sprintf(
-			"sum(sum_over_time(%s{$filter}[$__interval])) / sum(sum_over_time(%s[$__interval]))",
-			gpu.LedgerStrandedSeconds, gpu.LedgerRecordedSeconds)})
+			"sum(sum_over_time(%s{$filter}[$__interval]))", gpu.LedgerStrandedSeconds) + perRecordedSecond})
 
 	b.row("Reliability")
-	b.table(14, "Repeat offenders", "The 20 GPUs that failed most often.", "node gpu uuid",
-		query{name: "Failures", unit: "none", expr: "topk(20, " + total(gpu.LedgerFailures, "node, gpu, uuid", "") + ")"})
-	b.bars(10, "GPU-hours lost by rack", "short", "The time in which GPUs were unhealthy or did not report.", "rack",
-		hours(gpu.LedgerRackSeconds, "rack", "unhealthy|unknown"))
+	failures := total(gpu.LedgerFailures, "cluster, node, gpu, uuid", "")
+	b.table(14, "Repeat offenders", "The 20 GPUs that failed most often.", "node gpu uuid cluster",
+		query{name: "Failures", unit: "none", expr: "topk(20, " + failures + ")"})
+	b.racks(10, "GPU-hours lost by rack", "short", "The time in which GPUs were unhealthy or did not report.",
+		hours(gpu.LedgerRackSeconds, "cluster, rack", "unhealthy|unknown"))
 	return b
 }

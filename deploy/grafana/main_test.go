@@ -10,6 +10,7 @@ import (
 	"github.com/grafana/grafana-foundation-sdk/go/prometheus"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
@@ -40,6 +41,7 @@ func TestPanels(t *testing.T) {
 	} {
 		d, err := b.Build()
 		require.NoError(t, err)
+		require.Equal(t, "varve", *d.Templating.List[0].Current.Value.String, "the UID of the data source")
 		widths := map[uint32]uint32{} // By position from the top.
 		for _, p := range d.Panels {
 			if p.Panel == nil {
@@ -50,7 +52,11 @@ func TestPanels(t *testing.T) {
 				query := target.(prometheus.Dataquery).Expr
 				expr, err := parser.NewParser(parser.Options{}).ParseExpr(literals.Replace(query))
 				require.NoError(t, err, query)
+				require.NotRegexp(t, `/ sum\(\w+\(`+gpu.LedgerRecordedSeconds, query, "restricted credentials cannot read it")
 				parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
+					if a, ok := n.(*parser.AggregateExpr); ok {
+						checkAggregation(t, a)
+					}
 					s, ok := n.(*parser.VectorSelector)
 					if !ok || s.Name == gpu.LedgerRecordedSeconds { // It has no labels.
 						return nil
@@ -68,5 +74,18 @@ func TestPanels(t *testing.T) {
 		for y, width := range widths {
 			require.EqualValues(t, 24, width, "%s at %d", b.name, y)
 		}
+	}
+}
+
+func checkAggregation(t *testing.T, a *parser.AggregateExpr) {
+	t.Helper()
+	by := func(names ...string) bool {
+		return slices.ContainsFunc(names, func(name string) bool { return slices.Contains(a.Grouping, name) })
+	}
+	if by("rack", "node", "gpu", "workload", "run") {
+		assert.True(t, by("cluster", "uuid"), "%s merges equal names of different clusters", a)
+	}
+	if a.Op == parser.SUM {
+		assert.NotContains(t, a.String(), "avg_over_time", "pods that follow each other would each count in full")
 	}
 }

@@ -20,34 +20,37 @@ func workloads() *board {
 	b.choose("model_name", "Served model", "vllm:num_requests_running")
 
 	const ofTeam = `{$filter, team=~"$team", workload!=""}`
-	sum := func(metric string) string { return "sum by (team, workload) (" + metric + ofTeam + ")" }
+	sum := func(metric string) string { return "sum by (cluster, team, workload) (" + metric + ofTeam + ")" }
 	share := sum("varve:gpu_workload_share_ratio")
 	largest := func(expr string) string { return expr + " and topk(100, " + share + ")" }
-	b.table(12, "Workloads", "The 100 workloads that hold the most GPUs.", "team workload",
+	b.table(12, "Workloads", "The 100 workloads that hold the most GPUs.", "team workload cluster",
 		query{name: "GPUs", unit: "none", expr: largest(share)},
 		query{name: "Utilization", unit: "percentunit", expr: largest(sum("varve:gpu_workload_busy_ratio") + " / " + share)},
 		query{name: "Power", unit: "watt", expr: largest(sum("varve:gpu_workload_power_watts"))})
 	const power = "avg_over_time(varve:gpu_workload_power_watts" + ofTeam + "[15m])"
-	b.table(12, "Stragglers", "Busy GPUs that drew less power over 15 minutes than their workload's others in the node.",
-		"node gpu workload", query{name: "Shortfall", unit: "percentunit", expr: `topk(10, 1 - (` + power + `
-			and varve:gpu_workload_share_ratio` + ofTeam + ` == 1
-			and avg_over_time(varve:gpu_workload_busy_ratio` + ofTeam + `[15m]) > 0.3)
-			/ on (cluster, node, team, workload) group_left ()
-			quantile by (cluster, node, team, workload) (0.5, ` + power + `) > 0)`})
+	const peers = "(cluster, node, namespace, workload)"
+	b.table(12, "Stragglers",
+		"GPUs that drew over 25% less power in 15 minutes than their busy peers in the node, as in the GPUStraggler alert.",
+		"node gpu workload cluster", query{name: "Shortfall", unit: "percentunit", expr: `topk(10,
+			1 - (` + power + ` and varve:gpu_workload_share_ratio` + ofTeam + ` == 1)
+			/ on ` + peers + ` group_left () quantile by ` + peers + ` (0.5, ` + power + `) > 0.25
+			and on ` + peers + `
+			count by ` + peers + ` (avg_over_time(varve:gpu_workload_busy_ratio` + ofTeam + `[15m]) > 0.7) >= 3)`})
 
 	b.row("Training")
 	const ofRun = `{$filter, run=~"$run"}`
-	perRun := func(expr string) query { return query{name: "{{run}}", expr: expr} }
+	perRun := func(expr string) query { return query{name: "{{run}} {{cluster}}", expr: expr} }
 	step := func(part string) string {
-		return "sum by (run) (rate(megatron_training_step_duration_ms_milliseconds_" + part + ofRun + "[$__rate_interval]))"
+		return "sum by (cluster, run) (rate(megatron_training_step_duration_ms_milliseconds_" + part + ofRun +
+			"[$__rate_interval]))"
 	}
 	b.graph(12, "Loss", "none", "A gap can mean that the loss is NaN.",
-		perRun("max by (run) (megatron_training_loss"+ofRun+")"))
+		perRun("max by (cluster, run) (megatron_training_loss"+ofRun+")"))
 	b.graph(12, "Step time", "ms", "The average duration of a step.", perRun(step("sum")+" / ("+step("count")+" > 0)"))
 	b.graph(12, "Training throughput", "suffix: tokens/s", "Tokens per second over all GPUs of a run.",
-		perRun("max by (run) (megatron_training_tokens_per_sec_per_second"+ofRun+")"))
+		perRun("max by (cluster, run) (megatron_training_tokens_per_sec_per_second"+ofRun+")"))
 	b.graph(12, "Compute per GPU", "tflops", "Divide by the GPU's peak for the model FLOPS utilization.",
-		perRun("max by (run) (megatron_training_throughput_tflops_TFLOP_per_second"+ofRun+")"))
+		perRun("max by (cluster, run) (megatron_training_throughput_tflops_TFLOP_per_second"+ofRun+")"))
 
 	b.row("Inference")
 	const ofModel = `$filter, model_name=~"$model_name"`
