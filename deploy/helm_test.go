@@ -354,10 +354,10 @@ func TestHelmOptions(t *testing.T) {
 	terms := ingester.Affinity.NodeAffinity.RequiredDuringSchedulingIgnoredDuringExecution.NodeSelectorTerms
 	require.Equal(t, []string{"a", "b", "c"}, terms[0].MatchExpressions[0].Values)
 	require.Len(t, ingester.TopologySpreadConstraints, 2)
-	for _, c := range ingester.TopologySpreadConstraints {
-		require.Equal(t, corev1.DoNotSchedule, c.WhenUnsatisfiable)
-		require.Equal(t, new(int32(3)), c.MinDomains)
-	}
+	hosts, zones := ingester.TopologySpreadConstraints[0], ingester.TopologySpreadConstraints[1]
+	require.Equal(t, corev1.ScheduleAnyway, hosts.WhenUnsatisfiable)
+	require.Equal(t, corev1.DoNotSchedule, zones.WhenUnsatisfiable)
+	require.Equal(t, new(int32(3)), zones.MinDomains)
 
 	require.Subset(t, ruler.Containers[0].Args, []string{
 		"--rules.dir=/etc/varve/rules", "--web.external-url=https://varve.example.net",
@@ -373,6 +373,7 @@ func TestHelmOptions(t *testing.T) {
 	backends := map[string]string{}
 	for _, p := range r.ingresses["varve"].Spec.Rules[0].HTTP.Paths {
 		backends[p.Path] = p.Backend.Service.Name
+		require.Equal(t, new("https"), r.services[p.Backend.Service.Name].Spec.Ports[0].AppProtocol)
 	}
 	require.Subset(t, backends, map[string]string{
 		"/": "varve-read", "/api/v1/write": "varve-write", "/otlp": "varve-write", "/prometheus/api/v1/push": "varve-write",

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Installs the programs that make test-integration needs into .tools, unless these versions are already present:
-#   .tools/conda  MinIO and its client, the DuckDB CLI with httpfs, pandas and Polars (from conda-forge)
-#   .tools/helm   Helm (from conda-forge)
-#   .tools/npm    Azurite, the Azure Storage emulator (from npm)
+#   .tools/conda       MinIO and its client, the DuckDB CLI with httpfs, pandas and Polars (from conda-forge)
+#   .tools/helm        Helm (from conda-forge)
+#   .tools/kubernetes  The control plane of Kubernetes, and etcd (from conda-forge, on Linux only)
+#   .tools/npm         Azurite, the Azure Storage emulator (from npm)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p .tools
@@ -31,6 +32,9 @@ conda_env conda "MinIO, DuckDB, pandas and Polars" \
   minio-server=2025.01.20 minio-client=2025.08.13 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1 \
   pandas=3 pyarrow=24 polars=1
 conda_env helm Helm kubernetes-helm=4.2.0
+if [ "$(uname)" = Linux ]; then
+  conda_env kubernetes Kubernetes kubernetes-server=1.34.3 etcd=3.4.16
+fi
 
 azurite=azurite@3.35.0
 require node "and run Azurite"

@@ -31,7 +31,7 @@ pod:
   affinity:
     podAntiAffinity:
       preferredDuringSchedulingIgnoredDuringExecution:
-        - {weight: 1, podAffinityTerm: {topologyKey: kubernetes.io/hostname}}
+        - {weight: 1, podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {c: d}}}}
   priorityClassName: monitoring
   extraArgs: [--log.format=json]
   extraEnv: [{name: GOGC, value: "50"}]

@@ -153,7 +153,11 @@ networkPolicy:
 podDisruptionBudget:
   enabled: true
 
-# One host name for writes, queries and the UI.
+# One host name for writes, queries and the UI. With tls.existingSecret, the controller must use HTTPS to reach Varve.
+# The services say so in appProtocol, but many controllers need an annotation:
+#   ingress-nginx  ingress.annotations: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS}
+#   AWS ALB        ingress.annotations: {alb.ingress.kubernetes.io/backend-protocol: HTTPS}
+#   Traefik        service.annotations: {traefik.ingress.kubernetes.io/service.serversscheme: https}
 ingress:
   enabled: false
   host: ""

@@ -57,27 +57,25 @@ spec:
               - {key: topology.kubernetes.io/zone, operator: In, values: {{ toJson . }}}
     {{- end }}
   {{- end }}
-  {{- if $cluster }}
+  {{- /* Other roles use the scheduler's default spreading. Unlike ours, it also works on nodes that have no zone. */}}
+  {{- if eq $role "ingester" }}
   topologySpreadConstraints:
-    - topologyKey: kubernetes.io/hostname
+    {{- range $key := list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+    - topologyKey: {{ $key }}
       maxSkew: 1
+      nodeTaintsPolicy: Honor {{- /* Otherwise, tainted GPU nodes count as empty domains that must be filled. */}}
       labelSelector: {matchLabels: {{ toJson $selector }}}
-      {{- if eq $role "ingester" }}
-      {{- /* Replicas never share a host, so writes would lack a quorum on fewer hosts. */}}
-      minDomains: {{ $v.cluster.replicationFactor }}
+      {{- /*
+      Replicas never share a host or a listed zone, so writes would lack a quorum in fewer domains. Only one constraint
+      is strict, because both cannot be met if the zones have different numbers of nodes.
+      */}}
+      {{- if eq (empty $zones) (hasSuffix "hostname" $key) }}
+      minDomains: {{ len $zones | default $v.cluster.replicationFactor }}
       whenUnsatisfiable: DoNotSchedule
       {{- else }}
       whenUnsatisfiable: ScheduleAnyway
       {{- end }}
-    - topologyKey: topology.kubernetes.io/zone
-      maxSkew: 1
-      labelSelector: {matchLabels: {{ toJson $selector }}}
-      {{- with $zones }}
-      minDomains: {{ len . }}
-      whenUnsatisfiable: DoNotSchedule
-      {{- else }}
-      whenUnsatisfiable: ScheduleAnyway
-      {{- end }}
+    {{- end }}
   {{- end }}
   containers:
     - name: varve

@@ -31,7 +31,7 @@ spec:
     {{- include "varve.selector" $ | nindent 4 }}
     app.kubernetes.io/component: {{ ternary $role "single" $cluster }}
   ports:
-    - {name: http, port: 9433, protocol: TCP}
+    - {name: http, port: 9433, protocol: TCP, appProtocol: http{{ if $.Values.tls.existingSecret }}s{{ end }}}
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
