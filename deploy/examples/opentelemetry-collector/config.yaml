@@ -28,6 +28,7 @@ exporters:
     headers:
       Authorization: Bearer ${env:VARVE_TOKEN}
     translation_strategy: UnderscoreEscapingWithoutSuffixes
+    disable_scope_info: true # Its labels have the collector's version, so each upgrade would replace all series.
     external_labels: {cluster: gpu-1}
   # Metrics of applications. Varve rejects delta temporality, so leave their SDKs at cumulative, the default.
   otlp_http:
