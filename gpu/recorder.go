@@ -36,8 +36,25 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 		}
 		r.tracker = t
 	}
+	if err := r.skipTo(ctx, query, steps.Start); err != nil {
+		return nil, err
+	}
+	m, err := r.advance(ctx, query, r.sources, steps)
+	switch {
+	case len(m) > 0 || err != nil:
+		return m, err
+	case len(r.tracker.devices) > 0:
+		return nil, rules.ErrPaused
+	}
+	return nil, rules.ErrInactive
+}
+
+// advance runs the tracker through the steps.
+func (r *recorder) advance(
+	ctx context.Context, query rules.QueryFunc, sources []source, steps rules.Steps,
+) (promql.Matrix, error) {
 	t := r.tracker
-	rows, err := readSources(ctx, query, r.sources, steps, len(t.devices) > 0)
+	rows, err := readSources(ctx, query, sources, steps, len(t.devices) > 0)
 	if err != nil {
 		return nil, err
 	}
@@ -51,14 +68,33 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 			return nil, fmt.Errorf("read operator actions: %w", err)
 		}
 	}
-	m := t.run(rows, actions, steps, r.linger)
-	switch {
-	case len(m) > 0:
-		return m, nil
-	case len(t.devices) > 0:
-		return nil, rules.ErrPaused
+	return t.run(rows, actions, steps, r.linger), nil
+}
+
+// skipTo runs the tracker through the last steps before start that it has missed, and discards the result. Otherwise a
+// failure that began in them would count at start, and again when a backfill records them.
+func (r *recorder) skipTo(ctx context.Context, query rules.QueryFunc, start int64) error {
+	steps := rules.StepsIn(max(r.tracker.time+1, start-historyWindow.Milliseconds()), start-1, r.cfg.Interval)
+	if steps.Len() == 0 {
+		return nil
 	}
-	return nil, rules.ErrInactive
+	_, err := r.advance(ctx, query, r.healthSources(), steps)
+	return err
+}
+
+// healthSources returns the source rules on which the identity and health of a GPU depend.
+func (r *recorder) healthSources() []source {
+	needed := []string{
+		signalPower, signalTemperature, signalEnergy, signalXID, signalUnhealthy, signalRemapFailed, signalNodeInfo,
+		signalNodeAlias,
+	}
+	sources := slices.Clone(r.sources)
+	for i, s := range sources {
+		sources[i].signals = slices.DeleteFunc(slices.Clone(s.signals), func(rule *rules.Rule) bool {
+			return !slices.Contains(needed, signalOf(rule))
+		})
+	}
+	return sources
 }
 
 // readSources evaluates the source rules. It returns no rows if no GPU is reporting or in the inventory.
@@ -142,17 +178,11 @@ const historyWindow = 30 * time.Minute
 
 // restoreHistory recomputes the history of the GPUs from the samples that precede the tracker's last step.
 func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker) error {
-	sources := slices.Clone(r.sources)
-	for i, s := range sources {
-		sources[i].signals = slices.DeleteFunc(slices.Clone(s.signals), func(rule *rules.Rule) bool {
-			return !slices.Contains([]string{signalPower, signalTemperature, signalEnergy, signalXID}, signalOf(rule))
-		})
-	}
 	steps := rules.StepsIn(max(0, t.time-historyWindow.Milliseconds()), t.time, r.cfg.Interval)
 	if steps.Len() == 0 {
 		return nil
 	}
-	rows, err := readSources(ctx, query, sources, steps, false)
+	rows, err := readSources(ctx, query, r.healthSources(), steps, false)
 	if err != nil {
 		return err
 	}

@@ -204,6 +204,35 @@ func TestFailuresAreCountedOnce(t *testing.T) {
 	}
 }
 
+// Live evaluation starts at the present, and a backfill records the steps before it later.
+func TestFailuresAreCountedOnceAcrossAGap(t *testing.T) {
+	t.Parallel()
+	tracker := inventoryGroup(t).Rules[0].Custom
+	for _, name := range []string{"worse XID takes over", "frozen", "missing after its node has rebooted"} {
+		for _, gapStart := range []int{0, 5} {
+			db, failures := memDB{}, 0
+			inventoryCases[name].setup(db)
+			for _, span := range [][2]int{{0, gapStart - 1}, {40, 60}, {gapStart, 39}} {
+				if span[0] > span[1] {
+					continue
+				}
+				steps := rules.StepsIn(minute(span[0]), minute(span[1]), time.Minute)
+				m, err := tracker.New(time.Hour).Record(t.Context(), db.query, steps)
+				require.NoError(t, err)
+				for _, s := range m {
+					if s.Metric.Get("__name__") == LedgerFailures {
+						failures += len(s.Floats)
+					}
+				}
+				if span[0] == 0 {
+					db.insert(m...)
+				}
+			}
+			assert.Equal(t, 1, failures, "%s, with a gap from minute %d", name, gapStart)
+		}
+	}
+}
+
 // A ruler that takes over at any step records the same series as one that never stopped.
 func TestRestore(t *testing.T) {
 	t.Parallel()
@@ -219,8 +248,10 @@ func TestRestore(t *testing.T) {
 					if q.Internal {
 						return db.query(ctx, q)
 					}
-					if _, ok := sources[q.Expr]; !ok { // The first run covers all steps.
-						sources[q.Expr], err = db.query(ctx, q)
+					if _, ok := sources[q.Expr]; !ok {
+						all := q
+						all.Steps = rules.StepsIn(minute(0), minute(60), time.Minute)
+						sources[q.Expr], err = db.query(ctx, all)
 					}
 					wanted := func(p promql.FPoint) bool { return q.Steps.Start <= p.T && p.T <= q.Steps.End }
 					return rules.Filter(sources[q.Expr], wanted), err

@@ -136,7 +136,7 @@ func (r *Request) idleCost(metric string, by []string) string {
 
 const queuedMetric = "varve:scheduler_gpus"
 
-// reader runs queries, two at a time.
+// reader runs queries concurrently.
 type reader struct {
 	ctx   context.Context
 	query rules.QueryFunc
@@ -177,7 +177,7 @@ func (rd *reader) instant(dst *amounts, expr string, at time.Time) error {
 func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error) {
 	d, rd := &data{}, &reader{query: query}
 	rd.group, rd.ctx = errgroup.WithContext(ctx)
-	rd.group.SetLimit(2)
+	rd.group.SetLimit(4)
 	rd.group.Go(func() error { return r.readWorkloads(rd, &d.workloads) })
 
 	instant := func(dst *amounts, expr string, at time.Time) {

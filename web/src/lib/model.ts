@@ -102,6 +102,7 @@ export class Snapshot {
       ...fields.map(this.read),
     ]);
     for (const { labels } of owners.sort((a, b) => b.value - a.value)) gpus.get(labels.uuid)?.owners.push(labels);
+    faults.sort((a, b) => +!a.labels.xid - +!b.labels.xid); // An XID says more than its symptoms.
     for (const fault of faults) gpus.get(fault.labels.uuid)?.faults.push(fault);
     assign(gpus, fields, values);
     for (const gpu of gpus.values()) gpu.state = stateOf(gpu);

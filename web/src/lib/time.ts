@@ -23,6 +23,10 @@ export function formatDuration(seconds: number, maxUnits = Infinity) {
   return parts.slice(0, maxUnits).join("") || "0s";
 }
 
+/** Formats how long ago something began, without seconds once it is a minute old. */
+export const formatAge = (seconds: number) =>
+  formatDuration(seconds < MINUTE ? Math.max(0, seconds) : seconds - (seconds % MINUTE), 2);
+
 export interface Window {
   range: number;
   end: number;

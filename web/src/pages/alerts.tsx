@@ -5,7 +5,7 @@ import { type Labels, useLoad } from "../lib/api";
 import { compareText, format, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { gpuName, links, workloadName } from "../lib/model";
-import { formatDuration, parseTime, useNow } from "../lib/time";
+import { formatAge, formatDuration, parseTime, useNow } from "../lib/time";
 import { choice, href, setParams } from "../lib/url";
 import { Backtest } from "./backtest";
 
@@ -116,7 +116,7 @@ function Active({ groups, now }: { groups: Group[]; now: number }) {
                 title: "Active for",
                 unit: "seconds",
                 value: (a) => now - parseTime(a.activeAt),
-                render: (a) => formatDuration(Math.max(0, now - parseTime(a.activeAt)), 2),
+                render: (a) => formatAge(now - parseTime(a.activeAt)),
               },
             ]}
           />

@@ -2,7 +2,7 @@
 import { useMemo, useState } from "preact/hooks";
 import { Chart, type Line } from "../components/chart";
 import { Field, Select } from "../components/controls";
-import { Badge, Card, Icon, Loaded, Notice, PageHeader, Tile } from "../components/layout";
+import { Badge, Card, Empty, Icon, Loaded, Notice, PageHeader, Tile } from "../components/layout";
 import { type Column, Table } from "../components/table";
 import { Client, type Labels, useLoad } from "../lib/api";
 import { type Unit, format, formatDate } from "../lib/format";
@@ -284,9 +284,13 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
       title={cluster ? `Forecast for ${cluster}` : "Forecast"}
       note={history.at(-1) && `From the daily averages up to ${formatDate(dayOf(history.at(-1)!.date))}`}
     >
-      <p>
-        <b>{outcome}</b> <span class="muted">{details.join(" ")}</span>
-      </p>
+      {history.length > 1 ? (
+        <p>
+          <b>{outcome}</b> <span class="muted">{details.join(" ")}</span>
+        </p>
+      ) : (
+        <Empty>{summary}</Empty>
+      )}
       {history.length > 1 && <Chart days {...chart} />}
       <Queries
         measures={Object.entries(forecast.queries).map(([title, query]) => ({ title, query }))}
@@ -324,7 +328,7 @@ function TableCard({ table, report }: { table: ReportTable; report: Report }) {
   return (
     <Card
       title={table.title}
-      note={table.note}
+      note={table.id === "periods" && !param("promql") ? undefined : table.note} // That one is about its queries.
       actions={<Download file={`${table.id}.csv`} params={{ format: "csv", table: table.id }} text="CSV" />}
     >
       <Table

@@ -11,7 +11,7 @@ import { format, formatTime } from "../lib/format";
 import { groupBy, mean } from "../lib/math";
 import { type GPU, type Reading, Snapshot, faultName, workloadKey } from "../lib/model";
 import { useTheme } from "../lib/theme";
-import { DAY, type Window, formatDuration, setWindow, steps, timeParam, useWindow } from "../lib/time";
+import { DAY, type Window, formatAge, setWindow, steps, timeParam, useWindow } from "../lib/time";
 import { choice, param, setParams } from "../lib/url";
 import { NoGPUs } from "./welcome";
 
@@ -188,7 +188,7 @@ function Attention({ gpus, time }: { gpus: GPU[]; time: number }) {
               {
                 title: "For",
                 value: (g) => g.faults[0]?.value,
-                render: (g) => formatDuration(time - g.faults[0].value, 2),
+                render: (g) => formatAge(time - g.faults[0].value),
               },
               { title: "Temperature", unit: "celsius", value: (g) => g.temperature },
             ]}
