@@ -211,8 +211,8 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 		return daily(func(length time.Duration) string { return r.sumOver(metric, length, by) })
 	}
 	d.seconds, d.joules = sums(gpu.LedgerTeamSeconds, "cluster", "state"), sums(gpu.LedgerTeamJoules)
-	d.recorded, d.pastFailures = sums(gpu.LedgerRecordedSeconds), sums(gpu.LedgerFailures, "uuid")
-	d.queued = daily(r.queuedSeconds)
+	d.recorded, d.queued = sums(gpu.LedgerRecordedSeconds), daily(r.queuedSeconds)
+	d.pastFailures = sums(gpu.LedgerFailures, "cluster", "node", "gpu", "uuid", "model", "reason")
 
 	err := rd.group.Wait()
 	d.warnings = slices.Compact(slices.Sorted(slices.Values(rd.warnings)))

@@ -181,14 +181,19 @@ func (t *Trend) describe() string {
 	switch {
 	case t.Demand >= t.Capacity:
 		outcome = "Capacity has run out."
-	case t.RunsOut != "" && t.Latest != "":
-		outcome = fmt.Sprintf("Capacity runs out around %s (%s to %s).", t.RunsOut, t.Earliest, t.Latest)
 	case t.RunsOut != "":
-		outcome = fmt.Sprintf("Capacity runs out around %s (%s or later).", t.RunsOut, t.Earliest)
+		outcome = fmt.Sprintf("Capacity runs out around %s (%s).", t.RunsOut, t.span())
 	}
-	return fmt.Sprintf("%s Demand is %.0f of %.0f healthy GPUs, and changes by %+.1f a week. In %d past forecasts of "+
-		"%d days, this method was off by %.1f GPUs on average.",
-		outcome, t.Demand, t.Capacity, 7*t.PerDay, t.Trials, t.HorizonDays, t.Error)
+	return fmt.Sprintf("%s Demand is %.0f GPUs against a capacity of %.0f, and changes by %+.1f a week. Looking %d days "+
+		"ahead, this method has been off by %.1f GPUs on average, in %d trials.",
+		outcome, t.Demand, t.Capacity, 7*t.PerDay, t.HorizonDays, t.Error, t.Trials)
+}
+
+func (t *Trend) span() string {
+	if t.Latest == "" {
+		return t.Earliest + " or later"
+	}
+	return t.Earliest + " to " + t.Latest
 }
 
 // fit returns a line through the recent demand. Its slope is the median of the slopes between days a whole number of

@@ -30,6 +30,7 @@ type chart struct {
 	Legend []Column
 	Bars   []bar
 	Lines  []line
+	Band   string // The points of a polygon.
 	YTicks []tick
 	XTicks []tick
 }
@@ -95,7 +96,7 @@ func (r *Report) periodChart(t *Table) (c chart) {
 	return c
 }
 
-// forecastChart shows the history, and the trend for up to as many days again.
+// forecastChart shows the history, and the trend until capacity runs out, for at most half a year.
 func (r *Report) forecastChart(f Forecast) (c chart) {
 	first, _ := time.Parse(time.DateOnly, f.History[0].Date)
 	index := func(d Day) float64 {
@@ -103,26 +104,35 @@ func (r *Report) forecastChart(f Forecast) (c chart) {
 		return date.Sub(first).Hours() / 24
 	}
 	last := index(f.History[len(f.History)-1])
-	future := f.Trend.Demand + f.Trend.PerDay*last
-	top := future
+	end := last + 28
+	if f.Trend.RunsOut != "" {
+		end = min(last+180, max(end, index(Day{Date: f.Trend.RunsOut})+7))
+	}
+	future := f.Trend.Demand + f.Trend.PerDay*(end-last)
+	top := future + f.Trend.Error
 	for _, d := range f.History {
 		top = max(top, d.demand(), d.Capacity)
 	}
 	y := c.scaleY(r, top)
-	point := func(i, v float64) string { return fmt.Sprintf("%.1f,%.1f", chartWidth*i/(2*last), y(v)) }
+	point := func(i, v float64) string { return fmt.Sprintf("%.1f,%.1f", chartWidth*i/end, y(v)) }
 	var demand, capacity []string
 	for _, d := range f.History {
 		demand, capacity = append(demand, point(index(d), d.demand())), append(capacity, point(index(d), d.Capacity))
 	}
 	c.Legend = []Column{
-		{ID: "busy", Title: "Demand"}, {ID: "idle", Title: "Trend"}, {ID: "unknown", Title: "Healthy GPUs"},
+		{ID: "unknown", Title: "Healthy GPUs"}, {ID: "busy", Title: "Allocated and queued"},
+		{ID: "idle", Title: "Forecast, with its past error"},
 	}
+	now, e := f.Trend.Demand, f.Trend.Error
+	c.Band = strings.Join([]string{
+		point(last, now+e), point(end, future+e), point(end, future-e), point(last, now-e),
+	}, " ")
 	c.Lines = []line{
-		{"unknown", strings.Join(append(capacity, point(2*last, f.Trend.Capacity)), " ")},
-		{"busy", strings.Join(demand, " ")}, {"idle dashed", point(last, f.Trend.Demand) + " " + point(2*last, future)},
+		{"unknown", strings.Join(append(capacity, point(end, f.Trend.Capacity)), " ")},
+		{"busy", strings.Join(demand, " ")}, {"idle dashed", point(last, now) + " " + point(end, future)},
 	}
-	for i := 0.0; i < 2*last; i += 1 + float64(int(last/3)) {
-		c.XTicks = append(c.XTicks, tick{chartWidth * i / (2 * last), first.AddDate(0, 0, int(i)).Format(time.DateOnly)})
+	for i := 0.0; i < end; i += 1 + float64(int(end/6)) {
+		c.XTicks = append(c.XTicks, tick{chartWidth * i / end, first.AddDate(0, 0, int(i)).Format(time.DateOnly)})
 	}
 	return c
 }

@@ -122,19 +122,6 @@ func (r *Report) figure(id string) float64 {
 	panic(id)
 }
 
-// table returns the rows of a table as maps from column IDs to cells.
-func (r *Report) table(id string) (rows []map[string]any) {
-	for _, t := range r.Tables {
-		for i := 0; t.ID == id && i < len(t.Rows); i++ {
-			rows = append(rows, map[string]any{})
-			for k, c := range t.Columns {
-				rows[i][c.ID] = t.Rows[i][k]
-			}
-		}
-	}
-	return rows
-}
-
 func TestLedgerMatchesSimulation(t *testing.T) {
 	t.Parallel()
 	from := time.Date(2026, 3, 2, 0, 0, 0, 0, time.UTC)
@@ -195,7 +182,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 				}
 			}
 		}
-		rows := report.table("teams")
+		rows := report.records("teams")
 		require.Len(t, rows, len(teams))
 		for _, row := range rows {
 			got := usage{row["busy"].(float64), row["idle"].(float64), row["energy"].(float64)}
@@ -215,7 +202,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 
 	t.Run("failures are counted once", func(t *testing.T) {
 		reasons := []any{}
-		for _, row := range report.table("offenders") {
+		for _, row := range report.records("offenders") {
 			require.Equal(t, 1.0, row["failures"])
 			reasons = append(reasons, row["reasons"])
 		}
@@ -241,7 +228,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		}
 		for _, table := range report.Tables {
 			require.NotEmpty(t, table.Rows, table.ID)
-			for i, row := range report.table(table.ID) {
+			for i, row := range report.records(table.ID) {
 				for _, c := range table.Columns {
 					if c.Query != "" && row[c.ID] != nil && i < 2 {
 						check(c, row, row[c.ID])
@@ -252,7 +239,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 	})
 
 	t.Run("days follow the time zone", func(t *testing.T) {
-		rows := s.report("start=2026-03-01&timezone=America/St_Johns", to).table("periods") // UTC-3:30.
+		rows := s.report("start=2026-03-01&timezone=America/St_Johns", to).records("periods") // UTC-3:30.
 		require.Len(t, rows, 2)
 		for i, hours := range []float64{3.5, 8.5} {
 			sum := 0.0
@@ -287,7 +274,7 @@ func TestLedgerOfRealIncidents(t *testing.T) {
 	require.InEpsilon(t, 4115.3-1357.3, report.figure("busy"), 0.005)
 	require.Zero(t, report.figure("idle"))
 	require.Contains(t, report.Notes[1], "exporter reports no workloads")
-	worst := report.table("offenders")[0]
+	worst := report.records("offenders")[0]
 	require.Equal(t, 6.0, worst["failures"])
 	require.Contains(t, worst["node"], "6a5e")
 }

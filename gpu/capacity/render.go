@@ -20,23 +20,30 @@ func (r *Report) format(c Column, value any) string {
 	switch text, _ := value.(string); {
 	case c.ID == "status" && text == "":
 		return ""
-	case !ok: // A label's value must not be able to control the terminal.
-		return cmp.Or(strings.Map(func(r rune) rune {
-			if unicode.IsControl(r) {
-				return unicode.ReplacementChar
-			}
-			return r
-		}, text), "-")
+	case !ok:
+		return cmp.Or(printable(text), "-")
 	case c.Unit == unitRatio:
 		return fmt.Sprintf("%.1f%%", 100*v)
-	case v == math.Trunc(v) || math.Abs(v) >= 100 && c.Unit != unitRate:
-		digits := fmt.Sprintf("%.0f", v)
+	case v == math.Trunc(v) || v >= 100 && c.Unit != unitRate || v >= 1 && c.Unit == unitCurrency:
+		digits := fmt.Sprintf("%.0f", math.Round(v))
 		for i := len(digits) - 3; i > 0; i -= 3 {
 			digits = digits[:i] + "," + digits[i:]
 		}
 		return digits
+	case v < 1:
+		return fmt.Sprintf("%.2f", v)
 	}
 	return fmt.Sprintf("%.1f", v)
+}
+
+// printable keeps a label's value from controlling the terminal.
+func printable(text string) string {
+	return strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) {
+			return unicode.ReplacementChar
+		}
+		return r
+	}, text)
 }
 
 // unit returns the unit to show beside a column's title.
@@ -79,7 +86,12 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 			fmt.Fprintf(w, "  # %s: %s\n", title, expr)
 		}
 	}
-	fmt.Fprintf(w, "GPU capacity, %s\n\n", r.heading())
+	fmt.Fprintf(w, "GPU capacity, %s\n", r.heading())
+	line(printable(r.Prices))
+	for _, f := range r.Findings {
+		fmt.Fprintf(w, "\n%s: %s\n  %s\n", printable(f.Title), printable(f.Answer), printable(f.Detail))
+	}
+	fmt.Fprintln(w)
 	for _, f := range r.Summary {
 		fmt.Fprintf(w, "%s\t%s\n", f.Title, strings.TrimSpace(r.format(f.Column, f.Value)+" "+r.unit(f.Column)))
 	}
@@ -108,7 +120,7 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 			}
 			line(strings.Join(cells, "\t"))
 		}
-		if queries || t.ID != "periods" {
+		if queries || t.ID != "periods" { // Its note is about the queries.
 			line(t.Note)
 		}
 		for _, c := range t.Columns {
@@ -125,7 +137,7 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 // shortTitles keep text tables narrow.
 var shortTitles = map[string]string{
 	"idle": "Idle", "idleRatio": "Idle share", "idleCost": "Idle cost", "energyCost": "Energy cost",
-	"fragmentation": "Fragm.", "utilization": "Util.", "recentFailures": "In 6 months",
+	"fragmentation": "Fragm.", "utilization": "Util.",
 }
 
 func (r *Report) forecastTitle(f Forecast) string {

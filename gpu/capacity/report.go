@@ -23,11 +23,14 @@ type Report struct {
 	Timezone string    `json:"timezone"`
 	Period   string    `json:"period"`
 	Currency string    `json:"currency"`
+	// Prices states the prices behind the costs, for people to read.
+	Prices string `json:"prices,omitempty"`
 	// AsOf is the time of the forecasts and of the GPUs' status.
 	AsOf time.Time `json:"asOf"`
 	// ProvisionalFrom is the time from which the ledger may still be corrected for late samples.
 	ProvisionalFrom time.Time `json:"provisionalFrom"`
 
+	Findings  []Finding  `json:"findings"`
 	Summary   []Figure   `json:"summary"`
 	Tables    []*Table   `json:"tables"`
 	Forecasts []Forecast `json:"forecasts"`
@@ -76,6 +79,9 @@ type measure struct {
 
 const (
 	topRows = 20
+	// minRepeats is the number of failures that make a GPU a repeat offender.
+	minRepeats    = 2
+	statusRemoved = "removed"
 	// settleTime is how long after the end of a UTC day its ledger is normally final; see docs/design/ruler.md.
 	settleTime = 9 * time.Hour
 )
@@ -90,16 +96,16 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.Now.Add(-settleTime).Truncate(24 * time.Hour),
-		Notes: b.notes(), Forecasts: b.forecasts(),
+		Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
 	for _, m := range b.fleetMeasures() {
 		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
 	}
 	report.Tables = []*Table{
-		b.teams(), b.workloads(), b.periods(report.ProvisionalFrom), b.clusters(),
-		b.failureRates("models", "Failures by model", "model"),
-		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.offenders(),
+		b.teams(), b.workloads(), b.offenders(), b.failureRates("models", "Failures by model", "model"),
+		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.periods(report.ProvisionalFrom),
 	}
+	report.Findings = report.findings()
 	return report, nil
 }
 
@@ -226,7 +232,7 @@ func (b builder) teams() *Table {
 	groups := b.data.teams.groups(by...)
 	measures := append(b.waste(gpu.LedgerTeamSeconds, by, groups), b.energyMeasures(by)...)
 	names := keys(b.data.teams.where("state", gpu.Busy, gpu.Idle).groups(by...))
-	t := table("teams", "Teams", by, names, measures, "idle", math.MaxInt)
+	t := table("teams", "Waste by team", by, names, measures, "idle", math.MaxInt)
 	if slices.Contains(names, "") {
 		t.Note = "The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
 	}
@@ -266,52 +272,61 @@ func (b builder) failureRates(id, title string, by ...string) *Table {
 	return table(id, title, by, keys(groups), []measure{total, failures, rate, unhealthy}, "failureRate", topRows)
 }
 
-// recentFailures counts the failures since the start of the forecast's history, so that a short report also shows which
-// GPUs keep failing.
-func (b builder) recentFailures() measure {
+// recentFailures returns the failures since the start of the forecast's history by GPU, and their number. With them, a
+// short report also shows which GPUs keep failing.
+func (b builder) recentFailures() (map[string]amounts, measure) {
 	from, to := b.historyStart(), hourEnd(b.AsOf)
 	groups := b.pastFailures.between(from, to, "year").all().groups("uuid")
 	query := fmt.Sprintf("sum by (uuid) (sum_over_time(%s[%s] @ %d))",
 		b.selector(gpu.LedgerFailures), model.Duration(to.Sub(from)), to.Unix())
-	return measure{
+	return groups, measure{
 		Column{"recentFailures", "Failures in 6 months", unitCount, query},
 		func(key string) float64 { return groups[key].sum() },
 	}
 }
 
-// offenders lists the GPUs that failed or were unhealthy in the range, starting with those that fail most often.
+// list returns the distinct values of a label, separated by commas.
+func (a amounts) list(label string) string {
+	values := slices.DeleteFunc(keys(a.groups(label)), func(v string) bool { return v == "" })
+	return strings.Join(slices.Sorted(slices.Values(values)), ", ")
+}
+
+// offenders lists the GPUs that failed or were unhealthy in the range, and those in service that keep failing.
 func (b builder) offenders() *Table {
 	by := []string{"uuid"}
-	failures, downtime, faults := b.failures.groups(by...), b.downtime.groups(by...), b.faults.groups(by...)
-	count, recent := b.failureCount(by), b.recentFailures()
-	hours := b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
-	ids := slices.Compact(slices.Sorted(slices.Values(append(keys(failures), keys(downtime)...))))
+	failures, downtime := b.failures.groups(by...), b.downtime.groups(by...)
+	faults, inventory := b.faults.groups(by...), b.inventory.groups(by...)
+	status := func(id string) string {
+		switch {
+		case len(faults[id]) > 0:
+			return "down (" + faults[id].list("reason") + ")"
+		case len(inventory[id]) > 0:
+			return "working"
+		case len(inventory) > 0:
+			return statusRemoved
+		}
+		return ""
+	}
+	past, recent := b.recentFailures()
+	count, hours := b.failureCount(by), b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
+	repeating := slices.DeleteFunc(keys(past), func(id string) bool {
+		return recent.value(id) < minRepeats || status(id) == statusRemoved
+	})
+	ids := slices.Compact(slices.Sorted(slices.Values(slices.Concat(keys(failures), keys(downtime), repeating))))
 	slices.SortStableFunc(ids, func(x, y string) int {
 		return cmp.Or(cmp.Compare(max(count.value(y), recent.value(y)), max(count.value(x), recent.value(x))),
 			cmp.Compare(hours.value(y), hours.value(x)))
 	})
 	t := table("offenders", "Repeat offenders", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
-		nil, []measure{count, recent, hours}, "", 0)
+		nil, []measure{recent, count, hours}, "", 0)
 	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a vanished GPU. " +
 		"The status is as of " + b.AsOf.Format(timeFormat) + "."
 	for _, id := range ids[:min(topRows, len(ids))] {
-		known := slices.Concat(failures[id], downtime[id], faults[id])
-		list := func(a amounts, label string) string {
-			values := slices.DeleteFunc(keys(a.groups(label)), func(v string) bool { return v == "" })
-			return strings.Join(slices.Sorted(slices.Values(values)), ", ")
-		}
-		status := ""
-		switch {
-		case len(faults[id]) > 0:
-			status = "down (" + list(faults[id], "reason") + ")"
-		case len(b.inventory.where("uuid", id)) > 0:
-			status = "working"
-		case len(b.inventory) > 0:
-			status = "removed"
-		}
+		known := slices.Concat(failures[id], past[id], downtime[id], faults[id])
 		t.Rows = append(t.Rows, []any{
-			list(known, "cluster"), list(known, "node"), list(known, "gpu"), id, list(known, "model"),
-			list(failures[id], "reason"), status, count.value(id), recent.value(id), hours.value(id),
+			known.list("cluster"), known.list("node"), known.list("gpu"), id, known.list("model"),
+			slices.Concat(failures[id], past[id]).list("reason"), status(id),
+			recent.value(id), count.value(id), hours.value(id),
 		})
 	}
 	return t
@@ -321,7 +336,7 @@ func (b builder) periods(provisionalFrom time.Time) *Table {
 	t := &Table{
 		ID: "periods", Title: "By " + b.Period, Rows: [][]any{},
 		Columns: []Column{{ID: "period", Title: "From"}, {ID: "status", Title: "Status"}},
-		Note:    "To reproduce a row, evaluate the queries at its end, with its length as their range.",
+		Note:    "The queries give a row when they are evaluated at its end, with a range as long as the row.",
 	}
 	length := time.Duration(map[string]int{"day": 1, "week": 7, "month": 30}[b.Period]) * 24 * time.Hour
 	states := [][2]string{
@@ -383,7 +398,7 @@ func (b builder) coverageNotes() (notes []string) {
 
 func (b builder) notes() []string {
 	if len(b.data.teams) == 0 {
-		return []string{"The ledger has no entries in this time range. Run varve gpu doctor to see why."}
+		return []string{"The ledger has no entries in this time range. If GPUs were reporting, run varve gpu doctor."}
 	}
 	notes := append([]string{}, b.coverageNotes()...)
 	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {

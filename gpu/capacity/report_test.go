@@ -129,7 +129,7 @@ func TestForecastWithUnknownTime(t *testing.T) {
 			s.add(start.Add(time.Duration(h+1)*time.Hour), 3600*n, gpu.LedgerTeamSeconds, "state", state)
 		}
 	}
-	require.Contains(t, s.report("", start.AddDate(0, 0, 60)).Forecasts[0].Summary, "Demand is 60 of 84 healthy GPUs")
+	require.Contains(t, s.report("", start.AddDate(0, 0, 60)).Forecasts[0].Summary, "is 60 GPUs against a capacity of 84")
 }
 
 func (s *store) add(at time.Time, v float64, pairs ...string) {
@@ -141,22 +141,31 @@ func (s *store) add(at time.Time, v float64, pairs ...string) {
 // A report on last week says which GPU to replace and when capacity runs out now, unless it is given an end.
 func TestAsOf(t *testing.T) {
 	s, now := newLedger(t, 39, func(day int) float64 { return 50 + float64(day) }) // It ends on a Friday.
-	for id, daysAgo := range map[string][]int{"often": {30, 8, 2}, "twice": {9, 7}, "long ago": {25, 24, 23, 22}} {
+	for id, daysAgo := range map[string][]int{"often": {30, 8, 3, 2}, "twice": {9, 7}, "earlier": {25, 24, 23}, "once": {20}} {
 		for _, n := range daysAgo {
 			s.add(now.AddDate(0, 0, -n), 1, gpu.LedgerFailures, "uuid", id)
 		}
 	}
 	s.add(now, 1, "varve:gpu_fault_timestamp_seconds", "uuid", "often", "reason", "xid")
 	offenders := func(r *Report) (rows []string) {
-		for _, row := range r.table("offenders") {
+		for _, row := range r.records("offenders") {
 			rows = append(rows, fmt.Sprint(row["uuid"], ": ", row["failures"], row["recentFailures"], " ", row["status"]))
 		}
 		return rows
 	}
 	current, past := s.report("range=last-week", now), s.report("start=2026-02-02&end=2026-02-09", now)
 	require.Equal(t, past.Summary, current.Summary)
-	require.Equal(t, []string{"often: 1 3 down (xid)", "twice: 2 2 "}, offenders(current))
-	require.Equal(t, []string{"often: 1 2 ", "twice: 2 2 "}, offenders(past))
+	require.Equal(t, []string{"often: 1 4 down (xid)", "earlier: 0 3 ", "twice: 2 2 "}, offenders(current))
+	require.Equal(t, []string{"earlier: 0 3 ", "often: 1 2 ", "twice: 2 2 "}, offenders(past))
+	var findings []string
+	for _, f := range current.Findings {
+		findings = append(findings, f.Answer+": "+f.Detail)
+	}
+	require.Equal(t, []string{
+		hostile + ": 13,608 GPU-hours were allocated but idle, 100.0% of its allocation.",
+		"often: It has failed 4 times in six months, and is down (xid).",
+		"Around 2026-02-24: Past errors suggest 2026-02-24 to 2026-02-24.",
+	}, findings)
 	require.Len(t, current.Forecasts[0].History, 39)
 	require.Len(t, past.Forecasts[0].History, 35)
 }
@@ -164,7 +173,7 @@ func TestAsOf(t *testing.T) {
 func TestDaysFollowDaylightSavingTime(t *testing.T) {
 	s, end := newLedger(t, 70, func(int) float64 { return 100 })
 	var hours []any
-	for _, row := range s.report("start=2026-03-07&end=2026-03-10&timezone=America/New_York", end).table("periods") {
+	for _, row := range s.report("start=2026-03-07&end=2026-03-10&timezone=America/New_York", end).records("periods") {
 		hours = append(hours, row["idle"])
 	}
 	require.Equal(t, []any{2400.0, 2300.0, 2400.0}, hours)

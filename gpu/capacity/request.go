@@ -206,6 +206,25 @@ func periodStart(t time.Time, period string) time.Time {
 	return start
 }
 
+// describePrices returns a line that states the prices, or "" if there are none.
+func (r *Request) describePrices() string {
+	var parts []string
+	for _, p := range r.prices {
+		part := fmt.Sprintf("%g %s per GPU-hour", p.perHour, r.currency)
+		if p.model != "" {
+			part += " of " + p.model
+		}
+		parts = append(parts, part)
+	}
+	if r.energyPrice > 0 {
+		parts = append(parts, fmt.Sprintf("%g %s per kWh", r.energyPrice, r.currency))
+	}
+	if len(parts) == 0 {
+		return ""
+	}
+	return "Prices: " + strings.Join(parts, ", ")
+}
+
 // priceOf returns the price of a GPU-hour, or 0.
 func (r *Request) priceOf(gpuModel string) float64 {
 	for _, p := range r.prices {
