@@ -85,7 +85,7 @@ Varve is running at $url (after $SECONDS s). Some things to find out:
   Which GPU should be replaced?
   When does the cluster run out of GPUs?
 
-The last three are also in: $bin/varve capacity --url=$url
+The last three are also in: $bin/varve capacity --range=last-week --url=$url
 For Grafana, add the address as a Prometheus data source, and import deploy/grafana/dashboards.
 The log is in $log. Press Ctrl-C to stop.
 END

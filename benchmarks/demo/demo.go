@@ -2,6 +2,7 @@
 package demo
 
 import (
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
@@ -66,7 +67,12 @@ func (s Scenario) History() []Period {
 // Recent returns the periods between the history and the start.
 func (s Scenario) Recent() []Period {
 	from := s.Start.Add(-detailed)
-	return []Period{s.coarse(s.midnight(), from, 2*time.Minute), {From: from, To: s.Start, Config: s.Config()}}
+	// The model of these periods starts without an inventory, so all GPUs must report by its first step.
+	first := slices.MinFunc([]time.Time{from, s.midnight().Add(2 * time.Minute)}, time.Time.Compare)
+	return []Period{
+		s.coarse(s.midnight(), first, 30*time.Second), s.coarse(first, from, 2*time.Minute),
+		{From: from, To: s.Start, Config: s.Config()},
+	}
 }
 
 // coarse returns a period with little more than the GPU model needs.

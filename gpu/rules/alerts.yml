@@ -362,6 +362,6 @@ groups:
         labels: {severity: info}
         annotations:
           summary: >-
-            {{ $labels.workload }} has held {{ $value | humanize }} GPUs for an hour without using them.
+            {{ $labels.workload }} is not using its {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }}.
           action: Ask the owner to release the GPUs.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuallocatedbutidle

@@ -71,6 +71,7 @@ uiTest("fleet: search, colors, filters and time", {}, async (page) => {
   await shows(tile(page, "Allocated but idle"), /^2$/);
   await shows(tile(page, "Power"), "2.31 kW");
   await shows(card(page, "Needs attention").locator("tbody"), /node-b \/ 3.*XID 79/);
+  await shows(page.getByRole("alert"), "GPULost node-b / 3");
   const map = page.getByRole("application");
   const pictures = new Set();
   for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
@@ -104,6 +105,7 @@ uiTest("fleet: search, colors, filters and time", {}, async (page) => {
   await map.click({ position: { x: 10, y: 34 } }); // The first rack's name.
   await shows(tile(page, "GPUs"), /^4$/);
   assert.equal(param(page, "rack"), "rack-a");
+  await hoverShows(page, card(page, "Power by node"), "2.1 kW");
   await page.goBack();
   await shows(tile(page, "GPUs"), /^8$/);
 });
@@ -149,16 +151,17 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
   });
 
   await page.goto("./node?node=node-b");
-  await shows(card(page, "Faults").locator("tbody"), /GPU 3.*XID 79/);
+  await shows(card(page, "Faults").locator("tbody"), /GPU 3.*XID 79.*[123]\dm$/);
 });
 
 uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (page) => {
-  await shows(card(page, "Teams").locator("tbody tr"), "robotics");
+  await shows(card(page, "Waste by team").locator("tbody tr"), "robotics");
+  await shows(tile(page, "Team with the most waste"), "robotics");
   await shows(card(page, "Repeat offenders"), "down (xid)");
   await page.getByPlaceholder("Price per GPU-hour").fill("H100=1000, 1");
   await page.keyboard.press("Enter");
   await shows(tile(page, "Cost of idle time"), /^[12],\d{3}$/); // Two GPUs for an hour.
-  assert.match(await download(page, button(card(page, "Teams"), "CSV")), /^robotics,/m);
+  assert.match(await download(page, button(card(page, "Waste by team"), "CSV")), /^robotics,/m);
   assert.match(await download(page, button(page, "Report")), /<html[^]*robotics/);
   await page.getByLabel("Time range").selectOption("last-year");
   await page.getByLabel("Time range").selectOption("custom");
@@ -166,9 +169,9 @@ uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (p
   await page.getByLabel("End, exclusive").fill("2020-01-08");
   await shows(page.locator("main"), /Jan 1, 2020 to Jan 7, 2020.*no entries/);
   await page.getByLabel("Time range").selectOption("");
-  await shows(card(page, "Teams"), "robotics");
+  await shows(card(page, "Waste by team"), "robotics");
   await button(page, "PromQL").click();
-  await card(page, "Teams").locator(".queries a").nth(1).click();
+  await card(page, "Waste by team").locator(".queries a").nth(1).click();
   await shows(card(page, "Query").locator("tbody"), 'team="robotics"');
 });
 
@@ -242,7 +245,7 @@ uiTest("a restricted token", { token: "", statuses: [401, 403] }, async (page) =
   };
   await visit("robotics / notebook", page.locator("main"), "100% of the allocation");
   await visit("GPU 0", tile(page, "State"), "Allocated but idle");
-  await visit("Capacity", card(page, "Teams"), "robotics");
+  await visit("Capacity", card(page, "Waste by team"), "robotics");
   await visit("Alerts", page.locator("main"), "You do not have access to the rules and alerts");
   await visit("Status", card(page, "Members"), "You do not have access");
   await button(page, "Sign out").click();

@@ -113,9 +113,11 @@ function draw(canvas: HTMLCanvasElement, plan: Floorplan, width: number, colorin
   const write = (text: string, box: Box, font: string, color: string) => {
     const centered = box.kind === "gpu";
     ctx.font = `${font} ${cssValue("font")}`;
-    // Names tend to differ at their ends, so a long one loses its start.
+    // The names of hardware tend to differ at their ends, so a long one loses its start.
     const room = box.width - (centered ? 4 : 0);
-    for (let rest = text; rest && ctx.measureText(text).width > room;) text = `…${(rest = rest.slice(1))}`;
+    for (let n = text.length - 1, full = text; n > 0 && ctx.measureText(text).width > room; n--) {
+      text = centered ? `${full.slice(0, n)}…` : `…${full.slice(-n)}`;
+    }
     ctx.fillStyle = color;
     ctx.textAlign = centered ? "center" : "left";
     ctx.fillText(text, box.x + (centered ? box.width / 2 : 0), box.y + box.height / 2 + 0.5);

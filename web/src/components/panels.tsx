@@ -19,7 +19,7 @@ import {
   workloadKey,
   workloadName,
 } from "../lib/model";
-import { HOUR, MINUTE, type Window, clock, formatDuration, setWindow, steps, withLastStep } from "../lib/time";
+import { HOUR, MINUTE, type Window, clock, formatAge, setWindow, steps, withLastStep } from "../lib/time";
 import { Chart, type ChartProps, type Line } from "./chart";
 import { Badge, Card, Icon, Loaded, Tile } from "./layout";
 import { type Column, Table } from "./table";
@@ -41,7 +41,7 @@ interface PanelProps extends Partial<ChartProps> {
   query: string;
   window: Window;
   toLines(series: Series[]): Line[];
-  /** Hides the panel if it has no data. */
+  /** Hides the panel if it has too few values for a line. */
   optional?: boolean;
   wide?: boolean;
 }
@@ -52,7 +52,7 @@ export function Panel({ title, query, window, toLines, optional, wide, ...chart 
     async (api) => ({ times: steps(window), lines: toLines(await api.queryRange(query, window)) }),
     [query, steps(window).at(-1), window.range],
   );
-  if (optional && load.data?.lines.length === 0) return null;
+  if (optional && load.data?.lines.every((line) => line.values.filter((v) => v !== null).length < 2)) return null;
   return (
     <Card title={title} wide={wide} actions={<QueryLink to={graphLink(query, window)} />}>
       <Loaded load={load} what="the chart">
@@ -110,6 +110,26 @@ export function ReadingPanels({ labels, window }: Scope) {
   );
 }
 
+/** Charts of a rack's nodes. */
+export function RackPanels({ labels, window }: Scope) {
+  const [match, over] = [selector(labels), overStep(window)];
+  const toLines = (series: Series[]) =>
+    series.map((s) => ({ label: s.labels.node, values: s.values })).sort((a, b) => compareText(a.label, b.label));
+  const common = { toLines, window: withLastStep(window), optional: true };
+  const power = `sum by (node) (${reading("power_watts", match, "node, uuid", false, over)})`;
+  return (
+    <div class="grid">
+      <Panel
+        title="Peak temperature by node"
+        unit="celsius"
+        query={reading("temperature_celsius", match, "node", false, over)}
+        {...common}
+      />
+      <Panel title="Power by node" unit="watts" query={power} {...common} />
+    </div>
+  );
+}
+
 /** Sums up GPUs at one instant. */
 export function GPUTiles({ gpus }: { gpus: GPU[] }) {
   const count = (state: State) => gpus.filter((g) => g.state === state).length;
@@ -149,7 +169,7 @@ export function GPUTiles({ gpus }: { gpus: GPU[] }) {
           label="Unhealthy"
           color="unhealthy"
           value={format(count("unhealthy"))}
-          detail={`${format(count("unknown"))} without readings`}
+          detail={`${format(count("unknown"))} unknown`}
         />
       )}
     </div>
@@ -250,7 +270,7 @@ export function FaultHistory({ labels, window }: Scope) {
                 value: (r) => r.names,
                 render: (r) => <Badge tone={r.failed ? "bad" : undefined}>{r.names}</Badge>,
               },
-              { title: "Downtime", unit: "seconds", value: (r) => r.down, render: (r) => formatDuration(r.down, 2) },
+              { title: "Downtime", unit: "seconds", value: (r) => r.down, render: (r) => formatAge(r.down) },
             ]}
           />
         )}

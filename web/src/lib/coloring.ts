@@ -8,7 +8,7 @@ export interface Coloring {
   /** Returns undefined if the GPU lacks the reading. */
   color(gpu: GPU): string | undefined;
   text(gpu: GPU): string;
-  /** The legend has a ramp or keys. Colors are the names of CSS variables. */
+  /** The legend has a ramp, keys or both. Colors are the names of CSS variables. */
   ramp?: { name: string; low: string; high: string };
   keys?: { label: string; color: string }[];
 }
@@ -21,6 +21,16 @@ function scale(field: "utilization" | "temperature" | "power", unit: Unit, low: 
       v === undefined ? undefined : colors[Math.round(100 * clamp((v - low) / (high - low), 0, 1))],
     text: (gpu) => format(gpu[field], unit),
     ramp: { name, low: format(low, unit), high: format(high, unit) },
+  };
+}
+
+/** Waste must not look like free capacity, so GPUs that are allocated but idle have their own color. */
+function byUtilization(): Coloring {
+  const base = scale("utilization", "ratio", 0, 1);
+  return {
+    ...base,
+    color: (gpu) => (gpu.state === "idle" ? cssValue("idle") : base.color(gpu)),
+    keys: [{ label: states.idle, color: "idle" }],
   };
 }
 
@@ -52,7 +62,7 @@ function byTeam(gpus: GPU[]): Coloring {
 
 /** Each takes the whole fleet, so that a search does not change the colors. */
 export const colorings = {
-  utilization: () => scale("utilization", "ratio", 0, 1),
+  utilization: byUtilization,
   temperature: () => scale("temperature", "celsius", 30, 90),
   power: (gpus: GPU[]) => scale("power", "watts", 0, 100 * Math.ceil((max(gpus.map((g) => g.power)) || 100) / 100)),
   health: byHealth,

@@ -30,6 +30,7 @@ const formats = {
     return +(v / 1000 ** power).toPrecision(6) + si[power];
   },
   signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
+  money: (v: number) => plain(v >= 1 ? Math.round(v) : v),
   ratio: (v: number) => `${Math.round(100 * v)}%`,
   celsius: (v: number) => `${Math.round(v)} °C`,
   watts: withUnit(1000, si, "W"),

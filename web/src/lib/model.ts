@@ -171,3 +171,12 @@ export const links = {
   workload: ({ cluster, team, workload }: Labels, time = sameTime()) =>
     href("workload", { cluster, team, workload, ...time }),
 };
+
+/** Returns the most specific part of the fleet that an alert's labels name. */
+export function subjectOf(l: Labels) {
+  if (l.uuid) return { name: gpuName(l), link: links.gpu(l, {}) };
+  if (l.workload) return { name: workloadName(l), link: links.workload(l, {}) };
+  if (l.node) return { name: l.node, link: links.node(l, {}) };
+  if (l.rack)
+    return { name: l.rack, link: links.fleet({ cluster: l.cluster, rack: l.rack, color: "temperature", range: "6h" }) };
+}

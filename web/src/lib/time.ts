@@ -23,7 +23,7 @@ export function formatDuration(seconds: number, maxUnits = Infinity) {
   return parts.slice(0, maxUnits).join("") || "0s";
 }
 
-/** Formats how long ago something began, without seconds once it is a minute old. */
+/** Formats how long something has lasted, without seconds from a minute on. */
 export const formatAge = (seconds: number) =>
   formatDuration(seconds < MINUTE ? Math.max(0, seconds) : seconds - (seconds % MINUTE), 2);
 

@@ -4,7 +4,7 @@ import { Table } from "../components/table";
 import { type Labels, useLoad } from "../lib/api";
 import { compareText, format, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
-import { gpuName, links, workloadName } from "../lib/model";
+import { subjectOf } from "../lib/model";
 import { formatAge, formatDuration, parseTime, useNow } from "../lib/time";
 import { choice, href, setParams } from "../lib/url";
 import { Backtest } from "./backtest";
@@ -129,14 +129,6 @@ function Active({ groups, now }: { groups: Group[]; now: number }) {
       )}
     </>
   );
-}
-
-/** Returns the most specific part of the fleet that an alert's labels name. */
-function subjectOf(l: Labels) {
-  if (l.uuid) return { name: gpuName(l), link: links.gpu(l, {}) };
-  if (l.workload) return { name: workloadName(l), link: links.workload(l, {}) };
-  if (l.node) return { name: l.node, link: links.node(l, {}) };
-  if (l.rack) return { name: l.rack, link: links.fleet({ cluster: l.cluster, rack: l.rack, color: "temperature" }) };
 }
 
 function AlertText({ alert }: { alert: Alert }) {

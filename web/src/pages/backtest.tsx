@@ -4,8 +4,9 @@ import { Card, LabelList, Loaded } from "../components/layout";
 import { Strip } from "../components/strip";
 import { Table } from "../components/table";
 import { type Client, type Labels, type Value, useLoad } from "../lib/api";
-import { formatTime } from "../lib/format";
+import { formatDate, formatTime } from "../lib/format";
 import { groupBy, sum } from "../lib/math";
+import { subjectOf } from "../lib/model";
 import { DAY, clock, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
 
@@ -106,13 +107,15 @@ function Result({ file, range }: { file: string; range: number }) {
                 { title: "Alert", value: (a) => a.name },
                 {
                   title: "Timeline",
+                  caption: `${formatDate(start)} to ${formatDate(end)}`,
                   value: (a) => a.count,
                   render: (a) => <Strip values={a.timeline} ramp="unhealthy" label="When it fired" />,
                 },
                 { title: "Firings", unit: "number", value: (a) => a.count },
                 { title: "Per week", unit: "number", value: (a) => (a.count * 7 * DAY) / range },
                 {
-                  title: "Total duration",
+                  title: "Duration",
+                  caption: "of all firings",
                   unit: "seconds",
                   value: (a) => a.seconds,
                   render: (a) => formatDuration(a.seconds, 2),
@@ -127,6 +130,7 @@ function Result({ file, range }: { file: string; range: number }) {
               empty="No alert would have fired."
               columns={[
                 { title: "Began", value: (f) => f.start, render: (f) => formatTime(f.start) },
+                { title: "Subject", value: (f) => subjectOf(f.labels)?.name, link: (f) => subjectOf(f.labels)?.link },
                 {
                   title: "Labels",
                   wrap: true,

@@ -8,7 +8,7 @@ import { Client, type Labels, useLoad } from "../lib/api";
 import { type Unit, format, formatDate } from "../lib/format";
 import { tableLink } from "../lib/links";
 import { links, states } from "../lib/model";
-import { DAY, clock, formatDuration, parseTime } from "../lib/time";
+import { DAY, HOUR, clock, formatDuration, parseTime } from "../lib/time";
 import { type Params, param, setParams } from "../lib/url";
 
 interface Measure {
@@ -35,13 +35,23 @@ interface Forecast {
   trend?: { demand: number; perDay: number; capacity: number; error: number; runsOut?: string };
 }
 
+interface Finding {
+  id: string;
+  title: string;
+  answer: string;
+  detail: string;
+  labels?: Labels;
+}
+
 interface Report {
   start: string;
   end: string;
   asOf: string;
   timezone: string;
   currency: string;
+  prices?: string;
   provisionalFrom: string;
+  findings: Finding[];
   summary: (Measure & { value: number | null })[];
   tables: ReportTable[];
   forecasts: Forecast[];
@@ -121,7 +131,7 @@ export function CapacityPage() {
   );
 }
 
-function describePeriod({ start, end, timezone, provisionalFrom }: Report) {
+function describePeriod({ start, end, timezone, prices, provisionalFrom }: Report) {
   const last = dayOf(end) - (end.includes("T00:00") ? DAY / 2 : 0);
   const from = new Date(provisionalFrom).toLocaleString("en-US", {
     timeZone: timezone === "Local" ? undefined : timezone,
@@ -130,7 +140,7 @@ function describePeriod({ start, end, timezone, provisionalFrom }: Report) {
     hourCycle: "h23",
   });
   const provisional = parseTime(provisionalFrom) < parseTime(end) ? ` · Provisional from ${from}` : "";
-  return `${formatDate(dayOf(start))} to ${formatDate(last)}, ${timezone}${provisional}`;
+  return `${formatDate(dayOf(start))} to ${formatDate(last)}, ${timezone}${provisional}${prices ? ` · ${prices}` : ""}`;
 }
 
 function Download({ file, params, text }: { file: string; params: Params; text: string }) {
@@ -157,7 +167,8 @@ function Download({ file, params, text }: { file: string; params: Params; text: 
   );
 }
 
-const unitOf = (m: Measure): Unit => (m.unit === "ratio" || m.unit === "kWh" ? m.unit : "number");
+const units: Record<string, Unit> = { ratio: "ratio", kWh: "kWh", currency: "money" };
+const unitOf = (m: Measure) => units[m.unit!] ?? "number";
 const colorOf = (m: Measure) => (m.id in states ? m.id : undefined);
 
 /** Returns the unit of a measure, unless its numbers show it. */
@@ -180,6 +191,7 @@ function ReportView({ report }: { report: Report }) {
       {report.notes.map((note) => (
         <Notice>{note}</Notice>
       ))}
+      <Findings report={report} />
       <div class="tiles">
         {report.summary.map((figure) => (
           <Tile
@@ -201,6 +213,41 @@ function ReportView({ report }: { report: Report }) {
       <div class="grid">{cards("models", "racks")}</div>
       {cards("clusters", "periods")}
     </>
+  );
+}
+
+/** Returns the links from the label columns of a report. Those to hardware end at the time of its status. */
+function targetsOf(report: Report): Record<string, (labels: Labels) => string> {
+  const [start, end, asOf] = [report.start, report.end, report.asOf].map(parseTime);
+  const until = (time: number, range: number) => ({
+    range: formatDuration(range),
+    end: time < clock() - HOUR ? time : undefined,
+  });
+  const during = until(end, end - start);
+  const latest = until(asOf, Math.max(30 * DAY, Math.ceil((asOf - start) / DAY) * DAY));
+  return {
+    workload: (l) => links.workload(l, during),
+    node: (l) => links.node(l, latest),
+    uuid: (l) => links.gpu(l, latest),
+    team: ({ cluster, team }) => links.fleet({ cluster, team, ...during }),
+    rack: ({ cluster, rack }) => links.fleet({ cluster, rack, ...during }),
+  };
+}
+
+function Findings({ report }: { report: Report }) {
+  if (!report.findings.length) return null;
+  return (
+    <div class="findings">
+      {report.findings.map(({ title, answer, detail, labels }) => (
+        <div class="tile" role="group" aria-label={title}>
+          <div class="label">{title}</div>
+          <div class="value">
+            {labels ? <a href={targetsOf(report)[Object.keys(labels)[0]](labels)}>{answer}</a> : answer}
+          </div>
+          <div>{detail}</div>
+        </div>
+      ))}
+    </div>
   );
 }
 
@@ -303,16 +350,9 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
 const addDays = (date: string, days: number) => new Date(Date.parse(date) + days * DAY * 1000).toISOString();
 
 function TableCard({ table, report }: { table: ReportTable; report: Report }) {
-  const end = Math.min(parseTime(report.end), clock());
-  const time = { end, range: formatDuration(parseTime(report.end) - parseTime(report.start)) };
   const labelsOf = (row: Row) => Object.fromEntries(table.columns.map((c, i) => [c.id, row[i]])) as Labels;
-  const targets: Record<string, (labels: Labels) => string> = {
-    workload: (l) => links.workload(l, time),
-    node: (l) => links.node(l, time),
-    uuid: (l) => links.gpu(l, time),
-    team: ({ cluster, team }) => links.fleet({ cluster, team }),
-    rack: ({ cluster, rack }) => links.fleet({ cluster, rack }),
-  };
+  const targets = targetsOf(report);
+  const oneCluster = table.id !== "clusters" && report.tables.find((t) => t.id === "clusters")!.rows.length === 1;
   const columns = table.columns.map((c, i): Column<Row> => {
     const column = { title: c.title, value: (row: Row) => row[i] };
     if (c.id === "status") {
@@ -333,7 +373,7 @@ function TableCard({ table, report }: { table: ReportTable; report: Report }) {
     >
       <Table
         id={table.id}
-        columns={columns}
+        columns={columns.filter((c) => !(oneCluster && c.title === "Cluster"))}
         rows={table.id === "periods" ? table.rows.toReversed() : table.rows}
         empty="None in this time range."
       />

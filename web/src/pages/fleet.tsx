@@ -2,17 +2,17 @@ import { useMemo } from "preact/hooks";
 
 import { Search, Segmented, TimePicker, searchFilter, useDraft } from "../components/controls";
 import { HeatMap } from "../components/heatmap";
-import { Badge, Card, Empty, Icon, Loaded, PageHeader, Swatch } from "../components/layout";
-import { GPUTiles, StatesPanel, columns } from "../components/panels";
+import { Badge, Card, Empty, Icon, Loaded, Notice, PageHeader, Swatch } from "../components/layout";
+import { GPUTiles, RackPanels, StatesPanel, columns } from "../components/panels";
 import { Table } from "../components/table";
-import { useLoad, useSession } from "../lib/api";
+import { type Labels, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { type Coloring, colorings } from "../lib/coloring";
 import { format, formatTime } from "../lib/format";
-import { groupBy, mean } from "../lib/math";
-import { type GPU, type Reading, Snapshot, faultName, workloadKey } from "../lib/model";
+import { groupBy, max, mean } from "../lib/math";
+import { type GPU, type Reading, Snapshot, faultName, gpuName, links, subjectOf, workloadKey } from "../lib/model";
 import { useTheme } from "../lib/theme";
 import { DAY, type Window, formatAge, setWindow, steps, timeParam, useWindow } from "../lib/time";
-import { choice, param, setParams } from "../lib/url";
+import { choice, href, param, setParams } from "../lib/url";
 import { NoGPUs } from "./welcome";
 
 const modes = {
@@ -80,6 +80,7 @@ function Fleet({ gpus: all, time, window }: { gpus: GPU[]; time: number; window:
   const metric = rack ? (team ? "gpu_seconds" : "rack_seconds") : "team_seconds";
   return (
     <>
+      <CriticalAlerts labels={{ cluster, rack }} time={time} />
       {gpus.length > 0 && <GPUTiles gpus={gpus} />}
       <Card
         title="GPUs"
@@ -95,6 +96,7 @@ function Fleet({ gpus: all, time, window }: { gpus: GPU[]; time: number; window:
           <Slider window={window} />
         </footer>
       </Card>
+      {rack && <RackPanels labels={{ cluster, rack }} window={window} />}
       <StatesPanel
         metric={metric}
         labels={{ cluster, rack, team }}
@@ -107,6 +109,33 @@ function Fleet({ gpus: all, time, window }: { gpus: GPU[]; time: number; window:
         <Workloads gpus={gpus} />
       </div>
     </>
+  );
+}
+
+/** Names the critical alerts that fire at a time, with the subject of those that have only one. */
+function CriticalAlerts({ labels, time }: { labels: Partial<Labels>; time: number }) {
+  const query = `ALERTS${selector({ ...labels, alertstate: "firing", severity: "critical" })}`;
+  const load = useLoad((api) => api.query(query, time), [query, time]);
+  const describe = ([name, alerts]: [string, Sample[]]) => {
+    const subject = alerts.length === 1 && subjectOf(alerts[0].labels);
+    return (
+      <span>
+        <b>{name}</b>{" "}
+        <a href={subject ? subject.link : href("alerts", { q: name })}>
+          {subject ? subject.name : `× ${alerts.length}`}
+        </a>
+      </span>
+    );
+  };
+  if (load.data?.length === 0 || (!load.data && !load.error)) return null;
+  return (
+    <Loaded load={load} what="the alerts">
+      {(alerts) => (
+        <Notice tone="bad">
+          <div class="alerts">{[...groupBy(alerts, (a) => a.labels.alertname)].map(describe)}</div>
+        </Notice>
+      )}
+    </Loaded>
   );
 }
 
@@ -159,15 +188,56 @@ function Slider({ window }: { window: Window }) {
   );
 }
 
+interface Problem {
+  name: string;
+  link: string;
+  text: string;
+  /** Lower is more urgent. */
+  rank: number;
+  rack?: string;
+  since?: number;
+  temperature?: number;
+}
+
+/** From this many, the hot GPUs of a rack are one problem. */
+const MIN_HOT_RACK = 4;
+
+function problems(gpus: GPU[], hot: Set<string>) {
+  const ofGPU = ({ labels, faults, state, temperature }: GPU): Problem => ({
+    name: gpuName(labels),
+    link: links.gpu(labels),
+    text: faults.map((f) => faultName(f.labels)).join(", ") || "Too hot",
+    rank: state === "unhealthy" ? 0 : faults.length ? 2 : 1,
+    rack: labels.rack,
+    since: faults[0]?.value,
+    temperature,
+  });
+  const ofRack = (gpus: GPU[]): Problem[] => {
+    const { cluster, rack } = gpus[0].labels;
+    if (!rack || gpus.length < MIN_HOT_RACK) return gpus.map(ofGPU);
+    const link = links.fleet({
+      cluster,
+      rack,
+      color: "temperature",
+      range: param("range"),
+      end: param("end"),
+      at: param("at"),
+    });
+    const temperature = max(gpus.map((g) => g.temperature));
+    return [{ name: `${gpus.length} GPUs`, link, text: "Too hot", rank: 0, rack, temperature }];
+  };
+  const overheating = gpus.filter((g) => !g.faults.length && hot.has(g.labels.uuid));
+  const racks = [...groupBy(overheating, (g) => `${g.labels.cluster}\n${g.labels.rack}`).values()];
+  const all = [...gpus.filter((g) => g.faults.length).map(ofGPU), ...racks.flatMap(ofRack)];
+  return all.sort((a, b) => a.rank - b.rank || (b.temperature ?? 0) - (a.temperature ?? 0));
+}
+
 /** Lists the GPUs that have a fault, or are close to a temperature limit. */
 function Attention({ gpus, time }: { gpus: GPU[]; time: number }) {
   const restricted = useSession().matchers.length > 0;
   // These are the thresholds of the alerts.
   const query = "varve:gpu_temperature_headroom_celsius <= 3 or varve:gpu_memory_temperature_headroom_celsius <= 5";
   const load = useLoad(async (api) => new Set((await api.query(query, time)).map((s) => s.labels.uuid)), [time]);
-  const problem = (g: GPU) => g.faults.map((f) => faultName(f.labels)).join(", ") || "Too hot";
-  const rank = (g: GPU) => (g.state === "unhealthy" ? 0 : g.faults.length ? 2 : 1);
-  const byUrgency = (a: GPU, b: GPU) => rank(a) - rank(b) || (b.temperature ?? 0) - (a.temperature ?? 0);
   return (
     <Card title="Needs attention" note="GPUs with a fault, or close to a temperature limit">
       <Loaded load={load} what="the temperature limits">
@@ -175,22 +245,18 @@ function Attention({ gpus, time }: { gpus: GPU[]; time: number }) {
           <Table
             id="attention"
             limit={8}
-            rows={gpus.filter((g) => g.faults.length || hot.has(g.labels.uuid)).sort(byUrgency)}
+            rows={problems(gpus, hot)}
             empty={restricted ? "No faults that this credential may see." : "No faults, and no GPU is too hot."}
             columns={[
-              columns.gpu,
+              { title: "GPU", value: (p) => p.name, link: (p) => p.link },
               {
                 title: "Problem",
-                value: problem,
-                render: (g) => <Badge tone={rank(g) ? "warning" : "bad"}>{problem(g)}</Badge>,
+                value: (p) => p.text,
+                render: (p) => <Badge tone={p.rank ? "warning" : "bad"}>{p.text}</Badge>,
               },
-              { title: "Rack", value: (g) => g.labels.rack },
-              {
-                title: "For",
-                value: (g) => g.faults[0]?.value,
-                render: (g) => formatAge(time - g.faults[0].value),
-              },
-              { title: "Temperature", unit: "celsius", value: (g) => g.temperature },
+              { title: "Rack", value: (p) => p.rack },
+              { title: "For", value: (p) => p.since, render: (p) => formatAge(time - p.since!) },
+              { title: "Temperature", unit: "celsius", value: (p) => p.temperature },
             ]}
           />
         )}

@@ -2,7 +2,7 @@ import { Badge, Card, Facts, Loaded, Notice, PageHeader } from "../components/la
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { format, formatTime } from "../lib/format";
-import { formatDuration, parseTime, useNow } from "../lib/time";
+import { clock, formatDuration, parseTime, useNow } from "../lib/time";
 import { Cardinality } from "./cardinality";
 
 /** See cmd/varve/status.go. */
@@ -83,7 +83,7 @@ function Storage({ bucket, bucketError, retention, resolutions }: TenantStatus) 
               render: (r) => (r.seconds ? formatDuration(r.seconds) : "Raw"),
             },
             { title: "From", value: (r) => r.from, render: (r) => formatTime(r.from) },
-            { title: "To", value: (r) => r.to, render: (r) => formatTime(r.to) },
+            { title: "To", value: (r) => r.to, render: (r) => formatTime(Math.min(r.to, clock())) },
             { title: "Blocks", unit: "number", value: (r) => r.blocks },
             { title: "Size", unit: "bytes", value: (r) => r.bytes },
           ]}

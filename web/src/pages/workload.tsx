@@ -123,6 +123,8 @@ function Workload(props: { workload: Awaited<ReturnType<typeof loadWorkload>>; l
   const stragglers = members.filter(isStraggler);
   const nodes = new Set(members.map((m) => nodeKey(m.labels))).size;
   const peak = max(members.map((m) => max(m.power)));
+  const recently = formatDuration(Math.max(STRAGGLER_TIME, window.step));
+  const peers = `Peers are the workload's busy GPUs in the same node, in its last ${recently}.`;
   const chart = (title: string, field: "utilization" | "power", unit: "ratio" | "watts") => (
     <Card
       title={title}
@@ -162,10 +164,7 @@ function Workload(props: { workload: Awaited<ReturnType<typeof loadWorkload>>; l
         />
         <Tile label="Energy" value={format(energy, "kWh")} detail={`peak ${format(peak, "watts")} per GPU`} />
       </div>
-      <Card
-        title="GPUs side by side"
-        note={`Peers are the workload's busy GPUs in the same node, in its last ${formatDuration(Math.max(STRAGGLER_TIME, window.step))}.`}
-      >
+      <Card title="GPUs side by side" note={members.some((m) => m.relativePower) ? peers : undefined}>
         <Table
           id="members"
           rows={members}
