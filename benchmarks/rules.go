@@ -196,6 +196,9 @@ func plainRules() ([]byte, error) {
 		for _, g := range file.Groups {
 			for _, r := range g.Rules {
 				r.Record, r.Expr = strings.Replace(r.Record, "source:", "varve:", 1), relabel.Replace(r.Expr)
+				if strings.HasPrefix(r.Expr, "DCGM_") { // It leaves the choice among a GPU's series to the tracker.
+					r.Expr = "max by (" + ids + ") (" + r.Expr + ")"
+				}
 				group.Rules = append(group.Rules, r)
 			}
 		}

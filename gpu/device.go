@@ -1,10 +1,14 @@
 package gpu
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"strconv"
 	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 )
 
 // device is the state of one physical GPU. Times are in Unix milliseconds.
@@ -66,6 +70,41 @@ func (o *observation) reading(signal string) float64 {
 		}
 	}
 	return math.NaN()
+}
+
+// choose adds r to rows, of which only one may be a rival. The first rule that has a value takes precedence. Among its
+// rows, the newest does, and then the largest. Without staleness markers, older ones remain for the whole lookback.
+func (o *observation) choose(rows []*row, r *row, isRival func(*row) bool) []*row {
+	i := slices.IndexFunc(rows, isRival)
+	if i < 0 {
+		return append(rows, r)
+	}
+	if rival := rows[i]; r.rule == rival.rule &&
+		cmp.Or(cmp.Compare(o.scrapeTime(r), o.scrapeTime(rival)), cmp.Compare(r.value, rival.value)) > 0 {
+		rows[i] = r
+	}
+	return rows
+}
+
+// scrapeTime returns the timestamp of a row's sample in seconds, or 0. It is the value of the info row that has all of
+// its labels and the fewest others.
+func (o *observation) scrapeTime(r *row) float64 {
+	if r.info == nil {
+		for _, info := range o.info {
+			matches := true
+			r.Metric.Range(func(l labels.Label) {
+				derived := l.Name == model.MetricNameLabel || l.Name == "partition" || l.Name == "share"
+				matches = matches && (derived || info.Metric.Get(l.Name) == l.Value)
+			})
+			if matches && (r.info == nil || info.Metric.Len() < r.info.Metric.Len()) {
+				r.info = info
+			}
+		}
+	}
+	if r.info == nil {
+		return 0
+	}
+	return r.info.value
 }
 
 // vitals are the readings that keep changing on a working GPU. NaN means unknown.

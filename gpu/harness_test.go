@@ -58,6 +58,7 @@ func (db memDB) insert(m ...promql.Series) {
 	for _, in := range m {
 		s := db.seriesOf(series.AppendLabels(nil, in.Metric))
 		s.Floats = append(s.Floats, in.Floats...)
+		slices.SortStableFunc(s.Floats, func(a, b promql.FPoint) int { return int(a.T - b.T) })
 	}
 }
 

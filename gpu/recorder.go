@@ -26,6 +26,9 @@ type recorder struct {
 	sources []source
 	linger  time.Duration
 	tracker *tracker // Nil until it has been restored.
+	// origin is the step at which the tracker started from an empty inventory, or 0. adoptedAt is the last step before it
+	// whose inventory has been adopted.
+	origin, adoptedAt int64
 }
 
 func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (promql.Matrix, error) {
@@ -36,7 +39,18 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 		}
 		r.tracker = t
 	}
-	if err := r.skipTo(ctx, query, steps.Start); err != nil {
+	if len(r.tracker.devices) == 0 {
+		if found, err := r.findsGPUs(ctx, query, steps); !found {
+			return nil, cmp.Or(err, rules.ErrInactive)
+		}
+		// Their samples may reach back to steps that were evaluated before they arrived.
+		r.tracker.time, r.tracker.pruned, r.origin = r.tracker.restoredAt, map[string]bool{}, steps.Start
+	}
+	err := r.skipTo(ctx, query, steps.Start)
+	if err == nil && steps.Len() == 1 { // A backfill, which has many steps, must not adopt the results that it replaces.
+		err = r.adoptHistory(ctx, query)
+	}
+	if err != nil {
 		return nil, err
 	}
 	m, err := r.advance(ctx, query, r.sources, steps)
@@ -69,6 +83,44 @@ func (r *recorder) advance(
 		}
 	}
 	return t.run(rows, actions, steps, r.linger), nil
+}
+
+// findsGPUs reports whether any source has GPUs at the steps.
+func (r *recorder) findsGPUs(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (bool, error) {
+	infoOnly := slices.Clone(r.sources)
+	for i := range infoOnly {
+		infoOnly[i].signals = nil
+	}
+	rows, err := readSources(ctx, query, infoOnly, steps, false)
+	return len(rows) > 0 && err == nil, err
+}
+
+// adoptionPeriod is how long a tracker that started without an inventory waits for a backfill of the steps before it.
+const adoptionPeriod = 24 * time.Hour
+
+// adoptHistory adds the GPUs that such a backfill has found and the tracker has never seen, because they had gone
+// missing before it started.
+func (r *recorder) adoptHistory(ctx context.Context, query rules.QueryFunc) error {
+	t := r.tracker
+	if r.origin == 0 || t.time-r.origin > adoptionPeriod.Milliseconds() {
+		r.origin, t.pruned = 0, nil
+		return nil
+	}
+	at, err := r.lastStep(ctx, query, r.origin-1)
+	if err != nil || at <= max(r.adoptedAt, t.restoredAt) {
+		return err
+	}
+	past, err := r.restore(ctx, query, at)
+	if err != nil {
+		return err
+	}
+	for id, d := range past.devices {
+		if t.devices[id] == nil && !t.pruned[id] {
+			t.devices[id] = d
+		}
+	}
+	r.adoptedAt = at
+	return nil
 }
 
 // skipTo runs the tracker through the last steps before start that it has missed, and discards the result. Otherwise a
@@ -134,13 +186,11 @@ func readSources(
 // series hold that state, so a new ruler, a catch-up and a backfill all start in the same way.
 func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int64) (*tracker, error) {
 	t := &tracker{cfg: r.cfg, devices: map[string]*device{}}
-	expr := fmt.Sprintf("max(last_over_time(%s[%s]))", metricHeartbeat, model.Duration(r.cfg.Expiry+lookback))
-	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(until), Internal: true})
-	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
+	at, err := r.lastStep(ctx, query, until)
+	if err != nil || at == 0 {
 		return t, err
 	}
-	t.time = millis(m[0].Floats[0].F)
-	t.restoredAt = t.time
+	t.time, t.restoredAt = at, at
 	for _, metric := range []string{metricInfo, metricFault, metricXID, metricEnergy, metricAllocated} {
 		// The short lookback leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
 		m, err := query(ctx, rules.Query{Expr: metric, Steps: rules.At(t.time), Lookback: time.Millisecond, Internal: true})
@@ -158,6 +208,16 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int
 	}
 	t.restoreMissing()
 	return t, r.restoreHistory(ctx, query, t)
+}
+
+// lastStep returns the last step that was recorded up to the given time, or 0 if its inventory would have expired.
+func (r *recorder) lastStep(ctx context.Context, query rules.QueryFunc, until int64) (int64, error) {
+	expr := fmt.Sprintf("max(last_over_time(%s[%s]))", metricHeartbeat, model.Duration(r.cfg.Expiry+lookback))
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(until), Internal: true})
+	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
+		return 0, err
+	}
+	return millis(m[0].Floats[0].F), nil
 }
 
 // restoreMissing marks the missing GPUs that have been counted as failures: those that stopped reporting before the
@@ -257,6 +317,7 @@ type row struct {
 
 	// These cache what is derived from the labels.
 	device    *device
+	info      *row // From the same scrape target and labels; see scrapeTime.
 	identity  *identity
 	owner     *owner
 	ownerKey  workloadKey

@@ -22,6 +22,7 @@ type tracker struct {
 	time       int64 // The last step, in Unix milliseconds, or 0.
 	restoredAt int64 // The step from which the state was restored, or 0.
 	devices    map[string]*device
+	pruned     map[string]bool // If not nil, it collects the GPUs that leave the inventory.
 
 	// What the schedulers report at the current step.
 	nodes     map[nodeKey][]*row
@@ -113,13 +114,13 @@ func (t *tracker) observeDevice(r *row) {
 	case r.signal == signalOwner:
 		d.owners = append(d.owners, r)
 	case r.signal == signalPartition:
-		d.partitions = append(d.partitions, r)
+		d.partitions = d.choose(d.partitions, r, func(p *row) bool { return p.get("partition") == r.get("partition") })
 	case r.signal == signalXID:
 		d.xids = append(d.xids, r)
 	case r.signal == signalUnhealthy:
 		d.unhealthy = d.unhealthy || r.value != 0
-	case math.IsNaN(d.reading(r.signal)): // The first rule that has a value takes precedence.
-		d.readings = append(d.readings, r)
+	default:
+		d.readings = d.choose(d.readings, r, func(o *row) bool { return o.signal == r.signal })
 		d.unhealthy = d.unhealthy || r.signal == signalRemapFailed && r.value != 0
 	}
 }
@@ -202,7 +203,12 @@ func (t *tracker) prune() {
 			m.removed = m.removed || d.reporting(t.time) && d.replaces(m)
 		}
 	}
-	maps.DeleteFunc(t.devices, func(_ string, d *device) bool { return d.removed })
+	maps.DeleteFunc(t.devices, func(id string, d *device) bool {
+		if d.removed && t.pruned != nil {
+			t.pruned[id] = true
+		}
+		return d.removed
+	})
 }
 
 // replaces reports whether d has taken the place of a missing GPU of its node. When a GPU is lost, the others can move

@@ -308,6 +308,55 @@ func TestOwnershipWithoutStalenessMarkers(t *testing.T) {
 	assert.Equal(t, "20-40", o.spans(metricAllocated+" == 0"))
 }
 
+// The first job's last readings are higher than those of the second, and stay within the lookback.
+func TestReadingsWithoutStalenessMarkers(t *testing.T) {
+	t.Parallel()
+	for _, e := range []struct{ util, power, id string }{
+		{"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE", gpuA},
+		{"amd_gpu_gfx_activity", "amd_gpu_power_usage", `serial_number="a"`},
+	} {
+		db := memDB{}
+		for i, job := range []string{`, pod="train"`, `, pod="notebook"`, ""} {
+			labels := "{" + e.id + job + "}"
+			db.constant(e.util+labels, 20*i, 20*i+19, []float64{90, 2, 0}[i])
+			db.scrape(e.power+labels, 20*i, 20*i+19, 1, func(m int) float64 { return 500.5 - float64(200*i+m%2) })
+		}
+		db.dropStaleMarkers()
+		o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(59))
+		assert.Equal(t, "0-19", o.spans(LedgerGPUSeconds+`{state="busy"}`), e.util)
+		assert.Equal(t, "40-59", o.spans("varve:gpu_power_watts < 200"), e.util)
+		assert.Empty(t, o.spans(metricFault), e.util)
+	}
+}
+
+// History arrives while the model is running, and is backfilled after live evaluation has begun.
+func TestLiveEvaluationContinuesLateHistory(t *testing.T) {
+	t.Parallel()
+	db, tracker := memDB{}, defaultGroup(t, time.Minute).Rules[0].Custom
+	live := tracker.New(time.Hour)
+	record := func(r rules.Recorder, from, to int) error {
+		m, err := r.Record(t.Context(), db.query, rules.StepsIn(minute(from), minute(to), time.Minute))
+		db.insert(m...)
+		return err
+	}
+	require.ErrorIs(t, record(live, 49, 49), rules.ErrInactive)
+	db.working(gpuA, 0, 60)
+	db.constant(xidA, 30, 60, 48)
+	db.working(gpuB, 0, 9)
+	require.NoError(t, record(live, 50, 50))
+	require.NoError(t, record(tracker.New(0), 0, 49))
+	for step := 51; step <= 60; step++ {
+		require.NoError(t, record(live, step, step))
+	}
+	for expr, want := range map[string]float64{
+		"count(varve:gpu_healthy == 0)": 2, "sum(sum_over_time(" + LedgerFailures + "[2h]))": 2,
+	} {
+		m, err := db.query(t.Context(), rules.Query{Expr: expr, Steps: rules.At(minute(60))})
+		require.NoError(t, err)
+		require.Equal(t, want, m[0].Floats[0].F, expr)
+	}
+}
+
 // The exporters take turns, spell the UUID differently, and only one of them knows the node and the workload.
 func TestTwoExporters(t *testing.T) {
 	t.Parallel()

@@ -45,7 +45,7 @@ groups:
             "share", "1/8", "gpu_compute_partition_type", "(?i)cpx")
 
       - record: source:gpu_utilization_ratio
-        expr: max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_gfx_activity"}) / 100
+        expr: max without () ({__name__=~"(amd_)?gpu_gfx_activity"}) / 100
       - record: source:gpu_tensor_activity_ratio
         expr: max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_prof_tensor_active_percent"}) / 100
       - record: source:gpu_memory_used_bytes
@@ -58,16 +58,16 @@ groups:
             max by (serial_number, SERIAL_NUMBER, gpu_partition_id) ({__name__=~"(amd_)?gpu_total_vram"}))
       - record: source:gpu_power_watts
         expr: |
-          max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_power_usage"}) > 0
-          or max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_(package_power|average_package_power)"})
+          max without () ({__name__=~"(amd_)?gpu_power_usage"}) > 0
+          or max without () ({__name__=~"(amd_)?gpu_(package_power|average_package_power)"})
       - record: source:gpu_energy_joules_total
         expr: max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_energy_consumed"}) / 1e6
       - record: source:gpu_clock_hertz
         expr: max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_clock", clock_type=~"(?i).*system"}) * 1e6
       - record: source:gpu_temperature_celsius
         expr: |
-          max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_junction_temperature"}) > 0
-          or max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_edge_temperature"}) > 0
+          max without () ({__name__=~"(amd_)?gpu_junction_temperature"}) > 0
+          or max without () ({__name__=~"(amd_)?gpu_edge_temperature"}) > 0
       - record: source:gpu_memory_temperature_celsius
         expr: max by (serial_number, SERIAL_NUMBER) ({__name__=~"(amd_)?gpu_(memory_temperature|hbm_temperature)"}) > 0
 

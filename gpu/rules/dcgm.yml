@@ -1,5 +1,6 @@
 # NVIDIA's dcgm-exporter. Names are those of release 4.8; Varve's metric aliases extend them to 4.9 and 1.x.
-# Board-level values repeat for each MIG instance, sharing pod and Slurm job, so they are reduced with max.
+# Board-level values repeat for each MIG instance, sharing pod and Slurm job, so they are reduced with max. The
+# readings behind the ledger keep their labels instead, so that the model can tell an ended job's series from the next.
 groups:
   - name: varve.gpu.dcgm
     rules:
@@ -59,12 +60,12 @@ groups:
             "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
 
       - record: source:gpu_utilization_ratio
-        expr: max by (UUID, uuid) (DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}) / 100
+        expr: DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""} / 100
       # MIG has no GPU_UTIL. A GPU has seven compute slices, except for the A30, whose profiles have 6 GB per slice.
       - record: source:gpu_partition_utilization_ratio
         expr: |
           label_replace(label_replace(label_replace(
-            max by (UUID, GPU_I_ID, GPU_I_PROFILE) (DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}),
+            DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""},
             "partition", "$1", "GPU_I_ID", "(.+)"),
             "share", "$1/7", "GPU_I_PROFILE", "(?:\\dc\\.)?(\\d)g.*"),
             "share", "$1$2$3/4", "GPU_I_PROFILE", "(?:(1)g.6|(2)g.12|(4)g.24)gb.*")
@@ -78,13 +79,13 @@ groups:
           2^20 * sum by (UUID, uuid) (max by (UUID, uuid, GPU_I_ID) (
             DCGM_FI_DEV_FB_USED + DCGM_FI_DEV_FB_FREE + (DCGM_FI_DEV_FB_RESERVED or 0 * DCGM_FI_DEV_FB_FREE)))
       - record: source:gpu_power_watts
-        expr: max by (UUID, uuid) (DCGM_FI_DEV_POWER_USAGE)
+        expr: DCGM_FI_DEV_POWER_USAGE
       - record: source:gpu_energy_joules_total
         expr: max by (UUID, uuid) (DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION) / 1000
       - record: source:gpu_clock_hertz
         expr: max by (UUID, uuid) (DCGM_FI_DEV_SM_CLOCK) * 1e6
       - record: source:gpu_temperature_celsius
-        expr: max by (UUID, uuid) (DCGM_FI_DEV_GPU_TEMP)
+        expr: DCGM_FI_DEV_GPU_TEMP
       # GPUs without HBM report 0.
       - record: source:gpu_memory_temperature_celsius
         expr: max by (UUID, uuid) (DCGM_FI_DEV_MEMORY_TEMP) > 0
