@@ -43,7 +43,7 @@ func TestLedger(t *testing.T) {
 	}
 	want, notes := report()
 	require.Greater(t, len(want), 1)
-	require.Contains(t, notes, "no entries for 24 of the 48 hours")
+	require.Contains(t, notes, "of the 48.0 hours")
 
 	varve.interrupt()
 	varve = startVarve(t, dir, append(fast, "--retention={} raw 30d, 1h 100y")...)

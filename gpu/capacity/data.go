@@ -101,6 +101,9 @@ func (r *Request) selector(metric string, matchers ...string) string {
 	if r.Cluster != "" && metric != gpu.LedgerRecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("cluster=%q", r.Cluster))
 	}
+	if r.perGPU {
+		metric = strings.Replace(metric, "ledger_team_", "ledger_gpu_", 1)
+	}
 	if len(matchers) == 0 {
 		return metric
 	}

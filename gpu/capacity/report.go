@@ -82,6 +82,8 @@ const (
 	// minRepeats is the number of failures that make a GPU a repeat offender.
 	minRepeats    = 2
 	statusRemoved = "removed"
+	// maxLag is how far the ledger can be behind the clock without a note.
+	maxLag = 10 * time.Minute
 	// settleTime is how long after the end of a UTC day its ledger is normally final; see docs/design/ruler.md.
 	settleTime = 9 * time.Hour
 )
@@ -89,6 +91,10 @@ const (
 // Build runs the queries of a report and computes it.
 func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, error) {
 	d, err := r.read(ctx, query)
+	if err == nil && len(d.teams) == 0 && r.Restriction != "" { // It may use a label that the sums lack, such as user.
+		r.perGPU = true
+		d, err = r.read(ctx, query)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -378,8 +384,8 @@ func (b builder) coverageNotes() (notes []string) {
 			"there is no forecast.", b.Restriction)}
 	}
 	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
-	if missing := length - b.recorded.between(b.Start, b.End, "year").all().sum()/3600; missing >= 1 {
-		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.0f of the %.0f hours in this time range, "+
+	if missing := length - b.recorded.between(b.Start, b.End, "year").all().sum()/3600; missing > maxLag.Hours() {
+		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range, "+
 			"because no GPU was reporting or their history has yet to be computed.", missing, length))
 	}
 	if hours := (b.racks.sum() - b.data.teams.sum()) / 3600; hours >= 0.5 {

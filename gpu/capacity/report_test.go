@@ -29,6 +29,8 @@ func TestParseRequest(t *testing.T) {
 		"start=2026-11-01&end=2030-01-01&timezone=Asia/Kathmandu&period=week": "2026-11-01T00:00:00+05:45 " +
 			"2026-11-04T17:00:00+05:45 week",
 		"range=last-week&timezone=America/New_York": "2026-10-26T00:00:00-04:00 2026-11-02T00:00:00-05:00 day",
+		"start=2026-09-06&end=2026-09-07&timezone=America/Santiago": "2026-09-06T01:00:00-03:00 " +
+			"2026-09-07T00:00:00-03:00 day",
 
 		"range=yesterday":  "range must be",
 		"timezone=Mars":    "timezone must be",
@@ -189,6 +191,19 @@ func TestRestrictedCredential(t *testing.T) {
 	NewHandler(Settings{}, s.query, func() time.Time { return end }).ServeHTTP(w, r)
 	require.Contains(t, w.Body.String(), `restricted to {team=~"a|"}`)
 	require.NotRegexp(t, "Forecast|rejected", w.Body.String())
+}
+
+// The sums by team have no user label, so a credential that is restricted to a user cannot see them.
+func TestCredentialRestrictedToAUser(t *testing.T) {
+	s, now := newStore(t), time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
+	s.add(now, 7200, gpu.LedgerGPUSeconds, "state", gpu.Idle, "team", "a", "user", "bob")
+	req, err := ParseRequest(nil, Settings{}, now)
+	require.NoError(t, err)
+	req.Restriction = `{user="bob"}`
+	report, err := Build(t.Context(), s.query, req)
+	require.NoError(t, err)
+	require.Equal(t, 2.0, report.figure("idle"))
+	require.Equal(t, map[string]float64{"": 2}, s.vector(report.Summary[0].Query, now, ""))
 }
 
 func TestFormats(t *testing.T) {

@@ -45,6 +45,7 @@ type Request struct {
 	prices      []price // Those with a model come first.
 	energyPrice float64
 	currency    string
+	perGPU      bool // Read the series of GPUs in place of their sums by team.
 }
 
 type price struct {
@@ -158,10 +159,11 @@ func (r *Request) parseRange(params url.Values) (err error) {
 
 func (r *Request) parseTime(name, text string, fallback time.Time) (time.Time, error) {
 	location := r.Now.Location()
-	for _, layout := range []string{time.RFC3339, time.DateOnly} {
-		if t, err := time.ParseInLocation(layout, text, location); err == nil {
-			return t.In(location), nil
-		}
+	if t, err := time.Parse(time.RFC3339, text); err == nil {
+		return t.In(location), nil
+	}
+	if noon, err := time.ParseInLocation(time.DateTime, text+" 12:00:00", location); err == nil {
+		return periodStart(noon, "day"), nil // The day may have no midnight.
 	}
 	if d, err := model.ParseDuration(strings.TrimPrefix(text, "-")); err == nil && text[0] == '-' {
 		return r.Now.Add(-time.Duration(d)), nil
