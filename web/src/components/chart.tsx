@@ -162,6 +162,9 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
     const total = times.map(() => 0);
     const stack = (line: Line) => line.values.map((v, i) => (known[i] ? (total[i] += v ?? 0) : null));
     lines = lines.map((line) => ({ ...line, values: stack(line) })).reverse();
+    // An area covers the step before each value, so the first of a run needs a left edge.
+    const edged = (values: Value[]) => values.map((v, i) => v ?? values[i + 1] ?? null);
+    if (kind === "areas") lines = lines.map((line) => ({ ...line, values: edged(line.values) }));
   }
   const margin = kind === "bars" ? ((times[1] ?? times[0] + DAY) - times[0]) / 2 : 0;
   const axis: uPlot.Axis = { stroke: cssValue("muted"), font: `11px ${cssValue("font")}`, ticks: { show: false } };

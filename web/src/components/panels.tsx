@@ -78,7 +78,7 @@ export function StatesPanel({ metric, labels, window, ...props }: Scope & Partia
     const complete = Math.max(window.step, 10 * MINUTE);
     query = `${seconds(complete)} / ${complete}`;
     window = { ...window, end: Math.min(window.end, clock() - MODEL_DELAY) };
-  }
+  } else window = withLastStep(window);
   return <Panel title="GPUs by state" kind="areas" query={query} window={window} toLines={toLines} {...props} />;
 }
 
@@ -133,7 +133,7 @@ export function RackPanels({ labels, window }: Scope) {
 /** Sums up GPUs at one instant. */
 export function GPUTiles({ gpus }: { gpus: GPU[] }) {
   const count = (state: State) => gpus.filter((g) => g.state === state).length;
-  const allocated = gpus.filter((g) => g.owners.length).length;
+  const allocated = gpus.filter((g) => g.owners.length || g.state === "idle").length;
   const nodes = new Set(gpus.map((g) => `${g.labels.cluster}\n${g.labels.node}`)).size;
   const [power, peak] = [gpus.map((g) => g.power), max(gpus.map((g) => g.temperature))];
   const hottest = gpus.find((g) => g.temperature === peak)?.labels;
@@ -224,10 +224,16 @@ export function WorkloadHistory({ labels, window }: Scope) {
   );
 }
 
+/** The API allows 11,000 steps. */
+const MAX_STEPS = 10_500;
+
 /** Returns the faults and XID errors of a window. Their series hold the time of their start. */
 async function loadFaults(api: Client, { labels, window }: Scope) {
   const match = selector(labels);
-  const range = (query: string) => api.queryRange(query, withLastStep(window));
+  // These series are sparse, so they can be read in much finer steps than a chart has, which keeps faults apart.
+  const step = [MINUTE, 5 * MINUTE, HOUR].find((step) => window.range / step <= MAX_STEPS) ?? window.step;
+  window = withLastStep({ ...window, step });
+  const range = (query: string) => api.queryRange(query, window);
   const events = (metric: string) => range(overStep(window)(`varve:gpu_${metric}_timestamp_seconds${match}`, "max"));
   const down = `${match.slice(0, -1)}, state=~"unhealthy|unknown"}`;
   const [faults, xids, downtime] = await Promise.all([

@@ -95,17 +95,20 @@ export class Snapshot {
     const location = "cluster, rack, node, gpu, uuid";
     const own = this.restricted ? ` or on (uuid) group by (${location}) (${SHARE}${match})` : "";
     fields = ["utilization", ...fields];
-    const [gpus, owners, faults, ...values] = await Promise.all([
+    const [gpus, owners, faults, allocated, ...values] = await Promise.all([
       this.query(`group by (${location}, model) (varve:gpu_info${match})${own}`).then(inventory),
       this.query(`sum by (uuid, cluster, team, workload, user) (${SHARE}${match})`),
       this.query(`max by (uuid, reason, xid) (varve:gpu_fault_timestamp_seconds${match})`),
+      // A restricted credential may see that a GPU is allocated, but not to whom.
+      this.restricted ? this.query(`max by (uuid) (varve:gpu_allocated${match}) > 0`) : [],
       ...fields.map(this.read),
     ]);
     for (const { labels } of owners.sort((a, b) => b.value - a.value)) gpus.get(labels.uuid)?.owners.push(labels);
     faults.sort((a, b) => +!a.labels.xid - +!b.labels.xid); // An XID says more than its symptoms.
     for (const fault of faults) gpus.get(fault.labels.uuid)?.faults.push(fault);
     assign(gpus, fields, values);
-    for (const gpu of gpus.values()) gpu.state = stateOf(gpu);
+    const taken = new Set(allocated.map((s) => s.labels.uuid));
+    for (const gpu of gpus.values()) gpu.state = stateOf(gpu, gpu.owners.length > 0 || taken.has(gpu.labels.uuid));
     return [...gpus.values()];
   }
 
@@ -141,10 +144,10 @@ function assign(gpus: Map<string, GPU>, fields: Reading[], values: Sample[][]) {
 }
 
 /** Follows the ledger, for which a GPU that does not report is unknown, whatever its last fault. */
-function stateOf({ faults, utilization, owners }: GPU): State {
+function stateOf({ faults, utilization }: GPU, allocated: boolean): State {
   if (faults.length) return faults.some((f) => f.labels.reason === "missing") ? "unknown" : "unhealthy";
   if (utilization === undefined) return "unknown";
-  return utilization >= BUSY_RATIO ? "busy" : owners.length ? "idle" : "free";
+  return utilization >= BUSY_RATIO ? "busy" : allocated ? "idle" : "free";
 }
 
 export function compareLocations(a: Labels, b: Labels) {

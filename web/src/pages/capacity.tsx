@@ -185,6 +185,9 @@ const explanations: Labels = {
 
 function ReportView({ report }: { report: Report }) {
   const table = (id: string) => report.tables.find((t) => t.id === id)!;
+  // While no cluster has a history to chart, one card says so for all.
+  const young = report.forecasts.length > 1 && report.forecasts.every((f) => f.history.length < 2);
+  const forecasts = young ? [{ ...report.forecasts[0], cluster: "" }] : report.forecasts;
   const cards = (...ids: string[]) => ids.map((id) => <TableCard key={id} table={table(id)} report={report} />);
   return (
     <>
@@ -204,8 +207,8 @@ function ReportView({ report }: { report: Report }) {
       </div>
       <Queries measures={report.summary} at={report.end} />
       <div class="grid">
-        <PeriodChart table={table("periods")} wide={report.forecasts.length % 2 === 0} />
-        {report.forecasts.map((forecast) => (
+        <PeriodChart table={table("periods")} wide={forecasts.length % 2 === 0} />
+        {forecasts.map((forecast) => (
           <ForecastCard key={forecast.cluster} forecast={forecast} report={report} />
         ))}
       </div>

@@ -5,7 +5,7 @@ import { Chart } from "../components/chart";
 import { IconButton, Segmented, TimePicker } from "../components/controls";
 import { Empty, Loaded, PageHeader } from "../components/layout";
 import { Table } from "../components/table";
-import { type Client, type RawSeries, seriesName, useLoad } from "../lib/api";
+import { type Client, type RawSeries, type Series, seriesName, useLoad } from "../lib/api";
 import { format, plural } from "../lib/format";
 import { queryTime } from "../lib/links";
 import {
@@ -155,7 +155,10 @@ function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean
   const load = useTimed(
     async (api) => {
       const series = await api.queryRange(expr, window, { limit: MAX_LINES });
-      return { times: steps(window), lines: series.map((s) => ({ label: seriesName(s.labels), values: s.values })) };
+      // Labels that all series share would only make the legend long.
+      const differs = ([name, value]: string[]) => series.length < 2 || series.some((s) => s.labels[name] !== value);
+      const label = (s: Series) => seriesName(Object.fromEntries(Object.entries(s.labels).filter(differs)));
+      return { times: steps(window), lines: series.map((s) => ({ label: label(s), values: s.values })) };
     },
     [request],
   );

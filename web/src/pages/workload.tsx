@@ -65,7 +65,7 @@ async function loadWorkload(api: Client, match: string, window: Window) {
   return {
     times,
     members,
-    first: times[active[0]],
+    first: times[active[0]] - window.step,
     last: Math.min(times[last], window.end),
     busy: hours("busy"),
     idle: hours("idle"),
@@ -93,10 +93,10 @@ export function WorkloadPage() {
       <PageHeader
         title={labels.workload || "Unnamed workload"}
         above={<Crumbs labels={labels} levels={["cluster", "team"]} />}
-        below={first && `Seen from ${formatTime(first)} to ${formatTime(last!)}`}
+        below={first! > 0 && `Seen between ${formatTime(first!)} and ${formatTime(last!)}`}
       >
-        {first && last! - first < window.range / 2 && window.range > HOUR && (
-          <button onClick={() => setWindow(Math.max(HOUR, last! - first + 2 * window.step), last! + window.step)}>
+        {first! > 0 && last! - first! < window.range / 2 && window.range > HOUR && (
+          <button onClick={() => setWindow(Math.max(HOUR, last! - first! + 2 * window.step), last! + window.step)}>
             Zoom to its run
           </button>
         )}
