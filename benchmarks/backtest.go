@@ -39,7 +39,7 @@ var backtestAlerts = []string{
 	checkedMetric + " > 80",
 	"max by (UUID) (avg_over_time(" + checkedMetric + "[10m])) > 80",
 	modelTemperature + " > 80",
-	modelTemperature + " > 60", // This one is noisy.
+	modelTemperature + " > 63", // This one is noisy. A backtest stops at 200,000 firings, which 60 would exceed.
 	modelTemperature + " > on (cluster, node) group_left () 30 + avg by (cluster, node) (" + modelTemperature + ")",
 }
 

@@ -14,6 +14,7 @@ data=${DATA:-./data-demo}
 bin=${BIN:-./bin}
 url=http://$listen
 log=$data/varve.log
+tmp=$data/tmp
 blocks=bucket/__varve__/blocks/anonymous
 start=$(date +%s)
 midnight=$(((start - 3 * 3600) / 86400 * 86400)) # As in benchmarks/demo.
@@ -40,37 +41,52 @@ serve() {
   done
 }
 
-# generate PART INTERVAL START END DIR writes the blocks of a part of the past and of its GPU model to DIR. A ruler would
-# compute the model by itself, but only at its own interval, so this server has none. It starts without blocks, so that
-# it spends no time on compaction.
-generate() {
+# record PART INTERVAL START END computes the GPU model over some days of a simulated part of the past, and leaves the
+# part's blocks in $tmp/PART-START. A ruler would compute the model by itself, but only at its own interval, so this
+# server has none. It starts without blocks, so that it spends no time on compaction.
+record() {
   trap stop EXIT
-  export GOGC=400
-  local store=$data/tmp/$1
-  serve "$store" "$store.log" --target=ingester,querier --replication-factor=1 --shutdown-delay=0s \
+  local store=$tmp/$1-$3
+  GOGC=400 serve "$store" "$store.log" --target=ingester,querier --replication-factor=1 --shutdown-delay=0s \
     --{web,gossip,grpc}.listen-address=127.0.0.1:0 --rules.evaluation-interval="$2" \
     --ingester.out-of-order-time-window=200m # With this window, exactly the days before midnight count as complete.
-  "$bin/fleetgen" demo "$1" --start="$start" --bucket="$store/bucket"
-  "$bin/varve" rules backfill --url="$address" --gpu --start="$3" --end="$4" >/dev/null
-  kill "$varve"
-  wait "$varve"
-  mv "$store/$blocks" "$5"
+  cp -R "$tmp/$1/$blocks" "$store/copy"
+  mkdir -p "$(dirname "$store/$blocks")"
+  mv "$store/copy" "$store/$blocks"
+  "$bin/varve" rules backfill --url="$address" --gpu --start="$3" --end="$4" >"$store.out" 2>&1 ||
+    { cat "$store.out" >&2 && false; }
 }
 
-rm -rf "$data/tmp" "$data/store" "$log"
-mkdir -p "$data/tmp" "$(dirname "$data/store/$blocks")"
-echo "Simulating five weeks of a GPU fleet, and computing their ledger..."
-generate recent 1m "$midnight" "$start" "$data/store/$blocks" &
+simulate() {
+  GOGC=400 "$bin/fleetgen" demo "$1" --start="$start" --bucket="$tmp/$1/bucket"
+}
+
+rm -rf "$tmp" "$data/store" "$log"
+mkdir -p "$tmp" "$data/store/$blocks"
+echo "Simulating five weeks of a GPU fleet, and computing their ledger. This takes up to a minute..."
+(
+  simulate recent
+  record recent 1m "$midnight" "$start"
+) &
 recent=$!
 if [ ! -d "$history" ]; then
   rm -rf "$data"/history-*
-  # The history includes the step at midnight, which accounts for its last half hour.
-  generate history 30m $((midnight - 35 * 86400)) $((midnight + 1)) "$history" &
+  simulate history
+  # No GPU is down on this day, so the halves need nothing from each other. The second includes the step at midnight,
+  # which accounts for the last half hour.
+  middle=$((midnight - 17 * 86400))
+  record history 30m $((midnight - 35 * 86400)) "$middle" &
+  first=$!
+  record history 30m "$middle" $((midnight + 1)) &
   wait $!
+  wait "$first"
+  mkdir "$tmp/merged"
+  for half in "$tmp"/history-*/"$blocks"; do cp -R "$half/." "$tmp/merged"; done
+  mv "$tmp/merged" "$history"
 fi
 wait "$recent"
-cp -R "$history/." "$data/store/$blocks"
-rm -rf "$data/tmp"
+cp -R "$history/." "$tmp"/recent-*/"$blocks/." "$data/store/$blocks"
+rm -rf "$tmp"
 
 # The lookback delta spans the interval of the GPU model in the history.
 serve "$data/store" "$log" --web.listen-address="$listen" --query.lookback-delta=30m \

@@ -13,7 +13,7 @@ async function startDemo() {
   throw new Error("The demo did not start.");
 }
 
-const url = process.argv[2] ?? `${await startDemo()}/?color=temperature&range=6h`;
+const url = process.argv[2] ?? `${await startDemo()}/?range=6h`;
 const browser = await launchBrowser();
 const viewport = { width: 1360, height: 900 };
 const page = await browser.newPage({ viewport, colorScheme: "dark" });
