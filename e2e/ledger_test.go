@@ -18,9 +18,9 @@ func TestLedger(t *testing.T) {
 	t.Parallel()
 	toolPath(t, "duckdb")
 	start, dir := time.Date(2025, 6, 10, 0, 0, 0, 0, time.UTC), t.TempDir()
-	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(writeFleetBlock(t, start, start.Add(24*time.Hour))))
-	fast := []string{"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms"}
-	varve := startVarve(t, dir, "--gpu.model", "--target=all", "--compactor.interval=24h")
+	block := writeFleetBlock(t, start, start.AddDate(0, 0, 1))
+	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(block))
+	varve := startVarve(t, dir, "--gpu.model", "--compactor.interval=24h")
 	varve.waitLog("backfilled GPU model")
 
 	report := func() (valuesByLabels, string) {
@@ -46,7 +46,8 @@ func TestLedger(t *testing.T) {
 	require.Contains(t, notes, "of the 48.0 hours")
 
 	varve.interrupt()
-	varve = startVarve(t, dir, append(fast, "--retention={} raw 30d, 1h 100y")...)
+	varve = startVarve(t, dir, "--retention={} raw 30d, 1h 100y",
+		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
 	const promQL = `sum by (team) (sum_over_time(varve:ledger_team_seconds{state="busy"}[365d])) / 3600`
 	waitFor(t, "the raw samples have expired", func() bool {
 		out, _ := exec.Command(filepath.Join(binDir, "varve"), "query", "--url="+varve.url, "--time=2025-06-10T12:07:00Z",

@@ -314,7 +314,8 @@ func (b builder) offenders() *Table {
 		return ""
 	}
 	past, recent := b.recentFailures()
-	count, hours := b.failureCount(by), b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
+	count := b.failureCount(by)
+	hours := b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
 	repeating := slices.DeleteFunc(keys(past), func(id string) bool {
 		return recent.value(id) < minRepeats || status(id) == statusRemoved
 	})
@@ -377,7 +378,7 @@ func (b builder) periods(provisionalFrom time.Time) *Table {
 	return t
 }
 
-// coverageNotes say which hours the ledger lacks. They compare series that a restricted credential may see only in part.
+// coverageNotes say which hours the ledger lacks. A restricted credential sees too little to tell.
 func (b builder) coverageNotes() (notes []string) {
 	if b.Restriction != "" {
 		return []string{fmt.Sprintf("This credential is restricted to %s. The figures cover only those series, and "+

@@ -143,7 +143,9 @@ func (s *store) add(at time.Time, v float64, pairs ...string) {
 // A report on last week says which GPU to replace and when capacity runs out now, unless it is given an end.
 func TestAsOf(t *testing.T) {
 	s, now := newLedger(t, 39, func(day int) float64 { return 50 + float64(day) }) // It ends on a Friday.
-	for id, daysAgo := range map[string][]int{"often": {30, 8, 3, 2}, "twice": {9, 7}, "earlier": {25, 24, 23}, "once": {20}} {
+	for id, daysAgo := range map[string][]int{
+		"often": {30, 8, 3, 2}, "twice": {9, 7}, "earlier": {25, 24, 23}, "once": {20},
+	} {
 		for _, n := range daysAgo {
 			s.add(now.AddDate(0, 0, -n), 1, gpu.LedgerFailures, "uuid", id)
 		}

@@ -64,7 +64,7 @@ async function timeChange([selector, value]) {
   return performance.now() - start;
 }
 
-/** Runs in the page from its start. It notes the end of the first frame with the heat map, and of that with all data. */
+/** Runs in the page from its start. It notes the first frame with the heat map, and the first with all data. */
 function watchFirstDraw() {
   window.times = {};
   const note = (name) => setTimeout(() => (times[name] ??= performance.now()));

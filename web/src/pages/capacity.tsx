@@ -140,7 +140,8 @@ function describePeriod({ start, end, timezone, prices, provisionalFrom }: Repor
     hourCycle: "h23",
   });
   const provisional = parseTime(provisionalFrom) < parseTime(end) ? ` · Provisional from ${from}` : "";
-  return `${formatDate(dayOf(start))} to ${formatDate(last)}, ${timezone}${provisional}${prices ? ` · ${prices}` : ""}`;
+  const days = `${formatDate(dayOf(start))} to ${formatDate(last)}, ${timezone}`;
+  return days + provisional + (prices ? ` · ${prices}` : "");
 }
 
 function Download({ file, params, text }: { file: string; params: Params; text: string }) {
