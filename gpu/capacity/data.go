@@ -23,9 +23,9 @@ import (
 // data holds the results of a report's queries.
 type data struct {
 	// Totals over the report's range.
-	teams, energy, workloads, racks, stranded, failures, downtime amounts
+	teams, energy, workloads, racks, stranded, downtime amounts
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
-	seconds, joules, recorded, queued, pastFailures timeline
+	seconds, joules, recorded, queued, failures timeline
 	// The faults and the inventory at AsOf.
 	faults, inventory amounts
 	warnings          []string
@@ -45,6 +45,9 @@ func (t timeline) between(from, to time.Time, period string) timeline {
 	}
 	return periods
 }
+
+// within returns the sums of all intervals that start in [from, to).
+func (t timeline) within(from, to time.Time) amounts { return t.between(from, to, "year").all() }
 
 func (t timeline) all() amounts { return slices.Concat(slices.Collect(maps.Values(t))...) }
 
@@ -194,7 +197,6 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 	total(&d.energy, gpu.LedgerTeamJoules, "cluster team")
 	total(&d.racks, gpu.LedgerRackSeconds, "cluster rack model state")
 	total(&d.stranded, gpu.LedgerStrandedSeconds, "cluster")
-	total(&d.failures, gpu.LedgerFailures, "cluster rack node gpu uuid model reason")
 	instant(&d.faults, r.selector("varve:gpu_fault_timestamp_seconds"), r.AsOf)
 	instant(&d.inventory, "group by (uuid) ("+r.selector("varve:gpu_healthy")+")", r.AsOf)
 
@@ -215,7 +217,7 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 	}
 	d.seconds, d.joules = sums(gpu.LedgerTeamSeconds, "cluster", "state"), sums(gpu.LedgerTeamJoules)
 	d.recorded, d.queued = sums(gpu.LedgerRecordedSeconds), daily(r.queuedSeconds)
-	d.pastFailures = sums(gpu.LedgerFailures, "cluster", "node", "gpu", "uuid", "model", "reason")
+	d.failures = sums(gpu.LedgerFailures, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
 
 	err := rd.group.Wait()
 	d.warnings = slices.Compact(slices.Sorted(slices.Values(rd.warnings)))

@@ -260,7 +260,7 @@ func (b builder) clusters() *Table {
 }
 
 func (b builder) failureCount(by []string) measure {
-	groups := b.failures.groups(by...)
+	groups := b.failures.within(b.Start, b.End).groups(by...)
 	return measure{
 		Column{"failures", "Failures", unitCount, b.total(gpu.LedgerFailures, by)},
 		func(key string) float64 { return groups[key].sum() },
@@ -282,7 +282,7 @@ func (b builder) failureRates(id, title string, by ...string) *Table {
 // short report also shows which GPUs keep failing.
 func (b builder) recentFailures() (map[string]amounts, measure) {
 	from, to := b.historyStart(), hourEnd(b.AsOf)
-	groups := b.pastFailures.between(from, to, "year").all().groups("uuid")
+	groups := b.failures.within(from, to).groups("uuid")
 	query := fmt.Sprintf("sum by (uuid) (sum_over_time(%s[%s] @ %d))",
 		b.selector(gpu.LedgerFailures), model.Duration(to.Sub(from)), to.Unix())
 	return groups, measure{
@@ -300,7 +300,7 @@ func (a amounts) list(label string) string {
 // offenders lists the GPUs that failed or were unhealthy in the range, and those in service that keep failing.
 func (b builder) offenders() *Table {
 	by := []string{"uuid"}
-	failures, downtime := b.failures.groups(by...), b.downtime.groups(by...)
+	failures, downtime := b.failures.within(b.Start, b.End).groups(by...), b.downtime.groups(by...)
 	faults, inventory := b.faults.groups(by...), b.inventory.groups(by...)
 	status := func(id string) string {
 		switch {
@@ -385,7 +385,7 @@ func (b builder) coverageNotes() (notes []string) {
 			"there is no forecast.", b.Restriction)}
 	}
 	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
-	if missing := length - b.recorded.between(b.Start, b.End, "year").all().sum()/3600; missing > maxLag.Hours() {
+	if missing := length - b.recorded.within(b.Start, b.End).sum()/3600; missing > maxLag.Hours() {
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range, "+
 			"because no GPU was reporting or their history has yet to be computed.", missing, length))
 	}
