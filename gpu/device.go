@@ -72,15 +72,15 @@ func (o *observation) reading(signal string) float64 {
 	return math.NaN()
 }
 
-// choose adds r to rows, of which only one may be a rival. The first rule that has a value takes precedence. Among its
-// rows, the newest does, and then the largest. Without staleness markers, older ones remain for the whole lookback.
-func (o *observation) choose(rows []*row, r *row, isRival func(*row) bool) []*row {
-	i := slices.IndexFunc(rows, isRival)
+// choose adds r to rows, or resolves its conflict with one of them. The first rule that has a value takes precedence,
+// then the newest sample, then the largest value. Without staleness markers, old series remain for the whole lookback.
+func (o *observation) choose(rows []*row, r *row, conflicts func(*row) bool) []*row {
+	i := slices.IndexFunc(rows, conflicts)
 	if i < 0 {
 		return append(rows, r)
 	}
-	if rival := rows[i]; r.rule == rival.rule &&
-		cmp.Or(cmp.Compare(o.scrapeTime(r), o.scrapeTime(rival)), cmp.Compare(r.value, rival.value)) > 0 {
+	if old := rows[i]; r.rule == old.rule &&
+		cmp.Or(cmp.Compare(o.scrapeTime(r), o.scrapeTime(old)), cmp.Compare(r.value, old.value)) > 0 {
 		rows[i] = r
 	}
 	return rows

@@ -18,11 +18,11 @@ route:
         - {receiver: team-research, matchers: [team="research"]}
         - {receiver: team-inference, matchers: [team=~"inference|serving"]}
 
-    - receiver: nobody
+    - receiver: discard
       matchers: [severity="info"]
     - receiver: tickets
 
-# Hold back a GPU's other alerts while it has a critical one.
+# Inhibit a GPU's other alerts while it has a critical one.
 inhibit_rules:
   - source_matchers: [severity="critical", uuid!=""]
     target_matchers: [severity!="critical"]
@@ -39,4 +39,4 @@ receivers:
     webhook_configs: [{url: "https://hooks.example.net/inference"}]
   - name: other-teams
     webhook_configs: [{url: "https://hooks.example.net/gpu-users"}]
-  - name: nobody
+  - name: discard
