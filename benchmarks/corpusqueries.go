@@ -13,6 +13,8 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/pkg/promparser"
 )
 
 var (
@@ -116,7 +118,7 @@ func (d *corpusData) requests(queries []corpusQuery, rangeName string, end time.
 		to := end.Truncate(max(r.step, q.Step)).UnixMilli()
 		req := corpusRequest{corpusQuery: q, rangeName: rangeName}
 		req.path, req.params = q.urlFor(&load{from: to - r.length.Milliseconds(), to: to, nodes: []string{node}}, 0)
-		expr, err := parser.NewParser(parser.Options{}).ParseExpr(req.params.Get("query"))
+		expr, err := promparser.Parser{}.ParseExpr(req.params.Get("query"))
 		if err != nil {
 			return nil, fmt.Errorf("query %q: %w", q.Name, err)
 		}

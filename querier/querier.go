@@ -12,6 +12,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/split"
 )
@@ -49,7 +50,7 @@ type Querier struct {
 	stores   *fanout
 	engine   engine
 	cached   promql.QueryEngine // engine behind the results cache
-	parser   parser.Parser
+	parser   promparser.Parser
 	features features.Collector
 }
 
@@ -75,11 +76,6 @@ func New(cfg Config, opts Options) (*Querier, error) {
 		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges,
 		aliases: alias.NewTable(cfg.MetricAliases),
 	}
-	q.parser = parser.NewParser(parser.Options{
-		// Always enabled: existing dashboards and rules may use these features, and other queries are unaffected.
-		EnableExperimentalFunctions: true,
-		EnableBinopFillModifiers:    true,
-	})
 	if bucket, ok := opts.Bucket.(compactedStore); ok && bucket.Reader() != nil {
 		q.stores.compacted = &compactedReader{q.stores, bucket, bucket.Reader()}
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -47,7 +48,11 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	if query.Internal {
 		engine.checkLength = func(context.Context, float64) error { return nil }
 	}
-	m, err := query.Exec(ctx, engine, source)
+	var m promql.Matrix
+	limiter := promparser.Limiter{Reserve: memory.Reserve} // The engine's parser has no access to the budget.
+	if err = limiter.Check(query.Expr); err == nil {
+		m, err = query.Exec(ctx, engine, source)
+	}
 	if err == nil {
 		return m, nil
 	}

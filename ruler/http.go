@@ -138,6 +138,11 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if err != nil {
 		return invalid("read rule group: %w", err)
 	}
+	slot := r.uploads.Request(fair.Reader(req.Context()))
+	defer slot.Release()
+	if err := slot.Wait(req.Context()); err != nil {
+		return err
+	}
 	s, group, err := r.parseGroup(req.PathValue("namespace"), body)
 	if err != nil {
 		return err
@@ -167,14 +172,14 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 	if len(namespace) > maxNameLength || slices.Contains(strings.Split(namespace, "/"), "..") || namespace == gpu.File {
 		return s, nil, invalid("invalid namespace: it is reserved, too long, or has the element ..")
 	}
+	if err := rules.CheckYAML(body); err != nil {
+		return s, nil, invalid("parse rule group: %w", err)
+	}
 	var spec rulefmt.RuleGroup
 	decoder := yaml.NewDecoder(bytes.NewReader(body))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(&spec); err != nil {
 		return s, nil, invalid("parse rule group: %w", err)
-	}
-	if err := decoder.Decode(new(any)); !errors.Is(err, io.EOF) {
-		return s, nil, invalid("parse rule group: multiple YAML documents are not supported")
 	}
 	if len(spec.Rules) == 0 || len(spec.Name) > maxNameLength {
 		return s, nil, invalid("a rule group needs at least one rule, and a name of at most %d bytes", maxNameLength)
@@ -192,12 +197,23 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 
 var position = regexp.MustCompile(`(?:\d+:\d+: )+([gG]roup)`)
 
+// maxTenantBytes limits the memory of a tenant's stored groups, which every ruler holds.
+const maxTenantBytes = 2 * rules.MaxBytes
+
 func (r *Ruler) checkLimits(tenant string, g *rules.Group) error {
 	files, objects := r.source.entries(tenant)
 	isSame := func(e *entry) bool {
 		return slices.ContainsFunc(e.groups, func(o *rules.Group) bool { return o.File == g.File && o.Name == g.Name })
 	}
+	total := g.Bytes
+	for _, e := range objects {
+		if len(e.groups) > 0 && !isSame(e) {
+			total += e.groups[0].Bytes
+		}
+	}
 	switch l := r.opts.Limits.For(tenant); {
+	case total > maxTenantBytes:
+		return invalid("the tenant's stored groups would take %d bytes once parsed, limit is %d", total, maxTenantBytes)
 	case slices.ContainsFunc(files, isSame):
 		return invalid("group %q is defined by the file %s in --rules.dir", g.Name, g.File)
 	case l.MaxRulesPerGroup > 0 && len(g.Rules) > l.MaxRulesPerGroup:
@@ -275,7 +291,7 @@ type replayRequest struct {
 // minTime is the earliest timestamp that distributors accept, 2000-01-01.
 const minTime = 946_684_800_000
 
-func (r *Ruler) parseReplay(req *http.Request, tenant string) (p replayRequest, err error) {
+func (r *Ruler) parseReplay(req *http.Request, tenant string, body []byte) (p replayRequest, err error) {
 	params := req.URL.Query()
 	for name, t := range map[string]*int64{"start": &p.from, "end": &p.to} {
 		seconds, err := strconv.ParseFloat(params.Get(name), 64)
@@ -286,10 +302,6 @@ func (r *Ruler) parseReplay(req *http.Request, tenant string) (p replayRequest, 
 	}
 	if p.to = min(p.to, r.opts.Now().UnixMilli()); p.from > p.to {
 		return p, invalid("start must be before end, and in the past")
-	}
-	body, err := io.ReadAll(req.Body)
-	if err != nil {
-		return p, invalid("read rule file: %w", err)
 	}
 	groups, err := gpu.Parse(cmp.Or(params.Get("file"), "request"), body, r.cfg.Defaults)
 	if err != nil {
@@ -314,7 +326,17 @@ func (r *Ruler) parseReplay(req *http.Request, tenant string) (p replayRequest, 
 
 // serveBacktest reports when alerts would have fired. With other alerts in the file, the model only supplies series.
 func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant string) error {
-	p, err := r.parseReplay(req, tenant)
+	body, err := io.ReadAll(req.Body)
+	if err != nil {
+		return invalid("read rule file: %w", err)
+	}
+	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // The server's read timeout would end the wait.
+	slot := r.replays.Request(fair.Reader(req.Context()))          // It also covers the memory of the parsed file.
+	defer slot.Release()
+	if err := slot.Wait(req.Context()); err != nil {
+		return err
+	}
+	p, err := r.parseReplay(req, tenant, body)
 	if err != nil {
 		return err
 	}
@@ -330,12 +352,8 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	if err := r.checkBacktest(req.Context(), tenant, p); err != nil {
 		return err
 	}
-	slot := r.replays.Request(fair.Reader(req.Context()))
-	defer slot.Release()
 	send, finish := stream(w)
-	if send(Event{Alerts: names}); slot.Wait(req.Context()) != nil {
-		return nil
-	}
+	send(Event{Alerts: names})
 	firings, err := rules.Backtest(req.Context(), rules.Replay{
 		Groups: p.groups, From: p.from, To: p.to, Query: r.query,
 		Progress: func(t int64) { send(Event{Progress: float64(t-p.from+1) / float64(p.to-p.from+1)}) },
@@ -386,7 +404,11 @@ func alertNames(groups []*rules.Group) (names []string) {
 
 // serveBackfill computes recording rules over the days that overlap the time range.
 func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant string) error {
-	p, err := r.parseReplay(req, tenant)
+	body, err := io.ReadAll(req.Body)
+	if err != nil {
+		return invalid("read rule file: %w", err)
+	}
+	p, err := r.parseReplay(req, tenant, body)
 	if err != nil {
 		return err
 	}

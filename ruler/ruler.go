@@ -32,6 +32,8 @@ type Ruler struct {
 	metrics metrics
 	// replays limits backfills and backtests, whose results take memory outside the budget of queries.
 	replays *fair.Gate
+	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
+	uploads *fair.Gate
 	// building serializes the writing of blocks.
 	building *semaphore.Weighted
 	ready    chan struct{} // See waitReady.
@@ -62,6 +64,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		},
 		gate:     fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
 		replays:  fair.NewGate(2, func(string) int { return 1 }),
+		uploads:  fair.NewGate(2, func(string) int { return 1 }),
 		building: semaphore.NewWeighted(1),
 		metrics:  newMetrics(opts.Registerer),
 	}

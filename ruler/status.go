@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql/parser"
 
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -248,11 +248,15 @@ type ruleFilter struct {
 	excludeAlerts bool
 }
 
+// maxFilterBytes limits the memory of the parsed match[] parameters, which no query budget covers.
+const maxFilterBytes = 1 << 20
+
 func newRuleFilter(params url.Values) (f ruleFilter, err error) {
 	if f.kind = strings.ToLower(params.Get("type")); f.kind != "" && f.kind != "alert" && f.kind != "record" {
 		return f, invalid("type must be alert or record, got %q", f.kind)
 	}
-	if f.selectors, err = parser.NewParser(parser.Options{}).ParseMetricSelectors(params["match[]"]); err != nil {
+	parser := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: maxFilterBytes}}
+	if f.selectors, err = parser.ParseMetricSelectors(params["match[]"]); err != nil {
 		return f, invalid("match[]: %w", err)
 	}
 	if f.excludeAlerts, err = strconv.ParseBool(cmp.Or(params.Get("exclude_alerts"), "false")); err != nil {

@@ -7,7 +7,8 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/pkg/promparser"
 )
 
 // Filter describes the series that retention has removed from a block, with one clause per retention rule. The first
@@ -42,12 +43,16 @@ func (s Selector) Uses(names []string) string {
 	return ""
 }
 
-// MarshalText implements encoding.TextMarshaler, using PromQL syntax.
-func (s Selector) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+// MarshalText implements encoding.TextMarshaler, using PromQL syntax. It fails for a selector that is too large to
+// be parsed again.
+func (s Selector) MarshalText() ([]byte, error) {
+	text := s.String()
+	return []byte(text), new(promparser.Limiter).Check(text)
+}
 
 // UnmarshalText implements encoding.TextUnmarshaler.
 func (s *Selector) UnmarshalText(text []byte) error {
-	matchers, err := parser.NewParser(parser.Options{}).ParseMetricSelector(string(text))
+	matchers, err := promparser.Parser{}.ParseMetricSelector(string(text))
 	if err != nil {
 		return fmt.Errorf("parse selector %s: %w", text, err)
 	}

@@ -14,10 +14,10 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -64,7 +64,7 @@ func parse(text string) (r Rule, pos int, err error) {
 	case !strings.ContainsAny(strings.Split(rest, ",")[0], " \t"):
 		return r, start, errors.New(`expected a selector and periods, such as 'up{job="a"} raw 30d' or '{} raw 1y'`)
 	}
-	if r.matchers, err = parser.NewParser(parser.Options{}).ParseMetricSelector(text[start:end]); err != nil {
+	if r.matchers, err = (promparser.Parser{}).ParseMetricSelector(text[start:end]); err != nil {
 		return r, start, err
 	}
 	pos = end

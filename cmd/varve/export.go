@@ -13,10 +13,10 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/exporter"
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -148,7 +148,7 @@ func (c *exportCmd) config(now time.Time) (cfg exporter.Config, err error) {
 	if cfg.To, err = parseTime(c.MaxTime, now, math.MaxInt64); err != nil {
 		return cfg, fmt.Errorf("--max-time: %w", err)
 	}
-	if cfg.Match, err = parser.NewParser(parser.Options{}).ParseMetricSelectors(c.Match); err != nil {
+	if cfg.Match, err = (promparser.Parser{}).ParseMetricSelectors(c.Match); err != nil {
 		return cfg, fmt.Errorf("--match: %w", err)
 	}
 	return cfg, nil

@@ -60,6 +60,8 @@ func (p price) String() string {
 const (
 	maxLength = 10 * 366 * 24 * time.Hour
 	maxPrices = 32
+	// maxParameterBytes keeps the queries small, which repeat the cluster and the models many times.
+	maxParameterBytes = 2048
 )
 
 // ParseRequest reads the parameters of the HTTP API. Its errors are of kind series.Invalid.
@@ -69,6 +71,11 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 			err = series.Errorf(series.Invalid, "%w", err)
 		}
 	}()
+	for name, values := range params {
+		if slices.ContainsFunc(values, func(v string) bool { return len(v) > maxParameterBytes }) {
+			return r, fmt.Errorf("parameter %.80q is longer than %d bytes", name, maxParameterBytes)
+		}
+	}
 	zone := cmp.Or(params.Get("timezone"), defaults.Timezone, "UTC")
 	location, err := time.LoadLocation(zone)
 	if err != nil {

@@ -13,9 +13,9 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql/parser"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -88,7 +88,7 @@ func (c *Credential) grant() (_ *grant, err error) {
 		return nil, fmt.Errorf("the metrics scope reveals all tenants, so tenants must be [%q]", AnyTenant)
 	}
 	if c.Matchers != "" {
-		if g.Matchers, err = parser.NewParser(parser.Options{}).ParseMetricSelector(c.Matchers); err != nil {
+		if g.Matchers, err = (promparser.Parser{}).ParseMetricSelector(c.Matchers); err != nil {
 			return nil, fmt.Errorf("matchers: %w", err)
 		}
 		if len(g.Matchers) == 0 {

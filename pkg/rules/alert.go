@@ -15,6 +15,8 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/template"
+
+	"github.com/varvedb/varve/pkg/promparser"
 )
 
 // Alert is an instance of an alerting rule. Times are steps in Unix milliseconds, or 0 if they do not apply.
@@ -288,7 +290,7 @@ func (x *expander) instantQuery(ctx context.Context, expr string, t time.Time) (
 // valueOrder returns 1 if an instant query sorts its result by ascending value, -1 if by descending value, and
 // otherwise 0. The range queries that evaluate rules sort by labels.
 func valueOrder(expr string) float64 {
-	parsed, _ := newParser().ParseExpr(expr)
+	parsed, _ := promparser.Parser{}.ParseExpr(expr)
 	order := map[string]float64{"sort": 1, "bottomk": 1, "sort_desc": -1, "topk": -1}
 	switch e := parsed.(type) {
 	case *parser.Call:

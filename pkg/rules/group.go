@@ -6,12 +6,10 @@
 package rules
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"maps"
 	"regexp"
@@ -26,6 +24,8 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -39,6 +39,8 @@ type Group struct {
 	// Limit is the most series or alerts that a rule may produce at one step. Zero means no limit.
 	Limit int
 	Rules []*Rule
+	// Bytes is the approximate memory of the parsed rules.
+	Bytes int64
 }
 
 // Rule is a recording or alerting rule. It is immutable.
@@ -97,19 +99,28 @@ type Defaults struct{ Interval, Offset time.Duration }
 // MinInterval is the shortest interval that a group may have.
 const MinInterval = time.Second
 
-func newParser() parser.Parser {
-	return parser.NewParser(parser.Options{EnableExperimentalFunctions: true, EnableBinopFillModifiers: true})
-}
+const (
+	// MaxBytes limits the approximate memory of the groups of a file.
+	MaxBytes = 128 << 20
+	// maxErrors limits the errors that Parse reports. Finding the position of each takes a pass over the file.
+	maxErrors = 10
+)
 
-// Parse parses a Prometheus rule file. Its errors are of kind series.Invalid, and name the file and the line.
+// Parse parses a Prometheus rule file. Its errors are of kind series.Invalid, and name the file and the line. The
+// limits of a query's text apply to all of its expressions together.
 func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
-	parsed, errs := rulefmt.Parse(content, false, model.UTF8Validation, newParser(), slog.New(slog.DiscardHandler))
+	if err := CheckYAML(content); err != nil {
+		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
+	}
+	limited := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}
+	parsed, errs := rulefmt.Parse(content, false, model.UTF8Validation, limited, slog.New(slog.DiscardHandler))
+	errs = errs[:min(len(errs), maxErrors)]
 	errs = slices.CompactFunc(errs, func(a, b error) bool { return a.Error() == b.Error() }) // It decodes twice.
 	for i, err := range errs {
 		errs[i] = withPosition(content, err)
 	}
-	if len(errs) == 0 && hasSecondDocument(content) {
-		errs = append(errs, errors.New("multiple YAML documents are not supported"))
+	if len(errs) == 0 && inheritedBytes(parsed.Groups) > maxExpandedBytes {
+		errs = append(errs, fmt.Errorf("labels of groups take more than %d bytes once each rule has them", maxExpandedBytes))
 	}
 	var nodes struct{ Groups []groupNodes }
 	if len(errs) == 0 {
@@ -165,15 +176,14 @@ func withPosition(content []byte, err error) error {
 	return err
 }
 
-// hasSecondDocument detects content that Prometheus would ignore.
-func hasSecondDocument(content []byte) bool {
-	decoder := yaml.NewDecoder(bytes.NewReader(content))
-	for i := 0; ; i++ {
-		var doc any
-		if err := decoder.Decode(&doc); err != nil || i > 0 && doc != nil {
-			return !errors.Is(err, io.EOF)
+// inheritedBytes returns the approximate memory of the labels that rules copy from their groups.
+func inheritedBytes(groups []rulefmt.RuleGroup) (n int) {
+	for _, g := range groups {
+		for name, value := range g.Labels {
+			n += len(g.Rules) * (len(name) + len(value) + nodeBytes)
 		}
 	}
+	return n
 }
 
 // groupNodes holds the positions of the fields that Varve checks more strictly than Prometheus.
@@ -196,8 +206,9 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupNodes, defaults De
 	if g.Interval < MinInterval {
 		return g, errorAt(nodes.Interval, "interval must be at least %s, got %s", MinInterval, g.Interval)
 	}
+	var limiter promparser.Limiter
 	for i, s := range spec.Rules {
-		expr, err := newParser().ParseExpr(s.Expr)
+		expr, err := promparser.Parser{Limiter: &limiter}.ParseExpr(s.Expr)
 		if err != nil {
 			return g, err
 		}
@@ -223,7 +234,9 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupNodes, defaults De
 			})
 		}
 		g.Rules = append(g.Rules, r)
+		g.Bytes += int64(budget.LabelsSize(r.Labels) + budget.LabelsSize(r.Annotations))
 	}
+	g.Bytes += limiter.Bytes()
 	return g, nil
 }
 

@@ -23,6 +23,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
@@ -228,13 +229,16 @@ func bodyError(op string, err error) error {
 // maxReadRequestBytes is the decoded size above which Prometheus rejects a remote read request.
 const maxReadRequestBytes = 32 << 20
 
+// decodedReadFactor is the approximate memory of a decoded remote read request per byte.
+const decodedReadFactor = 8
+
 // decodeReadRequest decodes a remote read request, if its size allows that.
 func decodeReadRequest(body []byte, memory *budget.Budget) (*prompb.ReadRequest, error) {
 	size, err := remotewrite.DecodedLen(body, maxReadRequestBytes)
 	if err != nil {
 		return nil, err
 	}
-	if err := memory.Reserve(int64(size) * parsedTextFactor); err != nil {
+	if err := memory.Reserve(int64(size) * decodedReadFactor); err != nil {
 		return nil, err
 	}
 	encoded, err := remotewrite.Decompress(nil, body, maxReadRequestBytes)
@@ -259,21 +263,21 @@ func (a *API) rewriteReadRequest(ctx context.Context, body []byte) ([]byte, erro
 	if err != nil {
 		return nil, err
 	}
-	var size requestSize
+	limiter := promparser.Limiter{Reserve: memory.Reserve}
 	for _, query := range req.Queries {
 		if err := a.querier.CheckLength(ctx, readMillis(query)); err != nil {
 			return nil, err
 		}
-		size.matchers += len(query.Matchers)
+		var regexps []string
 		for _, m := range query.Matchers {
 			if m.Type == prompb.LabelMatcher_RE || m.Type == prompb.LabelMatcher_NRE {
-				m.Value = unwrapSet(m.Value)
-				size.addMatcherRegexp(m.Value)
+				m.Value = promparser.UnwrapSet(m.Value)
+				regexps = append(regexps, m.Value)
 			}
 		}
-	}
-	if err := size.reserve(memory); err != nil {
-		return nil, err
+		if err := limiter.CheckMatchers(len(query.Matchers), regexps); err != nil {
+			return nil, err
+		}
 	}
 	for i, query := range req.Queries {
 		if _, err := remote.FromLabelMatchers(query.Matchers); err != nil {
@@ -324,7 +328,7 @@ func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e
 	if e.name != "format_query" && e.name != "parse_query" { // these echo the expression
 		for _, exprs := range [][]string{r.Form["query"], r.Form["match[]"]} {
 			for i := range exprs {
-				exprs[i] = unwrapSets(exprs[i])
+				exprs[i] = promparser.UnwrapSets(exprs[i])
 			}
 		}
 	}

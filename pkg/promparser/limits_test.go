@@ -1,7 +1,6 @@
-package api
+package promparser
 
 import (
-	"net/url"
 	"strings"
 	"testing"
 
@@ -10,8 +9,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-func TestCheckQueries(t *testing.T) {
+func TestLimits(t *testing.T) {
 	const longSelector = `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-f62e3e46-d5a0-4e53-8f76-0a5d9d0b3a6c"}`
+	names := strings.Repeat("l,", 200)
 	for name, c := range map[string]struct {
 		text                string
 		canParse, canFormat bool
@@ -27,8 +27,8 @@ func TestCheckQueries(t *testing.T) {
 		"escaped repetitions":   {`x{a=~"` + strings.Repeat(`(a.\x7b1000})`, 21) + `"}`, false, false},
 		"repetitions in a call": {`label_replace(x,"a","","b","` + strings.Repeat("(.?){900}", 9) + `")`, false, false},
 		"many matchers":         {"a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
-		"too many matchers":     {"a{" + strings.Repeat(`b!="",`, maxMatchers+1) + "}", false, false},
-		"quoted names":          {"{" + strings.Repeat(`"b",`, maxMatchers+1) + "}", false, false},
+		"too many matchers":     {"a{" + strings.Repeat(`b!="",`, MaxMatchers+1) + "}", false, false},
+		"quoted names":          {"{" + strings.Repeat(`"b",`, MaxMatchers+1) + "}", false, false},
 		"narrow classes":        {`x{a=~"` + strings.Repeat(`n-[0-9]\\d|`, 1000) + `"}`, true, true},
 		"negated classes":       {`{` + strings.Repeat(`a=~"[^-]+",`, maxWideClasses+1) + `}`, false, false},
 		"Unicode classes":       {`x{a=~"` + strings.Repeat(`\x5cpL`, maxWideClasses+1) + `"}`, false, false},
@@ -43,19 +43,34 @@ func TestCheckQueries(t *testing.T) {
 		"many signs":            {strings.Repeat("-", 10_001) + "a", false, false},
 		"many subqueries":       {"a" + strings.Repeat("[1h:]", 10_001), false, false},
 		"quote in comment":      {"#\"\n" + strings.Repeat("(", 10_001), false, false},
+		"comment in matcher":    {"x{a=~ #\n'" + strings.Repeat("(a.{1000})", 21) + "'}", false, false},
+		"wide join":             {"a * on(" + names[:40] + ") group_left(" + names[:200] + ") b", true, true},
+		"quadratic join":        {"a * on(" + names + ") #\n group_right(" + names + ") b", false, false},
 		"unterminated string":   {`x{a="`, true, true}, // left for the parser to reject
 		"trailing backslash":    {`"\`, true, true},
 	} {
-		for _, parameter := range []string{"query", "match[]"} {
-			for format, ok := range map[bool]bool{false: c.canParse, true: c.canFormat} {
-				err := checkQueries(url.Values{parameter: {"up", c.text}}, format, nil)
-				if ok {
-					require.NoError(t, err, name)
-				} else {
-					require.Equal(t, series.Invalid, series.KindOf(err), name)
-				}
+		for format, ok := range map[bool]bool{false: c.canParse, true: c.canFormat} {
+			err := (&Limiter{Format: format}).Check(c.text)
+			if ok {
+				require.NoError(t, err, name)
+			} else {
+				require.Equal(t, series.Invalid, series.KindOf(err), name)
 			}
 		}
+	}
+}
+
+func TestLimitsApplyToAllExpressionsTogether(t *testing.T) {
+	for text, want := range map[string]string{
+		strings.Repeat("-", 8000) + "a":                   "too many expressions",
+		"a{" + strings.Repeat(`b!="",`, 30_000) + "}":     "label matchers",
+		`a{b=~"` + strings.Repeat("[^a]", 200) + `"}`:     "character classes",
+		`a{b=~"` + strings.Repeat("(a{1000})", 15) + `"}`: "counted repetitions",
+		`a{b=~"` + strings.Repeat("a.", 50_000) + `"}`:    "would take more than",
+	} {
+		l := Limiter{MaxBytes: 40 << 20}
+		require.NoError(t, l.Check(text))
+		require.ErrorContains(t, l.Check(text), want)
 	}
 }
 
@@ -70,6 +85,6 @@ func TestUnwrapSets(t *testing.T) {
 		`x{a=~"(b)"`:                            `x{a=~ "b" `,
 		`x{a=~"(b)`:                             `x{a=~"(b)`,
 	} {
-		require.Equal(t, want, unwrapSets(text))
+		require.Equal(t, want, UnwrapSets(text))
 	}
 }

@@ -1,0 +1,243 @@
+package promparser
+
+import (
+	"regexp"
+	"regexp/syntax"
+	"strings"
+
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/strutil"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// As in Prometheus, expression length is not limited, since Grafana may list every GPU of a fleet in one matcher. These
+// limits reject only input that would exhaust memory or take minutes in the parser or printer, which cannot be
+// canceled.
+const (
+	// maxTerms limits the operators and brackets in an expression. Parse time is quadratic in nesting depth (9 s at
+	// 10,000), so the expressions of a request may together take as long as one that is at the limit.
+	maxTerms = 10_000
+	// maxFormatCost limits terms² × bytes for format_query, which reprints a subexpression for every enclosing level.
+	// The limit corresponds to about 10 s.
+	maxFormatCost = 3e10
+	// maxRegexpBytes limits the total size of a request's regular expressions, excluding literal sets such as a|b.
+	maxRegexpBytes = 2 << 20
+	// maxRepeatedTerms limits what counted repetitions add to a request's regular expressions. They are compiled by
+	// copying, so that a kilobyte of a{1000} takes tens of megabytes, and seconds to match.
+	maxRepeatedTerms = 20_000
+	// maxWideClasses limits the character classes that can cover much of Unicode, such as [^a] and \pL. Compiling one
+	// takes milliseconds or kilobytes, on the querier and again on every ingester.
+	maxWideClasses = 250
+	// MaxMatchers limits the label matchers of a request. Ingesters build each of them outside of any memory budget.
+	MaxMatchers = 50_000
+	// maxJoinPairs limits the labels of on(...) times those of group_left(...) in an expression. The parser compares
+	// each pair, and keeps an error for each that is equal.
+	maxJoinPairs = 10_000
+)
+
+// Approximate memory of a parsed expression.
+const (
+	parsedTextFactor     = 8   // per byte of text, most of which is in sets such as a|b
+	compiledRegexpFactor = 280 // per byte of a regular expression
+	parsedTermBytes      = 512 // also of a matcher, and of a pair of labels in a join
+	alternativeBytes     = 64  // per literal in a set
+)
+
+// Limiter applies the limits to all PromQL of one request or rule file, in time that is linear in its length. Its own
+// errors are of kind series.Invalid. The zero value is ready to use. It is not safe for concurrent use.
+type Limiter struct {
+	// Format also rejects the expressions that are too expensive to pretty-print.
+	Format bool
+	// MaxBytes limits Bytes, unless it is zero.
+	MaxBytes int64
+	// Reserve, if set, is asked for the memory that parsing takes.
+	Reserve func(bytes int64) error
+
+	bytes, squaredTerms                               int64
+	matchers, regexpBytes, wideClasses, repeatedTerms int
+}
+
+// Bytes returns the approximate memory of all that has been checked, once it is parsed.
+func (l *Limiter) Bytes() int64 { return l.bytes }
+
+// Check adds an expression or a selector, and returns an error if it must not be parsed.
+func (l *Limiter) Check(text string) error {
+	c := measure(text)
+	squaredTerms := int64(c.terms) * int64(c.terms)
+	l.squaredTerms += squaredTerms
+	switch {
+	case c.terms > maxTerms:
+		return invalid("%d operators and brackets, limit is %d", c.terms, maxTerms)
+	case l.squaredTerms > maxTerms*maxTerms:
+		return invalid("too many expressions with hundreds of operators and brackets")
+	case c.joinPairs > maxJoinPairs:
+		return invalid("on and group_left or group_right have %d pairs of labels, limit is %d", c.joinPairs, maxJoinPairs)
+	case l.Format && float64(squaredTerms)*float64(len(text)) > maxFormatCost:
+		return invalid("%d operators and brackets in %d bytes are too many to format", c.terms, len(text))
+	}
+	return l.add(c)
+}
+
+// CheckMatchers is like Check for n label matchers that do not come as text. regexps are the patterns among them.
+func (l *Limiter) CheckMatchers(n int, regexps []string) error {
+	c := cost{matchers: n}
+	for _, pattern := range regexps {
+		c.addMatcherRegexp(pattern)
+	}
+	return l.add(c)
+}
+
+// add parses regular expressions only once that is known to be affordable.
+func (l *Limiter) add(c cost) error {
+	if l.matchers += c.matchers; l.matchers > MaxMatchers {
+		return invalid("%d label matchers, limit is %d", l.matchers, MaxMatchers)
+	}
+	regexpBytes := 0
+	for _, pattern := range c.patterns {
+		regexpBytes += len(pattern)
+	}
+	if l.regexpBytes += regexpBytes; l.regexpBytes > maxRegexpBytes {
+		return invalid("regular expressions total %d bytes, limit is %d (excluding literal sets such as a|b)",
+			l.regexpBytes, maxRegexpBytes)
+	}
+	for _, pattern := range c.patterns {
+		l.wideClasses += wideClasses(pattern)
+	}
+	if l.wideClasses > maxWideClasses {
+		return invalid(`regular expressions have more than %d negated or Unicode character classes, such as [^a] or \pL`,
+			maxWideClasses)
+	}
+	nodes := c.terms + c.matchers + c.joinPairs
+	if err := l.reserve(c.textBytes + nodes*parsedTermBytes + regexpBytes*compiledRegexpFactor); err != nil {
+		return err
+	}
+	repeated := 0
+	for _, pattern := range c.patterns {
+		repeated += repeatedTerms(pattern)
+	}
+	if l.repeatedTerms += repeated; l.repeatedTerms > maxRepeatedTerms {
+		return invalid("counted repetitions such as a{100} add %d terms to the regular expressions, limit is %d",
+			l.repeatedTerms, maxRepeatedTerms)
+	}
+	return l.reserve(repeated * compiledRegexpFactor)
+}
+
+func (l *Limiter) reserve(bytes int) error {
+	if l.bytes += int64(bytes); l.MaxBytes > 0 && l.bytes > l.MaxBytes {
+		return invalid("the parsed expressions would take more than %d bytes", l.MaxBytes)
+	}
+	if l.Reserve == nil {
+		return nil
+	}
+	return l.Reserve(int64(bytes))
+}
+
+func invalid(format string, args ...any) error { return series.Errorf(series.Invalid, format, args...) }
+
+// cost describes what it takes to parse an expression.
+type cost struct {
+	terms     int // operators and brackets outside of braces
+	joinPairs int
+	matchers  int
+	textBytes int      // the memory of names, strings and literal sets
+	patterns  []string // the regular expressions that need compiling
+}
+
+// measure tokenizes an expression up to the first lexical error, where the parser also stops.
+func measure(text string) cost {
+	c := cost{textBytes: len(text) * parsedTextFactor}
+	lexer := parser.Lex(text)
+	var (
+		previous           parser.ItemType
+		inBraces, replaces bool
+		listLength         int // of the list in the last parentheses
+		onLength           int // of the list before the group_left or group_right that is being read
+	)
+	for {
+		var item parser.Item
+		lexer.NextItem(&item)
+		switch {
+		case item.Typ == parser.EOF || item.Typ == parser.ERROR:
+			return c
+		case item.Typ == parser.COMMENT:
+			continue
+		case item.Typ == parser.LEFT_BRACE || item.Typ == parser.RIGHT_BRACE:
+			inBraces = item.Typ == parser.LEFT_BRACE
+		case item.Typ == parser.STRING && inBraces:
+			if c.matchers++; previous == parser.EQL_REGEX || previous == parser.NEQ_REGEX {
+				pattern, _ := strutil.Unquote(item.Val) // the parser reports errors
+				c.addMatcherRegexp(pattern)
+			}
+		case item.Typ == parser.STRING && replaces:
+			pattern, _ := strutil.Unquote(item.Val)
+			c.patterns = append(c.patterns, pattern)
+		case inBraces:
+		case item.Val == "label_replace":
+			replaces = true // any later argument may be its pattern
+		case item.Typ == parser.LEFT_PAREN:
+			c.terms++
+			listLength = 1
+		case item.Typ == parser.COMMA:
+			listLength++
+		case item.Typ == parser.RIGHT_PAREN:
+			c.joinPairs += onLength * listLength
+			onLength = 0
+		case (item.Typ == parser.GROUP_LEFT || item.Typ == parser.GROUP_RIGHT) && previous == parser.RIGHT_PAREN:
+			onLength = listLength
+		case item.Typ == parser.LEFT_BRACKET || item.Typ.IsOperator():
+			c.terms++
+		}
+		previous = item.Typ
+	}
+}
+
+// addMatcherRegexp adds the pattern of a matcher, which Prometheus does not compile if it is a set of literals.
+func (c *cost) addMatcherRegexp(pattern string) {
+	if strings.ContainsAny(pattern, metacharacters) {
+		c.patterns = append(c.patterns, pattern)
+	} else {
+		c.textBytes += strings.Count(pattern, "|") * alternativeBytes
+	}
+}
+
+// wideClass finds negated and Unicode classes, and wideRange the ranges that end beyond ASCII. They may find too many.
+var (
+	wideClass = regexp.MustCompile(`\\[pPDSW]|\[:?\^`)
+	wideRange = regexp.MustCompile(`-(\\x|[^[:ascii:]])`)
+)
+
+// wideClasses counts the wide classes in pattern, but not far beyond the limit.
+func wideClasses(pattern string) int {
+	_, classes, _ := strings.Cut(pattern, "[")
+	return len(wideClass.FindAllStringIndex(pattern, maxWideClasses+1)) +
+		len(wideRange.FindAllStringIndex(classes, maxWideClasses+1))
+}
+
+// repeatedTerms returns how many terms the counted repetitions in pattern add when it is compiled.
+func repeatedTerms(pattern string) int {
+	if !strings.Contains(pattern, "{") {
+		return 0
+	}
+	tree, err := syntax.Parse(pattern, syntax.Perl)
+	if err != nil {
+		return 0 // compiling it fails just as early
+	}
+	written, expanded := countTerms(tree)
+	return expanded - written
+}
+
+func countTerms(tree *syntax.Regexp) (written, expanded int) {
+	if written = 1; tree.Op == syntax.OpLiteral {
+		written = len(tree.Rune)
+	}
+	expanded = written
+	for _, sub := range tree.Sub {
+		w, e := countTerms(sub)
+		if tree.Op == syntax.OpRepeat {
+			e *= max(1, tree.Min, tree.Max)
+		}
+		written, expanded = written+w, expanded+e
+	}
+	return written, expanded
+}

@@ -1,0 +1,77 @@
+package rules
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+
+	"go.yaml.in/yaml/v3"
+)
+
+const (
+	// maxExpandedBytes limits a document with its aliases expanded. Each node counts as nodeBytes plus its text, which
+	// allows for about 10,000 typical rules.
+	maxExpandedBytes = 32 << 20
+	nodeBytes        = 160
+	// maxKeys limits the size of a mapping. The decoder compares all pairs of keys.
+	maxKeys = 1000
+)
+
+// CheckYAML returns an error unless content is at most one YAML document that is cheap to decode. The decoder itself
+// limits only the number of nodes that aliases add, not their size, and reports each pair of equal keys.
+func CheckYAML(content []byte) error {
+	decoder := yaml.NewDecoder(bytes.NewReader(content))
+	remaining := maxExpandedBytes
+	for i := 0; ; i++ {
+		var document yaml.Node
+		if err := decoder.Decode(&document); errors.Is(err, io.EOF) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		if i > 0 && document.Content[0].ShortTag() != "!!null" { // Prometheus would ignore it.
+			return errors.New("multiple YAML documents are not supported")
+		}
+		if err := checkNode(&document, &remaining); err != nil {
+			return err
+		}
+	}
+}
+
+// checkNode subtracts the expanded size of n from remaining, which also ends an alias that contains itself.
+func checkNode(n *yaml.Node, remaining *int) error {
+	if *remaining -= nodeBytes + len(n.Value); *remaining < 0 {
+		return fmt.Errorf("%d:%d: the document takes more than %d bytes once it is decoded and its aliases are expanded",
+			n.Line, n.Column, maxExpandedBytes)
+	}
+	switch n.Kind {
+	case yaml.AliasNode:
+		return checkNode(n.Alias, remaining)
+	case yaml.MappingNode:
+		if err := checkKeys(n); err != nil {
+			return err
+		}
+	}
+	for _, child := range n.Content {
+		if err := checkNode(child, remaining); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func checkKeys(mapping *yaml.Node) error {
+	if n := len(mapping.Content) / 2; n > maxKeys {
+		return fmt.Errorf("%d:%d: mapping has %d keys, limit is %d", mapping.Line, mapping.Column, n, maxKeys)
+	}
+	seen := map[string]bool{}
+	for i := 0; i < len(mapping.Content); i += 2 {
+		key := mapping.Content[i]
+		if seen[key.Value] {
+			return fmt.Errorf("%d:%d: mapping key %.80q is already defined", key.Line, key.Column, key.Value)
+		}
+		seen[key.Value] = true
+	}
+	return nil
+}

@@ -1,0 +1,35 @@
+package rules_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+func TestParseRejectsExpensiveFiles(t *testing.T) {
+	long := strings.Repeat("x", 100_000)
+	times := func(rule string, n int) string { return strings.Repeat(rule+", ", n) }
+	var keys strings.Builder
+	for i := range 1001 {
+		fmt.Fprintf(&keys, "k%d: v, ", i)
+	}
+	for _, c := range []struct{ group, want string }{
+		{"rules: [&r {record: r, expr: " + long + "}, " + times("*r", 400) + "]", "aliases are expanded"},
+		{"rules: &r [*r]", "aliases are expanded"},
+		{"labels: {a: " + long + "}, rules: [" + times("{record: r, expr: up}", 400) + "]", "once each rule has them"},
+		{"labels: {" + keys.String() + "}", "mapping has 1001 keys"},
+		{"labels: {" + times("a: b", 1000) + "}", `mapping key "a" is already defined`},
+		{"rules: [" + times("{record: r, expr: 'up{a=~\"(a.{1000})\"}'}", 30) + "]", "counted repetitions"},
+		{"rules: [" + times("{record: r}", 3000) + "]", "must be set"},
+	} {
+		_, err := rules.Parse("f", []byte("groups: [{name: g, "+c.group+"}]"), rules.Defaults{Interval: time.Minute})
+		require.ErrorContains(t, err, c.want)
+		assert.Less(t, len(err.Error()), 4000)
+	}
+}
