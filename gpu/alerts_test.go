@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -153,9 +154,11 @@ func TestInjectedFailures(t *testing.T) {
 			for _, f := range o.firings {
 				t.Logf("%s after %s", f.Labels.Get("alertname"), f.Start.Sub(start))
 				assert.False(t, f.Start.Before(start))
-				assert.Subset(t,
-					[]string{"alertname", "severity", "cluster", "rack", "node", "gpu", "uuid", "xid", "team", "workload"},
-					slices.Collect(maps.Keys(f.Labels.Map())))
+				allowed := []string{"alertname", "severity", "cluster", "rack", "node", "gpu", "uuid", "xid"}
+				if f.Labels.Has("workload") {
+					allowed = slices.Concat(allowed, []string{"workload", "user"}, DefaultConfig().TeamLabels)
+				}
+				assert.Subset(t, allowed, slices.Collect(maps.Keys(f.Labels.Map())))
 				if c.target == one {
 					assert.Regexp(t, one+"$", f.Labels.Get("node")+"/"+f.Labels.Get("gpu"))
 				}
@@ -163,6 +166,38 @@ func TestInjectedFailures(t *testing.T) {
 		})
 	}
 	assert.Subset(t, kinds, fleet.FailureKinds())
+}
+
+// A matcher such as namespace=~"team-a|" shows every series without that label.
+func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
+	t.Parallel()
+	cfg, db := DefaultConfig(), memDB{}
+	cfg.TeamLabels = []string{"cost_center", "account"}
+	for _, job := range []struct {
+		name        string
+		utilization float64
+	}{{"idle", 0}, {"straggling", 100}} {
+		for i := range 4 {
+			ls := fmt.Sprintf(`UUID="%d-%s", gpu="%[1]d", Hostname="n%[3]v", pod="secret-%[2]s", namespace="secret", `+
+				`cost_center="secret", account="secret"`, i, job.name, job.utilization)
+			db.constant("DCGM_FI_DEV_GPU_TEMP{"+ls+"}", 0, 70, 40)
+			db.constant("DCGM_FI_DEV_GPU_UTIL{"+ls+"}", 0, 70, job.utilization)
+			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+ls+"}", 0, 70, 1, func(m int) float64 {
+				return float64(200 + 400*min(i, 1) + m%2)
+			})
+		}
+	}
+	o := replayGroup(t, modelGroup(t, cfg, ""), db, minute(0), minute(70))
+	require.Equal(t, "GPUAllocatedButIdle:info=1 GPUStraggler:warning=1", o.alerts())
+	all := o.recorded.matrix()
+	for _, f := range o.firings {
+		all = append(all, promql.Series{Metric: f.Labels})
+	}
+	for _, s := range all {
+		for _, name := range append(cfg.TeamLabels, "namespace", "team") {
+			assert.Equal(t, strings.Contains(s.Metric.String(), "secret"), s.Metric.Has(name), "%s of %s", name, s.Metric)
+		}
+	}
 }
 
 // thermalMetrics keep large fleets cheap.

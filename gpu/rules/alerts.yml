@@ -329,12 +329,12 @@ groups:
           workloads: *workloads
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputelemetryfrozen
 
-      # Workloads.
+      # Workloads. These keep the labels that name a team, because credentials are restricted by them.
       # Utilization stays high while a GPU waits for its peers, so this compares power. It does so within a node, whose
       # GPUs are sampled at the same moment of the job.
       - alert: GPUStraggler
         expr: |
-          max by (cluster, rack, node, gpu, uuid, team, workload) (
+          max without (pod) (
             (avg_over_time(varve:gpu_workload_power_watts[15m]) and varve:gpu_workload_share_ratio{workload!=""} == 1)
             / on (cluster, node, namespace, workload) group_left ()
             quantile by (cluster, node, namespace, workload) (0.5, avg_over_time(varve:gpu_workload_power_watts[15m]))
@@ -354,10 +354,11 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpustraggler
       - alert: GPUAllocatedButIdle
         expr: |
-          sum by (cluster, team, workload) (
+          sum without (rack, node, gpu, uuid, pod) (
             varve:gpu_workload_share_ratio{workload!=""} and varve:gpu_workload_busy_ratio)
-          > 20 * sum by (cluster, team, workload) (varve:gpu_workload_busy_ratio)
-          unless on (cluster, team, workload) (varve:gpu_workload_share_ratio and on (uuid) varve:gpu_healthy == 0)
+          > 20 * sum without (rack, node, gpu, uuid, pod) (varve:gpu_workload_busy_ratio)
+          unless ignoring (rack, node, gpu, uuid, pod) (
+            varve:gpu_workload_share_ratio and on (uuid) varve:gpu_healthy == 0)
         for: 1h
         labels: {severity: info}
         annotations:
