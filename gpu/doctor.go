@@ -253,7 +253,7 @@ func (d *doctor) scrapeInterval(r *row) float64 {
 // modelSeries returns the inventory and its owners at the last step. It prefers the recorded series, which reflect the
 // server's flags and remember missing GPUs.
 func (d *doctor) modelSeries(rows []*row, steps rules.Steps) promql.Matrix {
-	last := d.instant("max(last_over_time(%s[%s]))", metricHeartbeat, model.Duration(d.model.cfg.Expiry))
+	last := d.instant("max(last_over_time(%s[%s]) <= time())", metricHeartbeat, model.Duration(d.model.cfg.Expiry))
 	if len(last) > 0 {
 		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
 	}

@@ -211,13 +211,24 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int
 }
 
 // lastStep returns the last step that was recorded up to the given time, or 0 if its inventory would have expired.
+//
+// The value of a heartbeat is its own timestamp. An import can hold others, and restoring from a step that was never
+// recorded would lose the inventory or, if it lies ahead, stop the ledger until then.
 func (r *recorder) lastStep(ctx context.Context, query rules.QueryFunc, until int64) (int64, error) {
-	expr := fmt.Sprintf("max(last_over_time(%s[%s]))", metricHeartbeat, model.Duration(r.cfg.Expiry+lookback))
-	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(until), Internal: true})
-	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
-		return 0, err
+	window := model.Duration(r.cfg.Expiry + lookback)
+	last := fmt.Sprintf("max(last_over_time(%s[%s]))", metricHeartbeat, window)
+	lastValid := fmt.Sprintf("max(max_over_time((%s == timestamp(%[1]s))[%s:%s]))", // It is much slower.
+		metricHeartbeat, window, model.Duration(r.cfg.Interval))
+	for _, expr := range []string{last, lastValid} {
+		m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(until), Internal: true})
+		if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
+			return 0, err
+		}
+		if age := seconds(until) - m[0].Floats[0].F; age >= 0 && age <= time.Duration(window).Seconds() {
+			return millis(m[0].Floats[0].F), nil
+		}
 	}
-	return millis(m[0].Floats[0].F), nil
+	return 0, nil
 }
 
 // restoreMissing marks the missing GPUs that have been counted as failures: those that stopped reporting before the

@@ -272,6 +272,30 @@ func TestRestore(t *testing.T) {
 	}
 }
 
+func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
+	t.Parallel()
+	g, db := defaultGroup(t, time.Minute), memDB{}
+	db.working(gpuA, 0, 40)
+	db.working(gpuB, 0, 5) // Only the restored inventory knows it.
+	before := replayGroup(t, g, db, minute(0), minute(29)).recorded
+	for _, v := range []float64{4e9, 1, -1, math.Inf(1), math.NaN()} {
+		for _, more := range []string{"", `{job="other"}`} {
+			stored := maps.Clone(db)
+			stored.insert(before.matrix()...)
+			ls, err := parser.NewParser(parser.Options{}).ParseMetric(metricHeartbeat + more)
+			require.NoError(t, err)
+			stored.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(29) + 1, F: v}}})
+			steps := rules.StepsIn(minute(30), minute(40), time.Minute)
+			m, err := g.Rules[0].Custom.New(time.Hour).Record(t.Context(), stored.query, steps)
+			require.NoError(t, err)
+			after := outcome{t: t, recorded: memDB{}}
+			after.recorded.insert(m...)
+			assert.Equal(t, map[string]float64{"a": 660, "b": 660},
+				after.by(minute(40), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid"), "%s%s %v", metricHeartbeat, more, v)
+		}
+	}
+}
+
 func TestScrapeIntervals(t *testing.T) {
 	t.Parallel()
 	g := defaultGroup(t, time.Minute)
