@@ -68,7 +68,7 @@ func (u *unusedRefs) close() {
 type cacheEntry struct {
 	name         *fragment     // The __name__ label field. Empty if there is none.
 	rest         *fragment     // All other label fields.
-	nonCanonical *nonCanonical // Nil if the raw labels are valid, canonical (sorted, no empty values) and not relabeled.
+	nonCanonical *nonCanonical // Nil if anyone may write the raw labels as they are: valid, canonical, not relabeled.
 
 	next  atomic.Pointer[cacheEntry] // The entry that followed this one last time.
 	flags atomic.Uint32
@@ -90,12 +90,13 @@ const (
 func (e *cacheEntry) evicted() bool { return e.flags.Load()&flagEvicted != 0 }
 func (e *cacheEntry) markEvicted()  { e.flags.Or(flagEvicted) }
 
-// nonCanonical describes raw labels that cannot be stored as they are. Either invalid or labels is set, except
-// in dropped.
+// nonCanonical describes raw labels that cannot be stored as they are, or not by every writer. Canonical labels are
+// sorted and have no empty values.
 type nonCanonical struct {
 	invalid *validationError
-	labels  series.LabelBytes // The canonical form, after relabeling.
+	labels  series.LabelBytes // The canonical form, after relabeling. Nil if it is the raw one.
 	origin  uint64            // See series.Entry.Origin.
+	needs   privilege
 }
 
 // cacheShard is an open-addressing hash table with linear probing and CLOCK eviction: a hand cycles through the table
@@ -211,7 +212,7 @@ func (e *cacheEntry) appendRaw(dst []byte) []byte {
 
 // appendLabels appends the canonical labels of a valid entry to dst.
 func (e *cacheEntry) appendLabels(dst series.LabelBytes) series.LabelBytes {
-	if e.nonCanonical != nil {
+	if e.nonCanonical != nil && e.nonCanonical.labels != nil {
 		return append(dst, e.nonCanonical.labels...)
 	}
 	return e.appendRaw(dst)
@@ -220,9 +221,13 @@ func (e *cacheEntry) appendLabels(dst series.LabelBytes) series.LabelBytes {
 // String formats the labels for error messages.
 func (e *cacheEntry) String() string { return e.appendLabels(nil).String() }
 
-func (e *cacheEntry) validationError() *validationError {
+// validationError returns the reason why a writer with the given privilege may not write e, or nil.
+func (e *cacheEntry) validationError(p privilege) *validationError {
 	if e.nonCanonical == nil {
 		return nil
+	}
+	if p < e.nonCanonical.needs {
+		return reservedError(e)
 	}
 	return e.nonCanonical.invalid
 }

@@ -149,6 +149,7 @@ func unsupportedMedia(header, got, want string) error {
 func (d *Distributor) receive(
 	w http.ResponseWriter, r *http.Request, t *tenantState, req *request,
 ) (ctx context.Context, err error) {
+	req.privilege = clientPrivilege(r.Context())
 	client := fair.Writer(r.Context(), t.name)
 	req.memory = d.reserve(client)
 	if req.body, err = d.readBody(w, r, client, req); err != nil {

@@ -31,7 +31,7 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 		req.received -= len(samples)
 		return nil
 	}
-	if v := e.validationError(); v != nil { // A client has sent this very series, with too many labels.
+	if v := e.validationError(req.privilege); v != nil { // A client has sent this very series, with too many labels.
 		req.local.Rejected.Add(v.reason, len(samples), func() string { return v.message })
 		return nil
 	}

@@ -37,9 +37,10 @@ type request struct {
 	arena      []byte                        // Backs the labels of exemplars.
 	scratch    []byte                        // Backs temporary labels, such as the result of labelsOf.
 
-	now      int64 // Start of the request, in Unix milliseconds.
-	maxTime  int64 // Highest valid sample timestamp.
-	protocol remotewrite.Protocol
+	now       int64 // Start of the request, in Unix milliseconds.
+	maxTime   int64 // Highest valid sample timestamp.
+	protocol  remotewrite.Protocol
+	privilege privilege
 
 	tombstones   []*block.Tombstone
 	minUndeleted int64 // Lowest timestamp that is valid and after all tombstones.
@@ -71,6 +72,7 @@ func (d *Distributor) getRequest() *request {
 		req.labelsFunc = req.labelsOf
 	}
 	req.batch.LabelsOf = req.labelsFunc
+	req.privilege = privilegeClient
 	now := d.now()
 	req.now = now.UnixMilli()
 	req.maxTime = now.Add(d.cfg.CreationGracePeriod).UnixMilli()
@@ -175,7 +177,7 @@ func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite
 		return nil
 	}
 	req.received += s.Samples.Len() + s.Histograms.Len() + s.BadHistograms
-	if v := e.validationError(); v != nil {
+	if v := e.validationError(req.privilege); v != nil {
 		req.rejectSeries(s, v)
 		return nil
 	}

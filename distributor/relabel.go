@@ -16,7 +16,7 @@ import (
 // Relabeling runs only when a label set is first seen. The labelCache keeps the outcome, and is replaced when the
 // tenant's rules change.
 
-// resolve relabels and validates raw labels. It returns nil if they can be stored as they are, and an error for
+// resolve relabels and validates raw labels. It returns nil if anyone may store them as they are, and an error for
 // malformed protobuf. Validation comes last, so that a rule can remove a label that is too long.
 func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCanonical, error) {
 	relabeled, origin := raw, uint64(0)
@@ -36,10 +36,16 @@ func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCano
 			invalid.message += " after relabeling"
 		}
 		return &nonCanonical{invalid: invalid}, nil
-	case err != nil || bytes.Equal(canonical, raw):
+	case err != nil:
 		return nil, err
 	}
-	return &nonCanonical{labels: bytes.Clone(canonical), origin: origin}, nil
+	switch needs := neededPrivilege(canonical); {
+	case !bytes.Equal(canonical, raw):
+		return &nonCanonical{labels: bytes.Clone(canonical), origin: origin, needs: needs}, nil
+	case needs != privilegeClient:
+		return &nonCanonical{needs: needs}, nil
+	}
+	return nil, nil
 }
 
 // dropped marks the label sets that relabeling drops.

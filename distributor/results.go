@@ -15,8 +15,9 @@ import (
 const resultBatchBytes = 512 << 10
 
 // WriteResults writes the results of rules in order, as if they had been sent by remote write. They count toward the
-// ingestion rate, but are not rejected by it, so that a flood of samples cannot stop alerts. It returns the samples
-// that were permanently rejected. An error is retryable, and means that later series were not written.
+// ingestion rate, but are not rejected by it, so that a flood of samples cannot stop alerts. They may have reserved
+// names. It returns the samples that were permanently rejected. An error is retryable, and means that later series were
+// not written.
 func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
 	rejected, encoder := &series.Rejections{}, remotewrite.NewEncoder(remotewrite.Protocol1)
 	var ls []byte
@@ -45,6 +46,7 @@ func (d *Distributor) writeBatch(
 ) error {
 	t, req, client := d.tenants.get(tenant, d.now()), d.getRequest(), fair.Writer(ctx, tenant)
 	defer d.putRequest(req)
+	req.privilege = privilegeRuler
 	req.memory = d.reserve(client)
 	req.setTombstones(d.activeTombstones(t, req.now))
 	ctx, req.task = d.scheduler.Begin(ctx, client)

@@ -8,6 +8,7 @@ package gpu
 import (
 	"context"
 	"embed"
+	"errors"
 	"fmt"
 	"io/fs"
 	"slices"
@@ -37,8 +38,9 @@ const (
 	// File is the file name under which the rules API lists that group.
 	File = "built-in"
 
-	sourcePrefix = "source:gpu_"
-	modelPrefix  = "varve:gpu_"
+	sourcePrefix   = "source:gpu_"
+	reservedPrefix = "varve:"
+	modelPrefix    = reservedPrefix + "gpu_"
 )
 
 // Config configures the model.
@@ -86,26 +88,53 @@ func New(cfg Config) (*Model, error) {
 	})
 }
 
-// Parse is like rules.Parse, but also checks the groups that extend the model. The automatic backfill replaces
-// their series, so they must not have the names of other metrics.
+// Reserved reports whether only the model may record a metric.
+func Reserved(name string) bool { return strings.HasPrefix(name, reservedPrefix) }
+
+// Parse is like rules.Parse, but also checks the names of recording rules. Only the groups that extend the model may
+// use reserved names. The automatic backfill replaces their series, so they must not have the names of other metrics.
 func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group, error) {
 	groups, err := rules.Parse(file, content, defaults)
 	for _, g := range groups {
 		for _, r := range g.Recording().Rules {
-			if Extends(g) && !strings.HasPrefix(r.Name, "varve:") && !strings.HasPrefix(r.Name, sourcePrefix) {
+			switch {
+			case !Extends(g) && Reserved(r.Name):
+				return nil, series.Errorf(series.Invalid, "%s: group %q, rule %q: %w", file, g.Name, r.Name, ErrReserved)
+			case Extends(g) && !Reserved(r.Name) && !strings.HasPrefix(r.Name, sourcePrefix):
 				return nil, series.Errorf(series.Invalid, "%s: group %q extends the GPU model, so the name of its rule %q "+
-					"must start with varve: or %s", file, g.Name, r.Name, sourcePrefix)
+					"must start with %s or %s", file, g.Name, r.Name, reservedPrefix, sourcePrefix)
 			}
 		}
 	}
 	return groups, err
 }
 
+// Errors that say why a client may not write a metric.
+var (
+	ErrReserved = errors.New("metric names that start with " + reservedPrefix + " are reserved for the GPU model")
+	ErrAction   = errors.New("retiring or clearing GPUs needs the admin scope")
+)
+
+// NeedsAdmin returns the reason why only an administrator may store or delete a group, or nil. Such a group changes
+// what the model records, and thereby the ledger. Alerts do not.
+func NeedsAdmin(g *rules.Group) error {
+	for _, r := range g.Recording().Rules {
+		switch {
+		case r.Name == ActionMetric:
+			return fmt.Errorf("group %q, rule %q: %w", g.Name, r.Name, ErrAction)
+		case Extends(g):
+			return fmt.Errorf("group %q, rule %q: the name is reserved for the GPU model, and changing the model "+
+				"needs the admin scope", g.Name, r.Name)
+		}
+	}
+	return nil
+}
+
 // Extends reports whether a tenant's group is part of the model rather than a group of its own.
 func Extends(g *rules.Group) bool { return strings.HasPrefix(g.Name, GroupName+".") }
 
 // Group returns the model and its alerts as one group. Each rule in overrides replaces the built-in rules that have its
-// name and its group's name, or is added if there are none.
+// kind, its name and its group's name, or is added if there are none.
 func (m *Model) Group(overrides []*rules.Group) *rules.Group {
 	var sources []source
 	var recording, alerting []*rules.Rule
@@ -144,7 +173,7 @@ func override(builtin, overrides []*rules.Group) []*rules.Group {
 		}
 		merged, added := &rules.Group{Name: o.Name}, slices.Clone(o.Rules)
 		for _, r := range groups[i].Rules { // A replacement keeps its position, because later rules may read it.
-			sameName := func(c *rules.Rule) bool { return c.Name == r.Name }
+			sameName := func(c *rules.Rule) bool { return c.Name == r.Name && c.Alerting == r.Alerting }
 			if !slices.ContainsFunc(o.Rules, sameName) {
 				merged.Rules = append(merged.Rules, r)
 			}

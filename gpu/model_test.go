@@ -209,6 +209,15 @@ func TestOverrideExample(t *testing.T) {
 		o.by(minute(70), "varve:gpu_power_watts * on (uuid) group_right varve:gpu_info", "node", "gpu", "uuid", "vendor"))
 }
 
+// Alerts need no admin scope, so they must not take the place of the rules that feed the model.
+func TestAlertsDoNotReplaceRecordingRules(t *testing.T) {
+	const overrides = `groups:
+- {name: varve.gpu.dcgm, rules: [{alert: "source:gpu_info", expr: up}]}
+- {name: varve.gpu.alerts, rules: [{alert: "varve:node_hot_gpus", expr: up}]}`
+	assert.Equal(t, defaultGroup(t, time.Minute).Recording().Fingerprint(),
+		modelGroup(t, DefaultConfig(), overrides).Recording().Fingerprint())
+}
+
 func TestReferenceListsAllSeries(t *testing.T) {
 	doc, err := os.ReadFile("../docs/reference/gpu-model.md")
 	require.NoError(t, err)

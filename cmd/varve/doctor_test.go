@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -26,6 +27,7 @@ type patient struct {
 	t       *testing.T
 	flags   serverFlags
 	at      time.Time
+	server  *server
 	encoder remotewrite.Encoder
 }
 
@@ -34,7 +36,8 @@ func startClinic(t *testing.T, args ...string) (admit func(t *testing.T) *patien
 	s.waitReady(t, http.StatusOK, "")
 	return func(t *testing.T) *patient {
 		return &patient{
-			t: t, at: time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC), encoder: remotewrite.NewEncoder(remotewrite.Protocol1),
+			t: t, server: s, at: time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC),
+			encoder: remotewrite.NewEncoder(remotewrite.Protocol1),
 			flags: serverFlags{
 				URL:    &url.URL{Scheme: "http", Host: s.listener.Addr().String()},
 				Tenant: strings.ReplaceAll(t.Name(), "/", "-"),
@@ -56,6 +59,15 @@ func (p *patient) add(name string, v, slope float64, more ...string) {
 	for s := -1200; s <= 0; s += 60 {
 		p.Sample(ls, 0, p.at.UnixMilli()+int64(s)*1000, v+slope*float64(s))
 	}
+}
+
+// record writes one sample as the ruler does, which may use the model's names.
+func (p *patient) record(name string, v float64, more ...string) {
+	rejected, err := p.server.distributor.WriteResults(p.t.Context(), p.flags.Tenant, promql.Matrix{{
+		Metric: labels.FromStrings(append(more, "__name__", name)...), Floats: []promql.FPoint{{T: p.at.UnixMilli(), F: v}},
+	}})
+	require.NoError(p.t, err)
+	require.Zero(p.t, rejected.Total())
 }
 
 func (p *patient) examine(args ...string) string {
@@ -191,10 +203,10 @@ func TestDoctorReadsRecordedModel(t *testing.T) {
 	assert.Contains(t, p.examine(), "No GPU has reported")
 
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1")
-	p.add("varve:gpu_model_timestamp_seconds", float64(p.at.Unix()), 1)
-	p.add("varve:gpu_info", 1, 0, "uuid", "1", "rack", "from-a-flag")
-	p.add("varve:gpu_info", 1, 0, "uuid", "2", "rack", "from-a-flag")
-	p.add("varve:gpu_fault_timestamp_seconds", 1, 0, "uuid", "2", "reason", "missing")
+	p.record("varve:gpu_model_timestamp_seconds", float64(p.at.Unix()))
+	p.record("varve:gpu_info", 1, "uuid", "1", "rack", "from-a-flag")
+	p.record("varve:gpu_info", 1, "uuid", "2", "rack", "from-a-flag")
+	p.record("varve:gpu_fault_timestamp_seconds", 1, "uuid", "2", "reason", "missing")
 	var got struct {
 		ModelRunning bool
 		GPUs         struct{ Reporting, Missing int }

@@ -12,6 +12,7 @@ import (
 	"github.com/alecthomas/units"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
@@ -196,6 +197,11 @@ func (f *retentionFlags) parseAliases() ([]alias.Pair, error) {
 	pairs, err := alias.Parse(splitList(f.MetricAliases...))
 	if err != nil {
 		return nil, fmt.Errorf("--query.metric-aliases: %w", err)
+	}
+	for _, p := range pairs {
+		if gpu.Reserved(p.Name) || gpu.Reserved(p.Alias) { // Writes of the other name would count as the model's.
+			return nil, fmt.Errorf("--query.metric-aliases: %s=%s: %w", p.Name, p.Alias, gpu.ErrReserved)
+		}
 	}
 	return pairs, nil
 }

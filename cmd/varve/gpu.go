@@ -124,8 +124,8 @@ type gpuRetireCmd struct{ gpuActionFlags }
 
 func (*gpuRetireCmd) Help() string {
 	return `A GPU that stops reporting stays in the inventory as missing, and its alert keeps firing, until it is replaced,
-retired, or expires after --gpu.expiry. A retired GPU that reports again is added back. This needs the read and write
-scopes.
+retired, or expires after --gpu.expiry. A retired GPU that reports again is added back. This needs the read, write
+and admin scopes.
 
 Examples:
 
@@ -151,7 +151,7 @@ func (c *gpuActionFlags) act(e env, action, reason, condition string) error {
 		return errors.New("expected UUIDs, --node, --rack or --cluster")
 	}
 	// The model is not recorded while no GPU reports, so read its last step.
-	last, err := c.vector(e.ctx, "max(last_over_time(varve:gpu_model_timestamp_seconds[7d]))", nil)
+	last, err := c.vector(e.ctx, "max(last_over_time(varve:gpu_model_timestamp_seconds[7d]) <= time())", nil)
 	if err != nil || len(last) == 0 {
 		return cmp.Or(err, errors.New("the tenant has no GPU model; see varve gpu doctor"))
 	}
@@ -205,7 +205,8 @@ type gpuRulesCmd struct {
 
 func (*gpuRulesCmd) Help() string {
 	return `To change a built-in rule, put a rule with the same name into a group with the same name, in --rules.dir or
-through the API. To add a vendor or an alert, use a new group whose name starts with "varve.gpu.".`
+through the API. To add a vendor or an alert, use a new group whose name starts with "varve.gpu.". Through the API,
+recording rules in such groups need the admin scope.`
 }
 
 func (c *gpuRulesCmd) Run(e env) error {

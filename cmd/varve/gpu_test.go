@@ -69,7 +69,7 @@ func TestGPUCommands(t *testing.T) {
 	file := fmt.Sprintf("- {name: team, tenants: [default], scopes: [read], matchers: '{namespace=\"own\"}', "+
 		"token_sha256: %x}\n", sha256.Sum256([]byte("token")))
 	s := startGPUServer(t, "--tenant.default=default", "--auth.credentials-file="+writeConfig(t, file),
-		"--auth.anonymous-scopes=read,write")
+		"--auth.anonymous-scopes=read,write,admin")
 	write := func(metric, id, namespace string, v float64) {
 		ls := labels.FromStrings("__name__", "DCGM_FI_DEV_"+metric, "UUID", "GPU-"+id, "Hostname", "n1", "gpu", id,
 			"namespace", namespace, "pod", namespace+"-job")

@@ -19,7 +19,7 @@ const (
 	Read    Scope = "read"    // Queries.
 	Write   Scope = "write"   // Remote write and OTLP.
 	Rules   Scope = "rules"   // Changes to recording and alerting rules.
-	Admin   Scope = "admin"   // Deletion and, for a principal with all tenants, management of the server.
+	Admin   Scope = "admin"   // Deletion, changes to the GPU model and, with all tenants, management of the server.
 	Metrics Scope = "metrics" // The server's own metrics.
 )
 
@@ -48,6 +48,9 @@ type Principal struct {
 func (p *Principal) HasTenant(name string) bool {
 	return slices.Contains(p.Tenants, name) || slices.Contains(p.Tenants, AnyTenant)
 }
+
+// HasScope reports whether p has the scope.
+func (p *Principal) HasScope(s Scope) bool { return slices.Contains(p.Scopes, s) }
 
 type contextKey struct{}
 

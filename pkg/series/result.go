@@ -19,6 +19,7 @@ const (
 	ReasonInvalidUTF8    Reason = "invalid_utf8"
 	ReasonTooManyLabels  Reason = "too_many_labels"
 	ReasonLabelTooLong   Reason = "label_too_long"
+	ReasonReservedName   Reason = "reserved_name"
 
 	// Invalid samples.
 	ReasonTooFarInFuture   Reason = "too_far_in_future"

@@ -22,7 +22,7 @@ function modelSeries(i, now) {
   const load = owner && noise(job + 0.5) > 0.15 ? 0.5 + 0.4 * noise(job + 0.7) + 0.1 * noise(i) : 0;
   const failed = i % 997 === 500;
   const series = (name, value, labels = {}) => ({
-    labels: { __name__: `varve:${name}`, ...(name.startsWith("gpu") && gpu), ...labels },
+    labels: { __name__: `bench:${name}`, ...(name.startsWith("gpu") && gpu), ...labels },
     samples: Array.from({ length: 28 }, (_, step) => [now + (step - 20) * 60, value]),
   });
   const state = failed ? "unhealthy" : load ? "busy" : owner ? "idle" : "free";
@@ -64,6 +64,14 @@ async function timeChange([selector, value]) {
   return performance.now() - start;
 }
 
+/** Runs in the page from its start. Only the model may write varve:*, so this makes the page query bench:* instead. */
+function renameMetrics() {
+  const original = window.fetch;
+  const rename = (text) => String(text).replaceAll("varve%3A", "bench%3A");
+  window.fetch = (url, init) =>
+    original(rename(url), { ...init, body: init?.body && new URLSearchParams(rename(init.body)) });
+}
+
 /** Runs in the page from its start. It notes the first frame with the heat map, and the first with all data. */
 function watchFirstDraw() {
   window.times = {};
@@ -87,6 +95,7 @@ try {
   const record = (name, ms) => (results[name] ??= []).push(Math.round(ms));
   for (let run = 0; run < RUNS; run++) {
     const page = await browser.newPage({ viewport: { width: 1440, height: 900 } }); // It has an empty cache.
+    await page.addInitScript(renameMetrics);
     await page.addInitScript(watchFirstDraw);
     const devtools = await page.context().newCDPSession(page);
     await devtools.send("Performance.enable", { timeDomain: "threadTicks" });
