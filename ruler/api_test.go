@@ -9,11 +9,16 @@ import (
 	"strings"
 	"testing"
 	"time"
+	"unicode/utf8"
 
+	"github.com/prometheus/prometheus/model/rulefmt"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
 )
 
@@ -157,6 +162,96 @@ func TestUnreadableGroupsKeepRunning(t *testing.T) {
 		w.run("querier").expect("a", http.MethodDelete, "/ns/g", "", http.StatusAccepted, "")
 		w.until(9)
 		require.Empty(t, m.get("a", "rules").listing())
+	})
+}
+
+func TestListingDoesNotOmitUnreadableGroups(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		running := w.run("querier")
+		running.post("a", "ns", "g")
+		object := slices.Collect(maps.Keys(w.bucket.Objects()))[0]
+		content := string(w.bucket.Objects()[object])
+		running.post("a", "ns", "h")
+		store := func(content string) {
+			time.Sleep(time.Minute)
+			require.NoError(t, w.bucket.Upload(t.Context(), object, strings.NewReader(content)))
+		}
+		expectFailure := func() {
+			restarted := w.run("querier")
+			for _, m := range []*member{running, restarted} {
+				for _, path := range []string{"", "/ns", "/ns/g"} {
+					m.expect("a", http.MethodGet, path, "", http.StatusServiceUnavailable, object)
+				}
+				m.expect("a", http.MethodGet, "/ns/h", "", http.StatusOK, "name: h")
+				m.expect("b", http.MethodGet, "", "", http.StatusOK, "{}")
+			}
+			restarted.expect("a", http.MethodDelete, "/ns", "", http.StatusServiceUnavailable, object)
+		}
+		w.failGet.Store(&object)
+		expectFailure()
+		w.failGet.Store(nil)
+		for _, corrupt := range []string{"{corrupt", "{}", ""} {
+			store(corrupt)
+			expectFailure()
+		}
+		store(strings.Replace(content, "record: one", "record: varve:one", 1)) // It can be read, though not run.
+		w.run("querier").expect("a", http.MethodGet, "", "", http.StatusOK, "varve:one")
+
+		// What is accepted can be read again.
+		large := "{name: l, rules: [{record: r, expr: up, labels: {l: '" + strings.Repeat("<", 2<<20) + "'}}]}"
+		running.expect("a", http.MethodPost, "/ns", large, http.StatusBadRequest, "once it is encoded")
+	})
+}
+
+// FuzzConfigurationRoundTrip checks that a valid group is accepted, and that every listing returns it unchanged.
+func FuzzConfigurationRoundTrip(f *testing.F) {
+	for _, expr := range []string{"\n# comment\nvector(1)\n", "\n  vector(1)\n", "\tup\n", " up\n\n", "up #\r\n", "("} {
+		f.Add("ns", "g", expr, "key", "value")
+	}
+	for _, s := range []string{
+		"<<", "~", "null", "true", "0o7", "1e3", "2001-01-01", "a: b", "- a", "#", " ", "\n", "\n a\n", "\t\n", "a\u2028 b",
+		"\u0085", "\ufeff", "\x00", "\x7f", "😀", "\xff", "/", ".", "a/../b", "%2F", "---", strings.Repeat("long  ", 40),
+	} {
+		f.Add(s, s, "up", s, s)
+		f.Add("ns", "g", "up", s, s)
+	}
+	f.Fuzz(func(t *testing.T, namespace, name, expr, key, value string) {
+		simulate(t, func(t *testing.T, w *world) {
+			pairs := map[string]string{key: value}
+			want := rulefmt.RuleGroup{Name: name, Labels: pairs, Rules: []rulefmt.Rule{
+				{Alert: name, Expr: expr, Labels: pairs, Annotations: pairs},
+			}}
+			if !utf8.ValidString(strings.Join([]string{name, expr, key, value}, " ")) {
+				return // YAML cannot express it.
+			}
+			body := fmt.Sprintf("{name: %+q, labels: &l {? %+q : %+q}, rules: [{alert: %+[1]q, expr: %+[4]q, labels: *l, "+
+				"annotations: *l}]}", name, key, value, expr)
+			path := configPath + "/" + url.PathEscape(namespace)
+			rec := w.run("querier").request("a", http.MethodPost, path, body)
+			if rec.Code != http.StatusAccepted {
+				_, err := gpu.Parse("f", []byte("groups: ["+body+"]"), rules.Defaults{Interval: time.Minute})
+				require.False(t, err == nil && namespace == "ns" && name == "g", rec.Body)
+				require.Empty(t, w.bucket.Objects())
+				return
+			}
+			restarted := w.run("querier")
+			get := func(path string, result any) {
+				rec := restarted.request("a", http.MethodGet, path, "")
+				require.Equal(t, http.StatusOK, rec.Code, rec.Body)
+				require.NoError(t, yaml.Unmarshal(rec.Body.Bytes(), result), rec.Body)
+			}
+			for _, path := range []string{configPath, path} {
+				var listing map[string][]rulefmt.RuleGroup
+				get(path, &listing)
+				require.Equal(t, map[string][]rulefmt.RuleGroup{namespace: {want}}, listing)
+			}
+			var got rulefmt.RuleGroup
+			path += "/" + url.PathEscape(name)
+			get(path, &got)
+			require.Equal(t, want, got)
+			require.Equal(t, http.StatusAccepted, restarted.request("a", http.MethodDelete, path, "").Code)
+			require.Empty(t, w.bucket.Objects())
+		})
 	})
 }
 

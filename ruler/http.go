@@ -15,14 +15,15 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/model/rulefmt"
 	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -57,12 +58,17 @@ func (r *Ruler) Handler() http.Handler {
 	return mux
 }
 
-var errNotFound = errors.New("not found")
+var (
+	errNotFound  = errors.New("not found")
+	errForbidden = errors.New("forbidden")
+)
 
 func writeError(w http.ResponseWriter, err error) {
 	switch kind := series.KindOf(err); {
 	case errors.Is(err, errNotFound):
 		auth.WriteError(w, http.StatusNotFound, "not_found", err.Error())
+	case errors.Is(err, errForbidden):
+		auth.WriteError(w, http.StatusForbidden, "forbidden", err.Error())
 	case kind == series.Invalid:
 		auth.WriteError(w, http.StatusBadRequest, "bad_data", err.Error())
 	default:
@@ -86,49 +92,93 @@ func respondAccepted(w http.ResponseWriter) error {
 	return respond(w, nil, nil)
 }
 
-// storedGroups returns the tenant's stored groups that the path names. Naming none that exists is an error.
-func (r *Ruler) storedGroups(req *http.Request, tenant string) (found []storedGroup, err error) {
+// storedGroups returns the tenant's stored groups that the path names, sorted by name. Naming none that exists is an
+// error. An object that has never been read may belong to any namespace, so it is included.
+func (r *Ruler) storedGroups(req *http.Request, tenant string) ([]*entry, error) {
 	if err := r.source.sync(req.Context(), tenant); err != nil {
 		return nil, err
 	}
 	namespace, name := req.PathValue("namespace"), req.PathValue("group")
-	_, objects := r.source.entries(tenant)
-	for _, e := range objects {
-		s := e.stored
-		if s.Name != "" && (namespace == "" || s.Namespace == namespace) && (name == "" || s.Name == name) {
-			found = append(found, s)
+	isNamed := func(e *entry) bool {
+		switch {
+		case name != "" && e.key != groupID(tenant, namespace, name):
+			return false
+		case e.stored.Name == "":
+			return e.readErr != nil
 		}
+		return namespace == "" || e.stored.Namespace == namespace
 	}
-	slices.SortFunc(found, func(a, b storedGroup) int { return strings.Compare(a.Name, b.Name) })
+	_, found := r.source.entries(tenant)
+	found = slices.DeleteFunc(found, func(e *entry) bool { return !isNamed(e) })
+	slices.SortFunc(found, func(a, b *entry) int { return strings.Compare(a.stored.Name, b.stored.Name) })
 	switch { // Grafana recognizes these messages.
 	case len(found) == 0 && name != "":
-		err = fmt.Errorf("group does not exist: %w", errNotFound)
+		return nil, fmt.Errorf("group does not exist: %w", errNotFound)
 	case len(found) == 0 && namespace != "":
-		err = fmt.Errorf("no rule groups found: %w", errNotFound)
+		return nil, fmt.Errorf("no rule groups found: %w", errNotFound)
 	}
-	return found, err
+	return found, nil
 }
 
+// getGroups fails if a group cannot be read, because clients that synchronize rules take the listing for complete.
 func (r *Ruler) getGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
-	stored, err := r.storedGroups(req, tenant)
+	found, err := r.storedGroups(req, tenant)
 	if err != nil {
 		return err
 	}
-	byNamespace := map[string][]rulefmt.RuleGroup{}
-	for _, s := range stored {
-		var file rulefmt.RuleGroups
-		if err := yaml.Unmarshal([]byte(s.File), &file); err != nil {
-			return err
-		}
-		byNamespace[s.Namespace] = append(byNamespace[s.Namespace], file.Groups...)
-	}
+	byNamespace := map[text][]groupSpec{}
 	var result any = byNamespace
-	if req.PathValue("group") != "" {
-		result = byNamespace[stored[0].Namespace][0]
+	for _, e := range found {
+		spec, err := e.spec()
+		if err != nil {
+			return series.Errorf(series.Unavailable, "%w", err)
+		}
+		namespace := text(e.stored.Namespace)
+		byNamespace[namespace] = append(byNamespace[namespace], spec)
+		if req.PathValue("group") != "" {
+			result = spec
+		}
+	}
+	body, err := yaml.Marshal(result)
+	if err != nil {
+		return err
 	}
 	w.Header().Set("Content-Type", "application/yaml")
-	_ = yaml.NewEncoder(w).Encode(result) // This fails only if the client has disconnected.
+	_, _ = w.Write(body) // This fails only if the client has disconnected.
 	return nil
+}
+
+// spec returns the current content of a stored group.
+func (e *entry) spec() (groupSpec, error) {
+	if e.readErr != nil {
+		return groupSpec{}, e.readErr
+	}
+	var file fileSpec
+	if err := yaml.Unmarshal([]byte(e.stored.File), &file); err != nil || len(file.Groups) != 1 {
+		return groupSpec{}, fmt.Errorf("stored rule group %s is corrupt", groupsPrefix+e.key)
+	}
+	return file.Groups[0], nil
+}
+
+// authorize returns an error unless the client may store, replace or delete the groups.
+func authorize(ctx context.Context, groups ...*rules.Group) error {
+	if auth.FromContext(ctx).HasScope(auth.Admin) {
+		return nil
+	}
+	for _, g := range groups {
+		if err := gpu.NeedsAdmin(g); err != nil {
+			return fmt.Errorf("%w: %w", errForbidden, err)
+		}
+	}
+	return nil
+}
+
+// authorizeRemoval is like authorize for the object of the named group, whose current rules may be unknown.
+func authorizeRemoval(ctx context.Context, e *entry, name string) error {
+	if e.err != nil && gpu.Extends(&rules.Group{Name: name}) && !auth.FromContext(ctx).HasScope(auth.Admin) {
+		return fmt.Errorf("%w: group %q may change the GPU model, which needs the admin scope: %w", errForbidden, name, e.err)
+	}
+	return authorize(ctx, e.groups...)
 }
 
 const maxNameLength = 1024
@@ -150,12 +200,15 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if err := r.source.sync(req.Context(), tenant); err != nil {
 		return err
 	}
-	if err := r.checkLimits(tenant, group); err != nil {
+	if err := cmp.Or(r.authorizeUpload(req.Context(), tenant, group), r.checkLimits(tenant, group)); err != nil {
 		return err
 	}
 	data, err := json.Marshal(s)
 	if err != nil {
 		return err
+	}
+	if len(data) > maxObjectBytes { // Escaping can make it six times as large.
+		return invalid("rule group is larger than %d bytes once it is encoded", maxObjectBytes)
 	}
 	ctx, cancel := context.WithTimeout(req.Context(), bucketTimeout)
 	defer cancel()
@@ -167,32 +220,53 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	return respondAccepted(w)
 }
 
+// authorizeUpload returns an error unless the client may store g, and remove the group that g replaces.
+func (r *Ruler) authorizeUpload(ctx context.Context, tenant string, g *rules.Group) error {
+	_, objects := r.source.entries(tenant)
+	key := groupID(tenant, g.File, g.Name)
+	if i := slices.IndexFunc(objects, func(e *entry) bool { return e.key == key }); i >= 0 {
+		return cmp.Or(authorize(ctx, g), authorizeRemoval(ctx, objects[i], g.Name))
+	}
+	return authorize(ctx, g)
+}
+
+// validName reports whether a later request can name a namespace or a group in its path.
+func validName(name string) bool {
+	return len(name) <= maxNameLength && utf8.ValidString(name) && !slices.Contains([]string{".", "..", "/"}, name)
+}
+
 // parseGroup validates the body of a request. Unknown fields are errors, so a tenant can name no files or URLs.
 func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rules.Group, err error) {
-	if len(namespace) > maxNameLength || slices.Contains(strings.Split(namespace, "/"), "..") || namespace == gpu.File {
-		return s, nil, invalid("invalid namespace: it is reserved, too long, or has the element ..")
+	if !validName(namespace) || slices.Contains(strings.Split(namespace, "/"), "..") || namespace == gpu.File {
+		return s, nil, invalid("invalid namespace: it is reserved, too long, not UTF-8, or has the element ..")
 	}
 	if err := rules.CheckYAML(body); err != nil {
 		return s, nil, invalid("parse rule group: %w", err)
 	}
-	var spec rulefmt.RuleGroup
+	var spec groupSpec
 	decoder := yaml.NewDecoder(bytes.NewReader(body))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(&spec); err != nil {
 		return s, nil, invalid("parse rule group: %w", err)
 	}
-	if len(spec.Rules) == 0 || len(spec.Name) > maxNameLength {
-		return s, nil, invalid("a rule group needs at least one rule, and a name of at most %d bytes", maxNameLength)
+	if len(spec.Rules) == 0 {
+		return s, nil, invalid("a rule group needs at least one rule")
 	}
-	file, err := yaml.Marshal(rulefmt.RuleGroups{Groups: []rulefmt.RuleGroup{spec}})
-	if err != nil || len(file) > maxGroupBytes { // YAML aliases can expand a small request.
+	if !validName(string(spec.Name)) {
+		return s, nil, invalid(`group name must be at most %d bytes of UTF-8, and not ".", ".." or "/"`, maxNameLength)
+	}
+	file, err := yaml.Marshal(fileSpec{Groups: []groupSpec{spec}})
+	if err != nil {
+		return s, nil, invalid("encode rule group: %w", err)
+	}
+	if len(file) > maxGroupBytes { // YAML aliases can expand a small request.
 		return s, nil, invalid("rule group is larger than %d bytes", maxGroupBytes)
 	}
 	groups, err := gpu.Parse(namespace, file, r.cfg.Defaults)
 	if err != nil { // The positions refer to the file, which the client has not seen. The rule's number remains.
 		return s, nil, invalid("%s", position.ReplaceAllString(err.Error(), "$1"))
 	}
-	return storedGroup{namespace, spec.Name, string(file)}, groups[0], nil
+	return storedGroup{namespace, string(spec.Name), string(file)}, groups[0], nil
 }
 
 var position = regexp.MustCompile(`(?:\d+:\d+: )+([gG]roup)`)
@@ -225,22 +299,24 @@ func (r *Ruler) checkLimits(tenant string, g *rules.Group) error {
 }
 
 func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
-	stored, err := r.storedGroups(req, tenant)
-	if name := req.PathValue("group"); name != "" && errors.Is(err, errNotFound) { // Its object may be corrupt.
-		stored = []storedGroup{{Namespace: req.PathValue("namespace"), Name: name}}
-		object := groupsPrefix + groupID(tenant, stored[0].Namespace, name)
-		if exists, _ := r.opts.Bucket.Exists(req.Context(), object); exists {
-			err = nil
-		}
-	}
-	for i := 0; err == nil && i < len(stored); i++ {
-		err = r.opts.Bucket.Delete(req.Context(), groupsPrefix+groupID(tenant, stored[i].Namespace, stored[i].Name))
-		if r.opts.Bucket.IsObjNotFoundErr(err) {
-			err = nil
-		}
-	}
+	found, err := r.storedGroups(req, tenant)
 	if err != nil {
 		return err
+	}
+	for _, e := range found {
+		name := cmp.Or(req.PathValue("group"), e.stored.Name)
+		if name == "" { // Whether it belongs to the namespace is unknown.
+			return series.Errorf(series.Unavailable, "%w", e.readErr)
+		}
+		if err := authorizeRemoval(req.Context(), e, name); err != nil {
+			return err
+		}
+	}
+	for _, e := range found {
+		err := r.opts.Bucket.Delete(req.Context(), groupsPrefix+e.key)
+		if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+			return err
+		}
 	}
 	_ = r.source.sync(req.Context(), tenant) // If this fails, the groups stop at the next poll.
 	return respondAccepted(w)
@@ -314,14 +390,26 @@ func (r *Ruler) parseReplay(req *http.Request, tenant string, body []byte) (p re
 	if r.model == nil {
 		return p, invalid("the GPU model is disabled by --no-gpu.model")
 	}
-	if err := r.source.sync(req.Context(), tenant); err != nil {
+	own, err := r.modelOverrides(req.Context(), tenant)
+	if err != nil {
 		return p, err
 	}
-	own, _ := r.source.groups(tenant)
-	own = slices.DeleteFunc(own, func(g *rules.Group) bool { return !gpu.Extends(g) })
 	groups = r.withModel(append(own, groups...))
 	p.groups, p.model = groups[:len(groups)-1], groups[len(groups)-1]
 	return p, nil
+}
+
+// modelOverrides returns the tenant's groups that extend the GPU model. A restricted client may not list rules, and
+// results would reveal their names and labels, so it gets none.
+func (r *Ruler) modelOverrides(ctx context.Context, tenant string) ([]*rules.Group, error) {
+	if restriction.FromContext(ctx).Applies() {
+		return nil, nil
+	}
+	if err := r.source.sync(ctx, tenant); err != nil {
+		return nil, err
+	}
+	groups, _ := r.source.groups(tenant)
+	return slices.DeleteFunc(groups, func(g *rules.Group) bool { return !gpu.Extends(g) }), nil
 }
 
 // serveBacktest reports when alerts would have fired. With other alerts in the file, the model only supplies series.

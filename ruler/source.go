@@ -45,7 +45,11 @@ type entry struct {
 	groups []*rules.Group
 	err    error
 
-	stored             storedGroup
+	key string // Of an object.
+	// stored is the object as it was last read, even if its rules are invalid.
+	stored storedGroup
+	// parseErr describes stored. readErr is set if the object may have changed since. err is the first of them.
+	readErr, parseErr  error
 	modified, loadedAt time.Time
 	// confirmed is set once the object has been read again a while later. Modification times have a resolution of up to
 	// a second, so they cannot reveal a second write within that time.
@@ -61,10 +65,11 @@ type storedGroup struct {
 }
 
 const (
-	groupsPrefix  = "__varve__/rules/"
-	maxGroupBytes = 4 << 20
-	confirmAfter  = 2 * time.Second
-	bucketTimeout = 10 * time.Second
+	groupsPrefix   = "__varve__/rules/"
+	maxGroupBytes  = 4 << 20
+	maxObjectBytes = 2 * maxGroupBytes
+	confirmAfter   = 2 * time.Second
+	bucketTimeout  = 10 * time.Second
 )
 
 // groupID identifies a group across the cluster. It is safe to use as an object name, whatever the names contain.
@@ -194,26 +199,42 @@ func (s *source) storedErr() error {
 }
 
 func (s *source) load(ctx context.Context, key string, old *entry, modified time.Time) *entry {
-	e := &entry{groups: old.groups, stored: old.stored, modified: modified, loadedAt: time.Now()}
+	e := &entry{
+		key: key, groups: old.groups, stored: old.stored, parseErr: old.parseErr, modified: modified, loadedAt: time.Now(),
+	}
 	if old.modified.Equal(modified) && !old.loadedAt.IsZero() {
 		e.loadedAt, e.confirmed = old.loadedAt, time.Since(old.loadedAt) > confirmAfter
 	}
-	var stored storedGroup
-	var groups []*rules.Group
-	data, err := readObject(ctx, s.bucket, groupsPrefix+key, 2*maxGroupBytes)
-	if err == nil {
-		err = json.Unmarshal(data, &stored)
-	}
-	if err == nil && stored != old.stored {
-		if groups, err = gpu.Parse(stored.Namespace, []byte(stored.File), s.defaults); err == nil {
-			e.groups, e.stored = groups, stored
+	stored, err := s.readGroup(ctx, key)
+	e.confirmed = e.confirmed && err == nil
+	switch {
+	case err != nil && s.bucket.IsObjNotFoundErr(err): // It has been deleted since the listing.
+	case err != nil:
+		e.readErr = fmt.Errorf("read stored rule group %s: %w", groupsPrefix+key, err)
+	case stored != old.stored:
+		e.stored, e.parseErr = stored, nil
+		if groups, err := gpu.Parse(stored.Namespace, []byte(stored.File), s.defaults); err == nil {
+			e.groups = groups
+		} else {
+			e.parseErr = fmt.Errorf("load stored rule group %s: %w", groupsPrefix+key, err)
 		}
 	}
-	// An object that is missing has been deleted since the listing.
-	if e.confirmed = e.confirmed && err == nil; err != nil && !s.bucket.IsObjNotFoundErr(err) {
-		e.err = fmt.Errorf("load stored rule group %s: %w", groupsPrefix+key, err)
-	}
+	e.err = cmp.Or(e.readErr, e.parseErr)
 	return e
+}
+
+func (s *source) readGroup(ctx context.Context, key string) (stored storedGroup, err error) {
+	data, err := readObject(ctx, s.bucket, groupsPrefix+key, maxObjectBytes)
+	if err != nil {
+		return stored, err
+	}
+	if err := json.Unmarshal(data, &stored); err != nil {
+		return stored, err
+	}
+	if key != groupID(path.Dir(key), stored.Namespace, stored.Name) {
+		return stored, errors.New("the object does not hold the group that its name stands for")
+	}
+	return stored, nil
 }
 
 func readObject(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
