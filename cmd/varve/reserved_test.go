@@ -56,9 +56,11 @@ func TestWritesOfReservedNames(t *testing.T) {
 	otlp := func(token, name, id string) (int, string) {
 		point := fmt.Sprintf(`"gauge": {"dataPoints": [{"timeUnixNano": "%d", "asDouble": 1,
 			"attributes": [{"key": "case", "value": {"stringValue": %q}}]}]}`, now.UnixNano(), id)
-		body := fmt.Sprintf(`{"resourceMetrics": [{"scopeMetrics": [{"metrics": [{"name": %q, %s}, {"name": "ordinary", %[2]s}]
-			}]}]}`, strings.ReplaceAll(name, "_", "."), point) // Translation restores the underscores.
-		return s.requestWith(t, "POST", "/otlp/v1/metrics", body, append(bearer(token), "Content-Type", "application/json")...)
+		body := fmt.Sprintf(`{"resourceMetrics": [{"scopeMetrics": [{"metrics": [
+			{"name": %q, %s}, {"name": "ordinary", %[2]s}]}]}]}`,
+			strings.ReplaceAll(name, "_", "."), point) // Translation restores the underscores.
+		header := append(bearer(token), "Content-Type", "application/json")
+		return s.requestWith(t, "POST", "/otlp/v1/metrics", body, header...)
 	}
 	for protocol, write := range map[string]func(token, name, id string) (int, string){
 		"1.0": remoteWrite(remotewrite.Protocol1), "2.0": remoteWrite(remotewrite.Protocol2), "OTLP": otlp,
