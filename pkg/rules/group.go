@@ -102,6 +102,8 @@ const MinInterval = time.Second
 const (
 	// MaxBytes limits the approximate memory of the groups of a file.
 	MaxBytes = 128 << 20
+	// maxNameBytes limits the names of groups and rules. Prometheus' validation copies them for each label and error.
+	maxNameBytes = 1024
 	// maxErrors limits the errors that Parse reports. Finding the position of each takes a pass over the file.
 	maxErrors = 10
 )
@@ -110,6 +112,9 @@ const (
 // limits of a query's text apply to all of its expressions together.
 func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
 	if err := CheckYAML(content); err != nil {
+		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
+	}
+	if err := checkNames(content); err != nil {
 		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
 	}
 	limited := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}
@@ -142,6 +147,23 @@ func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
 		errs[i] = fmt.Errorf("%s: %w", file, err)
 	}
 	return nil, series.Errorf(series.Invalid, "%w", errors.Join(errs...))
+}
+
+// checkNames returns an error for the first name of a group or rule that is too long.
+func checkNames(content []byte) error {
+	var file rulefmt.RuleGroups
+	_ = yaml.Unmarshal(content, &file) // rulefmt.Parse reports the error.
+	for _, g := range file.Groups {
+		if len(g.Name) > maxNameBytes {
+			return fmt.Errorf("group %.80q: name is longer than %d bytes", g.Name, maxNameBytes)
+		}
+		for i, r := range g.Rules {
+			if len(r.Record)+len(r.Alert) > maxNameBytes {
+				return fmt.Errorf("group %q, rule %d: name is longer than %d bytes", g.Name, i+1, maxNameBytes)
+			}
+		}
+	}
+	return nil
 }
 
 var hasPosition = regexp.MustCompile(`^(yaml: |[1-9]\d*:\d+: )`)

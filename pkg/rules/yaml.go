@@ -14,6 +14,8 @@ const (
 	// allows for about 10,000 typical rules.
 	maxExpandedBytes = 32 << 20
 	nodeBytes        = 160
+	// maxIndicators limits what can be checked before parsing, which takes up to 400 bytes for each indicator.
+	maxIndicators = 250_000
 	// maxKeys limits the size of a mapping. The decoder compares all pairs of keys.
 	maxKeys = 1000
 )
@@ -21,6 +23,9 @@ const (
 // CheckYAML returns an error unless content is at most one YAML document that is cheap to decode. The decoder itself
 // limits only the number of nodes that aliases add, not their size, and reports each pair of equal keys.
 func CheckYAML(content []byte) error {
+	if n := countIndicators(content); n > maxIndicators {
+		return fmt.Errorf("the document has %d separators and brackets, limit is %d", n, maxIndicators)
+	}
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
 	remaining := maxExpandedBytes
 	for i := 0; ; i++ {
@@ -37,6 +42,21 @@ func CheckYAML(content []byte) error {
 			return err
 		}
 	}
+}
+
+// countIndicators counts the characters that can add an entry to a collection, even if they are within a string.
+func countIndicators(content []byte) (n int) {
+	for i, c := range content {
+		switch c {
+		case ',', ':', '?', '[', '{':
+			n++
+		case '-':
+			if i+1 < len(content) && (content[i+1] <= ' ' || content[i+1] > '~') { // Any space or line break.
+				n++
+			}
+		}
+	}
+	return n
 }
 
 // checkNode subtracts the expanded size of n from remaining, which also ends an alias that contains itself.

@@ -21,6 +21,9 @@ func TestParseRejectsExpensiveFiles(t *testing.T) {
 	}
 	for _, c := range []struct{ group, want string }{
 		{"rules: [&r {record: r, expr: " + long + "}, " + times("*r", 400) + "]", "aliases are expanded"},
+		{"rules: [" + times("a", 300_000) + "]", "separators and brackets"},
+		{"rules: [{alert: " + long + ", expr: up}]", "rule 1: name is longer than"},
+		{"}, {name: " + long, "name is longer than"},
 		{"rules: &r [*r]", "aliases are expanded"},
 		{"labels: {a: " + long + "}, rules: [" + times("{record: r, expr: up}", 400) + "]", "once each rule has them"},
 		{"labels: {" + keys.String() + "}", "mapping has 1001 keys"},
