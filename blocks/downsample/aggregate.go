@@ -115,23 +115,16 @@ func (a *Aggregates) MergeTail(start, scale int) {
 			head, tail = append(head, values[:start]), append(tail, values[start:])
 		}
 	}
-	common := max(a.Scale, scale)
-	headFactor, tailFactor := int64(math.Pow10(common-a.Scale)), int64(math.Pow10(common-scale))
-	if min(a.Scale, scale) == encoding.FloatScale || !canMultiply(head, headFactor) || !canMultiply(tail, tailFactor) {
-		columnsToFloats(head, a.Scale)
-		columnsToFloats(tail, scale)
-		a.Scale = encoding.FloatScale
-		return
-	}
-	multiplyAll(head, headFactor)
-	multiplyAll(tail, tailFactor)
-	a.Scale = common
+	headScale := rescale(head, a.Scale, commonScale(a.Scale, scale))
+	a.Scale = rescale(tail, scale, headScale)
+	rescale(head, headScale, a.Scale) // The tail may have needed floats.
 }
 
-func columnsToFloats(columns [][]int64, scale int) {
-	for _, values := range columns {
-		ToFloats(values, scale)
+func commonScale(a, b int) int {
+	if a == encoding.FloatScale || b == encoding.FloatScale {
+		return encoding.FloatScale
 	}
+	return max(a, b)
 }
 
 func (a *Aggregates) reset(scale int) {

@@ -7,33 +7,24 @@ import (
 	"github.com/varvedb/varve/pkg/alias"
 )
 
-// Convert multiplies all values in place by a unit conversion factor and returns their new scale (number of decimal
-// places). Decimals are converted to floats only if no scale can represent the products.
-func Convert(columns [][]int64, scale int, factor float64) int {
-	if factor == 1 {
-		return scale
-	}
-	if scale != encoding.FloatScale {
-		for newScale := range encoding.MaxScale + 1 {
-			multiplier := factor * math.Pow10(newScale-scale)
-			integer := int64(math.Round(multiplier))
-			if integer < 1 || math.Abs(multiplier-float64(integer)) > 1e-9*multiplier || !canMultiply(columns, integer) {
-				continue
-			}
-			multiplyAll(columns, integer)
-			return newScale
-		}
-	}
-	columnsToFloats(columns, scale)
-	for _, values := range columns {
-		for i, bits := range values {
-			values[i] = int64(math.Float64bits(alias.Multiply(encoding.Float(bits, encoding.FloatScale), factor)))
-		}
-	}
-	return encoding.FloatScale
-}
+// A decimal stands for exactly one float, that of the sample. Readers compare values across days, files and ingesters,
+// so a conversion that is off in the last bit makes a resting counter look reset. Decimals therefore come only from
+// encoding.ToDecimal, which checks each value, and from multiplyExactly.
 
-func multiplyAll(columns [][]int64, multiplier int64) {
+// exactLimit bounds the integers of up to 15 digits. At any scale, those map one to one to floats.
+const exactLimit = 1e15
+
+// multiplyExactly multiplies decimals in place. If a product would reach exactLimit, it changes nothing and returns
+// false.
+func multiplyExactly(columns [][]int64, multiplier int64) bool {
+	limit := (exactLimit - 1) / multiplier
+	for _, values := range columns {
+		for _, v := range values {
+			if v != StaleMarker && (v > limit || v < -limit) {
+				return false
+			}
+		}
+	}
 	for _, values := range columns {
 		for i, v := range values {
 			if v != StaleMarker {
@@ -41,15 +32,51 @@ func multiplyAll(columns [][]int64, multiplier int64) {
 			}
 		}
 	}
+	return true
 }
 
-func canMultiply(columns [][]int64, multiplier int64) bool {
+// rescale converts values in place to at least as many decimal places, or else to floats, and returns their new scale.
+func rescale(columns [][]int64, from, to int) int {
+	if from == to {
+		return to
+	}
+	if from != encoding.FloatScale && from < to && multiplyExactly(columns, int64(math.Pow10(to-from))) {
+		return to
+	}
 	for _, values := range columns {
-		for _, v := range values {
-			if v != StaleMarker && (v > math.MaxInt64/multiplier || v < -math.MaxInt64/multiplier) {
-				return false
-			}
+		ToFloats(values, from)
+	}
+	return encoding.FloatScale
+}
+
+// Convert multiplies all values in place by a unit conversion factor and returns their new scale (number of decimal
+// places). The results equal those of alias.Multiply, which converts the samples on the regular read path.
+func Convert(columns [][]int64, scale int, factor float64) int {
+	if factor == 1 {
+		return scale
+	}
+	if multiplier, newScale, ok := decimalFactor(scale, factor); ok && multiplyExactly(columns, multiplier) {
+		return newScale
+	}
+	for _, values := range columns {
+		ToFloats(values, scale)
+		for i, bits := range values {
+			values[i] = int64(math.Float64bits(alias.Multiply(fromBits(bits), factor)))
 		}
 	}
-	return true
+	return encoding.FloatScale
+}
+
+// decimalFactor expresses a factor as a multiplier and a new scale, in the two cases in which alias.Multiply gives the
+// exact decimal result: the products are integers, or integers are divided by a power of ten.
+func decimalFactor(scale int, factor float64) (multiplier int64, newScale int, ok bool) {
+	if scale != encoding.FloatScale && factor > 1 && factor < exactLimit && math.Mod(factor, math.Pow10(scale)) == 0 {
+		return int64(factor / math.Pow10(scale)), 0, true
+	}
+	for places := 1; scale == 0 && places <= encoding.MaxScale; places++ {
+		if 1/factor == math.Pow10(places) {
+			return 1, places, true
+		}
+	}
+	return 0, 0, false
 }
