@@ -74,7 +74,7 @@ func (q *Querier) EvaluatePiece(ctx context.Context, p *split.Piece) (*split.Res
 		return nil, err
 	}
 	result, err := s.evaluate(ctx, p)
-	if err == nil || ctx.Err() != nil || errors.Is(err, exec.ErrNeedsAllSeries) {
+	if err == nil || ctx.Err() != nil || errors.Is(err, split.ErrIndivisible) {
 		return result, err
 	}
 	code, classified := StatusCode(err)
@@ -112,6 +112,9 @@ func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result,
 		}
 	}
 	result, _ := q.execLocally(ctx, false)
+	if errors.Is(result.Err, exec.ErrNeedsAllSeries) {
+		return nil, split.ErrIndivisible
+	}
 	if result.Err != nil {
 		return nil, classifyQueryError(ctx, result.Err)
 	}

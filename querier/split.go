@@ -223,7 +223,7 @@ func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *prom
 	if queryErr, ok := errors.AsType[*split.QueryError](err); ok && queryErr.BadData {
 		err = series.Errorf(series.Invalid, "%w", err)
 	}
-	if errors.Is(err, exec.ErrNeedsAllSeries) {
+	if errors.Is(err, split.ErrIndivisible) {
 		return nil
 	} else if err != nil {
 		return &promql.Result{Err: err}

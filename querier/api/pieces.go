@@ -44,7 +44,7 @@ func (a *API) ServePiece(
 
 // pieceStatus returns the HTTP status that stands for the outcome of a piece in the slow-query log.
 func pieceStatus(ctx context.Context, err error) int {
-	if err == nil {
+	if err == nil || errors.Is(err, split.ErrIndivisible) {
 		return http.StatusOK
 	}
 	if _, ok := errors.AsType[*split.QueryError](err); ok {

@@ -8,6 +8,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
@@ -19,7 +21,7 @@ import (
 // Handler evaluates pieces for other queriers.
 type Handler interface {
 	// ServePiece evaluates a piece and passes the result to send, along with the context that counted its reads. An
-	// error means that this querier cannot evaluate the piece, unless it is a *QueryError.
+	// error means that this querier cannot evaluate the piece, unless it is a *QueryError or ErrIndivisible.
 	ServePiece(ctx context.Context, piece *Piece, send func(context.Context, *Result) error) error
 }
 
@@ -31,6 +33,13 @@ type QueryError struct {
 
 // Error returns the message.
 func (e *QueryError) Error() string { return e.Message }
+
+// ErrIndivisible is the answer to a piece if the data shows that the query must be evaluated as a whole. It is the
+// fault of neither the query nor the querier.
+var ErrIndivisible = errors.New("query cannot be split by series")
+
+// codeIndivisible stands for ErrIndivisible. Package transport has no other use for it.
+const codeIndivisible = codes.OutOfRange
 
 // Register registers the querier service.
 func Register(s grpc.ServiceRegistrar, h Handler) {
@@ -50,6 +59,9 @@ func (s server) Evaluate(piece *Piece, stream frameStream) (err error) {
 	if e, ok := errors.AsType[*QueryError](err); ok {
 		queryErr := &querierpb.QueryError{Message: []byte(e.Message), BadData: e.BadData}
 		return stream.Send(&querierpb.Frame{Summary: &querierpb.Summary{Error: queryErr}})
+	}
+	if errors.Is(err, ErrIndivisible) {
+		return status.Error(codeIndivisible, err.Error())
 	}
 	return transport.ToStatus(err)
 }
@@ -110,6 +122,8 @@ func (c *Client) Evaluate(ctx context.Context, piece *Piece) (_ *Result, err err
 		frame, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			return nil, series.Errorf(series.Internal, "%s: result ended without a summary", c.name)
+		} else if status.Code(err) == codeIndivisible {
+			return nil, ErrIndivisible
 		} else if err != nil {
 			return nil, transport.FromStatus(c.name, err)
 		}

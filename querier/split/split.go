@@ -161,7 +161,7 @@ func (r *run) evaluate(ctx context.Context, task Task, overdue <-chan struct{}) 
 // retryable reports whether err is the fault of the other querier, rather than of the query or the local budget.
 func retryable(err error) bool {
 	_, isQueryError := errors.AsType[*QueryError](err)
-	return err != nil && !isQueryError && !errors.Is(err, budget.ErrExceeded)
+	return err != nil && !isQueryError && !errors.Is(err, ErrIndivisible) && !errors.Is(err, budget.ErrExceeded)
 }
 
 func (r *run) start(ctx context.Context, evaluate EvaluateFunc, piece *Piece) <-chan outcome {
