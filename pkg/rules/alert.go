@@ -1,7 +1,6 @@
 package rules
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"regexp"
@@ -13,10 +12,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/template"
-
-	"github.com/varvedb/varve/pkg/promparser"
 )
 
 // Alert is an instance of an alerting rule. Times are steps in Unix milliseconds, or 0 if they do not apply.
@@ -268,7 +264,7 @@ func (x *expander) expand(text string, s promql.Sample) string {
 }
 
 func (x *expander) instantQuery(ctx context.Context, expr string, t time.Time) (v promql.Vector, err error) {
-	m, err := x.query(ctx, Query{Expr: expr, Steps: At(t.UnixMilli())})
+	m, err := x.query(ctx, Query{Expr: expr, Steps: At(t.UnixMilli()), Instant: true})
 	if Retryable(err) {
 		x.queryErr = err
 	}
@@ -281,24 +277,5 @@ func (x *expander) instantQuery(ctx context.Context, expr string, t time.Time) (
 		}
 		v = append(v, sample)
 	}
-	if sign := valueOrder(expr); sign != 0 {
-		slices.SortStableFunc(v, func(a, b promql.Sample) int { return cmp.Compare(-sign*b.F, -sign*a.F) }) // NaN is last.
-	}
 	return v, err
-}
-
-// valueOrder returns 1 if an instant query sorts its result by ascending value, -1 if by descending value, and
-// otherwise 0. The range queries that evaluate rules sort by labels.
-func valueOrder(expr string) float64 {
-	parsed, _ := promparser.Parser{}.ParseExpr(expr)
-	order := map[string]float64{"sort": 1, "bottomk": 1, "sort_desc": -1, "topk": -1}
-	switch e := parsed.(type) {
-	case *parser.Call:
-		if e.Func != nil {
-			return order[e.Func.Name]
-		}
-	case *parser.AggregateExpr:
-		return order[e.Op.String()]
-	}
-	return 0
 }

@@ -121,14 +121,3 @@ func TestUpdateKeepsOnlyTheStateOfRemainingAlerts(t *testing.T) {
 	b.Update(b.parse("rules: [{record: B, expr: x}, {alert: A, expr: x, for: 1h}]"))
 	require.Equal(t, []string{"A firing"}, b.next(1))
 }
-
-func TestTemplateQueriesAreSortedByValue(t *testing.T) {
-	for expr, want := range map[string]string{"sort_desc(y)": "9", "topk(3, y)": "9", "sort(y)": "2", "y": "5"} {
-		b := newBench(t, `rules: [{alert: A, expr: x, annotations: {a: '{{ query "`+expr+`" | first | value }}'}}]`)
-		b.values["x"], b.values[expr] = []float64{1}, []float64{5, 9, 2}
-		require.Len(t, b.next(1), 1)
-		for _, a := range b.States[0].Alerts {
-			require.Equal(t, want, a.Annotations.Get("a"), expr)
-		}
-	}
-}

@@ -3,6 +3,7 @@ package rules
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
 
@@ -38,6 +40,8 @@ func (s Steps) Index(t int64) int { return int((t - s.Start) / s.Interval) }
 type Query struct {
 	Expr  string
 	Steps Steps
+	// Instant evaluates the only step as an instant query, whose series are in the order that the expression defines.
+	Instant bool
 	// Lookback replaces the engine's lookback delta, unless it is zero.
 	Lookback time.Duration
 	// Internal exempts a query that Varve has written from the tenant's maximum query length.
@@ -56,14 +60,52 @@ func (q Query) Exec(ctx context.Context, engine promql.QueryEngine, source stora
 	if q.Wrap != nil {
 		source = q.Wrap(source)
 	}
-	query, err := engine.NewRangeQuery(ctx, source, promql.NewPrometheusQueryOpts(false, q.Lookback, nil), q.Expr,
-		time.UnixMilli(q.Steps.Start), time.UnixMilli(q.Steps.End), time.Duration(q.Steps.Interval)*time.Millisecond)
+	query, err := q.prepare(ctx, engine, source)
 	if err != nil {
 		return nil, err
 	}
 	result := query.Exec(ctx) // The query is not closed, because that would recycle the result.
 	if q.OnAnnotations != nil {
 		q.OnAnnotations(result.Warnings)
+	}
+	return toMatrix(result)
+}
+
+func (q Query) prepare(ctx context.Context, engine promql.QueryEngine, source storage.Queryable) (promql.Query, error) {
+	opts := promql.NewPrometheusQueryOpts(false, q.Lookback, nil)
+	start, end := time.UnixMilli(q.Steps.Start), time.UnixMilli(q.Steps.End)
+	if !q.Instant {
+		return engine.NewRangeQuery(ctx, source, opts, q.Expr, start, end, time.Duration(q.Steps.Interval)*time.Millisecond)
+	}
+	query, err := engine.NewInstantQuery(ctx, source, opts, q.Expr, start)
+	if err != nil {
+		return nil, err
+	}
+	kind := query.Statement().(*parser.EvalStmt).Expr.Type()
+	if kind != parser.ValueTypeVector && kind != parser.ValueTypeScalar {
+		return nil, fmt.Errorf("query returns a %s, not an instant vector or a scalar", parser.DocumentedType(kind))
+	}
+	return query, nil
+}
+
+// toMatrix converts the result of a range query, or of an instant query for a vector or a scalar, keeping its order.
+func toMatrix(result *promql.Result) (promql.Matrix, error) {
+	if result.Err != nil {
+		return nil, result.Err
+	}
+	switch v := result.Value.(type) {
+	case promql.Scalar:
+		return promql.Matrix{{Metric: labels.EmptyLabels(), Floats: []promql.FPoint{{T: v.T, F: v.V}}}}, nil
+	case promql.Vector:
+		m := make(promql.Matrix, len(v))
+		for i, s := range v {
+			if m[i].Metric = s.Metric; s.H != nil {
+				m[i].Histograms = []promql.HPoint{{T: s.T, H: s.H}}
+			} else {
+				m[i].Floats = []promql.FPoint{{T: s.T, F: s.F}}
+			}
+		}
+		return m, nil
 	}
 	return result.Matrix()
 }
