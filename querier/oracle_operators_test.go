@@ -80,6 +80,7 @@ var (
 		`~rate(a[5m]) + rate(a[10m]) + rate(a[5m])`, `sum_over_time((typed > bool 2)[1d:5m])`,
 		`sort(a @ end())`, `sort(native_work or a)`, `count_values("", V)`, `label_replace(V, "a", "", "", "(")`,
 		`~double_exponential_smoothing(V[20m:5m], <q>, 0.5)`, `sort_desc(a) or sort(b)`,
+		`<agg> <by> (<sort>(V))`, `<agg> <by> (V or V)`, `<top> <by> (<k>, V or V)`, `<sort>(V or V) <op> <scalar>`,
 	}
 	operatorTemplates = []string{
 		`V <op> V`, `V <op> V`, `V <op> U`, `V <set> V`, `V <set> V`,

@@ -344,22 +344,33 @@ func (o *oracle) diff(t testing.TB, q oracleQuery, want, got apiResponse) string
 	if countsRoundedValues(q) {
 		want.Data = got.Data
 	}
+	inOrder := got
+	got = sortedByLabels(got)
 	compare := func(want apiResponse) string {
-		diff := diffResponses(q, want, got)
+		want = sortedByLabels(want)
+		diff := diffResponses(want, got)
 		if diff == "" || !o.omitsSteps(t, q) {
 			return diff
 		}
 		if want.ErrorType == "execution" && got.Status == "success" {
 			return ""
 		}
+		got := got
+		got.Infos = slices.DeleteFunc(slices.Clone(got.Infos), monotonicityCount.MatchString) // It sums up all steps.
 		want.Warnings, want.Infos = commonStrings(want.Warnings, got.Warnings), commonStrings(want.Infos, got.Infos)
-		return diffResponses(q, want, got)
+		return diffResponses(want, got)
 	}
 	diff := compare(want)
 	for attempt := 0; diff != "" && attempt < 50; attempt++ {
 		if compare(o.execute(t, q, max(inputOrder, labelsWin-tieBreak(attempt)))) == "" {
-			return ""
+			diff = ""
 		}
+	}
+	if diff == "" {
+		return o.diffOrder(t, q, inOrder)
+	}
+	if breaksTiesByOrder(q) && o.dependsOnStorageOrder(t, q, want) {
+		return ""
 	}
 	return diff
 }
@@ -422,7 +433,7 @@ func countsRoundedValues(q oracleQuery) (found bool) {
 var roundedOperation = regexp.MustCompile(`\b(avg|stddev|stdvar|sum_over_time|rate|increase|delta)`)
 
 // diffResponses describes the first difference between two responses, or returns "" if there is none.
-func diffResponses(q oracleQuery, want, got apiResponse) string {
+func diffResponses(want, got apiResponse) string {
 	// The series named in an error depend on the order in which they were read.
 	wantError, _, _ := strings.Cut(want.Error, "{")
 	gotError, _, _ := strings.Cut(got.Error, "{")
@@ -436,7 +447,7 @@ func diffResponses(q oracleQuery, want, got apiResponse) string {
 	case bytes.Equal(want.Data, got.Data):
 		return ""
 	}
-	return diffJSON("data", decodeData(q, want), decodeData(q, got))
+	return diffJSON("data", decodeData(want), decodeData(got))
 }
 
 // comparableAnnotations sorts annotations. If there are more than ten, the API returns an arbitrary ten and a count of
@@ -457,18 +468,10 @@ func comparableAnnotations(annos []string) []string {
 // several times, and the position, which is that of any of the calls.
 var monotonicityCount = regexp.MustCompile(`, over -?\d+ samples( from .*) \(\d+:\d+\)$`)
 
-// decodeData decodes a response's data. Unordered vectors are sorted by labels.
-func decodeData(q oracleQuery, resp apiResponse) map[string]any {
+func decodeData(resp apiResponse) map[string]any {
 	var data map[string]any
 	if err := json.Unmarshal(resp.Data, &data); err != nil {
 		return map[string]any{"unreadable": string(resp.Data)}
-	}
-	expr, err := corpusParser().ParseExpr(q.text)
-	if series, ok := data["result"].([]any); ok && data["resultType"] == "vector" && err == nil {
-		if !keepsOrder(expr) {
-			labelsOf := func(one any) string { return fmt.Sprint(one.(map[string]any)["metric"]) }
-			slices.SortFunc(series, func(a, b any) int { return strings.Compare(labelsOf(a), labelsOf(b)) })
-		}
 	}
 	return data
 }

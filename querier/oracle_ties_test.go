@@ -127,7 +127,7 @@ func rank(
 	return enh.Out, nil
 }
 
-// keepsOrder reports whether expr orders an instant vector, or passes on the order of an operand that does.
+// keepsOrder reports whether expr sorts an instant vector, or passes on the order of an operand that is sorted.
 func keepsOrder(expr parser.Expr) bool {
 	switch e := expr.(type) {
 	case *parser.ParenExpr:

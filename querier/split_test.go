@@ -100,7 +100,7 @@ func requireSameResponses(t *testing.T, s *server, queries []oracleQuery) (numSp
 		if m.pieces("retried") == retried {
 			numSplit++
 		}
-		if diff := diffResponses(q, s.execute(q), got); diff != "" {
+		if diff := diffResponses(s.execute(q), got); diff != "" {
 			t.Errorf("%s\n%s", q, diff)
 			failures++
 			require.Less(t, failures, 20)
@@ -193,6 +193,9 @@ func TestSplitBySeries(t *testing.T) {
 		"sum(max_over_time(x[1d]) / scalar(sum(max_over_time(y[1d]))))", "topk(scalar(count(x)) / 8, max_over_time(y[1d]))",
 		`sum by (team) (label_replace(max_over_time(x[1d]), "team", "$1", "node", "n(.).*"))`,
 		"max_over_time(sum by (cluster) (last_over_time(x[1h]))[1d:1h])", "sum(sum_over_time((x > bool 3)[1d:30m]))",
+		"last_over_time(y[1d]) or last_over_time(x[1d])",
+		"max by (node) (last_over_time(y[1d]) > 9 or last_over_time(x[1d]))",
+		"topk(3, 0 * (last_over_time(y[1d]) > 9 or last_over_time(x[1d])))",
 		"absent(max_over_time(x[1d]) > 9)", "absent(max_over_time(x[1d]) > 99)",
 		// These fail, because series in different shards or in the same one are duplicates.
 		`sum(label_replace(max_over_time(x[1d]), "node", "", "", ""))`, `sum(rate({__name__=~"x|y"}[1d]))`,
@@ -206,10 +209,6 @@ func TestSplitBySeries(t *testing.T) {
 	require.Equal(t, len(queries), requireSameResponses(t, s, queries))
 
 	m := startQueriers(t, s, nil)[0]
-	for _, text := range []string{"sum(rate(latency[1d]))", "quantile(2, rate(x[1d]))"} { // These need Prometheus' engine.
-		q := oracleQuery{text: text, start: end}
-		require.Empty(t, diffResponses(q, s.execute(q), m.execute(q)))
-	}
 	require.Contains(t, m.Get("/api/v1/explain", url.Values{
 		"query": {"sum(rate(x[1d]))"}, "time": {queriertest.Seconds(end)},
 	}).Body, "split by series: on querier-0, querier-1, querier-2, querier-3; partial aggregations merged")
@@ -218,6 +217,20 @@ func TestSplitBySeries(t *testing.T) {
 	require.Contains(t, m.Get("/api/v1/explain", url.Values{
 		"query": {"sum(rate(x[1d]))"}, "time": {queriertest.Seconds(end)}, "analyze": {"true"},
 	}).Body, "would be split, but is analyzed in this querier alone")
+}
+
+// Only a piece finds out that a query needs all series. That is not a failure of its querier.
+func TestIndivisibleQueryIsNotRetried(t *testing.T) {
+	s, end := newShardedServer(t), midnight+2*day+hour
+	members := startQueriers(t, s, nil)
+	for _, text := range []string{"sum(rate(latency[1d]))", "quantile(2, rate(x[1d]))"} {
+		for _, m := range members { // The answer of the first piece decides, and only for one member is that local.
+			q, before := oracleQuery{text: text, start: end}, m.pieces("remote")
+			require.Empty(t, diffResponses(s.execute(q), m.execute(q)))
+			require.Greater(t, m.pieces("remote"), before, text)
+			require.Zero(t, m.pieces("retried"), text)
+		}
+	}
 }
 
 // newSplitServer returns a server with two hours of an HA pair in the bucket.

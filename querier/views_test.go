@@ -190,7 +190,7 @@ func requireSameView(
 				if countsRoundedValues(q) {
 					w.Data = g.Data
 				}
-				assert.Empty(t, diffResponses(q, w, g), "%s, %s: %s", layout.name, mode, q)
+				assert.Empty(t, diffResponses(w, g), "%s, %s: %s", layout.name, mode, q)
 			}
 		}
 		require.Greater(t, results, len(queries)/4)

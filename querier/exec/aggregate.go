@@ -45,7 +45,7 @@ func (n *node) aggregate(param scalar, in stream.Stream) (value, error) {
 	case parser.COUNT_VALUES:
 		return countValues(n, in, e)
 	case parser.LIMIT_RATIO:
-		return limitRatio(in, param)
+		return n.limitRatio(in, param)
 	}
 	return n.topK(in, by, param, e.Op)
 }
@@ -60,6 +60,9 @@ func reduce[C any](
 	if n.merging {
 		add = addStates(merge)
 	}
+	if !n.isInstant() {
+		in = unranked(in)
+	}
 	steps := n.Steps.Len()
 	groups, err := groupBy(n, in, by, func(w *window[C], s *stream.Series, m *meter) {
 		w.cover(s.Points, steps, m)
@@ -68,7 +71,8 @@ func reduce[C any](
 	list := sortedGroups(groups)
 	return value{Stream: generated(by.schema(in.Schema), len(list), func(i int, out *stream.Series) {
 		g := list[i]
-		out.ID.Hash, out.Labels, list[i] = g.key, g.labels, nil
+		list[i] = nil
+		out.ID.Hash, out.Labels, out.Rank = g.key, g.labels, g.rank
 		for k := range g.state.cells {
 			if n.partial {
 				out.Points = appendState(out.Points, g.state.first+k, &g.state.cells[k])
@@ -309,7 +313,7 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 		with, rest = newGrouping(e.Grouping, true), newGrouping(append(names, label), true)
 	}
 	if n.merging || !with.keeps(label) { // The shards have added the label, or the grouping drops it.
-		return count(n, in, with, false)
+		return count(n, unranked(in), with, false)
 	}
 	groups, err := groupBy(n, in, rest, (*valueCounts).add, (*valueCounts).merge)
 	type result struct {
@@ -345,8 +349,9 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 }
 
 // limitRatio keeps the series that Prometheus' sampler selects by the hash of their labels.
-func limitRatio(in stream.Stream, ratio scalar) (value, error) {
-	if in.Ordered || slices.ContainsFunc(ratio, func(r float64) bool { return !(math.Abs(r) <= 1) }) {
+func (n *node) limitRatio(in stream.Stream, ratio scalar) (value, error) {
+	invalid := func(r float64) bool { return !(math.Abs(r) <= 1) }
+	if n.isInstant() && in.MaxRank > 0 || slices.ContainsFunc(ratio, invalid) {
 		return value{}, needsEngineError{reason: plan.ReasonParameter}
 	}
 	return value{Stream: transform(in, func() func(*stream.Series) error {
@@ -379,7 +384,7 @@ func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) (int
 					}
 					rest = *s
 				}
-				out = stream.Series{ID: rest.ID}
+				out = stream.Series{ID: rest.ID, Rank: rest.Rank}
 				consumed, err := f(&rest, &out)
 				if rest.Points = rest.Points[consumed:]; err != nil {
 					return nil, err

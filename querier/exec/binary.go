@@ -28,6 +28,9 @@ func isFilter(e *parser.BinaryExpr) bool {
 
 func (n *node) binary(left, right value) (value, error) {
 	e := n.Expr.(*parser.BinaryExpr)
+	if e.Op == parser.LOR {
+		right.Stream = rankAfter(right.Stream, left.MaxRank)
+	}
 	var out stream.Stream
 	var err error
 	switch m := e.VectorMatching; {
@@ -183,10 +186,18 @@ func combine(op parser.ItemType, returnBool bool, left, right []stream.Point) []
 	return kept
 }
 
-// unionSchema describes the result of or.
+// rankAfter moves the series of in behind those whose rank is at most maxRank.
+func rankAfter(in stream.Stream, maxRank int) stream.Stream {
+	in.MaxRank += maxRank + 1
+	return each(in, func(s *stream.Series) { s.Rank += maxRank + 1 })
+}
+
+// unionSchema describes the result of or, whose right operand ranks after the left.
 func unionSchema(left, right stream.Schema) stream.Schema {
 	has := func(name string) bool { return left.Has(name) || right.Has(name) }
-	return stream.Schema{Has: has, MixedMetadata: slices.ContainsFunc(metadataLabels, has), Fragmented: true}
+	return stream.Schema{
+		Has: has, MixedMetadata: slices.ContainsFunc(metadataLabels, has), Fragmented: true, MaxRank: right.MaxRank,
+	}
 }
 
 // setOperation evaluates and, or and unless. It notes the steps at which each match group occurs in one operand, and
@@ -203,9 +214,6 @@ func (n *node) setOperation(e *parser.BinaryExpr, left, right stream.Stream) (st
 	left = t.stream()
 	right, err = n.filterBy(by, right, t.stream(), false)
 	out := stream.Stream{Schema: unionSchema(left.Schema, right.Schema), Parts: max(left.Parts, right.Parts)}
-	if out.Ordered = left.Ordered || right.Ordered; out.Ordered {
-		out.Parts = 1
-	}
 	out.Open = func(part int) stream.Iterator {
 		var rest []stream.Iterator
 		for _, in := range []stream.Stream{left, right} {

@@ -69,6 +69,7 @@ type Execution struct {
 	root    *plan.Node
 	outputs []*plan.Node // the root, or the nodes passed to RunShard
 	isShard bool
+	instant bool // the query is an instant query
 	nodes   map[*plan.Node]*node
 	bounds  []encoding.ID // between the parts of every scan
 	// overlap is the time, in ns, by which the goroutines of finished drains have exceeded the elapsed time.
@@ -102,6 +103,10 @@ type node struct {
 	lookupTime                          time.Duration
 }
 
+// isInstant reports whether n is evaluated once, for an instant query. Only then may ranks depend on which series exist
+// at a step. A range query must break ties alike wherever it is cut into pieces, even into those with a single step.
+func (n *node) isInstant() bool { return n.x.instant && n.Steps.Len() == 1 }
+
 // value is the result of a node: a scalar, or else a stream.
 type value struct {
 	stream.Stream
@@ -130,9 +135,10 @@ func New(root *plan.Node, env Env) *Execution {
 // Run executes the plan. The result of a range query is a sorted matrix. That of an instant query has the type of the
 // expression, and is sorted by labels unless the expression orders it. The result stays reserved in the budget.
 func (x *Execution) Run(ctx context.Context, instant bool) (parser.Value, annotations.Annotations, error) {
+	x.instant = instant
 	var result parser.Value
 	annos, err := x.run(ctx, func() (err error) {
-		result, err = x.nodes[x.root].evaluate(instant)
+		result, err = x.nodes[x.root].evaluate()
 		return err
 	})
 	if err != nil {

@@ -49,12 +49,20 @@ func each(in stream.Stream, f func(*stream.Series)) stream.Stream {
 	})
 }
 
+// unranked returns in without its order.
+func unranked(in stream.Stream) stream.Stream {
+	if in.MaxRank == 0 {
+		return in
+	}
+	in.MaxRank = 0
+	return each(in, func(s *stream.Series) { s.Rank = 0 })
+}
+
 // repeat extends a value with one step to all steps.
 func (n *node) repeat(in value) value {
 	if in.scalar != nil {
 		return in
 	}
-	in.Ordered = false
 	steps := n.Steps.Len()
 	return value{Stream: each(in.Stream, func(s *stream.Series) {
 		for step := 1; step < steps && len(s.Points) > 0; step++ {
@@ -92,13 +100,15 @@ func (n *node) subquery(inputs []value) (_ value, err error) {
 		return value{}, err
 	}
 	in := inputs[n.SubqueryInput()].Stream
+	if !n.isInstant() || !n.x.nodes[n.Inputs[n.SubqueryInput()]].isInstant() {
+		in = unranked(in)
+	}
 	if in.Fragmented {
 		if in, err = n.defragment(in); err != nil {
 			return value{}, err
 		}
 	}
 	steps := n.Inputs[n.SubqueryInput()].Steps
-	in.Ordered = in.Ordered && n.Steps.Len() == 1
 	out := transform(in, func() func(*stream.Series) error {
 		f := rangefn.New(n.Window)
 		var samples rangefn.Samples
@@ -126,7 +136,8 @@ func (n *node) defragment(in stream.Stream) (stream.Stream, error) {
 	list, schema := sortedGroups(groups), in.Schema
 	schema.Fragmented, schema.IDScheme = false, ""
 	return generated(schema, len(list), func(i int, out *stream.Series) {
-		out.Labels, out.Points = list[i].labels, append(out.Points, list[i].state...)
+		out.Labels, out.Rank = list[i].labels, list[i].rank
+		out.Points = append(out.Points, list[i].state...)
 		slices.SortFunc(out.Points, func(a, b stream.Point) int { return a.Step - b.Step })
 	}, nil), err
 }
@@ -292,14 +303,15 @@ func (n *node) sort(in stream.Stream) (value, error) {
 	if n.Steps.Len() > 1 {
 		return value{Stream: in}, nil
 	}
-	matrix, err := n.collect(value{Stream: in}, n.Steps)
+	matrix, err := n.collect(value{Stream: in}, n.Steps, byRank)
 	if err != nil {
 		return value{}, err
 	}
 	c := n.newCaller()
 	c.values[0] = toVector(matrix)
 	t, err := n.fromEngine(c.call(nil, 0))
-	t.Schema = stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata, Ordered: true}
+	t.Schema = stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata}
+	t.rankByPosition()
 	return value{Stream: t.stream()}, err
 }
 
@@ -313,6 +325,7 @@ type bucket struct {
 func (n *node) histogramQuantile(q scalar, in stream.Stream) (value, error) {
 	args := n.Expr.(*parser.Call).Args
 	n.checkQuantiles(q)
+	in = unranked(in) // Prometheus returns classic histograms in random order.
 	by := grouping{names: []string{model.BucketLabel}, without: true}
 	groups, err := groupBy(n, in, by, func(buckets *[]bucket, s *stream.Series, m *meter) {
 		le := s.Labels.Get(model.BucketLabel)

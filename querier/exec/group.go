@@ -17,6 +17,8 @@ import (
 type grouping struct {
 	names   []string
 	without bool
+	// perRank makes groupBy keep series of different ranks apart.
+	perRank bool
 }
 
 // newGrouping returns the grouping of a by, without, on or ignoring clause. The exclusive forms also drop the metadata.
@@ -24,14 +26,14 @@ func newGrouping(names []string, without bool) grouping {
 	if without {
 		names = slices.Concat(names, metadataLabels)
 	}
-	return grouping{slices.Compact(slices.Sorted(slices.Values(names))), without}
+	return grouping{names: slices.Compact(slices.Sorted(slices.Values(names))), without: without}
 }
 
 func (g grouping) keeps(name string) bool { return slices.Contains(g.names, name) != g.without }
 
 // schema describes the groups of a stream, in the order of sortedGroups and with their keys as IDs.
 func (g grouping) schema(in stream.Schema) stream.Schema {
-	out := stream.Schema{Has: func(name string) bool { return g.keeps(name) && in.Has(name) }}
+	out := stream.Schema{Has: func(name string) bool { return g.keeps(name) && in.Has(name) }, MaxRank: in.MaxRank}
 	if slices.ContainsFunc(metadataLabels, out.Has) {
 		out.MixedMetadata = in.MixedMetadata
 	} else {
@@ -76,6 +78,7 @@ func (k *keyer) key(ls *stream.Labels) uint64 {
 type group[S any] struct {
 	key    uint64
 	labels stream.Labels
+	rank   int // the lowest of its series, because Prometheus orders groups by their first series
 	state  S
 }
 
@@ -91,22 +94,27 @@ func groupBy[S any](
 	if by.without {
 		deleted = deletions(slices.DeleteFunc(slices.Clone(by.names), isName), in.Has)
 	}
+	oneGroup := !by.without && len(by.names) == 0 && !by.perRank
 	parts := make([]map[uint64]*group[S], in.Parts)
 	err := n.drain(in, func(part int, m *meter) func(*stream.Series) error {
 		groups, keyer := map[uint64]*group[S]{}, by.newKeyer()
 		parts[part] = groups
 		var g *group[S] // Series of the same cluster, node or GPU are adjacent, which often saves the lookup.
 		return func(s *stream.Series) error {
-			if g != nil && !by.without && len(by.names) == 0 {
-				add(&g.state, s, m)
-				return nil
-			}
-			if key := keyer.key(&s.Labels); g == nil || g.key != key {
-				if g = groups[key]; g == nil {
-					g = &group[S]{key: key, labels: keyer.labels(&s.Labels, deleted)}
+			if g == nil || !oneGroup {
+				key := keyer.key(&s.Labels)
+				if by.perRank {
+					key += uint64(s.Rank)
+				}
+				if g == nil || g.key != key {
+					g = groups[key]
+				}
+				if g == nil {
+					g = &group[S]{key: key, labels: keyer.labels(&s.Labels, deleted), rank: s.Rank}
 					groups[key], m.bytes = g, m.bytes+groupBytes+g.labels.EditBytes()
 				}
 			}
+			g.rank = min(g.rank, s.Rank)
 			add(&g.state, s, m)
 			return nil
 		}
@@ -117,6 +125,7 @@ func groupBy[S any](
 	for _, groups := range parts[1:] {
 		for key, g := range groups {
 			if dst := parts[0][key]; dst != nil {
+				dst.rank = min(dst.rank, g.rank)
 				merge(&dst.state, &g.state)
 			} else {
 				parts[0][key] = g

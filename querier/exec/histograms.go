@@ -66,6 +66,9 @@ func (c *histogramSum) merge(o *histogramSum) {
 }
 
 func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
+	if !n.isInstant() {
+		in = unranked(in)
+	}
 	steps := n.Steps.Len()
 	groups, err := groupBy(n, rejectFloats(in), by, func(w *window[histogramSum], s *stream.Series, m *meter) {
 		w.cover([]stream.Point{{Step: s.Histograms[0].Step}, {Step: s.Histograms[len(s.Histograms)-1].Step}}, steps, m)
@@ -86,7 +89,7 @@ func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
 	schema := by.schema(in.Schema)
 	schema.Histograms = true
 	return value{Stream: generated(schema, len(list), func(i int, out *stream.Series) {
-		out.ID.Hash, out.Labels = list[i].key, list[i].labels
+		out.ID.Hash, out.Labels, out.Rank = list[i].key, list[i].labels, list[i].rank
 		for k, c := range list[i].state.cells {
 			if c.sum != nil {
 				out.Histograms = append(out.Histograms, stream.HPoint{Step: list[i].state.first + k, H: c.sum.Compact(0)})

@@ -137,7 +137,7 @@ func (j *join) rejectDuplicates(many stream.Stream) (stream.Stream, error) {
 	sides := []value{{scalar: scalar{0}}, {Stream: generated(stream.Schema{}, len(partners), fill, nil)}}
 	var operands []parser.Expr
 	for _, side := range sides {
-		matrix, err := j.collect(side, at)
+		matrix, err := j.collect(side, at, byLabels)
 		if err != nil {
 			return many, err
 		}
@@ -165,7 +165,7 @@ func (j *join) apply(dst []stream.Point, p stream.Point, c *match) []stream.Poin
 // oneToOne returns series with the labels of the match group, and the metadata that a filter keeps.
 func (j *join) oneToOne(left stream.Stream) stream.Stream {
 	m := j.VectorMatching
-	kept := grouping{slices.Compact(slices.Sorted(slices.Values(m.MatchingLabels))), !m.On}
+	kept := grouping{names: slices.Compact(slices.Sorted(slices.Values(m.MatchingLabels))), without: !m.On}
 	var deleted []labels.Label
 	if !m.On {
 		deleted = deletions(kept.names, left.Has)

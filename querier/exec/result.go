@@ -3,6 +3,7 @@ package exec
 import (
 	"cmp"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"unsafe"
 
@@ -33,7 +34,8 @@ func sizeOf(s *stream.Series) int {
 }
 
 // evaluate returns the result of the root node.
-func (n *node) evaluate(instant bool) (parser.Value, error) {
+func (n *node) evaluate() (parser.Value, error) {
+	instant := n.x.instant
 	kind, source := n.Expr.Type(), n
 	switch {
 	case n.Op == plan.OpFallback && len(n.Inputs) == 0 && instant:
@@ -56,8 +58,11 @@ func (n *node) evaluate(instant bool) (parser.Value, error) {
 		return promql.Scalar{T: n.Steps.Start, V: v.scalar[0]}, nil
 	}
 	instant = instant && kind == parser.ValueTypeVector
-	v.Ordered = v.Ordered && instant
-	matrix, err := n.collect(v, source.Steps)
+	order := byLabels
+	if instant {
+		order = byRank
+	}
+	matrix, err := n.collect(v, source.Steps, order)
 	if source != n {
 		n.count(matrix)
 		n.nanos.Store(source.nanos.Load())
@@ -100,16 +105,32 @@ func toVector(matrix promql.Matrix) promql.Vector {
 // Building a larger one may copy them, and a query can add a long label to any number of series.
 const usualLabelsBytes = 1 << 10
 
-// collect converts a value to Prometheus' representation, sorted by labels unless it is ordered.
-func (n *node) collect(v value, steps plan.Steps) (promql.Matrix, error) {
+// seriesOrder is the order in which collect returns series.
+type seriesOrder int
+
+const (
+	anyOrder seriesOrder = iota
+	byLabels
+	byRank // and then by labels; only for a single step, because fragments may differ in rank
+)
+
+// collect converts a value to Prometheus' representation.
+func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Matrix, error) {
+	type rankedSeries struct {
+		promql.Series
+		rank int
+	}
 	if v.scalar != nil {
 		v.Stream = scalarStream(v.scalar, steps)
 	}
-	parts := make([]promql.Matrix, v.Parts)
+	parts := make([][]rankedSeries, v.Parts)
 	err := n.drain(v.Stream, func(part int, m *meter) func(*stream.Series) error {
 		var list []labels.Label
 		return func(s *stream.Series) error {
-			out := promql.Series{Metric: labels.EmptyLabels()}
+			out := rankedSeries{Series: promql.Series{Metric: labels.EmptyLabels()}}
+			if order == byRank {
+				out.rank = s.Rank
+			}
 			list = s.Labels.List(list)
 			if len(list) > 0 {
 				out.Metric = stored.BuildLabels(list)
@@ -128,11 +149,22 @@ func (n *node) collect(v value, steps plan.Steps) (promql.Matrix, error) {
 			return nil
 		}
 	})
-	matrix := append(promql.Matrix{}, slices.Concat(parts...)...)
-	if err != nil || v.Ordered {
-		return matrix, err
+	if err != nil {
+		return nil, err
 	}
-	sortFunc(n, matrix, func(a, b promql.Series) int { return labels.Compare(a.Metric, b.Metric) })
+	all := slices.Concat(parts...)
+	if order != anyOrder {
+		sortFunc(n, all, func(a, b rankedSeries) int {
+			if a.rank != b.rank {
+				return a.rank - b.rank
+			}
+			return labels.Compare(a.Metric, b.Metric)
+		})
+	}
+	matrix := make(promql.Matrix, len(all))
+	for i := range all {
+		matrix[i] = all[i].Series
+	}
 	if v.Fragmented {
 		matrix = joinFragments(matrix)
 	}
@@ -215,7 +247,8 @@ func (n *node) materialize(in stream.Stream, limit int64) (*table, error) {
 			}
 			arena = append(arena, s.Points...)
 			chunk = append(chunk, stream.Series{
-				ID: s.ID, Labels: s.Labels, Points: arena[len(arena)-len(s.Points):], Histograms: slices.Clone(s.Histograms),
+				ID: s.ID, Labels: s.Labels, Rank: s.Rank,
+				Points: arena[len(arena)-len(s.Points):], Histograms: slices.Clone(s.Histograms),
 			})
 			t.parts[part][len(t.parts[part])-1] = chunk
 			size := sizeOf(s)
@@ -226,6 +259,17 @@ func (n *node) materialize(in stream.Stream, limit int64) (*table, error) {
 			return nil
 		}
 	})
+}
+
+// rankByPosition makes the order in which the table holds its series part of the result.
+func (t *table) rankByPosition() {
+	rank := 0
+	for _, chunk := range slices.Concat(t.parts...) {
+		for i := range chunk {
+			chunk[i].Rank, t.MaxRank = rank, rank
+			rank++
+		}
+	}
 }
 
 func (t *table) stream() stream.Stream {
@@ -241,17 +285,22 @@ func (t *table) stream() stream.Stream {
 				chunk, chunks = chunks[0], chunks[1:]
 			}
 			s := &chunk[0]
-			out.ID, out.Labels, chunk = s.ID, s.Labels, chunk[1:]
+			chunk = chunk[1:]
+			out.ID, out.Labels, out.Rank = s.ID, s.Labels, s.Rank
 			out.Points, out.Histograms = append(out.Points[:0], s.Points...), append(out.Histograms[:0], s.Histograms...)
 			return &out, nil
 		}
 	}}
 }
 
-// fallback evaluates the node with Prometheus' engine, on the values of its inputs. The node is never a scalar.
+// fallback evaluates the node with Prometheus' engine, on the values of its inputs. The node is never a scalar. Without
+// a reason, the engine only finishes the work of an operator, which is not reported as a fallback.
 func (n *node) fallback(inputs []value, reason string) (value, error) {
-	n.algorithm = plan.DescribeFallback(reason)
+	if reason != "" {
+		n.algorithm = plan.DescribeFallback(reason)
+	}
 	expr := n.Expr
+	ordered := n.isInstant() && (definesOrder(n.Node) || slices.ContainsFunc(inputs, isRanked))
 	if len(inputs) > 0 {
 		operands := make([]parser.Expr, len(inputs))
 		for i, input := range inputs {
@@ -262,6 +311,7 @@ func (n *node) fallback(inputs []value, reason string) (value, error) {
 			if err := n.reserve(n.engineBytes(matrix)); err != nil {
 				return value{}, err
 			}
+			ordered = ordered && (input.scalar != nil || !shuffles(n.Node, matrix))
 			operands[i] = precomputed(matrix)
 			if input.scalar != nil {
 				operands[i] = &parser.Call{Func: parser.Functions["scalar"], Args: parser.Expressions{operands[i]}}
@@ -281,17 +331,45 @@ func (n *node) fallback(inputs []value, reason string) (value, error) {
 	t, err := n.fromEngine(result.Value)
 	// Always keep the result, because the engine modifies the expression and cannot evaluate it again.
 	n.result = func() value { return value{Stream: t.stream()} }
-	t.Ordered = n.Steps.Len() == 1 && (n.Op == plan.OpSort || isTopK(n.Expr) ||
-		slices.ContainsFunc(inputs, func(v value) bool { return v.Ordered }) || len(inputs) == 0)
+	if ordered {
+		t.rankByPosition()
+	}
 	return n.result(), err
+}
+
+func isRanked(v value) bool { return v.MaxRank > 0 }
+
+// definesOrder reports whether Prometheus' engine may order the result of n even if no input has an order.
+func definesOrder(n *plan.Node) bool {
+	switch e := n.Expr.(type) {
+	case *parser.AggregateExpr:
+		return e.Op == parser.TOPK || e.Op == parser.BOTTOMK
+	case *parser.BinaryExpr: // The series that only the right operand has come last.
+		m := e.VectorMatching
+		return e.Op == parser.LOR || m != nil && (m.FillValues.LHS != nil || m.FillValues.RHS != nil)
+	}
+	return n.Op == plan.OpSort || n.FuncName() == "info" // The engine evaluates the operand of info too.
+}
+
+// shuffles reports whether Prometheus' engine returns the result of n for an input in the random order of a map. It
+// does for count_values and classic histograms.
+func shuffles(n *plan.Node, input promql.Matrix) bool {
+	if e, ok := n.Expr.(*parser.AggregateExpr); ok {
+		return e.Op == parser.COUNT_VALUES
+	}
+	hasFloats := func(s promql.Series) bool { return len(s.Floats) > 0 }
+	return strings.HasPrefix(n.FuncName(), "histogram_") && slices.ContainsFunc(input, hasFloats)
 }
 
 // collectForEngine is like collect. The engine evaluates even the steps that sparse steps omit, so a scalar gets the
 // value of a neighboring step there. It would otherwise be NaN, which is an error in some parameters.
 func (n *node) collectForEngine(v value, steps plan.Steps) (promql.Matrix, error) {
 	dense := steps.Dense()
+	if n.x.instant && dense.Len() == 1 {
+		return n.collect(v, steps, byRank)
+	}
 	if v.scalar == nil || steps == dense {
-		return n.collect(v, steps)
+		return n.collect(v, steps, byLabels)
 	}
 	if err := n.reserveSteps(dense); err != nil {
 		return nil, err
@@ -300,7 +378,7 @@ func (n *node) collectForEngine(v value, steps plan.Steps) (promql.Matrix, error
 	for i := range filled {
 		filled[i] = v.scalar[min(steps.Ceil(dense.At(i)), len(v.scalar)-1)]
 	}
-	return n.collect(value{scalar: filled}, dense)
+	return n.collect(value{scalar: filled}, dense, byLabels)
 }
 
 // dropOmittedSteps removes the points that are not at one of the steps, and the series that have no others.

@@ -37,8 +37,11 @@ func (x *Execution) RunShard(
 			if err != nil {
 				return err
 			}
-			v.Ordered = !v.Fragmented // Any order will do, so sort only to join fragments.
-			if results[i], err = n.collect(v, n.Steps); err != nil {
+			order := anyOrder
+			if v.Fragmented {
+				order = byLabels // which joins the fragments
+			}
+			if results[i], err = n.collect(v, n.Steps, order); err != nil {
 				return err
 			}
 		}

@@ -13,14 +13,10 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
-func isTopK(expr parser.Expr) bool {
-	e, ok := expr.(*parser.AggregateExpr)
-	return ok && (e.Op == parser.TOPK || e.Op == parser.BOTTOMK)
-}
-
 // contender is a series that has been among the first k at some step.
 type contender struct {
 	labels stream.Labels
+	rank   int
 	list   []labels.Label // built on the first tie
 	points []stream.Point // filled in at the end
 }
@@ -43,13 +39,16 @@ type ranking struct {
 	sign float64 // 1, -1 or 0
 }
 
-// compare is negative if a ranks before b. NaN ranks last. Ties go to the lower labels, as they mostly do in
-// Prometheus. That makes the result independent of the order in which series are read.
+// compare is negative if a ranks before b. NaN ranks last. Ties go to the earlier series of the input, as they
+// mostly do in Prometheus. That makes the result independent of the order in which series are read.
 func (r ranking) compare(a, b entry) int {
 	if r.sign != 0 {
 		if order := cmp.Compare(r.sign*b.v, r.sign*a.v); order != 0 {
 			return order
 		}
+	}
+	if a.rank != b.rank {
+		return a.rank - b.rank
 	}
 	return stream.Compare(a.sorted(), b.sorted())
 }
@@ -94,16 +93,29 @@ const entryBytes = 4 * int(unsafe.Sizeof(entry{}))
 // topK evaluates topk, bottomk and limitk. It holds k entries per group and step, however many series there are.
 func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemType) (value, error) {
 	invalid := func(k float64) bool { return !(math.Abs(k) < 1<<62) }
-	if slices.ContainsFunc(param, invalid) || in.Ordered && op == parser.LIMITK {
+	if slices.ContainsFunc(param, invalid) {
 		return value{}, needsEngineError{reason: plan.ReasonParameter}
 	}
-	r, steps := ranking{map[parser.ItemType]float64{parser.TOPK: 1, parser.BOTTOMK: -1}[op]}, n.Steps.Len()
+	r := ranking{map[parser.ItemType]float64{parser.TOPK: 1, parser.BOTTOMK: -1}[op]}
+	// For an ordered input, Prometheus' choice among ties is repeatable, but only its own heap reproduces it. The engine
+	// needs no more than the first k series of each rank for that.
+	by.perRank = n.isInstant() && in.MaxRank > 0
+	out, err := n.firstK(in, by, param, r)
+	if err != nil || !by.perRank {
+		return value{Stream: out}, err
+	}
+	return n.fallback([]value{{scalar: param}, {Stream: out}}, "")
+}
+
+// firstK returns the first k series of each group at each step. They keep their ranks, if they have any.
+func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (stream.Stream, error) {
+	steps := n.Steps.Len()
 	groups, err := groupBy(n, in, by, func(l *leaders, s *stream.Series, m *meter) {
 		if l.cover(s.Points, steps, m); l.spare == nil {
 			l.spare = &contender{}
 		}
 		c := l.spare
-		c.labels, c.list = s.Labels, c.list[:0]
+		c.labels, c.rank, c.list = s.Labels, s.Rank, c.list[:0]
 		charged := m.bytes
 		for _, p := range s.Points {
 			heap := l.at(p.Step)
@@ -123,13 +135,14 @@ func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemT
 		}
 	})
 	list := sortedGroups(groups)
-	if steps == 1 {
+	setsOrder := n.isInstant() && in.MaxRank == 0
+	if setsOrder {
 		sortFunc(n, list, func(a, b *group[leaders]) int { return stream.Compare(a.labels.List(nil), b.labels.List(nil)) })
 	}
 	var winners []*contender
 	for _, g := range list {
 		for i, heap := range g.state.cells {
-			if steps == 1 {
+			if setsOrder {
 				sortFunc(n, heap, r.compare)
 			}
 			for _, e := range heap {
@@ -140,8 +153,14 @@ func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemT
 			}
 		}
 	}
-	schema := stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata, Fragmented: in.Fragmented, Ordered: steps == 1}
-	return value{Stream: generated(schema, len(winners), func(i int, out *stream.Series) {
-		out.Labels, out.Points = winners[i].labels, append(out.Points, winners[i].points...)
-	}, n.releaser())}, err
+	schema := stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata, Fragmented: in.Fragmented, MaxRank: in.MaxRank}
+	if setsOrder {
+		for i, w := range winners {
+			w.rank, schema.MaxRank = i, i
+		}
+	}
+	return generated(schema, len(winners), func(i int, out *stream.Series) {
+		out.Labels, out.Rank = winners[i].labels, winners[i].rank
+		out.Points = append(out.Points, winners[i].points...)
+	}, n.releaser()), err
 }

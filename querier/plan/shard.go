@@ -23,6 +23,7 @@ type Shardable struct {
 func FindShardable(root *Node) (found []Shardable) {
 	nodes := root.Nodes()
 	constant, withinShard := map[*Node]bool{}, map[*Node]bool{}
+	ordered := needOrder(root)
 	sharded := func(n *Node) bool { // The inputs are shards of series, or scalars that need no data.
 		return slices.ContainsFunc(n.Inputs, func(in *Node) bool { return withinShard[in] }) &&
 			!slices.ContainsFunc(n.Inputs, func(in *Node) bool { return !withinShard[in] && !constant[in] })
@@ -30,7 +31,8 @@ func FindShardable(root *Node) (found []Shardable) {
 	for _, n := range slices.Backward(nodes) {
 		constantInputs := !slices.ContainsFunc(n.Inputs, func(in *Node) bool { return !constant[in] })
 		constant[n] = mayBeConstant(n) && constantInputs
-		withinShard[n] = n.Op == OpScan && constantInputs || sharded(n) && keepsLocality(n)
+		losesOrder := ordered[n] && isOr(n) // The results of shards do not say which operand a series came from.
+		withinShard[n] = n.Op == OpScan && constantInputs || sharded(n) && keepsLocality(n) && !losesOrder
 	}
 	needed := map[*Node]bool{root: true}
 	for _, n := range nodes {
@@ -45,6 +47,38 @@ func FindShardable(root *Node) (found []Shardable) {
 		}
 	}
 	return found
+}
+
+func isOr(n *Node) bool {
+	e, ok := n.Expr.(*parser.BinaryExpr)
+	return ok && e.Op == parser.LOR
+}
+
+// needOrder returns the nodes for which the order of their series may affect the result of the plan.
+func needOrder(root *Node) map[*Node]bool {
+	needed := map[*Node]bool{root: root.Steps.Len() == 1}
+	for _, n := range root.Nodes() {
+		for i, input := range n.Inputs {
+			needed[input] = needed[input] || needsInputOrder(n, i, needed[n])
+		}
+	}
+	return needed
+}
+
+// needsInputOrder reports whether n depends on the order of input i, given whether its own order is needed.
+func needsInputOrder(n *Node, i int, needed bool) bool {
+	switch e := n.Expr.(type) {
+	case *parser.AggregateExpr:
+		return SelectsSeries(e.Op) || needed && n.Steps.Len() == 1 && (e.Without || len(e.Grouping) > 0)
+	case *parser.BinaryExpr:
+		if m := e.VectorMatching; m != nil && n.Op == OpBinary && e.Op != parser.LOR {
+			return needed && (i == 1) == (m.Card == parser.CardOneToMany)
+		}
+	}
+	if n.Op == OpSubquery {
+		return needed && n.Inputs[i].Steps.Len() == 1
+	}
+	return needed && n.Op != OpAbsent && n.Op != OpScalar
 }
 
 // mayBeConstant reports whether n is a scalar that depends at most on the time, provided that its inputs are.

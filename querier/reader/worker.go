@@ -99,7 +99,9 @@ func (w *worker) evaluate(metric string, rows []rowRange) error {
 		}
 	}
 	out := &w.out
-	out.ID, out.Labels, out.Points, out.Histograms = s.ID, w.reader.labels(s, metric), out.Points[:0], out.Histograms[:0]
+	*out = stream.Series{
+		ID: s.ID, Labels: w.reader.labels(s, metric), Points: out.Points[:0], Histograms: out.Histograms[:0],
+	}
 	switch {
 	case w.reader.histograms:
 		if err = w.loadPoints(rows); err == nil {

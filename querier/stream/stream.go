@@ -25,6 +25,7 @@ type HPoint struct {
 type Series struct {
 	ID         encoding.ID // meaningful only if the stream has an IDScheme
 	Labels     Labels
+	Rank       int // see Schema.MaxRank
 	Points     []Point
 	Histograms []HPoint
 }
@@ -49,8 +50,9 @@ type Schema struct {
 	Fragmented bool
 	// Histograms is set if there may be native histograms.
 	Histograms bool
-	// Ordered is set if the order of the series is part of the result, as after sort. Such a stream has one part.
-	Ordered bool
+	// MaxRank bounds the ranks of the series, which start at 0. They carry the order that an expression defines, as sort
+	// and or do, whatever the order in which the series are read. Lower ranks come first, and labels break ties.
+	MaxRank int
 }
 
 // Stream is the output of an operator. Its parts can be read concurrently, and each can be opened only once.
