@@ -45,6 +45,21 @@ func shapedCounter(rng *rand.Rand, name string, days []dayShape) irregularSeries
 	return s
 }
 
+// randomShapes returns n days of growth. At the scale of the first day, the later ones need 15 to 20 digits, which
+// spans the limits of both float64 and int64.
+func randomShapes(rng *rand.Rand, n int) []dayShape {
+	days := []dayShape{{top: float64(1 + rng.IntN(1000)), places: 1 + rng.IntN(10)}}
+	exponent := 14 + 4*rng.Float64() - float64(days[0].places)
+	for len(days) < n {
+		exponent += rng.Float64()
+		shape := dayShape{places: pick(rng, 0, 0, rng.IntN(10))}
+		unit := math.Pow10(pick(rng, 0, shape.places))
+		shape.top = math.Ceil(math.Pow(10, exponent)*unit) / unit
+		days = append(days, shape)
+	}
+	return days
+}
+
 // Each day is stored at its own decimal scale. Reading them together must not change any value, even in its last bit.
 func TestChangingScalesMatchReference(t *testing.T) {
 	t.Parallel()
@@ -58,14 +73,7 @@ func TestChangingScalesMatchReference(t *testing.T) {
 		shapedCounter(rng, "DCGM_FI_DEV_GPU_UTIL_RATIO", []dayShape{{0.1, 2}, {0.2, 6}, {0.3, 2}, {0.575, 3}, {1, 3}}),
 	}
 	for i := range 40 {
-		var days []dayShape
-		for exponent := rng.Float64() * 6; len(days) <= numDays; exponent += rng.Float64() * pick(rng, 0.3, 5) {
-			shape := dayShape{places: pick(rng, 0, 0, rng.IntN(12))}
-			unit := math.Pow10(pick(rng, 0, shape.places))
-			shape.top = math.Ceil(math.Pow(10, exponent)*unit) / unit
-			days = append(days, shape)
-		}
-		data = append(data, shapedCounter(rng, fmt.Sprint("c", i), days))
+		data = append(data, shapedCounter(rng, fmt.Sprint("c", i), randomShapes(rng, numDays+1)))
 	}
 	s, db := newServer(t, nil), queriertest.OpenDB(t, chunkenc.EncXOR2)
 	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendIrregular(t, app, data, 0, end) })
