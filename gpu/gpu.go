@@ -83,6 +83,11 @@ func New(cfg Config) (*Model, error) {
 			return err
 		}
 		groups, err := rules.Parse(name, content, cfg.Defaults)
+		for _, g := range groups {
+			for _, r := range g.Rules {
+				r.BuiltIn = true
+			}
+		}
 		m.builtin = append(m.builtin, groups...)
 		return err
 	})

@@ -1,18 +1,21 @@
 package rules
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"regexp"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/template"
+
+	"github.com/varvedb/varve/pkg/budget"
 )
 
 // Alert is an instance of an alerting rule. Times are steps in Unix milliseconds, or 0 if they do not apply.
@@ -75,6 +78,8 @@ const longPause = 4 * time.Minute
 // match locates a sample in the result of an alerting expression. A backtest can have millions, so it has no pointers.
 type match struct{ step, series, index int32 }
 
+func (at match) sample(m promql.Matrix) promql.Sample { return sampleOf(&m[at.series], int(at.index)) }
+
 // sampleOf returns a float of s or, beyond those, a histogram.
 func sampleOf(s *promql.Series, i int) promql.Sample {
 	if k := i - len(s.Floats); k >= 0 {
@@ -87,6 +92,9 @@ func sampleOf(s *promql.Series, i int) promql.Sample {
 type timeline struct {
 	labels  labels.Labels
 	matches []match
+	// annotations is parallel to matches if the evaluation is live, and otherwise nil.
+	annotations []labels.Labels
+	weight      int
 }
 
 // evalAlerts advances a rule's alerts by the result of its expression. If the evaluation is live, it returns the series
@@ -94,8 +102,7 @@ type timeline struct {
 func (e *Evaluator) evalAlerts(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps, query QueryFunc,
 ) (promql.Matrix, error) {
-	x := &expander{ctx: ctx, rule: s.Rule, query: query, env: e.env}
-	timelines, err := x.timelines(m, steps)
+	timelines, err := e.admitAlerts(ctx, s, m, steps, query)
 	if err != nil {
 		return nil, err
 	}
@@ -119,10 +126,11 @@ func (e *Evaluator) evalAlerts(
 				if a == nil || a.ResolvedAt != 0 {
 					a = &Alert{Labels: line.labels, ActiveAt: t}
 				}
-				sample := sampleOf(&m[matches[0].series], int(matches[0].index))
-				if a.Value, matches = Value(sample.F), matches[1:]; e.env.Live {
-					a.Annotations = x.annotations(sample)
+				a.Value = Value(matches[0].sample(m).F)
+				if e.env.Live {
+					a.Annotations = line.annotations[len(line.matches)-len(matches)]
 				}
+				matches = matches[1:]
 			}
 			if !e.advance(s, a, present, t) {
 				a = nil
@@ -132,10 +140,56 @@ func (e *Evaluator) evalAlerts(
 			delete(s.Alerts, hash)
 		}
 	}
+	e.limitResolved(s)
 	if !e.env.Live {
 		return nil, nil
 	}
 	return alertSeries(s.Alerts, steps.End), nil
+}
+
+// admitAlerts expands the templates for the result of a rule, and reserves its alerts in the quota.
+func (e *Evaluator) admitAlerts(
+	ctx context.Context, s *State, m promql.Matrix, steps Steps, query QueryFunc,
+) (map[uint64]*timeline, error) {
+	x := &expander{ctx: ctx, rule: s.Rule, query: query, env: e.env}
+	if !s.Rule.BuiltIn {
+		x.meter = newMeter(ctx, cmp.Or(e.env.allowance, new(ruleAllowance)), e.env.Throttle)
+		defer x.meter.close()
+	}
+	timelines, err := x.timelines(m, steps)
+	if err == nil && e.env.Live {
+		err = x.annotate(m, timelines)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return timelines, e.env.Quota.setActive(&s.share, x.weight+s.keptWeight(timelines))
+}
+
+// keptWeight returns the weight of the alerts that keep_firing_for may retain although they have no timeline.
+func (s *State) keptWeight(timelines map[uint64]*timeline) (weight int) {
+	if s.Rule.BuiltIn || s.Rule.KeepFiringFor == 0 {
+		return 0
+	}
+	for hash, a := range s.Alerts {
+		if timelines[hash] == nil && a.State() == "firing" {
+			weight += Weight(a.Labels, a.Annotations)
+		}
+	}
+	return weight
+}
+
+// limitResolved forgets a rule's resolved alerts early if they exceed the quota. OnResolve has reported them.
+func (e *Evaluator) limitResolved(s *State) {
+	weight := 0
+	for _, a := range s.Alerts {
+		if a.ResolvedAt != 0 && !s.Rule.BuiltIn {
+			weight += Weight(a.Labels, a.Annotations)
+		}
+	}
+	if !e.env.Quota.setResolved(&s.share, weight) && weight > 0 {
+		maps.DeleteFunc(s.Alerts, func(_ uint64, a *Alert) bool { return a.ResolvedAt != 0 })
+	}
 }
 
 // advance moves an alert to step t, with the same transitions as Prometheus. It returns false if the alert has ended.
@@ -193,7 +247,9 @@ type expander struct {
 	rule  *Rule
 	query QueryFunc
 	env   Env
+	meter *meter // Nil for a built-in rule, which has no limits.
 
+	weight   int   // Of the alerts so far.
 	queryErr error // A retryable failure of a template's query.
 }
 
@@ -208,10 +264,9 @@ func (x *expander) timelines(m promql.Matrix, steps Steps) (map[uint64]*timeline
 		for i := range len(m[k].Floats) + len(m[k].Histograms) {
 			sample := sampleOf(&m[k], i)
 			if i == 0 || perSample {
-				ls := x.labels(sample)
-				if line = timelines[ls.Hash()]; line == nil {
-					line = &timeline{labels: ls}
-					timelines[ls.Hash()] = line
+				var err error
+				if line, err = x.timelineOf(sample, timelines); err != nil {
+					return nil, err
 				}
 			}
 			line.matches = append(line.matches, match{int32(steps.Index(sample.T)), int32(k), int32(i)})
@@ -228,39 +283,124 @@ func (x *expander) timelines(m promql.Matrix, steps Steps) (map[uint64]*timeline
 	return timelines, x.queryErr // A label that holds an error message would make a new alert and resolve the old one.
 }
 
-func (x *expander) labels(s promql.Sample) labels.Labels {
-	b := labels.NewBuilder(s.Metric).Del(model.MetricNameLabel)
-	x.rule.Labels.Range(func(l labels.Label) { b.Set(l.Name, x.expand(l.Value, s)) })
-	return b.Set(model.AlertNameLabel, x.rule.Name).Labels()
+// timelineOf returns the timeline of a sample's alert, and adds it if it is new.
+func (x *expander) timelineOf(s promql.Sample, timelines map[uint64]*timeline) (*timeline, error) {
+	expanded, err := x.expandAll("label", x.rule.Labels, s)
+	if err != nil {
+		return nil, err
+	}
+	ls := s.Metric.Map()
+	delete(ls, model.MetricNameLabel)
+	maps.Copy(ls, expanded)
+	ls[model.AlertNameLabel] = x.rule.Name
+	maps.DeleteFunc(ls, func(_, value string) bool { return value == "" })
+	line := &timeline{labels: labelsFromMap(ls)} // In the series' symbol table, the text could not be freed.
+	hash := line.labels.Hash()
+	if known := timelines[hash]; known != nil {
+		return known, nil
+	}
+	timelines[hash] = line
+	return line, x.weigh(line, labels.EmptyLabels())
 }
 
-func (x *expander) annotations(s promql.Sample) labels.Labels {
-	expanded := x.rule.Annotations.Map()
+// annotate expands the annotations of each match.
+func (x *expander) annotate(m promql.Matrix, timelines map[uint64]*timeline) error {
+	for _, line := range timelines {
+		for _, at := range line.matches {
+			expanded, err := x.expandAll("annotation", x.rule.Annotations, at.sample(m))
+			if err != nil {
+				return err
+			}
+			annotations := labelsFromMap(expanded)
+			line.annotations = append(line.annotations, annotations)
+			if err := x.weigh(line, annotations); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// weigh accounts for the memory of an alert whenever it grows, so that a flood stops early.
+func (x *expander) weigh(line *timeline, annotations labels.Labels) error {
+	if x.meter == nil {
+		return nil
+	}
+	added := max(0, Weight(line.labels, annotations)-line.weight)
+	line.weight += added
+	x.weight += added
+	if line.weight > maxAlertBytes/alertUnitBytes {
+		return x.meter.exceed("the labels and annotations of an alert exceed the limit of %d bytes", maxAlertBytes)
+	}
+	return cmp.Or(x.env.Quota.check(x.weight), x.meter.chargeRule(int64(added)*alertUnitBytes))
+}
+
+// expandAll expands the values of a rule's labels or annotations. kind says which, for errors.
+func (x *expander) expandAll(kind string, texts labels.Labels, s promql.Sample) (map[string]string, error) {
+	expanded := texts.Map()
 	for name, text := range expanded {
-		expanded[name] = x.expand(text, s)
+		var err error
+		if expanded[name], err = x.expand(text, s); err != nil {
+			return nil, fmt.Errorf("%s %q: %w", kind, name, err)
+		}
 	}
-	return labelsFromMap(expanded) // In the series' symbol table, the text could not be freed.
+	return expanded, nil
 }
 
-// templateVariables are those that Prometheus documents for alert templates.
-const templateVariables = "{{$labels := .Labels}}{{$value := .Value}}" +
-	"{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}"
-
-func (x *expander) expand(text string, s promql.Sample) string {
-	if !strings.Contains(text, "{{") {
-		return text
+// expand fails only if it exceeds a limit or is canceled. As in Prometheus, other errors become the result.
+func (x *expander) expand(text string, s promql.Sample) (string, error) {
+	switch {
+	case !isTemplate(text):
+		return text, nil
+	case x.meter == nil:
+		return x.execute(templateVariables+text, s, x.instantQuery, nil), nil
 	}
+	source := x.rule.metered[text]
+	if err := x.meter.begin(len(source)); err != nil {
+		return "", err
+	}
+	result := x.execute(source, s, x.meteredQuery, x.meter.funcs)
+	if len(result) > maxOutputBytes {
+		return "", x.meter.exceed("template output exceeds the limit of %d bytes", maxOutputBytes)
+	}
+	return result, x.meter.err
+}
+
+func (x *expander) execute(source string, s promql.Sample, query template.QueryFunc, funcs map[string]any) string {
 	externalURL := ""
 	if x.env.ExternalURL != nil {
 		externalURL = x.env.ExternalURL.String()
 	}
 	data := template.AlertTemplateData(s.Metric.Map(), map[string]string{}, externalURL, s)
-	result, err := template.NewTemplateExpander(x.ctx, templateVariables+text, "__alert_"+x.rule.Name, data,
-		model.Time(s.T), x.instantQuery, x.env.ExternalURL, nil).Expand()
+	expander := template.NewTemplateExpander(x.ctx, source, templateName, data, model.Time(s.T), query,
+		x.env.ExternalURL, nil)
+	expander.Funcs(funcs)
+	result, err := expander.Expand()
 	if err != nil {
 		return fmt.Sprintf("<error expanding template: %s>", err)
 	}
 	return result
+}
+
+// meteredQuery charges a template for a query, and for its result before that is converted to maps.
+func (x *expander) meteredQuery(ctx context.Context, expr string, t time.Time) (promql.Vector, error) {
+	if len(expr) > maxTemplateBytes {
+		return nil, x.meter.exceed("template query exceeds the limit of %d bytes", maxTemplateBytes)
+	}
+	if err := x.meter.charge(queryWork); err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithDeadline(ctx, x.meter.deadline())
+	defer cancel()
+	v, err := x.instantQuery(ctx, expr, t)
+	work := 0
+	for _, s := range v {
+		work += budget.LabelsSize(s.Metric) + 2*valueWork*(s.Metric.Len()+1)
+		if s.H != nil {
+			work += s.H.Size()
+		}
+	}
+	return v, cmp.Or(x.meter.charge(int64(work)), err)
 }
 
 func (x *expander) instantQuery(ctx context.Context, expr string, t time.Time) (v promql.Vector, err error) {

@@ -26,8 +26,9 @@ const maxFirings = 200_000
 func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	weight := 0
 	add := func(a Alert, end int64) {
-		if len(firings) > maxFirings {
+		if weight += Weight(a.Labels, a.Annotations); weight > maxFirings {
 			cancel()
 			return
 		}
@@ -45,8 +46,9 @@ func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
 			}
 		}
 	}
-	if len(firings) > maxFirings {
-		return nil, fmt.Errorf("the alerts fire more than %d times; shorten the time range", maxFirings)
+	if weight > maxFirings {
+		return nil, fmt.Errorf("the alerts fire more than %d times, counting large ones as several; shorten the time range",
+			maxFirings)
 	}
 	slices.SortFunc(firings, func(a, b Firing) int {
 		return cmp.Or(a.Start.Compare(b.Start), labels.Compare(a.Labels, b.Labels))

@@ -32,8 +32,13 @@ type Env struct {
 	Hold time.Duration
 	// OnResolve, if set, is called when a firing alert resolves.
 	OnResolve func(*Rule, Alert)
+	// Quota, if set, limits the alerts of the rules that are not built in. Evaluator.Close returns their share.
+	Quota *Quota
+	// Throttle, if set, is called before a rule's templates do much work. It may wait, to limit how many do so at once.
+	Throttle func(context.Context) (release func(), err error)
 
-	wrap func(*Rule, *Query) // Lets a replay direct a query to its overlay.
+	allowance *allowance          // Shared by all evaluations of a replay. If it is nil, each rule has its own each time.
+	wrap      func(*Rule, *Query) // Lets a replay direct a query to its overlay.
 }
 
 // Evaluator holds the state of a group between evaluations. It is not safe for concurrent use.
@@ -63,7 +68,8 @@ type State struct {
 
 	previous map[uint64]labels.Labels // The series that had a value at the last step.
 	recorder Recorder
-	skipped  bool // The last evaluation stored no result.
+	share    share // Of Env.Quota.
+	skipped  bool  // The last evaluation stored no result.
 	// advancedAt is the step that Alerts reflect, and resumedAt the first one after the last long pause.
 	advancedAt, resumedAt int64
 }
@@ -93,7 +99,17 @@ func (e *Evaluator) Update(g *Group) {
 		}
 		e.States = append(e.States, s)
 	}
+	for _, s := range old {
+		e.env.Quota.release(&s.share)
+	}
 	e.removed = append(e.removed, old...)
+}
+
+// Close returns the evaluator's share of Env.Quota.
+func (e *Evaluator) Close() {
+	for _, s := range e.States {
+		e.env.Quota.release(&s.share)
+	}
 }
 
 // outageTolerance is the longest outage across which a pending alert keeps its progress. It matches Prometheus.
@@ -152,6 +168,17 @@ func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
 		}
 		return !Retryable(e.store(ctx, s, nil, steps))
 	})
+	return errs
+}
+
+// Fail takes the place of Eval if the group cannot be evaluated. All rules fail with err.
+func (e *Evaluator) Fail(err error) (errs []error) {
+	for _, s := range e.States {
+		s.Ran = true
+		s.Err = err
+		s.Duration = 0
+		errs = append(errs, fmt.Errorf("rule %s: %w", s.Rule.Name, err))
+	}
 	return errs
 }
 

@@ -58,6 +58,10 @@ type Rule struct {
 	Output Selector
 	// Custom, if set, computes the rule's result in place of Expr.
 	Custom *Custom
+	// BuiltIn exempts a rule that ships with Varve from the limits on templates and alerts.
+	BuiltIn bool
+
+	metered map[string]string // See instrumentTemplates.
 }
 
 // Custom describes a recording rule that is implemented in Go, because it needs state.
@@ -114,7 +118,7 @@ func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
 	if err := CheckYAML(content); err != nil {
 		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
 	}
-	if err := checkNames(content); err != nil {
+	if err := cmp.Or(checkNames(content), checkTemplateSizes(content)); err != nil {
 		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
 	}
 	limited := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}
@@ -249,13 +253,20 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupNodes, defaults De
 		for _, matchers := range parser.ExtractSelectors(expr) {
 			r.Inputs = append(r.Inputs, matchers)
 		}
-		if !r.Alerting {
+		if r.Alerting {
+			if r.metered, err = instrumentTemplates(r); err != nil {
+				return g, errorAt(nodes.Rules[i].Expr, "rule %q: %w", r.Name, err)
+			}
+		} else {
 			r.Output = Named(r.Name)
 			r.Labels.Range(func(l labels.Label) {
 				r.Output = append(r.Output, labels.MustNewMatcher(labels.MatchEqual, l.Name, l.Value))
 			})
 		}
 		g.Rules = append(g.Rules, r)
+		for _, source := range r.metered {
+			g.Bytes += int64(len(source))
+		}
 		g.Bytes += int64(budget.LabelsSize(r.Labels) + budget.LabelsSize(r.Annotations))
 	}
 	g.Bytes += limiter.Bytes()

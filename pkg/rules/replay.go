@@ -39,6 +39,9 @@ const (
 	day              = int64(24 * time.Hour / time.Millisecond)
 )
 
+// maxReplayAlerts limits the Weight of the distinct alerts in one window.
+const maxReplayAlerts = 100_000
+
 // Run performs the replay and returns the final state of each group.
 func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	groups := sortByDependency(r.Groups)
@@ -49,7 +52,10 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	}
 	overlay := newOverlay(all, r.From)
 	var window promql.Matrix
-	env := Env{Query: r.Query, Linger: r.Linger, OnResolve: r.OnResolve, wrap: overlay.wrap}
+	env := Env{
+		Query: r.Query, Linger: r.Linger, OnResolve: r.OnResolve, wrap: overlay.wrap, allowance: new(replayAllowance),
+		Quota: NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }),
+	}
 	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
 		if overlay.add(rule, m); r.Filter != nil {
 			m = r.Filter(rule, m)

@@ -1,0 +1,89 @@
+package rules
+
+import (
+	"sync"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const (
+	// alertUnitBytes is the size from which an alert counts as several, so that a limit on alerts also limits memory.
+	alertUnitBytes = 2 << 10
+	// maxAlertBytes keeps one alert from failing the request that carries it, and the others in it, to an Alertmanager.
+	maxAlertBytes = 256 << 10
+)
+
+// Weight returns how many alerts one with these labels and annotations counts as.
+func Weight(ls, annotations labels.Labels) int {
+	return 1 + (budget.LabelsSize(ls)+budget.LabelsSize(annotations))/alertUnitBytes
+}
+
+// Quota limits the total Weight of the alerts of several evaluators. It is safe for concurrent use. A nil Quota has no
+// limit.
+type Quota struct {
+	name  string
+	limit func() int
+
+	mu sync.Mutex
+	// Resolved alerts have the same limit, but are counted apart, so that they never keep an alert from firing.
+	active, resolved int
+}
+
+// NewQuota returns a quota whose current limit is returned by limit, or 0 if there is none. Errors call it name.
+func NewQuota(name string, limit func() int) *Quota { return &Quota{name: name, limit: limit} }
+
+// share is what one rule holds of a Quota.
+type share struct{ active, resolved int }
+
+// check returns an error if a single rule may not have that many alerts.
+func (q *Quota) check(active int) error {
+	if q == nil {
+		return nil
+	}
+	if limit := q.limit(); limit > 0 && active > limit {
+		return series.Errorf(series.Invalid, "too many alerts: %s is %d for all rules together, and an alert counts once "+
+			"for each %d bytes of its labels and annotations", q.name, limit, alertUnitBytes)
+	}
+	return nil
+}
+
+// setActive changes the pending and firing alerts of a share. Only an increase can fail.
+func (q *Quota) setActive(s *share, n int) error {
+	if q == nil {
+		return nil
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	total := q.active - s.active + n
+	if err := q.check(total); err != nil && n > s.active {
+		return err
+	}
+	q.active = total
+	s.active = n
+	return nil
+}
+
+// setResolved changes the resolved alerts of a share. If they do not fit, it holds none and returns false.
+func (q *Quota) setResolved(s *share, n int) bool {
+	if q == nil {
+		return true
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.resolved -= s.resolved
+	s.resolved = 0
+	if q.check(q.resolved+n) != nil {
+		return false
+	}
+	q.resolved += n
+	s.resolved = n
+	return true
+}
+
+func (q *Quota) release(s *share) {
+	_ = q.setActive(s, 0)
+	q.setResolved(s, 0)
+}

@@ -1,0 +1,199 @@
+package rules
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"text/template/parse"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/template"
+	"go.yaml.in/yaml/v3"
+)
+
+// text/template cannot be interrupted and has no limits. Templates are therefore rewritten when they are loaded, so
+// that they report to a meter before each thing that they do. See meter.go for the functions that this inserts.
+
+const (
+	// maxTemplateBytes also bounds the recursion of the template parser.
+	maxTemplateBytes = 16 << 10
+	// maxRangeDepth is small, because leaving nested loops with an error takes quadratic time.
+	maxRangeDepth = 10
+	// maxFileTemplateBytes limits the time to parse a file. It covers the labels and annotations of all alerts, each
+	// with templateOverhead, after aliases and the labels of groups have been applied.
+	maxFileTemplateBytes = 8 << 20
+	templateOverhead     = 128
+
+	templateName = "alert"
+	// templateVariables are those that Prometheus documents for alert templates.
+	templateVariables = "{{$labels := .Labels}}{{$value := .Value}}" +
+		"{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}"
+)
+
+func isTemplate(text string) bool { return strings.Contains(text, "{{") }
+
+// checkTemplateSizes rejects a rule file whose templates are too large to be parsed safely.
+func checkTemplateSizes(content []byte) error {
+	var file struct {
+		Groups []struct {
+			Name   string
+			Labels map[string]string
+			Rules  []struct {
+				Alert               yaml.Node
+				Labels, Annotations map[string]string
+			}
+		}
+	}
+	// Prometheus' parser reports wrong types, before it looks at templates.
+	if err := yaml.Unmarshal(content, &file); err != nil && !errors.As(err, new(*yaml.TypeError)) {
+		return err
+	}
+	total := 0
+	for _, g := range file.Groups {
+		for _, r := range g.Rules {
+			if r.Alert.IsZero() {
+				continue
+			}
+			for _, texts := range []map[string]string{g.Labels, r.Labels, r.Annotations} {
+				for name, text := range texts {
+					if total += len(name) + len(text) + templateOverhead; total > maxFileTemplateBytes {
+						return fmt.Errorf("group %q: the labels and annotations of all alerts exceed the limit of %d bytes",
+							g.Name, maxFileTemplateBytes)
+					}
+					if len(text) > maxTemplateBytes && isTemplate(text) {
+						return fmt.Errorf("%d:%d: group %q: rule %q: template %q exceeds the limit of %d bytes",
+							r.Alert.Line, r.Alert.Column, g.Name, r.Alert.Value, name, maxTemplateBytes)
+					}
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// instrumentTemplates returns the metered form of each template of an alerting rule, by its text.
+func instrumentTemplates(r *Rule) (metered map[string]string, err error) {
+	metered = map[string]string{}
+	for _, texts := range []labels.Labels{r.Labels, r.Annotations} {
+		for name, text := range texts.Map() {
+			if !isTemplate(text) {
+				continue
+			}
+			if metered[text], err = instrument(templateVariables + text); err != nil {
+				return nil, fmt.Errorf("template %q: %w", name, err)
+			}
+		}
+	}
+	return metered, nil
+}
+
+// instrument returns a template with the same output that calls the functions of a meter.
+func instrument(source string) (string, error) {
+	// This rejects unknown functions, so a template cannot call those of the meter itself.
+	check := template.NewTemplateExpander(context.Background(), source, templateName, nil, 0, nil, nil, nil)
+	if err := check.ParseTest(); err != nil {
+		return "", err
+	}
+	trees, root := map[string]*parse.Tree{}, parse.New(templateName)
+	root.Mode = parse.SkipFuncCheck
+	if _, err := root.Parse(source, "", "", trees); err != nil {
+		return "", err
+	}
+	var out strings.Builder
+	for name, tree := range trees {
+		if err := instrumentList(tree.Root, 0); err != nil {
+			return "", err
+		}
+		if name == templateName {
+			out.WriteString(tree.Root.String())
+		} else {
+			fmt.Fprintf(&out, "{{define %q}}%s{{end}}", name, tree.Root)
+		}
+	}
+	return out.String(), nil
+}
+
+// instrumentList rewrites a list that is inside the given number of loops. The result is only fit to be printed.
+func instrumentList(list *parse.ListNode, loops int) (err error) {
+	if list == nil {
+		return nil
+	}
+	var nodes []parse.Node
+	for _, node := range list.Nodes {
+		nodes = append(nodes, node)
+		switch n := node.(type) {
+		case *parse.TextNode:
+			if slices.Contains(n.Text, '{') { // Without the space that was trimmed after it, it could start an action.
+				n.Text = []byte("{{" + strconv.Quote(string(n.Text)) + "}}")
+			}
+		case *parse.ActionNode:
+			instrumentPipe(n.Pipe, len(n.Pipe.Decl) == 0)
+		case *parse.IfNode:
+			err = instrumentBranch(&n.BranchNode, loops)
+		case *parse.WithNode:
+			err = instrumentBranch(&n.BranchNode, loops)
+		case *parse.RangeNode:
+			if loops == maxRangeDepth {
+				return fmt.Errorf("range is nested more than %d levels deep", maxRangeDepth)
+			}
+			err = instrumentBranch(&n.BranchNode, loops+1)
+			n.List.Nodes = slices.Insert(n.List.Nodes, 0, action(fmt.Sprint(iterateFunc, " ", len(n.List.String()))))
+		case *parse.TemplateNode:
+			instrumentPipe(n.Pipe, false)
+			nodes = append(nodes[:len(nodes)-1], action(enterFunc), n, action(leaveFunc))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	list.Nodes = nodes
+	return nil
+}
+
+func instrumentBranch(n *parse.BranchNode, loops int) error {
+	instrumentPipe(n.Pipe, n.NodeType == parse.NodeRange) // A loop over a map sorts it first.
+	if err := instrumentList(n.List, loops); err != nil {
+		return err
+	}
+	return instrumentList(n.ElseList, loops)
+}
+
+// instrumentPipe meters each value that a pipeline passes to a function or method, and optionally its result.
+func instrumentPipe(pipe *parse.PipeNode, meterResult bool) {
+	if pipe == nil {
+		return
+	}
+	var commands []*parse.CommandNode
+	for i, command := range pipe.Cmds {
+		for k, arg := range command.Args {
+			if instrumentOperand(arg) && k > 0 {
+				command.Args[k] = parse.NewIdentifier(fmt.Sprintf("(%s | %s)", arg, useFunc))
+			}
+		}
+		commands = append(commands, command)
+		if meterResult || i+1 < len(pipe.Cmds) {
+			commands = append(commands, &parse.CommandNode{Args: []parse.Node{parse.NewIdentifier(useFunc)}})
+		}
+	}
+	pipe.Cmds = commands
+}
+
+// instrumentOperand rewrites the pipelines in an operand, and reports whether its value can be larger than its text.
+func instrumentOperand(operand parse.Node) bool {
+	switch n := operand.(type) {
+	case *parse.PipeNode:
+		instrumentPipe(n, true)
+		return false // It has been metered.
+	case *parse.ChainNode:
+		instrumentOperand(n.Node)
+		return true
+	case *parse.DotNode, *parse.FieldNode, *parse.VariableNode:
+		return true
+	}
+	return false
+}
+
+func action(text string) parse.Node { return &parse.TextNode{Text: []byte("{{" + text + "}}")} }
