@@ -81,13 +81,21 @@ func (r *runner) catchUp(ctx context.Context) {
 			idleAt = time.Now()
 			continue
 		}
+		version := d.version
+		if d.fallback != nil {
+			version = "" // The model's recording rules are never quarantined.
+		}
+		if _, found := r.crashes.against(version); found {
+			continue
+		}
 		if time.Since(idleAt) < maxInputWait && r.inputsHaveGaps(ctx, d.group) {
 			backoff = min(2*backoff, 30*time.Second)
 			continue
 		}
 		var failure error
 		for _, g := range slices.Backward(gaps) {
-			if failure = r.fillGap(ctx, d.group.Recording(), g); failure != nil {
+			panicked := r.guard(ctx, version, func(ctx context.Context) { failure = r.fillGap(ctx, d.group.Recording(), g) })
+			if failure = errors.Join(failure, panicked); failure != nil {
 				r.fail(ctx, "catch_up", "failed to catch up recording rules", failure,
 					"tenant", r.tenant, "group", d.group.Name, "gap", g.String())
 				break

@@ -82,10 +82,8 @@ func (r *runner) restore(ctx context.Context) {
 	if r.evaluator.Restore(c.Alerts, c.Evaluated, outage); !first {
 		p.saved = r.snapshot().hash() // The other ruler keeps saving, whatever gaps this one has in addition.
 	}
-	r.sendMu.Lock()
-	defer r.sendMu.Unlock()
-	r.outgoing = r.notifications()
-	r.postponeRenewal()
+	r.outbox.postponeRenewal(time.Now())
+	r.outbox.replace(r.notifications())
 }
 
 func (r *runner) snapshot() checkpoint {

@@ -98,6 +98,9 @@ type Options struct {
 	Owns  func(key string) bool
 	Peers func(ctx context.Context, tenant string) ([][]byte, error)
 
+	// Memory, if set, returns the bytes that the process uses, and its limit.
+	Memory func() (used, limit int64)
+
 	// Resolver looks up Alertmanagers, and Do sends requests to them. They default to the network.
 	Resolver Resolver
 	Do       func(*http.Client, *http.Request) (*http.Response, error)

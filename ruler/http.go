@@ -17,7 +17,6 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/gpu"
@@ -290,6 +289,8 @@ func (r *Ruler) checkLimits(tenant string, g *rules.Group) error {
 		return invalid("the tenant's stored groups would take %d bytes once parsed, limit is %d", total, maxTenantBytes)
 	case slices.ContainsFunc(files, isSame):
 		return invalid("group %q is defined by the file %s in --rules.dir", g.Name, g.File)
+	case g.Interval < min(l.MinRuleInterval, r.cfg.Interval):
+		return invalid("group has the interval %s, but min_rule_interval is %s", g.Interval, l.MinRuleInterval)
 	case l.MaxRulesPerGroup > 0 && len(g.Rules) > l.MaxRulesPerGroup:
 		return invalid("group has %d rules, but max_rules_per_group is %d", len(g.Rules), l.MaxRulesPerGroup)
 	case l.MaxRuleGroups > 0 && len(objects) >= l.MaxRuleGroups && !slices.ContainsFunc(objects, isSame):
@@ -437,7 +438,7 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	if len(names) == 0 {
 		return invalid("the file has no alerting rules")
 	}
-	if err := r.checkBacktest(req.Context(), tenant, p); err != nil {
+	if err := r.checkBacktest(tenant, p); err != nil {
 		return err
 	}
 	send, finish := stream(w)
@@ -455,28 +456,17 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 // maxBacktestSteps allows for almost four years at an interval of one minute.
 const maxBacktestSteps = 2_000_000
 
-// plainTemplate matches the templates that only insert labels or the value.
-var plainTemplate = regexp.MustCompile(`^([^{]|\{\{-? *(\$labels\.\w+|\$value) *-?\}\})*$`)
-
 // checkBacktest bounds the cost of a backtest, which any reader can request.
-func (r *Ruler) checkBacktest(ctx context.Context, tenant string, p replayRequest) (err error) {
+func (r *Ruler) checkBacktest(tenant string, p replayRequest) error {
 	if limit := r.opts.Limits.For(tenant).MaxQueryLength; limit > 0 && p.to-p.from > limit.Milliseconds() {
 		return invalid("time range is longer than max_query_length, which is %s", limit)
 	}
-	trusted := slices.Contains(auth.FromContext(ctx).Scopes, auth.Rules)
 	for _, g := range p.groups {
 		if n := rules.StepsIn(p.from, p.to, g.Interval).Len(); n > maxBacktestSteps {
 			return invalid("group %q has %d steps in the time range, but the limit is %d", g.Name, n, maxBacktestSteps)
 		}
-		for _, rule := range g.Rules {
-			rule.Labels.Range(func(l labels.Label) { // A template cannot be interrupted, and can take any amount of memory.
-				if !trusted && rule.Alerting && strings.Contains(l.Value, "{{") && !plainTemplate.MatchString(l.Value) {
-					err = invalid("the template of label %s of alert %s needs the rules scope", l.Name, rule.Name)
-				}
-			})
-		}
 	}
-	return err
+	return nil
 }
 
 func alertNames(groups []*rules.Group) (names []string) {

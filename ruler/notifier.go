@@ -1,26 +1,29 @@
 package ruler
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"net"
 	"net/http"
 	"net/url"
+	"path"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 	commonconfig "github.com/prometheus/common/config"
-	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/config"
-	"github.com/prometheus/prometheus/discovery/targetgroup"
-	"github.com/prometheus/prometheus/notifier"
 
 	"github.com/varvedb/varve/pkg/secret"
 )
@@ -29,7 +32,8 @@ import (
 type alertmanager struct {
 	lookup string // "dns", "dnssrv", or empty if the host is used as it is.
 	url    *url.URL
-	config config.AlertmanagerConfig
+	config commonconfig.HTTPClientConfig
+	client *http.Client // Set by newSender.
 }
 
 func parseAlertmanagers(c Config) (list []alertmanager, err error) {
@@ -48,7 +52,7 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 		if err != nil {
 			u = &url.URL{} // The error would quote the password.
 		}
-		am := alertmanager{url: u, config: config.DefaultAlertmanagerConfig}
+		am := alertmanager{url: u}
 		if lookup, scheme, ok := strings.Cut(u.Scheme, "+"); ok && (lookup == "dns" || lookup == "dnssrv") {
 			am.lookup, u.Scheme = lookup, scheme
 		}
@@ -58,8 +62,8 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d is invalid: expected a value such as "+
 				"http://alertmanager:9093, optionally with the prefix dns+ or dnssrv+", i+1)
 		}
-		am.config.Scheme, am.config.PathPrefix, am.config.HTTPClientConfig = u.Scheme, u.Path, *client
-		client := &am.config.HTTPClientConfig
+		am.config = *client
+		client := &am.config
 		if password, _ := u.User.Password(); u.User != nil {
 			client.BasicAuth = &commonconfig.BasicAuth{Username: u.User.Username(), Password: commonconfig.Secret(password)}
 		}
@@ -94,21 +98,38 @@ func (am alertmanager) resolve(ctx context.Context, resolver Resolver) (addresse
 }
 
 const (
-	// queueCapacity is the number of alerts that can wait for one Alertmanager. A fleet-wide event makes one per GPU.
-	queueCapacity   = 200_000
 	resolveInterval = 30 * time.Second
+	requestTimeout  = 10 * time.Second
 	// drainTimeout bounds the shutdown, because an Alertmanager that hangs takes one timeout for each queued batch.
 	drainTimeout = 5 * time.Second
 )
 
-// sender passes alerts to Prometheus' notifier, which has a separate queue for each Alertmanager.
+// sender delivers notifications. Each Alertmanager has its own queue, so one that hangs does not delay the others. It
+// replaces Prometheus' notifier, whose queues are first in, first out, but keeps the names of its metrics.
 type sender struct {
-	*notifier.Manager
 	alertmanagers []alertmanager
 	resolver      Resolver
+	do            func(*http.Client, *http.Request) (*http.Response, error)
 	log           *slog.Logger
-	// addresses holds the current []string of each Alertmanager URL, by its index.
-	addresses sync.Map
+
+	sent, dropped *prometheus.CounterVec
+	queued        *prometheus.GaugeVec
+
+	// addresses holds the last known ones of each of alertmanagers. Only discover uses it.
+	addresses [][]string
+	running   sync.WaitGroup
+
+	mu      sync.Mutex
+	targets map[string]*target // By URL.
+}
+
+// target is one Alertmanager.
+type target struct {
+	url    string // Without credentials.
+	client *http.Client
+	queue  fairQueue // Guarded by sender.mu.
+	wake   chan struct{}
+	cancel context.CancelFunc
 }
 
 func newSender(cfg Config, opts Options) (*sender, error) {
@@ -116,85 +137,191 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &sender{alertmanagers: list, resolver: cmp.Or[Resolver](opts.Resolver, net.DefaultResolver), log: opts.Logger}
-	if opts.Do == nil {
-		opts.Do = (*http.Client).Do
-	}
-	s.Manager = notifier.NewManager(&notifier.Options{
-		QueueCapacity: queueCapacity, DrainOnShutdown: true, Registerer: opts.Registerer,
-		Do: func(ctx context.Context, client *http.Client, req *http.Request) (*http.Response, error) {
-			// The notifier drains the queue of an address that is gone, and blocks all other alerts until that is done.
-			if !s.isCurrent(req.URL.Host) {
-				return nil, errors.New("the address is no longer in use")
-			}
-			return opts.Do(client, req.WithContext(ctx))
-		},
-	}, model.UTF8Validation, opts.Logger)
-	var c config.Config
-	for i := range list {
-		c.AlertingConfig.AlertmanagerConfigs = append(c.AlertingConfig.AlertmanagerConfigs, &list[i].config)
-	}
-	return s, s.ApplyConfig(&c)
-}
-
-func (s *sender) isCurrent(address string) bool {
-	for _, addresses := range s.addresses.Range {
-		if slices.Contains(addresses.([]string), address) {
-			return true
+	for i, am := range list {
+		if list[i].client, err = commonconfig.NewClientFromConfig(am.config, "alertmanager"); err != nil {
+			return nil, fmt.Errorf("--alertmanager.url: URL %d: %w", i+1, err)
 		}
 	}
-	return false
+	factory, byTarget := promauto.With(opts.Registerer), []string{"alertmanager"}
+	s := &sender{
+		alertmanagers: list, resolver: cmp.Or[Resolver](opts.Resolver, net.DefaultResolver), do: opts.Do, log: opts.Logger,
+		addresses: make([][]string, len(list)), targets: map[string]*target{},
+		sent: factory.NewCounterVec(prometheus.CounterOpts{
+			Name: "prometheus_notifications_sent_total", Help: "Alerts that an Alertmanager has accepted.",
+		}, byTarget),
+		dropped: factory.NewCounterVec(prometheus.CounterOpts{
+			Name: "prometheus_notifications_dropped_total", Help: "Alerts that were lost to a failed request or a full queue.",
+		}, byTarget),
+		queued: factory.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "prometheus_notifications_queue_length", Help: "Alerts that are waiting for an Alertmanager.",
+		}, byTarget),
+	}
+	factory.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "prometheus_notifications_alertmanagers_discovered", Help: "Alertmanagers that alerts are sent to.",
+	}, func() float64 { return float64(len(s.urls())) })
+	if s.do == nil {
+		s.do = (*http.Client).Do
+	}
+	return s, nil
 }
 
-// start resolves the Alertmanagers once, and then keeps them up to date until stop is called.
+// urls returns those of the current Alertmanagers.
+func (s *sender) urls() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Keys(s.targets))
+}
+
+// start resolves the Alertmanagers once, and then keeps them up to date until stop is called. Nothing may be sent after
+// that.
 func (s *sender) start() (stop func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	targets, done := make(chan map[string][]*targetgroup.Group), make(chan struct{})
-	go func() {
-		defer close(done)
-		s.Run(targets)
-	}()
-	targets <- s.discover(ctx)
-	targets <- nil // Its receipt shows that the previous update has been applied.
-	go func() {
-		for sleep(ctx, resolveInterval) {
+	sendCtx, abort := context.WithCancel(context.Background())
+	discoverCtx, stopDiscovery := context.WithCancel(sendCtx)
+	s.setTargets(sendCtx, s.discover(discoverCtx))
+	var discovery sync.WaitGroup
+	discovery.Go(func() {
+		for sleep(discoverCtx, resolveInterval) {
+			s.setTargets(sendCtx, s.discover(discoverCtx))
+		}
+	})
+	return func() {
+		defer abort()
+		stopDiscovery()
+		discovery.Wait()
+		timeout := time.AfterFunc(drainTimeout, func() {
+			s.log.Warn("timed out sending the remaining alerts")
+			abort()
+		})
+		defer timeout.Stop()
+		s.drain()
+	}
+}
+
+// drain removes all targets, and waits until they have emptied their queues.
+func (s *sender) drain() {
+	s.mu.Lock()
+	for _, t := range s.targets {
+		close(t.wake)
+	}
+	clear(s.targets)
+	s.mu.Unlock()
+	s.running.Wait()
+}
+
+// discover returns the client for the URL of each Alertmanager. A failed lookup keeps the previous addresses.
+func (s *sender) discover(ctx context.Context) map[string]*http.Client {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	clients := map[string]*http.Client{}
+	for i, am := range s.alertmanagers {
+		if addresses, err := am.resolve(ctx, s.resolver); len(addresses) > 0 {
+			s.addresses[i] = addresses
+		} else if !errors.Is(ctx.Err(), context.Canceled) {
+			s.log.Warn("failed to resolve Alertmanager", "host", am.url.Host, "err", err)
+		}
+		for _, address := range s.addresses[i] {
+			u := url.URL{Scheme: am.url.Scheme, Host: address, Path: path.Join("/", am.url.Path, "api/v2/alerts")}
+			clients[u.String()] = am.client
+		}
+	}
+	return clients
+}
+
+// setTargets starts the new targets, and stops those that are gone.
+func (s *sender) setTargets(ctx context.Context, clients map[string]*http.Client) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for u, t := range s.targets {
+		if clients[u] == nil {
+			t.cancel()
+			delete(s.targets, u)
+		}
+	}
+	for u, client := range clients {
+		if s.targets[u] == nil {
+			ctx, cancel := context.WithCancel(ctx)
+			t := &target{url: u, client: client, wake: make(chan struct{}, 1), cancel: cancel}
+			s.targets[u] = t
+			s.dropped.WithLabelValues(u) // An alert on its rate needs the initial zero.
+			s.running.Go(func() { s.serve(ctx, t) })
+		}
+	}
+}
+
+// send queues notifications for all Alertmanagers. They must not be modified afterward.
+func (s *sender) send(list []*notification) {
+	if len(list) == 0 {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, t := range s.targets {
+		dropped := 0
+		for _, n := range list {
+			dropped += t.queue.push(n)
+		}
+		s.dropped.WithLabelValues(t.url).Add(float64(dropped))
+		s.queued.WithLabelValues(t.url).Set(float64(t.queue.len))
+		select {
+		case t.wake <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// serve empties a target's queue until ctx is canceled, or until it is empty and t.wake has been closed. A batch that
+// fails is dropped, because its alerts are sent again after resendInterval.
+func (s *sender) serve(ctx context.Context, t *target) {
+	defer s.queued.DeleteLabelValues(t.url)
+	defer s.dropped.DeleteLabelValues(t.url)
+	defer s.sent.DeleteLabelValues(t.url)
+	for open := true; ctx.Err() == nil; {
+		batch := s.nextBatch(t)
+		if len(batch) == 0 {
+			if !open {
+				return
+			}
 			select {
-			case targets <- s.discover(ctx):
+			case _, open = <-t.wake:
 			case <-ctx.Done():
 			}
-		}
-	}()
-	return func() {
-		cancel()
-		s.Stop()
-		select {
-		case <-done:
-		case <-time.After(drainTimeout):
-			s.log.Warn("timed out sending the remaining alerts")
-			s.addresses.Clear()
+		} else if err := s.post(ctx, t, batch); err == nil {
+			s.sent.WithLabelValues(t.url).Add(float64(len(batch)))
+		} else if ctx.Err() == nil {
+			s.dropped.WithLabelValues(t.url).Add(float64(len(batch)))
+			s.log.Error("failed to send alerts", "alertmanager", t.url, "count", len(batch), "err", err)
 		}
 	}
 }
 
-// discover leaves out the URLs that it cannot resolve, which keeps their previous addresses.
-func (s *sender) discover(ctx context.Context) map[string][]*targetgroup.Group {
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
-	defer cancel()
-	sets := map[string][]*targetgroup.Group{}
-	for i, am := range s.alertmanagers {
-		addresses, err := am.resolve(ctx, s.resolver)
-		if len(addresses) == 0 {
-			if !errors.Is(ctx.Err(), context.Canceled) {
-				s.log.Warn("failed to resolve Alertmanager", "host", am.url.Host, "err", err)
-			}
-			continue
-		}
-		s.addresses.Store(i, addresses)
-		group := &targetgroup.Group{}
-		for _, address := range addresses {
-			group.Targets = append(group.Targets, model.LabelSet{model.AddressLabel: model.LabelValue(address)})
-		}
-		sets[fmt.Sprintf("config-%d", i)] = []*targetgroup.Group{group} // See config.AlertmanagerConfigs.ToMap.
+func (s *sender) nextBatch(t *target) []*notification {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	batch := t.queue.popBatch()
+	s.queued.WithLabelValues(t.url).Set(float64(t.queue.len))
+	return batch
+}
+
+func (s *sender) post(ctx context.Context, t *target, batch []*notification) error {
+	body, err := json.Marshal(batch)
+	if err != nil {
+		return err
 	}
-	return sets
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, t.url, bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	req.Header.Set("Content-Type", "application/json")
+	resp, err := s.do(t.client, req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	_, _ = io.Copy(io.Discard, resp.Body) // This lets the connection be reused. The body may quote credentials.
+	if resp.StatusCode/100 != 2 {
+		return fmt.Errorf("bad response status %s", resp.Status)
+	}
+	return nil
 }

@@ -33,12 +33,12 @@ func TestHangingAlertmanagerDoesNotAffectOthers(t *testing.T) {
 		}
 		w.until(1.5)
 		m := w.run("r1")
-		w.until(16.3)
+		w.until(16.6)
 		w.requirePages(want...)
 		require.Positive(t, m.metric("prometheus_notifications_dropped_total"))
 		require.Positive(t, m.metric("prometheus_notifications_queue_length"))
 		m.stop()
-		require.LessOrEqual(t, time.Since(w.minute(16.3)), 5*time.Second)
+		require.LessOrEqual(t, time.Since(w.minute(16.6)), 5*time.Second)
 	})
 }
 
@@ -66,7 +66,7 @@ func TestAlertmanagerDiscovery(t *testing.T) {
 			var want []string
 			for gpu := range 20 {
 				w.temp(gpu, 20, 0, forever)
-				want = append(want, "2-")
+				want = append(want, "3-")
 			}
 			// The hanging Alertmanager has queued alerts when it disappears.
 			require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, interval: 2s, rules: [{alert: Hot, expr: temp > 90}]}]"))
@@ -78,7 +78,7 @@ func TestAlertmanagerDiscovery(t *testing.T) {
 			m := w.run("r1")
 			w.until(2.5)
 			dns.hosts.Store(&[]string{"am"})
-			w.until(2.7)
+			w.until(3.5) // The next renewal reaches it.
 			w.requirePages(want...)
 			dns.hosts.Store(nil) // A failed lookup keeps the addresses.
 			w.until(4)

@@ -4,11 +4,14 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/prometheus/promql"
@@ -34,18 +37,25 @@ type Ruler struct {
 	replays *fair.Gate
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
 	uploads *fair.Gate
+	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
+	templates *fair.Gate
+	// trials serializes the evaluations of groups that are suspected of a crash.
+	trials *semaphore.Weighted
 	// building serializes the writing of blocks.
 	building *semaphore.Weighted
 	ready    chan struct{} // See waitReady.
 
-	mu      sync.Mutex
-	runners map[string]*runner // By groupID.
-	tenants map[string]bool    // Those that have had samples.
+	mu             sync.Mutex
+	runners        map[string]*runner // By groupID.
+	tenants        map[string]bool    // Those that have had samples.
+	quotas         map[quotaKey]*rules.Quota
+	unsavedCrashes map[string]crashRecord // By groupID, until the group's runner starts.
 }
 
 type metrics struct {
 	evaluations, failures, missed, seconds *prometheus.CounterVec
 	groups, gaps                           prometheus.Gauge
+	quarantined                            *prometheus.GaugeVec
 	backgroundFailures                     *prometheus.CounterVec
 }
 
@@ -62,11 +72,14 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		source: &source{
 			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
-		gate:     fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
-		replays:  fair.NewGate(2, func(string) int { return 1 }),
-		uploads:  fair.NewGate(2, func(string) int { return 1 }),
-		building: semaphore.NewWeighted(1),
-		metrics:  newMetrics(opts.Registerer),
+		gate:      fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
+		replays:   fair.NewGate(2, func(string) int { return 1 }),
+		uploads:   fair.NewGate(2, func(string) int { return 1 }),
+		templates: fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
+		trials:    semaphore.NewWeighted(1),
+		quotas:    map[quotaKey]*rules.Quota{},
+		building:  semaphore.NewWeighted(1),
+		metrics:   newMetrics(opts.Registerer),
 	}
 	if cfg.GPU != nil {
 		if r.model, err = gpu.New(*cfg.GPU); err != nil {
@@ -91,7 +104,10 @@ func newMetrics(reg prometheus.Registerer) metrics {
 		missed: counter("varve_ruler_missed_evaluations_total",
 			"Evaluations of rule groups that were skipped because the previous one took too long.", "tenant"),
 		backgroundFailures: counter("varve_ruler_operation_failures_total",
-			"Failures of the operations sync, checkpoint, catch_up and backfill. All of them are retried.", "operation"),
+			"Failures of the operations sync, checkpoint, quarantine, catch_up and backfill. All are retried.", "operation"),
+		quarantined: promauto.With(reg).NewGaugeVec(prometheus.GaugeOpts{
+			Name: "varve_ruler_quarantined_groups", Help: "Rule groups that are not evaluated because they crashed a ruler.",
+		}, []string{"tenant"}),
 		groups: gauge("varve_ruler_groups", "Rule groups that this ruler evaluates, including one GPU model per tenant."),
 		gaps:   gauge("varve_ruler_gaps", "Time ranges whose recording rules have yet to be caught up."),
 	}
@@ -199,6 +215,29 @@ type definition struct {
 	tenant      string
 	group       *rules.Group
 	fingerprint string
+	// version identifies the rules that a crash would quarantine. It is empty if there are none.
+	version string
+	// fallback is set for the GPU model, and runs while that is quarantined. It lacks only the tenant's alerts. The
+	// built-in alerts depend on the recording rules, which only an administrator can change.
+	fallback *rules.Group
+}
+
+func (r *Ruler) define(tenant string, g *rules.Group) definition {
+	d := definition{tenant: tenant, group: g, fingerprint: g.Fingerprint()}
+	if slices.ContainsFunc(g.Rules, func(rule *rules.Rule) bool { return !isModel(g) || rule.Alerting && !rule.BuiltIn }) {
+		d.version = fmt.Sprintf("%016x", xxhash.Sum64String(d.fingerprint))
+	}
+	if isModel(g) {
+		groups, _ := r.source.groups(tenant)
+		var overrides []*rules.Group
+		for _, o := range groups {
+			if gpu.Extends(o) {
+				overrides = append(overrides, o.Recording())
+			}
+		}
+		d.fallback = r.model.Group(overrides)
+	}
+	return d
 }
 
 func (r *Ruler) definitions(tenants []string) map[string]definition {
@@ -209,7 +248,7 @@ func (r *Ruler) definitions(tenants []string) map[string]definition {
 		for _, g := range groups {
 			// Stored groups may override the model's rules, so it would send the wrong alerts without them.
 			if !isModel(g) || r.source.listed.Load() {
-				desired[groupID(name, g.File, g.Name)] = definition{name, g, g.Fingerprint()}
+				desired[groupID(name, g.File, g.Name)] = r.define(name, g)
 			}
 		}
 	}
@@ -258,13 +297,36 @@ func (r *Ruler) reconcile(ctx context.Context, wg *sync.WaitGroup, desired map[s
 	}
 	for id, d := range desired {
 		if r.runners[id] == nil && r.opts.Owns(id) {
-			ctx, stop := context.WithCancel(tenant.NewContext(ctx, d.tenant))
-			run := newRunner(r, id, d, stop)
-			r.runners[id] = run
-			wg.Go(func() { run.run(ctx) })
+			r.runners[id] = r.startRunner(ctx, wg, id, d)
 		}
 	}
 	r.metrics.groups.Set(float64(len(r.runners)))
+}
+
+// quotaKey gives the alerts that a tenant adds to the GPU model a quota of their own, because they may replace built-in
+// ones.
+type quotaKey struct {
+	tenant string
+	model  bool
+}
+
+// quota returns the limit on a tenant's alerts. The caller must hold r.mu.
+func (r *Ruler) quota(tenant string, model bool) *rules.Quota {
+	key := quotaKey{tenant, model}
+	if r.quotas[key] == nil {
+		r.quotas[key] = rules.NewQuota("max_alerts", func() int { return r.opts.Limits.For(tenant).MaxAlerts })
+	}
+	return r.quotas[key]
+}
+
+// throttleTemplates is a rules.Env.Throttle.
+func (r *Ruler) throttleTemplates(ctx context.Context) (release func(), _ error) {
+	slot := r.templates.Request(fair.Reader(ctx))
+	if err := slot.Wait(ctx); err != nil {
+		slot.Release()
+		return nil, err
+	}
+	return slot.Release, nil
 }
 
 // query is a rules.QueryFunc that takes turns with the other tenants' rules.

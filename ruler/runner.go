@@ -11,26 +11,16 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/notifier"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/util/strutil"
 
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
-const (
-	// resendInterval is how often firing alerts are renewed, whether or not their rules can be evaluated. Alertmanager
-	// resolves them after alertValidity, which allows for a takeover and two lost requests.
-	resendInterval = time.Minute
-	alertValidity  = 5 * time.Minute
-	// linger is how long the GPU model is recorded after the last GPU has stopped reporting. Ingesters accept samples
-	// that are an hour older than the tenant's newest even without an out-of-order window.
-	linger = 45 * time.Minute
-	// tenantLabel keeps the alerts of different tenants apart in Alertmanager.
-	tenantLabel = "varve_tenant"
-)
+// linger is how long the GPU model is recorded after the last GPU has stopped reporting. Ingesters accept samples that
+// are an hour older than the tenant's newest even without an out-of-order window.
+const linger = 45 * time.Minute
 
 // runner evaluates one group on its schedule.
 type runner struct {
@@ -38,56 +28,73 @@ type runner struct {
 	id, tenant string
 	log        *slog.Logger
 	stop       context.CancelFunc
-	done       atomic.Bool
+	// stopWork ends the evaluation and the catch-up that are running, once the group has been deleted.
+	stopWork context.CancelFunc
+	done     atomic.Bool
 
 	wanted  atomic.Pointer[definition] // Nil once the group has been deleted.
 	changed chan struct{}
 	status  atomic.Pointer[groupStatus] // Nil until the first evaluation.
 	gaps    gapList
+	outbox  outbox
+	crashes crashState
 
 	// Only the goroutine of run uses these.
-	evaluator *rules.Evaluator
-	progress  progress
-	resolved  []*notifier.Alert // Since the last evaluation. The alerts of removed rules appear nowhere else.
-	lastError string
-	store     func(context.Context, promql.Matrix) error
-
-	sendMu   sync.Mutex
-	outgoing []*notifier.Alert // As of the last evaluation.
-	sentAt   time.Time
+	evaluator   *rules.Evaluator
+	progress    progress
+	resolved    []notification // Since the last evaluation. The alerts of removed rules appear nowhere else.
+	lastError   string
+	store       func(context.Context, promql.Matrix) error
+	quarantined bool // As last reported.
+	lastLink    struct {
+		rule *rules.Rule
+		url  string
+	}
 }
 
-func newRunner(r *Ruler, id string, d definition, stop context.CancelFunc) *runner {
+// startRunner adds a runner to wg. The caller must hold r.mu.
+func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition) *runner {
 	run := &runner{
-		Ruler: r, id: id, tenant: d.tenant, stop: stop, changed: make(chan struct{}, 1),
+		Ruler: r, id: id, tenant: d.tenant, changed: make(chan struct{}, 1),
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
 	}
+	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]
+	delete(r.unsavedCrashes, id)
 	run.wanted.Store(&d)
 	run.store = run.write
 	run.evaluator = rules.NewEvaluator(d.group, rules.Env{
 		Query: r.query, Linger: linger, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
+		Quota: r.quota(d.tenant, isModel(d.group)), Throttle: r.throttleTemplates,
 		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
 		OnResolve: func(rule *rules.Rule, a rules.Alert) {
 			run.resolved = append(run.resolved, run.notification(rule, &a))
 		},
 	})
+	ctx, run.stop = context.WithCancel(tenant.NewContext(ctx, d.tenant))
+	workCtx, stopWork := context.WithCancel(ctx)
+	run.stopWork = stopWork
+	wg.Go(func() { run.run(ctx, workCtx) })
 	return run
 }
 
-// update replaces the group's definition. Nil deletes the group.
+// update replaces the group's definition. Nil deletes the group, which is final for this runner.
 func (r *runner) update(d *definition) {
-	if old := r.wanted.Load(); old == d || old != nil && d != nil && old.fingerprint == d.fingerprint {
+	if old := r.wanted.Load(); old == nil || d != nil && old.fingerprint == d.fingerprint {
 		return
 	}
-	r.wanted.Store(d)
+	if r.wanted.Store(d); d == nil {
+		r.stopWork()
+	}
 	select {
 	case r.changed <- struct{}{}:
 	default:
 	}
 }
 
-func (r *runner) run(ctx context.Context) {
+func (r *runner) run(ctx, workCtx context.Context) {
 	defer r.done.Store(true)
+	defer r.evaluator.Close()
+	defer r.reportQuarantine(nil)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer r.stop()
@@ -96,20 +103,15 @@ func (r *runner) run(ctx context.Context) {
 	if !r.waitReady(ctx) {
 		return
 	}
-	wg.Go(func() { r.catchUp(ctx) })
+	r.syncRecord(ctx, "")
+	wg.Go(func() { r.catchUp(workCtx) })
 	for last := int64(0); ctx.Err() == nil; {
-		d, g := r.wanted.Load(), r.evaluator.Group
+		d := r.wanted.Load()
 		if d == nil {
 			r.delete(ctx, last)
 			return
 		}
-		if d.group != g {
-			g = d.group
-			r.evaluator.Update(g)
-			if s := r.status.Load(); s != nil {
-				r.status.Store(newGroupStatus(r.evaluator, s.LastEvaluation, s.EvaluationTime))
-			}
-		}
+		g := r.apply(d)
 		// Spread the groups, but not over their whole interval, which would delay alerts.
 		interval := g.Interval.Milliseconds()
 		delay := g.Offset.Milliseconds() + int64(xxhash.Sum64String(r.id)%uint64(min(interval, 60_000)/4))
@@ -124,7 +126,7 @@ func (r *runner) run(ctx context.Context) {
 			}
 			// The previous owner's clock may be ahead. An earlier step would undo the changes of its alerts.
 			last = max(t, r.progress.evaluated/interval*interval)
-			r.evaluate(ctx, rules.Steps{Start: last, End: last, Interval: interval})
+			r.evaluate(workCtx, d, rules.Steps{Start: last, End: last, Interval: interval})
 			continue
 		}
 		select {
@@ -136,10 +138,45 @@ func (r *runner) run(ctx context.Context) {
 	r.save(context.WithoutCancel(ctx), true)
 }
 
+// apply gives the evaluator the group to run for a definition, and returns it.
+func (r *runner) apply(d *definition) *rules.Group {
+	g := d.group
+	if d.fallback != nil && r.quarantine(d) != nil {
+		g = d.fallback
+	}
+	if g != r.evaluator.Group {
+		r.evaluator.Update(g)
+		if s := r.status.Load(); s != nil {
+			r.status.Store(newGroupStatus(r.evaluator, s.LastEvaluation, s.EvaluationTime))
+		}
+	}
+	return g
+}
+
+// evalRules evaluates the rules at one step unless they are quarantined, and returns their errors.
+func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
+	r.syncRecord(ctx, d.version)
+	version := d.version
+	switch err := r.quarantine(d); {
+	case err == nil:
+		defer r.watchMemory(ctx, d)()
+	case d.fallback == nil:
+		return r.evaluator.Fail(err)
+	default:
+		version = "" // The fallback is never quarantined.
+	}
+	r.apply(d)
+	if err := r.guard(ctx, version, func(ctx context.Context) { errs = r.evaluator.Eval(ctx, step) }); err != nil {
+		return r.evaluator.Fail(err)
+	}
+	return errs
+}
+
 // evaluate evaluates one step, notifies the Alertmanagers and saves the state.
-func (r *runner) evaluate(ctx context.Context, step rules.Steps) {
+func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) {
 	start := time.Now()
-	errs := r.evaluator.Eval(ctx, step)
+	errs := r.evalRules(ctx, d, step)
+	r.reportQuarantine(r.quarantine(d))
 	if ctx.Err() != nil {
 		return
 	}
@@ -180,7 +217,7 @@ func (r *runner) records() bool {
 	return slices.ContainsFunc(r.evaluator.Group.Rules, func(rule *rules.Rule) bool { return !rule.Alerting })
 }
 
-// delete resolves the group's alerts, removes its checkpoint, and ends its series at the step after last.
+// delete resolves the group's alerts, removes its objects, and ends its series at the step after last.
 func (r *runner) delete(ctx context.Context, last int64) {
 	var markers promql.Matrix
 	r.store = func(_ context.Context, m promql.Matrix) error { markers = append(markers, m...); return nil }
@@ -190,9 +227,9 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.evaluator.Update(&empty)
 	r.evaluator.Eval(ctx, rules.At(end.UnixMilli()))
 	r.notify()
-	r.sendMu.Lock()
-	r.outgoing = nil // Repeating the resolutions would end the alerts of a group that takes this one's place.
-	r.sendMu.Unlock()
+	r.outbox.replace(nil) // Repeating the resolutions would end the alerts of a group that takes this one's place.
+	r.reportQuarantine(nil)
+	r.setRecord(ctx, crashRecord{})
 	deleteCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 	err := r.opts.Bucket.Delete(deleteCtx, checkpointPrefix+r.id)
@@ -231,83 +268,3 @@ func (r *runner) write(ctx context.Context, m promql.Matrix) error {
 }
 
 var errTooOld = errors.New("results are too old for the ingesters")
-
-// notify sends the firing and recently resolved alerts.
-func (r *runner) notify() {
-	r.sendMu.Lock()
-	defer r.sendMu.Unlock()
-	r.outgoing, r.resolved = mergeAlerts(r.resolved, r.notifications()), nil
-	r.send()
-}
-
-func (r *runner) notifications() (alerts []*notifier.Alert) {
-	for _, s := range r.evaluator.States {
-		for _, a := range s.Alerts {
-			if a.FiredAt != 0 {
-				alerts = append(alerts, r.notification(s.Rule, a))
-			}
-		}
-	}
-	return alerts
-}
-
-// mergeAlerts returns one alert for each label set. Rules that differ only in their thresholds can share labels, and
-// then an alert that fires takes precedence over one that has resolved.
-func mergeAlerts(lists ...[]*notifier.Alert) (merged []*notifier.Alert) {
-	index := map[uint64]int{}
-	for _, list := range lists {
-		for _, a := range list {
-			if i, ok := index[a.Hash()]; !ok {
-				index[a.Hash()], merged = len(merged), append(merged, a)
-			} else if a.EndsAt.IsZero() {
-				merged[i] = a
-			}
-		}
-	}
-	return merged
-}
-
-// notification converts an alert. Its EndsAt is zero while it fires.
-func (r *runner) notification(rule *rules.Rule, a *rules.Alert) *notifier.Alert {
-	b := labels.NewBuilder(a.Labels).Del(tenantLabel)
-	if r.tenant != r.cfg.DefaultTenant {
-		b.Set(tenantLabel, r.tenant)
-	}
-	n := &notifier.Alert{
-		Labels: b.Labels(), Annotations: a.Annotations, StartsAt: time.UnixMilli(a.FiredAt),
-		GeneratorURL: r.cfg.ExternalURL.String() + strutil.TableLinkForExpression(rule.Expr.String()),
-	}
-	if a.ResolvedAt != 0 {
-		n.EndsAt = time.UnixMilli(min(a.ResolvedAt, r.opts.Now().UnixMilli()))
-	}
-	return n
-}
-
-// send queues r.outgoing. The caller must hold r.sendMu.
-func (r *runner) send() {
-	r.sentAt = time.Now()
-	alerts := make([]*notifier.Alert, len(r.outgoing))
-	for i, a := range r.outgoing {
-		if alerts[i] = new(*a); a.EndsAt.IsZero() {
-			alerts[i].EndsAt = r.opts.Now().Add(alertValidity)
-		}
-	}
-	r.sender.Send(alerts...)
-}
-
-// renewAlerts keeps alerts from expiring while an evaluation hangs, and between those of a group with a long interval.
-func (r *runner) renewAlerts(ctx context.Context) {
-	for sleep(ctx, resendInterval/4) {
-		r.sendMu.Lock()
-		if age := time.Since(r.sentAt); age > 2*resendInterval { // The process was frozen.
-			r.postponeRenewal()
-		} else if age > resendInterval {
-			r.send()
-		}
-		r.sendMu.Unlock()
-	}
-}
-
-// postponeRenewal gives an evaluation time to go first, because the alerts may have resolved in the meantime. The
-// caller must hold r.sendMu.
-func (r *runner) postponeRenewal() { r.sentAt = time.Now().Add(-resendInterval / 2) }

@@ -32,6 +32,8 @@ type groupStatus struct {
 	LastEvaluation time.Time     `json:"lastEvaluation"`
 	// Gaps are the time ranges that have yet to be caught up.
 	Gaps []string `json:"gaps,omitempty"`
+	// Quarantine says why the group is quarantined, if it is.
+	Quarantine string `json:"quarantine,omitempty"`
 	// Inactive is set for the GPU model of a tenant without GPUs. Such a group is not listed.
 	Inactive bool `json:"inactive,omitempty"`
 }
@@ -136,9 +138,7 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 	for _, err := range errs {
 		s.Warnings = append(s.Warnings, err.Error())
 	}
-	for _, u := range r.sender.Alertmanagers() {
-		s.Alertmanagers = append(s.Alertmanagers, u.String())
-	}
+	s.Alertmanagers = r.sender.urls()
 	for _, g := range groups {
 		r.mu.Lock()
 		run := r.runners[groupID(tenant, g.File, g.Name)]
@@ -148,6 +148,10 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 			continue
 		}
 		status := *run.status.Load()
+		if err := run.quarantine(run.wanted.Load()); err != nil {
+			status.Quarantine = err.Error()
+			s.Warnings = append(s.Warnings, fmt.Sprintf("%s: %q: %s", g.File, g.Name, err))
+		}
 		for _, g := range run.gaps.list() {
 			status.Gaps = append(status.Gaps, g.String())
 		}

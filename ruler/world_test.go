@@ -390,6 +390,13 @@ func (b memberBucket) Upload(ctx context.Context, name string, r io.Reader, o ..
 	return b.Bucket.Upload(ctx, name, r, o...)
 }
 
+func (b memberBucket) Delete(ctx context.Context, name string) error {
+	if b.m.dead.Load() {
+		return errDown
+	}
+	return b.Bucket.Delete(ctx, name)
+}
+
 func (b memberBucket) IterWithAttributes(
 	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, o ...objstore.IterOption,
 ) error {

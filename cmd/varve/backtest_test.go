@@ -78,8 +78,12 @@ Incidents in the time range: 2 found, 1 missed. False alarms: 1.
 		require.Equal(t, `{alertname="A", node="a"}`, report.Alerts[0].Firings[0].Labels.String())
 	}
 	leak := `{alert: A, expr: hot, labels: {other: '{{ range query "hot offset -23h" }}leak{{ end }}'}}`
-	_, err = s.replay("backtest", "groups: [{name: g, rules: ["+leak+"]}]", at(0), at(48), token)
-	require.ErrorContains(t, err, "needs the rules scope")
+	out, err = s.replay("backtest", "groups: [{name: g, rules: ["+leak+"]}]", at(0), at(48), "--json", token)
+	require.NoError(t, err)
+	require.NotContains(t, out, "leak")
+	const loop = `{alert: A, expr: hot, labels: {l: '{{ range 1000000000000 }}{{ end }}'}}`
+	_, err = s.replay("backtest", "groups: [{name: g, rules: ["+loop+"]}]", at(0), at(48), token)
+	require.ErrorContains(t, err, `label "l": template exceeds the limit`)
 	_, err = s.replay("backfill", backtestFile, at(0), at(48), token)
 	require.ErrorContains(t, err, "403")
 }

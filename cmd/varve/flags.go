@@ -94,6 +94,8 @@ type serveCmd struct {
 		MaxQueryLength           time.Duration    `default:"0s" help:"Maximum time range that a PromQL query or remote read may cover, including the ranges of its selectors and subqueries. 0 to disable."`
 		MaxRuleGroups            int              `default:"500" help:"Maximum number of rule groups that a tenant can store through the API. 0 to disable."`
 		MaxRulesPerGroup         int              `default:"200" help:"Maximum number of rules in a group that is stored through the API. 0 to disable."`
+		MinRuleInterval          time.Duration    `default:"10s" help:"Shortest interval of a group that is stored through the API. --rules.evaluation-interval is always allowed. 0 to disable."`
+		MaxAlerts                int              `default:"20000" help:"Maximum number of a tenant's pending and firing alerts on one ruler, not counting the built-in GPU alerts. A rule that would exceed it fails. 0 to disable."`
 		CreationGracePeriod      time.Duration    `default:"10m" help:"How far into the future a sample's timestamp may be."`
 		MaxLabelNamesPerSeries   int              `default:"256" help:"Maximum number of labels per series, including the metric name."`
 		MaxLabelNameLength       int              `default:"1024" help:"Maximum length of a label name in bytes."`

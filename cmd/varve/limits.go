@@ -25,6 +25,8 @@ func (f *serveCmd) defaultLimits() limits.Tenant {
 		MaxQueryLength:       f.Limits.MaxQueryLength,
 		MaxRuleGroups:        f.Limits.MaxRuleGroups,
 		MaxRulesPerGroup:     f.Limits.MaxRulesPerGroup,
+		MinRuleInterval:      f.Limits.MinRuleInterval,
+		MaxAlerts:            f.Limits.MaxAlerts,
 	}
 }
 

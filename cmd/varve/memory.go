@@ -30,6 +30,15 @@ func defaultMemoryLimit() int64 {
 	return int64(available / 10 * 9)
 }
 
+// memoryUsage returns the bytes that the runtime counts toward its memory limit, and that limit.
+func memoryUsage() (used, limit int64) {
+	samples := []metrics.Sample{
+		{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}, {Name: "/gc/gomemlimit:bytes"},
+	}
+	metrics.Read(samples)
+	return int64(samples[0].Value.Uint64() - samples[1].Value.Uint64()), int64(samples[2].Value.Uint64())
+}
+
 // memoryShares divides the read path's part of --memory.limit. All sizes are in bytes.
 type memoryShares struct {
 	queries       int64 // all running queries and unsent responses

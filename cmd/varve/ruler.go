@@ -2,8 +2,11 @@ package main
 
 import (
 	"context"
+	"io"
 	"net/url"
+	"os"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"time"
@@ -82,7 +85,7 @@ func withCustom(configured, defaults []string) []string {
 func (s *server) initRuler() (err error) {
 	options := ruler.Options{
 		Bucket: s.bucket, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
-		ReplicaLabels: s.flags.replicaLabels, Limits: s.limits,
+		ReplicaLabels: s.flags.replicaLabels, Limits: s.limits, Memory: memoryUsage,
 		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now,
 	}
 	if s.distributor != nil {
@@ -99,4 +102,32 @@ func (s *server) initRuler() (err error) {
 		return err
 	}
 	return s.reloader.watchWith("rules", s.flags.Rules.Dir, ruler.ReadDir, s.ruler.LoadDir)
+}
+
+// crashReportFile, under --storage.path, receives a copy of the runtime's output if the process crashes.
+const crashReportFile = "crash-report"
+
+// trackCrashes passes the crash report of the previous process to the ruler, and prepares that of this one.
+func (s *server) trackCrashes(ctx context.Context) error {
+	if err := os.MkdirAll(s.flags.StoragePath, 0o777); err != nil {
+		return err
+	}
+	file, err := os.OpenFile(filepath.Join(s.flags.StoragePath, crashReportFile), os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o600)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	report, err := io.ReadAll(io.LimitReader(file, 1<<20)) // The goroutine that crashed comes first.
+	if err != nil {
+		return err
+	}
+	s.ruler.ReportCrash(ctx, report)
+	if err := file.Truncate(0); err != nil {
+		return err
+	}
+	// The report names the group only with this setting, which go:debug directives do not accept.
+	if err := os.Setenv("GODEBUG", strings.TrimPrefix(os.Getenv("GODEBUG")+",tracebacklabels=1", ",")); err != nil {
+		return err
+	}
+	return debug.SetCrashOutput(file, debug.CrashOptions{})
 }

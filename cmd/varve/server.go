@@ -57,6 +57,11 @@ func (f *serveCmd) Run(e env) error {
 	if err != nil {
 		return err
 	}
+	if f.roles.Has(gossip.Ruler) {
+		if err := s.trackCrashes(e.ctx); err != nil {
+			s.log.Warn("failed to track crashes, a rule group that causes one may run again", "err", err)
+		}
+	}
 	go tuneGC(e.ctx, s.queries)
 	go s.reloader.run(e.ctx, hangup)
 	return s.run(e.ctx)

@@ -203,6 +203,15 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varverulesfailing
           description: >-
             Rules of tenant {{ $labels.tenant }} fail, so their alerts can neither fire nor resolve.
+      - alert: VarveRuleGroupQuarantined
+        expr: sum by (tenant) (varve_ruler_quarantined_groups) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A rule group has crashed a ruler and is quarantined.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varverulegroupquarantined
+          description: >-
+            {{ $value }} rule groups of tenant {{ $labels.tenant }} are not evaluated, so their alerts can neither fire
+            nor resolve.
       - alert: VarveRulerMissedEvaluations
         expr: sum by (tenant) (rate(varve_ruler_missed_evaluations_total[5m])) > 0
         for: 15m

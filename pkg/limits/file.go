@@ -137,14 +137,15 @@ func (t *Tenant) set(key string, value *yaml.Node) (err error) {
 			return fmt.Errorf("expected a size such as 512MiB, got %q", value.Value)
 		}
 	case "max_query_length":
-		length, err := model.ParseDuration(value.Value)
-		if t.MaxQueryLength = time.Duration(length); err != nil {
-			return fmt.Errorf("expected a duration such as 31d, got %q", value.Value)
-		}
+		t.MaxQueryLength, err = parseDuration(value)
 	case "max_rule_groups":
 		t.MaxRuleGroups, err = parseNumber[int](value)
 	case "max_rules_per_group":
 		t.MaxRulesPerGroup, err = parseNumber[int](value)
+	case "min_rule_interval":
+		t.MinRuleInterval, err = parseDuration(value)
+	case "max_alerts":
+		t.MaxAlerts, err = parseNumber[int](value)
 	case "retention":
 		t.RetentionLine = value.Line
 		t.Retention, err = parseRetention(value)
@@ -152,6 +153,14 @@ func (t *Tenant) set(key string, value *yaml.Node) (err error) {
 		return errors.New("unknown limit")
 	}
 	return err
+}
+
+func parseDuration(value *yaml.Node) (time.Duration, error) {
+	d, err := model.ParseDuration(value.Value)
+	if err != nil {
+		return 0, fmt.Errorf("expected a duration such as 31d, got %q", value.Value)
+	}
+	return time.Duration(d), nil
 }
 
 // parseNumber is stricter than the YAML decoder, which would truncate 0.5 to the integer 0, and so lift the limit.

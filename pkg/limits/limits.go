@@ -29,6 +29,10 @@ type Tenant struct {
 
 	// MaxRuleGroups and MaxRulesPerGroup limit the rule groups that are stored through the API.
 	MaxRuleGroups, MaxRulesPerGroup int
+	// MinRuleInterval is the shortest interval that such a group may set.
+	MinRuleInterval time.Duration
+	// MaxAlerts limits the pending and firing alerts on one ruler, apart from the built-in ones.
+	MaxAlerts int
 
 	// Retention lists retention rules in the syntax of package retention.
 	Retention []string
@@ -55,6 +59,8 @@ func (t *Tenant) Values() map[string]float64 {
 		"max_query_length":       t.MaxQueryLength.Seconds(),
 		"max_rule_groups":        float64(t.MaxRuleGroups),
 		"max_rules_per_group":    float64(t.MaxRulesPerGroup),
+		"min_rule_interval":      t.MinRuleInterval.Seconds(),
+		"max_alerts":             float64(t.MaxAlerts),
 		"retention":              float64(len(t.Retention)),
 	}
 }

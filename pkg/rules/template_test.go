@@ -173,7 +173,7 @@ func TestOversizedTemplatesAreRejected(t *testing.T) {
 	}
 	for fields, want := range map[string]string{
 		"labels: {x: '" + strings.Repeat("{{$labels.x}}", 40_000) + "'}": `rule "A": template "x" exceeds the limit`,
-		"annotations: {x: '" + nest("{{if 1}}", 200_000) + "'}":          `rule "A": template "x" exceeds the limit`,
+		"annotations: {x: '" + nest("{{if 1}}", 20_000) + "'}":           `rule "A": template "x" exceeds the limit`,
 		"labels: {x: '" + nest("{{range 1}}", 11) + "'}":                 `template "x": range is nested more than 10`,
 		"annotations: {" + aliases + "}":                                 "of all alerts exceed the limit",
 	} {

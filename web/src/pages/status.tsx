@@ -54,6 +54,7 @@ function Limits({ limits }: { limits: Record<string, number> }) {
     ingestion_rate: (v) => `${format(v)} samples/s`,
     max_query_memory: (v) => format(v, "bytes"),
     max_query_length: formatDuration,
+    min_rule_interval: formatDuration,
   };
   const { retention: _retention, metric_relabel_configs: _relabeling, ...bounds } = limits;
   const text = (key: string, v: number) => (v ? (formats[key] ?? format)(v) : <span class="muted">No limit</span>);

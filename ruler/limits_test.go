@@ -1,0 +1,222 @@
+package ruler_test
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler"
+)
+
+// also adds a change to the settings of the rulers that start later.
+func (w *world) also(change func(*ruler.Config, *ruler.Options)) {
+	previous := w.configure
+	w.configure = func(c *ruler.Config, o *ruler.Options) {
+		if previous != nil {
+			previous(c, o)
+		}
+		change(c, o)
+	}
+}
+
+// onQuery calls f before each query of the rulers that start later.
+func (w *world) onQuery(f func(ctx context.Context, expr string)) {
+	w.also(func(_ *ruler.Config, o *ruler.Options) {
+		query := o.Query
+		o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+			f(ctx, q.Expr)
+			return query(ctx, q)
+		}
+	})
+}
+
+func (w *world) limit(l limits.Tenant) {
+	w.also(func(_ *ruler.Config, o *ruler.Options) { o.Limits = limits.Fixed(l) })
+}
+
+// failGPUs enables the GPU model, and gives tenant a GPUs that raise GPURowRemapFailed from the given minute.
+func (w *world) failGPUs(n, from int) {
+	blocks, err := store.Open(store.DefaultConfig(), store.Options{Bucket: w.bucket, Objects: memoryObjects{w.bucket}})
+	require.NoError(w.t, err)
+	w.t.Cleanup(func() { blocks.Close() })
+	w.also(func(c *ruler.Config, o *ruler.Options) {
+		c.GPU = new(gpu.DefaultConfig())
+		o.Blocks = blocks
+		o.Tenants = func(context.Context) ([]string, error) { return []string{"a"}, nil }
+		o.CheckIngesters = func(context.Context, string, int64) error { return errDown }
+	})
+	for i := range n {
+		for name, first := range map[string]int{"DCGM_FI_DEV_GPU_TEMP": 0, "DCGM_FI_DEV_ROW_REMAP_FAILURE": from} {
+			s := promql.Series{Metric: labels.FromStrings(
+				"__name__", name, "UUID", fmt.Sprint("GPU-", i), "gpu", fmt.Sprint(i), "Hostname", "n")}
+			for minute := first; minute < 30; minute++ {
+				s.Floats = append(s.Floats, promql.FPoint{T: w.minute(float64(minute)).UnixMilli(), F: 1})
+			}
+			w.write("a", promql.Matrix{s})
+		}
+	}
+}
+
+// pages returns the histories of the alerts with a name.
+func (w *world) pages(name string) (histories []string) {
+	for ls, history := range w.alertmanager("am:9093").history() {
+		if strings.Contains(ls, `alertname="`+name+`"`) {
+			histories = append(histories, history)
+		}
+	}
+	return histories
+}
+
+// lastError returns that of a rule of tenant a.
+func (m *member) lastError(name string) string {
+	for _, g := range m.get("a", "rules").Data.Groups {
+		for _, r := range g.Rules {
+			if r.Name == name {
+				return r.LastError
+			}
+		}
+	}
+	return "no such rule"
+}
+
+func TestHostileTemplateFailsOnlyItsRule(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.until(1.5)
+		m := w.run("r1")
+		m.expect("a", http.MethodPost, "/ns", `{name: g, rules: [
+			{alert: Wide, expr: '1', annotations: {a: '{{range 1000000}}{{printf "%999999s" ""}}{{end}}'}},
+			{alert: Spin, expr: '1', labels: {l: '{{range 1000000000000}}{{end}}'}},
+			{alert: Fine, expr: '1', annotations: {a: '{{ $value }}'}}]}`, http.StatusAccepted, "")
+		w.until(3)
+		require.Contains(t, m.lastError("Wide"), `annotation "a": template exceeds the limit`)
+		require.Contains(t, m.lastError("Spin"), `label "l": template exceeds the limit`)
+		require.Equal(t, map[string]string{`{alertname="Fine"}`: "1-"}, w.alertmanager("am:9093").history())
+	})
+}
+
+func TestDeletingAGroupStopsItsWork(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var running atomic.Int64
+		w.onQuery(func(ctx context.Context, _ string) {
+			running.Add(1)
+			defer running.Add(-1)
+			<-ctx.Done()
+		})
+		w.setRules(hotRule)
+		m := w.run("r1")
+		w.until(1)
+		require.EqualValues(t, 1, running.Load())
+		require.NoError(t, w.setFile("a/f.yml", ""))
+		w.until(1.1)
+		require.Zero(t, running.Load())
+		require.Zero(t, m.metric("varve_ruler_groups"))
+	})
+}
+
+func TestShortestInterval(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		w.limit(limits.Tenant{MinRuleInterval: 2 * time.Minute})
+		m := w.run("querier")
+		m.expect("a", http.MethodPost, "/ns", "{name: g, interval: 1s, rules: ["+hotRule+"]}", 400, "min_rule_interval is 2m")
+		m.post("a", "ns", "g") // The default interval is always allowed.
+	})
+}
+
+func TestAlertLimit(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.limit(limits.Tenant{MaxAlerts: 3})
+		w.failGPUs(5, 3)
+		w.temp(0, 20, 0, forever)
+		w.temp(1, 20, 0, forever)
+		const second = "{name: h, rules: [{alert: Second, expr: temp}]}"
+		require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, rules: [{alert: First, expr: temp}]}]"))
+		require.NoError(t, w.setFile("b/f.yml", "groups: [{name: g, rules: [{alert: Other, expr: '1'}, "+
+			`{alert: Large, expr: '1', annotations: {a: '{{ printf "%5000s" "" }}'}}]}]`))
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(2.5)
+		require.NoError(t, w.setFile("a/h.yml", "groups: ["+second+"]"))
+		w.until(5.5)
+		require.Contains(t, m.lastError("Second"), "max_alerts is 3")
+		require.Empty(t, w.pages("Second"))
+		require.Empty(t, w.pages("Large"))
+		require.Equal(t, []string{"1-", "1-"}, w.pages("First"))
+		require.Equal(t, []string{"1-"}, w.pages("Other"))
+		require.Equal(t, []string{"4-", "4-", "4-", "4-", "4-"}, w.pages("GPURowRemapFailed"))
+
+		require.NoError(t, w.setFile("a/f.yml", ""))
+		w.until(6.5)
+		require.Equal(t, []string{"6-", "6-"}, w.pages("Second"))
+	})
+}
+
+// A label with the value makes a new alert at each step, and the old ones would pile up.
+func TestAlertLimitCoversEndedAlerts(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.limit(limits.Tenant{MaxAlerts: 3})
+		const changing = "expr: time(), labels: {v: '{{ $value }}'}"
+		w.setRules("{alert: Kept, keep_firing_for: 1h, " + changing + "}")
+		require.NoError(t, w.setFile("b/f.yml", "groups: [{name: g, rules: [{alert: Resolved, "+changing+"}]}]"))
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(12.5)
+		require.Len(t, w.pages("Kept"), 3)
+		require.Contains(t, m.lastError("Kept"), "max_alerts is 3")
+		require.Len(t, w.pages("Resolved"), 12)
+		require.Contains(t, w.pages("Resolved"), "5-6")
+		for name, checkpoint := range w.bucket.Objects() {
+			require.LessOrEqual(t, strings.Count(string(checkpoint), "resolved_at"), 3, name)
+		}
+	})
+}
+
+func TestFloodDelaysOnlyItsOwnAlerts(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		for gpu := range 3000 {
+			w.temp(gpu, 5, 0, forever)
+		}
+		w.failGPUs(1, 2)
+		w.setRules("{alert: Hot, expr: temp > 90}")
+		page := fmt.Sprintf("groups: [{name: g, rules: [{alert: Page, expr: vector(time()) >= %d}]}]", w.minute(2).Unix())
+		require.NoError(t, w.setFile("b/f.yml", page))
+		w.also(func(_ *ruler.Config, o *ruler.Options) { // The flood takes almost two minutes to send.
+			do := o.Do
+			o.Do = func(c *http.Client, req *http.Request) (*http.Response, error) {
+				time.Sleep(9 * time.Second)
+				return do(c, req)
+			}
+		})
+		w.until(2.5)
+		m := w.run("r1")
+		w.until(3.6)
+		require.Less(t, len(w.pages("Hot")), 3000)
+		require.LessOrEqual(t, m.metric("prometheus_notifications_queue_length"), 3000.0)
+		require.Equal(t, []string{"3-"}, w.pages("Page"))
+		require.Equal(t, []string{"3-"}, w.pages("GPURowRemapFailed"))
+	})
+}
+
+func TestAlertsAreResentOncePerMinute(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 20, 0, 10)
+		require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, interval: 1s, rules: [{alert: Hot, expr: temp > 90}]}]"))
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(10.9)
+		require.EqualValues(t, 10, m.metric("prometheus_notifications_sent_total"))
+		w.until(11.1) // A change does not wait.
+		w.requirePages("1-11")
+	})
+}

@@ -1,0 +1,259 @@
+package ruler
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"regexp"
+	"runtime/debug"
+	"runtime/pprof"
+	"sync"
+	"time"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// A group is quarantined only on evidence that names it: a panic, the trace of a fatal error, or memory that ran out
+// during two of its evaluations. The mere death of a ruler is no evidence.
+
+// crashRecord holds the evidence against a group. It is stored in the bucket, so that it follows the group.
+type crashRecord struct {
+	// Version is the definition.version that the record applies to.
+	Version string `json:"version"`
+	// Reason is set if the group is quarantined. Otherwise it is only suspected; see watchMemory.
+	Reason string `json:"reason,omitempty"`
+}
+
+const (
+	quarantinePrefix = "__varve__/quarantine/"
+	maxRecordBytes   = 4 << 10
+	// crashLabel is the goroutine label that holds a group's ID and version.
+	crashLabel = "rule_group"
+
+	memoryCheckInterval = 50 * time.Millisecond
+	// maxTrialWait bounds how long a suspected group waits for the trials of others.
+	maxTrialWait = time.Minute
+)
+
+// crashState is a runner's copy of its crashRecord. It is safe for concurrent use.
+type crashState struct {
+	syncing sync.Mutex // Held during I/O.
+
+	mu      sync.Mutex
+	record  crashRecord
+	read    bool // The bucket has been read once.
+	unsaved bool // The bucket has yet to be updated to record.
+}
+
+// against returns the record if it applies to the given version.
+func (c *crashState) against(version string) (_ crashRecord, found bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if version == "" || c.record.Version != version {
+		return crashRecord{}, false
+	}
+	return c.record, true
+}
+
+// quarantine returns an error that explains why a definition is quarantined, or nil. It is retryable, so that the steps
+// that are missed are caught up.
+func (r *runner) quarantine(d *definition) error {
+	if d == nil {
+		return nil
+	}
+	record, _ := r.crashes.against(d.version)
+	switch {
+	case record.Reason == "":
+		return nil
+	case d.fallback != nil:
+		return series.Errorf(series.Unavailable, "the tenant's alerts in the GPU model are quarantined, and the built-in "+
+			"ones run in their place, because %s; change them to run them again", record.Reason)
+	}
+	return series.Errorf(series.Unavailable, "group is quarantined, because %s; change it to run it again", record.Reason)
+}
+
+// setRecord replaces the group's record. The zero value deletes it.
+func (r *runner) setRecord(ctx context.Context, record crashRecord) {
+	r.crashes.mu.Lock()
+	r.crashes.record = record
+	r.crashes.unsaved = true
+	r.crashes.mu.Unlock()
+	r.syncRecord(context.WithoutCancel(ctx), "")
+}
+
+// syncRecord completes a write that has failed. Otherwise it reads the record at first, and again as long as that
+// applies to the version, because an operator may delete it. A group whose record cannot be read is evaluated.
+func (r *runner) syncRecord(ctx context.Context, version string) {
+	c := &r.crashes
+	c.syncing.Lock()
+	defer c.syncing.Unlock()
+	c.mu.Lock()
+	before, read, unsaved := c.record, c.read, c.unsaved
+	c.mu.Unlock()
+	var err error
+	record := before
+	switch {
+	case unsaved:
+		err = r.writeRecord(ctx, r.id, record)
+	case !read || version != "" && record.Version == version:
+		record, err = r.readRecord(ctx, r.id)
+	}
+	r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err == nil && c.record == before {
+		c.record = record
+		c.read = true
+		c.unsaved = false
+	}
+}
+
+func (r *Ruler) readRecord(ctx context.Context, id string) (record crashRecord, _ error) {
+	data, err := readObject(ctx, r.opts.Bucket, quarantinePrefix+id, maxRecordBytes)
+	if err == nil {
+		err = json.Unmarshal(data, &record)
+	} else if r.opts.Bucket.IsObjNotFoundErr(err) {
+		err = nil
+	}
+	return record, err
+}
+
+func (r *Ruler) writeRecord(ctx context.Context, id string, record crashRecord) error {
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	if record == (crashRecord{}) {
+		if err := r.opts.Bucket.Delete(ctx, quarantinePrefix+id); err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+			return err
+		}
+		return nil
+	}
+	data, err := json.Marshal(record)
+	if err != nil {
+		return err
+	}
+	return r.opts.Bucket.Upload(ctx, quarantinePrefix+id, bytes.NewReader(data))
+}
+
+func (r *Ruler) timestamp() string { return r.opts.Now().UTC().Format(time.RFC3339) }
+
+// guard calls work, and returns an error if that panics. Unless version is empty, a crash quarantines that version.
+func (r *runner) guard(ctx context.Context, version string, work func(context.Context)) (err error) {
+	defer func() {
+		p := recover()
+		if p == nil {
+			return
+		}
+		r.log.Error("rule group panicked", "panic", p, "stack", string(debug.Stack()))
+		err = series.Errorf(series.Unavailable, "evaluation panicked; see the ruler's log")
+		if version != "" {
+			r.setRecord(ctx, crashRecord{version, "its evaluation panicked at " + r.timestamp()})
+		}
+	}()
+	pprof.Do(ctx, pprof.Labels(crashLabel, r.id+" "+version), work) // See ReportCrash.
+	return nil
+}
+
+var (
+	// firstGoroutine matches a crash report up to the end of the stack of the goroutine that crashed.
+	firstGoroutine = regexp.MustCompile(`(?ms)\A.*?^goroutine \d+ [^\n]*\[running([^\n]*)\n.*?(?:\n\n|\z)`)
+	groupLabel     = regexp.MustCompile(`"` + crashLabel + `": "([^" ]+) ([0-9a-f]+)"`)
+	// bystander matches the crashes that hit whichever goroutine is running: a signal from outside, or a lack of memory.
+	bystander = regexp.MustCompile(`(?m)^SIG(QUIT|ABRT|TRAP)|^runtime\.\(\*mheap\)\.`)
+)
+
+// blame returns the group that a Go crash report names as its cause.
+func blame(report []byte) (id, version string, found bool) {
+	crashed := firstGoroutine.FindSubmatch(report)
+	if crashed == nil || bystander.Match(crashed[0]) {
+		return "", "", false
+	}
+	label := groupLabel.FindSubmatch(crashed[1])
+	if label == nil {
+		return "", "", false
+	}
+	return string(label[1]), string(label[2]), true
+}
+
+// ReportCrash quarantines the group, if any, that caused the previous process to crash. report is what that process
+// wrote to debug.SetCrashOutput with GODEBUG=tracebacklabels=1. It must be called before Run, and as early as possible,
+// so that other rulers find the record when they take over.
+func (r *Ruler) ReportCrash(ctx context.Context, report []byte) {
+	id, version, found := blame(report)
+	if !found {
+		return
+	}
+	r.opts.Logger.Error("quarantining the rule group that crashed the previous process", "object", quarantinePrefix+id)
+	record := crashRecord{version, "it crashed a ruler that restarted at " + r.timestamp()}
+	if err := r.writeRecord(ctx, id, record); err != nil {
+		r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", id)
+		r.unsavedCrashes = map[string]crashRecord{id: record}
+	}
+}
+
+// watchMemory covers an evaluation against a kill for lack of memory, which leaves no trace. If half of the free memory
+// disappears before stop is called, it writes a record in advance, and stop withdraws it. Other evaluations are running
+// too, so a first record only makes the group a suspect. Suspects are evaluated one at a time, and quarantined by a
+// second record.
+func (r *runner) watchMemory(ctx context.Context, d *definition) (stop func()) {
+	if r.opts.Memory == nil || d.version == "" {
+		return func() {}
+	}
+	next := crashRecord{Version: d.version}
+	endTrial := func() {}
+	_, suspect := r.crashes.against(d.version)
+	if suspect {
+		next.Reason = "two rulers ran out of memory while they evaluated it, the second after " + r.timestamp()
+		if d.fallback == nil { // The built-in alerts must not wait.
+			endTrial = r.startTrial(ctx)
+		}
+	}
+	initial, limit := r.opts.Memory()
+	threshold := initial + max((limit-initial)/2, limit/20)
+	watchCtx, cancel := context.WithCancel(ctx)
+	wrote := make(chan bool, 1)
+	go func() {
+		for sleep(watchCtx, memoryCheckInterval) {
+			if used, _ := r.opts.Memory(); used > threshold {
+				err := r.writeRecord(context.WithoutCancel(ctx), r.id, next)
+				r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id)
+				wrote <- true
+				return
+			}
+		}
+		wrote <- false
+	}()
+	return func() {
+		cancel()
+		endTrial()
+		if !<-wrote && !suspect {
+			return
+		}
+		record, _ := r.crashes.against(d.version)
+		if record.Reason == "" { // Otherwise it has panicked meanwhile.
+			record = crashRecord{}
+		}
+		r.setRecord(ctx, record)
+	}
+}
+
+// startTrial waits until no other suspected group is being evaluated.
+func (r *Ruler) startTrial(ctx context.Context) (end func()) {
+	ctx, cancel := context.WithTimeout(ctx, maxTrialWait)
+	defer cancel()
+	if r.trials.Acquire(ctx, 1) != nil {
+		return func() {}
+	}
+	return func() { r.trials.Release(1) }
+}
+
+// reportQuarantine logs and counts a change of whether the group is quarantined. err is the result of quarantine.
+func (r *runner) reportQuarantine(err error) {
+	switch gauge := r.metrics.quarantined; {
+	case err != nil && !r.quarantined:
+		r.log.Error("rule group is quarantined", "object", quarantinePrefix+r.id, "err", err)
+		gauge.WithLabelValues(r.tenant).Inc()
+	case err == nil && r.quarantined:
+		gauge.WithLabelValues(r.tenant).Dec()
+	}
+	r.quarantined = err != nil
+}
