@@ -106,6 +106,31 @@ func TestHostileTemplateFailsOnlyItsRule(t *testing.T) {
 	})
 }
 
+func TestExpensiveTemplatesOfATenantTakeTurns(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var running atomic.Int64
+		w.onQuery(func(ctx context.Context, expr string) {
+			if expr == "slow" {
+				running.Add(1)
+				<-ctx.Done()
+			}
+		})
+		const large = `{{ $x := printf "%99999s" "" }}`
+		rule := func(name, template string) string {
+			return fmt.Sprintf("rules: [{alert: %s, expr: '1', annotations: {a: '%s'}}]}]", name, large+template)
+		}
+		for i := range 5 {
+			require.NoError(t, w.setFile(fmt.Sprintf("a/%d.yml", i), "groups: [{name: g, "+rule("A", `{{ query "slow" }}`)))
+		}
+		require.NoError(t, w.setFile("b/f.yml", "groups: [{name: g, "+rule("Other", "")))
+		w.until(1.5)
+		w.run("r1")
+		w.until(1.9)
+		require.EqualValues(t, 2, running.Load())
+		require.Len(t, w.pages("Other"), 1)
+	})
+}
+
 func TestDeletingAGroupStopsItsWork(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		var running atomic.Int64

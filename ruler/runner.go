@@ -62,14 +62,18 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 	delete(r.unsavedCrashes, id)
 	run.wanted.Store(&d)
 	run.store = run.write
-	run.evaluator = rules.NewEvaluator(d.group, rules.Env{
+	env := rules.Env{
 		Query: r.query, Linger: linger, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
-		Quota: r.quota(d.tenant, isModel(d.group)), Throttle: r.throttleTemplates,
+		Quota: r.quota(d.tenant, isModel(d.group)),
 		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
 		OnResolve: func(rule *rules.Rule, a rules.Alert) {
 			run.resolved = append(run.resolved, run.notification(rule, &a))
 		},
-	})
+	}
+	if !isModel(d.group) { // The built-in alerts must not wait for the templates of other groups.
+		env.Throttle = r.throttleTemplates
+	}
+	run.evaluator = rules.NewEvaluator(d.group, env)
 	ctx, run.stop = context.WithCancel(tenant.NewContext(ctx, d.tenant))
 	workCtx, stopWork := context.WithCancel(ctx)
 	run.stopWork = stopWork
