@@ -64,7 +64,7 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 	run.store = run.write
 	env := rules.Env{
 		Query: r.query, Linger: linger, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
-		Quota: r.quota(d.tenant, isModel(d.group)),
+		Quota:  r.quota(d.tenant, isModel(d.group)),
 		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
 		OnResolve: func(rule *rules.Rule, a rules.Alert) {
 			run.resolved = append(run.resolved, run.notification(rule, &a))
