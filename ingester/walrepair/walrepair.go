@@ -70,6 +70,9 @@ type Fault struct {
 	quarantinePath string
 }
 
+// InWBL reports whether the fault is in the log of out-of-order samples.
+func (f Fault) InWBL() bool { return filepath.Base(f.dir) == wlog.WblDirName }
+
 // Report summarizes a call to Repair.
 type Report struct {
 	segments int

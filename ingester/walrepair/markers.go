@@ -1,0 +1,56 @@
+package walrepair
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/prometheus/prometheus/tsdb/fileutil"
+	"github.com/prometheus/prometheus/tsdb/record"
+	"github.com/prometheus/prometheus/tsdb/wlog"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// DropMarkers blanks the m-map markers in the WBL of the TSDB directory dir, so that replay restores all of its
+// samples. It must follow Repair, and returns a series.Unavailable error for I/O failures.
+//
+// A marker tells replay to forget a series' preceding samples because they are in a head chunk file. Those files are
+// buffered, so replay ignores markers of chunks that it cannot find. But the marker after a chunk that a compaction has
+// cut names no chunk, and is always obeyed. A crash during the compaction would lose the chunk's samples.
+func DropMarkers(ctx context.Context, dir string) error {
+	wbl := filepath.Join(dir, wlog.WblDirName)
+	indexes, err := listSegments(wbl)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return series.Errorf(series.Unavailable, "list WBL segments: %w", err)
+	}
+	for _, i := range indexes {
+		if err := dropSegmentMarkers(ctx, wlog.SegmentName(wbl, i)); err != nil {
+			return series.Errorf(series.Unavailable, "drop markers from WBL segment %d: %w", i, err)
+		}
+	}
+	return nil
+}
+
+func dropSegmentMarkers(ctx context.Context, path string) error {
+	var markers hole
+	sc := newScanner(nil)
+	sc.visit = func(rec []byte, _ recordInfo) {
+		if record.Type(rec[0]) == record.MmapMarkers {
+			markers.spans = append(markers.spans, sc.frames...)
+		}
+	}
+	result, err := sc.scanFile(ctx, path)
+	if err != nil || len(markers.spans) == 0 {
+		return err
+	}
+	result.holes = []hole{markers}
+	tmp := path + tmpSuffix
+	defer os.Remove(tmp)
+	if err := writePatched(path, tmp, "", result, nil); err != nil {
+		return err
+	}
+	return fileutil.Rename(tmp, path)
+}
