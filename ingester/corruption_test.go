@@ -59,7 +59,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 				require.Equal(t, want, ti.read("a", anyName))
 				require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, corrupt))
 				ti.runMaintenance(t.Context())
-				require.Zero(t, tenant.pendingUploads())
+				require.Empty(t, tenant.pendingUploads())
 				if standalone {
 					require.NotEmpty(t, ti.lossWarnings(0, time.Minute))
 					require.Empty(t, ti.lossWarnings(time.Hour, 2*time.Hour))

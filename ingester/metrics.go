@@ -70,7 +70,7 @@ func (m *metrics) observeRepair(r walrepair.Report) {
 
 // PendingUploads returns the number of local blocks of open tenants that have not been uploaded yet.
 func (i *Ingester) PendingUploads() (blocks int) {
-	i.forEachOpen(func(t *tenantDB) { blocks += t.pendingUploads() })
+	i.forEachOpen(func(t *tenantDB) { blocks += len(t.pendingUploads()) })
 	return blocks
 }
 
@@ -107,7 +107,7 @@ func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 		open++
 		ch <- prometheus.MustNewConstMetric(descTenantSeries, prometheus.GaugeValue, t.ownedSeries(), t.name)
 		numSeries += t.db.Head().NumSeries()
-		pending += t.pendingUploads()
+		pending += len(t.pendingUploads())
 	})
 	tenants := s.ing.sortedTenants()
 	for _, t := range tenants {

@@ -113,11 +113,9 @@ func (t *tenantDB) uploadPending(ctx context.Context, verifyAll bool) error {
 	t.uploadMu.Lock() // Maintenance, Flush and UploadSnapshot can run concurrently.
 	defer t.uploadMu.Unlock()
 	errs := []error{t.verifyUploads(ctx, verifyAll)}
-	for _, b := range t.db.Blocks() {
+	// List them first: an uploaded block that is deleted in the meantime would look as if it had never been uploaded.
+	for _, b := range t.pendingUploads() {
 		id := b.Meta().ULID
-		if _, done := t.uploads.uploadTime(id); done {
-			continue
-		}
 		if err := ctx.Err(); err != nil {
 			return errors.Join(append(errs, err)...)
 		}
@@ -267,13 +265,12 @@ func (t *tenantDB) blockSet() series.BlockSet {
 	return set
 }
 
-// pendingUploads returns the number of local blocks that have not been uploaded.
-func (t *tenantDB) pendingUploads() int {
-	n := 0
+// pendingUploads returns the local blocks that have not been uploaded, oldest first.
+func (t *tenantDB) pendingUploads() (pending []*tsdb.Block) {
 	for _, b := range t.db.Blocks() {
 		if _, done := t.uploads.uploadTime(b.Meta().ULID); !done {
-			n++
+			pending = append(pending, b)
 		}
 	}
-	return n
+	return pending
 }

@@ -123,7 +123,7 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	bkt.down = false
 	ti.runMaintenance(t.Context())
 	require.Len(t, ti.manifests(), 1)
-	require.Zero(t, ti.tenants["a"].pendingUploads())
+	require.Empty(t, ti.tenants["a"].pendingUploads())
 	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "upload is not visible yet")
 
 	ti.clock.advance(time.Hour)
@@ -138,7 +138,7 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 // reloadBlocks makes TSDB delete tenant a's deletable blocks, as it does every minute.
 func (ti *testIngester) reloadBlocks() {
 	ti.t.Helper()
-	require.NoError(ti.t, ti.tenants["a"].db.CompactOOOHead(context.Background()))
+	require.NoError(ti.t, ti.tenants["a"].compactOOO(context.Background()))
 }
 
 // A block that disappears from the bucket is uploaded again, and kept locally until the new upload is visible.
