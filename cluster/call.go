@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -17,6 +18,8 @@ type callRequest struct {
 	Tenant string `json:"tenant"`
 	// NoSamplesBefore asks an ingester to confirm that it has no samples before that time in Unix milliseconds.
 	NoSamplesBefore *int64 `json:"no_samples_before,omitempty"`
+	// TooOld asks an ingester for the samples that it has rejected as too old.
+	TooOld bool `json:"too_old,omitempty"`
 	// Rules asks a ruler for the state of the tenant's groups.
 	Rules bool `json:"rules,omitempty"`
 
@@ -46,6 +49,25 @@ func (c *Cluster) Tenants(ctx context.Context) (names []string, err error) {
 		names = append(names, list...)
 	}
 	return names, err
+}
+
+// TooOld returns the tenant's samples that the reachable ingesters have rejected as too old. Their number is an
+// estimate, because each replica counts them. The error names the ingesters that failed.
+func (c *Cluster) TooOld(ctx context.Context, tenant string) (total ingester.TooOld, err error) {
+	if !c.isActive() {
+		return total, errors.New("this member is still joining the cluster")
+	}
+	responses, err := c.callMembers(ctx, callRequest{Tenant: tenant, TooOld: true}, func(m gossip.Member) bool {
+		return m.Roles.Has(gossip.Ingester) && m.Alive
+	})
+	for _, data := range responses {
+		var rejected ingester.TooOld
+		err = errors.Join(err, json.Unmarshal(data, &rejected))
+		total.Add(rejected)
+	}
+	replicas := int64(c.cfg.ReplicationFactor)
+	total.Samples = (total.Samples + replicas - 1) / replicas
+	return total, err
 }
 
 // callMembers sends the request to the selected members concurrently, and returns the responses that are not empty.
@@ -80,7 +102,7 @@ func (c *Cluster) handleCall(ctx context.Context, data []byte) ([]byte, error) {
 	switch invalidTenant := tenant.Validate(req.Tenant); {
 	case req.Name != nil:
 		return nil, c.handleNameRequest(*req.Name)
-	case c.ingester == nil && (req.Tenants || req.NoSamplesBefore != nil):
+	case c.ingester == nil && (req.Tenants || req.TooOld || req.NoSamplesBefore != nil):
 		return nil, errors.New("not an ingester")
 	case req.Tenants:
 		return json.Marshal(c.ingester.Tenants())
@@ -88,6 +110,8 @@ func (c *Cluster) handleCall(ctx context.Context, data []byte) ([]byte, error) {
 		return nil, invalidTenant
 	case req.NoSamplesBefore != nil:
 		return nil, c.ingester.CheckNoSamplesBefore(ctx, req.Tenant, *req.NoSamplesBefore)
+	case req.TooOld:
+		return json.Marshal(c.ingester.TooOld(req.Tenant))
 	case req.Rules && !c.cfg.Roles.Has(gossip.Ruler):
 		return nil, errors.New("not a ruler")
 	case req.Rules:

@@ -43,11 +43,10 @@ type Config struct {
 	Insecure            bool          // Allows ports without authentication on addresses other than loopback.
 	MaxInflightBytes    int64         // Limit on in-flight writes in the ingester's gRPC server.
 
-	RestartTimeout       time.Duration // How long an unreachable ingester keeps its slots.
-	CreationGracePeriod  time.Duration // How far in the future a sample may be.
-	OutOfOrderTimeWindow time.Duration
-	VisibleAfter         time.Duration // How long until all queriers see an uploaded block.
-	QueryTimeout         time.Duration
+	RestartTimeout      time.Duration // How long an unreachable ingester keeps its slots.
+	CreationGracePeriod time.Duration // How far in the future a sample may be.
+	VisibleAfter        time.Duration // How long until all queriers see an uploaded block.
+	QueryTimeout        time.Duration
 
 	// Now returns the current time. It must not be nil.
 	Now func() time.Time

@@ -49,8 +49,8 @@ func (r *registration) raiseWatermark(ctx context.Context) error {
 
 const lowerWatermarkTimeout = 10 * time.Second
 
-// lowerWatermark is called by the ingester before it accepts a sample older than the watermark, which can happen for a
-// new or long-idle tenant. oldest is the sample's timestamp in Unix milliseconds.
+// lowerWatermark is called by the ingester before it accepts a sample older than the watermark, as for a new tenant or
+// a sender's backlog. oldest is the sample's timestamp in Unix milliseconds.
 func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 	if !r.isActive() {
 		return series.Errorf(series.Unavailable, "still joining the cluster")
@@ -67,7 +67,7 @@ func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 	if r.deregistered.Load() {
 		return series.Errorf(series.Unavailable, "ingester is leaving")
 	}
-	target := oldest - r.cfg.OutOfOrderTimeWindow.Milliseconds() // Leave slack for out-of-order samples.
+	target := oldest - ingester.WatermarkMargin.Milliseconds() // Leave slack for out-of-order samples.
 	return r.writeLocked(ctx, max(0, min(r.publishedWatermark.Load(), target)))
 }
 

@@ -18,7 +18,7 @@ import (
 // starts after a write was acknowledged must count it, even though most of its steps come from the cache.
 func TestClusterCacheSeesEveryWrite(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--ingester.out-of-order-time-window=13h")
+	c := newCluster(t)
 	distributor, querier := c.startDefault()
 	const step, steps = 10 * time.Minute, 72
 	start, rng := time.Now().Add(-steps*step).Truncate(step), rand.New(rand.NewPCG(1, 2))

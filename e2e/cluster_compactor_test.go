@@ -17,7 +17,7 @@ import (
 // change. The compactor is killed partway through and restarted.
 func TestClusterCompactsReplicas(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--replication-factor=2", "--ingester.out-of-order-time-window=72h", "--query.timeout=5s",
+	c := newCluster(t, "--replication-factor=2", "--query.timeout=5s",
 		"--compactor.interval=100ms", "--compactor.wait-period=1s", "--compactor.deletion-delay=1s")
 	const (
 		step   = 5 * time.Minute

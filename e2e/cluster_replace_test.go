@@ -14,7 +14,7 @@ import (
 // succeed and query results must be complete throughout.
 func TestClusterReplaceIngestersWithoutCompactor(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, "--ingester.out-of-order-time-window=96h", "--compactor.interval=1000h")
+	c := newCluster(t, "--compactor.interval=1000h")
 	distributor, querier := c.startDefault()
 	const (
 		step   = 10 * time.Minute

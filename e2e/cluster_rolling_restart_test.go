@@ -120,7 +120,7 @@ func TestClusterRollingRestart(t *testing.T) {
 }
 
 func rollingRestart(t *testing.T, roles []string) {
-	c := newCluster(t, "--shutdown-delay=3s", "--ingester.out-of-order-time-window=72h")
+	c := newCluster(t, "--shutdown-delay=3s")
 	var names, distributors, queriers []string
 	for i, role := range roles {
 		name := fmt.Sprintf("%s-%d", role, i)

@@ -26,7 +26,7 @@ func TestValidWritesUnaffectedByOtherSeries(t *testing.T) {
 	checkUpgrade(t, varve.withTenant("upgrade"))
 }
 
-// outOfOrderWithFutureSample writes a sample almost 10m in the future, followed by one almost 2h in the past. Both are
+// outOfOrderWithFutureSample writes a sample almost 10m in the future, followed by one almost 7d in the past. Both are
 // just within the default limits. It returns the check to run after a restart.
 func outOfOrderWithFutureSample(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 	write := func(s *server, name string, offset time.Duration) (int, string) {
@@ -35,17 +35,17 @@ func outOfOrderWithFutureSample(t *testing.T, s *server, now time.Time) func(*te
 	for _, x := range []struct {
 		name   string
 		offset time.Duration
-	}{{"a", 0}, {"b", 590 * time.Second}, {"c", -6900 * time.Second}} {
+	}{{"a", 0}, {"b", 590 * time.Second}, {"c", -168*time.Hour + 5*time.Minute}} {
 		code, text := write(s, x.name, x.offset)
 		require.Equal(t, 204, code, "%s: %s", x.name, text)
 	}
 	return func(t *testing.T, s *server) {
-		code, text := write(s, "d", -6900*time.Second)
+		code, text := write(s, "d", -168*time.Hour+5*time.Minute)
 		require.Equal(t, 204, code, text)
-		code, text = write(s, "e", -7201*time.Second)
+		code, text = write(s, "e", -168*time.Hour-time.Second)
 		require.Equal(t, 400, code, text)
-		require.Contains(t, text, "behind the current time, outside the out-of-order time window of 2h0m0s")
-		require.Len(t, s.samples(`{__name__=~"c|d|e"}`, now), 2)
+		require.Contains(t, text, "behind the current time, outside the out-of-order time window of 168h0m0s")
+		require.Len(t, s.instant(`{__name__=~"c|d|e"}[8d]`, now), 2)
 	}
 }
 

@@ -140,7 +140,7 @@ func oneBadAmongMany(t *testing.T, s *server, now time.Time) func(*testing.T, *s
 			stored       string
 		}{
 			{"conflict_" + at, "conflicting_value", newSeries(now, 99, "__name__", "conflict_"+at, "i", at), `"500"`},
-			{"old_" + at, "too_old", newSeries(now.Add(-5*time.Hour), 1, "__name__", "old_"+at, "i", at), `"499"`},
+			{"old_" + at, "too_old", newSeries(now.AddDate(0, 0, -8), 1, "__name__", "old_"+at, "i", at), `"499"`},
 			{"empty_" + at, "empty_label_name", newSeries(now, 1, "__name__", "empty_"+at, "i", at, "", "x"), `"499"`},
 		} {
 			if c.reason == "conflicting_value" {

@@ -92,6 +92,13 @@ func (t *tenantDB) updateIdleCount(ctx context.Context, b *series.Batch) error {
 	return nil
 }
 
+// addIdle counts a series that is idle from the start. Without a cached count, the next scan finds it.
+func (s *idleCountCache) addIdle() {
+	if c := s.count.Load(); c != nil {
+		s.count.CompareAndSwap(c, &idleCount{c.series + 1, c.expires})
+	}
+}
+
 // invalidate discards the cached count, including the result of a scan in progress.
 func (s *idleCountCache) invalidate() {
 	s.scanMu.Lock()

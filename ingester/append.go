@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -101,11 +102,10 @@ func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.Appe
 		return series.Errorf(series.Unavailable, "tenant %s: head is being flushed to blocks; retry later", t.name)
 	}
 	defer t.writeGate.RUnlock()
-	t.appendBarrier.RLock()
-	defer t.appendBarrier.RUnlock()
-	if err := t.adjustForSkew(now); err != nil {
+	if err := t.enterBarrier(ctx, b); err != nil {
 		return err
 	}
+	defer t.appendBarrier.RUnlock()
 
 	a := t.ing.appenders.Get().(*batchAppender)
 	defer a.recycle()
@@ -142,6 +142,10 @@ type batchAppender struct {
 	holdsCreateMu bool
 	// minTime is the oldest timestamp appended so far, in Unix ms.
 	minTime int64
+	// ooo counts the uncommitted samples that appendIfAbsent has appended.
+	ooo oooCount
+	// oooAdmitted is set once the out-of-order head is known to have room for this request.
+	oooAdmitted bool
 	// written includes duplicates, because the request that stored the original may not have recorded it yet.
 	written writtenHours
 
@@ -172,9 +176,10 @@ func (a *batchAppender) start(ctx context.Context, t *tenantDB, b *series.Batch,
 	symbols := t.symbols.Load()
 	a.builder.SetSymbolTable(symbols)
 	a.finder.builder.SetSymbolTable(symbols)
-	a.finder.gate = &t.readerGate
+	a.finder.tenant = t
 	a.pending.reset(len(b.Entries))
 	a.minTime = math.MaxInt64
+	a.ooo, a.oooAdmitted = oooCount{}, false
 	a.deferred, a.finalPass = a.deferred[:0], false
 }
 
@@ -206,6 +211,8 @@ func (a *batchAppender) commit() error {
 	}
 	var err error
 	if a.holdsCreateMu {
+		a.tenant.ooo.add(a.ooo)
+		a.ooo = oooCount{}
 		err = a.tenant.backup.write(a.app.(storage.GetRef))
 	}
 	err = errors.Join(err, a.app.Commit())
@@ -498,9 +505,9 @@ func (a *batchAppender) storeSample(
 	switch {
 	case err == nil:
 		return true, nil
-	case errors.Is(err, errMaybeEvicted):
+	case errors.Is(err, errMaybeEvicted) && at >= a.tenant.minInOrderTime():
 		return a.appendIfAbsent(st, at, v, h, fh)
-	case errors.Is(err, storage.ErrOutOfOrderSample):
+	case errors.Is(err, errMaybeEvicted), errors.Is(err, storage.ErrOutOfOrderSample):
 		return a.appendOOO(st, at, v, h, fh)
 	case value.IsStaleNaN(v) && errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
 		// The staleness marker of a histogram series is sent as a float but stored as a histogram, so TSDB does not
@@ -554,19 +561,15 @@ func (a *batchAppender) tryAppend(
 // sample must be checked for a duplicate in the local blocks.
 var errMaybeEvicted = errors.New("sample may already exist in a block")
 
-// appendOOO appends a sample that is not newer than the latest sample of its series.
+// appendOOO appends a sample that is not newer than the latest sample of its series, or is older than minInOrderTime.
 func (a *batchAppender) appendOOO(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
 ) (stored bool, err error) {
 	if at < a.tenant.minOOOTime(a.now) {
-		a.rejectTooOld(at)
+		a.rejectOutsideWindow(at)
 		return false, nil
 	}
-	stored, err = a.appendIfAbsent(st, at, v, h, fh)
-	if stored {
-		a.tenant.ing.metrics.oooSamples.Inc()
-	}
-	return stored, err
+	return a.appendIfAbsent(st, at, v, h, fh)
 }
 
 // appendIfAbsent appends a sample unless the head or a local block has one with the same timestamp. An identical sample
@@ -574,34 +577,94 @@ func (a *batchAppender) appendOOO(
 func (a *batchAppender) appendIfAbsent(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
 ) (stored bool, err error) {
-	if err := a.finder.wait(a.ctx); err != nil { // Do this first, to avoid holding createMu while blocked.
-		return false, err
+	if !a.holdsCreateMu { // Do not hold up other requests while waiting.
+		if err := a.finder.wait(a.ctx); err != nil {
+			return false, err
+		}
 	}
 	// Hold createMu from the lookup to the commit. Otherwise, two requests could both find the timestamp unused and
 	// both be acknowledged.
 	if err := a.lockCreate(); err != nil {
 		return false, err
 	}
-	if a.ref == 0 || a.lset.IsEmpty() {
-		// The rejected in-order append may have created the series, or the caller's cached reference may be outdated.
-		if err := a.resolveByLabels(); err != nil {
+	free := a.tenant.ooo.lookups.gaps[a.ref]
+	if !free.contains(at) {
+		if err := a.resolveLateSeries(at); err != nil {
 			return false, err
 		}
-	}
-	old, found, err := a.finder.find(a.ctx, a.tenant.db, a.ref, a.lset, at)
-	if err != nil {
-		return false, series.Errorf(series.KindOf(err), "look up %s at %s: %w", a.labels(), formatTime(at), err)
-	}
-	if found {
-		if old.equal(v, h, fh) {
-			return true, nil
+		if rule := a.tenant.expiredBy(a.lset, at, a.now); rule != nil {
+			a.rejectExpired(at, rule)
+			return false, nil
 		}
-		a.rejectConflict(at, old.String(), formatValue(v, h, fh))
-		return false, nil
+		next, err := a.findNext(at)
+		if err != nil {
+			return false, err
+		}
+		if next.found && next.first.t == at {
+			return a.checkDuplicate(next.first, v, h, fh), nil
+		}
+		free = gap{at, next.first.t}
+		if !next.found { // In-order samples do not update the gap, so it must end where they can begin.
+			free.to = min(free.to, a.tenant.minInOrderTime())
+		}
+	}
+	return a.appendInGap(free, st, at, v, h, fh)
+}
+
+// resolveLateSeries sets both a.ref and a.lset. The rejected in-order append may have created the series, or the
+// caller's cached reference may be outdated.
+func (a *batchAppender) resolveLateSeries(at int64) error {
+	if a.ref != 0 && !a.lset.IsEmpty() {
+		return nil
+	}
+	unknown := a.ref == 0
+	if err := a.resolveByLabels(); err != nil {
+		return err
+	}
+	if unknown && a.ref != 0 && at < a.tenant.minInOrderTime() {
+		a.tenant.idleCache.addIdle() // A backlog can replay days of churn, which must not use up the series limit.
+	}
+	return nil
+}
+
+// findNext searches for the current series' first sample within a block range from the given time.
+func (a *batchAppender) findNext(at int64) (search, error) {
+	if err := a.finder.wait(a.ctx); err != nil {
+		return search{}, err
+	}
+	next, err := a.finder.first(a.ref, a.lset, at, at+a.tenant.ing.cfg.BlockDuration.Milliseconds())
+	if err != nil {
+		return search{}, series.Errorf(series.KindOf(err), "look up %s at %s: %w", a.labels(), formatTime(at), err)
+	}
+	return next, nil
+}
+
+// checkDuplicate reports whether old has the given value, and rejects the current sample if not.
+func (a *batchAppender) checkDuplicate(old sample, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) bool {
+	if old.equal(v, h, fh) {
+		return true
+	}
+	a.rejectConflict(old.t, old.String(), formatValue(v, h, fh))
+	return false
+}
+
+// appendInGap appends a sample whose timestamp is known to be unused, unless the out-of-order head is full.
+func (a *batchAppender) appendInGap(
+	free gap, st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+) (stored bool, err error) {
+	if !a.oooAdmitted {
+		if err := a.tenant.admitOOO(); err != nil {
+			a.rejectRetryable("append late sample of", err)
+			return false, nil
+		}
+		a.oooAdmitted = true
 	}
 	if err := a.tryAppend(st, at, v, h, fh, false); err != nil {
 		return false, a.handleAppendErr(at, err)
 	}
+	a.tenant.ooo.lookups.recordSample(a.ref, at, free)
+	a.ooo.add(oooCount{samples: 1, minTime: at, since: a.now})
+	a.tenant.ing.metrics.oooSamples.Inc()
 	return true, nil
 }
 
@@ -619,15 +682,12 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 		if memory.permanent { // Memory has been full for a while, and more retries would hold up existing series.
 			a.reject(series.ReasonMemoryFull, memory.Error)
 		} else {
-			a.rejectRetryable(memory)
+			a.rejectRetryable("create series", memory)
 		}
 	case errors.As(err, &unannounced):
-		a.rejectRetryable(unannounced)
+		a.rejectRetryable("create series", unannounced)
 	case errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
 		a.reject(series.ReasonConflict, err.Error)
-	case errors.Is(err, storage.ErrTooOldSample), errors.Is(err, storage.ErrOutOfBounds),
-		errors.Is(err, storage.ErrOutOfOrderSample):
-		a.rejectTooOld(at)
 	case errors.As(err, &limit):
 		a.reject(series.ReasonSeriesLimit, limit.Error)
 	case errors.As(err, &invalid):
@@ -640,18 +700,20 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 	return nil
 }
 
-// rejectRetryable rejects the current sample, whose series cannot be created yet, and asks the client to retry.
-func (a *batchAppender) rejectRetryable(err error) {
+// rejectRetryable rejects the current sample, because the named operation on its series is not possible yet, and asks
+// the client to retry.
+func (a *batchAppender) rejectRetryable(operation string, err error) {
 	a.res.Shed++
 	if a.res.OnShed != nil {
 		a.res.OnShed(a.entryIdx, a.sampleIdx)
 	}
 	if a.res.ShedErr == nil {
-		a.res.ShedErr = series.Errorf(series.Unavailable, "create series %s: %w", a.labels(), err)
+		a.res.ShedErr = series.Errorf(series.Unavailable, "%s %s: %w", operation, a.labels(), err)
 	}
 }
 
-func (a *batchAppender) rejectTooOld(at int64) {
+func (a *batchAppender) rejectOutsideWindow(at int64) {
+	a.tenant.tooOld.add(at, a.now)
 	a.reject(series.ReasonTooOld, func() string {
 		newest, from := a.tenant.referenceTime(a.now), "the tenant's newest sample"
 		if newest == a.now {
@@ -660,6 +722,13 @@ func (a *batchAppender) rejectTooOld(at int64) {
 		behind := time.Duration(newest-at) * time.Millisecond
 		return fmt.Sprintf("timestamp %s is %s behind %s, outside the out-of-order time window of %s",
 			formatTime(at), behind, from, a.tenant.ing.cfg.OutOfOrderTimeWindow)
+	})
+}
+
+func (a *batchAppender) rejectExpired(at int64, rule *retention.Rule) {
+	a.tenant.tooOld.add(at, a.now)
+	a.reject(series.ReasonTooOld, func() string {
+		return fmt.Sprintf("timestamp %s is past the raw retention of rule %s", formatTime(at), rule.Text)
 	})
 }
 

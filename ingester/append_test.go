@@ -113,7 +113,7 @@ func TestManySamplesAtOneTimestampInOneEntry(t *testing.T) {
 func TestPartialRejection(t *testing.T) {
 	for _, position := range []int{0, 250, 499} {
 		for name, bad := range map[string]series.Sample{
-			"too old":  sampleAt(-5*time.Hour, 1),
+			"too old":  sampleAt(-8*day, 1),
 			"conflict": sampleAt(0, 99),
 		} {
 			t.Run(fmt.Sprint(name, " at ", position), func(t *testing.T) {
@@ -142,7 +142,7 @@ func TestPartialRejection(t *testing.T) {
 // A client can deliver its backlog after an outage. Resends are no-ops, and the error for a sample outside the
 // out-of-order window says how far behind it is.
 func TestBacklogAfterOutage(t *testing.T) {
-	ti := newTestIngester(t, nil)
+	ti := newTestIngester(t, twoHourWindow)
 	a, b := metric("a"), metric("b")
 	var want []string
 	for m := range 10 {

@@ -28,7 +28,7 @@ func BenchmarkBackfill(b *testing.B) {
 		}
 	}
 	b.ReportMetric(b.Elapsed().Seconds(), "s-to-write")
-	for t, due := ti.tenants["a"], true; due || t.compacting.Load(); _, _, due = t.nextBlock() {
+	for t := ti.tenants["a"]; t.blockDue() || t.compacting.Load(); {
 		time.Sleep(10 * time.Millisecond)
 	}
 	observe()

@@ -22,7 +22,10 @@ func TestAppendAfterFutureSample(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 1000 * time.Hour }) // Keep all blocks on disk.
+			ti := newTestIngester(t, func(c *Config) {
+				twoHourWindow(c)
+				c.LocalRetention = 1000 * time.Hour // Keep all blocks on disk.
+			})
 			x, y := metric("x"), metric("y")
 			// The clock starts at base+3h. Set it 26 hours ahead for one sample, and then correct it.
 			ti.clock.advance(26 * time.Hour)
@@ -63,7 +66,7 @@ func TestFutureSampleDoesNotShortenOOOWindow(t *testing.T) {
 		"in the past":             -30 * time.Minute,
 	} {
 		t.Run(name, func(t *testing.T) {
-			ti := newTestIngester(t, nil)
+			ti := newTestIngester(t, twoHourWindow)
 			now := 3 * time.Hour // The fake clock's time.
 			ti.append("a", new(batch).floats(metric("a"), sampleAt(now-window/2, 1)))
 			ti.append("a", new(batch).floats(metric("b"), sampleAt(now+newest, 1)))
@@ -102,6 +105,7 @@ func TestCompactionAfterFutureSample(t *testing.T) {
 		ti.append("a", new(batch).floats(metric("y"), sampleAt(now, 1)))
 		ti.clock.advance(time.Minute)
 		ti.runMaintenance(t.Context())
+		ti.waitForCompaction("a")
 	}
 	require.EqualValues(t, 120, ti.samplesInBucket(), "one compaction, of the first two hours")
 }

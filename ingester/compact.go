@@ -9,8 +9,11 @@ import (
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
@@ -43,10 +46,10 @@ func (t *tenantDB) blockWidth(from int64) int64 {
 	return blockWidth(from, t.ing.now().UnixMilli(), t.ing.cfg.BlockDuration.Milliseconds(), t.db.Head().NumSeries())
 }
 
-// nextBlock returns the inclusive time range of the next block to cut from the head. The block is due for compaction
-// once that range can no longer receive in-order samples.
-func (t *tenantDB) nextBlock() (from, to int64, due bool) {
-	oldest, newest := t.db.Head().MinTime(), t.db.Head().MaxTime()
+// nextBlock returns the inclusive time range of the next block to cut from the head, given the head's newest timestamp.
+// The block is due for compaction once that range can no longer receive in-order samples.
+func (t *tenantDB) nextBlock(newest int64) (from, to int64, due bool) {
+	oldest := t.db.Head().MinTime()
 	if oldest > newest {
 		return 0, 0, false // The head is empty.
 	}
@@ -55,12 +58,17 @@ func (t *tenantDB) nextBlock() (from, to int64, due bool) {
 	return from, to, newest-to > t.ing.cfg.BlockDuration.Milliseconds()/2
 }
 
+func (t *tenantDB) blockDue() bool {
+	_, _, due := t.nextBlock(t.db.Head().MaxTime())
+	return due
+}
+
 // compactionBackoff is the minimum delay before a failed head compaction is retried.
 const compactionBackoff = time.Second
 
-// triggerCompaction starts compacting the head in the background if a block is due and no compaction is running.
+// triggerCompaction starts compacting the head in the background if that is due and no compaction is running.
 func (t *tenantDB) triggerCompaction() {
-	if _, _, due := t.nextBlock(); !due || t.dirDeleted.Load() || !t.compacting.CompareAndSwap(false, true) {
+	if !t.blockDue() && !t.oooDue() || t.dirDeleted.Load() || !t.compacting.CompareAndSwap(false, true) {
 		return
 	}
 	if !t.retainIfOpen() { // The reference makes close wait for the compaction.
@@ -93,35 +101,78 @@ func (t *tenantDB) compactDue(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// compactOOO writes the head's out-of-order samples to blocks.
-func (t *tenantDB) compactOOO(ctx context.Context) error {
-	t.compactMu.Lock()
-	defer t.compactMu.Unlock()
-	if t.headDirsDeleted() {
-		return nil // tenantDB.salvage saves the samples instead.
-	}
-	return t.compactOOOLocked(ctx)
-}
-
-func (t *tenantDB) compactOOOLocked(ctx context.Context) error {
-	if err := t.db.CompactOOOHead(ctx); err != nil {
-		return fmt.Errorf("compact out-of-order head of tenant %s: %w", t.name, err)
-	}
-	return nil
-}
-
 // compactNextBlock compacts the head's oldest block if it is due, and reports whether it did.
 func (t *tenantDB) compactNextBlock() (compacted bool, err error) {
 	t.compactMu.Lock()
 	defer t.compactMu.Unlock()
-	from, to, due := t.nextBlock()
+	// An append that began before the newest sample arrived can still lower the head's minimum time, and truncation
+	// would drop what lies before the block.
+	newest := t.db.Head().MaxTime()
+	t.waitForAppends()
+	from, to, due := t.nextBlock(newest)
 	if !due || t.dirDeleted.Load() {
 		return false, nil
 	}
+	unfence, err := t.fenceHeadStart(to + 1)
+	if err != nil {
+		return false, err
+	}
+	defer unfence()
+	// Concurrent appends to one series can turn out to be out of order on commit, which TSDB does not report.
+	t.ooo.add(oooCount{samples: 1, minTime: from, since: t.ing.now().UnixMilli()})
 	if err := t.db.CompactHead(tsdb.NewRangeHeadWithIsolationDisabled(t.db.Head(), from, to)); err != nil {
 		return false, fmt.Errorf("compact head from %s to %s: %w", formatTime(from), formatTime(to), err)
 	}
 	return true, nil
+}
+
+// fence is a time range that appends must stay out of until lifted is closed.
+type fence struct {
+	gap
+	lifted chan struct{}
+}
+
+// fenceHeadStart keeps appends from adding an in-order sample ahead of the oldest one at or after from (Unix ms), until
+// unfence is called. After a truncation, TSDB moves the head's minimum time up to the oldest sample that its scan has
+// seen. An older one that was committed during the scan would be hidden, and dropped by the next truncation. The fence
+// is empty unless writes have just resumed after a pause. The caller must hold compactMu.
+func (t *tenantDB) fenceHeadStart(from int64) (unfence func(), err error) {
+	f := &fence{gap{t.minInOrderTime(), math.MaxInt64}, make(chan struct{})}
+	var metas []chunks.Meta
+	remaining := tsdb.NewRangeHead(t.db.Head(), from, math.MaxInt64)
+	err = forEachSeries(t.ing.ctx, remaining, &metas, func(storage.SeriesRef, labels.Labels) error {
+		if len(metas) > 0 {
+			f.to = min(f.to, metas[0].MinTime)
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, fmt.Errorf("find oldest sample in head of tenant %s: %w", t.name, err)
+	}
+	t.fence.Store(f)
+	t.waitForAppends()
+	return func() {
+		t.fence.Store(nil)
+		close(f.lifted)
+	}, nil
+}
+
+// enterBarrier read-locks appendBarrier once no fence is in the way of b. It fails if ctx is done first.
+func (t *tenantDB) enterBarrier(ctx context.Context, b *series.Batch) error {
+	for {
+		t.appendBarrier.RLock()
+		f := t.fence.Load()
+		if f == nil || oldestSince(b, f.from) >= f.to {
+			return nil
+		}
+		t.appendBarrier.RUnlock()
+		fair.Idle(ctx)
+		select {
+		case <-f.lifted:
+		case <-ctx.Done():
+			return series.Errorf(series.Unavailable, "wait for head compaction: %w", context.Cause(ctx))
+		}
+	}
 }
 
 // Limits on how far a backfill may run ahead of compaction and uploads. They bound memory, WAL and disk usage.
@@ -185,6 +236,22 @@ func batchMaxTime(b *series.Batch) int64 {
 	return newest
 }
 
+// oldestSince returns the oldest timestamp in b that is at least from, or math.MaxInt64 if there is none.
+func oldestSince(b *series.Batch, from int64) int64 {
+	oldest := int64(math.MaxInt64)
+	for i := range b.Samples {
+		if t := b.Samples[i].T; t >= from {
+			oldest = min(oldest, t)
+		}
+	}
+	for i := range b.Histograms {
+		if t := b.Histograms[i].T; t >= from {
+			oldest = min(oldest, t)
+		}
+	}
+	return oldest
+}
+
 // compactHead compacts the entire head, including out-of-order samples, into aligned blocks. Writes fail while it runs.
 // The caller must hold a reference to the tenant (see retain).
 func (t *tenantDB) compactHead(ctx context.Context) error {
@@ -198,6 +265,9 @@ func (t *tenantDB) compactHead(ctx context.Context) error {
 	head := t.db.Head()
 	// Capture the bounds, because compaction changes both the head's minimum and maximum time.
 	mint, maxt := head.MinTime(), head.MaxTime()
+	if mint <= maxt {
+		t.ooo.add(oooCount{samples: 1, minTime: mint, since: t.ing.now().UnixMilli()}) // See compactNextBlock.
+	}
 	for mint <= maxt {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -253,6 +323,9 @@ func (c barrierCompactor) Write(
 	c.tenant.writingBlock.Store(true)
 	defer c.tenant.writingBlock.Store(false)
 	c.tenant.waitForAppends()
+	if head, ok := b.(*tsdb.OOOCompactionHead); ok {
+		return c.writeOOO(dest, head, base)
+	}
 	if base == nil || !isEvictionBlock(base) {
 		return c.Compactor.Write(dest, b, mint, maxt, base)
 	}

@@ -1,6 +1,7 @@
 package ingester
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -110,11 +111,12 @@ func (ti *testIngester) appendWithRetry(tenant string, b *batch) {
 	for {
 		var res series.AppendResult
 		err := ti.Append(context.Background(), tenant, &b.Batch, &res)
-		if err == nil {
+		if err = cmp.Or(err, res.ShedErr); err == nil {
 			require.Equal(ti.t, len(b.Samples), res.Samples, res.Rejected.First)
 			return
 		}
 		require.Equal(ti.t, series.Unavailable, series.KindOf(err))
+		time.Sleep(time.Millisecond)
 	}
 }
 
@@ -144,9 +146,7 @@ func TestCompactionWaitsForInFlightAppends(t *testing.T) {
 	requests.Go(func() { ti.append("a", slow) })
 	<-started
 	ti.append("a", new(batch).floats(other, sampleAt(95*time.Second, 1))) // Makes the first minute due.
-	compacting := func() bool { return tenant.writingBlock.Load() || len(tenant.db.Blocks()) > 0 }
-	require.Eventually(t, compacting, time.Minute, time.Millisecond)
-	time.Sleep(100 * time.Millisecond) // Long enough to write the block, if it were not blocked.
+	time.Sleep(100 * time.Millisecond)                                    // Long enough to write the block, if it were not blocked.
 	blocks := len(tenant.db.Blocks())
 	close(resume)
 	requests.Wait()

@@ -15,8 +15,10 @@ type Config struct {
 	// BlockDuration is the time range of the TSDB blocks compacted from the head. Only tests use less than 2h.
 	BlockDuration time.Duration
 	// OutOfOrderTimeWindow is how far a sample may lag behind the tenant's newest sample. It bounds the backlog that a
-	// client can deliver after an outage.
+	// client can deliver after an outage. A longer window costs nothing until it is used.
 	OutOfOrderTimeWindow time.Duration
+	// minOOOCompaction is the number of out-of-order samples from which even a small head compacts them early.
+	minOOOCompaction int64
 	// LocalRetention is how long an uploaded block is kept on disk, measured from its newest sample, so that queries
 	// for recent data do not need the bucket. A block is never deleted before it has been uploaded.
 	LocalRetention time.Duration
@@ -66,7 +68,8 @@ type Config struct {
 func DefaultConfig() Config {
 	return Config{
 		BlockDuration:          2 * time.Hour,
-		OutOfOrderTimeWindow:   2 * time.Hour,
+		OutOfOrderTimeWindow:   7 * 24 * time.Hour,
+		minOOOCompaction:       1 << 22,
 		IndexCacheBytes:        64 << 20,
 		LocalRetention:         6 * time.Hour,
 		VisibleAfter:           15 * time.Minute,

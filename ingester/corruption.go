@@ -47,10 +47,6 @@ func (c monitoredChunkReader) ChunkOrIterable(meta chunks.Meta) (chunkenc.Chunk,
 	return chunk, iterable, err
 }
 
-func (t *tenantDB) blockQuerier(b tsdb.BlockReader, mint, maxt int64) (storage.Querier, error) {
-	return tsdb.NewBlockQuerier(t.monitor(b), mint, maxt)
-}
-
 // monitor wraps b in a monitoredBlock if it is a persisted block. The head is not wrapped because that would hide an
 // optional interface of its chunk reader, which copies chunks that are still being appended to.
 func (t *tenantDB) monitor(b tsdb.BlockReader) tsdb.BlockReader {

@@ -37,8 +37,9 @@ func (l lossRange) union(o lossRange) lossRange {
 
 // walLossRange returns the time range in which the faults in r may have lost samples. Samples are logged at most window
 // ms out of order, so the lost ones lie within window of those logged just before and after a fault. If a series record
-// was lost, so are all later samples of its series (they are orphaned), and the range extends to now.
-func walLossRange(r walrepair.Report, window, now int64) lossRange {
+// was lost, so are all later samples of its series (they are orphaned), and the range extends to now. In-order
+// samples lag by at most inOrderWindow.
+func walLossRange(r walrepair.Report, inOrderWindow, window, now int64) lossRange {
 	total := lossRange{math.MaxInt64, math.MinInt64}
 	for _, f := range r.Faults {
 		if !losesAckedData(f) {
@@ -48,7 +49,11 @@ func walLossRange(r walrepair.Report, window, now int64) lossRange {
 		if to == 0 || r.OrphanedSamples > 0 {
 			to = now
 		}
-		total = total.union(lossRange{from - window, to + window})
+		lag := inOrderWindow
+		if f.InWBL() || r.OrphanedSamples > 0 {
+			lag = window // Otherwise the WBL still has the out-of-order samples.
+		}
+		total = total.union(lossRange{from - lag, to + window})
 	}
 	total.MaxTime = min(total.MaxTime, now)
 	return total

@@ -73,6 +73,12 @@ const minEvictionDivisor = 20
 // evictInactive evicts stale series and then, if the head is still above evictionThreshold, idle ones.
 func (t *tenantDB) evictInactive(ctx context.Context) error {
 	head := t.db.Head()
+	// The series of a backlog leave the head with its out-of-order samples.
+	if worthEvicting(uint64(t.ooo.total().samples), head) {
+		if err := t.compactOOO(ctx); err != nil {
+			return err
+		}
+	}
 	// Ignore the series that the last eviction could not remove, because they would most likely stay again.
 	stale := head.NumStaleSeries()
 	stale -= min(stale, t.eviction.staleRemaining)

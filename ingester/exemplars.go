@@ -46,7 +46,7 @@ func (t *tenantDB) growExemplarStorage() error {
 	if err := disk.WriteFile(filepath.Join(t.dir, exemplarsFile), nil); err != nil {
 		return fmt.Errorf("write exemplar marker file: %w", err)
 	}
-	if err := t.applyConfig(int64(t.ing.cfg.MaxExemplars), t.skew.Load()); err != nil {
+	if err := t.setExemplarCapacity(int64(t.ing.cfg.MaxExemplars)); err != nil {
 		return fmt.Errorf("resize exemplar storage: %w", err)
 	}
 	t.hasExemplars.Store(true)

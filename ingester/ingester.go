@@ -5,7 +5,8 @@
 // The package maintains these invariants:
 //
 //   - A sample is in the WAL (or the WBL, the log of out-of-order samples) before it is acknowledged.
-//   - A series has one value per timestamp. Resending it succeeds; sending a different value is a conflict.
+//   - A series has one value per timestamp. Resending it succeeds. Sending a different value is a conflict, as long as
+//     the first is within the local retention.
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
 //   - Data loss is reported before the corrupt files are repaired or quarantined, so that a crash cannot hide it.
 //   - Reading a tenant whose data is unavailable returns an error, never an empty result.
@@ -39,6 +40,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/local"
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/fair"
@@ -56,6 +58,8 @@ type Options struct {
 	Now func() time.Time
 	// ReplicaLabels returns a tenant's HA replica labels. If it is nil, no tenant has any.
 	ReplicaLabels func(tenant string) []string
+	// Retention returns a tenant's retention rules, which limit the age of late samples. It may be nil.
+	Retention retention.Func
 	// HostCrashed indicates that the host rebooted while a previous process was using the directory. The end of the
 	// WAL may never have reached the disk, which leaves no detectable corruption, so data loss is assumed.
 	HostCrashed bool
@@ -444,6 +448,7 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 	if err := t.salvage(ctx); err != nil {
 		return err
 	}
+	t.saveTooOld()
 	if t.needsReopen() && i.diskErr.Load() == nil {
 		if err := t.reopen(); err != nil {
 			return err
@@ -461,9 +466,6 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 			}
 		}
 		t.triggerCompaction() // Retries a failed compaction even if writes have stopped.
-		if err := t.compactOOOIfSkewed(ctx, i.now()); err != nil {
-			return err
-		}
 		t.verifySuspectBlocks()
 		t.maybeRewriteSeriesBackup()
 		return t.uploadPending(ctx, false)
@@ -523,6 +525,7 @@ func (i *Ingester) Close() error {
 	i.wg.Wait()
 	i.forEachOpen((*tenantDB).checkHeadDirs)
 	for _, t := range i.sortedTenants() {
+		t.saveTooOld()
 		if err := t.salvage(context.Background()); err != nil {
 			t.log.Error("WAL was deleted and saving the head failed, recent samples may be lost", "err", err)
 		}

@@ -2,183 +2,338 @@ package ingester
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"maps"
 	"math"
+	"os"
+	"path/filepath"
 	"slices"
-	"strconv"
+	"sync"
+	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/index"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/retention"
 )
 
-// sample is a stored float or histogram value.
-type sample struct {
-	v  float64
-	h  *histogram.Histogram
-	fh *histogram.FloatHistogram
+// A sender's backlog goes to TSDB's out-of-order head, where queries see it at once. That head is a buffer of bounded
+// size, however long the backlog is: it is compacted into blocks when it is half full, and late samples must be retried
+// while it is full. Those blocks are uploaded and deleted like any other.
+
+// tsdbOOOWindow is the out-of-order window of TSDB, in ms. It is long enough never to apply, because TSDB measures it
+// from the newest sample even if that is in the future. minOOOTime is the real limit.
+const tsdbOOOWindow = 1 << 50
+
+// referenceTime returns the time from which the out-of-order window is measured: the tenant's newest timestamp, capped
+// at now. Both are in Unix ms.
+func (t *tenantDB) referenceTime(now int64) int64 { return min(t.db.Head().MaxTime(), now) }
+
+// minOOOTime returns the oldest timestamp accepted for an out-of-order sample, in Unix ms.
+func (t *tenantDB) minOOOTime(now int64) int64 {
+	cfg := &t.ing.cfg
+	window := cfg.OutOfOrderTimeWindow
+	if t.db.Head().MaxTime() > now+cfg.CreationGracePeriod.Milliseconds() {
+		// A clock was ahead, so every sample looks out of order to TSDB. Match its tolerance for in-order samples.
+		window = max(window, cfg.BlockDuration/2)
+	}
+	return t.referenceTime(now) - window.Milliseconds()
 }
 
-// equal reports whether s has the given value. Floats are compared bitwise, so NaN equals itself and 0 differs from -0.
-func (s sample) equal(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) bool {
+// minInOrderTime returns the oldest timestamp that TSDB accepts in order, in Unix ms. It never decreases.
+func (t *tenantDB) minInOrderTime() int64 {
+	if oldest, ok := t.db.Head().AppendableMinValidTime(); ok {
+		return oldest
+	}
+	return math.MinInt64
+}
+
+// minHeadTime returns a lower bound on the timestamps in the head, in Unix ms, or math.MaxInt64 if it is empty.
+func (t *tenantDB) minHeadTime() int64 {
+	if t.db.Head().NumSeries() == 0 {
+		return math.MaxInt64
+	}
+	oldest := t.db.Head().MinTime() // Read this first; see compactNextBlock.
+	if c := t.ooo.total(); c.samples > 0 {
+		oldest = min(oldest, c.minTime)
+	}
+	return oldest
+}
+
+// expiredBy returns the retention rule under which a late sample has already expired, or nil. The day's other raw
+// samples may be gone, so its aggregates could not be updated. Times are in Unix ms.
+func (t *tenantDB) expiredBy(ls labels.Labels, at, now int64) *retention.Rule {
+	day := block.Ranges(t.ing.cfg.BlockDuration.Milliseconds()).Day(at)
+	return t.ing.opts.Retention.For(t.name).RawExpired(ls, day.To, time.UnixMilli(t.referenceTime(now)))
+}
+
+// oooHead tracks the contents of TSDB's out-of-order head. TSDB does not count its samples, and after a truncation it
+// reports the start of its window as their minimum time.
+type oooHead struct {
+	mu sync.Mutex // Guards the counts.
+	// INVARIANT: Samples are added to filling before they are committed.
+	filling    oooCount
+	compacting oooCount // Of the running compaction, or the last one if it failed.
+
+	written atomic.Pointer[oooBlocks] // Nil from the start of a compaction until it has written its blocks.
+	lookups lookupCache               // Guarded by createMu.
+}
+
+// oooCount describes out-of-order samples. Times are in Unix ms, and meaningless without samples.
+type oooCount struct {
+	samples int64
+	minTime int64 // The oldest timestamp.
+	since   int64 // When the first sample arrived.
+}
+
+func (c *oooCount) add(other oooCount) {
 	switch {
-	case s.h != nil && h == nil && fh == nil:
-		return value.IsStaleNaN(v) && value.IsStaleNaN(s.h.Sum) // Staleness markers are sent as floats.
-	case s.fh != nil && h == nil && fh == nil:
-		return value.IsStaleNaN(v) && value.IsStaleNaN(s.fh.Sum)
-	case s.h != nil:
-		return h != nil && s.h.Equals(h)
-	case s.fh != nil:
-		return fh != nil && s.fh.Equals(fh)
-	default:
-		return h == nil && fh == nil && math.Float64bits(s.v) == math.Float64bits(v)
+	case c.samples == 0:
+		*c = other
+	case other.samples > 0:
+		c.samples += other.samples
+		c.minTime = min(c.minTime, other.minTime)
+		c.since = min(c.since, other.since)
 	}
 }
 
-func (s sample) String() string { return formatValue(s.v, s.h, s.fh) }
-
-func formatValue(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) string {
-	switch {
-	case h != nil:
-		return fmt.Sprintf("histogram(count %d, sum %v)", h.Count, h.Sum)
-	case fh != nil:
-		return fmt.Sprintf("histogram(count %v, sum %v)", fh.Count, fh.Sum)
-	default:
-		return strconv.FormatFloat(v, 'g', -1, 64)
+// init accounts for the samples that were replayed from the WBL. Their number is unknown, so they are due at once.
+func (h *oooHead) init(head *tsdb.Head) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.filling, h.compacting = oooCount{}, oooCount{}
+	h.written.Store(nil)
+	if head.MinOOOTime() <= head.MaxOOOTime() {
+		h.filling = oooCount{samples: 1, minTime: head.MinOOOTime()}
 	}
 }
 
-// sampleFinder looks up the stored value of a series at a timestamp. TSDB appends out-of-order samples without checking
-// for duplicates, so it would keep both values, and queries would return an arbitrary one.
-type sampleFinder struct {
-	// guard is a querier over all time that is only held open, never read. findInHead bypasses TSDB's tracking of
-	// readers, so without guard, TSDB could truncate the head or unmap chunk files during a lookup.
-	guard storage.Querier
-	gate  *readerGate
-
-	builder labels.ScratchBuilder
-	metas   []chunks.Meta
-	it      chunkenc.Iterator
+func (h *oooHead) add(c oooCount) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.filling.add(c)
 }
 
-// readerGateTimeout is how long a lookup yields to an eviction (see readerGate) before it proceeds anyway. Waiting
-// longer would stall its client and, if it holds createMu, every client that creates series.
-const readerGateTimeout = time.Second
+func (h *oooHead) total() oooCount {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	c := h.filling
+	c.add(h.compacting)
+	return c
+}
 
-// wait blocks for up to readerGateTimeout while an eviction waits for the head's readers to finish. If guard is already
-// open, waiting would only delay the eviction. It fails only if ctx is done.
-func (f *sampleFinder) wait(ctx context.Context) error {
-	if f.guard != nil {
-		return nil
+func (h *oooHead) beginCompaction() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.compacting.add(h.filling)
+	h.filling = oooCount{}
+	h.written.Store(nil)
+}
+
+func (h *oooHead) endCompaction() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.compacting = oooCount{}
+}
+
+// The cost of a compaction depends on the number of series in the head, so it waits for a number of out-of-order
+// samples that is proportional. A series keeps up to 32 of them uncompressed, at 40 bytes each.
+const (
+	oooSamplesPerSeries = 128
+	// oooMemoryFullDivisor shrinks the out-of-order head while memory is full.
+	oooMemoryFullDivisor = 32
+)
+
+// oooThreshold returns the number of samples from which the out-of-order head is compacted. It can hold twice as many.
+func (t *tenantDB) oooThreshold() int64 {
+	samples := max(t.ing.cfg.minOOOCompaction, oooSamplesPerSeries*int64(t.db.Head().NumSeries()))
+	if t.ing.memFull.Load() {
+		return samples / oooMemoryFullDivisor
 	}
-	bounded, cancel := context.WithTimeout(ctx, readerGateTimeout)
-	defer cancel()
-	if err := f.gate.wait(bounded); err != nil && ctx.Err() != nil {
-		return err
+	return samples
+}
+
+// oooDue reports whether the out-of-order head should be compacted without waiting for the next in-order block.
+func (t *tenantDB) oooDue() bool {
+	c := t.ooo.total()
+	if c.samples == 0 {
+		return false
+	}
+	return c.samples >= t.oooThreshold() || t.ing.now().UnixMilli()-c.since >= t.ing.cfg.BlockDuration.Milliseconds()
+}
+
+var errOOOHeadFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
+	"and check the ingester's log for errors if this persists")
+
+// admitOOO returns an error if out-of-order samples must wait for compaction or uploads to catch up.
+func (t *tenantDB) admitOOO() error {
+	if t.ooo.total().samples >= 2*t.oooThreshold() || len(t.db.Blocks()) >= maxLocalBlocks {
+		return errOOOHeadFull
 	}
 	return nil
 }
 
-// find returns the series' sample at the given Unix ms, and whether there is one. Unless a block covers that time, it
-// reads the head by reference, which avoids an index lookup.
-func (f *sampleFinder) find(
-	ctx context.Context, db *tsdb.DB, ref storage.SeriesRef, ls labels.Labels, at int64,
-) (sample, bool, error) {
-	if f.guard == nil {
-		var err error
-		if f.guard, err = db.Querier(math.MinInt64, math.MaxInt64); err != nil {
-			return sample{}, false, err
-		}
+// compactOOO writes the head's out-of-order samples to blocks.
+func (t *tenantDB) compactOOO(ctx context.Context) error {
+	t.compactMu.Lock()
+	defer t.compactMu.Unlock()
+	if t.headDirsDeleted() {
+		return nil // tenantDB.salvage saves the samples instead.
 	}
-	covers := func(b *tsdb.Block) bool { return b.OverlapsClosedInterval(at, at) }
-	if !slices.ContainsFunc(db.Blocks(), covers) {
-		if s, found, err := f.findInHead(db.Head(), ref, at); err == nil {
-			return s, found, nil
-		}
-		// The head changed concurrently, so the sample may now be in a block.
-	}
-	return f.findByLabels(ctx, db, ls, at)
+	return t.compactOOOLocked(ctx)
 }
 
-func (f *sampleFinder) findInHead(head *tsdb.Head, ref storage.SeriesRef, at int64) (sample, bool, error) {
-	index := tsdb.NewHeadAndOOOIndexReader(head, at, at, at, 0)
-	if err := index.Series(ref, &f.builder, &f.metas); err != nil {
-		return sample{}, false, err
-	}
-	reader := tsdb.NewHeadAndOOOChunkReader(head, at, at, nil, nil, 0)
-	defer reader.Close()
-	for _, m := range f.metas {
-		if at < m.MinTime || at > m.MaxTime {
-			continue
-		}
-		chunk, iterable, err := reader.ChunkOrIterable(m)
-		if err != nil {
-			return sample{}, false, err
-		}
-		if iterable == nil {
-			iterable = chunk
-		}
-		f.it = iterable.Iterator(f.it)
-		if s, found := seek(f.it, at); found || f.it.Err() != nil {
-			return s, found, f.it.Err()
-		}
-	}
-	return sample{}, false, nil
-}
-
-// findByLabels queries the head and the local blocks.
-func (f *sampleFinder) findByLabels(
-	ctx context.Context, db *tsdb.DB, ls labels.Labels, at int64,
-) (sample, bool, error) {
-	q, err := db.Querier(at, at)
+func (t *tenantDB) compactOOOLocked(ctx context.Context) error {
+	t.ooo.beginCompaction()
+	unfence, err := t.fenceHeadStart(math.MinInt64) // Also waits for the commits of the samples counted so far.
 	if err != nil {
-		return sample{}, false, err
+		return err
 	}
-	defer q.Close()
-	matchers := make([]*labels.Matcher, 0, ls.Len())
-	ls.Range(func(l labels.Label) {
-		matchers = append(matchers, labels.MustNewMatcher(labels.MatchEqual, l.Name, l.Value))
+	defer unfence()
+	if err := t.db.CompactOOOHead(ctx); err != nil {
+		return fmt.Errorf("compact out-of-order head of tenant %s: %w", t.name, err)
+	}
+	t.ooo.endCompaction()
+	t.idleCache.invalidate() // It counts the series that had only late samples, which are gone now.
+	if err := t.createMu.lock(ctx); err != nil {
+		return err
+	}
+	defer t.createMu.unlock()
+	t.ooo.lookups = lookupCache{}
+	return nil
+}
+
+// oooBlocks describes the output of a compaction of the out-of-order head.
+type oooBlocks struct {
+	ids       []ulid.ULID
+	lastChunk chunks.ChunkDiskMapperRef // The blocks have all out-of-order chunks up to this one.
+}
+
+// lastCompactedChunk returns the reference up to which out-of-order chunks must be read from db's blocks, or 0. Once
+// TSDB has loaded those blocks, it removes the chunks without regard to queriers that were opened afterward.
+func (h *oooHead) lastCompactedChunk(db *tsdb.DB) chunks.ChunkDiskMapperRef {
+	w := h.written.Load()
+	if w == nil {
+		return 0
+	}
+	if slices.ContainsFunc(db.Blocks(), func(b *tsdb.Block) bool { return slices.Contains(w.ids, b.Meta().ULID) }) {
+		return w.lastChunk
+	}
+	return 0
+}
+
+// writeOOO writes all chunks that TSDB is about to remove from the out-of-order head.
+//
+// TSDB removes every chunk up to the last one that its scan of the head has cut, but asks only for the series and time
+// ranges that it saw during that scan. Appends continue meanwhile, so a series that the scan has passed or never listed
+// can cut an earlier chunk, which would be lost. The set of chunks is final by the time of TSDB's first call, so that
+// call scans again and writes everything. The calls for further time ranges do nothing.
+func (c barrierCompactor) writeOOO(
+	dest string, head *tsdb.OOOCompactionHead, base *tsdb.BlockMeta,
+) (ids []ulid.ULID, err error) {
+	t := c.tenant
+	if t.ooo.written.Load() != nil {
+		return nil, nil
+	}
+	plans, err := t.planOOOBlocks(head)
+	if err != nil {
+		return nil, fmt.Errorf("scan out-of-order head: %w", err)
+	}
+	for _, start := range slices.Sorted(maps.Keys(plans)) {
+		p := plans[start]
+		reader := oooBlockReader{head.CloneForTimeRange(p.mint, p.maxt), t.db.Head(), p.series}
+		written, err := c.Compactor.Write(dest, reader, p.mint, p.maxt+1, base)
+		if err != nil {
+			for _, id := range ids { // The retry writes them again.
+				err = errors.Join(err, os.RemoveAll(filepath.Join(dest, id.String())))
+			}
+			return nil, err
+		}
+		ids = append(ids, written...)
+	}
+	t.ooo.written.Store(&oooBlocks{ids, head.LastMmapRef()})
+	return ids, nil
+}
+
+// oooBlockPlan is a block to write from the out-of-order head.
+type oooBlockPlan struct {
+	mint, maxt int64 // Inclusive, in Unix ms.
+	series     []storage.SeriesRef
+}
+
+// planOOOBlocks divides the chunks of head among aligned blocks, and returns those by the start of their range.
+func (t *tenantDB) planOOOBlocks(head *tsdb.OOOCompactionHead) (map[int64]*oooBlockPlan, error) {
+	ix, err := head.CloneForTimeRange(math.MinInt64, math.MaxInt64).Index()
+	if err != nil {
+		return nil, err
+	}
+	defer ix.Close()
+	now, numSeries := t.ing.now().UnixMilli(), t.db.Head().NumSeries()
+	plans := map[int64]*oooBlockPlan{}
+	add := func(ref storage.SeriesRef, mint, maxt int64) {
+		for mint <= maxt {
+			width := blockWidth(mint, now, t.ing.cfg.BlockDuration.Milliseconds(), numSeries)
+			from, to := firstBlockRange(mint, maxt, width)
+			p := plans[from-from%width]
+			if p == nil {
+				p = &oooBlockPlan{mint: from, maxt: to}
+				plans[from-from%width] = p
+			}
+			p.mint, p.maxt = min(p.mint, from), max(p.maxt, to)
+			if n := len(p.series); n == 0 || p.series[n-1] != ref {
+				p.series = append(p.series, ref)
+			}
+			mint = to + 1
+		}
+	}
+	var builder labels.ScratchBuilder
+	var metas []chunks.Meta
+	err = forEachSeries(t.ing.ctx, t.db.Head(), nil, func(ref storage.SeriesRef, _ labels.Labels) error {
+		if err := ix.Series(ref, &builder, &metas); err != nil {
+			return err
+		}
+		for _, m := range metas {
+			add(ref, m.MinTime, m.MaxTime)
+		}
+		return nil
 	})
-	set := q.Select(ctx, false, nil, matchers...)
-	for set.Next() {
-		if !labels.Equal(set.At().Labels(), ls) {
-			continue // The series has additional labels.
-		}
-		f.it = set.At().Iterator(f.it)
-		if s, found := seek(f.it, at); found || f.it.Err() != nil {
-			return s, found, f.it.Err()
-		}
-	}
-	return sample{}, false, set.Err()
+	return plans, err
 }
 
-func seek(it chunkenc.Iterator, at int64) (sample, bool) {
-	switch it.Seek(at) {
-	case chunkenc.ValFloat:
-		t, v := it.At()
-		return sample{v: v}, t == at
-	case chunkenc.ValHistogram:
-		t, h := it.AtHistogram(nil)
-		return sample{h: h}, t == at
-	case chunkenc.ValFloatHistogram:
-		t, fh := it.AtFloatHistogram(nil)
-		return sample{fh: fh}, t == at
-	}
-	return sample{}, false
+// oooBlockReader reads the given series from an OOOCompactionHead, instead of those that it has listed.
+type oooBlockReader struct {
+	*tsdb.OOOCompactionHead
+	head   *tsdb.Head
+	series []storage.SeriesRef
 }
 
-// close releases all references to the tenant's data.
-func (f *sampleFinder) close() {
-	if f.guard != nil {
-		f.guard.Close() // The guard read nothing, so its error is irrelevant.
-		f.guard = nil
+func (r oooBlockReader) Index() (tsdb.IndexReader, error) {
+	headIndex, err := r.head.Index()
+	if err != nil {
+		return nil, err
 	}
-	clear(f.metas)
-	f.metas = f.metas[:0]
-	f.it = nil
+	defer headIndex.Close()
+	sorted, err := index.ExpandPostings(headIndex.SortedPostings(index.NewListPostings(r.series)))
+	if err != nil {
+		return nil, err
+	}
+	ix, err := r.OOOCompactionHead.Index()
+	return listedIndex{ix, sorted}, err
+}
+
+// listedIndex returns a fixed list of series for every label. The compactor only asks for all series.
+type listedIndex struct {
+	tsdb.IndexReader
+	sorted []storage.SeriesRef
+}
+
+func (x listedIndex) Postings(context.Context, string, ...string) (index.Postings, error) {
+	return index.NewListPostings(x.sorted), nil
 }

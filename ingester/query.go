@@ -108,11 +108,8 @@ func (i *Ingester) CheckNoSamplesBefore(_ context.Context, tenant string, before
 		return err
 	}
 	defer t.release()
-	oldest := before
 	// Check the head first. Samples are in a block before they leave the head, so none are missed.
-	if head := t.db.Head(); head.NumSeries() > 0 {
-		oldest = min(oldest, head.MinTime(), head.MinOOOTime())
-	}
+	oldest := min(before, t.minHeadTime())
 	for _, b := range t.db.Blocks() {
 		oldest = min(oldest, b.MinTime())
 	}

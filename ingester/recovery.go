@@ -28,12 +28,13 @@ import (
 // an upper bound on the number of series in the logs.
 func (t *tenantDB) repair() (int64, error) {
 	// Even without an out-of-order window, TSDB accepts in-order samples up to half a block range behind the head.
-	window := max(t.ing.cfg.OutOfOrderTimeWindow, t.ing.cfg.BlockDuration/2).Milliseconds()
+	inOrderWindow := t.ing.cfg.BlockDuration.Milliseconds() / 2
+	window := max(t.ing.cfg.OutOfOrderTimeWindow.Milliseconds(), inOrderWindow)
 	report, err := walrepair.Repair(t.ing.ctx, t.dir, t.log, func(report walrepair.Report) error {
 		if !slices.ContainsFunc(report.Faults, losesAckedData) {
 			return nil
 		}
-		return t.reportWALLoss(walLossRange(report, window, t.ing.now().UnixMilli()))
+		return t.reportWALLoss(walLossRange(report, inOrderWindow, window, t.ing.now().UnixMilli()))
 	})
 	t.ing.metrics.observeRepair(report) // Also on error: repaired faults will not be found again.
 	if err != nil {
@@ -46,12 +47,18 @@ func (t *tenantDB) repair() (int64, error) {
 		}
 		t.walMaybeTruncated = false
 	}
-	if t.detectMissingLogs() {
+	missingLogs := t.detectMissingLogs()
+	if missingLogs {
 		if err := t.reportWALLoss(lossRange{t.persistedBefore(), t.ing.now().UnixMilli()}); err != nil {
 			return 0, err
 		}
 	}
 	if err := t.restoreSeriesState(); err != nil {
+		return 0, err
+	}
+	// If the logs have lost records, the head chunks may have the only copy of some samples.
+	keepChunks := missingLogs || slices.ContainsFunc(report.Faults, losesAckedData)
+	if err := t.rebuildOOOFromWBL(keepChunks); err != nil {
 		return 0, err
 	}
 	for _, name := range blockDirs(t.dir) {
@@ -90,39 +97,37 @@ func (t *tenantDB) hasFile(pattern string) bool {
 	return err == nil && len(matches) > 0
 }
 
-// noWBLFile exists while the tenant has no WBL (the log of out-of-order samples) because out-of-order ingestion is
-// disabled. It keeps the WBL from being reported as missing when the feature is enabled later.
-const noWBLFile = "no-wbl"
-
-// syncNoWBLMarker creates or removes noWBLFile after the TSDB has been opened. Failures are retried on the next open.
-func (t *tenantDB) syncNoWBLMarker() {
-	var err error
-	switch hasWBL := t.hasFile("wbl/*"); {
-	case !hasWBL && !t.hasFile(noWBLFile):
-		err = disk.WriteFile(filepath.Join(t.dir, noWBLFile), nil)
-	case hasWBL && t.hasFile(noWBLFile):
-		err = os.Remove(filepath.Join(t.dir, noWBLFile))
-	}
-	if err != nil {
-		t.log.Warn("failed to record whether the WBL exists, will retry on next open", "file", noWBLFile, "err", err)
-	}
-}
-
 // detectMissingLogs reports whether the entire WAL or WBL is missing, in which case TSDB would silently start a new
 // one. TSDB creates both logs together with headChunksDir, so that directory shows that they once existed.
 func (t *tenantDB) detectMissingLogs() (missing bool) {
 	if !t.hasFile(headChunksDir) {
 		return false
 	}
-	expectWBL := t.ing.cfg.OutOfOrderTimeWindow > 0 && !t.hasFile(noWBLFile)
 	for _, log := range []string{"wal", "wbl"} {
-		if !t.hasFile(log+"/[0-9c]*") && (log == "wal" || expectWBL) { // Segments or checkpoints.
+		if !t.hasFile(log + "/[0-9c]*") { // Segments or checkpoints.
 			t.ing.metrics.walCorruptions.WithLabelValues(string(walrepair.MissingSegment)).Inc()
 			t.log.Error("WAL or WBL is missing, samples not yet in blocks are lost", "dir", filepath.Join(t.dir, log))
 			missing = true
 		}
 	}
 	return missing
+}
+
+// rebuildOOOFromWBL makes TSDB restore out-of-order samples from the WBL alone, which has all that are not in blocks.
+// TSDB would otherwise skip the samples of chunks that a crash kept from reaching the disk (see walrepair.DropMarkers),
+// and load chunks that were compacted long ago, such as those of a whole backlog.
+func (t *tenantDB) rebuildOOOFromWBL(keepChunks bool) error {
+	if err := walrepair.DropMarkers(t.ing.ctx, t.dir); err != nil {
+		return err
+	}
+	if keepChunks || !t.hasFile(headChunksDir+"/*") {
+		return nil
+	}
+	// TSDB repairs unreadable chunks itself.
+	if found, _ := scanHeadChunks(filepath.Join(t.dir, headChunksDir)); !found.outOfOrder {
+		return nil
+	}
+	return t.discard(t.ing.ctx, []string{headChunksDir}) // WAL replay rebuilds the in-order chunks.
 }
 
 // seriesStateFile is where TSDB records the last series reference that it assigned.
@@ -142,10 +147,12 @@ func (t *tenantDB) restoreSeriesState() error {
 	if err == nil || !t.hasFile(headChunksDir+"/*") {
 		return nil
 	}
-	if state.LastSeriesID, err = maxSeriesRef(filepath.Join(t.dir, headChunksDir)); err != nil {
+	found, err := scanHeadChunks(filepath.Join(t.dir, headChunksDir))
+	if err != nil {
 		// WAL replay rebuilds the chunks that are still needed.
 		return t.quarantine(headChunksDir, fmt.Errorf("find highest series reference: %w", err))
 	}
+	state.LastSeriesID = found.maxRef
 	state.CleanShutdown = true // Otherwise TSDB ignores the value and scans the WAL.
 	if data, err = json.Marshal(state); err != nil {
 		return err
@@ -156,19 +163,25 @@ func (t *tenantDB) restoreSeriesState() error {
 	return disk.WriteFile(path, data)
 }
 
-// maxSeriesRef returns the highest series reference in the head chunk files in dir.
-func maxSeriesRef(dir string) (maxRef uint64, err error) {
+// headChunks summarizes the head chunk files.
+type headChunks struct {
+	maxRef     uint64 // The highest series reference.
+	outOfOrder bool   // Whether any chunk is out of order.
+}
+
+func scanHeadChunks(dir string) (found headChunks, err error) {
 	mapper, err := chunks.NewChunkDiskMapper(nil, dir, chunkenc.NewPool(), chunks.DefaultWriteBufferSize, 0)
 	if err != nil {
-		return 0, err
+		return found, err
 	}
 	err = mapper.IterateAllChunks(func(
-		ref chunks.HeadSeriesRef, _ chunks.ChunkDiskMapperRef, _, _ int64, _ uint16, _ chunkenc.Encoding, _ bool,
+		ref chunks.HeadSeriesRef, _ chunks.ChunkDiskMapperRef, _, _ int64, _ uint16, _ chunkenc.Encoding, ooo bool,
 	) error {
-		maxRef = max(maxRef, uint64(ref))
+		found.maxRef = max(found.maxRef, uint64(ref))
+		found.outOfOrder = found.outOfOrder || ooo
 		return nil
 	})
-	return maxRef, errors.Join(err, mapper.Close())
+	return found, errors.Join(err, mapper.Close())
 }
 
 // quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless queriers can read the block from

@@ -71,7 +71,7 @@ func TestDataLossIsReported(t *testing.T) {
 	}
 }
 
-// Enabling out-of-order ingestion must not report the WBL as missing, but losing it afterward must.
+// Enabling out-of-order ingestion must not report the WBL as missing, but losing it must.
 func TestEnablingOOOIsNotDataLoss(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.OutOfOrderTimeWindow = 0 })
 	x := metric("x")
@@ -79,7 +79,7 @@ func TestEnablingOOOIsNotDataLoss(t *testing.T) {
 	ti.restart()
 	ti.cfg.OutOfOrderTimeWindow = time.Hour
 	ti.restart()
-	require.Zero(t, ti.lossReports.Load(), "the WBL never existed")
+	require.Zero(t, ti.lossReports.Load())
 	require.Equal(t, 1, ti.append("a", new(batch).floats(x, sampleAt(30*time.Minute, 1))).Samples)
 	ti.restart()
 	require.Len(t, ti.readSeries("a", "x"), 2)

@@ -21,11 +21,7 @@ func (t *tenantDB) checkHeadDirs() {
 	if t.dirDeleted.Load() {
 		return
 	}
-	dirs := []string{"wal", headChunksDir}
-	if t.ing.cfg.OutOfOrderTimeWindow > 0 {
-		dirs = append(dirs, "wbl")
-	}
-	for _, dir := range dirs {
+	for _, dir := range headFiles() {
 		if _, err := os.Stat(filepath.Join(t.dir, dir)); errors.Is(err, fs.ErrNotExist) {
 			t.dirDeleted.Store(true)
 			t.failWrites(fmt.Errorf("directory deleted while in use, so new samples would be lost on restart: %w", err))

@@ -100,11 +100,12 @@ func TestMMapAfterHeadChunksDirDeleted(t *testing.T) {
 						}
 						ti.append("a", b)
 					}
+					ti.append("a", new(batch).floats(metric("truncated"), sampleAt(-time.Second, 1)))
 					fill()
 					db := ti.tenants["a"].db
 					if files {
 						db.ForceHeadMMap()
-						require.NoError(t, db.Head().Truncate(at(time.Second))) // The next chunk starts a new file.
+						require.NoError(t, db.Head().Truncate(at(0))) // The next chunk starts a new file.
 						fill()
 					}
 					before := ti.read("a", byName("x"))

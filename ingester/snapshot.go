@@ -50,6 +50,12 @@ func (t *tenantDB) uploadSnapshot(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	// A backlog can span days, and writing each of its ranges from the head would visit every series.
+	if t.minHeadTime() < t.db.Head().MinTime() {
+		if err := t.compactOOO(ctx); err != nil {
+			return err
+		}
+	}
 	t.waitForAppends() // headRanges must include the samples of in-flight appends.
 	for _, r := range t.headRanges() {
 		r.checkSpace = t.ing.checkSnapshotSpace
@@ -110,10 +116,7 @@ func (t *tenantDB) uploadBlockDir(ctx context.Context, dir string) (err error) {
 // headRanges splits the head's time range at block boundaries.
 func (t *tenantDB) headRanges() (ranges []headRange) {
 	head, width := t.db.Head(), t.ing.cfg.BlockDuration.Milliseconds()
-	if head.NumSeries() == 0 {
-		return nil
-	}
-	mint, maxt := min(head.MinTime(), head.MinOOOTime()), max(head.MaxTime(), head.MaxOOOTime())
+	mint, maxt := t.minHeadTime(), max(head.MaxTime(), head.MaxOOOTime())
 	for mint <= maxt {
 		from, to := firstBlockRange(mint, maxt, width)
 		ranges = append(ranges, headRange{head: head, mint: from, maxt: to})

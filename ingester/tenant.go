@@ -58,6 +58,7 @@ type tenantDB struct {
 	writeGate sync.RWMutex
 	// appendBarrier is read-locked by each append, so that waitForAppends can wait for those in flight.
 	appendBarrier sync.RWMutex
+	fence         atomic.Pointer[fence] // Set while the head is compacted; see fenceHeadStart.
 	// createMu is held until commit by requests that look up or create series by labels, or append out of order.
 	// Otherwise a request could find a series that another one has just created, and log a sample ahead of the series
 	// record in the WAL. Replay would drop that sample.
@@ -71,19 +72,19 @@ type tenantDB struct {
 	rescuedBlocks sync.Map // Maps ULID to rescuedBlock.
 
 	exemplarSymbols exemplarSymbols
+	ooo             oooHead
+	tooOld          tooOldLog
 	eviction        evictionState
 	idleCache       idleCountCache
 	versions        versions.Log
 
-	lastWrite         atomic.Int64          // Unix ms.
-	walErr            atomic.Pointer[error] // If set, writes fail until the tenant is reopened.
-	dirDeleted        atomic.Bool           // wal, wbl or chunks_head was deleted while the TSDB was open.
-	salvaged          atomic.Bool           // After that deletion, the head was saved to blocks.
-	writingBlock      atomic.Bool           // A block is being written from the head.
-	compacting        atomic.Bool           // The goroutine started by triggerCompaction is running.
-	skew              atomic.Int64          // How far the newest sample is in the future, in ms. See adjustForSkew.
-	lastOOOCompaction atomic.Int64          // Unix ms. Only maintained while skew is nonzero.
-	hasExemplars      atomic.Bool           // The exemplar buffer has its full capacity.
+	lastWrite    atomic.Int64          // Unix ms.
+	walErr       atomic.Pointer[error] // If set, writes fail until the tenant is reopened.
+	dirDeleted   atomic.Bool           // wal, wbl or chunks_head was deleted while the TSDB was open.
+	salvaged     atomic.Bool           // After that deletion, the head was saved to blocks.
+	writingBlock atomic.Bool           // A block is being written from the head.
+	compacting   atomic.Bool           // The goroutine started by triggerCompaction is running.
+	hasExemplars atomic.Bool           // The exemplar buffer has its full capacity.
 
 	origins        origins
 	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
@@ -171,6 +172,7 @@ func (t *tenantDB) initDir() (err error) {
 	if t.uploads, err = openUploadState(t.dir); err != nil {
 		return err
 	}
+	t.tooOld.load(t.dir)
 	t.metadata, err = openMetadata(t.dir, t.ing.cfg.maxMetadataFamilies, t.log)
 	return err
 }
@@ -259,7 +261,6 @@ func (t *tenantDB) openLocked(interim tenantState) {
 		t.symbols.Store(labels.NewSymbolTable())
 		t.lastWrite.Store(t.ing.now().UnixMilli())
 		t.walErr.Store(nil)
-		t.skew.Store(0)
 		t.versions.Record(math.MinInt64, math.MaxInt64) // Repairs and the WAL replay may have dropped samples.
 	}
 	t.recordOpenResult(err == nil)
@@ -303,6 +304,7 @@ func (t *tenantDB) closeLocked(interim tenantState) error {
 	t.head.Store(nil)
 	t.symbols.Store(nil)
 	t.exemplarSymbols.reset()
+	t.ooo.lookups = lookupCache{}
 	if db == nil {
 		return nil
 	}
@@ -391,7 +393,7 @@ func (t *tenantDB) finishClosing(err error) {
 
 // headFiles returns the head's files in deletion order. headChunksDir comes first, because after a crash midway,
 // detectMissingLogs would report a headChunksDir without a WAL as data loss.
-func headFiles() []string { return []string{headChunksDir, "wbl", "wal", noWBLFile} }
+func headFiles() []string { return []string{headChunksDir, "wbl", "wal"} }
 
 // discard deletes entries from the tenant's directory by way of trashDir.
 func (t *tenantDB) discard(ctx context.Context, names []string) error {

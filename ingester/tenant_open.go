@@ -52,7 +52,7 @@ func (t *tenantDB) open() (*tsdb.DB, *prometheus.Registry, error) {
 		return nil, nil, err
 	}
 	db.DisableCompactions() // The ingester schedules them itself; see triggerCompaction.
-	t.syncNoWBLMarker()
+	t.ooo.init(db.Head())
 	if err = t.openSeriesBackup(db); err == nil {
 		t.head.Store(db.Head())
 		t.eviction.init(db, t.ing.now())
@@ -139,11 +139,10 @@ func (t *tenantDB) tsdbOptions(numSeries int64) *tsdb.Options {
 	// also uses isolation to wait for appenders before compacting the head, so barrierCompactor does that instead.
 	opts.IsolationDisabled = true
 	opts.NewCompactorFunc = t.newCompactor
-	opts.BlockQuerierFunc = t.blockQuerier
 	local.Configure(opts)
 	opts.BlockReloadInterval = min(cfg.MaintenanceInterval, time.Minute)
 	opts.StripeSize = t.reserveStripes(numSeries)
-	opts.OutOfOrderTimeWindow = cfg.tsdbOOOWindow()
+	opts.OutOfOrderTimeWindow = tsdbOOOWindow
 	opts.EnableExemplarStorage = cfg.MaxExemplars > 0
 	t.hasExemplars.Store(t.hasFile(exemplarsFile))
 	opts.MaxExemplars = t.exemplarCapacity()
@@ -154,11 +153,10 @@ func (t *tenantDB) tsdbOptions(numSeries int64) *tsdb.Options {
 	return opts
 }
 
-// applyConfig sets the open TSDB's exemplar capacity, and widens its out-of-order window by skew ms. The caller must
-// hold mu.
-func (t *tenantDB) applyConfig(exemplars, skew int64) error {
+// setExemplarCapacity resizes the open TSDB's exemplar buffer. The caller must hold mu.
+func (t *tenantDB) setExemplarCapacity(exemplars int64) error {
 	return t.db.ApplyConfig(&config.Config{StorageConfig: config.StorageConfig{
-		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: t.ing.cfg.tsdbOOOWindow() + skew},
+		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: tsdbOOOWindow},
 		ExemplarsConfig: &config.ExemplarsConfig{MaxExemplars: exemplars},
 	}})
 }

@@ -39,24 +39,20 @@ func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
 // lowerWatermarkFor lowers the watermark for b before the request takes any locks, because doing so requires a write to
 // the bucket. It is only an optimization: commit checks again.
 func (t *tenantDB) lowerWatermarkFor(ctx context.Context, b *series.Batch) error {
-	ts := t.ing.watermark.enforced.Load()
-	if ts <= 0 || t.db.Head().NumSeries() > 0 && t.minExpectedTime() >= ts {
-		return nil // The common case: samples below the watermark will be rejected as too old.
+	if t.ing.watermark.enforced.Load() <= 0 {
+		return nil
 	}
-	oldest := int64(math.MaxInt64)
-	for i := range b.Samples {
-		oldest = min(oldest, b.Samples[i].T)
+	accepted := int64(math.MinInt64)
+	if t.db.Head().NumSeries() > 0 {
+		accepted = min(t.minOOOTime(t.ing.now().UnixMilli()), t.minInOrderTime())
 	}
-	for i := range b.Histograms {
-		oldest = min(oldest, b.Histograms[i].T)
-	}
-	return t.ing.watermark.lowerTo(ctx, oldest)
+	return t.ing.watermark.lowerTo(ctx, oldestSince(b, accepted))
 }
 
-// minExpectedTime returns the oldest timestamp that a non-empty head can receive in normal operation, in Unix ms.
+// minExpectedTime returns the oldest timestamp that a non-empty head receives unless a sender has had a long outage, in
+// Unix ms.
 func (t *tenantDB) minExpectedTime() int64 {
-	window := t.ing.cfg.OutOfOrderTimeWindow + t.ing.cfg.BlockDuration
-	return t.referenceTime(t.ing.now().UnixMilli()) - window.Milliseconds()
+	return t.referenceTime(t.ing.now().UnixMilli()) - 2*t.ing.cfg.BlockDuration.Milliseconds()
 }
 
 // Watermark returns the enforced watermark in Unix ms. Storing an older sample calls Options.LowerWatermark first.
@@ -125,11 +121,8 @@ func (t *tenantDB) minLocalOnlyTime() int64 {
 		return math.MinInt64
 	}
 	defer t.release()
-	oldest := int64(math.MaxInt64)
 	// Check the head first. Samples are in a block before they leave the head, so none are missed.
-	if head := t.db.Head(); head.NumSeries() > 0 {
-		oldest = min(head.MinTime(), head.MinOOOTime())
-	}
+	oldest := t.minHeadTime()
 	for _, b := range t.db.Blocks() {
 		if !t.visibleInBucket(b.Meta().ULID) {
 			oldest = min(oldest, b.MinTime())

@@ -67,9 +67,12 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 	require.True(t, ti.TryRaiseWatermark(ti.NextWatermark()))
 	require.Equal(t, hour(-3), ti.Watermark())
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
-	rejected := ti.append("a", new(batch).floats(old, sampleAt(-10*time.Hour, 1)))
+	rejected := ti.append("a", new(batch).floats(old, sampleAt(-10*day, 1)))
 	require.Equal(t, 1, rejected.Rejected.Total())
 	require.Empty(t, *calls, "rejected samples do not lower the watermark")
+
+	_, err = ti.tryAppend("a", new(batch).floats(old, sampleAt(-day, 1)))
+	require.ErrorIs(t, err, *lowerErr, "a backlog does")
 
 	backfill := func() *batch {
 		return new(batch).

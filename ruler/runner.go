@@ -18,8 +18,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// linger is how long the GPU model is recorded after the last GPU has stopped reporting. Ingesters accept samples that
-// are an hour older than the tenant's newest even without an out-of-order window.
+// linger is how long the GPU model is recorded after the last GPU has stopped reporting. Later steps are left open for
+// the senders' backlog, because recorded results cannot be changed until their day is recomputed.
 const linger = 45 * time.Minute
 
 // runner evaluates one group on its schedule.

@@ -29,6 +29,17 @@ func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {
 	return period != forever && !now.Before(time.UnixMilli(to).Add(period))
 }
 
+// RawExpired returns the rule of a series if its raw samples on the day that ends at to (Unix ms) are past retention,
+// and otherwise nil.
+func (rules Rules) RawExpired(ls labels.Labels, to int64, now time.Time) *Rule {
+	mismatches := func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }
+	i := slices.IndexFunc(rules, func(r Rule) bool { return !slices.ContainsFunc(r.matchers, mismatches) })
+	if i < 0 || !rules[i].pastRetention(0, to, now) {
+		return nil
+	}
+	return &rules[i]
+}
+
 // expired returns a filter that hides the expired series of m, or nil if there are none. A series expires only after it
 // has been downsampled to every coarser resolution that its rule still retains.
 func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now time.Time) block.Filter {

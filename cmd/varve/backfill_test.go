@@ -469,7 +469,7 @@ func TestGPUModelWithAShorterInterval(t *testing.T) {
 	require.Equal(t, "3600", s.values("sum(sum_over_time(varve:ledger_gpu_seconds[1h]))", end))
 }
 
-// The model must not advance the tenant's out-of-order window during an outage of all senders.
+// The model pauses during an outage of all senders, so that it can be computed from their backlog.
 func TestGPUModelAcceptsBacklog(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0, gpuModelFlags...)

@@ -152,29 +152,28 @@ func (f *serveCmd) slotKeys() slots.Keys {
 
 func (f *serveCmd) clusterConfig(log *slog.Logger) cluster.Config {
 	return cluster.Config{
-		NodeName:             f.Node.Name,
-		Zone:                 f.Node.Zone,
-		Host:                 f.Node.Host,
-		Dir:                  f.StoragePath,
-		ClusterName:          f.Cluster.Name,
-		ReplicationFactor:    f.ReplicationFactor,
-		GRPCListenAddress:    f.GRPC.ListenAddress,
-		GossipListenAddress:  f.Gossip.ListenAddress,
-		AdvertiseAddress:     f.Cluster.AdvertiseAddress,
-		Join:                 f.Cluster.Join,
-		Insecure:             f.Cluster.Insecure,
-		FastGossip:           f.Gossip.Fast,
-		RestartTimeout:       f.Cluster.RestartTimeout,
-		CreationGracePeriod:  f.Limits.CreationGracePeriod,
-		OutOfOrderTimeWindow: f.Ingester.OutOfOrderTimeWindow,
-		VisibleAfter:         f.Ingester.VisibleAfter,
-		QueryTimeout:         f.Query.Timeout,
-		Now:                  f.now,
-		Roles:                f.roles,
-		Version:              buildInfo().Version,
-		SlotKeys:             f.slotKeys(),
-		TLS:                  f.grpcTLS(log),
-		MaxInflightBytes:     int64(f.MemoryLimit / 8),
+		NodeName:            f.Node.Name,
+		Zone:                f.Node.Zone,
+		Host:                f.Node.Host,
+		Dir:                 f.StoragePath,
+		ClusterName:         f.Cluster.Name,
+		ReplicationFactor:   f.ReplicationFactor,
+		GRPCListenAddress:   f.GRPC.ListenAddress,
+		GossipListenAddress: f.Gossip.ListenAddress,
+		AdvertiseAddress:    f.Cluster.AdvertiseAddress,
+		Join:                f.Cluster.Join,
+		Insecure:            f.Cluster.Insecure,
+		FastGossip:          f.Gossip.Fast,
+		RestartTimeout:      f.Cluster.RestartTimeout,
+		CreationGracePeriod: f.Limits.CreationGracePeriod,
+		VisibleAfter:        f.Ingester.VisibleAfter,
+		QueryTimeout:        f.Query.Timeout,
+		Now:                 f.now,
+		Roles:               f.roles,
+		Version:             buildInfo().Version,
+		SlotKeys:            f.slotKeys(),
+		TLS:                 f.grpcTLS(log),
+		MaxInflightBytes:    int64(f.MemoryLimit / 8),
 	}
 }
 
@@ -183,8 +182,8 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 	c.Dir = filepath.Join(f.StoragePath, "ingester")
 	c.BlockDuration = f.Ingester.BlockDuration
 	c.OutOfOrderTimeWindow = f.Ingester.OutOfOrderTimeWindow
-	// Out-of-order samples are checked for conflicts against local data, which must therefore cover the whole window.
-	c.LocalRetention = max(f.Ingester.LocalRetention, c.OutOfOrderTimeWindow+c.BlockDuration)
+	// Resent samples and rules that catch up are checked for conflicts against local data, so some must be kept.
+	c.LocalRetention = max(f.Ingester.LocalRetention, min(c.OutOfOrderTimeWindow, 2*time.Hour)+c.BlockDuration)
 	c.MaintenanceInterval = f.Ingester.MaintenanceInterval
 	c.VisibleAfter = f.Ingester.VisibleAfter
 	c.IdleTimeout = f.Ingester.IdleTimeout
@@ -196,6 +195,12 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 	c.MaxExemplars = f.Limits.MaxExemplars
 	c.MaxTenants = f.Limits.MaxTenants
 	return c
+}
+
+// conflictWindow returns the age up to which ingesters both accept a sample and detect that it has another value.
+func (f *serveCmd) conflictWindow() time.Duration {
+	c := f.ingesterConfig()
+	return min(c.OutOfOrderTimeWindow, c.LocalRetention-c.BlockDuration)
 }
 
 func (f *serveCmd) compactorConfig() compactor.Config {

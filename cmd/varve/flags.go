@@ -54,8 +54,8 @@ type serveCmd struct {
 	retentionFlags
 
 	Ingester struct {
-		OutOfOrderTimeWindow time.Duration    `default:"2h" help:"How far a sample may lag behind the tenant's newest sample and still be accepted."`
-		LocalRetention       time.Duration    `default:"6h" help:"How long to keep uploaded TSDB blocks on local disk. Raised to the out-of-order time window plus 2h if it is shorter."`
+		OutOfOrderTimeWindow time.Duration    `default:"168h" help:"How far a sample may lag behind the tenant's newest sample and still be accepted. It limits the backlog that a sender can deliver after an outage."`
+		LocalRetention       time.Duration    `default:"6h" help:"How long to keep uploaded TSDB blocks on local disk. Raised to 4h if it is shorter."`
 		IdleTimeout          time.Duration    `default:"3h" help:"Upload and close the TSDB of a tenant that has received no samples for this long. 0 to disable."`
 		MinFreeDisk          units.Base2Bytes `default:"256MiB" help:"Reject writes with 503 when free disk space falls below this size."`
 		VisibleAfter         time.Duration    `default:"15m" hidden:"" help:"Time after which an uploaded block is visible to all queriers. For tests."`

@@ -40,7 +40,7 @@ func TestDefaults(t *testing.T) {
 	require.Equal(t, "127.0.0.1:9433", f.Web.ListenAddress)
 	require.Equal(t, "data", filepath.Base(f.StoragePath))
 	require.NoError(t, f.validateComponents())
-	require.Equal(t, "2h0m0s", f.flagValues["ingester.out-of-order-time-window"])
+	require.Equal(t, "168h0m0s", f.flagValues["ingester.out-of-order-time-window"])
 }
 
 func TestShutdownTimeout(t *testing.T) {

@@ -56,7 +56,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 		Defaults: f.ruleDefaults(), Evaluates: f.roles.Has(gossip.Ruler),
 		EnableAdminAPI: f.Web.EnableAdminAPI,
 		MaxConcurrent:  f.Rules.MaxConcurrent, PollInterval: f.Rules.PollInterval,
-		CatchUpWindow:    f.Ingester.OutOfOrderTimeWindow * 9 / 10, // A catch-up takes time.
+		CatchUpWindow:    f.conflictWindow() * 9 / 10, // A catch-up takes time.
 		AlertmanagerURLs: f.Alertmanager.URL, AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
 		ExternalURL: &url.URL{Scheme: f.webScheme(), Host: address}, DefaultTenant: f.Tenant.Default,
 		Dir:         filepath.Join(f.StoragePath, "ruler"),

@@ -190,6 +190,7 @@ func (s *server) initIngester() (err error) {
 		Registerer:    s.registry,
 		Now:           s.flags.now,
 		ReplicaLabels: s.flags.replicaLabels,
+		Retention:     s.retention,
 		Queries:       s.queries,
 		Scheduler:     s.scheduler,
 	}

@@ -1,11 +1,13 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"net/http"
 	"slices"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -31,7 +33,8 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 	})
 }
 
-// serveTenantStatus reports a tenant's limits, its retention rules, and what it has in the bucket.
+// serveTenantStatus reports a tenant's limits, its retention rules, what it has in the bucket, and the samples that
+// were rejected as too old.
 func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
 	l := s.limits(name)
@@ -42,10 +45,24 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if err != nil { // The limits are of use even so.
 		status["bucketError"] = err.Error()
 	}
+	tooOld, err := s.tooOldSamples(r.Context(), name)
+	if tooOld.Samples > 0 {
+		status["tooOld"] = tooOld
+	}
+	if err != nil {
+		status["tooOldError"] = err.Error()
+	}
 	if p := auth.FromContext(r.Context()); p.HasTenant(auth.AnyTenant) && slices.Contains(p.Scopes, auth.Admin) {
 		status["bucket"] = s.bucket.Name()
 	}
 	respond(w, status)
+}
+
+func (s *server) tooOldSamples(ctx context.Context, tenant string) (ingester.TooOld, error) {
+	if s.cluster != nil {
+		return s.cluster.TooOld(ctx, tenant)
+	}
+	return s.ingester.TooOld(tenant), nil
 }
 
 // resolutionStatus sums up the blocks of one resolution. Times are Unix seconds.

@@ -1,0 +1,201 @@
+package ingester
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const (
+	day = 24 * time.Hour
+	// present is the initial time of the fake clock.
+	present = 3 * time.Hour
+)
+
+func twoHourWindow(c *Config) { c.OutOfOrderTimeWindow = 2 * time.Hour }
+
+// samplesFrom returns n samples at intervals of step.
+func samplesFrom(from, step time.Duration, n int) (samples []series.Sample) {
+	for i := range n {
+		samples = append(samples, sampleAt(from+time.Duration(i)*step, float64(i)))
+	}
+	return samples
+}
+
+func (ti *testIngester) waitForCompaction(tenant string) {
+	ti.t.Helper()
+	require.Eventually(ti.t, func() bool { return !ti.tenants[tenant].compacting.Load() }, time.Minute, time.Millisecond)
+}
+
+// Series that fill an out-of-order chunk while TSDB scans the head for a compaction keep it.
+func TestLateSeriesDuringBlockCut(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("live"), sampleAt(0, 1), sampleAt(present-time.Minute, 1)))
+	old := new(batch)
+	for i := range 10_000 {
+		old.floats(metric("old", "i", fmt.Sprint(i)), sampleAt(present-80*time.Minute, 1))
+	}
+	ti.append("a", old)
+	ti.append("a", new(batch).floats(metric("live"), sampleAt(present+time.Minute, 1))) // Makes a block due.
+	sent := 0
+	for ; ti.tenants["a"].compacting.Load(); sent++ {
+		// Every other series is also outside the time range that the scan has seen.
+		from := present - 80*time.Minute - time.Duration(sent%2)*day
+		ti.appendWithRetry("a", new(batch).floats(metric("new", "i", fmt.Sprint(sent)), samplesFrom(from, time.Second, 40)...))
+	}
+	got := ti.read("a", byName("new"))
+	require.Len(t, got, sent)
+	for name, samples := range got {
+		require.Len(t, samples, 40, name)
+	}
+}
+
+// A crash during a compaction loses the chunks that it has cut, which the WBL must make up for.
+func TestCrashDuringOOOCompaction(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	ti.append("a", new(batch).floats(x, sampleAt(present, 1)))
+	ti.append("a", new(batch).floats(x, samplesFrom(0, time.Second, 5)...))
+	_, err := tsdb.NewOOOCompactionHead(t.Context(), ti.tenants["a"].db.Head()) // The first step of a compaction.
+	require.NoError(t, err)
+	ti.append("a", new(batch).floats(x, sampleAt(time.Minute, 1)))
+	want := ti.readSeries("a", "x")
+
+	crashed := filepath.Join(t.TempDir(), "crashed")
+	require.NoError(t, os.CopyFS(crashed, os.DirFS(ti.cfg.Dir)))
+	ti.cfg.Dir = crashed
+	ti.restart()
+	require.Equal(t, want, ti.readSeries("a", "x"))
+	require.Zero(t, ti.lossReports.Load())
+}
+
+// An append that is in flight when a block becomes due may be older than anything in the head.
+func TestInFlightAppendBeforeStartOfHead(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	first := new(batch).floats(metric("live"), sampleAt(30*time.Minute, 1))
+	ti.append("a", first)
+	slow := new(batch).floats(metric("slow"), sampleAt(0, 1))
+	slow.Entries = append(slow.Entries, series.Entry{})
+	started, resume := make(chan struct{}), make(chan struct{})
+	slow.LabelsOf = func(int) series.LabelBytes {
+		close(started)
+		<-resume
+		return metric("unused")
+	}
+	var requests sync.WaitGroup
+	requests.Go(func() { ti.append("a", slow) })
+	<-started
+	first.Samples[0].T = at(present + time.Minute)
+	ti.append("a", first)
+	time.Sleep(50 * time.Millisecond) // Lets the compaction start.
+	close(resume)
+	requests.Wait()
+	ti.waitForCompaction("a")
+	require.Equal(t, []string{"0:1"}, ti.readSeries("a", "slow"))
+}
+
+// A backlog of a week is stored, however far other senders have advanced, and does not pile up in the head.
+func TestBacklogOfSevenDays(t *testing.T) {
+	const threshold = 1000
+	ti := newTestIngester(t, func(c *Config) { c.minOOOCompaction = threshold })
+	ti.append("a", new(batch).floats(metric("live"), sampleAt(0, 1), sampleAt(present+time.Minute, 1)))
+	ti.waitForCompaction("a")
+	x, tenant := metric("x"), ti.tenants["a"]
+	for from := present - 7*day; from < present; from += time.Hour {
+		ti.appendWithRetry("a", new(batch).floats(x, samplesFrom(from, time.Minute, 60)...))
+		require.LessOrEqual(t, tenant.ooo.total().samples, int64(2*threshold+60))
+	}
+	want := ti.readSeries("a", "x")
+	require.Len(t, want, 7*24*60)
+	require.LessOrEqual(t, ti.NextWatermark(), at(present-7*day))
+	require.Error(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(-6*day)))
+
+	// Resends are recognized, wherever the original is by now.
+	for _, from := range []time.Duration{present - 7*day, present - 3*day, 0, present - time.Hour} {
+		res := ti.append("a", new(batch).floats(x, sampleAt(from, 0), sampleAt(from+time.Minute, 99)))
+		require.Equal(t, 1, res.Samples)
+		require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected))
+	}
+
+	// The rest is uploaded without further writes. Then the backlog leaves the disk, and a restart does not revive it.
+	for range 2 {
+		ti.waitForCompaction("a")
+		ti.clock.advance(ti.cfg.BlockDuration / 2)
+		ti.runMaintenance(t.Context())
+	}
+	ti.waitForCompaction("a")
+	ti.runMaintenance(t.Context())
+	require.Equal(t, want[:len(want)-59], ti.readBucket()[`{__name__="x"}`], "all but the in-order samples")
+	ti.clock.advance(ti.cfg.VisibleAfter)
+	ti.restart()
+	ti.runMaintenance(t.Context())
+	require.NoError(t, ti.Flush(t.Context()))
+	require.NoError(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(-2*day)))
+	require.Greater(t, ti.NextWatermark(), at(-day))
+}
+
+// While the out-of-order head is full, late samples must be retried, and current ones are unaffected.
+func TestBacklogBackpressure(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) { c.minOOOCompaction = 500 })
+	x := metric("x")
+	ti.append("a", new(batch).floats(x, sampleAt(present, 1)))
+	tenant := ti.tenants["a"]
+	tenant.compacting.Store(true) // Keeps a compaction from starting.
+	ti.append("a", new(batch).floats(x, samplesFrom(-2*day, time.Second, 1000)...))
+
+	mixed := new(batch).floats(x, sampleAt(-2*day, 0), sampleAt(-day, 1), sampleAt(present+time.Second, 1))
+	res := ti.append("a", mixed)
+	require.Equal(t, 2, res.Samples, "the resend and the current sample")
+	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
+	require.ErrorContains(t, res.ShedErr, "backlog is outpacing compaction")
+
+	tenant.compacting.Store(false)
+	ti.appendWithRetry("a", mixed)
+	require.Len(t, ti.readSeries("a", "x"), 1003)
+}
+
+// The series of a backlog that have long ended do not count as active.
+func TestBacklogChurnFitsSeriesLimit(t *testing.T) {
+	ti := newTestIngester(t, func(c *Config) {
+		c.Limits = func(string) *limits.Tenant { return &limits.Tenant{MaxSeries: 10} }
+	})
+	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
+	for pod := range 100 {
+		ti.appendWithRetry("a", new(batch).floats(metric("x", "pod", fmt.Sprint(pod)), sampleAt(-day, 1)))
+	}
+	require.Len(t, ti.read("a", byName("x")), 100)
+}
+
+func TestTooOldSamplesAreReported(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	rules, err := retention.Parse([]string{`kept raw 30d`, `{job="brief"} raw 2d, 1h 1y`})
+	require.NoError(t, err)
+	ti.opts.Retention = retention.Fixed(rules)
+	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
+	require.Zero(t, ti.TooOld("a"))
+
+	res := ti.append("a", new(batch).
+		floats(metric("x", "job", "brief"), sampleAt(present-4*day, 1), sampleAt(present-2*day, 1)).
+		floats(metric("kept", "job", "brief"), sampleAt(present-8*day, 1), sampleAt(present-4*day, 1)))
+	require.Equal(t, 2, res.Samples)
+	require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 2}, countByReason(&res.Rejected))
+	require.Contains(t, res.Rejected.First, `past the raw retention of rule {job="brief"} raw 2d`)
+
+	want := TooOld{Samples: 2, MinTime: at(present - 8*day), MaxTime: at(present - 4*day), LastRejected: at(present)}
+	require.Equal(t, want, ti.TooOld("a"))
+	ti.restart()
+	require.Equal(t, want, ti.TooOld("a"))
+	require.Zero(t, ti.TooOld("other"))
+	ti.clock.advance(8 * day)
+	require.Zero(t, ti.TooOld("a"))
+}

@@ -1,0 +1,97 @@
+package ingester
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/varvedb/varve/pkg/disk"
+)
+
+// TooOld describes samples that were rejected as too old. Senders do not retry those, so they leave a hole that
+// queries cannot see. Times are in Unix ms.
+type TooOld struct {
+	Samples      int64 `json:"samples"`
+	MinTime      int64 `json:"minTime"`
+	MaxTime      int64 `json:"maxTime"`
+	LastRejected int64 `json:"lastRejected"`
+}
+
+// Add merges other into r.
+func (r *TooOld) Add(other TooOld) {
+	switch {
+	case r.Samples == 0:
+		*r = other
+	case other.Samples > 0:
+		r.Samples += other.Samples
+		r.MinTime = min(r.MinTime, other.MinTime)
+		r.MaxTime = max(r.MaxTime, other.MaxTime)
+		r.LastRejected = max(r.LastRejected, other.LastRejected)
+	}
+}
+
+// tooOldExpiry is how long rejections are reported after the last one.
+const tooOldExpiry = 7 * 24 * time.Hour
+
+// asOf returns r, or the zero value if it has expired by now (Unix ms).
+func (r *TooOld) asOf(now int64) TooOld {
+	if now-r.LastRejected > tooOldExpiry.Milliseconds() {
+		return TooOld{}
+	}
+	return *r
+}
+
+// TooOld returns the tenant's samples that this ingester has rejected as too old since it last went a week without any.
+func (i *Ingester) TooOld(tenant string) TooOld {
+	t, _ := i.tenant(tenant, false)
+	if t == nil {
+		return TooOld{}
+	}
+	t.tooOld.mu.Lock()
+	defer t.tooOld.mu.Unlock()
+	return t.tooOld.current.asOf(i.now().UnixMilli())
+}
+
+// tooOldFile keeps a tenant's TooOld across restarts.
+const tooOldFile = "too-old.json"
+
+type tooOldLog struct {
+	mu      sync.Mutex
+	current TooOld
+	saved   TooOld // The contents of tooOldFile. Only load and saveTooOld use it.
+}
+
+func (l *tooOldLog) add(at, now int64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.current = l.current.asOf(now)
+	l.current.Add(TooOld{Samples: 1, MinTime: at, MaxTime: at, LastRejected: now})
+}
+
+// load reads tooOldFile from dir. The file is only informational, so errors are ignored.
+func (l *tooOldLog) load(dir string) {
+	if data, err := os.ReadFile(filepath.Join(dir, tooOldFile)); err == nil && json.Unmarshal(data, &l.saved) == nil {
+		l.current = l.saved
+	}
+}
+
+// saveTooOld logs and saves the rejections, if there are new ones. Calls must not overlap.
+func (t *tenantDB) saveTooOld() {
+	r := t.ing.TooOld(t.name)
+	if r.Samples == 0 || r == t.tooOld.saved {
+		return
+	}
+	t.log.Warn("rejected samples as too old",
+		"samples", r.Samples, "mint", formatTime(r.MinTime), "maxt", formatTime(r.MaxTime))
+	data, err := json.Marshal(r)
+	if err == nil {
+		err = disk.WriteFile(filepath.Join(t.dir, tooOldFile), data)
+	}
+	if err != nil {
+		t.log.Warn("failed to save the range of rejected samples, will retry", "err", err)
+		return
+	}
+	t.tooOld.saved = r
+}
