@@ -1,0 +1,196 @@
+package ingester
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"os"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// stress runs writers against an ingester that is busy with background work, and remembers what was acknowledged.
+type stress struct {
+	*testIngester
+	current atomic.Pointer[Ingester] // Writers keep going during a restart.
+	done    atomic.Bool
+
+	mu    sync.Mutex
+	acked map[string][]string // In the format of testIngester.read.
+}
+
+// TestNoSampleLostDuringBackgroundWork writes continuously while the ingester does everything that moves samples, and
+// then looks for each acknowledged sample in the bucket. VARVE_SEED selects the background operations, and VARVE_SOAK
+// makes the test ten times as long.
+func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
+	seed, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
+	rounds := 3
+	if os.Getenv("VARVE_SOAK") != "" {
+		rounds *= 10
+	}
+	s := &stress{acked: map[string][]string{}}
+	s.testIngester = newTestIngester(t, func(c *Config) { c.minOOOCompaction = 1 })
+	s.current.Store(s.Ingester)
+	var writers sync.WaitGroup
+	stop := func() {
+		s.done.Store(true)
+		writers.Wait()
+	}
+	defer stop()
+	for _, next := range s.writers() {
+		writers.Go(func() { s.keepWriting(next) })
+	}
+	rng, operations := rand.New(rand.NewPCG(seed, 34)), s.operations()
+	for range rounds {
+		for _, i := range rng.Perm(len(operations)) {
+			for range 10 {
+				s.clock.advance(4 * time.Minute)
+				time.Sleep(3 * time.Millisecond)
+			}
+			operations[i]()
+		}
+	}
+	stop()
+
+	require.NoError(t, s.Flush(t.Context()))
+	stored, total, lost := s.readBucket(), 0, 0
+	for name, samples := range s.acked {
+		found := map[string]bool{}
+		for _, sample := range stored[name] {
+			found[sample] = true
+		}
+		for _, sample := range samples {
+			if total++; !found[sample] {
+				if lost++; lost <= 5 {
+					t.Errorf("%s lost %s", name, sample)
+				}
+			}
+		}
+	}
+	t.Logf("VARVE_SEED=%d: %d samples of %d series were acknowledged", seed, total, len(s.acked))
+	require.Zero(t, lost)
+	require.Greater(t, total, 1000, "the writers were starved")
+	require.Zero(t, s.lossReports.Load())
+}
+
+// writers returns functions that each add the n-th request of a sender to b. now is in Unix ms, and a whole second.
+func (s *stress) writers() []func(b *batch, n int, now int64) {
+	const second, minute = 1000, 60_000
+	run := func(from int64, n int) (samples []series.Sample) {
+		for t := from; len(samples) < n; t += second {
+			samples = append(samples, series.Sample{T: t, V: float64(t / second % 1000)})
+		}
+		return samples
+	}
+	id := strconv.Itoa
+	live := func(offset int64) func(*batch, int, int64) {
+		return func(b *batch, _ int, now int64) {
+			for i := range 50 {
+				b.floats(metric("live", "i", id(i)), run(now+offset, 1)...)
+			}
+		}
+	}
+	newSeries := func(name string, lag int64) func(*batch, int, int64) {
+		return func(b *batch, n int, now int64) { b.floats(metric(name, "n", id(n)), run(now-lag, 40)...) }
+	}
+	return []func(*batch, int, int64){
+		live(0),
+		live(0),       // Duplicates.
+		live(-second), // Samples that a concurrent request can overtake.
+		newSeries("late", 80*minute),
+		newSeries("barely_in_order", 59*minute),
+		func(b *batch, n int, now int64) { // A backlog, in no particular order.
+			for i := range 3 {
+				b.floats(metric("backlog", "i", id(i)), run(now-int64(1+n%3)*dayMillis+int64(n%200)*minute, 40)...)
+			}
+		},
+		func(b *batch, n int, now int64) { // Series that end, and some that return.
+			b.floats(metric("ended", "n", id(n%300)), run(now-second, 1)[0], series.Sample{T: now - second/2, V: staleNaN})
+		},
+		func(b *batch, n int, now int64) {
+			for _, t := range []int64{now, now - 3*60*minute} {
+				b.histogram(metric("histogram", "n", id(n%50)), series.Histogram{T: t, H: testHistogram(uint64(t / second % 99))})
+			}
+		},
+	}
+}
+
+// keepWriting sends requests until the test is done. Like a real sender, it retries each until it is acknowledged.
+func (s *stress) keepWriting(next func(b *batch, n int, now int64)) {
+	for n := 0; !s.done.Load(); n++ {
+		b := new(batch)
+		next(b, n, s.clock.now().UnixMilli())
+		for acked := false; !acked && !s.done.Load(); time.Sleep(time.Millisecond) {
+			var res series.AppendResult
+			err := s.current.Load().Append(context.Background(), "a", &b.Batch, &res)
+			if err != nil {
+				assert.Equal(s.t, series.Unavailable, series.KindOf(err), "%v", err)
+			} else if acked = res.ShedErr == nil; acked && assert.Zero(s.t, res.Rejected.Total(), res.Rejected.First) {
+				s.record(b)
+			}
+		}
+	}
+}
+
+func (s *stress) record(b *batch) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	builder := labels.NewScratchBuilder(0)
+	for i := range b.Entries {
+		e := &b.Entries[i]
+		name := e.Labels.Labels(&builder).String()
+		add := func(t int64, value any) {
+			s.acked[name] = append(s.acked[name], fmt.Sprintf("%d:%v", (t-base.UnixMilli())/1000, value))
+		}
+		for _, sample := range b.SamplesOf(e) {
+			if math.IsNaN(sample.V) {
+				add(sample.T, "stale")
+			} else {
+				add(sample.T, sample.V)
+			}
+		}
+		for _, h := range b.HistogramsOf(e) {
+			add(h.T, fmt.Sprint("h", h.H.Count))
+		}
+	}
+}
+
+// operations returns the background work, except for head compaction and WAL truncation, which writes trigger.
+func (s *stress) operations() []func() {
+	t, ctx := s.t, s.t.Context()
+	maintain := func() { s.runMaintenance(ctx) }
+	return []func(){
+		maintain,
+		func() { s.forEachOpen(func(a *tenantDB) { require.NoError(t, a.evictInactive(ctx)) }) },
+		func() { require.NoError(t, s.Flush(ctx)) },
+		func() { require.NoError(t, s.UploadSnapshot(ctx)) },
+		func() { s.clock.advance(5 * time.Hour) }, // All senders resume after an outage.
+		func() { // Leave.
+			s.StopWrites()
+			require.NoError(t, s.Flush(ctx))
+			s.ResumeWrites()
+		},
+		func() { // Close the idle tenant while writes resume.
+			s.StopWrites()
+			s.clock.advance(s.cfg.LocalRetention + time.Hour)
+			maintain()
+			s.clock.advance(s.cfg.VisibleAfter)
+			s.ResumeWrites()
+			maintain()
+		},
+		func() {
+			s.restart()
+			s.current.Store(s.Ingester)
+		},
+	}
+}
