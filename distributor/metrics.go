@@ -75,6 +75,8 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) (*metrics, error) {
 		otlpWarnings: counterVec("varve_otlp_translation_warnings_total",
 			"Total number of warnings from OTLP translation.", "category"),
 	}
+	// A counter that appears with its first increment has no increase, and one request can lose a whole backlog.
+	m.discardedSamples.WithLabelValues(string(series.ReasonTooOld))
 	for _, c := range []prometheus.Collector{
 		m.discardedSamples, m.discardedExemplars, m.discardedMetadata, m.droppedStarts, m.diverted, m.unaccounted,
 		m.samplesIn, m.samples, m.histograms, m.exemplars, m.requests, lookups, m.otlpWarnings,

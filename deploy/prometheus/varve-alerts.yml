@@ -27,7 +27,7 @@ groups:
           description: >-
             Queries fail with a 5xx status. Ingesters or the bucket may be unavailable.
       - alert: VarveSamplesDiscarded
-        expr: sum by (reason) (rate(varve_discarded_samples_total[5m])) > 0
+        expr: sum by (reason) (rate(varve_discarded_samples_total{reason!="too_old"}[5m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -36,6 +36,14 @@ groups:
           description: >-
             Samples are permanently rejected with reason {{ $labels.reason }}. The error responses to the senders name
             the affected series.
+      - alert: VarveSamplesTooOld
+        expr: sum(increase(varve_discarded_samples_total{reason="too_old"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Samples were rejected as too old, which leaves a hole in the data.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvesamplestooold
+          description: >-
+            {{ $value | humanize }} samples were rejected in the last hour. The status page shows their time range.
       - alert: VarveSamplesUnaccounted
         expr: increase(varve_distributor_unaccounted_samples_total[1h]) > 0
         labels: {severity: warning}

@@ -11,6 +11,9 @@ interface TenantStatus {
   retention: string[];
   bucket?: string;
   bucketError?: string;
+  /** Times are in milliseconds. */
+  tooOld?: { samples: number; minTime: number; maxTime: number; lastRejected: number };
+  tooOldError?: string;
   resolutions: { seconds: number; blocks: number; bytes: number; from: number; to: number }[];
 }
 
@@ -26,6 +29,7 @@ export function StatusPage() {
   return (
     <>
       <PageHeader title="Status" below={facts.filter(Boolean).join(" · ")} />
+      {tenant.data && <TooOld {...tenant.data} />}
       <Cardinality maxSeries={tenant.data?.limits.max_series} />
       <div class="grid">
         <Card title="Limits" note="Of this tenant">
@@ -45,6 +49,22 @@ export function StatusPage() {
           <Members now={now} />
         </Card>
       )}
+    </>
+  );
+}
+
+function TooOld({ tooOld, tooOldError }: TenantStatus) {
+  const time = (ms: number) => formatTime(ms / 1000);
+  return (
+    <>
+      {tooOld && (
+        <Notice tone="bad">
+          Samples from {time(tooOld.minTime)} to {time(tooOld.maxTime)} were rejected as too old and are missing from
+          queries: about {format(tooOld.samples)}, most recently at {time(tooOld.lastRejected)}. Import the sender's
+          blocks to fill the hole.
+        </Notice>
+      )}
+      {tooOldError && <Notice tone="warning">Cannot tell whether samples were rejected: {tooOldError}</Notice>}
     </>
   );
 }
