@@ -1,7 +1,9 @@
 package ingester
 
 import (
+	"context"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"sync"
@@ -198,4 +200,38 @@ func TestTooOldSamplesAreReported(t *testing.T) {
 	require.Zero(t, ti.TooOld("other"))
 	ti.clock.advance(8 * day)
 	require.Zero(t, ti.TooOld("a"))
+}
+
+// logHook calls f for each log message.
+type logHook struct {
+	slog.Handler
+	f func(message string)
+}
+
+func (h logHook) Enabled(context.Context, slog.Level) bool      { return true }
+func (h logHook) Handle(_ context.Context, r slog.Record) error { h.f(r.Message); return nil }
+func (h logHook) WithAttrs([]slog.Attr) slog.Handler            { return h }
+
+// After an outage, a lagging sender can add a sample ahead of those that TSDB has just found to be the head's oldest.
+func TestAppendWhileHeadStartIsRecomputed(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.clock.advance(day)
+	var requests sync.WaitGroup
+	interfere := sync.OnceFunc(func() {
+		requests.Go(func() {
+			ti.append("a", new(batch).floats(metric("lagging"), sampleAt(9*time.Hour+30*time.Minute, 1)))
+			ti.append("a", new(batch).floats(metric("live"), sampleAt(10*time.Hour+50*time.Minute, 1)))
+		})
+		time.Sleep(100 * time.Millisecond) // Long enough for both, if they were not delayed.
+	})
+	ti.log = slog.New(logHook{slog.DiscardHandler, func(message string) {
+		if message == "Head GC completed" {
+			interfere()
+		}
+	}})
+	ti.append("a", new(batch).floats(metric("live"), sampleAt(0, 1), sampleAt(10*time.Hour, 1)))
+	ti.waitForCompaction("a")
+	requests.Wait()
+	require.NoError(t, ti.Flush(t.Context()))
+	require.Len(t, ti.readSeries("a", "lagging"), 1)
 }
