@@ -81,8 +81,9 @@ soak: ## Run long versions of the SIGKILL, Prometheus, HA and overload tests.
 	VARVE_SOAK=1 $(GO) test -count=1 -timeout 60m -v -run 'TestKill|TestEndToEnd|TestOverload|TestHADeduplication' ./e2e
 
 .PHONY: explore
-explore: ## Run the randomized query and life cycle tests with new seeds. Set VARVE_SEED to reproduce a run.
+explore: ## Run the randomized query, write and life cycle tests with new seeds. Set VARVE_SEED to reproduce a run.
 	VARVE_SOAK=1 $(GO) test -count=10 -timeout 60m -run 'TestOracle|TestDownsampledMatchesReference|TestBlockLifecycle|TestFlakyBucket' ./querier
+	VARVE_SEED=$${VARVE_SEED:-$$RANDOM} VARVE_SOAK=1 $(GO) test -count=1 -timeout 60m -run TestNoSampleLost ./ingester
 	VARVE_SEED=$${VARVE_SEED:-$$RANDOM} VARVE_SEEDS=50 $(GO) test -count=1 -timeout 60m -run TestLifecycleMatchesModel ./cmd/varve
 
 .PHONY: faults

@@ -112,7 +112,7 @@ func TestInvalidWrites(t *testing.T) {
 	}{
 		{"duplicate label name", bad("z", "a", "z", "b"), "duplicate_label_name", "bad"},
 		{"non-adjacent duplicate label name", bad("b", "1", "a", "2", "b", "3"), "duplicate_label_name", "bad"},
-		{"sample 8d old", badAt(now.AddDate(0, 0, -8).UnixMilli()), "too_old", "168h0m0s"},
+		{"sample 8d old", badAt(now.AddDate(0, 0, -8).UnixMilli()), "too_old", "window of 1w"},
 		{"300 labels", bad(manyLabels...), "too_many_labels", "bad"},
 		{"empty label name", bad("", "x"), "empty_label_name", "bad"},
 		{"missing metric name", newSeries(now, 1, "a", "b"), "missing_metric_name", "a="},

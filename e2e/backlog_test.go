@@ -54,7 +54,7 @@ func checkBacklog(t *testing.T, binary string, distributor, querier *server) {
 	cutOff.Store(true)
 	end := time.Now().Add(12 * time.Second).Truncate(time.Millisecond)
 	waitFor(t, "the local site has written for half a day", func() bool {
-		return len(querier.instant(`last_over_time(up{site="local"}[1h])`, stretch(end).Add(time.Hour))) > 0
+		return samples(querier, `up{site="local"}`, stretch(end).Add(30*24*time.Hour)) != ""
 	})
 	want := samples(remote, "up", end)
 	require.NotEqual(t, want, samples(querier, `up{site="remote"}`, stretch(end)))

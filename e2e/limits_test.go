@@ -44,7 +44,7 @@ func outOfOrderWithFutureSample(t *testing.T, s *server, now time.Time) func(*te
 		require.Equal(t, 204, code, text)
 		code, text = write(s, "e", -168*time.Hour-time.Second)
 		require.Equal(t, 400, code, text)
-		require.Contains(t, text, "behind the current time, outside the out-of-order time window of 168h0m0s")
+		require.Contains(t, text, "behind the current time, outside the out-of-order time window of 1w")
 		require.Len(t, s.instant(`{__name__=~"c|d|e"}[8d]`, now), 2)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
@@ -142,7 +143,7 @@ type batchAppender struct {
 	holdsCreateMu bool
 	// minTime is the oldest timestamp appended so far, in Unix ms.
 	minTime int64
-	// ooo counts the uncommitted samples that appendIfAbsent has appended.
+	// ooo counts the uncommitted out-of-order samples.
 	ooo oooCount
 	// oooAdmitted is set once the out-of-order head is known to have room for this request.
 	oooAdmitted bool
@@ -506,7 +507,7 @@ func (a *batchAppender) storeSample(
 	case err == nil:
 		return true, nil
 	case errors.Is(err, errMaybeEvicted) && at >= a.tenant.minInOrderTime():
-		return a.appendIfAbsent(st, at, v, h, fh)
+		return a.appendIfAbsent(st, at, v, h, fh, false)
 	case errors.Is(err, errMaybeEvicted), errors.Is(err, storage.ErrOutOfOrderSample):
 		return a.appendOOO(st, at, v, h, fh)
 	case value.IsStaleNaN(v) && errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
@@ -569,13 +570,13 @@ func (a *batchAppender) appendOOO(
 		a.rejectOutsideWindow(at)
 		return false, nil
 	}
-	return a.appendIfAbsent(st, at, v, h, fh)
+	return a.appendIfAbsent(st, at, v, h, fh, true)
 }
 
 // appendIfAbsent appends a sample unless the head or a local block has one with the same timestamp. An identical sample
-// counts as stored, and a different one is a conflict.
+// counts as stored, and a different one is a conflict. late is set if the sample is known to be out of order.
 func (a *batchAppender) appendIfAbsent(
-	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, late bool,
 ) (stored bool, err error) {
 	if !a.holdsCreateMu { // Do not hold up other requests while waiting.
 		if err := a.finder.wait(a.ctx); err != nil {
@@ -603,12 +604,23 @@ func (a *batchAppender) appendIfAbsent(
 		if next.found && next.first.t == at {
 			return a.checkDuplicate(next.first, v, h, fh), nil
 		}
-		free = gap{at, next.first.t}
+		free = timeRange{at, next.first.t}
 		if !next.found { // In-order samples do not update the gap, so it must end where they can begin.
 			free.to = min(free.to, a.tenant.minInOrderTime())
 		}
 	}
-	return a.appendInGap(free, st, at, v, h, fh)
+	if late && !a.admitOOO() {
+		return false, nil
+	}
+	if err := a.tryAppend(st, at, v, h, fh, false); err != nil {
+		return false, a.handleAppendErr(at, err)
+	}
+	a.tenant.ooo.lookups.recordSample(a.ref, at, free)
+	if late {
+		a.ooo.add(oooCount{samples: 1, minTime: at, since: a.now})
+		a.tenant.ing.metrics.oooSamples.Inc()
+	}
+	return true, nil
 }
 
 // resolveLateSeries sets both a.ref and a.lset. The rejected in-order append may have created the series, or the
@@ -640,7 +652,9 @@ func (a *batchAppender) findNext(at int64) (search, error) {
 }
 
 // checkDuplicate reports whether old has the given value, and rejects the current sample if not.
-func (a *batchAppender) checkDuplicate(old sample, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) bool {
+func (a *batchAppender) checkDuplicate(
+	old sample, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+) bool {
 	if old.equal(v, h, fh) {
 		return true
 	}
@@ -648,24 +662,13 @@ func (a *batchAppender) checkDuplicate(old sample, v float64, h *histogram.Histo
 	return false
 }
 
-// appendInGap appends a sample whose timestamp is known to be unused, unless the out-of-order head is full.
-func (a *batchAppender) appendInGap(
-	free gap, st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
-) (stored bool, err error) {
+// admitOOO reports whether the out-of-order head has room for this request, and rejects the current sample if not.
+func (a *batchAppender) admitOOO() bool {
+	a.oooAdmitted = a.oooAdmitted || !a.tenant.oooFull()
 	if !a.oooAdmitted {
-		if err := a.tenant.admitOOO(); err != nil {
-			a.rejectRetryable("append late sample of", err)
-			return false, nil
-		}
-		a.oooAdmitted = true
+		a.rejectRetryable("append late sample of", errOOOHeadFull)
 	}
-	if err := a.tryAppend(st, at, v, h, fh, false); err != nil {
-		return false, a.handleAppendErr(at, err)
-	}
-	a.tenant.ooo.lookups.recordSample(a.ref, at, free)
-	a.ooo.add(oooCount{samples: 1, minTime: at, since: a.now})
-	a.tenant.ing.metrics.oooSamples.Inc()
-	return true, nil
+	return a.oooAdmitted
 }
 
 // handleAppendErr records why TSDB rejected a sample. It returns an error if the cause is not specific to the sample.
@@ -719,9 +722,9 @@ func (a *batchAppender) rejectOutsideWindow(at int64) {
 		if newest == a.now {
 			from = "the current time"
 		}
-		behind := time.Duration(newest-at) * time.Millisecond
+		behind := model.Duration(time.Duration(newest-at) * time.Millisecond)
 		return fmt.Sprintf("timestamp %s is %s behind %s, outside the out-of-order time window of %s",
-			formatTime(at), behind, from, a.tenant.ing.cfg.OutOfOrderTimeWindow)
+			formatTime(at), behind, from, model.Duration(a.tenant.ing.cfg.OutOfOrderTimeWindow))
 	})
 }
 

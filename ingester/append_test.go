@@ -163,8 +163,8 @@ func TestBacklogAfterOutage(t *testing.T) {
 
 	res := ti.append("x", new(batch).floats(a, sampleAt(-23*time.Hour, 1)))
 	require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, countByReason(&res.Rejected))
-	require.Contains(t, res.Rejected.First, "24h39m0s behind")
-	require.Contains(t, res.Rejected.First, "2h0m0s")
+	require.Contains(t, res.Rejected.First, "1d39m behind")
+	require.Contains(t, res.Rejected.First, "window of 2h")
 }
 
 // Concurrent clients send samples of the same series in any order. None are lost or rejected.

@@ -86,7 +86,7 @@ func TestFutureSampleDoesNotShortenOOOWindow(t *testing.T) {
 				if newest < 0 {
 					from = "the tenant's newest sample"
 				}
-				want := "is 2h0m0.001s behind " + from + ", outside the out-of-order time window of 2h0m0s"
+				want := "is 2h1ms behind " + from + ", outside the out-of-order time window of 2h"
 				require.Contains(t, res.Rejected.First, want)
 			}
 			check("immediately")

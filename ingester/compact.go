@@ -118,8 +118,7 @@ func (t *tenantDB) compactNextBlock() (compacted bool, err error) {
 		return false, err
 	}
 	defer unfence()
-	// Concurrent appends to one series can turn out to be out of order on commit, which TSDB does not report.
-	t.ooo.add(oooCount{samples: 1, minTime: from, since: t.ing.now().UnixMilli()})
+	t.ooo.addUncounted(from, t.ing.now().UnixMilli())
 	if err := t.db.CompactHead(tsdb.NewRangeHeadWithIsolationDisabled(t.db.Head(), from, to)); err != nil {
 		return false, fmt.Errorf("compact head from %s to %s: %w", formatTime(from), formatTime(to), err)
 	}
@@ -128,7 +127,7 @@ func (t *tenantDB) compactNextBlock() (compacted bool, err error) {
 
 // fence is a time range that appends must stay out of until lifted is closed.
 type fence struct {
-	gap
+	timeRange
 	lifted chan struct{}
 }
 
@@ -137,7 +136,7 @@ type fence struct {
 // seen. An older one that was committed during the scan would be hidden, and dropped by the next truncation. The fence
 // is empty unless writes have just resumed after a pause. The caller must hold compactMu.
 func (t *tenantDB) fenceHeadStart(from int64) (unfence func(), err error) {
-	f := &fence{gap{t.minInOrderTime(), math.MaxInt64}, make(chan struct{})}
+	f := &fence{timeRange{t.minInOrderTime(), math.MaxInt64}, make(chan struct{})}
 	var metas []chunks.Meta
 	remaining := tsdb.NewRangeHead(t.db.Head(), from, math.MaxInt64)
 	err = forEachSeries(t.ing.ctx, remaining, &metas, func(storage.SeriesRef, labels.Labels) error {
@@ -266,7 +265,7 @@ func (t *tenantDB) compactHead(ctx context.Context) error {
 	// Capture the bounds, because compaction changes both the head's minimum and maximum time.
 	mint, maxt := head.MinTime(), head.MaxTime()
 	if mint <= maxt {
-		t.ooo.add(oooCount{samples: 1, minTime: mint, since: t.ing.now().UnixMilli()}) // See compactNextBlock.
+		t.ooo.addUncounted(mint, t.ing.now().UnixMilli())
 	}
 	for mint <= maxt {
 		if err := ctx.Err(); err != nil {

@@ -3,7 +3,9 @@ package ingester
 import (
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"fmt"
+	"io/fs"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -21,8 +23,13 @@ import (
 // kill stops the ingester and leaves its directory as SIGKILL would.
 func (ti *testIngester) kill() {
 	ti.t.Helper()
-	image := ti.t.TempDir()
-	require.NoError(ti.t, os.CopyFS(image, os.DirFS(ti.cfg.Dir)))
+	var image string
+	err := fs.ErrNotExist
+	for attempt := 0; errors.Is(err, fs.ErrNotExist) && attempt < 10; attempt++ { // TSDB renames a file every second.
+		image = ti.t.TempDir()
+		err = os.CopyFS(image, os.DirFS(ti.cfg.Dir))
+	}
+	require.NoError(ti.t, err)
 	require.NoError(ti.t, ti.Close())
 	ti.restoreDir(image)
 }

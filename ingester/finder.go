@@ -227,24 +227,24 @@ type lookupCache struct {
 	// gaps spares a backlog, whose samples arrive in order, all but one lookup per series and block range.
 	//
 	// INVARIANT: A series has no sample in its gap, and only appendIfAbsent can add one.
-	gaps        map[storage.SeriesRef]gap
+	gaps        map[storage.SeriesRef]timeRange
 	blockSeries map[ulid.ULID][]storage.SeriesRef // Sorted by labels.
 }
 
-// gap is the half-open time range [from, to) in Unix ms.
-type gap struct{ from, to int64 }
+// timeRange is the half-open time range [from, to) in Unix ms.
+type timeRange struct{ from, to int64 }
 
-func (g gap) contains(at int64) bool { return g.from <= at && at < g.to }
+func (r timeRange) contains(at int64) bool { return r.from <= at && at < r.to }
 
 // recordSample records that the series has received a sample at the given time, which lay in g.
-func (c *lookupCache) recordSample(ref storage.SeriesRef, at int64, g gap) {
+func (c *lookupCache) recordSample(ref storage.SeriesRef, at int64, g timeRange) {
 	g.from = at + 1
 	// Requests that overtake each other leave small gaps behind. The backlog continues in the large one.
 	if known := c.gaps[ref]; !known.contains(at) && known.to-known.from > g.to-g.from {
 		return
 	}
 	if c.gaps == nil {
-		c.gaps = map[storage.SeriesRef]gap{}
+		c.gaps = map[storage.SeriesRef]timeRange{}
 	}
 	c.gaps[ref] = g
 }

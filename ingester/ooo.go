@@ -60,7 +60,7 @@ func (t *tenantDB) minHeadTime() int64 {
 	if t.db.Head().NumSeries() == 0 {
 		return math.MaxInt64
 	}
-	oldest := t.db.Head().MinTime() // Read this first; see compactNextBlock.
+	oldest := t.db.Head().MinTime() // Read this first; see addUncounted.
 	if c := t.ooo.total(); c.samples > 0 {
 		oldest = min(oldest, c.minTime)
 	}
@@ -121,6 +121,13 @@ func (h *oooHead) add(c oooCount) {
 	h.filling.add(c)
 }
 
+// addUncounted records that there may be out-of-order samples from minTime on that were not counted. Concurrent appends
+// to one series can turn out to be out of order on commit, which TSDB does not report. Until their range is compacted,
+// the head's minimum time covers them. Times are in Unix ms.
+func (h *oooHead) addUncounted(minTime, now int64) {
+	h.add(oooCount{samples: 1, minTime: minTime, since: now})
+}
+
 func (h *oooHead) total() oooCount {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -172,12 +179,9 @@ func (t *tenantDB) oooDue() bool {
 var errOOOHeadFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
 	"and check the ingester's log for errors if this persists")
 
-// admitOOO returns an error if out-of-order samples must wait for compaction or uploads to catch up.
-func (t *tenantDB) admitOOO() error {
-	if t.ooo.total().samples >= 2*t.oooThreshold() || len(t.db.Blocks()) >= maxLocalBlocks {
-		return errOOOHeadFull
-	}
-	return nil
+// oooFull reports whether out-of-order samples must wait for compaction or uploads to catch up.
+func (t *tenantDB) oooFull() bool {
+	return t.ooo.total().samples >= 2*t.oooThreshold() || len(t.db.Blocks()) >= maxLocalBlocks
 }
 
 // compactOOO writes the head's out-of-order samples to blocks.

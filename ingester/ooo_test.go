@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"os"
-	"path/filepath"
 	"sync"
 	"testing"
 	"time"
@@ -50,10 +48,11 @@ func TestLateSeriesDuringBlockCut(t *testing.T) {
 	ti.append("a", old)
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present+time.Minute, 1))) // Makes a block due.
 	sent := 0
-	for ; ti.tenants["a"].compacting.Load(); sent++ {
+	for ; sent == 0 || ti.tenants["a"].compacting.Load(); sent++ {
 		// Every other series is also outside the time range that the scan has seen.
 		from := present - 80*time.Minute - time.Duration(sent%2)*day
-		ti.appendWithRetry("a", new(batch).floats(metric("new", "i", fmt.Sprint(sent)), samplesFrom(from, time.Second, 40)...))
+		samples := samplesFrom(from, time.Second, 40)
+		ti.appendWithRetry("a", new(batch).floats(metric("new", "i", fmt.Sprint(sent)), samples...))
 	}
 	got := ti.read("a", byName("new"))
 	require.Len(t, got, sent)
@@ -73,10 +72,8 @@ func TestCrashDuringOOOCompaction(t *testing.T) {
 	ti.append("a", new(batch).floats(x, sampleAt(time.Minute, 1)))
 	want := ti.readSeries("a", "x")
 
-	crashed := filepath.Join(t.TempDir(), "crashed")
-	require.NoError(t, os.CopyFS(crashed, os.DirFS(ti.cfg.Dir)))
-	ti.cfg.Dir = crashed
-	ti.restart()
+	ti.kill()
+	ti.start()
 	require.Equal(t, want, ti.readSeries("a", "x"))
 	require.Zero(t, ti.lossReports.Load())
 }

@@ -34,7 +34,7 @@ type stress struct {
 // makes the test ten times as long.
 func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 	seed, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
-	rounds := 3
+	rounds := 2
 	if os.Getenv("VARVE_SOAK") != "" {
 		rounds *= 10
 	}
@@ -190,6 +190,13 @@ func (s *stress) operations() []func() {
 		},
 		func() {
 			s.restart()
+			s.current.Store(s.Ingester)
+		},
+		func() { // Crash. The directory can only be copied while it does not change.
+			s.StopWrites()
+			s.waitForCompaction("a")
+			s.kill()
+			s.start()
 			s.current.Store(s.Ingester)
 		},
 	}

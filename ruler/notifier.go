@@ -105,7 +105,7 @@ const (
 )
 
 // sender delivers notifications. Each Alertmanager has its own queue, so one that hangs does not delay the others. It
-// replaces Prometheus' notifier, whose queues are first in, first out, but keeps the names of its metrics.
+// replaces Prometheus' notifier, whose queues are first in, first out, and uses its names for the metrics it has.
 type sender struct {
 	alertmanagers []alertmanager
 	resolver      Resolver
@@ -165,7 +165,7 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 	return s, nil
 }
 
-// urls returns those of the current Alertmanagers.
+// urls returns the URLs of the current Alertmanagers.
 func (s *sender) urls() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()

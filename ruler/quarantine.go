@@ -202,7 +202,7 @@ func (r *runner) watchMemory(ctx context.Context, d *definition) (stop func()) {
 	endTrial := func() {}
 	_, suspect := r.crashes.against(d.version)
 	if suspect {
-		next.Reason = "two rulers ran out of memory while they evaluated it, the second after " + r.timestamp()
+		next.Reason = "memory ran out during two of its evaluations, the second after " + r.timestamp()
 		if d.fallback == nil { // The built-in alerts must not wait.
 			endTrial = r.startTrial(ctx)
 		}

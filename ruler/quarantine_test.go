@@ -119,7 +119,7 @@ func TestExhaustingMemoryQuarantinesGroup(t *testing.T) {
 		m := w.run("r1")
 		w.until(4.5)
 		require.EqualValues(t, 2, calls.Load())
-		require.Contains(t, m.lastError("Bomb"), "two rulers ran out of memory")
+		require.Contains(t, m.lastError("Bomb"), "memory ran out during two")
 		require.Len(t, w.pages("Bystander"), 1)
 		require.Len(t, w.crashRecords(), 1)
 	})

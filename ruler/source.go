@@ -232,7 +232,7 @@ func (s *source) readGroup(ctx context.Context, key string) (stored storedGroup,
 		return stored, err
 	}
 	if key != groupID(path.Dir(key), stored.Namespace, stored.Name) {
-		return stored, errors.New("the object does not hold the group that its name stands for")
+		return stored, errors.New("object name does not match its group")
 	}
 	return stored, nil
 }

@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -377,7 +378,8 @@ func (x *expander) execute(source string, s promql.Sample, query template.QueryF
 	expander.Funcs(funcs)
 	result, err := expander.Expand()
 	if err != nil {
-		return fmt.Sprintf("<error expanding template: %s>", err)
+		// The error quotes the template, which has calls to the meter that its author never wrote.
+		return fmt.Sprintf("<error expanding template: %s>", strings.ReplaceAll(err.Error(), " | "+useFunc, ""))
 	}
 	return result
 }

@@ -115,11 +115,10 @@ const (
 // Parse parses a Prometheus rule file. Its errors are of kind series.Invalid, and name the file and the line. The
 // limits of a query's text apply to all of its expressions together.
 func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
-	if err := CheckYAML(content); err != nil {
-		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
-	}
-	if err := cmp.Or(checkNames(content), checkTemplateSizes(content)); err != nil {
-		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
+	for _, check := range []func([]byte) error{CheckYAML, checkNames, checkTemplateSizes} {
+		if err := check(content); err != nil {
+			return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
+		}
 	}
 	limited := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}
 	parsed, errs := rulefmt.Parse(content, false, model.UTF8Validation, limited, slog.New(slog.DiscardHandler))
