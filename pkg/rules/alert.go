@@ -372,14 +372,15 @@ func (x *expander) execute(source string, s promql.Sample, query template.QueryF
 	if x.env.ExternalURL != nil {
 		externalURL = x.env.ExternalURL.String()
 	}
-	data := template.AlertTemplateData(s.Metric.Map(), map[string]string{}, externalURL, s)
+	data := newTemplateData(s, externalURL)
 	expander := template.NewTemplateExpander(x.ctx, source, templateName, data, model.Time(s.T), query,
 		x.env.ExternalURL, nil)
 	expander.Funcs(funcs)
 	result, err := expander.Expand()
 	if err != nil {
 		// The error quotes the template, which has calls to the meter that its author never wrote.
-		return fmt.Sprintf("<error expanding template: %s>", strings.ReplaceAll(err.Error(), " | "+useFunc, ""))
+		inserted := strings.NewReplacer(" | "+samplesFunc, "", " | "+useFunc, "")
+		return fmt.Sprintf("<error expanding template: %s>", inserted.Replace(err.Error()))
 	}
 	return result
 }

@@ -71,13 +71,14 @@ const (
 	iterateFunc = "_iterate"
 	enterFunc   = "_enter"
 	leaveFunc   = "_leave"
+	samplesFunc = "_samples"
 )
 
 // newMeter returns a meter that draws on left. throttle may be nil. The caller must call close.
 func newMeter(ctx context.Context, left *allowance, throttle func(context.Context) (func(), error)) *meter {
 	m := &meter{ctx: ctx, left: left, throttle: throttle, regexps: map[string]*meteredRegexp{}, start: time.Now()}
 	m.funcs = texttemplate.FuncMap{
-		useFunc: m.use, iterateFunc: m.iterate, enterFunc: m.enter, leaveFunc: m.leave,
+		useFunc: m.use, iterateFunc: m.iterate, enterFunc: m.enter, leaveFunc: m.leave, samplesFunc: replaceHistograms,
 		"printf": m.printf, "match": m.match, "reReplaceAll": m.reReplaceAll,
 	}
 	return m

@@ -174,8 +174,11 @@ func instrumentPipe(pipe *parse.PipeNode, meterResult bool) {
 			}
 		}
 		commands = append(commands, command)
+		if name, ok := command.Args[0].(*parse.IdentifierNode); ok && name.Ident == "query" {
+			commands = append(commands, call(samplesFunc))
+		}
 		if meterResult || i+1 < len(pipe.Cmds) {
-			commands = append(commands, &parse.CommandNode{Args: []parse.Node{parse.NewIdentifier(useFunc)}})
+			commands = append(commands, call(useFunc))
 		}
 	}
 	pipe.Cmds = commands
@@ -194,6 +197,10 @@ func instrumentOperand(operand parse.Node) bool {
 		return true
 	}
 	return false
+}
+
+func call(name string) *parse.CommandNode {
+	return &parse.CommandNode{Args: []parse.Node{parse.NewIdentifier(name)}}
 }
 
 func action(text string) parse.Node { return &parse.TextNode{Text: []byte("{{" + text + "}}")} }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/template"
@@ -79,6 +80,7 @@ var ordinaryTemplates = []string{
 	`{{ $x := 0 }}{{ range $x = 5 }}{{ if eq $x 3 }}{{ break }}{{ end }}{{ end }}{{ $x }} {{ -3 }} {{ 'a' }}`,
 	`up{ {{- $labels.job -}} } { {{- /* comment */ -}} {_leave}} {{ "{{" }} {{ (args).none }} {{ print (args).none }}`,
 	`{{ (now | toTime).Format "2006-01-02" }} {{ (toDuration $value).Round 1e9 }} {{ printf "%*d %[1]d" 4 2 }}`,
+	`{{ (toTime $value).Local.Year }} {{ ((toTime $value).Add (toDuration 60).Abs).Sub (toTime 0).UTC }}`,
 	`{{ index $labels "job" | title }} {{ slice $labels.instance 0 4 }} {{ len $labels }} {{ graphLink "up" }} {{ $ }}`,
 }
 
@@ -113,6 +115,31 @@ func TestTemplateErrorsBecomeTheResult(t *testing.T) {
 	require.Len(t, s.Alerts, 1)
 	for _, a := range s.Alerts {
 		require.Contains(t, a.Annotations.Get("a"), "first() called on vector with no elements")
+	}
+}
+
+func TestTemplatesCannotCallMethodsOfHistograms(t *testing.T) {
+	h := &histogram.FloatHistogram{
+		Count: 2, Sum: 3, PositiveBuckets: []float64{1, 1},
+		PositiveSpans: []histogram.Span{{Length: 1}, {Offset: 100, Length: 1}},
+	}
+	query := func(context.Context, rules.Query) (promql.Matrix, error) {
+		return promql.Matrix{{Histograms: []promql.HPoint{{T: firstStep, H: h.Copy()}}}}, nil
+	}
+	expand := func(text string) (result string) {
+		s := evalAlert(t.Context(), t, fmt.Sprintf("expr: h, labels: {l: %q}", text), query)
+		require.NoError(t, s.Err, text)
+		for _, a := range s.Alerts {
+			result = a.Labels.Get("l")
+		}
+		return result
+	}
+	for _, bind := range []string{
+		`{{with $value}}`, `{{with .Value}}`, `{{with query "h" | first | value}}`,
+		`{{with (index ("h" | query) 0).Value}}`, `{{$q := query "h"}}{{with (first $q).Value}}`,
+	} {
+		assert.Contains(t, expand(bind+`{{(.Compact 2000000000).Mul 2.0}}{{end}}`), "can't evaluate field Compact", bind)
+		assert.Equal(t, fmt.Sprint(h, h, " 2 3"), expand(bind+`{{.}} {{.String}} {{.Count}} {{.Sum}}{{end}}`), bind)
 	}
 }
 
