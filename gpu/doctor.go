@@ -153,7 +153,7 @@ func (d *doctor) readSources(steps rules.Steps) (all []*row) {
 		read := func(info bool) {
 			for _, r := range g.Rules {
 				if strings.HasPrefix(r.Name, sourcePrefix) && isInfo(r) == info {
-					rows = appendRows(rows, r, d.query(rules.Query{Expr: r.Expr.String(), Steps: steps, Lookback: lookback}))
+					rows = appendRows(rows, r, d.query(rules.Query{Expr: r.Text(), Steps: steps, Lookback: lookback}))
 				}
 			}
 		}

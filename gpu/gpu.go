@@ -207,7 +207,7 @@ func (m *Model) trackerRule(sources []source) *rules.Rule {
 			essential = append(essential, rule.Inputs...)
 		}
 		for _, rule := range slices.Concat(s.info, s.signals) {
-			definition += fmt.Sprint(rule.Name, rule.Labels, rule.Expr)
+			definition += fmt.Sprint(rule.Name, rule.Labels, rule.Text())
 			r.Inputs = append(r.Inputs, rule.Inputs...)
 			if signal := signalOf(rule); isReading(signal) {
 				names = append(names, modelPrefix+signal)

@@ -33,7 +33,7 @@ func hasLateSamples(ctx context.Context, sources []source, query rules.QueryFunc
 	}
 	for _, s := range sources {
 		for _, rule := range s.info {
-			m, err := query(ctx, rules.Query{Expr: rule.Expr.String(), Steps: steps, Lookback: lookback, Internal: true})
+			m, err := query(ctx, rules.Query{Expr: rule.Text(), Steps: steps, Lookback: lookback, Internal: true})
 			if err != nil {
 				return false, err
 			}

@@ -159,7 +159,7 @@ func readSources(
 				break
 			}
 			var m promql.Matrix
-			if m, err = query(ctx, rules.Query{Expr: rule.Expr.String(), Steps: steps, Lookback: lookback}); err != nil {
+			if m, err = query(ctx, rules.Query{Expr: rule.Text(), Steps: steps, Lookback: lookback}); err != nil {
 				err = fmt.Errorf("evaluate %s: %w", rule.Name, err)
 			}
 			rows, found = appendRows(rows, rule, m), found || len(m) > 0

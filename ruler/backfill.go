@@ -98,7 +98,7 @@ func (b *backfill) checkOwnership() error {
 		}
 		for _, other := range g.Recording().Rules {
 			same := func(r *rules.Rule) bool {
-				return r.Output.String() == other.Output.String() && r.Expr.String() == other.Expr.String()
+				return r.Output.String() == other.Output.String() && r.Text() == other.Text()
 			}
 			overlaps := func(r *rules.Rule) bool { return r.Output.Overlaps(other.Output) }
 			if slices.ContainsFunc(all, overlaps) && !slices.ContainsFunc(all, same) {

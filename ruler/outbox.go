@@ -136,7 +136,7 @@ func (r *runner) link(rule *rules.Rule) string {
 	if r.lastLink.rule != rule {
 		r.lastLink.rule = rule
 		r.lastLink.url = r.cfg.ExternalURL.String()
-		if path := strutil.TableLinkForExpression(rule.Expr.String()); len(path) <= maxLinkBytes {
+		if path := strutil.TableLinkForExpression(rule.Text()); len(path) <= maxLinkBytes {
 			r.lastLink.url += path
 		}
 	}

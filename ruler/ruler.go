@@ -4,14 +4,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"math"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/prometheus/promql"
@@ -225,7 +223,7 @@ type definition struct {
 func (r *Ruler) define(tenant string, g *rules.Group) definition {
 	d := definition{tenant: tenant, group: g, fingerprint: g.Fingerprint()}
 	if slices.ContainsFunc(g.Rules, func(rule *rules.Rule) bool { return !isModel(g) || rule.Alerting && !rule.BuiltIn }) {
-		d.version = fmt.Sprintf("%016x", xxhash.Sum64String(d.fingerprint))
+		d.version = d.fingerprint
 	}
 	if isModel(g) {
 		groups, _ := r.source.groups(tenant)

@@ -84,7 +84,7 @@ func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64) *groupSta
 	}
 	for _, s := range e.States {
 		r := &ruleStatus{
-			Type: "recording", Name: s.Rule.Name, Query: s.Rule.Expr.String(), Labels: s.Rule.Labels,
+			Type: "recording", Name: s.Rule.Name, Query: s.Rule.Text(), Labels: s.Rule.Labels,
 			Health: "ok", EvaluationTime: s.Duration.Seconds(), LastEvaluation: at,
 		}
 		if !s.Ran {

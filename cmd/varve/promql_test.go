@@ -77,8 +77,9 @@ func TestPromQLLimitsApplyToEveryEndpoint(t *testing.T) {
 	s.waitReady(t, 200, "ready")
 	const period = "?start=1700000000&end=1700000060"
 	for text, want := range map[string]string{
-		strings.Repeat("-", 10_001) + "up":                  "10001 operators and brackets",
-		`up{a=~"` + strings.Repeat("(a.{1000})", 21) + `"}`: "counted repetitions",
+		strings.Repeat("-", 10_001) + "up":                      "10001 operators and brackets",
+		strings.Repeat("-", 9990) + strings.Repeat("u", 50_000): "times the length",
+		`up{a=~"` + strings.Repeat("(a.{1000})", 21) + `"}`:     "counted repetitions",
 	} {
 		check := func(method, path, body string) {
 			status, response := s.request(t, method, path, body)

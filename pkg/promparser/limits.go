@@ -18,6 +18,9 @@ const (
 	// maxTerms limits the operators and brackets in an expression. Parse time is quadratic in nesting depth (9 s at
 	// 10,000), so the expressions of a request may together take as long as one that is at the limit.
 	maxTerms = 10_000
+	// maxPrintCost limits terms × bytes over the expressions of a request. Expr.String copies a subexpression for every
+	// enclosing level, and rules, plans and Prometheus' engine all call it. The limit corresponds to about 1 s.
+	maxPrintCost = 500_000_000
 	// maxFormatCost limits terms² × bytes for format_query, which reprints a subexpression for every enclosing level.
 	// The limit corresponds to about 10 s.
 	maxFormatCost = 3e10
@@ -54,7 +57,7 @@ type Limiter struct {
 	// Reserve, if set, is asked for the memory that parsing takes.
 	Reserve func(bytes int64) error
 
-	bytes, squaredTerms                               int64
+	bytes, squaredTerms, printCost                    int64
 	matchers, regexpBytes, wideClasses, repeatedTerms int
 }
 
@@ -66,11 +69,14 @@ func (l *Limiter) Check(text string) error {
 	c := measure(text)
 	squaredTerms := int64(c.terms) * int64(c.terms)
 	l.squaredTerms += squaredTerms
+	l.printCost += int64(c.terms) * int64(len(text))
 	switch {
 	case c.terms > maxTerms:
 		return invalid("%d operators and brackets, limit is %d", c.terms, maxTerms)
 	case l.squaredTerms > maxTerms*maxTerms:
 		return invalid("too many expressions with hundreds of operators and brackets")
+	case l.printCost > maxPrintCost:
+		return invalid("operators and brackets times the length in bytes total %d, limit is %d", l.printCost, maxPrintCost)
 	case c.joinPairs > maxJoinPairs:
 		return invalid("on and group_left or group_right have %d pairs of labels, limit is %d", c.joinPairs, maxJoinPairs)
 	case l.Format && float64(squaredTerms)*float64(len(text)) > maxFormatCost:

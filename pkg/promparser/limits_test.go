@@ -10,7 +10,8 @@ import (
 )
 
 func TestLimits(t *testing.T) {
-	const longSelector = `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-f62e3e46-d5a0-4e53-8f76-0a5d9d0b3a6c"}`
+	const uuid = "GPU-f62e3e46-d5a0-4e53-8f76-0a5d9d0b3a6c"
+	const longSelector = `DCGM_FI_DEV_GPU_TEMP{UUID="` + uuid + `"}`
 	names := strings.Repeat("l,", 200)
 	for name, c := range map[string]struct {
 		text                string
@@ -41,6 +42,8 @@ func TestLimits(t *testing.T) {
 		"10,000 parentheses":    {strings.Repeat("(", 10_000) + "1" + strings.Repeat(")", 10_000), true, false},
 		"10,001 parentheses":    {strings.Repeat("(", 10_001) + "1" + strings.Repeat(")", 10_001), false, false},
 		"many signs":            {strings.Repeat("-", 10_001) + "a", false, false},
+		"deep and long":         {strings.Repeat("-", 9990) + `a{x="` + strings.Repeat("x", 1_500_000) + `"}`, false, false},
+		"100,000 GPUs":          {strings.Repeat("-", 80) + `a{x=~"` + strings.Repeat(uuid+"|", 100_000) + `"}`, true, true},
 		"many subqueries":       {"a" + strings.Repeat("[1h:]", 10_001), false, false},
 		"quote in comment":      {"#\"\n" + strings.Repeat("(", 10_001), false, false},
 		"comment in matcher":    {"x{a=~ #\n'" + strings.Repeat("(a.{1000})", 21) + "'}", false, false},
@@ -62,11 +65,12 @@ func TestLimits(t *testing.T) {
 
 func TestLimitsApplyToAllExpressionsTogether(t *testing.T) {
 	for text, want := range map[string]string{
-		strings.Repeat("-", 8000) + "a":                   "too many expressions",
-		"a{" + strings.Repeat(`b!="",`, 30_000) + "}":     "label matchers",
-		`a{b=~"` + strings.Repeat("[^a]", 200) + `"}`:     "character classes",
-		`a{b=~"` + strings.Repeat("(a{1000})", 15) + `"}`: "counted repetitions",
-		`a{b=~"` + strings.Repeat("a.", 50_000) + `"}`:    "would take more than",
+		strings.Repeat("-", 8000) + "a":                    "too many expressions",
+		strings.Repeat("-"+strings.Repeat(" ", 300), 1000): "times the length",
+		"a{" + strings.Repeat(`b!="",`, 30_000) + "}":      "label matchers",
+		`a{b=~"` + strings.Repeat("[^a]", 200) + `"}`:      "character classes",
+		`a{b=~"` + strings.Repeat("(a{1000})", 15) + `"}`:  "counted repetitions",
+		`a{b=~"` + strings.Repeat("a.", 50_000) + `"}`:     "would take more than",
 	} {
 		l := Limiter{MaxBytes: 40 << 20}
 		require.NoError(t, l.Check(text))

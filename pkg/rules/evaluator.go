@@ -210,7 +210,7 @@ func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
 			e.Idle, err = err, nil
 		}
 	default:
-		if m, err = query(ctx, Query{Expr: r.Expr.String(), Steps: steps}); err == nil {
+		if m, err = query(ctx, Query{Expr: r.Text(), Steps: steps}); err == nil {
 			err = checkLimit(m, steps, e.Group.Limit)
 		}
 		if err == nil && !r.Alerting {

@@ -8,6 +8,7 @@ package rules
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -62,6 +63,17 @@ type Rule struct {
 	BuiltIn bool
 
 	metered map[string]string // See instrumentTemplates.
+	// Parse sets these, so that loops which serve all tenants need not print or hash a rule.
+	text   string
+	digest [sha256.Size]byte
+}
+
+// Text returns the expression in PromQL.
+func (r *Rule) Text() string {
+	if r.text == "" {
+		return r.Expr.String()
+	}
+	return r.text
 }
 
 // Custom describes a recording rule that is implemented in Go, because it needs state.
@@ -241,7 +253,7 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupNodes, defaults De
 		maps.Copy(merged, spec.Labels)
 		maps.Copy(merged, s.Labels)
 		r := &Rule{
-			Name: s.Record + s.Alert, Expr: expr, Alerting: s.Alert != "",
+			Name: s.Record + s.Alert, Expr: expr, text: expr.String(), Alerting: s.Alert != "",
 			Labels: labelsFromMap(merged), Annotations: labelsFromMap(s.Annotations),
 			For: time.Duration(s.For), KeepFiringFor: time.Duration(s.KeepFiringFor),
 		}
@@ -262,27 +274,29 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupNodes, defaults De
 				r.Output = append(r.Output, labels.MustNewMatcher(labels.MatchEqual, l.Name, l.Value))
 			})
 		}
+		r.digest = sha256.Sum256(fmt.Appendf(nil, "%q %q %t %s %s %s %s",
+			r.Name, r.text, r.Alerting, r.Labels, r.Annotations, r.For, r.KeepFiringFor))
 		g.Rules = append(g.Rules, r)
 		for _, source := range r.metered {
 			g.Bytes += int64(len(source))
 		}
-		g.Bytes += int64(budget.LabelsSize(r.Labels) + budget.LabelsSize(r.Annotations))
+		g.Bytes += int64(len(r.text) + budget.LabelsSize(r.Labels) + budget.LabelsSize(r.Annotations))
 	}
 	g.Bytes += limiter.Bytes()
 	return g, nil
 }
 
-// Fingerprint is equal for groups that give the same results.
+// Fingerprint is a hash that is equal for groups that give the same results.
 func (g *Group) Fingerprint() string {
-	b := fmt.Append(nil, g.Interval, g.Offset, g.Limit)
+	h := sha256.New()
+	fmt.Fprintln(h, g.Interval, g.Offset, g.Limit)
 	for _, r := range g.Rules {
-		b = fmt.Appendf(b, "\n%q %s %t %s %s %s %s", r.Name, r.Expr, r.Alerting, r.Labels, r.Annotations, r.For,
-			r.KeepFiringFor)
+		h.Write(r.digest[:])
 		if r.Custom != nil {
-			b = append(b, r.Custom.Source...)
+			h.Write([]byte(r.Custom.Source))
 		}
 	}
-	return string(b)
+	return fmt.Sprintf("%x", h.Sum(nil))
 }
 
 // Recording returns a copy of g without its alerting rules.
@@ -304,7 +318,7 @@ var rangeDependent = regexp.MustCompile(`\b(start|end|step|range)\(\)`)
 // sequential reports whether evaluating the rules over a range could differ from evaluating them step by step.
 func sequential(rules []*Rule) bool {
 	for i, r := range rules {
-		if rangeDependent.MatchString(r.Expr.String()) || slices.ContainsFunc(rules[i:], r.Reads) {
+		if rangeDependent.MatchString(r.Text()) || slices.ContainsFunc(rules[i:], r.Reads) {
 			return true
 		}
 	}

@@ -205,7 +205,7 @@ func (s *scenario) requireSame(t *testing.T, rng *rand.Rand, want *trace, maxWin
 				got.states[last], saved[state.Key] = append(got.states[last], describeAlert(*a)), append(saved[state.Key], a)
 			}
 		}
-		require.Equal(t, sorted(want.states[last]), sorted(got.states[last]), "step %d of %s", last, s.group.Fingerprint())
+		require.Equal(t, sorted(want.states[last]), sorted(got.states[last]), "step %d of %s", last, s.group.Rules[0].Text())
 		if first = last + 1; move && rng.IntN(3) == 0 {
 			data, err := json.Marshal(saved)
 			require.NoError(t, err)
