@@ -120,16 +120,16 @@ var (
 	ErrAction   = errors.New("retiring or clearing GPUs needs the admin scope")
 )
 
-// NeedsAdmin returns the reason why only an administrator may store or delete a group, or nil. Such a group changes
-// what the model records, and thereby the ledger. Alerts do not.
+// NeedsAdmin returns the reason why only an administrator may store or delete a group, or nil. Even an alert that is
+// part of the model can replace a built-in one, or delay the ledger.
 func NeedsAdmin(g *rules.Group) error {
+	if Extends(g) {
+		return fmt.Errorf("group %q: names that start with %q are reserved for the GPU model, and changing the model "+
+			"needs the admin scope", g.Name, GroupName+".")
+	}
 	for _, r := range g.Recording().Rules {
-		switch {
-		case r.Name == ActionMetric:
+		if r.Name == ActionMetric {
 			return fmt.Errorf("group %q, rule %q: %w", g.Name, r.Name, ErrAction)
-		case Extends(g):
-			return fmt.Errorf("group %q, rule %q: the name is reserved for the GPU model, and changing the model "+
-				"needs the admin scope", g.Name, r.Name)
 		}
 	}
 	return nil

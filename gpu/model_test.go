@@ -209,7 +209,6 @@ func TestOverrideExample(t *testing.T) {
 		o.by(minute(70), "varve:gpu_power_watts * on (uuid) group_right varve:gpu_info", "node", "gpu", "uuid", "vendor"))
 }
 
-// Alerts need no admin scope, so they must not take the place of the rules that feed the model.
 func TestAlertsDoNotReplaceRecordingRules(t *testing.T) {
 	const overrides = `groups:
 - {name: varve.gpu.dcgm, rules: [{alert: "source:gpu_info", expr: up}]}

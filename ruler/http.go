@@ -172,14 +172,6 @@ func authorize(ctx context.Context, groups ...*rules.Group) error {
 	return nil
 }
 
-// authorizeRemoval is like authorize for the object of the named group, whose current rules may be unknown.
-func authorizeRemoval(ctx context.Context, e *entry, name string) error {
-	if e.err != nil && gpu.Extends(&rules.Group{Name: name}) && !auth.FromContext(ctx).HasScope(auth.Admin) {
-		return fmt.Errorf("%w: group %q may change the GPU model, which needs the admin scope: %w", errForbidden, name, e.err)
-	}
-	return authorize(ctx, e.groups...)
-}
-
 const maxNameLength = 1024
 
 func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string) error {
@@ -224,7 +216,7 @@ func (r *Ruler) authorizeUpload(ctx context.Context, tenant string, g *rules.Gro
 	_, objects := r.source.entries(tenant)
 	key := groupID(tenant, g.File, g.Name)
 	if i := slices.IndexFunc(objects, func(e *entry) bool { return e.key == key }); i >= 0 {
-		return cmp.Or(authorize(ctx, g), authorizeRemoval(ctx, objects[i], g.Name))
+		return cmp.Or(authorize(ctx, g), authorize(ctx, objects[i].groups...))
 	}
 	return authorize(ctx, g)
 }
@@ -309,7 +301,8 @@ func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant st
 		if name == "" { // Whether it belongs to the namespace is unknown.
 			return series.Errorf(series.Unavailable, "%w", e.readErr)
 		}
-		if err := authorizeRemoval(req.Context(), e, name); err != nil {
+		named := &rules.Group{Name: name} // The name counts even if the rules cannot be read.
+		if err := cmp.Or(authorize(req.Context(), named), authorize(req.Context(), e.groups...)); err != nil {
 			return err
 		}
 	}

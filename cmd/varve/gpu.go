@@ -206,7 +206,7 @@ type gpuRulesCmd struct {
 func (*gpuRulesCmd) Help() string {
 	return `To change a built-in rule, put a rule with the same name into a group with the same name, in --rules.dir or
 through the API. To add a vendor or an alert, use a new group whose name starts with "varve.gpu.". Through the API,
-recording rules in such groups need the admin scope.`
+such groups need the admin scope.`
 }
 
 func (c *gpuRulesCmd) Run(e env) error {

@@ -115,7 +115,12 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 		{"user", "POST", config, record("varve.gpu.dcgm", "source:gpu_owner"), 403, admin},
 		{"user", "POST", config, record("g", gpu.ActionMetric), 403, admin},
 		{"admin", "POST", config, record("g", gpu.ActionMetric), 202, ""},
-		{"user", "POST", config, alert, 202, ""},
+		{"user", "POST", config, alert, 403, admin},
+		{"user", "POST", config, "{name: varve.gpu.alerts, rules: [{alert: GPULost, expr: vector(0) > 0}]}", 403, admin},
+		{"user", "POST", config, "{name: own, rules: [{alert: A, expr: 'varve:gpu_healthy == 0'}]}", 202, ""},
+		{"user", "DELETE", config + "/g", "", 403, admin},
+		{"admin", "POST", config, alert, 202, ""},
+		{"user", "DELETE", config + "/varve.gpu.dcgm", "", 403, admin},
 		{"admin", "POST", config, record("varve.gpu.dcgm", "source:gpu_owner"), 202, ""},
 		// Removing an override changes the model too.
 		{"user", "POST", config, alert, 403, admin},
@@ -133,7 +138,7 @@ func TestRestrictedBacktestHidesTheTenantsRules(t *testing.T) {
 	t.Parallel()
 	s := startWithTokens(t)
 	const group = `{name: varve.gpu.x, rules: [{alert: secret, expr: vector(1)}]}`
-	status, body := s.requestWith(t, "POST", "/config/v1/rules/ns", group, bearer("user")...)
+	status, body := s.requestWith(t, "POST", "/config/v1/rules/ns", group, bearer("admin")...)
 	require.Equal(t, http.StatusAccepted, status, body)
 	params := url.Values{"gpu": {"true"}, "start": {"1700000000"}, "end": {"1700000010"}}
 	for _, file := range []string{"", "groups: [{name: varve.gpu.own, rules: [{alert: A, expr: up}]}]"} {
