@@ -77,7 +77,10 @@ func (r *runner) catchUp(ctx context.Context) {
 	for backoff := time.Second; sleep(ctx, backoff); {
 		gaps, d := r.gaps.list(), r.wanted.Load()
 		r.metrics.gaps.Add(float64(len(gaps) - reported))
-		if reported = len(gaps); d == nil || len(gaps) == 0 {
+		if reported = len(gaps); d == nil {
+			return
+		}
+		if len(gaps) == 0 {
 			idleAt = time.Now()
 			continue
 		}
@@ -94,9 +97,9 @@ func (r *runner) catchUp(ctx context.Context) {
 		}
 		var failure error
 		for _, g := range slices.Backward(gaps) {
-			panicked := r.guard(ctx, version, func(ctx context.Context) { failure = r.fillGap(ctx, d.group.Recording(), g) })
+			panicked := r.guard(d.ctx, version, func(ctx context.Context) { failure = r.fillGap(ctx, d.group.Recording(), g) })
 			if failure = errors.Join(failure, panicked); failure != nil {
-				r.fail(ctx, "catch_up", "failed to catch up recording rules", failure,
+				r.fail(d.ctx, "catch_up", "failed to catch up recording rules", failure,
 					"tenant", r.tenant, "group", d.group.Name, "gap", g.String())
 				break
 			}

@@ -150,6 +150,93 @@ func TestDeletingAGroupStopsItsWork(t *testing.T) {
 	})
 }
 
+func TestChangingAGroupStopsItsWork(t *testing.T) {
+	const slowAlert = `{alert: A, expr: '1', annotations: {a: '{{ query "bomb" }}'}}`
+	file := func(group, rule string) string { return "groups: [{name: " + group + ", rules: [" + rule + "]}]" }
+	for name, files := range map[string][2]string{
+		"changed group":     {file("g", bombRule), file("g", hotRule)},
+		"deleted extension": {file("varve.gpu.x", slowAlert), ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(t *testing.T, w *world) {
+				var ended atomic.Int64
+				started := w.onBomb(func(ctx context.Context) {
+					<-ctx.Done()
+					ended.Add(1)
+				})
+				w.failGPUs(1, 3)
+				require.NoError(t, w.setFile("a/f.yml", files[0]))
+				w.until(1.5)
+				w.run("r1")
+				w.until(1.6)
+				require.EqualValues(t, 1, started.Load())
+				require.Zero(t, ended.Load())
+				require.NoError(t, w.setFile("a/f.yml", files[1]))
+				w.until(1.7)
+				require.EqualValues(t, 1, ended.Load())
+				w.until(5.5)
+				require.Equal(t, []string{"4-"}, w.pages("GPURowRemapFailed"))
+			})
+		})
+	}
+}
+
+func TestChangingAGroupStopsItsCatchUp(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var hangs atomic.Bool
+		var running atomic.Int64
+		w.onBomb(func(ctx context.Context) {
+			if hangs.Load() {
+				running.Add(1)
+				defer running.Add(-1)
+				<-ctx.Done()
+			}
+		})
+		w.setRules("{record: r, expr: bomb}")
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(2.5)
+		m.failQueries.Store(true)
+		w.until(4.5)
+		m.failQueries.Store(false)
+		for len(m.get("a", "rules").Data.Groups[0].Gaps) == 0 {
+			time.Sleep(10 * time.Millisecond)
+		}
+		hangs.Store(true)
+		w.until(6.5)
+		require.EqualValues(t, 2, running.Load(), "the evaluation and the catch-up")
+		w.setRules("{record: r, expr: '1'}")
+		w.until(8.5)
+		require.Zero(t, running.Load())
+		require.Equal(t, "2-7:1", w.points("r"), "the step that was cut short is caught up too")
+	})
+}
+
+func TestSlowGroupsDelayOnlyThoseOfTheirTenant(t *testing.T) {
+	for _, tenantSlots := range []int{0, 2} {
+		simulate(t, func(t *testing.T, w *world) {
+			w.limit(limits.Tenant{MaxConcurrentQueries: tenantSlots})
+			w.onBomb(func(ctx context.Context) {
+				select {
+				case <-ctx.Done():
+				case <-time.After(2 * time.Minute):
+				}
+			})
+			w.failGPUs(1, 3)
+			for i := range 40 {
+				require.NoError(t, w.setFile(fmt.Sprintf("a/%d.yml", i), "groups: [{name: g, rules: ["+bombRule+"]}]"))
+			}
+			page := fmt.Sprintf("groups: [{name: g, rules: [{alert: Page, expr: vector(time()) >= %d}]}]", w.minute(3).Unix())
+			require.NoError(t, w.setFile("b/f.yml", page))
+			w.until(1.5)
+			w.run("r1")
+			w.until(5.5)
+			require.Equal(t, []string{"4-"}, w.pages("Page"))
+			require.Equal(t, []string{"4-"}, w.pages("GPURowRemapFailed"))
+		})
+	}
+}
+
 func TestShortestInterval(t *testing.T) {
 	simulate(t, func(_ *testing.T, w *world) {
 		w.limit(limits.Tenant{MinRuleInterval: 2 * time.Minute})

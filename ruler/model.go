@@ -31,6 +31,7 @@ const (
 // maintainModels backfills the GPU model of the tenants that this ruler owns, wherever history has arrived that live
 // evaluation did not see.
 func (r *Ruler) maintainModels(ctx context.Context) {
+	ctx = asModel(ctx)
 	histories := map[string]*history{}
 	for pass := 0; ctx.Err() == nil; pass++ {
 		if pass%6 == 0 || len(r.knownTenants()) == 0 {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -31,6 +32,8 @@ type Ruler struct {
 	sender  *sender
 	gate    *fair.Gate
 	metrics metrics
+	// modelGate takes the place of gate for the GPU models, which must not wait for the slow queries of other groups.
+	modelGate *fair.Gate
 	// replays limits backfills and backtests, whose results take memory outside the budget of queries.
 	replays *fair.Gate
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
@@ -71,6 +74,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
 		gate:      fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
+		modelGate: fair.NewGate(cfg.MaxConcurrent, nil),
 		replays:   fair.NewGate(2, func(string) int { return 1 }),
 		uploads:   fair.NewGate(2, func(string) int { return 1 }),
 		templates: fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
@@ -215,9 +219,13 @@ type definition struct {
 	fingerprint string
 	// version identifies the rules that a crash would quarantine. It is empty if there are none.
 	version string
-	// fallback is set for the GPU model, and runs while that is quarantined. It lacks only the tenant's alerts. The
-	// built-in alerts depend on the recording rules, which only an administrator can change.
+	// fallback is set for the GPU model, and runs while that is quarantined. It lacks only the tenant's alerts,
+	// because the built-in alerts depend on the recording rules.
 	fallback *rules.Group
+
+	// The runner sets these. ctx covers the work on this definition, and ends when it is replaced or deleted.
+	ctx    context.Context
+	cancel context.CancelFunc
 }
 
 func (r *Ruler) define(tenant string, g *rules.Group) definition {
@@ -327,9 +335,22 @@ func (r *Ruler) throttleTemplates(ctx context.Context) (release func(), _ error)
 	return slot.Release, nil
 }
 
+// modelPrincipal is who the work of the GPU model is charged to. No credential's name starts with a colon.
+const modelPrincipal = ":gpu-model"
+
+// asModel gives the GPU model its own query slots, and its own part of the tenant's memory and processor time.
+func asModel(ctx context.Context) context.Context {
+	return auth.NewContext(ctx, &auth.Principal{Name: modelPrincipal})
+}
+
 // query is a rules.QueryFunc that takes turns with the other tenants' rules.
 func (r *Ruler) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-	slot := r.gate.Request(fair.Reader(ctx))
+	client := fair.Reader(ctx)
+	gate := r.gate
+	if client.Principal == modelPrincipal {
+		gate = r.modelGate
+	}
+	slot := gate.Request(client)
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
 		return nil, errors.Join(err, ctx.Err())

@@ -27,13 +27,11 @@ type runner struct {
 	*Ruler
 	id, tenant string
 	log        *slog.Logger
+	ctx        context.Context
 	stop       context.CancelFunc
-	// stopWork ends the evaluation and the catch-up that are running, once the group has been deleted.
-	stopWork context.CancelFunc
-	done     atomic.Bool
+	done       atomic.Bool
 
-	wanted  atomic.Pointer[definition] // Nil once the group has been deleted.
-	changed chan struct{}
+	wanted  atomic.Pointer[definition]  // Nil once the group has been deleted.
 	status  atomic.Pointer[groupStatus] // Nil until the first evaluation.
 	gaps    gapList
 	outbox  outbox
@@ -55,12 +53,11 @@ type runner struct {
 // startRunner adds a runner to wg. The caller must hold r.mu.
 func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition) *runner {
 	run := &runner{
-		Ruler: r, id: id, tenant: d.tenant, changed: make(chan struct{}, 1),
+		Ruler: r, id: id, tenant: d.tenant,
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
 	}
 	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]
 	delete(r.unsavedCrashes, id)
-	run.wanted.Store(&d)
 	run.store = run.write
 	env := rules.Env{
 		Query: r.query, Linger: linger, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
@@ -70,32 +67,34 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 			run.resolved = append(run.resolved, run.notification(rule, &a))
 		},
 	}
-	if !isModel(d.group) { // The built-in alerts must not wait for the templates of other groups.
+	if isModel(d.group) {
+		ctx = asModel(ctx)
+	} else { // The built-in alerts must not wait for the templates of other groups.
 		env.Throttle = r.throttleTemplates
 	}
 	run.evaluator = rules.NewEvaluator(d.group, env)
-	ctx, run.stop = context.WithCancel(tenant.NewContext(ctx, d.tenant))
-	workCtx, stopWork := context.WithCancel(ctx)
-	run.stopWork = stopWork
-	wg.Go(func() { run.run(ctx, workCtx) })
+	run.ctx, run.stop = context.WithCancel(tenant.NewContext(ctx, d.tenant))
+	d.ctx, d.cancel = context.WithCancel(run.ctx)
+	run.wanted.Store(&d)
+	wg.Go(func() { run.run(run.ctx) })
 	return run
 }
 
-// update replaces the group's definition. Nil deletes the group, which is final for this runner.
+// update replaces the group's definition, and cancels the work on the old one. A step that is cut short becomes a gap.
+// Nil deletes the group, which is final for this runner.
 func (r *runner) update(d *definition) {
-	if old := r.wanted.Load(); old == nil || d != nil && old.fingerprint == d.fingerprint {
+	old := r.wanted.Load()
+	if old == nil || d != nil && old.fingerprint == d.fingerprint {
 		return
 	}
-	if r.wanted.Store(d); d == nil {
-		r.stopWork()
+	if d != nil {
+		d.ctx, d.cancel = context.WithCancel(r.ctx)
 	}
-	select {
-	case r.changed <- struct{}{}:
-	default:
-	}
+	r.wanted.Store(d)
+	old.cancel()
 }
 
-func (r *runner) run(ctx, workCtx context.Context) {
+func (r *runner) run(ctx context.Context) {
 	defer r.done.Store(true)
 	defer r.evaluator.Close()
 	defer r.reportQuarantine(nil)
@@ -108,7 +107,7 @@ func (r *runner) run(ctx, workCtx context.Context) {
 		return
 	}
 	r.syncRecord(ctx, "")
-	wg.Go(func() { r.catchUp(workCtx) })
+	wg.Go(func() { r.catchUp(ctx) })
 	for last := int64(0); ctx.Err() == nil; {
 		d := r.wanted.Load()
 		if d == nil {
@@ -130,12 +129,11 @@ func (r *runner) run(ctx, workCtx context.Context) {
 			}
 			// The previous owner's clock may be ahead. An earlier step would undo the changes of its alerts.
 			last = max(t, r.progress.evaluated/interval*interval)
-			r.evaluate(workCtx, d, rules.Steps{Start: last, End: last, Interval: interval})
+			r.evaluate(d.ctx, d, rules.Steps{Start: last, End: last, Interval: interval})
 			continue
 		}
 		select {
-		case <-ctx.Done():
-		case <-r.changed:
+		case <-d.ctx.Done():
 		case <-time.After(time.Duration(interval-(now-delay)%interval) * time.Millisecond):
 		}
 	}

@@ -23,7 +23,7 @@ type rulerFlags struct {
 		Dir                string        `type:"path" placeholder:"DIR" help:"Directory of Prometheus rule files, as DIR/<tenant>/*.yml. It is reloaded when it changes, and must be the same on all rulers."`
 		EvaluationInterval time.Duration `default:"1m" help:"Interval of the GPU model, and of the groups that do not set one."`
 		QueryOffset        time.Duration `default:"1m" help:"How long to wait for samples before evaluating rules at their time. A group's query_offset overrides it."`
-		MaxConcurrent      int           `default:"8" help:"Maximum number of queries that rules run at once in one process."`
+		MaxConcurrent      int           `default:"8" help:"Maximum number of queries that rules run at once in one process. The GPU models have as many slots of their own."`
 		PollInterval       time.Duration `default:"10s" hidden:"" help:"Interval between listings of stored groups and tenants. For tests."`
 	} `embed:"" prefix:"rules." group:"Rules"`
 	Alertmanager struct {
