@@ -249,10 +249,10 @@ func backlog(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
 		code, text := s.write(newSeries(start.Add(40*time.Minute), 7, "__name__", "a"))
 		require.Equal(t, 400, code, text)
 		require.Contains(t, text, "conflicting_value: 1", "conflicts should also be detected with samples in blocks")
-		code, text = s.write(newSeries(start.Add(-24*time.Hour), 7, "__name__", "a"))
+		code, text = s.write(newSeries(start.Add(-8*24*time.Hour), 7, "__name__", "a"))
 		require.Equal(t, 400, code, text)
-		require.Contains(t, text, "26h30m0s behind")
-		require.Contains(t, text, "2h0m0s")
+		require.Contains(t, text, "8d2h30m behind")
+		require.Contains(t, text, "window of 1w")
 	}
 }
 

@@ -40,6 +40,18 @@ type idleCountCache struct {
 type idleCount struct {
 	series  uint64
 	expires time.Time
+	// The conditions of the scan.
+	cutoff     int64 // See idleCutoff.
+	headSeries uint64
+}
+
+// idleCountOutdated reports whether idle series must be counted again, given the newest timestamp of a request. A
+// backlog replays hours of churn per minute, so a count also expires by sample time, and when the head has grown by 1%.
+func (t *tenantDB) idleCountOutdated(newest int64) bool {
+	c, head := t.idleCache.count.Load(), t.db.Head()
+	return c == nil || !t.ing.now().Before(c.expires) ||
+		t.idleCutoff(max(head.MaxTime(), newest))-c.cutoff >= idleCountTTL.Milliseconds() ||
+		head.NumSeries() > c.headSeries+c.headSeries/100
 }
 
 // countSeries returns the total number of series in the head and an estimate of the active ones.
@@ -51,19 +63,20 @@ func (t *tenantDB) countSeries(head *tsdb.Head) (total, active uint64) {
 	return total, total - min(total, inactive)
 }
 
-// updateIdleCount counts the series that are idle as of the arrival of b, unless the cached count is still valid.
-func (t *tenantDB) updateIdleCount(ctx context.Context, b *series.Batch) error {
+// updateIdleCount counts the series that are idle as of a request whose newest timestamp is given, unless the cached
+// count is still valid.
+func (t *tenantDB) updateIdleCount(ctx context.Context, newest int64) error {
 	s, now := &t.idleCache, t.ing.now()
 	s.scanMu.Lock()
 	defer s.scanMu.Unlock()
-	if cached := s.count.Load(); cached != nil && now.Before(cached.expires) {
+	if !t.idleCountOutdated(newest) {
 		return nil
 	}
 	head := t.db.Head()
 	// stale is subtracted from the idle count below. Read it before the scan, because a staleness marker that arrives
 	// during the scan would otherwise lower the idle count and free no capacity until the next scan.
-	stale := head.NumStaleSeries()
-	since := t.idleCutoff(max(head.MaxTime(), batchMaxTime(b)))
+	stale, headSeries := head.NumStaleSeries(), head.NumSeries()
+	since := t.idleCutoff(max(head.MaxTime(), newest))
 	owned := slots.All()
 	if t.seriesBySlot != nil {
 		owned = t.ing.opts.OwnedSlots() // Series that moved to another ingester look idle here, so skip them.
@@ -88,15 +101,8 @@ func (t *tenantDB) updateIdleCount(ctx context.Context, b *series.Batch) error {
 		idle = idle * head.NumSeries() / total // Extrapolate to the whole head, to be comparable with stale.
 	}
 	// A series can be both stale and idle. Assume that all stale series are, to avoid counting any twice.
-	s.count.Store(&idleCount{idle - min(idle, stale), now.Add(idleCountTTL)})
+	s.count.Store(&idleCount{idle - min(idle, stale), now.Add(idleCountTTL), since, headSeries})
 	return nil
-}
-
-// addIdle counts a series that is idle from the start. Without a cached count, the next scan finds it.
-func (s *idleCountCache) addIdle() {
-	if c := s.count.Load(); c != nil {
-		s.count.CompareAndSwap(c, &idleCount{c.series + 1, c.expires})
-	}
 }
 
 // invalidate discards the cached count, including the result of a scan in progress.

@@ -3,6 +3,7 @@ package ingester
 import (
 	"context"
 	"fmt"
+	"math"
 	"testing"
 	"time"
 
@@ -193,7 +194,7 @@ func BenchmarkUpdateIdleCount(b *testing.B) {
 	tenant := ti.sortedTenants()[0]
 	for b.Loop() {
 		tenant.idleCache.count.Store(nil)
-		if err := tenant.updateIdleCount(context.Background(), &series.Batch{}); err != nil {
+		if err := tenant.updateIdleCount(context.Background(), math.MaxInt64); err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -210,10 +210,15 @@ func (a *batchAppender) commit() error {
 	if err := a.tenant.ing.watermark.lowerTo(a.ctx, a.minTime); err != nil {
 		return errors.Join(err, a.rollback())
 	}
-	var err error
-	if a.holdsCreateMu {
+	if a.ooo.samples > 0 {
+		if err := a.tenant.markBacklog(a.ooo.minTime); err != nil {
+			return errors.Join(err, a.rollback())
+		}
 		a.tenant.ooo.add(a.ooo)
 		a.ooo = oooCount{}
+	}
+	var err error
+	if a.holdsCreateMu {
 		err = a.tenant.backup.write(a.app.(storage.GetRef))
 	}
 	err = errors.Join(err, a.app.Commit())
@@ -291,18 +296,28 @@ func (a *batchAppender) appendDeferred() error {
 	if err := a.commitPending(); err != nil { // TSDB counts stale series on commit.
 		return err
 	}
-	if (seriesLifecycle{a.tenant}).checkLimit() != nil {
-		if err := a.tenant.updateIdleCount(a.ctx, a.batch); err != nil {
+	a.finalPass = true
+	newest := batchMaxTime(a.batch)
+	for _, i := range a.deferred {
+		if err := a.recountAtLimit(newest); err != nil {
 			return err
 		}
-	}
-	a.finalPass = true
-	for _, i := range a.deferred {
 		if err := a.appendEntry(i); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// recountAtLimit makes sure that an outdated count of idle series does not cause a rejection.
+func (a *batchAppender) recountAtLimit(newest int64) error {
+	if !a.tenant.idleCountOutdated(newest) || (seriesLifecycle{a.tenant}).checkLimit() == nil {
+		return nil
+	}
+	if err := a.commitPending(); err != nil { // The scan sees only committed samples, and must not hold createMu.
+		return err
+	}
+	return a.tenant.updateIdleCount(a.ctx, newest)
 }
 
 // errDeferred means that the series limit was reached, so a batch entry was left untouched for appendDeferred to retry.
@@ -590,8 +605,11 @@ func (a *batchAppender) appendIfAbsent(
 	}
 	free := a.tenant.ooo.lookups.gaps[a.ref]
 	if !free.contains(at) {
-		if err := a.resolveLateSeries(at); err != nil {
-			return false, err
+		// The rejected in-order append may have created the series, or the caller's cached reference may be outdated.
+		if a.ref == 0 || a.lset.IsEmpty() {
+			if err := a.resolveByLabels(); err != nil {
+				return false, err
+			}
 		}
 		if rule := a.tenant.expiredBy(a.lset, at, a.now); rule != nil {
 			a.rejectExpired(at, rule)
@@ -623,26 +641,13 @@ func (a *batchAppender) appendIfAbsent(
 	return true, nil
 }
 
-// resolveLateSeries sets both a.ref and a.lset. The rejected in-order append may have created the series, or the
-// caller's cached reference may be outdated.
-func (a *batchAppender) resolveLateSeries(at int64) error {
-	if a.ref != 0 && !a.lset.IsEmpty() {
-		return nil
-	}
-	unknown := a.ref == 0
-	if err := a.resolveByLabels(); err != nil {
-		return err
-	}
-	if unknown && a.ref != 0 && at < a.tenant.minInOrderTime() {
-		a.tenant.idleCache.addIdle() // A backlog can replay days of churn, which must not use up the series limit.
-	}
-	return nil
-}
-
 // findNext searches for the current series' first sample within a block range from the given time.
 func (a *batchAppender) findNext(at int64) (search, error) {
 	if err := a.finder.wait(a.ctx); err != nil {
 		return search{}, err
+	}
+	if a.ctx.Err() != nil { // Lookups in a series with many overlapping chunks can take long, and hold createMu.
+		return search{}, series.Errorf(series.Unavailable, "look up late samples: %w", context.Cause(a.ctx))
 	}
 	next, err := a.finder.first(a.ref, a.lset, at, at+a.tenant.ing.cfg.BlockDuration.Milliseconds())
 	if err != nil {

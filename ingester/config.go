@@ -85,6 +85,9 @@ func DefaultConfig() Config {
 	}
 }
 
+// usualLag is how far a sample can lag behind the newest one without counting as a backlog, in ms.
+func (c Config) usualLag() int64 { return 2 * c.BlockDuration.Milliseconds() }
+
 // Validate returns an error for the first invalid setting.
 func (c Config) Validate() error {
 	switch {

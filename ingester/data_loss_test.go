@@ -172,7 +172,7 @@ func TestFlippedBytes(t *testing.T) {
 		if len(lost) > 0 && !torn {
 			require.NotEmpty(t, ti.lossWarnings(0, time.Hour), "byte %d of %s", location, file)
 		}
-		require.Empty(t, ti.lossWarnings(-10*day, -9*day))
+		require.Empty(t, ti.lossWarnings(-10*time.Hour, -9*time.Hour))
 		require.NoError(t, ti.Close())
 	}
 	ti.restoreDir(intact)

@@ -83,7 +83,10 @@ type oooHead struct {
 	compacting oooCount // Of the running compaction, or the last one if it failed.
 
 	written atomic.Pointer[oooBlocks] // Nil from the start of a compaction until it has written its blocks.
-	lookups lookupCache               // Guarded by createMu.
+
+	// Guarded by createMu.
+	lookups       lookupCache
+	markedBacklog int64 // The time in backlogFile, or 0.
 }
 
 // oooCount describes out-of-order samples. Times are in Unix ms, and meaningless without samples.
@@ -110,6 +113,7 @@ func (h *oooHead) init(head *tsdb.Head) {
 	defer h.mu.Unlock()
 	h.filling, h.compacting = oooCount{}, oooCount{}
 	h.written.Store(nil)
+	h.markedBacklog = 0
 	if head.MinOOOTime() <= head.MaxOOOTime() {
 		h.filling = oooCount{samples: 1, minTime: head.MinOOOTime()}
 	}
@@ -205,7 +209,7 @@ func (t *tenantDB) compactOOOLocked(ctx context.Context) error {
 		return fmt.Errorf("compact out-of-order head of tenant %s: %w", t.name, err)
 	}
 	t.ooo.endCompaction()
-	t.idleCache.invalidate() // It counts the series that had only late samples, which are gone now.
+	t.idleCache.invalidate() // It may count series that had only late samples, which are gone now.
 	if err := t.createMu.lock(ctx); err != nil {
 		return err
 	}

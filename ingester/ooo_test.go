@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
@@ -163,16 +164,64 @@ func TestBacklogBackpressure(t *testing.T) {
 	require.Len(t, ti.readSeries("a", "x"), 1003)
 }
 
-// The series of a backlog that have long ended do not count as active.
+// Series of a backlog that have ended do not count as active, however fast the backlog arrives.
 func TestBacklogChurnFitsSeriesLimit(t *testing.T) {
-	ti := newTestIngester(t, func(c *Config) {
-		c.Limits = func(string) *limits.Tenant { return &limits.Tenant{MaxSeries: 10} }
-	})
+	for name, live := range map[string]bool{"in order": false, "behind live samples": true} {
+		t.Run(name, func(t *testing.T) {
+			ti := newTestIngester(t, func(c *Config) {
+				c.Limits = func(string) *limits.Tenant { return &limits.Tenant{MaxSeries: 10} }
+			})
+			if live {
+				ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
+			}
+			const generations = 12
+			for g := range generations {
+				b := new(batch)
+				for i := range 4 {
+					b.floats(metric("x", "pod", fmt.Sprint(g, i)), sampleAt(present-time.Duration(generations-g)*8*time.Minute, 1))
+				}
+				ti.appendWithRetry("a", b)
+			}
+			require.Len(t, ti.read("a", byName("x")), 4*generations)
+		})
+	}
+}
+
+// A restart does not load the part of a backlog that is already in blocks.
+func TestRestartAfterBacklog(t *testing.T) {
+	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
 	for pod := range 100 {
-		ti.appendWithRetry("a", new(batch).floats(metric("x", "pod", fmt.Sprint(pod)), sampleAt(-day, 1)))
+		ti.append("a", new(batch).floats(metric("x", "pod", fmt.Sprint(pod)), samplesFrom(-3*day, time.Second, 40)...))
 	}
-	require.Len(t, ti.read("a", byName("x")), 100)
+	require.NoError(t, ti.tenants["a"].compactOOO(t.Context()))
+	ti.append("a", new(batch).floats(metric("late"), sampleAt(-day, 1)))
+	ti.append("a", new(batch).floats(metric("lagging"), sampleAt(present-time.Hour, 1)))
+	all := labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+")
+	want := ti.read("a", all)
+	for range 2 {
+		ti.kill()
+		ti.start()
+		require.Equal(t, want, ti.read("a", all))
+		require.EqualValues(t, 3, ti.tenants["a"].db.Head().NumSeries())
+		require.Equal(t, at(present-time.Hour), ti.tenants["a"].db.Head().MinTime())
+	}
+	require.Zero(t, ti.lossReports.Load())
+}
+
+// A power loss can have destroyed samples as old as the backlog that was arriving.
+func TestLossRangeCoversBacklog(t *testing.T) {
+	for _, backlog := range []bool{false, true} {
+		ti := newTestIngester(t, nil)
+		ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
+		if backlog {
+			ti.append("a", new(batch).floats(metric("late"), sampleAt(-3*day, 1)))
+		}
+		ti.kill()
+		ti.startWith(Options{Bucket: ti.bkt, HostCrashed: true})
+		require.NotEmpty(t, ti.lossWarnings(present-time.Minute, present))
+		require.Equal(t, backlog, len(ti.lossWarnings(-3*day, -2*day)) > 0)
+	}
 }
 
 func TestTooOldSamplesAreReported(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -16,11 +17,13 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
+	"github.com/prometheus/prometheus/tsdb/wlog"
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester/walrepair"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // repair fixes the corruption that a crash or a disk fault may have left in the logs and blocks. TSDB itself would
@@ -30,6 +33,9 @@ func (t *tenantDB) repair() (int64, error) {
 	// Even without an out-of-order window, TSDB accepts in-order samples up to half a block range behind the head.
 	inOrderWindow := t.ing.cfg.BlockDuration.Milliseconds() / 2
 	window := max(t.ing.cfg.OutOfOrderTimeWindow.Milliseconds(), inOrderWindow)
+	if !t.hasFile(backlogFile) {
+		window = min(window, t.ing.cfg.usualLag())
+	}
 	report, err := walrepair.Repair(t.ing.ctx, t.dir, t.log, func(report walrepair.Report) error {
 		if !slices.ContainsFunc(report.Faults, losesAckedData) {
 			return nil
@@ -60,6 +66,9 @@ func (t *tenantDB) repair() (int64, error) {
 	keepChunks := missingLogs || slices.ContainsFunc(report.Faults, losesAckedData)
 	if err := t.rebuildOOOFromWBL(keepChunks); err != nil {
 		return 0, err
+	}
+	if !keepChunks {
+		t.trimBacklogFromWAL()
 	}
 	for _, name := range blockDirs(t.dir) {
 		if err := t.quarantineIfCorrupt(name); err != nil {
@@ -128,6 +137,49 @@ func (t *tenantDB) rebuildOOOFromWBL(keepChunks bool) error {
 		return nil
 	}
 	return t.discard(t.ing.ctx, []string{headChunksDir}) // WAL replay rebuilds the in-order chunks.
+}
+
+// backlogFile exists if the logs may have a backlog. It holds a time in Unix ms before which the head has no in-order
+// samples. It is in the WAL's directory because it is only valid for that WAL.
+const backlogFile = "wal/backlog"
+
+// markBacklog updates backlogFile if late samples from minTime (Unix ms) on are older than usual, or than any in-order
+// sample can be. The caller must hold createMu.
+func (t *tenantDB) markBacklog(minTime int64) error {
+	head := t.db.Head()
+	inOrderFrom := head.MinTime() - t.ing.cfg.BlockDuration.Milliseconds()/2
+	if minTime >= max(inOrderFrom, head.MaxTime()-t.ing.cfg.usualLag()) || inOrderFrom <= t.ooo.markedBacklog {
+		return nil
+	}
+	if err := disk.WriteFile(filepath.Join(t.dir, backlogFile), strconv.AppendInt(nil, inOrderFrom, 10)); err != nil {
+		return series.Errorf(series.Unavailable, "record backlog of tenant %s: %w", t.name, err)
+	}
+	t.ooo.markedBacklog = inOrderFrom
+	return nil
+}
+
+// trimBacklogFromWAL keeps a backlog out of the replay. TSDB logs late samples in the WAL too, and truncates that only
+// after in-order blocks. Replay would create every series of the backlog at once and, before the first such block, take
+// its samples for in-order ones. Trimming only saves memory and work, so a failure is merely logged.
+func (t *tenantDB) trimBacklogFromWAL() {
+	path := filepath.Join(t.dir, backlogFile)
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return
+	}
+	mint, err := strconv.ParseInt(string(data), 10, 64)
+	// Each checkpoint drops two thirds of the WAL, so little is left of a backlog after three.
+	truncated, _, _ := wlog.ReadMinValidTime(filepath.Dir(path))
+	switch {
+	case err != nil:
+	case truncated > mint+3*t.ing.cfg.BlockDuration.Milliseconds():
+		err = os.Remove(path)
+	default: // The file stays, because the WBL may have more of the backlog.
+		err = walrepair.Trim(t.ing.ctx, t.dir, mint, t.log)
+	}
+	if err != nil {
+		t.log.Warn("failed to trim backlog from WAL, replaying all of it", "err", err)
+	}
 }
 
 // seriesStateFile is where TSDB records the last series reference that it assigned.

@@ -52,7 +52,7 @@ func (t *tenantDB) lowerWatermarkFor(ctx context.Context, b *series.Batch) error
 // minExpectedTime returns the oldest timestamp that a non-empty head receives unless a sender has had a long outage, in
 // Unix ms.
 func (t *tenantDB) minExpectedTime() int64 {
-	return t.referenceTime(t.ing.now().UnixMilli()) - 2*t.ing.cfg.BlockDuration.Milliseconds()
+	return t.referenceTime(t.ing.now().UnixMilli()) - t.ing.cfg.usualLag()
 }
 
 // Watermark returns the enforced watermark in Unix ms. Storing an older sample calls Options.LowerWatermark first.
