@@ -410,15 +410,12 @@ func (w *rewrite) input(head *results, blocks []*block.Manifest, sources []ulid.
 }
 
 func (b *backfill) acquire(ctx context.Context) (release func(), err error) {
-	slot := b.replays.Request(fair.Reader(ctx))
-	if err = slot.Wait(ctx); err == nil {
-		err = b.building.Acquire(ctx, 1)
-	}
-	if err != nil {
+	slot := b.backfills.Request(fair.Reader(ctx))
+	if err := slot.Wait(ctx); err != nil {
 		slot.Release()
 		return nil, err
 	}
-	return func() { b.building.Release(1); slot.Release() }, nil
+	return slot.Release, nil
 }
 
 // syncAndCheckRetention lets queries see all blocks that have been listed, and calls checkRetention.
@@ -475,10 +472,19 @@ type results struct {
 
 func (h *results) close() { _, _ = h.Close(), os.RemoveAll(h.dir) }
 
+// computeTimeout limits how long a tenant's own rules keep the other backfills waiting, for one day of results.
+const computeTimeout = time.Hour
+
 // compute evaluates the rules over tr. filter may drop some results.
 func (b *backfill) compute(
 	ctx context.Context, tr block.TimeRange, linger time.Duration, filter func(*rules.Rule, promql.Matrix) promql.Matrix,
 ) (_ *results, err error) {
+	if !b.hasModel() {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeoutCause(ctx, computeTimeout,
+			invalid("computing one day takes longer than %s", computeTimeout))
+		defer cancel()
+	}
 	h, opts := &results{}, tsdb.DefaultHeadOptions()
 	if err := errors.Join(os.RemoveAll(b.cfg.Dir), os.MkdirAll(b.cfg.Dir, 0o777)); err != nil {
 		return nil, err
@@ -496,7 +502,7 @@ func (b *backfill) compute(
 	}
 	if err != nil {
 		h.close()
-		return nil, err
+		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 	return h, nil
 }

@@ -413,11 +413,14 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 		return invalid("read rule file: %w", err)
 	}
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // The server's read timeout would end the wait.
-	slot := r.replays.Request(fair.Reader(req.Context()))          // It also covers the memory of the parsed file.
+	slot := r.backtests.Request(fair.Reader(req.Context()))        // It also covers the memory of the parsed file.
 	defer slot.Release()
 	if err := slot.Wait(req.Context()); err != nil {
 		return err
 	}
+	ctx, cancel := context.WithTimeoutCause(req.Context(), backtestTimeout,
+		invalid("backtest takes longer than %s; shorten the time range or test fewer rules", backtestTimeout))
+	defer cancel()
 	p, err := r.parseReplay(req, tenant, body)
 	if err != nil {
 		return err
@@ -436,15 +439,20 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	}
 	send, finish := stream(w)
 	send(Event{Alerts: names})
-	firings, err := rules.Backtest(req.Context(), rules.Replay{
+	firings, err := rules.Backtest(ctx, rules.Replay{
 		Groups: p.groups, From: p.from, To: p.to, Query: r.query,
 		Progress: func(t int64) { send(Event{Progress: float64(t-p.from+1) / float64(p.to-p.from+1)}) },
 	})
 	for chunk := range slices.Chunk(firings, 1000) {
-		send(Event{Firings: chunk})
+		if ctx.Err() == nil { // A client that reads slowly must not keep the slot either.
+			send(Event{Firings: chunk})
+		}
 	}
-	return finish(err)
+	return finish(cmp.Or(context.Cause(ctx), err))
 }
+
+// backtestTimeout limits how long a backtest holds its slot.
+const backtestTimeout = 10 * time.Minute
 
 // maxBacktestSteps allows for almost four years at an interval of one minute.
 const maxBacktestSteps = 2_000_000

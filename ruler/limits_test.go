@@ -332,3 +332,29 @@ func TestAlertsAreResentOncePerMinute(t *testing.T) {
 		w.requirePages("1-11")
 	})
 }
+
+func TestBacktestsEndAndLeaveRoomForOtherTenants(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.onQuery(func(ctx context.Context, expr string) {
+			if expr == "slow" {
+				<-ctx.Done()
+			}
+		})
+		m := w.run("querier")
+		results := make(chan string, 3)
+		backtest := func(tenant, expr string) {
+			path := fmt.Sprintf("/api/v1/rules/backtest?start=%d&end=%d", w.minute(-60).Unix(), w.start.Unix())
+			results <- m.request(tenant, "POST", path, "groups: [{name: g, rules: [{alert: A, expr: "+expr+"}]}]").Body.String()
+		}
+		go backtest("a", "slow")
+		go backtest("a", "slow")
+		w.until(1)
+		go backtest("b", "up")
+		w.until(2)
+		require.Len(t, results, 1)
+		require.Contains(t, <-results, `"done":true`)
+		w.until(21)
+		require.Len(t, results, 2)
+		require.Contains(t, <-results, "backtest takes longer than 10m0s")
+	})
+}

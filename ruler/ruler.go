@@ -34,17 +34,16 @@ type Ruler struct {
 	metrics metrics
 	// modelGate takes the place of gate for the GPU models, which must not wait for the slow queries of other groups.
 	modelGate *fair.Gate
-	// replays limits backfills and backtests, whose results take memory outside the budget of queries.
-	replays *fair.Gate
+	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
+	// cannot stop the others' backtests. Backfills take turns, because they share Config.Dir.
+	backtests, backfills *fair.Gate
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
 	uploads *fair.Gate
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
 	templates *fair.Gate
 	// trials serializes the evaluations of groups that are suspected of a crash.
 	trials *semaphore.Weighted
-	// building serializes the writing of blocks.
-	building *semaphore.Weighted
-	ready    chan struct{} // See waitReady.
+	ready  chan struct{} // See waitReady.
 
 	mu             sync.Mutex
 	runners        map[string]*runner // By groupID.
@@ -75,12 +74,12 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		},
 		gate:      fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
 		modelGate: fair.NewGate(cfg.MaxConcurrent, nil),
-		replays:   fair.NewGate(2, func(string) int { return 1 }),
+		backtests: fair.NewGate(2, func(string) int { return 1 }),
+		backfills: fair.NewGate(1, func(string) int { return 1 }),
 		uploads:   fair.NewGate(2, func(string) int { return 1 }),
 		templates: fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
 		trials:    semaphore.NewWeighted(1),
 		quotas:    map[quotaKey]*rules.Quota{},
-		building:  semaphore.NewWeighted(1),
 		metrics:   newMetrics(opts.Registerer),
 	}
 	if cfg.GPU != nil {
