@@ -159,7 +159,8 @@ func readSources(
 				break
 			}
 			var m promql.Matrix
-			if m, err = query(ctx, rules.Query{Expr: rule.Text(), Steps: steps, Lookback: lookback}); err != nil {
+			q := rules.Query{Expr: rule.Text(), Steps: steps, Lookback: lookback, Limited: !rule.BuiltIn}
+			if m, err = query(ctx, q); err != nil {
 				err = fmt.Errorf("evaluate %s: %w", rule.Name, err)
 			}
 			rows, found = appendRows(rows, rule, m), found || len(m) > 0

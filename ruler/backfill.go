@@ -497,7 +497,7 @@ func (b *backfill) compute(
 	if err = h.Init(math.MinInt64); err == nil {
 		_, err = rules.Replay{
 			Groups: b.groups, From: tr.From, To: tr.To - 1, Query: b.query, Linger: linger, Lenient: b.lenient,
-			Filter: filter, Append: h.append,
+			Filter: filter, Append: h.append, MaxBytes: b.maxResultBytes(),
 		}.Run(ctx)
 	}
 	if err != nil {

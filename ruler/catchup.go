@@ -147,6 +147,7 @@ func (r *runner) fillGap(ctx context.Context, group *rules.Group, g gap) error {
 		}
 		_, err = rules.Replay{
 			Groups: b.groups, From: from, To: g.To, Query: r.query, Linger: linger, Lenient: true, Filter: filter,
+			MaxBytes: r.maxResultBytes(),
 			Append: func(ctx context.Context, m promql.Matrix) error {
 				if err := r.write(ctx, m); rules.Retryable(err) || errors.Is(err, errTooOld) {
 					return err

@@ -440,7 +440,7 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	send, finish := stream(w)
 	send(Event{Alerts: names})
 	firings, err := rules.Backtest(ctx, rules.Replay{
-		Groups: p.groups, From: p.from, To: p.to, Query: r.query,
+		Groups: p.groups, From: p.from, To: p.to, Query: r.query, MaxBytes: r.maxResultBytes(),
 		Progress: func(t int64) { send(Event{Progress: float64(t-p.from+1) / float64(p.to-p.from+1)}) },
 	})
 	for chunk := range slices.Chunk(firings, 1000) {

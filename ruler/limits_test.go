@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -356,5 +357,33 @@ func TestBacktestsEndAndLeaveRoomForOtherTenants(t *testing.T) {
 		w.until(21)
 		require.Len(t, results, 2)
 		require.Contains(t, <-results, "backtest takes longer than 10m0s")
+	})
+}
+
+func TestLargeResultsFailTheirRules(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		const want = "the results of recording rules take too much memory"
+		w.failGPUs(1, 30)
+		w.also(func(_ *ruler.Config, o *ruler.Options) {
+			query := o.Query
+			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				if q.Expr != "large" {
+					return query(ctx, q)
+				}
+				ls := labels.FromStrings("l", strings.Repeat("x", 1<<20))
+				return slices.Repeat(promql.Matrix{{Metric: ls, Floats: []promql.FPoint{{T: q.Steps.Start}}}}, 600), nil
+			}
+		})
+		w.setRules("{record: r, expr: large}")
+		m := w.run("1")
+		w.until(2)
+		require.Contains(t, m.request("a", "GET", "/api/v1/rules", "").Body.String(), want)
+		path := fmt.Sprintf("/api/v1/rules/backtest?start=%d&end=%d", w.start.Unix(), w.minute(1).Unix())
+		for _, group := range []string{
+			"{name: g, rules: [{record: r, expr: large}, {alert: A, expr: up}]}",
+			"{name: varve.gpu.x, rules: [{record: 'source:gpu_info', expr: large}]}",
+		} {
+			require.Contains(t, m.request("a", "POST", path, "groups: ["+group+"]").Body.String(), want)
+		}
 	})
 }

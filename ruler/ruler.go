@@ -315,13 +315,26 @@ type quotaKey struct {
 	model  bool
 }
 
-// quota returns the limit on a tenant's alerts. The caller must hold r.mu.
+// quota returns the limits on a tenant's alerts and results. The caller must hold r.mu.
 func (r *Ruler) quota(tenant string, model bool) *rules.Quota {
 	key := quotaKey{tenant, model}
 	if r.quotas[key] == nil {
-		r.quotas[key] = rules.NewQuota("max_alerts", func() int { return r.opts.Limits.For(tenant).MaxAlerts })
+		maxAlerts := func() int { return r.opts.Limits.For(tenant).MaxAlerts }
+		r.quotas[key] = rules.NewQuota("max_alerts", maxAlerts, r.maxResultBytes())
 	}
 	return r.quotas[key]
+}
+
+// maxResultBytes limits the memory that a tenant's recording rules retain, and that of each replay. The minimum fits
+// about ten rules with 100,000 series each.
+func (r *Ruler) maxResultBytes() int64 {
+	const minimum = 512 << 20
+	if r.opts.Memory != nil {
+		if _, limit := r.opts.Memory(); limit < math.MaxInt64 {
+			return max(minimum, limit/8)
+		}
+	}
+	return minimum
 }
 
 // throttleTemplates is a rules.Env.Throttle.

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -32,7 +33,7 @@ type Env struct {
 	Hold time.Duration
 	// OnResolve, if set, is called when a firing alert resolves.
 	OnResolve func(*Rule, Alert)
-	// Quota, if set, limits the alerts of the rules that are not built in. Evaluator.Close returns their share.
+	// Quota, if set, limits the rules that are not built in. Evaluator.Close returns their share.
 	Quota *Quota
 	// Throttle, if set, is called before a rule's templates do much work. It may wait, to limit how many do so at once.
 	Throttle func(context.Context) (release func(), err error)
@@ -100,15 +101,16 @@ func (e *Evaluator) Update(g *Group) {
 		e.States = append(e.States, s)
 	}
 	for _, s := range old {
-		e.env.Quota.release(&s.share)
+		e.env.Quota.releaseAlerts(&s.share) // Its series are retained until they have been ended.
 	}
 	e.removed = append(e.removed, old...)
 }
 
 // Close returns the evaluator's share of Env.Quota.
 func (e *Evaluator) Close() {
-	for _, s := range e.States {
-		e.env.Quota.release(&s.share)
+	for _, s := range slices.Concat(e.States, e.removed) {
+		e.env.Quota.releaseAlerts(&s.share)
+		e.env.Quota.shrink(&s.share, 0)
 	}
 }
 
@@ -193,12 +195,17 @@ func (e *Evaluator) checkInputs(r *Rule, earlier []*State) error {
 
 func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
 	r := s.Rule
+	var limitedBytes int64
 	query := func(ctx context.Context, q Query) (promql.Matrix, error) {
 		if e.env.wrap != nil {
 			e.env.wrap(r, &q)
 		}
 		m, err := e.env.Query(ctx, q)
 		e.points += m.TotalSamples()
+		if err == nil && q.Limited {
+			limitedBytes += labelBytes(m) + sampleBytes(m)
+			err = e.env.Quota.grow(&s.share, limitedBytes)
+		}
 		return m, err
 	}
 	var m promql.Matrix
@@ -214,7 +221,7 @@ func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
 			err = checkLimit(m, steps, e.Group.Limit)
 		}
 		if err == nil && !r.Alerting {
-			m, err = relabel(m, r)
+			m, err = e.admitSeries(s, m)
 		}
 	}
 	if err == nil && r.Alerting {
@@ -243,6 +250,23 @@ func checkLimit(m promql.Matrix, steps Steps, limit int) error {
 	return nil
 }
 
+// admitSeries reserves the result of a recording rule in the quota, and returns the series to record.
+func (e *Evaluator) admitSeries(s *State, m promql.Matrix) (promql.Matrix, error) {
+	r := s.Rule
+	if !r.limited() {
+		return relabel(m, r)
+	}
+	added := len(model.MetricNameLabel) + len(r.Name) + budget.LabelsSize(r.Labels)
+	if err := e.env.Quota.grow(&s.share, labelBytes(m)+int64(len(m))*int64(added)); err != nil {
+		return nil, err
+	}
+	b := labels.NewScratchBuilder(0)
+	for i := range m {
+		m[i].Metric = copyLabels(&b, m[i].Metric)
+	}
+	return relabel(m, r)
+}
+
 // relabel gives the result of a recording rule its name and labels.
 func relabel(m promql.Matrix, r *Rule) (promql.Matrix, error) {
 	b := labels.NewBuilder(labels.EmptyLabels())
@@ -265,12 +289,17 @@ func duplicateError(ls labels.Labels) error {
 
 // store adds staleness markers to a rule's result and appends it.
 func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps Steps) (err error) {
+	var retained int64
+	if s.share.bytes > 0 {
+		retained = labelBytes(m)
+	}
 	m, current := markStale(m, s.previous, steps)
 	if len(m) > 0 {
 		err = e.env.Append(ctx, s.Rule, m)
 	}
 	if !Retryable(err) {
 		s.previous, s.skipped = current, false
+		e.env.Quota.shrink(&s.share, retained)
 	}
 	return err
 }

@@ -59,7 +59,7 @@ type Rule struct {
 	Output Selector
 	// Custom, if set, computes the rule's result in place of Expr.
 	Custom *Custom
-	// BuiltIn exempts a rule that ships with Varve from the limits on templates and alerts.
+	// BuiltIn exempts a rule that ships with Varve from the limits on templates, alerts and results.
 	BuiltIn bool
 
 	metered map[string]string // See instrumentTemplates.
@@ -75,6 +75,9 @@ func (r *Rule) Text() string {
 	}
 	return r.text
 }
+
+// limited reports whether a tenant has written the rule. A Recorder answers for its queries; see Query.Limited.
+func (r *Rule) limited() bool { return !r.BuiltIn && r.Custom == nil }
 
 // Custom describes a recording rule that is implemented in Go, because it needs state.
 type Custom struct {

@@ -27,6 +27,13 @@ func labelsFromMap(m map[string]string) labels.Labels {
 	return ls
 }
 
+// copyLabels returns ls in the symbol table of b. Its own may hold any amount of text from the query that made it.
+func copyLabels(b *labels.ScratchBuilder, ls labels.Labels) labels.Labels {
+	b.Reset()
+	ls.Range(func(l labels.Label) { b.Add(l.Name, l.Value) })
+	return b.Labels()
+}
+
 // SharedLabels is a destination for decoding one of many label sets.
 type SharedLabels labels.Labels
 

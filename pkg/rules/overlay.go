@@ -23,8 +23,14 @@ type overlay struct {
 	outputs []Selector
 	readers map[*Rule]bool
 	inputs  []Selector // Of the readers.
-	reach   int64      // How far back the readers look, in milliseconds.
 	series  map[string]promql.Matrix
+
+	// limited has the names that a tenant's rule writes or reads. They count toward the quota, and only they are kept
+	// for the reach of such rules.
+	limited       map[string]bool
+	limitedInputs []Selector
+	// How far back all readers and the built-in ones look, in milliseconds.
+	reach, builtInReach int64
 }
 
 // maxLookback is the largest lookback delta that the overlay allows for.
@@ -32,13 +38,20 @@ const maxLookback = time.Hour
 
 func newOverlay(rules []*Rule, from int64) *overlay {
 	o := &overlay{from: from, readers: map[*Rule]bool{}, series: map[string]promql.Matrix{}}
+	o.limited = map[string]bool{}
 	for _, r := range rules {
 		if r.Output != nil {
 			o.outputs = append(o.outputs, r.Output)
 		}
 		if slices.ContainsFunc(rules, r.Reads) {
 			o.readers[r], o.inputs = true, append(o.inputs, r.Inputs...)
-			o.reach = max(o.reach, (r.Reach() + maxLookback).Milliseconds())
+			reach := (r.Reach() + maxLookback).Milliseconds()
+			o.reach = max(o.reach, reach)
+			if r.limited() {
+				o.limitedInputs = append(o.limitedInputs, r.Inputs...)
+			} else {
+				o.builtInReach = max(o.builtInReach, reach)
+			}
 		}
 	}
 	return o
@@ -62,9 +75,10 @@ func reach(node parser.Node) (d time.Duration) {
 	return d
 }
 
-func (o *overlay) add(r *Rule, m promql.Matrix) {
+// add keeps what other rules read of a rule's result. It returns how many bytes that adds at most to limitedBytes.
+func (o *overlay) add(r *Rule, m promql.Matrix) (bytes int64) {
 	if r.Output == nil || !slices.ContainsFunc(o.inputs, r.Output.Overlaps) {
-		return
+		return 0
 	}
 	added := map[string]promql.Matrix{}
 	for _, s := range m {
@@ -72,20 +86,40 @@ func (o *overlay) add(r *Rule, m promql.Matrix) {
 		added[name] = append(added[name], s)
 	}
 	for name, m := range added {
-		if slices.ContainsFunc(o.inputs, Named(name).Overlaps) {
-			o.series[name], _ = merge(append(o.series[name], m...))
+		if !slices.ContainsFunc(o.inputs, Named(name).Overlaps) {
+			continue
 		}
+		if r.limited() || slices.ContainsFunc(o.limitedInputs, Named(name).Overlaps) {
+			o.limited[name] = true
+			bytes += labelBytes(m) + sampleBytes(m)
+		}
+		all := append(o.series[name], m...)
+		o.series[name], _ = merge(all)
+		clear(all[len(o.series[name]):])
 	}
+	return bytes
+}
+
+// limitedBytes returns the approximate memory of the series that count toward the quota.
+func (o *overlay) limitedBytes() (bytes int64) {
+	for name := range o.limited {
+		bytes += labelBytes(o.series[name]) + sampleBytes(o.series[name])
+	}
+	return bytes
 }
 
 // trim drops the samples that no rule reads after time t.
 func (o *overlay) trim(t int64) {
 	for name, m := range o.series {
+		from := t - o.builtInReach
+		if o.limited[name] {
+			from = t - o.reach
+		}
 		for i := range m {
 			s := &m[i]
-			s.Floats = s.Floats[sort.Search(len(s.Floats), func(k int) bool { return s.Floats[k].T >= t-o.reach }):]
+			s.Floats = s.Floats[sort.Search(len(s.Floats), func(k int) bool { return s.Floats[k].T >= from }):]
 			h := s.Histograms
-			s.Histograms = h[sort.Search(len(h), func(k int) bool { return h[k].T >= t-o.reach }):]
+			s.Histograms = h[sort.Search(len(h), func(k int) bool { return h[k].T >= from }):]
 		}
 		o.series[name] = slices.DeleteFunc(m, func(s promql.Series) bool { return len(s.Floats)+len(s.Histograms) == 0 })
 	}

@@ -46,6 +46,8 @@ type Query struct {
 	Lookback time.Duration
 	// Internal exempts a query that Varve has written from the tenant's maximum query length.
 	Internal bool
+	// Limited charges the result to Env.Quota. A Recorder sets it for the expressions that a tenant has written.
+	Limited bool
 	// OnAnnotations, if set, receives the warnings and infos of the query.
 	OnAnnotations func(annotations.Annotations)
 	// Wrap, if set, returns the storage to query in place of the given one.
@@ -126,6 +128,7 @@ func merge(m promql.Matrix) (merged promql.Matrix, conflict labels.Labels) {
 			continue
 		}
 		t := &merged[i]
+		t.Metric = s.Metric // The older labels would keep the symbol table of their whole result alive.
 		t.Floats, t.Histograms = slices.Concat(t.Floats, s.Floats), slices.Concat(t.Histograms, s.Histograms)
 		slices.SortStableFunc(t.Floats, func(a, b promql.FPoint) int {
 			return cmp.Or(cmp.Compare(a.T, b.T), cmp.Compare(staleRank(a), staleRank(b)))

@@ -1,9 +1,11 @@
 package rules
 
 import (
+	"errors"
 	"sync"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
@@ -21,22 +23,30 @@ func Weight(ls, annotations labels.Labels) int {
 	return 1 + (budget.LabelsSize(ls)+budget.LabelsSize(annotations))/alertUnitBytes
 }
 
-// Quota limits the total Weight of the alerts of several evaluators. It is safe for concurrent use. A nil Quota has no
-// limit.
+// Quota limits the total Weight of the alerts of several evaluators, and the memory that they retain of recorded
+// series. It is safe for concurrent use. A nil Quota has no limit.
 type Quota struct {
-	name  string
-	limit func() int
+	name     string
+	limit    func() int
+	maxBytes int64
 
 	mu sync.Mutex
 	// Resolved alerts have the same limit, but are counted apart, so that they never keep an alert from firing.
 	active, resolved int
+	bytes            int64
 }
 
-// NewQuota returns a quota whose current limit is returned by limit, or 0 if there is none. Errors call it name.
-func NewQuota(name string, limit func() int) *Quota { return &Quota{name: name, limit: limit} }
+// NewQuota returns a quota whose current limit on alerts is returned by limit. Errors call it name. maxBytes is the
+// limit on memory. Zero disables either.
+func NewQuota(name string, limit func() int, maxBytes int64) *Quota {
+	return &Quota{name: name, limit: limit, maxBytes: maxBytes}
+}
 
 // share is what one rule holds of a Quota.
-type share struct{ active, resolved int }
+type share struct {
+	active, resolved int
+	bytes            int64
+}
 
 // check returns an error if a single rule may not have that many alerts.
 func (q *Quota) check(active int) error {
@@ -83,7 +93,60 @@ func (q *Quota) setResolved(s *share, n int) bool {
 	return true
 }
 
-func (q *Quota) release(s *share) {
+func (q *Quota) releaseAlerts(s *share) {
 	_ = q.setActive(s, 0)
 	q.setResolved(s, 0)
+}
+
+var errResultsTooLarge = errors.New("the results of recording rules take too much memory")
+
+// grow raises the bytes of a share to at least n.
+func (q *Quota) grow(s *share, n int64) error {
+	if q == nil || n <= s.bytes {
+		return nil
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	total := q.bytes - s.bytes + n
+	if q.maxBytes > 0 && total > q.maxBytes {
+		return series.Errorf(series.Invalid, "%w: the limit is %d bytes for all rules together; record fewer series or "+
+			"labels, or raise --memory.limit", errResultsTooLarge, q.maxBytes)
+	}
+	q.bytes = total
+	s.bytes = n
+	return nil
+}
+
+// shrink lowers the bytes of a share to at most n.
+func (q *Quota) shrink(s *share, n int64) {
+	if q == nil || n >= s.bytes {
+		return
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.bytes -= s.bytes - n
+	s.bytes = n
+}
+
+// Approximate memory of a retained series apart from the text of its labels, and of a sample apart from a histogram.
+const (
+	seriesOverhead = 64
+	pointBytes     = 16
+)
+
+func labelBytes(m promql.Matrix) (n int64) {
+	for _, s := range m {
+		n += seriesOverhead + int64(budget.LabelsSize(s.Metric))
+	}
+	return n
+}
+
+func sampleBytes(m promql.Matrix) (n int64) {
+	for _, s := range m {
+		n += pointBytes * int64(len(s.Floats))
+		for _, p := range s.Histograms {
+			n += pointBytes + int64(p.H.Size())
+		}
+	}
+	return n
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 )
 
@@ -26,8 +27,11 @@ type Replay struct {
 	OnResolve func(*Rule, Alert)
 	// Progress, if set, is called with the end of each window.
 	Progress func(t int64)
-	// Lenient ignores the errors of rules that are not Retryable.
+	// Lenient ignores the errors of rules that are not Retryable, other than that of MaxBytes.
 	Lenient bool
+	// MaxBytes limits the memory of the results of rules that are not built in, unless it is zero. It includes the
+	// labels of all series that Append has received, which may keep them.
+	MaxBytes int64
 }
 
 // A window is sized to read about windowPoints samples, at 16 bytes each. It is shorter while there is no data, because
@@ -52,18 +56,29 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	}
 	overlay := newOverlay(all, r.From)
 	var window promql.Matrix
+	var held share // For overlay, appended and window.
+	var overflow error
+	appended := labelSets{known: map[uint64]labels.Labels{}, builder: labels.NewScratchBuilder(0)}
 	env := Env{
 		Query: r.Query, Linger: r.Linger, OnResolve: r.OnResolve, wrap: overlay.wrap, allowance: new(replayAllowance),
-		Quota: NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }),
+		Quota: NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
 	}
 	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
-		if overlay.add(rule, m); r.Filter != nil {
+		if overflow != nil { // The replay ends once the group has been evaluated.
+			return overflow
+		}
+		added := overlay.add(rule, m)
+		if r.Filter != nil {
 			m = r.Filter(rule, m)
 		}
 		if r.Append != nil {
+			if rule.limited() {
+				added += appended.intern(m) + sampleBytes(m)
+			}
 			window = append(window, m...)
 		}
-		return nil
+		overflow = env.Quota.grow(&held, held.bytes+added)
+		return overflow
 	}
 	for _, g := range groups {
 		e := NewEvaluator(g, env)
@@ -97,9 +112,31 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 			r.Progress(to)
 		}
 		overlay.trim(to)
+		env.Quota.shrink(&held, overlay.limitedBytes()+appended.bytes)
 		window, n, from = nil, nextWindow((to-from)/interval+1, points), to+1
 	}
 	return evaluators, nil
+}
+
+// labelSets holds one copy of each distinct label set.
+type labelSets struct {
+	known   map[uint64]labels.Labels
+	builder labels.ScratchBuilder
+	bytes   int64
+}
+
+// intern replaces the labels of m by the copies, and returns the bytes of those that are new.
+func (l *labelSets) intern(m promql.Matrix) (added int64) {
+	for i := range m {
+		hash := m[i].Metric.Hash()
+		if _, ok := l.known[hash]; !ok {
+			l.known[hash] = copyLabels(&l.builder, m[i].Metric)
+			added += labelBytes(m[i : i+1])
+		}
+		m[i].Metric = l.known[hash]
+	}
+	l.bytes += added
+	return added
 }
 
 // warmUp evaluates the recording rules at the step before the range, and discards the result. This tells which series
@@ -117,7 +154,7 @@ func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 
 func (r Replay) eval(ctx context.Context, e *Evaluator, steps Steps) error {
 	for _, err := range e.Eval(ctx, steps) {
-		if !r.Lenient || Retryable(err) {
+		if !r.Lenient || Retryable(err) || errors.Is(err, errResultsTooLarge) {
 			return fmt.Errorf("evaluate group %q from %s: %w",
 				e.Group.Name, time.UnixMilli(steps.Start).UTC().Format(time.RFC3339), errors.Join(err, ctx.Err()))
 		}

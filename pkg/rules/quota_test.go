@@ -1,0 +1,93 @@
+package rules_test
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+const tooLarge = "the results of recording rules take too much memory"
+
+func parseRules(t *testing.T, list string) *rules.Group {
+	file := "groups: [{name: g, rules: [" + list + "]}]"
+	groups, err := rules.Parse("f", []byte(file), rules.Defaults{Interval: time.Minute})
+	require.NoError(t, err)
+	return groups[0]
+}
+
+func TestQuotaLimitsRecordedSeries(t *testing.T) {
+	env := rules.Env{
+		Query: countedSeries, Quota: rules.NewQuota("q", func() int { return 0 }, 200_000),
+		Append: func(context.Context, *rules.Rule, promql.Matrix) error { return nil },
+	}
+	eval := func(e *rules.Evaluator) error {
+		e.Eval(t.Context(), rules.At(firstStep))
+		return e.States[0].Err
+	}
+	large := parseRules(t, "{record: r, expr: 1000}")
+	a, b := rules.NewEvaluator(large, env), rules.NewEvaluator(large, env)
+	require.NoError(t, eval(a))
+	require.NoError(t, eval(a))
+	require.ErrorContains(t, eval(b), tooLarge)
+
+	a.Update(parseRules(t, "{record: other, expr: 1}"))
+	require.ErrorContains(t, eval(b), tooLarge, "the old series have not ended yet")
+	require.NoError(t, eval(a))
+	require.NoError(t, eval(b))
+	b.Close()
+	require.NoError(t, eval(rules.NewEvaluator(large, env)))
+
+	wide := parseRules(t, "{record: r, expr: 100, labels: {l: "+strings.Repeat("x", 2000)+"}}")
+	require.ErrorContains(t, eval(rules.NewEvaluator(wide, env)), tooLarge)
+	wide.Rules[0].BuiltIn = true
+	require.NoError(t, eval(rules.NewEvaluator(wide, env)))
+}
+
+func TestReplaysLimitWhatTheyRetain(t *testing.T) {
+	// The expression churn has a new series of 10 kB at each step.
+	query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+		if q.Expr != "churn" {
+			return countedSeries(ctx, q)
+		}
+		ls := labels.FromStrings("l", fmt.Sprintf("%10000d", q.Steps.Start))
+		return promql.Matrix{{Metric: ls, Floats: []promql.FPoint{{T: q.Steps.Start}}}}, nil
+	}
+	const stepByStep = "{record: n, expr: n}, "
+	for _, c := range []struct {
+		list                     string
+		appends, builtIn, passes bool
+	}{
+		{list: "{record: r, expr: 4000}", passes: true},
+		{list: "{record: r, expr: 4000}, {record: s, expr: 4000}, {record: t, expr: 4000}"},
+		{list: stepByStep + "{record: r, expr: 100}, {alert: A, expr: r}", passes: true},
+		{list: stepByStep + "{record: r, expr: 100}, {alert: A, expr: r offset 30d}"},
+		{list: "{record: r, expr: 100}, {alert: A, expr: r offset 30d}", builtIn: true},
+		{list: "{record: r, expr: 1000}", builtIn: true, appends: true, passes: true},
+		{list: "{record: r, expr: 1000}", appends: true},
+		{list: stepByStep + "{record: r, expr: 100}", appends: true, passes: true},
+		{list: stepByStep + "{record: r, expr: churn}", passes: true},
+		{list: stepByStep + "{record: r, expr: churn}", appends: true},
+	} {
+		g := parseRules(t, c.list)
+		g.Rules[0].BuiltIn = c.builtIn
+		replay := rules.Replay{
+			Groups: []*rules.Group{g}, From: 60_000, To: 700 * 60_000, Query: query, Lenient: true, MaxBytes: 1 << 20,
+		}
+		if c.appends {
+			replay.Append = func(context.Context, promql.Matrix) error { return nil }
+		}
+		if _, err := replay.Run(t.Context()); c.passes {
+			require.NoError(t, err, c.list)
+		} else {
+			require.ErrorContains(t, err, tooLarge, c.list)
+		}
+	}
+}
