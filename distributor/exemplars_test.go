@@ -61,7 +61,8 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 		{
 			name: "out of order, too long and in the future", capacity: 10, written: 4,
 			exemplars: []series.Exemplar{
-				trace("a", -3*time.Hour), trace("b", 0), trace(strings.Repeat("c", 200), 0), trace("d", time.Hour),
+				{Labels: rawLabels("trace_id", "a"), T: ms(now.Add(-time.Second)), V: 0},
+				trace("b", 0), trace(strings.Repeat("c", 200), 0), trace("d", time.Hour),
 			},
 			dropped: map[series.Reason]int{
 				series.ReasonExemplarOutOfOrder: 1, series.ReasonExemplarTooLong: 1, series.ReasonExemplarInvalid: 1,
@@ -114,7 +115,7 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 			case c.diskError:
 				send(now.Add(-time.Second))
 				require.NoError(t, os.Mkdir(filepath.Join(dir, "anonymous", "has-exemplars"), 0o700))
-			case c.capacity > 0: // Exemplars much older than this one are out of order.
+			case c.capacity > 0: // Exemplars with the time of this one and a lower value are out of order.
 				send(now.Add(-time.Second), trace("first", -time.Second))
 			}
 			before := testutil.ToFloat64(d.metrics.exemplars)

@@ -73,7 +73,7 @@ func prometheusSymbols(file *ast.File) (symbols []string) {
 
 func TestPromQLLimitsApplyToEveryEndpoint(t *testing.T) {
 	t.Parallel()
-	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--web.enable-admin-api")
+	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--web.enable-admin-api", "--limits.min-rule-interval=1s")
 	s.waitReady(t, 200, "ready")
 	const period = "?start=1700000000&end=1700000060"
 	for text, want := range map[string]string{
