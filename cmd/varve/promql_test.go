@@ -99,8 +99,8 @@ func TestPromQLLimitsApplyToEveryEndpoint(t *testing.T) {
 		check("POST", "/api/v1/rules/backfill"+period, "groups: ["+group+"]")
 	}
 
-	const group = `{name: g, interval: 1s, rules: [{alert: A, expr: vector(1),
-		annotations: {a: '{{ printf "%010001d" 0 | reReplaceAll "0" "-" | printf "%sup" | query }}'}}]}`
+	group := `{name: g, interval: 1s, rules: [{alert: A, expr: vector(1),
+		annotations: {a: '{{ query "` + strings.Repeat("-", 10_001) + `up" }}'}}]}`
 	status, body := s.request(t, "POST", "/config/v1/rules/ns", group)
 	require.Equal(t, http.StatusAccepted, status, body)
 	s.waitResponse(t, "/api/v1/rules", "10001 operators and brackets")
