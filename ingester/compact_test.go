@@ -146,7 +146,8 @@ func TestCompactionWaitsForInFlightAppends(t *testing.T) {
 	requests.Go(func() { ti.append("a", slow) })
 	<-started
 	ti.append("a", new(batch).floats(other, sampleAt(95*time.Second, 1))) // Makes the first minute due.
-	time.Sleep(100 * time.Millisecond)                                    // Long enough to write the block, if it were not blocked.
+
+	time.Sleep(100 * time.Millisecond) // Long enough to write the block, if it were not blocked.
 	blocks := len(tenant.db.Blocks())
 	close(resume)
 	requests.Wait()

@@ -65,7 +65,7 @@ func (w *world) failGPUs(n, from int) {
 			for minute := first; minute < 30; minute++ {
 				s.Floats = append(s.Floats, promql.FPoint{T: w.minute(float64(minute)).UnixMilli(), F: 1})
 			}
-			w.write("a", promql.Matrix{s})
+			_ = w.write("a", promql.Matrix{s})
 		}
 	}
 }

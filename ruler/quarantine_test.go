@@ -147,7 +147,7 @@ var crashes = map[string]struct {
 	crash  func()
 	blamed bool
 }{
-	"stack overflow":       {func() { debug.SetMaxStack(1 << 20); recurse(0) }, true},
+	"stack overflow":       {func() { debug.SetMaxStack(1 << 20); os.Exit(recurse(0)) }, true},
 	"panic in a goroutine": {func() { go panic("bug") }, true},
 	"SIGQUIT":              {func() { _ = syscall.Kill(os.Getpid(), syscall.SIGQUIT) }, false},
 	"SIGKILL":              {func() { _ = syscall.Kill(os.Getpid(), syscall.SIGKILL) }, false},

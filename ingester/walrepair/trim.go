@@ -18,14 +18,14 @@ func Trim(ctx context.Context, dir string, mint int64, logger *slog.Logger) (err
 	walDir := filepath.Join(dir, "wal")
 	needed := map[chunks.HeadSeriesRef]bool{}
 	dec := newDecoder()
-	need := func(rec []byte) {
+	need := func(rec []byte, _ recordInfo) {
 		for _, ref := range sampleRefs(&dec, rec) {
 			needed[ref] = true
 		}
 	}
 	needRecent := func(rec []byte, info recordInfo) {
 		if info.samples > 0 && info.maxT >= mint {
-			need(rec)
+			need(rec, info)
 		}
 	}
 	if checkpoint, _, err := wlog.LastCheckpoint(walDir); err == nil {
@@ -36,7 +36,7 @@ func Trim(ctx context.Context, dir string, mint int64, logger *slog.Logger) (err
 	if err := visitLog(ctx, walDir, needRecent); err != nil {
 		return err
 	}
-	if err := visitLog(ctx, filepath.Join(dir, wlog.WblDirName), func(rec []byte, _ recordInfo) { need(rec) }); err != nil {
+	if err := visitLog(ctx, filepath.Join(dir, wlog.WblDirName), need); err != nil {
 		return err
 	}
 
