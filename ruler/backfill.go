@@ -411,11 +411,17 @@ func (w *rewrite) input(head *results, blocks []*block.Manifest, sources []ulid.
 
 func (b *backfill) acquire(ctx context.Context) (release func(), err error) {
 	slot := b.backfills.Request(fair.Reader(ctx))
-	if err := slot.Wait(ctx); err != nil {
+	if err = slot.Wait(ctx); err == nil {
+		err = b.building.Acquire(ctx, 1)
+	}
+	if err != nil {
 		slot.Release()
 		return nil, err
 	}
-	return slot.Release, nil
+	return func() {
+		b.building.Release(1)
+		slot.Release()
+	}, nil
 }
 
 // syncAndCheckRetention lets queries see all blocks that have been listed, and calls checkRetention.

@@ -35,8 +35,10 @@ type Ruler struct {
 	// modelGate takes the place of gate for the GPU models, which must not wait for the slow queries of other groups.
 	modelGate *fair.Gate
 	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
-	// cannot stop the others' backtests. Backfills take turns, because they share Config.Dir.
+	// cannot stop the others' backtests.
 	backtests, backfills *fair.Gate
+	// building guards Config.Dir. A gate cannot, because it may exceed its slots to admit another tenant.
+	building *semaphore.Weighted
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
 	uploads *fair.Gate
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
@@ -78,6 +80,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		backfills: fair.NewGate(1, func(string) int { return 1 }),
 		uploads:   fair.NewGate(2, func(string) int { return 1 }),
 		templates: fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
+		building:  semaphore.NewWeighted(1),
 		trials:    semaphore.NewWeighted(1),
 		quotas:    map[quotaKey]*rules.Quota{},
 		metrics:   newMetrics(opts.Registerer),
