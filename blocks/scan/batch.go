@@ -81,14 +81,14 @@ func (s *selection) readBatched(rr RowRange, mint, maxt int64, dst *samples.Floa
 		return false, nil
 	}
 	src := &s.batches.bySource[rr.Source]
+	src.mu.Lock()
+	defer src.mu.Unlock()
 	i, ok := slices.BinarySearchFunc(src.ranges, rr.First, func(r batchedRange, first int64) int {
 		return cmp.Compare(r.First, first)
 	})
 	if !ok {
 		return false, nil
 	}
-	src.mu.Lock()
-	defer src.mu.Unlock()
 	r, b := &src.ranges[i], src.ranges[i].batch
 	if b.floats == nil {
 		if s.batches.samples.Load() >= maxBatchedSamples || !s.batches.reserve(b) {
