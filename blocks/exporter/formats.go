@@ -203,6 +203,9 @@ func (w *parquetWriter) appendRow(metric parquet.Value, labels []parquet.Value, 
 
 // flush passes the buffered rows to the Parquet writer.
 func (w *parquetWriter) flush() error {
+	if len(w.values[0]) == 0 {
+		return nil // The Parquet writer computes an invalid pointer from a nil slice.
+	}
 	w.groupRows += len(w.values[0])
 	for i, column := range w.out.ColumnWriters() {
 		if _, err := column.WriteRowValues(w.values[i]); err != nil {
