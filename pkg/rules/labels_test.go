@@ -1,3 +1,7 @@
+// The race detector makes sync.Pool drop items at random.
+
+//go:build !race
+
 package rules
 
 import (
