@@ -287,17 +287,13 @@ func TestDownsampledOnlySlowListing(t *testing.T) {
 }
 
 // A replica label is configured only after the raw samples have expired, so the aggregates were never deduplicated.
-// Each HA replica has its own gaps.
+// They keep the label, and queries warn.
 func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
-	skipIfShort(t)
 	s := newServer(t, nil)
 	for from := int64(0); from < threeDays; from += 24 * hour {
 		s.writeBlock(midnight+from, midnight+from+24*hour, s.Upload(func(app storage.AppenderV2) {
-			for i, replica := range []string{"a", "b"} {
+			for _, replica := range []string{"a", "b"} {
 				for at := from + 1000; at < from+24*hour; at += minute {
-					if gap := 30*hour + int64(i)*5*hour; at > gap+10*minute && at < gap+2*hour {
-						continue
-					}
 					lset := func(name string) labels.Labels {
 						return labels.FromStrings("__name__", name, "instance", replica)
 					}
@@ -314,15 +310,15 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 	s.replicaLabels = []string{"instance"}
 	s.setRetention(10, hourlyOnly)
 	for query, want := range map[string]string{
-		sumOfX: "8640", "count(x)": "1", "sum(x offset 1d17h)": "2", "sum(x offset 1d12h)": "2",
-		"round(sum(increase(x_total[2d])))": "2880", "round(60 * sum(rate(x_total[1h15s])))": "1",
-		"sum(count_over_time(h[3d]))": "4320", "sum(quantile_over_time(0.5, x[3d]))": "2",
-		"sum(sum_over_time((x < bool 5)[1d:1m]))": "1440",
+		sumOfX: "17280", "count(x)": "2", "count(count without (team) (x))": "2",
+		"round(sum(increase(x_total[2d])))": "5760", "sum(count_over_time(h[3d]))": "8640",
+		"sum(quantile_over_time(0.5, x[3d]))": "4", "sum(sum_over_time((x < bool 5)[1d:1m]))": "2880",
 	} {
-		t.Log(query)
-		s.queryAt(threeDays, query).requireValue(t, want, "replica with the most samples")
+		resp := s.queryAt(threeDays, query)
+		resp.requireValue(t, want, "PromQL warning")
+		require.Contains(t, fmt.Sprint(resp.Warnings), "HA replicas are separate series", query)
 	}
-	require.NotContains(t, s.queryAt(threeDays, "x").Body, "instance")
+	require.Equal(t, 2, strings.Count(s.queryAt(threeDays, "x").Body, `"instance":`))
 }
 
 // In Grafana, days begin at midnight in the user's time zone. Such ranges are read from raw samples, or estimated with

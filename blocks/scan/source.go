@@ -31,8 +31,6 @@ type Range struct {
 	Boundary, Distributions, Histograms bool
 	// Coarse marks an approximate result: the query is not aligned to the block's intervals, and no finer data exists.
 	Coarse bool
-	// HAReplicas is set if the block has separate aggregates for each HA replica.
-	HAReplicas bool
 	// Outdated is set if the day may have raw samples that the downsampled block lacks.
 	Outdated bool
 	// Shard selects series by their stored IDs.

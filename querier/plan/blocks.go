@@ -153,7 +153,6 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 			req.Note(c.TimeRange, req.whyNotCoarser(c, r, len(blocks.Downsampled), histograms))
 		}
 		if r.Manifest != nil {
-			r.HAReplicas = r.HasHAReplicas(req.ReplicaLabels)
 			r.Outdated = c.fallback && (!slices.Contains(clean, c.TimeRange) || !r.SupersedesAll(blocks.Live))
 			chosen = append(chosen, r)
 			req.annotate(&annos, r, c)
@@ -186,9 +185,9 @@ func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c can
 			"a backfill, a deletion or a change to --deduplication.replica-label",
 			annotations.PromQLInfo, block.Selector(req.Matchers)))
 	}
-	if r.HAReplicas {
-		annos.Add(fmt.Errorf("%w: HA replicas of %s were not deduplicated before raw samples expired; "+
-			"using the replica with the most samples per interval", annotations.PromQLInfo, block.Selector(req.Matchers)))
+	if r.HasHAReplicas(req.ReplicaLabels) {
+		annos.Add(fmt.Errorf("%w: raw samples of %s expired before the current replica labels were configured; "+
+			"on those days, HA replicas are separate series", annotations.PromQLWarning, block.Selector(req.Matchers)))
 	}
 	if r.Distributions {
 		req.annotateDistributions(annos, r.Manifest)
@@ -220,7 +219,7 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
 		}
 		exact, needsBoundary := req.Inner().isAligned(res.Width, res.BoundaryWidth, c.TimeRange)
-		if exact && (!needsBoundary || !m.HasHAReplicas(req.ReplicaLabels)) {
+		if exact {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary}
 		}
 	}
@@ -232,10 +231,7 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 
 // coarseRange returns the range from which expired samples are estimated.
 func (req *Request) coarseRange(c candidates) scan.Range {
-	r := scan.Range{TimeRange: c.TimeRange, Manifest: c.downsampled[0], Coarse: true}
-	r.HAReplicas = r.HasHAReplicas(req.ReplicaLabels)
-	r.Boundary = !r.HAReplicas
-	return r
+	return scan.Range{TimeRange: c.TimeRange, Manifest: c.downsampled[0], Coarse: true, Boundary: true}
 }
 
 // columnsFor returns the sorted aggregate columns that the scan needs from r. needsBoundary indicates that the plan
@@ -253,7 +249,7 @@ func (req *Request) columnsFor(r scan.Range, needsBoundary bool) (columns []enco
 		}
 	}
 	add(!r.Distributions, AggregateColumns[req.Inner().Func]...)
-	add(!r.Distributions || r.HAReplicas, encoding.Count)
+	add(!r.Distributions, encoding.Count)
 	add(needsBoundary, encoding.Last, encoding.LastTime) // the last boundary sample is stored in the aggregate
 	add(len(req.Aliases) > 0, AliasColumns...)
 	slices.Sort(columns)
@@ -301,7 +297,7 @@ func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
 }
 
 func sameMode(a, b scan.Range) bool {
-	return a.Coarse == b.Coarse && a.HAReplicas == b.HAReplicas && !a.Outdated && !b.Outdated
+	return a.Coarse == b.Coarse && !a.Outdated && !b.Outdated
 }
 
 // isAligned reports whether all ranges of the window start and end on multiples of width within s, so that aggregates

@@ -31,9 +31,9 @@ func (rd *Reader) storedAs(s rowRange) storedSeries {
 	return storedSeries{rd.sources[s.Source].Metric, s.Row}
 }
 
-// assignIDs computes series IDs where there are none, or where HA replicas or aliases must map to the same series.
-func (rd *Reader) assignIDs(ctx context.Context) (err error) {
-	plain, normalized := (&encoding.Hasher{Without: rd.ReplicaLabels}).ID, rd.IDFunc()
+// assignIDs computes series IDs where there are none, or where aliases must map to the same series.
+func (rd *Reader) assignIDs(ctx context.Context) error {
+	normalized := rd.IDFunc()
 	rd.storeIDs = make([]encoding.ID, 0, len(rd.StoreSeries))
 	for i, s := range rd.StoreSeries {
 		if rd.normalizes(rowRange{Source: ^int32(i)}) {
@@ -43,17 +43,10 @@ func (rd *Reader) assignIDs(ctx context.Context) (err error) {
 		}
 	}
 	for _, s := range rd.sources {
-		var ids []encoding.ID
-		switch normalizes := rd.normalizes(s.Series[0]); {
-		case s.Range().HAReplicas && normalizes:
-			ids, err = s.Table.IDsBy(ctx, rd.IDKey(), normalized)
-		case s.Range().HAReplicas:
-			ids, err = s.Table.IDsBy(ctx, fmt.Sprintf("%q", rd.ReplicaLabels), plain)
-		case normalizes:
-			ids, err = s.Table.AliasedIDs(ctx, rd.Spellings.Normalization())
-		default:
+		if !rd.normalizes(s.Series[0]) {
 			continue
 		}
+		ids, err := s.Table.AliasedIDs(ctx, rd.Spellings.Normalization())
 		if err != nil {
 			return err
 		}

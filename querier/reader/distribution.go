@@ -30,7 +30,6 @@ type distSeries struct {
 type distDay struct {
 	time     int64   // end of the day, or 1 ms into it for the midnight row
 	samples  int64   // 0 if the counts were not read
-	row      uint32  // series table row, which identifies the HA replica
 	from, to int     // range in distSeries.values
 	lead     int64   // steps from midnight on that the day's weights leave out
 	carry    int64   // steps from the next midnight on that can see the day's last sample
@@ -46,10 +45,10 @@ const (
 
 // add appends the rows in c.buf. duplicates holds, by end of day, the number of samples that another alias also covers.
 // Their values are unknown, so all weights of that day are reduced proportionally.
-func (c *distSeries) add(row uint32, duplicates map[int64]int64) {
+func (c *distSeries) add(duplicates map[int64]int64) {
 	var prev distDay
 	for i := 0; i < len(c.buf.Ends); {
-		day := distDay{time: c.buf.Ends[i], row: row, lead: 1}
+		day := distDay{time: c.buf.Ends[i], lead: 1}
 		i = c.addValues(&day, i)
 		if prev.time == day.time-plan.DayMillis+downsample.MidnightOffset {
 			day.lead = prev.lead
@@ -187,10 +186,7 @@ func (w *worker) loadDistRange(rows []rowRange) error {
 		if first = cmp.Or(first, w.reader.storedAs(s)); first != w.reader.storedAs(s) && w.reader.merges() {
 			w.reader.overlaps.Store(true)
 		}
-		w.dist.add(s.Row, w.duplicates[w.reader.storedAs(s)])
-	}
-	if p.HAReplicas {
-		w.dist.days = append(w.dist.days[:start], dedupDays(w.dist.days[start:])...)
+		w.dist.add(w.duplicates[w.reader.storedAs(s)])
 	}
 	slices.SortStableFunc(w.dist.days[start:], func(a, b distDay) int { return cmp.Compare(a.time, b.time) })
 	if inner != nil {
@@ -246,8 +242,8 @@ func (w *worker) evalThreshold(dst []stream.Point) ([]stream.Point, error) {
 	return w.outer.overAggregates(aggs, w.outer.Steps.Len(), true, points[:0]), err
 }
 
-// needsCounts reports whether rd needs the counts of distributions. Threshold scans do only to compare aliases or
-// HA replicas, and to estimate other steps and lookback deltas than the distributions were made for.
+// needsCounts reports whether rd needs the counts of distributions. Threshold scans do only to compare aliases,
+// and to estimate other steps and lookback deltas than the distributions were made for.
 func (rd *Reader) needsCounts() bool {
 	t := rd.Threshold
 	return len(rd.columns) > 0 || t == nil || t.Steps.Step < minuteMillis || t.Range != downsample.DistributionLookback

@@ -33,12 +33,7 @@ func (w *worker) loadPoints(rows []rowRange) (err error) {
 				w.points, err = w.appendRawPoints(w.points, ss, w.reader.SkipBuckets)
 			}
 		} else {
-			mid := len(w.points)
 			w.points, err = w.cursor(s).Histograms(s, w.points)
-			if p := w.reader.sources[s.Source].Range(); p.HAReplicas { // Another HA replica may cover the same time.
-				start := downsample.CountUpTo(w.points[:mid], p.TimeRange.From-1)
-				w.points = append(w.points[:start], dedupPoints(w.points[start:mid], w.points[mid:], p.Resolution)...)
-			}
 		}
 		if err != nil {
 			return err

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/alias"
@@ -36,8 +37,8 @@ func (t storeLabels) Append(dst []labels.Label, row uint32) []labels.Label {
 // blockLabels is the stream.LabelTable of a block's series table. It loads labels on first use and keeps them until the
 // query ends, because a query alternates between blocks, which would thrash the block reader's cache.
 type blockLabels struct {
-	reader    *Reader
 	table     *scan.SeriesTable
+	dropped   []string // the replica labels that distinguish no series in the block
 	projected []labelColumn
 	all       func() *encoding.LabelSets // returns nil on error
 }
@@ -53,7 +54,7 @@ func (rd *Reader) openTables(ctx context.Context) {
 	for _, s := range rd.sources {
 		t := byTable[s.Table.SeriesTable]
 		if t == nil {
-			t = rd.newBlockLabels(ctx, s.Table)
+			t = rd.newBlockLabels(ctx, s.Table, s.Range().Manifest)
 			byTable[s.Table.SeriesTable] = t
 		}
 		if rd.renames && alias.IsDCGM(rd.metric(s.Series[0])) {
@@ -64,16 +65,18 @@ func (rd *Reader) openTables(ctx context.Context) {
 	}
 }
 
-func (rd *Reader) newBlockLabels(ctx context.Context, table *scan.SeriesTable) *blockLabels {
+func (rd *Reader) newBlockLabels(ctx context.Context, table *scan.SeriesTable, m *block.Manifest) *blockLabels {
 	all := pin(rd, func() (*encoding.LabelSets, error) { return table.LabelSets(ctx) })
-	t := &blockLabels{reader: rd, table: table, all: all}
+	// Aggregates cannot be deduplicated, so they keep a replica label that was configured after the raw samples expired.
+	kept := func(name string) bool { return m.HasHAReplicas([]string{name}) }
+	t := &blockLabels{table: table, dropped: slices.DeleteFunc(slices.Clone(rd.ReplicaLabels), kept), all: all}
 	names := rd.Projection.Names
 	for _, pair := range alias.RenamedLabels {
 		if rd.renames && alias.Named(names...) != (alias.Spellings{}) {
 			names = slices.Concat(names, pair[:])
 		}
 	}
-	for _, name := range plan.Subtract(names, rd.ReplicaLabels) {
+	for _, name := range plan.Subtract(names, t.dropped) {
 		load := func() *encoding.LabelColumn { return nil }
 		if table.Has(name) {
 			load = pin(rd, func() (*encoding.LabelColumn, error) { return table.Column(ctx, name) })
@@ -110,7 +113,7 @@ func (t *blockLabels) Get(row uint32, name string) string {
 			return ""
 		}
 	}
-	if !t.table.Has(name) || slices.Contains(t.reader.ReplicaLabels, name) || t.all() == nil {
+	if !t.table.Has(name) || slices.Contains(t.dropped, name) || t.all() == nil {
 		return ""
 	}
 	for other, value := range t.all().All(row) {
@@ -124,7 +127,7 @@ func (t *blockLabels) Get(row uint32, name string) string {
 func (t *blockLabels) Append(dst []labels.Label, row uint32) []labels.Label {
 	if sets := t.all(); sets != nil {
 		for name, value := range sets.All(row) {
-			if !slices.Contains(t.reader.ReplicaLabels, name) {
+			if !slices.Contains(t.dropped, name) {
 				dst = append(dst, labels.Label{Name: name, Value: value})
 			}
 		}

@@ -252,28 +252,20 @@ func (rd *Reader) open(ctx context.Context) error {
 	if err := rd.assignIDs(ctx); err != nil {
 		return err
 	}
-	for _, s := range rd.sources {
-		if s.Range().Shard != rd.Shard {
-			s.Series = slices.DeleteFunc(s.Series, func(r rowRange) bool { return !rd.Shard.Contains(r.ID) })
-		}
-	}
 	rd.openTables(ctx)
 	rd.dropOutdated()
 	rd.groupByMetric()
 	return nil
 }
 
-// restrictToShard drops the series of other shards before they are looked at. That must wait in blocks with HA
-// replicas, because their stored IDs include the replica labels.
+// restrictToShard drops the series of other shards before they are looked at.
 func (rd *Reader) restrictToShard() {
 	if rd.Shard == (encoding.Shard{}) {
 		return
 	}
 	rd.StoreSeries = slices.DeleteFunc(rd.StoreSeries, func(s plan.StoreSeries) bool { return !rd.Shard.Contains(s.ID()) })
 	for i := range rd.Ranges {
-		if !rd.Ranges[i].HAReplicas {
-			rd.Ranges[i].Shard = rd.Shard
-		}
+		rd.Ranges[i].Shard = rd.Shard
 	}
 }
 

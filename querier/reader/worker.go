@@ -309,11 +309,7 @@ func (w *worker) loadDownsampled(rows []rowRange) error {
 		w.aggregates.pad()
 		w.aggregates.setBounds(src.Resolution())
 		if mid > start { // a series can span several files or aliases within a month
-			if src.Range().HAReplicas {
-				w.aggregates.dedup(start, mid)
-			} else {
-				w.dropDuplicates(start, mid, w.reader.storedAs(rows[0]), w.reader.storedAs(s))
-			}
+			w.dropDuplicates(start, mid, w.reader.storedAs(rows[0]), w.reader.storedAs(s))
 			w.aggregates.sort(start)
 		}
 	}
