@@ -1,7 +1,7 @@
 version: "2"
 
 run:
-  build-tags: [dedupelabels]
+  build-tags: [dedupelabels, disable_grpc_modules]
 
 linters:
   default: none

@@ -23,7 +23,7 @@ func TestCorpus(t *testing.T) {
 	binary := os.Getenv("VARVE")
 	if binary == "" {
 		binary = filepath.Join(t.TempDir(), "varve")
-		out, err := exec.Command("go", "build", "-tags=dedupelabels", "-o", binary, "../cmd/varve").CombinedOutput()
+		out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", binary, "../cmd/varve").CombinedOutput()
 		require.NoError(t, err, "%s", out)
 	}
 	f := corpusFlags{

@@ -12,8 +12,8 @@ RUN go mod download
 COPY . .
 COPY --from=ui /src/web/dist web/dist
 ARG VERSION=dev
-RUN CGO_ENABLED=0 go build -tags dedupelabels -trimpath -ldflags "-s -w -X main.version=${VERSION}" \
-    -o /out/ ./cmd/varve ./cmd/fleetgen \
+RUN CGO_ENABLED=0 go build -trimpath -tags dedupelabels,disable_grpc_modules \
+    -ldflags "-s -w -X main.version=${VERSION}" -o /out/ ./cmd/varve ./cmd/fleetgen \
     && mkdir /out/data
 
 FROM gcr.io/distroless/static-debian12:nonroot

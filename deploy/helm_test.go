@@ -28,7 +28,8 @@ import (
 )
 
 const (
-	chart = "helm/varve"
+	chart    = "helm/varve"
+	helmPath = "../.tools/helm/bin/helm"
 
 	minimalValues = "--values=testdata/values-minimal.yaml"
 	clusterValues = "--values=testdata/values-cluster.yaml"
@@ -36,17 +37,21 @@ const (
 	threeZones    = "--set=cluster.zones={a,b,c}"
 )
 
-func requireIntegration(t *testing.T) {
+// requireHelm skips the test with -short, and if Helm is missing unless VARVE_TOOLS_REQUIRED is set.
+func requireHelm(t *testing.T) {
 	t.Helper()
-	if os.Getenv("VARVE_INTEGRATION") == "" {
-		t.Skip("run make test-integration to enable this test")
+	if testing.Short() {
+		t.Skip("runs in make test-long")
+	}
+	if _, err := os.Stat(helmPath); err != nil && os.Getenv("VARVE_TOOLS_REQUIRED") == "" {
+		t.Skip("Helm is missing: run scripts/integration-tools.sh")
 	}
 }
 
 // helm runs Helm, and returns its standard output. An error includes its standard error.
 func helm(args ...string) (string, error) {
 	var stderr bytes.Buffer
-	cmd := exec.Command("../.tools/helm/bin/helm", args...)
+	cmd := exec.Command(helmPath, args...)
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
@@ -149,9 +154,9 @@ func (r helmRelease) selected(selector map[string]string) []string {
 
 // TestHelm lints and renders the chart, and checks each pod's security, references and configuration.
 func TestHelm(t *testing.T) {
-	requireIntegration(t)
+	requireHelm(t)
 	varve := filepath.Join(t.TempDir(), "varve")
-	out, err := exec.Command("go", "build", "-o", varve, "../cmd/varve").CombinedOutput()
+	out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", varve, "../cmd/varve").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 
 	for name, args := range map[string][]string{
@@ -344,7 +349,7 @@ func existingSecret(t *testing.T, name string) map[string][]byte {
 }
 
 func TestHelmOptions(t *testing.T) {
-	requireIntegration(t)
+	requireHelm(t)
 	r := render(t, clusterValues, fullValues, threeZones)
 
 	ingester, ruler := r.workloads["varve-ingester"].Spec, r.workloads["varve-ruler"].Spec
@@ -408,7 +413,7 @@ func TestHelmOptions(t *testing.T) {
 
 // TestHelmRestarts checks that changes restart the pods only if Varve does not reload them.
 func TestHelmRestarts(t *testing.T) {
-	requireIntegration(t)
+	requireHelm(t)
 	before := render(t, clusterValues, fullValues).workloads
 	for change, restarts := range map[string]bool{
 		"config.log.level=debug":                              true,
@@ -426,7 +431,7 @@ func TestHelmRestarts(t *testing.T) {
 
 // TestHelmUpgrade renders the chart against an API server that holds the objects of a cluster.
 func TestHelmUpgrade(t *testing.T) {
-	requireIntegration(t)
+	requireHelm(t)
 	const secret = "the secret of the first installation"
 	resources := func(version string, kinds ...string) string {
 		for i, kind := range kinds {
@@ -476,7 +481,7 @@ func TestHelmUpgrade(t *testing.T) {
 }
 
 func TestHelmInvalidValues(t *testing.T) {
-	requireIntegration(t)
+	requireHelm(t)
 	for _, c := range []struct{ args, want string }{
 		{"--set=image.repository=,auth.credentials=null", `image.repository is required.*\n- auth.credentials or`},
 		{"--set=auth.existingSecret=a", "only one of auth.credentials"},

@@ -111,7 +111,7 @@ func eventually(t *testing.T, check func(*assert.CollectT)) {
 
 // TestHelmKubernetes installs, upgrades and uninstalls the chart in a namespace that admits only restricted pods.
 func TestHelmKubernetes(t *testing.T) {
-	requireIntegration(t)
+	requireHelm(t)
 	if runtime.GOOS != "linux" {
 		t.Skip("the control plane runs only on Linux")
 	}

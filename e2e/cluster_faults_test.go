@@ -20,28 +20,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// faultCount returns the number of faults to inject: VARVE_FAULTS if set (make faults), otherwise a few.
+// faultCount returns the number of faults to inject: VARVE_FAULTS if set (make faults), otherwise 20.
 func faultCount(t *testing.T) int {
 	if text := os.Getenv("VARVE_FAULTS"); text != "" {
 		n, err := strconv.Atoi(text)
 		require.NoError(t, err)
 		return n
 	}
-	return 4
-}
-
-// faultSeed returns the random seed, which VARVE_SEED overrides. Short runs use a fixed seed, so that a new failure
-// points to the change under test.
-func faultSeed(t *testing.T) uint64 {
-	if text := os.Getenv("VARVE_SEED"); text != "" {
-		n, err := strconv.ParseUint(text, 10, 64)
-		require.NoError(t, err)
-		return n
-	}
-	if os.Getenv("VARVE_FAULTS") == "" {
-		return 1
-	}
-	return uint64(time.Now().UnixNano())
+	return 20
 }
 
 // chaos injects random faults into a cluster and records their effects.
@@ -588,8 +574,9 @@ func (c *chaos) startCluster() {
 // TestClusterFaults injects random faults into a cluster running in network namespaces, while two tenants continuously
 // write samples and verify everything that was acknowledged.
 func TestClusterFaults(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
-	seed := faultSeed(t)
+	seed := testSeed(t)
 	c := &chaos{
 		t:          t,
 		cluster:    newCluster(t),

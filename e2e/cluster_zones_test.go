@@ -98,6 +98,7 @@ func TestClusterZones(t *testing.T) {
 // A cluster migrates to new machines one zone at a time: new ingesters join, then all old ingesters of the zone leave
 // together. No write may fail and no result may be incomplete.
 func TestClusterMigratesZoneByZone(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	join := func(i int) *node {
@@ -115,10 +116,7 @@ func TestClusterMigratesZoneByZone(t *testing.T) {
 		require.NoError(t, l.check(querier))
 	}
 	writeAndRead()
-	zones := 1
-	if soak() {
-		zones = 3
-	}
+	const zones = 3
 	for zone := range zones {
 		for i := range 2 {
 			join(6 + 2*zone + i).waitReady()

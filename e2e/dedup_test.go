@@ -62,9 +62,9 @@ func (r *haReplica) start(t *testing.T) {
 // match those of a third, undisturbed Prometheus within the bounds given in docs/design/deduplication.md.
 func TestHADeduplication(t *testing.T) {
 	t.Parallel()
-	duration := 15 * time.Second
-	if soak() {
-		duration = 10 * time.Minute
+	duration := 5 * time.Minute
+	if testing.Short() {
+		duration = 15 * time.Second
 	}
 	varveAddr := freeAddress(t)
 	varve := startVarveAt(t, varveAddr, t.TempDir())
@@ -113,7 +113,7 @@ func waitWritten(t *testing.T, varve *server, matcher string, at time.Time) {
 // testHAFailover restarts HA replicas for the given duration and verifies the deduplicated data. The replicas write to
 // varveAddr, and queries go to varve. onOutage is called during each outage with its number, starting at 1.
 func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varve *server, onOutage func(n int)) {
-	seed := faultSeed(t)
+	seed := testSeed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	t.Cleanup(func() { t.Logf("VARVE_SEED=%d", seed) })
 	fleetAddr := freeAddress(t)

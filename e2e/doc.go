@@ -1,11 +1,10 @@
 // Package e2e contains Varve's end-to-end tests. They build and run the real binaries, drive them over the network with
 // real clients, and inject crashes and other faults.
 //
-// These environment variables control the tests:
+// With -short, a sample of them runs in about a minute. These environment variables control the tests:
 //
-//   - VARVE_SOAK enables the long version of tests that have one.
 //   - VARVE_RACE builds the binaries with the race detector.
 //   - VARVE_SEED repeats a randomized run.
 //   - VARVE_FAULTS sets the number of faults in TestClusterFaults, and VARVE_FAULT filters them by name.
-//   - VARVE_TOOLS_REQUIRED fails tests that would otherwise be skipped because a program from "make tools" is missing.
+//   - VARVE_TOOLS_REQUIRED fails tests that would otherwise be skipped because a program in .tools is missing.
 package e2e

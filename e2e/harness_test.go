@@ -3,6 +3,7 @@ package e2e
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -39,7 +40,7 @@ func TestMain(m *testing.M) {
 		defer os.RemoveAll(dir)
 		binDir = dir
 		http.DefaultClient.Transport = withClusterToken{}
-		args := []string{"build", "-o", dir}
+		args := []string{"build", "-ldflags=-s -w", "-o", dir} // Debug information doubles the time to link.
 		if os.Getenv("VARVE_RACE") != "" {
 			args = append(args, "-race")
 		}
@@ -97,20 +98,33 @@ var statSources = sync.OnceValue(func() error {
 	})
 })
 
-// soak reports whether tests should run their long version (make soak).
-func soak() bool { return os.Getenv("VARVE_SOAK") != "" }
+// skipIfShort leaves a slow test to make test-long.
+func skipIfShort(t *testing.T) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("runs in make test-long")
+	}
+}
 
-// toolPath returns the path of a program installed by scripts/tools.sh. If the program is missing, it skips the test,
-// or fails it if VARVE_TOOLS_REQUIRED is set.
+// testSeed returns the seed of a randomized test: VARVE_SEED, which make test-long sets, or else a constant, so that a
+// new failure points to the change under test.
+func testSeed(t *testing.T) uint64 {
+	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("VARVE_SEED"), "1"), 10, 64)
+	require.NoError(t, err)
+	return seed
+}
+
+// toolPath returns the path of a program in .tools. If the program is missing, it skips the test, or fails it
+// if VARVE_TOOLS_REQUIRED is set.
 func toolPath(t *testing.T, name string) string {
 	t.Helper()
 	path, err := filepath.Abs(filepath.Join("..", ".tools", name))
 	require.NoError(t, err)
 	if _, err := os.Stat(path); err != nil {
 		if os.Getenv("VARVE_TOOLS_REQUIRED") != "" {
-			t.Fatalf("%s is missing: run make tools", path)
+			t.Fatalf("%s is missing: see CONTRIBUTING.md", path)
 		}
-		t.Skipf("%s is missing: run make tools to enable this test", path)
+		t.Skipf("%s is missing: see CONTRIBUTING.md", path)
 	}
 	return path
 }

@@ -26,9 +26,7 @@ import (
 // TestIntegration takes data through its whole life cycle on real object stores. Every process and command has only the
 // access that docs/guides/object-storage.md asks for.
 func TestIntegration(t *testing.T) {
-	if os.Getenv("VARVE_INTEGRATION") == "" {
-		t.Skip("run make test-integration to enable this test")
-	}
+	skipIfShort(t)
 	for name, start := range map[string]func(*testing.T) objectStore{"MinIO": startMinIO, "Azurite": startAzurite} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

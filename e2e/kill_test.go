@@ -3,7 +3,6 @@ package e2e
 import (
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -17,15 +16,12 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// TestKill9 kills Varve at random times (8 times, or 100 with VARVE_SOAK) while writers send known sequences that
+// TestKill9 kills Varve at random times (100 times, or 3 with -short) while writers send known sequences that
 // include out-of-order samples and new series. After each restart, every acknowledged sample must be present exactly
 // once with the right value, and no sample may be present that was not sent.
 func TestKill9(t *testing.T) {
 	t.Parallel()
-	seed := uint64(time.Now().UnixNano())
-	if s := os.Getenv("VARVE_SEED"); s != "" {
-		seed, _ = strconv.ParseUint(s, 10, 64)
-	}
+	seed := testSeed(t)
 	t.Logf("VARVE_SEED=%d", seed)
 	random := rand.New(rand.NewPCG(seed, 1))
 
@@ -36,9 +32,9 @@ func TestKill9(t *testing.T) {
 		writers[i] = &killWriter{id: i, protocol: remotewrite.Protocol(1 + i%2), start: start}
 	}
 	varve := startVarve(t, dir)
-	kills := 8
-	if soak() {
-		kills = 100
+	kills := 100
+	if testing.Short() {
+		kills = 3
 	}
 	for round := range kills {
 		var stop atomic.Bool

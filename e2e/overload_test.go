@@ -23,14 +23,9 @@ import (
 // series than two cores can ingest. Varve must reject new series with 503, keep accepting existing series, serve
 // queries, stay within its memory limit, and retain every acknowledged sample across a kill -9.
 func TestOverload(t *testing.T) {
-	if os.Getenv("VARVE_RACE") != "" {
-		t.Skip("the race detector uses extra memory and is too slow to reach the limit")
-	}
+	skipIfShort(t)
 	const limit = 512 << 20
-	duration := 10 * time.Second
-	if soak() {
-		duration = time.Minute
-	}
+	const duration = time.Minute
 	dir := t.TempDir()
 	args := []string{
 		fmt.Sprintf("--memory.limit=%dMiB", limit>>20),

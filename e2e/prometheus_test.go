@@ -30,9 +30,9 @@ import (
 func TestEndToEndPrometheus(t *testing.T) {
 	t.Parallel()
 	old, current := toolPath(t, "prometheus-2"), toolPath(t, "prometheus-3")
-	scrapeFor := 20 * time.Second
-	if soak() {
-		scrapeFor = 10 * time.Minute
+	scrapeFor := 5 * time.Minute
+	if testing.Short() {
+		scrapeFor = 20 * time.Second
 	}
 
 	fleetAddr := freeAddress(t)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the release archives and their checksums in dist/. Run it with make dist, which builds the UI first.
+# Builds the release archives and their checksums in dist/. Run it with make dist, which sets the build flags.
 # Usage: dist.sh VERSION LDFLAGS OS/ARCH...
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -12,8 +12,7 @@ for platform in "$@"; do
   name=varve-$version.${platform/\//-}
   echo "Building dist/$name.tar.gz"
   mkdir -p "dist/$name"
-  CGO_ENABLED=0 GOOS=${platform%/*} GOARCH=${platform#*/} \
-    "${GO:-go}" build -trimpath -ldflags "$ldflags" -o "dist/$name/" ./cmd/varve
+  GOOS=${platform%/*} GOARCH=${platform#*/} "${GO:-go}" build -ldflags "$ldflags" -o "dist/$name/" ./cmd/varve
   cp LICENSE README.md CHANGELOG.md "dist/$name"
   # Without COPYFILE_DISABLE, the tar of macOS adds a file of attributes for each file.
   COPYFILE_DISABLE=1 tar -C dist --owner=0 --group=0 --numeric-owner -czf "dist/$name.tar.gz" "$name"

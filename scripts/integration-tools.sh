@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the programs that make test-integration needs into .tools, unless these versions are already present:
+# Installs the programs that the integration tests of make test-long need into .tools, unless they are present:
 #   .tools/conda       MinIO and its client, the DuckDB CLI with httpfs, pandas and Polars (from conda-forge)
 #   .tools/helm        Helm (from conda-forge)
 #   .tools/kubernetes  The control plane of Kubernetes, and etcd (from conda-forge, on Linux only)
@@ -11,7 +11,7 @@ mkdir -p .tools
 # require PROGRAM PURPOSE
 require() {
   if ! command -v "$1" >/dev/null; then
-    echo "make test-integration needs $1 on the PATH to install $2. make test does not need it." >&2
+    echo "$1 must be on the PATH to install $2." >&2
     exit 1
   fi
 }

@@ -38,11 +38,11 @@ if [ ! -x .tools/alertmanager ]; then
 fi
 
 # dedupelabels must match Varve's Makefile: the tag changes the label hash by which limit_ratio selects series, and
-# matching tags lets both builds share the Go build cache. The tests do not need the service discovery plugins.
+# matching flags lets both builds share the Go build cache. The tests do not need the service discovery plugins.
 tags=remove_all_sd,dedupelabels
 version=$(go list -m -f '{{.Version}}' github.com/prometheus/prometheus)
 if [ ! -x .tools/prometheus-3 ] || [ "$(cat .tools/prometheus-3.version 2>/dev/null)" != "$version $tags" ]; then
-  (cd / && GOBIN="$OLDPWD/.tools/bin" GOFLAGS=-buildvcs=false go install -tags "$tags" \
+  (cd / && GOBIN="$OLDPWD/.tools/bin" GOFLAGS='-buildvcs=false -trimpath' go install -tags "$tags" \
     -ldflags "-s -w -X github.com/prometheus/common/version.Version=3.${version#v0.3}" \
     "github.com/prometheus/prometheus/cmd/prometheus@$version")
   mv .tools/bin/prometheus .tools/prometheus-3

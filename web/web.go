@@ -1,4 +1,4 @@
-// Package web serves the web UI, which "make ui" builds from src into dist. The files contain no data: the browser
+// Package web serves the web UI, which "make build" builds from src into dist. The files contain no data: the browser
 // gets that from the HTTP API, with the user's credential.
 package web
 

@@ -13,20 +13,11 @@ jobs:
     runs-on: ubuntu-latest
     # scripts/tools.sh takes Prometheus 2 from Debian 12 and needs root to update the package index.
     container: golang:1.26-bookworm
-    timeout-minutes: 90
+    timeout-minutes: 45
     env:
       GOTOOLCHAIN: auto
     steps:
       - uses: actions/checkout@v4
       # The container's user does not own the checkout, which would make Go's VCS stamping fail.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # make test-integration installs MinIO and Helm with micromamba and Azurite with npm. make test-ui needs Chromium.
-      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends bzip2 chromium
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 20
       - run: .ci/run

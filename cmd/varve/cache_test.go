@@ -119,15 +119,9 @@ func (s *simulation) mustSend(from, to time.Time, rate float64, pairs ...string)
 	require.Equal(s.t, http.StatusNoContent, s.send(from, to, rate, pairs...))
 }
 
-// TestCachedResultsMatchUncached refreshes a dashboard between random operations. VARVE_SEED selects the first seed,
-// and VARVE_SEEDS their number.
+// TestCachedResultsMatchUncached refreshes a dashboard between random operations.
 func TestCachedResultsMatchUncached(t *testing.T) {
-	first, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
-	seeds, err := strconv.ParseUint(os.Getenv("VARVE_SEEDS"), 10, 64)
-	if err != nil {
-		seeds = 2
-	}
-	for seed := first; seed < first+seeds; seed++ {
+	for _, seed := range testSeeds(t, 10) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			s := newSimulation(t, seed)
 			if seed%2 == 1 {

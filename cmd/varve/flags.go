@@ -20,7 +20,7 @@ import (
 	"github.com/varvedb/varve/pkg/transport"
 )
 
-// serveCmd holds the server's flags. Run `make docs` after changing them.
+// serveCmd holds the server's flags. Run `make generate` after changing them.
 type serveCmd struct {
 	Target []string `default:"all" placeholder:"ROLE" group:"Server" help:"Roles to run: all, or any of distributor, ingester, querier, compactor and ruler. Ingesters run compaction if the cluster has no compactor."`
 

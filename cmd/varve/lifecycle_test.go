@@ -38,17 +38,8 @@ import (
 // TestLifecycleMatchesModel applies random operations to a server through its HTTP API and command line, and compares
 // query results with the model after each one. The server may reject an operation for a documented reason, but one that
 // it accepts must have exactly the effect that it has on the model.
-//
-// VARVE_SEED selects the first seed, and VARVE_SEEDS their number.
 func TestLifecycleMatchesModel(t *testing.T) {
-	first, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
-	seeds, err := strconv.ParseUint(os.Getenv("VARVE_SEEDS"), 10, 64)
-	if err != nil {
-		if seeds = 8; testing.Short() {
-			seeds = 1
-		}
-	}
-	for seed := first; seed < first+seeds; seed++ {
+	for _, seed := range testSeeds(t, 50) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			s := newSimulation(t, seed)
 			steps := []func(){
@@ -61,6 +52,20 @@ func TestLifecycleMatchesModel(t *testing.T) {
 			}
 		})
 	}
+}
+
+// testSeeds returns n consecutive seeds that start at VARVE_SEED, or only the first with -short.
+func testSeeds(t *testing.T, n uint64) []uint64 {
+	first, err := strconv.ParseUint(cmp.Or(os.Getenv("VARVE_SEED"), "0"), 10, 64)
+	require.NoError(t, err)
+	if testing.Short() {
+		n = 1
+	}
+	var seeds []uint64
+	for i := range n {
+		seeds = append(seeds, first+i)
+	}
+	return seeds
 }
 
 const (

@@ -1,4 +1,4 @@
-// Command grafana writes the Grafana dashboards to the directory in its argument. Run it with "make dashboards".
+// Command grafana writes the Grafana dashboards to the directory in its argument. Run it with "make generate".
 package main
 
 import (

@@ -25,7 +25,7 @@ func TestDashboardsAreCurrent(t *testing.T) {
 	for _, e := range entries {
 		content, err := os.ReadFile("dashboards/" + e.Name())
 		require.NoError(t, err)
-		require.True(t, slices.Equal(files[e.Name()], content), "%s is out of date; run make dashboards", e.Name())
+		require.True(t, slices.Equal(files[e.Name()], content), "%s is out of date; run make generate", e.Name())
 		names = append(names, e.Name())
 	}
 	require.ElementsMatch(t, slices.Collect(maps.Keys(files)), names)
