@@ -58,10 +58,9 @@ type Distributor struct {
 	logger     *slog.Logger
 	metrics    *metrics
 	tenants    tenants
-	inflight   fair.Quota      // Bytes of all in-flight requests.
-	cacheBytes fair.Quota      // Of all label caches.
-	scheduler  *fair.Scheduler // See SetScheduler. May be nil.
-	requests   sync.Pool       // Of *request.
+	inflight   fair.Quota // Bytes of all in-flight requests.
+	cacheBytes fair.Quota // Of all label caches.
+	requests   sync.Pool  // Of *request.
 	otlp       otlpDecoder
 }
 
@@ -125,9 +124,6 @@ func (d *Distributor) Tenants() (names []string) {
 // rate and burst size are divided evenly between them. It must be called before the first write. count is called on
 // every write and must not block.
 func (d *Distributor) SetInstanceCount(count func() int) { d.instances = count }
-
-// SetScheduler makes writes take turns with the work of other tenants. It must be called before the first write.
-func (d *Distributor) SetScheduler(s *fair.Scheduler) { d.scheduler = s }
 
 // Register adds the remote write and OTLP endpoints to mux. The context of a request must carry its tenant.
 func (d *Distributor) Register(mux *http.ServeMux) {

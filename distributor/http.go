@@ -1,7 +1,6 @@
 package distributor
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -79,8 +78,7 @@ func (d *Distributor) handleRemoteWrite(
 	if err != nil {
 		return p, err
 	}
-	ctx, err := d.receive(w, r, t, req)
-	if err != nil {
+	if err := d.receive(w, r, t, req); err != nil {
 		return p, err
 	}
 	if err := d.decompress(req); err != nil {
@@ -89,7 +87,7 @@ func (d *Distributor) handleRemoteWrite(
 	if err := d.scan(t, req, p, req.decoded); err != nil {
 		return p, err
 	}
-	return p, d.commit(ctx, t, req, res)
+	return p, d.commit(r.Context(), t, req, res)
 }
 
 // admit returns the state of the request's tenant. It fails, before the body is read, if the appender is unavailable or
@@ -145,52 +143,20 @@ func unsupportedMedia(header, got, want string) error {
 	return series.Errorf(series.Invalid, "%w: %s is %.80q, expected %s", errUnsupportedMedia, header, got, want)
 }
 
-// receive reads the body, and then waits for the tenant's turn. The returned context carries req.task.
-func (d *Distributor) receive(
-	w http.ResponseWriter, r *http.Request, t *tenantState, req *request,
-) (ctx context.Context, err error) {
+// receive reads the compressed body, up to MaxBodyBytes, into req's buffer, and prepares req for the tenant.
+func (d *Distributor) receive(w http.ResponseWriter, r *http.Request, t *tenantState, req *request) (err error) {
 	req.privilege = clientPrivilege(r.Context())
-	client := fair.Writer(r.Context(), t.name)
-	req.memory = d.reserve(client)
-	if req.body, err = d.readBody(w, r, client, req); err != nil {
-		return nil, err
-	}
-	req.setTombstones(d.activeTombstones(t, req.now)) // This can wait for the bucket, so it precedes the turn.
-	ctx, req.task = d.scheduler.Begin(r.Context(), client)
-	if err := fair.Yield(ctx); err != nil {
-		return nil, series.Errorf(series.Unavailable, "wait for a processor: %w", err)
-	}
-	return ctx, nil
-}
-
-// readBody reads the compressed body, up to MaxBodyBytes, reusing req's buffer.
-func (d *Distributor) readBody(w http.ResponseWriter, r *http.Request, c fair.Client, req *request) ([]byte, error) {
+	req.memory = d.reserve(fair.Writer(r.Context(), t.name))
 	if r.ContentLength > int64(d.cfg.MaxBodyBytes) {
-		return req.body, tooLarge(r.ContentLength, d.cfg.MaxBodyBytes)
+		return tooLarge(r.ContentLength, d.cfg.MaxBodyBytes)
 	}
+	body := newDeadlineReader(w, r, d.cfg.bodyStallTimeout)
 	hint := max(int(r.ContentLength), 0)
-	var body io.Reader = newDeadlineReader(w, r, d.cfg.bodyStallTimeout)
-	if hint == 0 || hint > maxUnpacedBody {
-		ctx, task := d.scheduler.Begin(r.Context(), c)
-		defer task.End()
-		fair.Stream(ctx)
-		body = pacedReader{ctx, body}
+	if req.body, err = readAll(body, req.body, hint, d.cfg.MaxBodyBytes, req.memory.grow); err != nil {
+		return err
 	}
-	return readAll(body, req.body, hint, d.cfg.MaxBodyBytes, req.memory.grow)
-}
-
-// maxUnpacedBody is the size in bytes above which merely receiving a body takes enough CPU time to delay other tenants.
-const maxUnpacedBody = 1 << 20
-
-// pacedReader reads only during the turns of the task in ctx.
-type pacedReader struct {
-	ctx context.Context
-	r   io.Reader
-}
-
-func (p pacedReader) Read(b []byte) (int, error) {
-	_ = fair.Yield(p.ctx) // If the client has disconnected, the read reports it.
-	return p.r.Read(b)
+	req.setTombstones(d.activeTombstones(t, req.now))
+	return nil
 }
 
 func tooLarge(size int64, limit int) error {

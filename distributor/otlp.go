@@ -60,8 +60,7 @@ func (d *Distributor) handleOTLP(
 	if err != nil {
 		return 0, err
 	}
-	ctx, err := d.receive(w, r, t, req)
-	if err != nil {
+	if err := d.receive(w, r, t, req); err != nil {
 		return 0, err
 	}
 	body, err := d.decompressOTLP(req, encoding)
@@ -74,10 +73,10 @@ func (d *Distributor) handleOTLP(
 	}
 	md := export.Metrics()
 	points = md.DataPointCount()
-	if err := d.translate(ctx, t, req, md); err != nil {
+	if err := d.translate(r.Context(), t, req, md); err != nil {
 		return points, err
 	}
-	return points, d.commit(ctx, t, req, res)
+	return points, d.commit(r.Context(), t, req, res)
 }
 
 // otlpMedia returns the request's media type, or "" if OTLP does not support it.

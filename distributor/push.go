@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -23,7 +22,6 @@ type request struct {
 	decoded []byte
 
 	memory     reservation
-	task       *fair.Task
 	cursor     remotewrite.Cursor
 	validator  labelValidator
 	batch      series.Batch
@@ -81,8 +79,6 @@ func (d *Distributor) getRequest() *request {
 
 func (d *Distributor) putRequest(req *request) {
 	req.memory.release()
-	req.task.End()
-	req.task = nil
 	req.cursor.Release()
 	req.validator.release()
 	req.resetBatch()

@@ -1,7 +1,6 @@
 package distributor
 
 import (
-	"cmp"
 	"context"
 
 	"github.com/prometheus/prometheus/promql"
@@ -44,14 +43,14 @@ func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.
 func (d *Distributor) writeBatch(
 	ctx context.Context, tenant string, encoder remotewrite.Encoder, rejected *series.Rejections,
 ) error {
-	t, req, client := d.tenants.get(tenant, d.now()), d.getRequest(), fair.Writer(ctx, tenant)
+	t := d.tenants.get(tenant, d.now())
+	req := d.getRequest()
 	defer d.putRequest(req)
 	req.privilege = privilegeRuler
-	req.memory = d.reserve(client)
+	req.memory = d.reserve(fair.Writer(ctx, tenant))
 	req.setTombstones(d.activeTombstones(t, req.now))
-	ctx, req.task = d.scheduler.Begin(ctx, client)
 	req.decoded = encoder.AppendBody(req.decoded[:0])
-	if err := cmp.Or(fair.Yield(ctx), d.scan(t, req, remotewrite.Protocol1, req.decoded)); err != nil {
+	if err := d.scan(t, req, remotewrite.Protocol1, req.decoded); err != nil {
 		return err
 	}
 	// A sender expects its relabeling to drop series, but a rule would silently lose its result.

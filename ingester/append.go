@@ -18,7 +18,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -35,16 +34,11 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	if err := i.Admit(); err != nil {
 		return err
 	}
-	if t, _ := i.tenant(tenant, false); t == nil || t.currentState() != stateOpen {
-		fair.Idle(ctx) // acquire waits for the TSDB to open.
-	}
 	t, err := i.acquire(tenant, true)
 	if err != nil {
 		return err
 	}
 	defer t.release()
-	ctx, task := i.opts.Scheduler.Begin(ctx, fair.Writer(ctx, tenant))
-	defer task.End()
 	t.awaitSeriesCreation(ctx, b)
 	return t.append(ctx, b, res)
 }
@@ -98,7 +92,6 @@ func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.Appe
 	if err := t.lowerWatermarkFor(ctx, b); err != nil {
 		return err
 	}
-	_ = fair.Yield(ctx) // This is the last point without locks. A canceled request may still be stored.
 	if !t.writeGate.TryRLock() {
 		return series.Errorf(series.Unavailable, "tenant %s: head is being flushed to blocks; retry later", t.name)
 	}

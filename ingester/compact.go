@@ -15,7 +15,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -165,7 +164,6 @@ func (t *tenantDB) enterBarrier(ctx context.Context, b *series.Batch) error {
 			return nil
 		}
 		t.appendBarrier.RUnlock()
-		fair.Idle(ctx)
 		select {
 		case <-f.lifted:
 		case <-ctx.Done():
@@ -207,7 +205,6 @@ func (t *tenantDB) throttleBackfill(ctx context.Context, b *series.Batch, now in
 	if newest := batchMaxTime(b); !isHistorical(newest, now) || newest < t.minOOOTime(now) {
 		return nil
 	}
-	fair.Idle(ctx)
 	for deadline := time.Now().Add(backfillTimeout); t.backlogged(); time.Sleep(backfillPollInterval) {
 		if ctx.Err() != nil || time.Now().After(deadline) {
 			return series.Errorf(series.Unavailable,

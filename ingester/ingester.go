@@ -43,7 +43,6 @@ import (
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/disk"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -88,8 +87,6 @@ type Options struct {
 	// Queries accounts for the memory of the process's queries. The ingester shrinks and drains it in favor of writes.
 	// It defaults to a pool of Config.MemoryLimit, or an unlimited one.
 	Queries *budget.Pool
-	// Scheduler makes appends take turns with the work of other tenants. It may be nil.
-	Scheduler *fair.Scheduler
 
 	// Test hooks.
 	collectGarbage func()                          // Defaults to runtime.GC.

@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -259,7 +258,6 @@ func (t *tenantDB) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
 			e.removingSince.Load() != 0 && time.Since(*e.writtenAt.Load()) < maxEvictionWait
 	}
 	if mustWait() && slices.ContainsFunc(b.Entries, func(e series.Entry) bool { return e.Ref.ID == 0 }) {
-		fair.Idle(ctx)
 		for ctx.Err() == nil && mustWait() {
 			time.Sleep(10 * time.Millisecond)
 		}

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 )
 
 // readerGate intermittently blocks new queries during an eviction. TSDB removes series only at a moment when the head
@@ -115,7 +114,6 @@ func (g *readerGate) wait(ctx context.Context) error {
 		if opened == nil {
 			return nil
 		}
-		fair.Idle(ctx)
 		select {
 		case <-opened:
 		case <-ctx.Done():

@@ -6,7 +6,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -29,7 +28,6 @@ func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
 	if oldest >= w.enforced.Load() {
 		return nil
 	}
-	fair.Idle(ctx)
 	if err := w.lower(ctx, oldest); err != nil {
 		return series.Errorf(series.Unavailable, "lower published watermark to %s: %w", formatTime(oldest), err)
 	}

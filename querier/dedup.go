@@ -17,7 +17,6 @@ import (
 	"github.com/varvedb/varve/blocks/stored"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/dedup"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/replicas"
 	"github.com/varvedb/varve/pkg/samples"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -191,7 +190,7 @@ func (s *dedupSet) readInput() (copies []storedCopy, hitLimit bool, err error) {
 			c.metric = c.Metric
 			c.id, c.replica = identifier.Identify(c.Set)
 			if copies = stored.Collect(copies, c, set); len(copies)%batch == 0 {
-				if err := cmp.Or(fair.Yield(s.ctx), s.budget.Reserve(batch*selectedSeriesBytes)); err != nil {
+				if err := cmp.Or(s.ctx.Err(), s.budget.Reserve(batch*selectedSeriesBytes)); err != nil {
 					return nil, false, err
 				}
 			}

@@ -14,7 +14,6 @@ import (
 	"github.com/prometheus/prometheus/util/stats"
 
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/samples"
 	"github.com/varvedb/varve/querier/exec"
@@ -172,7 +171,7 @@ func (q *query) attempt(
 	root := q.plan(ctx, parsed)
 	env := exec.Env{
 		Open: scans.open, Fallback: q.fallback, Analyze: scans.analyze,
-		Workers: fair.Parallelism(ctx, runtime.GOMAXPROCS(0)), RowsPerWorker: rowsPerWorker,
+		Workers: runtime.GOMAXPROCS(0), RowsPerWorker: rowsPerWorker,
 		MaxShared: min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
 	}
 	if q.e.cfg.tune != nil {
@@ -242,9 +241,6 @@ func (q *query) fallback(
 		return &promql.Result{Err: err}
 	}
 	defer meter.budget.Release(stepBytes)
-	if err := fair.Yield(ctx); err != nil { // The engine cannot yield, so it must start in a turn.
-		return &promql.Result{Err: err}
-	}
 	result := placeholder.Exec(withEstimates(ctx)) // It is not closed, because that would recycle the result.
 	if !precomputed {
 		querystats.FromContext(ctx).Samples.Add(meter.samples.SamplesRead)

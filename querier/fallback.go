@@ -11,7 +11,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/stored"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/querystats"
 )
 
@@ -87,7 +86,7 @@ type meteredSeries struct {
 
 func (s meteredSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	s.set.meter.selected += s.set.steps
-	if err := cmp.Or(fair.Yield(s.set.ctx), s.set.meter.update()); err != nil {
+	if err := cmp.Or(s.set.ctx.Err(), s.set.meter.update()); err != nil {
 		return stored.ErrIterator(err)
 	}
 	return s.Series.Iterator(it)

@@ -8,8 +8,6 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
-
-	"github.com/varvedb/varve/pkg/fair"
 )
 
 // portableSet converts chunks from the newer encodings, which support start timestamps, to the older, portable ones.
@@ -20,7 +18,7 @@ type portableSet struct {
 }
 
 // Next checks for cancellation, which the underlying set only does at the start.
-func (s *portableSet) Next() bool { return fair.Yield(s.ctx) == nil && s.ChunkSeriesSet.Next() }
+func (s *portableSet) Next() bool { return s.ctx.Err() == nil && s.ChunkSeriesSet.Next() }
 
 func (s *portableSet) At() storage.ChunkSeries { return portableSeries{s.ChunkSeriesSet.At(), s.ctx} }
 

@@ -6,8 +6,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
-
-	"github.com/varvedb/varve/pkg/fair"
 )
 
 // SearchLabelNames implements storage.Searcher, which backs /api/v1/search.
@@ -33,7 +31,7 @@ func searchResults(
 	}
 	if hints != nil && hints.Filter != nil {
 		hints = new(*hints)
-		hints.Filter = yieldingFilter{ctx, hints.Filter}
+		hints.Filter = cancelableFilter{ctx, hints.Filter}
 	}
 	results := storage.ApplySearchHints(sorted, hints)
 	if err := ctx.Err(); err != nil {
@@ -42,14 +40,14 @@ func searchResults(
 	return storage.NewSearchResultSetFromSlice(results, warnings)
 }
 
-// yieldingFilter lets other clients run between values, and rejects all of them once ctx is done.
-type yieldingFilter struct {
+// cancelableFilter rejects all values once ctx is done.
+type cancelableFilter struct {
 	ctx    context.Context
 	filter storage.Filter
 }
 
-func (f yieldingFilter) Accept(value string) (accepted bool, score float64) {
-	if fair.Yield(f.ctx) != nil {
+func (f cancelableFilter) Accept(value string) (accepted bool, score float64) {
+	if f.ctx.Err() != nil {
 		return false, 0
 	}
 	return f.filter.Accept(value)

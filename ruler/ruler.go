@@ -353,7 +353,7 @@ func (r *Ruler) throttleTemplates(ctx context.Context) (release func(), _ error)
 // modelPrincipal is who the work of the GPU model is charged to. No credential's name starts with a colon.
 const modelPrincipal = ":gpu-model"
 
-// asModel gives the GPU model its own query slots, and its own part of the tenant's memory and processor time.
+// asModel gives the GPU model its own query slots, and its own part of the tenant's memory.
 func asModel(ctx context.Context) context.Context {
 	return auth.NewContext(ctx, &auth.Principal{Name: modelPrincipal})
 }

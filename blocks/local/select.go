@@ -16,7 +16,6 @@ import (
 	"github.com/varvedb/varve/blocks/stored"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/dedup"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/replicas"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -181,7 +180,7 @@ func expandPostings(
 func (s *selection) addCandidates(ctx context.Context, p *part, c candidates) error {
 	entries := make([]entry, 0, min(len(c.refs), batchSize))
 	for batch := range slices.Chunk(c.refs, batchSize) {
-		if err := fair.Yield(ctx); err != nil {
+		if err := ctx.Err(); err != nil {
 			return err
 		}
 		entries = s.cache.lookup(entries[:0], p.owner, batch)

@@ -11,7 +11,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -130,7 +129,6 @@ func getOrLoad[T any](ctx context.Context, r *Reader, name string, load func() (
 	if ok {
 		return value, nil
 	}
-	fair.Idle(ctx)
 	select {
 	case entry.loading <- struct{}{}:
 		defer func() { <-entry.loading }()

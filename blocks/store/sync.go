@@ -18,7 +18,6 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/versions"
 )
@@ -261,7 +260,6 @@ func (s *syncer) sync(ctx context.Context, t *tenantState, force bool) error {
 }
 
 func acquire(ctx context.Context, c chan struct{}) error {
-	fair.Idle(ctx)
 	select {
 	case c <- struct{}{}:
 		return nil

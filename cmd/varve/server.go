@@ -10,7 +10,6 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
-	"runtime"
 	"runtime/debug"
 	"sync/atomic"
 	"syscall"
@@ -29,7 +28,6 @@ import (
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
@@ -72,12 +70,11 @@ func (f *serveCmd) Run(e env) error {
 // In a standalone process, the distributor and the querier call the ingester directly. In a cluster, they reach the
 // ingesters over gRPC through a replicate.Replicator and a quorum.Store. See docs/design/architecture.md.
 type server struct {
-	log       *slog.Logger
-	flags     *serveCmd
-	registry  *prometheus.Registry
-	queries   *budget.Pool
-	scheduler *fair.Scheduler
-	reloader  *reloader
+	log      *slog.Logger
+	flags    *serveCmd
+	registry *prometheus.Registry
+	queries  *budget.Pool
+	reloader *reloader
 
 	currentLimits atomic.Pointer[tenantLimits]
 
@@ -114,8 +111,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	if err := s.initLimits(); err != nil {
 		return nil, err
 	}
-	s.scheduler = fair.NewScheduler(runtime.GOMAXPROCS(0))
-	s.queries.Scheduler, s.queries.Limits = s.scheduler, s.limits
+	s.queries.Limits = s.limits
 	if err := s.listen(); err != nil {
 		return nil, err
 	}
@@ -192,7 +188,6 @@ func (s *server) initIngester() (err error) {
 		ReplicaLabels: s.flags.replicaLabels,
 		Retention:     s.retention,
 		Queries:       s.queries,
-		Scheduler:     s.scheduler,
 	}
 	if s.flags.clustered() {
 		options.SlotKeys, options.ReplicationFactor = new(s.flags.slotKeys()), s.flags.ReplicationFactor
@@ -352,7 +347,6 @@ func (s *server) initDistributor() (err error) {
 		return err
 	}
 	s.distributor.SetBucket(s.bucket)
-	s.distributor.SetScheduler(s.scheduler)
 	if s.cluster != nil {
 		s.distributor.SetInstanceCount(s.cluster.Distributors)
 	}

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -78,7 +77,6 @@ func (req *request) replicate(ctx context.Context, v *View) error {
 	for _, sb := range req.subBatches {
 		req.send(sb, func() Call { return sb.owner.ingester.NewCall(req.tenant, &sb.batch) })
 	}
-	fair.Idle(ctx)
 	return req.wait(ctx)
 }
 

@@ -12,8 +12,6 @@ import (
 	"time"
 
 	"github.com/thanos-io/objstore"
-
-	"github.com/varvedb/varve/pkg/fair"
 )
 
 // Processes discover changes by listing the bucket, but providers charge over ten times as much for a LIST request as
@@ -95,7 +93,6 @@ func (c *listCache) Iter(ctx context.Context, dir string, f func(string) error, 
 func (c *listCache) IterWithAttributes(
 	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, options ...objstore.IterOption,
 ) error {
-	fair.Idle(ctx)
 	if markerOf(dir) == "" {
 		return c.Bucket.IterWithAttributes(ctx, dir, f, options...)
 	}
@@ -193,7 +190,6 @@ func (c *listCache) readMarker(ctx context.Context, marker string) (string, erro
 
 // Get drops the cached listings if the object is missing, so that a caller that lists again does not find it again.
 func (c *listCache) Get(ctx context.Context, name string) (io.ReadCloser, error) {
-	fair.Idle(ctx)
 	r, err := c.Bucket.Get(ctx, name)
 	if c.IsObjNotFoundErr(err) {
 		c.drop(markerOf(name))
@@ -217,7 +213,6 @@ func (c *listCache) Delete(ctx context.Context, name string) error {
 
 // write calls f, which changes the named object, between two calls to mark.
 func (c *listCache) write(ctx context.Context, name string, f func() error) error {
-	fair.Idle(ctx)
 	marker := markerOf(name)
 	if marker == "" {
 		return f()

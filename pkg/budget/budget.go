@@ -29,8 +29,7 @@ var ErrExceeded = errors.New("query memory limit exceeded")
 type Budget struct {
 	limit       int64
 	pool        *Pool
-	account     *fair.Account // In the pool. Nil if the budget is from Scope.
-	task        *fair.Task
+	account     *fair.Account           // In the pool. Nil if the budget is from Scope.
 	tenantLimit int64                   // The lowest limit of its tenants. Zero means none.
 	cancel      context.CancelCauseFunc // Nil unless the budget is from Pool.Admit or Pool.AdmitRead.
 	isRead      bool
@@ -156,7 +155,6 @@ func (b *Budget) Close() {
 	if b.account != nil {
 		b.closeOnce.Do(b.account.Close)
 	}
-	b.task.End()
 	if b.cancel != nil {
 		b.cancel(nil)
 		b.pool.remove(b)

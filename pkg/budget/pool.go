@@ -19,10 +19,8 @@ const smallQueryDivisor = 200
 // Pool limits the memory of all queries in a process. A tenant or principal that holds less than its share may overdraw
 // it; see fair.Quota. It is safe for concurrent use.
 type Pool struct {
-	// Limits and Scheduler are optional, and must be set before the first query. Each admitted query is a task of the
-	// scheduler until its budget is closed.
-	Limits    limits.Func
-	Scheduler *fair.Scheduler
+	// Limits is optional, and must be set before the first query.
+	Limits limits.Func
 
 	capacity           int64
 	quota              fair.Quota
@@ -104,7 +102,6 @@ func (p *Pool) admit(ctx context.Context, b *Budget) (context.Context, *Budget, 
 		}
 	}
 	b.account = p.quota.Open(client)
-	ctx, b.task = p.Scheduler.Begin(ctx, client)
 	ctx, b.cancel = context.WithCancelCause(ctx)
 	if err := p.add(ctx, b); err != nil {
 		b.Close()
@@ -150,7 +147,6 @@ func (b *Budget) Suspend(ctx context.Context, wait func() error) error {
 		return wait()
 	}
 	b.pool.remove(b)
-	fair.Idle(ctx)
 	if err := wait(); err != nil {
 		return err
 	}

@@ -13,7 +13,7 @@ type Gate struct {
 
 	mu    sync.Mutex
 	quota Quota
-	queue queue[*Slot]
+	queue queue
 }
 
 // NewGate returns a gate with the given number of slots. tenantSlots returns the most that a tenant may hold, or 0 for
@@ -26,6 +26,7 @@ func NewGate(slots int, tenantSlots func(tenant string) int) *Gate {
 type Slot struct {
 	gate    *Gate
 	account *Account
+	arrival int64 // The order in which requests entered the queue.
 	granted chan struct{}
 }
 
@@ -35,7 +36,7 @@ func (g *Gate) Request(c Client) *Slot {
 	s := &Slot{gate: g, account: g.quota.Open(c), granted: make(chan struct{})}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.queue.push(s.account, s)
+	g.queue.push(s)
 	g.dispatch()
 	return s
 }
@@ -68,7 +69,7 @@ func (s *Slot) Release() {
 	if s.Granted() {
 		s.account.Add(-1)
 	} else {
-		g.queue.remove(s.account, s)
+		g.queue.remove(s)
 	}
 	s.account.Close()
 	g.dispatch()
@@ -82,9 +83,8 @@ func (g *Gate) dispatch() {
 }
 
 func (g *Gate) grant(s *Slot) {
-	g.queue.remove(s.account, s)
+	g.queue.remove(s)
 	g.queue.start(s.account)
-	s.account.charge(1)
 	s.account.Add(1)
 	close(s.granted)
 }

@@ -12,36 +12,31 @@ import (
 // usage.served is raised when its request is chosen, so that a client cannot save up service while it is idle.
 //
 // The zero value is an empty queue. The owner's lock guards it, and the served and clock fields of its accounts.
-type queue[T comparable] struct {
-	waiting  map[*Account][]queued[T] // INVARIANT: No list is empty.
+type queue struct {
+	waiting  map[*Account][]*Slot // INVARIANT: No list is empty.
 	clock    int64
 	arrivals int64
 }
 
-type queued[T any] struct {
-	request T
-	arrival int64
-}
-
-func (q *queue[T]) push(a *Account, request T) {
+func (q *queue) push(s *Slot) {
 	if q.waiting == nil {
-		q.waiting = map[*Account][]queued[T]{}
+		q.waiting = map[*Account][]*Slot{}
 	}
 	q.arrivals++
-	q.waiting[a] = append(q.waiting[a], queued[T]{request, q.arrivals})
+	s.arrival = q.arrivals
+	q.waiting[s.account] = append(q.waiting[s.account], s)
 }
 
-// next returns the request that is first in line among the accounts whose oldest request is eligible, or the zero T.
-func (q *queue[T]) next(eligible func(T) bool) T {
-	var best *Account
-	var first queued[T]
+// next returns the request that is first in line among the accounts whose oldest request is eligible, or nil.
+func (q *queue) next(eligible func(*Slot) bool) *Slot {
+	var first *Slot
 	for a, list := range q.waiting {
-		if eligible(list[0].request) &&
-			(best == nil || cmp.Or(a.compareTo(best), cmp.Compare(list[0].arrival, first.arrival)) < 0) {
-			best, first = a, list[0]
+		s := list[0]
+		if eligible(s) && (first == nil || cmp.Or(a.compareTo(first.account), cmp.Compare(s.arrival, first.arrival)) < 0) {
+			first = s
 		}
 	}
-	return first.request
+	return first
 }
 
 func (u *usage) compare(other *usage) int {
@@ -59,34 +54,26 @@ func (a *Account) lastTenant() *tenantAccount {
 	return slices.MaxFunc(a.tenants, func(s, t *tenantAccount) int { return s.compare(&t.usage) })
 }
 
-// remove removes a request, and reports whether it was waiting.
-func (q *queue[T]) remove(a *Account, request T) bool {
-	list := q.waiting[a]
-	switch i := slices.IndexFunc(list, func(e queued[T]) bool { return e.request == request }); {
-	case i < 0:
-		return false
-	case len(list) == 1:
-		delete(q.waiting, a)
-	default:
-		q.waiting[a] = slices.Delete(list, i, i+1)
+// remove removes a request that is waiting.
+func (q *queue) remove(s *Slot) {
+	list := q.waiting[s.account]
+	if len(list) == 1 {
+		delete(q.waiting, s.account)
+		return
 	}
-	return true
+	i := slices.Index(list, s)
+	q.waiting[s.account] = slices.Delete(list, i, i+1)
 }
 
-// start advances the virtual clocks when a request of the account is chosen.
-func (q *queue[T]) start(a *Account) {
+// start advances the virtual clocks when a request of the account is chosen, and counts the request as served.
+func (q *queue) start(a *Account) {
 	for _, t := range a.tenants {
-		q.clock, a.served = max(q.clock, t.served), max(t.clock, a.served)
+		q.clock = max(q.clock, t.served)
+		a.served = max(t.clock, a.served)
 	}
 	for _, t := range a.tenants {
-		t.served, t.clock = q.clock, a.served
+		t.served = q.clock + 1
+		t.clock = a.served
 	}
-}
-
-// charge records service in any unit that is consistent within the queue.
-func (a *Account) charge(service int64) {
-	a.served += service
-	for _, t := range a.tenants {
-		t.served += service
-	}
+	a.served++
 }

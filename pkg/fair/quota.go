@@ -1,8 +1,7 @@
 // Package fair divides the resources of a process among tenants, and a tenant's part among its principals. A client
 // that is alone may use all of a resource, but cannot deny it to another.
 //
-// A Quota divides an amount, such as bytes. A Gate adds a queue, for slots. A Scheduler divides processor time. See
-// docs/design/isolation.md.
+// A Quota divides an amount, such as bytes. A Gate adds a queue, for slots. See docs/design/isolation.md.
 package fair
 
 import (
@@ -21,7 +20,6 @@ import (
 type Client struct {
 	Tenant    string // For a query of several tenants, their sorted names, separated by "|".
 	Principal string // Empty if the request is anonymous or comes from another process.
-	Write     bool   // Separates a principal's writes from its reads.
 }
 
 // Tenants returns the names in c.Tenant. Each of them is charged for all that the client holds, so combining tenants
@@ -35,7 +33,7 @@ func Reader(ctx context.Context) Client {
 
 // Writer returns the client of a write request for the tenant.
 func Writer(ctx context.Context, tenant string) Client {
-	return Client{Tenant: tenant, Principal: auth.FromContext(ctx).Name, Write: true}
+	return Client{Tenant: tenant, Principal: auth.FromContext(ctx).Name}
 }
 
 // Quota tracks how much of a resource each client holds. The zero value is ready, and safe for concurrent use.

@@ -25,7 +25,6 @@ type flight struct {
 // covers the following segments up to end (exclusive) or to the first that is already cached or in flight.
 func (o *object) fetch(first, end int64) (*flight, error) {
 	r := o.reader
-	fair.Idle(o.ctx)
 	for {
 		r.mu.Lock()
 		fl := r.inflight[o.key(first)]

@@ -19,7 +19,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/pkg/transport"
@@ -62,8 +61,6 @@ func (s *storeServer) serve(ctx context.Context, tenantID string, read func(cont
 	done := make(chan error, 1)
 	go func() {
 		defer memory.Close()
-		fair.Stream(ctx)
-		_ = fair.Yield(ctx) // The read reports cancellation.
 		done <- read(ctx)
 	}()
 	select {
@@ -110,7 +107,7 @@ func invalidRequest(op, tenantID string, err error) error {
 func (w *frameWriter) writeAll(ctx context.Context, labelsOnly bool) error {
 	var it chunks.Iterator
 	for w.set.Next() {
-		if err := fair.Yield(ctx); err != nil {
+		if err := ctx.Err(); err != nil {
 			return transport.ToStatus(err) // not every series set checks the context
 		}
 		cur := w.set.At()

@@ -3,7 +3,6 @@
 package transport
 
 import (
-	"context"
 	"time"
 
 	"google.golang.org/grpc"
@@ -11,8 +10,6 @@ import (
 	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/mem"
-
-	"github.com/varvedb/varve/pkg/fair"
 )
 
 const (
@@ -67,7 +64,6 @@ func DialOptions(t TLS) ([]grpc.DialOption, error) {
 		experimental.WithBufferPool(mem.DefaultBufferPool()),
 		// HTTPS_PROXY is meant for object storage and would route member traffic out of the cluster.
 		grpc.WithNoProxy(),
-		grpc.WithChainUnaryInterceptor(idleDuringCall),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessage), grpc.MaxCallSendMsgSize(MaxMessage)),
 		grpc.WithInitialWindowSize(streamWindow),
 		grpc.WithInitialConnWindowSize(connectionWindow),
@@ -83,13 +79,4 @@ func DialOptions(t TLS) ([]grpc.DialOption, error) {
 			MinConnectTimeout: 2 * time.Second,
 		}),
 	}, nil
-}
-
-// idleDuringCall gives up the caller's turn on a processor while it waits for the response.
-func idleDuringCall(
-	ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
-	opts ...grpc.CallOption,
-) error {
-	fair.Idle(ctx)
-	return invoke(ctx, method, in, out, conn, opts...)
 }

@@ -42,7 +42,7 @@ func (a *API) acquire(ctx context.Context, q *request, g *gate) error {
 		}
 	}
 	q.start()
-	return fair.Yield(ctx)
+	return ctx.Err()
 }
 
 func (a *API) wait(ctx context.Context, slot *fair.Slot, g *gate) error {

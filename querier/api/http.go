@@ -22,7 +22,6 @@ import (
 	"github.com/prometheus/prometheus/storage/remote"
 
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -191,7 +190,6 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) (err error)
 	timeout, requestTimeout := a.cfg.Timeout, requestTimeoutFactor*a.cfg.Timeout
 	if e.remoteRead {
 		timeout = requestTimeout
-		fair.Stream(ctx)
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -309,9 +307,6 @@ func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e
 		if err != nil {
 			return nil, bodyError("read body", err)
 		}
-		if err := fair.Yield(ctx); err != nil {
-			return nil, err
-		}
 		if body, err = a.rewriteReadRequest(ctx, body); err != nil {
 			return nil, err
 		}
@@ -322,7 +317,7 @@ func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e
 	if err := r.ParseForm(); err != nil {
 		return nil, bodyError("parse form", err)
 	}
-	if err := cmp.Or(fair.Yield(ctx), dedupSelectors(r.Form)); err != nil {
+	if err := dedupSelectors(r.Form); err != nil {
 		return nil, err
 	}
 	if e.name != "format_query" && e.name != "parse_query" { // these echo the expression

@@ -38,7 +38,7 @@ func (a *API) ServePiece(
 	if err != nil {
 		return err
 	}
-	q.startSending(ctx, 0)
+	q.startSending(0)
 	return send(ctx, result)
 }
 

@@ -138,8 +138,7 @@ const sendBytes = 1 << 20
 
 // startSending trades the request's slot for the memory that a slow client holds. If that memory is not available, the
 // request keeps its slot. Either way, the number of slow clients is bounded.
-func (q *request) startSending(ctx context.Context, bodyBytes int64) {
-	fair.Stream(ctx)
+func (q *request) startSending(bodyBytes int64) {
 	if q.budget.Reserve(sendBytes+max(0, bodyBytes-q.budget.Used())) == nil {
 		q.releaseSlot()
 	}

@@ -3,13 +3,11 @@ package api
 import (
 	"context"
 	"fmt"
-	"io"
 	"net/http"
 
 	"github.com/prometheus/prometheus/util/stats"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/querier/steps"
 )
 
@@ -80,40 +78,19 @@ func cacheStatus(cached, total int64) string {
 func (s *sender) Write(p []byte) (int, error) {
 	if !s.started {
 		s.started = true
-		s.req.startSending(s.r.Context(), int64(cap(p)))
+		s.req.startSending(int64(cap(p)))
 	}
 	switch {
 	case s.failed:
 	case s.result == nil:
-		return yieldingWriter{s.r.Context(), s.ResponseWriter}.Write(p)
+		return s.ResponseWriter.Write(p)
 	default:
-		if err := writeResult(yieldingWriter{s.r.Context(), s.ResponseWriter}, s.result); err != nil {
+		if err := writeResult(s.ResponseWriter, s.result); err != nil {
 			s.api.log.Debug("failed to write response", "err", err)
 			panic(http.ErrAbortHandler) // a truncated response must not end normally
 		}
 	}
 	return len(p), nil
-}
-
-// yieldingWriter lets other clients run between the pieces of a response, since encoding and compressing a large one
-// takes longer than most queries.
-type yieldingWriter struct {
-	ctx context.Context
-	w   io.Writer
-}
-
-func (y yieldingWriter) Write(p []byte) (written int, err error) {
-	for len(p)-written >= writeSize && err == nil {
-		var n int
-		n, err = y.w.Write(p[written : written+writeSize])
-		written += n
-		_ = fair.Yield(y.ctx) // The response may outlast the query's timeout.
-	}
-	if err != nil {
-		return written, err
-	}
-	n, err := y.w.Write(p[written:])
-	return written + n, err
 }
 
 // Flush implements http.Flusher, which the search endpoints need.

@@ -27,7 +27,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
@@ -259,7 +258,6 @@ func (x *Execution) parallel(n, limit int, f func(i int) error) error {
 	group.SetLimit(max(1, limit))
 	for i := range n {
 		group.Go(func() error {
-			defer fair.Fork(x.ctx)()
 			err := protect(func() error { return f(i) })
 			if err != nil && !errors.Is(err, errTooLarge) && !errors.Is(err, errIrregular) {
 				x.cancel(err)
@@ -273,7 +271,7 @@ func (x *Execution) parallel(n, limit int, f func(i int) error) error {
 	return context.Cause(x.ctx)
 }
 
-// checkInterval is the number of series and points after which a loop yields and checks for cancellation.
+// checkInterval is the number of series and points after which a loop checks for cancellation.
 const checkInterval = 1 << 12
 
 // drain reads the parts of a stream concurrently. newSink returns the function that receives the series of a part. It
@@ -297,7 +295,7 @@ func (n *node) drain(in stream.Stream, newSink func(part int, m *meter) func(*st
 				return err
 			}
 			if work > checkInterval {
-				if work = 0; fair.Yield(n.x.ctx) != nil {
+				if work = 0; n.x.ctx.Err() != nil {
 					return n.x.ctx.Err()
 				}
 			}
@@ -434,7 +432,7 @@ func (n *node) cancelable(in stream.Stream) stream.Stream {
 				return nil, err
 			}
 			if work += 1 + len(s.Points) + len(s.Histograms); work > checkInterval {
-				if work = 0; fair.Yield(n.x.ctx) != nil {
+				if work = 0; n.x.ctx.Err() != nil {
 					return nil, n.x.ctx.Err()
 				}
 			}
@@ -448,7 +446,7 @@ func (n *node) cancelable(in stream.Stream) stream.Stream {
 func sortFunc[T any](n *node, list []T, compare func(a, b T) int) {
 	work := 0
 	slices.SortFunc(list, func(a, b T) int {
-		if work++; work%checkInterval == 0 && fair.Yield(n.x.ctx) != nil {
+		if work++; work%checkInterval == 0 && n.x.ctx.Err() != nil {
 			panic(n.x.ctx.Err())
 		}
 		return compare(a, b)
@@ -476,7 +474,7 @@ type needsEngineError struct {
 func (e needsEngineError) Error() string { return "BUG: unhandled fallback: " + e.reason }
 
 func (n *node) buildOperator() (v value, err error) {
-	if err := fair.Yield(n.x.ctx); err != nil {
+	if err := n.x.ctx.Err(); err != nil {
 		return v, err
 	}
 	if n.shards != nil {

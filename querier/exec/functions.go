@@ -12,7 +12,6 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
@@ -183,7 +182,7 @@ func (n *node) mapSamples(in stream.Stream, params []value) value {
 		return func(s *stream.Series) error {
 			kept := s.Points[:0]
 			for points := s.Points; len(points) > 0; points = points[len(c.values[0]):] {
-				if err := fair.Yield(n.x.ctx); err != nil {
+				if err := n.x.ctx.Err(); err != nil {
 					return err
 				}
 				c.values[0] = c.values[0][:0]
@@ -219,7 +218,7 @@ func (n *node) newScalar(at func(step int) float64) (scalar, error) {
 	}
 	s := make(scalar, n.Steps.Len())
 	for step := range s {
-		if s[step] = at(step); step%checkInterval == 0 && fair.Yield(n.x.ctx) != nil {
+		if s[step] = at(step); step%checkInterval == 0 && n.x.ctx.Err() != nil {
 			return nil, n.x.ctx.Err()
 		}
 	}

@@ -12,7 +12,6 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/schema"
 
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
 )
@@ -139,7 +138,7 @@ func (n *node) relabel(in stream.Stream) (value, error) {
 			input := strings.Join(values, separator)
 			edits, ok := cache[input]
 			if !ok {
-				if err := fair.Yield(n.x.ctx); err != nil { // A pattern can take milliseconds to match.
+				if err := n.x.ctx.Err(); err != nil { // A pattern can take milliseconds to match.
 					return err
 				}
 				if output, changed := compute(input); changed {

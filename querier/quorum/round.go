@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -147,7 +146,6 @@ const slowCheckInterval = 50 * time.Millisecond
 
 // await blocks until m has a value or is done. The round has been blocked since start.
 func (r *round[T]) await(m *reader[T], start time.Time) {
-	fair.Idle(r.ctx)
 	ticker := time.NewTicker(slowCheckInterval)
 	defer ticker.Stop()
 	for r.isPending(m) {

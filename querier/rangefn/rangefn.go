@@ -14,7 +14,6 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
 )
@@ -83,7 +82,7 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 			dst = append(dst, stream.Point{Step: step, V: v})
 		}
 		if work += size; work > checkInterval {
-			if work = 0; fair.Yield(ctx) != nil {
+			if work = 0; ctx.Err() != nil {
 				return dst, ctx.Err()
 			}
 		}

@@ -27,7 +27,6 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/samples"
 	"github.com/varvedb/varve/querier/plan"
@@ -165,7 +164,7 @@ func (rd *Reader) Read(ctx context.Context, from, to *encoding.ID, keep func(*st
 			}
 			if numSeries++; numSeries+w.rowsRead > reportInterval {
 				w.measureCursors()
-				if report(); fair.Yield(ctx) != nil {
+				if report(); ctx.Err() != nil {
 					return nil, ctx.Err()
 				}
 			}

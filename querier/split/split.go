@@ -22,7 +22,6 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/querierpb"
 )
@@ -89,7 +88,6 @@ func (c *Coordinator) Run(ctx context.Context, tasks []Task, local EvaluateFunc)
 		defer time.AfterFunc(time.Until(deadline)/2, hedge).Stop()
 	}
 
-	fair.Idle(ctx)
 	start, outcomes := time.Now(), make([]chan outcome, len(tasks))
 	var done atomic.Int64
 	for i, task := range tasks {
@@ -186,7 +184,6 @@ func (r *run) evaluateInTurn(ctx context.Context, piece *Piece) (*Result, error)
 	select {
 	case r.localTurn <- struct{}{}:
 		defer func() { <-r.localTurn }()
-		defer fair.Idle(ctx) // The other pieces may take longer.
 		return r.evaluateLocally(ctx, piece)
 	case <-ctx.Done():
 		return nil, ctx.Err()
