@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Config configures a Distributor. Start from DefaultConfig.
@@ -36,7 +36,7 @@ type Config struct {
 	// Limits supplies each tenant's relabeling rules and ingestion rate. The rate and burst size are cluster-wide; see
 	// Distributor.SetInstanceCount. A request is admitted in full as long as the tenant has any tokens left, so requests
 	// larger than the burst size can succeed.
-	Limits limits.Func
+	Limits tenant.LimitsFunc
 
 	// RetrySeriesLimit responds with 429 instead of 400 when the tenant's series limit is reached, so that senders can
 	// retry until an operator raises the limit.

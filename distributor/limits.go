@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/fair"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // reservation is one request's part of the memory of all in-flight requests.
@@ -47,7 +47,7 @@ func (r *reservation) release() {
 // more samples than the burst size can still succeed.
 type rateLimiter struct {
 	tenant    string
-	limits    limits.Func
+	limits    tenant.LimitsFunc
 	instances func() int // Returns the number of distributors.
 
 	mu         sync.Mutex

@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/auth/authtest"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -88,6 +87,6 @@ func TestAdmitRejectsBeforeReadingBody(t *testing.T) {
 	require.Zero(t, n, "a rejected request must not create tenant state")
 }
 
-func rateLimit(rate float64, burst int) limits.Func {
-	return limits.Fixed(limits.Tenant{IngestionRate: rate, IngestionBurstSize: burst})
+func rateLimit(rate float64, burst int) tenant.LimitsFunc {
+	return tenant.FixedLimits(tenant.Limits{IngestionRate: rate, IngestionBurstSize: burst})
 }

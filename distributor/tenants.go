@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // tenantIdleTimeout is how long a tenant's state is kept after its last write.
@@ -17,7 +17,7 @@ const tenantIdleTimeout = time.Hour
 // the rate limiter.
 type tenants struct {
 	newState  func(name string) *tenantState
-	limits    limits.Func
+	limits    tenant.LimitsFunc
 	forgetter Forgetter // Notified of dropped tenants. May be nil.
 	max       int
 
@@ -29,7 +29,7 @@ type tenantState struct {
 	name       string
 	limiter    *rateLimiter
 	usage      *usage
-	relabeling limits.Relabeling // INVARIANT: All entries of cache are the result of these rules.
+	relabeling tenant.Relabeling // INVARIANT: All entries of cache are the result of these rules.
 	cache      *labelCache
 	metadata   *metadataCache
 	tombstones *tombstoneCache

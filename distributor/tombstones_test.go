@@ -13,10 +13,10 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // deleteMetric publishes a tombstone for the samples of a metric from 20 to 10 ms before testNow.
@@ -74,8 +74,8 @@ func TestWriteIntoDeletedRange(t *testing.T) {
 }
 
 func TestRelabelingReloadKeepsTombstones(t *testing.T) {
-	var current limits.Tenant
-	s := newTestServer(t, func(c *Config) { c.Limits = func(string) *limits.Tenant { return &current } })
+	var current tenant.Limits
+	s := newTestServer(t, func(c *Config) { c.Limits = func(string) *tenant.Limits { return &current } })
 	before := s.tenants.get("a", testNow)
 	current.Relabeling.Key = "changed"
 	after := s.tenants.get("a", testNow)

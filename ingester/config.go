@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Config configures an Ingester. Start from DefaultConfig.
@@ -33,7 +33,7 @@ type Config struct {
 	// Limits supplies MaxSeries, which limits a tenant's active series, those that still receive samples. It applies to
 	// this ingester or, if Options.OwnedSlots is set, to the whole cluster, counting replicated series once. Only new
 	// series are rejected. Active and inactive series together are limited to twice this number.
-	Limits limits.Func
+	Limits tenant.LimitsFunc
 	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot (a shard of series) after it moves to this
 	// ingester. Its series look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration

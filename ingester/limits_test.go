@@ -7,8 +7,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 func TestSeriesLimitRejectsOnlyNewSeries(t *testing.T) {
@@ -122,4 +122,4 @@ func TestTenantLimitRejectsOnlyNewTenants(t *testing.T) {
 	require.Equal(t, 1, ti.append("a", b).Samples)
 }
 
-func maxSeries(n int) limits.Func { return limits.Fixed(limits.Tenant{MaxSeries: n}) }
+func maxSeries(n int) tenant.LimitsFunc { return tenant.FixedLimits(tenant.Limits{MaxSeries: n}) }

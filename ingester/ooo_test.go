@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 const (
@@ -169,7 +169,7 @@ func TestBacklogChurnFitsSeriesLimit(t *testing.T) {
 	for name, live := range map[string]bool{"in order": false, "behind live samples": true} {
 		t.Run(name, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) {
-				c.Limits = func(string) *limits.Tenant { return &limits.Tenant{MaxSeries: 10} }
+				c.Limits = func(string) *tenant.Limits { return &tenant.Limits{MaxSeries: 10} }
 			})
 			if live {
 				ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))

@@ -17,8 +17,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
 )
 
@@ -106,7 +106,7 @@ func TestInvalidGroupsAreRejected(t *testing.T) {
 func TestGroupLimits(t *testing.T) {
 	simulate(t, func(_ *testing.T, w *world) {
 		w.configure = func(_ *ruler.Config, o *ruler.Options) {
-			o.Limits = limits.Fixed(limits.Tenant{MaxRuleGroups: 2, MaxRulesPerGroup: 1})
+			o.Limits = tenant.FixedLimits(tenant.Limits{MaxRuleGroups: 2, MaxRulesPerGroup: 1})
 		}
 		w.setRules(countRule, hotRule) // Limits do not apply to files.
 		m, other := w.run("r1"), w.run("querier")

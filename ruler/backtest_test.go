@@ -7,12 +7,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 func TestBacktestsAreBounded(t *testing.T) {
-	r := &Ruler{opts: Options{Limits: limits.Fixed(limits.Tenant{MaxQueryLength: 100 * 24 * time.Hour})}}
+	r := &Ruler{opts: Options{Limits: tenant.FixedLimits(tenant.Limits{MaxQueryLength: 100 * 24 * time.Hour})}}
 	check := func(days int64) error {
 		file := "groups: [{name: g, interval: 1s, rules: [{alert: A, expr: up}]}]"
 		groups, err := gpu.Parse("f", []byte(file), rules.Defaults{})

@@ -19,9 +19,9 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Config configures a Ruler.
@@ -91,7 +91,7 @@ type Options struct {
 	// CheckIngesters returns nil only if no ingester has samples of the tenant before the time in Unix milliseconds.
 	CheckIngesters func(ctx context.Context, tenant string, before int64) error
 	ReplicaLabels  func(tenant string) []string
-	Limits         limits.Func
+	Limits         tenant.LimitsFunc
 
 	// Owns reports whether this ruler evaluates the group with the given key. Peers calls Status on the other rulers,
 	// and its result is valid in spite of an error. Both are nil outside a cluster.

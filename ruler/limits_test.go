@@ -16,8 +16,8 @@ import (
 
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
 )
 
@@ -43,8 +43,8 @@ func (w *world) onQuery(f func(ctx context.Context, expr string)) {
 	})
 }
 
-func (w *world) limit(l limits.Tenant) {
-	w.also(func(_ *ruler.Config, o *ruler.Options) { o.Limits = limits.Fixed(l) })
+func (w *world) limit(l tenant.Limits) {
+	w.also(func(_ *ruler.Config, o *ruler.Options) { o.Limits = tenant.FixedLimits(l) })
 }
 
 // failGPUs enables the GPU model, and gives tenant a GPUs that raise GPURowRemapFailed from the given minute.
@@ -216,7 +216,7 @@ func TestChangingAGroupStopsItsCatchUp(t *testing.T) {
 func TestSlowGroupsDelayOnlyThoseOfTheirTenant(t *testing.T) {
 	for _, tenantSlots := range []int{0, 2} {
 		simulate(t, func(t *testing.T, w *world) {
-			w.limit(limits.Tenant{MaxConcurrentQueries: tenantSlots})
+			w.limit(tenant.Limits{MaxConcurrentQueries: tenantSlots})
 			w.onBomb(func(ctx context.Context) {
 				select {
 				case <-ctx.Done():
@@ -240,7 +240,7 @@ func TestSlowGroupsDelayOnlyThoseOfTheirTenant(t *testing.T) {
 
 func TestShortestInterval(t *testing.T) {
 	simulate(t, func(_ *testing.T, w *world) {
-		w.limit(limits.Tenant{MinRuleInterval: 2 * time.Minute})
+		w.limit(tenant.Limits{MinRuleInterval: 2 * time.Minute})
 		m := w.run("querier")
 		m.expect("a", http.MethodPost, "/ns", "{name: g, interval: 1s, rules: ["+hotRule+"]}", 400, "min_rule_interval is 2m")
 		m.post("a", "ns", "g") // The default interval is always allowed.
@@ -249,7 +249,7 @@ func TestShortestInterval(t *testing.T) {
 
 func TestAlertLimit(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		w.limit(limits.Tenant{MaxAlerts: 3})
+		w.limit(tenant.Limits{MaxAlerts: 3})
 		w.failGPUs(5, 3)
 		w.temp(0, 20, 0, forever)
 		w.temp(1, 20, 0, forever)
@@ -278,7 +278,7 @@ func TestAlertLimit(t *testing.T) {
 // A label with the value makes a new alert at each step, and the old ones would pile up.
 func TestAlertLimitCoversEndedAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		w.limit(limits.Tenant{MaxAlerts: 3})
+		w.limit(tenant.Limits{MaxAlerts: 3})
 		const changing = "expr: time(), labels: {v: '{{ $value }}'}"
 		w.setRules("{alert: Kept, keep_firing_for: 1h, " + changing + "}")
 		require.NoError(t, w.setFile("b/f.yml", "groups: [{name: g, rules: [{alert: Resolved, "+changing+"}]}]"))

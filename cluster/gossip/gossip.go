@@ -25,7 +25,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/pkg/loglimit"
 	"github.com/varvedb/varve/pkg/transport"
 )
 
@@ -97,7 +96,7 @@ type Gossip struct {
 	address         string // Cached because memberlist mutates its copy concurrently.
 	current         atomic.Pointer[Snapshot]
 	invalidMessages prometheus.Counter
-	logLimiter      loglimit.Limiter
+	logLimiter      transport.LogLimiter
 
 	joined          chan struct{} // See Joined.
 	sawIncompatible atomic.Bool

@@ -8,7 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/varvedb/varve/pkg/loglimit"
+	"github.com/varvedb/varve/pkg/transport"
 )
 
 func (g *Gossip) registerMetrics(reg prometheus.Registerer) {
@@ -45,7 +45,7 @@ var memberlistLevels = map[string]slog.Level{
 // logWriter forwards memberlist's log lines to a slog.Logger and rate-limits repeated errors.
 type logWriter struct {
 	log     *slog.Logger
-	limiter *loglimit.Limiter
+	limiter *transport.LogLimiter
 	now     func() time.Time
 }
 
@@ -58,7 +58,7 @@ func (w logWriter) Write(line []byte) (int, error) {
 		}
 	}
 	if level < slog.LevelInfo || w.limiter.Allow(text, w.now()) {
-		w.log.Log(context.Background(), level, loglimit.Cut(strings.TrimPrefix(text, "memberlist: ")))
+		w.log.Log(context.Background(), level, transport.TruncateLog(strings.TrimPrefix(text, "memberlist: ")))
 	}
 	return len(line), nil
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/varvedb/varve/pkg/auth"
-	"github.com/varvedb/varve/pkg/loglimit"
 	"github.com/varvedb/varve/pkg/transport"
 )
 
@@ -113,7 +112,7 @@ func (s *server) newHTTPServer() *http.Server {
 // httpErrorLog receives the errors of net/http. It limits all but panics, because any client can cause them.
 type httpErrorLog struct {
 	log     *slog.Logger
-	limiter loglimit.Limiter
+	limiter transport.LogLimiter
 }
 
 func (l *httpErrorLog) Write(line []byte) (int, error) {
@@ -121,7 +120,7 @@ func (l *httpErrorLog) Write(line []byte) (int, error) {
 	if _, rest, _ := strings.Cut(text, ": "); strings.HasPrefix(rest, "panic serving") {
 		l.log.Error(text)
 	} else if l.limiter.Allow(text, time.Now()) {
-		l.log.Warn(loglimit.Cut(text))
+		l.log.Warn(transport.TruncateLog(text))
 	}
 	return len(line), nil
 }

@@ -11,12 +11,12 @@ import (
 
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/alias"
-	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // defaultLimits returns the limits that the flags give every tenant, except for retention.
-func (f *serveCmd) defaultLimits() limits.Tenant {
-	return limits.Tenant{
+func (f *serveCmd) defaultLimits() tenant.Limits {
+	return tenant.Limits{
 		MaxSeries:            f.Limits.MaxGlobalSeriesPerTenant,
 		IngestionRate:        f.Limits.IngestionRate,
 		IngestionBurstSize:   f.Limits.IngestionBurstSize,
@@ -32,7 +32,7 @@ func (f *serveCmd) defaultLimits() limits.Tenant {
 
 // tenantLimits is one version of the limits of all tenants, with their retention rules parsed.
 type tenantLimits struct {
-	*limits.Set
+	*tenant.Overrides
 	rules map[string]retention.Rules // By tenant. The defaults have the empty name.
 }
 
@@ -44,13 +44,13 @@ func (l *tenantLimits) retention(tenant string) retention.Rules {
 }
 
 // readLimits returns the limits that result from the defaults, --retention and the current --limits.file.
-func (f *retentionFlags) readLimits(defaults limits.Tenant, dedup *dedupFlags) (*tenantLimits, error) {
+func (f *retentionFlags) readLimits(defaults tenant.Limits, dedup *dedupFlags) (*tenantLimits, error) {
 	aliases, err := f.parseAliases()
 	if err != nil {
 		return nil, err
 	}
 	defaults.Retention = f.Retention
-	l, err := parseRetention(&limits.Set{Defaults: defaults}, aliases, dedup)
+	l, err := parseRetention(&tenant.Overrides{Defaults: defaults}, aliases, dedup)
 	if err != nil || f.LimitsFile == "" {
 		return l, err
 	}
@@ -66,13 +66,13 @@ func (f *retentionFlags) readLimits(defaults limits.Tenant, dedup *dedupFlags) (
 
 // retentionLimits is readLimits for commands that use only the retention rules.
 func (f *retentionFlags) retentionLimits(dedup *dedupFlags) (*tenantLimits, error) {
-	return f.readLimits(limits.Tenant{IngestionBurstSize: 1}, dedup) // The file may rely on the flag for the burst size.
+	return f.readLimits(tenant.Limits{IngestionBurstSize: 1}, dedup) // The file may rely on the flag for the burst size.
 }
 
 func parseLimits(
-	content []byte, defaults limits.Tenant, aliases []alias.Pair, dedup *dedupFlags,
+	content []byte, defaults tenant.Limits, aliases []alias.Pair, dedup *dedupFlags,
 ) (*tenantLimits, error) {
-	set, err := limits.Parse(content, defaults)
+	set, err := tenant.ParseLimits(content, defaults)
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func parseLimits(
 }
 
 // parseRetention parses the retention rules of each tenant, and validates them against its HA replica labels.
-func parseRetention(set *limits.Set, aliases []alias.Pair, dedup *dedupFlags) (*tenantLimits, error) {
+func parseRetention(set *tenant.Overrides, aliases []alias.Pair, dedup *dedupFlags) (*tenantLimits, error) {
 	l, table := &tenantLimits{set, map[string]retention.Rules{}}, alias.NewTable(aliases)
 	names := slices.AppendSeq(slices.AppendSeq([]string{""}, maps.Keys(set.Tenants)), maps.Keys(dedup.TenantReplicaLabels))
 	slices.Sort(names)
@@ -125,8 +125,8 @@ func (s *server) initLimits() error {
 	})
 }
 
-// limits is a limits.Func.
-func (s *server) limits(tenant string) *limits.Tenant { return s.currentLimits.Load().For(tenant) }
+// limits is a tenant.LimitsFunc.
+func (s *server) limits(name string) *tenant.Limits { return s.currentLimits.Load().For(name) }
 
 func (s *server) retention(tenant string) retention.Rules {
 	return s.currentLimits.Load().retention(tenant)

@@ -9,7 +9,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -172,8 +171,8 @@ func TestTenants(t *testing.T) {
 		require.NoError(t, err)
 		return b.Reserve(bytes)
 	}
-	pool.Limits = func(name string) *limits.Tenant {
-		return &limits.Tenant{MaxQueryMemory: map[string]int64{"b": 100}[name]}
+	pool.Limits = func(name string) *tenant.Limits {
+		return &tenant.Limits{MaxQueryMemory: map[string]int64{"b": 100}[name]}
 	}
 	require.Equal(t, series.Limited, series.KindOf(reserve(101, "a", "b")))
 	require.NoError(t, reserve(100, "a", "b"))

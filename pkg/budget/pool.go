@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/fair"
-	"github.com/varvedb/varve/pkg/limits"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // A query that holds at most 1/smallQueryDivisor of the pool may use its overdraft, so that a few large queries cannot
@@ -20,7 +20,7 @@ const smallQueryDivisor = 200
 // it; see fair.Quota. It is safe for concurrent use.
 type Pool struct {
 	// Limits is optional, and must be set before the first query.
-	Limits limits.Func
+	Limits tenant.LimitsFunc
 
 	capacity           int64
 	quota              fair.Quota

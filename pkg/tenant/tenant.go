@@ -1,4 +1,5 @@
-// Package tenant validates tenant names and propagates them through HTTP headers and contexts.
+// Package tenant validates tenant names, propagates them through HTTP headers and contexts, and defines the limits of a
+// tenant and the file that sets them.
 package tenant
 
 import (

@@ -12,8 +12,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/credentials"
-
-	"github.com/varvedb/varve/pkg/loglimit"
 )
 
 // mutualTLS wraps gRPC's TLS credentials to use the latest configuration for each handshake and to report failures.
@@ -62,7 +60,7 @@ func (c mutualTLS) Clone() credentials.TransportCredentials { return c }
 // rejectionLog logs failed handshakes, which gRPC does not report.
 type rejectionLog struct {
 	log     *slog.Logger
-	limiter loglimit.Limiter
+	limiter LogLimiter
 }
 
 func (r *rejectionLog) record(from net.Addr, err error, now time.Time) {
@@ -71,7 +69,7 @@ func (r *rejectionLog) record(from net.Addr, err error, now time.Time) {
 	}
 	host, _, _ := net.SplitHostPort(from.String())
 	if r.limiter.Allow(host+" "+err.Error(), now) {
-		r.log.Warn("rejected TLS connection", "from", host, "err", loglimit.Cut(err.Error()))
+		r.log.Warn("rejected TLS connection", "from", host, "err", TruncateLog(err.Error()))
 	}
 }
 

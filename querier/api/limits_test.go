@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/limits"
+	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
@@ -131,10 +131,10 @@ func TestFloodDoesNotBlockOtherTenants(t *testing.T) {
 }
 
 func TestTenantQueryLimits(t *testing.T) {
-	var current atomic.Pointer[limits.Tenant]
-	current.Store(&limits.Tenant{MaxConcurrentQueries: 1})
+	var current atomic.Pointer[tenant.Limits]
+	current.Store(&tenant.Limits{MaxConcurrentQueries: 1})
 	pool := budget.NewPool(1 << 30)
-	pool.Limits = func(string) *limits.Tenant { return current.Load() }
+	pool.Limits = func(string) *tenant.Limits { return current.Load() }
 	s := queriertest.NewServer(t, func(c *querier.Config, opts *querier.Options) {
 		c.MaxWait, c.WriteTimeout, opts.Memory = time.Millisecond, time.Hour, pool
 	})
@@ -148,15 +148,15 @@ func TestTenantQueryLimits(t *testing.T) {
 	running.Close()
 	awaitStates(t, s)
 
-	current.Store(&limits.Tenant{MaxQueryMemory: 2 << 20})
+	current.Store(&tenant.Limits{MaxQueryMemory: 2 << 20})
 	resp = s.Query(largeQuery, base)
 	require.Equal(t, http.StatusUnprocessableEntity, resp.Code)
 	require.Contains(t, resp.Error, "more than 2MiB (--limits.max-query-memory)")
 
-	current.Store(&limits.Tenant{})
+	current.Store(&tenant.Limits{})
 	startQuery(t, s, largeQuery)
 	awaitStates(t, s, "sending")
-	current.Store(&limits.Tenant{MaxQueryMemory: pool.Used()})
+	current.Store(&tenant.Limits{MaxQueryMemory: pool.Used()})
 	resp = s.Query("vector(1)", base)
 	require.Equal(t, http.StatusServiceUnavailable, resp.Code)
 	require.Contains(t, resp.Error, "the tenant's queries together")

@@ -1,4 +1,4 @@
-package loglimit
+package transport
 
 import (
 	"fmt"
@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestLimiter(t *testing.T) {
-	var l Limiter
+func TestLogLimiter(t *testing.T) {
+	var l LogLimiter
 	now := time.Unix(1000, 0)
 	count := func(format string) (allowed int) {
 		for i := range 1000 {
@@ -22,10 +22,10 @@ func TestLimiter(t *testing.T) {
 	}
 	require.Equal(t, 1, count("read tcp 10.0.0.1:9434->10.0.0.2:%d: connection reset"))
 	require.Equal(t, 1, count("no key from=[::1]:%d"))
-	require.Equal(t, maxMessages-2, count("unsupported version %d"))
-	now = now.Add(interval - 1)
+	require.Equal(t, maxLogMessages-2, count("unsupported version %d"))
+	now = now.Add(logInterval - 1)
 	require.Zero(t, count("no key from=[::1]:%d"))
 	now = now.Add(1)
 	require.Equal(t, 1, count("no key from=[::1]:%d"))
-	require.Len(t, Cut(strings.Repeat("x", 1<<16)), maxRunes)
+	require.Len(t, TruncateLog(strings.Repeat("x", 1<<16)), maxLogRunes)
 }

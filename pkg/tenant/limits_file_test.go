@@ -1,4 +1,4 @@
-package limits
+package tenant
 
 import (
 	"strings"
@@ -28,10 +28,10 @@ defaults:
   max_query_length: 31d
 `
 
-var flags = Tenant{MaxSeries: 7, IngestionBurstSize: 100, Retention: []string{"{} raw 1d"}}
+var flags = Limits{MaxSeries: 7, IngestionBurstSize: 100, Retention: []string{"{} raw 1d"}}
 
-func TestParse(t *testing.T) {
-	s, err := Parse([]byte(example), flags)
+func TestParseLimits(t *testing.T) {
+	s, err := ParseLimits([]byte(example), flags)
 	require.NoError(t, err)
 	want := flags
 	want.IngestionRate, want.MaxQueryLength = 2.5, 31*24*time.Hour
@@ -47,18 +47,18 @@ func TestParse(t *testing.T) {
 	require.Equal(t, a.Relabeling.Key, b.Relabeling.Key)
 	require.Equal(t, []string{"{} raw 1d"}, flags.Retention)
 
-	changed, err := Parse([]byte(strings.Replace(example, "debug_", "trace_", 1)), flags)
+	changed, err := ParseLimits([]byte(strings.Replace(example, "debug_", "trace_", 1)), flags)
 	require.NoError(t, err)
 	require.NotEqual(t, a.Relabeling.Key, changed.For("a").Relabeling.Key)
 
 	for _, empty := range []string{"{}", "tenants:", "defaults: {}\r\n...\r\n"} {
-		s, err := Parse([]byte(empty), flags)
+		s, err := ParseLimits([]byte(empty), flags)
 		require.NoError(t, err, empty)
 		require.Equal(t, &flags, s.For("a"))
 	}
 }
 
-func TestParseErrors(t *testing.T) {
+func TestParseLimitsErrors(t *testing.T) {
 	const a, rules = "tenants:\n a:\n  ", "tenants:\n a:\n  metric_relabel_configs:\n  - "
 	for content, want := range map[string]string{
 		"tenant:\n a: {}":                "line 1: tenant: unknown key",
@@ -88,16 +88,16 @@ func TestParseErrors(t *testing.T) {
 		rules + "{action: labeldrop, modulus: 2}":          "line 4: relabeling rule: labeldrop action requires only",
 		rules: "line 4: relabeling rule: relabel action cannot be empty",
 	} {
-		_, err := Parse([]byte(content+"\n"), flags)
+		_, err := ParseLimits([]byte(content+"\n"), flags)
 		require.ErrorContains(t, err, want, content)
 	}
 }
 
-func FuzzParse(f *testing.F) {
+func FuzzParseLimits(f *testing.F) {
 	f.Add([]byte(example))
 	f.Add([]byte("tenants: &a\n a: *a\n <<: *a\n..."))
 	f.Fuzz(func(t *testing.T, content []byte) {
-		if s, err := Parse(content, flags); err == nil {
+		if s, err := ParseLimits(content, flags); err == nil {
 			require.NoError(t, s.For("a").Validate())
 		}
 	})

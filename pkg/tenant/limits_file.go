@@ -1,4 +1,4 @@
-package limits
+package tenant
 
 import (
 	"bytes"
@@ -15,32 +15,30 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/relabel"
 	"go.yaml.in/yaml/v3"
-
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Set holds the limits of all tenants. It is immutable.
-type Set struct {
-	Defaults Tenant             // For tenants that are not in Tenants.
-	Tenants  map[string]*Tenant // Complete, with the defaults filled in.
+// Overrides holds the limits of all tenants. It is immutable.
+type Overrides struct {
+	Defaults Limits             // For tenants that are not in Tenants.
+	Tenants  map[string]*Limits // Complete, with the defaults filled in.
 }
 
 // For returns the limits of a tenant.
-func (s *Set) For(name string) *Tenant {
+func (s *Overrides) For(name string) *Limits {
 	if t := s.Tenants[name]; t != nil {
 		return t
 	}
 	return &s.Defaults
 }
 
-// Parse parses a limits file, whose format docs/guides/limits.md describes. A tenant's section overrides the file's
-// defaults, which override the given ones, key by key. Errors name the line.
-func Parse(content []byte, defaults Tenant) (*Set, error) {
+// ParseLimits parses a limits file, whose format docs/guides/limits.md describes. A tenant's section overrides the
+// file's defaults, which override the given ones, key by key. Errors name the line.
+func ParseLimits(content []byte, defaults Limits) (*Overrides, error) {
 	root, err := parseDocument(content)
 	if err != nil {
 		return nil, err
 	}
-	s := &Set{Defaults: defaults, Tenants: map[string]*Tenant{}}
+	s := &Overrides{Defaults: defaults, Tenants: map[string]*Limits{}}
 	// Keys are visited in sorted order, so the defaults are complete before the tenants copy them.
 	return s, eachKey(root, func(key string, value *yaml.Node) error {
 		switch key {
@@ -49,7 +47,7 @@ func Parse(content []byte, defaults Tenant) (*Set, error) {
 		case "tenants":
 			return eachKey(value, func(name string, value *yaml.Node) error {
 				s.Tenants[name] = new(s.Defaults)
-				return cmp.Or(tenant.Validate(name), s.Tenants[name].override(value))
+				return cmp.Or(Validate(name), s.Tenants[name].override(value))
 			})
 		}
 		return errors.New("unknown key, expected defaults or tenants")
@@ -109,46 +107,46 @@ func eachKey(mapping *yaml.Node, f func(key string, value *yaml.Node) error) err
 }
 
 // override sets the limits that a section of the file lists.
-func (t *Tenant) override(section *yaml.Node) error {
+func (l *Limits) override(section *yaml.Node) error {
 	err := eachKey(section, func(key string, value *yaml.Node) error {
 		if value.ShortTag() == "!!null" {
 			return errors.New("missing value")
 		}
-		return t.set(key, value)
+		return l.set(key, value)
 	})
-	return cmp.Or(err, t.Validate())
+	return cmp.Or(err, l.Validate())
 }
 
-func (t *Tenant) set(key string, value *yaml.Node) (err error) {
+func (l *Limits) set(key string, value *yaml.Node) (err error) {
 	switch key {
 	case "max_series":
-		t.MaxSeries, err = parseNumber[int](value)
+		l.MaxSeries, err = parseNumber[int](value)
 	case "ingestion_rate":
-		t.IngestionRate, err = parseNumber[float64](value)
+		l.IngestionRate, err = parseNumber[float64](value)
 	case "ingestion_burst_size":
-		t.IngestionBurstSize, err = parseNumber[int](value)
+		l.IngestionBurstSize, err = parseNumber[int](value)
 	case "metric_relabel_configs":
-		t.Relabeling, err = parseRelabeling(value)
+		l.Relabeling, err = parseRelabeling(value)
 	case "max_concurrent_queries":
-		t.MaxConcurrentQueries, err = parseNumber[int](value)
+		l.MaxConcurrentQueries, err = parseNumber[int](value)
 	case "max_query_memory":
 		size, err := units.ParseBase2Bytes(value.Value)
-		if t.MaxQueryMemory = int64(size); err != nil || size < 0 || value.Value == "" {
+		if l.MaxQueryMemory = int64(size); err != nil || size < 0 || value.Value == "" {
 			return fmt.Errorf("expected a size such as 512MiB, got %q", value.Value)
 		}
 	case "max_query_length":
-		t.MaxQueryLength, err = parseDuration(value)
+		l.MaxQueryLength, err = parseDuration(value)
 	case "max_rule_groups":
-		t.MaxRuleGroups, err = parseNumber[int](value)
+		l.MaxRuleGroups, err = parseNumber[int](value)
 	case "max_rules_per_group":
-		t.MaxRulesPerGroup, err = parseNumber[int](value)
+		l.MaxRulesPerGroup, err = parseNumber[int](value)
 	case "min_rule_interval":
-		t.MinRuleInterval, err = parseDuration(value)
+		l.MinRuleInterval, err = parseDuration(value)
 	case "max_alerts":
-		t.MaxAlerts, err = parseNumber[int](value)
+		l.MaxAlerts, err = parseNumber[int](value)
 	case "retention":
-		t.RetentionLine = value.Line
-		t.Retention, err = parseRetention(value)
+		l.RetentionLine = value.Line
+		l.Retention, err = parseRetention(value)
 	default:
 		return errors.New("unknown limit")
 	}

@@ -1,5 +1,4 @@
-// Package limits defines the limits of a tenant and parses the file that sets them. It performs no I/O.
-package limits
+package tenant
 
 import (
 	"errors"
@@ -9,9 +8,9 @@ import (
 	"github.com/prometheus/prometheus/model/relabel"
 )
 
-// Tenant holds the effective limits of one tenant. A zero field means no limit. A Tenant is immutable: a reload
+// Limits holds the effective limits of one tenant. A zero field means no limit. It is immutable: a reload
 // replaces it, so an operation that keeps the pointer sees one consistent version.
-type Tenant struct {
+type Limits struct {
 	// MaxSeries limits the active series across the cluster, before replication.
 	MaxSeries int
 	// IngestionRate, in samples per second, and IngestionBurstSize, in samples, apply across the cluster.
@@ -48,48 +47,48 @@ type Relabeling struct {
 }
 
 // Values returns the limits by their key in the file. Sizes are in bytes, durations in seconds and lists in rules.
-func (t *Tenant) Values() map[string]float64 {
+func (l *Limits) Values() map[string]float64 {
 	return map[string]float64{
-		"max_series":             float64(t.MaxSeries),
-		"ingestion_rate":         t.IngestionRate,
-		"ingestion_burst_size":   float64(t.IngestionBurstSize),
-		"metric_relabel_configs": float64(len(t.Relabeling.Rules)),
-		"max_concurrent_queries": float64(t.MaxConcurrentQueries),
-		"max_query_memory":       float64(t.MaxQueryMemory),
-		"max_query_length":       t.MaxQueryLength.Seconds(),
-		"max_rule_groups":        float64(t.MaxRuleGroups),
-		"max_rules_per_group":    float64(t.MaxRulesPerGroup),
-		"min_rule_interval":      t.MinRuleInterval.Seconds(),
-		"max_alerts":             float64(t.MaxAlerts),
-		"retention":              float64(len(t.Retention)),
+		"max_series":             float64(l.MaxSeries),
+		"ingestion_rate":         l.IngestionRate,
+		"ingestion_burst_size":   float64(l.IngestionBurstSize),
+		"metric_relabel_configs": float64(len(l.Relabeling.Rules)),
+		"max_concurrent_queries": float64(l.MaxConcurrentQueries),
+		"max_query_memory":       float64(l.MaxQueryMemory),
+		"max_query_length":       l.MaxQueryLength.Seconds(),
+		"max_rule_groups":        float64(l.MaxRuleGroups),
+		"max_rules_per_group":    float64(l.MaxRulesPerGroup),
+		"min_rule_interval":      l.MinRuleInterval.Seconds(),
+		"max_alerts":             float64(l.MaxAlerts),
+		"retention":              float64(len(l.Retention)),
 	}
 }
 
 // Validate returns an error for an invalid limit. It does not parse retention rules.
-func (t *Tenant) Validate() error {
-	for key, value := range t.Values() {
+func (l *Limits) Validate() error {
+	for key, value := range l.Values() {
 		if !(value >= 0) {
 			return fmt.Errorf("%s must not be negative, got %g", key, value)
 		}
 	}
-	if t.IngestionRate > 0 && t.IngestionBurstSize == 0 {
+	if l.IngestionRate > 0 && l.IngestionBurstSize == 0 {
 		return errors.New("ingestion_burst_size must be positive if ingestion_rate is set")
 	}
 	return nil
 }
 
-// Func returns the current limits of a tenant. It is cheap, does not block and never returns nil.
-type Func func(tenant string) *Tenant
+// LimitsFunc returns the current limits of a tenant. It is cheap, does not block and never returns nil.
+type LimitsFunc func(tenant string) *Limits
 
-// For calls f. A nil Func imposes no limits.
-func (f Func) For(tenant string) *Tenant {
+// For calls f. A nil LimitsFunc imposes no limits.
+func (f LimitsFunc) For(tenant string) *Limits {
 	if f == nil {
 		return &unlimited
 	}
 	return f(tenant)
 }
 
-var unlimited Tenant
+var unlimited Limits
 
-// Fixed returns a Func that gives every tenant the limits t.
-func Fixed(t Tenant) Func { return func(string) *Tenant { return &t } }
+// FixedLimits returns a LimitsFunc that gives every tenant the limits l.
+func FixedLimits(l Limits) LimitsFunc { return func(string) *Limits { return &l } }

@@ -1,0 +1,43 @@
+package transport
+
+import (
+	"fmt"
+	"regexp"
+	"sync"
+	"time"
+)
+
+const (
+	logInterval    = time.Minute
+	maxLogMessages = 100  // distinct ones in each interval
+	maxLogRunes    = 1024 // of a message, which can quote what a client has sent
+)
+
+// LogLimiter keeps unauthenticated clients from filling the log with the errors that they cause. It admits each
+// distinct message once a minute, and at most 100 of them. Messages that differ only in port numbers are equal. The
+// zero value is ready to use, and is safe for concurrent use.
+type LogLimiter struct {
+	mu    sync.Mutex
+	since time.Time
+	seen  map[string]bool
+}
+
+var portSuffix = regexp.MustCompile(`([\d\]]):\d+`)
+
+// TruncateLog shortens a message to a length that is safe to log.
+func TruncateLog(message string) string { return fmt.Sprintf("%.*s", maxLogRunes, message) }
+
+// Allow reports whether message may be logged.
+func (l *LogLimiter) Allow(message string, now time.Time) bool {
+	key := portSuffix.ReplaceAllString(TruncateLog(message), "$1")
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.seen == nil || now.Sub(l.since) >= logInterval {
+		l.since, l.seen = now, map[string]bool{}
+	}
+	if l.seen[key] || len(l.seen) == maxLogMessages {
+		return false
+	}
+	l.seen[key] = true
+	return true
+}
