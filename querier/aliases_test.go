@@ -56,7 +56,7 @@ func appendUpgrade(from, to int64, params ...string) func(storage.AppenderV2) {
 						m.v = math.Float64frombits(value.StaleNaN)
 					}
 					pairs := []string{"__name__", m.name, "cluster", "a", "gpu", fmt.Sprint(gpu), m.driver, "580"}
-					ls := labels.FromStrings(append(pairs, params...)...)
+					ls := labelSet(append(pairs, params...)...)
 					if _, err := app.Append(0, ls, 0, at, m.v, nil, nil, storage.AppendV2Options{}); err != nil {
 						panic(err)
 					}
@@ -162,7 +162,6 @@ func TestAliasesWithHAReplicas(t *testing.T) {
 
 // Aliases apply only to PromQL selectors that match a name exactly, and can be disabled or replaced.
 func TestAliasesNotApplied(t *testing.T) {
-	skipIfShort(t)
 	s, _ := newUpgradeServer(t)
 	at := base + 3*hour
 	require.Empty(t, s.Vector(util, at, "aliases", "false"))
@@ -200,7 +199,6 @@ func TestAliasesOverlap(t *testing.T) {
 
 // Blocks are read directly, whichever of its names a metric is stored under.
 func TestAliasesInBlocks(t *testing.T) {
-	skipIfShort(t)
 	s := newServer(t, nil)
 	reg := prometheus.NewRegistry()
 	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
@@ -227,7 +225,6 @@ func TestAliasesInBlocks(t *testing.T) {
 // The exporters are upgraded at different times on the second of three days. Scans of raw and downsampled blocks
 // must agree with scans of the head.
 func TestAliasesInBlocksMatchHead(t *testing.T) {
-	skipIfShort(t)
 	const end = midnight + 3*24*hour
 	add := func(app storage.AppenderV2, from, to int64) {
 		for gpu := range int64(6) {
@@ -239,7 +236,7 @@ func TestAliasesInBlocksMatchHead(t *testing.T) {
 					host, names, busy, used = "hostname", []string{utilRatio, joules}, busy/100, used/1000
 				}
 				for i, v := range []float64{busy, used} {
-					ls := labels.FromStrings("__name__", names[i], "cluster", string(rune('a'+gpu%2)),
+					ls := labelSet("__name__", names[i], "cluster", string(rune('a'+gpu%2)),
 						"gpu", fmt.Sprint(gpu), host, "n1")
 					mustAppend(t, app, ls, at, v)
 				}
@@ -283,7 +280,7 @@ func BenchmarkAliases(b *testing.B) {
 	queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 1000 {
 			for _, name := range []string{"power", "DCGM_FI_DEV_POWER_USAGE", joules, utilRatio} {
-				ls := labels.FromStrings("__name__", name, "cluster", fmt.Sprint(i%10), "gpu", fmt.Sprint(i))
+				ls := labelSet("__name__", name, "cluster", fmt.Sprint(i%10), "gpu", fmt.Sprint(i))
 				for at := base; at < base+hour; at += 15_000 {
 					mustAppend(b, app, ls, at, float64(at/15_000%97)/100)
 				}

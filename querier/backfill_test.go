@@ -134,7 +134,6 @@ func TestBackfillVisibleBeforeCompaction(t *testing.T) {
 
 // Uploading expired samples again must not count them twice.
 func TestBackfillDuplicates(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 10*hour, minute, 0, "x")
 	l.upload(10*hour, 24*hour, minute, 100, "x")
@@ -150,7 +149,6 @@ func TestBackfillDuplicates(t *testing.T) {
 // Deleting by a replica label must hide the series even in a monthly block. Such blocks have no replica labels, so the
 // tombstone cannot be matched against their series.
 func TestDeleteByReplicaLabel(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t)
 	l.upload(0, 48*hour, minute, 1, "x", "prometheus_replica", "a")
 	l.compactAll()
@@ -163,7 +161,6 @@ func TestDeleteByReplicaLabel(t *testing.T) {
 
 // A backfill while "node" is mistakenly a replica label must not merge the aggregates of different nodes.
 func TestBackfillWrongReplicaLabel(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	for _, n := range []string{"a", "b", "c"} {
 		l.upload(0, 24*hour, minute, 1, "x", "node", n)
@@ -178,7 +175,6 @@ func TestBackfillWrongReplicaLabel(t *testing.T) {
 }
 
 func TestBackfillHistogramStaleMarker(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 12*hour, minute, nativeHistograms, "h")
 	l.upload(0, 12*hour, minute, 1, "secret")
@@ -191,7 +187,6 @@ func TestBackfillHistogramStaleMarker(t *testing.T) {
 
 // A purge must also rewrite the downsampled blocks, so that queries no longer warn that they predate a deletion.
 func TestPurgeAfterHistogramsExpire(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, minute, nativeHistograms, "h", "team", "a")
 	l.upload(0, 24*hour, minute, 1, "h", "team", "b")
@@ -206,7 +201,6 @@ func TestPurgeAfterHistogramsExpire(t *testing.T) {
 // raw samples have expired, and team b's only increases. A purge sees only b's raw samples, but must keep a's
 // distribution.
 func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, 15000, cycleZeroToTwo, "x", "team", "a")
 	l.upload(0, 24*hour, 15000, monotonic, "x", "team", "b")
@@ -220,7 +214,6 @@ func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
 
 // If the manifest of a day's only remaining block is corrupt, the compactor must keep its files and queries must fail.
 func TestBackfillCorruptDownsampledBlock(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 24*hour, minute, 1, "x")
 	l.compactAll()
@@ -249,7 +242,6 @@ func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 // After the replica labels change, one day keeps aggregates that are not deduplicated. The other days must still be
 // compacted into a monthly block.
 func TestMonthlyBlockMixedDeduplication(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t, `{__name__="x"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, minute, 1, "x", "node", "a")
 	l.upload(0, 24*hour, minute, 1, "x", "node", "b")
@@ -271,7 +263,6 @@ func TestMonthlyBlockMixedDeduplication(t *testing.T) {
 // mistake. Once only "replica" remains, neither day counts as deduplicated, and the monthly block must keep the node
 // label.
 func TestMonthlyBlockWrongReplicaLabel(t *testing.T) {
-	skipIfShort(t)
 	l := newLifecycle(t, hoursForever)
 	l.upload(0, 24*hour, minute, 1, "x", "node", "a", "replica", "1")
 	l.upload(0, 24*hour, minute, 1, "x", "node", "b", "replica", "1")

@@ -67,7 +67,7 @@ func remoteIngester(
 func appendRandom(app storage.AppenderV2, metric string, params ...string) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	for i := range 100 {
-		ls := labels.FromStrings(append([]string{"__name__", metric, "i", fmt.Sprint(i)}, params...)...)
+		ls := labelSet(append([]string{"__name__", metric, "i", fmt.Sprint(i)}, params...)...)
 		for at := base; at < base+hour; at += 30_000 {
 			_, _ = app.Append(0, ls, 0, at, rng.Float64(), nil, nil, storage.AppendV2Options{})
 		}
@@ -181,8 +181,8 @@ func TestPartialResponseRequiresWarning(t *testing.T) {
 	s := newServer(t, remoteIngester(t, 2, nil))
 	s.Ingester.Families = map[string][]metadata.Metadata{"x": {{Help: "An x."}}}
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
-		_, err := app.Append(0, labels.FromStrings("__name__", "x"), 0, base, 1, nil, nil, storage.AppendV2Options{
-			Exemplars: []exemplar.Exemplar{{Labels: labels.FromStrings("trace_id", "1"), Value: 1, Ts: base, HasTs: true}},
+		_, err := app.Append(0, labelSet("__name__", "x"), 0, base, 1, nil, nil, storage.AppendV2Options{
+			Exemplars: []exemplar.Exemplar{{Labels: labelSet("trace_id", "1"), Value: 1, Ts: base, HasTs: true}},
 		})
 		require.NoError(t, err)
 	})
@@ -210,13 +210,12 @@ func TestPartialResponseRequiresWarning(t *testing.T) {
 
 // Limits apply after deduplication, regardless of the number of HA replicas.
 func TestLimitsWithManyHAReplicas(t *testing.T) {
-	skipIfShort(t)
 	const pods, replicas = 300, 30
 	s := newServer(t, remoteIngester(t, 0, nil))
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for pod := range pods {
 			for replica := range replicas {
-				ls := labels.FromStrings("__name__", "x", "pod", fmt.Sprintf("%03d", pod),
+				ls := labelSet("__name__", "x", "pod", fmt.Sprintf("%03d", pod),
 					"prometheus_replica", fmt.Sprint("p-", replica))
 				mustAppend(t, app, ls, base, 1)
 			}

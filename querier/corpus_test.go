@@ -9,6 +9,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -153,16 +154,15 @@ var evaluations = []evaluation{
 }
 
 func TestCorpusMatchesReference(t *testing.T) {
-	skipIfShort(t)
 	data := fleetData()
 	s := newServer(t, nil)
 	splitFleet(t, s, data)
 	reference, db := newReference(t, data)
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	nonEmpty := 0
-	for _, q := range corpus(t) {
+	for i, q := range corpus(t) {
 		found := false
-		for _, e := range evaluations {
+		for _, e := range size(evaluations[i%len(evaluations):][:1], evaluations) {
 			if q.instantOnly && e.step > 0 {
 				continue
 			}
@@ -279,7 +279,11 @@ func formatSample(at int64, v float64, h *histogram.FloatHistogram) string {
 	if h != nil {
 		return fmt.Sprintf("%s schema %d sum %x @%d", h, h.Schema, math.Float64bits(h.Sum), at)
 	}
-	return fmt.Sprintf("%g (%x) @%d", v, math.Float64bits(v), at)
+	text := strconv.FormatFloat(v, 'g', -1, 64)
+	if math.IsNaN(v) { // The text determines the bits of all other values.
+		text += fmt.Sprintf(" (%x)", math.Float64bits(v))
+	}
+	return text + " @" + strconv.FormatInt(at, 10)
 }
 
 func diffExact(want, got exactResult) string {

@@ -22,7 +22,6 @@ import (
 
 // A flipped bit anywhere in a block's files must either cause an error or leave the result unchanged.
 func TestScansDetectBitFlips(t *testing.T) {
-	skipIfShort(t)
 	s := newServer(t, nil)
 	s.writeBlock(base, base+2*hour, s.Upload(func(app storage.AppenderV2) {
 		for i := range int64(60) {
@@ -74,7 +73,7 @@ func TestScansDetectBitFlips(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for i := 0; i < len(intact); i += 5 {
+		for i := 0; i < len(intact); i += size(23, 5) {
 			corrupt := slices.Clone(intact)
 			corrupt[i] ^= 1 << (i % 8)
 			if err := os.WriteFile(name, corrupt, 0o666); err != nil {

@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
@@ -48,7 +47,7 @@ func newLossyHAServer(t *testing.T, now, offset int64, missed func(scrape int64)
 	})
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		add := func(replica string, at int64) {
-			ls := labels.FromStrings("__name__", "c_total", "instance", "n1", "prometheus_replica", replica)
+			ls := labelSet("__name__", "c_total", "instance", "n1", "prometheus_replica", replica)
 			mustAppend(t, app, ls, at, float64(at-base)/100)
 		}
 		for n := int64(0); base+n*15_000+offset < now; n++ {

@@ -40,13 +40,13 @@ func newHAServer(t *testing.T, configure func(*querier.Config, *querier.Options)
 		return func(app storage.AppenderV2) {
 			for gpu := range 3 {
 				for replica, offset := range map[string]int64{"a": 0, "b": 7_000} {
-					ls := labels.FromStrings("__name__", "energy", "gpu", fmt.Sprint(gpu),
+					ls := labelSet("__name__", "energy", "gpu", fmt.Sprint(gpu),
 						"prometheus_replica", replica, "uuid", "u")
 					for at := base + from*minute; at < base+to*minute; at += 15_000 {
 						if replica == "a" && at >= base+40*minute && at < base+50*minute {
 							continue
 						}
-						trace := labels.FromStrings("trace_id", fmt.Sprint(at))
+						trace := labelSet("trace_id", fmt.Sprint(at))
 						_, err := app.Append(0, ls, 0, at+offset, float64(2*(at+offset-base)/1000), nil, nil, storage.AppendV2Options{
 							Exemplars: []exemplar.Exemplar{{Labels: trace, Value: 1, Ts: at, HasTs: true}},
 						})
@@ -94,7 +94,7 @@ func TestDedupMixedReplicaCounts(t *testing.T) {
 		s := newServer(t, nil)
 		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 			for i, replica := range replicas {
-				ls := labels.NewBuilder(labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i%3)))
+				ls := labels.NewBuilder(labelSet("__name__", "x", "gpu", fmt.Sprint(i%3)))
 				mustAppend(t, app, ls.Set("prometheus_replica", replica).Labels(), base, float64(i%3))
 			}
 		})
@@ -115,7 +115,7 @@ func TestDedupStaleMarkerFromSurvivor(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for _, dead := range []string{"a", "b"} {
 			for _, replica := range []string{"a", "b"} {
-				ls, offset := labels.FromStrings("__name__", "x", "dead", dead, "prometheus_replica", replica), int64(0)
+				ls, offset := labelSet("__name__", "x", "dead", dead, "prometheus_replica", replica), int64(0)
 				if replica != dead {
 					offset = 7_000
 				}
@@ -146,7 +146,7 @@ func TestDedupUpMetric(t *testing.T) {
 					if replica == "a" && at > base+hour {
 						v = 0
 					}
-					mustAppend(t, app, labels.FromStrings("__name__", name, "prometheus_replica", replica), at+offset, v)
+					mustAppend(t, app, labelSet("__name__", name, "prometheus_replica", replica), at+offset, v)
 				}
 			}
 		}
@@ -258,7 +258,6 @@ func TestDedupSeriesLimit(t *testing.T) {
 }
 
 func TestTenantReplicaLabels(t *testing.T) {
-	skipIfShort(t)
 	end := base + 59*minute
 	s := newHAServer(t, func(c *querier.Config, _ *querier.Options) {
 		c.TenantReplicaLabels = map[string][]string{testTenant: nil}
@@ -401,7 +400,7 @@ func timeRateQuery(ctx context.Context, b *testing.B, s *server) time.Duration {
 func fillHAReplica(b *testing.B, s *server, replica string, series int, gaps bool) {
 	for gpu := range series {
 		queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
-			ls := labels.FromStrings("__name__", "energy", "cluster", fmt.Sprint(gpu%10), "gpu", fmt.Sprint(gpu),
+			ls := labelSet("__name__", "energy", "cluster", fmt.Sprint(gpu%10), "gpu", fmt.Sprint(gpu),
 				"prometheus_replica", replica)
 			ref, offset := storage.SeriesRef(0), int64(gpu*7%1000)
 			if replica == "b" {

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/exemplar"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
@@ -100,7 +99,7 @@ func TestDeletionDryRun(t *testing.T) {
 	l.upload(5*hour, 6*hour, minute, nativeHistograms, "h", "team", "b")
 	l.compactAll()
 	queriertest.Fill(t, l.Ingester.DB, func(app storage.AppenderV2) {
-		mustAppend(t, app, labels.FromStrings("__name__", "x", "team", "c"), midnight+50*hour, 1)
+		mustAppend(t, app, labelSet("__name__", "x", "team", "c"), midnight+50*hour, 1)
 	})
 	l.enableDeletion(time.Now)
 	l.requirePreview(2, hour, 50*hour, "match[]", "x")
@@ -257,9 +256,9 @@ func TestDeletionMasksExemplars(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i, trace := range []string{"deleted", "kept"} {
 			at := midnight + int64(i)*minute
-			x := exemplar.Exemplar{Labels: labels.FromStrings("trace", trace), Ts: at, HasTs: true}
+			x := exemplar.Exemplar{Labels: labelSet("trace", trace), Ts: at, HasTs: true}
 			opts := storage.AppendV2Options{Exemplars: []exemplar.Exemplar{x}}
-			_, err := app.Append(0, labels.FromStrings("__name__", "x"), 0, at, 1, nil, nil, opts)
+			_, err := app.Append(0, labelSet("__name__", "x"), 0, at, 1, nil, nil, opts)
 			require.NoError(t, err)
 		}
 	})
@@ -277,7 +276,7 @@ func TestCorruptTombstoneFailsQueries(t *testing.T) {
 	l.compactAll()
 	queriertest.Fill(t, l.Ingester.DB, func(app storage.AppenderV2) {
 		for _, at := range []int64{48 * hour, 96 * hour} {
-			mustAppend(t, app, labels.FromStrings("__name__", "x"), midnight+at, 1)
+			mustAppend(t, app, labelSet("__name__", "x"), midnight+at, 1)
 		}
 	})
 	l.enableDeletion(func() time.Time { return time.UnixMilli(midnight + 72*hour) })

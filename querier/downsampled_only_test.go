@@ -45,7 +45,7 @@ func newMonthServer(t *testing.T, series ...constantSeries) (*server, *block.Man
 	for from := int64(0); from < threeDays; from += 24 * hour {
 		s.writeBlock(midnight+from, midnight+from+24*hour, s.Upload(func(app storage.AppenderV2) {
 			for _, cs := range series {
-				ls := labels.FromStrings("__name__", cs.name, "team", cs.team)
+				ls := labelSet("__name__", cs.name, "team", cs.team)
 				for at := max(from, cs.from); at < from+24*hour && at <= cs.to; at += minute {
 					if at == cs.to {
 						cs.value = math.Float64frombits(value.StaleNaN)
@@ -114,7 +114,6 @@ func TestDownsampledOnly(t *testing.T) {
 // An instant selector finds a value anywhere in a downsampling interval, and a series that has ended is not counted
 // alongside the series that replaces it.
 func TestDownsampledOnlyInstantSelector(t *testing.T) {
-	skipIfShort(t)
 	handover := 34*hour + 3*minute
 	s, _ := newMonthServer(t, constantSeries{"x", "a", 1, 0, handover}, constantSeries{"x", "b", 2, handover, threeDays})
 	s.setRetention(10, hourlyOnly)
@@ -130,10 +129,9 @@ func TestDownsampledOnlyInstantSelector(t *testing.T) {
 
 // A backfill or tombstone that the compactor has yet to apply must not hide a day that has only downsampled data.
 func TestDownsampledOnlyPendingCompaction(t *testing.T) {
-	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	s.Upload(func(app storage.AppenderV2) {
-		mustAppend(t, app, labels.FromStrings("__name__", "y"), midnight+30*hour, 1)
+		mustAppend(t, app, labelSet("__name__", "y"), midnight+30*hour, 1)
 	})
 	s.setRetention(10, hourlyOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "") // the hidden raw samples still exist
@@ -147,7 +145,6 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 
 // Corruption of a day's only remaining block must cause an error, not an incomplete result.
 func TestDownsampledOnlyCorruption(t *testing.T) {
-	skipIfShort(t)
 	for _, corruptManifest := range []bool{false, true} {
 		s, month := newMonthServer(t, twoTeams...)
 		written, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
@@ -181,7 +178,6 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 
 // Aggregates stored under several aliases count each GPU once and are converted to the queried unit.
 func TestDownsampledOnlyAliases(t *testing.T) {
-	skipIfShort(t)
 	const percent, ratio = "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_GPU_UTIL_RATIO"
 	upgrade := 30*hour + 20*minute
 	s, _ := newMonthServer(t,
@@ -205,7 +201,6 @@ func TestDownsampledOnlyAliases(t *testing.T) {
 
 // Many Thanos users set partial_response=true on every request, so it must not rule out aggregates.
 func TestDownsampledPartialResponse(t *testing.T) {
-	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	s.setRetention(10)
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
@@ -244,7 +239,7 @@ func TestRemoteReadOfDeduplicatedReplica(t *testing.T) {
 	s := newServer(t, nil)
 	s.writeBlock(midnight, midnight+24*hour, s.Upload(func(app storage.AppenderV2) {
 		for _, replica := range []string{"a", "b"} {
-			mustAppend(t, app, labels.FromStrings("__name__", "x", "prometheus_replica", replica), midnight+hour, 1)
+			mustAppend(t, app, labelSet("__name__", "x", "prometheus_replica", replica), midnight+hour, 1)
 		}
 	}))
 	read := func(match labels.MatchType) error {
@@ -295,7 +290,7 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 			for _, replica := range []string{"a", "b"} {
 				for at := from + 1000; at < from+24*hour; at += minute {
 					lset := func(name string) labels.Labels {
-						return labels.FromStrings("__name__", name, "instance", replica)
+						return labelSet("__name__", name, "instance", replica)
 					}
 					mustAppend(t, app, lset("x"), midnight+at, 2)
 					mustAppend(t, app, lset("x_total"), midnight+at, float64(at/minute))
@@ -324,7 +319,6 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 // In Grafana, days begin at midnight in the user's time zone. Such ranges are read from raw samples, or estimated with
 // an annotation once those have expired.
 func TestIdleTimeInNonUTCDays(t *testing.T) {
-	skipIfShort(t)
 	add := func(app storage.AppenderV2, from, to int64) {
 		for gpu := range int64(4) {
 			rng, idle := rand.New(rand.NewPCG(uint64(from), uint64(gpu))), gpu%2 == 0
@@ -334,7 +328,7 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 				if idle || rng.IntN(100) == 0 { // even a busy GPU pauses briefly
 					v = 0
 				}
-				mustAppend(t, app, labels.FromStrings("__name__", "util", "gpu", fmt.Sprint(gpu)), at, v)
+				mustAppend(t, app, labelSet("__name__", "util", "gpu", fmt.Sprint(gpu)), at, v)
 			}
 		}
 	}
@@ -371,7 +365,6 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 
 // Tombstones are kept for a week. During that time, blocks without matching series must still be read directly.
 func TestUnrelatedTombstoneKeepsAggregates(t *testing.T) {
-	skipIfShort(t)
 	s, _ := newMonthServer(t, twoTeams...)
 	for _, team := range []string{"junk", "b"} {
 		matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", team)}

@@ -105,7 +105,7 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 	for i := range 30 {
 		name := irregularMetrics[i%5]
 		s := irregularSeries{
-			labels: labels.FromStrings("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(i/5)),
+			labels: labelSet("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(i/5)),
 		}
 		interval := []int64{15_000, 30_000, 20_000, 60_000}[rng.IntN(4)]
 		at, v := from+rng.Int64N(2)*rng.Int64N(interval), 0.
@@ -184,7 +184,6 @@ func appendIrregular(t testing.TB, app storage.AppenderV2, all []irregularSeries
 // Queries aligned to downsampling intervals return the same results as from raw samples. Set VARVE_SEED to reproduce a
 // run.
 func TestDownsampledMatchesReference(t *testing.T) {
-	skipIfShort(t)
 	seed := testSeed(t)
 	t.Logf("VARVE_SEED=%d", seed)
 	const numDays, end = 3, midnight + 3*24*hour + 3*hour
@@ -214,7 +213,7 @@ func TestDownsampledMatchesReference(t *testing.T) {
 		for _, step := range []time.Duration{
 			5 * time.Minute, 15 * time.Minute, time.Hour, 6 * time.Hour, 24 * time.Hour, 0,
 		} {
-			for _, text := range aggregateQueries(rng, cmp.Or(step, 24*time.Hour)) {
+			for _, text := range subset(rng, aggregateQueries(rng, cmp.Or(step, 24*time.Hour)), 6) {
 				e := evaluation{start: midnight - base + rng.Int64N(75)*hour, end: end - base, step: step}
 				if step > 0 {
 					e.start = downsample.IntervalEnd(midnight+rng.Int64N(12*hour), step.Milliseconds()) - base
@@ -286,7 +285,6 @@ func promDuration(d time.Duration) string { return strconv.Itoa(int(d.Seconds())
 // Value distributions, which count how often a series had each value on a day, answer threshold and quantile queries
 // after the raw blocks are gone.
 func TestValueDistributions(t *testing.T) {
-	skipIfShort(t)
 	const end = midnight + 3*24*hour
 	add := func(app storage.AppenderV2, from, to int64) {
 		rng := rand.New(rand.NewPCG(uint64(from), 4))
@@ -296,7 +294,7 @@ func TestValueDistributions(t *testing.T) {
 				if gpu == 3 && at%(6*hour) < hour { // absent for one hour in six
 					if at%(6*hour) == 0 {
 						stale := math.Float64frombits(value.StaleNaN)
-						mustAppend(t, app, labels.FromStrings("__name__", "load", "gpu", "3"), at, stale)
+						mustAppend(t, app, labelSet("__name__", "load", "gpu", "3"), at, stale)
 					}
 					continue
 				}
@@ -304,7 +302,7 @@ func TestValueDistributions(t *testing.T) {
 				if gpu == 2 {
 					v = 600 + math.Round(rng.NormFloat64()*50_000)/1000
 				}
-				ls := labels.FromStrings("__name__", "load", "gpu", strconv.Itoa(gpu))
+				ls := labelSet("__name__", "load", "gpu", strconv.Itoa(gpu))
 				ref, _ = app.Append(ref, ls, 0, at, v, nil, nil, storage.AppendV2Options{})
 			}
 		}
@@ -370,14 +368,13 @@ func TestValueDistributions(t *testing.T) {
 
 // After raw samples expire, ranges that are not aligned to downsampling intervals get an approximate, annotated result.
 func TestUnalignedRangesAfterExpiry(t *testing.T) {
-	skipIfShort(t)
 	const end = midnight + 2*24*hour
 	s := newServer(t, nil)
 	for from := int64(midnight); from < end; from += 24 * hour {
 		s.writeBlock(from, from+24*hour, s.Upload(func(app storage.AppenderV2) {
 			for at := from; at < from+24*hour; at += 15_000 {
-				mustAppend(t, app, labels.FromStrings("__name__", "grown_total"), at, float64(at-midnight)/1000)
-				mustAppend(t, app, labels.FromStrings("__name__", "hot"), at, float64(70+at/hour%2))
+				mustAppend(t, app, labelSet("__name__", "grown_total"), at, float64(at-midnight)/1000)
+				mustAppend(t, app, labelSet("__name__", "hot"), at, float64(70+at/hour%2))
 			}
 		}))
 	}

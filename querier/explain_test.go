@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/cockroachdb/datadriven"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
@@ -29,13 +28,13 @@ func newExplainServer(t *testing.T) *server {
 	add := func(from, to int64) func(storage.AppenderV2) {
 		return func(app storage.AppenderV2) {
 			for at := from + second; at < to; at += minute {
-				renamed := labels.FromStrings("__name__", "DCGM_FI_DEV_GPU_TEMP", "Hostname", "a")
+				renamed := labelSet("__name__", "DCGM_FI_DEV_GPU_TEMP", "Hostname", "a")
 				if at > 36*hour {
-					renamed = labels.FromStrings("__name__", "DCGM_FI_DEV_GPU_TEMP_CELSIUS", "hostname", "a")
+					renamed = labelSet("__name__", "DCGM_FI_DEV_GPU_TEMP_CELSIUS", "hostname", "a")
 				}
 				mustAppend(t, app, renamed, midnight+at, 40)
-				mustAppend(t, app, labels.FromStrings("__name__", "x", "gpu", "0"), midnight+at, 1)
-				mustAppend(t, app, labels.FromStrings("__name__", "x", "gpu", "1"), midnight+at, 2)
+				mustAppend(t, app, labelSet("__name__", "x", "gpu", "0"), midnight+at, 1)
+				mustAppend(t, app, labelSet("__name__", "x", "gpu", "1"), midnight+at, 2)
 			}
 		}
 	}

@@ -74,11 +74,7 @@ func TestFlakyBucket(t *testing.T) {
 	for _, q := range queries {
 		want = append(want, s.Get("/api/v1/query_range", q).Body)
 	}
-	rounds := 30
-	if testing.Short() {
-		rounds = 3
-	}
-	for round := range rounds {
+	for round := range size(3, 30) {
 		bkt := &flakyBucket{BucketReader: s.Bucket.Bucket, rng: rand.New(rand.NewPCG(seed, uint64(round)))}
 		objects, err := rangecache.New(rangecache.Config{Dir: t.TempDir(), Bytes: 10 << 20}, bkt, nil, nil)
 		if err != nil {

@@ -22,7 +22,7 @@ func FuzzPiece(f *testing.F) {
 	s.Upload(queriertest.Gauge("x", base, base+hour, "job", "a"))
 	serve := func(ctx context.Context, p *split.Piece) error {
 		p.Tenant, p.ConfigHash = queriertest.Tenant, s.Querier.ConfigHash()
-		return s.API.ServePiece(ctx, p, func(context.Context, *split.Result) error { return nil })
+		return s.API().ServePiece(ctx, p, func(context.Context, *split.Result) error { return nil })
 	}
 	for _, p := range []*split.Piece{
 		{Query: []byte("rate(x[5m])"), Start: base, End: base + hour, Step: 60_000, LookbackDelta: 300_000},

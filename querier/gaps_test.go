@@ -81,10 +81,7 @@ func TestGapsMatchReference(t *testing.T) {
 	reference := referenceEngine()
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	pick := func(all ...string) string { return all[rng.IntN(len(all))] }
-	runs, nonEmpty := 1500, 0
-	if testing.Short() {
-		runs = 150
-	}
+	runs, nonEmpty := size(100, 1500), 0
 	for range runs {
 		selector := pick("floats", "ints", "hists", "mixed", `{__name__=~".+"}`)
 		length := pick("45s", "1m", "5m", "17m", "1h", "3h")

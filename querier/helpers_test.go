@@ -1,6 +1,12 @@
 package querier_test
 
 import (
+	"cmp"
+	"math/rand/v2"
+	"os"
+	"runtime/debug"
+	"slices"
+	"strconv"
 	"syscall"
 	"testing"
 	"time"
@@ -15,7 +21,10 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-func TestMain(m *testing.M) { leaks.Main(m) }
+func TestMain(m *testing.M) {
+	debug.SetGCPercent(400) // The heap is small, and each block that a test writes allocates tens of megabytes.
+	leaks.Main(m)
+}
 
 const (
 	testTenant = queriertest.Tenant
@@ -45,6 +54,35 @@ func skipIfShort(t *testing.T) {
 		t.Skip("skipping slow test in short mode")
 	}
 }
+
+// size returns the size of a test in the fast suite or in the exhaustive one.
+func size[T any](short, long T) T {
+	if testing.Short() {
+		return short
+	}
+	return long
+}
+
+// subset returns all cases, or under -short a random one of every n consecutive ones.
+func subset[T any](rng *rand.Rand, cases []T, n int) (chosen []T) {
+	if !testing.Short() {
+		return cases
+	}
+	for group := range slices.Chunk(cases, n) {
+		chosen = append(chosen, pick(rng, group...))
+	}
+	return chosen
+}
+
+// testSeed returns the seed for a randomized test. It is fixed unless VARVE_SEED is set, so that failures are
+// attributable to the change under test.
+func testSeed(t testing.TB) uint64 {
+	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("VARVE_SEED"), "1"), 10, 64)
+	require.NoError(t, err, "VARVE_SEED")
+	return seed
+}
+
+func labelSet(pairs ...string) labels.Labels { return queriertest.Labels(pairs...) }
 
 func mustAppend(t testing.TB, app storage.AppenderV2, ls labels.Labels, at int64, v float64) {
 	if _, err := app.Append(0, ls, 0, at, v, nil, nil, storage.AppendV2Options{}); err != nil {

@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
@@ -25,13 +24,13 @@ func TestJoinSkipsUnmatchedSeries(t *testing.T) {
 			for i := range nodes * gpus {
 				node := fmt.Sprint("n", i/gpus)
 				for _, name := range []string{"util", "used", "energy"} {
-					mustAppend(t, app, labels.FromStrings("__name__", name, "node", node, "gpu", fmt.Sprint(i%gpus)), at, float64(i))
+					mustAppend(t, app, labelSet("__name__", name, "node", node, "gpu", fmt.Sprint(i%gpus)), at, float64(i))
 				}
 				if i%gpus == 0 {
-					mustAppend(t, app, labels.FromStrings("__name__", "info", "node", node, "rack", fmt.Sprint(i%3)), at, 1)
+					mustAppend(t, app, labelSet("__name__", "info", "node", node, "rack", fmt.Sprint(i%3)), at, 1)
 				}
 				if i%gpus == 0 || i == nodes*gpus-1 { // the last node has two series
-					mustAppend(t, app, labels.FromStrings("__name__", "owner", "node", node, "team", fmt.Sprint(i)), at, 1)
+					mustAppend(t, app, labelSet("__name__", "owner", "node", node, "team", fmt.Sprint(i)), at, 1)
 				}
 			}
 		}

@@ -3,6 +3,7 @@ package querier_test
 import (
 	"fmt"
 	"math"
+	"math/rand/v2"
 	"strings"
 	"testing"
 	"time"
@@ -39,7 +40,7 @@ func appendRenamedHosts(t *testing.T, from, to int64, spelling string) func(stor
 		} {
 			for at := from + 1000; at < to; at += 2 * minute {
 				add := func(metric, label string, v float64) {
-					ls := labels.NewBuilder(labels.FromStrings("__name__", metric, "gpu", fmt.Sprint(i%2), "UUID", fmt.Sprint(i)))
+					ls := labels.NewBuilder(labelSet("__name__", metric, "gpu", fmt.Sprint(i%2), "UUID", fmt.Sprint(i)))
 					mustAppend(t, app, ls.Set(label, host.name).Labels(), at, v)
 				}
 				v := float64(10*int64(i) + at/minute%7)
@@ -68,7 +69,6 @@ func appendRenamedHosts(t *testing.T, from, to int64, spelling string) func(stor
 
 // With every plan and range, a query returns what Prometheus would if the exporters had always used its spelling.
 func TestLabelAliasesMatchReference(t *testing.T) {
-	skipIfShort(t)
 	const end = midnight + 3*day
 	head, compacted := newServer(t, nil), newServer(t, nil)
 	for from := int64(midnight); from < end; from += day {
@@ -101,11 +101,12 @@ func TestLabelAliasesMatchReference(t *testing.T) {
 		`sum by (HOST) (other)`,
 	}
 	ctx := tenant.NewContext(t.Context(), testTenant)
+	rng := rand.New(rand.NewPCG(testSeed(t), 0))
 	check := func(plan string, s *server, queries []string, evaluations ...evaluation) {
 		for spelling, reference := range references {
 			for _, text := range queries {
 				text = strings.NewReplacer("HOST", spelling, "TEMP", temp, "TOTAL", fbTotal).Replace(text)
-				for _, e := range evaluations {
+				for _, e := range subset(rng, evaluations, 2) {
 					q := corpusQuery{text: text}
 					if e.step == 0 {
 						q.text = `sort_by_label(` + text + `, "UUID")`

@@ -13,7 +13,6 @@ import (
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/model/exemplar"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
@@ -35,7 +34,6 @@ func gpuUUIDs(n int) []string {
 
 // Grafana expands "All" to the UUIDs of every GPU in the fleet, about 500 kB.
 func TestLargeMatcher(t *testing.T) {
-	skipIfShort(t)
 	t.Parallel()
 	names := gpuUUIDs(12_000)
 	all := "(" + strings.Join(names[1:], "|") + ")"
@@ -44,8 +42,8 @@ func TestLargeMatcher(t *testing.T) {
 		s := newServer(t, configure)
 		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 			for i, name := range names[:3] {
-				ls := labels.FromStrings("__name__", "temp", "UUID", name, "gpu", fmt.Sprint(i))
-				ex := exemplar.Exemplar{Labels: labels.FromStrings("t", name), Value: 1, Ts: base, HasTs: true}
+				ls := labelSet("__name__", "temp", "UUID", name, "gpu", fmt.Sprint(i))
+				ex := exemplar.Exemplar{Labels: labelSet("t", name), Value: 1, Ts: base, HasTs: true}
 				opts := storage.AppendV2Options{Exemplars: []exemplar.Exemplar{ex}}
 				_, err := app.Append(0, ls, 0, base, float64(i), nil, nil, opts)
 				require.NoError(t, err)
@@ -80,11 +78,14 @@ func TestLargeMatcher(t *testing.T) {
 	}
 }
 
-// deployments returns configurations for a single process and for a querier with a remote ingester.
+// deployments returns configurations for a single process and for a querier with a remote ingester. The fast
+// suite has only the latter, whose requests pass more limits.
 func deployments(t testing.TB) map[string]func(*querier.Config, *querier.Options) {
-	return map[string]func(*querier.Config, *querier.Options){
-		"single process": nil, "cluster": remoteIngester(t, 0, nil),
+	all := map[string]func(*querier.Config, *querier.Options){"cluster": remoteIngester(t, 0, nil)}
+	if !testing.Short() {
+		all["single process"] = nil
 	}
+	return all
 }
 
 // readGPUs sends a remote read for the series whose UUID matches pattern, and returns their gpu labels.
@@ -122,17 +123,17 @@ func readGPUs(t testing.TB, s *server, pattern string) (gpus []string) {
 
 // Each distinct selector is a separate read. Duplicate match[] parameters are dropped.
 func TestManySelectors(t *testing.T) {
-	skipIfShort(t)
 	t.Parallel()
+	n := size(310, 600) // There used to be a limit of 300.
 	for kind, configure := range deployments(t) {
 		s := newServer(t, configure)
 		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
-			for i := range 600 {
-				mustAppend(t, app, labels.FromStrings("__name__", fmt.Sprintf("m%d", i), "i", fmt.Sprint(i)), base, 1)
+			for i := range n {
+				mustAppend(t, app, labelSet("__name__", fmt.Sprintf("m%d", i), "i", fmt.Sprint(i)), base, 1)
 			}
 		})
 		var selectors []string
-		for i := range 600 {
+		for i := range n {
 			selectors = append(selectors, fmt.Sprintf("m%d", i))
 		}
 		form := queriertest.RangeParams(base, base, "time", queriertest.Seconds(base), "step", "60")
@@ -148,9 +149,9 @@ func TestManySelectors(t *testing.T) {
 			require.NoError(t, json.Unmarshal(resp.Data, &data))
 			switch path {
 			case "query", "query_range":
-				require.Len(t, data.(map[string]any)["result"], 600, "%s: %s", kind, path)
+				require.Len(t, data.(map[string]any)["result"], n, "%s: %s", kind, path)
 			case "series", "label/__name__/values":
-				require.Len(t, data, 600, "%s: %s", kind, path)
+				require.Len(t, data, n, "%s: %s", kind, path)
 			}
 		}
 	}

@@ -28,10 +28,7 @@ import (
 // the rules retain a series' 1h aggregates, queries must count each of its samples exactly once. A rule such as
 // `{team="1"} raw 1d, 1h forever` keeps the matching series' raw samples for a day and their 1h aggregates forever.
 func TestBlockLifecycle(t *testing.T) {
-	first, runs := testSeed(t), uint64(3)
-	if testing.Short() {
-		runs = 1
-	}
+	first, runs := testSeed(t), size[uint64](1, 3)
 	for seed := first; seed < first+runs; seed++ {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			l := &lifecycle{server: newServer(t, nil), rng: rand.New(rand.NewPCG(seed, 17)), now: time.Now()}
@@ -73,15 +70,15 @@ func (l *lifecycle) backfill() {
 	team, from, to := l.pickRange("backfill")
 	tombstones, err := catalog.ListTombstones(l.T.Context(), l.Bucket, testTenant)
 	require.NoError(l.T, err)
-	guests := labels.FromStrings("__name__", "x", "team", "guests", "upload", fmt.Sprint(l.rng.Uint64()))
+	guests := labelSet("__name__", "x", "team", "guests", "upload", fmt.Sprint(l.rng.Uint64()))
 	l.Upload(func(app storage.AppenderV2) {
 		for at := from*hour + 1000; at < to*hour; at += hour / samplesPerHour {
 			mustAppend(l.T, app, guests, midnight+at, 2)
 			if !l.sealed[team][at/day] {
 				l.present[team][at/hour] = !slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool {
-					return t.From <= midnight+at && midnight+at < t.To && t.Matches(labels.FromStrings("team", fmt.Sprint(team)).Get)
+					return t.From <= midnight+at && midnight+at < t.To && t.Matches(labelSet("team", fmt.Sprint(team)).Get)
 				})
-				mustAppend(l.T, app, labels.FromStrings("__name__", "x", "team", fmt.Sprint(team)), midnight+at, 2)
+				mustAppend(l.T, app, labelSet("__name__", "x", "team", fmt.Sprint(team)), midnight+at, 2)
 			}
 		}
 	})

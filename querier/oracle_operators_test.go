@@ -24,7 +24,7 @@ func TestOracleOperators(t *testing.T) {
 	canonical, renamed := renamedData(rng)
 	m := newOracleMatrix(t, slices.Concat(data, canonical), slices.Concat(data, renamed))
 	m.oracle.singleFault = true
-	for n := numQueries(t, 2000); m.queries < n; {
+	for m.queries < size(400, 2000) {
 		g := &composer{rng: rng, matrix: m, times: operatorTimes(rng), host: pick(rng, "Hostname", "hostname")}
 		for len(g.operands) < 5 {
 			g.try(pick(rng, leafTemplates...))
@@ -36,7 +36,7 @@ func TestOracleOperators(t *testing.T) {
 			g.try(pick(rng, rareTemplates...))
 		}
 	}
-	for range numQueries(t, 2000) / 100 { // parameters that vary by step
+	for range size(4, 20) { // parameters that vary by step
 		g := &composer{rng: rng, matrix: m, times: operatorTimes(rng), host: "Hostname"}
 		for _, template := range []string{
 			`quantile_over_time(<q>, <sel>[20m]<mod>)`, `~sum(quantile_over_time(time() / 300 % 6 / 4, <sel>[1h]))`,

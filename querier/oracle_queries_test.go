@@ -137,9 +137,9 @@ func (g queryGenerator) expand(template, inner string) string {
 	return strings.NewReplacer("V", inner, "M", ranged, "G", pick(g.rng, groupings()...)).Replace(template)
 }
 
-// fixedQueries returns the queries that every run includes: each function alone and inside an aggregation, each
-// aggregation alone and inside a function, and testdata/oracle.txt.
-func (g queryGenerator) fixedQueries(t testing.TB) (queries []oracleQuery) {
+// functionQueries returns each function alone and inside an aggregation, and each aggregation alone and inside a
+// function.
+func (g queryGenerator) functionQueries(t testing.TB) (queries []oracleQuery) {
 	t.Helper()
 	functions := callTemplates(t)
 	for _, function := range functions {
@@ -153,6 +153,12 @@ func (g queryGenerator) fixedQueries(t testing.TB) (queries []oracleQuery) {
 				g.withTimes(g.expand(pick(g.rng, functions...), g.expand(aggregation, ""))))
 		}
 	}
+	return queries
+}
+
+// listedQueries returns the expressions in testdata/oracle.txt.
+func (g queryGenerator) listedQueries(t testing.TB) (queries []oracleQuery) {
+	t.Helper()
 	expressions, err := os.ReadFile("testdata/oracle.txt")
 	if err != nil {
 		t.Fatal(err)

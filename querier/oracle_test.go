@@ -10,7 +10,6 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/url"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -38,15 +37,16 @@ import (
 )
 
 // TestOracle compares Varve's HTTP responses with those of an oracle: Prometheus' engine over a single TSDB, with no
-// Varve code involved. They must match wherever the samples are stored. Set VARVE_SEED to reproduce a run, and
-// VARVE_ORACLE to change the number of random expressions.
+// Varve code involved. They must match wherever the samples are stored. Set VARVE_SEED to reproduce a run.
 func TestOracle(t *testing.T) {
 	t.Parallel()
 	seed := testSeed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	data := oracleData(rng)
 	m, gen := newOracleMatrix(t, data, data), queryGenerator{rng}
-	for _, q := range append(gen.fixedQueries(t), gen.randomQueries(data, numQueries(t, 600))...) {
+	for _, q := range slices.Concat(
+		subset(rng, gen.functionQueries(t), 3), gen.listedQueries(t), gen.randomQueries(data, size(60, 600)),
+	) {
 		m.check(q)
 	}
 	for _, text := range []string{ // Most subquery steps are omitted, except within a fallback.
@@ -62,14 +62,6 @@ func TestOracle(t *testing.T) {
 		}
 	}
 	m.requireCoverage()
-}
-
-// numQueries returns the number of random expressions for a test that runs n by default.
-func numQueries(t testing.TB, n uint64) int {
-	if testing.Short() {
-		n /= 5
-	}
-	return int(envUint(t, "VARVE_ORACLE", n))
 }
 
 // oracleMatrix runs queries on each layout of the data, and with each way of executing them.
@@ -116,7 +108,7 @@ func (m *oracleMatrix) addLayout(name string, s *server) {
 		"parts":   listen(func(c *querier.Config, _ *querier.Options) { c.Tune(3, 0) }),
 		// Most repeated subexpressions are too large to keep.
 		"remote": listen(remoteIngester(m.t, 0, func(c *querier.Config) { c.Tune(2, 300) })),
-		"split":  startQueriers(m.t, s, nil)[0].server,
+		"split":  startSplitting(m.t, s, 1, nil)[0].server,
 		"cache": listen(func(c *querier.Config, opts *querier.Options) {
 			c.CacheBytes, opts.Ingesters = 64<<20, unchangingIngester{s.Ingester}
 		}),
@@ -181,28 +173,6 @@ func (m *oracleMatrix) requireCoverage() {
 			m.t.Errorf("VARVE_SEED=%d: want at least %d %s", testSeed(m.t), c.want, c.what)
 		}
 	}
-}
-
-// testSeed returns the seed for a randomized test. It is fixed by default, so that failures are attributable to the
-// change under test. `make explore` uses random seeds.
-func testSeed(t testing.TB) uint64 {
-	if os.Getenv("VARVE_SOAK") != "" {
-		return envUint(t, "VARVE_SEED", rand.Uint64N(1e9))
-	}
-	return envUint(t, "VARVE_SEED", 1)
-}
-
-func envUint(t testing.TB, variable string, fallback uint64) uint64 {
-	t.Helper()
-	text := os.Getenv(variable)
-	if text == "" {
-		return fallback
-	}
-	n, err := strconv.ParseUint(text, 10, 64)
-	if err != nil {
-		t.Fatalf("read %s: %v", variable, err)
-	}
-	return n
 }
 
 func newHeadServer(t testing.TB, data []oracleSeries) *server {
@@ -524,7 +494,6 @@ func diffJSON(path string, want, got any) string {
 // Inside histogram_avg, the engine seeks a selector with an @ modifier beyond the time range in its hints. That must
 // not fail the query, even when HA replicas are deduplicated.
 func TestHistogramSeekBeyondHints(t *testing.T) {
-	skipIfShort(t)
 	t.Parallel()
 	s := newBucketServer(t, oracleData(rand.New(rand.NewPCG(392791469, 0))), nil)
 	q := oracleQuery{

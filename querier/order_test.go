@@ -3,6 +3,7 @@ package querier_test
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"strings"
 	"testing"
 	"time"
@@ -41,6 +42,7 @@ func TestResultOrder(t *testing.T) {
 	t.Parallel()
 	data := orderData()
 	m := newOracleMatrix(t, data, data)
+	rng := rand.New(rand.NewPCG(testSeed(t), 0))
 	texts := []string{
 		`X{gpu="3"} or vector(0)`, `Y{gpu="4"} or X{gpu="1"} or Y{gpu="0"}`, `Y{gpu="4"} or (Y{gpu="2"} or X{gpu="1"})`,
 		`H{gpu="3"} or vector(0)`, `histogram_fraction(0, 2, H{gpu="3"} or H{gpu="1"})`,
@@ -68,13 +70,13 @@ func TestResultOrder(t *testing.T) {
 		want := m.oracle.execute(t, q, inputOrder)
 		require.True(t, want.hasResult(), "%s: %s", q, want.Error)
 		for _, layout := range m.layouts {
-			for _, mode := range []string{"default", "parts", "split"} {
+			for _, mode := range subset(rng, []string{"default", "parts", "split"}, 3) {
 				assert.Empty(t, diffResponses(want, layout.queriers[mode].execute(q)), "%s, %s: %s", layout.name, mode, q)
 			}
 		}
 	}
 	compacted := m.layouts[len(m.layouts)-1]
-	require.Greater(t, splitMember{server: compacted.queriers["split"]}.pieces("remote"), len(texts))
+	require.Greater(t, splitMember{server: compacted.queriers["split"]}.pieces("remote"), len(texts)/size(3, 1))
 
 	// In a range query, the left operand wins at every step, however the query is cut.
 	q := oracleQuery{overDays(`topk(1, Y{gpu="2"} or Y{gpu="1"})`), lastMidnight - 5*hour, lastMidnight, time.Hour}

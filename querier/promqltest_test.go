@@ -27,7 +27,6 @@ import (
 // removal nor unquoted UTF-8 names. No case is skipped: each result must equal that of Prometheus' engine with Varve's
 // settings. The suite then checks Varve's result, unless those two features change it.
 func TestPromQLSuite(t *testing.T) {
-	skipIfShort(t)
 	t.Parallel()
 	e := &suiteEngine{
 		t: t, fallbacks: map[string]int{}, reference: referenceEngine(),

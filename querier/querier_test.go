@@ -139,11 +139,10 @@ func TestLabelValuesMatchSeries(t *testing.T) {
 // Grafana variables request a label's few values across a large metric. The response size must depend only on the
 // number of values.
 func TestLabelValuesHighCardinality(t *testing.T) {
-	skipIfShort(t)
 	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 20_000 {
-			ls := labels.FromStrings("__name__", "power", "gpu", fmt.Sprint(i), "node", fmt.Sprintf("node-%03d", i%500))
+			ls := labelSet("__name__", "power", "gpu", fmt.Sprint(i), "node", fmt.Sprintf("node-%03d", i%500))
 			mustAppend(t, app, ls, base, 1)
 		}
 	})

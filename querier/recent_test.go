@@ -101,7 +101,7 @@ func TestFasterReplicaWinsInEveryStore(t *testing.T) {
 		return func(app storage.AppenderV2) {
 			for h := fromHour; h < toHour; h++ {
 				for i := range int64(2 * 7) { // Replica 1 is faster only for the series that is named after the hour.
-					ls := labels.FromStrings("__name__", "x", "hour", fmt.Sprint(i/2), "prometheus_replica", fmt.Sprint(i%2))
+					ls := labelSet("__name__", "x", "hour", fmt.Sprint(i/2), "prometheus_replica", fmt.Sprint(i%2))
 					interval := minute
 					if i%2 == 1 && i/2 == h {
 						interval /= 2

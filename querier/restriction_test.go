@@ -102,7 +102,7 @@ func TestRestrictedPlansAndStatistics(t *testing.T) {
 	s.enableDeletion(func() time.Time { return time.UnixMilli(midnight + 2*day) })
 	deletion := queriertest.RangeParams(midnight, midnight+hour, "match[]", `{team="secret"}`)
 	require.Less(t, s.Do(http.MethodPost, "/api/v1/admin/tsdb/delete_series", deletion).Code, 300)
-	s = startQueriers(t, s, nil)[0].server
+	s = startSplitting(t, s, 1, nil)[0].server
 	team := s.view(`{team="a"}`, testTenant)
 	form := queriertest.RangeParams(midnight, midnight+day, "query", "x", "step", "1h", "analyze", "true")
 	for _, leak := range []string{"secret", "estimated work of", "series=2"} {

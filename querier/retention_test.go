@@ -41,7 +41,6 @@ func (s *server) setRetention(daysLater int64, ruleTexts ...string) {
 // Expired samples are hidden immediately, even though their blocks still exist. Affected queries are annotated, and
 // queries that a coarser resolution answers exactly are unchanged.
 func TestRetentionHidesExpiredSamples(t *testing.T) {
-	skipIfShort(t)
 	s := newServer(t, nil)
 	s.writeBlock(midnight, midnight+24*hour, s.Upload(func(app storage.AppenderV2) {
 		for _, name := range []string{"x", "y"} {

@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/assert"
@@ -28,7 +27,7 @@ type dayShape struct {
 // is stored at the scales of both days.
 func shapedCounter(rng *rand.Rand, name string, days []dayShape) irregularSeries {
 	const perDay, resting = 144, 10
-	s := irregularSeries{labels: labels.FromStrings("__name__", name)}
+	s := irregularSeries{labels: labelSet("__name__", name)}
 	v := 0.
 	for d, shape := range days {
 		from, unit := v, math.Pow10(shape.places)
@@ -72,7 +71,7 @@ func TestChangingScalesMatchReference(t *testing.T) {
 			[]dayShape{{9, 1}, {99, 0}, {999, 3}, {1000.004, 3}, {2e3, 3}}),
 		shapedCounter(rng, "DCGM_FI_DEV_GPU_UTIL_RATIO", []dayShape{{0.1, 2}, {0.2, 6}, {0.3, 2}, {0.575, 3}, {1, 3}}),
 	}
-	for i := range 40 {
+	for i := range size(8, 40) {
 		data = append(data, shapedCounter(rng, fmt.Sprint("c", i), randomShapes(rng, numDays+1)))
 	}
 	s, db := newServer(t, nil), queriertest.OpenDB(t, chunkenc.EncXOR2)

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"math/rand/v2"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -64,7 +66,8 @@ func (s *server) writeBlock(from, to int64, dirs ...string) {
 func TestScansMatchReference(t *testing.T) {
 	data := fleetData()
 	reference, db := newReference(t, data)
-	for i, c := range []struct {
+	rng := rand.New(rand.NewPCG(testSeed(t), 0))
+	for _, c := range []struct {
 		name        string
 		compacted   []int64
 		head        int64 // start of the head, relative to base
@@ -76,9 +79,6 @@ func TestScansMatchReference(t *testing.T) {
 		{"head overlaps second block", []int64{0, 1}, 4*hour - 10*60_000, evaluations[2:3]},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			if i < 3 { // short mode runs only the last case
-				skipIfShort(t)
-			}
 			s := newServer(t, nil)
 			reg := prometheus.NewRegistry()
 			s.Listen(func(_ *querier.Config, o *querier.Options) {
@@ -96,7 +96,7 @@ func TestScansMatchReference(t *testing.T) {
 				appendFleet(t, app, data, c.head, fleetDuration)
 			})
 			ctx := tenant.NewContext(t.Context(), testTenant)
-			for _, q := range corpus(t) {
+			for _, q := range subset(rng, corpus(t), 4*len(c.evaluations)) {
 				for _, e := range c.evaluations {
 					if q.instantOnly && e.step > 0 {
 						continue
@@ -108,15 +108,14 @@ func TestScansMatchReference(t *testing.T) {
 					}
 				}
 			}
-			if n := scanCount(t, reg, "raw"); n < 100 {
-				t.Errorf("got %v scans of compacted blocks, want at least 100", n)
+			if n := scanCount(t, reg, "raw"); n < size[float64](25, 100) {
+				t.Errorf("got %v scans of compacted blocks, want more", n)
 			}
 		})
 	}
 }
 
 func TestLabelValuesFromBlocks(t *testing.T) {
-	skipIfShort(t)
 	data := fleetData()
 	s := newServer(t, nil)
 	var dirs []string
@@ -212,7 +211,7 @@ func flatten(res *promql.Result, ordered bool) (r flatResult) {
 	}
 	var points []point
 	add := func(name string, at int64, v float64, h *histogram.FloatHistogram) {
-		key := fmt.Sprintf("%s @%d", name, at)
+		key := name + " @" + strconv.FormatInt(at, 10)
 		if h == nil {
 			points = append(points, point{key, v})
 			return
@@ -231,11 +230,12 @@ func flatten(res *promql.Result, ordered bool) (r flatResult) {
 		}
 	case promql.Matrix:
 		for _, s := range v {
+			name := s.Metric.String()
 			for _, p := range s.Floats {
-				add(s.Metric.String(), p.T, p.F, nil)
+				add(name, p.T, p.F, nil)
 			}
 			for _, p := range s.Histograms {
-				add(s.Metric.String(), p.T, 0, p.H)
+				add(name, p.T, 0, p.H)
 			}
 		}
 	case promql.Scalar:

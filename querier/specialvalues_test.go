@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
@@ -19,7 +18,6 @@ import (
 
 // NaN, infinities, sentinels and sums that overflow give the same results as in Prometheus, whichever plan runs.
 func TestSpecialValuesMatchReference(t *testing.T) {
-	skipIfShort(t)
 	inf := math.Inf(1)
 	special := map[string][]float64{
 		"infinite": {inf, -inf, math.NaN()},
@@ -30,7 +28,7 @@ func TestSpecialValuesMatchReference(t *testing.T) {
 		for name, values := range special {
 			rng := rand.New(rand.NewPCG(1, 1))
 			for i := range 3 {
-				ls := labels.FromStrings("__name__", name, "gpu", fmt.Sprint(i))
+				ls := labelSet("__name__", name, "gpu", fmt.Sprint(i))
 				for at := midnight + second; at < midnight+day; at += minute {
 					v := float64(rng.IntN(100))
 					if rng.IntN(30) == 0 {
@@ -42,7 +40,7 @@ func TestSpecialValuesMatchReference(t *testing.T) {
 		}
 		for i, v := range []float64{1e308, 1e308, 1e308, 1e308, 1e308, -inf} { // The sum is NaN, but the average is -Inf.
 			for at := midnight + second; at < midnight+day; at += minute {
-				mustAppend(t, app, labels.FromStrings("__name__", "constant", "gpu", fmt.Sprint(i)), at, v)
+				mustAppend(t, app, labelSet("__name__", "constant", "gpu", fmt.Sprint(i)), at, v)
 			}
 		}
 	}

@@ -37,19 +37,27 @@ type splitMember struct {
 // startQueriers starts four queriers over the data of s that split even the smallest query. configure may be nil.
 func startQueriers(
 	t *testing.T, s *server, configure func(i int, cfg *querier.Config, opts *querier.Options),
+) []splitMember {
+	return startSplitting(t, s, 4, configure)
+}
+
+// startSplitting starts n queriers that pose as four. A single one is cheaper, and sends the pieces to itself.
+func startSplitting(
+	t *testing.T, s *server, n int, configure func(i int, cfg *querier.Config, opts *querier.Options),
 ) (members []splitMember) {
-	const n = 4
 	var listeners []net.Listener
-	var queriers []split.Querier
-	for i := range n {
+	for range n {
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
-		conn, err := grpc.NewClient("passthrough:///"+listener.Addr().String(),
+		listeners = append(listeners, listener)
+	}
+	var queriers []split.Querier
+	for i := range 4 {
+		conn, err := grpc.NewClient("passthrough:///"+listeners[i%n].Addr().String(),
 			grpc.WithTransportCredentials(insecure.NewCredentials()))
 		require.NoError(t, err)
 		t.Cleanup(func() { conn.Close() })
 		name := fmt.Sprint("querier-", i)
-		listeners = append(listeners, listener)
 		queriers = append(queriers, split.Querier{Name: name, Evaluate: split.NewClient(name, conn).Evaluate})
 	}
 	for i := range n {
@@ -64,7 +72,7 @@ func startQueriers(
 				configure(i, cfg, opts)
 			}
 		})
-		split.Register(m.grpc, m.API)
+		split.Register(m.grpc, m.API())
 		go func() { _ = m.grpc.Serve(listeners[i]) }()
 		t.Cleanup(m.grpc.Stop)
 		members = append(members, m)
@@ -89,7 +97,7 @@ func (m splitMember) pieces(route string) int {
 // requireSameResponses runs queries with and without splitting, and returns how many of them were split and needed
 // no retry.
 func requireSameResponses(t *testing.T, s *server, queries []oracleQuery) (numSplit int) {
-	members, failures := startQueriers(t, s, nil), 0
+	members, failures := startSplitting(t, s, size(1, 4), nil), 0
 	for i, q := range queries {
 		m := members[i%len(members)]
 		before, retried := m.pieces("remote"), m.pieces("retried")
@@ -114,12 +122,11 @@ func TestSplitMatchesUnsplit(t *testing.T) {
 	t.Run("random", func(t *testing.T) {
 		rng := rand.New(rand.NewPCG(testSeed(t), 1))
 		data, gen := oracleData(rng), queryGenerator{rng}
-		queries := gen.randomQueries(data, int(envUint(t, "VARVE_ORACLE", 300)))
+		queries := gen.randomQueries(data, size(40, 300))
 		numSplit := requireSameResponses(t, newBucketServer(t, data, runCompactor(t)), queries)
 		require.Greater(t, numSplit, len(queries)/10)
 	})
 	t.Run("corpus", func(t *testing.T) {
-		skipIfShort(t)
 		s, data := newServer(t, nil), fleetData()
 		for from := int64(0); from < 4*hour; from += 2 * hour {
 			s.writeBlock(base+from, base+from+2*hour,
@@ -127,13 +134,13 @@ func TestSplitMatchesUnsplit(t *testing.T) {
 		}
 		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendFleet(t, app, data, 4*hour, fleetDuration) })
 		var instant, ranges []oracleQuery
-		for _, q := range corpus(t) {
+		for _, q := range subset(rand.New(rand.NewPCG(testSeed(t), 0)), corpus(t), 6) {
 			instant = append(instant, oracleQuery{text: q.text, start: base + 4*hour + minute})
 			ranges = append(ranges,
 				oracleQuery{text: q.text, start: base + 10*minute, end: base + fleetDuration, step: 7 * time.Minute})
 		}
-		require.Greater(t, requireSameResponses(t, s, instant), 30)
-		require.Greater(t, requireSameResponses(t, s, ranges), 200)
+		require.Greater(t, requireSameResponses(t, s, instant), size(1, 30))
+		require.Greater(t, requireSameResponses(t, s, ranges), len(ranges)/2)
 	})
 }
 
@@ -208,7 +215,7 @@ func TestSplitBySeries(t *testing.T) {
 	}
 	require.Equal(t, len(queries), requireSameResponses(t, s, queries))
 
-	m := startQueriers(t, s, nil)[0]
+	m := startSplitting(t, s, 1, nil)[0]
 	require.Contains(t, m.Get("/api/v1/explain", url.Values{
 		"query": {"sum(rate(x[1d]))"}, "time": {queriertest.Seconds(end)},
 	}).Body, "split by series: on querier-0, querier-1, querier-2, querier-3; partial aggregations merged")
@@ -252,7 +259,7 @@ func (s *server) queryTwoHours(query string, params ...string) queriertest.Respo
 
 func TestSplitCarriesOptionsAndErrors(t *testing.T) {
 	s := newSplitServer(t)
-	m := startQueriers(t, s, nil)[0]
+	m := startSplitting(t, s, 1, nil)[0]
 	for _, c := range []struct {
 		query  string
 		params []string
@@ -360,12 +367,13 @@ func (s *server) startInBackground(path string, form url.Values) context.CancelF
 }
 
 func TestSplitFailures(t *testing.T) {
+	t.Parallel()
 	s := newSplitServer(t)
 	want := s.queryTwoHours("sum(up)").Body
 	// start returns the coordinator, and another querier with its view of the ingesters.
 	start := func(t *testing.T, configure func(*querier.Config, *querier.Options)) (_, _ splitMember, _ *hookedIngester) {
 		ingester := &hookedIngester{IngesterStore: s.Ingester}
-		members := startQueriers(t, s, func(i int, cfg *querier.Config, opts *querier.Options) {
+		members := startSplitting(t, s, 3, func(i int, cfg *querier.Config, opts *querier.Options) {
 			if i == 2 {
 				cfg.MaxConcurrent, opts.Ingesters = 1, ingester
 				if configure != nil {
@@ -387,7 +395,6 @@ func TestSplitFailures(t *testing.T) {
 		requireRecovered(t, m, "retried")
 	})
 	t.Run("hangs", func(t *testing.T) {
-		skipIfShort(t)
 		m, _, ingester := start(t, nil)
 		_, canceled := ingester.hang()
 		requireRecovered(t, m, "hedged")

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
@@ -33,7 +32,7 @@ func appendTeams(t *testing.T, app storage.AppenderV2, from, to int64, teams ...
 	t.Helper()
 	for _, team := range teams {
 		for at := from; at < to; at += minute {
-			ls := labels.FromStrings("__name__", "x", "team", team)
+			ls := labelSet("__name__", "x", "team", team)
 			mustAppend(t, app, ls, at, 1)
 		}
 	}
@@ -121,7 +120,7 @@ func TestPartialDeletionOfHAPair(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for at := from; at < end; at += minute {
 			for _, replica := range []string{"a", "b"} {
-				mustAppend(t, app, labels.FromStrings("__name__", "x", "prometheus_replica", replica), at, 1)
+				mustAppend(t, app, labelSet("__name__", "x", "prometheus_replica", replica), at, 1)
 			}
 		}
 	})

@@ -46,7 +46,7 @@ func (s *server) view(selector string, tenants ...string) *server {
 	client := s.client()
 	web := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx := auth.NewContext(tenant.NewContext(r.Context(), tenants...), &auth.Principal{Matchers: matchers})
-		client.API.ServeHTTP(w, r.WithContext(ctx))
+		client.API().ServeHTTP(w, r.WithContext(ctx))
 	}))
 	s.T.Cleanup(web.Close)
 	client.URL = web.URL
@@ -148,9 +148,10 @@ func appendExemplars(t *testing.T, app storage.AppenderV2, data []oracleSeries) 
 // viewQueries returns random queries, and each of texts at times that read aggregates, raw samples and the head.
 func viewQueries(t *testing.T, rng *rand.Rand, data []oracleSeries, texts ...string) []oracleQuery {
 	gen := queryGenerator{rng}
-	queries := gen.fixedQueries(t)
+	queries := append(gen.functionQueries(t), gen.listedQueries(t)...)
 	rng.Shuffle(len(queries), func(i, j int) { queries[i], queries[j] = queries[j], queries[i] })
-	queries = append(queries[:min(len(queries), numQueries(t, 150))], gen.randomQueries(data, numQueries(t, 50))...)
+	queries = append(queries[:size(15, 150)], gen.randomQueries(data, size(5, 50))...)
+	var listed []oracleQuery
 	for _, text := range append(texts,
 		`count by (__name__) ({__name__=~".+"})`, `util`, `util{cluster="b"}`, `absent(util{cluster="b"})`, `absent(nothing)`,
 		`sum by (prometheus_replica) (util)`, `info(served_total{instance="z"})`,
@@ -159,10 +160,10 @@ func viewQueries(t *testing.T, rng *rand.Rand, data []oracleSeries, texts ...str
 		`rate(energy_total[1h] anchored)`, `util and on (gpu) power_watts{gpu="1"} @ end()`,
 		temp, tempCelsius, temp+`{Hostname="n2"}`, temp+`{hostname!="n0"}`, `max by (hostname) (`+temp+`)`,
 	) {
-		queries = append(queries, oracleQuery{text, midnight, oracleEnd, time.Hour},
+		listed = append(listed, oracleQuery{text, midnight, oracleEnd, time.Hour},
 			oracleQuery{text: text, start: base + 41*hour + 7*minute})
 	}
-	return queries
+	return append(queries, subset(rng, listed, 2)...)
 }
 
 // requireSameView compares a view of stored with the layouts of reference, which store only the series of that view.
@@ -228,8 +229,11 @@ func requireSameLookups(t *testing.T, where string, want, got *server, selectors
 	} {
 		paths = append(paths, "label/"+name+"/values")
 	}
-	for _, selector := range append(selectors, "", `util{prometheus_replica!="a"}`, `{cluster="b"}`, `{hostname="n2"}`) {
+	for k, selector := range append(selectors, "", `util{prometheus_replica!="a"}`, `{cluster="b"}`, `{hostname="n2"}`) {
 		for i, params := range [][]string{nil, {"dedup", "false", "aliases", "false"}, {"limit", "2"}} {
+			if testing.Short() && i != k%3 {
+				continue
+			}
 			form := queriertest.RangeParams([]int64{0, lastMidnight - day, 0}[i], oracleEnd+day, params...)
 			form.Set("label", "cluster")
 			form.Set("query", cmp.Or(selector, "util"))

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/bucket"
@@ -24,6 +25,8 @@ func Write(t testing.TB, fill func(storage.AppenderV2)) string {
 	t.Helper()
 	opts := tsdb.DefaultHeadOptions()
 	opts.ChunkDirRoot, opts.ChunkRange = t.TempDir(), (1000 * time.Hour).Milliseconds()
+	opts.StripeSize = 64 // The defaults take longer to allocate than most blocks take to write.
+	opts.ChunkWriteBufferSize = chunks.MinWriteBufferSize
 	opts.EnableSTStorage.Store(true)
 	opts.EnableHistogramSTEncoding.Store(true)
 	opts.FloatChunkEncoding.Store(uint32(chunkenc.EncXOR2))

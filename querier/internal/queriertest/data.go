@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/local"
 )
@@ -38,6 +39,7 @@ func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
 	opts.MaxBlockDuration = opts.MinBlockDuration
 	opts.RetentionDuration = 0
 	opts.StripeSize = 64
+	opts.HeadChunksWriteBufferSize = chunks.MinWriteBufferSize
 	local.Configure(opts)
 	return opts
 }
@@ -67,9 +69,21 @@ func Fill(t testing.TB, db *tsdb.DB, f func(storage.AppenderV2)) {
 	}
 }
 
+var symbols = labels.NewSymbolTable()
+
+// Labels is like labels.FromStrings, which allocates a large symbol table on each call and is too slow for loops.
+func Labels(pairs ...string) labels.Labels {
+	b := labels.NewScratchBuilderWithSymbolTable(symbols, len(pairs)/2)
+	for i := 0; i < len(pairs); i += 2 {
+		b.Add(pairs[i], pairs[i+1])
+	}
+	b.Sort()
+	return b.Labels()
+}
+
 // Gauge returns a function that appends the value 1 every Step in [from, to). pairs are label names and values.
 func Gauge(name string, from, to int64, pairs ...string) func(storage.AppenderV2) {
-	ls := labels.FromStrings(append([]string{"__name__", name}, pairs...)...)
+	ls := Labels(append([]string{"__name__", name}, pairs...)...)
 	return func(app storage.AppenderV2) {
 		for at := from; at < to; at += Step {
 			if _, err := app.Append(0, ls, 0, at, 1, nil, nil, storage.AppendV2Options{}); err != nil {
@@ -91,7 +105,7 @@ func Combine(fills ...func(storage.AppenderV2)) func(storage.AppenderV2) {
 // Sample returns a function that appends one sample: h if it is not nil, and v otherwise.
 func Sample(at int64, v float64, h *histogram.Histogram, name string, pairs ...string) func(storage.AppenderV2) {
 	return func(app storage.AppenderV2) {
-		ls := labels.FromStrings(append([]string{"__name__", name}, pairs...)...)
+		ls := Labels(append([]string{"__name__", name}, pairs...)...)
 		if _, err := app.Append(0, ls, 0, at, v, h, nil, storage.AppendV2Options{}); err != nil {
 			panic(fmt.Sprintf("append %s at %d: %v", ls, at, err))
 		}

@@ -13,6 +13,7 @@ import (
 	"net/url"
 	"path/filepath"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -46,7 +47,9 @@ type Server struct {
 	Querier  *querier.Querier
 	Registry *prometheus.Registry
 
-	API *api.API
+	// API builds the API on its first call. That takes longer than most tests, because Prometheus renders its OpenAPI
+	// specification.
+	API func() *api.API
 	// Handler passes requests to API with the tenants from their header, or else Tenant.
 	Handler http.Handler
 	// APIOptions take effect at the next call to Listen.
@@ -92,10 +95,18 @@ func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 		s.T.Fatal(err)
 	}
 	s.APIOptions.Gatherer, s.APIOptions.Build = s.Registry, api.BuildInfo{Version: "0.1.0"}
-	if s.API, err = api.New(s.Querier, s.APIOptions); err != nil {
-		s.T.Fatal(err)
-	}
-	s.Handler = authtest.Open(Tenant, s.API)
+	q, apiOptions := s.Querier, s.APIOptions
+	lazyAPI := sync.OnceValue(func() *api.API {
+		a, err := api.New(q, apiOptions)
+		if err != nil {
+			panic(err) // This may not be the test's goroutine.
+		}
+		return a
+	})
+	s.API = lazyAPI
+	s.Handler = authtest.Open(Tenant, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		lazyAPI().ServeHTTP(w, r)
+	}))
 	web := httptest.NewServer(s.Handler)
 	s.T.Cleanup(web.Close)
 	s.URL = web.URL
@@ -279,6 +290,7 @@ func Seconds(ms int64) string { return fmt.Sprintf("%.3f", float64(ms)/1000) }
 // Metric returns the value of the first series of the named gauge.
 func (s *Server) Metric(name string) float64 {
 	s.T.Helper()
+	s.API() // registers its metrics
 	families, err := s.Registry.Gather()
 	if err != nil {
 		s.T.Fatal(err)
