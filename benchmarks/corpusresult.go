@@ -78,7 +78,8 @@ func checkResults(results [numStores]*queryData, exact bool) (notes []string) {
 		notes = append(notes, "no data")
 	}
 	if exact && slices.ContainsFunc(r.annotations, func(a string) bool {
-		return strings.Contains(a, "estimated") || strings.Contains(a, "rounded")
+		return strings.Contains(a, "estimated") || strings.Contains(a, "rounded") || strings.Contains(a, "widened") ||
+			strings.Contains(a, "needs raw samples")
 	}) {
 		notes = append(notes, "Varve approximated")
 	}

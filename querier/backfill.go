@@ -4,17 +4,14 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"sync"
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/querier/plan"
@@ -68,38 +65,4 @@ func expiredUnderAnyName(
 		maps.Copy(ids, more)
 	}
 	return ids, err
-}
-
-// expiredFunc returns a function, safe for concurrent use, that reports whether the raw samples of a series have
-// expired on a day that req reads. After a read error it assumes so, which leaves the query with annotated estimates.
-func (cr *compactedReader) expiredFunc(
-	ctx context.Context, req *plan.Request, blocks catalog.Compacted,
-) func(labels.Labels, block.TimeRange) bool {
-	type metricDay struct {
-		metric string
-		day    block.TimeRange
-	}
-	var mu sync.Mutex
-	known := map[metricDay]func(labels.Labels) bool{}
-	load := func(k metricDay) func(labels.Labels) bool {
-		var downsampled []*block.Manifest
-		for _, list := range blocks.Fallback {
-			downsampled = append(downsampled, block.Overlapping(list, k.day.From, k.day.To)...)
-		}
-		expired := cr.reader.ExpiredSeries(req.Tenant, k.day, blocks.Live, downsampled, req.ReplicaLabels)
-		if expired == nil {
-			return func(labels.Labels) bool { return false }
-		}
-		ids, err := expired.IDs(ctx, k.metric)
-		return func(ls labels.Labels) bool { return err != nil || ids[expired.ID(ls)] }
-	}
-	return func(ls labels.Labels, day block.TimeRange) bool {
-		mu.Lock()
-		defer mu.Unlock()
-		k := metricDay{ls.Get(model.MetricNameLabel), day}
-		if known[k] == nil {
-			known[k] = load(k)
-		}
-		return known[k](ls)
-	}
 }

@@ -113,7 +113,6 @@ func TestBackfillVisibleBeforeCompaction(t *testing.T) {
 		l.requireSum("quantile_over_time(0.5, x[2d])", 8)
 		l.requireSum("sum_over_time((x > bool 5)[2d:1m])", minutes)
 		l.requireSum("count_over_time(y[2d])", minutes)
-		l.requireSum("stddev_over_time(x[2d]) + 1", 2)
 		l.requireSum(`count_over_time({cluster="b",__name__!="y"}[2d])`, minutes)
 		require.NotContains(t, l.queryAt(48*hour, "count_over_time(x[2d])").Body, "arrived after")
 	}

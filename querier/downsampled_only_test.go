@@ -90,7 +90,7 @@ func TestDownsampledOnly(t *testing.T) {
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
 	s.queryAt(threeDays, "sum(avg_over_time((x * 2)[1d:1m]))").requireValue(t, "6", "no longer available")
-	s.queryAt(threeDays, "sum(max_over_time(x[1d]) or stddev_over_time(x[1d]))").requireValue(t, "3", "estimated")
+	s.queryAt(threeDays, "sum(max_over_time(x[1d]) or stddev_over_time(x[1d]))").requireValue(t, "3", "needs raw")
 	s.queryAt(threeDays, "topk(scalar(count(x)) - 1, x)").requireValue(t, "2", "")
 	require.Less(t, s.queryAt(threeDays, "double_exponential_smoothing(x[1d:1h], 2, 2)").Code, 500)
 	s.queryAt(threeDays, `absent_over_time(x[1d]) or vector(7)`).requireValue(t, "7", "")
@@ -124,7 +124,8 @@ func TestDownsampledOnlyInstantSelector(t *testing.T) {
 		s.queryAt(at, "sum(x)").requireValue(t, want, "no longer available")
 		s.queryAt(at, "sum(avg_over_time(x[1m]))").requireValue(t, want, "no longer available")
 	}
-	s.queryAt(48*hour+minute, "sum(sum_over_time((x < bool (2))[1d:1m]))").requireValue(t, "602", "estimated")
+	// Of the two enclosing days, the series is below 2 for 603 minutes.
+	s.queryAt(48*hour+minute, "floor(sum(sum_over_time((x < bool (2))[1d:1m])))").requireValue(t, "301", "widened")
 }
 
 // A backfill or tombstone that the compactor has yet to apply must not hide a day that has only downsampled data.
@@ -316,8 +317,8 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 	require.Equal(t, 2, strings.Count(s.queryAt(threeDays, "x").Body, `"instance":`))
 }
 
-// In Grafana, days begin at midnight in the user's time zone. Such ranges are read from raw samples, or estimated with
-// an annotation once those have expired.
+// In Grafana, days begin at midnight in the user's time zone. Such ranges are read from raw samples, or widened to UTC
+// days with an annotation once those have expired.
 func TestIdleTimeInNonUTCDays(t *testing.T) {
 	add := func(app storage.AppenderV2, from, to int64) {
 		for gpu := range int64(4) {
@@ -351,13 +352,12 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 				e := evaluation{start: end - 40*24*hour, end: end, step: 24 * time.Hour}
 				want := evalFlat(ctx, t, referenceEngine(), db, corpusQuery{text: text}, e)
 				got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
-				tolerance := 1e-9
-				if rule == hourlyOnly {
-					tolerance = 0.05
-					require.Contains(t, fmt.Sprint(got.annotations), "estimated from intervals of 1h")
-				}
 				require.Equal(t, want.keys, got.keys, text)
-				require.InDeltaSlice(t, want.values, got.values, tolerance*maxValue, text)
+				if rule == hourlyOnly {
+					require.Contains(t, fmt.Sprint(got.annotations), "widened to intervals of 1d")
+				} else {
+					require.InDeltaSlice(t, want.values, got.values, 1e-9*maxValue, text)
+				}
 			}
 		}
 	}

@@ -360,8 +360,8 @@ func TestValueDistributions(t *testing.T) {
 	q := corpusQuery{text: `sum_over_time((load{gpu="0"} < bool 200)[2d:1m])`}
 	e := evaluation{start: end - base - 5*hour} // not aligned to a day
 	got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
-	if len(got.values) != 1 || got.values[0] != 2*24*60 ||
-		!strings.Contains(fmt.Sprint(got.annotations), "estimated from intervals of 5m") {
+	if len(got.values) != 1 || math.Abs(got.values[0]-2*24*60) > 1 ||
+		!strings.Contains(fmt.Sprint(got.annotations), "widened to intervals of 1d") {
 		t.Errorf("%s: got %v, %v", q.text, got.values, got.annotations)
 	}
 }
@@ -428,7 +428,7 @@ func TestUnalignedRangesAfterExpiry(t *testing.T) {
 				}
 			}
 			if !strings.Contains(resp.Body, "no longer available") {
-				t.Errorf("%s from %s: missing annotation about rounded ranges", query, resolution)
+				t.Errorf("%s from %s: missing annotation about widened ranges", query, resolution)
 			}
 		}
 	}

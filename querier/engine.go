@@ -241,7 +241,7 @@ func (q *query) fallback(
 		return &promql.Result{Err: err}
 	}
 	defer meter.budget.Release(stepBytes)
-	result := placeholder.Exec(withEstimates(ctx)) // It is not closed, because that would recycle the result.
+	result := placeholder.Exec(withExpiryWarning(ctx)) // It is not closed, because that would recycle the result.
 	if !precomputed {
 		querystats.FromContext(ctx).Samples.Add(meter.samples.SamplesRead)
 	}

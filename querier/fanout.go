@@ -400,15 +400,11 @@ func (s *sampleQuerier) Select(
 	if err := s.f.checkComplete(ctx, s.mint, s.maxt, matchers); err != nil {
 		return storage.ErrSeriesSet(err)
 	}
-	estimates := s.f.selectEstimates(ctx, hints, matchers)
 	if limit := s.f.cfg.MaxSeries; limit > 0 && isSeriesLookup(hints) && (hints.Limit == 0 || hints.Limit > limit) {
 		limited := *hints
 		limited.Limit, hints = limit+1, &limited // enough to find that the result is too large
 	}
-	var set storage.SeriesSet = s.newDedupSet(ctx, sorted, hints, matchers)
-	if estimates != nil {
-		return estimates.addTo(set, sorted)
-	}
+	set := s.f.warnIfExpired(ctx, s.newDedupSet(ctx, sorted, hints, matchers), hints, matchers)
 	return s.f.checkLookup(ctx, set, hints)
 }
 

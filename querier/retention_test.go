@@ -76,10 +76,10 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 		annotated  bool
 	}{
 		{"x", hour, "60", 7, rules, 2, false},
-		{"x", hour, "60", 8, rules, 2, true}, // estimated from 1h aggregates
+		{"x", hour, "60", 8, rules, 2, true}, // widened to 1h aggregates
 		{"x", hour, "60", 8, nil, 2, false},
 		{"sum by (team) (x)", hour, "60", 8, rules, 2, true},
-		{"deriv(x[10m])", hour, "60", 8, rules, 2, true},
+		{"deriv(x[10m])", hour, "60", 8, rules, 0, true},
 		{hourly, hour, "3600", 8, rules, 2, false},
 		{"y", hour, "60", 7, rules, 2, false},
 		{"y", hour, "60", 8, rules, 1, true},

@@ -37,7 +37,7 @@ import (
 
 // A scan reads fully compacted blocks directly, at the resolution that the planner chooses for each time range. For all
 // other times it gets its series from the regular read path (fanout), which merges the ingesters and the bucket,
-// deduplicates HA replicas, applies tombstones, and estimates samples that have expired (see estimates.go).
+// deduplicates HA replicas and applies tombstones. That path reads only raw samples.
 
 // compactedStore is a Store that gives direct access to a tenant's fully compacted blocks, deduplicated on the given
 // sorted replica labels. With a nil scan.Reader, all scans use the regular read path.
@@ -124,7 +124,7 @@ type leaf struct {
 	req   plan.Request
 	live  []*block.Manifest // the tenant's raw blocks
 	annos annotations.Annotations
-	// needsBlocks is set if some raw samples have expired, so that the regular read path could only estimate them.
+	// needsBlocks is set if some raw samples have expired, so that the regular read path would omit their series.
 	needsBlocks bool
 	// read and memory account for this scan alone. They are nil unless the query is analyzed.
 	read   *querystats.Stats
@@ -306,7 +306,7 @@ func (l *leaf) open(ctx context.Context) (err error) {
 			return err
 		}
 		hints := &storage.SelectHints{Start: gap[0], End: gap[1], Func: req.Inner().Func}
-		set := q.Select(withEstimates(ctx), false, hints, slices.Clone(req.QueryMatchers())...)
+		set := q.Select(withExpiryWarning(ctx), false, hints, slices.Clone(req.QueryMatchers())...)
 		for set.Next() {
 			s := plan.StoreSeries{From: gap[0], To: gap[1], Series: asSeries(set.At())}
 			req.StoreSeries = stored.Collect(req.StoreSeries, s, set)

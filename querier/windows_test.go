@@ -1,7 +1,6 @@
 package querier_test
 
 import (
-	"fmt"
 	"math/rand/v2"
 	"regexp"
 	"strconv"
@@ -39,8 +38,6 @@ func TestMatchAllMatchersKeepAggregates(t *testing.T) {
 	for _, matcher := range []string{`prometheus_replica=~".*"`, `prometheus_replica=~"(.*)", job=~"^.*$"`} {
 		want, got := h.both("avg(x{"+matcher+"})", hour, 2*day, hour)
 		require.Empty(t, diffFlat(want, got), matcher)
-		want, got = h.both("deriv(x{"+matcher+"}[1h])", hour, 2*day, hour)
-		require.Equal(t, want.keys, got.keys, matcher)
 	}
 	want, got := h.both(`absent(y{a="1", a=~".*", b="2"})`, hour, 2*hour, hour)
 	require.Empty(t, diffFlat(want, got))
@@ -49,34 +46,13 @@ func TestMatchAllMatchersKeepAggregates(t *testing.T) {
 func TestScansSkipSamplesBetweenRanges(t *testing.T) {
 	queries := []string{"irate(x[5m])", "stddev_over_time(x[10m] offset 7m)", "max_over_time(irate(x[5m])[10m:1m])"}
 	h, head := newNoisyHistory(t), newHeadServer(t, []oracleSeries{oracleData(rand.New(rand.NewPCG(1, 2)))[0]})
-	for _, rule := range []string{"{} raw 1y, 1h 1y", hourlyOnly} {
-		h.setRetention(10, rule)
-		for _, query := range queries {
-			require.Less(t, h.rowsRead(query, midnight+hour, midnight+2*day, "4h"), 1000, "%s: %s", rule, query)
-			// The samples, even if estimated, do not depend on the step.
-			_, sparse := h.both(query, hour+second, 2*day, 4*hour)
-			require.Len(t, sparse.keys, 12)
-			for i := range sparse.keys {
-				_, one := h.both(query, hour+second+int64(i)*4*hour, 0, 0)
-				require.Equal(t, one.values, sparse.values[i:i+1], "%s: %s", rule, query)
-			}
-		}
+	for _, query := range queries {
+		require.Less(t, h.rowsRead(query, midnight+hour, midnight+2*day, "4h"), 1000, query)
+		want, got := h.both(query, hour+second, 2*day, 4*hour)
+		require.Empty(t, diffFlat(want, got), query)
 	}
 	const recent = `irate({__name__=~".+"}[5m])`
 	require.Less(t, head.rowsRead(recent, base, oracleEnd, "12h"), head.rowsRead(recent, base, oracleEnd, "5m")/4)
-}
-
-// Scans read estimated samples in bulk, and Prometheus' engine reads them through an iterator.
-func TestEstimatesMatchFallback(t *testing.T) {
-	h := newNoisyHistory(t)
-	h.setRetention(2, hourlyOnly) // The last day keeps its raw samples.
-	for _, window := range []string{"x[7m]", "x[5h]"} {
-		_, scanned := h.both(fmt.Sprintf("deriv(%s)", window), hour, threeDays, 97*minute)
-		_, engine := h.both(fmt.Sprintf("info(deriv(%s))", window), hour, threeDays, 97*minute)
-		require.Contains(t, fmt.Sprint(scanned.annotations), "estimated")
-		require.Equal(t, engine.keys, scanned.keys)
-		require.InDeltaSlice(t, engine.values, scanned.values, 1e-6)
-	}
 }
 
 func TestLookbackDeltaUnderOneMillisecond(t *testing.T) {

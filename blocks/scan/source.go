@@ -29,7 +29,8 @@ type Range struct {
 	// raw samples from the end of each interval, daily value distributions, and native histograms.
 	Columns                             []encoding.Column
 	Boundary, Distributions, Histograms bool
-	// Coarse marks an approximate result: the query is not aligned to the block's intervals, and no finer data exists.
+	// Coarse is set if the query is not aligned to the block's intervals and no finer data exists, so that its ranges
+	// are widened.
 	Coarse bool
 	// Outdated is set if the day may have raw samples that the downsampled block lacks.
 	Outdated bool
@@ -277,11 +278,6 @@ func (s *Source) prefetchColumns() []encoding.Column {
 func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
 	from, to := s.scanRange.TimeRange.From, s.scanRange.TimeRange.To
 	if s.RowType == encoding.SampleRows {
-		mint, maxt = max(mint, from), min(maxt, to-1)
-		if width := s.Resolution(); s.scanRange.Coarse && s.Scale != encoding.ChunkScale {
-			// An estimate takes all boundary samples of its interval, so that it does not depend on the query range.
-			mint, maxt = downsample.IntervalEnd(mint, width)-width+1, downsample.IntervalEnd(maxt, width)
-		}
 		return max(mint, from), min(maxt, to-1)
 	}
 	lastRow := downsample.IntervalEnd(min(maxt, to), s.width()) + downsample.MidnightOffset

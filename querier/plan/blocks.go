@@ -120,10 +120,11 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 	return c
 }
 
-// NeedsDownsampled reports whether any of the ranges has matching series whose raw samples have expired.
-func (req *Request) NeedsDownsampled(blocks catalog.Compacted, ranges []block.TimeRange) bool {
-	return slices.ContainsFunc(ranges, func(s block.TimeRange) bool {
-		return req.candidates(blocks, s, true).downsampledOnly
+// DownsampledOnlyRanges returns those of the ranges in which matching series may have aggregates but no raw samples. It
+// goes by retention rules, not by the metrics that exist, which a restricted request must not learn of.
+func (req *Request) DownsampledOnlyRanges(blocks catalog.Compacted, ranges []block.TimeRange) []block.TimeRange {
+	return slices.DeleteFunc(slices.Clone(ranges), func(s block.TimeRange) bool {
+		return !req.candidates(blocks, s, true).downsampledOnly
 	})
 }
 
@@ -142,7 +143,7 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 	req.DownsampledOnly = downsampledOnly
 	choose := req.chooseAggregates
 	if histograms {
-		choose = req.histogramChooser(cands)
+		choose = req.chooseHistograms
 	} else if chooser := req.distributionChooser(cands); chooser != nil {
 		choose = chooser
 	}
@@ -224,14 +225,9 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 		}
 	}
 	if c.downsampledOnly {
-		return req.coarseRange(c)
+		return scan.Range{TimeRange: c.TimeRange, Manifest: c.downsampled[0], Coarse: true}
 	}
 	return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
-}
-
-// coarseRange returns the range from which expired samples are estimated.
-func (req *Request) coarseRange(c candidates) scan.Range {
-	return scan.Range{TimeRange: c.TimeRange, Manifest: c.downsampled[0], Coarse: true, Boundary: true}
 }
 
 // columnsFor returns the sorted aggregate columns that the scan needs from r. needsBoundary indicates that the plan
@@ -239,9 +235,6 @@ func (req *Request) coarseRange(c candidates) scan.Range {
 func (req *Request) columnsFor(r scan.Range, needsBoundary bool) (columns []encoding.Column) {
 	if r.Manifest == nil || r.Resolution == 0 || r.Histograms {
 		return nil
-	}
-	if r.Coarse && !r.Distributions {
-		return allColumns
 	}
 	add := func(cond bool, cols ...encoding.Column) {
 		if cond {
@@ -251,31 +244,14 @@ func (req *Request) columnsFor(r scan.Range, needsBoundary bool) (columns []enco
 	add(!r.Distributions, AggregateColumns[req.Inner().Func]...)
 	add(!r.Distributions, encoding.Count)
 	add(needsBoundary, encoding.Last, encoding.LastTime) // the last boundary sample is stored in the aggregate
-	add(len(req.Aliases) > 0, AliasColumns...)
+	add(len(req.Aliases) > 0 || r.Coarse, ExtentColumns...)
 	slices.Sort(columns)
 	return slices.Compact(columns)
 }
 
-// AliasColumns lists the aggregate columns that are needed to merge aliases.
-var AliasColumns = []encoding.Column{encoding.Count, encoding.FirstTime, encoding.LastTime}
-
-// allColumns lists every aggregate column. Estimating the samples within an interval takes all of them.
-var allColumns = slices.Sorted(slices.Values(encoding.Kind{RowType: encoding.AggregateRows}.Columns()[1:]))
-
-// PlanExpired sets req.Ranges to the finest remaining resolution for those of ranges in which raw samples of matching
-// series have expired. It returns annotations about that data's accuracy.
-func (req *Request) PlanExpired(blocks catalog.Compacted, ranges []block.TimeRange) (annos annotations.Annotations) {
-	req.Ranges = nil
-	for _, s := range ranges {
-		if c := req.candidates(blocks, s, true); c.downsampledOnly {
-			r := req.coarseRange(c)
-			r.Columns, r.Histograms = allColumns, true
-			req.annotate(&annos, r, c)
-			req.Ranges = appendRange(req.Ranges, r)
-		}
-	}
-	return annos
-}
+// ExtentColumns lists the aggregate columns that tell when a series had samples. Merging aliases and widening ranges
+// need them.
+var ExtentColumns = []encoding.Column{encoding.Count, encoding.FirstTime, encoding.LastTime}
 
 // appendRange appends r unless it has no block. It extends the previous range instead if both are adjacent and read the
 // same files.
@@ -379,22 +355,6 @@ func Granularity(r scan.Range) int64 {
 		return DayMillis
 	}
 	return r.Resolution
-}
-
-// minRoundedIntervals is the length, in downsampling intervals, from which an unaligned range of native histograms is
-// rounded to whole intervals. Estimating each histogram of a longer range would be slow and gain little.
-const minRoundedIntervals = 4
-
-// histogramChooser returns a function that chooses the blocks for native histograms. If some range is too short to
-// round, it chooses none, and the scan is evaluated on estimated samples.
-func (req *Request) histogramChooser(cands []candidates) func(candidates) scan.Range {
-	for _, c := range cands {
-		r := req.chooseHistograms(c)
-		if r.Coarse && !req.IsInstant() && req.Range < minRoundedIntervals*r.Resolution {
-			return func(candidates) scan.Range { return scan.Range{} }
-		}
-	}
-	return req.chooseHistograms
 }
 
 // chooseHistograms chooses a downsampled block for native histograms. It never chooses a raw block.

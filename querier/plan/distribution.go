@@ -35,11 +35,11 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 	if _, quantile := req.Quantile(); !quantile && req.Threshold == nil {
 		return nil
 	}
-	// A distribution can neither be split where a range ends, nor merged sample by sample with that of an alias.
+	// A distribution cannot be merged sample by sample with that of an alias.
 	isRough := func(c candidates, r scan.Range) bool {
 		hasLabel := func(name string) bool { return slices.Contains(c.raw.Labels, name) }
 		mayMerge := c.raw == nil || req.Spellings.Merges(hasLabel)
-		return r.Distributions && (r.Coarse || mayMerge && !c.downsampledOnly)
+		return r.Distributions && mayMerge && !c.downsampledOnly
 	}
 	roughDays := 0
 	for _, c := range cands {

@@ -340,8 +340,10 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, resolutions int, h
 	_, supported := AggregateColumns[req.Inner().Func]
 	_, quantile := req.Quantile()
 	switch {
-	case r.Coarse || r.Manifest == nil && c.downsampledOnly:
-		return "raw samples have expired, and are estimated from aggregates"
+	case r.Coarse:
+		return "raw samples have expired, so ranges are widened to whole intervals"
+	case r.Manifest == nil && c.downsampledOnly:
+		return "omits expired samples, because aggregates cannot replace them here"
 	case r.Distributions || next == len(downsample.Resolutions):
 		return ""
 	case r.Manifest == nil && c.raw != nil && histograms:

@@ -104,7 +104,7 @@ func pushDownThresholds(n *Node) *Node {
 	if mirrored[op] == 0 || number.Op != OpNumber || sc == nil || sc.Func != "" || sc.Offset != 0 || sc.Metric == "" {
 		return n
 	}
-	sc.Steps = sc.Steps.Dense() // Value distributions may round the ranges.
+	sc.Steps = sc.Steps.Dense() // Value distributions may widen the ranges.
 	sc.Window, sc.Threshold = *n.Window, &Threshold{sc.Window, op, number.Value, e.ReturnBool}
 	return &Node{Op: OpScan, Expr: n.Expr, Steps: n.Steps, Scan: sc}
 }

@@ -2,7 +2,6 @@ package reader
 
 import (
 	"math"
-	"slices"
 	"sort"
 
 	"github.com/varvedb/varve/blocks/encoding"
@@ -18,13 +17,9 @@ type aggEvaluator struct {
 	result      func(*aggEvaluator, *plan.Window) (float64, bool) // nil for an instant selector or timestamp
 	acc         summary                                           // of the current range
 	needs       [encoding.ColumnCount]bool
-	start, end  int64               // current range (start, end], Unix ms
-	low, high   int                 // aggregates in the range
-	widthAt     func(t int64) int64 // see Reader.widthAt; nil if all ranges are aligned
-	boundaryPos int                 // first raw sample of aggs.boundary in the range
-	models      [2]sampleModel      // of the aggregates that the range's start and end fall in
-	parts       [2][]summary        // of those aggregates; see aggregates.split
-	modeled     [2]int              // indexes of those aggregates, or -1
+	start, end  int64 // current range (start, end], Unix ms
+	low, high   int   // aggregates in the range
+	boundaryPos int   // first raw sample of aggs.boundary in the range
 
 	counts, sum rangefn.SlidingSum
 	// Index 0 sums what happened within aggregates, and index 1 what happened between one aggregate and the next.
@@ -86,7 +81,6 @@ func (s *aggEvaluator) load(aggs *aggregates, function string) {
 		s.result = aggregateFuncs[function]
 	}
 	s.aggs, s.function, s.low, s.high, s.boundaryPos = aggs, function, 0, 0, 0
-	s.modeled = [2]int{-1, -1}
 	s.counts.Load(aggs.Columns[encoding.Count], 0)
 	if s.needs[encoding.Sum] {
 		s.sum.Load(aggs.Columns[encoding.Sum], aggs.Scale)
@@ -141,33 +135,6 @@ func (s *aggEvaluator) move(start, end int64) {
 	s.low, s.high = low, high
 }
 
-// model returns the estimated samples of aggregate i, and the known samples that follow them.
-func (s *aggEvaluator) model(i int) (_ *sampleModel, known []summary) {
-	slot := boolToInt(s.modeled[1] == i)
-	if s.modeled[slot] != i {
-		slot = boolToInt(s.modeled[1] < s.modeled[0]) // ranges only move forward
-		s.modeled[slot], s.parts[slot] = i, s.aggs.split(i, s.parts[slot])
-		if all, head := s.aggs.summary(i), &s.parts[slot][0]; head.min == all.min && head.max == all.max {
-			s.parts[slot] = append(s.parts[slot][:0], all) // the boundary samples locate neither extreme
-		}
-		s.models[slot].fit(s.parts[slot][0], plan.IsCounterFunc(s.function))
-	}
-	return &s.models[slot], s.parts[slot][1:]
-}
-
-// overlapping returns the indexes of all aggregates that overlap the range, even if only in part. Several aggregates
-// share an interval if the metric was renamed within it.
-func (s *aggEvaluator) overlapping() (low, high int) {
-	low, high = s.low, s.high
-	for low > 0 && s.aggs.Columns[encoding.Time][low-1] > s.start {
-		low--
-	}
-	for high < len(s.aggs.starts) && s.aggs.starts[high] < s.end {
-		high++
-	}
-	return low, high
-}
-
 // exhausted reports whether there are no samples after start.
 func (s *aggEvaluator) exhausted(start int64) bool {
 	ends := s.aggs.Columns[encoding.Time]
@@ -185,8 +152,10 @@ func (s *aggEvaluator) value(w *plan.Window) (float64, bool) {
 	}
 	s.acc = summary{}
 	s.summarize(&s.acc)
-	if low, high := s.overlapping(); low < s.low || high > s.high {
-		s.acc = s.addPartial(s.acc, low, high)
+	if s.low > 0 && s.aggs.Columns[encoding.Time][s.low-1] > s.start {
+		whole := s.acc
+		s.acc = s.summarizeBoundary()
+		s.acc.merge(whole)
 	}
 	if s.acc.n == 0 {
 		return 0, false
@@ -218,23 +187,21 @@ var aggregateFuncs = map[string]func(s *aggEvaluator, w *plan.Window) (float64, 
 	},
 }
 
-// latest returns the last sample in the range, unless the series has since gone stale.
+// latest returns the last sample in the range, unless the series has since gone stale. If the range ends within an
+// aggregate, after its first sample, it returns that aggregate's last sample.
 func (s *aggEvaluator) latest() (t int64, v float64, ok bool) {
 	cols := &s.aggs.Columns
-	_, high := s.overlapping()
-	for i := high - 1; i >= s.high; i-- { // A step falls inside an aggregate only if no finer data exists.
+	high := s.high // Several aggregates share an interval if the metric was renamed within it.
+	for high < s.aggs.Len() && s.aggs.starts[high] < s.end {
+		high++
+	}
+	for i := high - 1; i >= s.high; i-- {
 		if at, stale := s.aggs.staleAt(i); stale && at <= s.end {
 			return 0, 0, false
 		}
 		if cols[encoding.Count][i] > 0 && cols[encoding.FirstTime][i] <= s.end {
-			m, known := s.model(i)
-			for _, sample := range slices.Backward(known) {
-				if sample.lastAt <= s.end {
-					return sample.lastAt, sample.last, sample.lastAt > s.start
-				}
-			}
-			last := m.countUpTo(s.end) - 1
-			return m.time(last), m.value(last), m.time(last) > s.start
+			t = cols[encoding.LastTime][i]
+			return t, encoding.Float(cols[encoding.Last][i], s.aggs.Scale), t > s.start
 		}
 	}
 	for i := s.high - 1; i >= 0 && cols[encoding.Stale][i] == 0; i-- {
@@ -244,30 +211,6 @@ func (s *aggEvaluator) latest() (t int64, v float64, ok bool) {
 		}
 	}
 	return 0, 0, false
-}
-
-// addPartial extends whole, the summary of the aggregates within the range, with the overlapping parts of the other
-// aggregates in [low, high). They are estimated, unless boundary samples cover them.
-func (s *aggEvaluator) addPartial(whole summary, low, high int) (acc summary) {
-	estimate := func(from, to int) {
-		for i := from; i < to; i++ {
-			m, known := s.model(i)
-			acc.merge(m.summarize(s.start, s.end, s.needs[encoding.Min] || s.needs[encoding.Max]))
-			for _, sample := range known {
-				if sample.lastAt > s.start && sample.lastAt <= s.end {
-					acc.merge(sample)
-				}
-			}
-		}
-	}
-	if low < s.low && (s.widthAt == nil || s.widthAt(s.start) == 0) {
-		acc = s.summarizeBoundary()
-	} else {
-		estimate(low, s.low)
-	}
-	acc.merge(whole)
-	estimate(max(s.low, s.high), high)
-	return acc
 }
 
 // summarizeBoundary summarizes the samples of the partial interval at the start of the range.

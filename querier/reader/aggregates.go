@@ -2,7 +2,6 @@ package reader
 
 import (
 	"cmp"
-	"math"
 	"slices"
 
 	"github.com/varvedb/varve/blocks/downsample"
@@ -68,53 +67,18 @@ func (a *aggregates) pad() {
 	}
 }
 
-// summary returns aggregate i. All columns must have been read.
-func (a *aggregates) summary(i int) summary {
-	value := func(c encoding.Column) float64 { return encoding.Float(a.Columns[c][i], a.Scale) }
-	return summary{
-		n: float64(a.Columns[encoding.Count][i]), sum: value(encoding.Sum),
-		min: value(encoding.Min), max: value(encoding.Max), first: value(encoding.First), last: value(encoding.Last),
-		firstAt: a.Columns[encoding.FirstTime][i], lastAt: a.Columns[encoding.LastTime][i],
-		resets: float64(a.Columns[encoding.Resets][i]), changes: float64(a.Columns[encoding.Changes][i]),
-		correction: value(encoding.ResetCorrection),
+// hasSample reports whether the samples of some aggregate span a part of (start, end]. plan.ExtentColumns must have
+// been read.
+func (a *aggregates) hasSample(start, end int64) bool {
+	ends := a.Columns[encoding.Time]
+	for i, _ := slices.BinarySearch(ends, start+1); i < len(ends) && a.starts[i] < end; i++ {
+		endsAfter := a.starts[i] >= start || a.Columns[encoding.LastTime][i] > start
+		startsBefore := ends[i] <= end || a.Columns[encoding.FirstTime][i] <= end
+		if endsAfter && startsBefore {
+			return true
+		}
 	}
-}
-
-// split divides aggregate i into the samples to estimate, followed by each of the known boundary samples. That makes
-// irate and idelta exact at aligned steps. It reuses buf.
-func (a *aggregates) split(i int, buf []summary) []summary {
-	s, known, parts := a.summary(i), &a.boundary, buf[:0]
-	from, _ := slices.BinarySearch(known.Times, s.firstAt)
-	to, _ := slices.BinarySearch(known.Times, s.lastAt)
-	if from == to || math.IsNaN(s.sum*0) { // nothing can be subtracted from such a sum
-		return append(parts, s)
-	}
-	for k := from; k < to; k++ {
-		parts = append(parts, sampleSummary(known.Times[k], known.At(k)))
-	}
-	parts = append(parts, sampleSummary(s.lastAt, s.last))
-	var tail summary
-	for _, sample := range parts {
-		tail.merge(sample)
-	}
-	// The first boundary sample becomes the last sample of what remains.
-	s.n, s.sum, s.last, s.lastAt = s.n-tail.n+1, s.sum-tail.sum+tail.first, tail.first, tail.firstAt
-	s.resets, s.changes, s.correction = s.resets-tail.resets, s.changes-tail.changes, s.correction-tail.correction
-	// If the boundary samples of a noisy series contain an outlier, assume that there was no second one.
-	mean, low, high := s.sum/s.n, min(s.first, s.last), max(s.first, s.last)
-	isOutlier := func(v, other float64) bool {
-		return 2*s.changes > s.n && 2*math.Abs(v-other) > s.n*math.Abs(mean-other)
-	}
-	switch {
-	case s.resets == 0 || s.resets == s.changes:
-		s.min, s.max = low, high
-	case tail.max == s.max && isOutlier(s.max, s.min):
-		s.max = clamp(2*mean-s.min, high, s.max)
-	case tail.min == s.min && isOutlier(s.min, s.max):
-		s.min = clamp(2*mean-s.max, s.min, low)
-	}
-	parts[0] = s
-	return parts
+	return false
 }
 
 // staleAt returns the timestamp of the staleness marker that ends aggregate i, if there is one.
@@ -207,47 +171,57 @@ func (a *aggregates) drop(from int, remove func(i int) bool) {
 type call struct {
 	*rangefn.Func
 	aggEval aggEvaluator
+	widthAt func(t int64) int64 // see Reader.widthAt; nil if all ranges are aligned
 }
 
-// roundRange rounds a range's bounds to the nearest intervals where no finer data exists. It applies to value
-// distributions and native histograms, and only to ranges that are at least one interval long.
-func (c *call) roundRange(start, end int64) (from, to int64) {
-	if c.aggEval.widthAt == nil {
+// widen extends the range (start, end] to whole intervals where no finer data exists.
+func (c *call) widen(start, end int64) (from, to int64) {
+	if c.widthAt == nil || c.IsInstant() {
 		return start, end
 	}
-	nearest := func(t int64) int64 {
-		if width := c.aggEval.widthAt(t); width > 0 {
-			return downsample.IntervalEnd(t-width/2, width)
-		}
-		return t
+	from, to = start, end
+	if width := c.widthAt(start); width > 0 {
+		from = downsample.IntervalEnd(start+1, width) - width
 	}
-	return nearest(start), nearest(end)
+	if width := c.widthAt(end); width > 0 {
+		to = downsample.IntervalEnd(end, width)
+	}
+	return from, to
 }
 
-// overAggregates appends the result at each step before steps that has one. With round, it rounds the ranges (see
-// roundRange) and scales sums and counts to the requested length.
-func (c *call) overAggregates(a *aggregates, steps int, round bool, dst []stream.Point) []stream.Point {
+// scaledFuncs lists the functions whose result is proportional to the range, and is therefore scaled from a widened
+// range to the requested one. rate is among them because it divides by the requested length.
+var scaledFuncs = []string{"count_over_time", "delta", "increase", "rate", "sum_over_time"}
+
+// overAggregates appends the result at each step before steps that has one. A widened range has a result only if
+// hasSample holds for the requested range, so that a series still begins and ends when it did.
+func (c *call) overAggregates(
+	a *aggregates, steps int, hasSample func(start, end int64) bool, dst []stream.Point,
+) []stream.Point {
 	if a.Len() == 0 {
 		return dst
 	}
 	w, before := c.Window, len(dst)
 	length := max(1, w.Range) // As in package rangefn, a sample at the step always counts.
+	scaled := slices.Contains(scaledFuncs, w.Func)
 	c.aggEval.load(a, w.Func)
-	for step := w.Steps.Ceil(a.starts[0] + 1 + w.Offset); step < steps; step++ {
+	first, _ := c.widen(a.starts[0], a.starts[0])
+	for step := w.Steps.Ceil(first + 1 + w.Offset); step < steps; step++ {
 		end := w.Steps.At(step) - w.Offset
-		from, to := end-length, end
-		if round {
-			from, to = c.roundRange(from, to)
+		from, to := c.widen(end-length, end)
+		if c.aggEval.exhausted(from) {
+			break
+		}
+		widened := to-from > length
+		if widened && !hasSample(end-length, end) {
+			continue
 		}
 		c.aggEval.move(from, to)
 		if v, ok := c.aggEval.value(w); ok {
-			if round && w.Func != "avg_over_time" {
-				v *= float64(w.Range) / float64(to-from)
+			if widened && scaled {
+				v *= float64(length) / float64(to-from)
 			}
 			dst = append(dst, stream.Point{Step: step, V: v})
-		}
-		if c.aggEval.exhausted(end + w.Steps.Step - length) {
-			break
 		}
 	}
 	if len(dst) > before {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
@@ -24,6 +25,8 @@ type distSeries struct {
 	counts  []weighted              // values weighted by samples, if both counts and minutes were read
 	buf     downsample.Distribution // read buffer
 	inRange []weighted              // buffer of collect
+	// first and last bound all samples, in Unix ms. They are exact where ranges are widened.
+	first, last int64
 }
 
 // distDay holds one day's rows from one file, or its midnight row; see downsample.Distribution.
@@ -162,6 +165,7 @@ func (w *worker) loadDist(rows []rowRange) error {
 	c := &w.dist
 	c.samples.Reset(0)
 	c.days, c.values, c.counts = c.days[:0], c.values[:0], c.counts[:0]
+	c.first, c.last = math.MaxInt64, math.MinInt64
 	return forEachRange(rows, w.loadDistRange)
 }
 
@@ -171,9 +175,10 @@ func (w *worker) loadDistRange(rows []rowRange) error {
 	}
 	p, start := w.reader.sources[rows[0].Source].Range(), len(w.dist.days)
 	w.aggregates.reset(p.Columns)
-	if err := w.loadDownsampled(rows); err != nil { // called only to fill w.duplicates
+	if err := w.loadDownsampled(rows); err != nil { // also fills w.duplicates
 		return err
 	}
+	w.dist.extend(p, &w.aggregates)
 	inner, first := w.reader.Threshold, storedSeries{}
 	for _, s := range rows {
 		src := w.reader.sources[s.Source]
@@ -195,6 +200,26 @@ func (w *worker) loadDistRange(rows []rowRange) error {
 	return nil
 }
 
+// extend adds the samples of a scan range, whose aggregates are a, to c.first and c.last.
+func (c *distSeries) extend(r *scan.Range, a *aggregates) {
+	if !r.Coarse {
+		c.first = min(c.first, r.TimeRange.From)
+		c.last = max(c.last, r.TimeRange.To)
+		return
+	}
+	for i, n := range a.Columns[encoding.Count] {
+		if n > 0 {
+			c.first = min(c.first, a.Columns[encoding.FirstTime][i])
+			c.last = max(c.last, a.Columns[encoding.LastTime][i])
+		}
+	}
+}
+
+// hasSample reports whether the series may have a sample in (start, end].
+func (c *distSeries) hasSample(start, end int64) bool {
+	return c.first <= end && c.last > start
+}
+
 // loadDistSamples reads raw samples.
 func (w *worker) loadDistSamples(rows []rowRange) error {
 	if err := w.load(rows, w.needed); err != nil {
@@ -204,6 +229,10 @@ func (w *worker) loadDistSamples(rows []rowRange) error {
 	start := len(to.Values)
 	to.Times, to.Values = append(to.Times, buf.Times...), append(to.Values, buf.Values...)
 	to.MergeTail(start, buf.Scale)
+	if n := len(buf.Times); n > 0 {
+		w.dist.first = min(w.dist.first, buf.Times[0])
+		w.dist.last = max(w.dist.last, buf.Times[n-1])
+	}
 	return nil
 }
 
@@ -239,7 +268,7 @@ func (w *worker) evalThreshold(dst []stream.Point) ([]stream.Point, error) {
 		}
 	}
 	addDaysBefore(math.MaxInt64)
-	return w.outer.overAggregates(aggs, w.outer.Steps.Len(), true, points[:0]), err
+	return w.outer.overAggregates(aggs, w.outer.Steps.Len(), ds.hasSample, points[:0]), err
 }
 
 // needsCounts reports whether rd needs the counts of distributions. Threshold scans do only to compare aliases,
@@ -315,20 +344,8 @@ func agree(threshold *plan.Threshold, minutes, samples tally) bool {
 // weighted is a value and its number of samples or minutes.
 type weighted struct{ v, n float64 }
 
-// bounds returns an interval that contains all samples.
-func (c *distSeries) bounds() (first, last int64) {
-	first, last = math.MaxInt64, math.MinInt64
-	if times := c.samples.Times; len(times) > 0 {
-		first, last = times[0], times[len(times)-1]
-	}
-	if n := len(c.days); n > 0 {
-		first, last = min(first, c.days[0].time-plan.DayMillis+1), max(last, c.days[n-1].time)
-	}
-	return first, last
-}
-
 func (w *worker) evalQuantile(dst []stream.Point) []stream.Point {
-	first, last := w.dist.bounds()
+	first, last := w.dist.first, w.dist.last
 	if first > last {
 		return dst
 	}
@@ -338,7 +355,7 @@ func (w *worker) evalQuantile(dst []stream.Point) []stream.Point {
 		if end-c.Range >= last {
 			break
 		}
-		if values := w.dist.collect(c.roundRange(end-c.Range, end)); len(values) > 0 {
+		if values := w.dist.collect(c.widen(end-c.Range, end)); len(values) > 0 {
 			dst = append(dst, stream.Point{Step: step, V: weightedQuantile(c.Params[0], values)})
 		}
 	}

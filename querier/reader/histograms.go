@@ -115,12 +115,16 @@ func (w *worker) evalPointsAt(at int64) (promql.Sample, bool) {
 		}
 		return promql.Sample{F: p.F, H: p.H}, ok
 	}
-	from, to := c.roundRange(start, end)
+	low, high := downsample.CountUpTo(all, start), downsample.CountUpTo(all, end)
+	if low == high && (low == 0 || all[low-1].Skipped == 0) { // Widening must not extend the series.
+		return promql.Sample{}, false
+	}
+	from, to := c.widen(start, end)
 	points := all[downsample.CountUpTo(all, from):downsample.CountUpTo(all, to)]
 	if slices.ContainsFunc(points, func(p downsample.Point) bool { return p.Skipped > 0 }) {
 		return w.evalDownsampled(points, from, to)
 	}
-	w.fill(all[downsample.CountUpTo(all, start):downsample.CountUpTo(all, end)], false)
+	w.fill(all[low:high], false)
 	return c.Call(c.Func.Func, c.Args, at, w.inRange)
 }
 
@@ -129,7 +133,7 @@ func (w *worker) evalDownsampled(points []downsample.Point, start, end int64) (v
 	c := w.outer
 	name := c.Func.Func
 	n := w.fill(points, name == "sum_over_time" || name == "avg_over_time")
-	factor := float64(c.Range) / float64(end-start) // 1, unless the range was rounded
+	factor := float64(c.Range) / float64(end-start) // 1, unless the range was widened
 	switch name {
 	case "count_over_time":
 		return promql.Sample{F: n * factor}, true

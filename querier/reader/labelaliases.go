@@ -37,7 +37,7 @@ func (rd *Reader) resolveLabelAliases(ctx context.Context) error {
 	ranges, refind := slices.Clone(rd.Ranges), false
 	for _, s := range rd.sources {
 		if r := s.Range(); r.Resolution > 0 && rd.Spellings.Merges(s.Table.Has) {
-			columns := slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.Columns, plan.AliasColumns))))
+			columns := slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.Columns, plan.ExtentColumns))))
 			refind = refind || len(r.Columns) == 0
 			r.Columns, rangeAt(ranges, r.TimeRange.To).Columns = columns, columns
 		}
@@ -140,7 +140,7 @@ func (w *worker) hasSample(s rowRange) (bool, error) {
 		}
 	}
 	// The aggregates at the ends of the range need a closer look.
-	a, src.Range().Columns = downsample.Aggregates{}, plan.AliasColumns
+	a, src.Range().Columns = downsample.Aggregates{}, plan.ExtentColumns
 	cursor := src.Cursor(w.ctx)
 	defer cursor.Close()
 	if err := cursor.Aggregates(s, w.mint, w.maxt, &a); err != nil {

@@ -338,12 +338,8 @@ func (rd *Reader) annotateCoarse(annos *annotations.Annotations) {
 	if width == 0 {
 		return
 	}
-	effect := "samples in this period are estimated from"
-	if rd.distributions || rd.histograms {
-		effect = "ranges in this period are rounded to"
-	}
-	annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; %s intervals of %s",
-		annotations.PromQLInfo, formatTime(from), formatTime(to), effect,
+	annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; ranges in this period are widened to "+
+		"intervals of %s", annotations.PromQLInfo, formatTime(from), formatTime(to),
 		model.Duration(time.Duration(width)*time.Millisecond)))
 }
 

@@ -33,8 +33,6 @@ type worker struct {
 	aggregates   aggregates
 	dist         distSeries
 	points       []downsample.Point               // native histograms
-	segments     []segment                        // see loadSegments
-	model        sampleModel                      // of one segment
 	inRange      promql.Series                    // the points of one range
 	subquery     rangefn.Samples                  // results of a threshold
 	subqueryAggs aggregates                       // the same, when some come from value distributions
@@ -55,13 +53,13 @@ const minGap = 30 * 60 * 1000
 func newWorker(ctx context.Context, rd *Reader) *worker {
 	w := &worker{ctx: ctx, reader: rd, cursors: make([]*scan.Cursor, len(rd.sources)), needsCounts: rd.needsCounts()}
 	w.mint, w.maxt = rd.Bounds()
-	if !rd.distributions { // They round the ranges.
+	if !rd.distributions { // They widen the ranges.
 		w.needed = rd.Inner().Spans().IfGapsReach(minGap)
 	}
 	newCall := func(window *plan.Window) *call {
 		c := &call{Func: rangefn.New(window)}
 		if rd.coarse {
-			c.aggEval.widthAt = rd.widthAt
+			c.widthAt = rd.widthAt
 		}
 		return c
 	}
@@ -146,7 +144,7 @@ func (w *worker) evalAggregates(rows []rowRange, dst []stream.Point) ([]stream.P
 	if !w.keepStale {
 		w.aggregates.dropEmpty()
 	}
-	dst = c.overAggregates(&w.aggregates, split, false, dst)
+	dst = c.overAggregates(&w.aggregates, split, w.aggregates.hasSample, dst)
 	mayHaveOverflowed := func(p stream.Point) bool { return !(math.Abs(p.V) < huge/1e30) }
 	if slices.ContainsFunc(dst, mayHaveOverflowed) && w.aggregates.hasHugeTerms() {
 		if !w.reader.DownsampledOnly {

@@ -71,8 +71,7 @@ func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
 			(s.Partial || (maxt-mint)/max(w.Ranges[0].Resolution, defaultInterval)/int64(s.Steps.Len()) >= minRowsPerPoint)
 	}
 	_, compacted := Sum(work)
-	return compacted >= float64(minSamples) && slices.ContainsFunc(work, reduces) &&
-		!slices.ContainsFunc(work, func(w Work) bool { return w.Estimated })
+	return compacted >= float64(minSamples) && slices.ContainsFunc(work, reduces)
 }
 
 // BySeries divides all series into at most n shards, each of which has a similar part of the rows in sample.

@@ -30,8 +30,6 @@ type Work struct {
 	Compacted float64
 	// Annotated is set if the result may have annotations about its accuracy, which depend on the query's range.
 	Annotated bool
-	// Estimated is set if the regular read path may have to estimate expired samples. It cannot do so for one shard.
-	Estimated bool
 }
 
 // Total returns the sum of the loads.
@@ -59,10 +57,9 @@ func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, no
 			w.Aliases = aliases
 		}
 		annos := w.Plan(blocks, ranges, ranges)
-		w.Estimated = w.DownsampledOnly && slices.ContainsFunc(ranges, func(r block.TimeRange) bool {
-			return !w.reads(r) && w.NeedsDownsampled(blocks, []block.TimeRange{r})
-		})
-		w.Annotated = w.Estimated || len(annos)+len(w.RetentionAnnotations(aliases)) > 0 ||
+		omitsDays := w.DownsampledOnly &&
+			slices.ContainsFunc(w.DownsampledOnlyRanges(blocks, ranges), func(r block.TimeRange) bool { return !w.reads(r) })
+		w.Annotated = omitsDays || len(annos)+len(w.RetentionAnnotations(aliases)) > 0 ||
 			slices.ContainsFunc(w.Ranges, func(r scan.Range) bool { return r.Coarse })
 	}
 

@@ -143,7 +143,7 @@ func clone(annotation error) error {
 }
 
 // Composes reports whether a query has the annotation if and only if one of its pieces has it. That holds for those of
-// PromQL and of metric aliases. Those about retention and estimates describe a range, or the blocks chosen for it.
+// PromQL and of metric aliases. Those about retention and accuracy describe a range, or the blocks chosen for it.
 func Composes(annotation error) bool {
 	if positioned, ok := clone(annotation).(mutableAnnotation); ok {
 		if positioned.SetQuery("query"); positioned.Error() != annotation.Error() {

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -16,7 +15,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
@@ -195,7 +193,7 @@ func TestThresholdsMatchReference(t *testing.T) {
 	}
 }
 
-// A graph of many non-UTC days reads distributions for the nearest UTC days instead of estimating every step.
+// A graph of many non-UTC days reads distributions for the enclosing UTC days.
 func TestLongUnalignedThresholdGraph(t *testing.T) {
 	skipIfShort(t)
 	const days = 38
@@ -204,161 +202,101 @@ func TestLongUnalignedThresholdGraph(t *testing.T) {
 	})
 	h.setRetention(50, hourlyOnly)
 	for _, query := range []string{"sum_over_time((x < bool 6)[1d:1m])", "quantile_over_time(0.5, x[1d])"} {
-		want, got := h.both(query, day+8*hour, days*day, day)
+		want, got := h.both(query, day+8*hour, (days-1)*day, day)
 		require.Equal(t, want.keys, got.keys, query)
 		require.InDeltaSlice(t, want.values, got.values, 1, query)
-		require.Contains(t, fmt.Sprint(got.annotations), "rounded to intervals of 1d", query)
+		require.Contains(t, fmt.Sprint(got.annotations), "widened to intervals of 1d", query)
 	}
 }
 
-// When only aggregates remain, series still begin and end where they did, and every function has an estimate.
-func TestEstimatesAfterExpiry(t *testing.T) {
+// When only aggregates remain, an unaligned range gives Prometheus' result for the enclosing intervals.
+func TestRangesWidenedAfterExpiry(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
-	one, seconds := func(int64) float64 { return 1 }, func(at int64) float64 { return float64(at) / 1000 }
-	data := []irregularSeries{
-		scraped(metric("up"), 0, 2*day, 15*second, func(at int64) float64 {
-			if at > 10*hour+15*minute && at <= 10*hour+45*minute {
-				return 0
-			}
-			return 1
+	h := newHistory(t, 1, []irregularSeries{
+		scraped(metric("x_total"), second, day, 15*second, func(at int64) float64 {
+			return float64(at%(2*hour+20*minute)/second + rng.Int64N(10))
 		}),
-		scraped(metric("steady_total"), 0, 2*day, 15*second, seconds),
-		scraped(metric("restarted_total"), 0, 2*day, 15*second, func(at int64) float64 {
-			return seconds(at % (7*hour + 20*minute))
-		}),
-		scraped(metric("free"), 0, 2*day, 15*second, func(at int64) float64 { return 1e6 - seconds(at) }),
-		scraped(metric("noise"), 0, 2*day, 15*second, func(int64) float64 { return 300 + 20*rng.NormFloat64() }),
 		// appendIrregular stores this metric as native histograms.
-		scraped(metric("irregular_seconds"), 0, 9*hour, 15*second, func(at int64) float64 { return 400 + seconds(at) }),
+		scraped(metric("irregular_seconds"), second, 9*hour, 15*second, func(at int64) float64 {
+			return float64(400 + at/second)
+		}),
+	})
+	for rule, c := range map[string]struct {
+		end, length int64 // of the widened range
+	}{hourlyOnly: {6 * hour, 2 * hour}, "{} raw 1d, 5m 1y, 1h 1y": {5*hour + 10*minute, 25 * minute}} {
+		h.setRetention(10, rule)
+		scale := float64(20*minute) / float64(c.length)
+		for form, factor := range map[string]float64{
+			"avg_over_time(x_total[%s])": 1, "max_over_time(x_total[%s])": 1, "last_over_time(x_total[%s])": 1,
+			"rate(x_total[%s])": 1, "resets(x_total[%s])": 1, "histogram_count(rate(irregular_seconds[%s]))": 1,
+			"sum_over_time(x_total[%s])": scale, "count_over_time(x_total[%s])": scale, "increase(x_total[%s])": scale,
+			"count_over_time(irregular_seconds[%s])": scale,
+		} {
+			want, _ := h.both(fmt.Sprintf(form, promDuration(time.Duration(c.length)*time.Millisecond)), c.end, 0, 0)
+			_, got := h.both(fmt.Sprintf(form, "20m"), 5*hour+7*minute, 0, 0)
+			require.Len(t, got.values, 1, form)
+			require.InDelta(t, factor*want.values[0], got.values[0], 1e-6, "%s: %s", rule, form)
+			require.Contains(t, fmt.Sprint(got.annotations), "widened to intervals", form)
+		}
+		want, _ := h.both("x_total", c.end, 0, 0)
+		_, got := h.both("x_total", 5*hour+7*minute, 0, 0)
+		require.Equal(t, want.values, got.values, rule)
+	}
+}
+
+// Widening does not make a series begin earlier or end later.
+func TestSeriesKeepTheirLifetimeAfterExpiry(t *testing.T) {
+	one := func(int64) float64 { return 1 }
+	data := []irregularSeries{
+		scraped(metric("irregular_seconds"), 5*hour+12*minute+second, 6*hour+33*minute, 15*second, one),
+		scraped(metric("filler"), 0, 2*day, hour, one), // A block cannot be empty.
 	}
 	for i := range int64(9) {
-		pod, from := fmt.Sprint(i), 5*hour+i*20*minute+7*second
-		data = append(data,
-			scraped(metric("pod_info", "pod", pod), from, from+20*minute, 15*second, one).staleAt(from+20*minute),
-			scraped(metric("pod_total", "pod", pod), from, from+20*minute, 15*second, func(at int64) float64 {
-				return seconds(at - from)
-			}).staleAt(from+20*minute))
+		from := 5*hour + i*20*minute + 7*second
+		s := scraped(metric("pod_info", "pod", fmt.Sprint(i)), from, from+20*minute, 15*second, one)
+		if i%2 == 0 {
+			s = s.staleAt(from + 20*minute)
+		}
+		data = append(data, s)
 	}
 	h := newHistory(t, 2, data)
 	for _, rule := range []string{hourlyOnly, "{} raw 1d, 5m 1y, 1h 1y"} {
 		h.setRetention(10, rule)
-		for query, tolerance := range map[string]float64{
-			"count(pod_info)": 0, "count(timestamp(pod_info))": 0, "count(count_over_time(pod_info[2m]))": 0,
-			"sum(rate(pod_total[5m]) * on (pod) pod_info)": 1e-6, "sum(irate(pod_total[5m]))": 1e-6,
-			"min_over_time(up[1d:1m] @ " + fmt.Sprint((midnight+day)/1000) + ")": 0,
-			"avg_over_time(up[1d:1m] @ " + fmt.Sprint((midnight+day)/1000) + ")": 1e-9,
-			"irate(steady_total[5m])": 1e-6, "idelta(steady_total[5m])": 1e-6, "deriv(free[10m])": 1e-6,
-			"predict_linear(free[1h], 4 * 3600)": 1e-6, "double_exponential_smoothing(free[1h], 0.5, 0.5)": 1e-6,
-			"quantile_over_time(0.5, steady_total[30m])": 1e-6, "rate(restarted_total[10m])": 0.01,
-			"resets(restarted_total[25m])": 0, "irate(restarted_total[5m]) > bool 1.1": 0,
-			"stddev_over_time(noise[3h])": 0.3, "stdvar_over_time(noise[3h])": 0.6, "avg_over_time(noise[20m])": 0.05,
-			`sum(count_over_time({__name__=~"pod_info|other"}[7m]))`: 0,
-			"histogram_count(irate(irregular_seconds[5m]))":          1e-6,
-			"histogram_count(rate(irregular_seconds[5m]))":           1e-6,
+		for _, query := range []string{
+			"pod_info", "max_over_time(pod_info[2m])", "avg_over_time(pod_info[90m] offset 1m)",
+			`present_over_time({__name__=~"pod_info|other"}[7m])`, "present_over_time(irregular_seconds[7m])",
+			"quantile_over_time(0.5, pod_info[1d])",
 		} {
-			want, got := h.both(query, 4*hour+13*second, 8*hour+10*minute, 61*second)
+			want, got := h.both(query, 4*hour+13*second, day+9*hour, 61*second)
 			require.NotEmpty(t, want.keys, query)
 			require.Equal(t, want.keys, got.keys, "%s: %s", rule, query)
-			for i, v := range want.values {
-				require.InDelta(t, v, got.values[i], tolerance*math.Abs(v), "%s: %s: %s", rule, query, want.keys[i])
-			}
-			require.Contains(t, fmt.Sprint(got.annotations), "estimated from intervals", query)
-		}
-		for _, query := range []string{"idelta(noise[5m])", "irate(restarted_total[1h])"} {
-			want, got := h.both(query, hour, day, hour) // boundary samples precede these steps
-			require.InDeltaSlice(t, want.values, got.values, 1e-9, query)
+			require.Equal(t, want.values, got.values, "%s: %s", rule, query)
 		}
 	}
 }
 
-// A spike among the boundary samples stays where it was, whether a scan or the regular read path estimates it.
-func TestEstimatesInEveryPlan(t *testing.T) {
-	rng := rand.New(rand.NewPCG(1, 2))
-	h := newHistory(t, 1, []irregularSeries{scraped(metric("y"), 3*second, day, 15*second, func(at int64) float64 {
-		if at%hour == hour-27*second {
-			return 1000
-		}
-		return float64(rng.IntN(100)) / 10
-	})})
-	h.setRetention(10, hourlyOnly)
-	for _, form := range []string{"max_over_time(%s[10m])", "avg_over_time(%s[10m])", "sum(%s)"} {
-		want, pushed := h.both(fmt.Sprintf(form, "y"), hour, 3*hour+30*minute, 20*second)
-		_, engine := h.both(fmt.Sprintf(form, `{__name__=~"y"}`), hour, 3*hour+30*minute, 20*second)
-		require.Equal(t, want.keys, pushed.keys, form)
-		require.InDeltaSlice(t, engine.values, pushed.values, 1e-9, form)
-		require.InDeltaSlice(t, want.values, pushed.values, 10, form)
-	}
-}
-
-// A series that still has its raw samples is not estimated just because another one has expired.
-func TestEstimatesOnlyForExpiredSeries(t *testing.T) {
+// Queries that need raw samples return exactly those that remain, and warn only if they omit others.
+func TestRawFunctionsOmitExpiredSamples(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	random := func(int64) float64 { return float64(rng.IntN(100)) }
-	h := newHistory(t, 1, []irregularSeries{
-		scraped(metric("x", "team", "a"), 0, day, minute, random), scraped(metric("x", "team", "b"), 0, day, minute, random),
+	h := newHistory(t, 2, []irregularSeries{
+		scraped(metric("x", "team", "a"), 0, 2*day, minute, random),
+		scraped(metric("x", "team", "b"), 0, 2*day, minute, random),
 	})
-	h.setRetention(10, `{team="a"} raw 1d, 1h 1y`, "{} raw 1y, 1h 1y")
-	want, got := h.both("deriv(x[10m])", hour, day, 7*minute)
-	require.Equal(t, want.keys, got.keys)
-	half := len(want.values) / 2
-	require.NotEqual(t, want.values[:half], got.values[:half])
-	require.Equal(t, want.values[half:], got.values[half:])
+	h.setRetention(2, `{team="a"} raw 1d, 1h 1y`, "{} raw 1y, 1h 1y") // Team a's first day has expired.
+	const warning = "omits those that have expired"
+	for _, form := range []string{"deriv(%s[10m])", "irate(%s[5m])", "quantile_over_time(0.5, %s[30m])", "info(%s)"} {
+		want, got := h.both(fmt.Sprintf(form, `x{team="b"}`), hour, 23*hour, 7*minute)
+		require.Empty(t, diffFlat(want, got), form)
 
-	// A late sample must not replace the rest of its day.
-	h.Upload(func(app storage.AppenderV2) { mustAppend(t, app, metric("x", "team", "a"), midnight+hour+1, 5) })
-	h.setRetention(10, `{team="a"} raw 1d, 1h 1y`, "{} raw 1y, 1h 1y")
-	_, got = h.both("deriv(x[10m])", hour, day, 7*minute)
-	require.Equal(t, want.keys, got.keys)
-}
+		_, got = h.both(fmt.Sprintf(form, "x"), hour, 23*hour, 7*minute)
+		require.Equal(t, want.keys, got.keys, form)
+		require.InDeltaSlice(t, want.values, got.values, 1e-9, form)
+		require.Contains(t, fmt.Sprint(h.queryAt(hour, fmt.Sprintf(form, "x")).Warnings), warning, form)
 
-// On real telemetry, estimates exist at the same steps as the true results and are close to them on average.
-func TestEstimatesOfRealData(t *testing.T) {
-	skipIfShort(t)
-	var data []irregularSeries
-	for dataset, names := range map[string][]string{
-		"dcgm-jitter": {"DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION"},
-		"hpc":         {"cpu_load", "mem_bw"},
-	} {
-		all, err := realdata.Load(dataset)
-		require.NoError(t, err)
-		first, _, _ := realdata.Bounds(all)
-		for _, s := range all {
-			if slices.Contains(names, s.Labels.Get("__name__")) {
-				for i := range s.Times {
-					s.Times[i] += midnight - first
-				}
-				data = append(data, irregularSeries{s.Labels, s.Times, s.Values})
-			}
-		}
+		want, got = h.both(fmt.Sprintf(form, "x"), day+hour, 2*day, 7*minute)
+		require.Empty(t, diffFlat(want, got), form)
+		require.Empty(t, h.queryAt(day+hour, fmt.Sprintf(form, "x")).Warnings, form)
 	}
-	h := newHistory(t, 1, data)
-	h.setRetention(10, hourlyOnly)
-	for _, query := range []string{
-		"sum_over_time((DCGM_FI_DEV_POWER_USAGE >= bool 250)[1d:1m])", "count_over_time((DCGM_FI_DEV_GPU_UTIL < 5)[1d:1m])",
-		"avg_over_time((cpu_load > bool 10)[1d:1m])",
-	} {
-		want, got := h.both(query, day, 0, 0)
-		require.NotEmpty(t, want.keys, query)
-		require.Empty(t, diffFlat(want, got), query)
-	}
-	for query, tolerance := range map[string]float64{ // of the mean absolute error, relative to the mean
-		"count(DCGM_FI_DEV_GPU_UTIL)":                                0,
-		"sum(mem_bw)":                                                0.03,
-		"sum(DCGM_FI_DEV_POWER_USAGE)":                               0.2,
-		"avg(avg_over_time(DCGM_FI_DEV_POWER_USAGE[90m]))":           0.04,
-		"avg(stddev_over_time(DCGM_FI_DEV_GPU_UTIL[3h]))":            0.1,
-		"avg(stddev_over_time(mem_bw[3h]))":                          0.3,
-		"sum(sum_over_time((DCGM_FI_DEV_GPU_UTIL < bool 5)[6h:1m]))": 0.06,
-		"avg(quantile_over_time(0.95, DCGM_FI_DEV_POWER_USAGE[6h]))": 0.25,
-		"sum(rate(DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION[30m]))":       0.08,
-	} {
-		want, got := h.both(query, hour, 23*hour, 37*minute)
-		require.NotEmpty(t, want.keys, query)
-		require.Equal(t, want.keys, got.keys, query)
-		var total, diff float64
-		for i, v := range want.values {
-			total, diff = total+math.Abs(v), diff+math.Abs(v-got.values[i])
-		}
-		require.LessOrEqual(t, diff/total, tolerance, query)
-	}
+	require.Contains(t, fmt.Sprint(h.queryAt(hour, "x[5m]").Warnings), warning)
 }
