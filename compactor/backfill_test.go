@@ -34,15 +34,17 @@ func (env *testEnv) retained(resolution int64) []*block.Manifest {
 	})
 }
 
+// exceptImported is a retention rule that leaves the days open to the backfill of one team.
+const exceptImported = `{team!="imported"} raw 1d, 1h forever`
+
 const century = 100 * 365 * 24 * time.Hour
 
 // Retention leaves backfill alone until it has been merged into its day.
 func TestBackfillExpiresAfterMerge(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1y, 1h forever")
-	env.applyRules(`{team="guests"} raw 30d`, "{} raw 30d, 1h forever")
+	env := newMonthEnv(t, exceptImported)
 	env.uploadSeries(int(env.startHour), 24, "util/imported")
 	env.c.cfg.WaitPeriod = century
-	env.compactAt(env.c, env.now)
+	env.applyRules("{} raw 30d, 1h forever")
 	require.Len(t, env.liveBlocks(), 3, "want two daily blocks and the unmerged backfill")
 	require.True(t, slices.ContainsFunc(env.liveBlocks(), (*block.Manifest).FullyRetained))
 	env.c.cfg.WaitPeriod = time.Minute
@@ -63,27 +65,25 @@ func TestBackfillAfterRuleReverted(t *testing.T) {
 	require.Equal(t, 2., env.seriesDays(), "only the two backfilled days must remain")
 }
 
-// Samples that arrive after the raw samples of their series have expired are kept, and so are its aggregates. The day
-// is compacted again once the series has been deleted.
+// Samples that arrive after their selector has expired are kept, and so are the aggregates. The day is compacted again
+// once the series has been deleted.
 func TestLateSamplesOfExpiredSeries(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	env.uploadSeries(int(env.startHour)+12, 12, "util/late")
-	env.advance()
+	env := newMonthEnv(t, exceptImported)
 	var log bytes.Buffer
 	env.c.log = slog.New(slog.NewTextHandler(&log, nil))
-	env.uploadSeries(int(env.startHour), 11, "util/late", "util/new")
+	env.uploadSeries(int(env.startHour), 11, "util/home", "util/imported")
 	env.advance()
 	env.advance()
-	require.Equal(t, 6.5, env.seriesDays())
-	require.Equal(t, []string{"util/late", "util/new"}, env.seriesIn(env.liveBlocks()))
+	require.Equal(t, 6., env.seriesDays())
+	require.Equal(t, []string{"util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.heldDays))
-	require.Equal(t, 1, strings.Count(log.String(), `team=\"late\"`), log.String())
+	require.Equal(t, 1, strings.Count(log.String(), `team=\"home\"`), log.String())
 
-	env.deleteTeam("late", env.startHour, env.startHour+24, env.now)
+	env.deleteTeam("home", env.startHour, env.startHour+24, env.now)
 	env.advance()
 	env.advance()
 	require.Zero(t, testutil.ToFloat64(env.c.metrics.heldDays))
-	require.EqualValues(t, 6*1440+11*60, env.compactMonth(env.c, env.now).Samples)
+	require.EqualValues(t, 5*1440+11*60, env.compactMonth(env.c, env.now).Samples)
 }
 
 // A rule on a label that an earlier deduplication removed destroys nothing that it might match.
@@ -140,7 +140,7 @@ func TestUnsupportedVersion(t *testing.T) {
 // for the metric's existing series.
 func TestBackfillWithDifferentAggregateKind(t *testing.T) {
 	for _, h := range []*histogram.Histogram{nil, tsdbutil.GenerateTestHistogram(1)} {
-		env := newMonthEnv(t, "{} raw 1d, 1h forever")
+		env := newMonthEnv(t, exceptImported)
 		buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range int64(2500) {
 				_, err := app.Append(0, labels.FromStrings("__name__", "util", "team", "imported"), 0,
@@ -156,12 +156,12 @@ func TestBackfillWithDifferentAggregateKind(t *testing.T) {
 
 // Backfilled raw data is kept until its downsampled block has been verified.
 func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env := newMonthEnv(t, exceptImported)
 	env.uploadSeries(int(env.startHour), 24, "util/imported")
 	env.c.owns = func(key string) bool {
 		return !strings.Contains(key, "/retention/") && !strings.Contains(key, "/month/")
 	}
-	env.compactAt(env.c, env.now)
+	env.applyRules("{} raw 1d, 1h forever")
 	object := env.retained(hour)[0].Objects(tenant)[1]
 	require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
 	env.c.owns = func(string) bool { return true }
@@ -187,7 +187,7 @@ func TestBackfillAfterTombstone(t *testing.T) {
 
 // A temporarily misconfigured replica label must not drop aggregates when backfill is merged.
 func TestBackfillWithWrongReplicaLabel(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env := newMonthEnv(t, "util raw 1d, 1h forever")
 	env.c.replicaLabels = func(string) []string { return []string{"team"} }
 	env.uploadSeries(int(env.startHour), 48, "other/home")
 	env.advance()

@@ -130,7 +130,7 @@ func TestRetentionRuleChange(t *testing.T) {
 
 // Backfill must not resurrect purged aggregates after their tombstone is removed.
 func TestBackfillAfterPurge(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env := newMonthEnv(t, exceptImported)
 	for i, team := range []string{"guests", "secret"} {
 		env.deleteTeam(team, env.startHour, env.startHour+48, env.now)
 		env.advance()
@@ -144,7 +144,7 @@ func TestBackfillAfterPurge(t *testing.T) {
 // A corrupt monthly block whose raw data has expired cannot be rebuilt. Until an operator restores it, backfill must
 // not replace it, and the tombstones that apply to it must be kept.
 func TestMonthlyBlockRestored(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env := newMonthEnv(t, exceptImported)
 	object := env.compactMonth(env.c, env.now).Objects(tenant)[1]
 	saved, err := env.bucket.Get(t.Context(), object)
 	require.NoError(t, err)
@@ -172,13 +172,13 @@ func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 	require.Equal(t, 2., env.seriesDays(), "retention must still apply")
 }
 
-// Backfill into a day whose raw data has expired adds new series and keeps the aggregates of existing ones.
+// Backfill into a day on which other series have expired keeps their aggregates.
 func TestBackfillAfterExpiry(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env := newMonthEnv(t, exceptImported)
 	env.uploadSeries(int(env.startHour), 48, "util/imported")
 	env.advance()
 	require.Equal(t, 8., env.seriesDays())
-	require.Empty(t, env.seriesIn(env.liveBlocks()))
+	require.Equal(t, []string{"util/imported"}, env.seriesIn(env.liveBlocks()))
 }
 
 // If an operator deletes a downsampled block after its raw data has expired, the compactor can only build an empty

@@ -94,13 +94,13 @@ func TestRetention(t *testing.T) {
 	compactAfter(15)
 	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
 
-	env.uploadSeries(2, 2, "debug/imported", "util/imported")
+	env.uploadSeries(2, 2, "util/imported")
 	compactAfter(16)
 	require.Len(t, env.liveBlocks(), 1)
 	require.Equal(t, []string{"util/guests", "util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, map[time.Duration][]string{
 		res5m: {"util/home", "util/imported"},
-		res1h: {"debug/home", "debug/imported", "util/guests", "util/home", "util/imported"},
+		res1h: {"debug/home", "util/guests", "util/home", "util/imported"},
 	}, env.seriesByResolution())
 
 	compactAfter(38)

@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"fmt"
 	"math"
 	"math/rand/v2"
 	"net/url"
@@ -88,10 +89,8 @@ func TestBackfillExpiredSeries(t *testing.T) {
 	for range 2 {
 		l.compactAll()
 		l.requireSum(`count_over_time(x{node="a"}[2d])`, 720)
-		l.requireSum(`count_over_time(x{node="b"}[2d])`, 1440)
-		const late = "arrived after the day's raw samples had expired"
-		require.Contains(t, l.queryAt(48*hour, "count_over_time(x[2d])").Body, late)
-		require.NotContains(t, l.queryAt(48*hour, `count_over_time(x{node="b"}[2d])`).Body, late)
+		l.requireSum(`count_over_time(x{node="b"}[2d])`, 0) // It matches the expired selector too.
+		require.Contains(t, fmt.Sprint(l.queryAt(48*hour, "count_over_time(x[2d])").Warnings), "predates a backfill")
 		form := url.Values{
 			"query": {`count_over_time(x{node="a"}[2d])`}, "time": {strconv.FormatInt((midnight+48*hour)/1000, 10)},
 			"max_source_resolution": {"0s"},
@@ -100,35 +99,20 @@ func TestBackfillExpiredSeries(t *testing.T) {
 	}
 }
 
-// A new series in an expired day is visible at once and at every later stage, even if the day arrives in two parts.
-func TestBackfillVisibleBeforeCompaction(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+// A series whose selector has not expired can be backfilled. Until it is compacted, queries that also select expired
+// series warn that they may lack it.
+func TestBackfillBesideExpiredSeries(t *testing.T) {
+	l := newLifecycle(t, `{cluster="a"} raw 1d, 1h forever`)
 	l.upload(0, 48*hour, minute, 1, "x", "cluster", "a")
 	l.compactAll()
-	check := func(minutes float64) {
-		t.Helper()
-		l.setRetention(400, l.rules...)
-		l.requireSum("count_over_time(x[2d])", 2880+minutes)
-		l.requireSum(`sum_over_time(x{cluster="b"}[2d])`, 7*minutes)
-		l.requireSum("quantile_over_time(0.5, x[2d])", 8)
-		l.requireSum("sum_over_time((x > bool 5)[2d:1m])", minutes)
-		l.requireSum("count_over_time(y[2d])", minutes)
-		l.requireSum(`count_over_time({cluster="b",__name__!="y"}[2d])`, minutes)
-		require.NotContains(t, l.queryAt(48*hour, "count_over_time(x[2d])").Body, "arrived after")
-	}
-	for i := range int64(2) {
-		l.upload(i*12*hour, (i+1)*12*hour, minute, 7, "x", "cluster", "b")
-		l.upload(i*12*hour, (i+1)*12*hour, minute, 7, "y", "cluster", "b")
-		check(float64(i+1) * 720)
-		l.now = time.Now().Add(-10 * 24 * time.Hour) // Compact within the grace period that follows the upload.
-		l.compact(unlimitedUploads, 0)
-		check(float64(i+1) * 720)
-	}
+	l.upload(0, 12*hour, minute, 7, "x", "cluster", "b")
+	l.setRetention(400, l.rules...)
+	l.requireSum(`count_over_time(x{cluster="b"}[2d])`, 720)
+	l.requireSum("count_over_time(x[2d])", 2880)
+	require.Contains(t, fmt.Sprint(l.queryAt(48*hour, "count_over_time(x[2d])").Warnings), "predates a backfill")
 	l.compactAll()
-	check(1440)
-	raw, err := catalog.List(t.Context(), l.Bucket, testTenant, nil)
-	require.NoError(t, err)
-	require.Zero(t, catalog.Live(raw)[0].Samples, "the raw samples must have expired by now")
+	l.requireSum("count_over_time(x[2d])", 2880+720)
+	require.Empty(t, l.queryAt(48*hour, "count_over_time(x[2d])").Warnings)
 }
 
 // Uploading expired samples again must not count them twice.
@@ -160,7 +144,7 @@ func TestDeleteByReplicaLabel(t *testing.T) {
 
 // A backfill while "node" is mistakenly a replica label must not merge the aggregates of different nodes.
 func TestBackfillWrongReplicaLabel(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+	l := newLifecycle(t, "x raw 1d, 1h forever")
 	for _, n := range []string{"a", "b", "c"} {
 		l.upload(0, 24*hour, minute, 1, "x", "node", n)
 	}
@@ -174,7 +158,7 @@ func TestBackfillWrongReplicaLabel(t *testing.T) {
 }
 
 func TestBackfillHistogramStaleMarker(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+	l := newLifecycle(t, `{__name__!="x",node!="b"} raw 1d, 1h forever`)
 	l.upload(0, 12*hour, minute, nativeHistograms, "h")
 	l.upload(0, 12*hour, minute, 1, "secret")
 	l.compactAll()
@@ -277,13 +261,14 @@ func TestMonthlyBlockWrongReplicaLabel(t *testing.T) {
 
 // Remote writes for an expired day are visible, or reported, while only the ingester has them.
 func TestBackfillInIngester(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+	l := newLifecycle(t, `{cluster="a"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, minute, 1, "x", "cluster", "a")
 	l.compactAll()
 	queriertest.Fill(t, l.Ingester.DB, queriertest.Combine(
 		queriertest.Sample(midnight+hour, 1, nil, "x", "cluster", "a"),
 		queriertest.Sample(midnight+hour, 1, nil, "x", "cluster", "b"),
 	))
-	l.requireSum("count_over_time(x[2d])", 1440+1)
-	require.Contains(t, l.queryAt(48*hour, "count_over_time(x[2d])").Body, "arrived after")
+	l.requireSum(`count_over_time(x{cluster="b"}[2d])`, 1)
+	l.requireSum("count_over_time(x[2d])", 1440)
+	require.Contains(t, fmt.Sprint(l.queryAt(48*hour, "count_over_time(x[2d])").Warnings), "predates a backfill")
 }

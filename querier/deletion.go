@@ -117,7 +117,7 @@ func (d *Deletion) checkWholeDays(ctx context.Context) error {
 		found := false
 		for _, s := range t.Series {
 			// Include the series that other deletions mask, because those may be canceled.
-			err := d.expiredSeries(d.blocks.Live, m.WithoutTombstones()).EachAggregated(ctx, s, m.TimeRange(),
+			err := d.eachExpired(ctx, d.blocks.Live, m.WithoutTombstones(), s, m.TimeRange(),
 				func(labels.Labels, int64, int64) { found = true })
 			if err != nil {
 				return err
@@ -141,9 +141,14 @@ func (d *Deletion) checkWholeDays(ctx context.Context) error {
 		"have expired, and the remaining aggregates cannot be split; %s", advice)
 }
 
-// expiredSeries returns the series of the downsampled day m whose samples have expired from the raw blocks.
-func (d *Deletion) expiredSeries(raw []*block.Manifest, m *block.Manifest) *scan.ExpiredSeries {
-	return d.reader.ExpiredSeries(d.tenant, m.TimeRange(), raw, []*block.Manifest{m}, d.replicaLabels)
+// eachExpired calls f for the series of the downsampled day m whose samples have expired from the raw blocks; see
+// scan.Reader.EachAggregated.
+func (d *Deletion) eachExpired(
+	ctx context.Context, raw []*block.Manifest, m *block.Manifest, sel block.Selector, tr block.TimeRange,
+	f func(ls labels.Labels, first, last int64),
+) error {
+	expired := catalog.ExpiredSeries(m.TimeRange(), raw, []*block.Manifest{m}, sel)
+	return d.reader.EachAggregated(ctx, d.tenant, m, sel, expired, tr, f)
 }
 
 // rangeParams formats tr as parameters of the HTTP API.
@@ -261,7 +266,7 @@ func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block
 			return asAPIError(ctx, err)
 		}
 		for _, m := range block.Overlapping(s.aggregated, tr.From, tr.To) {
-			if err := s.expiredSeries(s.blocks.Live, m).EachAggregated(ctx, sel, tr, s.add); err != nil {
+			if err := s.eachExpired(ctx, s.blocks.Live, m, sel, tr, s.add); err != nil {
 				return err
 			}
 		}
@@ -293,7 +298,7 @@ func (s *survey) addExpired(ctx context.Context) error {
 			switch {
 			case len(hidden) == 0:
 			case isDownsampled(m):
-				err = s.expiredSeries(raw, m).EachAggregated(ctx, sel, tr, add)
+				err = s.eachExpired(ctx, raw, m, sel, tr, add)
 			default:
 				err = s.readRaw(ctx, s.reader.Querier(s.tenant, stored[i:i+1], tr.From, tr.To-1), tr, sel, add)
 			}

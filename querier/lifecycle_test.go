@@ -50,8 +50,10 @@ type lifecycle struct {
 	now     time.Time // the compactor's clock
 	rules   []string
 	present [3][48]bool // by team and hour
-	sealed  [3][2]bool  // by team and day; the raw samples may have expired, which rules out further backfill
-	deleted [3]bool     // by team; if set, check skips the query that needs the daily counts of each value
+	used    [2]bool     // by day; some samples have been uploaded
+	// sealed lists the rules under which the raw samples of each day may have expired, which rules out further backfill.
+	sealed  [2][]retention.Rules
+	deleted [3]bool // by team; if set, check skips the query that needs the daily counts of each value
 }
 
 const (
@@ -71,16 +73,30 @@ func (l *lifecycle) backfill() {
 	tombstones, err := catalog.ListTombstones(l.T.Context(), l.Bucket, testTenant)
 	require.NoError(l.T, err)
 	guests := labelSet("__name__", "x", "team", "guests", "upload", fmt.Sprint(l.rng.Uint64()))
+	own := labelSet("__name__", "x", "team", fmt.Sprint(team))
+	isClosed := func(d int64) bool { return l.isSealed(guests, d) && l.isSealed(own, d) }
+	if isClosed(from/24) && isClosed((to-1)/24) {
+		return
+	}
 	l.Upload(func(app storage.AppenderV2) {
 		for at := from*hour + 1000; at < to*hour; at += hour / samplesPerHour {
-			mustAppend(l.T, app, guests, midnight+at, 2)
-			if !l.sealed[team][at/day] {
+			l.used[at/day] = true
+			if !l.isSealed(guests, at/day) {
+				mustAppend(l.T, app, guests, midnight+at, 2)
+			}
+			if !l.isSealed(own, at/day) {
 				l.present[team][at/hour] = !slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool {
 					return t.From <= midnight+at && midnight+at < t.To && t.Matches(labelSet("team", fmt.Sprint(team)).Get)
 				})
-				mustAppend(l.T, app, labelSet("__name__", "x", "team", fmt.Sprint(team)), midnight+at, 2)
+				mustAppend(l.T, app, own, midnight+at, 2)
 			}
 		}
+	})
+}
+
+func (l *lifecycle) isSealed(ls labels.Labels, d int64) bool {
+	return slices.ContainsFunc(l.sealed[d], func(rules retention.Rules) bool {
+		return rules.RawExpired(ls, midnight+(d+1)*day, l.now) != nil
 	})
 }
 
@@ -133,9 +149,9 @@ func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 		Logger: slog.New(slog.NewTextHandler(l.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
 	})
 	require.NoError(l.T, err)
-	for team, hours := range l.present {
-		for h, present := range hours {
-			l.sealed[team][h/24] = l.sealed[team][h/24] || present && len(rules) > 0
+	for d, used := range l.used {
+		if used {
+			l.sealed[d] = append(l.sealed[d], rules)
 		}
 	}
 	for _, days := range []int{2, 8, 1} {

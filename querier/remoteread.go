@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -49,8 +50,10 @@ func (f *fanout) checkComplete(ctx context.Context, mint, maxt int64, matchers [
 		}
 		expired := m.Resolution == 0 && !m.MayContain(matchers)
 		if m.Resolution > 0 {
-			day := f.compacted.reader.ExpiredSeries(tenantID, m.TimeRange(), blocks.Live, aggregates, replicaLabels)
-			if expired, err = day.Match(ctx, matchers); err != nil {
+			isExpired := catalog.ExpiredSeries(m.TimeRange(), blocks.Live, []*block.Manifest{m}, matchers)
+			err := f.compacted.reader.EachAggregated(ctx, tenantID, m, matchers, isExpired, m.TimeRange(),
+				func(labels.Labels, int64, int64) { expired = true })
+			if err != nil {
 				return err
 			}
 		}

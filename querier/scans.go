@@ -316,20 +316,6 @@ func (l *leaf) open(ctx context.Context) (err error) {
 			return set.Err()
 		}
 	}
-	for _, r := range req.Ranges {
-		if !r.Outdated {
-			continue
-		}
-		q, err := l.o.querier(max(r.TimeRange.From, mint), min(r.TimeRange.To-1, maxt))
-		if err != nil {
-			return err
-		}
-		backfilled, err := l.o.f.compacted.backfilledSeries(ctx, q, &req, r, l.live, &annos)
-		if err != nil {
-			return err
-		}
-		req.StoreSeries = append(req.StoreSeries, backfilled...)
-	}
 	if l.Reader, err = reader.Open(ctx, blocks, req); err == nil {
 		l.annos.Merge(annos)
 	}

@@ -178,6 +178,37 @@ func (c *Compacted) Expired(tr block.TimeRange, matchers []*labels.Matcher) (*bl
 	return nil, len(overlapping) == 0
 }
 
+// ExpiredSeries returns a predicate for the series of a day that may have aggregates but no raw samples, or nil if no
+// series that satisfies matchers can be one. Such a series cannot take new samples, because its aggregates would be
+// replaced by those of the new samples alone. The predicate goes by the selectors that have expired, so it also holds
+// for series that never existed. raw and downsampled are live blocks, sorted by start time.
+func ExpiredSeries(
+	day block.TimeRange, raw, downsampled []*block.Manifest, matchers []*labels.Matcher,
+) func(labels.Labels) bool {
+	raw = block.Overlapping(raw, day.From, day.To)
+	var missing []block.Filter
+	for _, m := range raw {
+		missing = block.UnionFilters(missing, m.Missing(matchers))
+	}
+	if len(raw) == 0 { // The raw block was deleted by hand.
+		missing = []block.Filter{{{Hidden: true}}}
+	}
+	var hidden [][]block.Filter // by downsampled block
+	for _, m := range block.Overlapping(downsampled, day.From, day.To) {
+		if !m.Partial() && m.MayContain(matchers) { // A partial block never stands in for raw samples.
+			hidden = append(hidden, m.Hidden(matchers))
+		}
+	}
+	if len(missing) == 0 || len(hidden) == 0 {
+		return nil
+	}
+	return func(ls labels.Labels) bool {
+		hides := func(f block.Filter) bool { return f.Hides(ls) }
+		retains := func(filters []block.Filter) bool { return !slices.ContainsFunc(filters, hides) }
+		return !retains(missing) && slices.ContainsFunc(hidden, retains)
+	}
+}
+
 // NewCompacted selects the fully compacted blocks among the intact raw and downsampled ones. live holds the raw blocks
 // that queries read. NewCompacted leaves Fallback unset.
 func NewCompacted(raw, live, downsampled []*block.Manifest, replicaLabels []string) Compacted {

@@ -15,15 +15,14 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/catalog"
 )
 
 // retentionCheck sorts the series of one day by what retention does to them.
 type retentionCheck struct {
 	day            block.TimeRange
-	expiredSeries  *scan.ExpiredSeries // Nil if the day has none.
-	outlivedFilter block.Filter        // See retention.Rules.PastAllRetention.
+	isExpired      func(labels.Labels) bool // Nil if no selector has expired on the day.
+	outlivedFilter block.Filter             // See retention.Rules.PastAllRetention.
 
 	expired  seriesTally // Rejected, because only their aggregates remain.
 	outlived seriesTally // Older than every retention period.
@@ -49,7 +48,7 @@ func (t *seriesTally) add(ls labels.Labels) {
 func (im *importer) newRetentionCheck(d dayPlan) *retentionCheck {
 	return &retentionCheck{
 		day:            d.timeRange(),
-		expiredSeries:  im.reader.ExpiredSeries(im.Tenant, d.timeRange(), im.live, im.downsampled, im.ReplicaLabels),
+		isExpired:      catalog.ExpiredSeries(d.timeRange(), im.live, im.downsampled, nil),
 		outlivedFilter: im.Retention.PastAllRetention(d.to, im.Now()),
 	}
 }
@@ -58,7 +57,7 @@ func (im *importer) newRetentionCheck(d dayPlan) *retentionCheck {
 // nothing remains to be imported.
 func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Input) (ok bool, err error) {
 	c := im.newRetentionCheck(d)
-	if c.expiredSeries == nil && c.outlivedFilter == nil {
+	if c.isExpired == nil && c.outlivedFilter == nil {
 		return true, nil
 	}
 	if in.TSDBBlocks, err = c.run(ctx, in.TSDBBlocks); err != nil {
@@ -71,7 +70,7 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 		return c.visible, nil
 	}
 	// The day is only partly imported, so it must not count as done: a later run has to report the rejected series
-	// again, or import them if their aggregates have been deleted.
+	// again, or import them if their aggregates have expired.
 	in.Sources = deriveSources(untimed(in.Sources), fmt.Sprintf("without=%x", c.expired.hash), im.Now())
 	return c.visible && !sourcesOfDay(im.existing, c.day).containsAll(in.Sources), nil
 }
@@ -96,16 +95,10 @@ func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) (ke
 		kept, indexes[view] = append(kept, view), ix
 	}
 	for _, metric := range slices.Sorted(maps.Keys(metrics)) {
-		var expired map[encoding.ID]bool
-		if c.expiredSeries != nil {
-			if expired, err = c.expiredSeries.IDs(ctx, metric); err != nil {
-				return nil, err
-			}
-		}
 		seen := map[uint64]bool{}
 		for view, ix := range indexes {
 			err := eachSeries(ctx, ix, metric, c.day, func(ref storage.SeriesRef, ls labels.Labels) {
-				isExpired := len(expired) > 0 && expired[c.expiredSeries.ID(ls)]
+				isExpired := c.isExpired != nil && c.isExpired(ls)
 				if isExpired {
 					view.omitted[ref] = true
 				}

@@ -25,11 +25,9 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
-	"github.com/varvedb/varve/pkg/rangecache"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -70,12 +68,6 @@ func Run(ctx context.Context, cfg Config) (err error) {
 			return fmt.Errorf("read recorded retention rules: %w", err)
 		}
 	}
-	objects, err := rangecache.New(rangecache.Config{}, im.Bucket, nil, nil)
-	if err != nil {
-		return err
-	}
-	defer objects.Close()
-	im.reader = scan.NewReader(objects, tableCacheBytes, nil)
 	if err := im.replan(ctx); err != nil {
 		return err
 	}
@@ -117,9 +109,6 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	return errors.Join(im.corruptionError(), im.reportRetention())
 }
 
-// tableCacheBytes limits the memory used to cache the series labels of the tenant's blocks.
-const tableCacheBytes = 64 << 20
-
 type importer struct {
 	Config
 	diverted atomic.Int64 // Out-of-range readings in the TSDB blocks opened so far.
@@ -127,7 +116,6 @@ type importer struct {
 	workDir      string
 	sourceBlocks map[ulid.ULID]*sourceBlock
 	manifestErr  error // Corrupt manifests in the destination.
-	reader       *scan.Reader
 	// The tenant's complete raw blocks, those of them that are live, and its current downsampled blocks.
 	existing, live, downsampled []*block.Manifest
 	// tombstones are the tenant's deletions at the start of the import, except canceled ones. Imported blocks list them

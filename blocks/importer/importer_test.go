@@ -518,26 +518,16 @@ func TestImportExpiredSeries(t *testing.T) {
 	for i := range 2 {
 		env.Now = func() time.Time { return baseTime.AddDate(1, 0, i) }
 		err := env.run(second, "")
-		require.ErrorContains(t, err, "2025-06-15: 2 series whose raw samples have expired")
-		require.ErrorContains(t, err, `{__name__="util", gpu="0", replica="b"}`)
+		require.ErrorContains(t, err, "2025-06-15: 4 series matching a retention rule")
+		require.ErrorContains(t, err, `{__name__="new", replica="b"}`, "even a series that did not exist")
 		require.Equal(t, map[string]int{
-			"15 util{gpu=1,replica=b}": 72, "15 new{replica=b}": 72, "16 new{replica=b}": 12, "16 gone{replica=b}": 12,
-			"16 util{gpu=0,replica=b}": 12, "16 util{gpu=1,replica=b}": 12,
+			"16 new{replica=b}": 12, "16 gone{replica=b}": 12, "16 util{gpu=0,replica=b}": 12, "16 util{gpu=1,replica=b}": 12,
 		}, env.sampleCounts())
 		if i > 0 {
 			require.Equal(t, objects, env.objects())
 		}
 		objects = env.objects()
 	}
-
-	// Deleting the aggregates makes way for the import, but only once the deletion cannot bring them back.
-	selectors := []block.Selector{block.MetricSelector("util"), block.MetricSelector("gone")}
-	tomb, err := block.NewTombstone(0, env.Now().UnixMilli(), env.Now(), time.Hour, selectors...)
-	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
-	require.ErrorContains(t, env.run(second, ""), "2 series whose raw samples have expired")
-	require.NoError(t, catalog.CommitTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
-	require.NoError(t, env.run(second, ""))
 }
 
 // Data that is older than every retention period is reported, whether the rules are given or found in the bucket.

@@ -23,7 +23,7 @@ func (im *importer) printPlan() {
 		im.printf("%s  %s, %s", cliutil.Day(d.from), cliutil.Plural(len(d.blocks), "block"), cliutil.Bytes(d.bytes))
 		bytes += d.bytes
 		c := im.newRetentionCheck(d)
-		if c.expiredSeries != nil {
+		if c.isExpired != nil {
 			im.printf("  series whose raw samples of this day have expired would be rejected")
 		}
 		if c.outlivedFilter != nil {
@@ -118,8 +118,7 @@ func (im *importer) reportRetention() error {
 	}
 	for _, c := range im.checks {
 		if c.expired.n > 0 {
-			reject(c, c.expired.describe("whose raw samples have expired, so that their aggregates cannot be updated"))
-			im.printf("to replace such series, delete them for the whole day and call clean_tombstones first")
+			reject(c, c.expired.describe("matching a retention rule under which the day's raw samples have expired"))
 		}
 		switch outlived := c.outlived.describe("older than every retention period (--retention)"); {
 		case c.outlived.n == 0:

@@ -32,8 +32,6 @@ type Range struct {
 	// Coarse is set if the query is not aligned to the block's intervals and no finer data exists, so that its ranges
 	// are widened.
 	Coarse bool
-	// Outdated is set if the day may have raw samples that the downsampled block lacks.
-	Outdated bool
 	// Shard selects series by their stored IDs.
 	Shard encoding.Shard
 

@@ -119,23 +119,6 @@ func (t *SeriesTable) UncachedLabelSets(ctx context.Context) (*encoding.LabelSet
 	return readPart(ctx, t, t.ReadLabelSets)
 }
 
-// IDsBy returns the result of hash for each row. It is cached under key, which must uniquely identify the function.
-func (t *SeriesTable) IDsBy(
-	ctx context.Context, key string, hash func(labels.Labels) encoding.ID,
-) ([]encoding.ID, error) {
-	return getOrLoad(ctx, t.reader, t.object+" ids "+key, func() ([]encoding.ID, int64, error) {
-		sets, err := t.LabelSets(ctx)
-		if err != nil {
-			return nil, 0, err
-		}
-		ids, builder := make([]encoding.ID, len(t.IDs)), labels.NewScratchBuilder(32)
-		for row := range ids {
-			ids[row] = hash(sets.Labels(&builder, "", uint32(row)))
-		}
-		return ids, int64(len(ids)) * 16, nil
-	})
-}
-
 // AliasedIDs returns the ID that each row would have if its labels were renamed by the {from, to} pairs in names.
 func (t *SeriesTable) AliasedIDs(ctx context.Context, names [][2]string) ([]encoding.ID, error) {
 	if !slices.ContainsFunc(names, func(pair [2]string) bool { return t.Has(pair[0]) }) {

@@ -197,21 +197,19 @@ func metricMasked(m *block.Manifest, metric string) bool {
 	})
 }
 
-// EachAggregated calls f for the expired series that satisfy matchers and have unmasked aggregates within tr. first and
-// last are the timestamps of the first and last sample in those aggregates, in Unix milliseconds. f may be called
-// several times for a series. e may be nil.
-func (e *ExpiredSeries) EachAggregated(
-	ctx context.Context, matchers []*labels.Matcher, tr block.TimeRange, f func(ls labels.Labels, first, last int64),
+// EachAggregated calls f for the series of the downsampled block m that satisfy matchers and include, and have unmasked
+// aggregates within tr. first and last are the timestamps of the first and last sample in those aggregates, in Unix
+// milliseconds. f may be called several times for a series. A nil include selects nothing.
+func (r *Reader) EachAggregated(
+	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher, include func(labels.Labels) bool,
+	tr block.TimeRange, f func(ls labels.Labels, first, last int64),
 ) error {
-	if e == nil || !slices.ContainsFunc(e.raw, func(m *block.Manifest) bool { return len(m.Missing(matchers)) > 0 }) {
+	if include == nil {
 		return nil
 	}
 	columns := slices.Sorted(slices.Values([]encoding.Column{encoding.Count, encoding.FirstTime, encoding.LastTime}))
-	var ranges []Range
-	for _, m := range e.downsampled {
-		ranges = append(ranges, Range{TimeRange: m.TimeRange(), Manifest: m, Columns: columns, Histograms: true})
-	}
-	sources, err := e.reader.Sources(ctx, e.tenant, matchers, ranges, math.MinInt64, MaxTime, true)
+	ranges := []Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: columns, Histograms: true}}
+	sources, err := r.Sources(ctx, tenant, matchers, ranges, math.MinInt64, MaxTime, true)
 	if err != nil {
 		return err
 	}
@@ -221,18 +219,18 @@ func (e *ExpiredSeries) EachAggregated(
 		if err != nil {
 			return err
 		}
-		expired, err := e.rowRanges(ctx, src)
-		if err != nil {
-			return err
-		}
 		cursor := src.Cursor(ctx)
-		for _, rr := range expired {
+		for _, rr := range src.Series {
+			ls := sets.Labels(&builder, src.Metric, rr.Row)
+			if !include(ls) {
+				continue
+			}
 			first, last, err := cursor.extent(rr, tr)
 			if err != nil {
 				return err
 			}
 			if first <= last {
-				f(sets.Labels(&builder, src.Metric, rr.Row), first, last)
+				f(ls, first, last)
 			}
 		}
 		cursor.Close()
@@ -266,4 +264,21 @@ func (c *Cursor) extent(rr RowRange, tr block.TimeRange) (first, last int64, err
 		}
 	}
 	return first, last, nil
+}
+
+// hasRows reports whether rr has unmasked rows within the scan range. File metadata does not tell for a day of a
+// monthly block, or if tombstones apply.
+func (c *Cursor) hasRows(rr RowRange) (_ bool, err error) {
+	s := c.src
+	switch {
+	case !s.manifest.IsPartOfMonth() && !s.Masked(), s.Scale == encoding.ChunkScale && s.Resolution() == 0:
+		return true, nil
+	case s.Scale == encoding.ChunkScale:
+		points, err := c.Histograms(rr, nil)
+		return len(points) > 0, err
+	}
+	c.times, err = c.readTimes(rr, math.MinInt64, MaxTime, c.times[:0])
+	columns := [][]int64{c.times}
+	s.dropMasked(rr.Row, 0, columns)
+	return len(columns[0]) > 0, err
 }

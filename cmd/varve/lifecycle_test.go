@@ -522,7 +522,7 @@ func (b *crashingBucket) Delete(ctx context.Context, name string) error {
 func seconds(ms int64) string { return fmt.Sprintf("%.3f", float64(ms)/1000) }
 
 // query returns the points of a matrix result. Their IDs have the given metric name.
-func (s *simulation) query(path, name string, params url.Values) map[sampleID]float64 {
+func (s *simulation) query(path, name string, params url.Values) (_ map[sampleID]float64, outdated bool) {
 	params.Set("aliases", "false")
 	resp := s.post(path, params, nil)
 	require.Equal(s.t, http.StatusOK, resp.Code, "%v: %s", params, resp.Body)
@@ -544,7 +544,7 @@ func (s *simulation) query(path, name string, params url.Values) map[sampleID]fl
 			points[sampleID{name, r.Metric["team"], r.Metric["prometheus_replica"], t * 1000}] = v
 		}
 	}
-	return points
+	return points, strings.Contains(resp.Body.String(), "predates a backfill")
 }
 
 func (s *simulation) check() {
@@ -560,7 +560,7 @@ var earliest = simulationStart.Add(-50 * day).Truncate(day)
 
 func (s *simulation) checkRaw(name string) {
 	want := s.visible(name, true)
-	got := s.query("/api/v1/query", name, url.Values{
+	got, _ := s.query("/api/v1/query", name, url.Values{
 		"query": {fmt.Sprintf("%s[%ds]", name, s.now.Sub(earliest)/time.Second)}, "time": {seconds(s.now.UnixMilli())},
 		"max_source_resolution": {"0s"},
 	})
@@ -579,22 +579,25 @@ func (s *simulation) checkRaw(name string) {
 // checkAggregates checks the number and the sum of the samples in each step.
 func (s *simulation) checkAggregates(name string, step time.Duration) {
 	visible := s.visible(name, false)
+	hasExpired := func(t int64) bool { return slices.ContainsFunc(s.series(t), s.mayLackRaw) }
 	for function, weight := range map[string]func(sampleID) float64{
 		"count_over_time": func(sampleID) float64 { return 1 }, "sum_over_time": sampleID.value,
 	} {
+		query := fmt.Sprintf("%s(%s[%ds])", function, name, step/time.Second)
+		got, outdated := s.query("/api/v1/query_range", name, url.Values{
+			"query": {query}, "step": {seconds(step.Milliseconds())},
+			"start": {seconds(earliest.UnixMilli())}, "end": {seconds(s.now.Add(day).UnixMilli())},
+		})
 		least, most := map[sampleID]float64{}, map[sampleID]float64{}
 		for id, required := range visible {
+			// With a warning, a day on which some series has expired may lack its latest changes.
+			required = required && (!outdated || !hasExpired(id.t))
 			w := weight(id)
 			id.t = (id.t + step.Milliseconds() - 1) / step.Milliseconds() * step.Milliseconds()
 			if most[id] += w; required {
 				least[id] += w
 			}
 		}
-		query := fmt.Sprintf("%s(%s[%ds])", function, name, step/time.Second)
-		got := s.query("/api/v1/query_range", name, url.Values{
-			"query": {query}, "step": {seconds(step.Milliseconds())},
-			"start": {seconds(earliest.UnixMilli())}, "end": {seconds(s.now.Add(day).UnixMilli())},
-		})
 		for _, points := range []map[sampleID]float64{got, least} {
 			for id := range points {
 				if got[id] < least[id] || got[id] > most[id] {

@@ -14,6 +14,8 @@ type storeModel struct {
 	now     time.Time
 	rules   []modelRule
 	samples map[sampleID]*sampleState
+	// applied lists the rules under which the store was allowed to destroy data, and when.
+	applied []storeModel
 }
 
 // sampleID identifies a sample as one HA replica sent it.
@@ -86,6 +88,7 @@ func (m *storeModel) cancel(deletion string) {
 
 // compact allows the store to destroy what expired more than a week ago.
 func (m *storeModel) compact() {
+	m.applied = append(m.applied, storeModel{now: m.now.Add(-7 * day), rules: slices.Clone(m.rules)})
 	for id, s := range m.samples {
 		raw, aggregates := m.expired(id, m.now.Add(-7*day))
 		s.rawLost, s.lost = s.rawLost || raw, s.lost || aggregates
@@ -108,14 +111,10 @@ func (m *storeModel) visible(name string, raw bool) map[sampleID]bool {
 	return required
 }
 
-// mayLackRaw reports whether any raw sample of a series may be hidden or destroyed on the day of id.
+// mayLackRaw reports whether the raw samples of a series may be hidden or destroyed on the day of id, if it has any.
 func (m *storeModel) mayLackRaw(id sampleID) bool {
-	for other, s := range m.samples {
-		if s.rawLost && other.name == id.name && other.team == id.team &&
-			other.t/day.Milliseconds() == id.t/day.Milliseconds() {
-			return true
-		}
-	}
-	raw, _ := m.expired(id, m.now)
-	return raw
+	return slices.ContainsFunc(append(slices.Clip(m.applied), *m), func(past storeModel) bool {
+		raw, _ := past.expired(id, past.now)
+		return raw
+	})
 }

@@ -154,7 +154,6 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 			req.Note(c.TimeRange, req.whyNotCoarser(c, r, len(blocks.Downsampled), histograms))
 		}
 		if r.Manifest != nil {
-			r.Outdated = c.fallback && (!slices.Contains(clean, c.TimeRange) || !r.SupersedesAll(blocks.Live))
 			chosen = append(chosen, r)
 			req.annotate(&annos, r, c)
 		}
@@ -183,8 +182,9 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c candidates) {
 	if c.fallback {
 		annos.Add(fmt.Errorf("%w: raw samples of %s have expired, and some downsampled data predates "+
-			"a backfill, a deletion or a change to --deduplication.replica-label",
-			annotations.PromQLInfo, block.Selector(req.Matchers)))
+			"a backfill, a deletion or a change to --deduplication.replica-label; "+
+			"set max_source_resolution=0s to read the raw samples that remain",
+			annotations.PromQLWarning, block.Selector(req.Matchers)))
 	}
 	if r.HasHAReplicas(req.ReplicaLabels) {
 		annos.Add(fmt.Errorf("%w: raw samples of %s expired before the current replica labels were configured; "+
@@ -259,7 +259,8 @@ func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
 	if r.Manifest == nil {
 		return scanRanges
 	}
-	if n := len(scanRanges); n > 0 && scanRanges[n-1].TimeRange.To == r.TimeRange.From && sameMode(scanRanges[n-1], r) {
+	n := len(scanRanges)
+	if n > 0 && scanRanges[n-1].TimeRange.To == r.TimeRange.From && scanRanges[n-1].Coarse == r.Coarse {
 		last, merged := &scanRanges[n-1], r.Manifest
 		if last.Manifest != r.Manifest {
 			merged = last.Join(r.Manifest)
@@ -270,10 +271,6 @@ func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
 		}
 	}
 	return append(scanRanges, r)
-}
-
-func sameMode(a, b scan.Range) bool {
-	return a.Coarse == b.Coarse && !a.Outdated && !b.Outdated
 }
 
 // isAligned reports whether all ranges of the window start and end on multiples of width within s, so that aggregates

@@ -442,9 +442,6 @@ func describeRange(r scan.Range) string {
 	case r.Boundary:
 		text += " and boundary samples"
 	}
-	if r.Outdated {
-		text += " and backfilled samples"
-	}
 	if r.Coarse {
 		text += ", approximate"
 	}

@@ -1,7 +1,6 @@
 package plan
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/prometheus/common/model"
@@ -22,7 +21,7 @@ type Request struct {
 	*Scan
 	Tenant      string
 	Ranges      []scan.Range  // set by Plan; sorted by time
-	StoreSeries []StoreSeries // data for the time that Ranges does not cover, and replacements for Outdated ranges
+	StoreSeries []StoreSeries // data for the time that Ranges does not cover
 	// Aliases lists the other names that the metric is stored under.
 	Aliases []alias.Alias
 	// MixedTypes is set if a metric is known to have series of floats as well as of native histograms.
@@ -149,17 +148,4 @@ func HasAliases(aliases []alias.Alias, blocks catalog.Compacted, ranges []block.
 		}
 	}
 	return false
-}
-
-// IDKey identifies the function that IDFunc returns, for caching its results.
-func (req *Request) IDKey() string {
-	return fmt.Sprintf("%q %v", req.ReplicaLabels, req.Spellings)
-}
-
-// IDFunc returns a function that computes series IDs, ignoring replica labels and normalizing aliased label names. The
-// function is not safe for concurrent use.
-func (req *Request) IDFunc() func(labels.Labels) encoding.ID {
-	hasher := encoding.Hasher{Without: req.ReplicaLabels}
-	spellings := req.Spellings
-	return func(ls labels.Labels) encoding.ID { return hasher.ID(spellings.Normalize(ls)) }
 }

@@ -33,11 +33,11 @@ func (rd *Reader) storedAs(s rowRange) storedSeries {
 
 // assignIDs computes series IDs where there are none, or where aliases must map to the same series.
 func (rd *Reader) assignIDs(ctx context.Context) error {
-	normalized := rd.IDFunc()
+	var hasher encoding.Hasher
 	rd.storeIDs = make([]encoding.ID, 0, len(rd.StoreSeries))
 	for i, s := range rd.StoreSeries {
 		if rd.normalizes(rowRange{Source: ^int32(i)}) {
-			rd.storeIDs = append(rd.storeIDs, normalized(s.Labels()))
+			rd.storeIDs = append(rd.storeIDs, hasher.ID(rd.Spellings.Normalize(s.Labels())))
 		} else {
 			rd.storeIDs = append(rd.storeIDs, s.ID())
 		}

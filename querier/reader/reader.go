@@ -208,27 +208,6 @@ func (rd *Reader) Annotations() (annos annotations.Annotations) {
 	return annos
 }
 
-// dropOutdated removes the series of outdated blocks for which StoreSeries has the day's raw samples.
-func (rd *Reader) dropOutdated() {
-	if !slices.ContainsFunc(rd.Ranges, func(r scan.Range) bool { return r.Outdated }) {
-		return
-	}
-	type seriesDay struct {
-		metric string
-		id     encoding.ID
-		from   int64
-	}
-	replaced := map[seriesDay]bool{}
-	for i, s := range rd.StoreSeries {
-		replaced[seriesDay{rd.metric(rowRange{Source: ^int32(i)}), rd.storeIDs[i], s.From}] = true
-	}
-	for _, s := range rd.sources {
-		s.Series = slices.DeleteFunc(s.Series, func(r rowRange) bool {
-			return replaced[seriesDay{rd.metric(r), r.ID, r.From}]
-		})
-	}
-}
-
 // open finds the selected series and orders them.
 func (rd *Reader) open(ctx context.Context) error {
 	rd.restrictToShard()
@@ -252,7 +231,6 @@ func (rd *Reader) open(ctx context.Context) error {
 		return err
 	}
 	rd.openTables(ctx)
-	rd.dropOutdated()
 	rd.groupByMetric()
 	return nil
 }

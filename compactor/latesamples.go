@@ -4,15 +4,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 )
 
-// holdBackLateSamples returns the merges that add no samples to a series whose raw samples have expired. The importer
-// rejects such samples, but an ingester can still upload them. Merging them would pass them off as the complete series
-// and replace its aggregates, so their day stays as it is until the aggregates expire or an operator intervenes.
+// holdBackLateSamples returns the merges that add no samples to a selector whose raw samples have expired. Ingesters
+// and the importer reject such samples, but an ingester that was down for a week can still upload some that it has
+// acknowledged. Merging them would pass them off as the complete series and replace its aggregates, so their day stays
+// as it is until the aggregates expire or an operator intervenes.
 func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merges []mergeJob) ([]mergeJob, error) {
 	var errs []error
 	known := t.state.lateSamples
@@ -51,12 +57,13 @@ func (c *Compactor) findLateSamples(
 		return false, err
 	}
 	defer closeReader()
-	expired := reader.ExpiredSeries(t.name, j.TimeRange, j.inputs, downsampled, t.replicaLabels)
-	if expired == nil {
-		return false, nil
-	}
-	for _, m := range j.inputs {
-		example, err := expired.FirstIn(ctx, m)
+	for i, m := range j.inputs {
+		others := slices.Delete(slices.Clone(j.inputs), i, i+1)
+		expired := catalog.ExpiredSeries(j.TimeRange, others, downsampled, nil)
+		if expired == nil || len(others) == 0 {
+			continue
+		}
+		example, err := findSeries(ctx, reader.Querier(t.name, j.inputs[i:i+1], m.From, m.To-1), expired)
 		if err != nil {
 			return false, err
 		}
@@ -68,4 +75,16 @@ func (c *Compactor) findLateSamples(
 		}
 	}
 	return found, nil
+}
+
+// findSeries returns the first series of q that satisfies f, or empty labels. It closes q.
+func findSeries(ctx context.Context, q storage.Querier, f func(labels.Labels) bool) (labels.Labels, error) {
+	defer q.Close()
+	set := q.Select(ctx, false, &storage.SelectHints{Start: math.MinInt64, End: math.MaxInt64, Func: "series"})
+	for set.Next() {
+		if ls := set.At().Labels(); f(ls) {
+			return ls.Copy(), nil
+		}
+	}
+	return labels.EmptyLabels(), set.Err()
 }
