@@ -106,27 +106,6 @@ func TestDownsamplingBudget(t *testing.T) {
 	}
 }
 
-// The files of a day with a few GPUs and long scrape intervals are mostly overhead, which a monthly block shares.
-func TestSmallDaysShareBlocks(t *testing.T) {
-	series, err := realdata.Load("dcgm-sparse")
-	require.NoError(t, err)
-	month := block.MonthRange(time.Date(2025, time.February, 1, 0, 0, 0, 0, time.UTC).UnixMilli())
-	series = realdata.Between(series, month.From, month.To)
-	_, _, samples := realdata.Bounds(series)
-	env := newBudgetedEnv(t, series)
-	daily, c := env.storedBytes(env.liveBlocks()...), env.newCompactor(afterWait)
-	env.compactAt(c, afterWait)
-	env.compactAt(c, afterWait.Add(3*time.Hour))
-	raw, downsampled := env.storedBytes(env.liveBlocks()...), env.storedBytes(env.downsampledBlocks()...)
-	t.Logf("B/sample: daily raw blocks %.2f, monthly raw block %.2f, all resolutions %.2f",
-		float64(daily)/float64(samples), float64(raw)/float64(samples), float64(raw+downsampled)/float64(samples))
-	require.Less(t, raw, daily*3/4)
-	require.LessOrEqual(t, downsampled, raw)
-	for _, m := range slices.Concat(env.liveBlocks(), env.downsampledBlocks()) {
-		require.Equal(t, month, m.WholeBlock().TimeRange())
-	}
-}
-
 // Raw samples expire only if the resolutions that replace them take less space, and the preview says the same.
 func TestRetentionOfOmittedMetrics(t *testing.T) {
 	for _, c := range []struct {

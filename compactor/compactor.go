@@ -18,7 +18,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
@@ -71,7 +70,6 @@ type tenantState struct {
 	deletionCandidates map[string]deletionCandidate // By object name.
 	masksData          map[string]bool              // Whether a block has data that a tombstone masks, by pair.
 	leftIngesters      map[ulid.ULID]bool           // Tombstones whose samples no ingester had before the last listing.
-	closedMonths       []string                     // Keys of month jobs that failed with build.ErrReplicaChanged.
 	reclaimable        map[string]int64             // Bytes that a retention filter would free, by block and filter.
 
 	lateSamples map[string]bool   // Whether a merge would add samples to an expired series, by its blocks.
@@ -284,7 +282,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	jobs = append(jobs, full...)
 	rewrites := slices.Concat(purges, expired)
 	for _, j := range rewrites {
-		if j.RewriteUnit() == j.Manifest { // The others are rewritten together by a monthJob.
+		if !j.IsPartOfMonth() { // The others are rewritten together by a monthJob.
 			jobs = append(jobs, j)
 		}
 	}
@@ -294,12 +292,6 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	for _, deduplicated := range []bool{true, false} {
 		include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
 		jobs = append(jobs, planMonths(t.awaitedRaw(), usable, include, rewrites, c.now())...)
-	}
-	fine := slices.DeleteFunc(retainedDownsampled(t.downsampled, t.replicaLabels), func(m *block.Manifest) bool {
-		return m.Resolution != downsample.Resolutions[0].Width
-	})
-	for _, blocks := range [][]*block.Manifest{t.raw.Live, fine} {
-		jobs = append(jobs, planSmallMonths(t, blocks, c.cfg.WaitPeriod, c.now())...)
 	}
 	return jobs, errors.Join(mergeErr, purgeErr, retentionErr, fullErr)
 }

@@ -27,11 +27,7 @@ func (j downsampleJob) key() string      { return fmt.Sprintf("downsample/%d", j
 func (j downsampleJob) describe() string { return "downsample block " + j.day.Name() }
 
 func (j downsampleJob) run(ctx context.Context, c *Compactor, t *tenantView, w *workspace) error {
-	b, err := w.extractDay(ctx, w.open(j.day)[0]) // The size budget and the series table are those of one day.
-	if err != nil {
-		return err
-	}
-	return c.writeResolutions(ctx, w, b, j.resolutions, j.complete, t.downsampled)
+	return c.writeResolutions(ctx, w, w.open(j.day)[0], j.resolutions, j.complete, t.downsampled)
 }
 
 // alignedResolutions returns the resolutions whose intervals align with both ends of m.

@@ -1,42 +1,33 @@
 package compactor
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/blocks/scan"
 )
 
-// monthJob combines a month's daily blocks of one resolution into one block.
+// monthJob combines a month's daily blocks of the coarsest resolution into one block.
 type monthJob struct {
 	block.TimeRange
 	days []*block.Manifest // Sorted by time. Data that is due for removal is masked.
 }
 
-func (j monthJob) key() string { return fmt.Sprintf("month/%d/%d", j.days[0].Resolution, j.From) }
+func (j monthJob) key() string { return fmt.Sprintf("month/%d", j.From) }
 
 func (j monthJob) describe() string {
 	return "write monthly block " + time.UnixMilli(j.From).UTC().Format("2006-01")
 }
 
-func (j monthJob) run(ctx context.Context, _ *Compactor, t *tenantView, w *workspace) error {
-	write := build.WriteMonth
-	if j.days[0].Resolution == 0 {
-		write = build.WriteRawMonth
-	}
-	_, err := w.upload(ctx, func(out build.Output) (*block.Manifest, error) { return write(ctx, out, w.open(j.days...)) })
-	if errors.Is(err, build.ErrReplicaChanged) && !slices.Contains(t.state.closedMonths, j.key()) {
-		t.state.closedMonths, err = append(t.state.closedMonths, j.key()), nil
-	}
+func (j monthJob) run(ctx context.Context, _ *Compactor, _ *tenantView, w *workspace) error {
+	_, err := w.upload(ctx, func(out build.Output) (*block.Manifest, error) {
+		return build.WriteMonth(ctx, out, w.open(j.days...))
+	})
 	return err
 }
 
@@ -83,69 +74,6 @@ func planMonths(
 		}
 	}
 	return jobs
-}
-
-// A raw or 5m day joins a monthly block only if it is small. That bounds the cost of reading one day of the block, and
-// of rewriting it whenever a day changes.
-const (
-	smallDayBytes   = 256 << 10
-	smallDaySamples = 500_000
-)
-
-// planSmallMonths returns jobs, newest first, that keep the small days of each past month in one block. blocks are the
-// retained raw or 5m blocks, sorted by time. A day that changes gets a daily block again, which supersedes its part of
-// the monthly block. The monthly block is then rewritten without delay, because that part may hold deleted data.
-func planSmallMonths(t *tenantView, blocks []*block.Manifest, wait time.Duration, now time.Time) (jobs []job) {
-	byMonth := map[block.TimeRange][]*block.Manifest{}
-	for _, m := range blocks {
-		byMonth[block.MonthRange(m.From)] = append(byMonth[block.MonthRange(m.From)], m)
-	}
-	newestFirst := func(a, b block.TimeRange) int { return cmp.Compare(b.From, a.From) }
-	for _, month := range slices.SortedFunc(maps.Keys(byMonth), newestFirst) {
-		blocks := byMonth[month]
-		j := monthJob{month, blocks}
-		isRecent := func(m *block.Manifest) bool { return now.Sub(time.UnixMilli(m.NewestSourceTime())) < wait }
-		hasReplicas := func(m *block.Manifest) bool { return m.IsPartOfMonth() && !m.Deduplicated(t.replicaLabels) }
-		open := now.Sub(time.UnixMilli(j.To)) >= monthWaitPeriod && !slices.Contains(t.state.closedMonths, j.key()) &&
-			!slices.ContainsFunc(blocks, isRecent) && !slices.ContainsFunc(blocks, hasReplicas) &&
-			!j.awaitsDownsampling(t.awaitedRaw(), block.Overlapping(t.downsampled, j.From, j.To))
-		j.days = nil
-		for _, m := range blocks {
-			small := m.To-m.From == 24*time.Hour.Milliseconds() && m.Bytes() <= smallDayBytes &&
-				(m.Samples <= smallDaySamples || m.Resolution > 0)
-			alone := len(block.Overlapping(blocks, m.From, m.To)) == 1
-			repeated := len(j.days) > 0 && j.days[len(j.days)-1].From == m.From
-			if !repeated && (m.IsPartOfMonth() || open && small && alone && m.Deduplicated(t.replicaLabels)) {
-				j.days = append(j.days, m.WithoutTombstones())
-			}
-		}
-		if len(j.days) > 0 && (j.isSplit() || len(j.days) < len(j.days[0].WholeBlock().Days)) {
-			jobs = append(jobs, j)
-		}
-	}
-	return jobs
-}
-
-// extractDay copies a day of a monthly raw block to a daily block in the workspace. It returns other blocks unchanged.
-func (w *workspace) extractDay(ctx context.Context, b build.Block) (build.Block, error) {
-	if !b.IsPartOfMonth() {
-		return b, nil
-	}
-	dir, err := os.MkdirTemp(w.dir, "day-*")
-	if err != nil {
-		return b, err
-	}
-	tombstones := b.Tombstones()
-	b.Manifest = b.WithoutTombstones()
-	m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
-		From: b.From, To: b.To, Blocks: []build.Block{b}, Sources: b.Sources, KeepReplicaLabels: b.SingleReplicaLabels,
-	})
-	if err != nil {
-		return b, err
-	}
-	b.Manifest = block.AttachTombstones([]*block.Manifest{m}, tombstones)[0]
-	b.Reader = scan.NewReader(scan.Dir(dir), tableCacheBytes, nil)
-	return b, nil
 }
 
 // awaitedRaw returns the live raw blocks that a month waits for. It omits the days that are held back because of late

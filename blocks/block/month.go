@@ -3,14 +3,11 @@ package block
 import (
 	"slices"
 	"time"
-
-	"github.com/varvedb/varve/blocks/downsample"
 )
 
 // After a month ends, its daily 1h-resolution blocks are combined into a monthly block, so that a one-year query reads
-// 12 series tables instead of 365. So are its small raw and 5m blocks, whose size is mostly per-file overhead. In
-// memory, the block is still represented by one manifest per day, each pointing at the shared files, so that days can
-// expire or be superseded independently.
+// 12 series tables instead of 365. In memory, the block is still represented by one manifest per day, each pointing at
+// the shared files, so that days can expire or be superseded independently.
 
 // MonthRange returns the UTC month that contains t, in Unix milliseconds.
 func MonthRange(t int64) TimeRange {
@@ -33,18 +30,6 @@ func (m *Manifest) WholeBlock() *Manifest {
 // IsPartOfMonth reports whether m is a day of a monthly block.
 func (m *Manifest) IsPartOfMonth() bool { return m.month != nil }
 
-// IsPartOfRawMonth reports whether m is a day of a monthly block of raw samples.
-func (m *Manifest) IsPartOfRawMonth() bool { return m.month != nil && m.Resolution == 0 }
-
-// RewriteUnit returns the block that is rewritten to remove data from m. Monthly blocks of the coarsest resolution can
-// be large, so their days are rewritten together. Other days are rewritten on their own.
-func (m *Manifest) RewriteUnit() *Manifest {
-	if m.Resolution == downsample.Coarsest().Width {
-		return m.WholeBlock()
-	}
-	return m
-}
-
 // SplitDays returns one manifest per day of a monthly block. For other blocks it returns only m.
 func (m *Manifest) SplitDays() (days []*Manifest) {
 	if len(m.Days) == 0 {
@@ -66,7 +51,6 @@ func (m *Manifest) SplitDays() (days []*Manifest) {
 // range, the result describes only the first day.
 func (m *Manifest) Join(next *Manifest) *Manifest {
 	if m.month == nil || m.month != next.month || m.To != next.From ||
-		m.Resolution == 0 && !slices.Equal(m.ReplicaLabels, next.ReplicaLabels) ||
 		!slices.EqualFunc(m.Expired, next.Expired, Filter.Equal) ||
 		!slices.EqualFunc(m.PartiallyExpired, next.PartiallyExpired, Filter.Equal) {
 		return nil

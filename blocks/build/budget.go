@@ -115,7 +115,7 @@ func totalBytes(costs []metricCost) (sum int64) {
 }
 
 // budget returns the number of bytes that all downsampled blocks of a day may take together. It counts only the data
-// pages of the raw block, because a monthly block eliminates most of the rest.
+// pages of the raw block, because the rest is overhead that does not grow with the samples.
 func budget(raw *block.Manifest, costs []metricCost, res downsample.Resolution) int64 {
 	var pages, dense, all int64
 	for _, f := range raw.Data {

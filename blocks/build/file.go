@@ -169,8 +169,8 @@ func (w *writer) kinds() []encoding.Kind {
 	})
 }
 
-// longTermEffortBytes is the part of each file of a daily or monthly raw block that gets the strongest compression. It
-// covers the files of small tenants, which have the most overhead per sample, and adds little work for large ones.
+// longTermEffortBytes is the part of each file of a daily raw block that gets the strongest compression. It covers
+// the files of small tenants, which have the most overhead per sample, and adds little work for large ones.
 const longTermEffortBytes = 1 << 20
 
 func (w *writer) file(kind encoding.Kind) (*file, error) {

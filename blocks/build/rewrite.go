@@ -212,9 +212,7 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) err
 		if err := sections.writeRows(buf.kind, id, w.tableRows[id], buf.columns...); err != nil {
 			return err
 		}
-		if w.manifest.Resolution == 0 {
-			w.manifest.Samples += int64(len(buf.columns[0]))
-		} else if buf.kind.RowType == encoding.AggregateRows {
+		if buf.kind.RowType == encoding.AggregateRows {
 			for _, n := range buf.counts() {
 				w.manifest.Samples += n
 			}
@@ -230,13 +228,10 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) err
 func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err error) {
 	for _, r := range ranges {
 		var points []downsample.Point
-		switch {
-		case !r.hasHistograms():
-			err = r.cursor.Rows(*r.RowRange, w.buffer(r.source.Kind).columns)
-		case w.manifest.Resolution == 0:
-			err = w.copyChunks(sections, r)
-		default:
+		if r.hasHistograms() {
 			points, err = r.cursor.Histograms(*r.RowRange, nil)
+		} else {
+			err = r.cursor.Rows(*r.RowRange, w.buffer(r.source.Kind).columns)
 		}
 		if err == nil {
 			err = sections.writePoints(r.ID, w.tableRows[r.ID], points)

@@ -34,8 +34,8 @@ func Tenants(ctx context.Context, bkt objstore.BucketReader) (tenants []string, 
 // maxConcurrentReads limits parallel bucket requests. A year of data has about 750 raw manifests.
 const maxConcurrentReads = 64
 
-// List returns a tenant's raw blocks, sorted by start time and with tombstones attached. Monthly blocks are split
-// into days. Manifests in known are not downloaded again.
+// List returns a tenant's raw blocks, sorted by start time and with tombstones attached. Manifests in known are not
+// downloaded again.
 //
 // On error, List also returns the manifests that it could read. A series.Corrupt error means that the list is
 // nevertheless complete: a missing or corrupt manifest is read from its backup, or else appears as a placeholder with a
@@ -46,7 +46,7 @@ func List(
 	return listRange(ctx, bkt, tenant, block.RawDir, known, allTime)
 }
 
-// ListDownsampled is like List for downsampled blocks.
+// ListDownsampled is like List for downsampled blocks. It splits monthly blocks into days.
 func ListDownsampled(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
 ) ([]*block.Manifest, error) {

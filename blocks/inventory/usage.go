@@ -51,9 +51,9 @@ func (u AggregateUsage) Cells() [][2]string {
 	return cells
 }
 
-// formatPeriod returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly and downsampled.
+// formatPeriod returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly.
 func formatPeriod(m *block.Manifest) string {
-	if m.IsPartOfMonth() && m.Resolution > 0 {
+	if m.IsPartOfMonth() {
 		return utcTime(m.From).Format("2006-01")
 	}
 	return cliutil.Day(m.From)
@@ -80,9 +80,7 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 		if formatPeriod(m) != period || slices.Contains(blocks, m.WholeBlock()) {
 			continue
 		}
-		if m.Resolution > 0 {
-			m = m.WholeBlock()
-		}
+		m = m.WholeBlock()
 		blocks = append(blocks, m)
 		for _, name := range m.MetricNames() {
 			names[name] = true

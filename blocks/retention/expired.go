@@ -127,7 +127,7 @@ func (rules Rules) PastAllRetention(to int64, now time.Time) block.Filter {
 // DeletionTime returns the earliest time at which the series of m that expire under r may be deleted. since is the time
 // of the last rule change.
 func (r *Rule) DeletionTime(m *block.Manifest, since time.Time) time.Time {
-	expiry := time.UnixMilli(m.RewriteUnit().To).Add(r.period(m.Resolution))
+	expiry := time.UnixMilli(m.WholeBlock().To).Add(r.period(m.Resolution))
 	if start := graceStart(m, since); start.After(expiry) {
 		expiry = start
 	}

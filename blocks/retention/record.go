@@ -106,12 +106,12 @@ func Record(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rules
 }
 
 // Deletable returns a filter for the expired series of m whose grace period has elapsed, given that the rules last
-// changed at since. Days that are rewritten together become deletable together; see block.Manifest.RewriteUnit.
+// changed at since. The days of a monthly block are rewritten together, so they become deletable together.
 func (rules Rules) Deletable(m *block.Manifest, downsampled []*block.Manifest, since, now time.Time) block.Filter {
 	if now.Sub(graceStart(m, since)) < GracePeriod {
 		return nil
 	}
-	whole := *m.RewriteUnit()
+	whole := *m.WholeBlock()
 	whole.ReplicaLabels = m.ReplicaLabels
 	return rules.expired(&whole, downsampled, now.Add(-GracePeriod))
 }

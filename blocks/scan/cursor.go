@@ -5,8 +5,6 @@ import (
 	"math"
 	"slices"
 
-	"github.com/prometheus/prometheus/tsdb/chunkenc"
-
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/samples"
@@ -215,18 +213,6 @@ func (c *Cursor) Rows(rr RowRange, dst [][]int64) (err error) {
 	}
 	if err == nil {
 		c.src.dropMasked(rr.Row, start, dst)
-	}
-	return err
-}
-
-// EachChunk calls f with each raw native histogram chunk in rr and its first timestamp. It does not apply tombstones.
-func (c *Cursor) EachChunk(rr RowRange, f func(from int64, chunk chunkenc.Chunk) error) (err error) {
-	if c.times, err = c.read(encoding.Time, c.times[:0], rr.First, int(rr.N)); err != nil {
-		return err
-	}
-	chunks, err := c.src.histograms(c.ctx, rr)
-	for i := 0; err == nil && i < len(chunks); i++ {
-		err = f(c.times[i], chunks[i].Chunk)
 	}
 	return err
 }

@@ -188,7 +188,7 @@ func (q *Querier) metrics(
 	overlapping := block.Overlapping(blocks, q.mint, q.maxt+1)
 	var search []*block.Manifest // Blocks for which the manifest does not tell.
 	for _, m := range overlapping {
-		if slices.ContainsFunc(matchers, isLabelMatcher) || m.IsPartOfRawMonth() || restriction.FromContext(ctx).Applies() {
+		if slices.ContainsFunc(matchers, isLabelMatcher) || restriction.FromContext(ctx).Applies() {
 			search = append(search, m)
 			continue
 		}
@@ -223,8 +223,7 @@ func (q *Querier) eachTable(
 			return err
 		}
 		var rows []bool
-		if slices.ContainsFunc(restricted, isNameMatcher) || m.IsPartOfRawMonth() ||
-			len(m.Hidden(nil))+len(m.MaskingTombstones(nil)) > 0 {
+		if slices.ContainsFunc(restricted, isNameMatcher) || len(m.Hidden(nil))+len(m.MaskingTombstones(nil)) > 0 {
 			rows, err = t.UsedRows(ctx, matchers, q.mint, q.maxt)
 		} else {
 			rows, err = t.matchRows(ctx, restricted)

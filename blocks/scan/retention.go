@@ -77,7 +77,7 @@ func (r *Reader) ReclaimableBytes(
 	before := *m
 	before.Data = nil
 	for _, file := range m.Data {
-		if remaining[file.Name] || m.IsPartOfMonth() { // Other days share the files of a month.
+		if remaining[file.Name] {
 			before.Data = append(before.Data, file)
 		} else {
 			bytes += file.Bytes

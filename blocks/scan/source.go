@@ -345,7 +345,7 @@ func (s *Source) find(
 		return nil, err
 	}
 	section = s.inShard(section)
-	next, n, days := section.First, int64(0), s.newDayClipper(ctx)
+	next, n := section.First, int64(0)
 	ranges = make([]RowRange, 0, countSelected(section.Series, rows))
 	for _, run := range section.Series {
 		if int(run.Row) >= len(s.Table.IDs) {
@@ -355,11 +355,6 @@ func (s *Source) find(
 		next += int64(run.N)
 		if rows != nil && !rows[run.Row] || visible != nil && !visible[run.Row] || run.From > maxt || run.To < mint {
 			continue
-		}
-		if days != nil && (run.From < mint || run.To > maxt) {
-			if first, run, err = days.clip(first, run); err != nil {
-				return nil, err
-			}
 		}
 		overlap := block.TimeRange{From: max(run.From, mint), To: min(run.To, maxt) + 1}
 		if run.N > 0 && overlap.From < overlap.To && (len(s.masks) == 0 || !s.fullyMasked(run.Row, overlap)) {
@@ -378,40 +373,6 @@ func (s *Source) find(
 		}
 	}
 	return ranges, nil
-}
-
-// dayClipper narrows the rows of a monthly raw block to some of its days, which then read exactly like daily blocks.
-// Such blocks are small, so it is affordable to decode timestamps even for a lookup.
-type dayClipper struct {
-	block.TimeRange
-	cursor *encoding.Cursor
-	chunks bool
-	times  []int64
-}
-
-// newDayClipper returns nil unless s is part of a monthly raw block.
-func (s *Source) newDayClipper(ctx context.Context) *dayClipper {
-	if !s.manifest.IsPartOfRawMonth() {
-		return nil
-	}
-	cursor := s.File.Cursor(s.reader.objects.At(ctx, s.object, s.fileSize))
-	return &dayClipper{TimeRange: s.manifest.TimeRange(), cursor: cursor, chunks: s.Scale == encoding.ChunkScale}
-}
-
-// clip takes a run and its first row, and returns the part that lies within the days. That part may be empty.
-func (c *dayClipper) clip(first int64, run encoding.Run) (_ int64, _ encoding.Run, err error) {
-	if c.times, err = c.cursor.Read(encoding.Time, c.times[:0], first, int64(run.N)); err != nil {
-		return 0, run, err
-	}
-	from, _ := slices.BinarySearch(c.times, c.From)
-	to, _ := slices.BinarySearch(c.times, c.To)
-	if run.N = uint32(to - from); run.N > 0 {
-		run.From, run.To = c.times[from], c.times[to-1]
-	}
-	if c.chunks { // A row has the first timestamp of its chunk, which ends on the same day.
-		run.To = c.To - 1
-	}
-	return first + int64(from), run, nil
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.

@@ -176,7 +176,7 @@ func (s *Store) querier(
 		return nil, nil, nil
 	}
 	covered := coveredSources(blocks)
-	return s.reader.Querier(tenant, block.JoinAll(blocks), mint, maxt).WithDownsampled(snap.downsampledOnly), covered, nil
+	return s.reader.Querier(tenant, blocks, mint, maxt).WithDownsampled(snap.downsampledOnly), covered, nil
 }
 
 // coveredSources returns the TSDB blocks whose samples blocks contain as they were received. It ignores daily blocks,

@@ -73,7 +73,7 @@ func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, no
 		if r.Resolution > 0 {
 			add(r.TimeRange, density(r.WholeBlock())*aggregateCost*interval/float64(r.Resolution))
 		} else {
-			add(r.TimeRange, density(r.WholeBlock()))
+			add(r.TimeRange, density(r.Manifest))
 		}
 	}
 	w.Compacted = w.Total()
@@ -103,7 +103,7 @@ func (w *Work) reads(r block.TimeRange) bool {
 // it longer, and indeed makes aggregates more costly to read.
 func scrapeInterval(blocks catalog.Compacted) float64 {
 	for _, m := range slices.Backward(blocks.Raw) {
-		if m.To-m.From == plan.DayMillis && m.Samples > 0 && !m.IsPartOfMonth() {
+		if m.To-m.From == plan.DayMillis && m.Samples > 0 {
 			return min(float64(plan.DayMillis)*float64(m.Series)/float64(m.Samples), 10*defaultInterval)
 		}
 	}
