@@ -159,7 +159,7 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 	}
 	compact()
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect")[1])
-	require.Regexp(t, `^2026-10 junk 1 1 `, runBucket("inspect", "--resolution=5m", "--metric=junk")[1])
+	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect", "--resolution=5m", "--metric=junk")[1])
 	require.Regexp(t, `^2026-10 up 2 6 `, runBucket("inspect", "--resolution=1h", "--day=2026-10-20", "--metric=up")[1])
 
 	require.Len(t, runBucket("inspect", "--resolution=1h", "--day=2026-10"), 4)
