@@ -76,7 +76,7 @@ func (i *Ingester) DiskErr() error {
 	if err := i.diskErr.Load(); err != nil {
 		return *err
 	}
-	return nil
+	return i.failed()
 }
 
 // append writes a batch to the tenant's head. It normally uses a single appender and commit; see batchAppender.pending

@@ -67,7 +67,7 @@ const compactionBackoff = time.Second
 
 // triggerCompaction starts compacting the head in the background if that is due and no compaction is running.
 func (t *tenantDB) triggerCompaction() {
-	if !t.blockDue() && !t.oooDue() || t.dirDeleted.Load() || !t.compacting.CompareAndSwap(false, true) {
+	if !t.blockDue() && !t.oooDue() || t.ing.failed() != nil || !t.compacting.CompareAndSwap(false, true) {
 		return
 	}
 	if !t.retainIfOpen() { // The reference makes close wait for the compaction.
@@ -104,12 +104,15 @@ func (t *tenantDB) compactDue(ctx context.Context) error {
 func (t *tenantDB) compactNextBlock() (compacted bool, err error) {
 	t.compactMu.Lock()
 	defer t.compactMu.Unlock()
+	if err := t.checkFiles(); err != nil {
+		return false, err
+	}
 	// An append that began before the newest sample arrived can still lower the head's minimum time, and truncation
 	// would drop what lies before the block.
 	newest := t.db.Head().MaxTime()
 	t.waitForAppends()
 	from, to, due := t.nextBlock(newest)
-	if !due || t.dirDeleted.Load() {
+	if !due {
 		return false, nil
 	}
 	unfence, err := t.fenceHeadStart(to + 1)
@@ -255,8 +258,8 @@ func (t *tenantDB) compactHead(ctx context.Context) error {
 	defer t.compactMu.Unlock()
 	t.writeGate.Lock()
 	defer t.writeGate.Unlock()
-	if t.headDirsDeleted() {
-		return t.writeErr()
+	if err := t.checkFiles(); err != nil {
+		return err
 	}
 	head := t.db.Head()
 	// Capture the bounds, because compaction changes both the head's minimum and maximum time.

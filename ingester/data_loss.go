@@ -95,21 +95,6 @@ func (t *tenantDB) recordLoss(l lossRange) error {
 	return nil
 }
 
-// reportDeletedBlocks is called when directories were deleted while in use. In a cluster, it always reports data loss.
-// Otherwise it records the time ranges of the deleted blocks that queriers cannot read from the bucket yet.
-func (t *tenantDB) reportDeletedBlocks() error {
-	if t.ing.opts.OnDataLoss != nil {
-		return t.ing.opts.OnDataLoss()
-	}
-	var errs []error
-	for _, b := range t.db.Blocks() {
-		if _, err := os.Stat(b.Dir()); errors.Is(err, fs.ErrNotExist) && !t.visibleInBucket(b.Meta().ULID) {
-			errs = append(errs, t.recordLoss(lossRange{b.MinTime(), b.MaxTime()}))
-		}
-	}
-	return errors.Join(errs...)
-}
-
 // persistedBefore returns the time before which all samples are in blocks, in Unix ms: the end of the newest local
 // block minus the out-of-order window. It returns 0 if there are no blocks.
 func (t *tenantDB) persistedBefore() (ms int64) {

@@ -111,8 +111,8 @@ func worthEvicting(n uint64, head *tsdb.Head) bool {
 func (t *tenantDB) evict(ctx context.Context, compact func() error) error {
 	t.compactMu.Lock()
 	defer t.compactMu.Unlock()
-	if t.headDirsDeleted() {
-		return t.writeErr()
+	if err := t.checkFiles(); err != nil {
+		return err
 	}
 	// TSDB does not evict series that have out-of-order samples in the head.
 	if err := t.compactOOOLocked(ctx); err != nil {

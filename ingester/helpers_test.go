@@ -53,6 +53,7 @@ type testIngester struct {
 	freeDisk       func(string) (int64, error)
 	heap           atomic.Pointer[heapStats]
 	lossReports    atomic.Int64 // Number of calls to OnDataLoss.
+	shutdowns      atomic.Int64 // Number of calls to Shutdown.
 	lossErr        error        // Returned by OnDataLoss.
 	standalone     bool         // Leave OnDataLoss nil.
 	lowerWatermark func(context.Context, int64) error
@@ -99,11 +100,12 @@ func (ti *testIngester) start() {
 	opts := Options{
 		Bucket:         ti.bkt,
 		Registerer:     prometheus.NewRegistry(),
+		Shutdown:       func() { ti.shutdowns.Add(1) },
 		LowerWatermark: ti.lowerWatermark,
 		freeDisk:       func(dir string) (int64, error) { return ti.freeDisk(dir) },
 		readHeap:       func() heapStats { return *ti.heap.Load() },
 		collectGarbage: func() {},
-		diskInterval:   time.Hour, // Tests call checkDisk and checkHeadDirs directly.
+		diskInterval:   time.Hour, // Tests call checkDisk and checkFiles directly.
 	}
 	if !ti.standalone {
 		opts.OnDataLoss = func() error { ti.lossReports.Add(1); return ti.lossErr }

@@ -59,6 +59,9 @@ type Options struct {
 	ReplicaLabels func(tenant string) []string
 	// Retention returns a tenant's retention rules, which limit the age of late samples. It may be nil.
 	Retention retention.Func
+	// Shutdown is called if someone deletes files that the ingester is using, after the loss has been reported. The
+	// process must then call Close and exit. It may be nil, and must not block.
+	Shutdown func()
 	// HostCrashed indicates that the host rebooted while a previous process was using the directory. The end of the
 	// WAL may never have reached the disk, which leaves no detectable corruption, so data loss is assumed.
 	HostCrashed bool
@@ -121,6 +124,7 @@ type Ingester struct {
 	tenantsOpened atomic.Int64 // How many of those Start has tried to open.
 
 	diskErr      atomic.Pointer[error] // Why the disk is not writable, or nil. Set by checkDisk.
+	failure      atomic.Pointer[error] // Set by fail.
 	freeBytes    atomic.Int64          // Set by checkDisk.
 	memory       memoryMonitor
 	memFull      atomic.Bool
@@ -136,7 +140,7 @@ type Ingester struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 
-	lockMu   sync.Mutex        // Guards dirLock and lockInfo.
+	// Set by Lock, before any background work starts.
 	dirLock  fileutil.Releaser // Nil unless this process holds the directory lock.
 	lockInfo os.FileInfo       // Identifies the locked file, to detect its deletion.
 }
@@ -155,6 +159,9 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	}
 	if opts.PeerSlots == nil {
 		opts.PeerSlots = slots.All
+	}
+	if opts.Shutdown == nil {
+		opts.Shutdown = func() {}
 	}
 	if opts.Now == nil {
 		opts.Now = time.Now
@@ -203,44 +210,17 @@ func (i *Ingester) Lock() error {
 	if err := os.MkdirAll(i.cfg.Dir, 0o777); err != nil {
 		return fmt.Errorf("create ingester directory: %w", err)
 	}
-	i.lockMu.Lock()
-	defer i.lockMu.Unlock()
 	if i.dirLock != nil {
 		return nil
 	}
-	return i.lockDir()
-}
-
-// lockDir locks the current lock file, replacing any lock on a deleted one. The caller must hold lockMu.
-func (i *Ingester) lockDir() error {
-	lock, _, err := fileutil.Flock(filepath.Join(i.cfg.Dir, lockFile))
+	path := filepath.Join(i.cfg.Dir, lockFile)
+	lock, _, err := fileutil.Flock(path)
 	if err != nil {
 		return fmt.Errorf("lock %s: %w; another process may be using the same --storage.path", i.cfg.Dir, err)
 	}
-	info, err := os.Stat(filepath.Join(i.cfg.Dir, lockFile))
-	if err != nil {
-		return errors.Join(err, lock.Release())
-	}
-	if i.dirLock != nil {
-		_ = i.dirLock.Release() // The file was deleted, so nothing can be waiting for it.
-	}
-	i.dirLock, i.lockInfo = lock, info
-	return nil
-}
-
-// ensureLock reacquires the lock if the lock file was deleted, possibly along with the whole directory. It fails if
-// another process has taken the lock in the meantime.
-func (i *Ingester) ensureLock() error {
-	i.lockMu.Lock()
-	defer i.lockMu.Unlock()
-	info, err := os.Stat(filepath.Join(i.cfg.Dir, lockFile))
-	if i.dirLock == nil || err == nil && os.SameFile(info, i.lockInfo) || err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err := i.lockDir(); err != nil {
-		return series.Errorf(series.Unavailable, "lock file was deleted and cannot be locked again: %w", err)
-	}
-	return nil
+	i.dirLock = lock
+	i.lockInfo, err = os.Stat(path)
+	return err
 }
 
 // Start opens the tenants found on disk and replays their WALs, then starts background maintenance and accepts writes.
@@ -442,11 +422,8 @@ func (i *Ingester) runMaintenance(ctx context.Context) {
 }
 
 func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
-	if err := t.salvage(ctx); err != nil {
-		return err
-	}
 	t.saveTooOld()
-	if t.needsReopen() && i.diskErr.Load() == nil {
+	if t.needsReopen() && i.DiskErr() == nil {
 		if err := t.reopen(); err != nil {
 			return err
 		}
@@ -520,14 +497,10 @@ func (i *Ingester) Close() error {
 	i.stopping.Store(true)
 	i.cancel()
 	i.wg.Wait()
-	i.forEachOpen((*tenantDB).checkHeadDirs)
 	for _, t := range i.sortedTenants() {
 		t.saveTooOld()
-		if err := t.salvage(context.Background()); err != nil {
-			t.log.Error("WAL was deleted and saving the head failed, recent samples may be lost", "err", err)
-		}
 	}
-	return i.closeAll()
+	return cmp.Or(i.closeAll(), i.failed())
 }
 
 func (i *Ingester) closeAll() error {
@@ -535,8 +508,6 @@ func (i *Ingester) closeAll() error {
 	for _, t := range i.sortedTenants() {
 		errs = append(errs, t.close())
 	}
-	i.lockMu.Lock()
-	defer i.lockMu.Unlock()
 	if i.dirLock != nil {
 		errs = append(errs, i.dirLock.Release())
 		i.dirLock = nil

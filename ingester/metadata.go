@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -17,7 +16,6 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 
-	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -34,7 +32,6 @@ const (
 //
 //	{"family":"up","type":"gauge","unit":"","help":"..."}\n
 type metadataLog struct {
-	path        string
 	maxFamilies int
 	log         *slog.Logger
 
@@ -53,12 +50,11 @@ type metadataLine struct {
 
 // openMetadata loads the metadata file in dir, creating it if necessary. It truncates a torn final line.
 func openMetadata(dir string, maxFamilies int, log *slog.Logger) (*metadataLog, error) {
-	path := filepath.Join(dir, metadataFile)
-	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o666)
+	file, err := os.OpenFile(filepath.Join(dir, metadataFile), os.O_RDWR|os.O_CREATE, 0o666)
 	if err != nil {
 		return nil, fmt.Errorf("open metadata: %w", err)
 	}
-	m := &metadataLog{path: path, maxFamilies: maxFamilies, log: log, file: file}
+	m := &metadataLog{maxFamilies: maxFamilies, log: log, file: file}
 	m.size, err = m.load(file)
 	if err == nil {
 		err = file.Truncate(m.size)
@@ -127,54 +123,17 @@ func (m *metadataLog) insert(f *series.Metadata) error {
 	case len(known) >= maxMetadataVariants:
 		return fmt.Errorf("limit of %d variants per metric family reached", maxMetadataVariants)
 	}
-	line, err := encodeMetadataLine(f.Family, f.Metadata)
+	line, err := json.Marshal(metadataLine{Family: f.Family, Type: string(f.Type), Unit: f.Unit, Help: f.Help})
 	if err != nil {
 		return err
 	}
+	line = append(line, '\n')
 	// Write after the last complete line, overwriting the remains of any partial write.
 	if _, err := m.file.WriteAt(line, m.size); err != nil {
 		return fmt.Errorf("write %s: %w", metadataFile, err)
 	}
 	m.size += int64(len(line))
 	m.families[f.Family] = append(known, f.Metadata)
-	return nil
-}
-
-func encodeMetadataLine(family string, f metadata.Metadata) ([]byte, error) {
-	line, err := json.Marshal(metadataLine{Family: family, Type: string(f.Type), Unit: f.Unit, Help: f.Help})
-	return append(line, '\n'), err
-}
-
-// restore rewrites the file from memory, and recreates its directory, if it was deleted while open.
-func (m *metadataLog) restore() error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if _, err := os.Stat(m.path); !errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	var data []byte
-	for family, entries := range m.families {
-		for _, f := range entries {
-			line, err := encodeMetadataLine(family, f)
-			if err != nil {
-				return err
-			}
-			data = append(data, line...)
-		}
-	}
-	err := os.MkdirAll(filepath.Dir(m.path), 0o777)
-	if err == nil {
-		err = disk.WriteFile(m.path, data)
-	}
-	if err != nil {
-		return fmt.Errorf("restore deleted metadata file: %w", err)
-	}
-	file, err := os.OpenFile(m.path, os.O_RDWR, 0o666)
-	if err != nil {
-		return fmt.Errorf("open metadata: %w", err)
-	}
-	_ = m.file.Close() // The old file is unlinked, so an error does not matter.
-	m.file, m.size = file, int64(len(data))
 	return nil
 }
 

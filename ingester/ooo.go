@@ -192,8 +192,8 @@ func (t *tenantDB) oooFull() bool {
 func (t *tenantDB) compactOOO(ctx context.Context) error {
 	t.compactMu.Lock()
 	defer t.compactMu.Unlock()
-	if t.headDirsDeleted() {
-		return nil // tenantDB.salvage saves the samples instead.
+	if err := t.checkFiles(); err != nil {
+		return err
 	}
 	return t.compactOOOLocked(ctx)
 }

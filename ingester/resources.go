@@ -8,7 +8,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// monitorLoop keeps diskErr up to date, and detects deleted head directories.
+// monitorLoop keeps diskErr up to date, and detects deleted files.
 func (i *Ingester) monitorLoop(ctx context.Context) {
 	diskTicker := time.NewTicker(cmp.Or(i.opts.diskInterval, time.Second))
 	defer diskTicker.Stop()
@@ -17,8 +17,10 @@ func (i *Ingester) monitorLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-diskTicker.C:
+			if i.checkFiles(); i.failed() != nil {
+				return
+			}
 			i.checkDisk()
-			i.forEachOpen((*tenantDB).checkHeadDirs)
 			i.OwnershipChanged()
 			if i.memFull.Load() {
 				// TSDB memory-maps full chunks only once a minute. At two million samples per second, hundreds of
@@ -29,7 +31,7 @@ func (i *Ingester) monitorLoop(ctx context.Context) {
 	}
 }
 
-// checkDisk updates freeBytes and diskErr, and reacquires the directory lock if it was deleted.
+// checkDisk updates freeBytes and diskErr.
 func (i *Ingester) checkDisk() {
 	dir, minFree := i.cfg.Dir, i.cfg.MinFreeDisk
 	free, err := i.opts.freeDisk(dir)
@@ -37,7 +39,7 @@ func (i *Ingester) checkDisk() {
 	if err != nil {
 		// The directory may have been deleted, in which case writes to files that are still open would be lost.
 		err = series.Errorf(series.Unavailable, "measure free disk space in %s: %w", dir, err)
-	} else if err = i.ensureLock(); err == nil && free < minFree {
+	} else if free < minFree {
 		err = series.Errorf(series.Unavailable, "disk is full: less than %d bytes free in %s", minFree, dir)
 	}
 	prev := i.diskErr.Load()

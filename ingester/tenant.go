@@ -53,8 +53,8 @@ type tenantDB struct {
 
 	// compactMu serializes the operations that remove samples from the head or snapshot it. It does not block writes.
 	compactMu sync.Mutex
-	// writeGate is read-locked by each append, and locked while the entire head is compacted or salvaged. Appends fail
-	// instead of waiting for it.
+	// writeGate is read-locked by each append, and locked while the entire head is compacted. Appends fail instead of
+	// waiting for it.
 	writeGate sync.RWMutex
 	// appendBarrier is read-locked by each append, so that waitForAppends can wait for those in flight.
 	appendBarrier sync.RWMutex
@@ -80,8 +80,6 @@ type tenantDB struct {
 
 	lastWrite    atomic.Int64          // Unix ms.
 	walErr       atomic.Pointer[error] // If set, writes fail until the tenant is reopened.
-	dirDeleted   atomic.Bool           // wal, wbl or chunks_head was deleted while the TSDB was open.
-	salvaged     atomic.Bool           // After that deletion, the head was saved to blocks.
 	writingBlock atomic.Bool           // A block is being written from the head.
 	compacting   atomic.Bool           // The goroutine started by triggerCompaction is running.
 	hasExemplars atomic.Bool           // The exemplar buffer has its full capacity.
@@ -299,23 +297,23 @@ func (t *tenantDB) close() error {
 // caller must also ensure that refs is 0, and set the final state afterward.
 func (t *tenantDB) closeLocked(interim tenantState) error {
 	db := t.db
+	var deleted error
+	if db != nil {
+		deleted = t.checkFiles()
+	}
 	t.state, t.db, t.reg = interim, nil, nil
 	// Let the head's memory be garbage collected.
 	t.head.Store(nil)
 	t.symbols.Store(nil)
 	t.exemplarSymbols.reset()
 	t.ooo.lookups = lookupCache{}
-	if db == nil {
-		return nil
+	if db == nil || deleted != nil {
+		return deleted
 	}
 	t.mu.Unlock()
 	err := errors.Join(db.Close(), t.backup.close())
 	t.symbols.Store(nil) // Again, because tsdbLogHook may have stored a new table before Close returned.
 	t.releaseStripes()
-	if t.dirDeleted.Swap(false) && t.salvaged.Swap(false) {
-		// The remaining logs are redundant now, and the next open would mistake their missing segments for data loss.
-		err = errors.Join(err, t.discard(context.Background(), headFiles()))
-	}
 	t.mu.Lock()
 	if err != nil {
 		return fmt.Errorf("close tenant %s: %w", t.name, err)
@@ -408,8 +406,8 @@ func (t *tenantDB) discard(ctx context.Context, names []string) error {
 // moveToTrash moves entries of the tenant's directory to trashDir, in order. If cancellation or a crash interrupts it,
 // each entry is either intact or gone. The caller must hold trashMu.
 func (t *tenantDB) moveToTrash(ctx context.Context, names []string) error {
-	if err := t.ing.ensureLock(); err != nil {
-		return err // The directory now belongs to another process.
+	if err := t.ing.checkLock(); err != nil {
+		return err // The directory may now belong to another process.
 	}
 	dest := filepath.Join(t.dir, trashDir)
 	if err := errors.Join(os.RemoveAll(dest), os.MkdirAll(dest, 0o777)); err != nil {

@@ -23,7 +23,7 @@ import (
 func (t *tenantDB) open() (*tsdb.DB, *prometheus.Registry, error) {
 	started := time.Now()
 	t.head.Store(nil)
-	if err := t.metadata.restore(); err != nil {
+	if err := t.ing.failed(); err != nil {
 		return nil, nil, err
 	}
 	numSeries, err := t.repair()

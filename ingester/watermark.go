@@ -119,6 +119,11 @@ func (t *tenantDB) minLocalOnlyTime() int64 {
 		return math.MinInt64
 	}
 	defer t.release()
+	return t.oldestLocalOnly()
+}
+
+// oldestLocalOnly is minLocalOnlyTime for an open tenant.
+func (t *tenantDB) oldestLocalOnly() int64 {
 	// Check the head first. Samples are in a block before they leave the head, so none are missed.
 	oldest := t.minHeadTime()
 	for _, b := range t.db.Blocks() {

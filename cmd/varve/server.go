@@ -188,6 +188,7 @@ func (s *server) initIngester() (err error) {
 		ReplicaLabels: s.flags.replicaLabels,
 		Retention:     s.retention,
 		Queries:       s.queries,
+		Shutdown:      func() { s.shutdown() },
 	}
 	if s.flags.clustered() {
 		options.SlotKeys, options.ReplicationFactor = new(s.flags.slotKeys()), s.flags.ReplicationFactor

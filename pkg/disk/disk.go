@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 
 	"golang.org/x/sys/unix"
 )
@@ -18,34 +17,6 @@ func Free(dir string) (int64, error) {
 		return 0, fmt.Errorf("statfs %s: %w", dir, err)
 	}
 	return int64(st.Bavail) * int64(st.Bsize), nil
-}
-
-// OpenFiles returns the names of the files in dir that this process has open, including deleted ones. It returns nil on
-// systems without /proc.
-func OpenFiles(dir string) ([]string, error) {
-	dir, err := filepath.Abs(dir)
-	if err == nil {
-		dir, err = filepath.EvalSymlinks(dir)
-	}
-	if err != nil {
-		return nil, err
-	}
-	const fdDir = "/proc/self/fd"
-	entries, err := os.ReadDir(fdDir)
-	if errors.Is(err, os.ErrNotExist) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, err
-	}
-	var names []string
-	for _, e := range entries {
-		file, err := os.Readlink(filepath.Join(fdDir, e.Name()))
-		if err == nil && filepath.Dir(file) == dir { // an error means the descriptor was just closed
-			names = append(names, strings.TrimSuffix(filepath.Base(file), " (deleted)"))
-		}
-	}
-	return names, nil
 }
 
 // WriteFile atomically and durably replaces a small file. After a crash or error, the file has either its old or its

@@ -21,7 +21,6 @@ import (
 
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
-	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/rangecache"
@@ -425,10 +424,15 @@ func TestOpenFileLimit(t *testing.T) {
 			require.Equal(t, name, string(got))
 		}
 	}
-	open := func() int {
-		names, err := disk.OpenFiles(dir)
+	open := func() (n int) {
+		descriptors, err := filepath.Glob("/proc/self/fd/*")
 		require.NoError(t, err)
-		return len(names)
+		for _, fd := range descriptors {
+			if file, _ := os.Readlink(fd); filepath.Dir(file) == dir {
+				n++
+			}
+		}
+		return n
 	}
 	require.LessOrEqual(t, open(), rangecache.MaxOpenFiles)
 	cancel()

@@ -1,0 +1,64 @@
+package ingester
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Writes to files that someone has deleted keep succeeding, but disappear on exit. The ingester does not try to rescue
+// them: it reports the loss and stops, and the next process starts from what is left.
+
+// fail rejects all further writes, and asks the process to shut down. It returns err, as will Close.
+func (i *Ingester) fail(err error) error {
+	if i.failure.CompareAndSwap(nil, &err) {
+		i.log.Error("files were deleted while in use, stopping", "err", err)
+		i.opts.Shutdown()
+	}
+	return err
+}
+
+// failed returns the error of the first call to fail, or nil.
+func (i *Ingester) failed() error {
+	if err := i.failure.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+// checkLock fails the ingester if its lock file was deleted, because another process could then use the directory.
+func (i *Ingester) checkLock() error {
+	info, err := os.Stat(filepath.Join(i.cfg.Dir, lockFile))
+	if errors.Is(err, fs.ErrNotExist) || err == nil && !os.SameFile(info, i.lockInfo) {
+		return i.fail(series.Errorf(series.Unavailable, "lock file in %s was deleted", i.cfg.Dir))
+	}
+	return nil
+}
+
+// checkFiles reports data loss and fails the ingester if one of the head's directories is gone. TSDB panics if it
+// cannot write head chunks, so it must not be compacted or closed after an error.
+func (t *tenantDB) checkFiles() error {
+	for _, name := range headFiles() {
+		if _, err := os.Stat(filepath.Join(t.dir, name)); !errors.Is(err, fs.ErrNotExist) {
+			continue
+		}
+		err := series.Errorf(series.Unavailable, "directory %s of tenant %s was deleted", name, t.name)
+		t.failWrites(err)
+		// Blocks may have been deleted too.
+		lost := lossRange{t.oldestLocalOnly(), max(t.ing.now().UnixMilli(), t.db.Head().MaxTime())}
+		if lost.MinTime <= lost.MaxTime {
+			err = errors.Join(err, t.reportLoss(lost))
+		}
+		return t.ing.fail(err)
+	}
+	return nil
+}
+
+// checkFiles fails the ingester if a file that it uses was deleted.
+func (i *Ingester) checkFiles() {
+	i.forEachOpen(func(t *tenantDB) { _ = t.checkFiles() })
+	_ = i.checkLock() // Last, so that losses are reported before the shutdown begins.
+}

@@ -1,0 +1,64 @@
+package ingester
+
+import (
+	"math"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Writes to deleted files succeed but are lost on exit, so the ingester must report the loss and stop.
+func TestDirectoryDeletedWhileRunning(t *testing.T) {
+	notice := map[string]func(*testIngester){
+		"monitor":    func(ti *testIngester) { ti.checkFiles() },
+		"compaction": func(ti *testIngester) { require.Error(ti.t, ti.Flush(t.Context())) },
+		"reopening":  func(ti *testIngester) { require.Error(ti.t, ti.tenants["a"].reopen()) },
+		"shutdown":   nil,
+	}
+	// The paths are relative to the storage directory, and "a" is the tenant.
+	for deleted, noticedBy := range map[string]string{
+		".": "monitor", "a": "shutdown", "a/wal": "reopening", "a/wbl": "monitor", "a/" + headChunksDir: "compaction",
+	} {
+		t.Run(deleted, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
+			db := ti.tenants["a"].db
+			require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, deleted)))
+			if f := notice[noticedBy]; f != nil {
+				f(ti)
+				require.Positive(t, ti.lossReports.Load())
+				require.EqualValues(t, 1, ti.shutdowns.Load())
+				require.EqualValues(t, math.MinInt64, ti.NextWatermark())
+				_, err := ti.tryAppend("b", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
+				require.Equal(t, series.Unavailable, series.KindOf(err))
+			}
+			require.ErrorContains(t, ti.Close(), "was deleted")
+			require.Positive(t, ti.lossReports.Load())
+			_ = db.Close() // The ingester leaves that to the exit of the process.
+
+			ti.start()
+			require.Equal(t, 1, ti.append("a", new(batch).floats(metric("x"), sampleAt(2*time.Hour, 1))).Samples)
+		})
+	}
+}
+
+// Without its lock, an ingester must neither accept writes nor delete the files of another process.
+func TestLockFileDeletedWhileRunning(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	lock := filepath.Join(ti.cfg.Dir, lockFile)
+	require.NoError(t, os.Remove(lock))
+	require.NoError(t, os.WriteFile(lock, nil, 0o666)) // As another process would.
+	require.ErrorContains(t, ti.tenants["a"].discard(t.Context(), headFiles()), "lock file")
+	require.ErrorContains(t, ti.Admit(), "lock file")
+	require.EqualValues(t, 1, ti.shutdowns.Load())
+	require.ErrorContains(t, ti.Close(), "lock file")
+	ti.start()
+	require.Len(t, ti.readSeries("a", "x"), 1)
+	require.Zero(t, ti.lossReports.Load())
+}
