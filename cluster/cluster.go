@@ -30,6 +30,7 @@ import (
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/ingester/remote"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/transport"
@@ -359,7 +360,7 @@ func (c *Cluster) Err() error { return c.conflictErr() }
 // callbacks look the Cluster up through get, which must return it by the time the ingester starts.
 func SetIngesterHooks(opts *ingester.Options, get func() *Cluster) {
 	opts.OnSlotAdded = func() { get().refreshViews() }
-	opts.OnDataLoss = func() error { return get().registration.reportCorruption() }
+	opts.OnDataLoss = func(series.LostRange) error { return get().registration.reportCorruption() }
 	opts.OwnedSlots = func() slots.Set { return get().ownedSlots() }
 	opts.PeerSlots = func() slots.Set { return get().slotsHeldByPeers() }
 	opts.LowerWatermark = func(ctx context.Context, oldest int64) error {

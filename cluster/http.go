@@ -19,7 +19,7 @@ import (
 func (c *Cluster) Register(mux *http.ServeMux, ready func() error) {
 	mux.HandleFunc("GET /cluster", func(w http.ResponseWriter, r *http.Request) { serveStatus(w, r, c.status(ready)) })
 	mux.HandleFunc("POST /cluster/leave", c.serveLeave)
-	mux.HandleFunc("POST /cluster/forget", c.serveForget)
+	mux.Handle(forgetPattern, forgetHandler{lostRanges: c.dismissLostRanges, ingester: c.forget})
 }
 
 // clusterStatus is the response of GET /cluster.
@@ -163,7 +163,15 @@ func (c *Cluster) serveLeave(w http.ResponseWriter, r *http.Request) {
 	fmt.Fprintln(w, "leaving: the process will upload its data and "+next)
 }
 
-func (c *Cluster) serveForget(w http.ResponseWriter, r *http.Request) {
+const forgetPattern = "POST /cluster/forget"
+
+// forgetHandler lets an operator accept a loss of data.
+type forgetHandler struct {
+	lostRanges func(context.Context) error
+	ingester   func(ctx context.Context, name string) error
+}
+
+func (h forgetHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), time.Minute)
 	defer cancel()
 	var done string
@@ -172,9 +180,11 @@ func (c *Cluster) serveForget(w http.ResponseWriter, r *http.Request) {
 	case ranges == (name != ""):
 		err = series.Errorf(series.Invalid, "use either /cluster/forget?name=<ingester> or ?lost_ranges=true")
 	case ranges:
-		done, err = "forgot all lost ranges; queries over them no longer carry a warning", c.dismissLostRanges(ctx)
+		err = h.lostRanges(ctx)
+		done = "forgot all lost ranges; queries over them no longer carry a warning"
 	default:
-		done, err = "forgot ingester "+name+"; samples that were stored only on it are lost", c.forget(ctx, name)
+		err = h.ingester(ctx, name)
+		done = "forgot ingester " + name + "; samples that were stored only on it are lost"
 	}
 	if err != nil {
 		http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())

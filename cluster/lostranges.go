@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"log/slog"
 
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/pkg/series"
@@ -42,4 +43,8 @@ func (c *Cluster) dismissLostRanges(ctx context.Context) error {
 		c.log.Warn("dismissed lost range at operator request", "range", e.LostRange.String())
 	}
 	return nil
+}
+
+func logLostRange(log *slog.Logger, r series.LostRange) {
+	log.Error("acknowledged samples may be permanently lost", "range", r.String())
 }

@@ -4,49 +4,104 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
+	"net/http"
 	"os"
 	"path/filepath"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-const standaloneObject = "__varve__/standalone.json"
+// A single process keeps its record both on disk and in the bucket, so that either can be lost or unavailable.
+const (
+	standaloneFile   = "standalone.json"
+	standaloneObject = "__varve__/" + standaloneFile
+)
 
-// standaloneRecord is the content of standaloneObject.
 type standaloneRecord struct {
 	Watermark  int64              `json:"watermark"` // See registry.Entry.Watermark.
 	LostRanges []series.LostRange `json:"lost_ranges,omitempty"`
+	// Checked is set once the record in the bucket, which may describe an earlier disk, has been taken into account.
+	Checked bool `json:"checked"`
 }
 
-// Standalone does for a single process what the registry does for a cluster: it keeps the watermark in the bucket, so
-// that a process that starts with an empty disk can tell which samples were lost with the previous one.
+// Standalone reports data loss for a single process as Cluster does for its members. It has no peers to recover from,
+// so every loss is a lost range. It is safe for concurrent use.
 type Standalone struct {
 	bucket    objstore.Bucket
 	log       *slog.Logger
-	file      string // Exists once this disk is the one that the record describes.
+	file      string
 	startedAt time.Time
-	record    atomic.Pointer[standaloneRecord]   // Nil until it has been written.
-	lost      atomic.Pointer[[]series.LostRange] // Nil until the record has been read.
+	uploaded  []byte // The last record uploaded. Only Run uses it.
+
+	mu     sync.Mutex                       // Serializes change.
+	record atomic.Pointer[standaloneRecord] // INVARIANT: It has the content of file.
 }
 
-// NewStandalone returns the Standalone of a process with the data directory dir that started at now.
+// NewStandalone returns the Standalone of a process with the data directory dir that started at now. bkt is nil if the
+// bucket is on the same disk.
 func NewStandalone(bkt objstore.Bucket, dir string, now time.Time, log *slog.Logger) *Standalone {
-	return &Standalone{bucket: bkt, log: log, file: filepath.Join(dir, "standalone"), startedAt: now}
+	s := &Standalone{bucket: bkt, log: log, file: filepath.Join(dir, standaloneFile), startedAt: now}
+	var rec standaloneRecord
+	if data, err := os.ReadFile(s.file); !errors.Is(err, fs.ErrNotExist) {
+		rec = s.decode(data)
+	}
+	rec.Checked = rec.Checked || bkt == nil
+	s.record.Store(&rec)
+	return s
 }
 
-// Run keeps the record up to date until ctx is canceled. watermark returns the current value in Unix milliseconds, or
-// a negative one if that is unknown.
+// decode treats an unreadable record as one in which everything may have been lost.
+func (s *Standalone) decode(data []byte) (rec standaloneRecord) {
+	if err := json.Unmarshal(data, &rec); err != nil {
+		s.log.Error("record of data loss is unreadable, assuming the worst", "name", standaloneFile, "err", err)
+		return standaloneRecord{LostRanges: []series.LostRange{{To: s.startedAt.UnixMilli()}}}
+	}
+	return rec
+}
+
+// change applies f to the record, and saves it to disk.
+func (s *Standalone) change(f func(*standaloneRecord)) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	rec := *s.record.Load()
+	f(&rec)
+	data, err := json.Marshal(rec)
+	if err == nil {
+		err = os.MkdirAll(filepath.Dir(s.file), 0o777) // The loss may be that the directory was deleted.
+	}
+	if err == nil {
+		err = disk.WriteFile(s.file, data)
+	}
+	if err != nil {
+		return fmt.Errorf("save record of data loss: %w", err)
+	}
+	s.record.Store(&rec)
+	return nil
+}
+
+// ReportLoss implements ingester.Options.OnDataLoss. It does not need the bucket.
+func (s *Standalone) ReportLoss(lost series.LostRange) error {
+	logLostRange(s.log, lost)
+	return s.change(func(rec *standaloneRecord) { rec.LostRanges = state.MergeLostRanges(rec.LostRanges, lost) })
+}
+
+// Run keeps the record in the bucket up to date until ctx is canceled. watermark returns the current value in Unix
+// milliseconds, or a negative one if that is unknown.
 func (s *Standalone) Run(ctx context.Context, watermark func() int64) {
-	for {
-		if err := s.update(ctx, watermark()); err != nil && ctx.Err() == nil {
+	for s.bucket != nil {
+		if err := s.sync(ctx, watermark()); err != nil && ctx.Err() == nil {
 			s.log.Warn("failed to record the upload watermark, will retry", "err", err)
 		}
 		if sleep(ctx, 5*time.Second) != nil {
@@ -55,82 +110,69 @@ func (s *Standalone) Run(ctx context.Context, watermark func() int64) {
 	}
 }
 
-// update contacts the bucket only on its first call and when the watermark changes, which is normally once an hour.
-func (s *Standalone) update(ctx context.Context, watermark int64) error {
-	if last := s.record.Load(); last != nil && (watermark < 0 || watermark == last.Watermark) {
-		return nil
-	}
+// sync contacts the bucket only on its first call and when the record changes, which is normally once an hour.
+func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	rec, exists, err := s.read(ctx)
-	if err != nil {
+	if !s.record.Load().Checked {
+		if err := s.checkEarlierDisk(ctx); err != nil {
+			return err
+		}
+	}
+	if watermark >= 0 && watermark != s.record.Load().Watermark {
+		if err := s.change(func(rec *standaloneRecord) { rec.Watermark = watermark }); err != nil {
+			return err
+		}
+	}
+	data, err := json.Marshal(s.record.Load())
+	if err != nil || bytes.Equal(data, s.uploaded) {
 		return err
 	}
-	newDisk := s.newDisk()
-	if exists && newDisk {
-		lost := series.LostRange{From: rec.Watermark, To: s.startedAt.UnixMilli()}
-		rec.LostRanges = append(rec.LostRanges, lost)
-		logLostRange(s.log, lost)
-	}
-	s.lost.Store(new(rec.LostRanges))
-	if watermark >= 0 {
-		rec.Watermark = watermark
-	}
-	data, err := json.Marshal(rec)
-	if err == nil {
-		err = s.bucket.Upload(ctx, standaloneObject, bytes.NewReader(data))
-	}
-	if err != nil {
+	if err := s.bucket.Upload(ctx, standaloneObject, bytes.NewReader(data)); err != nil {
 		return fmt.Errorf("upload %s: %w", standaloneObject, err)
 	}
-	s.record.Store(&rec)
-	if newDisk {
-		return disk.WriteFile(s.file, nil)
-	}
+	s.uploaded = data
 	return nil
 }
 
-// read treats a corrupt record as one with an unknown watermark.
-func (s *Standalone) read(ctx context.Context) (rec standaloneRecord, exists bool, err error) {
+// checkEarlierDisk adopts the lost ranges of the disk that this one replaces, and adds what that had not uploaded.
+func (s *Standalone) checkEarlierDisk(ctx context.Context) error {
 	var data []byte
 	r, err := s.bucket.Get(ctx, standaloneObject)
 	if err == nil {
 		defer r.Close()
 		data, err = bucket.ReadAllLimited(r, bucket.MaxMetadataBytes)
 	}
-	switch {
-	case s.bucket.IsObjNotFoundErr(err):
-		return rec, false, nil
-	case err != nil:
-		return rec, false, fmt.Errorf("read %s: %w", standaloneObject, err)
+	var lost []series.LostRange
+	if err == nil {
+		earlier := s.decode(data)
+		notUploaded := series.LostRange{From: earlier.Watermark, To: s.startedAt.UnixMilli()}
+		logLostRange(s.log, notUploaded)
+		lost = append(earlier.LostRanges, notUploaded)
+	} else if !s.bucket.IsObjNotFoundErr(err) {
+		return fmt.Errorf("read %s: %w", standaloneObject, err)
 	}
-	if err := json.Unmarshal(data, &rec); err != nil {
-		s.log.Error("replacing corrupt object, earlier lost ranges are forgotten", "object", standaloneObject, "err", err)
-	}
-	return rec, true, nil
-}
-
-func (s *Standalone) newDisk() bool {
-	_, err := os.Stat(s.file)
-	return err != nil
+	return s.change(func(rec *standaloneRecord) {
+		rec.LostRanges = state.MergeLostRanges(rec.LostRanges, lost...)
+		rec.Checked = true
+	})
 }
 
 // Ready returns an error until a process with a new disk knows whether samples were lost.
 func (s *Standalone) Ready() error {
-	if s.record.Load() == nil && s.newDisk() {
+	if !s.record.Load().Checked {
 		return series.Errorf(series.Unavailable, "checking the bucket for samples that were lost with an earlier disk")
 	}
 	return nil
 }
 
-// LostRanges is like Cluster.LostRanges, but the ranges may overlap.
-func (s *Standalone) LostRanges() []series.LostRange {
-	if lost := s.lost.Load(); lost != nil {
-		return *lost
-	}
-	return nil
-}
+// LostRanges is like Cluster.LostRanges.
+func (s *Standalone) LostRanges() []series.LostRange { return s.record.Load().LostRanges }
 
-func logLostRange(log *slog.Logger, r series.LostRange) {
-	log.Error("acknowledged samples may be permanently lost", "range", r.String())
+// Register adds the part of /cluster/forget that applies to a single process to mux.
+func (s *Standalone) Register(mux *http.ServeMux) {
+	mux.Handle(forgetPattern, forgetHandler{
+		lostRanges: func(context.Context) error { return s.change(func(r *standaloneRecord) { r.LostRanges = nil }) },
+		ingester:   func(context.Context, string) error { return series.Errorf(series.Invalid, "not in a cluster") },
+	})
 }

@@ -4,6 +4,10 @@ import (
 	"context"
 	"io"
 	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -20,12 +24,45 @@ func (unwritableBucket) Upload(context.Context, string, io.Reader, ...objstore.O
 	return io.ErrClosedPipe
 }
 
+func newStandalone(bkt objstore.Bucket, dir string, nowMillis int64) *Standalone {
+	return NewStandalone(bkt, dir, time.UnixMilli(nowMillis), slog.New(slog.DiscardHandler))
+}
+
 func TestStandaloneReportsLossWithoutWriting(t *testing.T) {
 	bkt := objstore.NewInMemBucket()
 	require.NoError(t, bkt.Upload(t.Context(), standaloneObject, strings.NewReader(`{"watermark":1}`)))
-	s := NewStandalone(unwritableBucket{bkt}, t.TempDir(), time.UnixMilli(2), slog.New(slog.DiscardHandler))
+	s := newStandalone(unwritableBucket{bkt}, t.TempDir(), 2)
 	for range 2 {
-		require.Error(t, s.update(t.Context(), 1))
+		require.Error(t, s.sync(t.Context(), 1))
 		require.Equal(t, []series.LostRange{{From: 1, To: 2}}, s.LostRanges())
 	}
+}
+
+// A lost range survives both a restart without the bucket and the loss of the disk, until it is dismissed.
+func TestStandaloneKeepsLostRanges(t *testing.T) {
+	bkt, dir := objstore.NewInMemBucket(), t.TempDir()
+	s := newStandalone(bkt, dir, 10)
+	require.NoError(t, s.ReportLoss(series.LostRange{From: 1, To: 3}))
+	require.NoError(t, s.ReportLoss(series.LostRange{From: 2, To: 4}))
+	require.Error(t, s.Ready())
+	want := []series.LostRange{{From: 1, To: 4}}
+	s = newStandalone(bkt, dir, 20)
+	require.Equal(t, want, s.LostRanges())
+	require.NoError(t, s.sync(t.Context(), 15))
+	require.NoError(t, s.Ready())
+	require.Equal(t, want, s.LostRanges())
+
+	dir = t.TempDir()
+	s = newStandalone(bkt, dir, 30)
+	require.NoError(t, s.sync(t.Context(), 25))
+	require.Equal(t, append(want, series.LostRange{From: 15, To: 30}), s.LostRanges())
+
+	mux, w := http.NewServeMux(), httptest.NewRecorder()
+	s.Register(mux)
+	mux.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/cluster/forget?lost_ranges=true", nil))
+	require.Equal(t, http.StatusOK, w.Code)
+	require.Empty(t, newStandalone(bkt, dir, 40).LostRanges())
+
+	require.NoError(t, os.WriteFile(filepath.Join(dir, standaloneFile), []byte("{"), 0o666))
+	require.Equal(t, []series.LostRange{{To: 50}}, newStandalone(nil, dir, 50).LostRanges(), "corrupt record")
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // This file handles corruption that is discovered while a local block is open. A query that hits it fails and marks the
@@ -113,7 +114,7 @@ func (t *tenantDB) uploadRescued(ctx context.Context, b *tsdb.Block, corruption 
 func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, corruption error) (ids []ulid.ULID, err error) {
 	meta := b.Meta()
 	t.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
-	if err := t.reportLoss(lossRange{meta.MinTime, meta.MaxTime - 1}); err != nil {
+	if err := t.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
 		return nil, err
 	}
 	writer, err := t.newBlockWriter(ctx)

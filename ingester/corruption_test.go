@@ -2,7 +2,6 @@ package ingester
 
 import (
 	"errors"
-	"fmt"
 	"math"
 	"os"
 	"path/filepath"
@@ -28,46 +27,39 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 		"chunk": {"chunks/000001", func(b []byte) { b[len(b)-6] ^= 1 }, true},
 		"index": {"index", func(b []byte) { clear(b[:len(b)/2]) }, false},
 	} {
-		for _, standalone := range []bool{true, false} {
-			t.Run(fmt.Sprint(name, "/standalone=", standalone), func(t *testing.T) {
-				ti := newTestIngester(t, nil)
-				ti.standalone = standalone
-				ti.restart()
-				bkt := &failingBucket{Bucket: ti.bkt, down: true}
-				ti.bucket = bkt
-				ti.append("a", new(batch).
-					floats(metric("x"), sampleAt(0, 1)).
-					floats(metric("y"), sampleAt(0, 1)))
-				require.Error(t, ti.Flush(t.Context()))
-				ti.append("a", new(batch).floats(metric("z"), sampleAt(time.Hour, 1)))
-				tenant := ti.tenants["a"]
-				corrupt := blockDirs(tenant.dir)[0]
-				ti.corruptInPlace(filepath.Join(corrupt, c.file), c.corrupt)
+		t.Run(name, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			bkt := &failingBucket{Bucket: ti.bkt, down: true}
+			ti.bucket = bkt
+			ti.append("a", new(batch).
+				floats(metric("x"), sampleAt(0, 1)).
+				floats(metric("y"), sampleAt(0, 1)))
+			require.Error(t, ti.Flush(t.Context()))
+			ti.append("a", new(batch).floats(metric("z"), sampleAt(time.Hour, 1)))
+			tenant := ti.tenants["a"]
+			corrupt := blockDirs(tenant.dir)[0]
+			ti.corruptInPlace(filepath.Join(corrupt, c.file), c.corrupt)
 
-				require.Error(t, ti.UploadSnapshot(t.Context()), "the bucket is down")
-				bkt.down = false
-				for range 2 { // TSDB may not have reloaded its blocks in between.
-					require.NoError(t, ti.UploadSnapshot(t.Context()))
-				}
-				want := map[string][]string{`{__name__="z"}`: {"3600:1"}}
-				if c.xSurvives {
-					want[`{__name__="x"}`] = []string{"0:1"}
-				}
-				require.Equal(t, want, ti.readBucket())
-				ti.reloadBlocks()
-				anyName := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+")
-				require.Equal(t, want, ti.read("a", anyName))
-				require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, corrupt))
-				ti.runMaintenance(t.Context())
-				require.Empty(t, tenant.pendingUploads())
-				if standalone {
-					require.NotEmpty(t, ti.lossWarnings(0, time.Minute))
-					require.Empty(t, ti.lossWarnings(time.Hour, 2*time.Hour))
-				} else {
-					require.EqualValues(t, 1, ti.lossReports.Load())
-				}
-			})
-		}
+			require.Error(t, ti.UploadSnapshot(t.Context()), "the bucket is down")
+			bkt.down = false
+			for range 2 { // TSDB may not have reloaded its blocks in between.
+				require.NoError(t, ti.UploadSnapshot(t.Context()))
+			}
+			want := map[string][]string{`{__name__="z"}`: {"3600:1"}}
+			if c.xSurvives {
+				want[`{__name__="x"}`] = []string{"0:1"}
+			}
+			require.Equal(t, want, ti.readBucket())
+			ti.reloadBlocks()
+			anyName := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+")
+			require.Equal(t, want, ti.read("a", anyName))
+			require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, corrupt))
+			ti.runMaintenance(t.Context())
+			require.Empty(t, tenant.pendingUploads())
+			require.NotEmpty(t, ti.lostRanges(0, time.Minute))
+			require.Empty(t, ti.lostRanges(time.Hour, 2*time.Hour))
+			require.EqualValues(t, 1, ti.lossReports.Load())
+		})
 	}
 }
 

@@ -51,9 +51,11 @@ func (ti *testIngester) corrupt(file string, change func([]byte)) {
 	require.NoError(ti.t, os.WriteFile(path, content, 0o666))
 }
 
-// lossWarnings returns tenant a's data loss warnings between two offsets from base.
-func (ti *testIngester) lossWarnings(from, to time.Duration) []error {
-	return ti.DataLossWarnings("a", at(from), at(to)).AsErrors()
+// lostRanges returns the ranges reported since the last start that overlap two offsets from base.
+func (ti *testIngester) lostRanges(from, to time.Duration) []series.LostRange {
+	return slices.DeleteFunc(slices.Clone(*ti.lost.Load()), func(r series.LostRange) bool {
+		return r.To < at(from) || r.From > at(to)
+	})
 }
 
 // writeHour writes ten series for an hour, one request per minute. Five more series start halfway through.
@@ -86,8 +88,6 @@ func recordOffsets(t *testing.T, path string) (offsets []int) {
 // (the series backup).
 func TestCorruptSeriesRecord(t *testing.T) {
 	ti := newTestIngester(t, nil)
-	ti.standalone = true
-	ti.restart()
 	ti.writeHour()
 	want := ti.read("a", byName("x"))
 	ti.kill()
@@ -108,7 +108,7 @@ func TestCorruptSeriesRecord(t *testing.T) {
 		ti.corrupt(firstSegment, c.change)
 		ti.start()
 		require.Equal(t, want, ti.read("a", byName("x")), name)
-		require.Equal(t, c.reported, len(ti.lossWarnings(0, time.Hour)) > 0, name)
+		require.Equal(t, c.reported, len(ti.lostRanges(0, time.Hour)) > 0, name)
 		ti.restart()
 		require.Equal(t, want, ti.read("a", byName("x")), name)
 		require.NoError(t, ti.Close())
@@ -117,11 +117,9 @@ func TestCorruptSeriesRecord(t *testing.T) {
 	ti.start()
 }
 
-// A flipped byte anywhere in the head's files loses at most one request, and queries warn about it.
+// A flipped byte anywhere in the head's files loses at most one request, and is reported.
 func TestFlippedBytes(t *testing.T) {
 	ti := newTestIngester(t, nil)
-	ti.standalone = true
-	ti.restart()
 	write := func(from, to int, at time.Duration) {
 		b := new(batch)
 		for s := from; s < to; s++ {
@@ -170,9 +168,9 @@ func TestFlippedBytes(t *testing.T) {
 		require.LessOrEqual(t, len(lost), 1, "byte %d of %s: more than one request lost", location, file)
 		torn := testutil.ToFloat64(ti.metrics.walCorruptions.WithLabelValues(string(walrepair.TornTail))) > 0
 		if len(lost) > 0 && !torn {
-			require.NotEmpty(t, ti.lossWarnings(0, time.Hour), "byte %d of %s", location, file)
+			require.NotEmpty(t, ti.lostRanges(0, time.Hour), "byte %d of %s", location, file)
 		}
-		require.Empty(t, ti.lossWarnings(-10*time.Hour, -9*time.Hour))
+		require.Empty(t, ti.lostRanges(-10*time.Hour, -9*time.Hour))
 		require.NoError(t, ti.Close())
 	}
 	ti.restoreDir(intact)
@@ -202,11 +200,9 @@ func TestSeriesBackupRewrite(t *testing.T) {
 	require.Equal(t, want, ti.read("a", byName("x")))
 }
 
-// If a block is quarantined before it was uploaded, queries for its time range return a warning.
-func TestQuarantinedBlockCausesWarning(t *testing.T) {
+// If a block is quarantined before it was uploaded, its time range is reported as lost.
+func TestQuarantinedBlockIsReported(t *testing.T) {
 	ti := newTestIngester(t, nil)
-	ti.standalone = true
-	ti.restart()
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1), sampleAt(time.Hour, 1)))
 	require.NoError(t, ti.tenants["a"].compactHead(t.Context()))
 	ti.append("a", new(batch).floats(metric("x"), series.Sample{T: at(2*time.Hour + time.Minute), V: 1}))
@@ -215,8 +211,6 @@ func TestQuarantinedBlockCausesWarning(t *testing.T) {
 	require.Len(t, blocks, 1)
 	ti.corrupt(blocks[0]+"/index", func(b []byte) { clear(b) })
 	ti.start()
-	require.NotEmpty(t, ti.lossWarnings(0, time.Hour))
-	require.Empty(t, ti.lossWarnings(2*time.Hour+time.Second, 3*time.Hour))
-	require.NoError(t, os.Remove(filepath.Join(ti.cfg.Dir, "a", dataLossFile)))
-	require.Empty(t, ti.lossWarnings(0, time.Hour))
+	require.NotEmpty(t, ti.lostRanges(0, time.Hour))
+	require.Empty(t, ti.lostRanges(2*time.Hour+time.Second, 3*time.Hour))
 }

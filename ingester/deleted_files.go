@@ -48,9 +48,9 @@ func (t *tenantDB) checkFiles() error {
 		err := series.Errorf(series.Unavailable, "directory %s of tenant %s was deleted", name, t.name)
 		t.failWrites(err)
 		// Blocks may have been deleted too.
-		lost := lossRange{t.oldestLocalOnly(), max(t.ing.now().UnixMilli(), t.db.Head().MaxTime())}
-		if lost.MinTime <= lost.MaxTime {
-			err = errors.Join(err, t.reportLoss(lost))
+		lost := series.LostRange{From: t.oldestLocalOnly(), To: max(t.ing.now().UnixMilli(), t.db.Head().MaxTime())}
+		if lost.From <= lost.To {
+			err = errors.Join(err, t.ing.opts.OnDataLoss(lost))
 		}
 		return t.ing.fail(err)
 	}

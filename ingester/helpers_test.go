@@ -52,10 +52,10 @@ type testIngester struct {
 	bkt            objstore.Bucket
 	freeDisk       func(string) (int64, error)
 	heap           atomic.Pointer[heapStats]
-	lossReports    atomic.Int64 // Number of calls to OnDataLoss.
-	shutdowns      atomic.Int64 // Number of calls to Shutdown.
-	lossErr        error        // Returned by OnDataLoss.
-	standalone     bool         // Leave OnDataLoss nil.
+	lossReports    atomic.Int64                       // Number of calls to OnDataLoss.
+	shutdowns      atomic.Int64                       // Number of calls to Shutdown.
+	lossErr        error                              // Returned by OnDataLoss.
+	lost           atomic.Pointer[[]series.LostRange] // Passed to OnDataLoss since the last start.
 	lowerWatermark func(context.Context, int64) error
 	*Ingester
 }
@@ -107,9 +107,6 @@ func (ti *testIngester) start() {
 		collectGarbage: func() {},
 		diskInterval:   time.Hour, // Tests call checkDisk and checkFiles directly.
 	}
-	if !ti.standalone {
-		opts.OnDataLoss = func() error { ti.lossReports.Add(1); return ti.lossErr }
-	}
 	ti.startWith(opts)
 }
 
@@ -117,6 +114,12 @@ func (ti *testIngester) start() {
 func (ti *testIngester) startWith(opts Options) {
 	ti.t.Helper()
 	opts.Logger, opts.Now = slog.New(slog.DiscardHandler), ti.clock.now
+	ti.lost.Store(new([]series.LostRange))
+	opts.OnDataLoss = func(r series.LostRange) error {
+		ti.lossReports.Add(1)
+		ti.lost.Store(new(append(*ti.lost.Load(), r)))
+		return ti.lossErr
+	}
 	i, err := New(ti.cfg, opts)
 	require.NoError(ti.t, err)
 	require.NoError(ti.t, i.Start(context.Background()))

@@ -59,6 +59,10 @@ type Options struct {
 	ReplicaLabels func(tenant string) []string
 	// Retention returns a tenant's retention rules, which limit the age of late samples. It may be nil.
 	Retention retention.Func
+	// OnDataLoss is called when acknowledged samples that may not be in the bucket are found to be lost, before any
+	// files are repaired. If it fails, the disk is left untouched, the tenant stays unavailable, and both steps are
+	// retried. If it is nil, losses are only logged.
+	OnDataLoss func(series.LostRange) error
 	// Shutdown is called if someone deletes files that the ingester is using, after the loss has been reported. The
 	// process must then call Close and exit. It may be nil, and must not block.
 	Shutdown func()
@@ -70,10 +74,6 @@ type Options struct {
 	SlotKeys *slots.Keys
 	// OnSlotAdded is called when HeldSlots grows. It must not block.
 	OnSlotAdded func()
-	// OnDataLoss is called when acknowledged samples that may not be in the bucket are found to be lost, before any
-	// files are repaired. If it fails, the disk is left untouched, the tenant stays unavailable, and both steps are
-	// retried. If it is nil, as without a cluster, the loss is recorded locally and reported by DataLossWarnings.
-	OnDataLoss func() error
 	// LowerWatermark is called before storing a sample older than Ingester.Watermark, with its timestamp in Unix ms. It
 	// must return nil only once no querier assumes that samples of that age are all in the bucket. Until the first call
 	// to SetWatermark, it is called for every request, because the previous process's watermark is not known yet.
@@ -159,6 +159,9 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	}
 	if opts.PeerSlots == nil {
 		opts.PeerSlots = slots.All
+	}
+	if opts.OnDataLoss == nil {
+		opts.OnDataLoss = func(series.LostRange) error { return nil }
 	}
 	if opts.Shutdown == nil {
 		opts.Shutdown = func() {}

@@ -219,8 +219,8 @@ func TestLossRangeCoversBacklog(t *testing.T) {
 		}
 		ti.kill()
 		ti.startWith(Options{Bucket: ti.bkt, HostCrashed: true})
-		require.NotEmpty(t, ti.lossWarnings(present-time.Minute, present))
-		require.Equal(t, backlog, len(ti.lossWarnings(-3*day, -2*day)) > 0)
+		require.NotEmpty(t, ti.lostRanges(present-time.Minute, present))
+		require.Equal(t, backlog, len(ti.lostRanges(-3*day, -2*day)) > 0)
 	}
 }
 

@@ -48,14 +48,14 @@ func (t *tenantDB) repair() (int64, error) {
 	}
 	if t.walMaybeTruncated {
 		mint := max(report.Newest-window, t.persistedBefore())
-		if err := t.reportWALLoss(lossRange{mint, t.ing.now().UnixMilli()}); err != nil {
+		if err := t.reportWALLoss(series.LostRange{From: mint, To: t.ing.now().UnixMilli()}); err != nil {
 			return 0, err
 		}
 		t.walMaybeTruncated = false
 	}
 	missingLogs := t.detectMissingLogs()
 	if missingLogs {
-		if err := t.reportWALLoss(lossRange{t.persistedBefore(), t.ing.now().UnixMilli()}); err != nil {
+		if err := t.reportWALLoss(series.LostRange{From: t.persistedBefore(), To: t.ing.now().UnixMilli()}); err != nil {
 			return 0, err
 		}
 	}
@@ -85,19 +85,11 @@ func losesAckedData(f walrepair.Fault) bool { return f.Kind != walrepair.TornTai
 // reportWALLoss reports lost log records. Call it before repairing the log, because a crash after the repair would
 // leave no evidence of the loss. It does nothing if this process has opened the tenant before: the tenant is then being
 // reopened after a failed WAL write, and the corrupt records were never acknowledged.
-func (t *tenantDB) reportWALLoss(l lossRange) error {
+func (t *tenantDB) reportWALLoss(l series.LostRange) error {
 	if t.everOpened { // Only the goroutine that opens the tenant writes this field.
 		return nil
 	}
-	return t.reportLoss(l)
-}
-
-// reportLoss reports lost samples to the cluster or, without one, records them locally.
-func (t *tenantDB) reportLoss(l lossRange) error {
-	if t.ing.opts.OnDataLoss != nil {
-		return t.ing.opts.OnDataLoss()
-	}
-	return t.recordLoss(l)
+	return t.ing.opts.OnDataLoss(l)
 }
 
 // hasFile reports whether any path in the tenant's directory matches the glob pattern.
@@ -253,7 +245,7 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 			maxt = int64(id.Time()) // The block's creation time.
 			mint = maxt - (2*t.ing.cfg.BlockDuration + t.ing.cfg.OutOfOrderTimeWindow).Milliseconds()
 		}
-		if err := t.reportLoss(lossRange{mint, maxt}); err != nil {
+		if err := t.ing.opts.OnDataLoss(series.LostRange{From: mint, To: maxt}); err != nil {
 			return fmt.Errorf("report loss of block %s: %w", name, err)
 		}
 	}

@@ -224,16 +224,13 @@ func bucketWarning(err error) error {
 }
 
 // dataLossWarnings returns a warning for each known loss of ingester data that overlaps [mint, maxt].
-func (f *fanout) dataLossWarnings(tenant string, mint, maxt int64) (warnings annotations.Annotations) {
-	if reporter, ok := f.ingesters.unrestricted.(dataLossReporter); ok {
-		warnings = reporter.DataLossWarnings(tenant, mint, maxt)
-	}
+func (f *fanout) dataLossWarnings(_ string, mint, maxt int64) (warnings annotations.Annotations) {
 	if f.lostRanges == nil {
 		return warnings
 	}
 	for _, r := range f.lostRanges() {
 		if r.From <= maxt && mint <= r.To {
-			warnings.Add(fmt.Errorf("samples from %s may be missing, because the disks that had them were lost", r))
+			warnings.Add(fmt.Errorf("samples from %s may be missing, because the disks that had them failed", r))
 		}
 	}
 	return warnings

@@ -3,7 +3,6 @@ package querier_test
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -237,24 +236,17 @@ func TestUnreadableBlockLongRange(t *testing.T) {
 	}
 }
 
-// lossyIngester reports permanent data loss.
-type lossyIngester struct{ *queriertest.Ingester }
-
-func (lossyIngester) DataLossWarnings(string, int64, int64) (warnings annotations.Annotations) {
-	return warnings.Add(errors.New("data loss"))
-}
-
 // Samples that an ingester has lost are gone permanently, so retrying cannot help. Queries warn about the loss, and
 // remote read, which cannot carry warnings, succeeds only with allow_expired.
 func TestRemoteReadAfterIngesterDataLoss(t *testing.T) {
 	s := newServer(t, func(_ *querier.Config, o *querier.Options) {
-		o.Ingesters = lossyIngester{o.Ingesters.(*queriertest.Ingester)}
+		o.LostRanges = func() []series.LostRange { return []series.LostRange{{From: base, To: base + hour}} }
 	})
 	s.Upload(queriertest.Gauge("x", base, base+hour))
 	for _, kind := range queriertest.ReadResponseTypes {
 		response, body := s.RemoteRead(base, base+hour, kind)
 		require.Equal(t, http.StatusBadRequest, response.StatusCode, kind)
-		require.Contains(t, string(body), "data loss")
+		require.Contains(t, string(body), "may be missing")
 		response, _ = s.RemoteRead(base, base+hour, kind, "allow_expired", "true")
 		require.Equal(t, http.StatusOK, response.StatusCode, kind)
 	}

@@ -6,7 +6,6 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -43,9 +42,4 @@ type IngesterStore interface {
 // the blocks that it covers. It skips those that the bucket covers instead.
 type blockSkipper interface {
 	SkipBlocks(series.BlockSet)
-}
-
-// dataLossReporter is an optional interface for an IngesterStore that can warn about samples lost in a time range.
-type dataLossReporter interface {
-	DataLossWarnings(tenant string, mint, maxt int64) annotations.Annotations
 }

@@ -72,14 +72,22 @@ func (s *State) deriveLostRanges(cfg Config, in Input, abandoned []string) {
 	}
 	r, ok := unrecoverable(diskLosses(slices.Concat(s.Entries, s.Markers), abandoned), cfg.ReplicationFactor/2+1)
 	if ok && !slices.ContainsFunc(ranges, func(o series.LostRange) bool { return o.From <= r.From && r.To <= o.To }) {
-		s.UnrecordedRange, ranges = &r, append(ranges, r)
+		s.UnrecordedRange = &r
+		ranges = append(ranges, r)
 	}
+	s.LostRanges = MergeLostRanges(ranges)
+}
+
+// MergeLostRanges returns the union of ranges and more, sorted and disjoint. It does not modify its arguments.
+func MergeLostRanges(ranges []series.LostRange, more ...series.LostRange) (merged []series.LostRange) {
+	ranges = slices.Concat(ranges, more)
 	slices.SortFunc(ranges, func(a, b series.LostRange) int { return cmp.Compare(a.From, b.From) })
 	for _, r := range ranges {
-		if n := len(s.LostRanges); n > 0 && r.From <= s.LostRanges[n-1].To {
-			s.LostRanges[n-1].To = max(s.LostRanges[n-1].To, r.To)
+		if n := len(merged); n > 0 && r.From <= merged[n-1].To {
+			merged[n-1].To = max(merged[n-1].To, r.To)
 		} else {
-			s.LostRanges = append(s.LostRanges, r)
+			merged = append(merged, r)
 		}
 	}
+	return merged
 }

@@ -8,7 +8,6 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -268,9 +267,8 @@ func TestCacheInvalidation(t *testing.T) {
 			change:   func() { s.mustSend(ago(10), ago(9), 1, "__name__", "m") },
 		},
 		"data loss": {query: `m`, change: func() {
-			loss := fmt.Appendf(nil, `[{"min_time":%d,"max_time":%[1]d}]`, ago(300).UnixMilli())
-			require.NoError(s.t, os.WriteFile(filepath.Join(s.server.flags.ingesterConfig().Dir, modelTenant,
-				"data-loss.json"), loss, 0o666))
+			lost := series.LostRange{From: ago(300).UnixMilli(), To: ago(300).UnixMilli()}
+			require.NoError(s.t, s.server.standalone.ReportLoss(lost))
 		}},
 		"renamed label": { // A series continues under its old name only if the range includes the rename.
 			query:  `dcgm_m`,

@@ -60,6 +60,10 @@ func (s *server) routes() (routes []route) {
 		mux := http.NewServeMux()
 		s.cluster.Register(mux, s.ready)
 		add(adminServer, mux.ServeHTTP, "/cluster", "/cluster/leave", "/cluster/forget")
+	} else if s.standalone != nil {
+		mux := http.NewServeMux()
+		s.standalone.Register(mux)
+		add(adminServer, mux.ServeHTTP, "/cluster/forget")
 	}
 	if s.flags.roles.Has(gossip.Distributor) {
 		mux := http.NewServeMux()

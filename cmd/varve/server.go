@@ -16,6 +16,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/store"
@@ -81,7 +82,7 @@ type server struct {
 	bucket      *bucket.Client
 	probe       *bucketProbe
 	cluster     *cluster.Cluster    // Nil if standalone.
-	standalone  *cluster.Standalone // Nil in a cluster, and if the bucket is in the data directory.
+	standalone  *cluster.Standalone // Nil in a cluster.
 	ingester    *ingester.Ingester
 	rangeCache  *rangecache.Reader
 	bucketStore *store.Store
@@ -196,9 +197,12 @@ func (s *server) initIngester() (err error) {
 	} else {
 		crashed, err := cluster.NewBootMarker(s.flags.StoragePath).HostCrashed()
 		options.HostCrashed = crashed || err != nil // Assume a crash if the boot marker is unreadable.
+		var remote objstore.Bucket
 		if s.flags.ObjstoreConfigFile != "" {
-			s.standalone = cluster.NewStandalone(s.bucket, s.flags.StoragePath, s.flags.now(), options.Logger)
+			remote = s.bucket
 		}
+		s.standalone = cluster.NewStandalone(remote, s.flags.StoragePath, s.flags.now(), options.Logger)
+		options.OnDataLoss = s.standalone.ReportLoss
 	}
 	cfg := s.flags.ingesterConfig()
 	cfg.Limits = s.limits

@@ -6,7 +6,7 @@ import (
 )
 
 // LostRange is a time range in which acknowledged samples of any tenant may be permanently missing, because every disk
-// that had them was lost. Both ends are inclusive and in Unix milliseconds. From is 0 if the start is unknown.
+// that had them failed. Both ends are inclusive and in Unix milliseconds. From is 0 if the start is unknown.
 type LostRange struct {
 	From int64 `json:"from"`
 	To   int64 `json:"to"`
