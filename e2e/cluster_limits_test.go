@@ -63,10 +63,9 @@ func TestClusterSeriesLimit(t *testing.T) {
 				// grace is how long a new ingester may exceed the limit, because the series that it takes over from other
 				// ingesters look new to it, but must not be rejected.
 				grace = 15 * time.Second
-				// tolerance is how many series may be accepted above the limit. Each ingester extrapolates the
-				// tenant's total from its own series. With four ingesters and no replication, it sees only a quarter
-				// of them, and its estimate can be off by about 5%.
-				tolerance = limit * 8 / 100
+				// Each ingester enforces its share, and series are not spread quite evenly, so the limit is approximate.
+				tolerance = limit * 5 / 100
+				fits      = limit - tolerance
 			)
 			c := newCluster(t,
 				fmt.Sprint("--replication-factor=", rf),
@@ -84,7 +83,7 @@ func TestClusterSeriesLimit(t *testing.T) {
 				t.Helper()
 				c.start(name, "ingester")
 				for owns := 0; owns == 0; {
-					mustAccept(0, limit*95/100)
+					mustAccept(0, fits)
 					st, err := distributor.status()
 					require.NoError(t, err)
 					for _, m := range st.Members {
@@ -95,27 +94,25 @@ func TestClusterSeriesLimit(t *testing.T) {
 				}
 				c.waitSettled(ingesters)
 				for range 3 {
-					mustAccept(0, limit*95/100)
+					mustAccept(0, fits)
 				}
 			}
-			mustAccept(0, limit*95/100)
+			mustAccept(0, fits)
 			join("ingester-3", 4)
-			mustAccept(0, limit)
 
 			time.Sleep(grace + 2*time.Second)
-			rejected, text := s.write(limit, 2*limit)
-			t.Logf("accepted %d series above the limit of %d: %s", limit-rejected, limit, text)
-			require.LessOrEqual(t, limit-rejected, tolerance)
-			require.Contains(t, text, "per-tenant series limit of 20000 exceeded (cluster-wide, about ")
+			rejected, text := s.write(fits, 2*limit)
+			require.InDelta(t, limit, rejected, tolerance, text)
+			require.Contains(t, text, "per-tenant series limit of 20000 exceeded (cluster-wide")
 			require.Contains(t, text, `pod="pod-`)
-			mustAccept(0, limit)
+			mustAccept(0, fits)
 
 			// Adding an ingester must also work when the tenant is at its limit.
 			join("ingester-4", 5)
-			mustAccept(0, limit)
+			mustAccept(0, fits)
 			at := s.start.Add(time.Duration(s.seconds) * time.Second)
-			got := querier.instant(fmt.Sprintf(`count(m < %d)`, limit), at)
-			require.Equal(t, fmt.Sprintf(`"%d"`, limit), string(got[0].Value[1]))
+			got := querier.instant(fmt.Sprintf(`count(m < %d)`, fits), at)
+			require.Equal(t, fmt.Sprintf(`"%d"`, fits), string(got[0].Value[1]))
 		})
 	}
 }

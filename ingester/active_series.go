@@ -54,13 +54,13 @@ func (t *tenantDB) idleCountOutdated(newest int64) bool {
 		head.NumSeries() > c.headSeries+c.headSeries/100
 }
 
-// countSeries returns the total number of series in the head and an estimate of the active ones.
-func (t *tenantDB) countSeries(head *tsdb.Head) (total, active uint64) {
+// activeSeries returns an estimate of the number of active series in the head.
+func (t *tenantDB) activeSeries(head *tsdb.Head) uint64 {
 	total, inactive := head.NumSeries(), head.NumStaleSeries()
 	if s := t.idleCache.count.Load(); s != nil && t.ing.now().Before(s.expires) {
 		inactive += s.series
 	}
-	return total, total - min(total, inactive)
+	return total - min(total, inactive)
 }
 
 // updateIdleCount counts the series that are idle as of a request whose newest timestamp is given, unless the cached

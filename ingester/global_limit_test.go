@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
@@ -12,93 +11,12 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
-
-func firstSlots(n int) (set slots.Set) {
-	for slot := range slots.Slot(n) {
-		set.Add(slot)
-	}
-	return set
-}
-
-// Series are hashed into 1,024 slots (shards). An ingester extrapolates the counts of the slots that it owns to an
-// expected total and a lower bound, which are the two numbers in each want.
-func TestEstimateSeries(t *testing.T) {
-	even := func(slots.Slot) int { return 10 }
-	alternating := func(slot slots.Slot) int { return 20 * int(slot%2) }
-	one := func(slot slots.Slot) int {
-		if slot == 3 {
-			return 10_000
-		}
-		return 0
-	}
-	for name, c := range map[string]struct {
-		count func(slots.Slot) int
-		owned slots.Set
-		want  seriesEstimate
-	}{
-		"no slots owned":           {even, slots.Set{}, seriesEstimate{}},
-		"all slots owned":          {one, slots.All(), seriesEstimate{10_000, 10_000}},
-		"uniform counts":           {even, firstSlots(16), seriesEstimate{10_240, 10_240}},
-		"one slot owned":           {even, slots.Of(3), seriesEstimate{10_240, 10}},
-		"series in one owned slot": {one, firstSlots(256), seriesEstimate{40_000, 10_000}},
-		"series in another slot":   {one, slots.Of(1, 2, 900), seriesEstimate{}},
-		"every other slot empty":   {alternating, firstSlots(512), seriesEstimate{10_240, 8_948}},
-	} {
-		got := estimateSeries(c.count, c.owned)
-		require.InDelta(t, c.want.expected, got.expected, 1, name)
-		require.InDelta(t, c.want.lowerBound, got.lowerBound, 1, name)
-	}
-}
-
-// The lower bound never exceeds the true count, and is close to it on average if the series span many slots.
-func TestEstimateSeriesBounds(t *testing.T) {
-	spread := func(rng *rand.Rand, n, size int) (perSlot [slots.Count]int) { // n GPU servers, size series each.
-		for range n {
-			perSlot[rng.IntN(slots.Count)] += size
-		}
-		return perSlot
-	}
-	for name, c := range map[string]struct {
-		nodes, size  int
-		maxShortfall float64 // Fraction by which the mean lower bound may miss the true count.
-	}{
-		"large fleet":           {12_500, 2400, 0.35},
-		"series without a node": {30_000, 1, 0.25},
-		"100 nodes":             {100, 2400, 1},
-		"three nodes":           {3, 2400, 1},
-		"one exporter, one pod": {1, 5_000_000, 1},
-	} {
-		for _, rf := range []int{1, 3} {
-			for _, n := range []int{3, 4, 6, 12, 48} {
-				var members []slots.Member
-				for i := range n {
-					members = append(members, slots.Member{Name: fmt.Sprintf("ingester-%d", i)})
-				}
-				owned := slots.Assign(members, rf).Slots()
-				for seed := range uint64(20) {
-					perSlot := spread(rand.New(rand.NewPCG(seed, 0)), c.nodes, c.size)
-					truth, mean := float64(c.nodes*c.size), 0.0
-					for i := range members {
-						e := estimateSeries(func(s slots.Slot) int { return perSlot[s] }, owned[i])
-						require.LessOrEqual(t, e.lowerBound, truth, "%s, %d ingesters, rf %d", name, n, rf)
-						mean += e.lowerBound / float64(n)
-						if owned[i] == slots.All() {
-							require.Equal(t, truth, e.lowerBound, "%s, %d ingesters, rf %d", name, n, rf)
-						}
-					}
-					require.GreaterOrEqual(t, mean, truth*(1-c.maxShortfall), "%s, %d ingesters, rf %d", name, n, rf)
-				}
-			}
-		}
-	}
-}
 
 // testCluster is a set of ingesters that share a view of slot ownership, as they would through gossip.
 type testCluster struct {
@@ -241,12 +159,11 @@ func pods(from, to int) (names []string) {
 }
 
 // The limit is independent of the cluster's size. Through scaling up and down, existing series are never rejected, and
-// new series are rejected only above the limit.
+// new series are rejected only near the limit.
 func TestGlobalLimitAcrossResizes(t *testing.T) {
-	skipIfShort(t)
 	for _, rf := range []int{1, 3} {
 		t.Run(fmt.Sprintf("replication factor %d", rf), func(t *testing.T) {
-			const limit, active, churn, more = 30_000, 23_000, 1380, 5000
+			const limit, active, churn, more = 6000, 4000, 240, 2000
 			f := newTestCluster(t, rf, limit, 3)
 			require.Zero(t, numRejected(f.write(0, pods(0, active)...)))
 			f.resize(6)
@@ -257,15 +174,12 @@ func TestGlobalLimitAcrossResizes(t *testing.T) {
 				require.Zero(t, rejected, "second %d, %d series: %s", second, replaced+active, msg)
 			}
 			f.expireGracePeriod()
-			all := replaced + active // 29,900
+			all := replaced + active // 5,200, which leaves room for an uneven spread.
 			rejected, msg := f.write(31, pods(all, all+more)...)
 			accepted := more - rejected
-			t.Logf("accepted %d series, %.1f%% above the limit", all+accepted, 100*float64(all+accepted-limit)/limit)
-			require.GreaterOrEqual(t, all+accepted, limit)
-			// Allow 10%: 6% for the confidence margin, and the rest for series that had stopped before their slots
-			// moved, which no ingester counts.
-			require.Less(t, all+accepted, limit*110/100)
-			require.Contains(t, msg, "series limit of 30000 exceeded (cluster-wide, about 3")
+			// Series that had stopped before their slots moved are counted by no ingester.
+			require.InEpsilon(t, limit, all+accepted, 0.1)
+			require.Contains(t, msg, "series limit of 6000 exceeded (cluster-wide")
 			require.Contains(t, msg, `m{pod="pod-`)
 
 			known := pods(replaced, replaced+active)
@@ -283,12 +197,12 @@ func TestGlobalLimitAcrossResizes(t *testing.T) {
 func TestGlobalLimitForGainedSlots(t *testing.T) {
 	const limit = 5000
 	f := newTestCluster(t, 1, limit, 3)
-	require.Zero(t, numRejected(f.write(0, pods(0, limit)...)))
+	require.Zero(t, numRejected(f.write(0, pods(0, limit*9/10)...)))
 	f.resize(1)
 	rejected, _ := f.write(1, pods(0, 3*limit)...)
 	require.Equal(t, limit, rejected)
 	f.expireGracePeriod()
-	require.Zero(t, numRejected(f.write(2, pods(0, limit)...)))
+	require.Zero(t, numRejected(f.write(2, pods(0, limit*9/10)...)))
 	require.Equal(t, limit, numRejected(f.write(2, pods(3*limit, 4*limit)...)))
 }
 
@@ -306,8 +220,14 @@ func TestOwnershipTracker(t *testing.T) {
 	peerSlots := slots.All()
 	// update sets the slots owned at the given time, and returns those taken over from a peer within the last hour.
 	update := func(at time.Duration, owned ...slots.Slot) slots.Set {
-		tracker.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at), time.Hour)
-		return tracker.gainedSince(base)
+		tracker.update(slots.Of(owned...), func() slots.Set { return peerSlots }, base.Add(at))
+		var recent slots.Set
+		for _, slot := range owned {
+			if tracker.gainedAt(slot) > base.Add(at-time.Hour).UnixMilli() {
+				recent.Add(slot)
+			}
+		}
+		return recent
 	}
 	require.Equal(t, slots.Set{}, update(0), "cluster not joined yet")
 	require.Equal(t, slots.Set{}, update(0, 1, 2), "slots held at startup")
@@ -320,10 +240,6 @@ func TestOwnershipTracker(t *testing.T) {
 	require.Equal(t, slots.Of(5), update(71*time.Minute, 4, 5), "no peer held slot 4")
 	peerSlots = slots.All()
 	require.Equal(t, slots.Of(5), update(71*time.Minute, 4, 5), "peers received slot 4 after it was gained")
-	for i := range 200 {
-		update(72*time.Minute+time.Duration(i)*time.Second, slots.Slot(i))
-	}
-	require.LessOrEqual(t, len(tracker.gains), 4)
 }
 
 func numRejected(rejected int, _ string) int { return rejected }
@@ -333,7 +249,7 @@ func TestSlotCounts(t *testing.T) {
 	f := newTestCluster(t, 1, 1_000_000, 1)
 	counted := func(ti *testIngester) (n int) {
 		for slot := range slots.Slot(slots.Count) {
-			n += ti.sortedTenants()[0].seriesBySlot.get(slot)
+			n += int(ti.sortedTenants()[0].seriesBySlot[slot].Load())
 		}
 		return n
 	}
@@ -379,26 +295,9 @@ func TestGlobalLimitIgnoresUnownedSlots(t *testing.T) {
 	require.Equal(t, 1, ti.append("a", b).Samples)
 }
 
-// A starting ingester owns no slots and has no series, which must not count as reaching the limit.
+// A starting ingester owns no slots, which must not count as having filled its share of the limit.
 func TestGlobalLimitWithoutSlots(t *testing.T) {
-	keys := slots.DefaultKeys()
-	ing := &Ingester{cfg: Config{Limits: maxSeries(100)}, held: heldSlots{keys: &keys}}
-	ing.opts.OwnedSlots = func() slots.Set { return slots.Set{} }
-	a := &tenantDB{ing: ing, name: "a"}
-	a.resetSlotCounts()
-	require.Nil(t, a.checkGlobalLimit(a.maxSeries(), 0, 0))
-}
-
-func BenchmarkCheckGlobalLimit(b *testing.B) {
-	keys, owned := slots.DefaultKeys(), firstSlots(341)
-	ing := &Ingester{cfg: Config{Limits: maxSeries(30_000)}, held: heldSlots{keys: &keys}}
-	ing.opts.OwnedSlots = func() slots.Set { return owned }
-	t := &tenantDB{ing: ing, name: "a"}
-	t.resetSlotCounts()
-	for i := range 10_000 {
-		t.addSlotCount(labels.FromStrings("__name__", "m", "pod", fmt.Sprint(i)), 1)
-	}
-	for b.Loop() {
-		_ = t.checkGlobalLimit(t.maxSeries(), 10_000, 10_000)
-	}
+	f := newTestCluster(t, 1, 10, 1)
+	f.owners.Store(nil)
+	require.Zero(t, f.ingesters["ingester-0"].appendLimited(new(batch).gpus("1", 0, 30, 0, false)))
 }

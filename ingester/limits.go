@@ -20,14 +20,7 @@ func (t *tenantDB) maxSeries() int { return t.ing.cfg.Limits.For(t.name).MaxSeri
 // headExceeds reports whether the tenant's active and inactive series together reach factor times its limit.
 func (t *tenantDB) headExceeds(factor float64) bool {
 	head, limit := t.head.Load(), factor*float64(t.maxSeries())
-	switch {
-	case head == nil || limit == 0:
-		return false
-	case t.seriesBySlot != nil:
-		est := t.estimateGlobal(head.NumSeries(), limit)
-		return est != nil && est.lowerBound >= limit
-	}
-	return float64(head.NumSeries()) >= limit
+	return head != nil && limit > 0 && t.reachesShare(head, head.NumSeries(), limit)
 }
 
 // seriesLifecycle implements tsdb.SeriesLifecycleCallback. It rejects a new series if the tenant is at its limit,
@@ -58,16 +51,16 @@ func (e *memoryFullError) Error() string {
 }
 
 type seriesLimitError struct {
-	limit    int
-	estimate *seriesEstimate // Nil unless the limit is cluster-wide.
+	limit       int
+	clusterWide bool
 }
 
 func (e *seriesLimitError) Error() string {
-	if e.estimate == nil {
+	if !e.clusterWide {
 		return fmt.Sprintf("per-tenant series limit of %d exceeded", e.limit)
 	}
-	return fmt.Sprintf("per-tenant series limit of %d exceeded (cluster-wide, about %d active series)",
-		e.limit, int(e.estimate.expected))
+	return fmt.Sprintf("per-tenant series limit of %d exceeded (cluster-wide; an ingester has reached its share)",
+		e.limit)
 }
 
 func (s seriesLifecycle) PreCreation(ls labels.Labels) error {
@@ -91,17 +84,10 @@ func (s seriesLifecycle) checkCapacity() error {
 // checkLimit returns an error if the tenant has reached its limit of active series.
 func (s seriesLifecycle) checkLimit() *seriesLimitError {
 	head, limit := s.tenant.head.Load(), s.tenant.maxSeries()
-	if head == nil || limit == 0 {
+	if head == nil || limit == 0 || !s.tenant.reachesShare(head, s.tenant.activeSeries(head), float64(limit)) {
 		return nil
 	}
-	total, active := s.tenant.countSeries(head)
-	switch {
-	case s.tenant.seriesBySlot != nil:
-		return s.tenant.checkGlobalLimit(limit, total, active)
-	case active >= uint64(limit):
-		return &seriesLimitError{limit: limit}
-	}
-	return nil
+	return &seriesLimitError{limit: limit, clusterWide: s.tenant.seriesBySlot != nil}
 }
 
 // checkMemory returns an error if the process is short of memory, or the tenant's head is too large.
