@@ -2,51 +2,75 @@ package cluster
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
 	"sync"
+	"time"
+
+	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/clusterpb"
 )
 
-// callRequest is a request to another member. With only a tenant, it asks to reload that tenant's tombstones.
-type callRequest struct {
-	Tenant string `json:"tenant"`
-	// NoSamplesBefore asks an ingester to confirm that it has no samples before that time in Unix milliseconds.
-	NoSamplesBefore *int64 `json:"no_samples_before,omitempty"`
-	// TooOld asks an ingester for the samples that it has rejected as too old.
-	TooOld bool `json:"too_old,omitempty"`
-	// Rules asks a ruler for the state of the tenant's groups.
-	Rules bool `json:"rules,omitempty"`
+// This file has both sides of the requests in proto/cluster.proto.
 
-	// These need no tenant. Tenants asks an ingester for the names of its tenants.
-	Tenants bool         `json:"tenants,omitempty"`
-	Name    *nameRequest `json:"name,omitempty"`
+// ReloadTombstones makes all other distributors and queriers reload the tenant's tombstones, and waits for them. The
+// error names the members that have not confirmed.
+func (c *Cluster) ReloadTombstones(ctx context.Context, tenant string) error {
+	if !c.isActive() {
+		return errJoining
+	}
+	members := c.members(func(m gossip.Member) bool {
+		return m.Process != c.processID && (m.Roles.Writes() || m.Roles.Queries())
+	})
+	_, err := callAll(ctx, c, members, memberClient.ReloadTombstones, &clusterpb.TenantRequest{Tenant: tenant})
+	return err
+}
+
+// CheckNoSamplesBefore returns nil only if every ingester in the registry confirms that it has none of the tenant's
+// samples before the given time in Unix milliseconds. An ingester stays registered while it is down.
+func (c *Cluster) CheckNoSamplesBefore(ctx context.Context, tenant string, before int64) error {
+	v := c.current.Load()
+	if v.RegistryReadAt.IsZero() {
+		return errRegistryUnread
+	}
+	members := c.members(isLiveIngester)
+	for _, e := range v.Entries {
+		if !slices.ContainsFunc(members, func(m gossip.Member) bool { return m.Name == e.Name }) {
+			members = append(members, gossip.Member{Meta: gossip.Meta{Name: e.Name}}) // The call will fail.
+		}
+	}
+	req := &clusterpb.NoSamplesRequest{Tenant: tenant, Before: before}
+	_, err := callAll(ctx, c, members, memberClient.CheckNoSamplesBefore, req)
+	return err
 }
 
 // RuleStates returns what Options.RuleStates returns on each of the other rulers. The error names those that failed.
-func (c *Cluster) RuleStates(ctx context.Context, tenant string) ([][]byte, error) {
+func (c *Cluster) RuleStates(ctx context.Context, tenant string) (states [][]byte, err error) {
 	if !c.isActive() {
-		return nil, errors.New("this member is still joining the cluster")
+		return nil, errJoining
 	}
-	return c.callMembers(ctx, callRequest{Tenant: tenant, Rules: true}, func(m gossip.Member) bool {
+	rulers := c.members(func(m gossip.Member) bool {
 		return m.Process != c.processID && m.Roles.Has(gossip.Ruler) && m.Alive && m.State != gossip.Starting
 	})
+	responses, err := callAll(ctx, c, rulers, memberClient.RuleStates, &clusterpb.TenantRequest{Tenant: tenant})
+	for _, r := range responses {
+		states = append(states, r.States)
+	}
+	return states, err
 }
 
 // Tenants returns the tenants of all reachable ingesters, with duplicates. The error names the ingesters that failed.
 func (c *Cluster) Tenants(ctx context.Context) (names []string, err error) {
-	responses, err := c.callMembers(ctx, callRequest{Tenants: true}, func(m gossip.Member) bool {
-		return m.Roles.Has(gossip.Ingester) && m.Alive
-	})
-	for _, data := range responses {
-		var list []string
-		err = errors.Join(err, json.Unmarshal(data, &list))
-		names = append(names, list...)
+	responses, err := callAll(ctx, c, c.members(isLiveIngester), memberClient.Tenants, &clusterpb.Empty{})
+	for _, r := range responses {
+		names = append(names, r.Names...)
 	}
 	return names, err
 }
@@ -55,67 +79,127 @@ func (c *Cluster) Tenants(ctx context.Context) (names []string, err error) {
 // estimate, because each replica counts them. The error names the ingesters that failed.
 func (c *Cluster) TooOld(ctx context.Context, tenant string) (total ingester.TooOld, err error) {
 	if !c.isActive() {
-		return total, errors.New("this member is still joining the cluster")
+		return total, errJoining
 	}
-	responses, err := c.callMembers(ctx, callRequest{Tenant: tenant, TooOld: true}, func(m gossip.Member) bool {
-		return m.Roles.Has(gossip.Ingester) && m.Alive
-	})
-	for _, data := range responses {
-		var rejected ingester.TooOld
-		err = errors.Join(err, json.Unmarshal(data, &rejected))
-		total.Add(rejected)
+	req := &clusterpb.TenantRequest{Tenant: tenant}
+	responses, err := callAll(ctx, c, c.members(isLiveIngester), memberClient.TooOld, req)
+	for _, r := range responses {
+		total.Add(ingester.TooOld{Samples: r.Samples, MinTime: r.MinTime, MaxTime: r.MaxTime, LastRejected: r.LastRejected})
 	}
 	replicas := int64(c.cfg.ReplicationFactor)
 	total.Samples = (total.Samples + replicas - 1) / replicas
 	return total, err
 }
 
-// callMembers sends the request to the selected members concurrently, and returns the responses that are not empty.
-func (c *Cluster) callMembers(
-	ctx context.Context, req callRequest, selected func(gossip.Member) bool,
-) ([][]byte, error) {
-	data, err := json.Marshal(req)
-	if err != nil {
-		return nil, err
-	}
-	members := c.gossip.Snapshot().Members
-	responses, errs := make([][]byte, len(members)), make([]error, len(members))
-	var wg sync.WaitGroup
-	for i, m := range members {
-		if m.State != gossip.Left && selected(m) {
-			wg.Go(func() {
-				if responses[i], errs[i] = c.gossip.Call(ctx, m, data); errs[i] != nil {
-					errs[i] = fmt.Errorf("%s: %w", m.Name, errs[i])
-				}
-			})
-		}
-	}
-	wg.Wait()
-	return slices.DeleteFunc(responses, func(r []byte) bool { return len(r) == 0 }), errors.Join(errs...)
+var (
+	errJoining        = series.Errorf(series.Unavailable, "still joining the cluster")
+	errRegistryUnread = series.Errorf(series.Unavailable, "still loading the ingester registry from the bucket")
+)
+
+func isLiveIngester(m gossip.Member) bool { return m.Roles.Has(gossip.Ingester) && m.Alive }
+
+// members returns the selected members, except those that have left.
+func (c *Cluster) members(selected func(gossip.Member) bool) []gossip.Member {
+	return slices.DeleteFunc(slices.Clone(c.gossip.Snapshot().Members), func(m gossip.Member) bool {
+		return m.State == gossip.Left || !selected(m)
+	})
 }
 
-func (c *Cluster) handleCall(ctx context.Context, data []byte) ([]byte, error) {
-	var req callRequest
-	if err := json.Unmarshal(data, &req); err != nil {
+type memberClient = clusterpb.MemberClient
+
+// method is a method expression of memberClient.
+type method[Req, Resp any] func(memberClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error)
+
+const callTimeout = 10 * time.Second
+
+// callAll calls the members concurrently, and returns the responses of those that succeeded.
+func callAll[Req, Resp any](
+	ctx context.Context, c *Cluster, members []gossip.Member, f method[Req, Resp], req *Req,
+) ([]*Resp, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	responses, errs := make([]*Resp, len(members)), make([]error, len(members))
+	var wg sync.WaitGroup
+	for i, m := range members {
+		wg.Go(func() { responses[i], errs[i] = call(ctx, c, m, f, req) })
+	}
+	wg.Wait()
+	return slices.DeleteFunc(responses, func(r *Resp) bool { return r == nil }), errors.Join(errs...)
+}
+
+// call uses a connection of its own, because these requests are rare and reach members that are not in c.peers.
+func call[Req, Resp any](
+	ctx context.Context, c *Cluster, m gossip.Member, f method[Req, Resp], req *Req,
+) (*Resp, error) {
+	if !m.Alive {
+		return nil, fmt.Errorf("%s: unreachable", m.Name)
+	}
+	conn, err := c.dial(m.Name, endpoint{m.GRPC, m.Process})
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", m.Name, err)
+	}
+	defer conn.Close()
+	resp, err := f(clusterpb.NewMemberClient(conn), ctx, req)
+	return resp, transport.FromStatus(m.Name, err)
+}
+
+// memberServer implements clusterpb.MemberServer.
+type memberServer struct {
+	clusterpb.UnimplementedMemberServer
+	c *Cluster
+}
+
+// check returns an error unless the member has the role and the tenant's name is valid.
+func (s memberServer) check(role gossip.Role, name string) error {
+	if !s.c.cfg.Roles.Has(role) {
+		return fmt.Errorf("member does not have the role %s", role)
+	}
+	return tenant.Validate(name)
+}
+
+func (s memberServer) DefendName(_ context.Context, req *clusterpb.DefendNameRequest) (*clusterpb.Empty, error) {
+	return &clusterpb.Empty{}, s.c.defendName(req.Yielded)
+}
+
+func (s memberServer) ReloadTombstones(ctx context.Context, req *clusterpb.TenantRequest) (*clusterpb.Empty, error) {
+	if err := tenant.Validate(req.Tenant); err != nil {
 		return nil, err
 	}
-	switch invalidTenant := tenant.Validate(req.Tenant); {
-	case req.Name != nil:
-		return nil, c.handleNameRequest(*req.Name)
-	case c.ingester == nil && (req.Tenants || req.TooOld || req.NoSamplesBefore != nil):
-		return nil, errors.New("not an ingester")
-	case req.Tenants:
-		return json.Marshal(c.ingester.Tenants())
-	case invalidTenant != nil:
-		return nil, invalidTenant
-	case req.NoSamplesBefore != nil:
-		return nil, c.ingester.CheckNoSamplesBefore(ctx, req.Tenant, *req.NoSamplesBefore)
-	case req.TooOld:
-		return json.Marshal(c.ingester.TooOld(req.Tenant))
-	case req.Rules && !c.cfg.Roles.Has(gossip.Ruler):
-		return nil, errors.New("not a ruler")
-	case req.Rules:
-		return c.ruleStates(req.Tenant)
+	return &clusterpb.Empty{}, s.c.reloadTombstones(ctx, req.Tenant)
+}
+
+func (s memberServer) RuleStates(
+	_ context.Context, req *clusterpb.TenantRequest,
+) (*clusterpb.RuleStatesResponse, error) {
+	if err := s.check(gossip.Ruler, req.Tenant); err != nil {
+		return nil, err
 	}
-	return nil, c.reloadTombstones(ctx, req.Tenant)
+	states, err := s.c.ruleStates(req.Tenant)
+	return &clusterpb.RuleStatesResponse{States: states}, err
+}
+
+func (s memberServer) Tenants(context.Context, *clusterpb.Empty) (*clusterpb.TenantsResponse, error) {
+	if s.c.ingester == nil {
+		return nil, errors.New("member is not an ingester")
+	}
+	return &clusterpb.TenantsResponse{Names: s.c.ingester.Tenants()}, nil
+}
+
+func (s memberServer) TooOld(_ context.Context, req *clusterpb.TenantRequest) (*clusterpb.TooOldResponse, error) {
+	if err := s.check(gossip.Ingester, req.Tenant); err != nil {
+		return nil, err
+	}
+	r := s.c.ingester.TooOld(req.Tenant)
+	return &clusterpb.TooOldResponse{
+		Samples: r.Samples, MinTime: r.MinTime, MaxTime: r.MaxTime, LastRejected: r.LastRejected,
+	}, nil
+}
+
+func (s memberServer) CheckNoSamplesBefore(
+	ctx context.Context, req *clusterpb.NoSamplesRequest,
+) (*clusterpb.Empty, error) {
+	if err := s.check(gossip.Ingester, req.Tenant); err != nil {
+		return nil, err
+	}
+	return &clusterpb.Empty{}, s.c.ingester.CheckNoSamplesBefore(ctx, req.Tenant, req.Before)
 }

@@ -34,6 +34,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/proto/ingesterpb"
 	"github.com/varvedb/varve/querier/quorum"
 	"github.com/varvedb/varve/querier/split"
@@ -53,7 +54,7 @@ type Cluster struct {
 
 	processID uint64 // See gossip.Meta.Process.
 	gossip    *gossip.Gossip
-	grpc      *grpc.Server // The server and listener are nil unless Config.servesGRPC.
+	grpc      *grpc.Server
 	listener  net.Listener
 	dialOpts  []grpc.DialOption
 
@@ -93,7 +94,7 @@ type lifecycle struct {
 
 func (s *lifecycle) isActive() bool { return s.activeSince.Load() != nil }
 
-// New returns a Cluster that has not joined yet. For an ingester or a querier, it opens the gRPC listener.
+// New returns a Cluster that has not joined yet. It opens the gRPC listener.
 func New(cfg Config, opts Options) (*Cluster, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -129,9 +130,6 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 	if c.dialOpts, err = transport.DialOptions(cfg.TLS); err != nil {
 		return nil, err
 	}
-	if !cfg.servesGRPC() {
-		return c, nil
-	}
 	options, err := transport.ServerOptions(cfg.TLS)
 	if err != nil {
 		return nil, err
@@ -144,6 +142,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 }
 
 func (c *Cluster) registerServices(reg prometheus.Registerer) {
+	clusterpb.RegisterMemberServer(c.grpc, memberServer{c: c})
 	if c.ingester != nil {
 		ingesterpb.RegisterIngesterServer(c.grpc, remote.NewServer(c.ingester, c.cfg.MaxInflightBytes, reg))
 		storerpc.Register(c.grpc, c.ingester, c.ingester.Queries())
@@ -157,7 +156,9 @@ func (c *Cluster) ServePieces(h split.Handler) { split.Register(c.grpc, h) }
 func (c *Cluster) Start(reg prometheus.Registerer) error {
 	cfg := c.cfg
 	gossipCfg := gossip.DefaultConfig()
-	gossipCfg.Cluster, gossipCfg.Listen, gossipCfg.Join = cfg.gossipLabel(), cfg.GossipListenAddress, cfg.Join
+	gossipCfg.Cluster = cfg.gossipLabel()
+	gossipCfg.Listen = cfg.GossipListenAddress
+	gossipCfg.Join = cfg.Join
 	if cfg.AdvertiseAddress != "" {
 		_, port, err := net.SplitHostPort(cfg.GossipListenAddress)
 		if err != nil {
@@ -165,7 +166,8 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 		}
 		gossipCfg.Advertise = net.JoinHostPort(cfg.AdvertiseAddress, port)
 	}
-	gossipCfg.Secret, gossipCfg.Fast, gossipCfg.Handle = cfg.TLS.Secret, cfg.FastGossip, c.handleCall
+	gossipCfg.Secret = cfg.TLS.Secret
+	gossipCfg.Fast = cfg.FastGossip
 	gossipCfg.Self = gossip.Meta{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Roles: cfg.Roles, State: gossip.Starting,
 		Process:   c.processID,
@@ -183,21 +185,17 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 	}
 	err = c.gossip.Update(func(s *gossip.Meta) {
 		s.HTTP = advertisedAddr(c.httpAddr, host)
-		if c.listener != nil {
-			s.GRPC = advertisedAddr(c.listener.Addr(), host)
-		}
+		s.GRPC = advertisedAddr(c.listener.Addr(), host)
 	})
 	if err != nil {
 		return errors.Join(err, c.gossip.Close())
 	}
-	if c.grpc != nil {
-		c.registerServices(reg)
-		c.wg.Go(func() {
-			if err := c.grpc.Serve(c.listener); err != nil {
-				c.log.Error("gRPC server failed", "err", err)
-			}
-		})
-	}
+	c.registerServices(reg)
+	c.wg.Go(func() {
+		if err := c.grpc.Serve(c.listener); err != nil {
+			c.log.Error("gRPC server failed", "err", err)
+		}
+	})
 	c.registerMetrics(reg)
 	c.startedAt = cfg.Now()
 	c.ctx, c.cancel = context.WithCancel(context.Background())
@@ -286,7 +284,10 @@ func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
 	pending := uint16(min(c.ingester.PendingUploads(), math.MaxUint16))
 	readOnly := c.readOnly.Update(c.ingester.DiskErr() != nil, c.cfg.Now())
 	return c.gossip.Update(func(s *gossip.Meta) {
-		s.Held, s.PendingUploads, s.DataLoss, s.ReadOnly = held, pending, lost, readOnly
+		s.Held = held
+		s.PendingUploads = pending
+		s.DataLoss = lost
+		s.ReadOnly = readOnly
 		change(s)
 	})
 }
@@ -314,10 +315,7 @@ func sleep(ctx context.Context, d time.Duration) error {
 // other member leaves. In-flight RPCs are aborted when ctx is done.
 func (c *Cluster) Close(ctx context.Context) error {
 	if c.gossip == nil {
-		if c.listener != nil {
-			return c.listener.Close()
-		}
-		return nil
+		return c.listener.Close()
 	}
 	var errs []error
 	// If another process has the node name, announcing a departure would tell peers that the name has left.
@@ -329,16 +327,9 @@ func (c *Cluster) Close(ctx context.Context) error {
 		errs = append(errs, c.gossip.Update(func(s *gossip.Meta) { s.State, s.FreshDisk = gossip.Starting, false }))
 	}
 	time.Sleep(shutdownDelay)
-	if c.grpc != nil {
-		stopped := make(chan struct{})
-		go func() { c.grpc.GracefulStop(); close(stopped) }()
-		select {
-		case <-stopped:
-		case <-ctx.Done():
-			c.grpc.Stop()
-			<-stopped
-		}
-	}
+	abort := context.AfterFunc(ctx, c.grpc.Stop)
+	c.grpc.GracefulStop()
+	abort()
 	c.cancel()
 	c.wg.Wait()
 	if !permanent {

@@ -297,15 +297,8 @@ func TestConcurrentLeave(t *testing.T) {
 // An ingester rejects requests meant for another ingester that used to have its address.
 func TestConnectionBoundToProcess(t *testing.T) {
 	c := newMember(t)
-	c.cfg.GossipListenAddress, c.cfg.GRPCListenAddress = "127.0.0.1:0", "127.0.0.1:0"
-	server, err := New(*c.cfg, Options{Bucket: c.bucket, Ingester: c.ingester, Logger: c.log})
-	require.NoError(t, err)
-	server.registerServices(nil)
-	done := make(chan error, 1)
-	go func() { done <- server.grpc.Serve(server.listener) }()
-	defer func() { server.grpc.Stop(); require.NoError(t, <-done) }()
-
-	c.peers, c.dialOpts = map[string]*peer{}, server.dialOpts
+	server := c.serve(t)
+	c.peers = map[string]*peer{}
 	address := server.listener.Addr().String()
 	seen := func(name string, process uint64) gossip.Member {
 		return gossip.Member{Meta: gossip.Meta{Name: name, Process: process}}
@@ -318,7 +311,7 @@ func TestConnectionBoundToProcess(t *testing.T) {
 			p.conn.Close()
 		}
 	}()
-	_, err = c.peers["i"].store.Metadata(t.Context(), "a", "")
+	_, err := c.peers["i"].store.Metadata(t.Context(), "a", "")
 	require.NoError(t, err)
 	_, err = c.peers["gone"].store.Metadata(t.Context(), "a", "")
 	require.ErrorContains(t, err, "address now belongs to i, not gone")

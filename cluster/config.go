@@ -73,7 +73,7 @@ func (cfg *Config) Validate() error {
 	case cfg.Insecure:
 	case cfg.TLS.Secret == nil && !isLoopback(cfg.GossipListenAddress):
 		return fmt.Errorf(exposed, "gossip", cfg.GossipListenAddress)
-	case !cfg.TLS.Enabled() && cfg.servesGRPC() && !isLoopback(cfg.GRPCListenAddress):
+	case !cfg.TLS.Enabled() && !isLoopback(cfg.GRPCListenAddress):
 		return fmt.Errorf(exposed, "grpc", cfg.GRPCListenAddress)
 	}
 	return nil
@@ -83,10 +83,6 @@ func (cfg *Config) Validate() error {
 func isLoopback(address string) bool {
 	a, err := netip.ParseAddrPort(address)
 	return err == nil && a.Addr().IsLoopback() && a.Addr().Zone() == ""
-}
-
-func (cfg *Config) servesGRPC() bool {
-	return cfg.Roles.Has(gossip.Ingester) || cfg.Roles.Has(gossip.Querier)
 }
 
 // clusterID identifies the cluster in the registry. It includes the replication factor, on which quorum reads depend.

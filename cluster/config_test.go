@@ -18,13 +18,12 @@ func TestOpenPortsNeedAuthentication(t *testing.T) {
 	}
 	require.NoError(t, validate(Config{Roles: gossip.Ingester}, loopback, "[::1]:1"))
 	for _, open := range []string{":1", "0.0.0.0:1", "[::]:1", "10.0.0.1:1", "localhost:1", "[::1%lo]:1", ""} {
-		for _, role := range []gossip.Role{gossip.Ingester, gossip.Querier} {
+		for _, role := range []gossip.Role{gossip.Ingester, gossip.Querier, gossip.Distributor} {
 			require.ErrorContains(t, validate(Config{Roles: role}, loopback, open), "--grpc.listen-address")
 			require.NoError(t, validate(Config{Roles: role, TLS: certs}, loopback, open))
 			require.NoError(t, validate(Config{Roles: role, TLS: secret}, open, open))
 			require.NoError(t, validate(Config{Roles: role, Insecure: true}, open, open))
 		}
-		require.NoError(t, validate(Config{Roles: gossip.Distributor}, loopback, open), "distributors do not serve gRPC")
 		require.ErrorContains(t, validate(Config{}, open, loopback), "--gossip.listen-address")
 		require.ErrorContains(t, validate(Config{TLS: certs}, open, open), "--gossip.listen-address")
 	}

@@ -133,7 +133,7 @@ func (c *Cluster) Ready() error {
 		if err := c.checkDiscovery(); err != nil {
 			return err
 		}
-		return series.Errorf(series.Unavailable, "still joining the cluster")
+		return errJoining
 	}
 	if err := c.current.Load().ClockErr; err != nil {
 		return err

@@ -2,22 +2,17 @@ package cluster
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/proto/clusterpb"
 )
 
 // nameTimeout limits the wait for the first gossip and for each process with the same name. It can delay a restart,
 // because the address of a dead predecessor may drop packets.
 const nameTimeout = 2 * time.Second
-
-// nameRequest asks a process with the same name whether it is still running.
-type nameRequest struct {
-	// Yielded is set if the caller has given up the name after it may have accepted samples.
-	Yielded bool `json:"yielded"`
-}
 
 // nameConflictLoop claims the node name unless a running process has it, in which case this one exits. Normally, that
 // happens before Activate, so the other process is not affected. If the two could not reach each other at first, writes
@@ -28,15 +23,17 @@ func (c *Cluster) nameConflictLoop(ctx context.Context) {
 	case <-c.gossip.Joined():
 	case <-time.After(nameTimeout):
 	}
-	for claimed := false; ctx.Err() == nil; claimed = true {
-		s := c.gossip.Snapshot()
-		for _, rival := range c.gossip.Rivals() {
-			if c.callRival(ctx, rival, nameRequest{}) == nil {
+	for claimed := false; ctx.Err() == nil; {
+		s, rivals := c.gossip.Snapshot(), c.gossip.Rivals()
+		for _, rival := range rivals {
+			if c.callRival(ctx, rival, false) == nil {
 				c.yieldName(ctx, rival, claimed)
 				return
 			}
 		}
-		if !claimed {
+		// A rival that has only just started cannot be called until it has announced its address.
+		if !claimed && !slices.ContainsFunc(rivals, func(m gossip.Member) bool { return m.GRPC == "" }) {
+			claimed = true
 			c.gossip.ClaimName()
 			close(c.nameClaimed)
 		}
@@ -48,14 +45,12 @@ func (c *Cluster) nameConflictLoop(ctx context.Context) {
 	}
 }
 
-func (c *Cluster) callRival(ctx context.Context, rival gossip.Member, req nameRequest) error {
-	data, err := json.Marshal(callRequest{Name: &req})
-	if err != nil {
-		return err
-	}
+// callRival returns nil if a process with the same name is running and keeps it. yielded tells it that this one has
+// given up the name after it may have accepted samples.
+func (c *Cluster) callRival(ctx context.Context, rival gossip.Member, yielded bool) error {
 	ctx, cancel := context.WithTimeout(ctx, nameTimeout)
 	defer cancel()
-	_, err = c.gossip.Call(ctx, rival, data)
+	_, err := call(ctx, c, rival, memberClient.DefendName, &clusterpb.DefendNameRequest{Yielded: yielded})
 	return err
 }
 
@@ -76,19 +71,19 @@ func (c *Cluster) yieldName(ctx context.Context, holder gossip.Member, claimed b
 		c.log.Error("failed to persist data loss, wipe the data directory before restarting", "err", err)
 	}
 	if claimed {
-		if err := c.callRival(ctx, holder, nameRequest{Yielded: true}); err != nil {
+		if err := c.callRival(ctx, holder, true); err != nil {
 			c.log.Error("failed to tell the other process that it is missing samples", "err", err)
 		}
 	}
 }
 
-// handleNameRequest returns nil if this process keeps its name.
-func (c *Cluster) handleNameRequest(req nameRequest) error {
+// defendName is the other side of callRival. It returns nil if this process keeps its name.
+func (c *Cluster) defendName(yielded bool) error {
 	if err := c.conflictErr(); err != nil {
 		return err
 	}
 	c.log.Warn("rejected another process with the same --node.name")
-	if req.Yielded && c.ingester != nil {
+	if yielded && c.ingester != nil {
 		return c.registration.recordLoss("another process accepted samples under this node name")
 	}
 	return nil

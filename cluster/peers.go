@@ -53,8 +53,7 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 			}
 			continue
 		}
-		opts := append(transport.ForMember(name, ep.processID), c.dialOpts...)
-		conn, err := grpc.NewClient("passthrough:///"+ep.address, opts...)
+		conn, err := c.dial(name, ep)
 		if err != nil {
 			c.log.Error("failed to create gRPC client", "member", name, "address", ep.address, "err", err)
 			continue
@@ -67,6 +66,10 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 			pieces: split.NewClient(name, conn),
 		}
 	}
+}
+
+func (c *Cluster) dial(name string, ep endpoint) (*grpc.ClientConn, error) {
+	return grpc.NewClient("passthrough:///"+ep.address, append(transport.ForMember(name, ep.processID), c.dialOpts...)...)
 }
 
 // closePeers closes the connections that are not in wanted.

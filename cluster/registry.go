@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -105,7 +106,7 @@ func (c *Cluster) registryWriteLoop(ctx context.Context) {
 // makes queriers read every remaining replica of those samples.
 func (c *Cluster) forget(ctx context.Context, name string) error {
 	if c.lastRegistryRead.Load().readAt.IsZero() {
-		return series.Errorf(series.Unavailable, "member is starting: still loading the ingester registry from the bucket")
+		return fmt.Errorf("member is starting: %w", errRegistryUnread)
 	}
 	m := c.gossip.Snapshot().Get(name)
 	var loss *localLoss // Loaded once, because recovery may clear it concurrently.

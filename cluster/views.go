@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"time"
 
@@ -150,7 +149,7 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 		Current:           func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) },
 	}
 	if s.RegistryReadAt.IsZero() {
-		v.Err = errors.New("still loading the ingester registry from the bucket")
+		v.Err = errRegistryUnread
 	}
 	for _, r := range s.Replicas {
 		m := quorum.Member{

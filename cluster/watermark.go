@@ -53,7 +53,7 @@ const lowerWatermarkTimeout = 10 * time.Second
 // a sender's backlog. oldest is the sample's timestamp in Unix milliseconds.
 func (r *registration) lowerWatermark(ctx context.Context, oldest int64) error {
 	if !r.isActive() {
-		return series.Errorf(series.Unavailable, "still joining the cluster")
+		return errJoining
 	}
 	ctx, cancel := context.WithTimeout(ctx, lowerWatermarkTimeout)
 	defer cancel()

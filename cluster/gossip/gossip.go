@@ -46,8 +46,6 @@ type Config struct {
 	rejoinInterval time.Duration
 	// Fast speeds up failure detection at the cost of more traffic. It is meant for tests.
 	Fast bool
-	// Handle serves the requests that members send with Call. Both are JSON. It may be nil.
-	Handle func(ctx context.Context, request []byte) (response []byte, err error)
 }
 
 // DefaultConfig returns the default configuration. The caller must set Self and Listen.
@@ -100,7 +98,6 @@ type Gossip struct {
 
 	joined          chan struct{} // See Joined.
 	sawIncompatible atomic.Bool
-	calls           sync.Map // Maps the ID of each pending Call to the channel for its result.
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -115,7 +112,6 @@ type Gossip struct {
 	members        *members
 	selfChanged    chan struct{} // Wakes broadcastLoop.
 	membersChanged chan struct{} // Wakes publishLoop.
-	started        bool          // Whether list and ctx are set. Memberlist delivers messages before that.
 }
 
 // Start opens the listener and joins the cluster in the background. reg may be nil.
@@ -140,9 +136,6 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 	}
 	g.address = g.list.LocalNode().Address()
 	g.ctx, g.cancel = context.WithCancel(context.Background())
-	g.mu.Lock()
-	g.started = true
-	g.mu.Unlock()
 	g.wg.Go(func() { g.publishLoop(g.ctx) })
 	g.broadcastWG.Go(func() { g.broadcastLoop(g.ctx) })
 	g.wg.Go(func() { g.rejoinLoop(g.ctx) })
@@ -537,3 +530,6 @@ func (d delegate) MergeRemoteState(buf []byte, _ bool) {
 
 // GetBroadcasts is a no-op because Varve broadcasts no user messages.
 func (delegate) GetBroadcasts(int, int) [][]byte { return nil }
+
+// NotifyMsg is a no-op because Varve sends no user messages.
+func (delegate) NotifyMsg([]byte) {}

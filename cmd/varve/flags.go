@@ -141,7 +141,7 @@ type serveCmd struct {
 		Fast          bool   `hidden:"" help:"Detect failures faster. For tests on one host."`
 	} `embed:"" prefix:"gossip." group:"Cluster"`
 	GRPC struct {
-		ListenAddress string `default:":9434" placeholder:"ADDRESS" help:"Address on which an ingester or a querier listens for gRPC requests from other members."`
+		ListenAddress string `default:":9434" placeholder:"ADDRESS" help:"Address on which a member listens for gRPC requests from other members."`
 		CertFile      string `name:"tls.cert-file" type:"path" placeholder:"FILE" help:"TLS certificate of this member for gRPC, instead of the one derived from --cluster.secret-file. Requires a key and a CA file."`
 		KeyFile       string `name:"tls.key-file" type:"path" placeholder:"FILE" help:"Private key of the TLS certificate."`
 		CAFile        string `name:"tls.ca-file" type:"path" placeholder:"FILE" help:"CA certificates for verifying other members. Both clients and servers must present a certificate."`

@@ -1,0 +1,89 @@
+package cluster
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/proto/clusterpb"
+)
+
+// Every registered ingester must confirm, including those that gossip does not know.
+func TestCheckNoSamplesBefore(t *testing.T) {
+	c, now := newMember(t), time.Now()
+	c.serve(t)
+	require.NoError(t, c.writeAt("a", now))
+	check := func(tenant string, before time.Time) error {
+		return c.CheckNoSamplesBefore(t.Context(), tenant, before.UnixMilli())
+	}
+	require.ErrorContains(t, check("b", now), "still loading")
+
+	c.current.Store(newViews(state.State{RegistryReadAt: now, Entries: []registry.Entry{{Name: "i"}}}))
+	require.ErrorContains(t, check("a", now.Add(time.Second)), "i: ingester still has samples")
+	require.NoError(t, check("a", now.Add(-3*time.Hour)))
+	require.NoError(t, check("b", now.Add(time.Second)))
+
+	c.current.Store(newViews(state.State{RegistryReadAt: now, Entries: []registry.Entry{{Name: "i"}, {Name: "down"}}}))
+	require.EqualError(t, check("b", now), "down: unreachable")
+}
+
+// serve starts a gRPC server for the member's ingester, and announces it in gossip.
+func (c *testMember) serve(t *testing.T) *Cluster {
+	c.cfg.GossipListenAddress, c.cfg.GRPCListenAddress = "127.0.0.1:0", "127.0.0.1:0"
+	server, err := New(*c.cfg, Options{Bucket: c.bucket, Ingester: c.ingester, Logger: c.log})
+	require.NoError(t, err)
+	server.registerServices(nil)
+	done := make(chan error, 1)
+	go func() { done <- server.grpc.Serve(server.listener) }()
+	t.Cleanup(func() { server.grpc.Stop(); require.NoError(t, <-done) })
+	c.dialOpts = server.dialOpts
+
+	cfg := gossip.DefaultConfig()
+	cfg.Listen = "127.0.0.1:0"
+	cfg.Self = gossip.Meta{
+		Name: "i", Roles: gossip.Ingester, Process: server.processID, GRPC: server.listener.Addr().String(),
+	}
+	c.gossip, err = gossip.Start(cfg, c.log, nil, time.Now)
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, c.gossip.Close()) })
+	c.awaitState(t, gossip.Starting)
+	return server
+}
+
+func TestCallsToIngesters(t *testing.T) {
+	c, now := newMember(t), time.Now()
+	c.serve(t)
+	c.activeSince.Store(&now)
+	old := now.Add(-30 * 24 * time.Hour)
+	require.NoError(t, c.writeAt("a", now))
+	require.NoError(t, c.writeAt("a", old))
+
+	names, err := c.Tenants(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, []string{"a"}, names)
+	rejected, err := c.TooOld(t.Context(), "a")
+	require.NoError(t, err)
+	require.Equal(t, c.ingester.TooOld("a"), rejected)
+	require.Equal(t, old.UnixMilli(), rejected.MinTime)
+}
+
+// No request from another member may crash this one or name an invalid tenant.
+func TestInvalidCalls(t *testing.T) {
+	for role, name := range map[gossip.Role]string{gossip.Compactor: "a", gossip.Ingester | gossip.Ruler: "../a"} {
+		s := memberServer{c: &Cluster{cfg: &Config{Roles: role}}}
+		_, err := s.RuleStates(t.Context(), &clusterpb.TenantRequest{Tenant: name})
+		require.Error(t, err)
+		_, err = s.TooOld(t.Context(), &clusterpb.TenantRequest{Tenant: name})
+		require.Error(t, err)
+		_, err = s.CheckNoSamplesBefore(t.Context(), &clusterpb.NoSamplesRequest{Tenant: name})
+		require.Error(t, err)
+		_, err = s.Tenants(t.Context(), &clusterpb.Empty{})
+		require.Error(t, err)
+		_, err = s.ReloadTombstones(t.Context(), &clusterpb.TenantRequest{Tenant: "../a"})
+		require.Error(t, err)
+	}
+}
