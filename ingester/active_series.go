@@ -118,13 +118,13 @@ func (t *tenantDB) idleCutoff(newest int64) int64 {
 	return min(newest, t.ing.now().UnixMilli()) - seriesIdleTimeout.Milliseconds()
 }
 
-// idleSeries returns the head's idle series, except those that were already evicted.
+// idleSeries returns the head's idle series.
 func (t *tenantDB) idleSeries(ctx context.Context) (refs []storage.SeriesRef, err error) {
 	head := t.db.Head()
 	recent := tsdb.NewRangeHead(head, t.idleCutoff(head.MaxTime()), math.MaxInt64)
 	var recentChunks []chunks.Meta
 	err = forEachSeries(ctx, recent, &recentChunks, func(ref storage.SeriesRef, _ labels.Labels) error {
-		if len(recentChunks) == 0 && !t.eviction.isEmptied(ref) {
+		if len(recentChunks) == 0 {
 			refs = append(refs, ref)
 		}
 		return nil

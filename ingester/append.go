@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
@@ -159,8 +158,6 @@ type batchAppender struct {
 	rejectedBuilder labels.ScratchBuilder // Uses rejectedSymbols.
 	rejectedSymbols *labels.SymbolTable
 	scratch         []byte // Buffer for the labels method.
-	exemplars       []exemplar.Exemplar
-	sentExemplars   []sentExemplar
 	finder          sampleFinder
 }
 
@@ -192,7 +189,6 @@ func (a *batchAppender) recycle() {
 	if a.rejectedSymbols != nil && a.rejectedSymbols.Len() > maxPooledSymbols {
 		a.rejectedSymbols, a.rejectedBuilder = nil, labels.ScratchBuilder{}
 	}
-	clear(a.exemplars)
 	ing.appenders.Put(a)
 }
 
@@ -216,6 +212,9 @@ func (a *batchAppender) commit() error {
 	}
 	err = errors.Join(err, a.app.Commit())
 	a.app = nil
+	if len(a.batch.Exemplars) > 0 {
+		err = errors.Join(err, a.tenant.exemplars.commit())
+	}
 	if err != nil {
 		a.tenant.failWrites(err)
 	}

@@ -321,8 +321,13 @@ func (c barrierCompactor) Write(
 ) ([]ulid.ULID, error) {
 	c.tenant.writingBlock.Store(true)
 	defer c.tenant.writingBlock.Store(false)
+	head, outOfOrder := b.(*tsdb.OOOCompactionHead)
+	if !outOfOrder {
+		// Next, TSDB moves the labels of all series to a table of its own. Ours would retain those of deleted series.
+		c.tenant.symbols.Store(labels.NewSymbolTable())
+	}
 	c.tenant.waitForAppends()
-	if head, ok := b.(*tsdb.OOOCompactionHead); ok {
+	if outOfOrder {
 		return c.writeOOO(dest, head, base)
 	}
 	if base == nil || !isEvictionBlock(base) {

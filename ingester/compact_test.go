@@ -158,7 +158,7 @@ func TestCompactionWaitsForInFlightAppends(t *testing.T) {
 }
 
 // TSDB rebuilds its symbol table on compaction, and the tenant must replace its own to release the strings of deleted
-// series. Exemplar queries must not run during the rebuild, which -race verifies.
+// series. The rebuild must not touch the exemplars that queries are reading, which -race verifies.
 func TestSymbolTableReplacedOnCompaction(t *testing.T) {
 	if labels.ImplementationName != "dedupelabels" {
 		t.Skip("requires the dedupelabels build tag")

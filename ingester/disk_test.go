@@ -3,7 +3,9 @@ package ingester
 import (
 	"context"
 	"fmt"
+	"os"
 	"path/filepath"
+	"strconv"
 	"testing"
 	"time"
 
@@ -79,4 +81,43 @@ func TestWALWriteFailure(t *testing.T) {
 	check()
 	ti.restart()
 	check()
+}
+
+// TSDB does not return the error of a write to the WBL, so the ingester must notice it in another way.
+func TestWBLWriteFailure(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	x := metric("x")
+	ti.append("a", new(batch).floats(x, sampleAt(time.Hour, 1)))
+	ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
+	ti.makeUnwritable(filepath.Join(ti.cfg.Dir, "a", "wbl", "00000000"))
+
+	late := new(batch).floats(x, sampleAt(time.Minute, 2))
+	_, err := ti.tryAppend("a", late)
+	require.ErrorContains(t, err, "WBL")
+	require.Equal(t, series.Unavailable, series.KindOf(err))
+	_, err = ti.tryAppend("a", late)
+	require.Error(t, err, "the sample is only in memory, so a resend must not be acknowledged as a duplicate")
+
+	ti.runMaintenance(t.Context())
+	require.Equal(t, 1, ti.append("a", late).Samples)
+	ti.kill()
+	ti.start()
+	require.Equal(t, []string{"0:1", "60:2", "3600:1"}, ti.readSeries("a", "x"))
+}
+
+// makeUnwritable makes writes to an open file fail, by replacing its descriptor with a read-only one.
+func (ti *testIngester) makeUnwritable(path string) {
+	descriptors, _ := filepath.Glob("/proc/self/fd/*")
+	for _, link := range descriptors {
+		if target, _ := os.Readlink(link); target == path {
+			fd, err := strconv.Atoi(filepath.Base(link))
+			require.NoError(ti.t, err)
+			readOnly, err := os.Open(path)
+			require.NoError(ti.t, err)
+			defer readOnly.Close()
+			require.NoError(ti.t, unix.Dup2(int(readOnly.Fd()), fd))
+			return
+		}
+	}
+	ti.t.Skip("requires /proc/self/fd")
 }

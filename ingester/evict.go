@@ -7,10 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 	"golang.org/x/sync/errgroup"
 )
 
@@ -79,13 +77,8 @@ func (t *tenantDB) evictInactive(ctx context.Context) error {
 			return err
 		}
 	}
-	// Ignore the series that the last eviction could not remove, because they would most likely stay again.
-	stale := head.NumStaleSeries()
-	stale -= min(stale, t.eviction.staleRemaining)
-	if worthEvicting(stale, head) {
-		err := t.evict(ctx, t.db.CompactStaleHead)
-		t.eviction.staleRemaining = head.NumStaleSeries()
-		if err != nil {
+	if worthEvicting(head.NumStaleSeries(), head) {
+		if err := t.evict(ctx, t.db.CompactStaleHead); err != nil {
 			return err
 		}
 	}
@@ -121,9 +114,7 @@ func (t *tenantDB) evict(ctx context.Context, compact func() error) error {
 	head := t.db.Head()
 	before := head.NumSeries()
 	err := t.readerGate.run(ctx, &t.writingBlock, compact)
-	if err := t.eviction.finish(head); err != nil {
-		return fmt.Errorf("scan head of tenant %s after eviction: %w", t.name, err)
-	}
+	t.eviction.finish()
 	if err != nil {
 		return fmt.Errorf("evict series of tenant %s: %w", t.name, err)
 	}
@@ -135,15 +126,11 @@ func (t *tenantDB) evict(ctx context.Context, compact func() error) error {
 // evictionState tracks which samples may have been evicted. When an evicted series returns, TSDB would accept a second
 // value for one of its timestamps, because it never checks blocks. maybeEvicted tells appends when to do so.
 type evictionState struct {
-	staleRemaining uint64 // Stale series left by the last eviction. Guarded by Ingester.evictMu.
-
 	// maxTime is the newest timestamp, in Unix ms, at which blocks may have samples that the head lacks.
 	maxTime atomic.Int64
 	// lastRefAtEviction is lastRef as of the end of the last eviction. A series with a higher reference was created
 	// since, so it may be an evicted one that returned. It is 0 during an eviction and after startup, when any may be.
 	lastRefAtEviction atomic.Uint64
-	// emptied holds the series whose samples were evicted, but which TSDB keeps in the head for their exemplars.
-	emptied atomic.Pointer[map[storage.SeriesRef]struct{}]
 	// lastRef is the highest reference assigned to a new series.
 	lastRef atomic.Uint64
 	// overLimitSince is when the head reached hardLimitFactor times the series limit, in Unix ms, or 0 if it is below.
@@ -170,7 +157,6 @@ func (e *evictionState) init(db *tsdb.DB, now time.Time) {
 	}
 	e.maxTime.Store(maxt)
 	e.lastRefAtEviction.Store(0)
-	e.staleRemaining = 0
 }
 
 // beginWrite is called before an eviction block is written. newest is the tenant's newest timestamp, capped at
@@ -189,22 +175,9 @@ func (e *evictionState) endWrite(now time.Time) {
 }
 
 // finish is called after TSDB has removed the evicted series.
-func (e *evictionState) finish(head *tsdb.Head) error {
-	defer e.removingSince.Store(0)
-	emptied := map[storage.SeriesRef]struct{}{}
-	var metas []chunks.Meta
-	err := forEachSeries(context.Background(), head, &metas, func(ref storage.SeriesRef, _ labels.Labels) error {
-		if len(metas) == 0 {
-			emptied[ref] = struct{}{}
-		}
-		return nil
-	})
-	if err != nil {
-		return err
-	}
-	e.emptied.Store(&emptied)
+func (e *evictionState) finish() {
 	e.lastRefAtEviction.Store(e.lastRef.Load())
-	return nil
+	e.removingSince.Store(0)
 }
 
 func (t *tenantDB) trackNewSeries(ref storage.SeriesRef) {
@@ -223,17 +196,7 @@ func (t *tenantDB) maybeEvicted(ref storage.SeriesRef, at int64) bool {
 	if at > e.maxTime.Load() {
 		return false
 	}
-	return ref == 0 || uint64(ref) > e.lastRefAtEviction.Load() || e.isEmptied(ref)
-}
-
-// isEmptied reports whether the last eviction left the series in the head without its samples.
-func (e *evictionState) isEmptied(ref storage.SeriesRef) bool {
-	emptied := e.emptied.Load()
-	if emptied == nil {
-		return false
-	}
-	_, ok := (*emptied)[ref]
-	return ok
+	return ref == 0 || uint64(ref) > e.lastRefAtEviction.Load()
 }
 
 func isEvictionBlock(b *tsdb.BlockMeta) bool {

@@ -93,7 +93,7 @@ func TestFullMemoryEvictsStaleSeries(t *testing.T) {
 	require.Equal(t, []string{"-1:0", "0:1", "1:stale"}, ti.readSeries("a", name(6)))
 }
 
-// An evicted series with exemplars stays in the head, without its samples.
+// Exemplars neither keep a series in the head nor hide its evicted samples from the check for conflicts.
 func TestEvictedSeriesWithExemplars(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	x := metric(staleName(3))
@@ -103,7 +103,8 @@ func TestEvictedSeriesWithExemplars(t *testing.T) {
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Second, staleNaN)))
 	ti.setHeap(790, 801)
 	ti.runEviction(t.Context())
-	require.EqualValues(t, 2, ti.headSeries())
+	require.EqualValues(t, 1, ti.headSeries())
+	require.Len(t, ti.exemplars(staleName(3)), 1)
 	ti.setHeap(0, 0)
 	res := ti.append("a", new(batch).floats(x, sampleAt(time.Second, 7), sampleAt(2*time.Second, 7)))
 	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 2}, countByReason(&res.Rejected))
@@ -135,7 +136,7 @@ func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 	require.Equal(t, 1, ti.append("a", lagging).Samples)
 }
 
-// Series that an eviction could not remove do not trigger another one.
+// Neither out-of-order samples nor exemplars keep stale series in the head, where they would trigger another eviction.
 func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	tenant := ti.sortedTenants()[0]
@@ -149,7 +150,7 @@ func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Second, staleNaN)))
 	ti.setHeap(790, 801)
 	ti.runEviction(t.Context())
-	require.EqualValues(t, 2, ti.headSeries(), "out-of-order samples are compacted first")
+	require.EqualValues(t, 1, ti.headSeries(), "out-of-order samples are compacted first")
 	maxTime, blocks := tenant.eviction.maxTime.Load(), len(tenant.db.Blocks())
 	require.Equal(t, at(19*time.Second), maxTime)
 	ti.append("a", new(batch).floats(metric("active"), sampleAt(time.Minute, 1)))

@@ -2,9 +2,11 @@ package ingester
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
+	"log/slog"
+	"math"
 	"slices"
 	"sync"
 
@@ -12,50 +14,161 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/encoding"
+	"github.com/prometheus/prometheus/tsdb/wlog"
+	"github.com/prometheus/prometheus/util/compression"
 
-	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// exemplarsFile is an empty file that records that the tenant has sent an exemplar.
-const exemplarsFile = "has-exemplars"
+// exemplarsDir holds the log of an exemplarStore.
+const exemplarsDir = "exemplars"
 
-// minExemplarCapacity is the buffer size until a tenant sends an exemplar. Most never do, and TSDB allocates the whole
-// buffer up front.
-const minExemplarCapacity = 1
+// exemplarStore holds a tenant's latest exemplars in a circular buffer, and in a log that restores it after a restart.
+// It is safe for concurrent use.
+//
+// TSDB's own buffer is not used, because each head compaction rewrites its labels in place without excluding readers.
+// It would also keep evicted series in the head for the sake of their exemplars.
+type exemplarStore struct {
+	capacity int
+	log      *wlog.WL
 
-// exemplarCapacity returns the size that the tenant's exemplar buffer should currently have.
-func (t *tenantDB) exemplarCapacity() int64 {
-	if t.hasExemplars.Load() {
-		return int64(t.ing.cfg.MaxExemplars)
-	}
-	return min(int64(t.ing.cfg.MaxExemplars), minExemplarCapacity)
+	mu sync.Mutex // Guards the fields below.
+	// buffer is nil until the first exemplar. Most tenants never send one, and the buffer is allocated in full.
+	buffer tsdb.ExemplarStorage
+	// builder has a symbol table of its own. Trace IDs never repeat, so they would fill that of the series.
+	builder labels.ScratchBuilder
+	// added counts the exemplars that the symbol table and the log may hold. rewrite keeps it near twice the capacity.
+	added int
+	// INVARIANT: Each exemplar in buffer is in log or in pending.
+	pending encoding.Encbuf
 }
 
-// growExemplarStorage grows the exemplar buffer to its full size, if necessary. It writes exemplarsFile first, so that
-// a replay has capacity for all the exemplars in the WAL.
-func (t *tenantDB) growExemplarStorage() error {
-	if t.hasExemplars.Load() {
-		return nil
+// openExemplarStore restores the exemplars in dir, except those before mint (Unix ms).
+func openExemplarStore(dir string, capacity int, mint int64, log *slog.Logger) (*exemplarStore, error) {
+	wal, err := wlog.New(log, nil, dir, compression.Snappy)
+	if err != nil {
+		return nil, fmt.Errorf("open exemplar log: %w", err)
 	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.hasExemplars.Load() {
-		return nil
+	s := &exemplarStore{capacity: capacity, log: wal}
+	segments, err := wlog.NewSegmentsReader(dir)
+	if err == nil {
+		defer segments.Close()
+		r := wlog.NewReader(segments)
+		for r.Next() {
+			s.replay(r.Record(), mint)
+		}
+		err = r.Err()
 	}
-	if err := disk.WriteFile(filepath.Join(t.dir, exemplarsFile), nil); err != nil {
-		return fmt.Errorf("write exemplar marker file: %w", err)
+	if err != nil {
+		log.Warn("failed to read exemplar log, dropping the rest of it", "err", err)
 	}
-	if err := t.setExemplarCapacity(int64(t.ing.cfg.MaxExemplars)); err != nil {
-		return fmt.Errorf("resize exemplar storage: %w", err)
+	if err := s.rewrite(); err != nil {
+		return nil, errors.Join(err, wal.Close())
 	}
-	t.hasExemplars.Store(true)
+	return s, nil
+}
+
+// add stores an exemplar of the given series. Call commit before acknowledging it. Duplicates are ignored.
+func (s *exemplarStore) add(ls series.LabelBytes, x series.Exemplar) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.insert(ls, x); err != nil {
+		return err
+	}
+	s.encode(ls, x)
 	return nil
 }
 
-// sentExemplar maps an exemplar's position in its batch entry (counting floats, then histograms, then exemplars) to its
-// index in batchAppender.exemplars. Duplicates share an index.
-type sentExemplar struct{ pos, index int }
+func (s *exemplarStore) insert(ls series.LabelBytes, x series.Exemplar) (err error) {
+	if s.buffer == nil {
+		s.builder = labels.NewScratchBuilder(0)
+		s.buffer, err = tsdb.NewCircularExemplarStorage(int64(s.capacity), tsdb.NewExemplarMetrics(nil), tsdbOOOWindow)
+		if err != nil {
+			return err
+		}
+	}
+	s.added++
+	e := exemplar.Exemplar{Labels: x.Labels.Labels(&s.builder).WithoutEmpty(), Value: x.V, Ts: x.T, HasTs: true}
+	return s.buffer.AddExemplar(ls.Labels(&s.builder), e)
+}
+
+func (s *exemplarStore) encode(ls series.LabelBytes, x series.Exemplar) {
+	s.pending.PutUvarintBytes(ls)
+	s.pending.PutUvarintBytes(x.Labels)
+	s.pending.PutVarint64(x.T)
+	s.pending.PutBEFloat64(x.V)
+}
+
+// replay inserts the exemplars of a log record, except those before mint (Unix ms).
+func (s *exemplarStore) replay(rec []byte, mint int64) {
+	for d := (encoding.Decbuf{B: rec}); d.Len() > 0 && d.Err() == nil; {
+		ls := d.UvarintBytes()
+		x := series.Exemplar{Labels: d.UvarintBytes(), T: d.Varint64(), V: d.Be64Float64()}
+		if d.Err() == nil && x.T >= mint {
+			_ = s.insert(ls, x) // It fails only for duplicates, or if exemplars have been disabled.
+		}
+	}
+}
+
+// commit logs the exemplars added so far.
+func (s *exemplarStore) commit() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.added > 2*s.capacity {
+		return s.rewrite()
+	}
+	return s.logPending()
+}
+
+func (s *exemplarStore) logPending() error {
+	if s.pending.Len() == 0 {
+		return nil
+	}
+	if err := s.log.Log(s.pending.Get()); err != nil {
+		return fmt.Errorf("write exemplar log: %w", err)
+	}
+	s.pending.B = nil
+	return nil
+}
+
+// rewrite drops the exemplars that have left the buffer from the log and from the symbol table.
+func (s *exemplarStore) rewrite() error {
+	s.pending.Reset()
+	if s.buffer != nil {
+		_ = s.buffer.IterateExemplars(func(ls labels.Labels, e exemplar.Exemplar) error {
+			x := series.Exemplar{Labels: series.AppendLabels(nil, e.Labels), T: e.Ts, V: e.Value}
+			s.encode(series.AppendLabels(nil, ls), x)
+			return nil
+		})
+	}
+	s.buffer = nil
+	s.added = 0
+	s.replay(s.pending.Get(), math.MinInt64)
+	segment, err := s.log.NextSegment()
+	if err != nil {
+		return fmt.Errorf("rewrite exemplar log: %w", err)
+	}
+	if err := s.logPending(); err != nil {
+		return err
+	}
+	return s.log.Truncate(segment)
+}
+
+// Select implements storage.ExemplarQuerier.
+func (s *exemplarStore) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+	s.mu.Lock()
+	buffer := s.buffer
+	s.mu.Unlock()
+	if buffer == nil {
+		return nil, nil
+	}
+	q, err := buffer.ExemplarQuerier(context.Background())
+	if err != nil {
+		return nil, err
+	}
+	return q.Select(start, end, matchers...)
+}
 
 // appendExemplars stores the valid exemplars of e. Invalid ones are counted as dropped and never affect the samples.
 func (a *batchAppender) appendExemplars(e *series.Entry) {
@@ -63,130 +176,42 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 	if len(sent) == 0 {
 		return
 	}
-	first := e.Samples.Len() + e.Histograms.Len()
-	switch {
-	case a.tenant.ing.cfg.MaxExemplars == 0:
-		for k := range sent {
-			a.dropExemplar(first+k, series.ReasonExemplarsDisabled, "exemplar storage is disabled")
-		}
-		return
-	case a.ref == 0:
-		for k := range sent {
-			a.dropExemplar(first+k, series.ReasonExemplarNoSeries, "series has no samples")
-		}
-		return
-	}
-	a.collectExemplars(sent, first)
-	if len(a.exemplars) == 0 {
-		return
-	}
-	errs := a.storeExemplars()
-	for _, x := range a.sentExemplars {
-		if err := errs[x.index]; err != nil {
-			a.dropExemplar(x.pos, exemplarReason(err), err.Error())
-			continue
-		}
-		a.res.Exemplars++
-	}
-}
-
-// collectExemplars validates, sorts and deduplicates sent into a.exemplars. first is the position of sent[0] in its
-// batch entry.
-func (a *batchAppender) collectExemplars(sent []series.Exemplar, first int) {
-	latest := a.tenant.ing.now().Add(a.tenant.ing.cfg.CreationGracePeriod).UnixMilli()
 	slices.SortStableFunc(sent, func(a, b series.Exemplar) int { return cmp.Compare(a.T, b.T) })
-	a.exemplars, a.sentExemplars = a.exemplars[:0], a.sentExemplars[:0]
-	builder, done := a.tenant.exemplarSymbols.builder()
-	defer done()
+	ls := a.labels()
 	for k, x := range sent {
-		switch {
-		case x.T == 0:
-			a.dropExemplar(first+k, series.ReasonExemplarInvalid, "missing timestamp")
-			continue
-		case x.T > latest:
-			a.dropExemplar(first+k, series.ReasonTooFarInFuture, "timestamp "+formatTime(x.T)+" is in the future")
+		reason, err := a.appendExemplar(ls, x)
+		if err == nil {
+			a.res.Exemplars++
 			continue
 		}
-		next := exemplar.Exemplar{Labels: x.Labels.Labels(builder), Value: x.V, Ts: x.T, HasTs: true}
-		if n := len(a.exemplars); n == 0 || !a.exemplars[n-1].Equals(next) {
-			a.exemplars = append(a.exemplars, next)
+		if a.res.OnDropped != nil {
+			a.res.OnDropped(a.entryIdx, e.Samples.Len()+e.Histograms.Len()+k, reason)
 		}
-		a.sentExemplars = append(a.sentExemplars, sentExemplar{pos: first + k, index: len(a.exemplars) - 1})
+		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })
 	}
 }
 
-// storeExemplars appends a.exemplars and returns the errors of those that failed, by index.
-func (a *batchAppender) storeExemplars() map[int]error {
-	err := a.tenant.growExemplarStorage()
-	if err == nil {
-		a.tenant.symbolRebuildMu.RLock()
-		_, err = a.app.(storage.ExemplarAppenderV2).AppendExemplars(a.ref, a.lset, a.exemplars)
-		a.tenant.symbolRebuildMu.RUnlock()
-	}
-	if err == nil {
-		return nil
-	}
-	errs := map[int]error{}
-	var partial *storage.AppendPartialError
-	if errors.As(err, &partial) {
-		for _, bad := range partial.ExemplarErrors {
-			errs[bad.Index] = bad.Err
-		}
-		return errs
-	}
-	for i := range a.exemplars {
-		errs[i] = err
-	}
-	return errs
-}
-
-// dropExemplar counts the exemplar at position pos of the current entry as dropped.
-func (a *batchAppender) dropExemplar(pos int, reason series.Reason, cause string) {
-	if a.res.OnDropped != nil {
-		a.res.OnDropped(a.entryIdx, pos, reason)
-	}
-	a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %s", a.labels(), cause) })
-}
-
-func exemplarReason(err error) series.Reason {
+// appendExemplar stores an exemplar of the current series, or returns why it must be dropped.
+func (a *batchAppender) appendExemplar(ls series.LabelBytes, x series.Exemplar) (series.Reason, error) {
+	cfg := &a.tenant.ing.cfg
 	switch {
-	case errors.Is(err, storage.ErrNotFound):
-		return series.ReasonExemplarNoSeries
+	case cfg.MaxExemplars == 0:
+		return series.ReasonExemplarsDisabled, errors.New("exemplar storage is disabled")
+	case a.ref == 0 || ls == nil:
+		return series.ReasonExemplarNoSeries, errors.New("series has no samples")
+	case x.T == 0:
+		return series.ReasonExemplarInvalid, errors.New("missing timestamp")
+	case x.T > a.now+cfg.CreationGracePeriod.Milliseconds():
+		return series.ReasonTooFarInFuture, fmt.Errorf("timestamp %s is in the future", formatTime(x.T))
+	}
+	switch err := a.tenant.exemplars.add(ls, x); {
 	case errors.Is(err, storage.ErrExemplarLabelLength):
-		return series.ReasonExemplarTooLong
+		return series.ReasonExemplarTooLong, err
 	case errors.Is(err, storage.ErrOutOfOrderExemplar):
-		return series.ReasonExemplarOutOfOrder
+		return series.ReasonExemplarOutOfOrder, err
 	case errors.Is(err, tsdb.ErrInvalidExemplar):
-		return series.ReasonExemplarInvalid
+		return series.ReasonExemplarInvalid, err
 	default:
-		return series.ReasonExemplarNotStored
+		return series.ReasonExemplarNotStored, err
 	}
-}
-
-// exemplarSymbols is a symbol table for exemplar labels. Trace IDs never repeat, so they would grow the table of the
-// series labels without bound. Exemplars share this table instead, and it is replaced when full. An old table is
-// garbage collected once the last exemplar that uses it has left the buffer.
-type exemplarSymbols struct {
-	mu      sync.Mutex
-	table   *labels.SymbolTable
-	scratch labels.ScratchBuilder
-}
-
-// maxExemplarSymbols is the size at which the table is replaced.
-const maxExemplarSymbols = 8 << 10
-
-func (s *exemplarSymbols) reset() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.table, s.scratch = nil, labels.ScratchBuilder{}
-}
-
-// builder returns a builder for the caller's exclusive use until it calls done.
-func (s *exemplarSymbols) builder() (b *labels.ScratchBuilder, done func()) {
-	s.mu.Lock()
-	if s.table == nil || s.table.Len() >= maxExemplarSymbols {
-		s.table = labels.NewSymbolTable()
-		s.scratch.SetSymbolTable(s.table)
-	}
-	return &s.scratch, s.mu.Unlock
 }

@@ -2,6 +2,9 @@ package ingester
 
 import (
 	"fmt"
+	"math"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -52,21 +55,46 @@ func TestInvalidExemplarsAreDropped(t *testing.T) {
 	require.Empty(t, got)
 }
 
-func TestExemplarsSurviveRestart(t *testing.T) {
-	ti := newTestIngester(t, nil)
-	x := metric("x")
-	b := new(batch).floats(x, sampleAt(0, 1))
-	var sent []series.Exemplar
-	for i := range 50 {
-		sent = append(sent, traceExemplar(fmt.Sprint(i), time.Duration(i)*time.Second))
+// exemplars returns the trace IDs of the exemplars of tenant a's metric.
+func (ti *testIngester) exemplars(name string) (ids []string) {
+	q, err := ti.ExemplarQuerier(ti.t.Context(), "a")
+	require.NoError(ti.t, err)
+	found, err := q.Select(math.MinInt64, math.MaxInt64, []*labels.Matcher{byName(name)})
+	require.NoError(ti.t, err)
+	for _, s := range found {
+		for _, e := range s.Exemplars {
+			ids = append(ids, e.Labels.Get("trace_id"))
+		}
 	}
-	require.Equal(t, 50, ti.append("a", b.exemplars(x, sent...)).Exemplars)
-	for range 2 {
-		eq, err := ti.ExemplarQuerier(t.Context(), "a")
+	return ids
+}
+
+// The latest exemplars survive crashes, even with a torn log, and the earlier ones leave the disk.
+func TestExemplarsSurviveRestart(t *testing.T) {
+	const capacity = 10
+	ti := newTestIngester(t, func(c *Config) { c.MaxExemplars = capacity })
+	x := metric("x")
+	var sent []string
+	for round := range 3 {
+		for range 3*capacity + 4 {
+			id, offset := fmt.Sprint(len(sent)), time.Duration(len(sent))*time.Second
+			b := new(batch).floats(x, sampleAt(offset, 1)).exemplars(x, traceExemplar(id, offset))
+			require.Equal(t, 1, ti.append("a", b).Exemplars)
+			sent = append(sent, id)
+		}
+		want := sent[len(sent)-capacity:]
+		require.Equal(t, want, ti.exemplars("x"))
+		ti.kill()
+		segments, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", exemplarsDir, "*"))
 		require.NoError(t, err)
-		got, err := eq.Select(at(0), at(time.Hour), []*labels.Matcher{byName("x")})
-		require.NoError(t, err)
-		require.Len(t, got[0].Exemplars, 50)
-		ti.restart()
+		require.Len(t, segments, 1)
+		require.LessOrEqual(t, len(recordOffsets(t, segments[0])), capacity+1)
+		if round == 1 {
+			content, err := os.ReadFile(segments[0])
+			require.NoError(t, err)
+			require.NoError(t, os.WriteFile(segments[0], append(content, 1, 0, 99), 0o666))
+		}
+		ti.start()
+		require.Equal(t, want, ti.exemplars("x"))
 	}
 }

@@ -108,12 +108,7 @@ func (i *Ingester) CheckNoSamplesBefore(_ context.Context, tenant string, before
 		return err
 	}
 	defer t.release()
-	// Check the head first. Samples are in a block before they leave the head, so none are missed.
-	oldest := min(before, t.minHeadTime())
-	for _, b := range t.db.Blocks() {
-		oldest = min(oldest, b.MinTime())
-	}
-	if oldest < before {
+	if oldest := t.oldestLocal(); oldest < before {
 		return series.Errorf(series.Unavailable, "ingester still has samples from %s", formatTime(oldest))
 	}
 	return nil
@@ -168,13 +163,7 @@ func (r exemplarReader) Select(start, end int64, matchers ...[]*labels.Matcher) 
 		return nil, err
 	}
 	defer t.release()
-	q, err := t.db.ExemplarQuerier(context.Background())
-	if err != nil {
-		return nil, series.Errorf(series.Internal, "query exemplars of tenant %s: %w", r.tenant, err)
-	}
-	t.symbolRebuildMu.RLock()
-	defer t.symbolRebuildMu.RUnlock()
-	return q.Select(start, end, matchers...)
+	return t.exemplars.Select(start, end, matchers...)
 }
 
 // HeadStats returns the cardinality statistics of the tenant's head, as tsdb.Head.Stats does, and the number of chunks

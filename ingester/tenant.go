@@ -10,6 +10,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -62,27 +63,23 @@ type tenantDB struct {
 	// createMu is held until commit by requests that look up or create series by labels, or append out of order.
 	// Otherwise a request could find a series that another one has just created, and log a sample ahead of the series
 	// record in the WAL. Replay would drop that sample.
-	createMu ctxMutex
-	// symbolRebuildMu is locked while TSDB rebuilds its symbol table, which rewrites exemplar labels in place.
-	symbolRebuildMu sync.RWMutex
-	readerGate      readerGate
+	createMu   ctxMutex
+	readerGate readerGate
 
 	suspectBlocks sync.Map // Set of ULIDs of blocks in which a query hit a read error.
 	corruptBlocks sync.Map // Set of ULIDs of suspect blocks that failed verification.
 	rescuedBlocks sync.Map // Maps ULID to rescuedBlock.
 
-	exemplarSymbols exemplarSymbols
-	ooo             oooHead
-	tooOld          tooOldLog
-	eviction        evictionState
-	idleCache       idleCountCache
-	versions        versions.Log
+	ooo       oooHead
+	tooOld    tooOldLog
+	eviction  evictionState
+	idleCache idleCountCache
+	versions  versions.Log
 
 	lastWrite    atomic.Int64          // Unix ms.
 	walErr       atomic.Pointer[error] // If set, writes fail until the tenant is reopened.
 	writingBlock atomic.Bool           // A block is being written from the head.
 	compacting   atomic.Bool           // The goroutine started by triggerCompaction is running.
-	hasExemplars atomic.Bool           // The exemplar buffer has its full capacity.
 
 	origins        origins
 	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
@@ -106,6 +103,7 @@ type tenantDB struct {
 	// Written while the TSDB is being opened or closed. Other goroutines must hold a reference to read them.
 	db                *tsdb.DB
 	backup            *seriesBackup
+	exemplars         *exemplarStore
 	reg               *prometheus.Registry
 	epoch             uint64       // Random nonzero ID of this open, to detect outdated series references.
 	seriesBySlot      *slotCounts  // Nil outside a cluster.
@@ -305,14 +303,12 @@ func (t *tenantDB) closeLocked(interim tenantState) error {
 	// Let the head's memory be garbage collected.
 	t.head.Store(nil)
 	t.symbols.Store(nil)
-	t.exemplarSymbols.reset()
 	t.ooo.lookups = lookupCache{}
 	if db == nil || deleted != nil {
 		return deleted
 	}
 	t.mu.Unlock()
-	err := errors.Join(db.Close(), t.backup.close())
-	t.symbols.Store(nil) // Again, because tsdbLogHook may have stored a new table before Close returned.
+	err := errors.Join(db.Close(), t.backup.close(), t.exemplars.log.Close())
 	t.releaseStripes()
 	t.mu.Lock()
 	if err != nil {
@@ -367,7 +363,7 @@ func (t *tenantDB) closeIdle(ctx context.Context) error {
 	t.trashMu.Lock()
 	defer t.trashMu.Unlock()
 	if err == nil {
-		err = t.moveToTrash(ctx, append(headFiles(), blockDirs(t.dir)...))
+		err = t.moveToTrash(ctx, slices.Concat(headFiles(), []string{exemplarsDir}, blockDirs(t.dir)))
 	}
 	t.finishClosing(err)
 	if err != nil {

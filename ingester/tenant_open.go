@@ -5,12 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"path/filepath"
 	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/prometheus/config"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/compression"
@@ -59,6 +58,13 @@ func (t *tenantDB) open() (*tsdb.DB, *prometheus.Registry, error) {
 		t.idleCache.count.Store(nil)
 		err = t.addBlockSlots(db.Blocks(), t.ing.held.add)
 	}
+	if err == nil {
+		// Exemplars must not outlive their samples, which may have been deleted since.
+		dir := filepath.Join(t.dir, exemplarsDir)
+		t.db = db
+		t.exemplars, err = openExemplarStore(dir, t.ing.cfg.MaxExemplars, t.oldestLocal(), t.log)
+		t.db = nil
+	}
 	if err != nil {
 		_ = errors.Join(t.backup.close(), db.Close())
 		t.releaseStripes()
@@ -84,11 +90,8 @@ func (t *tenantDB) openProgress() string {
 	}
 }
 
-// tsdbLogHook intercepts two events that TSDB (as of Prometheus 3.14) exposes only through its log:
-//
-//   - A failed write to the WBL, the log of out-of-order samples. Commit does not return the error, so the samples
-//     would be acknowledged and then lost on restart.
-//   - A symbol table rebuild (with dedupelabels), which overwrites exemplar labels that queries may be reading.
+// tsdbLogHook stops writes after a failed write to the WBL, the log of out-of-order samples. TSDB (as of Prometheus
+// 3.16) only logs that error, so the samples would be acknowledged and then lost on restart.
 type tsdbLogHook struct {
 	slog.Handler
 	tenant *tenantDB
@@ -100,11 +103,6 @@ func (h *tsdbLogHook) Handle(ctx context.Context, r slog.Record) error {
 		h.tenant.failWrites(errors.New("failed to write out-of-order samples to the WBL"))
 	case r.Message == "Compactions disabled":
 		return nil // Misleading, because the ingester runs the compactions.
-	case r.Message == "RebuildSymbolTable starting":
-		h.tenant.symbolRebuildMu.Lock()
-	case r.Message == "RebuildSymbolTable finished":
-		h.tenant.symbols.Store(labels.NewSymbolTable()) // The old table would retain the strings of deleted series.
-		h.tenant.symbolRebuildMu.Unlock()
 	}
 	if !h.Handler.Enabled(ctx, r.Level) {
 		return nil
@@ -143,20 +141,9 @@ func (t *tenantDB) tsdbOptions(numSeries int64) *tsdb.Options {
 	opts.BlockReloadInterval = min(cfg.MaintenanceInterval, time.Minute)
 	opts.StripeSize = t.reserveStripes(numSeries)
 	opts.OutOfOrderTimeWindow = tsdbOOOWindow
-	opts.EnableExemplarStorage = cfg.MaxExemplars > 0
-	t.hasExemplars.Store(t.hasFile(exemplarsFile))
-	opts.MaxExemplars = t.exemplarCapacity()
 	opts.SeriesLifecycleCallback = seriesLifecycle{t}
 	opts.FloatChunkEncoding = chunkenc.EncXOR2
 	opts.EnableSTStorage = true
 	opts.EnableHistogramSTEncoding = true
 	return opts
-}
-
-// setExemplarCapacity resizes the open TSDB's exemplar buffer. The caller must hold mu.
-func (t *tenantDB) setExemplarCapacity(exemplars int64) error {
-	return t.db.ApplyConfig(&config.Config{StorageConfig: config.StorageConfig{
-		TSDBConfig:      &config.TSDBConfig{OutOfOrderTimeWindow: tsdbOOOWindow},
-		ExemplarsConfig: &config.ExemplarsConfig{MaxExemplars: exemplars},
-	}})
 }

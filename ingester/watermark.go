@@ -133,3 +133,13 @@ func (t *tenantDB) oldestLocalOnly() int64 {
 	}
 	return oldest
 }
+
+// oldestLocal returns the oldest timestamp in the head and the local blocks, in Unix ms, or math.MaxInt64.
+func (t *tenantDB) oldestLocal() int64 {
+	// Check the head first. Samples are in a block before they leave the head, so none are missed.
+	oldest := t.minHeadTime()
+	for _, b := range t.db.Blocks() {
+		oldest = min(oldest, b.MinTime())
+	}
+	return oldest
+}
