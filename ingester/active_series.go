@@ -47,17 +47,17 @@ type idleCount struct {
 
 // idleCountOutdated reports whether idle series must be counted again, given the newest timestamp of a request. A
 // backlog replays hours of churn per minute, so a count also expires by sample time, and when the head has grown by 1%.
-func (t *tenantDB) idleCountOutdated(newest int64) bool {
-	c, head := t.idleCache.count.Load(), t.db.Head()
-	return c == nil || !t.ing.now().Before(c.expires) ||
-		t.idleCutoff(max(head.MaxTime(), newest))-c.cutoff >= idleCountTTL.Milliseconds() ||
+func (l *limiter) idleCountOutdated(newest int64) bool {
+	c, head := l.idleCache.count.Load(), l.head.Load()
+	return c == nil || !l.ing.now().Before(c.expires) ||
+		l.idleCutoff(max(head.MaxTime(), newest))-c.cutoff >= idleCountTTL.Milliseconds() ||
 		head.NumSeries() > c.headSeries+c.headSeries/100
 }
 
 // activeSeries returns an estimate of the number of active series in the head.
-func (t *tenantDB) activeSeries(head *tsdb.Head) uint64 {
+func (l *limiter) activeSeries(head *tsdb.Head) uint64 {
 	total, inactive := head.NumSeries(), head.NumStaleSeries()
-	if s := t.idleCache.count.Load(); s != nil && t.ing.now().Before(s.expires) {
+	if s := l.idleCache.count.Load(); s != nil && l.ing.now().Before(s.expires) {
 		inactive += s.series
 	}
 	return total - min(total, inactive)
@@ -65,27 +65,27 @@ func (t *tenantDB) activeSeries(head *tsdb.Head) uint64 {
 
 // updateIdleCount counts the series that are idle as of a request whose newest timestamp is given, unless the cached
 // count is still valid.
-func (t *tenantDB) updateIdleCount(ctx context.Context, newest int64) error {
-	s, now := &t.idleCache, t.ing.now()
+func (l *limiter) updateIdleCount(ctx context.Context, newest int64) error {
+	s, now := &l.idleCache, l.ing.now()
 	s.scanMu.Lock()
 	defer s.scanMu.Unlock()
-	if !t.idleCountOutdated(newest) {
+	if !l.idleCountOutdated(newest) {
 		return nil
 	}
-	head := t.db.Head()
+	head := l.head.Load()
 	// stale is subtracted from the idle count below. Read it before the scan, because a staleness marker that arrives
 	// during the scan would otherwise lower the idle count and free no capacity until the next scan.
 	stale, headSeries := head.NumStaleSeries(), head.NumSeries()
-	since := t.idleCutoff(max(head.MaxTime(), newest))
+	since := l.idleCutoff(max(head.MaxTime(), newest))
 	owned := slots.All()
-	if t.seriesBySlot != nil {
-		owned = t.ing.opts.OwnedSlots() // Series that moved to another ingester look idle here, so skip them.
+	if l.seriesBySlot != nil {
+		owned = l.ing.opts.OwnedSlots() // Series that moved to another ingester look idle here, so skip them.
 	}
 	total, idle := uint64(0), uint64(0)
 	recent := tsdb.NewRangeHead(head, since, math.MaxInt64)
 	var recentChunks []chunks.Meta
 	err := forEachSeries(ctx, recent, &recentChunks, func(_ storage.SeriesRef, ls labels.Labels) error {
-		if t.seriesBySlot != nil && !owned.Has(t.slotOf(ls)) {
+		if l.seriesBySlot != nil && !owned.Has(l.slotOf(ls)) {
 			return nil
 		}
 		total++
@@ -95,7 +95,7 @@ func (t *tenantDB) updateIdleCount(ctx context.Context, newest int64) error {
 		return nil
 	})
 	if err != nil {
-		return series.Errorf(series.Unavailable, "count idle series of tenant %s: %w", t.name, err)
+		return series.Errorf(series.Unavailable, "count idle series of tenant %s: %w", l.name, err)
 	}
 	if total > 0 {
 		idle = idle * head.NumSeries() / total // Extrapolate to the whole head, to be comparable with stale.
@@ -114,14 +114,14 @@ func (s *idleCountCache) invalidate() {
 
 // idleCutoff returns the time before which a series' last sample makes it idle. It is relative to the tenant's newest
 // timestamp, capped at now, because the tenant may be backfilling. Times are in Unix ms.
-func (t *tenantDB) idleCutoff(newest int64) int64 {
-	return min(newest, t.ing.now().UnixMilli()) - seriesIdleTimeout.Milliseconds()
+func (l *limiter) idleCutoff(newest int64) int64 {
+	return min(newest, l.ing.now().UnixMilli()) - seriesIdleTimeout.Milliseconds()
 }
 
 // idleSeries returns the head's idle series.
-func (t *tenantDB) idleSeries(ctx context.Context) (refs []storage.SeriesRef, err error) {
-	head := t.db.Head()
-	recent := tsdb.NewRangeHead(head, t.idleCutoff(head.MaxTime()), math.MaxInt64)
+func (l *limiter) idleSeries(ctx context.Context) (refs []storage.SeriesRef, err error) {
+	head := l.head.Load()
+	recent := tsdb.NewRangeHead(head, l.idleCutoff(head.MaxTime()), math.MaxInt64)
 	var recentChunks []chunks.Meta
 	err = forEachSeries(ctx, recent, &recentChunks, func(ref storage.SeriesRef, _ labels.Labels) error {
 		if len(recentChunks) == 0 {
@@ -130,7 +130,7 @@ func (t *tenantDB) idleSeries(ctx context.Context) (refs []storage.SeriesRef, er
 		return nil
 	})
 	if err != nil {
-		return nil, fmt.Errorf("find idle series of tenant %s: %w", t.name, err)
+		return nil, fmt.Errorf("find idle series of tenant %s: %w", l.name, err)
 	}
 	return refs, nil
 }

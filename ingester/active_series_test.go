@@ -144,9 +144,9 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 		ti.runEviction(t.Context())
 		require.EqualValues(t, limit, ti.headSeries())
 	}
-	blocks := len(ti.tenants["a"].db.Blocks())
+	blocks := len(ti.head("a").db.Blocks())
 	ti.runEviction(t.Context())
-	require.Len(t, ti.tenants["a"].db.Blocks(), blocks, "active series are not evicted")
+	require.Len(t, ti.head("a").db.Blocks(), blocks, "active series are not evicted")
 	b := new(batch).gpus("new", 0, limit, (rounds-1)*interval, false)
 	require.Equal(t, limit, ti.appendLimited(b), "the limit still applies to active series")
 
@@ -191,10 +191,10 @@ func TestInactiveSeriesDoNotCountTowardGlobalLimit(t *testing.T) {
 func BenchmarkUpdateIdleCount(b *testing.B) {
 	const n = 100_000
 	ti := newBenchIngester(b, n)
-	tenant := ti.sortedTenants()[0]
+	tenant := ti.head("a")
 	for b.Loop() {
-		tenant.idleCache.count.Store(nil)
-		if err := tenant.updateIdleCount(context.Background(), math.MaxInt64); err != nil {
+		tenant.limiter.idleCache.count.Store(nil)
+		if err := tenant.limiter.updateIdleCount(context.Background(), math.MaxInt64); err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -66,17 +66,17 @@ func (e *unannouncedError) Error() string {
 
 // claimSlot is called before a series is created. It adds the series' slot to HeldSlots, and returns an error if the
 // slot has not been announced. It never fails during WAL replay.
-func (t *tenantDB) claimSlot(ls labels.Labels) error {
-	if t.ing.held.keys == nil {
+func (l *limiter) claimSlot(ls labels.Labels) error {
+	if l.ing.held.keys == nil {
 		return nil
 	}
-	slot := t.slotOf(ls)
-	t.ing.held.add(slot) // Must come before reading the announcement; see AnnounceSlots.
-	a := t.ing.announced.Load()
-	if a == nil || t.head.Load() == nil {
+	slot := l.slotOf(ls)
+	l.ing.held.add(slot) // Must come before reading the announcement; see AnnounceSlots.
+	a := l.ing.announced.Load()
+	if a == nil || l.replaying() {
 		return nil
 	}
-	if allowed := a.at(t.ing.now()); allowed.Has(slot) {
+	if allowed := a.at(l.ing.now()); allowed.Has(slot) {
 		return nil
 	}
 	return &unannouncedError{slot}

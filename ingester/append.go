@@ -33,13 +33,13 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	if err := i.Admit(); err != nil {
 		return err
 	}
-	t, err := i.acquire(tenant, true)
+	h, err := i.acquire(tenant, true)
 	if err != nil {
 		return err
 	}
-	defer t.release()
-	t.awaitSeriesCreation(ctx, b)
-	return t.append(ctx, b, res)
+	defer h.release()
+	h.limiter.awaitSeriesCreation(ctx, b)
+	return h.append(ctx, b, res)
 }
 
 // errLeaving is returned to distributors that do not know yet that this ingester is leaving. The write still succeeds
@@ -80,29 +80,25 @@ func (i *Ingester) DiskErr() error {
 
 // append writes a batch to the tenant's head. It normally uses a single appender and commit; see batchAppender.pending
 // for the main exception.
-func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.AppendResult) error {
-	now := t.ing.now()
-	t.lastWrite.Store(now.UnixMilli())
-	t.observeLimit(now)
-	if err := t.throttleBackfill(ctx, b, now.UnixMilli()); err != nil {
+func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.AppendResult) error {
+	now := h.ing.now()
+	h.lastWrite.Store(now.UnixMilli())
+	h.limiter.observeLimit(now)
+	if err := h.throttleBackfill(ctx, b, now.UnixMilli()); err != nil {
 		return err
 	}
-	defer t.triggerCompaction()
-	if err := t.lowerWatermarkFor(ctx, b); err != nil {
+	defer h.compactor.trigger()
+	if err := h.lowerWatermarkFor(ctx, b); err != nil {
 		return err
 	}
-	if !t.writeGate.TryRLock() {
-		return series.Errorf(series.Unavailable, "tenant %s: head is being flushed to blocks; retry later", t.name)
+	if err := h.gate.enter(ctx, b); err != nil {
+		return fmt.Errorf("tenant %s: %w", h.name, err)
 	}
-	defer t.writeGate.RUnlock()
-	if err := t.enterBarrier(ctx, b); err != nil {
-		return err
-	}
-	defer t.appendBarrier.RUnlock()
+	defer h.gate.leave()
 
-	a := t.ing.appenders.Get().(*batchAppender)
+	a := h.ing.appenders.Get().(*batchAppender)
 	defer a.recycle()
-	a.start(ctx, t, b, res, now.UnixMilli())
+	a.start(ctx, h, b, res, now.UnixMilli())
 	for i := range b.Entries {
 		if err := a.appendEntry(i); err != nil {
 			return errors.Join(err, a.rollback())
@@ -114,23 +110,20 @@ func (t *tenantDB) append(ctx context.Context, b *series.Batch, res *series.Appe
 	if err := a.commit(); err != nil {
 		return err
 	}
-	t.metadata.add(b.Metadata, res)
+	h.tenant.metadata.add(b.Metadata, res)
 	return nil
 }
 
-// batchAppender holds the state of one Append call. Instances are pooled. A batch consists of entries, each with the
-// samples and exemplars of one series.
-type batchAppender struct {
-	ctx    context.Context
-	tenant *tenantDB
-	batch  *series.Batch
-	res    *series.AppendResult
-	now    int64 // Arrival time of the request, in Unix ms.
-	app    storage.AppenderV2
+// appendRequest is the state of one Append call. A batch consists of entries, each with the samples and exemplars of
+// one series.
+type appendRequest struct {
+	ctx   context.Context
+	head  *tenantHead
+	batch *series.Batch
+	res   *series.AppendResult
+	now   int64 // Arrival time of the request, in Unix ms.
+	app   storage.AppenderV2
 
-	// pending holds the series with uncommitted samples in app. TSDB checks a sample only against committed data, so if
-	// a series appears twice in a batch, the first occurrence is committed before the second is appended.
-	pending refSet
 	// holdsCreateMu is set while this request holds the tenant's createMu.
 	holdsCreateMu bool
 	// minTime is the oldest timestamp appended so far, in Unix ms.
@@ -139,8 +132,6 @@ type batchAppender struct {
 	ooo oooCount
 	// oooAdmitted is set once the out-of-order head is known to have room for this request.
 	oooAdmitted bool
-	// written includes duplicates, because the request that stored the original may not have recorded it yet.
-	written writtenHours
 
 	// deferred holds the entry indexes of new series that exceed the series limit. They are retried last, because
 	// staleness markers later in the batch may free capacity.
@@ -153,6 +144,17 @@ type batchAppender struct {
 	ref       storage.SeriesRef
 	lset      labels.Labels
 	sampleIdx int
+}
+
+// batchAppender runs an appendRequest. Instances are pooled for the sake of their buffers.
+type batchAppender struct {
+	appendRequest
+
+	// pending holds the series with uncommitted samples in app. TSDB checks a sample only against committed data, so if
+	// a series appears twice in a batch, the first occurrence is committed before the second is appended.
+	pending refSet
+	// written includes duplicates, because the request that stored the original may not have recorded it yet.
+	written writtenHours
 
 	builder         labels.ScratchBuilder // Uses the tenant's symbol table.
 	rejectedBuilder labels.ScratchBuilder // Uses rejectedSymbols.
@@ -161,17 +163,17 @@ type batchAppender struct {
 	finder          sampleFinder
 }
 
-func (a *batchAppender) start(ctx context.Context, t *tenantDB, b *series.Batch, res *series.AppendResult, now int64) {
-	a.ctx, a.tenant, a.batch, a.res, a.now = ctx, t, b, res, now
-	a.app = t.db.AppenderV2(ctx)
-	symbols := t.symbols.Load()
+func (a *batchAppender) start(
+	ctx context.Context, h *tenantHead, b *series.Batch, res *series.AppendResult, now int64,
+) {
+	a.appendRequest = appendRequest{
+		ctx: ctx, head: h, batch: b, res: res, now: now, app: h.db.AppenderV2(ctx), minTime: math.MaxInt64,
+	}
+	symbols := h.symbols.Load()
 	a.builder.SetSymbolTable(symbols)
 	a.finder.builder.SetSymbolTable(symbols)
-	a.finder.tenant = t
+	a.finder.head = h
 	a.pending.reset(len(b.Entries))
-	a.minTime = math.MaxInt64
-	a.ooo, a.oooAdmitted = oooCount{}, false
-	a.deferred, a.finalPass = a.deferred[:0], false
 }
 
 // maxPooledSymbols is the largest rejectedSymbols table that a pooled batchAppender keeps.
@@ -180,12 +182,11 @@ const maxPooledSymbols = 4 << 10
 // recycle updates the versions of the hours written, and returns a to the pool. It must run even after a panic: an open
 // appender would stall TSDB, and a held createMu would block other requests.
 func (a *batchAppender) recycle() {
-	ing := a.tenant.ing
+	ing := a.head.ing
 	_ = a.rollback() // A no-op unless the request panicked.
-	a.written.flush(&a.tenant.versions)
+	a.written.flush(&a.head.versions)
 	a.finder.close()
-	a.ctx, a.tenant, a.batch, a.res, a.app = nil, nil, nil, nil, nil
-	a.lset = labels.EmptyLabels()
+	a.appendRequest = appendRequest{}
 	if a.rejectedSymbols != nil && a.rejectedSymbols.Len() > maxPooledSymbols {
 		a.rejectedSymbols, a.rejectedBuilder = nil, labels.ScratchBuilder{}
 	}
@@ -196,30 +197,30 @@ func (a *batchAppender) recycle() {
 // a replay would not restore, so the tenant then rejects writes until it is reopened.
 func (a *batchAppender) commit() error {
 	defer a.unlockCreate()
-	if err := a.tenant.ing.watermark.lowerTo(a.ctx, a.minTime); err != nil {
+	if err := a.head.ing.watermark.lowerTo(a.ctx, a.minTime); err != nil {
 		return errors.Join(err, a.rollback())
 	}
 	if a.ooo.samples > 0 {
-		if err := a.tenant.markBacklog(a.ooo.minTime); err != nil {
+		if err := a.head.markBacklog(a.ooo.minTime); err != nil {
 			return errors.Join(err, a.rollback())
 		}
-		a.tenant.ooo.add(a.ooo)
+		a.head.ooo.add(a.ooo)
 		a.ooo = oooCount{}
 	}
 	var err error
 	if a.holdsCreateMu {
-		err = a.tenant.backup.write(a.app.(storage.GetRef))
+		err = a.head.backup.write(a.app.(storage.GetRef))
 	}
 	err = errors.Join(err, a.app.Commit())
 	a.app = nil
 	if len(a.batch.Exemplars) > 0 {
-		err = errors.Join(err, a.tenant.exemplars.commit())
+		err = errors.Join(err, a.head.exemplars.commit())
 	}
 	if err != nil {
-		a.tenant.failWrites(err)
+		a.head.failWrites(err)
 	}
 	// Also fail if another request's write failed, because these samples may refer to its series records.
-	return a.tenant.writeErr()
+	return a.head.writeErr()
 }
 
 // rollback discards the pending samples. TSDB still logs the series that were created.
@@ -238,7 +239,7 @@ func (a *batchAppender) commitPending() error {
 	if err := a.commit(); err != nil {
 		return err
 	}
-	a.app = a.tenant.db.AppenderV2(a.ctx)
+	a.app = a.head.db.AppenderV2(a.ctx)
 	a.pending.reset(len(a.batch.Entries))
 	return nil
 }
@@ -250,17 +251,17 @@ func (a *batchAppender) lockCreate() error {
 	if a.holdsCreateMu {
 		return nil
 	}
-	if err := a.tenant.createMu.lock(a.ctx); err != nil {
+	if err := a.head.createMu.lock(a.ctx); err != nil {
 		return err
 	}
 	a.holdsCreateMu = true
-	return a.tenant.writeErr()
+	return a.head.writeErr()
 }
 
 func (a *batchAppender) unlockCreate() {
 	if a.holdsCreateMu {
 		a.holdsCreateMu = false
-		a.tenant.createMu.unlock()
+		a.head.createMu.unlock()
 	}
 }
 
@@ -303,13 +304,13 @@ func (a *batchAppender) appendDeferred() error {
 
 // recountAtLimit makes sure that an outdated count of idle series does not cause a rejection.
 func (a *batchAppender) recountAtLimit(newest int64) error {
-	if !a.tenant.idleCountOutdated(newest) || (seriesLifecycle{a.tenant}).checkLimit() == nil {
+	if !a.head.limiter.idleCountOutdated(newest) || a.head.limiter.checkLimit() == nil {
 		return nil
 	}
 	if err := a.commitPending(); err != nil { // The scan sees only committed samples, and must not hold createMu.
 		return err
 	}
-	return a.tenant.updateIdleCount(a.ctx, newest)
+	return a.head.limiter.updateIdleCount(a.ctx, newest)
 }
 
 // errDeferred means that the series limit was reached, so a batch entry was left untouched for appendDeferred to retry.
@@ -355,7 +356,7 @@ func (a *batchAppender) appendSeries(e *series.Entry) error {
 		return nil
 	}
 	a.pending.add(uint64(a.ref))
-	e.Ref = series.Ref{Epoch: a.tenant.epoch, ID: uint64(a.ref)}
+	e.Ref = series.Ref{Epoch: a.head.epoch, ID: uint64(a.ref)}
 	return nil
 }
 
@@ -364,7 +365,7 @@ func (a *batchAppender) appendSeries(e *series.Entry) error {
 func (a *batchAppender) resolveRef(e *series.Entry) error {
 	a.lset = labels.EmptyLabels()
 	a.ref = 0
-	if e.Ref.Epoch == a.tenant.epoch && e.Ref.ID != 0 {
+	if e.Ref.Epoch == a.head.epoch && e.Ref.ID != 0 {
 		a.ref = storage.SeriesRef(e.Ref.ID)
 		return a.commitIfPending()
 	}
@@ -381,7 +382,7 @@ func (a *batchAppender) resolveByLabels() error {
 	}
 	a.lset = ls.Labels(a.labelBuilder())
 	a.ref, _ = a.app.(storage.GetRef).GetRef(a.lset, a.lset.Hash())
-	if a.ref == 0 && a.sampleIdx == 0 && !a.finalPass && (seriesLifecycle{a.tenant}).checkLimit() != nil {
+	if a.ref == 0 && a.sampleIdx == 0 && !a.finalPass && a.head.limiter.checkLimit() != nil {
 		return errDeferred
 	}
 	return a.commitIfPending()
@@ -390,7 +391,7 @@ func (a *batchAppender) resolveByLabels() error {
 // labelBuilder returns the builder for the current series. Strings stay in the tenant's symbol table for hours, and the
 // number of rejected series is unbounded, so a temporary table is used while new series are being rejected.
 func (a *batchAppender) labelBuilder() *labels.ScratchBuilder {
-	if (seriesLifecycle{a.tenant}).checkCapacity() == nil {
+	if a.head.limiter.checkCapacity() == nil {
 		return &a.builder
 	}
 	if a.rejectedSymbols == nil {
@@ -406,7 +407,7 @@ func (a *batchAppender) labels() series.LabelBytes {
 	if ls := a.batch.Labels(a.entryIdx); ls != nil || a.ref == 0 {
 		return ls
 	}
-	index, err := a.tenant.db.Head().Index()
+	index, err := a.head.db.Head().Index()
 	if err != nil {
 		return nil
 	}
@@ -478,7 +479,7 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 			}
 			continue
 		}
-		if err := a.tenant.checkHistogramMemory(s); err != nil {
+		if err := a.head.limiter.checkHistogramMemory(s); err != nil {
 			if err := a.handleAppendErr(s.T, err); err != nil {
 				return err
 			}
@@ -513,7 +514,7 @@ func (a *batchAppender) storeSample(
 	switch {
 	case err == nil:
 		return true, nil
-	case errors.Is(err, errMaybeEvicted) && at >= a.tenant.minInOrderTime():
+	case errors.Is(err, errMaybeEvicted) && at >= a.head.minInOrderTime():
 		return a.appendIfAbsent(st, at, v, h, fh, false)
 	case errors.Is(err, errMaybeEvicted), errors.Is(err, storage.ErrOutOfOrderSample):
 		return a.appendOOO(st, at, v, h, fh)
@@ -541,7 +542,7 @@ func zeroThreshold(h *histogram.Histogram, fh *histogram.FloatHistogram) (thresh
 func (a *batchAppender) tryAppend(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, inOrder bool,
 ) error {
-	if inOrder && a.tenant.maybeEvicted(a.ref, at) {
+	if inOrder && a.head.eviction.maybeEvicted(a.ref, at) {
 		return errMaybeEvicted
 	}
 	opts := storage.AOptions{RejectOutOfOrder: inOrder}
@@ -550,14 +551,14 @@ func (a *batchAppender) tryAppend(
 		if err := a.resolveByLabels(); err != nil {
 			return err
 		}
-		if inOrder && a.tenant.maybeEvicted(a.ref, at) {
+		if inOrder && a.head.eviction.maybeEvicted(a.ref, at) {
 			return errMaybeEvicted
 		}
 		ref, err = a.app.Append(a.ref, a.lset, st, at, v, h, fh, opts)
 	}
 	if err == nil {
 		if a.ref == 0 {
-			a.tenant.trackNewSeries(ref)
+			a.head.eviction.trackNewSeries(ref)
 		}
 		a.ref = ref
 		a.minTime = min(a.minTime, at)
@@ -573,7 +574,7 @@ var errMaybeEvicted = errors.New("sample may already exist in a block")
 func (a *batchAppender) appendOOO(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
 ) (stored bool, err error) {
-	if at < a.tenant.minOOOTime(a.now) {
+	if at < a.head.minOOOTime(a.now) {
 		a.rejectOutsideWindow(at)
 		return false, nil
 	}
@@ -595,7 +596,7 @@ func (a *batchAppender) appendIfAbsent(
 	if err := a.lockCreate(); err != nil {
 		return false, err
 	}
-	free := a.tenant.ooo.lookups.gaps[a.ref]
+	free := a.head.lookups.gaps[a.ref]
 	if !free.contains(at) {
 		// The rejected in-order append may have created the series, or the caller's cached reference may be outdated.
 		if a.ref == 0 || a.lset.IsEmpty() {
@@ -603,7 +604,7 @@ func (a *batchAppender) appendIfAbsent(
 				return false, err
 			}
 		}
-		if rule := a.tenant.expiredBy(a.lset, at, a.now); rule != nil {
+		if rule := a.head.expiredBy(a.lset, at, a.now); rule != nil {
 			a.rejectExpired(at, rule)
 			return false, nil
 		}
@@ -616,7 +617,7 @@ func (a *batchAppender) appendIfAbsent(
 		}
 		free = timeRange{at, next.first.t}
 		if !next.found { // In-order samples do not update the gap, so it must end where they can begin.
-			free.to = min(free.to, a.tenant.minInOrderTime())
+			free.to = min(free.to, a.head.minInOrderTime())
 		}
 	}
 	if late && !a.admitOOO() {
@@ -625,10 +626,10 @@ func (a *batchAppender) appendIfAbsent(
 	if err := a.tryAppend(st, at, v, h, fh, false); err != nil {
 		return false, a.handleAppendErr(at, err)
 	}
-	a.tenant.ooo.lookups.recordSample(a.ref, at, free)
+	a.head.lookups.recordSample(a.ref, at, free)
 	if late {
 		a.ooo.add(oooCount{samples: 1, minTime: at, since: a.now})
-		a.tenant.ing.metrics.oooSamples.Inc()
+		a.head.ing.metrics.oooSamples.Inc()
 	}
 	return true, nil
 }
@@ -641,7 +642,7 @@ func (a *batchAppender) findNext(at int64) (search, error) {
 	if a.ctx.Err() != nil { // Lookups in a series with many overlapping chunks can take long, and hold createMu.
 		return search{}, series.Errorf(series.Unavailable, "look up late samples: %w", context.Cause(a.ctx))
 	}
-	next, err := a.finder.first(a.ref, a.lset, at, at+a.tenant.ing.cfg.BlockDuration.Milliseconds())
+	next, err := a.finder.first(a.ref, a.lset, at, at+a.head.ing.cfg.BlockDuration.Milliseconds())
 	if err != nil {
 		return search{}, series.Errorf(series.KindOf(err), "look up %s at %s: %w", a.labels(), formatTime(at), err)
 	}
@@ -661,7 +662,7 @@ func (a *batchAppender) checkDuplicate(
 
 // admitOOO reports whether the out-of-order head has room for this request, and rejects the current sample if not.
 func (a *batchAppender) admitOOO() bool {
-	a.oooAdmitted = a.oooAdmitted || !a.tenant.oooFull()
+	a.oooAdmitted = a.oooAdmitted || !a.head.oooFull()
 	if !a.oooAdmitted {
 		a.rejectRetryable("append late sample of", errOOOHeadFull)
 	}
@@ -678,7 +679,7 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 	case errors.Is(err, errUnknownRef), errors.Is(err, errDeferred):
 		return err
 	case errors.As(err, &memory):
-		a.tenant.ing.metrics.memoryRejections.Inc()
+		a.head.ing.metrics.memoryRejections.Inc()
 		if memory.permanent { // Memory has been full for a while, and more retries would hold up existing series.
 			a.reject(series.ReasonMemoryFull, memory.Error)
 		} else {
@@ -713,20 +714,20 @@ func (a *batchAppender) rejectRetryable(operation string, err error) {
 }
 
 func (a *batchAppender) rejectOutsideWindow(at int64) {
-	a.tenant.tooOld.add(at, a.now)
+	a.head.tenant.tooOld.add(at, a.now)
 	a.reject(series.ReasonTooOld, func() string {
-		newest, from := a.tenant.referenceTime(a.now), "the tenant's newest sample"
+		newest, from := a.head.referenceTime(a.now), "the tenant's newest sample"
 		if newest == a.now {
 			from = "the current time"
 		}
 		behind := model.Duration(time.Duration(newest-at) * time.Millisecond)
 		return fmt.Sprintf("timestamp %s is %s behind %s, outside the out-of-order time window of %s",
-			formatTime(at), behind, from, model.Duration(a.tenant.ing.cfg.OutOfOrderTimeWindow))
+			formatTime(at), behind, from, model.Duration(a.head.ing.cfg.OutOfOrderTimeWindow))
 	})
 }
 
 func (a *batchAppender) rejectExpired(at int64, rule *retention.Rule) {
-	a.tenant.tooOld.add(at, a.now)
+	a.head.tenant.tooOld.add(at, a.now)
 	a.reject(series.ReasonTooOld, func() string {
 		return fmt.Sprintf("timestamp %s is past the raw retention of rule %s", formatTime(at), rule.Text)
 	})

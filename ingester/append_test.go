@@ -310,7 +310,7 @@ func TestConcurrentSeriesCreation(t *testing.T) {
 func TestCancelWhileWaitingForCreateLock(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("old"), sampleAt(0, 1)))
-	other := ti.sortedTenants()[0].createMu
+	other := ti.head("a").createMu
 	require.NoError(t, other.lock(t.Context()))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -15,7 +15,7 @@ func BenchmarkBackfill(b *testing.B) {
 	end := at(0) / minute * minute
 	hours, blocks, before := 0.0, 0, cpuTime()
 	observe := func() float64 {
-		t := ti.tenants["a"]
+		t := ti.head("a")
 		head := float64(t.db.Head().MaxTime()-t.db.Head().MinTime()) / float64(time.Hour.Milliseconds())
 		hours, blocks = max(hours, head), max(blocks, len(t.db.Blocks()))
 		return head
@@ -28,7 +28,7 @@ func BenchmarkBackfill(b *testing.B) {
 		}
 	}
 	b.ReportMetric(b.Elapsed().Seconds(), "s-to-write")
-	for t := ti.tenants["a"]; t.blockDue() || t.compacting.Load(); {
+	for t := ti.head("a"); t.blockDue() || t.compactor.running.Load(); {
 		time.Sleep(10 * time.Millisecond)
 	}
 	observe()

@@ -43,7 +43,7 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	begin := ti.clock.now().UnixMilli()/dayMillis*dayMillis - (days+3)*dayMillis
-	head := func() int64 { return ti.tenants["a"].db.Head().MaxTime() - ti.tenants["a"].db.Head().MinTime() }
+	head := func() int64 { return ti.head("a").db.Head().MaxTime() - ti.head("a").db.Head().MinTime() }
 	sent := 0
 	for h := range int64(days * 24) {
 		b := new(batch)
@@ -59,7 +59,7 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 			require.Len(t, ti.readSeries("a", "x"), sent, "hour %d", h)
 		}
 	}
-	require.LessOrEqual(t, len(ti.tenants["a"].db.Blocks()), days)
+	require.LessOrEqual(t, len(ti.head("a").db.Blocks()), days)
 
 	// Current samples are accepted regardless of pending compactions.
 	ti.append("a", new(batch).floats(x, series.Sample{T: ti.clock.now().UnixMilli()}))
@@ -85,8 +85,8 @@ func TestOnlyBackfillIsThrottled(t *testing.T) {
 	now := ti.clock.now().UnixMilli()
 	begin := now/dayMillis*dayMillis - 10*dayMillis
 	ti.append("a", new(batch).floats(x, series.Sample{T: begin}))
-	a := ti.tenants["a"]
-	a.compacting.Store(true)
+	a := ti.head("a")
+	a.compactor.running.Store(true)
 	ti.append("a", new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 1}))
 
 	next := new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 2})
@@ -94,14 +94,14 @@ func TestOnlyBackfillIsThrottled(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(err), "%v", err)
 	require.ErrorContains(t, err, "backfill is outpacing compaction")
 
-	a.compacting.Store(false)
+	a.compactor.running.Store(false)
 	ti.appendWithRetry("a", next)
-	a.compacting.Store(true)
+	a.compactor.running.Store(true)
 	ti.append("a", new(batch).floats(x, series.Sample{T: now}))
 	ti.append("a", new(batch).floats(x, series.Sample{T: now + 1}))
 	res := ti.append("a", new(batch).floats(x, series.Sample{T: begin + 1}))
 	require.True(t, res.Rejected.Has(series.ReasonTooOld), "a sample that is too old is rejected, not throttled")
-	a.compacting.Store(false)
+	a.compactor.running.Store(false)
 	require.Len(t, ti.readSeries("a", "x"), 5)
 }
 
@@ -127,7 +127,7 @@ func TestCompactionWaitsForInFlightAppends(t *testing.T) {
 	first := new(batch).floats(known, sampleAt(0, 1))
 	ti.append("a", first)
 	ti.append("a", new(batch).floats(other, sampleAt(10*time.Second, 1)))
-	tenant := ti.sortedTenants()[0]
+	tenant := ti.head("a")
 
 	// This request appends a sample of known, and then pauses in LabelsOf, before its commit.
 	slow := new(batch)
@@ -152,7 +152,7 @@ func TestCompactionWaitsForInFlightAppends(t *testing.T) {
 	close(resume)
 	requests.Wait()
 	require.Zero(t, blocks, "block written before the append finished")
-	compacted := func() bool { return len(tenant.db.Blocks()) > 0 && !tenant.writingBlock.Load() }
+	compacted := func() bool { return len(tenant.db.Blocks()) > 0 && !tenant.compactor.writingBlock.Load() }
 	require.Eventually(t, compacted, time.Minute, time.Millisecond)
 	require.Equal(t, []string{"0:1", "5:2"}, ti.readSeries("a", "known"))
 }
@@ -170,7 +170,7 @@ func TestSymbolTableReplacedOnCompaction(t *testing.T) {
 		b.exemplars(x, traceExemplar(fmt.Sprint(i), time.Duration(i)*time.Second))
 		ti.append("a", b)
 	}
-	tenant := ti.sortedTenants()[0]
+	tenant := ti.head("a")
 	before := tenant.symbols.Load()
 	var stop atomic.Bool
 	var readers sync.WaitGroup
@@ -188,7 +188,7 @@ func TestSymbolTableReplacedOnCompaction(t *testing.T) {
 		}
 	})
 	ti.append("a", new(batch).floats(x, sampleAt(2*time.Hour, 1)))
-	require.NoError(t, tenant.compactHead(t.Context()))
+	require.NoError(t, tenant.compactor.compactHead(t.Context()))
 	stop.Store(true)
 	readers.Wait()
 	require.NotSame(t, before, tenant.symbols.Load())

@@ -24,7 +24,7 @@ import (
 // monitoredBlock marks its block as suspect when a chunk is corrupt.
 type monitoredBlock struct {
 	tsdb.BlockReader
-	tenant *tenantDB
+	shipper *shipper
 }
 
 func (b monitoredBlock) Chunks() (tsdb.ChunkReader, error) {
@@ -43,44 +43,38 @@ type monitoredChunkReader struct {
 func (c monitoredChunkReader) ChunkOrIterable(meta chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
 	chunk, iterable, err := c.ChunkReader.ChunkOrIterable(meta)
 	if bucket.Classify(err) == bucket.Corrupt {
-		c.block.tenant.suspectBlocks.Store(c.block.Meta().ULID, true)
+		c.block.shipper.update(c.block.Meta().ULID, func(b *blockState) { b.suspect = true })
 	}
 	return chunk, iterable, err
 }
 
 // monitor wraps b in a monitoredBlock if it is a persisted block. The head is not wrapped because that would hide an
 // optional interface of its chunk reader, which copies chunks that are still being appended to.
-func (t *tenantDB) monitor(b tsdb.BlockReader) tsdb.BlockReader {
+func (h *tenantHead) monitor(b tsdb.BlockReader) tsdb.BlockReader {
 	if _, onDisk := b.(*tsdb.Block); !onDisk {
 		return b
 	}
-	return monitoredBlock{b, t}
+	return monitoredBlock{b, h.shipper}
 }
 
 // verifySuspectBlocks verifies the suspect blocks, and marks those that fail as corrupt.
-func (t *tenantDB) verifySuspectBlocks() {
-	for _, b := range t.db.Blocks() {
+func (s *shipper) verifySuspectBlocks(db *tsdb.DB) {
+	for _, b := range db.Blocks() {
 		id := b.Meta().ULID
-		if _, suspect := t.suspectBlocks.Load(id); !suspect {
+		if state := s.state(id); !state.suspect || state.corrupt {
 			continue
 		}
 		if err := bucket.VerifyTSDBBlock(context.Background(), b); err == nil {
-			t.suspectBlocks.Delete(id)
+			s.update(id, func(b *blockState) { b.suspect = false })
 		} else if bucket.Classify(err) != bucket.Corrupt {
-			t.log.Warn("failed to verify suspect block", "block", id, "err", err)
-		} else if _, known := t.corruptBlocks.LoadOrStore(id, true); !known {
-			t.ing.metrics.corruptBlocks.Inc()
-			t.log.Error("local block is corrupt, queries will fail until it is served from the bucket",
+			s.log.Warn("failed to verify suspect block", "block", id, "err", err)
+		} else {
+			s.update(id, func(b *blockState) { b.corrupt = true })
+			s.ing.metrics.corruptBlocks.Inc()
+			s.log.Error("local block is corrupt, queries will fail until it is served from the bucket",
 				"block", id, "err", err)
 		}
 	}
-}
-
-// corruptButVisible reports whether a local block is corrupt, but was uploaded (at the given Unix ms) long enough ago
-// for all queriers to read it from the bucket instead.
-func (t *tenantDB) corruptButVisible(id ulid.ULID, uploaded int64) bool {
-	_, corrupt := t.corruptBlocks.Load(id)
-	return corrupt && t.ing.now().UnixMilli()-uploaded >= t.ing.cfg.VisibleAfter.Milliseconds()
 }
 
 // rescuedBlock describes a corrupt block whose readable data has been rewritten.
@@ -90,20 +84,20 @@ type rescuedBlock struct {
 }
 
 // uploadRescued uploads the readable part of a corrupt block that was never uploaded. This ingester loses the rest.
-func (t *tenantDB) uploadRescued(ctx context.Context, b *tsdb.Block, corruption error) error {
+func (s *shipper) uploadRescued(ctx context.Context, b *tsdb.Block, corruption error) error {
 	id := b.Meta().ULID
-	r, done := t.rescuedBlocks.Load(id)
-	if !done {
-		t.ing.metrics.corruptBlocks.Inc()
-		ids, err := t.rescue(ctx, b, corruption)
+	r := s.state(id).rescued
+	if r == nil {
+		s.ing.metrics.corruptBlocks.Inc()
+		ids, err := s.rescue(ctx, b, corruption)
 		if err != nil {
 			return err
 		}
-		r = rescuedBlock{ids, corruption}
-		t.rescuedBlocks.Store(id, r)
+		r = &rescuedBlock{ids, corruption}
+		s.update(id, func(b *blockState) { b.rescued = r })
 	}
-	for _, id := range r.(rescuedBlock).replacements {
-		if err := t.uploadBlockDir(ctx, filepath.Join(t.dir, id.String())); err != nil {
+	for _, id := range r.replacements {
+		if err := s.uploadBlockDir(ctx, filepath.Join(s.dir, id.String())); err != nil {
 			return err
 		}
 	}
@@ -111,13 +105,13 @@ func (t *tenantDB) uploadRescued(ctx context.Context, b *tsdb.Block, corruption 
 }
 
 // rescue reports data loss and writes the readable part of a corrupt block to a new block, whose ID it returns.
-func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, corruption error) (ids []ulid.ULID, err error) {
+func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (ids []ulid.ULID, err error) {
 	meta := b.Meta()
-	t.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
-	if err := t.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
+	s.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
+	if err := s.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
 		return nil, err
 	}
-	writer, err := t.newBlockWriter(ctx)
+	writer, err := s.newBlockWriter(ctx, nil, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -126,11 +120,11 @@ func (t *tenantDB) rescue(ctx context.Context, b *tsdb.Block, corruption error) 
 			err = fmt.Errorf("read index: %v", p)
 		}
 		if bucket.Classify(err) == bucket.Corrupt {
-			t.log.Error("corrupt block has no readable data, this ingester lost it", "block", meta.ULID, "err", err)
+			s.log.Error("corrupt block has no readable data, this ingester lost it", "block", meta.ULID, "err", err)
 			err = nil
 		}
 	}()
-	return writer.Write(t.dir, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta) // meta carries the compaction hints.
+	return writer.Write(s.dir, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta) // meta carries the compaction hints.
 }
 
 // readableBlock is a view of a block that omits corrupt series and chunks.
@@ -166,11 +160,11 @@ func (i readableIndex) Close() error { return errors.Join(i.filteredIndex.Close(
 
 // blocksToDelete implements tsdb.Options.BlocksToDelete. It includes the corrupt originals of rescued blocks, so that
 // TSDB unloads them, but first moves their files to quarantine, so that TSDB does not delete them.
-func (t *tenantDB) blocksToDelete(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
-	drop := t.deletableBlocks(blocks)
+func (s *shipper) blocksToDelete(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
+	drop := s.deletableBlocks(blocks)
 	for _, b := range blocks {
 		id := b.Meta().ULID
-		if r, ok := t.rescuedBlocks.Load(id); ok && t.quarantine(id.String(), r.(rescuedBlock).cause) == nil {
+		if r := s.state(id).rescued; r != nil && s.quarantine(id.String(), r.cause) == nil {
 			drop[id] = struct{}{}
 		}
 	}

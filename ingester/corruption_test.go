@@ -36,7 +36,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 				floats(metric("y"), sampleAt(0, 1)))
 			require.Error(t, ti.Flush(t.Context()))
 			ti.append("a", new(batch).floats(metric("z"), sampleAt(time.Hour, 1)))
-			tenant := ti.tenants["a"]
+			tenant := ti.head("a")
 			corrupt := blockDirs(tenant.dir)[0]
 			ti.corruptInPlace(filepath.Join(corrupt, c.file), c.corrupt)
 
@@ -55,7 +55,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 			require.Equal(t, want, ti.read("a", anyName))
 			require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, corrupt))
 			ti.runMaintenance(t.Context())
-			require.Empty(t, tenant.pendingUploads())
+			require.Empty(t, tenant.shipper.pendingUploads(tenant.db))
 			require.NotEmpty(t, ti.lostRanges(0, time.Minute))
 			require.Empty(t, ti.lostRanges(time.Hour, 2*time.Hour))
 			require.EqualValues(t, 1, ti.lossReports.Load())
@@ -95,7 +95,7 @@ func TestBlockCorruptedAfterUploadIsDeleted(t *testing.T) {
 		ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Duration(i)*time.Second, float64(i*i))))
 	}
 	require.NoError(t, ti.Flush(t.Context()))
-	tenant := ti.tenants["a"]
+	tenant := ti.head("a")
 	name := blockDirs(tenant.dir)[0]
 	ti.corruptInPlace(filepath.Join(name, "chunks", "000001"), func(b []byte) { b[len(b)-6] ^= 1 })
 

@@ -38,7 +38,7 @@ func walLossRange(r walrepair.Report, inOrderWindow, window, now int64) series.L
 
 // persistedBefore returns the time before which all samples are in blocks, in Unix ms: the end of the newest local
 // block minus the out-of-order window. It returns 0 if there are no blocks.
-func (t *tenantDB) persistedBefore() (ms int64) {
+func (t *tenantEnv) persistedBefore() (ms int64) {
 	for _, name := range blockDirs(t.dir) {
 		if _, to, ok := t.blockTimeRange(name); ok {
 			ms = max(ms, to-t.ing.cfg.OutOfOrderTimeWindow.Milliseconds())
@@ -48,7 +48,7 @@ func (t *tenantDB) persistedBefore() (ms int64) {
 }
 
 // blockTimeRange reads a local block's time range, in Unix ms, from its meta.json.
-func (t *tenantDB) blockTimeRange(block string) (from, to int64, ok bool) {
+func (t *tenantEnv) blockTimeRange(block string) (from, to int64, ok bool) {
 	data, err := os.ReadFile(filepath.Join(t.dir, block, bucket.MetaFile))
 	if err != nil {
 		return 0, 0, false

@@ -134,7 +134,7 @@ func TestFlippedBytes(t *testing.T) {
 			write(0, 3, at-15*time.Minute+time.Second) // Out of order.
 		}
 	}
-	ti.tenants["a"].db.ForceHeadMMap()
+	ti.head("a").db.ForceHeadMMap()
 	want := ti.read("a", byName("x"))
 	ti.kill()
 	intact := t.TempDir()
@@ -190,7 +190,7 @@ func TestSeriesBackupRewrite(t *testing.T) {
 	require.NoError(t, err)
 	ti.clock.advance(5 * time.Hour)
 	ti.cfg.IdleTimeout = 0
-	ti.tenants["a"].maybeRewriteSeriesBackup()
+	ti.head("a").maybeRewriteSeriesBackup()
 	second, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
 	require.NotContains(t, second, first[0])
@@ -204,7 +204,7 @@ func TestSeriesBackupRewrite(t *testing.T) {
 func TestQuarantinedBlockIsReported(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1), sampleAt(time.Hour, 1)))
-	require.NoError(t, ti.tenants["a"].compactHead(t.Context()))
+	require.NoError(t, ti.head("a").compactor.compactHead(t.Context()))
 	ti.append("a", new(batch).floats(metric("x"), series.Sample{T: at(2*time.Hour + time.Minute), V: 1}))
 	require.NoError(t, ti.Close())
 	blocks := blockDirs(filepath.Join(ti.cfg.Dir, "a"))

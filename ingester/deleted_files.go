@@ -40,25 +40,25 @@ func (i *Ingester) checkLock() error {
 
 // checkFiles reports data loss and fails the ingester if one of the head's directories is gone. TSDB panics if it
 // cannot write head chunks, so it must not be compacted or closed after an error.
-func (t *tenantDB) checkFiles() error {
+func (h *tenantHead) checkFiles() error {
 	for _, name := range headFiles() {
-		if _, err := os.Stat(filepath.Join(t.dir, name)); !errors.Is(err, fs.ErrNotExist) {
+		if _, err := os.Stat(filepath.Join(h.dir, name)); !errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
-		err := series.Errorf(series.Unavailable, "directory %s of tenant %s was deleted", name, t.name)
-		t.failWrites(err)
+		err := series.Errorf(series.Unavailable, "directory %s of tenant %s was deleted", name, h.name)
+		h.failWrites(err)
 		// Blocks may have been deleted too.
-		lost := series.LostRange{From: t.oldestLocalOnly(), To: max(t.ing.now().UnixMilli(), t.db.Head().MaxTime())}
+		lost := series.LostRange{From: h.oldestLocalOnly(), To: max(h.ing.now().UnixMilli(), h.db.Head().MaxTime())}
 		if lost.From <= lost.To {
-			err = errors.Join(err, t.ing.opts.OnDataLoss(lost))
+			err = errors.Join(err, h.ing.opts.OnDataLoss(lost))
 		}
-		return t.ing.fail(err)
+		return h.ing.fail(err)
 	}
 	return nil
 }
 
 // checkFiles fails the ingester if a file that it uses was deleted.
 func (i *Ingester) checkFiles() {
-	i.forEachOpen(func(t *tenantDB) { _ = t.checkFiles() })
+	i.forEachOpen(func(h *tenantHead) { _ = h.checkFiles() })
 	_ = i.checkLock() // Last, so that losses are reported before the shutdown begins.
 }

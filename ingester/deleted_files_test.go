@@ -27,7 +27,7 @@ func TestDirectoryDeletedWhileRunning(t *testing.T) {
 		t.Run(deleted, func(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
-			db := ti.tenants["a"].db
+			db := ti.head("a").db
 			require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, deleted)))
 			if f := notice[noticedBy]; f != nil {
 				f(ti)

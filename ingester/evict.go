@@ -49,12 +49,13 @@ func (i *Ingester) runEviction(ctx context.Context) {
 	group.SetLimit(evictionConcurrency)
 	for _, t := range i.sortedTenants() {
 		group.Go(func() error {
-			if ctx.Err() != nil || !t.retainIfOpen() {
+			h, _ := t.retainIfOpen()
+			if h == nil {
 				return nil
 			}
-			defer t.release()
-			if i.memFull.Load() || t.headExceeds(evictionThreshold) {
-				if err := t.evictInactive(ctx); err != nil {
+			defer h.release()
+			if ctx.Err() == nil && (i.memFull.Load() || h.limiter.headExceeds(evictionThreshold)) {
+				if err := h.compactor.evictInactive(ctx); err != nil {
 					t.log.Error("failed to evict inactive series", "err", err)
 				}
 			}
@@ -69,30 +70,30 @@ func (i *Ingester) runEviction(ctx context.Context) {
 const minEvictionDivisor = 20
 
 // evictInactive evicts stale series and then, if the head is still above evictionThreshold, idle ones.
-func (t *tenantDB) evictInactive(ctx context.Context) error {
-	head := t.db.Head()
+func (c *headCompactor) evictInactive(ctx context.Context) error {
+	head := c.head.db.Head()
 	// The series of a backlog leave the head with its out-of-order samples.
-	if worthEvicting(uint64(t.ooo.total().samples), head) {
-		if err := t.compactOOO(ctx); err != nil {
+	if worthEvicting(uint64(c.head.ooo.total().samples), head) {
+		if err := c.compactOOO(ctx); err != nil {
 			return err
 		}
 	}
 	if worthEvicting(head.NumStaleSeries(), head) {
-		if err := t.evict(ctx, t.db.CompactStaleHead); err != nil {
+		if err := c.evict(ctx, c.head.db.CompactStaleHead); err != nil {
 			return err
 		}
 	}
 	// Memory pressure alone does not justify evicting idle series. A series with a long scrape interval would be
 	// rejected as new when its next sample arrives.
-	if !t.headExceeds(evictionThreshold) {
+	if !c.head.limiter.headExceeds(evictionThreshold) {
 		return nil
 	}
-	idle, err := t.idleSeries(ctx)
+	idle, err := c.head.limiter.idleSeries(ctx)
 	if err != nil || !worthEvicting(uint64(len(idle)), head) {
 		return err
 	}
-	defer t.idleCache.invalidate()
-	return t.evict(ctx, func() error { return t.db.CompactSelectedSeries(idle) })
+	defer c.head.limiter.idleCache.invalidate()
+	return c.evict(ctx, func() error { return c.head.db.CompactSelectedSeries(idle) })
 }
 
 // worthEvicting reports whether evicting n series justifies writing a block.
@@ -100,26 +101,25 @@ func worthEvicting(n uint64, head *tsdb.Head) bool {
 	return n > 0 && n >= head.NumSeries()/minEvictionDivisor
 }
 
-// evict runs compact, a TSDB method that moves series from the head into blocks, and updates t.eviction.
-func (t *tenantDB) evict(ctx context.Context, compact func() error) error {
-	t.compactMu.Lock()
-	defer t.compactMu.Unlock()
-	if err := t.checkFiles(); err != nil {
+// evict runs compact, a TSDB method that moves series from the head into blocks, and updates the evictionState.
+func (c *headCompactor) evict(ctx context.Context, compact func() error) error {
+	if err := c.lock(); err != nil {
 		return err
 	}
+	defer c.mu.Unlock()
 	// TSDB does not evict series that have out-of-order samples in the head.
-	if err := t.compactOOOLocked(ctx); err != nil {
+	if err := c.compactOOOLocked(ctx); err != nil {
 		return err
 	}
-	head := t.db.Head()
+	head := c.head.db.Head()
 	before := head.NumSeries()
-	err := t.readerGate.run(ctx, &t.writingBlock, compact)
-	t.eviction.finish()
+	err := c.head.readerGate.run(ctx, &c.writingBlock, compact)
+	c.head.eviction.finish()
 	if err != nil {
-		return fmt.Errorf("evict series of tenant %s: %w", t.name, err)
+		return fmt.Errorf("evict series of tenant %s: %w", c.name, err)
 	}
 	evicted := before - min(before, head.NumSeries())
-	t.log.Info("evicted inactive series", "evicted", evicted, "series_before", before)
+	c.log.Info("evicted inactive series", "evicted", evicted, "series_before", before)
 	return nil
 }
 
@@ -133,8 +133,6 @@ type evictionState struct {
 	lastRefAtEviction atomic.Uint64
 	// lastRef is the highest reference assigned to a new series.
 	lastRef atomic.Uint64
-	// overLimitSince is when the head reached hardLimitFactor times the series limit, in Unix ms, or 0 if it is below.
-	overLimitSince atomic.Int64
 	// removingSince is when TSDB started removing evicted series from the head, in Unix ms, or 0 if it is not doing so.
 	// No series may be created in that phase: TSDB logs the deletions last, so a replay would apply one to a series
 	// that was recreated in the meantime.
@@ -156,7 +154,6 @@ func (e *evictionState) init(db *tsdb.DB, now time.Time) {
 		maxt = min(maxt, newest, now.UnixMilli())
 	}
 	e.maxTime.Store(maxt)
-	e.lastRefAtEviction.Store(0)
 }
 
 // beginWrite is called before an eviction block is written. newest is the tenant's newest timestamp, capped at
@@ -180,10 +177,9 @@ func (e *evictionState) finish() {
 	e.removingSince.Store(0)
 }
 
-func (t *tenantDB) trackNewSeries(ref storage.SeriesRef) {
-	last := &t.eviction.lastRef
-	for old := last.Load(); uint64(ref) > old; old = last.Load() {
-		if last.CompareAndSwap(old, uint64(ref)) {
+func (e *evictionState) trackNewSeries(ref storage.SeriesRef) {
+	for old := e.lastRef.Load(); uint64(ref) > old; old = e.lastRef.Load() {
+		if e.lastRef.CompareAndSwap(old, uint64(ref)) {
 			return
 		}
 	}
@@ -191,8 +187,7 @@ func (t *tenantDB) trackNewSeries(ref storage.SeriesRef) {
 
 // maybeEvicted reports whether a block may have a sample of the series at the given time that the head lacks. ref is 0
 // if the series is not in the head.
-func (t *tenantDB) maybeEvicted(ref storage.SeriesRef, at int64) bool {
-	e := &t.eviction
+func (e *evictionState) maybeEvicted(ref storage.SeriesRef, at int64) bool {
 	if at > e.maxTime.Load() {
 		return false
 	}

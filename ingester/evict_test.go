@@ -40,7 +40,7 @@ func (ti *testIngester) appendStaleSeries(tenant string) {
 func staleName(i int) string { return fmt.Sprintf("series_%02d", i) }
 
 func (ti *testIngester) headSeries() (n uint64) {
-	ti.forEachOpen(func(t *tenantDB) { n += t.db.Head().NumSeries() })
+	ti.forEachOpen(func(h *tenantHead) { n += h.db.Head().NumSeries() })
 	return n
 }
 
@@ -121,14 +121,14 @@ func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 	ti.runEviction(t.Context())
 	ti.setHeap(0, 0)
 	require.EqualValues(t, 2, ti.headSeries())
-	tenant := ti.sortedTenants()[0]
-	require.False(t, tenant.maybeEvicted(storage.SeriesRef(lagging.Entries[0].Ref.ID), at(3*time.Second)))
+	tenant := ti.head("a")
+	require.False(t, tenant.eviction.maybeEvicted(storage.SeriesRef(lagging.Entries[0].Ref.ID), at(3*time.Second)))
 	lagging.Samples[0] = sampleAt(3*time.Second, 2)
 	require.Equal(t, 1, ti.append("a", lagging).Samples, "16s behind the head, but in order")
 	fresh := new(batch).floats(metric("fresh"), sampleAt(3*time.Second, 2))
 	require.Equal(t, 1, ti.append("a", fresh).Samples)
 	freshRef := storage.SeriesRef(fresh.Entries[0].Ref.ID)
-	require.True(t, tenant.maybeEvicted(freshRef, at(4*time.Second)), "a new series may have been evicted")
+	require.True(t, tenant.eviction.maybeEvicted(freshRef, at(4*time.Second)), "a new series may have been evicted")
 	fresh.Samples[0] = sampleAt(4*time.Second, 2)
 	require.Equal(t, 1, ti.append("a", fresh).Samples, "checked against blocks, and in order")
 	ti.restart()
@@ -139,7 +139,7 @@ func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 // Neither out-of-order samples nor exemplars keep stale series in the head, where they would trigger another eviction.
 func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
-	tenant := ti.sortedTenants()[0]
+	tenant := ti.head("a")
 	for i := range 20 { // Out-of-order samples pin the series.
 		ti.append("a", new(batch).floats(metric(staleName(i)), sampleAt(-time.Minute, 1)))
 	}
@@ -170,8 +170,8 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 	ti.setHeap(790, 801)
 	ti.runEviction(t.Context())
 	ti.setHeap(0, 0)
-	for _, lastRef := range []uint64{ti.sortedTenants()[0].eviction.lastRefAtEviction.Load(), 0} {
-		ti.sortedTenants()[0].eviction.lastRefAtEviction.Store(lastRef) // 0 simulates an eviction in progress.
+	for _, lastRef := range []uint64{ti.head("a").eviction.lastRefAtEviction.Load(), 0} {
+		ti.head("a").eviction.lastRefAtEviction.Store(lastRef) // 0 simulates an eviction in progress.
 		b := new(batch).
 			floats(x, sampleAt(5*time.Second, 1)).
 			floats(x, sampleAt(4*time.Second, 7), sampleAt(5*time.Second, 2))
@@ -192,7 +192,7 @@ func TestOOOAppendDuringEviction(t *testing.T) {
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
 	go func() { defer close(done); ti.runEviction(t.Context()) }()
-	tenant := ti.sortedTenants()[0]
+	tenant := ti.head("a")
 	removing := func() bool { return tenant.eviction.removingSince.Load() != 0 }
 	require.Eventually(t, removing, time.Minute, time.Millisecond)
 	tenant.readerGate.close() // Simulate an eviction that blocks readers for a long time.
@@ -207,9 +207,9 @@ func TestEvictionMaxTimeAfterRestart(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	ti.setHeap(790, 801)
 	ti.runEviction(t.Context())
-	require.Equal(t, at(19*time.Second), ti.sortedTenants()[0].eviction.maxTime.Load())
+	require.Equal(t, at(19*time.Second), ti.head("a").eviction.maxTime.Load())
 	ti.restart()
-	require.Equal(t, at(19*time.Second), ti.sortedTenants()[0].eviction.maxTime.Load())
+	require.Equal(t, at(19*time.Second), ti.head("a").eviction.maxTime.Load())
 }
 
 // Continuously overlapping queries do not starve an eviction.
@@ -274,7 +274,7 @@ func TestNoSeriesCreatedDuringEviction(t *testing.T) {
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
 	go func() { defer close(done); ti.runEviction(t.Context()) }()
-	tenant := ti.sortedTenants()[0]
+	tenant := ti.head("a")
 	removing := func() bool { return tenant.eviction.removingSince.Load() != 0 }
 	require.Eventually(t, removing, time.Minute, time.Millisecond)
 	ti.setHeap(0, 0)

@@ -155,6 +155,13 @@ func (s *exemplarStore) rewrite() error {
 	return s.log.Truncate(segment)
 }
 
+func (s *exemplarStore) close() error {
+	if s == nil {
+		return nil
+	}
+	return s.log.Close()
+}
+
 // Select implements storage.ExemplarQuerier.
 func (s *exemplarStore) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
 	s.mu.Lock()
@@ -193,7 +200,7 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 
 // appendExemplar stores an exemplar of the current series, or returns why it must be dropped.
 func (a *batchAppender) appendExemplar(ls series.LabelBytes, x series.Exemplar) (series.Reason, error) {
-	cfg := &a.tenant.ing.cfg
+	cfg := &a.head.ing.cfg
 	switch {
 	case cfg.MaxExemplars == 0:
 		return series.ReasonExemplarsDisabled, errors.New("exemplar storage is disabled")
@@ -204,7 +211,7 @@ func (a *batchAppender) appendExemplar(ls series.LabelBytes, x series.Exemplar) 
 	case x.T > a.now+cfg.CreationGracePeriod.Milliseconds():
 		return series.ReasonTooFarInFuture, fmt.Errorf("timestamp %s is in the future", formatTime(x.T))
 	}
-	switch err := a.tenant.exemplars.add(ls, x); {
+	switch err := a.head.exemplars.add(ls, x); {
 	case errors.Is(err, storage.ErrExemplarLabelLength):
 		return series.ReasonExemplarTooLong, err
 	case errors.Is(err, storage.ErrOutOfOrderExemplar):

@@ -60,7 +60,7 @@ func formatValue(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram
 // sampleFinder looks up the stored samples of a series. TSDB appends out-of-order samples without checking for
 // duplicates, so it would keep both values, and queries would return an arbitrary one.
 type sampleFinder struct {
-	tenant *tenantDB
+	head *tenantHead
 	// guard is a querier over the whole head that is only held open, never read. searchHead bypasses TSDB's tracking of
 	// readers, so without guard, TSDB could remove chunks during a lookup.
 	guard storage.ChunkQuerier
@@ -82,7 +82,7 @@ func (f *sampleFinder) wait(ctx context.Context) error {
 	}
 	bounded, cancel := context.WithTimeout(ctx, readerGateTimeout)
 	defer cancel()
-	if err := f.tenant.readerGate.wait(bounded); err != nil && ctx.Err() != nil {
+	if err := f.head.readerGate.wait(bounded); err != nil && ctx.Err() != nil {
 		return err
 	}
 	return nil
@@ -104,7 +104,7 @@ func (s *search) overlaps(mint, maxt int64) bool {
 // first searches the head and the local blocks for the series' first sample in [from, to), in Unix ms. ref is 0 if the
 // series is not in the head. The caller must hold createMu.
 func (f *sampleFinder) first(ref storage.SeriesRef, ls labels.Labels, from, to int64) (_ search, err error) {
-	db := f.tenant.db
+	db := f.head.db
 	if f.guard == nil {
 		if f.guard, err = db.ChunkQuerier(math.MinInt64, math.MaxInt64); err != nil {
 			return search{}, err
@@ -132,8 +132,8 @@ func (f *sampleFinder) first(ref storage.SeriesRef, ls labels.Labels, from, to i
 }
 
 func (f *sampleFinder) searchHead(s *search, ref storage.SeriesRef) error {
-	db, maxt := f.tenant.db, s.first.t-1
-	ix := tsdb.NewHeadAndOOOIndexReader(db.Head(), s.from, s.from, maxt, f.tenant.ooo.lastCompactedChunk(db))
+	db, maxt := f.head.db, s.first.t-1
+	ix := tsdb.NewHeadAndOOOIndexReader(db.Head(), s.from, s.from, maxt, f.head.ooo.lastCompactedChunk(db))
 	if ix.Series(ref, &f.builder, &f.metas) != nil {
 		return nil // The series is not in the head.
 	}
@@ -150,7 +150,7 @@ func (f *sampleFinder) searchBlock(s *search, b *tsdb.Block, ls labels.Labels) e
 		return err
 	}
 	defer ix.Close()
-	refs, err := f.tenant.ooo.lookups.seriesOf(b.Meta().ULID, ix)
+	refs, err := f.head.lookups.seriesOf(b.Meta().ULID, ix)
 	if err != nil {
 		return err
 	}
@@ -164,7 +164,7 @@ func (f *sampleFinder) searchBlock(s *search, b *tsdb.Block, ls labels.Labels) e
 	if err := ix.Series(refs[i], &f.builder, &f.metas); err != nil {
 		return err
 	}
-	reader, err := f.tenant.monitor(b).Chunks()
+	reader, err := f.head.monitor(b).Chunks()
 	if err != nil {
 		return err
 	}
@@ -219,7 +219,7 @@ func (f *sampleFinder) close() {
 	}
 	clear(f.metas)
 	f.metas = f.metas[:0]
-	f.it, f.tenant = nil, nil
+	f.it, f.head = nil, nil
 }
 
 // lookupCache remembers what lookups have learned about a tenant's data. The zero value is empty.

@@ -21,41 +21,26 @@ import (
 // slotCounts holds the number of series in a tenant's head, by slot.
 type slotCounts [slots.Count]atomic.Int32
 
-// resetSlotCounts must be called before the head is opened. Tenants without a limit are counted too, because a reload
-// may give them one.
-func (t *tenantDB) resetSlotCounts() {
-	t.seriesBySlot = nil
-	if t.ing.opts.OwnedSlots != nil && t.ing.held.keys != nil {
-		t.seriesBySlot = new(slotCounts)
-	}
-}
-
-func (t *tenantDB) addSlotCount(ls labels.Labels, delta int32) {
-	if t.seriesBySlot != nil {
-		t.seriesBySlot[t.slotOf(ls)].Add(delta)
-	}
-}
-
 // countOwned returns how many of n series in the head are in the owned slots. The counts by slot include inactive
 // series, but the share of those is similar in all slots, because a series usually falls into the same slot as the one
 // it replaces.
-func (t *tenantDB) countOwned(head *tsdb.Head, n uint64, owned slots.Set) float64 {
+func (l *limiter) countOwned(head *tsdb.Head, n uint64, owned slots.Set) float64 {
 	var inOwned uint64
 	for slot := range owned.Slots() {
-		inOwned += uint64(t.seriesBySlot[slot].Load())
+		inOwned += uint64(l.seriesBySlot[slot].Load())
 	}
 	return float64(inOwned*n) / float64(max(1, head.NumSeries()))
 }
 
 // reachesShare reports whether n of the series in the head reach this ingester's share of limit.
-func (t *tenantDB) reachesShare(head *tsdb.Head, n uint64, limit float64) bool {
-	if t.seriesBySlot == nil {
+func (l *limiter) reachesShare(head *tsdb.Head, n uint64, limit float64) bool {
+	if l.seriesBySlot == nil {
 		return float64(n) >= limit
 	}
-	owned := t.ing.opts.OwnedSlots()
+	owned := l.ing.opts.OwnedSlots()
 	share := limit * float64(owned.Len()) / slots.Count
 	// This runs for every new series, so the slots are only added up if all n series would reach the share.
-	return share > 0 && float64(n) >= share && t.countOwned(head, n, owned) >= share
+	return share > 0 && float64(n) >= share && l.countOwned(head, n, owned) >= share
 }
 
 // handoverLimitFactor multiplies the series limit for slots that recently moved to this ingester.
@@ -64,42 +49,42 @@ const handoverLimitFactor = 2
 // limitApplies reports whether a new series must be rejected, given that the tenant is at its limit. A series in a slot
 // that recently moved here may already exist in the cluster, so it gets a higher limit. Lowering the limit ends that
 // exception, since the operator then wants new series to stop.
-func (t *tenantDB) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bool {
-	if t.seriesBySlot == nil {
+func (l *limiter) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bool {
+	if l.seriesBySlot == nil {
 		return true
 	}
-	i := t.ing
-	owned, slot := i.opts.OwnedSlots(), t.slotOf(ls)
+	i := l.ing
+	owned, slot := i.opts.OwnedSlots(), l.slotOf(ls)
 	if !owned.Has(slot) {
 		// Either this ingester's or the distributor's cluster view is stale. The slot's owner enforces the limit.
 		return false
 	}
 	i.ownership.update(owned, i.opts.PeerSlots, i.now())
 	gained := i.ownership.gainedAt(slot)
-	if gained >= t.limitLoweredAt.Load() && i.now().UnixMilli()-gained < i.cfg.SeriesLimitGracePeriod.Milliseconds() {
-		head := t.head.Load()
-		return t.reachesShare(head, t.activeSeries(head), handoverLimitFactor*float64(limitErr.limit))
+	if gained >= l.limitLoweredAt.Load() && i.now().UnixMilli()-gained < i.cfg.SeriesLimitGracePeriod.Milliseconds() {
+		head := l.head.Load()
+		return l.reachesShare(head, l.activeSeries(head), handoverLimitFactor*float64(limitErr.limit))
 	}
 	return true
 }
 
 // observeLimit records when the tenant's series limit is lowered.
-func (t *tenantDB) observeLimit(now time.Time) {
-	limit := cmp.Or(int64(t.maxSeries()), math.MaxInt64)
-	if t.lastLimit.Load() != limit && t.lastLimit.Swap(limit) > limit {
-		t.limitLoweredAt.Store(now.UnixMilli())
+func (l *limiter) observeLimit(now time.Time) {
+	limit := cmp.Or(int64(l.maxSeries()), math.MaxInt64)
+	if l.lastLimit.Load() != limit && l.lastLimit.Swap(limit) > limit {
+		l.limitLoweredAt.Store(now.UnixMilli())
 	}
 }
 
 // ownedSeries returns the active series in the slots that this ingester owns, divided by the replication factor, so
 // that the sum over all ingesters is the tenant's total.
-func (t *tenantDB) ownedSeries() float64 {
-	head := t.db.Head()
-	active := t.activeSeries(head)
-	if t.seriesBySlot == nil {
+func (l *limiter) ownedSeries() float64 {
+	head := l.head.Load()
+	active := l.activeSeries(head)
+	if l.seriesBySlot == nil {
 		return float64(active)
 	}
-	return t.countOwned(head, active, t.ing.opts.OwnedSlots()) / float64(max(1, t.ing.opts.ReplicationFactor))
+	return l.countOwned(head, active, l.ing.opts.OwnedSlots()) / float64(max(1, l.ing.opts.ReplicationFactor))
 }
 
 // ownershipTracker tracks the slots that recently moved to this ingester. Their series look new here, but may already

@@ -249,13 +249,13 @@ func TestSlotCounts(t *testing.T) {
 	f := newTestCluster(t, 1, 1_000_000, 1)
 	counted := func(ti *testIngester) (n int) {
 		for slot := range slots.Slot(slots.Count) {
-			n += int(ti.sortedTenants()[0].seriesBySlot[slot].Load())
+			n += int(ti.head("a").limiter.seriesBySlot[slot].Load())
 		}
 		return n
 	}
 	check := func(ti *testIngester, series int) {
 		t.Helper()
-		require.EqualValues(t, series, ti.sortedTenants()[0].db.Head().NumSeries())
+		require.EqualValues(t, series, ti.head("a").db.Head().NumSeries())
 		require.Equal(t, series, counted(ti))
 	}
 	ti := f.ingesters["ingester-0"]
@@ -275,7 +275,7 @@ func TestSlotCounts(t *testing.T) {
 		b.floats(metric("m", "pod", pod), sampleAt(2*time.Second, staleNaN))
 	}
 	ti.append("a", b)
-	require.NoError(t, ti.sortedTenants()[0].evictInactive(t.Context()))
+	require.NoError(t, ti.head("a").compactor.evictInactive(t.Context()))
 	check(ti, 400)
 
 	t.Log("head compaction")

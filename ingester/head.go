@@ -5,88 +5,152 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/util/compression"
 
 	"github.com/varvedb/varve/blocks/local"
-	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/versions"
 )
 
-// open repairs the tenant's directory and opens the TSDB in it.
-func (t *tenantDB) open() (*tsdb.DB, *prometheus.Registry, error) {
-	started := time.Now()
-	t.head.Store(nil)
-	if err := t.ing.failed(); err != nil {
-		return nil, nil, err
-	}
-	numSeries, err := t.repair()
-	if err != nil {
-		return nil, nil, fmt.Errorf("repair: %w", err)
-	}
-	opts, stats := t.tsdbOptions(numSeries), tsdb.NewDBStats()
-	t.replay.Store(stats.Head.WALReplayStatus)
-	defer t.replay.Store(nil)
-	var reg *prometheus.Registry
-	openDB := func() (*tsdb.DB, error) {
-		t.resetSlotCounts()
-		t.seriesMemory.Store(0)
-		t.origins.reset()
-		reg = prometheus.NewRegistry()
-		labeled := prometheus.WrapRegistererWith(prometheus.Labels{"tenant": t.name}, reg)
-		return tsdb.Open(t.dir, slog.New(&tsdbLogHook{t.log.Handler(), t}), labeled, opts, stats)
-	}
-	db, err := openDB()
-	if err != nil && t.hasFile(headChunksDir+"/*") && bucket.Classify(err) != bucket.Transient &&
-		t.quarantine(headChunksDir, err) == nil {
-		db, err = openDB() // WAL replay rebuilds the head chunks.
-	}
-	if err != nil {
-		t.releaseStripes()
-		return nil, nil, err
-	}
-	db.DisableCompactions() // The ingester schedules them itself; see triggerCompaction.
-	t.ooo.init(db.Head())
-	if err = t.openSeriesBackup(db); err == nil {
-		t.head.Store(db.Head())
-		t.eviction.init(db, t.ing.now())
-		t.idleCache.count.Store(nil)
-		err = t.addBlockSlots(db.Blocks(), t.ing.held.add)
-	}
-	if err == nil {
-		// Exemplars must not outlive their samples, which may have been deleted since.
-		dir := filepath.Join(t.dir, exemplarsDir)
-		t.db = db
-		t.exemplars, err = openExemplarStore(dir, t.ing.cfg.MaxExemplars, t.oldestLocal(), t.log)
-		t.db = nil
-	}
-	if err != nil {
-		_ = errors.Join(t.backup.close(), db.Close())
-		t.releaseStripes()
-		return nil, nil, err
-	}
-	t.log.Info("opened tenant", "series", db.Head().NumSeries(), "blocks", len(db.Blocks()),
-		"duration", time.Since(started).Round(time.Millisecond))
-	return db, reg, nil
+// tenantHead is a tenant's open TSDB and all state that is only valid for it. Reopening the tenant replaces it as a
+// whole. Using it requires a reference; see tenantDB.retain. Its fields do not change once it is open.
+//
+// Lock order: headCompactor.mu, the locks of appendGate, createMu, and then any one of the others.
+type tenantHead struct {
+	*tenantEnv
+	tenant *tenantDB
+
+	db      *tsdb.DB
+	reg     *prometheus.Registry
+	epoch   uint64 // Random nonzero ID of this head, to detect outdated series references.
+	stripes int
+
+	// Each of these parts is safe for concurrent use.
+	gate       appendGate
+	readerGate readerGate
+	compactor  headCompactor
+	limiter    *limiter
+	shipper    *shipper
+	ooo        oooHead
+	eviction   evictionState
+	origins    origins
+	versions   versions.Log
+	exemplars  *exemplarStore
+	backup     *seriesBackup
+
+	// createMu is held until commit by requests that look up or create series by labels, or append out of order.
+	// Otherwise a request could find a series that another one has just created, and log a sample ahead of the series
+	// record in the WAL. Replay would drop that sample. It also guards the next two fields.
+	createMu      ctxMutex
+	lookups       lookupCache
+	markedBacklog int64 // The time in backlogFile, or 0.
+
+	symbols   atomic.Pointer[labels.SymbolTable] // Interns the labels of new series.
+	lastWrite atomic.Int64                       // Unix ms.
+	walErr    atomic.Pointer[error]              // If set, writes fail until the tenant is reopened.
 }
 
-// openProgress describes the progress of opening the tenant. It returns "" if the tenant is not being opened.
-// The text is public, so it must not name the tenant.
-func (t *tenantDB) openProgress() string {
-	state := t.currentState()
-	switch replay := t.replay.Load(); {
-	case state != stateOpening && state != stateReopening:
-		return ""
-	case replay == nil:
-		return "checking WAL and blocks"
-	default:
-		s := replay.GetWALReplayStatus()
-		return fmt.Sprintf("replaying WAL segment %d (%d to %d)", s.Current, s.Min, s.Max)
+// openHead opens the TSDB in t's directory, whose logs contain numSeries series, and replays them. Call restore next.
+func openHead(t *tenantDB, numSeries int64, stats *tsdb.DBStats) (_ *tenantHead, err error) {
+	h := &tenantHead{
+		tenantEnv: t.tenantEnv,
+		tenant:    t,
+		shipper:   t.shipper,
+		reg:       prometheus.NewRegistry(),
+		epoch:     rand.Uint64() | 1,
+		stripes:   t.ing.reserveStripes(numSeries),
+		createMu:  make(ctxMutex, 1),
+	}
+	h.compactor = headCompactor{tenantEnv: t.tenantEnv, head: h}
+	h.limiter = newLimiter(t.tenantEnv, &h.eviction)
+	h.symbols.Store(labels.NewSymbolTable())
+	reg := prometheus.WrapRegistererWith(prometheus.Labels{"tenant": t.name}, h.reg)
+	if h.db, err = tsdb.Open(t.dir, slog.New(&tsdbLogHook{t.log.Handler(), h}), reg, h.tsdbOptions(), stats); err != nil {
+		t.ing.releaseStripes(h.stripes)
+		return nil, err
+	}
+	h.db.DisableCompactions() // See headCompactor.
+	return h, nil
+}
+
+// restore derives the rest of the head's state from the replayed TSDB.
+func (h *tenantHead) restore() (err error) {
+	h.lastWrite.Store(h.ing.now().UnixMilli())
+	h.ooo.init(h.db.Head())
+	h.eviction.init(h.db, h.ing.now())
+	if err := h.openSeriesBackup(); err != nil {
+		return err
+	}
+	// Exemplars must not outlive their samples, which may have been deleted since.
+	dir := filepath.Join(h.dir, exemplarsDir)
+	if h.exemplars, err = openExemplarStore(dir, h.ing.cfg.MaxExemplars, h.oldestLocal(), h.log); err != nil {
+		return err
+	}
+	h.limiter.head.Store(h.db.Head())
+	return h.shipper.addBlockSlots(h.db.Blocks(), h.ing.held.add)
+}
+
+// release gives up a reference.
+func (h *tenantHead) release() { h.tenant.release() }
+
+// close closes the TSDB and the logs. There must be no references left.
+func (h *tenantHead) close() error {
+	defer h.ing.releaseStripes(h.stripes)
+	err := h.checkFiles()
+	if err == nil {
+		err = h.db.Close()
+	}
+	if err := errors.Join(err, h.backup.close(), h.exemplars.close()); err != nil {
+		return fmt.Errorf("close tenant %s: %w", h.name, err)
+	}
+	return nil
+}
+
+// failWrites rejects further writes until the tenant is reopened.
+func (h *tenantHead) failWrites(err error) {
+	if h.walErr.CompareAndSwap(nil, &err) {
+		h.log.Error("failed to write WAL, rejecting writes until the tenant is reopened", "err", err)
+	}
+}
+
+// writeErr returns an Unavailable error if failWrites has been called since the tenant was opened.
+func (h *tenantHead) writeErr() error {
+	if err := h.walErr.Load(); err != nil {
+		return series.Errorf(series.Unavailable,
+			"tenant %s rejects writes until it has been reopened automatically: WAL write failed: %w", h.name, *err)
+	}
+	return nil
+}
+
+// seriesLifecycle implements tsdb.SeriesLifecycleCallback. The limiter provides PreCreation.
+type seriesLifecycle struct {
+	*limiter
+	owner *tenantHead
+}
+
+func (s seriesLifecycle) PostCreation(ls labels.Labels) {
+	s.count(ls, 1)
+	if !s.replaying() {
+		s.owner.backup.add(ls)
+	}
+}
+
+func (s seriesLifecycle) PostDeletion(deleted map[chunks.HeadSeriesRef]labels.Labels) {
+	for ref, ls := range deleted {
+		s.count(ls, -1)
+		s.owner.origins.remove(storage.SeriesRef(ref))
 	}
 }
 
@@ -94,13 +158,13 @@ func (t *tenantDB) openProgress() string {
 // 3.16) only logs that error, so the samples would be acknowledged and then lost on restart.
 type tsdbLogHook struct {
 	slog.Handler
-	tenant *tenantDB
+	head *tenantHead
 }
 
 func (h *tsdbLogHook) Handle(ctx context.Context, r slog.Record) error {
 	switch {
 	case r.Level == slog.LevelError && strings.HasPrefix(r.Message, "Failed to log out of order samples"):
-		h.tenant.failWrites(errors.New("failed to write out-of-order samples to the WBL"))
+		h.head.failWrites(errors.New("failed to write out-of-order samples to the WBL"))
 	case r.Message == "Compactions disabled":
 		return nil // Misleading, because the ingester runs the compactions.
 	}
@@ -114,16 +178,15 @@ func (h *tsdbLogHook) Handle(ctx context.Context, r slog.Record) error {
 func (h *tsdbLogHook) Enabled(context.Context, slog.Level) bool { return true }
 
 func (h *tsdbLogHook) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return &tsdbLogHook{h.Handler.WithAttrs(attrs), h.tenant}
+	return &tsdbLogHook{h.Handler.WithAttrs(attrs), h.head}
 }
 
 func (h *tsdbLogHook) WithGroup(name string) slog.Handler {
-	return &tsdbLogHook{h.Handler.WithGroup(name), h.tenant}
+	return &tsdbLogHook{h.Handler.WithGroup(name), h.head}
 }
 
-// tsdbOptions returns the options for a TSDB whose logs contain numSeries series. It reserves the head's stripes.
-func (t *tenantDB) tsdbOptions(numSeries int64) *tsdb.Options {
-	cfg := t.ing.cfg
+func (h *tenantHead) tsdbOptions() *tsdb.Options {
+	cfg := h.ing.cfg
 	opts := tsdb.DefaultOptions()
 	opts.MinBlockDuration = cfg.BlockDuration.Milliseconds()
 	opts.MaxBlockDuration = opts.MinBlockDuration // Blocks are merged in the bucket, by the compactor.
@@ -131,17 +194,17 @@ func (t *tenantDB) tsdbOptions(numSeries int64) *tsdb.Options {
 	opts.RetentionDuration = 0
 	opts.NoLockfile = true        // The ingester locks the parent directory.
 	opts.EnableFastStartup = true // Makes TSDB save its last series reference; see restoreSeriesState.
-	opts.BlocksToDelete = t.blocksToDelete
+	opts.BlocksToDelete = h.shipper.blocksToDelete
 	opts.WALCompression = compression.Snappy
 	// Disabling isolation saves a transaction ring per series, but lets queries see a partially committed request. TSDB
-	// also uses isolation to wait for appenders before compacting the head, so barrierCompactor does that instead.
+	// also uses isolation to wait for appenders before compacting the head, so headCompactor does that instead.
 	opts.IsolationDisabled = true
-	opts.NewCompactorFunc = t.newCompactor
+	opts.NewCompactorFunc = h.compactor.install
 	local.Configure(opts)
 	opts.BlockReloadInterval = min(cfg.MaintenanceInterval, time.Minute)
-	opts.StripeSize = t.reserveStripes(numSeries)
+	opts.StripeSize = h.stripes
 	opts.OutOfOrderTimeWindow = tsdbOOOWindow
-	opts.SeriesLifecycleCallback = seriesLifecycle{t}
+	opts.SeriesLifecycleCallback = seriesLifecycle{h.limiter, h}
 	opts.FloatChunkEncoding = chunkenc.EncXOR2
 	opts.EnableSTStorage = true
 	opts.EnableHistogramSTEncoding = true

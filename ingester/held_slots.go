@@ -6,7 +6,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
@@ -124,23 +123,24 @@ func (i *Ingester) refreshHeldSlots() error {
 // they cannot be determined.
 func (t *tenantDB) collectHeldSlots(next *atomicSlotSet) error {
 	add := func(slot slots.Slot) { next.add(slot) }
-	if !t.retainIfOpen() {
-		if state := t.currentState(); state == stateClosed || state == stateClosing {
-			return nil
-		}
+	h, state := t.retainIfOpen()
+	switch {
+	case state == stateClosed || state == stateClosing:
+		return nil
+	case h == nil:
 		return series.Errorf(series.Unavailable, "tenant %s is not open", t.name)
 	}
-	defer t.release()
-	t.waitForAppends() // In-flight appends may have added their slots only to the old set.
+	defer h.release()
+	h.gate.wait() // In-flight appends may have added their slots only to the old set.
 	// Scan the head first. Samples are in a block before they leave the head, so none are missed.
-	if err := t.addSlots(t.db.Head(), add); err != nil {
+	if err := t.addSlots(h.db.Head(), add); err != nil {
 		return fmt.Errorf("read head of tenant %s: %w", t.name, err)
 	}
-	return t.addBlockSlots(t.db.Blocks(), add)
+	return t.shipper.addBlockSlots(h.db.Blocks(), add)
 }
 
 // recordOpenResult updates heldSlots.unknown after an attempt to open the tenant. After the first successful attempt,
-// the tenant's slots are known, even if reopening it fails later. The caller must hold mu.
+// the tenant's slots are known, even if reopening it fails later.
 func (t *tenantDB) recordOpenResult(opened bool) {
 	h := &t.ing.held
 	switch {
@@ -155,22 +155,22 @@ func (t *tenantDB) recordOpenResult(opened bool) {
 }
 
 // addBlockSlots calls add for the slots in those blocks that are not yet visible in the bucket.
-func (t *tenantDB) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) error {
-	if t.ing.held.keys == nil {
+func (s *shipper) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) error {
+	if s.ing.held.keys == nil {
 		return nil
 	}
 	for _, b := range blocks {
-		if t.visibleInBucket(b.Meta().ULID) {
+		if s.visibleInBucket(b.Meta().ULID) {
 			continue
 		}
-		if err := t.addSlots(b, add); err != nil {
+		if err := s.addSlots(b, add); err != nil {
 			return fmt.Errorf("read slots of block %s: %w", b.Meta().ULID, err)
 		}
 	}
 	return nil
 }
 
-func (t *tenantDB) addSlots(src indexSource, add func(slots.Slot)) error {
+func (t *tenantEnv) addSlots(src indexSource, add func(slots.Slot)) error {
 	return forEachSeries(t.ing.ctx, src, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
 		add(t.slotOf(ls))
 		return nil
@@ -178,12 +178,6 @@ func (t *tenantDB) addSlots(src indexSource, add func(slots.Slot)) error {
 }
 
 // slotOf returns the slot of a series. It requires Options.SlotKeys.
-func (t *tenantDB) slotOf(ls labels.Labels) slots.Slot {
+func (t *tenantEnv) slotOf(ls labels.Labels) slots.Slot {
 	return t.ing.held.keys.SlotForLabels(t.name, ls)
-}
-
-// visibleInBucket reports whether a block was uploaded long enough ago for every querier to have discovered it.
-func (t *tenantDB) visibleInBucket(id ulid.ULID) bool {
-	uploaded, ok := t.uploads.uploadTime(id)
-	return ok && uploaded <= t.ing.now().Add(-t.ing.cfg.VisibleAfter).UnixMilli()
 }

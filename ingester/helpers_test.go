@@ -296,11 +296,17 @@ func (ti *testIngester) startInCluster(onSlotAdded func()) {
 	ti.startWith(Options{Bucket: ti.bkt, SlotKeys: &keys, OnSlotAdded: onSlotAdded})
 }
 
-// minLocalOnlyTime returns the minimum of tenantDB.minLocalOnlyTime over all tenants.
+// head returns the head of a tenant without a reference, or nil if it is closed.
+func (i *Ingester) head(name string) *tenantHead {
+	t, _ := i.tenant(name, false)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.head
+}
+
+// minLocalOnlyTime returns the oldest timestamp of any tenant that is not yet visible in the bucket.
 func (ti *testIngester) minLocalOnlyTime() int64 {
 	oldest := int64(math.MaxInt64)
-	for _, t := range ti.sortedTenants() {
-		oldest = min(oldest, t.minLocalOnlyTime())
-	}
+	ti.forEachOpen(func(h *tenantHead) { oldest = min(oldest, h.oldestLocalOnly()) })
 	return oldest
 }

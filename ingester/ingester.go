@@ -294,9 +294,9 @@ func (i *Ingester) openTenant(name string) error {
 		return nil
 	}
 	t.walMaybeTruncated = i.opts.HostCrashed
-	ok, err := t.retain(true)
-	if ok {
-		t.release()
+	h, err := t.retain(true)
+	if err == nil {
+		h.release()
 		return nil
 	}
 	t.log.Error("failed to open tenant, will retry", "err", err)
@@ -327,24 +327,14 @@ func (i *Ingester) startupProgress() string {
 	return strings.Join(steps, "; ")
 }
 
-// acquire returns the tenant, and takes a reference that keeps its TSDB open until the caller calls release. If create
-// is false, acquire returns nil for a tenant without local samples.
-func (i *Ingester) acquire(name string, create bool) (*tenantDB, error) {
-	t, err := i.tenant(name, create)
+// acquire returns the tenant's head, with a reference that keeps it open until the caller calls release. Unless write
+// is set, it returns nil for a tenant without local samples.
+func (i *Ingester) acquire(name string, write bool) (*tenantHead, error) {
+	t, err := i.tenant(name, write)
 	if t == nil || err != nil {
 		return nil, err
 	}
-	if create {
-		// Reject the write before taking a reference, because reopen has to wait for all references to be released.
-		if err := t.writeErr(); err != nil {
-			return nil, err
-		}
-	}
-	ok, err := t.retain(create)
-	if !ok {
-		return nil, err
-	}
-	return t, nil
+	return t.retain(write)
 }
 
 // tenant returns the tenant in whatever state it is. An unknown tenant is added if create is set, and nil otherwise.
@@ -383,11 +373,11 @@ func (i *Ingester) sortedTenants() []*tenantDB {
 }
 
 // forEachOpen calls f for each open tenant, holding a reference during the call.
-func (i *Ingester) forEachOpen(f func(t *tenantDB)) {
+func (i *Ingester) forEachOpen(f func(*tenantHead)) {
 	for _, t := range i.sortedTenants() {
-		if t.retainIfOpen() {
-			f(t)
-			t.release()
+		if h, _ := t.retainIfOpen(); h != nil {
+			f(h)
+			h.release()
 		}
 	}
 }
@@ -431,54 +421,62 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 			return err
 		}
 	}
-	if !t.retainIfOpen() {
+	h, _ := t.retainIfOpen()
+	if h == nil {
 		return nil
 	}
-	idle := i.cfg.IdleTimeout > 0 && i.now().UnixMilli()-t.lastWrite.Load() >= i.cfg.IdleTimeout.Milliseconds()
-	err := func() error {
-		defer t.release()
-		if idle && t.db.Head().NumSeries() > 0 {
-			if err := t.compactHead(ctx); err != nil {
-				return err
-			}
-		}
-		t.triggerCompaction() // Retries a failed compaction even if writes have stopped.
-		t.verifySuspectBlocks()
-		t.maybeRewriteSeriesBackup()
-		return t.uploadPending(ctx, false)
-	}()
+	idle := i.cfg.IdleTimeout > 0 && i.now().UnixMilli()-h.lastWrite.Load() >= i.cfg.IdleTimeout.Milliseconds()
+	err := h.maintain(ctx, idle)
+	h.release()
 	if err != nil || !idle {
 		return err
 	}
 	return t.closeIdle(ctx)
 }
 
+// maintain does a head's periodic work. An idle head is emptied, so that its tenant can be closed.
+func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
+	if idle && h.db.Head().NumSeries() > 0 {
+		if err := h.compactor.compactHead(ctx); err != nil {
+			return err
+		}
+	}
+	h.compactor.trigger() // Retries a failed compaction even if writes have stopped.
+	h.shipper.verifySuspectBlocks(h.db)
+	h.maybeRewriteSeriesBackup()
+	return h.shipper.uploadPending(ctx, h.db, false)
+}
+
 // Flush compacts every tenant's head and uploads all pending blocks. If it returns nil, every sample acknowledged
 // before the call is in the bucket, except for quarantined data. Otherwise the error names the tenants that may still
 // have samples that were not uploaded.
 func (i *Ingester) Flush(ctx context.Context) error {
+	return i.uploadAll("flush", func(h *tenantHead) error {
+		if err := h.compactor.compactHead(ctx); err != nil {
+			return err
+		}
+		return h.shipper.uploadPending(ctx, h.db, true)
+	})
+}
+
+// uploadAll calls upload for each open tenant. A closed tenant has nothing to upload. One that failed to open or is
+// being reopened might, so it causes an error.
+func (i *Ingester) uploadAll(operation string, upload func(*tenantHead) error) error {
 	if err := i.Ready(); err != nil {
 		return err
 	}
 	var errs []error
 	for _, t := range i.sortedTenants() {
-		errs = append(errs, t.flush(ctx))
+		h, err := t.retain(false)
+		if h != nil {
+			err = upload(h)
+			h.release()
+		}
+		if err != nil {
+			errs = append(errs, fmt.Errorf("%s tenant %s: %w", operation, t.name, err))
+		}
 	}
 	return errors.Join(errs...)
-}
-
-// flush implements Flush for one tenant. A closed tenant has nothing to upload. A tenant that failed to open or is
-// being reopened might, so it returns an error.
-func (t *tenantDB) flush(ctx context.Context) error {
-	ok, err := t.retain(false)
-	if !ok {
-		return err
-	}
-	defer t.release()
-	if err := t.compactHead(ctx); err != nil {
-		return err
-	}
-	return t.uploadPending(ctx, true)
 }
 
 // Uploads returns the number of TSDB blocks that this process has uploaded, not counting head snapshots.

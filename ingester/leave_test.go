@@ -25,7 +25,7 @@ func TestStopWritesThenFlush(t *testing.T) {
 	}
 	require.NoError(t, write("known"))
 
-	createMu := ti.tenants["a"].createMu
+	createMu := ti.head("a").createMu
 	createMu <- struct{}{} // Block series creation.
 	slow := make(chan error, 1)
 	go func() { slow <- write("slow") }()

@@ -2,10 +2,10 @@ package ingester
 
 import (
 	"fmt"
+	"sync/atomic"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
-	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb"
 )
 
 // Thresholds on the number of series in the head, including inactive ones, as multiples of the series limit.
@@ -14,18 +14,51 @@ const (
 	hardLimitFactor   = 2.0 // New series are rejected until inactive ones have been evicted.
 )
 
-// maxSeries returns the tenant's current series limit, or 0.
-func (t *tenantDB) maxSeries() int { return t.ing.cfg.Limits.For(t.name).MaxSeries }
+// limiter decides whether a head may create a series. It enforces the series limit (global_limit.go, active_series.go)
+// and the tenant's share of memory (memory.go). It is safe for concurrent use.
+//
+// INVARIANT: It rejects nothing during WAL replay, whose samples have been acknowledged.
+type limiter struct {
+	*tenantEnv
+	head     atomic.Pointer[tsdb.Head] // Nil until WAL replay has finished.
+	eviction *evictionState
 
-// headExceeds reports whether the tenant's active and inactive series together reach factor times its limit.
-func (t *tenantDB) headExceeds(factor float64) bool {
-	head, limit := t.head.Load(), factor*float64(t.maxSeries())
-	return head != nil && limit > 0 && t.reachesShare(head, head.NumSeries(), limit)
+	seriesBySlot *slotCounts  // Nil outside a cluster.
+	seriesMemory atomic.Int64 // Approximate bytes of the series in the head, including their labels.
+	idleCache    idleCountCache
+
+	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
+	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
+	// overLimitSince is when the head reached hardLimitFactor times the series limit, in Unix ms, or 0 if it is below.
+	overLimitSince atomic.Int64
 }
 
-// seriesLifecycle implements tsdb.SeriesLifecycleCallback. It rejects a new series if the tenant is at its limit,
-// memory is full, or queriers do not know yet to ask this ingester for it (see claimSlot). WAL replay is exempt.
-type seriesLifecycle struct{ tenant *tenantDB }
+func newLimiter(env *tenantEnv, eviction *evictionState) *limiter {
+	l := &limiter{tenantEnv: env, eviction: eviction}
+	if env.ing.opts.OwnedSlots != nil && env.ing.held.keys != nil {
+		l.seriesBySlot = new(slotCounts) // Also without a limit, because a reload may set one.
+	}
+	return l
+}
+
+func (l *limiter) replaying() bool { return l.head.Load() == nil }
+
+// count accounts for a series that has been created (delta 1) or deleted (delta -1).
+func (l *limiter) count(ls labels.Labels, delta int32) {
+	if l.seriesBySlot != nil {
+		l.seriesBySlot[l.slotOf(ls)].Add(delta)
+	}
+	l.chargeSeries(ls, int64(delta))
+}
+
+// maxSeries returns the tenant's current series limit, or 0.
+func (l *limiter) maxSeries() int { return l.ing.cfg.Limits.For(l.name).MaxSeries }
+
+// headExceeds reports whether the tenant's active and inactive series together reach factor times its limit.
+func (l *limiter) headExceeds(factor float64) bool {
+	head, limit := l.head.Load(), factor*float64(l.maxSeries())
+	return head != nil && limit > 0 && l.reachesShare(head, head.NumSeries(), limit)
+}
 
 // memoryFullError rejects a new series because of memory pressure.
 type memoryFullError struct {
@@ -63,52 +96,54 @@ func (e *seriesLimitError) Error() string {
 		e.limit)
 }
 
-func (s seriesLifecycle) PreCreation(ls labels.Labels) error {
-	if err := s.checkLimit(); err != nil && s.tenant.limitApplies(ls, err) {
+// PreCreation rejects a new series if the tenant is at its limit, memory is full, or queriers do not know yet to ask
+// this ingester for it (see claimSlot).
+func (l *limiter) PreCreation(ls labels.Labels) error {
+	if err := l.checkLimit(); err != nil && l.limitApplies(ls, err) {
 		return err
 	}
-	if err := s.checkMemory(); err != nil {
+	if err := l.checkMemory(); err != nil {
 		return err
 	}
-	return s.tenant.claimSlot(ls)
+	return l.claimSlot(ls)
 }
 
 // checkCapacity returns an error if the series limit or memory pressure currently prevents the creation of series.
-func (s seriesLifecycle) checkCapacity() error {
-	if err := s.checkLimit(); err != nil {
+func (l *limiter) checkCapacity() error {
+	if err := l.checkLimit(); err != nil {
 		return err
 	}
-	return s.checkMemory()
+	return l.checkMemory()
 }
 
 // checkLimit returns an error if the tenant has reached its limit of active series.
-func (s seriesLifecycle) checkLimit() *seriesLimitError {
-	head, limit := s.tenant.head.Load(), s.tenant.maxSeries()
-	if head == nil || limit == 0 || !s.tenant.reachesShare(head, s.tenant.activeSeries(head), float64(limit)) {
+func (l *limiter) checkLimit() *seriesLimitError {
+	head, limit := l.head.Load(), l.maxSeries()
+	if head == nil || limit == 0 || !l.reachesShare(head, l.activeSeries(head), float64(limit)) {
 		return nil
 	}
-	return &seriesLimitError{limit: limit, clusterWide: s.tenant.seriesBySlot != nil}
+	return &seriesLimitError{limit: limit, clusterWide: l.seriesBySlot != nil}
 }
 
 // checkMemory returns an error if the process is short of memory, or the tenant's head is too large.
-func (s seriesLifecycle) checkMemory() error {
-	i, cfg, e := s.tenant.ing, &s.tenant.ing.cfg, &s.tenant.eviction
+func (l *limiter) checkMemory() error {
+	i := l.ing
 	switch {
-	case s.tenant.head.Load() == nil:
-	case !s.tenant.memoryAdmits():
+	case l.replaying():
+	case !l.memoryAdmits():
 		// A tenant must not lose samples because another has filled the memory, so its client keeps retrying.
-		permanent := !s.tenant.belowShare() && i.memoryTimeoutExpired(i.memFullSince.Load())
-		return &memoryFullError{limit: cfg.MemoryLimit, permanent: permanent}
-	case e.removingSince.Load() != 0:
-		permanent := !s.tenant.belowShare() && i.memoryTimeoutExpired(e.removingSince.Load())
-		return &memoryFullError{limit: cfg.MemoryLimit, permanent: permanent, evicting: true}
-	case s.tenant.headExceeds(hardLimitFactor):
-		e.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
+		permanent := !l.belowShare() && i.memoryTimeoutExpired(i.memFullSince.Load())
+		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent}
+	case l.eviction.removingSince.Load() != 0:
+		permanent := !l.belowShare() && i.memoryTimeoutExpired(l.eviction.removingSince.Load())
+		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, evicting: true}
+	case l.headExceeds(hardLimitFactor):
+		l.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
 		i.notifyEviction()
-		permanent := i.memoryTimeoutExpired(e.overLimitSince.Load())
-		return &memoryFullError{limit: cfg.MemoryLimit, permanent: permanent, overHardLimit: true}
-	case e.overLimitSince.Load() != 0:
-		e.overLimitSince.Store(0)
+		permanent := i.memoryTimeoutExpired(l.overLimitSince.Load())
+		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, overHardLimit: true}
+	case l.overLimitSince.Load() != 0:
+		l.overLimitSince.Store(0)
 	}
 	return nil
 }
@@ -116,23 +151,4 @@ func (s seriesLifecycle) checkMemory() error {
 // memoryTimeoutExpired reports whether memoryFullTimeout has passed since the given Unix ms.
 func (i *Ingester) memoryTimeoutExpired(since int64) bool {
 	return i.now().UnixMilli()-since >= i.cfg.memoryFullTimeout.Milliseconds()
-}
-
-func (s seriesLifecycle) PostCreation(ls labels.Labels) {
-	s.tenant.addSlotCount(ls, 1)
-	if m := &s.tenant.ing.memory; m.measuring.Load() {
-		m.created.Add(1)
-	}
-	if s.tenant.head.Load() != nil { // Not during WAL replay.
-		s.tenant.backup.add(ls)
-	}
-	s.tenant.chargeSeries(ls, 1)
-}
-
-func (s seriesLifecycle) PostDeletion(deleted map[chunks.HeadSeriesRef]labels.Labels) {
-	for ref, ls := range deleted {
-		s.tenant.origins.remove(storage.SeriesRef(ref))
-		s.tenant.addSlotCount(ls, -1)
-		s.tenant.chargeSeries(ls, -1)
-	}
 }

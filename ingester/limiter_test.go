@@ -91,7 +91,7 @@ func TestRejectedSeriesDoNotLeakSymbols(t *testing.T) {
 			known := metric("known")
 			ti.append("a", new(batch).floats(known, sampleAt(0, 1)))
 			ti.setHeap(1000, 1000)
-			tenant := ti.sortedTenants()[0]
+			tenant := ti.head("a")
 			numSymbols := tenant.symbols.Load().Len()
 			for i := range 20 {
 				b := new(batch).floats(known, sampleAt(time.Duration(i)*time.Second, 1))

@@ -95,14 +95,14 @@ func (r *seriesReserve) add(tenant string, bytes int64) {
 }
 
 // memoryAdmits reports whether there is memory for another series of the tenant.
-func (t *tenantDB) memoryAdmits() bool {
-	return !t.ing.memFull.Load() || t.belowShare() && t.ing.memory.reserve.admits(t.name)
+func (l *limiter) memoryAdmits() bool {
+	return !l.ing.memFull.Load() || l.belowShare() && l.ing.memory.reserve.admits(l.name)
 }
 
 // belowShare reports whether memory is full because of other tenants.
-func (t *tenantDB) belowShare() bool {
-	m := &t.ing.memory
-	return t.ing.memFull.Load() && m.shared.Load() && !(*m.overShare.Load())[t.name]
+func (l *limiter) belowShare() bool {
+	m := &l.ing.memory
+	return l.ing.memFull.Load() && m.shared.Load() && !(*m.overShare.Load())[l.name]
 }
 
 // tenantsOverShare returns the tenants that have at least an equal share of the memory of all series. The share is the
@@ -110,12 +110,12 @@ func (t *tenantDB) belowShare() bool {
 func (i *Ingester) tenantsOverShare() map[string]bool {
 	sizes, over := map[string]float64{}, map[string]bool{}
 	var sum, squares float64
-	for _, t := range i.sortedTenants() {
-		if t.head.Load() != nil {
-			n := float64(t.seriesMemory.Load() >> 10) // In KiB, the products below are exact.
-			sizes[t.name], sum, squares = n, sum+n, squares+n*n
-		}
-	}
+	i.forEachOpen(func(h *tenantHead) {
+		n := float64(h.limiter.seriesMemory.Load() >> 10) // In KiB, the products below are exact.
+		sizes[h.name] = n
+		sum += n
+		squares += n * n
+	})
 	for name, n := range sizes {
 		over[name] = n > 0 && n*sum >= squares
 	}
@@ -123,11 +123,14 @@ func (i *Ingester) tenantsOverShare() map[string]bool {
 }
 
 // chargeSeries accounts for a series that has been created (sign 1) or deleted (sign -1).
-func (t *tenantDB) chargeSeries(ls labels.Labels, sign int64) {
+func (l *limiter) chargeSeries(ls labels.Labels, sign int64) {
 	bytes := sign * int64(seriesBytes+budget.LabelsSize(ls))
-	t.seriesMemory.Add(bytes)
-	if t.ing.memFull.Load() && t.head.Load() != nil { // WAL replay is exempt.
-		t.ing.memory.reserve.add(t.name, bytes)
+	l.seriesMemory.Add(bytes)
+	if m := &l.ing.memory; sign > 0 && m.measuring.Load() {
+		m.created.Add(1)
+	}
+	if l.ing.memFull.Load() && !l.replaying() {
+		l.ing.memory.reserve.add(l.name, bytes)
 	}
 }
 
@@ -136,8 +139,8 @@ const maxHistogramBytesWhenFull = 4 << 10
 
 // checkHistogramMemory rejects a large native histogram while memory is full. The head keeps several copies of the
 // latest buckets of each series, so existing series could otherwise grow without bound.
-func (t *tenantDB) checkHistogramMemory(s *series.Histogram) error {
-	i := t.ing
+func (l *limiter) checkHistogramMemory(s *series.Histogram) error {
+	i := l.ing
 	if !i.memFull.Load() {
 		return nil
 	}
@@ -148,7 +151,7 @@ func (t *tenantDB) checkHistogramMemory(s *series.Histogram) error {
 	if h.Size() <= maxHistogramBytesWhenFull {
 		return nil
 	}
-	permanent := !t.belowShare() && i.memoryTimeoutExpired(i.memFullSince.Load())
+	permanent := !l.belowShare() && i.memoryTimeoutExpired(i.memFullSince.Load())
 	return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, largeHistogram: true}
 }
 
@@ -251,8 +254,8 @@ func (i *Ingester) heapExceeds(bytes int64) (exceeds bool) {
 
 // awaitSeriesCreation delays a batch that may have new series while it is about to be decided whether they fit: during
 // a measurement that has used up growthPercent, and while an eviction is preempting queries.
-func (t *tenantDB) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
-	i, e := t.ing, &t.eviction
+func (l *limiter) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
+	i, e := l.ing, l.eviction
 	mustWait := func() bool {
 		return i.memory.measuring.Load() && i.memory.created.Load()*seriesBytes > i.percentOfLimit(growthPercent) ||
 			e.removingSince.Load() != 0 && time.Since(*e.writtenAt.Load()) < maxEvictionWait

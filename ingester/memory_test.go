@@ -54,10 +54,8 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 
 	ti.memFullSince.Store(0)
 	for name, permanent := range map[string]bool{"a": true, "b": false} {
-		db, err := ti.tenant(name, false)
-		require.NoError(t, err)
 		var full *memoryFullError
-		require.ErrorAs(t, seriesLifecycle{db}.checkMemory(), &full)
+		require.ErrorAs(t, ti.head(name).limiter.checkMemory(), &full)
 		require.Equal(t, permanent, full.permanent, name)
 	}
 }
@@ -160,7 +158,7 @@ func TestEvictionPreemptsQueries(t *testing.T) {
 	context.AfterFunc(ctx, func() { q.Close() })
 	done := make(chan struct{})
 	go func() { defer close(done); ti.runEviction(t.Context()) }()
-	removing := func() bool { return ti.sortedTenants()[0].eviction.removingSince.Load() != 0 }
+	removing := func() bool { return ti.head("a").eviction.removingSince.Load() != 0 }
 	require.Eventually(t, removing, time.Minute, time.Millisecond)
 	ti.setHeap(0, 0)
 	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("new"), sampleAt(20*time.Second, 1))).Samples)

@@ -70,7 +70,7 @@ func (m *metrics) observeRepair(r walrepair.Report) {
 
 // PendingUploads returns the number of local blocks of open tenants that have not been uploaded yet.
 func (i *Ingester) PendingUploads() (blocks int) {
-	i.forEachOpen(func(t *tenantDB) { blocks += len(t.pendingUploads()) })
+	i.forEachOpen(func(h *tenantHead) { blocks += len(h.shipper.pendingUploads(h.db)) })
 	return blocks
 }
 
@@ -103,11 +103,11 @@ func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) {
 func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 	var open, pending, failed int
 	var numSeries uint64
-	s.ing.forEachOpen(func(t *tenantDB) {
+	s.ing.forEachOpen(func(h *tenantHead) {
 		open++
-		ch <- prometheus.MustNewConstMetric(descTenantSeries, prometheus.GaugeValue, t.ownedSeries(), t.name)
-		numSeries += t.db.Head().NumSeries()
-		pending += len(t.pendingUploads())
+		ch <- prometheus.MustNewConstMetric(descTenantSeries, prometheus.GaugeValue, h.limiter.ownedSeries(), h.name)
+		numSeries += h.db.Head().NumSeries()
+		pending += len(h.shipper.pendingUploads(h.db))
 	})
 	tenants := s.ing.sortedTenants()
 	for _, t := range tenants {
@@ -137,6 +137,6 @@ func boolToFloat(b bool) float64 {
 // Gather implements prometheus.Gatherer. It returns the TSDB metrics of every open tenant, with a tenant label.
 func (i *Ingester) Gather() ([]*dto.MetricFamily, error) {
 	var gatherers prometheus.Gatherers
-	i.forEachOpen(func(t *tenantDB) { gatherers = append(gatherers, t.reg) })
+	i.forEachOpen(func(h *tenantHead) { gatherers = append(gatherers, h.reg) })
 	return gatherers.Gather()
 }

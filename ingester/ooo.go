@@ -34,34 +34,34 @@ const tsdbOOOWindow = 1 << 50
 
 // referenceTime returns the time from which the out-of-order window is measured: the tenant's newest timestamp, capped
 // at now. Both are in Unix ms.
-func (t *tenantDB) referenceTime(now int64) int64 { return min(t.db.Head().MaxTime(), now) }
+func (h *tenantHead) referenceTime(now int64) int64 { return min(h.db.Head().MaxTime(), now) }
 
 // minOOOTime returns the oldest timestamp accepted for an out-of-order sample, in Unix ms.
-func (t *tenantDB) minOOOTime(now int64) int64 {
-	cfg := &t.ing.cfg
+func (h *tenantHead) minOOOTime(now int64) int64 {
+	cfg := &h.ing.cfg
 	window := cfg.OutOfOrderTimeWindow
-	if t.db.Head().MaxTime() > now+cfg.CreationGracePeriod.Milliseconds() {
+	if h.db.Head().MaxTime() > now+cfg.CreationGracePeriod.Milliseconds() {
 		// A clock was ahead, so every sample looks out of order to TSDB. Match its tolerance for in-order samples.
 		window = max(window, cfg.BlockDuration/2)
 	}
-	return t.referenceTime(now) - window.Milliseconds()
+	return h.referenceTime(now) - window.Milliseconds()
 }
 
 // minInOrderTime returns the oldest timestamp that TSDB accepts in order, in Unix ms. It never decreases.
-func (t *tenantDB) minInOrderTime() int64 {
-	if oldest, ok := t.db.Head().AppendableMinValidTime(); ok {
+func (h *tenantHead) minInOrderTime() int64 {
+	if oldest, ok := h.db.Head().AppendableMinValidTime(); ok {
 		return oldest
 	}
 	return math.MinInt64
 }
 
 // minHeadTime returns a lower bound on the timestamps in the head, in Unix ms, or math.MaxInt64 if it is empty.
-func (t *tenantDB) minHeadTime() int64 {
-	if t.db.Head().NumSeries() == 0 {
+func (h *tenantHead) minHeadTime() int64 {
+	if h.db.Head().NumSeries() == 0 {
 		return math.MaxInt64
 	}
-	oldest := t.db.Head().MinTime() // Read this first; see addUncounted.
-	if c := t.ooo.total(); c.samples > 0 {
+	oldest := h.db.Head().MinTime() // Read this first; see addUncounted.
+	if c := h.ooo.total(); c.samples > 0 {
 		oldest = min(oldest, c.minTime)
 	}
 	return oldest
@@ -69,9 +69,9 @@ func (t *tenantDB) minHeadTime() int64 {
 
 // expiredBy returns the retention rule under which a late sample has already expired, or nil. The day's other raw
 // samples may be gone, so its aggregates could not be updated. Times are in Unix ms.
-func (t *tenantDB) expiredBy(ls labels.Labels, at, now int64) *retention.Rule {
-	day := block.Ranges(t.ing.cfg.BlockDuration.Milliseconds()).Day(at)
-	return t.ing.opts.Retention.For(t.name).RawExpired(ls, day.To, time.UnixMilli(t.referenceTime(now)))
+func (h *tenantHead) expiredBy(ls labels.Labels, at, now int64) *retention.Rule {
+	day := block.Ranges(h.ing.cfg.BlockDuration.Milliseconds()).Day(at)
+	return h.ing.opts.Retention.For(h.name).RawExpired(ls, day.To, time.UnixMilli(h.referenceTime(now)))
 }
 
 // oooHead tracks the contents of TSDB's out-of-order head. TSDB does not count its samples, and after a truncation it
@@ -83,10 +83,6 @@ type oooHead struct {
 	compacting oooCount // Of the running compaction, or the last one if it failed.
 
 	written atomic.Pointer[oooBlocks] // Nil from the start of a compaction until it has written its blocks.
-
-	// Guarded by createMu.
-	lookups       lookupCache
-	markedBacklog int64 // The time in backlogFile, or 0.
 }
 
 // oooCount describes out-of-order samples. Times are in Unix ms, and meaningless without samples.
@@ -109,13 +105,8 @@ func (c *oooCount) add(other oooCount) {
 
 // init accounts for the samples that were replayed from the WBL. Their number is unknown, so they are due at once.
 func (h *oooHead) init(head *tsdb.Head) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.filling, h.compacting = oooCount{}, oooCount{}
-	h.written.Store(nil)
-	h.markedBacklog = 0
 	if head.MinOOOTime() <= head.MaxOOOTime() {
-		h.filling = oooCount{samples: 1, minTime: head.MinOOOTime()}
+		h.add(oooCount{samples: 1, minTime: head.MinOOOTime()})
 	}
 }
 
@@ -163,58 +154,57 @@ const (
 )
 
 // oooThreshold returns the number of samples from which the out-of-order head is compacted. It can hold twice as many.
-func (t *tenantDB) oooThreshold() int64 {
-	samples := max(t.ing.cfg.minOOOCompaction, oooSamplesPerSeries*int64(t.db.Head().NumSeries()))
-	if t.ing.memFull.Load() {
+func (h *tenantHead) oooThreshold() int64 {
+	samples := max(h.ing.cfg.minOOOCompaction, oooSamplesPerSeries*int64(h.db.Head().NumSeries()))
+	if h.ing.memFull.Load() {
 		return samples / oooMemoryFullDivisor
 	}
 	return samples
 }
 
 // oooDue reports whether the out-of-order head should be compacted without waiting for the next in-order block.
-func (t *tenantDB) oooDue() bool {
-	c := t.ooo.total()
+func (h *tenantHead) oooDue() bool {
+	c := h.ooo.total()
 	if c.samples == 0 {
 		return false
 	}
-	return c.samples >= t.oooThreshold() || t.ing.now().UnixMilli()-c.since >= t.ing.cfg.BlockDuration.Milliseconds()
+	return c.samples >= h.oooThreshold() || h.ing.now().UnixMilli()-c.since >= h.ing.cfg.BlockDuration.Milliseconds()
 }
 
 var errOOOHeadFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
 	"and check the ingester's log for errors if this persists")
 
 // oooFull reports whether out-of-order samples must wait for compaction or uploads to catch up.
-func (t *tenantDB) oooFull() bool {
-	return t.ooo.total().samples >= 2*t.oooThreshold() || len(t.db.Blocks()) >= maxLocalBlocks
+func (h *tenantHead) oooFull() bool {
+	return h.ooo.total().samples >= 2*h.oooThreshold() || len(h.db.Blocks()) >= maxLocalBlocks
 }
 
 // compactOOO writes the head's out-of-order samples to blocks.
-func (t *tenantDB) compactOOO(ctx context.Context) error {
-	t.compactMu.Lock()
-	defer t.compactMu.Unlock()
-	if err := t.checkFiles(); err != nil {
+func (c *headCompactor) compactOOO(ctx context.Context) error {
+	if err := c.lock(); err != nil {
 		return err
 	}
-	return t.compactOOOLocked(ctx)
+	defer c.mu.Unlock()
+	return c.compactOOOLocked(ctx)
 }
 
-func (t *tenantDB) compactOOOLocked(ctx context.Context) error {
-	t.ooo.beginCompaction()
-	unfence, err := t.fenceHeadStart(math.MinInt64) // Also waits for the commits of the samples counted so far.
+func (c *headCompactor) compactOOOLocked(ctx context.Context) error {
+	c.head.ooo.beginCompaction()
+	unfence, err := c.fenceHeadStart(math.MinInt64) // Also waits for the commits of the samples counted so far.
 	if err != nil {
 		return err
 	}
 	defer unfence()
-	if err := t.db.CompactOOOHead(ctx); err != nil {
-		return fmt.Errorf("compact out-of-order head of tenant %s: %w", t.name, err)
+	if err := c.head.db.CompactOOOHead(ctx); err != nil {
+		return fmt.Errorf("compact out-of-order head of tenant %s: %w", c.name, err)
 	}
-	t.ooo.endCompaction()
-	t.idleCache.invalidate() // It may count series that had only late samples, which are gone now.
-	if err := t.createMu.lock(ctx); err != nil {
+	c.head.ooo.endCompaction()
+	c.head.limiter.idleCache.invalidate() // It may count series that had only late samples, which are gone now.
+	if err := c.head.createMu.lock(ctx); err != nil {
 		return err
 	}
-	defer t.createMu.unlock()
-	t.ooo.lookups = lookupCache{}
+	defer c.head.createMu.unlock()
+	c.head.lookups = lookupCache{}
 	return nil
 }
 
@@ -243,20 +233,19 @@ func (h *oooHead) lastCompactedChunk(db *tsdb.DB) chunks.ChunkDiskMapperRef {
 // ranges that it saw during that scan. Appends continue meanwhile, so a series that the scan has passed or never listed
 // can cut an earlier chunk, which would be lost. The set of chunks is final by the time of TSDB's first call, so that
 // call scans again and writes everything. The calls for further time ranges do nothing.
-func (c barrierCompactor) writeOOO(
+func (c *headCompactor) writeOOO(
 	dest string, head *tsdb.OOOCompactionHead, base *tsdb.BlockMeta,
 ) (ids []ulid.ULID, err error) {
-	t := c.tenant
-	if t.ooo.written.Load() != nil {
+	if c.head.ooo.written.Load() != nil {
 		return nil, nil
 	}
-	plans, err := t.planOOOBlocks(head)
+	plans, err := c.head.planOOOBlocks(head)
 	if err != nil {
 		return nil, fmt.Errorf("scan out-of-order head: %w", err)
 	}
 	for _, start := range slices.Sorted(maps.Keys(plans)) {
 		p := plans[start]
-		reader := oooBlockReader{head.CloneForTimeRange(p.mint, p.maxt), t.db.Head(), p.series}
+		reader := oooBlockReader{head.CloneForTimeRange(p.mint, p.maxt), c.head.db.Head(), p.series}
 		written, err := c.Compactor.Write(dest, reader, p.mint, p.maxt+1, base)
 		if err != nil {
 			for _, id := range ids { // The retry writes them again.
@@ -266,7 +255,7 @@ func (c barrierCompactor) writeOOO(
 		}
 		ids = append(ids, written...)
 	}
-	t.ooo.written.Store(&oooBlocks{ids, head.LastMmapRef()})
+	c.head.ooo.written.Store(&oooBlocks{ids, head.LastMmapRef()})
 	return ids, nil
 }
 
@@ -277,17 +266,17 @@ type oooBlockPlan struct {
 }
 
 // planOOOBlocks divides the chunks of head among aligned blocks, and returns those by the start of their range.
-func (t *tenantDB) planOOOBlocks(head *tsdb.OOOCompactionHead) (map[int64]*oooBlockPlan, error) {
+func (h *tenantHead) planOOOBlocks(head *tsdb.OOOCompactionHead) (map[int64]*oooBlockPlan, error) {
 	ix, err := head.CloneForTimeRange(math.MinInt64, math.MaxInt64).Index()
 	if err != nil {
 		return nil, err
 	}
 	defer ix.Close()
-	now, numSeries := t.ing.now().UnixMilli(), t.db.Head().NumSeries()
+	now, numSeries := h.ing.now().UnixMilli(), h.db.Head().NumSeries()
 	plans := map[int64]*oooBlockPlan{}
 	add := func(ref storage.SeriesRef, mint, maxt int64) {
 		for mint <= maxt {
-			width := blockWidth(mint, now, t.ing.cfg.BlockDuration.Milliseconds(), numSeries)
+			width := blockWidth(mint, now, h.ing.cfg.BlockDuration.Milliseconds(), numSeries)
 			from, to := firstBlockRange(mint, maxt, width)
 			p := plans[from-from%width]
 			if p == nil {
@@ -303,7 +292,7 @@ func (t *tenantDB) planOOOBlocks(head *tsdb.OOOCompactionHead) (map[int64]*oooBl
 	}
 	var builder labels.ScratchBuilder
 	var metas []chunks.Meta
-	err = forEachSeries(t.ing.ctx, t.db.Head(), nil, func(ref storage.SeriesRef, _ labels.Labels) error {
+	err = forEachSeries(h.ing.ctx, h.db.Head(), nil, func(ref storage.SeriesRef, _ labels.Labels) error {
 		if err := ix.Series(ref, &builder, &metas); err != nil {
 			return err
 		}

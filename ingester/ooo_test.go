@@ -35,7 +35,8 @@ func samplesFrom(from, step time.Duration, n int) (samples []series.Sample) {
 
 func (ti *testIngester) waitForCompaction(tenant string) {
 	ti.t.Helper()
-	require.Eventually(ti.t, func() bool { return !ti.tenants[tenant].compacting.Load() }, time.Minute, time.Millisecond)
+	done := func() bool { return !ti.head(tenant).compactor.running.Load() }
+	require.Eventually(ti.t, done, time.Minute, time.Millisecond)
 }
 
 // Series that fill an out-of-order chunk while TSDB scans the head for a compaction keep it.
@@ -49,7 +50,7 @@ func TestLateSeriesDuringBlockCut(t *testing.T) {
 	ti.append("a", old)
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present+time.Minute, 1))) // Makes a block due.
 	sent := 0
-	for ; sent == 0 || ti.tenants["a"].compacting.Load(); sent++ {
+	for ; sent == 0 || ti.head("a").compactor.running.Load(); sent++ {
 		// Every other series is also outside the time range that the scan has seen.
 		from := present - 80*time.Minute - time.Duration(sent%2)*day
 		samples := samplesFrom(from, time.Second, 40)
@@ -68,7 +69,7 @@ func TestCrashDuringOOOCompaction(t *testing.T) {
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(present, 1)))
 	ti.append("a", new(batch).floats(x, samplesFrom(0, time.Second, 5)...))
-	_, err := tsdb.NewOOOCompactionHead(t.Context(), ti.tenants["a"].db.Head()) // The first step of a compaction.
+	_, err := tsdb.NewOOOCompactionHead(t.Context(), ti.head("a").db.Head()) // The first step of a compaction.
 	require.NoError(t, err)
 	ti.append("a", new(batch).floats(x, sampleAt(time.Minute, 1)))
 	want := ti.readSeries("a", "x")
@@ -110,7 +111,7 @@ func TestBacklogOfSevenDays(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.minOOOCompaction = threshold })
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(0, 1), sampleAt(present+time.Minute, 1)))
 	ti.waitForCompaction("a")
-	x, tenant := metric("x"), ti.tenants["a"]
+	x, tenant := metric("x"), ti.head("a")
 	for from := present - 7*day; from < present; from += time.Hour {
 		ti.appendWithRetry("a", new(batch).floats(x, samplesFrom(from, time.Minute, 60)...))
 		require.LessOrEqual(t, tenant.ooo.total().samples, int64(2*threshold+60))
@@ -149,8 +150,8 @@ func TestBacklogBackpressure(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.minOOOCompaction = 500 })
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(present, 1)))
-	tenant := ti.tenants["a"]
-	tenant.compacting.Store(true) // Keeps a compaction from starting.
+	tenant := ti.head("a")
+	tenant.compactor.running.Store(true) // Keeps a compaction from starting.
 	ti.append("a", new(batch).floats(x, samplesFrom(-2*day, time.Second, 1000)...))
 
 	mixed := new(batch).floats(x, sampleAt(-2*day, 0), sampleAt(-day, 1), sampleAt(present+time.Second, 1))
@@ -159,7 +160,7 @@ func TestBacklogBackpressure(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 	require.ErrorContains(t, res.ShedErr, "backlog is outpacing compaction")
 
-	tenant.compacting.Store(false)
+	tenant.compactor.running.Store(false)
 	ti.appendWithRetry("a", mixed)
 	require.Len(t, ti.readSeries("a", "x"), 1003)
 }
@@ -194,7 +195,7 @@ func TestRestartAfterBacklog(t *testing.T) {
 	for pod := range 100 {
 		ti.append("a", new(batch).floats(metric("x", "pod", fmt.Sprint(pod)), samplesFrom(-3*day, time.Second, 40)...))
 	}
-	require.NoError(t, ti.tenants["a"].compactOOO(t.Context()))
+	require.NoError(t, ti.head("a").compactor.compactOOO(t.Context()))
 	ti.append("a", new(batch).floats(metric("late"), sampleAt(-day, 1)))
 	ti.append("a", new(batch).floats(metric("lagging"), sampleAt(present-time.Hour, 1)))
 	all := labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+")
@@ -203,8 +204,8 @@ func TestRestartAfterBacklog(t *testing.T) {
 		ti.kill()
 		ti.start()
 		require.Equal(t, want, ti.read("a", all))
-		require.EqualValues(t, 3, ti.tenants["a"].db.Head().NumSeries())
-		require.Equal(t, at(present-time.Hour), ti.tenants["a"].db.Head().MinTime())
+		require.EqualValues(t, 3, ti.head("a").db.Head().NumSeries())
+		require.Equal(t, at(present-time.Hour), ti.head("a").db.Head().MinTime())
 	}
 	require.Zero(t, ti.lossReports.Load())
 }

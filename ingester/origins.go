@@ -43,12 +43,6 @@ func (o *origins) remove(ref storage.SeriesRef) {
 	}
 }
 
-// reset must be called before the head is opened.
-func (o *origins) reset() {
-	o.byRef.Clear()
-	o.n.Store(0)
-}
-
 // originState decides which origin may write to a series. Its size does not depend on the number of origins. Times are
 // sample timestamps in Unix ms.
 type originState struct {
@@ -112,7 +106,7 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 func (a *batchAppender) appendSample(
 	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
 ) (stored bool, err error) {
-	origins := &a.tenant.origins
+	origins := &a.head.origins
 	if a.origin == 0 && origins.n.Load() == 0 {
 		return a.storeSample(st, at, v, h, fh)
 	}

@@ -69,12 +69,12 @@ func (i *Ingester) openQuerier(
 
 // skippable returns those of the given blocks that are uploaded in one piece. Of a longer block, the caller may see
 // only some days in the bucket.
-func (t *tenantDB) skippable(blocks series.BlockSet) series.BlockSet {
+func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	if len(blocks) == 0 {
 		return nil
 	}
-	skip, ranges := series.BlockSet{}, block.Ranges(t.ing.cfg.BlockDuration.Milliseconds())
-	for _, b := range t.db.Blocks() {
+	skip, ranges := series.BlockSet{}, block.Ranges(h.ing.cfg.BlockDuration.Milliseconds())
+	for _, b := range h.db.Blocks() {
 		if meta := b.Meta(); blocks.Has(meta.ULID) && meta.MaxTime <= ranges.Base(meta.MinTime).To {
 			skip[meta.ULID] = struct{}{}
 		}
@@ -122,8 +122,8 @@ func (i *Ingester) checkReadable() error {
 	return i.Ready()
 }
 
-// acquireForRead returns the tenant with a reference held, or nil if it has no local samples.
-func (i *Ingester) acquireForRead(tenant string) (*tenantDB, error) {
+// acquireForRead returns the tenant's head with a reference held, or nil if it has no local samples.
+func (i *Ingester) acquireForRead(tenant string) (*tenantHead, error) {
 	if err := i.checkReadable(); err != nil {
 		return nil, err
 	}

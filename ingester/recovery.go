@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,7 +15,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
-	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/wlog"
 
 	"github.com/varvedb/varve/blocks/catalog"
@@ -92,12 +90,6 @@ func (t *tenantDB) reportWALLoss(l series.LostRange) error {
 	return t.ing.opts.OnDataLoss(l)
 }
 
-// hasFile reports whether any path in the tenant's directory matches the glob pattern.
-func (t *tenantDB) hasFile(pattern string) bool {
-	matches, err := fs.Glob(os.DirFS(t.dir), pattern) // Not filepath.Glob, because "*" is a valid tenant ID.
-	return err == nil && len(matches) > 0
-}
-
 // detectMissingLogs reports whether the entire WAL or WBL is missing, in which case TSDB would silently start a new
 // one. TSDB creates both logs together with headChunksDir, so that directory shows that they once existed.
 func (t *tenantDB) detectMissingLogs() (missing bool) {
@@ -137,16 +129,16 @@ const backlogFile = "wal/backlog"
 
 // markBacklog updates backlogFile if late samples from minTime (Unix ms) on are older than usual, or than any in-order
 // sample can be. The caller must hold createMu.
-func (t *tenantDB) markBacklog(minTime int64) error {
-	head := t.db.Head()
-	inOrderFrom := head.MinTime() - t.ing.cfg.BlockDuration.Milliseconds()/2
-	if minTime >= max(inOrderFrom, head.MaxTime()-t.ing.cfg.usualLag()) || inOrderFrom <= t.ooo.markedBacklog {
+func (h *tenantHead) markBacklog(minTime int64) error {
+	head := h.db.Head()
+	inOrderFrom := head.MinTime() - h.ing.cfg.BlockDuration.Milliseconds()/2
+	if minTime >= max(inOrderFrom, head.MaxTime()-h.ing.cfg.usualLag()) || inOrderFrom <= h.markedBacklog {
 		return nil
 	}
-	if err := disk.WriteFile(filepath.Join(t.dir, backlogFile), strconv.AppendInt(nil, inOrderFrom, 10)); err != nil {
-		return series.Errorf(series.Unavailable, "record backlog of tenant %s: %w", t.name, err)
+	if err := disk.WriteFile(filepath.Join(h.dir, backlogFile), strconv.AppendInt(nil, inOrderFrom, 10)); err != nil {
+		return series.Errorf(series.Unavailable, "record backlog of tenant %s: %w", h.name, err)
 	}
-	t.ooo.markedBacklog = inOrderFrom
+	h.markedBacklog = inOrderFrom
 	return nil
 }
 
@@ -238,7 +230,7 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 	case bucket.Classify(err) == bucket.Transient:
 		return fmt.Errorf("open block %s: %w", name, err)
 	}
-	if id, parseErr := ulid.Parse(name); parseErr != nil || !t.visibleInBucket(id) || !t.inBucket(id) {
+	if id, parseErr := ulid.Parse(name); parseErr != nil || !t.shipper.visibleInBucket(id) || !t.inBucket(id) {
 		t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
 		mint, maxt, ok := t.blockTimeRange(name)
 		if !ok {
@@ -254,7 +246,7 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 
 // inBucket reports whether the bucket has the data of a local block that cannot be opened. It returns false on error or
 // timeout.
-func (t *tenantDB) inBucket(id ulid.ULID) bool {
+func (t *tenantEnv) inBucket(id ulid.ULID) bool {
 	ctx, cancel := context.WithTimeout(t.ing.ctx, 10*time.Second)
 	defer cancel()
 	var b tsdb.BlockMeta
@@ -262,36 +254,4 @@ func (t *tenantDB) inBucket(id ulid.ULID) bool {
 	b.MinTime, b.MaxTime, _ = t.blockTimeRange(id.String()) // The lookup is by time range.
 	missing, err := catalog.MissingTSDBBlocks(ctx, t.ing.bucket, t.name, []tsdb.BlockMeta{b})
 	return err == nil && len(missing) == 0
-}
-
-// quarantine moves an unreadable entry of the tenant's directory into quarantineDir.
-func (t *tenantDB) quarantine(name string, cause error) error {
-	dest := filepath.Join(t.dir, quarantineDir, name)
-	t.log.Error("quarantining unreadable data", "name", name, "dest", dest, "err", cause)
-	t.ing.metrics.quarantined.Inc()
-	if err := os.MkdirAll(filepath.Dir(dest), 0o777); err != nil {
-		return fmt.Errorf("create quarantine directory: %w", err)
-	}
-	if err := os.RemoveAll(dest); err != nil {
-		return fmt.Errorf("remove previously quarantined %s: %w", name, err)
-	}
-	if err := fileutil.Rename(filepath.Join(t.dir, name), dest); err != nil {
-		return fmt.Errorf("quarantine %s: %w", name, err)
-	}
-	return nil
-}
-
-// blockDirs returns the names of the block directories in dir, or nil if dir cannot be read.
-func blockDirs(dir string) []string {
-	entries, err := os.ReadDir(dir)
-	if err != nil {
-		return nil
-	}
-	var names []string
-	for _, e := range entries {
-		if _, err := ulid.ParseStrict(e.Name()); err == nil && e.IsDir() {
-			names = append(names, e.Name())
-		}
-	}
-	return names
 }

@@ -179,7 +179,7 @@ func TestCorruptHeadChunks(t *testing.T) {
 		b.floats(metric("x"), sampleAt(time.Duration(i)*time.Second, float64(i)))
 	}
 	ti.append("a", b)
-	ti.tenants["a"].db.ForceHeadMMap()
+	ti.head("a").db.ForceHeadMMap()
 	before := ti.read("a", byName("x"))
 	require.NoError(t, ti.Close())
 	files, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", "chunks_head", "*"))

@@ -25,7 +25,7 @@ func (i *Ingester) monitorLoop(ctx context.Context) {
 			if i.memFull.Load() {
 				// TSDB memory-maps full chunks only once a minute. At two million samples per second, hundreds of
 				// megabytes accumulate in that time.
-				i.forEachOpen(func(t *tenantDB) { t.db.ForceHeadMMap() })
+				i.forEachOpen(func(h *tenantHead) { h.db.ForceHeadMMap() })
 			}
 		}
 	}

@@ -34,23 +34,23 @@ type seriesBackup struct {
 // backupBatchSize is the number of series per record in a rewrite.
 const backupBatchSize = 1000
 
-// openSeriesBackup opens the series backup. If there is none, it creates one from db's head.
-func (t *tenantDB) openSeriesBackup(db *tsdb.DB) error {
-	t.backup = &seriesBackup{lastRewrite: t.ing.now()}
-	dir := filepath.Join(t.dir, walrepair.SeriesBackupDir)
+// openSeriesBackup opens the series backup. If there is none, it creates one from the head.
+func (h *tenantHead) openSeriesBackup() error {
+	h.backup = &seriesBackup{lastRewrite: h.ing.now()}
+	dir := filepath.Join(h.dir, walrepair.SeriesBackupDir)
 	_, last, err := wlog.Segments(dir)
 	missing := err != nil || last < 0
 	if missing {
 		err = os.RemoveAll(dir)
 	}
 	if err == nil {
-		t.backup.log, err = wlog.New(t.log, nil, dir, compression.Snappy)
+		h.backup.log, err = wlog.New(h.log, nil, dir, compression.Snappy)
 	}
 	if err != nil {
 		return fmt.Errorf("open series backup: %w", err)
 	}
 	if missing {
-		return t.backup.rewrite(db.Head(), t.ing.now())
+		return h.backup.rewrite(h.db.Head(), h.ing.now())
 	}
 	return nil
 }
@@ -134,10 +134,10 @@ func (b *seriesBackup) writeAll(head *tsdb.Head) error {
 //
 // If a series was deleted and recreated, the WAL has two references for it, and replay keeps only one. The rewrite
 // drops the other, which is safe: its samples were written before that replay, so they are in blocks by now.
-func (t *tenantDB) maybeRewriteSeriesBackup() {
-	if now := t.ing.now(); now.Sub(t.backup.lastRewrite) >= 2*t.ing.cfg.BlockDuration {
-		if err := t.backup.rewrite(t.db.Head(), now); err != nil {
-			t.failWrites(err)
+func (h *tenantHead) maybeRewriteSeriesBackup() {
+	if now := h.ing.now(); now.Sub(h.backup.lastRewrite) >= 2*h.ing.cfg.BlockDuration {
+		if err := h.backup.rewrite(h.db.Head(), now); err != nil {
+			h.failWrites(err)
 		}
 	}
 }

@@ -18,126 +18,109 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // uploadStateFile records which local blocks have been uploaded, and when. If it is lost, they are uploaded again.
 const uploadStateFile = "shipped.json"
 
-// uploadState tracks which local blocks have been uploaded.
-type uploadState struct {
-	path string
+// shipper uploads a tenant's local blocks, checks that they stay in the bucket, and decides when they can be deleted.
+// It also deals with corrupt blocks (corruption.go). It is safe for concurrent use.
+//
+// INVARIANT: An intact block is deleted only if its upload was verified recently, and is visible to all queriers.
+type shipper struct {
+	*tenantEnv
+	uploadMu sync.Mutex // Serializes uploads, and guards uploadDir and uploadStateFile.
 
-	mu       sync.Mutex          // Guards the maps.
-	uploaded map[ulid.ULID]int64 // When the upload finished, in Unix ms.
-	verified map[ulid.ULID]int64 // When this process last saw the block in the bucket, in Unix ms.
+	mu     sync.Mutex // Guards blocks.
+	blocks map[ulid.ULID]blockState
 }
 
-type uploadStateJSON struct {
-	Version  int                 `json:"version"`
-	Uploaded map[ulid.ULID]int64 `json:"shipped"`
+// blockState is what a shipper knows about a local block. Only Uploaded survives a restart. Times are in Unix ms.
+type blockState struct {
+	Uploaded int64 `json:"uploaded"` // When the upload finished, or 0.
+	verified int64 // When this process last saw the block in the bucket, or 0.
+	suspect  bool  // A query hit a read error.
+	corrupt  bool  // The suspect block failed verification.
+	rescued  *rescuedBlock
 }
 
-func openUploadState(dir string) (*uploadState, error) {
-	s := &uploadState{
-		path:     filepath.Join(dir, uploadStateFile),
-		uploaded: map[ulid.ULID]int64{},
-		verified: map[ulid.ULID]int64{},
-	}
-	data, err := os.ReadFile(s.path)
-	if errors.Is(err, os.ErrNotExist) {
-		return s, nil
-	}
-	if err != nil {
+func newShipper(env *tenantEnv) (*shipper, error) {
+	s := &shipper{tenantEnv: env}
+	data, err := os.ReadFile(filepath.Join(s.dir, uploadStateFile))
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("read list of uploaded blocks: %w", err)
 	}
-	var doc uploadStateJSON
-	if json.Unmarshal(data, &doc) == nil && doc.Uploaded != nil {
-		s.uploaded = doc.Uploaded
+	if json.Unmarshal(data, &s.blocks) != nil || s.blocks == nil {
+		s.blocks = map[ulid.ULID]blockState{}
 	}
 	return s, nil
 }
 
-// uploadTime returns when the block was uploaded, in Unix ms, and whether it was.
-func (s *uploadState) uploadTime(id ulid.ULID) (ms int64, ok bool) {
+func (s *shipper) state(id ulid.ULID) blockState {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	ms, ok = s.uploaded[id]
-	return ms, ok
+	return s.blocks[id]
 }
 
-// sinceVerified returns the time since the block was last seen in the bucket, in ms.
-func (s *uploadState) sinceVerified(id ulid.ULID, now int64) int64 {
+func (s *shipper) update(id ulid.ULID, change func(*blockState)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return now - s.verified[id]
+	state := s.blocks[id]
+	change(&state)
+	s.blocks[id] = state
 }
 
-// setVerified records when the block was seen in the bucket. 0 means that it is missing.
-func (s *uploadState) setVerified(id ulid.ULID, ms int64) {
+// recordUpload records an upload, forgets the blocks that are no longer in db, and writes uploadStateFile.
+func (s *shipper) recordUpload(db *tsdb.DB, id ulid.ULID) error {
+	now := s.ing.now().UnixMilli()
+	s.update(id, func(b *blockState) { b.Uploaded, b.verified = now, now })
+	local := db.Blocks() // TSDB calls blocksToDelete under its lock, so this must not be called under mu.
+	kept := map[ulid.ULID]blockState{}
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.verified[id] = ms
-}
-
-// remove marks a block as not uploaded, in memory only.
-func (s *uploadState) remove(id ulid.ULID) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.uploaded, id)
-	delete(s.verified, id)
-}
-
-// add records an upload, forgets the blocks that are not in local (the set still on disk), and writes uploadStateFile.
-func (s *uploadState) add(id ulid.ULID, ms int64, local series.BlockSet) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.uploaded[id], s.verified[id] = ms, ms
-	for old := range s.uploaded {
-		if !local.Has(old) {
-			delete(s.uploaded, old)
-			delete(s.verified, old)
-		}
+	for _, b := range local {
+		kept[b.Meta().ULID] = s.blocks[b.Meta().ULID]
 	}
-	data, err := json.Marshal(uploadStateJSON{Version: 1, Uploaded: s.uploaded})
+	s.blocks = kept
+	data, err := json.Marshal(kept)
+	s.mu.Unlock()
 	if err != nil {
 		return err
 	}
-	return disk.WriteFile(s.path, data)
+	return disk.WriteFile(filepath.Join(s.dir, uploadStateFile), data)
 }
 
 // uploadPending uploads the local blocks that are not in the bucket, oldest first. A failed block does not stop the
 // others, and is retried on the next call. Of a corrupt block, only the readable part is uploaded. If verifyAll is set,
 // all earlier uploads are verified first, not just those that are due.
-func (t *tenantDB) uploadPending(ctx context.Context, verifyAll bool) error {
-	t.uploadMu.Lock() // Maintenance, Flush and UploadSnapshot can run concurrently.
-	defer t.uploadMu.Unlock()
-	errs := []error{t.verifyUploads(ctx, verifyAll)}
+func (s *shipper) uploadPending(ctx context.Context, db *tsdb.DB, verifyAll bool) error {
+	s.uploadMu.Lock() // Maintenance, Flush and UploadSnapshot can run concurrently.
+	defer s.uploadMu.Unlock()
+	errs := []error{s.verifyUploads(ctx, db, verifyAll)}
 	// List them first: an uploaded block that is deleted in the meantime would look as if it had never been uploaded.
-	for _, b := range t.pendingUploads() {
+	for _, b := range s.pendingUploads(db) {
 		id := b.Meta().ULID
 		if err := ctx.Err(); err != nil {
 			return errors.Join(append(errs, err)...)
 		}
 		started := time.Now()
-		err := t.upload(ctx, b)
+		err := s.upload(ctx, b)
 		if corruption := confirmCorruption(ctx, b, err); corruption != nil {
-			if err = t.uploadRescued(ctx, b, corruption); err == nil {
+			if err = s.uploadRescued(ctx, b, corruption); err == nil {
 				continue
 			}
 		}
 		if err != nil {
-			t.ing.metrics.uploadFailures.Inc()
-			errs = append(errs, fmt.Errorf("upload block %s of tenant %s: %w", id, t.name, err))
+			s.ing.metrics.uploadFailures.Inc()
+			errs = append(errs, fmt.Errorf("upload block %s of tenant %s: %w", id, s.name, err))
 			continue
 		}
-		if err := t.uploads.add(id, t.ing.now().UnixMilli(), t.blockSet()); err != nil {
+		if err := s.recordUpload(db, id); err != nil {
 			errs = append(errs, fmt.Errorf("record upload of block %s: %w", id, err))
 			continue
 		}
-		t.ing.metrics.uploads.Inc()
-		t.ing.numUploads.Add(1)
-		t.log.Info("uploaded block", "block", id, "mint", formatTime(b.MinTime()), "maxt", formatTime(b.MaxTime()),
+		s.ing.metrics.uploads.Inc()
+		s.ing.numUploads.Add(1)
+		s.log.Info("uploaded block", "block", id, "mint", formatTime(b.MinTime()), "maxt", formatTime(b.MaxTime()),
 			"series", b.Meta().Stats.NumSeries, "samples", b.Meta().Stats.NumSamples,
 			"duration", time.Since(started).Round(time.Millisecond))
 	}
@@ -159,20 +142,20 @@ func confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) (err
 
 // upload converts b to Parquet and uploads it. The timeout scales with the block's size, so that a slow bucket can
 // finish but a hung one does not block other uploads indefinitely. The caller must hold uploadMu.
-func (t *tenantDB) upload(ctx context.Context, b *tsdb.Block) (err error) {
+func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(b.Size()), catalog.MaxUploadDuration))
 	defer cancel()
-	dir := filepath.Join(t.dir, uploadDir)
+	dir := filepath.Join(s.dir, uploadDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	shipper := build.Shipper{
-		Ranges:            block.Ranges(t.ing.cfg.BlockDuration.Milliseconds()),
-		KeepReplicaLabels: t.ing.opts.ReplicaLabels(t.name),
-		TargetFileSize:    min(max(t.ing.freeBytes.Load()/16, 8<<20), 128<<20),
+	converter := build.Shipper{
+		Ranges:            block.Ranges(s.ing.cfg.BlockDuration.Milliseconds()),
+		KeepReplicaLabels: s.ing.opts.ReplicaLabels(s.name),
+		TargetFileSize:    min(max(s.ing.freeBytes.Load()/16, 8<<20), 128<<20),
 	}
-	_, err = shipper.Upload(ctx, t.ing.bucket, t.name, dir, b)
+	_, err = converter.Upload(ctx, s.ing.bucket, s.name, dir, b)
 	return err
 }
 
@@ -188,33 +171,33 @@ const (
 
 // verifyUploads checks that the uploaded blocks are still in the bucket: all of them if force is set, and otherwise
 // those that are due. A missing block is marked as not uploaded, so that it is uploaded again.
-func (t *tenantDB) verifyUploads(ctx context.Context, force bool) error {
-	now := t.ing.now().UnixMilli()
+func (s *shipper) verifyUploads(ctx context.Context, db *tsdb.DB, force bool) error {
+	now := s.ing.now().UnixMilli()
 	var due []*tsdb.Block
 	var metas []tsdb.BlockMeta
-	for _, b := range t.db.Blocks() {
-		if _, uploaded := t.uploads.uploadTime(b.Meta().ULID); !uploaded {
+	for _, b := range db.Blocks() {
+		state := s.state(b.Meta().ULID)
+		if state.Uploaded == 0 {
 			continue
 		}
-		age := t.uploads.sinceVerified(b.Meta().ULID, now)
-		beforeDelete := age >= maxVerifyAgeForDelete.Milliseconds()/2 && t.expendable(b, now)
+		age := now - state.verified
+		beforeDelete := age >= maxVerifyAgeForDelete.Milliseconds()/2 && s.expendable(b, now)
 		if force || age >= verifyInterval.Milliseconds() || beforeDelete {
 			due, metas = append(due, b), append(metas, b.Meta())
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Minute) // Other tenants are waiting.
 	defer cancel()
-	missing, err := catalog.MissingTSDBBlocks(ctx, t.ing.bucket, t.name, metas)
+	missing, err := catalog.MissingTSDBBlocks(ctx, s.ing.bucket, s.name, metas)
 	if err != nil {
-		return fmt.Errorf("verify %d uploaded blocks of tenant %s: %w", len(due), t.name, err)
+		return fmt.Errorf("verify %d uploaded blocks of tenant %s: %w", len(due), s.name, err)
 	}
 	var errs []error
 	for _, b := range due {
 		if id := b.Meta().ULID; !missing.Has(id) {
-			t.uploads.setVerified(id, now)
+			s.update(id, func(b *blockState) { b.verified = now })
 		} else {
-			t.uploads.setVerified(id, 0)
-			errs = append(errs, t.markMissing(ctx, b))
+			errs = append(errs, s.markMissing(ctx, b))
 		}
 	}
 	return errors.Join(errs...)
@@ -222,23 +205,24 @@ func (t *tenantDB) verifyUploads(ctx context.Context, force bool) error {
 
 // markMissing marks a block as not uploaded. To make queriers read it from this ingester again, it also lowers the
 // watermark and adds the block's slots to HeldSlots.
-func (t *tenantDB) markMissing(ctx context.Context, b *tsdb.Block) error {
+func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	id := b.Meta().ULID
-	if err := t.ing.watermark.lowerTo(ctx, b.MinTime()); err != nil {
+	s.update(id, func(b *blockState) { b.verified = 0 }) // Prevents its deletion, even if the next step fails.
+	if err := s.ing.watermark.lowerTo(ctx, b.MinTime()); err != nil {
 		return fmt.Errorf("block %s is missing from the bucket: %w", id, err)
 	}
-	t.uploads.remove(id)
-	t.ing.metrics.missingBlocks.Inc()
-	t.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
-	return t.addBlockSlots([]*tsdb.Block{b}, t.ing.held.add)
+	s.update(id, func(b *blockState) { b.Uploaded = 0 })
+	s.ing.metrics.missingBlocks.Inc()
+	s.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
+	return s.addBlockSlots([]*tsdb.Block{b}, s.ing.held.add)
 }
 
 // deletableBlocks returns the expendable blocks that were recently verified to be in the bucket.
-func (t *tenantDB) deletableBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
-	now := t.ing.now().UnixMilli()
+func (s *shipper) deletableBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
+	now := s.ing.now().UnixMilli()
 	deletable := map[ulid.ULID]struct{}{}
 	for _, b := range blocks {
-		if t.expendable(b, now) && t.uploads.sinceVerified(b.Meta().ULID, now) < maxVerifyAgeForDelete.Milliseconds() {
+		if s.expendable(b, now) && now-s.state(b.Meta().ULID).verified < maxVerifyAgeForDelete.Milliseconds() {
 			deletable[b.Meta().ULID] = struct{}{}
 		}
 	}
@@ -246,29 +230,21 @@ func (t *tenantDB) deletableBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} 
 }
 
 // expendable reports whether queriers can read a block from the bucket, and the local copy is expired or corrupt.
-func (t *tenantDB) expendable(b *tsdb.Block, now int64) bool {
-	uploaded, ok := t.uploads.uploadTime(b.Meta().ULID)
-	return ok && (expired(now, b.MaxTime(), uploaded, t.ing.cfg) || t.corruptButVisible(b.Meta().ULID, uploaded))
+func (s *shipper) expendable(b *tsdb.Block, now int64) bool {
+	id := b.Meta().ULID
+	return s.visibleInBucket(id) && (now-b.MaxTime() >= s.ing.cfg.LocalRetention.Milliseconds() || s.state(id).corrupt)
 }
 
-// expired reports whether a block's newest sample is past the local retention, and its upload is old enough for all
-// queriers to have discovered it. All times are in Unix ms.
-func expired(now, newest, uploaded int64, cfg Config) bool {
-	return now-newest >= cfg.LocalRetention.Milliseconds() && now-uploaded >= cfg.VisibleAfter.Milliseconds()
-}
-
-func (t *tenantDB) blockSet() series.BlockSet {
-	set := series.BlockSet{}
-	for _, b := range t.db.Blocks() {
-		set[b.Meta().ULID] = struct{}{}
-	}
-	return set
+// visibleInBucket reports whether a block was uploaded long enough ago for every querier to have discovered it.
+func (s *shipper) visibleInBucket(id ulid.ULID) bool {
+	uploaded := s.state(id).Uploaded
+	return uploaded != 0 && uploaded <= s.ing.now().Add(-s.ing.cfg.VisibleAfter).UnixMilli()
 }
 
 // pendingUploads returns the local blocks that have not been uploaded, oldest first.
-func (t *tenantDB) pendingUploads() (pending []*tsdb.Block) {
-	for _, b := range t.db.Blocks() {
-		if _, done := t.uploads.uploadTime(b.Meta().ULID); !done {
+func (s *shipper) pendingUploads(db *tsdb.DB) (pending []*tsdb.Block) {
+	for _, b := range db.Blocks() {
+		if s.state(b.Meta().ULID).Uploaded == 0 {
 			pending = append(pending, b)
 		}
 	}

@@ -79,20 +79,26 @@ func TestFlushUploadsAlignedBlocks(t *testing.T) {
 	}
 }
 
-func TestExpired(t *testing.T) {
-	cfg := Config{LocalRetention: 6 * time.Hour, VisibleAfter: 15 * time.Minute}
-	hour := time.Hour.Milliseconds()
+func TestExpendable(t *testing.T) {
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	h := ti.head("a")
+	require.NoError(t, h.compactor.compactHead(t.Context()))
+	b := h.db.Blocks()[0]
+	expiry := time.UnixMilli(b.MaxTime()).Add(ti.cfg.LocalRetention)
 	for name, c := range map[string]struct {
-		newest, uploaded int64
-		want             bool
+		now, uploaded time.Duration // Relative to expiry.
+		want          bool
 	}{
-		"old, uploaded long ago":    {1 * hour, 1 * hour, true},
-		"old, uploaded just now":    {1 * hour, 10*hour - 1, false},
-		"recent":                    {9 * hour, 9 * hour, false},
-		"exactly at both limits":    {4 * hour, 10*hour - 15*60_000, true},
-		"upload time in the future": {1 * hour, 11 * hour, false},
+		"old, uploaded long ago":    {time.Hour, 0, true},
+		"old, uploaded just now":    {time.Hour, time.Hour - time.Millisecond, false},
+		"recent":                    {-time.Millisecond, -time.Hour, false},
+		"exactly at both limits":    {0, -ti.cfg.VisibleAfter, true},
+		"upload time in the future": {time.Hour, 2 * time.Hour, false},
 	} {
-		require.Equal(t, c.want, expired(10*hour, c.newest, c.uploaded, cfg), name)
+		ti.clock.advance(expiry.Add(c.now).Sub(ti.clock.now()))
+		h.shipper.update(b.Meta().ULID, func(s *blockState) { s.Uploaded = expiry.Add(c.uploaded).UnixMilli() })
+		require.Equal(t, c.want, h.shipper.expendable(b, ti.clock.now().UnixMilli()), name)
 	}
 }
 
@@ -116,14 +122,14 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.Error(t, ti.Flush(t.Context()))
 	ti.clock.advance(time.Hour)
-	require.NoError(t, ti.tenants["a"].db.Compact(t.Context()))
+	require.NoError(t, ti.head("a").db.Compact(t.Context()))
 	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "block is kept until it is uploaded")
 	require.NotEmpty(t, ti.read("a", byName("x")))
 
 	bkt.down = false
 	ti.runMaintenance(t.Context())
 	require.Len(t, ti.manifests(), 1)
-	require.Empty(t, ti.tenants["a"].pendingUploads())
+	require.Empty(t, ti.head("a").shipper.pendingUploads(ti.head("a").db))
 	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "upload is not visible yet")
 
 	ti.clock.advance(time.Hour)
@@ -138,7 +144,7 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 // reloadBlocks makes TSDB delete tenant a's deletable blocks, as it does every minute.
 func (ti *testIngester) reloadBlocks() {
 	ti.t.Helper()
-	require.NoError(ti.t, ti.tenants["a"].compactOOO(context.Background()))
+	require.NoError(ti.t, ti.head("a").compactor.compactOOO(context.Background()))
 }
 
 // A block that disappears from the bucket is uploaded again, and kept locally until the new upload is visible.
@@ -226,13 +232,12 @@ func TestIdleTenantClosesAndReopens(t *testing.T) {
 	ti.runMaintenance(t.Context())
 	require.Len(t, ti.manifests(), 1, "head is compacted and uploaded")
 	tenant := ti.tenants["a"]
-	require.NotNil(t, tenant.db, "upload is not visible yet")
+	require.NotNil(t, tenant.head, "upload is not visible yet")
 
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	ti.runMaintenance(t.Context())
 	require.Equal(t, stateClosed, tenant.state)
-	require.Nil(t, tenant.head.Load(), "head is released")
-	require.Nil(t, tenant.symbols.Load())
+	require.Nil(t, tenant.head, "head is released")
 	entries, err := os.ReadDir(tenant.dir)
 	require.NoError(t, err)
 	for _, e := range entries {
@@ -289,7 +294,7 @@ func TestMinLocalOnlyTime(t *testing.T) {
 	ti.tenants["a"].mu.Lock()
 	ti.tenants["a"].state = stateFailed
 	ti.tenants["a"].mu.Unlock()
-	require.EqualValues(t, math.MinInt64, ti.minLocalOnlyTime(), "unknown for a failed tenant")
+	require.EqualValues(t, math.MinInt64, ti.NextWatermark(), "unknown for a failed tenant")
 	ti.tenants["a"].mu.Lock()
 	ti.tenants["a"].state = stateOpen
 	ti.tenants["a"].mu.Unlock()
@@ -305,7 +310,7 @@ func TestMinLocalOnlyTimeAdvances(t *testing.T) {
 		ti.append("a", new(batch).
 			floats(metric("ooo"), sampleAt(now, float64(k)), sampleAt(now-time.Hour, float64(k))))
 		ti.clock.advance(15 * time.Minute)
-		require.NoError(t, ti.tenants["a"].db.Compact(t.Context()))
+		require.NoError(t, ti.head("a").db.Compact(t.Context()))
 		ti.runMaintenance(t.Context())
 	}
 	require.GreaterOrEqual(t, ti.minLocalOnlyTime(), at(7*time.Hour), "after twelve hours")
@@ -351,7 +356,7 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		ti.runMaintenance(t.Context())
 		ti.clock.advance(ti.cfg.VisibleAfter)
 		tenant := ti.tenants["a"]
-		require.NoError(t, tenant.verifyUploads(t.Context(), false))
+		require.NoError(t, tenant.shipper.verifyUploads(t.Context(), tenant.head.db, false))
 		// closeIdle checks the context before each step, so canceling it stands in for a crash at that step.
 		closed = tenant.closeIdle(&countdownContext{t.Context(), calls}) == nil
 		// Leave a partially deleted WAL in the trash, as a crash would.
@@ -387,7 +392,7 @@ func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
 	ti.runMaintenance(t.Context())
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	tenant := ti.tenants["a"]
-	require.NoError(t, tenant.verifyUploads(t.Context(), false))
+	require.NoError(t, tenant.shipper.verifyUploads(t.Context(), tenant.head.db, false))
 	written := make(chan error, 1)
 	write := sync.OnceFunc(func() {
 		go func() {
@@ -400,7 +405,7 @@ func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
 		calls++
 		seen := make(chan error, 1)
 		go func() {
-			ti.minLocalOnlyTime()
+			ti.NextWatermark()
 			_, err := tenant.retain(false)
 			seen <- err
 		}()

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
@@ -23,65 +24,46 @@ import (
 // it returns nil, every sample acknowledged before the call is in the bucket, except for quarantined data. The heads
 // are left intact, so their samples are uploaded again after compaction, and the compactor removes the duplicates.
 func (i *Ingester) UploadSnapshot(ctx context.Context) error {
-	if err := i.Ready(); err != nil {
-		return err
-	}
-	var errs []error
-	for _, t := range i.sortedTenants() {
-		if err := t.uploadSnapshot(ctx); err != nil {
-			errs = append(errs, fmt.Errorf("upload snapshot of tenant %s: %w", t.name, err))
-		}
-	}
-	return errors.Join(errs...)
+	return i.uploadAll("upload snapshot of", func(h *tenantHead) error { return h.uploadSnapshot(ctx) })
 }
 
-// uploadSnapshot implements UploadSnapshot for one tenant. A closed tenant has nothing to upload.
-func (t *tenantDB) uploadSnapshot(ctx context.Context) (err error) {
-	ok, err := t.retain(false)
-	if !ok {
+// uploadSnapshot implements UploadSnapshot for one tenant.
+func (h *tenantHead) uploadSnapshot(ctx context.Context) (err error) {
+	if err := h.writeErr(); err != nil {
 		return err
 	}
-	defer t.release()
-	if err := t.writeErr(); err != nil {
-		return err
-	}
-	dir := filepath.Join(t.dir, snapshotDir)
+	dir := filepath.Join(h.dir, snapshotDir)
 	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o777)); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	// A backlog can span days, and writing each of its ranges from the head would visit every series.
-	if t.minHeadTime() < t.db.Head().MinTime() {
-		if err := t.compactOOO(ctx); err != nil {
+	if h.minHeadTime() < h.db.Head().MinTime() {
+		if err := h.compactor.compactOOO(ctx); err != nil {
 			return err
 		}
 	}
-	t.waitForAppends() // headRanges must include the samples of in-flight appends.
-	for _, r := range t.headRanges() {
-		r.checkSpace = t.ing.checkSnapshotSpace
-		if err := t.uploadHeadRange(ctx, dir, r); err != nil {
+	h.gate.wait() // headRanges must include the samples of in-flight appends.
+	for _, r := range h.headRanges() {
+		// Upload each range before writing the next, so that a snapshot needs disk space for only one block at a time.
+		if err := h.compactor.snapshot(ctx, dir, r); err != nil {
+			return err
+		}
+		if err := h.shipper.uploadAndDelete(ctx, dir); err != nil {
 			return err
 		}
 	}
-	return t.uploadPending(ctx, true) // Last, to include samples that were compacted out of the head in the meantime.
+	// Last, to include samples that were compacted out of the head in the meantime.
+	return h.shipper.uploadPending(ctx, h.db, true)
 }
 
-// uploadHeadRange writes a range of the head to dir, uploads it and deletes it, so that a snapshot needs disk space for
-// only one block at a time.
-func (t *tenantDB) uploadHeadRange(ctx context.Context, dir string, r headRange) error {
-	err := func() error {
-		t.compactMu.Lock()
-		defer t.compactMu.Unlock()
-		return t.writeHeadRange(ctx, dir, r)
-	}()
-	if err != nil {
-		return err
-	}
-	t.uploadMu.Lock()
-	defer t.uploadMu.Unlock()
+// uploadAndDelete uploads the blocks in dir, and deletes them.
+func (s *shipper) uploadAndDelete(ctx context.Context, dir string) error {
+	s.uploadMu.Lock()
+	defer s.uploadMu.Unlock()
 	for _, name := range blockDirs(dir) {
 		path := filepath.Join(dir, name)
-		if err := errors.Join(t.uploadBlockDir(ctx, path), os.RemoveAll(path)); err != nil {
+		if err := errors.Join(s.uploadBlockDir(ctx, path), os.RemoveAll(path)); err != nil {
 			return err
 		}
 	}
@@ -98,50 +80,55 @@ func (i *Ingester) checkSnapshotSpace() error {
 }
 
 // uploadBlockDir uploads a block that TSDB has not loaded. The caller must hold uploadMu.
-func (t *tenantDB) uploadBlockDir(ctx context.Context, dir string) (err error) {
-	b, err := tsdb.OpenBlock(t.log, dir, nil, nil)
+func (s *shipper) uploadBlockDir(ctx context.Context, dir string) (err error) {
+	b, err := tsdb.OpenBlock(s.log, dir, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, b.Close()) }()
 	started := time.Now()
-	if err := t.upload(ctx, b); err != nil {
+	if err := s.upload(ctx, b); err != nil {
 		return err
 	}
 	elapsed := time.Since(started).Round(time.Millisecond)
-	t.log.Info("uploaded snapshot", "block", b.Meta().ULID, "series", b.Meta().Stats.NumSeries, "duration", elapsed)
+	s.log.Info("uploaded snapshot", "block", b.Meta().ULID, "series", b.Meta().Stats.NumSeries, "duration", elapsed)
 	return nil
 }
 
 // headRanges splits the head's time range at block boundaries.
-func (t *tenantDB) headRanges() (ranges []headRange) {
-	head, width := t.db.Head(), t.ing.cfg.BlockDuration.Milliseconds()
-	mint, maxt := t.minHeadTime(), max(head.MaxTime(), head.MaxOOOTime())
+func (h *tenantHead) headRanges() (ranges []headRange) {
+	head, width := h.db.Head(), h.ing.cfg.BlockDuration.Milliseconds()
+	mint, maxt := h.minHeadTime(), max(head.MaxTime(), head.MaxOOOTime())
 	for mint <= maxt {
 		from, to := firstBlockRange(mint, maxt, width)
-		ranges = append(ranges, headRange{head: head, mint: from, maxt: to})
+		ranges = append(ranges, headRange{head: head, mint: from, maxt: to, checkSpace: h.ing.checkSnapshotSpace})
 		mint = to + 1
 	}
 	return ranges
 }
 
-// writeHeadRange writes r to a block in dir, unless r is empty.
-func (t *tenantDB) writeHeadRange(ctx context.Context, dir string, r headRange) error {
-	writer, err := t.newBlockWriter(ctx)
+// snapshot writes r to a block in dir, unless r is empty. It leaves the head intact.
+func (c *headCompactor) snapshot(ctx context.Context, dir string, r headRange) error {
+	if err := c.lock(); err != nil {
+		return err
+	}
+	defer c.mu.Unlock()
+	writer, err := c.newBlockWriter(ctx, nil, nil)
 	if err != nil {
 		return err
 	}
 	if _, err := writer.Write(dir, r, r.mint, r.maxt+1, nil); err != nil {
-		return fmt.Errorf("write head of tenant %s from %s to %s: %w",
-			t.name, formatTime(r.mint), formatTime(r.maxt), err)
+		return fmt.Errorf("write head from %s to %s: %w", formatTime(r.mint), formatTime(r.maxt), err)
 	}
 	return nil
 }
 
-// newBlockWriter returns a compactor that writes blocks independently of the tenant's TSDB.
-func (t *tenantDB) newBlockWriter(ctx context.Context) (*tsdb.LeveledCompactor, error) {
+// newBlockWriter returns a compactor that writes the tenant's blocks. reg and pool may be nil.
+func (t *tenantEnv) newBlockWriter(
+	ctx context.Context, reg prometheus.Registerer, pool chunkenc.Pool,
+) (*tsdb.LeveledCompactor, error) {
 	width := t.ing.cfg.BlockDuration.Milliseconds()
-	return tsdb.NewLeveledCompactorWithOptions(ctx, nil, t.log, []int64{width}, nil, tsdb.LeveledCompactorOptions{
+	return tsdb.NewLeveledCompactorWithOptions(ctx, reg, t.log, []int64{width}, pool, tsdb.LeveledCompactorOptions{
 		MaxBlockChunkSegmentSize: maxChunkSegmentSize,
 		FloatChunkEncoding:       func() chunkenc.Encoding { return chunkenc.EncXOR2 },
 	})
@@ -152,15 +139,12 @@ func (t *tenantDB) newBlockWriter(ctx context.Context) (*tsdb.LeveledCompactor, 
 type headRange struct {
 	head       *tsdb.Head
 	mint, maxt int64
-	// checkSpace, if set, is called for each series. An error aborts the write.
+	// checkSpace is called for each series. An error aborts the write.
 	checkSpace func() error
 }
 
 func (r headRange) Index() (tsdb.IndexReader, error) {
 	index := tsdb.NewHeadAndOOOIndexReader(r.head, r.mint, r.mint, r.maxt, 0)
-	if r.checkSpace == nil {
-		return index, nil
-	}
 	return filteredIndex{index, func(_ *[]chunks.Meta, err error) error { return cmp.Or(r.checkSpace(), err) }}, nil
 }
 

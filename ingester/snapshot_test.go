@@ -23,8 +23,8 @@ func TestUploadSnapshot(t *testing.T) {
 		ti.append("a", new(batch).floats(x, sampleAt(time.Duration(m)*time.Minute-3*time.Hour, float64(m))))
 	}
 	ti.append("a", new(batch).floats(metric("x", "ooo", "yes"), sampleAt(time.Minute, 7)))
-	require.NoError(t, ti.tenants["a"].db.Compact(t.Context()))
-	require.NotEmpty(t, ti.tenants["a"].db.Blocks())
+	require.NoError(t, ti.head("a").db.Compact(t.Context()))
+	require.NotEmpty(t, ti.head("a").db.Blocks())
 	series := ti.headSeries()
 	before := ti.read("a", byName("x"))
 
@@ -59,7 +59,7 @@ func TestSnapshotDiskUsage(t *testing.T) {
 	for m := range 5 * 60 {
 		ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Duration(m)*time.Minute-3*time.Hour, 1)))
 	}
-	a := ti.tenants["a"]
+	a := ti.head("a")
 	require.Greater(t, len(a.headRanges()), 1)
 	maxBlocks := 0
 	ti.bucket = &hookBucket{ti.bkt, func() {
@@ -95,9 +95,9 @@ func (b *hookBucket) Upload(ctx context.Context, name string, r io.Reader, o ...
 func TestSnapshotDuringCompaction(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
-	a := ti.tenants["a"]
-	a.compacting.Store(true)
-	defer a.compacting.Store(false)
+	a := ti.head("a")
+	a.compactor.running.Store(true)
+	defer a.compactor.running.Store(false)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // Fail instead of hanging.
 	defer cancel()
 	require.NoError(t, ti.UploadSnapshot(ctx))
@@ -109,11 +109,11 @@ func TestConcurrentUploads(t *testing.T) {
 	bkt := &countingBucket{Bucket: ti.bkt}
 	ti.bucket = bkt
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
-	a := ti.tenants["a"]
-	require.NoError(t, a.compactHead(t.Context()))
+	a := ti.head("a")
+	require.NoError(t, a.compactor.compactHead(t.Context()))
 	var all sync.WaitGroup
 	for range 4 {
-		all.Go(func() { assert.NoError(t, a.uploadPending(t.Context(), false)) })
+		all.Go(func() { assert.NoError(t, a.shipper.uploadPending(t.Context(), a.db, false)) })
 	}
 	all.Wait()
 	require.Len(t, ti.manifests(), 1)

@@ -171,7 +171,7 @@ func (s *stress) operations() []func() {
 	maintain := func() { s.runMaintenance(ctx) }
 	return []func(){
 		maintain,
-		func() { s.forEachOpen(func(a *tenantDB) { require.NoError(t, a.evictInactive(ctx)) }) },
+		func() { s.forEachOpen(func(a *tenantHead) { require.NoError(t, a.compactor.evictInactive(ctx)) }) },
 		func() { require.NoError(t, s.Flush(ctx)) },
 		func() { require.NoError(t, s.UploadSnapshot(ctx)) },
 		func() { s.clock.advance(5 * time.Hour) }, // All senders resume after an outage.

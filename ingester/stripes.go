@@ -35,17 +35,16 @@ func clampStripes(n int64, limit int) int {
 }
 
 // reserveStripes chooses the stripe count for a head with numSeries series, and adds it to the ingester's total.
-func (t *tenantDB) reserveStripes(numSeries int64) int {
-	t.ing.mu.Lock()
-	defer t.ing.mu.Unlock()
-	t.stripes = cmp.Or(t.ing.cfg.HeadStripes, stripesFor(numSeries, t.ing.stripes))
-	t.ing.stripes += t.stripes
-	return t.stripes
+func (i *Ingester) reserveStripes(numSeries int64) int {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	n := cmp.Or(i.cfg.HeadStripes, stripesFor(numSeries, i.stripes))
+	i.stripes += n
+	return n
 }
 
-func (t *tenantDB) releaseStripes() {
-	t.ing.mu.Lock()
-	defer t.ing.mu.Unlock()
-	t.ing.stripes -= t.stripes
-	t.stripes = 0
+func (i *Ingester) releaseStripes(n int) {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	i.stripes -= n
 }

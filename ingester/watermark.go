@@ -36,21 +36,15 @@ func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
 
 // lowerWatermarkFor lowers the watermark for b before the request takes any locks, because doing so requires a write to
 // the bucket. It is only an optimization: commit checks again.
-func (t *tenantDB) lowerWatermarkFor(ctx context.Context, b *series.Batch) error {
-	if t.ing.watermark.enforced.Load() <= 0 {
+func (h *tenantHead) lowerWatermarkFor(ctx context.Context, b *series.Batch) error {
+	if h.ing.watermark.enforced.Load() <= 0 {
 		return nil
 	}
 	accepted := int64(math.MinInt64)
-	if t.db.Head().NumSeries() > 0 {
-		accepted = min(t.minOOOTime(t.ing.now().UnixMilli()), t.minInOrderTime())
+	if h.db.Head().NumSeries() > 0 {
+		accepted = min(h.minOOOTime(h.ing.now().UnixMilli()), h.minInOrderTime())
 	}
-	return t.ing.watermark.lowerTo(ctx, oldestSince(b, accepted))
-}
-
-// minExpectedTime returns the oldest timestamp that a non-empty head receives unless a sender has had a long outage, in
-// Unix ms.
-func (t *tenantDB) minExpectedTime() int64 {
-	return t.referenceTime(t.ing.now().UnixMilli()) - t.ing.cfg.usualLag()
+	return h.ing.watermark.lowerTo(ctx, oldestSince(b, accepted))
 }
 
 // Watermark returns the enforced watermark in Unix ms. Storing an older sample calls Options.LowerWatermark first.
@@ -82,9 +76,7 @@ func (i *Ingester) NextWatermark() int64 {
 // the check. If next is not safe, the previous value is restored.
 func (i *Ingester) TryRaiseWatermark(next int64) bool {
 	before := i.watermark.enforced.Swap(next)
-	for _, t := range i.sortedTenants() {
-		t.waitForAppends() // In-flight requests may have checked the old watermark.
-	}
+	i.forEachOpen(func(h *tenantHead) { h.gate.wait() }) // In-flight requests may have checked the old watermark.
 	if i.NextWatermark() >= next {
 		return true
 	}
@@ -95,39 +87,31 @@ func (i *Ingester) TryRaiseWatermark(next int64) bool {
 // maxWatermark returns the highest watermark that the tenant allows, in Unix ms: its oldest timestamp that is not yet
 // visible in the bucket or may still arrive in normal operation. It returns math.MinInt64 if that is unknown.
 func (t *tenantDB) maxWatermark() int64 {
-	oldest := t.minLocalOnlyTime()
-	if !t.retainIfOpen() {
-		return oldest
+	h, state := t.retainIfOpen()
+	switch {
+	case state == stateClosed:
+		return math.MaxInt64
+	case h == nil:
+		return math.MinInt64
 	}
-	defer t.release()
-	if t.writeErr() != nil {
+	defer h.release()
+	if h.writeErr() != nil {
 		return math.MinInt64 // There may be data loss that has not been reported yet.
 	}
-	if t.db.Head().NumSeries() > 0 {
-		oldest = min(oldest, t.minExpectedTime())
+	oldest := h.oldestLocalOnly()
+	if h.db.Head().NumSeries() > 0 {
+		// Nothing older arrives, unless a sender has had a long outage.
+		oldest = min(oldest, h.referenceTime(t.ing.now().UnixMilli())-t.ing.cfg.usualLag())
 	}
 	return oldest
 }
 
-// minLocalOnlyTime returns the oldest timestamp that is not yet visible in the bucket, in Unix ms. It returns
-// math.MaxInt64 if there is none, and math.MinInt64 if it is unknown.
-func (t *tenantDB) minLocalOnlyTime() int64 {
-	if !t.retainIfOpen() {
-		if t.currentState() == stateClosed {
-			return math.MaxInt64
-		}
-		return math.MinInt64
-	}
-	defer t.release()
-	return t.oldestLocalOnly()
-}
-
-// oldestLocalOnly is minLocalOnlyTime for an open tenant.
-func (t *tenantDB) oldestLocalOnly() int64 {
+// oldestLocalOnly returns the oldest timestamp that is not yet visible in the bucket, in Unix ms, or math.MaxInt64.
+func (h *tenantHead) oldestLocalOnly() int64 {
 	// Check the head first. Samples are in a block before they leave the head, so none are missed.
-	oldest := t.minHeadTime()
-	for _, b := range t.db.Blocks() {
-		if !t.visibleInBucket(b.Meta().ULID) {
+	oldest := h.minHeadTime()
+	for _, b := range h.db.Blocks() {
+		if !h.shipper.visibleInBucket(b.Meta().ULID) {
 			oldest = min(oldest, b.MinTime())
 		}
 	}
@@ -135,10 +119,10 @@ func (t *tenantDB) oldestLocalOnly() int64 {
 }
 
 // oldestLocal returns the oldest timestamp in the head and the local blocks, in Unix ms, or math.MaxInt64.
-func (t *tenantDB) oldestLocal() int64 {
+func (h *tenantHead) oldestLocal() int64 {
 	// Check the head first. Samples are in a block before they leave the head, so none are missed.
-	oldest := t.minHeadTime()
-	for _, b := range t.db.Blocks() {
+	oldest := h.minHeadTime()
+	for _, b := range h.db.Blocks() {
 		oldest = min(oldest, b.MinTime())
 	}
 	return oldest

@@ -51,7 +51,7 @@ func TestNextWatermark(t *testing.T) {
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	require.Equal(t, baseline(), ti.NextWatermark())
 
-	ti.tenants["a"].failWrites(errors.New("WAL deleted"))
+	ti.head("a").failWrites(errors.New("WAL deleted"))
 	require.EqualValues(t, math.MinInt64, ti.NextWatermark(), "there may be unreported data loss")
 }
 
@@ -146,7 +146,7 @@ func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	drained := make(chan struct{})
-	go func() { ti.tenants["new"].waitForAppends(); close(drained) }()
+	go func() { ti.head("new").gate.wait(); close(drained) }()
 	select {
 	case <-drained:
 	case <-ctx.Done():

@@ -1,0 +1,113 @@
+package ingester
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/tsdb/fileutil"
+)
+
+// Entries in a tenant's directory.
+const (
+	// headChunksDir holds the head's memory-mapped chunks. TSDB manages it.
+	headChunksDir = "chunks_head"
+	// quarantineDir holds blocks and other files that could not be read. Package walrepair keeps corrupt WAL segments
+	// in a directory of its own.
+	quarantineDir = "quarantine"
+	// trashDir holds entries that are being deleted. They are moved there first because a partially deleted WAL would
+	// look corrupt.
+	trashDir = "trash"
+	// uploadDir holds Parquet files while they are written and uploaded.
+	uploadDir = "upload"
+	// snapshotDir holds snapshots of the head, as TSDB blocks, while they are uploaded.
+	snapshotDir = "snapshot"
+)
+
+// tenantEnv is what all parts of a tenant share: its name and directory, and the ingester's configuration. It is
+// immutable.
+type tenantEnv struct {
+	ing  *Ingester
+	name string
+	dir  string
+	log  *slog.Logger
+}
+
+// headFiles returns the head's files in deletion order. headChunksDir comes first, because after a crash midway,
+// detectMissingLogs would report a headChunksDir without a WAL as data loss.
+func headFiles() []string { return []string{headChunksDir, "wbl", "wal"} }
+
+// hasData reports whether the tenant's directory contains any TSDB files.
+func (t *tenantEnv) hasData() bool {
+	for _, sub := range []string{"wal", "wbl", headChunksDir} {
+		if _, err := os.Stat(filepath.Join(t.dir, sub)); err == nil {
+			return true
+		}
+	}
+	return len(blockDirs(t.dir)) > 0
+}
+
+// hasFile reports whether any path in the tenant's directory matches the glob pattern.
+func (t *tenantEnv) hasFile(pattern string) bool {
+	matches, err := fs.Glob(os.DirFS(t.dir), pattern) // Not filepath.Glob, because "*" is a valid tenant ID.
+	return err == nil && len(matches) > 0
+}
+
+// quarantine moves an unreadable entry of the tenant's directory into quarantineDir.
+func (t *tenantEnv) quarantine(name string, cause error) error {
+	dest := filepath.Join(t.dir, quarantineDir, name)
+	t.log.Error("quarantining unreadable data", "name", name, "dest", dest, "err", cause)
+	t.ing.metrics.quarantined.Inc()
+	if err := os.MkdirAll(filepath.Dir(dest), 0o777); err != nil {
+		return fmt.Errorf("create quarantine directory: %w", err)
+	}
+	if err := os.RemoveAll(dest); err != nil {
+		return fmt.Errorf("remove previously quarantined %s: %w", name, err)
+	}
+	if err := fileutil.Rename(filepath.Join(t.dir, name), dest); err != nil {
+		return fmt.Errorf("quarantine %s: %w", name, err)
+	}
+	return nil
+}
+
+// blockDirs returns the names of the block directories in dir, or nil if dir cannot be read.
+func blockDirs(dir string) []string {
+	entries, err := os.ReadDir(dir)
+	if err != nil {
+		return nil
+	}
+	var names []string
+	for _, e := range entries {
+		if _, err := ulid.ParseStrict(e.Name()); err == nil && e.IsDir() {
+			names = append(names, e.Name())
+		}
+	}
+	return names
+}
+
+// discard deletes entries of the tenant's directory in order, by way of trashDir. If cancellation or a crash interrupts
+// it, each entry is either intact or gone. It must only be called while the tenant is being opened or closed.
+func (t *tenantEnv) discard(ctx context.Context, names []string) error {
+	if err := t.ing.checkLock(); err != nil {
+		return err // The directory may now belong to another process.
+	}
+	trash := filepath.Join(t.dir, trashDir)
+	if err := errors.Join(os.RemoveAll(trash), os.MkdirAll(trash, 0o777)); err != nil {
+		return fmt.Errorf("create trash directory of tenant %s: %w", t.name, err)
+	}
+	for _, name := range names {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		err := fileutil.Rename(filepath.Join(t.dir, name), filepath.Join(trash, name))
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return fmt.Errorf("delete %s of tenant %s: %w", name, t.name, err)
+		}
+	}
+	return os.RemoveAll(trash)
+}
