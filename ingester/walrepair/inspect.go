@@ -23,12 +23,21 @@ type recordInfo struct {
 	samples    int
 	minT, maxT int64 // Sample time range.
 	unknown    bool  // Unknown record type, skipped by the TSDB.
+
+	onSample func(chunks.HeadSeriesRef) // May be nil; see eachSampleRef.
 }
 
 func (info *recordInfo) observeRef(ref uint64) { info.maxRef = max(info.maxRef, ref) }
 
-func (info *recordInfo) observeSample(ref uint64, t int64) {
+func (info *recordInfo) observeSampleRef(ref uint64) {
 	info.observeRef(ref)
+	if info.onSample != nil {
+		info.onSample(chunks.HeadSeriesRef(ref))
+	}
+}
+
+func (info *recordInfo) observeSample(ref uint64, t int64) {
+	info.observeSampleRef(ref)
 	if info.samples == 0 {
 		info.minT, info.maxT = t, t
 	}
@@ -38,8 +47,8 @@ func (info *recordInfo) observeSample(ref uint64, t int64) {
 
 // inspect parses rec like record.Decoder without materializing its contents. It returns an error if the decoder would
 // fail, panic or allocate excessive memory, any of which would abort WAL replay.
-func inspect(rec []byte) (recordInfo, error) {
-	var info recordInfo
+func inspect(rec []byte, onSample func(chunks.HeadSeriesRef)) (recordInfo, error) {
+	info := recordInfo{onSample: onSample}
 	c := cursor{Decbuf: encoding.Decbuf{B: rec[1:]}}
 	typ := record.Type(rec[0])
 	switch typ {
@@ -55,7 +64,7 @@ func inspect(rec []byte) (recordInfo, error) {
 		info.walkTombstones(&c)
 	case record.MmapMarkers:
 		for c.more() {
-			info.observeRef(c.Be64())
+			info.observeSampleRef(c.Be64())
 			c.Skip(8) // Chunk reference.
 		}
 	case record.Metadata:
@@ -99,7 +108,7 @@ func isCompressed(rec []byte) bool {
 	if err != nil {
 		return false
 	}
-	info, err := inspect(raw)
+	info, err := inspect(raw, nil)
 	return err == nil && !info.unknown
 }
 
@@ -268,40 +277,17 @@ func newDecoder() record.Decoder {
 }
 
 // decodeSeries returns the series defined by the valid record rec, if it is a series record.
-func decodeSeries(dec *record.Decoder, rec []byte) []record.RefSeries {
+func decodeSeries(rec []byte) []record.RefSeries {
 	if record.Type(rec[0]) != record.Series {
 		return nil
 	}
+	dec := newDecoder()             // A shared decoder would retain all labels in its symbol table.
 	list, _ := dec.Series(rec, nil) // Validated by inspect.
 	return list
 }
 
-// sampleRefs returns the series reference of each sample or out-of-order m-map marker in the valid record rec.
-func sampleRefs(dec *record.Decoder, rec []byte) (refs []chunks.HeadSeriesRef) {
-	switch record.Type(rec[0]) {
-	case record.Samples, record.SamplesV2:
-		list, _ := dec.Samples(rec, nil)
-		for i := range list {
-			refs = append(refs, list[i].Ref)
-		}
-	case record.MmapMarkers:
-		list, _ := dec.MmapMarkers(rec, nil)
-		for i := range list {
-			refs = append(refs, list[i].Ref)
-		}
-	case record.HistogramSamples, record.CustomBucketsHistogramSamples, record.HistogramSamplesV2:
-		list, _ := dec.HistogramSamples(rec, nil)
-		for i := range list {
-			refs = append(refs, list[i].Ref)
-		}
-	case record.FloatHistogramSamples, record.CustomBucketsFloatHistogramSamples, record.FloatHistogramSamplesV2:
-		list, _ := dec.FloatHistogramSamples(rec, nil)
-		for i := range list {
-			refs = append(refs, list[i].Ref)
-		}
-	}
-	return refs
-}
+// eachSampleRef calls f with the series reference of each sample or out-of-order m-map marker in the valid record rec.
+func eachSampleRef(rec []byte, f func(chunks.HeadSeriesRef)) { _, _ = inspect(rec, f) }
 
 // reserveRefsRecord returns a record that prevents the TSDB from reusing series references up to ref. It is a tombstone
 // over all time, which makes replay treat ref as allocated. Without it, a new series could receive the reference of a

@@ -2,12 +2,8 @@ package walrepair
 
 import (
 	"context"
-	"errors"
-	"io/fs"
-	"os"
 	"path/filepath"
 
-	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/record"
 	"github.com/prometheus/prometheus/tsdb/wlog"
 
@@ -23,8 +19,8 @@ import (
 func DropMarkers(ctx context.Context, dir string) error {
 	wbl := filepath.Join(dir, wlog.WblDirName)
 	indexes, err := listSegments(wbl)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return series.Errorf(series.Unavailable, "list WBL segments: %w", err)
+	if err != nil {
+		return err
 	}
 	for _, i := range indexes {
 		if err := dropSegmentMarkers(ctx, wlog.SegmentName(wbl, i)); err != nil {
@@ -47,10 +43,5 @@ func dropSegmentMarkers(ctx context.Context, path string) error {
 		return err
 	}
 	result.holes = []hole{markers}
-	tmp := path + tmpSuffix
-	defer os.Remove(tmp)
-	if err := writePatched(path, tmp, "", result, nil); err != nil {
-		return err
-	}
-	return fileutil.Rename(tmp, path)
+	return replaceSegment(path, path, "", result, nil)
 }

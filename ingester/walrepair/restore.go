@@ -1,14 +1,14 @@
 package walrepair
 
 import (
+	"cmp"
 	"errors"
-	"io/fs"
+	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
 	"slices"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/record"
 	"github.com/prometheus/prometheus/tsdb/wlog"
@@ -29,34 +29,41 @@ const restoredDir = "restored-series"
 func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 	known := map[chunks.HeadSeriesRef]bool{}
 	orphans := map[chunks.HeadSeriesRef]int64{} // Sample count by series reference.
-	for _, l := range dirs {
-		err := r.eachRecord(l.dir, l.indexes(), nil, func(rec []byte) {
-			dec := newDecoder() // A shared decoder would retain all labels in its symbol table.
-			for _, s := range decodeSeries(&dec, rec) {
-				known[s.Ref] = true
-			}
-			for _, ref := range sampleRefs(&dec, rec) {
-				if !known[ref] {
-					orphans[ref]++
-				}
+	logs := newScanner(func(rec []byte, _ recordInfo) {
+		for _, s := range decodeSeries(rec) {
+			known[s.Ref] = true
+		}
+		eachSampleRef(rec, func(ref chunks.HeadSeriesRef) {
+			if !known[ref] {
+				orphans[ref]++
 			}
 		})
-		if err != nil {
+	})
+	for _, l := range dirs {
+		if err := logs.scanLog(r.ctx, l.dir, l.after); err != nil {
 			return err
 		}
 	}
-	lost, ids, err := r.readBackup(filepath.Join(dir, SeriesBackupDir), func(ref chunks.HeadSeriesRef) bool {
-		return !known[ref] && orphans[ref] > 0
+	lost := map[chunks.HeadSeriesRef]record.RefSeries{}
+	backup := newScanner(func(rec []byte, _ recordInfo) {
+		for _, s := range decodeSeries(rec) {
+			if !known[s.Ref] && orphans[s.Ref] > 0 {
+				lost[s.Ref] = s // The last record wins.
+			}
+		}
 	})
+	backup.ids = map[recordID]bool{}
+	err := backup.scanLog(r.ctx, filepath.Join(dir, SeriesBackupDir), -1)
 	if err != nil {
-		return err
+		return fmt.Errorf("read series backup: %w", err)
 	}
 	for _, l := range dirs {
 		for _, s := range l.segments {
 			for _, h := range s.scan.holes {
 				// Nothing is lost if the hole is exactly one frame, and its header has the length and checksum of a
 				// record in the backup.
-				r.report.Faults[h.faultIndex].Restored = len(h.spans) == 1 && h.spans[0].length == h.id.length && ids[h.id]
+				oneFrame := len(h.spans) == 1 && h.spans[0].length == h.id.length
+				r.report.Faults[h.faultIndex].Restored = oneFrame && backup.ids[h.id]
 			}
 		}
 	}
@@ -85,44 +92,8 @@ func (r *repair) prefixFor(path string) string {
 	return ""
 }
 
-// readBackup returns the backed-up series for which missing returns true, and the IDs of all intact backup records.
-func (r *repair) readBackup(dir string, missing func(chunks.HeadSeriesRef) bool) (
-	lost map[chunks.HeadSeriesRef]labels.Labels, ids map[recordID]bool, err error,
-) {
-	indexes, err := listSegments(dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil, nil
-	}
-	if err != nil {
-		return nil, nil, series.Errorf(series.Unavailable, "list series backup segments: %w", err)
-	}
-	lost = map[chunks.HeadSeriesRef]labels.Labels{}
-	ids = map[recordID]bool{}
-	dec := newDecoder()
-	err = r.eachRecord(dir, indexes, ids, func(rec []byte) {
-		for _, s := range decodeSeries(&dec, rec) {
-			if missing(s.Ref) {
-				lost[s.Ref] = s.Labels // The last record wins.
-			}
-		}
-	})
-	return lost, ids, err
-}
-
-// eachRecord calls visit for each valid record in the given segments. If ids is not nil, it collects their IDs.
-func (r *repair) eachRecord(dir string, indexes []int, ids map[recordID]bool, visit func(rec []byte)) error {
-	for _, i := range indexes {
-		sc := newScanner(func(rec []byte, _ recordInfo) { visit(rec) })
-		sc.ids = ids
-		if _, err := sc.scanFile(r.ctx, wlog.SegmentName(dir, i)); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // writeSeries replaces dir with a single-segment WAL containing the given series and returns the segment's path.
-func writeSeries(dir string, byRef map[chunks.HeadSeriesRef]labels.Labels) (string, error) {
+func writeSeries(dir string, byRef map[chunks.HeadSeriesRef]record.RefSeries) (string, error) {
 	if err := os.RemoveAll(dir); err != nil {
 		return "", err
 	}
@@ -130,15 +101,10 @@ func writeSeries(dir string, byRef map[chunks.HeadSeriesRef]labels.Labels) (stri
 	if err != nil {
 		return "", err
 	}
+	list := slices.SortedFunc(maps.Values(byRef), func(a, b record.RefSeries) int { return cmp.Compare(a.Ref, b.Ref) })
 	var enc record.Encoder
-	var rec []byte
-	for refs := range slices.Chunk(slices.Sorted(maps.Keys(byRef)), 1000) {
-		var list []record.RefSeries
-		for _, ref := range refs {
-			list = append(list, record.RefSeries{Ref: ref, Labels: byRef[ref]})
-		}
-		rec = enc.Series(list, rec[:0])
-		if err := w.Log(rec); err != nil {
+	for batch := range slices.Chunk(list, 1000) {
+		if err := w.Log(enc.Series(batch, nil)); err != nil {
 			return "", errors.Join(err, w.Close())
 		}
 	}

@@ -177,17 +177,17 @@ func (q quarantine) list() ([]quarantinedFile, error) {
 	return files, nil
 }
 
-// createSegment atomically creates a segment containing only prefixFile and trailer, both optional.
-func createSegment(path, prefixFile string, trailer []byte) error {
-	tmp := path + tmpSuffix
+// replaceSegment atomically creates or replaces the segment dst with the output of writePatched.
+func replaceSegment(src, dst, prefixFile string, sc scanResult, trailer []byte) error {
+	tmp := dst + tmpSuffix
 	defer os.Remove(tmp)
-	if err := writePatched("", tmp, prefixFile, scanResult{}, trailer); err != nil {
+	if err := writePatched(src, tmp, prefixFile, sc, trailer); err != nil {
 		return err
 	}
-	return fileutil.Rename(tmp, path)
+	return fileutil.Rename(tmp, dst)
 }
 
-// createCheckpoint atomically creates a checkpoint with one segment; see createSegment.
+// createCheckpoint atomically creates a checkpoint with one segment of only prefixFile and trailer, both optional.
 func createCheckpoint(dir, prefixFile string, trailer []byte) error {
 	tmp := dir + wlog.CheckpointTempFileSuffix // The TSDB removes these after a crash.
 	if err := os.RemoveAll(tmp); err != nil {
@@ -196,7 +196,7 @@ func createCheckpoint(dir, prefixFile string, trailer []byte) error {
 	if err := os.Mkdir(tmp, 0o777); err != nil {
 		return err
 	}
-	if err := createSegment(wlog.SegmentName(tmp, 0), prefixFile, trailer); err != nil {
+	if err := replaceSegment("", wlog.SegmentName(tmp, 0), prefixFile, scanResult{}, trailer); err != nil {
 		return err
 	}
 	return fileutil.Rename(tmp, dir)
@@ -204,18 +204,10 @@ func createCheckpoint(dir, prefixFile string, trailer []byte) error {
 
 // removeTemporary deletes the temporary files of an interrupted repair.
 func removeTemporary(dir string) error {
-	entries, err := os.ReadDir(dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return series.Errorf(series.Unavailable, "list directory: %w", err)
-	}
-	for _, e := range entries {
-		if strings.HasSuffix(e.Name(), tmpSuffix) {
-			if err := os.Remove(filepath.Join(dir, e.Name())); err != nil {
-				return series.Errorf(series.Unavailable, "remove temporary file: %w", err)
-			}
+	names, _ := fs.Glob(os.DirFS(dir), "*"+tmpSuffix) // It fails only for an invalid pattern.
+	for _, name := range names {
+		if err := os.Remove(filepath.Join(dir, name)); err != nil {
+			return series.Errorf(series.Unavailable, "remove temporary file: %w", err)
 		}
 	}
 	return nil

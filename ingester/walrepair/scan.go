@@ -10,6 +10,7 @@ import (
 	"os"
 
 	"github.com/golang/snappy"
+	"github.com/prometheus/prometheus/tsdb/wlog"
 	"github.com/prometheus/prometheus/util/compression"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -117,6 +118,24 @@ type scanner struct {
 
 func newScanner(visit func(rec []byte, info recordInfo)) *scanner {
 	return &scanner{visit: visit, decoded: compression.NewSyncDecodeBuffer()}
+}
+
+// scanLog scans the segments in dir whose index is greater than after, for the sake of visit and ids.
+func (s *scanner) scanLog(ctx context.Context, dir string, after int) error {
+	indexes, err := listSegments(dir)
+	if err != nil {
+		return err
+	}
+	for _, i := range indexes {
+		if i <= after {
+			continue
+		}
+		s.result, s.inHole = scanResult{}, false
+		if _, err := s.scanFile(ctx, wlog.SegmentName(dir, i)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // scanFile scans the segment at path. It fails only on read errors and cancellation.
@@ -290,7 +309,7 @@ func (s *scanner) finishRecord() {
 	rec, err := s.decompress()
 	if err == nil && !isFiller(rec) {
 		var info recordInfo
-		if info, err = inspect(rec); err == nil {
+		if info, err = inspect(rec, nil); err == nil {
 			s.visit(rec, info)
 			s.trackTimes(info)
 		}

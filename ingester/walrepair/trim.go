@@ -17,11 +17,8 @@ import (
 func Trim(ctx context.Context, dir string, mint int64, logger *slog.Logger) (err error) {
 	walDir := filepath.Join(dir, "wal")
 	needed := map[chunks.HeadSeriesRef]bool{}
-	dec := newDecoder()
 	need := func(rec []byte, _ recordInfo) {
-		for _, ref := range sampleRefs(&dec, rec) {
-			needed[ref] = true
-		}
+		eachSampleRef(rec, func(ref chunks.HeadSeriesRef) { needed[ref] = true })
 	}
 	needRecent := func(rec []byte, info recordInfo) {
 		if info.samples > 0 && info.maxT >= mint {
@@ -29,14 +26,14 @@ func Trim(ctx context.Context, dir string, mint int64, logger *slog.Logger) (err
 		}
 	}
 	if checkpoint, _, err := wlog.LastCheckpoint(walDir); err == nil {
-		if err := visitLog(ctx, checkpoint, needRecent); err != nil {
+		if err := newScanner(needRecent).scanLog(ctx, checkpoint, -1); err != nil {
 			return err
 		}
 	}
-	if err := visitLog(ctx, walDir, needRecent); err != nil {
+	if err := newScanner(needRecent).scanLog(ctx, walDir, -1); err != nil {
 		return err
 	}
-	if err := visitLog(ctx, filepath.Join(dir, wlog.WblDirName), need); err != nil {
+	if err := newScanner(need).scanLog(ctx, filepath.Join(dir, wlog.WblDirName), -1); err != nil {
 		return err
 	}
 
@@ -54,18 +51,4 @@ func Trim(ctx context.Context, dir string, mint int64, logger *slog.Logger) (err
 		return fmt.Errorf("create checkpoint: %w", err)
 	}
 	return errors.Join(wal.Truncate(last+1), wlog.DeleteCheckpoints(walDir, last))
-}
-
-// visitLog calls visit for each valid record of the segments in dir.
-func visitLog(ctx context.Context, dir string, visit func(rec []byte, info recordInfo)) error {
-	indexes, err := listSegments(dir)
-	if err != nil {
-		return fmt.Errorf("list segments: %w", err)
-	}
-	for _, i := range indexes {
-		if _, err := newScanner(visit).scanFile(ctx, wlog.SegmentName(dir, i)); err != nil {
-			return err
-		}
-	}
-	return nil
 }

@@ -163,16 +163,10 @@ const (
 type logDir struct {
 	dir                   string
 	role                  role
+	after                 int // Segments up to this index are in a checkpoint. -1 if there is none.
 	segments              []*segment
 	missing               []Fault // Gaps in the segment sequence.
 	placeholderCheckpoint string  // Checkpoint to create if the leading segments are missing.
-}
-
-func (l *logDir) indexes() (indexes []int) {
-	for _, s := range l.segments {
-		indexes = append(indexes, s.index)
-	}
-	return indexes
 }
 
 type segment struct {
@@ -182,9 +176,6 @@ type segment struct {
 
 // scanWAL scans the latest checkpoint in dir, if any, and the segments after it, in replay order.
 func (r *repair) scanWAL(dir string) ([]*logDir, error) {
-	if err := removeTemporary(dir); err != nil {
-		return nil, err
-	}
 	newest, index, err := wlog.LastCheckpoint(dir)
 	switch {
 	case errors.Is(err, record.ErrNotFound), errors.Is(err, fs.ErrNotExist):
@@ -203,13 +194,10 @@ func (r *repair) scanWAL(dir string) ([]*logDir, error) {
 
 // scanDir scans the segments whose index is greater than after. A missing directory is treated as empty.
 func (r *repair) scanDir(dir string, role role, after int) (*logDir, error) {
-	l := &logDir{dir: dir, role: role}
+	l := &logDir{dir: dir, role: role, after: after}
 	indexes, err := listSegments(dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return l, nil
-	}
 	if err != nil {
-		return l, series.Errorf(series.Unavailable, "list segments: %w", err)
+		return l, err
 	}
 	if err := removeTemporary(dir); err != nil {
 		return l, err
@@ -358,7 +346,7 @@ func (r *repair) repairDir(l *logDir, trailer []byte) error {
 		}
 		for i := fault.segment; i < fault.segment+fault.missing; i++ {
 			path := wlog.SegmentName(l.dir, i)
-			if err := createSegment(path, r.prefixFor(path), trailer); err != nil {
+			if err := replaceSegment("", path, r.prefixFor(path), scanResult{}, trailer); err != nil {
 				return series.Errorf(series.Unavailable, "create missing segment: %w", err)
 			}
 		}
@@ -413,11 +401,12 @@ func formatTime(ms int64) string {
 	return time.UnixMilli(ms).UTC().Format(time.RFC3339Nano)
 }
 
-// listSegments returns the sorted segment indexes in dir, ignoring files without a canonical segment name.
+// listSegments returns the sorted segment indexes in dir, ignoring files without a canonical segment name. A missing
+// directory has none.
 func listSegments(dir string) ([]int, error) {
 	entries, err := os.ReadDir(dir)
-	if err != nil {
-		return nil, err
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, series.Errorf(series.Unavailable, "list segments: %w", err)
 	}
 	var indexes []int
 	for _, e := range entries {
