@@ -84,7 +84,8 @@ func (c *Cluster) TooOld(ctx context.Context, tenant string) (total ingester.Too
 	req := &clusterpb.TenantRequest{Tenant: tenant}
 	responses, err := callAll(ctx, c, c.members(isLiveIngester), memberClient.TooOld, req)
 	for _, r := range responses {
-		total.Add(ingester.TooOld{Samples: r.Samples, MinTime: r.MinTime, MaxTime: r.MaxTime, LastRejected: r.LastRejected})
+		total.Add(ingester.Tally{Samples: r.Samples, MinTime: r.MinTime, MaxTime: r.MaxTime})
+		total.LastRejected = max(total.LastRejected, r.LastRejected)
 	}
 	replicas := int64(c.cfg.ReplicationFactor)
 	total.Samples = (total.Samples + replicas - 1) / replicas

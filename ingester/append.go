@@ -129,7 +129,7 @@ type appendRequest struct {
 	// minTime is the oldest timestamp appended so far, in Unix ms.
 	minTime int64
 	// ooo counts the uncommitted out-of-order samples.
-	ooo oooCount
+	ooo Tally
 	// oooAdmitted is set once the out-of-order head is known to have room for this request.
 	oooAdmitted bool
 
@@ -200,12 +200,12 @@ func (a *batchAppender) commit() error {
 	if err := a.head.ing.watermark.lowerTo(a.ctx, a.minTime); err != nil {
 		return errors.Join(err, a.rollback())
 	}
-	if a.ooo.samples > 0 {
-		if err := a.head.markBacklog(a.ooo.minTime); err != nil {
+	if a.ooo.Samples > 0 {
+		if err := a.head.markBacklog(a.ooo.MinTime); err != nil {
 			return errors.Join(err, a.rollback())
 		}
-		a.head.ooo.add(a.ooo)
-		a.ooo = oooCount{}
+		a.head.ooo.add(a.ooo, a.now)
+		a.ooo = Tally{}
 	}
 	var err error
 	if a.holdsCreateMu {
@@ -628,7 +628,7 @@ func (a *batchAppender) appendIfAbsent(
 	}
 	a.head.lookups.recordSample(a.ref, at, free)
 	if late {
-		a.ooo.add(oooCount{samples: 1, minTime: at, since: a.now})
+		a.ooo.Add(oneSampleAt(at))
 		a.head.ing.metrics.oooSamples.Inc()
 	}
 	return true, nil

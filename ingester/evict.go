@@ -73,7 +73,7 @@ const minEvictionDivisor = 20
 func (c *headCompactor) evictInactive(ctx context.Context) error {
 	head := c.head.db.Head()
 	// The series of a backlog leave the head with its out-of-order samples.
-	if worthEvicting(uint64(c.head.ooo.total().samples), head) {
+	if worthEvicting(uint64(c.head.ooo.total().Samples), head) {
 		if err := c.compactOOO(ctx); err != nil {
 			return err
 		}

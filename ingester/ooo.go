@@ -61,8 +61,8 @@ func (h *tenantHead) minHeadTime() int64 {
 		return math.MaxInt64
 	}
 	oldest := h.db.Head().MinTime() // Read this first; see addUncounted.
-	if c := h.ooo.total(); c.samples > 0 {
-		oldest = min(oldest, c.minTime)
+	if c := h.ooo.total(); c.Samples > 0 {
+		oldest = min(oldest, c.MinTime)
 	}
 	return oldest
 }
@@ -77,72 +77,61 @@ func (h *tenantHead) expiredBy(ls labels.Labels, at, now int64) *retention.Rule 
 // oooHead tracks the contents of TSDB's out-of-order head. TSDB does not count its samples, and after a truncation it
 // reports the start of its window as their minimum time.
 type oooHead struct {
+	since atomic.Int64 // No later than when the first of the counted samples arrived, in Unix ms.
+
 	mu sync.Mutex // Guards the counts.
 	// INVARIANT: Samples are added to filling before they are committed.
-	filling    oooCount
-	compacting oooCount // Of the running compaction, or the last one if it failed.
+	filling    Tally
+	compacting Tally // Of the running compaction, or the last one if it failed.
 
 	written atomic.Pointer[oooBlocks] // Nil from the start of a compaction until it has written its blocks.
-}
-
-// oooCount describes out-of-order samples. Times are in Unix ms, and meaningless without samples.
-type oooCount struct {
-	samples int64
-	minTime int64 // The oldest timestamp.
-	since   int64 // When the first sample arrived.
-}
-
-func (c *oooCount) add(other oooCount) {
-	switch {
-	case c.samples == 0:
-		*c = other
-	case other.samples > 0:
-		c.samples += other.samples
-		c.minTime = min(c.minTime, other.minTime)
-		c.since = min(c.since, other.since)
-	}
 }
 
 // init accounts for the samples that were replayed from the WBL. Their number is unknown, so they are due at once.
 func (h *oooHead) init(head *tsdb.Head) {
 	if head.MinOOOTime() <= head.MaxOOOTime() {
-		h.add(oooCount{samples: 1, minTime: head.MinOOOTime()})
+		h.add(oneSampleAt(head.MinOOOTime()), 0)
 	}
 }
 
-func (h *oooHead) add(c oooCount) {
+func (h *oooHead) add(c Tally, now int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.filling.add(c)
+	if h.filling.Samples+h.compacting.Samples == 0 {
+		h.since.Store(now)
+	}
+	h.filling.Add(c)
 }
 
 // addUncounted records that there may be out-of-order samples from minTime on that were not counted. Concurrent appends
 // to one series can turn out to be out of order on commit, which TSDB does not report. Until their range is compacted,
 // the head's minimum time covers them. Times are in Unix ms.
 func (h *oooHead) addUncounted(minTime, now int64) {
-	h.add(oooCount{samples: 1, minTime: minTime, since: now})
+	h.add(oneSampleAt(minTime), now)
 }
 
-func (h *oooHead) total() oooCount {
+func (h *oooHead) total() Tally {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	c := h.filling
-	c.add(h.compacting)
+	c.Add(h.compacting)
 	return c
 }
 
 func (h *oooHead) beginCompaction() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.compacting.add(h.filling)
-	h.filling = oooCount{}
+	h.compacting.Add(h.filling)
+	h.filling = Tally{}
 	h.written.Store(nil)
 }
 
-func (h *oooHead) endCompaction() {
+// endCompaction is called after a compaction that began at the given Unix ms has succeeded.
+func (h *oooHead) endCompaction(began int64) {
+	h.since.Store(began)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.compacting = oooCount{}
+	h.compacting = Tally{}
 }
 
 // The cost of a compaction depends on the number of series in the head, so it waits for a number of out-of-order
@@ -165,10 +154,8 @@ func (h *tenantHead) oooThreshold() int64 {
 // oooDue reports whether the out-of-order head should be compacted without waiting for the next in-order block.
 func (h *tenantHead) oooDue() bool {
 	c := h.ooo.total()
-	if c.samples == 0 {
-		return false
-	}
-	return c.samples >= h.oooThreshold() || h.ing.now().UnixMilli()-c.since >= h.ing.cfg.BlockDuration.Milliseconds()
+	age := h.ing.now().UnixMilli() - h.ooo.since.Load()
+	return c.Samples > 0 && (c.Samples >= h.oooThreshold() || age >= h.ing.cfg.BlockDuration.Milliseconds())
 }
 
 var errOOOHeadFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
@@ -176,7 +163,7 @@ var errOOOHeadFull = errors.New("backlog is outpacing compaction and upload; ret
 
 // oooFull reports whether out-of-order samples must wait for compaction or uploads to catch up.
 func (h *tenantHead) oooFull() bool {
-	return h.ooo.total().samples >= 2*h.oooThreshold() || len(h.db.Blocks()) >= maxLocalBlocks
+	return h.ooo.total().Samples >= 2*h.oooThreshold() || len(h.db.Blocks()) >= maxLocalBlocks
 }
 
 // compactOOO writes the head's out-of-order samples to blocks.
@@ -189,6 +176,7 @@ func (c *headCompactor) compactOOO(ctx context.Context) error {
 }
 
 func (c *headCompactor) compactOOOLocked(ctx context.Context) error {
+	began := c.ing.now().UnixMilli()
 	c.head.ooo.beginCompaction()
 	unfence, err := c.fenceHeadStart(math.MinInt64) // Also waits for the commits of the samples counted so far.
 	if err != nil {
@@ -198,7 +186,7 @@ func (c *headCompactor) compactOOOLocked(ctx context.Context) error {
 	if err := c.head.db.CompactOOOHead(ctx); err != nil {
 		return fmt.Errorf("compact out-of-order head of tenant %s: %w", c.name, err)
 	}
-	c.head.ooo.endCompaction()
+	c.head.ooo.endCompaction(began)
 	c.head.limiter.idleCache.invalidate() // It may count series that had only late samples, which are gone now.
 	if err := c.head.createMu.lock(ctx); err != nil {
 		return err

@@ -114,7 +114,7 @@ func TestBacklogOfSevenDays(t *testing.T) {
 	x, tenant := metric("x"), ti.head("a")
 	for from := present - 7*day; from < present; from += time.Hour {
 		ti.appendWithRetry("a", new(batch).floats(x, samplesFrom(from, time.Minute, 60)...))
-		require.LessOrEqual(t, tenant.ooo.total().samples, int64(2*threshold+60))
+		require.LessOrEqual(t, tenant.ooo.total().Samples, int64(2*threshold+60))
 	}
 	want := ti.readSeries("a", "x")
 	require.Len(t, want, 7*24*60)
@@ -240,7 +240,7 @@ func TestTooOldSamplesAreReported(t *testing.T) {
 	require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 2}, countByReason(&res.Rejected))
 	require.Contains(t, res.Rejected.First, `past the raw retention of rule {job="brief"} raw 2d`)
 
-	want := TooOld{Samples: 2, MinTime: at(present - 8*day), MaxTime: at(present - 4*day), LastRejected: at(present)}
+	want := TooOld{Tally{Samples: 2, MinTime: at(present - 8*day), MaxTime: at(present - 4*day)}, at(present)}
 	require.Equal(t, want, ti.TooOld("a"))
 	ti.restart()
 	require.Equal(t, want, ti.TooOld("a"))

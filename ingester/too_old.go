@@ -10,26 +10,32 @@ import (
 	"github.com/varvedb/varve/pkg/disk"
 )
 
-// TooOld describes samples that were rejected as too old. Senders do not retry those, so they leave a hole that
-// queries cannot see. Times are in Unix ms.
-type TooOld struct {
-	Samples      int64 `json:"samples"`
-	MinTime      int64 `json:"minTime"`
-	MaxTime      int64 `json:"maxTime"`
-	LastRejected int64 `json:"lastRejected"`
+// Tally counts samples and their time range, in Unix ms. The range is meaningless without samples.
+type Tally struct {
+	Samples int64 `json:"samples"`
+	MinTime int64 `json:"minTime"`
+	MaxTime int64 `json:"maxTime"`
 }
 
-// Add merges other into r.
-func (r *TooOld) Add(other TooOld) {
+func oneSampleAt(at int64) Tally { return Tally{Samples: 1, MinTime: at, MaxTime: at} }
+
+// Add merges other into t.
+func (t *Tally) Add(other Tally) {
 	switch {
-	case r.Samples == 0:
-		*r = other
+	case t.Samples == 0:
+		*t = other
 	case other.Samples > 0:
-		r.Samples += other.Samples
-		r.MinTime = min(r.MinTime, other.MinTime)
-		r.MaxTime = max(r.MaxTime, other.MaxTime)
-		r.LastRejected = max(r.LastRejected, other.LastRejected)
+		t.Samples += other.Samples
+		t.MinTime = min(t.MinTime, other.MinTime)
+		t.MaxTime = max(t.MaxTime, other.MaxTime)
 	}
+}
+
+// TooOld describes samples that were rejected as too old. Senders do not retry those, so they leave a hole that
+// queries cannot see.
+type TooOld struct {
+	Tally
+	LastRejected int64 `json:"lastRejected"` // Unix ms.
 }
 
 // tooOldExpiry is how long rejections are reported after the last one.
@@ -67,7 +73,8 @@ func (l *tooOldLog) add(at, now int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.current = l.current.asOf(now)
-	l.current.Add(TooOld{Samples: 1, MinTime: at, MaxTime: at, LastRejected: now})
+	l.current.Add(oneSampleAt(at))
+	l.current.LastRejected = now
 }
 
 // load reads tooOldFile from dir. The file is only informational, so errors are ignored.
