@@ -23,20 +23,6 @@ func (i *Ingester) notifyEviction() {
 	}
 }
 
-// evictionLoop runs evictions periodically and on demand. It is separate from maintenanceLoop because an eviction waits
-// for running queries.
-func (i *Ingester) evictionLoop(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(i.jitteredInterval()):
-		case <-i.evictCh:
-		}
-		i.runEviction(ctx)
-	}
-}
-
 // evictionConcurrency is the number of tenants that evict at a time. It keeps a tenant that is waiting for queries from
 // blocking the others, while limiting the blocks being written when memory is short.
 const evictionConcurrency = 4

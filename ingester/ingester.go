@@ -130,7 +130,7 @@ type Ingester struct {
 	memFull      atomic.Bool
 	memFullSince atomic.Int64  // When memFull last changed, in Unix ms.
 	evictMu      sync.Mutex    // Serializes runEviction.
-	evictCh      chan struct{} // Wakes evictionLoop.
+	evictCh      chan struct{} // Requests a call to runEviction.
 
 	mu      sync.RWMutex // Guards tenants and stripes.
 	tenants map[string]*tenantDB
@@ -240,10 +240,10 @@ func (i *Ingester) Start(ctx context.Context) error {
 	}
 	i.ownership.init(i.held.known())
 	i.held.lastRefresh = i.now()
-	i.wg.Go(func() { i.maintenanceLoop(i.ctx) })
-	i.wg.Go(func() { i.evictionLoop(i.ctx) })
-	i.wg.Go(func() { i.monitorLoop(i.ctx) })
-	i.wg.Go(func() { i.memoryLoop(i.ctx) })
+	i.repeat(i.cfg.MaintenanceInterval, nil, i.runMaintenance)
+	i.repeat(i.cfg.MaintenanceInterval, i.evictCh, i.runEviction) // Separately, because it waits for running queries.
+	i.repeat(cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
+	i.repeat(100*time.Millisecond, nil, func(context.Context) { i.checkMemory() }) // New series can take 100 MB/s.
 	i.ready.Store(true)
 	return nil
 }
@@ -382,20 +382,20 @@ func (i *Ingester) forEachOpen(f func(*tenantHead)) {
 	}
 }
 
-func (i *Ingester) maintenanceLoop(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(i.jitteredInterval()):
+// repeat calls f in the background until Close. It pauses before each call, until the interval has passed or wake,
+// which may be nil, receives. The interval varies by up to 10%, so that ingesters do not run in lockstep.
+func (i *Ingester) repeat(interval time.Duration, wake <-chan struct{}, f func(context.Context)) {
+	i.wg.Go(func() {
+		for {
+			select {
+			case <-i.ctx.Done():
+				return
+			case <-time.After(interval + rand.N(interval/10+1)):
+			case <-wake:
+			}
+			f(i.ctx)
 		}
-		i.runMaintenance(ctx)
-	}
-}
-
-// jitteredInterval returns the maintenance interval plus up to 10%, so that ingesters do not run in lockstep.
-func (i *Ingester) jitteredInterval() time.Duration {
-	return i.cfg.MaintenanceInterval + time.Duration(rand.Int64N(int64(i.cfg.MaintenanceInterval)/10+1))
+	})
 }
 
 // runMaintenance reopens failed tenants, uploads blocks, closes idle tenants and refreshes the held slots. Errors are

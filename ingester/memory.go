@@ -159,20 +159,6 @@ func (i *Ingester) percentOfLimit(percent int64) int64 {
 	return int64(float64(i.cfg.MemoryLimit) * float64(percent) / 100)
 }
 
-// memoryLoop keeps memFull up to date.
-func (i *Ingester) memoryLoop(ctx context.Context) {
-	ticker := time.NewTicker(100 * time.Millisecond) // New series can consume 100 MB per second.
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-			i.checkMemory()
-		}
-	}
-}
-
 // checkMemory updates memFull and the memory limit of queries, and triggers an eviction when memory becomes full.
 func (i *Ingester) checkMemory() {
 	if i.cfg.MemoryLimit == 0 {

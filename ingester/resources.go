@@ -1,33 +1,23 @@
 package ingester
 
 import (
-	"cmp"
 	"context"
-	"time"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// monitorLoop keeps diskErr up to date, and detects deleted files.
-func (i *Ingester) monitorLoop(ctx context.Context) {
-	diskTicker := time.NewTicker(cmp.Or(i.opts.diskInterval, time.Second))
-	defer diskTicker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-diskTicker.C:
-			if i.checkFiles(); i.failed() != nil {
-				return
-			}
-			i.checkDisk()
-			i.OwnershipChanged()
-			if i.memFull.Load() {
-				// TSDB memory-maps full chunks only once a minute. At two million samples per second, hundreds of
-				// megabytes accumulate in that time.
-				i.forEachOpen(func(h *tenantHead) { h.db.ForceHeadMMap() })
-			}
-		}
+// monitor checks the disk and the slots, which change without notice.
+func (i *Ingester) monitor(context.Context) {
+	if i.failed() != nil {
+		return // The loss has been reported.
+	}
+	i.checkFiles()
+	i.checkDisk()
+	i.OwnershipChanged()
+	if i.memFull.Load() && i.failed() == nil {
+		// TSDB memory-maps full chunks only once a minute. At two million samples per second, hundreds of megabytes
+		// accumulate in that time.
+		i.forEachOpen(func(h *tenantHead) { h.db.ForceHeadMMap() })
 	}
 }
 

@@ -6,6 +6,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/oklog/ulid/v2"
+
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -106,24 +108,21 @@ func (t *tenantDB) maxWatermark() int64 {
 	return oldest
 }
 
-// oldestLocalOnly returns the oldest timestamp that is not yet visible in the bucket, in Unix ms, or math.MaxInt64.
-func (h *tenantHead) oldestLocalOnly() int64 {
-	// Check the head first. Samples are in a block before they leave the head, so none are missed.
-	oldest := h.minHeadTime()
-	for _, b := range h.db.Blocks() {
-		if !h.shipper.visibleInBucket(b.Meta().ULID) {
-			oldest = min(oldest, b.MinTime())
-		}
-	}
-	return oldest
-}
-
 // oldestLocal returns the oldest timestamp in the head and the local blocks, in Unix ms, or math.MaxInt64.
 func (h *tenantHead) oldestLocal() int64 {
+	return h.oldestExcept(func(ulid.ULID) bool { return false })
+}
+
+// oldestLocalOnly is like oldestLocal, but ignores the blocks that are visible in the bucket.
+func (h *tenantHead) oldestLocalOnly() int64 { return h.oldestExcept(h.shipper.visibleInBucket) }
+
+func (h *tenantHead) oldestExcept(skip func(block ulid.ULID) bool) int64 {
 	// Check the head first. Samples are in a block before they leave the head, so none are missed.
 	oldest := h.minHeadTime()
 	for _, b := range h.db.Blocks() {
-		oldest = min(oldest, b.MinTime())
+		if !skip(b.Meta().ULID) {
+			oldest = min(oldest, b.MinTime())
+		}
 	}
 	return oldest
 }
