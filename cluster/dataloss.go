@@ -53,6 +53,12 @@ func (l *localLoss) merge(other *localLoss) *localLoss {
 	return merged
 }
 
+func (l *localLoss) copyTo(e *registry.Entry) {
+	e.Lost = l.slots
+	e.LostAt = l.detectedAt
+	e.LostWatermark = l.watermark
+}
+
 // lossRecord is the on-disk form of a localLoss.
 type lossRecord struct {
 	Slots     *slots.Set `json:"lost"`

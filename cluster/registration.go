@@ -163,7 +163,8 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	}
 	lost := r.loss.Load()
 	if lost != nil {
-		e.Lost, e.LostAt, e.LostWatermark, e.Joining = lost.slots, lost.detectedAt, lost.watermark, false
+		lost.copyTo(&e)
+		e.Joining = false
 	}
 	if err := r.writer.Write(ctx, r.bucket, e, cfg.Now()); err != nil {
 		return err

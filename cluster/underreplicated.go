@@ -25,7 +25,7 @@ func (cfg *Config) markUnderReplicated(
 	now := cfg.Now()
 	e := registry.Entry{Name: markerName(name), UnderReplicated: true, Cluster: cfg.clusterID(), Held: held, Written: now}
 	if lost != nil {
-		e.Lost, e.LostAt, e.LostWatermark = lost.slots, lost.detectedAt, lost.watermark
+		lost.copyTo(&e)
 	}
 	return new(registry.Writer).Write(ctx, bkt, e, now)
 }

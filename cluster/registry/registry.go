@@ -34,42 +34,42 @@ const MarkerSuffix = " (under-replicated)"
 
 // Entry is the record of one ingester, unless UnderReplicated or LostRange is set.
 type Entry struct {
-	Name string
-	Zone string
-	Host string
+	Name string `json:"name"`
+	Zone string `json:"zone,omitzero"`
+	Host string `json:"host,omitzero"`
 	// Cluster identifies the ingester's cluster. It is empty if the entry is corrupt.
-	Cluster string
+	Cluster string `json:"cluster,omitzero"`
 	// Held lists the slots (shards) that the ingester owns or for which it may have samples not yet in the bucket.
-	Held    slots.Set
-	Written time.Time
+	Held    slots.Set `json:"held"`
+	Written time.Time `json:"written"`
 	// Lost is the set of slots affected by data loss at LostAt. Until recovery completes, the ingester does not count
 	// toward the read quorum for older samples in these slots.
-	Lost   slots.Set
-	LostAt time.Time
+	Lost   slots.Set `json:"lost,omitzero"`
+	LostAt time.Time `json:"lost_at,omitzero"`
 	// Joining is set until the ingester first becomes active. In the meantime, Held contains every slot.
-	Joining bool
+	Joining bool `json:"joining,omitzero"`
 	// DiskGeneration is a counter, also stored on the ingester's disk, that is incremented at startup and hourly.
 	//
 	// INVARIANT: the disk is updated first, so a disk with a lower generation was restored from an older copy.
-	DiskGeneration uint64
+	DiskGeneration uint64 `json:"disk_generation,omitzero"`
 	// Watermark is the time, in Unix milliseconds, before which all of the ingester's samples are visible in the
 	// bucket, or 0 if unknown.
 	//
 	// INVARIANT: it is lowered before an older sample is acknowledged.
-	Watermark int64
+	Watermark int64 `json:"watermark,omitzero"`
 	// LostWatermark is the watermark at the time of the data loss.
-	LostWatermark int64
+	LostWatermark int64 `json:"lost_watermark,omitzero"`
 	// UnderReplicated makes the entry an under-replication marker. It describes no ingester, but warns that as of
 	// Written, samples in the Held slots that were not yet uploaded may have only one replica left.
 	// Lost is set if the ingester's data was given up.
-	UnderReplicated bool
+	UnderReplicated bool `json:"under_replicated,omitzero"`
 	// LostRange makes the entry a record of samples that recovery could not bring back. It describes no ingester.
-	LostRange *series.LostRange
+	LostRange *series.LostRange `json:"lost_range,omitzero"`
 	// RecoveryUploads records that this ingester has uploaded all of its own data in response to data loss elsewhere.
 	// It maps the name of the entry that reported the loss to the time of the loss, in Unix milliseconds.
-	RecoveryUploads map[string]int64
+	RecoveryUploads map[string]int64 `json:"recovery_uploads,omitempty"`
 	// HasCompactor is set while the ingester sees a compactor or is waiting for one to restart.
-	HasCompactor bool
+	HasCompactor bool `json:"has_compactor,omitzero"`
 }
 
 // EffectiveWatermark returns Watermark, capped at LostWatermark while there is data loss, because the lost samples were
@@ -92,27 +92,9 @@ func (e *Entry) HeldOrLost() slots.Set { return e.Held.Union(e.Lost) }
 
 // entryJSON is the stored form of an Entry.
 type entryJSON struct {
-	Version int        `json:"version"` // Always 1.
-	Name    string     `json:"name"`
-	Zone    string     `json:"zone,omitempty"`
-	Host    string     `json:"host,omitempty"`
-	Cluster string     `json:"cluster,omitempty"`
-	Held    *slots.Set `json:"held"`
-	Written time.Time  `json:"written"`
-
-	Lost           slots.Set  `json:"lost,omitzero"`
-	LostAt         *time.Time `json:"lost_at,omitempty"`
-	Joining        bool       `json:"joining,omitempty"`
-	DiskGeneration uint64     `json:"disk_generation,omitempty"`
-
-	Watermark       int64 `json:"watermark,omitempty"`
-	LostWatermark   int64 `json:"lost_watermark,omitempty"`
-	UnderReplicated bool  `json:"under_replicated,omitempty"`
-
-	LostRange *series.LostRange `json:"lost_range,omitempty"`
-
-	RecoveryUploads map[string]int64 `json:"recovery_uploads,omitempty"`
-	HasCompactor    bool             `json:"has_compactor,omitempty"`
+	Version int `json:"version"` // Always 1.
+	Entry
+	Held *slots.Set `json:"held"` // Shadows Entry.Held, because a missing field must not pass for the empty set.
 }
 
 func entryDir(name string) string { return path.Join(dir, url.PathEscape(name)+".d") }
@@ -138,17 +120,11 @@ func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now ti
 		lowerBounds = append(lowerBounds, writtenAt(versions[n-1]).Add(time.Millisecond))
 	}
 	w.last = slices.MaxFunc(lowerBounds, time.Time.Compare)
-	d := entryJSON{
-		Version: 1, Name: e.Name, Zone: e.Zone, Host: e.Host, Cluster: e.Cluster, Written: e.Written.UTC(),
-		Held: &e.Held, Joining: e.Joining, DiskGeneration: e.DiskGeneration, Watermark: e.Watermark,
-		UnderReplicated: e.UnderReplicated, RecoveryUploads: e.RecoveryUploads, HasCompactor: e.HasCompactor,
-		LostRange: e.LostRange,
+	e.Written, e.LostAt = e.Written.UTC(), e.LostAt.UTC()
+	if e.Lost.Empty() {
+		e.LostAt = time.Time{}
 	}
-	if !e.Lost.Empty() {
-		at := e.LostAt.UTC()
-		d.Lost, d.LostAt, d.LostWatermark = e.Lost, &at, e.LostWatermark
-	}
-	content, err := json.Marshal(d)
+	content, err := json.Marshal(entryJSON{Version: 1, Entry: e, Held: &e.Held})
 	if err != nil {
 		return err
 	}
@@ -186,22 +162,17 @@ func writtenAt(object string) time.Time {
 
 // Read returns the named entry, or nil if it does not exist. A corrupt entry is reported as holding every slot.
 func Read(ctx context.Context, bkt objstore.Bucket, name string) (*Entry, error) {
-	e, err := readLatest(ctx, bkt, name)
-	if err != nil {
-		return nil, fmt.Errorf("read registry entry %s: %w", name, err)
-	}
-	return e, nil
-}
-
-func readLatest(ctx context.Context, bkt objstore.Bucket, name string) (*Entry, error) {
 	for {
 		versions, err := listVersions(ctx, bkt, name)
-		if err != nil || len(versions) == 0 {
-			return nil, err
+		var e *Entry
+		if err == nil && len(versions) > 0 {
+			e, err = readVersion(ctx, bkt, versions[len(versions)-1], name)
 		}
-		e, err := readVersion(ctx, bkt, versions[len(versions)-1], name)
-		if err != nil || e != nil {
-			return e, err
+		if err != nil {
+			return nil, fmt.Errorf("read registry entry %s: %w", name, err)
+		}
+		if e != nil || len(versions) == 0 {
+			return e, nil
 		}
 		// The version was deleted after the listing, so list again.
 	}
@@ -300,27 +271,10 @@ func readVersion(ctx context.Context, bkt objstore.Bucket, object, name string) 
 	if err != nil {
 		return nil, err
 	}
-	e := decodeEntry(content)
-	if e == nil || e.Name != name {
-		e = &Entry{Name: name, Held: slots.All(), Written: writtenAt(object)}
-	}
-	return e, nil
-}
-
-// decodeEntry returns nil if content is not a valid entry.
-func decodeEntry(content []byte) *Entry {
 	var d entryJSON
-	if json.Unmarshal(content, &d) != nil || d.Held == nil || d.LostAt != nil && d.Lost.Empty() {
-		return nil
+	if json.Unmarshal(content, &d) != nil || d.Name != name || d.Held == nil || !d.LostAt.IsZero() && d.Lost.Empty() {
+		return &Entry{Name: name, Held: slots.All(), Written: writtenAt(object)}, nil
 	}
-	e := &Entry{
-		Name: d.Name, Zone: d.Zone, Host: d.Host, Cluster: d.Cluster, Written: d.Written,
-		Held: *d.Held, Joining: d.Joining, DiskGeneration: d.DiskGeneration, Watermark: d.Watermark,
-		LostWatermark: d.LostWatermark, UnderReplicated: d.UnderReplicated, RecoveryUploads: d.RecoveryUploads,
-		HasCompactor: d.HasCompactor, LostRange: d.LostRange,
-	}
-	if d.LostAt != nil {
-		e.Lost, e.LostAt = d.Lost, *d.LostAt
-	}
-	return e
+	d.Entry.Held = *d.Held
+	return &d.Entry, nil
 }
