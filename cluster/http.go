@@ -4,9 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"html/template"
 	"net/http"
-	"strings"
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
@@ -15,9 +13,9 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Register adds the /cluster endpoints to mux. The status page calls ready to show the readiness of the process.
+// Register adds the /cluster endpoints to mux. GET /cluster calls ready to show the readiness of the process.
 func (c *Cluster) Register(mux *http.ServeMux, ready func() error) {
-	mux.HandleFunc("GET /cluster", func(w http.ResponseWriter, r *http.Request) { serveStatus(w, r, c.status(ready)) })
+	mux.HandleFunc("GET /cluster", func(w http.ResponseWriter, _ *http.Request) { serveStatus(w, c.status(ready)) })
 	mux.HandleFunc("POST /cluster/leave", c.serveLeave)
 	mux.Handle(forgetPattern, forgetHandler{lostRanges: c.dismissLostRanges, ingester: c.forget})
 }
@@ -114,14 +112,11 @@ func countSlots(v *views, rf int) slotStatus {
 	return s
 }
 
-func serveStatus(w http.ResponseWriter, r *http.Request, s clusterStatus) {
-	if r.FormValue("format") == "json" || strings.Contains(r.Header.Get("Accept"), "application/json") {
-		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(s) // Fails only if the client disconnected.
-		return
-	}
-	w.Header().Set("Content-Type", "text/html; charset=utf-8")
-	_ = statusTemplate.Execute(w, s)
+func serveStatus(w http.ResponseWriter, s clusterStatus) {
+	w.Header().Set("Content-Type", "application/json")
+	encoder := json.NewEncoder(w)
+	encoder.SetIndent("", "  ")
+	_ = encoder.Encode(s) // Fails only if the client disconnected.
 }
 
 // serveLeave starts leaving the cluster in the background. With wait=true, the process keeps running afterward, so that
@@ -192,31 +187,3 @@ func (h forgetHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	fmt.Fprintln(w, done)
 }
-
-var statusTemplate = template.Must(template.New("cluster").Parse(`<!doctype html>
-<html lang="en"><title>Varve cluster {{.Name}}</title>
-<style>
-body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; padding: 0 1rem; max-width: 80rem }
-table { border-collapse: collapse; width: 100% }
-td, th { text-align: left; padding: .2rem .6rem; border-bottom: 1px solid #8884 }
-.bad { color: #c22 }
-</style>
-<h1>Cluster {{.Name}}</h1>
-<p>Viewed from {{.Self}}. Replication factor: {{.ReplicationFactor}}.
-{{.Slots.Healthy}} of {{.Slots.Total}} slots healthy
-{{- if .Slots.Degraded}}, {{.Slots.Degraded}} degraded{{end}}
-{{- if .Slots.Unavailable}}, <span class="bad">{{.Slots.Unavailable}} without a write quorum</span>{{end}}.</p>
-{{if .NotReady}}<p class="bad">{{.NotReady}}</p>{{end}}
-{{range .LostRanges}}<p class="bad">Samples from {{.}} may be permanently lost.</p>{{end}}
-<table><tr><th>member<th>roles<th>state<th>zone<th>host
-<th>slots owned<th>slots held<th>blocks pending upload<th>up since<th>version<th>HTTP
-{{range .Members}}<tr><td>{{.Name}}<td>{{.Roles}}
-<td>{{if .Error}}<span class="bad">{{.Error}}</span>{{else}}{{.State}}{{end}}
-<td>{{.Zone}}<td>{{.Host}}<td>{{.SlotsOwned}}<td>{{.SlotsHeld}}<td>{{.PendingUploads}}
-<td>{{if not .Started.IsZero}}{{.Started.Format "2006-01-02 15:04:05"}}{{end}}
-<td>{{.Version}}<td>{{if .HTTP}}<a href="http://{{.HTTP}}/">{{.HTTP}}</a>{{end}}
-{{end}}</table>
-<p>Failures can take about 20 s to appear here. Writes and queries fail over immediately.
-<a href="?format=json">JSON</a></p>
-</html>
-`))
