@@ -75,21 +75,18 @@ func TestUnregisteredSlotsRejected(t *testing.T) {
 
 // A joining ingester rejects writes until queriers have had time to see its registry entry, even if it restarts.
 func TestJoinWaitsForPropagation(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for the production propagation delay")
-	}
 	t.Parallel()
 	c := newMember(t)
 	c.cfg.FastGossip = false // The longer delay tolerates slow machines.
 	c.setOwned(false, slots.All())
 	c.registration.restoreAnnounced()
-	start := time.Now()
 	require.NoError(t, c.registration.writeEntry(t.Context()))
 	require.False(t, c.accepts(t, "a"))
 	c.registration.restoreAnnounced()
 	require.False(t, c.accepts(t, "a"), "a restart must not skip the delay")
+	almostPropagated := time.Now().Add(200*time.Millisecond - c.cfg.propagationDelay())
+	require.NoError(t, os.Chtimes(c.registration.announcedFile(), almostPropagated, almostPropagated))
 	require.NoError(t, c.ensureRegistered(t.Context()))
-	require.GreaterOrEqual(t, time.Since(start), c.cfg.propagationDelay())
 	require.True(t, c.accepts(t, "a"))
 }
 
@@ -121,6 +118,7 @@ func TestSlotDroppedAndReadded(t *testing.T) {
 
 // A partitioned querier with a stale registry must assume that unreachable ingesters hold every slot.
 func TestPartitionWithStaleRegistry(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	c.cfg.FastGossip = false // The longer delay tolerates slow machines.
 	c.cfg.Roles, c.cfg.RestartTimeout = gossip.Ingester|gossip.Querier, 10*time.Minute

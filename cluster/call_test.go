@@ -14,6 +14,7 @@ import (
 
 // Every registered ingester must confirm, including those that gossip does not know.
 func TestCheckNoSamplesBefore(t *testing.T) {
+	t.Parallel()
 	c, now := newMember(t), time.Now()
 	c.serve(t)
 	require.NoError(t, c.writeAt("a", now))
@@ -55,6 +56,7 @@ func (c *testMember) serve(t *testing.T) *Cluster {
 }
 
 func TestCallsToIngesters(t *testing.T) {
+	t.Parallel()
 	c, now := newMember(t), time.Now()
 	c.serve(t)
 	c.activeSince.Store(&now)
@@ -73,6 +75,7 @@ func TestCallsToIngesters(t *testing.T) {
 
 // No request from another member may crash this one or name an invalid tenant.
 func TestInvalidCalls(t *testing.T) {
+	t.Parallel()
 	for role, name := range map[gossip.Role]string{gossip.Compactor: "a", gossip.Ingester | gossip.Ruler: "../a"} {
 		s := memberServer{c: &Cluster{cfg: &Config{Roles: role}}}
 		_, err := s.RuleStates(t.Context(), &clusterpb.TenantRequest{Tenant: name})

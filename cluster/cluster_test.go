@@ -99,6 +99,7 @@ func (c *testMember) awaitState(t *testing.T, want gossip.State) gossip.Meta {
 }
 
 func TestActiveStateIncludesHeldSlots(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	require.NoError(t, c.write())
 	held := c.ingester.HeldSlots()
@@ -110,6 +111,7 @@ func TestActiveStateIncludesHeldSlots(t *testing.T) {
 }
 
 func TestReadiness(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	require.NoError(t, c.ingester.Ready())
 	err := c.Ready()
@@ -153,6 +155,7 @@ func TestReadiness(t *testing.T) {
 
 // A member is not ready until it finds its cluster, unless it is the first. It then stays ready if its peers fail.
 func TestCheckDiscovery(t *testing.T) {
+	t.Parallel()
 	type members = []gossip.Member
 	var (
 		self        = ingesterMember("self", true, gossip.Active, noon)
@@ -227,6 +230,7 @@ func TestCheckDiscovery(t *testing.T) {
 }
 
 func TestAbortedLeaveResumesWrites(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	require.NoError(t, c.markActive())
 	c.awaitState(t, gossip.Active)
@@ -247,6 +251,7 @@ func TestAbortedLeaveResumesWrites(t *testing.T) {
 }
 
 func TestLeaveRequiresWriteQuorum(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	var cancel context.CancelFunc
 	c.ctx, cancel = context.WithCancel(t.Context())
@@ -270,6 +275,7 @@ func TestLeaveRequiresWriteQuorum(t *testing.T) {
 
 // When several ingesters start leaving at once, enough of them abort to preserve the write quorum.
 func TestConcurrentLeave(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	require.NoError(t, c.markActive())
 	leaver := func(name string) gossip.Member {
@@ -296,6 +302,7 @@ func TestConcurrentLeave(t *testing.T) {
 
 // An ingester rejects requests meant for another ingester that used to have its address.
 func TestConnectionBoundToProcess(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	server := c.serve(t)
 	c.peers = map[string]*peer{}
@@ -331,6 +338,7 @@ func TestConnectionBoundToProcess(t *testing.T) {
 
 // An ingester registers again after being suspended, because its peers may have removed its registry entry.
 func TestReregisterAfterPause(t *testing.T) {
+	t.Parallel()
 	c, ctx := newMember(t), t.Context()
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.registration.syncEntry(ctx))

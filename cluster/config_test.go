@@ -10,6 +10,7 @@ import (
 )
 
 func TestOpenPortsNeedAuthentication(t *testing.T) {
+	t.Parallel()
 	const loopback = "127.0.0.1:1"
 	secret, certs := transport.TLS{Secret: &transport.Secret{}}, transport.TLS{CertFile: "a", KeyFile: "b", CAFile: "c"}
 	validate := func(cfg Config, gossipAddress, grpcAddress string) error {

@@ -17,6 +17,7 @@ import (
 
 // If data loss cannot be recorded on disk because the disk is full, it is still kept in memory and in the registry.
 func TestDataLossWithFullDisk(t *testing.T) {
+	t.Parallel()
 	c, ctx := newMember(t), t.Context()
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2)})
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
@@ -44,6 +45,7 @@ func TestDataLossWithFullDisk(t *testing.T) {
 }
 
 func TestCombineLosses(t *testing.T) {
+	t.Parallel()
 	// The fields of a localLoss are the slots, the time of detection and the upload watermark. A combined loss has the
 	// union of the slots, the latest time and the lowest watermark.
 	stored, detected := &localLoss{slots.Of(1), noon, 3}, &localLoss{slots.Of(2), noon.Add(time.Hour), 4}
@@ -60,6 +62,7 @@ func TestCombineLosses(t *testing.T) {
 }
 
 func TestRepeatedDataLossAccumulates(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	first := c.cfg.Now().Add(-time.Hour)
 	c.registration.loss.Store(&localLoss{slots.Of(1, 2), first, 1})
@@ -74,6 +77,7 @@ func TestRepeatedDataLossAccumulates(t *testing.T) {
 // A process that gives up its node name to another one misses all writes to that process. If it is restarted, its data
 // loss must therefore include the other process's slots and extend to the time of the restart.
 func TestDataLossAfterYieldingName(t *testing.T) {
+	t.Parallel()
 	c, ctx, stopped := newMember(t), t.Context(), false
 	c.shutdown = func() { stopped = true }
 	held := slots.Of(1, 2)
@@ -160,6 +164,7 @@ func TestRestoredDiskDetected(t *testing.T) {
 }
 
 func TestEmptyDiskLoss(t *testing.T) {
+	t.Parallel()
 	require.Nil(t, emptyDiskLoss(nil, noon), "not registered")
 	require.Nil(t, emptyDiskLoss(&registry.Entry{Held: slots.All(), Joining: true}, noon), "never active")
 	require.Nil(t, emptyDiskLoss(&registry.Entry{}, noon))

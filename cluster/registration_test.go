@@ -12,6 +12,7 @@ import (
 
 // An ingester that restarts while the compactor is down must not erase the record of that compactor before reading it.
 func TestEntryRecordsCompactor(t *testing.T) {
+	t.Parallel()
 	c := newMember(t)
 	require.NoError(t, c.markActive())
 	recorded := func(s state.State) bool {

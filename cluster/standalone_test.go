@@ -29,6 +29,7 @@ func newStandalone(bkt objstore.Bucket, dir string, nowMillis int64) *Standalone
 }
 
 func TestStandaloneReportsLossWithoutWriting(t *testing.T) {
+	t.Parallel()
 	bkt := objstore.NewInMemBucket()
 	require.NoError(t, bkt.Upload(t.Context(), standaloneObject, strings.NewReader(`{"watermark":1}`)))
 	s := newStandalone(unwritableBucket{bkt}, t.TempDir(), 2)
@@ -40,6 +41,7 @@ func TestStandaloneReportsLossWithoutWriting(t *testing.T) {
 
 // A lost range survives both a restart without the bucket and the loss of the disk, until it is dismissed.
 func TestStandaloneKeepsLostRanges(t *testing.T) {
+	t.Parallel()
 	bkt, dir := objstore.NewInMemBucket(), t.TempDir()
 	s := newStandalone(bkt, dir, 10)
 	require.NoError(t, s.ReportLoss(series.LostRange{From: 1, To: 3}))

@@ -197,6 +197,7 @@ func TestLowerWatermarkWithHangingBucket(t *testing.T) {
 // A query ending at time 10 may skip an ingester only if its watermark is later, in both the cached and the current
 // registry entry.
 func TestWatermarkAfter(t *testing.T) {
+	t.Parallel()
 	c, ctx := newMember(t), t.Context()
 	type entry = registry.Entry
 	lost := slots.Of(1)

@@ -14,6 +14,7 @@ import (
 )
 
 func TestWriteFailureLogRateLimit(t *testing.T) {
+	t.Parallel()
 	var log bytes.Buffer
 	w := &loggingIngester{name: "ingester-0", log: slog.New(slog.NewTextHandler(&log, nil))}
 	writeErr := errors.New("certificate required")

@@ -36,6 +36,7 @@ func (ti *testIngester) appendLimited(b *batch) int {
 // A driver upgrade replaces 20 series (driver "1") with 20 new ones (driver "2") under a limit of 30. The old series
 // stop counting once they are stale (end in a staleness marker) or idle (have no sample for seriesIdleTimeout).
 func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
+	t.Parallel()
 	second := time.Second
 	for name, upgrade := range map[string]func(ti *testIngester){
 		"staleness markers first": func(ti *testIngester) {
@@ -94,6 +95,7 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 
 // Under constant churn, stale series are evicted before they outnumber the limit.
 func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
+	t.Parallel()
 	const limit = 20
 	ti := newTestIngester(t, func(c *Config) { c.Limits, c.memoryFullTimeout = maxSeries(limit), time.Minute })
 	scrape := func(minute int) *batch {
@@ -132,8 +134,9 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 
 // Series that stop without a staleness marker, as with OTLP or a killed client, are evicted too.
 func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
-	skipIfShort(t)
-	const limit, rounds, interval = 20, 30, seriesIdleTimeout + time.Minute
+	t.Parallel()
+	const limit, interval = 20, seriesIdleTimeout + time.Minute
+	rounds := scale(4, 30)
 	ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(limit) })
 	scrape := func(round int) *batch {
 		return new(batch).gpus(fmt.Sprint(round), 0, limit, time.Duration(round)*interval, false)
@@ -147,7 +150,7 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	blocks := len(ti.head("a").db.Blocks())
 	ti.runEviction(t.Context())
 	require.Len(t, ti.head("a").db.Blocks(), blocks, "active series are not evicted")
-	b := new(batch).gpus("new", 0, limit, (rounds-1)*interval, false)
+	b := new(batch).gpus("new", 0, limit, time.Duration(rounds-1)*interval, false)
 	require.Equal(t, limit, ti.appendLimited(b), "the limit still applies to active series")
 
 	last := scrape(rounds - 2)
@@ -167,14 +170,14 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 }
 
 func TestInactiveSeriesDoNotCountTowardGlobalLimit(t *testing.T) {
-	skipIfShort(t)
-	const limit, active = 3000, 2000
+	t.Parallel()
+	const limit, active = 300, 200
 	f := newTestCluster(t, 3, limit, 3)
 	for _, ti := range f.ingesters {
 		require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, active, 0, false)))
 		b := new(batch).gpus("2", 0, active, time.Second, false).gpus("1", 0, active, time.Second, true)
 		require.Zero(t, ti.appendLimited(b))
-		// Only limit-active = 1,000 of these 3,000 series fit, so 2,000 are rejected.
+		// Only limit-active = 100 of these 300 series fit, so 200 are rejected.
 		require.Equal(t, active, ti.appendLimited(new(batch).gpus("3", 0, limit, time.Second, false)))
 	}
 	for _, ti := range f.ingesters {

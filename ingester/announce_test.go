@@ -13,6 +13,7 @@ import (
 // New series get a retryable error until queriers know that this ingester may have data for their slot (shard). The
 // rest of the request is stored.
 func TestSeriesInUnannouncedSlotsAreRejected(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, 1, 0, 1)
 	ti := f.ingesters["ingester-0"]
 	pods := pods(0, 3)

@@ -18,7 +18,8 @@ import (
 // A second sample for a timestamp is a resend if its bits are identical, and otherwise a conflict that keeps the first
 // value. This holds wherever the first sample is stored.
 func TestDuplicateTimestamp(t *testing.T) {
-	x := metric("x", "UUID", "GPU-0001")
+	t.Parallel()
+	x := func(name string) series.LabelBytes { return metric("x", "case", name) }
 	nan, stale := math.NaN(), staleNaN
 	cases := []struct {
 		name          string
@@ -33,17 +34,20 @@ func TestDuplicateTimestamp(t *testing.T) {
 		{"value after staleness marker", stale, 7, true},
 		{"+Inf", math.Inf(1), math.Inf(1), false},
 	}
+	appendNewer := func(ti *testIngester) {
+		for _, c := range cases {
+			ti.append("a", new(batch).floats(x(c.name), sampleAt(10*time.Minute, 1)))
+		}
+	}
 	locations := []struct {
 		name    string
 		prepare func(ti *testIngester)
 	}{
 		{"newest sample", func(*testIngester) {}},
 		{"newest sample after a restart", func(ti *testIngester) { ti.restart() }},
-		{"older than the newest", func(ti *testIngester) {
-			ti.append("a", new(batch).floats(x, sampleAt(10*time.Minute, 1)))
-		}},
+		{"older than the newest", appendNewer},
 		{"older than the newest after a restart", func(ti *testIngester) {
-			ti.append("a", new(batch).floats(x, sampleAt(10*time.Minute, 1)))
+			appendNewer(ti)
 			ti.restart()
 		}},
 		{"stored out of order", func(*testIngester) {}},
@@ -54,35 +58,37 @@ func TestDuplicateTimestamp(t *testing.T) {
 		{"in a block, head empty", func(ti *testIngester) { require.NoError(ti.t, ti.Flush(t.Context())) }},
 	}
 	for _, location := range locations {
-		for _, c := range cases {
-			t.Run(location.name+"/"+c.name, func(t *testing.T) {
-				ti := newTestIngester(t, nil)
-				if location.name == "stored out of order" {
-					ti.append("a", new(batch).floats(x, sampleAt(10*time.Minute, 1)))
-				}
-				first := ti.append("a", new(batch).floats(x, sampleAt(0, c.first)))
-				require.Equal(t, 1, first.Samples)
-				location.prepare(ti)
-				before := ti.read("a", byName("x"))
-
-				second := ti.append("a", new(batch).floats(x, sampleAt(0, c.second)))
+		t.Run(location.name, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			if location.name == "stored out of order" {
+				appendNewer(ti)
+			}
+			// Each case has a series of its own.
+			for _, c := range cases {
+				require.Equal(t, 1, ti.append("a", new(batch).floats(x(c.name), sampleAt(0, c.first))).Samples, c.name)
+			}
+			location.prepare(ti)
+			before := ti.read("a", byName("x"))
+			for _, c := range cases {
+				second := ti.append("a", new(batch).floats(x(c.name), sampleAt(0, c.second)))
 				if c.conflict {
-					require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&second.Rejected))
-					require.Contains(t, second.Rejected.Error(), `x{UUID="GPU-0001"}`)
+					require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&second.Rejected), c.name)
+					require.Contains(t, second.Rejected.Error(), x(c.name).String())
 				} else {
 					require.Zero(t, second.Rejected.Total(), second.Rejected.First)
-					require.Equal(t, 1, second.Samples)
+					require.Equal(t, 1, second.Samples, c.name)
 				}
-				require.Equal(t, before, ti.read("a", byName("x")), "stored samples changed")
-				ti.restart()
-				require.Equal(t, before, ti.read("a", byName("x")), "stored samples changed after restart")
-			})
-		}
+			}
+			require.Equal(t, before, ti.read("a", byName("x")), "stored samples changed")
+			ti.restart()
+			require.Equal(t, before, ti.read("a", byName("x")), "stored samples changed after restart")
+		})
 	}
 }
 
 // Several entries for one series behave like a single entry.
 func TestSeriesTwiceInOneRequest(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x", "a", "1")
 	ti.append("a", new(batch).floats(metric("y"), sampleAt(time.Minute, 0)))
@@ -97,6 +103,7 @@ func TestSeriesTwiceInOneRequest(t *testing.T) {
 }
 
 func TestManySamplesAtOneTimestampInOneEntry(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	samples := make([]series.Sample, 80_000)
@@ -111,6 +118,7 @@ func TestManySamplesAtOneTimestampInOneEntry(t *testing.T) {
 
 // An invalid sample does not affect the rest of the request, wherever it appears.
 func TestPartialRejection(t *testing.T) {
+	t.Parallel()
 	for _, position := range []int{0, 250, 499} {
 		for name, bad := range map[string]series.Sample{
 			"too old":  sampleAt(-8*day, 1),
@@ -142,6 +150,7 @@ func TestPartialRejection(t *testing.T) {
 // A client can deliver its backlog after an outage. Resends are no-ops, and the error for a sample outside the
 // out-of-order window says how far behind it is.
 func TestBacklogAfterOutage(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, twoHourWindow)
 	a, b := metric("a"), metric("b")
 	var want []string
@@ -169,6 +178,7 @@ func TestBacklogAfterOutage(t *testing.T) {
 
 // Concurrent clients send samples of the same series in any order. None are lost or rejected.
 func TestConcurrentAppends(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	const rounds, nSeries, senders = 40, 100, 8
 	var wg sync.WaitGroup
@@ -195,6 +205,7 @@ func TestConcurrentAppends(t *testing.T) {
 }
 
 func TestCachedReferences(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	b := new(batch).floats(x, sampleAt(0, 1))
@@ -229,6 +240,7 @@ func TestCachedReferences(t *testing.T) {
 }
 
 func TestStaleReferenceTwiceInOneRequest(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	b := new(batch).floats(x, sampleAt(0, 1))
@@ -245,6 +257,7 @@ func TestStaleReferenceTwiceInOneRequest(t *testing.T) {
 }
 
 func TestDescendingTimestampsInOneEntry(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	samples := make([]series.Sample, 20_000)
 	for i := range samples {
@@ -257,6 +270,7 @@ func TestDescendingTimestampsInOneEntry(t *testing.T) {
 
 // The staleness marker of a native histogram series is sent as a float.
 func TestHistogramStalenessMarkerResend(t *testing.T) {
+	t.Parallel()
 	for _, floats := range []bool{false, true} {
 		ti := newTestIngester(t, nil)
 		h := testHistogram(3)
@@ -282,6 +296,7 @@ func TestHistogramStalenessMarkerResend(t *testing.T) {
 
 // When concurrent requests create the same series, none may be acknowledged before the series record is in the WAL.
 func TestConcurrentSeriesCreation(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	var wg sync.WaitGroup
 	for sender := range 8 {
@@ -308,6 +323,7 @@ func TestConcurrentSeriesCreation(t *testing.T) {
 }
 
 func TestCancelWhileWaitingForCreateLock(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("old"), sampleAt(0, 1)))
 	other := ti.head("a").createMu
@@ -323,6 +339,7 @@ func TestCancelWhileWaitingForCreateLock(t *testing.T) {
 }
 
 func TestHistograms(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	good := testHistogram
 	bad := good(3)
@@ -357,6 +374,7 @@ func TestHistograms(t *testing.T) {
 
 // A NaN zero threshold would make the PromQL engine loop forever.
 func TestHistogramsWithInvalidZeroThreshold(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	for _, threshold := range []float64{math.NaN(), -1, math.Inf(1)} {
 		h := testHistogram(3)
@@ -369,6 +387,7 @@ func TestHistogramsWithInvalidZeroThreshold(t *testing.T) {
 }
 
 func TestStartTimestampsAreKept(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x_total")
 	ti.append("a", new(batch).floats(x,

@@ -12,6 +12,7 @@ import (
 
 // A sample from a clock that was ahead must not cause current samples to be rejected.
 func TestAppendAfterFutureSample(t *testing.T) {
+	t.Parallel()
 	for name, interrupt := range map[string]func(ti *testIngester){
 		"immediately":     func(*testIngester) {},
 		"after a restart": func(ti *testIngester) { ti.restart() },
@@ -57,6 +58,7 @@ func TestAppendAfterFutureSample(t *testing.T) {
 
 // A future timestamp from one client must not shorten the out-of-order window of the others.
 func TestFutureSampleDoesNotShortenOOOWindow(t *testing.T) {
+	t.Parallel()
 	const window = 2 * time.Hour
 	for name, newest := range map[string]time.Duration{ // Relative to now.
 		"within the grace period": 590 * time.Second,
@@ -98,6 +100,7 @@ func TestFutureSampleDoesNotShortenOOOWindow(t *testing.T) {
 
 // Samples that follow a future sample are uploaded on schedule, without waiting for the clock to catch up.
 func TestCompactionAfterFutureSample(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(100*time.Hour, 1)))
 	for minute := range 180 {

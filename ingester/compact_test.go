@@ -17,6 +17,7 @@ import (
 )
 
 func TestBlockWidth(t *testing.T) {
+	t.Parallel()
 	hour := time.Hour.Milliseconds()
 	now := 100*dayMillis + 5*hour
 	for name, c := range map[string]struct {
@@ -35,17 +36,16 @@ func TestBlockWidth(t *testing.T) {
 	}
 }
 
-// During a two-month backfill, the head and the number of local blocks stay bounded, and queries see every sample.
+// During a long backfill, the head and the number of local blocks stay bounded, and queries see every sample.
 func TestCompactionKeepsUpWithBackfill(t *testing.T) {
-	skipIfShort(t)
 	t.Parallel()
-	const days = 60
+	days := int64(scale(8, 60))
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	begin := ti.clock.now().UnixMilli()/dayMillis*dayMillis - (days+3)*dayMillis
 	head := func() int64 { return ti.head("a").db.Head().MaxTime() - ti.head("a").db.Head().MinTime() }
 	sent := 0
-	for h := range int64(days * 24) {
+	for h := range days * 24 {
 		b := new(batch)
 		var samples []series.Sample
 		for m := range int64(60) {
@@ -59,7 +59,7 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 			require.Len(t, ti.readSeries("a", "x"), sent, "hour %d", h)
 		}
 	}
-	require.LessOrEqual(t, len(ti.head("a").db.Blocks()), days)
+	require.LessOrEqual(t, len(ti.head("a").db.Blocks()), int(days))
 
 	// Current samples are accepted regardless of pending compactions.
 	ti.append("a", new(batch).floats(x, series.Sample{T: ti.clock.now().UnixMilli()}))
@@ -68,7 +68,7 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 	require.NoError(t, ti.Flush(t.Context()))
 	require.Len(t, ti.readSeries("a", "x"), sent+1)
 	written := ti.manifests()
-	require.Len(t, written, days+1, "one block per day, plus the current one")
+	require.Len(t, written, int(days)+1, "one block per day, plus the current one")
 	for _, m := range written[:days] {
 		require.Equal(t, dayMillis, m.To-m.From)
 		require.Zero(t, m.From%dayMillis)
@@ -78,7 +78,6 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 // While compaction is stalled, historical samples are throttled and current ones are not. The test stalls it by setting
 // the compacting flag, which keeps a real compaction from starting.
 func TestOnlyBackfillIsThrottled(t *testing.T) {
-	skipIfShort(t)
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
@@ -122,6 +121,7 @@ func (ti *testIngester) appendWithRetry(tenant string, b *batch) {
 
 // An append that started while a block range was writable may still add samples to it, so compaction must wait.
 func TestCompactionWaitsForInFlightAppends(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.BlockDuration = time.Minute })
 	known, other := metric("known"), metric("other")
 	first := new(batch).floats(known, sampleAt(0, 1))
@@ -160,6 +160,7 @@ func TestCompactionWaitsForInFlightAppends(t *testing.T) {
 // TSDB rebuilds its symbol table on compaction, and the tenant must replace its own to release the strings of deleted
 // series. The rebuild must not touch the exemplars that queries are reading, which -race verifies.
 func TestSymbolTableReplacedOnCompaction(t *testing.T) {
+	t.Parallel()
 	if labels.ImplementationName != "dedupelabels" {
 		t.Skip("requires the dedupelabels build tag")
 	}

@@ -19,6 +19,7 @@ import (
 
 // If a block is corrupted before its upload, the readable part is uploaded and so are later blocks.
 func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		file      string
 		corrupt   func([]byte)
@@ -89,8 +90,8 @@ func (ti *testIngester) readBucket() map[string][]string {
 
 // If a block is corrupted after its upload, queries that need it fail until it is served from the bucket.
 func TestBlockCorruptedAfterUploadIsDeleted(t *testing.T) {
-	skipIfShort(t)
-	ti := newTestIngester(t, func(c *Config) { c.MaintenanceInterval = time.Second })
+	t.Parallel()
+	ti := newTestIngester(t, nil)
 	for i := range 10 {
 		ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Duration(i)*time.Second, float64(i*i))))
 	}
@@ -116,10 +117,13 @@ func TestBlockCorruptedAfterUploadIsDeleted(t *testing.T) {
 		return set.Err()
 	}
 	require.Error(t, query())
-	time.Sleep(2500 * time.Millisecond) // Wait for maintenance and a block reload.
+	ti.runMaintenance(t.Context())
+	ti.reloadBlocks()
 	require.Len(t, blockDirs(tenant.dir), 1, "upload is not visible yet")
 	ti.clock.advance(ti.cfg.VisibleAfter)
-	require.Eventually(t, func() bool { return len(tenant.db.Blocks()) == 0 }, time.Minute, 50*time.Millisecond)
+	ti.runMaintenance(t.Context())
+	ti.reloadBlocks()
+	require.Empty(t, tenant.db.Blocks())
 	require.NoError(t, query())
 	q, covered, err := ti.Querier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
 	require.NoError(t, err)

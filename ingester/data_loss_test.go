@@ -87,6 +87,7 @@ func recordOffsets(t *testing.T, path string) (offsets []int) {
 // No samples are lost to a corrupt series record in the WAL, because the ingester keeps a second copy of those records
 // (the series backup).
 func TestCorruptSeriesRecord(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.writeHour()
 	want := ti.read("a", byName("x"))
@@ -119,6 +120,7 @@ func TestCorruptSeriesRecord(t *testing.T) {
 
 // A flipped byte anywhere in the head's files loses at most one request, and is reported.
 func TestFlippedBytes(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	write := func(from, to int, at time.Duration) {
 		b := new(batch)
@@ -143,11 +145,7 @@ func TestFlippedBytes(t *testing.T) {
 	files := []string{
 		firstSegment, firstSegment, "wbl/00000000", "chunks_head/000001", walrepair.SeriesBackupDir + "/00000001",
 	}
-	rounds := 40
-	if testing.Short() {
-		rounds = 5
-	}
-	for n := range rounds {
+	for n := range scale(5, 40) {
 		ti.restoreDir(intact)
 		file := files[n%len(files)]
 		var location int
@@ -179,6 +177,7 @@ func TestFlippedBytes(t *testing.T) {
 
 // A missing series backup is recreated, and old segments are dropped by the periodic rewrite.
 func TestSeriesBackupRewrite(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.writeHour()
 	require.NoError(t, ti.Close())
@@ -202,6 +201,7 @@ func TestSeriesBackupRewrite(t *testing.T) {
 
 // If a block is quarantined before it was uploaded, its time range is reported as lost.
 func TestQuarantinedBlockIsReported(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1), sampleAt(time.Hour, 1)))
 	require.NoError(t, ti.head("a").compactor.compactHead(t.Context()))

@@ -14,6 +14,7 @@ import (
 
 // Writes to deleted files succeed but are lost on exit, so the ingester must report the loss and stop.
 func TestDirectoryDeletedWhileRunning(t *testing.T) {
+	t.Parallel()
 	notice := map[string]func(*testIngester){
 		"monitor":    func(ti *testIngester) { ti.checkFiles() },
 		"compaction": func(ti *testIngester) { require.Error(ti.t, ti.Flush(t.Context())) },
@@ -49,6 +50,7 @@ func TestDirectoryDeletedWhileRunning(t *testing.T) {
 
 // Without its lock, an ingester must neither accept writes nor delete the files of another process.
 func TestLockFileDeletedWhileRunning(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	lock := filepath.Join(ti.cfg.Dir, lockFile)

@@ -2,6 +2,7 @@ package ingester
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -19,9 +20,9 @@ import (
 // is reopened, keep serving reads, and retain every acknowledged sample across a restart. The values vary so that the
 // WAL does not compress away.
 func TestWALWriteFailure(t *testing.T) {
-	skipIfShort(t)
+	t.Parallel()
 	dir := t.TempDir()
-	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size=2m"); err != nil {
+	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size=1m"); err != nil {
 		t.Skipf("mounting a tmpfs requires root: %v", err)
 	}
 	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
@@ -74,7 +75,7 @@ func TestWALWriteFailure(t *testing.T) {
 
 	require.NoError(t, unix.Mount("tmpfs", dir, "tmpfs", unix.MS_REMOUNT, "size=200m"))
 	ti.runMaintenance(context.Background())
-	for range 60 {
+	for range scale(5, 60) {
 		round++
 		require.NoError(t, write(round))
 	}
@@ -89,7 +90,7 @@ func TestWBLWriteFailure(t *testing.T) {
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(time.Hour, 1)))
 	ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
-	ti.makeUnwritable(filepath.Join(ti.cfg.Dir, "a", "wbl", "00000000"))
+	undo := ti.makeUnwritable(filepath.Join(ti.cfg.Dir, "a", "wbl", "00000000"))
 
 	late := new(batch).floats(x, sampleAt(time.Minute, 2))
 	_, err := ti.tryAppend("a", late)
@@ -98,6 +99,7 @@ func TestWBLWriteFailure(t *testing.T) {
 	_, err = ti.tryAppend("a", late)
 	require.Error(t, err, "the sample is only in memory, so a resend must not be acknowledged as a duplicate")
 
+	undo() // TSDB leaks the goroutine of a log that it cannot flush on close.
 	ti.runMaintenance(t.Context())
 	require.Equal(t, 1, ti.append("a", late).Samples)
 	ti.kill()
@@ -106,7 +108,7 @@ func TestWBLWriteFailure(t *testing.T) {
 }
 
 // makeUnwritable makes writes to an open file fail, by replacing its descriptor with a read-only one.
-func (ti *testIngester) makeUnwritable(path string) {
+func (ti *testIngester) makeUnwritable(path string) (undo func()) {
 	descriptors, _ := filepath.Glob("/proc/self/fd/*")
 	for _, link := range descriptors {
 		if target, _ := os.Readlink(link); target == path {
@@ -115,9 +117,12 @@ func (ti *testIngester) makeUnwritable(path string) {
 			readOnly, err := os.Open(path)
 			require.NoError(ti.t, err)
 			defer readOnly.Close()
+			original, err := unix.Dup(fd)
+			require.NoError(ti.t, err)
 			require.NoError(ti.t, unix.Dup2(int(readOnly.Fd()), fd))
-			return
+			return func() { require.NoError(ti.t, errors.Join(unix.Dup2(original, fd), unix.Close(original))) }
 		}
 	}
 	ti.t.Skip("requires /proc/self/fd")
+	return nil
 }

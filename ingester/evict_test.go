@@ -46,6 +46,7 @@ func (ti *testIngester) headSeries() (n uint64) {
 
 // When memory is full, stale series are evicted without losing samples.
 func TestFullMemoryEvictsStaleSeries(t *testing.T) {
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	name := staleName
 	ti.runEviction(t.Context())
@@ -95,6 +96,7 @@ func TestFullMemoryEvictsStaleSeries(t *testing.T) {
 
 // Exemplars neither keep a series in the head nor hide its evicted samples from the check for conflicts.
 func TestEvictedSeriesWithExemplars(t *testing.T) {
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	x := metric(staleName(3))
 	b := new(batch).floats(x, sampleAt(2*time.Second, 1))
@@ -114,6 +116,7 @@ func TestEvictedSeriesWithExemplars(t *testing.T) {
 // After an eviction, a lagging series that stayed in the head is still in order, and its samples are not checked
 // against blocks.
 func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
+	t.Parallel()
 	ti := newWithStaleSeries(t, func(c *Config) { c.OutOfOrderTimeWindow = 5 * time.Second })
 	lagging := new(batch).floats(metric("lags"), sampleAt(2*time.Second, 1))
 	ti.append("a", lagging)
@@ -138,6 +141,7 @@ func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 
 // Neither out-of-order samples nor exemplars keep stale series in the head, where they would trigger another eviction.
 func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	tenant := ti.head("a")
 	for i := range 20 { // Out-of-order samples pin the series.
@@ -162,6 +166,7 @@ func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
 
 // A request may use the old reference of an evicted series twice.
 func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	x := metric(staleName(3))
 	first := new(batch).floats(x, sampleAt(2*time.Second, 1))
@@ -185,7 +190,7 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 
 // Out-of-order samples are not blocked by an eviction that is waiting for a query.
 func TestOOOAppendDuringEviction(t *testing.T) {
-	skipIfShort(t)
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	q, _, err := ti.Querier(t.Context(), "a", at(0), at(time.Hour), nil)
 	require.NoError(t, err)
@@ -204,6 +209,7 @@ func TestOOOAppendDuringEviction(t *testing.T) {
 // A block written by an eviction extends to a block boundary. After a restart, eviction.maxTime must still be the
 // newest sample's time, or every append up to that boundary would be checked against blocks.
 func TestEvictionMaxTimeAfterRestart(t *testing.T) {
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	ti.setHeap(790, 801)
 	ti.runEviction(t.Context())
@@ -214,7 +220,7 @@ func TestEvictionMaxTimeAfterRestart(t *testing.T) {
 
 // Continuously overlapping queries do not starve an eviction.
 func TestEvictionWithOverlappingQueries(t *testing.T) {
-	skipIfShort(t)
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	var stop atomic.Bool
 	var readers sync.WaitGroup
@@ -250,7 +256,7 @@ func TestEvictionWithOverlappingQueries(t *testing.T) {
 
 // A stuck query blocks only its own tenant's eviction.
 func TestEvictionIsIndependentPerTenant(t *testing.T) {
-	skipIfShort(t)
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	ti.appendStaleSeries("b")
 	q, _, err := ti.Querier(t.Context(), "a", at(0), at(time.Hour), nil)
@@ -266,6 +272,7 @@ func TestEvictionIsIndependentPerTenant(t *testing.T) {
 
 // No series may be created while evicted ones are being removed, because WAL replay could delete the new series.
 func TestNoSeriesCreatedDuringEviction(t *testing.T) {
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	later := 2*time.Hour + time.Minute // The head's last block range has no stale series.
 	ti.append("a", new(batch).floats(metric("active"), sampleAt(later, 1)))
@@ -282,6 +289,7 @@ func TestNoSeriesCreatedDuringEviction(t *testing.T) {
 	tries := 0
 	require.Eventually(t, func() bool { // Until the last of several blocks has been written.
 		tries++
+		tenant.eviction.writtenAt.Store(new(time.Time)) // Skip the wait for the eviction.
 		b = new(batch).floats(metric(fmt.Sprint("new", tries)), sampleAt(later, 1))
 		res, err := ti.tryAppend("a", b)
 		return err == nil && res.Shed == 1

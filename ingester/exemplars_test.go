@@ -17,6 +17,7 @@ import (
 
 // Invalid exemplars are dropped and counted, and the samples are still stored.
 func TestInvalidExemplarsAreDropped(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	trace := func(id string) series.LabelBytes { return lbls("trace_id", id) }
@@ -71,6 +72,7 @@ func (ti *testIngester) exemplars(name string) (ids []string) {
 
 // The latest exemplars survive crashes, even with a torn log, and the earlier ones leave the disk.
 func TestExemplarsSurviveRestart(t *testing.T) {
+	t.Parallel()
 	const capacity = 10
 	ti := newTestIngester(t, func(c *Config) { c.MaxExemplars = capacity })
 	x := metric("x")

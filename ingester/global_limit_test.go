@@ -161,6 +161,7 @@ func pods(from, to int) (names []string) {
 // The limit is independent of the cluster's size. Through scaling up and down, existing series are never rejected, and
 // new series are rejected only near the limit.
 func TestGlobalLimitAcrossResizes(t *testing.T) {
+	t.Parallel()
 	for _, rf := range []int{1, 3} {
 		t.Run(fmt.Sprintf("replication factor %d", rf), func(t *testing.T) {
 			const limit, active, churn, more = 6000, 4000, 240, 2000
@@ -195,6 +196,7 @@ func TestGlobalLimitAcrossResizes(t *testing.T) {
 
 // For a grace period after a slot moves to an ingester, its series look new there, so the limit is doubled for them.
 func TestGlobalLimitForGainedSlots(t *testing.T) {
+	t.Parallel()
 	const limit = 5000
 	f := newTestCluster(t, 1, limit, 3)
 	require.Zero(t, numRejected(f.write(0, pods(0, limit*9/10)...)))
@@ -208,13 +210,15 @@ func TestGlobalLimitForGainedSlots(t *testing.T) {
 
 // In a new cluster no slots have moved, so there is no grace period.
 func TestGlobalLimitInNewCluster(t *testing.T) {
-	const limit = 3000
+	t.Parallel()
+	const limit = 300
 	f := newTestCluster(t, 3, limit, 3)
 	require.Zero(t, numRejected(f.write(0, pods(0, limit)...)))
 	require.Equal(t, limit, numRejected(f.write(1, pods(limit, 2*limit)...)))
 }
 
 func TestOwnershipTracker(t *testing.T) {
+	t.Parallel()
 	var tracker ownershipTracker
 	tracker.init(slots.Of(1, 2))
 	peerSlots := slots.All()
@@ -246,6 +250,7 @@ func numRejected(rejected int, _ string) int { return rejected }
 
 // The per-slot counts track the head through restarts, evictions and compactions.
 func TestSlotCounts(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, 1, 1_000_000, 1)
 	counted := func(ti *testIngester) (n int) {
 		for slot := range slots.Slot(slots.Count) {
@@ -287,6 +292,7 @@ func TestSlotCounts(t *testing.T) {
 
 // An ingester with a stale cluster view does not apply the limit to slots that it does not own yet.
 func TestGlobalLimitIgnoresUnownedSlots(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, 1, 10, 1)
 	require.Equal(t, 40, numRejected(f.write(0, pods(0, 50)...)), "the limit is exact if all slots are owned")
 	ti := f.ingesters["ingester-0"]
@@ -297,6 +303,7 @@ func TestGlobalLimitIgnoresUnownedSlots(t *testing.T) {
 
 // A starting ingester owns no slots, which must not count as having filled its share of the limit.
 func TestGlobalLimitWithoutSlots(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, 1, 10, 1)
 	f.owners.Store(nil)
 	require.Zero(t, f.ingesters["ingester-0"].appendLimited(new(batch).gpus("1", 0, 30, 0, false)))

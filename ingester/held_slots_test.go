@@ -21,6 +21,7 @@ import (
 // samples from the bucket. Otherwise, long after a scale-up, queries would fail whenever two ingesters that once shared
 // a slot were both down.
 func TestMovedSlotsAreReleased(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.IdleTimeout = 0 })
 	require.NoError(t, ti.Close())
 	keys := slots.DefaultKeys()
@@ -54,6 +55,7 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 
 // HeldSlots never omits the slot of a sample that is appended during a refresh.
 func TestHeldSlotsRefreshDuringAppends(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	require.NoError(t, ti.Close())
 	ti.startInCluster(nil)
@@ -97,6 +99,7 @@ func TestHeldSlotsRefreshDuringAppends(t *testing.T) {
 
 // Slots are held for new series, replayed series, and blocks that are not yet visible in the bucket.
 func TestHeldSlots(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	require.Empty(t, ti.HeldSlots(), "slots are not tracked without a cluster")
 	keys := slots.DefaultKeys()
@@ -133,6 +136,7 @@ func TestHeldSlots(t *testing.T) {
 
 // A tenant that fails to open may have samples in any slot, so all queries must reach this ingester and get an error.
 func TestAllSlotsHeldWhileTenantIsUnreadable(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	keys := slots.DefaultKeys()
 	x := metric("x", "cluster", "c", "node", "n1")
@@ -164,6 +168,7 @@ func TestAllSlotsHeldWhileTenantIsUnreadable(t *testing.T) {
 
 // A quarantined block may contain any slot, which matters unless its upload is visible to all queriers.
 func TestHeldSlotsWithQuarantinedBlock(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		uploaded time.Duration // How long before the restart.
 		want     slots.Set

@@ -67,11 +67,12 @@ func at(offset time.Duration) int64 { return base.Add(offset).UnixMilli() }
 
 var staleNaN = math.Float64frombits(value.StaleNaN)
 
-func skipIfShort(t *testing.T) {
-	t.Helper()
+// scale returns short in the fast suite, and long otherwise.
+func scale(short, long int) int {
 	if testing.Short() {
-		t.Skip("skipping slow test in short mode")
+		return short
 	}
+	return long
 }
 
 func newTestIngester(t *testing.T, change func(*Config)) *testIngester {

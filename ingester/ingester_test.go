@@ -2,6 +2,7 @@ package ingester
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"log/slog"
 	"math"
@@ -21,10 +22,16 @@ import (
 )
 
 func TestMain(m *testing.M) {
+	// The tests spend much of their time waiting for the disk or for TSDB, so run more of them than there are CPUs.
+	// The command line is parsed later and takes precedence.
+	if err := flag.Set("test.parallel", "16"); err != nil {
+		panic(err)
+	}
 	leaks.Main(m)
 }
 
 func TestDirectoryLock(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	second, err := New(ti.cfg, Options{Bucket: ti.bkt, Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
@@ -35,6 +42,7 @@ func TestDirectoryLock(t *testing.T) {
 
 // The lock file must not collide with a tenant directory.
 func TestTenantNamedLock(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := new(batch).floats(metric("x"), sampleAt(0, 1))
 	require.Equal(t, 1, ti.append("lock", x).Samples)
@@ -46,6 +54,7 @@ func TestTenantNamedLock(t *testing.T) {
 // A tenant that fails to open returns errors instead of empty results, does not affect other tenants, and recovers once
 // the cause is fixed.
 func TestTenantFailsToOpen(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := new(batch).floats(metric("x"), sampleAt(0, 1))
 	ti.append("good", x)
@@ -69,6 +78,7 @@ func TestTenantFailsToOpen(t *testing.T) {
 
 // Each distinct metadata entry is stored once, and survives a crash that tears the last line.
 func TestMetadataPersistence(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.maxMetadataFamilies = 2 })
 	entry := func(family, help string) series.Metadata {
 		return series.Metadata{Family: family, Metadata: metadata.Metadata{Type: model.MetricTypeGauge, Help: help}}
@@ -98,6 +108,7 @@ func TestMetadataPersistence(t *testing.T) {
 }
 
 func TestHeadStats(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).
 		floats(metric("x", "UUID", "1"), sampleAt(0, 1)).
@@ -113,6 +124,7 @@ func TestHeadStats(t *testing.T) {
 }
 
 func TestGatherLabelsMetricsByTenant(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	for _, tenant := range []string{"a", "b"} {
 		ti.append(tenant, new(batch).floats(metric("x"), sampleAt(0, 1)))
@@ -132,6 +144,7 @@ func TestGatherLabelsMetricsByTenant(t *testing.T) {
 
 // repair counts the series in the WAL, which determines the head's stripe count.
 func TestRepairCountsSeries(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	b := new(batch)
 	for i := range 50 {
@@ -152,6 +165,7 @@ func TestRepairCountsSeries(t *testing.T) {
 }
 
 func TestStartupProgress(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("m"), sampleAt(0, 1)))
 	require.NoError(t, ti.Ready())

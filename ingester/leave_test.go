@@ -12,6 +12,7 @@ import (
 // After StopWrites and Flush, every acknowledged sample is in the bucket, including those of a slow request that was
 // admitted earlier.
 func TestStopWritesThenFlush(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	write := func(name string) error {
 		_, err := ti.tryAppend("a", new(batch).floats(metric(name), sampleAt(0, 1)))
@@ -64,6 +65,7 @@ func TestStopWritesThenFlush(t *testing.T) {
 
 // If Flush has to skip a tenant, it returns an error that names the tenant.
 func TestFlushReportsFailedTenants(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	x := new(batch).floats(metric("x"), sampleAt(0, 1))
 	ti.append("idle", x)

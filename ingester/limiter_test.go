@@ -12,6 +12,7 @@ import (
 )
 
 func TestSeriesLimitRejectsOnlyNewSeries(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(3) })
 	b := new(batch)
 	for i := range 5 {
@@ -27,6 +28,7 @@ func TestSeriesLimitRejectsOnlyNewSeries(t *testing.T) {
 }
 
 func TestFullDiskRejectsWritesButServesReads(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
@@ -44,6 +46,7 @@ func TestFullDiskRejectsWritesButServesReads(t *testing.T) {
 
 // While memory is full, new series get a retryable error, and existing series in the same request are stored.
 func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit, c.memoryFullTimeout = 1000, time.Minute })
 	known, fresh := metric("known"), metric("new")
 	ti.append("a", new(batch).floats(known, sampleAt(0, 1)))
@@ -82,6 +85,7 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 
 // The label strings of rejected series and of exemplars are unbounded, so they must not accumulate in memory.
 func TestRejectedSeriesDoNotLeakSymbols(t *testing.T) {
+	t.Parallel()
 	for name, limit := range map[string]func(*Config){
 		"series limit": func(c *Config) { c.Limits = maxSeries(1) },
 		"memory":       func(c *Config) { c.MemoryLimit = 1000 },
@@ -113,6 +117,7 @@ func TestRejectedSeriesDoNotLeakSymbols(t *testing.T) {
 }
 
 func TestTenantLimitRejectsOnlyNewTenants(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MaxTenants = 1 })
 	b := new(batch).floats(metric("x"), sampleAt(0, 1))
 	ti.append("a", b)

@@ -14,6 +14,7 @@ import (
 )
 
 func TestMemoryFull(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
 	for _, step := range []struct {
 		live, used int64
@@ -34,6 +35,7 @@ func TestMemoryFull(t *testing.T) {
 
 // The tenant that has filled the memory cannot keep others from creating series.
 func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
+	t.Parallel()
 	const limit = 10 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
 	flood := func(tenant, suffix string, n int) int {
@@ -62,6 +64,7 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 
 // A few series with huge labels must not make a tenant with many ordinary series look like the largest.
 func TestShareCountsLabels(t *testing.T) {
+	t.Parallel()
 	const limit = 10 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
 	for tenant, c := range map[string]struct{ series, bytes int }{"many": {100, 10}, "large": {10, 100_000}} {
@@ -78,6 +81,7 @@ func TestShareCountsLabels(t *testing.T) {
 }
 
 func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
 	at := sampleAt(0, 1).T
 	send := func(buckets int) (stored, shed int) {
@@ -96,6 +100,7 @@ func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
 }
 
 func TestQueriesDoNotFillMemory(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		reserved, cached, live int64
 		preempted              bool
@@ -124,6 +129,7 @@ func TestQueriesDoNotFillMemory(t *testing.T) {
 }
 
 func TestQueriesGetWhatWritesLeave(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
 	for live, want := range map[int64]int64{100: 800, 600: 300, 890: 50} {
 		ti.setHeap(live, live)
@@ -133,7 +139,6 @@ func TestQueriesGetWhatWritesLeave(t *testing.T) {
 
 // A query that blocks an eviction is preempted, and new series wait for that instead of being rejected.
 func TestEvictionPreemptsQueries(t *testing.T) {
-	skipIfShort(t)
 	ti := newWithStaleSeries(t, nil)
 	ti.setHeap(790, 801)
 	ctx, b, err := ti.Queries().Admit(t.Context(), 1000)

@@ -41,6 +41,7 @@ func (ti *testIngester) waitForCompaction(tenant string) {
 
 // Series that fill an out-of-order chunk while TSDB scans the head for a compaction keep it.
 func TestLateSeriesDuringBlockCut(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(0, 1), sampleAt(present-time.Minute, 1)))
 	old := new(batch)
@@ -65,6 +66,7 @@ func TestLateSeriesDuringBlockCut(t *testing.T) {
 
 // A crash during a compaction loses the chunks that it has cut, which the WBL must make up for.
 func TestCrashDuringOOOCompaction(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(present, 1)))
@@ -82,6 +84,7 @@ func TestCrashDuringOOOCompaction(t *testing.T) {
 
 // An append that is in flight when a block becomes due may be older than anything in the head.
 func TestInFlightAppendBeforeStartOfHead(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	first := new(batch).floats(metric("live"), sampleAt(30*time.Minute, 1))
 	ti.append("a", first)
@@ -107,6 +110,7 @@ func TestInFlightAppendBeforeStartOfHead(t *testing.T) {
 
 // A backlog of a week is stored, however far other senders have advanced, and does not pile up in the head.
 func TestBacklogOfSevenDays(t *testing.T) {
+	t.Parallel()
 	const threshold = 1000
 	ti := newTestIngester(t, func(c *Config) { c.minOOOCompaction = threshold })
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(0, 1), sampleAt(present+time.Minute, 1)))
@@ -147,6 +151,7 @@ func TestBacklogOfSevenDays(t *testing.T) {
 
 // While the out-of-order head is full, late samples must be retried, and current ones are unaffected.
 func TestBacklogBackpressure(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.minOOOCompaction = 500 })
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(present, 1)))
@@ -167,6 +172,7 @@ func TestBacklogBackpressure(t *testing.T) {
 
 // Series of a backlog that have ended do not count as active, however fast the backlog arrives.
 func TestBacklogChurnFitsSeriesLimit(t *testing.T) {
+	t.Parallel()
 	for name, live := range map[string]bool{"in order": false, "behind live samples": true} {
 		t.Run(name, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) {
@@ -190,6 +196,7 @@ func TestBacklogChurnFitsSeriesLimit(t *testing.T) {
 
 // A restart does not load the part of a backlog that is already in blocks.
 func TestRestartAfterBacklog(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
 	for pod := range 100 {
@@ -212,6 +219,7 @@ func TestRestartAfterBacklog(t *testing.T) {
 
 // A power loss can have destroyed samples as old as the backlog that was arriving.
 func TestLossRangeCoversBacklog(t *testing.T) {
+	t.Parallel()
 	for _, backlog := range []bool{false, true} {
 		ti := newTestIngester(t, nil)
 		ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
@@ -226,6 +234,7 @@ func TestLossRangeCoversBacklog(t *testing.T) {
 }
 
 func TestTooOldSamplesAreReported(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	rules, err := retention.Parse([]string{`kept raw 30d`, `{job="brief"} raw 2d, 1h 1y`})
 	require.NoError(t, err)
@@ -261,6 +270,7 @@ func (h logHook) WithAttrs([]slog.Attr) slog.Handler            { return h }
 
 // After an outage, a lagging sender can add a sample ahead of those that TSDB has just found to be the head's oldest.
 func TestAppendWhileHeadStartIsRecomputed(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.clock.advance(day)
 	var requests sync.WaitGroup

@@ -7,6 +7,7 @@ import (
 )
 
 func TestReturningOrigin(t *testing.T) {
+	t.Parallel()
 	// Each digit is the origin of a sample, and x marks those that are rejected.
 	for origins, want := range map[string]string{
 		"21222": "..x..", "12111": "..x..", "212121": "..xxx.", "121212": "..xx.x",

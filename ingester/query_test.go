@@ -8,6 +8,7 @@ import (
 )
 
 func TestCheckNoSamplesBefore(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	require.NoError(t, ti.CheckNoSamplesBefore(t.Context(), "t", at(time.Hour)))
 	ti.append("t", new(batch).floats(metric("x"), sampleAt(0, 1)))

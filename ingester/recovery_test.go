@@ -16,6 +16,7 @@ import (
 )
 
 func TestCorruptBlockIsQuarantined(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
@@ -33,6 +34,7 @@ func TestCorruptBlockIsQuarantined(t *testing.T) {
 // Losing acknowledged samples that are not in the bucket must be reported, so that queries use the other replicas. A
 // torn record was never acknowledged.
 func TestDataLossIsReported(t *testing.T) {
+	t.Parallel()
 	segment := func(dir string) string { return filepath.Join(dir, "wal", "00000000") }
 	for name, c := range map[string]struct {
 		corrupt  func(t *testing.T, dir string)
@@ -73,6 +75,7 @@ func TestDataLossIsReported(t *testing.T) {
 
 // Enabling out-of-order ingestion must not report the WBL as missing, but losing it must.
 func TestEnablingOOOIsNotDataLoss(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.OutOfOrderTimeWindow = 0 })
 	x := metric("x")
 	ti.append("a", new(batch).floats(x, sampleAt(time.Hour, 1)))
@@ -93,6 +96,7 @@ func TestEnablingOOOIsNotDataLoss(t *testing.T) {
 
 // Data loss is reported even if the repair fails, and nothing is repaired until the report has succeeded.
 func TestDataLossIsReportedBeforeRepair(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		injectFault func(ti *testIngester, dir string) (undo func())
 		reported    bool // During the first start.
@@ -148,6 +152,7 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 // Directories in place of files, and a missing WAL, are reported but do not prevent startup.
 // The second tenant is named "a*", a valid ID that must not be interpreted as a glob pattern.
 func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	ti.append("a*", new(batch).floats(metric("x"), sampleAt(0, 1)))
@@ -173,6 +178,7 @@ func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 
 // Corrupt head chunk files are rebuilt from the WAL.
 func TestCorruptHeadChunks(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	b := new(batch)
 	for i := range 400 {

@@ -13,7 +13,7 @@ import (
 // Series references must never be reused, whatever happens to the logs. Compacted out-of-order samples stay in the head
 // chunk files for a while, and a replay would attribute them to the series that reused their reference.
 func TestSeriesRefsNotReused(t *testing.T) {
-	skipIfShort(t)
+	t.Parallel()
 	intact := func(string) error { return nil }
 	t.Run("clean shutdown", func(t *testing.T) { testSeriesRefsNotReused(t, false, intact) })
 	t.Run("killed", func(t *testing.T) { testSeriesRefsNotReused(t, true, intact) })

@@ -54,6 +54,7 @@ func (ti *testIngester) manifests() (all []*block.Manifest) {
 }
 
 func TestFlushUploadsAlignedBlocks(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	for m := range 5 * 60 { // Five hours of samples.
@@ -80,6 +81,7 @@ func TestFlushUploadsAlignedBlocks(t *testing.T) {
 }
 
 func TestExpendable(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	h := ti.head("a")
@@ -116,6 +118,7 @@ func (f *failingBucket) Upload(ctx context.Context, name string, r io.Reader, o 
 }
 
 func TestBlocksKeptDuringBucketOutage(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	bkt := &failingBucket{Bucket: ti.bkt, down: true}
 	ti.bucket = bkt
@@ -149,6 +152,7 @@ func (ti *testIngester) reloadBlocks() {
 
 // A block that disappears from the bucket is uploaded again, and kept locally until the new upload is visible.
 func TestMissingBlockIsUploadedAgain(t *testing.T) {
+	t.Parallel()
 	ctx := t.Context()
 	for name, remove := range map[string]func(ti *testIngester, objects []string){
 		"samples deleted": func(ti *testIngester, objects []string) { require.NoError(ti.t, ti.bkt.Delete(ctx, objects[1])) },
@@ -188,6 +192,7 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 
 // A block that the compactor has merged and deleted does not count as missing.
 func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
+	t.Parallel()
 	ctx := t.Context()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
@@ -221,6 +226,7 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 }
 
 func TestIdleTenantClosesAndReopens(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	b := new(batch).floats(metric("x"), sampleAt(0, 1))
 	b.Metadata = []series.Metadata{{Family: "x"}}
@@ -255,6 +261,7 @@ func TestIdleTenantClosesAndReopens(t *testing.T) {
 }
 
 func TestQuerierReturnsLocalBlocks(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
@@ -268,6 +275,7 @@ func TestQuerierReturnsLocalBlocks(t *testing.T) {
 }
 
 func TestMinLocalOnlyTime(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	require.EqualValues(t, math.MaxInt64, ti.minLocalOnlyTime())
 	x := metric("x")
@@ -302,6 +310,7 @@ func TestMinLocalOnlyTime(t *testing.T) {
 
 // The oldest timestamp that is not yet in the bucket keeps advancing under continuous writes, even out-of-order ones.
 func TestMinLocalOnlyTimeAdvances(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	for k := range 12 * 4 { // Twelve hours in steps of 15 minutes.
@@ -317,6 +326,7 @@ func TestMinLocalOnlyTimeAdvances(t *testing.T) {
 }
 
 func TestCorruptUploadStateCausesReupload(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
@@ -345,7 +355,7 @@ func (c *countdownContext) Err() error {
 
 // A crash at any step of deleting an idle tenant's files must not look like data loss on the next start.
 func TestCrashWhileClosingIdleTenant(t *testing.T) {
-	skipIfShort(t)
+	t.Parallel()
 	for calls, closed := 0, false; !closed; calls++ {
 		ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 		for i := range 3 {
@@ -386,6 +396,7 @@ func (l hookContext) Err() error { l.onErr(); return nil }
 // While an idle tenant's files are being deleted, readers get an empty result without blocking, and writers wait until
 // the tenant can be opened again.
 func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	ti.clock.advance(ti.cfg.IdleTimeout)

@@ -17,6 +17,7 @@ import (
 
 // A snapshot uploads blocks, in-order head samples and out-of-order samples, while writes continue.
 func TestUploadSnapshot(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	for m := range 5 * 60 {
@@ -55,6 +56,7 @@ func TestUploadSnapshot(t *testing.T) {
 
 // A snapshot needs disk space for only one block at a time, and leaves enough for writes.
 func TestSnapshotDiskUsage(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	for m := range 5 * 60 {
 		ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Duration(m)*time.Minute-3*time.Hour, 1)))
@@ -93,6 +95,7 @@ func (b *hookBucket) Upload(ctx context.Context, name string, r io.Reader, o ...
 
 // A backfill can keep compaction running for hours. A snapshot must not wait for it to finish.
 func TestSnapshotDuringCompaction(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	a := ti.head("a")
@@ -105,6 +108,7 @@ func TestSnapshotDuringCompaction(t *testing.T) {
 
 // Concurrent calls to uploadPending upload a block only once.
 func TestConcurrentUploads(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	bkt := &countingBucket{Bucket: ti.bkt}
 	ti.bucket = bkt
@@ -135,6 +139,7 @@ func (c *countingBucket) Upload(ctx context.Context, name string, r io.Reader, o
 }
 
 func TestSnapshotFailsDuringBucketOutage(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	bkt := &failingBucket{Bucket: ti.bkt, down: true}
 	ti.bucket = bkt

@@ -24,6 +24,9 @@ type stress struct {
 	*testIngester
 	current atomic.Pointer[Ingester] // Writers keep going during a restart.
 	done    atomic.Bool
+	// allowed is how many requests each writer may have sent by now. Without a limit, writers on a slow machine would
+	// make the background work ever longer.
+	allowed atomic.Int64
 
 	mu    sync.Mutex
 	acked map[string][]string // In the format of testIngester.read.
@@ -34,7 +37,7 @@ type stress struct {
 // makes the test ten times as long.
 func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 	seed, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
-	rounds := 2
+	rounds := scale(1, 2)
 	if os.Getenv("VARVE_SOAK") != "" {
 		rounds *= 10
 	}
@@ -53,6 +56,7 @@ func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 	rng, operations := rand.New(rand.NewPCG(seed, 34)), s.operations()
 	for range rounds {
 		for _, i := range rng.Perm(len(operations)) {
+			s.allowed.Add(int64(scale(60, 1000)))
 			for range 10 {
 				s.clock.advance(4 * time.Minute)
 				time.Sleep(3 * time.Millisecond)
@@ -128,6 +132,9 @@ func (s *stress) writers() []func(b *batch, n int, now int64) {
 // keepWriting sends requests until the test is done. Like a real sender, it retries each until it is acknowledged.
 func (s *stress) keepWriting(next func(b *batch, n int, now int64)) {
 	for n := 0; !s.done.Load(); n++ {
+		for int64(n) >= s.allowed.Load() && !s.done.Load() {
+			time.Sleep(5 * time.Millisecond)
+		}
 		b := new(batch)
 		next(b, n, s.clock.now().UnixMilli())
 		for acked := false; !acked && !s.done.Load(); time.Sleep(time.Millisecond) {

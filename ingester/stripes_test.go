@@ -3,6 +3,7 @@ package ingester
 import "testing"
 
 func TestStripesFor(t *testing.T) {
+	t.Parallel()
 	inUse := 0
 	for i, want := range []int{131072, 65536, 32768, 16384, 8192, 4096, 2048, 2048, 2048, 2048} {
 		got := stripesFor(0, inUse)

@@ -10,6 +10,7 @@ import (
 )
 
 func TestVersions(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, nil)
 	first, second := sampleAt(-time.Hour, 1), sampleAt(0, 1)
 	// changed reports whether f changes the versions of the hours of the two samples.

@@ -33,6 +33,7 @@ func hour(n int) int64 { return at(time.Duration(n) * time.Hour) }
 
 // The watermark promises that all older samples can be read from the bucket, so it never passes one that cannot.
 func TestNextWatermark(t *testing.T) {
+	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 4 * time.Hour })
 	ctx, x := t.Context(), metric("x")
 	baseline := func() int64 {
@@ -57,6 +58,7 @@ func TestNextWatermark(t *testing.T) {
 
 // A sample below the watermark is stored only after the watermark has been lowered.
 func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
+	t.Parallel()
 	ti, calls, lowerErr := newWithWatermark(t)
 	x, old := metric("x"), metric("old")
 	*lowerErr = errors.New("not registered yet")
@@ -99,6 +101,7 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 // TryRaiseWatermark must wait for a request that has passed the watermark check but not committed yet. Otherwise it
 // would miss that request's old sample, and approve a watermark above it.
 func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
+	t.Parallel()
 	ti, _, _ := newWithWatermark(t)
 	ti.SetWatermark(hour(-11))
 	recent := new(batch).floats(metric("x"), sampleAt(-10*time.Hour, 1))
@@ -129,6 +132,7 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 
 // A request that is waiting to lower the watermark blocks neither series creation nor compaction.
 func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
+	t.Parallel()
 	ti, _, _ := newWithWatermark(t)
 	ti.SetWatermark(hour(-3))
 	lowering, unblock := make(chan struct{}), make(chan struct{})

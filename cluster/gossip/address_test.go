@@ -10,6 +10,7 @@ import (
 )
 
 func TestAdvertiseWithWildcardListener(t *testing.T) {
+	t.Parallel()
 	for _, listen := range []string{":0", "0.0.0.0:0", "[::]:0"} {
 		cfg := DefaultConfig()
 		cfg.Self, cfg.Listen = Meta{Name: "a", Host: "a", Roles: Distributor}, listen
@@ -28,6 +29,7 @@ func TestAdvertiseWithWildcardListener(t *testing.T) {
 }
 
 func TestChooseAddress(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		v4, v6 string
 		addrs  []string

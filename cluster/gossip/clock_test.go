@@ -9,6 +9,7 @@ import (
 )
 
 func TestMedianClockOffset(t *testing.T) {
+	t.Parallel()
 	const m = time.Minute
 	for _, test := range []struct {
 		ahead []time.Duration
@@ -36,6 +37,7 @@ func TestMedianClockOffset(t *testing.T) {
 }
 
 func TestClockLag(t *testing.T) {
+	t.Parallel()
 	tc := &testCluster{t: t}
 	others := []*Gossip{tc.start("a", nil), tc.start("b", nil)}
 	c := DefaultConfig()

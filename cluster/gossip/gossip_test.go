@@ -3,6 +3,7 @@ package gossip
 import (
 	"bytes"
 	"context"
+	"flag"
 	"fmt"
 	"io"
 	"log/slog"
@@ -25,6 +26,11 @@ import (
 
 // An in-flight memberlist probe can outlive Shutdown by up to 10 s.
 func TestMain(m *testing.M) {
+	// The tests spend much of their time waiting for gossip, so run more of them than there are CPUs.
+	// The command line is parsed later and takes precedence.
+	if err := flag.Set("test.parallel", "16"); err != nil {
+		panic(err)
+	}
 	leaks.Main(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
 
@@ -158,6 +164,7 @@ func TestUnreachableAndLeft(t *testing.T) {
 }
 
 func TestLeaveBroadcastsOnce(t *testing.T) {
+	t.Parallel()
 	tc := &testCluster{t: t}
 	a := tc.start("a", nil)
 	for range 3 {
@@ -195,6 +202,7 @@ func TestSyncRepairsMissedLeave(t *testing.T) {
 
 // A restarted process replaces its predecessor immediately, even with a new address and a lower generation.
 func TestRestartReplacesPredecessor(t *testing.T) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("waits for the old process to be declared dead")
 	}
@@ -216,6 +224,7 @@ func TestRestartReplacesPredecessor(t *testing.T) {
 
 // Two partitions merge through a member that can reach both.
 func TestRejoin(t *testing.T) {
+	t.Parallel()
 	tc := &testCluster{t: t}
 	a := tc.start("a", nil)
 	seed := tc.seed
@@ -231,6 +240,7 @@ func TestRejoin(t *testing.T) {
 
 // A seed that accepts connections but never responds must not delay joining the other seeds.
 func TestJoinConcurrently(t *testing.T) {
+	t.Parallel()
 	const numSeeds = 3
 	calls, done, wg := make(chan int), make(chan struct{}), sync.WaitGroup{}
 	hangingSeed := func() string {
@@ -302,6 +312,7 @@ func TestIncompatiblePeersIgnored(t *testing.T) {
 }
 
 func TestConfigValidate(t *testing.T) {
+	t.Parallel()
 	good := func() Config {
 		c := DefaultConfig()
 		c.Self.Name, c.Listen = "a", "127.0.0.1:0"
@@ -428,6 +439,7 @@ func FuzzDecodeLeaveRecords(f *testing.F) {
 }
 
 func TestInvalidMetadata(t *testing.T) {
+	t.Parallel()
 	tc := &testCluster{t: t}
 	a := tc.start("a", nil)
 	for _, meta := range [][]byte{nil, {1}, bytes.Repeat([]byte{7}, 400), (&Meta{Name: "b"}).encode(nil)} {

@@ -8,6 +8,7 @@ import (
 )
 
 func TestServingProcessKeepsItsName(t *testing.T) {
+	t.Parallel()
 	serving := &Meta{State: Active, generation: 2, Started: time.Unix(2, 0)}
 	earlier := &Meta{State: Starting, generation: 1, Started: time.Unix(1, 0)}
 	require.True(t, serving.precedes(earlier))

@@ -66,6 +66,7 @@ func TestReplayWithOtherVersion(t *testing.T) {
 }
 
 func TestStreamsNeedClientCertificate(t *testing.T) {
+	t.Parallel()
 	a := (&testCluster{t: t}).start("a", withSecrets(t, randomSecret()))
 	conn, err := tls.Dial("tcp", a.Address(), &tls.Config{InsecureSkipVerify: true})
 	require.NoError(t, err)

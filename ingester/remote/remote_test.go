@@ -210,7 +210,11 @@ func oneSample(t int64, v float64) *series.Batch {
 // Local and gRPC appends of the same batches must produce the same per-sample results and stored data. Periodic
 // restarts invalidate the cached references.
 func TestRemoteAppendMatchesLocal(t *testing.T) {
-	for seed := range uint64(3) {
+	seeds := uint64(3)
+	if testing.Short() {
+		seeds = 1
+	}
+	for seed := range seeds {
 		direct, remote := newIngester(t), newIngester(t)
 		writers := []*testWriter{
 			{ingester: direct, appender: direct, refs: map[string]series.Ref{}},

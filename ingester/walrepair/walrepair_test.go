@@ -83,6 +83,7 @@ func options(compr compression.Type) *tsdb.Options {
 	o.WALCompression = compr
 	o.OutOfOrderTimeWindow = 24 * 3600 * 1000
 	o.NoLockfile = true
+	o.StripeSize = 16                     // The default takes longer to allocate than the WAL to replay.
 	o.MinBlockDuration = 24 * 3600 * 1000 // Prevent head compaction.
 	o.MaxBlockDuration = 24 * 3600 * 1000
 	return o
@@ -282,6 +283,7 @@ func countCorruptions(rep Report) (n int) {
 }
 
 func TestRepair(t *testing.T) {
+	t.Parallel()
 	const samplesPerRecord = nSeries
 	tests := []struct {
 		name    string
@@ -541,6 +543,7 @@ func withCheckpoint(t *testing.T, base string) string {
 }
 
 func TestRepairCheckpoint(t *testing.T) {
+	t.Parallel()
 	base, want := writeTSDB(t, compression.Snappy)
 	base = withCheckpoint(t, base)
 	if lost := readTSDB(t, copyDir(t, base)).missing(t, want).count(); lost != 0 {
@@ -634,6 +637,7 @@ func appendOne(t *testing.T, dir, name string) string {
 
 // If the newest series record is lost but its samples survive, a new series must not inherit them.
 func TestLostSeriesRefsNotReused(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	db, err := tsdb.Open(dir, nil, nil, options(compression.None), nil)
 	if err != nil {
@@ -683,6 +687,7 @@ func TestLostSeriesRefsNotReused(t *testing.T) {
 
 // Checkpointing must work after a repair. If corruption remained, the WAL would never be truncated and fill the disk.
 func TestWALTruncationAfterRepair(t *testing.T) {
+	t.Parallel()
 	dir, want := writeTSDB(t, compression.Snappy)
 	s := segments(t, filepath.Join(dir, "wal"))
 	frameOff, n := frameAt(t, s[1], pageSize/2)
@@ -743,6 +748,7 @@ func counter(t *testing.T, reg *prometheus.Registry, name string) float64 {
 
 // Repair leaves corrupt head chunk files to the TSDB, which rebuilds their in-order samples from the WAL.
 func TestRepairIgnoresHeadChunks(t *testing.T) {
+	t.Parallel()
 	base, want := writeTSDB(t, compression.Snappy)
 	db, err := tsdb.Open(base, nil, nil, options(compression.Snappy), nil)
 	if err != nil {
@@ -788,6 +794,7 @@ func TestRepairIgnoresHeadChunks(t *testing.T) {
 }
 
 func TestQuarantineLimit(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	path := filepath.Join(dir, "wal", "00000000")
 	if err := os.MkdirAll(filepath.Dir(path), 0o777); err != nil {
@@ -824,6 +831,7 @@ func rawFrame(t *testing.T, rec []byte) []byte {
 }
 
 func TestRepairUndecodableRecords(t *testing.T) {
+	t.Parallel()
 	huge := binary.AppendUvarint([]byte{byte(record.Series), 0, 0, 0, 0, 0, 0, 0, 1}, 1<<62)
 	tests := []struct {
 		name      string
@@ -858,6 +866,7 @@ func TestRepairUndecodableRecords(t *testing.T) {
 }
 
 func TestRepairSegmentGapTooLarge(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	if err := os.MkdirAll(filepath.Join(dir, "wal"), 0o777); err != nil {
 		t.Fatal(err)
@@ -874,6 +883,7 @@ func TestRepairSegmentGapTooLarge(t *testing.T) {
 }
 
 func TestRepairMissingDir(t *testing.T) {
+	t.Parallel()
 	rep := mustRepair(t, filepath.Join(t.TempDir(), "no such tenant"))
 	if rep.segments != 0 || len(rep.Faults) != 0 {
 		t.Fatalf("report = %+v; want an empty one", rep)
@@ -882,6 +892,7 @@ func TestRepairMissingDir(t *testing.T) {
 
 // The caller must be able to record data loss before the repair removes the evidence.
 func TestBeforeRepairCallback(t *testing.T) {
+	t.Parallel()
 	base, _ := writeTSDB(t, compression.Snappy)
 	s := segments(t, filepath.Join(base, "wal"))
 	for _, path := range s[1:3] {
@@ -925,6 +936,7 @@ func TestBeforeRepairCallback(t *testing.T) {
 }
 
 func TestRepairCanceled(t *testing.T) {
+	t.Parallel()
 	base, _ := writeTSDB(t, compression.Snappy)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -934,6 +946,7 @@ func TestRepairCanceled(t *testing.T) {
 }
 
 func TestRepairLogFields(t *testing.T) {
+	t.Parallel()
 	base, _ := writeTSDB(t, compression.Snappy)
 	s := segments(t, filepath.Join(base, "wal"))
 	frameOff, n := frameAt(t, s[2], pageSize/2)
@@ -1100,6 +1113,7 @@ func flipBytes(t *testing.T, dir string, flips []byte) map[[2]int]bool {
 }
 
 func TestRepairRandomCorruption(t *testing.T) {
+	t.Parallel()
 	base := t.TempDir()
 	dir := filepath.Join(base, "wal")
 	records := writeRecords(t, dir, 120, compression.Snappy)
