@@ -144,8 +144,6 @@ type appendRequest struct {
 	ref       storage.SeriesRef
 	lset      labels.Labels
 	sampleIdx int
-	last      sample // The last stored sample, if hasLast is set.
-	hasLast   bool
 }
 
 // batchAppender runs an appendRequest. Instances are pooled for the sake of their buffers.
@@ -433,11 +431,26 @@ func (a *batchAppender) appendFloats(e *series.Entry) error {
 	if !slices.IsSortedFunc(samples, byTime) {
 		slices.SortStableFunc(samples, byTime) // Stable, so that the first of several duplicates wins.
 	}
-	a.hasLast = false
+	last, stored := series.Sample{}, false // The previous sample, and whether it was stored.
 	for k, s := range samples {
 		a.sampleIdx = k
-		if err := a.appendNext(sample{st: s.ST, t: s.T, v: s.V}, &a.res.Samples); err != nil {
+		if stored && s.T == last.T {
+			// TSDB detects duplicates only among committed samples.
+			if math.Float64bits(s.V) == math.Float64bits(last.V) {
+				a.res.Samples++
+			} else {
+				a.rejectConflict(s.T, formatValue(last.V, nil, nil), formatValue(s.V, nil, nil))
+			}
+			continue
+		}
+		var err error
+		if stored, err = a.appendSample(s.ST, s.T, s.V, nil, nil); err != nil {
 			return err
+		}
+		last = s
+		if stored {
+			a.res.Samples++
+			a.written.add(s.T)
 		}
 	}
 	return nil
@@ -454,63 +467,63 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 		}
 	}
 	slices.SortStableFunc(samples, func(a, b series.Histogram) int { return cmp.Compare(a.T, b.T) })
-	a.hasLast = false
+	var last *series.Histogram // The previous sample, if it was stored.
 	for k := range samples {
 		s := &samples[k]
 		a.sampleIdx = e.Samples.Len() + k
-		err := a.head.limiter.checkHistogramMemory(s)
-		if err != nil {
-			err = a.handleAppendErr(s.T, err)
-		} else {
-			err = a.appendNext(sample{st: s.ST, t: s.T, h: s.H, fh: s.FH}, &a.res.Histograms)
+		if last != nil && s.T == last.T {
+			if (sample{h: last.H, fh: last.FH}).equal(0, s.H, s.FH) {
+				a.res.Histograms++
+			} else {
+				a.rejectConflict(s.T, formatValue(0, last.H, last.FH), formatValue(0, s.H, s.FH))
+			}
+			continue
 		}
+		if err := a.head.limiter.checkHistogramMemory(s); err != nil {
+			if err := a.handleAppendErr(s.T, err); err != nil {
+				return err
+			}
+			continue
+		}
+		stored, err := a.appendSample(s.ST, s.T, 0, s.H, s.FH)
 		if err != nil {
 			return err
+		}
+		last = nil
+		if stored {
+			a.res.Histograms++
+			a.written.add(s.T)
+			last = s
 		}
 	}
 	return nil
 }
 
-// appendNext appends the next of a series' sorted samples, and increments count if it is now stored.
-func (a *batchAppender) appendNext(s sample, count *int) error {
-	if a.hasLast && s.t == a.last.t { // TSDB detects duplicates only among committed samples.
-		if a.checkDuplicate(a.last, s) {
-			*count++
-		}
-		return nil
-	}
-	stored, err := a.appendSample(s)
-	if stored {
-		*count++
-		a.written.add(s.t)
-		a.last, a.hasLast = s, true
-	}
-	return err
-}
-
 // storeSample appends one float or histogram sample, and reports whether it is now stored. An out-of-order sample is
 // first checked against the stored ones, because TSDB would silently accept a second value for a timestamp.
-func (a *batchAppender) storeSample(s sample) (stored bool, err error) {
-	if threshold, ok := zeroThreshold(s.h, s.fh); !ok {
+func (a *batchAppender) storeSample(
+	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+) (stored bool, err error) {
+	if threshold, ok := zeroThreshold(h, fh); !ok {
 		a.reject(series.ReasonInvalidHistogram, func() string {
-			return fmt.Sprintf("native histogram at %s: invalid zero threshold %v", formatTime(s.t), threshold)
+			return fmt.Sprintf("native histogram at %s: invalid zero threshold %v", formatTime(at), threshold)
 		})
 		return false, nil
 	}
-	err = a.tryAppend(s, true)
+	err = a.tryAppend(st, at, v, h, fh, true)
 	switch {
 	case err == nil:
 		return true, nil
-	case errors.Is(err, errMaybeEvicted) && s.t >= a.head.minInOrderTime():
-		return a.appendIfAbsent(s, false)
+	case errors.Is(err, errMaybeEvicted) && at >= a.head.minInOrderTime():
+		return a.appendIfAbsent(st, at, v, h, fh, false)
 	case errors.Is(err, errMaybeEvicted), errors.Is(err, storage.ErrOutOfOrderSample):
-		return a.appendOOO(s)
-	case value.IsStaleNaN(s.v) && errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
+		return a.appendOOO(st, at, v, h, fh)
+	case value.IsStaleNaN(v) && errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
 		// The staleness marker of a histogram series is sent as a float but stored as a histogram, so TSDB does not
 		// recognize a resend.
-		return a.appendOOO(s)
+		return a.appendOOO(st, at, v, h, fh)
 	}
-	return false, a.handleAppendErr(s.t, err)
+	return false, a.handleAppendErr(at, err)
 }
 
 // zeroThreshold returns a histogram's zero threshold and whether it is valid. Prometheus does not validate it, and
@@ -526,27 +539,29 @@ func zeroThreshold(h *histogram.Histogram, fh *histogram.FloatHistogram) (thresh
 }
 
 // tryAppend calls the TSDB appender. If the referenced series has been garbage collected, it retries with labels.
-func (a *batchAppender) tryAppend(s sample, inOrder bool) error {
-	if inOrder && a.head.eviction.maybeEvicted(a.ref, s.t) {
+func (a *batchAppender) tryAppend(
+	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, inOrder bool,
+) error {
+	if inOrder && a.head.eviction.maybeEvicted(a.ref, at) {
 		return errMaybeEvicted
 	}
 	opts := storage.AOptions{RejectOutOfOrder: inOrder}
-	ref, err := a.app.Append(a.ref, a.lset, s.st, s.t, s.v, s.h, s.fh, opts)
+	ref, err := a.app.Append(a.ref, a.lset, st, at, v, h, fh, opts)
 	if err != nil && a.lset.IsEmpty() && errors.Is(err, tsdb.ErrInvalidSample) {
 		if err := a.resolveByLabels(); err != nil {
 			return err
 		}
-		if inOrder && a.head.eviction.maybeEvicted(a.ref, s.t) {
+		if inOrder && a.head.eviction.maybeEvicted(a.ref, at) {
 			return errMaybeEvicted
 		}
-		ref, err = a.app.Append(a.ref, a.lset, s.st, s.t, s.v, s.h, s.fh, opts)
+		ref, err = a.app.Append(a.ref, a.lset, st, at, v, h, fh, opts)
 	}
 	if err == nil {
 		if a.ref == 0 {
 			a.head.eviction.trackNewSeries(ref)
 		}
 		a.ref = ref
-		a.minTime = min(a.minTime, s.t)
+		a.minTime = min(a.minTime, at)
 	}
 	return err
 }
@@ -556,17 +571,21 @@ func (a *batchAppender) tryAppend(s sample, inOrder bool) error {
 var errMaybeEvicted = errors.New("sample may already exist in a block")
 
 // appendOOO appends a sample that is not newer than the latest sample of its series, or is older than minInOrderTime.
-func (a *batchAppender) appendOOO(s sample) (stored bool, err error) {
-	if s.t < a.head.minOOOTime(a.now) {
-		a.rejectOutsideWindow(s.t)
+func (a *batchAppender) appendOOO(
+	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+) (stored bool, err error) {
+	if at < a.head.minOOOTime(a.now) {
+		a.rejectOutsideWindow(at)
 		return false, nil
 	}
-	return a.appendIfAbsent(s, true)
+	return a.appendIfAbsent(st, at, v, h, fh, true)
 }
 
 // appendIfAbsent appends a sample unless the head or a local block has one with the same timestamp. An identical sample
 // counts as stored, and a different one is a conflict. late is set if the sample is known to be out of order.
-func (a *batchAppender) appendIfAbsent(s sample, late bool) (stored bool, err error) {
+func (a *batchAppender) appendIfAbsent(
+	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, late bool,
+) (stored bool, err error) {
 	if !a.holdsCreateMu { // Do not hold up other requests while waiting.
 		if err := a.finder.wait(a.ctx); err != nil {
 			return false, err
@@ -578,25 +597,25 @@ func (a *batchAppender) appendIfAbsent(s sample, late bool) (stored bool, err er
 		return false, err
 	}
 	free := a.head.lookups.gaps[a.ref]
-	if !free.contains(s.t) {
+	if !free.contains(at) {
 		// The rejected in-order append may have created the series, or the caller's cached reference may be outdated.
 		if a.ref == 0 || a.lset.IsEmpty() {
 			if err := a.resolveByLabels(); err != nil {
 				return false, err
 			}
 		}
-		if rule := a.head.expiredBy(a.lset, s.t, a.now); rule != nil {
-			a.rejectExpired(s.t, rule)
+		if rule := a.head.expiredBy(a.lset, at, a.now); rule != nil {
+			a.rejectExpired(at, rule)
 			return false, nil
 		}
-		next, err := a.findNext(s.t)
+		next, err := a.findNext(at)
 		if err != nil {
 			return false, err
 		}
-		if next.found && next.first.t == s.t {
-			return a.checkDuplicate(next.first, s), nil
+		if next.found && next.first.t == at {
+			return a.checkDuplicate(next.first, v, h, fh), nil
 		}
-		free = timeRange{s.t, next.first.t}
+		free = timeRange{at, next.first.t}
 		if !next.found { // In-order samples do not update the gap, so it must end where they can begin.
 			free.to = min(free.to, a.head.minInOrderTime())
 		}
@@ -604,12 +623,12 @@ func (a *batchAppender) appendIfAbsent(s sample, late bool) (stored bool, err er
 	if late && !a.admitOOO() {
 		return false, nil
 	}
-	if err := a.tryAppend(s, false); err != nil {
-		return false, a.handleAppendErr(s.t, err)
+	if err := a.tryAppend(st, at, v, h, fh, false); err != nil {
+		return false, a.handleAppendErr(at, err)
 	}
-	a.head.lookups.recordSample(a.ref, s.t, free)
+	a.head.lookups.recordSample(a.ref, at, free)
 	if late {
-		a.ooo.Add(oneSampleAt(s.t))
+		a.ooo.Add(oneSampleAt(at))
 		a.head.ing.metrics.oooSamples.Inc()
 	}
 	return true, nil
@@ -630,14 +649,14 @@ func (a *batchAppender) findNext(at int64) (search, error) {
 	return next, nil
 }
 
-// checkDuplicate reports whether s has the same value as old, which has the same timestamp, and rejects it if not.
-func (a *batchAppender) checkDuplicate(old, s sample) bool {
-	if old.equal(s) {
+// checkDuplicate reports whether old has the given value, and rejects the current sample if not.
+func (a *batchAppender) checkDuplicate(
+	old sample, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+) bool {
+	if old.equal(v, h, fh) {
 		return true
 	}
-	a.reject(series.ReasonConflict, func() string {
-		return fmt.Sprintf("duplicate sample for timestamp %s: stored value %s, new value %s", formatTime(s.t), old, s)
-	})
+	a.rejectConflict(old.t, old.String(), formatValue(v, h, fh))
 	return false
 }
 
@@ -711,6 +730,13 @@ func (a *batchAppender) rejectExpired(at int64, rule *retention.Rule) {
 	a.head.tenant.tooOld.add(at, a.now)
 	a.reject(series.ReasonTooOld, func() string {
 		return fmt.Sprintf("timestamp %s is past the raw retention of rule %s", formatTime(at), rule.Text)
+	})
+}
+
+func (a *batchAppender) rejectConflict(at int64, old, sent string) {
+	a.reject(series.ReasonConflict, func() string {
+		return fmt.Sprintf("duplicate sample for timestamp %s: stored value %s, new value %s",
+			formatTime(at), old, sent)
 	})
 }
 

@@ -18,43 +18,42 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/index"
-
-	"github.com/varvedb/varve/pkg/series"
 )
 
-// sample is a float or histogram sample.
+// sample is a stored float or histogram sample.
 type sample struct {
-	st int64 // The start timestamp, or 0. It is not read back from the TSDB.
 	t  int64
 	v  float64
 	h  *histogram.Histogram
 	fh *histogram.FloatHistogram
 }
 
-// equal reports whether the stored sample s has the value of o. Floats are compared bitwise, so NaN equals itself and 0
-// differs from -0.
-func (s sample) equal(o sample) bool {
+// equal reports whether s has the given value. Floats are compared bitwise, so NaN equals itself and 0 differs from -0.
+func (s sample) equal(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) bool {
 	switch {
-	case o.h != nil:
-		return s.h != nil && s.h.Equals(o.h)
-	case o.fh != nil:
-		return s.fh != nil && s.fh.Equals(o.fh)
-	case s.h != nil || s.fh != nil:
-		return value.IsStaleNaN(o.v) && series.IsStale(0, s.h, s.fh) // Staleness markers are sent as floats.
+	case s.h != nil && h == nil && fh == nil:
+		return value.IsStaleNaN(v) && value.IsStaleNaN(s.h.Sum) // Staleness markers are sent as floats.
+	case s.fh != nil && h == nil && fh == nil:
+		return value.IsStaleNaN(v) && value.IsStaleNaN(s.fh.Sum)
+	case s.h != nil:
+		return h != nil && s.h.Equals(h)
+	case s.fh != nil:
+		return fh != nil && s.fh.Equals(fh)
 	default:
-		return math.Float64bits(s.v) == math.Float64bits(o.v)
+		return h == nil && fh == nil && math.Float64bits(s.v) == math.Float64bits(v)
 	}
 }
 
-// String formats the value.
-func (s sample) String() string {
+func (s sample) String() string { return formatValue(s.v, s.h, s.fh) }
+
+func formatValue(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) string {
 	switch {
-	case s.h != nil:
-		return fmt.Sprintf("histogram(count %d, sum %v)", s.h.Count, s.h.Sum)
-	case s.fh != nil:
-		return fmt.Sprintf("histogram(count %v, sum %v)", s.fh.Count, s.fh.Sum)
+	case h != nil:
+		return fmt.Sprintf("histogram(count %d, sum %v)", h.Count, h.Sum)
+	case fh != nil:
+		return fmt.Sprintf("histogram(count %v, sum %v)", fh.Count, fh.Sum)
 	default:
-		return strconv.FormatFloat(s.v, 'g', -1, 64)
+		return strconv.FormatFloat(v, 'g', -1, 64)
 	}
 }
 

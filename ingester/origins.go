@@ -4,6 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -102,19 +103,21 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 
 // appendSample appends one float or histogram sample unless it collides with another origin, and reports whether it
 // counts as stored.
-func (a *batchAppender) appendSample(s sample) (stored bool, err error) {
+func (a *batchAppender) appendSample(
+	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+) (stored bool, err error) {
 	origins := &a.head.origins
 	if a.origin == 0 && origins.n.Load() == 0 {
-		return a.storeSample(s)
+		return a.storeSample(st, at, v, h, fh)
 	}
-	state, stale := origins.get(a.ref), series.IsStale(s.v, s.h, s.fh)
+	state, stale := origins.get(a.ref), series.IsStale(v, h, fh)
 	if state == nil {
-		if stored, err = a.storeSample(s); stored && a.origin != 0 && a.ref != 0 {
-			origins.add(a.ref, a.origin, s.t, stale)
+		if stored, err = a.storeSample(st, at, v, h, fh); stored && a.origin != 0 && a.ref != 0 {
+			origins.add(a.ref, a.origin, at, stale)
 		}
 		return stored, err
 	}
-	switch state.admit(a.origin, s.t, stale) {
+	switch state.admit(a.origin, at, stale) {
 	case originIgnored:
 		return true, nil
 	case originCollides:
@@ -124,5 +127,5 @@ func (a *batchAppender) appendSample(s sample) (stored bool, err error) {
 		})
 		return false, nil
 	}
-	return a.storeSample(s)
+	return a.storeSample(st, at, v, h, fh)
 }
