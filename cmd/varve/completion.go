@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"io"
+	"os"
 
 	"github.com/posener/complete"
 	"github.com/willabides/kongplete"
@@ -34,6 +35,9 @@ func (c *completionCmd) Run(e env) error {
 // completeCommandLine prints the completions for $COMP_LINE, which the shell sets when the user presses Tab. It
 // returns false if the variable is not set.
 func completeCommandLine(stdout io.Writer) (bool, error) {
+	if os.Getenv("COMP_LINE") == "" {
+		return false, nil
+	}
 	cmd, err := kongplete.Command(newParser(&cli{}))
 	if err != nil {
 		return false, err
