@@ -46,6 +46,7 @@ func queryDuckDB(t *testing.T, bucket, query string) (rows []map[string]any) {
 // TestAnalytics checks that the SQL and PromQL versions of each example in docs/guides/analytics.md agree. The bucket
 // holds three days of deduplicated fleet data.
 func TestAnalytics(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	toolPath(t, "duckdb")
 	const days = 3

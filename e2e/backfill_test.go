@@ -14,6 +14,7 @@ import (
 // TestBackfillTwoMonths writes two months of samples to an empty store as fast as possible, followed by a current
 // sample. Varve is killed periodically while it cuts blocks, and must always return every sample exactly once.
 func TestBackfillTwoMonths(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	const days, numSeries = 60, 5
 	dir := t.TempDir()

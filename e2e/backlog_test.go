@@ -28,6 +28,7 @@ func TestBacklogOfPrometheus(t *testing.T) {
 		checkBacklog(t, binary, varve, varve)
 	})
 	t.Run("cluster", func(t *testing.T) {
+		skipIfShort(t)
 		distributor, querier := newCluster(t).startDefault()
 		checkBacklog(t, binary, distributor.server, querier.server)
 	})

@@ -22,6 +22,7 @@ import (
 func TestBlockUpload(t *testing.T) {
 	t.Parallel()
 	t.Run("filesystem", func(t *testing.T) {
+		skipIfShort(t)
 		dir := t.TempDir()
 		bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 		require.NoError(t, err)

@@ -13,6 +13,7 @@ import (
 // TestClusterBackfillsRules replaces a day through one querier and reads it from another. While an ingester is down, it
 // may hold old results, so nothing is replaced.
 func TestClusterBackfillsRules(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	_, reader := c.startDefault()

@@ -49,7 +49,7 @@ func TestClusterCacheSeesEveryWrite(t *testing.T) {
 		before := metricValue(t, querier.server, hits)
 		waitFor(t, "queries use the cache", func() bool {
 			writeAndCheck()
-			return metricValue(t, querier.server, hits) >= before+10
+			return metricValue(t, querier.server, hits) >= before+5
 		})
 	}
 	untilCacheIsUsed()

@@ -14,8 +14,10 @@ import (
 // retryable error: senders would drop the samples on a 4xx, although other distributors can accept them.
 func TestClusterClockSkew(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t)
-	distributor, querier := c.startDefault()
+	c := newCluster(t, "--replication-factor=1")
+	c.start("ingester", "ingester")
+	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
+	c.waitSettled(1)
 	skewed := c.start("skewed", "distributor", "--clock-skew=-15m")
 	now := time.Now()
 	e := remotewrite.NewEncoder(remotewrite.Protocol2)

@@ -16,6 +16,7 @@ import (
 // The compactor merges two days of blocks from two ingesters and deletes the originals. Query results must not
 // change. The compactor is killed partway through and restarted.
 func TestClusterCompactsReplicas(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--replication-factor=2", "--query.timeout=5s",
 		"--compactor.interval=100ms", "--compactor.wait-period=1s", "--compactor.deletion-delay=1s")

@@ -10,6 +10,7 @@ import (
 // If an ingester's disk stays full, its slots (shards of the series) are reassigned to other ingesters, so that the
 // cluster can tolerate another failure.
 func TestClusterReassignsSlotsOfFullDisk(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	for i := range 4 {

@@ -23,6 +23,7 @@ import (
 // A cluster on S3 downsamples imported data and compacts it into a monthly block. A querier whose retention rules leave
 // only that block must return the same results as one that reads raw samples.
 func TestClusterQueriesMonthlyBlock(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	s3 := blocktest.NewS3(t)
 	c := newCluster(t, "--replication-factor=1", "--compactor.interval=200ms", "--compactor.wait-period=1s",

@@ -90,6 +90,7 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 // By the time a restarted ingester reports ready, the distributor must see it as active. Otherwise a rolling restart
 // gated on readiness could leave two ingesters unavailable and fail writes.
 func TestClusterReadinessGatesNextRestart(t *testing.T) {
+	skipIfShort(t)
 	c := newCluster(t)
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)
@@ -121,6 +122,7 @@ func TestClusterReadinessGatesNextRestart(t *testing.T) {
 // Kubernetes may start each ingester only after the previous one is ready. After a full outage, the first ingester must
 // therefore become ready without any peers, even with an empty disk.
 func TestClusterSequentialStartup(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	distributor, querier := c.startDefault()
@@ -144,6 +146,7 @@ func TestClusterSequentialStartup(t *testing.T) {
 // If the leave request has wait=true, the ingester keeps running after it has left the cluster. If it exited,
 // Kubernetes would restart it and it would rejoin. Its status reports when it is safe to stop.
 func TestClusterLeaveWaitsForSignal(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	distributor, querier := c.startDefault()
@@ -170,6 +173,7 @@ func TestClusterLeaveWaitsForSignal(t *testing.T) {
 // Leaving removes its entry from the ingester registry in the bucket, which is how queriers know about the loss. They
 // could then skip the only ingester that still has some of the samples, and return incomplete results.
 func TestClusterLeaveWaitsForRecovery(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	for i := range 4 {

@@ -51,6 +51,7 @@ func (s *sender) write(from, to int) (rejected int, text string) {
 // The series limit applies to the whole cluster, however many ingesters there are. When an ingester joins, existing
 // series and new series within the limit are still accepted, and new series above it are rejected.
 func TestClusterSeriesLimit(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	for _, rf := range []int{1, 3} {
 		t.Run(fmt.Sprintf("replication factor %d", rf), func(t *testing.T) {
@@ -119,6 +120,7 @@ func TestClusterSeriesLimit(t *testing.T) {
 
 // A tenant's rate limit is divided among the active distributors.
 func TestClusterRateLimit(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--replication-factor=1", "--limits.ingestion-rate=100", "--limits.ingestion-burst-size=100")
 	c.start("ingester-0", "ingester")

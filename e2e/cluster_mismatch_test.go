@@ -14,6 +14,7 @@ import (
 // A node that uses a different bucket, or cannot find the cluster that owns its bucket, reports why it is not ready and
 // does not join. The other members must not depend on it after it is gone.
 func TestClusterRejectsMisconfiguredMembers(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	distributor, querier := c.startDefault()
@@ -52,6 +53,7 @@ func TestClusterRejectsMisconfiguredMembers(t *testing.T) {
 // A process that joins with the name of a running ingester is rejected, however else it differs, and the ingester is
 // not affected. It is the only replica, so every request depends on it.
 func TestClusterRejectsNamesakes(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c, l := newCluster(t, "--replication-factor=1"), newLedger(t, 4)
 	ingester, front := c.start("ingester-0", "ingester"), c.start("front", "distributor,querier")
@@ -87,6 +89,7 @@ func TestClusterRejectsNamesakes(t *testing.T) {
 // A process may take the name of an ingester that does not respond. If that ingester returns, it keeps the name, but
 // has data loss because it missed the writes that the other process acknowledged.
 func TestClusterNameConflictAfterPause(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
 	distributor, querier := c.startDefault()

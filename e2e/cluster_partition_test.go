@@ -52,6 +52,7 @@ func (c *cluster) blockableBucket() (flag string, block, unblock func()) {
 // For the same reason, while the two ingesters cannot reach the bucket to register their new slots, they must accept
 // writes only for the slots that they registered earlier.
 func TestClusterNetworkPartition(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	c.net = newNetwork(t)

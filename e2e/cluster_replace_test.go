@@ -13,6 +13,7 @@ import (
 // All ingesters are replaced one by one while holding three days of samples, with compaction disabled. Live writes must
 // succeed and query results must be complete throughout.
 func TestClusterReplaceIngestersWithoutCompactor(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--compactor.interval=1000h")
 	distributor, querier := c.startDefault()

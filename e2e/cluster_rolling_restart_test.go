@@ -105,6 +105,7 @@ func (b *balancer) rewrite(r *httputil.ProxyRequest) {
 // Every process is restarted in turn, as described in docs/guides/cluster.md, under continuous writes and queries. No
 // request may fail, and results must be complete for data both on ingesters and in the bucket.
 func TestClusterRollingRestart(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	for name, roles := range map[string][]string{
 		"separate roles": {

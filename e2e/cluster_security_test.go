@@ -106,6 +106,7 @@ func (a *authority) flags(p keyPair) []string {
 // The cluster works with its own certificates. A node without a certificate from the cluster's CA, or one that does not
 // trust the CA, must fail requests with an explanatory error instead of dropping data silently.
 func TestClusterOwnCertificates(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c, l := newCluster(t, "--replication-factor=1"), newLedger(t, 4)
 	ca, otherCA := newAuthority(t, "trusted"), newAuthority(t, "untrusted")
@@ -147,6 +148,7 @@ func TestClusterOwnCertificates(t *testing.T) {
 
 // The secret is rotated in three rolling restarts, after each step of which all members work together.
 func TestClusterSecretRotation(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c, l := newCluster(t, "--replication-factor=1"), newLedger(t, 4)
 	ingester, front := c.start("ingester-0", "ingester"), c.start("front", "distributor,querier")

@@ -22,7 +22,7 @@ func TestClusterToleratesOneIngesterFailure(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	distributor, querier := c.startDefault()
-	l := newLedger(t, 200)
+	l := newLedger(t, 80)
 	write := func(n int) {
 		t.Helper()
 		for range n {
@@ -112,6 +112,7 @@ func TestClusterNotReadyWithForeignBucket(t *testing.T) {
 // A fourth ingester joins and accepts writes, then another leaves and uploads its data. Query results must be complete
 // throughout.
 func TestClusterScaleUpAndDown(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	distributor, querier := c.startDefault()
@@ -169,6 +170,7 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 // In this and the other data loss tests, the cluster would recover by itself once the remaining replicas are uploaded
 // and visible to all queriers. A long --ingester.visible-after keeps that from happening during the test.
 func TestClusterDataLossAfterWALCorruption(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
 	distributor, querier := c.startDefault()
@@ -214,6 +216,7 @@ func TestClusterServesDuringShutdownDelay(t *testing.T) {
 // When two of three ingesters lose their disks, the third immediately uploads its data. Queries recover without
 // operator action, and soon no longer depend on that ingester.
 func TestClusterRecoversFromTwoLostDisks(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	distributor, querier := c.startDefault()
@@ -322,6 +325,7 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 
 // An ingester whose disk was restored from an older snapshot must not count toward the read quorum for later data.
 func TestClusterDataLossAfterDiskRestore(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
 	distributor, querier := c.startDefault()

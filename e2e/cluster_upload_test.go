@@ -48,6 +48,7 @@ config:
 // While blocks are cut, uploaded and removed from the ingesters' disks, every querier must return each sample exactly
 // once.
 func TestClusterQueriesDuringUploads(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--replication-factor=2", "--ingester.out-of-order-time-window=3h")
 	c.useS3(nil)

@@ -39,6 +39,7 @@ func (c *cluster) waitWatermarks(upTo time.Time) {
 // has never seen them. Queries for samples that may not be in the bucket must fail. That includes a sample that is
 // written late, with a timestamp below the watermarks at that time.
 func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--ingester.idle-timeout=1s")
 	distributor, querier := c.startDefault()

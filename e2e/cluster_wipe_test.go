@@ -45,6 +45,7 @@ func (c *cluster) wipe() {
 
 // TestClusterAllDisksWiped follows "All disks are lost" in docs/guides/runbook.md.
 func TestClusterAllDisksWiped(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--ingester.visible-after=1h") // Readiness must not wait for this.
 	c.useS3(nil)
@@ -81,6 +82,7 @@ func TestClusterAllDisksWiped(t *testing.T) {
 
 // If the new ingesters have other names, forgetting the old ones has the same effect.
 func TestClusterAllIngestersForgotten(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t)
 	distributor, _ := c.startDefault()
@@ -104,6 +106,7 @@ func TestClusterAllIngestersForgotten(t *testing.T) {
 
 // Members whose bucket has worked restart and take writes during an outage. A new one is not ready until it ends.
 func TestClusterRestartDuringBucketOutage(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	var down atomic.Bool
 	c := newCluster(t)

@@ -14,6 +14,7 @@ import (
 // With six ingesters in three zones and a custom node label, a query for one GPU node reads only the ingesters that own
 // the node's slot (shard), and the cluster tolerates the loss of a whole zone.
 func TestClusterZones(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	c := newCluster(t, "--slots.node-labels=machine,node")
 	for i := range 6 {

@@ -22,6 +22,7 @@ import (
 // TestScansOfCompactedBlocks writes samples from three days ago until now, and checks that query results do not
 // change when compaction lets scans read the blocks directly, or after a restart.
 func TestScansOfCompactedBlocks(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	t.Run("filesystem", func(t *testing.T) { testCompactedScans(t) })
 	t.Run("S3", func(t *testing.T) {

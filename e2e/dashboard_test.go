@@ -141,6 +141,7 @@ func backfillModel(t *testing.T, s *server, tenant string, at time.Time) {
 
 // TestDashboards opens the dashboards on the last hours of the demo, and compares them with the simulator's truth.
 func TestDashboards(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	dir, end := t.TempDir(), time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
 	cfg := demo.Scenario{Start: end}.Config()
@@ -225,6 +226,9 @@ func TestDashboardsOnExporterPages(t *testing.T) {
 	varve, end := startVarve(t, t.TempDir(), "--gpu.model"), time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
 	for name, page := range pages {
 		t.Run(name, func(t *testing.T) {
+			if name != "mig" && name != "smi" {
+				skipIfShort(t)
+			}
 			tenant, enc, boardWatts := varve.withTenant(name), remotewrite.NewEncoder(remotewrite.Protocol1), 0.0
 			for _, s := range page {
 				enc.Series(series.AppendLabels(nil, s.Labels))

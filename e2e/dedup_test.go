@@ -64,7 +64,7 @@ func TestHADeduplication(t *testing.T) {
 	t.Parallel()
 	duration := 5 * time.Minute
 	if testing.Short() {
-		duration = 15 * time.Second
+		duration = 0 // One outage.
 	}
 	varveAddr := freeAddress(t)
 	varve := startVarveAt(t, varveAddr, t.TempDir())
@@ -74,6 +74,7 @@ func TestHADeduplication(t *testing.T) {
 
 // TestHADeduplicationInCluster repeats TestHADeduplication with three ingesters, one of which is also restarted.
 func TestHADeduplicationInCluster(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	toolPath(t, "prometheus-3")
 	c := newCluster(t)

@@ -71,7 +71,7 @@ func (withClusterToken) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// setDefaultParallelism defaults -parallel to 5 regardless of the number of CPUs, because most tests spend their time
+// setDefaultParallelism defaults -parallel to 6 regardless of the number of CPUs, because most tests spend their time
 // waiting. Tests that measure memory or timing do not call t.Parallel.
 func setDefaultParallelism() error {
 	flag.Parse()
@@ -80,7 +80,7 @@ func setDefaultParallelism() error {
 	if explicit {
 		return nil
 	}
-	return flag.Set("test.parallel", "5")
+	return flag.Set("test.parallel", "6")
 }
 
 // statSources stats every Go source file so that go test invalidates cached results when the binaries' sources change.
@@ -277,12 +277,14 @@ func (p *process) interrupt() {
 // includes condition.
 func waitFor(t *testing.T, condition string, f func() bool) {
 	t.Helper()
-	deadline := time.Now().Add(4 * time.Minute)
+	start := time.Now()
 	for !f() {
-		if time.Now().After(deadline) {
+		waited := time.Since(start)
+		if waited > 4*time.Minute {
 			t.Fatalf("timed out waiting until %s", condition)
 		}
-		time.Sleep(20 * time.Millisecond)
+		// Back off, so that polling does not starve the processes on a busy machine.
+		time.Sleep(min(20*time.Millisecond+waited/8, 250*time.Millisecond))
 	}
 }
 
@@ -322,9 +324,19 @@ func startVarveAt(t *testing.T, addr, dir string, args ...string) *server {
 	s := &server{url: "http://" + addr}
 	// The GPU model would add series at unpredictable times. A test that wants it passes --gpu.model.
 	args = append([]string{"--web.listen-address=" + addr, "--storage.path=" + dir, "--no-gpu.model"}, args...)
+	args = append(args, headStripesFlag())
 	s.process = startProcess(t, filepath.Join(binDir, "varve"), args...)
 	s.waitReady()
 	return s
+}
+
+// headStripesFlag makes TSDBs cheap to open and compact with -short. By default, the first one has room for a million
+// series.
+func headStripesFlag() string {
+	if testing.Short() {
+		return "--ingester.head-stripes=256"
+	}
+	return "--ingester.head-stripes=0"
 }
 
 // apiResponse is the response envelope of the Prometheus HTTP API.

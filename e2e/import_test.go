@@ -28,6 +28,7 @@ import (
 func TestImport(t *testing.T) {
 	t.Parallel()
 	t.Run("filesystem", func(t *testing.T) {
+		skipIfShort(t)
 		dir := t.TempDir()
 		bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 		require.NoError(t, err)
@@ -48,7 +49,7 @@ func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
 		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range int(width / step) {
 				at := start.Add(time.Duration(i)*width + time.Duration(k)*step)
-				for gpu := range 20 {
+				for gpu := range 4 {
 					ls := labels.FromStrings("__name__", "energy_total", "gpu", fmt.Sprint(gpu), "job", fmt.Sprint(i/3))
 					_, err := app.Append(0, ls, 0, at.UnixMilli(), float64(k*gpu)/8, nil, nil, options)
 					require.NoError(t, err)

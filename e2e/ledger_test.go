@@ -15,6 +15,7 @@ import (
 // TestLedger imports a day of telemetry. The capacity report, PromQL and SQL must agree on each team's busy hours, also
 // after the raw samples have expired.
 func TestLedger(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	toolPath(t, "duckdb")
 	start, dir := time.Date(2025, 6, 10, 0, 0, 0, 0, time.UTC), t.TempDir()

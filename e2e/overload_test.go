@@ -92,6 +92,7 @@ func TestOverload(t *testing.T) {
 // retrying, while the timestamps of existing series advance faster than real time so that the head is compacted. All
 // rejected requests must eventually succeed without operator action.
 func TestRecoveryFromMemoryPressure(t *testing.T) {
+	skipIfShort(t)
 	varve := startVarve(t, t.TempDir(), "--memory.limit=128MiB", "--ingester.block-duration=1m",
 		"--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=32MiB")
 	start := time.Now().Add(-time.Hour).Truncate(time.Minute)

@@ -32,7 +32,7 @@ func TestEndToEndPrometheus(t *testing.T) {
 	old, current := toolPath(t, "prometheus-2"), toolPath(t, "prometheus-3")
 	scrapeFor := 5 * time.Minute
 	if testing.Short() {
-		scrapeFor = 20 * time.Second
+		scrapeFor = 10 * time.Second
 	}
 
 	fleetAddr := freeAddress(t)

@@ -27,6 +27,7 @@ func sendQuery(t *testing.T, s *server, query string) net.Conn {
 
 // TestQueriesDoNotRejectWrites creates series while clients request large results and do not read them.
 func TestQueriesDoNotRejectWrites(t *testing.T) {
+	skipIfShort(t)
 	const limit = 256 << 20
 	varve := startVarve(t, t.TempDir(), fmt.Sprintf("--memory.limit=%dMiB", limit>>20))
 	writer := newOverloader("x", remotewrite.Protocol2, time.Now().Add(-time.Minute), true)

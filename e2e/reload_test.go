@@ -64,6 +64,7 @@ func TestReloadOnSignalAndChange(t *testing.T) {
 }
 
 func TestClusterLimitsFile(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	m := newConfigMap(t, "max_series: 1000")
 	c := newCluster(t, "--limits.file="+m.path)

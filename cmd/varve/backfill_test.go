@@ -243,7 +243,7 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0)
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(2)})
-	for n := int64(1); ; n++ {
+	for n := int64(1); ; n += int64(scaled(4, 1)) {
 		file := ruleFile("r", fmt.Sprintf(`label_replace(vector(1), "version", "%d", "", "")`, n))
 		s.bucket.crashAt.Store(s.bucket.writes.Load() + n)
 		out, err := s.replay("backfill", file, pastDay(0), pastDay(2))

@@ -119,7 +119,8 @@ func (s *simulation) mustSend(from, to time.Time, rate float64, pairs ...string)
 
 // TestCachedResultsMatchUncached refreshes a dashboard between random operations.
 func TestCachedResultsMatchUncached(t *testing.T) {
-	for _, seed := range testSeeds(t, 10) {
+	t.Parallel()
+	for _, seed := range testSeeds(t, scaled(1, 10)) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			s := newSimulation(t, seed)
 			if seed%2 == 1 {
@@ -132,7 +133,7 @@ func TestCachedResultsMatchUncached(t *testing.T) {
 				s.write, s.importBlock, s.importBlock, s.delete, s.cancelDeletion, s.advance, s.compact, s.compact,
 			}
 			hits := s.cachedSteps(func() {
-				for range 80 {
+				for range scaled(15, 80) {
 					pick(s, operations...)()
 					for i := range panels {
 						if panels[i].query == "" || s.rng.IntN(20) == 0 {
@@ -142,7 +143,7 @@ func TestCachedResultsMatchUncached(t *testing.T) {
 					}
 				}
 			})
-			require.Greater(t, hits, 10_000)
+			require.Greater(t, hits, scaled(1000, 10_000))
 		})
 	}
 }
@@ -189,6 +190,7 @@ func (s *simulation) randomPanel() panel {
 
 // TestCacheInvalidation changes the result of cached steps in every way that there is.
 func TestCacheInvalidation(t *testing.T) {
+	t.Parallel()
 	var (
 		s   *simulation
 		ago = func(minutes time.Duration) time.Time { return simulationStart.Add(-minutes * time.Minute) }
@@ -243,9 +245,7 @@ func TestCacheInvalidation(t *testing.T) {
 			change: func() { post("cancel_deletion", url.Values{"id": {deletion}}) },
 		},
 		"import": {query: `count({__name__=~"m|x|y"})`, before: func() { compactAfter(2 * day) }, change: func() {
-			for s.days = []time.Time{simulationStart.Truncate(day)}; len(s.blocks) < 8; {
-				s.importBlock()
-			}
+			s.importSeries(pastSeries{"x", ago(400), ago(300)})
 		}},
 		"expiry of raw samples": {
 			query: `changes(m[7m])`, retention: 3 * day, before: func() {
@@ -315,6 +315,7 @@ func (s *simulation) waitUntilUploadsAreDeleted() {
 }
 
 func TestDashboardRefreshEvaluatesOnlyNewSteps(t *testing.T) {
+	t.Parallel()
 	s := newSimulation(t, 0)
 	write := func(from, to time.Time) {
 		for _, replica := range []string{"a", "b"} {

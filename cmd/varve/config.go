@@ -181,6 +181,7 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 	c := ingester.DefaultConfig()
 	c.Dir = filepath.Join(f.StoragePath, "ingester")
 	c.BlockDuration = f.Ingester.BlockDuration
+	c.HeadStripes = f.Ingester.HeadStripes
 	c.OutOfOrderTimeWindow = f.Ingester.OutOfOrderTimeWindow
 	// Resent samples and rules that catch up are checked for conflicts against local data, so some must be kept.
 	c.LocalRetention = max(f.Ingester.LocalRetention, min(c.OutOfOrderTimeWindow, 2*time.Hour)+c.BlockDuration)

@@ -102,6 +102,9 @@ func TestDoctorOnExporterPages(t *testing.T) {
 		"amd":               {"1 reporting", "device-metrics-exporter, 1 GPU", `"GPU_ECC_UNCORRECT_TOTAL",`},
 	} {
 		t.Run(page, func(t *testing.T) {
+			if page != "operator-exported" && page != "amd" {
+				skipIfShort(t)
+			}
 			p := admit(t)
 			for _, s := range pages[page] {
 				p.Sample(series.AppendLabels(nil, s.Labels), 0, s.Times[0], s.Values[0])
@@ -136,6 +139,9 @@ func TestDoctorOnConventions(t *testing.T) {
 		{fleet.NvidiaSMI, "4.8.3", fleet.Default25, []string{"node 16 2 instance"}, []string{"DCGM"}},
 	} {
 		t.Run(string(c.convention), func(t *testing.T) {
+			if c.convention != fleet.Standalone {
+				skipIfShort(t)
+			}
 			cfg := fleet.DefaultConfig()
 			cfg.Nodes, cfg.Convention, cfg.Exporter, cfg.Profile = 2, c.convention, c.exporter, c.profile
 			cfg.Failures, cfg.Rollouts, cfg.ScrapeInterval = 0, 0, 2*time.Minute

@@ -60,6 +60,7 @@ type serveCmd struct {
 		MinFreeDisk          units.Base2Bytes `default:"256MiB" help:"Reject writes with 503 when free disk space falls below this size."`
 		VisibleAfter         time.Duration    `default:"15m" hidden:"" help:"Time after which an uploaded block is visible to all queriers. For tests."`
 		BlockDuration        time.Duration    `default:"2h" hidden:"" help:"Time range of TSDB blocks. For tests."`
+		HeadStripes          int              `hidden:"" help:"Size of each head's series map. 0 to choose it automatically. For tests."`
 		MaintenanceInterval  time.Duration    `default:"30s" hidden:"" help:"Interval between upload attempts. For tests."`
 	} `embed:"" prefix:"ingester." group:"Ingester"`
 

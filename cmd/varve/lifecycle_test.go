@@ -39,14 +39,15 @@ import (
 // query results with the model after each one. The server may reject an operation for a documented reason, but one that
 // it accepts must have exactly the effect that it has on the model.
 func TestLifecycleMatchesModel(t *testing.T) {
-	for _, seed := range testSeeds(t, 50) {
+	t.Parallel()
+	for _, seed := range testSeeds(t, scaled(1, 50)) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			s := newSimulation(t, seed)
 			steps := []func(){
 				s.write, s.write, s.importBlock, s.importBlock, s.importBlock, s.delete, s.delete, s.cancelDeletion,
 				s.changeRules, s.advance, s.advance, s.compact, s.compact, s.compactFully, s.crash, s.backfill, s.backfill,
 			}
-			for range 80 {
+			for range scaled(30, 80) {
 				steps[s.rng.IntN(len(steps))]()
 				s.check()
 			}
@@ -54,15 +55,12 @@ func TestLifecycleMatchesModel(t *testing.T) {
 	}
 }
 
-// testSeeds returns n consecutive seeds that start at VARVE_SEED, or only the first with -short.
-func testSeeds(t *testing.T, n uint64) []uint64 {
+// testSeeds returns n consecutive seeds that start at VARVE_SEED.
+func testSeeds(t *testing.T, n int) []uint64 {
 	first, err := strconv.ParseUint(cmp.Or(os.Getenv("VARVE_SEED"), "0"), 10, 64)
 	require.NoError(t, err)
-	if testing.Short() {
-		n = 1
-	}
 	var seeds []uint64
-	for i := range n {
+	for i := range uint64(n) {
 		seeds = append(seeds, first+i)
 	}
 	return seeds
@@ -177,7 +175,7 @@ func (s *simulation) parseServe() (*serveCmd, error) {
 	c, _, err := parse(slices.Concat(s.flags(), []string{
 		"--web.listen-address=127.0.0.1:0", "--web.enable-admin-api", "--query.metric-aliases=dcgm,y=x*1",
 		"--compactor.ha-replica-retention=3d", "--ingester.min-free-disk=1MiB", "--no-gpu.model",
-		"--ingester.maintenance-interval=50ms", fmt.Sprint("--compactor.downsample-all=", s.downsampleAll),
+		"--ingester.maintenance-interval=50ms", fmt.Sprint("--compactor.downsample-all=", s.downsampleAll), smallHeads,
 	}, s.serveFlags), io.Discard, io.Discard)
 	if err != nil {
 		return nil, err

@@ -5,12 +5,35 @@ import (
 	"encoding/json"
 	"io"
 	"os"
+	"runtime/debug"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 )
+
+func TestMain(m *testing.M) {
+	// The servers in these tests have small heaps, so at the default they spend a quarter of their time in collections.
+	debug.SetGCPercent(400)
+	os.Exit(m.Run())
+}
+
+// skipIfShort leaves a slow test to make test-long.
+func skipIfShort(t *testing.T) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("runs in make test-long")
+	}
+}
+
+// scaled returns the size of a test with and without -short.
+func scaled(short, long int) int {
+	if testing.Short() {
+		return short
+	}
+	return long
+}
 
 // execute runs a command line and returns its standard output.
 func execute(t *testing.T, args ...string) (string, error) {
