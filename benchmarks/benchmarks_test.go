@@ -1,16 +1,13 @@
 package main
 
 import (
-	"bufio"
-	"context"
-	"encoding/json"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
-	"net/http/httptest"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,562 +16,379 @@ import (
 	"time"
 
 	"github.com/golang/snappy"
-	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/prompb"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// If this environment variable is set, the test binary runs as a fake target on the given address.
-const fakeAddressEnv = "VARVE_BENCH_FAKE"
-
+// TestMain lets the test binary stand in for the harness's flood process, and for a store.
 func TestMain(m *testing.M) {
-	if address := os.Getenv(fakeAddressEnv); address != "" {
-		dir, lossy := os.Getenv("VARVE_BENCH_FAKE_DIR"), os.Getenv("VARVE_BENCH_FAKE_LOSSY") != ""
-		if err := fakeTarget(address, dir, lossy); err != nil {
-			fmt.Fprintln(os.Stderr, err)
-			os.Exit(1)
-		}
-		return
+	switch {
+	case os.Getenv(floodEnv) != "":
+		main()
+	case slices.Contains(os.Args, "--version"):
+		fmt.Println("fake 1.0")
+	case len(os.Args) > 3 && os.Args[1] == "fake":
+		s := &fakeStore{dir: os.Args[3], faults: os.Args[4:]}
+		fmt.Println(s.serve(os.Args[2]))
+		os.Exit(1)
+	default:
+		os.Exit(m.Run())
 	}
-	os.Exit(m.Run())
 }
 
-// fakeTarget is a minimal metrics store. It logs the timestamps of GPU temperature samples to disk and answers every
-// query with their count in the query's range. It rejects the first write with 503 to exercise retries. If lossy is
-// set, it drops one sample and does not replay its log.
-func fakeTarget(address, dir string, lossy bool) error {
-	l, err := net.Listen("tcp", address)
-	if err != nil {
+// fakeStore keeps the timestamps of two metrics in files, and answers every query with a count of them. It rejects its
+// first write with 503. Its faults are "drop", which loses a sample of each write of checkedMetric, "drop-written",
+// which does so for writtenMetric, and "forget", which loses everything in a restart.
+type fakeStore struct {
+	dir    string
+	faults []string
+
+	mu    sync.Mutex
+	ready bool
+}
+
+func (s *fakeStore) serve(address string) error {
+	if slices.Contains(s.faults, "forget") {
+		os.RemoveAll(s.dir)
+	}
+	if err := os.MkdirAll(s.dir, 0o777); err != nil {
 		return err
 	}
-	if err := os.MkdirAll(filepath.Join(dir, "wal"), 0o777); err != nil {
-		return err
-	}
-	log, err := os.OpenFile(filepath.Join(dir, "wal", "0"), os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o666)
-	if err != nil {
-		return err
-	}
-	var mu sync.Mutex // guards log and the variables below
-	rejected := false
-	var timestamps []int64
-	if !lossy {
-		for lines := bufio.NewScanner(log); lines.Scan(); {
-			at, err := strconv.ParseInt(lines.Text(), 10, 64)
-			if err != nil {
-				return err
-			}
-			timestamps = append(timestamps, at)
-		}
-	}
-	mux := http.NewServeMux()
-	mux.HandleFunc("/ready", func(http.ResponseWriter, *http.Request) {})
-	mux.HandleFunc("/write", func(w http.ResponseWriter, r *http.Request) {
-		mu.Lock()
-		defer mu.Unlock()
-		if !rejected {
-			rejected = true
+	return http.ListenAndServe(address, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		switch {
+		case r.URL.Path != "/write":
+			fmt.Fprintf(w, `{"data":{"result":[{"metric":{},"values":[[1,"%d"]]}]}}`, s.count(r))
+		case !s.ready:
+			s.ready = true
 			http.Error(w, "busy", http.StatusServiceUnavailable)
-			return
-		}
-		added, err := readTimestamps(r.Body)
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
-			return
-		}
-		if lossy && len(added) > 0 {
-			added = added[1:]
-			lossy = false
-		}
-		for _, at := range added {
-			fmt.Fprintln(log, at)
-		}
-		timestamps = append(timestamps, added...)
-		w.WriteHeader(http.StatusNoContent)
-	})
-	mux.HandleFunc("/api/v1/", func(w http.ResponseWriter, r *http.Request) {
-		mu.Lock()
-		defer mu.Unlock()
-		if strings.Contains(r.URL.Path, "/query") {
-			n := 0
-			for _, at := range timestamps {
-				if inRange(at, r.FormValue("query"), r.FormValue("time")) {
-					n++
-				}
+		case r.Header.Get(tenant.Header) == "":
+			if err := s.write(r.Body); err != nil {
+				http.Error(w, err.Error(), http.StatusBadRequest)
 			}
-			const format = `{"status":"success","data":{"resultType":"vector","result":[{"metric":{},"value":[1,"%d"]}]}}`
-			fmt.Fprintf(w, format, n)
-			return
 		}
-		fmt.Fprint(w, `{"status":"success","data":["a","b"]}`)
-	})
-	return http.Serve(l, mux)
+	}))
 }
 
-// inRange reports whether at (milliseconds) is within the range selector of a query evaluated at time (seconds).
-func inRange(at int64, query, time string) bool {
-	seconds, err := strconv.ParseFloat(time, 64)
-	_, rest, _ := strings.Cut(query, "[")
-	ms, ok := strings.CutSuffix(rest, "ms]))")
-	width, err2 := strconv.ParseInt(ms, 10, 64)
-	if err != nil || !ok || err2 != nil {
-		return true
-	}
-	end := int64(seconds*1000 + 0.5)
-	return end-width < at && at <= end
-}
-
-// readTimestamps returns the timestamps of the GPU temperature samples in a write request.
-func readTimestamps(body io.Reader) ([]int64, error) {
-	b, err := io.ReadAll(body)
+func (s *fakeStore) write(body io.Reader) error {
+	data, err := io.ReadAll(body)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	if b, err = snappy.Decode(nil, b); err != nil {
+	req, err := decodeRequest(data)
+	if err != nil {
+		return err
+	}
+	for metric, fault := range map[string]string{checkedMetric: "drop", writtenMetric: "drop-written"} {
+		text, _ := os.ReadFile(filepath.Join(s.dir, metric))
+		drop := slices.Contains(s.faults, fault)
+		for _, ts := range req.Timeseries {
+			if !slices.ContainsFunc(ts.Labels, func(l prompb.Label) bool { return l.Value == metric }) {
+				continue
+			}
+			if !drop {
+				text = fmt.Appendln(text, ts.Samples[0].Timestamp)
+			}
+			drop = false
+		}
+		if err := os.WriteFile(filepath.Join(s.dir, metric), text, 0o666); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+var countQuery = regexp.MustCompile(`^sum\(count_over_time\((\w+)\[(\d+)ms\]\)\)$`)
+
+func (s *fakeStore) count(r *http.Request) (n int) {
+	match := countQuery.FindStringSubmatch(r.FormValue("query"))
+	if match == nil {
+		return 1
+	}
+	end, _ := strconv.Atoi(strings.Replace(r.FormValue("time"), ".", "", 1))
+	width, _ := strconv.Atoi(match[2])
+	text, _ := os.ReadFile(filepath.Join(s.dir, match[1]))
+	for field := range strings.FieldsSeq(string(text)) {
+		if at, _ := strconv.Atoi(field); end-width < at && at <= end {
+			n++
+		}
+	}
+	return n
+}
+
+func decodeRequest(body []byte) (*prompb.WriteRequest, error) {
+	data, err := snappy.Decode(nil, body)
+	if err != nil {
 		return nil, err
 	}
 	var req prompb.WriteRequest
-	if err := req.Unmarshal(b); err != nil {
-		return nil, err
-	}
-	var timestamps []int64
-	for _, ts := range req.Timeseries {
-		for _, l := range ts.Labels {
-			if l.Name == "__name__" && l.Value == "DCGM_FI_DEV_GPU_TEMP" {
-				for _, s := range ts.Samples {
-					if !value.IsStaleNaN(s.Value) {
-						timestamps = append(timestamps, s.Timestamp)
-					}
-				}
-			}
-		}
-	}
-	return timestamps, nil
+	return &req, req.Unmarshal(data)
 }
 
-// fakeTargetFile writes a target file that runs fakeTarget, which loses data unless lossy is empty.
-func fakeTargetFile(t *testing.T, lossy string) string {
-	t.Helper()
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
-	text := fmt.Sprintf(`
-name: fake
-binary: %s
-args: []
-env:
-  %s: 127.0.0.1:{{port}}
-  VARVE_BENCH_FAKE_DIR: "{{dir}}/data"
-  VARVE_BENCH_FAKE_LOSSY: "%s"
-writeURL: http://127.0.0.1:{{port}}/write
-queryURL: http://127.0.0.1:{{port}}
-readyURL: http://127.0.0.1:{{port}}/ready
-data: "{{dir}}/data"
-walDirs: [wal]
-protocols: [1]
-`, self, fakeAddressEnv, lossy)
-	path := filepath.Join(t.TempDir(), "fake.yaml")
-	if err := os.WriteFile(path, []byte(text), 0o666); err != nil {
-		t.Fatal(err)
-	}
+func writeFile(t *testing.T, name, text string) string {
+	path := filepath.Join(t.TempDir(), name)
+	require.NoError(t, os.WriteFile(path, []byte(text), 0o666))
 	return path
 }
 
-func smallRun(t *testing.T, targets ...string) runFlags {
-	return runFlags{
-		Targets: targets, Series: 2000, Profile: "h100-147", Rounds: 3, Interval: 15 * time.Second,
-		Batch: 500, Protocols: []int{1}, Senders: 2, Seed: 1, Repetitions: 2, QueryRounds: 2,
-		WorkDir: t.TempDir(), Out: filepath.Join(t.TempDir(), "result.md"),
-		ReadyTimeout: 2 * time.Minute, VisibleWithin: time.Second,
-	}
+// fakeTarget returns the flag for a fakeStore of two processes, of which only the first is used.
+func fakeTarget(t *testing.T) string {
+	self, err := os.Executable()
+	require.NoError(t, err)
+	return "--store=" + writeFile(t, "fake.yaml", `
+kind: varve
+binary: `+self+`
+processes: [{name: fake, replicas: 2, args: [fake, "{{http}}", "{{dir}}/data/{{name}}"], ready: /ready}]
+writeURL: http://{{fake-1.http}}/write
+queryURL: http://{{fake-1.http}}
+`)
+}
+
+// report runs a command line, and checks that it leaves no temporary files behind.
+func report(t *testing.T, args ...string) (string, error) {
+	tmp := t.TempDir()
+	t.Setenv("TMPDIR", tmp)
+	var out strings.Builder
+	err := execute(t.Context(), args, &out)
+	left, _ := os.ReadDir(tmp)
+	require.Empty(t, left)
+	return out.String(), err
+}
+
+func smallRun(args ...string) []string {
+	return append([]string{
+		"run", "--series=400", "--profile=default-25", "--rounds=3", "--batch=150", "--repetitions=1", "--settle=0s",
+		"--min-cpu=0s", "--visible-within=0s",
+	}, args...)
 }
 
 func TestRun(t *testing.T) {
-	f := smallRun(t, fakeTargetFile(t, ""))
-	var out strings.Builder
-	if err := run(t.Context(), f, &out, io.Discard); err != nil {
-		t.Fatal(err)
-	}
-	b, err := os.ReadFile(jsonPath(f.Out))
-	if err != nil {
-		t.Fatal(err)
-	}
-	var r report
-	if err := json.Unmarshal(b, &r); err != nil {
-		t.Fatal(err)
-	}
-	if len(r.Runs) != 2 || len(r.Loads) != 1 {
-		t.Fatalf("got %d runs and %d loads, want 2 and 1", len(r.Runs), len(r.Loads))
-	}
-	for _, m := range r.Runs {
-		if m.PeakRSS == 0 || m.SamplesPerS == 0 || m.Disk == 0 || m.DiskWAL != m.Disk || m.WriteP99 == 0 {
-			t.Errorf("incomplete measurement: %+v", m)
-		}
-		if len(m.Queries) == 0 || m.Queries[0].Rows != 1 {
-			t.Errorf("queries = %+v; want one row for the first query", m.Queries)
-		}
-	}
-	if r.Loads[0].Series < 2000 || r.Loads[0].Samples != 3*r.Loads[0].Series {
-		t.Errorf("load = %+v; want at least 2000 series with 3 samples each", r.Loads[0])
-	}
-	if !strings.Contains(out.String(), "| fake | 1.0 |") {
-		t.Errorf("target missing from table:\n%s", out.String())
-	}
-	left, err := os.ReadDir(f.WorkDir)
-	if err != nil || len(left) != 0 {
-		t.Errorf("run left %v behind (%v)", left, err)
+	fake := fakeTarget(t)
+	out, err := report(t, smallRun("--kill", fake+",name=good", fake+",name=forgetful,arg=forget,fake=1")...)
+	require.NoError(t, err)
+	require.Contains(t, out, "- forgetful: `fake 1.0 forget`\n")
+	require.Contains(t, out, "\n400 series (16 GPUs), 3 timed samples each")
+	require.Regexp(t, `\n\| CPU per sample, µs \| [\d.]+ \| [\d.]+ \(×[\d.]+\) \| 0 \|\n`, out)
+	require.Contains(t, out, "\n| Samples lost per series | 0 | 5.00 | 0 |\n")
+	require.NotContains(t, out, "Notes")
+}
+
+func TestRunFails(t *testing.T) {
+	fake := fakeTarget(t)
+	for want, args := range map[string][]string{
+		"but acknowledged 64":        {fake + ",arg=drop"},
+		"exited unexpectedly":        {fake + ",binary=false"},
+		"two stores are called fake": {fake, fake},
+		`unknown key or process "x"`: {fake + ",x=1"},
+		"invalid number of replicas": {fake + ",fake=0"},
+		"field nmae not found":       {"--store=" + writeFile(t, "a.yaml", "nmae: a")},
+		"query 2: want a name":       {fake, "--sets=" + writeFile(t, "q.yaml", "[{name: a, kind: rule, query: up}, {}]")},
+		"no flood matches":           {fake, "--flood=rain"},
+	} {
+		_, err := report(t, smallRun(args...)...)
+		require.ErrorContains(t, err, want)
 	}
 }
 
-func TestRunDetectsDataLoss(t *testing.T) {
-	f := smallRun(t, fakeTargetFile(t, "1"))
-	f.Repetitions = 1
-	err := run(t.Context(), f, io.Discard, io.Discard)
-	if err == nil || !strings.Contains(err.Error(), "but acknowledged") {
-		t.Fatalf("run: %v; want a missing samples error", err)
+func TestFloodCountsLostSamples(t *testing.T) {
+	if _, err := exec.LookPath("chrt"); err != nil {
+		t.Skip(err)
 	}
-}
-
-// The fake target replays its log on startup, so it must lose no samples.
-func TestBurstAndKill(t *testing.T) {
 	if testing.Short() {
-		t.Skip("runs the background load for 10 s")
+		t.Skip("a process of the lowest priority may wait long on a busy machine")
 	}
-	f := smallRun(t, fakeTargetFile(t, ""))
-	f.Repetitions, f.Burst, f.BackgroundRate, f.Kill = 1, 3000, 2000, true
-	var out strings.Builder
-	if err := run(t.Context(), f, &out, io.Discard); err != nil {
-		t.Fatal(err)
-	}
-	for _, want := range []string{"burst: CPU µs/new series", "kill -9: s until ready"} {
-		if !strings.Contains(out.String(), want) {
-			t.Errorf("table does not contain %q:\n%s", want, out.String())
-		}
-	}
-	b, err := os.ReadFile(jsonPath(f.Out))
-	if err != nil {
-		t.Fatal(err)
-	}
-	var r report
-	if err := json.Unmarshal(b, &r); err != nil {
-		t.Fatal(err)
-	}
-	m := r.Runs[0]
-	if b := m.Burst; b.Series < 3000 || b.SeriesPerS == 0 || b.BaselineP99 == 0 || b.P99 == 0 {
-		t.Errorf("incomplete burst result: %+v", b)
-	}
-	if k := m.Kill; k.ReadySeconds <= 0 || k.Series != r.Loads[0].Series+m.Burst.Series || k.Lost != 0 {
-		t.Errorf("kill = %+v; want a recovery time, the full series count and no lost samples", k)
-	}
+	out, err := report(t, smallRun(fakeTarget(t)+",arg=drop-written", "--flood=small", "--flood-duration=200ms")...)
+	require.NoError(t, err)
+	require.Regexp(t, `\n\| fake \| small queries \|.* \| 0 of 20 \| 0 of 2 \| 2 \|\n`, out)
 }
 
-// Latency must include the time that a request spends queued behind others.
-func TestSendAtRate(t *testing.T) {
-	const slow = 50 * time.Millisecond
-	server := httptest.NewServer(http.HandlerFunc(func(stats http.ResponseWriter, _ *http.Request) {
-		time.Sleep(slow)
-		stats.WriteHeader(http.StatusNoContent)
-	}))
-	defer server.Close()
-	s := newSender(server.URL, remotewrite.Protocol1, 1)
-	defer s.close()
-	start := time.Now()
-	rounds := [][]request{{{samples: 10}, {samples: 10}}, {{samples: 10}, {samples: 10}}}
-	stats, err := s.sendAtRate(t.Context(), 1000, rounds) // one request per 10 ms overloads the server
-	if err != nil {
-		t.Fatal(err)
+// TestCommands runs every command against Varve at a tiny size.
+func TestCommands(t *testing.T) {
+	if testing.Short() {
+		t.Skip("builds and runs Varve")
 	}
-	if stats.Samples != 40 || len(stats.Latency) != 4 || stats.Latency[3] < 4*slow-30*time.Millisecond {
-		t.Errorf("stats = %+v; want 40 samples and a final latency of at least 170 ms", stats)
+	binary := os.Getenv("VARVE")
+	if binary == "" {
+		binary = filepath.Join(t.TempDir(), "varve")
+		out, err := exec.Command("go", "build", "-o", binary, "../cmd/varve").CombinedOutput()
+		require.NoError(t, err, "%s", out)
 	}
-	stats, err = s.sendAtRate(t.Context(), 100, rounds)
-	if err != nil || time.Since(start) < 4*slow+300*time.Millisecond {
-		t.Errorf("sendAtRate took %v (%v); want at least 300 ms", stats.Wall, err)
+	store := func(spec string) string { return "--store=" + spec + ",binary=" + binary }
+	corpus := func(args ...string) []string {
+		return append([]string{"corpus", "--dir=" + t.TempDir(), "--nodes=1", "--days=2", "--min-cpu=1ns"}, args...)
 	}
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	// The first request is due immediately, so it may still be sent.
-	if stats, err := s.sendAtRate(ctx, 1, rounds); err != nil || stats.Samples > 10 {
-		t.Errorf("sendAtRate = %+v, %v; want a clean stop on cancellation", stats, err)
-	}
-	server.Config.Handler = http.NotFoundHandler()
-	if stats, err := s.sendAtRate(t.Context(), 1000, rounds); err == nil {
-		t.Errorf("sendAtRate = %+v; want an error", stats)
-	}
-}
-
-func TestRunStartupFailure(t *testing.T) {
-	path := fakeTargetFile(t, "")
-	f := smallRun(t, path)
-	f.Bin = map[string]string{"fake": "/bin/false"}
-	err := run(t.Context(), f, io.Discard, io.Discard)
-	if err == nil || !strings.Contains(err.Error(), "exited before it was ready") {
-		t.Fatalf("run: %v; want an early exit error", err)
-	}
-}
-
-func TestTargetFiles(t *testing.T) {
-	paths, err := filepath.Glob("targets/*.yaml")
-	if err != nil || len(paths) < 3 {
-		t.Fatalf("got %d target files (%v), want at least 3", len(paths), err)
-	}
-	for _, path := range paths {
-		b, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		tg, err := parseTarget(b)
-		if err != nil {
-			t.Errorf("%s: %v", path, err)
-			continue
-		}
-		ports := [16]int{}
-		for i := range ports {
-			ports[i] = 1234
-		}
-		ex := tg.expand("/d", "/c", ports)
-		text := fmt.Sprint(ex.Args, ex.WriteURL, ex.QueryURL, ex.ReadyURL, ex.Data)
-		if strings.Contains(text, "{{") || !strings.Contains(text, "1234") {
-			t.Errorf("%s: placeholders missing or not expanded: %s", path, text)
-		}
-		if tg.Name+".yaml" != filepath.Base(path) {
-			t.Errorf("%s: target name %s does not match the file name", path, tg.Name)
-		}
-	}
-}
-
-func TestParseTargetInvalid(t *testing.T) {
-	good := "name: a\nbinary: b\nwriteURL: w\nqueryURL: q\nreadyURL: r\ndata: d\nprotocols: [1]\n"
-	if _, err := parseTarget([]byte(good)); err != nil {
-		t.Fatal(err)
-	}
-	tests := map[string]string{
-		"unknown key":      good + "unknown: 1\n",
-		"missing URL":      strings.Replace(good, "writeURL: w\n", "", 1),
-		"no protocol":      strings.Replace(good, "[1]", "[]", 1),
-		"unknown protocol": strings.Replace(good, "[1]", "[3]", 1),
-	}
-	for name, text := range tests {
-		if _, err := parseTarget([]byte(text)); err == nil {
-			t.Errorf("%s: expected an error", name)
-		}
-	}
-}
-
-func TestParseStat(t *testing.T) {
-	// pid (comm) state ppid pgrp session tty tpgid flags minflt cminflt majflt cmajflt utime stime cutime cstime ...
-	s, err := parseStat("42 (a ) b) S 7 1 1 0 -1 0 1 2 3 4 100 20 3 1 20 0 9")
-	if err != nil || s.parent != 7 || s.cpu != 1240*time.Millisecond {
-		t.Fatalf("parseStat = %+v, %v; want parent 7 and 1.24s", s, err)
-	}
-	for _, bad := range []string{
-		"", "1 (x) S 1", "1 x S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15", "1 (x) S p 1 1 0 -1 0 1 2 3 4 100 20 3 1 20",
+	for name, tc := range map[string]struct {
+		args []string
+		rows []string
+	}{
+		"run": {
+			smallRun("--kill", "--protocol=2", store("varve"), store("varve-cluster")),
+			[]string{"Samples lost per series | 0 | 0"},
+		},
+		"corpus": {
+			corpus("--ranges=rules,24h", "--run=gpu-temperature-average|gpu-heating-up", store("varve"),
+				store("varve-queriers,querier=2")),
+			[]string{"tuned | rules | varve | 1 | 0", "tuned | 24h, refresh | varve-queriers | 1 | 0"},
+		},
+		"cold year": {
+			corpus("--ranges=1y", "--sets=long", "--run=peak power|label values", "--cold", store("varve")),
+			[]string{"long | 1y | varve | 2 | 0"},
+		},
+		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
+		"compact": {[]string{"compact", "--nodes=1", "--interval=30s", store("varve")}, []string{"varve | 8"}},
+		"rules": {
+			[]string{"rules", "--gpus=80", "--evaluations=1", "--interval=2s", store("varve")}, []string{"varve | 80"},
+		},
 	} {
-		if _, err := parseStat(bad); err == nil {
-			t.Errorf("parseStat(%q): expected an error", bad)
-		}
-	}
-}
-
-func TestDescendants(t *testing.T) {
-	procs := map[int]procStat{1: {}, 10: {parent: 1}, 11: {parent: 10}, 12: {parent: 11}, 20: {parent: 1}}
-	got := descendants(procs, 10)
-	slices.Sort(got)
-	if !slices.Equal(got, []int{10, 11, 12}) {
-		t.Fatalf("descendants(10) = %v, want 10 11 12", got)
-	}
-}
-
-func TestQuantileAndMedian(t *testing.T) {
-	d := []time.Duration{5, 1, 4, 2, 3}
-	for q, want := range map[float64]time.Duration{0: 1, 0.2: 1, 0.5: 3, 0.99: 5, 1: 5} {
-		if got := quantile(d, q); got != want {
-			t.Errorf("quantile %v of 1..5 = %d, want %d", q, got, want)
-		}
-	}
-	if got := quantile(nil, 0.5); got != 0 {
-		t.Errorf("quantile(nil) = %d, want 0", got)
-	}
-	if got := median([]float64{4, 1, 3, 2}); got != 2.5 {
-		t.Errorf("median of 1..4 = %v, want 2.5", got)
-	}
-	if d[0] != 5 {
-		t.Error("quantile sorted its argument")
-	}
-}
-
-func TestBuiltinQueries(t *testing.T) {
-	qs, err := parseQueries(builtinQueries)
-	if err != nil || len(qs) < 10 {
-		t.Fatalf("%d built-in queries, %v; want at least 10", len(qs), err)
-	}
-	l := &load{nodes: []string{"n1", "n2"}, uuids: []string{"GPU-1"}, from: 1_000_000, to: 1_900_000}
-	for _, q := range qs {
-		path, v := q.urlFor(l, 3)
-		if text := path + v.Encode(); strings.Contains(text, "%7B%7B") || strings.Contains(v.Get("query"), "[all") {
-			t.Errorf("query %q has an unexpanded placeholder: %s", q.Name, text)
-		}
-		if q.Range > 0 && v.Get("end") != "1900.000" {
-			t.Errorf("query %q ends at %s, want 1900.000", q.Name, v.Get("end"))
-		}
-	}
-}
-
-func TestParseQueriesInvalid(t *testing.T) {
-	for name, text := range map[string]string{
-		"missing name":            "- {query: up}",
-		"both query and match":    "- {name: a, query: up, match: up}",
-		"neither query nor match": "- {name: a}",
-		"range without step":      "- {name: a, query: up, range: 1m}",
-		"unknown key":             "- {name: a, query: up, steps: 1m}",
-	} {
-		if _, err := parseQueries([]byte(text)); err == nil {
-			t.Errorf("%s: expected an error", name)
-		}
-	}
-}
-
-func TestCountRows(t *testing.T) {
-	for body, want := range map[string]int{
-		`{"status":"success","data":{"resultType":"vector","result":[{},{}]}}`: 2,
-		`{"status":"success","data":["a","b","c"]}`:                            3,
-		`{"status":"success","data":[]}`:                                       0,
-	} {
-		if got, err := countRows([]byte(body)); err != nil || got != want {
-			t.Errorf("countRows(%s) = %d, %v; want %d", body, got, err, want)
-		}
-	}
-	for _, bad := range []string{``, `{"status":"error","error":"x"}`, `{"status":"success","data":7}`} {
-		if _, err := countRows([]byte(bad)); err == nil {
-			t.Errorf("countRows(%s): expected an error", bad)
-		}
-	}
-}
-
-func TestLoadSteadyState(t *testing.T) {
-	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
-		f := smallRun(t)
-		now := time.Now()
-		l, err := newLoad(f, p, now)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if l.addedSeries != 0 || l.series != l.gpus*147 || len(l.uuids) != l.gpus {
-			t.Errorf("protocol %d: got %d series (%d added) for %d GPUs (%d by UUID), want 147 each and none added",
-				p, l.series, l.addedSeries, l.gpus, len(l.uuids))
-		}
-		if l.to > now.UnixMilli() || now.UnixMilli()-l.to > 60_000 {
-			t.Errorf("protocol %d: last sample is %d ms before now, want at most a minute", p, now.UnixMilli()-l.to)
-		}
-		n := 0
-		for _, reqs := range l.rounds {
-			if len(reqs) != len(l.firstRound) {
-				t.Errorf("protocol %d: a round has %d requests, the first has %d", p, len(reqs), len(l.firstRound))
+		t.Run(name, func(t *testing.T) {
+			out, err := report(t, tc.args...)
+			require.NoError(t, err)
+			t.Log(out)
+			for _, row := range tc.rows {
+				require.Contains(t, out, "\n| "+row+" |")
 			}
-			for _, req := range reqs {
-				n += req.samples
-				if req.samples > f.Batch {
-					t.Errorf("protocol %d: request has %d samples, want at most %d", p, req.samples, f.Batch)
-				}
-			}
-		}
-		if n != l.samples || n != 3*l.series {
-			t.Errorf("protocol %d: %d samples, want %d", p, n, 3*l.series)
+			require.NotRegexp(t, "no data|differs|annotations", out)
+		})
+	}
+}
+
+func TestBuiltinTargets(t *testing.T) {
+	files, err := builtin.ReadDir("targets")
+	require.NoError(t, err)
+	for _, file := range files {
+		target, err := parseStore(strings.TrimSuffix(file.Name(), ".yaml") + ",binary=false")
+		require.NoError(t, err, file.Name())
+		// A placeholder that names no process would be an address on which nothing listens.
+		s := &store{target: target, addresses: map[string]string{}}
+		s.expand(fmt.Sprint(*target), target.Processes[0].Name+"-1")
+		for key := range s.addresses {
+			require.True(t, slices.ContainsFunc(target.Processes, func(p processSpec) bool {
+				return strings.HasPrefix(key, p.Name+"-")
+			}), "%s: %s", file.Name(), key)
 		}
 	}
 }
 
 // Sample ordering relies on each series having the same request index in every round, regardless of jitter.
-func TestSeriesSenderAffinity(t *testing.T) {
-	f := smallRun(t)
-	f.Series, f.Rounds = 30_000, 8
-	if testing.Short() {
-		f.Series, f.Rounds = 10_000, 3
-	}
-	l, err := newLoad(f, remotewrite.Protocol1, time.Now())
-	if err != nil {
-		t.Fatal(err)
-	}
+func TestLoadIsSteady(t *testing.T) {
+	now := time.Now()
+	f := loadFlags{Series: 5000, Profile: fleet.H100Full, Rounds: 3, Interval: 15 * time.Second, Batch: 500, Protocol: 1}
+	l, err := newLoad(f, now)
+	require.NoError(t, err)
+	require.Equal(t, 40*147, l.series)
+	require.Len(t, l.timed(), f.Rounds)
+	require.WithinRange(t, l.dashboard().end, now.Add(-time.Minute), now)
 	requestIndex := map[string]int{}
-	newest := map[string]int64{}
-	for r, reqs := range append([][]request{l.firstRound}, l.rounds...) {
-		for i, q := range reqs {
-			b, err := snappy.Decode(nil, q.body)
-			if err != nil {
-				t.Fatal(err)
-			}
-			var req prompb.WriteRequest
-			if err := req.Unmarshal(b); err != nil {
-				t.Fatal(err)
-			}
+	for _, round := range l.rounds {
+		for i, encoded := range round {
+			req, err := decodeRequest(encoded.body)
+			require.NoError(t, err)
+			require.LessOrEqual(t, len(req.Timeseries), f.Batch)
 			for _, ts := range req.Timeseries {
-				name := fmt.Sprint(ts.Labels)
-				if prev, ok := requestIndex[name]; ok && prev != i {
-					t.Fatalf("round %d: series moved from request %d to %d: %s", r, prev, i, name)
+				var key string
+				for _, l := range ts.Labels {
+					key += l.Value
 				}
-				requestIndex[name] = i
-				if ts.Samples[0].Timestamp <= newest[name] {
-					t.Fatalf("round %d: timestamp of %s did not advance", r, name)
+				if previous, ok := requestIndex[key]; ok && previous != i {
+					t.Fatalf("%s moved from request %d to %d", key, previous, i)
 				}
-				newest[name] = ts.Samples[0].Timestamp
+				requestIndex[key] = i
 			}
 		}
 	}
+	require.Len(t, requestIndex, l.series)
 }
 
-func TestMerge(t *testing.T) {
-	dir := t.TempDir()
-	one := report{
-		Flags:   runFlags{Series: 10, Protocols: []int{1}, Repetitions: 1, Out: "x"},
-		Targets: []targetInfo{{Name: "a"}},
-		Loads:   []loadInfo{{Protocol: 1, Series: 10, Samples: 90}},
-	}
-	two, other := one, one
-	one.Runs = []measurement{{Target: "a", Protocol: 1, Repetition: 1, SampleNanos: 1000}}
-	two.Runs = []measurement{{Target: "a", Protocol: 1, Repetition: 1, SampleNanos: 3000}}
-	other.Flags.Series = 11
-	var paths []string
-	for i, r := range []report{one, two, other} {
-		path := filepath.Join(dir, fmt.Sprintf("%d.md", i))
-		if err := r.write(path, io.Discard); err != nil {
-			t.Fatal(err)
+// A query that selects nothing would be fast on any store.
+func TestQueriesSelectGeneratedSeries(t *testing.T) {
+	queries, err := readQueries([]string{"tuned", "held-out", "long", "split"}, "")
+	require.NoError(t, err)
+	d := (&corpusCommand{}).datasets()[0]
+	d.End = time.Date(2026, 12, 25, 17, 47, 0, 0, time.UTC)
+	set, err := d.generate(0, block.TimeRange{From: d.End.Add(-time.Minute).UnixMilli(), To: d.End.UnixMilli()})
+	require.NoError(t, err)
+	rules, err := d.requests(queries, rulesRange, d.End)
+	require.NoError(t, err)
+	panels, err := d.requests(queries, "1h", d.End)
+	require.NoError(t, err)
+	require.Len(t, append(rules, panels...), len(queries))
+	for _, req := range append(rules, panels...) {
+		expr, err := parser.NewParser(parser.Options{}).ParseExpr(req.expr)
+		require.NoError(t, err)
+		for _, selector := range parser.ExtractSelectors(expr) {
+			found := slices.ContainsFunc(set, func(s memSeries) bool {
+				return !slices.ContainsFunc(selector, func(m *labels.Matcher) bool { return !m.Matches(s.Labels.Get(m.Name)) })
+			})
+			require.Equal(t, !strings.HasPrefix(req.Query, "absent"), found, "%s: %v", req.Name, selector)
 		}
-		paths = append(paths, jsonPath(path))
-	}
-	var out strings.Builder
-	if err := merge(mergeFlags{Files: paths[:2]}, &out); err != nil {
-		t.Fatal(err)
-	}
-	got := out.String()
-	if !strings.Contains(got, "| a | 1.0 | 2.000 (-50/+50 %) |") || !strings.Contains(got, "medians of 2 ") {
-		t.Errorf("merged table does not reflect both runs:\n%s", got)
-	}
-	err := merge(mergeFlags{Files: paths}, io.Discard)
-	if err == nil || !strings.Contains(err.Error(), "flags differ") {
-		t.Errorf("merge with different flags: %v; want an error", err)
 	}
 }
 
-func TestMarkdown(t *testing.T) {
-	r := report{
-		Flags:   runFlags{Base: "a", Protocols: []int{1}, Repetitions: 3},
-		Targets: []targetInfo{{Name: "a"}, {Name: "b"}},
-		Loads:   []loadInfo{{Protocol: 1, Series: 10, Samples: 90}},
+func TestChecker(t *testing.T) {
+	matrix := func(values, infos string) string {
+		return `{"infos":[` + infos + `],"data":{"result":[{"metric":{},"values":[` + values + `]}]}}`
 	}
-	for i, nanos := range []float64{100, 300, 200} {
-		a := measurement{Target: "a", Protocol: 1, Repetition: i, SampleNanos: nanos, Disk: 200}
-		b := measurement{Target: "b", Protocol: 1, Repetition: i, SampleNanos: 4 * nanos, Disk: 100}
-		a.Queries, b.Queries = []queryResult{{Name: "q", Rows: 3}}, []queryResult{{Name: "q", Rows: 2}}
-		r.Runs = append(r.Runs, a, b)
-	}
-	got := r.markdown()
-	for _, want := range []string{
-		"| a | 1.0 | 0.200 (-50/+50 %) |", "| b | 1.0 | 0.800 (×4.00) |", " 2.00 (+0/+0 %) ", " 1.00 (×0.50) ",
-		"**3 / 2**",
+	const values = `[1,"100"],[2,"NaN"],[3,"+Inf"]`
+	first := matrix(values, "")
+	for name, tc := range map[string]struct {
+		first, other, kind string
+		notes              int
+	}{
+		"equal":               {first, first, varveKind, 0},
+		"other value":         {first, matrix(`[1,"100.1"],[2,"NaN"],[3,"+Inf"]`, ""), varveKind, 1},
+		"other infinity":      {first, matrix(`[1,"100"],[2,"NaN"],[3,"1"]`, ""), varveKind, 1},
+		"other annotation":    {first, matrix(values, `"info"`), varveKind, 1},
+		"similar peer":        {first, matrix(`[1,"110"],[3,"+Inf"]`, ""), "", 0},
+		"peer with other sum": {first, matrix(`[1,"200"],[3,"+Inf"]`, ""), "", 1},
+		"peer with less data": {first, matrix(`[1,"100"]`, ""), "", 1},
+		"empty result":        {matrix("", ""), matrix("", ""), varveKind, 1},
+		"reordered list":      {`{"data":["a","b"]}`, `{"data":["b","a"]}`, varveKind, 0},
+		"other list":          {`{"data":["a","b"]}`, `{"data":["a","c"]}`, varveKind, 1},
 	} {
-		if !strings.Contains(got, want) {
-			t.Errorf("table does not contain %q:\n%s", want, got)
-		}
+		var c checker
+		notes, err := c.check(&target{Kind: varveKind}, []byte(tc.first))
+		require.NoError(t, err)
+		more, err := c.check(&target{Kind: tc.kind}, []byte(tc.other))
+		require.NoError(t, err)
+		require.Len(t, append(notes, more...), tc.notes, name)
 	}
+}
+
+func TestCorpusReport(t *testing.T) {
+	result := func(name, rangeName string, a, b time.Duration, notes ...string) outcome {
+		runs := []queryRun{{cost: cost{a, a, a}}, {cost: cost{b, b, b / 2}, failed: len(notes) > 0}}
+		return outcome{query{Name: name, set: "s"}, rangeName, runs, notes}
+	}
+	const s = time.Second
+	r := corpusReport{targets: []*target{{name: "a"}, {name: "b"}}, outcomes: []outcome{
+		result("same", "1h", 3*s, 3*s), result("slower", "1h", s, 3*s), result("broken", "7d", s, s, "x|y"),
+	}}
+	var out strings.Builder
+	r.write(&out, false, false)
+	require.Contains(t, out.String(), `
+| s | 1h | a | 2 | 0 | 4.00 | 1.00 | 1.00 | 1.00 | 100 | 1000 | 3000 |
+| s | 1h | b | 2 | 0 | 6.00 | 1.50 | 1.00 | 3.00 | 50.0 | 3000 | 3000 |
+| s | 7d | a | 1 | 0 | 1.00 | 1.00 | 1.00 | 1.00 | 100 | 1000 | 1000 |
+| s | 7d | b | 1 | 1 | 1.00 | 1.00 | 1.00 | 1.00 | 50.0 | 1000 | 1000 |
+
+| Query | Range | a, CPU ms | b, CPU ms | Notes |
+| --- | --- | ---: | ---: | --- |
+| slower | 1h | 1000 | 3000 (×3.00) |  |
+| broken | 7d | 1000 | 1000 (×1.00) | x\|y |
+`)
+}
+
+func TestQuantile(t *testing.T) {
+	values := []float64{5, 1, 4, 2, 3}
+	for q, want := range map[float64]float64{0: 1, 0.2: 1, 0.5: 3, 0.99: 5, 1: 5} {
+		require.Equal(t, want, quantile(values, q), q)
+	}
+	require.Zero(t, quantile(values[:0], 0.5))
 }

@@ -1,15 +1,11 @@
 package main
 
 import (
-	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"io/fs"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -21,128 +17,99 @@ import (
 
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/pkg/remotewrite"
-	"github.com/varvedb/varve/pkg/series"
 )
 
-type sizeFlags struct {
-	Varve      string            `name:"varve" default:"benchmarks/targets/varve.yaml" help:"Varve's target file. Empty to skip it."`
-	Peer       string            `name:"peer" default:"benchmarks/targets/victoria-metrics.yaml" help:"The peer's target file. Empty to skip it."`
-	Bin        map[string]string `name:"bin" help:"Override a target's binary: name=path."`
-	Datasets   []string          `name:"datasets" help:"Datasets to load; see benchmarks/realdata. Defaults to all."`
-	Parallel   int               `name:"parallel" default:"4" help:"Datasets to load at once. Each target mostly waits."`
-	IdlePeriod time.Duration     `name:"idle-period" default:"12s" help:"How long a target must be idle to count as finished."`
-	WorkDir    string            `name:"work-dir" help:"Directory for target data. Defaults to the system temporary directory."`
-	Out        string            `name:"out" help:"Markdown output file."`
+type sizeCommand struct {
+	Datasets []string `help:"Datasets to load; see benchmarks/realdata. Defaults to all."`
+	Parallel int      `default:"4" help:"Stores to run at once. Each mostly waits."`
 }
 
-// storedSizes holds the bytes that one dataset takes in each store.
-type storedSizes struct {
-	realdata.Dataset
+// storedSize holds the bytes that one dataset takes in one store.
+type storedSize struct {
+	dataset string
+	target  *target
 	samples int
 
-	byResolution map[time.Duration]int64 // Varve's blocks, including their manifests; raw is 0.
-	bucket       int64                   // All of Varve's objects.
-
-	peerSamples, peerIndex int64
+	total, index int64
+	byResolution map[time.Duration]int64 // Raw is 0. Varve's blocks include their series and manifests.
 }
 
-// size loads real data into Varve and a peer, and reports the bytes per sample after compaction.
-func size(ctx context.Context, f sizeFlags, stdout io.Writer) error {
-	var results []*storedSizes
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(max(1, f.Parallel))
-	for _, d := range realdata.Datasets() {
-		if len(f.Datasets) == 0 || slices.Contains(f.Datasets, d.Name) {
-			r := &storedSizes{Dataset: d}
-			results = append(results, r)
-			g.Go(func() error { return r.measure(ctx, f) })
-		}
-	}
-	if err := g.Wait(); err != nil {
+// Run loads real data into each store, and reports the bytes per sample after compaction.
+func (c *sizeCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
+	if err := requireKinds(targets, varveKind, victoriaMetricsKind); err != nil {
 		return err
 	}
-	if len(results) < len(f.Datasets) {
-		return fmt.Errorf("--datasets %q has an unknown or repeated name", f.Datasets)
-	}
-	table := sizeTable(results)
-	if f.Out != "" {
-		if err := os.WriteFile(f.Out, []byte(table), 0o666); err != nil {
-			return fmt.Errorf("write table: %w", err)
+	if len(c.Datasets) == 0 {
+		for _, d := range realdata.Datasets() {
+			c.Datasets = append(c.Datasets, d.Name)
 		}
 	}
-	_, err := io.WriteString(stdout, table)
-	return err
+	var sizes []*storedSize
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(max(1, c.Parallel))
+	for _, name := range c.Datasets {
+		for _, t := range targets {
+			r := &storedSize{dataset: name, target: t, byResolution: map[time.Duration]int64{}}
+			sizes = append(sizes, r)
+			group.Go(func() error {
+				if err := r.measure(ctx); err != nil {
+					return fmt.Errorf("%s, dataset %s: %w", t.name, name, err)
+				}
+				return nil
+			})
+		}
+	}
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	results := newTable("Dataset", "Store", "Samples", "Raw, B/sample", "5m", "1h", "Index", "Total")
+	for _, r := range sizes {
+		per := func(bytes int64) float64 { return float64(bytes) / float64(r.samples) }
+		results.add(r.dataset, r.target.name, r.samples, per(r.byResolution[0]), per(r.byResolution[5*time.Minute]),
+			per(r.byResolution[time.Hour]), per(r.index), per(r.total))
+	}
+	results.write(stdout)
+	return nil
 }
 
-func (r *storedSizes) measure(ctx context.Context, f sizeFlags) error {
-	data, err := realdata.Load(r.Name)
+func (r *storedSize) measure(ctx context.Context) error {
+	data, err := realdata.Load(r.dataset)
 	if err != nil {
 		return err
 	}
 	_, _, r.samples = realdata.Bounds(data)
-	if f.Varve != "" {
-		err = withCompacted(ctx, f, f.Varve, data, func(t *target) error { return r.measureBucket(t.History.Data) })
+	measure, args := r.measurePeer, []string(nil)
+	if r.target.Kind == varveKind {
+		measure = r.measureVarve
+		args = []string{"--ingester.maintenance-interval=1s", "--ingester.idle-timeout=10s", "--compactor.interval=24h"}
 	}
-	if f.Peer != "" && err == nil {
-		err = withCompacted(ctx, f, f.Peer, data, func(t *target) error { return r.measurePeer(ctx, t, data) })
-	}
-	if err != nil {
-		return fmt.Errorf("dataset %s: %w", r.Name, err)
-	}
-	return nil
-}
-
-// withCompacted starts a target, writes data to it, and calls measure once it has compacted everything.
-func withCompacted(
-	ctx context.Context, f sizeFlags, path string, data []realdata.Series, measure func(*target) error,
-) (err error) {
-	flags := historyFlags{Bin: f.Bin, WorkDir: f.WorkDir, IdlePeriod: f.IdlePeriod, SettleTimeout: 15 * time.Minute}
-	p, err := startInstance(ctx, flags, path)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, p.stop(time.Minute), os.RemoveAll(p.dir)) }()
-	s := newSender(p.target.WriteURL, remotewrite.Protocol1, 1)
-	defer s.close()
-	if _, err := s.send(ctx, encodeRealData(data)); err != nil {
-		return err
-	}
-	if err := p.compact(ctx, flags); err != nil {
-		return err
-	}
-	return measure(p.target)
-}
-
-// encodeRealData returns remote write requests in time order, each covering 30 minutes.
-func encodeRealData(data []realdata.Series) (requests []request) {
-	const step = 30 * 60 * 1000
-	enc := remotewrite.NewEncoder(remotewrite.Protocol1)
-	first, last, _ := realdata.Bounds(data)
-	for from := first; from <= last; from += step {
-		var r request
-		for _, s := range realdata.Between(data, from, from+step) {
-			enc.Series(series.AppendLabels(nil, s.Labels))
-			for i, t := range s.Times {
-				enc.Sample(0, t, s.Values[i])
-			}
-			r.samples += len(s.Times)
+	return withStore(ctx, r.target, args, func(s *store) error {
+		if err := s.replay(ctx, data, nil); err != nil {
+			return err
 		}
-		if r.samples > 0 {
-			r.body = bytes.Clone(enc.Snappy())
-			requests = append(requests, r)
-			enc.Reset()
+		stored, err := measure(ctx, s, data)
+		if err == nil && stored != r.samples {
+			return fmt.Errorf("the store holds %d of %d samples", stored, r.samples)
 		}
-	}
-	return requests
+		return err
+	})
 }
 
-// measureBucket attributes the objects of Varve's filesystem bucket to resolutions.
-func (r *storedSizes) measureBucket(dir string) error {
+// measureVarve lets Varve upload and compact its samples, measures the bucket, and returns the number of raw samples.
+func (r *storedSize) measureVarve(ctx context.Context, s *store, _ []memSeries) (stored int, err error) {
+	if err := s.waitZero(ctx, "varve_ingester_memory_series", "varve_ingester_blocks_pending_upload"); err != nil {
+		return 0, err
+	}
+	if err := s.stop(); err != nil {
+		return 0, err
+	}
+	if _, err := compactAll(ctx, s.target, s.dir); err != nil {
+		return 0, err
+	}
 	var manifests []string
 	sizes := map[string]int64{}
-	err := filepath.WalkDir(filepath.Join(dir, block.RootPrefix), func(path string, e fs.DirEntry, err error) error {
+	root := filepath.Join(bucketDir(s.dir), block.RootPrefix)
+	err = filepath.WalkDir(root, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || e.IsDir() {
 			return err
 		}
@@ -154,87 +121,62 @@ func (r *storedSizes) measureBucket(dir string) error {
 			manifests = append(manifests, path)
 		}
 		sizes[strings.TrimSuffix(e.Name(), ".gz")] += info.Size() // A manifest's backup counts toward the manifest.
-		r.bucket += info.Size()
+		r.total += info.Size()
 		return nil
 	})
 	if err != nil {
-		return err
+		return 0, err
 	}
-	r.byResolution = map[time.Duration]int64{}
-	days, bytesOf := map[int64][]*block.Manifest{}, map[*block.Manifest]int64{}
 	for _, path := range manifests {
-		m := &block.Manifest{}
-		data, err := os.ReadFile(path)
-		if err == nil {
-			err = json.Unmarshal(data, m)
+		var m block.Manifest
+		if err := readJSON(path, &m); err != nil {
+			return 0, err
 		}
-		if err != nil {
-			return fmt.Errorf("read manifest %s: %w", path, err)
-		}
-		days[m.Resolution] = append(days[m.Resolution], m.SplitDays()...)
-		bytesOf[m] = m.Bytes() + sizes[filepath.Base(path)]
-	}
-	stored := int64(0)
-	for resolution, blocks := range days {
-		for _, m := range catalog.Live(blocks) {
-			r.byResolution[time.Duration(resolution)*time.Millisecond] += bytesOf[m.WholeBlock()]
-			delete(bytesOf, m.WholeBlock())
-			if resolution == 0 {
-				stored += m.Samples
-			}
+		r.byResolution[time.Duration(m.Resolution)*time.Millisecond] += m.Bytes() + sizes[filepath.Base(path)]
+		if m.Resolution == 0 {
+			stored += int(m.Samples)
 		}
 	}
-	for _, superseded := range bytesOf { // These blocks only await the deletion delay.
-		r.bucket -= superseded
-	}
-	if stored != int64(r.samples) {
-		return fmt.Errorf("raw blocks hold %d samples, want %d; consider raising --idle-period", stored, r.samples)
-	}
-	return nil
+	return stored, nil
 }
 
-func (r *storedSizes) measurePeer(ctx context.Context, t *target, data []realdata.Series) (err error) {
-	dir := cmp.Or(t.History.Data, t.Data)
-	if _, r.peerSamples, err = diskUsage(dir, t.History.SampleDirs); err != nil {
-		return err
+// measurePeer lets VictoriaMetrics merge its samples, measures them and the index, and returns the number of samples.
+// Persisted caches are not counted.
+func (r *storedSize) measurePeer(ctx context.Context, s *store, data []memSeries) (stored int, err error) {
+	if err := s.merge(ctx); err != nil {
+		return 0, err
 	}
-	if _, r.peerIndex, err = diskUsage(dir, t.History.IndexDirs); err != nil {
-		return err
+	var names []string
+	for _, series := range data {
+		names = append(names, series.Labels.Get(model.MetricNameLabel))
 	}
+	slices.Sort(names)
 	first, last, _ := realdata.Bounds(data)
-	stored, seen := 0.0, map[string]bool{}
-	for _, s := range data {
-		if name := s.Labels.Get(model.MetricNameLabel); !seen[name] {
-			n, err := countSamples(ctx, http.DefaultClient, t, name, first, last)
-			if err != nil {
-				return err
-			}
-			stored, seen[name] = stored+n, true
+	for _, name := range slices.Compact(names) {
+		n, err := s.countSamples(ctx, name, first, last)
+		if err != nil {
+			return 0, err
 		}
+		stored += n
 	}
-	if stored != float64(r.samples) {
-		return fmt.Errorf("%s holds %.0f samples, want %d", t.Name, stored, r.samples)
+	if err := s.stop(); err != nil {
+		return 0, err
 	}
-	return nil
+	if r.byResolution[0], err = diskUsage(s.dataDir(), "small", "big"); err != nil {
+		return 0, err
+	}
+	r.index, err = diskUsage(s.dataDir(), "indexdb")
+	r.total = r.byResolution[0] + r.index
+	return stored, err
 }
 
-func sizeTable(results []*storedSizes) string {
-	var b strings.Builder
-	b.WriteString("| Dataset | Description | Samples | Raw | 5m | 1h | Bucket | Peer | Peer without index |" +
-		" Raw / peer |\n")
-	b.WriteString("| --- | --- |" + strings.Repeat(" ---: |", 8) + "\n")
-	for _, r := range results {
-		fmt.Fprintf(&b, "| `%s` | %s | %d |", r.Name, r.Description, r.samples)
-		raw, peer := r.byResolution[0], r.peerSamples+r.peerIndex
-		for _, n := range []int64{
-			raw, r.byResolution[5*time.Minute], r.byResolution[time.Hour], r.bucket, peer, r.peerSamples,
-		} {
-			fmt.Fprintf(&b, " %.3f |", float64(n)/float64(r.samples))
-		}
-		if raw > 0 && peer > 0 {
-			fmt.Fprintf(&b, " %.2f", float64(raw)/float64(peer))
-		}
-		b.WriteString(" |\n")
+func readJSON(path string, v any) error {
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return err
 	}
-	return b.String()
+	if err := json.Unmarshal(data, v); err != nil {
+		return fmt.Errorf("parse %s: %w", path, err)
+	}
+	return nil
 }

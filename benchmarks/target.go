@@ -2,9 +2,10 @@ package main
 
 import (
 	"bytes"
+	"debug/buildinfo"
+	"embed"
 	"errors"
 	"fmt"
-	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -15,143 +16,147 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// target describes a store to benchmark. Arguments, environment values, URLs and data paths may use the placeholders
-// {{dir}} (the run's directory), {{cwd}} (the harness's working directory), and {{port}} or {{port1}} to {{port15}}
-// (free ports).
+//go:embed targets queries
+var builtin embed.FS
+
+// The kinds of targets that the harness can flush, compact and inspect. Only the run command accepts others.
+const (
+	varveKind           = "varve"
+	victoriaMetricsKind = "victoria-metrics"
+)
+
+// target describes how to start a store, which must keep its data in {{dir}}/data.
+//
+// Arguments, files and URLs may use placeholders. {{dir}} is the store's directory, and {{name}} the name of the
+// process, such as ingester-2. Any other is a free loopback address: {{grpc}} belongs to the process itself, and
+// {{ingester-2.grpc}} to the named one. Every process serves HTTP at {{http}}.
 type target struct {
-	Name string `yaml:"name"`
-	// Binary is a path or a name on PATH. The environment variable named by BinaryEnv overrides it, and --bin overrides
-	// both.
-	Binary    string `yaml:"binary"`
-	BinaryEnv string `yaml:"binaryEnv"`
-	// Version holds the arguments that make Binary print its version. VersionCommand is a full command to use instead.
-	Version        []string          `yaml:"version"`
-	VersionCommand []string          `yaml:"versionCommand"`
-	Args           []string          `yaml:"args"`
-	Env            map[string]string `yaml:"env"`
+	Kind      string            `yaml:"kind"`
+	Binary    string            `yaml:"binary"`
+	Files     map[string]string `yaml:"files"` // written to {{dir}}
+	Args      []string          `yaml:"args"`  // for every process
+	Processes []processSpec     `yaml:"processes"`
+	WriteURL  string            `yaml:"writeURL"`
+	QueryURL  string            `yaml:"queryURL"` // without /api/v1
+	NoCache   map[string]string `yaml:"noCache"`  // query parameters that bypass the results cache
 
-	WriteURL string `yaml:"writeURL"`
-	QueryURL string `yaml:"queryURL"` // base URL, without /api/v1
-	ReadyURL string `yaml:"readyURL"` // returns 200 when ready for writes and queries
-
-	// ProfileURL is a pprof CPU profile endpoint.
-	ProfileURL string `yaml:"profileURL"`
-
-	Data    string   `yaml:"data"`    // directory measured for disk usage
-	WALDirs []string `yaml:"walDirs"` // names of WAL directories under Data
-	// Protocols lists the supported remote write versions.
-	Protocols []int `yaml:"protocols"`
-	// QueryParams are added to every query, for example to disable a result cache.
-	QueryParams map[string]string `yaml:"queryParams"`
-
-	History historyConfig `yaml:"history"`
+	// These are set by --store.
+	name      string
+	cpus      string
+	extraArgs []string
 }
 
-// historyConfig holds a target's settings for the history benchmark.
-type historyConfig struct {
-	Args []string `yaml:"args"` // appended to target.Args
-	// WriteArgs apply only to the write phase, so that compaction can be measured separately.
-	WriteArgs  []string `yaml:"writeArgs"`
-	MergeURL   string   `yaml:"mergeURL"` // triggers a full compaction
-	MetricsURL string   `yaml:"metricsURL"`
-	Busy       []string `yaml:"busy"` // metrics at MetricsURL that are 0 when the target is idle
-	Data       string   `yaml:"data"` // long-term storage directory; defaults to target.Data
-	// SampleDirs and IndexDirs name the directories under Data that the size benchmark counts for a peer.
-	SampleDirs []string `yaml:"sampleDirs"`
-	IndexDirs  []string `yaml:"indexDirs"`
+// processSpec describes identical processes of a store.
+type processSpec struct {
+	Name     string   `yaml:"name"`
+	Replicas int      `yaml:"replicas"` // 0 means 1
+	Binary   string   `yaml:"binary"`   // a file beside the target's binary, to run instead
+	Args     []string `yaml:"args"`
+	// Ready is a path that responds with 200, and with ReadyText in its body, once the process is ready.
+	Ready     string `yaml:"ready"`
+	ReadyText string `yaml:"readyText"`
 }
 
-// readTarget parses a target file and resolves its binary.
-func readTarget(path string, bins map[string]string) (*target, error) {
-	b, err := os.ReadFile(path)
+// readYAML decodes the built-in file dir/name.yaml or, if name has an extension, the file at that path.
+func readYAML(dir, name string, v any) error {
+	read, path := builtin.ReadFile, dir+"/"+name+".yaml"
+	if filepath.Ext(name) != "" {
+		read, path = os.ReadFile, name
+	}
+	text, err := read(path)
 	if err != nil {
-		return nil, fmt.Errorf("read target: %w", err)
+		return err
 	}
-	t, err := parseTarget(b)
-	if err != nil {
-		return nil, fmt.Errorf("target %s: %w", path, err)
-	}
-	if v := os.Getenv(t.BinaryEnv); t.BinaryEnv != "" && v != "" {
-		t.Binary = v
-	}
-	if v := bins[t.Name]; v != "" {
-		t.Binary = v
-	}
-	if t.Binary, err = exec.LookPath(t.Binary); err != nil {
-		return nil, fmt.Errorf("target %s: find binary: %w", t.Name, err)
-	}
-	if t.Binary, err = filepath.Abs(t.Binary); err != nil {
-		return nil, fmt.Errorf("target %s: %w", t.Name, err)
-	}
-	return t, nil
-}
-
-func parseTarget(b []byte) (*target, error) {
-	dec := yaml.NewDecoder(bytes.NewReader(b))
+	dec := yaml.NewDecoder(bytes.NewReader(text))
 	dec.KnownFields(true)
-	var t target
-	if err := dec.Decode(&t); err != nil {
-		return nil, fmt.Errorf("parse: %w", err)
+	if err := dec.Decode(v); err != nil {
+		return fmt.Errorf("parse %s: %w", path, err)
 	}
-	if t.Name == "" || t.Binary == "" || t.WriteURL == "" || t.QueryURL == "" || t.ReadyURL == "" || t.Data == "" {
-		return nil, errors.New("name, binary, writeURL, queryURL, readyURL and data are required")
+	return nil
+}
+
+// parseStores parses the values of --store.
+func parseStores(specs []string) ([]*target, error) {
+	var targets []*target
+	for _, spec := range specs {
+		t, err := parseStore(spec)
+		if err != nil {
+			return nil, fmt.Errorf("--store=%s: %w", spec, err)
+		}
+		if slices.ContainsFunc(targets, func(other *target) bool { return other.name == t.name }) {
+			return nil, fmt.Errorf("two stores are called %s: tell them apart with name=", t.name)
+		}
+		targets = append(targets, t)
 	}
-	if len(t.Protocols) == 0 {
-		return nil, errors.New("protocols must list the supported remote write versions: 1, 2 or both")
+	return targets, nil
+}
+
+func parseStore(spec string) (*target, error) {
+	fields := strings.Split(spec, ",")
+	t := &target{name: strings.TrimSuffix(filepath.Base(fields[0]), ".yaml")}
+	if err := readYAML("targets", fields[0], t); err != nil {
+		return nil, err
 	}
-	for _, p := range t.Protocols {
-		if p != 1 && p != 2 {
-			return nil, fmt.Errorf("invalid protocol %d: must be 1 or 2", p)
+	if len(t.Processes) == 0 || t.WriteURL == "" || t.QueryURL == "" {
+		return nil, errors.New("processes, writeURL and queryURL are required")
+	}
+	for _, option := range fields[1:] {
+		key, value, _ := strings.Cut(option, "=")
+		if err := t.set(key, value); err != nil {
+			return nil, err
 		}
 	}
-	return &t, nil
+	binary, err := exec.LookPath(t.Binary)
+	if err != nil {
+		return nil, err
+	}
+	t.Binary, err = filepath.Abs(binary)
+	return t, err
 }
 
-// expand returns a copy of t with its placeholders replaced.
-func (t *target) expand(dir, cwd string, ports [16]int) *target {
-	replacements := []string{"{{dir}}", dir, "{{cwd}}", cwd, "{{port}}", strconv.Itoa(ports[0])}
-	for i, port := range ports {
-		replacements = append(replacements, fmt.Sprintf("{{port%d}}", i), strconv.Itoa(port))
+func (t *target) set(key, value string) error {
+	switch key {
+	case "name":
+		t.name = value
+	case "binary":
+		t.Binary = value
+	case "cpus":
+		t.cpus = value
+	case "arg":
+		t.extraArgs = append(t.extraArgs, value)
+	default:
+		i := slices.IndexFunc(t.Processes, func(p processSpec) bool { return p.Name == key })
+		if i < 0 {
+			return fmt.Errorf("unknown key or process %q", key)
+		}
+		replicas, err := strconv.Atoi(value)
+		if err != nil || replicas < 1 {
+			return fmt.Errorf("invalid number of replicas %q for %s", value, key)
+		}
+		t.Processes[i].Replicas = replicas
 	}
-	r := strings.NewReplacer(replacements...)
-	expanded := *t
-	for _, args := range []*[]string{&expanded.Args, &expanded.History.Args, &expanded.History.WriteArgs} {
-		*args = slices.Clone(*args)
-		for i := range *args {
-			(*args)[i] = r.Replace((*args)[i])
+	return nil
+}
+
+// requireKinds rejects targets that a command cannot drive.
+func requireKinds(targets []*target, kinds ...string) error {
+	for _, t := range targets {
+		if !slices.Contains(kinds, t.Kind) {
+			return fmt.Errorf("store %s: this command needs a target of kind %s", t.name, strings.Join(kinds, " or "))
 		}
 	}
-	expanded.Env = map[string]string{}
-	for k, v := range t.Env {
-		expanded.Env[k] = r.Replace(v)
-	}
-	for _, s := range []*string{
-		&expanded.WriteURL, &expanded.QueryURL, &expanded.ReadyURL, &expanded.ProfileURL, &expanded.Data,
-		&expanded.History.MergeURL, &expanded.History.MetricsURL, &expanded.History.Data,
-	} {
-		*s = r.Replace(*s)
-	}
-	return &expanded
+	return nil
 }
 
-func (t *target) addQueryParams(v url.Values) {
-	for name, value := range t.QueryParams {
-		v.Set(name, value)
-	}
-}
-
-// version returns the target's version, or "" if no version command is configured.
 func (t *target) version() string {
-	command := append([]string{t.Binary}, t.Version...)
-	if len(t.VersionCommand) > 0 {
-		command = t.VersionCommand
-	} else if len(t.Version) == 0 {
-		return ""
+	// A binary that "go install" has built knows its version only from the module.
+	if info, err := buildinfo.ReadFile(t.Binary); err == nil && info.Main.Sum != "" {
+		return info.Main.Path + " " + info.Main.Version
 	}
-	out, err := exec.Command(command[0], command[1:]...).CombinedOutput()
+	out, err := exec.Command(t.Binary, "--version").CombinedOutput()
+	if err != nil {
+		return "unknown version"
+	}
 	line, _, _ := strings.Cut(strings.TrimSpace(string(out)), "\n")
-	if err != nil && line == "" {
-		return "unknown: " + err.Error()
-	}
 	return line
 }

@@ -1,15 +1,22 @@
 # A local Varve cluster with replication factor 3.
-name: varve-cluster
-binary: benchmarks/clusters/varve.sh
-versionCommand: [bin/varve, --version]
-args: [
-  "{{cwd}}/bin/varve", "{{dir}}", "{{port1}}", "{{port2}}", "{{port3}}", "{{port4}}", "{{port5}}", "{{port6}}",
-  "{{port7}}", "{{port8}}", "{{port9}}", "{{port10}}", "{{port11}}", "{{port12}}", "{{port13}}", "{{port14}}",
-  "{{port15}}",
-]
-writeURL: http://127.0.0.1:{{port3}}/api/v1/write
-queryURL: http://127.0.0.1:{{port4}}
-readyURL: http://127.0.0.1:{{port4}}/-/ready
-data: "{{dir}}"
-walDirs: [wal, wbl]
-protocols: [1, 2]
+kind: varve
+binary: bin/varve
+files:
+  bucket.yaml: "{type: FILESYSTEM, config: {directory: '{{dir}}/data/bucket'}}"
+args:
+  - --no-gpu.model
+  - --node.name={{name}}
+  - --node.host={{name}}
+  - --web.listen-address={{http}}
+  - --grpc.listen-address={{grpc}}
+  - --gossip.listen-address={{gossip}}
+  - --cluster.join={{ingester-1.gossip}}
+  - --storage.path={{dir}}/data/{{name}}
+  - --objstore.config-file={{dir}}/bucket.yaml
+  - --replication-factor=3
+processes:
+  - {name: ingester, replicas: 3, args: [--target=ingester], ready: /-/ready}
+  - {name: distributor, args: [--target=distributor], ready: "/cluster?format=json", readyText: '"healthy":1024'}
+  - {name: querier, args: [--target=querier], ready: /-/ready}
+writeURL: http://{{distributor-1.http}}/api/v1/write
+queryURL: http://{{querier-1.http}}

@@ -1,24 +1,17 @@
-# Debian's single-node VictoriaMetrics. It has no WAL, so a crash loses recently acknowledged samples.
-# The default 30 s query latency offset and the result cache are disabled.
-name: victoria-metrics
-binary: victoria-metrics
-binaryEnv: VICTORIA_METRICS
-versionCommand: [dpkg-query, --show, victoria-metrics]
-args:
-  - --httpListenAddr=127.0.0.1:{{port}}
-  - --storageDataPath={{dir}}/data
-  - --search.latencyOffset=0s
-writeURL: http://127.0.0.1:{{port}}/api/v1/write
-queryURL: http://127.0.0.1:{{port}}
-readyURL: http://127.0.0.1:{{port}}/health
-profileURL: http://127.0.0.1:{{port}}/debug/pprof/profile
-data: "{{dir}}/data"
-protocols: [1]
-queryParams: {nocache: "1"}
-history:
-  args: [--retentionPeriod=10y, --search.maxQueryDuration=10m]
-  mergeURL: http://127.0.0.1:{{port}}/internal/force_merge
-  metricsURL: http://127.0.0.1:{{port}}/metrics
-  busy: [vm_active_merges]
-  sampleDirs: [small, big] # Persisted caches are not counted.
-  indexDirs: [indexdb]
+# Single-node VictoriaMetrics 1.150 or later. It has no WAL, so a crash loses recently acknowledged samples.
+kind: victoria-metrics
+binary: .tools/victoria-metrics
+processes:
+  - name: victoria-metrics
+    args:
+      - --httpListenAddr={{http}}
+      - --storageDataPath={{dir}}/data
+      - --retentionPeriod=10y
+      - --search.latencyOffset=0s
+      - --search.maxQueryDuration=10m
+      - --search.maxSamplesPerQuery=0
+      - --search.maxPointsSubqueryPerTimeseries=1000000
+    ready: /health
+writeURL: http://{{victoria-metrics-1.http}}/api/v1/write
+queryURL: http://{{victoria-metrics-1.http}}
+noCache: {nocache: "1"}

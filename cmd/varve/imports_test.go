@@ -71,8 +71,8 @@ func importAllowed(pkg, imported string) bool {
 		return true
 	}
 	if within(pkg, "benchmarks") && !within(target, "benchmarks") {
-		// Benchmarks must use the server over HTTP. They need gpu only to give peers the same rule files.
-		return within(target, "blocks") || within(target, "pkg") || target == "gpu"
+		// Benchmarks must use the server over HTTP.
+		return within(target, "blocks") || within(target, "pkg")
 	}
 	for _, layering := range layerings {
 		from, fromLayer := locate(layering, pkg)

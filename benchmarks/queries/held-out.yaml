@@ -1,5 +1,5 @@
 # The third of the corpus whose names have the lowest SHA-256 hashes. These queries show whether optimizations
-# generalize, so do not profile them or tune for them. See corpus-tuned.yaml for the format.
+# generalize, so do not profile them or tune for them. See tuned.yaml for the format.
 - name: gpu-temperature-spread
   kind: panel
   query: max by (rack) (DCGM_FI_DEV_GPU_TEMP) - min by (rack) (DCGM_FI_DEV_GPU_TEMP)

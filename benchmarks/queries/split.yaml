@@ -1,4 +1,4 @@
-# Large queries for the split benchmark, in the format of the corpus.
+# Large queries that several queriers can share. See tuned.yaml for the format.
 - name: energy by cluster
   kind: panel
   query: sum by (cluster) (rate(DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION[$__rate_interval]))

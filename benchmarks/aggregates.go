@@ -1,23 +1,43 @@
 package main
 
 import (
+	"context"
+	"errors"
 	"maps"
 	"math"
 	"slices"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// memSeries is an in-memory float series. Times are Unix milliseconds.
-type memSeries struct {
-	Labels labels.Labels
-	Times  []int64
-	Values []float64
+// writeDownsampled uploads a day whose raw samples have expired: a block at 1h resolution, and an empty raw block.
+// It uses the production writer without ever storing the raw samples, so the blocks have the format of this commit.
+func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set []memSeries) error {
+	return withTempDir(func(dir string) error {
+		source := ulid.MustNew(uint64(tr.From), nil)
+		m, err := build.DownsampleFloats(ctx, dir, tr, source, newMemSource(set), downsample.Coarsest())
+		if err != nil {
+			return err
+		}
+		expired, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{From: tr.From, To: tr.To, Sources: m.Sources})
+		if err != nil {
+			return err
+		}
+		// A filter without a selector marks all series as expired.
+		return errors.Join(catalog.Upload(ctx, bkt, tenant.Default, dir, m),
+			catalog.Upload(ctx, bkt, tenant.Default, dir, expired.Without(block.Filter{{Hidden: true}})))
+	})
 }
 
 // memSource provides in-memory series to build.DownsampleFloats.

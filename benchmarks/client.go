@@ -1,0 +1,172 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/url"
+	"os"
+	"strconv"
+	"time"
+
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// endpoint is the HTTP API of a store, as one tenant sees it.
+type endpoint struct {
+	writeURL, queryURL string
+	noCache            map[string]string
+	tenant             string // empty for the default
+	client             *http.Client
+}
+
+func newEndpoint(writeURL, queryURL string, noCache map[string]string) endpoint {
+	transport := &http.Transport{DisableCompression: true, MaxIdleConnsPerHost: 256}
+	return endpoint{writeURL: writeURL, queryURL: queryURL, noCache: noCache, client: &http.Client{Transport: transport}}
+}
+
+// as returns the endpoint of another tenant.
+func (e endpoint) as(tenant string) endpoint {
+	e.tenant = tenant
+	return e
+}
+
+// statusError is a response other than 2xx.
+type statusError struct {
+	status int
+	body   []byte
+}
+
+func (e *statusError) Error() string { return fmt.Sprintf("status %d: %.500s", e.status, e.body) }
+
+// do sends a request and returns the body of the response.
+func (e endpoint) do(ctx context.Context, method, url string, header http.Header, body []byte) ([]byte, error) {
+	req, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	maps.Copy(req.Header, header)
+	if e.tenant != "" {
+		req.Header.Set(tenant.Header, e.tenant)
+	}
+	resp, err := e.client.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	body, err = io.ReadAll(resp.Body)
+	if err == nil && resp.StatusCode/100 != 2 {
+		return nil, &statusError{resp.StatusCode, body}
+	}
+	return body, err
+}
+
+func get(ctx context.Context, url string) ([]byte, error) {
+	body, err := endpoint{client: http.DefaultClient}.do(ctx, http.MethodGet, url, nil, nil)
+	if err != nil {
+		return nil, fmt.Errorf("get %s: %w", url, err)
+	}
+	return body, nil
+}
+
+// query returns the unparsed response to req.
+func (e endpoint) query(ctx context.Context, req request) ([]byte, error) {
+	params, header := maps.Clone(req.params), http.Header{}
+	if !req.useCache {
+		header.Set("Cache-Control", "no-store")
+		for name, value := range e.noCache {
+			params.Set(name, value)
+		}
+	}
+	return e.do(ctx, http.MethodGet, e.queryURL+req.path+"?"+params.Encode(), header, nil)
+}
+
+// value evaluates an aggregation at a time in Unix milliseconds. An empty result counts as 0.
+func (e endpoint) value(ctx context.Context, expr string, at int64) (float64, error) {
+	params := url.Values{"query": {expr}, "time": {formatSeconds(at)}}
+	body, err := e.query(ctx, request{path: "/api/v1/query", params: params})
+	if err != nil {
+		return 0, fmt.Errorf("query %s: %w", expr, err)
+	}
+	r, err := parseResult(body)
+	if err != nil {
+		return 0, err
+	}
+	_, magnitude := r.summary()
+	return magnitude, nil
+}
+
+// countSamples returns the number of samples of a metric in [from, to], in Unix milliseconds.
+func (e endpoint) countSamples(ctx context.Context, metric string, from, to int64) (int, error) {
+	n, err := e.value(ctx, fmt.Sprintf("sum(count_over_time(%s[%dms]))", metric, to-from+1), to)
+	return int(n), err
+}
+
+// formatSeconds formats a millisecond timestamp as seconds, for the HTTP API.
+func formatSeconds(ms int64) string { return strconv.FormatFloat(float64(ms)/1000, 'f', 3, 64) }
+
+// errNoMetric means that no process exposes a metric. Metrics with labels are absent until they have a value.
+var errNoMetric = errors.New("metric is not exposed")
+
+// metric returns the sum of the named metrics over all series and processes of the store.
+func (s *store) metric(ctx context.Context, names ...string) (sum float64, err error) {
+	found := map[string]bool{}
+	for _, p := range s.processes {
+		body, err := get(ctx, p.url+"/metrics")
+		if err != nil {
+			return 0, errors.Join(err, p.checkAlive())
+		}
+		parser := expfmt.NewTextParser(model.UTF8Validation)
+		families, err := parser.TextToMetricFamilies(bytes.NewReader(body))
+		if err != nil {
+			return 0, fmt.Errorf("parse metrics of %s: %w", p.name, err)
+		}
+		for _, name := range names {
+			for _, m := range families[name].GetMetric() {
+				found[name] = true
+				sum += m.GetGauge().GetValue() + m.GetCounter().GetValue() + m.GetUntyped().GetValue()
+			}
+		}
+	}
+	for _, name := range names {
+		if !found[name] {
+			return 0, fmt.Errorf("%w: %s", errNoMetric, name)
+		}
+	}
+	return sum, nil
+}
+
+// profiling holds the flags for CPU profiles.
+type profiling struct {
+	CPUProfile      string        `name:"cpu-profile" placeholder:"PREFIX" help:"Save a CPU profile of each process as PREFIX-STORE-PROCESS.pprof."`
+	ProfileDuration time.Duration `default:"10s" help:"Duration of a CPU profile. It must fit within the measured work."`
+}
+
+// profile runs work while the store's processes record CPU profiles, if these were requested.
+func (f profiling) profile(ctx context.Context, s *store, work func() error) error {
+	if f.CPUProfile == "" {
+		return work()
+	}
+	saved := make(chan error, len(s.processes))
+	for _, p := range s.processes {
+		go func() {
+			data, err := get(ctx, fmt.Sprintf("%s/debug/pprof/profile?seconds=%.0f", p.url, f.ProfileDuration.Seconds()))
+			if err == nil {
+				err = os.WriteFile(fmt.Sprintf("%s-%s-%s.pprof", f.CPUProfile, s.name, p.name), data, 0o666)
+			}
+			saved <- err
+		}()
+	}
+	err := work()
+	for range cap(saved) {
+		err = errors.Join(err, <-saved)
+	}
+	return err
+}

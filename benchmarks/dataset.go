@@ -1,0 +1,327 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// dataset is the data of a fleet for the corpus. Its directory holds this description, the raw days as TSDB blocks, and
+// a subdirectory for each binary that has loaded the data.
+type dataset struct {
+	Name     string
+	Ranges   []string      // names of the dashboard ranges that it serves
+	Nodes    int           // simulated nodes
+	Copies   int           // if above 1, the number of relabeled copies of each node
+	Days     int           // whole days before the last, partial one
+	RawDays  int           // the most recent of Days, which have raw samples; the others have 1h aggregates only
+	Interval time.Duration // scrape interval of Days; the last day has scrapeInterval
+	GPUOnly  bool          // only dcgm-exporter is scraped, and only for yearMetrics
+
+	End        time.Time
+	RawSamples int // of checkedMetric in RawDays
+
+	dir string
+}
+
+// loaded describes a store that holds a data set. It is saved in the store's directory once that is complete.
+type loaded struct {
+	Samples int           // of checkedMetric, after deduplication
+	CPU     time.Duration // that the store used to load and compact the whole days
+	Bytes   int64         // of the whole days
+
+	dir string
+}
+
+// endOfData is the time of day at which the data ends. The amount of data in the head (1h to 3h) and in uncompacted
+// blocks (6h to 30h) is then near its daily average.
+const endOfData = 17*time.Hour + 47*time.Minute
+
+var (
+	yearMetrics = []string{
+		checkedMetric, "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_FB_FREE", "DCGM_FI_DEV_FB_USED",
+		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_THERMAL_VIOLATION",
+	}
+	corpusGPUMetrics = append(slices.Clone(yearMetrics),
+		"DCGM_FI_DEV_SM_CLOCK", "DCGM_FI_DEV_XID_ERRORS", "DCGM_FI_PROF_PIPE_TENSOR_ACTIVE")
+
+	// omittedMetrics are not read by any query, and would double the time to load the data.
+	omittedMetrics = regexp.MustCompile(`^(scrape_|vllm:(request_(queue|inference|prefill|decode|prompt|generation)|` +
+		`iteration|time_per_output_token_seconds_bucket))`)
+)
+
+func (d *dataset) String() string {
+	return fmt.Sprintf("%d GPUs scraped every %s for %d days (%d raw), and then until %s",
+		gpusPerNode*d.Nodes*max(1, d.Copies), d.Interval, d.Days, d.RawDays, d.End.Format(time.RFC3339))
+}
+
+// day returns the time range of the ith day. The last, partial one has the index d.Days.
+func (d *dataset) day(i int) block.TimeRange {
+	from := d.End.Truncate(dayLength).AddDate(0, 0, i-d.Days)
+	return block.TimeRange{From: from.UnixMilli(), To: min(from.Add(dayLength).UnixMilli(), d.End.UnixMilli())}
+}
+
+// generate returns the samples that an HA replica scrapes in tr, without the replica label.
+func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error) {
+	cfg := plainFleet(d.Nodes, d.Interval)
+	if tr.From >= d.day(d.Days).From {
+		cfg.ScrapeInterval = scrapeInterval
+	}
+	cfg.Profile = fleet.H100Full
+	cfg.Metrics = yearMetrics
+	if !d.GPUOnly {
+		cfg.Metrics = corpusGPUMetrics
+		cfg.VLLM, cfg.Kubelet = true, true
+		cfg.HostSeries = 50
+	}
+	set, err := scrape(cfg, replica, tr.From, tr.To, func(name []byte) bool { return !omittedMetrics.Match(name) })
+	if set = withLabel(set, replicaLabel, ""); d.Copies <= 1 {
+		return set, err
+	}
+	var clones []memSeries
+	for i := range d.Copies {
+		clones = append(clones, cloneSeries(set, i)...)
+	}
+	return clones, err
+}
+
+// writeDays calls write with the samples of each day in [first, end), and returns their number for checkedMetric.
+func (d *dataset) writeDays(
+	ctx context.Context, first, end int, write func(block.TimeRange, []memSeries) error,
+) (int, error) {
+	var samples atomic.Int64
+	err := inParallel(ctx, end-first, func(i int) error {
+		if i%max(1, (end-first)/8) == 0 {
+			slog.Info("generating samples", "dataset", d.Name, "day", first+i+1, "days", d.Days)
+		}
+		set, err := d.generate(0, d.day(first+i))
+		if err != nil {
+			return err
+		}
+		samples.Add(int64(countChecked(set)))
+		return write(d.day(first+i), set)
+	})
+	return int(samples.Load()), err
+}
+
+// loadOrCreate reads the JSON file at path into v. If there is none, it calls create to fill the file's directory and
+// v, and then writes the file. It refuses to use a directory that an interrupted run, or anyone else, has left.
+func loadOrCreate(path string, v any, create func() error) error {
+	if err := readJSON(path, v); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := os.Mkdir(filepath.Dir(path), 0o777); err != nil {
+		return fmt.Errorf("%w; remove it if an earlier run was interrupted", err)
+	}
+	if err := create(); err != nil {
+		return errors.Join(err, os.RemoveAll(filepath.Dir(path)))
+	}
+	data, err := json.Marshal(v)
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(path, data, 0o666)
+}
+
+// open replaces d with the data set of that name under root, which it creates if necessary.
+func (d *dataset) open(ctx context.Context, root string) error {
+	d.dir = filepath.Join(root, d.Name)
+	return loadOrCreate(filepath.Join(d.dir, "dataset.json"), d, func() (err error) {
+		d.End = time.Now().UTC().Add(-endOfData).Truncate(dayLength).Add(endOfData)
+		d.RawSamples, err = d.writeDays(ctx, d.Days-d.RawDays, d.Days, func(_ block.TimeRange, set []memSeries) error {
+			_, err := realdata.WriteBlock(ctx, filepath.Join(d.dir, "tsdb"), set)
+			return err
+		})
+		return err
+	})
+}
+
+// load returns a store in the state of one that has been running until d.End. Each binary writes its own, so builds
+// with different formats can be compared.
+func (d *dataset) load(ctx context.Context, t *target) (loaded, error) {
+	l := loaded{dir: filepath.Join(d.dir, strings.ReplaceAll(t.Binary[1:], "/", "-"))}
+	err := loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() error {
+		slog.Info("loading", "dataset", d.Name, "store", t.name)
+		if t.Kind != varveKind {
+			return d.loadPeer(ctx, t, &l)
+		}
+		single, err := parseStore("varve,binary=" + t.Binary)
+		if err != nil {
+			return err
+		}
+		if err := d.importDays(ctx, single, &l); err != nil {
+			return err
+		}
+		return d.writeLastDay(ctx, single, &l)
+	})
+	return l, err
+}
+
+// start starts a store in dir. Varve's clock is set to the end of the data, so that the data does not age between runs.
+func (d *dataset) start(ctx context.Context, t *target, dir string, args ...string) (*store, error) {
+	if t.Kind == varveKind {
+		args = append(args, "--compactor.interval=24h", fmt.Sprint("--clock-skew=", time.Until(d.End)))
+	} else {
+		args = append(args, fmt.Sprint("--dedup.minScrapeInterval=", scrapeInterval))
+	}
+	return startStore(ctx, t, dir, args...)
+}
+
+// importDays puts the whole days into Varve's bucket as the compactor leaves them: deduplicated and downsampled.
+func (d *dataset) importDays(ctx context.Context, t *target, l *loaded) error {
+	cmd := exec.CommandContext(ctx, t.Binary, "import", "--tenant="+tenant.Default,
+		"--storage.path="+filepath.Join(l.dir, "data"), filepath.Join(d.dir, "tsdb"))
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("varve import: %w\n%s", err, out)
+	}
+	bkt, err := bucket.OpenDir(bucketDir(l.dir))
+	if err != nil {
+		return err
+	}
+	expired, err := d.writeDays(ctx, 0, d.Days-d.RawDays, func(tr block.TimeRange, set []memSeries) error {
+		return writeDownsampled(ctx, bkt, tr, set)
+	})
+	if err != nil {
+		return err
+	}
+	l.Samples = d.RawSamples + expired
+	// Days that are sparse only to save time must be downsampled as dense ones would be.
+	compaction, err := compactAll(ctx, t, l.dir, fmt.Sprint("--compactor.downsample-all=", d.Interval > scrapeInterval))
+	if err != nil {
+		return err
+	}
+	l.CPU = cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime() + compaction
+	l.Bytes, err = diskUsage(bucketDir(l.dir))
+	return err
+}
+
+// writeLastDay sends the last day to Varve. It waits until Varve has uploaded its blocks, and deleted those that are
+// past their local retention.
+func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error {
+	s, err := d.start(ctx, t, l.dir, "--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s",
+		"--bucket-store.sync-interval=500ms")
+	if err != nil {
+		return err
+	}
+	defer s.kill()
+	samples, err := d.writeLive(ctx, s, d.day(d.Days))
+	if err != nil {
+		return err
+	}
+	l.Samples += samples
+	const wantUploaded, wantLocal = 8, 3 // at endOfData
+	ctx, cancel := context.WithTimeout(ctx, processTimeout)
+	defer cancel()
+	err = poll(ctx, 200*time.Millisecond, func() (bool, error) {
+		uploaded, err := s.metric(ctx, "varve_ingester_shipper_uploads_total")
+		if err != nil {
+			return false, err
+		}
+		local, err := filepath.Glob(filepath.Join(s.dataDir(), "ingester", tenant.Default, "*", "meta.json"))
+		return uploaded == wantUploaded && len(local) == wantLocal, err
+	})
+	if err != nil {
+		return fmt.Errorf("wait for %d uploaded and %d local blocks: %w", wantUploaded, wantLocal, err)
+	}
+	return s.stop()
+}
+
+// writeLive sends the samples in tr as Prometheus would, and returns their number for checkedMetric. Varve receives an
+// HA pair, and VictoriaMetrics only the first replica, which is as much as its deduplication keeps.
+func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (int, error) {
+	first, err := d.generate(0, tr)
+	if err != nil {
+		return 0, err
+	}
+	if s.Kind != varveKind {
+		return countChecked(first), s.replay(ctx, first, s.flush)
+	}
+	second, err := d.generate(1, tr)
+	if err != nil {
+		return 0, err
+	}
+	pair := slices.Concat(
+		withLabel(first, replicaLabel, "prometheus-k8s-0"), withLabel(second, replicaLabel, "prometheus-k8s-1"))
+	return countChecked(first), s.replay(ctx, pair, nil)
+}
+
+func (d *dataset) loadPeer(ctx context.Context, t *target, l *loaded) error {
+	s, err := d.start(ctx, t, l.dir)
+	if err != nil {
+		return err
+	}
+	defer s.kill()
+	u, err := s.during(func() (err error) {
+		l.Samples, err = d.writeDays(ctx, 0, d.Days, func(_ block.TimeRange, set []memSeries) error {
+			return s.writeSeries(ctx, set)
+		})
+		if err != nil {
+			return err
+		}
+		return s.merge(ctx) // Only whole days are merged. Merging the last would make short queries decode long blocks.
+	})
+	if err != nil {
+		return err
+	}
+	l.CPU = u.cpu
+	if l.Bytes, err = diskUsage(s.dataDir(), "small", "big", "indexdb"); err != nil {
+		return err
+	}
+	samples, err := d.writeLive(ctx, s, d.day(d.Days))
+	if err != nil {
+		return err
+	}
+	l.Samples += samples
+	return errors.Join(s.waitIdle(ctx, 6*time.Second), s.stop())
+}
+
+// check verifies that s serves the samples that were loaded.
+func (d *dataset) check(ctx context.Context, s *store, l loaded) error {
+	got, err := s.countSamples(ctx, checkedMetric, d.day(0).From, d.End.UnixMilli())
+	// Deduplication takes a few samples from the second replica, or drops them where timestamps jitter.
+	if err == nil && !within(float64(got), float64(l.Samples), 1e-3) {
+		err = fmt.Errorf("the store has %d of %d samples of %s", got, l.Samples, checkedMetric)
+	}
+	if err != nil {
+		return fmt.Errorf("check the data in %s: %w", l.dir, err)
+	}
+	return nil
+}
+
+// copyData copies the data directory of a store to the directory of another. Objects in the bucket are
+// immutable, so they are linked.
+func copyData(to, from string) error {
+	return fs.WalkDir(os.DirFS(from), "data", func(name string, e fs.DirEntry, err error) error {
+		src, dst := filepath.Join(from, name), filepath.Join(to, name)
+		switch {
+		case err != nil:
+			return err
+		case e.IsDir():
+			return os.MkdirAll(dst, 0o777)
+		case strings.HasPrefix(name, "data/bucket/"):
+			return os.Link(src, dst)
+		}
+		b, err := os.ReadFile(src)
+		if err != nil {
+			return err
+		}
+		return os.WriteFile(dst, b, 0o666)
+	})
+}

@@ -1,0 +1,115 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"time"
+)
+
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	case <-time.After(d):
+		return nil
+	}
+}
+
+// poll calls done at an interval until it returns true or an error.
+func poll(ctx context.Context, interval time.Duration, done func() (bool, error)) error {
+	for {
+		if ok, err := done(); ok || err != nil {
+			return err
+		}
+		if err := sleep(ctx, interval); err != nil {
+			return err
+		}
+	}
+}
+
+// waitIdle waits until the store has used less than a tenth of a core for the given period.
+func (s *store) waitIdle(ctx context.Context, period time.Duration) error {
+	return poll(ctx, 0, func() (bool, error) {
+		u, err := s.during(func() error { return sleep(ctx, period) })
+		return u.cpu < period/10, err
+	})
+}
+
+// waitZero waits until the named metrics of the store are zero.
+func (s *store) waitZero(ctx context.Context, names ...string) error {
+	return poll(ctx, 500*time.Millisecond, func() (bool, error) {
+		n, err := s.metric(ctx, names...)
+		return n == 0, err
+	})
+}
+
+// flush makes VictoriaMetrics write out its buffers, as it would have done in real time.
+func (s *store) flush(ctx context.Context) error {
+	_, err := get(ctx, s.queryURL+"/internal/force_flush")
+	return err
+}
+
+// merge makes VictoriaMetrics merge all of its data.
+func (s *store) merge(ctx context.Context) error {
+	if err := s.flush(ctx); err != nil {
+		return err
+	}
+	if _, err := get(ctx, s.queryURL+"/internal/force_merge"); err != nil {
+		return err
+	}
+	return errors.Join(s.waitIdle(ctx, 6*time.Second), s.waitZero(ctx, "vm_active_merges"))
+}
+
+// lastCompaction returns when Varve's compactor last finished a pass, in Unix seconds, or 0. It fails if a job has.
+func (s *store) lastCompaction(ctx context.Context) (float64, error) {
+	failures, err := s.metric(ctx, "varve_compactor_failures_total")
+	if err != nil {
+		return 0, err
+	}
+	if failures > 0 {
+		return 0, fmt.Errorf("compaction failed\n%s", s.processes[0].tail())
+	}
+	return s.metric(ctx, "varve_compactor_last_success_timestamp_seconds")
+}
+
+// bucketDir returns the bucket of a Varve store in dir.
+func bucketDir(dir string) string { return filepath.Join(dir, "data", "bucket") }
+
+// compactAll runs Varve in dir until it has compacted and downsampled the bucket and deleted the superseded blocks. It
+// returns the CPU time that this took.
+func compactAll(ctx context.Context, t *target, dir string, args ...string) (time.Duration, error) {
+	s, err := startStore(ctx, t, dir, append(args, "--compactor.interval=500ms", "--compactor.wait-period=1ms",
+		"--compactor.deletion-delay=1ms",
+		// These bound the deletion delay from below.
+		"--query.timeout=1ms", "--bucket-store.sync-interval=500ms", "--ingester.visible-after=2s")...)
+	if err != nil {
+		return 0, err
+	}
+	defer s.kill()
+	// A pass may leave work for the next, so wait until the bucket has not changed for longer than the deletion delay.
+	const quietPasses = 6
+	var passes int
+	var lastPass float64
+	var lastSize int64
+	err = poll(ctx, 500*time.Millisecond, func() (bool, error) {
+		pass, err := s.lastCompaction(ctx)
+		if err != nil {
+			return false, err
+		}
+		size, err := diskUsage(bucketDir(dir))
+		if size != lastSize {
+			passes = 0
+		} else if pass > lastPass {
+			passes++
+		}
+		lastPass, lastSize = pass, size
+		return passes == quietPasses, err
+	})
+	if err != nil {
+		return 0, err
+	}
+	u, err := s.usage()
+	return u.cpu, errors.Join(err, s.stop())
+}

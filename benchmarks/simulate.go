@@ -1,0 +1,152 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"runtime"
+	"slices"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const (
+	dayLength = 24 * time.Hour
+	// scrapeInterval is also the setting from which Grafana derives $__rate_interval.
+	scrapeInterval = 30 * time.Second
+
+	// checkedMetric is counted to verify that a store has its samples, because missing data would make it look fast.
+	checkedMetric = "DCGM_FI_DEV_GPU_TEMP"
+	replicaLabel  = "prometheus_replica"
+	firstNode     = "gpu-eu-01-node-00001"
+	gpusPerNode   = 8
+)
+
+// memSeries is a series in memory, whether simulated or real.
+type memSeries = realdata.Series
+
+// plainFleet returns a fleet with only dcgm-exporter targets, no partitioned or shared GPUs, and no invalid values.
+func plainFleet(nodes int, interval time.Duration) fleet.Config {
+	cfg := fleet.DefaultConfig()
+	cfg.Nodes = nodes
+	cfg.Clusters = min(3, nodes)
+	cfg.ScrapeInterval = interval
+	cfg.MIG, cfg.TimeSlicing, cfg.Garbage = 0, 0, 0
+	cfg.Cooling, cfg.Training, cfg.VLLM = false, false, false
+	return cfg
+}
+
+// scrape returns the samples that an HA replica scrapes in [from, to). If keep is not nil, it selects the metrics.
+func scrape(cfg fleet.Config, replica int, from, to int64, keep func(metric []byte) bool) ([]memSeries, error) {
+	fl, err := fleet.New(cfg)
+	if err != nil {
+		return nil, err
+	}
+	c := collector{index: map[string]int{}, keep: keep}
+	for i := range fl.Targets() {
+		// Start early, so that series that end with the first scrape get their stale markers.
+		for s := fl.NewScraper(&fl.Targets()[i], replica, from-2*cfg.ScrapeInterval.Milliseconds()); s.At() < to; {
+			s.Scrape(&c)
+		}
+	}
+	return realdata.Between(c.series, from, to), nil
+}
+
+// relabel returns the series with other labels, and the same samples.
+func relabel(set []memSeries, f func(labels.Labels) labels.Labels) []memSeries {
+	set = slices.Clone(set)
+	for i := range set {
+		set[i].Labels = f(set[i].Labels)
+	}
+	return set
+}
+
+// withLabel returns the series with a label set, or removed if the value is empty.
+func withLabel(set []memSeries, name, value string) []memSeries {
+	return relabel(set, func(ls labels.Labels) labels.Labels { return labels.NewBuilder(ls).Set(name, value).Labels() })
+}
+
+// cloneSeries returns the ith copy of a fleet's series. Simulating all nodes of a large fleet would dominate a run.
+func cloneSeries(set []memSeries, i int) []memSeries {
+	return relabel(set, func(ls labels.Labels) labels.Labels { return cloneLabels(ls, i) })
+}
+
+// cloneLabels returns the labels of a series' ith copy.
+func cloneLabels(ls labels.Labels, i int) labels.Labels {
+	b := labels.NewBuilder(ls)
+	for _, name := range []string{"node", "hostname", "Hostname", "instance", "UUID", "pod", "hpc_job"} {
+		if v := ls.Get(name); v != "" {
+			b.Set(name, fmt.Sprint(v, "-", i))
+		}
+	}
+	return b.Labels()
+}
+
+// collector groups samples by series.
+type collector struct {
+	index  map[string]int // -1 for a dropped series
+	series []memSeries
+	keep   func(metric []byte) bool // nil keeps all series
+}
+
+// Sample implements fleet.Appender.
+func (c *collector) Sample(ls series.LabelBytes, _, t int64, v float64) {
+	i, ok := c.index[string(ls)]
+	if !ok && c.keep != nil && !c.keep(ls.Get(model.MetricNameLabel)) {
+		c.index[string(ls)] = -1
+		return
+	}
+	if i < 0 {
+		return
+	}
+	if !ok {
+		i = len(c.series)
+		builder := labels.NewScratchBuilder(20)
+		c.index[string(ls)], c.series = i, append(c.series, memSeries{Labels: ls.Labels(&builder)})
+	}
+	s := &c.series[i]
+	s.Times, s.Values = append(s.Times, t), append(s.Values, v)
+}
+
+// Histogram implements fleet.Appender.
+func (*collector) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+
+// Exemplar implements fleet.Appender.
+func (*collector) Exemplar(series.LabelBytes, int64, float64) {}
+
+// countChecked returns the number of samples of checkedMetric, without stale markers.
+func countChecked(set []memSeries) (n int) {
+	for _, s := range set {
+		if s.Labels.Get(model.MetricNameLabel) != checkedMetric {
+			continue
+		}
+		for _, v := range s.Values {
+			if !value.IsStaleNaN(v) {
+				n++
+			}
+		}
+	}
+	return n
+}
+
+func inParallel(ctx context.Context, n int, f func(i int) error) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(runtime.GOMAXPROCS(0))
+	for i := range n {
+		group.Go(func() error {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			return f(i)
+		})
+	}
+	return group.Wait()
+}

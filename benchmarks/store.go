@@ -1,0 +1,340 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// processTimeout limits how long a process may take to start or to stop.
+const processTimeout = 10 * time.Minute
+
+// store is a running target.
+type store struct {
+	*target
+	endpoint
+	dir       string
+	args      []string          // for every process, after the target's
+	addresses map[string]string // by placeholder, such as ingester-2.grpc
+	processes []*process
+}
+
+type process struct {
+	spec    processSpec
+	name    string
+	url     string
+	logPath string
+	cmd     *exec.Cmd
+	exited  chan struct{}
+}
+
+// startStore starts the processes of t in dir with further arguments, and waits until they are ready.
+func startStore(ctx context.Context, t *target, dir string, args ...string) (*store, error) {
+	s := &store{target: t, dir: dir, args: slices.Concat(args, t.extraArgs), addresses: map[string]string{}}
+	s.endpoint = newEndpoint(s.expand(t.WriteURL, ""), s.expand(t.QueryURL, ""), t.NoCache)
+	if err := os.MkdirAll(dir, 0o777); err != nil {
+		return nil, err
+	}
+	for name, text := range t.Files {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(s.expand(text, "")), 0o666); err != nil {
+			return nil, err
+		}
+	}
+	return s, s.start(ctx)
+}
+
+// withStore calls f with a new store, which it then kills and deletes.
+func withStore(ctx context.Context, t *target, args []string, f func(*store) error) error {
+	return withTempDir(func(dir string) error {
+		s, err := startStore(ctx, t, dir, args...)
+		if err != nil {
+			return err
+		}
+		defer s.kill()
+		return f(s)
+	})
+}
+
+func withTempDir(f func(dir string) error) error {
+	dir, err := os.MkdirTemp("", "benchmarks-")
+	if err != nil {
+		return err
+	}
+	return errors.Join(f(dir), os.RemoveAll(dir))
+}
+
+// start starts the processes of a new or killed store. If one fails to start, it kills the others.
+func (s *store) start(ctx context.Context) (err error) {
+	defer func() {
+		if err != nil {
+			s.kill()
+			err = fmt.Errorf("start %s: %w", s.name, err)
+		}
+	}()
+	// The members of a cluster may need each other to become ready, so launch all of them first.
+	for _, spec := range s.Processes {
+		for i := range max(1, spec.Replicas) {
+			if err := s.launch(spec, fmt.Sprint(spec.Name, "-", i+1)); err != nil {
+				return err
+			}
+		}
+	}
+	for _, p := range s.processes {
+		if err := p.waitReady(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *store) launch(spec processSpec, name string) error {
+	command := []string{s.Binary}
+	if spec.Binary != "" {
+		command[0] = filepath.Join(filepath.Dir(s.Binary), spec.Binary)
+	}
+	for _, arg := range slices.Concat(s.Args, spec.Args, s.args) {
+		command = append(command, s.expand(arg, name))
+	}
+	if s.cpus != "" { // taskset execs the command, so the PID is unchanged.
+		command = append([]string{"taskset", "-c", s.cpus}, command...)
+	}
+	p := &process{
+		spec: spec, name: name, url: s.expand("http://{{http}}", name), logPath: filepath.Join(s.dir, name+".log"),
+		cmd: exec.Command(command[0], command[1:]...), exited: make(chan struct{}),
+	}
+	log, err := os.Create(p.logPath)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	p.cmd.Dir = s.dir
+	p.cmd.Stdout, p.cmd.Stderr = log, log
+	if err := p.cmd.Start(); err != nil {
+		return err
+	}
+	go func() {
+		_ = p.cmd.Wait() // The outcome is in ProcessState.
+		close(p.exited)
+	}()
+	s.processes = append(s.processes, p)
+	return nil
+}
+
+var placeholder = regexp.MustCompile(`\{\{[^{}]+\}\}`)
+
+// expand replaces the placeholders in text for the named process.
+func (s *store) expand(text, processName string) string {
+	return placeholder.ReplaceAllStringFunc(text, func(match string) string {
+		key := strings.Trim(match, "{}")
+		switch {
+		case key == "dir":
+			return s.dir
+		case key == "name":
+			return processName
+		case !strings.Contains(key, "."):
+			key = processName + "." + key
+		}
+		if s.addresses[key] == "" {
+			s.addresses[key] = freeAddress()
+		}
+		return s.addresses[key]
+	})
+}
+
+// Ports are taken from below the ephemeral range, where an outgoing connection could take one while a store restarts.
+const firstPort, numPorts = 10_000, 22_000
+
+// portsTried makes stores that start at the same time take different ports.
+var portsTried atomic.Int64
+
+// freeAddress returns an unused loopback address. If there is none, it returns one on which the store fails to listen.
+func freeAddress() (address string) {
+	portsTried.CompareAndSwap(0, rand.Int64N(numPorts))
+	for range numPorts {
+		address = fmt.Sprint("127.0.0.1:", firstPort+portsTried.Add(1)%numPorts)
+		if l, err := net.Listen("tcp", address); err == nil {
+			l.Close()
+			break
+		}
+	}
+	return address
+}
+
+func (p *process) waitReady(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, processTimeout)
+	defer cancel()
+	for {
+		body, err := get(ctx, p.url+p.spec.Ready)
+		if err == nil && bytes.Contains(body, []byte(p.spec.ReadyText)) {
+			return nil
+		}
+		if err := errors.Join(sleep(ctx, 20*time.Millisecond), p.checkAlive()); err != nil {
+			return fmt.Errorf("%s is not ready: %w", p.name, err)
+		}
+	}
+}
+
+func (p *process) checkAlive() error {
+	select {
+	case <-p.exited:
+		return fmt.Errorf("%s exited unexpectedly: %v\n%s", p.name, p.cmd.ProcessState, p.tail())
+	default:
+		return nil
+	}
+}
+
+// tail returns the last lines of the process's output.
+func (p *process) tail() string {
+	b, err := os.ReadFile(p.logPath)
+	if err != nil {
+		return err.Error()
+	}
+	lines := strings.Split(strings.TrimSpace(string(b)), "\n")
+	return strings.Join(lines[max(0, len(lines)-15):], "\n")
+}
+
+// stop shuts the processes down cleanly, in the reverse order of their start.
+func (s *store) stop() error {
+	defer s.kill()
+	for _, p := range slices.Backward(s.processes) {
+		if err := p.checkAlive(); err != nil {
+			return err
+		}
+		_ = p.cmd.Process.Signal(syscall.SIGTERM) // It may just have exited.
+		select {
+		case <-p.exited:
+		case <-time.After(processTimeout):
+			return fmt.Errorf("%s did not stop within %v\n%s", p.name, processTimeout, p.tail())
+		}
+	}
+	return nil
+}
+
+// kill sends SIGKILL to all processes and waits for them to exit.
+func (s *store) kill() {
+	for _, p := range s.processes {
+		_ = p.cmd.Process.Kill() // It may already have exited.
+		<-p.exited
+	}
+	s.processes = nil
+	s.client.CloseIdleConnections()
+}
+
+func (s *store) dataDir() string { return filepath.Join(s.dir, "data") }
+
+// usage is what the processes of a store have used since they started.
+type usage struct {
+	cpu       time.Duration   // user and system time of all processes
+	byProcess []time.Duration // the same, in the order of store.processes
+	peakRSS   int64           // sum of the processes' peaks, in bytes
+}
+
+func (s *store) usage() (u usage, err error) {
+	for _, p := range s.processes {
+		// The CPU clock is exact, whereas /proc counts in steps of 10 ms. See clock_getcpuclockid(3).
+		var t unix.Timespec
+		if err := unix.ClockGettime(int32(^p.cmd.Process.Pid<<3|2), &t); err != nil {
+			return u, errors.Join(fmt.Errorf("read CPU clock of %s: %w", p.name, err), p.checkAlive())
+		}
+		u.cpu += time.Duration(t.Nano())
+		u.byProcess = append(u.byProcess, time.Duration(t.Nano()))
+		rss, err := readKilobytes(p.procFile("status"), "VmHWM")
+		if err != nil {
+			return u, errors.Join(err, p.checkAlive())
+		}
+		u.peakRSS += rss
+	}
+	return u, nil
+}
+
+// during returns the CPU time that the store uses while f runs, and its peak RSS at the end.
+func (s *store) during(f func() error) (usage, error) {
+	before, err := s.usage()
+	if err != nil {
+		return usage{}, err
+	}
+	failure := f()
+	u, err := s.usage()
+	if err != nil {
+		return usage{}, errors.Join(failure, err)
+	}
+	u.cpu -= before.cpu
+	for i, cpu := range before.byProcess {
+		u.byProcess[i] -= cpu
+	}
+	return u, failure
+}
+
+// resetPeakRSS lowers the peak RSS of the processes to their current RSS.
+func (s *store) resetPeakRSS() error {
+	for _, p := range s.processes {
+		if err := os.WriteFile(p.procFile("clear_refs"), []byte("5"), 0); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *process) procFile(name string) string {
+	return fmt.Sprintf("/proc/%d/%s", p.cmd.Process.Pid, name)
+}
+
+// readField returns the value of the first "key: value" line of a file in /proc.
+func readField(path, key string) (string, error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return "", err
+	}
+	for line := range strings.Lines(string(text)) {
+		if name, value, _ := strings.Cut(line, ":"); strings.TrimSpace(name) == key {
+			return strings.TrimSpace(value), nil
+		}
+	}
+	return "", fmt.Errorf("%s has no field %s", path, key)
+}
+
+// readKilobytes returns a field that is given in kB, in bytes.
+func readKilobytes(path, key string) (n int64, err error) {
+	value, err := readField(path, key)
+	if err == nil {
+		_, err = fmt.Sscanf(value, "%d kB", &n)
+	}
+	return n << 10, err
+}
+
+// diskUsage returns the size of the files under dir or, if names are given, of those in directories with these names.
+// It skips files that are deleted in the meantime.
+func diskUsage(dir string, names ...string) (total int64, err error) {
+	err = fs.WalkDir(os.DirFS(dir), ".", func(path string, e fs.DirEntry, err error) error {
+		var info fs.FileInfo
+		if err == nil {
+			info, err = e.Info()
+		}
+		if errors.Is(err, fs.ErrNotExist) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		inside := func(name string) bool { return strings.Contains("/"+path, "/"+name+"/") }
+		if !e.IsDir() && (len(names) == 0 || slices.ContainsFunc(names, inside)) {
+			total += info.Size()
+		}
+		return nil
+	})
+	return total, err
+}

@@ -1,0 +1,109 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// writeRequest is an encoded remote write request.
+type writeRequest struct {
+	protocol remotewrite.Protocol
+	body     []byte
+}
+
+// post sends req once.
+func (e endpoint) post(ctx context.Context, req writeRequest) error {
+	header := http.Header{}
+	remotewrite.SetRequestHeaders(header, req.protocol)
+	_, err := e.do(ctx, http.MethodPost, e.writeURL, header, req.body)
+	return err
+}
+
+// write sends req, and retries for a while after 429 and 5xx.
+func (e endpoint) write(ctx context.Context, req writeRequest) error {
+	const maxRetries, backoff = 600, 50 * time.Millisecond
+	for retries := 0; ; retries++ {
+		err := e.post(ctx, req)
+		if err == nil {
+			return nil
+		}
+		var rejected *statusError
+		retryable := errors.As(err, &rejected) && (rejected.status == http.StatusTooManyRequests || rejected.status >= 500)
+		if !retryable || retries == maxRetries {
+			return fmt.Errorf("write samples: %w", err)
+		}
+		if err := sleep(ctx, backoff); err != nil {
+			return err
+		}
+	}
+}
+
+// writeRounds sends rounds as fast as the store accepts them, and returns the latency of each request, retries
+// included. Requests with the same index in each round share a sender, which keeps every series in order.
+func (e endpoint) writeRounds(ctx context.Context, senders int, rounds [][]writeRequest) ([]time.Duration, error) {
+	latencies := make([][]time.Duration, senders)
+	group, ctx := errgroup.WithContext(ctx)
+	for sender := range senders {
+		group.Go(func() error {
+			for _, round := range rounds {
+				for i := sender; i < len(round); i += senders {
+					start := time.Now()
+					if err := e.write(ctx, round[i]); err != nil {
+						return err
+					}
+					latencies[sender] = append(latencies[sender], time.Since(start))
+				}
+			}
+			return nil
+		})
+	}
+	err := group.Wait()
+	return slices.Concat(latencies...), err
+}
+
+// writeSeries sends one series after another, so Varve accepts only a short time range this way.
+func (e endpoint) writeSeries(ctx context.Context, set []memSeries) error {
+	const batchSize = 100_000
+	enc, pending := remotewrite.NewEncoder(remotewrite.Protocol1), 0
+	for i, s := range set {
+		enc.Series(series.AppendLabels(nil, s.Labels))
+		for k, t := range s.Times {
+			enc.Sample(0, t, s.Values[k])
+		}
+		if pending += len(s.Times); pending >= batchSize || i == len(set)-1 {
+			if err := e.write(ctx, writeRequest{remotewrite.Protocol1, bytes.Clone(enc.Snappy())}); err != nil {
+				return err
+			}
+			enc.Reset()
+			pending = 0
+		}
+	}
+	return nil
+}
+
+// replay sends the series in time order, 30 minutes at once, and calls flush, if any, after each part.
+func (e endpoint) replay(ctx context.Context, set []memSeries, flush func(context.Context) error) error {
+	const step = 30 * 60 * 1000
+	first, last, _ := realdata.Bounds(set)
+	for from := first; from <= last; from += step {
+		err := e.writeSeries(ctx, realdata.Between(set, from, from+step))
+		if err == nil && flush != nil {
+			err = flush(ctx)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
