@@ -138,11 +138,17 @@ func (s *session) run(ctx context.Context, targets []*target, ranges []string) (
 			return fmt.Errorf("%s: %w", t.name, err)
 		}
 	}
-	if s.Profiling.CPUProfile != "" {
-		return s.profile(ctx, ranges)
+	measure := func() error { return s.measureRanges(ctx, ranges) }
+	for _, st := range s.stores {
+		work := measure
+		measure = func() error { return s.Profiling.profile(ctx, st, work) }
 	}
+	return measure()
+}
+
+func (s *session) measureRanges(ctx context.Context, ranges []string) error {
 	for _, name := range ranges {
-		if err := s.measureRange(ctx, name); err != nil {
+		if err := s.compare(ctx, s.queries, name, s.data.End, ""); err != nil {
 			return err
 		}
 	}
@@ -225,22 +231,23 @@ func readsYearMetrics(expr parser.Expr) bool {
 	return true
 }
 
-func (s *session) measureRange(ctx context.Context, name string) error {
-	requests, err := s.data.requests(s.queries, name, s.data.End)
+// compare runs each query on one store after another, so that a busy machine affects all of them alike. If cached names
+// a pass, each runs once with the results cache on.
+func (s *session) compare(ctx context.Context, queries []query, rangeName string, end time.Time, cached string) error {
+	requests, err := s.data.requests(queries, rangeName, end)
 	if err != nil {
 		return err
 	}
-	slog.Info("measuring", "range", name, "queries", len(requests))
-	return s.compareAll(ctx, s.Meter, name, requests)
-}
-
-// compareAll runs each request on one store after another, so that a busy machine affects all of them alike.
-func (s *session) compareAll(ctx context.Context, m meter, rangeName string, requests []request) error {
+	if cached != "" {
+		rangeName += ", " + cached
+	}
+	slog.Info("measuring", "range", rangeName, "queries", len(requests))
 	for _, req := range requests {
+		req.useCache = cached != ""
 		o := outcome{query: req.query, rangeName: rangeName}
 		var results checker
 		for i := range s.stores {
-			if err := s.measure(ctx, m, i, req, &results, &o); err != nil {
+			if err := s.measure(ctx, i, req, &results, &o); err != nil {
 				return fmt.Errorf("%s, query %q over %s: %w", s.stores[i].name, req.Name, rangeName, err)
 			}
 		}
@@ -250,9 +257,12 @@ func (s *session) compareAll(ctx context.Context, m meter, rangeName string, req
 }
 
 // measure adds the cost of req on the ith store to o. A query that fails becomes a note.
-func (s *session) measure(ctx context.Context, m meter, i int, req request, results *checker, o *outcome) error {
+func (s *session) measure(ctx context.Context, i int, req request, results *checker, o *outcome) error {
+	run := s.Meter.measure
+	if s.Cold || req.useCache {
+		run = s.Meter.once
+	}
 	if s.Cold { // A used process would also hide the query's memory in the heap that it has retained.
-		m.MinCPU = 0
 		if err := errors.Join(s.restart(ctx, i), s.stores[i].resetPeakRSS()); err != nil {
 			return err
 		}
@@ -263,7 +273,7 @@ func (s *session) measure(ctx context.Context, m meter, i int, req request, resu
 	if err != nil {
 		return err
 	}
-	c, body, failure := m.measure(ctx, st, req)
+	c, body, failure := run(ctx, st, req)
 	after, _ := st.usage() // If the store has crashed, the query has failed too.
 	o.runs = append(o.runs, queryRun{cost: c, memory: max(0, after.peakRSS-before.peakRSS), failed: failure != nil})
 	if failure != nil {
@@ -288,17 +298,7 @@ func (s *store) fallbacks(ctx context.Context) float64 {
 // them again one step later.
 func (s *session) measureRefresh(ctx context.Context) error {
 	panels := slices.DeleteFunc(slices.Clone(s.queries), func(q query) bool { return q.Kind != "panel" })
-	load := func(name string, end time.Time) error {
-		requests, err := s.data.requests(panels, refreshRange, end)
-		if err != nil {
-			return err
-		}
-		for i := range requests {
-			requests[i].useCache = true
-		}
-		return s.compareAll(ctx, meter{Timeout: s.Meter.Timeout}, refreshRange+", "+name, requests)
-	}
-	if err := load("first load", s.data.End); err != nil {
+	if err := s.compare(ctx, panels, refreshRange, s.data.End, "first load"); err != nil {
 		return err
 	}
 	next := s.data.End.Add(dashboardRanges[refreshRange].step)
@@ -308,39 +308,5 @@ func (s *session) measureRefresh(ctx context.Context) error {
 			return fmt.Errorf("%s: %w", st.name, err)
 		}
 	}
-	return load("refresh", next)
-}
-
-// profile repeats the queries on each store while it records a CPU profile. A first pass warms the caches.
-func (s *session) profile(ctx context.Context, ranges []string) error {
-	var requests []request
-	for _, name := range ranges {
-		bound, err := s.data.requests(s.queries, name, s.data.End)
-		if err != nil {
-			return err
-		}
-		requests = append(requests, bound...)
-	}
-	if len(requests) == 0 {
-		return errors.New("no query applies to the ranges")
-	}
-	for _, st := range s.stores {
-		repeatFor := func(d time.Duration, atLeast int) error {
-			for i, start := 0, time.Now(); i < atLeast || time.Since(start) < d; i++ {
-				req := requests[i%len(requests)]
-				if _, _, err := s.Meter.once(ctx, st, req); err != nil {
-					return fmt.Errorf("%s, query %q: %w", st.name, req.Name, err)
-				}
-			}
-			return nil
-		}
-		if err := repeatFor(0, len(requests)); err != nil {
-			return err
-		}
-		err := s.Profiling.profile(ctx, st, func() error { return repeatFor(s.Profiling.ProfileDuration, 1) })
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return s.compare(ctx, panels, refreshRange, next, "refresh")
 }

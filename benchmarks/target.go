@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"debug/buildinfo"
 	"embed"
 	"errors"
 	"fmt"
@@ -149,10 +148,6 @@ func requireKinds(targets []*target, kinds ...string) error {
 }
 
 func (t *target) version() string {
-	// A binary that "go install" has built knows its version only from the module.
-	if info, err := buildinfo.ReadFile(t.Binary); err == nil && info.Main.Sum != "" {
-		return info.Main.Path + " " + info.Main.Version
-	}
 	out, err := exec.Command(t.Binary, "--version").CombinedOutput()
 	if err != nil {
 		return "unknown version"

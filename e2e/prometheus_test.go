@@ -38,7 +38,7 @@ func TestEndToEndPrometheus(t *testing.T) {
 	fleetAddr := freeAddress(t)
 	startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleetAddr, "--nodes=3", "--gpus-per-node=4",
 		"--garbage=0",
-		"--collect=2s", "--interval=1s", "--mig=0.3", "--inference=0.5", "--exp", "--churn=200")
+		"--collect=2s", "--interval=1s", "--mig=0.3", "--inference=0.5", "--churn=200")
 	varveAddr, dir := freeAddress(t), t.TempDir()
 	varve := startVarveAt(t, varveAddr, dir)
 

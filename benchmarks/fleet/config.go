@@ -21,7 +21,7 @@ const (
 type Version string
 
 const (
-	// v17 uses dcgm_* names and the uuid label, and reports only GPUs, not links, switches or CPUs.
+	// v17 uses dcgm_* names and the uuid label.
 	v17 Version = "1.7"
 	// v482 uses the Hostname label.
 	v482 Version = "4.8.2"
@@ -49,10 +49,7 @@ type Config struct {
 	ScrapeInterval  time.Duration
 	CollectInterval time.Duration
 
-	// Exporter is the initial exporter version. If UpgradeAt is set, nodes upgrade to 4.9.0 over the following two
-	// weeks.
-	Exporter  Version
-	UpgradeAt time.Time
+	Exporter Version
 
 	// Fractions from 0 to 1. Nodes not assigned to inference, video or MIG run training jobs.
 	Inference   float64
@@ -80,19 +77,8 @@ type Config struct {
 	// PowerCaps lowers the power limit of all GPUs once a week, for 2 to 12 hours.
 	PowerCaps bool
 
-	Garbage   float64 // fraction of GPU_UTIL samples that are out of range
-	Sentinels float64 // fraction of samples that hold DCGM's "no value" sentinel, which old exporters expose
-	NoJitter  bool    // disable scrape timestamp jitter
-	EXP       bool    // expose the event-driven DCGM_EXP_* families
-
-	// Optional pod labels.
-	PodUID bool // pod_uid
-	DRA    bool // dynamic resource allocation claim
-
-	// Hardware other than GPUs, which DCGM calls entities. Each option adds about a thousand series per node.
-	NVLink   bool    // per-link GPU metrics
-	NVSwitch bool    // NVSwitches and their ports
-	Grace    float64 // fraction of nodes with Grace CPUs, including per-core metrics
+	Garbage  float64 // fraction of GPU_UTIL samples that are out of range
+	NoJitter bool    // disable scrape timestamp jitter
 
 	// Targets other than dcgm-exporter.
 	Cooling    bool // one coolant distribution unit (CDU) per liquid-cooled rack
@@ -101,29 +87,9 @@ type Config struct {
 	HostSeries int  // node_exporter-like series per node; 0 for none
 	// Kubelet adds the cAdvisor and kube-state-metrics series of each node and its pods.
 	Kubelet bool
-	// BMSTimestamps is the fraction of CDUs that expose explicit timestamps from the building management system. These
-	// lag the scrape and sometimes repeat.
-	BMSTimestamps float64
-	// VLLMCreated adds _created series to vLLM counters and histograms.
-	VLLMCreated bool
-	// NCCL makes each training process report its latest collective operation, such as an all-reduce, every 30 seconds.
-	// Every report has new label values, which causes extreme series churn.
-	NCCL            bool
-	Triton          bool // Triton servers on inference nodes
-	TritonSummaries bool // Triton latency summaries
 
 	// TargetSeries adds the series that Prometheus generates per scrape, such as up.
 	TargetSeries bool
-	// Kubernetes adds the exporter's namespace, pod and container as target labels, which renames the workload labels
-	// to exported_*. Before 4.9 it also omits the driver version, as the Helm chart did.
-	Kubernetes bool
-	// Outages gives each HA replica a 10-minute restart and a network outage in alternating weeks, and stops both for
-	// 30 seconds a month.
-	Outages bool
-
-	// ReplicaLabel identifies the HA replica. Its value is ReplicaPrefix followed by "0" or "1".
-	ReplicaLabel  string
-	ReplicaPrefix string
 }
 
 // DefaultConfig returns the configuration of a small training and inference fleet.
@@ -135,7 +101,6 @@ func DefaultConfig() Config {
 		Inference: 0.3, Video: 0.05, MIG: 0.05, TimeSlicing: 0.05, Liquid: 0.5,
 		Failures: 1, Churn: 1, Rollouts: 1, Garbage: 1e-6,
 		Cooling: true, Training: true, VLLM: true, TargetSeries: true,
-		ReplicaLabel: "prometheus_replica", ReplicaPrefix: "prometheus-k8s-",
 	}
 }
 
@@ -158,10 +123,9 @@ func (c *Config) validate() error {
 		return invalid("invalid nodes per rack %d: must not be negative", c.NodesPerRack)
 	case !slices.Contains(conventions, c.Convention):
 		return invalid("invalid convention %q: must be one of %q", c.Convention, conventions)
-	case c.Convention != Mixed && (c.Kubernetes || c.Exporter == v17):
-		return invalid("convention %q excludes the Kubernetes option and exporter %s", c.Convention, v17)
-	case !c.Convention.isDCGM() && (len(c.Metrics) > 0 || c.Exporter == v490 || !c.UpgradeAt.IsZero() ||
-		c.Sentinels > 0 || c.EXP || c.PodUID || c.DRA || c.NVLink || c.NVSwitch || c.Grace > 0):
+	case c.Convention != Mixed && c.Exporter == v17:
+		return invalid("convention %q excludes exporter %s", c.Convention, v17)
+	case !c.Convention.isDCGM() && (len(c.Metrics) > 0 || c.Exporter == v490):
 		return invalid("convention %q excludes the options of dcgm-exporter", c.Convention)
 	case c.WastefulTeam != "" && !slices.Contains(teams[:], c.WastefulTeam):
 		return invalid("invalid wasteful team %q: must be one of %q", c.WastefulTeam, teams)
@@ -177,16 +141,13 @@ func (c *Config) validate() error {
 		return invalid("invalid churn or failure multiplier (%v, %v): must not be negative", c.Churn, c.Failures)
 	case c.HostSeries < 0 || c.HostSeries > 100_000:
 		return invalid("invalid host series count %d: must be 0 to 100000", c.HostSeries)
-	case c.ReplicaLabel == "":
-		return invalid("replica label is empty")
 	}
 	fractions := []struct {
 		name  string
 		value float64
 	}{
 		{"inference", c.Inference}, {"video", c.Video}, {"mig", c.MIG}, {"time slicing", c.TimeSlicing},
-		{"liquid", c.Liquid}, {"grace", c.Grace}, {"BMS timestamps", c.BMSTimestamps},
-		{"garbage", c.Garbage}, {"sentinels", c.Sentinels},
+		{"liquid", c.Liquid}, {"garbage", c.Garbage},
 		{"inference + video + mig", c.Inference + c.Video + c.MIG},
 	}
 	for _, s := range fractions {

@@ -5,11 +5,10 @@ import "math"
 // coolingSource simulates a rack's coolant distribution unit (CDU), as exposed by a building management gateway.
 type coolingSource struct {
 	baseSource
-	rack        *rack
-	jobs        [][]*job // per node: one training job, or one job per GPU
-	group       *group
-	interval    int64 // milliseconds between measurements
-	timestamped bool  // samples carry explicit timestamps
+	rack     *rack
+	jobs     [][]*job // per node: one training job, or one job per GPU
+	group    *group
+	interval int64 // milliseconds between measurements
 }
 
 // coolantSpecificHeat is in kJ/(L·K).
@@ -23,7 +22,6 @@ const powerShelves = 4
 // newCoolingSource defines the series in the order in which refresh appends their values.
 func newCoolingSource(base baseSource) source {
 	s := &coolingSource{baseSource: base, rack: base.target.rack, interval: 10 * second}
-	s.timestamped = s.rack.key.child(3).uniform() < s.fleet.cfg.BMSTimestamps
 	for _, n := range s.rack.nodes {
 		numJobs := 1
 		if n.role != roleTraining {
@@ -66,12 +64,9 @@ func newCoolingSource(base baseSource) source {
 }
 
 func (s *coolingSource) refresh(t int64) bool {
-	at := s.collectionTime(t)
+	at := floorDiv(t, s.interval) * s.interval
 	if !s.startCollection(at) {
 		return true
-	}
-	if s.timestamped {
-		s.group.timestamp = at
 	}
 	gpuWatts := s.sumOverGPUs(at, func(j *job) float64 { return j.watts(at) })
 	// Heat reaches the coolant about as slowly as it reaches the GPU memory.
@@ -108,16 +103,6 @@ func (s *coolingSource) refresh(t int64) bool {
 	}
 	s.group.vals = vals
 	return true
-}
-
-// collectionTime returns the measurement time of the values exposed at t. Gateways with explicit timestamps read from a
-// message bus that delays values by up to 30 seconds.
-func (s *coolingSource) collectionTime(t int64) int64 {
-	at := floorDiv(t, s.interval) * s.interval
-	for s.timestamped && at+int64(s.rack.key.child(4).child(uint64(at)).uniform()*float64(30*second)) > t {
-		at -= s.interval
-	}
-	return at
 }
 
 // sumOverGPUs sums watts over the rack's GPUs, passing it the job that runs on each GPU at t.

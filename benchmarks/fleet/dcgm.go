@@ -6,7 +6,6 @@ import (
 	"math"
 	"slices"
 	"strconv"
-	"strings"
 )
 
 // dcgmSource simulates a node's dcgm-exporter, which exposes the hardware readings of NVIDIA's Data Center GPU Manager.
@@ -26,7 +25,6 @@ type dcgmSource struct {
 	coolantLoss *Failure // the rack's active coolant loss, or nil
 	gpus        []gpuReading
 	gpuGroups   [][]*group // indexed by GPU; empty for a GPU that has vanished
-	entities    []entity   // links, switches and CPUs; their groups follow the GPUs' in baseSource.current
 	groupsValid span       // collection times for which the groups' labels are valid
 }
 
@@ -125,7 +123,6 @@ func (s *dcgmSource) relabel(at int64) {
 		byGPU[i] = s.relabelGPU(i, at)
 	}
 	s.setGPUGroups(byGPU)
-	s.relabelEntities()
 }
 
 // setGPUGroups replaces the GPUs' groups. It keeps old groups whose labels are unchanged, so their series continue.
@@ -133,7 +130,7 @@ func (s *dcgmSource) setGPUGroups(byGPU [][]*group) {
 	var all []*group
 	for _, groups := range byGPU {
 		for _, g := range groups {
-			for _, old := range s.current[:len(s.current)-len(s.entities)] {
+			for _, old := range s.current {
 				if old.sameLabels(g) {
 					g = old
 					break
@@ -181,9 +178,6 @@ func (s *dcgmSource) lookUpGPU(i int, at int64) *gpuReading {
 	valid = valid.intersect(v)
 	if frozen && failure.Kind == offTheBus {
 		lastXID = xid{code: failure.XID, at: failure.At}
-	}
-	if lastXID.code != 0 { // The DCGM_EXP families report an XID (a driver error) for five minutes.
-		valid = valid.intersect(splitAt(lastXID.at+5*minute, at))
 	}
 	*gpu = gpuReading{
 		fleet: s.fleet, node: s.node, index: i, board: board, driver: s.driver, job: job, xid: lastXID, meter: gpu.meter,
@@ -234,32 +228,24 @@ func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) []*group {
 				label{"GPU_I_PROFILE", instance.profile.name}, label{"GPU_I_ID", strconv.Itoa(instance.id)})
 			if instance.pod != nil {
 				ls = append(ls, s.workloadLabels(instance.pod)...)
-				ls = append(ls, s.claimLabels(gpu, instance.pod, &instance)...)
 			}
 			groups = append(groups, s.metricsGroup(gpu, metrics, ls, true))
 		}
 	case s.node.timeSliced && gpu.job.holdsGPUs(collectedAt):
 		groups = append(groups, s.metricsGroup(gpu, metrics, s.deviceLabels(gpu), false))
-		for slice := range gpu.job.timeSlices() { // Time slicing uses the device plugin, so there is no DRA claim.
+		for slice := range gpu.job.timeSlices() {
 			ls := append(s.deviceLabels(gpu), s.workloadLabels(gpu.job.workload(s.node, slice))...)
 			groups = append(groups, s.metricsGroup(gpu, metrics, append(ls, label{"vgpu", strconv.Itoa(slice)}), false))
 		}
 	default:
 		ls := s.deviceLabels(gpu)
 		if gpu.job.holdsGPUs(collectedAt) {
-			w := gpu.job.workload(s.node, -1)
-			ls = slices.Concat(ls, s.workloadLabels(w), s.claimLabels(gpu, w, nil))
+			ls = append(ls, s.workloadLabels(gpu.job.workload(s.node, -1))...)
 		}
 		groups = append(groups, s.metricsGroup(gpu, metrics, ls, false))
 	}
-	if s.hasEXP() {
-		groups = append(groups, s.expGroup(gpu, collectedAt))
-	}
 	return groups
 }
-
-// hasEXP reports whether each GPU's last group holds the DCGM_EXP families.
-func (s *dcgmSource) hasEXP() bool { return s.fleet.cfg.EXP && s.exporter.version != v17 }
 
 // deviceLabels returns a GPU's labels in exposition order.
 func (s *dcgmSource) deviceLabels(gpu *gpuReading) []label {
@@ -271,13 +257,10 @@ func (s *dcgmSource) deviceLabels(gpu *gpuReading) []label {
 		{"modelName", modelName},
 		s.hostLabel(),
 	}
-	switch {
-	case s.exporter.version == v490:
-		ls = append(ls, label{"DCGM_FI_SYSTEM_DRIVER_VERSION", s.driver.version})
-	case !s.fleet.cfg.Kubernetes: // The Helm chart's metric list omitted the driver version.
-		ls = append(ls, label{"DCGM_FI_DRIVER_VERSION", s.driver.version})
+	if s.exporter.version == v490 {
+		return append(ls, label{"DCGM_FI_SYSTEM_DRIVER_VERSION", s.driver.version})
 	}
-	return ls
+	return append(ls, label{"DCGM_FI_DRIVER_VERSION", s.driver.version})
 }
 
 func (s *dcgmSource) hostLabel() label {
@@ -289,7 +272,6 @@ func (s *dcgmSource) hostLabel() label {
 
 // workload is a container that uses all or part of a GPU.
 type workload struct {
-	key                       randKey // per pod
 	container, namespace, pod string
 	job                       string // shared by the pods of a job
 	slurmID                   string // empty for Kubernetes jobs
@@ -304,32 +286,8 @@ func (s *dcgmSource) workloadLabels(w *workload) []label {
 		return []label{{"hpc_job", w.slurmID}}
 	}
 	ls := []label{{"container", w.container}, {"namespace", w.namespace}, {"pod", w.pod}}
-	switch {
-	case s.fleet.cfg.PodUID:
-		ls = append(ls, label{"pod_uid", uuid4(w.key.child(3))})
-	case s.exporter.version != v490:
+	if s.exporter.version != v490 {
 		ls = append(ls, label{"pod_uid", ""}) // Older versions expose the label even when it is empty.
-	}
-	return ls
-}
-
-// claimLabels returns the Kubernetes dynamic resource allocation (DRA) labels of the GPU, or of instance if not nil.
-func (s *dcgmSource) claimLabels(gpu *gpuReading, w *workload, instance *migInstance) []label {
-	if !s.fleet.cfg.DRA || w.slurmID != "" || s.fleet.cfg.Convention == Standalone {
-		return nil
-	}
-	device := fmt.Sprintf("gpu-%d", gpu.index)
-	if instance != nil {
-		profile := strings.ReplaceAll(instance.profile.name, ".", "")
-		device += fmt.Sprintf("-mig-%s-%d-%d", profile, instance.profile.number, instance.firstSlice)
-	}
-	ls := []label{
-		{"dra_claim_name", w.pod + "-gpu-" + podSuffix(w.key.child(4), 5)}, {"dra_claim_namespace", w.namespace},
-		{"dra_driver_name", "gpu.nvidia.com"}, {"dra_pool_name", s.node.name}, {"dra_device_name", device},
-	}
-	if instance != nil {
-		id := gpu.board.key.child(15).child(uint64(instance.profile.number)).child(uint64(instance.firstSlice))
-		ls = append(ls, label{"dra_mig_profile", instance.profile.name}, label{"dra_mig_device_uuid", "MIG-" + uuid4(id)})
 	}
 	return ls
 }
@@ -348,68 +306,12 @@ func (s *dcgmSource) metricsGroup(gpu *gpuReading, metrics []*metric, ls []label
 	return newGroup(s.target.groupSpec(s.replica, s.exporter, ls), plain, extra)
 }
 
-// expGroup returns a GPU's DCGM_EXP series, in the order that fillEXP expects. It sets only the peer-to-peer statuses.
-func (s *dcgmSource) expGroup(gpu *gpuReading, collectedAt int64) *group {
-	window := label{"window_size_in_ms", "300000"}
-	exp := s.fleet.metrics.exp
-	xidCount, clockEventCount, healthStatus, p2pStatus := exp[0], exp[1], exp[2], exp[3]
-	var extra []extraSeries
-	add := func(m *metric, labels ...label) {
-		extra = append(extra, extraSeries{family: &m.family, name: m.name, labels: labels})
-	}
-	add(xidCount, window)
-	add(xidCount, window, label{"xid", strconv.Itoa(gpu.xid.code)})
-	add(clockEventCount, window)
-	for _, e := range clockEvents {
-		add(clockEventCount, window, label{"clock_event", e.name})
-	}
-	code := "0"
-	if gpu.failure != nil && gpu.failure.XID != 0 {
-		code = strconv.Itoa(1000 + gpu.failure.XID)
-	}
-	for _, w := range healthWatches {
-		add(healthStatus, label{"health_watch", w}, label{"health_error_code", code})
-	}
-	states := s.peerStatuses(gpu.index, collectedAt)
-	for peer, state := range states {
-		if peer != gpu.index {
-			add(p2pStatus, label{"peer_gpu", strconv.Itoa(peer)}, label{"link_status", peerStates[state]})
-		}
-	}
-	grp := newGroup(s.target.groupSpec(s.replica, s.exporter, s.deviceLabels(gpu)), nil, extra)
-	next := len(grp.vals) - len(states) + 1
-	for peer, state := range states {
-		if peer != gpu.index {
-			grp.vals[next] = float64(state)
-			next++
-		}
-	}
-	return grp
-}
-
-// peerStatuses returns the peer-to-peer (P2P) status between gpu and every GPU on the node. MIG mode, a link error or a
-// missing GPU disables P2P in both directions.
-func (s *dcgmSource) peerStatuses(gpu int, collectedAt int64) []int {
-	states := make([]int, len(s.gpus))
-	failure, _ := s.fleet.failureAt(s.node, collectedAt)
-	linkDown := failure.active(collectedAt) && (failure.Kind == linkError || failure.leavesBus())
-	for peer := range states {
-		if s.node.role == roleMIG || linkDown && (failure.affects(gpu) || failure.affects(peer)) {
-			states[peer] = peerNotSupported
-		}
-	}
-	return states
-}
-
 // fill sets all values for collection time t.
 func (s *dcgmSource) fill(t int64) {
 	var lagged laggedPower
 	for i := range s.gpus {
 		gpu := &s.gpus[i]
 		if len(s.gpuGroups[i]) == 0 {
-			if s.fleet.cfg.NVSwitch {
-				gpu.freezeLinks()
-			}
 			continue
 		}
 		at := t
@@ -422,17 +324,12 @@ func (s *dcgmSource) fill(t int64) {
 		gpu.collect(at, lagged, s.interval)
 		s.fillGPU(i)
 	}
-	s.fillEntities(t)
 }
 
 func (s *dcgmSource) fillGPU(i int) {
 	gpu := &s.gpus[i]
 	metrics := s.fleet.metrics.forVersion(s.exporter.version)
 	for index, grp := range s.gpuGroups[i] {
-		if s.hasEXP() && index == len(s.gpuGroups[i])-1 {
-			s.fillEXP(gpu, grp)
-			continue
-		}
 		if index > 0 && s.node.role != roleMIG {
 			copy(grp.vals, s.gpuGroups[i][0].vals) // Time slices report the values of the whole device.
 			continue
@@ -450,7 +347,7 @@ func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, metrics []*metric, i
 		part, memory = gpu.partition(index)
 	}
 	next := 0
-	for k, m := range metrics {
+	for _, m := range metrics {
 		if mig && m.noMIG {
 			continue
 		}
@@ -458,8 +355,6 @@ func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, metrics []*metric, i
 		switch {
 		case m.needsBus && gpu.offBus():
 			v = absent
-		case k == gpu.blankIndex:
-			v = m.fieldType.blankValue(gpu.blankReason)
 		case m.memory:
 			v = math.Floor(m.value(part) * memory)
 		case amd:
@@ -476,66 +371,5 @@ func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, metrics []*metric, i
 	}
 	if s.fleet.cfg.Convention == NvidiaSMI {
 		copy(grp.vals[next:], []float64{1, 1, math.Floor(seconds(gpu.xid.at))}) // See smiGroup.
-	}
-}
-
-// fillEXP sets the health statuses and the event counts of the last five minutes. If a count has no events, it is
-// exposed as a single zero-valued series without the xid or clock_event label.
-func (s *dcgmSource) fillEXP(gpu *gpuReading, grp *group) {
-	v := grp.vals
-	const noXID, withXID, noClockEvent, firstClockEvent = 0, 1, 2, 3 // indices in v
-	v[noXID], v[withXID] = 0, absent
-	now := gpu.t
-	if gpu.offBus() {
-		now = s.collectedAt
-	}
-	if age := now - gpu.xid.at; gpu.xid.code != 0 && age < 5*minute {
-		v[noXID], v[withXID] = absent, float64(min(1+age/minute, 3))
-	}
-	noEvents := true
-	for i, e := range clockEvents {
-		v[firstClockEvent+i] = absent
-		if n := s.countClockEvents(gpu, e.bits); n > 0 {
-			v[firstClockEvent+i], noEvents = n, false
-		}
-	}
-	v[noClockEvent] = absent
-	if noEvents {
-		v[noClockEvent] = 0
-	}
-	for i := range healthWatches {
-		v[firstClockEvent+len(clockEvents)+i] = s.health(gpu, healthWatches[i])
-	}
-}
-
-// countClockEvents approximates how many collections in the last five minutes saw the given throttle reason.
-func (s *dcgmSource) countClockEvents(gpu *gpuReading, bits uint64) float64 {
-	if gpu.throttleReasons&bits == 0 {
-		return 0
-	}
-	return float64(1 + gpu.sampleKey.child(16).child(bits).pick(10))
-}
-
-// failedWatch maps a failure to the health watch (a subsystem that DCGM monitors) that reports it.
-var failedWatch = map[FailureKind]string{
-	memoryError: "MEM", overheating: "THERMAL", coolantLoss: "THERMAL",
-	linkError: "NVLINK", narrowLink: "PCIE", firmwareHang: "DRIVER",
-	offTheBus: "PCIE", pcieErrors: "PCIE", hotDie: "THERMAL", hotMemory: "THERMAL", throttling: "THERMAL",
-	remapFailure: "MEM", xidOnly: "DRIVER",
-}
-
-// health returns the status of a health watch: 0 for pass, 10 for a warning and 20 for a failure.
-func (s *dcgmSource) health(gpu *gpuReading, watch string) float64 {
-	failure := gpu.failure
-	if !failure.active(gpu.t) && !gpu.offBus() || failure.Kind == straggler || failure.Kind == idleJob {
-		return 0
-	}
-	switch {
-	case watch != failedWatch[failure.Kind] && watch != "ALL":
-		return 0
-	case failure.XID != 0:
-		return 20
-	default:
-		return 10
 	}
 }

@@ -223,25 +223,6 @@ func (f *Fleet) lastRepair(n *gpuNode, t, after int64) (int64, bool) {
 	return after, repaired
 }
 
-// Failures returns the node and GPU failures that start in [from, to), in Unix milliseconds.
-func (f *Fleet) Failures(from, to int64) []Failure {
-	var failures []Failure
-	for i := range f.nodes {
-		n := &f.nodes[i]
-		for period := floorDiv(from-epoch, failurePeriod); period <= floorDiv(to-epoch, failurePeriod); period++ {
-			if failure := f.failureIn(n, period); failure != nil && failure.At >= from && failure.At < to {
-				failures = append(failures, *failure)
-			}
-		}
-		for _, x := range n.injected {
-			if x.At >= from && x.At < to {
-				failures = append(failures, x)
-			}
-		}
-	}
-	return failures
-}
-
 // A rack has at most one coolant loss per coolantPeriod.
 const coolantPeriod = 30 * day
 

@@ -77,7 +77,6 @@ type gpuNode struct {
 	pool           nodePool
 	liquid         bool      // liquid-cooled
 	timeSliced     bool      // several pods share each GPU
-	grace          bool      // has Grace CPUs
 	failureProne   bool      // fails ten times as often as other nodes
 	injected       []Failure // INVARIANT: they do not overlap, reboots included
 }
@@ -154,7 +153,6 @@ func (f *Fleet) addCluster(cluster, numNodes int) {
 			fleet:   f, key: nodeKey, index: len(f.nodes), clusterIndex: cluster, indexInCluster: i,
 			role:         roles[i],
 			liquid:       clusterKey.child(3).child(uint64(rackNumber)).uniform() < f.cfg.Liquid,
-			grace:        nodeKey.child(3).uniform() < f.cfg.Grace,
 			failureProne: nodeKey.child(1).uniform() < 0.05,
 		}
 		node.timeSliced = node.role == roleInference && nodeKey.child(2).uniform() < f.cfg.TimeSlicing &&

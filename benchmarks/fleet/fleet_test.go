@@ -1,7 +1,6 @@
 package fleet
 
 import (
-	"cmp"
 	"math"
 	"slices"
 	"testing"
@@ -11,12 +10,13 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// testTime is an arbitrary time well after the epoch.
-var testTime = time.Date(2026, 3, 10, 9, 0, 0, 0, time.UTC).UnixMilli()
+// testTime is soon after the epoch, because a source integrates its counters over all jobs since the last reboot.
+var testTime = time.Date(2024, 1, 20, 9, 0, 0, 0, time.UTC).UnixMilli()
 
 func testFleet(t testing.TB, configure func(*Config)) *Fleet {
 	t.Helper()
@@ -38,6 +38,14 @@ func skipIfShort(t *testing.T) {
 	}
 }
 
+// scaled returns short under -short, and otherwise long.
+func scaled(short, long int64) int64 {
+	if testing.Short() {
+		return short
+	}
+	return long
+}
+
 func (f *Fleet) node(name string) *gpuNode {
 	return &f.nodes[slices.IndexFunc(f.nodes, func(n gpuNode) bool { return n.name == name })]
 }
@@ -54,48 +62,32 @@ func (f *Fleet) metricNames(v Version) (names []string) {
 	return names
 }
 
-// metricClass returns the class of a DCGM metric, or "" for any other name.
-func (f *Fleet) metricClass(name string) valueClass {
-	for _, set := range f.metrics.gpuSets() {
-		for _, m := range set {
-			if m.name == name {
-				return m.class
+// Failures returns the node and GPU failures that start in [from, to), in Unix milliseconds.
+func (f *Fleet) Failures(from, to int64) []Failure {
+	var failures []Failure
+	for i := range f.nodes {
+		n := &f.nodes[i]
+		for period := floorDiv(from-epoch, failurePeriod); period <= floorDiv(to-epoch, failurePeriod); period++ {
+			if failure := f.failureIn(n, period); failure != nil && failure.At >= from && failure.At < to {
+				failures = append(failures, *failure)
+			}
+		}
+		for _, x := range n.injected {
+			if x.At >= from && x.At < to {
+				failures = append(failures, x)
 			}
 		}
 	}
-	return f.metrics.entityClass(name)
+	return failures
 }
 
-// entityClass returns the class of a non-GPU metric, or "" for any other name.
-func (s *metricSets) entityClass(name string) valueClass {
-	return cmp.Or(findClass(s.links, name), findClass(s.ports, name),
-		findClass(s.switches, name), findClass(s.cpus, name))
-}
-
-func findClass[R any](metrics []entityMetric[R], name string) valueClass {
-	for _, m := range metrics {
-		if m.name == name {
-			return m.class
-		}
-	}
-	return ""
-}
-
-// withEvents enables failures, churn, outages and invalid values at high rates.
+// withEvents enables failures, churn, power caps and invalid values at high rates.
 func withEvents(c *Config) {
 	c.Nodes, c.Clusters = 24, 2
 	c.Profile = H100Full
-	c.EXP, c.Outages, c.HostSeries = true, true, 30
+	c.PowerCaps, c.HostSeries = true, 30
 	c.MIG, c.TimeSlicing, c.Failures, c.Churn = 0.1, 0.5, 20, 4
-	c.Garbage, c.Sentinels = 1e-3, 1e-4
-}
-
-// withAllOptions extends withEvents with the optional targets, entities and labels.
-func withAllOptions(c *Config) {
-	withEvents(c)
-	c.NVLink, c.NVSwitch, c.Grace = true, true, 0.5
-	c.NCCL, c.Triton, c.TritonSummaries = true, true, true
-	c.PodUID, c.DRA, c.PowerCaps, c.VLLMCreated, c.BMSTimestamps = true, true, true, true, 0.5
+	c.Garbage = 1e-3
 }
 
 type countingAppender struct{ samples, histograms, exemplars, stale int }
@@ -210,16 +202,9 @@ func runDigest(t *testing.T, from, hashFrom, to int64, configure func(*Config)) 
 }
 
 func TestDeterministic(t *testing.T) {
-	skipIfShort(t)
-	for name, options := range map[string]func(*Config){"events": withEvents, "all options": withAllOptions} {
-		t.Run(name, func(t *testing.T) { checkDeterministic(t, options) })
-	}
-}
-
-func checkDeterministic(t *testing.T, options func(*Config)) {
-	configure := func(c *Config) { options(c); c.Nodes = 8; c.TargetSeries = false }
-	from, to := testTime, testTime+80*minute
-	midpoint := testTime + 50*minute + 7*second
+	configure := func(c *Config) { withEvents(c); c.Nodes = 8; c.TargetSeries = false }
+	from, to := testTime, testTime+scaled(8, 80)*minute
+	midpoint := testTime + scaled(4, 50)*minute + 7*second
 	a := runDigest(t, from, midpoint+minute, to, configure)
 	if a.n < 100_000 {
 		t.Fatalf("only %d samples were compared", a.n)
@@ -237,22 +222,9 @@ func checkDeterministic(t *testing.T, options func(*Config)) {
 	}
 }
 
+// A long-running source must match a source created at each timestamp.
 func TestStartTimeIndependent(t *testing.T) {
-	skipIfShort(t)
-	// A long-running source must match a source created at each timestamp.
-	for name, options := range map[string]func(*Config){
-		"events": withEvents, "all options": withAllOptions,
-		"upgrade from 1.x": func(c *Config) {
-			withAllOptions(c)
-			c.Exporter, c.UpgradeAt = v17, time.UnixMilli(testTime)
-		},
-	} {
-		t.Run(name, func(t *testing.T) { checkStartIndependent(t, options) })
-	}
-}
-
-func checkStartIndependent(t *testing.T, options func(*Config)) {
-	configure := func(c *Config) { options(c); c.Nodes, c.Clusters, c.Outages, c.Failures = 4, 1, false, 60 }
+	configure := func(c *Config) { withEvents(c); c.Nodes, c.Clusters, c.Failures = 4, 1, 60 }
 	f := testFleet(t, configure)
 	for i := range f.targets {
 		tg := &f.targets[i]
@@ -260,7 +232,7 @@ func checkStartIndependent(t *testing.T, options func(*Config)) {
 			continue
 		}
 		old := tg.newSource(0)
-		for at := testTime; at < testTime+15*day; at += 97 * minute {
+		for at := testTime; at < testTime+15*day; at += scaled(1997, 97) * minute {
 			fresh := tg.newSource(0)
 			up := old.refresh(at)
 			if got := fresh.refresh(at); got != up {
@@ -300,13 +272,11 @@ func checkGroupsEqual(t *testing.T, tg *Target, at int64, old, fresh []*group) {
 func TestLabelBytesAreCanonical(t *testing.T) {
 	skipIfShort(t)
 	for name, configure := range map[string]func(*Config){
-		"plain":                withEvents,
-		"all options":          withAllOptions,
-		"exporter 1.7":         func(c *Config) { withAllOptions(c); c.Exporter = v17 },
-		"target labels":        func(c *Config) { withEvents(c); c.Kubernetes = true },
-		"exporter 4.9.0":       func(c *Config) { withEvents(c); c.Exporter = v490 },
-		"exporter 4.8.2":       func(c *Config) { withEvents(c); c.Exporter = v482 },
-		"custom replica label": func(c *Config) { withEvents(c); c.ReplicaLabel = "__replica__" },
+		"plain":          withEvents,
+		"exporter 1.7":   func(c *Config) { withEvents(c); c.Exporter = v17 },
+		"target labels":  func(c *Config) { withEvents(c); c.Convention = Operator },
+		"exporter 4.9.0": func(c *Config) { withEvents(c); c.Exporter = v490 },
+		"exporter 4.8.2": func(c *Config) { withEvents(c); c.Exporter = v482 },
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := testFleet(t, configure)
@@ -327,7 +297,7 @@ func TestLabelBytesAreCanonical(t *testing.T) {
 				if name, dup := built.HasDuplicateLabelNames(); dup {
 					t.Fatalf("%s: duplicate label %s", ls, name)
 				}
-				for _, want := range []string{"__name__", "cluster", "job", "instance", "prometheus", f.cfg.ReplicaLabel} {
+				for _, want := range []string{"__name__", "cluster", "job", "instance", "prometheus", "prometheus_replica"} {
 					if ls.Get(want) == nil {
 						t.Fatalf("%s: no label %s", ls, want)
 					}
@@ -346,18 +316,30 @@ func TestConfigValidation(t *testing.T) {
 		"unknown exporter":         func(c *Config) { c.Exporter = "1.0" },
 		"zero interval":            func(c *Config) { c.ScrapeInterval = 0 },
 		"inference above 1":        func(c *Config) { c.Inference = 1.1 },
-		"BMS timestamps above 1":   func(c *Config) { c.BMSTimestamps = 2 },
-		"Grace above 1":            func(c *Config) { c.Grace = 1.5 },
 		"NaN fraction":             func(c *Config) { c.Liquid = math.NaN() },
 		"fractions sum above 1":    func(c *Config) { c.Inference, c.Video = 0.6, 0.6 },
 		"negative rate":            func(c *Config) { c.Failures = -1 },
-		"empty replica label":      func(c *Config) { c.ReplicaLabel = "" },
 	} {
 		cfg := DefaultConfig()
 		configure(&cfg)
 		if _, err := New(cfg); series.KindOf(err) != series.Invalid {
 			t.Errorf("%s: got error %v, want kind Invalid", name, err)
 		}
+	}
+}
+
+func TestFamilies(t *testing.T) {
+	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures = 40, 0 })
+	types := map[string]string{}
+	for _, m := range f.Families() {
+		require.NotContains(t, types, m.Family)
+		types[m.Family] = string(m.Type)
+	}
+	for name, kind := range map[string]string{
+		"DCGM_FI_DEV_GPU_TEMP": "gauge", "coolant_flow_liters_per_minute": "gauge",
+		"vllm:num_requests_running": "gauge", "train_step_total": "counter",
+	} {
+		require.Equal(t, kind, types[name], name)
 	}
 }
 
@@ -390,7 +372,7 @@ func BenchmarkScrape(b *testing.B) {
 
 // BenchmarkFirstScrape measures target startup, which builds all labels and integrates up to three months of jobs.
 func BenchmarkFirstScrape(b *testing.B) {
-	f := testFleet(b, func(c *Config) { c.Nodes = 40; c.EXP = true })
+	f := testFleet(b, func(c *Config) { c.Nodes = 40 })
 	for _, k := range []TargetKind{NodeTarget, vllmTarget, trainTarget, cduTarget} {
 		b.Run(string(k), func(b *testing.B) {
 			var targets []*Target

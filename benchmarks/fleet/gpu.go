@@ -42,17 +42,14 @@ type gpuReading struct {
 	temp                 float64
 	memTemp              float64
 	joules               float64
-	linkBytes            float64 // NVLink bytes in each direction
 	powerThrottleNanos   float64 // time throttled by the power limit
 	thermalThrottleNanos float64 // time throttled by temperature
 	smClock              float64
 	throttleReasons      uint64 // bit mask of the reason* constants
 	communicating        bool   // the job's GPUs are exchanging data rather than computing
-	blankIndex           int    // index of the metric that reports DCGM's "no value" sentinel, or -1
-	blankReason          int
 }
 
-// meter integrates a GPU's energy and traffic since the driver was loaded. It advances one segment at a time: a period
+// meter integrates a GPU's energy since the driver was loaded. It advances one segment at a time: a period
 // in which the job, failure and power cap do not change. The totals are as of the start of the current segment.
 type meter struct {
 	// INVARIANT: segmentStart never depends on scrape times, so rounding errors are the same in every run.
@@ -60,11 +57,9 @@ type meter struct {
 	joules           float64 // energy of an average GPU, while not held at a power cap
 	cappedJoules     float64 // energy while held at a power cap, which is the same for all GPUs
 	throttledSeconds float64 // time throttled by the power limit
-	linkBytes        float64 // bytes sent over NVLink
 	segment          span
 	job              *job
 	powerFactor      float64 // power multiplier due to a failure
-	linkFactor       float64 // NVLink bandwidth multiplier due to a failure
 	capWatts         float64 // power cap in watts if it throttles the job, or 0
 }
 
@@ -76,9 +71,6 @@ func (f *Fleet) advanceMeter(m *meter, n *gpuNode, gpu int, loaded, t int64) {
 	}
 	for m.segment.to <= t {
 		joules, cappedJoules, busy := m.totalsAt(m.segment.to)
-		if f.hasLinkMetrics() {
-			m.linkBytes = m.linkBytesAt(m.segment.to)
-		}
 		m.joules, m.cappedJoules, m.throttledSeconds, m.segmentStart = joules, cappedJoules, busy, m.segment.to
 		m.startSegment(f, n, gpu)
 	}
@@ -94,10 +86,6 @@ func (m *meter) startSegment(f *Fleet, n *gpuNode, gpu int) {
 	m.powerFactor = 1
 	if failure.active(m.segmentStart) && failure.affects(gpu) {
 		m.powerFactor = failure.powerFactor()
-	}
-	m.linkFactor = 1
-	if failure.active(m.segmentStart) && failure.affects(gpu) && failure.Kind == linkError {
-		m.linkFactor = 0.5
 	}
 	m.capWatts = 0
 	if f.cfg.PowerCaps {
@@ -212,11 +200,7 @@ func (g *gpuReading) collect(t int64, lagged laggedPower, interval int64) {
 	at := t - int64(0.5*float64(interval)*g.sampleKey.child(3).uniform())
 	joules, cappedJoules, busy := g.meter.totalsAt(at)
 	g.joules, g.powerThrottleNanos = joules*g.powerBias+cappedJoules, math.Floor(busy*1e9)
-	if f.hasLinkMetrics() {
-		g.linkBytes = g.meter.linkBytesAt(at)
-	}
 	g.thermalThrottleNanos = g.throttledNanos(at)
-	g.pickBlank()
 }
 
 // powerNoise returns noise in watts. Unless the job is serving or idle, half of it is common to all of its GPUs.
@@ -315,18 +299,6 @@ func (g *gpuReading) throttledNanos(t int64) float64 {
 		ms += g.node.coolantThrottledMillis(g.driver.loadedAt, t)
 	}
 	return float64(ms) * 1e6
-}
-
-// pickBlank selects the metric, if any, that reports DCGM's "no value" sentinel (a blank) in this collection.
-func (g *gpuReading) pickBlank() {
-	g.blankIndex = -1
-	if s := g.fleet.cfg.Sentinels; s > 0 {
-		n := g.fleet.metrics.perGPU
-		if u := g.sampleKey.child(7).uniform(); u < s*float64(n) {
-			draw := g.sampleKey.child(8)
-			g.blankIndex, g.blankReason = draw.pick(n), draw.child(1).pick(4)
-		}
-	}
 }
 
 // garbageValues are invalid GPU_UTIL values observed in production.

@@ -40,7 +40,6 @@ type group struct {
 	extra      []seriesDesc // series with additional labels
 	vals       []float64    // values of the plain series, followed by those of the extra series
 	start      int64        // start time of cumulative series, or 0 if unknown
-	timestamp  int64        // explicit sample timestamp, or 0
 
 	exemplar *seriesExemplar // may be nil
 	sent     []bool          // parallel to vals: whether the series was in the last scrape
@@ -273,7 +272,7 @@ type seriesRef struct {
 // writePage renders groups by family, in order of first appearance. OpenMetrics output includes exemplars and strips
 // _total from counter family names.
 func writePage(b []byte, groups []*group, openMetrics bool) []byte {
-	order, refs := byFamily(groups, openMetrics)
+	order, refs := byFamily(groups)
 	for _, f := range order {
 		name := f.name
 		if openMetrics && f.kind == counter {
@@ -298,16 +297,13 @@ func writePage(b []byte, groups []*group, openMetrics bool) []byte {
 	return b
 }
 
-func byFamily(groups []*group, openMetrics bool) (order []*family, refs map[*family][]seriesRef) {
+func byFamily(groups []*group) (order []*family, refs map[*family][]seriesRef) {
 	refs = map[*family][]seriesRef{}
 	for _, g := range groups {
 		for i := range g.len() {
 			f := g.series(i).family
 			if isAbsent(g.vals[i]) || g.series(i).native != nil {
 				continue
-			}
-			if openMetrics && f.parent != nil {
-				f = f.parent
 			}
 			if refs[f] == nil {
 				order = append(order, f)
@@ -336,10 +332,6 @@ func appendLine(b []byte, ref seriesRef, openMetrics bool) []byte {
 		name, id, _, _ := series.LabelBytes(x.labels).Next()
 		b = fmt.Appendf(b, " # {%s=%q} %g %.3f", name, id, x.v, seconds(x.t))
 	}
-	if ref.group.timestamp != 0 { // Milliseconds are correct here: no OpenMetrics target has explicit timestamps.
-		b = append(b, ' ')
-		b = strconv.AppendInt(b, ref.group.timestamp, 10)
-	}
 	return append(b, '\n')
 }
 
@@ -350,8 +342,6 @@ func appendValue(b []byte, f *family, v float64) []byte {
 		return strconv.AppendFloat(b, v, 'g', -1, 64)
 	case f.decimals:
 		return strconv.AppendFloat(b, v, 'f', 6, 64)
-	case v >= math.MaxInt64:
-		return append(b, "9223372036854775794"...) // DCGM's "not supported" sentinel, which float64 rounds up
 	default:
 		return strconv.AppendInt(b, int64(v), 10)
 	}

@@ -172,23 +172,10 @@ type exporter struct {
 
 const exporterRestartDuration = 25 * second
 
-// exporterUpgradeTime returns the time at which n upgrades to exporter 4.9.0, if Config.UpgradeAt is set.
-func (f *Fleet) exporterUpgradeTime(n *gpuNode) int64 {
-	return f.cfg.UpgradeAt.UnixMilli() + int64(n.key.child(26).uniform()*float64(14*day))
-}
-
 // exporterAt returns n's exporter at t. Rollouts proceed one node at a time.
 func (f *Fleet) exporterAt(n *gpuNode, t int64) (exporter, span) {
 	rollouts, valid, down := f.rolloutsAt(n, t)
 	e := exporter{version: f.cfg.Exporter, down: down}
-	if !f.cfg.UpgradeAt.IsZero() {
-		at := f.exporterUpgradeTime(n)
-		valid = valid.intersect(splitAt(at, t))
-		if t >= at {
-			e.version, e.down = v490, span{at, at + exporterRestartDuration}
-			rollouts += 1000 // The upgraded pod gets a new name.
-		}
-	}
 	e.pod = "nvidia-dcgm-exporter-" + podSuffix(n.key.child(25).child(uint64(rollouts)), 5)
 	host := uint64(n.indexInCluster)*4 + uint64(rollouts)%4
 	e.ip = fmt.Sprintf("10.%d.%d.%d", 20+n.clusterIndex, host>>8&255, host&255)

@@ -3,7 +3,6 @@ package fleet
 import (
 	"fmt"
 	"math"
-	"strings"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -24,10 +23,9 @@ type vllmSource struct {
 
 // engine is one vLLM process.
 type engine struct {
-	job              *job
-	group            *group
-	histograms       []engineHistogram
-	seriesPerCounter int // 2 with _created series, otherwise 1
+	job        *job
+	group      *group
+	histograms []engineHistogram
 }
 
 type engineHistogram struct {
@@ -86,26 +84,6 @@ var (
 		{histogramFamily("iteration_tokens_total"), iterationBounds, mixture{90, 0.9, 700, 0.7}, 40},
 	}
 )
-
-// vllmCreated maps each counter and histogram family to the _created family that the Python client adds.
-func vllmCreated() map[*family]*family {
-	created := map[*family]*family{}
-	add := func(f *family) {
-		name := f.name
-		if f.kind == counter {
-			name = strings.TrimSuffix(name, "_total")
-		}
-		created[f] = &family{name: name + "_created", kind: gauge, help: f.help, parent: f}
-	}
-	for i := range vllmCounters {
-		add(&vllmCounters[i].family)
-	}
-	add(&vllmSuccess)
-	for i := range vllmHistograms {
-		add(&vllmHistograms[i].family)
-	}
-	return created
-}
 
 func histogramFamily(name string) family {
 	return family{name: "vllm:" + name, kind: "histogram", help: "Distribution over requests."}
@@ -166,7 +144,7 @@ func (s *vllmSource) findEngine(old []*engine, j *job) *engine {
 }
 
 func (s *vllmSource) newEngine(j *job) *engine {
-	e := &engine{job: j, seriesPerCounter: 1}
+	e := &engine{job: j}
 	model := vllmModels[j.key.child(23).pick(len(vllmModels))]
 	pod := j.pod(s.node.indexInCluster)
 	ls := []label{{"model_name", model.name}, {"engine", "0"}, {"namespace", j.namespace}, {"pod", pod}}
@@ -174,21 +152,13 @@ func (s *vllmSource) newEngine(j *job) *engine {
 	for i := range vllmGauges {
 		extra = append(extra, extraSeries{family: &vllmGauges[i], name: vllmGauges[i].name})
 	}
-	created := func(f *family, ls ...label) {
-		if c := s.fleet.metrics.created[f]; c != nil {
-			extra = append(extra, extraSeries{family: c, name: c.name, labels: ls})
-			e.seriesPerCounter = 2
-		}
-	}
 	for i := range vllmCounters {
 		f := &vllmCounters[i].family
 		extra = append(extra, extraSeries{family: f, name: f.name, cumulative: true})
-		created(f)
 	}
 	for _, r := range vllmReasons {
 		reason := []label{{"finished_reason", r.name}}
 		extra = append(extra, extraSeries{family: &vllmSuccess, name: vllmSuccess.name, labels: reason, cumulative: true})
-		created(&vllmSuccess, reason...)
 	}
 	for i := range vllmHistograms {
 		def := &vllmHistograms[i]
@@ -197,18 +167,12 @@ func (s *vllmSource) newEngine(j *job) *engine {
 			perRequest: def.perRequest,
 		}
 		extra = h.appendSeries(extra)
-		created(&def.family)
 		h.cdf = h.bucketCDF(h.mixture)
 		e.histograms = append(e.histograms, h)
 	}
 	spec := s.target.groupSpec(s.replica, exporter{}, ls)
 	spec.start = j.readyAt()
 	e.group = newGroup(spec, nil, extra)
-	for i, x := range extra {
-		if x.family.parent != nil {
-			e.group.vals[i] = seconds(e.group.start)
-		}
-	}
 	return e
 }
 
@@ -250,11 +214,11 @@ func (e *engine) fill(t int64) {
 			n = slow
 		}
 		v[next] = math.Floor(n * c.perRequest)
-		next += e.seriesPerCounter
+		next++
 	}
 	for _, r := range vllmReasons {
 		v[next] = math.Floor(total * r.perRequest)
-		next += e.seriesPerCounter
+		next++
 	}
 	k := j.key.child(211)
 	for i := range e.histograms {

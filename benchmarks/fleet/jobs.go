@@ -52,12 +52,12 @@ func (j *job) timeSlices() int { return 2 + j.key.child(70).pick(3) }
 // workload returns the job's container on n. slice is -1 without time slicing.
 func (j *job) workload(n *gpuNode, slice int) *workload {
 	w := &workload{
-		key: j.key.child(72).child(uint64(n.indexInCluster)), container: j.container, namespace: j.namespace,
+		container: j.container, namespace: j.namespace,
 		pod: j.pod(n.indexInCluster), job: j.name, slurmID: j.slurmID,
 	}
 	if slice >= 0 {
-		w.key = j.key.child(71).child(uint64(slice))
-		w.pod, w.slurmID = fmt.Sprintf("%s-%s", j.name, podSuffix(w.key, 5)), ""
+		k := j.key.child(71).child(uint64(slice))
+		w.pod, w.slurmID = fmt.Sprintf("%s-%s", j.name, podSuffix(k, 5)), ""
 	}
 	return w
 }

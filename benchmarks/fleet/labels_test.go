@@ -2,7 +2,6 @@ package fleet
 
 import (
 	"bytes"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -77,25 +76,13 @@ func TestPodLabelsByVersion(t *testing.T) {
 		pod       = " container namespace pod"
 		podUID    = pod + " pod_uid"
 		emptyUID  = `pod_uid=""`
-		dra       = " dra_claim_name dra_claim_namespace dra_driver_name dra_pool_name dra_device_name"
 	)
 	for name, tc := range map[string]struct {
-		configure                     func(*Config)
-		driver, pod, uid, dra, draMIG string
+		configure        func(*Config)
+		driver, pod, uid string
 	}{
 		"4.8": {configure: func(*Config) {}, driver: oldDriver, pod: podUID, uid: emptyUID},
 		"4.9": {configure: func(c *Config) { c.Exporter = v490 }, driver: newDriver, pod: pod},
-		"with UIDs": {
-			configure: func(c *Config) { c.PodUID = true },
-			driver:    oldDriver, pod: podUID, uid: `pod_uid="[0-9a-f-]{36}"`,
-		},
-		"Helm":     {configure: func(c *Config) { c.Kubernetes = true }, pod: podUID, uid: emptyUID},
-		"Helm 4.9": {configure: func(c *Config) { c.Kubernetes, c.Exporter = true, v490 }, driver: newDriver, pod: pod},
-		"DRA 4.8.3": {
-			configure: func(c *Config) { c.DRA = true },
-			driver:    oldDriver, pod: podUID, uid: emptyUID,
-			dra: dra, draMIG: dra + " dra_mig_profile dra_mig_device_uuid",
-		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			sets := gpuLabelSets(t, tc.configure)
@@ -108,44 +95,9 @@ func TestPodLabelsByVersion(t *testing.T) {
 			}
 			require.ElementsMatch(t, []string{
 				device + tc.driver, device + tc.driver + " hpc_job",
-				device + tc.driver + tc.pod + tc.dra, device + tc.driver + tc.pod + " vgpu",
-				mig + tc.driver, mig + tc.driver + tc.pod + tc.draMIG,
+				device + tc.driver + tc.pod, device + tc.driver + tc.pod + " vgpu",
+				mig + tc.driver, mig + tc.driver + tc.pod,
 			}, got)
 		})
 	}
-}
-
-// Kubernetes dynamic resource allocation (DRA) labels must agree with the series' node, GPU and pod labels.
-func TestDRALabels(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.MIG, c.Inference, c.DRA = 24, 0, 0.3, 0.3, true })
-	c := collect(f, NodeTarget, testTime, testTime+15*second)
-	gpuPattern := regexp.MustCompile(`^gpu-(\d)$`)
-	migPattern := regexp.MustCompile(`^gpu-(\d)-mig-(1g10gb-19-[0-6]|2g20gb-14-[024]|3g40gb-9-[04]|7g80gb-0-0)$`)
-	claims, uuids, instances := map[string]string{}, map[string]bool{}, 0
-	c.each("DCGM_FI_DEV_GPU_TEMP", func(ls series.LabelBytes, _ []point) {
-		device := string(ls.Get("dra_device_name"))
-		if device == "" {
-			return
-		}
-		require.Equal(t, string(ls.Get("node")), string(ls.Get("dra_pool_name")))
-		require.Equal(t, string(ls.Get("namespace")), string(ls.Get("dra_claim_namespace")))
-		pattern := gpuPattern
-		if profile := string(ls.Get("GPU_I_PROFILE")); profile != "" {
-			pattern, instances = migPattern, instances+1
-			require.Equal(t, profile, string(ls.Get("dra_mig_profile")))
-			id := string(ls.Get("dra_mig_device_uuid"))
-			require.False(t, uuids[id], "duplicate instance UUID %s", id)
-			uuids[id] = true
-		}
-		m := pattern.FindStringSubmatch(device)
-		require.NotNil(t, m, device)
-		require.Equal(t, string(ls.Get("gpu")), m[1])
-		claim, pod := string(ls.Get("dra_claim_name")), string(ls.Get("pod"))
-		if claims[claim] == "" {
-			claims[claim] = pod
-		}
-		require.Equal(t, claims[claim], pod, "a claim must belong to one pod")
-	})
-	require.Greater(t, len(claims), 20)
-	require.Greater(t, instances, 10)
 }

@@ -69,7 +69,7 @@ func legacyMetrics(metrics []*metric) (converted []*metric) {
 	}
 	for i, name := range []string{"dcgm_pcie_tx_throughput", "dcgm_pcie_rx_throughput"} {
 		// Exporter 1.x declares these rates as counters.
-		m := define(classNoisy, counter, "", "PCIe throughput (KB/s).", func(g *gpuReading) float64 {
+		m := define(counter, "", "PCIe throughput (KB/s).", func(g *gpuReading) float64 {
 			return floorNonNeg(g.pcieBytes(uint64(31+i)) / 1000)
 		})
 		m.name = name

@@ -12,32 +12,22 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// valueClass describes how a metric's values behave, which determines how well they compress.
-type valueClass string
-
 const (
-	classConstant  valueClass = "C"  // piecewise constant
-	classEvent     valueClass = "E"  // event counter, almost always flat
-	classSmallInt  valueClass = "Q"  // small-integer gauge
-	classMilli     valueClass = "D3" // gauge with three decimals
-	classMicro     valueClass = "D6" // gauge with six decimals
-	classNoisy     valueClass = "N"  // large noisy integer
-	classMonotonic valueClass = "M"  // growing counter
-	classState     valueClass = "S"  // enum or bit mask
-	classWindowed  valueClass = "W"  // sliding window count, exposed as a counter
+	nvlinkLanes = 18 // NVLinks (high-speed links between GPUs) on an H100
+	allLanes    = -1 // selects the sum over all lanes
+	// replayErrors is the index of REPLAY among the kinds of NVLink error in addLinkMetrics.
+	replayErrors = 2
 )
 
 // metric defines how a GPU metric is computed and exposed.
 type metric struct {
 	family
-	class valueClass
-	read  func(g *gpuReading) float64
+	read func(g *gpuReading) float64
 	// mul and div convert the reading to the exposed unit.
 	mul, div    float64
-	noMIG       bool // not exposed for Multi-Instance GPU (MIG) partitions
-	memory      bool // an amount of memory, which partitions divide among them
-	needsBus    bool // not exposed for a GPU that is off the bus
-	fieldType   fieldType
+	noMIG       bool   // not exposed for Multi-Instance GPU (MIG) partitions
+	memory      bool   // an amount of memory, which partitions divide among them
+	needsBus    bool   // not exposed for a GPU that is off the bus
 	isXID       bool   // reports the last driver error (XID), with err_code and err_msg labels
 	encodedName []byte // encoded __name__ label
 }
@@ -46,31 +36,6 @@ type metric struct {
 type family struct {
 	name, kind, help string
 	decimals         bool // printed with %f
-	// parent is set for _created families. OpenMetrics exposes their samples within the parent; the text format uses a
-	// separate gauge.
-	parent *family
-}
-
-// fieldType is the type of a DCGM field. It determines the sentinel, called a blank, that stands for a missing value.
-type fieldType uint8
-
-const (
-	fieldInt64 fieldType = iota
-	fieldDouble
-	fieldInt32
-)
-
-// blankValue returns the sentinel for reason 0 to 3: blank, not found, not supported or not permitted. The int64
-// sentinels are indistinguishable as float64.
-func (b fieldType) blankValue(reason int) float64 {
-	switch b {
-	case fieldDouble:
-		return 140737488355328 + float64(reason)
-	case fieldInt32:
-		return 2147483632 + float64(reason)
-	default:
-		return 9223372036854775792
-	}
 }
 
 // value returns the metric's value in the exposed unit.
@@ -88,17 +53,6 @@ type metricSets struct {
 	v48    []*metric // exporter 4.8
 	v49    []*metric // exporter 4.9
 	legacy []*metric // exporter 1.x
-	exp    []*metric // DCGM_EXP_* families, which the exporter derives from events
-
-	// Non-GPU metrics.
-	links        []entityMetric[linkEnd]
-	ports        []entityMetric[linkEnd]
-	switches     []entityMetric[switchReading]
-	cpus         []entityMetric[cpuReading]
-	cores        []entityMetric[cpuReading] // a prefix of cpus
-	entitySeries [numEntityKinds][]seriesDesc
-	nccl         []seriesDesc
-	created      map[*family]*family // vLLM _created families by parent; nil if disabled
 
 	// gpuSeries describes the series of any GPU or MIG instance, except for the XID series, which has extra labels.
 	gpuSeries map[gpuSeriesKey][]seriesDesc
@@ -118,11 +72,6 @@ func (s *metricSets) forVersion(v Version) []*metric {
 	default:
 		return s.v48
 	}
-}
-
-// gpuSets returns all sets of GPU metrics.
-func (s *metricSets) gpuSets() [][]*metric {
-	return [][]*metric{s.legacy, s.v48, s.v49, s.exp}
 }
 
 func newMetricSets(cfg Config) metricSets {
@@ -152,18 +101,10 @@ func newMetricSets(cfg Config) metricSets {
 	}
 	s.perGPU = len(s.v48)
 	s.legacy = legacyMetrics(s.v48)
-	s.exp = expMetrics()
-	for _, set := range s.gpuSets() {
+	for _, set := range [][]*metric{s.legacy, s.v48, s.v49} {
 		for _, m := range set {
 			m.encodedName = series.AppendLabel(nil, "__name__", m.name)
 		}
-	}
-	s.addEntityMetrics()
-	for i := range ncclFamilies {
-		s.nccl = append(s.nccl, newSeriesDesc(&ncclFamilies[i]))
-	}
-	if cfg.VLLMCreated {
-		s.created = vllmCreated()
 	}
 	s.gpuSeries = map[gpuSeriesKey][]seriesDesc{}
 	for _, v := range versions {
@@ -178,11 +119,6 @@ func newMetricSets(cfg Config) metricSets {
 		}
 	}
 	return s
-}
-
-// newSeriesDesc describes the only series that a family has in a group.
-func newSeriesDesc(f *family) seriesDesc {
-	return seriesDesc{family: f, encodedName: series.AppendLabel(nil, "__name__", f.name), metric: f.name}
 }
 
 func (f *family) metadata() series.Metadata {
@@ -216,20 +152,14 @@ func (f *Fleet) Families() []series.Metadata {
 	return families
 }
 
-func define(class valueClass, kind, name, help string, read func(g *gpuReading) float64) *metric {
+func define(kind, name, help string, read func(g *gpuReading) float64) *metric {
 	fam := family{name: "DCGM_FI_" + name, kind: kind, help: help}
-	return &metric{family: fam, class: class, read: read, mul: 1, div: 1}
+	return &metric{family: fam, read: read, mul: 1, div: 1}
 }
 
 // asDouble marks a DCGM double field, which the exporter prints with %f.
 func (m *metric) asDouble() *metric {
-	m.decimals, m.fieldType = true, fieldDouble
-	return m
-}
-
-// asInt32 marks a 32-bit integer field.
-func (m *metric) asInt32() *metric {
-	m.fieldType = fieldInt32
+	m.decimals = true
 	return m
 }
 
@@ -255,49 +185,49 @@ const (
 // defaultMetrics returns the 25 default metrics of dcgm-exporter 4.8.
 func defaultMetrics() []*metric {
 	return []*metric{
-		define(classSmallInt, gauge, "DEV_SM_CLOCK", "SM clock (MHz).",
-			func(g *gpuReading) float64 { return g.smClock }).asInt32(),
-		define(classConstant, gauge, "DEV_MEM_CLOCK", "Memory clock (MHz).", fixed(memClock)).asInt32(),
-		define(classSmallInt, gauge, "DEV_MEMORY_TEMP", "Memory temperature (C).",
-			func(g *gpuReading) float64 { return g.memTemp }).asInt32(),
-		define(classSmallInt, gauge, "DEV_GPU_TEMP", "Die temperature (C).",
-			func(g *gpuReading) float64 { return g.temp }).asInt32(),
-		define(classMilli, gauge, "DEV_POWER_USAGE", "Power drawn by the board (W).",
+		define(gauge, "DEV_SM_CLOCK", "SM clock (MHz).",
+			func(g *gpuReading) float64 { return g.smClock }),
+		define(gauge, "DEV_MEM_CLOCK", "Memory clock (MHz).", fixed(memClock)),
+		define(gauge, "DEV_MEMORY_TEMP", "Memory temperature (C).",
+			func(g *gpuReading) float64 { return g.memTemp }),
+		define(gauge, "DEV_GPU_TEMP", "Die temperature (C).",
+			func(g *gpuReading) float64 { return g.temp }),
+		define(gauge, "DEV_POWER_USAGE", "Power drawn by the board (W).",
 			func(g *gpuReading) float64 { return roundTo(g.watts, 3) }).asDouble(),
-		define(classMonotonic, counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).",
+		define(counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).",
 			func(g *gpuReading) float64 { return floorNonNeg(g.joules * 1000) }),
-		define(classEvent, counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*gpuReading).pcieReplays),
-		define(classSmallInt, gauge, "DEV_GPU_UTIL", "GPU utilization (%).",
-			(*gpuReading).reportedUtil).withoutMIG().asInt32(),
-		define(classSmallInt, gauge, "DEV_MEM_COPY_UTIL", "Memory utilization (%).",
-			(*gpuReading).memCopyUtil).withoutMIG().asInt32(),
-		define(classConstant, gauge, "DEV_ENC_UTIL", "Encoder utilization (%).",
-			func(g *gpuReading) float64 { return g.videoUtil(1) }).withoutMIG().asInt32(),
-		define(classConstant, gauge, "DEV_DEC_UTIL", "Decoder utilization (%).",
-			func(g *gpuReading) float64 { return g.videoUtil(2) }).withoutMIG().asInt32(),
-		define(classState, gauge, "DEV_XID_ERRORS", "Last XID error.",
+		define(counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*gpuReading).pcieReplays),
+		define(gauge, "DEV_GPU_UTIL", "GPU utilization (%).",
+			(*gpuReading).reportedUtil).withoutMIG(),
+		define(gauge, "DEV_MEM_COPY_UTIL", "Memory utilization (%).",
+			(*gpuReading).memCopyUtil).withoutMIG(),
+		define(gauge, "DEV_ENC_UTIL", "Encoder utilization (%).",
+			func(g *gpuReading) float64 { return g.videoUtil(1) }).withoutMIG(),
+		define(gauge, "DEV_DEC_UTIL", "Decoder utilization (%).",
+			func(g *gpuReading) float64 { return g.videoUtil(2) }).withoutMIG(),
+		define(gauge, "DEV_XID_ERRORS", "Last XID error.",
 			func(g *gpuReading) float64 { return float64(g.xid.code) }).withXID(),
-		define(classConstant, gauge, "DEV_FB_FREE", "Frame buffer free (MiB).",
+		define(gauge, "DEV_FB_FREE", "Frame buffer free (MiB).",
 			func(g *gpuReading) float64 { return fbTotal - fbReserved - g.fbUsed() }),
-		define(classConstant, gauge, "DEV_FB_USED", "Frame buffer used (MiB).", (*gpuReading).fbUsed),
-		define(classConstant, gauge, "DEV_FB_RESERVED", "Frame buffer reserved (MiB).", fixed(fbReserved)),
-		define(classEvent, counter, "DEV_UNCORRECTABLE_REMAPPED_ROWS", "Rows remapped for uncorrectable errors.",
+		define(gauge, "DEV_FB_USED", "Frame buffer used (MiB).", (*gpuReading).fbUsed),
+		define(gauge, "DEV_FB_RESERVED", "Frame buffer reserved (MiB).", fixed(fbReserved)),
+		define(counter, "DEV_UNCORRECTABLE_REMAPPED_ROWS", "Rows remapped for uncorrectable errors.",
 			func(g *gpuReading) float64 { return g.remappedRows }),
-		define(classEvent, counter, "DEV_CORRECTABLE_REMAPPED_ROWS", "Rows remapped for correctable errors.",
+		define(counter, "DEV_CORRECTABLE_REMAPPED_ROWS", "Rows remapped for correctable errors.",
 			(*gpuReading).correctableRows),
-		define(classState, gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.", (*gpuReading).remapFailed),
-		define(classNoisy, counter, "DEV_NVLINK_BANDWIDTH_TOTAL", "NVLink bandwidth, all lanes (MB/s).",
+		define(gauge, "DEV_ROW_REMAP_FAILURE", "Whether remapping a row failed.", (*gpuReading).remapFailed),
+		define(counter, "DEV_NVLINK_BANDWIDTH_TOTAL", "NVLink bandwidth, all lanes (MB/s).",
 			(*gpuReading).nvlinkBandwidth),
-		define(classConstant, gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU license status.", zero),
-		define(classMicro, gauge, "PROF_GR_ENGINE_ACTIVE", "Fraction of time the graphics engine was active.",
+		define(gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU license status.", zero),
+		define(gauge, "PROF_GR_ENGINE_ACTIVE", "Fraction of time the graphics engine was active.",
 			(*gpuReading).engineActive).asDouble(),
-		define(classMicro, gauge, "PROF_PIPE_TENSOR_ACTIVE", "Fraction of cycles the tensor pipe was active.",
+		define(gauge, "PROF_PIPE_TENSOR_ACTIVE", "Fraction of cycles the tensor pipe was active.",
 			(*gpuReading).tensorActive).asDouble(),
-		define(classMicro, gauge, "PROF_DRAM_ACTIVE", "Fraction of cycles the memory interface was active.",
+		define(gauge, "PROF_DRAM_ACTIVE", "Fraction of cycles the memory interface was active.",
 			(*gpuReading).dramActive).asDouble(),
-		define(classNoisy, gauge, "PROF_PCIE_TX_BYTES", "PCIe bytes sent (B/s).",
+		define(gauge, "PROF_PCIE_TX_BYTES", "PCIe bytes sent (B/s).",
 			func(g *gpuReading) float64 { return g.pcieBytes(31) }),
-		define(classNoisy, gauge, "PROF_PCIE_RX_BYTES", "PCIe bytes received (B/s).",
+		define(gauge, "PROF_PCIE_RX_BYTES", "PCIe bytes received (B/s).",
 			func(g *gpuReading) float64 { return g.pcieBytes(32) }),
 	}
 }
@@ -305,21 +235,21 @@ func defaultMetrics() []*metric {
 // fullMetrics returns the 122 additional metrics available on an H100.
 func fullMetrics() []*metric {
 	var metrics []*metric
-	add := func(class valueClass, kind, name, help string, read func(g *gpuReading) float64) *metric {
-		m := define(class, kind, name, help, read)
+	add := func(kind, name, help string, read func(g *gpuReading) float64) *metric {
+		m := define(kind, name, help, read)
 		metrics = append(metrics, m)
 		return m
 	}
-	add(classSmallInt, gauge, "DEV_VIDEO_CLOCK", "Video clock (MHz).",
-		func(g *gpuReading) float64 { return math.Floor(g.smClock * 0.89) }).asInt32()
-	add(classConstant, gauge, "DEV_APP_SM_CLOCK", "SM application clock (MHz).", fixed(smClockMax)).asInt32()
-	add(classConstant, gauge, "DEV_APP_MEM_CLOCK", "Memory application clock (MHz).", fixed(memClock)).asInt32()
-	add(classConstant, gauge, "DEV_MAX_SM_CLOCK", "Maximum SM clock (MHz).", fixed(smClockMax)).asInt32()
-	add(classConstant, gauge, "DEV_MAX_MEM_CLOCK", "Maximum memory clock (MHz).", fixed(memClock)).asInt32()
-	add(classState, gauge, "DEV_CLOCKS_EVENT_REASONS", "Clock throttle reasons (bit mask).",
+	add(gauge, "DEV_VIDEO_CLOCK", "Video clock (MHz).",
+		func(g *gpuReading) float64 { return math.Floor(g.smClock * 0.89) })
+	add(gauge, "DEV_APP_SM_CLOCK", "SM application clock (MHz).", fixed(smClockMax))
+	add(gauge, "DEV_APP_MEM_CLOCK", "Memory application clock (MHz).", fixed(memClock))
+	add(gauge, "DEV_MAX_SM_CLOCK", "Maximum SM clock (MHz).", fixed(smClockMax))
+	add(gauge, "DEV_MAX_MEM_CLOCK", "Maximum memory clock (MHz).", fixed(memClock))
+	add(gauge, "DEV_CLOCKS_EVENT_REASONS", "Clock throttle reasons (bit mask).",
 		func(g *gpuReading) float64 { return float64(g.throttleReasons) })
-	add(classSmallInt, gauge, "DEV_GPU_TEMP_LIMIT", "Thermal margin before slowdown (C).",
-		func(g *gpuReading) float64 { return 87 - g.temp }).asInt32()
+	add(gauge, "DEV_GPU_TEMP_LIMIT", "Thermal margin before slowdown (C).",
+		func(g *gpuReading) float64 { return 87 - g.temp })
 	for _, c := range []struct {
 		name, help string
 		v          float64
@@ -329,9 +259,9 @@ func fullMetrics() []*metric {
 		{"DEV_SLOWDOWN_TEMP", "Slowdown temperature (C).", 89},
 		{"DEV_SHUTDOWN_TEMP", "Shutdown temperature (C).", 94},
 	} {
-		add(classConstant, gauge, c.name, c.help, fixed(c.v)).asInt32()
+		add(gauge, c.name, c.help, fixed(c.v))
 	}
-	add(classMilli, gauge, "DEV_POWER_USAGE_INSTANT", "Instantaneous power draw (W).",
+	add(gauge, "DEV_POWER_USAGE_INSTANT", "Instantaneous power draw (W).",
 		func(g *gpuReading) float64 { return roundTo(g.instantWatts, 3) }).asDouble()
 	limit := func(g *gpuReading) float64 { return g.cap.watts }
 	for _, c := range []struct {
@@ -344,29 +274,29 @@ func fullMetrics() []*metric {
 		{"DEV_POWER_MGMT_LIMIT_DEF", "Default power limit (W).", fixed(powerLimit)},
 		{"DEV_ENFORCED_POWER_LIMIT", "Enforced power limit (W).", limit},
 	} {
-		add(classConstant, gauge, c.name, c.help, c.read).asDouble()
+		add(gauge, c.name, c.help, c.read).asDouble()
 	}
-	add(classMonotonic, counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).",
+	add(counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).",
 		func(g *gpuReading) float64 { return g.powerThrottleNanos })
-	add(classEvent, counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).",
+	add(counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).",
 		func(g *gpuReading) float64 { return g.thermalThrottleNanos })
 	for _, v := range []string{
 		"SYNC_BOOST", "BOARD_LIMIT", "LOW_UTIL", "RELIABILITY", "TOTAL_APP_CLOCKS", "TOTAL_BASE_CLOCKS",
 	} {
-		add(classEvent, counter, "DEV_"+v+"_VIOLATION", "Time throttled for this reason (ns).", zero)
+		add(counter, "DEV_"+v+"_VIOLATION", "Time throttled for this reason (ns).", zero)
 	}
-	add(classConstant, gauge, "DEV_FB_TOTAL", "Frame buffer total (MiB).", fixed(fbTotal))
-	add(classConstant, gauge, "DEV_FB_USED_PERCENT", "Fraction of the frame buffer used.",
+	add(gauge, "DEV_FB_TOTAL", "Frame buffer total (MiB).", fixed(fbTotal))
+	add(gauge, "DEV_FB_USED_PERCENT", "Fraction of the frame buffer used.",
 		func(g *gpuReading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) }).asDouble()
-	add(classConstant, gauge, "DEV_BAR1_TOTAL", "BAR1 total (MiB).", fixed(131072))
-	add(classConstant, gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", (*gpuReading).bar1Used)
-	add(classConstant, gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).",
+	add(gauge, "DEV_BAR1_TOTAL", "BAR1 total (MiB).", fixed(131072))
+	add(gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", (*gpuReading).bar1Used)
+	add(gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).",
 		func(g *gpuReading) float64 { return 131072 - g.bar1Used() })
 	addMemoryErrorMetrics(add)
 	addPipeMetrics(add)
-	add(classNoisy, gauge, "PROF_NVLINK_TX_BYTES", "NVLink bytes sent (B/s).",
+	add(gauge, "PROF_NVLINK_TX_BYTES", "NVLink bytes sent (B/s).",
 		func(g *gpuReading) float64 { return g.nvlinkBytes(33) })
-	add(classNoisy, gauge, "PROF_NVLINK_RX_BYTES", "NVLink bytes received (B/s).",
+	add(gauge, "PROF_NVLINK_RX_BYTES", "NVLink bytes received (B/s).",
 		func(g *gpuReading) float64 { return g.nvlinkBytes(34) })
 	addLinkMetrics(add)
 	for _, c := range []struct {
@@ -380,12 +310,12 @@ func fullMetrics() []*metric {
 		if c.name == "MIG_MODE" {
 			read = func(g *gpuReading) float64 { return boolToFloat(g.node.role == roleMIG) }
 		}
-		add(classConstant, gauge, "DEV_"+c.name, "Mode or state of the device.", read)
+		add(gauge, "DEV_"+c.name, "Mode or state of the device.", read)
 	}
 	return metrics
 }
 
-type addMetricFunc func(class valueClass, kind, name, help string, read func(g *gpuReading) float64) *metric
+type addMetricFunc func(kind, name, help string, read func(g *gpuReading) float64) *metric
 
 // addPipeMetrics adds the activity ratios of the GPU's execution pipelines. The table holds their means by job phase.
 func addPipeMetrics(add addMetricFunc) {
@@ -399,12 +329,8 @@ func addPipeMetrics(add addMetricFunc) {
 		{"PIPE_TENSOR_IMMA_ACTIVE", 0, 0, 0}, {"PIPE_TENSOR_HMMA_ACTIVE", 0.60, 0.25, 0.001},
 		{"PIPE_TENSOR_DFMA_ACTIVE", 0, 0, 0},
 	} {
-		class := classMicro
-		if p.busy == 0 {
-			class = classConstant
-		}
 		stream := uint64(120 + i)
-		add(class, gauge, "PROF_"+p.name, "Fraction of cycles or warps active.",
+		add(gauge, "PROF_"+p.name, "Fraction of cycles or warps active.",
 			func(g *gpuReading) float64 { return g.pipeActive(stream, p.busy, p.serve, p.checkpoint) }).asDouble()
 	}
 }
@@ -416,41 +342,41 @@ func addMemoryErrorMetrics(add addMetricFunc) {
 			for _, location := range []string{"TOTAL", "DEV", "L2", "REG", "SRM"} {
 				single, volatile := bits == "SBE", scope == "VOL"
 				name := "DEV_ECC_" + bits + "_" + scope + "_" + location
-				add(classEvent, counter, name, "ECC errors.", func(g *gpuReading) float64 {
+				add(counter, name, "ECC errors.", func(g *gpuReading) float64 {
 					return g.eccErrors(single, volatile, location)
 				})
 			}
 		}
 	}
-	add(classConstant, gauge, "DEV_ECC_CURRENT", "Whether ECC is on.", fixed(1))
-	add(classEvent, counter, "DEV_RETIRED_SBE", "Pages retired for single-bit errors.", zero)
-	add(classEvent, counter, "DEV_RETIRED_DBE", "Pages retired for double-bit errors.", zero)
-	add(classEvent, counter, "DEV_RETIRED_PENDING", "Pages waiting to be retired.", zero)
-	add(classState, gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", (*gpuReading).remapPending)
+	add(gauge, "DEV_ECC_CURRENT", "Whether ECC is on.", fixed(1))
+	add(counter, "DEV_RETIRED_SBE", "Pages retired for single-bit errors.", zero)
+	add(counter, "DEV_RETIRED_DBE", "Pages retired for double-bit errors.", zero)
+	add(counter, "DEV_RETIRED_PENDING", "Pages waiting to be retired.", zero)
+	add(gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", (*gpuReading).remapPending)
 	for i, level := range []string{"MAX", "HIGH", "PARTIAL", "LOW", "NONE"} {
-		add(classEvent, gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.",
+		add(gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.",
 			func(g *gpuReading) float64 { return g.banksWithSpareRows(i) })
 	}
 }
 
 // addLinkMetrics adds the PCIe link and NVLink metrics.
 func addLinkMetrics(add addMetricFunc) {
-	add(classConstant, gauge, "DEV_PCIE_LINK_GEN", "PCIe generation in use.", fixed(5)).asInt32()
-	add(classConstant, gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", (*gpuReading).pcieWidth).asInt32()
-	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_GEN", "Maximum PCIe generation.", fixed(5)).asInt32()
-	add(classConstant, gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16)).asInt32()
+	add(gauge, "DEV_PCIE_LINK_GEN", "PCIe generation in use.", fixed(5))
+	add(gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", (*gpuReading).pcieWidth)
+	add(gauge, "DEV_PCIE_MAX_LINK_GEN", "Maximum PCIe generation.", fixed(5))
+	add(gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16))
 	for i, kind := range []string{"CRC_FLIT", "CRC_DATA", "REPLAY", "RECOVERY"} {
-		add(classEvent, counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.",
+		add(counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.",
 			func(g *gpuReading) float64 { return g.linkErrors(i, allLanes) })
 	}
 	for lane := range nvlinkLanes {
 		name := fmt.Sprintf("DEV_NVLINK_BANDWIDTH_L%d", lane)
-		add(classNoisy, counter, name, "NVLink bandwidth of the lane (MB/s).", func(g *gpuReading) float64 {
+		add(counter, name, "NVLink bandwidth of the lane (MB/s).", func(g *gpuReading) float64 {
 			return floorNonNeg(g.nvlinkBandwidth() / nvlinkLanes * (1 + 0.03*g.sampleKey.child(100+uint64(lane)).normal()))
 		})
 	}
 	for lane := range nvlinkLanes {
-		add(classEvent, counter, fmt.Sprintf("DEV_NVLINK_REPLAY_ERROR_COUNT_L%d", lane), "NVLink replays of the lane.",
+		add(counter, fmt.Sprintf("DEV_NVLINK_REPLAY_ERROR_COUNT_L%d", lane), "NVLink replays of the lane.",
 			func(g *gpuReading) float64 { return g.linkErrors(replayErrors, lane) })
 	}
 }
@@ -749,46 +675,11 @@ var renamedIn49 = map[string]struct {
 // Throttle reason bits of DEV_CLOCKS_EVENT_REASONS.
 const (
 	reasonIdle uint64 = 1 << iota
-	reasonClocksSetting
+	_                 // application clocks
 	reasonPowerCap
 	reasonSlowdown // any hardware slowdown
-	reasonSyncBoost
+	_              // sync boost
 	reasonSoftThermal
 	reasonHardThermal
 	reasonPowerBrake
-	reasonDisplay
 )
-
-// clockEvents lists the clock_event values of DCGM_EXP_CLOCK_EVENTS_COUNT. The simulation never triggers
-// clocks_setting, sync_boost or display_clocks.
-var clockEvents = [...]struct {
-	name string
-	bits uint64
-}{
-	{"gpu_idle", reasonIdle}, {"clocks_setting", reasonClocksSetting}, {"power_cap", reasonPowerCap},
-	{"hw_slowdown", reasonSlowdown}, {"sync_boost", reasonSyncBoost}, {"sw_thermal", reasonSoftThermal},
-	{"hw_thermal", reasonHardThermal}, {"hw_power_brake", reasonPowerBrake}, {"display_clocks", reasonDisplay},
-}
-
-// peerStates maps DCGM_EXP_P2P_STATUS values to the link_status label.
-var peerStates = [...]string{"OK", "ChipsetNotSupported", "TopologyNotSupported", "DisabledByRegKey", "NotSupported"}
-
-// peerNotSupported is the index in peerStates for a link that is absent or down.
-const peerNotSupported = 4
-
-// healthWatches are the subsystems of DCGM_EXP_GPU_HEALTH_STATUS.
-var healthWatches = [...]string{
-	"PCIE", "NVLINK", "PMU", "MCU", "MEM", "SM", "INFOROM", "THERMAL", "POWER", "DRIVER", "ALL",
-}
-
-func expMetrics() []*metric {
-	exp := func(class valueClass, kind, name, help string) *metric {
-		return &metric{family: family{name: "DCGM_EXP_" + name, kind: kind, help: help}, class: class, mul: 1, div: 1}
-	}
-	return []*metric{
-		exp(classWindowed, counter, "XID_ERRORS_COUNT", "Events in the last five minutes."),
-		exp(classWindowed, counter, "CLOCK_EVENTS_COUNT", "Events in the last five minutes."),
-		exp(classState, counter, "GPU_HEALTH_STATUS", "Health of a subsystem: 0, 10 or 20."),
-		exp(classState, gauge, "P2P_STATUS", "P2P status between two GPUs; 0 is OK."),
-	}
-}

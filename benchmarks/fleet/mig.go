@@ -2,15 +2,13 @@ package fleet
 
 // migInstance is a Multi-Instance GPU (MIG) partition.
 type migInstance struct {
-	profile    migProfile
-	id         int
-	firstSlice int       // first memory slice
-	pod        *workload // nil if unallocated
+	profile migProfile
+	id      int
+	pod     *workload // nil if unallocated
 }
 
 type migProfile struct {
 	name   string
-	number int     // NVML profile ID
 	slices int     // memory slices, out of eight
 	share  float64 // fraction of the GPU's compute capacity
 }
@@ -18,13 +16,13 @@ type migProfile struct {
 // migLayouts lists the ways to partition a GPU into equal instances. Their instance IDs overlap, so an ID can refer to
 // a different profile after the GPU is repartitioned.
 var migLayouts = []partitioning{
-	{migProfile{"1g.10gb", 19, 1, 1.0 / 7}, 7, 1}, {migProfile{"2g.20gb", 14, 2, 2.0 / 7}, 3, 1},
-	{migProfile{"3g.40gb", 9, 4, 3.0 / 7}, 2, 1}, {migProfile{"7g.80gb", 0, 8, 1}, 1, 0},
+	{migProfile{"1g.10gb", 1, 1.0 / 7}, 7, 1}, {migProfile{"2g.20gb", 2, 2.0 / 7}, 3, 1},
+	{migProfile{"3g.40gb", 4, 3.0 / 7}, 2, 1}, {migProfile{"7g.80gb", 8, 1}, 1, 0},
 }
 
 // amdLayouts lists the compute partition modes that take the place of MIG on AMD GPUs.
 var amdLayouts = []partitioning{
-	{migProfile{"cpx", 0, 1, 0.125}, 8, 0}, {migProfile{"qpx", 0, 2, 0.25}, 4, 0}, {migProfile{"dpx", 0, 4, 0.5}, 2, 0},
+	{migProfile{"cpx", 1, 0.125}, 8, 0}, {migProfile{"qpx", 2, 0.25}, 4, 0}, {migProfile{"dpx", 4, 0.5}, 2, 0},
 }
 
 type partitioning struct {
@@ -47,11 +45,11 @@ func (f *Fleet) migLayout(n *gpuNode, gpu int, t int64) ([]migInstance, span) {
 	layout := layouts[draw.pick(len(layouts))]
 	var instances []migInstance
 	for i := range layout.instances {
-		instance := migInstance{profile: layout.migProfile, id: layout.firstID + i, firstSlice: i * layout.slices}
+		instance := migInstance{profile: layout.migProfile, id: layout.firstID + i}
 		if podKey := draw.child(uint64(10 + i)); podKey.uniform() < 0.8 {
 			model := vllmModels[podKey.child(1).pick(len(vllmModels))]
 			pod := "mig-" + model.short + "-" + podSuffix(podKey.child(2), 5)
-			instance.pod = &workload{key: podKey, container: "vllm", namespace: "inference", pod: pod, job: pod}
+			instance.pod = &workload{container: "vllm", namespace: "inference", pod: pod, job: pod}
 			if f.cfg.Convention == Slurm {
 				instance.pod.slurmID = slurmID(podKey)
 			}

@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/textparse"
 	"github.com/prometheus/prometheus/model/value"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -161,8 +162,8 @@ func parsePage(t *testing.T, page []byte) map[string]float64 {
 func TestPagesMatchScrapes(t *testing.T) {
 	skipIfShort(t)
 	for name, configure := range map[string]func(*Config){
-		"events": withEvents, "all options": withAllOptions,
-		"exporter 1.7": func(c *Config) { withAllOptions(c); c.Exporter = v17 },
+		"events":       withEvents,
+		"exporter 1.7": func(c *Config) { withEvents(c); c.Exporter = v17 },
 	} {
 		t.Run(name, func(t *testing.T) { checkPagesMatchScrapes(t, testFleet(t, configure)) })
 	}
@@ -250,7 +251,7 @@ func TestTimeSlicesMatchDevice(t *testing.T) {
 
 func TestFrameBufferTotal(t *testing.T) {
 	skipIfShort(t)
-	f := testFleet(t, func(c *Config) { withEvents(c); c.Sentinels = 0 })
+	f := testFleet(t, withEvents)
 	c := collect(f, NodeTarget, testTime, testTime+3*minute)
 	sums := map[string]float64{}
 	for _, part := range []string{"FREE", "USED", "RESERVED"} {
@@ -347,7 +348,7 @@ func TestCounterResets(t *testing.T) {
 	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
 		withEvents(c)
-		c.Nodes, c.Clusters, c.MIG, c.Sentinels, c.Failures, c.Outages = 100, 1, 0, 0, 10, false
+		c.Nodes, c.Clusters, c.MIG, c.Failures = 100, 1, 0, 10
 		c.ScrapeInterval = 2 * time.Minute
 	})
 	// Cover one failure and repair of each kind, and a driver upgrade.
@@ -382,7 +383,7 @@ func checkResets(t *testing.T, f *Fleet, n *gpuNode, from, to int64) (resets int
 		loads[d.loadedAt] = true
 	}
 	for _, m := range f.metrics.v48 {
-		if m.kind != counter || m.class == classNoisy {
+		if m.kind != counter || strings.Contains(m.name, "_BANDWIDTH_") {
 			continue
 		}
 		persistent := strings.Contains(m.name, "_AGG_") || strings.Contains(m.name, "REMAPPED") ||
@@ -423,41 +424,6 @@ func TestCollectInterval(t *testing.T) {
 	}
 	if share := float64(changes) / float64(pairs); share < 0.13 || share > 0.17 {
 		t.Errorf("power changes at %.1f%% of scrapes, want a sixth", 100*share)
-	}
-}
-
-func TestInvalidValueRates(t *testing.T) {
-	f := testFleet(t, func(c *Config) {
-		c.Garbage, c.Sentinels, c.CollectInterval, c.Failures = 0.01, 0.001, 15*time.Second, 0
-		c.MIG, c.TargetSeries = 0, false
-	})
-	c := collect(f, NodeTarget, testTime, testTime+2*hour)
-	n, garbage, total, blanks := 0, 0, 0, 0
-	for _, k := range c.order {
-		name := string(series.LabelBytes(k).Get("__name__"))
-		for _, p := range c.series[k] {
-			if value.IsStaleNaN(p.v) {
-				continue
-			}
-			total++
-			switch {
-			case p.v == 9223372036854775808, // DCGM's sentinels for int64, double and int32 fields
-				p.v >= 140737488355328 && p.v <= 140737488355331,
-				p.v >= 2147483632 && p.v <= 2147483635:
-				blanks++
-			case name == "DCGM_FI_DEV_GPU_UTIL" && p.v > 100:
-				garbage++
-			}
-			if name == "DCGM_FI_DEV_GPU_UTIL" {
-				n++
-			}
-		}
-	}
-	if got := float64(garbage) / float64(n); math.Abs(got-0.01) > 0.002 {
-		t.Errorf("%d of %d GPU_UTIL samples are out of range, want 1%%", garbage, n)
-	}
-	if got := float64(blanks) / float64(total); math.Abs(got-0.001) > 0.0002 {
-		t.Errorf("%d of %d samples are blank, want 0.1%%", blanks, total)
 	}
 }
 
@@ -547,8 +513,8 @@ func TestMultiNodeJob(t *testing.T) {
 func TestStaleMarkers(t *testing.T) {
 	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
-		withAllOptions(c)
-		c.Nodes, c.Clusters, c.Outages, c.Churn, c.BMSTimestamps = 5, 1, false, 20, 0
+		withEvents(c)
+		c.Nodes, c.Clusters, c.Churn = 5, 1, 20
 	})
 	c := collect(f, "", testTime, testTime+80*minute)
 	stale := 0
@@ -639,7 +605,7 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 func withFailure(t *testing.T, kind FailureKind, check func(t *testing.T, f *Fleet, tg *Target, failure Failure)) {
 	t.Run(kind.String(), func(t *testing.T) {
 		f := testFleet(t, func(c *Config) {
-			c.Nodes, c.Profile, c.EXP, c.Failures, c.MIG = 200, H100Full, true, 10, 0
+			c.Nodes, c.Profile, c.Failures, c.MIG = 200, H100Full, 10, 0
 			c.Cooling, c.Training, c.VLLM = false, false, false
 		})
 		for _, failure := range f.Failures(testTime, testTime+60*day) {
@@ -743,7 +709,7 @@ func TestFailureSignatures(t *testing.T) {
 		if after[len(after)-1] != before[0]+1 {
 			t.Errorf("remapped rows go from %v to %v, want one more", before[0], after[len(after)-1])
 		}
-		foundCode, foundEvent := false, false
+		foundCode := false
 		c.each("DCGM_FI_DEV_XID_ERRORS", func(ls series.LabelBytes, ps []point) {
 			if string(ls.Get("gpu")) == strconv.Itoa(failure.GPU) && string(ls.Get("err_code")) == strconv.Itoa(failure.XID) &&
 				ps[0].v == float64(failure.XID) {
@@ -757,17 +723,6 @@ func TestFailureSignatures(t *testing.T) {
 		if len(after) == 0 || slices.Max(after) != 0 {
 			t.Errorf("after the repair XID_ERRORS is %v, want 0", after)
 		}
-		c.each("DCGM_EXP_XID_ERRORS_COUNT", func(ls series.LabelBytes, ps []point) {
-			if string(ls.Get("gpu")) == strconv.Itoa(failure.GPU) && ls.Get("xid") != nil {
-				foundEvent = true
-				if n := len(ps); n < 15 || n > 25 || !value.IsStaleNaN(ps[n-1].v) {
-					t.Errorf("the event series has %d samples, want five minutes and a stale marker", n)
-				}
-			}
-		})
-		if !foundEvent {
-			t.Error("no DCGM_EXP_XID_ERRORS_COUNT series with an xid label")
-		}
 	})
 	withFailure(t, overheating, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
 		c := scrapeRange(f, tg, failure.At-20*minute, min(failure.Until, failure.At+50*minute))
@@ -778,13 +733,6 @@ func TestFailureSignatures(t *testing.T) {
 		_, after = splitValues(c, "DCGM_FI_DEV_THERMAL_VIOLATION", failure.GPU, failure.At)
 		if after[len(after)-1] <= after[0] {
 			t.Error("thermal violation counter did not increase")
-		}
-		events := map[string]bool{}
-		c.each("DCGM_EXP_CLOCK_EVENTS_COUNT", func(ls series.LabelBytes, _ []point) {
-			events[string(ls.Get("clock_event"))] = true
-		})
-		if !events["sw_thermal"] || !events["hw_thermal"] || !events["hw_slowdown"] {
-			t.Errorf("missing thermal clock events, got %v", events)
 		}
 		// XIDs up to 43 are caused by applications, and can occur at any time.
 		if _, codes := splitValues(c, "DCGM_FI_DEV_XID_ERRORS", failure.GPU, failure.At); slices.Max(codes) > 43 {
@@ -937,72 +885,6 @@ func TestHAPairSeries(t *testing.T) {
 	}
 }
 
-func TestHAPairOutages(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Outages, c.NoJitter, c.Failures = 2, true, true, 0 })
-	tg := &f.targets[0]
-	down, maxDelay, offsets := 0, int64(0), map[int64]bool{}
-	s := f.NewScraper(tg, 0, testTime)
-	last := s.At()
-	for s.At() < testTime+60*day {
-		at := s.At()
-		switch gap := at - last; {
-		case gap > 9*minute && gap < 12*minute:
-			down++
-		case gap > 61*second:
-			t.Fatalf("unexpected gap of %d ms between scrapes", gap)
-		}
-		last = at
-		offsets[at%15000] = true
-		maxDelay = max(maxDelay, s.SentAt()-at)
-		if s.SentAt() < at {
-			t.Fatalf("scrape at %d is sent earlier, at %d", at, s.SentAt())
-		}
-		s.advance() // Only the schedule matters here.
-	}
-	if down < 3 || down > 6 {
-		t.Errorf("%d outages of ten minutes in 60 days, want one every two weeks", down)
-	}
-	if maxDelay < 10*minute || maxDelay > 2*hour {
-		t.Errorf("samples are sent up to %d minutes late, want ten minutes to two hours", maxDelay/minute)
-	}
-	if len(offsets) < down {
-		t.Errorf("got %d distinct scrape offsets after %d restarts, want a new one after each", len(offsets), down)
-	}
-}
-
-func TestExporterUpgradeUnits(t *testing.T) {
-	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.Failures, c.UpgradeAt, c.MIG = 4, 0, time.UnixMilli(testTime-day), 0
-	})
-	n := &f.nodes[0]
-	at := f.exporterUpgradeTime(n)
-	c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), at-3*minute, at+3*minute)
-	for _, tc := range []struct {
-		old, renamed string
-		factor       float64
-	}{
-		{"DCGM_FI_DEV_MEM_CLOCK", "DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", 1e6},
-		{"DCGM_FI_DEV_FB_RESERVED", "DCGM_FI_DEV_FB_RESERVED_BYTES", 1048576},
-		{"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_ENERGY_JOULES_TOTAL", 1e-3},
-	} {
-		before, oldAfter := splitValues(c, tc.old, 0, at)
-		newBefore, after := splitValues(c, tc.renamed, 0, at)
-		if len(oldAfter) != 0 || len(newBefore) != 0 || len(before) == 0 || len(after) == 0 {
-			t.Fatalf("%s has %d samples before and %d after, %s has %d and %d",
-				tc.old, len(before), len(oldAfter), tc.renamed, len(newBefore), len(after))
-		}
-		if r := after[0] / before[len(before)-1] / tc.factor; r < 0.99 || r > 1.01 {
-			t.Errorf("%s ends at %v, %s begins at %v: want a factor of %v",
-				tc.old, before[len(before)-1], tc.renamed, after[0], tc.factor)
-		}
-	}
-	c.each("DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", func(ls series.LabelBytes, _ []point) {
-		if ls.Get("DCGM_FI_SYSTEM_DRIVER_VERSION") == nil || ls.Get("DCGM_FI_DRIVER_VERSION") != nil {
-			t.Errorf("%s: the driver label has the old name", ls)
-		}
-	})
-}
-
 func TestHistogramsAreCumulative(t *testing.T) {
 	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures = 12, 0 })
 	c := collect(f, vllmTarget, testTime, testTime+10*minute)
@@ -1074,4 +956,51 @@ func TestHistogramsAreCumulative(t *testing.T) {
 	if train.histograms == 0 {
 		t.Error("no native histograms")
 	}
+}
+
+func TestGarbageRate(t *testing.T) {
+	f := testFleet(t, func(c *Config) {
+		c.Garbage, c.CollectInterval, c.Metrics = 0.01, 15*time.Second, []string{"DCGM_FI_DEV_GPU_UTIL"}
+	})
+	total, garbage := 0.0, 0.0
+	for _, ps := range byGPU(collect(f, NodeTarget, testTime, testTime+2*hour), "DCGM_FI_DEV_GPU_UTIL") {
+		for _, p := range ps {
+			total++
+			garbage += boolToFloat(p.v > 100)
+		}
+	}
+	require.InDelta(t, 0.01, garbage/total, 0.002)
+}
+
+func TestExporter49Units(t *testing.T) {
+	scrape := func(v Version) *recorder {
+		f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.MIG, c.Exporter = 1, 0, 0, v })
+		return collect(f, NodeTarget, testTime, testTime+minute)
+	}
+	old, current := scrape(v483), scrape(v490)
+	for _, tc := range []struct {
+		old, renamed string
+		factor       float64
+	}{
+		{"DCGM_FI_DEV_MEM_CLOCK", "DCGM_FI_DEV_MEMORY_CLOCK_HERTZ", 1e6},
+		{"DCGM_FI_DEV_FB_RESERVED", "DCGM_FI_DEV_FB_RESERVED_BYTES", 1048576},
+		{"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_ENERGY_JOULES_TOTAL", 1e-3},
+	} {
+		want := lastValues(old, tc.old, "gpu")["0/"] * tc.factor
+		require.InEpsilon(t, want, lastValues(current, tc.renamed, "gpu")["0/"], 1e-9, tc.renamed)
+	}
+}
+
+// A driver error (XID) changes the labels of one series. No other series may get a stale marker.
+func TestXIDPreservesUnrelatedSeries(t *testing.T) {
+	withFailure(t, memoryError, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
+		c := scrapeRange(f, tg, failure.At-3*minute, failure.At+3*minute)
+		var ended []string
+		for k, ps := range c.series {
+			if slices.ContainsFunc(ps, func(p point) bool { return value.IsStaleNaN(p.v) }) {
+				ended = append(ended, string(series.LabelBytes(k).Get("__name__")))
+			}
+		}
+		require.Equal(t, []string{"DCGM_FI_DEV_XID_ERRORS"}, ended)
+	})
 }

@@ -51,73 +51,25 @@ type Scraper struct {
 // in Unix milliseconds, but no earlier than a day after Epoch.
 func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
 	s := &Scraper{fleet: f, target: tg, replica: replica, src: tg.newSource(replica)}
-	s.seek(max(from, epoch+day))
+	interval := f.cfg.ScrapeInterval.Milliseconds()
+	offset := int64(tg.key.child(1).child(uint64(replica)).uniform() * float64(interval))
+	s.schedule(floorDiv(max(from, epoch+day)-offset+interval-1, interval)*interval + offset)
 	return s
 }
 
 // At returns the timestamp of the next scrape.
 func (s *Scraper) At() int64 { return s.nextAt }
 
-// SentAt returns the time at which the next scrape is sent. It is later than At during a network outage.
-func (s *Scraper) SentAt() int64 {
-	if !s.fleet.cfg.Outages {
-		return s.nextAt
-	}
-	if o := s.fleet.outageAt(s.replica, s.nextAt); o.kind == networkDown && o.contains(s.nextAt) {
-		return o.to
-	}
-	return s.nextAt
-}
-
 // Scrape performs the next scrape and returns the number of samples appended.
 func (s *Scraper) Scrape(app Appender) int {
 	n := s.scrapeAt(s.nextAt, app)
-	s.advance()
+	s.schedule(s.scheduledAt + s.fleet.cfg.ScrapeInterval.Milliseconds())
 	return n
 }
 
-func (s *Scraper) seek(t int64) {
-	interval := s.fleet.cfg.ScrapeInterval.Milliseconds()
-	offset := s.offset(t)
-	s.scheduledAt = floorDiv(t-offset+interval-1, interval)*interval + offset
-	s.skipOutage()
-}
-
-func (s *Scraper) advance() {
-	s.scheduledAt += s.fleet.cfg.ScrapeInterval.Milliseconds()
-	s.skipOutage()
-}
-
-// skipOutage postpones the next scrape while Prometheus is down. A restart changes the scrape offset and resets
-// staleness tracking.
-func (s *Scraper) skipOutage() {
-	interval := s.fleet.cfg.ScrapeInterval.Milliseconds()
-	for s.fleet.cfg.Outages {
-		o := s.fleet.outageAt(s.replica, s.scheduledAt)
-		if o.kind != processDown || !o.contains(s.scheduledAt) {
-			break
-		}
-		offset := s.offset(o.to)
-		s.scheduledAt = floorDiv(o.to-offset+interval-1, interval)*interval + offset
-		s.resetStaleness()
-	}
-	s.nextAt = s.scheduledAt + s.jitter()
-}
-
-func (s *Scraper) resetStaleness() {
-	for _, g := range s.prevGroups {
-		clear(g.sent)
-	}
-	s.prevGroups = nil
-}
-
-// offset returns the target's offset within the scrape interval, which is constant between restarts.
-func (s *Scraper) offset(t int64) int64 {
-	k := s.target.key.child(1).child(uint64(s.replica))
-	if s.fleet.cfg.Outages {
-		k = k.child(uint64(s.fleet.restartID(s.replica, t)))
-	}
-	return int64(k.uniform() * float64(s.fleet.cfg.ScrapeInterval.Milliseconds()))
+func (s *Scraper) schedule(t int64) {
+	s.scheduledAt = t
+	s.nextAt = t + s.jitter()
 }
 
 // jitter shifts 1% of timestamps by 3 to 50 ms. Prometheus itself removes any jitter of up to 2 ms.
@@ -131,55 +83,6 @@ func (s *Scraper) jitter() int64 {
 		return -j
 	}
 	return j
-}
-
-// outage is a period during which Prometheus is down or disconnected.
-type outage struct {
-	span
-	kind outageKind
-}
-
-type outageKind uint8
-
-const (
-	noOutage outageKind = iota
-	processDown
-	networkDown
-)
-
-// outageAt returns the HA replica's outage for the week of t, which need not contain t. Weeks alternate between a
-// ten-minute restart and a network outage of up to two hours. A monthly 30-second outage of both HA replicas takes
-// precedence while it lasts.
-func (f *Fleet) outageAt(replica int, t int64) outage {
-	const month = 30 * day
-	monthKey := f.key.child(110).child(uint64(t / month))
-	bothDownAt := t/month*month + int64(monthKey.uniform()*float64(month-minute))
-	if t >= bothDownAt && t < bothDownAt+30*second {
-		return outage{span{bothDownAt, bothDownAt + 30*second}, processDown}
-	}
-	w := floorDiv(t, week)
-	k := f.key.child(111).child(uint64(replica)).child(uint64(w))
-	at := w*week + int64(k.uniform()*float64(week-3*hour))
-	if (w+int64(replica))%2 == 0 {
-		return outage{span{at, at + 10*minute}, processDown}
-	}
-	return outage{span{at, at + int64(k.child(1).between(10, 120)*float64(minute))}, networkDown}
-}
-
-// restartID returns a number that changes whenever the HA replica restarts.
-func (f *Fleet) restartID(replica int, t int64) int64 {
-	const month = 30 * day
-	w := floorDiv(t, week)
-	weeklyRestarts := (w + int64(replica) + 1) / 2
-	if o := f.outageAt(replica, t); o.kind == processDown && o.to-o.from == 10*minute && t >= o.to {
-		weeklyRestarts++
-	}
-	monthKey := f.key.child(110).child(uint64(t / month))
-	monthlyRestarts := t / month
-	if t >= monthlyRestarts*month+int64(monthKey.uniform()*float64(month-minute)) {
-		monthlyRestarts++
-	}
-	return weeklyRestarts*1000 + monthlyRestarts
 }
 
 func (s *Scraper) scrapeAt(t int64, app Appender) int {
@@ -245,9 +148,6 @@ func (s *Scraper) emit(g *group, t int64, app Appender) (scraped, added int) {
 // appendSample appends one sample with its metadata and exemplar.
 func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, app Appender) {
 	desc := g.series(i)
-	if g.timestamp != 0 {
-		t = g.timestamp
-	}
 	st := int64(0)
 	if desc.cumulative {
 		st = g.start
@@ -266,12 +166,8 @@ func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, a
 	}
 }
 
-// markStale appends stale markers for the group's series. Like Prometheus, it skips series with explicit timestamps.
+// markStale appends stale markers for the group's series.
 func (s *Scraper) markStale(g *group, t int64, app Appender) {
-	if g.timestamp != 0 {
-		clear(g.sent)
-		return
-	}
 	b := append(s.buf[:0], g.head...)
 	var ls []byte
 	for i, sent := range g.sent {

@@ -16,9 +16,6 @@ const (
 	vllmTarget  TargetKind = "vllm"  // inference engines on a node
 	hostTarget  TargetKind = "host"  // node_exporter-like
 
-	ncclTarget   TargetKind = "nccl"   // NCCL Inspector, which profiles communication between GPUs
-	tritonTarget TargetKind = "triton" // Triton inference servers on a node
-
 	kubeletTarget TargetKind = "kubelet" // cAdvisor and kube-state-metrics
 	queueTarget   TargetKind = "queue"   // kube-state-metrics of a cluster's pending pods
 )
@@ -54,8 +51,10 @@ func (tg *Target) Labels(t int64) map[string]string {
 
 var targetPorts = map[TargetKind]int{
 	NodeTarget: 9400, cduTarget: 9500, trainTarget: 9600, vllmTarget: 8000, hostTarget: 9100,
-	ncclTarget: 9101, tritonTarget: 8002, kubeletTarget: 10250, queueTarget: 8080,
+	kubeletTarget: 10250, queueTarget: 8080,
 }
+
+const replicaLabel = "prometheus_replica"
 
 // noReplica replaces an HA replica number to request a target's own output, rather than what Prometheus stores.
 const noReplica = -1
@@ -89,7 +88,7 @@ func (tg *Target) labels(replica int, e exporter) []label {
 		if tg.Kind == NodeTarget && cfg.Convention != Mixed {
 			ls = cfg.Convention.targetLabels(n, e)
 		}
-		if tg.Kind == NodeTarget && (cfg.Kubernetes || cfg.Convention.isOperator()) {
+		if tg.Kind == NodeTarget && cfg.Convention.isOperator() {
 			ls = append(ls, label{"namespace", "gpu-operator"}, label{"pod", e.pod},
 				label{"container", "nvidia-dcgm-exporter"}, label{"endpoint", "gpu-metrics"},
 				label{"service", "nvidia-dcgm-exporter"})
@@ -101,8 +100,7 @@ func (tg *Target) labels(replica int, e exporter) []label {
 	if replica == noReplica {
 		return ls
 	}
-	replicaName := fmt.Sprintf("%s%d", cfg.ReplicaPrefix, replica)
-	return append(ls, label{"prometheus", "monitoring/k8s"}, label{cfg.ReplicaLabel, replicaName})
+	return append(ls, label{"prometheus", "monitoring/k8s"}, label{replicaLabel, fmt.Sprint("prometheus-k8s-", replica)})
 }
 
 // address returns the node's static IP address.
@@ -135,14 +133,7 @@ func (f *Fleet) addTargets() {
 	}
 	// A target's random key depends on its index. Add these last, so that enabling them does not affect other targets.
 	for i := range f.nodes {
-		n := &f.nodes[i]
-		if f.cfg.NCCL && n.role == roleTraining {
-			add(ncclTarget, n.name, "nccl-inspector", n, nil)
-		}
-		if f.cfg.Triton && n.role == roleInference {
-			add(tritonTarget, n.name, "triton", n, nil)
-		}
-		if f.cfg.Kubelet {
+		if n := &f.nodes[i]; f.cfg.Kubelet {
 			add(kubeletTarget, n.name, "kubelet", n, nil)
 		}
 	}
@@ -168,10 +159,6 @@ func (tg *Target) newSource(replica int) source {
 		return &trainingSource{baseSource: base}
 	case vllmTarget:
 		return &vllmSource{baseSource: base}
-	case ncclTarget:
-		return &ncclSource{baseSource: base}
-	case tritonTarget:
-		return &tritonSource{baseSource: base}
 	case kubeletTarget:
 		return &kubeletSource{baseSource: base}
 	case queueTarget:

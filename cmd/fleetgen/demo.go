@@ -46,9 +46,9 @@ func (c *demoCommand) live(ctx context.Context, scenario demo.Scenario) error {
 		return err
 	}
 	l := &load{
-		cmd:   &loadCommand{URL: c.URL + "/api/v1/write", Concurrency: 1, SamplesPerSend: 2000, Deadline: time.Second},
-		fleet: f, from: scenario.Start.UnixMilli(), stats: newStats(), barrier: newSkewBarrier(1, 0),
-		client: &http.Client{Timeout: 30 * time.Second},
+		cmd:   &loadCommand{URL: c.URL + "/api/v1/write", Concurrency: 1, SamplesPerSend: 2000},
+		fleet: f, from: scenario.Start.UnixMilli(), barrier: newSkewBarrier(1, 0),
+		client: &http.Client{Timeout: requestTimeout},
 	}
 	var wg sync.WaitGroup
 	defer wg.Wait()

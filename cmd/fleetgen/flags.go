@@ -26,57 +26,29 @@ type fleetFlags struct {
 	Interval        time.Duration `default:"15s" help:"Scrape interval."`
 	Collect         time.Duration `default:"30s" help:"Exporter collection interval. Values repeat between collections."`
 	ExporterVersion string        `default:"4.8.3" enum:"1.7,4.8.2,4.8.3,4.9.0" help:"dcgm-exporter version, which determines names and units: ${enum}."`
-	UpgradeAt       string        `placeholder:"TIME" help:"Start of a two-week rollout of exporter 4.9.0: RFC 3339, or an offset such as -7d."`
 	Inference       float64       `default:"0.3" help:"Fraction of nodes that serve inference. Unassigned nodes run training jobs."`
-	Video           float64       `default:"0.05" help:"Fraction of nodes that transcode video."`
 	MIG             float64       `default:"0.05" name:"mig" help:"Fraction of nodes with Multi-Instance GPU (MIG) partitions."`
-	TimeSlicing     float64       `default:"0.05" help:"Fraction of inference nodes with time-sliced GPUs."`
-	Liquid          float64       `default:"0.5" help:"Fraction of racks with liquid cooling."`
 	Failures        float64       `default:"1" help:"Failure rate multiplier; 1 is 4 failures per 1,000 node-days."`
 	Inject          []string      `placeholder:"KIND[=XID]@START[/DURATION]:TARGET" help:"Inject a failure, such as off_the_bus@-2h/30m:node-00003/2. TARGET is a node, NODE/GPU, a rack such as r0001, or all. Without a duration, the failure stays. Kinds: ${failures}."`
 	NoIdleJobs      bool          `help:"Omit the notebooks that hold GPUs without using them."`
 	WastefulTeam    string        `placeholder:"TEAM" help:"Team, such as robotics, that leaves its GPUs idle in 60% of its jobs."`
 	Churn           float64       `default:"1" help:"Job churn multiplier; 1 is about 3 label changes per GPU-day."`
 	Rollouts        float64       `default:"1" help:"Simulate driver and exporter rollouts and GPU swaps: 1 or 0."`
-	PowerCaps       bool          `help:"Lower the power limit of all GPUs for 2 to 12 hours a week."`
 	Garbage         float64       `default:"1e-6" help:"Fraction of GPU_UTIL samples that are out of range."`
-	Sentinels       float64       `default:"0" help:"Fraction of samples that hold DCGM's sentinel for a missing value."`
-	EXP             bool          `name:"exp" help:"Add the event-driven DCGM_EXP_* metrics."`
-	PodUID          bool          `name:"pod-uid" help:"Add the pod_uid label."`
-	DRA             bool          `name:"dra" help:"Add dynamic resource allocation (dra_*) labels."`
-	NVLink          bool          `name:"nvlink" help:"Add per-link NVLink metrics: 144 series per GPU."`
-	NVSwitch        bool          `name:"nvswitch" help:"Add NVSwitches and their ports: 1,340 series per node of 8 GPUs."`
-	Grace           float64       `default:"0" help:"Fraction of nodes with Grace CPUs, which add 886 series per node."`
-	NCCLInspector   bool          `name:"nccl-inspector" help:"Add NCCL Inspector targets: 3 new series per training GPU every 30s."`
-	Triton          bool          `help:"Add Triton targets on inference nodes."`
-	TritonSummaries bool          `help:"Add Triton latency summaries. Implies --triton."`
-	VLLMCreated     bool          `name:"vllm-created" help:"Add the _created series of vLLM's counters and histograms."`
-	BMSTimestamps   float64       `name:"bms-timestamps" default:"0" help:"Fraction of cooling units with explicit timestamps, up to 40s old."`
-	NoCooling       bool          `help:"Omit cooling unit targets."`
-	NoTraining      bool          `help:"Omit training targets."`
-	NoVLLM          bool          `name:"no-vllm" help:"Omit vLLM targets."`
+	OnlyGPUs        bool          `name:"only-gpus" help:"Omit the training, vLLM and cooling targets."`
 	HostSeries      int           `default:"0" help:"node_exporter-like series per node."`
-	NoTargetSeries  bool          `help:"Omit the up and scrape_* series."`
-	Kubernetes      bool          `help:"Add the exporter pod's target labels, renaming workload labels to exported_*."`
-	Outages         bool          `help:"Simulate Prometheus restarts and network outages."`
-	NoJitter        bool          `help:"Disable scrape timestamp jitter."`
-	ReplicaLabel    string        `default:"prometheus_replica" help:"External label that identifies the HA replica."`
 }
 
 func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
+	defaults := fleet.DefaultConfig()
 	cfg := fleet.Config{
-		Seed: f.Seed, Clusters: f.Clusters, Nodes: f.Nodes, GPUsPerNode: f.GPUs, Profile: fleet.Profile(f.Profile),
-		ScrapeInterval: f.Interval, CollectInterval: f.Collect, Exporter: fleet.Version(f.ExporterVersion),
-		Inference: f.Inference, Video: f.Video, MIG: f.MIG, TimeSlicing: f.TimeSlicing, Liquid: f.Liquid,
-		Failures: f.Failures, Churn: f.Churn, Rollouts: f.Rollouts, Garbage: f.Garbage, Sentinels: f.Sentinels,
-		PowerCaps: f.PowerCaps, VLLMCreated: f.VLLMCreated, BMSTimestamps: f.BMSTimestamps,
-		PodUID: f.PodUID, DRA: f.DRA, NVLink: f.NVLink, NVSwitch: f.NVSwitch, Grace: f.Grace,
-		NCCL: f.NCCLInspector, Triton: f.Triton || f.TritonSummaries, TritonSummaries: f.TritonSummaries,
-		NoJitter: f.NoJitter, EXP: f.EXP, Cooling: !f.NoCooling, Training: !f.NoTraining, VLLM: !f.NoVLLM,
-		HostSeries: f.HostSeries, TargetSeries: !f.NoTargetSeries, Kubernetes: f.Kubernetes, Outages: f.Outages,
-		ReplicaLabel: f.ReplicaLabel, ReplicaPrefix: "prometheus-k8s-",
-		NodesPerRack: f.NodesPerRack, Convention: fleet.Convention(f.Convention),
+		Seed: f.Seed, Clusters: f.Clusters, Nodes: f.Nodes, GPUsPerNode: f.GPUs, NodesPerRack: f.NodesPerRack,
+		Convention: fleet.Convention(f.Convention), Exporter: fleet.Version(f.ExporterVersion),
+		Profile: fleet.Profile(f.Profile), ScrapeInterval: f.Interval, CollectInterval: f.Collect,
+		Inference: f.Inference, MIG: f.MIG, Video: defaults.Video, TimeSlicing: defaults.TimeSlicing, Liquid: defaults.Liquid,
+		Failures: f.Failures, Churn: f.Churn, Rollouts: f.Rollouts, Garbage: f.Garbage,
 		NoIdleJobs: f.NoIdleJobs, WastefulTeam: f.WastefulTeam,
+		Cooling: !f.OnlyGPUs, Training: !f.OnlyGPUs, VLLM: !f.OnlyGPUs, TargetSeries: true, HostSeries: f.HostSeries,
 	}
 	for _, s := range f.Inject {
 		in, err := parseInjection(s, now)
@@ -84,13 +56,6 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 			return nil, fmt.Errorf("--inject=%s: %w", s, err)
 		}
 		cfg.Inject = append(cfg.Inject, in)
-	}
-	if f.UpgradeAt != "" {
-		at, err := parseTime(f.UpgradeAt, now)
-		if err != nil {
-			return nil, fmt.Errorf("--upgrade-at: %w", err)
-		}
-		cfg.UpgradeAt = at
 	}
 	return fleet.New(cfg)
 }

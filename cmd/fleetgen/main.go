@@ -29,11 +29,9 @@ func main() {
 }
 
 type commands struct {
-	Serve            serveCommand      `cmd:"" help:"Serve all exporter endpoints and service discovery on one port."`
-	Load             loadCommand       `cmd:"" help:"Send historical or live samples by remote write."`
-	PrometheusConfig prometheusCommand `cmd:"" help:"Print a prometheus.yml that scrapes 'fleetgen serve' and writes to a store."`
-	Demo             demoCommand       `cmd:"" help:"Generate the data of 'make demo'."`
-	Failures         failuresCommand   `cmd:"" help:"List the simulated failures in a time range."`
+	Serve serveCommand `cmd:"" help:"Serve all exporter endpoints and service discovery on one port."`
+	Load  loadCommand  `cmd:"" help:"Send historical or live samples by remote write."`
+	Demo  demoCommand  `cmd:"" help:"Generate the data of 'make demo'."`
 }
 
 // errHelp is the panic value that makes run return, rather than exit the process, after kong prints the help text.
@@ -78,7 +76,7 @@ func joinTimeFlags(args []string) []string {
 	var out []string
 	for i := 0; i < len(args); i++ {
 		switch a := args[i]; {
-		case (a == "--from" || a == "--to" || a == "--upgrade-at") && i+1 < len(args):
+		case (a == "--from" || a == "--to") && i+1 < len(args):
 			out = append(out, a+"="+args[i+1])
 			i++
 		default:

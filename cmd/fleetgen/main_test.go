@@ -5,29 +5,24 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"math"
 	"net/http"
 	"net/http/httptest"
-	"os"
-	"path/filepath"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/golang/snappy"
-	"github.com/prometheus/prometheus/config"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/textparse"
 	"github.com/prometheus/prometheus/prompb"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
+	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/leaks"
 )
 
@@ -161,87 +156,41 @@ func (s *store) checkOrder(t *testing.T) {
 	}
 }
 
-// runLoad runs the command and returns its JSON report.
-func runLoad(ctx context.Context, t *testing.T, args ...string) report {
+type report struct{ accepted, rejected, retries int }
+
+// runLoad runs the command on two nodes and returns its report.
+func runLoad(ctx context.Context, t *testing.T, url string, args ...string) (r report) {
 	t.Helper()
 	var out bytes.Buffer
-	args = append([]string{"load", "--json", "--progress", "0"}, args...)
-	if err := run(ctx, args, &out); err != nil {
-		t.Fatal(err)
-	}
-	var r report
-	if err := json.Unmarshal(out.Bytes(), &r); err != nil {
-		t.Fatalf("%v in %s", err, out.String())
-	}
+	require.NoError(t, run(ctx, append([]string{"load", "--nodes=2", "--url", url}, args...), &out))
+	_, err := fmt.Sscanf(out.String(), "%d samples accepted and %d rejected in %f s, with %d retries",
+		&r.accepted, &r.rejected, new(float64), &r.retries)
+	require.NoError(t, err, out.String())
 	return r
 }
 
-const testFrom = "2026-03-10T09:00:00Z"
-
-// testTo returns the end of the range that the load tests send.
-func testTo() string {
-	if testing.Short() {
-		return "2026-03-10T09:01:00Z"
-	}
-	return "2026-03-10T09:10:00Z"
-}
+// The range is soon after the simulation's epoch, where counters are cheap to compute.
+const testFrom, testTo = "--from=2024-01-03T09:00:00Z", "--to=2024-01-03T09:01:00Z"
 
 func TestLoadOrdering(t *testing.T) {
-	args := []string{
-		"--nodes", "4", "--from", testFrom, "--to", testTo(), "--ha-pairs",
-		"--concurrency", "3", "--samples-per-send", "500",
-	}
 	totals := map[int]bool{}
-	for name, extraArgs := range map[string][]string{
-		"protocol 1.0":   {"--protocol", "1.0"},
-		"protocol 2.0":   {"--protocol", "2.0"},
-		"one sender":     {"--concurrency", "1"},
-		"low skew":       {"--skew", "1ms"},
-		"large requests": {"--samples-per-send", "20000"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			s, url := newStore(t, nil)
-			r := runLoad(t.Context(), t, slices.Concat(args, []string{"--url", url}, extraArgs)...)
-			s.checkOrder(t)
-			if r.Accepted != r.Sent || r.Rejected != 0 || r.Unknown != 0 || int(r.Sent) != s.samples || s.samples == 0 {
-				t.Errorf("got %d sent, %d accepted, %d rejected, %d unknown; %d stored",
-					r.Sent, r.Accepted, r.Rejected, r.Unknown, s.samples)
-			}
-			totals[s.samples] = true
-			for _, n := range s.sizes {
-				if n > 500 && name != "large requests" {
-					t.Errorf("request has %d samples, want at most 500", n)
-				}
-			}
-			if got := s.metadata["DCGM_FI_DEV_GPU_TEMP"]; got != "GAUGE" {
-				t.Errorf("type of DCGM_FI_DEV_GPU_TEMP is %q, want GAUGE", got)
-			}
-			if got := r.Statuses["204"]; got != s.requests {
-				t.Errorf("got %d responses with status 204, want %d", got, s.requests)
-			}
-		})
+	for _, arg := range []string{"--protocol=1.0", "--protocol=2.0", "--concurrency=1"} {
+		s, url := newStore(t, nil)
+		r := runLoad(t.Context(), t, url, testFrom, testTo, "--ha-pairs", "--samples-per-send=500", arg)
+		s.checkOrder(t)
+		require.Equal(t, report{accepted: s.samples}, r, arg)
+		require.Equal(t, 500, slices.Max(s.sizes), arg)
+		require.Equal(t, "GAUGE", s.metadata["DCGM_FI_DEV_GPU_TEMP"], arg)
+		totals[s.samples] = true
 	}
-	if len(totals) != 1 {
-		t.Errorf("got sample totals %v, want the same in every configuration", totals)
-	}
+	require.Len(t, totals, 1, "every configuration must send the same samples")
 }
 
 func TestLoadRetries(t *testing.T) {
-	for name, respond := range map[string]func(n int) (int, http.Header){
-		"intermittent 503": func(n int) (int, http.Header) { return valueIf(n%3 == 0, 503), nil },
-		"intermittent 429": func(n int) (int, http.Header) { return valueIf(n%2 == 0, 429), nil },
-		"initial 500s":     func(n int) (int, http.Header) { return valueIf(n <= 5, 500), nil },
-	} {
-		t.Run(name, func(t *testing.T) {
-			s, url := newStore(t, respond)
-			r := runLoad(t.Context(), t, "--url", url, "--nodes", "4", "--from", testFrom, "--to", testTo(),
-				"--samples-per-send", "5000", "--concurrency", "2")
-			s.checkOrder(t)
-			if r.Retries == 0 || r.Accepted != r.Sent || int(r.Sent) != s.samples {
-				t.Errorf("got %d retries, %d sent, %d accepted; %d stored", r.Retries, r.Sent, r.Accepted, s.samples)
-			}
-		})
-	}
+	s, url := newStore(t, func(n int) (int, http.Header) { return map[int]int{1: 503, 3: 429, 4: 500}[n], nil })
+	r := runLoad(t.Context(), t, url, testFrom, testTo, "--samples-per-send=500", "--concurrency=2")
+	s.checkOrder(t)
+	require.Equal(t, report{accepted: s.samples, retries: 3}, r)
 }
 
 func valueIf(cond bool, status int) int {
@@ -255,43 +204,17 @@ func TestLoadPartialRejection(t *testing.T) {
 	s, url := newStore(t, func(n int) (int, http.Header) {
 		return valueIf(n == 2, 400), http.Header{"X-Prometheus-Remote-Write-Samples-Written": {"7"}}
 	})
-	r := runLoad(t.Context(), t, "--url", url, "--nodes", "2", "--from", testFrom, "--to", testTo(),
-		"--concurrency", "1", "--samples-per-send", "1000", "--no-metadata")
-	// The second request is rejected, but the response reports that 7 of its 1000 samples were written.
-	if r.Rejected != 993 || r.Accepted != r.Sent-993 || int(r.Sent) != s.samples+1000 {
-		t.Errorf("got %d rejected, %d accepted, %d sent; %d stored", r.Rejected, r.Accepted, r.Sent, s.samples)
-	}
-	if r.FirstRejection != "400 injected error" {
-		t.Errorf("unexpected first rejection %q", r.FirstRejection)
-	}
+	r := runLoad(t.Context(), t, url, testFrom, testTo, "--concurrency=1", "--samples-per-send=500")
+	// The first request after the metadata is rejected, but the response reports that 7 of its samples were written.
+	require.Equal(t, report{accepted: s.samples + 7, rejected: 493}, r)
 }
 
-func TestLoadStopConditions(t *testing.T) {
-	t.Run("sample limit", func(t *testing.T) {
-		s, url := newStore(t, nil)
-		r := runLoad(t.Context(), t, "--url", url, "--nodes", "4", "--from", testFrom, "--samples", "20000")
-		if r.Sent < 20000 || r.Sent > 60000 || int(r.Sent) != s.samples {
-			t.Errorf("%d samples were sent, %d stored, want a little more than 20000", r.Sent, s.samples)
-		}
-	})
-	t.Run("duration limit", func(t *testing.T) {
-		s, url := newStore(t, nil)
-		r := runLoad(t.Context(), t, "--url", url, "--nodes", "4",
-			"--duration", "1500ms", "--interval", "1s", "--deadline", "100ms")
-		if r.Sent == 0 || r.Accepted+r.Unknown != r.Sent || int(r.Accepted) != s.samples {
-			t.Errorf("got %d sent, %d accepted, %d unknown; %d stored", r.Sent, r.Accepted, r.Unknown, s.samples)
-		}
-		s.checkOrder(t)
-	})
-	t.Run("canceled during retries", func(t *testing.T) {
-		var calls sync.Once
-		ctx, cancel := context.WithCancel(t.Context())
-		_, url := newStore(t, func(int) (int, http.Header) { calls.Do(cancel); return 503, nil })
-		r := runLoad(ctx, t, "--url", url, "--nodes", "4", "--from", testFrom, "--no-metadata")
-		if r.Accepted != 0 || r.Unknown != r.Sent || r.Sent == 0 {
-			t.Errorf("got %d sent, %d accepted, %d unknown", r.Sent, r.Accepted, r.Unknown)
-		}
-	})
+// Live samples must not wait for a full request, and a retry must not outlast the run.
+func TestLoadLiveUntilCanceled(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	_, url := newStore(t, func(int) (int, http.Header) { cancel(); return 503, nil })
+	r := runLoad(ctx, t, url, "--interval=1s", "--protocol=2.0", "--samples-per-send=1000000000")
+	require.Zero(t, r.accepted+r.rejected)
 }
 
 func TestInvalidArguments(t *testing.T) {
@@ -392,9 +315,7 @@ func discover(t *testing.T, url string) (groups []targetGroup) {
 }
 
 func TestServeDiscovery(t *testing.T) {
-	file := filepath.Join(t.TempDir(), "sd.json")
-	base := startServe(t, "--nodes", "20", "--failures", "0", "--rollouts", "0",
-		"--host-series", "20", "--file-sd", file)
+	base := startServe(t, "--nodes", "20", "--failures", "0", "--rollouts", "0", "--churn=0", "--host-series", "20")
 	jobs := map[string]int{}
 	exemplars := 0
 	for _, g := range discover(t, base+"/sd") {
@@ -436,177 +357,15 @@ func TestServeDiscovery(t *testing.T) {
 	if exemplars == 0 {
 		t.Error("no page has an exemplar")
 	}
-	_, doc := get(t, base+"/sd")
-	written, err := os.ReadFile(file)
-	if err != nil || !bytes.Equal(written, doc) {
-		t.Errorf("the file_sd file differs from /sd (%v)", err)
-	}
-	if groups := discover(t, base+"/sd?kind=node"); len(groups) != 20 {
-		t.Errorf("/sd?kind=node has %d groups, want 20", len(groups))
-	}
 	if resp, _ := get(t, base+"/node/unknown/metrics"); resp.StatusCode != 404 {
 		t.Errorf("unknown node: got status %d, want 404", resp.StatusCode)
 	}
 }
 
-// stableFleet holds the flags of a fleet whose targets are always up.
-var stableFleet = []string{"--nodes", "10", "--failures", "0", "--rollouts", "0"}
-
-// optInMetrics maps each opt-in flag to a metric and job that it enables.
-var optInMetrics = map[string]struct{ metric, job string }{
-	"--exp":                  {"DCGM_EXP_P2P_STATUS", "dcgm-exporter"},
-	"--vllm-created":         {"vllm:prompt_tokens_created", "vllm"},
-	"--nvlink":               {"DCGM_FI_DEV_NVLINK_COUNT_TX_BYTES", "dcgm-exporter"},
-	"--nvswitch":             {"DCGM_FI_DEV_NVSWITCH_LINK_THROUGHPUT_TX", "dcgm-exporter"},
-	"--grace=1":              {"DCGM_FI_DEV_CPU_UTIL_TOTAL", "dcgm-exporter"},
-	"--nccl-inspector":       {"nccl_collective_exec_time_microseconds", "nccl-inspector"},
-	"--triton":               {"nv_inference_request_success", "triton"},
-	"--triton-summaries":     {"nv_inference_request_summary_us", "triton"},
-	"--exporter-version=1.7": {"dcgm_gpu_utilization", "dcgm-exporter"},
-}
-
-func TestServeOptionalMetrics(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts two servers per flag")
-	}
-	for flag, want := range optInMetrics {
-		t.Run(flag, func(t *testing.T) {
-			exposed := func(args ...string) map[string]bool {
-				base := startServe(t, slices.Concat(stableFleet, args)...)
-				jobs := map[string]bool{}
-				for _, g := range discover(t, base+"/sd") {
-					_, page := get(t, base+g.Labels["__metrics_path__"])
-					if bytes.Contains(page, []byte("\n# TYPE "+want.metric+" ")) {
-						jobs[g.Labels["job"]] = true
-					}
-				}
-				return jobs
-			}
-			if got := exposed(); len(got) > 0 {
-				t.Errorf("jobs %v expose %s without the flag", got, want.metric)
-			}
-			if got := exposed(flag); len(got) != 1 || !got[want.job] {
-				t.Errorf("jobs %v expose %s, want only %s", got, want.metric, want.job)
-			}
-		})
-	}
-}
-
-func TestServeOptionalLabels(t *testing.T) {
-	for flag, want := range map[string]*regexp.Regexp{
-		"--pod-uid":          regexp.MustCompile(`DCGM_FI_DEV_GPU_TEMP{.*pod_uid="[0-9a-f]`),
-		"--dra":              regexp.MustCompile(`DCGM_FI_DEV_GPU_TEMP{.*dra_claim_name="`),
-		"--bms-timestamps=1": regexp.MustCompile(`coolant_flow_liters_per_minute{.*} [0-9.]+ [0-9]{13}\n`),
-	} {
-		exposed := func(args ...string) bool {
-			base := startServe(t, slices.Concat(stableFleet, args)...)
-			return slices.ContainsFunc(discover(t, base+"/sd"), func(g targetGroup) bool {
-				_, page := get(t, base+g.Labels["__metrics_path__"])
-				return want.Match(page)
-			})
-		}
-		if without, with := exposed(), exposed(flag); without || !with {
-			t.Errorf("pattern %s, flag %s: matched %v without the flag, %v with it", want, flag, without, with)
-		}
-	}
-	flags := fleetFlags{
-		PowerCaps: true, Seed: 1, Clusters: 1, Nodes: 1, GPUs: 8, Profile: "default-25", ExporterVersion: "4.8.3",
-		Interval: time.Second, Collect: time.Second, ReplicaLabel: "replica",
-	}
-	f, err := flags.build(time.Now())
-	if err != nil || !f.Config().PowerCaps {
-		t.Errorf("--power-caps was not applied (err: %v)", err)
-	}
-}
-
-func TestLoadOptionalMetrics(t *testing.T) {
-	if testing.Short() {
-		t.Skip("sends a load for every flag and protocol")
-	}
-	args := slices.Concat(stableFleet, []string{"--from", testFrom, "--to", "2026-03-10T09:00:31Z", "--concurrency", "1"})
-	for flag, want := range optInMetrics {
-		for _, protocol := range []string{"1.0", "2.0"} {
-			s, url := newStore(t, nil)
-			r := runLoad(t.Context(), t, append(args, "--url", url, "--protocol", protocol, flag)...)
-			s.checkOrder(t)
-			n := 0
-			for k := range s.timestamps {
-				if strings.Contains(k, `__name__="`+want.metric+`"`) && strings.Contains(k, `job="`+want.job+`"`) {
-					n++
-				}
-			}
-			if n == 0 || int(r.Sent) != s.samples || s.metadata[want.metric] == "" {
-				t.Errorf("%s, protocol %s: got %d series of %s with type %q; %d samples sent, %d stored",
-					flag, protocol, n, want.metric, s.metadata[want.metric], r.Sent, s.samples)
-			}
-		}
-	}
-}
-
 func TestServeNodeDown(t *testing.T) {
-	cfg := fleet.DefaultConfig()
-	cfg.Nodes, cfg.Failures = 100, 5
-	f, err := fleet.New(cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	from := time.Date(2026, 3, 10, 0, 0, 0, 0, time.UTC)
-	for _, failure := range f.Failures(from.UnixMilli(), from.AddDate(0, 1, 0).UnixMilli()) {
-		if failure.Kind.String() != "node_down" {
-			continue
-		}
-		s := newServer(f, "127.0.0.1:1", func() time.Time { return time.UnixMilli(failure.At + 60_000) })
-		w := httptest.NewRecorder()
-		s.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/node/"+failure.Node+"/metrics", nil))
-		if w.Code != http.StatusServiceUnavailable {
-			t.Errorf("got status %d, want 503", w.Code)
-		}
-		return
-	}
-	t.Fatal("no node_down failure found")
-}
-
-// sdConfigPattern matches the service discovery section of a Prometheus configuration.
-var sdConfigPattern = regexp.MustCompile(
-	`(?m)^    (http|file)_sd_configs:\n      - (url|files): .+\n        refresh_interval: 30s\n`)
-
-func TestPrometheusConfig(t *testing.T) {
-	for name, args := range map[string][]string{
-		"replica a":      {"--ha-replica", "a"},
-		"replica b, 2.0": {"--ha-replica", "b", "--protocol", "2.0", "--tenant", "team-a"},
-		"file_sd":        {"--file-sd", "sd.json"},
-		"no write URL":   {"--write-url", ""},
-	} {
-		var out bytes.Buffer
-		if err := run(t.Context(), append([]string{"prometheus-config"}, args...), &out); err != nil {
-			t.Fatal(err)
-		}
-		// The discovery packages are not linked into this test, so strip their configuration. The e2e tests cover it.
-		text := sdConfigPattern.ReplaceAllString(out.String(), "    static_configs: []\n")
-		if text == out.String() {
-			t.Errorf("%s: no service discovery in\n%s", name, text)
-		}
-		cfg, err := config.Load(text, nil)
-		if err != nil {
-			t.Errorf("%s: %v in\n%s", name, err, out.String())
-			continue
-		}
-		want := "prometheus-k8s-" + strconv.Itoa(valueIf(strings.Contains(name, "replica b"), 1))
-		if got := cfg.GlobalConfig.ExternalLabels.Get("prometheus_replica"); got != want {
-			t.Errorf("%s: replica is %q, want %q", name, got, want)
-		}
-	}
-}
-
-func TestFailuresCommand(t *testing.T) {
-	var out bytes.Buffer
-	args := []string{"failures", "--nodes", "200", "--from", testFrom, "--to", "2026-04-10T09:00:00Z"}
-	if err := run(t.Context(), args, &out); err != nil {
-		t.Fatal(err)
-	}
-	if n := strings.Count(out.String(), "\n"); n < 10 || n > 50 {
-		t.Errorf("got %d failures for 200 nodes in a month, want about 25:\n%s", n, out.String())
-	}
+	base := startServe(t, "--nodes=2", "--inject=node_down@-1h:node-00002")
+	resp, _ := get(t, base+"/node/gpu-eu-01-node-00002/metrics")
+	require.Equal(t, http.StatusServiceUnavailable, resp.StatusCode)
 }
 
 func TestSkewBarrier(t *testing.T) {

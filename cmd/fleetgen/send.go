@@ -2,9 +2,8 @@ package main
 
 import (
 	"bytes"
-	"context"
-	"fmt"
 	"io"
+	"log/slog"
 	"net/http"
 	"strconv"
 	"strings"
@@ -20,53 +19,34 @@ const (
 	maxBackoff = 5 * time.Second
 )
 
-func (s *sender) flush(ctx context.Context) error {
-	if s.pending == 0 {
-		return nil
+func (s *sender) flush() {
+	if s.pending > 0 {
+		s.send()
 	}
-	return s.send(ctx)
 }
 
-// send sends the current request, retrying on 429, 5xx and network errors. It blocks the sender in order to preserve
-// sample order, and returns an error only when the run has ended.
-func (s *sender) send(ctx context.Context) error {
-	body, samples, stats := s.enc.Snappy(), s.pending, s.load.stats
-	size := s.enc.Len()
+// send sends the current request, retrying on 429, 5xx and network errors until the run ends. It blocks the sender in
+// order to preserve sample order.
+func (s *sender) send() {
+	body, samples := s.enc.Snappy(), int64(s.pending)
 	s.pending = 0
 	defer s.enc.Reset()
-	if l := s.load.limiter; l != nil {
-		if err := l.WaitN(ctx, min(samples, l.Burst())); err != nil {
-			return err
-		}
-	}
-	stats.addSent(samples, size, len(body))
-	if s.load.cmd.DryRun {
-		stats.addAccepted(samples)
-		return nil
-	}
-	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
-		start := time.Now()
+	for backoff := minBackoff; s.ctx.Err() == nil; backoff = min(2*backoff, maxBackoff) {
 		res, err := s.post(body)
-		stats.addResponse(time.Since(start), res.status)
-		reason := fmt.Sprintf("%d %s", res.status, res.message)
-		if err != nil {
-			reason = err.Error()
-		}
 		switch {
 		case err == nil && res.status/100 == 2:
-			stats.addAccepted(samples)
-			return nil
-		case err == nil && !retryable(res.status), s.load.cmd.NoRetry:
-			stats.addRejected(samples, res.written, reason)
-			return nil
+			s.load.accepted.Add(samples)
+			return
+		case err == nil && !retryable(res.status):
+			s.load.accepted.Add(res.written)
+			s.load.rejected.Add(samples - res.written)
+			slog.Warn("samples were rejected", "status", res.status, "message", res.message)
+			return
+		case backoff == maxBackoff:
+			slog.Warn("failed to send samples, will retry", "status", res.status, "message", res.message, "err", err)
 		}
-		stats.addRetry(reason)
-		select {
-		case <-ctx.Done():
-			stats.addUnknown(samples)
-			return ctx.Err()
-		case <-time.After(max(backoff, res.retryAfter)):
-		}
+		s.load.retries.Add(1)
+		s.sleep(max(backoff, res.retryAfter))
 	}
 }
 
@@ -77,14 +57,14 @@ func retryable(status int) bool {
 type response struct {
 	status     int
 	message    string
-	written    int // samples stored, or -1 if not reported
+	written    int64 // samples stored, if reported
 	retryAfter time.Duration
 }
 
 func (s *sender) post(body []byte) (response, error) {
-	req, err := http.NewRequestWithContext(s.reqCtx, http.MethodPost, s.load.cmd.URL, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(s.ctx, http.MethodPost, s.load.cmd.URL, bytes.NewReader(body))
 	if err != nil {
-		return response{written: -1}, err
+		return response{}, err
 	}
 	remotewrite.SetRequestHeaders(req.Header, s.protocol)
 	req.Header.Set("User-Agent", "fleetgen")
@@ -92,18 +72,18 @@ func (s *sender) post(body []byte) (response, error) {
 		req.Header.Set(tenant.Header, s.load.cmd.Tenant)
 	}
 	if err := s.load.cmd.Authorize(req); err != nil {
-		return response{written: -1}, err
+		return response{}, err
 	}
 	resp, err := s.load.client.Do(req)
 	if err != nil {
-		return response{written: -1}, err
+		return response{}, err
 	}
 	defer resp.Body.Close()
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 512))        // A partial message is good enough.
 	_, _ = io.Copy(io.Discard, io.LimitReader(resp.Body, 1<<20)) // Allows the connection to be reused.
-	res := response{status: resp.StatusCode, message: strings.TrimSpace(string(text)), written: -1}
+	res := response{status: resp.StatusCode, message: strings.TrimSpace(string(text))}
 	if n, err := strconv.Atoi(resp.Header.Get("X-Prometheus-Remote-Write-Samples-Written")); err == nil {
-		res.written = n
+		res.written = int64(n)
 	}
 	if retryAfter, err := strconv.Atoi(resp.Header.Get("Retry-After")); err == nil && retryAfter > 0 {
 		res.retryAfter = min(time.Duration(retryAfter)*time.Second, time.Minute)

@@ -4,14 +4,10 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"net"
 	"net/http"
-	"os"
-	"path/filepath"
 	"strings"
 	"sync"
 	"time"
@@ -22,10 +18,8 @@ import (
 
 type serveCommand struct {
 	fleetFlags  `embed:""`
-	Listen      string        `default:"127.0.0.1:9500" help:"Address to listen on."`
-	AllowRemote bool          `help:"Allow a non-loopback listen address."`
-	FileSD      string        `name:"file-sd" placeholder:"FILE" help:"Also keep this file_sd JSON file up to date."`
-	SDInterval  time.Duration `default:"30s" help:"How often the file_sd file is written."`
+	Listen      string `default:"127.0.0.1:9500" help:"Address to listen on."`
+	AllowRemote bool   `help:"Allow a non-loopback listen address."`
 }
 
 // Run serves until ctx is canceled.
@@ -47,16 +41,19 @@ func (c *serveCommand) Run(ctx context.Context, stdout io.Writer) error {
 	if err != nil {
 		return fmt.Errorf("listen on %s: %w", c.Listen, err)
 	}
-	s := newServer(f, ln.Addr().String(), time.Now)
 	fmt.Fprintf(stdout, "serving %d targets at http://%s (/sd lists them)\n", len(f.Targets()), ln.Addr())
-	return s.serve(ctx, ln, c.FileSD, c.SDInterval)
+	srv := &http.Server{Handler: newServer(f, ln.Addr().String()), ReadHeaderTimeout: 10 * time.Second}
+	defer context.AfterFunc(ctx, func() { srv.Close() })()
+	if err := srv.Serve(ln); ctx.Err() == nil {
+		return err
+	}
+	return nil
 }
 
 // server exposes each target at its own path.
 type server struct {
 	fleet   *fleet.Fleet
 	address string
-	now     func() time.Time
 	pages   map[string]*lockedPage
 }
 
@@ -66,8 +63,8 @@ type lockedPage struct {
 	page *fleet.Page
 }
 
-func newServer(f *fleet.Fleet, address string, now func() time.Time) *server {
-	s := &server{fleet: f, address: address, now: now, pages: map[string]*lockedPage{}}
+func newServer(f *fleet.Fleet, address string) *server {
+	s := &server{fleet: f, address: address, pages: map[string]*lockedPage{}}
 	targets := f.Targets()
 	for i := range targets {
 		s.pages[targets[i].Path()] = &lockedPage{page: f.NewPage(&targets[i])}
@@ -75,45 +72,14 @@ func newServer(f *fleet.Fleet, address string, now func() time.Time) *server {
 	return s
 }
 
-func (s *server) serve(ctx context.Context, ln net.Listener, fileSD string, interval time.Duration) error {
-	srv := &http.Server{Handler: s, ReadHeaderTimeout: 10 * time.Second}
-	errs := make(chan error, 1)
-	var wg sync.WaitGroup
-	wg.Go(func() { errs <- srv.Serve(ln) })
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	if fileSD != "" {
-		if err := s.writeFileSD(fileSD); err != nil {
-			slog.Error("failed to write service discovery file, will retry", "err", err)
-		}
-		wg.Go(func() { s.fileSDLoop(ctx, fileSD, interval) })
-	}
-	var err error
-	select {
-	case <-ctx.Done():
-		shutdownCtx, cancelShutdown := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
-		err = srv.Shutdown(shutdownCtx)
-		cancelShutdown()
-	case err = <-errs:
-	}
-	cancel()
-	wg.Wait()
-	if errors.Is(err, http.ErrServerClosed) {
-		return nil
-	}
-	return err
-}
-
 // ServeHTTP implements http.Handler.
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch r.URL.Path {
-	case "/":
-		s.index(w)
 	case "/-/healthy", "/-/ready":
 		fmt.Fprintln(w, "fleetgen is up")
 	case "/sd":
 		w.Header().Set("Content-Type", "application/json")
-		_, _ = w.Write(s.discovery(fleet.TargetKind(r.URL.Query().Get("kind"))))
+		_, _ = w.Write(s.discovery())
 	default:
 		s.page(w, r)
 	}
@@ -128,7 +94,7 @@ func (s *server) page(w http.ResponseWriter, r *http.Request) {
 	var b bytes.Buffer
 	openMetrics := p.page.OpenMetrics() && strings.Contains(r.Header.Get("Accept"), "application/openmetrics-text")
 	p.mu.Lock()
-	err := p.page.Write(&b, s.now().UnixMilli(), openMetrics)
+	err := p.page.Write(&b, time.Now().UnixMilli(), openMetrics)
 	p.mu.Unlock()
 	if err != nil {
 		http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
@@ -142,41 +108,19 @@ func (s *server) page(w http.ResponseWriter, r *http.Request) {
 	_, _ = w.Write(b.Bytes())
 }
 
-func (s *server) index(w io.Writer) {
-	count := map[fleet.TargetKind]int{}
-	var first []string
-	targets := s.fleet.Targets()
-	for i := range targets {
-		tg := &targets[i]
-		if count[tg.Kind] == 0 {
-			first = append(first, tg.Path())
-		}
-		count[tg.Kind]++
-	}
-	fmt.Fprintf(w, "%d nodes, %d targets; /sd lists them for http_sd_configs (/sd?kind=node for one kind)\n",
-		s.fleet.Config().Nodes, len(targets))
-	for _, path := range first {
-		kind, _, _ := strings.Cut(path[1:], "/")
-		fmt.Fprintf(w, "%5d %-6s for example %s\n", count[fleet.TargetKind(kind)], kind, path)
-	}
-}
-
-// targetGroup is an element of Prometheus' http_sd and file_sd documents.
+// targetGroup is an element of Prometheus' http_sd document.
 type targetGroup struct {
 	Targets []string          `json:"targets"`
 	Labels  map[string]string `json:"labels"`
 }
 
-// discovery returns the target groups of the given kind, or of all kinds if it is empty, as JSON.
-func (s *server) discovery(kind fleet.TargetKind) []byte {
-	now := s.now().UnixMilli()
+// discovery returns the target groups as JSON.
+func (s *server) discovery() []byte {
+	now := time.Now().UnixMilli()
 	targets := s.fleet.Targets()
 	groups := make([]targetGroup, 0, len(targets))
 	for i := range targets {
 		tg := &targets[i]
-		if kind != "" && tg.Kind != kind {
-			continue
-		}
 		labels := tg.Labels(now)
 		labels["__metrics_path__"] = tg.Path()
 		groups = append(groups, targetGroup{Targets: []string{s.address}, Labels: labels})
@@ -186,36 +130,4 @@ func (s *server) discovery(kind fleet.TargetKind) []byte {
 		panic("BUG: marshal service discovery: " + err.Error())
 	}
 	return doc
-}
-
-func (s *server) fileSDLoop(ctx context.Context, path string, interval time.Duration) {
-	tick := time.NewTicker(interval)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-			if err := s.writeFileSD(path); err != nil {
-				slog.Error("failed to write service discovery file, will retry", "err", err)
-			}
-		}
-	}
-}
-
-// writeFileSD replaces the file_sd file atomically, so that Prometheus never reads a partial one.
-func (s *server) writeFileSD(path string) error {
-	tmp, err := os.CreateTemp(filepath.Dir(path), ".fleetgen-sd-*.json")
-	if err != nil {
-		return fmt.Errorf("write %s: %w", path, err)
-	}
-	defer os.Remove(tmp.Name())
-	_, err = tmp.Write(s.discovery(""))
-	if err := errors.Join(err, tmp.Chmod(0o644), tmp.Close()); err != nil {
-		return fmt.Errorf("write %s: %w", path, err)
-	}
-	if err := os.Rename(tmp.Name(), path); err != nil {
-		return fmt.Errorf("write %s: %w", path, err)
-	}
-	return nil
 }

@@ -1,0 +1,85 @@
+package fleet
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// withPowerCaps configures a training-only fleet with power caps.
+func withPowerCaps(c *Config) {
+	c.Nodes, c.CollectInterval, c.Failures, c.Rollouts, c.NoJitter = 6, 15*time.Second, 0, 0, true
+	c.Inference, c.Video, c.MIG, c.Training, c.TargetSeries = 0, 0, 0, false, false
+	c.Profile, c.PowerCaps = H100Full, true
+}
+
+func TestPowerCapFleetWide(t *testing.T) {
+	f := testFleet(t, withPowerCaps)
+	limit := f.powerCapIn((testTime - epoch) / week)
+	require.Less(t, limit.watts, 585.0, "the cap must be below the power draw of every training job")
+	c := collect(f, "", limit.from-10*minute, limit.from+20*minute)
+	for _, name := range []string{"DCGM_FI_DEV_POWER_MGMT_LIMIT", "DCGM_FI_DEV_ENFORCED_POWER_LIMIT"} {
+		all := byGPU(c, name)
+		require.Len(t, all, 48)
+		for id, ps := range all {
+			for _, p := range ps {
+				switch {
+				case p.t < limit.from:
+					require.Equal(t, 700.0, p.v, id)
+				case p.t >= limit.from+15*second:
+					require.Equal(t, limit.watts, p.v, id)
+				}
+			}
+		}
+	}
+	for _, ps := range byGPU(c, "DCGM_FI_DEV_POWER_MGMT_LIMIT_DEF") {
+		require.Equal(t, 700.0, ps[len(ps)-1].v)
+	}
+	maxValue := func(name string, from, to int64) (v float64) {
+		for _, ps := range byGPU(c, name) {
+			for _, p := range ps {
+				if p.t >= from && p.t < to {
+					v = max(v, p.v)
+				}
+			}
+		}
+		return v
+	}
+	require.Greater(t, maxValue("DCGM_FI_DEV_POWER_USAGE", limit.from-10*minute, limit.from), 600.0)
+	require.InDelta(t, limit.watts, maxValue("DCGM_FI_DEV_POWER_USAGE", limit.from+15*second, never), 1)
+}
+
+func TestPowerCapEnergy(t *testing.T) {
+	skipIfShort(t)
+	f := testFleet(t, withPowerCaps)
+	limit := f.powerCapIn((testTime - epoch) / week)
+	from, to := limit.from-30*minute, limit.from+90*minute
+	c := collect(f, NodeTarget, from, to)
+	energy, violation := byGPU(c, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION"), byGPU(c, "DCGM_FI_DEV_POWER_VIOLATION")
+	throttled := 0
+	for id, ps := range byGPU(c, "DCGM_FI_DEV_POWER_USAGE") {
+		integral, atLimit := 0.0, 0.0
+		for i := 1; i < len(ps); i++ {
+			integral += (ps[i].v + ps[i-1].v) / 2 * seconds(ps[i].t-ps[i-1].t)
+			if ps[i].t > limit.from && ps[i].v > limit.watts-60 {
+				atLimit += 15
+			}
+		}
+		es, vs := energy[id], violation[id]
+		require.InEpsilon(t, integral, (es[len(es)-1].v-es[0].v)/1000, 0.02, id)
+		if atLimit > 3600 {
+			throttled++
+			require.Greater(t, (vs[len(vs)-1].v-vs[0].v)/1e9, 0.95*atLimit, id)
+		}
+	}
+	require.Greater(t, throttled, 10)
+	// Rack power also drops.
+	var before, after float64
+	collect(f, cduTarget, from, to).each("rack_power_watts", func(_ series.LabelBytes, ps []point) {
+		before, after = before+ps[0].v, after+ps[len(ps)-1].v
+	})
+	require.Less(t, after, before)
+}
