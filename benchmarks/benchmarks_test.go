@@ -217,7 +217,7 @@ func TestCommands(t *testing.T) {
 	binary := os.Getenv("VARVE")
 	if binary == "" {
 		binary = filepath.Join(t.TempDir(), "varve")
-		out, err := exec.Command("go", "build", "-o", binary, "../cmd/varve").CombinedOutput()
+		out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", binary, "../cmd/varve").CombinedOutput()
 		require.NoError(t, err, "%s", out)
 	}
 	store := func(spec string) string { return "--store=" + spec + ",binary=" + binary }

@@ -15,7 +15,7 @@ import (
 )
 
 // Daily blocks of real data are lossless and stay below a ceiling in bytes per sample, which is about 3% above their
-// measured size. benchmarks/README.md has the sizes in VictoriaMetrics.
+// measured size. benchmarks/results/size.md has the sizes in VictoriaMetrics.
 func TestRealDataSize(t *testing.T) {
 	for name, ceiling := range map[string]float64{
 		"dcgm-10m": 0.49, "dcgm-15s": 0.342, "dcgm-jitter": 0.42, "hpc": 1.45, "node-15s": 0.31, "node-exporter": 0.538,
