@@ -11,6 +11,7 @@ import (
 
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
@@ -73,7 +74,7 @@ func (c *compactCommand) shipDay(ctx context.Context, nodes int, dir string) ([]
 			return err
 		}
 		return withTempDir(func(dir string) error {
-			blockDir, err := realdata.WriteBlock(ctx, dir, withLabel(set, replicaLabel, ""))
+			blockDir, err := realdata.WriteBlock(ctx, dir, withLabel(set, fleet.ReplicaLabel, ""))
 			if err != nil {
 				return err
 			}

@@ -92,7 +92,7 @@ func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error)
 		cfg.HostSeries = 50
 	}
 	set, err := scrape(cfg, replica, tr.From, tr.To, func(name []byte) bool { return !omittedMetrics.Match(name) })
-	if set = withLabel(set, replicaLabel, ""); d.Copies <= 1 {
+	if set = withLabel(set, fleet.ReplicaLabel, ""); d.Copies <= 1 {
 		return set, err
 	}
 	var clones []memSeries
@@ -258,7 +258,7 @@ func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (
 		return 0, err
 	}
 	pair := slices.Concat(
-		withLabel(first, replicaLabel, "prometheus-k8s-0"), withLabel(second, replicaLabel, "prometheus-k8s-1"))
+		withLabel(first, fleet.ReplicaLabel, "prometheus-k8s-0"), withLabel(second, fleet.ReplicaLabel, "prometheus-k8s-1"))
 	return countChecked(first), s.replay(ctx, pair, nil)
 }
 

@@ -115,7 +115,7 @@ func (c *rulesCommand) writeFleet(ctx context.Context, s *store, end time.Time) 
 	if err != nil {
 		return err
 	}
-	set = withLabel(set, replicaLabel, "")
+	set = withLabel(set, fleet.ReplicaLabel, "")
 	for i := range rulesClusters {
 		if err := s.writeSeries(ctx, withLabel(cloneSeries(set, i), "cluster", fmt.Sprint("c", i))); err != nil {
 			return err

@@ -25,7 +25,6 @@ const (
 
 	// checkedMetric is counted to verify that a store has its samples, because missing data would make it look fast.
 	checkedMetric = "DCGM_FI_DEV_GPU_TEMP"
-	replicaLabel  = "prometheus_replica"
 	firstNode     = "gpu-eu-01-node-00001"
 	gpusPerNode   = 8
 )

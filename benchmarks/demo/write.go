@@ -67,7 +67,7 @@ func writeDay(ctx context.Context, bkt objstore.Bucket, tenant string, periods [
 	}
 	m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
 		From: from, To: to, TSDBBlocks: []tsdb.BlockReader{head}, Sources: []ulid.ULID{ulid.Make()},
-		KeepReplicaLabels: []string{periods[0].Config.ReplicaLabel},
+		KeepReplicaLabels: []string{fleet.ReplicaLabel},
 	})
 	if err != nil {
 		return err

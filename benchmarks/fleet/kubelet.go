@@ -82,7 +82,7 @@ func (s *kubeletSource) build(t int64) {
 	spec := s.target.groupSpec(s.replica, exporter{}, nil)
 	s.current = append(s.current, newGroup(spec, nil, usage.extra))
 	spec.target = append(slices.DeleteFunc(spec.target, func(l label) bool {
-		return !slices.Contains([]string{"cluster", "region", "prometheus", replicaLabel}, l.name)
+		return !slices.Contains([]string{"cluster", "region", "prometheus", ReplicaLabel}, l.name)
 	}), label{"job", "kube-state-metrics"}, label{"instance", "kube-state-metrics:8080"})
 	s.current = append(s.current, newGroup(spec, nil, state.extra))
 	s.readers = [][]hostReader{usage.readers, state.readers}

@@ -54,7 +54,8 @@ var targetPorts = map[TargetKind]int{
 	kubeletTarget: 10250, queueTarget: 8080,
 }
 
-const replicaLabel = "prometheus_replica"
+// ReplicaLabel is the external label that tells the Prometheus servers of an HA pair apart.
+const ReplicaLabel = "prometheus_replica"
 
 // noReplica replaces an HA replica number to request a target's own output, rather than what Prometheus stores.
 const noReplica = -1
@@ -100,7 +101,7 @@ func (tg *Target) labels(replica int, e exporter) []label {
 	if replica == noReplica {
 		return ls
 	}
-	return append(ls, label{"prometheus", "monitoring/k8s"}, label{replicaLabel, fmt.Sprint("prometheus-k8s-", replica)})
+	return append(ls, label{"prometheus", "monitoring/k8s"}, label{ReplicaLabel, fmt.Sprint("prometheus-k8s-", replica)})
 }
 
 // address returns the node's static IP address.
