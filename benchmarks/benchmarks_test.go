@@ -244,7 +244,7 @@ func TestCommands(t *testing.T) {
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--nodes=1", "--interval=30s", store("varve")}, []string{"varve | 8"}},
 		"rules": {
-			[]string{"rules", "--gpus=80", "--evaluations=1", "--interval=2s", store("varve")}, []string{"varve | 80"},
+			[]string{"rules", "--gpus=400", "--evaluations=1", "--interval=2s", store("varve")}, []string{"varve | 400"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

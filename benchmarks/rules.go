@@ -145,7 +145,9 @@ func checkModel(ctx context.Context, s *store, wantGPUs int) (recorded, alerts f
 	}
 	gpus, workloads := count("varve:gpu_temperature_celsius"), count("varve:gpu_workload_power_watts")
 	recorded, alerts = count(`{__name__=~"varve:.+"}`), count("ALERTS")
-	if err == nil && (failures > 0 || workloads == 0 || !within(gpus, float64(wantGPUs), 0.05)) { // A few have failed.
+	allocated := count(checkedMetric + `{exported_pod!=""}`) // A tiny fleet may have no job.
+	lacksWorkloads := workloads == 0 && allocated > 0
+	if err == nil && (failures > 0 || lacksWorkloads || !within(gpus, float64(wantGPUs), 0.05)) { // A few have failed.
 		err = fmt.Errorf("%.0f failures, %.0f GPUs and %.0f workload series recorded\n%s",
 			failures, gpus, workloads, s.processes[len(s.processes)-1].tail())
 	}
