@@ -173,7 +173,8 @@ func (s *session) addStore(ctx context.Context, t *target, l loaded, dir string)
 
 // start starts a store and waits for its startup work to end.
 func (s *session) start(ctx context.Context, t *target, dir string) (*store, error) {
-	st, err := s.data.start(ctx, t, dir)
+	// Right after the end, the deduplication of the newest samples would still change as the clock advances.
+	st, err := startAt(ctx, t, dir, s.data.End.Add(15*time.Minute))
 	if err != nil {
 		return nil, err
 	}

@@ -174,10 +174,10 @@ func (d *dataset) load(ctx context.Context, t *target) (loaded, error) {
 	return l, err
 }
 
-// start starts a store in dir. Varve's clock is set to the end of the data, so that the data does not age between runs.
-func (d *dataset) start(ctx context.Context, t *target, dir string, args ...string) (*store, error) {
+// startAt starts a store in dir. Varve's clock is set to now, so that the data does not age between runs.
+func startAt(ctx context.Context, t *target, dir string, now time.Time, args ...string) (*store, error) {
 	if t.Kind == varveKind {
-		args = append(args, "--compactor.interval=24h", fmt.Sprint("--clock-skew=", time.Until(d.End)))
+		args = append(args, "--compactor.interval=24h", fmt.Sprint("--clock-skew=", time.Until(now)))
 	} else {
 		args = append(args, fmt.Sprint("--dedup.minScrapeInterval=", scrapeInterval))
 	}
@@ -215,7 +215,7 @@ func (d *dataset) importDays(ctx context.Context, t *target, l *loaded) error {
 // writeLastDay sends the last day to Varve. It waits until Varve has uploaded its blocks, and deleted those that are
 // past their local retention.
 func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error {
-	s, err := d.start(ctx, t, l.dir, "--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s",
+	s, err := startAt(ctx, t, l.dir, d.End, "--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s",
 		"--bucket-store.sync-interval=500ms")
 	if err != nil {
 		return err
@@ -263,7 +263,7 @@ func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (
 }
 
 func (d *dataset) loadPeer(ctx context.Context, t *target, l *loaded) error {
-	s, err := d.start(ctx, t, l.dir)
+	s, err := startAt(ctx, t, l.dir, d.End)
 	if err != nil {
 		return err
 	}
