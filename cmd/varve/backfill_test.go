@@ -22,6 +22,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
@@ -49,7 +50,7 @@ func (s *simulation) replay(command, file string, from, to time.Time, args ...st
 		args = append(args, writeConfig(s.t, file))
 	}
 	var out strings.Builder
-	err := run(env{s.t.Context(), &out, io.Discard, s.readClock}, args)
+	err := run(cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}, args)
 	return out.String(), err
 }
 
@@ -97,7 +98,7 @@ func (s *simulation) importSeries(series ...pastSeries) {
 		}
 	})
 	args := append([]string{"import", filepath.Dir(dir), "--tenant=" + modelTenant}, s.flags()...)
-	require.NoError(s.t, run(env{s.t.Context(), io.Discard, io.Discard, s.readClock}, args))
+	require.NoError(s.t, run(cli.Env{Ctx: s.t.Context(), Stdout: io.Discard, Stderr: io.Discard, Now: s.readClock}, args))
 }
 
 // sendSeries sends one request by remote write.

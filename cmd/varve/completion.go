@@ -7,6 +7,8 @@ import (
 
 	"github.com/posener/complete"
 	"github.com/willabides/kongplete"
+
+	"github.com/varvedb/varve/cmd/varve/cli"
 )
 
 type completionCmd struct {
@@ -21,14 +23,14 @@ func (*completionCmd) Help() string {
 	varve completion fish | source`
 }
 
-func (c *completionCmd) Run(e env) error {
+func (c *completionCmd) Run(e cli.Env) error {
 	const bash = "complete -o default -C varve varve"
 	script := map[string]string{
 		"bash": bash,
 		"zsh":  "autoload -U +X bashcompinit && bashcompinit\n" + bash,
 		"fish": `complete -c varve -a '(COMP_LINE=(commandline -cp) varve)'`,
 	}
-	_, err := fmt.Fprintln(e.stdout, script[c.Shell])
+	_, err := fmt.Fprintln(e.Stdout, script[c.Shell])
 	return err
 }
 
@@ -38,7 +40,7 @@ func completeCommandLine(stdout io.Writer) (bool, error) {
 	if os.Getenv("COMP_LINE") == "" {
 		return false, nil
 	}
-	cmd, err := kongplete.Command(newParser(&cli{}))
+	cmd, err := kongplete.Command(newParser(&commands{}))
 	if err != nil {
 		return false, err
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/ingester"
@@ -40,19 +41,19 @@ Examples:
 	varve config check --limits.file=limits.yaml --auth.credentials-file=credentials.yaml`
 }
 
-func (c *configCheckCmd) Run(e env) error {
+func (c *configCheckCmd) Run(e cli.Env) error {
 	subject, args := "configuration", append([]string{"serve"}, c.Args...)
 	if file := c.Args[0]; file == "" {
 		return errors.New("file name is empty")
 	} else if file[0] != '-' {
 		subject, args[1] = file, "--config.file="+file
 	}
-	cmds, _, err := parse(args, e.stdout, e.stderr)
+	cmds, _, err := parse(args, e.Stdout, e.Stderr)
 	if err == nil {
 		err = cmds.Serve.validateComponents()
 	}
 	if err == nil {
-		_, err = fmt.Fprintln(e.stdout, subject, "is valid")
+		_, err = fmt.Fprintln(e.Stdout, subject, "is valid")
 	}
 	return err
 }
@@ -85,7 +86,7 @@ func (f *serveCmd) validateComponents() error {
 	check("rules.dir", f.Rules.Dir, f.validateRulesDir)
 	check("objstore.config-file", f.ObjstoreConfigFile, func(path string) error {
 		_, err := os.Stat(path)
-		return withoutPath(err)
+		return cli.WithoutPath(err)
 	})
 	if f.clustered() {
 		check("grpc.listen-address", f.GRPC.ListenAddress, validateAddress)
@@ -266,9 +267,9 @@ func (f *serveCmd) querierConfig() querier.Config {
 	c.StartTimestamps = f.Query.StartTimestamps
 	c.MetricAliases = f.aliases
 	c.IngesterRetention = f.ingesterConfig().LocalRetention
-	c.ReplicaLabels, c.TenantReplicaLabels = splitList(f.ReplicaLabels...), map[string][]string{}
+	c.ReplicaLabels, c.TenantReplicaLabels = cli.SplitList(f.ReplicaLabels...), map[string][]string{}
 	for tenant := range f.TenantReplicaLabels {
-		c.TenantReplicaLabels[tenant] = f.replicaLabels(tenant)
+		c.TenantReplicaLabels[tenant] = f.ReplicaLabelsOf(tenant)
 	}
 	return c
 }

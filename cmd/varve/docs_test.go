@@ -62,7 +62,7 @@ var escapeCell = strings.NewReplacer("|", `\|`, "*", `\*`, "_", `\_`, "<", `\<`)
 func TestConfigurationReference(t *testing.T) {
 	var b strings.Builder
 	b.WriteString(configurationIntro)
-	app := newParser(&cli{}).Model
+	app := newParser(&commands{}).Model
 	groups, byGroup := []string{}, map[string][]*kong.Flag{}
 	for _, f := range app.DefaultCmd.Flags {
 		require.NotNil(t, f.Group, "--%s has no group", f.Name)

@@ -3,7 +3,6 @@ package main
 import (
 	"encoding/json"
 	"net/http"
-	"net/url"
 	"regexp"
 	"slices"
 	"strings"
@@ -25,7 +24,7 @@ import (
 // patient is a tenant that varve gpu doctor examines. It implements fleet.Appender.
 type patient struct {
 	t       *testing.T
-	flags   serverFlags
+	tenant  string
 	at      time.Time
 	server  *server
 	encoder remotewrite.Encoder
@@ -38,10 +37,7 @@ func startClinic(t *testing.T, args ...string) (admit func(t *testing.T) *patien
 		return &patient{
 			t: t, server: s, at: time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC),
 			encoder: remotewrite.NewEncoder(remotewrite.Protocol1),
-			flags: serverFlags{
-				URL:    &url.URL{Scheme: "http", Host: s.listener.Addr().String()},
-				Tenant: strings.ReplaceAll(t.Name(), "/", "-"),
-			},
+			tenant:  strings.ReplaceAll(t.Name(), "/", "-"),
 		}
 	}
 }
@@ -63,7 +59,7 @@ func (p *patient) add(name string, v, slope float64, more ...string) {
 
 // record writes one sample as the ruler does, which may use the model's names.
 func (p *patient) record(name string, v float64, more ...string) {
-	rejected, err := p.server.distributor.WriteResults(p.t.Context(), p.flags.Tenant, promql.Matrix{{
+	rejected, err := p.server.distributor.WriteResults(p.t.Context(), p.tenant, promql.Matrix{{
 		Metric: labels.FromStrings(append(more, "__name__", name)...), Floats: []promql.FPoint{{T: p.at.UnixMilli(), F: v}},
 	}})
 	require.NoError(p.t, err)
@@ -72,15 +68,13 @@ func (p *patient) record(name string, v float64, more ...string) {
 
 func (p *patient) examine(args ...string) string {
 	if body := p.encoder.Snappy(); p.encoder.Len() > 0 {
-		header := http.Header{}
-		remotewrite.SetRequestHeaders(header, remotewrite.Protocol1)
-		resp, err := p.flags.call(p.t.Context(), "write", nil, header, body)
-		require.NoError(p.t, err)
-		require.NoError(p.t, resp.Close())
+		code, text := p.server.requestWith(p.t, http.MethodPost, "/api/v1/write", string(body),
+			"Content-Type", "application/x-protobuf", "Content-Encoding", "snappy", "X-Scope-OrgID", p.tenant)
+		require.Equal(p.t, http.StatusNoContent, code, text)
 		p.encoder.Reset()
 	}
-	out, err := execute(p.t, append([]string{"gpu", "doctor", "--url=" + p.flags.URL.String(),
-		"--tenant=" + p.flags.Tenant, "--time=" + p.at.Format(time.RFC3339)}, args...)...)
+	out, err := execute(p.t, append([]string{"gpu", "doctor", "--url=http://" + p.server.listener.Addr().String(),
+		"--tenant=" + p.tenant, "--time=" + p.at.Format(time.RFC3339)}, args...)...)
 	require.NoError(p.t, err)
 	return regexp.MustCompile(" +").ReplaceAllString(out, " ")
 }

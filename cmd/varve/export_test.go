@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -122,7 +123,8 @@ func TestExportTable(t *testing.T) {
 		require.Equal(t, want, string(written))
 		return len(report), nil
 	})
-	require.NoError(t, run(env{t.Context(), checkFile, io.Discard, time.Now}, append(command, inferred)))
+	env := cli.Env{Ctx: t.Context(), Stdout: checkFile, Stderr: io.Discard, Now: time.Now}
+	require.NoError(t, run(env, append(command, inferred)))
 	require.FileExists(t, inferred)
 
 	_, err = execute(t, append(command, file)...)

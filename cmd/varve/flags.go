@@ -12,7 +12,7 @@ import (
 	"github.com/alecthomas/units"
 
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
@@ -50,8 +50,8 @@ type serveCmd struct {
 	ClockSkew     time.Duration    `hidden:"" group:"Server" help:"Offset added to the clock. For tests."`
 	ClockSkewFrom int64            `hidden:"" group:"Server" help:"Time (Unix ms) from which --clock-skew applies. For tests."`
 
-	storageFlags
-	retentionFlags
+	cli.StorageFlags
+	cli.RetentionFlags
 
 	Ingester struct {
 		OutOfOrderTimeWindow time.Duration    `default:"168h" help:"How far a sample may lag behind the tenant's newest sample and still be accepted. It limits the backlog that a sender can deliver after an outage."`
@@ -81,7 +81,7 @@ type serveCmd struct {
 		MaxDecoded       units.Base2Bytes `default:"32MiB" help:"Maximum size of a request body after decompression."`
 		MaxInflightBytes units.Base2Bytes `default:"1GiB" help:"Maximum memory used by all in-flight write requests. Further requests are rejected with 503, but tenants that hold less than an equal share may exceed it by a quarter. Must be at least --write.max-body plus three times --write.max-decoded."`
 	} `embed:"" prefix:"write." group:"Writes"`
-	outOfRangeFlags
+	cli.OutOfRangeFlags
 	PromoteResourceAttributes []string `name:"otlp.promote-resource-attributes" default:"host.name,k8s.node.name,k8s.cluster.name,k8s.namespace.name,k8s.pod.name" placeholder:"NAME" group:"Writes" help:"OTLP resource attributes to promote to labels."`
 
 	Limits struct {
@@ -119,7 +119,7 @@ type serveCmd struct {
 		SyncInterval time.Duration    `default:"1m" hidden:"" help:"Interval between syncs of the block list. For tests."`
 		CacheSize    units.Base2Bytes `default:"20GiB" help:"Size of the disk cache for data read from object storage. Not used with a filesystem bucket."`
 	} `embed:"" prefix:"bucket-store." group:"Queries"`
-	dedupFlags
+	cli.DedupFlags
 	rulerFlags
 	capacityFlags
 
@@ -157,7 +157,7 @@ type serveCmd struct {
 	roles         gossip.Role
 	aliases       []alias.Pair
 	capacity      capacity.Settings
-	limits        *tenantLimits // At startup.
+	limits        *cli.TenantLimits // At startup.
 	clock         func() time.Time
 	memory        memoryShares
 	clusterSecret *transport.Secret // Nil without --cluster.secret-file.
@@ -166,47 +166,23 @@ type serveCmd struct {
 	configYAML    string            // For /api/v1/status/config.
 }
 
-// storageFlags select the data directory and the bucket. They are shared by all commands that access the bucket.
-type storageFlags struct {
-	ConfigFile         string `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Dots in flag names become nested keys, so --query.timeout=3m is written as query: {timeout: 3m}. Command-line flags take precedence, and unknown keys are rejected."`
-	StoragePath        string `name:"storage.path" default:"data" type:"path" placeholder:"DIR" group:"Storage" help:"Base directory for local data."`
-	ObjstoreConfigFile string `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path."`
+// capacityFlags are the server's defaults for capacity reports.
+type capacityFlags struct {
+	Capacity struct {
+		Timezone    string   `default:"UTC" placeholder:"ZONE" help:"Time zone of the days and months in capacity reports, such as Europe/Berlin."`
+		Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name contains MODEL, or else for all others. Repeat the flag for several models. Without it, reports show no costs."`
+		EnergyPrice float64  `placeholder:"PRICE" help:"Price of a kWh."`
+		Currency    string   `default:"USD" placeholder:"NAME" help:"Currency of the prices."`
+	} `embed:"" prefix:"capacity." group:"Rules"`
 }
 
-type outOfRangeFlags struct {
-	KeepOutOfRange bool `name:"write.keep-out-of-range" group:"Writes" help:"Store sentinels and impossible values of DCGM metrics as they are, instead of diverting them to the metric varve_out_of_range."`
-}
-
-type dedupFlags struct {
-	ReplicaLabels       []string          `name:"deduplication.replica-label" default:"prometheus_replica,__replica__" placeholder:"LABEL" group:"Deduplication" help:"Labels that distinguish Prometheus HA replicas. Series that differ only in these labels are deduplicated. Empty to disable."`
-	TenantReplicaLabels map[string]string `name:"deduplication.tenant-replica-label" placeholder:"TENANT=LABEL,..." group:"Deduplication" help:"Per-tenant override of --deduplication.replica-label. Repeat the flag or separate tenants with semicolons."`
-}
-
-func (f *dedupFlags) replicaLabels(tenant string) []string {
-	if override, ok := f.TenantReplicaLabels[tenant]; ok {
-		return splitList(override)
+func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
+	c := f.Capacity
+	s := capacity.Settings{Timezone: c.Timezone, Prices: c.Price, EnergyPrice: c.EnergyPrice, Currency: c.Currency}
+	if _, err := capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now()); err != nil {
+		return s, fmt.Errorf("invalid --capacity flag: %w", err)
 	}
-	return splitList(f.ReplicaLabels...)
-}
-
-// retentionFlags determine the retention rules. They include the metric aliases, because rules follow them.
-type retentionFlags struct {
-	LimitsFile    string   `name:"limits.file" type:"path" placeholder:"FILE" group:"Limits" help:"YAML file of limits, retention and relabeling rules per tenant, which override the flags. It is reloaded when it changes, on SIGHUP and on POST /-/reload."`
-	MetricAliases []string `name:"query.metric-aliases" group:"Queries" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"Aliases for renamed metrics, such as dcgm,new_bytes=old_kb*1024. A query for either name returns the samples of both, converted to that name's unit. dcgm stands for the metrics and labels renamed by dcgm-exporter. Empty to disable."`
-	Retention     []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', for tenants without rules in --limits.file. Repeat the flag for several rules; the first that matches a series applies. The 5m resolution is kept only if the rule lists it. The 1h resolution is kept at least as long as any other. Series that match no rule are kept indefinitely."`
-}
-
-func (f *retentionFlags) parseAliases() ([]alias.Pair, error) {
-	pairs, err := alias.Parse(splitList(f.MetricAliases...))
-	if err != nil {
-		return nil, fmt.Errorf("--query.metric-aliases: %w", err)
-	}
-	for _, p := range pairs {
-		if gpu.Reserved(p.Name) || gpu.Reserved(p.Alias) { // Writes of the other name would count as the model's.
-			return nil, fmt.Errorf("--query.metric-aliases: %s=%s: %w", p.Name, p.Alias, gpu.ErrReserved)
-		}
-	}
-	return pairs, nil
+	return s, nil
 }
 
 // complete validates the parsed flags and fills in the values that are derived from them.
@@ -222,7 +198,7 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 			return err
 		}
 	}
-	if f.aliases, err = f.parseAliases(); err != nil {
+	if f.aliases, err = f.ParseAliases(); err != nil {
 		return err
 	}
 	if f.capacity, err = f.capacitySettings(); err != nil {
@@ -232,7 +208,7 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 	if err := defaults.Validate(); err != nil {
 		return fmt.Errorf("invalid --limits flag: %w", err)
 	}
-	if f.limits, err = f.readLimits(defaults, &f.dedupFlags); err != nil {
+	if f.limits, err = f.ReadLimits(defaults, &f.DedupFlags); err != nil {
 		return err
 	}
 	if f.MemoryLimit == 0 {
@@ -298,14 +274,4 @@ func (f *serveCmd) allRoles() bool { return len(f.Target) == 1 && f.Target[0] ==
 // clustered reports whether the process is a cluster member rather than a standalone store.
 func (f *serveCmd) clustered() bool {
 	return !f.allRoles() || f.Gossip.ListenAddress != "" || len(f.Cluster.Join) > 0
-}
-
-// splitList splits comma-separated lists and drops empty elements.
-func splitList(lists ...string) (items []string) {
-	for item := range strings.SplitSeq(strings.Join(lists, ","), ",") {
-		if item != "" {
-			items = append(items, item)
-		}
-	}
-	return items
 }

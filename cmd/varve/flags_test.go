@@ -181,7 +181,7 @@ func TestRetentionRules(t *testing.T) {
 	} {
 		f, err := parseServe(t, c.file, c.flags...)
 		require.NoError(t, err)
-		require.Equal(t, want, f.limits.retention("a").Strings())
+		require.Equal(t, want, f.limits.Retention("a").Strings())
 	}
 	_, err := parseServe(t, "web: {listen-address: ':1'}\nretention: ['{} raw 7d', '{} raw 8x']")
 	require.ErrorContains(t, err, `varve.yaml:2: --retention: rule 2, {} raw 8x: at " raw 8x": invalid period "8x"`)

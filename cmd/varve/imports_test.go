@@ -23,6 +23,7 @@ var layerings = []string{
 		"blocks/downsample > blocks/encoding",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/rangefn querier/split > querier/steps > querier/plan querier/stream > querier/internal",
+	"cmd/varve > cmd/varve/client > cmd/varve/cli",
 	"cluster > cluster/state > cluster/gossip cluster/registry",
 	"pkg > pkg/series",
 }
@@ -109,6 +110,7 @@ func TestImportRulesRejectViolations(t *testing.T) {
 		{"querier/api", module + "ingester"},
 		{"distributor", module + "cluster/gossip"},
 		{"cmd/varve", module + "benchmarks/fleet"},
+		{"cmd/varve/cli", module + "cmd/varve/client"},
 		{"benchmarks", module + "querier"},
 		{"blocks/catalog", module + "blocks/scan"},
 		{"blocks/store", module + "blocks/importer"},

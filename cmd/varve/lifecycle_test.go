@@ -31,6 +31,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -317,7 +318,7 @@ func (s *simulation) importBlock() {
 	}
 	var out strings.Builder
 	args := append([]string{"import", b.dir, "--tenant=" + modelTenant, "--label=team=" + team}, s.flags()...)
-	err := run(env{s.t.Context(), &out, io.Discard, s.readClock}, args)
+	err := run(cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}, args)
 	s.logf("import %s: %q, error %v", describe(b.samples), out.String(), err)
 	if err != nil {
 		require.True(s.t, s.mayLackRaw(b.samples[0]), "rejected an import into a day with all its raw samples")

@@ -1,6 +1,7 @@
 // Command varve is a long-term metrics store for GPU fleets.
 //
-// This package holds the command tree, the flags and the wiring of components. It contains no storage or cluster logic.
+// This package holds the command tree, the server's flags and the wiring of its components. It contains no storage or
+// cluster logic. Package client implements the other commands.
 package main
 
 import (
@@ -15,24 +16,16 @@ import (
 	"time"
 
 	"github.com/alecthomas/kong"
-	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/cmd/varve/client"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
-// cli is the command tree. Each command is a struct of flags with a Run method.
-type cli struct {
-	Serve    serveCmd    `cmd:"" default:"withargs" help:"Run the server (default)."`
-	Query    queryCmd    `cmd:"" help:"Run a PromQL query on a server, or show its plan."`
-	Capacity capacityCmd `cmd:"" help:"Report on the use, waste, cost, failures and future of a GPU fleet."`
-	Import   importCmd   `cmd:"" help:"Import TSDB blocks from Prometheus, Thanos, Mimir or Cortex."`
-	Export   exportCmd   `cmd:"" help:"Export samples as TSDB blocks, OpenMetrics text, or a Parquet or CSV table."`
-	Bucket   bucketCmd   `cmd:"" help:"Examine the bucket."`
-	Rules    rulesCmd    `cmd:"" help:"Check rules, and evaluate them over the past."`
-	GPU      gpuCmd      `cmd:"" name:"gpu" help:"Examine and manage the GPU model."`
-	Token    struct {
-		Create tokenCreateCmd `cmd:"" help:"Create a token and add it to a credentials file."`
-	} `cmd:"" help:"Manage access tokens."`
+// commands is the command tree. Each command is a struct of flags with a Run method.
+type commands struct {
+	Serve serveCmd `cmd:"" default:"withargs" help:"Run the server (default)."`
+	client.Commands
 	Config struct {
 		Check configCheckCmd `cmd:"" help:"Validate a configuration file."`
 	} `cmd:"" help:"Work with configuration files."`
@@ -47,27 +40,21 @@ const description = `Varve is a long-term metrics store for GPU fleets.
 Without arguments, it runs a complete store on 127.0.0.1:9433 and keeps its data in ./data. Run "varve serve --help"
 for the server's flags.`
 
-// env holds the context, output streams and clock that are passed to a command's Run method.
-type env struct {
-	ctx            context.Context
-	stdout, stderr io.Writer
-	now            func() time.Time
-}
-
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	if err := run(env{ctx, os.Stdout, os.Stderr, time.Now}, os.Args[1:]); err != nil {
+	env := cli.Env{Ctx: ctx, Stdout: os.Stdout, Stderr: os.Stderr, Now: time.Now}
+	if err := run(env, os.Args[1:]); err != nil {
 		fmt.Fprintln(os.Stderr, "varve:", err)
 		os.Exit(1)
 	}
 }
 
-func run(e env, args []string) error {
-	if done, err := completeCommandLine(e.stdout); done || err != nil {
+func run(e cli.Env, args []string) error {
+	if done, err := completeCommandLine(e.Stdout); done || err != nil {
 		return err
 	}
-	_, parsed, err := parse(args, e.stdout, e.stderr)
+	_, parsed, err := parse(args, e.Stdout, e.Stderr)
 	if err == nil {
 		err = parsed.Run(e)
 	}
@@ -81,8 +68,8 @@ func run(e env, args []string) error {
 var errExit = errors.New("exit requested")
 
 // parse parses a command line together with the configuration file that it names, and validates the server's flags.
-func parse(args []string, stdout, stderr io.Writer) (*cli, *kong.Context, error) {
-	var c cli
+func parse(args []string, stdout, stderr io.Writer) (*commands, *kong.Context, error) {
+	var c commands
 	exited := false
 	options := []kong.Option{kong.Writers(stdout, stderr), kong.Exit(func(int) { exited = true })}
 	file, err := readConfigFile(configFileArg(args))
@@ -99,7 +86,7 @@ func parse(args []string, stdout, stderr io.Writer) (*cli, *kong.Context, error)
 	return &c, parsed, file.annotate(err)
 }
 
-func newParser(c *cli, options ...kong.Option) *kong.Kong {
+func newParser(c *commands, options ...kong.Option) *kong.Kong {
 	return kong.Must(c, append(options,
 		kong.Name("varve"),
 		kong.Description(description),
@@ -123,19 +110,7 @@ func decodeDuration(ctx *kong.DecodeContext, target reflect.Value) error {
 	if err := ctx.Scan.PopValueInto("duration", &text); err != nil {
 		return err
 	}
-	d, err := parseDuration(text)
+	d, err := cli.ParseDuration(text)
 	target.SetInt(int64(d))
 	return err
-}
-
-// parseDuration accepts durations in Go's format and in Prometheus', which adds days, weeks and years.
-func parseDuration(text string) (time.Duration, error) {
-	if d, err := time.ParseDuration(text); err == nil {
-		return d, nil
-	}
-	d, err := model.ParseDuration(text)
-	if err != nil {
-		return 0, fmt.Errorf("invalid duration %q: expected a value such as 90s, 2h or 1d", text)
-	}
-	return time.Duration(d), nil
 }

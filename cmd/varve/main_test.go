@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cmd/varve/cli"
 )
 
 func TestMain(m *testing.M) {
@@ -39,7 +41,7 @@ func scaled(short, long int) int {
 func execute(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	var out bytes.Buffer
-	err := run(env{t.Context(), &out, io.Discard, time.Now}, args)
+	err := run(cli.Env{Ctx: t.Context(), Stdout: &out, Stderr: io.Discard, Now: time.Now}, args)
 	return out.String(), err
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
@@ -68,7 +69,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	if f.GPU.Model {
 		model := gpu.DefaultConfig()
 		model.Defaults, model.Expiry = c.Defaults, f.GPU.Expiry
-		model.TeamLabels, model.RackLabels = splitList(f.GPU.TeamLabels...), splitList(f.GPU.RackLabels...)
+		model.TeamLabels, model.RackLabels = cli.SplitList(f.GPU.TeamLabels...), cli.SplitList(f.GPU.RackLabels...)
 		model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
 		model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
 		c.GPU = &model
@@ -85,7 +86,7 @@ func withCustom(configured, defaults []string) []string {
 func (s *server) initRuler() (err error) {
 	options := ruler.Options{
 		Bucket: s.bucket, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
-		ReplicaLabels: s.flags.replicaLabels, Limits: s.limits, Memory: memoryUsage,
+		ReplicaLabels: s.flags.ReplicaLabelsOf, Limits: s.limits, Memory: memoryUsage,
 		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now,
 	}
 	if s.distributor != nil {

@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/distributor/replicate"
@@ -48,22 +49,22 @@ Examples:
 	varve serve --target=ingester --cluster.join=gossip:9435 --cluster.secret-file=secret --objstore.config-file=s3.yaml`
 }
 
-func (f *serveCmd) Run(e env) error {
+func (f *serveCmd) Run(e cli.Env) error {
 	debug.SetMemoryLimit(int64(f.MemoryLimit))
 	hangup := make(chan os.Signal, 1)
 	signal.Notify(hangup, syscall.SIGHUP) // Never stopped: SIGHUP must not kill the process during shutdown either.
-	s, err := newServer(e.ctx, f, f.logger(e.stderr))
+	s, err := newServer(e.Ctx, f, f.logger(e.Stderr))
 	if err != nil {
 		return err
 	}
 	if f.roles.Has(gossip.Ruler) {
-		if err := s.trackCrashes(e.ctx); err != nil {
+		if err := s.trackCrashes(e.Ctx); err != nil {
 			s.log.Warn("failed to track crashes, a rule group that causes one may run again", "err", err)
 		}
 	}
-	go tuneGC(e.ctx, s.queries)
-	go s.reloader.run(e.ctx, hangup)
-	return s.run(e.ctx)
+	go tuneGC(e.Ctx, s.queries)
+	go s.reloader.run(e.Ctx, hangup)
+	return s.run(e.Ctx)
 }
 
 // server holds the components of one process. The components of roles that the process does not run are nil.
@@ -77,7 +78,7 @@ type server struct {
 	queries  *budget.Pool
 	reloader *reloader
 
-	currentLimits atomic.Pointer[tenantLimits]
+	currentLimits atomic.Pointer[cli.TenantLimits]
 
 	bucket      *bucket.Client
 	probe       *bucketProbe
@@ -121,7 +122,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 			s.listener.Close()
 		}
 	}()
-	if s.bucket, err = f.openBucket(ctx); err != nil {
+	if s.bucket, err = f.OpenBucket(ctx); err != nil {
 		return nil, err
 	}
 	s.probe = newBucketProbe(s.bucket, f.roles, f.StoragePath, log)
@@ -151,42 +152,13 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	return s, nil
 }
 
-func (f *storageFlags) openBucket(ctx context.Context) (*bucket.Client, error) {
-	if f.ObjstoreConfigFile == "" {
-		return bucket.OpenDir(filepath.Join(f.StoragePath, "bucket"))
-	}
-	config, err := os.ReadFile(f.ObjstoreConfigFile)
-	if err != nil {
-		return nil, fmt.Errorf("read --objstore.config-file: %w", withoutPath(err))
-	}
-	bkt, err := bucket.Open(ctx, config)
-	if err == nil {
-		err = os.MkdirAll(f.StoragePath, 0o777)
-	}
-	if err == nil {
-		err = bkt.CheckIdentity(filepath.Join(f.StoragePath, "bucket-id"))
-	}
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
-	}
-	return bkt, nil
-}
-
-// withoutPath removes the path from an error of package os. A user may have passed a file's secret content instead.
-func withoutPath(err error) error {
-	if pathErr, ok := errors.AsType[*os.PathError](err); ok {
-		return pathErr.Err
-	}
-	return err
-}
-
 func (s *server) initIngester() (err error) {
 	options := ingester.Options{
 		Bucket:        s.bucket.Bucket,
 		Logger:        s.log.With("component", "ingester"),
 		Registerer:    s.registry,
 		Now:           s.flags.now,
-		ReplicaLabels: s.flags.replicaLabels,
+		ReplicaLabels: s.flags.ReplicaLabelsOf,
 		Retention:     s.retention,
 		Queries:       s.queries,
 		Shutdown:      func() { s.shutdown() },
@@ -362,7 +334,7 @@ func (s *server) initCompactor() (err error) {
 	options := compactor.Options{
 		Bucket:        s.bucket,
 		Retention:     s.retention,
-		ReplicaLabels: s.flags.replicaLabels,
+		ReplicaLabels: s.flags.ReplicaLabelsOf,
 		Logger:        s.log.With("component", "compactor"),
 		Registerer:    s.registry,
 		Now:           s.flags.now,

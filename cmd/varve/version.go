@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/querier/api"
 )
 
@@ -16,8 +17,8 @@ var version = ""
 
 type versionCmd struct{}
 
-func (versionCmd) Run(e env) error {
-	_, err := fmt.Fprintln(e.stdout, versionText())
+func (versionCmd) Run(e cli.Env) error {
+	_, err := fmt.Fprintln(e.Stdout, versionText())
 	return err
 }
 

@@ -1,4 +1,4 @@
-package main
+package client
 
 import (
 	"cmp"
@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/remotewrite"
@@ -42,8 +43,8 @@ func (*gpuDoctorCmd) Help() string {
 model is not recorded. Findings do not affect the exit status.`
 }
 
-func (c *gpuDoctorCmd) Run(e env) error {
-	at, err := parseTime(c.Time, e.now(), e.now().Truncate(time.Second).UnixMilli())
+func (c *gpuDoctorCmd) Run(e cli.Env) error {
+	at, err := parseTime(c.Time, e.Now(), e.Now().Truncate(time.Second).UnixMilli())
 	if err != nil {
 		return fmt.Errorf("--time: %w", err)
 	}
@@ -51,14 +52,14 @@ func (c *gpuDoctorCmd) Run(e env) error {
 	if err != nil {
 		return err
 	}
-	d, err := m.Diagnose(e.ctx, c.evaluate, time.UnixMilli(at))
+	d, err := m.Diagnose(e.Ctx, c.evaluate, time.UnixMilli(at))
 	if err != nil {
 		return err
 	}
 	if c.JSON {
-		return json.NewEncoder(e.stdout).Encode(d)
+		return json.NewEncoder(e.Stdout).Encode(d)
 	}
-	return printDiagnosis(e.stdout, d)
+	return printDiagnosis(e.Stdout, d)
 }
 
 func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
@@ -133,14 +134,18 @@ Examples:
 	varve gpu retire GPU-22dbdd79-f55a-92a8-aa39-322198e72ed6`
 }
 
-func (c *gpuRetireCmd) Run(e env) error { return c.act(e, gpu.ActionRetire, "missing", "is missing") }
+func (c *gpuRetireCmd) Run(e cli.Env) error {
+	return c.act(e, gpu.ActionRetire, "missing", "is missing")
+}
 
 type gpuClearCmd struct{ gpuActionFlags }
 
-func (c *gpuClearCmd) Run(e env) error { return c.act(e, gpu.ActionClear, "xid", "has an XID fault") }
+func (c *gpuClearCmd) Run(e cli.Env) error {
+	return c.act(e, gpu.ActionClear, "xid", "has an XID fault")
+}
 
 // act records an action for the selected GPUs that have a fault with the given reason.
-func (c *gpuActionFlags) act(e env, action, reason, condition string) error {
+func (c *gpuActionFlags) act(e cli.Env, action, reason, condition string) error {
 	matchers := []string{fmt.Sprintf("reason=%q", reason)}
 	for name, value := range map[string]string{"node": c.Node, "rack": c.Rack, "cluster": c.Cluster} {
 		if value != "" {
@@ -151,11 +156,11 @@ func (c *gpuActionFlags) act(e env, action, reason, condition string) error {
 		return errors.New("expected UUIDs, --node, --rack or --cluster")
 	}
 	// The model is not recorded while no GPU reports, so read its last step.
-	last, err := c.vector(e.ctx, "max(last_over_time(varve:gpu_model_timestamp_seconds[7d]) <= time())", nil)
+	last, err := c.vector(e.Ctx, "max(last_over_time(varve:gpu_model_timestamp_seconds[7d]) <= time())", nil)
 	if err != nil || len(last) == 0 {
 		return cmp.Or(err, errors.New("the tenant has no GPU model; see varve gpu doctor"))
 	}
-	faults, err := c.vector(e.ctx, "varve:gpu_fault_timestamp_seconds{"+strings.Join(matchers, ",")+"}",
+	faults, err := c.vector(e.Ctx, "varve:gpu_fault_timestamp_seconds{"+strings.Join(matchers, ",")+"}",
 		url.Values{"time": {last[0].Value.String()}})
 	if err != nil {
 		return err
@@ -163,10 +168,10 @@ func (c *gpuActionFlags) act(e env, action, reason, condition string) error {
 	if faults, err = c.selectUUIDs(faults); err != nil || len(faults) == 0 {
 		return fmt.Errorf("%w %s", cmp.Or(err, errors.New("no selected GPU")), condition)
 	}
-	encoder, now := remotewrite.NewEncoder(remotewrite.Protocol1), e.now().UnixMilli()
+	encoder, now := remotewrite.NewEncoder(remotewrite.Protocol1), e.Now().UnixMilli()
 	for _, s := range faults {
 		m := s.Metric
-		fmt.Fprintf(e.stdout, "%s: node %s, GPU %s, %s\n", action, m["node"], m["gpu"], m["uuid"])
+		fmt.Fprintf(e.Stdout, "%s: node %s, GPU %s, %s\n", action, m["node"], m["gpu"], m["uuid"])
 		encoder.Series(series.AppendLabels(nil, labels.FromStrings(model.MetricNameLabel, gpu.ActionMetric,
 			"action", action, "cluster", string(m["cluster"]), "node", string(m["node"]), "uuid", string(m["uuid"]))))
 		encoder.Sample(0, now, float64(now)/1000)
@@ -177,11 +182,11 @@ func (c *gpuActionFlags) act(e env, action, reason, condition string) error {
 	writer, header := c.serverFlags, http.Header{}
 	writer.URL = cmp.Or(c.WriteURL, c.URL)
 	remotewrite.SetRequestHeaders(header, remotewrite.Protocol1)
-	body, err := writer.call(e.ctx, "write", nil, header, encoder.Snappy())
+	body, err := writer.call(e.Ctx, "write", nil, header, encoder.Snappy())
 	if err != nil {
 		return err
 	}
-	fmt.Fprintln(e.stdout, "The model applies this within two evaluations.")
+	fmt.Fprintln(e.Stdout, "The model applies this within two evaluations.")
 	return body.Close()
 }
 
@@ -209,7 +214,7 @@ through the API. To add a vendor or an alert, use a new group whose name starts 
 such groups need the admin scope.`
 }
 
-func (c *gpuRulesCmd) Run(e env) error {
+func (c *gpuRulesCmd) Run(e cli.Env) error {
 	names, _ := fs.Glob(gpu.Files(), "*")
 	content := []byte(strings.Join(names, "\n") + "\n")
 	if c.File != "" {
@@ -218,6 +223,6 @@ func (c *gpuRulesCmd) Run(e env) error {
 			return fmt.Errorf("no built-in file %q: expected one of %s", c.File, strings.Join(names, ", "))
 		}
 	}
-	_, err := e.stdout.Write(content)
+	_, err := e.Stdout.Write(content)
 	return err
 }

@@ -1,4 +1,4 @@
-package main
+package client
 
 import (
 	"fmt"
@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rangecache"
@@ -28,9 +29,9 @@ type bucketCmd struct {
 	RetentionPreview bucketRetentionCmd  `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
-	dedupFlags
-	retentionFlags
-	storageFlags
+	cli.DedupFlags
+	cli.RetentionFlags
+	cli.StorageFlags
 }
 
 func (*bucketCmd) Help() string {
@@ -46,7 +47,7 @@ Examples:
 
 // bucketEnv holds the open bucket and the other state that the bucket subcommands share.
 type bucketEnv struct {
-	env
+	cli.Env
 	flags    *bucketCmd
 	bucket   *bucket.Client
 	reader   *scan.Reader
@@ -54,12 +55,12 @@ type bucketEnv struct {
 }
 
 // run opens the bucket and calls f.
-func (c *bucketCmd) run(e env, f func(*bucketEnv) error) error {
-	// openBucket would create the directory, and a mistyped path would then verify successfully.
+func (c *bucketCmd) run(e cli.Env, f func(*bucketEnv) error) error {
+	// OpenBucket would create the directory, and a mistyped path would then verify successfully.
 	if _, err := os.Stat(filepath.Join(c.StoragePath, "bucket")); err != nil && c.ObjstoreConfigFile == "" {
 		return fmt.Errorf("no bucket found in --storage.path: %w", err)
 	}
-	bkt, err := c.openBucket(e.ctx)
+	bkt, err := c.OpenBucket(e.Ctx)
 	if err != nil {
 		return err
 	}
@@ -68,7 +69,7 @@ func (c *bucketCmd) run(e env, f func(*bucketEnv) error) error {
 		return err
 	}
 	defer objects.Close()
-	progress := cliutil.NewProgress(e.stderr, time.Now)
+	progress := cliutil.NewProgress(e.Stderr, time.Now)
 	defer progress.End()
 	return f(&bucketEnv{e, c, bkt, scan.NewReader(objects, 64<<20, nil), progress})
 }
@@ -78,7 +79,7 @@ func (e *bucketEnv) load(name string) (*inventory.Inventory, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	inv, err := inventory.Load(e.ctx, e.bucket, name, nil)
+	inv, err := inventory.Load(e.Ctx, e.bucket, name, nil)
 	if err == nil && len(inv.Manifests) == 0 {
 		err = series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
 	}
@@ -90,7 +91,7 @@ func (e *bucketEnv) tenants(name string) ([]string, error) {
 	if name != "" {
 		return []string{name}, nil
 	}
-	return catalog.Tenants(e.ctx, e.bucket)
+	return catalog.Tenants(e.Ctx, e.bucket)
 }
 
 func (e *bucketEnv) showProgress(done, total int, unit string) {
@@ -99,18 +100,18 @@ func (e *bucketEnv) showProgress(done, total int, unit string) {
 
 func printRows[R cliutil.Row](e *bucketEnv, rows []R) error {
 	e.progress.End()
-	return cliutil.List(e.stdout, e.flags.JSON, rows)
+	return cliutil.List(e.Stdout, e.flags.JSON, rows)
 }
 
 type bucketLsCmd struct {
 	Tenant string `placeholder:"NAME" help:"List the blocks of this tenant."`
 }
 
-func (c *bucketLsCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.list) }
+func (c *bucketLsCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.list) }
 
 func (c *bucketLsCmd) list(e *bucketEnv) error {
 	if c.Tenant == "" {
-		rows, err := inventory.Summaries(e.ctx, e.bucket, e.progress)
+		rows, err := inventory.Summaries(e.Ctx, e.bucket, e.progress)
 		if err != nil {
 			return err
 		}
@@ -120,7 +121,7 @@ func (c *bucketLsCmd) list(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
-	return printRows(e, inv.Blocks(e.flags.replicaLabels(c.Tenant)))
+	return printRows(e, inv.Blocks(e.flags.ReplicaLabelsOf(c.Tenant)))
 }
 
 type bucketInspectCmd struct {
@@ -131,7 +132,7 @@ type bucketInspectCmd struct {
 	Top        int    `default:"30" help:"Number of metrics to show, largest first. 0 for all."`
 }
 
-func (c *bucketInspectCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.inspect) }
+func (c *bucketInspectCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.inspect) }
 
 func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	inv, err := e.load(c.Tenant)
@@ -145,7 +146,7 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	var rows []inventory.Usage
 	for i, period := range periods {
 		e.showProgress(i, len(periods), "days")
-		usage, err := inv.Usage(e.ctx, e.reader, c.Resolution, period, c.Metric)
+		usage, err := inv.Usage(e.Ctx, e.reader, c.Resolution, period, c.Metric)
 		if err != nil {
 			return err
 		}
@@ -156,7 +157,7 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	}
 	if len(rows) == 0 {
 		e.progress.End()
-		fmt.Fprintf(e.stderr, "no matching data at resolution %s; run \"varve bucket ls\" to list blocks\n", c.Resolution)
+		fmt.Fprintf(e.Stderr, "no matching data at resolution %s; run \"varve bucket ls\" to list blocks\n", c.Resolution)
 	}
 	if c.Resolution == inventory.Raw {
 		return printRows(e, rows)
@@ -186,7 +187,7 @@ type bucketVerifyCmd struct {
 	Tenant string `placeholder:"NAME" help:"Verify only this tenant."`
 }
 
-func (c *bucketVerifyCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.verify) }
+func (c *bucketVerifyCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.verify) }
 
 func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 	if c.Tenant != "" {
@@ -198,17 +199,17 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
-	verifier := inventory.Verifier{Bucket: e.bucket, ReplicaLabels: e.flags.replicaLabels, Progress: e.progress}
+	verifier := inventory.Verifier{Bucket: e.bucket, ReplicaLabels: e.flags.ReplicaLabelsOf, Progress: e.progress}
 	var rows []inventory.Corruption
 	for _, name := range tenants {
-		corrupt, err := verifier.Verify(e.ctx, name)
+		corrupt, err := verifier.Verify(e.Ctx, name)
 		if err != nil {
 			return fmt.Errorf("verify tenant %s: %w", name, err)
 		}
 		rows = append(rows, corrupt...)
 	}
 	e.progress.End()
-	fmt.Fprintf(e.stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
+	fmt.Fprintf(e.Stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
 	if len(rows) > 0 || e.flags.JSON {
 		err = printRows(e, rows)
 	}
@@ -222,13 +223,13 @@ type bucketTombstonesCmd struct {
 	Tenant string `required:"" placeholder:"NAME" help:"Tenant whose tombstones to list."`
 }
 
-func (c *bucketTombstonesCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.list) }
+func (c *bucketTombstonesCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.list) }
 
 func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
 	if err := tenant.Validate(c.Tenant); err != nil {
 		return err
 	}
-	tombstones, err := catalog.ListAllTombstones(e.ctx, e.bucket, c.Tenant)
+	tombstones, err := catalog.ListAllTombstones(e.Ctx, e.bucket, c.Tenant)
 	if err != nil {
 		return err
 	}
@@ -239,7 +240,7 @@ func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
 	rows := make([]inventory.Tombstone, len(tombstones))
 	for i, t := range tombstones {
 		e.showProgress(i, len(tombstones), "tombstones")
-		if rows[i], err = inv.Tombstone(e.ctx, e.reader, t, e.flags.replicaLabels(c.Tenant), e.now()); err != nil {
+		if rows[i], err = inv.Tombstone(e.Ctx, e.reader, t, e.flags.ReplicaLabelsOf(c.Tenant), e.Now()); err != nil {
 			return err
 		}
 	}
@@ -250,10 +251,10 @@ type bucketRetentionCmd struct {
 	Tenant string `placeholder:"NAME" help:"Show only this tenant."`
 }
 
-func (c *bucketRetentionCmd) Run(e env, parent *bucketCmd) error { return parent.run(e, c.preview) }
+func (c *bucketRetentionCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.preview) }
 
 func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
-	configured, err := e.flags.retentionLimits(&e.flags.dedupFlags)
+	configured, err := e.flags.RetentionLimits(&e.flags.DedupFlags)
 	if err != nil {
 		return err
 	}
@@ -264,7 +265,7 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 	rows, numRules := []inventory.Expiry{}, 0
 	for i, name := range tenants {
 		e.showProgress(i, len(tenants), "tenants")
-		tenantRules := configured.retention(name)
+		tenantRules := configured.Retention(name)
 		if len(e.flags.Retention) == 0 && e.flags.LimitsFile == "" {
 			if tenantRules, err = e.recordedRules(name); err != nil {
 				return err
@@ -280,12 +281,12 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 	e.progress.End()
 	for _, name := range slices.Sorted(maps.Keys(configured.Tenants)) {
 		if c.Tenant == "" && !slices.Contains(tenants, name) {
-			fmt.Fprintf(e.stderr, "warning: the limits file refers to tenant %s, which has no blocks\n", name)
+			fmt.Fprintf(e.Stderr, "warning: the limits file refers to tenant %s, which has no blocks\n", name)
 		}
 	}
-	fmt.Fprintln(e.stderr, "preview only: nothing was deleted")
+	fmt.Fprintln(e.Stderr, "preview only: nothing was deleted")
 	if len(rows) == 0 && !e.flags.JSON {
-		_, err := fmt.Fprintf(e.stdout, "no data has expired under %s\n", cliutil.Plural(numRules, "rule"))
+		_, err := fmt.Fprintf(e.Stdout, "no data has expired under %s\n", cliutil.Plural(numRules, "rule"))
 		return err
 	}
 	return printRows(e, rows)
@@ -296,13 +297,13 @@ func (e *bucketEnv) recordedRules(name string) (retention.Rules, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	rules, err := retention.Recorded(e.ctx, e.bucket, name)
+	rules, err := retention.Recorded(e.Ctx, e.bucket, name)
 	if err != nil {
 		return nil, fmt.Errorf("read recorded retention rules of tenant %s: %w", name, err)
 	}
 	if len(rules) > 0 {
 		e.progress.End()
-		fmt.Fprintf(e.stderr, "tenant %s: using the rules recorded in the bucket: %s\n",
+		fmt.Fprintf(e.Stderr, "tenant %s: using the rules recorded in the bucket: %s\n",
 			name, strings.Join(rules.Strings(), "; "))
 	}
 	return rules, nil
@@ -317,22 +318,22 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 	if err != nil {
 		return nil, err
 	}
-	for _, u := range rules.Unevaluable(inv.LiveBlocks(e.flags.replicaLabels(name))) {
+	for _, u := range rules.Unevaluable(inv.LiveBlocks(e.flags.ReplicaLabelsOf(name))) {
 		e.progress.End()
-		fmt.Fprintf(e.stderr, "warning: tenant %s: %s; series that it might match do not expire there\n", name, u)
+		fmt.Fprintf(e.Stderr, "warning: tenant %s: %s; series that it might match do not expire there\n", name, u)
 	}
-	now := e.now()
-	since, recorded, err := retention.ActiveSince(e.ctx, e.bucket, name, rules)
+	now := e.Now()
+	since, recorded, err := retention.ActiveSince(e.Ctx, e.bucket, name, rules)
 	if err != nil {
 		return nil, err
 	}
 	if !recorded {
 		since = now
 	}
-	rows, keptDays, err := inv.Expired(e.ctx, e.reader, rules, e.flags.replicaLabels(name), since, now)
+	rows, keptDays, err := inv.Expired(e.Ctx, e.reader, rules, e.flags.ReplicaLabelsOf(name), since, now)
 	if keptDays > 0 {
 		e.progress.End()
-		fmt.Fprintf(e.stderr, "tenant %s: raw samples of %s stay past their period in place of larger aggregates; "+
+		fmt.Fprintf(e.Stderr, "tenant %s: raw samples of %s stay past their period in place of larger aggregates; "+
 			"see --compactor.downsample-all\n", name, cliutil.Plural(keptDays, "day"))
 	}
 	return rows, err

@@ -1,4 +1,4 @@
-package main
+package client
 
 import (
 	"encoding/json"
@@ -7,27 +7,9 @@ import (
 	"net/url"
 	"strconv"
 
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
 )
-
-// capacityFlags are the server's defaults for capacity reports.
-type capacityFlags struct {
-	Capacity struct {
-		Timezone    string   `default:"UTC" placeholder:"ZONE" help:"Time zone of the days and months in capacity reports, such as Europe/Berlin."`
-		Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name contains MODEL, or else for all others. Repeat the flag for several models. Without it, reports show no costs."`
-		EnergyPrice float64  `placeholder:"PRICE" help:"Price of a kWh."`
-		Currency    string   `default:"USD" placeholder:"NAME" help:"Currency of the prices."`
-	} `embed:"" prefix:"capacity." group:"Rules"`
-}
-
-func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
-	c := f.Capacity
-	s := capacity.Settings{Timezone: c.Timezone, Prices: c.Price, EnergyPrice: c.EnergyPrice, Currency: c.Currency}
-	if _, err := capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now()); err != nil {
-		return s, fmt.Errorf("invalid --capacity flag: %w", err)
-	}
-	return s, nil
-}
 
 type capacityCmd struct {
 	Range       string   `xor:"start,end" placeholder:"NAME" help:"Calendar range: this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday."`
@@ -57,7 +39,7 @@ func (*capacityCmd) Help() string {
 	varve capacity --start=2026-01-01 --table=teams > teams.csv`
 }
 
-func (c *capacityCmd) Run(e env) error {
+func (c *capacityCmd) Run(e cli.Env) error {
 	format := "text"
 	for name, chosen := range map[string]bool{"json": c.JSON || c.Table != "", "csv": c.CSV, "html": c.HTML} {
 		if chosen {
@@ -69,13 +51,13 @@ func (c *capacityCmd) Run(e env) error {
 		"cluster": {c.Cluster}, "price": c.Price, "energy_price": {c.EnergyPrice}, "currency": {c.Currency},
 		"format": {format}, "promql": {strconv.FormatBool(c.PromQL)},
 	}
-	body, err := c.call(e.ctx, "capacity", params, nil, nil)
+	body, err := c.call(e.Ctx, "capacity", params, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer body.Close()
 	if c.Table == "" {
-		_, err = io.Copy(e.stdout, body)
+		_, err = io.Copy(e.Stdout, body)
 		return err
 	}
 	// One table has no room for the report's notes, so they go to standard error.
@@ -84,7 +66,7 @@ func (c *capacityCmd) Run(e env) error {
 		return fmt.Errorf("read the report: %w", err)
 	}
 	for _, note := range response.Data.Caveats() {
-		fmt.Fprintln(e.stderr, note)
+		fmt.Fprintln(e.Stderr, note)
 	}
-	return response.Data.WriteCSV(e.stdout, c.Table)
+	return response.Data.WriteCSV(e.Stdout, c.Table)
 }

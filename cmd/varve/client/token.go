@@ -1,4 +1,4 @@
-package main
+package client
 
 import (
 	"errors"
@@ -9,6 +9,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/auth"
 )
 
@@ -31,7 +32,7 @@ Examples:
 	varve token create --file=credentials.yaml --name=ops --tenant='*' --scope=read,admin --expires-in=30d`
 }
 
-func (c *tokenCreateCmd) Run(e env) error {
+func (c *tokenCreateCmd) Run(e cli.Env) error {
 	credential := auth.Credential{Name: c.Name, Tenants: c.Tenant, Scopes: c.Scope}
 	if c.Matchers != nil {
 		if credential.Matchers = *c.Matchers; *c.Matchers == "" { // Probably an unset shell variable.
@@ -41,7 +42,7 @@ func (c *tokenCreateCmd) Run(e env) error {
 	if c.ExpiresIn < 0 {
 		return errors.New("--expires-in is negative")
 	} else if c.ExpiresIn > 0 {
-		credential.Expires = e.now().Add(c.ExpiresIn).UTC().Truncate(time.Second)
+		credential.Expires = e.Now().Add(c.ExpiresIn).UTC().Truncate(time.Second)
 	}
 	if err := credential.Validate(); err != nil {
 		return err
@@ -51,7 +52,7 @@ func (c *tokenCreateCmd) Run(e env) error {
 	if err := appendCredential(c.File, credential); err != nil {
 		return fmt.Errorf("add credential to %s: %w", c.File, err)
 	}
-	_, err := fmt.Fprintln(e.stdout, token)
+	_, err := fmt.Fprintln(e.Stdout, token)
 	return err
 }
 

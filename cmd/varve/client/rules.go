@@ -1,4 +1,4 @@
-package main
+package client
 
 import (
 	"bytes"
@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
@@ -30,7 +31,7 @@ type rulesCheckCmd struct {
 	Files []string `arg:"" name:"file" type:"existingfile" help:"Prometheus rule files."`
 }
 
-func (c *rulesCheckCmd) Run(e env) (errs error) {
+func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
 	for _, file := range c.Files {
 		var groups []*rules.Group
 		content, err := os.ReadFile(file)
@@ -42,7 +43,7 @@ func (c *rulesCheckCmd) Run(e env) (errs error) {
 			for _, g := range groups {
 				n += len(g.Rules)
 			}
-			fmt.Fprintf(e.stdout, "%s is valid: %s\n", file, cliutil.Plural(n, "rule"))
+			fmt.Fprintf(e.Stdout, "%s is valid: %s\n", file, cliutil.Plural(n, "rule"))
 		}
 	}
 	return errs
@@ -60,17 +61,17 @@ type replayFlags struct {
 
 // replay sends the file to an endpoint and passes the events of the response to handle.
 func (c *replayFlags) replay(
-	e env, endpoint string, params url.Values, handle func(ruler.Event),
+	e cli.Env, endpoint string, params url.Values, handle func(ruler.Event),
 ) (start, end time.Time, err error) {
-	from, err := parseTime(c.Start, e.now(), 0)
+	from, err := parseTime(c.Start, e.Now(), 0)
 	if err != nil {
 		return start, end, fmt.Errorf("--start: %w", err)
 	}
-	to, err := parseTime(c.End, e.now(), e.now().UnixMilli())
+	to, err := parseTime(c.End, e.Now(), e.Now().UnixMilli())
 	if err != nil {
 		return start, end, fmt.Errorf("--end: %w", err)
 	}
-	start, end = time.UnixMilli(from).UTC(), time.UnixMilli(min(to, e.now().UnixMilli())).UTC()
+	start, end = time.UnixMilli(from).UTC(), time.UnixMilli(min(to, e.Now().UnixMilli())).UTC()
 	var content []byte
 	if c.File != "" {
 		content, err = os.ReadFile(c.File)
@@ -84,7 +85,7 @@ func (c *replayFlags) replay(
 	params.Set("start", formatSeconds(from))
 	params.Set("end", formatSeconds(to))
 	params.Set("gpu", strconv.FormatBool(c.GPU))
-	body, err := c.call(e.ctx, "rules/"+endpoint, params, http.Header{"Content-Type": {"application/yaml"}}, content)
+	body, err := c.call(e.Ctx, "rules/"+endpoint, params, http.Header{"Content-Type": {"application/yaml"}}, content)
 	if err != nil {
 		return start, end, err
 	}
@@ -92,8 +93,8 @@ func (c *replayFlags) replay(
 	return start, end, readEvents(e, body, handle)
 }
 
-func readEvents(e env, body io.Reader, handle func(ruler.Event)) error {
-	progress := cliutil.NewProgress(e.stderr, e.now)
+func readEvents(e cli.Env, body io.Reader, handle func(ruler.Event)) error {
+	progress := cliutil.NewProgress(e.Stderr, e.Now)
 	defer progress.End()
 	for decoder := json.NewDecoder(body); ; {
 		var event ruler.Event
@@ -132,7 +133,7 @@ Examples:
 	varve rules backtest --start=2026-01-01 --gpu --incidents=incidents.csv`
 }
 
-func (c *rulesBacktestCmd) Run(e env) error {
+func (c *rulesBacktestCmd) Run(e cli.Env) error {
 	var incidents []backtest.Incident
 	if c.Incidents != "" {
 		content, err := os.ReadFile(c.Incidents)
@@ -156,9 +157,9 @@ func (c *rulesBacktestCmd) Run(e env) error {
 		report.Score(incidents, c.MaxLead)
 	}
 	if c.JSON {
-		return json.NewEncoder(e.stdout).Encode(report)
+		return json.NewEncoder(e.Stdout).Encode(report)
 	}
-	return report.Print(e.stdout, c.Firings)
+	return report.Print(e.Stdout, c.Firings)
 }
 
 type rulesBackfillCmd struct {
@@ -181,26 +182,26 @@ Examples:
 	varve rules backfill --start=2026-12-01 --end=2026-12-03 --gpu`
 }
 
-func (c *rulesBackfillCmd) Run(e env) error {
+func (c *rulesBackfillCmd) Run(e cli.Env) error {
 	counts := map[ruler.Outcome]int{}
 	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "force": {strconv.FormatBool(c.Force)}}
 	params.Set("allow_removal", strconv.FormatBool(c.AllowRemoval))
 	_, _, err := c.replay(e, "backfill", params, func(event ruler.Event) {
 		if c.DryRun && event.Series != nil {
-			fmt.Fprintf(e.stdout, "The backfill would replace:\n  %s\n", strings.Join(event.Series, "\n  "))
+			fmt.Fprintf(e.Stdout, "The backfill would replace:\n  %s\n", strings.Join(event.Series, "\n  "))
 		}
 		if d := event.Day; d != nil {
 			counts[d.Outcome]++
 			line := fmt.Sprintf("%s  %-9s %9s samples  %s", d.Day.Format(time.DateOnly), d.Outcome, cliutil.Count(d.Samples),
 				d.Reason)
-			fmt.Fprintln(e.stdout, strings.TrimSpace(line))
+			fmt.Fprintln(e.Stdout, strings.TrimSpace(line))
 		}
 	})
 	if err != nil && len(counts) > 0 {
 		return fmt.Errorf("%w; run the same command again to resume", err)
 	}
 	if err == nil && !c.DryRun {
-		fmt.Fprintf(e.stdout, "Days: %d replaced, %d filled, %d unchanged, %d skipped.\n",
+		fmt.Fprintf(e.Stdout, "Days: %d replaced, %d filled, %d unchanged, %d skipped.\n",
 			counts[ruler.Replaced], counts[ruler.Filled], counts[ruler.Unchanged], counts[ruler.Skipped])
 	}
 	return err

@@ -1,4 +1,4 @@
-package main
+package client
 
 import (
 	"bufio"
@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/cmd/varve/cli"
 )
 
 type queryCmd struct {
@@ -56,8 +58,8 @@ type queryResponse struct {
 	}
 }
 
-func (c *queryCmd) Run(e env) error {
-	endpoint, form, err := c.request(e.now())
+func (c *queryCmd) Run(e cli.Env) error {
+	endpoint, form, err := c.request(e.Now())
 	if err != nil {
 		return err
 	}
@@ -71,14 +73,14 @@ func (c *queryCmd) Run(e env) error {
 	}
 	switch {
 	case c.Format == "json":
-		_, err = fmt.Fprintf(e.stdout, "%s\n", body)
+		_, err = fmt.Fprintf(e.Stdout, "%s\n", body)
 	case endpoint == "explain": // A query that fails may still have a plan.
-		_, err = io.WriteString(e.stdout, resp.Data.Text)
+		_, err = io.WriteString(e.Stdout, resp.Data.Text)
 	case resp.Status == "success":
-		err = printResult(e.stdout, resp.Data.ResultType, resp.Data.Result)
+		err = printResult(e.Stdout, resp.Data.ResultType, resp.Data.Result)
 	}
 	for _, annotation := range append(resp.Warnings, resp.Infos...) {
-		fmt.Fprintln(e.stderr, annotation)
+		fmt.Fprintln(e.Stderr, annotation)
 	}
 	if resp.Status != "success" {
 		return fmt.Errorf("query failed (%s): %s", status, resp.Error)
@@ -125,7 +127,7 @@ func (c *queryCmd) setRange(form url.Values, now time.Time) error {
 		if _, err := strconv.ParseFloat(text, 64); err == nil {
 			text += "s"
 		}
-		if interval, err = parseDuration(text); err != nil {
+		if interval, err = cli.ParseDuration(text); err != nil {
 			return fmt.Errorf("--step: %w", err)
 		}
 	}
@@ -155,12 +157,12 @@ func defaultStep(length time.Duration) time.Duration {
 
 func formatSeconds(ms int64) string { return strconv.FormatFloat(float64(ms)/1000, 'f', -1, 64) }
 
-func (c *queryCmd) post(e env, endpoint string, form url.Values) (status string, body []byte, err error) {
+func (c *queryCmd) post(e cli.Env, endpoint string, form url.Values) (status string, body []byte, err error) {
 	header := http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}
 	if c.NoCache {
 		header.Set("Cache-Control", "no-store")
 	}
-	resp, err := c.send(e.ctx, endpoint, nil, header, []byte(form.Encode()))
+	resp, err := c.send(e.Ctx, endpoint, nil, header, []byte(form.Encode()))
 	if err != nil {
 		return "", nil, err
 	}

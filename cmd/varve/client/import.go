@@ -1,10 +1,11 @@
-package main
+package client
 
 import (
 	"path/filepath"
 	"runtime"
 
 	"github.com/varvedb/varve/blocks/importer"
+	"github.com/varvedb/varve/cmd/varve/cli"
 )
 
 type importCmd struct {
@@ -14,10 +15,10 @@ type importCmd struct {
 	Label      map[string]string `mapsep:"none" placeholder:"NAME=VALUE" help:"Label to add to series that lack it. Prometheus does not store its external labels in blocks, so pass them here to make imported series match remote-written ones. Can be repeated."`
 	DryRun     bool              `help:"Print what would be imported without writing anything."`
 
-	outOfRangeFlags
-	dedupFlags
-	retentionFlags
-	storageFlags
+	cli.OutOfRangeFlags
+	cli.DedupFlags
+	cli.RetentionFlags
+	cli.StorageFlags
 }
 
 func (*importCmd) Help() string {
@@ -31,23 +32,23 @@ Examples:
 	varve import --tenant=team-a --from-tenant=team-a mimir-bucket.yaml`
 }
 
-func (c *importCmd) Run(e env) error {
-	tenants, err := c.retentionLimits(&c.dedupFlags)
+func (c *importCmd) Run(e cli.Env) error {
+	tenants, err := c.RetentionLimits(&c.DedupFlags)
 	if err != nil {
 		return err
 	}
-	source, err := importer.OpenSource(e.ctx, c.Source, c.FromTenant)
+	source, err := importer.OpenSource(e.Ctx, c.Source, c.FromTenant)
 	if err != nil {
 		return err
 	}
-	bkt, err := c.openBucket(e.ctx)
+	bkt, err := c.OpenBucket(e.Ctx)
 	if err != nil {
 		return err
 	}
-	return importer.Run(e.ctx, importer.Config{
-		Source: source, Bucket: bkt, Tenant: c.Tenant, Labels: c.Label, ReplicaLabels: c.replicaLabels(c.Tenant),
+	return importer.Run(e.Ctx, importer.Config{
+		Source: source, Bucket: bkt, Tenant: c.Tenant, Labels: c.Label, ReplicaLabels: c.ReplicaLabelsOf(c.Tenant),
 		Dir: filepath.Join(c.StoragePath, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: c.DryRun,
-		Now: e.now, Out: e.stdout, Progress: e.stderr, KeepOutOfRange: c.KeepOutOfRange,
-		Retention: tenants.retention(c.Tenant),
+		Now: e.Now, Out: e.Stdout, Progress: e.Stderr, KeepOutOfRange: c.KeepOutOfRange,
+		Retention: tenants.Retention(c.Tenant),
 	})
 }

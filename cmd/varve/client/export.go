@@ -1,4 +1,4 @@
-package main
+package client
 
 import (
 	"bytes"
@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/exporter"
+	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -30,8 +31,8 @@ type exportCmd struct {
 	Resolution string   `enum:"raw,5m,1h" default:"raw" help:"Resolution of a Parquet or CSV table: a row per sample (raw), or per series and interval (5m or 1h)."`
 	Dedup      bool     `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do. Use --no-dedup to export every replica."`
 
-	dedupFlags
-	storageFlags
+	cli.DedupFlags
+	cli.StorageFlags
 }
 
 func (*exportCmd) Help() string {
@@ -46,7 +47,7 @@ Examples:
 	varve export --tenant=anonymous --match=DCGM_FI_DEV_GPU_UTIL --resolution=1h util.parquet`
 }
 
-func (c *exportCmd) Run(e env) error {
+func (c *exportCmd) Run(e cli.Env) error {
 	if c.Format == "auto" {
 		c.Format = strings.ToLower(strings.TrimPrefix(filepath.Ext(c.Output), "."))
 		if tableFormats()[c.Format] == nil {
@@ -57,18 +58,18 @@ func (c *exportCmd) Run(e env) error {
 	if err != nil {
 		return err
 	}
-	if cfg.Bucket, err = c.openBucket(e.ctx); err != nil {
+	if cfg.Bucket, err = c.OpenBucket(e.Ctx); err != nil {
 		return err
 	}
-	cfg.Out, cfg.Progress = e.stdout, e.stderr
+	cfg.Out, cfg.Progress = e.Stdout, e.Stderr
 	if c.Format == "blocks" {
-		return exporter.Run(e.ctx, cfg, exporter.NewTSDBTarget(c.Output))
+		return exporter.Run(e.Ctx, cfg, exporter.NewTSDBTarget(c.Output))
 	}
 	// Hold the report back until the file is in place: if standard output is a closed pipe, printing ends the process.
 	var report bytes.Buffer
-	out := e.stdout
+	out := e.Stdout
 	if c.Output == "-" {
-		out = e.stderr
+		out = e.Stderr
 	}
 	cfg.Out = &report
 	err = c.exportFile(e, cfg)
@@ -78,7 +79,7 @@ func (c *exportCmd) Run(e env) error {
 	return err
 }
 
-func (c *exportCmd) exportFile(e env, cfg exporter.Config) error {
+func (c *exportCmd) exportFile(e cli.Env, cfg exporter.Config) error {
 	if c.Format == "openmetrics" {
 		return c.exportOpenMetrics(e, cfg)
 	}
@@ -88,7 +89,7 @@ func (c *exportCmd) exportFile(e env, cfg exporter.Config) error {
 			table.Resolution = res.Width
 		}
 	}
-	return c.writeOutput(e, func(w io.Writer) error { return exporter.RunTable(e.ctx, cfg, table, w) })
+	return c.writeOutput(e, func(w io.Writer) error { return exporter.RunTable(e.Ctx, cfg, table, w) })
 }
 
 func tableFormats() map[string]exporter.Format {
@@ -96,11 +97,11 @@ func tableFormats() map[string]exporter.Format {
 }
 
 // exportOpenMetrics ends the output with "# EOF" unless the export was aborted. Corrupt blocks do not abort it.
-func (c *exportCmd) exportOpenMetrics(e env, cfg exporter.Config) error {
+func (c *exportCmd) exportOpenMetrics(e cli.Env, cfg exporter.Config) error {
 	var corruption error
 	err := c.writeOutput(e, func(w io.Writer) error {
 		target := exporter.NewOpenMetricsTarget(w)
-		err := exporter.Run(e.ctx, cfg, target)
+		err := exporter.Run(e.Ctx, cfg, target)
 		if err != nil && series.KindOf(err) != series.Corrupt {
 			return err
 		}
@@ -112,9 +113,9 @@ func (c *exportCmd) exportOpenMetrics(e env, cfg exporter.Config) error {
 
 // writeOutput calls write and then moves its output into place, so that a failed export leaves no partial file and
 // keeps an earlier one. Standard output, pipes, devices and links are written directly.
-func (c *exportCmd) writeOutput(e env, write func(io.Writer) error) error {
+func (c *exportCmd) writeOutput(e cli.Env, write func(io.Writer) error) error {
 	if c.Output == "-" {
-		return write(e.stdout)
+		return write(e.Stdout)
 	}
 	name := filepath.Join(filepath.Dir(c.Output), fmt.Sprintf(".%s.%d.tmp", filepath.Base(c.Output), os.Getpid()))
 	if info, err := os.Lstat(c.Output); err == nil && !info.Mode().IsRegular() {
@@ -140,7 +141,7 @@ func (c *exportCmd) config(now time.Time) (cfg exporter.Config, err error) {
 		return cfg, fmt.Errorf("--resolution=%s requires --format=parquet or --format=csv", c.Resolution)
 	}
 	if c.Dedup {
-		cfg.ReplicaLabels = c.replicaLabels(c.Tenant)
+		cfg.ReplicaLabels = c.ReplicaLabelsOf(c.Tenant)
 	}
 	if cfg.From, err = parseTime(c.MinTime, now, math.MinInt64); err != nil {
 		return cfg, fmt.Errorf("--min-time: %w", err)

@@ -1,0 +1,101 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/bucket"
+)
+
+// StorageFlags select the data directory and the bucket. They are shared by all commands that access the bucket.
+type StorageFlags struct {
+	ConfigFile         string `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Dots in flag names become nested keys, so --query.timeout=3m is written as query: {timeout: 3m}. Command-line flags take precedence, and unknown keys are rejected."`
+	StoragePath        string `name:"storage.path" default:"data" type:"path" placeholder:"DIR" group:"Storage" help:"Base directory for local data."`
+	ObjstoreConfigFile string `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path."`
+}
+
+// OpenBucket opens the configured bucket, or else creates one in the data directory.
+func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
+	if f.ObjstoreConfigFile == "" {
+		return bucket.OpenDir(filepath.Join(f.StoragePath, "bucket"))
+	}
+	config, err := os.ReadFile(f.ObjstoreConfigFile)
+	if err != nil {
+		return nil, fmt.Errorf("read --objstore.config-file: %w", WithoutPath(err))
+	}
+	bkt, err := bucket.Open(ctx, config)
+	if err == nil {
+		err = os.MkdirAll(f.StoragePath, 0o777)
+	}
+	if err == nil {
+		err = bkt.CheckIdentity(filepath.Join(f.StoragePath, "bucket-id"))
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
+	}
+	return bkt, nil
+}
+
+// WithoutPath removes the path from an error of package os. A user may have passed a file's secret content instead.
+func WithoutPath(err error) error {
+	if pathErr, ok := errors.AsType[*os.PathError](err); ok {
+		return pathErr.Err
+	}
+	return err
+}
+
+// OutOfRangeFlags say how writes and imports treat impossible GPU readings.
+type OutOfRangeFlags struct {
+	KeepOutOfRange bool `name:"write.keep-out-of-range" group:"Writes" help:"Store sentinels and impossible values of DCGM metrics as they are, instead of diverting them to the metric varve_out_of_range."`
+}
+
+// DedupFlags configure the deduplication of HA replicas.
+type DedupFlags struct {
+	ReplicaLabels       []string          `name:"deduplication.replica-label" default:"prometheus_replica,__replica__" placeholder:"LABEL" group:"Deduplication" help:"Labels that distinguish Prometheus HA replicas. Series that differ only in these labels are deduplicated. Empty to disable."`
+	TenantReplicaLabels map[string]string `name:"deduplication.tenant-replica-label" placeholder:"TENANT=LABEL,..." group:"Deduplication" help:"Per-tenant override of --deduplication.replica-label. Repeat the flag or separate tenants with semicolons."`
+}
+
+// ReplicaLabelsOf returns the labels that distinguish the HA replicas of a tenant.
+func (f *DedupFlags) ReplicaLabelsOf(tenant string) []string {
+	if override, ok := f.TenantReplicaLabels[tenant]; ok {
+		return SplitList(override)
+	}
+	return SplitList(f.ReplicaLabels...)
+}
+
+// RetentionFlags determine the retention rules. They include the metric aliases, because rules follow them.
+type RetentionFlags struct {
+	LimitsFile    string   `name:"limits.file" type:"path" placeholder:"FILE" group:"Limits" help:"YAML file of limits, retention and relabeling rules per tenant, which override the flags. It is reloaded when it changes, on SIGHUP and on POST /-/reload."`
+	MetricAliases []string `name:"query.metric-aliases" group:"Queries" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"Aliases for renamed metrics, such as dcgm,new_bytes=old_kb*1024. A query for either name returns the samples of both, converted to that name's unit. dcgm stands for the metrics and labels renamed by dcgm-exporter. Empty to disable."`
+	Retention     []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', for tenants without rules in --limits.file. Repeat the flag for several rules; the first that matches a series applies. The 5m resolution is kept only if the rule lists it. The 1h resolution is kept at least as long as any other. Series that match no rule are kept indefinitely."`
+}
+
+// ParseAliases returns the pairs of --query.metric-aliases.
+func (f *RetentionFlags) ParseAliases() ([]alias.Pair, error) {
+	pairs, err := alias.Parse(SplitList(f.MetricAliases...))
+	if err != nil {
+		return nil, fmt.Errorf("--query.metric-aliases: %w", err)
+	}
+	for _, p := range pairs {
+		if gpu.Reserved(p.Name) || gpu.Reserved(p.Alias) { // Writes of the other name would count as the model's.
+			return nil, fmt.Errorf("--query.metric-aliases: %s=%s: %w", p.Name, p.Alias, gpu.ErrReserved)
+		}
+	}
+	return pairs, nil
+}
+
+// SplitList splits comma-separated lists and drops empty elements.
+func SplitList(lists ...string) (items []string) {
+	for item := range strings.SplitSeq(strings.Join(lists, ","), ",") {
+		if item != "" {
+			items = append(items, item)
+		}
+	}
+	return items
+}
