@@ -1,10 +1,13 @@
 package remotewrite
 
 import (
+	"encoding/binary"
 	"fmt"
+	"math"
 	"unsafe"
 
 	"github.com/prometheus/common/model"
+	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -72,7 +75,7 @@ func (m *Metadata) IsZero() bool {
 type Cursor struct {
 	protocol Protocol
 	body     []byte
-	pos      int
+	request  message // Iterates over body.
 	batch    *series.Batch
 	limits   Limits
 	err      error
@@ -85,7 +88,7 @@ type Cursor struct {
 	metadata   []Metadata // 1.0 only.
 	prediction Prediction
 
-	message   []byte // Encoding of the current series; 2.0 only.
+	encoded   []byte // Encoding of the current series; 2.0 only.
 	symbols   []span // 2.0 only.
 	refs      []uint32
 	rawLabels []byte // Encoded labels being built for the current series.
@@ -107,11 +110,15 @@ type span struct{ off, len uint32 }
 // use.
 func (c *Cursor) Reset(p Protocol, body []byte, b *series.Batch, limits Limits) {
 	c.Release()
-	c.protocol, c.body, c.batch, c.limits = p, body, b, limits
-	c.pos, c.err = 0, nil
+	c.protocol = p
+	c.body = body
+	c.request = message{b: body}
+	c.batch = b
+	c.limits = limits
+	c.err = nil
 	c.granted, c.used, c.resolved = 0, 0, 0
 	if p == Protocol2 {
-		c.err = c.readSymbols()
+		c.readSymbols()
 	}
 }
 
@@ -124,7 +131,10 @@ const (
 // Release drops all references to the request and the batch, and frees oversized buffers.
 func (c *Cursor) Release() {
 	clear(c.metadata)
-	c.current, c.batch, c.body, c.message, c.prediction = Series{}, nil, nil, nil, Prediction{}
+	c.current = Series{}
+	c.request = message{}
+	c.prediction = Prediction{}
+	c.batch, c.body, c.encoded = nil, nil, nil
 	c.metadata = resetSlice(c.metadata, maxRetainedElements)
 	c.symbols = resetSlice(c.symbols, maxRetainedElements)
 	c.refs = resetSlice(c.refs, maxRetainedElements)
@@ -210,6 +220,9 @@ func (c *Cursor) fail(b []byte, i int, err error) bool {
 	return false
 }
 
+// check records the error of m, and returns true if it has none.
+func (c *Cursor) check(m *message) bool { return m.err == nil || c.fail(m.b, m.start, m.err) }
+
 // offset returns the position of the subslice b in the body. Both capacities extend to the end of the same array.
 func (c *Cursor) offset(b []byte) int { return cap(c.body) - cap(b) }
 
@@ -245,111 +258,61 @@ const (
 	refBytes      = 4
 )
 
-// sample decodes a Sample message into the batch. Its protobuf fields are value (1), timestamp (2) and, in 2.0,
-// start_timestamp (3). A field's tag is its number<<3 | wire type.
+// sample decodes a Sample into the batch: value (1), timestamp (2) and, in 2.0, start_timestamp (3).
 func (c *Cursor) sample(msg []byte) bool {
 	if !c.reserve(sampleBytes) {
 		return false
 	}
 	var s series.Sample
-	i := 0
+	m := message{b: msg}
 	// Fast path for the usual encoding: the value followed by the timestamp.
 	if len(msg) > 10 && msg[0] == 1<<3|wireFixed64 && msg[9] == 2<<3|wireVarint {
-		s.V, _ = fixed64(msg, 1)
-		t, j := uvarint(msg, 10)
-		if j < 0 {
-			return c.fail(msg, 10, varintError(j))
+		if t, n := protowire.ConsumeVarint(msg[10:]); n > 0 {
+			s.V = math.Float64frombits(binary.LittleEndian.Uint64(msg[1:]))
+			s.T = int64(t)
+			m.end = 10 + n
 		}
-		s.T, i = int64(t), j
 	}
-	for i < len(msg) {
-		tag, j := uvarint(msg, i)
-		if j < 0 {
-			return c.fail(msg, i, varintError(j))
-		}
-		var v uint64
-		var next int
+	for m.next() {
 		switch {
-		case tag == 1<<3|wireFixed64:
-			s.V, next = fixed64(msg, j)
-		case tag == 2<<3|wireVarint:
-			v, next = uvarint(msg, j)
-			s.T = int64(v)
-		case tag == 3<<3|wireVarint && c.protocol == Protocol2:
-			v, next = uvarint(msg, j)
-			s.ST = int64(v)
-		case tag>>3 == 1 || tag>>3 == 2 || tag>>3 == 3 && c.protocol == Protocol2:
-			return c.fail(msg, i, wireTypeError("Sample", tag))
+		case m.tag == 1<<3|wireFixed64:
+			s.V = m.float()
+		case m.tag == 2<<3|wireVarint:
+			s.T = int64(m.value)
+		case c.protocol == Protocol1:
+			m.skip("Sample", 1, 2)
+		case m.tag == 3<<3|wireVarint:
+			s.ST = int64(m.value)
 		default:
-			if next = c.skip(msg, i, j, tag); next < 0 {
-				return false
-			}
+			m.skip("Sample", 1, 2, 3)
 		}
-		if next < 0 {
-			return c.fail(msg, j, varintError(next))
-		}
-		i = next
 	}
 	c.batch.Samples = append(c.batch.Samples, s)
-	return true
-}
-
-// skip skips an unknown field whose tag is at b[i:j]. It returns the index after the field, or -1 on error.
-func (c *Cursor) skip(b []byte, i, j int, tag uint64) int {
-	if err := checkTag(tag); err != nil {
-		c.fail(b, i, err)
-		return -1
-	}
-	next, err := skipField(b, j, tag)
-	if err != nil {
-		c.fail(b, i, err)
-		return -1
-	}
-	return next
+	return c.check(&m)
 }
 
 // NextLabel returns the first of one or more encoded labels, and the remaining ones. Following protobuf rules, it skips
 // unknown fields and uses the last occurrence of a repeated one. Errors are of kind Invalid.
 func NextLabel(raw []byte) (name, value, rest []byte, err error) {
-	tag, i := uvarint(raw, 0)
-	if i < 0 || tag != 1<<3|wireBytes {
-		return nil, nil, nil, series.Errorf(series.Invalid, "read label: invalid field tag")
+	labels := message{b: raw}
+	if !labels.next() || labels.tag != 1<<3|wireBytes {
+		return nil, nil, nil, series.Errorf(series.Invalid, "read label: invalid or truncated field")
 	}
-	msg, next := bytesField(raw, i)
-	if next < 0 {
-		return nil, nil, nil, series.Errorf(series.Invalid, "read label: %w", varintError(next))
-	}
-	rest = raw[next:]
-	for i = 0; i < len(msg); {
-		tag, j := uvarint(msg, i)
-		if j < 0 {
-			return nil, nil, nil, labelError(i, varintError(j))
-		}
-		switch {
-		case tag == 1<<3|wireBytes:
-			name, next = bytesField(msg, j)
-		case tag == 2<<3|wireBytes:
-			value, next = bytesField(msg, j)
-		case tag>>3 == 1 || tag>>3 == 2:
-			return nil, nil, nil, labelError(i, wireTypeError("Label", tag))
+	m := message{b: labels.bytes()}
+	for m.next() {
+		switch m.tag {
+		case 1<<3 | wireBytes:
+			name = m.bytes()
+		case 2<<3 | wireBytes:
+			value = m.bytes()
 		default:
-			if err := checkTag(tag); err != nil {
-				return nil, nil, nil, labelError(i, err)
-			}
-			if next, err = skipField(msg, j, tag); err != nil {
-				return nil, nil, nil, labelError(i, err)
-			}
+			m.skip("Label", 1, 2)
 		}
-		if next < 0 {
-			return nil, nil, nil, labelError(i, varintError(next))
-		}
-		i = next
 	}
-	return name, value, rest, nil
-}
-
-func labelError(i int, err error) error {
-	return series.Errorf(series.Invalid, "read label: at byte %d: %w", i, err)
+	if m.err != nil {
+		return nil, nil, nil, series.Errorf(series.Invalid, "read label: at byte %d: %w", m.start, m.err)
+	}
+	return name, value, raw[labels.end:], nil
 }
 
 // metricTypes is indexed by the protobuf enum value, which is the same in both protocol versions.

@@ -2,6 +2,9 @@ package remotewrite
 
 import (
 	"bytes"
+	"slices"
+
+	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -9,38 +12,22 @@ import (
 // nextV1 decodes a WriteRequest up to and including the next series. The fields are timeseries (1) and metadata (3).
 // Field 2, which Cortex used, is reserved and skipped.
 func (c *Cursor) nextV1() bool {
-	b := c.body
-	for i := c.pos; i < len(b); {
-		tag, j := uvarint(b, i)
-		if j < 0 {
-			return c.fail(b, i, varintError(j))
-		}
-		var msg []byte
-		switch tag {
+	m := &c.request
+	for m.next() {
+		switch m.tag {
 		case 1<<3 | wireBytes:
-			if msg, c.pos = bytesField(b, j); c.pos < 0 {
-				return c.fail(b, j, varintError(c.pos))
-			}
-			return c.seriesV1(msg)
+			return c.seriesV1(m.bytes())
 		case 3<<3 | wireBytes:
-			if msg, i = bytesField(b, j); i < 0 {
-				return c.fail(b, j, varintError(i))
-			}
-			if !c.metadataV1(msg) {
+			if !c.metadataV1(m.bytes()) {
 				return false
 			}
 		case 4<<3 | wireBytes, 5<<3 | wireBytes:
-			return c.fail(b, i, versionError(tag, "remote write 2.0"))
+			m.fail(versionError(m.tag, "remote write 2.0"))
 		default:
-			if n := tag >> 3; n == 1 || n == 3 {
-				return c.fail(b, i, wireTypeError("WriteRequest", tag))
-			}
-			if i = c.skip(b, i, j, tag); i < 0 {
-				return false
-			}
+			m.skip("WriteRequest", 1, 3)
 		}
 	}
-	c.pos = len(b)
+	c.check(m)
 	return false
 }
 
@@ -55,56 +42,34 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 	if i == 0 {
 		i = leadingLabelsLen(msg)
 	}
-	labels := msg[:i]
-	reassembled := false
-	for i < len(msg) {
-		tag, j := uvarint(msg, i)
-		if j < 0 {
-			return c.fail(msg, i, varintError(j))
-		}
-		if n := tag >> 3; n == 0 || n > 4 {
-			if i = c.skip(msg, i, j, tag); i < 0 {
-				return false
-			}
-			continue
-		}
-		if tag&7 != wireBytes {
-			return c.fail(msg, i, wireTypeError("TimeSeries", tag))
-		}
-		data, next := bytesField(msg, j)
-		if next < 0 {
-			return c.fail(msg, j, varintError(next))
-		}
+	m := message{b: msg, end: i}
+	for m.next() {
 		ok := true
-		switch tag >> 3 {
-		case 1:
-			// The label follows another field or has a non-minimal tag, so the labels must be reassembled in a copy.
-			if !reassembled {
-				reassembled = true
-				ok = c.appendRawLabels(labels)
-			}
-			ok = ok && c.appendRawLabel(data)
-		case 2:
-			ok = c.sample(data)
-		case 3:
-			ok = c.exemplarV1(data)
-		case 4:
-			ok = c.histogramV1(data)
+		switch m.tag {
+		case 1<<3 | wireBytes:
+			ok = c.addStrayLabel(&c.rawLabels, m.bytes())
+		case 2<<3 | wireBytes:
+			ok = c.sample(m.bytes())
+		case 3<<3 | wireBytes:
+			ok = c.exemplarV1(m.bytes())
+		case 4<<3 | wireBytes:
+			ok = c.histogramV1(m.bytes())
+		default:
+			m.skip("TimeSeries", 1, 2, 3, 4)
 		}
 		if !ok {
 			return false
 		}
-		i = next
 	}
-	if reassembled {
+	c.current.RawLabels = msg[:i]
+	if len(c.rawLabels) > 0 {
 		c.current.MatchedPrediction = false
-		if labels = c.copyToArena(c.rawLabels); labels == nil {
+		if !c.joinLabels(&c.current.RawLabels, c.rawLabels) {
 			return false
 		}
 	}
-	c.current.RawLabels = labels
 	c.endSeries()
-	return true
+	return c.check(&m)
 }
 
 // match returns the length of the labels at the start of msg if they equal the prediction, and 0 otherwise.
@@ -125,48 +90,36 @@ func (p *Prediction) match(msg []byte) int {
 // encoding and leaves it to the caller's slow path.
 func leadingLabelsLen(msg []byte) int {
 	i := 0
-	for i < len(msg) && msg[i] == 1<<3|wireBytes {
-		if i+1 < len(msg) && msg[i+1] < 0x80 { // Inlined bytesField for one-byte lengths.
-			next := i + 2 + int(msg[i+1])
-			if next > len(msg) {
-				return i
-			}
-			i = next
-			continue
+	for i+1 < len(msg) && msg[i] == 1<<3|wireBytes {
+		n := 1 + int(msg[i+1])
+		if msg[i+1] >= 0x80 { // The length takes more than one byte.
+			_, n = protowire.ConsumeBytes(msg[i+1:])
 		}
-		_, next := bytesField(msg, i+1)
-		if next < 0 {
-			return i
+		if n < 0 || i+1+n > len(msg) {
+			break
 		}
-		i = next
+		i += 1 + n
 	}
 	return i
 }
 
-func (c *Cursor) appendRawLabels(raw []byte) bool {
-	if !c.reserve(len(raw)) {
+// addStrayLabel appends to *stray a label that follows another field or has a non-minimal tag.
+func (c *Cursor) addStrayLabel(stray *[]byte, label []byte) bool {
+	if !c.reserve(len(label) + 6) { // The tag and length take at most 6 bytes.
 		return false
 	}
-	c.rawLabels = append(c.rawLabels, raw...)
+	*stray = append(appendHeader(*stray, 1, len(label)), label...)
 	return true
 }
 
-// copyToArena returns a copy of raw that is valid until Reset, or nil if the memory limit is exceeded.
-func (c *Cursor) copyToArena(raw []byte) []byte {
-	if !c.reserve(len(raw)) {
-		return nil
-	}
-	start := len(c.arena)
-	c.arena = append(c.arena, raw...)
-	return c.arena[start:len(c.arena):len(c.arena)]
-}
-
-func (c *Cursor) appendRawLabel(msg []byte) bool {
-	if !c.reserve(len(msg) + 6) { // The tag and length take at most 6 bytes.
+// joinLabels replaces *leading with a copy that is followed by stray, and is valid until Reset.
+func (c *Cursor) joinLabels(leading *[]byte, stray []byte) bool {
+	if !c.reserve(len(*leading) + len(stray)) {
 		return false
 	}
-	c.rawLabels = appendHeader(c.rawLabels, 1, len(msg))
-	c.rawLabels = append(c.rawLabels, msg...)
+	start := len(c.arena)
+	c.arena = append(append(c.arena, *leading...), stray...)
+	*leading = slices.Clip(c.arena[start:])
 	return true
 }
 
@@ -176,53 +129,29 @@ func (c *Cursor) exemplarV1(msg []byte) bool {
 		return false
 	}
 	var e series.Exemplar
-	start := len(c.arena)
-	i := leadingLabelsLen(msg)
-	labels := msg[:i]
-	for i < len(msg) {
-		tag, j := uvarint(msg, i)
-		if j < 0 {
-			return c.fail(msg, i, varintError(j))
-		}
-		var next int
-		switch tag {
-		case 1<<3 | wireBytes: // A label that is not among the leading ones, so reassemble them all in the arena.
-			var data []byte
-			if data, next = bytesField(msg, j); next < 0 {
-				break
-			}
-			if !c.reserve(len(data) + len(labels) + 6) {
+	var stray []byte
+	labels := msg[:leadingLabelsLen(msg)]
+	m := message{b: msg, end: len(labels)}
+	for m.next() {
+		switch m.tag {
+		case 1<<3 | wireBytes:
+			if !c.addStrayLabel(&stray, m.bytes()) {
 				return false
 			}
-			c.arena = append(c.arena, labels...)
-			labels = nil
-			c.arena = appendHeader(c.arena, 1, len(data))
-			c.arena = append(c.arena, data...)
 		case 2<<3 | wireFixed64:
-			e.V, next = fixed64(msg, j)
+			e.V = m.float()
 		case 3<<3 | wireVarint:
-			var t uint64
-			t, next = uvarint(msg, j)
-			e.T = int64(t)
+			e.T = int64(m.value)
 		default:
-			if n := tag >> 3; n >= 1 && n <= 3 {
-				return c.fail(msg, i, wireTypeError("Exemplar", tag))
-			}
-			if next = c.skip(msg, i, j, tag); next < 0 {
-				return false
-			}
+			m.skip("Exemplar", 1, 2, 3)
 		}
-		if next < 0 {
-			return c.fail(msg, j, varintError(next))
-		}
-		i = next
+	}
+	if len(stray) > 0 && !c.joinLabels(&labels, stray) {
+		return false
 	}
 	e.Labels = labels
-	if len(c.arena) > start {
-		e.Labels = c.arena[start:len(c.arena):len(c.arena)]
-	}
 	c.batch.Exemplars = append(c.batch.Exemplars, e)
-	return true
+	return c.check(&m)
 }
 
 // metadataV1 decodes a MetricMetadata: type (1), metric_family_name (2), help (4) and unit (5).
@@ -230,37 +159,22 @@ func (c *Cursor) metadataV1(msg []byte) bool {
 	if !c.reserve(metadataBytes) {
 		return false
 	}
-	m := Metadata{Type: metricTypes[0]}
-	for i := 0; i < len(msg); {
-		tag, j := uvarint(msg, i)
-		if j < 0 {
-			return c.fail(msg, i, varintError(j))
-		}
-		var next int
-		switch tag {
+	meta := Metadata{Type: metricTypes[0]}
+	m := message{b: msg}
+	for m.next() {
+		switch m.tag {
 		case 1<<3 | wireVarint:
-			var v uint64
-			v, next = uvarint(msg, j)
-			m.Type = metricType(v)
+			meta.Type = metricType(m.value)
 		case 2<<3 | wireBytes:
-			m.Family, next = bytesField(msg, j)
+			meta.Family = m.bytes()
 		case 4<<3 | wireBytes:
-			m.Help, next = bytesField(msg, j)
+			meta.Help = m.bytes()
 		case 5<<3 | wireBytes:
-			m.Unit, next = bytesField(msg, j)
+			meta.Unit = m.bytes()
 		default:
-			if n := tag >> 3; n == 1 || n == 2 || n == 4 || n == 5 {
-				return c.fail(msg, i, wireTypeError("MetricMetadata", tag))
-			}
-			if next = c.skip(msg, i, j, tag); next < 0 {
-				return false
-			}
+			m.skip("MetricMetadata", 1, 2, 4, 5)
 		}
-		if next < 0 {
-			return c.fail(msg, j, varintError(next))
-		}
-		i = next
 	}
-	c.metadata = append(c.metadata, m)
-	return true
+	c.metadata = append(c.metadata, meta)
+	return c.check(&m)
 }

@@ -5,73 +5,44 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/encoding/protowire"
+
 	"github.com/varvedb/varve/pkg/series"
 )
 
 // readSymbols makes a first pass over a 2.0 Request, because symbols (4) may follow the timeseries (5) that use them.
 // The numbers are protobuf fields. 2.0 does not use fields 1 to 3, so they indicate that a 1.0 request was sent.
-func (c *Cursor) readSymbols() error {
-	b := c.body
-	for i := 0; i < len(b); {
-		tag, j := uvarint(b, i)
-		if j < 0 {
-			c.fail(b, i, varintError(j))
-			return c.err
-		}
-		next := j
+func (c *Cursor) readSymbols() {
+	m := message{b: c.body}
+	for m.next() {
 		switch {
-		case tag == 4<<3|wireBytes:
-			var s []byte
-			if s, next = bytesField(b, j); next >= 0 {
-				if !c.reserve(symbolBytes) {
-					return c.err
-				}
-				c.symbols = append(c.symbols, span{uint32(next - len(s)), uint32(len(s))})
+		case m.tag == 4<<3|wireBytes:
+			if !c.reserve(symbolBytes) {
+				return
 			}
-		case tag == 5<<3|wireBytes:
-			_, next = bytesField(b, j)
-		case tag>>3 == 4 || tag>>3 == 5:
-			c.fail(b, i, wireTypeError("Request", tag))
-		case tag>>3 >= 1 && tag>>3 <= 3:
-			c.fail(b, i, versionError(tag, "remote write 1.0"))
-		default:
-			next = c.skip(b, i, j, tag)
+			c.symbols = append(c.symbols, span{off: uint32(m.end) - uint32(m.value), len: uint32(m.value)})
+		case m.tag>>3 <= 3:
+			m.fail(versionError(m.tag, "remote write 1.0"))
+		case m.tag != 5<<3|wireBytes:
+			m.skip("Request", 4, 5)
 		}
-		if c.err == nil && next < 0 {
-			c.fail(b, j, varintError(next))
-		}
-		if c.err != nil {
-			return c.err
-		}
-		i = next
-	}
-	if len(b) == 0 {
-		return nil
 	}
 	switch {
+	case !c.check(&m) || len(c.body) == 0:
 	case len(c.symbols) == 0:
-		c.fail(b, 0, errors.New("no symbols; the first symbol must be the empty string"))
+		c.fail(c.body, 0, errors.New("no symbols; the first symbol must be the empty string"))
 	case c.symbols[0].len != 0:
-		c.fail(b, int(c.symbols[0].off), errors.New("the first symbol is not the empty string"))
+		c.fail(c.body, int(c.symbols[0].off), errors.New("the first symbol is not the empty string"))
 	}
-	return c.err
 }
 
 // nextV2 decodes a Request up to and including the next series. readSymbols has validated the top-level fields.
 func (c *Cursor) nextV2() bool {
-	b := c.body
-	for i := c.pos; i < len(b); {
-		tag, j := uvarint(b, i)
-		if tag == 5<<3|wireBytes {
-			var msg []byte
-			msg, c.pos = bytesField(b, j)
-			return c.seriesV2(msg)
-		}
-		if i = c.skip(b, i, j, tag); i < 0 {
-			return false
+	for c.request.next() {
+		if c.request.tag == 5<<3|wireBytes {
+			return c.seriesV2(c.request.bytes())
 		}
 	}
-	c.pos = len(b)
 	return false
 }
 
@@ -83,53 +54,33 @@ func (c *Cursor) seriesV2(msg []byte) bool {
 	}
 	c.refs = c.refs[:0]
 	var meta metadataRefs
-	for i := 0; i < len(msg); {
-		tag, j := uvarint(msg, i)
-		if j < 0 {
-			return c.fail(msg, i, varintError(j))
-		}
-		n := tag >> 3
-		if n == 0 || n > 5 {
-			if i = c.skip(msg, i, j, tag); i < 0 {
-				return false
-			}
-			continue
-		}
-		if tag == 1<<3|wireVarint {
-			if i = c.ref(msg, j); i < 0 {
-				return false
-			}
-			continue
-		}
-		if tag&7 != wireBytes {
-			return c.fail(msg, i, wireTypeError("TimeSeries", tag))
-		}
-		data, next := bytesField(msg, j)
-		if next < 0 {
-			return c.fail(msg, j, varintError(next))
-		}
+	m := message{b: msg}
+	for m.next() {
 		ok := true
-		switch n {
-		case 1:
-			ok = c.packedRefs(data)
-		case 2:
-			ok = c.sample(data)
-		case 3:
-			ok = c.histogramV2(data)
-		case 4:
-			ok = c.exemplarV2(data)
-		case 5:
-			ok = c.metadataV2(data, &meta)
+		switch m.tag {
+		case 1<<3 | wireVarint:
+			ok = c.addRef(m.value)
+		case 1<<3 | wireBytes:
+			ok = c.packedRefs(m.bytes())
+		case 2<<3 | wireBytes:
+			ok = c.sample(m.bytes())
+		case 3<<3 | wireBytes:
+			ok = c.histogramV2(m.bytes())
+		case 4<<3 | wireBytes:
+			ok = c.exemplarV2(m.bytes())
+		case 5<<3 | wireBytes:
+			ok = c.metadataV2(m.bytes(), &meta)
+		default:
+			m.skip("TimeSeries", 1, 2, 3, 4, 5)
 		}
 		if !ok {
 			return false
 		}
-		i = next
 	}
-	c.message = msg
+	c.encoded = msg
 	c.current.Refs = c.refs
 	c.endSeries()
-	return c.resolveMetadata(msg, meta)
+	return c.check(&m) && c.resolveMetadata(msg, meta)
 }
 
 // resolveLabels builds the encoded labels of the current series from its references.
@@ -139,24 +90,17 @@ func (c *Cursor) resolveLabels() ([]byte, bool) {
 	}
 	oldCap := cap(c.rawLabels)
 	var ok bool
-	c.rawLabels, ok = c.resolve(c.message, c.rawLabels, c.current.Refs, c.limits.SeriesLabels)
+	c.rawLabels, ok = c.resolve(c.encoded, c.rawLabels, c.current.Refs, c.limits.SeriesLabels)
 	return c.rawLabels, ok && c.reserve(cap(c.rawLabels)-oldCap)
 }
 
-// ref appends the symbol reference at msg[i:] to c.refs. It returns the index after it, which is negative on error.
-func (c *Cursor) ref(msg []byte, i int) int {
-	v, next := uvarint(msg, i)
-	if next < 0 {
-		c.fail(msg, i, varintError(next))
-		return next
+// addRef appends a symbol reference that is not packed to c.refs.
+func (c *Cursor) addRef(ref uint64) bool {
+	if len(c.refs) == cap(c.refs) && !c.reserve(2*refBytes*len(c.refs)) { // The append below will grow the slice.
+		return false
 	}
-	if len(c.refs) == cap(c.refs) {
-		if !c.reserve(2 * refBytes * len(c.refs)) { // The append below will grow the slice.
-			return -1
-		}
-	}
-	c.refs = append(c.refs, uint32(v))
-	return next
+	c.refs = append(c.refs, uint32(ref))
+	return true
 }
 
 func (c *Cursor) packedRefs(data []byte) bool {
@@ -168,7 +112,7 @@ func (c *Cursor) packedRefs(data []byte) bool {
 	}
 	refs := c.refs
 	for i := 0; i < len(data); {
-		if data[i] < 0x80 { // Inlined uvarint for one- and two-byte values.
+		if data[i] < 0x80 { // Saves a call for one- and two-byte values.
 			refs = append(refs, uint32(data[i]))
 			i++
 			continue
@@ -178,12 +122,12 @@ func (c *Cursor) packedRefs(data []byte) bool {
 			i += 2
 			continue
 		}
-		v, next := uvarint(data, i)
-		if next < 0 {
-			return c.fail(data, i, varintError(next))
+		v, n := protowire.ConsumeVarint(data[i:])
+		if n < 0 {
+			return c.fail(data, i, wireError(n))
 		}
 		refs = append(refs, uint32(v))
-		i = next
+		i += n
 	}
 	c.refs = refs
 	return true
@@ -247,40 +191,27 @@ func (c *Cursor) exemplarV2(msg []byte) bool {
 	}
 	var e series.Exemplar
 	seriesRefs := len(c.refs) // The exemplar's references are appended temporarily.
-	for i := 0; i < len(msg); {
-		tag, j := uvarint(msg, i)
-		if j < 0 {
-			return c.fail(msg, i, varintError(j))
-		}
-		var next int
-		switch tag {
+	m := message{b: msg}
+	for m.next() {
+		ok := true
+		switch m.tag {
 		case 1<<3 | wireVarint:
-			if next = c.ref(msg, j); next < 0 {
-				return false
-			}
+			ok = c.addRef(m.value)
 		case 1<<3 | wireBytes:
-			var data []byte
-			if data, next = bytesField(msg, j); next >= 0 && !c.packedRefs(data) {
-				return false
-			}
+			ok = c.packedRefs(m.bytes())
 		case 2<<3 | wireFixed64:
-			e.V, next = fixed64(msg, j)
+			e.V = m.float()
 		case 3<<3 | wireVarint:
-			var t uint64
-			t, next = uvarint(msg, j)
-			e.T = int64(t)
+			e.T = int64(m.value)
 		default:
-			if n := tag >> 3; n >= 1 && n <= 3 {
-				return c.fail(msg, i, wireTypeError("Exemplar", tag))
-			}
-			if next = c.skip(msg, i, j, tag); next < 0 {
-				return false
-			}
+			m.skip("Exemplar", 1, 2, 3)
 		}
-		if next < 0 {
-			return c.fail(msg, j, varintError(next))
+		if !ok {
+			return false
 		}
-		i = next
+	}
+	if !c.check(&m) {
+		return false
 	}
 	start := len(c.arena)
 	var ok bool
@@ -301,39 +232,22 @@ type metadataRefs struct {
 	help, unit uint32
 }
 
-// metadataV2 decodes a Metadata: type (1), help_ref (3) and unit_ref (4). It merges into m, as protobuf requires.
-func (c *Cursor) metadataV2(msg []byte, m *metadataRefs) bool {
-	for i := 0; i < len(msg); {
-		tag, j := uvarint(msg, i)
-		if j < 0 {
-			return c.fail(msg, i, varintError(j))
-		}
-		var v uint64
-		var next int
-		switch tag {
+// metadataV2 decodes a Metadata: type (1), help_ref (3) and unit_ref (4). It merges into meta, as protobuf requires.
+func (c *Cursor) metadataV2(msg []byte, meta *metadataRefs) bool {
+	m := message{b: msg}
+	for m.next() {
+		switch m.tag {
 		case 1<<3 | wireVarint:
-			v, next = uvarint(msg, j)
-			m.typ = v
+			meta.typ = m.value
 		case 3<<3 | wireVarint:
-			v, next = uvarint(msg, j)
-			m.help = uint32(v)
+			meta.help = uint32(m.value)
 		case 4<<3 | wireVarint:
-			v, next = uvarint(msg, j)
-			m.unit = uint32(v)
+			meta.unit = uint32(m.value)
 		default:
-			if n := tag >> 3; n == 1 || n == 3 || n == 4 {
-				return c.fail(msg, i, wireTypeError("Metadata", tag))
-			}
-			if next = c.skip(msg, i, j, tag); next < 0 {
-				return false
-			}
+			m.skip("Metadata", 1, 3, 4)
 		}
-		if next < 0 {
-			return c.fail(msg, j, varintError(next))
-		}
-		i = next
 	}
-	return true
+	return c.check(&m)
 }
 
 func (c *Cursor) resolveMetadata(msg []byte, m metadataRefs) bool {

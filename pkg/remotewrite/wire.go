@@ -1,133 +1,103 @@
 package remotewrite
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
+	"io"
 	"math"
+	"slices"
+
+	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Protobuf wire types. Groups are deprecated but may still appear in unknown fields.
+// The protobuf wire types that remote write uses. A field's tag is its number<<3 | wire type.
 const (
-	wireVarint   = 0
-	wireFixed64  = 1
-	wireBytes    = 2
-	wireGroup    = 3
-	wireEndGroup = 4
-	wireFixed32  = 5
+	wireVarint  = 0
+	wireFixed64 = 1
+	wireBytes   = 2
 )
-
-const maxFieldNumber = 1<<29 - 1
 
 var (
 	errTruncated = errors.New("truncated field")
-	errGroupEnd  = errors.New("unmatched end of group")
-	errWireType  = errors.New("unknown wire type")
-
 	// errStrict marks input that violates the protobuf specification but that some decoders accept.
-	errStrict      = errors.New("invalid protobuf")
-	errOverflow    = fmt.Errorf("%w: varint overflows 64 bits", errStrict)
-	errFieldNumber = fmt.Errorf("%w: field number out of range", errStrict)
+	errStrict = errors.New("invalid protobuf")
 )
 
-// uvarint reads a varint at b[i:] and returns the index after it. The index is negative on error; see varintError.
-func uvarint(b []byte, i int) (uint64, int) {
-	if i < len(b) && b[i] < 0x80 {
-		return uint64(b[i]), i + 1
+// wireError converts a negative length from package protowire to an error.
+func wireError(n int) error {
+	if err := protowire.ParseError(n); !errors.Is(err, io.ErrUnexpectedEOF) {
+		return fmt.Errorf("%w: %w", errStrict, err)
 	}
-	return longUvarint(b, i)
+	return errTruncated
 }
 
-func longUvarint(b []byte, i int) (uint64, int) {
-	v, w := binary.Uvarint(b[min(i, len(b)):])
-	if w <= 0 {
-		return 0, w - 1 // -1 means truncated, and less than -1 means overflow.
-	}
-	return v, i + w
+// message iterates over the fields of a protobuf message, starting at b[end:]. After an error, it has no more fields.
+type message struct {
+	b          []byte
+	start, end int // The bounds of the current field in b, including its tag.
+	tag        uint64
+	value      uint64 // A varint, the bits of a fixed64, or the length of a length-delimited value.
+	err        error  // Concerns the field at start.
 }
 
-// varintError converts a negative index returned by uvarint, bytesField or fixed64 to an error.
-func varintError(i int) error {
-	if i == -1 {
-		return errTruncated
-	}
-	return errOverflow
-}
+// next advances to the next field. It returns false at the end of the message or on error.
+func (m *message) next() bool { return m.end < len(m.b) && m.read() }
 
-// bytesField reads a length-delimited value at b[i:]. The content's capacity still extends to the end of the request
-// body, which Cursor.offset relies on.
-func bytesField(b []byte, i int) (content []byte, next int) {
-	n, j := uvarint(b, i)
-	if j < 0 {
-		return nil, j
-	}
-	if n > uint64(len(b)-j) {
-		return nil, -1
-	}
-	return b[j : j+int(n)], j + int(n)
-}
-
-// fixed64 reads eight bytes at b[i:] as a double.
-func fixed64(b []byte, i int) (float64, int) {
-	if len(b)-i < 8 {
-		return 0, -1
-	}
-	return math.Float64frombits(binary.LittleEndian.Uint64(b[i:])), i + 8
-}
-
-// skipField skips the value of an unknown field, which starts at b[i]. Nested groups are skipped without recursion.
-func skipField(b []byte, i int, tag uint64) (next int, err error) {
-	depth := 0
-	for {
-		switch tag & 7 {
-		case wireVarint:
-			_, i = uvarint(b, i)
-		case wireFixed64:
-			i = skipBytes(b, i, 8)
-		case wireFixed32:
-			i = skipBytes(b, i, 4)
-		case wireBytes:
-			_, i = bytesField(b, i)
-		case wireGroup:
-			depth++
-		case wireEndGroup:
-			if depth == 0 {
-				return 0, errGroupEnd
-			}
-			depth--
-		default:
-			return 0, errWireType
-		}
-		if i < 0 {
-			return 0, varintError(i)
-		}
-		if depth == 0 {
-			return i, nil
-		}
-		if tag, i = uvarint(b, i); i < 0 {
-			return 0, varintError(i)
-		}
-		if err := checkTag(tag); err != nil {
-			return 0, err
+func (m *message) read() bool {
+	m.start = m.end
+	b := m.b[m.start:]
+	tag, tagLen := uint64(b[0]), 1
+	if tag >= 0x80 {
+		if tag, tagLen = protowire.ConsumeVarint(b); tagLen < 0 {
+			return m.fail(wireError(tagLen))
 		}
 	}
-}
-
-func skipBytes(b []byte, i, n int) int {
-	if len(b)-i < n {
-		return -1
+	if number := tag >> 3; number == 0 || number > uint64(protowire.MaxValidNumber) {
+		return m.fail(fmt.Errorf("%w: field number out of range", errStrict))
 	}
-	return i + n
-}
-
-func checkTag(tag uint64) error {
-	if n := tag >> 3; n == 0 || n > maxFieldNumber {
-		return errFieldNumber
+	b = b[tagLen:]
+	var n int
+	switch wireType := tag & 7; {
+	case wireType == wireFixed64:
+		m.value, n = protowire.ConsumeFixed64(b)
+	case wireType != wireVarint && wireType != wireBytes:
+		n = protowire.ConsumeFieldValue(protowire.Number(tag>>3), protowire.Type(wireType), b)
+	case len(b) > 0 && b[0] < 0x80: // Saves a call for the usual one-byte varint.
+		m.value, n = uint64(b[0]), 1
+	default:
+		m.value, n = protowire.ConsumeVarint(b)
 	}
-	return nil
+	if n < 0 {
+		return m.fail(wireError(n))
+	}
+	if tag&7 == wireBytes {
+		if m.value > uint64(len(b)-n) {
+			return m.fail(errTruncated)
+		}
+		n += int(m.value)
+	}
+	m.tag = tag
+	m.end += tagLen + n
+	return true
 }
 
-// wireTypeError returns the error for a known field with the wrong wire type.
-func wireTypeError(message string, tag uint64) error {
-	return fmt.Errorf("wrong wire type %d for field %d of %s", tag&7, tag>>3, message)
+// bytes returns the value of a length-delimited field. Its capacity still extends to the end of the request body, which
+// Cursor.offset relies on.
+func (m *message) bytes() []byte { return m.b[m.end-int(m.value) : m.end] }
+
+// float returns the value of a fixed64 field as a double.
+func (m *message) float() float64 { return math.Float64frombits(m.value) }
+
+// skip handles a field whose tag the caller does not expect. That is an error only if its number is a known one.
+func (m *message) skip(name string, known ...uint64) {
+	if slices.Contains(known, m.tag>>3) {
+		m.fail(fmt.Errorf("wrong wire type %d for field %d of %s", m.tag&7, m.tag>>3, name))
+	}
+}
+
+// fail ends the iteration with an error about the current field. It always returns false.
+func (m *message) fail(err error) bool {
+	m.err = err
+	m.end = len(m.b)
+	return false
 }
