@@ -351,12 +351,10 @@ func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
 	for s.n >= s.maxEntries {
 		c.evict(s)
 	}
-	var shared int64
-	e.name, e.rest, shared = c.fragments.intern(c.hash, e.name, e.rest)
-	c.budget.Add(shared + e.size())
+	c.budget.Add(c.fragments.intern(e) + e.size())
 	for c.budget.exceeded() {
 		if s.n == 0 {
-			c.budget.Add(-e.size() - c.fragments.release(e.name, e.rest))
+			c.budget.Add(-e.size() - c.fragments.release(e))
 			return false
 		}
 		c.evict(s)
@@ -378,7 +376,7 @@ func (c *labelCache) evict(s *cacheShard) {
 			continue
 		}
 		s.remove(s.hand)
-		c.budget.Add(-e.size() - c.fragments.release(e.name, e.rest))
+		c.budget.Add(-e.size() - c.fragments.release(e))
 		// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted entries alive.
 		e.markEvicted()
 		e.next.Store(nil)

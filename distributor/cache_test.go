@@ -119,10 +119,8 @@ func (c *labelCache) actualBytes() int64 {
 			}
 		}
 	}
-	for _, p := range c.fragments.byHash {
-		for ; p != nil; p = p.next {
-			total += p.size()
-		}
+	for _, p := range c.fragments.fragments {
+		total += p.size()
 	}
 	return total
 }
@@ -194,8 +192,8 @@ func TestCacheMatchesModel(t *testing.T) {
 			}
 		}
 		c.close()
-		if n, bytes := c.size(); n != 0 || bytes != 0 || len(c.fragments.byHash) != 0 {
-			t.Fatalf("closed cache has %d entries, %d bytes, %d fragments", n, bytes, len(c.fragments.byHash))
+		if n, bytes := c.size(); n != 0 || bytes != 0 || len(c.fragments.fragments) != 0 {
+			t.Fatalf("closed cache has %d entries, %d bytes, %d fragments", n, bytes, len(c.fragments.fragments))
 		}
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"sync"
 	"sync/atomic"
+	"unsafe"
 
 	"github.com/prometheus/common/model"
 
@@ -24,10 +25,7 @@ type fragment struct {
 	// during an exporter rollout, the same metric arrives with the old and the new help text.
 	families [2]atomic.Pointer[family]
 
-	// Guarded by fragmentTable.mu.
-	hash     uint64
-	refCount int
-	next     *fragment // The next fragment with the same hash.
+	refCount int // Guarded by fragmentTable.mu.
 }
 
 // fragmentOverhead is the size of a fragment's struct and map entry, in bytes.
@@ -62,64 +60,52 @@ func splitLabels(raw []byte) (name, rest *fragment) {
 
 // fragmentTable interns the fragments of a cache's entries. The zero value is ready to use.
 type fragmentTable struct {
-	mu     sync.Mutex
-	byHash map[uint64]*fragment
-	lastID uint32
+	mu        sync.Mutex
+	fragments map[fragmentKey]*fragment
+	lastID    uint32
 }
 
-// intern returns the shared copies of name and rest, incrementing their reference counts, and the number of bytes by
-// which the table grew.
-func (t *fragmentTable) intern(hash func([]byte) uint64, name, rest *fragment) (*fragment, *fragment, int64) {
-	name.hash, rest.hash = hash(name.raw), hash(rest.raw)
+type fragmentKey struct {
+	raw        string
+	nameOffset int
+}
+
+// key shares the memory of f.raw, which is never modified.
+func (f *fragment) key() fragmentKey {
+	return fragmentKey{unsafe.String(unsafe.SliceData(f.raw), len(f.raw)), f.nameOffset}
+}
+
+// intern replaces the fragments of e with their shared copies, and returns the number of bytes by which the table grew.
+func (t *fragmentTable) intern(e *cacheEntry) (grown int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	name, n := t.internOne(name)
-	rest, r := t.internOne(rest)
-	return name, rest, n + r
-}
-
-func (t *fragmentTable) internOne(f *fragment) (*fragment, int64) {
-	first := t.byHash[f.hash]
-	for other := first; other != nil; other = other.next {
-		if other.nameOffset == f.nameOffset && bytes.Equal(other.raw, f.raw) {
-			other.refCount++
-			return other, 0
+	if t.fragments == nil {
+		t.fragments = map[fragmentKey]*fragment{}
+	}
+	for _, f := range []**fragment{&e.name, &e.rest} {
+		if shared := t.fragments[(*f).key()]; shared != nil {
+			*f = shared
+		} else {
+			t.lastID++
+			(*f).id = t.lastID
+			t.fragments[(*f).key()] = *f
+			grown += (*f).size()
 		}
+		(*f).refCount++
 	}
-	if t.byHash == nil {
-		t.byHash = make(map[uint64]*fragment)
-	}
-	t.lastID++
-	f.id, f.refCount, f.next = t.lastID, 1, first
-	t.byHash[f.hash] = f
-	return f, f.size()
+	return grown
 }
 
-// release decrements the reference counts of name and rest, and returns the number of bytes by which the table shrank.
-// In-flight requests may still use a fragment after its removal.
-func (t *fragmentTable) release(name, rest *fragment) int64 {
+// release undoes intern, and returns the number of bytes by which the table shrank. In-flight requests may still use a
+// fragment after its removal.
+func (t *fragmentTable) release(e *cacheEntry) (freed int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.releaseOne(name) + t.releaseOne(rest)
-}
-
-func (t *fragmentTable) releaseOne(f *fragment) int64 {
-	if f.refCount--; f.refCount > 0 {
-		return 0
-	}
-	first := t.byHash[f.hash]
-	switch {
-	case first == f && f.next == nil:
-		delete(t.byHash, f.hash)
-	case first == f:
-		t.byHash[f.hash] = f.next
-	default:
-		for prev := first; prev != nil; prev = prev.next {
-			if prev.next == f {
-				prev.next = f.next
-				break
-			}
+	for _, f := range []*fragment{e.name, e.rest} {
+		if f.refCount--; f.refCount == 0 {
+			delete(t.fragments, f.key())
+			freed += f.size()
 		}
 	}
-	return f.size()
+	return freed
 }
