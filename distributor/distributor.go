@@ -90,10 +90,7 @@ func New(
 		max:       cfg.MaxTenants,
 		byName:    make(map[string]*tenantState),
 	}
-	var err error
-	if d.metrics, err = newMetrics(reg, d); err != nil {
-		return nil, err
-	}
+	d.metrics = newMetrics(reg, d)
 	return d, nil
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -33,12 +34,13 @@ type metrics struct {
 	otlpWarnings *prometheus.CounterVec
 }
 
-func newMetrics(reg prometheus.Registerer, d *Distributor) (*metrics, error) {
+func newMetrics(reg prometheus.Registerer, d *Distributor) *metrics {
+	factory := promauto.With(reg)
 	counter := func(name, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
+		return factory.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
 	}
 	counterVec := func(name, help, label string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{label})
+		return factory.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{label})
 	}
 	lookups := counterVec("varve_distributor_label_cache_lookups_total",
 		"Total number of label cache lookups, by result: predicted from the previous series, hashed, or miss.",
@@ -61,7 +63,7 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) (*metrics, error) {
 		samples:    counter("varve_distributor_written_samples_total", "Total number of float samples stored."),
 		histograms: counter("varve_distributor_written_histograms_total", "Total number of native histograms stored."),
 		exemplars:  counter("varve_distributor_written_exemplars_total", "Total number of exemplars stored."),
-		requests: prometheus.NewHistogramVec(prometheus.HistogramOpts{
+		requests: factory.NewHistogramVec(prometheus.HistogramOpts{
 			Name:                            "varve_distributor_request_duration_seconds",
 			Help:                            "Duration of write requests, by protocol and HTTP status code.",
 			Buckets:                         []float64{.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30},
@@ -77,20 +79,12 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) (*metrics, error) {
 	}
 	// A counter that appears with its first increment has no increase, and one request can lose a whole backlog.
 	m.discardedSamples.WithLabelValues(string(series.ReasonTooOld))
-	for _, c := range []prometheus.Collector{
-		m.discardedSamples, m.discardedExemplars, m.discardedMetadata, m.droppedStarts, m.diverted, m.unaccounted,
-		m.samplesIn, m.samples, m.histograms, m.exemplars, m.requests, lookups, m.otlpWarnings,
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "varve_distributor_inflight_bytes",
-			Help: "Memory reserved by in-flight write requests, in bytes.",
-		}, func() float64 { return float64(d.inflight.Used()) }),
-		cacheCollector{&d.tenants}, usageCollector{&d.tenants},
-	} {
-		if err := reg.Register(c); err != nil {
-			return nil, series.Errorf(series.Internal, "register distributor metrics: %w", err)
-		}
-	}
-	return m, nil
+	factory.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_distributor_inflight_bytes",
+		Help: "Memory reserved by in-flight write requests, in bytes.",
+	}, func() float64 { return float64(d.inflight.Used()) })
+	reg.MustRegister(cacheCollector{&d.tenants}, usageCollector{&d.tenants})
+	return m
 }
 
 func (m *metrics) countRequest(req *request) {

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
@@ -185,18 +186,14 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	m := &metrics{
-		failures: prometheus.NewCounterVec(prometheus.CounterOpts{
+	return &metrics{
+		failures: promauto.With(reg).NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_distributor_ingester_append_failures_total",
 			Help: "Total number of batch appends to an ingester that failed or timed out.",
 		}, []string{"ingester"}),
-		queueFull: prometheus.NewCounterVec(prometheus.CounterOpts{
+		queueFull: promauto.With(reg).NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_distributor_ingester_queue_full_total",
 			Help: "Total number of batches not sent to an ingester because its queue was full.",
 		}, []string{"ingester"}),
 	}
-	if reg != nil {
-		reg.MustRegister(m.failures, m.queueFull)
-	}
-	return m
 }
