@@ -246,14 +246,7 @@ func (req *request) rewind() {
 }
 
 // point is a data point of any metric type.
-type point struct {
-	timestamp pcommon.Timestamp
-	number    pmetric.NumberDataPoint // Only set if isNumber, for gauges and sums.
-	isNumber  bool
-	exemplars *pmetric.ExemplarSlice
-	// copyTo replaces a metric's data with just this point.
-	copyTo func(pmetric.Metric)
-}
+type point interface{ Timestamp() pcommon.Timestamp }
 
 // pointCheck returns the reason and message for rejecting a data point, or an empty reason if it is valid.
 type pointCheck func(point) (series.Reason, string)
@@ -270,7 +263,7 @@ func (req *request) rejectPoints(md pmetric.Metrics, checkFor metricCheck) {
 				if check == nil {
 					return false
 				}
-				removePoints(m, func(p point) bool {
+				kept := removePoints(m, func(p point) bool {
 					reason, text := check(p)
 					if reason == "" {
 						return false
@@ -280,69 +273,53 @@ func (req *request) rejectPoints(md pmetric.Metrics, checkFor metricCheck) {
 					req.local.Rejected.Add(reason, 1, msg)
 					return true
 				})
-				return pointCount(m) == 0
+				return kept == 0
 			})
 		}
 	}
 }
 
-func pointCount(m pmetric.Metric) int {
+// removePoints removes the data points of m for which remove returns true, and returns how many are left.
+func removePoints(m pmetric.Metric, remove func(point) bool) (kept int) {
 	switch m.Type() {
 	case pmetric.MetricTypeGauge:
-		return m.Gauge().DataPoints().Len()
+		return removeFrom(m.Gauge().DataPoints(), remove)
 	case pmetric.MetricTypeSum:
-		return m.Sum().DataPoints().Len()
+		return removeFrom(m.Sum().DataPoints(), remove)
 	case pmetric.MetricTypeHistogram:
-		return m.Histogram().DataPoints().Len()
+		return removeFrom(m.Histogram().DataPoints(), remove)
 	case pmetric.MetricTypeExponentialHistogram:
-		return m.ExponentialHistogram().DataPoints().Len()
+		return removeFrom(m.ExponentialHistogram().DataPoints(), remove)
 	case pmetric.MetricTypeSummary:
-		return m.Summary().DataPoints().Len()
+		return removeFrom(m.Summary().DataPoints(), remove)
 	}
 	return 0
 }
 
-func removePoints(m pmetric.Metric, remove func(point) bool) {
+type pointSlice[P point] interface {
+	RemoveIf(func(P) bool)
+	Len() int
+}
+
+func removeFrom[P point](points pointSlice[P], remove func(point) bool) (kept int) {
+	points.RemoveIf(func(p P) bool { return remove(p) })
+	return points.Len()
+}
+
+// setPoint replaces the data points of m with a copy of p, which must be of the same type.
+func setPoint(m pmetric.Metric, p point) {
+	removePoints(m, func(point) bool { return true })
 	switch m.Type() {
 	case pmetric.MetricTypeGauge:
-		m.Gauge().DataPoints().RemoveIf(func(p pmetric.NumberDataPoint) bool {
-			x := p.Exemplars()
-			return remove(point{timestamp: p.Timestamp(), number: p, isNumber: true, exemplars: &x,
-				copyTo: func(to pmetric.Metric) { p.CopyTo(to.SetEmptyGauge().DataPoints().AppendEmpty()) }})
-		})
+		p.(pmetric.NumberDataPoint).CopyTo(m.Gauge().DataPoints().AppendEmpty())
 	case pmetric.MetricTypeSum:
-		m.Sum().DataPoints().RemoveIf(func(p pmetric.NumberDataPoint) bool {
-			x := p.Exemplars()
-			return remove(point{timestamp: p.Timestamp(), number: p, isNumber: true, exemplars: &x,
-				copyTo: func(to pmetric.Metric) {
-					to.SetEmptySum().SetAggregationTemporality(m.Sum().AggregationTemporality())
-					to.Sum().SetIsMonotonic(m.Sum().IsMonotonic())
-					p.CopyTo(to.Sum().DataPoints().AppendEmpty())
-				}})
-		})
+		p.(pmetric.NumberDataPoint).CopyTo(m.Sum().DataPoints().AppendEmpty())
 	case pmetric.MetricTypeHistogram:
-		m.Histogram().DataPoints().RemoveIf(func(p pmetric.HistogramDataPoint) bool {
-			x := p.Exemplars()
-			return remove(point{timestamp: p.Timestamp(), exemplars: &x, copyTo: func(to pmetric.Metric) {
-				to.SetEmptyHistogram().SetAggregationTemporality(m.Histogram().AggregationTemporality())
-				p.CopyTo(to.Histogram().DataPoints().AppendEmpty())
-			}})
-		})
+		p.(pmetric.HistogramDataPoint).CopyTo(m.Histogram().DataPoints().AppendEmpty())
 	case pmetric.MetricTypeExponentialHistogram:
-		m.ExponentialHistogram().DataPoints().RemoveIf(func(p pmetric.ExponentialHistogramDataPoint) bool {
-			x := p.Exemplars()
-			return remove(point{timestamp: p.Timestamp(), exemplars: &x, copyTo: func(to pmetric.Metric) {
-				h := to.SetEmptyExponentialHistogram()
-				h.SetAggregationTemporality(m.ExponentialHistogram().AggregationTemporality())
-				p.CopyTo(h.DataPoints().AppendEmpty())
-			}})
-		})
+		p.(pmetric.ExponentialHistogramDataPoint).CopyTo(m.ExponentialHistogram().DataPoints().AppendEmpty())
 	case pmetric.MetricTypeSummary:
-		m.Summary().DataPoints().RemoveIf(func(p pmetric.SummaryDataPoint) bool {
-			return remove(point{timestamp: p.Timestamp(), copyTo: func(to pmetric.Metric) {
-				p.CopyTo(to.SetEmptySummary().DataPoints().AppendEmpty())
-			}})
-		})
+		p.(pmetric.SummaryDataPoint).CopyTo(m.Summary().DataPoints().AppendEmpty())
 	}
 }
 
@@ -353,18 +330,19 @@ func (req *request) validatePoint(m pmetric.Metric, p point) (series.Reason, str
 	if t := temporality(m); t != pmetric.AggregationTemporalityCumulative {
 		return series.ReasonDeltaTemporality, fmt.Sprintf("aggregation temporality is %s, must be cumulative", t)
 	}
-	switch ms := int64(p.timestamp / 1_000_000); {
+	ns := uint64(p.Timestamp())
+	switch ms := int64(ns / 1_000_000); {
 	case ms > req.maxTime:
-		return series.ReasonTooFarInFuture, fmt.Sprintf("timestamp %d ns is too far in the future", uint64(p.timestamp))
+		return series.ReasonTooFarInFuture, fmt.Sprintf("timestamp %d ns is too far in the future", ns)
 	case ms < minTimestamp:
-		return series.ReasonTimestampInvalid, fmt.Sprintf("timestamp %d ns is before 2000-01-01", uint64(p.timestamp))
+		return series.ReasonTimestampInvalid, fmt.Sprintf("timestamp %d ns is before 2000-01-01", ns)
 	}
-	if p.isNumber && p.number.ValueType() == pmetric.NumberDataPointValueTypeEmpty &&
-		!p.number.Flags().NoRecordedValue() {
+	number, isNumber := p.(pmetric.NumberDataPoint)
+	if isNumber && number.ValueType() == pmetric.NumberDataPointValueTypeEmpty && !number.Flags().NoRecordedValue() {
 		return series.ReasonUntranslatable, "data point has no value"
 	}
-	if p.exemplars != nil {
-		p.exemplars.RemoveIf(func(x pmetric.Exemplar) bool {
+	if p, ok := p.(interface{ Exemplars() pmetric.ExemplarSlice }); ok {
+		p.Exemplars().RemoveIf(func(x pmetric.Exemplar) bool {
 			bad := x.ValueType() == pmetric.ExemplarValueTypeEmpty
 			if bad {
 				req.local.Dropped.Add(series.ReasonExemplarInvalid, 1, nil)
@@ -429,7 +407,7 @@ func (s *isolator) checkFor(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics,
 		if s.budget -= cost; s.budget < 0 {
 			return series.ReasonUntranslatable, metricErr.Error()
 		}
-		p.copyTo(metric)
+		setPoint(metric, p)
 		if err := s.try(md); err != nil {
 			return series.ReasonUntranslatable, err.Error()
 		}
