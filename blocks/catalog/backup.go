@@ -12,6 +12,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -63,7 +64,7 @@ func writeManifest(ctx context.Context, bkt objstore.Bucket, name string, data [
 // readManifest returns a manifest and its JSON. If the manifest is missing or corrupt, it reads the backup and records
 // the fault in Manifest.Damage. It returns a not-found error only if neither exists.
 func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Manifest, []byte, error) {
-	data, err := readObject(ctx, bkt, name)
+	data, err := bucket.ReadObject(ctx, bkt, name, maxManifestBytes)
 	missing := bkt.IsObjNotFoundErr(err)
 	if missing {
 		err = series.Errorf(series.Corrupt, "manifest %s is missing", name)
@@ -76,7 +77,7 @@ func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 	if series.KindOf(err) != series.Corrupt {
 		return nil, nil, err
 	}
-	backup, backupErr := readObject(ctx, bkt, backupName(name))
+	backup, backupErr := bucket.ReadObject(ctx, bkt, backupName(name), maxManifestBytes)
 	if backupErr != nil && (missing || !bkt.IsObjNotFoundErr(backupErr)) {
 		return nil, nil, backupErr
 	}

@@ -15,7 +15,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -153,17 +152,4 @@ func listManifests(
 		}
 	}
 	return listed, nil
-}
-
-func readObject(ctx context.Context, bkt objstore.BucketReader, name string) ([]byte, error) {
-	r, err := bkt.Get(ctx, name)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
-	}
-	defer r.Close()
-	data, err := bucket.ReadAllLimited(r, maxManifestBytes)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
-	}
-	return data, nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -149,7 +150,7 @@ func listTombstones(
 		if !include(state) {
 			continue
 		}
-		data, err := readObject(ctx, bkt, name)
+		data, err := bucket.ReadObject(ctx, bkt, name, maxManifestBytes)
 		if err != nil && series.KindOf(err) != series.Corrupt {
 			return nil, err
 		}

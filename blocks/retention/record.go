@@ -64,14 +64,9 @@ func readRecord(
 		return nil, since, err
 	}
 	latest := slices.Max(names)
-	r, err := bkt.Get(ctx, latest)
+	data, err := bucket.ReadObject(ctx, bkt, latest, bucket.MaxMetadataBytes)
 	if err != nil {
-		return nil, since, fmt.Errorf("read %s: %w", latest, err)
-	}
-	defer r.Close()
-	data, err := bucket.ReadAllLimited(r, bucket.MaxMetadataBytes)
-	if err != nil {
-		return nil, since, fmt.Errorf("read %s: %w", latest, err)
+		return nil, since, err
 	}
 	var record ruleRecord
 	ms, parseErr := strconv.ParseInt(strings.TrimSuffix(path.Base(latest), ".json"), 10, 64)

@@ -15,15 +15,9 @@ import (
 // ReadMeta reads the meta.json of a TSDB block at the bucket root. It returns a series.Corrupt error if the file is
 // invalid.
 func ReadMeta(ctx context.Context, bkt objstore.BucketReader, id ulid.ULID) (*Meta, error) {
-	name := path.Join(id.String(), MetaFile)
-	r, err := bkt.Get(ctx, name)
+	data, err := ReadObject(ctx, bkt, path.Join(id.String(), MetaFile), MaxMetadataBytes)
 	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
-	}
-	defer r.Close()
-	data, err := ReadAllLimited(r, MaxMetadataBytes)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
+		return nil, err
 	}
 	m, err := ParseMeta(data)
 	if err == nil && m.ULID != id {
@@ -38,6 +32,21 @@ func ReadMeta(ctx context.Context, bkt objstore.BucketReader, id ulid.ULID) (*Me
 // MaxMetadataBytes limits the size of metadata objects that are read into memory. A large meta.json is a few hundred
 // kilobytes.
 const MaxMetadataBytes = 32 << 20
+
+// ReadObject returns the content of an object, which must not exceed limit bytes. Its errors name the object, and
+// bkt.IsObjNotFoundErr recognizes that of a missing one.
+func ReadObject(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
+	r, err := bkt.Get(ctx, name)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+	defer r.Close()
+	data, err := ReadAllLimited(r, limit)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+	return data, nil
+}
 
 // ReadAllLimited is like io.ReadAll but returns an error if r yields more than limit bytes.
 func ReadAllLimited(r io.Reader, limit int64) ([]byte, error) {
