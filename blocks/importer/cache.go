@@ -172,7 +172,7 @@ func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, 
 	if dir, err = os.MkdirTemp(c.dir, "block-*"); err != nil {
 		return "", err
 	}
-	if err := bucket.DownloadTSDBBlock(ctx, c.source, b.Meta, dir); err != nil || b.tombstones == nil {
+	if err := b.download(ctx, c.source, dir); err != nil || b.tombstones == nil {
 		return dir, err
 	}
 	return dir, os.WriteFile(filepath.Join(dir, tombstones.TombstonesFilename), b.tombstones, 0o666)

@@ -15,9 +15,10 @@ import (
 // sourceBlock is a TSDB block in the source.
 type sourceBlock struct {
 	*bucket.Meta
-	bytes int64      // Total file size.
-	skip  skipReason // Empty if the block is usable.
-	err   error      // Set if the block is corrupt.
+	files []bucket.File // With their sizes.
+	bytes int64         // Total file size.
+	skip  skipReason    // Empty if the block is usable.
+	err   error         // Set if the block is corrupt.
 
 	tombstones []byte // Content of the tombstones file, or nil if the block has no tombstones.
 }

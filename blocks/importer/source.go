@@ -143,7 +143,7 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 		b.skip = skipMarked
 		return b, nil
 	}
-	if err := bucket.CheckTSDBFiles(ctx, source, meta); err != nil {
+	if err := b.statFiles(ctx, source); err != nil {
 		if series.KindOf(err) == series.Corrupt {
 			return b.markCorrupt(err), nil
 		}
@@ -152,7 +152,7 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 	if err := b.readTombstones(ctx, source); err != nil {
 		return nil, fmt.Errorf("read tombstones of block %s: %w", id, err)
 	}
-	return b, b.sumFileSizes(ctx, source)
+	return b, nil
 }
 
 func (b *sourceBlock) readTombstones(ctx context.Context, source *bucket.Client) error {
@@ -168,21 +168,6 @@ func (b *sourceBlock) readTombstones(ctx context.Context, source *bucket.Client)
 	}
 	defer r.Close()
 	b.tombstones, err = io.ReadAll(r)
-	return err
-}
-
-func (b *sourceBlock) sumFileSizes(ctx context.Context, source *bucket.Client) error {
-	files, err := bucket.ListTSDBFiles(ctx, source, b.Meta)
-	for _, f := range files {
-		if f.SizeBytes == 0 { // Not recorded in meta.json.
-			attrs, err := source.Attributes(ctx, path.Join(b.ULID.String(), f.RelPath))
-			if err != nil {
-				return fmt.Errorf("stat %s of block %s: %w", f.RelPath, b.ULID, err)
-			}
-			f.SizeBytes = attrs.Size
-		}
-		b.bytes += f.SizeBytes
-	}
 	return err
 }
 

@@ -4,10 +4,13 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"path/filepath"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb"
+
+	"github.com/varvedb/varve/pkg/disk"
 )
 
 // File names within a TSDB block directory.
@@ -59,6 +62,15 @@ func (m *Meta) sources() []ulid.ULID {
 		}
 	}
 	return sources
+}
+
+// WriteMeta writes meta to dir/meta.json.
+func WriteMeta(meta *Meta, dir string) error {
+	data, err := json.Marshal(meta)
+	if err != nil {
+		return err
+	}
+	return disk.WriteFile(filepath.Join(dir, MetaFile), data)
 }
 
 // ParseMeta parses and validates a meta.json. It normalizes Compaction.Sources to be non-empty and distinct between
