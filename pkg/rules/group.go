@@ -130,56 +130,86 @@ const (
 // Parse parses a Prometheus rule file. Its errors are of kind series.Invalid, and name the file and the line. The
 // limits of a query's text apply to all of its expressions together.
 func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
-	for _, check := range []func([]byte) error{CheckYAML, checkNames, checkTemplateSizes} {
-		if err := check(content); err != nil {
-			return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
-		}
+	invalid := func(err error) error { return series.Errorf(series.Invalid, "%s: %w", file, err) }
+	document, err := parseYAML(content)
+	if err != nil {
+		return nil, invalid(err)
+	}
+	var outline struct{ Groups []groupOutline }
+	// Prometheus' parser reports wrong types, before it looks at names and templates.
+	if err := document.Decode(&outline); err != nil && !errors.As(err, new(*yaml.TypeError)) {
+		return nil, invalid(err)
+	}
+	if err := checkSizes(outline.Groups); err != nil {
+		return nil, invalid(err)
 	}
 	limited := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}
 	parsed, errs := rulefmt.Parse(content, false, model.UTF8Validation, limited, slog.New(slog.DiscardHandler))
-	errs = errs[:min(len(errs), maxErrors)]
-	errs = slices.CompactFunc(errs, func(a, b error) bool { return a.Error() == b.Error() }) // It decodes twice.
-	for i, err := range errs {
-		errs[i] = withPosition(content, err)
-	}
-	if len(errs) == 0 && inheritedBytes(parsed.Groups) > maxExpandedBytes {
-		errs = append(errs, fmt.Errorf("labels of groups take more than %d bytes once each rule has them", maxExpandedBytes))
-	}
-	var nodes struct{ Groups []groupNodes }
-	if len(errs) == 0 {
-		if err := yaml.Unmarshal(content, &nodes); err != nil {
-			errs = append(errs, err)
+	if len(errs) > 0 {
+		errs = errs[:min(len(errs), maxErrors)]
+		errs = slices.CompactFunc(errs, func(a, b error) bool { return a.Error() == b.Error() }) // It decodes twice.
+		for i, err := range errs {
+			errs[i] = invalid(withPosition(document, err))
 		}
+		return nil, series.Errorf(series.Invalid, "%w", errors.Join(errs...))
 	}
 	var groups []*Group
-	for i := 0; len(errs) == 0 && i < len(parsed.Groups); i++ {
-		g, err := newGroup(file, parsed.Groups[i], nodes.Groups[i], defaults)
-		if groups = append(groups, g); err != nil {
-			errs = append(errs, err)
+	for i, spec := range parsed.Groups {
+		g, err := newGroup(file, spec, outline.Groups[i], defaults)
+		if err != nil {
+			return nil, invalid(err)
 		}
+		groups = append(groups, g)
 	}
-	if len(errs) == 0 {
-		return groups, nil
-	}
-	for i, err := range errs {
-		errs[i] = fmt.Errorf("%s: %w", file, err)
-	}
-	return nil, series.Errorf(series.Invalid, "%w", errors.Join(errs...))
+	return groups, nil
 }
 
-// checkNames returns an error for the first name of a group or rule that is too long.
-func checkNames(content []byte) error {
-	var file rulefmt.RuleGroups
-	_ = yaml.Unmarshal(content, &file) // rulefmt.Parse reports the error.
-	for _, g := range file.Groups {
+// groupOutline holds what Varve checks in addition to Prometheus' parser. The nodes give errors their positions.
+type groupOutline struct {
+	Name     string
+	Interval yaml.Node
+	Labels   map[string]string
+	Rules    []struct {
+		Record              string
+		Alert, Expr         yaml.Node
+		Labels, Annotations map[string]string
+	}
+}
+
+// checkSizes rejects names, templates and inherited labels that are too large to be parsed safely.
+func checkSizes(groups []groupOutline) error {
+	var templateBytes, inheritedBytes int
+	for _, g := range groups {
 		if len(g.Name) > maxNameBytes {
 			return fmt.Errorf("group %.80q: name is longer than %d bytes", g.Name, maxNameBytes)
 		}
 		for i, r := range g.Rules {
-			if len(r.Record)+len(r.Alert) > maxNameBytes {
+			alert := cmp.Or(r.Alert.Alias, &r.Alert).Value
+			if len(r.Record)+len(alert) > maxNameBytes {
 				return fmt.Errorf("group %q, rule %d: name is longer than %d bytes", g.Name, i+1, maxNameBytes)
 			}
+			if r.Alert.IsZero() {
+				continue
+			}
+			for _, texts := range []map[string]string{g.Labels, r.Labels, r.Annotations} {
+				for name, text := range texts {
+					if templateBytes += len(name) + len(text) + templateOverhead; templateBytes > maxFileTemplateBytes {
+						return fmt.Errorf("group %q: the labels and annotations of all alerts exceed the limit of %d bytes",
+							g.Name, maxFileTemplateBytes)
+					}
+					if len(text) > maxTemplateBytes && isTemplate(text) {
+						return fmt.Errorf("%d:%d: group %q: rule %q: template %q exceeds the limit of %d bytes",
+							r.Alert.Line, r.Alert.Column, g.Name, alert, name, maxTemplateBytes)
+					}
+				}
+			}
 		}
+		for name, value := range g.Labels {
+			inheritedBytes += len(g.Rules) * (len(name) + len(value) + nodeBytes)
+		}
+	}
+	if inheritedBytes > maxExpandedBytes {
+		return fmt.Errorf("labels of groups take more than %d bytes once each rule has them", maxExpandedBytes)
 	}
 	return nil
 }
@@ -187,9 +217,9 @@ func checkNames(content []byte) error {
 var hasPosition = regexp.MustCompile(`^(yaml: |[1-9]\d*:\d+: )`)
 
 // withPosition adds the line and column of the rule or group to those errors of Prometheus' parser that have none.
-func withPosition(content []byte, err error) error {
+func withPosition(document *yaml.Node, err error) error {
 	var file struct{ Groups []yaml.Node }
-	if hasPosition.MatchString(err.Error()) || yaml.Unmarshal(content, &file) != nil {
+	if hasPosition.MatchString(err.Error()) || document.Decode(&file) != nil {
 		return err
 	}
 	text, seen := strings.ReplaceAll(err.Error(), "0:0: ", ""), map[string]bool{}
@@ -216,23 +246,7 @@ func withPosition(content []byte, err error) error {
 	return err
 }
 
-// inheritedBytes returns the approximate memory of the labels that rules copy from their groups.
-func inheritedBytes(groups []rulefmt.RuleGroup) (n int) {
-	for _, g := range groups {
-		for name, value := range g.Labels {
-			n += len(g.Rules) * (len(name) + len(value) + nodeBytes)
-		}
-	}
-	return n
-}
-
-// groupNodes holds the positions of the fields that Varve checks more strictly than Prometheus.
-type groupNodes struct {
-	Interval yaml.Node
-	Rules    []struct{ Expr yaml.Node }
-}
-
-func newGroup(file string, spec rulefmt.RuleGroup, nodes groupNodes, defaults Defaults) (*Group, error) {
+func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults Defaults) (*Group, error) {
 	errorAt := func(n yaml.Node, format string, args ...any) error {
 		return fmt.Errorf("%d:%d: group %q: %w", n.Line, n.Column, spec.Name, fmt.Errorf(format, args...))
 	}

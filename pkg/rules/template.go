@@ -2,7 +2,6 @@ package rules
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -11,7 +10,6 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/template"
-	"go.yaml.in/yaml/v3"
 )
 
 // text/template cannot be interrupted and has no limits. Templates are therefore rewritten when they are loaded, so
@@ -34,45 +32,6 @@ const (
 )
 
 func isTemplate(text string) bool { return strings.Contains(text, "{{") }
-
-// checkTemplateSizes rejects a rule file whose templates are too large to be parsed safely.
-func checkTemplateSizes(content []byte) error {
-	var file struct {
-		Groups []struct {
-			Name   string
-			Labels map[string]string
-			Rules  []struct {
-				Alert               yaml.Node
-				Labels, Annotations map[string]string
-			}
-		}
-	}
-	// Prometheus' parser reports wrong types, before it looks at templates.
-	if err := yaml.Unmarshal(content, &file); err != nil && !errors.As(err, new(*yaml.TypeError)) {
-		return err
-	}
-	total := 0
-	for _, g := range file.Groups {
-		for _, r := range g.Rules {
-			if r.Alert.IsZero() {
-				continue
-			}
-			for _, texts := range []map[string]string{g.Labels, r.Labels, r.Annotations} {
-				for name, text := range texts {
-					if total += len(name) + len(text) + templateOverhead; total > maxFileTemplateBytes {
-						return fmt.Errorf("group %q: the labels and annotations of all alerts exceed the limit of %d bytes",
-							g.Name, maxFileTemplateBytes)
-					}
-					if len(text) > maxTemplateBytes && isTemplate(text) {
-						return fmt.Errorf("%d:%d: group %q: rule %q: template %q exceeds the limit of %d bytes",
-							r.Alert.Line, r.Alert.Column, g.Name, r.Alert.Value, name, maxTemplateBytes)
-					}
-				}
-			}
-		}
-	}
-	return nil
-}
 
 // instrumentTemplates returns the metered form of each template of an alerting rule, by its text.
 func instrumentTemplates(r *Rule) (metered map[string]string, err error) {

@@ -23,25 +23,28 @@ const (
 // CheckYAML returns an error unless content is at most one YAML document that is cheap to decode. The decoder itself
 // limits only the number of nodes that aliases add, not their size, and reports each pair of equal keys.
 func CheckYAML(content []byte) error {
+	_, err := parseYAML(content)
+	return err
+}
+
+// parseYAML is like CheckYAML, but also returns the document. It is zero if there is none.
+func parseYAML(content []byte) (*yaml.Node, error) {
 	if n := countIndicators(content); n > maxIndicators {
-		return fmt.Errorf("the document has %d separators and brackets, limit is %d", n, maxIndicators)
+		return nil, fmt.Errorf("the document has %d separators and brackets, limit is %d", n, maxIndicators)
 	}
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
-	remaining := maxExpandedBytes
-	for i := 0; ; i++ {
-		var document yaml.Node
-		if err := decoder.Decode(&document); errors.Is(err, io.EOF) {
-			return nil
-		} else if err != nil {
-			return err
-		}
-		if i > 0 && document.Content[0].ShortTag() != "!!null" { // Prometheus would ignore it.
-			return errors.New("multiple YAML documents are not supported")
-		}
-		if err := checkNode(&document, &remaining); err != nil {
-			return err
+	var document yaml.Node
+	err := decoder.Decode(&document)
+	for err == nil {
+		var extra yaml.Node
+		if err = decoder.Decode(&extra); err == nil && extra.Content[0].ShortTag() != "!!null" {
+			err = errors.New("multiple YAML documents are not supported") // Prometheus would ignore the others.
 		}
 	}
+	if !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	return &document, checkNode(&document, new(maxExpandedBytes))
 }
 
 // countIndicators counts the characters that can add an entry to a collection, even if they are within a string.
