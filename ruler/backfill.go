@@ -3,6 +3,7 @@ package ruler
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -165,12 +166,15 @@ func (b *backfill) fill(ctx context.Context, tr block.TimeRange) (res DayResult,
 		return res, nil
 	}
 	in := build.Input{TSDBBlocks: []tsdb.BlockReader{head}, KeepReplicaLabels: b.opts.ReplicaLabels(b.tenant)}
-	in.Sources = []ulid.ULID{b.sourceID(b.kind(false), nil)}
+	record := b.newRecord("")
+	in.Sources = []ulid.ULID{record.Source}
+	in.Backfills = []block.Backfill{record}
 	span := b.cfg.BlockRanges.Base(head.MinTime())
 	if head.MaxTime() >= span.To {
 		span = b.cfg.BlockRanges.Day(tr.From)
 	}
-	in.From, in.To, res.Outcome = span.From, span.To, Filled
+	in.From, in.To = span.From, span.To
+	res.Outcome = Filled
 	_, err = b.publish(ctx, head.dir, in, func() error {
 		if reason, err := b.syncAndCheckRetention(ctx, tr); reason == "" {
 			return err
@@ -258,12 +262,14 @@ func (w *rewrite) try(ctx context.Context) (res DayResult, err error) {
 	if err != nil {
 		return res, err
 	}
-	id, latest := w.sourceID(w.kind(true), old.inputs), old.latestChange()
-	if !w.stale && slices.Equal(latest.Entropy(), id.Entropy()) {
+	record := w.newRecord(hashSources(old.inputs))
+	latest := old.latestChange()
+	if !w.stale && latest.Rules == record.Rules && latest.Inputs == record.Inputs {
 		res.Outcome, res.Reason = Unchanged, "already computed with these rules and samples"
 		return res, nil
 	}
-	_ = id.SetTime(max(id.Time(), latest.Time()+1)) // Keeps the order of changes if clocks disagree.
+	// Keep the order of changes if clocks disagree.
+	_ = record.Source.SetTime(max(record.Source.Time(), latest.Source.Time()+1))
 	if res.Reason, err = w.syncAndCheckRetention(ctx, w.day); err != nil || res.Reason != "" {
 		return res, err
 	}
@@ -283,7 +289,7 @@ func (w *rewrite) try(ctx context.Context) (res DayResult, err error) {
 		return res, err
 	}
 	defer head.close()
-	mask := &block.Tombstone{ID: id, From: w.day.From, To: w.day.To, State: block.TombstoneCommitted}
+	mask := &block.Tombstone{ID: record.Source, From: w.day.From, To: w.day.To, State: block.TombstoneCommitted}
 	for _, r := range w.rules() {
 		mask.Series = append(mask.Series, block.Selector(r.Output))
 	}
@@ -300,11 +306,13 @@ func (w *rewrite) try(ctx context.Context) (res DayResult, err error) {
 		}
 	}
 	res.Outcome, res.Samples = Replaced, head.samples
-	sources := append(slices.Clip(old.sources), id)
+	sources := append(slices.Clip(old.sources), record.Source)
 	for _, t := range old.committed() { // They must not mask the results, even if they mask no block.
 		sources = append(sources, t.ID)
 	}
-	return res, w.commit(ctx, head.dir, old, w.input(head, blocks, sources))
+	in := w.input(head, blocks, sources)
+	in.Backfills = append(slices.Clip(old.backfills), record)
+	return res, w.commit(ctx, head.dir, old, in)
 }
 
 // commit publishes the day's new block. A block that appears beside it may hold the old series, and the compactor would
@@ -491,12 +499,16 @@ func (b *backfill) compute(
 			invalid("computing one day takes longer than %s", computeTimeout))
 		defer cancel()
 	}
-	h, opts := &results{}, tsdb.DefaultHeadOptions()
+	h := &results{dir: b.cfg.Dir}
+	opts := tsdb.DefaultHeadOptions()
 	if err := errors.Join(os.RemoveAll(b.cfg.Dir), os.MkdirAll(b.cfg.Dir, 0o777)); err != nil {
 		return nil, err
 	}
-	h.dir, opts.ChunkDirRoot, opts.ChunkRange = b.cfg.Dir, b.cfg.Dir, 1<<40 // Any order among series is then allowed.
-	opts.IsolationDisabled, opts.SamplesPerChunk, opts.StripeSize = true, 720, 256
+	opts.ChunkDirRoot = h.dir
+	opts.ChunkRange = 1 << 40 // Any order among series is then allowed.
+	opts.IsolationDisabled = true
+	opts.SamplesPerChunk = 720
+	opts.StripeSize = 256
 	if h.Head, err = tsdb.NewHead(nil, nil, nil, nil, opts, nil); err != nil {
 		return nil, err
 	}
@@ -581,53 +593,26 @@ func (b *backfill) publish(
 	return m, b.opts.Blocks.Sync(ctx, b.tenant) // The next day's rules read this one's results.
 }
 
-// The ID of the source that a backfill adds to a day records what it has computed, so no other state is needed to
-// resume. After its time, it has three bytes for its kind, four for storedDay.inputs and three for the rules.
-const (
-	kindRulesReplace = "RuR"
-	kindRulesFill    = "RuF"
-	kindModelReplace = "GpR"
-	kindModelFill    = "GpF"
-)
-
-func (b *backfill) kind(replace bool) string {
-	switch model := b.hasModel(); {
-	case model && replace:
-		return kindModelReplace
-	case model:
-		return kindModelFill
-	case replace:
-		return kindRulesReplace
-	}
-	return kindRulesFill
-}
-
-func kindOf(id ulid.ULID) string { return string(id[6:9]) }
-
-func isBackfill(id ulid.ULID) bool {
-	return slices.Contains([]string{kindRulesReplace, kindRulesFill, kindModelReplace, kindModelFill}, kindOf(id))
-}
-
-func hashSources(sources []ulid.ULID) [4]byte {
-	h := sha256.New()
-	for _, id := range sources {
-		h.Write(id[:])
-	}
-	return [4]byte(h.Sum(nil))
-}
-
-func (b *backfill) sourceID(kind string, inputs []ulid.ULID) (id ulid.ULID) {
+// newRecord describes a backfill that happens now; see block.Backfill for inputs.
+func (b *backfill) newRecord(inputs string) block.Backfill {
 	definitions := sha256.New()
 	for _, g := range b.groups {
 		fmt.Fprint(definitions, g.Fingerprint())
 	}
-	if inputs == nil { // Two fills must never have the same ID, or one would supersede the other.
-		inputs = []ulid.ULID{ulid.Make()}
+	return block.Backfill{
+		Source: ulid.MustNew(ulid.Timestamp(b.opts.Now()), rand.Reader),
+		Model:  b.hasModel(),
+		Rules:  fmt.Sprintf("%.8x", definitions.Sum(nil)),
+		Inputs: inputs,
 	}
-	hash := hashSources(inputs)
-	_ = id.SetTime(uint64(b.opts.Now().UnixMilli()))
-	copy(id[6:], slices.Concat([]byte(kind), hash[:], definitions.Sum(nil)))
-	return id
+}
+
+func hashSources(sources []ulid.ULID) string {
+	h := sha256.New()
+	for _, id := range sources {
+		h.Write(id[:])
+	}
+	return fmt.Sprintf("%.8x", h.Sum(nil))
 }
 
 // storedDay describes the raw blocks of a day.
@@ -635,8 +620,9 @@ type storedDay struct {
 	live       []*block.Manifest
 	tombstones []*block.Tombstone // Those that overlap the day, in any state.
 	sources    []ulid.ULID        // Sorted.
+	backfills  []block.Backfill
 	// inputs are the sorted sources of this day and of the earlier ones that its results depend on, without those that
-	// backfills and deletions have added. They are not nil.
+	// backfills and deletions have added.
 	inputs []ulid.ULID
 }
 
@@ -657,9 +643,11 @@ func (b *backfill) storedDay(day block.TimeRange, live []*block.Manifest, tombst
 		reach = max(reach, b.cfg.GPU.Expiry.Milliseconds()) // So does the inventory.
 	}
 	d := storedDay{live: block.Overlapping(live, day.From, day.To)}
-	d.sources, d.inputs = sourcesOf(d.live), sourcesOf(block.Overlapping(live, day.From-reach, day.To))
-	d.inputs = slices.DeleteFunc(d.inputs, func(id ulid.ULID) bool {
-		return isBackfill(id) || slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool { return t.ID == id })
+	d.sources, d.backfills = sourcesOf(d.live)
+	inputs, backfills := sourcesOf(block.Overlapping(live, day.From-reach, day.To))
+	d.inputs = slices.DeleteFunc(inputs, func(id ulid.ULID) bool {
+		return slices.ContainsFunc(backfills, func(r block.Backfill) bool { return r.Source == id }) ||
+			slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool { return t.ID == id })
 	})
 	for _, t := range tombstones {
 		if t.TimeRange().Overlaps(day) {
@@ -669,13 +657,14 @@ func (b *backfill) storedDay(day block.TimeRange, live []*block.Manifest, tombst
 	return d
 }
 
-func sourcesOf(blocks []*block.Manifest) []ulid.ULID {
-	sources := []ulid.ULID{}
+// sourcesOf returns the sorted sources of the blocks, and the records of those that backfills have added.
+func sourcesOf(blocks []*block.Manifest) (sources []ulid.ULID, backfills []block.Backfill) {
 	for _, m := range blocks {
 		sources = append(sources, m.Sources...)
+		backfills = append(backfills, m.Backfills...)
 	}
 	slices.SortFunc(sources, ulid.ULID.Compare)
-	return slices.Compact(sources)
+	return slices.Compact(sources), backfills
 }
 
 func (d storedDay) equal(o storedDay) bool {
@@ -683,15 +672,15 @@ func (d storedDay) equal(o storedDay) bool {
 	return slices.Equal(d.sources, o.sources) && slices.EqualFunc(d.tombstones, o.tombstones, same)
 }
 
-// latestChange returns the ID of the day's latest backfill or deletion, or zero.
-func (d storedDay) latestChange() ulid.ULID {
-	changes := slices.DeleteFunc(slices.Clone(d.sources), func(id ulid.ULID) bool { return !isBackfill(id) })
+// latestChange returns the day's latest backfill or deletion, or zero. For a deletion, it sets only Source.
+func (d storedDay) latestChange() block.Backfill {
+	changes := append([]block.Backfill{{}}, d.backfills...)
 	for _, t := range d.tombstones {
 		if t.State != block.TombstoneCanceled {
-			changes = append(changes, t.ID)
+			changes = append(changes, block.Backfill{Source: t.ID})
 		}
 	}
-	return slices.MaxFunc(append(changes, ulid.ULID{}), ulid.ULID.Compare)
+	return slices.MaxFunc(changes, func(a, b block.Backfill) int { return a.Source.Compare(b.Source) })
 }
 
 // committed returns the tombstones that a rewrite may apply.

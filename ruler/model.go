@@ -75,8 +75,8 @@ type history struct {
 }
 
 type dayState struct {
-	inputs  [4]byte // The hash of storedDay.inputs.
-	done    bool    // The day is settled and has been dealt with for those inputs.
+	inputs  string // The hash of storedDay.inputs.
+	done    bool   // The day is settled and has been dealt with for those inputs.
 	skipped time.Time
 }
 
@@ -163,18 +163,18 @@ func (b *backfill) maintainSettled(
 	}
 	d := b.storedDay(day, live, tombstones)
 	hash := hashSources(d.inputs)
-	upToDate := func(id ulid.ULID) bool { return kindOf(id) == kindModelReplace && [4]byte(id[9:13]) == hash }
-	if slices.ContainsFunc(d.sources, upToDate) {
+	if slices.ContainsFunc(d.backfills, func(r block.Backfill) bool { return r.Model && r.Inputs == hash }) {
 		return true, nil
 	}
 	if found, err := b.hasGPUs(ctx, day); !found || err != nil {
 		return err == nil, err
 	}
-	unseen := func(id ulid.ULID) bool { // By live evaluation.
-		late := int64(id.Time()) > day.To+lateSourceAge.Milliseconds() && slices.Contains(d.inputs, id)
-		return late || kindOf(id) == kindModelFill || kindOf(id) == kindModelReplace
+	// Live evaluation has not seen samples that arrived late, and the results of a backfill of the model.
+	late := func(id ulid.ULID) bool {
+		return int64(id.Time()) > day.To+lateSourceAge.Milliseconds() && slices.Contains(d.inputs, id)
 	}
-	if !slices.ContainsFunc(d.sources, unseen) {
+	backfilled := slices.ContainsFunc(d.backfills, func(r block.Backfill) bool { return r.Model })
+	if !backfilled && !slices.ContainsFunc(d.sources, late) {
 		gaps, err := b.modelGaps(ctx, day)
 		outdated, g := len(gaps) > 0, b.groups[0]
 		if err == nil && !outdated {

@@ -33,6 +33,8 @@ type Input struct {
 	Blocks     []Block
 	// Sources are the IDs of the original TSDB blocks, in any order; see block.Manifest.
 	Sources []ulid.ULID
+	// Backfills describes those of Sources that backfills have added, unless one of Blocks does.
+	Backfills []block.Backfill
 	// ReplicaLabels are the labels by which to deduplicate HA replicas. If empty, series are written unchanged.
 	ReplicaLabels []string
 	// KeepReplicaLabels are the HA replica labels of a block that is not to be deduplicated. If no two series differ in
@@ -79,6 +81,7 @@ func Write(ctx context.Context, out Output, in Input) (m *block.Manifest, err er
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
 	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
+	m.Backfills = mergeBackfills(in.Backfills, overlapping)
 	w := newWriter(out, m, in)
 	defer func() { err = errors.Join(err, w.close()) }()
 	metrics, err := w.begin(ctx)
@@ -137,6 +140,16 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	}
 	slices.SortFunc(m.Sources, ulid.ULID.Compare)
 	m.Sources = slices.Compact(m.Sources)
+}
+
+// mergeBackfills returns the given records and those of the inputs, sorted and distinct.
+func mergeBackfills(records []block.Backfill, inputs []Block) []block.Backfill {
+	records = slices.Clone(records)
+	for _, b := range inputs {
+		records = append(records, b.Backfills...)
+	}
+	slices.SortFunc(records, func(a, b block.Backfill) int { return a.Source.Compare(b.Source) })
+	return slices.Compact(records)
 }
 
 // writer writes the files of one block and records them in manifest.
