@@ -215,7 +215,7 @@ func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Mani
 // dueForDeletion records the unreferenced objects as deletion candidates and returns those that have been candidates
 // for longer than DeletionDelay, which protects running queries and stale catalog snapshots. Objects not listed in any
 // manifest may belong to an upload in progress, so they must also outlast the longest pause in an upload. The wait
-// restarts for all files of a block when one of them or its lease changes.
+// restarts for all files of a block when one of them changes, so a job may take any time while it makes progress.
 func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.Time) map[string]bool {
 	inManifest := objectNames(t.name, slices.Concat(t.state.raw, t.state.downsampled))
 	candidates, toDelete, now := map[string]deletionCandidate{}, map[string]bool{}, c.now()
@@ -241,6 +241,15 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 	}
 	t.state.deletionCandidates = candidates
 	return toDelete
+}
+
+// uploadID returns the hash of a block's inputs from the name of one of its files. For other objects, it returns the
+// whole name.
+func uploadID(object string) string {
+	if parts := strings.Split(path.Base(object), "."); len(parts) == 3 && parts[2] == "parquet" {
+		return parts[1]
+	}
+	return object
 }
 
 // cancelUnsafeDeletions removes a block's objects from toDelete if the kept blocks that replace it fail verification,

@@ -157,10 +157,7 @@ func (w *workspace) upload(
 	ctx context.Context, write func(build.Output) (*block.Manifest, error),
 ) (*block.Manifest, error) {
 	c, start := w.c, time.Now()
-	lease := c.newLease(w.tenant)
-	defer lease.release(ctx)
 	m, err := write(build.Output{Dir: w.dir, Concurrency: c.cfg.Concurrency, OnFile: func(f block.File) error {
-		lease.hold(ctx, f)
 		ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(f.Bytes))
 		defer cancel()
 		return errors.Join(catalog.UploadFile(ctx, c.bucket, w.tenant, w.dir, f),
@@ -183,7 +180,7 @@ func (w *workspace) upload(
 	return m, nil
 }
 
-// publish uploads the manifest, unless the lease has lapsed and cleanup has deleted one of the block's files.
+// publish uploads the manifest, unless the upload has paused for so long that cleanup has deleted a file.
 func (w *workspace) publish(ctx context.Context, m *block.Manifest) error {
 	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
 	defer cancel()

@@ -120,7 +120,7 @@ func TestBlockWithDeletedFileIsNotPublished(t *testing.T) {
 }
 
 // Another compactor's cleanup spares the files of a job that takes ten hours, but not those of an abandoned one.
-func TestCleanupSparesLeasedUploads(t *testing.T) {
+func TestCleanupSparesActiveUploads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		env := &testEnv{t: t, bucket: newMemBucket()}
 		upload := func(name string) (exists func() bool) {
@@ -135,15 +135,14 @@ func TestCleanupSparesLeasedUploads(t *testing.T) {
 				env.compactAt(cleaner, time.Now())
 			}
 		}
-		leased, abandoned := upload("x/01.aa.parquet"), upload("x/02.bb.parquet")
-		lease := env.newCompactor(time.Now()).newLease(tenant)
-		lease.hold(t.Context(), block.File{Name: "y/03.bb.parquet"}) // An attempt that the job discards.
-		lease.hold(t.Context(), block.File{Name: "y/04.aa.parquet"})
-		cleanUpFor(10)
-		require.True(t, leased())
+		active, abandoned := upload("x/01.aa.parquet"), upload("x/02.bb.parquet")
+		for hour := range 10 {
+			upload(fmt.Sprintf("y/%d.aa.parquet", hour))
+			cleanUpFor(1)
+		}
+		require.True(t, active())
 		require.False(t, abandoned())
-		lease.release(t.Context())
-		cleanUpFor(3)
-		require.False(t, leased())
+		cleanUpFor(2)
+		require.False(t, active())
 	})
 }
