@@ -229,7 +229,8 @@ func (c *Cursor) offset(b []byte) int { return cap(c.body) - cap(b) }
 func (c *Cursor) beginSeries() {
 	b := c.batch
 	s := &c.current
-	s.RawLabels, s.MatchedPrediction, s.Refs = nil, false, nil
+	s.RawLabels, s.Refs = nil, nil
+	s.MatchedPrediction = false
 	s.Samples = emptyRange(len(b.Samples))
 	s.Histograms = emptyRange(len(b.Histograms))
 	s.Exemplars = emptyRange(len(b.Exemplars))

@@ -53,7 +53,7 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 		case 3<<3 | wireBytes:
 			ok = c.exemplarV1(m.bytes())
 		case 4<<3 | wireBytes:
-			ok = c.histogramV1(m.bytes())
+			ok = c.histogram(m.bytes())
 		default:
 			m.skip("TimeSeries", 1, 2, 3, 4)
 		}

@@ -65,7 +65,7 @@ func (c *Cursor) seriesV2(msg []byte) bool {
 		case 2<<3 | wireBytes:
 			ok = c.sample(m.bytes())
 		case 3<<3 | wireBytes:
-			ok = c.histogramV2(m.bytes())
+			ok = c.histogram(m.bytes())
 		case 4<<3 | wireBytes:
 			ok = c.exemplarV2(m.bytes())
 		case 5<<3 | wireBytes:
