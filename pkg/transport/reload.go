@@ -13,8 +13,8 @@ import (
 	"time"
 )
 
-// reloadInterval is the minimum time between checks for changed files, so that a burst of handshakes does not stat them
-// over and over. The delay is harmless, because certificates are renewed well before they expire.
+// reloadInterval is the minimum time between reloads, so that a burst of handshakes does not parse the files over and
+// over. The delay is harmless, because certificates are renewed well before they expire.
 const reloadInterval = time.Second
 
 // reloader caches the last valid configuration loaded from the TLS files.
@@ -23,7 +23,6 @@ type reloader struct {
 
 	mu      sync.Mutex // guards the fields below
 	checked time.Time
-	stats   []os.FileInfo
 	current configs
 	lastErr string // suppresses repeated log lines
 }
@@ -36,8 +35,6 @@ func newReloader(t TLS) (*reloader, error) {
 		t.Log = slog.New(slog.DiscardHandler)
 	}
 	r := &reloader{cfg: t}
-	// Stat before reading, so that the next check detects a concurrent change.
-	r.stats = statFiles(t)
 	var err error
 	if r.current, err = loadConfigs(t); err != nil {
 		return nil, err
@@ -46,7 +43,7 @@ func newReloader(t TLS) (*reloader, error) {
 	return r, nil
 }
 
-// latest reloads the files if they have changed and returns the last valid configuration.
+// latest reloads the files if that is due, and returns the last valid configuration.
 func (r *reloader) latest() configs {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -54,39 +51,26 @@ func (r *reloader) latest() configs {
 		return r.current
 	}
 	r.checked = time.Now()
-	stats := statFiles(r.cfg)
-	if slices.EqualFunc(stats, r.stats, sameFile) {
-		return r.current
-	}
 	c, err := loadConfigs(r.cfg)
 	if err != nil {
-		// The certificate may have been replaced before its key. Keep the old stats so that the next check retries.
+		// The certificate may have been replaced before its key.
 		if err.Error() != r.lastErr {
 			r.lastErr = err.Error()
 			r.cfg.Log.Error("failed to reload TLS files, keeping previous configuration", "err", err)
 		}
 		return r.current
 	}
-	r.stats, r.current, r.lastErr = stats, c, ""
-	r.cfg.Log.Info("reloaded TLS files", "cert", r.cfg.CertFile, "ca", r.cfg.CAFile)
+	if !sameCertificates(c.server, r.current.server) {
+		r.cfg.Log.Info("reloaded TLS files", "cert", r.cfg.CertFile, "ca", r.cfg.CAFile)
+	}
+	r.current = c
+	r.lastErr = ""
 	return c
 }
 
-// statFiles returns a nil entry for each missing file.
-func statFiles(t TLS) (stats []os.FileInfo) {
-	for _, name := range []string{t.CertFile, t.KeyFile, t.CAFile} {
-		info, _ := os.Stat(name)
-		stats = append(stats, info)
-	}
-	return stats
-}
-
-func sameFile(a, b os.FileInfo) bool {
-	if a == nil || b == nil {
-		return a == b
-	}
-	// A file replaced by a rename may have the same mtime and size.
-	return a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size() && os.SameFile(a, b)
+func sameCertificates(a, b *tls.Config) bool {
+	sameLeaf := func(x, y tls.Certificate) bool { return x.Leaf.Equal(y.Leaf) }
+	return a.ClientCAs.Equal(b.ClientCAs) && slices.EqualFunc(a.Certificates, b.Certificates, sameLeaf)
 }
 
 func loadConfigs(t TLS) (configs, error) {
