@@ -314,9 +314,7 @@ func (s *server) initDistributor() (err error) {
 		replicationCfg.RestartTimeout, replicationCfg.Now = s.flags.Cluster.RestartTimeout, s.flags.now
 		replicationCfg.QueueBytes = cfg.MaxInflightBytes / 8
 		replicationCfg.MaxSeries = 2 * cfg.MaxCachedSeries() // In-flight requests may refer to series that are not cached.
-		if s.replicator, err = replicate.New(replicationCfg, s.cluster.WriteView, s.registry); err != nil {
-			return err
-		}
+		s.replicator = replicate.New(replicationCfg, s.cluster.WriteView, s.registry)
 		appender = s.cluster.GuardClockSkew(s.replicator)
 	}
 	s.distributor, err = distributor.New(cfg, appender, s.registry, s.log.With("component", "distributor"), s.flags.now)

@@ -13,8 +13,6 @@ package replicate
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -54,7 +52,7 @@ type Call interface {
 type Config struct {
 	// Keys maps series to slots.
 	Keys slots.Keys
-	// ReplicationFactor is the number of owners per slot. A write needs a quorum of ReplicationFactor/2+1.
+	// ReplicationFactor is the number of owners per slot, from 1 to 16. A write needs a quorum of ReplicationFactor/2+1.
 	ReplicationFactor int
 	// timeout limits the time for delivering one sub-batch to an owner.
 	timeout time.Duration
@@ -88,22 +86,6 @@ func DefaultConfig() Config {
 	}
 }
 
-func (c *Config) validate() error {
-	if err := c.Keys.Validate(); err != nil {
-		return err
-	}
-	switch {
-	case c.ReplicationFactor < 1 || c.ReplicationFactor > 16:
-		return fmt.Errorf("replication factor must be between 1 and 16, got %d", c.ReplicationFactor)
-	case c.Now == nil:
-		return errors.New("replication clock is not set")
-	case c.timeout <= 0 || c.queueLength <= 0 || c.QueueBytes <= 0 || c.MaxSeries <= 0:
-		return fmt.Errorf("replication limits must be positive: timeout %s, queue length %d, queue bytes %d, series %d",
-			c.timeout, c.queueLength, c.QueueBytes, c.MaxSeries)
-	}
-	return nil
-}
-
 // View is an immutable snapshot of slot ownership.
 type View struct {
 	Owners *slots.Owners
@@ -133,11 +115,8 @@ type Replicator struct {
 }
 
 // New returns a Replicator that calls view on each request to get the current slot owners. reg may be nil.
-func New(cfg Config, view func() *View, reg prometheus.Registerer) (*Replicator, error) {
-	if err := cfg.validate(); err != nil {
-		return nil, err
-	}
-	return &Replicator{cfg: cfg, view: view, metrics: newMetrics(reg)}, nil
+func New(cfg Config, view func() *View, reg prometheus.Registerer) *Replicator {
+	return &Replicator{cfg: cfg, view: view, metrics: newMetrics(reg)}
 }
 
 // Close waits for in-flight sub-batches to finish. It does not prevent further appends.
@@ -145,7 +124,9 @@ func (r *Replicator) Close() { r.sending.Wait() }
 
 // Admit implements distributor.Admitter. It fails if too few ingesters are reachable for any slot to have a quorum.
 func (r *Replicator) Admit() error {
-	v, quorum, reachable := r.view(), r.cfg.ReplicationFactor/2+1, 0
+	v := r.view()
+	quorum := r.cfg.ReplicationFactor/2 + 1
+	reachable := 0
 	for i, m := range v.Owners.Members() {
 		if !m.Down && v.Ingesters[i].ingester != nil {
 			reachable++

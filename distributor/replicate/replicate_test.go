@@ -241,9 +241,7 @@ func newTestCluster(t testing.TB, n int, configure func(*Config)) *testCluster {
 		configure(&cfg)
 	}
 	tc.view = &View{Owners: slots.Assign(members, cfg.ReplicationFactor), Ingesters: owners}
-	var err error
-	tc.Replicator, err = New(cfg, func() *View { return tc.view }, nil)
-	require.NoError(t, err)
+	tc.Replicator = New(cfg, func() *View { return tc.view }, nil)
 	t.Cleanup(func() {
 		for _, f := range tc.ingesters {
 			f.mu.Lock()

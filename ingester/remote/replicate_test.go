@@ -55,8 +55,7 @@ func TestPerSampleQuorum(t *testing.T) {
 	view.Owners = slots.Assign(members, 3)
 
 	send := func() (res series.AppendResult) {
-		r, err := replicate.New(replicate.DefaultConfig(), func() *replicate.View { return view }, nil)
-		require.NoError(t, err)
+		r := replicate.New(replicate.DefaultConfig(), func() *replicate.View { return view }, nil)
 		defer r.Close()
 		floats := []series.Sample{float(5, 1), float(2, 1), float(4, 1), float(3, 1), float(1, 1)}
 		b := batch(floats, hist(13, 1), hist(11, 1), hist(12, 1))
