@@ -322,7 +322,9 @@ func (s *cacheShard) put(e *cacheEntry) {
 
 func (s *cacheShard) grow() {
 	old := s.slots
-	s.slots, s.n, s.hand = make([]*cacheEntry, max(8, 2*len(old))), 0, 0
+	s.slots = make([]*cacheEntry, max(8, 2*len(old)))
+	s.n = 0
+	s.hand = 0
 	for _, e := range old {
 		if e != nil {
 			s.put(e)

@@ -98,8 +98,14 @@ func (req *request) resetBatch() {
 	req.batch.Reset()
 	clear(req.entries)
 	clear(req.forwarded)
-	req.entries, req.forwarded, req.prev, req.prediction = req.entries[:0], req.forwarded[:0], nil, nil
-	req.received, req.droppedStarts, req.diverted, req.outOfRange = 0, 0, 0, nil
+	req.entries = req.entries[:0]
+	req.forwarded = req.forwarded[:0]
+	req.prev = nil
+	req.prediction = nil
+	req.received = 0
+	req.droppedStarts = 0
+	req.diverted = 0
+	req.outOfRange = nil
 	req.relabelDrops.Reset()
 }
 

@@ -65,7 +65,9 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 	s := t.newState(name)
 	if old != nil {
 		t.drop(old)
-		s.limiter, s.usage, s.tombstones = old.limiter, old.usage, old.tombstones
+		s.limiter = old.limiter
+		s.usage = old.usage
+		s.tombstones = old.tombstones
 	} else if len(t.byName) >= t.max {
 		t.dropOldest()
 	}

@@ -89,7 +89,9 @@ func (h *history) update(b *backfill, live []*block.Manifest, version uint64) (c
 	for _, day := range b.daysToCheck(live) {
 		state, inputs := h.days[day.From], hashSources(b.storedDay(day, live, nil).inputs)
 		if state.inputs != inputs {
-			h.days[day.From], h.gaps, changed = dayState{inputs: inputs}, "", true
+			h.days[day.From] = dayState{inputs: inputs}
+			h.gaps = ""
+			changed = true
 		}
 	}
 	return changed

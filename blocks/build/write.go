@@ -184,7 +184,9 @@ func (s *columns) clear() {
 }
 
 func (s *columns) add(t, v, start int64) {
-	s.times, s.values, s.starts = append(s.times, t), append(s.values, v), append(s.starts, start)
+	s.times = append(s.times, t)
+	s.values = append(s.values, v)
+	s.starts = append(s.starts, start)
 	s.hasStarts = s.hasStarts || start != 0
 }
 

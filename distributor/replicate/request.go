@@ -50,7 +50,9 @@ func (r *Replicator) getRequest(tenant string, b *series.Batch) *request {
 	if !ok {
 		t, _ = r.tables.LoadOrStore(tenant, newRefTable(r.cfg.MaxSeries))
 	}
-	req.tenant, req.table, req.batch = tenant, t.(*refTable), b
+	req.tenant = tenant
+	req.table = t.(*refTable)
+	req.batch = b
 	req.start, req.droppedMetadata = r.cfg.Now(), len(b.Metadata)
 	return req
 }
@@ -62,9 +64,17 @@ func (r *Replicator) putRequest(req *request) {
 	clear(req.subBatches)
 	clear(req.notAccepted)
 	req.subBatches, req.notAccepted = req.subBatches[:0], req.notAccepted[:0]
-	req.refs, req.added, req.tallies = req.refs[:0], req.added[:0], req.tallies[:0]
-	req.table, req.batch, req.responses, req.errs, req.shedErr = nil, nil, nil, nil, nil
-	req.undecided, req.sampleTallies, req.metadataTally = 0, nil, tally{}
+	req.refs = req.refs[:0]
+	req.added = req.added[:0]
+	req.tallies = req.tallies[:0]
+	req.table = nil
+	req.batch = nil
+	req.responses = nil
+	req.errs = nil
+	req.shedErr = nil
+	req.undecided = 0
+	req.sampleTallies = nil
+	req.metadataTally = tally{}
 	req.ownerResult.Reset()
 	r.requests.Put(req)
 }
