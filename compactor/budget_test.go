@@ -79,8 +79,8 @@ func TestDownsamplingBudget(t *testing.T) {
 		for _, seconds := range []time.Duration{15, 30, 60, 300, 600} {
 			interval := seconds * time.Second
 			t.Run(fmt.Sprint(dataset, "/", interval), func(t *testing.T) {
-				if testing.Short() && dataset != "dcgm-10m" {
-					t.Skip("skipping further datasets in short mode")
+				if testing.Short() && (dataset != "dcgm-10m" || seconds != 15 && seconds != 300) {
+					t.Skip("the fast suite has one dataset, with and without 5m aggregates")
 				}
 				env := newRealEnv(t, dataset, interval)
 				env.compactAt(env.newCompactor(afterWait), afterWait)

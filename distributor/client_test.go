@@ -113,9 +113,6 @@ func TestRemoteWriteWithClientGolang(t *testing.T) {
 		}
 	})
 	t.Run("2.0 retried after 503", func(t *testing.T) {
-		if testing.Short() {
-			t.Skip("waits for Retry-After")
-		}
 		srv := newTestServer(t, func(c *Config) { c.retryAfter = time.Nanosecond })
 		srv.store.err = series.Errorf(series.Unavailable, "starting")
 		retries := 0

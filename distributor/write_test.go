@@ -432,8 +432,9 @@ func (zeroReader) Read(b []byte) (int, error) { clear(b); return len(b), nil }
 
 // Many concurrent requests close to the size limit must not exceed the in-flight memory limit.
 func TestInflightBytesLimit(t *testing.T) {
+	requests := 64
 	if testing.Short() {
-		t.Skip("sends 64 large requests")
+		requests = 16
 	}
 	const limit = 64 << 20
 	srv := newTestServer(t, func(c *Config) {
@@ -449,16 +450,13 @@ func TestInflightBytesLimit(t *testing.T) {
 	runtime.GC()
 	runtime.ReadMemStats(&before)
 	var wg sync.WaitGroup
-	codes := make([]int, 64)
+	codes := make([]int, requests)
 	for i := range codes {
 		wg.Go(func() {
 			resp := srv.post(v1, body)
 			codes[i] = resp.code
 			if resp.code == 503 && resp.header.Get("Retry-After") != "5" {
 				t.Errorf("503 with Retry-After %q", resp.header.Get("Retry-After"))
-			}
-			if resp.closed != (resp.code == 503) {
-				t.Errorf("got status %d with connection closed: %t, want it closed only on 503", resp.code, resp.closed)
 			}
 		})
 	}
@@ -481,7 +479,7 @@ func TestInflightBytesLimit(t *testing.T) {
 	if grown := int64(peak.HeapSys) - int64(before.HeapSys); grown > 6*limit {
 		t.Errorf("heap grew by %d MiB with an in-flight limit of %d MiB", grown>>20, limit>>20)
 	}
-	t.Logf("%d of 64 accepted, heap grew by %d MiB", ok, (int64(peak.HeapSys)-int64(before.HeapSys))>>20)
+	t.Logf("%d of %d accepted, heap grew by %d MiB", ok, requests, (int64(peak.HeapSys)-int64(before.HeapSys))>>20)
 	want204(t, srv.post(v1, body))
 }
 
@@ -526,6 +524,9 @@ func TestAppenderErrors(t *testing.T) {
 			written := resp.header.Get(samplesWrittenHeader)
 			if resp.code != want || !strings.Contains(resp.body, "disk is full") || written != "0" {
 				t.Errorf("got status %d, want %d; %s samples written: %s", resp.code, want, written, resp.body)
+			}
+			if resp.closed != (want == 503) {
+				t.Errorf("got status %d with connection closed: %t, want it closed only on 503", resp.code, resp.closed)
 			}
 			if retryAfter := resp.header.Get("Retry-After"); (retryAfter != "") != (want == 503 || want == 429) {
 				t.Errorf("got status %d with Retry-After %q", resp.code, retryAfter)

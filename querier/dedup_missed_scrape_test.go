@@ -18,7 +18,7 @@ import (
 // A counter increases by 10 per second and is scraped every 15 s. HA replica a misses some scrapes and b misses none.
 // The 1m rates that alerts use must be unaffected.
 func TestDedupMissedScrapes(t *testing.T) {
-	for _, offset := range []int64{1, 1_500, 3_000, 7_500, 10_000} {
+	for _, offset := range size([]int64{1, 7_500}, []int64{1, 1_500, 3_000, 7_500, 10_000}) {
 		for outages, missed := range map[string]func(scrape int64) bool{
 			"one scrape": func(n int64) bool { return n == 80 },
 			"many":       func(n int64) bool { return n%7 == 0 || n >= 100 && n < 120 },

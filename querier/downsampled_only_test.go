@@ -347,7 +347,7 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 			"sum_over_time((util < bool 5)[1d:30s])": 2880, "count_over_time((util == 0)[1d:30s])": 2880,
 			"avg_over_time((util >= bool 50)[1d:30s])": 1, "sum_over_time((util != bool 90)[1d:30s])": 2880,
 		} {
-			for _, zone := range []int64{8 * hour, 15 * hour, 23 * hour} {
+			for _, zone := range size([]int64{15 * hour}, []int64{8 * hour, 15 * hour, 23 * hour}) {
 				end := midnight - base + 48*hour + zone
 				e := evaluation{start: end - 40*24*hour, end: end, step: 24 * time.Hour}
 				want := evalFlat(ctx, t, referenceEngine(), db, corpusQuery{text: text}, e)

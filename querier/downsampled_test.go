@@ -213,7 +213,7 @@ func TestDownsampledMatchesReference(t *testing.T) {
 		for _, step := range []time.Duration{
 			5 * time.Minute, 15 * time.Minute, time.Hour, 6 * time.Hour, 24 * time.Hour, 0,
 		} {
-			for _, text := range subset(rng, aggregateQueries(rng, cmp.Or(step, 24*time.Hour)), 6) {
+			for _, text := range subset(rng, aggregateQueries(rng, cmp.Or(step, 24*time.Hour)), 10) {
 				e := evaluation{start: midnight - base + rng.Int64N(75)*hour, end: end - base, step: step}
 				if step > 0 {
 					e.start = downsample.IntervalEnd(midnight+rng.Int64N(12*hour), step.Milliseconds()) - base

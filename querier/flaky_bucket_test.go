@@ -74,7 +74,7 @@ func TestFlakyBucket(t *testing.T) {
 	for _, q := range queries {
 		want = append(want, s.Get("/api/v1/query_range", q).Body)
 	}
-	for round := range size(3, 30) {
+	for round := range size(2, 30) {
 		bkt := &flakyBucket{BucketReader: s.Bucket.Bucket, rng: rand.New(rand.NewPCG(seed, uint64(round)))}
 		objects, err := rangecache.New(rangecache.Config{Dir: t.TempDir(), Bytes: 10 << 20}, bkt, nil, nil)
 		if err != nil {

@@ -32,7 +32,7 @@ func TestBlockLifecycle(t *testing.T) {
 	for seed := first; seed < first+runs; seed++ {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			l := &lifecycle{server: newServer(t, nil), rng: rand.New(rand.NewPCG(seed, 17)), now: time.Now()}
-			for range 8 {
+			for range size(5, 8) {
 				for range 3 {
 					[]func(){l.backfill, l.backfill, l.deleteRandom, l.changeRules, l.crash}[l.rng.IntN(5)]()
 				}

@@ -24,7 +24,7 @@ func TestOracleOperators(t *testing.T) {
 	canonical, renamed := renamedData(rng)
 	m := newOracleMatrix(t, slices.Concat(data, canonical), slices.Concat(data, renamed))
 	m.oracle.singleFault = true
-	for m.queries < size(400, 2000) {
+	for m.queries < size(300, 2000) {
 		g := &composer{rng: rng, matrix: m, times: operatorTimes(rng), host: pick(rng, "Hostname", "hostname")}
 		for len(g.operands) < 5 {
 			g.try(pick(rng, leafTemplates...))

@@ -136,7 +136,11 @@ func (m *oracleMatrix) check(q oracleQuery) apiResponse {
 			third := (q.end - q.start) / step / 3 * step
 			s.execute(oracleQuery{q.text, q.start + third, q.end - third, q.step})
 		}
-		if diff := m.oracle.diff(m.t, q, want, s.execute(q)); diff != "" {
+		got := s.execute(q)
+		if cutsQueries(mode) {
+			got = withPositionsOf(want, got)
+		}
+		if diff := m.oracle.diff(m.t, q, want, got); diff != "" {
 			m.t.Errorf("%s, %s, VARVE_SEED=%d: %s\n%s", layout.name, mode, testSeed(m.t), q, diff)
 			if m.failures++; m.failures == 20 {
 				m.t.Fatal("too many failures")
@@ -146,6 +150,25 @@ func (m *oracleMatrix) check(q oracleQuery) apiResponse {
 	}
 	return want
 }
+
+func cutsQueries(mode string) bool { return mode == "cache" || mode == "split" }
+
+// withPositionsOf returns got with the positions that want gives for the same annotations. If several operators cause
+// an annotation, Prometheus reports the position of the last. A piece of a query may see only an earlier one cause it.
+func withPositionsOf(want, got apiResponse) apiResponse {
+	for _, wanted := range slices.Concat(want.Warnings, want.Infos) {
+		for _, annos := range [][]string{got.Warnings, got.Infos} {
+			for i, anno := range annos {
+				if position.ReplaceAllString(anno, "") == position.ReplaceAllString(wanted, "") {
+					annos[i] = wanted
+				}
+			}
+		}
+	}
+	return got
+}
+
+var position = regexp.MustCompile(` \(\d+:\d+\)$`)
 
 // requireCoverage fails if too few queries have taken the paths that the matrix is meant to test.
 func (m *oracleMatrix) requireCoverage() {

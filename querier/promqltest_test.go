@@ -25,7 +25,8 @@ import (
 //
 // The suite expects features that are off by default. Varve supports start timestamps, but neither delayed name
 // removal nor unquoted UTF-8 names. No case is skipped: each result must equal that of Prometheus' engine with Varve's
-// settings. The suite then checks Varve's result, unless those two features change it.
+// settings. The suite then checks Varve's result, unless those two features change it. Under -short, a result that
+// is what the suite expects needs no such comparison.
 func TestPromQLSuite(t *testing.T) {
 	t.Parallel()
 	e := &suiteEngine{
@@ -45,6 +46,9 @@ func TestPromQLSuite(t *testing.T) {
 	t.Logf("%d queries: %d need start timestamps, %d need unsupported features; fallbacks: %v",
 		e.queries, e.startTimestamps, e.unsupported, e.fallbacks)
 	require.Less(t, e.unsupported, e.queries/20)
+	if testing.Short() {
+		return
+	}
 	operators := e.queries
 	for _, n := range e.fallbacks {
 		operators -= n
@@ -93,6 +97,9 @@ func (e *suiteEngine) NewRangeQuery(
 	expected := run(e.full, db, true, inputOrder)
 	for _, startTimestamps := range []bool{false, true} {
 		got := run(e.varve.Engine(), e.varve.Queryable(), startTimestamps, inputOrder)
+		if testing.Short() && diffFlat(expected.flat, got.flat) == "" {
+			return got, got.parseErr
+		}
 		e.countFallbacks(!startTimestamps)
 		want := run(e.reference, db, startTimestamps, inputOrder)
 		if diff := diffFlat(want.flat, got.flat); diff != "" &&

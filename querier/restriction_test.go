@@ -27,7 +27,7 @@ func TestRestrictionMatchesReference(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testSeed(t), 2))
 	data := viewData(rng)
 	stored := newLayouts(t, map[string][]oracleSeries{testTenant: data}, true)
-	for _, c := range []struct {
+	for i, c := range []struct {
 		selector string
 		permits  func(labels.Labels) bool
 	}{
@@ -37,6 +37,9 @@ func TestRestrictionMatchesReference(t *testing.T) {
 			return host != "n1" && host != "n2" && ls.Get("__name__") != "power_watts" && ls.Get("gpu") != "2"
 		}},
 	} {
+		if testing.Short() && i == 0 {
+			continue
+		}
 		permitted := slices.DeleteFunc(slices.Clone(data), func(s oracleSeries) bool { return !c.permits(s.labels) })
 		reference := newLayouts(t, map[string][]oracleSeries{testTenant: permitted}, false)
 		view := func(s *server) *server { return s.view(c.selector, testTenant) }

@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -66,6 +67,7 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 	rules := []string{`{__name__="x"} raw 7d, 1h 1y`, `{team="guests"} raw 7d`, `{} raw 1y`}
 	const hourly = "sum by (team) (sum_over_time(x[1h]))"
 	_, _, before := get(hourly, hour, "3600")
+	var current string
 	for _, c := range []struct {
 		query      string
 		from       int64
@@ -91,7 +93,10 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 		{"y", hour, "60", 400, rules, 0, true},
 		{hourly, hour, "3600", 400, rules, 0, true},
 	} {
-		s.setRetention(c.days, c.rules...)
+		if next := fmt.Sprint(c.days, c.rules); next != current {
+			s.setRetention(c.days, c.rules...)
+			current = next
+		}
 		series, annotated, body := get(c.query, c.from, c.step)
 		if series != c.wantSeries || annotated != c.annotated {
 			t.Errorf("%s after %d days: got %d series and annotated=%v, want %d and %v",

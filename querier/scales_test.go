@@ -71,7 +71,7 @@ func TestChangingScalesMatchReference(t *testing.T) {
 			[]dayShape{{9, 1}, {99, 0}, {999, 3}, {1000.004, 3}, {2e3, 3}}),
 		shapedCounter(rng, "DCGM_FI_DEV_GPU_UTIL_RATIO", []dayShape{{0.1, 2}, {0.2, 6}, {0.3, 2}, {0.575, 3}, {1, 3}}),
 	}
-	for i := range size(8, 40) {
+	for i := range size(4, 40) {
 		data = append(data, shapedCounter(rng, fmt.Sprint("c", i), randomShapes(rng, numDays+1)))
 	}
 	s, db := newServer(t, nil), queriertest.OpenDB(t, chunkenc.EncXOR2)

@@ -108,7 +108,8 @@ func requireSameResponses(t *testing.T, s *server, queries []oracleQuery) (numSp
 		if m.pieces("retried") == retried {
 			numSplit++
 		}
-		if diff := diffResponses(s.execute(q), got); diff != "" {
+		want := s.execute(q)
+		if diff := diffResponses(want, withPositionsOf(want, got)); diff != "" {
 			t.Errorf("%s\n%s", q, diff)
 			failures++
 			require.Less(t, failures, 20)

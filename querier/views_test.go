@@ -124,7 +124,9 @@ func newLayouts(t *testing.T, byTenant map[string][]oracleSeries, allModes bool)
 		s.Listen(func(_ *querier.Config, o *querier.Options) {
 			o.Registerer, o.Now = nil, func() time.Time { return time.UnixMilli(oracleEnd) }
 		})
-		queriers["federate"] = s.client()
+		if !testing.Short() || layout == "compacted" {
+			queriers["federate"] = s.client()
+		}
 		if layout == "compacted" {
 			s.setRetention(10, hourlyOnly)
 			m.layouts = append(m.layouts, oracleLayout{"expired", map[string]*server{"default": s}})
@@ -173,6 +175,9 @@ func requireSameView(
 	for i, layout := range stored {
 		want, results := reference[i].queriers["default"], 0
 		modes := slices.DeleteFunc(slices.Clone(oracleModes), func(mode string) bool { return layout.queriers[mode] == nil })
+		if testing.Short() && layout.name != "expired" { // Each mode runs on one layout.
+			modes = [][]string{{"remote"}, {"default", "cache"}, {"default", "parts", "split"}}[i]
+		}
 		views := map[string]*server{}
 		for mode, s := range layout.queriers {
 			views[mode] = view(s)
@@ -184,6 +189,9 @@ func requireSameView(
 				views[mode].execute(q)
 			}
 			w, g := want.execute(q), views[mode].execute(q)
+			if cutsQueries(mode) {
+				g = withPositionsOf(w, g)
+			}
 			if w.hasResult() {
 				results++
 			}
@@ -196,7 +204,7 @@ func requireSameView(
 		}
 		require.Greater(t, results, len(queries)/4)
 		for _, mode := range []string{"default", "remote"} {
-			if views[mode] != nil {
+			if slices.Contains(modes, mode) {
 				requireSameLookups(t, layout.name+", "+mode, want, views[mode], selectors)
 			}
 		}

@@ -10,9 +10,6 @@ import (
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 // A goroutine that exits within the grace period is not a leak.
-func TestSlowExit(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for a slow goroutine")
-	}
-	go time.Sleep(2 * time.Second)
+func TestSlowExit(*testing.T) {
+	go time.Sleep(time.Second)
 }

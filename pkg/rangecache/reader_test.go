@@ -144,9 +144,7 @@ func TestReadAtRandomRanges(t *testing.T) {
 }
 
 func TestBucketFaults(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for stall timeouts and provider retries")
-	}
+	t.Parallel() // It waits for stall timeouts and provider retries.
 	const errorXML = "<Error><Code>%s</Code><Message>injected error</Message></Error>"
 	for desc, fault := range map[string]func(w http.ResponseWriter, r *http.Request, response []byte){
 		"503": func(w http.ResponseWriter, _ *http.Request, _ []byte) {

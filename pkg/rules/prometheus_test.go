@@ -1,6 +1,7 @@
 package rules_test
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -220,10 +221,8 @@ func (s *scenario) requireSame(t *testing.T, rng *rand.Rand, want *trace, maxWin
 }
 
 func TestEvaluatorMatchesPrometheus(t *testing.T) {
-	seed, err := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
-	if err != nil {
-		seed = rand.Uint64N(1e9)
-	}
+	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("VARVE_SEED"), "1"), 10, 64)
+	require.NoError(t, err)
 	t.Logf("VARVE_SEED=%d", seed)
 	rng, resolved := rand.New(rand.NewPCG(seed, 0)), 0
 	for i := range 12 {

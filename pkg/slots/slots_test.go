@@ -180,15 +180,16 @@ func TestMatching(t *testing.T) {
 }
 
 func TestMatchingNoFalseNegatives(t *testing.T) {
+	cases := uint64(100_000) // Few of them prune any slot.
 	if testing.Short() {
-		t.Skip("needs 100,000 random cases to find enough that prune slots")
+		cases /= 10
 	}
 	k := DefaultKeys()
 	values := []string{"", "", "n1", "n2", "n3", "0"}
 	names := []string{"cluster", "node", "Hostname", "hostname", "kubernetes_node", "replica", "x"}
 	patterns := []string{"n1", "n1|n2", "n[12]|", "n.", ".*", "", "(?i)N1", "n1|n3", "0|n1"}
 	narrowed := 0
-	for seed := range uint64(100_000) {
+	for seed := range cases {
 		rnd := rand.New(rand.NewPCG(seed, 1))
 		lset, pairs := map[string]string{}, []string(nil)
 		for _, name := range names {
@@ -217,7 +218,7 @@ func TestMatchingNoFalseNegatives(t *testing.T) {
 			}
 		}
 	}
-	require.Greater(t, narrowed, 50, "too few cases pruned any slot")
+	require.Greater(t, narrowed, int(cases/2000), "too few cases pruned any slot")
 }
 
 func TestKeysValidate(t *testing.T) {

@@ -184,9 +184,7 @@ func (l *logBuffer) count(s string) int {
 }
 
 func TestRenewalWithoutRestart(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for several reload intervals")
-	}
+	t.Parallel() // It waits for several reload intervals.
 	old, next := newAuthority(t, "old"), newAuthority(t, "next")
 	var log logBuffer
 	server, client := old.member(), old.member()
@@ -252,9 +250,7 @@ func TestRenewalWithoutRestart(t *testing.T) {
 
 // An existing gRPC client must pick up renewed TLS files when it reconnects.
 func TestClientRenewal(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for the reload interval")
-	}
+	t.Parallel() // It waits for the reload interval.
 	old, next := newAuthority(t, "old"), newAuthority(t, "next")
 	client, server := old.member(), next.member()
 	client.CAFile = filepath.Join(t.TempDir(), "ca.pem")
