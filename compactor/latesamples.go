@@ -4,15 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
 )
 
 // holdBackLateSamples returns the merges that add no samples to a selector whose raw samples have expired. Ingesters
@@ -63,7 +62,7 @@ func (c *Compactor) findLateSamples(
 		if expired == nil || len(others) == 0 {
 			continue
 		}
-		example, err := findSeries(ctx, reader.Querier(t.name, j.inputs[i:i+1], m.From, m.To-1), expired)
+		example, err := findSeries(ctx, reader, t.name, m, expired)
 		if err != nil {
 			return false, err
 		}
@@ -77,14 +76,23 @@ func (c *Compactor) findLateSamples(
 	return found, nil
 }
 
-// findSeries returns the first series of q that satisfies f, or empty labels. It closes q.
-func findSeries(ctx context.Context, q storage.Querier, f func(labels.Labels) bool) (labels.Labels, error) {
-	defer q.Close()
-	set := q.Select(ctx, false, &storage.SelectHints{Start: math.MinInt64, End: math.MaxInt64, Func: "series"})
-	for set.Next() {
-		if ls := set.At().Labels(); f(ls) {
-			return ls.Copy(), nil
+// findSeries returns the first series of a raw block that satisfies f, or empty labels.
+func findSeries(
+	ctx context.Context, reader *scan.Reader, tenant string, m *block.Manifest, f func(labels.Labels) bool,
+) (labels.Labels, error) {
+	builder := labels.NewScratchBuilder(32)
+	ranges := scan.FullRanges([]*block.Manifest{m})
+	sources, err := reader.Sources(ctx, tenant, nil, ranges, m.From, m.To-1, false)
+	for _, src := range sources {
+		sets, err := src.Table.LabelSets(ctx)
+		if err != nil {
+			return labels.EmptyLabels(), err
+		}
+		for _, ref := range src.Series {
+			if ls := sets.Labels(&builder, src.Metric, ref.Row); f(ls) {
+				return ls.Copy(), nil
+			}
 		}
 	}
-	return labels.EmptyLabels(), set.Err()
+	return labels.EmptyLabels(), err
 }

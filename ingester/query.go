@@ -2,69 +2,66 @@ package ingester
 
 import (
 	"context"
-	"sync"
 
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/local"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Querier returns a querier for the tenant's samples in [mint, maxt] (Unix ms) in the head and the local blocks. An
-// unknown tenant has no samples.
-//
-// The returned BlockSet lists the local blocks. They stay readable until the querier is closed, so the caller can skip
-// their copies in the bucket. Conversely, skip lists local blocks that the caller reads from the bucket.
-func (i *Ingester) Querier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	q, release, err := i.openQuerier(ctx, tenant, mint, maxt, skip)
-	if q == nil {
-		return storage.NoopQuerier(), nil, err
+// Scan implements source.Source for the tenant's head and local blocks.
+func (i *Ingester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	snapshot, err := i.openSnapshot(ctx, req)
+	if snapshot == nil {
+		return &source.List{}, err
 	}
-	return &releasingQuerier{q, release}, q.Blocks, nil
+	return snapshot.Scan(ctx)
 }
 
-// ChunkQuerier is like Querier, but returns encoded chunks.
-func (i *Ingester) ChunkQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	q, release, err := i.openQuerier(ctx, tenant, mint, maxt, skip)
-	if q == nil {
-		return storage.NoopChunkedQuerier(), nil, err
-	}
-	return &releasingChunkQuerier{q.Chunks(), release}, q.Blocks, nil
-}
-
-// openQuerier returns a nil querier on an error, or if the tenant has no local samples. Otherwise, call release after
-// closing the querier.
-func (i *Ingester) openQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (q *local.Querier, release func(), err error) {
-	t, err := i.acquireForRead(tenant)
-	if t == nil || err != nil {
+// Labels implements source.Source.
+func (i *Ingester) Labels(
+	ctx context.Context, req source.Request, name string,
+) ([]string, annotations.Annotations, error) {
+	snapshot, err := i.openSnapshot(ctx, req)
+	if snapshot == nil {
 		return nil, nil, err
 	}
+	values, err := snapshot.Labels(ctx, name)
+	return values, nil, err
+}
+
+// openSnapshot returns nil on an error, or if the tenant has no local samples.
+func (i *Ingester) openSnapshot(ctx context.Context, req source.Request) (snapshot *local.Snapshot, err error) {
+	t, err := i.acquireForRead(req.Tenant)
+	if t == nil || err != nil {
+		return nil, err
+	}
+	if req.SkipUploaded {
+		req.Uploaded = t.skippable(req.Uploaded)
+	}
 	if err = t.readerGate.wait(ctx); err == nil {
-		q, err = local.Open(t.db, i.indexCache, t.monitor, mint, maxt, t.skippable(skip))
+		snapshot, err = local.Open(t.db, i.indexCache, t.monitor, req)
 	}
 	if err != nil {
 		t.release()
-		return nil, nil, series.Errorf(series.KindOf(err), "query tenant %s: %w", tenant, err)
+		return nil, series.Errorf(series.KindOf(err), "query tenant %s: %w", req.Tenant, err)
 	}
-	if q.ReadsHead() {
-		t.readerGate.queries.Store(q, budget.FromContext(ctx))
+	if snapshot.ReadsHead() {
+		t.readerGate.queries.Store(snapshot, budget.FromContext(ctx))
 	}
-	return q, sync.OnceFunc(func() {
-		t.readerGate.queries.Delete(q)
+	snapshot.OnClose = func() {
+		t.readerGate.queries.Delete(snapshot)
 		t.release()
-	}), nil
+	}
+	return snapshot, nil
 }
 
 // skippable returns those of the given blocks that are uploaded in one piece. Of a longer block, the caller may see
@@ -128,27 +125,6 @@ func (i *Ingester) acquireForRead(tenant string) (*tenantHead, error) {
 		return nil, err
 	}
 	return i.acquire(tenant, false)
-}
-
-// releasingQuerier releases its tenant reference on Close.
-type releasingQuerier struct {
-	storage.Querier
-	release func()
-}
-
-func (q *releasingQuerier) Close() error {
-	defer q.release()
-	return q.Querier.Close()
-}
-
-type releasingChunkQuerier struct {
-	storage.ChunkQuerier
-	release func()
-}
-
-func (q *releasingChunkQuerier) Close() error {
-	defer q.release()
-	return q.ChunkQuerier.Close()
 }
 
 // exemplarReader holds a tenant reference only during Select, because storage.ExemplarQuerier has no Close method.

@@ -19,39 +19,21 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// VersionedStore is an optional interface for a Store that can tell when its samples change. The results cache needs it
-// from both the ingesters and the bucket.
-type VersionedStore interface {
-	// AddVersions adds the versions of the tenant's samples to dst. They reflect every acknowledged change.
-	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
-}
-
 // withCache puts the results cache in front of engine, unless it is disabled.
-func (q *Querier) withCache(engine promql.QueryEngine) (promql.QueryEngine, error) {
+func (q *Querier) withCache(engine promql.QueryEngine) promql.QueryEngine {
 	if q.cfg.CacheBytes == 0 {
-		return engine, nil
-	}
-	source := cacheSource{q: q}
-	for _, s := range []Store{q.stores.ingesters.unrestricted, q.opts.Bucket} { // The bucket must come last.
-		if versioned, ok := s.(VersionedStore); ok {
-			source.stores = append(source.stores, versioned)
-		} else if s != nil {
-			return nil, fmt.Errorf("querier: %T does not support the results cache", s)
-		}
+		return engine
 	}
 	cached := cache.Wrap(engine, cache.Options{
-		MaxBytes: q.cfg.CacheBytes, Source: source, Parser: q.parser, LookbackDelta: q.cfg.LookbackDelta,
+		MaxBytes: q.cfg.CacheBytes, Source: cacheSource{q}, Parser: q.parser, LookbackDelta: q.cfg.LookbackDelta,
 		Now: q.opts.Now, Registerer: q.opts.Registerer,
 	})
 	q.opts.Memory.AddCache(cached.Size)
-	return cached, nil
+	return cached
 }
 
 // cacheSource implements cache.Source.
-type cacheSource struct {
-	q      *Querier
-	stores []VersionedStore
-}
+type cacheSource struct{ q *Querier }
 
 // Scope omits the configuration, which is fixed for the life of the cache, and partial_response, because only complete
 // results are cached.
@@ -77,14 +59,15 @@ func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error 
 	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()
 	for _, tenantID := range tenant.AllFromContext(ctx) {
-		if mint, maxt := dst.Bounds(); len(s.q.stores.dataLossWarnings(tenantID, mint, maxt)) > 0 {
+		if mint, maxt := dst.Bounds(); len(s.q.stores.dataLossWarnings(mint, maxt)) > 0 {
 			return errors.New("samples were lost")
 		}
-		own := versions.Hours{First: dst.First, Values: make([]uint64, len(dst.Values))} // The bucket links hours.
-		for _, store := range s.stores {
-			if err := store.AddVersions(ctx, tenantID, own); err != nil {
-				return err
-			}
+		own := versions.Hours{First: dst.First, Values: make([]uint64, len(dst.Values))}
+		if err := s.q.stores.ingesters.AddVersions(ctx, tenantID, own); err != nil {
+			return err
+		}
+		if err := s.q.stores.bucket.AddVersions(ctx, tenantID, own); err != nil { // It links hours, so it comes last.
+			return err
 		}
 		for i, v := range own.Values {
 			dst.Values[i] += v
@@ -113,7 +96,7 @@ func (q *Querier) mixesSpellings(ctx context.Context, query string, mint, maxt i
 	}
 	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()
-	stored, err := q.stores.Querier(mint, maxt)
+	stored, err := q.Queryable().Querier(mint, maxt)
 	if err != nil {
 		return true
 	}
@@ -131,8 +114,8 @@ func (q *Querier) mixesSpellings(ctx context.Context, query string, mint, maxt i
 		matchers := slices.DeleteFunc(selector.LabelMatchers, func(m *labels.Matcher) bool {
 			return m.Name != model.MetricNameLabel
 		})
-		if metric, aliases := q.stores.lookupAliases(ctx, matchers); len(aliases) > 0 {
-			matchers = alias.Matchers(nil, append(aliasNames(aliases), metric))
+		if aliases := q.stores.metricAliases(ctx, matchers); len(aliases) > 0 {
+			matchers = alias.Matchers(nil, append(aliasNames(aliases), matchers[0].Value))
 		}
 		if mixes(pairs, matchers...) {
 			return true

@@ -28,7 +28,7 @@ type Config struct {
 	Timeout time.Duration
 	// MaxMemory limits the bytes that a request holds at once, including its response.
 	MaxMemory int64
-	// CacheBytes limits the memory of the results cache. Zero disables it. See VersionedStore.
+	// CacheBytes limits the memory of the results cache. Zero disables it.
 	CacheBytes int64
 	// MaxConcurrent limits concurrent sample and series requests. Further requests are queued.
 	MaxConcurrent int

@@ -9,33 +9,26 @@ import (
 	"slices"
 	"time"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// deletionStore is a Store whose blocks a deletion can be checked against.
-type deletionStore interface {
-	compactedStore
-	Sync(ctx context.Context, tenant string) error
-	Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error)
-}
-
 // Deletion is a delete request that has been validated against the stored data, but not yet published.
 type Deletion struct {
-	f             *fanout
-	bucket        deletionStore
+	stores        *stores
 	reader        *scan.Reader
 	tenant        string
 	tombstone     *block.Tombstone
@@ -49,22 +42,21 @@ type Deletion struct {
 // some that it does. It translates the tombstone's selectors to stored labels, so that they select the same series as
 // in a query, whichever name a renamed label has. ctx must carry the tenant.
 func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tombstone) (*Deletion, error) {
-	bucket, ok := q.opts.Bucket.(deletionStore)
-	if !ok {
-		return nil, errors.New("delete series: the store does not support deletion")
-	}
+	bucket := q.stores.bucket
 	d := &Deletion{
-		f: q.stores, bucket: bucket, reader: bucket.Reader(), tenant: tenant, tombstone: t, requested: t.Series,
-		replicaLabels: slices.Sorted(slices.Values(q.cfg.replicaLabelsFor(tenant))),
+		stores: q.stores, reader: bucket.Reader(), tenant: tenant, tombstone: t, requested: t.Series,
+		replicaLabels: q.stores.tenantReplicaLabels(tenant),
 	}
 	t.Series = d.storedSelectors(t.Series...)
+	var view store.View
 	err := bucket.Sync(ctx, tenant)
 	if err == nil {
-		d.blocks, err = bucket.Compacted(ctx, tenant, d.replicaLabels)
+		view, err = bucket.View(ctx, tenant)
 	}
 	if err != nil {
 		return nil, series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
 	}
+	d.blocks = view.Compacted(d.replicaLabels)
 	downsampled := slices.Concat(d.blocks.Fallback...)
 	block.Sort(downsampled)
 	d.aggregated = catalog.DownsampledOnly(d.blocks.Live, downsampled)
@@ -75,7 +67,7 @@ func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tom
 }
 
 func (d *Deletion) storedSelectors(selectors ...block.Selector) (stored []block.Selector) {
-	if !d.f.aliases.RenamesLabels() {
+	if !d.stores.aliases.RenamesLabels() {
 		return selectors
 	}
 	for _, sel := range selectors {
@@ -217,12 +209,11 @@ func (d *Deletion) Remaining(ctx context.Context, maxt int64) (warnings annotati
 // relatedSelectors returns selectors for the series that hold samples of sel under other metric names: its aliases, and
 // its out-of-range readings.
 func (d *Deletion) relatedSelectors(sel block.Selector) (related []block.Selector) {
-	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 	selectsName := func(name string) bool {
 		return !slices.ContainsFunc(sel, func(m *labels.Matcher) bool { return isName(m) && !m.Matches(name) })
 	}
-	for _, name := range d.f.aliases.Names() {
-		if !selectsName(name) && slices.ContainsFunc(aliasNames(d.f.aliases.Aliases(name)), selectsName) {
+	for _, name := range d.stores.aliases.Names() {
+		if !selectsName(name) && slices.ContainsFunc(aliasNames(d.stores.aliases.Aliases(name)), selectsName) {
 			related = append(related, append(block.MetricSelector(name), slices.DeleteFunc(slices.Clone(sel), isName)...))
 		}
 	}
@@ -256,13 +247,7 @@ func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block
 	// Series are not retained, so they do not count against the fetched bytes limit.
 	ctx = budget.NewContext(WithRequestOptions(ctx, RequestOptions{NoDedup: true, NoAliases: true}), nil)
 	for _, sel := range selectors {
-		// Read the stores directly, because they stream, while sampleQuerier.Select holds all series.
-		q, warnings, err := s.f.newSampleQuerier(tr.From, tr.To-1).get(ctx)
-		if err != nil {
-			return err
-		}
-		s.warnings.Merge(warnings)
-		if err := s.readRaw(ctx, q, tr, sel, s.add); err != nil {
+		if err := s.readVisible(ctx, tr, sel); err != nil {
 			return asAPIError(ctx, err)
 		}
 		for _, m := range block.Overlapping(s.aggregated, tr.From, tr.To) {
@@ -276,7 +261,7 @@ func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block
 
 // addExpired adds the tombstone's samples that retention hides but has not deleted yet, and warns if there are any.
 func (s *survey) addExpired(ctx context.Context) error {
-	stored, visible, err := s.bucket.Stored(ctx, s.tenant)
+	stored, visible, err := s.stores.bucket.Stored(ctx, s.tenant)
 	if err != nil {
 		return series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
 	}
@@ -300,7 +285,7 @@ func (s *survey) addExpired(ctx context.Context) error {
 			case isDownsampled(m):
 				err = s.eachExpired(ctx, raw, m, sel, tr, add)
 			default:
-				err = s.readRaw(ctx, s.reader.Querier(s.tenant, stored[i:i+1], tr.From, tr.To-1), tr, sel, add)
+				err = s.readBlock(ctx, m, tr, sel, add)
 			}
 			if err != nil {
 				return err
@@ -314,30 +299,60 @@ func (s *survey) addExpired(ctx context.Context) error {
 	return nil
 }
 
-// readRaw calls add for each series of sel that has samples in tr. It closes q.
-func (s *survey) readRaw(
-	ctx context.Context, q storage.Querier, tr block.TimeRange, sel block.Selector,
+// readVisible adds the series of sel that have raw samples in tr.
+func (s *survey) readVisible(ctx context.Context, tr block.TimeRange, sel block.Selector) error {
+	r := read{Scan: plan.Select(sel, plan.Usage{}, nil), tenant: s.tenant, mode: streamed, allReplicas: true}
+	r.start, r.end = tr.From, tr.To-1
+	visible, err := s.stores.open(ctx, r)
+	if err != nil {
+		return err
+	}
+	defer visible.Close()
+	s.warnings.Merge(visible.annos)
+	return s.readRaw(ctx, visible.Set, s.add)
+}
+
+// readBlock calls add for each series of sel that has samples in tr in a raw block.
+func (s *survey) readBlock(
+	ctx context.Context, m *block.Manifest, tr block.TimeRange, sel block.Selector,
 	add func(ls labels.Labels, first, last int64),
 ) error {
-	defer q.Close()
-	set := q.Select(ctx, false, &storage.SelectHints{Start: tr.From, End: tr.To - 1}, sel...)
+	req := source.Request{Tenant: s.tenant, Selectors: [][]*labels.Matcher{sel}, Start: tr.From, End: tr.To - 1}
+	selection, err := scan.Blocks{Reader: s.reader, Ranges: scan.FullRanges([]*block.Manifest{m})}.Scan(ctx, req)
+	if err != nil {
+		return err
+	}
+	defer selection.Close()
+	rules := merge.Rules{Start: req.Start, End: req.End, Spellings: alias.Disabled()}
+	inputs := merge.Inputs{Gaps: []merge.Gap{{From: req.Start, To: req.End, Blocks: selection}}}
+	return s.readRaw(ctx, merge.New(rules, inputs), add)
+}
+
+// readRaw calls add for each series of set that has samples.
+func (s *survey) readRaw(ctx context.Context, set *merge.Set, add func(ls labels.Labels, first, last int64)) error {
 	var it chunkenc.Iterator
-	for ctx.Err() == nil && set.Next() {
-		it = set.At().Iterator(it)
-		if it.Seek(tr.From) != chunkenc.ValNone && it.AtT() < tr.To {
+	for all := set.Read(ctx, source.IDRange{}); ; {
+		next, err := all.Next()
+		if next == nil {
+			_, labelErr := set.Status()
+			return cmp.Or(err, labelErr)
+		}
+		merged, err := set.Samples(next.Copies)
+		if err != nil {
+			return err
+		}
+		if it = merged.Iterator(it); it.Next() != chunkenc.ValNone {
 			first, last := it.AtT(), it.AtT()
 			// Skip the samples that cannot extend the time range found so far.
-			for kind := it.Seek(max(first, s.last)); kind != chunkenc.ValNone && it.AtT() < tr.To; kind = it.Next() {
+			for kind := it.Seek(max(first, s.last)); kind != chunkenc.ValNone; kind = it.Next() {
 				last = it.AtT()
 			}
-			add(set.At().Labels(), first, last)
+			add(source.BuildLabels(next.Labels.List(nil)), first, last)
 		}
-		if it.Err() != nil {
-			return it.Err()
+		if err := cmp.Or(it.Err(), ctx.Err()); err != nil {
+			return err
 		}
 	}
-	s.warnings.Merge(set.Warnings())
-	return cmp.Or(set.Err(), ctx.Err())
 }
 
 func (s *survey) add(ls labels.Labels, first, last int64) {

@@ -1,7 +1,8 @@
-// Package querier provides a storage.Queryable over the ingesters and the bucket, and a PromQL engine that pushes scans
-// down to Parquet blocks. Package api serves both over HTTP.
+// Package querier evaluates PromQL over the ingesters and the bucket. Package api serves it over HTTP.
 //
-// A read merges two stores, the ingesters and the bucket, then masks tombstoned samples and deduplicates HA replicas.
-// It opens the ingesters first, so a block uploaded during the query is visible in at least one of the two. A store
-// failure is never silent: it fails the query or adds a warning.
+// Every read takes the same path. stores.open chooses the blocks for a selector, scans them and the ingesters through
+// source.Source, and returns a merge.Set. A PromQL scan evaluates that set with package reader (scans.go). Everything
+// that needs a storage.Queryable, such as /series, remote read and Prometheus' engine, gets the same set through one
+// adapter (queryable.go). A failure of the ingesters or the bucket is never silent: it fails the request or adds a
+// warning.
 package querier

@@ -4,10 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"log/slog"
 	"runtime"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
@@ -15,7 +15,6 @@ import (
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
-	"github.com/varvedb/varve/pkg/samples"
 	"github.com/varvedb/varve/querier/exec"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/split"
@@ -28,10 +27,11 @@ type engine struct {
 	prometheus *promql.Engine
 	cfg        Config
 	metrics    *metrics
-	log        *slog.Logger
 	splitter   *splitter // may be nil
 
 	checkLength func(ctx context.Context, millis float64) error
+	// wrap, if set, returns the storage that queries read in place of the querier's own. See rules.Query.Wrap.
+	wrap func(storage.Queryable) storage.Queryable
 }
 
 func (e engine) NewInstantQuery(
@@ -63,6 +63,9 @@ func (e engine) newQuery(
 		return nil, err
 	}
 	result := &query{Query: parsed, e: e, queryable: q, parse: parse, startTimestamps: e.cfg.StartTimestamps}
+	if own, ok := q.(queryable); ok {
+		result.stores = own.stores
+	}
 	if opts != nil && opts.UseStartTimestamps() != nil {
 		result.startTimestamps = *opts.UseStartTimestamps()
 	}
@@ -75,6 +78,7 @@ type query struct {
 	promql.Query    // never executed; it supplies the statement and holds the statistics
 	e               engine
 	queryable       storage.Queryable
+	stores          *stores // nil unless queryable is the querier's own
 	parse           func() (promql.Query, error)
 	startTimestamps bool
 	tasks           []split.Task // nil unless the query is split
@@ -122,20 +126,11 @@ func (q *query) exec(ctx context.Context, analyze bool) (*promql.Result, *plan.E
 
 // execLocally is like exec, but does not split the query, and leaves its timeout and errors to the caller.
 func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
-	var avoid error
-	parsed, mixedTypes := q.Query, false
+	parsed, learned := q.Query, &lessons{}
 	for {
-		scans := q.newScans(ctx, analyze)
-		scans.avoid, scans.mixedTypes = avoid, mixedTypes
-		result, explanation := q.attempt(ctx, parsed, scans)
-		switch cause := scans.readFailure(); {
-		case cause == nil || result.Err == nil || ctx.Err() != nil:
-			return result, explanation
-		case errors.Is(cause, samples.ErrHistograms) && !mixedTypes:
-			mixedTypes = true
-		case avoid == nil:
-			avoid = cause // The regular read path may do better, for example with the inputs of a quarantined block.
-		default:
+		known := learned.len()
+		result, explanation := q.attempt(ctx, parsed, q.newScans(ctx, parsed, learned, analyze))
+		if result.Err == nil || ctx.Err() != nil || learned.len() == known {
 			return result, explanation
 		}
 		var err error
@@ -147,11 +142,27 @@ func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, 
 
 // plan returns the plan for a parsed query.
 func (q *query) plan(ctx context.Context, parsed promql.Query) *plan.Node {
+	return plan.New(parsed.Statement().(*parser.EvalStmt), q.planOptions(ctx))
+}
+
+func (q *query) planOptions(ctx context.Context) plan.Options {
 	opts := plan.Options{SubqueryStep: subqueryStep, StartTimestamps: q.startTimestamps}
-	if f, ok := q.queryable.(*fanout); ok {
-		opts.ReplicaLabels, opts.LabelAliases = f.replicaLabels(ctx), f.renamesLabels(ctx)
+	if q.stores != nil {
+		opts.ReplicaLabels, opts.LabelAliases = q.stores.replicaLabels(ctx), q.stores.renamesLabels(ctx)
 	}
-	return plan.New(parsed.Statement().(*parser.EvalStmt), opts)
+	return opts
+}
+
+// foreign returns the storage that the query reads, or nil if that is just the querier's own. usage describes the
+// selectors that will be passed to it.
+func (q *query) foreign(usage func([]*labels.Matcher) plan.Usage) storage.Queryable {
+	switch {
+	case q.stores == nil:
+		return q.queryable
+	case q.e.wrap != nil:
+		return q.e.wrap(queryable{q.stores, usage})
+	}
+	return nil
 }
 
 // rowsPerWorker is the size of a scan, in samples or aggregates, from which each further goroutine pays off.
@@ -170,7 +181,7 @@ func (q *query) attempt(
 	defer scans.close()
 	root := q.plan(ctx, parsed)
 	env := exec.Env{
-		Open: scans.open, Fallback: q.fallback, Analyze: scans.analyze,
+		Open: scans.open, Fallback: scans.fallback, Analyze: scans.analyze,
 		Workers: runtime.GOMAXPROCS(0), RowsPerWorker: rowsPerWorker,
 		MaxShared: min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
 	}
@@ -209,18 +220,20 @@ func (q *query) isInstant() bool {
 }
 
 // fallback implements exec.Env.Fallback.
-func (q *query) fallback(
+func (o *scanOpener) fallback(
 	ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string,
 ) *promql.Result {
+	q := o.q
 	if reason != "" {
 		q.e.metrics.fallbacks.WithLabelValues(reason).Inc()
 	}
-	queryable, lookback := q.queryable, q.Statement().(*parser.EvalStmt).LookbackDelta
-	if f, ok := queryable.(*fanout); ok {
-		queryable = aliasQueryable{f}
-	}
-	if precomputed {
-		queryable, lookback = emptyQueryable{}, time.Millisecond
+	var selectors storage.Queryable = emptyQueryable{}
+	lookback := time.Millisecond
+	if !precomputed {
+		lookback = q.Statement().(*parser.EvalStmt).LookbackDelta
+		if selectors = q.foreign(o.usages.Of); selectors == nil {
+			selectors = queryable{q.stores, o.usages.Of}
+		}
 	}
 	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)
 	start, end, step := time.UnixMilli(steps.Start), time.UnixMilli(steps.End), time.Duration(steps.Step)*time.Millisecond
@@ -228,7 +241,7 @@ func (q *query) fallback(
 		step = 0
 	}
 	// The engine only accepts text, so replace the expression of a placeholder.
-	meter := &engineMeter{Queryable: queryable, budget: budget.FromContext(ctx)}
+	meter := &engineMeter{Queryable: selectors, budget: budget.FromContext(ctx)}
 	defer meter.release()
 	placeholder, err := q.e.prometheus.NewRangeQuery(ctx, meter, opts, "0", start, end, step)
 	if err != nil {
@@ -241,7 +254,7 @@ func (q *query) fallback(
 		return &promql.Result{Err: err}
 	}
 	defer meter.budget.Release(stepBytes)
-	result := placeholder.Exec(withExpiryWarning(ctx)) // It is not closed, because that would recycle the result.
+	result := placeholder.Exec(ctx) // It is not closed, because that would recycle the result.
 	if !precomputed {
 		querystats.FromContext(ctx).Samples.Add(meter.samples.SamplesRead)
 	}
@@ -281,9 +294,9 @@ func (q *Querier) newQuery(
 	var parsed promql.Query
 	var err error
 	if step == 0 {
-		parsed, err = q.engine.NewInstantQuery(ctx, q.stores, opts, qs, start)
+		parsed, err = q.engine.NewInstantQuery(ctx, q.Queryable(), opts, qs, start)
 	} else {
-		parsed, err = q.engine.NewRangeQuery(ctx, q.stores, opts, qs, start, end, step)
+		parsed, err = q.engine.NewRangeQuery(ctx, q.Queryable(), opts, qs, start, end, step)
 	}
 	if err != nil {
 		return nil, err

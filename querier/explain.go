@@ -79,21 +79,22 @@ func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Res
 // planScans explains the query without reading its series.
 func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanation) {
 	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
-	root, scans, result := q.plan(ctx, q.Query), q.newScans(ctx, false), &promql.Result{}
+	root, result := q.plan(ctx, q.Query), &promql.Result{}
+	scans := q.newScans(ctx, q.Query, &lessons{}, false)
 	defer scans.close()
 	var parts []tenantScan
 	for _, n := range root.Nodes() {
-		if n.Op == plan.OpScan {
+		if n.Op == plan.OpScan && q.stores != nil {
 			parts = append(parts, scans.byTenant(n.Scan)...)
 		}
 	}
 	for _, s := range parts {
-		leaf, err := s.o.plan(s.o.ctx, s.Scan)
+		annos, err := scans.plan(s.ctx, s.Scan)
 		if err != nil {
 			result.Err = asAPIError(ctx, err)
 			break
 		}
-		result.Warnings.Merge(leaf.annos)
+		result.Warnings.Merge(annos)
 	}
 	return result, plan.Explain(root, scans.describe, q.describeSplit(root, false))
 }
@@ -101,7 +102,7 @@ func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanatio
 // describe adds what a node reads to its explanation.
 func (o *scanOpener) describe(n *plan.Node, e *plan.Explanation) {
 	switch {
-	case o.f == nil:
+	case o.q.stores == nil:
 	case n.Op == plan.OpScan:
 		for _, s := range o.byTenant(n.Scan) {
 			l := o.leaves[s.Scan]
@@ -109,11 +110,12 @@ func (o *scanOpener) describe(n *plan.Node, e *plan.Explanation) {
 				continue
 			}
 			mint, maxt := s.Bounds()
-			req := l.req
-			req.Notes = append(l.uncompactedDays(), req.Notes...) // Later notes take precedence.
-			e.Details = append(e.Details, s.label(append(s.o.describeSelector(s.Scan, mint, maxt), req.Describe()...))...)
-			if l.read != nil {
-				e.Stats.BytesRead, e.Stats.Bytes = e.Stats.BytesRead+l.read.Bytes(), e.Stats.Bytes+l.memory.ScopePeak()
+			req := l.selected.plan
+			req.Notes = append(l.selected.uncompactedDays(), req.Notes...) // Later notes take precedence.
+			e.Details = append(e.Details, s.label(append(o.q.stores.describeSelector(s, mint, maxt), req.Describe()...))...)
+			if l.stats != nil {
+				e.Stats.BytesRead += l.stats.Bytes()
+				e.Stats.Bytes += l.memory.ScopePeak()
 			}
 		}
 	case n.Op == plan.OpFallback && len(n.Inputs) == 0:
@@ -131,14 +133,18 @@ func (s tenantScan) label(lines []string) []string {
 
 // uncompactedDays says what would keep each daily block from being read directly. It may include days that have another
 // block for that purpose, which the planner's notes cover.
-func (l *leaf) uncompactedDays() (notes []plan.Note) {
-	replicaLabels := l.o.f.replicaLabels(l.o.ctx)
-	for _, m := range l.live {
+func (sel *selected) uncompactedDays() (notes []plan.Note) {
+	if sel.view == nil || sel.keepsReplicas() {
+		return nil
+	}
+	s, live := sel.outage.stores, sel.compacted().Live
+	replicaLabels := s.tenantReplicaLabels(sel.read.tenant)
+	for _, m := range live {
 		note := plan.Note{TimeRange: m.TimeRange(), Reason: "the daily block "}
 		switch {
-		case m.To-m.From != plan.DayMillis || m.Err() != nil || l.o.f.ingestersCover(m.From):
+		case m.To-m.From != plan.DayMillis || m.Err() != nil || s.ingestersCover(m.From):
 			continue
-		case len(block.Overlapping(l.live, m.From, m.To)) > 1:
+		case len(block.Overlapping(live, m.From, m.To)) > 1:
 			note.Reason += "has not been merged with later blocks yet"
 		case m.NeedsDeduplication(replicaLabels):
 			note.Reason += "has not been deduplicated yet"
@@ -152,15 +158,15 @@ func (l *leaf) uncompactedDays() (notes []plan.Note) {
 
 // describeFallback describes the selectors that Prometheus' engine reads by itself.
 func (o *scanOpener) describeFallback(n *plan.Node) (lines []string) {
-	mint, maxt := n.FallbackBounds(o.lookback)
+	mint, maxt := n.FallbackBounds(o.q.Statement().(*parser.EvalStmt).LookbackDelta)
 	selectors := parser.ExtractSelectors(n.Expr)
 	for _, matchers := range selectors {
-		sc := plan.Select(matchers, o.f.replicaLabels(o.ctx))
+		sc := plan.Select(matchers, o.usages.Of(matchers), o.q.stores.replicaLabels(o.ctx))
 		sc.Projection.All = true
 		lines = append(lines, "selector: "+sc.Selector())
 		details := sc.Details()
 		for _, s := range o.byTenant(sc) {
-			details = append(details, s.label(s.o.describeSelector(s.Scan, mint, maxt))...)
+			details = append(details, s.label(o.q.stores.describeSelector(s, mint, maxt))...)
 		}
 		for _, line := range details {
 			lines = append(lines, "  "+line)
@@ -172,24 +178,22 @@ func (o *scanOpener) describeFallback(n *plan.Node) (lines []string) {
 	return lines
 }
 
-// slotDescriber is an optional interface for an IngesterStore that reads only the slots that selectors can match.
+// slotDescriber is an optional interface for Ingesters that read only the slots that selectors can match.
 type slotDescriber interface {
 	DescribeSlots(tenant string, selectors [][]*labels.Matcher) string
 }
 
 // describeSelector lists the metric aliases, tombstones and ingesters of a selector in [mint, maxt] (Unix ms).
-func (o *scanOpener) describeSelector(sc *plan.Scan, mint, maxt int64) (lines []string) {
-	tenantID, _ := tenant.FromContext(o.ctx) // Without a tenant, there is nothing to find.
-	req := plan.Request{Scan: sc}
-	if _, req.Aliases = o.f.lookupAliases(o.ctx, sc.Matchers); len(req.Aliases) > 0 {
+func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []string) {
+	tenantID, _ := tenant.FromContext(sc.ctx) // Without a tenant, there is nothing to find.
+	req := plan.Request{Scan: sc.Scan, Aliases: s.metricAliases(sc.ctx, sc.Matchers)}
+	if len(req.Aliases) > 0 {
 		lines = append(lines, "metric aliases: "+strings.Join(aliasNames(req.Aliases), ", "))
 	}
 	selectors := req.Selectors()
-	if o.f.compacted != nil { // A scan of recent data may not have loaded the tenant's tombstones yet.
-		_, _ = o.f.compacted.compactedBlocks(o.ctx, tenantID, nil)
-	}
-	tombstones, err := listTombstones(o.f.bucket, tenantID, mint, maxt)
-	if restriction.FromContext(o.ctx).Applies() {
+	_, _ = s.view(sc.ctx, tenantID) // The fallback may not have loaded the tenant's tombstones yet.
+	tombstones, err := s.tombstones(tenantID, mint, maxt)
+	if restriction.FromContext(sc.ctx).Applies() {
 		tombstones = nil // They may name other series.
 	} else if err != nil {
 		lines = append(lines, "tombstone: "+err.Error())
@@ -197,8 +201,8 @@ func (o *scanOpener) describeSelector(sc *plan.Scan, mint, maxt int64) (lines []
 	for _, t := range tombstones {
 		var deleted []string
 		for _, matchers := range selectors {
-			for _, s := range t.SelectorsFor(matchers) {
-				deleted = append(deleted, s.String())
+			for _, selector := range t.SelectorsFor(matchers) {
+				deleted = append(deleted, selector.String())
 			}
 		}
 		if slices.Sort(deleted); len(deleted) > 0 {
@@ -207,7 +211,7 @@ func (o *scanOpener) describeSelector(sc *plan.Scan, mint, maxt int64) (lines []
 				plan.FormatTime(max(t.From, mint-1)), plan.FormatTime(min(t.To-1, maxt))))
 		}
 	}
-	if ingesters, ok := o.f.ingesters.unrestricted.(slotDescriber); ok {
+	if ingesters, ok := s.ingesters.(slotDescriber); ok {
 		lines = append(lines, "ingesters: "+ingesters.DescribeSlots(tenantID, selectors))
 	}
 	return lines

@@ -9,9 +9,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/stats"
 
-	"github.com/varvedb/varve/blocks/stored"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
 // engineSampleBytes is the memory of a sample in Prometheus' engine, including the spare capacity of its slice.
@@ -87,7 +87,7 @@ type meteredSeries struct {
 func (s meteredSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	s.set.meter.selected += s.set.steps
 	if err := cmp.Or(s.set.ctx.Err(), s.set.meter.update()); err != nil {
-		return stored.ErrIterator(err)
+		return samples.ErrIterator(err)
 	}
 	return s.Series.Iterator(it)
 }

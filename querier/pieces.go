@@ -33,7 +33,9 @@ func (q *query) newPiece() *split.Piece {
 // setRequestOptions copies the restriction and the request options of ctx to a piece, for PieceContext.
 func setRequestOptions(ctx context.Context, p *split.Piece) {
 	opts := requestOptions(ctx)
-	p.PartialResponse, p.NoDedup, p.NoAliases = series.PartialAllowed(ctx), opts.NoDedup, opts.NoAliases
+	p.PartialResponse = opts.Partial
+	p.NoDedup = opts.NoDedup
+	p.NoAliases = opts.NoAliases
 	p.Restriction = restriction.FromContext(ctx).Selector
 	if opts.MaxResolution != nil {
 		p.MaxResolution = new(opts.MaxResolution.Milliseconds())
@@ -52,12 +54,9 @@ func PieceContext(ctx context.Context, p *split.Piece) (context.Context, error) 
 		}
 		ctx = restriction.NewContext(ctx, matchers)
 	}
-	opts := RequestOptions{NoDedup: p.GetNoDedup(), NoAliases: p.GetNoAliases()}
+	opts := RequestOptions{NoDedup: p.GetNoDedup(), NoAliases: p.GetNoAliases(), Partial: p.GetPartialResponse()}
 	if p.MaxResolution != nil {
 		opts.MaxResolution = new(time.Duration(p.GetMaxResolution()) * time.Millisecond)
-	}
-	if p.GetPartialResponse() {
-		ctx = series.AllowPartial(ctx)
 	}
 	return WithRequestOptions(tenant.NewContext(ctx, p.GetTenant()), opts), nil
 }
@@ -88,11 +87,11 @@ func (q *Querier) EvaluatePiece(ctx context.Context, p *split.Piece) (*split.Res
 // catchUp syncs the block list if the coordinator may know of changes that this querier does not. Otherwise the piece
 // could miss an import or a deletion, and the coordinator would cache that result as current.
 func (s *splitter) catchUp(ctx context.Context, p *split.Piece) error {
-	hash, age, err := s.bucket.ListVersion(ctx, p.GetTenant())
+	hash, age, err := s.stores.bucket.ListVersion(ctx, p.GetTenant())
 	if err != nil || hash == p.GetBlocksHash() || age.Milliseconds() < p.GetBlocksAge() {
 		return err
 	}
-	return s.bucket.Sync(ctx, p.GetTenant())
+	return s.stores.bucket.Sync(ctx, p.GetTenant())
 }
 
 // evaluate evaluates a piece in this process.

@@ -19,10 +19,8 @@ import (
 
 // Options holds the dependencies of a Querier.
 type Options struct {
-	// Ingesters serves recent data, from the local ingester or a quorum of remote ones.
-	Ingesters IngesterStore
-	// Bucket serves the blocks that the ingesters no longer hold. It may be nil.
-	Bucket Store
+	Ingesters Ingesters
+	Bucket    Bucket
 	// IngestersCompleteSince returns the time before which samples may exist only in the bucket, for example because
 	// the ingester that held them has left. During a bucket outage, a query must start after this time, and within
 	// Config.IngesterRetention, to be served from the ingesters alone. It is nil outside a cluster.
@@ -47,7 +45,7 @@ type Querier struct {
 	cfg  Config
 	opts Options
 
-	stores   *fanout
+	stores   *stores
 	engine   engine
 	cached   promql.QueryEngine // engine behind the results cache
 	parser   promparser.Parser
@@ -68,24 +66,18 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
-	ingesters := restrictedIngesters{opts.Ingesters}
-	opts.Ingesters = ingesters
 	q := &Querier{cfg: cfg, opts: opts, features: features.NewRegistry()}
-	q.stores = &fanout{
-		ingesters: ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
+	q.stores = &stores{
+		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
 		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges,
 		aliases: alias.NewTable(cfg.MetricAliases),
 	}
-	if bucket, ok := opts.Bucket.(compactedStore); ok && bucket.Reader() != nil {
-		q.stores.compacted = &compactedReader{q.stores, bucket, bucket.Reader()}
-	}
+	q.opts.Ingesters, q.opts.Bucket = nil, nil // Only stores applies a request's restriction to them.
 	q.engine = engine{
-		promql.NewEngine(q.engineOptions()), cfg, q.stores.metrics, opts.Logger, newSplitter(q), q.CheckLength,
+		prometheus: promql.NewEngine(q.engineOptions()), cfg: cfg, metrics: q.stores.metrics, splitter: newSplitter(q),
+		checkLength: q.CheckLength,
 	}
-	var err error
-	if q.cached, err = q.withCache(q.engine); err != nil {
-		return nil, err
-	}
+	q.cached = q.withCache(q.engine)
 	return q, nil
 }
 
@@ -94,7 +86,7 @@ func New(cfg Config, opts Options) (*Querier, error) {
 func (q *Querier) Engine() promql.QueryEngine { return q.cached }
 
 // Queryable returns a merged view of the ingesters and the bucket. Query contexts must carry the tenants.
-func (q *Querier) Queryable() Queryable { return q.stores }
+func (q *Querier) Queryable() Queryable { return queryable{stores: q.stores} }
 
 // Queryable provides samples, chunks and exemplars.
 type Queryable interface {
@@ -105,7 +97,7 @@ type Queryable interface {
 // Config returns the querier's configuration.
 func (q *Querier) Config() Config { return q.cfg }
 
-// Options returns the querier's dependencies, with defaults applied. Its Ingesters apply a request's restriction.
+// Options returns the querier's dependencies, with defaults applied, except Ingesters and Bucket.
 func (q *Querier) Options() Options { return q.opts }
 
 // Parser returns a parser that accepts the same PromQL as Engine.

@@ -12,6 +12,8 @@ type RequestOptions struct {
 	NoDedup bool
 	// NoAliases disables metric and label aliases.
 	NoAliases bool
+	// Partial skips unreadable data and reports it in a warning, instead of failing the request.
+	Partial bool
 	// NoWarnings indicates that the response cannot carry warnings, so an unavailable bucket must fail the request.
 	NoWarnings bool
 	// RequireComplete fails a read of raw samples if some of them have expired, where PromQL would add an annotation.
@@ -44,8 +46,5 @@ func reportError(ctx context.Context, err error) {
 	}
 }
 
-func withoutDedup(ctx context.Context) context.Context {
-	opts := requestOptions(ctx)
-	opts.NoDedup = true
-	return WithRequestOptions(ctx, opts)
-}
+// AllowsPartial reports whether the request of ctx has RequestOptions.Partial.
+func AllowsPartial(ctx context.Context) bool { return requestOptions(ctx).Partial }

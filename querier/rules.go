@@ -7,7 +7,6 @@ import (
 	"net/http"
 
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/promparser"
@@ -41,17 +40,15 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 		return nil, err
 	}
 	defer memory.Close()
-	engine, source := q.engine, storage.Queryable(q.stores)
-	if query.Wrap != nil {
-		source = aliasQueryable{q.stores}
-	}
+	engine := q.engine
+	engine.wrap, query.Wrap = query.Wrap, nil // The engine wraps the storage of each selector.
 	if query.Internal {
 		engine.checkLength = func(context.Context, float64) error { return nil }
 	}
 	var m promql.Matrix
 	limiter := promparser.Limiter{Reserve: memory.Reserve} // The engine's parser has no access to the budget.
 	if err = limiter.Check(query.Expr); err == nil {
-		m, err = query.Exec(ctx, engine, source)
+		m, err = query.Exec(ctx, engine, q.Queryable())
 	}
 	if err == nil {
 		return m, nil

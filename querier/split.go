@@ -16,7 +16,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/series"
@@ -30,16 +30,9 @@ import (
 // A large query is cut into pieces for several queriers, either by time or by series. Cutting by time suits almost any
 // range query. Cutting by series suits instant queries and long windows, but only the shardable nodes of their plans.
 
-// syncedStore is a Store whose block list can be compared with that of another querier.
-type syncedStore interface {
-	ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error)
-	Sync(ctx context.Context, tenant string) error
-}
-
 // splitter splits queries, and evaluates the pieces of other queriers.
 type splitter struct {
 	*Querier
-	bucket      syncedStore
 	coordinator *split.Coordinator
 	configHash  uint64
 }
@@ -47,18 +40,17 @@ type splitter struct {
 // newSplitter returns nil if q cannot take part in split queries.
 func newSplitter(q *Querier) *splitter {
 	coordinator := split.NewCoordinator(q.opts.Logger, q.opts.Registerer)
-	bucket, ok := q.opts.Bucket.(syncedStore)
-	if !ok || q.opts.Queriers == nil || q.stores.compacted == nil {
+	if q.opts.Queriers == nil {
 		return nil
 	}
 	settings := fmt.Sprint(q.cfg.ReplicaLabels, q.cfg.TenantReplicaLabels, q.cfg.MetricAliases)
-	return &splitter{q, bucket, coordinator, xxhash.Sum64String(settings)}
+	return &splitter{q, coordinator, xxhash.Sum64String(settings)}
 }
 
 // split returns the tasks of a query, or nil if it should run in this querier alone, and the reason for the decision.
 // Errors are left for that run to report.
 func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason string) {
-	if s == nil || q.queryable != s.stores {
+	if s == nil || q.stores != s.stores || q.e.wrap != nil {
 		return nil, ""
 	}
 	tenantID, err := tenant.FromContext(ctx)
@@ -103,7 +95,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 			return nil, fmt.Sprintf("%s; by time: %s; by series: %s", reason, notByTime, notBySeries)
 		}
 	}
-	hash, age, err := s.bucket.ListVersion(planCtx, tenantID)
+	hash, age, err := s.stores.bucket.ListVersion(planCtx, tenantID)
 	if err != nil {
 		return nil, "failed to list blocks: " + err.Error()
 	}
@@ -122,17 +114,17 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 func (s *splitter) estimate(
 	ctx context.Context, tenantID string, root *plan.Node, lookback time.Duration,
 ) (map[*plan.Scan]split.Work, error) {
-	replicaLabels := slices.Sorted(slices.Values(s.cfg.replicaLabelsFor(tenantID)))
-	blocks, err := s.stores.compacted.compactedBlocks(ctx, tenantID, replicaLabels)
+	view, err := s.stores.view(ctx, tenantID)
 	if err != nil {
 		return nil, err
 	}
+	blocks := s.stores.compacted(ctx, view, tenantID)
 	scans := root.Scans()
 	for _, n := range root.Nodes() {
 		if n.Op == plan.OpFallback && len(n.Inputs) == 0 {
 			mint, maxt := n.FallbackBounds(lookback)
 			for _, matchers := range parser.ExtractSelectors(n.Expr) {
-				sc := plan.Select(matchers, nil)
+				sc := plan.Select(matchers, plan.Usage{}, nil)
 				sc.Window = plan.Window{Func: "unknown", Steps: plan.Steps{Start: maxt, End: maxt, Step: 1}, Range: maxt - mint}
 				scans = append(scans, sc)
 			}
@@ -144,8 +136,7 @@ func (s *splitter) estimate(
 		if sc.KeepsReplicas || requestOptions(ctx).NoDedup {
 			usable = catalog.Compacted{Live: blocks.Live}
 		}
-		_, aliases := s.stores.lookupAliases(ctx, sc.Matchers)
-		work[sc] = split.Estimate(sc, aliases, usable, s.opts.Now().UnixMilli())
+		work[sc] = split.Estimate(sc, s.stores.metricAliases(ctx, sc.Matchers), usable, s.opts.Now().UnixMilli())
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
@@ -198,14 +189,16 @@ func (s *splitter) cutBySeries(
 	sharded = slices.DeleteFunc(sharded, func(w split.Work) bool { return len(w.Ranges) == 0 })
 	largest := slices.MaxFunc(sharded, func(a, b split.Work) int { return cmp.Compare(a.Total(), b.Total()) })
 	mint, maxt := largest.Bounds()
-	var sample []scan.RowRange
-	for _, matchers := range largest.Selectors() {
+	var sample []source.Ref
+	for _, matchers := range restrict(ctx, largest.Selectors()) {
 		newest := largest.Ranges[len(largest.Ranges)-1:]
-		_, rows, err := s.stores.compacted.reader.Find(ctx, tenantID, matchers, newest, mint, maxt, false)
+		sources, err := s.stores.bucket.Reader().Sources(ctx, tenantID, matchers, newest, mint, maxt, false)
 		if err != nil {
 			return nil, "failed to look up series: " + err.Error()
 		}
-		sample = append(sample, rows...)
+		for _, src := range sources {
+			sample = append(sample, src.Series...)
+		}
 	}
 	for _, shard := range split.BySeries(sample, split.Count(sharded, s.cfg.SplitSamples, n)) {
 		p := q.newPiece()

@@ -3,19 +3,14 @@ package querier
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"strings"
 	"sync"
 
-	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/stored"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/exec"
 	"github.com/varvedb/varve/querier/plan"
@@ -62,13 +57,16 @@ func addTenant(list []labels.Label, tenantID string) []labels.Label {
 
 // tenantSelector is the part of a selector that concerns one tenant.
 type tenantSelector struct {
-	ctx      context.Context // with only this tenant
-	tenant   string
+	ctx      context.Context   // with only this tenant
+	tenant   string            // empty unless the request has several
 	matchers []*labels.Matcher // on stored labels
 }
 
 // selectTenants returns a selector for each of the request's tenants that matchers do not exclude.
 func selectTenants(ctx context.Context, matchers []*labels.Matcher) (selectors []tenantSelector) {
+	if !hasSeveralTenants(ctx) {
+		return []tenantSelector{{ctx: ctx, matchers: matchers}}
+	}
 	for _, tenantID := range tenant.AllFromContext(ctx) {
 		s, matches := tenantSelector{ctx: tenant.NewContext(ctx, tenantID), tenant: tenantID}, true
 		for _, m := range matchers {
@@ -77,7 +75,8 @@ func selectTenants(ctx context.Context, matchers []*labels.Matcher) (selectors [
 				continue
 			}
 			clone := *m
-			clone.Name, s.matchers = storedName(m.Name), append(s.matchers, &clone)
+			clone.Name = storedName(m.Name)
+			s.matchers = append(s.matchers, &clone)
 		}
 		if matches {
 			selectors = append(selectors, s)
@@ -86,165 +85,51 @@ func selectTenants(ctx context.Context, matchers []*labels.Matcher) (selectors [
 	return selectors
 }
 
-// seriesMatchers is like s.matchers, but never empty, because TSDB selects no series without a matcher.
-func (s tenantSelector) seriesMatchers() []*labels.Matcher {
-	if slices.ContainsFunc(s.matchers, func(m *labels.Matcher) bool { return !m.Matches("") }) {
-		return s.matchers
+// expose modifies the sorted labels of a stored series into those that the request sees.
+func (s tenantSelector) expose(list []labels.Label) []labels.Label {
+	if s.tenant == "" {
+		return list
 	}
-	return append(s.matchers, labels.MustNewMatcher(labels.MatchNotEqual, model.MetricNameLabel, ""))
+	return addTenant(list, s.tenant)
 }
 
-// tenantsQuerier extends queriers for a single tenant to any number of tenants.
-type tenantsQuerier struct {
-	f    *fanout
-	open func() storage.Querier
-
-	mu       sync.Mutex // guards byTenant
-	byTenant map[string]storage.Querier
+// exposeNames is like expose for label names. The result is not sorted.
+func (s tenantSelector) exposeNames(names []string) []string {
+	if s.tenant == "" || len(names) == 0 {
+		return names
+	}
+	for i, name := range names {
+		names[i] = exposedName(name)
+	}
+	return append(names, tenant.Label)
 }
 
-// of returns the querier for the only tenant of ctx. If there is none, that querier reports it.
-func (q *tenantsQuerier) of(ctx context.Context) storage.Querier {
-	tenantID, _ := tenant.FromContext(ctx)
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if q.byTenant == nil {
-		q.byTenant = map[string]storage.Querier{}
+// storedName returns the stored name of a label that the request sees.
+func (s tenantSelector) storedName(name string) string {
+	if s.tenant == "" {
+		return name
 	}
-	if q.byTenant[tenantID] == nil {
-		q.byTenant[tenantID] = q.open()
-	}
-	return q.byTenant[tenantID]
-}
-
-func (q *tenantsQuerier) Close() (err error) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	for _, inner := range q.byTenant {
-		err = errors.Join(err, inner.Close())
-	}
-	return err
-}
-
-// Select always sorts the series of several tenants.
-func (q *tenantsQuerier) Select(
-	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
-) storage.SeriesSet {
-	if !hasSeveralTenants(ctx) {
-		return q.of(ctx).Select(ctx, sorted, hints, matchers...)
-	}
-	all, hasher := &seriesList{}, &encoding.Hasher{}
-	var buf []labels.Label
-	for _, s := range selectTenants(ctx, matchers) {
-		from := len(all.Series)
-		if readAll(all, q.of(s.ctx).Select(s.ctx, sorted, hints, s.seriesMatchers()...)); all.Error != nil {
-			return all
-		}
-		for i := from; i < len(all.Series); i++ {
-			buf = addTenant(all.Series[i].AppendLabels(buf[:0]), s.tenant)
-			all.Series[i] = withLabels(all.Series[i], stored.BuildLabels(buf), hasher)
-		}
-	}
-	if sortSeries(all.Series, true); hints != nil && hints.Limit > 0 {
-		all.Series = all.Series[:min(len(all.Series), hints.Limit)]
-	}
-	return q.f.checkLookup(ctx, all, hints)
-}
-
-func (q *tenantsQuerier) LabelNames(
-	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	if !hasSeveralTenants(ctx) {
-		return q.of(ctx).LabelNames(ctx, hints, matchers...)
-	}
-	var u labelUnion
-	for _, s := range selectTenants(ctx, matchers) {
-		if err := u.add(q.of(s.ctx).LabelNames(s.ctx, nil, s.matchers...)); err != nil {
-			return nil, nil, err
-		}
-	}
-	for i, name := range u.values {
-		u.values[i] = exposedName(name)
-	}
-	if len(u.values) > 0 {
-		u.values = append(u.values, tenant.Label)
-	}
-	return u.result(ctx, q.f, "label names", hints)
-}
-
-func (q *tenantsQuerier) LabelValues(
-	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	if !hasSeveralTenants(ctx) {
-		return q.of(ctx).LabelValues(ctx, name, hints, matchers...)
-	}
-	var u labelUnion
-	for _, s := range selectTenants(ctx, matchers) {
-		lookup := storedName(name)
-		if name == tenant.Label { // Any metric name shows that the tenant has a matching series.
-			lookup = model.MetricNameLabel
-		}
-		values, annos, err := q.of(s.ctx).LabelValues(s.ctx, lookup, hints, s.matchers...)
-		if name == tenant.Label && len(values) > 0 {
-			values = []string{s.tenant}
-		}
-		if err := u.add(values, annos, err); err != nil {
-			return nil, nil, err
-		}
-	}
-	return u.result(ctx, q.f, "values of label "+name, hints)
-}
-
-// tenantsExemplars returns the exemplar querier for a request with several tenants.
-func (f *fanout) tenantsExemplars(ctx context.Context) exemplarFunc {
-	return func(start, end int64, selectors ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-		byTenant := map[string][][]*labels.Matcher{}
-		for _, matchers := range selectors {
-			for _, s := range selectTenants(ctx, matchers) {
-				byTenant[s.tenant] = append(byTenant[s.tenant], s.seriesMatchers())
-			}
-		}
-		all := []exemplar.QueryResult{} // encode as [], not null
-		for tenantID, selectors := range byTenant {
-			q, err := f.ExemplarQuerier(tenant.NewContext(ctx, tenantID))
-			if err != nil {
-				return nil, err
-			}
-			results, err := q.Select(start, end, selectors...)
-			if err != nil {
-				return nil, err
-			}
-			for _, r := range results {
-				ls := stream.FromLabels(r.SeriesLabels)
-				r.SeriesLabels = stored.BuildLabels(addTenant(ls.List(nil), tenantID))
-				all = append(all, r)
-			}
-		}
-		slices.SortFunc(all, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
-		return all, nil
-	}
+	return storedName(name)
 }
 
 // tenantScan is the part of a scan that reads one tenant.
 type tenantScan struct {
 	*plan.Scan
-	o      *scanOpener // whose context has only this tenant
-	tenant string      // empty unless the request has several
+	ctx    context.Context // with only this tenant
+	tenant string          // empty unless the request has several
 }
 
 // byTenant divides a scan among the tenants that it can match. It always returns the same result for the same scan.
 func (o *scanOpener) byTenant(sc *plan.Scan) []tenantScan {
-	if o.f == nil || !hasSeveralTenants(o.ctx) {
-		return []tenantScan{{Scan: sc, o: o}}
+	if !hasSeveralTenants(o.ctx) {
+		return []tenantScan{{Scan: sc, ctx: o.ctx}}
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.divided[sc] == nil {
-		for _, s := range selectTenants(o.ctx, sc.QueryMatchers()) {
-			single := *o
-			single.ctx = s.ctx
-			part := sc.WithSelector(s.seriesMatchers(), o.f.replicaLabels(s.ctx))
-			o.divided[sc] = append(o.divided[sc], tenantScan{part, &single, s.tenant})
+		for _, s := range selectTenants(o.ctx, sc.Matchers) {
+			part := sc.WithSelector(s.matchers, o.q.stores.replicaLabels(s.ctx))
+			o.divided[sc] = append(o.divided[sc], tenantScan{part, s.ctx, s.tenant})
 		}
 	}
 	return o.divided[sc]
@@ -252,12 +137,12 @@ func (o *scanOpener) byTenant(sc *plan.Scan) []tenantScan {
 
 // open implements exec.Env.Open.
 func (o *scanOpener) open(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
-	if o.f == nil || !hasSeveralTenants(ctx) {
+	if o.q.stores == nil || !hasSeveralTenants(ctx) {
 		return o.openTenant(ctx, sc)
 	}
 	all := &tenantsLeaf{whole: sc, scans: o.byTenant(sc)}
 	for _, s := range all.scans {
-		l, err := s.o.openTenant(tenant.NewContext(ctx, s.tenant), s.Scan)
+		l, err := o.openTenant(tenant.NewContext(ctx, s.tenant), s.Scan)
 		if l == nil {
 			return nil, err
 		}

@@ -187,10 +187,9 @@ func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Reso
 	if err != nil {
 		return nil, err
 	}
-	q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, b.From, b.To-1)
-	defer func() { err = errors.Join(err, q.Close(), os.RemoveAll(dir)) }()
+	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	in := &trialInput{
-		rawBlockInput: &rawBlockInput{Block: b, querier: q, skip: int(b.Samples / trialSamples)},
+		rawBlockInput: newRawBlockInput(b, int(b.Samples/trialSamples)),
 		width:         res.Width, metrics: map[string]*trialMetric{},
 	}
 	for _, metric := range b.MetricNames() {

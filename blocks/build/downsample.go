@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/replicas"
 )
 
 // Downsample writes a downsampled version of a raw block and returns its manifest. The result has the same
@@ -19,13 +20,11 @@ import (
 func Downsample(
 	ctx context.Context, out Output, b Block, res downsample.Resolution, previous ...*block.Manifest,
 ) (*block.Manifest, error) {
-	q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, b.From, b.To-1)
-	m, err := writeDownsampled(ctx, out, &rawBlockInput{Block: b, querier: q}, &block.Manifest{
+	return writeDownsampled(ctx, out, newRawBlockInput(b, 0), &block.Manifest{
 		From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels, LabelSets: b.LabelSets,
 		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels,
 		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired, OmittedBytes: b.OmittedBytes,
 	}, previous...)
-	return m, errors.Join(err, q.Close())
 }
 
 // downsampleInput supplies the raw samples to downsample.
@@ -72,18 +71,20 @@ func writeDownsampled(
 
 type rawBlockInput struct {
 	Block
-	querier *scan.Querier
+	series  *scan.MetricReader
 	samples downsample.Samples // Reused for each series.
 
 	skip      int // Number of series to skip after each one that is read.
 	numSeries int // Of the current metric, including the skipped ones.
 }
 
+func newRawBlockInput(b Block, skip int) *rawBlockInput {
+	return &rawBlockInput{Block: b, series: b.Reader.Metrics(b.Tenant, b.Manifest, b.From, b.To-1), skip: skip}
+}
+
 func (b *rawBlockInput) blocks() []Block { return []Block{b.Block} }
 
-func (b *rawBlockInput) fork() downsampleInput {
-	return &rawBlockInput{Block: b.Block, querier: b.querier.Clone(), skip: b.skip}
-}
+func (b *rawBlockInput) fork() downsampleInput { return newRawBlockInput(b.Block, b.skip) }
 
 // writeTable copies the raw block's series table, so that row numbers stay valid.
 func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
@@ -99,14 +100,14 @@ func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
 }
 
 func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error) {
-	selected, err := b.querier.SelectMetric(ctx, metric)
-	if err != nil || selected.HasHistograms() {
+	err := b.series.Select(ctx, metric)
+	if err != nil || b.series.HasHistograms() {
 		return false, err
 	}
-	b.numSeries = selected.Len()
-	for i := 0; i < selected.Len(); i += 1 + b.skip {
-		id, row := selected.At(i)
-		if err := selected.Samples(i, &b.samples); err != nil {
+	b.numSeries = b.series.Len()
+	for i := 0; i < b.series.Len(); i += 1 + b.skip {
+		id, row := b.series.At(i)
+		if err := b.series.Samples(i, &b.samples); err != nil {
 			return false, err
 		}
 		if err := f(id, row, &b.samples); err != nil {
@@ -117,15 +118,16 @@ func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samples
 }
 
 func (b *rawBlockInput) eachHistogram(ctx context.Context, metric string, f pointsFunc) error {
-	selected, err := b.querier.SelectMetric(ctx, metric)
+	err := b.series.Select(ctx, metric)
 	if err != nil {
 		return err
 	}
 	var points []downsample.Point
-	b.numSeries = selected.Len()
-	for i := 0; i < selected.Len(); i += 1 + b.skip {
-		id, row := selected.At(i)
-		points, err = downsample.AppendPoints(points[:0], selected.Chunk(i).Chunk.Iterator(nil), b.From, b.To-1)
+	b.numSeries = b.series.Len()
+	for i := 0; i < b.series.Len(); i += 1 + b.skip {
+		id, row := b.series.At(i)
+		it := replicas.Merge(b.series.Chunks(i), b.From, b.To-1).Iterator(nil)
+		points, err = downsample.AppendPoints(points[:0], it, b.From, b.To-1)
 		if err == nil {
 			err = f(id, row, points)
 		}

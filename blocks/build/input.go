@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/replicas"
 )
 
 // inputReader reads a TSDB or Parquet block. Series references are specific to the reader.
@@ -32,9 +33,8 @@ type inputReader interface {
 	fork() inputReader
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
 	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
-	// chunks returns the chunks that overlap [from, to] for a reference from selectMetric. Meta.Ref is repurposed as a
-	// weight: the number of TSDB blocks merged into the chunk, by which replicas.MergeWeighted resolves conflicts.
-	chunks(ref uint64, from, to int64) ([]chunks.Meta, error)
+	// appendChunks appends the chunks that overlap [from, to] for a reference from selectMetric.
+	appendChunks(dst []replicas.Chunk, ref uint64, from, to int64) ([]replicas.Chunk, error)
 	close() error
 }
 
@@ -128,11 +128,10 @@ func (b *tsdbReader) metrics(ctx context.Context) (metrics []string, err error) 
 	return metrics, err
 }
 
-func (b *tsdbReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
+func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, from, to int64) ([]replicas.Chunk, error) {
 	if err := b.indexReader.Series(storage.SeriesRef(ref), &b.builder, &b.metas); err != nil {
 		return nil, err
 	}
-	metas := make([]chunks.Meta, 0, len(b.metas))
 	for _, m := range b.metas {
 		if m.MinTime > to || m.MaxTime < from {
 			continue
@@ -141,24 +140,26 @@ func (b *tsdbReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
 		if err != nil {
 			return nil, err
 		}
-		m.Chunk, m.Ref = c, 1
-		metas = append(metas, m)
+		m.Chunk = c
+		dst = append(dst, replicas.FromMeta(m))
 	}
-	return metas, nil
+	return dst, nil
 }
 
 type parquetReader struct {
 	Block
-	querier *scan.Querier
+	series *scan.MetricReader
 
 	keys        []seriesKey         // Indexed by series table row.
 	labelSets   *encoding.LabelSets // Held only while the output's series table is written.
 	builder     labels.ScratchBuilder
-	builderUses int                // builder retains every string, so it is replaced after many uses.
-	selected    *scan.MetricSeries // Series of the current metric.
+	builderUses int // builder retains every string, so it is replaced after many uses.
 }
 
-func (p *parquetReader) close() error { return p.querier.Close() }
+func (p *parquetReader) close() error {
+	p.series.Close()
+	return nil
+}
 
 func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
 	if p.From >= to || p.To <= from {
@@ -207,24 +208,23 @@ func (p *parquetReader) prepare(ctx context.Context, makeKey keyFunc) (err error
 }
 
 func (p *parquetReader) fork() inputReader {
-	return &parquetReader{Block: p.Block, querier: p.querier.Clone(), keys: p.keys}
+	return &parquetReader{Block: p.Block, series: p.series.Clone(), keys: p.keys}
 }
 
 func (p *parquetReader) selectMetric(ctx context.Context, name string, _ keyFunc, f func(uint64, seriesKey)) error {
-	var err error
-	if p.selected, err = p.querier.SelectMetric(ctx, name); err != nil {
+	if err := p.series.Select(ctx, name); err != nil {
 		return err
 	}
-	for i := range p.selected.Len() {
-		_, row := p.selected.At(i)
+	for i := range p.series.Len() {
+		_, row := p.series.At(i)
 		f(uint64(i), p.keys[row])
 	}
 	return nil
 }
 
-func (p *parquetReader) chunks(ref uint64, from, to int64) ([]chunks.Meta, error) {
-	if m := p.selected.Chunk(int(ref)); m.MinTime <= to && m.MaxTime >= from {
-		return []chunks.Meta{m}, nil
+func (p *parquetReader) appendChunks(dst []replicas.Chunk, ref uint64, from, to int64) ([]replicas.Chunk, error) {
+	if p.From > to || p.To <= from {
+		return dst, nil
 	}
-	return nil, nil
+	return append(dst, p.series.Chunks(int(ref))...), nil
 }

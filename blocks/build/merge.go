@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/dedup"
@@ -134,15 +133,14 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	}
 	haReplicas := make([]dedup.Replica, 0, 2)
 	for run := range runs(copies, func(s inputSeries) int32 { return s.haReplica }) {
-		chunkLists := make([][]chunks.Meta, 0, len(run))
+		var all []replicas.Chunk
 		for _, s := range run {
-			metas, err := w.inputs[s.input].chunks(s.ref, from, to)
-			if err != nil {
+			var err error
+			if all, err = w.inputs[s.input].appendChunks(all, s.ref, from, to); err != nil {
 				return err
 			}
-			chunkLists = append(chunkLists, metas)
 		}
-		merged := replicas.MergeWeighted(labels.EmptyLabels(), chunkLists, from, to)
+		merged := replicas.Merge(all, from, to)
 		haReplicas = append(haReplicas, dedup.Replica{ID: w.haReplicas[run[0].haReplica], Samples: merged})
 	}
 	merged := haReplicas[0].Samples

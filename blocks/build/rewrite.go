@@ -1,7 +1,6 @@
 package build
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +11,7 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // RewriteDownsampled rewrites one day of downsampled data, dropping expired and deleted data. After backfill, several
@@ -146,7 +146,7 @@ type rowBuffer struct {
 
 // inputRange locates the rows of a series in an input file.
 type inputRange struct {
-	*scan.RowRange
+	*source.Ref
 	input  int // Index into Input.Blocks.
 	source *scan.Source
 	cursor *scan.Cursor
@@ -172,9 +172,7 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 			}
 		}
 	}
-	slices.SortFunc(ranges, func(a, b inputRange) int {
-		return cmp.Or(a.ID.Compare(b.ID), cmp.Compare(a.input, b.input), cmp.Compare(a.Source, b.Source))
-	})
+	slices.SortStableFunc(ranges, func(a, b inputRange) int { return a.ID.Compare(b.ID) })
 	if len(w.manifest.Days) == 0 {
 		ranges = firstVersions(ranges)
 		if slices.ContainsFunc(ranges, func(r inputRange) bool { return r.hasHistograms() != ranges[0].hasHistograms() }) {
@@ -229,9 +227,9 @@ func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err e
 	for _, r := range ranges {
 		var points []downsample.Point
 		if r.hasHistograms() {
-			points, err = r.cursor.Histograms(*r.RowRange, nil)
+			points, err = r.cursor.Histograms(*r.Ref, nil)
 		} else {
-			err = r.cursor.Rows(*r.RowRange, w.buffer(r.source.Kind).columns)
+			err = r.cursor.Rows(*r.Ref, w.buffer(r.source.Kind).columns)
 		}
 		if err == nil {
 			err = sections.writePoints(r.ID, w.tableRows[r.ID], points)

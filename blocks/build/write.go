@@ -203,8 +203,8 @@ func (w *writer) open(ctx context.Context) error {
 		from, to = dedup.ReadRange(from, to, w.in.Now)
 	}
 	for _, b := range w.in.Blocks {
-		q := b.Reader.Querier(b.Tenant, []*block.Manifest{b.Manifest}, max(from, b.From), min(to, b.To-1))
-		w.inputs = append(w.inputs, &parquetReader{Block: b, querier: q})
+		series := b.Reader.Metrics(b.Tenant, b.Manifest, max(from, b.From), min(to, b.To-1))
+		w.inputs = append(w.inputs, &parquetReader{Block: b, series: series})
 	}
 	return ctx.Err()
 }

@@ -203,13 +203,12 @@ func (t *SeriesTable) Names() []string { return t.names }
 func (t *SeriesTable) NamesIn(rows []bool) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		seen := make([]bool, len(t.shapes))
-		for row, shape := range t.rowShapes {
-			if seen[shape] || rows != nil && !rows[row] {
-				continue
-			}
-			seen[shape] = true
-			for _, name := range t.shapes[shape] {
-				if !yield(name) {
+		for row := range rows {
+			seen[t.rowShapes[row]] = seen[t.rowShapes[row]] || rows[row]
+		}
+		for shape, names := range t.shapes {
+			for _, name := range names {
+				if (rows == nil || seen[shape]) && !yield(name) {
 					return
 				}
 			}

@@ -1,41 +1,35 @@
 package exporter
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"os"
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/pkg/samples"
 )
 
-// outputSeries overrides the labels of a series and drops its start timestamps, which the widely supported XOR chunk
-// encoding cannot store.
+// outputSeries is a storage.Series without start timestamps, which the widely supported XOR encoding cannot store.
 type outputSeries struct {
-	storage.Series
+	stored chunkenc.Iterable
 	labels labels.Labels
 }
 
 func (s outputSeries) Labels() labels.Labels { return s.labels }
 
 func (s outputSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
-	if last, ok := it.(noSTIterator); ok {
+	if last, ok := it.(samples.WithoutStarts); ok {
 		it = last.Iterator
 	}
-	return noSTIterator{s.Series.Iterator(it)}
+	return samples.WithoutStarts{Iterator: s.stored.Iterator(it)}
 }
-
-type noSTIterator struct{ chunkenc.Iterator }
-
-func (noSTIterator) AtST() int64 { return 0 }
 
 // selectedMetrics returns the sorted names of the metrics in blocks that may have selected series.
 func (e *exporter) selectedMetrics(blocks ...*block.Manifest) (names []string) {
@@ -105,42 +99,48 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 			return err
 		}
 	}
+	series := d.blockReader.Metrics(d.Tenant, d.block, d.plan.From, d.plan.To-1)
+	defer series.Close()
 	for i, match := range d.Match {
-		q := d.blockReader.Querier(d.Tenant, []*block.Manifest{d.block}, d.plan.From, d.plan.To-1)
-		// Unsorted selection reads the file sequentially.
-		set := q.Chunks().Select(ctx, false, nil, append(block.MetricSelector(metric), match...)...)
-		if err := errors.Join(d.eachInSet(set, d.Match[:i], f), q.Close()); err != nil {
+		if err := series.Select(ctx, metric, match...); err != nil {
+			return err
+		}
+		if err := d.eachSelected(ctx, series, metric, d.Match[:i], f); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// eachInSet calls f for each series in set, except those that an earlier selector has already matched.
-func (d *rawDay) eachInSet(set storage.ChunkSeriesSet, earlier [][]*labels.Matcher, f func(outputSeries) error) error {
-	builder := labels.NewBuilder(labels.EmptyLabels())
-	var iterator chunks.Iterator
-	for set.Next() {
-		s := set.At()
-		ls := s.Labels()
+// eachSelected calls f for each selected series, except those that an earlier selector has already matched.
+func (d *rawDay) eachSelected(
+	ctx context.Context, series *scan.MetricReader, metric string, earlier [][]*labels.Matcher, f func(outputSeries) error,
+) error {
+	if series.Len() == 0 {
+		return nil
+	}
+	table, err := d.blockReader.SeriesTable(ctx, d.Tenant, d.block)
+	if err != nil {
+		return err
+	}
+	sets, err := table.LabelSets(ctx)
+	if err != nil {
+		return err
+	}
+	scratch, builder := labels.NewScratchBuilder(32), labels.NewBuilder(labels.EmptyLabels())
+	for i := range series.Len() {
+		_, row := series.At(i)
+		ls := sets.Labels(&scratch, metric, row)
 		if slices.ContainsFunc(earlier, func(matchers []*labels.Matcher) bool { return matches(ls, matchers) }) {
 			continue
 		}
-		iterator = s.Iterator(iterator)
-		metas, err := storage.ExpandChunks(iterator)
-		if err != nil {
-			return err
-		}
 		builder.Reset(ls)
-		err = f(outputSeries{
-			replicas.MergeWeighted(ls, [][]chunks.Meta{metas}, d.plan.From, d.plan.To-1),
-			builder.Del(d.ReplicaLabels...).Labels(),
-		})
-		if err != nil {
+		s := outputSeries{replicas.Merge(series.Chunks(i), d.plan.From, d.plan.To-1), builder.Del(d.ReplicaLabels...).Labels()}
+		if err := cmp.Or(f(s), ctx.Err()); err != nil {
 			return err
 		}
 	}
-	return set.Err()
+	return nil
 }
 
 func matches(ls labels.Labels, matchers []*labels.Matcher) bool {

@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // tableDay reads the rows of one day. Each series comes entirely from one block, so that no sample counts twice.
@@ -144,7 +145,7 @@ func (d *tableDay) exportSource(ctx context.Context, src *scan.Source, keep func
 	return ctx.Err()
 }
 
-func (d *tableDay) readAggregates(cursor *scan.Cursor, rr scan.RowRange, rows []row) ([]row, error) {
+func (d *tableDay) readAggregates(cursor *scan.Cursor, rr source.Ref, rows []row) ([]row, error) {
 	var aggs downsample.Aggregates
 	if err := cursor.Aggregates(rr, d.samples.From, d.samples.To-1, &aggs); err != nil {
 		return nil, err
@@ -163,7 +164,7 @@ func (d *tableDay) readAggregates(cursor *scan.Cursor, rr scan.RowRange, rows []
 }
 
 // readHistograms relies on downsampling to keep every float and the last histogram of each interval.
-func (d *tableDay) readHistograms(cursor *scan.Cursor, rr scan.RowRange, rows []row) ([]row, error) {
+func (d *tableDay) readHistograms(cursor *scan.Cursor, rr source.Ref, rows []row) ([]row, error) {
 	points, err := cursor.Histograms(rr, nil)
 	for _, p := range points {
 		rows = d.appendPoint(rows, p)

@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
@@ -127,7 +128,7 @@ func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*blo
 }
 
 // countSamples returns the number of samples or aggregates in a series' row range.
-func countSamples(ctx context.Context, src *scan.Source, rr scan.RowRange) (int64, error) {
+func countSamples(ctx context.Context, src *scan.Source, rr source.Ref) (int64, error) {
 	switch {
 	case src.Resolution() == 0:
 		return src.CountSamples(ctx, rr)

@@ -14,7 +14,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
-	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -27,7 +27,7 @@ type Cache struct {
 
 	mu      sync.RWMutex
 	indexes map[any]*cachedIndex // By weak pointer to the block or head.
-	sets    map[stored.SetKey]*stored.LabelSet
+	sets    map[source.SetKey]*source.LabelSet
 	metrics map[string]string
 	bytes   int64
 }
@@ -39,7 +39,7 @@ type cachedIndex struct {
 }
 
 type entry struct {
-	name   stored.Name
+	name   source.Name
 	chunks []chunkMeta // Nil for the head, whose chunks change.
 	memo   *memo
 }
@@ -104,12 +104,9 @@ func (c *Cache) Size() int64 {
 }
 
 func (c *Cache) reset() {
-	c.indexes, c.sets = map[any]*cachedIndex{}, map[stored.SetKey]*stored.LabelSet{}
+	c.indexes, c.sets = map[any]*cachedIndex{}, map[source.SetKey]*source.LabelSet{}
 	c.metrics, c.bytes = map[string]string{}, 0
 }
-
-// maxEntries returns the number of entries that fit if they share their label sets.
-func (c *Cache) maxEntries() int { return int(c.limit / (entryBytes + chunkMetaBytes)) }
 
 // owner identifies a block or head without keeping it alive.
 type owner interface {
@@ -188,18 +185,18 @@ func chunksSize(metas []chunks.Meta) (size int64) {
 	return size
 }
 
-func (c *Cache) intern(encoded series.LabelBytes) stored.Name {
-	metric, key := stored.Split(encoded)
-	name := stored.Name{Metric: c.metrics[metric], Set: c.sets[key]}
+func (c *Cache) intern(encoded series.LabelBytes) source.Name {
+	metric, key := source.Split(encoded)
+	name := source.Name{Metric: c.metrics[metric], Set: c.sets[key]}
 	if name.Metric != metric {
 		name.Metric = strings.Clone(metric)
 		c.metrics[name.Metric] = name.Metric
 		c.bytes += int64(entryBytes + len(metric))
 	}
 	if name.Set == nil {
-		name.Set = stored.ParseName(bytes.Clone(encoded)).Set
+		name.Set = source.ParseName(bytes.Clone(encoded)).Set
 		c.sets[name.Set.Key()] = name.Set
-		c.bytes += int64(stored.LabelSetBytes + len(encoded))
+		c.bytes += int64(source.LabelSetBytes + len(encoded))
 	}
 	return name
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/stored"
 	"github.com/varvedb/varve/pkg/dedup"
 )
 

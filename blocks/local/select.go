@@ -1,9 +1,11 @@
 package local
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"math"
 	"slices"
 	"sync"
@@ -13,21 +15,25 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
-	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/replicas"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// selection collects the series of one Select call from all parts.
+// selection collects the series of one request from all parts. It implements source.Loader.
 type selection struct {
-	*Querier
-	hints storage.SelectHints
+	*Snapshot
+	budget   *budget.Budget
+	reserved int64 // Bytes.
 
-	series []selectedSeries
-	byName map[seriesKey]int32 // Index into series. Nil if there is a single part.
-	pieces []piece
+	names     []source.Name
+	chains    []chain             // Parallel to names.
+	byName    map[seriesKey]int32 // Index into names. Nil if there is a single part.
+	pieces    []piece
+	limit     int // On names; zero means none.
+	truncated bool
 
 	// Buffers for reading the index.
 	builder    labels.ScratchBuilder
@@ -38,15 +44,11 @@ type selection struct {
 
 type seriesKey struct {
 	metric string
-	labels stored.SetKey
+	labels source.SetKey
 }
 
-// selectedSeries is the stored.Loader of its own Series.
-type selectedSeries struct {
-	stored.Series
-	sel         *selection
-	first, last int32 // Indexes into sel.pieces.
-}
+// chain holds the indexes of the first and the last piece of a series.
+type chain struct{ first, last int32 }
 
 // piece holds the chunks that one part has for a series.
 type piece struct {
@@ -61,36 +63,70 @@ type piece struct {
 // batchSize is the number of series between checks for cancellation.
 const batchSize = 1024
 
-func (s *selection) run(ctx context.Context, sorted bool, matchers []*labels.Matcher) (storage.SeriesSet, error) {
-	found, fits, err := s.find(ctx, matchers)
-	if err != nil {
-		return nil, err
-	}
-	if !fits {
-		return streamedSet{s.ChunkQuerier.Select(ctx, sorted, &s.hints, slices.Clone(matchers)...), s}, nil
-	}
-	for i, p := range s.parts {
-		if p.index == nil {
-			err = s.addSet(ctx, p.Select(ctx, false, &s.hints, slices.Clone(matchers)...))
-		} else {
-			err = s.addCandidates(ctx, p, found[i])
+// find selects up to limit series, or all if it is zero.
+func (s *selection) find(ctx context.Context, limit int) error {
+	s.limit = limit
+	for _, p := range s.parts {
+		for _, matchers := range s.req.Selectors {
+			if len(matchers) == 0 { // TSDB would select nothing.
+				matchers = []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "", "")}
+			}
+			if err := s.addPart(ctx, p, matchers); err != nil || s.truncated {
+				return err
+			}
 		}
-		if err != nil {
-			return nil, err
-		}
-	}
-	list := make([]*stored.Series, len(s.series))
-	for i := range s.series {
-		s.series[i].Loader, list[i] = &s.series[i], &s.series[i].Series
 	}
 	s.byName = nil
-	if sorted {
-		slices.SortFunc(list, func(a, b *stored.Series) int { return a.Compare(b.Name) })
+	return nil
+}
+
+func (s *selection) addPart(ctx context.Context, p *part, matchers []*labels.Matcher) error {
+	if p.index == nil {
+		// Step must stay zero. It enables TSDB's cache of head chunks, which makes concurrent reads unsafe.
+		hints := &storage.SelectHints{Start: s.req.Start, End: s.req.End, DisableTrimming: true}
+		s.grow(0)
+		return s.addSet(ctx, p.Select(ctx, false, hints, slices.Clone(matchers)...))
 	}
-	if s.hints.Limit > 0 {
-		list = list[:min(len(list), s.hints.Limit)]
+	found, err := findCandidates(ctx, p.index, matchers)
+	if err != nil {
+		return err
 	}
-	return &stored.List[*stored.Series]{Series: list}, nil
+	return s.addCandidates(ctx, p, found)
+}
+
+// selectedBytes approximates the memory that a query holds for each series of each part, apart from its chunks.
+const selectedBytes = 384
+
+// reserve charges n more pieces to the budget.
+func (s *selection) reserve(n int) error {
+	bytes := int64(n) * selectedBytes
+	if err := s.budget.Reserve(bytes); err != nil {
+		return err
+	}
+	s.reserved += bytes
+	return nil
+}
+
+func (s *selection) release() { s.budget.Release(s.reserved) }
+
+// grow makes room for n more pieces, most of which are expected to belong to series of the earlier parts.
+func (s *selection) grow(n int) {
+	s.pieces = slices.Grow(s.pieces, n)
+	n = max(0, n-len(s.names))
+	s.names, s.chains = slices.Grow(s.names, n), slices.Grow(s.chains, n)
+	if s.byName == nil && len(s.parts) > 1 {
+		s.byName = make(map[seriesKey]int32, n)
+	}
+}
+
+// values returns the sorted values of a label.
+func (s *selection) values(label string) (values []string) {
+	for _, name := range s.names {
+		if value := name.Get(label); value != "" {
+			values = append(values, value)
+		}
+	}
+	return source.Union(values)
 }
 
 // candidates lists series of a part, of which those that satisfy filters are selected.
@@ -99,48 +135,12 @@ type candidates struct {
 	filters []*labels.Matcher
 }
 
-// selectedBytes approximates the memory that a selection takes for each series of each part.
-const selectedBytes = 144
-
-// find returns the candidates in each part that has an index. It gives up if they are too many for the cache, the
-// query's memory budget or its limit, in which case streaming them takes less memory or less time.
-func (s *selection) find(ctx context.Context, matchers []*labels.Matcher) (found []candidates, fits bool, err error) {
-	maxTotal, total, largest := s.cache.maxEntries(), 0, 0
-	if s.hints.Limit > 0 {
-		maxTotal = min(maxTotal, min(maxTotal, s.hints.Limit)*len(s.parts))
-	}
-	found = make([]candidates, len(s.parts))
-	for i, p := range s.parts {
-		if p.index == nil {
-			if s.hints.Limit > 0 && p.ChunkQuerier != storage.NoopChunkedQuerier() {
-				return nil, false, nil
-			}
-			continue
-		}
-		if found[i], fits, err = findCandidates(ctx, p.index, matchers, maxTotal-total); !fits {
-			return nil, false, err
-		}
-		total, largest = total+len(found[i].refs), max(largest, len(found[i].refs))
-	}
-	if budget.FromContext(ctx).Reserve(int64(total)*selectedBytes) != nil {
-		return nil, false, nil //nolint:nilerr // The caller streams the series instead.
-	}
-	expected := min(total, 2*largest)
-	s.series, s.pieces = make([]selectedSeries, 0, expected), make([]piece, 0, total)
-	if len(s.parts) > 1 {
-		s.byName = make(map[seriesKey]int32, expected)
-	}
-	return found, true, nil
-}
-
 // maxFiltered is the number of series up to which checking their labels is preferred to scanning the index.
 const maxFiltered = 256
 
-// findCandidates returns at most limit candidates, or false. For a matcher such as pod!="" or pod=~"a.*", the index
-// visits every value of the label, however few series the other matchers leave. Such matchers become filters instead.
-func findCandidates(
-	ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher, limit int,
-) (c candidates, ok bool, err error) {
+// findCandidates looks up matchers in an index. For a matcher such as pod!="" or pod=~"a.*", the index visits every
+// value of the label, however few series the other matchers leave. Such matchers become filters instead.
+func findCandidates(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) (c candidates, err error) {
 	var lookups []*labels.Matcher
 	for _, m := range matchers {
 		if (m.Type == labels.MatchEqual || m.Type == labels.MatchRegexp && len(m.SetMatches()) > 0) && !m.Matches("") {
@@ -150,38 +150,40 @@ func findCandidates(
 		}
 	}
 	if len(lookups) > 0 && len(c.filters) > 0 {
-		if c.refs, ok, err = expandPostings(ctx, r, lookups, min(limit, maxFiltered)); ok || err != nil {
-			return c, ok, err
+		if c.refs, err = expandPostings(ctx, r, lookups, maxFiltered+1); len(c.refs) <= maxFiltered || err != nil {
+			return c, err
 		}
 	}
 	c.filters = nil
-	c.refs, ok, err = expandPostings(ctx, r, slices.Clone(matchers), limit)
-	return c, ok, err
+	c.refs, err = expandPostings(ctx, r, slices.Clone(matchers), math.MaxInt)
+	return c, err
 }
 
-// expandPostings returns the matching series, or false if there are more than limit. It may reorder matchers.
+// expandPostings returns up to limit matching series. It may reorder matchers.
 func expandPostings(
 	ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher, limit int,
-) (refs []storage.SeriesRef, ok bool, err error) {
+) (refs []storage.SeriesRef, err error) {
 	postings, err := tsdb.PostingsForMatchers(ctx, r, matchers...)
 	if err != nil {
-		return nil, false, err
+		return nil, err
 	}
-	for postings.Next() {
-		if len(refs) == limit {
-			return nil, false, nil
-		}
+	for len(refs) < limit && postings.Next() {
 		refs = append(refs, postings.At())
 	}
-	return refs, postings.Err() == nil, postings.Err()
+	return refs, postings.Err()
 }
 
 // addCandidates adds the selected series of a part, except those without chunks in the time range.
 func (s *selection) addCandidates(ctx context.Context, p *part, c candidates) error {
+	expected := len(source.Truncate(c.refs, s.limit))
+	if err := s.reserve(expected); err != nil {
+		return err
+	}
+	s.grow(expected)
 	entries := make([]entry, 0, min(len(c.refs), batchSize))
 	for batch := range slices.Chunk(c.refs, batchSize) {
-		if err := ctx.Err(); err != nil {
-			return err
+		if s.truncated || ctx.Err() != nil {
+			return ctx.Err()
 		}
 		entries = s.cache.lookup(entries[:0], p.owner, batch)
 		for i, e := range entries {
@@ -205,8 +207,8 @@ func (s *selection) addCandidates(ctx context.Context, p *part, c candidates) er
 func (s *selection) resolve(p *part, ref storage.SeriesRef, e entry) (_ entry, inRange bool, err error) {
 	cached := e.name.Set != nil
 	if cached && p.isHead {
-		if t := e.memo.sampleTime.Load(); t != math.MinInt64 && max(p.mint, s.hints.Start) <= t &&
-			t <= min(p.maxt, s.hints.End) {
+		if t := e.memo.sampleTime.Load(); t != math.MinInt64 && max(p.mint, s.req.Start) <= t &&
+			t <= min(p.maxt, s.req.End) {
 			return e, true, nil
 		}
 	}
@@ -234,15 +236,15 @@ func (s *selection) resolve(p *part, ref storage.SeriesRef, e entry) (_ entry, i
 }
 
 func (s *selection) overlaps(m chunks.Meta) bool {
-	return m.MaxTime >= s.hints.Start && m.MinTime <= s.hints.End
+	return m.MaxTime >= s.req.Start && m.MinTime <= s.req.End
 }
 
 // clip returns those of the time-ordered chunks that overlap the time range.
 func (s *selection) clip(metas []chunkMeta) []chunkMeta {
-	for len(metas) > 0 && metas[0].maxt < s.hints.Start {
+	for len(metas) > 0 && metas[0].maxt < s.req.Start {
 		metas = metas[1:]
 	}
-	for len(metas) > 0 && metas[len(metas)-1].mint > s.hints.End {
+	for len(metas) > 0 && metas[len(metas)-1].mint > s.req.End {
 		metas = metas[:len(metas)-1]
 	}
 	return metas
@@ -250,60 +252,71 @@ func (s *selection) clip(metas []chunkMeta) []chunkMeta {
 
 // addSet adds the series that TSDB's querier has selected from a part.
 func (s *selection) addSet(ctx context.Context, set storage.ChunkSeriesSet) error {
-	for ctx.Err() == nil && set.Next() {
-		s.add(s.nameOf(set.At()), piece{series: set.At()})
+	for !s.truncated && set.Next() {
+		if err := cmp.Or(ctx.Err(), s.reserve(1)); err != nil {
+			return err
+		}
+		cs := set.At()
+		s.encoded = series.AppendLabels(s.encoded[:0], cs.Labels())
+		s.add(source.ParseName(slices.Clone(s.encoded)), piece{series: cs})
 	}
-	return errors.Join(set.Err(), ctx.Err())
+	return set.Err()
 }
 
-func (s *selection) nameOf(cs storage.ChunkSeries) stored.Name {
-	s.encoded = series.AppendLabels(s.encoded[:0], cs.Labels())
-	return stored.ParseName(slices.Clone(s.encoded))
-}
-
-func (s *selection) add(name stored.Name, p piece) {
-	at := int32(len(s.pieces))
-	s.pieces = append(s.pieces, p)
+// add appends a piece to the chain of its series.
+func (s *selection) add(name source.Name, p piece) {
+	at, key := int32(len(s.pieces)), seriesKey{name.Metric, name.Set.Key()}
+	if i, ok := s.byName[key]; ok {
+		s.pieces = append(s.pieces, p)
+		s.pieces[s.chains[i].last].next = at
+		s.chains[i].last = at
+		return
+	}
+	if s.limit > 0 && len(s.names) == s.limit {
+		s.truncated = true
+		return
+	}
 	if s.byName != nil {
-		key := seriesKey{name.Metric, name.Set.Key()}
-		if i, ok := s.byName[key]; ok {
-			s.pieces[s.series[i].last].next, s.series[i].last = at, at
-			return
-		}
-		s.byName[key] = int32(len(s.series))
+		s.byName[key] = int32(len(s.names))
 	}
-	s.series = append(s.series, selectedSeries{Series: stored.Series{Name: name}, sel: s, first: at, last: at})
+	s.pieces = append(s.pieces, p)
+	s.names = append(s.names, name)
+	s.chains = append(s.chains, chain{at, at})
 }
 
-// pieces yields the series' pieces in the order of their parts.
-func (s *selectedSeries) pieces(yield func(*piece) bool) {
-	for i := s.first; yield(&s.sel.pieces[i]) && i != s.last; {
-		i = s.sel.pieces[i].next
+// piecesOf yields the pieces of a series in the order of their parts.
+func (s *selection) piecesOf(ref source.Ref) iter.Seq[*piece] {
+	return func(yield func(*piece) bool) {
+		c := s.chains[ref.Row]
+		for i := c.first; yield(&s.pieces[i]) && i != c.last; {
+			i = s.pieces[i].next
+		}
 	}
 }
 
-// Load implements stored.Loader.
-func (s *selectedSeries) Load(since int64) (_ *replicas.Series, err error) {
-	n := 0
-	for p := range s.pieces {
-		if n += len(p.chunks); p.chunks == nil {
-			n += 3 // The usual number in the head.
-		}
-	}
-	metas := make([]chunks.Meta, 0, n)
-	for p := range s.pieces {
-		if metas, err = s.sel.appendChunks(metas, p, since); err != nil {
+// AppendChunks implements source.Loader.
+func (s *selection) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int64) (_ []replicas.Chunk, err error) {
+	start := len(dst)
+	for p := range s.piecesOf(ref) {
+		if dst, err = s.appendPiece(dst, p, since); err != nil {
 			return nil, err
 		}
 	}
-	return s.sel.merge(metas), nil
+	for i := start + 1; i < len(dst); i++ {
+		if dst[i].MinTime <= dst[i-1].MaxTime { // Out-of-order samples, or a block that is still in the head too.
+			union := replicas.Chunk{Samples: s.merge(slices.Clone(dst[start:])), Weight: 1}
+			union.MinTime, union.MaxTime = s.req.Start, s.req.End
+			return append(dst[:start], union), nil
+		}
+	}
+	return dst, nil
 }
 
-// Pace implements stored.Pacer.
-func (s *selectedSeries) Pace(lastWindow int64) dedup.Pace {
+// Pace implements source.Loader.
+func (s *selection) Pace(ref source.Ref, lastWindow int64) dedup.Pace {
 	pace := dedup.EmptyPace()
-	for p := range s.pieces {
-		if pace = pace.Join(s.sel.pace(p, lastWindow)); pace.Step == 0 {
+	for p := range s.piecesOf(ref) {
+		if pace = pace.Join(s.pace(p, lastWindow)); pace.Step == 0 {
 			break
 		}
 	}
@@ -318,29 +331,33 @@ func (s *selection) pace(p *piece, lastWindow int64) dedup.Pace {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	from := max(s.hints.Start, p.part.mint)
+	from := max(s.req.Start, p.part.mint)
 	if m.paceFrom <= from && m.paceTo >= min(lastWindow, p.part.maxt) {
 		return m.pace.Since(from)
 	}
-	metas, err := s.appendChunks(nil, p, from)
+	loaded, err := s.appendPiece(nil, p, from)
 	if err != nil {
-		return dedup.Pace{} // Load reports it.
+		return dedup.Pace{} // AppendChunks reports it.
 	}
-	m.pace, m.paceFrom, m.paceTo = dedup.MeasurePace(s.merge(metas), lastWindow), from, lastWindow
+	m.pace = dedup.MeasurePace(s.merge(loaded), lastWindow)
+	m.paceFrom, m.paceTo = from, lastWindow
 	if p.part.isHead && m.pace.Step > 0 {
 		m.paceTo = min(lastWindow, m.pace.Last) // Later hours may yet get samples.
 	}
 	return m.pace
 }
 
-func (s *selection) merge(metas []chunks.Meta) *replicas.Series {
-	return replicas.Merge(labels.EmptyLabels(), [][]chunks.Meta{metas}, s.hints.Start, s.hints.End)
+func (s *selection) merge(loaded []replicas.Chunk) *replicas.Series {
+	return replicas.Merge(loaded, s.req.Start, s.req.End)
 }
 
-func (s *selection) appendChunks(dst []chunks.Meta, p *piece, since int64) (_ []chunks.Meta, err error) {
+func (s *selection) appendPiece(dst []replicas.Chunk, p *piece, since int64) (_ []replicas.Chunk, err error) {
 	if p.series != nil {
-		metas, err := storage.ExpandChunks(p.series.Iterator(nil))
-		return append(dst, metas...), err
+		it := p.series.Iterator(nil)
+		for it.Next() {
+			dst = append(dst, replicas.FromMeta(it.At()))
+		}
+		return dst, it.Err()
 	}
 	if p.part.isHead {
 		return s.appendHeadChunks(dst, p, since)
@@ -353,7 +370,7 @@ func (s *selection) appendChunks(dst []chunks.Meta, p *piece, since int64) (_ []
 		if m.Chunk, _, err = p.part.chunks.ChunkOrIterable(m); err != nil {
 			return nil, fmt.Errorf("read chunk %d of local block %s: %w", c.ref, p.part.id, err)
 		}
-		dst = append(dst, m)
+		dst = append(dst, replicas.FromMeta(m))
 	}
 	return dst, nil
 }
@@ -366,7 +383,7 @@ type headLookup struct {
 
 var headLookups = sync.Pool{New: func() any { return &headLookup{} }}
 
-func (s *selection) appendHeadChunks(dst []chunks.Meta, p *piece, since int64) ([]chunks.Meta, error) {
+func (s *selection) appendHeadChunks(dst []replicas.Chunk, p *piece, since int64) ([]replicas.Chunk, error) {
 	index, err := p.part.reader.Index() // The part's own is not safe for concurrent use.
 	if err != nil {
 		return nil, err
@@ -379,60 +396,50 @@ func (s *selection) appendHeadChunks(dst []chunks.Meta, p *piece, since int64) (
 	} else if err != nil {
 		return nil, fmt.Errorf("get series %d: %w", p.ref, err)
 	}
-	cached, start, numClosed, missed := p.memo.closedChunks(), len(dst), 0, false
-	for _, m := range lookup.metas {
-		if !s.overlaps(m) || m.MaxTime < since {
-			continue
-		}
-		isOpen := m.MaxTime == math.MaxInt64
-		for !isOpen && len(cached) > 0 && cached[0].MinTime < m.MinTime {
-			cached = cached[1:]
-		}
-		if !isOpen && len(cached) > 0 && cached[0].Ref == m.Ref {
-			m = cached[0]
-		} else { // An open chunk is still being appended to, so it must be copied.
-			m.Chunk, _, m.MaxTime, err = p.part.chunks.(tsdb.ChunkReaderWithCopy).ChunkOrIterableWithCopy(m)
-			if missed = missed || !isOpen; err != nil {
-				return nil, fmt.Errorf("read chunk %d of the head: %w", m.Ref, err)
-			}
-		}
-		if dst = append(dst, m); !isOpen {
-			numClosed++
-		}
+	metas := slices.DeleteFunc(lookup.metas, func(m chunks.Meta) bool { return !s.overlaps(m) || m.MaxTime < since })
+	defer clear(metas) // The pool must not keep chunks alive.
+	if len(metas) == 0 {
+		return dst, nil
 	}
-	if len(dst) > start {
-		t := dst[len(dst)-1].MaxTime
-		if t > s.hints.End {
-			t = dst[len(dst)-1].MinTime
-		}
-		p.memo.sampleTime.Store(t)
-	}
-	if missed {
-		err = s.cache.setClosed(p.part.owner, p.memo, dst[start:][:numClosed])
-	}
-	return dst, err
-}
-
-// streamedSet adapts the series of TSDB's querier one by one.
-type streamedSet struct {
-	storage.ChunkSeriesSet
-	sel *selection
-}
-
-func (s streamedSet) At() storage.Series {
-	cs := s.ChunkSeriesSet.At()
-	return &stored.Series{Name: s.sel.nameOf(cs), Loader: streamedSeries{cs, s.sel}}
-}
-
-type streamedSeries struct {
-	storage.ChunkSeries
-	sel *selection
-}
-
-func (s streamedSeries) Load(int64) (*replicas.Series, error) {
-	metas, err := storage.ExpandChunks(s.Iterator(nil))
-	if err != nil {
+	if err := s.loadHeadChunks(p, metas); err != nil {
 		return nil, err
 	}
-	return s.sel.merge(metas), nil
+	last := metas[len(metas)-1]
+	if last.MaxTime <= s.req.End {
+		p.memo.sampleTime.Store(last.MaxTime)
+	} else {
+		p.memo.sampleTime.Store(last.MinTime)
+	}
+	for _, m := range metas {
+		dst = append(dst, replicas.FromMeta(m))
+	}
+	return dst, nil
+}
+
+// loadHeadChunks sets the Chunk and the MaxTime of each of metas, and caches the closed ones.
+func (s *selection) loadHeadChunks(p *piece, metas []chunks.Meta) (err error) {
+	cached := p.memo.closedChunks()
+	numClosed, missed := 0, false
+	for i := range metas {
+		m := &metas[i]
+		if m.MaxTime != math.MaxInt64 { // An open chunk is still being appended to, so it must be copied each time.
+			numClosed++
+			for len(cached) > 0 && cached[0].MinTime < m.MinTime {
+				cached = cached[1:]
+			}
+			if len(cached) > 0 && cached[0].Ref == m.Ref {
+				*m = cached[0]
+				continue
+			}
+			missed = true
+		}
+		m.Chunk, _, m.MaxTime, err = p.part.chunks.(tsdb.ChunkReaderWithCopy).ChunkOrIterableWithCopy(*m)
+		if err != nil {
+			return fmt.Errorf("read chunk %d of the head: %w", m.Ref, err)
+		}
+	}
+	if missed {
+		return s.cache.setClosed(p.part.owner, p.memo, metas[:numClosed])
+	}
+	return nil
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/samples"
 )
 
@@ -58,7 +59,7 @@ func (c *Cursor) read(column encoding.Column, dst []int64, first int64, n int) (
 
 // Samples appends the timestamps and encoded values of rr in [mint, maxt]; see encoding.Float. It does not apply
 // tombstones.
-func (c *Cursor) Samples(rr RowRange, mint, maxt int64, times, values []int64) (_, _ []int64, err error) {
+func (c *Cursor) Samples(rr source.Ref, mint, maxt int64, times, values []int64) (_, _ []int64, err error) {
 	if times, err = c.readTimes(rr, mint, maxt, times); err != nil {
 		return times, values, err
 	}
@@ -68,7 +69,7 @@ func (c *Cursor) Samples(rr RowRange, mint, maxt int64, times, values []int64) (
 
 // SamplesIn is like Samples, but decodes and appends only the values at the needed timestamps.
 func (c *Cursor) SamplesIn(
-	needed samples.Spans, rr RowRange, mint, maxt int64, times, values []int64,
+	needed samples.Spans, rr source.Ref, mint, maxt int64, times, values []int64,
 ) (_, _ []int64, err error) {
 	start := len(times)
 	if times, err = c.readTimes(rr, mint, maxt, times); err != nil || c.numRows == 0 {
@@ -87,7 +88,7 @@ func (c *Cursor) SamplesIn(
 }
 
 // readTimes appends the timestamps of rr in [mint, maxt] and records their rows in c.firstRow and c.numRows.
-func (c *Cursor) readTimes(rr RowRange, mint, maxt int64, times []int64) (_ []int64, err error) {
+func (c *Cursor) readTimes(rr source.Ref, mint, maxt int64, times []int64) (_ []int64, err error) {
 	start := len(times)
 	c.numRows = 0
 	if times, err = c.read(encoding.Time, times, rr.First, int(rr.N)); err != nil {
@@ -105,7 +106,7 @@ func (c *Cursor) readTimes(rr RowRange, mint, maxt int64, times []int64) (_ []in
 }
 
 // Aggregates appends the unmasked aggregates of rr that overlap [mint, maxt] to dst. It reads only Range.Columns.
-func (c *Cursor) Aggregates(rr RowRange, mint, maxt int64, dst *downsample.Aggregates) (err error) {
+func (c *Cursor) Aggregates(rr source.Ref, mint, maxt int64, dst *downsample.Aggregates) (err error) {
 	start := dst.Len()
 	if dst.Columns[encoding.Time], err = c.readTimes(rr, mint, maxt, dst.Columns[encoding.Time]); err != nil {
 		return err
@@ -141,7 +142,7 @@ func (c *Cursor) Aggregates(rr RowRange, mint, maxt int64, dst *downsample.Aggre
 // Distribution replaces dst with the unmasked value distributions (daily counts of each value) of rr that overlap
 // [mint, maxt]. It reads the minutes and the sample counts only if requested, and leaves them empty otherwise.
 func (c *Cursor) Distribution(
-	rr RowRange, mint, maxt int64, minutes, counts bool, dst *downsample.Distribution,
+	rr source.Ref, mint, maxt int64, minutes, counts bool, dst *downsample.Distribution,
 ) (err error) {
 	cols := dst.Columns()
 	if cols[0], err = c.readTimes(rr, mint, maxt, cols[0][:0]); err != nil {
@@ -162,7 +163,7 @@ func (c *Cursor) Distribution(
 }
 
 // Histograms appends the unmasked downsampled histograms of rr within the scan range to dst.
-func (c *Cursor) Histograms(rr RowRange, dst []downsample.Point) ([]downsample.Point, error) {
+func (c *Cursor) Histograms(rr source.Ref, dst []downsample.Point) ([]downsample.Point, error) {
 	s, start := c.src, len(dst)
 	err := s.reader.retryCorrupt(s.object, s.fileSize, func() error {
 		dst = dst[:start]
@@ -180,12 +181,12 @@ func (c *Cursor) Histograms(rr RowRange, dst []downsample.Point) ([]downsample.P
 }
 
 // Values appends all encoded values of rr to dst without reading timestamps or applying tombstones.
-func (c *Cursor) Values(rr RowRange, dst []int64) ([]int64, error) {
+func (c *Cursor) Values(rr source.Ref, dst []int64) ([]int64, error) {
 	return c.read(encoding.Value, dst, rr.First, int(rr.N))
 }
 
-// floats appends the unmasked samples of rr in [mint, maxt] to dst.
-func (c *Cursor) floats(rr RowRange, mint, maxt int64, dst *samples.Floats) (err error) {
+// floats appends the samples of rr in [mint, maxt] to dst. It does not apply tombstones.
+func (c *Cursor) floats(rr source.Ref, mint, maxt int64, dst *samples.Floats) (err error) {
 	start := dst.Len()
 	if dst.Times, dst.Values, err = c.Samples(rr, mint, maxt, dst.Times, dst.Values); err == nil && c.src.HasStarts {
 		dst.PadStarts(start)
@@ -196,14 +197,11 @@ func (c *Cursor) floats(rr RowRange, mint, maxt int64, dst *samples.Floats) (err
 		return err
 	}
 	downsample.ToFloats(dst.Values[start:], c.src.Scale)
-	columns := [][]int64{dst.Times, dst.Values, dst.Starts}
-	c.src.dropMasked(rr.Row, start, columns)
-	dst.Times, dst.Values, dst.Starts = columns[0], columns[1], columns[2]
 	return nil
 }
 
 // Rows appends the unmasked rows of a series to dst, which has one slice per column of the file.
-func (c *Cursor) Rows(rr RowRange, dst [][]int64) (err error) {
+func (c *Cursor) Rows(rr source.Ref, dst [][]int64) (err error) {
 	start := len(dst[0])
 	dst[0], err = c.readTimes(rr, math.MinInt64, MaxTime, dst[0])
 	for i, column := range c.src.Columns() {

@@ -5,82 +5,129 @@ import (
 	"context"
 	"slices"
 
-	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/replicas"
 )
 
-// MetricSeries gives indexed access to one metric's series in one block. It is valid until its Querier selects
-// another metric or is closed.
-type MetricSeries struct{ sel *selection }
+// MetricReader reads the raw samples of one block, one metric at a time, for jobs that copy it. Unlike Blocks, it
+// applies the block's tombstones and keeps the stored order. It is not safe for concurrent use.
+type MetricReader struct {
+	reader     *Reader
+	tenant     string
+	block      *block.Manifest
+	mint, maxt int64
 
-// SelectMetric returns a metric's series in the order of the block's series table. It does not load their labels, which
-// are slower to read than the samples. The querier must have exactly one block.
-func (q *Querier) SelectMetric(ctx context.Context, metric string) (*MetricSeries, error) {
-	s := &selection{ctx: ctx, mint: q.mint, maxt: q.maxt, pos: -1}
-	ranges, err := s.find(q, block.MetricSelector(metric), true)
+	tables []*Columns
+	series [][]seriesRows // In the order of the series table.
+}
+
+// seriesRows locates the rows of a series in one file.
+type seriesRows struct {
+	table *Columns
+	source.Ref
+}
+
+// Metrics returns a MetricReader for the samples of m in [mint, maxt], in Unix milliseconds.
+func (r *Reader) Metrics(tenant string, m *block.Manifest, mint, maxt int64) *MetricReader {
+	return &MetricReader{reader: r, tenant: tenant, block: m, mint: mint, maxt: maxt}
+}
+
+// Clone returns a reader for the same samples, for another goroutine.
+func (r *MetricReader) Clone() *MetricReader {
+	return r.reader.Metrics(r.tenant, r.block, r.mint, r.maxt)
+}
+
+// Select switches to the series of a metric that satisfy matchers. It does not load their labels, which are slower to
+// read than the samples.
+func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*labels.Matcher) error {
+	matchers = append(block.MetricSelector(metric), matchers...)
+	sources, err := r.reader.Sources(ctx, r.tenant, matchers, FullRanges([]*block.Manifest{r.block}), r.mint, r.maxt, true)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	slices.SortStableFunc(ranges, func(a, b RowRange) int { return cmp.Compare(a.Row, b.Row) })
-	s.group(ranges, func(a, b RowRange) bool { return a.Row == b.Row })
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if q.metric != nil {
-		s.inheritCursors(q.metric)
-		q.metric.close()
-	}
-	q.metric = s
-	return &MetricSeries{s}, nil
-}
-
-// inheritCursors takes over the cursors of files that both selections read. Thousands of small metrics can share a
-// page, which would otherwise be decoded again for each of them.
-func (s *selection) inheritCursors(prev *selection) {
-	for i, c := range prev.cursors {
-		if c == nil || c.ctx != s.ctx {
-			continue
-		}
-		if k := slices.IndexFunc(s.sources, func(src *Source) bool { return src.File == c.src.File }); k >= 0 {
-			c.src, s.cursors[k], prev.cursors[i] = s.sources[k], c, nil
-			s.openCursors++
+	tables := make([]*Columns, len(sources))
+	var all []seriesRows
+	for i, src := range sources {
+		tables[i] = &Columns{Source: *src, ctx: ctx}
+		r.passCursor(tables[i])
+		for _, ref := range src.Series {
+			all = append(all, seriesRows{tables[i], ref})
 		}
 	}
+	r.Close()
+	r.tables = tables
+	slices.SortStableFunc(all, func(a, b seriesRows) int { return cmp.Compare(a.Row, b.Row) })
+	for len(all) > 0 {
+		n := 1
+		for n < len(all) && all[n].Row == all[0].Row {
+			n++
+		}
+		r.series, all = append(r.series, all[:n]), all[n:]
+	}
+	return nil
 }
 
-// Len returns the number of series.
-func (m *MetricSeries) Len() int { return len(m.sel.series) }
+// passCursor hands the open cursor of a file to its next table. Thousands of small metrics can share a page, which
+// would otherwise be decoded again for each of them.
+func (r *MetricReader) passCursor(next *Columns) {
+	for _, prev := range r.tables {
+		if prev.cursor != nil && prev.File == next.File && prev.ctx == next.ctx {
+			next.cursor, prev.cursor = prev.cursor, nil
+			next.cursor.src, next.reserved = &next.Source, prev.reserved
+		}
+	}
+}
+
+// Close releases the buffers for reuse. Calling it is optional.
+func (r *MetricReader) Close() {
+	for _, t := range r.tables {
+		t.Close()
+	}
+	r.tables, r.series = nil, r.series[:0]
+}
+
+// Len returns the number of selected series.
+func (r *MetricReader) Len() int { return len(r.series) }
 
 // At returns the ID and series table row of series i.
-func (m *MetricSeries) At(i int) (encoding.ID, uint32) {
-	first := &m.sel.series[i].ranges[0]
-	return first.ID, first.Row
+func (r *MetricReader) At(i int) (encoding.ID, uint32) { return r.series[i][0].ID, r.series[i][0].Row }
+
+// HasHistograms reports whether any selected series contains native histograms.
+func (r *MetricReader) HasHistograms() bool {
+	return slices.ContainsFunc(r.tables, func(t *Columns) bool { return t.Scale == encoding.ChunkScale })
 }
 
-// HasHistograms reports whether any series contains native histograms.
-func (m *MetricSeries) HasHistograms() bool {
-	return slices.ContainsFunc(m.sel.sources, func(s *Source) bool { return s.Scale == encoding.ChunkScale })
+// Chunks returns the samples of series i, which are valid until the next call to Select.
+func (r *MetricReader) Chunks(i int) (chunks []replicas.Chunk) {
+	for _, rows := range r.series[i] {
+		chunks = append(chunks, rows.table.chunk(rows.Ref, r.mint, r.maxt))
+	}
+	first := r.series[i][0]
+	source.Mask(chunks, first.table.maskedRanges(first.Row))
+	return chunks
 }
 
-// Chunk returns series i as one lazily decoded chunk. Its Ref is not a reference but a weight; see selection.metas.
-func (m *MetricSeries) Chunk(i int) chunks.Meta { return m.sel.metas(m.sel.series[i])[0] }
-
-// Samples replaces dst with the float samples of series i, applying tombstones and keeping decimals where possible.
-func (m *MetricSeries) Samples(i int, dst *downsample.Samples) (err error) {
-	s := m.sel
+// Samples replaces dst with the float samples of series i, keeping decimals where possible.
+func (r *MetricReader) Samples(i int, dst *downsample.Samples) error {
 	*dst = downsample.Samples{Times: dst.Times[:0], Values: dst.Values[:0]}
-	for _, rr := range s.series[i].ranges {
-		start := len(dst.Values)
-		dst.Times, dst.Values, err = s.cursor(rr.Source).Samples(rr, s.mint, s.maxt, dst.Times, dst.Values)
+	for _, rows := range r.series[i] {
+		cursor, err := rows.table.Open()
 		if err != nil {
 			return err
 		}
-		cols := [][]int64{dst.Times, dst.Values}
-		s.sources[rr.Source].dropMasked(rr.Row, start, cols)
-		dst.Times, dst.Values = cols[0], cols[1]
-		dst.MergeTail(start, s.sources[rr.Source].Scale)
+		start := len(dst.Values)
+		if dst.Times, dst.Values, err = cursor.Samples(rows.Ref, r.mint, r.maxt, dst.Times, dst.Values); err != nil {
+			return err
+		}
+		columns := [][]int64{dst.Times, dst.Values}
+		rows.table.dropMasked(rows.Row, start, columns)
+		dst.Times, dst.Values = columns[0], columns[1]
+		dst.MergeTail(start, rows.table.Scale)
 	}
 	return nil
 }

@@ -41,9 +41,6 @@ type Reader struct {
 // CachePages makes r keep up to maxBytes of decompressed pages. It must be called before r is used.
 func (r *Reader) CachePages(maxBytes int64) { r.pages = encoding.NewPageCache(maxBytes) }
 
-// CacheSize returns the approximate capacity of the cache in bytes.
-func (r *Reader) CacheSize() int64 { return r.cacheSize }
-
 // CachedBytes returns the approximate size of the cached metadata and pages.
 func (r *Reader) CachedBytes() int64 {
 	r.mu.Lock()

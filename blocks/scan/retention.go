@@ -25,6 +25,14 @@ func RetentionAnnotations(blocks []*block.Manifest, matchers []*labels.Matcher) 
 	return nil
 }
 
+// visibleRows returns a mask of the series table rows whose series have not expired for the metric.
+func (t *SeriesTable) visibleRows(ctx context.Context, metric string) ([]bool, error) {
+	if len(t.manifest.Expired) == 0 { // Fast path.
+		return nil, nil
+	}
+	return t.FilterRows(ctx, t.manifest.Hidden(block.MetricSelector(metric)))
+}
+
 // FilterRows returns a mask of the rows that no filter hides. The caller must not modify it.
 func (t *SeriesTable) FilterRows(ctx context.Context, filters []block.Filter) ([]bool, error) {
 	if len(filters) == 0 {

@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/dedup"
 )
@@ -32,10 +33,9 @@ type Range struct {
 	// Coarse is set if the query is not aligned to the block's intervals and no finer data exists, so that its ranges
 	// are widened.
 	Coarse bool
-	// Shard selects series by their stored IDs.
-	Shard encoding.Shard
 
-	allFiles bool // Read files of every row type.
+	shard    encoding.Shard // Selects series by their stored IDs.
+	allFiles bool           // Read files of every row type.
 }
 
 // FullRanges returns ranges that read the given blocks in full.
@@ -60,24 +60,13 @@ func (sr *Range) needsFile(file block.File) bool {
 	return true
 }
 
-// RowRange locates the rows of one series in a Source.
-type RowRange struct {
-	ID     encoding.ID
-	From   int64  // Start of the scan range in Unix milliseconds.
-	First  int64  // First row in the data file.
-	N      uint32 // Number of rows.
-	Row    uint32 // Row in the series table.
-	Source int32  // Index into the result of Reader.Sources.
-	Inside bool   // All rows lie within the requested time range.
-}
-
 // Source holds one metric's rows in one data file, narrowed to the series that match a query.
 type Source struct {
 	*encoding.File
 	Metric string
 	Table  *SeriesTable
 	// Series holds the matching row ranges, sorted by ID.
-	Series []RowRange
+	Series []source.Ref
 	// Factor converts values to another unit as they are read. Zero means no conversion.
 	Factor float64
 
@@ -92,7 +81,7 @@ type Source struct {
 
 // MemorySize returns the bytes that the source holds, apart from what it shares with the Reader's cache.
 func (s *Source) MemorySize() int64 {
-	return int64(unsafe.Sizeof(*s)) + int64(cap(s.Series))*int64(unsafe.Sizeof(RowRange{}))
+	return int64(unsafe.Sizeof(*s)) + int64(cap(s.Series))*int64(unsafe.Sizeof(source.Ref{}))
 }
 
 func (s *Source) readError(ctx context.Context, err error) error {
@@ -101,9 +90,8 @@ func (s *Source) readError(ctx context.Context, err error) error {
 
 const maxConcurrentLookups = 16
 
-// Sources finds the matching series with data in [mint, maxt], in Unix milliseconds, that the restriction of ctx
-// permits. The result is ordered by scan range. If prefetch is set, Sources also fetches the pages that hold the
-// series.
+// Sources finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
+// range. If prefetch is set, Sources also fetches the pages that hold the series.
 func (r *Reader) Sources(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
 ) ([]*Source, error) {
@@ -137,23 +125,8 @@ func (r *Reader) SourcesWithin(
 		} else {
 			s.readerAt = r.objects.At(ctx, s.object, s.fileSize)
 		}
-		for k := range s.Series {
-			s.Series[k].Source = int32(i)
-		}
 	}
 	return sources, nil
-}
-
-// Find is like SourcesWithin the budget of ctx, but moves the Series of all sources into a single list.
-func (r *Reader) Find(
-	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
-) ([]*Source, []RowRange, error) {
-	sources, err := r.SourcesWithin(ctx, budget.FromContext(ctx), tenant, matchers, ranges, mint, maxt, prefetch)
-	lists := make([][]RowRange, len(sources))
-	for i, s := range sources {
-		lists[i], s.Series = s.Series, nil
-	}
-	return sources, slices.Concat(lists...), err
 }
 
 // eachSource calls f for each matching source in a block. It works one file at a time, because the row ranges of a
@@ -284,7 +257,7 @@ func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
 
 // inShard returns the part of a section that holds the scan range's shard.
 func (s *Source) inShard(section *encoding.Section) *encoding.Section {
-	shard := s.scanRange.Shard
+	shard := s.scanRange.shard
 	if shard == (encoding.Shard{}) {
 		return section
 	}
@@ -335,7 +308,7 @@ func countSelected(runs []encoding.Run, rows []bool) (n int) {
 // find returns the row ranges that overlap [mint, maxt] for the series table rows that both masks select.
 func (s *Source) find(
 	ctx context.Context, rows, visible []bool, mint, maxt int64, prefetch bool,
-) (ranges []RowRange, err error) {
+) (ranges []source.Ref, err error) {
 	mint, maxt = s.Bounds(mint, maxt)
 	section, err := s.section(ctx, rows != nil)
 	if err == nil && section == nil {
@@ -346,7 +319,7 @@ func (s *Source) find(
 	}
 	section = s.inShard(section)
 	next, n := section.First, int64(0)
-	ranges = make([]RowRange, 0, countSelected(section.Series, rows))
+	ranges = make([]source.Ref, 0, countSelected(section.Series, rows))
 	for _, run := range section.Series {
 		if int(run.Row) >= len(s.Table.IDs) {
 			return nil, fmt.Errorf("series row %d out of range: table has %d rows", run.Row, len(s.Table.IDs))
@@ -358,8 +331,8 @@ func (s *Source) find(
 		}
 		overlap := block.TimeRange{From: max(run.From, mint), To: min(run.To, maxt) + 1}
 		if run.N > 0 && overlap.From < overlap.To && (len(s.masks) == 0 || !s.fullyMasked(run.Row, overlap)) {
-			ranges = append(ranges, RowRange{
-				ID: s.Table.IDs[run.Row], From: s.scanRange.TimeRange.From, First: first, N: run.N, Row: run.Row,
+			ranges = append(ranges, source.Ref{
+				ID: s.Table.IDs[run.Row], First: first, N: run.N, Row: run.Row,
 				Inside: run.From >= mint && run.To <= maxt,
 			})
 			n += int64(run.N)
@@ -376,7 +349,7 @@ func (s *Source) find(
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.
-func (s *Source) histograms(ctx context.Context, rr RowRange) (chks dedup.Chunks, err error) {
+func (s *Source) histograms(ctx context.Context, rr source.Ref) (chks dedup.Chunks, err error) {
 	err = s.reader.retryCorrupt(s.object, s.fileSize, func() error {
 		chks = nil
 		return s.EachChunk(s.reader.objects.At(ctx, s.object, s.fileSize), rr.First, int64(rr.N), func(b []byte) error {
@@ -392,7 +365,7 @@ func (s *Source) histograms(ctx context.Context, rr RowRange) (chks dedup.Chunks
 }
 
 // CountSamples returns the number of samples in rr. For native histograms, it has to read the chunks.
-func (s *Source) CountSamples(ctx context.Context, rr RowRange) (n int64, err error) {
+func (s *Source) CountSamples(ctx context.Context, rr source.Ref) (n int64, err error) {
 	if s.Scale != encoding.ChunkScale {
 		return int64(rr.N), nil
 	}

@@ -1,22 +1,17 @@
 package scan
 
 import (
-	"bytes"
 	"context"
-	"fmt"
 	"io"
 	"path"
 	"slices"
-	"strings"
 
-	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/stored"
-	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // SeriesTable holds a block's label sets, one per row. Label values are loaded on demand through the Reader's cache.
@@ -32,9 +27,6 @@ type SeriesTable struct {
 func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manifest) (*SeriesTable, error) {
 	if m.Err() != nil {
 		return nil, r.readError(ctx, tenant, m, m.Name(), m.Err())
-	}
-	if err := checkRestriction(ctx, m); err != nil {
-		return nil, err
 	}
 	file := m.SeriesTable
 	t := &SeriesTable{reader: r, tenant: tenant, manifest: m, object: path.Join(block.TenantPrefix(tenant), file.Name)}
@@ -89,85 +81,60 @@ func (t *SeriesTable) LabelSets(ctx context.Context) (*encoding.LabelSets, error
 	return cachedPart(ctx, t, " labels", t.ReadLabelSets)
 }
 
-// setsPerGroup is the number of adjacent rows whose label sets are encoded and cached together.
-const setsPerGroup = 128
-
-// storedSets returns the label sets of rows [group*setsPerGroup, (group+1)*setsPerGroup). Queries share them, and with
-// them the IDs that HA deduplication computes.
-func (t *SeriesTable) storedSets(ctx context.Context, group uint32) ([]*stored.LabelSet, error) {
-	return getOrLoad(ctx, t.reader, fmt.Sprint(t.object, " sets ", group), func() ([]*stored.LabelSet, int64, error) {
-		all, err := t.LabelSets(ctx)
-		if err != nil {
-			return nil, 0, err
-		}
-		first := group * setsPerGroup
-		sets, size := make([]*stored.LabelSet, min(setsPerGroup, len(t.IDs)-int(first))), 0
-		var buf []byte
-		for i := range sets {
-			buf = buf[:0]
-			for name, value := range all.All(first + uint32(i)) {
-				buf = series.AppendLabel(buf, name, value)
-			}
-			sets[i], size = stored.ParseName(bytes.Clone(buf)).Set, size+len(buf)+stored.LabelSetBytes
-		}
-		return sets, int64(size), nil
-	})
-}
-
 // UncachedLabelSets is like LabelSets for callers that need them only once.
 func (t *SeriesTable) UncachedLabelSets(ctx context.Context) (*encoding.LabelSets, error) {
 	return readPart(ctx, t, t.ReadLabelSets)
 }
 
-// AliasedIDs returns the ID that each row would have if its labels were renamed by the {from, to} pairs in names.
-func (t *SeriesTable) AliasedIDs(ctx context.Context, names [][2]string) ([]encoding.ID, error) {
-	if !slices.ContainsFunc(names, func(pair [2]string) bool { return t.Has(pair[0]) }) {
-		return t.IDs, nil
-	}
-	return getOrLoad(ctx, t.reader, fmt.Sprint(t.object, " aliased ids ", names), func() ([]encoding.ID, int64, error) {
+// idsBy returns the ID that identifier gives each row.
+func (t *SeriesTable) idsBy(ctx context.Context, identifier *source.Identifier) ([]encoding.ID, error) {
+	return getOrLoad(ctx, t.reader, t.object+" ids "+identifier.Key(), func() ([]encoding.ID, int64, error) {
 		sets, err := t.LabelSets(ctx)
 		if err != nil {
 			return nil, 0, err
 		}
 		ids := make([]encoding.ID, len(t.IDs))
-		var ls []labels.Label
-		var buf []byte
+		var list []labels.Label
 		for row := range ids {
-			ls, buf = ls[:0], buf[:0]
+			list = list[:0]
 			for name, value := range sets.All(uint32(row)) {
-				// Stored IDs do not hash SingleReplicaLabels, so leave them out here too, or the IDs would not match.
-				if !slices.Contains(t.manifest.SingleReplicaLabels, name) {
-					ls = append(ls, labels.Label{Name: name, Value: value})
-				}
+				list = append(list, labels.Label{Name: name, Value: value})
 			}
-			for _, pair := range names {
-				ls = rename(ls, pair)
-			}
-			for _, l := range ls {
-				buf = append(append(append(append(buf, l.Name...), 0xff), l.Value...), 0xff)
-			}
-			ids[row] = encoding.ID{Locality: t.IDs[row].Locality, Hash: xxhash.Sum64(buf)}
+			ids[row] = identifier.ID(list)
 		}
 		return ids, int64(len(ids)) * 16, nil
 	})
 }
 
-// rename applies a {from, to} pair to labels sorted by name, preserving the order, unless their values differ.
-func rename(ls []labels.Label, pair [2]string) []labels.Label {
-	byName := func(l labels.Label, name string) int { return strings.Compare(l.Name, name) }
-	from, ok := slices.BinarySearchFunc(ls, pair[0], byName)
-	if !ok {
-		return ls
+// haReplicas holds the HA replica of each row of a series table, or a single one for all rows.
+type haReplicas []string
+
+func (r haReplicas) MemorySize() int64 { return int64(len(r)) * 16 }
+
+// haReplicas returns the results of source.Table.HAReplica.
+func (t *SeriesTable) haReplicas(ctx context.Context, replicaLabels []string) (haReplicas, error) {
+	identifier := source.NewIdentifier(source.Identity{ReplicaLabels: replicaLabels}, "")
+	if !slices.ContainsFunc(replicaLabels, t.Has) {
+		return haReplicas{identifier.HAReplica(func(string) string { return "" })}, nil
 	}
-	renamed := labels.Label{Name: pair[1], Value: ls[from].Value}
-	if to, ok := slices.BinarySearchFunc(ls, pair[1], byName); ok && ls[to] != renamed {
-		return ls
-	}
-	ls = slices.Delete(ls, from, from+1)
-	if to, ok := slices.BinarySearchFunc(ls, pair[1], byName); !ok {
-		ls = slices.Insert(ls, to, renamed)
-	}
-	return ls
+	return getOrLoad(ctx, t.reader, t.object+" replicas "+identifier.Key(), func() (_ haReplicas, _ int64, err error) {
+		columns := map[string]*encoding.LabelColumn{}
+		for _, name := range replicaLabels {
+			if columns[name], err = t.Column(ctx, name); err != nil {
+				return nil, 0, err
+			}
+		}
+		byRow := make(haReplicas, len(t.IDs))
+		for row := range byRow {
+			byRow[row] = identifier.HAReplica(func(name string) string {
+				if c := columns[name]; c != nil {
+					return c.Values[c.Indexes[row]]
+				}
+				return ""
+			})
+		}
+		return byRow, byRow.MemorySize(), nil
+	})
 }
 
 // cachedMask caches a row mask that would otherwise be computed again for each metric. key must identify the mask,

@@ -6,12 +6,12 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // mask is a tombstone resolved against a series table: the time range and table rows whose samples it deletes.
@@ -53,10 +53,6 @@ func (s *Source) maskedRanges(row uint32) (gaps []block.TimeRange) {
 	return gaps
 }
 
-func inGaps(gaps []block.TimeRange, t int64) bool {
-	return slices.ContainsFunc(gaps, func(g block.TimeRange) bool { return t >= g.From && t < g.To })
-}
-
 // fullyMasked reports whether a single tombstone masks all of a series' rows with timestamps in tr.
 func (s *Source) fullyMasked(row uint32, tr block.TimeRange) bool {
 	if s.RowType != encoding.SampleRows { // Downsampled rows are stamped with the end of their interval.
@@ -91,32 +87,6 @@ func (s *Source) rowInterval(t int64) block.TimeRange {
 		return block.TimeRange{From: downsample.RowEnd(t), To: t} // The 00:00 sample; see downsample.MidnightOffset.
 	}
 	return block.TimeRange{From: t - s.width() + 1, To: t + 1}
-}
-
-// MaskIterator returns an iterator that skips the samples in gaps.
-func MaskIterator(it chunkenc.Iterator, gaps []block.TimeRange) chunkenc.Iterator {
-	if len(gaps) == 0 {
-		return it
-	}
-	return &maskedIterator{it, gaps} // A pointer, because callers compare iterators.
-}
-
-type maskedIterator struct {
-	chunkenc.Iterator
-	gaps []block.TimeRange
-}
-
-func (it *maskedIterator) Next() chunkenc.ValueType        { return it.skipMasked(it.Iterator.Next()) }
-func (it *maskedIterator) Seek(t int64) chunkenc.ValueType { return it.skipMasked(it.Iterator.Seek(t)) }
-
-func (it *maskedIterator) skipMasked(kind chunkenc.ValueType) chunkenc.ValueType {
-	for kind != chunkenc.ValNone && inGaps(it.gaps, it.AtT()) {
-		if last := it.gaps[len(it.gaps)-1]; last.To == math.MaxInt64 && it.AtT() >= last.From {
-			return chunkenc.ValNone // All remaining samples are masked.
-		}
-		kind = it.Iterator.Next()
-	}
-	return kind
 }
 
 // UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
@@ -240,7 +210,7 @@ func (r *Reader) EachAggregated(
 
 // extent returns the first and last sample time of the unmasked downsampled rows of rr that overlap tr. If there are
 // none, first is greater than last.
-func (c *Cursor) extent(rr RowRange, tr block.TimeRange) (first, last int64, err error) {
+func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, err error) {
 	first, last = math.MaxInt64, math.MinInt64
 	add := func(from, to int64) {
 		if from < tr.To && to >= tr.From {
@@ -268,7 +238,7 @@ func (c *Cursor) extent(rr RowRange, tr block.TimeRange) (first, last int64, err
 
 // hasRows reports whether rr has unmasked rows within the scan range. File metadata does not tell for a day of a
 // monthly block, or if tombstones apply.
-func (c *Cursor) hasRows(rr RowRange) (_ bool, err error) {
+func (c *Cursor) hasRows(rr source.Ref) (_ bool, err error) {
 	s := c.src
 	switch {
 	case !s.manifest.IsPartOfMonth() && !s.Masked(), s.Scale == encoding.ChunkScale && s.Resolution() == 0:

@@ -10,7 +10,6 @@ import (
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/thanos-io/objstore"
 
@@ -18,7 +17,6 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // Options holds the dependencies of a Store.
@@ -88,13 +86,28 @@ func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	return id
 }
 
-// Compacted returns the blocks that need no merging and no deduplication. replicaLabels must be sorted.
-func (s *Store) Compacted(ctx context.Context, tenant string, replicaLabels []string) (catalog.Compacted, error) {
+// View is an immutable list of a tenant's blocks, as queries see them. Views are equal if they have the same origin.
+type View struct{ snap *snapshot }
+
+// View returns the tenant's current blocks.
+func (s *Store) View(ctx context.Context, tenant string) (View, error) {
 	snap, err := s.syncer.get(ctx, tenant)
-	if err != nil {
-		return catalog.Compacted{}, err
-	}
-	return snap.compacted(replicaLabels), nil
+	return View{snap}, err
+}
+
+// Compacted returns the blocks that need no merging and no deduplication. replicaLabels must be sorted.
+func (v View) Compacted(replicaLabels []string) catalog.Compacted {
+	return v.snap.compacted(replicaLabels)
+}
+
+// Raw returns the blocks that together hold all raw samples in [mint, maxt] (Unix ms), sorted by start time.
+func (v View) Raw(mint, maxt int64) []*block.Manifest {
+	return block.Overlapping(v.snap.queryableRaw, mint, min(maxt, scan.MaxTime)+1)
+}
+
+// DownsampledOnly is like Raw for the downsampled blocks that have series whose raw samples have expired.
+func (v View) DownsampledOnly(mint, maxt int64) []*block.Manifest {
+	return block.JoinAll(block.Overlapping(v.snap.downsampledOnly, mint, min(maxt, scan.MaxTime)+1))
 }
 
 // Stored returns the tenant's raw blocks and then its downsampled blocks, each sorted by start time. visible has the
@@ -129,66 +142,4 @@ func (s *Store) Reader() *scan.Reader { return s.reader }
 func (s *Store) Close() error {
 	s.syncer.close()
 	return nil
-}
-
-// Querier returns a querier over the tenant's samples in [mint, maxt]. skip lists the TSDB blocks that ingesters
-// already serve for this query; blocks built only from those are omitted. The returned BlockSet lists
-// recent TSDB blocks that the querier reads.
-func (s *Store) Querier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	q, covered, err := s.querier(ctx, tenant, mint, maxt, skip)
-	if q == nil {
-		return storage.NoopQuerier(), nil, err
-	}
-	return q, covered, nil
-}
-
-// ChunkQuerier is like Querier but returns chunks.
-func (s *Store) ChunkQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	q, covered, err := s.querier(ctx, tenant, mint, maxt, skip)
-	if q == nil {
-		return storage.NoopChunkedQuerier(), nil, err
-	}
-	return q.Chunks(), covered, nil
-}
-
-// querier returns nil if no block needs to be read.
-func (s *Store) querier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (*scan.Querier, series.BlockSet, error) {
-	snap, err := s.syncer.get(ctx, tenant)
-	if err != nil {
-		return nil, nil, err
-	}
-	var blocks []*block.Manifest
-	overlaps := func(m *block.Manifest) bool { return m.From <= maxt && m.To > mint }
-	notSkipped := func(id ulid.ULID) bool { return !skip.Has(id) }
-	for _, m := range snap.queryableRaw {
-		skipped := len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, notSkipped)
-		if overlaps(m) && !skipped {
-			blocks = append(blocks, m)
-		}
-	}
-	if len(blocks) == 0 && !slices.ContainsFunc(snap.downsampledOnly, overlaps) {
-		return nil, nil, nil
-	}
-	covered := coveredSources(blocks)
-	return s.reader.Querier(tenant, blocks, mint, maxt).WithDownsampled(snap.downsampledOnly), covered, nil
-}
-
-// coveredSources returns the TSDB blocks whose samples blocks contain as they were received. It ignores daily blocks,
-// whose sources are many and have usually left the ingesters.
-func coveredSources(blocks []*block.Manifest) series.BlockSet {
-	covered := series.BlockSet{}
-	for _, m := range blocks {
-		if m.To-m.From < (24*time.Hour).Milliseconds() && len(m.ReplicaLabels) == 0 {
-			for _, id := range m.Sources {
-				covered[id] = struct{}{}
-			}
-		}
-	}
-	return covered
 }

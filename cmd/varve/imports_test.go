@@ -19,7 +19,7 @@ var layerings = []string{
 	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > gpu > " +
 		"blocks > pkg > proto",
 	"blocks/exporter > blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
-		"blocks/catalog blocks/local blocks/retention > blocks/block blocks/stored > " +
+		"blocks/catalog blocks/local blocks/retention > blocks/block blocks/source > " +
 		"blocks/downsample > blocks/encoding",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/rangefn querier/split > querier/steps > querier/plan querier/stream > querier/internal",

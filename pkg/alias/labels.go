@@ -170,7 +170,7 @@ func (s Spellings) renames(i int) (wanted [2]bool, ok bool) {
 	return [2]bool{s[i]&OldName != 0, s[i]&NewName != 0}, s[i]&(OldName|NewName) != 0
 }
 
-// Renames reports whether Apply can change a series whose label names all satisfy has.
+// Renames reports whether Values can change a series whose label names all satisfy has.
 func (s Spellings) Renames(has func(name string) bool) bool {
 	for i, pair := range RenamedLabels {
 		if wanted, _ := s.renames(i); wanted[0] && has(pair[1]) || wanted[1] && has(pair[0]) {
@@ -180,7 +180,7 @@ func (s Spellings) Renames(has func(name string) bool) bool {
 	return false
 }
 
-// Merges reports whether Normalize can merge series whose label names all satisfy has.
+// Merges reports whether Normalization can merge series whose label names all satisfy has.
 func (s Spellings) Merges(has func(name string) bool) bool {
 	for i, pair := range RenamedLabels {
 		if s[i] != Separate && has(pair[0]) && has(pair[1]) {
@@ -216,28 +216,7 @@ func (s Spellings) Values(i int, stored [2]string) (seen [2]string) {
 	return seen
 }
 
-// Apply returns the labels that a query sees.
-func (s Spellings) Apply(ls labels.Labels) labels.Labels {
-	for i, pair := range RenamedLabels {
-		stored := [2]string{ls.Get(pair[0]), ls.Get(pair[1])}
-		if seen := s.Values(i, stored); seen != stored {
-			ls = labels.NewBuilder(ls).Set(pair[0], seen[0]).Set(pair[1], seen[1]).Labels()
-		}
-	}
-	return ls
-}
-
-// Normalize returns labels that are equal for the series that a query sees as one. It uses the old names.
-func (s Spellings) Normalize(ls labels.Labels) labels.Labels {
-	for i, pair := range RenamedLabels {
-		if value := ls.Get(pair[1]); s[i] != Separate && value != "" && (!ls.Has(pair[0]) || ls.Get(pair[0]) == value) {
-			ls = labels.NewBuilder(ls).Del(pair[1]).Set(pair[0], value).Labels()
-		}
-	}
-	return ls
-}
-
-// Normalization returns the renames that Normalize performs, as {from, to} pairs.
+// Normalization returns the {from, to} renames that give equal labels to the series that a query sees as one.
 func (s Spellings) Normalization() (renames [][2]string) {
 	for i, pair := range RenamedLabels {
 		if s[i] != Separate {
@@ -245,28 +224,4 @@ func (s Spellings) Normalization() (renames [][2]string) {
 		}
 	}
 	return renames
-}
-
-// markLabel is invalid UTF-8, so no series has this label.
-const markLabel = "\xff spellings"
-
-// Mark appends a matcher that is always true and carries s through the PromQL engine.
-func (s Spellings) Mark(matchers []*labels.Matcher) []*labels.Matcher {
-	value := make([]byte, len(s))
-	for i := range s {
-		value[i] = byte(s[i])
-	}
-	return append(slices.Clip(matchers), labels.MustNewMatcher(labels.MatchNotEqual, markLabel, string(value)))
-}
-
-// Unmark reverses Mark. If matchers have no mark, it returns them with Disabled.
-func Unmark(matchers []*labels.Matcher) (rest []*labels.Matcher, s Spellings, marked bool) {
-	at := slices.IndexFunc(matchers, func(m *labels.Matcher) bool { return m.Name == markLabel && len(m.Value) == len(s) })
-	if at < 0 {
-		return matchers, Disabled(), false
-	}
-	for i := range s {
-		s[i] = Spelling(matchers[at].Value[i])
-	}
-	return slices.Concat(matchers[:at], matchers[at+1:]), s, true
 }

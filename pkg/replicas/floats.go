@@ -4,8 +4,6 @@ import (
 	"math"
 	"slices"
 
-	"github.com/prometheus/prometheus/tsdb/chunks"
-
 	"github.com/varvedb/varve/pkg/samples"
 )
 
@@ -18,7 +16,7 @@ func (r *Series) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) 
 			continue
 		}
 		mid := dst.Len()
-		if err := samples.Append(dst, r.chunks[i].Chunk, mint, until, limit); err != nil {
+		if err := samples.Append(dst, r.chunks[i].Samples, mint, until, limit); err != nil {
 			return err
 		}
 		if dst.Len()-mid >= limit { // the chunk may have more samples, so the result is complete only up to here
@@ -35,5 +33,5 @@ func (r *Series) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) 
 
 // HasHistograms implements samples.Reader.
 func (r *Series) HasHistograms() bool {
-	return slices.ContainsFunc(r.chunks, func(m chunks.Meta) bool { return samples.HasHistograms(m.Chunk) })
+	return slices.ContainsFunc(r.chunks, func(c Chunk) bool { return samples.HasHistograms(c.Samples) })
 }

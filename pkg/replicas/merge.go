@@ -6,122 +6,83 @@ package replicas
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
 
 	"github.com/prometheus/prometheus/model/histogram"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
-
-	"github.com/varvedb/varve/pkg/series"
 )
 
-// Series is a storage.Series backed by the chunks of several replicas.
+// Chunk holds samples of a series in [MinTime, MaxTime] (Unix ms).
+type Chunk struct {
+	// Samples is usually a chunkenc.Chunk. Only those are recognized as identical.
+	Samples          chunkenc.Iterable
+	MinTime, MaxTime int64
+	// Weight is the number of replicas that have the samples.
+	Weight int
+}
+
+// FromMeta converts a loaded TSDB chunk of one replica.
+func FromMeta(m chunks.Meta) Chunk { return Chunk{m.Chunk, m.MinTime, m.MaxTime, 1} }
+
+// encoded returns the chunk's encoding and data, or EncNone if it is not a chunkenc.Chunk.
+func (c *Chunk) encoded() (chunkenc.Encoding, []byte) {
+	if encoded, ok := c.Samples.(chunkenc.Chunk); ok {
+		return encoded.Encoding(), encoded.Bytes()
+	}
+	return chunkenc.EncNone, nil
+}
+
+// Series holds the merged samples of several replicas. It implements chunkenc.Iterable and samples.Reader.
 type Series struct {
-	labels      labels.Labels
-	chunks      []chunks.Meta // INVARIANT: sorted by MinTime, no duplicates; Ref is the number of replicas that have it
-	numReplicas int
-	mint        int64 // inclusive sample range
-	maxt        int64
+	// Unconfirmed is set if the chunks come from only some of the replicas. Conflicts then fail with ErrUnconfirmed.
+	Unconfirmed bool
 
-	standby    Standby // nil if all replicas were read
-	labelBytes series.LabelBytes
+	chunks     []Chunk // INVARIANT: sorted by MinTime, no duplicates
+	mint, maxt int64   // inclusive sample range
 }
 
-// Standby provides the replicas on ingesters that a query skipped because it already had a quorum. They are fetched
-// only if the replicas that were read disagree on a sample's value, to find out which value has the majority.
-type Standby interface {
-	// Chunks returns the standby replicas' chunks for a series. It must be safe for concurrent use.
-	Chunks(labels series.LabelBytes) ([]chunks.Meta, error)
+// ErrUnconfirmed means that the replicas that were read are not enough, because they disagree on a sample or because
+// one of them has failed. The caller must read all replicas.
+var ErrUnconfirmed = errors.New("all replicas must be read")
+
+// Merge merges chunks into a series limited to [mint, maxt] (Unix ms). It modifies and retains the slice.
+func Merge(all []Chunk, mint, maxt int64) *Series {
+	if !slices.IsSortedFunc(all, compareChunks) {
+		slices.SortStableFunc(all, compareChunks)
+	}
+	return &Series{chunks: collapseIdentical(all), mint: mint, maxt: maxt}
 }
 
-// SetStandby sets the replicas to consult if values conflict. labelBytes is the series' encoded label set.
-func (r *Series) SetStandby(standby Standby, labelBytes series.LabelBytes) {
-	r.standby, r.labelBytes = standby, labelBytes
-}
-
-// InheritStandby copies the standby of o, if it has one.
-func (r *Series) InheritStandby(o *Series) {
-	if o.standby != nil {
-		r.standby, r.labelBytes = o.standby, o.labelBytes
+// compareChunks orders by time, and then by content, so that the order of the replicas does not decide a tie.
+func compareChunks(a, b Chunk) int {
+	if c := cmp.Or(cmp.Compare(a.MinTime, b.MinTime), cmp.Compare(a.MaxTime, b.MaxTime)); c != 0 {
+		return c
 	}
-}
-
-// withStandby returns a new series that includes the standby replicas.
-func (r *Series) withStandby() (*Series, error) {
-	metas, err := r.standby.Chunks(r.labelBytes)
-	if err != nil {
-		return nil, fmt.Errorf("query remaining ingesters to break a tie between conflicting sample values: %w", err)
-	}
-	metas = slices.Clone(metas)
-	for i := range metas {
-		metas[i].Ref = 1
-	}
-	merged := MergeWeighted(r.labels, [][]chunks.Meta{r.chunks, metas}, r.mint, r.maxt)
-	merged.numReplicas = r.numReplicas + 1
-	return merged, nil
-}
-
-// Merge merges one chunk list per replica into a series limited to [mint, maxt] (Unix ms). It may modify and retain the
-// lists, but does not retain the outer slice.
-func Merge(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Series {
-	for _, metas := range sets {
-		for i := range metas {
-			metas[i].Ref = 1 // reuse Ref as the chunk's weight; the reference is meaningless outside its ingester
-		}
-	}
-	return MergeWeighted(ls, sets, mint, maxt)
-}
-
-// MergeWeighted is like Merge, but takes each chunk's Ref as its weight: the number of replicas that have the chunk.
-func MergeWeighted(ls labels.Labels, sets [][]chunks.Meta, mint, maxt int64) *Series {
-	r := &Series{labels: ls, numReplicas: len(sets), mint: mint, maxt: maxt}
-	if len(sets) == 1 {
-		r.chunks = sets[0]
-	} else {
-		r.chunks = slices.Concat(sets...)
-	}
-	byStart := func(a, b chunks.Meta) int {
-		if c := cmp.Or(cmp.Compare(a.MinTime, b.MinTime), cmp.Compare(a.MaxTime, b.MaxTime)); c != 0 {
-			return c
-		}
-		return bytes.Compare(a.Chunk.Bytes(), b.Chunk.Bytes())
-	}
-	if !slices.IsSortedFunc(r.chunks, byStart) {
-		slices.SortStableFunc(r.chunks, byStart)
-	}
-	if len(sets) > 1 {
-		r.collapseIdentical()
-	}
-	return r
+	aEncoding, aData := a.encoded()
+	bEncoding, bData := b.encoded()
+	return cmp.Or(bytes.Compare(aData, bData), cmp.Compare(aEncoding, bEncoding))
 }
 
 // collapseIdentical collapses identical chunks and sums their weights for voting.
-func (r *Series) collapseIdentical() {
-	kept := r.chunks[:0]
-	for _, m := range r.chunks {
-		if n := len(kept); n > 0 {
-			last := &kept[n-1]
-			if last.MinTime == m.MinTime && last.MaxTime == m.MaxTime &&
-				last.Chunk.Encoding() == m.Chunk.Encoding() && bytes.Equal(last.Chunk.Bytes(), m.Chunk.Bytes()) {
-				last.Ref += m.Ref
+func collapseIdentical(sorted []Chunk) []Chunk {
+	kept := sorted[:0]
+	for _, c := range sorted {
+		if n := len(kept); n > 0 && compareChunks(kept[n-1], c) == 0 {
+			if encoding, _ := c.encoded(); encoding != chunkenc.EncNone {
+				kept[n-1].Weight += c.Weight
 				continue
 			}
 		}
-		kept = append(kept, m)
+		kept = append(kept, c)
 	}
-	r.chunks = kept
+	return kept
 }
 
-// Labels implements storage.Series.
-func (r *Series) Labels() labels.Labels { return r.labels }
-
-// Weighted returns the distinct chunks in the form MergeWeighted expects. The caller must not modify them.
-func (r *Series) Weighted() []chunks.Meta { return r.chunks }
-
-// Iterator implements storage.Series.
+// Iterator implements chunkenc.Iterable.
 func (r *Series) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	m, ok := it.(*mergeIterator)
 	if !ok {
@@ -161,7 +122,7 @@ func (m *mergeIterator) reset(r *Series) {
 	for i := range m.open {
 		m.free = append(m.free, m.open[i].it)
 	}
-	m.series, m.next, m.open, m.winner, m.typ, m.done, m.err = r, 0, m.open[:0], 0, chunkenc.ValNone, false, nil
+	*m = mergeIterator{series: r, open: m.open[:0], free: m.free}
 }
 
 func (m *mergeIterator) Next() chunkenc.ValueType {
@@ -208,15 +169,10 @@ func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 		return m.typ
 	}
 	var conflict bool
-	if m.winner, conflict = m.vote(first); conflict && m.series.standby != nil {
-		withStandby, err := m.series.withStandby()
-		if err != nil {
-			m.err, m.typ, m.done = err, chunkenc.ValNone, true
-			return m.typ
-		}
-		t := m.open[first].t
-		m.reset(withStandby) // vote again at t; the new series has no standby, so this happens only once
-		return m.advance(t)
+	if m.winner, conflict = m.vote(first); conflict && m.series.Unconfirmed {
+		m.err = fmt.Errorf("%w: they have different values at %d", ErrUnconfirmed, m.open[first].t)
+		m.typ, m.done = chunkenc.ValNone, true
+		return m.typ
 	}
 	m.typ, m.t = m.open[m.winner].typ, m.open[m.winner].t
 	return m.typ
@@ -236,7 +192,7 @@ func (m *mergeIterator) skip(t int64) {
 }
 
 // openChunk opens c unless it is outside [t, maxt].
-func (m *mergeIterator) openChunk(c *chunks.Meta, t int64) {
+func (m *mergeIterator) openChunk(c *Chunk, t int64) {
 	if c.MaxTime < t || c.MinTime > m.series.maxt {
 		return
 	}
@@ -244,7 +200,7 @@ func (m *mergeIterator) openChunk(c *chunks.Meta, t int64) {
 	if n := len(m.free); n > 0 {
 		it, m.free = m.free[n-1], m.free[:n-1]
 	}
-	cur := cursor{it: c.Chunk.Iterator(it), end: c.MaxTime, weight: int(c.Ref)}
+	cur := cursor{it: c.Samples.Iterator(it), end: c.MaxTime, weight: c.Weight}
 	if !m.step(&cur, t) {
 		m.free = append(m.free, cur.it)
 		return
@@ -352,7 +308,7 @@ func (m *mergeIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *h
 }
 
 func (m *mergeIterator) hintUnreliable() bool {
-	return len(m.open) > 1 || m.open[m.winner].first && m.series.numReplicas > 1
+	return len(m.open) > 1 || m.open[m.winner].first
 }
 
 func (m *mergeIterator) AtT() int64 { return m.t }

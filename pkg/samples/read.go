@@ -78,3 +78,20 @@ func HasHistograms(src chunkenc.Iterable) bool {
 		}
 	}
 }
+
+// ErrIterator returns an iterator that has no samples and fails with err.
+func ErrIterator(err error) chunkenc.Iterator { return errIterator{chunkenc.NewNopIterator(), err} }
+
+type errIterator struct {
+	chunkenc.Iterator
+	err error
+}
+
+func (it errIterator) Err() error { return it.err }
+
+// WithoutStarts hides the start timestamps of an iterator. An encoder then chooses the older chunk encodings, which
+// more programs can read.
+type WithoutStarts struct{ chunkenc.Iterator }
+
+// AtST implements chunkenc.Iterator.
+func (WithoutStarts) AtST() int64 { return 0 }

@@ -127,33 +127,40 @@ func (x *LabelMatchers) GetMatchers() []*LabelMatcher {
 	return nil
 }
 
-type SelectRequest struct {
+// ScanRequest mirrors source.Request.
+type ScanRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	Mint          int64                  `protobuf:"varint,2,opt,name=mint,proto3" json:"mint,omitempty"`
-	Maxt          int64                  `protobuf:"varint,3,opt,name=maxt,proto3" json:"maxt,omitempty"`
-	Matchers      []*LabelMatcher        `protobuf:"bytes,4,rep,name=matchers,proto3" json:"matchers,omitempty"`
-	Hints         *ReadHints             `protobuf:"bytes,5,opt,name=hints,proto3" json:"hints,omitempty"`
-	LabelsOnly    bool                   `protobuf:"varint,6,opt,name=labels_only,json=labelsOnly,proto3" json:"labels_only,omitempty"` // Omit chunks, as for the series API.
-	SkipBlocks    [][]byte               `protobuf:"bytes,7,rep,name=skip_blocks,json=skipBlocks,proto3" json:"skip_blocks,omitempty"`  // ULIDs of local blocks that the querier reads from the bucket instead.
+	Selectors     []*LabelMatchers       `protobuf:"bytes,2,rep,name=selectors,proto3" json:"selectors,omitempty"`
+	Start         int64                  `protobuf:"varint,3,opt,name=start,proto3" json:"start,omitempty"`
+	End           int64                  `protobuf:"varint,4,opt,name=end,proto3" json:"end,omitempty"`
+	ShardFrom     uint64                 `protobuf:"fixed64,5,opt,name=shard_from,json=shardFrom,proto3" json:"shard_from,omitempty"`
+	ShardTo       uint64                 `protobuf:"fixed64,6,opt,name=shard_to,json=shardTo,proto3" json:"shard_to,omitempty"`
+	ReplicaLabels []string               `protobuf:"bytes,7,rep,name=replica_labels,json=replicaLabels,proto3" json:"replica_labels,omitempty"`
+	Renames       []string               `protobuf:"bytes,8,rep,name=renames,proto3" json:"renames,omitempty"` // Pairs of label names.
+	IgnoreMetric  bool                   `protobuf:"varint,9,opt,name=ignore_metric,json=ignoreMetric,proto3" json:"ignore_metric,omitempty"`
+	LabelsOnly    bool                   `protobuf:"varint,10,opt,name=labels_only,json=labelsOnly,proto3" json:"labels_only,omitempty"`
+	Limit         uint64                 `protobuf:"varint,11,opt,name=limit,proto3" json:"limit,omitempty"`
+	Probe         []*TimeRange           `protobuf:"bytes,12,rep,name=probe,proto3" json:"probe,omitempty"`
+	SkipBlocks    [][]byte               `protobuf:"bytes,13,rep,name=skip_blocks,json=skipBlocks,proto3" json:"skip_blocks,omitempty"` // ULIDs of local blocks that the querier reads from the bucket instead.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *SelectRequest) Reset() {
-	*x = SelectRequest{}
+func (x *ScanRequest) Reset() {
+	*x = ScanRequest{}
 	mi := &file_store_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SelectRequest) String() string {
+func (x *ScanRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SelectRequest) ProtoMessage() {}
+func (*ScanRequest) ProtoMessage() {}
 
-func (x *SelectRequest) ProtoReflect() protoreflect.Message {
+func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_store_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -165,94 +172,125 @@ func (x *SelectRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SelectRequest.ProtoReflect.Descriptor instead.
-func (*SelectRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
+func (*ScanRequest) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *SelectRequest) GetTenant() string {
+func (x *ScanRequest) GetTenant() string {
 	if x != nil {
 		return x.Tenant
 	}
 	return ""
 }
 
-func (x *SelectRequest) GetMint() int64 {
+func (x *ScanRequest) GetSelectors() []*LabelMatchers {
 	if x != nil {
-		return x.Mint
-	}
-	return 0
-}
-
-func (x *SelectRequest) GetMaxt() int64 {
-	if x != nil {
-		return x.Maxt
-	}
-	return 0
-}
-
-func (x *SelectRequest) GetMatchers() []*LabelMatcher {
-	if x != nil {
-		return x.Matchers
+		return x.Selectors
 	}
 	return nil
 }
 
-func (x *SelectRequest) GetHints() *ReadHints {
+func (x *ScanRequest) GetStart() int64 {
 	if x != nil {
-		return x.Hints
+		return x.Start
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetEnd() int64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetShardFrom() uint64 {
+	if x != nil {
+		return x.ShardFrom
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetShardTo() uint64 {
+	if x != nil {
+		return x.ShardTo
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetReplicaLabels() []string {
+	if x != nil {
+		return x.ReplicaLabels
 	}
 	return nil
 }
 
-func (x *SelectRequest) GetLabelsOnly() bool {
+func (x *ScanRequest) GetRenames() []string {
+	if x != nil {
+		return x.Renames
+	}
+	return nil
+}
+
+func (x *ScanRequest) GetIgnoreMetric() bool {
+	if x != nil {
+		return x.IgnoreMetric
+	}
+	return false
+}
+
+func (x *ScanRequest) GetLabelsOnly() bool {
 	if x != nil {
 		return x.LabelsOnly
 	}
 	return false
 }
 
-func (x *SelectRequest) GetSkipBlocks() [][]byte {
+func (x *ScanRequest) GetLimit() uint64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetProbe() []*TimeRange {
+	if x != nil {
+		return x.Probe
+	}
+	return nil
+}
+
+func (x *ScanRequest) GetSkipBlocks() [][]byte {
 	if x != nil {
 		return x.SkipBlocks
 	}
 	return nil
 }
 
-// ReadHints mirrors Prometheus' storage.SelectHints.
-type ReadHints struct {
-	state             protoimpl.MessageState `protogen:"open.v1"`
-	Start             int64                  `protobuf:"varint,1,opt,name=start,proto3" json:"start,omitempty"`
-	End               int64                  `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
-	Limit             int64                  `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	Step              int64                  `protobuf:"varint,4,opt,name=step,proto3" json:"step,omitempty"`
-	Func              string                 `protobuf:"bytes,5,opt,name=func,proto3" json:"func,omitempty"`
-	Grouping          []string               `protobuf:"bytes,6,rep,name=grouping,proto3" json:"grouping,omitempty"`
-	By                bool                   `protobuf:"varint,7,opt,name=by,proto3" json:"by,omitempty"`
-	Range             int64                  `protobuf:"varint,8,opt,name=range,proto3" json:"range,omitempty"`
-	DisableTrimming   bool                   `protobuf:"varint,9,opt,name=disable_trimming,json=disableTrimming,proto3" json:"disable_trimming,omitempty"`
-	ShardCount        uint64                 `protobuf:"varint,10,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`
-	ShardIndex        uint64                 `protobuf:"varint,11,opt,name=shard_index,json=shardIndex,proto3" json:"shard_index,omitempty"`
-	ProjectionLabels  []string               `protobuf:"bytes,12,rep,name=projection_labels,json=projectionLabels,proto3" json:"projection_labels,omitempty"`
-	ProjectionInclude bool                   `protobuf:"varint,13,opt,name=projection_include,json=projectionInclude,proto3" json:"projection_include,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+// TimeRange is half-open.
+type TimeRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	From          int64                  `protobuf:"varint,1,opt,name=from,proto3" json:"from,omitempty"`
+	To            int64                  `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReadHints) Reset() {
-	*x = ReadHints{}
+func (x *TimeRange) Reset() {
+	*x = TimeRange{}
 	mi := &file_store_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReadHints) String() string {
+func (x *TimeRange) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReadHints) ProtoMessage() {}
+func (*TimeRange) ProtoMessage() {}
 
-func (x *ReadHints) ProtoReflect() protoreflect.Message {
+func (x *TimeRange) ProtoReflect() protoreflect.Message {
 	mi := &file_store_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -264,105 +302,257 @@ func (x *ReadHints) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReadHints.ProtoReflect.Descriptor instead.
-func (*ReadHints) Descriptor() ([]byte, []int) {
+// Deprecated: Use TimeRange.ProtoReflect.Descriptor instead.
+func (*TimeRange) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *ReadHints) GetStart() int64 {
+func (x *TimeRange) GetFrom() int64 {
 	if x != nil {
-		return x.Start
+		return x.From
 	}
 	return 0
 }
 
-func (x *ReadHints) GetEnd() int64 {
+func (x *TimeRange) GetTo() int64 {
 	if x != nil {
-		return x.End
+		return x.To
 	}
 	return 0
 }
 
-func (x *ReadHints) GetLimit() int64 {
+type SeriesID struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Locality      uint64                 `protobuf:"fixed64,1,opt,name=locality,proto3" json:"locality,omitempty"`
+	Hash          uint64                 `protobuf:"fixed64,2,opt,name=hash,proto3" json:"hash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SeriesID) Reset() {
+	*x = SeriesID{}
+	mi := &file_store_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SeriesID) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SeriesID) ProtoMessage() {}
+
+func (x *SeriesID) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[4]
 	if x != nil {
-		return x.Limit
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SeriesID.ProtoReflect.Descriptor instead.
+func (*SeriesID) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *SeriesID) GetLocality() uint64 {
+	if x != nil {
+		return x.Locality
 	}
 	return 0
 }
 
-func (x *ReadHints) GetStep() int64 {
+func (x *SeriesID) GetHash() uint64 {
 	if x != nil {
-		return x.Step
+		return x.Hash
 	}
 	return 0
 }
 
-func (x *ReadHints) GetFunc() string {
-	if x != nil {
-		return x.Func
-	}
-	return ""
+type ReadRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Scan          *ScanRequest           `protobuf:"bytes,1,opt,name=scan,proto3" json:"scan,omitempty"`
+	From          *SeriesID              `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"` // Inclusive, or absent.
+	To            *SeriesID              `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`     // Exclusive, or absent.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReadHints) GetGrouping() []string {
+func (x *ReadRequest) Reset() {
+	*x = ReadRequest{}
+	mi := &file_store_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadRequest) ProtoMessage() {}
+
+func (x *ReadRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[5]
 	if x != nil {
-		return x.Grouping
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadRequest.ProtoReflect.Descriptor instead.
+func (*ReadRequest) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ReadRequest) GetScan() *ScanRequest {
+	if x != nil {
+		return x.Scan
 	}
 	return nil
 }
 
-func (x *ReadHints) GetBy() bool {
+func (x *ReadRequest) GetFrom() *SeriesID {
 	if x != nil {
-		return x.By
-	}
-	return false
-}
-
-func (x *ReadHints) GetRange() int64 {
-	if x != nil {
-		return x.Range
-	}
-	return 0
-}
-
-func (x *ReadHints) GetDisableTrimming() bool {
-	if x != nil {
-		return x.DisableTrimming
-	}
-	return false
-}
-
-func (x *ReadHints) GetShardCount() uint64 {
-	if x != nil {
-		return x.ShardCount
-	}
-	return 0
-}
-
-func (x *ReadHints) GetShardIndex() uint64 {
-	if x != nil {
-		return x.ShardIndex
-	}
-	return 0
-}
-
-func (x *ReadHints) GetProjectionLabels() []string {
-	if x != nil {
-		return x.ProjectionLabels
+		return x.From
 	}
 	return nil
 }
 
-func (x *ReadHints) GetProjectionInclude() bool {
+func (x *ReadRequest) GetTo() *SeriesID {
 	if x != nil {
-		return x.ProjectionInclude
+		return x.To
+	}
+	return nil
+}
+
+// Summary mirrors source.Summary.
+type Summary struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Series        uint64                 `protobuf:"varint,1,opt,name=series,proto3" json:"series,omitempty"`
+	Rows          int64                  `protobuf:"varint,2,opt,name=rows,proto3" json:"rows,omitempty"`
+	Metrics       [][]byte               `protobuf:"bytes,3,rep,name=metrics,proto3" json:"metrics,omitempty"`
+	Labels        [][]byte               `protobuf:"bytes,4,rep,name=labels,proto3" json:"labels,omitempty"`
+	Histograms    bool                   `protobuf:"varint,5,opt,name=histograms,proto3" json:"histograms,omitempty"`
+	Quantiles     []*SeriesID            `protobuf:"bytes,6,rep,name=quantiles,proto3" json:"quantiles,omitempty"`
+	Truncated     bool                   `protobuf:"varint,7,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	Occupied      []*TimeRange           `protobuf:"bytes,8,rep,name=occupied,proto3" json:"occupied,omitempty"`
+	HaReplicas    [][]byte               `protobuf:"bytes,9,rep,name=ha_replicas,json=haReplicas,proto3" json:"ha_replicas,omitempty"`
+	Inline        bool                   `protobuf:"varint,10,opt,name=inline,proto3" json:"inline,omitempty"` // The series follow in the same stream.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Summary) Reset() {
+	*x = Summary{}
+	mi := &file_store_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Summary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Summary) ProtoMessage() {}
+
+func (x *Summary) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Summary.ProtoReflect.Descriptor instead.
+func (*Summary) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Summary) GetSeries() uint64 {
+	if x != nil {
+		return x.Series
+	}
+	return 0
+}
+
+func (x *Summary) GetRows() int64 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
+func (x *Summary) GetMetrics() [][]byte {
+	if x != nil {
+		return x.Metrics
+	}
+	return nil
+}
+
+func (x *Summary) GetLabels() [][]byte {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
+func (x *Summary) GetHistograms() bool {
+	if x != nil {
+		return x.Histograms
 	}
 	return false
 }
 
-// SelectFrame holds about 256 KiB of series in a columnar encoding. Label sets are concatenated in labels, each encoded
-// as the sorted label fields of a remote write 1.0 TimeSeries (see series.LabelBytes). Chunks are concatenated in data,
-// unmodified. For example:
+func (x *Summary) GetQuantiles() []*SeriesID {
+	if x != nil {
+		return x.Quantiles
+	}
+	return nil
+}
+
+func (x *Summary) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
+}
+
+func (x *Summary) GetOccupied() []*TimeRange {
+	if x != nil {
+		return x.Occupied
+	}
+	return nil
+}
+
+func (x *Summary) GetHaReplicas() [][]byte {
+	if x != nil {
+		return x.HaReplicas
+	}
+	return nil
+}
+
+func (x *Summary) GetInline() bool {
+	if x != nil {
+		return x.Inline
+	}
+	return false
+}
+
+// ScanFrame holds about 256 KiB of series in a columnar encoding, in the order of a source.Stream. Label sets are
+// concatenated in labels, each encoded as the sorted label fields of a remote write 1.0 TimeSeries (see
+// series.LabelBytes). Chunks are concatenated in data, unmodified. For example:
 //
 //	series         0           1
 //	labels       | l l l l   | l l l l l |
@@ -376,44 +566,38 @@ func (x *ReadHints) GetProjectionInclude() bool {
 //	sizes        | 310 | 97  | 204 |
 //	data         | ... | ... | ... |
 //
-// A series that does not fit continues in the next frame, which has continuation set. The first chunk count of that
-// frame belongs to the continued series, whose labels are not repeated:
-//
-//	frame k      chunk_counts | 2 | 9 |     label_sizes | 30 | 41 |
-//	frame k+1    chunk_counts | 7 | 3 |     label_sizes |    | 28 |    continuation
-//
-// A frame without series carries only warnings.
-type SelectFrame struct {
+// A series that does not fit is repeated in the next frame, with its remaining chunks.
+type ScanFrame struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Labels        []byte                 `protobuf:"bytes,1,opt,name=labels,proto3" json:"labels,omitempty"`
-	LabelSizes    []uint32               `protobuf:"varint,2,rep,packed,name=label_sizes,json=labelSizes,proto3" json:"label_sizes,omitempty"`
-	ChunkCounts   []uint32               `protobuf:"varint,3,rep,packed,name=chunk_counts,json=chunkCounts,proto3" json:"chunk_counts,omitempty"`
-	Continuation  bool                   `protobuf:"varint,4,opt,name=continuation,proto3" json:"continuation,omitempty"`
-	Encodings     []uint32               `protobuf:"varint,5,rep,packed,name=encodings,proto3" json:"encodings,omitempty"`                 // Values of chunkenc.Encoding.
-	MinTimes      []int64                `protobuf:"zigzag64,6,rep,packed,name=min_times,json=minTimes,proto3" json:"min_times,omitempty"` // Delta-encoded within the frame.
-	Durations     []int64                `protobuf:"zigzag64,7,rep,packed,name=durations,proto3" json:"durations,omitempty"`               // Max time minus min time.
-	Sizes         []uint32               `protobuf:"varint,8,rep,packed,name=sizes,proto3" json:"sizes,omitempty"`
-	Data          []byte                 `protobuf:"bytes,9,opt,name=data,proto3" json:"data,omitempty"`
-	Warnings      []string               `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"` // First and last frames only.
+	Summary       *Summary               `protobuf:"bytes,1,opt,name=summary,proto3" json:"summary,omitempty"` // Only in the first frame of a lookup, which has no series.
+	Labels        []byte                 `protobuf:"bytes,2,opt,name=labels,proto3" json:"labels,omitempty"`
+	LabelSizes    []uint32               `protobuf:"varint,3,rep,packed,name=label_sizes,json=labelSizes,proto3" json:"label_sizes,omitempty"`
+	Ids           []uint64               `protobuf:"fixed64,4,rep,packed,name=ids,proto3" json:"ids,omitempty"` // Pairs of locality and hash.
+	ChunkCounts   []uint32               `protobuf:"varint,5,rep,packed,name=chunk_counts,json=chunkCounts,proto3" json:"chunk_counts,omitempty"`
+	Encodings     []uint32               `protobuf:"varint,6,rep,packed,name=encodings,proto3" json:"encodings,omitempty"`                 // Values of chunkenc.Encoding.
+	MinTimes      []int64                `protobuf:"zigzag64,7,rep,packed,name=min_times,json=minTimes,proto3" json:"min_times,omitempty"` // Delta-encoded within the frame.
+	Durations     []int64                `protobuf:"zigzag64,8,rep,packed,name=durations,proto3" json:"durations,omitempty"`               // Max time minus min time.
+	Sizes         []uint32               `protobuf:"varint,9,rep,packed,name=sizes,proto3" json:"sizes,omitempty"`
+	Data          []byte                 `protobuf:"bytes,10,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *SelectFrame) Reset() {
-	*x = SelectFrame{}
-	mi := &file_store_proto_msgTypes[4]
+func (x *ScanFrame) Reset() {
+	*x = ScanFrame{}
+	mi := &file_store_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SelectFrame) String() string {
+func (x *ScanFrame) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SelectFrame) ProtoMessage() {}
+func (*ScanFrame) ProtoMessage() {}
 
-func (x *SelectFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[4]
+func (x *ScanFrame) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -424,96 +608,92 @@ func (x *SelectFrame) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SelectFrame.ProtoReflect.Descriptor instead.
-func (*SelectFrame) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{4}
+// Deprecated: Use ScanFrame.ProtoReflect.Descriptor instead.
+func (*ScanFrame) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *SelectFrame) GetLabels() []byte {
+func (x *ScanFrame) GetSummary() *Summary {
+	if x != nil {
+		return x.Summary
+	}
+	return nil
+}
+
+func (x *ScanFrame) GetLabels() []byte {
 	if x != nil {
 		return x.Labels
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetLabelSizes() []uint32 {
+func (x *ScanFrame) GetLabelSizes() []uint32 {
 	if x != nil {
 		return x.LabelSizes
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetChunkCounts() []uint32 {
+func (x *ScanFrame) GetIds() []uint64 {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
+func (x *ScanFrame) GetChunkCounts() []uint32 {
 	if x != nil {
 		return x.ChunkCounts
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetContinuation() bool {
-	if x != nil {
-		return x.Continuation
-	}
-	return false
-}
-
-func (x *SelectFrame) GetEncodings() []uint32 {
+func (x *ScanFrame) GetEncodings() []uint32 {
 	if x != nil {
 		return x.Encodings
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetMinTimes() []int64 {
+func (x *ScanFrame) GetMinTimes() []int64 {
 	if x != nil {
 		return x.MinTimes
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetDurations() []int64 {
+func (x *ScanFrame) GetDurations() []int64 {
 	if x != nil {
 		return x.Durations
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetSizes() []uint32 {
+func (x *ScanFrame) GetSizes() []uint32 {
 	if x != nil {
 		return x.Sizes
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetData() []byte {
+func (x *ScanFrame) GetData() []byte {
 	if x != nil {
 		return x.Data
 	}
 	return nil
 }
 
-func (x *SelectFrame) GetWarnings() []string {
-	if x != nil {
-		return x.Warnings
-	}
-	return nil
-}
-
 type LabelsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	Mint          int64                  `protobuf:"varint,2,opt,name=mint,proto3" json:"mint,omitempty"`
-	Maxt          int64                  `protobuf:"varint,3,opt,name=maxt,proto3" json:"maxt,omitempty"`
-	Name          string                 `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"` // LabelValues only.
-	Matchers      []*LabelMatcher        `protobuf:"bytes,5,rep,name=matchers,proto3" json:"matchers,omitempty"`
-	Limit         int64                  `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
+	Scan          *ScanRequest           `protobuf:"bytes,1,opt,name=scan,proto3" json:"scan,omitempty"`
+	Name          []byte                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // Empty for label names.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LabelsRequest) Reset() {
 	*x = LabelsRequest{}
-	mi := &file_store_proto_msgTypes[5]
+	mi := &file_store_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -525,7 +705,7 @@ func (x *LabelsRequest) String() string {
 func (*LabelsRequest) ProtoMessage() {}
 
 func (x *LabelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[5]
+	mi := &file_store_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -538,64 +718,34 @@ func (x *LabelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelsRequest.ProtoReflect.Descriptor instead.
 func (*LabelsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{5}
+	return file_store_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *LabelsRequest) GetTenant() string {
+func (x *LabelsRequest) GetScan() *ScanRequest {
 	if x != nil {
-		return x.Tenant
-	}
-	return ""
-}
-
-func (x *LabelsRequest) GetMint() int64 {
-	if x != nil {
-		return x.Mint
-	}
-	return 0
-}
-
-func (x *LabelsRequest) GetMaxt() int64 {
-	if x != nil {
-		return x.Maxt
-	}
-	return 0
-}
-
-func (x *LabelsRequest) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *LabelsRequest) GetMatchers() []*LabelMatcher {
-	if x != nil {
-		return x.Matchers
+		return x.Scan
 	}
 	return nil
 }
 
-func (x *LabelsRequest) GetLimit() int64 {
+func (x *LabelsRequest) GetName() []byte {
 	if x != nil {
-		return x.Limit
+		return x.Name
 	}
-	return 0
+	return nil
 }
 
 // LabelsFrame holds about 256 KiB of label names or values.
 type LabelsFrame struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`           // Concatenated strings.
-	Sizes         []uint32               `protobuf:"varint,2,rep,packed,name=sizes,proto3" json:"sizes,omitempty"` // Length of each string.
-	Warnings      []string               `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`   // Last frame only.
+	Values        [][]byte               `protobuf:"bytes,1,rep,name=values,proto3" json:"values,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LabelsFrame) Reset() {
 	*x = LabelsFrame{}
-	mi := &file_store_proto_msgTypes[6]
+	mi := &file_store_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -607,7 +757,7 @@ func (x *LabelsFrame) String() string {
 func (*LabelsFrame) ProtoMessage() {}
 
 func (x *LabelsFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[6]
+	mi := &file_store_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -620,26 +770,12 @@ func (x *LabelsFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelsFrame.ProtoReflect.Descriptor instead.
 func (*LabelsFrame) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{6}
+	return file_store_proto_rawDescGZIP(), []int{9}
 }
 
-func (x *LabelsFrame) GetData() []byte {
+func (x *LabelsFrame) GetValues() [][]byte {
 	if x != nil {
-		return x.Data
-	}
-	return nil
-}
-
-func (x *LabelsFrame) GetSizes() []uint32 {
-	if x != nil {
-		return x.Sizes
-	}
-	return nil
-}
-
-func (x *LabelsFrame) GetWarnings() []string {
-	if x != nil {
-		return x.Warnings
+		return x.Values
 	}
 	return nil
 }
@@ -656,7 +792,7 @@ type ExemplarsRequest struct {
 
 func (x *ExemplarsRequest) Reset() {
 	*x = ExemplarsRequest{}
-	mi := &file_store_proto_msgTypes[7]
+	mi := &file_store_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -668,7 +804,7 @@ func (x *ExemplarsRequest) String() string {
 func (*ExemplarsRequest) ProtoMessage() {}
 
 func (x *ExemplarsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[7]
+	mi := &file_store_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -681,7 +817,7 @@ func (x *ExemplarsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarsRequest.ProtoReflect.Descriptor instead.
 func (*ExemplarsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{7}
+	return file_store_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ExemplarsRequest) GetTenant() string {
@@ -714,7 +850,7 @@ func (x *ExemplarsRequest) GetSelectors() []*LabelMatchers {
 
 type Exemplar struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Labels        []byte                 `protobuf:"bytes,1,opt,name=labels,proto3" json:"labels,omitempty"` // Encoded as in SelectFrame.
+	Labels        []byte                 `protobuf:"bytes,1,opt,name=labels,proto3" json:"labels,omitempty"` // Encoded as in ScanFrame.
 	Value         float64                `protobuf:"fixed64,2,opt,name=value,proto3" json:"value,omitempty"`
 	Timestamp     int64                  `protobuf:"varint,3,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
 	HasTimestamp  bool                   `protobuf:"varint,4,opt,name=has_timestamp,json=hasTimestamp,proto3" json:"has_timestamp,omitempty"`
@@ -724,7 +860,7 @@ type Exemplar struct {
 
 func (x *Exemplar) Reset() {
 	*x = Exemplar{}
-	mi := &file_store_proto_msgTypes[8]
+	mi := &file_store_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -736,7 +872,7 @@ func (x *Exemplar) String() string {
 func (*Exemplar) ProtoMessage() {}
 
 func (x *Exemplar) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[8]
+	mi := &file_store_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -749,7 +885,7 @@ func (x *Exemplar) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Exemplar.ProtoReflect.Descriptor instead.
 func (*Exemplar) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{8}
+	return file_store_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Exemplar) GetLabels() []byte {
@@ -790,7 +926,7 @@ type ExemplarSeries struct {
 
 func (x *ExemplarSeries) Reset() {
 	*x = ExemplarSeries{}
-	mi := &file_store_proto_msgTypes[9]
+	mi := &file_store_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -802,7 +938,7 @@ func (x *ExemplarSeries) String() string {
 func (*ExemplarSeries) ProtoMessage() {}
 
 func (x *ExemplarSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[9]
+	mi := &file_store_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -815,7 +951,7 @@ func (x *ExemplarSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarSeries.ProtoReflect.Descriptor instead.
 func (*ExemplarSeries) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{9}
+	return file_store_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ExemplarSeries) GetLabels() []byte {
@@ -841,7 +977,7 @@ type ExemplarsResponse struct {
 
 func (x *ExemplarsResponse) Reset() {
 	*x = ExemplarsResponse{}
-	mi := &file_store_proto_msgTypes[10]
+	mi := &file_store_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -853,7 +989,7 @@ func (x *ExemplarsResponse) String() string {
 func (*ExemplarsResponse) ProtoMessage() {}
 
 func (x *ExemplarsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[10]
+	mi := &file_store_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -866,7 +1002,7 @@ func (x *ExemplarsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarsResponse.ProtoReflect.Descriptor instead.
 func (*ExemplarsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{10}
+	return file_store_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ExemplarsResponse) GetSeries() []*ExemplarSeries {
@@ -886,7 +1022,7 @@ type MetadataRequest struct {
 
 func (x *MetadataRequest) Reset() {
 	*x = MetadataRequest{}
-	mi := &file_store_proto_msgTypes[11]
+	mi := &file_store_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -898,7 +1034,7 @@ func (x *MetadataRequest) String() string {
 func (*MetadataRequest) ProtoMessage() {}
 
 func (x *MetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[11]
+	mi := &file_store_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -911,7 +1047,7 @@ func (x *MetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataRequest.ProtoReflect.Descriptor instead.
 func (*MetadataRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{11}
+	return file_store_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *MetadataRequest) GetTenant() string {
@@ -941,7 +1077,7 @@ type MetricMetadata struct {
 
 func (x *MetricMetadata) Reset() {
 	*x = MetricMetadata{}
-	mi := &file_store_proto_msgTypes[12]
+	mi := &file_store_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -953,7 +1089,7 @@ func (x *MetricMetadata) String() string {
 func (*MetricMetadata) ProtoMessage() {}
 
 func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[12]
+	mi := &file_store_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -966,7 +1102,7 @@ func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricMetadata.ProtoReflect.Descriptor instead.
 func (*MetricMetadata) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{12}
+	return file_store_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MetricMetadata) GetMetricFamilyName() string {
@@ -1006,7 +1142,7 @@ type MetadataResponse struct {
 
 func (x *MetadataResponse) Reset() {
 	*x = MetadataResponse{}
-	mi := &file_store_proto_msgTypes[13]
+	mi := &file_store_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1018,7 +1154,7 @@ func (x *MetadataResponse) String() string {
 func (*MetadataResponse) ProtoMessage() {}
 
 func (x *MetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[13]
+	mi := &file_store_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1031,7 +1167,7 @@ func (x *MetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResponse.ProtoReflect.Descriptor instead.
 func (*MetadataResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{13}
+	return file_store_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MetadataResponse) GetMetadata() []*MetricMetadata {
@@ -1052,7 +1188,7 @@ type HeadStatsRequest struct {
 
 func (x *HeadStatsRequest) Reset() {
 	*x = HeadStatsRequest{}
-	mi := &file_store_proto_msgTypes[14]
+	mi := &file_store_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1064,7 +1200,7 @@ func (x *HeadStatsRequest) String() string {
 func (*HeadStatsRequest) ProtoMessage() {}
 
 func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[14]
+	mi := &file_store_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1077,7 +1213,7 @@ func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsRequest.ProtoReflect.Descriptor instead.
 func (*HeadStatsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{14}
+	return file_store_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *HeadStatsRequest) GetTenant() string {
@@ -1111,7 +1247,7 @@ type Stat struct {
 
 func (x *Stat) Reset() {
 	*x = Stat{}
-	mi := &file_store_proto_msgTypes[15]
+	mi := &file_store_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1123,7 +1259,7 @@ func (x *Stat) String() string {
 func (*Stat) ProtoMessage() {}
 
 func (x *Stat) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[15]
+	mi := &file_store_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1136,7 +1272,7 @@ func (x *Stat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stat.ProtoReflect.Descriptor instead.
 func (*Stat) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{15}
+	return file_store_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Stat) GetName() string {
@@ -1172,7 +1308,7 @@ type HeadStatsResponse struct {
 
 func (x *HeadStatsResponse) Reset() {
 	*x = HeadStatsResponse{}
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1184,7 +1320,7 @@ func (x *HeadStatsResponse) String() string {
 func (*HeadStatsResponse) ProtoMessage() {}
 
 func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1197,7 +1333,7 @@ func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsResponse.ProtoReflect.Descriptor instead.
 func (*HeadStatsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{16}
+	return file_store_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *HeadStatsResponse) GetHasHead() bool {
@@ -1281,7 +1417,7 @@ type VersionsRequest struct {
 
 func (x *VersionsRequest) Reset() {
 	*x = VersionsRequest{}
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1293,7 +1429,7 @@ func (x *VersionsRequest) String() string {
 func (*VersionsRequest) ProtoMessage() {}
 
 func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1306,7 +1442,7 @@ func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsRequest.ProtoReflect.Descriptor instead.
 func (*VersionsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{17}
+	return file_store_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *VersionsRequest) GetTenant() string {
@@ -1339,7 +1475,7 @@ type VersionsResponse struct {
 
 func (x *VersionsResponse) Reset() {
 	*x = VersionsResponse{}
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1351,7 +1487,7 @@ func (x *VersionsResponse) String() string {
 func (*VersionsResponse) ProtoMessage() {}
 
 func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1364,7 +1500,7 @@ func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsResponse.ProtoReflect.Descriptor instead.
 func (*VersionsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{18}
+	return file_store_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *VersionsResponse) GetVersions() []uint64 {
@@ -1384,58 +1520,68 @@ const file_store_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\"I\n" +
 	"\rLabelMatchers\x128\n" +
-	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xfc\x01\n" +
-	"\rSelectRequest\x12\x16\n" +
-	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
-	"\x04mint\x18\x02 \x01(\x03R\x04mint\x12\x12\n" +
-	"\x04maxt\x18\x03 \x01(\x03R\x04maxt\x128\n" +
-	"\bmatchers\x18\x04 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\x12/\n" +
-	"\x05hints\x18\x05 \x01(\v2\x19.varve.store.v1.ReadHintsR\x05hints\x12\x1f\n" +
-	"\vlabels_only\x18\x06 \x01(\bR\n" +
-	"labelsOnly\x12\x1f\n" +
-	"\vskip_blocks\x18\a \x03(\fR\n" +
-	"skipBlocks\"\xfc\x02\n" +
-	"\tReadHints\x12\x14\n" +
-	"\x05start\x18\x01 \x01(\x03R\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\x03R\x03end\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\x03R\x05limit\x12\x12\n" +
-	"\x04step\x18\x04 \x01(\x03R\x04step\x12\x12\n" +
-	"\x04func\x18\x05 \x01(\tR\x04func\x12\x1a\n" +
-	"\bgrouping\x18\x06 \x03(\tR\bgrouping\x12\x0e\n" +
-	"\x02by\x18\a \x01(\bR\x02by\x12\x14\n" +
-	"\x05range\x18\b \x01(\x03R\x05range\x12)\n" +
-	"\x10disable_trimming\x18\t \x01(\bR\x0fdisableTrimming\x12\x1f\n" +
-	"\vshard_count\x18\n" +
-	" \x01(\x04R\n" +
-	"shardCount\x12\x1f\n" +
-	"\vshard_index\x18\v \x01(\x04R\n" +
-	"shardIndex\x12+\n" +
-	"\x11projection_labels\x18\f \x03(\tR\x10projectionLabels\x12-\n" +
-	"\x12projection_include\x18\r \x01(\bR\x11projectionInclude\"\xac\x02\n" +
-	"\vSelectFrame\x12\x16\n" +
-	"\x06labels\x18\x01 \x01(\fR\x06labels\x12\x1f\n" +
-	"\vlabel_sizes\x18\x02 \x03(\rR\n" +
-	"labelSizes\x12!\n" +
-	"\fchunk_counts\x18\x03 \x03(\rR\vchunkCounts\x12\"\n" +
-	"\fcontinuation\x18\x04 \x01(\bR\fcontinuation\x12\x1c\n" +
-	"\tencodings\x18\x05 \x03(\rR\tencodings\x12\x1b\n" +
-	"\tmin_times\x18\x06 \x03(\x12R\bminTimes\x12\x1c\n" +
-	"\tdurations\x18\a \x03(\x12R\tdurations\x12\x14\n" +
-	"\x05sizes\x18\b \x03(\rR\x05sizes\x12\x12\n" +
-	"\x04data\x18\t \x01(\fR\x04data\x12\x1a\n" +
-	"\bwarnings\x18\n" +
-	" \x03(\tR\bwarnings\"\xb3\x01\n" +
-	"\rLabelsRequest\x12\x16\n" +
-	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
-	"\x04mint\x18\x02 \x01(\x03R\x04mint\x12\x12\n" +
-	"\x04maxt\x18\x03 \x01(\x03R\x04maxt\x12\x12\n" +
-	"\x04name\x18\x04 \x01(\tR\x04name\x128\n" +
-	"\bmatchers\x18\x05 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\x12\x14\n" +
-	"\x05limit\x18\x06 \x01(\x03R\x05limit\"S\n" +
-	"\vLabelsFrame\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\x12\x14\n" +
-	"\x05sizes\x18\x02 \x03(\rR\x05sizes\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\x8f\x01\n" +
+	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xb3\x03\n" +
+	"\vScanRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
+	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\x12\x14\n" +
+	"\x05start\x18\x03 \x01(\x03R\x05start\x12\x10\n" +
+	"\x03end\x18\x04 \x01(\x03R\x03end\x12\x1d\n" +
+	"\n" +
+	"shard_from\x18\x05 \x01(\x06R\tshardFrom\x12\x19\n" +
+	"\bshard_to\x18\x06 \x01(\x06R\ashardTo\x12%\n" +
+	"\x0ereplica_labels\x18\a \x03(\tR\rreplicaLabels\x12\x18\n" +
+	"\arenames\x18\b \x03(\tR\arenames\x12#\n" +
+	"\rignore_metric\x18\t \x01(\bR\fignoreMetric\x12\x1f\n" +
+	"\vlabels_only\x18\n" +
+	" \x01(\bR\n" +
+	"labelsOnly\x12\x14\n" +
+	"\x05limit\x18\v \x01(\x04R\x05limit\x12/\n" +
+	"\x05probe\x18\f \x03(\v2\x19.varve.store.v1.TimeRangeR\x05probe\x12\x1f\n" +
+	"\vskip_blocks\x18\r \x03(\fR\n" +
+	"skipBlocks\"/\n" +
+	"\tTimeRange\x12\x12\n" +
+	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
+	"\x02to\x18\x02 \x01(\x03R\x02to\":\n" +
+	"\bSeriesID\x12\x1a\n" +
+	"\blocality\x18\x01 \x01(\x06R\blocality\x12\x12\n" +
+	"\x04hash\x18\x02 \x01(\x06R\x04hash\"\x96\x01\n" +
+	"\vReadRequest\x12/\n" +
+	"\x04scan\x18\x01 \x01(\v2\x1b.varve.store.v1.ScanRequestR\x04scan\x12,\n" +
+	"\x04from\x18\x02 \x01(\v2\x18.varve.store.v1.SeriesIDR\x04from\x12(\n" +
+	"\x02to\x18\x03 \x01(\v2\x18.varve.store.v1.SeriesIDR\x02to\"\xcd\x02\n" +
+	"\aSummary\x12\x16\n" +
+	"\x06series\x18\x01 \x01(\x04R\x06series\x12\x12\n" +
+	"\x04rows\x18\x02 \x01(\x03R\x04rows\x12\x18\n" +
+	"\ametrics\x18\x03 \x03(\fR\ametrics\x12\x16\n" +
+	"\x06labels\x18\x04 \x03(\fR\x06labels\x12\x1e\n" +
+	"\n" +
+	"histograms\x18\x05 \x01(\bR\n" +
+	"histograms\x126\n" +
+	"\tquantiles\x18\x06 \x03(\v2\x18.varve.store.v1.SeriesIDR\tquantiles\x12\x1c\n" +
+	"\ttruncated\x18\a \x01(\bR\ttruncated\x125\n" +
+	"\boccupied\x18\b \x03(\v2\x19.varve.store.v1.TimeRangeR\boccupied\x12\x1f\n" +
+	"\vha_replicas\x18\t \x03(\fR\n" +
+	"haReplicas\x12\x16\n" +
+	"\x06inline\x18\n" +
+	" \x01(\bR\x06inline\"\xaf\x02\n" +
+	"\tScanFrame\x121\n" +
+	"\asummary\x18\x01 \x01(\v2\x17.varve.store.v1.SummaryR\asummary\x12\x16\n" +
+	"\x06labels\x18\x02 \x01(\fR\x06labels\x12\x1f\n" +
+	"\vlabel_sizes\x18\x03 \x03(\rR\n" +
+	"labelSizes\x12\x10\n" +
+	"\x03ids\x18\x04 \x03(\x06R\x03ids\x12!\n" +
+	"\fchunk_counts\x18\x05 \x03(\rR\vchunkCounts\x12\x1c\n" +
+	"\tencodings\x18\x06 \x03(\rR\tencodings\x12\x1b\n" +
+	"\tmin_times\x18\a \x03(\x12R\bminTimes\x12\x1c\n" +
+	"\tdurations\x18\b \x03(\x12R\tdurations\x12\x14\n" +
+	"\x05sizes\x18\t \x03(\rR\x05sizes\x12\x12\n" +
+	"\x04data\x18\n" +
+	" \x01(\fR\x04data\"T\n" +
+	"\rLabelsRequest\x12/\n" +
+	"\x04scan\x18\x01 \x01(\v2\x1b.varve.store.v1.ScanRequestR\x04scan\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\fR\x04name\"%\n" +
+	"\vLabelsFrame\x12\x16\n" +
+	"\x06values\x18\x01 \x03(\fR\x06values\"\x8f\x01\n" +
 	"\x10ExemplarsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04mint\x18\x02 \x01(\x03R\x04mint\x12\x12\n" +
@@ -1489,12 +1635,11 @@ const file_store_proto_rawDesc = "" +
 	"first_hour\x18\x02 \x01(\x03R\tfirstHour\x12\x14\n" +
 	"\x05hours\x18\x03 \x01(\rR\x05hours\".\n" +
 	"\x10VersionsResponse\x12\x1a\n" +
-	"\bversions\x18\x01 \x03(\x06R\bversions2\xaa\x04\n" +
-	"\x05Store\x12F\n" +
-	"\x06Select\x12\x1d.varve.store.v1.SelectRequest\x1a\x1b.varve.store.v1.SelectFrame0\x01\x12J\n" +
-	"\n" +
-	"LabelNames\x12\x1d.varve.store.v1.LabelsRequest\x1a\x1b.varve.store.v1.LabelsFrame0\x01\x12K\n" +
-	"\vLabelValues\x12\x1d.varve.store.v1.LabelsRequest\x1a\x1b.varve.store.v1.LabelsFrame0\x01\x12P\n" +
+	"\bversions\x18\x01 \x03(\x06R\bversions2\x97\x04\n" +
+	"\x05Store\x12B\n" +
+	"\x06Lookup\x12\x1b.varve.store.v1.ScanRequest\x1a\x19.varve.store.v1.ScanFrame0\x01\x12@\n" +
+	"\x04Read\x12\x1b.varve.store.v1.ReadRequest\x1a\x19.varve.store.v1.ScanFrame0\x01\x12F\n" +
+	"\x06Labels\x12\x1d.varve.store.v1.LabelsRequest\x1a\x1b.varve.store.v1.LabelsFrame0\x01\x12P\n" +
 	"\tExemplars\x12 .varve.store.v1.ExemplarsRequest\x1a!.varve.store.v1.ExemplarsResponse\x12M\n" +
 	"\bMetadata\x12\x1f.varve.store.v1.MetadataRequest\x1a .varve.store.v1.MetadataResponse\x12P\n" +
 	"\tHeadStats\x12 .varve.store.v1.HeadStatsRequest\x1a!.varve.store.v1.HeadStatsResponse\x12M\n" +
@@ -1512,60 +1657,69 @@ func file_store_proto_rawDescGZIP() []byte {
 	return file_store_proto_rawDescData
 }
 
-var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_store_proto_goTypes = []any{
 	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
 	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
-	(*SelectRequest)(nil),     // 2: varve.store.v1.SelectRequest
-	(*ReadHints)(nil),         // 3: varve.store.v1.ReadHints
-	(*SelectFrame)(nil),       // 4: varve.store.v1.SelectFrame
-	(*LabelsRequest)(nil),     // 5: varve.store.v1.LabelsRequest
-	(*LabelsFrame)(nil),       // 6: varve.store.v1.LabelsFrame
-	(*ExemplarsRequest)(nil),  // 7: varve.store.v1.ExemplarsRequest
-	(*Exemplar)(nil),          // 8: varve.store.v1.Exemplar
-	(*ExemplarSeries)(nil),    // 9: varve.store.v1.ExemplarSeries
-	(*ExemplarsResponse)(nil), // 10: varve.store.v1.ExemplarsResponse
-	(*MetadataRequest)(nil),   // 11: varve.store.v1.MetadataRequest
-	(*MetricMetadata)(nil),    // 12: varve.store.v1.MetricMetadata
-	(*MetadataResponse)(nil),  // 13: varve.store.v1.MetadataResponse
-	(*HeadStatsRequest)(nil),  // 14: varve.store.v1.HeadStatsRequest
-	(*Stat)(nil),              // 15: varve.store.v1.Stat
-	(*HeadStatsResponse)(nil), // 16: varve.store.v1.HeadStatsResponse
-	(*VersionsRequest)(nil),   // 17: varve.store.v1.VersionsRequest
-	(*VersionsResponse)(nil),  // 18: varve.store.v1.VersionsResponse
+	(*ScanRequest)(nil),       // 2: varve.store.v1.ScanRequest
+	(*TimeRange)(nil),         // 3: varve.store.v1.TimeRange
+	(*SeriesID)(nil),          // 4: varve.store.v1.SeriesID
+	(*ReadRequest)(nil),       // 5: varve.store.v1.ReadRequest
+	(*Summary)(nil),           // 6: varve.store.v1.Summary
+	(*ScanFrame)(nil),         // 7: varve.store.v1.ScanFrame
+	(*LabelsRequest)(nil),     // 8: varve.store.v1.LabelsRequest
+	(*LabelsFrame)(nil),       // 9: varve.store.v1.LabelsFrame
+	(*ExemplarsRequest)(nil),  // 10: varve.store.v1.ExemplarsRequest
+	(*Exemplar)(nil),          // 11: varve.store.v1.Exemplar
+	(*ExemplarSeries)(nil),    // 12: varve.store.v1.ExemplarSeries
+	(*ExemplarsResponse)(nil), // 13: varve.store.v1.ExemplarsResponse
+	(*MetadataRequest)(nil),   // 14: varve.store.v1.MetadataRequest
+	(*MetricMetadata)(nil),    // 15: varve.store.v1.MetricMetadata
+	(*MetadataResponse)(nil),  // 16: varve.store.v1.MetadataResponse
+	(*HeadStatsRequest)(nil),  // 17: varve.store.v1.HeadStatsRequest
+	(*Stat)(nil),              // 18: varve.store.v1.Stat
+	(*HeadStatsResponse)(nil), // 19: varve.store.v1.HeadStatsResponse
+	(*VersionsRequest)(nil),   // 20: varve.store.v1.VersionsRequest
+	(*VersionsResponse)(nil),  // 21: varve.store.v1.VersionsResponse
 }
 var file_store_proto_depIdxs = []int32{
 	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
-	0,  // 1: varve.store.v1.SelectRequest.matchers:type_name -> varve.store.v1.LabelMatcher
-	3,  // 2: varve.store.v1.SelectRequest.hints:type_name -> varve.store.v1.ReadHints
-	0,  // 3: varve.store.v1.LabelsRequest.matchers:type_name -> varve.store.v1.LabelMatcher
-	1,  // 4: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
-	8,  // 5: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
-	9,  // 6: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
-	12, // 7: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
-	15, // 8: varve.store.v1.HeadStatsResponse.series_by_metric:type_name -> varve.store.v1.Stat
-	15, // 9: varve.store.v1.HeadStatsResponse.values_by_label:type_name -> varve.store.v1.Stat
-	15, // 10: varve.store.v1.HeadStatsResponse.bytes_by_label:type_name -> varve.store.v1.Stat
-	15, // 11: varve.store.v1.HeadStatsResponse.series_by_label_pair:type_name -> varve.store.v1.Stat
-	2,  // 12: varve.store.v1.Store.Select:input_type -> varve.store.v1.SelectRequest
-	5,  // 13: varve.store.v1.Store.LabelNames:input_type -> varve.store.v1.LabelsRequest
-	5,  // 14: varve.store.v1.Store.LabelValues:input_type -> varve.store.v1.LabelsRequest
-	7,  // 15: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
-	11, // 16: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
-	14, // 17: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	17, // 18: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
-	4,  // 19: varve.store.v1.Store.Select:output_type -> varve.store.v1.SelectFrame
-	6,  // 20: varve.store.v1.Store.LabelNames:output_type -> varve.store.v1.LabelsFrame
-	6,  // 21: varve.store.v1.Store.LabelValues:output_type -> varve.store.v1.LabelsFrame
-	10, // 22: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	13, // 23: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	16, // 24: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	18, // 25: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
-	19, // [19:26] is the sub-list for method output_type
-	12, // [12:19] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	1,  // 1: varve.store.v1.ScanRequest.selectors:type_name -> varve.store.v1.LabelMatchers
+	3,  // 2: varve.store.v1.ScanRequest.probe:type_name -> varve.store.v1.TimeRange
+	2,  // 3: varve.store.v1.ReadRequest.scan:type_name -> varve.store.v1.ScanRequest
+	4,  // 4: varve.store.v1.ReadRequest.from:type_name -> varve.store.v1.SeriesID
+	4,  // 5: varve.store.v1.ReadRequest.to:type_name -> varve.store.v1.SeriesID
+	4,  // 6: varve.store.v1.Summary.quantiles:type_name -> varve.store.v1.SeriesID
+	3,  // 7: varve.store.v1.Summary.occupied:type_name -> varve.store.v1.TimeRange
+	6,  // 8: varve.store.v1.ScanFrame.summary:type_name -> varve.store.v1.Summary
+	2,  // 9: varve.store.v1.LabelsRequest.scan:type_name -> varve.store.v1.ScanRequest
+	1,  // 10: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
+	11, // 11: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
+	12, // 12: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
+	15, // 13: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
+	18, // 14: varve.store.v1.HeadStatsResponse.series_by_metric:type_name -> varve.store.v1.Stat
+	18, // 15: varve.store.v1.HeadStatsResponse.values_by_label:type_name -> varve.store.v1.Stat
+	18, // 16: varve.store.v1.HeadStatsResponse.bytes_by_label:type_name -> varve.store.v1.Stat
+	18, // 17: varve.store.v1.HeadStatsResponse.series_by_label_pair:type_name -> varve.store.v1.Stat
+	2,  // 18: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
+	5,  // 19: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
+	8,  // 20: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
+	10, // 21: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
+	14, // 22: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
+	17, // 23: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
+	20, // 24: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	7,  // 25: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
+	7,  // 26: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
+	9,  // 27: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
+	13, // 28: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	16, // 29: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	19, // 30: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	21, // 31: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	25, // [25:32] is the sub-list for method output_type
+	18, // [18:25] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_store_proto_init() }
@@ -1579,7 +1733,7 @@ func file_store_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_store_proto_rawDesc), len(file_store_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

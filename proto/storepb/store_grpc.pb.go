@@ -19,13 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Store_Select_FullMethodName      = "/varve.store.v1.Store/Select"
-	Store_LabelNames_FullMethodName  = "/varve.store.v1.Store/LabelNames"
-	Store_LabelValues_FullMethodName = "/varve.store.v1.Store/LabelValues"
-	Store_Exemplars_FullMethodName   = "/varve.store.v1.Store/Exemplars"
-	Store_Metadata_FullMethodName    = "/varve.store.v1.Store/Metadata"
-	Store_HeadStats_FullMethodName   = "/varve.store.v1.Store/HeadStats"
-	Store_Versions_FullMethodName    = "/varve.store.v1.Store/Versions"
+	Store_Lookup_FullMethodName    = "/varve.store.v1.Store/Lookup"
+	Store_Read_FullMethodName      = "/varve.store.v1.Store/Read"
+	Store_Labels_FullMethodName    = "/varve.store.v1.Store/Labels"
+	Store_Exemplars_FullMethodName = "/varve.store.v1.Store/Exemplars"
+	Store_Metadata_FullMethodName  = "/varve.store.v1.Store/Metadata"
+	Store_HeadStats_FullMethodName = "/varve.store.v1.Store/HeadStats"
+	Store_Versions_FullMethodName  = "/varve.store.v1.Store/Versions"
 )
 
 // StoreClient is the client API for Store service.
@@ -35,10 +35,11 @@ const (
 // Store is the read API that queriers call on ingesters. Timestamps are in Unix milliseconds, and errors use the same
 // status codes as varve.ingester.v1.Ingester.
 type StoreClient interface {
-	// Select streams the series that match, in the order of Prometheus' labels.Compare.
-	Select(ctx context.Context, in *SelectRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SelectFrame], error)
-	LabelNames(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error)
-	LabelValues(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error)
+	// Lookup summarizes the series that match. If they are few, it also streams them.
+	Lookup(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanFrame], error)
+	// Read streams those of the series that match whose IDs are in a range.
+	Read(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanFrame], error)
+	Labels(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error)
 	Exemplars(ctx context.Context, in *ExemplarsRequest, opts ...grpc.CallOption) (*ExemplarsResponse, error)
 	Metadata(ctx context.Context, in *MetadataRequest, opts ...grpc.CallOption) (*MetadataResponse, error)
 	HeadStats(ctx context.Context, in *HeadStatsRequest, opts ...grpc.CallOption) (*HeadStatsResponse, error)
@@ -54,13 +55,13 @@ func NewStoreClient(cc grpc.ClientConnInterface) StoreClient {
 	return &storeClient{cc}
 }
 
-func (c *storeClient) Select(ctx context.Context, in *SelectRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SelectFrame], error) {
+func (c *storeClient) Lookup(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanFrame], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Store_ServiceDesc.Streams[0], Store_Select_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Store_ServiceDesc.Streams[0], Store_Lookup_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[SelectRequest, SelectFrame]{ClientStream: stream}
+	x := &grpc.GenericClientStream[ScanRequest, ScanFrame]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -71,11 +72,30 @@ func (c *storeClient) Select(ctx context.Context, in *SelectRequest, opts ...grp
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Store_SelectClient = grpc.ServerStreamingClient[SelectFrame]
+type Store_LookupClient = grpc.ServerStreamingClient[ScanFrame]
 
-func (c *storeClient) LabelNames(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error) {
+func (c *storeClient) Read(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanFrame], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Store_ServiceDesc.Streams[1], Store_LabelNames_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Store_ServiceDesc.Streams[1], Store_Read_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ReadRequest, ScanFrame]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Store_ReadClient = grpc.ServerStreamingClient[ScanFrame]
+
+func (c *storeClient) Labels(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Store_ServiceDesc.Streams[2], Store_Labels_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -90,26 +110,7 @@ func (c *storeClient) LabelNames(ctx context.Context, in *LabelsRequest, opts ..
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Store_LabelNamesClient = grpc.ServerStreamingClient[LabelsFrame]
-
-func (c *storeClient) LabelValues(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Store_ServiceDesc.Streams[2], Store_LabelValues_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[LabelsRequest, LabelsFrame]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Store_LabelValuesClient = grpc.ServerStreamingClient[LabelsFrame]
+type Store_LabelsClient = grpc.ServerStreamingClient[LabelsFrame]
 
 func (c *storeClient) Exemplars(ctx context.Context, in *ExemplarsRequest, opts ...grpc.CallOption) (*ExemplarsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -158,10 +159,11 @@ func (c *storeClient) Versions(ctx context.Context, in *VersionsRequest, opts ..
 // Store is the read API that queriers call on ingesters. Timestamps are in Unix milliseconds, and errors use the same
 // status codes as varve.ingester.v1.Ingester.
 type StoreServer interface {
-	// Select streams the series that match, in the order of Prometheus' labels.Compare.
-	Select(*SelectRequest, grpc.ServerStreamingServer[SelectFrame]) error
-	LabelNames(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error
-	LabelValues(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error
+	// Lookup summarizes the series that match. If they are few, it also streams them.
+	Lookup(*ScanRequest, grpc.ServerStreamingServer[ScanFrame]) error
+	// Read streams those of the series that match whose IDs are in a range.
+	Read(*ReadRequest, grpc.ServerStreamingServer[ScanFrame]) error
+	Labels(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error
 	Exemplars(context.Context, *ExemplarsRequest) (*ExemplarsResponse, error)
 	Metadata(context.Context, *MetadataRequest) (*MetadataResponse, error)
 	HeadStats(context.Context, *HeadStatsRequest) (*HeadStatsResponse, error)
@@ -177,14 +179,14 @@ type StoreServer interface {
 // pointer dereference when methods are called.
 type UnimplementedStoreServer struct{}
 
-func (UnimplementedStoreServer) Select(*SelectRequest, grpc.ServerStreamingServer[SelectFrame]) error {
-	return status.Error(codes.Unimplemented, "method Select not implemented")
+func (UnimplementedStoreServer) Lookup(*ScanRequest, grpc.ServerStreamingServer[ScanFrame]) error {
+	return status.Error(codes.Unimplemented, "method Lookup not implemented")
 }
-func (UnimplementedStoreServer) LabelNames(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error {
-	return status.Error(codes.Unimplemented, "method LabelNames not implemented")
+func (UnimplementedStoreServer) Read(*ReadRequest, grpc.ServerStreamingServer[ScanFrame]) error {
+	return status.Error(codes.Unimplemented, "method Read not implemented")
 }
-func (UnimplementedStoreServer) LabelValues(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error {
-	return status.Error(codes.Unimplemented, "method LabelValues not implemented")
+func (UnimplementedStoreServer) Labels(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error {
+	return status.Error(codes.Unimplemented, "method Labels not implemented")
 }
 func (UnimplementedStoreServer) Exemplars(context.Context, *ExemplarsRequest) (*ExemplarsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Exemplars not implemented")
@@ -219,38 +221,38 @@ func RegisterStoreServer(s grpc.ServiceRegistrar, srv StoreServer) {
 	s.RegisterService(&Store_ServiceDesc, srv)
 }
 
-func _Store_Select_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(SelectRequest)
+func _Store_Lookup_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ScanRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(StoreServer).Select(m, &grpc.GenericServerStream[SelectRequest, SelectFrame]{ServerStream: stream})
+	return srv.(StoreServer).Lookup(m, &grpc.GenericServerStream[ScanRequest, ScanFrame]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Store_SelectServer = grpc.ServerStreamingServer[SelectFrame]
+type Store_LookupServer = grpc.ServerStreamingServer[ScanFrame]
 
-func _Store_LabelNames_Handler(srv interface{}, stream grpc.ServerStream) error {
+func _Store_Read_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ReadRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(StoreServer).Read(m, &grpc.GenericServerStream[ReadRequest, ScanFrame]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Store_ReadServer = grpc.ServerStreamingServer[ScanFrame]
+
+func _Store_Labels_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(LabelsRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(StoreServer).LabelNames(m, &grpc.GenericServerStream[LabelsRequest, LabelsFrame]{ServerStream: stream})
+	return srv.(StoreServer).Labels(m, &grpc.GenericServerStream[LabelsRequest, LabelsFrame]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Store_LabelNamesServer = grpc.ServerStreamingServer[LabelsFrame]
-
-func _Store_LabelValues_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(LabelsRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(StoreServer).LabelValues(m, &grpc.GenericServerStream[LabelsRequest, LabelsFrame]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Store_LabelValuesServer = grpc.ServerStreamingServer[LabelsFrame]
+type Store_LabelsServer = grpc.ServerStreamingServer[LabelsFrame]
 
 func _Store_Exemplars_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ExemplarsRequest)
@@ -350,18 +352,18 @@ var Store_ServiceDesc = grpc.ServiceDesc{
 	},
 	Streams: []grpc.StreamDesc{
 		{
-			StreamName:    "Select",
-			Handler:       _Store_Select_Handler,
+			StreamName:    "Lookup",
+			Handler:       _Store_Lookup_Handler,
 			ServerStreams: true,
 		},
 		{
-			StreamName:    "LabelNames",
-			Handler:       _Store_LabelNames_Handler,
+			StreamName:    "Read",
+			Handler:       _Store_Read_Handler,
 			ServerStreams: true,
 		},
 		{
-			StreamName:    "LabelValues",
-			Handler:       _Store_LabelValues_Handler,
+			StreamName:    "Labels",
+			Handler:       _Store_Labels_Handler,
 			ServerStreams: true,
 		},
 	},

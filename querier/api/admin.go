@@ -109,7 +109,7 @@ func (a *API) checkTenantExists(ctx context.Context, tenant string) error {
 	if slices.Contains(tenants, tenant) {
 		return nil
 	}
-	head, _, err := a.deps.Ingesters.HeadStats(ctx, tenant, model.MetricNameLabel, 1)
+	head, _, err := a.querier.HeadStats(ctx, tenant, model.MetricNameLabel, 1)
 	if err == nil && head == nil {
 		return series.Errorf(series.Invalid, "tenant %s has no data to delete", tenant)
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier"
 )
 
 // intParam parses an integer parameter, returning fallback if it is absent.
@@ -50,7 +51,7 @@ func (a *API) serveMetadata(w http.ResponseWriter, r *http.Request) {
 	}
 	var warnings annotations.Annotations
 	byFamily, err := a.metadata(r, r.FormValue("metric"))
-	if err != nil && series.PartialAllowed(r.Context()) && r.Context().Err() == nil {
+	if err != nil && querier.AllowsPartial(r.Context()) && r.Context().Err() == nil {
 		warnings.Add(fmt.Errorf("partial response: failed to query ingesters: %w", err))
 	} else if err != nil {
 		a.respondError(w, r, err)
@@ -76,7 +77,7 @@ func (a *API) serveMetadata(w http.ResponseWriter, r *http.Request) {
 func (a *API) metadata(r *http.Request, family string) (all map[string][]metadata.Metadata, err error) {
 	all = map[string][]metadata.Metadata{}
 	for _, tenantID := range tenant.AllFromContext(r.Context()) {
-		byFamily, tenantErr := a.deps.Ingesters.Metadata(r.Context(), tenantID, family)
+		byFamily, tenantErr := a.querier.Metadata(r.Context(), tenantID, family)
 		err = cmp.Or(err, tenantErr)
 		for name, entries := range byFamily {
 			for _, m := range entries {
@@ -111,7 +112,7 @@ func (a *API) serveTSDBStatus(w http.ResponseWriter, r *http.Request) {
 		a.respondError(w, r, err)
 		return
 	}
-	stats, chunks, err := a.deps.Ingesters.HeadStats(r.Context(), name, model.MetricNameLabel, limit)
+	stats, chunks, err := a.querier.HeadStats(r.Context(), name, model.MetricNameLabel, limit)
 	if err != nil {
 		a.respondError(w, r, err)
 		return

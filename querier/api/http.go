@@ -374,9 +374,7 @@ func parseOptions(
 		}
 		opts.MaxResolution = (*time.Duration)(&resolution)
 	}
-	if partial && !e.noWarnings {
-		ctx = series.AllowPartial(ctx)
-	}
+	opts.Partial = partial && !e.noWarnings
 	return querier.WithRequestOptions(ctx, opts), nil
 }
 

@@ -9,7 +9,6 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 
-	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -20,7 +19,7 @@ func (a *API) withMetadata(search http.Handler) http.Handler {
 		include, err := boolParam(r.Form, "include_metadata", false)
 		if err == nil && include {
 			families, err := a.metadata(r, "")
-			if err != nil && !series.PartialAllowed(r.Context()) {
+			if err != nil && !querier.AllowsPartial(r.Context()) {
 				a.respondError(w, r, err)
 				return
 			}

@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/kahansum"
 
-	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
@@ -359,7 +359,7 @@ func (n *node) limitRatio(in stream.Stream, ratio scalar) (value, error) {
 		var list []labels.Label
 		return func(s *stream.Series) error {
 			list = s.Labels.List(list)
-			offset := sampler.SampleOffset(new(stored.BuildLabels(list)))
+			offset := sampler.SampleOffset(new(source.BuildLabels(list)))
 			s.Points = slices.DeleteFunc(s.Points, func(p stream.Point) bool {
 				return !sampler.AddRatioSampleWithOffset(ratio.at(p.Step), offset)
 			})

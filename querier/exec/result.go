@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 
-	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
@@ -133,7 +133,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 			}
 			list = s.Labels.List(list)
 			if len(list) > 0 {
-				out.Metric = stored.BuildLabels(list)
+				out.Metric = source.BuildLabels(list)
 			}
 			if len(s.Points) > 0 {
 				out.Floats = make([]promql.FPoint, len(s.Points))

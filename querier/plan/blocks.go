@@ -56,14 +56,14 @@ func covering(manifests []*block.Manifest, tr block.TimeRange) *block.Manifest {
 // only the blocks that retain the most matching series qualify. Whichever is read, the result has the same series.
 type candidates struct {
 	block.TimeRange
-	raw             *block.Manifest   // nil if expired, or if the regular read path must read the range
+	raw             *block.Manifest   // nil if expired, or if the range must be a gap
 	downsampled     []*block.Manifest // finest resolution first
 	downsampledOnly bool              // some series' raw samples have expired
 	fallback        bool              // the downsampled blocks may lack backfilled samples
 }
 
 // candidates returns the blocks usable for s. clean means that compacted blocks hold all samples in s and no tombstone
-// applies. An unclean range is left to the querier's regular read path, which is accurate but reads only raw samples.
+// applies. An unclean range becomes a gap, which is merged from all sources, but only from their raw samples.
 // If those have expired, the range is served from blocks.Fallback, which may be out of date.
 func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clean bool) candidates {
 	c, selectors := candidates{TimeRange: s}, req.selectorsByName()
@@ -113,11 +113,17 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 	if c.fallback = c.downsampledOnly && len(current) == 0; !c.fallback {
 		c.downsampled = current
 	}
-	// If the raw block holds the metric under several aliases, leave the range to the regular read path to merge them.
-	if m := covering(blocks.Raw, s); m != nil && clean && !c.downsampledOnly && len(metricsIn(m, req.metricNames())) < 2 {
+	if m := covering(blocks.Raw, s); m != nil && clean && !c.downsampledOnly && !req.mergesAliasesIn(m) {
 		c.raw = m
 	}
 	return c
+}
+
+// mergesAliasesIn reports whether a block may hold a series under several names. Merging their raw samples takes some
+// from the neighboring blocks, which only a gap reads.
+func (req *Request) mergesAliasesIn(m *block.Manifest) bool {
+	hasLabel := func(name string) bool { return slices.Contains(m.Labels, name) }
+	return len(metricsIn(m, req.metricNames())) > 1 || req.MergesLabels && req.Spellings.Merges(hasLabel)
 }
 
 // DownsampledOnlyRanges returns those of the ranges in which matching series may have aggregates but no raw samples. It
@@ -200,14 +206,6 @@ func (req *Request) hasKind(m *block.Manifest, kind block.AggregateKind) bool {
 	return slices.ContainsFunc(req.metricNames(), func(name string) bool { return m.Kind(name) == kind })
 }
 
-// RawRanges maps time ranges to the raw blocks that cover them.
-func RawRanges(blocks []*block.Manifest, ranges []block.TimeRange) (scanRanges []scan.Range) {
-	for _, s := range ranges {
-		scanRanges = appendRange(scanRanges, scan.Range{TimeRange: s, Manifest: covering(blocks, s)})
-	}
-	return scanRanges
-}
-
 // chooseAggregates returns the coarsest exact resolution. If there is none, it returns the raw block, or the finest
 // resolution if raw samples have expired.
 func (req *Request) chooseAggregates(c candidates) scan.Range {
@@ -244,7 +242,7 @@ func (req *Request) columnsFor(r scan.Range, needsBoundary bool) (columns []enco
 	add(!r.Distributions, AggregateColumns[req.Inner().Func]...)
 	add(!r.Distributions, encoding.Count)
 	add(needsBoundary, encoding.Last, encoding.LastTime) // the last boundary sample is stored in the aggregate
-	add(len(req.Aliases) > 0 || r.Coarse, ExtentColumns...)
+	add(len(req.Aliases) > 0 || req.MergesLabels || r.Coarse, ExtentColumns...)
 	slices.Sort(columns)
 	return slices.Compact(columns)
 }

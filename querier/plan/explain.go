@@ -159,7 +159,7 @@ func (n *Node) String() string {
 	case n.Op == OpAbsent:
 		return strings.TrimSuffix(AbsentLabels(n.Expr.(*parser.Call)).String(), "{}")
 	case n.Op == OpFallback && len(n.Inputs) == 0:
-		return stripMarks(n.Expr)
+		return n.Expr.String()
 	}
 	switch e := n.Expr.(type) {
 	case *parser.BinaryExpr:
@@ -182,24 +182,6 @@ func (n *Node) String() string {
 		return strings.Join(words, " ")
 	}
 	return ""
-}
-
-// stripMarks formats expr as it was before the plan's passes marked its selectors.
-func stripMarks(expr parser.Expr) string {
-	var selectors []*parser.VectorSelector
-	parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
-		if s, ok := node.(*parser.VectorSelector); ok {
-			selectors = append(selectors, s)
-		}
-		return nil
-	})
-	for _, s := range selectors {
-		marked := s.LabelMatchers
-		s.LabelMatchers, _ = ExtractGroupingLabels(marked)
-		s.LabelMatchers, _, _ = alias.Unmark(s.LabelMatchers)
-		defer func() { s.LabelMatchers = marked }()
-	}
-	return expr.String()
 }
 
 // SubqueryInput returns the index of the input that is the body of an OpSubquery node.
@@ -348,6 +330,8 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, resolutions int, h
 		return ""
 	case r.Manifest == nil && c.raw != nil && histograms:
 		return "native histograms are read directly only from aligned aggregates"
+	case r.Manifest == nil && c.raw == nil && req.MergesLabels:
+		return "raw samples of renamed series must be merged"
 	case r.Manifest == nil && c.raw == nil && len(req.Aliases) > 0:
 		return "aliases of the metric must be merged"
 	case !supported && !quantile:
@@ -393,7 +377,7 @@ func (req *Request) Describe() (lines []string) {
 	return lines
 }
 
-// MergedSamples describes the data of the querier's regular read path.
+// MergedSamples describes the data in the gaps between compacted ranges.
 const MergedSamples = "samples merged from the ingesters and the bucket"
 
 // DescribeRead returns the line for a closed interval in Unix ms. It omits milliseconds that would only reflect

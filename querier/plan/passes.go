@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser/posrange"
 	"github.com/prometheus/prometheus/schema"
 
-	"github.com/varvedb/varve/blocks/stored"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // foldConstants evaluates arithmetic on numbers, so that later passes see 4 * 3600 as a constant parameter.
@@ -178,7 +178,7 @@ func shareSubexpressions(root *Node) *Node {
 		}
 		key := fmt.Append(nil, n.Op, n.Steps, n.String())
 		if n.Scan != nil {
-			key = fmt.Append(key, n.Scan.QueryMatchers(), n.Scan.SkipBuckets)
+			key = fmt.Append(key, n.Scan.Matchers, n.Scan.Usage, n.Scan.SkipBuckets)
 		}
 		for _, input := range n.Inputs {
 			if input.Op == OpNumber {
@@ -325,5 +325,5 @@ func AbsentLabels(call *parser.Call) labels.Labels {
 		}
 	}
 	slices.SortFunc(list, func(a, b labels.Label) int { return strings.Compare(a.Name, b.Name) })
-	return stored.BuildLabels(list)
+	return source.BuildLabels(list)
 }

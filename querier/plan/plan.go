@@ -86,16 +86,12 @@ type Options struct {
 type planner struct {
 	Options
 	lookback int64 // ms
+	usages   Usages
 }
 
-// New returns the plan for a statement that Prometheus' engine has preprocessed. It adds marks to the matchers of the
-// statement's selectors, so that they mean the same to a scan and to the fallback.
+// New returns the plan for a statement that Prometheus' engine has preprocessed.
 func New(s *parser.EvalStmt, o Options) *Node {
-	p := planner{o, s.LookbackDelta.Milliseconds()}
-	keepReplicaLabels(s.Expr, o.ReplicaLabels)
-	if o.LabelAliases {
-		markSpellings(s.Expr)
-	}
+	p := planner{o, s.LookbackDelta.Milliseconds(), FindUsages(s.Expr, o)}
 	// Truncate as the engine does, including the overflow for extreme timestamps.
 	steps := Steps{Start: s.Start.UnixNano() / 1e6, End: s.End.UnixNano() / 1e6, Step: max(1, s.Interval.Milliseconds())}
 	root := p.lower(s.Expr, steps)
@@ -260,7 +256,7 @@ func (p planner) lowerSelector(n *Node, s *parser.VectorSelector, rangeMillis in
 	if !ok || s.Anchored || s.Smoothed {
 		return wholeFallback(n, ReasonModifier)
 	}
-	n.Scan = Select(s.LabelMatchers, p.ReplicaLabels)
+	n.Scan = Select(s.LabelMatchers, p.usages[s], p.ReplicaLabels)
 	n.Scan.Window = Window{Steps: n.Steps, Offset: offset, Range: rangeMillis}
 	n.Scan.SkipBuckets = s.SkipHistogramBuckets
 	return n

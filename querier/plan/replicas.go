@@ -3,27 +3,21 @@ package plan
 import (
 	"slices"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// keepReplicaLabels keeps HA replicas separate if a query groups by a replica label, as in sum by (prometheus_replica)
-// (rate(x[5m])). It adds a mark to the selectors concerned: an always-true matcher on that label.
-func keepReplicaLabels(expr parser.Expr, replicaLabels []string) {
-	if len(replicaLabels) > 0 {
-		replicaMarker{replicaLabels}.mark(expr, nil)
-	}
+// replicaMarker keeps HA replicas separate if a query groups by a replica label, as in sum by (prometheus_replica)
+// (rate(x[5m])).
+type replicaMarker struct {
+	replicaLabels []string
+	usages        Usages
 }
 
-type replicaMarker struct{ replicaLabels []string }
-
-// mark marks the selectors under node so that its result retains the replica labels in keep.
+// mark sets Usage.GroupedBy for the selectors under node, so that its result retains the replica labels in keep.
 func (p replicaMarker) mark(node parser.Node, keep []string) {
 	switch n := node.(type) {
 	case *parser.VectorSelector:
-		for _, label := range keep {
-			n.LabelMatchers = append(n.LabelMatchers, labels.MustNewMatcher(labels.MatchNotEqual, label, markValue))
-		}
+		p.usages[n] = Usage{GroupedBy: keep}
 	case *parser.AggregateExpr:
 		if n.Param != nil {
 			p.mark(n.Param, nil)
@@ -115,22 +109,3 @@ func Subtract(a, b []string) (rest []string) {
 }
 
 func union(a, b []string) []string { return append(Subtract(a, b), b...) }
-
-// markValue is invalid UTF-8, so no label has this value and a mark, label!=markValue, matches every series.
-const markValue = "\xff keep"
-
-// ExtractGroupingLabels separates the marks from the real matchers. Deduplication must preserve keep.
-func ExtractGroupingLabels(matchers []*labels.Matcher) (rest []*labels.Matcher, keep []string) {
-	marked := func(m *labels.Matcher) bool { return m.Type == labels.MatchNotEqual && m.Value == markValue }
-	if !slices.ContainsFunc(matchers, marked) {
-		return matchers, nil
-	}
-	for _, m := range matchers {
-		if marked(m) {
-			keep = append(keep, m.Name)
-		} else {
-			rest = append(rest, m)
-		}
-	}
-	return rest, keep
-}

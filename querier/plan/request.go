@@ -5,50 +5,26 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/alias"
-	"github.com/varvedb/varve/pkg/samples"
 )
 
 // Request is a scan and the data to evaluate it on.
 type Request struct {
 	*Scan
-	Tenant      string
-	Ranges      []scan.Range  // set by Plan; sorted by time
-	StoreSeries []StoreSeries // data for the time that Ranges does not cover
+	Ranges []scan.Range // set by Plan; sorted by time
 	// Aliases lists the other names that the metric is stored under.
 	Aliases []alias.Alias
-	// MixedTypes is set if a metric is known to have series of floats as well as of native histograms.
-	MixedTypes bool
+	// MergesLabels is set if the series have both names of a renamed label.
+	MergesLabels bool
 	// DownsampledOnly is set by Plan if some of the raw samples have expired.
 	DownsampledOnly bool
 	// Notes say why periods are not read from more compact data. Where they overlap, the last one applies.
 	Notes []Note
-}
-
-// StoreSeries is a series from the querier's regular read path, which merges the ingesters and the bucket.
-type StoreSeries struct {
-	From, To int64 // Unix ms; samples outside [From, To] are ignored
-	Series
-}
-
-// Series is the type of every series on the regular read path. Its methods read labels without building the label set,
-// as Labels does. Different series may be used concurrently.
-type Series interface {
-	storage.Series
-	samples.Reader
-	// ID identifies the labels other than the metric name.
-	ID() encoding.ID
-	// Get returns the value of a label, which may be __name__, or "" if the series lacks it.
-	Get(name string) string
-	// AppendLabels appends all labels to dst, sorted by name.
-	AppendLabels(dst []labels.Label) []labels.Label
 }
 
 // metricNames returns the queried metric name followed by its aliases.

@@ -174,9 +174,7 @@ type Scan struct {
 
 	Metric   string            // empty if the selector may match several metrics
 	Matchers []*labels.Matcher // including the metric name
-	// LabelAliases is set if Matchers follow renamed labels, and Spellings says how results name them.
-	LabelAliases bool
-	Spellings    alias.Spellings
+	Usage
 	// ReplicaLabels are the labels to deduplicate on. KeepsReplicas is set if the query matches or groups on another
 	// of the tenant's replica labels.
 	ReplicaLabels []string
@@ -185,17 +183,49 @@ type Scan struct {
 	// SkipBuckets is set if the query needs only the count and sum of native histograms.
 	SkipBuckets bool
 	Shard       encoding.Shard // the series to read; all unless the query is split
-
-	marked []*labels.Matcher
 }
 
-// Select returns a scan without a Window for the matchers of a selector, which may include marks. replicaLabels are
-// the tenant's.
-func Select(matchers []*labels.Matcher, replicaLabels []string) *Scan {
-	sc := &Scan{marked: slices.DeleteFunc(slices.Clone(matchers), matchesAll)}
-	matchers, grouped := ExtractGroupingLabels(sc.marked)
-	sc.Matchers, sc.Spellings, sc.LabelAliases = alias.Unmark(matchers)
-	sc.ReplicaLabels, sc.KeepsReplicas = Subtract(replicaLabels, grouped), len(intersect(replicaLabels, grouped)) > 0
+// Usage says how a query uses the labels of a selector's series. The zero value is for a selector on its own.
+type Usage struct {
+	// GroupedBy lists the replica labels that the query groups by, which deduplication must preserve.
+	GroupedBy []string
+	// LabelAliases is set if the matchers follow renamed labels, and Spellings says how results name them.
+	LabelAliases bool
+	Spellings    alias.Spellings
+}
+
+// Usages holds the Usage of each selector in an expression.
+type Usages map[*parser.VectorSelector]Usage
+
+// FindUsages analyzes the selectors of a whole query, so that they mean the same to a scan and to the fallback.
+func FindUsages(expr parser.Expr, o Options) Usages {
+	usages := Usages{}
+	replicaMarker{o.ReplicaLabels, usages}.mark(expr, nil)
+	if o.LabelAliases {
+		markSpellings(expr, usages)
+	}
+	return usages
+}
+
+// Of returns the usage of the selector that has these very matchers, which is all that Prometheus' engine passes to its
+// storage. Selectors that the engine makes up have the zero Usage.
+func (u Usages) Of(matchers []*labels.Matcher) Usage {
+	for selector, usage := range u {
+		if slices.Equal(selector.LabelMatchers, matchers) {
+			return usage
+		}
+	}
+	return Usage{}
+}
+
+// Select returns a scan without a Window. replicaLabels are the tenant's.
+func Select(matchers []*labels.Matcher, usage Usage, replicaLabels []string) *Scan {
+	sc := &Scan{Matchers: slices.DeleteFunc(slices.Clone(matchers), matchesAll), Usage: usage}
+	if !usage.LabelAliases {
+		sc.Spellings = alias.Disabled()
+	}
+	sc.ReplicaLabels = Subtract(replicaLabels, usage.GroupedBy)
+	sc.KeepsReplicas = len(sc.ReplicaLabels) < len(replicaLabels)
 	for _, m := range sc.Matchers {
 		if slices.Contains(replicaLabels, m.Name) {
 			if sc.KeepsReplicas = true; !m.Matches("") {
@@ -211,7 +241,7 @@ func Select(matchers []*labels.Matcher, replicaLabels []string) *Scan {
 
 // WithSelector returns a scan that evaluates the same function as s on other series. See Select for the parameters.
 func (s *Scan) WithSelector(matchers []*labels.Matcher, replicaLabels []string) *Scan {
-	sc := Select(matchers, replicaLabels)
+	sc := Select(matchers, s.Usage, replicaLabels)
 	sc.Window, sc.Threshold = s.Window, s.Threshold
 	sc.Projection, sc.SkipBuckets, sc.Shard = s.Projection, s.SkipBuckets, s.Shard
 	return sc
@@ -222,9 +252,6 @@ func (s *Scan) WithSelector(matchers []*labels.Matcher, replicaLabels []string) 
 func matchesAll(m *labels.Matcher) bool {
 	return m.Type == labels.MatchRegexp && strings.TrimRight(strings.TrimLeft(m.Value, "^("), ")$") == ".*"
 }
-
-// QueryMatchers returns the selector with its marks, which is the form that the querier's regular read path takes.
-func (s *Scan) QueryMatchers() []*labels.Matcher { return s.marked }
 
 // Inner returns the window that is evaluated on the stored samples.
 func (s *Scan) Inner() *Window {

@@ -7,13 +7,13 @@ import (
 )
 
 // markSpellings decides from the text of a query, never from the data, under which name each selector returns the
-// labels that dcgm-exporter has renamed. It records that in the selector's matchers. The first of these applies:
+// labels that dcgm-exporter has renamed. The first of these applies:
 //
 //  1. The name that the expressions around the selector use for grouping or vector matching, or read as a label.
 //  2. The name used that way for the query's other DCGM selectors, so that the operands of an operator agree.
 //  3. The name in the matchers of any DCGM selector.
 //  4. The stored name; see spellingScope.fallback.
-func markSpellings(expr parser.Expr) {
+func markSpellings(expr parser.Expr, usages Usages) {
 	scopes := map[*parser.VectorSelector]spellingScope{}
 	spellingScope{}.collect(expr, scopes)
 	var named, matched alias.Spellings
@@ -21,7 +21,10 @@ func markSpellings(expr parser.Expr) {
 		named, matched = named.Union(scope.named), matched.Union(alias.Matched(selector.LabelMatchers))
 	}
 	for selector, scope := range scopes {
-		selector.LabelMatchers = scope.named.Or(named).Or(matched).Or(scope.fallback).Mark(selector.LabelMatchers)
+		usage := usages[selector]
+		usage.LabelAliases = true
+		usage.Spellings = scope.named.Or(named).Or(matched).Or(scope.fallback)
+		usages[selector] = usage
 	}
 }
 
@@ -131,11 +134,11 @@ func SourceLabels(call *parser.Call) (names []string) {
 func StoredSpellings(expr parser.Expr) map[*parser.VectorSelector][][2]string {
 	scopes := map[*parser.VectorSelector]spellingScope{}
 	spellingScope{}.collect(expr, scopes)
-	markSpellings(expr)
+	usages := Usages{}
+	markSpellings(expr, usages)
 	selectors := map[*parser.VectorSelector][][2]string{}
 	for selector, scope := range scopes {
-		_, spellings, _ := alias.Unmark(selector.LabelMatchers)
-		for i, spelling := range spellings {
+		for i, spelling := range usages[selector].Spellings {
 			if spelling == alias.Separate || spelling == alias.AsStored && !scope.dropped {
 				selectors[selector] = append(selectors[selector], alias.RenamedLabels[i])
 			}

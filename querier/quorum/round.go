@@ -1,288 +1,260 @@
 package quorum
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"sync"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// round sends one request to a set of ingesters and reads their streams of T concurrently. The standbys, ingesters that
-// a quorum does not need, get the request only if another one fails or is slow. This is called hedging.
-type round[T any] struct {
-	q   *querier
-	ctx context.Context
-	// fetch streams one ingester's values until they are exhausted or yield returns false.
-	fetch func(ctx context.Context, ing Ingester, yield func(T) bool) (annotations.Annotations, error)
-	// skipFilter, if set, returns a predicate that matches values the round has already passed. A standby that joins
-	// midway skips them.
-	skipFilter func() func(T) bool
-	// allowPartial continues the round even if the result may be incomplete.
-	allowPartial bool
+// read holds what the calls of one request have in common: a view, the slots, and the ingesters that have failed.
+type read struct {
+	s       *Store
+	view    *View
+	wanted  slots.Set
+	partial bool // Go on even if the result may be incomplete.
 
-	readers   []*reader[T]
-	standby   []int // indices into View.Members; not queried yet
-	filled    bool  // fill has been called
-	tracker   *failureTracker
-	warnings  annotations.Annotations
-	quorumErr error // non-nil if the result may be incomplete
-	err       error // terminal error
+	mu      sync.Mutex // Guards the fields below, once gather has returned.
+	tracker *failureTracker
+	// queried and standby are indices into view.Members. The standbys, which a quorum does not need, are asked only if
+	// another ingester fails or is slow. This is called hedging.
+	queried, standby []int
+	quorumErr        error // Not nil if the result may be incomplete.
 }
 
-// reader buffers one ingester's stream.
-type reader[T any] struct {
-	member int // index into View.Members
-	start  time.Time
-	items  chan item[T]
-
-	value T
-	ready bool // value is set and not yet consumed
-	done  bool
-}
-
-// item is a stream element. The last item has err set, to errEnd on success.
-type item[T any] struct {
-	value    T
-	warnings annotations.Annotations
-	err      error
-}
-
-var errEnd = errors.New("end of stream")
-
-// start queries the given ingesters in the background, and holds the standbys in reserve.
-func (r *round[T]) start(wanted slots.Set, members, standby []int) {
-	r.tracker, r.standby = r.q.newTracker(r.ctx, wanted), standby
-	r.q.s.metrics.queried.Observe(float64(len(members)))
-	for _, i := range members {
-		r.read(i, nil)
+// newRead returns a read of all ingesters that hold the wanted slots, for samples in [mint, maxt] (Unix ms).
+func (s *Store) newRead(ctx context.Context, wanted slots.Set, mint, maxt int64) (*read, error) {
+	view := s.view()
+	if err := view.validate(); err != nil {
+		return nil, err
 	}
+	// The answer holds for the whole request, which need not see writes that are acknowledged after it has started.
+	var inBucket sync.Map
+	isUploaded := func(member string) bool {
+		lookup, _ := inBucket.LoadOrStore(member, sync.OnceValue(func() bool {
+			return view.InBucket != nil && view.InBucket(ctx, member, maxt)
+		}))
+		return lookup.(func() bool)()
+	}
+	tracker := newFailureTracker(view, wanted, mint, isUploaded)
+	return &read{s: s, view: view, wanted: wanted, tracker: tracker, queried: view.readSet(wanted)}, nil
 }
 
-// read starts streaming from an ingester, discarding values that match drop.
-func (r *round[T]) read(member int, drop func(T) bool) {
-	m := &reader[T]{member: member, start: time.Now(), items: make(chan item[T], 64)}
-	r.readers = append(r.readers, m)
-	yield := func(i item[T]) bool {
-		select {
-		case m.items <- i:
-			return true
-		case <-r.ctx.Done():
-			return false
-		}
-	}
-	r.q.wg.Go(func() {
-		warnings, err := r.fetch(r.ctx, r.q.view.Members[member].Ingester, func(value T) bool {
-			return drop != nil && drop(value) && r.ctx.Err() == nil || yield(item[T]{value: value})
-		})
-		yield(item[T]{warnings: warnings, err: cmp.Or(err, errEnd)})
+// minimize turns the ingesters that a quorum does not need into standbys. Every querier makes the same choice for the
+// same request and view, so an unacknowledged sample on one ingester does not appear and disappear between queries.
+func (r *read) minimize(req source.Request) {
+	seed := xxhash.Sum64String(fmt.Sprint(req.Tenant, req.Selectors))
+	r.queried, r.standby = r.view.minimalReadSet(r.wanted, r.tracker, seed, func(i int) bool {
+		return !r.view.Members[i].Suspect && !r.s.timeouts.isSlow(r.name(i))
 	})
 }
 
-// Values of the reason label of varve_querier_hedged_reads_total.
-const (
-	hedgeFailure  = "failure"
-	hedgeSlow     = "slow"
-	hedgeConflict = "conflict"
-)
+func (r *read) name(member int) string { return r.view.Members[member].Name }
 
-// hedge sends the request to all standbys.
-func (r *round[T]) hedge(reason string) {
-	if len(r.standby) == 0 {
-		return
-	}
-	r.q.s.metrics.hedged.WithLabelValues(reason).Inc()
-	var drop func(T) bool
-	if r.skipFilter != nil {
-		drop = r.skipFilter()
-	}
-	for _, i := range r.standby {
-		r.read(i, drop)
-	}
-	r.standby = nil
+// response is the outcome of a call to one ingester.
+type response[T any] struct {
+	member int
+	value  T
+	err    error
 }
 
-// fill blocks until every reader has a value or is done. Slow readers are abandoned if the result is complete without
-// them. The first call also checks that a quorum is possible at all.
-func (r *round[T]) fill() {
-	if !r.filled {
-		r.filled = true
-		r.checkQuorum()
-	}
-	var start time.Time                   // start of the first wait
-	for i := 0; i < len(r.readers); i++ { // hedging may append readers
-		m := r.readers[i]
-		if r.poll(m); r.isPending(m) {
-			if start.IsZero() {
-				start = time.Now()
-			}
-			r.await(m, start)
-		}
-	}
+// round is one call to a set of ingesters.
+type round[T any] struct {
+	*read
+	ctx     context.Context
+	fetch   func(context.Context, Ingester) (T, error)
+	discard func(T) // Receives the values that arrive after the round has ended. It may be nil.
+
+	pending   map[int]time.Time // When each ingester that has yet to respond was called.
+	responses chan response[T]
+	received  []response[T] // Successful ones.
 }
 
-func (r *round[T]) isPending(m *reader[T]) bool { return !m.ready && !m.done && r.err == nil }
+// gather calls fetch on the ingesters of r concurrently. It hedges, and abandons slow ingesters if the result is
+// complete without them. It fails without a quorum, unless r.partial is set. The responses are valid even on error.
+func gather[T any](
+	ctx context.Context, r *read, fetch func(context.Context, Ingester) (T, error), discard func(T),
+) ([]response[T], error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	rd := &round[T]{
+		read: r, ctx: ctx, fetch: fetch, discard: discard, pending: map[int]time.Time{}, responses: make(chan response[T]),
+	}
+	r.s.metrics.queried.Observe(float64(len(r.queried)))
+	for _, member := range r.queried {
+		rd.call(member)
+	}
+	err := rd.await()
+	if ctx.Err() != nil { // It also causes the errors of ingesters.
+		err = fmt.Errorf("query ingesters: %w", ctx.Err())
+	}
+	slices.SortFunc(rd.received, func(a, b response[T]) int { return a.member - b.member })
+	return rd.received, err
+}
 
-// poll consumes m's next item without blocking.
-func (r *round[T]) poll(m *reader[T]) {
-	for r.isPending(m) {
+func (rd *round[T]) call(member int) {
+	rd.pending[member] = time.Now()
+	go func() {
+		value, err := rd.fetch(rd.ctx, rd.view.Members[member].Ingester)
 		select {
-		case i := <-m.items:
-			r.receive(m, i)
-		default:
-			return
+		case rd.responses <- response[T]{member, value, err}:
+		case <-rd.ctx.Done():
+			rd.drop(value, err)
 		}
+	}()
+}
+
+func (rd *round[T]) drop(value T, err error) {
+	if err == nil && rd.discard != nil {
+		rd.discard(value)
 	}
 }
 
 const slowCheckInterval = 50 * time.Millisecond
 
-// await blocks until m has a value or is done. The round has been blocked since start.
-func (r *round[T]) await(m *reader[T], start time.Time) {
+func (rd *round[T]) await() error {
+	start := time.Now()
 	ticker := time.NewTicker(slowCheckInterval)
 	defer ticker.Stop()
-	for r.isPending(m) {
+	err := rd.checkQuorum()
+	for err == nil && len(rd.pending) > 0 {
 		select {
-		case i := <-m.items:
-			r.receive(m, i)
-		case <-r.ctx.Done():
-			r.err = r.ctxErr()
+		case resp := <-rd.responses:
+			err = rd.receive(resp)
 		case <-ticker.C:
-			r.handleSlow(start)
+			err = rd.handleSlow(time.Since(start))
+		case <-rd.ctx.Done():
+			err = rd.ctx.Err()
 		}
 	}
+	return err
 }
 
-func (r *round[T]) receive(m *reader[T], i item[T]) {
-	r.warnings.Merge(i.warnings)
+func (rd *round[T]) receive(resp response[T]) error {
+	delete(rd.pending, resp.member)
 	switch {
-	case i.err == errEnd:
-		m.done = true
-	case i.err != nil:
-		m.done = true
-		r.markFailed(m, i.err)
-	default:
-		m.value, m.ready = i.value, true
-		r.q.s.timeouts.markHealthy(r.name(m))
+	case resp.err == nil:
+		rd.s.timeouts.markHealthy(rd.name(resp.member))
+		rd.received = append(rd.received, resp)
+		return nil
+	case errors.Is(resp.err, budget.ErrExceeded) || rd.ctx.Err() != nil:
+		return resp.err
 	}
+	rd.markFailed(resp.member, resp.err)
+	if !rd.completeWithout(rd.standby) {
+		rd.hedge(hedgeFailure)
+	}
+	return rd.checkQuorum()
 }
 
-func (r *round[T]) timeout(m *reader[T]) time.Duration {
-	if r.q.view.Members[m.member].Suspect {
-		return r.q.s.timeouts.short()
-	}
-	return r.q.s.timeouts.get(r.name(m))
-}
+// Values of the reason label of varve_querier_hedged_reads_total.
+const (
+	hedgeFailure = "failure"
+	hedgeSlow    = "slow"
+)
 
-func (r *round[T]) name(m *reader[T]) string { return r.q.view.Members[m.member].Name }
-
-// markFailed records an ingester's failure and hedges if the remaining ingesters are not a quorum.
-func (r *round[T]) markFailed(m *reader[T], err error) {
-	if errors.Is(err, budget.ErrExceeded) || r.ctx.Err() != nil {
-		r.err = cmp.Or(r.ctxErr(), err)
+// hedge calls all standbys.
+func (rd *round[T]) hedge(reason string) {
+	if len(rd.standby) == 0 {
 		return
 	}
-	r.q.s.metrics.failures.WithLabelValues(r.name(m)).Inc()
-	r.tracker.add(m.member, err)
-	if !r.activeQuorumWithout(nil) {
-		r.hedge(hedgeFailure)
+	rd.s.metrics.hedged.WithLabelValues(reason).Inc()
+	for _, member := range rd.standby {
+		rd.call(member)
 	}
-	r.checkQuorum()
+	rd.queried, rd.standby = append(rd.queried, rd.standby...), nil
 }
 
-// checkQuorum ends the round if too many ingesters have failed, unless partial results are allowed.
-func (r *round[T]) checkQuorum() {
-	r.quorumErr = r.tracker.check()
-	if r.quorumErr != nil && !r.allowPartial {
-		r.err = cmp.Or(r.err, r.ctxErr(), r.quorumErr)
+// handleSlow deals with the ingesters that have not responded, by calling the standbys or by abandoning them. It
+// abandons them only all at once, when each has timed out and the result is complete without any of them. Otherwise it
+// could drop a recently slow ingester after its short timeout, and then need it when another hangs.
+func (rd *round[T]) handleSlow(waited time.Duration) error {
+	slow := slices.Collect(maps.Keys(rd.pending))
+	withinTimeout := func(member int) bool { return time.Since(rd.pending[member]) < rd.timeout(member) }
+	switch {
+	case !slices.ContainsFunc(slow, withinTimeout) && rd.canAbandon(slow):
+		for _, member := range slow {
+			rd.s.timeouts.markSlow(rd.name(member))
+			rd.markFailed(member, errTimeout)
+		}
+		clear(rd.pending)
+		return rd.checkQuorum()
+	case len(slow) == len(rd.queried): // All are slow, so the request is probably expensive. Wait longer.
+		if waited >= rd.s.cfg.timeout {
+			rd.hedge(hedgeSlow)
+		}
+	case len(rd.standby) > 0 && waited >= rd.s.cfg.hedgeDelay():
+		for _, member := range slow {
+			rd.s.timeouts.markSlow(rd.name(member)) // Stop waiting as soon as the standbys respond.
+		}
+		rd.hedge(hedgeSlow)
 	}
+	return nil
 }
 
-// ctxErr wraps the context's error. It takes precedence over ingester errors, which cancellation also causes.
-func (r *round[T]) ctxErr() error {
-	if r.ctx.Err() == nil {
+func (r *read) timeout(member int) time.Duration {
+	if r.view.Members[member].Suspect {
+		return r.s.timeouts.short()
+	}
+	return r.s.timeouts.get(r.name(member))
+}
+
+func (r *read) markFailed(member int, err error) {
+	r.s.metrics.failures.WithLabelValues(r.name(member)).Inc()
+	r.tracker.add(member, err)
+}
+
+// checkQuorum fails if too many ingesters have, unless partial results are allowed.
+func (r *read) checkQuorum() error {
+	if r.quorumErr = r.tracker.check(); r.partial {
 		return nil
 	}
-	return fmt.Errorf("query ingesters: %w", r.ctx.Err())
+	return r.quorumErr
 }
 
-// handleSlow deals with the readers that have blocked the round since start, by querying the standbys or by abandoning
-// those readers. It abandons them only all at once, when each has timed out and the result is complete without any of
-// them. Otherwise it could drop a recently slow ingester after its short timeout, and then need it when another hangs.
-func (r *round[T]) handleSlow(start time.Time) {
-	var slow []*reader[T]
-	withinTimeout := false
-	for _, m := range r.readers {
-		if r.poll(m); !r.isPending(m) { // poll first to notice a queued failure
-			continue
-		}
-		slow = append(slow, m)
-		waited := min(time.Since(start), time.Since(m.start))
-		withinTimeout = withinTimeout || waited < r.timeout(m)
-	}
-	switch {
-	case r.err != nil || len(slow) == 0:
-	case !withinTimeout && r.canAbandon(slow):
-		for _, m := range slow {
-			m.done = true
-			r.q.s.timeouts.markSlow(r.name(m))
-			r.markFailed(m, errTimeout)
-		}
-	case len(slow) == len(r.readers): // all are slow, so the request is probably expensive; wait longer
-		if time.Since(start) >= r.q.s.cfg.timeout {
-			r.hedge(hedgeSlow)
-		}
-	case len(r.standby) > 0 && time.Since(start) >= r.q.s.cfg.hedgeDelay():
-		for _, m := range slow {
-			r.q.s.timeouts.markSlow(r.name(m)) // stop waiting as soon as the standbys respond
-		}
-		r.hedge(hedgeSlow)
-	}
-}
-
-// activeQuorumWithout reports whether the result is complete without the given readers and without the standbys.
-func (r *round[T]) activeQuorumWithout(slow []*reader[T]) bool {
-	tracker := r.assumeFailed(slow)
-	for _, i := range r.standby {
-		tracker.add(i, errTimeout)
-	}
-	uncovered := tracker.uncovered()
+// completeWithout reports whether the other ingesters that have not failed are a quorum.
+func (r *read) completeWithout(members []int) bool {
+	uncovered := r.assumeFailed(members).uncovered()
 	return uncovered.Empty()
 }
 
-// canAbandon reports whether the result is complete without the given readers. Once no standbys remain, an ingester is
-// also dispensable if it has uploaded the queried data. Looking that up may block.
-func (r *round[T]) canAbandon(slow []*reader[T]) bool {
+// canAbandon reports whether the result is complete without the given ingesters. Once no standbys remain, an ingester
+// is also dispensable if it has uploaded the queried data. Looking that up may block.
+func (r *read) canAbandon(members []int) bool {
 	if len(r.standby) > 0 {
-		return r.activeQuorumWithout(slow)
+		return r.completeWithout(slices.Concat(members, r.standby))
 	}
-	return r.assumeFailed(slow).check() == nil
+	return r.assumeFailed(members).check() == nil
 }
 
-// assumeFailed returns a copy of the round's tracker in which the given readers have timed out.
-func (r *round[T]) assumeFailed(slow []*reader[T]) *failureTracker {
+// assumeFailed returns a copy of the tracker in which the given ingesters have timed out.
+func (r *read) assumeFailed(members []int) *failureTracker {
 	tracker := *r.tracker
 	tracker.failures = slices.Clone(tracker.failures)
-	for _, m := range slow {
-		tracker.add(m.member, errTimeout)
+	for _, member := range members {
+		tracker.add(member, errTimeout)
 	}
 	return &tracker
 }
 
 var errTimeout = errors.New("timed out")
 
-// orWarning converts a quorum error to a warning if ctx allows partial responses.
-func orWarning(ctx context.Context, err error) (annotations.Annotations, error) {
-	if err == nil || !series.PartialAllowed(ctx) || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
-		return nil, err
+// warnings returns a warning if the result may be incomplete.
+func (r *read) warnings() (warnings annotations.Annotations) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.quorumErr != nil {
+		warnings.Add(fmt.Errorf("result may be incomplete: %w", r.quorumErr))
 	}
-	var warnings annotations.Annotations
-	return warnings.Add(fmt.Errorf("result may be incomplete: %w", err)), nil
+	return warnings
 }

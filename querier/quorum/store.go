@@ -4,14 +4,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/prometheus/model/exemplar"
@@ -20,9 +17,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/index"
-	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/querier/internal/exemplars"
 )
@@ -54,195 +49,6 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.timeout)}
 }
 
-// Querier implements querier.Store. No ingester is contacted until the matchers are known, so it cannot report which
-// blocks the ingesters cover. Use SkipBlocks to avoid reading those from both the ingesters and the bucket.
-func (s *Store) Querier(
-	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	q, err := s.open(tenant, mint, maxt)
-	if err != nil {
-		return nil, nil, err
-	}
-	return &sampleQuerier{q}, nil, nil
-}
-
-// ChunkQuerier implements querier.Store.
-func (s *Store) ChunkQuerier(
-	_ context.Context, tenant string, mint, maxt int64, _ series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	q, err := s.open(tenant, mint, maxt)
-	if err != nil {
-		return nil, nil, err
-	}
-	return &chunkQuerier{q}, nil, nil
-}
-
-func (s *Store) open(tenant string, mint, maxt int64) (*querier, error) {
-	v := s.view()
-	if err := v.validate(); err != nil {
-		return nil, err
-	}
-	lifetime, stop := context.WithCancel(context.Background())
-	return &querier{
-		s: s, view: v, tenant: tenant, mint: mint, maxt: maxt,
-		lifetime: lifetime, stop: stop, inBucket: map[string]func() bool{},
-	}, nil
-}
-
-// querier reads from the ingesters of a single View.
-type querier struct {
-	s          *Store
-	view       *View
-	tenant     string
-	mint, maxt int64
-	skip       series.BlockSet
-
-	lifetime context.Context // canceled by Close
-	stop     context.CancelFunc
-	wg       sync.WaitGroup // reader goroutines
-
-	mu       sync.Mutex             // guards inBucket
-	inBucket map[string]func() bool // by ingester name; caches isUploaded
-}
-
-// SkipBlocks makes the ingesters omit local blocks that the caller reads from the bucket. It must precede any Select.
-func (q *querier) SkipBlocks(blocks series.BlockSet) { q.skip = blocks }
-
-func (q *querier) newTracker(ctx context.Context, wanted slots.Set) *failureTracker {
-	return newFailureTracker(q.view, wanted, q.mint, func(member string) bool { return q.isUploaded(ctx, member) })
-}
-
-// isUploaded reports whether all of an ingester's data for this query is in the bucket. The answer is cached for the
-// whole query. Only a later write could invalidate it, and a query need not see writes acknowledged after it started.
-func (q *querier) isUploaded(ctx context.Context, member string) bool {
-	if q.view.InBucket == nil {
-		return false
-	}
-	q.mu.Lock()
-	lookup := q.inBucket[member]
-	if lookup == nil {
-		lookup = sync.OnceValue(func() bool { return q.view.InBucket(ctx, member, q.maxt) })
-		q.inBucket[member] = lookup
-	}
-	q.mu.Unlock()
-	return lookup()
-}
-
-// choose splits the ingesters that hold the wanted slots into a quorum to query and standbys to query only if needed.
-// Every querier makes the same choice for the same matchers and view, so an unacknowledged sample held by one ingester
-// does not appear and disappear between queries.
-func (q *querier) choose(wanted slots.Set, matchers []*labels.Matcher) (queried, standby []int) {
-	hash := xxhash.New()
-	_, _ = hash.WriteString(q.tenant)
-	for _, m := range matchers {
-		_, _ = hash.WriteString(m.String())
-	}
-	return q.view.minimalReadSet(wanted, newFailureTracker(q.view, wanted, q.mint, nil), hash.Sum64(), func(i int) bool {
-		return !q.view.Members[i].Suspect && !q.s.timeouts.isSlow(q.view.Members[i].Name)
-	})
-}
-
-// Close implements storage.Querier. It invalidates all results.
-func (q *querier) Close() error {
-	q.stop()
-	q.wg.Wait()
-	return nil
-}
-
-// bindContext derives a context that is also canceled by Close.
-func (q *querier) bindContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancel(ctx)
-	unwatch := context.AfterFunc(q.lifetime, cancel)
-	return ctx, func() { unwatch(); cancel() }
-}
-
-// gather calls fetch on the given ingesters concurrently and passes the responses to merge sequentially. It returns an
-// error if the result may be incomplete.
-func gather[T any](
-	ctx context.Context, q *querier, wanted slots.Set, members, standby []int,
-	fetch func(context.Context, Ingester) (T, error), merge func(T),
-) error {
-	ctx, cancel := q.bindContext(ctx)
-	defer cancel()
-	stream := func(ctx context.Context, ing Ingester, yield func(T) bool) (annotations.Annotations, error) {
-		resp, err := fetch(ctx, ing)
-		if err == nil {
-			yield(resp)
-		}
-		return nil, err
-	}
-	r := &round[T]{q: q, ctx: ctx, allowPartial: true, fetch: stream}
-	r.start(wanted, members, standby)
-	r.fill()
-	for _, m := range r.readers {
-		if m.ready {
-			merge(m.value)
-		}
-	}
-	if r.quorumErr != nil {
-		return cmp.Or(r.err, r.ctxErr(), r.quorumErr)
-	}
-	return r.err
-}
-
-func (q *querier) LabelValues(
-	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	fetch := func(ctx context.Context, ing storage.LabelQuerier) ([]string, annotations.Annotations, error) {
-		return ing.LabelValues(ctx, name, hints, matchers...)
-	}
-	return q.labels(ctx, hints, matchers, fetch)
-}
-
-func (q *querier) LabelNames(
-	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	fetch := func(ctx context.Context, ing storage.LabelQuerier) ([]string, annotations.Annotations, error) {
-		return ing.LabelNames(ctx, hints, matchers...)
-	}
-	return q.labels(ctx, hints, matchers, fetch)
-}
-
-// labels returns the sorted union of the label names or values that fetch reads from a quorum.
-func (q *querier) labels(
-	ctx context.Context, hints *storage.LabelHints, matchers []*labels.Matcher,
-	fetch func(context.Context, storage.LabelQuerier) ([]string, annotations.Annotations, error),
-) ([]string, annotations.Annotations, error) {
-	type response struct {
-		values   []string
-		warnings annotations.Annotations
-	}
-	all := map[string]struct{}{}
-	var annos annotations.Annotations
-	wanted := q.s.cfg.Keys.Matching(q.tenant, matchers)
-	members, standby := q.choose(wanted, matchers)
-	err := gather(ctx, q, wanted, members, standby, func(ctx context.Context, ing Ingester) (resp response, err error) {
-		iq, _, err := ing.ChunkQuerier(ctx, q.tenant, q.mint, q.maxt, nil)
-		if err != nil {
-			return resp, err
-		}
-		defer iq.Close()
-		resp.values, resp.warnings, err = fetch(ctx, iq)
-		resp.values = slices.Clone(resp.values)
-		return resp, err
-	}, func(resp response) {
-		annos.Merge(resp.warnings)
-		for _, v := range resp.values {
-			all[v] = struct{}{}
-		}
-	})
-	warnings, err := orWarning(ctx, err)
-	if err != nil {
-		return nil, nil, err
-	}
-	values := slices.Sorted(maps.Keys(all))
-	if hints != nil && hints.Limit > 0 && len(values) > hints.Limit {
-		values = values[:hints.Limit]
-	}
-	annos.Merge(warnings)
-	return values, annos, nil
-}
-
 // ExemplarQuerier implements querier.IngesterStore.
 func (s *Store) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
 	return exemplarQuerier{s, ctx, tenant}, nil
@@ -256,14 +62,10 @@ type exemplarQuerier struct {
 
 // Select implements storage.ExemplarQuerier. The interface has no warnings, so a partial result is an error.
 func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	q, err := e.s.open(e.tenant, start, math.MaxInt64) // exemplars are never uploaded, so isUploaded must be false
+	// Exemplars are never uploaded, so the bucket cannot replace an ingester.
+	r, err := e.s.newRead(e.ctx, e.s.matching(e.tenant, matchers), start, math.MaxInt64)
 	if err != nil {
 		return nil, err
-	}
-	defer q.Close()
-	var wanted slots.Set
-	for _, set := range matchers {
-		wanted = wanted.Union(e.s.cfg.Keys.Matching(e.tenant, set))
 	}
 	bySeries := map[string]*exemplar.QueryResult{}
 	fetch := func(ctx context.Context, ing Ingester) ([]exemplar.QueryResult, error) {
@@ -273,8 +75,12 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 		}
 		return iq.Select(start, end, matchers...)
 	}
-	err = gather(e.ctx, q, wanted, q.view.readSet(wanted), nil, fetch, func(results []exemplar.QueryResult) {
-		for _, r := range results {
+	responses, err := gather(e.ctx, r, fetch, nil)
+	if err != nil {
+		return nil, err
+	}
+	for _, resp := range responses {
+		for _, r := range resp.value {
 			key := string(r.SeriesLabels.Bytes(nil))
 			if labels.ImplementationName == "dedupelabels" {
 				key = r.SeriesLabels.String() // Bytes depends on the symbol table
@@ -285,9 +91,6 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 				bySeries[key] = &r
 			}
 		}
-	})
-	if err != nil {
-		return nil, err
 	}
 	all := make([]exemplar.QueryResult, 0, len(bySeries)) // non-nil, to encode as [] in JSON
 	for _, r := range bySeries {
@@ -301,58 +104,58 @@ func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher)
 // Metadata implements querier.IngesterStore. It returns the union of all ingesters' metadata. On a quorum error it also
 // returns the partial result.
 func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
-	q, err := s.open(tenant, 0, math.MaxInt64)
+	r, err := s.newRead(ctx, slots.All(), 0, math.MaxInt64)
 	if err != nil {
 		return nil, err
 	}
-	defer q.Close()
+	r.partial = true
 	all := map[string][]metadata.Metadata{}
 	fetch := func(ctx context.Context, ing Ingester) (map[string][]metadata.Metadata, error) {
 		return ing.Metadata(ctx, tenant, family)
 	}
-	err = gather(ctx, q, slots.All(), q.view.readSet(slots.All()), nil, fetch, func(resp map[string][]metadata.Metadata) {
-		for name, meta := range resp {
+	responses, err := gather(ctx, r, fetch, nil)
+	for _, resp := range responses {
+		for name, meta := range resp.value {
 			for _, f := range meta {
 				if !slices.Contains(all[name], f) {
 					all[name] = append(all[name], f)
 				}
 			}
 		}
-	})
+	}
 	for _, meta := range all { // make the order deterministic
 		slices.SortFunc(meta, func(a, b metadata.Metadata) int {
 			return strings.Compare(string(a.Type)+a.Unit+a.Help, string(b.Type)+b.Unit+b.Help)
 		})
 	}
-	return all, err
+	return all, cmp.Or(err, r.quorumErr)
 }
 
 // HeadStats implements querier.IngesterStore. It divides the sum over all ingesters by the replication factor, so the
 // result is an estimate if replicas are missing.
 func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
-	type response struct {
+	type head struct {
 		stats  *tsdb.Stats
 		chunks int64
 	}
-	q, err := s.open(tenant, 0, math.MaxInt64)
+	r, err := s.newRead(ctx, slots.All(), 0, math.MaxInt64)
 	if err != nil {
 		return nil, 0, err
 	}
-	defer q.Close()
-	var all []response
-	fetch := func(ctx context.Context, ing Ingester) (resp response, err error) {
-		resp.stats, resp.chunks, err = ing.HeadStats(ctx, tenant, label, limit)
-		return resp, err
-	}
-	err = gather(ctx, q, slots.All(), q.view.readSet(slots.All()), nil, fetch, func(resp response) {
-		if resp.stats != nil {
-			all = append(all, resp)
+	responses, err := gather(ctx, r, func(ctx context.Context, ing Ingester) (h head, err error) {
+		h.stats, h.chunks, err = ing.HeadStats(ctx, tenant, label, limit)
+		return h, err
+	}, nil)
+	var all []head
+	for _, resp := range responses {
+		if resp.value.stats != nil {
+			all = append(all, resp.value)
 		}
-	})
+	}
 	if err != nil || len(all) == 0 {
 		return nil, 0, err
 	}
-	numReplicas := uint64(min(q.view.ReplicationFactor, len(q.view.Members)))
+	numReplicas := uint64(min(r.view.ReplicationFactor, len(r.view.Members)))
 	p := &index.PostingsStats{}
 	sum := &tsdb.Stats{MinTime: all[0].stats.MinTime, MaxTime: all[0].stats.MaxTime, IndexPostingStats: p}
 	chunks := int64(0)
@@ -410,10 +213,10 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		}, []string{"ingester"}),
 		hedged: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_querier_hedged_reads_total",
-			Help: "Total number of reads sent to additional ingesters, by reason: failure, slow or conflict.",
+			Help: "Total number of reads sent to additional ingesters, by reason: failure or slow.",
 		}, []string{"reason"}),
 	}
-	for _, reason := range []string{hedgeFailure, hedgeSlow, hedgeConflict} {
+	for _, reason := range []string{hedgeFailure, hedgeSlow} {
 		m.hedged.WithLabelValues(reason)
 	}
 	return m
@@ -421,11 +224,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 
 // DescribeSlots says how many slots the selectors can match, and how many ingesters hold them.
 func (s *Store) DescribeSlots(tenant string, selectors [][]*labels.Matcher) string {
-	var wanted slots.Set
-	for _, matchers := range selectors {
-		wanted = wanted.Union(s.cfg.Keys.Matching(tenant, matchers))
-	}
-	view := s.view()
+	wanted, view := s.matching(tenant, selectors), s.view()
 	return fmt.Sprintf("%d of %d slots, on %d of %d ingesters",
 		wanted.Len(), slots.Count, len(view.readSet(wanted)), len(view.Members))
 }

@@ -19,22 +19,21 @@ import (
 // that follows goes to the other two.
 func (s *Store) AddVersions(ctx context.Context, tenant string, dst versions.Hours) error {
 	mint, maxt := dst.Bounds()
-	q, err := s.open(tenant, mint, maxt)
+	r, err := s.newRead(ctx, slots.All(), mint, maxt)
 	if err != nil {
 		return err
 	}
-	defer q.Close()
-	if err := q.newTracker(ctx, slots.All()).check(); err != nil {
+	if err := r.checkQuorum(); err != nil {
 		return err
 	}
 	var (
 		group errgroup.Group
 		mu    sync.Mutex // guards dst
 	)
-	for _, i := range q.view.readSet(slots.All()) {
+	for _, i := range r.queried {
 		group.Go(func() error {
 			own := versions.Hours{First: dst.First, Values: make([]uint64, len(dst.Values))}
-			if err := s.fetchVersions(ctx, &q.view.Members[i], tenant, own); err != nil {
+			if err := s.fetchVersions(ctx, &r.view.Members[i], tenant, own); err != nil {
 				return err
 			}
 			mu.Lock()

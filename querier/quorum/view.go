@@ -1,4 +1,4 @@
-// Package quorum reads recent data from a cluster's ingesters and presents them to the querier as a single store.
+// Package quorum reads recent data from a cluster's ingesters and presents them to the querier as a single source.
 //
 // Series are sharded into slots, and each slot is replicated to RF (the replication factor) ingesters. A write is
 // acknowledged by RF/2+1 of them, so a read sees every acknowledged sample as long as at most RF/2 replicas of each
@@ -21,6 +21,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/versions"
@@ -28,9 +29,7 @@ import (
 
 // Ingester is the read API of a local or remote ingester.
 type Ingester interface {
-	ChunkQuerier(
-		ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-	) (storage.ChunkQuerier, series.BlockSet, error)
+	source.Source
 	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)

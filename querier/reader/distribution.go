@@ -9,6 +9,8 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
@@ -161,37 +163,48 @@ func (c *distSeries) addEdges(days []distDay) {
 	s.MergeTail(start, encoding.FloatScale)
 }
 
-func (w *worker) loadDist(rows []rowRange) error {
+func (w *worker) loadDist(rows []source.Copy) error {
 	c := &w.dist
 	c.samples.Reset(0)
 	c.days, c.values, c.counts = c.days[:0], c.values[:0], c.counts[:0]
 	c.first, c.last = math.MaxInt64, math.MinInt64
-	return forEachRange(rows, w.loadDistRange)
+	for period := range merge.Periods(rows) {
+		if err := w.loadDistRange(period); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
-func (w *worker) loadDistRange(rows []rowRange) error {
-	if !w.reader.isDownsampled(rows[0]) {
+func (w *worker) loadDistRange(rows []source.Copy) error {
+	if !merge.IsDownsampled(rows[0]) {
 		return w.loadDistSamples(rows)
 	}
-	p, start := w.reader.sources[rows[0].Source].Range(), len(w.dist.days)
+	p, start := merge.Columns(rows[0]).Range(), len(w.dist.days)
 	w.aggregates.reset(p.Columns)
 	if err := w.loadDownsampled(rows); err != nil { // also fills w.duplicates
 		return err
 	}
 	w.dist.extend(p, &w.aggregates)
-	inner, first := w.reader.Threshold, storedSeries{}
+	inner := w.reader.Threshold
+	var names []merge.StoredName
 	for _, s := range rows {
-		src := w.reader.sources[s.Source]
+		src := merge.Columns(s)
 		if src.RowType != encoding.DistributionRows {
 			continue
 		}
-		if err := w.cursor(s).Distribution(s, w.mint, w.maxt, inner != nil, w.needsCounts, &w.dist.buf); err != nil {
+		cursor, err := src.Open()
+		if err != nil {
 			return err
 		}
-		if first = cmp.Or(first, w.reader.storedAs(s)); first != w.reader.storedAs(s) && w.reader.merges() {
+		if err := cursor.Distribution(s.Ref, w.mint, w.maxt, inner != nil, w.needsCounts, &w.dist.buf); err != nil {
+			return err
+		}
+		name := w.reader.set.StoredName(s)
+		if names = append(names, name); name != names[0] {
 			w.reader.overlaps.Store(true)
 		}
-		w.dist.add(w.duplicates[w.reader.storedAs(s)])
+		w.dist.add(w.duplicates[name])
 	}
 	slices.SortStableFunc(w.dist.days[start:], func(a, b distDay) int { return cmp.Compare(a.time, b.time) })
 	if inner != nil {
@@ -221,8 +234,8 @@ func (c *distSeries) hasSample(start, end int64) bool {
 }
 
 // loadDistSamples reads raw samples.
-func (w *worker) loadDistSamples(rows []rowRange) error {
-	if err := w.load(rows, w.needed); err != nil {
+func (w *worker) loadDistSamples(rows []source.Copy) error {
+	if err := w.load(rows); err != nil {
 		return err
 	}
 	buf, to := &w.samples, &w.dist.samples

@@ -12,7 +12,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
 )
@@ -21,25 +22,46 @@ import (
 // range. Downsampling retains some samples as points, each with the count and sum of the samples skipped after it. The
 // function's result is then corrected for the skipped samples.
 
-// loadPoints reads the row ranges of one series into w.points.
-func (w *worker) loadPoints(rows []rowRange) (err error) {
+// loadPoints reads one series into w.points.
+func (w *worker) loadPoints(copies []source.Copy) error {
 	w.points = w.points[:0]
-	for _, s := range rows {
-		if s.Source < 0 { // Not read from Parquet: the complement of Source is an index into StoreSeries.
-			ss := &w.reader.StoreSeries[^s.Source]
-			if w.reader.downsampled != nil {
-				w.points, err = downsample.AppendPoints(w.points, ss.Iterator(nil), ss.From, ss.To)
-			} else {
-				w.points, err = w.appendRawPoints(w.points, ss, w.reader.SkipBuckets)
-			}
-		} else {
-			w.points, err = w.cursor(s).Histograms(s, w.points)
+	for period := range merge.Periods(copies) {
+		appendPeriod := w.appendMergedPoints
+		if merge.IsDownsampled(period[0]) {
+			appendPeriod = w.appendDownsampledPoints
 		}
-		if err != nil {
+		if err := appendPeriod(period); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (w *worker) appendDownsampledPoints(period []source.Copy) error {
+	for _, c := range period {
+		cursor, err := merge.Columns(c).Open()
+		if err != nil {
+			return err
+		}
+		if w.points, err = cursor.Histograms(c.Ref, w.points); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (w *worker) appendMergedPoints(period []source.Copy) error {
+	merged, err := w.reader.set.Samples(period)
+	if err != nil {
+		return err
+	}
+	from, to := w.reader.set.Bounds(period[0])
+	if w.reader.downsampled {
+		w.points, err = downsample.AppendPoints(w.points, merged.Iterator(nil), from, to)
+	} else {
+		w.points, err = w.appendRawPoints(w.points, merged.Iterator(nil), from, to)
+	}
+	return err
 }
 
 // checkPoints is the number of histograms that are decoded between checks of the budget and the context.
@@ -47,16 +69,15 @@ const checkPoints = 1 << 10
 
 // appendRawPoints is like downsample.AppendPoints, but keeps counter reset hints.
 func (w *worker) appendRawPoints(
-	dst []downsample.Point, s *plan.StoreSeries, skipBuckets bool,
+	dst []downsample.Point, it chunkenc.Iterator, from, to int64,
 ) ([]downsample.Point, error) {
-	it := s.Iterator(nil)
-	if skipBuckets {
+	if w.reader.SkipBuckets {
 		it = promql.NewHistogramStatsIterator(it)
 	}
 	if it.Next() == chunkenc.ValNone { // The statistics iterator cannot start with Seek.
 		return dst, it.Err()
 	}
-	for kind := it.Seek(s.From); kind != chunkenc.ValNone && it.AtT() <= s.To; kind = it.Next() {
+	for kind := it.Seek(from); kind != chunkenc.ValNone && it.AtT() <= to; kind = it.Next() {
 		var p downsample.Point
 		if kind == chunkenc.ValFloat {
 			p.T, p.F = it.At()

@@ -11,8 +11,10 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/samples"
+	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
@@ -24,34 +26,32 @@ type worker struct {
 	reader     *Reader
 	mint, maxt int64
 	needed     samples.Spans // the raw samples that the scan's ranges may contain
-	metric     string
-	cursors    []*scan.Cursor // by source
 	// outer evaluates the scan's window. inner is the same, except in a threshold scan, where it evaluates the selector.
 	inner, outer *call
 
 	samples      rangefn.Samples
 	aggregates   aggregates
 	dist         distSeries
-	points       []downsample.Point               // native histograms
-	inRange      promql.Series                    // the points of one range
-	subquery     rangefn.Samples                  // results of a threshold
-	subqueryAggs aggregates                       // the same, when some come from value distributions
-	duplicates   map[storedSeries]map[int64]int64 // see countDuplicates
-	needsCounts  bool                             // see Reader.needsCounts
-	keepStale    bool                             // an instant selector needs staleness markers
-	valuesOnly   bool                             // skip reading timestamps
+	points       []downsample.Point                   // native histograms
+	inRange      promql.Series                        // the points of one range
+	subquery     rangefn.Samples                      // results of a threshold
+	subqueryAggs aggregates                           // the same, when some come from value distributions
+	duplicates   map[merge.StoredName]map[int64]int64 // see countDuplicates
+	needsCounts  bool                                 // see Reader.needsCounts
+	keepStale    bool                                 // an instant selector needs staleness markers
+	valuesOnly   bool                                 // skip reading timestamps
 
-	out         stream.Series
-	rowsRead    int64 // samples or aggregates, since the last series was returned
-	reserved    int64 // bytes of the buffers
-	cursorBytes int64 // size of the cursors when it was last measured
+	out       stream.Series
+	numSeries int64 // since the last report
+	rowsRead  int64 // samples or aggregates, since the last report
+	reserved  int64 // bytes of the buffers
 }
 
 // minGap is the shortest time between two ranges, in ms, for which skipping the samples is faster than decoding them.
 const minGap = 30 * 60 * 1000
 
 func newWorker(ctx context.Context, rd *Reader) *worker {
-	w := &worker{ctx: ctx, reader: rd, cursors: make([]*scan.Cursor, len(rd.sources)), needsCounts: rd.needsCounts()}
+	w := &worker{ctx: ctx, reader: rd, needsCounts: rd.needsCounts()}
 	w.mint, w.maxt = rd.Bounds()
 	if !rd.distributions { // They widen the ranges.
 		w.needed = rd.Inner().Spans().IfGapsReach(minGap)
@@ -67,39 +67,40 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	if w.inner = w.outer; rd.Threshold != nil {
 		w.inner = newCall(rd.Inner())
 	}
-	w.keepStale, w.valuesOnly = w.inner.IsInstant(), rd.downsampled == nil && w.inner.IgnoresTimes()
+	w.keepStale, w.valuesOnly = w.inner.IsInstant(), !rd.downsampled && w.inner.IgnoresTimes()
 	return w
 }
 
-func (w *worker) close() {
-	for i, c := range w.cursors {
-		if c != nil {
-			c.Close()
-			w.cursors[i] = nil
-		}
-	}
+// report adds what the worker has read to the statistics.
+func (w *worker) report() {
+	stats := querystats.FromContext(w.ctx)
+	stats.Series.Add(w.numSeries)
+	stats.Samples.Add(w.rowsRead)
+	w.reader.rowsRead.Add(w.rowsRead)
+	w.numSeries, w.rowsRead = 0, 0
+}
+
+// finish releases the worker's memory and passes on its annotations. It may be called again.
+func (w *worker) finish() {
+	w.report()
+	w.reader.budget.Release(w.reserved)
+	w.reserved = 0
+	w.reader.mu.Lock()
+	defer w.reader.mu.Unlock()
+	w.reader.annos.Merge(w.outer.Annotations)
 }
 
 // evaluate sets w.out to the result for one series, which may have no points.
-func (w *worker) evaluate(metric string, rows []rowRange) error {
-	if metric != w.metric {
-		w.close()
-		w.metric, w.outer.Metric = metric, metric
-	}
-	s, err := w.labelRow(rows)
-	if err != nil {
-		return err
-	}
+func (w *worker) evaluate(s *merge.Series) (err error) {
+	w.outer.Metric = s.Labels.Name
 	if t := w.reader.Threshold; t != nil && !w.reader.distributions {
 		// The selector may have a value at each step of the subquery.
 		if err := w.reserveAtLeast(int64(t.Steps.Len()) * sampleBytes); err != nil {
 			return err
 		}
 	}
-	out := &w.out
-	*out = stream.Series{
-		ID: s.ID, Labels: w.reader.labels(s, metric), Points: out.Points[:0], Histograms: out.Histograms[:0],
-	}
+	out, rows := &w.out, s.Copies
+	*out = stream.Series{ID: s.ID, Labels: s.Labels, Points: out.Points[:0], Histograms: out.Histograms[:0]}
 	switch {
 	case w.reader.histograms:
 		if err = w.loadPoints(rows); err == nil {
@@ -111,10 +112,10 @@ func (w *worker) evaluate(metric string, rows []rowRange) error {
 			w.rowsRead += int64(len(w.dist.values))
 			out.Points, err = w.evalDist(out.Points)
 		}
-	case w.reader.downsampled != nil:
+	case w.reader.downsampled:
 		out.Points, err = w.evalAggregates(rows, out.Points)
 	default:
-		if err = w.load(rows, w.needed); err == nil {
+		if err = w.load(rows); err == nil {
 			out.Points, err = w.inner.Eval(w.ctx, &w.samples, out.Points)
 		}
 	}
@@ -126,13 +127,13 @@ func (w *worker) evaluate(metric string, rows []rowRange) error {
 
 // evalAggregates evaluates a series on aggregates. The steps that see only the raw samples after the last downsampled
 // block are evaluated on those directly, which saves converting them.
-func (w *worker) evalAggregates(rows []rowRange, dst []stream.Point) ([]stream.Point, error) {
+func (w *worker) evalAggregates(rows []source.Copy, dst []stream.Point) ([]stream.Point, error) {
 	c, rawFrom := w.inner, w.reader.rawFrom
-	n := slices.IndexFunc(rows, func(s rowRange) bool { return s.From >= rawFrom })
+	n := slices.IndexFunc(rows, func(s source.Copy) bool { return s.From >= rawFrom })
 	if n < 0 {
 		n = len(rows)
 	}
-	if err := cmp.Or(w.loadAggregates(rows[:n]), w.load(rows[n:], w.needed)); err != nil {
+	if err := cmp.Or(w.loadAggregates(rows[:n]), w.load(rows[n:])); err != nil {
 		return nil, err
 	}
 	w.rowsRead += int64(w.aggregates.Len())
@@ -184,17 +185,7 @@ func (w *worker) applyThreshold(points []stream.Point) ([]stream.Point, error) {
 func (w *worker) grow(bytes int64) error {
 	bytes += int64(cap(w.samples.Values)+cap(w.subquery.Values)+cap(w.dist.samples.Values))*sampleBytes +
 		int64(cap(w.out.Points)+cap(w.dist.values))*16 + int64(cap(w.aggregates.starts)*(2+len(w.reader.columns)))*8
-	return w.reserveAtLeast(bytes + w.cursorBytes)
-}
-
-// measureCursors updates w.cursorBytes.
-func (w *worker) measureCursors() {
-	w.cursorBytes = 0
-	for _, c := range w.cursors {
-		if c != nil {
-			w.cursorBytes += c.MemorySize()
-		}
-	}
+	return w.reserveAtLeast(bytes)
 }
 
 // reserveAtLeast raises the worker's reservation to bytes.
@@ -213,77 +204,98 @@ func (w *worker) reserveAtLeast(bytes int64) error {
 const sampleBytes = 32
 
 // load reads at least the needed raw samples of one series.
-func (w *worker) load(rows []rowRange, needed samples.Spans) error {
+func (w *worker) load(copies []source.Copy) error {
 	n := 0
-	for i, s := range rows {
-		if s.Source < 0 {
-			continue
-		}
-		n += int(s.N)
-		// A day may have two files: one of decimals, and one with the few values that need floats. Read the larger first.
-		if i > 0 && s.From == rows[i-1].From && s.N > rows[i-1].N {
-			rows[i-1], rows[i] = s, rows[i-1]
+	for _, c := range copies {
+		if merge.Columns(c) != nil {
+			n += int(c.N)
 		}
 	}
-	if err := w.reserveAtLeast(w.cursorBytes + int64(n)*sampleBytes); err != nil {
+	if err := w.reserveAtLeast(int64(n) * sampleBytes); err != nil {
 		return err
 	}
 	w.samples.Reset(n)
-	for _, s := range rows {
-		start, scale := len(w.samples.Values), encoding.FloatScale
-		var err error
-		if s.Source < 0 {
-			ss := &w.reader.StoreSeries[^s.Source]
-			err = w.samples.AppendSeries(ss.Series, ss.From, ss.To, needed)
-		} else if err = w.read(s, needed); err == nil {
-			scale = w.reader.sources[s.Source].ApplyFactor(w.samples.Values[start:])
+	for period := range merge.Periods(copies) {
+		appendPeriod := w.appendMerged
+		if w.reader.set.IsClean(period) {
+			appendPeriod = w.appendColumns
+		}
+		if err := appendPeriod(period); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// appendMerged appends the samples of one period, with all rules of package merge applied.
+func (w *worker) appendMerged(period []source.Copy) error {
+	merged, err := w.reader.set.Samples(period)
+	if err != nil {
+		return err
+	}
+	start := len(w.samples.Values)
+	from, to := w.reader.set.Bounds(period[0])
+	if err := w.samples.AppendSeries(merged, from, to, w.needed); err != nil {
+		return err
+	}
+	w.finishAppend(start, encoding.FloatScale)
+	return nil
+}
+
+// appendColumns appends the samples of a clean period as they are stored, which keeps decimals exact.
+func (w *worker) appendColumns(period []source.Copy) error {
+	// A day may have two files: one of decimals, and one with the few values that need floats. Read the larger first.
+	if len(period) == 2 && period[1].N > period[0].N {
+		period[0], period[1] = period[1], period[0]
+	}
+	for _, c := range period {
+		columns, start := merge.Columns(c), len(w.samples.Values)
+		cursor, err := columns.Open()
+		if err != nil {
+			return err
+		}
+		s := &w.samples
+		if w.valuesOnly && c.Inside {
+			s.Values, err = cursor.Values(c.Ref, s.Values)
+		} else {
+			s.Times, s.Values, err = cursor.SamplesIn(w.needed, c.Ref, w.mint, w.maxt, s.Times, s.Values)
 		}
 		if err != nil {
 			return err
 		}
-		if w.rowsRead += int64(len(w.samples.Values) - start); w.valuesOnly {
-			w.samples.Times = w.samples.Times[:0]
-		}
-		if scale == encoding.FloatScale && !w.keepStale {
-			w.samples.DropStale(start, scale)
-		}
-		w.samples.MergeTail(start, scale)
+		w.finishAppend(start, columns.ApplyFactor(s.Values[start:]))
 	}
 	return nil
+}
+
+// finishAppend merges the samples from index start on, which have the given scale, with the earlier ones.
+func (w *worker) finishAppend(start, scale int) {
+	w.rowsRead += int64(len(w.samples.Values) - start)
+	if w.valuesOnly {
+		w.samples.Times = w.samples.Times[:0]
+	}
+	if scale == encoding.FloatScale && !w.keepStale {
+		w.samples.DropStale(start, scale)
+	}
+	w.samples.MergeTail(start, scale)
 }
 
 // loadAggregates reads one series as aggregates, converting any raw samples.
-func (w *worker) loadAggregates(rows []rowRange) error {
+func (w *worker) loadAggregates(rows []source.Copy) error {
 	w.aggregates.reset(w.reader.columns)
-	return forEachRange(rows, w.loadRange)
-}
-
-// forEachRange calls f with a series' rows in each scan range.
-func forEachRange(rows []rowRange, f func([]rowRange) error) error {
-	for len(rows) > 0 {
-		n := rowsInRange(rows)
-		if err := f(rows[:n]); err != nil {
+	for period := range merge.Periods(rows) {
+		if err := w.loadPeriod(period); err != nil {
 			return err
 		}
-		rows = rows[n:]
 	}
 	return nil
 }
 
-// rowsInRange returns how many of rows are in the same scan range as the first.
-func rowsInRange(rows []rowRange) int {
-	n := 1
-	for n < len(rows) && rows[n].From == rows[0].From {
-		n++
-	}
-	return n
-}
-
-func (w *worker) loadRange(rows []rowRange) error {
-	if w.reader.isDownsampled(rows[0]) {
+func (w *worker) loadPeriod(rows []source.Copy) error {
+	if merge.IsDownsampled(rows[0]) {
 		return w.loadDownsampled(rows)
 	}
-	if err := w.load(rows, w.needed); err != nil {
+	if err := w.load(rows); err != nil {
 		return err
 	}
 	w.aggregates.addSamples(&w.samples.Samples)
@@ -291,28 +303,32 @@ func (w *worker) loadRange(rows []rowRange) error {
 }
 
 // loadDownsampled appends a series' aggregates and boundary samples.
-func (w *worker) loadDownsampled(rows []rowRange) error {
-	start := w.aggregates.Len()
-	if w.duplicates = nil; w.reader.merges() {
-		w.reader.sortByPrecedence(rows)
+func (w *worker) loadDownsampled(rows []source.Copy) error {
+	set, start := w.reader.set, w.aggregates.Len()
+	if w.duplicates = nil; set.MergesAliases() {
+		set.SortByPrecedence(rows)
 	}
 	for _, s := range rows {
-		src, mid := w.reader.sources[s.Source], w.aggregates.Len()
+		src, mid := merge.Columns(s), w.aggregates.Len()
 		if src.RowType != encoding.AggregateRows {
 			continue
 		}
-		if err := w.cursor(s).Aggregates(s, w.mint, w.maxt, &w.aggregates.Aggregates); err != nil {
+		cursor, err := src.Open()
+		if err != nil {
+			return err
+		}
+		if err := cursor.Aggregates(s.Ref, w.mint, w.maxt, &w.aggregates.Aggregates); err != nil {
 			return err
 		}
 		w.aggregates.pad()
 		w.aggregates.setBounds(src.Resolution())
 		if mid > start { // a series can span several files or aliases within a month
-			w.dropDuplicates(start, mid, w.reader.storedAs(rows[0]), w.reader.storedAs(s))
+			w.dropDuplicates(start, mid, set.StoredName(rows[0]), set.StoredName(s))
 			w.aggregates.sort(start)
 		}
 	}
 	for _, s := range rows {
-		if w.reader.sources[s.Source].RowType == encoding.SampleRows {
+		if merge.Columns(s).RowType == encoding.SampleRows {
 			if err := w.loadBoundary(s); err != nil {
 				return err
 			}
@@ -321,14 +337,18 @@ func (w *worker) loadDownsampled(rows []rowRange) error {
 	return nil
 }
 
-func (w *worker) loadBoundary(s rowRange) (err error) {
-	src, boundary := w.reader.sources[s.Source], &w.aggregates.boundary
+func (w *worker) loadBoundary(s source.Copy) (err error) {
+	src, boundary := merge.Columns(s), &w.aggregates.boundary
 	start := len(boundary.Values)
-	boundary.Times, boundary.Values, err = w.cursor(s).Samples(s, w.mint, w.maxt, boundary.Times, boundary.Values)
+	cursor, err := src.Open()
 	if err != nil {
 		return err
 	}
-	if duplicates := w.duplicates[w.reader.storedAs(s)]; duplicates != nil {
+	boundary.Times, boundary.Values, err = cursor.Samples(s.Ref, w.mint, w.maxt, boundary.Times, boundary.Values)
+	if err != nil {
+		return err
+	}
+	if duplicates := w.duplicates[w.reader.set.StoredName(s)]; duplicates != nil {
 		n := start
 		for i, t := range boundary.Times[start:] {
 			if duplicates[downsample.IntervalEnd(t, src.Resolution())] == 0 {
@@ -340,22 +360,4 @@ func (w *worker) loadBoundary(s rowRange) (err error) {
 	}
 	boundary.MergeTail(start, src.ApplyFactor(boundary.Values[start:]))
 	return nil
-}
-
-func (w *worker) cursor(s rowRange) *scan.Cursor {
-	if w.cursors[s.Source] == nil {
-		w.cursors[s.Source] = w.reader.sources[s.Source].Cursor(w.ctx)
-	}
-	return w.cursors[s.Source]
-}
-
-// read appends the needed samples of s within the query bounds.
-func (w *worker) read(s rowRange, needed samples.Spans) (err error) {
-	c := w.cursor(s)
-	if w.valuesOnly && s.Inside {
-		w.samples.Values, err = c.Values(s, w.samples.Values)
-		return err
-	}
-	w.samples.Times, w.samples.Values, err = c.SamplesIn(needed, s, w.mint, w.maxt, w.samples.Times, w.samples.Values)
-	return err
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -75,8 +75,8 @@ func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
 }
 
 // BySeries divides all series into at most n shards, each of which has a similar part of the rows in sample.
-func BySeries(sample []scan.RowRange, n int) (shards []encoding.Shard) {
-	slices.SortFunc(sample, func(a, b scan.RowRange) int { return a.ID.Compare(b.ID) })
+func BySeries(sample []source.Ref, n int) (shards []encoding.Shard) {
+	slices.SortFunc(sample, func(a, b source.Ref) int { return a.ID.Compare(b.ID) })
 	var total, rows int64
 	for _, r := range sample {
 		total += int64(r.N)

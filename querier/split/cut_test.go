@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -55,9 +55,9 @@ func TestByTime(t *testing.T) {
 }
 
 func TestBySeries(t *testing.T) {
-	sample := func(localities ...uint64) (rows []scan.RowRange) {
+	sample := func(localities ...uint64) (rows []source.Ref) {
 		for i, l := range localities {
-			rows = append(rows, scan.RowRange{ID: encoding.ID{Locality: l, Hash: uint64(i)}, N: 10})
+			rows = append(rows, source.Ref{ID: encoding.ID{Locality: l, Hash: uint64(i)}, N: 10})
 		}
 		return rows
 	}

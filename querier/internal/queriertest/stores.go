@@ -13,15 +13,18 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/versions"
 	"github.com/varvedb/varve/querier"
 )
 
-// Ingester is a querier.IngesterStore that serves Tenant from a plain TSDB.
+// Ingester is a querier.Ingesters that serves Tenant from a plain TSDB.
 type Ingester struct {
 	DB       *tsdb.DB
 	Others   map[string]*tsdb.DB // by tenant; they have samples and exemplars only
@@ -60,40 +63,37 @@ func (ing *Ingester) db(tenant string) *tsdb.DB {
 }
 
 // open returns nil if the tenant has no samples.
-func (ing *Ingester) open(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (*local.Querier, error) {
-	if err := ing.ready(ctx); err != nil || ing.db(tenant) == nil {
+func (ing *Ingester) open(ctx context.Context, req source.Request) (*local.Snapshot, error) {
+	if err := ing.ready(ctx); err != nil || ing.db(req.Tenant) == nil {
 		return nil, err
 	}
 	ing.once.Do(func() { ing.cache = local.NewCache(64 << 20) })
 	wrap := func(b tsdb.BlockReader) tsdb.BlockReader { return b }
-	return local.Open(ing.db(tenant), ing.cache, wrap, mint, maxt, skip)
+	return local.Open(ing.db(req.Tenant), ing.cache, wrap, req)
 }
 
-// Querier implements querier.Store.
-func (ing *Ingester) Querier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	q, err := ing.open(ctx, tenant, mint, maxt, skip)
-	if q == nil {
-		return storage.NoopQuerier(), nil, err
+// Scan implements source.Source.
+func (ing *Ingester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	snapshot, err := ing.open(ctx, req)
+	if snapshot == nil {
+		return &source.List{}, err
 	}
-	return q, q.Blocks, nil
+	return snapshot.Scan(ctx)
 }
 
-// ChunkQuerier implements querier.Store.
-func (ing *Ingester) ChunkQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	q, err := ing.open(ctx, tenant, mint, maxt, skip)
-	if q == nil {
-		return storage.NoopChunkedQuerier(), nil, err
+// Labels implements source.Source.
+func (ing *Ingester) Labels(
+	ctx context.Context, req source.Request, name string,
+) ([]string, annotations.Annotations, error) {
+	snapshot, err := ing.open(ctx, req)
+	if snapshot == nil {
+		return nil, nil, err
 	}
-	return q.Chunks(), q.Blocks, nil
+	values, err := snapshot.Labels(ctx, name)
+	return values, nil, err
 }
 
-// ExemplarQuerier implements querier.IngesterStore.
+// ExemplarQuerier implements querier.Ingesters.
 func (ing *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
 	if err := ing.ready(ctx); err != nil {
 		return nil, err
@@ -104,7 +104,7 @@ func (ing *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storag
 	return ing.db(tenant).ExemplarQuerier(ctx)
 }
 
-// Metadata implements querier.IngesterStore.
+// Metadata implements querier.Ingesters.
 func (ing *Ingester) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	if err := ing.ready(ctx); err != nil || tenant != Tenant {
 		return nil, err
@@ -118,7 +118,7 @@ func (ing *Ingester) Metadata(ctx context.Context, tenant, family string) (map[s
 	return nil, nil
 }
 
-// HeadStats implements querier.IngesterStore. It always reports 42 chunks.
+// HeadStats implements querier.Ingesters. It always reports 42 chunks.
 func (ing *Ingester) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	if err := ing.ready(ctx); err != nil || tenant != Tenant {
 		return nil, 0, err
@@ -138,21 +138,12 @@ func (noExemplars) Select(int64, int64, ...[]*labels.Matcher) ([]exemplar.QueryR
 	return nil, nil
 }
 
-// UnavailableStore is a querier.Store that simulates a bucket outage.
-type UnavailableStore struct{ querier.Store }
+// UnavailableBucket is a querier.Bucket that cannot be listed.
+type UnavailableBucket struct{ querier.Bucket }
 
-// Querier implements querier.Store.
-func (UnavailableStore) Querier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	return nil, nil, series.Errorf(series.Unavailable, "the bucket is down")
-}
-
-// ChunkQuerier implements querier.Store.
-func (UnavailableStore) ChunkQuerier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	return nil, nil, series.Errorf(series.Unavailable, "the bucket is down")
+// View implements querier.Bucket.
+func (UnavailableBucket) View(context.Context, string) (store.View, error) {
+	return store.View{}, series.Errorf(series.Unavailable, "the bucket is down")
 }
 
 // Objects reads the objects of a filesystem bucket and counts how often they are opened.
@@ -172,14 +163,3 @@ func (*Objects) Prefetch(context.Context, string, int64, int64, int64) error { r
 
 // Evict does nothing.
 func (*Objects) Evict(string, int64) {}
-
-// HangingChunkQuerier simulates a store that never responds.
-type HangingChunkQuerier struct{ storage.ChunkQuerier }
-
-// Select blocks until ctx is done.
-func (HangingChunkQuerier) Select(
-	ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher,
-) storage.ChunkSeriesSet {
-	<-ctx.Done()
-	return storage.ErrChunkSeriesSet(ctx.Err())
-}

@@ -1,10 +1,7 @@
-package stored
+package source
 
 import (
-	"cmp"
 	"encoding/binary"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"unsafe"
@@ -12,7 +9,6 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -25,8 +21,8 @@ type Name struct {
 // LabelSet holds the labels of a series other than its metric name. An exporter usually gives many metrics the same
 // labels, so their series can share one.
 type LabelSet struct {
-	key      SetKey
-	identity atomic.Pointer[identity] // The last result of Identifier.Identify.
+	key        SetKey
+	identified atomic.Pointer[identified] // The last result of Identifier.identify.
 }
 
 // LabelSetBytes approximates the heap size of a LabelSet and its entry in a cache, excluding the encoded labels.
@@ -39,9 +35,6 @@ type SetKey struct {
 
 // Key returns the set's map key.
 func (s *LabelSet) Key() SetKey { return s.key }
-
-// Size returns the size of the encoded labels in bytes.
-func (k SetKey) Size() int { return len(k.before) + len(k.after) }
 
 // ParseName returns the name that b encodes. b must be canonical. The result refers to it, so it must not change.
 func ParseName(b series.LabelBytes) Name {
@@ -105,21 +98,16 @@ func (n Name) Get(label string) string {
 	return ""
 }
 
-// Append appends the labels that are not listed in without to dst, sorted by name.
-func (n Name) Append(dst []labels.Label, without []string) []labels.Label {
-	dst = appendDecoded(dst, n.Set.key.before, without)
-	if n.Metric != "" {
-		dst = append(dst, labels.Label{Name: model.MetricNameLabel, Value: n.Metric})
-	}
-	return appendDecoded(dst, n.Set.key.after, without)
+// Append appends the labels to dst, sorted by name.
+func (s *LabelSet) Append(dst []labels.Label) []labels.Label {
+	return appendDecoded(appendDecoded(dst, s.key.before), s.key.after)
 }
 
-func appendDecoded(dst []labels.Label, encoded string, without []string) []labels.Label {
+func appendDecoded(dst []labels.Label, encoded string) []labels.Label {
 	for encoded != "" {
 		var l labels.Label
-		if l.Name, l.Value, encoded = nextLabel(encoded); !slices.Contains(without, l.Name) {
-			dst = append(dst, l)
-		}
+		l.Name, l.Value, encoded = nextLabel(encoded)
+		dst = append(dst, l)
 	}
 	return dst
 }
@@ -131,11 +119,6 @@ func (n Name) AppendLabelBytes(dst []byte) []byte {
 		dst = series.AppendLabel(dst, model.MetricNameLabel, n.Metric)
 	}
 	return append(dst, n.Set.key.after...)
-}
-
-// Build returns the labels that are not listed in without.
-func (n Name) Build(without []string) labels.Labels {
-	return BuildLabels(n.Append(make([]labels.Label, 0, 32), without))
 }
 
 // builder builds label sets that share a symbol table.
@@ -163,73 +146,4 @@ func BuildLabels(list []labels.Label) labels.Labels {
 		builders.Put(b)
 	}
 	return ls
-}
-
-// Compare orders names like labels.Compare.
-func (n Name) Compare(o Name) int {
-	if n.Metric == "" || o.Metric == "" {
-		return series.LabelBytes(n.AppendLabelBytes(nil)).Compare(o.AppendLabelBytes(nil))
-	}
-	// The name whose first part ends sooner continues with __name__, which sorts after the other's next label.
-	if c := compareEncoded(n.Set.key.before, o.Set.key.before, -1); c != 0 {
-		return c
-	}
-	if c := strings.Compare(n.Metric, o.Metric); c != 0 {
-		return c
-	}
-	return compareEncoded(n.Set.key.after, o.Set.key.after, 1)
-}
-
-// compareEncoded compares labels pairwise. If one list is a prefix of the other, it compares their lengths times sign.
-func compareEncoded(a, b string, sign int) int {
-	for a != "" && b != "" {
-		if n := 2 + int(a[1]); a[1] < 0x80 && n <= len(b) && a[:n] == b[:n] {
-			a, b = a[n:], b[n:]
-			continue
-		}
-		aName, aValue, aRest := nextLabel(a)
-		bName, bValue, bRest := nextLabel(b)
-		if c := cmp.Or(strings.Compare(aName, bName), strings.Compare(aValue, bValue)); c != 0 {
-			return c
-		}
-		a, b = aRest, bRest
-	}
-	return sign * (len(a) - len(b))
-}
-
-type identity struct {
-	replicaLabels []string
-	id            encoding.ID
-	replica       string
-}
-
-// Identifier tells which label sets are HA replicas of each other. It is not safe for concurrent use.
-type Identifier struct {
-	// ReplicaLabels must be sorted, and must not be modified afterwards.
-	ReplicaLabels []string
-
-	hasher encoding.Hasher
-	buf    []labels.Label
-	values []string
-}
-
-// Identify returns the ID of s without the replica labels, and the values of those labels joined by 0xff, which is
-// invalid UTF-8 and so occurs in no value.
-func (i *Identifier) Identify(s *LabelSet) (id encoding.ID, replica string) {
-	known := s.identity.Load()
-	if known == nil || !slices.Equal(known.replicaLabels, i.ReplicaLabels) {
-		i.buf = Name{Set: s}.Append(i.buf[:0], nil)
-		i.values = append(i.values[:0], make([]string, len(i.ReplicaLabels))...)
-		kept := i.buf[:0]
-		for _, l := range i.buf {
-			if k := slices.Index(i.ReplicaLabels, l.Name); k >= 0 {
-				i.values[k] = l.Value
-			} else {
-				kept = append(kept, l)
-			}
-		}
-		known = &identity{i.ReplicaLabels, i.hasher.SliceID(kept), strings.Join(i.values, "\xff")}
-		s.identity.Store(known)
-	}
-	return known.id, known.replica
 }

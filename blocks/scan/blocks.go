@@ -1,0 +1,261 @@
+package scan
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/budget"
+)
+
+// MaxTime is the largest supported inclusive end time. Adding 1 to it does not overflow.
+const MaxTime = math.MaxInt64 - 1
+
+// Blocks is a source.Source over Parquet blocks. Its tables are of type *Columns.
+type Blocks struct {
+	Reader *Reader
+	Ranges []Range // Sorted by start time. They may overlap.
+}
+
+// Scan implements source.Source. ctx must remain valid while the result is in use.
+func (b Blocks) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	s := &selection{ctx: ctx, req: req, reader: b.Reader, budget: budget.FromContext(ctx)}
+	var err error
+	s.warnings, err = b.readPartial(ctx, req, func(ranges []Range) error { return s.find(ranges) })
+	if err != nil {
+		s.Close()
+		return nil, err
+	}
+	s.summarize()
+	return s, nil
+}
+
+// readPartial calls read for all ranges together. If that fails and req allows partial responses, it retries range by
+// range, and returns a warning for each failure.
+func (b Blocks) readPartial(
+	ctx context.Context, req source.Request, read func([]Range) error,
+) (warnings annotations.Annotations, err error) {
+	err = read(b.Ranges)
+	if err == nil || !req.Partial || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
+		return nil, err
+	}
+	for i := range b.Ranges {
+		if err := read(b.Ranges[i : i+1]); errors.Is(err, budget.ErrExceeded) {
+			return nil, err
+		} else if err != nil {
+			warnings.Add(fmt.Errorf("partial response: skipped unreadable block: %w", err))
+		}
+	}
+	return warnings, ctx.Err()
+}
+
+// selection implements source.Selection.
+type selection struct {
+	ctx      context.Context
+	req      source.Request
+	reader   *Reader
+	budget   *budget.Budget
+	sources  []*Source
+	tables   map[*encoding.SeriesTable]*pinnedLabels
+	summary  source.Summary
+	warnings annotations.Annotations
+
+	labelBytes atomic.Int64 // Total size of the pinned labels.
+	labelErr   atomic.Pointer[error]
+}
+
+// find adds the selected series in ranges, or none if it fails.
+func (s *selection) find(ranges []Range) error {
+	ranges = slices.Clone(ranges)
+	for i, r := range ranges {
+		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsLocalityLabel) && r.storedWith(s.req.ReplicaLabels) {
+			ranges[i].shard = s.req.Shard
+		}
+	}
+	var found []*Source
+	for _, matchers := range s.req.Selectors {
+		sources, err := s.reader.SourcesWithin(
+			s.ctx, s.budget, s.req.Tenant, matchers, ranges, s.req.Start, min(s.req.End, MaxTime), !s.req.LabelsOnly)
+		if err != nil {
+			return err
+		}
+		found = append(found, sources...)
+	}
+	for _, src := range found {
+		if err := s.identify(src); err != nil {
+			return err
+		}
+	}
+	s.sources = append(s.sources, slices.DeleteFunc(found, func(src *Source) bool { return len(src.Series) == 0 })...)
+	return nil
+}
+
+// storedWith reports whether the block's IDs omit no labels other than the given ones.
+func (sr *Range) storedWith(replicaLabels []string) bool {
+	isOther := func(name string) bool { return !slices.Contains(replicaLabels, name) }
+	return !slices.ContainsFunc(sr.SingleReplicaLabels, isOther)
+}
+
+// Deduplicable returns those of the replica labels by which the block's series can be deduplicated. Aggregates cannot,
+// so they keep a replica label that was configured after their raw samples had expired.
+func (sr *Range) Deduplicable(replicaLabels []string) []string {
+	if sr.Resolution == 0 || !sr.HasHAReplicas(replicaLabels) {
+		return replicaLabels
+	}
+	return slices.DeleteFunc(slices.Clone(replicaLabels), func(name string) bool { return sr.HasHAReplicas([]string{name}) })
+}
+
+// identify gives the series of src the IDs that the request defines, and drops those outside its shard.
+func (s *selection) identify(src *Source) error {
+	r, identity := src.Range(), s.req.Identity
+	identity.ReplicaLabels = r.Deduplicable(identity.ReplicaLabels)
+	isRenamed := func(pair [2]string) bool { return src.Table.Has(pair[0]) && alias.IsDCGM(src.Metric) }
+	if !r.storedWith(identity.ReplicaLabels) || r.HasHAReplicas(identity.ReplicaLabels) ||
+		slices.ContainsFunc(identity.Renames, isRenamed) {
+		ids, err := src.Table.idsBy(s.ctx, source.NewIdentifier(identity, src.Metric))
+		if err != nil {
+			return err
+		}
+		for i := range src.Series {
+			src.Series[i].ID = ids[src.Series[i].Row]
+		}
+		sortByID(src.Series)
+	}
+	if r.shard != s.req.Shard {
+		src.Series = slices.DeleteFunc(src.Series, func(ref source.Ref) bool { return !s.req.Shard.Contains(ref.ID) })
+	}
+	return nil
+}
+
+// sortByID sorts refs whose IDs have changed. That rarely changes the locality, so only short runs need sorting.
+func sortByID(refs []source.Ref) {
+	compare := func(a, b source.Ref) int {
+		if a.ID != b.ID {
+			return a.ID.Compare(b.ID)
+		}
+		return cmp.Compare(a.Row, b.Row)
+	}
+	for start, end := 0, 0; start < len(refs); start = end {
+		for end < len(refs) && refs[end].ID.Locality == refs[start].ID.Locality {
+			end++
+		}
+		if end < len(refs) && refs[end].ID.Locality < refs[start].ID.Locality {
+			slices.SortFunc(refs, compare)
+			return
+		}
+		slices.SortFunc(refs[start:end], compare)
+	}
+}
+
+// summarize sets s.summary and s.tables.
+func (s *selection) summarize() {
+	s.tables = map[*encoding.SeriesTable]*pinnedLabels{}
+	metrics, names := map[string]bool{}, map[string]bool{}
+	var longest []source.Ref
+	for _, src := range s.sources {
+		if s.tables[src.Table.SeriesTable] == nil {
+			s.tables[src.Table.SeriesTable] = s.pinLabels(src.Table)
+			for name := range src.Table.NamesIn(nil) {
+				names[name] = true
+			}
+		}
+		metrics[src.Metric] = true
+		s.summary.Series += len(src.Series)
+		s.summary.Histograms = s.summary.Histograms || src.Scale == encoding.ChunkScale
+		for i := range src.Series {
+			s.summary.Rows += int64(src.Series[i].N)
+		}
+		if len(src.Series) > len(longest) {
+			longest = src.Series
+		}
+	}
+	s.summary.Metrics = slices.Sorted(maps.Keys(metrics))
+	s.summary.Labels = slices.Sorted(maps.Keys(names))
+	s.summary.Quantiles = source.Quantiles(longest)
+}
+
+func (s *selection) Summary() source.Summary { return s.summary }
+
+func (s *selection) HasLabel(name string) bool {
+	return slices.ContainsFunc(s.sources, func(src *Source) bool {
+		c, err := src.Table.Column(s.ctx, name) // A series table is shared by all metrics, so look at the rows.
+		if c == nil {
+			s.fail(err)
+			return err != nil
+		}
+		return slices.ContainsFunc(src.Series, func(ref source.Ref) bool { return c.Values[c.Indexes[ref.Row]] != "" })
+	})
+}
+
+func (s *selection) HAReplicas() (distinct []string) {
+	for _, src := range s.sources {
+		table := s.tables[src.Table.SeriesTable]
+		for i := 0; i < len(src.Series) && len(distinct) < 2; i++ {
+			distinct = source.AddHAReplica(distinct, table.HAReplica(src.Series[i].Row))
+		}
+	}
+	return distinct
+}
+
+// Streams returns a stream for each data file, whose sources are in the order of their metrics.
+func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []source.Stream) {
+	for rest := s.sources; len(rest) > 0; {
+		n := 1
+		for n < len(rest) && !s.req.IgnoreMetric && rest[n].File == rest[0].File && rest[n].Metric > rest[n-1].Metric {
+			n++
+		}
+		streams, rest = append(streams, s.stream(ctx, rest[:n], ids)), rest[n:]
+	}
+	return streams
+}
+
+func (s *selection) stream(ctx context.Context, sources []*Source, ids source.IDRange) source.Stream {
+	return func() (*source.Batch, error) {
+		for len(sources) > 0 && ctx.Err() == nil {
+			src := sources[0]
+			sources = sources[1:]
+			refs := ids.Clip(src.Series)
+			if len(refs) == 0 {
+				continue
+			}
+			c := &Columns{Source: *src, labels: s.tables[src.Table.SeriesTable], ctx: ctx, req: &s.req}
+			b := &source.Batch{From: src.scanRange.TimeRange.From, Table: c, Refs: refs, Done: c.Close}
+			if !s.req.IgnoreMetric {
+				b.Metric = src.Metric
+			}
+			return b, nil
+		}
+		return nil, ctx.Err()
+	}
+}
+
+// fail records an error, if any, that a caller has no way to return.
+func (s *selection) fail(err error) {
+	if err != nil {
+		s.labelErr.CompareAndSwap(nil, &err)
+	}
+}
+
+func (s *selection) Status() (annotations.Annotations, error) {
+	if err := s.labelErr.Load(); err != nil {
+		return s.warnings, *err
+	}
+	return s.warnings, nil
+}
+
+func (s *selection) Close() {
+	for _, src := range s.sources {
+		s.budget.Release(src.MemorySize())
+	}
+	s.sources = nil
+}

@@ -1,0 +1,233 @@
+package scan
+
+import (
+	"context"
+	"sync"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/pkg/samples"
+)
+
+// Columns is the source.Table of one metric in one data file. Besides chunks, it offers the file's columns, which is
+// the only way to read aggregates and the fastest way to read raw samples.
+type Columns struct {
+	Source // A copy, so the reader may set its Factor.
+
+	labels *pinnedLabels
+	ctx    context.Context
+	req    *source.Request
+
+	cursor   *Cursor // Nil while closed.
+	uses     int     // Calls to Open.
+	reserved int64   // For cursor, in bytes.
+}
+
+// measureInterval is the number of series after which the buffers of a cursor are measured again.
+const measureInterval = 64
+
+// Open returns the table's cursor, which stays open until the next call to Close.
+func (c *Columns) Open() (*Cursor, error) {
+	if c.cursor == nil {
+		c.cursor = c.Cursor(c.ctx)
+	}
+	if c.uses++; c.uses%measureInterval != 0 {
+		return c.cursor, nil
+	}
+	growth := max(0, c.cursor.MemorySize()-c.reserved)
+	if err := budget.FromContext(c.ctx).Reserve(growth); err != nil {
+		return nil, err
+	}
+	c.reserved += growth
+	return c.cursor, nil
+}
+
+// Close frees the buffers of the cursor. The table remains usable.
+func (c *Columns) Close() {
+	if c.cursor != nil {
+		c.cursor.Close()
+		budget.FromContext(c.ctx).Release(c.reserved)
+		c.cursor, c.reserved = nil, 0
+	}
+}
+
+// Get implements source.Table.
+func (c *Columns) Get(row uint32, name string) string {
+	if name == model.MetricNameLabel {
+		return c.Metric
+	}
+	return c.labels.get(row, name)
+}
+
+// Append implements source.Table.
+func (c *Columns) Append(dst []labels.Label, row uint32) []labels.Label {
+	if sets := c.labels.all(); sets != nil {
+		for name, value := range sets.All(row) {
+			dst = append(dst, labels.Label{Name: name, Value: value})
+		}
+	}
+	return dst
+}
+
+// HAReplica implements source.Table.
+func (c *Columns) HAReplica(row uint32) string { return c.labels.HAReplica(row) }
+
+// AppendChunks implements source.Loader for a raw block. It does not apply tombstones.
+func (c *Columns) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int64) ([]replicas.Chunk, error) {
+	if c.scanRange.TimeRange.To <= since {
+		return dst, nil
+	}
+	return append(dst, c.chunk(ref, c.req.Start, c.req.End)), nil
+}
+
+// chunk returns the raw samples of ref in [mint, maxt], which are decoded whenever they are read. Its weight is the
+// number of TSDB blocks that were merged into the block, so that a backfill cannot overwrite compacted samples.
+func (c *Columns) chunk(ref source.Ref, mint, maxt int64) replicas.Chunk {
+	mint, maxt = c.Bounds(mint, maxt)
+	weight := max(1, len(c.manifest.Sources))
+	return replicas.Chunk{Samples: &rawRows{c, ref, mint, maxt}, MinTime: mint, MaxTime: maxt, Weight: weight}
+}
+
+// Pace implements source.Loader.
+func (c *Columns) Pace(ref source.Ref, lastWindow int64) dedup.Pace {
+	return dedup.MeasurePace(c.chunk(ref, c.req.Start, c.req.End).Samples, lastWindow)
+}
+
+// HasAggregatedSample reports whether the rows of a downsampled block stand for a sample in [mint, maxt] (Unix ms).
+// It needs the columns Count, FirstTime and LastTime. Unless the file holds aggregates,
+// it only tells whether the scan has no aggregates to ask instead.
+func (c *Columns) HasAggregatedSample(ref source.Ref, mint, maxt int64) (bool, error) {
+	if c.RowType != encoding.AggregateRows {
+		return len(c.scanRange.Columns) == 0, nil
+	}
+	cursor, err := c.Open()
+	if err != nil {
+		return false, err
+	}
+	first, last, err := cursor.extent(ref, block.TimeRange{From: mint, To: maxt + 1})
+	return first <= last, err
+}
+
+// rawRows holds the rows of a series in a raw data file. It implements samples.Reader.
+type rawRows struct {
+	table      *Columns
+	ref        source.Ref
+	mint, maxt int64
+}
+
+func (r *rawRows) HasHistograms() bool { return r.table.Scale == encoding.ChunkScale }
+
+func (r *rawRows) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
+	mint, maxt = max(mint, r.mint), min(maxt, r.maxt)
+	if r.HasHistograms() {
+		return samples.AppendByIterator(dst, r, mint, maxt, limit)
+	}
+	cursor, err := r.table.Open()
+	if err != nil {
+		return err
+	}
+	ref := r.ref
+	ref.Inside = ref.Inside && mint == r.mint && maxt == r.maxt
+	return cursor.floats(ref, mint, maxt, dst)
+}
+
+func (r *rawRows) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	if r.HasHistograms() {
+		histograms, err := r.table.histograms(r.table.ctx, r.ref)
+		if err != nil {
+			return samples.ErrIterator(err)
+		}
+		all := []replicas.Chunk{{Samples: &histograms, MinTime: r.mint, MaxTime: r.maxt}}
+		return replicas.Merge(all, r.mint, r.maxt).Iterator(nil) // Clips them.
+	}
+	floats, ok := it.(*samples.Iterator)
+	if !ok {
+		floats = &samples.Iterator{}
+	}
+	floats.Truncate(0)
+	floats.Rewind()
+	if err := r.AppendFloats(&floats.Floats, r.mint, r.maxt, samples.All); err != nil {
+		return samples.ErrIterator(err)
+	}
+	return floats
+}
+
+// pinnedLabels loads the labels of a block on first use, and keeps them until the query ends, because a query
+// alternates between blocks, which would thrash the Reader's cache. Its functions return nil after an error.
+type pinnedLabels struct {
+	table      *SeriesTable
+	all        func() *encoding.LabelSets
+	projected  []pinnedColumn
+	haReplicas func() haReplicas
+}
+
+type pinnedColumn struct {
+	name string
+	load func() *encoding.LabelColumn
+}
+
+func (s *selection) pinLabels(table *SeriesTable) *pinnedLabels {
+	p := &pinnedLabels{table: table}
+	p.all = pin(s, func() (*encoding.LabelSets, error) { return table.LabelSets(s.ctx) })
+	p.haReplicas = pin(s, func() (haReplicas, error) { return table.haReplicas(s.ctx, s.req.ReplicaLabels) })
+	for _, name := range s.req.Projection {
+		if table.Has(name) {
+			load := pin(s, func() (*encoding.LabelColumn, error) { return table.Column(s.ctx, name) })
+			p.projected = append(p.projected, pinnedColumn{name, load})
+		}
+	}
+	return p
+}
+
+// pin returns a function that loads labels once. If that fails, it returns nil and the scan fails. The bytes beyond
+// the Reader's cache size count against the query's budget.
+func pin[T interface{ MemorySize() int64 }](s *selection, load func() (T, error)) func() T {
+	return sync.OnceValue(func() (none T) {
+		loaded, err := load()
+		if err == nil {
+			if size := loaded.MemorySize(); s.labelBytes.Add(size) > s.reader.cacheSize {
+				err = s.budget.Reserve(size)
+			}
+		}
+		if err != nil {
+			s.fail(err)
+			return none
+		}
+		return loaded
+	})
+}
+
+func (p *pinnedLabels) get(row uint32, name string) string {
+	for i := range p.projected {
+		if p.projected[i].name == name {
+			if c := p.projected[i].load(); c != nil {
+				return c.Values[c.Indexes[row]]
+			}
+			return ""
+		}
+	}
+	if !p.table.Has(name) || p.all() == nil {
+		return ""
+	}
+	for other, value := range p.all().All(row) {
+		if other == name {
+			return value
+		}
+	}
+	return ""
+}
+
+func (p *pinnedLabels) HAReplica(row uint32) string {
+	if byRow := p.haReplicas(); len(byRow) > 0 {
+		return byRow[min(int(row), len(byRow)-1)]
+	}
+	return ""
+}

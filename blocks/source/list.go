@@ -1,0 +1,202 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sort"
+	"strings"
+	"unique"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/replicas"
+)
+
+// NameTable is a Table whose labels are in memory.
+type NameTable struct {
+	Names      []Name   // By row.
+	HAReplicas []string // By row.
+	Loader
+}
+
+// Get implements Table.
+func (t *NameTable) Get(row uint32, name string) string { return t.Names[row].Get(name) }
+
+// Append implements Table.
+func (t *NameTable) Append(dst []labels.Label, row uint32) []labels.Label {
+	return t.Names[row].Set.Append(dst)
+}
+
+// HAReplica implements Table.
+func (t *NameTable) HAReplica(row uint32) string { return t.HAReplicas[row] }
+
+// Batches divides refs, which are in the order of a stream, by metric.
+func (t *NameTable) Batches(refs []Ref, identity Identity) (batches []Batch) {
+	for len(refs) > 0 {
+		b, n := Batch{Table: t}, len(refs)
+		if !identity.IgnoreMetric {
+			b.Metric = t.Names[refs[0].Row].Metric
+			n = sort.Search(n, func(i int) bool { return t.Names[refs[i].Row].Metric > b.Metric })
+		}
+		b.Refs, refs = refs[:n], refs[n:]
+		batches = append(batches, b)
+	}
+	return batches
+}
+
+// List is a Selection whose batches are in memory. The zero value is empty.
+type List struct {
+	Info     Summary // Its Labels are exact.
+	Replicas []string
+	Batches  []Batch // In the order of a stream.
+	Warnings annotations.Annotations
+	OnClose  func() // May be nil.
+}
+
+// NewList returns those of the named series that are in the request's shard. Ref.Row is the index into names.
+func NewList(req Request, names []Name, loader Loader) (*List, error) {
+	l := &List{}
+	table := &NameTable{Names: names, HAReplicas: make([]string, len(names)), Loader: loader}
+	refs := l.identify(req, table)
+	slices.SortFunc(refs, func(a, b Ref) int {
+		if len(l.Info.Metrics) > 1 && !req.IgnoreMetric {
+			if c := strings.Compare(names[a.Row].Metric, names[b.Row].Metric); c != 0 {
+				return c
+			}
+		}
+		if a.ID != b.ID {
+			return a.ID.Compare(b.ID)
+		}
+		return cmp.Compare(a.Row, b.Row)
+	})
+	l.Batches = table.Batches(refs, req.Identity)
+	l.Info.Series = len(refs)
+	l.Info.Rows = int64(len(refs)) * estimateSamples(req.Start, req.End)
+	if len(refs) == 0 || req.LabelsOnly {
+		return l, nil
+	}
+	largest := slices.MaxFunc(l.Batches, func(a, b Batch) int { return len(a.Refs) - len(b.Refs) })
+	l.Info.Quantiles = Quantiles(largest.Refs)
+	var err error
+	if l.Info.Histograms, err = findHistograms(req, l.Batches); err != nil {
+		return nil, err
+	}
+	l.Info.Occupied, err = findOccupied(req.Probe, loader, refs)
+	return l, err
+}
+
+// identify returns the series of table that are in the shard. It records their metrics, label names and HA replicas.
+func (l *List) identify(req Request, table *NameTable) []Ref {
+	identifier, refs := NewIdentifier(req.Identity, ""), make([]Ref, 0, len(table.Names))
+	metrics, nameLists := map[string]bool{}, map[unique.Handle[string]]bool{}
+	var previous *identified
+	var previousMetric string
+	for row, name := range table.Names {
+		known := identifier.identify(name)
+		if !req.Shard.Contains(known.id) {
+			continue
+		}
+		refs = append(refs, Ref{ID: known.id, Row: uint32(row)})
+		table.HAReplicas[row] = known.haReplica
+		if previous == nil || name.Metric != previousMetric {
+			metrics[name.Metric] = true
+		}
+		if previous == nil || known.names != previous.names {
+			nameLists[known.names] = true
+		}
+		l.Replicas = AddHAReplica(l.Replicas, known.haReplica)
+		previous, previousMetric = known, name.Metric
+	}
+	l.Info.Metrics = slices.Sorted(maps.Keys(metrics))
+	for list := range nameLists {
+		names := strings.Split(list.Value(), "\xff")
+		l.Info.Labels = append(l.Info.Labels, names[:len(names)-1]...)
+	}
+	l.Info.Labels = Union(l.Info.Labels)
+	return refs
+}
+
+// AddHAReplica adds to a result of Selection.HAReplicas.
+func AddHAReplica(distinct []string, replica string) []string {
+	if len(distinct) < 2 && !slices.Contains(distinct, replica) {
+		return append(distinct, replica)
+	}
+	return distinct
+}
+
+// estimateSamples assumes the default scrape interval, and a series that spans at most a few days.
+func estimateSamples(mint, maxt int64) int64 { return min(1+maxt/60_000-mint/60_000, 1<<12) }
+
+// findHistograms looks at one series per batch, because loading chunks is cheaper right before they are decoded.
+func findHistograms(req Request, batches []Batch) (bool, error) {
+	for _, b := range batches {
+		chunks, err := b.Table.AppendChunks(nil, b.Refs[0], req.Start)
+		if err != nil || replicas.Merge(chunks, req.Start, req.End).HasHistograms() {
+			return true, err
+		}
+	}
+	return false, nil
+}
+
+// findOccupied returns those of the sorted ranges in which any series has a sample.
+func findOccupied(ranges []block.TimeRange, loader Loader, refs []Ref) (occupied []block.TimeRange, err error) {
+	var chunks []replicas.Chunk
+	var it chunkenc.Iterator
+	ranges = slices.Clone(ranges)
+	for ; len(refs) > 0 && len(ranges) > 0; refs = refs[1:] {
+		if chunks, err = loader.AppendChunks(chunks[:0], refs[0], ranges[0].From); err != nil {
+			return nil, err
+		}
+		it = replicas.Merge(chunks, ranges[0].From, ranges[len(ranges)-1].To-1).Iterator(it)
+		ranges = slices.DeleteFunc(ranges, func(r block.TimeRange) bool {
+			found := it.Seek(r.From) != chunkenc.ValNone && it.AtT() < r.To
+			if found {
+				occupied = append(occupied, r)
+			}
+			return found
+		})
+		if it.Err() != nil {
+			return nil, it.Err()
+		}
+	}
+	return occupied, nil
+}
+
+// Summary implements Selection.
+func (l *List) Summary() Summary { return l.Info }
+
+// HasLabel implements Selection.
+func (l *List) HasLabel(name string) bool { return slices.Contains(l.Info.Labels, name) }
+
+// HAReplicas implements Selection.
+func (l *List) HAReplicas() []string { return l.Replicas }
+
+// Streams implements Selection.
+func (l *List) Streams(ctx context.Context, ids IDRange) []Stream {
+	rest := l.Batches
+	return []Stream{func() (*Batch, error) {
+		for len(rest) > 0 && ctx.Err() == nil {
+			b := rest[0]
+			rest = rest[1:]
+			if b.Refs = ids.Clip(b.Refs); len(b.Refs) > 0 {
+				return &b, nil
+			}
+		}
+		return nil, ctx.Err()
+	}}
+}
+
+// Status implements Selection.
+func (l *List) Status() (annotations.Annotations, error) { return l.Warnings, nil }
+
+// Close implements Selection.
+func (l *List) Close() {
+	if l.OnClose != nil {
+		l.OnClose()
+	}
+}

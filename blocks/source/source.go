@@ -1,0 +1,210 @@
+// Package source defines the one interface through which queries read series, whether they are in an ingester's head,
+// in its local blocks, on a remote ingester, or in Parquet blocks.
+//
+// A source returns series as they are stored. It knows nothing about other copies of them, HA deduplication, aliases or
+// the credential of a request: querier/merge applies those rules to all sources alike. Labels stay encoded and samples
+// stay on disk until they are needed, because most queries read few of the labels, and because building labels.Labels
+// costs more than decoding an hour of samples.
+package source
+
+import (
+	"context"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Source holds series. An unknown tenant has none. Errors carry a series.Kind, and memory is reserved from the budget
+// of the context.
+type Source interface {
+	// Scan looks up the series that req selects. The caller must close the result.
+	Scan(ctx context.Context, req Request) (Selection, error)
+	// Labels returns the sorted values of a label among the series that req selects, or their label names if name is
+	// empty. As in Prometheus, it may include series from any part of a block that overlaps the time range.
+	Labels(ctx context.Context, req Request, name string) ([]string, annotations.Annotations, error)
+}
+
+// Request selects series. Sources must not modify it.
+type Request struct {
+	Tenant string
+	// Selectors match stored labels. No series may match more than one of them. An empty one matches all series.
+	Selectors  [][]*labels.Matcher
+	Start, End int64 // Inclusive, in Unix milliseconds.
+	Shard      encoding.Shard
+	Identity
+
+	// LabelsOnly promises that no samples will be read.
+	LabelsOnly bool
+	// Projection lists the labels that the caller expects to get one by one. It affects only speed.
+	Projection []string
+	// Limit, unless zero, lets the source stop after any Limit series, or after the first Limit label names or values.
+	Limit int
+	// Retain keeps the samples of a Batch readable after it is done, until the selection is closed.
+	Retain bool
+
+	// Partial turns unreadable data into warnings.
+	Partial bool
+	// AllReplicas reads every ingester that has the series instead of a quorum. See replicas.ErrUnconfirmed.
+	AllReplicas bool
+
+	// The remaining fields concern only ingesters, whose samples may be in the bucket too.
+
+	// Probe lists sorted, disjoint time ranges for Summary.Occupied.
+	Probe []block.TimeRange
+	// Uploaded lists TSDB blocks that the caller can read from the bucket. If SkipUploaded is set, they are omitted.
+	Uploaded     series.BlockSet
+	SkipUploaded bool
+}
+
+// Selection is the result of a scan. It is safe for concurrent use.
+type Selection interface {
+	// Summary describes the series before any of them is read.
+	Summary() Summary
+	// HasLabel reports whether any series has the label. Unlike Summary.Labels, it is exact.
+	HasLabel(name string) bool
+	// HAReplicas returns the distinct results of Table.HAReplica. It may stop at two.
+	HAReplicas() []string
+	// Streams returns the series in a range of IDs. Several streams may have samples of the same series. They end when
+	// ctx is done.
+	Streams(ctx context.Context, ids IDRange) []Stream
+	// Status returns the warnings so far, and the error, if any, that kept a Table from loading labels. Series that have
+	// been read are then invalid.
+	Status() (annotations.Annotations, error)
+	// Close invalidates all samples.
+	Close()
+}
+
+// Summary describes a Selection.
+type Summary struct {
+	Series  int      // Counts a series once for each block or ingester that has it.
+	Rows    int64    // Estimates the samples or aggregates.
+	Metrics []string // Sorted.
+	Labels  []string // Sorted. It excludes __name__, and may include names that no series has.
+	// Histograms is set if there are native histograms. A source that must load a series to tell looks at only one per
+	// metric, so reading another may return samples.ErrHistograms.
+	Histograms bool
+	// Quantiles holds increasing IDs that divide the series of the largest metric into about equal parts.
+	Quantiles []encoding.ID
+	// Truncated is set if the source stopped at Request.Limit.
+	Truncated bool
+
+	// Occupied lists the elements of Request.Probe in which the series have samples.
+	Occupied []block.TimeRange
+	// Blocks lists TSDB blocks that the selection reads, and that the caller need not read from the bucket.
+	Blocks series.BlockSet
+	// Unconfirmed is set if a quorum of ingesters was read, but not all that have the series.
+	Unconfirmed bool
+}
+
+// Add makes s describe the series of o too.
+func (s *Summary) Add(o Summary) {
+	if o.Rows > s.Rows || len(s.Quantiles) == 0 {
+		s.Quantiles = o.Quantiles
+	}
+	s.Series += o.Series
+	s.Rows += o.Rows
+	s.Metrics = Union(s.Metrics, o.Metrics)
+	s.Labels = Union(s.Labels, o.Labels)
+	s.Histograms = s.Histograms || o.Histograms
+	s.Truncated = s.Truncated || o.Truncated
+	s.Occupied = slices.Concat(s.Occupied, o.Occupied)
+	s.Unconfirmed = s.Unconfirmed || o.Unconfirmed
+}
+
+// Union returns the distinct strings of all lists, sorted.
+func Union(lists ...[]string) []string {
+	all := slices.Concat(lists...)
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
+// Truncate returns at most limit values. Zero means no limit.
+func Truncate[T any](values []T, limit int) []T {
+	if limit > 0 && len(values) > limit {
+		return values[:limit]
+	}
+	return values
+}
+
+// Stream returns its next batch, or nil at the end. Series are ordered by Batch.Metric and then by ID, across batches.
+// A stream and its tables must be read by one goroutine at a time, apart from their labels.
+type Stream func() (*Batch, error)
+
+// Batch holds consecutive series of a stream.
+type Batch struct {
+	Metric string // Empty if Identity.IgnoreMetric is set.
+	From   int64  // Orders the batches that have the same series, in Unix milliseconds.
+	Table  Table
+	Refs   []Ref // INVARIANT: not empty.
+	// Done, if set, frees what was needed to read the samples. Labels stay valid.
+	Done func()
+}
+
+// Ref locates a series in a Table. It has no pointers, because a scan may hold millions.
+type Ref struct {
+	ID  encoding.ID
+	Row uint32 // Identifies the labels.
+
+	// The samples are the N rows or chunks from First on, if the table has such a numbering. Inside is set if all of them
+	// are known to be in the time range.
+	N      uint32
+	First  int64
+	Inside bool
+}
+
+// Table provides the labels and samples of series.
+type Table interface {
+	// Get returns the value of a label, which may be __name__, or "" if the series lacks it.
+	Get(row uint32, name string) string
+	// Append appends the labels other than __name__, sorted by name.
+	Append(dst []labels.Label, row uint32) []labels.Label
+	// HAReplica returns the values of Identity.ReplicaLabels, as a dedup.Replica.ID.
+	HAReplica(row uint32) string
+	Loader
+}
+
+// Loader provides raw samples.
+type Loader interface {
+	// AppendChunks appends the chunks that overlap the request's time range. It may omit those that end before since
+	// (Unix ms). They must not give one ingester several votes on a sample.
+	AppendChunks(dst []replicas.Chunk, ref Ref, since int64) ([]replicas.Chunk, error)
+	// Pace is like dedup.MeasurePace, but may describe a wider time range. It returns the zero Pace if reading the
+	// samples is cheaper.
+	Pace(ref Ref, lastWindow int64) dedup.Pace
+}
+
+// IDRange is the range [From, To) of series IDs. A nil bound is unlimited.
+type IDRange struct{ From, To *encoding.ID }
+
+// Clip returns those of the sorted refs that are in r.
+func (r IDRange) Clip(refs []Ref) []Ref {
+	compare := func(ref Ref, id encoding.ID) int { return ref.ID.Compare(id) }
+	if r.To != nil {
+		end, _ := slices.BinarySearchFunc(refs, *r.To, compare)
+		refs = refs[:end]
+	}
+	if r.From != nil {
+		start, _ := slices.BinarySearchFunc(refs, *r.From, compare)
+		refs = refs[start:]
+	}
+	return refs
+}
+
+// numQuantiles is the most parts that a scan can be divided into.
+const numQuantiles = 64
+
+// Quantiles returns Summary.Quantiles for sorted refs.
+func Quantiles(refs []Ref) (ids []encoding.ID) {
+	n := min(numQuantiles, len(refs))
+	for i := 1; i < n; i++ {
+		ids = append(ids, refs[i*len(refs)/n].ID)
+	}
+	return slices.Compact(ids)
+}

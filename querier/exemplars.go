@@ -1,0 +1,102 @@
+package querier
+
+import (
+	"context"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/internal/exemplars"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// ExemplarQuerier implements storage.ExemplarQueryable. Only ingesters store exemplars.
+func (q queryable) ExemplarQuerier(ctx context.Context) (storage.ExemplarQuerier, error) {
+	return exemplarQuerier{ctx, q.stores}, nil
+}
+
+type exemplarQuerier struct {
+	ctx    context.Context
+	stores *stores
+}
+
+func (q exemplarQuerier) Select(start, end int64, selectors ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+	byTenant := map[string][]tenantSelector{}
+	for _, matchers := range selectors {
+		for _, s := range selectTenants(q.ctx, matchers) {
+			byTenant[s.tenant] = append(byTenant[s.tenant], s)
+		}
+	}
+	all := []exemplar.QueryResult{} // Encodes as [], not null.
+	for _, selectors := range byTenant {
+		results, err := q.selectTenant(start, end, selectors)
+		if err != nil {
+			return nil, asAPIError(q.ctx, err)
+		}
+		all = append(all, results...)
+	}
+	slices.SortFunc(all, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
+	return mergeExemplars(all), nil
+}
+
+// selectTenant returns the exemplars that no tombstone covers, under the labels that the request sees.
+func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelector) ([]exemplar.QueryResult, error) {
+	s, ctx := q.stores, selectors[0].ctx
+	tenantID, err := tenant.FromContext(ctx)
+	if err != nil {
+		return nil, err
+	}
+	_, _ = s.view(ctx, tenantID) // Load the tenant's tombstones, but serve exemplars even if the bucket is down.
+	tombstones, err := s.tombstones(tenantID, start, end)
+	if err != nil {
+		return nil, err
+	}
+	var all [][]*labels.Matcher
+	for _, selector := range selectors {
+		all = append(all, selector.matchers)
+	}
+	ingesters, err := s.ingesters.ExemplarQuerier(ctx, tenantID)
+	if err != nil {
+		return nil, err
+	}
+	results, err := ingesters.Select(start, end, restrict(ctx, all)...)
+	results = maskExemplars(results, tombstones)
+	replicaLabels := plan.Select(slices.Concat(all...), plan.Usage{}, s.replicaLabels(ctx)).ReplicaLabels
+	for i, r := range results {
+		ls := stream.FromLabels(labels.NewBuilder(r.SeriesLabels).Del(replicaLabels...).Labels())
+		results[i].SeriesLabels = source.BuildLabels(selectors[0].expose(ls.List(nil)))
+	}
+	return results, err
+}
+
+// maskExemplars removes the exemplars that the tombstones cover.
+func maskExemplars(results []exemplar.QueryResult, tombstones []*block.Tombstone) []exemplar.QueryResult {
+	for _, t := range tombstones {
+		for i, r := range results {
+			if t.Matches(r.SeriesLabels.Get) {
+				deleted := func(e exemplar.Exemplar) bool { return e.Ts >= t.From && e.Ts < t.To }
+				results[i].Exemplars = slices.DeleteFunc(slices.Clone(r.Exemplars), deleted)
+			}
+		}
+	}
+	return slices.DeleteFunc(results, func(r exemplar.QueryResult) bool { return len(r.Exemplars) == 0 })
+}
+
+// mergeExemplars merges adjacent results with equal labels, which come from HA replicas.
+func mergeExemplars(sorted []exemplar.QueryResult) []exemplar.QueryResult {
+	merged := sorted[:0]
+	for _, r := range sorted {
+		if n := len(merged); n > 0 && labels.Equal(merged[n-1].SeriesLabels, r.SeriesLabels) {
+			merged[n-1].Exemplars = exemplars.Merge(slices.Concat(merged[n-1].Exemplars, r.Exemplars))
+		} else {
+			merged = append(merged, r)
+		}
+	}
+	return merged
+}

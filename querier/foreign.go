@@ -1,0 +1,61 @@
+package querier
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier/merge"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// openForeign returns the series that a scan selects from a storage.Queryable other than the querier's own, such as the
+// results of a rule backfill. No rules apply to them. The caller must close the set.
+func openForeign(
+	ctx context.Context, foreign storage.Queryable, sc *plan.Scan,
+) (_ *merge.Set, _ annotations.Annotations, err error) {
+	req := source.Request{Shard: sc.Shard}
+	req.Start, req.End = sc.Bounds()
+	q, err := foreign.Querier(req.Start, req.End)
+	if err != nil {
+		return nil, nil, err
+	}
+	closeQuerier := func() { _ = q.Close() }
+	hints := &storage.SelectHints{Start: req.Start, End: req.End, Func: sc.Inner().Func}
+	set := q.Select(ctx, false, hints, slices.Clone(sc.Matchers)...)
+	loader := &foreignSeries{mint: req.Start, maxt: req.End}
+	var names []source.Name
+	for set.Next() {
+		loader.series = append(loader.series, set.At())
+		names = append(names, source.ParseName(series.AppendLabels(nil, set.At().Labels())))
+	}
+	list, err := source.NewList(req, names, loader)
+	if err = cmp.Or(set.Err(), err); err != nil {
+		closeQuerier()
+		return nil, nil, err
+	}
+	list.OnClose = closeQuerier
+	rules := merge.Rules{Start: req.Start, End: req.End, Spellings: alias.Disabled()}
+	inputs := merge.Inputs{Recent: list, Gaps: []merge.Gap{{From: req.Start, To: req.End}}}
+	return merge.New(rules, inputs), set.Warnings(), nil
+}
+
+// foreignSeries implements source.Loader.
+type foreignSeries struct {
+	series     []storage.Series
+	mint, maxt int64
+}
+
+func (f *foreignSeries) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
+	return append(dst, replicas.Chunk{Samples: f.series[ref.Row], MinTime: f.mint, MaxTime: f.maxt, Weight: 1}), nil
+}
+
+func (*foreignSeries) Pace(source.Ref, int64) dedup.Pace { return dedup.Pace{} }

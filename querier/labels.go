@@ -1,0 +1,144 @@
+package querier
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// LabelNames implements storage.LabelQuerier. It returns the stored names, without the replica labels that no matcher
+// requires.
+func (a *adapter) LabelNames(
+	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	u := a.newLabelUnion(ctx, hints)
+	for _, s := range selectTenants(ctx, matchers) {
+		names := u.lookup(s.ctx, "", 0, a.storedSelectors(s))
+		names = plan.Subtract(names, plan.Select(s.matchers, plan.Usage{}, a.stores.replicaLabels(s.ctx)).ReplicaLabels)
+		u.values = append(u.values, s.exposeNames(names)...)
+	}
+	return u.result("label names")
+}
+
+// LabelValues implements storage.LabelQuerier. It includes the values of DCGM series that have the label under its
+// other name, and may include those of deleted series.
+func (a *adapter) LabelValues(
+	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	u := a.newLabelUnion(ctx, hints)
+	for _, s := range selectTenants(ctx, matchers) {
+		selectors := a.storedSelectors(s)
+		if s.tenant != "" && name == tenant.Label { // Any metric name shows that the tenant has a matching series.
+			if len(u.lookup(s.ctx, model.MetricNameLabel, 1, selectors)) > 0 {
+				u.values = append(u.values, s.tenant)
+			}
+			continue
+		}
+		stored := s.storedName(name)
+		u.values = append(u.values, u.lookup(s.ctx, stored, u.limit, selectors)...)
+		for i := 0; a.stores.renamesLabels(ctx) && i < len(selectors); i++ {
+			if other, narrowed := alias.OtherName(stored, selectors[i]); other != "" {
+				u.values = append(u.values, u.lookup(s.ctx, other, u.limit, [][]*labels.Matcher{narrowed})...)
+			}
+		}
+	}
+	return u.result("values of label " + name)
+}
+
+// storedSelectors translates a selector into disjoint selectors on stored labels.
+func (a *adapter) storedSelectors(s tenantSelector) [][]*labels.Matcher {
+	if a.stores.renamesLabels(s.ctx) {
+		return alias.Selectors(s.matchers)
+	}
+	return [][]*labels.Matcher{s.matchers}
+}
+
+// labelUnion collects the result of a request for label names or values. After an error, it does nothing.
+type labelUnion struct {
+	*adapter
+	ctx    context.Context
+	limit  int
+	values []string
+	annos  annotations.Annotations
+	err    error
+}
+
+func (a *adapter) newLabelUnion(ctx context.Context, hints *storage.LabelHints) *labelUnion {
+	u := &labelUnion{adapter: a, ctx: ctx}
+	if hints != nil {
+		u.limit = hints.Limit
+	}
+	return u
+}
+
+// lookup is source.Source.Labels for the tenant of ctx.
+func (u *labelUnion) lookup(ctx context.Context, name string, limit int, selectors [][]*labels.Matcher) []string {
+	if u.err != nil {
+		return nil
+	}
+	req := source.Request{Selectors: selectors, Start: u.mint, End: u.maxt, Limit: limit}
+	values, annos, err := u.stores.labels(ctx, req, name)
+	u.annos.Merge(annos)
+	u.err = err
+	return values
+}
+
+// result enforces Config.MaxLabels.
+func (u *labelUnion) result(kind string) ([]string, annotations.Annotations, error) {
+	if u.err != nil {
+		return nil, nil, iterationError(u.ctx, u.err)
+	}
+	values := source.Truncate(source.Union(u.values), u.limit)
+	if limit := u.stores.cfg.MaxLabels; limit > 0 && len(values) > limit {
+		return nil, nil, fmt.Errorf("result has %d %s, limit is %d; narrow the request with match[] or limit",
+			len(values), kind, limit)
+	}
+	return values, u.annos, nil
+}
+
+// labels is source.Source.Labels over the ingesters and the bucket, for the tenant and the restriction of ctx.
+func (s *stores) labels(
+	ctx context.Context, req source.Request, name string,
+) (_ []string, annos annotations.Annotations, err error) {
+	if req.Tenant, err = tenant.FromContext(ctx); err != nil {
+		return nil, nil, err
+	}
+	unrestricted, o := req.Selectors, outage{ctx: ctx, stores: s}
+	req.Selectors, req.Partial = restrict(ctx, req.Selectors), requestOptions(ctx).Partial
+	// Ask the ingesters first, so that a block that is uploaded meanwhile is visible in at least one of the two places.
+	recent, annos, err := s.ingesters.Labels(ctx, req, name)
+	if err := o.ofIngesters(err); err != nil {
+		return nil, nil, err
+	}
+	view, err := s.view(ctx, req.Tenant)
+	if err != nil {
+		err = o.ofListing(err, req.Start)
+		return recent, annos.Merge(o.report(req.Start, req.End)), err
+	}
+	raw := view.Raw(req.Start, req.End)
+	all := slices.Concat(raw, view.DownsampledOnly(req.Start, req.End))
+	if err := checkRestriction(ctx, all); err != nil {
+		return nil, nil, err
+	}
+	blockCtx, cancel := o.blockContext()
+	defer cancel()
+	older, warnings, err := scan.Blocks{Reader: s.bucket.Reader(), Ranges: scan.FullRanges(all)}.Labels(blockCtx, req, name)
+	if err := o.ofBlocks(err); err != nil {
+		return nil, nil, err
+	}
+	annos.Merge(warnings)
+	annos.Merge(removedLabelWarnings(raw, slices.Concat(unrestricted...)))
+	annos.Merge(o.report(req.Start, req.End))
+	return source.Union(recent, older), annos, nil
+}

@@ -1,0 +1,109 @@
+package merge
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// labels returns the labels that a query sees of a copy: without replica labels, and with renamed labels under the
+// names that the query uses.
+func (it *Iterator) labels(metric string, c source.Copy) stream.Labels {
+	ls := stream.Labels{Name: metric, Table: c.Table, Row: c.Row}
+	if !it.set.editsLabels {
+		return ls
+	}
+	renames := it.set.renames && alias.IsDCGM(metric)
+	if t := it.edited; t == nil || t.stored != c.Table || t.renames != renames {
+		it.edited = &editedLabels{stored: c.Table, dropped: it.set.ReplicaLabels, renames: renames, spellings: it.set.Spellings}
+		if columns := Columns(c); columns != nil {
+			it.edited.dropped = columns.Range().Deduplicable(it.set.ReplicaLabels)
+		}
+	}
+	ls.Table = it.edited
+	return ls
+}
+
+// editedLabels implements stream.LabelTable.
+type editedLabels struct {
+	stored    source.Table
+	dropped   []string
+	renames   bool
+	spellings alias.Spellings
+}
+
+// values returns the values of both labels in alias.RenamedLabels[i].
+func (t *editedLabels) values(row uint32, i int) [2]string {
+	pair := alias.RenamedLabels[i]
+	return t.spellings.Values(i, [2]string{t.stored.Get(row, pair[0]), t.stored.Get(row, pair[1])})
+}
+
+func (t *editedLabels) Get(row uint32, name string) string {
+	if slices.Contains(t.dropped, name) {
+		return ""
+	}
+	for i := 0; t.renames && i < len(alias.RenamedLabels); i++ {
+		if k := slices.Index(alias.RenamedLabels[i][:], name); k >= 0 {
+			return t.values(row, i)[k]
+		}
+	}
+	return t.stored.Get(row, name)
+}
+
+func (t *editedLabels) Append(dst []labels.Label, row uint32) []labels.Label {
+	own := t.stored.Append(dst[len(dst):], row)
+	own = slices.DeleteFunc(own, func(l labels.Label) bool { return slices.Contains(t.dropped, l.Name) })
+	for i := 0; t.renames && i < len(alias.RenamedLabels); i++ {
+		for k, value := range t.values(row, i) {
+			own = stream.Set(own, labels.Label{Name: alias.RenamedLabels[i][k], Value: value})
+		}
+	}
+	return append(dst, own...)
+}
+
+// Schema describes the series. They have their metric name, whatever function is applied to them.
+func (s *Set) Schema() stream.Schema {
+	schema := stream.Schema{Histograms: s.Summary.Histograms}
+	schema.Has = func(name string) bool {
+		return name == model.MetricNameLabel || s.renames && alias.Named(name) != (alias.Spellings{}) || s.HasLabel(name)
+	}
+	schema.MixedMetadata = len(s.Summary.Metrics) > 1 && len(s.Aliases) == 0 ||
+		s.HasLabel(model.MetricTypeLabel) || s.HasLabel(model.MetricUnitLabel)
+	if !schema.MixedMetadata {
+		schema.IDScheme = s.idScheme()
+	}
+	return schema
+}
+
+// idScheme returns the stream.Schema.IDScheme of a single metric's series. IDs hash the labels as they are stored, or
+// normalized if label aliases are merged. Two scans agree on them if they map those labels to results in the same way.
+func (s *Set) idScheme() string {
+	scheme := "stored"
+	for i, pair := range alias.RenamedLabels {
+		spelling := s.Spellings[i]
+		switch named := spelling&(alias.OldName|alias.NewName) != 0; {
+		case s.LabelAliases && spelling == alias.AsStored:
+			return "" // The name of the label depends on the series.
+		case s.LabelAliases:
+			scheme += fmt.Sprint(" normalized ", spelling)
+		case s.renames && named:
+			scheme += fmt.Sprint(" ", i, spelling, s.HasLabel(pair[0]), s.HasLabel(pair[1]))
+		}
+	}
+	return scheme
+}
+
+// SpellingAnnotations tells the user if series are kept separate that differ only in the name of a renamed label.
+func (s *Set) SpellingAnnotations() annotations.Annotations {
+	if !s.hasDCGM() || len(s.Spellings.Annotations(s.mayHaveLabel)) == 0 {
+		return nil
+	}
+	return s.Spellings.Annotations(s.HasLabel)
+}

@@ -1,0 +1,325 @@
+// Package merge turns the series of several sources into those that a query sees. It is the only place where the rules
+// of reading exist, and applies them in this order:
+//
+//  1. Tombstones mask deleted samples.
+//  2. The copies of a series, from different ingesters and blocks, are merged; see package replicas.
+//  3. HA replicas are deduplicated; see package dedup.
+//  4. The aliases of a metric or a label are merged; see package alias.
+//
+// Sources return series in one order, so a single pass finds everything that belongs together. A series with one clean
+// source skips all four steps. See docs/design/queries.md.
+package merge
+
+import (
+	"cmp"
+	"context"
+	"iter"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/querier/stream"
+)
+
+// Rules says how series are merged.
+type Rules struct {
+	Start, End int64 // The time range of the query, inclusive, in Unix ms.
+	Now        int64 // Unix ms.
+	// Tombstones apply to the ingesters. A block has its own, because it knows which of them it has already applied.
+	Tombstones    []*block.Tombstone
+	ReplicaLabels []string // Sorted.
+	// Metric is the queried name. If it has Aliases, series stored under those are returned under it.
+	Metric  string
+	Aliases []alias.Alias
+	// Spellings determines the names under which renamed labels are returned.
+	Spellings alias.Spellings
+	// LabelsOnly is set if the sources have no samples to offer.
+	LabelsOnly bool
+	Needs
+}
+
+// Needs lists the kinds of merging that the selected series call for. Each takes more from the sources, which few
+// queries should pay for. A caller therefore assumes what it knows, and selects again if Set.Found has more.
+type Needs struct{ HAReplicas, MetricAliases, LabelAliases bool }
+
+// Or returns the needs of both n and o.
+func (n Needs) Or(o Needs) Needs {
+	return Needs{n.HAReplicas || o.HAReplicas, n.MetricAliases || o.MetricAliases, n.LabelAliases || o.LabelAliases}
+}
+
+// MergesAliases reports whether several stored series may make up one series.
+func (n Needs) MergesAliases() bool { return n.MetricAliases || n.LabelAliases }
+
+// Identity returns what the sources must treat as one series.
+func (r *Rules) Identity() source.Identity {
+	identity := source.Identity{ReplicaLabels: r.ReplicaLabels, IgnoreMetric: len(r.Aliases) > 0}
+	if r.LabelAliases {
+		identity.Renames = r.Spellings.Normalization()
+	}
+	return identity
+}
+
+// ReadRange returns the inclusive range that must be read, so that the merged samples in [mint, maxt] do not depend on
+// the range of the query.
+func (r *Rules) ReadRange(mint, maxt int64) (from, to int64) {
+	from, to = r.aliasRange(mint, maxt)
+	if r.HAReplicas && !r.LabelsOnly {
+		return dedup.ReadRange(from, to, r.Now)
+	}
+	return from, to
+}
+
+func (r *Rules) aliasRange(mint, maxt int64) (from, to int64) {
+	if r.MergesAliases() && !r.LabelsOnly {
+		return alias.ReadRange(mint, maxt)
+	}
+	return mint, maxt
+}
+
+// Inputs holds the selections of one selector. Time is divided into the ranges of Compacted and the Gaps between them.
+type Inputs struct {
+	// Compacted reads blocks that hold all there is to know about their ranges. It may be nil.
+	Compacted source.Selection
+	Gaps      []Gap // Sorted by time.
+	// Recent has samples for any of the gaps. It may be nil.
+	Recent source.Selection
+}
+
+// Gap is a period in which samples must be merged from several sources.
+type Gap struct {
+	From, To int64            // Inclusive, in Unix ms.
+	Blocks   source.Selection // Covers Rules.ReadRange of the gap. It may be nil.
+}
+
+func (in *Inputs) selections() (all []source.Selection) {
+	all = append(all, in.Recent, in.Compacted)
+	for _, gap := range in.Gaps {
+		all = append(all, gap.Blocks)
+	}
+	return slices.DeleteFunc(all, func(s source.Selection) bool { return s == nil })
+}
+
+// Close closes all selections.
+func (in *Inputs) Close() {
+	for _, s := range in.selections() {
+		s.Close()
+	}
+}
+
+// Set holds the merged series of a selector. It is safe for concurrent use.
+type Set struct {
+	Rules
+	// Summary describes the stored series of all inputs.
+	Summary source.Summary
+
+	in          Inputs
+	renames     bool          // Some series may have a label under another name than Spellings asks for.
+	editsLabels bool          // Or they may have replica labels.
+	usesAlias   []atomic.Bool // By index in Aliases: a series that was read has samples under that name.
+	hasLabel    sync.Map      // Caches HasLabel.
+}
+
+// New returns the set of the series in the inputs, which it takes over.
+func New(rules Rules, in Inputs) *Set {
+	s := &Set{Rules: rules, in: in, usesAlias: make([]atomic.Bool, len(rules.Aliases))}
+	for _, sel := range in.selections() {
+		s.Summary.Add(sel.Summary())
+	}
+	s.renames = s.hasDCGM() && s.Spellings.Renames(s.mayHaveLabel)
+	s.editsLabels = s.renames || slices.ContainsFunc(s.ReplicaLabels, s.mayHaveLabel)
+	return s
+}
+
+// Close invalidates all samples.
+func (s *Set) Close() { s.in.Close() }
+
+// Found returns the needs of the selected series. The set is valid only if its Rules include them.
+func (s *Set) Found() (found Needs) {
+	found.MetricAliases = slices.ContainsFunc(s.Aliases, func(a alias.Alias) bool {
+		return slices.Contains(s.Summary.Metrics, a.Name)
+	})
+	found.LabelAliases = s.hasDCGM() && s.Spellings.Merges(s.mayHaveLabel) && s.Spellings.Merges(s.HasLabel)
+	if found.HAReplicas = s.HAReplicas; found.HAReplicas || s.LabelsOnly || len(s.in.Gaps) == 0 {
+		return found
+	}
+	var distinct []string
+	for _, sel := range s.in.selections() {
+		if sel != s.in.Compacted {
+			distinct = source.Union(distinct, sel.HAReplicas())
+		}
+	}
+	found.HAReplicas = len(distinct) > 1
+	return found
+}
+
+func (s *Set) hasDCGM() bool { return slices.ContainsFunc(s.Summary.Metrics, alias.IsDCGM) }
+
+func (s *Set) mayHaveLabel(name string) bool { return slices.Contains(s.Summary.Labels, name) }
+
+// HasLabel reports whether any series is stored with the label.
+func (s *Set) HasLabel(name string) bool {
+	if !s.mayHaveLabel(name) {
+		return false
+	}
+	has, ok := s.hasLabel.Load(name)
+	if !ok {
+		has = slices.ContainsFunc(s.in.selections(), func(sel source.Selection) bool { return sel.HasLabel(name) })
+		s.hasLabel.Store(name, has)
+	}
+	return has.(bool)
+}
+
+// Status returns the annotations for the series that have been read, and the error, if any, that kept their labels from
+// being loaded.
+func (s *Set) Status() (annos annotations.Annotations, err error) {
+	for i, a := range s.Aliases {
+		if s.usesAlias[i].Load() {
+			annos.Add(alias.Annotation(s.Metric, a.Name))
+		}
+	}
+	for _, sel := range s.in.selections() {
+		warnings, selErr := sel.Status()
+		annos.Merge(warnings)
+		err = cmp.Or(err, selErr)
+	}
+	return annos, err
+}
+
+// Series is a merged series.
+type Series struct {
+	ID     encoding.ID
+	Labels stream.Labels
+	// Copies holds what the sources have, in time order. Those of one compacted range or gap have its start as From.
+	Copies []source.Copy
+}
+
+// Iterator returns series by metric name and then by ID.
+type Iterator struct {
+	set    *Set
+	join   *source.Join
+	series Series
+	edited *editedLabels // Of the last series.
+
+}
+
+// recent is the source.Batch.From of Inputs.Recent, which sorts after all gaps.
+const recent = math.MaxInt64
+
+// Read returns the series in a range of IDs.
+func (s *Set) Read(ctx context.Context, ids source.IDRange) *Iterator {
+	var streams []source.Stream
+	if s.in.Recent != nil {
+		streams = startingAt(recent, s.in.Recent.Streams(ctx, ids))
+	}
+	if s.in.Compacted != nil {
+		streams = append(streams, s.in.Compacted.Streams(ctx, ids)...)
+	}
+	for _, gap := range s.in.Gaps {
+		if gap.Blocks != nil {
+			streams = append(streams, startingAt(gap.From, gap.Blocks.Streams(ctx, ids))...)
+		}
+	}
+	return &Iterator{set: s, join: source.NewJoin(streams)}
+}
+
+// startingAt sets the From of all batches.
+func startingAt(from int64, streams []source.Stream) []source.Stream {
+	for i, next := range streams {
+		streams[i] = func() (*source.Batch, error) {
+			b, err := next()
+			if b != nil {
+				b.From = from
+			}
+			return b, err
+		}
+	}
+	return streams
+}
+
+// Next returns the next series, which is valid until the following call, or nil at the end.
+func (it *Iterator) Next() (*Series, error) {
+	for it.join.Next() {
+		s := &it.series
+		if s.Copies = it.set.assignToGaps(it.join.Copies); len(s.Copies) == 0 {
+			continue
+		}
+		it.join.Copies = s.Copies // Reuses the memory.
+		labeled := s.Copies[0]
+		if it.set.MergesAliases() {
+			var err error
+			if labeled, err = it.set.inspectAliases(s.Copies); err != nil {
+				return nil, err
+			}
+		}
+		s.ID = labeled.ID
+		s.Labels = it.labels(cmp.Or(it.join.Metric, it.set.Metric), labeled)
+		return s, nil
+	}
+	return nil, it.join.Err()
+}
+
+// assignToGaps replaces each recent copy by one for each gap.
+func (s *Set) assignToGaps(copies []source.Copy) []source.Copy {
+	end := len(copies)
+	start := end
+	for start > 0 && copies[start-1].From == recent {
+		start--
+	}
+	if start == end || len(s.in.Gaps) == 0 {
+		return copies[:start]
+	}
+	for i := start; i < end; i++ {
+		for _, gap := range s.in.Gaps[1:] {
+			c := copies[i]
+			c.From = gap.From
+			copies = append(copies, c)
+		}
+		copies[i].From = s.in.Gaps[0].From
+	}
+	if len(s.in.Gaps) > 1 || start > 0 && copies[start-1].From > copies[start].From {
+		slices.SortStableFunc(copies, func(a, b source.Copy) int { return cmp.Compare(a.From, b.From) })
+	}
+	return copies
+}
+
+// Periods yields the copies of each compacted range and gap.
+func Periods(copies []source.Copy) iter.Seq[[]source.Copy] {
+	return runs(copies, func(a, b *source.Copy) bool { return a.From == b.From })
+}
+
+// runs yields the longest runs of copies that are the same as their first.
+func runs(copies []source.Copy, same func(a, b *source.Copy) bool) iter.Seq[[]source.Copy] {
+	return func(yield func([]source.Copy) bool) {
+		for rest := copies; len(rest) > 0; {
+			n := 1
+			for n < len(rest) && same(&rest[0], &rest[n]) {
+				n++
+			}
+			if !yield(rest[:n]) {
+				return
+			}
+			rest = rest[n:]
+		}
+	}
+}
+
+// Columns returns the Parquet file that holds a copy, or nil if it comes from another source.
+func Columns(c source.Copy) *scan.Columns {
+	columns, _ := c.Table.(*scan.Columns)
+	return columns
+}
+
+// IsDownsampled reports whether a copy consists of aggregates instead of raw samples.
+func IsDownsampled(c source.Copy) bool {
+	columns := Columns(c)
+	return columns != nil && columns.Resolution() > 0
+}

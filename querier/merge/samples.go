@@ -1,0 +1,204 @@
+package merge
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/pkg/samples"
+)
+
+// Bounds returns the part of the query's time range that belongs to the period of a copy. It is inclusive, in Unix ms.
+func (s *Set) Bounds(c source.Copy) (from, to int64) {
+	if gap := s.gapOf(c); gap != nil {
+		return gap.From, gap.To
+	}
+	r := Columns(c).Range().TimeRange
+	return max(r.From, s.Start), min(r.To-1, s.End)
+}
+
+// gapOf returns nil for a copy in a compacted range.
+func (s *Set) gapOf(c source.Copy) *Gap {
+	i, ok := slices.BinarySearchFunc(s.in.Gaps, c.From, func(g Gap, from int64) int { return cmp.Compare(g.From, from) })
+	if !ok {
+		return nil
+	}
+	return &s.in.Gaps[i]
+}
+
+// IsClean reports whether no rule applies to the copies of one period, because they are the float samples of one series
+// in one block. They can then be read column by column, multiplied by the columns' Factor.
+func (s *Set) IsClean(period []source.Copy) bool {
+	first := Columns(period[0])
+	if first == nil {
+		return false
+	}
+	for _, c := range period {
+		columns := Columns(c)
+		if columns == nil || columns.Scale == encoding.ChunkScale || c.Row != period[0].Row ||
+			columns.Table != first.Table || columns.Metric != first.Metric {
+			return false
+		}
+	}
+	return s.gapOf(period[0]) == nil || s.Needs == Needs{} && !first.Masked()
+}
+
+// Samples returns the merged raw samples of one period. Only those within Bounds are valid. The result implements
+// samples.Reader, and is valid as long as the copies. Samples reorders the copies.
+func (s *Set) Samples(period []source.Copy) (chunkenc.Iterable, error) {
+	if s.MergesAliases() {
+		return s.mergeAliases(period)
+	}
+	return s.deduplicate(period)
+}
+
+// deduplicate merges the copies of a series that is stored under one name.
+func (s *Set) deduplicate(copies []source.Copy) (chunkenc.Iterable, error) {
+	mint, maxt := s.Bounds(copies[0])
+	from, to := s.ReadRange(mint, maxt)
+	if !s.HAReplicas || s.gapOf(copies[0]) == nil {
+		return s.mergeCopies(copies, from, to)
+	}
+	d := &deduplicated{dedup.Series{Now: s.Now, Up: copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"}}
+	d.From, d.To = s.aliasRange(mint, maxt)
+	compare := func(a, b source.Copy) int { return strings.Compare(a.Table.HAReplica(a.Row), b.Table.HAReplica(b.Row)) }
+	slices.SortStableFunc(copies, compare)
+	d.Replicas = make([]dedup.Replica, 0, 2)
+	for same := range runs(copies, func(a, b *source.Copy) bool { return compare(*a, *b) == 0 }) {
+		lazy := &lazyReplica{set: s, copies: same, from: from, to: to, step: -1}
+		d.Replicas = append(d.Replicas, dedup.Replica{ID: same[0].Table.HAReplica(same[0].Row), Samples: lazy})
+	}
+	return d, nil
+}
+
+// mergeCopies merges the unmasked samples in [mint, maxt] that the sources have of one HA replica.
+func (s *Set) mergeCopies(copies []source.Copy, mint, maxt int64) (_ *replicas.Series, err error) {
+	chunks := make([]replicas.Chunk, 0, max(4, 2*len(copies)))
+	for _, c := range copies {
+		start := len(chunks)
+		if chunks, err = c.Table.AppendChunks(chunks, c.Ref, mint); err != nil {
+			return nil, err
+		}
+		source.Mask(chunks[start:], s.deleted(c))
+	}
+	merged := replicas.Merge(chunks, mint, maxt)
+	merged.Unconfirmed = s.Summary.Unconfirmed
+	return merged, nil
+}
+
+// deleted returns the time ranges that tombstones mask in a copy.
+func (s *Set) deleted(c source.Copy) (ranges []block.TimeRange) {
+	tombstones := s.Tombstones
+	if columns := Columns(c); columns != nil {
+		if !columns.Masked() { // Spares loading the labels.
+			return nil
+		}
+		tombstones = columns.Range().Tombstones()
+	}
+	for _, t := range tombstones {
+		if t.Matches(func(name string) string { return c.Table.Get(c.Row, name) }) {
+			ranges = append(ranges, t.TimeRange())
+		}
+	}
+	return ranges
+}
+
+// IsDeleted reports whether tombstones mask all raw samples of a series in the query's time range.
+func (s *Set) IsDeleted(copies []source.Copy) (bool, error) {
+	for _, c := range copies {
+		if IsDownsampled(c) || len(s.deleted(c)) == 0 {
+			return false, nil
+		}
+		unmasked, err := s.mergeCopies([]source.Copy{c}, s.Start, s.End)
+		if err != nil {
+			return false, err
+		}
+		if it := unmasked.Iterator(nil); it.Next() != chunkenc.ValNone || it.Err() != nil {
+			return false, it.Err()
+		}
+	}
+	return true, nil
+}
+
+// deduplicated skips the hours that a query does not need.
+type deduplicated struct{ dedup.Series }
+
+// minSkippedGap is the shortest gap, in ms, that is worth skipping in HA replicas. Deduplication reads whole hours, so
+// even a short span usually takes two.
+const minSkippedGap = 3 * 60 * 60 * 1000
+
+func (d *deduplicated) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
+	needed := dst.Needed.IfGapsReach(minSkippedGap)
+	for i := 0; needed.Period != 0 && i < len(d.Replicas); i++ {
+		d.Replicas[i].Samples.(*lazyReplica).step = 0 // Measuring it would read the gaps too.
+	}
+	for from, to := range needed.Within(max(mint, d.From), min(maxt, d.To)) {
+		if err := d.Series.AppendFloats(dst, from, to, limit); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// lazyReplica loads an HA replica on demand, because deduplication usually needs little or nothing of all but the
+// first. It implements samples.Reader and dedup.Pacer.
+type lazyReplica struct {
+	set      *Set
+	copies   []source.Copy
+	from, to int64
+
+	merged *replicas.Series // Nil until loaded.
+	since  int64            // merged lacks earlier samples.
+	step   int64            // Negative until measured.
+}
+
+func (r *lazyReplica) load(since int64) (err error) {
+	if since = max(since, r.from); r.merged == nil || since < r.since {
+		r.since = since
+		r.merged, err = r.set.mergeCopies(r.copies, since, r.to)
+	}
+	return err
+}
+
+func (r *lazyReplica) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	if err := r.load(r.from); err != nil {
+		return samples.ErrIterator(err)
+	}
+	return r.merged.Iterator(it)
+}
+
+func (r *lazyReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
+	if err := r.load(mint); err != nil {
+		return err
+	}
+	return r.merged.AppendFloats(dst, mint, maxt, limit)
+}
+
+// HasHistograms returns false if the chunks cannot be loaded. Reading the samples then returns the error.
+func (r *lazyReplica) HasHistograms() bool { return r.load(r.from) == nil && r.merged.HasHistograms() }
+
+func (r *lazyReplica) ShortestStep() int64 {
+	if r.step >= 0 {
+		return r.step
+	}
+	pace, lastWindow := dedup.EmptyPace(), dedup.LastWindow(r.from, r.to, r.set.Now)
+	for _, c := range r.copies {
+		if len(r.set.deleted(c)) > 0 { // The source would measure samples that are masked.
+			pace = dedup.Pace{}
+		}
+		if pace.Step == 0 {
+			break
+		}
+		pace = pace.Join(c.Table.Pace(c.Ref, lastWindow))
+	}
+	r.step = pace.Step
+	return r.step
+}

@@ -1,0 +1,405 @@
+package querier
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier/merge"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// read is what a caller wants from the stores, for one tenant and selector.
+type read struct {
+	*plan.Scan // Its Window matters only if mode is evaluate or rawOnly.
+	tenant     string
+	start, end int64 // Inclusive, in Unix ms.
+	mode       readMode
+	aliases    []alias.Alias // Of the metric.
+
+	promQL      bool // Annotate what a query should know, such as the days that it omits.
+	allReplicas bool // See source.Request.
+	limit       int  // See source.Request.
+}
+
+type readMode int
+
+const (
+	evaluate readMode = iota // Read the most compact data that gives the result of the scan's function.
+	rawOnly                  // Like evaluate, but without aggregates.
+	streamed                 // Read raw samples, each series once and in order.
+	retained                 // Read raw samples, at any time until the result is closed.
+	lookup                   // Read only labels, including those of series whose raw samples have expired.
+)
+
+// selected holds the series of a read, and the steps that found them.
+type selected struct {
+	*merge.Set // Nil until the last step.
+
+	read   read
+	outage outage
+	rules  merge.Rules
+	inputs merge.Inputs
+	plan   plan.Request
+	annos  annotations.Annotations
+
+	view     *store.View // Nil if the request does without the bucket.
+	blockCtx context.Context
+	cancel   context.CancelFunc // Of blockCtx.
+}
+
+// open selects the series of a read. The caller must close the result.
+func (s *stores) open(ctx context.Context, r read) (*selected, error) {
+	var needs merge.Needs
+	if _, known := s.haTenants.Load(r.tenant); known && len(r.ReplicaLabels) > 0 {
+		needs.HAReplicas = true
+	}
+	for { // Needs only grow, so this ends.
+		sel := s.newSelected(ctx, r, needs)
+		if err := sel.open(); err != nil {
+			sel.Close()
+			return nil, err
+		}
+		if needs = sel.Needs.Or(sel.Found()); needs == sel.Needs {
+			sel.annotate()
+			return sel, nil
+		}
+		if sel.Close(); needs.HAReplicas {
+			s.haTenants.Store(r.tenant, true)
+		}
+	}
+}
+
+func (s *stores) newSelected(ctx context.Context, r read, needs merge.Needs) *selected {
+	sel := &selected{read: r, outage: outage{ctx: ctx, stores: s}, plan: plan.Request{Scan: r.Scan}}
+	sel.rules = merge.Rules{
+		Start: r.start, End: r.end, Now: s.now().UnixMilli(), ReplicaLabels: r.ReplicaLabels,
+		Metric: r.Metric, Aliases: r.aliases, Spellings: r.Spellings, Needs: needs,
+	}
+	return sel
+}
+
+// Close invalidates the samples.
+func (sel *selected) Close() {
+	sel.inputs.Close()
+	if sel.cancel != nil {
+		sel.cancel()
+	}
+}
+
+// open runs the steps of a read.
+func (sel *selected) open() error {
+	if err := sel.choose(); err != nil {
+		return err
+	}
+	if err := sel.scanBlocks(); err != nil {
+		return err
+	}
+	sel.Set = merge.New(sel.rules, sel.inputs)
+	return nil
+}
+
+// choose scans the ingesters, and decides which blocks to read.
+func (sel *selected) choose() error {
+	if err := sel.listBlocks(); err != nil {
+		return err
+	}
+	probed := sel.compactedRanges()
+	sel.rules.MetricAliases = sel.rules.MetricAliases ||
+		len(probed) > 0 && plan.HasAliases(sel.read.aliases, sel.compacted(), probed)
+	if err := sel.scanIngesters(probed); err != nil {
+		return err
+	}
+	// List the blocks again, so that one that was uploaded meanwhile is visible in at least one of the two places.
+	if sel.view != nil {
+		if err := sel.listBlocks(); err != nil {
+			return err
+		}
+	}
+	if err := sel.checkRestriction(); err != nil {
+		return err
+	}
+	sel.planRanges(probed)
+	return nil
+}
+
+// listBlocks sets sel.view and the tombstones.
+func (sel *selected) listBlocks() error {
+	s, tenantID := sel.outage.stores, sel.read.tenant
+	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	view, err := s.view(sel.outage.ctx, tenantID)
+	if sel.view = nil; err == nil {
+		sel.view = &view
+	}
+	tombstones, corruptErr := s.tombstones(tenantID, from, to)
+	if err := cmp.Or(corruptErr, sel.outage.ofListing(err, from)); err != nil {
+		return err
+	}
+	sel.rules.Tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool {
+		return !slices.ContainsFunc(sel.selectors(), func(m []*labels.Matcher) bool { return len(t.SelectorsFor(m)) > 0 })
+	})
+	// Only its samples tell whether a series that a tombstone selects is left with any.
+	sel.rules.LabelsOnly = sel.read.mode == lookup && len(sel.rules.Tombstones) == 0
+	return nil
+}
+
+// selectors returns the selectors for the stored series of the read, under any of their aliases.
+func (sel *selected) selectors() [][]*labels.Matcher {
+	return (&plan.Request{Scan: sel.read.Scan, Aliases: sel.read.aliases}).Selectors()
+}
+
+// request returns the request for the samples in [mint, maxt] (Unix ms). The restriction of the credential is applied
+// here, so no source can return other series.
+func (sel *selected) request(selectors [][]*labels.Matcher, mint, maxt int64) source.Request {
+	ctx, r := sel.outage.ctx, &sel.read
+	projection := r.Projection.Names
+	if alias.Named(projection...) != (alias.Spellings{}) || sel.rules.LabelAliases {
+		for _, pair := range alias.RenamedLabels {
+			projection = slices.Concat(projection, pair[:])
+		}
+	}
+	return source.Request{
+		Tenant: r.tenant, Selectors: restrict(ctx, selectors), Start: mint, End: maxt, Shard: r.Shard,
+		Identity: sel.rules.Identity(), LabelsOnly: sel.rules.LabelsOnly, Projection: projection, Limit: r.limit,
+		Retain: r.mode == retained, Partial: requestOptions(ctx).Partial, AllReplicas: r.allReplicas,
+	}
+}
+
+func (sel *selected) compacted() catalog.Compacted {
+	blocks := sel.outage.stores.compacted(sel.outage.ctx, *sel.view, sel.read.tenant)
+	if sel.read.mode == rawOnly {
+		blocks.Downsampled, blocks.Fallback = nil, nil
+	}
+	return blocks
+}
+
+// compactedRanges returns the time ranges that the read could take from a single block each.
+func (sel *selected) compactedRanges() []block.TimeRange {
+	s, r := sel.outage.stores, &sel.read
+	if r.mode > rawOnly || sel.view == nil || sel.keepsReplicas() || s.ingestersCover(r.start) {
+		return nil
+	}
+	return slices.DeleteFunc(plan.SplitRanges(sel.compacted(), r.start, r.end), func(tr block.TimeRange) bool {
+		return s.ingestersCover(tr.From)
+	})
+}
+
+// keepsReplicas reports whether the read needs a replica label, which compacted blocks may have removed.
+func (sel *selected) keepsReplicas() bool {
+	return sel.read.KeepsReplicas || requestOptions(sel.outage.ctx).NoDedup
+}
+
+// scanIngesters also asks in which of the probed ranges they have samples. Those were backfilled or uploaded recently,
+// so the compacted blocks may lack them.
+func (sel *selected) scanIngesters(probed []block.TimeRange) error {
+	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	req := sel.request(sel.selectors(), from, to)
+	req.Probe = probed
+	if sel.view != nil {
+		req.Uploaded = uploadedBlocks(sel.view.Raw(from, to))
+	}
+	recent, err := sel.outage.stores.ingesters.Scan(sel.outage.ctx, req)
+	if err == nil {
+		sel.inputs.Recent = recent
+	}
+	return sel.outage.ofIngesters(err)
+}
+
+func (sel *selected) recent() source.Summary {
+	if sel.inputs.Recent == nil {
+		return source.Summary{}
+	}
+	return sel.inputs.Recent.Summary()
+}
+
+// uploadedBlocks returns the TSDB blocks whose samples blocks contain as they were received. It ignores daily blocks,
+// whose sources are many and have usually left the ingesters.
+func uploadedBlocks(blocks []*block.Manifest) series.BlockSet {
+	uploaded := series.BlockSet{}
+	for _, m := range blocks {
+		if m.To-m.From < plan.DayMillis && len(m.ReplicaLabels) == 0 {
+			for _, id := range m.Sources {
+				uploaded[id] = struct{}{}
+			}
+		}
+	}
+	return uploaded
+}
+
+// checkRestriction fails if the credential is restricted by a label that the stored series no longer have.
+func (sel *selected) checkRestriction() error {
+	if sel.view == nil {
+		return nil
+	}
+	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	return checkRestriction(sel.outage.ctx, slices.Concat(sel.view.Raw(from, to), sel.view.DownsampledOnly(from, to)))
+}
+
+// planRanges chooses a block and a resolution for each range that needs no merging. The other times become gaps.
+func (sel *selected) planRanges(probed []block.TimeRange) {
+	ctx, req := sel.outage.ctx, &sel.plan
+	if sel.rules.MetricAliases {
+		req.Aliases = sel.read.aliases
+	}
+	req.MergesLabels = sel.rules.LabelAliases
+	ranges := sel.compactedRanges()
+	if len(ranges) == 0 {
+		sel.noteNoRanges()
+		return
+	}
+	blocks, occupied := sel.compacted(), sel.recent().Occupied
+	complete := slices.DeleteFunc(slices.Clone(ranges), func(tr block.TimeRange) bool {
+		return slices.Contains(occupied, tr) || !slices.Contains(probed, tr)
+	})
+	req.NoteExcluded(ranges, complete, "the ingesters hold samples that the block may lack")
+	clean := complete
+	for _, matchers := range restrict(ctx, req.Selectors()) {
+		clean = sel.outage.stores.bucket.Reader().UnmaskedRanges(sel.blockContext(), sel.read.tenant, blocks, clean, matchers)
+	}
+	req.NoteExcluded(complete, clean, "a tombstone has not been applied to the block yet")
+	annos := req.Plan(blocks, ranges, clean)
+	if slices.ContainsFunc(req.Ranges, func(r scan.Range) bool { return restrictedBy(ctx, r.ReplicaLabels) != "" }) {
+		req.Ranges = nil
+		sel.noteAll("the credential is restricted by a replica label")
+		return
+	}
+	sel.annos.Merge(annos)
+	sel.annos.Merge(req.RetentionAnnotations(sel.read.aliases))
+	if sel.read.mode == rawOnly {
+		sel.noteAll("aggregates do not give the exact result for these series")
+	}
+}
+
+func (sel *selected) noteNoRanges() {
+	switch {
+	case sel.view == nil:
+		sel.noteAll("the bucket is unavailable")
+	case sel.keepsReplicas() && !sel.outage.stores.ingestersCover(sel.read.start):
+		sel.noteAll("the query keeps HA replicas separate")
+	}
+}
+
+// noteAll explains how the whole time range is read.
+func (sel *selected) noteAll(reason string) {
+	sel.plan.Note(block.TimeRange{From: sel.read.start, To: min(sel.read.end, scan.MaxTime) + 1}, reason)
+}
+
+func (sel *selected) blockContext() context.Context {
+	if sel.blockCtx == nil {
+		sel.blockCtx, sel.cancel = sel.outage.blockContext()
+	}
+	return sel.blockCtx
+}
+
+// scanBlocks scans the planned ranges, and the raw blocks in each gap between them.
+func (sel *selected) scanBlocks() (err error) {
+	r := &sel.read
+	req := sel.request(sel.plan.Selectors(), r.start, r.end)
+	if sel.inputs.Compacted, err = sel.scanRanges(req, sel.plan.Ranges); err != nil {
+		return err
+	}
+	for _, bounds := range plan.Gaps(sel.plan.Ranges, r.start, r.end) {
+		gap := merge.Gap{From: bounds[0], To: bounds[1]}
+		from, to := sel.rules.ReadRange(gap.From, gap.To)
+		if gap.Blocks, err = sel.scanRanges(sel.request(sel.selectors(), from, to), sel.gapRanges(from, to)); err != nil {
+			return err
+		}
+		sel.inputs.Gaps = append(sel.inputs.Gaps, gap)
+	}
+	return nil
+}
+
+// scanRanges returns nil if there is nothing to read, or if the request can do without it.
+func (sel *selected) scanRanges(req source.Request, ranges []scan.Range) (source.Selection, error) {
+	if len(ranges) == 0 {
+		return nil, nil
+	}
+	blocks := scan.Blocks{Reader: sel.outage.stores.bucket.Reader(), Ranges: ranges}
+	selection, err := blocks.Scan(sel.blockContext(), req)
+	if err != nil {
+		return nil, sel.outage.ofBlocks(err)
+	}
+	return selection, nil
+}
+
+// gapRanges returns the blocks to read for [mint, maxt] (Unix ms), except those that the ingesters serve.
+func (sel *selected) gapRanges(mint, maxt int64) []scan.Range {
+	if sel.view == nil {
+		return nil
+	}
+	served := sel.recent().Blocks
+	blocks := slices.DeleteFunc(sel.view.Raw(mint, maxt), func(m *block.Manifest) bool {
+		return len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool { return !served.Has(id) })
+	})
+	if sel.read.mode == lookup {
+		blocks = append(blocks, sel.view.DownsampledOnly(mint, maxt)...)
+	}
+	ranges := scan.FullRanges(blocks)
+	for i := range ranges {
+		tr := &ranges[i].TimeRange
+		if ranges[i].Resolution == 0 {
+			tr.From, tr.To = max(tr.From, mint), min(tr.To-1, maxt)+1
+		}
+	}
+	return ranges
+}
+
+// annotate adds the annotations that are known before any series is read.
+func (sel *selected) annotate() {
+	r := &sel.read
+	sel.annos.Merge(sel.outage.report(r.start, r.end))
+	if r.promQL {
+		sel.annos.Merge(sel.SpellingAnnotations())
+	}
+	for i := 0; sel.view != nil && i < len(sel.inputs.Gaps); i++ {
+		gap := sel.inputs.Gaps[i]
+		blocks := sel.view.Raw(gap.From, gap.To)
+		for _, matchers := range sel.selectors() {
+			sel.annos.Merge(removedLabelWarnings(blocks, matchers))
+			if r.mode != lookup {
+				sel.annos.Merge(scan.RetentionAnnotations(blocks, matchers))
+			}
+		}
+		if r.promQL {
+			sel.warnIfExpired(gap)
+		}
+	}
+}
+
+// warnIfExpired warns if a gap omits series that only have aggregates.
+func (sel *selected) warnIfExpired(gap merge.Gap) {
+	s := sel.outage.stores
+	if s.ingestersCover(gap.From) || requestOptions(sel.outage.ctx).NoDedup {
+		return
+	}
+	blocks, req := s.compacted(sel.outage.ctx, *sel.view, sel.read.tenant), sel.plan
+	req.Aliases = sel.read.aliases
+	if days := req.DownsampledOnlyRanges(blocks, plan.SplitRanges(blocks, gap.From, gap.To)); len(days) > 0 {
+		sel.annos.Add(fmt.Errorf("%w: the query needs raw samples of %s, and omits those that have expired from %s to %s",
+			annotations.PromQLWarning, block.Selector(req.Matchers),
+			plan.FormatTime(days[0].From), plan.FormatTime(days[len(days)-1].To)))
+	}
+}
+
+// removedLabelWarnings returns a warning if a matcher uses a replica label that deduplication has removed.
+func removedLabelWarnings(blocks []*block.Manifest, matchers []*labels.Matcher) (annos annotations.Annotations) {
+	for _, m := range slices.Backward(blocks) {
+		if name := block.Selector(matchers).Uses(m.ReplicaLabels); name != "" {
+			return annos.Add(fmt.Errorf("HA deduplication has removed the label %s from stored data before %s",
+				name, plan.FormatTime(m.To)))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,353 @@
+package querier
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"sync"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/pkg/samples"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/merge"
+	"github.com/varvedb/varve/querier/plan"
+)
+
+// queryable adapts the read path to Prometheus' storage interfaces, for its engine and its API handlers.
+type queryable struct {
+	stores *stores
+	// usage is set for the selectors of a PromQL query, to which metric aliases apply too.
+	usage func([]*labels.Matcher) plan.Usage
+}
+
+// Querier implements storage.Queryable. It opens nothing yet, because the tenant is known only from the context of a
+// later call.
+func (q queryable) Querier(mint, maxt int64) (storage.Querier, error) {
+	return &adapter{queryable: q, mint: mint, maxt: maxt}, nil
+}
+
+// ChunkQuerier implements storage.ChunkQueryable for remote read.
+func (q queryable) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
+	return chunkAdapter{&adapter{queryable: q, mint: mint, maxt: maxt}}, nil
+}
+
+// adapter implements storage.Querier. The series of one Select must be read by one goroutine at a time.
+type adapter struct {
+	queryable
+	mint, maxt int64
+
+	mu     sync.Mutex // Guards opened.
+	opened []*selected
+}
+
+func (a *adapter) Close() error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, sel := range a.opened {
+		sel.Close()
+	}
+	a.opened = nil
+	return nil
+}
+
+// minScanLimit is the fewest series that a lookup with a limit reads. Up to that many, it returns the first in label
+// order, as Prometheus does. Beyond, it returns the first of those that it has read.
+const minScanLimit = 10_000
+
+// Select implements storage.Querier. It reads all labels, and sorts them within the request's memory limit.
+func (a *adapter) Select(
+	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.SeriesSet {
+	// The caller cannot repeat a read that a quorum does not settle.
+	r := read{start: a.mint, end: a.maxt, mode: retained, allReplicas: true}
+	limit := 0
+	if hints != nil { // Remote read may omit them.
+		r.start, r.end, limit = hints.Start, hints.End, hints.Limit
+		if hints.Func == "series" {
+			r.mode = lookup
+		}
+	}
+	list := &seriesList{ctx: ctx}
+	for _, s := range selectTenants(ctx, matchers) {
+		if err := a.selectTenant(s, r, a.usageOf(ctx, matchers), limit, list); err != nil {
+			return storage.ErrSeriesSet(iterationError(ctx, err))
+		}
+	}
+	slices.SortFunc(list.series, func(x, y *storedSeries) int { return labels.Compare(x.labels, y.labels) })
+	list.series = source.Truncate(list.series, limit)
+	if r.mode == lookup {
+		return LimitSeries(list, a.stores.cfg.MaxSeries)
+	}
+	return list
+}
+
+// usageOf returns how a selector uses labels. The series endpoint returns renamed labels under the names that the
+// matchers use, and otherwise as they are stored.
+func (a *adapter) usageOf(ctx context.Context, matchers []*labels.Matcher) plan.Usage {
+	if a.usage != nil {
+		return a.usage(matchers)
+	}
+	if named := alias.Matched(matchers); named != (alias.Spellings{}) && a.stores.renamesLabels(ctx) {
+		return plan.Usage{LabelAliases: true, Spellings: named.Or(alias.Disabled())}
+	}
+	return plan.Usage{}
+}
+
+// selectTenant adds the series of one tenant to list. If limit is not zero, it may stop after that many.
+func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit int, list *seriesList) (err error) {
+	if r.tenant, err = tenant.FromContext(s.ctx); err != nil {
+		return err
+	}
+	r.Scan = plan.Select(s.matchers, usage, a.stores.replicaLabels(s.ctx))
+	if r.promQL = a.usage != nil; r.promQL {
+		r.aliases = a.stores.metricAliases(s.ctx, r.Matchers)
+	}
+	if err := a.stores.checkComplete(s.ctx, r); err != nil {
+		return err
+	}
+	if limit > 0 && limit < math.MaxInt32 && r.mode == lookup {
+		r.limit = max(limit, minScanLimit)
+	}
+	for start := len(list.series); ; r.limit = 0 {
+		sel, err := a.open(s.ctx, r)
+		if err != nil {
+			return err
+		}
+		list.series = list.series[:start]
+		if err := list.add(s, sel, a.stores.cfg.MaxSeries); err != nil {
+			return err
+		}
+		// Deduplication and tombstones can leave fewer series than a source has returned.
+		if !sel.Summary.Truncated || len(list.series)-start >= limit {
+			return nil
+		}
+	}
+}
+
+func (a *adapter) open(ctx context.Context, r read) (*selected, error) {
+	sel, err := a.stores.open(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.opened = append(a.opened, sel)
+	return sel, nil
+}
+
+// seriesList implements storage.SeriesSet.
+type seriesList struct {
+	ctx    context.Context
+	series []*storedSeries
+	next   int
+	annos  annotations.Annotations
+
+	preloaded int64          // Samples in all series.
+	buf       samples.Floats // For preload.
+	lastRead  *storedSeries  // The only series whose files may have open cursors.
+}
+
+func (l *seriesList) Next() bool {
+	l.next++
+	return l.next <= len(l.series) && l.ctx.Err() == nil
+}
+
+func (l *seriesList) At() storage.Series                { return l.series[l.next-1] }
+func (l *seriesList) Err() error                        { return iterationError(l.ctx, nil) }
+func (l *seriesList) Warnings() annotations.Annotations { return l.annos }
+
+// Approximate memory of a storedSeries apart from its label strings, and of each of its copies.
+const (
+	storedSeriesBytes = 128
+	copyBytes         = 64
+)
+
+// add appends the series of sel. A lookup stops at its limit, or once it has more than maxSeries, unless that is zero.
+func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
+	isLookup, memory := sel.read.mode == lookup, budget.FromContext(l.ctx)
+	it := sel.Read(s.ctx, source.IDRange{})
+	var list []labels.Label
+	for n := 0; !isLookup || (sel.read.limit == 0 || n < sel.read.limit) && (maxSeries == 0 || n <= maxSeries); {
+		merged, err := it.Next()
+		if merged == nil {
+			if err != nil {
+				return err
+			}
+			break
+		}
+		if deleted, err := sel.IsDeleted(merged.Copies); err != nil {
+			return err
+		} else if deleted {
+			continue
+		}
+		list = s.expose(merged.Labels.List(list))
+		stored := &storedSeries{labels: source.BuildLabels(list), list: l, set: sel.Set}
+		if !isLookup {
+			stored.copies = slices.Clone(merged.Copies)
+		}
+		size := storedSeriesBytes + budget.LabelsSize(stored.labels)/4 + copyBytes*len(stored.copies)
+		if err := cmp.Or(memory.Reserve(int64(size)), l.preload(stored), l.ctx.Err()); err != nil {
+			return err
+		}
+		l.series = append(l.series, stored)
+		n++
+	}
+	annos, err := sel.Status()
+	l.annos.Merge(sel.annos)
+	l.annos.Merge(annos)
+	return err
+}
+
+// maxPreloaded limits the samples that a Select decodes in advance, at 16 bytes each.
+const maxPreloaded = 4 << 20
+
+// preload decodes the samples of a series in a Parquet file while they are at hand. In label order, each series would
+// cost a whole page. That only saves time, so it stays in the lower half of the request's budget.
+func (l *seriesList) preload(s *storedSeries) error {
+	memory := budget.FromContext(l.ctx)
+	inParquet := func(c source.Copy) bool { return merge.Columns(c) != nil }
+	if l.preloaded >= maxPreloaded || memory.Used() > memory.Limit()/4 || !slices.ContainsFunc(s.copies, inParquet) {
+		return nil
+	}
+	rows := int64(0)
+	for _, c := range s.copies {
+		rows += int64(c.N)
+	}
+	if memory.Used()+rows*sampleBytes > memory.Limit()/2 || l.preloaded+rows > maxPreloaded {
+		return nil
+	}
+	merged, err := s.set.Samples(s.copies)
+	if err != nil {
+		return err
+	}
+	l.buf.Truncate(0)
+	if err := samples.Append(&l.buf, merged, s.set.Start, s.set.End, samples.All); errors.Is(err, samples.ErrHistograms) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	s.floats = &samples.Floats{}
+	s.floats.AppendRange(&l.buf, 0, l.buf.Len())
+	s.copies = nil
+	l.preloaded += int64(l.buf.Len())
+	return memory.Reserve(int64(l.buf.Len()) * sampleBytes)
+}
+
+// storedSeries implements storage.Series. That of a lookup has no samples.
+type storedSeries struct {
+	labels labels.Labels
+	list   *seriesList
+	set    *merge.Set
+	copies []source.Copy   // All in one gap.
+	floats *samples.Floats // Replaces copies if the series was preloaded.
+}
+
+func (s *storedSeries) Labels() labels.Labels { return s.labels }
+
+func (s *storedSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
+	if s.floats != nil {
+		return &preloadedIterator{samples.Iterator{Floats: *s.floats}}
+	}
+	if len(s.copies) == 0 {
+		return chunkenc.NewNopIterator()
+	}
+	s.list.switchTo(s)
+	merged, err := s.set.Samples(s.copies)
+	if err != nil {
+		return samples.ErrIterator(err)
+	}
+	if s.set.MergesAliases() { // They are read with a margin.
+		merged = replicas.Merge([]replicas.Chunk{{Samples: merged, MinTime: s.set.Start, MaxTime: s.set.End}},
+			s.set.Start, s.set.End)
+	}
+	return merged.Iterator(it)
+}
+
+// preloadedIterator is a type of its own, so that no other series takes over its buffers.
+type preloadedIterator struct{ samples.Iterator }
+
+// switchTo closes the cursors that s does not need. A request may read thousands of metrics and blocks.
+func (l *seriesList) switchTo(s *storedSeries) {
+	if l.lastRead != nil {
+		for _, c := range l.lastRead.copies {
+			isNeeded := slices.ContainsFunc(s.copies, func(o source.Copy) bool { return o.Table == c.Table })
+			if columns := merge.Columns(c); columns != nil && !isNeeded {
+				columns.Close()
+			}
+		}
+	}
+	l.lastRead = s
+}
+
+// chunkAdapter serves streamed remote reads. They cannot negotiate encodings, so it uses only those that Prometheus
+// 2.40 understands.
+type chunkAdapter struct{ *adapter }
+
+func (a chunkAdapter) Select(
+	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.ChunkSeriesSet {
+	return storage.NewSeriesSetToChunkSet(withoutStarts{a.adapter.Select(ctx, sorted, hints, matchers...)})
+}
+
+// withoutStarts hides start timestamps, which would make the encoder choose the newer encodings.
+type withoutStarts struct{ storage.SeriesSet }
+
+func (s withoutStarts) At() storage.Series {
+	stored := s.SeriesSet.At()
+	return &storage.SeriesEntry{Lset: stored.Labels(), SampleIteratorFn: func(chunkenc.Iterator) chunkenc.Iterator {
+		return samples.WithoutStarts{Iterator: stored.Iterator(nil)}
+	}}
+}
+
+type limitedSet struct {
+	storage.SeriesSet
+	remaining, limit int
+	err              error
+}
+
+// LimitSeries returns a set that fails if set has more than limit series. Zero means no limit.
+func LimitSeries(set storage.SeriesSet, limit int) storage.SeriesSet {
+	if limit == 0 {
+		return set
+	}
+	return &limitedSet{SeriesSet: set, remaining: limit, limit: limit}
+}
+
+type seriesLimitError struct{ limit int }
+
+func (e *seriesLimitError) Error() string {
+	return fmt.Sprintf("result has more than %d series; narrow the request with match[], start, end or limit", e.limit)
+}
+
+func (s *limitedSet) Next() bool {
+	if s.err != nil || !s.SeriesSet.Next() {
+		return false
+	}
+	if s.remaining == 0 {
+		s.err = &seriesLimitError{s.limit}
+		return false
+	}
+	s.remaining--
+	return true
+}
+
+func (s *limitedSet) Err() error { return cmp.Or(s.err, s.SeriesSet.Err()) }
+
+// iterationError reports err, or else ctx.Err(), to RequestOptions.OnError and classifies it for the API.
+func iterationError(ctx context.Context, err error) error {
+	if err = cmp.Or(err, ctx.Err()); err != nil {
+		reportError(ctx, err)
+	}
+	return asAPIError(ctx, err)
+}

@@ -1,0 +1,156 @@
+package quorum
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
+)
+
+// Scan implements source.Source. The result has the streams of each ingester, and leaves it to the caller to merge the
+// replicas of a series. If an ingester fails while its stream is read, and only a standby could replace it, the stream
+// returns replicas.ErrUnconfirmed.
+func (s *Store) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	r, err := s.startRead(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	// Moving samples between processes costs more than reading them from the bucket's cache. However, a partial response
+	// needs the ingesters' copy if reading a block from the bucket fails.
+	req.SkipUploaded = !req.Partial
+	scan := func(ctx context.Context, ing Ingester) (source.Selection, error) { return ing.Scan(ctx, req) }
+	sel := &selection{read: r}
+	if sel.members, err = gather(ctx, r, scan, source.Selection.Close); err != nil {
+		sel.Close()
+		return nil, err
+	}
+	return sel, nil
+}
+
+// Labels implements source.Source.
+func (s *Store) Labels(
+	ctx context.Context, req source.Request, name string,
+) ([]string, annotations.Annotations, error) {
+	r, err := s.startRead(ctx, req)
+	if err != nil {
+		return nil, nil, err
+	}
+	responses, err := gather(ctx, r, func(ctx context.Context, ing Ingester) ([]string, error) {
+		values, _, err := ing.Labels(ctx, req, name) // An ingester has no warnings.
+		return values, err
+	}, nil)
+	if err != nil {
+		return nil, nil, err
+	}
+	var all []string
+	for _, resp := range responses {
+		all = append(all, resp.value...)
+	}
+	return source.Truncate(source.Union(all), req.Limit), r.warnings(), nil
+}
+
+func (s *Store) startRead(ctx context.Context, req source.Request) (*read, error) {
+	r, err := s.newRead(ctx, s.matching(req.Tenant, req.Selectors), req.Start, req.End)
+	if err != nil {
+		return nil, err
+	}
+	if r.partial = req.Partial; !req.AllReplicas {
+		r.minimize(req)
+	}
+	return r, nil
+}
+
+// matching returns the slots that the selectors can match.
+func (s *Store) matching(tenant string, selectors [][]*labels.Matcher) (wanted slots.Set) {
+	for _, matchers := range selectors {
+		wanted = wanted.Union(s.cfg.Keys.Matching(tenant, matchers))
+	}
+	return wanted
+}
+
+// selection implements source.Selection.
+type selection struct {
+	*read
+	members []response[source.Selection]
+}
+
+func (s *selection) Summary() (all source.Summary) {
+	for _, m := range s.members {
+		all.Add(m.value.Summary())
+	}
+	all.Unconfirmed = len(s.standby) > 0
+	return all
+}
+
+func (s *selection) HasLabel(name string) bool {
+	return slices.ContainsFunc(s.members, func(m response[source.Selection]) bool { return m.value.HasLabel(name) })
+}
+
+func (s *selection) HAReplicas() (all []string) {
+	for _, m := range s.members {
+		all = append(all, m.value.HAReplicas()...)
+	}
+	return source.Union(all)
+}
+
+func (s *selection) Status() (annotations.Annotations, error) { return s.warnings(), nil }
+
+func (s *selection) Close() {
+	for _, m := range s.members {
+		m.value.Close()
+	}
+}
+
+func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []source.Stream) {
+	for _, m := range s.members {
+		memberCtx, abandon := context.WithCancelCause(ctx) // It ends with the request.
+		for _, next := range m.value.Streams(memberCtx, ids) {
+			streams = append(streams, func() (*source.Batch, error) {
+				timer := time.AfterFunc(s.s.cfg.timeout, func() {
+					if s.isReplaceable(m.member) {
+						abandon(errTimeout)
+					}
+				})
+				b, err := next()
+				timer.Stop()
+				if err == nil || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
+					return b, err
+				}
+				return nil, s.streamFailed(m.member, cmp.Or(context.Cause(memberCtx), err))
+			})
+		}
+	}
+	return streams
+}
+
+// isReplaceable reports whether the other ingesters, including the standbys, are a quorum.
+func (s *selection) isReplaceable(member int) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.completeWithout([]int{member})
+}
+
+// streamFailed returns nil if the scan can go on without the rest of an ingester's series.
+func (s *selection) streamFailed(member int, err error) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.markFailed(member, err)
+	if errors.Is(err, errTimeout) {
+		s.s.timeouts.markSlow(s.name(member))
+	}
+	if len(s.standby) > 0 && !s.completeWithout(s.standby) {
+		s.s.metrics.hedged.WithLabelValues(hedgeFailure).Inc()
+		return series.Errorf(series.Unavailable, "%w: %s (%w)", replicas.ErrUnconfirmed, s.name(member), err)
+	}
+	return s.checkQuorum()
+}

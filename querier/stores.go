@@ -1,0 +1,239 @@
+package querier
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sort"
+	"sync"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/pkg/versions"
+)
+
+// Ingesters serves recent data, from the local ingester or a quorum of remote ones.
+type Ingesters interface {
+	source.Source
+	// ExemplarQuerier reads the tenant's exemplars.
+	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
+	// Metadata returns the distinct metadata of a metric family, or of all families if family is empty. The caller must
+	// not modify the result. On error, the result is valid but may be incomplete.
+	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
+	// HeadStats returns the top limit entries of each head cardinality statistic, with series counted by the values of
+	// label, and the number of head chunks. stats is nil if the tenant has no head.
+	HeadStats(ctx context.Context, tenant, label string, limit int) (stats *tsdb.Stats, chunks int64, err error)
+	// AddVersions adds the versions of the tenant's samples to dst. They reflect every acknowledged change.
+	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
+}
+
+// Bucket lists and reads the blocks in the bucket. See store.Store for the methods.
+type Bucket interface {
+	View(ctx context.Context, tenant string) (store.View, error)
+	Tombstones(tenant string, mint, maxt int64) []*block.Tombstone
+	Reader() *scan.Reader
+	Sync(ctx context.Context, tenant string) error
+	Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error)
+	ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error)
+	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
+}
+
+
+// stores holds the two places where samples are, and what is known about reading them.
+type stores struct {
+	ingesters Ingesters
+	bucket    Bucket
+	cfg       Config
+	now       func() time.Time
+	metrics   *metrics
+	aliases   *alias.Table
+
+	completeSince func() time.Time          // see Options.IngestersCompleteSince; may be nil
+	lostRanges    func() []series.LostRange // may be nil
+
+	// haTenants is the set of tenants seen with HA replicas. Their queries assume merge.Needs.HAReplicas, instead of
+	// selecting a second time.
+	haTenants sync.Map
+}
+
+// tenantReplicaLabels returns the sorted replica labels that a tenant's blocks are deduplicated by.
+func (s *stores) tenantReplicaLabels(tenant string) []string {
+	return slices.Sorted(slices.Values(s.cfg.replicaLabelsFor(tenant)))
+}
+
+// replicaLabels returns the sorted labels that a request deduplicates by. A query of several tenants is planned with
+// those of all.
+func (s *stores) replicaLabels(ctx context.Context) (names []string) {
+	if requestOptions(ctx).NoDedup {
+		return nil
+	}
+	for _, tenantID := range tenant.AllFromContext(ctx) {
+		names = source.Union(names, s.cfg.replicaLabelsFor(tenantID))
+	}
+	return names
+}
+
+// renamesLabels reports whether label aliases apply to the request.
+func (s *stores) renamesLabels(ctx context.Context) bool {
+	return s.aliases.RenamesLabels() && !requestOptions(ctx).NoAliases
+}
+
+// metricAliases returns the aliases of the only metric that matchers select, unless the request disables them. Metric
+// aliases apply only to PromQL. See docs/design/deduplication.md.
+func (s *stores) metricAliases(ctx context.Context, matchers []*labels.Matcher) []alias.Alias {
+	names := slices.DeleteFunc(slices.Clone(matchers), func(m *labels.Matcher) bool { return !isName(m) })
+	if requestOptions(ctx).NoAliases || len(names) != 1 || names[0].Type != labels.MatchEqual {
+		return nil
+	}
+	return s.aliases.Aliases(names[0].Value)
+}
+
+func isName(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
+
+func aliasNames(aliases []alias.Alias) (names []string) {
+	for _, a := range aliases {
+		names = append(names, a.Name)
+	}
+	return names
+}
+
+// view lists the tenant's blocks, leaving time to respond without them.
+func (s *stores) view(ctx context.Context, tenant string) (store.View, error) {
+	ctx, cancel := s.withBucketTimeout(ctx)
+	defer cancel()
+	return s.bucket.View(ctx, tenant)
+}
+
+// withBucketTimeout limits bucket reads to a fraction of the remaining time, leaving enough to respond without them.
+func (s *stores) withBucketTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	end, ok := ctx.Deadline()
+	if !ok {
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeout(ctx, time.Duration(float64(time.Until(end))*s.cfg.BucketTimeoutRatio))
+}
+
+// compacted returns the tenant's fully compacted blocks up to the request's maximum resolution.
+func (s *stores) compacted(ctx context.Context, view store.View, tenant string) catalog.Compacted {
+	blocks := view.Compacted(s.tenantReplicaLabels(tenant))
+	if coarsest := requestOptions(ctx).MaxResolution; coarsest != nil {
+		n := sort.Search(len(blocks.Downsampled), func(i int) bool {
+			return downsample.Resolutions[i].Width > coarsest.Milliseconds()
+		})
+		blocks.Downsampled, blocks.Fallback = blocks.Downsampled[:n], blocks.Fallback[:n]
+	}
+	return blocks
+}
+
+// tombstones returns the tombstones that overlap [mint, maxt] (Unix ms). It fails if one of them is corrupt.
+func (s *stores) tombstones(tenant string, mint, maxt int64) ([]*block.Tombstone, error) {
+	tombstones := s.bucket.Tombstones(tenant, mint, maxt)
+	for _, t := range tombstones {
+		if t.Err != nil {
+			return nil, t.Err
+		}
+	}
+	return tombstones, nil
+}
+
+// ingestersCover reports whether the ingesters are guaranteed to hold all samples since mint.
+func (s *stores) ingestersCover(mint int64) bool {
+	since := s.now().Add(-s.cfg.IngesterRetention)
+	if s.completeSince != nil {
+		if t := s.completeSince(); t.After(since) {
+			since = t
+		}
+	}
+	return s.cfg.IngesterRetention > 0 && mint > since.UnixMilli()
+}
+
+// dataLossWarnings returns a warning for each known loss of ingester data that overlaps [mint, maxt].
+func (s *stores) dataLossWarnings(mint, maxt int64) (warnings annotations.Annotations) {
+	if s.lostRanges == nil {
+		return warnings
+	}
+	for _, r := range s.lostRanges() {
+		if r.From <= maxt && mint <= r.To {
+			warnings.Add(fmt.Errorf("samples from %s may be missing, because the disks that had them failed", r))
+		}
+	}
+	return warnings
+}
+
+// outage decides whether a request can do without the ingesters or the bucket, and collects the warnings if it does.
+type outage struct {
+	ctx      context.Context
+	stores   *stores
+	warnings annotations.Annotations
+}
+
+// ofIngesters returns nil if err is, or if the request allows a partial response.
+func (o *outage) ofIngesters(err error) error {
+	if err == nil || o.tolerate("ingesters", err) {
+		return nil
+	}
+	return fmt.Errorf("query ingesters: %w", err)
+}
+
+// ofBlocks is like ofIngesters for reading blocks.
+func (o *outage) ofBlocks(err error) error {
+	if err == nil || o.tolerate("bucket", err) {
+		return nil
+	}
+	return err // It names the object.
+}
+
+// ofListing is like ofIngesters for listing blocks, which is also dispensable if the ingesters hold all samples from
+// mint on.
+func (o *outage) ofListing(err error, mint int64) error {
+	switch {
+	case err == nil || o.tolerate("bucket", err):
+	case series.KindOf(err) == series.Unavailable && o.ctx.Err() == nil &&
+		!requestOptions(o.ctx).NoWarnings && o.stores.ingestersCover(mint):
+		o.warnings.Add(fmt.Errorf("bucket is unavailable, result contains ingester data only: %w", err))
+	default:
+		return fmt.Errorf("query bucket: %w", err)
+	}
+	return nil
+}
+
+func (o *outage) tolerate(store string, err error) bool {
+	if !requestOptions(o.ctx).Partial || o.ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
+		return false
+	}
+	o.warnings.Add(fmt.Errorf("partial response: failed to query %s: %w", store, err))
+	return true
+}
+
+// blockContext leaves time to respond without the bucket if it hangs and the request allows that.
+func (o *outage) blockContext() (context.Context, context.CancelFunc) {
+	if !requestOptions(o.ctx).Partial {
+		return o.ctx, func() {}
+	}
+	return o.stores.withBucketTimeout(o.ctx)
+}
+
+// report returns the warnings, along with those about samples in [mint, maxt] (Unix ms) that were lost earlier.
+func (o *outage) report(mint, maxt int64) annotations.Annotations {
+	if o.warnings.Merge(o.stores.dataLossWarnings(mint, maxt)); len(o.warnings) > 0 {
+		o.stores.metrics.partial.Inc()
+	}
+	return o.warnings
+}
