@@ -26,13 +26,12 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester"
-	"github.com/varvedb/varve/ingester/remote"
+	"github.com/varvedb/varve/ingester/rpc"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/proto/ingesterpb"
@@ -144,8 +143,8 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 func (c *Cluster) registerServices(reg prometheus.Registerer) {
 	clusterpb.RegisterMemberServer(c.grpc, memberServer{c: c})
 	if c.ingester != nil {
-		ingesterpb.RegisterIngesterServer(c.grpc, remote.NewServer(c.ingester, c.cfg.MaxInflightBytes, reg))
-		storerpc.Register(c.grpc, c.ingester, c.ingester.Queries())
+		ingesterpb.RegisterIngesterServer(c.grpc, rpc.NewWriteServer(c.ingester, c.cfg.MaxInflightBytes, reg))
+		rpc.RegisterReader(c.grpc, c.ingester, c.ingester.Queries())
 	}
 }
 

@@ -9,8 +9,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
-	"github.com/varvedb/varve/ingester/remote"
-	"github.com/varvedb/varve/pkg/storerpc"
+	"github.com/varvedb/varve/ingester/rpc"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/querier/split"
 )
@@ -26,7 +25,7 @@ type peer struct {
 	endpoint
 	conn   *grpc.ClientConn
 	owner  *replicate.Owner
-	store  *storerpc.Client
+	store  *rpc.ReadClient
 	pieces *split.Client
 }
 
@@ -58,11 +57,11 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 			c.log.Error("failed to create gRPC client", "member", name, "address", ep.address, "err", err)
 			continue
 		}
-		writer := &loggingIngester{client: remote.NewClient(name, conn), name: name, log: c.log}
+		writer := &loggingIngester{client: rpc.NewWriteClient(name, conn), name: name, log: c.log}
 		c.peers[name] = &peer{
 			endpoint: ep, conn: conn,
 			owner:  replicate.NewOwner(name, writer),
-			store:  storerpc.NewClient("ingester "+name, conn),
+			store:  rpc.NewReadClient("ingester "+name, conn),
 			pieces: split.NewClient(name, conn),
 		}
 	}

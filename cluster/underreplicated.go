@@ -7,7 +7,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/cluster/slots"
 )
 
 func markerName(name string) string { return name + registry.MarkerSuffix }

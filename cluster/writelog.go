@@ -7,14 +7,14 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/distributor/replicate"
-	"github.com/varvedb/varve/ingester/remote"
+	"github.com/varvedb/varve/ingester/rpc"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// loggingIngester adapts a remote.Client to replicate.Ingester and logs write failures, which would otherwise be
+// loggingIngester adapts a rpc.WriteClient to replicate.Ingester and logs write failures, which would otherwise be
 // visible only to clients, if at all.
 type loggingIngester struct {
-	client     *remote.Client
+	client     *rpc.WriteClient
 	name       string
 	log        *slog.Logger
 	lastLogged atomic.Int64 // Time of the last logged failure (Unix ms); 0 while healthy.

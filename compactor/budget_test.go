@@ -16,9 +16,9 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/rangecache"
 )
 
 // newRealEnv uploads up to one day of a real dataset, with its values moved to the given scrape interval.

@@ -12,10 +12,10 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
-	"github.com/varvedb/varve/pkg/rangecache"
 )
 
 // uploadSeries uploads one sample per minute for each series, for the given number of hours. from is in hours since

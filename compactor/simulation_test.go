@@ -28,10 +28,10 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
-	"github.com/varvedb/varve/pkg/rangecache"
 )
 
 // chaosBucket injects faults into one compactor pass: failed requests, dropped responses, spurious not-found errors, a

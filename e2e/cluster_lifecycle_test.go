@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
-	"github.com/varvedb/varve/ingester/remote"
+	"github.com/varvedb/varve/ingester/rpc"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/transport"
 )
@@ -36,7 +36,7 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	conn, err := grpc.NewClient("passthrough:///"+leaver.grpc, options...)
 	require.NoError(t, err)
 	defer conn.Close()
-	staleClient := remote.NewClient(leaver.name, conn)
+	staleClient := rpc.NewWriteClient(leaver.name, conn)
 	write := func(k int) error {
 		b := &series.Batch{Samples: []series.Sample{{T: l.at(k).UnixMilli(), V: 1}}}
 		lset := series.FromStrings("__name__", "stale", "k", fmt.Sprint(k))

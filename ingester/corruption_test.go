@@ -13,8 +13,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/rangecache"
 )
 
 // If a block is corrupted before its upload, the readable part is uploaded and so are later blocks.

@@ -20,8 +20,8 @@ import (
 	"github.com/prometheus/prometheus/util/compression"
 
 	"github.com/varvedb/varve/blocks/local"
+	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/versions"
 )
 
 // tenantHead is a tenant's open TSDB and all state that is only valid for it. Reopening the tenant replaces it as a

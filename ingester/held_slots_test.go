@@ -13,8 +13,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/slots"
 )
 
 // After a slot (a shard of series) moves to another ingester, it stays in HeldSlots only until queriers can read its

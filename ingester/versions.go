@@ -4,7 +4,7 @@ import (
 	"context"
 	"slices"
 
-	"github.com/varvedb/varve/pkg/versions"
+	"github.com/varvedb/varve/blocks/versions"
 )
 
 // AddVersions adds the versions of the tenant's local samples to dst. They reflect every acknowledged write.

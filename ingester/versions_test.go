@@ -6,7 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/versions"
+	"github.com/varvedb/varve/blocks/versions"
 )
 
 func TestVersions(t *testing.T) {

@@ -11,10 +11,9 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
-	"github.com/varvedb/varve/pkg/alias"
-	"github.com/varvedb/varve/pkg/restriction"
+	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/tenant"
-	"github.com/varvedb/varve/pkg/versions"
 	"github.com/varvedb/varve/querier/cache"
 	"github.com/varvedb/varve/querier/plan"
 )
@@ -39,7 +38,7 @@ type cacheSource struct{ q *Querier }
 // results are cached.
 func (cacheSource) Scope(ctx context.Context) (string, bool) {
 	tenants, opts := tenant.AllFromContext(ctx), requestOptions(ctx)
-	scope := fmt.Sprintln(tenants, opts.NoDedup, opts.NoAliases, opts.MaxResolution, restriction.FromContext(ctx).Selector)
+	scope := fmt.Sprintln(tenants, opts.NoDedup, opts.NoAliases, opts.MaxResolution, tenant.RestrictionFromContext(ctx).Selector)
 	return scope, len(tenants) > 0 && !opts.NoCache
 }
 

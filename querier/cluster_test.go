@@ -21,10 +21,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/ingester/rpc"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/storerpc"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 	"github.com/varvedb/varve/querier/quorum"
@@ -37,7 +37,7 @@ func remoteIngester(
 ) func(*querier.Config, *querier.Options) {
 	return func(c *querier.Config, opts *querier.Options) {
 		server := grpc.NewServer()
-		storerpc.Register(server, opts.Ingesters.(storerpc.Reader), nil)
+		rpc.RegisterReader(server, opts.Ingesters.(rpc.Reader), nil)
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
 		servers := make(chan error, 1)
@@ -50,7 +50,7 @@ func remoteIngester(
 			require.NoError(t, <-servers)
 		})
 		view := &quorum.View{ReplicationFactor: 1 + unreachable}
-		client := storerpc.NewClient("ingester ingester-0", conn)
+		client := rpc.NewReadClient("ingester ingester-0", conn)
 		view.Members = append(view.Members, quorum.Member{Name: "ingester-0", Held: slots.All(), Ingester: client})
 		for i := range unreachable {
 			name := fmt.Sprintf("ingester-%d", i+1)

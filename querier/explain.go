@@ -14,7 +14,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
-	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/plan"
 )
@@ -193,7 +192,7 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 	selectors := req.Selectors()
 	_, _ = s.view(sc.ctx, tenantID) // The fallback may not have loaded the tenant's tombstones yet.
 	tombstones, err := s.tombstones(tenantID, mint, maxt)
-	if restriction.FromContext(sc.ctx).Applies() {
+	if tenant.RestrictionFromContext(sc.ctx).Applies() {
 		tombstones = nil // They may name other series.
 	} else if err != nil {
 		lines = append(lines, "tombstone: "+err.Error())

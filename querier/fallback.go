@@ -9,9 +9,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/stats"
 
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
-	"github.com/varvedb/varve/pkg/samples"
 )
 
 // engineSampleBytes is the memory of a sample in Prometheus' engine, including the spare capacity of its slice.

@@ -8,10 +8,10 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/pkg/alias"
-	"github.com/varvedb/varve/pkg/dedup"
-	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"

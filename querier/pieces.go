@@ -13,7 +13,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/exec"
@@ -36,7 +35,7 @@ func setRequestOptions(ctx context.Context, p *split.Piece) {
 	p.PartialResponse = opts.Partial
 	p.NoDedup = opts.NoDedup
 	p.NoAliases = opts.NoAliases
-	p.Restriction = restriction.FromContext(ctx).Selector
+	p.Restriction = tenant.RestrictionFromContext(ctx).Selector
 	if opts.MaxResolution != nil {
 		p.MaxResolution = new(opts.MaxResolution.Milliseconds())
 	}
@@ -52,7 +51,7 @@ func PieceContext(ctx context.Context, p *split.Piece) (context.Context, error) 
 		if err := matchers.UnmarshalText([]byte(text)); err != nil {
 			return nil, err
 		}
-		ctx = restriction.NewContext(ctx, matchers)
+		ctx = tenant.Restrict(ctx, matchers)
 	}
 	opts := RequestOptions{NoDedup: p.GetNoDedup(), NoAliases: p.GetNoAliases(), Partial: p.GetPartialResponse()}
 	if p.MaxResolution != nil {

@@ -14,10 +14,10 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
 )
@@ -26,7 +26,7 @@ import (
 // source gets its selectors from here. The restriction is never part of a query, so it cannot affect plans, the labels
 // of absent or the text of annotations.
 func restrict(ctx context.Context, selectors [][]*labels.Matcher) (narrowed [][]*labels.Matcher) {
-	r := restriction.FromContext(ctx)
+	r := tenant.RestrictionFromContext(ctx)
 	if !r.Applies() {
 		return selectors
 	}
@@ -42,7 +42,7 @@ func restrict(ctx context.Context, selectors [][]*labels.Matcher) (narrowed [][]
 
 // restrictedBy returns one of the labels that the restriction of ctx depends on, or "".
 func restrictedBy(ctx context.Context, names []string) string {
-	return block.Selector(restriction.FromContext(ctx).Matchers).Uses(names)
+	return block.Selector(tenant.RestrictionFromContext(ctx).Matchers).Uses(names)
 }
 
 // checkRestriction fails if the restriction of ctx depends on a label that the series of a block no longer have.
@@ -76,12 +76,12 @@ var FamilySuffixes = map[model.MetricType][]string{
 
 // Metadata is like Ingesters.Metadata. It has no labels, so a restriction permits that of the metrics of which the
 // ingesters hold a permitted series.
-func (q *Querier) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
-	all, incomplete := q.stores.ingesters.Metadata(ctx, tenant, family)
-	if !restriction.FromContext(ctx).Applies() || len(all) == 0 {
+func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[string][]metadata.Metadata, error) {
+	all, incomplete := q.stores.ingesters.Metadata(ctx, tenantID, family)
+	if !tenant.RestrictionFromContext(ctx).Applies() || len(all) == 0 {
 		return all, incomplete
 	}
-	metrics, _, err := q.stores.ingesters.Labels(ctx, allPermitted(ctx, tenant, 0, math.MaxInt64), model.MetricNameLabel)
+	metrics, _, err := q.stores.ingesters.Labels(ctx, allPermitted(ctx, tenantID, 0, math.MaxInt64), model.MetricNameLabel)
 	if err != nil {
 		return nil, err
 	}
@@ -102,15 +102,15 @@ func (q *Querier) Metadata(ctx context.Context, tenant, family string) (map[stri
 
 // HeadStats is like Ingesters.HeadStats. With a restriction, it indexes the permitted series in the head's time range,
 // and does not count their chunks.
-func (q *Querier) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
-	head, chunks, err := q.stores.ingesters.HeadStats(ctx, tenant, label, limit)
-	if !restriction.FromContext(ctx).Applies() {
+func (q *Querier) HeadStats(ctx context.Context, tenantID, label string, limit int) (*tsdb.Stats, int64, error) {
+	head, chunks, err := q.stores.ingesters.HeadStats(ctx, tenantID, label, limit)
+	if !tenant.RestrictionFromContext(ctx).Applies() {
 		return head, chunks, err
 	}
 	if err != nil || head == nil || head.MinTime > head.MaxTime {
 		return nil, 0, err
 	}
-	permitted, err := q.stores.ingesters.Scan(ctx, allPermitted(ctx, tenant, head.MinTime, head.MaxTime))
+	permitted, err := q.stores.ingesters.Scan(ctx, allPermitted(ctx, tenantID, head.MinTime, head.MaxTime))
 	if err != nil {
 		return nil, 0, err
 	}

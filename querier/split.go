@@ -18,7 +18,6 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/exec"
@@ -78,7 +77,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	total, compacted := split.Sum(all)
 	reason = fmt.Sprintf("estimated work of %.0f samples, %.0f of them in compacted blocks; "+
 		"each piece needs %d (--query.split-samples)", total, compacted, s.cfg.SplitSamples)
-	if restriction.FromContext(ctx).Applies() { // The estimate counts other series too.
+	if tenant.RestrictionFromContext(ctx).Applies() { // The estimate counts other series too.
 		reason = "by the estimated work (--query.split-samples)"
 	}
 	n := split.Count(all, s.cfg.SplitSamples, len(queriers))

@@ -22,11 +22,11 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
-	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
-	"github.com/varvedb/varve/pkg/versions"
 )
 
 // Ingesters serves recent data, from the local ingester or a quorum of remote ones.
@@ -54,7 +54,6 @@ type Bucket interface {
 	ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error)
 	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }
-
 
 // stores holds the two places where samples are, and what is known about reading them.
 type stores struct {

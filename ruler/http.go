@@ -22,7 +22,6 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
-	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -395,14 +394,14 @@ func (r *Ruler) parseReplay(req *http.Request, tenant string, body []byte) (p re
 
 // modelOverrides returns the tenant's groups that extend the GPU model. A restricted client may not list rules, and
 // results would reveal their names and labels, so it gets none.
-func (r *Ruler) modelOverrides(ctx context.Context, tenant string) ([]*rules.Group, error) {
-	if restriction.FromContext(ctx).Applies() {
+func (r *Ruler) modelOverrides(ctx context.Context, tenantID string) ([]*rules.Group, error) {
+	if tenant.RestrictionFromContext(ctx).Applies() {
 		return nil, nil
 	}
-	if err := r.source.sync(ctx, tenant); err != nil {
+	if err := r.source.sync(ctx, tenantID); err != nil {
 		return nil, err
 	}
-	groups, _ := r.source.groups(tenant)
+	groups, _ := r.source.groups(tenantID)
 	return slices.DeleteFunc(groups, func(g *rules.Group) bool { return !gpu.Extends(g) }), nil
 }
 

@@ -31,9 +31,9 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
 )

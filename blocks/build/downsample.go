@@ -10,8 +10,8 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/replicas"
 )
 
 // Downsample writes a downsampled version of a raw block and returns its manifest. The result has the same

@@ -15,8 +15,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/replicas"
 )
 
 // inputReader reads a TSDB or Parquet block. Series references are specific to the reader.

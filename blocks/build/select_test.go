@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/samples"
+	"github.com/varvedb/varve/blocks/samples"
 )
 
 // A selection decodes neighboring series in batches and recycles their buffers. That must not show, whichever series

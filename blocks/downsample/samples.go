@@ -8,7 +8,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/pkg/samples"
+	"github.com/varvedb/varve/blocks/samples"
 )
 
 // Samples holds the time-ordered float samples of one series. Values are kept as scaled integers (decimals) as long as

@@ -11,9 +11,9 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/replicas"
-	"github.com/varvedb/varve/pkg/samples"
 )
 
 // outputSeries is a storage.Series without start timestamps, which the widely supported XOR encoding cannot store.

@@ -14,7 +14,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/index"
 
-	"github.com/varvedb/varve/pkg/outofrange"
+	"github.com/varvedb/varve/gpu/outofrange"
 	"github.com/varvedb/varve/pkg/series"
 )
 

@@ -14,8 +14,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
+	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/series"
 )
 

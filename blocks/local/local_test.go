@@ -15,7 +15,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/blocks/dedup"
 )
 
 const (

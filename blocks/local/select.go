@@ -15,10 +15,10 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/dedup"
-	"github.com/varvedb/varve/pkg/replicas"
 	"github.com/varvedb/varve/pkg/series"
 )
 

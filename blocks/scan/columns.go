@@ -9,12 +9,12 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/dedup"
-	"github.com/varvedb/varve/pkg/replicas"
-	"github.com/varvedb/varve/pkg/samples"
 )
 
 // Columns is the source.Table of one metric in one data file. Besides chunks, it offers the file's columns, which is

@@ -7,8 +7,8 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/pkg/samples"
 )
 
 // Cursor reads rows from a Source. It is not safe for concurrent use. Time bounds are inclusive Unix milliseconds.

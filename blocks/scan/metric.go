@@ -10,8 +10,8 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/pkg/replicas"
 )
 
 // MetricReader reads the raw samples of one block, one metric at a time, for jobs that copy it. Unlike Blocks, it

@@ -14,7 +14,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/blocks/replicas"
 )
 
 // NameTable is a Table whose labels are in memory.

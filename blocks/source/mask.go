@@ -6,8 +6,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/replicas"
-	"github.com/varvedb/varve/pkg/samples"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/samples"
 )
 
 // Mask makes chunks omit their samples in the deleted time ranges.

@@ -15,9 +15,9 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/pkg/dedup"
-	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/pkg/series"
 )
 

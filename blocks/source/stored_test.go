@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/pkg/replicas"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/pkg/series"
 )
 

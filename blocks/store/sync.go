@@ -17,9 +17,9 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/versions"
 )
 
 // listing is what a sync found in the bucket for a tenant.

@@ -8,7 +8,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/versions"
+	"github.com/varvedb/varve/blocks/versions"
 )
 
 // AddVersions adds the versions of the tenant's blocks, tombstones and retention to dst, which must cover whole days.

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/cluster/slots"
 )
 
 // Role is a bit set of process roles.

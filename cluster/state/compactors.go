@@ -6,7 +6,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/cluster/slots"
 )
 
 // deriveCompactors assigns the compaction jobs to the active compactors. Ingesters run them only if the cluster has had

@@ -17,14 +17,13 @@ const module = "github.com/varvedb/varve/"
 // listed themselves.
 var layerings = []string{
 	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > gpu > " +
-		"blocks > pkg > proto",
+		"blocks > cluster/slots gpu/alias > gpu/outofrange > pkg > proto",
 	"blocks/exporter > blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
-		"blocks/catalog blocks/local blocks/retention > blocks/block blocks/source > " +
-		"blocks/downsample > blocks/encoding",
+		"blocks/catalog blocks/local blocks/retention > blocks/source > blocks/block > blocks/downsample > " +
+		"blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > blocks/samples",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
-		"querier/rangefn querier/split > querier/steps > querier/plan querier/stream > querier/internal",
-	"cmd/varve > cmd/varve/client > cmd/varve/cli",
-	"cluster > cluster/state > cluster/gossip cluster/registry",
+		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream > querier/internal",
+	"cluster > cluster/state > cluster/gossip cluster/registry > cluster/slots",
 	"pkg > pkg/series",
 }
 
@@ -37,12 +36,12 @@ var restricted = map[string]string{
 	"github.com/grafana/grafana-foundation-sdk": "deploy/grafana",
 	"github.com/hashicorp/memberlist":           "cluster/gossip",
 	"github.com/thanos-io/objstore/providers":   "pkg/bucket",
-	"google.golang.org/grpc":                    "ingester/remote proto cluster pkg/transport pkg/storerpc querier/split",
+	"google.golang.org/grpc":                    "ingester/rpc proto cluster pkg/transport querier/split",
 
 	"github.com/prometheus/prometheus/storage/remote/otlptranslator": "distributor",
 	"github.com/prometheus/prometheus/web/api/v1":                    "querier",
 	"github.com/prometheus/prometheus/tsdb": "ingester querier compactor ruler blocks benchmarks " +
-		"pkg/bucket pkg/rules pkg/dedup pkg/alias pkg/replicas pkg/samples pkg/storerpc",
+		"pkg/bucket pkg/rules gpu/alias",
 }
 
 func within(pkg, dir string) bool { return pkg == dir || strings.HasPrefix(pkg, dir+"/") }

@@ -8,9 +8,9 @@ import (
 
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
-	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Handler serves /api/v1/capacity. The caller must authorize requests and put their tenant into the context.
@@ -60,7 +60,7 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	if err != nil {
 		return "", nil, err
 	}
-	req.Restriction = restriction.FromContext(r.Context()).Selector
+	req.Restriction = tenant.RestrictionFromContext(r.Context()).Selector
 	slot := h.gate.Request(fair.Reader(r.Context()))
 	defer slot.Release()
 	if err := slot.Wait(r.Context()); err != nil {

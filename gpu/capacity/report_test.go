@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/restriction"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 func TestParseRequest(t *testing.T) {
@@ -186,7 +186,7 @@ func TestDaysFollowDaylightSavingTime(t *testing.T) {
 func TestRestrictedCredential(t *testing.T) {
 	s, end := newLedger(t, 35, func(int) float64 { return 50 })
 	s.add(end, 1e9, gpu.LedgerRackSeconds) // It includes the time of other teams.
-	ctx := restriction.NewContext(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchRegexp, "team", "a|")})
+	ctx := tenant.Restrict(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchRegexp, "team", "a|")})
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text"))
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	w := httptest.NewRecorder()

@@ -8,7 +8,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/pkg/restriction"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Scope is a class of endpoints. No scope implies another.
@@ -56,7 +56,7 @@ type contextKey struct{}
 
 // NewContext returns a context that carries p, and in which only the series that p.Matchers select can be read.
 func NewContext(ctx context.Context, p *Principal) context.Context {
-	return context.WithValue(restriction.NewContext(ctx, p.Matchers), contextKey{}, p)
+	return context.WithValue(tenant.Restrict(ctx, p.Matchers), contextKey{}, p)
 }
 
 // FromContext returns the principal stored by NewContext. For work that no client requested, it returns a principal

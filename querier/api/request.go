@@ -19,7 +19,6 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/querystats"
-	"github.com/varvedb/varve/pkg/restriction"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -105,7 +104,7 @@ func joinTenants(ctx context.Context) string { return strings.Join(tenant.AllFro
 // admit gives a request its memory budget and lists it as queued. ctx must carry a tenant. The caller must call finish.
 func (a *API) admit(ctx context.Context, desc description) (context.Context, *request, error) {
 	desc.Credential = auth.FromContext(ctx).Name
-	desc.Matchers = restriction.FromContext(ctx).Selector
+	desc.Matchers = tenant.RestrictionFromContext(ctx).Selector
 	q := &request{tenant: joinTenants(ctx), started: time.Now(), desc: desc, state: stateQueued}
 	var err error
 	if ctx, q.budget, err = a.deps.Memory.Admit(ctx, a.cfg.MaxMemory); err != nil {
@@ -226,7 +225,7 @@ func (q *request) status() requestStatus {
 // serveActiveQueries serves /api/v1/status/active_queries: the tenant's requests on this querier, oldest first. The
 // text of a query can reveal labels, so a restricted client gets only the requests that have the same restriction.
 func (a *API) serveActiveQueries(w http.ResponseWriter, r *http.Request) {
-	tenants, own := joinTenants(r.Context()), restriction.FromContext(r.Context())
+	tenants, own := joinTenants(r.Context()), tenant.RestrictionFromContext(r.Context())
 	hidden := func(s requestStatus) bool { return s.Tenant != tenants || own.Applies() && s.Matchers != own.Selector }
 	a.respond(w, slices.DeleteFunc(a.activeQueries(), hidden), nil)
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 
-	"github.com/varvedb/varve/pkg/versions"
+	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/querier/steps"
 )
 

@@ -15,8 +15,8 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/versions"
 )
 
 // fixture is a Source, and an engine that counts the steps it evaluates and can add a warning.

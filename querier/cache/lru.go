@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/versions"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/steps"
 )

@@ -13,11 +13,11 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/dedup"
 	"github.com/varvedb/varve/pkg/querystats"
-	"github.com/varvedb/varve/pkg/versions"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/steps"
 )

@@ -8,9 +8,9 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/pkg/alias"
-	"github.com/varvedb/varve/pkg/samples"
+	"github.com/varvedb/varve/gpu/alias"
 )
 
 // StoredName tells apart the stored series that make up a merged one. Lower values take precedence: the queried metric

@@ -22,11 +22,11 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/pkg/alias"
-	"github.com/varvedb/varve/pkg/dedup"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/querier/stream"
 )
 

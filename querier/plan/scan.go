@@ -12,8 +12,8 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/pkg/alias"
-	"github.com/varvedb/varve/pkg/samples"
+	"github.com/varvedb/varve/blocks/samples"
+	"github.com/varvedb/varve/gpu/alias"
 )
 
 // Steps describes evenly spaced evaluation timestamps in Unix ms. An instant query has one step.

@@ -18,7 +18,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/index"
 
-	"github.com/varvedb/varve/pkg/slots"
+	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/querier/internal/exemplars"
 )
 

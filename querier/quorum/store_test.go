@@ -19,10 +19,10 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/versions"
 )
 
 func TestMain(m *testing.M) { leaks.Main(m) }

@@ -8,8 +8,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/versions"
+	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/cluster/slots"
 )
 
 // AddVersions adds the versions of the tenant's samples on the ingesters to dst. They reflect every acknowledged write.

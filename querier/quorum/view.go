@@ -22,9 +22,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/slots"
-	"github.com/varvedb/varve/pkg/versions"
 )
 
 // Ingester is the read API of a local or remote ingester.

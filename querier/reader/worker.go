@@ -11,9 +11,9 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/querystats"
-	"github.com/varvedb/varve/pkg/samples"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 

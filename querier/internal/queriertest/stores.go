@@ -19,8 +19,8 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/versions"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -126,7 +126,7 @@ func (ing *Ingester) HeadStats(ctx context.Context, tenant, label string, limit 
 	return ing.DB.Head().Stats(label, limit), 42, nil
 }
 
-// AddVersions implements storerpc.Reader. It always fails, because a plain TSDB does not track its changes.
+// AddVersions implements rpc.Reader. It always fails, because a plain TSDB does not track its changes.
 func (*Ingester) AddVersions(context.Context, string, versions.Hours) error {
 	return errors.ErrUnsupported
 }

@@ -1,0 +1,276 @@
+// Package dedup merges the series of HA replicas: independent Prometheus servers that scrape the same targets and
+// differ only in an external label.
+//
+// Time is divided into windows of one hour. The output is a sequence of runs: consecutive samples from one HA replica,
+// without gaps. Each window normally consists of a single run. Only if every HA replica has gaps does the output switch
+// between them within a window.
+//
+// Timestamps and values are never altered, and the result does not depend on the query range. The package does no I/O
+// and reads no clock. Package replicas must merge the ingesters' copies first. See docs/design/deduplication.md.
+package dedup
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"sync"
+
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/samples"
+)
+
+// Replica is one HA replica of a series.
+type Replica struct {
+	// ID is the replica label values joined by 0xff. It must be unique within a series. Of equally good replicas, the
+	// lowest ID is selected. If all values are empty, the data is treated as already deduplicated.
+	ID string
+	// Samples must yield the same samples on every iteration, with strictly increasing timestamps. It should be a
+	// samples.Reader, or else have a Seek that skips chunks without decoding them.
+	Samples chunkenc.Iterable
+}
+
+// Series holds the HA replicas of a series. Read it through AppendFloats or Iterate.
+type Series struct {
+	Replicas []Replica // in any order; the slice is not retained
+	// From and To are the inclusive output range in Unix ms. Replicas must cover the corresponding ReadRange.
+	From, To int64
+	// Now is the current time in Unix ms. A sample that is not yet due does not count as a gap.
+	Now int64
+	// Up marks the `up` metric, where 0 means only that this HA replica's scrape failed.
+	Up bool
+}
+
+// window is the width in ms of the epoch-aligned intervals for which an HA replica is selected. TSDB block boundaries
+// fall on window boundaries.
+const window = 60 * 60 * 1000
+
+func hourStart(t int64) int64 { return t - (t%window+window)%window }
+
+// windowStart returns the start of the window containing t. A window that started less than maxSkew (five minutes)
+// before now is treated as part of the previous one, because it has too few samples to detect gaps.
+func windowStart(t, now int64) int64 {
+	w := hourStart(t)
+	if now-w < maxSkew {
+		w -= window
+	}
+	return w
+}
+
+// windowEnd returns the exclusive end of the window starting at from, or math.MaxInt64 if it is still open.
+func windowEnd(from, now int64) int64 {
+	if to := from + window; now-to >= maxSkew {
+		return to
+	}
+	return math.MaxInt64
+}
+
+// ReadRange returns the inclusive range, in Unix ms, that must be read to deduplicate [mint, maxt] consistently across
+// queries.
+func ReadRange(mint, maxt, now int64) (from, to int64) {
+	if maxt < math.MaxInt64-maxSkew {
+		maxt += maxSkew // a switch between HA replicas just after maxt may drop samples before it
+	}
+	return windowStart(max(mint, earliest), now), windowEnd(windowStart(maxt, now), now) - 1
+}
+
+// earliest bounds all samples. Remote read may request any int64 range, so it leaves room for arithmetic.
+const earliest = math.MinInt64 / 2
+
+// planners holds the buffers of AppendFloats.
+var planners = sync.Pool{New: func() any { return &planner{} }}
+
+// AppendFloats implements samples.Reader for the deduplicated samples.
+func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error {
+	s.From, s.To = max(s.From, mint), min(s.To, maxt)
+	p := planners.Get().(*planner)
+	defer func() {
+		for i := range p.replicas {
+			p.replicas[i].reset(Replica{}, false) // do not keep the query's chunks alive
+		}
+		planners.Put(p)
+	}()
+	runs, err := p.plan(s)
+	for i := 0; i < len(runs) && err == nil; i++ {
+		r, from, to := &p.replicas[runs[i].replica], max(runs[i].from, s.From), min(runs[i].to, s.To)
+		if r.hasHistograms {
+			err = samples.Append(dst, r.Samples, from, to, samples.All)
+		} else {
+			first, end := r.buf.Between(0, r.buf.Len(), from, to)
+			dst.AppendRange(&r.buf.Floats, first, end)
+		}
+	}
+	return err
+}
+
+// HasHistograms implements samples.Reader.
+func (s Series) HasHistograms() bool {
+	return slices.ContainsFunc(s.Replicas, func(r Replica) bool { return samples.HasHistograms(r.Samples) })
+}
+
+// planner selects the runs that make up the output, one window at a time.
+type planner struct {
+	replicas []replica // sorted by ID
+	now      int64
+	from, to int64 // the ReadRange
+
+	win   windowPoints
+	runs  []run
+	final int // the number of runs that end too early for a later switch to affect them
+}
+
+// plan returns the runs of a series, which may extend beyond its range. The replicas that they refer to are complete.
+// The result is valid until the next call.
+func (p *planner) plan(in Series) ([]run, error) {
+	n := len(in.Replicas)
+	p.replicas, p.win.points = slices.Grow(p.replicas[:0], n)[:n], slices.Grow(p.win.points[:0], n)[:n]
+	for i, r := range in.Replicas {
+		p.replicas[i].reset(r, in.Up)
+	}
+	slices.SortFunc(p.replicas, func(a, b replica) int { return cmp.Compare(a.ID, b.ID) })
+	p.now, p.runs, p.final = in.Now, p.runs[:0], 0
+	p.from, p.to = ReadRange(in.From, in.To, in.Now)
+	if n == 0 || in.From > in.To {
+		return nil, nil
+	}
+	if err := p.load(0, p.from); err != nil { // the first replica is selected unless it has gaps
+		return nil, err
+	}
+	for t := p.from; t <= p.to; t = p.win.limit {
+		found, err := p.planWindow(t)
+		if err != nil {
+			return nil, err
+		}
+		if !found {
+			break
+		}
+		for p.final < len(p.runs) && p.runs[p.final].to <= p.win.limit-switchMargin(p.runs[p.final].interval) {
+			p.final++
+		}
+	}
+	return p.runs, nil
+}
+
+// planWindow plans the first non-empty window at or after t, and reports whether there is one.
+func (p *planner) planWindow(t int64) (found bool, err error) {
+	if r, ok := p.selectFirst(t); ok {
+		return true, p.addRun(r)
+	}
+	if found, err = p.openWindow(t); !found {
+		return false, err
+	}
+	return true, p.selectRuns()
+}
+
+// load reads all samples of a replica at or after from, unless it has already done so.
+func (p *planner) load(replica int, from int64) error {
+	if r := &p.replicas[replica]; !r.complete || from < r.from {
+		return r.read(from, p.to, samples.All)
+	}
+	return nil
+}
+
+// openWindow moves p.win to the first non-empty window at or after t, with at least the first probeSamples points of
+// each replica. It reports whether there is such a window.
+func (p *planner) openWindow(t int64) (found bool, err error) {
+	w, first := &p.win, int64(math.MaxInt64)
+	for i := range p.replicas {
+		if w.points[i], err = p.replicas[i].probe(t, p.to); err != nil {
+			return false, err
+		}
+		if w.points[i].len() > 0 {
+			first = min(first, w.points[i].times[0])
+		}
+	}
+	if first > p.to {
+		return false, nil
+	}
+	w.start = max(t, windowStart(first, p.now))
+	w.limit = windowEnd(w.start, p.now)
+	w.end = min(w.limit, p.now)
+	for i := range w.points {
+		points := w.points[i]
+		w.points[i] = points.slice(0, min(points.len(), probeSamples)).before(w.limit)
+	}
+	return true, nil
+}
+
+// expand adds the rest of a replica's points to the window.
+func (p *planner) expand(replica int) error {
+	err := p.load(replica, p.win.start)
+	p.win.points[replica] = p.replicas[replica].points.since(p.win.start).before(p.win.limit)
+	return err
+}
+
+// selectRuns plans the window. If one HA replica's run spans it, the others are decoded only far enough to estimate
+// their scrape interval. Otherwise all replicas are decoded and their runs are combined.
+func (p *planner) selectRuns() error {
+	w := &p.win
+	for _, r := range w.candidates(math.MinInt64) {
+		if err := p.expand(r.replica); err != nil {
+			return err
+		}
+		if r, _ := w.runAfter(r.replica, math.MinInt64); r.reaches(w.end) {
+			if _, ok := w.staleMarkers(run{replica: -1, to: math.MinInt64}, r.from); ok {
+				break // a stale marker must be emitted before r, which only cover can do
+			}
+			return p.addRun(r)
+		}
+	}
+	for i := range p.replicas {
+		if err := p.expand(i); err != nil {
+			return err
+		}
+	}
+	for _, r := range w.cover() {
+		if err := p.addRun(r); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addRun appends a run to the plan. Switching HA replicas may truncate or remove earlier runs, and invalidates
+// p.win.points.
+func (p *planner) addRun(next run) error {
+	for n := len(p.runs); n > p.final && p.runs[n-1].replica != next.replica; n-- {
+		remains, err := p.splice(&p.runs[n-1], &next)
+		if err != nil {
+			return err
+		}
+		if remains {
+			break
+		}
+		p.runs = p.runs[:n-1]
+	}
+	p.runs = append(p.runs, next)
+	return nil
+}
+
+// splice moves the end of r and the start of next, the following run from another HA replica, to the points that
+// switchPoint chooses. It reports whether any of r remains.
+func (p *planner) splice(r, next *run) (bool, error) {
+	interval := min(r.interval, next.interval) // the longer one may be overestimated
+	if next.from-r.to > switchMargin(interval) {
+		return true, nil
+	}
+	out, in := &p.replicas[r.replica], &p.replicas[next.replica]
+	crossesWindow := windowStart(r.to, p.now) != windowStart(next.from, p.now)
+	if crossesWindow && (out.isDeduplicated() || in.isDeduplicated()) {
+		return true, nil // the compactor already chose this boundary when it deduplicated one of the two windows
+	}
+	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
+	from := max(next.from-switchMargin(interval), windowStart(r.to, p.now))
+	to := min(next.from+switchMargin(interval), windowEnd(windowStart(next.from, p.now), p.now)-1)
+	if err := cmp.Or(p.load(r.replica, from), p.load(next.replica, from)); err != nil {
+		return false, err
+	}
+	outgoing, incoming := out.points.since(from).before(min(to, r.to)+1), in.points.since(from).before(to+1)
+	last, first := switchPoint(outgoing, incoming, incoming.search(next.from), interval)
+	next.from = incoming.times[first]
+	if last < 0 || outgoing.times[last] < r.from {
+		return false, nil
+	}
+	r.to = outgoing.times[last]
+	return true, nil
+}

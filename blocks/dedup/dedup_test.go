@@ -1,0 +1,351 @@
+package dedup_test
+
+import (
+	"errors"
+	"math"
+	"slices"
+	"testing"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/dedup"
+)
+
+// In this file, a and b are the samples of two HA replicas (Prometheus servers that scrape the same target). If both
+// are equally good, the one passed first to newReplicas is selected. The helpers take times in seconds:
+// generate(from, to, interval, value), without(samples, from, to) and secs(time, value, time, value, ...). Sample
+// timestamps, Seek and seriesAt use milliseconds.
+
+func linear(at float64) float64 { return at }
+
+func constant(v float64) func(float64) float64 { return func(float64) float64 { return v } }
+
+// drain exhausts it and returns the number of samples.
+func drain(it chunkenc.Iterator) (n int) {
+	for it.Next() != chunkenc.ValNone {
+		n++
+	}
+	return n
+}
+
+func TestEmptyInput(t *testing.T) {
+	require.Empty(t, deduplicate(t))
+	require.Empty(t, deduplicate(t, newReplicas(t, nil)...))
+	require.Empty(t, deduplicate(t, newReplicas(t, nil, nil)...))
+	require.Equal(t, "0:S ", format(deduplicate(t, newReplicas(t, nil, secs(0, stale))...)))
+}
+
+func TestHealthyReplicaUnchanged(t *testing.T) {
+	a, b := generate(3, 20000, 15, linear), generate(0, 20000, 15, linear)
+	requireSamples(t, a, deduplicate(t, newReplicas(t, a, b)...))
+	requireSamples(t, a, deduplicate(t, newReplicas(t, a, b, b)...))
+}
+
+func TestUnselectedReplicaNotDecoded(t *testing.T) {
+	const hours = 24
+	in := newReplicas(t, generate(0, hours*3600, 15, linear), generate(7, hours*3600, 15, linear))
+	read := &countingIterable{in: in[1].Samples}
+	in[1].Samples = read
+	require.Equal(t, hours*240, drain(dedup.Iterate(nil, completeSeries(in...))))
+	require.LessOrEqual(t, read.samples, hours*5+1, "expected one seek and four probe samples per hour")
+}
+
+// countingIterable counts decoded samples.
+type countingIterable struct {
+	in      chunkenc.Iterable
+	samples int
+}
+
+func (c *countingIterable) Iterator(chunkenc.Iterator) chunkenc.Iterator {
+	return &countingIterator{Iterator: c.in.Iterator(nil), c: c}
+}
+
+type countingIterator struct {
+	chunkenc.Iterator
+	c *countingIterable
+}
+
+func (i *countingIterator) Next() chunkenc.ValueType { i.c.samples++; return i.Iterator.Next() }
+func (i *countingIterator) Seek(t int64) chunkenc.ValueType {
+	i.c.samples++ // in this test, a seek lands at the start of a chunk and so decodes only one sample
+	return i.Iterator.Seek(t)
+}
+
+func TestScrapeIntervals(t *testing.T) {
+	for _, interval := range []float64{1, 5, 15, 30, 60, 300, 3600} {
+		a, b := generate(0, 200*interval, interval, linear), generate(interval/3, 200*interval, interval, linear)
+		a = without(a, 50*interval, 60*interval)
+		got := deduplicate(t, newReplicas(t, a, b)...)
+		require.LessOrEqual(t, maxGap(got), interval*1.001, "interval %g", interval)
+		require.InDelta(t, 200, len(got), 2, "interval %g", interval)
+	}
+}
+
+func TestShorterIntervalPreferred(t *testing.T) {
+	slow, fast := generate(2, 10000, 30, linear), generate(0, 10000, 5, linear)
+	requireSamples(t, fast, deduplicate(t, newReplicas(t, slow, fast)...))
+	requireSamples(t, fast, deduplicate(t, newReplicas(t, fast, slow)...))
+	// The slower replica is used only during an outage.
+	got := deduplicate(t, newReplicas(t, slow, without(fast, 1000, 1200))...)
+	require.LessOrEqual(t, maxGap(got), 30.0)
+	got = deduplicate(t, newReplicas(t, slow, without(fast, 1000, 1010))...)
+	requireSamples(t, without(fast, 1000, 1010), got)
+}
+
+func TestIntervalChange(t *testing.T) {
+	change := func(offset float64) []sample {
+		all := append(generate(offset, 1000, 5, linear), generate(1000+4*offset, 3000, 30, linear)...)
+		return append(all, generate(3000+offset, 4000, 5, linear)...)
+	}
+	a, b := change(0), change(2)
+	got := deduplicate(t, newReplicas(t, a, b)...)
+	require.InDelta(t, len(a), len(got), 1)
+	require.LessOrEqual(t, maxGap(got), 35.0)
+	// Gaps are detected at the new interval.
+	for _, gap := range [][2]float64{{1200, 1500}, {3100, 3130}} {
+		got = deduplicate(t, newReplicas(t, without(a, gap[0], gap[1]), b)...)
+		require.InDelta(t, len(a), len(got), 7)
+		require.LessOrEqual(t, maxGap(got), 35.0)
+	}
+	// One replica is reconfigured before the other.
+	lagging := append(generate(2, 1300, 5, linear), generate(1308, 3000, 30, linear)...)
+	got = deduplicate(t, newReplicas(t, a[:260], lagging)...)
+	require.LessOrEqual(t, maxGap(got), 35.0)
+}
+
+func TestGaugeDecreaseAtSwitch(t *testing.T) {
+	noise := func(at float64) float64 { return 600 + 30*math.Sin(at*at) }
+	a, b := generate(0, 1000, 15, noise), generate(7, 1000, 15, func(at float64) float64 { return noise(at) - 300 })
+	got := deduplicate(t, newReplicas(t, without(a, 500, 1000), b)...)
+	require.LessOrEqual(t, maxGap(got), 15.0)
+	// A gauge that is constant within each replica.
+	a, b = generate(0, 1000, 15, constant(1)), generate(7, 1000, 15, constant(0))
+	require.LessOrEqual(t, maxGap(deduplicate(t, newReplicas(t, without(a, 500, 1000), b)...)), 15.0)
+}
+
+// An idle GPU reads 35 degrees with an occasional 36, which resembles a slow counter.
+func TestNearConstantGauge(t *testing.T) {
+	start := 7200.0 * 10
+	for _, blip := range []float64{36, 0} {
+		quiet := func(at float64) float64 {
+			if at == start+3000 || at >= start+3000+200 && at < start+3000+215 {
+				return blip
+			}
+			return 35
+		}
+		a, b := generate(start, start+3001, 15, quiet), generate(start+7, start+4000, 15, quiet)
+		for _, now := range []float64{3060, 3070, 3120, 3180, 3240, 3299, 3310, 3330, 4000} {
+			until := slices.DeleteFunc(slices.Clone(b), func(x sample) bool { return x.t > int64((start+now)*1000) })
+			got := deduplicate(t, newReplicas(t, a, until)...)
+			require.LessOrEqual(t, maxGap(got), 15.0, "%v at %v: %s", blip, now, format(got[190:]))
+			require.LessOrEqual(t, until[len(until)-1].t-got[len(got)-1].t, int64(60_000), "%v at %v", blip, now)
+		}
+	}
+}
+
+func TestResetDuringTotalOutage(t *testing.T) {
+	v := func(at float64) float64 {
+		if at < 600 {
+			return 50000 + at
+		}
+		return at - 600
+	}
+	a, b := without(generate(0, 1200, 15, v), 500, 700), without(generate(7, 1200, 15, v), 480, 680)
+	for _, in := range [][]dedup.Replica{newReplicas(t, a, b), newReplicas(t, b, a)} {
+		got := deduplicate(t, in...)
+		increase, resets := counterStats(got)
+		require.Equal(t, 1, resets)
+		require.InDelta(t, 1100, increase, 120)
+	}
+}
+
+func TestStartTimestampsAcrossRestart(t *testing.T) {
+	withST := func(all []sample, st float64) []sample {
+		for i := range all {
+			all[i].st = int64(st * 1000)
+		}
+		return all
+	}
+	// After the restart at 300, the counter exceeds its old value within one scrape.
+	slow := func(at float64) float64 { return at / 100 }
+	a := withST(generate(0, 280, 15, slow), -1000)
+	b := append(withST(generate(7, 300, 15, slow), -1000), withST(generate(307, 600, 15, linear), 300)...)
+	got := deduplicate(t, newReplicas(t, a, b)...)
+	require.LessOrEqual(t, maxGap(got), 15.0)
+	require.Equal(t, int64(300_000), got[len(got)-1].st)
+	// b scrapes through a caching proxy that still serves the value from before the restart.
+	a = append(withST(generate(0, 300, 15, constant(1)), -1000), withST(generate(300, 400, 15, linear), 300)...)
+	b = append(withST(generate(7, 450, 15, constant(1e6)), -1000), withST(generate(457, 600, 15, linear), 300)...)
+	got = deduplicate(t, newReplicas(t, a, b)...)
+	for i := 1; i < len(got); i++ {
+		require.GreaterOrEqual(t, got[i].st, got[i-1].st, format(got))
+	}
+}
+
+// Each HA replica may make up its own start timestamp for the same counter. That must not disturb the switch, even
+// though b's values also lag 20s behind a's.
+func TestSyntheticStartTimestamps(t *testing.T) {
+	withST := func(all []sample, st int64) []sample {
+		for i := range all {
+			all[i].st = st
+		}
+		return all
+	}
+	for _, st := range [][2]int64{{1, 200_000}, {200_000, 1}} {
+		a := withST(generate(30, 300, 15, linear), st[0])
+		b := withST(generate(32, 600, 15, func(at float64) float64 { return at - 20 }), st[1])
+		got := deduplicate(t, newReplicas(t, a, b)...)
+		_, resets := counterStats(got)
+		require.Zero(t, resets, format(got))
+		require.LessOrEqual(t, maxGap(got), 32.0)
+	}
+}
+
+func TestResetHintClearedAtSwitch(t *testing.T) {
+	a, b := latencies(0, 600, 15), latencies(7, 600, 15)
+	got := deduplicate(t, newReplicas(t, a[:20], b[10:])...) // got[20] is the first sample from b
+	require.Len(t, got, 41)
+	require.Equal(t, histogram.NotCounterReset, got[19].h.CounterResetHint)
+	require.Equal(t, histogram.UnknownCounterReset, got[20].h.CounterResetHint)
+	require.Equal(t, histogram.NotCounterReset, got[21].h.CounterResetHint)
+}
+
+func TestMixedSampleTypes(t *testing.T) {
+	a, b := latencies(0, 600, 15), generate(7, 600, 15, linear)
+	got := deduplicate(t, newReplicas(t, a[:20], b)...)
+	require.LessOrEqual(t, maxGap(got), 15.0)
+	got = deduplicate(t, newReplicas(t, b[:20], a)...)
+	require.LessOrEqual(t, maxGap(got), 15.0)
+}
+
+func TestErrorsPropagated(t *testing.T) {
+	broken := errors.New("broken")
+	a, b := newReplicas(t, generate(0, 1000, 15, linear))[0], newReplicas(t, nil, generate(7, 1000, 15, linear))[1]
+	bad := func(w dedup.Replica, after int) dedup.Replica {
+		w.Samples = failingIterable{in: w.Samples, after: after, err: broken}
+		return w
+	}
+	for _, in := range [][]dedup.Replica{{bad(a, 20), b}, {bad(a, 0), b}, {a, bad(b, 2)}} {
+		it := dedup.Iterate(nil, completeSeries(in...))
+		drain(it)
+		require.ErrorIs(t, it.Err(), broken)
+		require.Equal(t, chunkenc.ValNone, it.Next())
+		require.Equal(t, chunkenc.ValNone, it.Seek(0))
+		it = dedup.Iterate(it, completeSeries(a, b)) // reuse clears the error
+		require.Len(t, read(t, it), 67)              // all of a: 1000s at one sample per 15s
+	}
+}
+
+// failingIterable returns err after a fixed number of samples.
+type failingIterable struct {
+	in    chunkenc.Iterable
+	after int
+	err   error
+}
+
+func (f failingIterable) Iterator(chunkenc.Iterator) chunkenc.Iterator {
+	return &failingIterator{Iterator: f.in.Iterator(nil), left: f.after, err: f.err}
+}
+
+type failingIterator struct {
+	chunkenc.Iterator
+	left int
+	err  error
+}
+
+func (f *failingIterator) Next() chunkenc.ValueType {
+	if f.left--; f.left < 0 {
+		return chunkenc.ValNone
+	}
+	return f.Iterator.Next()
+}
+
+func (f *failingIterator) Seek(t int64) chunkenc.ValueType {
+	for typ := f.Next(); ; typ = f.Next() {
+		if typ == chunkenc.ValNone || f.AtT() >= t {
+			return typ
+		}
+	}
+}
+
+func (f *failingIterator) Err() error {
+	if f.left < 0 {
+		return f.err
+	}
+	return nil
+}
+
+func TestSeekBackward(t *testing.T) {
+	it := dedup.Iterate(nil, completeSeries(newReplicas(t, secs(0, 1, 15, 2, 30, 3), secs(7, 1))...))
+	require.Equal(t, chunkenc.ValFloat, it.Seek(15_000))
+	require.Equal(t, chunkenc.ValFloat, it.Seek(3_000))
+	require.Equal(t, int64(15_000), it.AtT())
+	require.Equal(t, chunkenc.ValFloat, it.Next())
+	require.Equal(t, chunkenc.ValNone, it.Seek(31_000))
+	require.Equal(t, chunkenc.ValNone, it.Next())
+	require.Equal(t, chunkenc.ValNone, it.Seek(0))
+	bounded := completeSeries(newReplicas(t, secs(0, 1, 15, 2, 30, 3), secs(7, 1))...)
+	bounded.From, bounded.To = 10_000, 20_000
+	it = dedup.Iterate(it, bounded)
+	require.Equal(t, chunkenc.ValFloat, it.Seek(0))
+	require.Equal(t, int64(15_000), it.AtT())
+	for range 3 {
+		require.Equal(t, chunkenc.ValNone, it.Next())
+		require.Equal(t, chunkenc.ValNone, it.Seek(0))
+	}
+}
+
+func TestUnboundedRange(t *testing.T) {
+	a := generate(3, 3000, 15, linear)
+	all := completeSeries(newReplicas(t, a, generate(7, 3000, 15, linear))...)
+	all.From, all.To = math.MinInt64, math.MaxInt64
+	requireSamples(t, a, read(t, dedup.Iterate(nil, all)))
+	from, to := dedup.ReadRange(all.From, all.To, all.Now)
+	require.Less(t, from, int64(0))
+	require.Greater(t, to, all.Now)
+}
+
+func TestIteratorReuseAllocs(t *testing.T) {
+	in := seriesAt(20_000_000, newReplicas(t, generate(0, 20000, 15, linear), generate(7, 20000, 15, linear))...)
+	it := dedup.Iterate(nil, in)
+	require.Zero(t, testing.AllocsPerRun(10, func() {
+		it = dedup.Iterate(it, in)
+		drain(it)
+	}))
+}
+
+func TestSeekSkipsChunks(t *testing.T) {
+	all := generate(0, 36000, 15, linear)
+	c := cutChunks(t, all)
+	empty := chunkenc.NewXORChunk()
+	(*c)[3] = chunks.Meta{Chunk: empty, MinTime: (*c)[3].MinTime, MaxTime: (*c)[3].MaxTime}
+	it := c.Iterator(nil)
+	for _, at := range []int64{0, 100_000, 14_000_000, 14_000_001, 35_985_000} {
+		require.Equal(t, chunkenc.ValFloat, it.Seek(at))
+		require.Equal(t, (at+14_999)/15_000*15_000, it.AtT()) // at, rounded up to the next scrape
+	}
+	require.Equal(t, chunkenc.ValNone, it.Next())
+	require.Equal(t, chunkenc.ValNone, it.Seek(0))
+	require.NoError(t, it.Err())
+}
+
+// Storage returns whole chunks, so one replica may have samples beyond the read range while another does not. Here b
+// has one at exactly 2h. Switching to it must not drop any of a's samples from the queried range.
+func TestSamplesBeyondReadRangeIgnored(t *testing.T) {
+	const hour, from, to = 3600., 6000, 6600
+	a := generate(0, 2*hour, 60, linear)
+	b := append(generate(0, hour/2, 60, linear), secs(2*hour, 0)...) // counter reset
+	it := dedup.Iterate(nil, dedup.Series{
+		Replicas: []dedup.Replica{{ID: "a", Samples: cutChunks(t, a)}, {ID: "b", Samples: cutChunks(t, b)}},
+		From:     from * 1000, To: to * 1000, Now: 100 * hour * 1000,
+	})
+	n := 0
+	for ; it.Next() != chunkenc.ValNone; n++ {
+		require.EqualValues(t, from*1000+n*60_000, it.AtT())
+	}
+	require.NoError(t, it.Err())
+	require.Equal(t, 11, n)
+}

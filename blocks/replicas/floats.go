@@ -1,0 +1,37 @@
+package replicas
+
+import (
+	"math"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/samples"
+)
+
+// AppendFloats implements samples.Reader.
+func (r *Series) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
+	mint, maxt = max(mint, r.mint), min(maxt, r.maxt)
+	from, until := dst.Len(), maxt
+	for i := 0; i < len(r.chunks) && r.chunks[i].MinTime <= until; i++ {
+		if !dst.Needed.Overlaps(max(mint, r.chunks[i].MinTime), r.chunks[i].MaxTime) {
+			continue
+		}
+		mid := dst.Len()
+		if err := samples.Append(dst, r.chunks[i].Samples, mint, until, limit); err != nil {
+			return err
+		}
+		if dst.Len()-mid >= limit { // the chunk may have more samples, so the result is complete only up to here
+			until = dst.Times[dst.Len()-1]
+		}
+		if !dst.Merge(from, mid) { // the iterator resolves conflicts
+			dst.Truncate(from)
+			return samples.AppendByIterator(dst, r, mint, maxt, limit)
+		}
+	}
+	dst.Clip(from, math.MinInt64, until)
+	return nil
+}
+
+// HasHistograms implements samples.Reader.
+func (r *Series) HasHistograms() bool {
+	return slices.ContainsFunc(r.chunks, func(c Chunk) bool { return samples.HasHistograms(c.Samples) })
+}

@@ -1,0 +1,236 @@
+package replicas
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"testing"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/require"
+	"pgregory.net/rapid"
+
+	"github.com/varvedb/varve/blocks/samples"
+)
+
+type point struct {
+	t int64
+	v float64
+}
+
+// encodeChunks encodes sorted points into chunks of at most n samples.
+func encodeChunks(t require.TestingT, points []point, n int) (metas []chunks.Meta) {
+	for part := range slices.Chunk(points, n) {
+		c := chunkenc.NewXORChunk()
+		app, err := c.Appender()
+		require.NoError(t, err)
+		for _, p := range part {
+			app.Append(0, p.t, p.v)
+		}
+		metas = append(metas, chunks.Meta{MinTime: part[0].t, MaxTime: part[len(part)-1].t, Chunk: c})
+	}
+	return metas
+}
+
+func readPoints(t require.TestingT, it chunkenc.Iterator) (points []point) {
+	for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
+		at, v := it.At()
+		require.Equal(t, at, it.AtT())
+		points = append(points, point{at, v})
+	}
+	require.NoError(t, it.Err())
+	require.Equal(t, chunkenc.ValNone, it.Next(), "iterator must stay exhausted")
+	return points
+}
+
+func readFloats(t require.TestingT, r *Series, limit int) []point {
+	var it samples.Iterator
+	require.NoError(t, r.AppendFloats(&it.Floats, math.MinInt64, math.MaxInt64, limit))
+	return readPoints(t, &it)
+}
+
+// readChunks decodes r.Chunks and checks that they do not overlap.
+func readChunks(t require.TestingT, r *Series) (points []point) {
+	metas, err := r.Chunks(chunkenc.EncXOR2)
+	require.NoError(t, err)
+	for i, m := range metas {
+		if i > 0 {
+			require.Greater(t, m.MinTime, metas[i-1].MaxTime)
+		}
+		decoded := readPoints(t, m.Chunk.Iterator(nil))
+		require.Equal(t, []int64{m.MinTime, m.MaxTime}, []int64{decoded[0].t, decoded[len(decoded)-1].t})
+		points = append(points, decoded...)
+	}
+	return points
+}
+
+// The result is the sorted union of all replicas, regardless of gaps and chunk boundaries.
+func TestMerge(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		n := rapid.IntRange(1, 60).Draw(t, "samples")
+		mint, maxt := int64(0), int64(700)
+		if rapid.Bool().Draw(t, "subrange") {
+			mint, maxt = rapid.Int64Range(0, 300).Draw(t, "mint"), rapid.Int64Range(300, 700).Draw(t, "maxt")
+		}
+		var all []point
+		at := int64(0)
+		for i := range n {
+			at += rapid.Int64Range(1, 15).Draw(t, "step")
+			all = append(all, point{at, float64(i)})
+		}
+		var sets [][]chunks.Meta
+		want := map[int64]float64{}
+		for range rapid.IntRange(1, 4).Draw(t, "replicas") {
+			var inOrder, ooo []point
+			for _, p := range all {
+				switch rapid.IntRange(0, 9).Draw(t, "outcome") {
+				case 0: // this replica missed the sample
+				case 1:
+					ooo = append(ooo, p)
+				default:
+					inOrder = append(inOrder, p)
+				}
+			}
+			for _, p := range slices.Concat(inOrder, ooo) {
+				want[p.t] = p.v
+			}
+			// Out-of-order samples are stored in separate, overlapping chunks.
+			metas := append(encodeChunks(t, inOrder, rapid.IntRange(1, 20).Draw(t, "cut")), encodeChunks(t, ooo, 5)...)
+			sets = append(sets, metas)
+		}
+		var expected []point
+		for _, p := range all {
+			if v, ok := want[p.t]; ok && p.t >= mint && p.t <= maxt {
+				expected = append(expected, point{p.t, v})
+			}
+		}
+		r := Merge(labels.EmptyLabels(), sets, mint, maxt)
+		it := r.Iterator(nil)
+		require.Equal(t, expected, readPoints(t, it))
+		require.Equal(t, expected, readPoints(t, r.Iterator(it)), "reused iterator")
+		require.Equal(t, expected, readFloats(t, r, samples.All))
+		limit := rapid.IntRange(1, 10).Draw(t, "limit")
+		first := readFloats(t, r, limit)
+		require.GreaterOrEqual(t, len(first), min(limit, len(expected)))
+		require.Equal(t, expected[:len(first)], first)
+		if mint == 0 && maxt == 700 { // Chunks ignores the range
+			require.Equal(t, expected, readChunks(t, r))
+		}
+
+		it = r.Iterator(it)
+		from := rapid.Int64Range(-10, 800).Draw(t, "seek")
+		i := slices.IndexFunc(expected, func(p point) bool { return p.t >= from })
+		if i < 0 {
+			require.Equal(t, chunkenc.ValNone, it.Seek(from))
+			require.Equal(t, chunkenc.ValNone, it.Next())
+			return
+		}
+		require.Equal(t, chunkenc.ValFloat, it.Seek(from))
+		require.Equal(t, chunkenc.ValFloat, it.Seek(from-5), "backward Seek must be a no-op")
+		require.Equal(t, expected[i].t, it.AtT())
+		require.Equal(t, expected[i+1:], append([]point{}, readPoints(t, it)...))
+	})
+}
+
+func TestMergeIdenticalChunks(t *testing.T) {
+	a := encodeChunks(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, 2)
+	b := encodeChunks(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, 2)
+	r := Merge(labels.EmptyLabels(), [][]chunks.Meta{a, b, encodeChunks(t, []point{{3, 3}}, 2)}, 0, 10)
+	require.Len(t, r.chunks, 3)
+	require.Equal(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, readPoints(t, r.Iterator(nil)))
+}
+
+// An unacknowledged write may leave a different value on one replica. Each case lists the samples of three replicas,
+// one of which disagrees with the others at timestamp 2.
+func TestMergeMajorityWins(t *testing.T) {
+	stale := math.Float64frombits(0x7ff0000000000002)
+	for i, sets := range [][][]point{
+		{{{1, 1}, {2, 9}}, {{1, 1}, {2, 2}}, {{1, 1}, {2, 2}}},
+		{{{1, 1}, {2, 2}}, {{1, 1}, {2, 9}}, {{1, 1}, {2, 2}, {3, 3}}},
+		{{{1, 1}, {2, 2}}, {{1, 1}, {2, 2}, {3, 3}}, {{1, 1}, {2, stale}}},
+		{{{2, 9}}, {{1, 1}, {2, 2}}, {{1, 1}, {2, 2}}},
+	} {
+		var metas [][]chunks.Meta
+		for _, points := range sets {
+			metas = append(metas, encodeChunks(t, points, 10))
+		}
+		got := readPoints(t, Merge(labels.EmptyLabels(), metas, 0, 10).Iterator(nil))
+		require.Equal(t, []point{{1, 1}, {2, 2}}, got[:2], fmt.Sprint(i))
+		require.Equal(t, got, readFloats(t, Merge(labels.EmptyLabels(), metas, 0, 10), samples.All), fmt.Sprint(i))
+	}
+}
+
+// A counter reset hint refers to the previous sample of the same replica, so it must be unknown at the start of a chunk
+// that may follow another replica's chunk.
+func TestMergeResetHints(t *testing.T) {
+	chunk := func(from int64) chunks.Meta {
+		c := chunkenc.NewHistogramChunk()
+		app, err := c.Appender()
+		require.NoError(t, err)
+		for i := range int64(3) {
+			_, _, app, err = app.AppendHistogram(nil, 0, from+i, tsdbutil.GenerateTestHistogram(from+i), false)
+			require.NoError(t, err)
+		}
+		return chunks.Meta{MinTime: from, MaxTime: from + 2, Chunk: c}
+	}
+	r := Merge(labels.EmptyLabels(), [][]chunks.Meta{{chunk(1)}, {chunk(5)}}, 0, 10)
+	it := r.Iterator(nil)
+	var hints []histogram.CounterResetHint
+	for it.Next() == chunkenc.ValHistogram {
+		_, h := it.AtHistogram(nil)
+		_, fh := it.AtFloatHistogram(nil)
+		require.Equal(t, h.CounterResetHint, fh.CounterResetHint)
+		hints = append(hints, h.CounterResetHint)
+	}
+	require.NoError(t, it.Err())
+	u, n := histogram.UnknownCounterReset, histogram.NotCounterReset
+	require.Equal(t, []histogram.CounterResetHint{u, n, n, u, n, n}, hints)
+}
+
+func BenchmarkMerge(b *testing.B) {
+	var points []point
+	for i := range int64(1200) {
+		points = append(points, point{i * 15_000, float64(i % 7)})
+	}
+	replica := func() []chunks.Meta { return encodeChunks(b, points, 120) }
+	withGap := encodeChunks(b, slices.Delete(slices.Clone(points), 500, 520), 110)
+	for _, c := range []struct {
+		name string
+		sets func() [][]chunks.Meta
+	}{
+		{"one", func() [][]chunks.Meta { return [][]chunks.Meta{replica()} }},
+		{"three equal", func() [][]chunks.Meta { return [][]chunks.Meta{replica(), replica(), replica()} }},
+		{"one with a gap", func() [][]chunks.Meta { return [][]chunks.Meta{replica(), replica(), withGap} }},
+	} {
+		b.Run(c.name, func(b *testing.B) {
+			sets := c.sets()
+			var it chunkenc.Iterator
+			for b.Loop() {
+				n := 0
+				it = Merge(labels.EmptyLabels(), sets, 0, math.MaxInt64).Iterator(it)
+				for it.Next() != chunkenc.ValNone {
+					_, _ = it.At()
+					n++
+				}
+				if n != len(points) {
+					b.Fatal(n)
+				}
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(points)), "ns/sample")
+		})
+	}
+}
+
+func TestChunksReusesNonOverlapping(t *testing.T) {
+	a := encodeChunks(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}, {5, 5}, {6, 6}}, 2)
+	b := encodeChunks(t, []point{{1, 1}, {2, 2}, {4, 4}, {5, 5}}, 2)
+	metas, err := Merge(labels.EmptyLabels(), [][]chunks.Meta{a, b}, 0, 10).Chunks(chunkenc.EncXOR)
+	require.NoError(t, err)
+	require.Len(t, metas, 2)
+	require.Same(t, a[0].Chunk, metas[0].Chunk)
+	require.Equal(t, []point{{3, 3}, {4, 4}, {5, 5}, {6, 6}}, readPoints(t, metas[1].Chunk.Iterator(nil)))
+}

@@ -1,0 +1,132 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/index"
+	"google.golang.org/grpc"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/storepb"
+)
+
+// ReadClient implements Reader for a remote ingester. It is safe for concurrent use.
+type ReadClient struct {
+	peer string
+	rpc  storepb.StoreClient
+}
+
+// NewReadClient returns a client that uses conn. peer identifies the server in errors, for example "ingester a".
+func NewReadClient(peer string, conn grpc.ClientConnInterface) *ReadClient {
+	return &ReadClient{peer: peer, rpc: storepb.NewStoreClient(conn)}
+}
+
+// rpcError converts a gRPC error. It wraps context errors so that errors.Is works as it does for local calls.
+func (c *ReadClient) rpcError(ctx context.Context, err error) error {
+	if cause := ctx.Err(); cause != nil {
+		return series.Errorf(series.Unavailable, "%s: %w", c.peer, cause)
+	}
+	return transport.FromStatus(c.peer, err)
+}
+
+func (c *ReadClient) invalidResponse(err error) error {
+	return series.Errorf(series.Internal, "invalid response from %s: %w", c.peer, err)
+}
+
+// ExemplarQuerier implements Reader.
+func (c *ReadClient) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
+	return exemplarQuerier{c, ctx, tenant}, nil
+}
+
+type exemplarQuerier struct {
+	client *ReadClient
+	ctx    context.Context
+	tenant string
+}
+
+func (r exemplarQuerier) Select(start, end int64, sets ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+	in := &storepb.ExemplarsRequest{Tenant: r.tenant, Mint: start, Maxt: end, Selectors: toSelectors(sets)}
+	out, err := r.client.rpc.Exemplars(r.ctx, in)
+	if err != nil {
+		return nil, r.client.rpcError(r.ctx, err)
+	}
+	b := labels.NewScratchBuilder(8)
+	parse := func(encoded []byte) (labels.Labels, error) {
+		// Exemplar labels may be empty.
+		if err := series.LabelBytes(encoded).Validate(); err != nil && len(encoded) > 0 {
+			return labels.EmptyLabels(), r.client.invalidResponse(fmt.Errorf("invalid exemplar labels: %w", err))
+		}
+		return series.LabelBytes(encoded).Labels(&b), nil
+	}
+	var results []exemplar.QueryResult
+	for _, s := range out.GetSeries() {
+		res := exemplar.QueryResult{}
+		if res.SeriesLabels, err = parse(s.GetLabels()); err != nil {
+			return nil, err
+		}
+		for _, x := range s.GetExemplars() {
+			ls, err := parse(x.GetLabels())
+			if err != nil {
+				return nil, err
+			}
+			res.Exemplars = append(res.Exemplars, exemplar.Exemplar{
+				Labels: ls, Value: x.GetValue(), Ts: x.GetTimestamp(), HasTs: x.GetHasTimestamp(),
+			})
+		}
+		results = append(results, res)
+	}
+	return results, nil
+}
+
+// Metadata implements Reader.
+func (c *ReadClient) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
+	out, err := c.rpc.Metadata(ctx, &storepb.MetadataRequest{Tenant: tenant, MetricFamilyName: family})
+	if err != nil {
+		return nil, c.rpcError(ctx, err)
+	}
+	if len(out.GetMetadata()) == 0 {
+		return nil, nil
+	}
+	families := map[string][]metadata.Metadata{}
+	for _, m := range out.GetMetadata() {
+		meta := metadata.Metadata{Type: model.MetricType(m.GetType()), Unit: m.GetUnit(), Help: m.GetHelp()}
+		families[m.GetMetricFamilyName()] = append(families[m.GetMetricFamilyName()], meta)
+	}
+	return families, nil
+}
+
+// HeadStats implements Reader.
+func (c *ReadClient) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
+	out, err := c.rpc.HeadStats(ctx, &storepb.HeadStatsRequest{Tenant: tenant, LabelName: label, Limit: int64(limit)})
+	if err != nil {
+		return nil, 0, c.rpcError(ctx, err)
+	}
+	if !out.GetHasHead() {
+		return nil, 0, nil
+	}
+	return &tsdb.Stats{
+		NumSeries: out.GetNumSeries(), MinTime: out.GetMint(), MaxTime: out.GetMaxt(),
+		IndexPostingStats: &index.PostingsStats{
+			NumLabelPairs:           int(out.GetNumLabelPairs()),
+			CardinalityMetricsStats: fromStats(out.GetSeriesByMetric()),
+			CardinalityLabelStats:   fromStats(out.GetValuesByLabel()),
+			LabelValueStats:         fromStats(out.GetBytesByLabel()),
+			LabelValuePairsStats:    fromStats(out.GetSeriesByLabelPair()),
+		},
+	}, out.GetChunkCount(), nil
+}
+
+func fromStats(in []*storepb.Stat) (stats []index.Stat) {
+	for _, s := range in {
+		stats = append(stats, index.Stat{Name: s.GetName(), Count: s.GetCount()})
+	}
+	return stats
+}

@@ -1,0 +1,145 @@
+package rpc
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+
+	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/index"
+	"google.golang.org/grpc"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/storepb"
+)
+
+// RegisterReader registers a store service backed by ingester. Reads of series and labels are admitted by pool, which may be
+// nil.
+func RegisterReader(s grpc.ServiceRegistrar, ingester Reader, pool *budget.Pool) {
+	storepb.RegisterStoreServer(s, &readServer{ingester: ingester, pool: pool})
+}
+
+// Reader is an ingester's read API. See ingester.Ingester for the method contracts.
+type Reader interface {
+	source.Source
+	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
+	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
+	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
+	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
+}
+
+// readServer implements storepb.StoreServer. It is safe for concurrent use.
+type readServer struct {
+	storepb.UnimplementedStoreServer
+	ingester Reader
+	pool     *budget.Pool
+	frames   sync.Pool // of *storepb.ScanFrame
+}
+
+// serve admits a read and runs it. If the read is preempted, serve returns without waiting for it, because only the end
+// of the RPC interrupts a Send to a stalled client. Both read and serve return gRPC statuses.
+func (s *readServer) serve(ctx context.Context, tenantID string, read func(context.Context) error) error {
+	ctx, memory, err := s.pool.AdmitRead(tenant.NewContext(ctx, tenantID))
+	if err != nil {
+		return transport.ToStatus(err)
+	}
+	done := make(chan error, 1)
+	go func() {
+		defer memory.Close()
+		done <- read(ctx)
+	}()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		if err := budget.Preempted(ctx); err != nil {
+			return transport.ToStatus(err)
+		}
+		return <-done
+	}
+}
+
+func invalidRequest(op, tenantID string, err error) error {
+	return transport.ToStatus(series.Errorf(series.Invalid, "%s for tenant %s: %w", op, tenantID, err))
+}
+
+func (s *readServer) Exemplars(ctx context.Context, in *storepb.ExemplarsRequest) (*storepb.ExemplarsResponse, error) {
+	sets, err := fromSelectors(in.GetSelectors())
+	if err != nil {
+		return nil, invalidRequest("query exemplars", in.GetTenant(), err)
+	}
+	q, err := s.ingester.ExemplarQuerier(ctx, in.GetTenant())
+	if err != nil {
+		return nil, transport.ToStatus(err)
+	}
+	results, err := q.Select(in.GetMint(), in.GetMaxt(), sets...)
+	if err != nil {
+		return nil, transport.ToStatus(err)
+	}
+	out := &storepb.ExemplarsResponse{}
+	for _, r := range results {
+		es := &storepb.ExemplarSeries{Labels: series.AppendLabels(nil, r.SeriesLabels)}
+		for _, x := range r.Exemplars {
+			es.Exemplars = append(es.Exemplars, &storepb.Exemplar{
+				Labels: series.AppendLabels(nil, x.Labels), Value: x.Value, Timestamp: x.Ts, HasTimestamp: x.HasTs,
+			})
+		}
+		out.Series = append(out.Series, es)
+	}
+	return out, nil
+}
+
+func (s *readServer) Metadata(ctx context.Context, in *storepb.MetadataRequest) (*storepb.MetadataResponse, error) {
+	families, err := s.ingester.Metadata(ctx, in.GetTenant(), in.GetMetricFamilyName())
+	if err != nil {
+		return nil, transport.ToStatus(err)
+	}
+	out := &storepb.MetadataResponse{}
+	for _, family := range slices.Sorted(maps.Keys(families)) {
+		for _, m := range families[family] {
+			out.Metadata = append(out.Metadata, &storepb.MetricMetadata{
+				MetricFamilyName: family, Type: string(m.Type), Unit: m.Unit, Help: m.Help,
+			})
+		}
+	}
+	return out, nil
+}
+
+// maxHeadStats bounds the limit of a HeadStats request, because the TSDB allocates that many entries up front.
+const maxHeadStats = 100_000
+
+func (s *readServer) HeadStats(ctx context.Context, in *storepb.HeadStatsRequest) (*storepb.HeadStatsResponse, error) {
+	if in.GetLimit() < 0 || in.GetLimit() > maxHeadStats {
+		return nil, transport.ToStatus(series.Errorf(series.Invalid, "invalid head stats limit %d", in.GetLimit()))
+	}
+	stats, n, err := s.ingester.HeadStats(ctx, in.GetTenant(), in.GetLabelName(), int(in.GetLimit()))
+	if err != nil {
+		return nil, transport.ToStatus(err)
+	}
+	out := &storepb.HeadStatsResponse{ChunkCount: n}
+	if stats == nil {
+		return out, nil
+	}
+	out.HasHead, out.NumSeries, out.Mint, out.Maxt = true, stats.NumSeries, stats.MinTime, stats.MaxTime
+	if p := stats.IndexPostingStats; p != nil {
+		out.NumLabelPairs = int64(p.NumLabelPairs)
+		out.SeriesByMetric, out.ValuesByLabel = toStats(p.CardinalityMetricsStats), toStats(p.CardinalityLabelStats)
+		out.BytesByLabel, out.SeriesByLabelPair = toStats(p.LabelValueStats), toStats(p.LabelValuePairsStats)
+	}
+	return out, nil
+}
+
+func toStats(stats []index.Stat) (out []*storepb.Stat) {
+	for _, s := range stats {
+		out = append(out, &storepb.Stat{Name: s.Name, Count: s.Count})
+	}
+	return out
+}

@@ -1,0 +1,293 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/util/annotations"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/proto/storepb"
+)
+
+// Scan implements source.Source.
+func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stream, err := c.rpc.Lookup(ctx, toRequest(req))
+	if err != nil {
+		return nil, c.rpcError(ctx, err)
+	}
+	first, err := stream.Recv()
+	if err != nil {
+		return nil, c.rpcError(ctx, err)
+	}
+	if first.GetSummary() == nil {
+		return nil, c.invalidResponse(errors.New("the first frame has no summary"))
+	}
+	list := fromSummary(first.GetSummary())
+	if !first.GetSummary().GetInline() {
+		req.Probe = nil
+		return &largeSelection{List: list, client: c, req: req}, nil
+	}
+	req.Retain = true // Several parts of a query may read the batches.
+	r := c.newFrameReader(ctx, req, stream)
+	list.OnClose = r.release
+	for {
+		b, err := r.next()
+		if err != nil {
+			r.release()
+			return nil, err
+		}
+		if b == nil {
+			return &list, nil
+		}
+		list.Batches = append(list.Batches, *b)
+	}
+}
+
+// largeSelection holds only a summary. Each stream selects the series again, so it may see later writes.
+type largeSelection struct {
+	source.List
+	client *ReadClient
+	req    source.Request
+
+	mu      sync.Mutex // Guards closers.
+	closers []func()
+}
+
+func (s *largeSelection) Streams(ctx context.Context, ids source.IDRange) []source.Stream {
+	ctx, cancel := context.WithCancel(ctx)
+	in := &storepb.ReadRequest{Scan: toRequest(s.req), From: toID(ids.From), To: toID(ids.To)}
+	stream, err := s.client.rpc.Read(ctx, in) // Ask now, so that the ingesters work in parallel.
+	r := s.client.newFrameReader(ctx, s.req, stream)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.closers = append(s.closers, cancel, r.release)
+	if err != nil {
+		return []source.Stream{func() (*source.Batch, error) { return nil, s.client.rpcError(ctx, err) }}
+	}
+	return []source.Stream{r.next}
+}
+
+func (s *largeSelection) Close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, f := range s.closers {
+		f()
+	}
+}
+
+// frameReader decodes a stream of frames. gRPC flow control bounds the frames that it has yet to receive.
+type frameReader struct {
+	client     *ReadClient
+	ctx        context.Context
+	req        source.Request
+	stream     grpc.ServerStreamingClient[storepb.ScanFrame]
+	identifier *source.Identifier
+	budget     *budget.Budget
+	reserved   atomic.Int64
+
+	batches    []source.Batch // What remains of the last frame.
+	lastMetric string
+	lastID     encoding.ID
+}
+
+func (c *ReadClient) newFrameReader(
+	ctx context.Context, req source.Request, stream grpc.ServerStreamingClient[storepb.ScanFrame],
+) *frameReader {
+	return &frameReader{
+		client: c, ctx: ctx, req: req, stream: stream,
+		identifier: source.NewIdentifier(req.Identity, ""), budget: budget.FromContext(ctx),
+	}
+}
+
+// next implements source.Stream.
+func (r *frameReader) next() (*source.Batch, error) {
+	for len(r.batches) == 0 {
+		frame, err := r.stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return nil, nil
+		} else if err != nil {
+			return nil, r.client.rpcError(r.ctx, err)
+		}
+		if err := r.receive(frame); err != nil {
+			return nil, err
+		}
+	}
+	b := &r.batches[0]
+	r.batches = r.batches[1:]
+	return b, nil
+}
+
+// Approximate memory of a decoded series and chunk, apart from their bytes in the frame.
+const (
+	decodedSeriesBytes = 144
+	decodedChunkBytes  = 96
+)
+
+// receive sets r.batches. Once they are done, their chunks are freed. Operators account for the labels that they keep.
+func (r *frameReader) receive(frame *storepb.ScanFrame) error {
+	size := int64(len(frame.GetLabels()) + len(frame.GetData()))
+	querystats.FromContext(r.ctx).IngesterBytes.Add(size)
+	size += int64(len(frame.GetChunkCounts())*decodedSeriesBytes + len(frame.GetSizes())*decodedChunkBytes)
+	if err := r.budget.Reserve(size); err != nil {
+		return err
+	}
+	r.reserved.Add(size)
+	if err := checkFrame(frame); err != nil {
+		return r.client.invalidResponse(err)
+	}
+	chunks, err := decodeChunks(frame)
+	if err != nil {
+		return r.client.invalidResponse(err)
+	}
+	table := &source.NameTable{Loader: chunks}
+	refs, err := r.decodeSeries(frame, table)
+	if err != nil {
+		return r.client.invalidResponse(err)
+	}
+	r.batches = table.Batches(refs, r.req.Identity)
+	if !r.req.Retain && len(r.batches) > 0 {
+		r.batches[len(r.batches)-1].Done = func() {
+			table.Loader = nil
+			r.reserved.Add(-size)
+			r.budget.Release(size)
+		}
+	}
+	return nil
+}
+
+func (r *frameReader) release() { r.budget.Release(r.reserved.Swap(0)) }
+
+// checkFrame validates the lengths of the columns, so that decoding cannot index out of range.
+func checkFrame(f *storepb.ScanFrame) error {
+	numChunks, numSeries := len(f.GetSizes()), len(f.GetChunkCounts())
+	if len(f.GetEncodings()) != numChunks || len(f.GetMinTimes()) != numChunks || len(f.GetDurations()) != numChunks ||
+		len(f.GetLabelSizes()) != numSeries || len(f.GetIds()) != 2*numSeries {
+		return fmt.Errorf("column lengths differ in a frame of %d series and %d chunks", numSeries, numChunks)
+	}
+	chunkSum, dataSum, labelSum := sum(f.GetChunkCounts()), sum(f.GetSizes()), sum(f.GetLabelSizes())
+	if chunkSum != uint64(numChunks) || dataSum != uint64(len(f.GetData())) || labelSum != uint64(len(f.GetLabels())) {
+		return fmt.Errorf("inconsistent frame (declared/actual): %d/%d chunks, %d/%d chunk bytes, %d/%d label bytes",
+			chunkSum, numChunks, dataSum, len(f.GetData()), labelSum, len(f.GetLabels()))
+	}
+	return nil
+}
+
+func sum(counts []uint32) (total uint64) {
+	for _, c := range counts {
+		total += uint64(c)
+	}
+	return total
+}
+
+// decodeSeries fills the labels of table. In the result, Ref.First and Ref.N locate the chunks.
+func (r *frameReader) decodeSeries(f *storepb.ScanFrame, table *source.NameTable) ([]source.Ref, error) {
+	refs := make([]source.Ref, len(f.LabelSizes))
+	table.Names, table.HAReplicas = make([]source.Name, len(refs)), make([]string, len(refs))
+	rest, firstChunk := f.Labels, int64(0)
+	for i, size := range f.LabelSizes {
+		encoded := series.LabelBytes(rest[:size:size])
+		rest = rest[size:]
+		if err := encoded.Validate(); err != nil {
+			return nil, fmt.Errorf("invalid series labels: %w", err)
+		}
+		name, id := source.ParseName(encoded), encoding.ID{Locality: f.Ids[2*i], Hash: f.Ids[2*i+1]}
+		if !r.follows(name.Metric, id) {
+			return nil, fmt.Errorf("series %s is out of order", encoded)
+		}
+		table.Names[i], table.HAReplicas[i] = name, r.identifier.HAReplica(name.Get)
+		refs[i] = source.Ref{ID: id, Row: uint32(i), First: firstChunk, N: f.ChunkCounts[i]}
+		firstChunk += int64(f.ChunkCounts[i])
+	}
+	return refs, nil
+}
+
+// follows reports whether a series keeps the order of a stream, on which merging depends.
+func (r *frameReader) follows(metric string, id encoding.ID) bool {
+	if r.req.IgnoreMetric {
+		metric = ""
+	}
+	ok := cmp.Or(strings.Compare(metric, r.lastMetric), id.Compare(r.lastID)) >= 0
+	r.lastMetric, r.lastID = metric, id
+	return ok
+}
+
+// frameChunks holds the chunks of a frame. It implements source.Loader.
+type frameChunks []replicas.Chunk
+
+func decodeChunks(f *storepb.ScanFrame) (frameChunks, error) {
+	chunks := make(frameChunks, len(f.Sizes))
+	rest, minTime := f.Data, int64(0)
+	for i, size := range f.Sizes {
+		enc := chunkenc.Encoding(f.Encodings[i])
+		if f.Encodings[i] > math.MaxUint8 || size < headerBytes(enc) {
+			return nil, fmt.Errorf("chunk %d: invalid encoding %d or size %d", i, f.Encodings[i], size)
+		}
+		c, err := chunkenc.FromData(enc, rest[:size:size])
+		if err != nil {
+			return nil, fmt.Errorf("chunk %d: %w", i, err)
+		}
+		rest = rest[size:]
+		minTime += f.MinTimes[i]
+		chunks[i] = replicas.Chunk{Samples: c, MinTime: minTime, MaxTime: minTime + f.Durations[i], Weight: 1}
+		if chunks[i].MaxTime < minTime {
+			return nil, fmt.Errorf("chunk %d: range [%d, %d] is inverted", i, minTime, chunks[i].MaxTime)
+		}
+	}
+	return chunks, nil
+}
+
+// headerBytes returns the minimum chunk size. Chunk iterators read the header without checking the length.
+func headerBytes(e chunkenc.Encoding) uint32 {
+	if e == chunkenc.EncXOR {
+		return 2
+	}
+	return 3
+}
+
+func (c frameChunks) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
+	return append(dst, c[ref.First:][:ref.N]...), nil
+}
+
+func (frameChunks) Pace(source.Ref, int64) dedup.Pace { return dedup.Pace{} }
+
+// Labels implements source.Source.
+func (c *ReadClient) Labels(
+	ctx context.Context, req source.Request, name string,
+) (values []string, _ annotations.Annotations, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stream, err := c.rpc.Labels(ctx, &storepb.LabelsRequest{Scan: toRequest(req), Name: []byte(name)})
+	for err == nil {
+		var frame *storepb.LabelsFrame
+		if frame, err = stream.Recv(); err != nil {
+			break
+		}
+		if err := budget.FromContext(ctx).Reserve(int64(proto.Size(frame))); err != nil {
+			return nil, nil, err
+		}
+		values = append(values, convert(frame.GetValues(), toString)...)
+	}
+	if !errors.Is(err, io.EOF) {
+		return nil, nil, c.rpcError(ctx, err)
+	}
+	return values, nil, nil
+}

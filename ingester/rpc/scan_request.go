@@ -1,0 +1,138 @@
+package rpc
+
+import (
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/proto/storepb"
+)
+
+// This file converts requests and summaries to and from their protobuf messages.
+
+func toRequest(req source.Request) *storepb.ScanRequest {
+	out := &storepb.ScanRequest{
+		Tenant: req.Tenant, Selectors: toSelectors(req.Selectors), Start: req.Start, End: req.End,
+		ShardFrom: req.Shard.From, ShardTo: req.Shard.To, ReplicaLabels: req.ReplicaLabels, IgnoreMetric: req.IgnoreMetric,
+		LabelsOnly: req.LabelsOnly, Limit: uint64(req.Limit), Probe: convert(req.Probe, toTimeRange),
+	}
+	for _, pair := range req.Renames {
+		out.Renames = append(out.Renames, pair[:]...)
+	}
+	if req.SkipUploaded {
+		for id := range req.Uploaded {
+			out.SkipBlocks = append(out.SkipBlocks, id[:])
+		}
+	}
+	return out
+}
+
+func fromRequest(in *storepb.ScanRequest) (req source.Request, err error) {
+	req = source.Request{
+		Tenant: in.GetTenant(), Start: in.GetStart(), End: in.GetEnd(),
+		Shard:      encoding.Shard{From: in.GetShardFrom(), To: in.GetShardTo()},
+		Identity:   source.Identity{ReplicaLabels: in.GetReplicaLabels(), IgnoreMetric: in.GetIgnoreMetric()},
+		LabelsOnly: in.GetLabelsOnly(), Limit: int(min(in.GetLimit(), math.MaxInt32)),
+		Probe: convert(in.GetProbe(), fromTimeRange), Uploaded: series.BlockSet{}, SkipUploaded: true,
+	}
+	for pair := range slices.Chunk(in.GetRenames(), 2) {
+		if len(pair) != 2 {
+			return req, fmt.Errorf("label %q is renamed to nothing", pair[0])
+		}
+		req.Renames = append(req.Renames, [2]string(pair))
+	}
+	for i, b := range in.GetSkipBlocks() {
+		var id ulid.ULID
+		if err := id.UnmarshalBinary(b); err != nil {
+			return req, fmt.Errorf("block %d: %w", i, err)
+		}
+		req.Uploaded[id] = struct{}{}
+	}
+	req.Selectors, err = fromSelectors(in.GetSelectors())
+	return req, err
+}
+
+func toSelectors(selectors [][]*labels.Matcher) []*storepb.LabelMatchers {
+	toMatcher := func(m *labels.Matcher) *storepb.LabelMatcher {
+		return &storepb.LabelMatcher{Type: uint32(m.Type), Name: []byte(m.Name), Value: []byte(m.Value)}
+	}
+	return convert(selectors, func(matchers []*labels.Matcher) *storepb.LabelMatchers {
+		return &storepb.LabelMatchers{Matchers: convert(matchers, toMatcher)}
+	})
+}
+
+func fromSelectors(in []*storepb.LabelMatchers) ([][]*labels.Matcher, error) {
+	selectors := make([][]*labels.Matcher, len(in))
+	for i, selector := range in {
+		for k, m := range selector.GetMatchers() {
+			if m.GetType() > uint32(labels.MatchNotRegexp) {
+				return nil, fmt.Errorf("selector %d, matcher %d: unknown type %d", i, k, m.GetType())
+			}
+			matcher, err := labels.NewMatcher(labels.MatchType(m.GetType()), string(m.GetName()), string(m.GetValue()))
+			if err != nil {
+				return nil, fmt.Errorf("selector %d, matcher %d of label %q: %w", i, k, m.GetName(), err)
+			}
+			selectors[i] = append(selectors[i], matcher)
+		}
+	}
+	return selectors, nil
+}
+
+func toSummary(sel source.Selection) *storepb.Summary {
+	s := sel.Summary()
+	return &storepb.Summary{
+		Series: uint64(s.Series), Rows: s.Rows, Metrics: convert(s.Metrics, toBytes), Labels: convert(s.Labels, toBytes),
+		Histograms: s.Histograms, Truncated: s.Truncated, Occupied: convert(s.Occupied, toTimeRange),
+		Quantiles:  convert(s.Quantiles, func(id encoding.ID) *storepb.SeriesID { return toID(&id) }),
+		HaReplicas: convert(sel.HAReplicas(), toBytes),
+	}
+}
+
+func fromSummary(in *storepb.Summary) source.List {
+	info := source.Summary{
+		Series: int(in.GetSeries()), Rows: in.GetRows(),
+		Metrics: convert(in.GetMetrics(), toString), Labels: convert(in.GetLabels(), toString),
+		Histograms: in.GetHistograms(), Truncated: in.GetTruncated(), Occupied: convert(in.GetOccupied(), fromTimeRange),
+		Quantiles: convert(in.GetQuantiles(), func(id *storepb.SeriesID) encoding.ID { return *fromID(id) }),
+	}
+	return source.List{Info: info, Replicas: convert(in.GetHaReplicas(), toString)}
+}
+
+func toID(id *encoding.ID) *storepb.SeriesID {
+	if id == nil {
+		return nil
+	}
+	return &storepb.SeriesID{Locality: id.Locality, Hash: id.Hash}
+}
+
+func fromID(id *storepb.SeriesID) *encoding.ID {
+	if id == nil {
+		return nil
+	}
+	return &encoding.ID{Locality: id.GetLocality(), Hash: id.GetHash()}
+}
+
+func toTimeRange(r block.TimeRange) *storepb.TimeRange {
+	return &storepb.TimeRange{From: r.From, To: r.To}
+}
+
+func fromTimeRange(r *storepb.TimeRange) block.TimeRange {
+	return block.TimeRange{From: r.GetFrom(), To: r.GetTo()}
+}
+
+func toBytes(s string) []byte  { return []byte(s) }
+func toString(b []byte) string { return string(b) }
+
+func convert[From, To any](in []From, f func(From) To) (out []To) {
+	for _, v := range in {
+		out = append(out, f(v))
+	}
+	return out
+}

@@ -1,0 +1,211 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"google.golang.org/grpc"
+
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/storepb"
+)
+
+const (
+	// frameBytes is the target size of a frame, one message of a response stream. If a client stalls, gRPC flow control
+	// blocks the server after a few frames.
+	frameBytes = 256 << 10
+	// maxInlineSeries is the most series that a lookup returns at once, which saves most queries a second call. Larger
+	// selections are read only when an operator is ready for them, so that they wait neither here nor in the querier.
+	maxInlineSeries = 2048
+)
+
+type frameStream = grpc.ServerStreamingServer[storepb.ScanFrame]
+
+func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
+	return s.scan(stream, in, func(sel source.Selection, w *frameWriter) error {
+		summary := toSummary(sel)
+		summary.Inline = sel.Summary().Series <= maxInlineSeries
+		if err := stream.Send(&storepb.ScanFrame{Summary: summary}); err != nil || !summary.Inline {
+			return err
+		}
+		return w.writeAll(sel, source.IDRange{})
+	})
+}
+
+func (s *readServer) Read(in *storepb.ReadRequest, stream frameStream) error {
+	return s.scan(stream, in.GetScan(), func(sel source.Selection, w *frameWriter) error {
+		return w.writeAll(sel, source.IDRange{From: fromID(in.GetFrom()), To: fromID(in.GetTo())})
+	})
+}
+
+// scan selects series and passes them to send, which returns a gRPC status.
+func (s *readServer) scan(
+	stream frameStream, in *storepb.ScanRequest, send func(source.Selection, *frameWriter) error,
+) error {
+	req, err := fromRequest(in)
+	if err != nil {
+		return invalidRequest("scan", in.GetTenant(), err)
+	}
+	return s.serve(stream.Context(), req.Tenant, func(ctx context.Context) error {
+		sel, err := s.ingester.Scan(ctx, req)
+		if err != nil {
+			return transport.ToStatus(err)
+		}
+		defer sel.Close()
+		frame := s.getFrame()
+		defer s.putFrame(frame)
+		return send(sel, &frameWriter{ctx: ctx, req: req, stream: stream, frame: frame})
+	})
+}
+
+func (s *readServer) getFrame() *storepb.ScanFrame {
+	if f, ok := s.frames.Get().(*storepb.ScanFrame); ok {
+		return f
+	}
+	return &storepb.ScanFrame{}
+}
+
+func (s *readServer) putFrame(f *storepb.ScanFrame) {
+	if cap(f.Data) > 4*frameBytes || cap(f.Labels) > 4*frameBytes {
+		return // Do not pool oversized frames.
+	}
+	resetFrame(f)
+	s.frames.Put(f)
+}
+
+// resetFrame empties f but keeps its buffers.
+func resetFrame(f *storepb.ScanFrame) {
+	*f = storepb.ScanFrame{
+		Labels: f.Labels[:0], LabelSizes: f.LabelSizes[:0], Ids: f.Ids[:0], ChunkCounts: f.ChunkCounts[:0],
+		Encodings: f.Encodings[:0], MinTimes: f.MinTimes[:0], Durations: f.Durations[:0], Sizes: f.Sizes[:0],
+		Data: f.Data[:0],
+	}
+}
+
+// frameWriter encodes series into frames. Its methods return gRPC statuses.
+type frameWriter struct {
+	ctx    context.Context
+	req    source.Request
+	stream frameStream
+
+	frame       *storepb.ScanFrame
+	prevMinTime int64 // Of the frame's last chunk.
+	chunks      []replicas.Chunk
+}
+
+func (w *frameWriter) writeAll(sel source.Selection, ids source.IDRange) error {
+	join := source.NewJoin(sel.Streams(w.ctx, ids))
+	for join.Next() {
+		for _, c := range join.Copies {
+			if err := w.write(c); err != nil {
+				return err
+			}
+		}
+	}
+	if err := join.Err(); err != nil {
+		return transport.ToStatus(err)
+	}
+	return w.flush()
+}
+
+func (w *frameWriter) write(c source.Copy) error {
+	if err := w.load(c); err != nil {
+		return transport.ToStatus(fmt.Errorf("read chunks of metric %s: %w", c.Table.Get(c.Row, model.MetricNameLabel), err))
+	}
+	w.addSeries(c)
+	for i, chunk := range w.chunks {
+		if i > 0 && w.full() {
+			if err := w.flush(); err != nil {
+				return err
+			}
+			w.addSeries(c)
+		}
+		w.addChunk(chunk)
+	}
+	if w.full() {
+		return w.flush()
+	}
+	return nil
+}
+
+// load sets w.chunks.
+func (w *frameWriter) load(c source.Copy) (err error) {
+	if w.req.LabelsOnly {
+		return nil
+	}
+	if w.chunks, err = c.Table.AppendChunks(w.chunks[:0], c.Ref, w.req.Start); err != nil {
+		return err
+	}
+	w.chunks, err = replicas.Compact(w.chunks)
+	return err
+}
+
+func (w *frameWriter) addSeries(c source.Copy) {
+	f := w.frame
+	before := len(f.Labels)
+	f.Labels = c.Table.(*source.NameTable).Names[c.Row].AppendLabelBytes(f.Labels)
+	f.LabelSizes = append(f.LabelSizes, uint32(len(f.Labels)-before))
+	f.Ids = append(f.Ids, c.ID.Locality, c.ID.Hash)
+	f.ChunkCounts = append(f.ChunkCounts, 0)
+}
+
+// addChunk appends a chunk from replicas.Compact to the current series.
+func (w *frameWriter) addChunk(c replicas.Chunk) {
+	f, encoded := w.frame, c.Samples.(chunkenc.Chunk)
+	f.ChunkCounts[len(f.ChunkCounts)-1]++
+	f.Encodings = append(f.Encodings, uint32(encoded.Encoding()))
+	f.MinTimes = append(f.MinTimes, c.MinTime-w.prevMinTime)
+	f.Durations = append(f.Durations, c.MaxTime-c.MinTime)
+	f.Sizes = append(f.Sizes, uint32(len(encoded.Bytes())))
+	f.Data = append(f.Data, encoded.Bytes()...)
+	w.prevMinTime = c.MinTime
+}
+
+// full assumes 12 bytes of overhead per chunk, and 20 per series.
+func (w *frameWriter) full() bool {
+	f := w.frame
+	return len(f.Labels)+len(f.Data)+12*len(f.Sizes)+20*len(f.ChunkCounts) >= frameBytes
+}
+
+// flush sends the frame and reuses its buffers. This is safe because Send marshals synchronously and the server has no
+// tracing or stats handler that retains messages.
+func (w *frameWriter) flush() error {
+	if len(w.frame.ChunkCounts) == 0 {
+		return nil
+	}
+	if err := w.stream.Send(w.frame); err != nil {
+		return err
+	}
+	resetFrame(w.frame)
+	w.prevMinTime = 0
+	return transport.ToStatus(w.ctx.Err())
+}
+
+func (s *readServer) Labels(in *storepb.LabelsRequest, stream grpc.ServerStreamingServer[storepb.LabelsFrame]) error {
+	req, err := fromRequest(in.GetScan())
+	if err != nil {
+		return invalidRequest("query labels", in.GetScan().GetTenant(), err)
+	}
+	return s.serve(stream.Context(), req.Tenant, func(ctx context.Context) error {
+		values, _, err := s.ingester.Labels(ctx, req, string(in.GetName())) // An ingester has no warnings.
+		if err != nil {
+			return transport.ToStatus(err)
+		}
+		frame, size := &storepb.LabelsFrame{}, 0
+		for i, value := range values {
+			frame.Values = append(frame.Values, []byte(value))
+			if size += len(value) + 4; size < frameBytes && i < len(values)-1 {
+				continue
+			}
+			if err := stream.Send(frame); err != nil {
+				return err
+			}
+			frame, size = &storepb.LabelsFrame{}, 0
+		}
+		return nil
+	})
+}

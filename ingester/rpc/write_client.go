@@ -1,0 +1,332 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/ingesterpb"
+)
+
+// WriteClient appends to a remote ingester. It is safe for concurrent use.
+type WriteClient struct {
+	name  string
+	rpc   ingesterpb.IngesterClient
+	calls sync.Pool // of *Call
+}
+
+// NewWriteClient returns a client for the ingester on conn. name identifies the ingester in errors.
+func NewWriteClient(name string, conn grpc.ClientConnInterface) *WriteClient {
+	return &WriteClient{name: name, rpc: ingesterpb.NewIngesterClient(conn)}
+}
+
+// Append implements Appender. It updates the series references in b.
+func (c *WriteClient) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
+	call := c.NewCall(tenant, b)
+	defer call.Release()
+	if err := call.Do(ctx); err != nil {
+		return err
+	}
+	setRef := func(i int, ref series.Ref) { b.Entries[i].Ref = ref }
+	call.AddTo(res)
+	call.EachRef(setRef)
+	if len(call.Unknown()) == 0 {
+		return nil
+	}
+	// Resend entries with stale references, this time with labels.
+	retry := c.NewRetryCall(tenant, b, call.Unknown())
+	defer retry.Release()
+	if err := retry.Do(ctx); err != nil {
+		return err
+	}
+	retry.AddTo(res)
+	retry.EachRef(setRef)
+	return nil
+}
+
+// Call is a single append RPC. It does not retain the batch that it was created from. Its methods identify series by
+// their index in that batch's Entries.
+type Call struct {
+	client     *WriteClient
+	in         ingesterpb.AppendRequest
+	out        *ingesterpb.AppendResponse
+	entries    []int // batch index of each request entry; nil if the full batch is sent
+	numEntries int   // entries in the request
+	numSamples int   // samples and exemplars in the request
+	encoder    remotewrite.EncoderV2
+	body       []byte
+	unknown    []int
+
+	// Previous values for delta encoding.
+	lastRef  uint64
+	lastTime int64
+}
+
+// NewCall encodes b as a call, without sending it.
+func (c *WriteClient) NewCall(tenant string, b *series.Batch) *Call {
+	call := c.newCall(tenant)
+	for i := range b.Entries {
+		call.add(b, i)
+	}
+	for _, m := range b.Metadata {
+		call.in.Metadata = append(call.in.Metadata, &ingesterpb.MetricMetadata{
+			MetricFamilyName: m.Family, Type: string(m.Type), Unit: m.Unit, Help: m.Help,
+		})
+	}
+	return call.finish()
+}
+
+// NewRetryCall encodes the given entries of b with labels instead of references, for resending.
+func (c *WriteClient) NewRetryCall(tenant string, b *series.Batch, entries []int) *Call {
+	call := c.newCall(tenant)
+	call.entries = append([]int{}, entries...) // Must be non-nil.
+	for _, i := range entries {
+		call.addLabeled(b, i)
+	}
+	return call.finish()
+}
+
+func (c *WriteClient) newCall(tenant string) *Call {
+	call, _ := c.calls.Get().(*Call)
+	if call == nil {
+		call = &Call{client: c}
+		call.encoder.Reset()
+	}
+	call.in.Tenant = tenant
+	return call
+}
+
+func (call *Call) finish() *Call {
+	if len(call.in.LabeledIndexes) > 0 {
+		call.body = call.encoder.AppendBody(call.body[:0])
+		call.in.Labeled = call.body
+	}
+	return call
+}
+
+// add encodes entry i by series reference, the ID that the ingester returned earlier, or else with labels. Only floats
+// can be sent by reference, and a request has only one series.Ref.Epoch, which changes when the TSDB is reopened.
+func (call *Call) add(b *series.Batch, i int) {
+	e, in := &b.Entries[i], &call.in
+	samples := b.SamplesOf(e)
+	validRef := e.Ref.ID != 0 && (in.Epoch == 0 || in.Epoch == e.Ref.Epoch)
+	onlyFloats := len(samples) > 0 && e.Histograms.Len() == 0 && e.Exemplars.Len() == 0
+	if !validRef || !onlyFloats || slices.ContainsFunc(samples, startEqualsTime) {
+		call.addLabeled(b, i)
+		return
+	}
+	in.Epoch = e.Ref.Epoch
+	in.Refs = append(in.Refs, int64(e.Ref.ID-call.lastRef))
+	call.lastRef = e.Ref.ID
+	if len(in.Counts) > 0 || len(samples) != 1 {
+		in.Counts = append(pad(in.Counts, len(in.Refs)-1, 1), uint32(len(samples)))
+	}
+	for _, s := range samples {
+		switch {
+		case s.ST != 0:
+			in.StartOffsets = append(pad(in.StartOffsets, len(in.Values), 0), s.T-s.ST)
+		case len(in.StartOffsets) > 0:
+			in.StartOffsets = append(in.StartOffsets, 0)
+		}
+		in.Timestamps = append(in.Timestamps, s.T-call.lastTime)
+		call.lastTime = s.T
+		in.Values = append(in.Values, s.V)
+	}
+	call.numSamples += len(samples)
+	call.endEntry(e)
+}
+
+func (call *Call) endEntry(e *series.Entry) {
+	if e.Origin != 0 {
+		call.in.Origins = append(pad(call.in.Origins, call.numEntries, 0), e.Origin)
+	}
+	call.numEntries++
+}
+
+// startEqualsTime reports whether the start timestamp of s equals its timestamp. Such a sample cannot be sent by
+// reference, because that encoding stores their difference and uses 0 for no start timestamp.
+func startEqualsTime(s series.Sample) bool { return s.ST != 0 && s.ST == s.T }
+
+// pad extends s to length n with v. Optional fields stay empty until their first non-default value.
+func pad[T any](s []T, n int, v T) []T {
+	for len(s) < n {
+		s = append(s, v)
+	}
+	return s
+}
+
+func (call *Call) addLabeled(b *series.Batch, i int) {
+	e := &b.Entries[i]
+	call.encoder.Series(b.Labels(i))
+	for _, s := range b.SamplesOf(e) {
+		call.encoder.Sample(s.ST, s.T, s.V)
+	}
+	for _, h := range b.HistogramsOf(e) {
+		call.encoder.Histogram(h)
+	}
+	for _, x := range b.ExemplarsOf(e) {
+		call.encoder.Exemplar(x)
+	}
+	call.in.LabeledIndexes = append(call.in.LabeledIndexes, uint32(call.numEntries))
+	call.numSamples += e.Samples.Len() + e.Histograms.Len() + e.Exemplars.Len()
+	call.endEntry(e)
+}
+
+// Size returns the request's in-memory size in bytes.
+func (call *Call) Size() int {
+	in := &call.in
+	return 8*(len(in.Refs)+len(in.Timestamps)+len(in.Values)+len(in.StartOffsets)+len(in.Origins)) +
+		4*(len(in.Counts)+len(in.LabeledIndexes)) + call.encoder.Len() + len(in.Labeled)
+}
+
+// Do sends the request and waits for the response.
+func (call *Call) Do(ctx context.Context) error {
+	out, err := call.client.rpc.Append(ctx, &call.in)
+	if err != nil {
+		return transport.FromStatus("ingester "+call.client.name, err)
+	}
+	if err := call.validate(out); err != nil {
+		return series.Errorf(series.Internal, "invalid response from ingester %s: %w", call.client.name, err)
+	}
+	call.out = out
+	for _, i := range out.GetUnknown() {
+		call.unknown = append(call.unknown, call.batchIndex(i))
+	}
+	return nil
+}
+
+func (call *Call) validate(out *ingesterpb.AppendResponse) error {
+	if len(out.GetRefs()) != len(call.in.LabeledIndexes) {
+		return fmt.Errorf("got %d references for %d series sent with labels", len(out.GetRefs()), len(call.in.LabeledIndexes))
+	}
+	for _, i := range out.GetUnknown() {
+		if int(i) >= call.numEntries {
+			return fmt.Errorf("unknown references: series index %d out of range (%d sent)", i, call.numEntries)
+		}
+	}
+	for _, r := range out.GetRejected() {
+		if err := call.validateEntry(r.GetEntry(), r.GetCount(), r.GetPositions()); err != nil {
+			return fmt.Errorf("rejected samples: %w", err)
+		}
+	}
+	for _, s := range out.GetShed() {
+		if err := call.validateEntry(s.GetEntry(), s.GetCount(), s.GetPositions()); err != nil {
+			return fmt.Errorf("samples to retry: %w", err)
+		}
+	}
+	for _, d := range out.GetDropped() {
+		if len(d.GetPositions()) > 0 && int(d.GetEntry()) >= call.numEntries {
+			return fmt.Errorf("dropped exemplars: series index %d out of range (%d sent)", d.GetEntry(), call.numEntries)
+		}
+	}
+	return nil
+}
+
+func (call *Call) validateEntry(entry, count uint32, positions []uint32) error {
+	if int(entry) >= call.numEntries {
+		return fmt.Errorf("series index %d out of range (%d sent)", entry, call.numEntries)
+	}
+	if len(positions) == 0 && int(count) > call.numSamples {
+		return fmt.Errorf("series %d: got a count of %d samples (%d sent)", entry, count, call.numSamples)
+	}
+	if len(positions) > 0 && len(positions) != int(count) {
+		return fmt.Errorf("series %d: got %d sample indexes for %d samples", entry, len(positions), count)
+	}
+	return nil
+}
+
+func (call *Call) batchIndex(i uint32) int {
+	if call.entries == nil {
+		return int(i)
+	}
+	return call.entries[i]
+}
+
+// Unknown returns the entries whose references the ingester did not recognize. Their samples were neither appended nor
+// rejected.
+func (call *Call) Unknown() []int { return call.unknown }
+
+// AddTo adds the call's result to res.
+func (call *Call) AddTo(res *series.AppendResult) {
+	out := call.out
+	res.Samples += int(out.GetSamples())
+	res.Histograms += int(out.GetHistograms())
+	res.Exemplars += int(out.GetExemplars())
+	for _, r := range out.GetRejected() {
+		reason := series.Reason(r.GetReason())
+		res.Rejected.Add(reason, int(r.GetCount()), r.GetMessage)
+		if res.OnRejected != nil {
+			entry := call.batchIndex(r.GetEntry())
+			eachPosition(r.GetPositions(), r.GetCount(), func(pos int) { res.OnRejected(entry, pos, reason) })
+		}
+	}
+	for _, s := range out.GetShed() {
+		res.Shed += int(s.GetCount())
+		if res.ShedErr == nil {
+			res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, s.GetMessage())
+		}
+		if res.OnShed != nil {
+			entry := call.batchIndex(s.GetEntry())
+			eachPosition(s.GetPositions(), s.GetCount(), func(pos int) { res.OnShed(entry, pos) })
+		}
+	}
+	for _, d := range out.GetDropped() {
+		reason := series.Reason(d.GetReason())
+		res.Dropped.Add(reason, int(d.GetCount()), d.GetMessage)
+		if res.OnDropped != nil {
+			for _, pos := range d.GetPositions() {
+				res.OnDropped(call.batchIndex(d.GetEntry()), int(pos), reason)
+			}
+		}
+	}
+}
+
+// eachPosition calls f for each of positions, or for 0 to n-1 if positions is empty.
+func eachPosition(positions []uint32, n uint32, f func(pos int)) {
+	for _, pos := range positions {
+		f(int(pos))
+	}
+	if len(positions) == 0 {
+		for pos := range n {
+			f(int(pos))
+		}
+	}
+}
+
+// EachRef calls f for each entry whose reference may have changed. A zero Ref means that the entry has no valid
+// reference.
+func (call *Call) EachRef(f func(entry int, ref series.Ref)) {
+	for k, idx := range call.in.LabeledIndexes {
+		ref := series.Ref{Epoch: call.out.GetEpoch(), ID: call.out.GetRefs()[k]}
+		if ref.ID == 0 {
+			ref = series.Ref{}
+		}
+		f(call.batchIndex(idx), ref)
+	}
+	for _, i := range call.unknown {
+		f(i, series.Ref{})
+	}
+}
+
+// Release returns the call's buffers to the pool. The call must not be used afterward.
+func (call *Call) Release() {
+	const maxPooled = 1 << 20
+	if cap(call.in.Values) > maxPooled || cap(call.body) > 4*maxPooled {
+		return
+	}
+	in := &call.in
+	*in = ingesterpb.AppendRequest{
+		Refs: in.Refs[:0], Counts: in.Counts[:0], Timestamps: in.Timestamps[:0], Values: in.Values[:0],
+		StartOffsets: in.StartOffsets[:0], LabeledIndexes: in.LabeledIndexes[:0], Origins: in.Origins[:0],
+	}
+	call.encoder.Reset()
+	call.out, call.entries, call.unknown = nil, nil, call.unknown[:0]
+	call.numEntries, call.numSamples, call.lastRef, call.lastTime = 0, 0, 0, 0
+	call.client.calls.Put(call)
+}

@@ -1,0 +1,59 @@
+package rpc
+
+import (
+	"testing"
+
+	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/transport/transporttest"
+	"github.com/varvedb/varve/proto/ingesterpb"
+)
+
+// fuzzBatch has one series with labels and one with a reference.
+func fuzzBatch() *series.Batch {
+	return &series.Batch{
+		Samples:    []series.Sample{{T: at(0), V: 1}, {ST: at(0) - 1, T: at(0) + 1, V: 2}},
+		Histograms: []series.Histogram{{T: at(0) + 1, H: tsdbutil.GenerateTestHistogram(1)}},
+		Entries: []series.Entry{
+			{Labels: series.FromStrings("__name__", "x"), Samples: series.Range{To: 1}, Histograms: series.Range{To: 1}},
+			{
+				Labels: series.FromStrings("__name__", "y"), Ref: series.Ref{Epoch: 1, ID: 1},
+				Samples: series.Range{From: 1, To: 2},
+			},
+		},
+	}
+}
+
+// FuzzRequests checks that no append request crashes an ingester.
+func FuzzRequests(f *testing.F) {
+	f.Add(transporttest.Encode(&NewWriteClient("i", nil).NewCall("a", fuzzBatch()).in))
+	server := NewWriteServer(newIngester(f), 1<<30, nil)
+	f.Fuzz(func(t *testing.T, request []byte) {
+		// A later field overrides an earlier one, so this keeps the number of TSDBs at one.
+		request = append(request[:len(request):len(request)], transporttest.Encode(&ingesterpb.AppendRequest{Tenant: "a"})...)
+		transporttest.Request(t.Context(), &ingesterpb.Ingester_ServiceDesc, server, request)
+	})
+}
+
+// FuzzResponses checks that no response crashes a distributor or makes it track more samples than it has sent.
+func FuzzResponses(f *testing.F) {
+	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{
+		Epoch: 1, Refs: []uint64{7}, Unknown: []uint32{1}, Samples: 1,
+		Rejected: []*ingesterpb.Rejection{{Reason: "r", Count: 1, Positions: []uint32{1}}},
+		Shed:     []*ingesterpb.Shed{{Entry: 1, Count: 1}},
+		Dropped:  []*ingesterpb.Dropped{{Reason: "r", Count: 1}},
+	}))
+	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{Refs: []uint64{7}, Shed: []*ingesterpb.Shed{{Count: 1 << 31}}}))
+	f.Fuzz(func(t *testing.T, response []byte) {
+		b, reported := fuzzBatch(), 0
+		check := func(entry, _ int) {
+			reported++
+			require.Less(t, entry, len(b.Entries))
+			require.Less(t, reported, 4*len(response))
+		}
+		res := series.AppendResult{OnShed: check, OnRejected: func(entry, pos int, _ series.Reason) { check(entry, pos) }}
+		_ = NewWriteClient("i", transporttest.Respond(response)).Append(t.Context(), "a", b, &res)
+	})
+}

@@ -1,0 +1,322 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/metadata"
+
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/ingesterpb"
+)
+
+// Appender is the ingester's write interface.
+type Appender interface {
+	// Append stores b and adds the result to res. Entries with an unknown reference and no labels are listed in
+	// res.Unknown.
+	Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error
+}
+
+// WriteServer exposes an Appender over gRPC. It is safe for concurrent use.
+type WriteServer struct {
+	ingesterpb.UnimplementedIngesterServer
+
+	appender Appender
+	requests sync.Pool // of *request
+	inflight inflightLimiter
+}
+
+// NewWriteServer returns a server for appender. maxInflightBytes is a soft limit on the memory used by concurrent requests.
+func NewWriteServer(appender Appender, maxInflightBytes int64, reg prometheus.Registerer) *WriteServer {
+	s := &WriteServer{appender: appender}
+	s.inflight.limit = maxInflightBytes
+	s.inflight.register(reg)
+	return s
+}
+
+// request holds the pooled buffers for one RPC.
+type request struct {
+	batch    series.Batch
+	res      series.AppendResult
+	cursor   remotewrite.Cursor
+	arena    []byte // backs the label bytes in labeled
+	labeled  []series.Entry
+	rejected []*ingesterpb.Rejection
+	shed     []*ingesterpb.Shed
+	dropped  []*ingesterpb.Dropped // exemplars
+}
+
+// Append implements ingesterpb.IngesterServer.
+func (s *WriteServer) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ingesterpb.AppendResponse, error) {
+	req, _ := s.requests.Get().(*request)
+	if req == nil {
+		req = &request{}
+		req.res.OnRejected, req.res.OnShed, req.res.OnDropped = req.onRejected, req.onShed, req.onDropped
+	}
+	defer s.recycle(req)
+	account := s.inflight.quota.Open(fair.Client{Tenant: in.GetTenant()})
+	defer account.Close()
+	reserved, err := s.inflight.admit(account, in)
+	if err != nil {
+		return nil, transport.ToStatus(err)
+	}
+	defer func() { account.Add(-reserved) }()
+	if err := req.decode(in); err != nil {
+		// Report Internal, not Invalid: the fault lies with the distributor, which may run a different version, and a
+		// 4xx response would make the remote write sender drop its samples.
+		err = series.Errorf(series.Internal, "decode append request for tenant %s: %w", in.GetTenant(), err)
+		return nil, transport.ToStatus(err)
+	}
+	if n := int64(len(req.arena)); n > 0 { // The label size is only known after decoding.
+		reserved += n
+		account.Add(n)
+	}
+	if err := s.appender.Append(ctx, in.GetTenant(), &req.batch, &req.res); err != nil {
+		return nil, transport.ToStatus(err)
+	}
+	return req.response(in.GetLabeledIndexes()), nil
+}
+
+func (s *WriteServer) recycle(req *request) {
+	req.cursor.Release()
+	req.batch.Reset()
+	req.res.Reset()
+	clear(req.rejected)
+	clear(req.shed)
+	clear(req.dropped)
+	clear(req.labeled)
+	req.rejected, req.shed, req.dropped, req.labeled = req.rejected[:0], req.shed[:0], req.dropped[:0], req.labeled[:0]
+	const maxPooled = 1 << 20
+	// The arena limit allows for a typical request of 2,000 new series, which has about 1.2 MB of labels.
+	if cap(req.arena) > 4*maxPooled || cap(req.batch.Samples) > maxPooled/8 || cap(req.batch.Entries) > maxPooled/32 {
+		return // Do not pool oversized buffers.
+	}
+	s.requests.Put(req)
+}
+
+func (req *request) decode(in *ingesterpb.AppendRequest) error {
+	req.arena = req.arena[:0]
+	req.batch.LabelsOf = noLabels
+	if err := req.decodeByRef(in); err != nil {
+		return err
+	}
+	if err := req.decodeLabeled(in.GetLabeled()); err != nil {
+		return fmt.Errorf("series with labels: %w", err)
+	}
+	if err := req.restoreOrder(in.GetLabeledIndexes()); err != nil {
+		return err
+	}
+	if len(in.GetOrigins()) > len(req.batch.Entries) {
+		return fmt.Errorf("got %d origins for %d series", len(in.GetOrigins()), len(req.batch.Entries))
+	}
+	for i, origin := range in.GetOrigins() {
+		req.batch.Entries[i].Origin = origin
+	}
+	for _, m := range in.GetMetadata() {
+		req.batch.Metadata = append(req.batch.Metadata, series.Metadata{
+			Family:   m.GetMetricFamilyName(),
+			Metadata: metadata.Metadata{Type: model.MetricType(m.GetType()), Unit: m.GetUnit(), Help: m.GetHelp()},
+		})
+	}
+	return nil
+}
+
+// noLabels is the label lookup for entries sent by reference.
+func noLabels(int) series.LabelBytes { return nil }
+
+// decodeByRef decodes the delta-encoded entries (series) that were sent by reference: without labels, under the series
+// ID that this ingester returned for an earlier request.
+func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
+	refs, counts := in.GetRefs(), in.GetCounts()
+	times, values, starts := in.GetTimestamps(), in.GetValues(), in.GetStartOffsets()
+	if len(times) != len(values) || len(starts) != 0 && len(starts) != len(values) {
+		return fmt.Errorf("got %d timestamps and %d start offsets for %d values", len(times), len(starts), len(values))
+	}
+	if len(counts) != 0 && len(counts) != len(refs) || len(counts) == 0 && len(refs) != len(values) {
+		return fmt.Errorf("mismatched lengths: %d references, %d counts, %d values", len(refs), len(counts), len(values))
+	}
+	b := &req.batch
+	var ref uint64
+	from := uint32(0)
+	for i, d := range refs {
+		ref += uint64(d)
+		n := uint32(1)
+		if len(counts) != 0 {
+			n = counts[i]
+		}
+		if uint64(from)+uint64(n) > uint64(len(values)) {
+			return fmt.Errorf("%d series declare more samples than the %d values in the request", len(refs), len(values))
+		}
+		b.Entries = append(b.Entries, series.Entry{
+			Ref: series.Ref{Epoch: in.GetEpoch(), ID: ref}, Samples: series.Range{From: from, To: from + n},
+		})
+		from += n
+	}
+	if int(from) != len(values) {
+		return fmt.Errorf("%d series declare %d samples, but the request has %d values", len(refs), from, len(values))
+	}
+	var ts int64
+	for i, d := range times {
+		ts += d
+		s := series.Sample{T: ts, V: values[i]}
+		if len(starts) != 0 && starts[i] != 0 {
+			s.ST = ts - starts[i]
+		}
+		b.Samples = append(b.Samples, s)
+	}
+	return nil
+}
+
+// maxLabelBytes limits the size of a request's labels after symbols are resolved.
+const maxLabelBytes = 256 << 20
+
+// decodeLabeled decodes the entries sent with labels, which use the remote write 2.0 format.
+func (req *request) decodeLabeled(body []byte) error {
+	if len(body) == 0 {
+		return nil
+	}
+	limits := remotewrite.Limits{SeriesLabels: maxLabelBytes, Memory: maxLabelBytes, Resolved: maxLabelBytes}
+	req.cursor.Reset(remotewrite.Protocol2, body, &req.batch, limits)
+	for req.cursor.Next() {
+		lbls, ok := req.cursor.Labels()
+		if !ok {
+			break
+		}
+		if err := series.LabelBytes(lbls).Validate(); err != nil {
+			return err
+		}
+		start := len(req.arena)
+		req.arena = append(req.arena, lbls...)
+		s := req.cursor.Series()
+		if s.BadHistograms > 0 {
+			return fmt.Errorf("series %s: %s", series.LabelBytes(lbls), s.HistogramError)
+		}
+		req.labeled = append(req.labeled, series.Entry{
+			Labels:  req.arena[start:len(req.arena):len(req.arena)],
+			Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars,
+		})
+	}
+	return req.cursor.Err()
+}
+
+// restoreOrder merges the entries sent with labels into the batch, which so far has only those sent by reference.
+// indexes holds the position that each labeled entry had in the distributor's batch.
+func (req *request) restoreOrder(indexes []uint32) error {
+	if len(indexes) != len(req.labeled) {
+		return fmt.Errorf("got %d indexes for %d series with labels", len(indexes), len(req.labeled))
+	}
+	byRef := len(req.batch.Entries)
+	entries := append(req.batch.Entries, req.labeled...) // Merge backward to avoid overwriting unread entries.
+	for i, r := len(entries)-1, len(req.labeled)-1; r >= 0; i-- {
+		switch {
+		case int(indexes[r]) == i:
+			entries[i] = req.labeled[r]
+			r--
+		case int(indexes[r]) > i || byRef == 0:
+			return fmt.Errorf("invalid series index %d: must be increasing and less than %d", indexes[r], len(entries))
+		default:
+			byRef--
+			entries[i] = entries[byRef]
+		}
+	}
+	req.batch.Entries = entries
+	return nil
+}
+
+// onRejected records a rejected sample, grouped by entry and reason.
+func (req *request) onRejected(entry, pos int, reason series.Reason) {
+	for i := len(req.rejected) - 1; i >= 0 && req.rejected[i].Entry == uint32(entry); i-- {
+		if r := req.rejected[i]; r.Reason == string(reason) {
+			r.Positions = appendPosition(r.Positions, r.Count, pos)
+			r.Count++
+			return
+		}
+	}
+	req.rejected = append(req.rejected, &ingesterpb.Rejection{
+		Entry: uint32(entry), Reason: string(reason), Count: 1, Positions: appendPosition(nil, 0, pos),
+	})
+}
+
+// onShed records a shed sample: one that was not stored, but that the client should retry.
+func (req *request) onShed(entry, pos int) {
+	if n := len(req.shed); n > 0 && req.shed[n-1].Entry == uint32(entry) {
+		s := req.shed[n-1]
+		s.Positions = appendPosition(s.Positions, s.Count, pos)
+		s.Count++
+		return
+	}
+	req.shed = append(req.shed, &ingesterpb.Shed{
+		Entry: uint32(entry), Count: 1, Positions: appendPosition(nil, 0, pos),
+	})
+}
+
+// appendPosition adds pos, the index of a sample within its batch entry, to a list of n such indexes. The list 0 to n-1
+// is represented as nil, which keeps the response small when an entire entry is rejected.
+func appendPosition(positions []uint32, n uint32, pos int) []uint32 {
+	if len(positions) == 0 {
+		if uint32(pos) == n {
+			return nil
+		}
+		for k := range n {
+			positions = append(positions, k)
+		}
+	}
+	return append(positions, uint32(pos))
+}
+
+func (req *request) onDropped(entry, pos int, reason series.Reason) {
+	for i := len(req.dropped) - 1; i >= 0 && req.dropped[i].Entry == uint32(entry); i-- {
+		if d := req.dropped[i]; d.Reason == string(reason) {
+			d.Count, d.Positions = d.Count+1, append(d.Positions, uint32(pos))
+			return
+		}
+	}
+	req.dropped = append(req.dropped, &ingesterpb.Dropped{
+		Entry: uint32(entry), Reason: string(reason), Count: 1, Positions: []uint32{uint32(pos)},
+	})
+}
+
+func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse {
+	out := &ingesterpb.AppendResponse{
+		Samples: uint64(req.res.Samples), Histograms: uint64(req.res.Histograms), Exemplars: uint64(req.res.Exemplars),
+	}
+	for _, i := range labeledIndexes {
+		ref := req.batch.Entries[i].Ref
+		if ref.Epoch != 0 {
+			out.Epoch = ref.Epoch
+		}
+		out.Refs = append(out.Refs, ref.ID)
+	}
+	for _, i := range req.res.Unknown {
+		out.Unknown = append(out.Unknown, uint32(i))
+	}
+	out.Rejected = append(out.Rejected, req.rejected...)
+	if len(out.Rejected) > 0 {
+		out.Rejected[0].Message = req.res.Rejected.First
+	}
+	out.Shed = append(out.Shed, req.shed...)
+	if len(out.Shed) > 0 && req.res.ShedErr != nil {
+		out.Shed[0].Message = req.res.ShedErr.Error()
+	}
+	out.Dropped = append(out.Dropped, req.dropped...)
+	req.res.Dropped.Each(func(reason series.Reason, n int) {
+		for _, d := range req.dropped {
+			if d.Reason == string(reason) {
+				n -= int(d.Count)
+			}
+		}
+		if n > 0 { // The remainder is dropped metadata.
+			out.Dropped = append(out.Dropped, &ingesterpb.Dropped{Reason: string(reason), Count: uint64(n)})
+		}
+	})
+	if len(out.Dropped) > 0 {
+		out.Dropped[0].Message = req.res.Dropped.First
+	}
+	return out
+}
