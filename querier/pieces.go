@@ -135,8 +135,12 @@ func runShard(
 		}
 		nodes = append(nodes, shardable[i])
 	}
+	shard := encoding.Shard{Index: p.GetShardIndex(), Count: p.GetShardCount()}
+	if err := shard.Validate(); err != nil {
+		return nil, nil, series.Errorf(series.Internal, "%w", err)
+	}
 	for _, sc := range root.Scans() {
-		sc.Shard = encoding.Shard{From: p.GetShardFrom(), To: p.GetShardTo()}
+		sc.Shard = shard
 	}
 	return x.RunShard(ctx, nodes)
 }

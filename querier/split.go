@@ -1,7 +1,6 @@
 package querier
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,7 +15,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -86,7 +85,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	}
 	pieces, notByTime := s.cutByTime(q, all, n)
 	if len(pieces) < n {
-		bySeries, notBySeries := s.cutBySeries(planCtx, tenantID, q, root, work, n)
+		bySeries, notBySeries := s.cutBySeries(q, root, work, n)
 		if len(bySeries) > len(pieces) {
 			pieces = bySeries
 		}
@@ -168,7 +167,7 @@ func (s *splitter) cutByTime(q *query, work []split.Work, n int) (pieces []*spli
 // cutBySeries returns up to n pieces that each evaluate the large shardable nodes of a plan on a shard, and the
 // reason in case they are fewer than two.
 func (s *splitter) cutBySeries(
-	ctx context.Context, tenantID string, q *query, root *plan.Node, work map[*plan.Scan]split.Work, n int,
+	q *query, root *plan.Node, work map[*plan.Scan]split.Work, n int,
 ) (pieces []*split.Piece, whyNot string) {
 	var nodes []uint32
 	var sharded []split.Work
@@ -184,27 +183,14 @@ func (s *splitter) cutBySeries(
 	if len(nodes) == 0 {
 		return nil, "no subexpression that can run per shard reads enough from compacted blocks for what it returns"
 	}
-	// The newest block of the largest scan shows how the series are distributed.
-	sharded = slices.DeleteFunc(sharded, func(w split.Work) bool { return len(w.Ranges) == 0 })
-	largest := slices.MaxFunc(sharded, func(a, b split.Work) int { return cmp.Compare(a.Total(), b.Total()) })
-	mint, maxt := largest.Bounds()
-	var sample []source.Ref
-	for _, matchers := range restrict(ctx, largest.Selectors()) {
-		newest := largest.Ranges[len(largest.Ranges)-1:]
-		sources, err := s.stores.bucket.Reader().Sources(ctx, tenantID, matchers, newest, mint, maxt, false)
-		if err != nil {
-			return nil, "failed to look up series: " + err.Error()
-		}
-		for _, src := range sources {
-			sample = append(sample, src.Series...)
-		}
-	}
-	for _, shard := range split.BySeries(sample, split.Count(sharded, s.cfg.SplitSamples, n)) {
+	count := uint32(split.Count(sharded, s.cfg.SplitSamples, min(n, encoding.MaxShards)))
+	for index := range count {
 		p := q.newPiece()
-		p.Nodes, p.ShardFrom, p.ShardTo = nodes, shard.From, shard.To
+		p.Nodes = nodes
+		p.ShardIndex, p.ShardCount = index, count
 		pieces = append(pieces, p)
 	}
-	return pieces, "too few series with distinct cluster, node or GPU labels, or too little work in them"
+	return pieces, "too little work for several shards"
 }
 
 // execSplit evaluates a query as the given tasks. It returns nil if the query turns out not to be divisible.

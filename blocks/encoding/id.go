@@ -3,6 +3,7 @@ package encoding
 import (
 	"cmp"
 	"encoding/binary"
+	"fmt"
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
@@ -12,9 +13,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// ID identifies a label set, excluding the metric name, and is stable across blocks. Files are sorted by ID. Locality
-// groups series by their cluster, node (server) and GPU labels, so that selecting one of these reads few pages. Hash
-// covers all labels and makes the ID unique.
+// ID identifies a label set, excluding the metric name, and is stable across blocks. Files are sorted by ID.
+//
+// Locality starts with the shard key, which all series of a node (server) share. Hashes of the cluster, node and GPU
+// follow, so that selecting one of these reads few pages. Hash covers all labels and makes the ID unique.
 type ID struct{ Locality, Hash uint64 }
 
 // Compare orders IDs by Locality, then by Hash.
@@ -31,35 +33,48 @@ func (i ID) Bytes() (b [16]byte) {
 
 func decodeID(b []byte) ID { return ID{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])} }
 
-// localityFields defines the bit fields of ID.Locality. Each field hashes the first of its labels that the series has.
-// The list is part of the storage format: changing it changes series IDs.
-var localityFields = [...]struct {
-	labels []string
-	bits   uint
-	isHost bool // Skip values that are not host names.
-}{
-	{[]string{"cluster"}, 16, false},
-	{[]string{"node", "Hostname", "hostname", "kubernetes_node", "instance"}, 24, true},
-	{[]string{"UUID", "gpu"}, 24, false},
+// The widths of the fields of ID.Locality, from the most significant. They are part of the storage format.
+const (
+	shardBits   = 6
+	clusterBits = 14
+	nodeBits    = 22
+	gpuBits     = 22
+)
+
+// The labels that ID.Locality is computed from. The first one that a series has is used.
+var (
+	nodeLabels = [...]string{"node", "Hostname", "hostname", "kubernetes_node"}
+	gpuLabels  = [...]string{"UUID", "gpu"}
+)
+
+// IsShardLabel reports whether a label can affect the shard of a series.
+func IsShardLabel(name string) bool {
+	return name == "cluster" || name == "instance" || name == "namespace" || slices.Contains(nodeLabels[:], name)
 }
 
-// IsLocalityLabel reports whether a label can affect ID.Locality.
-func IsLocalityLabel(name string) bool {
-	for _, field := range localityFields {
-		if slices.Contains(field.labels, name) {
-			return true
-		}
+// MaxShards is the number of distinct shard keys.
+const MaxShards = 1 << shardBits
+
+// Shard is one of Count consecutive ranges of IDs that hold about equally many nodes. If Count is a power of two, the
+// IDs in a shard are those that start with Index. The zero Shard holds all series.
+type Shard struct{ Index, Count uint32 }
+
+// Validate checks that s is zero, or one of at most MaxShards shards.
+func (s Shard) Validate() error {
+	if s.Count > MaxShards || s.Index >= max(s.Count, 1) {
+		return fmt.Errorf("invalid shard %d of %d", s.Index, s.Count)
 	}
-	return false
+	return nil
 }
 
-// Shard holds the series whose ID.Locality is in [From, To). A zero To is unlimited, so the zero Shard holds all.
-type Shard struct{ From, To uint64 }
+// Compare returns -1 if a series is in an earlier shard, 0 if it is in s, and +1 if it is in a later one.
+func (s Shard) Compare(id ID) int {
+	key := uint32(id.Locality >> (64 - shardBits))
+	return cmp.Compare(key*s.Count/MaxShards, s.Index)
+}
 
 // Contains reports whether a series is in the shard.
-func (s Shard) Contains(id ID) bool {
-	return id.Locality >= s.From && (s.To == 0 || id.Locality < s.To)
-}
+func (s Shard) Contains(id ID) bool { return s.Compare(id) == 0 }
 
 // Hasher computes series IDs. It is not safe for concurrent use.
 type Hasher struct {
@@ -85,25 +100,43 @@ func (h *Hasher) SliceID(ls []labels.Label) ID {
 		}
 	}
 	h.buf = buf
-	id := ID{Hash: xxhash.Sum64(h.buf)}
-	for _, field := range localityFields {
-		id.Locality <<= field.bits
-		for _, name := range field.labels {
-			value := get(ls, name)
-			if value != "" && (!field.isHost || series.IsHostName(value)) && !slices.Contains(h.Without, name) {
-				id.Locality |= xxhash.Sum64String(value) >> (64 - field.bits)
-				break
-			}
-		}
-	}
-	return id
+	hash := xxhash.Sum64(buf)
+	return ID{Locality: h.locality(ls), Hash: hash}
 }
 
-func get(ls []labels.Label, name string) string {
-	for i := range ls {
-		if ls[i].Name == name {
+func (h *Hasher) locality(ls []labels.Label) uint64 {
+	cluster := h.first(ls, isSet, "cluster")
+	node := h.first(ls, series.IsHostName[string], nodeLabels[:]...)
+	var namespace string
+	if node == "" {
+		// A single target such as kube-state-metrics can describe a whole cluster, so divide its series further.
+		node = h.first(ls, series.IsHostName[string], "instance")
+		namespace = h.first(ls, isSet, "namespace")
+	}
+	h.buf = h.buf[:0]
+	for _, value := range [...]string{cluster, node, namespace} {
+		h.buf = append(append(h.buf, value...), 0xff)
+	}
+	locality := xxhash.Sum64(h.buf) >> (64 - shardBits)
+	locality = appendHash(locality, cluster, clusterBits)
+	locality = appendHash(locality, node, nodeBits)
+	return appendHash(locality, h.first(ls, isSet, gpuLabels[:]...), gpuBits)
+}
+
+// appendHash shifts the high bits of the hash of value into field.
+func appendHash(field uint64, value string, bits uint) uint64 {
+	return field<<bits | xxhash.Sum64String(value)>>(64-bits)
+}
+
+// first returns the first usable value among the named labels, or "".
+func (h *Hasher) first(ls []labels.Label, usable func(string) bool, names ...string) string {
+	for _, name := range names {
+		i := slices.IndexFunc(ls, func(l labels.Label) bool { return l.Name == name })
+		if i >= 0 && usable(ls[i].Value) && !slices.Contains(h.Without, name) {
 			return ls[i].Value
 		}
 	}
 	return ""
 }
+
+func isSet(value string) bool { return value != "" }

@@ -1,6 +1,8 @@
 package encoding
 
 import (
+	"cmp"
+	"fmt"
 	"testing"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -13,4 +15,45 @@ func TestLocalityIgnoresNUMANode(t *testing.T) {
 	require.Equal(t, locality("instance", "a"), locality("instance", "a", "node", "0"))
 	require.NotEqual(t, locality("instance", "a", "node", "0"), locality("instance", "b", "node", "0"))
 	require.NotEqual(t, locality("gpu", "0"), locality("gpu", "1"))
+}
+
+func TestShards(t *testing.T) {
+	h := Hasher{Without: []string{"replica"}}
+	id := func(pairs ...string) ID { return h.ID(labels.FromStrings(pairs...)) }
+	// index returns the one shard of count that holds id.
+	index := func(id ID, count uint32) (found uint32) {
+		for found < count && !(Shard{found, count}).Contains(id) {
+			found++
+		}
+		for i := range count {
+			require.Equal(t, cmp.Compare(found, i), Shard{i, count}.Compare(id))
+		}
+		require.Less(t, found, count)
+		return found
+	}
+
+	const n = 3200
+	var nodes, pods [16]int
+	var thirds [3]int
+	for i := range n {
+		name := fmt.Sprint("name-", i)
+		gpu := id("cluster", "c", "node", name, "UUID", "GPU-1", "instance", "a:9400", "namespace", "ml", "replica", "a")
+		host := id("cluster", "c", "Hostname", name, "instance", "b:9100", "replica", "b")
+		require.Equal(t, index(gpu, MaxShards), index(host, MaxShards), "all series of a node share a shard")
+		require.EqualValues(t, gpu.Locality>>60, index(gpu, 16), "a shard is a prefix")
+		require.True(t, Shard{}.Contains(gpu))
+		nodes[index(gpu, 16)]++
+		thirds[index(gpu, 3)]++
+		pods[index(id("cluster", "c", "instance", "kube-state-metrics:8080", "namespace", name), 16)]++
+	}
+	for i := range nodes {
+		require.InEpsilon(t, n/16, nodes[i], 0.25)
+		require.InEpsilon(t, n/16, pods[i], 0.25)
+		require.InEpsilon(t, n/3, thirds[i%3], 0.15)
+	}
+
+	require.NoError(t, Shard{}.Validate())
+	for _, s := range []Shard{{1, 0}, {4, 4}, {0, MaxShards + 1}} {
+		require.Error(t, s.Validate())
+	}
 }

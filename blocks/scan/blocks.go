@@ -78,7 +78,7 @@ type selection struct {
 func (s *selection) find(ranges []Range) error {
 	ranges = slices.Clone(ranges)
 	for i, r := range ranges {
-		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsLocalityLabel) && r.storedWith(s.req.ReplicaLabels) {
+		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsShardLabel) && r.storedWith(s.req.ReplicaLabels) {
 			ranges[i].shard = s.req.Shard
 		}
 	}

@@ -261,16 +261,16 @@ func (s *Source) inShard(section *encoding.Section) *encoding.Section {
 	if shard == (encoding.Shard{}) {
 		return section
 	}
-	search := func(locality uint64) int {
+	// search returns the first series for which Shard.Compare is at least order.
+	search := func(order int) int {
 		return sort.Search(len(section.Series), func(i int) bool {
 			row := int(section.Series[i].Row)
-			return row >= len(s.Table.IDs) || s.Table.IDs[row].Locality >= locality // find reports a corrupt row.
+			return row >= len(s.Table.IDs) || shard.Compare(s.Table.IDs[row]) >= order // find reports a corrupt row.
 		})
 	}
-	from, to, first := search(shard.From), len(section.Series), section.First
-	if shard.To != 0 {
-		to = max(from, search(shard.To))
-	}
+	from := search(0)
+	to := max(from, search(+1))
+	first := section.First
 	for _, run := range section.Series[:from] {
 		first += int64(run.N)
 	}

@@ -20,7 +20,8 @@ import (
 func toRequest(req source.Request) *storepb.ScanRequest {
 	out := &storepb.ScanRequest{
 		Tenant: req.Tenant, Selectors: toSelectors(req.Selectors), Start: req.Start, End: req.End,
-		ShardFrom: req.Shard.From, ShardTo: req.Shard.To, ReplicaLabels: req.ReplicaLabels, IgnoreMetric: req.IgnoreMetric,
+		ShardIndex: req.Shard.Index, ShardCount: req.Shard.Count,
+		ReplicaLabels: req.ReplicaLabels, IgnoreMetric: req.IgnoreMetric,
 		LabelsOnly: req.LabelsOnly, Limit: uint64(req.Limit), Probe: convert(req.Probe, toTimeRange),
 	}
 	for _, pair := range req.Renames {
@@ -37,10 +38,13 @@ func toRequest(req source.Request) *storepb.ScanRequest {
 func fromRequest(in *storepb.ScanRequest) (req source.Request, err error) {
 	req = source.Request{
 		Tenant: in.GetTenant(), Start: in.GetStart(), End: in.GetEnd(),
-		Shard:      encoding.Shard{From: in.GetShardFrom(), To: in.GetShardTo()},
+		Shard:      encoding.Shard{Index: in.GetShardIndex(), Count: in.GetShardCount()},
 		Identity:   source.Identity{ReplicaLabels: in.GetReplicaLabels(), IgnoreMetric: in.GetIgnoreMetric()},
 		LabelsOnly: in.GetLabelsOnly(), Limit: int(min(in.GetLimit(), math.MaxInt32)),
 		Probe: convert(in.GetProbe(), fromTimeRange), Uploaded: series.BlockSet{}, SkipUploaded: true,
+	}
+	if err := req.Shard.Validate(); err != nil {
+		return req, err
 	}
 	for pair := range slices.Chunk(in.GetRenames(), 2) {
 		if len(pair) != 2 {

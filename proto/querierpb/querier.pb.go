@@ -32,8 +32,8 @@ type Piece struct {
 	// A piece that is cut by series evaluates some nodes of the plan on an encoding.Shard. The nodes are indexes into the
 	// result of plan.FindShardable.
 	Nodes           []uint32 `protobuf:"varint,6,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
-	ShardFrom       uint64   `protobuf:"fixed64,7,opt,name=shard_from,json=shardFrom,proto3" json:"shard_from,omitempty"`
-	ShardTo         uint64   `protobuf:"fixed64,8,opt,name=shard_to,json=shardTo,proto3" json:"shard_to,omitempty"`
+	ShardIndex      uint32   `protobuf:"varint,7,opt,name=shard_index,json=shardIndex,proto3" json:"shard_index,omitempty"`
+	ShardCount      uint32   `protobuf:"varint,8,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`
 	LookbackDelta   int64    `protobuf:"varint,9,opt,name=lookback_delta,json=lookbackDelta,proto3" json:"lookback_delta,omitempty"`
 	StartTimestamps bool     `protobuf:"varint,10,opt,name=start_timestamps,json=startTimestamps,proto3" json:"start_timestamps,omitempty"`
 	PartialResponse bool     `protobuf:"varint,11,opt,name=partial_response,json=partialResponse,proto3" json:"partial_response,omitempty"`
@@ -122,16 +122,16 @@ func (x *Piece) GetNodes() []uint32 {
 	return nil
 }
 
-func (x *Piece) GetShardFrom() uint64 {
+func (x *Piece) GetShardIndex() uint32 {
 	if x != nil {
-		return x.ShardFrom
+		return x.ShardIndex
 	}
 	return 0
 }
 
-func (x *Piece) GetShardTo() uint64 {
+func (x *Piece) GetShardCount() uint32 {
 	if x != nil {
-		return x.ShardTo
+		return x.ShardCount
 	}
 	return 0
 }
@@ -651,17 +651,18 @@ var File_querier_proto protoreflect.FileDescriptor
 
 const file_querier_proto_rawDesc = "" +
 	"\n" +
-	"\rquerier.proto\x12\x10varve.querier.v1\"\xdc\x04\n" +
+	"\rquerier.proto\x12\x10varve.querier.v1\"\xe4\x04\n" +
 	"\x05Piece\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05query\x18\x02 \x01(\fR\x05query\x12\x14\n" +
 	"\x05start\x18\x03 \x01(\x03R\x05start\x12\x10\n" +
 	"\x03end\x18\x04 \x01(\x03R\x03end\x12\x12\n" +
 	"\x04step\x18\x05 \x01(\x03R\x04step\x12\x14\n" +
-	"\x05nodes\x18\x06 \x03(\rR\x05nodes\x12\x1d\n" +
-	"\n" +
-	"shard_from\x18\a \x01(\x06R\tshardFrom\x12\x19\n" +
-	"\bshard_to\x18\b \x01(\x06R\ashardTo\x12%\n" +
+	"\x05nodes\x18\x06 \x03(\rR\x05nodes\x12\x1f\n" +
+	"\vshard_index\x18\a \x01(\rR\n" +
+	"shardIndex\x12\x1f\n" +
+	"\vshard_count\x18\b \x01(\rR\n" +
+	"shardCount\x12%\n" +
 	"\x0elookback_delta\x18\t \x01(\x03R\rlookbackDelta\x12)\n" +
 	"\x10start_timestamps\x18\n" +
 	" \x01(\bR\x0fstartTimestamps\x12)\n" +

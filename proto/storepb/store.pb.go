@@ -134,8 +134,8 @@ type ScanRequest struct {
 	Selectors     []*LabelMatchers       `protobuf:"bytes,2,rep,name=selectors,proto3" json:"selectors,omitempty"`
 	Start         int64                  `protobuf:"varint,3,opt,name=start,proto3" json:"start,omitempty"`
 	End           int64                  `protobuf:"varint,4,opt,name=end,proto3" json:"end,omitempty"`
-	ShardFrom     uint64                 `protobuf:"fixed64,5,opt,name=shard_from,json=shardFrom,proto3" json:"shard_from,omitempty"`
-	ShardTo       uint64                 `protobuf:"fixed64,6,opt,name=shard_to,json=shardTo,proto3" json:"shard_to,omitempty"`
+	ShardIndex    uint32                 `protobuf:"varint,5,opt,name=shard_index,json=shardIndex,proto3" json:"shard_index,omitempty"`
+	ShardCount    uint32                 `protobuf:"varint,6,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`
 	ReplicaLabels []string               `protobuf:"bytes,7,rep,name=replica_labels,json=replicaLabels,proto3" json:"replica_labels,omitempty"`
 	Renames       []string               `protobuf:"bytes,8,rep,name=renames,proto3" json:"renames,omitempty"` // Pairs of label names.
 	IgnoreMetric  bool                   `protobuf:"varint,9,opt,name=ignore_metric,json=ignoreMetric,proto3" json:"ignore_metric,omitempty"`
@@ -205,16 +205,16 @@ func (x *ScanRequest) GetEnd() int64 {
 	return 0
 }
 
-func (x *ScanRequest) GetShardFrom() uint64 {
+func (x *ScanRequest) GetShardIndex() uint32 {
 	if x != nil {
-		return x.ShardFrom
+		return x.ShardIndex
 	}
 	return 0
 }
 
-func (x *ScanRequest) GetShardTo() uint64 {
+func (x *ScanRequest) GetShardCount() uint32 {
 	if x != nil {
-		return x.ShardTo
+		return x.ShardCount
 	}
 	return 0
 }
@@ -1520,15 +1520,16 @@ const file_store_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\"I\n" +
 	"\rLabelMatchers\x128\n" +
-	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xb3\x03\n" +
+	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xbb\x03\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
 	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\x12\x14\n" +
 	"\x05start\x18\x03 \x01(\x03R\x05start\x12\x10\n" +
-	"\x03end\x18\x04 \x01(\x03R\x03end\x12\x1d\n" +
-	"\n" +
-	"shard_from\x18\x05 \x01(\x06R\tshardFrom\x12\x19\n" +
-	"\bshard_to\x18\x06 \x01(\x06R\ashardTo\x12%\n" +
+	"\x03end\x18\x04 \x01(\x03R\x03end\x12\x1f\n" +
+	"\vshard_index\x18\x05 \x01(\rR\n" +
+	"shardIndex\x12\x1f\n" +
+	"\vshard_count\x18\x06 \x01(\rR\n" +
+	"shardCount\x12%\n" +
 	"\x0ereplica_labels\x18\a \x03(\tR\rreplicaLabels\x12\x18\n" +
 	"\arenames\x18\b \x03(\tR\arenames\x12#\n" +
 	"\rignore_metric\x18\t \x01(\bR\fignoreMetric\x12\x1f\n" +

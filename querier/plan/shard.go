@@ -10,7 +10,7 @@ import (
 
 // Shardable is a node that several queriers can evaluate, each on one encoding.Shard of the series.
 //
-// The shard of a series depends only on its locality labels, such as cluster and node. As long as a plan keeps those
+// The shard of a series depends only on a few labels, such as cluster and node. As long as a plan keeps all of them
 // and matches on them, series that it combines, or that could turn out to be duplicates, are in the same shard.
 type Shardable struct {
 	*Node
@@ -32,7 +32,7 @@ func FindShardable(root *Node) (found []Shardable) {
 		constantInputs := !slices.ContainsFunc(n.Inputs, func(in *Node) bool { return !constant[in] })
 		constant[n] = mayBeConstant(n) && constantInputs
 		losesOrder := ordered[n] && isOr(n) // The results of shards do not say which operand a series came from.
-		withinShard[n] = n.Op == OpScan && constantInputs || sharded(n) && keepsLocality(n) && !losesOrder
+		withinShard[n] = n.Op == OpScan && constantInputs || sharded(n) && keepsShard(n) && !losesOrder
 	}
 	needed := map[*Node]bool{root: true}
 	for _, n := range nodes {
@@ -87,9 +87,9 @@ func mayBeConstant(n *Node) bool {
 		n.Op == OpGenerate && n.Expr.Type() == parser.ValueTypeScalar
 }
 
-// keepsLocality reports whether each result of n depends only on input series with the same locality labels.
-func keepsLocality(n *Node) bool {
-	keeps := func(dropped ...string) bool { return !slices.ContainsFunc(dropped, encoding.IsLocalityLabel) }
+// keepsShard reports whether each result of n depends only on input series with the same shard labels.
+func keepsShard(n *Node) bool {
+	keeps := func(dropped ...string) bool { return !slices.ContainsFunc(dropped, encoding.IsShardLabel) }
 	switch n.Op {
 	case OpMap, OpNegate, OpHistogramQuantile:
 		return true

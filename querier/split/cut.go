@@ -6,8 +6,6 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -72,24 +70,6 @@ func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
 	}
 	_, compacted := Sum(work)
 	return compacted >= float64(minSamples) && slices.ContainsFunc(work, reduces)
-}
-
-// BySeries divides all series into at most n shards, each of which has a similar part of the rows in sample.
-func BySeries(sample []source.Ref, n int) (shards []encoding.Shard) {
-	slices.SortFunc(sample, func(a, b source.Ref) int { return a.ID.Compare(b.ID) })
-	var total, rows int64
-	for _, r := range sample {
-		total += int64(r.N)
-	}
-	var from uint64
-	for i, r := range sample {
-		if i > 0 && r.ID.Locality != sample[i-1].ID.Locality && len(shards)+1 < n &&
-			rows*int64(n) >= total*int64(len(shards)+1) {
-			shards, from = append(shards, encoding.Shard{From: from, To: r.ID.Locality}), r.ID.Locality
-		}
-		rows += int64(r.N)
-	}
-	return append(shards, encoding.Shard{From: from})
 }
 
 // Assign assigns each piece to a different querier. queriers must be sorted by name, and at least as many as pieces.

@@ -8,8 +8,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -52,19 +50,6 @@ func TestByTime(t *testing.T) {
 	r.Step = 2 * day
 	r = r.Slice(0, 2)
 	require.Equal(t, []plan.Steps{r.Slice(0, 1), r.Slice(1, 2)}, ByTime(r, estimate(r, 2*day, []int64{1, 1, 1}), 100))
-}
-
-func TestBySeries(t *testing.T) {
-	sample := func(localities ...uint64) (rows []source.Ref) {
-		for i, l := range localities {
-			rows = append(rows, source.Ref{ID: encoding.ID{Locality: l, Hash: uint64(i)}, N: 10})
-		}
-		return rows
-	}
-	require.Equal(t, []encoding.Shard{{To: 3}, {From: 3, To: 5}, {From: 5}}, BySeries(sample(6, 5, 4, 3, 2, 1), 3))
-	require.Equal(t, []encoding.Shard{{To: 9}, {From: 9}}, BySeries(sample(0, 0, 0, 9), 4))
-	require.Equal(t, []encoding.Shard{{}}, BySeries(sample(7, 7), 4))
-	require.Equal(t, []encoding.Shard{{}}, BySeries(nil, 4))
 }
 
 func TestAssign(t *testing.T) {
