@@ -82,14 +82,14 @@ func findSeries(
 ) (labels.Labels, error) {
 	builder := labels.NewScratchBuilder(32)
 	ranges := scan.FullRanges([]*block.Manifest{m})
-	sources, err := reader.Sources(ctx, tenant, nil, ranges, m.From, m.To-1, false)
-	for _, src := range sources {
-		sets, err := src.Table.LabelSets(ctx)
+	fragments, err := reader.Fragments(ctx, tenant, nil, ranges, m.From, m.To-1, false)
+	for _, frag := range fragments {
+		sets, err := frag.Table.LabelSets(ctx)
 		if err != nil {
 			return labels.EmptyLabels(), err
 		}
-		for _, ref := range src.Series {
-			if ls := sets.Labels(&builder, src.Metric, ref.Row); f(ls) {
+		for _, ref := range frag.Series {
+			if ls := sets.Labels(&builder, frag.Metric, ref.Row); f(ls) {
 				return ls.Copy(), nil
 			}
 		}

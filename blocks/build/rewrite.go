@@ -147,28 +147,28 @@ type rowBuffer struct {
 // inputRange locates the rows of a series in an input file.
 type inputRange struct {
 	*source.Ref
-	input  int // Index into Input.Blocks.
-	source *scan.Source
-	cursor *scan.Cursor
+	input    int // Index into Input.Blocks.
+	fragment *scan.Fragment
+	cursor   *scan.Cursor
 }
 
-func (r inputRange) hasHistograms() bool { return r.source.Scale == encoding.ChunkScale }
+func (r inputRange) hasHistograms() bool { return r.fragment.Scale == encoding.ChunkScale }
 
 func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	var ranges []inputRange
 	for i, b := range w.in.Blocks {
 		matchers, full := block.MetricSelector(metric), scan.FullRanges([]*block.Manifest{b.Manifest})
-		sources, err := b.Reader.Sources(ctx, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
+		fragments, err := b.Reader.Fragments(ctx, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
 		if err != nil {
 			return err
 		}
-		for _, src := range sources {
-			cursor := src.Cursor(ctx)
+		for _, frag := range fragments {
+			cursor := frag.Cursor(ctx)
 			defer cursor.Close()
-			for k := range src.Series {
-				s := &src.Series[k]
+			for k := range frag.Series {
+				s := &frag.Series[k]
 				s.ID = w.inputs[i].(*parquetReader).keys[s.Row].id
-				ranges = append(ranges, inputRange{s, i, src, cursor})
+				ranges = append(ranges, inputRange{s, i, frag, cursor})
 			}
 		}
 	}
@@ -229,7 +229,7 @@ func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err e
 		if r.hasHistograms() {
 			points, err = r.cursor.Histograms(*r.Ref, nil)
 		} else {
-			err = r.cursor.Rows(*r.Ref, w.buffer(r.source.Kind).columns)
+			err = r.cursor.Rows(*r.Ref, w.buffer(r.fragment.Kind).columns)
 		}
 		if err == nil {
 			err = sections.writePoints(r.ID, w.tableRows[r.ID], points)

@@ -123,13 +123,13 @@ func (t *tableExporter) findLabels(
 	for _, metric := range t.selectedMetrics(m) {
 		for _, match := range t.Match {
 			matchers := append(block.MetricSelector(metric), match...)
-			sources, err := t.reader.Sources(ctx, t.Tenant, matchers, ranges, t.samples.From, t.samples.To-1, false)
+			fragments, err := t.reader.Fragments(ctx, t.Tenant, matchers, ranges, t.samples.From, t.samples.To-1, false)
 			if err != nil {
 				return false, err
 			}
-			for _, src := range sources {
-				table, hasHistograms = src.Table, hasHistograms || src.Scale == encoding.ChunkScale
-				for _, rr := range src.Series {
+			for _, frag := range fragments {
+				table, hasHistograms = frag.Table, hasHistograms || frag.Scale == encoding.ChunkScale
+				for _, rr := range frag.Series {
 					rows[rr.Row] = true
 				}
 			}

@@ -110,9 +110,9 @@ func (d *tableDay) exportDownsampled(
 		ranges := []scan.Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: aggregateColumns, Histograms: true}}
 		for _, match := range d.Match {
 			matchers := append(block.MetricSelector(metric), match...)
-			found, err := d.reader.Sources(ctx, d.Tenant, matchers, ranges, d.samples.From, d.samples.To-1, true)
+			found, err := d.reader.Fragments(ctx, d.Tenant, matchers, ranges, d.samples.From, d.samples.To-1, true)
 			for i := 0; err == nil && i < len(found); i++ {
-				err = d.exportSource(ctx, found[i], keep)
+				err = d.exportFragment(ctx, found[i], keep)
 			}
 			if err != nil {
 				return err
@@ -122,20 +122,20 @@ func (d *tableDay) exportDownsampled(
 	return nil
 }
 
-func (d *tableDay) exportSource(ctx context.Context, src *scan.Source, keep func(labels.Labels) bool) error {
-	sets, err := src.Table.LabelSets(ctx)
+func (d *tableDay) exportFragment(ctx context.Context, frag *scan.Fragment, keep func(labels.Labels) bool) error {
+	sets, err := frag.Table.LabelSets(ctx)
 	if err != nil {
 		return err
 	}
-	cursor := src.Cursor(ctx)
+	cursor := frag.Cursor(ctx)
 	defer cursor.Close()
 	scratch, builder := labels.NewScratchBuilder(32), labels.NewBuilder(labels.EmptyLabels())
 	read := d.readAggregates
-	if src.Scale == encoding.ChunkScale {
+	if frag.Scale == encoding.ChunkScale {
 		read = d.readHistograms
 	}
-	for _, rr := range src.Series {
-		builder.Reset(sets.Labels(&scratch, src.Metric, rr.Row))
+	for _, rr := range frag.Series {
+		builder.Reset(sets.Labels(&scratch, frag.Metric, rr.Row))
 		if ls := builder.Del(d.ReplicaLabels...).Labels(); keep(ls) {
 			if err := d.exportSeries(ls, func(rows []row) ([]row, error) { return read(cursor, rr, rows) }); err != nil {
 				return err

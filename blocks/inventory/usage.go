@@ -107,41 +107,41 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 
 func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
 	matchers := block.MetricSelector(u.Metric)
-	sources, err := r.Sources(ctx, inv.tenant, matchers, scan.FullRanges(blocks), math.MinInt64, scan.MaxTime, false)
+	fragments, err := r.Fragments(ctx, inv.tenant, matchers, scan.FullRanges(blocks), math.MinInt64, scan.MaxTime, false)
 	if err != nil {
 		return err
 	}
 	seen := map[encoding.ID]bool{}
-	for _, src := range sources {
+	for _, frag := range fragments {
 		rows := int64(0)
-		for _, rr := range src.Series {
-			n, err := countSamples(ctx, src, rr)
+		for _, rr := range frag.Series {
+			n, err := countSamples(ctx, frag, rr)
 			if err != nil {
 				return err
 			}
 			seen[rr.ID], u.Samples, rows = true, u.Samples+n, rows+int64(rr.N)
 		}
-		u.Bytes += src.Size(src.Series[0].First, rows)
+		u.Bytes += frag.Size(frag.Series[0].First, rows)
 	}
 	u.Series, u.BytesPerSample = len(seen), perSample(u.Bytes, u.Samples)
 	return nil
 }
 
 // countSamples returns the number of samples or aggregates in a series' row range.
-func countSamples(ctx context.Context, src *scan.Source, rr source.Ref) (int64, error) {
+func countSamples(ctx context.Context, frag *scan.Fragment, rr source.Ref) (int64, error) {
 	switch {
-	case src.Resolution() == 0:
-		return src.CountSamples(ctx, rr)
-	case src.RowType == encoding.AggregateRows:
+	case frag.Resolution() == 0:
+		return frag.CountSamples(ctx, rr)
+	case frag.RowType == encoding.AggregateRows:
 		return int64(rr.N), nil
-	case src.Scale != encoding.ChunkScale: // Not histogram chunks, so the aggregate rows already count these samples.
+	case frag.Scale != encoding.ChunkScale: // Not histogram chunks, so the aggregate rows already count these samples.
 		return 0, nil
 	}
-	cursor := src.Cursor(ctx)
+	cursor := frag.Cursor(ctx)
 	defer cursor.Close()
 	points, err := cursor.Histograms(rr, nil)
 	points = slices.CompactFunc(points, func(a, b downsample.Point) bool {
-		return downsample.IntervalEnd(a.T, src.Resolution()) == downsample.IntervalEnd(b.T, src.Resolution())
+		return downsample.IntervalEnd(a.T, frag.Resolution()) == downsample.IntervalEnd(b.T, frag.Resolution())
 	})
 	return int64(len(points)), err
 }

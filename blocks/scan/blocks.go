@@ -61,14 +61,14 @@ func (b Blocks) readPartial(
 
 // selection implements source.Selection.
 type selection struct {
-	ctx      context.Context
-	req      source.Request
-	reader   *Reader
-	budget   *budget.Budget
-	sources  []*Source
-	tables   map[*encoding.SeriesTable]*pinnedLabels
-	summary  source.Summary
-	warnings annotations.Annotations
+	ctx       context.Context
+	req       source.Request
+	reader    *Reader
+	budget    *budget.Budget
+	fragments []*Fragment
+	tables    map[*encoding.SeriesTable]*pinnedLabels
+	summary   source.Summary
+	warnings  annotations.Annotations
 
 	labelBytes atomic.Int64 // Total size of the pinned labels.
 	labelErr   atomic.Pointer[error]
@@ -82,21 +82,22 @@ func (s *selection) find(ranges []Range) error {
 			ranges[i].shard = s.req.Shard
 		}
 	}
-	var found []*Source
+	var found []*Fragment
 	for _, matchers := range s.req.Selectors {
-		sources, err := s.reader.SourcesWithin(
+		fragments, err := s.reader.FragmentsWithin(
 			s.ctx, s.budget, s.req.Tenant, matchers, ranges, s.req.Start, min(s.req.End, MaxTime), !s.req.LabelsOnly)
 		if err != nil {
 			return err
 		}
-		found = append(found, sources...)
+		found = append(found, fragments...)
 	}
-	for _, src := range found {
-		if err := s.identify(src); err != nil {
+	for _, frag := range found {
+		if err := s.identify(frag); err != nil {
 			return err
 		}
 	}
-	s.sources = append(s.sources, slices.DeleteFunc(found, func(src *Source) bool { return len(src.Series) == 0 })...)
+	found = slices.DeleteFunc(found, func(frag *Fragment) bool { return len(frag.Series) == 0 })
+	s.fragments = append(s.fragments, found...)
 	return nil
 }
 
@@ -112,27 +113,28 @@ func (sr *Range) Deduplicable(replicaLabels []string) []string {
 	if sr.Resolution == 0 || !sr.HasHAReplicas(replicaLabels) {
 		return replicaLabels
 	}
-	return slices.DeleteFunc(slices.Clone(replicaLabels), func(name string) bool { return sr.HasHAReplicas([]string{name}) })
+	isKept := func(name string) bool { return sr.HasHAReplicas([]string{name}) }
+	return slices.DeleteFunc(slices.Clone(replicaLabels), isKept)
 }
 
-// identify gives the series of src the IDs that the request defines, and drops those outside its shard.
-func (s *selection) identify(src *Source) error {
-	r, identity := src.Range(), s.req.Identity
+// identify gives the series of frag the IDs that the request defines, and drops those outside its shard.
+func (s *selection) identify(frag *Fragment) error {
+	r, identity := frag.Range(), s.req.Identity
 	identity.ReplicaLabels = r.Deduplicable(identity.ReplicaLabels)
-	isRenamed := func(pair [2]string) bool { return src.Table.Has(pair[0]) && alias.IsDCGM(src.Metric) }
+	isRenamed := func(pair [2]string) bool { return frag.Table.Has(pair[0]) && alias.IsDCGM(frag.Metric) }
 	if !r.storedWith(identity.ReplicaLabels) || r.HasHAReplicas(identity.ReplicaLabels) ||
 		slices.ContainsFunc(identity.Renames, isRenamed) {
-		ids, err := src.Table.idsBy(s.ctx, source.NewIdentifier(identity, src.Metric))
+		ids, err := frag.Table.idsBy(s.ctx, source.NewIdentifier(identity, frag.Metric))
 		if err != nil {
 			return err
 		}
-		for i := range src.Series {
-			src.Series[i].ID = ids[src.Series[i].Row]
+		for i := range frag.Series {
+			frag.Series[i].ID = ids[frag.Series[i].Row]
 		}
-		sortByID(src.Series)
+		sortByID(frag.Series)
 	}
 	if r.shard != s.req.Shard {
-		src.Series = slices.DeleteFunc(src.Series, func(ref source.Ref) bool { return !s.req.Shard.Contains(ref.ID) })
+		frag.Series = slices.DeleteFunc(frag.Series, func(ref source.Ref) bool { return !s.req.Shard.Contains(ref.ID) })
 	}
 	return nil
 }
@@ -162,21 +164,21 @@ func (s *selection) summarize() {
 	s.tables = map[*encoding.SeriesTable]*pinnedLabels{}
 	metrics, names := map[string]bool{}, map[string]bool{}
 	var longest []source.Ref
-	for _, src := range s.sources {
-		if s.tables[src.Table.SeriesTable] == nil {
-			s.tables[src.Table.SeriesTable] = s.pinLabels(src.Table)
-			for name := range src.Table.NamesIn(nil) {
+	for _, frag := range s.fragments {
+		if s.tables[frag.Table.SeriesTable] == nil {
+			s.tables[frag.Table.SeriesTable] = s.pinLabels(frag.Table)
+			for name := range frag.Table.NamesIn(nil) {
 				names[name] = true
 			}
 		}
-		metrics[src.Metric] = true
-		s.summary.Series += len(src.Series)
-		s.summary.Histograms = s.summary.Histograms || src.Scale == encoding.ChunkScale
-		for i := range src.Series {
-			s.summary.Rows += int64(src.Series[i].N)
+		metrics[frag.Metric] = true
+		s.summary.Series += len(frag.Series)
+		s.summary.Histograms = s.summary.Histograms || frag.Scale == encoding.ChunkScale
+		for i := range frag.Series {
+			s.summary.Rows += int64(frag.Series[i].N)
 		}
-		if len(src.Series) > len(longest) {
-			longest = src.Series
+		if len(frag.Series) > len(longest) {
+			longest = frag.Series
 		}
 	}
 	s.summary.Metrics = slices.Sorted(maps.Keys(metrics))
@@ -187,29 +189,29 @@ func (s *selection) summarize() {
 func (s *selection) Summary() source.Summary { return s.summary }
 
 func (s *selection) HasLabel(name string) bool {
-	return slices.ContainsFunc(s.sources, func(src *Source) bool {
-		c, err := src.Table.Column(s.ctx, name) // A series table is shared by all metrics, so look at the rows.
+	return slices.ContainsFunc(s.fragments, func(frag *Fragment) bool {
+		c, err := frag.Table.Column(s.ctx, name) // A series table is shared by all metrics, so look at the rows.
 		if c == nil {
 			s.fail(err)
 			return err != nil
 		}
-		return slices.ContainsFunc(src.Series, func(ref source.Ref) bool { return c.Values[c.Indexes[ref.Row]] != "" })
+		return slices.ContainsFunc(frag.Series, func(ref source.Ref) bool { return c.Values[c.Indexes[ref.Row]] != "" })
 	})
 }
 
 func (s *selection) HAReplicas() (distinct []string) {
-	for _, src := range s.sources {
-		table := s.tables[src.Table.SeriesTable]
-		for i := 0; i < len(src.Series) && len(distinct) < 2; i++ {
-			distinct = source.AddHAReplica(distinct, table.HAReplica(src.Series[i].Row))
+	for _, frag := range s.fragments {
+		table := s.tables[frag.Table.SeriesTable]
+		for i := 0; i < len(frag.Series) && len(distinct) < 2; i++ {
+			distinct = source.AddHAReplica(distinct, table.HAReplica(frag.Series[i].Row))
 		}
 	}
 	return distinct
 }
 
-// Streams returns a stream for each data file, whose sources are in the order of their metrics.
+// Streams returns a stream for each data file, whose fragments are in the order of their metrics.
 func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []source.Stream) {
-	for rest := s.sources; len(rest) > 0; {
+	for rest := s.fragments; len(rest) > 0; {
 		n := 1
 		for n < len(rest) && !s.req.IgnoreMetric && rest[n].File == rest[0].File && rest[n].Metric > rest[n-1].Metric {
 			n++
@@ -219,19 +221,19 @@ func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []
 	return streams
 }
 
-func (s *selection) stream(ctx context.Context, sources []*Source, ids source.IDRange) source.Stream {
+func (s *selection) stream(ctx context.Context, fragments []*Fragment, ids source.IDRange) source.Stream {
 	return func() (*source.Batch, error) {
-		for len(sources) > 0 && ctx.Err() == nil {
-			src := sources[0]
-			sources = sources[1:]
-			refs := ids.Clip(src.Series)
+		for len(fragments) > 0 && ctx.Err() == nil {
+			frag := fragments[0]
+			fragments = fragments[1:]
+			refs := ids.Clip(frag.Series)
 			if len(refs) == 0 {
 				continue
 			}
-			c := &Columns{Source: *src, labels: s.tables[src.Table.SeriesTable], ctx: ctx, req: &s.req}
-			b := &source.Batch{From: src.scanRange.TimeRange.From, Table: c, Refs: refs, Done: c.Close}
+			c := &Columns{Fragment: *frag, labels: s.tables[frag.Table.SeriesTable], ctx: ctx, req: &s.req}
+			b := &source.Batch{From: frag.scanRange.TimeRange.From, Table: c, Refs: refs, Done: c.Close}
 			if !s.req.IgnoreMetric {
-				b.Metric = src.Metric
+				b.Metric = frag.Metric
 			}
 			return b, nil
 		}
@@ -254,8 +256,8 @@ func (s *selection) Status() (annotations.Annotations, error) {
 }
 
 func (s *selection) Close() {
-	for _, src := range s.sources {
-		s.budget.Release(src.MemorySize())
+	for _, frag := range s.fragments {
+		s.budget.Release(frag.MemorySize())
 	}
-	s.sources = nil
+	s.fragments = nil
 }

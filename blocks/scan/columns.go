@@ -20,7 +20,7 @@ import (
 // Columns is the source.Table of one metric in one data file. Besides chunks, it offers the file's columns, which is
 // the only way to read aggregates and the fastest way to read raw samples.
 type Columns struct {
-	Source // A copy, so the reader may set its Factor.
+	Fragment // A copy, so the reader may set its Factor.
 
 	labels *pinnedLabels
 	ctx    context.Context

@@ -11,31 +11,31 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// Cursor reads rows from a Source. It is not safe for concurrent use. Time bounds are inclusive Unix milliseconds.
+// Cursor reads rows from a Fragment. It is not safe for concurrent use. Time bounds are inclusive Unix milliseconds.
 // "Unmasked" rows are those that no tombstone has deleted. Each rr argument locates the rows of one series.
 type Cursor struct {
 	ctx      context.Context
-	src      *Source
+	frag     *Fragment
 	columns  *encoding.Cursor
 	times    []int64
 	firstRow int64 // The last readTimes call selected rows [firstRow, firstRow+numRows).
 	numRows  int
 }
 
-// Cursor returns a new cursor over the source.
-func (s *Source) Cursor(ctx context.Context) *Cursor {
-	c := &Cursor{ctx: ctx, src: s}
-	if c.columns, _ = s.reader.cursors.Get().(*encoding.Cursor); c.columns == nil {
+// Cursor returns a new cursor over the fragment.
+func (f *Fragment) Cursor(ctx context.Context) *Cursor {
+	c := &Cursor{ctx: ctx, frag: f}
+	if c.columns, _ = f.reader.cursors.Get().(*encoding.Cursor); c.columns == nil {
 		c.columns = &encoding.Cursor{}
 	}
-	c.columns.Reset(s.File, s.readerAt)
+	c.columns.Reset(f.File, f.readerAt)
 	return c
 }
 
 // Close releases the cursor's buffers for reuse. Calling it is optional.
 func (c *Cursor) Close() {
-	c.columns.Reset(c.src.File, nil)
-	c.src.reader.cursors.Put(c.columns)
+	c.columns.Reset(c.frag.File, nil)
+	c.frag.reader.cursors.Put(c.columns)
 	c.columns = nil
 }
 
@@ -46,10 +46,10 @@ func (c *Cursor) read(column encoding.Column, dst []int64, first int64, n int) (
 		return values, nil
 	}
 	isRetry := false // Treat the failed read above as retryCorrupt's first attempt.
-	return values, c.src.readError(c.ctx, c.src.reader.retryCorrupt(c.src.object, c.src.fileSize, func() error {
+	return values, c.frag.readError(c.ctx, c.frag.reader.retryCorrupt(c.frag.object, c.frag.fileSize, func() error {
 		if isRetry {
 			// Discard page locations, which may be corrupt.
-			c.columns.Reset(c.src.File, c.src.reader.objects.At(c.ctx, c.src.object, c.src.fileSize))
+			c.columns.Reset(c.frag.File, c.frag.reader.objects.At(c.ctx, c.frag.object, c.frag.fileSize))
 			values, err = c.columns.Read(column, dst, first, int64(n))
 		}
 		isRetry = true
@@ -96,7 +96,7 @@ func (c *Cursor) readTimes(rr source.Ref, mint, maxt int64, times []int64) (_ []
 	}
 	selected, from := times[start:], 0
 	if !rr.Inside {
-		mint, maxt = c.src.Bounds(mint, maxt)
+		mint, maxt = c.frag.Bounds(mint, maxt)
 		from, _ = slices.BinarySearch(selected, mint)
 		end, _ := slices.BinarySearch(selected, maxt+1)
 		selected = selected[:copy(selected, selected[from:max(from, end)])]
@@ -111,11 +111,11 @@ func (c *Cursor) Aggregates(rr source.Ref, mint, maxt int64, dst *downsample.Agg
 	if dst.Columns[encoding.Time], err = c.readTimes(rr, mint, maxt, dst.Columns[encoding.Time]); err != nil {
 		return err
 	}
-	for _, column := range c.src.scanRange.Columns {
-		switch physical := c.src.PhysicalColumn(column); {
+	for _, column := range c.frag.scanRange.Columns {
+		switch physical := c.frag.PhysicalColumn(column); {
 		case physical < 0:
 			dst.Columns[column] = append(dst.Columns[column], make([]int64, c.numRows)...)
-		case physical != column && slices.Contains(c.src.scanRange.Columns, physical):
+		case physical != column && slices.Contains(c.frag.scanRange.Columns, physical):
 			// Copy instead of rewinding to decode the column again.
 			dst.Columns[column] = append(dst.Columns[column], dst.Columns[physical][start:]...)
 		default:
@@ -124,16 +124,16 @@ func (c *Cursor) Aggregates(rr source.Ref, mint, maxt int64, dst *downsample.Agg
 			}
 		}
 	}
-	c.src.dropMasked(rr.Row, start, dst.Columns[:])
-	scale := c.src.Scale
-	if c.src.Factor != 0 {
+	c.frag.dropMasked(rr.Row, start, dst.Columns[:])
+	scale := c.frag.Scale
+	if c.frag.Factor != 0 {
 		var scaled [][]int64
-		for _, column := range c.src.scanRange.Columns {
+		for _, column := range c.frag.scanRange.Columns {
 			if column.IsScaled() {
 				scaled = append(scaled, dst.Columns[column][start:])
 			}
 		}
-		scale = downsample.Convert(scaled, scale, c.src.Factor)
+		scale = downsample.Convert(scaled, scale, c.frag.Factor)
 	}
 	dst.MergeTail(start, scale)
 	return nil
@@ -148,7 +148,7 @@ func (c *Cursor) Distribution(
 	if cols[0], err = c.readTimes(rr, mint, maxt, cols[0][:0]); err != nil {
 		return err
 	}
-	for i, column := range c.src.Columns()[1:] {
+	for i, column := range c.frag.Columns()[1:] {
 		cols[i+1] = cols[i+1][:0]
 		if column == encoding.Value || column == encoding.Count && counts || column != encoding.Count && minutes {
 			if cols[i+1], err = c.read(column, cols[i+1], c.firstRow, c.numRows); err != nil {
@@ -156,28 +156,28 @@ func (c *Cursor) Distribution(
 			}
 		}
 	}
-	c.src.dropMasked(rr.Row, 0, cols)
-	dst.Scale = c.src.ApplyFactor(cols[1])
+	c.frag.dropMasked(rr.Row, 0, cols)
+	dst.Scale = c.frag.ApplyFactor(cols[1])
 	dst.Ends, dst.Values, dst.Counts, dst.Minutes, dst.Carry = cols[0], cols[1], cols[2], cols[3], cols[4]
 	return nil
 }
 
 // Histograms appends the unmasked downsampled histograms of rr within the scan range to dst.
 func (c *Cursor) Histograms(rr source.Ref, dst []downsample.Point) ([]downsample.Point, error) {
-	s, start := c.src, len(dst)
-	err := s.reader.retryCorrupt(s.object, s.fileSize, func() error {
+	f, start := c.frag, len(dst)
+	err := f.reader.retryCorrupt(f.object, f.fileSize, func() error {
 		dst = dst[:start]
-		return s.EachChunk(s.readerAt, rr.First, int64(rr.N), func(b []byte) (err error) {
+		return f.EachChunk(f.readerAt, rr.First, int64(rr.N), func(b []byte) (err error) {
 			dst, err = downsample.DecodePoints(dst, b)
 			return err
 		})
 	})
-	gaps := s.maskedRanges(rr.Row)
+	gaps := f.maskedRanges(rr.Row)
 	kept := slices.DeleteFunc(dst[start:], func(p downsample.Point) bool {
-		return p.T < s.scanRange.TimeRange.From || p.T >= s.scanRange.TimeRange.To ||
-			slices.ContainsFunc(gaps, s.rowInterval(downsample.IntervalEnd(p.T, s.width())).Overlaps)
+		return p.T < f.scanRange.TimeRange.From || p.T >= f.scanRange.TimeRange.To ||
+			slices.ContainsFunc(gaps, f.rowInterval(downsample.IntervalEnd(p.T, f.width())).Overlaps)
 	})
-	return dst[:start+len(kept)], s.readError(c.ctx, err)
+	return dst[:start+len(kept)], f.readError(c.ctx, err)
 }
 
 // Values appends all encoded values of rr to dst without reading timestamps or applying tombstones.
@@ -188,7 +188,7 @@ func (c *Cursor) Values(rr source.Ref, dst []int64) ([]int64, error) {
 // floats appends the samples of rr in [mint, maxt] to dst. It does not apply tombstones.
 func (c *Cursor) floats(rr source.Ref, mint, maxt int64, dst *samples.Floats) (err error) {
 	start := dst.Len()
-	if dst.Times, dst.Values, err = c.Samples(rr, mint, maxt, dst.Times, dst.Values); err == nil && c.src.HasStarts {
+	if dst.Times, dst.Values, err = c.Samples(rr, mint, maxt, dst.Times, dst.Values); err == nil && c.frag.HasStarts {
 		dst.PadStarts(start)
 		dst.Starts, err = c.read(encoding.Start, dst.Starts, c.firstRow, c.numRows)
 	}
@@ -196,7 +196,7 @@ func (c *Cursor) floats(rr source.Ref, mint, maxt int64, dst *samples.Floats) (e
 		dst.Truncate(start)
 		return err
 	}
-	downsample.ToFloats(dst.Values[start:], c.src.Scale)
+	downsample.ToFloats(dst.Values[start:], c.frag.Scale)
 	return nil
 }
 
@@ -204,13 +204,13 @@ func (c *Cursor) floats(rr source.Ref, mint, maxt int64, dst *samples.Floats) (e
 func (c *Cursor) Rows(rr source.Ref, dst [][]int64) (err error) {
 	start := len(dst[0])
 	dst[0], err = c.readTimes(rr, math.MinInt64, MaxTime, dst[0])
-	for i, column := range c.src.Columns() {
+	for i, column := range c.frag.Columns() {
 		if i > 0 && err == nil {
 			dst[i], err = c.read(column, dst[i], c.firstRow, c.numRows)
 		}
 	}
 	if err == nil {
-		c.src.dropMasked(rr.Row, start, dst)
+		c.frag.dropMasked(rr.Row, start, dst)
 	}
 	return err
 }

@@ -4,6 +4,6 @@
 // Lookups exclude expired series, and reads apply tombstones unless documented otherwise. Data that fails a checksum
 // is fetched a second time before its block is reported as corrupt.
 //
-// Reader.Sources resolves matchers to a Source for each metric and data file, and to a source.Ref for each series in it.
-// A row mask selects series: it is a []bool indexed by row of the block's series table. A nil mask selects all rows.
+// Reader.Fragments resolves matchers to a Fragment for each metric and data file, and to a source.Ref for each series
+// in it. A row mask selects series: it is a []bool indexed by row of the block's series table. A nil mask selects all.
 package scan

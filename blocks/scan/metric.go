@@ -46,16 +46,17 @@ func (r *MetricReader) Clone() *MetricReader {
 // read than the samples.
 func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*labels.Matcher) error {
 	matchers = append(block.MetricSelector(metric), matchers...)
-	sources, err := r.reader.Sources(ctx, r.tenant, matchers, FullRanges([]*block.Manifest{r.block}), r.mint, r.maxt, true)
+	ranges := FullRanges([]*block.Manifest{r.block})
+	fragments, err := r.reader.Fragments(ctx, r.tenant, matchers, ranges, r.mint, r.maxt, true)
 	if err != nil {
 		return err
 	}
-	tables := make([]*Columns, len(sources))
+	tables := make([]*Columns, len(fragments))
 	var all []seriesRows
-	for i, src := range sources {
-		tables[i] = &Columns{Source: *src, ctx: ctx}
+	for i, frag := range fragments {
+		tables[i] = &Columns{Fragment: *frag, ctx: ctx}
 		r.passCursor(tables[i])
-		for _, ref := range src.Series {
+		for _, ref := range frag.Series {
 			all = append(all, seriesRows{tables[i], ref})
 		}
 	}
@@ -78,7 +79,7 @@ func (r *MetricReader) passCursor(next *Columns) {
 	for _, prev := range r.tables {
 		if prev.cursor != nil && prev.File == next.File && prev.ctx == next.ctx {
 			next.cursor, prev.cursor = prev.cursor, nil
-			next.cursor.src, next.reserved = &next.Source, prev.reserved
+			next.cursor.frag, next.reserved = &next.Fragment, prev.reserved
 		}
 	}
 }

@@ -63,8 +63,8 @@ func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([
 // UsedRows returns a mask of the matching rows that have visible data in [mint, maxt].
 func (t *SeriesTable) UsedRows(ctx context.Context, matchers []*labels.Matcher, mint, maxt int64) ([]bool, error) {
 	used := make([]bool, len(t.IDs))
-	return used, t.reader.eachSource(ctx, t.tenant, t.manifest, matchers, mint, maxt, func(src *Source) {
-		for _, s := range src.Series {
+	return used, t.reader.eachFragment(ctx, t.tenant, t.manifest, matchers, mint, maxt, func(frag *Fragment) {
+		for _, s := range frag.Series {
 			used[s.Row] = true
 		}
 	})
@@ -93,9 +93,9 @@ func (r *Reader) ReclaimableBytes(
 	}
 	// For the files that remain, count the difference between the rows visible before and after.
 	for sign, view := range map[int64]*block.Manifest{1: &before, -1: after} {
-		err := r.eachSource(ctx, tenant, view, nil, math.MinInt64, MaxTime, func(src *Source) {
-			for _, s := range src.Series {
-				bytes += sign * src.Size(s.First, int64(s.N))
+		err := r.eachFragment(ctx, tenant, view, nil, math.MinInt64, MaxTime, func(frag *Fragment) {
+			for _, s := range frag.Series {
+				bytes += sign * frag.Size(s.First, int64(s.N))
 			}
 		})
 		if err != nil {

@@ -40,12 +40,12 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, e
 	return masks, nil
 }
 
-// Masked reports whether tombstones may mask any of the source's rows.
-func (s *Source) Masked() bool { return len(s.masks) > 0 }
+// Masked reports whether tombstones may mask any of the fragment's rows.
+func (f *Fragment) Masked() bool { return len(f.masks) > 0 }
 
 // maskedRanges returns the masked time ranges of the series in the given table row.
-func (s *Source) maskedRanges(row uint32) (gaps []block.TimeRange) {
-	for _, m := range s.masks {
+func (f *Fragment) maskedRanges(row uint32) (gaps []block.TimeRange) {
+	for _, m := range f.masks {
 		if m.rows == nil || m.rows[row] {
 			gaps = append(gaps, m.TimeRange)
 		}
@@ -54,18 +54,18 @@ func (s *Source) maskedRanges(row uint32) (gaps []block.TimeRange) {
 }
 
 // fullyMasked reports whether a single tombstone masks all of a series' rows with timestamps in tr.
-func (s *Source) fullyMasked(row uint32, tr block.TimeRange) bool {
-	if s.RowType != encoding.SampleRows { // Downsampled rows are stamped with the end of their interval.
+func (f *Fragment) fullyMasked(row uint32, tr block.TimeRange) bool {
+	if f.RowType != encoding.SampleRows { // Downsampled rows are stamped with the end of their interval.
 		tr = block.TimeRange{From: tr.From - 1, To: tr.To - 1}
 	}
 	covers := func(g block.TimeRange) bool { return g.From <= tr.From && g.To >= tr.To }
-	return slices.ContainsFunc(s.maskedRanges(row), covers)
+	return slices.ContainsFunc(f.maskedRanges(row), covers)
 }
 
 // dropMasked removes the rows, starting at index from, that overlap a masked range. Aggregates cannot be split, so any
 // overlap removes the whole row. columns[0] holds the timestamps; empty columns stay empty.
-func (s *Source) dropMasked(row uint32, from int, columns [][]int64) {
-	gaps := s.maskedRanges(row)
+func (f *Fragment) dropMasked(row uint32, from int, columns [][]int64) {
+	gaps := f.maskedRanges(row)
 	if len(gaps) == 0 {
 		return
 	}
@@ -73,7 +73,7 @@ func (s *Source) dropMasked(row uint32, from int, columns [][]int64) {
 	for c, column := range columns {
 		kept := column[:min(from, len(column))]
 		for i := from; i < len(column); i++ {
-			if !slices.ContainsFunc(gaps, s.rowInterval(times[i-from]).Overlaps) {
+			if !slices.ContainsFunc(gaps, f.rowInterval(times[i-from]).Overlaps) {
 				kept = append(kept, column[i])
 			}
 		}
@@ -82,11 +82,11 @@ func (s *Source) dropMasked(row uint32, from int, columns [][]int64) {
 }
 
 // rowInterval returns the time range represented by the row with timestamp t.
-func (s *Source) rowInterval(t int64) block.TimeRange {
-	if s.RowType != encoding.SampleRows && t != downsample.RowEnd(t) {
+func (f *Fragment) rowInterval(t int64) block.TimeRange {
+	if f.RowType != encoding.SampleRows && t != downsample.RowEnd(t) {
 		return block.TimeRange{From: downsample.RowEnd(t), To: t} // The 00:00 sample; see downsample.MidnightOffset.
 	}
-	return block.TimeRange{From: t - s.width() + 1, To: t + 1}
+	return block.TimeRange{From: t - f.width() + 1, To: t + 1}
 }
 
 // UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
@@ -143,15 +143,15 @@ func (r *Reader) MatchesTombstone(
 	}
 	mint, maxt := tomb.From, min(tomb.To, MaxTime)
 	var readErr error
-	check := func(src *Source) {
-		cursor := src.Cursor(ctx)
+	check := func(frag *Fragment) {
+		cursor := frag.Cursor(ctx)
 		defer cursor.Close()
-		for i := 0; i < len(src.Series) && !found && readErr == nil; i++ {
-			found, readErr = cursor.hasRows(src.Series[i])
+		for i := 0; i < len(frag.Series) && !found && readErr == nil; i++ {
+			found, readErr = cursor.hasRows(frag.Series[i])
 		}
 	}
 	for i := 0; i < len(tomb.Series) && !found && err == nil; i++ {
-		if err = r.eachSource(ctx, tenant, m.WithoutTombstones(), tomb.Series[i], mint, maxt, check); err == nil {
+		if err = r.eachFragment(ctx, tenant, m.WithoutTombstones(), tomb.Series[i], mint, maxt, check); err == nil {
 			err = readErr
 		}
 	}
@@ -179,19 +179,19 @@ func (r *Reader) EachAggregated(
 	}
 	columns := slices.Sorted(slices.Values([]encoding.Column{encoding.Count, encoding.FirstTime, encoding.LastTime}))
 	ranges := []Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: columns, Histograms: true}}
-	sources, err := r.Sources(ctx, tenant, matchers, ranges, math.MinInt64, MaxTime, true)
+	fragments, err := r.Fragments(ctx, tenant, matchers, ranges, math.MinInt64, MaxTime, true)
 	if err != nil {
 		return err
 	}
 	builder := labels.NewScratchBuilder(0)
-	for _, src := range sources {
-		sets, err := src.Table.LabelSets(ctx)
+	for _, frag := range fragments {
+		sets, err := frag.Table.LabelSets(ctx)
 		if err != nil {
 			return err
 		}
-		cursor := src.Cursor(ctx)
-		for _, rr := range src.Series {
-			ls := sets.Labels(&builder, src.Metric, rr.Row)
+		cursor := frag.Cursor(ctx)
+		for _, rr := range frag.Series {
+			ls := sets.Labels(&builder, frag.Metric, rr.Row)
 			if !include(ls) {
 				continue
 			}
@@ -217,7 +217,7 @@ func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, e
 			first, last = min(first, from), max(last, to)
 		}
 	}
-	if c.src.Scale == encoding.ChunkScale {
+	if c.frag.Scale == encoding.ChunkScale {
 		points, err := c.Histograms(rr, nil)
 		for _, p := range points {
 			add(p.T, p.T)
@@ -225,7 +225,7 @@ func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, e
 		return first, last, err
 	}
 	var rows downsample.Aggregates
-	if err := c.Aggregates(rr, math.MinInt64, c.src.manifest.To, &rows); err != nil {
+	if err := c.Aggregates(rr, math.MinInt64, c.frag.manifest.To, &rows); err != nil {
 		return 0, 0, err
 	}
 	for i, count := range rows.Columns[encoding.Count] {
@@ -239,16 +239,16 @@ func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, e
 // hasRows reports whether rr has unmasked rows within the scan range. File metadata does not tell for a day of a
 // monthly block, or if tombstones apply.
 func (c *Cursor) hasRows(rr source.Ref) (_ bool, err error) {
-	s := c.src
+	f := c.frag
 	switch {
-	case !s.manifest.IsPartOfMonth() && !s.Masked(), s.Scale == encoding.ChunkScale && s.Resolution() == 0:
+	case !f.manifest.IsPartOfMonth() && !f.Masked(), f.Scale == encoding.ChunkScale && f.Resolution() == 0:
 		return true, nil
-	case s.Scale == encoding.ChunkScale:
+	case f.Scale == encoding.ChunkScale:
 		points, err := c.Histograms(rr, nil)
 		return len(points) > 0, err
 	}
 	c.times, err = c.readTimes(rr, math.MinInt64, MaxTime, c.times[:0])
 	columns := [][]int64{c.times}
-	s.dropMasked(rr.Row, 0, columns)
+	f.dropMasked(rr.Row, 0, columns)
 	return len(columns[0]) > 0, err
 }

@@ -60,8 +60,8 @@ func (sr *Range) needsFile(file block.File) bool {
 	return true
 }
 
-// Source holds one metric's rows in one data file, narrowed to the series that match a query.
-type Source struct {
+// Fragment holds one metric's rows in one data file, narrowed to the series that match a query.
+type Fragment struct {
 	*encoding.File
 	Metric string
 	Table  *SeriesTable
@@ -79,31 +79,31 @@ type Source struct {
 	readerAt  io.ReaderAt // Shared by all cursors; opening it costs as much as reading a page.
 }
 
-// MemorySize returns the bytes that the source holds, apart from what it shares with the Reader's cache.
-func (s *Source) MemorySize() int64 {
-	return int64(unsafe.Sizeof(*s)) + int64(cap(s.Series))*int64(unsafe.Sizeof(source.Ref{}))
+// MemorySize returns the bytes that the fragment holds, apart from what it shares with the Reader's cache.
+func (f *Fragment) MemorySize() int64 {
+	return int64(unsafe.Sizeof(*f)) + int64(cap(f.Series))*int64(unsafe.Sizeof(source.Ref{}))
 }
 
-func (s *Source) readError(ctx context.Context, err error) error {
-	return s.reader.readError(ctx, s.Table.tenant, s.manifest, s.object, err)
+func (f *Fragment) readError(ctx context.Context, err error) error {
+	return f.reader.readError(ctx, f.Table.tenant, f.manifest, f.object, err)
 }
 
 const maxConcurrentLookups = 16
 
-// Sources finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
-// range. If prefetch is set, Sources also fetches the pages that hold the series.
-func (r *Reader) Sources(
+// Fragments finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
+// range. If prefetch is set, Fragments also fetches the pages that hold the series.
+func (r *Reader) Fragments(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
-) ([]*Source, error) {
-	return r.SourcesWithin(ctx, nil, tenant, matchers, ranges, mint, maxt, prefetch)
+) ([]*Fragment, error) {
+	return r.FragmentsWithin(ctx, nil, tenant, matchers, ranges, mint, maxt, prefetch)
 }
 
-// SourcesWithin is like Sources, but reserves the MemorySize of each source from memory as it goes.
-func (r *Reader) SourcesWithin(
+// FragmentsWithin is like Fragments, but reserves the MemorySize of each fragment from memory as it goes.
+func (r *Reader) FragmentsWithin(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, ranges []Range,
 	mint, maxt int64, prefetch bool,
-) ([]*Source, error) {
-	perRange := make([][]*Source, len(ranges))
+) ([]*Fragment, error) {
+	perRange := make([][]*Fragment, len(ranges))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentLookups)
 	for i, sr := range ranges {
@@ -118,22 +118,22 @@ func (r *Reader) SourcesWithin(
 	if err := group.Wait(); err != nil {
 		return nil, err
 	}
-	sources := slices.Concat(perRange...)
-	for i, s := range sources {
-		if i > 0 && s.object == sources[i-1].object {
-			s.readerAt = sources[i-1].readerAt
+	fragments := slices.Concat(perRange...)
+	for i, frag := range fragments {
+		if i > 0 && frag.object == fragments[i-1].object {
+			frag.readerAt = fragments[i-1].readerAt
 		} else {
-			s.readerAt = r.objects.At(ctx, s.object, s.fileSize)
+			frag.readerAt = r.objects.At(ctx, frag.object, frag.fileSize)
 		}
 	}
-	return sources, nil
+	return fragments, nil
 }
 
-// eachSource calls f for each matching source in a block. It works one file at a time, because the row ranges of a
+// eachFragment calls f for each matching fragment in a block. It works one file at a time, because the row ranges of a
 // whole monthly block may not fit in memory.
-func (r *Reader) eachSource(
+func (r *Reader) eachFragment(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher, mint, maxt int64,
-	f func(*Source),
+	f func(*Fragment),
 ) error {
 	if m.Err() != nil {
 		return r.readError(ctx, tenant, m, m.Name(), m.Err())
@@ -141,12 +141,12 @@ func (r *Reader) eachSource(
 	for i := range m.Data {
 		view := *m
 		view.Data = m.Data[i : i+1]
-		sources, err := r.Sources(ctx, tenant, matchers, FullRanges([]*block.Manifest{&view}), mint, maxt, false)
+		fragments, err := r.Fragments(ctx, tenant, matchers, FullRanges([]*block.Manifest{&view}), mint, maxt, false)
 		if err != nil {
 			return err
 		}
-		for _, s := range sources {
-			f(s)
+		for _, frag := range fragments {
+			f(frag)
 		}
 	}
 	return nil
@@ -155,7 +155,7 @@ func (r *Reader) eachSource(
 func (r *Reader) findInBlock(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, sr Range,
 	mint, maxt int64, prefetch bool,
-) (sources []*Source, err error) {
+) (fragments []*Fragment, err error) {
 	m := sr.Manifest
 	var t *SeriesTable // Loaded only if some file has a matching metric.
 	var rows []bool
@@ -178,65 +178,65 @@ func (r *Reader) findInBlock(
 		object := path.Join(block.TenantPrefix(tenant), desc.Name)
 		file, err := r.openFile(ctx, object, desc)
 		for i := 0; i < len(names) && err == nil; i++ {
-			s := &Source{
+			frag := &Fragment{
 				File: file, Metric: names[i], Table: t,
 				scanRange: sr, manifest: m, object: object, fileSize: desc.Bytes, reader: r,
 			}
 			var visible []bool
 			if visible, err = t.visibleRows(ctx, names[i]); err == nil {
-				s.masks, err = t.masks(ctx, names[i])
+				frag.masks, err = t.masks(ctx, names[i])
 			}
 			if err != nil {
 				return nil, err
 			}
-			if s.Series, err = s.find(ctx, rows, visible, mint, maxt, prefetch); len(s.Series) > 0 {
-				if err := memory.Reserve(s.MemorySize()); err != nil {
+			if frag.Series, err = frag.find(ctx, rows, visible, mint, maxt, prefetch); len(frag.Series) > 0 {
+				if err := memory.Reserve(frag.MemorySize()); err != nil {
 					return nil, err
 				}
-				sources = append(sources, s)
+				fragments = append(fragments, frag)
 			}
 		}
 		if err != nil {
 			return nil, r.readError(ctx, tenant, m, object, err)
 		}
 	}
-	return sources, nil
+	return fragments, nil
 }
 
-// ApplyFactor multiplies values in place by the source's Factor, if any, and returns their resulting scale.
-func (s *Source) ApplyFactor(values []int64) int {
-	if s.Factor == 0 {
-		return s.Scale
+// ApplyFactor multiplies values in place by the fragment's Factor, if any, and returns their resulting scale.
+func (f *Fragment) ApplyFactor(values []int64) int {
+	if f.Factor == 0 {
+		return f.Scale
 	}
-	return downsample.Convert([][]int64{values}, s.Scale, s.Factor)
+	return downsample.Convert([][]int64{values}, f.Scale, f.Factor)
 }
 
 // width returns the duration in milliseconds that one row represents.
-func (s *Source) width() int64 {
+func (f *Fragment) width() int64 {
 	switch {
-	case s.RowType == encoding.DistributionRows:
-		res, _ := downsample.ByWidth(s.manifest.Resolution)
+	case f.RowType == encoding.DistributionRows:
+		res, _ := downsample.ByWidth(f.manifest.Resolution)
 		return res.DistributionWidth
-	case s.RowType == encoding.AggregateRows || s.Scale == encoding.ChunkScale:
-		return max(1, s.manifest.Resolution)
+	case f.RowType == encoding.AggregateRows || f.Scale == encoding.ChunkScale:
+		return max(1, f.manifest.Resolution)
 	}
 	return 1
 }
 
-// Range returns the block and time range that the source was read for.
-func (s *Source) Range() *Range { return &s.scanRange }
+// Range returns the block and time range that the fragment was read for.
+func (f *Fragment) Range() *Range { return &f.scanRange }
 
 // Resolution returns the block's resolution in milliseconds, or 0 for a raw block.
-func (s *Source) Resolution() int64 { return s.manifest.Resolution }
+func (f *Fragment) Resolution() int64 { return f.manifest.Resolution }
 
 // prefetchColumns returns the physical columns to prefetch, or nil for all.
-func (s *Source) prefetchColumns() []encoding.Column {
-	if s.RowType != encoding.AggregateRows {
+func (f *Fragment) prefetchColumns() []encoding.Column {
+	if f.RowType != encoding.AggregateRows {
 		return nil
 	}
 	cols := []encoding.Column{encoding.Time}
-	for _, c := range s.scanRange.Columns {
-		if c = s.PhysicalColumn(c); c >= 0 {
+	for _, c := range f.scanRange.Columns {
+		if c = f.PhysicalColumn(c); c >= 0 {
 			cols = append(cols, c)
 		}
 	}
@@ -246,18 +246,18 @@ func (s *Source) prefetchColumns() []encoding.Column {
 // Bounds converts the sample range [mint, maxt] to inclusive bounds on row timestamps, clipped to the scan range.
 // Downsampled rows are stamped with the end of their interval, up to a day after their samples. A sample exactly at the
 // start of a block has a row of its own, stamped downsample.MidnightOffset later.
-func (s *Source) Bounds(mint, maxt int64) (int64, int64) {
-	from, to := s.scanRange.TimeRange.From, s.scanRange.TimeRange.To
-	if s.RowType == encoding.SampleRows {
+func (f *Fragment) Bounds(mint, maxt int64) (int64, int64) {
+	from, to := f.scanRange.TimeRange.From, f.scanRange.TimeRange.To
+	if f.RowType == encoding.SampleRows {
 		return max(mint, from), min(maxt, to-1)
 	}
-	lastRow := downsample.IntervalEnd(min(maxt, to), s.width()) + downsample.MidnightOffset
+	lastRow := downsample.IntervalEnd(min(maxt, to), f.width()) + downsample.MidnightOffset
 	return max(mint, from+downsample.MidnightOffset), min(lastRow, to)
 }
 
 // inShard returns the part of a section that holds the scan range's shard.
-func (s *Source) inShard(section *encoding.Section) *encoding.Section {
-	shard := s.scanRange.shard
+func (f *Fragment) inShard(section *encoding.Section) *encoding.Section {
+	shard := f.scanRange.shard
 	if shard == (encoding.Shard{}) {
 		return section
 	}
@@ -265,7 +265,7 @@ func (s *Source) inShard(section *encoding.Section) *encoding.Section {
 	search := func(order int) int {
 		return sort.Search(len(section.Series), func(i int) bool {
 			row := int(section.Series[i].Row)
-			return row >= len(s.Table.IDs) || shard.Compare(s.Table.IDs[row]) >= order // find reports a corrupt row.
+			return row >= len(f.Table.IDs) || shard.Compare(f.Table.IDs[row]) >= order // find reports a corrupt row.
 		})
 	}
 	from := search(0)
@@ -277,14 +277,14 @@ func (s *Source) inShard(section *encoding.Section) *encoding.Section {
 	return &encoding.Section{First: first, Series: section.Series[from:to]}
 }
 
-// section returns the source's section, which must not be modified. Decoding it costs more than reading a few of its
+// section returns the fragment's section, which must not be modified. Decoding it costs more than reading a few of its
 // series, but little compared to reading all of them, so only selective queries cache it.
-func (s *Source) section(ctx context.Context, selective bool) (*encoding.Section, error) {
+func (f *Fragment) section(ctx context.Context, selective bool) (*encoding.Section, error) {
 	if !selective {
-		return s.Section(s.Metric)
+		return f.Section(f.Metric)
 	}
-	return getOrLoad(ctx, s.reader, s.object+" section "+s.Metric, func() (*encoding.Section, int64, error) {
-		section, err := s.Section(s.Metric)
+	return getOrLoad(ctx, f.reader, f.object+" section "+f.Metric, func() (*encoding.Section, int64, error) {
+		section, err := f.Section(f.Metric)
 		if section == nil {
 			return nil, 0, err
 		}
@@ -306,23 +306,23 @@ func countSelected(runs []encoding.Run, rows []bool) (n int) {
 }
 
 // find returns the row ranges that overlap [mint, maxt] for the series table rows that both masks select.
-func (s *Source) find(
+func (f *Fragment) find(
 	ctx context.Context, rows, visible []bool, mint, maxt int64, prefetch bool,
 ) (ranges []source.Ref, err error) {
-	mint, maxt = s.Bounds(mint, maxt)
-	section, err := s.section(ctx, rows != nil)
+	mint, maxt = f.Bounds(mint, maxt)
+	section, err := f.section(ctx, rows != nil)
 	if err == nil && section == nil {
-		err = fmt.Errorf("metric %s is listed in the manifest but missing from the file", s.Metric)
+		err = fmt.Errorf("metric %s is listed in the manifest but missing from the file", f.Metric)
 	}
 	if err != nil {
 		return nil, err
 	}
-	section = s.inShard(section)
+	section = f.inShard(section)
 	next, n := section.First, int64(0)
 	ranges = make([]source.Ref, 0, countSelected(section.Series, rows))
 	for _, run := range section.Series {
-		if int(run.Row) >= len(s.Table.IDs) {
-			return nil, fmt.Errorf("series row %d out of range: table has %d rows", run.Row, len(s.Table.IDs))
+		if int(run.Row) >= len(f.Table.IDs) {
+			return nil, fmt.Errorf("series row %d out of range: table has %d rows", run.Row, len(f.Table.IDs))
 		}
 		first := next
 		next += int64(run.N)
@@ -330,17 +330,17 @@ func (s *Source) find(
 			continue
 		}
 		overlap := block.TimeRange{From: max(run.From, mint), To: min(run.To, maxt) + 1}
-		if run.N > 0 && overlap.From < overlap.To && (len(s.masks) == 0 || !s.fullyMasked(run.Row, overlap)) {
+		if run.N > 0 && overlap.From < overlap.To && (len(f.masks) == 0 || !f.fullyMasked(run.Row, overlap)) {
 			ranges = append(ranges, source.Ref{
-				ID: s.Table.IDs[run.Row], First: first, N: run.N, Row: run.Row,
+				ID: f.Table.IDs[run.Row], First: first, N: run.N, Row: run.Row,
 				Inside: run.From >= mint && run.To <= maxt,
 			})
 			n += int64(run.N)
 		}
 	}
 	if prefetch && n > (next-section.First)/8 { // Sparse selections read their pages on demand.
-		for _, byteRange := range s.ByteRanges(section, s.prefetchColumns()...) {
-			if err := s.reader.objects.Prefetch(ctx, s.object, s.fileSize, byteRange[0], byteRange[1]); err != nil {
+		for _, byteRange := range f.ByteRanges(section, f.prefetchColumns()...) {
+			if err := f.reader.objects.Prefetch(ctx, f.object, f.fileSize, byteRange[0], byteRange[1]); err != nil {
 				return nil, err
 			}
 		}
@@ -349,27 +349,27 @@ func (s *Source) find(
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.
-func (s *Source) histograms(ctx context.Context, rr source.Ref) (chks dedup.Chunks, err error) {
-	err = s.reader.retryCorrupt(s.object, s.fileSize, func() error {
+func (f *Fragment) histograms(ctx context.Context, rr source.Ref) (chks dedup.Chunks, err error) {
+	err = f.reader.retryCorrupt(f.object, f.fileSize, func() error {
 		chks = nil
-		return s.EachChunk(s.reader.objects.At(ctx, s.object, s.fileSize), rr.First, int64(rr.N), func(b []byte) error {
+		return f.EachChunk(f.reader.objects.At(ctx, f.object, f.fileSize), rr.First, int64(rr.N), func(b []byte) error {
 			if len(b) < 3 { // Encoding byte and sample count.
 				return fmt.Errorf("truncated chunk of %d bytes", len(b))
 			}
 			c, err := chunkenc.FromData(chunkenc.Encoding(b[0]), b[1:])
-			chks = append(chks, chunks.Meta{Chunk: c, MinTime: s.manifest.From, MaxTime: s.manifest.To - 1})
+			chks = append(chks, chunks.Meta{Chunk: c, MinTime: f.manifest.From, MaxTime: f.manifest.To - 1})
 			return err
 		})
 	})
-	return chks, s.readError(ctx, err)
+	return chks, f.readError(ctx, err)
 }
 
 // CountSamples returns the number of samples in rr. For native histograms, it has to read the chunks.
-func (s *Source) CountSamples(ctx context.Context, rr source.Ref) (n int64, err error) {
-	if s.Scale != encoding.ChunkScale {
+func (f *Fragment) CountSamples(ctx context.Context, rr source.Ref) (n int64, err error) {
+	if f.Scale != encoding.ChunkScale {
 		return int64(rr.N), nil
 	}
-	chks, err := s.histograms(ctx, rr)
+	chks, err := f.histograms(ctx, rr)
 	for _, c := range chks {
 		n += int64(c.Chunk.NumSamples())
 	}
