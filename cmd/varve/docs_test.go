@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"flag"
 	"fmt"
 	"os"
@@ -33,7 +32,7 @@ cluster:
 '''
 
 Durations are written as '90s', '2h' or '30d', and sizes as '256MiB' or '16GiB'. The other commands read the same file,
-and accept the storage and deduplication flags where they apply.
+and accept the storage and deduplication flags where they apply. Flags are shown with their defaults.
 `, "'", "`")
 
 var metricsIntro = strings.ReplaceAll(`# Metrics
@@ -42,8 +41,6 @@ Every process serves the metrics of its roles at '/metrics', along with the stan
 also expose the 'prometheus_tsdb_*' metrics of each open tenant, with a 'tenant' label. For what to alert on, see the
 [operations guide](../guides/operations.md).
 
-| Metric | Labels | Description |
-| --- | --- | --- |
 `, "'", "`")
 
 func checkGenerated(t *testing.T, name, want string) {
@@ -57,7 +54,7 @@ func checkGenerated(t *testing.T, name, want string) {
 	require.True(t, generatedNotice+want == string(got), "%s is out of date; run make generate", path)
 }
 
-var escapeCell = strings.NewReplacer("|", `\|`, "*", `\*`, "_", `\_`, "<", `\<`).Replace
+var escapeMarkdown = strings.NewReplacer("*", `\*`, "_", `\_`, "<", `\<`).Replace
 
 func TestConfigurationReference(t *testing.T) {
 	var b strings.Builder
@@ -74,7 +71,7 @@ func TestConfigurationReference(t *testing.T) {
 	b.WriteString("\n## varve serve\n")
 	for _, group := range groups {
 		fmt.Fprintf(&b, "\n### %s\n", group)
-		writeFlagTable(&b, byGroup[group])
+		writeFlags(&b, byGroup[group])
 	}
 	for _, cmd := range app.Leaves(true) {
 		var flags []*kong.Flag
@@ -85,29 +82,29 @@ func TestConfigurationReference(t *testing.T) {
 		flags = slices.DeleteFunc(flags, func(f *kong.Flag) bool { return f.Group != nil })
 		if cmd != app.DefaultCmd {
 			fmt.Fprintf(&b, "\n## varve %s\n\n%s\n", cmd.Path(), cmd.Help)
-			writeFlagTable(&b, flags, cmd.Positional...)
+			writeFlags(&b, flags, cmd.Positional...)
 		}
 	}
 	checkGenerated(t, "configuration.md", b.String())
 }
 
-func writeFlagTable(b *strings.Builder, flags []*kong.Flag, args ...*kong.Positional) {
+func writeFlags(b *strings.Builder, flags []*kong.Flag, args ...*kong.Positional) {
 	if len(flags)+len(args) == 0 {
 		return
 	}
-	b.WriteString("\n| Name | Default | Description |\n| --- | --- | --- |\n")
+	b.WriteString("\n")
 	for _, arg := range args {
-		fmt.Fprintf(b, "| `%s` | | %s |\n", strings.ToUpper(arg.Name), escapeCell(arg.Help))
+		fmt.Fprintf(b, "- `%s`: %s\n", strings.ToUpper(arg.Name), escapeMarkdown(arg.Help))
 	}
 	for _, f := range flags {
-		value := ""
+		usage := "`--" + f.Name + "`"
 		if f.HasDefault {
-			value = "`" + f.Default + "`"
+			usage = "`--" + f.Name + "=" + f.Default + "`"
 		} else if f.Required {
-			value = "required"
+			usage += " (required)"
 		}
 		if !f.Hidden {
-			fmt.Fprintf(b, "| `--%s` | %s | %s |\n", f.Name, value, escapeCell(f.Help))
+			fmt.Fprintf(b, "- %s: %s\n", usage, escapeMarkdown(f.Help))
 		}
 	}
 }
@@ -128,8 +125,11 @@ func TestMetricsReference(t *testing.T) {
 	var rows []string
 	for desc := range descs {
 		if m := descPattern.FindStringSubmatch(desc.String()); m != nil {
-			labels := cmp.Or(strings.ReplaceAll(m[3], ",", ", "), "-")
-			rows = append(rows, fmt.Sprintf("| `%s` | %s | %s |\n", m[1], escapeCell(labels), escapeCell(m[2])))
+			name := m[1]
+			if m[3] != "" {
+				name += "{" + m[3] + "}"
+			}
+			rows = append(rows, fmt.Sprintf("- `%s`: %s\n", name, escapeMarkdown(m[2])))
 		}
 	}
 	slices.Sort(rows)
