@@ -84,7 +84,7 @@ const (
 	statusRemoved = "removed"
 	// maxLag is how far the ledger can be behind the clock without a note.
 	maxLag = 10 * time.Minute
-	// settleTime is how long after the end of a UTC day its ledger is normally final; see docs/design/ruler.md.
+	// settleTime is how long after the end of a UTC day its ledger is normally final; see docs/guides/capacity.md.
 	settleTime = 9 * time.Hour
 )
 
