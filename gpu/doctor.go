@@ -289,7 +289,9 @@ func (d *doctor) count(series promql.Matrix, rows []*row) {
 		{"scheduler", metricInfo, "", nil},
 	}
 	for _, w := range wanted {
-		ids, values, from := map[string]bool{}, map[string]bool{}, map[string]bool{}
+		ids := map[string]bool{}
+		values := map[string]bool{}
+		from := map[string]bool{}
 		for _, s := range series {
 			if value := s.Metric.Get(w.name); value != "" && s.Metric.Get(model.MetricNameLabel) == w.metric {
 				ids[s.Metric.Get("uuid")], values[value] = true, true

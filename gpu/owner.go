@@ -110,7 +110,9 @@ func (t *tracker) recordOwners(out *output, d *device, utilization, power float6
 			i, usages = len(usages), append(usages, usage{owner: o})
 		}
 		share := o.share / sharers
-		usages[i].share, usages[i].busy, total = usages[i].share+share, usages[i].busy+share*activity, total+share
+		usages[i].share = usages[i].share + share
+		usages[i].busy = usages[i].busy + share*activity
+		total = total + share
 		if activity >= busyThreshold {
 			usages[i].active += share
 		}
@@ -118,7 +120,9 @@ func (t *tracker) recordOwners(out *output, d *device, utilization, power float6
 	scale := 1 / max(1, total) // Sources may disagree, but a GPU is never counted twice.
 	for i := range usages {
 		u := &usages[i]
-		u.share, u.busy, u.active = u.share*scale, u.busy*scale, u.active*scale
+		u.share = u.share * scale
+		u.busy = u.busy * scale
+		u.active = u.active * scale
 		out.add(metricShare, u.share, u.labels...)
 		out.add(metricWorkloadBusy, u.busy, u.labels...)
 		out.add(metricWorkloadPower, u.share*power, u.labels...)

@@ -44,7 +44,9 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 			return nil, cmp.Or(err, rules.ErrInactive)
 		}
 		// Their samples may reach back to steps that were evaluated before they arrived.
-		r.tracker.time, r.tracker.pruned, r.origin = r.tracker.restoredAt, map[string]bool{}, steps.Start
+		r.tracker.time = r.tracker.restoredAt
+		r.tracker.pruned = map[string]bool{}
+		r.origin = steps.Start
 	}
 	err := r.skipTo(ctx, query, steps.Start)
 	if err == nil && steps.Len() == 1 { // A backfill, which has many steps, must not adopt the results that it replaces.
@@ -360,7 +362,10 @@ func appendRows(rows []*row, rule *rules.Rule, m promql.Matrix) []*row {
 	metric := modelPrefix + signal
 	for i, s := range m {
 		r := &added[i]
-		r.Series, r.rule, r.signal, r.metric = s, rule, signal, metric
+		r.Series = s
+		r.rule = rule
+		r.signal = signal
+		r.metric = metric
 		r.id = NormalizeID(r.first(idLabels))
 		rows = append(rows, r)
 	}

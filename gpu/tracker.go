@@ -238,7 +238,9 @@ func (t *tracker) record(out *output) {
 		if !math.IsNaN(d.last.energy) { // It stays constant while the GPU is down, so that a reset can be detected.
 			out.add(metricEnergy, d.last.energy)
 		}
-		utilization, power, usages := math.NaN(), math.NaN(), []usage(nil)
+		utilization := math.NaN()
+		power := math.NaN()
+		usages := []usage(nil)
 		if !reporting {
 			ledger.add(d, false, utilization, power, nil)
 			continue

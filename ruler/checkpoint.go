@@ -54,7 +54,9 @@ func (r *runner) restore(ctx context.Context) {
 		r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
 		return
 	}
-	p, now, first := &r.progress, r.opts.Now(), !r.progress.restored
+	p := &r.progress
+	now := r.opts.Now()
+	first := !r.progress.restored
 	if p.restored = true; err != nil {
 		return
 	}

@@ -88,7 +88,9 @@ func (r *runner) syncRecord(ctx context.Context, version string) {
 	c.syncing.Lock()
 	defer c.syncing.Unlock()
 	c.mu.Lock()
-	before, read, unsaved := c.record, c.read, c.unsaved
+	before := c.record
+	read := c.read
+	unsaved := c.unsaved
 	c.mu.Unlock()
 	var err error
 	record := before

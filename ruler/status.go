@@ -100,7 +100,10 @@ func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64) *groupSta
 }
 
 func (r *ruleStatus) addAlerts(s *rules.State) {
-	r.Type, r.State, r.Annotations, r.Alerts = "alerting", "inactive", &s.Rule.Annotations, []*alertStatus{}
+	r.Type = "alerting"
+	r.State = "inactive"
+	r.Annotations = &s.Rule.Annotations
+	r.Alerts = []*alertStatus{}
 	r.Duration, r.KeepFiringFor = new(s.Rule.For.Seconds()), new(s.Rule.KeepFiringFor.Seconds())
 	if r.Health == "unknown" {
 		r.State = "unknown"

@@ -25,8 +25,13 @@ func (s Scenario) midnight() time.Time { return s.Start.Add(-detailed).Truncate(
 // 16 has MIG partitions.
 func (s Scenario) Config() fleet.Config {
 	cfg, midnight := fleet.DefaultConfig(), s.midnight()
-	cfg.Nodes, cfg.Inference, cfg.Convention, cfg.Kubelet = 16, 0.45, fleet.Operator, true
-	cfg.ScrapeInterval, cfg.NoJitter, cfg.Garbage = 30*time.Second, true, 0
+	cfg.Nodes = 16
+	cfg.Inference = 0.45
+	cfg.Convention = fleet.Operator
+	cfg.Kubelet = true
+	cfg.ScrapeInterval = 30 * time.Second
+	cfg.NoJitter = true
+	cfg.Garbage = 0
 	cfg.NoIdleJobs, cfg.WastefulTeam = true, "robotics"
 	cfg.Demand = &fleet.Demand{At: midnight, Level: 0.86, PerWeek: 0.07}
 	// Random failures and GPU replacements would make the story depend on the date.
@@ -79,7 +84,11 @@ func (s Scenario) Recent() []Period {
 func (s Scenario) coarse(from, to time.Time, interval time.Duration) Period {
 	cfg := s.Config()
 	cfg.ScrapeInterval = interval
-	cfg.Training, cfg.VLLM, cfg.Cooling, cfg.Kubelet, cfg.TargetSeries = false, false, false, false, false
+	cfg.Training = false
+	cfg.VLLM = false
+	cfg.Cooling = false
+	cfg.Kubelet = false
+	cfg.TargetSeries = false
 	cfg.Metrics = []string{
 		"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_PROF_GR_ENGINE_ACTIVE", "DCGM_FI_DEV_FB_USED", "DCGM_FI_DEV_POWER_USAGE",
 		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_MEMORY_TEMP", "DCGM_FI_DEV_XID_ERRORS",

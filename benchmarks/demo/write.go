@@ -48,7 +48,9 @@ func writeDay(ctx context.Context, bkt objstore.Bucket, tenant string, periods [
 	defer os.RemoveAll(dir)
 	opts := tsdb.DefaultHeadOptions()
 	opts.ChunkDirRoot, opts.ChunkRange = dir, 1<<40 // Any order among series is then allowed.
-	opts.IsolationDisabled, opts.SamplesPerChunk, opts.StripeSize = true, 720, 256
+	opts.IsolationDisabled = true
+	opts.SamplesPerChunk = 720
+	opts.StripeSize = 256
 	head, err := tsdb.NewHead(nil, nil, nil, nil, opts, nil)
 	if err != nil {
 		return err

@@ -35,7 +35,9 @@ func (c Convention) isOperator() bool { return c == Operator || c == OperatorHon
 
 // targetLabels returns the labels of n's GPU exporter, without those of its pod. It does not apply to Mixed.
 func (c Convention) targetLabels(n *gpuNode, e exporter) []label {
-	cluster, node, rack := label{"cluster", n.cluster}, label{"node", n.name}, label{"rack", n.rack}
+	cluster := label{"cluster", n.cluster}
+	node := label{"node", n.name}
+	rack := label{"rack", n.rack}
 	switch c {
 	case Standalone:
 		return []label{{"job", "dcgm"}, {"instance", n.address() + ":9400"}, cluster}

@@ -71,7 +71,10 @@ func (f *Fleet) advanceMeter(m *meter, n *gpuNode, gpu int, loaded, t int64) {
 	}
 	for m.segment.to <= t {
 		joules, cappedJoules, busy := m.totalsAt(m.segment.to)
-		m.joules, m.cappedJoules, m.throttledSeconds, m.segmentStart = joules, cappedJoules, busy, m.segment.to
+		m.joules = joules
+		m.cappedJoules = cappedJoules
+		m.throttledSeconds = busy
+		m.segmentStart = m.segment.to
 		m.startSegment(f, n, gpu)
 	}
 }

@@ -148,10 +148,14 @@ func (f *Fleet) driverAt(n *gpuNode, t int64) (driver, span) {
 	}
 	if upgrades > 0 {
 		at := f.driverUpgradeTime(n, upgrades-1)
-		valid.from, d.loadedAt, d.down = at, at+rebootDuration, span{at, at + rebootDuration}
+		valid.from = at
+		d.loadedAt = at + rebootDuration
+		d.down = span{at, at + rebootDuration}
 	}
 	if at, ok := f.lastRepair(n, t, valid.from); ok {
-		valid.from, d.loadedAt, d.down = at, at+rebootDuration, span{at, at + rebootDuration}
+		valid.from = at
+		d.loadedAt = at + rebootDuration
+		d.down = span{at, at + rebootDuration}
 	}
 	return d, valid
 }

@@ -121,7 +121,9 @@ func (f *Fleet) servingJobs(n *gpuNode, t int64) (jobs []*job, valid span) {
 // build updates the engine list for t, reusing engines that are still running.
 func (s *vllmSource) build(t int64) {
 	old := s.engines
-	s.engines, s.current, s.filled = nil, nil, false
+	s.engines = nil
+	s.current = nil
+	s.filled = false
 	var jobs []*job
 	jobs, s.valid = s.fleet.servingJobs(s.node, t)
 	for _, j := range jobs {

@@ -64,7 +64,9 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 		if !matches(n.rack, n.cluster) && (x.Kind == coolantLoss || !matches(n.name, n.cluster)) {
 			continue
 		}
-		found, x.Node, x.key = true, n.name, k.child(uint64(i))
+		found = true
+		x.Node = n.name
+		x.key = k.child(uint64(i))
 		r := f.nodeRack(n)
 		switch {
 		case x.Kind == coolantLoss:
@@ -92,7 +94,9 @@ func (f *Failure) needsJob() bool {
 
 // injectedJob returns a job that lasts as long as x: a notebook, or training on the whole node without pauses.
 func (f *Fleet) injectedJob(n *gpuNode, x *Failure) *job {
-	kind, first, units := jobTraining, 0, f.cfg.GPUsPerNode
+	kind := jobTraining
+	first := 0
+	units := f.cfg.GPUsPerNode
 	if x.Kind == idleJob {
 		kind = jobIdle
 	}
@@ -102,6 +106,8 @@ func (f *Fleet) injectedJob(n *gpuNode, x *Failure) *job {
 		first, units = x.GPU, 1
 	}
 	j := f.newJob(n, x.key, kind, span{x.At, x.Until}, first, units)
-	j.allocatedAt, j.loadTime, j.checkpointDuration = j.start, 0, 0
+	j.allocatedAt = j.start
+	j.loadTime = 0
+	j.checkpointDuration = 0
 	return j
 }

@@ -100,7 +100,9 @@ func (f *Fleet) scheduledJobAt(n *gpuNode, gpu int, t int64) *job {
 	}
 	start := floorDiv(t-pool.offset, scheduleWindow)*scheduleWindow + pool.offset
 	k := pool.key.child(uint64(start / minute))
-	first, size, end := pool.first, pool.size, start+scheduleWindow
+	first := pool.first
+	size := pool.size
+	end := start + scheduleWindow
 	for depth := uint64(0); ; depth++ {
 		draw := k.child(depth)
 		if size > 1 && draw.uniform() < 0.38 { // Split the pool instead of the time.

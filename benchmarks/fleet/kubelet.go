@@ -50,7 +50,10 @@ func (s *kubeletSource) refresh(t int64) bool {
 // build lists the series of the node, its daemon and the pods that have GPUs at t.
 func (s *kubeletSource) build(t int64) {
 	n := s.node
-	s.current, s.readers, s.filled, s.valid = nil, nil, false, always
+	s.current = nil
+	s.readers = nil
+	s.filled = false
+	s.valid = always
 	var state, usage seriesList
 	node := label{"node", n.name}
 	const allocatable = "kube_node_status_allocatable"

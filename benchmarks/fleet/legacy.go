@@ -57,7 +57,9 @@ func legacyMetrics(metrics []*metric) (converted []*metric) {
 	for _, m := range metrics {
 		if to, ok := legacyFields[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
 			r := *m
-			r.name, r.div, r.isXID = to.name, to.div, false
+			r.name = to.name
+			r.div = to.div
+			r.isXID = false
 			if to.kind != "" {
 				r.kind = to.kind
 			}

@@ -88,7 +88,9 @@ func newMetricSets(cfg Config) metricSets {
 		m.needsBus = strings.Contains(m.name, "_FB_") || strings.Contains(m.name, "_ENERGY_")
 		r := *m
 		if to, ok := renamedIn49[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
-			r.name, r.mul, r.div = "DCGM_FI_"+to.name, to.mul, to.div
+			r.name = "DCGM_FI_" + to.name
+			r.mul = to.mul
+			r.div = to.div
 			r.decimals = m.decimals || to.div != 1
 		}
 		s.v49 = append(s.v49, &r)

@@ -76,7 +76,10 @@ func (s *trainingSource) refresh(t int64) bool {
 }
 
 func (s *trainingSource) build(t int64) {
-	s.current, s.ranks, s.leader, s.filled = nil, nil, nil, false
+	s.current = nil
+	s.ranks = nil
+	s.leader = nil
+	s.filled = false
 	j := s.job
 	if j.kind != jobTraining || t < j.allocatedAt {
 		return

@@ -61,7 +61,9 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 	n := &f.nodes[node]
 	s := newDCGMSource(baseSource{fleet: f, node: n}).(*dcgmSource)
 	s.updateNodeState(t)
-	down, hung, nodeFailure := s.isDown(t), s.failure.is(hostEngineHang, t), s.failure
+	down := s.isDown(t)
+	hung := s.failure.is(hostEngineHang, t)
+	nodeFailure := s.failure
 	s.failure = nil // The GPUs keep working during a hang.
 	at := s.collectionTime(t)
 	s.coolantLoss, _ = s.rack.coolantLossAt(at)
@@ -81,12 +83,16 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 		gpu.Health = Missing
 		return gpu
 	}
-	gpu.Health, gpu.Frozen, gpu.Owners = Dead, hung || g.frozenAt != 0, g.owners(cmp.Or(g.frozenAt, at))
+	gpu.Health = Dead
+	gpu.Frozen = hung || g.frozenAt != 0
+	gpu.Owners = g.owners(cmp.Or(g.frozenAt, at))
 	if g.frozenAt != 0 {
 		return gpu
 	}
 	g.measure(at, laggedPowerAt(g.job, at), s.interval)
-	gpu.Watts, gpu.Celsius, gpu.MemoryCelsius = g.watts, g.temp, g.memTemp
+	gpu.Watts = g.watts
+	gpu.Celsius = g.temp
+	gpu.MemoryCelsius = g.memTemp
 	if g.recoveryAction() == 0 {
 		gpu.Health, gpu.Utilization = Healthy, g.utilization()
 		g.setUtilization(gpu.Owners)

@@ -148,7 +148,9 @@ func Between(series []Series, from, to int64) (out []Series) {
 func Bounds(series []Series) (first, last int64, samples int) {
 	first, last = math.MaxInt64, math.MinInt64
 	for _, s := range series {
-		first, last, samples = min(first, s.Times[0]), max(last, s.Times[len(s.Times)-1]), samples+len(s.Times)
+		first = min(first, s.Times[0])
+		last = max(last, s.Times[len(s.Times)-1])
+		samples = samples + len(s.Times)
 	}
 	return first, last, samples
 }

@@ -77,7 +77,9 @@ func readConfigFile(path string) (*configFile, error) {
 }
 
 func dropComments(n *yaml.Node) {
-	n.HeadComment, n.LineComment, n.FootComment = "", "", ""
+	n.HeadComment = ""
+	n.LineComment = ""
+	n.FootComment = ""
 	for _, child := range n.Content {
 		dropComments(child)
 	}

@@ -20,7 +20,9 @@ func respond(w http.ResponseWriter, data any) {
 
 // serveSession tells a client what its credential allows, and what this process serves.
 func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
-	p, matchers, defaultTenant := auth.FromContext(r.Context()), []string{}, ""
+	p := auth.FromContext(r.Context())
+	matchers := []string{}
+	defaultTenant := ""
 	for _, m := range p.Matchers {
 		matchers = append(matchers, m.String())
 	}
@@ -87,7 +89,9 @@ func summarizeBlocks(manifests []*block.Manifest) []resolutionStatus {
 		t := &totals[i]
 		t.From, t.To = min(t.From, m.From/1000), max(t.To, m.To/1000)
 		if whole := m.WholeBlock(); !seen[whole] {
-			seen[whole], t.Blocks, t.Bytes = true, t.Blocks+1, t.Bytes+whole.Bytes()
+			seen[whole] = true
+			t.Blocks = t.Blocks + 1
+			t.Bytes = t.Bytes + whole.Bytes()
 		}
 	}
 	return totals

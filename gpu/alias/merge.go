@@ -48,7 +48,9 @@ func Merge(it chunkenc.Iterator, sources []Source, now int64) chunkenc.Iterator 
 		*c = cursor{Source: src, it: src.Samples.Iterator(c.it), now: now}
 		c.load(c.it.Next())
 	}
-	m.t, m.typ, m.cur = math.MinInt64, chunkenc.ValNone, nil
+	m.t = math.MinInt64
+	m.typ = chunkenc.ValNone
+	m.cur = nil
 	return m
 }
 

@@ -80,7 +80,9 @@ func (b builder) forecasts() []Forecast {
 		return forecasts
 	}
 	days := func(t timeline) timeline { return t.between(b.historyStart(), b.historyEnd(), "day") }
-	seconds, recorded, queued := days(b.seconds), days(b.recorded), days(b.queued)
+	seconds := days(b.seconds)
+	recorded := days(b.recorded)
+	queued := days(b.queued)
 	queues := b.queued.all().groups("cluster")
 	for _, name := range slices.Sorted(maps.Keys(b.seconds.all().groups("cluster"))) {
 		f := Forecast{
@@ -169,7 +171,9 @@ func (f *Forecast) predict(end time.Time) {
 		day, _ := time.Parse(time.DateOnly, last.Date)
 		return day.AddDate(0, 0, int(remaining)).Format(time.DateOnly)
 	}
-	t.RunsOut, t.Earliest, t.Latest = date(t.Demand), date(t.Demand+t.Error), date(t.Demand-t.Error)
+	t.RunsOut = date(t.Demand)
+	t.Earliest = date(t.Demand + t.Error)
+	t.Latest = date(t.Demand - t.Error)
 	f.Trend, f.Summary = t, t.describe()
 	if !f.IncludesQueue {
 		f.Summary += " No scheduler reports queued GPUs, so the demand is a lower bound."

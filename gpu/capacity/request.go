@@ -157,7 +157,9 @@ func (r *Request) parseRange(params url.Values) (err error) {
 	if !r.Start.Before(r.End) || r.End.Sub(r.Start) > maxLength {
 		return fmt.Errorf("start must be in the past and before end, by at most %s", model.Duration(maxLength))
 	}
-	r.Start, r.End, r.AsOf = hourStart(r.Start), hourEnd(r.End), r.Now
+	r.Start = hourStart(r.Start)
+	r.End = hourEnd(r.End)
+	r.AsOf = r.Now
 	if params.Get("end") != "" && r.End.Before(r.Now) {
 		r.AsOf = r.End
 	}

@@ -155,7 +155,9 @@ func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
 	e.Idle, e.points = nil, 0
 	for i, s := range e.States {
 		start := time.Now()
-		s.Ran, s.skipped, s.Err = true, true, e.checkInputs(s.Rule, e.States[:i])
+		s.Ran = true
+		s.skipped = true
+		s.Err = e.checkInputs(s.Rule, e.States[:i])
 		if s.Err == nil && !errors.Is(e.Idle, ErrPaused) {
 			s.Err = e.evalRule(ctx, s, steps)
 		}

@@ -113,7 +113,9 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		}
 		overlay.trim(to)
 		env.Quota.shrink(&held, overlay.limitedBytes()+appended.bytes)
-		window, n, from = nil, nextWindow((to-from)/interval+1, points), to+1
+		window = nil
+		n = nextWindow((to-from)/interval+1, points)
+		from = to + 1
 	}
 	return evaluators, nil
 }

@@ -72,7 +72,9 @@ func encodeSeries(r v1.Response, list []labels.Labels) ([]byte, error) {
 func writeResult(w io.Writer, r *v1.Response) error {
 	e := encoders.Get().(*encoder)
 	defer encoders.Put(e)
-	e.w, e.buf, e.err = w, e.buf[:0], nil
+	e.w = w
+	e.buf = e.buf[:0]
+	e.err = nil
 	defer func() { e.w = nil }()
 
 	envelope, data := *r, *r.Data.(*v1.QueryData)

@@ -19,7 +19,9 @@ func (a *API) ServePiece(
 	}
 	desc := description{Endpoint: "piece", Query: truncate(string(p.GetQuery())), Client: truncate(p.GetCoordinator())}
 	if p.GetStep() > 0 {
-		desc.Start, desc.End, desc.Step = formatTime(p.GetStart()), formatTime(p.GetEnd()), formatStep(p.GetStep())
+		desc.Start = formatTime(p.GetStart())
+		desc.End = formatTime(p.GetEnd())
+		desc.Step = formatStep(p.GetStep())
 	} else {
 		desc.Time = formatTime(p.GetStart())
 	}

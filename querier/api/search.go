@@ -57,7 +57,9 @@ func (mw *metadataWriter) Write(line []byte) (int, error) {
 	for i := range batch.Results {
 		m := &batch.Results[i]
 		meta := lookupMetadata(mw.families, m.Name)
-		m.Type, m.Help, m.Unit = meta.Type, meta.Help, meta.Unit
+		m.Type = meta.Type
+		m.Help = meta.Help
+		m.Unit = meta.Unit
 	}
 	encoded, err := json.Marshal(batch)
 	if err != nil {

@@ -165,10 +165,14 @@ func (r *Report) Print(out io.Writer, n int) error {
 	}
 	fmt.Fprintln(w)
 	row("ALERT", "FIRINGS", "PER WEEK", "TIME FIRING", "HITS", "FALSE ALARMS")
-	total, perWeek, falseAlarms := 0, 0.0, 0
+	total := 0
+	perWeek := 0.0
+	falseAlarms := 0
 	for _, a := range r.Alerts {
 		row(a.Name, len(a.Firings), fmt.Sprintf("%.1f", a.PerWeek), duration(a.Seconds), a.Hits, a.FalseAlarms)
-		total, perWeek, falseAlarms = total+len(a.Firings), perWeek+a.PerWeek, falseAlarms+a.FalseAlarms
+		total = total + len(a.Firings)
+		perWeek = perWeek + a.PerWeek
+		falseAlarms = falseAlarms + a.FalseAlarms
 	}
 	fmt.Fprintf(w, "\nFirings: %d, or %.1f notifications a week before Alertmanager groups them.\n", total, perWeek)
 	if r.Incidents != nil {
