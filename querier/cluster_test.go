@@ -21,10 +21,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/ingester/rpc"
 	"github.com/varvedb/varve/pkg/budget"
-	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 	"github.com/varvedb/varve/querier/quorum"
@@ -94,22 +94,11 @@ func TestMaxFetchedBytes(t *testing.T) {
 // blockingIngester blocks selects for the metric "halt" until they are canceled.
 type blockingIngester struct{ *queriertest.Ingester }
 
-func (h blockingIngester) ChunkQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	q, covered, err := h.Ingester.ChunkQuerier(ctx, tenant, mint, maxt, skip)
-	return blockingQuerier{q}, covered, err
-}
-
-type blockingQuerier struct{ storage.ChunkQuerier }
-
-func (q blockingQuerier) Select(
-	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
-) storage.ChunkSeriesSet {
-	if slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return m.Value == "halt" }) {
+func (h blockingIngester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	if slices.ContainsFunc(req.Selectors[0], func(m *labels.Matcher) bool { return m.Value == "halt" }) {
 		<-ctx.Done()
 	}
-	return q.ChunkQuerier.Select(ctx, sorted, hints, matchers...)
+	return h.Ingester.Scan(ctx, req)
 }
 
 // While one query holds the shared budget, others get a retryable error. The budget is released however a query ends.

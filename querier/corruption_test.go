@@ -12,10 +12,13 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/exec"
+	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/reader"
 )
@@ -33,14 +36,20 @@ func TestScansDetectBitFlips(t *testing.T) {
 			}
 		}
 	}))
-	written, err := s.Store.Compacted(t.Context(), testTenant, nil)
-	if err != nil || len(written.Raw) != 1 {
-		t.Fatalf("got %d blocks and error %v, want 1 block", len(written.Raw), err)
-	}
+	written := s.compacted(nil)
+	require.Len(t, written.Raw, 1)
 	evaluate := func() (values []string) {
 		r := scan.NewReader(&s.Objects, 1<<20, nil)
 		open := func(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
-			leaf, err := reader.Open(ctx, r, plan.Request{Scan: sc, Tenant: testTenant, Ranges: scan.FullRanges(written.Raw)})
+			req := plan.Request{Scan: sc, Ranges: scan.FullRanges(written.Raw)}
+			rules := merge.Rules{Spellings: sc.Spellings}
+			rules.Start, rules.End = sc.Bounds()
+			selection, err := scan.Blocks{Reader: r, Ranges: req.Ranges}.Scan(ctx,
+				source.Request{Tenant: testTenant, Selectors: req.Selectors(), Start: rules.Start, End: rules.End})
+			if err != nil {
+				return nil, err
+			}
+			leaf, err := reader.New(ctx, req, merge.New(rules, merge.Inputs{Compacted: selection}), false)
 			if err != nil {
 				return nil, err
 			}

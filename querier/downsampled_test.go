@@ -34,10 +34,7 @@ import (
 func (s *server) downsampleAll() {
 	s.T.Helper()
 	replica := querier.DefaultConfig().ReplicaLabels
-	blocks, err := s.Store.Compacted(s.T.Context(), testTenant, replica)
-	if err != nil {
-		s.T.Fatal(err)
-	}
+	blocks := s.compacted(replica)
 	reader := scan.NewReader(&s.Objects, 1<<20, nil)
 	for _, m := range blocks.Raw {
 		for _, res := range downsample.Resolutions {
@@ -61,8 +58,7 @@ func (s *server) downsampleAll() {
 func (s *server) compactMonth() *block.Manifest {
 	s.T.Helper()
 	ctx, dir, reader := s.T.Context(), s.T.TempDir(), scan.NewReader(&s.Objects, 1<<20, nil)
-	blocks, err := s.Store.Compacted(ctx, testTenant, querier.DefaultConfig().ReplicaLabels)
-	require.NoError(s.T, err)
+	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels)
 	var inputs []build.Block
 	for _, m := range blocks.Downsampled[len(blocks.Downsampled)-1] {
 		inputs = append(inputs, build.Block{Manifest: m, Reader: reader, Tenant: testTenant})

@@ -26,7 +26,7 @@ func FuzzPiece(f *testing.F) {
 	}
 	for _, p := range []*split.Piece{
 		{Query: []byte("rate(x[5m])"), Start: base, End: base + hour, Step: 60_000, LookbackDelta: 300_000},
-		{Query: []byte("sum by (job) (x)"), Start: base + hour, End: base + hour, Nodes: []uint32{0}, ShardTo: 1 << 63},
+		{Query: []byte("sum by (job) (x)"), Start: base + hour, End: base + hour, Nodes: []uint32{0}, ShardCount: 2},
 	} {
 		require.NoError(f, serve(f.Context(), p))
 		f.Add(transporttest.Encode(p))

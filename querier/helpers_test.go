@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
@@ -100,4 +101,11 @@ func cpuTime(b *testing.B) time.Duration {
 // rangeHead returns the part of db's head in [mint, maxt).
 func rangeHead(db *tsdb.DB, mint, maxt int64) *tsdb.RangeHead {
 	return tsdb.NewRangeHead(db.Head(), mint, maxt-1)
+}
+
+// compacted lists the compacted blocks in the bucket.
+func (s *server) compacted(replicaLabels []string) catalog.Compacted {
+	view, err := s.Store.View(s.T.Context(), testTenant)
+	require.NoError(s.T, err)
+	return view.Compacted(replicaLabels)
 }

@@ -10,9 +10,9 @@ import (
 )
 
 func TestRemoteReadRejectsLostRanges(t *testing.T) {
-	f := &fanout{lostRanges: func() []series.LostRange { return []series.LostRange{{From: 10, To: 20}} }}
+	s := &stores{lostRanges: func() []series.LostRange { return []series.LostRange{{From: 10, To: 20}} }}
 	ctx := WithRequestOptions(tenant.NewContext(t.Context(), "a"), RequestOptions{RequireComplete: true})
-	require.ErrorContains(t, f.checkComplete(ctx, 0, 10, nil), "may be missing")
-	require.NoError(t, f.checkComplete(ctx, 21, 30, nil))
-	require.NoError(t, f.checkComplete(t.Context(), 0, 10, nil))
+	require.ErrorContains(t, s.checkComplete(ctx, read{start: 0, end: 10}), "may be missing")
+	require.NoError(t, s.checkComplete(ctx, read{start: 21, end: 30}))
+	require.NoError(t, s.checkComplete(t.Context(), read{start: 0, end: 10}))
 }

@@ -89,8 +89,7 @@ func TestPartialBlocks(t *testing.T) {
 	}
 	want := results()
 
-	blocks, err := s.Store.Compacted(t.Context(), testTenant, querier.DefaultConfig().ReplicaLabels)
-	require.NoError(t, err)
+	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels)
 	for d, raw := range blocks.Raw {
 		isSparse := func(name string) bool { return intervals[name][d] == sparse }
 		for res, metrics := range map[downsample.Resolution][]string{

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"net/url"
@@ -14,12 +15,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/prometheus/prometheus/storage"
-	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
@@ -270,8 +271,7 @@ func TestIngesterUnavailable(t *testing.T) {
 func TestCorruptionErrorNamesObject(t *testing.T) {
 	s := newServer(t, nil)
 	s.Upload(queriertest.Gauge("x", base, base+hour))
-	all, err := s.Store.Compacted(t.Context(), testTenant, nil)
-	require.NoError(t, err)
+	all := s.compacted(nil)
 	require.Len(t, all.Raw, 1)
 	object := all.Raw[0].Objects(testTenant)[1]
 	name := filepath.Join(s.Bucket.LocalDir, object)
@@ -297,7 +297,7 @@ func TestBucketUnavailable(t *testing.T) {
 	s := newServer(t, func(c *querier.Config, o *querier.Options) {
 		c.IngesterRetention = 6 * time.Hour
 		o.IngestersCompleteSince = func() time.Time { return time.UnixMilli(lastDeparture) }
-		o.Bucket = queriertest.UnavailableStore{}
+		o.Bucket = queriertest.UnavailableBucket{Bucket: o.Bucket}
 		o.Now = func() time.Time { return time.UnixMilli(now) }
 	})
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, now))
@@ -331,58 +331,46 @@ func TestExperimentalFunctionsEnabled(t *testing.T) {
 	}
 }
 
-// hangingStore simulates a bucket that never responds. It hangs when opening a querier or, if hangOnRead is set, when
-// reading from one.
-type hangingStore struct {
-	querier.Store
-	hangOnRead bool
+// hangingListing simulates a bucket that never responds to a listing.
+type hangingListing struct{ querier.Bucket }
+
+func (hangingListing) View(ctx context.Context, _ string) (store.View, error) {
+	<-ctx.Done()
+	return store.View{}, series.Errorf(series.Unavailable, "list blocks: %w", ctx.Err())
 }
 
-func (h hangingStore) Querier(
-	ctx context.Context, _ string, _, _ int64, _ series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	if h.hangOnRead {
-		return hangingQuerier{storage.NoopQuerier()}, nil, nil
-	}
-	<-ctx.Done()
-	return nil, nil, series.Errorf(series.Unavailable, "list blocks: %w", ctx.Err())
+// hangingReads simulates a bucket that can be listed, but never responds to a read.
+type hangingReads struct{ querier.Bucket }
+
+func (hangingReads) Reader() *scan.Reader { return scan.NewReader(hangingObjects{}, 1<<20, nil) }
+
+// hangingObjects implements scan.ObjectReader.
+type hangingObjects struct{ ctx context.Context }
+
+func (hangingObjects) At(ctx context.Context, _ string, _ int64) io.ReaderAt {
+	return hangingObjects{ctx}
 }
+func (hangingObjects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
+func (hangingObjects) Evict(string, int64)                                         {}
 
-func (h hangingStore) ChunkQuerier(
-	ctx context.Context, _ string, _, _ int64, _ series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	if h.hangOnRead {
-		return queriertest.HangingChunkQuerier{ChunkQuerier: storage.NoopChunkedQuerier()}, nil, nil
-	}
-	<-ctx.Done()
-	return nil, nil, series.Errorf(series.Unavailable, "list blocks: %w", ctx.Err())
-}
-
-type hangingQuerier struct{ storage.Querier }
-
-func (hangingQuerier) Select(
-	ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher,
-) storage.SeriesSet {
-	<-ctx.Done()
-	return storage.ErrSeriesSet(ctx.Err())
-}
-
-func (hangingQuerier) LabelNames(
-	ctx context.Context, _ *storage.LabelHints, _ ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	<-ctx.Done()
-	return nil, nil, ctx.Err()
+func (o hangingObjects) ReadAt([]byte, int64) (int, error) {
+	<-o.ctx.Done()
+	return 0, o.ctx.Err()
 }
 
 // If partial responses are allowed, a hanging bucket is abandoned in time to return the ingesters' data.
 func TestBucketTimeout(t *testing.T) {
 	t.Parallel()
-	for name, bucket := range map[string]hangingStore{"on open": {}, "on read": {hangOnRead: true}} {
+	for name, hang := range map[string]func(querier.Bucket) querier.Bucket{
+		"listing": func(b querier.Bucket) querier.Bucket { return hangingListing{b} },
+		"read":    func(b querier.Bucket) querier.Bucket { return hangingReads{b} },
+	} {
 		t.Run(name, func(t *testing.T) {
 			s := newServer(t, func(c *querier.Config, o *querier.Options) {
 				c.Timeout, c.BucketTimeoutRatio = time.Minute, .005
-				o.Bucket = bucket
+				o.Bucket = hang(o.Bucket)
 			})
+			s.Upload(queriertest.Gauge("x", base, base+hour))
 			queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 			form := queriertest.RangeParams(base, base+hour, "query", "count(x)", "time", queriertest.Seconds(base+hour-1),
 				"partial_response", "true", "match[]", "x", "step", "600")

@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
@@ -65,12 +65,12 @@ type blockCounter struct {
 	blocks *atomic.Int64
 }
 
-func (c blockCounter) ChunkQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	q, covered, err := c.Ingester.ChunkQuerier(ctx, tenant, mint, maxt, skip)
-	c.blocks.Store(int64(len(covered)))
-	return q, covered, err
+func (c blockCounter) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	selection, err := c.Ingester.Scan(ctx, req)
+	if err == nil {
+		c.blocks.Store(int64(len(selection.Summary().Blocks)))
+	}
+	return selection, err
 }
 
 func TestClusterReadsUploadedBlocksOnce(t *testing.T) {

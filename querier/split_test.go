@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
@@ -316,30 +317,17 @@ func TestSplitOnlyLargeQueries(t *testing.T) {
 
 // hookedIngester calls a function, if one is set, before each read.
 type hookedIngester struct {
-	querier.IngesterStore
+	querier.Ingesters
 	hook atomic.Pointer[func(context.Context) error]
 }
 
-func (h *hookedIngester) Querier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
+func (h *hookedIngester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
 	if hook := h.hook.Load(); hook != nil {
 		if err := (*hook)(ctx); err != nil {
-			return nil, nil, err
+			return nil, err
 		}
 	}
-	return h.IngesterStore.Querier(ctx, tenant, mint, maxt, skip)
-}
-
-func (h *hookedIngester) ChunkQuerier(
-	ctx context.Context, tenant string, mint, maxt int64, skip series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	if hook := h.hook.Load(); hook != nil {
-		if err := (*hook)(ctx); err != nil {
-			return nil, nil, err
-		}
-	}
-	return h.IngesterStore.ChunkQuerier(ctx, tenant, mint, maxt, skip)
+	return h.Ingesters.Scan(ctx, req)
 }
 
 // hang makes reads block until they are canceled. The returned channels report both events.
@@ -373,7 +361,7 @@ func TestSplitFailures(t *testing.T) {
 	want := s.queryTwoHours("sum(up)").Body
 	// start returns the coordinator, and another querier with its view of the ingesters.
 	start := func(t *testing.T, configure func(*querier.Config, *querier.Options)) (_, _ splitMember, _ *hookedIngester) {
-		ingester := &hookedIngester{IngesterStore: s.Ingester}
+		ingester := &hookedIngester{Ingesters: s.Ingester}
 		members := startSplitting(t, s, 3, func(i int, cfg *querier.Config, opts *querier.Options) {
 			if i == 2 {
 				cfg.MaxConcurrent, opts.Ingesters = 1, ingester

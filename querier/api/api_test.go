@@ -24,6 +24,10 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/samples"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
@@ -177,7 +181,7 @@ up{job="a",instance=""} 2 %[3]d
 	s.Listen(func(c *querier.Config, o *querier.Options) {
 		c.IngesterRetention = 6 * time.Hour
 		o.Now = func() time.Time { return time.UnixMilli(now) }
-		o.Bucket, o.Registerer = queriertest.UnavailableStore{}, nil
+		o.Bucket, o.Registerer = queriertest.UnavailableBucket{Bucket: o.Bucket}, nil
 	})
 	require.Equal(t, want, text(all))
 	s.Ingester.FailWith(series.Errorf(series.Unavailable, "ingester is starting"))
@@ -185,77 +189,57 @@ up{job="a",instance=""} 2 %[3]d
 	require.Equal(t, 503, s.Get("/federate", all).Code)
 }
 
-// slowStore responds only after the request's context is done. It calls onRead when a read starts.
-type slowStore struct {
-	querier.Store
+// slowIngesters responds only after the request's context is done. It calls onRead when a read starts.
+type slowIngesters struct {
+	querier.Ingesters
 	onRead *func()
 }
 
-func (s slowStore) Querier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	return slowQuerier{storage.NoopQuerier(), s}, nil, nil
-}
-
-func (s slowStore) ChunkQuerier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	(*s.onRead)()
-	return queriertest.HangingChunkQuerier{ChunkQuerier: storage.NoopChunkedQuerier()}, nil, nil
-}
-
-func (s slowStore) wait(ctx context.Context) {
+func (s slowIngesters) wait(ctx context.Context) {
 	(*s.onRead)()
 	<-ctx.Done()
 }
 
-type slowQuerier struct {
-	storage.Querier
-	store slowStore
+// Scan succeeds, so that the layers above must notice the end of the context.
+func (s slowIngesters) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	s.wait(ctx)
+	return seriesOf(req, 1000, samples.ErrIterator(nil))
 }
 
-func (q slowQuerier) Select(
-	ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher,
-) storage.SeriesSet {
-	return &slowSet{SeriesSet: storage.EmptySeriesSet(), wait: func() { q.store.wait(ctx) }}
-}
-
-func (q slowQuerier) LabelNames(
-	ctx context.Context, _ *storage.LabelHints, _ ...*labels.Matcher,
+func (s slowIngesters) Labels(
+	ctx context.Context, _ source.Request, _ string,
 ) ([]string, annotations.Annotations, error) {
-	q.store.wait(ctx)
+	s.wait(ctx)
 	return nil, nil, series.Errorf(series.Unavailable, "the connection was closed") // does not wrap the context's error
 }
 
-func (q slowQuerier) LabelValues(
-	ctx context.Context, _ string, _ *storage.LabelHints, _ ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	return q.LabelNames(ctx, nil)
+// seriesOf returns n series of the metric x that all read from it.
+func seriesOf(req source.Request, n int, it chunkenc.Iterator) (source.Selection, error) {
+	var names []source.Name
+	for i := range n {
+		ls := labels.FromStrings("__name__", "x", "i", fmt.Sprint(i))
+		names = append(names, source.ParseName(series.AppendLabels(nil, ls)))
+	}
+	return source.NewList(req, names, iteratorLoader{it})
 }
 
-// slowSet has 1,000 series and calls wait before each one.
-type slowSet struct {
-	storage.SeriesSet
-	wait func()
-	pos  int
+// iteratorLoader implements source.Loader.
+type iteratorLoader struct{ it chunkenc.Iterator }
+
+func (l iteratorLoader) AppendChunks(dst []replicas.Chunk, _ source.Ref, _ int64) ([]replicas.Chunk, error) {
+	return append(dst, replicas.Chunk{Samples: l, MaxTime: 1000, Weight: 1}), nil
 }
 
-func (s *slowSet) Next() bool {
-	s.wait()
-	s.pos++
-	return s.pos <= 1000
-}
-
-func (s *slowSet) At() storage.Series {
-	return storage.NewListSeries(labels.FromStrings("__name__", "x", "i", fmt.Sprintf("%04d", s.pos)), nil)
-}
+func (l iteratorLoader) Iterator(chunkenc.Iterator) chunkenc.Iterator { return l.it }
+func (iteratorLoader) Pace(source.Ref, int64) dedup.Pace              { return dedup.Pace{} }
 
 // Timeouts and client disconnects yield the same status, whichever layer notices them first.
 func TestTimeoutAndCancellationStatus(t *testing.T) {
 	t.Parallel()
 	onRead := func() {}
 	s := queriertest.NewServer(t, func(c *querier.Config, o *querier.Options) {
-		c.Timeout, c.ReplicaLabels, o.Bucket = 100*time.Millisecond, nil, slowStore{onRead: &onRead}
+		c.Timeout = 100 * time.Millisecond
+		o.Ingesters = slowIngesters{o.Ingesters, &onRead}
 	})
 	form := url.Values{"query": {"x"}, "match[]": {"x"}, "start": {"1"}, "end": {"2"}, "step": {"1"}}
 	paths := map[string]string{ // expected errorType; Prometheus' label endpoints always report "execution"
@@ -269,8 +253,8 @@ func TestTimeoutAndCancellationStatus(t *testing.T) {
 		}
 	}
 
-	s.Listen(func(c *querier.Config, o *querier.Options) {
-		c.ReplicaLabels, o.Bucket, o.Registerer = nil, slowStore{onRead: &onRead}, nil
+	s.Listen(func(_ *querier.Config, o *querier.Options) {
+		o.Ingesters, o.Registerer = slowIngesters{o.Ingesters, &onRead}, nil
 	})
 	form.Set("timeout", "0.1")
 	for _, path := range []string{"/api/v1/query", "/api/v1/query_range"} {
@@ -295,48 +279,15 @@ func TestTimeoutAndCancellationStatus(t *testing.T) {
 	require.Equal(t, 499, client.code, "remote read")
 }
 
-// truncatedStore simulates a series that head truncation removes just as it is read.
-type truncatedStore struct{ querier.Store }
+// truncatedIngesters simulates a series that head truncation removes just as it is read.
+type truncatedIngesters struct{ querier.Ingesters }
 
-func (truncatedStore) Querier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.Querier, series.BlockSet, error) {
-	return truncatedQuerier{storage.NoopQuerier()}, nil, nil
-}
-
-type truncatedQuerier struct{ storage.Querier }
-
-func (truncatedQuerier) Select(context.Context, bool, *storage.SelectHints, ...*labels.Matcher) storage.SeriesSet {
-	return &singleSeriesSet{SeriesSet: storage.EmptySeriesSet(), series: &storage.SeriesEntry{
-		Lset: labels.FromStrings("__name__", "x"),
-		SampleIteratorFn: func(chunkenc.Iterator) chunkenc.Iterator {
-			return truncatedIterator{chunkenc.NewNopIterator()}
-		},
-	}}
-}
-
-type singleSeriesSet struct {
-	storage.SeriesSet
-	series storage.Series
-	read   bool
-}
-
-func (s *singleSeriesSet) Next() bool {
-	first := !s.read
-	s.read = true
-	return first
-}
-
-func (s *singleSeriesSet) At() storage.Series { return s.series }
-
-type truncatedIterator struct{ chunkenc.Iterator }
-
-func (truncatedIterator) Err() error {
-	return fmt.Errorf("cannot populate chunk 1: %w", storage.ErrNotFound)
+func (truncatedIngesters) Scan(_ context.Context, req source.Request) (source.Selection, error) {
+	return seriesOf(req, 1, samples.ErrIterator(fmt.Errorf("cannot populate chunk 1: %w", storage.ErrNotFound)))
 }
 
 func TestHeadTruncationIsRetryable(t *testing.T) {
-	s := queriertest.NewServer(t, func(_ *querier.Config, o *querier.Options) { o.Bucket = truncatedStore{} })
+	s := queriertest.NewServer(t, func(_ *querier.Config, o *querier.Options) { o.Ingesters = truncatedIngesters{o.Ingesters} })
 	for _, query := range []string{"x", "rate(x[5m])"} {
 		resp := s.Get("/api/v1/query", url.Values{"query": {query}, "time": {"1"}})
 		require.Equal(t, 503, resp.Code, "%s: %s", query, resp.Body)

@@ -49,13 +49,12 @@ func TestKeepReplicaLabels(t *testing.T) {
 	} {
 		expr, err := p.ParseExpr(text)
 		require.NoError(t, err, text)
-		keepReplicaLabels(expr, []string{"q", "r"})
+		usages := FindUsages(expr, Options{ReplicaLabels: []string{"q", "r"}})
 		var got []string
 		parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
 			if s, ok := node.(*parser.VectorSelector); ok {
-				rest, marked := ExtractGroupingLabels(s.LabelMatchers)
-				require.Len(t, rest, 1, text)
-				desc := rest[0].Value
+				marked := usages.Of(s.LabelMatchers).GroupedBy
+				desc := s.LabelMatchers[0].Value
 				if len(marked) > 0 {
 					desc += ":" + strings.Join(marked, "")
 				}

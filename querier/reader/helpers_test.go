@@ -19,6 +19,8 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -121,8 +123,17 @@ func readAll(
 		Expr: expr, Start: time.UnixMilli(baseTime), End: time.UnixMilli(end), Interval: time.Hour,
 		LookbackDelta: 5 * time.Minute,
 	}, plan.Options{}).Nodes()
-	req := plan.Request{Scan: nodes[len(nodes)-1].Scan, Tenant: "t", Ranges: scan.FullRanges(blocks)}
-	rd, err := Open(t.Context(), r, req)
+	req := plan.Request{Scan: nodes[len(nodes)-1].Scan, Ranges: scan.FullRanges(blocks)}
+	rules := merge.Rules{Spellings: req.Spellings}
+	rules.Start, rules.End = req.Bounds()
+	selection, err := scan.Blocks{Reader: r, Ranges: req.Ranges}.Scan(t.Context(), source.Request{
+		Tenant: "t", Selectors: req.Selectors(), Start: rules.Start, End: rules.End, Projection: req.Projection.Names,
+	})
+	if err != nil {
+		return nil, err
+	}
+	defer selection.Close()
+	rd, err := New(t.Context(), req, merge.New(rules, merge.Inputs{Compacted: selection}), false)
 	if err != nil {
 		return nil, err
 	}

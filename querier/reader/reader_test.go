@@ -5,13 +5,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
 
-	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 )
 
@@ -69,45 +67,6 @@ func TestRetryAfterCacheCorruption(t *testing.T) {
 			if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
 				t.Errorf("%s, byte %d of %d: got %.300v, %v", name, i, len(object), got, err)
 			}
-		}
-	}
-}
-
-func TestMergeOrder(t *testing.T) {
-	random := rand.New(rand.NewPCG(1, 2))
-	for n := range 300 {
-		var all, got []rowRange
-		var lists [][]rowRange
-		for range 1 + n%40 {
-			start := len(all)
-			from, row := random.Int64N(5), uint64(0)
-			for range 1 + random.IntN(6) {
-				row += random.Uint64N(4)
-				all = append(all, rowRange{ID: encoding.ID{Hash: row}, From: from, First: int64(len(all))})
-			}
-			lists = append(lists, all[start:])
-		}
-		want := slices.Clone(all)
-		slices.SortStableFunc(want, func(a, b rowRange) int {
-			if a.ID != b.ID {
-				return a.ID.Compare(b.ID)
-			}
-			return int(a.From - b.From)
-		})
-		rd := &Reader{metrics: []metricRows{{lists: lists}}}
-		bounds := []*encoding.ID{nil}
-		for _, id := range rd.Split(1 + n%5) {
-			bounds = append(bounds, &id)
-		}
-		for i, to := range append(bounds[1:], nil) {
-			for m := rd.merge(IDRange{bounds[i], to}); m.next(); got = append(got, m.rows...) {
-				if id := m.rows[0].ID; id != m.rows[len(m.rows)-1].ID || len(got) > 0 && got[len(got)-1].ID == id {
-					t.Errorf("%v is not exactly one series", m.rows)
-				}
-			}
-		}
-		if !slices.Equal(got, want) {
-			t.Fatalf("%v is sorted as %v, want %v", all, got, want)
 		}
 	}
 }

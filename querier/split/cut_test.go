@@ -23,7 +23,7 @@ func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matc
 		})
 	}
 	blocks.Live = blocks.Raw
-	sc := plan.Select(append(block.MetricSelector("x"), extra...), nil)
+	sc := plan.Select(append(block.MetricSelector("x"), extra...), plan.Usage{}, nil)
 	sc.Window = plan.Window{Func: "rate", Steps: plan.Steps(r), Range: window}
 	return []Work{Estimate(sc, nil, blocks, 5*day)}
 }
