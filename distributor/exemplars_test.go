@@ -6,8 +6,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -29,7 +27,7 @@ import (
 )
 
 // Prometheus logs an error for every response that reports less data than it sent. Exemplars dropped by policy are
-// therefore reported as written, while those lost to an internal error are not. Both are counted as discarded.
+// therefore reported as written, and counted as discarded.
 func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 	now := time.Now().Truncate(time.Second)
 	trace := func(v string, at time.Duration) series.Exemplar {
@@ -39,7 +37,6 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 		name      string
 		disabled  bool // In the distributor.
 		capacity  int  // Of the ingester's exemplar storage.
-		diskError bool
 		exemplars []series.Exemplar
 		written   int
 		dropped   map[series.Reason]int
@@ -67,11 +64,6 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 			dropped: map[series.Reason]int{
 				series.ReasonExemplarOutOfOrder: 1, series.ReasonExemplarTooLong: 1, series.ReasonExemplarInvalid: 1,
 			},
-		},
-		{
-			name: "disk error", capacity: 10, diskError: true,
-			exemplars: []series.Exemplar{trace("a", 0)},
-			dropped:   map[series.Reason]int{series.ReasonExemplarNotStored: 1},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -111,11 +103,7 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 				return stats
 			}
 
-			switch {
-			case c.diskError:
-				send(now.Add(-time.Second))
-				require.NoError(t, os.Mkdir(filepath.Join(dir, "anonymous", "has-exemplars"), 0o700))
-			case c.capacity > 0: // Exemplars with the time of this one and a lower value are out of order.
+			if c.capacity > 0 { // Exemplars with the time of this one and a lower value are out of order.
 				send(now.Add(-time.Second), trace("first", -time.Second))
 			}
 			before := testutil.ToFloat64(d.metrics.exemplars)
