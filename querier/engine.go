@@ -181,7 +181,7 @@ func (q *query) attempt(
 	defer scans.close()
 	root := q.plan(ctx, parsed)
 	env := exec.Env{
-		Open: scans.open, Fallback: scans.fallback, Analyze: scans.analyze,
+		Open: scans.openScan, Fallback: scans.fallback, Analyze: scans.analyze,
 		Workers: runtime.GOMAXPROCS(0), RowsPerWorker: rowsPerWorker,
 		MaxShared: min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
 	}

@@ -23,7 +23,7 @@ import (
 
 // read is what a caller wants from the stores, for one tenant and selector.
 type read struct {
-	*plan.Scan // Its Window matters only if mode is evaluate or rawOnly.
+	*plan.Scan // See readMode.hasWindow.
 	tenant     string
 	start, end int64 // Inclusive, in Unix ms.
 	mode       readMode
@@ -43,6 +43,10 @@ const (
 	retained                 // Read raw samples, at any time until the result is closed.
 	lookup                   // Read only labels, including those of series whose raw samples have expired.
 )
+
+// hasWindow reports whether the function of the read is known, which is what allows choosing one block for each day.
+// Other reads are a single gap.
+func (m readMode) hasWindow() bool { return m == evaluate || m == rawOnly }
 
 // selected holds the series of a read, and the steps that found them.
 type selected struct {
@@ -68,7 +72,7 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 	}
 	for { // Needs only grow, so this ends.
 		sel := s.newSelected(ctx, r, needs)
-		if err := sel.open(); err != nil {
+		if err := sel.scanAll(); err != nil {
 			sel.Close()
 			return nil, err
 		}
@@ -99,9 +103,9 @@ func (sel *selected) Close() {
 	}
 }
 
-// open runs the steps of a read.
-func (sel *selected) open() error {
-	if err := sel.choose(); err != nil {
+// scanAll scans every source of a read, and sets sel.Set.
+func (sel *selected) scanAll() error {
+	if err := sel.scanRecentAndPlan(); err != nil {
 		return err
 	}
 	if err := sel.scanBlocks(); err != nil {
@@ -111,8 +115,8 @@ func (sel *selected) open() error {
 	return nil
 }
 
-// choose scans the ingesters, and decides which blocks to read.
-func (sel *selected) choose() error {
+// scanRecentAndPlan scans the ingesters, and decides from their answer which blocks to read.
+func (sel *selected) scanRecentAndPlan() error {
 	if err := sel.listBlocks(); err != nil {
 		return err
 	}
@@ -188,7 +192,7 @@ func (sel *selected) compacted() catalog.Compacted {
 // compactedRanges returns the time ranges that the read could take from a single block each.
 func (sel *selected) compactedRanges() []block.TimeRange {
 	s, r := sel.outage.stores, &sel.read
-	if r.mode > rawOnly || sel.view == nil || sel.keepsReplicas() || s.ingestersCover(r.start) {
+	if !r.mode.hasWindow() || sel.view == nil || sel.keepsReplicas() || s.ingestersCover(r.start) {
 		return nil
 	}
 	return slices.DeleteFunc(plan.SplitRanges(sel.compacted(), r.start, r.end), func(tr block.TimeRange) bool {

@@ -120,7 +120,7 @@ func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit
 		r.limit = max(limit, minScanLimit)
 	}
 	for start := len(list.series); ; r.limit = 0 {
-		sel, err := a.open(s.ctx, r)
+		sel, err := a.keepOpen(s.ctx, r)
 		if err != nil {
 			return err
 		}
@@ -135,7 +135,8 @@ func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit
 	}
 }
 
-func (a *adapter) open(ctx context.Context, r read) (*selected, error) {
+// keepOpen opens a read until the adapter is closed.
+func (a *adapter) keepOpen(ctx context.Context, r read) (*selected, error) {
 	sel, err := a.stores.open(ctx, r)
 	if err != nil {
 		return nil, err

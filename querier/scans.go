@@ -135,8 +135,24 @@ type leaf struct {
 	memory *budget.Budget
 }
 
-// openTenant is like open, for a single tenant.
-func (o *scanOpener) openTenant(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
+// openScan implements exec.Env.Open.
+func (o *scanOpener) openScan(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
+	if o.q.stores == nil || !hasSeveralTenants(ctx) {
+		return o.openLeaf(ctx, sc)
+	}
+	all := &tenantsLeaf{whole: sc, scans: o.byTenant(sc)}
+	for _, s := range all.scans {
+		l, err := o.openLeaf(tenant.NewContext(ctx, s.tenant), s.Scan)
+		if l == nil {
+			return nil, err
+		}
+		all.leaves = append(all.leaves, l)
+	}
+	return all, nil
+}
+
+// openLeaf is like openScan, for a single tenant.
+func (o *scanOpener) openLeaf(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
 	l := &leaf{scan: sc, lessons: o.lessons}
 	if o.analyze {
 		ctx, _ = budget.Scope(ctx) // It ends with that of the attempt.
@@ -185,7 +201,7 @@ func (o *scanOpener) plan(ctx context.Context, sc *plan.Scan) (annotations.Annot
 		return nil, err
 	}
 	l := &leaf{scan: sc, selected: o.q.stores.newSelected(ctx, r, merge.Needs{})}
-	err = l.selected.choose()
+	err = l.selected.scanRecentAndPlan()
 	o.register(l)
 	return l.annos.Merge(l.selected.outage.report(r.start, r.end)), err
 }

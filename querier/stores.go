@@ -49,6 +49,7 @@ type Bucket interface {
 	View(ctx context.Context, tenant string) (store.View, error)
 	Tombstones(tenant string, mint, maxt int64) []*block.Tombstone
 	Reader() *scan.Reader
+	Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, error)
 	Sync(ctx context.Context, tenant string) error
 	Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error)
 	ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error)

@@ -135,22 +135,6 @@ func (o *scanOpener) byTenant(sc *plan.Scan) []tenantScan {
 	return o.divided[sc]
 }
 
-// open implements exec.Env.Open.
-func (o *scanOpener) open(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
-	if o.q.stores == nil || !hasSeveralTenants(ctx) {
-		return o.openTenant(ctx, sc)
-	}
-	all := &tenantsLeaf{whole: sc, scans: o.byTenant(sc)}
-	for _, s := range all.scans {
-		l, err := o.openTenant(tenant.NewContext(ctx, s.tenant), s.Scan)
-		if l == nil {
-			return nil, err
-		}
-		all.leaves = append(all.leaves, l)
-	}
-	return all, nil
-}
-
 // tenantsLeaf implements exec.Leaf by reading one tenant after the other.
 type tenantsLeaf struct {
 	whole      *plan.Scan

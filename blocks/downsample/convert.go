@@ -50,7 +50,7 @@ func rescale(columns [][]int64, from, to int) int {
 }
 
 // Convert multiplies all values in place by a unit conversion factor and returns their new scale (number of decimal
-// places). The results equal those of alias.Multiply, which converts the samples on the regular read path.
+// places). The results equal those of alias.Multiply, which converts samples that must be merged.
 func Convert(columns [][]int64, scale int, factor float64) int {
 	if factor == 1 {
 		return scale

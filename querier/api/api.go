@@ -107,15 +107,17 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 	if a.compress, err = a.newCompressor(); err != nil {
 		return nil, err
 	}
-	router := route.New()
-	a.newUpstream(a.features()).Register(router)
-	a.endpoints = a.routes(router)
+	a.endpoints = a.routes(a.newUpstream(a.features()))
 	return a, nil
 }
 
-// newUpstream builds Prometheus' API. Its metadata and TSDB status handlers do not pass on the context that carries the
-// tenant, so API.routes substitutes its own.
-func (a *API) newUpstream(registry features.Collector) *v1.API {
+// newUpstream returns Prometheus' own handlers of /query, /query_range, /series and most other endpoints, on the
+// querier's engine and queryable. Those of metadata and TSDB status do not pass on the context that carries the tenant,
+// so API.routes substitutes its own.
+//
+// The result is not a *v1.API, because each package that imports this one would then compile the generic types of the
+// OpenAPI library again, which takes ten seconds.
+func (a *API) newUpstream(registry features.Collector) http.Handler {
 	upstream := v1.NewAPI(
 		boundEngine{a.querier.Engine(), a.querier.Queryable()},
 		querier.Budgeted(a.querier.Queryable()),
@@ -162,7 +164,9 @@ func (a *API) newUpstream(registry features.Collector) *v1.API {
 	)
 	upstream.ClearCodecs()
 	upstream.InstallCodec(jsonCodec{})
-	return upstream
+	router := route.New()
+	upstream.Register(router)
+	return router
 }
 
 // boundEngine evaluates queries on its own queryable. The one that Prometheus' API passes accounts for responses that

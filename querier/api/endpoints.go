@@ -2,7 +2,6 @@ package api
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"maps"
 	"net/http"
@@ -139,23 +138,17 @@ func (a *API) serveTSDBStatus(w http.ResponseWriter, r *http.Request) {
 	}, nil)
 }
 
-// blockLister is a querier.Store that can list its blocks.
-type blockLister interface {
-	Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, error)
-}
-
 // serveBlocks serves /api/v1/status/tsdb/blocks from the tenant's blocks in the bucket.
 func (a *API) serveBlocks(w http.ResponseWriter, r *http.Request) {
-	metas := []tsdb.BlockMeta{}
-	if lister, ok := a.deps.Bucket.(blockLister); ok {
-		name, err := tenant.FromContext(r.Context())
-		if err == nil {
-			metas, err = lister.Blocks(r.Context(), name)
-		}
-		if err != nil {
-			a.respondError(w, r, err)
-			return
-		}
+	name, err := tenant.FromContext(r.Context())
+	if err != nil {
+		a.respondError(w, r, err)
+		return
+	}
+	metas, err := a.deps.Bucket.Blocks(r.Context(), name)
+	if err != nil {
+		a.respondError(w, r, err)
+		return
 	}
 	a.respond(w, map[string][]tsdb.BlockMeta{"blocks": metas}, nil)
 }

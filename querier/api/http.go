@@ -47,8 +47,8 @@ const labelValuesPath = "/label/:name/values"
 
 // routes returns the endpoints by path, with the same methods as in Prometheus. Each also needs a policy in
 // cmd/varve/routes.go.
-func (a *API) routes(router http.Handler) map[string]*endpoint {
-	api := a.compress(router)
+func (a *API) routes(upstream http.Handler) map[string]*endpoint {
+	api := a.compress(upstream)
 	get, getPost := []string{http.MethodGet}, []string{http.MethodGet, http.MethodPost}
 	postPut := []string{http.MethodPost, http.MethodPut}
 	table := map[string]*endpoint{}
@@ -58,10 +58,10 @@ func (a *API) routes(router http.Handler) map[string]*endpoint {
 		}
 	}
 	add(api, a.queryGate, getPost, "/query", "/query_range", "/query_exemplars", "/labels", "/series")
-	add(a.wrap(a.serveExplain(router)), a.queryGate, getPost, "/explain")
+	add(a.wrap(a.serveExplain(upstream)), a.queryGate, getPost, "/explain")
 	add(api, a.queryGate, get, labelValuesPath)
 	add(api, a.queryGate, getPost, "/format_query", "/parse_query")
-	add(a.compress(a.withMetadata(router)), a.queryGate, getPost, "/search/metric_names")
+	add(a.compress(a.withMetadata(upstream)), a.queryGate, getPost, "/search/metric_names")
 	add(api, a.queryGate, getPost, "/search/label_names", "/search/label_values")
 	add(api, nil, get, "/scrape_pools", "/scrape_pools/config", "/targets", "/targets/metadata", "/targets/relabel_steps",
 		"/features", "/notifications", "/notifications/live", "/openapi.yaml",
@@ -78,7 +78,7 @@ func (a *API) routes(router http.Handler) map[string]*endpoint {
 	add(a.wrap(a.serveAllActiveQueries), nil, get, "/admin/active_queries")
 	add(a.wrap(a.serveBuildInfo), nil, get, "/status/buildinfo")
 	add(a.wrap(a.serveConfig), nil, get, "/status/config")
-	add(router, a.remoteReadGate, []string{http.MethodPost}, "/read") // handles its own compression
+	add(upstream, a.remoteReadGate, []string{http.MethodPost}, "/read") // handles its own compression
 	table[apiPath+"/read"].remoteRead = true
 	table["/federate"] = &endpoint{name: "federate", methods: get, handler: a.wrap(a.serveFederate), gate: a.queryGate}
 	for _, p := range []string{apiPath + "/read", apiPath + "/query_exemplars", "/federate"} {

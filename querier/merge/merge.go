@@ -1,5 +1,5 @@
-// Package merge turns the series of several sources into those that a query sees. It is the only place where the rules
-// of reading exist, and applies them in this order:
+// Package merge turns the series of several sources into those that a query sees. It applies the rules of reading to
+// all sources alike, in this order:
 //
 //  1. Tombstones mask deleted samples.
 //  2. The copies of a series, from different ingesters and blocks, are merged; see package replicas.
@@ -208,7 +208,6 @@ type Iterator struct {
 	join   *source.Join
 	series Series
 	edited *editedLabels // Of the last series.
-
 }
 
 // recent is the source.Batch.From of Inputs.Recent, which sorts after all gaps.

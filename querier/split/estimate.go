@@ -44,7 +44,7 @@ func (w Work) Total() (samples float64) {
 const (
 	defaultInterval = 30_000 // between scrapes, in ms
 	aggregateCost   = 6      // of one aggregate, in samples
-	uncompactedCost = 4      // of one sample on the regular read path, counting each of its copies
+	uncompactedCost = 4      // of one sample that must be merged, counting each of its copies
 	selectivity     = 0.25   // fraction of the series that have a given label value
 )
 
