@@ -33,14 +33,10 @@ type stress struct {
 }
 
 // TestNoSampleLostDuringBackgroundWork writes continuously while the ingester does everything that moves samples, and
-// then looks for each acknowledged sample in the bucket. VARVE_SEED selects the background operations, and VARVE_SOAK
-// makes the test ten times as long.
+// then looks for each acknowledged sample in the bucket. VARVE_SEED selects the background operations.
 func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 	seed, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
-	rounds := scale(1, 2)
-	if os.Getenv("VARVE_SOAK") != "" {
-		rounds *= 10
-	}
+	rounds := scale(1, 20)
 	s := &stress{acked: map[string][]string{}}
 	s.testIngester = newTestIngester(t, func(c *Config) { c.minOOOCompaction = 1 })
 	s.current.Store(s.Ingester)

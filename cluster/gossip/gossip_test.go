@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"net"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -453,22 +452,20 @@ func TestInvalidMetadata(t *testing.T) {
 	require.Len(t, a.Snapshot().Members, 1)
 }
 
-// TestConverge logs how long joins, updates and failures take to reach 30 members (300 with make gossip300).
+// TestConverge logs how long joins, updates and failures take to reach 300 members.
 func TestConverge(t *testing.T) {
+	n, settle := 300, 30*time.Second
+	timings := func(c *Config) { c.Fast, c.rejoinInterval = false, 15*time.Second } // As in production.
 	if testing.Short() {
-		t.Skip("uses production gossip intervals")
-	}
-	n, settle := 30, time.Duration(0)
-	if os.Getenv("VARVE_SOAK") != "" {
-		n, settle = 300, 30*time.Second
+		t.Parallel()
+		n, settle = 4, 0
+		timings = nil
 	}
 	tc := &testCluster{t: t}
-	// Use production timings.
-	slow := func(c *Config) { c.Fast, c.rejoinInterval = false, 15*time.Second }
 	start := time.Now()
-	members := []*Gossip{tc.start("m0", slow)}
+	members := []*Gossip{tc.start("m0", timings)}
 	for i := 1; i < n; i++ {
-		members = append(members, tc.start(fmt.Sprintf("m%d", i), slow))
+		members = append(members, tc.start(fmt.Sprintf("m%d", i), timings))
 	}
 	started := time.Now()
 	waitAll := func(cond func(*Snapshot) bool) {
@@ -488,10 +485,8 @@ func TestConverge(t *testing.T) {
 	}
 	// Join messages are still circulating at this point.
 	change("immediately", slots.Of(7))
-	if settle > 0 {
-		time.Sleep(settle)
-		change(fmt.Sprint(settle, " later"), slots.Of(7, 8))
-	}
+	time.Sleep(settle)
+	change(fmt.Sprint(settle, " later"), slots.Of(7, 8))
 	victim := members[rand.IntN(n-1)+1]
 
 	t.Cleanup(func() {
