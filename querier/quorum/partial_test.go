@@ -15,23 +15,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// nonSelectCalls returns the read operations other than Select, by name.
+// nonSelectCalls returns the read operations other than Scan, by name.
 func (fx *fixture) nonSelectCalls(ctx context.Context) map[string]func() (any, error) {
 	return map[string]func() (any, error){
-		"label values": func() (any, error) {
-			q, _, err := fx.store.Querier(ctx, "a", 0, 100, nil)
-			require.NoError(fx.t, err)
-			defer q.Close()
-			values, _, err := q.LabelValues(ctx, "node", nil)
-			return values, err
-		},
-		"label names": func() (any, error) {
-			q, _, err := fx.store.Querier(ctx, "a", 0, 100, nil)
-			require.NoError(fx.t, err)
-			defer q.Close()
-			names, _, err := q.LabelNames(ctx, nil)
-			return names, err
-		},
+		"label values": func() (any, error) { return fx.labels(ctx, "node") },
+		"label names":  func() (any, error) { return fx.labels(ctx, "") },
 		"exemplars": func() (any, error) {
 			q, err := fx.store.ExemplarQuerier(ctx, "a")
 			require.NoError(fx.t, err)
@@ -53,10 +41,12 @@ func TestPartialResultRequiresWarnings(t *testing.T) {
 		f.err = down
 	}
 	fx.fakes[0].meta = map[string][]metadata.Metadata{"m": {{Help: "one"}}}
-	calls := fx.nonSelectCalls(series.AllowPartial(t.Context()))
-	for _, name := range []string{"label values", "label names"} {
-		_, err := calls[name]()
+	fx.partial = true
+	calls := fx.nonSelectCalls(t.Context())
+	for _, name := range []string{"node", ""} {
+		_, warnings, err := fx.store.Labels(t.Context(), fx.request(), name)
 		require.NoError(t, err, name)
+		require.Len(t, warnings, 1, name)
 	}
 	for _, name := range []string{"exemplars", "metadata", "stats"} {
 		got, err := calls[name]()
@@ -91,8 +81,13 @@ func TestBudgetErrorAbortsQuery(t *testing.T) {
 	fx.addSeries("m node-1 0", []point{{1, 7}})
 	errOverBudget := series.Errorf(series.Limited, "%w: 7 bytes", budget.ErrExceeded)
 	fx.fakes[2].err = errOverBudget
-	for _, ctx := range []context.Context{t.Context(), series.AllowPartial(t.Context())} {
+	ctx := t.Context()
+	for _, fx.partial = range []bool{false, true} {
+		fx.fakes[2].failAfter = 1
 		_, _, err := fx.query(ctx, eq("__name__", "m"))
+		require.ErrorIs(t, err, budget.ErrExceeded, "in the middle of a stream")
+		fx.fakes[2].failAfter = 0
+		_, _, err = fx.query(ctx, eq("__name__", "m"))
 		require.ErrorIs(t, err, budget.ErrExceeded)
 		require.Equal(t, series.Limited, series.KindOf(err))
 		_, err = fx.nonSelectCalls(ctx)["label values"]()

@@ -1,11 +1,15 @@
 package quorum
 
 import (
+	"context"
+	"math"
 	"slices"
 
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/tsdb/chunks"
-	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 type point struct {
@@ -13,27 +17,49 @@ type point struct {
 	v float64
 }
 
-// encodeChunks encodes sorted points into chunks of at most n samples.
-func encodeChunks(t require.TestingT, points []point, n int) (metas []chunks.Meta) {
-	for part := range slices.Chunk(points, n) {
+// pointLoader holds the sorted points of each row. It implements source.Loader, with two samples per chunk.
+type pointLoader [][]point
+
+func (l pointLoader) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
+	for part := range slices.Chunk(l[ref.Row], 2) {
 		c := chunkenc.NewXORChunk()
 		app, err := c.Appender()
-		require.NoError(t, err)
+		if err != nil {
+			return nil, err
+		}
 		for _, p := range part {
 			app.Append(0, p.t, p.v)
 		}
-		metas = append(metas, chunks.Meta{MinTime: part[0].t, MaxTime: part[len(part)-1].t, Chunk: c})
+		dst = append(dst, replicas.Chunk{Samples: c, MinTime: part[0].t, MaxTime: part[len(part)-1].t, Weight: 1})
 	}
-	return metas
+	return dst, nil
 }
 
-func readPoints(t require.TestingT, it chunkenc.Iterator) (points []point) {
-	for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
-		at, v := it.At()
-		require.Equal(t, at, it.AtT())
-		points = append(points, point{at, v})
+func (pointLoader) Pace(source.Ref, int64) dedup.Pace { return dedup.Pace{} }
+
+// readPoints merges the replicas of each series. The result is keyed by "name node gpu".
+func readPoints(ctx context.Context, sel source.Selection) (_ map[string][]point, err error) {
+	all := map[string][]point{}
+	join := source.NewJoin(sel.Streams(ctx, source.IDRange{}))
+	for join.Next() {
+		var chunks []replicas.Chunk
+		for _, c := range join.Copies {
+			if chunks, err = c.Table.AppendChunks(chunks, c.Ref, math.MinInt64); err != nil {
+				return nil, err
+			}
+		}
+		merged := replicas.Merge(chunks, math.MinInt64, math.MaxInt64)
+		merged.Unconfirmed = sel.Summary().Unconfirmed
+		c := join.Copies[0]
+		key := join.Metric + " " + c.Table.Get(c.Row, "node") + " " + c.Table.Get(c.Row, "gpu")
+		it := merged.Iterator(nil)
+		for it.Next() != chunkenc.ValNone {
+			t, v := it.At()
+			all[key] = append(all[key], point{t, v})
+		}
+		if it.Err() != nil {
+			return nil, it.Err()
+		}
 	}
-	require.NoError(t, it.Err())
-	require.Equal(t, chunkenc.ValNone, it.Next(), "iterator must stay exhausted")
-	return points
+	return all, join.Err()
 }

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
@@ -111,73 +112,70 @@ func TestMinimalReadSet(t *testing.T) {
 
 // Results stay complete under any single failure, even if each sample reached only a quorum.
 func TestMinimalReadSetSingleFailure(t *testing.T) {
-	fail := errors.New("disk failure")
-	runs := uint64(80)
-	if testing.Short() {
-		runs = 8
-	}
-	for seed := range runs {
-		rnd := rand.New(rand.NewPCG(seed, 0))
-		fx := newFixture(t, 3+rnd.IntN(6)).withCurrentView()
-		if rnd.IntN(2) == 0 {
-			fx.withZones(3)
+	synctest.Test(t, func(t *testing.T) {
+		fail := errors.New("disk failure")
+		runs := uint64(80)
+		if testing.Short() {
+			runs = 8
 		}
-		want := map[string][]point{}
-		for node := range 40 {
-			text := fmt.Sprintf("m node-%d %d", node/2, node%2)
-			var missing []int // index of the replica that misses each sample; 3 means none
-			for at := int64(1); at < 5; at++ {
-				want[text] = append(want[text], point{at, float64(node)})
-				missing = append(missing, rnd.IntN(4))
+		for seed := range runs {
+			rnd := rand.New(rand.NewPCG(seed, 0))
+			fx := newFixture(t, 3+rnd.IntN(6)).withCurrentView()
+			if rnd.IntN(2) == 0 {
+				fx.withZones(3)
 			}
-			keys := slots.DefaultKeys()
-			slot, replica := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse(text))), 0
-			for i, m := range fx.view.Members {
-				if m.Held.Has(slot) {
-					for at, p := range want[text] {
-						if missing[at] != replica {
-							fx.fakes[i].series[text] = append(fx.fakes[i].series[text], p)
+			want := map[string][]point{}
+			for node := range 40 {
+				text := fmt.Sprintf("m node-%d %d", node/2, node%2)
+				var missing []int // index of the replica that misses each sample; 3 means none
+				for at := int64(1); at < 5; at++ {
+					want[text] = append(want[text], point{at, float64(node)})
+					missing = append(missing, rnd.IntN(4))
+				}
+				keys := slots.DefaultKeys()
+				slot, replica := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse(text))), 0
+				for i, m := range fx.view.Members {
+					if m.Held.Has(slot) {
+						for at, p := range want[text] {
+							if missing[at] != replica {
+								fx.fakes[i].series[text] = append(fx.fakes[i].series[text], p)
+							}
 						}
+						replica++
 					}
-					replica++
 				}
 			}
-		}
-		victim := rnd.IntN(len(fx.fakes))
-		// The victim is unavailable (0), fails at once (1), fails mid-stream (2, 3), hangs at once (4), hangs
-		// mid-stream (5) or is healthy (6).
-		mode := rnd.IntN(7)
-		switch mode {
-		case 0:
-			fx.setUnavailable(victim)
-		case 1:
-			fx.fakes[victim].err = fail
-		case 2, 3:
-			fx.fakes[victim].err, fx.fakes[victim].failAfter = fail, 1+rnd.IntN(5)
-		case 4:
-			fx.fakes[victim].hang = make(chan struct{})
-		case 5:
-			fx.setTimeout(200 * time.Millisecond)
-			fx.fakes[victim].hang, fx.fakes[victim].hangAfter = make(chan struct{}), 1+rnd.IntN(10)
-		}
-		if fx.fakes[victim].hang != nil { // a short timeout would make the other modes flaky
-			fx.setTimeout(200 * time.Millisecond)
-		}
-		for range 3 {
-			got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
-			require.NoError(t, err, "seed %d, mode %d", seed, mode)
-			require.Empty(t, warnings)
-			require.Equal(t, want, got, "seed %d, mode %d", seed, mode)
-		}
-		q, _, err := fx.store.Querier(t.Context(), "a", 0, 100, nil)
-		require.NoError(t, err)
-		values, _, err := q.LabelValues(t.Context(), "node", nil)
-		if mode < 2 || mode > 3 { // mid-stream failures affect only Select
+			victim := rnd.IntN(len(fx.fakes))
+			// The victim is unavailable (0), fails at once (1), fails mid-stream (2, 3), hangs at once (4), hangs
+			// mid-stream (5) or is healthy (6).
+			mode := seed % 7
+			switch mode {
+			case 0:
+				fx.setUnavailable(victim)
+			case 1:
+				fx.fakes[victim].err = fail
+			case 2, 3:
+				fx.fakes[victim].err, fx.fakes[victim].failAfter = fail, 1+rnd.IntN(5)
+			case 4:
+				fx.fakes[victim].hang = make(chan struct{})
+			case 5:
+				fx.setTimeout(200 * time.Millisecond)
+				fx.fakes[victim].hang, fx.fakes[victim].hangAfter = make(chan struct{}), 1+rnd.IntN(10)
+			}
+			if fx.fakes[victim].hang != nil { // a short timeout would make the other modes flaky
+				fx.setTimeout(200 * time.Millisecond)
+			}
+			for range 3 {
+				got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
+				require.NoError(t, err, "seed %d, mode %d", seed, mode)
+				require.Empty(t, warnings)
+				require.Equal(t, want, got, "seed %d, mode %d", seed, mode)
+			}
+			values, err := fx.labels(t.Context(), "node")
 			require.NoError(t, err, "seed %d, mode %d", seed, mode)
 			require.Len(t, values, 20)
 		}
-		require.NoError(t, q.Close())
-	}
+	})
 }
 
 // If the two queried replicas disagree on a sample, the third one breaks the tie.
@@ -193,17 +191,14 @@ func TestConflictQueriesStandby(t *testing.T) {
 				fx.fakes[outlier].series[text] = []point{{1, 1}, {2, 2}, {3, 33}, {4, 4}}
 			}
 		}
-		conflicts := fx.store.metrics.hedged.WithLabelValues(hedgeConflict)
 		for k := range 10 {
-			before := testutil.ToFloat64(conflicts)
+			before := fx.retries
 			got, _, err := fx.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
 			require.NoError(t, err)
 			require.Equal(t, want, got)
-			n := fx.takeCalls()
-			require.Equal(t, float64(n-2), testutil.ToFloat64(conflicts)-before, "expected at most one hedge per query")
-			require.LessOrEqual(t, n, 3)
+			require.Equal(t, 2+3*(fx.retries-before), fx.takeCalls())
 		}
-		require.NotZero(t, testutil.ToFloat64(conflicts))
+		require.NotZero(t, fx.retries)
 	}
 }
 
@@ -230,80 +225,87 @@ func TestConflictWithFiveReplicas(t *testing.T) {
 }
 
 func TestSlowIngesterAwaitedIfStandbyFails(t *testing.T) {
-	t.Parallel()
-	for dead := range 3 {
-		for slow := range 3 {
-			if slow == dead {
-				continue
+	synctest.Test(t, func(t *testing.T) {
+		for dead := range 3 {
+			for slow := range 3 {
+				if slow == dead {
+					continue
+				}
+				fx := newFixture(t, 3).withCurrentView()
+				fx.setTimeout(time.Second)
+				want := map[string][]point{}
+				for node := range 20 {
+					text := fmt.Sprintf("m node-%d 0", node)
+					want[text] = []point{{1, float64(node)}}
+					fx.addSeries(text, want[text], node%3)
+				}
+				fx.fakes[dead].err = errors.New("connection refused")
+				release := make(chan struct{})
+				fx.fakes[slow].hang, fx.fakes[slow].hangAfter = release, dead*3
+				time.AfterFunc(700*time.Millisecond, func() { close(release) })
+				got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
+				require.NoError(t, err, "%d is dead, %d slow", dead, slow)
+				require.Empty(t, warnings)
+				require.Equal(t, want, got)
 			}
-			fx := newFixture(t, 3).withCurrentView()
-			fx.setTimeout(time.Second)
-			want := map[string][]point{}
-			for node := range 20 {
-				text := fmt.Sprintf("m node-%d 0", node)
-				want[text] = []point{{1, float64(node)}}
-				fx.addSeries(text, want[text], node%3)
-			}
-			fx.fakes[dead].err = errors.New("connection refused")
-			release := make(chan struct{})
-			fx.fakes[slow].hang, fx.fakes[slow].hangAfter = release, dead*3
-			time.AfterFunc(700*time.Millisecond, func() { close(release) })
-			got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
-			require.NoError(t, err, "%d is dead, %d slow", dead, slow)
-			require.Empty(t, warnings)
-			require.Equal(t, want, got)
 		}
-	}
+	})
 }
 
 // A known slow ingester must not trigger hedging to standbys that share none of its slots.
 func TestKnownSlowIngesterNotHedged(t *testing.T) {
-	fx := newFixture(t, 6).withCurrentView().withZones(3)
-	fx.setTimeout(time.Hour)
-	fx.addSeries("m node-1 0", []point{{1, 7}})
-	fx.fakes[0].hang = make(chan struct{})
-	fx.store.timeouts.markSlow(fx.view.Members[0].Name)
-	for k := range 6 {
-		got, _, err := fx.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
-		require.NoError(t, err)
-		require.Len(t, got, 1)
-	}
-	require.Zero(t, testutil.ToFloat64(fx.store.metrics.hedged.WithLabelValues(hedgeSlow)))
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, 6).withCurrentView().withZones(3)
+		fx.setTimeout(time.Hour)
+		fx.addSeries("m node-1 0", []point{{1, 7}})
+		fx.fakes[0].hang = make(chan struct{})
+		fx.store.timeouts.markSlow(fx.view.Members[0].Name)
+		for k := range 6 {
+			got, _, err := fx.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
+			require.NoError(t, err)
+			require.Len(t, got, 1)
+		}
+		require.Zero(t, testutil.ToFloat64(fx.store.metrics.hedged.WithLabelValues(hedgeSlow)))
+	})
 }
 
 func TestSuspectIngesterShortTimeout(t *testing.T) {
-	for i := range 3 {
-		fx := newFixture(t, 3).withCurrentView()
-		fx.setTimeout(time.Hour)
-		fx.addSeries("m node-1 0", []point{{1, 7}})
-		fx.fakes[i].hang, fx.view.Members[i].Suspect = make(chan struct{}), true
-		got, _, err := fx.query(t.Context(), eq("__name__", "m"))
-		require.NoError(t, err)
-		require.Len(t, got, 1)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for i := range 3 {
+			fx := newFixture(t, 3).withCurrentView()
+			fx.setTimeout(time.Hour)
+			fx.addSeries("m node-1 0", []point{{1, 7}})
+			fx.fakes[i].hang, fx.view.Members[i].Suspect = make(chan struct{}), true
+			got, _, err := fx.query(t.Context(), eq("__name__", "m"))
+			require.NoError(t, err)
+			require.Len(t, got, 1)
+		}
+	})
 }
 
 // Only the first query waits for a hung ingester before querying the standby. Later ones query all three at once.
 func TestHungIngesterHedged(t *testing.T) {
-	fx := newFixture(t, 3).withCurrentView()
-	fx.setTimeout(4 * time.Minute)
-	fx.addSeries("m node-1 0", []point{{1, 7}})
-	hedges := fx.store.metrics.hedged.WithLabelValues(hedgeSlow)
-	fetch := func() {
-		got, _, err := fx.query(t.Context(), eq("__name__", "m"))
-		require.NoError(t, err)
-		require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
-	}
-	fetch()
-	hung := slices.IndexFunc(fx.fakes, func(f *fakeIngester) bool { return f.calls.Load() > 0 })
-	fx.fakes[hung].hang = make(chan struct{})
-	fx.store.cfg.timeout = time.Second // query the standby after 250ms, without changing the 4m read timeout
-	fetch()
-	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
-	fx.takeCalls()
-	fetch()
-	require.Equal(t, 3, fx.takeCalls(), "a slow ingester must be queried in addition to a quorum")
-	require.EqualValues(t, 1, testutil.ToFloat64(hedges))
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, 3).withCurrentView()
+		fx.setTimeout(4 * time.Minute)
+		fx.addSeries("m node-1 0", []point{{1, 7}})
+		hedges := fx.store.metrics.hedged.WithLabelValues(hedgeSlow)
+		fetch := func() {
+			got, _, err := fx.query(t.Context(), eq("__name__", "m"))
+			require.NoError(t, err)
+			require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
+		}
+		fetch()
+		hung := slices.IndexFunc(fx.fakes, func(f *fakeIngester) bool { return f.calls.Load() > 0 })
+		fx.fakes[hung].hang = make(chan struct{})
+		fx.store.cfg.timeout = time.Second // query the standby after 250ms, without changing the 4m read timeout
+		fetch()
+		require.EqualValues(t, 1, testutil.ToFloat64(hedges))
+		fx.takeCalls()
+		fetch()
+		require.Equal(t, 3, fx.takeCalls(), "a slow ingester must be queried in addition to a quorum")
+		require.EqualValues(t, 1, testutil.ToFloat64(hedges))
+	})
 }
 
 func BenchmarkMinimalReadSet(b *testing.B) {

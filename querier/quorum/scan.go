@@ -1,7 +1,6 @@
 package quorum
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -117,7 +116,7 @@ func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []
 		for _, next := range m.value.Streams(memberCtx, ids) {
 			streams = append(streams, func() (*source.Batch, error) {
 				timer := time.AfterFunc(s.s.cfg.timeout, func() {
-					if s.isReplaceable(m.member) {
+					if s.tryAbandon(m.member) {
 						abandon(errTimeout)
 					}
 				})
@@ -126,18 +125,24 @@ func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []
 				if err == nil || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
 					return b, err
 				}
-				return nil, s.streamFailed(m.member, cmp.Or(context.Cause(memberCtx), err))
+				abandon(err) // Frees the ingester. An earlier cause stays.
+				return nil, s.streamFailed(m.member, context.Cause(memberCtx))
 			})
 		}
 	}
 	return streams
 }
 
-// isReplaceable reports whether the other ingesters, including the standbys, are a quorum.
-func (s *selection) isReplaceable(member int) bool {
+// tryAbandon counts a slow ingester as failed, if the others, including the standbys, are a quorum. It decides and
+// counts in one step, because concurrent streams must not each give up on a different replica.
+func (s *selection) tryAbandon(member int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.completeWithout([]int{member})
+	if !s.completeWithout([]int{member}) {
+		return false
+	}
+	s.tracker.add(member, errTimeout)
+	return true
 }
 
 // streamFailed returns nil if the scan can go on without the rest of an ingester's series.

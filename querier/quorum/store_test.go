@@ -1,12 +1,14 @@
 package quorum
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -15,10 +17,11 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/leaks"
@@ -28,31 +31,74 @@ import (
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 type fakeIngester struct {
-	series    map[string][]point // keyed by "name node gpu"
-	err       error              // injected error
-	failAfter int                // if nonzero, number of series to return before err
-	hang      chan struct{}      // if non-nil, reads block until it is closed
-	hangAfter int                // number of series to return before blocking
-	calls     atomic.Int64
-	exemplars []exemplar.QueryResult
-	meta      map[string][]metadata.Metadata
-	versions  versions.Log
+	series      map[string][]point // keyed by "name node gpu"
+	err         error              // injected error
+	failAfter   int                // if nonzero, number of series to return before err
+	hang        chan struct{}      // if non-nil, reads block until it is closed
+	hangAfter   int                // number of series to return before blocking
+	cancelDelay time.Duration      // how long a blocked read takes to notice that it was canceled
+	calls       atomic.Int64
+	open        atomic.Int64 // selections
+	exemplars   []exemplar.QueryResult
+	meta        map[string][]metadata.Metadata
+	versions    versions.Log
 }
 
 func (f *fakeIngester) parse(text string) labels.Labels {
 	var name, node, gpu string
 	_, _ = fmt.Sscanf(text, "%s %s %s", &name, &node, &gpu)
-	return labels.FromStrings("__name__", name, "cluster", "c", "node", node, "gpu", gpu)
+	return source.BuildLabels([]labels.Label{
+		{Name: "__name__", Value: name}, {Name: "cluster", Value: "c"}, {Name: "gpu", Value: gpu}, {Name: "node", Value: node},
+	})
 }
 
-func (f *fakeIngester) ChunkQuerier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
+// startCall injects the faults that are not in the middle of a stream.
+func (f *fakeIngester) startCall(ctx context.Context) error {
 	f.calls.Add(1)
 	if f.err != nil && f.failAfter == 0 {
-		return nil, nil, f.err
+		return f.err
 	}
-	return &fakeQuerier{f: f}, nil, nil
+	if f.hangAfter == 0 {
+		return f.wait(ctx)
+	}
+	return nil
+}
+
+func (f *fakeIngester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	if err := f.startCall(ctx); err != nil {
+		return nil, err
+	}
+	var names []source.Name
+	var points pointLoader
+	for text := range f.series {
+		ls := f.parse(text)
+		if !slices.ContainsFunc(req.Selectors[0], func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }) {
+			names = append(names, source.ParseName(series.AppendLabels(nil, ls)))
+			points = append(points, f.series[text])
+		}
+	}
+	list, err := source.NewList(req, names, points)
+	if err != nil {
+		return nil, err
+	}
+	f.open.Add(1)
+	list.OnClose = func() { f.open.Add(-1) }
+	return fakeSelection{list, f}, nil
+}
+
+func (f *fakeIngester) Labels(
+	ctx context.Context, _ source.Request, name string,
+) (values []string, _ annotations.Annotations, _ error) {
+	if err := f.startCall(ctx); err != nil {
+		return nil, nil, err
+	}
+	if name == "" {
+		return []string{"cluster"}, nil, nil
+	}
+	for text := range f.series {
+		values = append(values, f.parse(text).Get(name))
+	}
+	return values, nil, nil
 }
 
 func (f *fakeIngester) ExemplarQuerier(ctx context.Context, _ string) (storage.ExemplarQuerier, error) {
@@ -98,93 +144,44 @@ func (f *fakeIngester) wait(ctx context.Context) error {
 	case <-f.hang:
 		return nil
 	case <-ctx.Done():
+		time.Sleep(f.cancelDelay)
 		return ctx.Err()
 	}
 }
 
-type fakeQuerier struct{ f *fakeIngester }
-
-func (*fakeQuerier) Close() error { return nil }
-
-func (q *fakeQuerier) LabelValues(
-	ctx context.Context, name string, _ *storage.LabelHints, _ ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	if err := q.f.wait(ctx); err != nil {
-		return nil, nil, err
-	}
-	var values []string
-	for text := range q.f.series {
-		values = append(values, q.f.parse(text).Get(name))
-	}
-	return values, nil, nil
+// fakeSelection returns one series per batch, and injects faults between them.
+type fakeSelection struct {
+	*source.List
+	f *fakeIngester
 }
 
-func (q *fakeQuerier) LabelNames(
-	ctx context.Context, _ *storage.LabelHints, _ ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	return []string{"cluster"}, nil, q.f.wait(ctx)
-}
-
-func (q *fakeQuerier) Select(
-	ctx context.Context, _ bool, _ *storage.SelectHints, ms ...*labels.Matcher,
-) storage.ChunkSeriesSet {
-	set := &fakeSet{f: q.f, ctx: ctx}
-	for text, points := range q.f.series {
-		ls := q.f.parse(text)
-		if !slices.ContainsFunc(ms, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }) {
-			set.all = append(set.all, &fakeSeries{ls, points})
+func (s fakeSelection) Streams(ctx context.Context, ids source.IDRange) []source.Stream {
+	join, n := source.NewJoin(s.List.Streams(ctx, ids)), 0
+	return []source.Stream{func() (*source.Batch, error) {
+		if n == s.f.hangAfter {
+			if err := s.f.wait(ctx); err != nil {
+				return nil, err
+			}
 		}
-	}
-	slices.SortFunc(set.all, func(a, b *fakeSeries) int { return labels.Compare(a.ls, b.ls) })
-	return set
-}
-
-type fakeSet struct {
-	f   *fakeIngester
-	ctx context.Context
-	all []*fakeSeries
-	at  int
-	err error
-}
-
-func (s *fakeSet) Next() bool {
-	if s.at >= s.f.hangAfter {
-		if s.err = s.f.wait(s.ctx); s.err != nil {
-			return false
+		if s.f.failAfter > 0 && n == s.f.failAfter {
+			return nil, s.f.err
 		}
-	}
-	if s.f.failAfter > 0 && s.at == s.f.failAfter {
-		s.err = s.f.err
-		return false
-	}
-	s.at++
-	return s.at <= len(s.all)
+		if n++; !join.Next() {
+			return nil, cmp.Or(join.Err(), ctx.Err())
+		}
+		c := join.Copies[0]
+		return &source.Batch{Metric: join.Metric, Table: c.Table, Refs: []source.Ref{c.Ref}}, ctx.Err()
+	}}
 }
-func (s *fakeSet) At() storage.ChunkSeries           { return s.all[s.at-1] }
-func (s *fakeSet) Err() error                        { return s.err }
-func (s *fakeSet) Warnings() annotations.Annotations { return nil }
-
-type fakeSeries struct {
-	ls     labels.Labels
-	points []point
-}
-
-func (s *fakeSeries) Labels() labels.Labels { return s.ls }
-func (s *fakeSeries) Iterator(chunks.Iterator) chunks.Iterator {
-	return storage.NewListChunkSeriesIterator(encodeChunks(panicT{}, s.points, 2)...)
-}
-
-type panicT struct{}
-
-func (panicT) Errorf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
-func (panicT) FailNow()                          { panic("failed") }
 
 // fixture is a Store backed by fake ingesters.
 type fixture struct {
-	t     testing.TB
-	fakes []*fakeIngester
-	view  View
-	store *Store
+	t       testing.TB
+	fakes   []*fakeIngester
+	view    View
+	store   *Store
+	partial bool // see source.Request
+	retries int  // queries that were repeated with all replicas
 }
 
 // newFixture returns a fixture with n ingesters and a replication factor of 3.
@@ -201,6 +198,12 @@ func newFixture(t testing.TB, n int) *fixture {
 	}
 	fx.store = New(DefaultConfig(), func() *View { return &fx.view }, prometheus.NewRegistry())
 	fx.setTimeout(time.Minute) // avoid timeouts on slow machines
+	t.Cleanup(func() {
+		isOpen := func(f *fakeIngester) bool { return f.open.Load() != 0 }
+		if slices.ContainsFunc(fx.fakes, isOpen) { // An abandoned call closes its selection in the background.
+			require.Eventually(t, func() bool { return !slices.ContainsFunc(fx.fakes, isOpen) }, time.Minute, time.Millisecond)
+		}
+	})
 	return fx
 }
 
@@ -212,22 +215,43 @@ func (fx *fixture) setUnavailable(i int) {
 	fx.view.Members[i].Ingester, fx.view.Members[i].Reason = nil, "unreachable"
 }
 
-// query selects tenant "a"'s samples in [0, 100] ms, keyed by "name node gpu".
+// request selects tenant "a"'s samples in [0, 100] ms.
+func (fx *fixture) request(ms ...*labels.Matcher) source.Request {
+	return source.Request{Tenant: "a", Selectors: [][]*labels.Matcher{ms}, End: 100, Partial: fx.partial}
+}
+
+// query reads as the querier does: from a quorum, and again from all replicas if that does not settle it.
 func (fx *fixture) query(
 	ctx context.Context, ms ...*labels.Matcher,
 ) (map[string][]point, annotations.Annotations, error) {
-	q, _, err := fx.store.Querier(ctx, "a", 0, 100, nil)
+	req := fx.request(ms...)
+	got, warnings, err := fx.scan(ctx, req)
+	if errors.Is(err, replicas.ErrUnconfirmed) {
+		fx.retries++
+		req.AllReplicas = true
+		return fx.scan(ctx, req)
+	}
+	return got, warnings, err
+}
+
+func (fx *fixture) scan(ctx context.Context, req source.Request) (map[string][]point, annotations.Annotations, error) {
+	sel, err := fx.store.Scan(ctx, req)
 	if err != nil {
 		return nil, nil, err
 	}
-	defer func() { require.NoError(fx.t, q.Close()) }()
-	set := q.Select(ctx, true, nil, ms...)
-	got := map[string][]point{}
-	for set.Next() {
-		ls := set.At().Labels()
-		got[ls.Get("__name__")+" "+ls.Get("node")+" "+ls.Get("gpu")] = readPoints(fx.t, set.At().Iterator(nil))
-	}
-	return got, set.Warnings(), set.Err()
+	defer sel.Close()
+	got, err := readPoints(ctx, sel)
+	warnings, statusErr := sel.Status()
+	return got, warnings, cmp.Or(err, statusErr)
+}
+
+func (fx *fixture) labels(ctx context.Context, name string) ([]string, error) {
+	values, _, err := fx.store.Labels(ctx, fx.request(), name)
+	return values, err
+}
+
+func runWithFakeClock(t *testing.T, name string, f func(*testing.T)) {
+	t.Run(name, func(t *testing.T) { synctest.Test(t, f) })
 }
 
 func eq(name, value string) *labels.Matcher {
@@ -252,66 +276,67 @@ func (fx *fixture) addSeries(text string, points []point, missing ...int) {
 }
 
 func TestSlowIngesterAbandoned(t *testing.T) {
-	for i := range 3 {
-		fx := newFixture(t, 3)
-		fx.setTimeout(time.Hour)
-		fx.addSeries("m node-1 0", []point{{1, 7}})
-		fx.fakes[i].hang = make(chan struct{})
-		fx.store.timeouts.markSlow(fx.view.Members[i].Name)
-		for range 2 {
-			got, warnings, err := fx.query(t.Context())
-			require.NoError(t, err)
-			require.Empty(t, warnings)
-			require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
-			q, _, err := fx.store.Querier(t.Context(), "a", 0, 100, nil)
-			require.NoError(t, err)
-			values, _, err := q.LabelValues(t.Context(), "node", nil)
-			require.NoError(t, err)
-			require.Equal(t, []string{"node-1"}, values)
-			require.NoError(t, q.Close())
+	synctest.Test(t, func(t *testing.T) {
+		for i := range 3 {
+			fx := newFixture(t, 3)
+			fx.setTimeout(time.Hour)
+			fx.addSeries("m node-1 0", []point{{1, 7}})
+			fx.fakes[i].hang = make(chan struct{})
+			fx.store.timeouts.markSlow(fx.view.Members[i].Name)
+			for range 2 {
+				got, warnings, err := fx.query(t.Context())
+				require.NoError(t, err)
+				require.Empty(t, warnings)
+				require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
+				values, err := fx.labels(t.Context(), "node")
+				require.NoError(t, err)
+				require.Equal(t, []string{"node-1"}, values)
+			}
 		}
-	}
+	})
 }
 
 func TestSlowIngesterAwaitedIfPeerHangs(t *testing.T) {
-	t.Parallel()
-	for slowIdx := range 3 {
-		fx := newFixture(t, 3)
-		fx.setTimeout(time.Second)
-		fx.addSeries("m node-1 0", []point{{1, 7}})
-		slow := make(chan struct{})
-		fx.fakes[slowIdx].hang, fx.fakes[(slowIdx+1)%3].hang = slow, make(chan struct{})
-		fx.store.timeouts.markSlow(fx.view.Members[slowIdx].Name)
-		time.AfterFunc(300*time.Millisecond, func() { close(slow) }) // longer than shortTimeout
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		got, warnings, err := fx.query(ctx, eq("__name__", "m"))
-		cancel()
-		require.NoError(t, err)
-		require.Empty(t, warnings)
-		require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for slowIdx := range 3 {
+			fx := newFixture(t, 3)
+			fx.setTimeout(time.Second)
+			fx.addSeries("m node-1 0", []point{{1, 7}})
+			slow := make(chan struct{})
+			fx.fakes[slowIdx].hang, fx.fakes[(slowIdx+1)%3].hang = slow, make(chan struct{})
+			fx.store.timeouts.markSlow(fx.view.Members[slowIdx].Name)
+			time.AfterFunc(300*time.Millisecond, func() { close(slow) }) // longer than shortTimeout
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			got, warnings, err := fx.query(ctx, eq("__name__", "m"))
+			cancel()
+			require.NoError(t, err)
+			require.Empty(t, warnings)
+			require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
+		}
+	})
 }
 
 // The outcome must not depend on the order in which readers are polled.
 func TestSlowIngesterAwaitedIfPeerFails(t *testing.T) {
-	t.Parallel()
-	for slowIdx := range 3 {
-		for _, current := range []bool{false, true} {
-			fx := newFixture(t, 3)
-			if current {
-				fx.withCurrentView()
+	synctest.Test(t, func(t *testing.T) {
+		for slowIdx := range 3 {
+			for _, current := range []bool{false, true} {
+				fx := newFixture(t, 3)
+				if current {
+					fx.withCurrentView()
+				}
+				fx.setTimeout(200 * time.Millisecond)
+				fx.addSeries("m node-1 0", []point{{1, 7}})
+				slow := make(chan struct{})
+				fx.fakes[slowIdx].hang, fx.fakes[(slowIdx+1)%3].err = slow, errors.New("disk failure")
+				time.AfterFunc(time.Second, func() { close(slow) }) // longer than the timeout
+				got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
+				require.NoError(t, err)
+				require.Empty(t, warnings)
+				require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
 			}
-			fx.setTimeout(200 * time.Millisecond)
-			fx.addSeries("m node-1 0", []point{{1, 7}})
-			slow := make(chan struct{})
-			fx.fakes[slowIdx].hang, fx.fakes[(slowIdx+1)%3].err = slow, errors.New("disk failure")
-			time.AfterFunc(time.Second, func() { close(slow) }) // longer than the timeout
-			got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
-			require.NoError(t, err)
-			require.Empty(t, warnings)
-			require.Equal(t, map[string][]point{"m node-1 0": {{1, 7}}}, got)
 		}
-	}
+	})
 }
 
 func TestMatchersPruneReadSet(t *testing.T) {
@@ -364,7 +389,7 @@ func TestIngesterFailures(t *testing.T) {
 		"hangs":            func(fx *fixture, i int) { fx.fakes[i].hang = make(chan struct{}) },
 	}
 	for name, inject := range faults {
-		t.Run(name, func(t *testing.T) {
+		runWithFakeClock(t, name, func(t *testing.T) {
 			fx := newFixture(t, 4)
 			want := map[string][]point{}
 			for node := range 30 {
@@ -399,7 +424,9 @@ func TestIngesterFailures(t *testing.T) {
 			require.ErrorContains(t, err, "ingester-02 (")
 			require.NotContains(t, err.Error(), "ingester-00")
 
-			got, warnings, err = fx.query(series.AllowPartial(t.Context()), eq("__name__", "m"))
+			fx.partial = true
+			got, warnings, err = fx.query(t.Context(), eq("__name__", "m"))
+			fx.partial = false
 			require.NoError(t, err)
 			require.NotEmpty(t, got)
 			require.Len(t, warnings, 1, "%v", warnings)
@@ -502,16 +529,15 @@ func TestFailureBeforeQueryRange(t *testing.T) {
 	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.Error(t, err, "query overlaps the missing range")
 	read := func(mint int64) error {
-		q, _, err := fx.store.Querier(t.Context(), "a", mint, 100, nil)
-		require.NoError(t, err)
-		defer func() { require.NoError(t, q.Close()) }()
-		set := q.Select(t.Context(), true, nil, eq("__name__", "m"))
-		if set.Next() {
-			require.Equal(t, []point{{60, 1}}, readPoints(t, set.At().Iterator(nil)))
+		req := fx.request(eq("__name__", "m"))
+		req.Start = mint
+		got, _, err := fx.scan(t.Context(), req)
+		if err == nil {
+			require.Equal(t, map[string][]point{"m n 0": {{60, 1}}}, got)
 		}
-		_, _, labelsErr := q.LabelValues(t.Context(), "node", nil)
-		require.Equal(t, set.Err() == nil, labelsErr == nil)
-		return set.Err()
+		_, _, labelsErr := fx.store.Labels(t.Context(), req, "node")
+		require.Equal(t, err == nil, labelsErr == nil)
+		return err
 	}
 	require.NoError(t, read(50))
 	require.Error(t, read(49))
@@ -557,14 +583,11 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 	fx.fakes[2].meta = map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}
 	ctx := t.Context()
 	check := func() (errs []error) {
-		q, _, err := fx.store.Querier(ctx, "a", 0, 100, nil)
-		require.NoError(t, err)
-		defer q.Close()
-		values, _, err := q.LabelValues(ctx, "node", nil)
+		values, err := fx.labels(ctx, "node")
 		if errs = append(errs, err); err == nil && fx.fakes[0].err == nil {
 			require.Equal(t, []string{"n", "n0", "n1", "n2"}, values)
 		}
-		names, _, err := q.LabelNames(ctx, nil)
+		names, err := fx.labels(ctx, "")
 		if errs = append(errs, err); err == nil {
 			require.Equal(t, []string{"cluster"}, names)
 		}
@@ -596,29 +619,4 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 	for _, err := range check() {
 		require.ErrorContains(t, err, "ingester-00 (down)")
 	}
-}
-
-// Abandoned reads must not leak goroutines, which TestMain checks.
-func TestCloseMidStream(t *testing.T) {
-	fx := newFixture(t, 3)
-	for i := range 500 {
-		fx.addSeries(fmt.Sprintf("m node-%d 0", i), []point{{1, 1}})
-	}
-	q, _, err := fx.store.Querier(t.Context(), "a", 0, 100, nil)
-	require.NoError(t, err)
-	set := q.Select(t.Context(), true, nil, eq("__name__", "m"))
-	require.True(t, set.Next())
-	require.NoError(t, q.Close())
-
-	ctx, cancel := context.WithCancel(t.Context())
-	q, _, err = fx.store.Querier(ctx, "a", 0, 100, nil)
-	require.NoError(t, err)
-	set = q.Select(ctx, true, nil, eq("__name__", "m"))
-	require.True(t, set.Next())
-	cancel()
-	for set.Next() {
-		require.NotNil(t, set.At())
-	}
-	require.ErrorIs(t, set.Err(), context.Canceled)
-	require.NoError(t, q.Close())
 }

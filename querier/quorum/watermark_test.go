@@ -13,14 +13,13 @@ import (
 // An ingester's watermark is the time before which it has uploaded all its samples. A query that ends before it does
 // not need that ingester. Watermarks are looked up only if there is no quorum.
 func TestIngesterNotRequiredBeforeWatermark(t *testing.T) {
-	t.Parallel()
 	for name, inject := range map[string]func(fx *fixture, i int){
 		"unavailable": func(fx *fixture, i int) { fx.setUnavailable(i) },
 		"fails":       func(fx *fixture, i int) { fx.fakes[i].err = errors.New("down") },
 		"hangs":       func(fx *fixture, i int) { fx.fakes[i].hang = make(chan struct{}) },
 		"data loss":   func(fx *fixture, i int) { fx.view.Members[i].Lost = fx.view.Members[i].Held },
 	} {
-		t.Run(name, func(t *testing.T) {
+		runWithFakeClock(t, name, func(t *testing.T) {
 			fx := newFixture(t, 3)
 			fx.addSeries("m n 0", []point{{1, 7}})
 			watermarks, lookups := map[string]int64{}, atomic.Int64{}

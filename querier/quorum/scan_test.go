@@ -1,0 +1,105 @@
+package quorum
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// addSparseSeries stores each series on only two of its three replicas, and returns them all.
+func (fx *fixture) addSparseSeries() map[string][]point {
+	want := map[string][]point{}
+	for node := range 30 {
+		text := fmt.Sprintf("m node-%d 0", node)
+		want[text] = []point{{1, float64(node)}}
+		fx.addSeries(text, want[text], node%3)
+	}
+	return want
+}
+
+// A query survives the loss of any one ingester in the middle of a stream. Losing two is never silent.
+func TestFailureInMidStream(t *testing.T) {
+	fail := func(f *fakeIngester) { f.err, f.failAfter = errors.New("connection reset"), 5 }
+	hang := func(f *fakeIngester) { f.hang, f.hangAfter = make(chan struct{}), 5 }
+	for name, inject := range map[string]func(*fakeIngester){"fails": fail, "hangs": hang} {
+		runWithFakeClock(t, name, func(t *testing.T) {
+			retries := 0
+			for victim := range 3 {
+				fx := newFixture(t, 3).withCurrentView()
+				want := fx.addSparseSeries()
+				inject(fx.fakes[victim])
+				got, warnings, err := fx.query(t.Context())
+				require.NoError(t, err)
+				require.Empty(t, warnings)
+				require.Equal(t, want, got)
+				require.EqualValues(t, fx.retries, testutil.ToFloat64(fx.store.metrics.hedged.WithLabelValues(hedgeFailure)))
+				retries += fx.retries
+
+				inject(fx.fakes[(victim+1)%3])
+				for _, fx.partial = range []bool{false, true} {
+					ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+					_, warnings, err = fx.query(ctx)
+					cancel()
+					require.NotErrorIs(t, err, replicas.ErrUnconfirmed)
+					require.True(t, err != nil || fx.partial && len(warnings) == 1)
+				}
+			}
+			require.Equal(t, 2, retries, "only the standby's failure goes unnoticed")
+		})
+	}
+}
+
+// The parts of a query are read concurrently. If all ingesters are slow, they must agree on which one to give up.
+func TestConcurrentStreamsKeepQuorum(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, 3)
+		fx.addSparseSeries()
+		release := make(chan struct{})
+		for _, f := range fx.fakes {
+			f.hang, f.hangAfter = release, 1
+			f.cancelDelay = time.Second
+		}
+		sel, err := fx.store.Scan(t.Context(), fx.request())
+		require.NoError(t, err)
+		defer sel.Close()
+		errs := make(chan error)
+		for _, next := range sel.Streams(t.Context(), source.IDRange{}) {
+			go func() {
+				b, err := next()
+				for b != nil {
+					b, err = next()
+				}
+				errs <- err
+			}()
+		}
+		time.Sleep(time.Hour)
+		close(release)
+		require.NoError(t, errors.Join(<-errs, <-errs, <-errs))
+	})
+}
+
+// A canceled query is not held against the ingesters. TestMain checks that it leaks no goroutines.
+func TestCancelInMidStream(t *testing.T) {
+	fx := newFixture(t, 3)
+	fx.addSparseSeries()
+	ctx, cancel := context.WithCancel(t.Context())
+	sel, err := fx.store.Scan(ctx, fx.request())
+	require.NoError(t, err)
+	defer sel.Close()
+	join := source.NewJoin(sel.Streams(ctx, source.IDRange{}))
+	require.True(t, join.Next())
+	cancel()
+	for join.Next() {
+	}
+	require.ErrorIs(t, join.Err(), context.Canceled)
+	require.Zero(t, testutil.CollectAndCount(fx.store.metrics.failures))
+}
