@@ -191,6 +191,11 @@ func (s *Snapshot) Scan(ctx context.Context) (source.Selection, error) {
 		return nil, err
 	}
 	list.Info.Blocks, list.Info.Truncated = s.blocks, sel.truncated
+	for _, p := range s.parts {
+		if !p.isHead {
+			list.Info.Opened = append(list.Info.Opened, p.id)
+		}
+	}
 	list.OnClose = closeAll
 	return list, nil
 }

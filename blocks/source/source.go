@@ -11,6 +11,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
 
@@ -99,6 +100,8 @@ type Summary struct {
 	Occupied []block.TimeRange
 	// Blocks lists TSDB blocks that the selection reads, and that the caller need not read from the bucket.
 	Blocks series.BlockSet
+	// Opened lists those of Blocks that overlap the time range.
+	Opened []ulid.ULID
 	// Unconfirmed is set if a quorum of ingesters was read, but not all that have the series.
 	Unconfirmed bool
 }

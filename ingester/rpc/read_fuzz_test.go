@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"context"
 	"math"
 	"testing"
 
@@ -9,24 +10,29 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/transport/transporttest"
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// FuzzRequests checks that no request to the store service crashes an ingester.
-func FuzzRequests(f *testing.F) {
+// FuzzReadRequests checks that no request to the store service crashes an ingester.
+func FuzzReadRequests(f *testing.F) {
 	i, lbls := newIngester(f), series.FromStrings("__name__", "x", "a", "b")
 	require.NoError(f, i.Append(f.Context(), "a", &series.Batch{
 		Samples: []series.Sample{{T: at(0), V: 1}}, Entries: []series.Entry{{Labels: lbls, Samples: series.Range{To: 1}}},
 	}, &series.AppendResult{}))
 	matchers := []*storepb.LabelMatcher{{Type: 2, Name: []byte("a"), Value: []byte("b|.+")}}
-	hints := &storepb.ReadHints{End: math.MaxInt64, Limit: 1, ShardCount: 2, ShardIndex: 1, Grouping: []string{"a"}}
+	scan := &storepb.ScanRequest{
+		Tenant: "a", End: math.MaxInt64, Selectors: []*storepb.LabelMatchers{{Matchers: matchers}}, Limit: 1,
+		ShardCount: 1, ReplicaLabels: []string{"a"}, Renames: []string{"a", "b"},
+		Probe: []*storepb.TimeRange{{To: math.MaxInt64}}, SkipBlocks: [][]byte{make([]byte, 16)},
+	}
 	for _, m := range []proto.Message{
-		&storepb.SelectRequest{Tenant: "a", Maxt: math.MaxInt64, Matchers: matchers, SkipBlocks: [][]byte{make([]byte, 16)}},
-		&storepb.SelectRequest{Tenant: "a", Maxt: math.MaxInt64, Matchers: matchers, Hints: hints},
-		&storepb.LabelsRequest{Tenant: "a", Maxt: math.MaxInt64, Name: "a", Matchers: matchers, Limit: 1},
+		scan,
+		&storepb.ReadRequest{Scan: scan, From: &storepb.SeriesID{Hash: 1}, To: &storepb.SeriesID{Locality: math.MaxUint64}},
+		&storepb.LabelsRequest{Scan: scan, Name: []byte("a")},
 		&storepb.ExemplarsRequest{Tenant: "a", Selectors: []*storepb.LabelMatchers{{Matchers: matchers}}},
 		&storepb.HeadStatsRequest{Tenant: "a", LabelName: "a", Limit: math.MaxInt32},
 		&storepb.VersionsRequest{Tenant: "a", FirstHour: math.MaxInt64, Hours: 2},
@@ -40,21 +46,20 @@ func FuzzRequests(f *testing.F) {
 	})
 }
 
-// FuzzResponses checks that no response of the store service, including the chunks in it, crashes a querier.
-func FuzzResponses(f *testing.F) {
+// FuzzReadResponses checks that no response of the store service, including the chunks in it, crashes a querier.
+func FuzzReadResponses(f *testing.F) {
 	lbls := series.FromStrings("a", "b")
 	for _, c := range sampleChunks(f) {
-		frame := &storepb.SelectFrame{
-			Labels: lbls, LabelSizes: []uint32{uint32(len(lbls))}, ChunkCounts: []uint32{1},
+		frame := &storepb.ScanFrame{
+			Labels: lbls, LabelSizes: []uint32{uint32(len(lbls))}, Ids: []uint64{0, 0}, ChunkCounts: []uint32{1},
 			Encodings: []uint32{uint32(c.Encoding())}, MinTimes: []int64{0}, Durations: []int64{2},
 			Sizes: []uint32{uint32(len(c.Bytes()))}, Data: c.Bytes(),
 		}
-		first := transporttest.Encode(frame)
-		frame.Labels, frame.LabelSizes, frame.Continuation = nil, nil, true
-		f.Add(first, transporttest.Encode(frame))
+		f.Add(transporttest.Encode(inlineSummary), transporttest.Encode(frame))
+		f.Add(transporttest.Encode(&storepb.ScanFrame{Summary: &storepb.Summary{}}), transporttest.Encode(frame))
 	}
 	for _, m := range []proto.Message{
-		&storepb.LabelsFrame{Data: []byte("ab"), Sizes: []uint32{1, 1}, Warnings: []string{"w"}},
+		&storepb.LabelsFrame{Values: [][]byte{{1}}},
 		&storepb.ExemplarsResponse{Series: []*storepb.ExemplarSeries{{Labels: lbls, Exemplars: []*storepb.Exemplar{{}}}}},
 		&storepb.HeadStatsResponse{HasHead: true, SeriesByMetric: []*storepb.Stat{{Name: "x"}}},
 		&storepb.VersionsResponse{Versions: []uint64{1}},
@@ -67,18 +72,52 @@ func FuzzResponses(f *testing.F) {
 		_, _, _ = c.HeadStats(ctx, "a", "", 1)
 		_ = c.AddVersions(ctx, "a", versions.Hours{Values: make([]uint64, 1)})
 		_, _ = exemplarQuerier{c, ctx, "a"}.Select(0, 1)
-		q, _, err := c.ChunkQuerier(ctx, "a", 0, 1, nil)
-		require.NoError(t, err)
-		defer q.Close()
-		_, _, _ = q.LabelNames(ctx, nil)
-		for set := q.Select(ctx, true, nil); set.Next(); {
-			require.False(t, set.At().Labels().IsEmpty())
-			for chunks := set.At().Iterator(nil); chunks.Next(); {
-				for it := chunks.At().Chunk.Iterator(nil); it.Next() != chunkenc.ValNone; {
-					it.AtT()
-				}
+		_, _, _ = c.Labels(ctx, everything(), "")
+		decodeAll(ctx, c)
+	})
+}
+
+// decodeAll reads the labels and samples of all series, and ignores errors.
+func decodeAll(ctx context.Context, c *ReadClient) {
+	sel, err := c.Scan(ctx, everything())
+	if err != nil {
+		return
+	}
+	defer sel.Close()
+	all, _ := readChunks(ctx, sel, source.IDRange{})
+	for _, chunks := range all {
+		for _, chunk := range chunks {
+			for it := chunk.Samples.Iterator(nil); it.Next() != chunkenc.ValNone; {
+				it.AtT()
 			}
 		}
+	}
+}
+
+// FuzzFrame is like FuzzReadResponses, but gets past the checks of a frame's structure more often.
+func FuzzFrame(f *testing.F) {
+	f.Add(eightBytes, []byte{8, 1, 1, 0, 10, 4}, []byte{0, 2, 1, 2})
+	f.Fuzz(func(t *testing.T, ls, numbers, data []byte) {
+		in := &storepb.ScanFrame{Labels: ls, Data: data}
+		for i, n := range numbers {
+			switch i % 6 {
+			case 0:
+				in.LabelSizes = append(in.LabelSizes, uint32(n))
+			case 1:
+				in.ChunkCounts = append(in.ChunkCounts, uint32(n))
+			case 2:
+				in.Encodings = append(in.Encodings, uint32(n))
+			case 3:
+				in.MinTimes = append(in.MinTimes, int64(n))
+			case 4:
+				in.Durations = append(in.Durations, int64(n))
+			case 5:
+				in.Sizes = append(in.Sizes, uint32(n))
+			}
+		}
+		in.Ids = make([]uint64, 2*len(in.LabelSizes))
+		conn := transporttest.Respond(transporttest.Encode(inlineSummary), transporttest.Encode(in))
+		decodeAll(t.Context(), NewReadClient("ingester", conn))
 	})
 }
 

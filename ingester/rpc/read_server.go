@@ -21,8 +21,8 @@ import (
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// RegisterReader registers a store service backed by ingester. Reads of series and labels are admitted by pool, which may be
-// nil.
+// RegisterReader registers a store service backed by ingester. Reads of series and labels are admitted by pool, which
+// may be nil.
 func RegisterReader(s grpc.ServiceRegistrar, ingester Reader, pool *budget.Pool) {
 	storepb.RegisterStoreServer(s, &readServer{ingester: ingester, pool: pool})
 }

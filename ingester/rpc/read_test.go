@@ -2,14 +2,10 @@ package rpc
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
-	"log/slog"
+	"maps"
 	"math"
 	"math/rand/v2"
-	"net"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -18,96 +14,90 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
-	"github.com/thanos-io/objstore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester"
-	"github.com/varvedb/varve/pkg/leaks"
+	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// dialStore serves s on loopback and returns a connected client.
+func newServer(ingester Reader) *readServer { return &readServer{ingester: ingester} }
+
+// dialStore serves s and returns a connected client.
 func dialStore(t testing.TB, s storepb.StoreServer) *ReadClient {
+	register := func(server *grpc.Server) { storepb.RegisterStoreServer(server, s) }
+	return NewReadClient("ingester ingester-1", connect(t, register))
+}
+
+// everything returns a request for all samples of the series of tenant "a" that match.
+func everything(matchers ...*labels.Matcher) source.Request {
+	return source.Request{Tenant: "a", Selectors: [][]*labels.Matcher{matchers}, Start: math.MinInt64, End: math.MaxInt64}
+}
+
+func scan(t testing.TB, src source.Source, req source.Request) source.Selection {
 	t.Helper()
-	server := grpc.NewServer()
-	storepb.RegisterStoreServer(server, s)
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	sel, err := src.Scan(t.Context(), req)
 	require.NoError(t, err)
-	served := make(chan error, 1)
-	go func() { served <- server.Serve(listener) }()
-	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	require.NoError(t, err)
-	t.Cleanup(func() {
-		require.NoError(t, conn.Close())
-		server.Stop()
-		require.NoError(t, <-served)
-	})
-	return NewReadClient("ingester ingester-1", conn)
+	return sel
 }
 
-func TestMain(m *testing.M) { leaks.Main(m) }
+// chunksByName holds the chunks of series, by their labels.
+type chunksByName map[string][]replicas.Chunk
 
-var base = time.Now().Truncate(2 * time.Hour).Add(-2 * time.Hour)
-
-func at(d time.Duration) int64 { return base.Add(d).UnixMilli() }
-
-func newIngester(t testing.TB) *ingester.Ingester {
-	cfg := ingester.DefaultConfig()
-	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes = filepath.Join(t.TempDir(), "ingester"), time.Hour, 64
-	opts := ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler)}
-	i, err := ingester.New(cfg, opts)
-	require.NoError(t, err)
-	require.NoError(t, i.Start(context.Background()))
-	t.Cleanup(func() { require.NoError(t, i.Close()) })
-	return i
-}
-
-// rawSeries is a series in comparable form.
-type rawSeries struct {
-	labels string
-	chunks []string
-}
-
-func readRaw(t testing.TB, r Reader, hints *storage.SelectHints, ms ...*labels.Matcher) (all []rawSeries) {
-	t.Helper()
-	q, _, err := r.ChunkQuerier(context.Background(), "a", math.MinInt64, math.MaxInt64, nil)
-	require.NoError(t, err)
-	defer func() { require.NoError(t, q.Close()) }()
-	set := q.Select(context.Background(), true, hints, ms...)
-	var it chunks.Iterator
-	for set.Next() {
-		s := rawSeries{labels: set.At().Labels().String()}
-		it = set.At().Iterator(it)
-		for it.Next() {
-			m := it.At()
-			chunk := fmt.Sprintf("%d-%d %s %x", m.MinTime, m.MaxTime, m.Chunk.Encoding(), m.Chunk.Bytes())
-			s.chunks = append(s.chunks, chunk)
+// readChunks reads a range of IDs. The result is valid until sel is closed, and even if there is an error.
+func readChunks(ctx context.Context, sel source.Selection, ids source.IDRange) (_ chunksByName, err error) {
+	all := chunksByName{}
+	join := source.NewJoin(sel.Streams(ctx, ids))
+	for join.Next() {
+		for _, c := range join.Copies {
+			name := fmt.Sprint(c.Table.Get(c.Row, "__name__"), c.Table.Append(nil, c.Row))
+			if all[name], err = c.Table.AppendChunks(all[name], c.Ref, math.MinInt64); err != nil {
+				return all, err
+			}
 		}
-		require.NoError(t, it.Err())
-		all = append(all, s)
 	}
-	require.NoError(t, set.Err())
+	return all, join.Err()
+}
+
+// scanChunks returns copies of the chunks that req selects, as an ingester would send them.
+func scanChunks(t testing.TB, src source.Source, req source.Request) chunksByName {
+	t.Helper()
+	sel := scan(t, src, req)
+	defer sel.Close()
+	all, err := readChunks(t.Context(), sel, source.IDRange{})
+	require.NoError(t, err)
+	for name := range all {
+		all[name], err = replicas.Compact(all[name])
+		require.NoError(t, err)
+		for i, c := range all[name] {
+			encoded := c.Samples.(chunkenc.Chunk)
+			all[name][i].Samples, err = chunkenc.FromData(encoded.Encoding(), slices.Clone(encoded.Bytes()))
+			require.NoError(t, err)
+		}
+	}
 	return all
 }
 
+func (all chunksByName) names() []string { return slices.Sorted(maps.Keys(all)) }
+
 var matchAll = labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+")
 
-// fixtureSeries is the number of series that appendFixture creates: eight special cases and 10,000 named "many".
-const fixtureSeries = 10_008
+// fixtureSeries is the number of series that appendFixture creates: eight special cases and 3,000 named "many".
+const fixtureSeries = 3008
 
 // appendFixture appends every kind of sample, plus exemplars and metadata.
-func appendFixture(t testing.TB, r *ingester.Ingester) {
+func appendFixture(t testing.TB, r Appender) {
 	b := &series.Batch{}
 	put := func(e series.Entry, pairs ...string) {
 		e.Labels = series.FromStrings(pairs...)
@@ -182,50 +172,48 @@ func appendFixture(t testing.TB, r *ingester.Ingester) {
 	send()
 }
 
-// matchSpecial matches all fixture series except the 10,000 named "many".
+// matchSpecial matches all fixture series except the 3,000 named "many".
 var matchSpecial = labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "many|")
 
 func TestClientMatchesIngester(t *testing.T) {
 	r := newIngester(t)
 	appendFixture(t, r)
 	c := dialStore(t, newServer(r))
-	ranges := map[string]*storage.SelectHints{
-		"none": nil,
-		"all":  {Start: math.MinInt64, End: math.MaxInt64},
-		"trimmed": {
-			Start: at(90*time.Second + 1), End: at(700 * time.Second),
-			Step: 1000, Func: "rate", Range: 1000, Grouping: []string{"i"}, By: true,
+	for name, change := range map[string]func(*source.Request){
+		"all":     func(*source.Request) {},
+		"inline":  func(req *source.Request) { *req = everything(matchSpecial) },
+		"range":   func(req *source.Request) { req.Start, req.End = at(90*time.Second+1), at(700*time.Second) },
+		"instant": func(req *source.Request) { req.Start, req.End = at(100*time.Second), at(100*time.Second) },
+		"nothing": func(req *source.Request) { req.Start, req.End = at(-6*time.Hour), at(-5*time.Hour) },
+		"limited": func(req *source.Request) { req.Limit = 10 },
+		"shard":   func(req *source.Request) { req.Shard = encoding.Shard{Index: 1, Count: 2} },
+		"probe": func(req *source.Request) {
+			req.Probe = []block.TimeRange{{From: at(-time.Hour), To: at(0)}, {From: at(0), To: at(time.Hour)}}
 		},
-		"untrimmed": {Start: at(90*time.Second + 1), End: at(700 * time.Second), DisableTrimming: true},
-		"instant":   {Start: at(100 * time.Second), End: at(100 * time.Second)},
-		"nothing":   {Start: at(5 * time.Hour), End: at(6 * time.Hour)},
-		"limited":   {Start: at(0), End: at(time.Hour), Limit: 10},
-	}
-	if testing.Short() {
-		ranges = map[string]*storage.SelectHints{"trimmed": ranges["trimmed"]}
-	}
-	for name, hints := range ranges {
-		t.Run("chunks "+name, func(t *testing.T) {
-			require.Equal(t, readRaw(t, r, hints, matchAll), readRaw(t, c, hints, matchAll))
+		"identity": func(req *source.Request) {
+			req.Identity = source.Identity{ReplicaLabels: []string{"i"}, Renames: [][2]string{{"a", "b"}}, IgnoreMetric: true}
+		},
+		"unknown tenant": func(req *source.Request) { req.Tenant = "unknown" },
+		"invalid UTF-8": func(req *source.Request) {
+			*req = everything(labels.MustNewMatcher(labels.MatchEqual, "__name__", "\xff"))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			req := everything(matchAll)
+			change(&req)
+			local, remote := scan(t, r, req), scan(t, c, req)
+			defer local.Close()
+			defer remote.Close()
+			require.Equal(t, fmt.Sprint(local.Summary()), fmt.Sprint(remote.Summary()))
+			require.Equal(t, local.HAReplicas(), remote.HAReplicas())
+			require.Equal(t, scanChunks(t, r, req), scanChunks(t, c, req))
 		})
 	}
-	require.Len(t, readRaw(t, c, nil, matchAll), fixtureSeries)
-	for _, m := range []*labels.Matcher{
-		labels.MustNewMatcher(labels.MatchEqual, "__name__", "none"),
-		labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", ".+"),
-		labels.MustNewMatcher(labels.MatchEqual, "__name__", "\xff"), // invalid UTF-8
-	} {
-		require.Empty(t, readRaw(t, c, nil, m), m)
-		require.Equal(t, readRaw(t, r, nil, m), readRaw(t, c, nil, m))
-	}
-	names := func(all []rawSeries) (names []string) {
-		for _, s := range all {
-			names = append(names, s.labels)
-		}
-		return names
-	}
-	seriesHints := &storage.SelectHints{Start: at(0), End: at(time.Minute), Func: "series"}
-	require.Equal(t, names(readRaw(t, r, seriesHints, matchAll)), names(readRaw(t, c, seriesHints, matchAll)))
+	req := everything(matchAll)
+	req.LabelsOnly = true
+	withoutChunks := scanChunks(t, c, req)
+	require.Len(t, withoutChunks, fixtureSeries)
+	require.Empty(t, slices.Concat(slices.Collect(maps.Values(withoutChunks))...))
 
 	for name, reader := range map[string]Reader{"in process": r, "remote": c} {
 		t.Run(name, func(t *testing.T) { checkMetadataAPIs(t, reader) })
@@ -249,27 +237,22 @@ func TestClientMatchesIngester(t *testing.T) {
 	}
 }
 
-// checkMetadataAPIs exercises every method except Select.
+// checkMetadataAPIs exercises every method except Scan.
 func checkMetadataAPIs(t *testing.T, reader Reader) {
 	ctx := t.Context()
-	q, _, err := reader.ChunkQuerier(ctx, "a", at(0), at(time.Hour), nil)
-	require.NoError(t, err)
-	defer q.Close()
-	names, _, err := q.LabelNames(ctx, nil, labels.MustNewMatcher(labels.MatchEqual, "__name__", "stale"))
-	require.NoError(t, err)
-	require.Equal(t, []string{"__name__", "Ä"}, names)
-	values, _, err := q.LabelValues(ctx, "__name__", &storage.LabelHints{Limit: 3})
-	require.NoError(t, err)
-	require.Len(t, values, 3)
-	values, _, err = q.LabelValues(ctx, "__name__", nil)
-	require.NoError(t, err)
-	require.ElementsMatch(t, []string{"ch", "exemplary", "fh", "h", "hst", "huge", "long", "many", "stale"}, values)
-	values, _, err = q.LabelValues(ctx, "i", nil, labels.MustNewMatcher(labels.MatchRegexp, "i", "12.."))
-	require.NoError(t, err)
-	require.Len(t, values, 100)
-	values, _, err = q.LabelValues(ctx, "nothing", nil)
-	require.NoError(t, err)
-	require.Empty(t, values)
+	values := func(name string, limit int, matchers ...*labels.Matcher) []string {
+		req := everything(matchers...)
+		req.Limit = limit
+		values, _, err := reader.Labels(ctx, req, name)
+		require.NoError(t, err)
+		return values
+	}
+	require.Equal(t, []string{"__name__", "Ä"}, values("", 0, labels.MustNewMatcher(labels.MatchEqual, "__name__", "stale")))
+	metrics := []string{"ch", "exemplary", "fh", "h", "hst", "huge", "long", "many", "stale"}
+	require.Equal(t, metrics, values("__name__", 0))
+	require.Equal(t, metrics[:3], values("__name__", 3))
+	require.Len(t, values("i", 0, labels.MustNewMatcher(labels.MatchRegexp, "i", "12..")), 100)
+	require.Empty(t, values("nothing", 0))
 	xq, err := reader.ExemplarQuerier(ctx, "a")
 	require.NoError(t, err)
 	results, err := xq.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll})
@@ -294,91 +277,85 @@ func checkMetadataAPIs(t *testing.T, reader Reader) {
 	stats, _, err = reader.HeadStats(ctx, "unknown", "__name__", 2)
 	require.NoError(t, err)
 	require.Nil(t, stats)
-	empty, _, err := reader.ChunkQuerier(ctx, "unknown", 0, 1, nil)
-	require.NoError(t, err)
-	require.False(t, empty.Select(ctx, true, nil, matchAll).Next())
-	require.NoError(t, empty.Close())
-}
-
-func selectAll(ctx context.Context, c *ReadClient) *chunkSet {
-	q, _, _ := c.ChunkQuerier(ctx, "a", math.MinInt64, math.MaxInt64, nil) // Never fails.
-	return q.Select(ctx, true, nil, matchAll).(*chunkSet)
-}
-
-func TestCloseCancelsSelect(t *testing.T) {
-	r := newIngester(t)
-	appendFixture(t, r)
-	q, _, err := dialStore(t, newServer(r)).ChunkQuerier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
-	require.NoError(t, err)
-	set := q.Select(t.Context(), true, nil, matchAll)
-	require.True(t, set.Next())
-	require.NoError(t, q.Close())
-	for set.Next() {
-	}
-	require.ErrorIs(t, set.Err(), context.Canceled)
 }
 
 // fakeReader serves a fixed list of series.
 type fakeReader struct {
 	Reader
-	series   []storage.ChunkSeries
-	warnings []string // the first is reported immediately, the rest at the end
-	err      error    // returned after the last series
-	open     atomic.Int64
+	source.Loader
+	names  []source.Name
+	chunks [][]replicas.Chunk // Parallel to names.
+	values []string           // Of every label.
+
+	err       error
+	failAfter int64        // The number of series that are loaded before err is returned. If zero, Scan fails.
+	loaded    atomic.Int64 // Series.
+	open      atomic.Int64 // Selections.
 }
 
-func (fake *fakeReader) ChunkQuerier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	fake.open.Add(1)
-	return &fakeQuerier{storage.NoopChunkedQuerier(), fake}, nil, nil
+func (f *fakeReader) add(chunks []replicas.Chunk, pairs ...string) {
+	f.names = append(f.names, source.ParseName(series.FromStrings(pairs...)))
+	f.chunks = append(f.chunks, chunks)
 }
 
-type fakeQuerier struct {
-	storage.ChunkQuerier
-	reader *fakeReader
-}
+// largeSeries is a number of series that a lookup does not return.
+const largeSeries = maxInlineSeries + 500
 
-func (q *fakeQuerier) Close() error { q.reader.open.Add(-1); return nil }
-
-func (q *fakeQuerier) Select(context.Context, bool, *storage.SelectHints, ...*labels.Matcher) storage.ChunkSeriesSet {
-	return &fakeSet{reader: q.reader, n: -1}
-}
-
-func newSeries(ls labels.Labels, all ...chunks.Meta) storage.ChunkSeries {
-	return &storage.ChunkSeriesEntry{Lset: ls, ChunkIteratorFn: func(chunks.Iterator) chunks.Iterator {
-		return storage.NewListChunkSeriesIterator(all...)
-	}}
-}
-
-type fakeSet struct {
-	reader *fakeReader
-	n      int
-}
-
-func (s *fakeSet) Next() bool              { s.n++; return s.n < len(s.reader.series) }
-func (s *fakeSet) At() storage.ChunkSeries { return s.reader.series[s.n] }
-func (s *fakeSet) Err() error              { return s.reader.err }
-func (s *fakeSet) Warnings() (w annotations.Annotations) {
-	for i, text := range s.reader.warnings {
-		if i == 0 || s.n >= len(s.reader.series) {
-			w.Add(errors.New(text))
-		}
+// newFakeReader returns a reader of n series with one chunk each.
+func newFakeReader(t testing.TB, n, chunkBytes int) *fakeReader {
+	f, chunks := &fakeReader{}, []replicas.Chunk{zeroChunk(t, chunkBytes)}
+	for i := range n {
+		f.add(chunks, "__name__", "m", "node", fmt.Sprint("node-", i))
 	}
-	return w
+	return f
 }
 
-// Chunks pass through unchanged, even if they overlap or exceed the frame size.
-func TestSelectAllEncodings(t *testing.T) {
-	var want []chunks.Meta
+func zeroChunk(t testing.TB, size int) replicas.Chunk {
+	c, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, size))
+	require.NoError(t, err)
+	return replicas.Chunk{Samples: c}
+}
+
+func (f *fakeReader) Scan(_ context.Context, req source.Request) (source.Selection, error) {
+	if f.err != nil && f.failAfter == 0 {
+		return nil, f.err
+	}
+	list, err := source.NewList(req, source.Truncate(f.names, req.Limit), f)
+	if err != nil {
+		return nil, err
+	}
+	f.open.Add(1)
+	list.OnClose = func() { f.open.Add(-1) }
+	return list, nil
+}
+
+func (f *fakeReader) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
+	if f.loaded.Add(1) > f.failAfter && f.err != nil {
+		return nil, f.err
+	}
+	return append(dst, f.chunks[ref.Row]...), nil
+}
+
+func (f *fakeReader) Labels(context.Context, source.Request, string) ([]string, annotations.Annotations, error) {
+	return f.values, nil, f.err
+}
+
+func (f *fakeReader) requireClosed(t testing.TB) {
+	require.Eventually(t, func() bool { return f.open.Load() == 0 }, time.Minute, time.Millisecond)
+}
+
+// Chunks pass through unchanged, even if they exceed the frame size.
+func TestScanAllEncodings(t *testing.T) {
+	var want []replicas.Chunk
 	for e := chunkenc.EncXOR; e <= chunkenc.EncFloatHistogramST; e++ {
-		for k := range 2 {
+		for range 2 {
+			start := int64(100 * len(want))
 			c, err := chunkenc.NewEmptyChunk(e)
 			require.NoError(t, err)
 			app, err := c.Appender()
 			require.NoError(t, err)
 			for i := range int64(50) {
-				at, st := int64(k*10)+i*2, i/10
+				at, st := start+i*2, i/10
 				switch e {
 				case chunkenc.EncXOR, chunkenc.EncXOR2:
 					app.Append(st, at, float64(i))
@@ -389,259 +366,288 @@ func TestSelectAllEncodings(t *testing.T) {
 				}
 				require.NoError(t, err)
 			}
-			want = append(want, chunks.Meta{MinTime: int64(k * 10), MaxTime: int64(k*10 + 98), Chunk: c})
+			want = append(want, replicas.Chunk{Samples: c, MinTime: start, MaxTime: start + 98})
 		}
 	}
-	slices.SortStableFunc(want, func(a, b chunks.Meta) int { return int(a.MinTime - b.MinTime) })
-	large, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 3*frameBytes))
-	require.NoError(t, err)
-	fake := &fakeReader{series: []storage.ChunkSeries{
-		newSeries(labels.FromStrings("a", "b"), want...),
-		newSeries(labels.FromStrings("a", "c")),
-		newSeries(labels.FromStrings("a", "d"), chunks.Meta{Chunk: large}, chunks.Meta{Chunk: large}),
-		newSeries(labels.FromStrings("a", "d", "e", strings.Repeat("f", 2*frameBytes)), want...),
-		newSeries(labels.FromStrings("b", "a"),
-			chunks.Meta{MinTime: math.MinInt64, MaxTime: math.MaxInt64, Chunk: large}),
-	}}
-	c := dialStore(t, newServer(fake))
-	require.Equal(t, readRaw(t, fake, nil, matchAll), readRaw(t, c, nil, matchAll))
+	large := func(mint, maxt int64) replicas.Chunk {
+		c := zeroChunk(t, 3*frameBytes)
+		c.MinTime, c.MaxTime = mint, maxt
+		return c
+	}
+	fake := &fakeReader{}
+	fake.add(want, "a", "b")
+	fake.add(nil, "a", "c")
+	fake.add([]replicas.Chunk{large(0, 0), large(1, 1), large(2, 2)}, "a", "d")
+	fake.add(want, "a", "d", "e", strings.Repeat("f", 2*frameBytes))
+	fake.add([]replicas.Chunk{large(math.MinInt64, math.MaxInt64)}, "b", "a")
+	require.Equal(t, scanChunks(t, fake, everything()), scanChunks(t, dialStore(t, newServer(fake)), everything()))
+	fake.requireClosed(t)
+}
 
-	require.Eventually(t, func() bool { return fake.open.Load() == 0 }, time.Minute, time.Millisecond)
+func TestLabelsSpanFrames(t *testing.T) {
+	fake := &fakeReader{}
+	for i := range 7 {
+		fake.values = append(fake.values, fmt.Sprint(i, strings.Repeat("\xff", frameBytes/2)))
+	}
+	got, _, err := dialStore(t, newServer(fake)).Labels(t.Context(), everything(), "a")
+	require.NoError(t, err)
+	require.Equal(t, fake.values, got)
+}
+
+// A lookup returns few series at once. It leaves many on the ingester, which keeps nothing open for them.
+func TestLargeSelectionIsReadOnDemand(t *testing.T) {
+	for _, n := range []int{maxInlineSeries, maxInlineSeries + 1} {
+		fake := newFakeReader(t, n, 10)
+		ctx, stats := querystats.NewContext(t.Context())
+		sel, err := dialStore(t, newServer(fake)).Scan(ctx, everything())
+		require.NoError(t, err)
+		require.Equal(t, n > maxInlineSeries, stats.IngesterBytes.Load() == 0)
+		fake.requireClosed(t)
+
+		quantiles := sel.Summary().Quantiles
+		first, second := &quantiles[0], &quantiles[len(quantiles)/2]
+		var names []string
+		for _, ids := range []source.IDRange{{To: first}, {From: first, To: second}, {From: second}} {
+			part, err := readChunks(ctx, sel, ids)
+			require.NoError(t, err)
+			require.NotEmpty(t, part)
+			names = append(names, part.names()...)
+		}
+		sel.Close()
+		slices.Sort(names)
+		require.Equal(t, scanChunks(t, fake, everything()).names(), names)
+	}
+}
+
+func TestShardsPartitionSeries(t *testing.T) {
+	fake := newFakeReader(t, 2*largeSeries, 10)
+	c, want := dialStore(t, newServer(fake)), scanChunks(t, fake, everything()).names()
+	for _, count := range []uint32{2, 4} { // Large and small selections.
+		var names []string
+		for index := range count {
+			req := everything()
+			req.Shard = encoding.Shard{Index: index, Count: count}
+			shard := scanChunks(t, c, req)
+			require.NotEmpty(t, shard)
+			names = append(names, shard.names()...)
+		}
+		slices.Sort(names)
+		require.Equal(t, want, names)
+	}
+}
+
+// appendSamples appends a sample with value 1 to each series.
+func appendSamples(t testing.TB, a Appender, ts int64, all ...series.LabelBytes) {
+	b := &series.Batch{Samples: []series.Sample{{T: ts, V: 1}}}
+	for _, ls := range all {
+		b.Entries = append(b.Entries, series.Entry{Labels: ls, Samples: series.Range{To: 1}})
+	}
+	var res series.AppendResult
+	require.NoError(t, a.Append(t.Context(), "a", b, &res))
+	require.Zero(t, res.Rejected.Total())
+}
+
+// newLargeIngester returns an ingester with largeSeries series of one HA replica.
+func newLargeIngester(t testing.TB) *testIngester {
+	var all []series.LabelBytes
+	for i := range largeSeries {
+		all = append(all, series.FromStrings("__name__", "m", "node", fmt.Sprint("node-", i), "replica", "a"))
+	}
+	r := newIngester(t)
+	appendSamples(t, r, at(0), all...)
+	return r
+}
+
+// A query is planned for the summary, so a stream must not have other metrics, labels or HA replicas.
+func TestSeriesCreatedAfterLookup(t *testing.T) {
+	r := newLargeIngester(t)
+	c := dialStore(t, newServer(r))
+	req := everything()
+	req.ReplicaLabels = []string{"replica"}
+	for i, unplanned := range []series.LabelBytes{
+		series.FromStrings("__name__", "other", "node", "0", "replica", "a"),
+		series.FromStrings("__name__", "m", "node", "0", "pod", "p", "replica", "a"),
+		series.FromStrings("__name__", "m", "node", "0", "replica", "b"),
+	} {
+		want, sel := scanChunks(t, r, req).names(), scan(t, c, req)
+		appendSamples(t, r, at(0), unplanned)
+		got, err := readChunks(t.Context(), sel, source.IDRange{})
+		require.NoError(t, err)
+		require.Equal(t, want, got.names(), i)
+		sel.Close()
+	}
+}
+
+// If a lookup did not reach its limit, series that are created later must not push others out.
+func TestLimitReachedAfterLookup(t *testing.T) {
+	r := newLargeIngester(t)
+	req := everything(labels.MustNewMatcher(labels.MatchEqual, "__name__", "first"))
+	req.Selectors = append(req.Selectors, []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "m")})
+	req.Limit = largeSeries
+	sel := scan(t, dialStore(t, newServer(r)), req)
+	defer sel.Close()
+	require.False(t, sel.Summary().Truncated)
+	appendSamples(t, r, at(0), series.FromStrings("__name__", "first"))
+	got, err := readChunks(t.Context(), sel, source.IDRange{})
+	require.NoError(t, err)
+	require.Len(t, got, largeSeries)
+}
+
+func TestBlocksChangeAfterLookup(t *testing.T) {
+	r := newLargeIngester(t)
+	c := dialStore(t, newServer(r))
+	summary := func() source.Summary {
+		sel := scan(t, r, everything())
+		defer sel.Close()
+		return sel.Summary()
+	}
+	want, beforeCut := scanChunks(t, r, everything()), scan(t, c, everything())
+	defer beforeCut.Close()
+	require.NoError(t, r.Flush(t.Context()))
+	got, err := readChunks(t.Context(), beforeCut, source.IDRange{})
+	require.NoError(t, err)
+	require.Equal(t, want, got, "the samples must be read from the new block")
+
+	skipping := everything()
+	skipping.Uploaded, skipping.SkipUploaded = summary().Blocks, true
+	require.Empty(t, scanChunks(t, c, skipping))
+
+	beforeDeletion := scan(t, c, everything())
+	defer beforeDeletion.Close()
+	require.NoError(t, r.Close())
+	r.configure = func(cfg *ingester.Config) {
+		cfg.LocalRetention, cfg.VisibleAfter = 0, 0
+		cfg.MaintenanceInterval = 10 * time.Millisecond
+	}
+	r.start()
+	require.Eventually(t, func() bool { return summary().Series == 0 }, time.Minute, 10*time.Millisecond)
+	_, err = readChunks(t.Context(), beforeDeletion, source.IDRange{})
+	require.ErrorContains(t, err, "a local block was deleted")
+	require.Equal(t, series.Unavailable, series.KindOf(err))
 }
 
 var errorKinds = []series.Kind{series.Invalid, series.Limited, series.Unavailable, series.Corrupt, series.Internal}
 
-func TestSelectMidStreamError(t *testing.T) {
-	kinds := errorKinds
-	if testing.Short() {
-		kinds = kinds[:1]
-	}
-	for _, kind := range kinds {
-		fake := &fakeReader{err: series.Errorf(kind, "injected error")}
-		chunk, err := chunkenc.FromData(chunkenc.EncXOR, make([]byte, 1000))
-		require.NoError(t, err)
-		for i := range 2000 {
-			ls := labels.FromStrings("n", fmt.Sprintf("%09d", i))
-			fake.series = append(fake.series, newSeries(ls, chunks.Meta{Chunk: chunk}))
-		}
-		c := dialStore(t, newServer(fake))
-		set := selectAll(t.Context(), c)
-		n := 0
-		for set.Next() {
-			n++
-		}
-		require.Greater(t, n, 1000)
-		require.Equal(t, kind, series.KindOf(set.Err()))
-		require.ErrorContains(t, set.Err(), "ingester ingester-1: injected error")
-		set.stop()
-		require.Zero(t, fake.open.Load())
-	}
-}
-
-func TestSelectWarnings(t *testing.T) {
-	// Cases 0 to 2 have that many warnings and no series. Case 3 has two warnings and a series.
-	for n := range 4 {
-		fake := &fakeReader{warnings: []string{"early", "late \xff"}[:min(n, 2)]}
-		if n == 3 {
-			fake.series = []storage.ChunkSeries{newSeries(labels.FromStrings("a", "b"))}
-		}
-		set := selectAll(t.Context(), dialStore(t, newServer(fake)))
-		for set.Next() {
-		}
-		require.NoError(t, set.Err())
-		require.Len(t, set.Warnings(), min(n, 2))
-		set.stop()
-	}
-}
-
-type failingReader struct {
-	Reader
-	err error
-}
-
-func (f failingReader) ChunkQuerier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	return nil, nil, f.err
-}
-
 func TestErrorKindPreserved(t *testing.T) {
 	for _, kind := range errorKinds {
-		c := dialStore(t, newServer(failingReader{err: series.Errorf(kind, "injected error")}))
-		q, _, err := c.ChunkQuerier(t.Context(), "a", 0, 1, nil)
-		require.NoError(t, err)
-		set := q.Select(t.Context(), true, nil, matchAll)
-		require.False(t, set.Next())
-		require.Equal(t, kind, series.KindOf(set.Err()), kind)
-		require.ErrorContains(t, set.Err(), "ingester ingester-1: injected error")
-		require.NoError(t, q.Close())
-		lq, _, err := c.ChunkQuerier(t.Context(), "a", 0, 1, nil)
-		require.NoError(t, err)
-		_, _, err = lq.LabelNames(t.Context(), nil)
-		require.Equal(t, kind, series.KindOf(err), kind)
-		require.NoError(t, lq.Close())
+		check := func(err error) {
+			require.Equal(t, kind, series.KindOf(err), err)
+			require.Regexp(t, "^ingester ingester-1: .*injected error", err.Error())
+		}
+		failing := func(n int, after int64) (*fakeReader, *ReadClient) {
+			fake := newFakeReader(t, n, 1000)
+			fake.err, fake.failAfter = series.Errorf(kind, "injected error"), after
+			return fake, dialStore(t, newServer(fake))
+		}
+		_, c := failing(0, 0)
+		_, err := c.Scan(t.Context(), everything())
+		check(err)
+		_, _, err = c.Labels(t.Context(), everything(), "")
+		check(err)
+
+		fake, c := failing(1000, 900) // In the middle of a lookup.
+		_, err = c.Scan(t.Context(), everything())
+		check(err)
+		fake.requireClosed(t)
+
+		fake, c = failing(largeSeries, 900) // In the middle of a stream.
+		sel := scan(t, c, everything())
+		got, err := readChunks(t.Context(), sel, source.IDRange{})
+		require.NotEmpty(t, got)
+		check(err)
+		fake.requireClosed(t)
+		sel.Close()
 	}
 }
 
 func TestInvalidRequests(t *testing.T) {
 	c := dialStore(t, newServer(newIngester(t)))
-	for _, m := range []*storepb.LabelMatcher{
-		{Type: 4, Name: []byte("a")},                     // unknown matcher type
-		{Type: 2, Name: []byte("a"), Value: []byte("(")}, // invalid regular expression
+	selector := func(m *storepb.LabelMatcher) []*storepb.LabelMatchers {
+		return []*storepb.LabelMatchers{{Matchers: []*storepb.LabelMatcher{m}}}
+	}
+	for want, req := range map[string]*storepb.ScanRequest{
+		"matcher 0: unknown type": {Selectors: selector(&storepb.LabelMatcher{Type: 4})},
+		"matcher 0 of label":      {Selectors: selector(&storepb.LabelMatcher{Type: 2, Value: []byte("(")})},
+		"invalid shard 2 of 2":    {ShardIndex: 2, ShardCount: 2},
+		"invalid shard 1 of 0":    {ShardIndex: 1},
+		"invalid shard 0 of":      {ShardCount: encoding.MaxShards + 1},
+		"renamed to nothing":      {Renames: []string{"a"}},
+		"block 0":                 {SkipBlocks: [][]byte{{1}}},
 	} {
-		ms := []*storepb.LabelMatcher{m}
-		stream, err := c.rpc.Select(t.Context(), &storepb.SelectRequest{Tenant: "a", Matchers: ms})
+		check := func(_ any, err error) {
+			require.Equal(t, codes.InvalidArgument, status.Code(err), err)
+			require.ErrorContains(t, err, want)
+		}
+		req.Tenant = "a"
+		frames, err := c.rpc.Lookup(t.Context(), req)
 		require.NoError(t, err)
-		_, err = stream.Recv()
-		require.Equal(t, codes.InvalidArgument, status.Code(err), err)
-		require.ErrorContains(t, err, "matcher 0")
-		names, err := c.rpc.LabelNames(t.Context(), &storepb.LabelsRequest{Tenant: "a", Matchers: ms})
+		check(frames.Recv())
+		frames, err = c.rpc.Read(t.Context(), &storepb.ReadRequest{Scan: req})
 		require.NoError(t, err)
-		_, err = names.Recv()
-		require.Equal(t, codes.InvalidArgument, status.Code(err), err)
-		selectors := []*storepb.LabelMatchers{{Matchers: ms}}
-		_, err = c.rpc.Exemplars(t.Context(), &storepb.ExemplarsRequest{Tenant: "a", Selectors: selectors})
-		require.Equal(t, codes.InvalidArgument, status.Code(err), err)
+		check(frames.Recv())
+		values, err := c.rpc.Labels(t.Context(), &storepb.LabelsRequest{Scan: req})
+		require.NoError(t, err)
+		check(values.Recv())
+		if req.Selectors != nil {
+			check(c.rpc.Exemplars(t.Context(), &storepb.ExemplarsRequest{Tenant: "a", Selectors: req.Selectors}))
+		}
 	}
-	stream, err := c.rpc.Select(t.Context(), &storepb.SelectRequest{Tenant: "a", Hints: &storepb.ReadHints{Limit: -1}})
+	_, err := c.rpc.HeadStats(t.Context(), &storepb.HeadStatsRequest{Tenant: "a", Limit: -1})
+	require.Equal(t, codes.InvalidArgument, status.Code(err), err)
+}
+
+// startStalledRead returns a stream that has more data than flow control lets through, after its first batch.
+func startStalledRead(ctx context.Context, t *testing.T, s *readServer) (*fakeReader, source.Selection, source.Stream) {
+	fake := newFakeReader(t, largeSeries, frameBytes)
+	s.ingester = fake
+	sel := scan(t, dialStore(t, s), everything())
+	t.Cleanup(sel.Close)
+	next := sel.Streams(ctx, source.IDRange{})[0]
+	_, err := next()
 	require.NoError(t, err)
-	_, err = stream.Recv()
-	require.Equal(t, codes.InvalidArgument, status.Code(err), err)
-	values, err := c.rpc.LabelValues(t.Context(), &storepb.LabelsRequest{Tenant: "a", Limit: -1})
-	require.NoError(t, err)
-	_, err = values.Recv()
-	require.Equal(t, codes.InvalidArgument, status.Code(err), err)
-	_, err = c.rpc.HeadStats(t.Context(), &storepb.HeadStatsRequest{Tenant: "a", Limit: -1})
-	require.Equal(t, codes.InvalidArgument, status.Code(err), err)
+	return fake, sel, next
 }
 
-// endlessReader yields series until its context is canceled.
-type endlessReader struct {
-	Reader
-	closed chan struct{}
-	read   atomic.Int64 // number of series that the server has read
-}
-
-func (e *endlessReader) ChunkQuerier(
-	context.Context, string, int64, int64, series.BlockSet,
-) (storage.ChunkQuerier, series.BlockSet, error) {
-	return endlessQuerier{storage.NoopChunkedQuerier(), e}, nil, nil
-}
-
-type endlessQuerier struct {
-	storage.ChunkQuerier
-	reader *endlessReader
-}
-
-func (q endlessQuerier) Close() error { close(q.reader.closed); return nil }
-
-func (q endlessQuerier) Select(
-	ctx context.Context, _ bool, _ *storage.SelectHints, _ ...*labels.Matcher,
-) storage.ChunkSeriesSet {
-	return &endlessSet{storage.EmptyChunkSeriesSet(), ctx, 0, q.reader}
-}
-
-type endlessSet struct {
-	storage.ChunkSeriesSet
-	ctx    context.Context
-	n      int
-	reader *endlessReader
-}
-
-func (s *endlessSet) Next() bool { s.n++; s.reader.read.Add(1); return s.ctx.Err() == nil }
-func (s *endlessSet) At() storage.ChunkSeries {
-	c := chunkenc.NewXORChunk()
-	app, _ := c.Appender()
-	for i := range int64(100) {
-		app.Append(0, i, float64(i)*1.1)
+// drain returns the error that ends a stream.
+func drain(next source.Stream) error {
+	for {
+		if b, err := next(); b == nil {
+			return err
+		}
 	}
-	return newSeries(labels.FromStrings("n", fmt.Sprintf("%09d", s.n)), chunks.Meta{MaxTime: 99, Chunk: c})
 }
-func (s *endlessSet) Err() error { return s.ctx.Err() }
 
-// Abandoning a stream must close the server's querier.
+// Abandoning a stream must close the server's selection.
 func TestStreamCleanup(t *testing.T) {
-	if testing.Short() {
-		t.Skip("fills the flow control window")
-	}
-	for name, end := range map[string]func(cancel func(), q storage.ChunkQuerier){
-		"canceled": func(cancel func(), _ storage.ChunkQuerier) { cancel() },
-		"closed":   func(_ func(), q storage.ChunkQuerier) { _ = q.Close() },
-		"not read": func(cancel func(), _ storage.ChunkQuerier) {
-			time.Sleep(300 * time.Millisecond) // let the server block in Send
+	for name, end := range map[string]func(cancel func(), sel source.Selection){
+		"canceled": func(cancel func(), _ source.Selection) { cancel() },
+		"closed":   func(_ func(), sel source.Selection) { sel.Close() },
+		"not read": func(cancel func(), _ source.Selection) {
+			time.Sleep(100 * time.Millisecond) // Let the server block in Send.
 			cancel()
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			e := &endlessReader{closed: make(chan struct{})}
-			c := dialStore(t, newServer(e))
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
-			q, _, err := c.ChunkQuerier(ctx, "a", 0, 1, nil)
-			require.NoError(t, err)
-			set := q.Select(ctx, true, nil, matchAll)
-			for range 1000 {
-				require.True(t, set.Next())
-			}
-			end(cancel, q)
-			require.Less(t, e.read.Load(), int64(10_000), "flow control must throttle the server")
-			for set.Next() { // drain buffered frames
-			}
-			require.Equal(t, series.Unavailable, series.KindOf(set.Err()))
-			require.ErrorIs(t, set.Err(), context.Canceled)
-			<-e.closed
-			require.NoError(t, q.Close())
+			fake, sel, next := startStalledRead(ctx, t, &readServer{})
+			end(cancel, sel)
+			fake.requireClosed(t)
+			require.Less(t, fake.loaded.Load(), int64(200), "flow control must throttle the server")
+			err := drain(next)
+			require.Equal(t, series.Unavailable, series.KindOf(err))
+			require.ErrorIs(t, err, context.Canceled)
 		})
 	}
-}
-
-func FuzzFrame(f *testing.F) {
-	f.Add([]byte("\x0a\x06\x0a\x01a\x12\x01b"), []byte{8, 1, 1, 0, 10, 5}, []byte{0, 2, 1, 2}, false)
-	f.Fuzz(func(_ *testing.T, ls, numbers, data []byte, continued bool) {
-		in := &storepb.SelectFrame{Labels: ls, Data: data, Continuation: continued}
-		for i, n := range numbers {
-			switch i % 6 {
-			case 0:
-				in.LabelSizes = append(in.LabelSizes, uint32(n))
-			case 1:
-				in.ChunkCounts = append(in.ChunkCounts, uint32(n))
-			case 2:
-				in.Encodings = append(in.Encodings, uint32(n))
-			case 3:
-				in.MinTimes = append(in.MinTimes, int64(n))
-			case 4:
-				in.Durations = append(in.Durations, int64(n))
-			case 5:
-				in.Sizes = append(in.Sizes, uint32(n))
-			}
-		}
-		set := &chunkSet{client: &ReadClient{}, builder: &labelBuilder{}, stop: func() {}, eof: true}
-		if continued {
-			set.pending = &chunkSeries{}
-		}
-		if set.frame.reset(in) != nil {
-			return
-		}
-		for set.Next() {
-			for _, m := range set.cur.chunks {
-				m.Chunk.Iterator(nil) // panics on a truncated header
-			}
-		}
-	})
 }
 
 // cannedServer sends fixed, possibly malformed frames.
 type cannedServer struct {
 	storepb.UnimplementedStoreServer
-	frames []*storepb.SelectFrame
-	labels *storepb.LabelsFrame
+	frames []*storepb.ScanFrame
 }
 
-func (s cannedServer) LabelNames(_ *storepb.LabelsRequest, stream labelsStream) error {
-	return stream.Send(s.labels)
-}
-
-func (s cannedServer) Select(_ *storepb.SelectRequest, stream grpc.ServerStreamingServer[storepb.SelectFrame]) error {
+func (s cannedServer) Lookup(_ *storepb.ScanRequest, stream frameStream) error {
 	for _, f := range s.frames {
 		if err := stream.Send(f); err != nil {
 			return err
@@ -650,77 +656,49 @@ func (s cannedServer) Select(_ *storepb.SelectRequest, stream grpc.ServerStreami
 	return nil
 }
 
-func TestMalformedSelectFrames(t *testing.T) {
-	ls := []byte("\x0a\x06\x0a\x01a\x12\x01b") // {a="b"} as series.LabelBytes, 8 bytes
-	noChunks := func(encoded []byte, sizes ...uint32) *storepb.SelectFrame {
-		return &storepb.SelectFrame{Labels: encoded, LabelSizes: sizes, ChunkCounts: make([]uint32, len(sizes))}
+var (
+	inlineSummary = &storepb.ScanFrame{Summary: &storepb.Summary{Inline: true}}
+	eightBytes    = []byte("\x0a\x06\x0a\x01a\x12\x01b") // {a="b"} as series.LabelBytes.
+)
+
+func TestMalformedFrames(t *testing.T) {
+	noChunks := func(encoded []byte, size uint32, ids ...uint64) *storepb.ScanFrame {
+		return &storepb.ScanFrame{Labels: encoded, LabelSizes: []uint32{size}, Ids: ids, ChunkCounts: []uint32{0}}
 	}
 	// Encoding 1 is XOR, whose header has 2 bytes. Encoding 2 is a histogram, whose header has 3.
-	oneChunk := func(encoding, size uint32, duration int64) *storepb.SelectFrame {
-		return &storepb.SelectFrame{
-			Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}, Encodings: []uint32{encoding},
-			MinTimes: []int64{0}, Durations: []int64{duration}, Sizes: []uint32{size}, Data: make([]byte, size),
+	oneChunk := func(encoding, size uint32, duration int64) *storepb.ScanFrame {
+		return &storepb.ScanFrame{
+			Labels: eightBytes, LabelSizes: []uint32{8}, Ids: []uint64{0, 0}, ChunkCounts: []uint32{1},
+			Encodings: []uint32{encoding}, MinTimes: []int64{0}, Durations: []int64{duration},
+			Sizes: []uint32{size}, Data: make([]byte, size),
 		}
 	}
-	for name, frames := range map[string][]*storepb.SelectFrame{
-		"wrong chunk count":       {{Labels: ls, LabelSizes: []uint32{8}, ChunkCounts: []uint32{1}}},
-		"orphan continuation":     {{Continuation: true, ChunkCounts: []uint32{0}}},
-		"wrong label size":        {noChunks(ls, 7)},
-		"malformed labels":        {noChunks([]byte("nonsense"), 8)},
-		"empty labels":            {noChunks(nil, 0)},
-		"non-minimal length":      {noChunks([]byte("\x0a\x87\x00\x0a\x01a\x12\x02bb"), 10)},
-		"duplicate in frame":      {noChunks(slices.Concat(ls, ls), 8, 8)},
-		"duplicate across frames": {noChunks(ls, 8), noChunks(ls, 8)},
-		"unknown encoding":        {oneChunk(77, 2, 0)},
-		"negative duration":       {oneChunk(1, 2, -1)},
-		"short histogram chunk":   {oneChunk(2, 2, 0)},
-		"short XOR chunk":         {oneChunk(1, 1, 0)},
+	lookup := func(frames ...*storepb.ScanFrame) error {
+		_, err := dialStore(t, cannedServer{frames: frames}).Scan(t.Context(), everything())
+		return err
+	}
+	require.NoError(t, lookup(inlineSummary, oneChunk(1, 2, 0), noChunks(eightBytes, 8, 0, 1)))
+	const invalid = "invalid response from ingester ingester-1"
+	require.ErrorContains(t, lookup(oneChunk(1, 2, 0)), invalid)
+	require.Error(t, lookup(), "no summary")
+	for name, frames := range map[string][]*storepb.ScanFrame{
+		"wrong chunk count":     {{Labels: eightBytes, LabelSizes: []uint32{8}, Ids: []uint64{0, 0}, ChunkCounts: []uint32{1}}},
+		"half an ID":            {noChunks(eightBytes, 8, 0)},
+		"wrong label size":      {noChunks(eightBytes, 7, 0, 0)},
+		"malformed labels":      {noChunks([]byte("nonsense"), 8, 0, 0)},
+		"empty labels":          {noChunks(nil, 0, 0, 0)},
+		"non-minimal length":    {noChunks([]byte("\x0a\x87\x00\x0a\x01a\x12\x02bb"), 10, 0, 0)},
+		"out of order":          {noChunks(eightBytes, 8, 0, 1), noChunks(eightBytes, 8, 0, 0)},
+		"unknown encoding":      {oneChunk(77, 3, 0)},
+		"negative duration":     {oneChunk(1, 2, -1)},
+		"short histogram chunk": {oneChunk(2, 2, 0)},
+		"short XOR chunk":       {oneChunk(1, 1, 0)},
 	} {
-		c := dialStore(t, cannedServer{frames: frames})
-		q, _, err := c.ChunkQuerier(t.Context(), "a", 0, 1, nil)
-		require.NoError(t, err)
-		set := q.Select(t.Context(), true, nil, matchAll)
-		for set.Next() {
-		}
-		require.ErrorContains(t, set.Err(), "invalid response from ingester ingester-1", name)
-		require.NoError(t, q.Close())
+		require.ErrorContains(t, lookup(slices.Insert(frames, 0, inlineSummary)...), invalid, name)
 	}
 }
 
-func TestMalformedLabelsFrames(t *testing.T) {
-	for _, out := range []*storepb.LabelsFrame{
-		{Sizes: []uint32{1}},
-		{Data: []byte("ab"), Sizes: []uint32{1}},
-		{Data: []byte("ab"), Sizes: []uint32{1, math.MaxUint32}},
-	} {
-		q, _, err := dialStore(t, cannedServer{labels: out}).ChunkQuerier(t.Context(), "a", 0, 1, nil)
-		require.NoError(t, err)
-		_, _, err = q.LabelNames(t.Context(), nil)
-		require.ErrorContains(t, err, "invalid response from ingester ingester-1", out)
-	}
-}
-
-// LabelBytes.Compare must agree with labels.Compare.
-func TestCompareLabels(t *testing.T) {
-	all := []labels.Labels{
-		labels.EmptyLabels(), labels.FromStrings("A", "b"), labels.FromStrings("a", "b"),
-		labels.FromStrings("a", "b", "c", "d"), labels.FromStrings("a", "ba"), labels.FromStrings("ab", "a"),
-		labels.FromStrings("Ä", "ö"), labels.FromStrings("a", strings.Repeat("b", 300)),
-	}
-	sign := func(n int) int { return max(-1, min(n, 1)) }
-	b := labels.NewScratchBuilder(0)
-	for _, x := range all {
-		encoded := series.LabelBytes(series.AppendLabels(nil, x))
-		require.Equal(t, x.IsEmpty(), encoded.Validate() != nil)
-		require.Equal(t, x.String(), encoded.Labels(&b).String())
-		for _, y := range all {
-			got := encoded.Compare(series.AppendLabels(nil, y))
-			require.Equal(t, sign(labels.Compare(x, y)), sign(got), "%s %s", x, y)
-		}
-	}
-}
-
-func BenchmarkStoreSelect(b *testing.B) {
+func BenchmarkScan(b *testing.B) {
 	r := newIngester(b)
 	const n, samples = 10_000, 240
 	for i := range samples {
@@ -738,45 +716,19 @@ func BenchmarkStoreSelect(b *testing.B) {
 		require.NoError(b, r.Append(context.Background(), "a", batch, &res))
 	}
 	c := dialStore(b, newServer(r))
-	size := 0
-	stream, err := c.rpc.Select(context.Background(), &storepb.SelectRequest{
-		Tenant: "a", Mint: math.MinInt64, Maxt: math.MaxInt64, Matchers: toMatchers([]*labels.Matcher{matchAll}),
-	})
-	require.NoError(b, err)
-	for f, err := stream.Recv(); err != io.EOF; f, err = stream.Recv() {
-		require.NoError(b, err)
-		size += proto.Size(f)
-	}
-	read := func(reader Reader) (count int, err error) {
-		q, _, err := reader.ChunkQuerier(context.Background(), "a", math.MinInt64, math.MaxInt64, nil)
-		require.NoError(b, err)
-		defer q.Close()
-		set := q.Select(context.Background(), true, nil, matchAll)
-		var it chunks.Iterator
-		for set.Next() {
-			for it = set.At().Iterator(it); it.Next(); {
-				_ = it.At()
-			}
-			count++
-		}
-		return count, set.Err()
-	}
-	for _, bc := range []struct {
-		name   string
-		wire   bool
-		reader Reader
-	}{{"in process", false, r}, {"remote", true, c}} {
-		b.Run(bc.name, func(b *testing.B) {
+	for name, src := range map[string]source.Source{"in process": r, "remote": c} {
+		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()
+			ctx, stats := querystats.NewContext(b.Context())
 			for b.Loop() {
-				if count, err := read(bc.reader); count != n || err != nil {
-					b.Fatal(count, err)
-				}
+				sel := scan(b, src, everything(matchAll))
+				all, err := readChunks(ctx, sel, source.IDRange{})
+				require.NoError(b, err)
+				require.Len(b, all, n)
+				sel.Close()
 			}
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*n*samples), "ns/sample")
-			if bc.wire {
-				b.ReportMetric(float64(size)/float64(n*samples), "wire-B/sample")
-			}
+			b.ReportMetric(float64(stats.IngesterBytes.Load())/float64(b.N*n*samples), "wire-B/sample")
 		})
 	}
 }

@@ -17,11 +17,11 @@ import (
 type owner struct{ *WriteClient }
 
 func (o owner) NewCall(tenant string, b *series.Batch) replicate.Call {
-	return o.Client.NewCall(tenant, b)
+	return o.WriteClient.NewCall(tenant, b)
 }
 
 func (o owner) NewRetryCall(tenant string, b *series.Batch, entries []int) replicate.Call {
-	return o.Client.NewRetryCall(tenant, b, entries)
+	return o.WriteClient.NewRetryCall(tenant, b, entries)
 }
 
 // Each of three ingesters already has conflicting values at some timestamps of one series. A sample is stored if two

@@ -1,16 +1,19 @@
 package rpc
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"math"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/annotations"
 	"google.golang.org/grpc"
@@ -44,7 +47,10 @@ func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selec
 	list := fromSummary(first.GetSummary())
 	if !first.GetSummary().GetInline() {
 		req.Probe = nil
-		return &largeSelection{List: list, client: c, req: req}, nil
+		if !list.Info.Truncated {
+			req.Limit = 0 // New series must not displace those of a result that is reported as complete.
+		}
+		return &largeSelection{List: list, client: c, req: req, opened: first.GetSummary().GetOpened()}, nil
 	}
 	req.Retain = true // Several parts of a query may read the batches.
 	r := c.newFrameReader(ctx, req, stream)
@@ -62,11 +68,13 @@ func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selec
 	}
 }
 
-// largeSelection holds only a summary. Each stream selects the series again, so it may see later writes.
+// largeSelection holds only a summary. Each stream selects the series again, so that the ingester keeps nothing for a
+// query that is not reading. A stream may see later writes, but none that would contradict the summary.
 type largeSelection struct {
 	source.List
 	client *ReadClient
 	req    source.Request
+	opened [][]byte // See source.Summary.
 
 	mu      sync.Mutex // Guards closers.
 	closers []func()
@@ -83,7 +91,39 @@ func (s *largeSelection) Streams(ctx context.Context, ids source.IDRange) []sour
 	if err != nil {
 		return []source.Stream{func() (*source.Batch, error) { return nil, s.client.rpcError(ctx, err) }}
 	}
+	r.onSummary = func(now *storepb.Summary) error {
+		if s.hasGrown(fromSummary(now)) {
+			r.keep = s.describes
+		}
+		return s.checkBlocks(now.GetOpened())
+	}
 	return []source.Stream{r.next}
+}
+
+// hasGrown reports whether the summary may fail to describe some series of a later selection.
+func (s *largeSelection) hasGrown(now source.List) bool {
+	return !slices.Equal(now.Info.Metrics, s.Info.Metrics) || !slices.Equal(now.Info.Labels, s.Info.Labels) ||
+		!slices.Equal(now.Replicas, s.Replicas)
+}
+
+// describes reports whether the summary covers a series. The query was planned for the summary's metrics, labels and HA
+// replicas. Any other series was created after the query had started, and can be left out.
+func (s *largeSelection) describes(name source.Name, haReplica string) bool {
+	_, hasMetric := slices.BinarySearch(s.Info.Metrics, name.Metric)
+	hasReplica := len(s.Replicas) > 1 || slices.Contains(s.Replicas, haReplica)
+	isNew := func(l labels.Label) bool { return !s.HasLabel(l.Name) }
+	return hasMetric && hasReplica && !slices.ContainsFunc(name.Set.Append(nil), isNew)
+}
+
+// checkBlocks fails if the ingester has deleted a block since the lookup. The query has chosen its blocks in the bucket
+// by now, and they may not include that one.
+func (s *largeSelection) checkBlocks(opened [][]byte) error {
+	for _, id := range s.opened {
+		if !slices.ContainsFunc(opened, func(other []byte) bool { return bytes.Equal(id, other) }) {
+			return series.Errorf(series.Unavailable, "%s: a local block was deleted during the query", s.client.peer)
+		}
+	}
+	return nil
 }
 
 func (s *largeSelection) Close() {
@@ -103,6 +143,8 @@ type frameReader struct {
 	identifier *source.Identifier
 	budget     *budget.Budget
 	reserved   atomic.Int64
+	onSummary  func(*storepb.Summary) error                  // May be nil.
+	keep       func(name source.Name, haReplica string) bool // Nil keeps all series.
 
 	batches    []source.Batch // What remains of the last frame.
 	lastMetric string
@@ -144,6 +186,9 @@ const (
 
 // receive sets r.batches. Once they are done, their chunks are freed. Operators account for the labels that they keep.
 func (r *frameReader) receive(frame *storepb.ScanFrame) error {
+	if frame.GetSummary() != nil && r.onSummary != nil {
+		return r.onSummary(frame.GetSummary())
+	}
 	size := int64(len(frame.GetLabels()) + len(frame.GetData()))
 	querystats.FromContext(r.ctx).IngesterBytes.Add(size)
 	size += int64(len(frame.GetChunkCounts())*decodedSeriesBytes + len(frame.GetSizes())*decodedChunkBytes)
@@ -216,6 +261,11 @@ func (r *frameReader) decodeSeries(f *storepb.ScanFrame, table *source.NameTable
 		table.Names[i], table.HAReplicas[i] = name, r.identifier.HAReplica(name.Get)
 		refs[i] = source.Ref{ID: id, Row: uint32(i), First: firstChunk, N: f.ChunkCounts[i]}
 		firstChunk += int64(f.ChunkCounts[i])
+	}
+	if r.keep != nil {
+		refs = slices.DeleteFunc(refs, func(ref source.Ref) bool {
+			return !r.keep(table.Names[ref.Row], table.HAReplicas[ref.Row])
+		})
 	}
 	return refs, nil
 }

@@ -95,7 +95,7 @@ func toSummary(sel source.Selection) *storepb.Summary {
 		Series: uint64(s.Series), Rows: s.Rows, Metrics: convert(s.Metrics, toBytes), Labels: convert(s.Labels, toBytes),
 		Histograms: s.Histograms, Truncated: s.Truncated, Occupied: convert(s.Occupied, toTimeRange),
 		Quantiles:  convert(s.Quantiles, func(id encoding.ID) *storepb.SeriesID { return toID(&id) }),
-		HaReplicas: convert(sel.HAReplicas(), toBytes),
+		HaReplicas: convert(sel.HAReplicas(), toBytes), Opened: convert(s.Opened, ulid.ULID.Bytes),
 	}
 }
 

@@ -38,6 +38,9 @@ func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
 
 func (s *readServer) Read(in *storepb.ReadRequest, stream frameStream) error {
 	return s.scan(stream, in.GetScan(), func(sel source.Selection, w *frameWriter) error {
+		if err := stream.Send(&storepb.ScanFrame{Summary: toSummary(sel)}); err != nil {
+			return err
+		}
 		return w.writeAll(sel, source.IDRange{From: fromID(in.GetFrom()), To: fromID(in.GetTo())})
 	})
 }
@@ -114,7 +117,8 @@ func (w *frameWriter) writeAll(sel source.Selection, ids source.IDRange) error {
 
 func (w *frameWriter) write(c source.Copy) error {
 	if err := w.load(c); err != nil {
-		return transport.ToStatus(fmt.Errorf("read chunks of metric %s: %w", c.Table.Get(c.Row, model.MetricNameLabel), err))
+		metric := c.Table.Get(c.Row, model.MetricNameLabel)
+		return transport.ToStatus(fmt.Errorf("read chunks of metric %s: %w", metric, err))
 	}
 	w.addSeries(c)
 	for i, chunk := range w.chunks {

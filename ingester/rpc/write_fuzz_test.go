@@ -26,8 +26,8 @@ func fuzzBatch() *series.Batch {
 	}
 }
 
-// FuzzRequests checks that no append request crashes an ingester.
-func FuzzRequests(f *testing.F) {
+// FuzzWriteRequests checks that no append request crashes an ingester.
+func FuzzWriteRequests(f *testing.F) {
 	f.Add(transporttest.Encode(&NewWriteClient("i", nil).NewCall("a", fuzzBatch()).in))
 	server := NewWriteServer(newIngester(f), 1<<30, nil)
 	f.Fuzz(func(t *testing.T, request []byte) {
@@ -37,8 +37,8 @@ func FuzzRequests(f *testing.F) {
 	})
 }
 
-// FuzzResponses checks that no response crashes a distributor or makes it track more samples than it has sent.
-func FuzzResponses(f *testing.F) {
+// FuzzWriteResponses checks that no response crashes a distributor or makes it track more samples than it has sent.
+func FuzzWriteResponses(f *testing.F) {
 	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{
 		Epoch: 1, Refs: []uint64{7}, Unknown: []uint32{1}, Samples: 1,
 		Rejected: []*ingesterpb.Rejection{{Reason: "r", Count: 1, Positions: []uint32{1}}},

@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/histogram"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -22,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
@@ -30,11 +30,11 @@ import (
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// dial serves appender on a loopback address and returns a connected client.
-func dial(t testing.TB, appender Appender) *WriteClient {
+// connect starts a gRPC server on loopback, and returns a connection to it.
+func connect(t testing.TB, register func(*grpc.Server)) *grpc.ClientConn {
 	t.Helper()
 	server := grpc.NewServer()
-	ingesterpb.RegisterIngesterServer(server, NewWriteServer(appender, 1<<30, nil))
+	register(server)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	served := make(chan error, 1)
@@ -46,7 +46,13 @@ func dial(t testing.TB, appender Appender) *WriteClient {
 		server.Stop()
 		require.NoError(t, <-served)
 	})
-	return NewWriteClient("ingester-1", conn)
+	return conn
+}
+
+// dial serves appender and returns a connected client.
+func dial(t testing.TB, appender Appender) *WriteClient {
+	register := func(s *grpc.Server) { ingesterpb.RegisterIngesterServer(s, NewWriteServer(appender, 1<<30, nil)) }
+	return NewWriteClient("ingester-1", connect(t, register))
 }
 
 var base = time.Now().Truncate(2 * time.Hour).Add(-2 * time.Hour)
@@ -55,24 +61,32 @@ func at(d time.Duration) int64 { return base.Add(d).UnixMilli() }
 
 // testIngester wraps an ingester so that it can be restarted behind a running server.
 type testIngester struct {
-	t   testing.TB
-	dir string
+	t      testing.TB
+	dir    string
+	bucket objstore.Bucket
+	// configure, if set, changes the configuration of the next start.
+	configure func(*ingester.Config)
 	*ingester.Ingester
 }
 
 func (r *testIngester) start() {
 	r.t.Helper()
 	cfg := ingester.DefaultConfig()
-	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes = r.dir, time.Hour, 64
+	cfg.Dir = r.dir
+	cfg.MaintenanceInterval = time.Hour
+	cfg.HeadStripes = 64
+	if r.configure != nil {
+		r.configure(&cfg)
+	}
 	var err error
-	opts := ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler)}
+	opts := ingester.Options{Bucket: r.bucket, Logger: slog.New(slog.DiscardHandler)}
 	r.Ingester, err = ingester.New(cfg, opts)
 	require.NoError(r.t, err)
 	require.NoError(r.t, r.Start(context.Background()))
 }
 
 func newIngester(t testing.TB) *testIngester {
-	r := &testIngester{t: t, dir: filepath.Join(t.TempDir(), "ingester")}
+	r := &testIngester{t: t, dir: filepath.Join(t.TempDir(), "ingester"), bucket: objstore.NewInMemBucket()}
 	r.start()
 	t.Cleanup(func() { require.NoError(t, r.Close()) })
 	return r
@@ -106,14 +120,9 @@ func (w *testWriter) send(t *testing.T, b *series.Batch) (res series.AppendResul
 
 func (w *testWriter) read(t *testing.T) map[string][]string {
 	t.Helper()
-	q, _, err := w.ingester.Querier(context.Background(), "a", math.MinInt64, math.MaxInt64, nil)
-	require.NoError(t, err)
-	defer q.Close()
 	got := map[string][]string{}
-	set := q.Select(context.Background(), true, nil, labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+"))
-	for set.Next() {
-		name := set.At().Labels().String()
-		it := set.At().Iterator(nil)
+	for name, chunks := range scanChunks(t, w.ingester, everything()) {
+		it := replicas.Merge(chunks, math.MinInt64, math.MaxInt64).Iterator(nil)
 		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
 			text := fmt.Sprint(it.AtT(), " from ", it.AtST(), ": ")
 			switch typ {
@@ -131,7 +140,6 @@ func (w *testWriter) read(t *testing.T) map[string][]string {
 		}
 		require.NoError(t, it.Err())
 	}
-	require.NoError(t, set.Err())
 	return got
 }
 

@@ -446,6 +446,7 @@ type Summary struct {
 	Occupied      []*TimeRange           `protobuf:"bytes,8,rep,name=occupied,proto3" json:"occupied,omitempty"`
 	HaReplicas    [][]byte               `protobuf:"bytes,9,rep,name=ha_replicas,json=haReplicas,proto3" json:"ha_replicas,omitempty"`
 	Inline        bool                   `protobuf:"varint,10,opt,name=inline,proto3" json:"inline,omitempty"` // The series follow in the same stream.
+	Opened        [][]byte               `protobuf:"bytes,11,rep,name=opened,proto3" json:"opened,omitempty"`  // ULIDs.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -550,6 +551,13 @@ func (x *Summary) GetInline() bool {
 	return false
 }
 
+func (x *Summary) GetOpened() [][]byte {
+	if x != nil {
+		return x.Opened
+	}
+	return nil
+}
+
 // ScanFrame holds about 256 KiB of series in a columnar encoding, in the order of a source.Stream. Label sets are
 // concatenated in labels, each encoded as the sorted label fields of a remote write 1.0 TimeSeries (see
 // series.LabelBytes). Chunks are concatenated in data, unmodified. For example:
@@ -569,7 +577,7 @@ func (x *Summary) GetInline() bool {
 // A series that does not fit is repeated in the next frame, with its remaining chunks.
 type ScanFrame struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Summary       *Summary               `protobuf:"bytes,1,opt,name=summary,proto3" json:"summary,omitempty"` // Only in the first frame of a lookup, which has no series.
+	Summary       *Summary               `protobuf:"bytes,1,opt,name=summary,proto3" json:"summary,omitempty"` // Only in the first frame, which has no series.
 	Labels        []byte                 `protobuf:"bytes,2,opt,name=labels,proto3" json:"labels,omitempty"`
 	LabelSizes    []uint32               `protobuf:"varint,3,rep,packed,name=label_sizes,json=labelSizes,proto3" json:"label_sizes,omitempty"`
 	Ids           []uint64               `protobuf:"fixed64,4,rep,packed,name=ids,proto3" json:"ids,omitempty"` // Pairs of locality and hash.
@@ -1549,7 +1557,7 @@ const file_store_proto_rawDesc = "" +
 	"\vReadRequest\x12/\n" +
 	"\x04scan\x18\x01 \x01(\v2\x1b.varve.store.v1.ScanRequestR\x04scan\x12,\n" +
 	"\x04from\x18\x02 \x01(\v2\x18.varve.store.v1.SeriesIDR\x04from\x12(\n" +
-	"\x02to\x18\x03 \x01(\v2\x18.varve.store.v1.SeriesIDR\x02to\"\xcd\x02\n" +
+	"\x02to\x18\x03 \x01(\v2\x18.varve.store.v1.SeriesIDR\x02to\"\xe5\x02\n" +
 	"\aSummary\x12\x16\n" +
 	"\x06series\x18\x01 \x01(\x04R\x06series\x12\x12\n" +
 	"\x04rows\x18\x02 \x01(\x03R\x04rows\x12\x18\n" +
@@ -1564,7 +1572,8 @@ const file_store_proto_rawDesc = "" +
 	"\vha_replicas\x18\t \x03(\fR\n" +
 	"haReplicas\x12\x16\n" +
 	"\x06inline\x18\n" +
-	" \x01(\bR\x06inline\"\xaf\x02\n" +
+	" \x01(\bR\x06inline\x12\x16\n" +
+	"\x06opened\x18\v \x03(\fR\x06opened\"\xaf\x02\n" +
 	"\tScanFrame\x121\n" +
 	"\asummary\x18\x01 \x01(\v2\x17.varve.store.v1.SummaryR\asummary\x12\x16\n" +
 	"\x06labels\x18\x02 \x01(\fR\x06labels\x12\x1f\n" +

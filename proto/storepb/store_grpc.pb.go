@@ -37,7 +37,7 @@ const (
 type StoreClient interface {
 	// Lookup summarizes the series that match. If they are few, it also streams them.
 	Lookup(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanFrame], error)
-	// Read streams those of the series that match whose IDs are in a range.
+	// Read summarizes the series that match, and streams those whose IDs are in a range.
 	Read(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanFrame], error)
 	Labels(ctx context.Context, in *LabelsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LabelsFrame], error)
 	Exemplars(ctx context.Context, in *ExemplarsRequest, opts ...grpc.CallOption) (*ExemplarsResponse, error)
@@ -161,7 +161,7 @@ func (c *storeClient) Versions(ctx context.Context, in *VersionsRequest, opts ..
 type StoreServer interface {
 	// Lookup summarizes the series that match. If they are few, it also streams them.
 	Lookup(*ScanRequest, grpc.ServerStreamingServer[ScanFrame]) error
-	// Read streams those of the series that match whose IDs are in a range.
+	// Read summarizes the series that match, and streams those whose IDs are in a range.
 	Read(*ReadRequest, grpc.ServerStreamingServer[ScanFrame]) error
 	Labels(*LabelsRequest, grpc.ServerStreamingServer[LabelsFrame]) error
 	Exemplars(context.Context, *ExemplarsRequest) (*ExemplarsResponse, error)
