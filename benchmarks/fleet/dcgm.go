@@ -19,8 +19,7 @@ type dcgmSource struct {
 	exporter       exporter
 	driver         driver
 	failure        *Failure // the node's latest failure, which may already be repaired
-	nextBusFailure int64    // time at which a GPU is about to fall off the PCIe bus, or 0
-	nodeStateValid span     // scrape times for which the four fields above are valid
+	nodeStateValid span     // scrape times for which the three fields above are valid
 
 	coolantLoss *Failure // the rack's active coolant loss, or nil
 	gpus        []gpuReading
@@ -35,14 +34,6 @@ func newDCGMSource(base baseSource) source {
 	s.gpus = make([]gpuReading, s.fleet.cfg.GPUsPerNode)
 	s.gpuGroups = make([][]*group, s.fleet.cfg.GPUsPerNode)
 	return s
-}
-
-// slowdown makes scrapes slower during the ten minutes before a GPU falls off the bus.
-func (s *dcgmSource) slowdown(t int64) float64 {
-	if s.nextBusFailure != 0 && t < s.nextBusFailure && t >= s.nextBusFailure-10*minute {
-		return 8
-	}
-	return 1
 }
 
 func (s *dcgmSource) refresh(t int64) bool {
@@ -96,22 +87,7 @@ func (s *dcgmSource) updateNodeState(t int64) {
 	s.nodeStateValid = s.nodeStateValid.intersect(v)
 	s.failure, v = s.fleet.failureAt(s.node, t)
 	s.nodeStateValid = s.nodeStateValid.intersect(v)
-	if s.fleet.cfg.Failures > 0 { // Looking ahead means rebuilding all groups every ten minutes.
-		s.nextBusFailure = s.fleet.nextBusFailure(s.node, t)
-		s.nodeStateValid = s.nodeStateValid.intersect(span{always.from, s.lastScheduledCollection(t) + 10*minute})
-	}
 	s.groupsValid, s.filled = span{}, false
-}
-
-// nextBusFailure returns the start of an off-the-bus failure within an hour after t, or 0.
-func (f *Fleet) nextBusFailure(n *gpuNode, t int64) int64 {
-	for period := floorDiv(t-epoch, failurePeriod); period <= floorDiv(t+hour-epoch, failurePeriod); period++ {
-		failure := f.failureIn(n, period)
-		if failure != nil && failure.leavesBus() && failure.At > t && failure.At <= t+hour {
-			return failure.At
-		}
-	}
-	return 0
 }
 
 // relabel rebuilds all groups for the given collection time.

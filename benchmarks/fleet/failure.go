@@ -79,9 +79,6 @@ func (f *Failure) overlaps(o *Failure) bool {
 	return f.At < o.Until+rebootDuration && o.At < f.Until+rebootDuration
 }
 
-// leavesBus reports whether the failure is XID 79. Scrapes slow down for ten minutes before a random one.
-func (f *Failure) leavesBus() bool { return f.Kind == offTheBus || f.Kind == vanished }
-
 // is reports whether a failure of the given kind is active at t.
 func (f *Failure) is(kind FailureKind, t int64) bool { return f.active(t) && f.Kind == kind }
 

@@ -234,8 +234,6 @@ type source interface {
 	refresh(t int64) (up bool)
 	// groups returns the current series. A group that is no longer returned has ended.
 	groups() []*group
-	// slowdown returns the scrape duration multiplier at t.
-	slowdown(t int64) float64
 }
 
 // baseSource holds the state that all sources share.
@@ -249,8 +247,7 @@ type baseSource struct {
 	filled      bool  // false if the groups have no values yet
 }
 
-func (s *baseSource) groups() []*group       { return s.current }
-func (s *baseSource) slowdown(int64) float64 { return 1 }
+func (s *baseSource) groups() []*group { return s.current }
 
 func (s *baseSource) nodeDownAt(t int64) bool {
 	failure, _ := s.fleet.failureAt(s.node, t)

@@ -689,19 +689,6 @@ func TestFailureSignatures(t *testing.T) {
 		if slices.Contains(up(c), 0) {
 			t.Error("up dropped to 0, but the target should stay up")
 		}
-		var early, late []float64
-		c.each("scrape_duration_seconds", func(_ series.LabelBytes, ps []point) {
-			for _, p := range ps {
-				if p.t < failure.At-11*minute {
-					early = append(early, p.v)
-				} else if p.t < failure.At {
-					late = append(late, p.v)
-				}
-			}
-		})
-		if mean(late) < 4*mean(early) {
-			t.Errorf("scrape duration went from %v s to %v s, want a 4x slowdown", mean(early), mean(late))
-		}
 	})
 	withFailure(t, memoryError, func(t *testing.T, f *Fleet, tg *Target, failure Failure) {
 		c := scrapeRange(f, tg, failure.At-20*minute, failure.Until+20*minute)

@@ -202,9 +202,7 @@ func (s *Scraper) emitReport(t int64, up bool, scraped, added int, app Appender)
 	}
 	k := s.target.key.child(3).child(uint64(t))
 	duration := 0.004 + 0.00001*float64(scraped)*k.logNormal(1, 0.3)
-	if up {
-		duration *= s.src.slowdown(t)
-	} else {
+	if !up {
 		duration = 10.0001 // just over the scrape timeout
 	}
 	copy(s.report.vals, []float64{ // in the order of reportFamilies
