@@ -117,7 +117,7 @@ func amdValue(m *metric, g *gpuReading, partition int) float64 {
 }
 
 // amdGroups returns one group per compute partition.
-func (s *dcgmSource) amdGroups(gpu *gpuReading, metrics []*metric, collectedAt int64) (groups []*group) {
+func (s *dcgmSource) amdGroups(gpu *gpuReading, collectedAt int64) (groups []*group) {
 	partitions := gpu.partitions
 	if partitions == nil {
 		partitions = []migInstance{{profile: migProfile{name: "spx"}}}
@@ -130,12 +130,12 @@ func (s *dcgmSource) amdGroups(gpu *gpuReading, metrics []*metric, collectedAt i
 		if p.pod != nil {
 			w = *p.pod
 		}
-		groups = append(groups, s.metricsGroup(gpu, metrics, []label{
+		groups = append(groups, s.metricsGroup(gpu, []label{
 			{"gpu_id", strconv.Itoa(gpu.index)}, {"serial_number", gpu.id()}, {"card_model", amdModelName},
 			{"hostname", s.node.name}, {"gpu_partition_id", strconv.Itoa(p.id)},
 			{"gpu_compute_partition_type", p.profile.name}, {"gpu_memory_partition_type", "nps1"},
 			{"container", w.container}, {"namespace", w.namespace}, {"pod", w.pod},
-		}, false))
+		}))
 	}
 	return groups
 }
@@ -191,8 +191,7 @@ func (s *dcgmSource) smiGroup(gpu *gpuReading) *group {
 			extra = append(extra, extraSeries{family: f, name: f.name, labels: []label{{"xid", strconv.Itoa(gpu.xid.code)}}})
 		}
 	}
-	plain := s.fleet.metrics.gpuSeries[gpuSeriesKey{s.exporter.version, s.node.role == roleMIG}]
-	return newGroup(s.target.groupSpec(s.replica, s.exporter, []label{{"uuid", gpu.id()}}), plain, extra)
+	return s.metricsGroup(gpu, []label{{"uuid", gpu.id()}}, extra...)
 }
 
 // id returns the board's identifier as the exporter spells it.

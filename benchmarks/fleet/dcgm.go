@@ -168,7 +168,7 @@ func (s *dcgmSource) lookUpGPU(i int, at int64) *gpuReading {
 	}
 	gpu.powerBias = 1 + 0.04*(board.key.child(2).uniform()-0.5)
 	gpu.remappedRows = s.fleet.remappedRows(s.node, i, board, at)
-	if s.node.role == roleMIG && s.exporter.version != v17 {
+	if s.node.role == roleMIG && s.fleet.cfg.Exporter != v17 {
 		gpu.partitions, v = s.fleet.migLayout(s.node, i, at)
 		valid = valid.intersect(v)
 	}
@@ -185,17 +185,16 @@ func (g *gpuReading) offBus() bool { return g.frozenAt != 0 && g.failure.Kind ==
 // buildGroups returns a GPU's groups: one per Multi-Instance GPU (MIG) partition, or one for the whole device plus one
 // per pod that shares it by time slicing.
 func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) []*group {
-	metrics := s.fleet.metrics.forVersion(s.exporter.version)
 	var groups []*group
 	switch {
-	case s.exporter.version == v17: // 1.x supports neither MIG nor time slicing.
+	case s.fleet.cfg.Exporter == v17: // 1.x supports neither MIG nor time slicing.
 		ls := s.legacyLabels(gpu)
 		if s.node.role != roleMIG && gpu.job.holdsGPUs(collectedAt) {
 			ls = append(ls, s.legacyPodLabels(gpu)...)
 		}
-		groups = append(groups, s.metricsGroup(gpu, metrics, ls, s.node.role == roleMIG))
+		groups = append(groups, s.metricsGroup(gpu, ls))
 	case s.fleet.cfg.Convention == AMD:
-		groups = s.amdGroups(gpu, metrics, collectedAt)
+		groups = s.amdGroups(gpu, collectedAt)
 	case s.fleet.cfg.Convention == NvidiaSMI:
 		groups = append(groups, s.smiGroup(gpu))
 	case s.node.role == roleMIG:
@@ -205,20 +204,20 @@ func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) []*group {
 			if instance.pod != nil {
 				ls = append(ls, s.workloadLabels(instance.pod)...)
 			}
-			groups = append(groups, s.metricsGroup(gpu, metrics, ls, true))
+			groups = append(groups, s.metricsGroup(gpu, ls))
 		}
 	case s.node.timeSliced && gpu.job.holdsGPUs(collectedAt):
-		groups = append(groups, s.metricsGroup(gpu, metrics, s.deviceLabels(gpu), false))
+		groups = append(groups, s.metricsGroup(gpu, s.deviceLabels(gpu)))
 		for slice := range gpu.job.timeSlices() {
 			ls := append(s.deviceLabels(gpu), s.workloadLabels(gpu.job.workload(s.node, slice))...)
-			groups = append(groups, s.metricsGroup(gpu, metrics, append(ls, label{"vgpu", strconv.Itoa(slice)}), false))
+			groups = append(groups, s.metricsGroup(gpu, append(ls, label{"vgpu", strconv.Itoa(slice)})))
 		}
 	default:
 		ls := s.deviceLabels(gpu)
 		if gpu.job.holdsGPUs(collectedAt) {
 			ls = append(ls, s.workloadLabels(gpu.job.workload(s.node, -1))...)
 		}
-		groups = append(groups, s.metricsGroup(gpu, metrics, ls, false))
+		groups = append(groups, s.metricsGroup(gpu, ls))
 	}
 	return groups
 }
@@ -233,14 +232,14 @@ func (s *dcgmSource) deviceLabels(gpu *gpuReading) []label {
 		{"modelName", modelName},
 		s.hostLabel(),
 	}
-	if s.exporter.version == v490 {
+	if s.fleet.cfg.Exporter == v490 {
 		return append(ls, label{"DCGM_FI_SYSTEM_DRIVER_VERSION", s.driver.version})
 	}
 	return append(ls, label{"DCGM_FI_DRIVER_VERSION", s.driver.version})
 }
 
 func (s *dcgmSource) hostLabel() label {
-	if v := s.exporter.version; v == v482 || v == v483 && s.fleet.cfg.Convention != Mixed {
+	if v := s.fleet.cfg.Exporter; v == v482 || v == v483 && s.fleet.cfg.Convention != Mixed {
 		return label{"Hostname", s.node.name}
 	}
 	return label{"hostname", s.node.name}
@@ -262,23 +261,26 @@ func (s *dcgmSource) workloadLabels(w *workload) []label {
 		return []label{{"hpc_job", w.slurmID}}
 	}
 	ls := []label{{"container", w.container}, {"namespace", w.namespace}, {"pod", w.pod}}
-	if s.exporter.version != v490 {
+	if s.fleet.cfg.Exporter != v490 {
 		ls = append(ls, label{"pod_uid", ""}) // Older versions expose the label even when it is empty.
 	}
 	return ls
 }
 
-// metricsGroup returns a group of metrics with the labels ls. The XID series has extra labels, so it comes last.
-func (s *dcgmSource) metricsGroup(gpu *gpuReading, metrics []*metric, ls []label, mig bool) *group {
-	var extra []extraSeries
-	for _, m := range metrics {
+// metricsGroup returns a group of all GPU metrics with the labels ls, followed by the extra series. The XID series has
+// more labels, so it comes last.
+func (s *dcgmSource) metricsGroup(gpu *gpuReading, ls []label, extra ...extraSeries) *group {
+	for _, m := range s.fleet.metrics.all {
 		if m.isXID {
 			extra = append(extra, extraSeries{family: &m.family, name: m.name, labels: []label{
 				{"err_code", strconv.Itoa(gpu.xid.code)}, {"err_msg", xidTexts[gpu.xid.code]},
 			}})
 		}
 	}
-	plain := s.fleet.metrics.gpuSeries[gpuSeriesKey{s.exporter.version, mig}]
+	plain := s.fleet.metrics.whole
+	if s.node.role == roleMIG {
+		plain = s.fleet.metrics.mig
+	}
 	return newGroup(s.target.groupSpec(s.replica, s.exporter, ls), plain, extra)
 }
 
@@ -304,18 +306,17 @@ func (s *dcgmSource) fill(t int64) {
 
 func (s *dcgmSource) fillGPU(i int) {
 	gpu := &s.gpus[i]
-	metrics := s.fleet.metrics.forVersion(s.exporter.version)
 	for index, grp := range s.gpuGroups[i] {
 		if index > 0 && s.node.role != roleMIG {
 			copy(grp.vals, s.gpuGroups[i][0].vals) // Time slices report the values of the whole device.
 			continue
 		}
-		s.fillGroup(gpu, grp, metrics, index)
+		s.fillGroup(gpu, grp, index)
 	}
 }
 
 // fillGroup sets the values of a group built by metricsGroup. index is its position among the GPU's groups.
-func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, metrics []*metric, index int) {
+func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, index int) {
 	mig := s.node.role == roleMIG
 	amd := s.fleet.cfg.Convention == AMD
 	part, memory := gpu, 1.0
@@ -323,7 +324,7 @@ func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, metrics []*metric, i
 		part, memory = gpu.partition(index)
 	}
 	next := 0
-	for _, m := range metrics {
+	for _, m := range s.fleet.metrics.all {
 		if mig && m.noMIG {
 			continue
 		}

@@ -15,8 +15,6 @@ import (
 	"cmp"
 	"fmt"
 	"time"
-
-	"github.com/varvedb/varve/pkg/series"
 )
 
 var epoch = time.Date(2024, 1, 1, 0, 0, 0, 0, time.UTC).UnixMilli()
@@ -40,7 +38,7 @@ type Fleet struct {
 	nodes   []gpuNode
 	racks   []rack
 	targets []Target
-	metrics metricSets
+	metrics metricSet
 }
 
 // role is a node's workload type.
@@ -107,12 +105,11 @@ func New(cfg Config) (*Fleet, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	f := &Fleet{cfg: cfg, key: randKey(0).child(cfg.Seed)}
-	f.metrics = newMetricSets(cfg)
-	if n := len(cfg.Metrics); n > 0 && n != f.metrics.perGPU {
-		return nil, series.Errorf(series.Invalid, "fleet configuration: profile %s has only %d of the %d metrics %q",
-			cfg.Profile, f.metrics.perGPU, n, cfg.Metrics)
+	metrics, err := newMetricSet(cfg)
+	if err != nil {
+		return nil, err
 	}
+	f := &Fleet{cfg: cfg, key: randKey(0).child(cfg.Seed), metrics: metrics}
 	f.nodes = make([]gpuNode, 0, cfg.Nodes)
 	for c := range cfg.Clusters {
 		n := cfg.Nodes / cfg.Clusters

@@ -54,9 +54,9 @@ func (f *Fleet) target(path string) *Target {
 	return &f.targets[slices.IndexFunc(f.targets, func(tg Target) bool { return tg.Path() == path })]
 }
 
-// metricNames returns the names of the GPU metrics in version v.
-func (f *Fleet) metricNames(v Version) (names []string) {
-	for _, m := range f.metrics.forVersion(v) {
+// metricNames returns the names of the GPU metrics.
+func (f *Fleet) metricNames() (names []string) {
+	for _, m := range f.metrics.all {
 		names = append(names, m.name)
 	}
 	return names

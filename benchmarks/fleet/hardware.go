@@ -170,7 +170,6 @@ func driverVersion(upgrades int64) string {
 // exporter is a node's dcgm-exporter pod.
 type exporter struct {
 	pod, ip string
-	version Version
 	down    span // the latest restart
 }
 
@@ -179,7 +178,7 @@ const exporterRestartDuration = 25 * second
 // exporterAt returns n's exporter at t. Rollouts proceed one node at a time.
 func (f *Fleet) exporterAt(n *gpuNode, t int64) (exporter, span) {
 	rollouts, valid, down := f.rolloutsAt(n, t)
-	e := exporter{version: f.cfg.Exporter, down: down}
+	e := exporter{down: down}
 	e.pod = "nvidia-dcgm-exporter-" + podSuffix(n.key.child(25).child(uint64(rollouts)), 5)
 	host := uint64(n.indexInCluster)*4 + uint64(rollouts)%4
 	e.ip = fmt.Sprintf("10.%d.%d.%d", 20+n.clusterIndex, host>>8&255, host&255)

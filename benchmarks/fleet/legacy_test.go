@@ -62,7 +62,7 @@ func TestLegacyExporterNames(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
 		c.Exporter, c.Nodes, c.Failures = v17, 8, 0
 	})
-	require.ElementsMatch(t, legacyNames(), f.metricNames(v17))
+	require.ElementsMatch(t, legacyNames(), f.metricNames())
 	sets := map[string]bool{}
 	names := map[string]bool{}
 	for i := range f.nodes {
@@ -82,8 +82,8 @@ func TestLegacyExporterNames(t *testing.T) {
 }
 
 func TestLegacyExporterFullProfile(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Profile = H100Full })
-	got := f.metricNames(v17)
+	f := testFleet(t, func(c *Config) { c.Profile, c.Exporter = H100Full, v17 })
+	got := f.metricNames()
 	require.Len(t, got, len(legacyFields)+2) // plus the two PCIe throughput metrics
 	require.Subset(t, got, append(legacyNames(),
 		"dcgm_thermal_violation", "dcgm_ecc_dbe_aggregate_total", "dcgm_nvlink_replay_error_count_total"))

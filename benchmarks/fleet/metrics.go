@@ -24,12 +24,11 @@ type metric struct {
 	family
 	read func(g *gpuReading) float64
 	// mul and div convert the reading to the exposed unit.
-	mul, div    float64
-	noMIG       bool   // not exposed for Multi-Instance GPU (MIG) partitions
-	memory      bool   // an amount of memory, which partitions divide among them
-	needsBus    bool   // not exposed for a GPU that is off the bus
-	isXID       bool   // reports the last driver error (XID), with err_code and err_msg labels
-	encodedName []byte // encoded __name__ label
+	mul, div float64
+	noMIG    bool // not exposed for Multi-Instance GPU (MIG) partitions
+	memory   bool // an amount of memory, which partitions divide among them
+	needsBus bool // not exposed for a GPU that is off the bus
+	isXID    bool // reports the last driver error (XID), with err_code and err_msg labels
 }
 
 // family is the metadata of a metric family. kind is its type, such as "gauge".
@@ -39,88 +38,63 @@ type family struct {
 }
 
 // value returns the metric's value in the exposed unit.
-func (m *metric) value(g *gpuReading) float64 {
-	v := m.read(g)
-	if m.mul != 1 || m.div != 1 {
-		v = v * m.mul / m.div
-	}
-	return v
+func (m *metric) value(g *gpuReading) float64 { return m.read(g) * m.mul / m.div }
+
+// metricSet holds what the fleet's exporter reports for each GPU.
+type metricSet struct {
+	all []*metric
+	// whole and mig describe the series of any GPU and any MIG instance, except for the XID series, which has extra
+	// labels. All groups share them, because a large fleet could not afford a label set for each series.
+	whole, mig []seriesDesc
 }
 
-// metricSets holds the profile's metrics for each exporter version.
-type metricSets struct {
-	perGPU int       // number of metrics in the profile
-	v48    []*metric // exporter 4.8
-	v49    []*metric // exporter 4.9
-	legacy []*metric // exporter 1.x
-
-	// gpuSeries describes the series of any GPU or MIG instance, except for the XID series, which has extra labels.
-	gpuSeries map[gpuSeriesKey][]seriesDesc
-}
-
-type gpuSeriesKey struct {
-	version Version
-	mig     bool
-}
-
-func (s *metricSets) forVersion(v Version) []*metric {
-	switch v {
-	case v17:
-		return s.legacy
-	case v490:
-		return s.v49
-	default:
-		return s.v48
-	}
-}
-
-func newMetricSets(cfg Config) metricSets {
-	var s metricSets
-	s.v48 = defaultMetrics()
-	if cfg.Profile == H100Full {
-		s.v48 = append(s.v48, fullMetrics()...)
-	}
-	if len(cfg.Metrics) > 0 {
-		s.v48 = slices.DeleteFunc(s.v48, func(m *metric) bool { return !slices.Contains(cfg.Metrics, m.name) })
-	}
-	for _, m := range s.v48 {
-		m.memory = strings.Contains(m.name, "_FB_") && !strings.HasSuffix(m.name, "_PERCENT")
-		m.needsBus = strings.Contains(m.name, "_FB_") || strings.Contains(m.name, "_ENERGY_")
-		r := *m
-		if to, ok := renamedIn49[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
-			r.name = "DCGM_FI_" + to.name
-			r.mul = to.mul
-			r.div = to.div
-			r.decimals = m.decimals || to.div != 1
-		}
-		s.v49 = append(s.v49, &r)
-	}
+func newMetricSet(cfg Config) (s metricSet, err error) {
 	switch cfg.Convention {
 	case AMD:
-		s.v48 = amdMetrics()
+		s.all = amdMetrics()
 	case NvidiaSMI:
-		s.v48 = smiMetrics()
+		s.all = smiMetrics()
+	default:
+		s.all, err = dcgmMetrics(cfg)
 	}
-	s.perGPU = len(s.v48)
-	s.legacy = legacyMetrics(s.v48)
-	for _, set := range [][]*metric{s.legacy, s.v48, s.v49} {
-		for _, m := range set {
-			m.encodedName = series.AppendLabel(nil, "__name__", m.name)
+	for _, m := range s.all {
+		if m.isXID {
+			continue
+		}
+		desc := seriesDesc{family: &m.family, encodedName: series.AppendLabel(nil, "__name__", m.name), metric: m.name}
+		s.whole = append(s.whole, desc)
+		if !m.noMIG {
+			s.mig = append(s.mig, desc)
 		}
 	}
-	s.gpuSeries = map[gpuSeriesKey][]seriesDesc{}
-	for _, v := range versions {
-		for _, mig := range []bool{false, true} {
-			var descs []seriesDesc
-			for _, m := range s.forVersion(v) {
-				if !m.isXID && (!mig || !m.noMIG) {
-					descs = append(descs, seriesDesc{family: &m.family, encodedName: m.encodedName, metric: m.name})
-				}
-			}
-			s.gpuSeries[gpuSeriesKey{v, mig}] = descs
+	return s, err
+}
+
+// dcgmMetrics returns the metrics that cfg selects, with the names and units of its version of dcgm-exporter.
+func dcgmMetrics(cfg Config) ([]*metric, error) {
+	metrics := defaultMetrics()
+	if cfg.Profile == H100Full {
+		metrics = append(metrics, fullMetrics()...)
+	}
+	if n := len(cfg.Metrics); n > 0 {
+		metrics = slices.DeleteFunc(metrics, func(m *metric) bool { return !slices.Contains(cfg.Metrics, m.name) })
+		if len(metrics) != n {
+			return nil, invalid("profile %s has only %d of the %d metrics %q", cfg.Profile, len(metrics), n, cfg.Metrics)
 		}
 	}
-	return s
+	for _, m := range metrics {
+		m.memory = strings.Contains(m.name, "_FB_") && !strings.HasSuffix(m.name, "_PERCENT")
+		m.needsBus = strings.Contains(m.name, "_FB_") || strings.Contains(m.name, "_ENERGY_")
+		if to, ok := renamedIn49[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok && cfg.Exporter == v490 {
+			m.name = "DCGM_FI_" + to.name
+			m.mul, m.div = to.mul, to.div
+			m.decimals = m.decimals || to.div != 1
+		}
+	}
+	if cfg.Exporter == v17 {
+		return legacyMetrics(metrics), nil
+	}
+	return metrics, nil
 }
 
 func (f *family) metadata() series.Metadata {

@@ -74,7 +74,7 @@ func h100Names() (defaults, all []string) {
 func TestProfileSubset(t *testing.T) {
 	subset := []string{"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_THERMAL_VIOLATION"}
 	f := testFleet(t, func(c *Config) { c.Profile, c.Metrics = H100Full, subset })
-	if got := f.metricNames(v483); !slices.Equal(got, subset) {
+	if got := f.metricNames(); !slices.Equal(got, subset) {
 		t.Errorf("got %q, want %q", got, subset)
 	}
 	c := DefaultConfig()
@@ -91,7 +91,7 @@ func TestProfileMetricNames(t *testing.T) {
 	}
 	for p, want := range map[Profile][]string{Default25: defaults, H100Full: all} {
 		f := testFleet(t, func(c *Config) { c.Profile = p })
-		got := f.metricNames(v483)
+		got := f.metricNames()
 		slices.Sort(got)
 		slices.Sort(want)
 		if !slices.Equal(got, want) {
@@ -382,7 +382,7 @@ func checkResets(t *testing.T, f *Fleet, n *gpuNode, from, to int64) (resets int
 		d, _ := f.driverAt(n, at)
 		loads[d.loadedAt] = true
 	}
-	for _, m := range f.metrics.v48 {
+	for _, m := range f.metrics.all {
 		if m.kind != counter || strings.Contains(m.name, "_BANDWIDTH_") {
 			continue
 		}
