@@ -90,38 +90,14 @@ func (s *dcgmSource) updateNodeState(t int64) {
 	s.groupsValid, s.filled = span{}, false
 }
 
-// relabel rebuilds all groups for the given collection time.
+// relabel rebuilds all groups for the given collection time. Series that keep their labels continue; see transferSent.
 func (s *dcgmSource) relabel(at int64) {
 	s.coolantLoss, s.groupsValid = s.rack.coolantLossAt(at)
 	s.filled = false
-	byGPU := make([][]*group, len(s.gpus))
 	for i := range s.gpus {
-		byGPU[i] = s.relabelGPU(i, at)
+		s.gpuGroups[i] = s.relabelGPU(i, at)
 	}
-	s.setGPUGroups(byGPU)
-}
-
-// setGPUGroups replaces the GPUs' groups. It keeps old groups whose labels are unchanged, so their series continue.
-func (s *dcgmSource) setGPUGroups(byGPU [][]*group) {
-	var all []*group
-	for _, groups := range byGPU {
-		for _, g := range groups {
-			for _, old := range s.current {
-				if old.sameLabels(g) {
-					g = old
-					break
-				}
-			}
-			all = append(all, g)
-		}
-	}
-	s.current = all
-	s.gpuGroups = make([][]*group, len(byGPU))
-	offset := 0
-	for i, groups := range byGPU {
-		s.gpuGroups[i] = all[offset : offset+len(groups)]
-		offset += len(groups)
-	}
+	s.current = slices.Concat(s.gpuGroups...)
 }
 
 // relabelGPU returns the groups of GPU i at the given time.

@@ -248,6 +248,20 @@ func TestStartTimeIndependent(t *testing.T) {
 	}
 }
 
+// sameLabels reports whether g and o have the same series and start time.
+func (g *group) sameLabels(o *group) bool {
+	if g.len() != o.len() || g.start != o.start || string(g.head) != string(o.head) || string(g.tail) != string(o.tail) {
+		return false
+	}
+	for i := range g.len() {
+		a, b := g.series(i), o.series(i)
+		if a.metric != b.metric || string(a.encodedLabels) != string(b.encodedLabels) {
+			return false
+		}
+	}
+	return true
+}
+
 func checkGroupsEqual(t *testing.T, tg *Target, at int64, old, fresh []*group) {
 	t.Helper()
 	if len(old) != len(fresh) {

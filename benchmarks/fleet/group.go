@@ -153,25 +153,6 @@ func insertLabel(sorted []label, p label) []label {
 	return sorted
 }
 
-// sameLabels reports whether g and o have the same series and start time.
-func (g *group) sameLabels(o *group) bool {
-	if g.len() != o.len() || g.start != o.start || !g.sameBase(o) {
-		return false
-	}
-	for i := range g.len() {
-		a, b := g.series(i), o.series(i)
-		if a.metric != b.metric || string(a.encodedLabels) != string(b.encodedLabels) {
-			return false
-		}
-	}
-	return true
-}
-
-// sameBase reports whether g and o have the same common labels.
-func (g *group) sameBase(o *group) bool {
-	return bytes.Equal(g.head, o.head) && bytes.Equal(g.tail, o.tail)
-}
-
 // transferSent moves staleness tracking from a removed group to its successors, so that unchanged series get no stale
 // marker. A driver error, for example, replaces a GPU's group but changes the labels of only one series.
 func (g *group) transferSent(to []*group) {
@@ -188,7 +169,7 @@ func (g *group) transferSent(to []*group) {
 // find returns the index in g of the series at index i in o, or -1.
 func (g *group) find(o *group, i int) int {
 	if i < len(o.plain) {
-		if i < len(g.plain) && &g.plain[i] == &o.plain[i] && g.sameBase(o) {
+		if i < len(g.plain) && &g.plain[i] == &o.plain[i] && bytes.Equal(g.head, o.head) && bytes.Equal(g.tail, o.tail) {
 			return i
 		}
 		return -1

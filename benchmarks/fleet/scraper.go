@@ -211,7 +211,7 @@ func (s *Scraper) emitReport(t int64, up bool, scraped, added int, app Appender)
 	s.emit(s.report, t, app)
 }
 
-// relabelReport rebuilds the up and scrape_* series if the target labels have changed.
+// relabelReport rebuilds the up and scrape_* series, whose target labels may have changed.
 func (s *Scraper) relabelReport(t int64, app Appender) {
 	var e exporter
 	s.reportValid = always
@@ -223,10 +223,8 @@ func (s *Scraper) relabelReport(t int64, app Appender) {
 		extra = append(extra, extraSeries{family: &reportFamilies[i], name: reportFamilies[i].name})
 	}
 	g := newGroup(groupSpec{target: s.target.labels(s.replica, e)}, nil, extra)
-	if s.report != nil && s.report.sameLabels(g) {
-		return
-	}
 	if s.report != nil {
+		s.report.transferSent([]*group{g})
 		s.markStale(s.report, t, app)
 	}
 	s.report = g
