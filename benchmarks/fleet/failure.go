@@ -1,6 +1,9 @@
 package fleet
 
-import "slices"
+import (
+	"iter"
+	"slices"
+)
 
 // FailureKind identifies a failure mode. Many are reported as an XID, which is an NVIDIA driver error code.
 type FailureKind uint8
@@ -161,64 +164,38 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	return failure
 }
 
-// failureAt returns the latest failure of n that started by t, and the span over which that result is valid. The
-// failure may already be repaired.
-func (f *Fleet) failureAt(n *gpuNode, t int64) (*Failure, span) {
-	failure, valid := f.randomFailureAt(n, t)
-	for i := range n.injected {
-		x := &n.injected[i]
-		valid = valid.intersect(x.steadyAround(t))
-		if x.At <= t && (failure == nil || x.At > failure.At) {
-			failure = x
+// failures yields the random failures of n in the periods from from to to, followed by all injected ones. No failure
+// lasts longer than a period unless it is injected.
+func (f *Fleet) failures(n *gpuNode, from, to int64) iter.Seq[*Failure] {
+	return func(yield func(*Failure) bool) {
+		for period := floorDiv(from-epoch, failurePeriod); period <= floorDiv(to-epoch, failurePeriod); period++ {
+			if x := f.failureIn(n, period); x != nil && !yield(x) {
+				return
+			}
+		}
+		for i := range n.injected {
+			if !yield(&n.injected[i]) {
+				return
+			}
 		}
 	}
-	return failure, valid
+}
+
+// failureAt returns the latest failure of n that started by t, and the span over which that result is valid. The
+// failure may already be repaired.
+func (f *Fleet) failureAt(n *gpuNode, t int64) (latest *Failure, valid span) {
+	valid = periodAt(t, failurePeriod)
+	for x := range f.failures(n, t-failurePeriod, t) {
+		valid = valid.intersect(x.steadyAround(t))
+		if x.At <= t && (latest == nil || x.At > latest.At) {
+			latest = x
+		}
+	}
+	return latest, valid
 }
 
 // steadyAround returns the span around t in which the failure neither starts nor ends.
 func (f *Failure) steadyAround(t int64) span { return splitAt(f.At, t).intersect(splitAt(f.Until, t)) }
-
-// randomFailureAt is like failureAt for the random failures of the current and previous period.
-func (f *Fleet) randomFailureAt(n *gpuNode, t int64) (*Failure, span) {
-	period := floorDiv(t-epoch, failurePeriod)
-	valid := span{epoch + period*failurePeriod, epoch + (period+1)*failurePeriod}
-	if period == 0 {
-		valid.from = always.from
-	}
-	failure := f.failureIn(n, period)
-	if failure != nil {
-		valid = valid.intersect(splitAt(failure.At, t))
-		if t >= failure.At {
-			return failure, valid.intersect(splitAt(failure.Until, t))
-		}
-	}
-	failure = f.failureIn(n, period-1)
-	if failure != nil {
-		valid = valid.intersect(splitAt(failure.Until, t))
-	}
-	return failure, valid
-}
-
-// lastRepair returns the time of the last repair in (after, t] that rebooted n.
-func (f *Fleet) lastRepair(n *gpuNode, t, after int64) (int64, bool) {
-	repaired := false
-	for i := range n.injected {
-		if x := &n.injected[i]; x.reboots() && x.Until <= t && x.Until > after {
-			after, repaired = x.Until, true
-		}
-	}
-	if f.cfg.Failures == 0 {
-		return after, repaired
-	}
-	last := max(after, epoch)
-	for period := floorDiv(t-epoch, failurePeriod); epoch+(period+2)*failurePeriod > last && period >= 0; period-- {
-		failure := f.failureIn(n, period)
-		if failure != nil && failure.reboots() && failure.Until <= t && failure.Until > after {
-			return failure.Until, true
-		}
-	}
-	return after, repaired
-}
 
 // A rack has at most one coolant loss per coolantPeriod.
 const coolantPeriod = 30 * day
@@ -236,8 +213,7 @@ func (r *rack) coolantLossIn(period int64) *Failure {
 
 // coolantLossAt returns the coolant loss active at t, or nil, and the span over which that result is valid.
 func (r *rack) coolantLossAt(t int64) (*Failure, span) {
-	period := floorDiv(t-epoch, coolantPeriod)
-	valid := span{epoch + period*coolantPeriod, epoch + (period+1)*coolantPeriod}
+	valid := periodAt(t, coolantPeriod)
 	var active *Failure
 	for _, loss := range r.coolantLosses(t, t) {
 		valid = valid.intersect(loss.steadyAround(t))

@@ -66,15 +66,9 @@ func (f *Fleet) metricNames() (names []string) {
 func (f *Fleet) Failures(from, to int64) []Failure {
 	var failures []Failure
 	for i := range f.nodes {
-		n := &f.nodes[i]
-		for period := floorDiv(from-epoch, failurePeriod); period <= floorDiv(to-epoch, failurePeriod); period++ {
-			if failure := f.failureIn(n, period); failure != nil && failure.At >= from && failure.At < to {
-				failures = append(failures, *failure)
-			}
-		}
-		for _, x := range n.injected {
+		for x := range f.failures(&f.nodes[i], from, to) {
 			if x.At >= from && x.At < to {
-				failures = append(failures, x)
+				failures = append(failures, *x)
 			}
 		}
 	}

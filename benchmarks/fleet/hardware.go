@@ -27,6 +27,12 @@ func splitAt(change, t int64) span {
 	return span{change, never}
 }
 
+// periodAt returns the period that contains t, among those of the given length since the epoch.
+func periodAt(t, length int64) span {
+	from := epoch + floorDiv(t-epoch, length)*length
+	return span{from, from + length}
+}
+
 // board is a physical GPU. It keeps its UUID and lifetime counters when it moves to another node.
 type board struct {
 	key         randKey
@@ -139,23 +145,23 @@ func (f *Fleet) upgradesBefore(n *gpuNode, t int64) int64 {
 }
 
 func (f *Fleet) driverAt(n *gpuNode, t int64) (driver, span) {
-	d := driver{loadedAt: epoch}
 	upgrades := f.upgradesBefore(n, t)
-	d.version = driverVersion(upgrades)
-	valid := always
+	valid := always // It starts with the last reboot.
 	if f.cfg.Rollouts != 0 {
 		valid.to = f.driverUpgradeTime(n, upgrades)
 	}
 	if upgrades > 0 {
-		at := f.driverUpgradeTime(n, upgrades-1)
-		valid.from = at
-		d.loadedAt = at + rebootDuration
-		d.down = span{at, at + rebootDuration}
+		valid.from = f.driverUpgradeTime(n, upgrades-1)
 	}
-	if at, ok := f.lastRepair(n, t, valid.from); ok {
-		valid.from = at
-		d.loadedAt = at + rebootDuration
-		d.down = span{at, at + rebootDuration}
+	for x := range f.failures(n, max(valid.from, epoch)-failurePeriod, t) {
+		if x.Until <= t && x.reboots() {
+			valid.from = max(valid.from, x.Until)
+		}
+	}
+	d := driver{version: driverVersion(upgrades), loadedAt: epoch}
+	if valid.from != always.from {
+		d.down = span{valid.from, valid.from + rebootDuration}
+		d.loadedAt = d.down.to
 	}
 	return d, valid
 }

@@ -22,13 +22,11 @@ func (f *Fleet) powerCapIn(w int64) powerCap {
 }
 
 func (f *Fleet) powerCapAt(t int64) (powerCap, span) {
-	w := floorDiv(t-epoch, week)
-	c := f.powerCapIn(w)
+	c := f.powerCapIn(floorDiv(t-epoch, week))
 	if c.contains(t) {
 		return c, c.span
 	}
-	thisWeek := span{epoch + w*week, epoch + (w+1)*week}
-	return defaultCap, thisWeek.intersect(splitAt(c.from, t)).intersect(splitAt(c.to, t))
+	return defaultCap, periodAt(t, week).intersect(splitAt(c.from, t)).intersect(splitAt(c.to, t))
 }
 
 // powerCaps returns the caps that overlap [from, to).
