@@ -13,22 +13,6 @@ type kubeletSource struct {
 	valid   span           // times during which the set of pods does not change
 }
 
-// seriesList collects the series of a group with the functions that compute them.
-type seriesList struct {
-	extra   []extraSeries
-	readers []hostReader
-}
-
-func (l *seriesList) add(name, kind string, read hostReader, ls ...label) {
-	f := &family{name: name, kind: kind, help: "Kubernetes metric."}
-	if i := slices.IndexFunc(l.extra, func(x extraSeries) bool { return x.name == name }); i >= 0 {
-		f = l.extra[i].family
-	}
-	l.extra, l.readers = append(l.extra, extraSeries{family: f, name: name, labels: ls}), append(l.readers, read)
-}
-
-func constantly(v float64) hostReader { return func(int64, randKey) float64 { return v } }
-
 func (s *kubeletSource) refresh(t int64) bool {
 	if !s.valid.contains(t) {
 		s.build(t)
@@ -54,7 +38,7 @@ func (s *kubeletSource) build(t int64) {
 	s.readers = nil
 	s.filled = false
 	s.valid = always
-	var state, usage seriesList
+	state, usage := seriesList{help: "Kubernetes metric."}, seriesList{help: "Kubernetes metric."}
 	node := label{"node", n.name}
 	const allocatable = "kube_node_status_allocatable"
 	state.add(allocatable, gauge, constantly(112), node, label{"resource", "cpu"})
