@@ -411,7 +411,7 @@ func (f *Fleet) lastXID(n *gpuNode, gpu int, loaded, t int64, failure *Failure) 
 // A board with maxRemappedRows reports a remapping failure.
 const maxRemappedRows = 8
 
-// remappedRows counts the memory rows of b that were remapped after errors, on n or on the node it swaps boards with.
+// remappedRows counts the memory rows of b that were remapped after errors.
 func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	rows := 0.0
 	if k := b.key.child(30); k.uniform() < 0.03 {
@@ -420,30 +420,8 @@ func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	if f.cfg.Failures == 0 {
 		rows = min(rows, maxRemappedRows-1)
 	}
-	for _, x := range n.injected {
+	for x := range f.failures(n, b.installedAt, t) {
 		if x.Kind == memoryError && x.affects(gpu) && x.At <= t && x.At >= b.installedAt {
-			rows++
-		}
-	}
-	if f.cfg.Failures == 0 {
-		return rows
-	}
-	hosts := []*gpuNode{n}
-	if f.cfg.Rollouts != 0 && f.hasPartner(n) {
-		hosts = append(hosts, &f.nodes[n.index+(n.indexInCluster^1)-n.indexInCluster])
-	}
-	for _, host := range hosts {
-		for period := floorDiv(b.installedAt-epoch, failurePeriod); period <= floorDiv(t-epoch, failurePeriod); period++ {
-			failure := f.failureIn(host, period)
-			if failure == nil || failure.Kind != memoryError || failure.GPU != gpu ||
-				failure.At > t || failure.At < b.installedAt {
-				continue
-			}
-			if len(hosts) > 1 {
-				if hosted, _ := f.boardAt(host, gpu, failure.At); hosted.uuid != b.uuid {
-					continue
-				}
-			}
 			rows++
 		}
 	}

@@ -33,66 +33,35 @@ func periodAt(t, length int64) span {
 	return span{from, from + length}
 }
 
-// board is a physical GPU. It keeps its UUID and lifetime counters when it moves to another node.
+// board is a physical GPU. Its UUID and lifetime counters last until it is replaced.
 type board struct {
 	key         randKey
 	uuid        string
 	installedAt int64
 }
 
-// boardAt returns the board in slot gpu of n at t. Each week, 0.1% of boards are swapped with the neighboring node and
-// 0.1% are replaced.
+// boardAt returns the board in slot gpu of n at t. Each week, 0.1% of boards are replaced.
 func (f *Fleet) boardAt(n *gpuNode, gpu int, t int64) (board, span) {
-	if f.cfg.Rollouts == 0 {
-		return f.newBoard(n.clusterIndex, n.indexInCluster, gpu, 0, epoch), always
+	slot := func(k randKey) randKey {
+		return k.child(uint64(n.clusterIndex)).child(uint64(n.indexInCluster)).child(uint64(gpu))
 	}
-	pairKey := f.key.child(20).child(uint64(n.clusterIndex)).child(uint64(n.indexInCluster / 2)).child(uint64(gpu))
+	b := board{installedAt: epoch}
 	valid := always
-	home := n.indexInCluster // node in which the board was first installed
-	for w := epoch; w <= t; w += week {
-		if at, ok := rareWeeklyEvent(pairKey.child(1), w); ok {
+	replacements := uint64(0)
+	for w := epoch; w <= t && f.cfg.Rollouts != 0; w += week {
+		valid.to = w + week
+		if draw := slot(f.key.child(20)).child(uint64(w / week)); draw.uniform() < 0.001 {
+			at := w + int64(draw.child(1).uniform()*float64(week))
 			valid = valid.intersect(splitAt(at, t))
 			if at <= t {
-				home ^= 1
+				replacements++
+				b.installedAt = at
 			}
 		}
 	}
-	if !f.hasPartner(n) {
-		home = n.indexInCluster
-	}
-	slotKey := pairKey.child(2).child(uint64(home & 1))
-	replacements, installedAt := 0, epoch
-	for w := epoch; w <= t; w += week {
-		if at, ok := rareWeeklyEvent(slotKey, w); ok {
-			valid = valid.intersect(splitAt(at, t))
-			if at <= t {
-				replacements, installedAt = replacements+1, at
-			}
-		}
-	}
-	thisWeek := epoch + floorDiv(t-epoch, week)*week
-	valid = valid.intersect(span{math.MinInt64, thisWeek + week})
-	return f.newBoard(n.clusterIndex, home, gpu, replacements, installedAt), valid
-}
-
-// hasPartner reports whether n has a neighbor to swap boards with. Nodes 2i and 2i+1 of a cluster are neighbors.
-func (f *Fleet) hasPartner(n *gpuNode) bool {
-	partner := n.index + (n.indexInCluster ^ 1) - n.indexInCluster
-	return partner >= 0 && partner < len(f.nodes) && f.nodes[partner].clusterIndex == n.clusterIndex
-}
-
-// rareWeeklyEvent returns the time of an event that has a 0.1% chance of occurring in the week from weekStart.
-func rareWeeklyEvent(k randKey, weekStart int64) (at int64, ok bool) {
-	draw := k.child(uint64(weekStart / week))
-	if draw.uniform() >= 0.001 {
-		return 0, false
-	}
-	return weekStart + int64(draw.child(1).uniform()*float64(week)), true
-}
-
-func (f *Fleet) newBoard(cluster, home, gpu, replacements int, installedAt int64) board {
-	k := f.key.child(21).child(uint64(cluster)).child(uint64(home)).child(uint64(gpu)).child(uint64(replacements))
-	return board{key: k, uuid: "GPU-" + uuid4(k), installedAt: installedAt}
+	b.key = slot(f.key.child(21)).child(replacements)
+	b.uuid = "GPU-" + uuid4(b.key)
+	return b, valid
 }
 
 func uuid4(k randKey) string {
