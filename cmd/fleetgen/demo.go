@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math"
 	"net/http"
 	"sync"
 	"time"
@@ -47,7 +48,7 @@ func (c *demoCommand) live(ctx context.Context, scenario demo.Scenario) error {
 	}
 	l := &load{
 		cmd:   &loadCommand{URL: c.URL + "/api/v1/write", Concurrency: 1, SamplesPerSend: 2000},
-		fleet: f, from: scenario.Start.UnixMilli(), barrier: newSkewBarrier(1, 0),
+		fleet: f, from: scenario.Start.UnixMilli(), to: math.MaxInt64,
 		client: &http.Client{Timeout: requestTimeout},
 	}
 	var wg sync.WaitGroup

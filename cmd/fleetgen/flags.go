@@ -104,9 +104,6 @@ func parseTime(s string, now time.Time) (time.Time, error) {
 	return t, nil
 }
 
-// formatMillis formats a time in Unix milliseconds as RFC 3339.
-func formatMillis(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }
-
 // parseDuration parses a Prometheus duration. The empty string yields 0.
 func parseDuration(s string) (time.Duration, error) {
 	if s == "" {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"math"
 	"net/http"
 	"slices"
 	"sync"
@@ -14,6 +15,7 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/histogram"
+	"golang.org/x/time/rate"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -39,7 +41,8 @@ type loadCommand struct {
 const (
 	// batchDeadline is how long live samples wait for a request to fill up.
 	batchDeadline = time.Second
-	// maxSkew limits the difference in sample time between senders.
+	// maxSkew limits the difference in sample time between senders, because receivers reject samples that are much older
+	// than their newest one.
 	maxSkew        = 10 * time.Minute
 	requestTimeout = 30 * time.Second
 )
@@ -59,15 +62,14 @@ func (c *loadCommand) Run(ctx context.Context, stdout io.Writer) error {
 
 // load is one run of the load command.
 type load struct {
-	cmd     *loadCommand
-	fleet   *fleet.Fleet
-	from    int64
-	to      int64 // 0 if unbounded
-	barrier *skewBarrier
-	client  *http.Client
+	cmd      *loadCommand
+	fleet    *fleet.Fleet
+	from, to int64 // inclusive Unix milliseconds
+	client   *http.Client
 
 	accepted, rejected atomic.Int64 // samples
 	retries            atomic.Int64
+	progress           rate.Sometimes
 }
 
 func (c *loadCommand) prepare(now time.Time) (*load, error) {
@@ -84,7 +86,7 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := &load{cmd: c, fleet: f, barrier: newSkewBarrier(c.Concurrency, maxSkew.Milliseconds())}
+	l := &load{cmd: c, fleet: f, to: math.MaxInt64}
 	from, err := parseTime(c.From, now)
 	if err != nil {
 		return nil, fmt.Errorf("--from: %w", err)
@@ -118,34 +120,31 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 // run returns once all senders have reached l.to, or ctx is canceled.
 func (l *load) run(ctx context.Context) {
 	defer l.client.CloseIdleConnections()
-	defer context.AfterFunc(ctx, l.barrier.stop)()
-	var wg sync.WaitGroup
-	for i := range l.cmd.Concurrency {
-		wg.Go(func() {
-			defer l.barrier.finish(i)
-			l.newSender(ctx, i).run()
-		})
+	l.progress.Interval = 10 * time.Second
+	senders := make([]*sender, l.cmd.Concurrency)
+	for i := range senders {
+		senders[i] = l.newSender(ctx, i)
 	}
-	done := make(chan struct{})
-	go func() {
-		wg.Wait()
-		close(done)
-	}()
-	for tick := time.Tick(10 * time.Second); ; {
-		select {
-		case <-done:
-			return
-		case <-tick:
-			slog.Info("load progress", "accepted", l.accepted.Load(), "rejected", l.rejected.Load(),
-				"retries", l.retries.Load(), "sample_time", formatMillis(l.barrier.slowest()))
+	// No sender starts a window before all have delivered the previous one.
+	for from := l.from; from <= l.to && ctx.Err() == nil; from += maxSkew.Milliseconds() {
+		var wg sync.WaitGroup
+		for _, s := range senders {
+			wg.Go(func() { s.sendUntil(min(from+maxSkew.Milliseconds(), l.to)) })
 		}
+		wg.Wait()
 	}
+}
+
+func (l *load) logProgress(t int64) {
+	l.progress.Do(func() {
+		slog.Info("load progress", "accepted", l.accepted.Load(), "rejected", l.rejected.Load(),
+			"retries", l.retries.Load(), "sample_time", time.UnixMilli(t).UTC().Format(time.RFC3339))
+	})
 }
 
 // sender scrapes a shard of the targets in time order and sends one request at a time.
 type sender struct {
 	load       *load
-	id         int
 	protocol   remotewrite.Protocol
 	queue      scrapeQueue
 	enc        remotewrite.Encoder
@@ -158,7 +157,7 @@ type sender struct {
 }
 
 func (l *load) newSender(ctx context.Context, id int) *sender {
-	s := &sender{load: l, ctx: ctx, id: id, protocol: remotewrite.Protocol1}
+	s := &sender{load: l, ctx: ctx, protocol: remotewrite.Protocol1}
 	if l.cmd.Protocol == "2.0" {
 		s.protocol = remotewrite.Protocol2
 	}
@@ -189,13 +188,15 @@ func (q scrapeQueue) Swap(i, j int)      { q[i], q[j] = q[j], q[i] }
 func (q *scrapeQueue) Push(x any)        { *q = append(*q, x.(*fleet.Scraper)) }
 func (q *scrapeQueue) Pop() any          { panic("BUG: the queue never shrinks") }
 
-func (s *sender) run() {
+// sendUntil delivers the scrapes up to and including the time to.
+func (s *sender) sendUntil(to int64) {
 	var app fleet.Appender = s
 	if s.protocol == remotewrite.Protocol2 {
 		app = metadataSender{s}
 	}
-	for len(s.queue) > 0 && s.ctx.Err() == nil && (s.load.to == 0 || s.queue[0].At() <= s.load.to) {
+	for len(s.queue) > 0 && s.ctx.Err() == nil && s.queue[0].At() <= to {
 		s.waitFor(s.queue[0].At())
+		s.load.logProgress(s.queue[0].At())
 		s.sendMetadata()
 		s.queue[0].Scrape(app)
 		heap.Fix(&s.queue, 0)
@@ -219,18 +220,13 @@ func (s *sender) sendMetadata() {
 	}
 }
 
-// waitFor blocks until the wall clock reaches t and the other senders are within maxSkew of it.
+// waitFor blocks until the wall clock reaches t.
 func (s *sender) waitFor(t int64) {
 	if due := time.UnixMilli(t); time.Now().Before(due) {
 		if due.Sub(s.batchStart) > batchDeadline {
 			s.flush()
 		}
 		s.sleep(time.Until(due))
-	}
-	// Flush before blocking, so that pending samples do not fall behind those of other senders.
-	if !s.load.barrier.tryAdvance(s.id, t) {
-		s.flush()
-		s.load.barrier.wait(s.id, t)
 	}
 }
 

@@ -368,28 +368,6 @@ func TestServeNodeDown(t *testing.T) {
 	require.Equal(t, http.StatusServiceUnavailable, resp.StatusCode)
 }
 
-func TestSkewBarrier(t *testing.T) {
-	b := newSkewBarrier(2, 100)
-	if b.tryAdvance(0, 1000) {
-		t.Error("sender was not blocked by one that has not started")
-	}
-	if !b.tryAdvance(1, 950) || !b.tryAdvance(0, 1000) {
-		t.Error("sender within the skew limit was blocked")
-	}
-	if b.tryAdvance(0, 1051) {
-		t.Error("sender beyond the skew limit was not blocked")
-	}
-	done := make(chan struct{})
-	go func() { b.wait(0, 1051); close(done) }()
-	b.finish(1)
-	<-done
-	if got := b.slowest(); got != 1051 {
-		t.Errorf("slowest() = %d, want 1051", got)
-	}
-	b.stop()
-	b.wait(0, 1<<40)
-}
-
 func TestLoopback(t *testing.T) {
 	for host, want := range map[string]bool{
 		"127.0.0.1": true, "127.1.2.3": true, "::1": true, "localhost": true, "10.0.0.1": false, "": false,
