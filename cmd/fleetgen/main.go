@@ -4,7 +4,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -34,54 +33,30 @@ type commands struct {
 	Demo  demoCommand  `cmd:"" help:"Generate the data of 'make demo'."`
 }
 
-// errHelp is the panic value that makes run return, rather than exit the process, after kong prints the help text.
-var errHelp = errors.New("help was printed")
-
-func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
-	defer func() {
-		if p := recover(); p != nil {
-			if p != errHelp { //nolint:errorlint // The panic value is never wrapped.
-				panic(p)
-			}
-			err = nil
-		}
-	}()
+func run(ctx context.Context, args []string, stdout io.Writer) error {
+	printedHelp := false
 	var c commands
-	parser, err := kong.New(&c,
+	parser := kong.Must(&c,
 		kong.Name("fleetgen"),
 		kong.Description("Simulate the metrics of a GPU fleet. "+
 			"Samples depend only on the seed and flags, not on the start time."),
 		kong.Vars{"failures": strings.Join(fleet.FailureKinds(), ", ")},
 		kong.Writers(stdout, os.Stderr),
-		kong.Exit(func(int) { panic(errHelp) }),
+		kong.Exit(func(int) { printedHelp = true }),
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true}),
+		kong.WithHyphenPrefixedParameters(true), // For --from -14d.
 		kong.BindTo(ctx, (*context.Context)(nil)),
 		kong.BindTo(stdout, (*io.Writer)(nil)),
 	)
-	if err != nil {
-		return fmt.Errorf("create flag parser: %w", err)
-	}
 	if len(args) == 0 {
 		args = []string{"--help"}
 	}
-	kctx, err := parser.Parse(joinTimeFlags(args))
+	kctx, err := parser.Parse(args)
+	if printedHelp {
+		return nil
+	}
 	if err != nil {
 		return err
 	}
 	return kctx.Run()
-}
-
-// joinTimeFlags rewrites "--from -14d" as "--from=-14d", because kong would parse -14d as a flag.
-func joinTimeFlags(args []string) []string {
-	var out []string
-	for i := 0; i < len(args); i++ {
-		switch a := args[i]; {
-		case (a == "--from" || a == "--to") && i+1 < len(args):
-			out = append(out, a+"="+args[i+1])
-			i++
-		default:
-			out = append(out, a)
-		}
-	}
-	return out
 }
