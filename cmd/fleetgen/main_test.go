@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/model/exemplar"
@@ -37,6 +38,8 @@ type store struct {
 	metadata   map[string]string // type by family
 	sizes      []int             // samples in each accepted request
 	requests   int
+	newest     int64 // timestamp
+	maxLag     int64 // of a sample behind newest
 	// respond returns the status for request n, or 0 to accept it.
 	respond func(n int) (status int, header http.Header)
 	err     error
@@ -139,6 +142,8 @@ func (s *store) add(ls labels.Labels, t int64, v float64) {
 	s.timestamps[k] = append(s.timestamps[k], t)
 	s.values[k] = append(s.values[k], math.Float64bits(v))
 	s.samples++
+	s.newest = max(s.newest, t)
+	s.maxLag = max(s.maxLag, s.newest-t)
 }
 
 // checkOrder checks that every series has strictly increasing timestamps.
@@ -184,6 +189,14 @@ func TestLoadOrdering(t *testing.T) {
 		totals[s.samples] = true
 	}
 	require.Len(t, totals, 1, "every configuration must send the same samples")
+}
+
+func TestLoadWaitsForSlowSender(t *testing.T) {
+	s, url := newStore(t, func(n int) (int, http.Header) { return valueIf(n == 3, 503), nil })
+	r := runLoad(t.Context(), t, url, "--from", "-1h", "--to", "now", "--interval=1m", "--only-gpus", "--concurrency=2")
+	s.checkOrder(t)
+	require.Equal(t, report{accepted: s.samples, retries: 1}, r)
+	require.LessOrEqual(t, s.maxLag, (maxSkew + time.Second).Milliseconds()) // Jitter can precede the first window.
 }
 
 func TestLoadRetries(t *testing.T) {
