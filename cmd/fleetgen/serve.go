@@ -42,7 +42,7 @@ func (c *serveCommand) Run(ctx context.Context, stdout io.Writer) error {
 		return fmt.Errorf("listen on %s: %w", c.Listen, err)
 	}
 	fmt.Fprintf(stdout, "serving %d targets at http://%s (/sd lists them)\n", len(f.Targets()), ln.Addr())
-	srv := &http.Server{Handler: newServer(f, ln.Addr().String()), ReadHeaderTimeout: 10 * time.Second}
+	srv := &http.Server{Handler: newHandler(f, ln.Addr().String()), ReadHeaderTimeout: 10 * time.Second}
 	defer context.AfterFunc(ctx, func() { srv.Close() })()
 	if err := srv.Serve(ln); ctx.Err() == nil {
 		return err
@@ -50,62 +50,42 @@ func (c *serveCommand) Run(ctx context.Context, stdout io.Writer) error {
 	return nil
 }
 
-// server exposes each target at its own path.
-type server struct {
-	fleet   *fleet.Fleet
-	address string
-	pages   map[string]*lockedPage
-}
-
-// lockedPage serializes scrapes of a page, which both HA replicas share.
-type lockedPage struct {
-	mu   sync.Mutex
-	page *fleet.Page
-}
-
-func newServer(f *fleet.Fleet, address string) *server {
-	s := &server{fleet: f, address: address, pages: map[string]*lockedPage{}}
-	targets := f.Targets()
-	for i := range targets {
-		s.pages[targets[i].Path()] = &lockedPage{page: f.NewPage(&targets[i])}
-	}
-	return s
-}
-
-// ServeHTTP implements http.Handler.
-func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	switch r.URL.Path {
-	case "/-/healthy", "/-/ready":
-		fmt.Fprintln(w, "fleetgen is up")
-	case "/sd":
+// newHandler exposes each target at its own path. Service discovery lists them all under the given address.
+func newHandler(f *fleet.Fleet, address string) http.Handler {
+	mux := http.NewServeMux()
+	up := func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "fleetgen is up") }
+	mux.HandleFunc("/-/healthy", up)
+	mux.HandleFunc("/-/ready", up)
+	mux.HandleFunc("/sd", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		_, _ = w.Write(s.discovery())
-	default:
-		s.page(w, r)
+		_ = json.NewEncoder(w).Encode(discover(f, address)) // This fails only if the client has disconnected.
+	})
+	for i := range f.Targets() {
+		tg := &f.Targets()[i]
+		mux.Handle(tg.Path(), pageHandler(f.NewPage(tg)))
 	}
+	return mux
 }
 
-func (s *server) page(w http.ResponseWriter, r *http.Request) {
-	p := s.pages[r.URL.Path]
-	if p == nil {
-		http.NotFound(w, r)
-		return
+func pageHandler(page *fleet.Page) http.HandlerFunc {
+	var mu sync.Mutex // Both HA replicas scrape the page.
+	return func(w http.ResponseWriter, r *http.Request) {
+		openMetrics := page.OpenMetrics() && strings.Contains(r.Header.Get("Accept"), "application/openmetrics-text")
+		var text bytes.Buffer // A slow client must not hold the lock.
+		mu.Lock()
+		err := page.Write(&text, time.Now().UnixMilli(), openMetrics)
+		mu.Unlock()
+		if err != nil {
+			http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
+			return
+		}
+		if openMetrics {
+			w.Header().Set("Content-Type", "application/openmetrics-text; version=1.0.0; charset=utf-8")
+		} else {
+			w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+		}
+		_, _ = w.Write(text.Bytes())
 	}
-	var b bytes.Buffer
-	openMetrics := p.page.OpenMetrics() && strings.Contains(r.Header.Get("Accept"), "application/openmetrics-text")
-	p.mu.Lock()
-	err := p.page.Write(&b, time.Now().UnixMilli(), openMetrics)
-	p.mu.Unlock()
-	if err != nil {
-		http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
-		return
-	}
-	if openMetrics {
-		w.Header().Set("Content-Type", "application/openmetrics-text; version=1.0.0; charset=utf-8")
-	} else {
-		w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-	}
-	_, _ = w.Write(b.Bytes())
 }
 
 // targetGroup is an element of Prometheus' http_sd document.
@@ -114,20 +94,11 @@ type targetGroup struct {
 	Labels  map[string]string `json:"labels"`
 }
 
-// discovery returns the target groups as JSON.
-func (s *server) discovery() []byte {
-	now := time.Now().UnixMilli()
-	targets := s.fleet.Targets()
-	groups := make([]targetGroup, 0, len(targets))
-	for i := range targets {
-		tg := &targets[i]
-		labels := tg.Labels(now)
+func discover(f *fleet.Fleet, address string) (groups []targetGroup) {
+	for _, tg := range f.Targets() {
+		labels := tg.Labels(time.Now().UnixMilli())
 		labels["__metrics_path__"] = tg.Path()
-		groups = append(groups, targetGroup{Targets: []string{s.address}, Labels: labels})
+		groups = append(groups, targetGroup{Targets: []string{address}, Labels: labels})
 	}
-	doc, err := json.Marshal(groups)
-	if err != nil {
-		panic("BUG: marshal service discovery: " + err.Error())
-	}
-	return doc
+	return groups
 }
