@@ -58,7 +58,7 @@ func newCoolingSource(base baseSource) source {
 		shelves = append(shelves, []label{{"shelf", string(rune('1' + shelf))}})
 	}
 	add("power_shelf_output_watts", "Output power of the shelf.", shelves...)
-	s.group = newGroup(s.target.groupSpec(s.replica, exporter{}, nil), nil, extra)
+	s.group = newGroup(s.target.groupSpec(s.replica, nil), nil, extra)
 	s.current = []*group{s.group}
 	return s
 }

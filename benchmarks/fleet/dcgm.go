@@ -16,10 +16,9 @@ type dcgmSource struct {
 	interval      int64 // milliseconds between collections
 	collectOffset int64 // offset of the collections within the interval
 
-	exporter       exporter
 	driver         driver
 	failure        *Failure // the node's latest failure, which may already be repaired
-	nodeStateValid span     // scrape times for which the three fields above are valid
+	nodeStateValid span     // scrape times for which the two fields above are valid
 
 	coolantLoss *Failure // the rack's active coolant loss, or nil
 	gpus        []gpuReading
@@ -54,13 +53,11 @@ func (s *dcgmSource) refresh(t int64) bool {
 }
 
 // collectionTime returns the measurement time of the values exposed at t. That is the latest scheduled collection or
-// exporter start, unless the DCGM daemon (the host engine) hangs, in which case the exporter repeats its last values.
+// reboot, unless the DCGM daemon (the host engine) hangs, in which case the exporter repeats its last values.
 func (s *dcgmSource) collectionTime(t int64) int64 {
 	at := s.lastScheduledCollection(t)
-	for _, start := range []int64{s.driver.loadedAt, s.exporter.down.to} {
-		if start <= t {
-			at = max(at, start)
-		}
+	if s.driver.loadedAt <= t {
+		at = max(at, s.driver.loadedAt)
 	}
 	if failure := s.failure; failure.active(t) && failure.Kind == hostEngineHang {
 		at = min(at, s.lastScheduledCollection(failure.At))
@@ -73,18 +70,13 @@ func (s *dcgmSource) lastScheduledCollection(t int64) int64 {
 }
 
 func (s *dcgmSource) isDown(t int64) bool {
-	if s.failure.active(t) && s.failure.Kind == nodeDown {
-		return true
-	}
-	return s.driver.down.contains(t) || s.exporter.down.contains(t)
+	return s.failure.is(nodeDown, t) || s.driver.down.contains(t)
 }
 
-// updateNodeState looks up the node's exporter, driver and failure at t.
+// updateNodeState looks up the node's driver and failure at t.
 func (s *dcgmSource) updateNodeState(t int64) {
 	var v span
-	s.exporter, s.nodeStateValid = s.fleet.exporterAt(s.node, t)
-	s.driver, v = s.fleet.driverAt(s.node, t)
-	s.nodeStateValid = s.nodeStateValid.intersect(v)
+	s.driver, s.nodeStateValid = s.fleet.driverAt(s.node, t)
 	s.failure, v = s.fleet.failureAt(s.node, t)
 	s.nodeStateValid = s.nodeStateValid.intersect(v)
 	s.groupsValid, s.filled = span{}, false
@@ -257,7 +249,7 @@ func (s *dcgmSource) metricsGroup(gpu *gpuReading, ls []label, extra ...extraSer
 	if s.node.role == roleMIG {
 		plain = s.fleet.metrics.mig
 	}
-	return newGroup(s.target.groupSpec(s.replica, s.exporter, ls), plain, extra)
+	return newGroup(s.target.groupSpec(s.replica, ls), plain, extra)
 }
 
 // fill sets all values for collection time t.

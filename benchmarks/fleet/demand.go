@@ -51,7 +51,7 @@ func (s *queueSource) refresh(t int64) bool {
 		k := f.key.child(120).child(uint64(len(s.pods)))
 		pod := []label{{"namespace", teams[k.child(100).pick(len(teams))]}, {"pod", "finetune-" + podSuffix(k, 5)}}
 		requests := []label{{"container", "trainer"}, {"resource", "nvidia_com_gpu"}}
-		g := newGroup(s.target.groupSpec(s.replica, exporter{}, pod), nil, []extraSeries{
+		g := newGroup(s.target.groupSpec(s.replica, pod), nil, []extraSeries{
 			{family: &podRequests, name: podRequests.name, labels: requests},
 			{family: &podPhase, name: podPhase.name, labels: []label{{"phase", "Pending"}}},
 		})

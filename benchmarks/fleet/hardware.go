@@ -91,7 +91,7 @@ type driver struct {
 	down     span  // the preceding reboot
 }
 
-// upgradeInterval is the time between driver upgrades, and also between exporter rollouts.
+// upgradeInterval is the time between driver upgrades.
 const upgradeInterval = 91 * day
 
 // driverUpgradeTime returns when the given upgrade, counted from 0, reboots n. Upgrades reach 5% of nodes per hour.
@@ -140,35 +140,4 @@ func driverVersion(upgrades int64) string {
 		return driverVersions[upgrades]
 	}
 	return fmt.Sprintf("590.%d.%02d", 40+upgrades, upgrades%10)
-}
-
-// exporter is a node's dcgm-exporter pod.
-type exporter struct {
-	pod, ip string
-	down    span // the latest restart
-}
-
-const exporterRestartDuration = 25 * second
-
-// exporterAt returns n's exporter at t. Rollouts proceed one node at a time.
-func (f *Fleet) exporterAt(n *gpuNode, t int64) (exporter, span) {
-	rollouts, valid, down := f.rolloutsAt(n, t)
-	e := exporter{down: down}
-	e.pod = "nvidia-dcgm-exporter-" + podSuffix(n.key.child(25).child(uint64(rollouts)), 5)
-	host := uint64(n.indexInCluster)*4 + uint64(rollouts)%4
-	e.ip = fmt.Sprintf("10.%d.%d.%d", 20+n.clusterIndex, host>>8&255, host&255)
-	return e, valid
-}
-
-// rolloutsAt returns the number of exporter rollouts that have reached n by t, and the downtime caused by the last one.
-func (f *Fleet) rolloutsAt(n *gpuNode, t int64) (r int64, valid, down span) {
-	if f.cfg.Rollouts == 0 {
-		return 0, always, span{}
-	}
-	// Two minutes per node, or less if needed to finish within a day.
-	step := min(2*minute, day/int64(f.cfg.Nodes/f.cfg.Clusters+1))
-	at := func(r int64) int64 { return epoch + 45*day + r*upgradeInterval + int64(n.indexInCluster)*step }
-	r = floorDiv(t-at(0), upgradeInterval)
-	valid = span{at(r), at(r + 1)}
-	return r + 1, valid, span{at(r), at(r) + exporterRestartDuration}
 }

@@ -43,7 +43,7 @@ func newHostSource(base baseSource) source {
 	for i := range s.fleet.cfg.HostSeries {
 		s.addSeries(i, &list)
 	}
-	s.current = []*group{newGroup(s.target.groupSpec(s.replica, exporter{}, nil), nil, list.extra)}
+	s.current = []*group{newGroup(s.target.groupSpec(s.replica, nil), nil, list.extra)}
 	s.readers = list.readers
 	return s
 }

@@ -172,7 +172,7 @@ func (s *vllmSource) newEngine(j *job) *engine {
 		h.cdf = h.bucketCDF(h.mixture)
 		e.histograms = append(e.histograms, h)
 	}
-	spec := s.target.groupSpec(s.replica, exporter{}, ls)
+	spec := s.target.groupSpec(s.replica, ls)
 	spec.start = j.readyAt()
 	e.group = newGroup(spec, nil, extra)
 	return e

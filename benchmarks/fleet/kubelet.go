@@ -66,7 +66,7 @@ func (s *kubeletSource) build(t int64) {
 		}
 	}
 
-	spec := s.target.groupSpec(s.replica, exporter{}, nil)
+	spec := s.target.groupSpec(s.replica, nil)
 	s.current = append(s.current, newGroup(spec, nil, usage.extra))
 	spec.target = append(slices.DeleteFunc(spec.target, func(l label) bool {
 		return !slices.Contains([]string{"cluster", "region", "prometheus", ReplicaLabel}, l.name)

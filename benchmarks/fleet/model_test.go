@@ -186,7 +186,7 @@ func checkPagesMatchScrapes(t *testing.T, f *Fleet) {
 		c := newRecorder()
 		s.Scrape(c)
 		target := map[string]bool{}
-		for _, p := range tg.labels(0, exporter{}) {
+		for _, p := range tg.labels(0) {
 			target[p.name] = true
 		}
 		sb := labels.NewScratchBuilder(0)

@@ -31,12 +31,11 @@ type metadataAppender interface {
 // Scraper simulates the Prometheus scrape loop for one target, including scheduling and staleness tracking. It is not
 // safe for concurrent use.
 type Scraper struct {
-	fleet       *Fleet
-	target      *Target
-	replica     int
-	src         source
-	report      *group // up and scrape_* series
-	reportValid span   // times for which the labels of report are valid
+	fleet   *Fleet
+	target  *Target
+	replica int
+	src     source
+	report  *group // up and scrape_* series
 
 	scheduledAt int64    // scheduled time of the next scrape
 	nextAt      int64    // scheduledAt plus jitter
@@ -51,6 +50,11 @@ type Scraper struct {
 // in Unix milliseconds, but no earlier than a day after Epoch.
 func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
 	s := &Scraper{fleet: f, target: tg, replica: replica, src: tg.newSource(replica)}
+	var report []extraSeries
+	for i := range reportFamilies {
+		report = append(report, extraSeries{family: &reportFamilies[i], name: reportFamilies[i].name})
+	}
+	s.report = newGroup(tg.groupSpec(replica, nil), nil, report)
 	interval := f.cfg.ScrapeInterval.Milliseconds()
 	offset := int64(tg.key.child(1).child(uint64(replica)).uniform() * float64(interval))
 	s.schedule(floorDiv(max(from, epoch+day)-offset+interval-1, interval)*interval + offset)
@@ -197,9 +201,6 @@ var reportFamilies = [...]family{
 
 // emitReport appends the up and scrape_* series.
 func (s *Scraper) emitReport(t int64, up bool, scraped, added int, app Appender) {
-	if !s.reportValid.contains(t) {
-		s.relabelReport(t, app)
-	}
 	k := s.target.key.child(3).child(uint64(t))
 	duration := 0.004 + 0.00001*float64(scraped)*k.logNormal(1, 0.3)
 	if !up {
@@ -209,23 +210,4 @@ func (s *Scraper) emitReport(t int64, up bool, scraped, added int, app Appender)
 		boolToFloat(up), roundTo(duration, 9), float64(scraped), float64(scraped), float64(added),
 	})
 	s.emit(s.report, t, app)
-}
-
-// relabelReport rebuilds the up and scrape_* series, whose target labels may have changed.
-func (s *Scraper) relabelReport(t int64, app Appender) {
-	var e exporter
-	s.reportValid = always
-	if s.target.node != nil {
-		e, s.reportValid = s.fleet.exporterAt(s.target.node, t)
-	}
-	var extra []extraSeries
-	for i := range reportFamilies {
-		extra = append(extra, extraSeries{family: &reportFamilies[i], name: reportFamilies[i].name})
-	}
-	g := newGroup(groupSpec{target: s.target.labels(s.replica, e)}, nil, extra)
-	if s.report != nil {
-		s.report.transferSent([]*group{g})
-		s.markStale(s.report, t, app)
-	}
-	s.report = g
 }

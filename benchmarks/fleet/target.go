@@ -36,14 +36,10 @@ type Target struct {
 // Path returns the URL path at which `fleetgen serve` exposes the target.
 func (tg *Target) Path() string { return "/" + string(tg.Kind) + "/" + tg.Name + "/metrics" }
 
-// Labels returns the target's service discovery labels at t (Unix milliseconds), excluding external labels.
-func (tg *Target) Labels(t int64) map[string]string {
-	var e exporter
-	if tg.node != nil {
-		e, _ = tg.fleet.exporterAt(tg.node, t)
-	}
+// Labels returns the target's service discovery labels, excluding external labels.
+func (tg *Target) Labels() map[string]string {
 	ls := map[string]string{}
-	for _, p := range tg.labels(noReplica, e) {
+	for _, p := range tg.labels(noReplica) {
 		ls[p.name] = p.value
 	}
 	return ls
@@ -61,8 +57,8 @@ const ReplicaLabel = "prometheus_replica"
 const noReplica = -1
 
 // groupSpec returns the specification of a group with the exporter labels ls, as seen by the given HA replica.
-func (tg *Target) groupSpec(replica int, e exporter, ls []label) groupSpec {
-	target := tg.labels(replica, e)
+func (tg *Target) groupSpec(replica int, ls []label) groupSpec {
+	target := tg.labels(replica)
 	if tg.Kind == NodeTarget && tg.fleet.cfg.Convention == OperatorHonor {
 		target = slices.DeleteFunc(target, func(t label) bool {
 			return slices.ContainsFunc(ls, func(l label) bool { return l.name == t.name })
@@ -72,14 +68,14 @@ func (tg *Target) groupSpec(replica int, e exporter, ls []label) groupSpec {
 }
 
 // labels returns the target labels, plus the HA replica's external labels unless replica is noReplica.
-func (tg *Target) labels(replica int, e exporter) []label {
+func (tg *Target) labels(replica int) []label {
 	cfg := &tg.fleet.cfg
 	ls := []label{{"job", tg.job}}
 	if tg.Kind == queueTarget {
 		ls = append(ls, label{"cluster", tg.rack.cluster}, label{"region", tg.rack.region},
 			label{"instance", fmt.Sprintf("kube-state-metrics:%d", targetPorts[tg.Kind])})
 	} else if n := tg.node; n != nil {
-		address := e.ip
+		address := n.exporterAddress()
 		if tg.Kind != NodeTarget {
 			address = n.address()
 		}
@@ -87,10 +83,11 @@ func (tg *Target) labels(replica int, e exporter) []label {
 			label{"rack", n.rack}, label{"zone", n.zone}, label{"partition", n.partition}, label{"team", n.team},
 			label{"instance", fmt.Sprintf("%s:%d", address, targetPorts[tg.Kind])})
 		if tg.Kind == NodeTarget && cfg.Convention != Mixed {
-			ls = cfg.Convention.targetLabels(n, e)
+			ls = cfg.Convention.targetLabels(n)
 		}
 		if tg.Kind == NodeTarget && cfg.Convention.isOperator() {
-			ls = append(ls, label{"namespace", "gpu-operator"}, label{"pod", e.pod},
+			pod := "nvidia-dcgm-exporter-" + podSuffix(n.key.child(25), 5)
+			ls = append(ls, label{"namespace", "gpu-operator"}, label{"pod", pod},
 				label{"container", "nvidia-dcgm-exporter"}, label{"endpoint", "gpu-metrics"},
 				label{"service", "nvidia-dcgm-exporter"})
 		}
@@ -107,6 +104,12 @@ func (tg *Target) labels(replica int, e exporter) []label {
 // address returns the node's static IP address.
 func (n *gpuNode) address() string {
 	return fmt.Sprintf("10.%d.%d.%d", 120+n.clusterIndex%100, n.indexInCluster>>8&255, n.indexInCluster&255)
+}
+
+// exporterAddress returns the IP address of the pod of the node's GPU exporter.
+func (n *gpuNode) exporterAddress() string {
+	host := 4 * n.indexInCluster
+	return fmt.Sprintf("10.%d.%d.%d", 20+n.clusterIndex, host>>8&255, host&255)
 }
 
 func (f *Fleet) addTargets() {

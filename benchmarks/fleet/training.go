@@ -123,7 +123,7 @@ func (s *trainingSource) build(t int64) {
 }
 
 func (s *trainingSource) newGroup(ls []label, extra []extraSeries) *group {
-	spec := s.target.groupSpec(s.replica, exporter{}, ls)
+	spec := s.target.groupSpec(s.replica, ls)
 	spec.start = s.job.allocatedAt
 	return newGroup(spec, nil, extra)
 }

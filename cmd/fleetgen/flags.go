@@ -33,7 +33,7 @@ type fleetFlags struct {
 	NoIdleJobs      bool          `help:"Omit the notebooks that hold GPUs without using them."`
 	WastefulTeam    string        `placeholder:"TEAM" help:"Team, such as robotics, that leaves its GPUs idle in 60% of its jobs."`
 	Churn           float64       `default:"1" help:"Job churn multiplier; 1 is about 3 label changes per GPU-day."`
-	Rollouts        float64       `default:"1" help:"Simulate driver and exporter rollouts and GPU replacements: 1 or 0."`
+	Rollouts        float64       `default:"1" help:"Simulate driver rollouts and GPU replacements: 1 or 0."`
 	Garbage         float64       `default:"1e-6" help:"Fraction of GPU_UTIL samples that are out of range."`
 	OnlyGPUs        bool          `name:"only-gpus" help:"Omit the training, vLLM and cooling targets."`
 	HostSeries      int           `default:"0" help:"node_exporter-like series per node."`

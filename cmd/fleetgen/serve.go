@@ -58,7 +58,7 @@ func newHandler(f *fleet.Fleet, address string) http.Handler {
 	mux.HandleFunc("/-/ready", up)
 	mux.HandleFunc("/sd", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(discover(f, address)) // This fails only if the client has disconnected.
+		_ = json.NewEncoder(w).Encode(targetGroups(f, address)) // This fails only if the client has disconnected.
 	})
 	for i := range f.Targets() {
 		tg := &f.Targets()[i]
@@ -94,9 +94,9 @@ type targetGroup struct {
 	Labels  map[string]string `json:"labels"`
 }
 
-func discover(f *fleet.Fleet, address string) (groups []targetGroup) {
+func targetGroups(f *fleet.Fleet, address string) (groups []targetGroup) {
 	for _, tg := range f.Targets() {
-		labels := tg.Labels(time.Now().UnixMilli())
+		labels := tg.Labels()
 		labels["__metrics_path__"] = tg.Path()
 		groups = append(groups, targetGroup{Targets: []string{address}, Labels: labels})
 	}
