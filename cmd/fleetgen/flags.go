@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 // fleetFlags configure the simulated fleet. The same flags yield the same fleet in every command.
@@ -75,42 +76,13 @@ func parseInjection(s string, now time.Time) (in fleet.Injection, err error) {
 		}
 	}
 	start, duration, _ := strings.Cut(rest[:colon], "/")
-	if in.Start, err = parseTime(start, now); err != nil {
+	at, err := cliutil.ParseTime(start, now, 0)
+	if in.Start = time.UnixMilli(at); err != nil || duration == "" {
 		return in, err
 	}
-	in.Duration, err = parseDuration(duration)
+	d, err := model.ParseDuration(duration)
+	in.Duration = time.Duration(d)
 	return in, err
-}
-
-// parseTime parses "now", an offset from now (-14d, +1h) or an RFC 3339 timestamp.
-func parseTime(s string, now time.Time) (time.Time, error) {
-	switch {
-	case s == "now":
-		return now, nil
-	case strings.HasPrefix(s, "-"), strings.HasPrefix(s, "+"):
-		d, err := model.ParseDuration(s[1:])
-		if err != nil {
-			return time.Time{}, fmt.Errorf("parse time %q: %w", s, err)
-		}
-		if s[0] == '-' {
-			d = -d
-		}
-		return now.Add(time.Duration(d)), nil
-	}
-	t, err := time.Parse(time.RFC3339, s)
-	if err != nil {
-		return time.Time{}, fmt.Errorf("parse time %q: want now, a duration like -14d, or RFC 3339: %w", s, err)
-	}
-	return t, nil
-}
-
-// parseDuration parses a Prometheus duration. The empty string yields 0.
-func parseDuration(s string) (time.Duration, error) {
-	if s == "" {
-		return 0, nil
-	}
-	d, err := model.ParseDuration(s)
-	return time.Duration(d), err
 }
 
 // checkURL rejects non-loopback URLs unless allowRemote is set, because the load can overwhelm a production system.

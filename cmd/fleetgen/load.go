@@ -86,22 +86,16 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := &load{cmd: c, fleet: f, to: math.MaxInt64}
-	from, err := parseTime(c.From, now)
-	if err != nil {
+	l := &load{cmd: c, fleet: f}
+	if l.from, err = cliutil.ParseTime(c.From, now, now.UnixMilli()); err != nil {
 		return nil, fmt.Errorf("--from: %w", err)
 	}
-	if from.Before(fleet.Epoch().AddDate(0, 0, 1)) {
+	if l.from < fleet.Epoch().AddDate(0, 0, 1).UnixMilli() {
 		return nil, fmt.Errorf("invalid --from %s: must be at least a day after the simulation epoch (%s)",
-			from.Format(time.RFC3339), fleet.Epoch().Format(time.DateOnly))
+			c.From, fleet.Epoch().Format(time.DateOnly))
 	}
-	l.from = from.UnixMilli()
-	if c.To != "" {
-		to, err := parseTime(c.To, now)
-		if err != nil {
-			return nil, fmt.Errorf("--to: %w", err)
-		}
-		l.to = to.UnixMilli()
+	if l.to, err = cliutil.ParseTime(c.To, now, math.MaxInt64); err != nil {
+		return nil, fmt.Errorf("--to: %w", err)
 	}
 	tlsConfig, err := c.TLSConfig()
 	if err = errors.Join(err, c.Authorize(&http.Request{Header: http.Header{}})); err != nil {

@@ -238,7 +238,7 @@ func TestInvalidArguments(t *testing.T) {
 		"remote URL":            {[]string{"load", "--url", "http://192.0.2.1/api/v1/write"}, "not a loopback address"},
 		"URL without host":      {[]string{"load", "--url", "api/v1/write"}, "must be http://"},
 		"remote listen address": {[]string{"serve", "--listen", "0.0.0.0:0"}, "not a loopback address"},
-		"malformed time":        {[]string{"load", "--from", "yesterday"}, "parse time"},
+		"malformed time":        {[]string{"load", "--from", "yesterday"}, "invalid time"},
 		"time before epoch":     {[]string{"load", "--from", "2020-01-01T00:00:00Z"}, "after the simulation epoch"},
 		"zero nodes":            {[]string{"load", "--nodes", "0"}, "invalid node count 0"},
 		"unknown flag":          {[]string{"load", "--frob"}, "unknown flag"},

@@ -8,15 +8,13 @@ import (
 	"math"
 	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"time"
-
-	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/exporter"
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -143,36 +141,14 @@ func (c *exportCmd) config(now time.Time) (cfg exporter.Config, err error) {
 	if c.Dedup {
 		cfg.ReplicaLabels = c.ReplicaLabelsOf(c.Tenant)
 	}
-	if cfg.From, err = parseTime(c.MinTime, now, math.MinInt64); err != nil {
+	if cfg.From, err = cliutil.ParseTime(c.MinTime, now, math.MinInt64); err != nil {
 		return cfg, fmt.Errorf("--min-time: %w", err)
 	}
-	if cfg.To, err = parseTime(c.MaxTime, now, math.MaxInt64); err != nil {
+	if cfg.To, err = cliutil.ParseTime(c.MaxTime, now, math.MaxInt64); err != nil {
 		return cfg, fmt.Errorf("--max-time: %w", err)
 	}
 	if cfg.Match, err = (promparser.Parser{}).ParseMetricSelectors(c.Match); err != nil {
 		return cfg, fmt.Errorf("--match: %w", err)
 	}
 	return cfg, nil
-}
-
-// parseTime converts the value of a time flag to Unix ms. It returns fallback if text is empty.
-func parseTime(text string, now time.Time, fallback int64) (int64, error) {
-	if text == "" {
-		return fallback, nil
-	}
-	for _, layout := range []string{time.RFC3339, time.DateOnly} {
-		if t, err := time.Parse(layout, text); err == nil {
-			return t.UnixMilli(), nil
-		}
-	}
-	if ago, ok := strings.CutPrefix(text, "-"); ok {
-		if d, err := model.ParseDuration(ago); err == nil {
-			return now.Add(-time.Duration(d)).UnixMilli(), nil
-		}
-	}
-	if seconds, err := strconv.ParseFloat(text, 64); err == nil && math.Abs(seconds) < 1e12 {
-		return int64(math.Round(seconds * 1000)), nil
-	}
-	return 0, fmt.Errorf("invalid time %q: expected a value such as 2026-12-20T14:00:00Z, 2026-12-20, 1797775200 or -7d",
-		text)
 }

@@ -44,7 +44,7 @@ model is not recorded. Findings do not affect the exit status.`
 }
 
 func (c *gpuDoctorCmd) Run(e cli.Env) error {
-	at, err := parseTime(c.Time, e.Now(), e.Now().Truncate(time.Second).UnixMilli())
+	at, err := cliutil.ParseTime(c.Time, e.Now(), e.Now().Truncate(time.Second).UnixMilli())
 	if err != nil {
 		return fmt.Errorf("--time: %w", err)
 	}

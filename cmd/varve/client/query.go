@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 type queryCmd struct {
@@ -97,7 +98,7 @@ func (c *queryCmd) request(now time.Time) (endpoint string, form url.Values, err
 	case c.End != "" || c.Step != "":
 		err = errors.New("--end and --step require --start")
 	case c.Time != "":
-		at, err := parseTime(c.Time, now, 0)
+		at, err := cliutil.ParseTime(c.Time, now, 0)
 		if err != nil {
 			return "", nil, fmt.Errorf("--time: %w", err)
 		}
@@ -114,11 +115,11 @@ func (c *queryCmd) request(now time.Time) (endpoint string, form url.Values, err
 }
 
 func (c *queryCmd) setRange(form url.Values, now time.Time) error {
-	start, err := parseTime(c.Start, now, 0)
+	start, err := cliutil.ParseTime(c.Start, now, 0)
 	if err != nil {
 		return fmt.Errorf("--start: %w", err)
 	}
-	end, err := parseTime(c.End, now, now.UnixMilli())
+	end, err := cliutil.ParseTime(c.End, now, now.UnixMilli())
 	if err != nil {
 		return fmt.Errorf("--end: %w", err)
 	}

@@ -63,11 +63,11 @@ type replayFlags struct {
 func (c *replayFlags) replay(
 	e cli.Env, endpoint string, params url.Values, handle func(ruler.Event),
 ) (start, end time.Time, err error) {
-	from, err := parseTime(c.Start, e.Now(), 0)
+	from, err := cliutil.ParseTime(c.Start, e.Now(), 0)
 	if err != nil {
 		return start, end, fmt.Errorf("--start: %w", err)
 	}
-	to, err := parseTime(c.End, e.Now(), e.Now().UnixMilli())
+	to, err := cliutil.ParseTime(c.End, e.Now(), e.Now().UnixMilli())
 	if err != nil {
 		return start, end, fmt.Errorf("--end: %w", err)
 	}

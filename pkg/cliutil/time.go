@@ -1,0 +1,35 @@
+package cliutil
+
+import (
+	"fmt"
+	"math"
+	"strconv"
+	"time"
+
+	"github.com/prometheus/common/model"
+)
+
+// ParseTime converts the value of a time flag to Unix ms. It returns fallback if text is empty.
+func ParseTime(text string, now time.Time, fallback int64) (int64, error) {
+	switch text {
+	case "":
+		return fallback, nil
+	case "now":
+		return now.UnixMilli(), nil
+	}
+	for _, layout := range []string{time.RFC3339, time.DateOnly} {
+		if t, err := time.Parse(layout, text); err == nil {
+			return t.UnixMilli(), nil
+		}
+	}
+	if d, err := model.ParseDuration(text[1:]); err == nil && text[0] == '-' {
+		return now.Add(-time.Duration(d)).UnixMilli(), nil
+	} else if err == nil && text[0] == '+' {
+		return now.Add(time.Duration(d)).UnixMilli(), nil
+	}
+	if seconds, err := strconv.ParseFloat(text, 64); err == nil && math.Abs(seconds) < 1e12 {
+		return int64(math.Round(seconds * 1000)), nil
+	}
+	return 0, fmt.Errorf("invalid time %q: expected a value such as 2026-12-20T14:00:00Z, 2026-12-20, 1797775200 or -7d",
+		text)
+}
