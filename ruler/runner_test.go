@@ -326,15 +326,20 @@ func TestCatchUpWritesOldResultsToTheBucket(t *testing.T) {
 		w.requirePages()
 
 		require.NoError(t, blocks.Sync(t.Context(), "a"))
-		q, _, err := blocks.Querier(t.Context(), "a", 0, time.Now().UnixMilli(), nil)
+		stored, _, err := blocks.Stored(t.Context(), "a")
 		require.NoError(t, err)
-		defer q.Close()
-		set := q.Select(t.Context(), true, nil, rules.Named("gpus")...)
-		require.True(t, set.Next(), set.Err())
 		var s promql.Series
-		for it := set.At().Iterator(nil); it.Next() != 0; {
-			at, v := it.At()
-			s.Floats = append(s.Floats, promql.FPoint{T: at, F: v})
+		for _, manifest := range stored {
+			r := blocks.Reader().Metrics("a", manifest, manifest.From, manifest.To-1)
+			defer r.Close()
+			require.NoError(t, r.Select(t.Context(), "gpus"))
+			require.Equal(t, 1, r.Len())
+			for _, c := range r.Chunks(0) {
+				for it := c.Samples.Iterator(nil); it.Next() != 0; {
+					at, v := it.At()
+					s.Floats = append(s.Floats, promql.FPoint{T: at, F: v})
+				}
+			}
 		}
 		require.Equal(t, "10-82:1", w.describe(promql.Matrix{s}))
 	})
