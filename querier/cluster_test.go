@@ -147,22 +147,20 @@ func TestMaxTotalFetchedBytes(t *testing.T) {
 	require.Eventually(t, func() bool { return get("sum(rate(y[1h]))").Code == 200 }, time.Minute, 10*time.Millisecond)
 }
 
-// Streamed chunks are not retained and do not count against the limit, unless HA replicas must be deduplicated.
-func TestStreamedRemoteReadFetchLimit(t *testing.T) {
-	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxMemory = 170_000 }))
-	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x"); appendRandom(app, "y") })
+// Remote read returns series in label order, so the chunks from remote ingesters count against the memory limit.
+func TestRemoteReadFetchLimit(t *testing.T) {
+	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxMemory = 250_000 }))
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x") })
 	response, body := s.RemoteRead(base, base+hour, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
 	require.Equal(t, 200, response.StatusCode, "%s", body)
-	require.Len(t, countChunkSamples(t, body), 200)
-	response, body = s.RemoteRead(base, base+hour, prompb.ReadRequest_SAMPLES)
-	require.Equal(t, http.StatusUnprocessableEntity, response.StatusCode, "%s", body)
+	require.Len(t, countChunkSamples(t, body), 100)
 
-	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
-		appendRandom(app, "z", "prometheus_replica", "a")
-	})
-	response, body = s.RemoteRead(base, base+hour, prompb.ReadRequest_STREAMED_XOR_CHUNKS)
-	require.Equal(t, http.StatusUnprocessableEntity, response.StatusCode, "%s", body)
-	require.Contains(t, string(body), "--query.max-memory")
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "y"); appendRandom(app, "z") })
+	for _, kind := range queriertest.ReadResponseTypes {
+		response, body = s.RemoteRead(base, base+hour, kind)
+		require.Equal(t, http.StatusUnprocessableEntity, response.StatusCode, "%s", body)
+		require.Contains(t, string(body), "--query.max-memory")
+	}
 }
 
 // Endpoints that can carry warnings report the missing ingesters. The others never return a partial response.

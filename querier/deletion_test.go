@@ -299,18 +299,12 @@ func TestCorruptTombstoneFailsQueries(t *testing.T) {
 	l.requireSum("count_over_time(x[3d])", 1441)
 }
 
-// A series that was backfilled into an expired day has its raw samples, so any part of it can be deleted.
-func TestPartialDeletionOfBackfill(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+// Any part of a series that has its raw samples can be deleted, even if other series of the day have expired.
+func TestPartialDeletionBesideExpiredSeries(t *testing.T) {
+	l := newLifecycle(t, `{cluster="a"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, minute, 1, "x", "cluster", "a")
-	l.compactAll()
 	l.upload(0, 24*hour, minute, 7, "x", "cluster", "b")
-	compact := func() {
-		l.now = time.Now().Add(-10 * 24 * time.Hour) // Within the grace period that follows the upload.
-		l.compact(unlimitedUploads, 0)
-		l.setRetention(400)
-	}
-	compact()
+	l.compactAll()
 	l.enableDeletion(time.Now)
 	partial := []string{"start", rfc3339(150 * minute), "end", rfc3339(160 * minute), "match[]"}
 	l.admin("delete_series", 400, append(partial, `x{cluster="a"}`)...)

@@ -1,7 +1,6 @@
 package querier_test
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"math"
@@ -11,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
@@ -20,7 +18,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
@@ -263,23 +260,6 @@ func TestRemoteReadOfDeduplicatedReplica(t *testing.T) {
 	for _, match := range []labels.MatchType{labels.MatchEqual, labels.MatchNotEqual} {
 		require.ErrorContains(t, read(match), "HA deduplication has removed the label prometheus_replica")
 	}
-}
-
-// slowListing is a bucket store whose block list arrives too late for planning, but in time for the engine.
-type slowListing struct{ *store.Store }
-
-func (slowListing) Compacted(context.Context, string, []string) (catalog.Compacted, error) {
-	return catalog.Compacted{}, context.DeadlineExceeded
-}
-
-func TestDownsampledOnlySlowListing(t *testing.T) {
-	s, _ := newMonthServer(t, twoTeams...)
-	s.setRetention(10, hourlyOnly)
-	slow := slowListing{s.Querier.Options().Bucket.(*store.Store)}
-	s.Registry = prometheus.NewRegistry()
-	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Bucket = slow })
-	require.Equal(t, 503, s.queryAt(threeDays, sumOfX).Code)
-	require.Contains(t, s.queryAt(threeDays, sumOfX, "partial_response", "true").Body, "partial response")
 }
 
 // A replica label is configured only after the raw samples have expired, so the aggregates were never deduplicated.

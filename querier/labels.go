@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -32,7 +33,7 @@ func (a *adapter) LabelNames(
 }
 
 // LabelValues implements storage.LabelQuerier. It includes the values of DCGM series that have the label under its
-// other name, and may include those of deleted series.
+// other name, and may include those of deleted series if many match.
 func (a *adapter) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, annotations.Annotations, error) {
@@ -126,6 +127,9 @@ func (s *stores) labels(
 		err = o.ofListing(err, req.Start)
 		return recent, annos.Merge(o.report(req.Start, req.End)), err
 	}
+	if remaining, ok := s.remainingLabels(ctx, req, name); ok {
+		recent = remaining
+	}
 	raw := view.Raw(req.Start, req.End)
 	all := slices.Concat(raw, view.DownsampledOnly(req.Start, req.End))
 	if err := checkRestriction(ctx, all); err != nil {
@@ -133,7 +137,8 @@ func (s *stores) labels(
 	}
 	blockCtx, cancel := o.blockContext()
 	defer cancel()
-	older, warnings, err := scan.Blocks{Reader: s.bucket.Reader(), Ranges: scan.FullRanges(all)}.Labels(blockCtx, req, name)
+	blocks := scan.Blocks{Reader: s.bucket.Reader(), Ranges: scan.FullRanges(all)}
+	older, warnings, err := blocks.Labels(blockCtx, req, name)
 	if err := o.ofBlocks(err); err != nil {
 		return nil, nil, err
 	}
@@ -141,4 +146,41 @@ func (s *stores) labels(
 	annos.Merge(removedLabelWarnings(raw, slices.Concat(unrestricted...)))
 	annos.Merge(o.report(req.Start, req.End))
 	return source.Union(recent, older), annos, nil
+}
+
+// maxMaskedSeries is the most series for which a label request checks whether they have been deleted.
+const maxMaskedSeries = 1500
+
+// remainingLabels is like Ingesters.Labels, but omits deleted series, which ingesters know nothing about. ok is false if
+// no tombstone applies, or if the series are too many or cannot be read.
+func (s *stores) remainingLabels(ctx context.Context, req source.Request, name string) (values []string, ok bool) {
+	tombstones := s.bucket.Tombstones(req.Tenant, req.Start, req.End)
+	if len(tombstones) == 0 {
+		return nil, false
+	}
+	req.Limit, req.AllReplicas = maxMaskedSeries, true
+	recent, err := s.ingesters.Scan(ctx, req)
+	if err != nil {
+		return nil, false
+	}
+	rules := merge.Rules{Start: req.Start, End: req.End, Tombstones: tombstones, Spellings: alias.Disabled()}
+	set := merge.New(rules, merge.Inputs{Recent: recent, Gaps: []merge.Gap{{From: req.Start, To: req.End}}})
+	defer set.Close()
+	for it := set.Read(ctx, source.IDRange{}); !set.Summary.Truncated; {
+		merged, err := it.Next()
+		if merged == nil {
+			return values, err == nil
+		}
+		if deleted, _ := set.IsDeleted(merged.Copies); deleted {
+			continue
+		}
+		for _, l := range merged.Labels.List(nil) {
+			if name == "" {
+				values = append(values, l.Name)
+			} else if l.Name == name {
+				values = append(values, l.Value)
+			}
+		}
+	}
+	return nil, false
 }

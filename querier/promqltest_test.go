@@ -33,13 +33,15 @@ func TestPromQLSuite(t *testing.T) {
 		t: t, fallbacks: map[string]int{}, reference: referenceEngine(),
 		full: promqltest.NewTestEngine(t, false, 0, promqltest.DefaultMaxSamplesPerQuery),
 	}
+	empty := newServer(t, nil).Store
 	promqltest.RunBuiltinTestsWithStorage(t, e, func(tb testing.TB) storage.Storage {
 		db := teststorage.New(tb, func(o *tsdb.Options) { *o = *queriertest.TSDBOptions(chunkenc.EncXOR2) })
 		cfg := querier.DefaultConfig()
 		cfg.Tune(2, 0)
 		e.registry, e.nodes = prometheus.NewRegistry(), map[string]float64{}
 		var err error
-		e.varve, err = querier.New(cfg, querier.Options{Ingesters: &queriertest.Ingester{DB: db.DB}, Registerer: e.registry})
+		ingester := &queriertest.Ingester{DB: db.DB}
+		e.varve, err = querier.New(cfg, querier.Options{Ingesters: ingester, Bucket: empty, Registerer: e.registry})
 		require.NoError(tb, err)
 		return db
 	})

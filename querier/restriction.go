@@ -131,3 +131,11 @@ func (q *Querier) HeadStats(ctx context.Context, tenantID, label string, limit i
 
 // indexedSeriesBytes approximates the memory of a series in index.MemPostings.
 const indexedSeriesBytes = 512
+
+// Blocks describes the tenant's blocks in the bucket. It counts all series, so it is denied to a restricted credential.
+func (q *Querier) Blocks(ctx context.Context, tenantID string) ([]tsdb.BlockMeta, error) {
+	if tenant.RestrictionFromContext(ctx).Applies() {
+		return nil, series.Errorf(series.Invalid, "a credential that is restricted to some series cannot list blocks")
+	}
+	return q.stores.bucket.Blocks(ctx, tenantID)
+}

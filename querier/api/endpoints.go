@@ -145,7 +145,7 @@ func (a *API) serveBlocks(w http.ResponseWriter, r *http.Request) {
 		a.respondError(w, r, err)
 		return
 	}
-	metas, err := a.deps.Bucket.Blocks(r.Context(), name)
+	metas, err := a.querier.Blocks(r.Context(), name)
 	if err != nil {
 		a.respondError(w, r, err)
 		return
