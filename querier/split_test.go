@@ -392,7 +392,7 @@ func TestSplitFailures(t *testing.T) {
 	t.Run("has no free slot", func(t *testing.T) {
 		m, other, ingester := start(t, nil)
 		entered, _ := ingester.hang()
-		defer other.startInBackground("/api/v1/labels", nil)()
+		defer other.startInBackground("/api/v1/series", url.Values{"match[]": {"up"}})()
 		<-entered
 		requireRecovered(t, m, "retried")
 	})

@@ -99,7 +99,8 @@ type mergeIterator struct {
 	next   int // index of the first unopened chunk
 	// open holds the chunks being read, usually just one.
 	open   []cursor
-	winner int // index in open of the current sample
+	winner int  // index in open of the current sample
+	mixed  bool // the current and the previous sample may come from overlapping chunks
 	typ    chunkenc.ValueType
 	t      int64
 	done   bool
@@ -114,7 +115,6 @@ type cursor struct {
 	typ    chunkenc.ValueType
 	t      int64
 	end    int64 // the chunk's MaxTime
-	first  bool  // at the first sample read from this chunk
 	weight int   // number of replicas with this chunk
 }
 
@@ -141,6 +141,7 @@ func (m *mergeIterator) Next() chunkenc.ValueType {
 		return m.advance(m.t + 1)
 	}
 	m.typ, m.t = cur.typ, cur.t
+	m.mixed = false
 	return m.typ
 }
 
@@ -156,6 +157,7 @@ func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 
 // advance moves to the first sample at or after t.
 func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
+	m.mixed = len(m.open) > 1
 	m.skip(t)
 	first := m.earliest()
 	metas := m.series.chunks
@@ -168,6 +170,7 @@ func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 		m.typ, m.done = chunkenc.ValNone, true
 		return m.typ
 	}
+	m.mixed = m.mixed || len(m.open) > 1
 	var conflict bool
 	if m.winner, conflict = m.vote(first); conflict && m.series.Unconfirmed {
 		m.err = fmt.Errorf("%w: they have different values at %d", ErrUnconfirmed, m.open[first].t)
@@ -205,13 +208,11 @@ func (m *mergeIterator) openChunk(c *Chunk, t int64) {
 		m.free = append(m.free, cur.it)
 		return
 	}
-	cur.first = true
 	m.open = append(m.open, cur)
 }
 
 // step advances cur to its next sample at or after t and reports whether there is one.
 func (m *mergeIterator) step(cur *cursor, t int64) bool {
-	cur.first = false
 	for {
 		if cur.typ = cur.it.Next(); cur.typ == chunkenc.ValNone {
 			if err := cur.it.Err(); err != nil {
@@ -293,7 +294,7 @@ func (m *mergeIterator) At() (int64, float64) { return m.open[m.winner].it.At() 
 // another replica.
 func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := m.open[m.winner].it.AtHistogram(h)
-	if m.hintUnreliable() && h.CounterResetHint != histogram.GaugeType {
+	if m.mixed && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
 	return t, h
@@ -301,14 +302,10 @@ func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.H
 
 func (m *mergeIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	t, h := m.open[m.winner].it.AtFloatHistogram(h)
-	if m.hintUnreliable() && h.CounterResetHint != histogram.GaugeType {
+	if m.mixed && h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}
 	return t, h
-}
-
-func (m *mergeIterator) hintUnreliable() bool {
-	return len(m.open) > 1 || m.open[m.winner].first
 }
 
 func (m *mergeIterator) AtT() int64 { return m.t }
