@@ -287,4 +287,3 @@ func (s *scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	s.refs[string(ls)] = ref
 }
 func (*scrapeSink) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-func (*scrapeSink) Exemplar(series.LabelBytes, int64, float64)                      {}

@@ -69,7 +69,6 @@ func (db memDB) Sample(ls series.LabelBytes, _, t int64, v float64) {
 }
 
 func (memDB) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-func (memDB) Exemplar(series.LabelBytes, int64, float64)                      {}
 
 // matrix returns the series that match, sorted by their labels.
 func (db memDB) matrix(matchers ...*labels.Matcher) (m promql.Matrix) {

@@ -113,8 +113,6 @@ func (a *appender) Histogram(ls series.LabelBytes, _, t int64, h *histogram.Hist
 	a.add(ls, t, 0, h.Copy())
 }
 
-func (*appender) Exemplar(series.LabelBytes, int64, float64) {}
-
 func (a *appender) add(encoded series.LabelBytes, t int64, v float64, h *histogram.Histogram) {
 	ref, known := a.refs[string(encoded)]
 	if t < a.from || a.err != nil {

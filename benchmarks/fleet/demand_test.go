@@ -23,7 +23,7 @@ func TestDemand(t *testing.T) {
 			}
 		}
 		var text bytes.Buffer
-		require.NoError(t, page.Write(&text, at, false))
+		require.NoError(t, page.Write(&text, at))
 		queued := float64(gpusPerPendingPod * strings.Count(text.String(), `phase="Pending"`))
 		require.InEpsilon(t, 0.9*want, allocated, 0.25)
 		require.InEpsilon(t, want, allocated+queued, 0.1)

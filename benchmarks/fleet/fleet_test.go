@@ -84,7 +84,7 @@ func withEvents(c *Config) {
 	c.Garbage = 1e-3
 }
 
-type countingAppender struct{ samples, histograms, exemplars, stale int }
+type countingAppender struct{ samples, histograms, stale int }
 
 func (c *countingAppender) Sample(_ series.LabelBytes, _, _ int64, v float64) {
 	c.samples++
@@ -95,7 +95,6 @@ func (c *countingAppender) Sample(_ series.LabelBytes, _, _ int64, v float64) {
 func (c *countingAppender) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {
 	c.histograms++
 }
-func (c *countingAppender) Exemplar(series.LabelBytes, int64, float64) { c.exemplars++ }
 
 type point struct {
 	t int64
@@ -107,7 +106,6 @@ type recorder struct {
 	series     map[string][]point
 	histograms int
 	order      []string
-	exemplars  int
 }
 
 func newRecorder() *recorder { return &recorder{series: map[string][]point{}} }
@@ -120,7 +118,6 @@ func (c *recorder) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	c.series[k] = append(c.series[k], point{t, v})
 }
 func (c *recorder) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) { c.histograms++ }
-func (c *recorder) Exemplar(series.LabelBytes, int64, float64)                      { c.exemplars++ }
 
 // each calls f for every series of the named metric, in order of appearance.
 func (c *recorder) each(name string, f func(ls series.LabelBytes, ps []point)) {
@@ -176,10 +173,6 @@ func (d *digest) Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histo
 	}
 }
 
-func (d *digest) Exemplar(ls series.LabelBytes, t int64, v float64) {
-	d.add(ls, 0, t, math.Float64bits(v))
-}
-
 // runDigest scrapes the fleet as both HA replicas during [from, to) and hashes the samples from hashFrom onward.
 func runDigest(t *testing.T, from, hashFrom, to int64, configure func(*Config)) *digest {
 	t.Helper()
@@ -199,18 +192,17 @@ func TestDeterministic(t *testing.T) {
 	configure := func(c *Config) { withEvents(c); c.Nodes = 8; c.TargetSeries = false }
 	from, to := testTime, testTime+scaled(8, 80)*minute
 	midpoint := testTime + scaled(4, 50)*minute + 7*second
-	a := runDigest(t, from, midpoint+minute, to, configure)
+	a := runDigest(t, from, midpoint, to, configure)
 	if a.n < 100_000 {
 		t.Fatalf("only %d samples were compared", a.n)
 	}
-	if b := runDigest(t, from, midpoint+minute, to, configure); a.sum != b.sum || a.n != b.n {
+	if b := runDigest(t, from, midpoint, to, configure); a.sum != b.sum || a.n != b.n {
 		t.Errorf("two runs differ: %d samples with digest %x, then %d with %x", a.n, a.sum, b.n, b.sum)
 	}
-	// Skip the first minute, in which a new run may resend exemplars that an older run already sent.
-	if c := runDigest(t, midpoint, midpoint+minute, to, configure); a.sum != c.sum || a.n != c.n {
+	if c := runDigest(t, midpoint, midpoint, to, configure); a.sum != c.sum || a.n != c.n {
 		t.Errorf("later start: got %d samples with digest %x, want %d with %x", c.n, c.sum, a.n, a.sum)
 	}
-	other := runDigest(t, from, midpoint+minute, to, func(c *Config) { configure(c); c.Seed = 2 })
+	other := runDigest(t, from, midpoint, to, func(c *Config) { configure(c); c.Seed = 2 })
 	if other.sum == a.sum {
 		t.Error("different seeds produced identical samples")
 	}

@@ -41,16 +41,7 @@ type group struct {
 	vals       []float64    // values of the plain series, followed by those of the extra series
 	start      int64        // start time of cumulative series, or 0 if unknown
 
-	exemplar *seriesExemplar // may be nil
-	sent     []bool          // parallel to vals: whether the series was in the last scrape
-}
-
-type seriesExemplar struct {
-	index  int // index in group.vals
-	labels []byte
-	t      int64
-	v      float64
-	sent   bool
+	sent []bool // parallel to vals: whether the series was in the last scrape
 }
 
 // groupSpec holds the parameters of newGroup. Exporter labels that collide with target labels become exported_*, as
@@ -247,30 +238,14 @@ type seriesRef struct {
 	index int
 }
 
-// writePage renders groups by family, in order of first appearance. OpenMetrics output includes exemplars and strips
-// _total from counter family names.
-func writePage(b []byte, groups []*group, openMetrics bool) []byte {
+// writePage renders groups by family, in order of first appearance.
+func writePage(b []byte, groups []*group) []byte {
 	order, refs := byFamily(groups)
 	for _, f := range order {
-		name := f.name
-		if openMetrics && f.kind == counter {
-			name = strings.TrimSuffix(name, "_total")
-		}
-		b = append(b, "# HELP "...)
-		b = append(b, name...)
-		b = append(b, ' ')
-		b = append(b, f.help...)
-		b = append(b, "\n# TYPE "...)
-		b = append(b, name...)
-		b = append(b, ' ')
-		b = append(b, f.kind...)
-		b = append(b, '\n')
+		b = fmt.Appendf(b, "# HELP %s %s\n# TYPE %[1]s %[3]s\n", f.name, f.help, f.kind)
 		for _, p := range refs[f] {
-			b = appendLine(b, p, openMetrics)
+			b = appendLine(b, p)
 		}
-	}
-	if openMetrics {
-		b = append(b, "# EOF\n"...)
 	}
 	return b
 }
@@ -292,7 +267,7 @@ func byFamily(groups []*group) (order []*family, refs map[*family][]seriesRef) {
 	return order, refs
 }
 
-func appendLine(b []byte, ref seriesRef, openMetrics bool) []byte {
+func appendLine(b []byte, ref seriesRef) []byte {
 	desc := ref.group.series(ref.index)
 	text := ref.group.text
 	if desc.encodedLabels != nil {
@@ -306,10 +281,6 @@ func appendLine(b []byte, ref seriesRef, openMetrics bool) []byte {
 	}
 	b = append(b, ' ')
 	b = appendValue(b, desc.family, ref.group.vals[ref.index])
-	if x := ref.group.exemplar; openMetrics && x != nil && x.index == ref.index {
-		name, id, _, _ := series.LabelBytes(x.labels).Next()
-		b = fmt.Appendf(b, " # {%s=%q} %g %.3f", name, id, x.v, seconds(x.t))
-	}
 	return append(b, '\n')
 }
 

@@ -1,10 +1,7 @@
 package fleet
 
 import (
-	"fmt"
 	"math"
-
-	"github.com/varvedb/varve/pkg/series"
 )
 
 type vllmModel struct{ short, name string }
@@ -227,24 +224,4 @@ func (e *engine) fill(t int64) {
 		h := &e.histograms[i]
 		h.fill(v, h.cdf, h.mixture, total*h.perRequest, slow*h.perRequest, k.child(uint64(i)))
 	}
-	e.setExemplar(t, noise)
-}
-
-// setExemplar attaches a trace ID to the time-to-first-token histogram.
-func (e *engine) setExemplar(t int64, noise randKey) {
-	h := &e.histograms[0]
-	e.group.exemplar = nil
-	if e.group.vals[h.offset+len(h.bounds)] == 0 { // The +Inf bucket is empty.
-		return
-	}
-	latency := noise.child(5).logNormal(h.mixture.median, h.mixture.sigma)
-	index := h.offset
-	for i, b := range h.bounds {
-		if latency > b {
-			index = h.offset + i + 1
-		}
-	}
-	id := fmt.Sprintf("%016x%016x", uint64(noise.child(6)), uint64(noise.child(7)))
-	e.group.exemplar = &seriesExemplar{index: index, t: t - int64(noise.child(8).uniform()*900), v: latency,
-		labels: series.AppendLabel(nil, "trace_id", id)}
 }

@@ -51,7 +51,7 @@ func gpuLabelSets(t *testing.T, configure func(*Config)) map[string]string {
 	sets := map[string]string{}
 	for i := range f.nodes {
 		var b bytes.Buffer
-		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].name+"/metrics")).Write(&b, testTime, false))
+		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].name+"/metrics")).Write(&b, testTime))
 		for _, m := range pageLine.FindAllStringSubmatch(b.String(), -1) {
 			if !strings.HasPrefix(m[1], "DCGM_FI_DEV_GPU_TEMP") {
 				continue

@@ -67,7 +67,7 @@ func TestLegacyExporterNames(t *testing.T) {
 	names := map[string]bool{}
 	for i := range f.nodes {
 		var b bytes.Buffer
-		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].name+"/metrics")).Write(&b, testTime, false))
+		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].name+"/metrics")).Write(&b, testTime))
 		parsePage(t, b.Bytes())
 		for name, s := range labelSets(b.String()) {
 			names[name] = true

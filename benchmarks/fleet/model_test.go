@@ -176,7 +176,7 @@ func checkPagesMatchScrapes(t *testing.T, f *Fleet) {
 		s := f.NewScraper(tg, 0, testTime)
 		at := s.At()
 		var b bytes.Buffer
-		if err := f.NewPage(tg).Write(&b, at, false); err != nil {
+		if err := f.NewPage(tg).Write(&b, at); err != nil {
 			if series.KindOf(err) != series.Unavailable {
 				t.Errorf("%s: %v", tg.Path(), err)
 			}
@@ -936,9 +936,6 @@ func TestHistogramsAreCumulative(t *testing.T) {
 		if n < 200 || n > 350 {
 			t.Errorf("engine %s has %d series, want about 300", pod, n)
 		}
-	}
-	if c.exemplars == 0 {
-		t.Error("no exemplars")
 	}
 	if train.histograms == 0 {
 		t.Error("no native histograms")

@@ -18,8 +18,6 @@ type Appender interface {
 	Sample(ls series.LabelBytes, st, t int64, v float64)
 	// Histogram appends a native histogram sample.
 	Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histogram)
-	// Exemplar appends an exemplar to the most recently appended series.
-	Exemplar(ls series.LabelBytes, t int64, v float64)
 }
 
 // metadataAppender is an optional extension of Appender.
@@ -149,7 +147,7 @@ func (s *Scraper) emit(g *group, t int64, app Appender) (scraped, added int) {
 	return scraped, added
 }
 
-// appendSample appends one sample with its metadata and exemplar.
+// appendSample appends one sample with its metadata.
 func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, app Appender) {
 	desc := g.series(i)
 	st := int64(0)
@@ -163,10 +161,6 @@ func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, a
 	}
 	if s.metaApp != nil && desc.family.kind != "" {
 		s.metaApp.Metadata(desc.family.metadata())
-	}
-	if x := g.exemplar; x != nil && x.index == i && !x.sent {
-		x.sent = true // Prometheus forwards each exemplar only once.
-		app.Exemplar(x.labels, x.t, x.v)
 	}
 }
 

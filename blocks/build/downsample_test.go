@@ -27,7 +27,6 @@ func (sink scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
 }
 
 func (scrapeSink) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-func (scrapeSink) Exemplar(series.LabelBytes, int64, float64)                      {}
 
 // simulateDay returns one day of GPU metrics, scraped every 15s.
 func simulateDay(tb testing.TB, nodes int, profile fleet.Profile) []testSeries {

@@ -245,13 +245,8 @@ func (s *sender) Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histo
 	s.enc.Histogram(series.Histogram{ST: st, T: t, H: h})
 }
 
-// Exemplar implements fleet.Appender.
-func (s *sender) Exemplar(ls series.LabelBytes, t int64, v float64) {
-	s.enc.Exemplar(series.Exemplar{Labels: ls, T: t, V: v})
-}
-
 // startSample flushes the request if it is full. Flushing before a sample, rather than after it, keeps the sample's
-// exemplars and metadata in the same request.
+// metadata in the same request.
 func (s *sender) startSample() {
 	if s.pending >= s.load.cmd.SamplesPerSend {
 		s.flush()

@@ -17,7 +17,6 @@ import (
 	"time"
 
 	"github.com/golang/snappy"
-	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/textparse"
 	"github.com/prometheus/prometheus/prompb"
@@ -330,7 +329,6 @@ func discover(t *testing.T, url string) (groups []targetGroup) {
 func TestServeDiscovery(t *testing.T) {
 	base := startServe(t, "--nodes", "20", "--failures", "0", "--rollouts", "0", "--churn=0", "--host-series", "20")
 	jobs := map[string]int{}
-	exemplars := 0
 	for _, g := range discover(t, base+"/sd") {
 		const accept = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5"
 		resp, page := get(t, "http://"+g.Targets[0]+g.Labels["__metrics_path__"], "Accept", accept)
@@ -351,9 +349,6 @@ func TestServeDiscovery(t *testing.T) {
 			}
 			if entry == textparse.EntrySeries {
 				jobs[g.Labels["job"]]++
-				if p.Exemplar(&exemplar.Exemplar{}) {
-					exemplars++
-				}
 			}
 		}
 		for _, want := range []string{"cluster", "rack", "instance", "job"} {
@@ -366,9 +361,6 @@ func TestServeDiscovery(t *testing.T) {
 		if jobs[want] == 0 {
 			t.Errorf("job %s has no series, got %v", want, jobs)
 		}
-	}
-	if exemplars == 0 {
-		t.Error("no page has an exemplar")
 	}
 	if resp, _ := get(t, base+"/node/unknown/metrics"); resp.StatusCode != 404 {
 		t.Errorf("unknown node: got status %d, want 404", resp.StatusCode)

@@ -8,7 +8,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"strings"
 	"sync"
 	"time"
 
@@ -69,21 +68,16 @@ func newHandler(f *fleet.Fleet, address string) http.Handler {
 
 func pageHandler(page *fleet.Page) http.HandlerFunc {
 	var mu sync.Mutex // Both HA replicas scrape the page.
-	return func(w http.ResponseWriter, r *http.Request) {
-		openMetrics := page.OpenMetrics() && strings.Contains(r.Header.Get("Accept"), "application/openmetrics-text")
+	return func(w http.ResponseWriter, _ *http.Request) {
 		var text bytes.Buffer // A slow client must not hold the lock.
 		mu.Lock()
-		err := page.Write(&text, time.Now().UnixMilli(), openMetrics)
+		err := page.Write(&text, time.Now().UnixMilli())
 		mu.Unlock()
 		if err != nil {
 			http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
 			return
 		}
-		if openMetrics {
-			w.Header().Set("Content-Type", "application/openmetrics-text; version=1.0.0; charset=utf-8")
-		} else {
-			w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-		}
+		w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
 		_, _ = w.Write(text.Bytes())
 	}
 }

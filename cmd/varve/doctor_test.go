@@ -47,7 +47,6 @@ func (p *patient) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	p.encoder.Sample(0, t, v)
 }
 func (*patient) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-func (*patient) Exemplar(series.LabelBytes, int64, float64)                      {}
 
 // add writes a sample for each of the last 20 minutes, growing by slope per second.
 func (p *patient) add(name string, v, slope float64, more ...string) {

@@ -31,7 +31,6 @@ func (b gpuBatch) Sample(ls series.LabelBytes, _, t int64, v float64) {
 }
 
 func (gpuBatch) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-func (gpuBatch) Exemplar(series.LabelBytes, int64, float64)                      {}
 
 func (s *server) writeGPUs(t *testing.T, fill func(gpuBatch)) {
 	t.Helper()

@@ -75,7 +75,6 @@ func (s *store) Sample(ls series.LabelBytes, _, t int64, v float64) {
 }
 
 func (*store) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-func (*store) Exemplar(series.LabelBytes, int64, float64)                      {}
 
 // record computes the model in (from, to], and returns its rule.
 func (s *store) record(from, to time.Time, interval time.Duration) *rules.Rule {
