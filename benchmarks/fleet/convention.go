@@ -37,7 +37,7 @@ func (c Convention) isOperator() bool { return c == Operator || c == OperatorHon
 func (c Convention) targetLabels(n *gpuNode) []label {
 	cluster := label{"cluster", n.cluster}
 	node := label{"node", n.name}
-	rack := label{"rack", n.rack}
+	rack := label{"rack", n.rack.name}
 	switch c {
 	case Standalone:
 		return []label{{"job", "dcgm"}, {"instance", n.address() + ":9400"}, cluster}

@@ -12,7 +12,6 @@ import (
 // It also stands in for the other GPU exporters, which expose the same readings under other names.
 type dcgmSource struct {
 	baseSource
-	rack          *rack
 	interval      int64 // milliseconds between collections
 	collectOffset int64 // offset of the collections within the interval
 
@@ -27,7 +26,7 @@ type dcgmSource struct {
 }
 
 func newDCGMSource(base baseSource) source {
-	s := &dcgmSource{baseSource: base, rack: base.fleet.nodeRack(base.node)}
+	s := &dcgmSource{baseSource: base}
 	s.interval = s.fleet.cfg.CollectInterval.Milliseconds()
 	s.collectOffset = int64(s.node.key.child(50).uniform() * float64(s.interval))
 	s.gpus = make([]gpuReading, s.fleet.cfg.GPUsPerNode)
@@ -84,7 +83,7 @@ func (s *dcgmSource) updateNodeState(t int64) {
 
 // relabel rebuilds all groups for the given collection time. Series that keep their labels continue; see transferSent.
 func (s *dcgmSource) relabel(at int64) {
-	s.coolantLoss, s.groupsValid = s.rack.coolantLossAt(at)
+	s.coolantLoss, s.groupsValid = s.node.rack.coolantLossAt(at)
 	s.filled = false
 	for i := range s.gpus {
 		s.gpuGroups[i] = s.relabelGPU(i, at)

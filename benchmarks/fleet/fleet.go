@@ -36,7 +36,7 @@ type Fleet struct {
 	cfg     Config
 	key     randKey
 	nodes   []gpuNode
-	racks   []rack
+	racks   []*rack
 	targets []Target
 	metrics metricSet
 }
@@ -57,23 +57,16 @@ func (r role) String() string {
 
 // gpuNode is a GPU server.
 type gpuNode struct {
-	name      string
-	cluster   string
-	region    string
-	rack      string
-	zone      string
-	partition string // name of the role
-	team      string // rack owner; jobs of any team may run on the node
+	name    string
+	cluster string
+	rack    *rack
 
-	fleet          *Fleet
 	key            randKey
 	index          int // index in Fleet.nodes
 	clusterIndex   int
 	indexInCluster int
-	rackIndex      int // index in Fleet.racks
 	role           role
 	pool           nodePool
-	liquid         bool      // liquid-cooled
 	timeSliced     bool      // several pods share each GPU
 	failureProne   bool      // fails ten times as often as other nodes
 	injected       []Failure // INVARIANT: they do not overlap, reboots included
@@ -91,7 +84,9 @@ type rack struct {
 	name    string
 	cluster string
 	region  string
-	liquid  bool
+	zone    string
+	team    string // owner; jobs of any team may run on its nodes
+	liquid  bool   // liquid-cooled
 
 	fleet    *Fleet
 	key      randKey
@@ -110,7 +105,7 @@ func New(cfg Config) (*Fleet, error) {
 		return nil, err
 	}
 	f := &Fleet{cfg: cfg, key: randKey(0).child(cfg.Seed), metrics: metrics}
-	f.nodes = make([]gpuNode, 0, cfg.Nodes)
+	f.nodes = make([]gpuNode, 0, cfg.Nodes) // It must not move, because racks point into it.
 	for c := range cfg.Clusters {
 		n := cfg.Nodes / cfg.Clusters
 		if c < cfg.Nodes%cfg.Clusters {
@@ -118,7 +113,6 @@ func New(cfg Config) (*Fleet, error) {
 		}
 		f.addCluster(c, n)
 	}
-	f.addRacks()
 	f.addTargets()
 	for i, in := range cfg.Inject {
 		if err := f.inject(in, f.key.child(8).child(uint64(i))); err != nil {
@@ -138,24 +132,31 @@ func (f *Fleet) addCluster(cluster, numNodes int) {
 	roles := f.assignRoles(numNodes)
 	perRack := cmp.Or(f.cfg.NodesPerRack, 4)
 	for i := range numNodes {
+		if number := i / perRack; i%perRack == 0 {
+			f.racks = append(f.racks, &rack{
+				name:    fmt.Sprintf("%s-r%04d", name, number+1),
+				cluster: name,
+				region:  region,
+				zone:    fmt.Sprintf("%s-%c", region, 'a'+rune(number/16%3)),
+				team:    teams[clusterKey.child(6).child(uint64(number)).pick(len(teams))],
+				liquid:  clusterKey.child(3).child(uint64(number)).uniform() < f.cfg.Liquid,
+				fleet:   f,
+				key:     f.key.child(5).child(uint64(len(f.racks))),
+			})
+		}
 		nodeKey := clusterKey.child(2).child(uint64(i))
-		rackNumber := i / perRack
 		node := gpuNode{
 			name:    fmt.Sprintf("%s-node-%05d", name, i+1),
 			cluster: name,
-			region:  region,
-			rack:    fmt.Sprintf("%s-r%04d", name, rackNumber+1),
-			zone:    fmt.Sprintf("%s-%c", region, 'a'+rune(rackNumber/16%3)),
-			team:    teams[clusterKey.child(6).child(uint64(rackNumber)).pick(len(teams))],
-			fleet:   f, key: nodeKey, index: len(f.nodes), clusterIndex: cluster, indexInCluster: i,
+			rack:    f.racks[len(f.racks)-1],
+			key:     nodeKey, index: len(f.nodes), clusterIndex: cluster, indexInCluster: i,
 			role:         roles[i],
-			liquid:       clusterKey.child(3).child(uint64(rackNumber)).uniform() < f.cfg.Liquid,
 			failureProne: nodeKey.child(1).uniform() < 0.05,
 		}
 		node.timeSliced = node.role == roleInference && nodeKey.child(2).uniform() < f.cfg.TimeSlicing &&
 			(f.cfg.Convention == Mixed || f.cfg.Convention.isOperator())
-		node.partition = node.role.String()
 		f.nodes = append(f.nodes, node)
+		node.rack.nodes = append(node.rack.nodes, &f.nodes[node.index])
 	}
 	first := len(f.nodes) - numNodes
 	for i := 0; i < numNodes; {
@@ -200,21 +201,3 @@ func (f *Fleet) assignRoles(n int) []role {
 	}
 	return roles
 }
-
-func (f *Fleet) addRacks() {
-	index := map[string]int{}
-	for i := range f.nodes {
-		n := &f.nodes[i]
-		at, ok := index[n.rack]
-		if !ok {
-			at = len(f.racks)
-			index[n.rack] = at
-			f.racks = append(f.racks, rack{name: n.rack, cluster: n.cluster, region: n.region, liquid: n.liquid, fleet: f,
-				key: f.key.child(5).child(uint64(at))})
-		}
-		f.racks[at].nodes = append(f.racks[at].nodes, n)
-		n.rackIndex = at
-	}
-}
-
-func (f *Fleet) nodeRack(n *gpuNode) *rack { return &f.racks[n.rackIndex] }

@@ -261,7 +261,7 @@ func (f *Failure) ramp(t, length int64) float64 {
 
 func (g *gpuReading) setTemperatures(lagged laggedPower, factor float64) {
 	degreesPerWatt, inlet := 0.063, 23.5
-	if g.node.liquid {
+	if g.node.rack.liquid {
 		degreesPerWatt, inlet = 0.034, 24.5
 	}
 	inlet += 2 * (g.board.key.child(1).uniform() - 0.5)
@@ -298,9 +298,7 @@ func (g *gpuReading) throttledNanos(t int64) float64 {
 	if failure := g.failure; failure.is(overheating, t) || failure.is(throttling, t) {
 		ms += max(0, t-failure.At-10*minute) * 7 / 10
 	}
-	if g.node.liquid || len(g.fleet.nodeRack(g.node).injected) > 0 {
-		ms += g.node.coolantThrottledMillis(g.driver.loadedAt, t)
-	}
+	ms += g.node.rack.coolantThrottledMillis(g.driver.loadedAt, t)
 	return float64(ms) * 1e6
 }
 
@@ -428,9 +426,8 @@ func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	return min(rows, 16)
 }
 
-// coolantThrottledMillis returns the time in (from, t] during which coolant loss throttled n.
-func (n *gpuNode) coolantThrottledMillis(from, t int64) int64 {
-	r := n.fleet.nodeRack(n)
+// coolantThrottledMillis returns the time in (from, t] during which coolant loss throttled the rack's GPUs.
+func (r *rack) coolantThrottledMillis(from, t int64) int64 {
 	ms := int64(0)
 	for _, loss := range r.coolantLosses(from, t) {
 		// Throttling starts at 70% flow, three minutes after the pump fails, and is active half of the time.

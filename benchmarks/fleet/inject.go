@@ -61,16 +61,15 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 	found := false
 	for i := range f.nodes {
 		n := &f.nodes[i]
-		if !matches(n.rack, n.cluster) && (x.Kind == coolantLoss || !matches(n.name, n.cluster)) {
+		if !matches(n.rack.name, n.cluster) && (x.Kind == coolantLoss || !matches(n.name, n.cluster)) {
 			continue
 		}
 		found = true
 		x.Node = n.name
 		x.key = k.child(uint64(i))
-		r := f.nodeRack(n)
 		switch {
 		case x.Kind == coolantLoss:
-			if n == r.nodes[0] {
+			if r := n.rack; n == r.nodes[0] {
 				r.injected = append(r.injected, x)
 			}
 		case x.needsJob() && n.role == roleMIG:

@@ -25,12 +25,12 @@ func TestTargetLabels(t *testing.T) {
 			continue
 		}
 		n := f.node(get("node"))
-		require.Equal(t, []string{n.role.String(), n.team}, []string{get("partition"), get("team")}, "%s", ls)
-		if teams[n.rack] == "" {
-			teams[n.rack] = n.team
+		require.Equal(t, []string{n.role.String(), n.rack.team}, []string{get("partition"), get("team")}, "%s", ls)
+		if teams[n.rack.name] == "" {
+			teams[n.rack.name] = n.rack.team
 		}
-		require.Equal(t, teams[n.rack], n.team, "all nodes in a rack must belong to one team")
-		partitions[n.partition] = true
+		require.Equal(t, teams[n.rack.name], n.rack.team, "all nodes in a rack must belong to one team")
+		partitions[get("partition")] = true
 	}
 	require.Equal(t, map[string]string{"gpu-eu-01": "eu", "gpu-us-02": "us", "gpu-ap-03": "ap"}, regions)
 	require.Len(t, partitions, 4)

@@ -783,8 +783,7 @@ func TestCoolantLoss(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
 		c.Nodes, c.Liquid, c.Failures, c.Inference, c.Video, c.MIG = 40, 1, 5, 0, 0, 0
 	})
-	for i := range f.racks {
-		r := &f.racks[i]
+	for _, r := range f.racks {
 		first := floorDiv(testTime-epoch, coolantPeriod)
 		for period := first; period < first+4; period++ {
 			loss := r.coolantLossIn(period)

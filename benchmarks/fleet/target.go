@@ -79,9 +79,9 @@ func (tg *Target) labels(replica int) []label {
 		if tg.Kind != NodeTarget {
 			address = n.address()
 		}
-		ls = append(ls, label{"cluster", n.cluster}, label{"region", n.region}, label{"node", n.name},
-			label{"rack", n.rack}, label{"zone", n.zone}, label{"partition", n.partition}, label{"team", n.team},
-			label{"instance", fmt.Sprintf("%s:%d", address, targetPorts[tg.Kind])})
+		ls = append(ls, label{"cluster", n.cluster}, label{"region", n.rack.region}, label{"node", n.name},
+			label{"rack", n.rack.name}, label{"zone", n.rack.zone}, label{"partition", n.role.String()},
+			label{"team", n.rack.team}, label{"instance", fmt.Sprintf("%s:%d", address, targetPorts[tg.Kind])})
 		if tg.Kind == NodeTarget && cfg.Convention != Mixed {
 			ls = cfg.Convention.targetLabels(n)
 		}
@@ -130,8 +130,8 @@ func (f *Fleet) addTargets() {
 			add(hostTarget, n.name, "node-exporter", n, nil)
 		}
 	}
-	for i := range f.racks {
-		if r := &f.racks[i]; f.cfg.Cooling && r.liquid {
+	for _, r := range f.racks {
+		if f.cfg.Cooling && r.liquid {
 			add(cduTarget, r.name, "bms", nil, r)
 		}
 	}
@@ -141,8 +141,8 @@ func (f *Fleet) addTargets() {
 			add(kubeletTarget, n.name, "kubelet", n, nil)
 		}
 	}
-	for i := range f.racks {
-		if r := &f.racks[i]; f.cfg.Demand != nil && r.nodes[0].indexInCluster == 0 {
+	for _, r := range f.racks {
+		if f.cfg.Demand != nil && r.nodes[0].indexInCluster == 0 {
 			add(queueTarget, r.cluster, "pending-pods", nil, r)
 		}
 	}

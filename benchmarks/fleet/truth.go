@@ -66,9 +66,9 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 	nodeFailure := s.failure
 	s.failure = nil // The GPUs keep working during a hang.
 	at := s.collectionTime(t)
-	s.coolantLoss, _ = s.rack.coolantLossAt(at)
+	s.coolantLoss, _ = n.rack.coolantLossAt(at)
 	g := s.lookUpGPU(index, at)
-	gpu := GPU{Cluster: n.cluster, Rack: n.rack, Node: n.name, Index: index, ID: g.id(), Model: modelName}
+	gpu := GPU{Cluster: n.cluster, Rack: n.rack.name, Node: n.name, Index: index, ID: g.id(), Model: modelName}
 	if f.cfg.Convention == AMD {
 		gpu.Model = amdModelName
 	}
