@@ -35,6 +35,7 @@ type gapList struct {
 // maxGaps bounds the list of a group that can never keep up. Further gaps extend the last one.
 const maxGaps = 16
 
+// add appends a gap, or merges it into the last one. Covering too much is safe, because a catch-up can repeat steps.
 func (l *gapList) add(g gap) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

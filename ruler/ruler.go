@@ -156,6 +156,8 @@ func (r *Ruler) Run(ctx context.Context) {
 			}
 		}
 	})
+	// Definitions are costly to build, so they are reused until a group changes. Tenants are never removed, so their
+	// number tells whether there are new ones.
 	var desired map[string]definition
 	for known := [2]int{-1}; ctx.Err() == nil; sleep(ctx, reconcileInterval) {
 		names, version := r.source.tenants()
@@ -230,6 +232,7 @@ type definition struct {
 	cancel context.CancelFunc
 }
 
+// define gives the model a version only if the tenant has added alerts to it, because built-in rules must keep running.
 func (r *Ruler) define(tenant string, g *rules.Group) definition {
 	d := definition{tenant: tenant, group: g, fingerprint: g.Fingerprint()}
 	if slices.ContainsFunc(g.Rules, func(rule *rules.Rule) bool { return !isModel(g) || rule.Alerting && !rule.BuiltIn }) {

@@ -198,6 +198,8 @@ func (s *source) storedErr() error {
 	return nil
 }
 
+// load reads an object again. The result keeps the groups of old unless the object holds valid new ones, so that a
+// bucket error or a bad edit does not resolve alerts.
 func (s *source) load(ctx context.Context, key string, old *entry, modified time.Time) *entry {
 	e := &entry{
 		key: key, groups: old.groups, stored: old.stored, parseErr: old.parseErr, modified: modified, loadedAt: time.Now(),

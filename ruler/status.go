@@ -199,6 +199,7 @@ func (r *Ruler) mergedStatus(ctx context.Context, tenant string) (s tenantStatus
 // clusterStatus returns the state of a tenant's groups as the API shows it.
 func (r *Ruler) clusterStatus(ctx context.Context, tenant string) tenantStatus {
 	s, unreachable := r.mergedStatus(ctx, tenant)
+	// A model that nobody has evaluated may be running on a ruler that did not answer, so it is then listed as unknown.
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {
 		return g.Inactive && (!unreachable || !g.LastEvaluation.IsZero())
 	})

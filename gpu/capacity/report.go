@@ -120,6 +120,7 @@ type builder struct {
 	*data
 }
 
+// cell returns nil for an undefined figure, such as a ratio of nothing, which JSON cannot encode as a number.
 func cell(v float64) any {
 	if math.IsNaN(v) || math.IsInf(v, 0) {
 		return nil

@@ -187,6 +187,7 @@ func (r *Request) parseTime(name, text string, fallback time.Time) (time.Time, e
 		name, text)
 }
 
+// hourStart differs from Truncate, which rounds in UTC, in the time zones whose offset is not a whole number of hours.
 func hourStart(t time.Time) time.Time {
 	return t.Add(-time.Duration(t.Minute())*time.Minute - time.Duration(t.Second())*time.Second -
 		time.Duration(t.Nanosecond()))

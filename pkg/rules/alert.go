@@ -107,10 +107,12 @@ func (e *Evaluator) evalAlerts(
 	if err != nil {
 		return nil, err
 	}
+	// The inputs of a rule may be absent only because the rules that record them paused too; see Env.Hold.
 	if s.advancedAt > 0 && steps.Start-s.advancedAt > max(longPause.Milliseconds(), steps.Interval) {
 		s.resumedAt = steps.Start
 	}
 	s.advancedAt = steps.End
+	// An alert that the expression no longer returns must still advance, so that it can resolve.
 	for hash := range s.Alerts {
 		if timelines[hash] == nil {
 			timelines[hash] = &timeline{}
@@ -205,6 +207,7 @@ func (e *Evaluator) advance(s *State, a *Alert, present bool, t int64) (keep boo
 			a.FiredAt = t
 		}
 	case a.ActiveAt < s.resumedAt && t < s.resumedAt+e.env.Hold.Milliseconds():
+		// Its inputs may not have resumed yet, so their absence says nothing.
 	case a.FiredAt == 0:
 		return false
 	default:

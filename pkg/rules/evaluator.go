@@ -186,6 +186,8 @@ func (e *Evaluator) Fail(err error) (errs []error) {
 	return errs
 }
 
+// checkInputs fails if r depends on an earlier rule that has stored no result. It would otherwise take the missing
+// series for ended ones, and resolve alerts. All rules depend on a Recorder, which decides whether the group is idle.
 func (e *Evaluator) checkInputs(r *Rule, earlier []*State) error {
 	for _, s := range earlier {
 		if s.skipped && s.Err != nil && (r.Reads(s.Rule) || s.recorder != nil) {
@@ -235,6 +237,7 @@ func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
 	return e.store(ctx, s, m, steps)
 }
 
+// checkLimit applies the limit to each step, so that a range fails exactly when live evaluation would have.
 func checkLimit(m promql.Matrix, steps Steps, limit int) error {
 	if limit <= 0 || len(m) <= limit {
 		return nil
@@ -299,6 +302,7 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 	if len(m) > 0 {
 		err = e.env.Append(ctx, s.Rule, m)
 	}
+	// After a retryable error nothing may have been stored, so the same series still need their markers.
 	if !Retryable(err) {
 		s.previous, s.skipped = current, false
 		e.env.Quota.shrink(&s.share, retained)

@@ -154,6 +154,7 @@ func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 	return r.eval(ctx, e, steps)
 }
 
+// eval does not skip a retryable error even if it is lenient, because the caller would take the range for complete.
 func (r Replay) eval(ctx context.Context, e *Evaluator, steps Steps) error {
 	for _, err := range e.Eval(ctx, steps) {
 		if !r.Lenient || Retryable(err) || errors.Is(err, errResultsTooLarge) {
