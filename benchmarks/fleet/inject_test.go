@@ -183,7 +183,7 @@ func TestConventionsAgreeWithTruth(t *testing.T) {
 			free, shared := 0, 0
 			for node := range f.nodes {
 				tg := f.target("/node/" + f.nodes[node].name + "/metrics")
-				require.NoError(t, f.NewPage(tg).Write(io.Discard, testTime, false))
+				require.NoError(t, f.NewPage(tg).Write(io.Discard, testTime))
 				s, c := f.NewScraper(tg, 0, testTime), newRecorder()
 				at := s.At()
 				s.Scrape(c)
