@@ -44,8 +44,10 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 		var res series.AppendResult
 		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		defer cancel()
-		err := staleClient.Append(ctx, "anonymous", b, &res)
+		call := staleClient.NewCall("anonymous", b)
+		err := call.Do(ctx)
 		if err == nil {
+			call.AddTo(&res)
 			require.Equal(t, 1, res.Samples)
 		}
 		return err

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 
 	"github.com/prometheus/common/model"
@@ -10,7 +11,6 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/index"
 	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -109,24 +109,9 @@ func (c *ReadClient) HeadStats(ctx context.Context, tenant, label string, limit 
 	if err != nil {
 		return nil, 0, c.rpcError(ctx, err)
 	}
-	if !out.GetHasHead() {
-		return nil, 0, nil
+	var stats *tsdb.Stats
+	if err := json.Unmarshal(out.GetStats(), &stats); err != nil {
+		return nil, 0, c.invalidResponse(err)
 	}
-	return &tsdb.Stats{
-		NumSeries: out.GetNumSeries(), MinTime: out.GetMint(), MaxTime: out.GetMaxt(),
-		IndexPostingStats: &index.PostingsStats{
-			NumLabelPairs:           int(out.GetNumLabelPairs()),
-			CardinalityMetricsStats: fromStats(out.GetSeriesByMetric()),
-			CardinalityLabelStats:   fromStats(out.GetValuesByLabel()),
-			LabelValueStats:         fromStats(out.GetBytesByLabel()),
-			LabelValuePairsStats:    fromStats(out.GetSeriesByLabelPair()),
-		},
-	}, out.GetChunkCount(), nil
-}
-
-func fromStats(in []*storepb.Stat) (stats []index.Stat) {
-	for _, s := range in {
-		stats = append(stats, index.Stat{Name: s.GetName(), Count: s.GetCount()})
-	}
-	return stats
+	return stats, out.GetChunkCount(), nil
 }

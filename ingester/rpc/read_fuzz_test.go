@@ -61,7 +61,7 @@ func FuzzReadResponses(f *testing.F) {
 	for _, m := range []proto.Message{
 		&storepb.LabelsFrame{Values: [][]byte{{1}}},
 		&storepb.ExemplarsResponse{Series: []*storepb.ExemplarSeries{{Labels: lbls, Exemplars: []*storepb.Exemplar{{}}}}},
-		&storepb.HeadStatsResponse{HasHead: true, SeriesByMetric: []*storepb.Stat{{Name: "x"}}},
+		&storepb.HeadStatsResponse{Stats: []byte(`{"NumSeries":1}`)},
 		&storepb.VersionsResponse{Versions: []uint64{1}},
 	} {
 		f.Add(transporttest.Encode(m), []byte{})

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"encoding/json"
 	"maps"
 	"slices"
 	"sync"
@@ -9,7 +10,6 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/index"
 	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/blocks/source"
@@ -124,22 +124,6 @@ func (s *readServer) HeadStats(ctx context.Context, in *storepb.HeadStatsRequest
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	out := &storepb.HeadStatsResponse{ChunkCount: n}
-	if stats == nil {
-		return out, nil
-	}
-	out.HasHead, out.NumSeries, out.Mint, out.Maxt = true, stats.NumSeries, stats.MinTime, stats.MaxTime
-	if p := stats.IndexPostingStats; p != nil {
-		out.NumLabelPairs = int64(p.NumLabelPairs)
-		out.SeriesByMetric, out.ValuesByLabel = toStats(p.CardinalityMetricsStats), toStats(p.CardinalityLabelStats)
-		out.BytesByLabel, out.SeriesByLabelPair = toStats(p.LabelValueStats), toStats(p.LabelValuePairsStats)
-	}
-	return out, nil
-}
-
-func toStats(stats []index.Stat) (out []*storepb.Stat) {
-	for _, s := range stats {
-		out = append(out, &storepb.Stat{Name: s.Name, Count: s.Count})
-	}
-	return out
+	encoded, err := json.Marshal(stats)
+	return &storepb.HeadStatsResponse{Stats: encoded, ChunkCount: n}, transport.ToStatus(err)
 }

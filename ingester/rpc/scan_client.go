@@ -228,7 +228,8 @@ func checkFrame(f *storepb.ScanFrame) error {
 		len(f.GetLabelSizes()) != numSeries || len(f.GetIds()) != 2*numSeries {
 		return fmt.Errorf("column lengths differ in a frame of %d series and %d chunks", numSeries, numChunks)
 	}
-	chunkSum, dataSum, labelSum := sum(f.GetChunkCounts()), sum(f.GetSizes()), sum(f.GetLabelSizes())
+	chunkSum := sum(f.GetChunkCounts())
+	dataSum, labelSum := sum(f.GetSizes()), sum(f.GetLabelSizes())
 	if chunkSum != uint64(numChunks) || dataSum != uint64(len(f.GetData())) || labelSum != uint64(len(f.GetLabels())) {
 		return fmt.Errorf("inconsistent frame (declared/actual): %d/%d chunks, %d/%d chunk bytes, %d/%d label bytes",
 			chunkSum, numChunks, dataSum, len(f.GetData()), labelSum, len(f.GetLabels()))

@@ -26,30 +26,6 @@ func NewWriteClient(name string, conn grpc.ClientConnInterface) *WriteClient {
 	return &WriteClient{name: name, rpc: ingesterpb.NewIngesterClient(conn)}
 }
 
-// Append implements Appender. It updates the series references in b.
-func (c *WriteClient) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
-	call := c.NewCall(tenant, b)
-	defer call.Release()
-	if err := call.Do(ctx); err != nil {
-		return err
-	}
-	setRef := func(i int, ref series.Ref) { b.Entries[i].Ref = ref }
-	call.AddTo(res)
-	call.EachRef(setRef)
-	if len(call.Unknown()) == 0 {
-		return nil
-	}
-	// Resend entries with stale references, this time with labels.
-	retry := c.NewRetryCall(tenant, b, call.Unknown())
-	defer retry.Release()
-	if err := retry.Do(ctx); err != nil {
-		return err
-	}
-	retry.AddTo(res)
-	retry.EachRef(setRef)
-	return nil
-}
-
 // Call is a single append RPC. It does not retain the batch that it was created from. Its methods identify series by
 // their index in that batch's Entries.
 type Call struct {
@@ -59,7 +35,7 @@ type Call struct {
 	entries    []int // batch index of each request entry; nil if the full batch is sent
 	numEntries int   // entries in the request
 	numSamples int   // samples and exemplars in the request
-	encoder    remotewrite.EncoderV2
+	encoder    *remotewrite.Encoder
 	body       []byte
 	unknown    []int
 
@@ -95,8 +71,7 @@ func (c *WriteClient) NewRetryCall(tenant string, b *series.Batch, entries []int
 func (c *WriteClient) newCall(tenant string) *Call {
 	call, _ := c.calls.Get().(*Call)
 	if call == nil {
-		call = &Call{client: c}
-		call.encoder.Reset()
+		call = &Call{client: c, encoder: remotewrite.NewEncoder(remotewrite.Protocol2)}
 	}
 	call.in.Tenant = tenant
 	return call
@@ -210,33 +185,17 @@ func (call *Call) validate(out *ingesterpb.AppendResponse) error {
 			return fmt.Errorf("unknown references: series index %d out of range (%d sent)", i, call.numEntries)
 		}
 	}
-	for _, r := range out.GetRejected() {
-		if err := call.validateEntry(r.GetEntry(), r.GetCount(), r.GetPositions()); err != nil {
-			return fmt.Errorf("rejected samples: %w", err)
+	for _, n := range out.GetNotStored() {
+		switch entry, count := n.GetEntry(), int(n.GetCount()); {
+		case int(entry) >= call.numEntries:
+			return fmt.Errorf("series index %d out of range (%d sent)", entry, call.numEntries)
+		case len(n.GetPositions()) == 0 && count > call.numSamples:
+			return fmt.Errorf("series %d: got a count of %d samples (%d sent)", entry, count, call.numSamples)
+		case len(n.GetPositions()) > 0 && len(n.GetPositions()) != count:
+			return fmt.Errorf("series %d: got %d sample indexes for %d samples", entry, len(n.GetPositions()), count)
+		case n.GetOutcome() < ingesterpb.NotStored_REJECTED || n.GetOutcome() > ingesterpb.NotStored_DROPPED:
+			return fmt.Errorf("series %d: unknown outcome %d", entry, n.GetOutcome()) // It must not pass for stored.
 		}
-	}
-	for _, s := range out.GetShed() {
-		if err := call.validateEntry(s.GetEntry(), s.GetCount(), s.GetPositions()); err != nil {
-			return fmt.Errorf("samples to retry: %w", err)
-		}
-	}
-	for _, d := range out.GetDropped() {
-		if len(d.GetPositions()) > 0 && int(d.GetEntry()) >= call.numEntries {
-			return fmt.Errorf("dropped exemplars: series index %d out of range (%d sent)", d.GetEntry(), call.numEntries)
-		}
-	}
-	return nil
-}
-
-func (call *Call) validateEntry(entry, count uint32, positions []uint32) error {
-	if int(entry) >= call.numEntries {
-		return fmt.Errorf("series index %d out of range (%d sent)", entry, call.numEntries)
-	}
-	if len(positions) == 0 && int(count) > call.numSamples {
-		return fmt.Errorf("series %d: got a count of %d samples (%d sent)", entry, count, call.numSamples)
-	}
-	if len(positions) > 0 && len(positions) != int(count) {
-		return fmt.Errorf("series %d: got %d sample indexes for %d samples", entry, len(positions), count)
 	}
 	return nil
 }
@@ -258,43 +217,42 @@ func (call *Call) AddTo(res *series.AppendResult) {
 	res.Samples += int(out.GetSamples())
 	res.Histograms += int(out.GetHistograms())
 	res.Exemplars += int(out.GetExemplars())
-	for _, r := range out.GetRejected() {
-		reason := series.Reason(r.GetReason())
-		res.Rejected.Add(reason, int(r.GetCount()), r.GetMessage)
-		if res.OnRejected != nil {
-			entry := call.batchIndex(r.GetEntry())
-			eachPosition(r.GetPositions(), r.GetCount(), func(pos int) { res.OnRejected(entry, pos, reason) })
-		}
-	}
-	for _, s := range out.GetShed() {
-		res.Shed += int(s.GetCount())
-		if res.ShedErr == nil {
-			res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, s.GetMessage())
-		}
-		if res.OnShed != nil {
-			entry := call.batchIndex(s.GetEntry())
-			eachPosition(s.GetPositions(), s.GetCount(), func(pos int) { res.OnShed(entry, pos) })
-		}
-	}
 	for _, d := range out.GetDropped() {
-		reason := series.Reason(d.GetReason())
-		res.Dropped.Add(reason, int(d.GetCount()), d.GetMessage)
-		if res.OnDropped != nil {
-			for _, pos := range d.GetPositions() {
-				res.OnDropped(call.batchIndex(d.GetEntry()), int(pos), reason)
+		res.Dropped.Add(series.Reason(d.GetReason()), int(d.GetCount()), out.GetDroppedMessage)
+	}
+	for _, n := range out.GetNotStored() {
+		entry, reason := call.batchIndex(n.GetEntry()), series.Reason(n.GetReason())
+		for i := range n.GetCount() {
+			pos := int(i)
+			if len(n.GetPositions()) > 0 {
+				pos = int(n.GetPositions()[i])
 			}
+			call.addItem(res, n.GetOutcome(), entry, pos, reason)
 		}
 	}
 }
 
-// eachPosition calls f for each of positions, or for 0 to n-1 if positions is empty.
-func eachPosition(positions []uint32, n uint32, f func(pos int)) {
-	for _, pos := range positions {
-		f(int(pos))
-	}
-	if len(positions) == 0 {
-		for pos := range n {
-			f(int(pos))
+// addItem adds an item that was not stored to res.
+func (call *Call) addItem(
+	res *series.AppendResult, outcome ingesterpb.NotStored_Outcome, entry, pos int, reason series.Reason,
+) {
+	switch outcome {
+	case ingesterpb.NotStored_REJECTED:
+		res.Rejected.Add(reason, 1, call.out.GetRejectedMessage)
+		if res.OnRejected != nil {
+			res.OnRejected(entry, pos, reason)
+		}
+	case ingesterpb.NotStored_SHED:
+		res.Shed++
+		if res.ShedErr == nil {
+			res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, call.out.GetShedMessage())
+		}
+		if res.OnShed != nil {
+			res.OnShed(entry, pos)
+		}
+	case ingesterpb.NotStored_DROPPED:
+		if res.OnDropped != nil {
+			res.OnDropped(entry, pos, reason)
 		}
 	}
 }
@@ -326,7 +284,9 @@ func (call *Call) Release() {
 		StartOffsets: in.StartOffsets[:0], LabeledIndexes: in.LabeledIndexes[:0], Origins: in.Origins[:0],
 	}
 	call.encoder.Reset()
-	call.out, call.entries, call.unknown = nil, nil, call.unknown[:0]
-	call.numEntries, call.numSamples, call.lastRef, call.lastTime = 0, 0, 0, 0
+	call.out, call.entries = nil, nil
+	call.unknown = call.unknown[:0]
+	call.numEntries, call.numSamples = 0, 0
+	call.lastRef, call.lastTime = 0, 0
 	call.client.calls.Put(call)
 }

@@ -41,11 +41,13 @@ func FuzzWriteRequests(f *testing.F) {
 func FuzzWriteResponses(f *testing.F) {
 	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{
 		Epoch: 1, Refs: []uint64{7}, Unknown: []uint32{1}, Samples: 1,
-		Rejected: []*ingesterpb.Rejection{{Reason: "r", Count: 1, Positions: []uint32{1}}},
-		Shed:     []*ingesterpb.Shed{{Entry: 1, Count: 1}},
-		Dropped:  []*ingesterpb.Dropped{{Reason: "r", Count: 1}},
+		NotStored: []*ingesterpb.NotStored{
+			{Reason: "r", Count: 1, Positions: []uint32{1}}, {Outcome: ingesterpb.NotStored_SHED, Entry: 1, Count: 1},
+		},
+		Dropped: []*ingesterpb.Dropped{{Reason: "r", Count: 1}},
 	}))
-	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{Refs: []uint64{7}, Shed: []*ingesterpb.Shed{{Count: 1 << 31}}}))
+	huge := []*ingesterpb.NotStored{{Count: 1 << 31}}
+	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{Refs: []uint64{7}, NotStored: huge}))
 	f.Fuzz(func(t *testing.T, response []byte) {
 		b, reported := fuzzBatch(), 0
 		check := func(entry, _ int) {

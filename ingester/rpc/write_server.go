@@ -32,7 +32,8 @@ type WriteServer struct {
 	inflight inflightLimiter
 }
 
-// NewWriteServer returns a server for appender. maxInflightBytes is a soft limit on the memory used by concurrent requests.
+// NewWriteServer returns a server for appender. maxInflightBytes is a soft limit on the memory used by concurrent
+// requests.
 func NewWriteServer(appender Appender, maxInflightBytes int64, reg prometheus.Registerer) *WriteServer {
 	s := &WriteServer{appender: appender}
 	s.inflight.limit = maxInflightBytes
@@ -42,22 +43,27 @@ func NewWriteServer(appender Appender, maxInflightBytes int64, reg prometheus.Re
 
 // request holds the pooled buffers for one RPC.
 type request struct {
-	batch    series.Batch
-	res      series.AppendResult
-	cursor   remotewrite.Cursor
-	arena    []byte // backs the label bytes in labeled
-	labeled  []series.Entry
-	rejected []*ingesterpb.Rejection
-	shed     []*ingesterpb.Shed
-	dropped  []*ingesterpb.Dropped // exemplars
+	batch     series.Batch
+	res       series.AppendResult
+	cursor    remotewrite.Cursor
+	arena     []byte // backs the label bytes in labeled
+	labeled   []series.Entry
+	notStored []*ingesterpb.NotStored // Not pooled, because gRPC marshals the response after Append has returned.
+}
+
+func newRequest() *request {
+	req := &request{}
+	req.res.OnRejected = func(entry, pos int, r series.Reason) { req.record(ingesterpb.NotStored_REJECTED, entry, pos, r) }
+	req.res.OnShed = func(entry, pos int) { req.record(ingesterpb.NotStored_SHED, entry, pos, "") }
+	req.res.OnDropped = func(entry, pos int, r series.Reason) { req.record(ingesterpb.NotStored_DROPPED, entry, pos, r) }
+	return req
 }
 
 // Append implements ingesterpb.IngesterServer.
 func (s *WriteServer) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ingesterpb.AppendResponse, error) {
 	req, _ := s.requests.Get().(*request)
 	if req == nil {
-		req = &request{}
-		req.res.OnRejected, req.res.OnShed, req.res.OnDropped = req.onRejected, req.onShed, req.onDropped
+		req = newRequest()
 	}
 	defer s.recycle(req)
 	account := s.inflight.quota.Open(fair.Client{Tenant: in.GetTenant()})
@@ -87,11 +93,9 @@ func (s *WriteServer) recycle(req *request) {
 	req.cursor.Release()
 	req.batch.Reset()
 	req.res.Reset()
-	clear(req.rejected)
-	clear(req.shed)
-	clear(req.dropped)
 	clear(req.labeled)
-	req.rejected, req.shed, req.dropped, req.labeled = req.rejected[:0], req.shed[:0], req.dropped[:0], req.labeled[:0]
+	req.labeled = req.labeled[:0]
+	req.notStored = nil
 	const maxPooled = 1 << 20
 	// The arena limit allows for a typical request of 2,000 new series, which has about 1.2 MB of labels.
 	if cap(req.arena) > 4*maxPooled || cap(req.batch.Samples) > maxPooled/8 || cap(req.batch.Entries) > maxPooled/32 {
@@ -134,7 +138,8 @@ func noLabels(int) series.LabelBytes { return nil }
 // ID that this ingester returned for an earlier request.
 func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 	refs, counts := in.GetRefs(), in.GetCounts()
-	times, values, starts := in.GetTimestamps(), in.GetValues(), in.GetStartOffsets()
+	times, values := in.GetTimestamps(), in.GetValues()
+	starts := in.GetStartOffsets()
 	if len(times) != len(values) || len(starts) != 0 && len(starts) != len(values) {
 		return fmt.Errorf("got %d timestamps and %d start offsets for %d values", len(times), len(starts), len(values))
 	}
@@ -229,30 +234,17 @@ func (req *request) restoreOrder(indexes []uint32) error {
 	return nil
 }
 
-// onRejected records a rejected sample, grouped by entry and reason.
-func (req *request) onRejected(entry, pos int, reason series.Reason) {
-	for i := len(req.rejected) - 1; i >= 0 && req.rejected[i].Entry == uint32(entry); i-- {
-		if r := req.rejected[i]; r.Reason == string(reason) {
-			r.Positions = appendPosition(r.Positions, r.Count, pos)
-			r.Count++
+// record notes an item that was not stored, grouped by entry, outcome and reason.
+func (req *request) record(outcome ingesterpb.NotStored_Outcome, entry, pos int, reason series.Reason) {
+	for i := len(req.notStored) - 1; i >= 0 && req.notStored[i].Entry == uint32(entry); i-- {
+		if n := req.notStored[i]; n.Outcome == outcome && n.Reason == string(reason) {
+			n.Positions = appendPosition(n.Positions, n.Count, pos)
+			n.Count++
 			return
 		}
 	}
-	req.rejected = append(req.rejected, &ingesterpb.Rejection{
-		Entry: uint32(entry), Reason: string(reason), Count: 1, Positions: appendPosition(nil, 0, pos),
-	})
-}
-
-// onShed records a shed sample: one that was not stored, but that the client should retry.
-func (req *request) onShed(entry, pos int) {
-	if n := len(req.shed); n > 0 && req.shed[n-1].Entry == uint32(entry) {
-		s := req.shed[n-1]
-		s.Positions = appendPosition(s.Positions, s.Count, pos)
-		s.Count++
-		return
-	}
-	req.shed = append(req.shed, &ingesterpb.Shed{
-		Entry: uint32(entry), Count: 1, Positions: appendPosition(nil, 0, pos),
+	req.notStored = append(req.notStored, &ingesterpb.NotStored{
+		Outcome: outcome, Entry: uint32(entry), Reason: string(reason), Count: 1, Positions: appendPosition(nil, 0, pos),
 	})
 }
 
@@ -270,21 +262,10 @@ func appendPosition(positions []uint32, n uint32, pos int) []uint32 {
 	return append(positions, uint32(pos))
 }
 
-func (req *request) onDropped(entry, pos int, reason series.Reason) {
-	for i := len(req.dropped) - 1; i >= 0 && req.dropped[i].Entry == uint32(entry); i-- {
-		if d := req.dropped[i]; d.Reason == string(reason) {
-			d.Count, d.Positions = d.Count+1, append(d.Positions, uint32(pos))
-			return
-		}
-	}
-	req.dropped = append(req.dropped, &ingesterpb.Dropped{
-		Entry: uint32(entry), Reason: string(reason), Count: 1, Positions: []uint32{uint32(pos)},
-	})
-}
-
 func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse {
 	out := &ingesterpb.AppendResponse{
 		Samples: uint64(req.res.Samples), Histograms: uint64(req.res.Histograms), Exemplars: uint64(req.res.Exemplars),
+		NotStored: req.notStored, RejectedMessage: req.res.Rejected.First, DroppedMessage: req.res.Dropped.First,
 	}
 	for _, i := range labeledIndexes {
 		ref := req.batch.Entries[i].Ref
@@ -296,27 +277,11 @@ func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse
 	for _, i := range req.res.Unknown {
 		out.Unknown = append(out.Unknown, uint32(i))
 	}
-	out.Rejected = append(out.Rejected, req.rejected...)
-	if len(out.Rejected) > 0 {
-		out.Rejected[0].Message = req.res.Rejected.First
+	if req.res.ShedErr != nil {
+		out.ShedMessage = req.res.ShedErr.Error()
 	}
-	out.Shed = append(out.Shed, req.shed...)
-	if len(out.Shed) > 0 && req.res.ShedErr != nil {
-		out.Shed[0].Message = req.res.ShedErr.Error()
-	}
-	out.Dropped = append(out.Dropped, req.dropped...)
 	req.res.Dropped.Each(func(reason series.Reason, n int) {
-		for _, d := range req.dropped {
-			if d.Reason == string(reason) {
-				n -= int(d.Count)
-			}
-		}
-		if n > 0 { // The remainder is dropped metadata.
-			out.Dropped = append(out.Dropped, &ingesterpb.Dropped{Reason: string(reason), Count: uint64(n)})
-		}
+		out.Dropped = append(out.Dropped, &ingesterpb.Dropped{Reason: string(reason), Count: uint64(n)})
 	})
-	if len(out.Dropped) > 0 {
-		out.Dropped[0].Message = req.res.Dropped.First
-	}
 	return out
 }

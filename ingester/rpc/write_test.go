@@ -55,6 +55,30 @@ func dial(t testing.TB, appender Appender) *WriteClient {
 	return NewWriteClient("ingester-1", connect(t, register))
 }
 
+// Append implements Appender, like a replicator with a single owner. It updates the series references in b.
+func (c *WriteClient) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
+	call := c.NewCall(tenant, b)
+	defer call.Release()
+	if err := call.Do(ctx); err != nil {
+		return err
+	}
+	setRef := func(i int, ref series.Ref) { b.Entries[i].Ref = ref }
+	call.AddTo(res)
+	call.EachRef(setRef)
+	if len(call.Unknown()) == 0 {
+		return nil
+	}
+	// Resend entries with stale references, this time with labels.
+	retry := c.NewRetryCall(tenant, b, call.Unknown())
+	defer retry.Release()
+	if err := retry.Do(ctx); err != nil {
+		return err
+	}
+	retry.AddTo(res)
+	retry.EachRef(setRef)
+	return nil
+}
+
 var base = time.Now().Truncate(2 * time.Hour).Add(-2 * time.Hour)
 
 func at(d time.Duration) int64 { return base.Add(d).UnixMilli() }

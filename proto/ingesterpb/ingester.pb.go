@@ -21,6 +21,55 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type NotStored_Outcome int32
+
+const (
+	NotStored_REJECTED NotStored_Outcome = 0 // Samples and histograms that were permanently rejected.
+	NotStored_SHED     NotStored_Outcome = 1 // Samples and histograms that cannot be stored right now and should be retried.
+	NotStored_DROPPED  NotStored_Outcome = 2 // Exemplars that were discarded.
+)
+
+// Enum value maps for NotStored_Outcome.
+var (
+	NotStored_Outcome_name = map[int32]string{
+		0: "REJECTED",
+		1: "SHED",
+		2: "DROPPED",
+	}
+	NotStored_Outcome_value = map[string]int32{
+		"REJECTED": 0,
+		"SHED":     1,
+		"DROPPED":  2,
+	}
+)
+
+func (x NotStored_Outcome) Enum() *NotStored_Outcome {
+	p := new(NotStored_Outcome)
+	*p = x
+	return p
+}
+
+func (x NotStored_Outcome) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (NotStored_Outcome) Descriptor() protoreflect.EnumDescriptor {
+	return file_ingester_proto_enumTypes[0].Descriptor()
+}
+
+func (NotStored_Outcome) Type() protoreflect.EnumType {
+	return &file_ingester_proto_enumTypes[0]
+}
+
+func (x NotStored_Outcome) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use NotStored_Outcome.Descriptor instead.
+func (NotStored_Outcome) EnumDescriptor() ([]byte, []int) {
+	return file_ingester_proto_rawDescGZIP(), []int{3, 0}
+}
+
 // AppendRequest is a batch of entries, each holding data of one series. An entry identifies its series either by labels
 // or by a reference, an ID from an earlier response. Responses identify entries by their index in the batch.
 type AppendRequest struct {
@@ -220,8 +269,7 @@ func (x *MetricMetadata) GetHelp() string {
 	return ""
 }
 
-// AppendResponse reports the outcome for each sample. In each of the lists rejected, dropped and shed, only the first
-// element has a message.
+// AppendResponse reports the outcome for each sample.
 type AppendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Epoch uint64                 `protobuf:"fixed64,1,opt,name=epoch,proto3" json:"epoch,omitempty"`     // Epoch of refs.
@@ -229,14 +277,17 @@ type AppendResponse struct {
 	// Entries whose reference was not recognized. They were neither stored nor rejected and must be resent with labels.
 	Unknown []uint32 `protobuf:"varint,3,rep,packed,name=unknown,proto3" json:"unknown,omitempty"`
 	// Numbers of stored items, including exact duplicates of existing samples.
-	Samples       uint64       `protobuf:"varint,4,opt,name=samples,proto3" json:"samples,omitempty"`
-	Histograms    uint64       `protobuf:"varint,5,opt,name=histograms,proto3" json:"histograms,omitempty"`
-	Exemplars     uint64       `protobuf:"varint,6,opt,name=exemplars,proto3" json:"exemplars,omitempty"`
-	Rejected      []*Rejection `protobuf:"bytes,7,rep,name=rejected,proto3" json:"rejected,omitempty"`
-	Dropped       []*Dropped   `protobuf:"bytes,8,rep,name=dropped,proto3" json:"dropped,omitempty"`
-	Shed          []*Shed      `protobuf:"bytes,9,rep,name=shed,proto3" json:"shed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Samples    uint64       `protobuf:"varint,4,opt,name=samples,proto3" json:"samples,omitempty"`
+	Histograms uint64       `protobuf:"varint,5,opt,name=histograms,proto3" json:"histograms,omitempty"`
+	Exemplars  uint64       `protobuf:"varint,6,opt,name=exemplars,proto3" json:"exemplars,omitempty"`
+	NotStored  []*NotStored `protobuf:"bytes,7,rep,name=not_stored,json=notStored,proto3" json:"not_stored,omitempty"`
+	Dropped    []*Dropped   `protobuf:"bytes,8,rep,name=dropped,proto3" json:"dropped,omitempty"`
+	// These describe the first item with each outcome.
+	RejectedMessage string `protobuf:"bytes,9,opt,name=rejected_message,json=rejectedMessage,proto3" json:"rejected_message,omitempty"`
+	ShedMessage     string `protobuf:"bytes,10,opt,name=shed_message,json=shedMessage,proto3" json:"shed_message,omitempty"`
+	DroppedMessage  string `protobuf:"bytes,11,opt,name=dropped_message,json=droppedMessage,proto3" json:"dropped_message,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AppendResponse) Reset() {
@@ -311,9 +362,9 @@ func (x *AppendResponse) GetExemplars() uint64 {
 	return 0
 }
 
-func (x *AppendResponse) GetRejected() []*Rejection {
+func (x *AppendResponse) GetNotStored() []*NotStored {
 	if x != nil {
-		return x.Rejected
+		return x.NotStored
 	}
 	return nil
 }
@@ -325,20 +376,34 @@ func (x *AppendResponse) GetDropped() []*Dropped {
 	return nil
 }
 
-func (x *AppendResponse) GetShed() []*Shed {
+func (x *AppendResponse) GetRejectedMessage() string {
 	if x != nil {
-		return x.Shed
+		return x.RejectedMessage
 	}
-	return nil
+	return ""
 }
 
-// Rejection lists the samples and histograms of one entry that were permanently rejected for one reason.
-type Rejection struct {
+func (x *AppendResponse) GetShedMessage() string {
+	if x != nil {
+		return x.ShedMessage
+	}
+	return ""
+}
+
+func (x *AppendResponse) GetDroppedMessage() string {
+	if x != nil {
+		return x.DroppedMessage
+	}
+	return ""
+}
+
+// NotStored lists the items of one entry that have the same outcome for the same reason.
+type NotStored struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
-	Entry   uint32                 `protobuf:"varint,1,opt,name=entry,proto3" json:"entry,omitempty"`
-	Reason  string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason.
-	Count   uint32                 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
-	Message string                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	Outcome NotStored_Outcome      `protobuf:"varint,1,opt,name=outcome,proto3,enum=varve.ingester.v1.NotStored_Outcome" json:"outcome,omitempty"`
+	Entry   uint32                 `protobuf:"varint,2,opt,name=entry,proto3" json:"entry,omitempty"`
+	Reason  string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason. Empty for SHED.
+	Count   uint32                 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
 	// Indexes of the items within the entry, counting floats, then histograms, then exemplars, each stably sorted by
 	// timestamp. Empty means 0 to count-1.
 	Positions     []uint32 `protobuf:"varint,5,rep,packed,name=positions,proto3" json:"positions,omitempty"`
@@ -346,20 +411,20 @@ type Rejection struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Rejection) Reset() {
-	*x = Rejection{}
+func (x *NotStored) Reset() {
+	*x = NotStored{}
 	mi := &file_ingester_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Rejection) String() string {
+func (x *NotStored) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Rejection) ProtoMessage() {}
+func (*NotStored) ProtoMessage() {}
 
-func (x *Rejection) ProtoReflect() protoreflect.Message {
+func (x *NotStored) ProtoReflect() protoreflect.Message {
 	mi := &file_ingester_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -371,131 +436,58 @@ func (x *Rejection) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Rejection.ProtoReflect.Descriptor instead.
-func (*Rejection) Descriptor() ([]byte, []int) {
+// Deprecated: Use NotStored.ProtoReflect.Descriptor instead.
+func (*NotStored) Descriptor() ([]byte, []int) {
 	return file_ingester_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Rejection) GetEntry() uint32 {
+func (x *NotStored) GetOutcome() NotStored_Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return NotStored_REJECTED
+}
+
+func (x *NotStored) GetEntry() uint32 {
 	if x != nil {
 		return x.Entry
 	}
 	return 0
 }
 
-func (x *Rejection) GetReason() string {
+func (x *NotStored) GetReason() string {
 	if x != nil {
 		return x.Reason
 	}
 	return ""
 }
 
-func (x *Rejection) GetCount() uint32 {
+func (x *NotStored) GetCount() uint32 {
 	if x != nil {
 		return x.Count
 	}
 	return 0
 }
 
-func (x *Rejection) GetMessage() string {
-	if x != nil {
-		return x.Message
-	}
-	return ""
-}
-
-func (x *Rejection) GetPositions() []uint32 {
+func (x *NotStored) GetPositions() []uint32 {
 	if x != nil {
 		return x.Positions
 	}
 	return nil
 }
 
-// Shed lists the samples and histograms of one entry that cannot be stored right now and should be retried.
-type Shed struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Entry         uint32                 `protobuf:"varint,1,opt,name=entry,proto3" json:"entry,omitempty"`
-	Count         uint32                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
-	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	Positions     []uint32               `protobuf:"varint,4,rep,packed,name=positions,proto3" json:"positions,omitempty"` // As in Rejection.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Shed) Reset() {
-	*x = Shed{}
-	mi := &file_ingester_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Shed) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Shed) ProtoMessage() {}
-
-func (x *Shed) ProtoReflect() protoreflect.Message {
-	mi := &file_ingester_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Shed.ProtoReflect.Descriptor instead.
-func (*Shed) Descriptor() ([]byte, []int) {
-	return file_ingester_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *Shed) GetEntry() uint32 {
-	if x != nil {
-		return x.Entry
-	}
-	return 0
-}
-
-func (x *Shed) GetCount() uint32 {
-	if x != nil {
-		return x.Count
-	}
-	return 0
-}
-
-func (x *Shed) GetMessage() string {
-	if x != nil {
-		return x.Message
-	}
-	return ""
-}
-
-func (x *Shed) GetPositions() []uint32 {
-	if x != nil {
-		return x.Positions
-	}
-	return nil
-}
-
-// Dropped counts discarded metadata, or the discarded exemplars of one entry. Neither fails the request.
+// Dropped counts the exemplars or the metadata that were discarded for one reason. Neither fails the request.
 type Dropped struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Reason  string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason.
-	Count   uint64                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
-	Message string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	// Set only for exemplars. Positions are as in Rejection but are always listed explicitly.
-	Entry         uint32   `protobuf:"varint,4,opt,name=entry,proto3" json:"entry,omitempty"`
-	Positions     []uint32 `protobuf:"varint,5,rep,packed,name=positions,proto3" json:"positions,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason.
+	Count         uint64                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Dropped) Reset() {
 	*x = Dropped{}
-	mi := &file_ingester_proto_msgTypes[5]
+	mi := &file_ingester_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -507,7 +499,7 @@ func (x *Dropped) String() string {
 func (*Dropped) ProtoMessage() {}
 
 func (x *Dropped) ProtoReflect() protoreflect.Message {
-	mi := &file_ingester_proto_msgTypes[5]
+	mi := &file_ingester_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -520,7 +512,7 @@ func (x *Dropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dropped.ProtoReflect.Descriptor instead.
 func (*Dropped) Descriptor() ([]byte, []int) {
-	return file_ingester_proto_rawDescGZIP(), []int{5}
+	return file_ingester_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Dropped) GetReason() string {
@@ -535,27 +527,6 @@ func (x *Dropped) GetCount() uint64 {
 		return x.Count
 	}
 	return 0
-}
-
-func (x *Dropped) GetMessage() string {
-	if x != nil {
-		return x.Message
-	}
-	return ""
-}
-
-func (x *Dropped) GetEntry() uint32 {
-	if x != nil {
-		return x.Entry
-	}
-	return 0
-}
-
-func (x *Dropped) GetPositions() []uint32 {
-	if x != nil {
-		return x.Positions
-	}
-	return nil
 }
 
 var File_ingester_proto protoreflect.FileDescriptor
@@ -582,7 +553,7 @@ const file_ingester_proto_rawDesc = "" +
 	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
 	"\x04unit\x18\x03 \x01(\tR\x04unit\x12\x12\n" +
-	"\x04help\x18\x04 \x01(\tR\x04help\"\xc9\x02\n" +
+	"\x04help\x18\x04 \x01(\tR\x04help\"\x96\x03\n" +
 	"\x0eAppendResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x06R\x05epoch\x12\x12\n" +
 	"\x04refs\x18\x02 \x03(\x04R\x04refs\x12\x18\n" +
@@ -591,27 +562,27 @@ const file_ingester_proto_rawDesc = "" +
 	"\n" +
 	"histograms\x18\x05 \x01(\x04R\n" +
 	"histograms\x12\x1c\n" +
-	"\texemplars\x18\x06 \x01(\x04R\texemplars\x128\n" +
-	"\brejected\x18\a \x03(\v2\x1c.varve.ingester.v1.RejectionR\brejected\x124\n" +
-	"\adropped\x18\b \x03(\v2\x1a.varve.ingester.v1.DroppedR\adropped\x12+\n" +
-	"\x04shed\x18\t \x03(\v2\x17.varve.ingester.v1.ShedR\x04shed\"\x87\x01\n" +
-	"\tRejection\x12\x14\n" +
-	"\x05entry\x18\x01 \x01(\rR\x05entry\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n" +
-	"\x05count\x18\x03 \x01(\rR\x05count\x12\x18\n" +
-	"\amessage\x18\x04 \x01(\tR\amessage\x12\x1c\n" +
-	"\tpositions\x18\x05 \x03(\rR\tpositions\"j\n" +
-	"\x04Shed\x12\x14\n" +
-	"\x05entry\x18\x01 \x01(\rR\x05entry\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\x12\x1c\n" +
-	"\tpositions\x18\x04 \x03(\rR\tpositions\"\x85\x01\n" +
+	"\texemplars\x18\x06 \x01(\x04R\texemplars\x12;\n" +
+	"\n" +
+	"not_stored\x18\a \x03(\v2\x1c.varve.ingester.v1.NotStoredR\tnotStored\x124\n" +
+	"\adropped\x18\b \x03(\v2\x1a.varve.ingester.v1.DroppedR\adropped\x12)\n" +
+	"\x10rejected_message\x18\t \x01(\tR\x0frejectedMessage\x12!\n" +
+	"\fshed_message\x18\n" +
+	" \x01(\tR\vshedMessage\x12'\n" +
+	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessage\"\xdd\x01\n" +
+	"\tNotStored\x12>\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2$.varve.ingester.v1.NotStored.OutcomeR\aoutcome\x12\x14\n" +
+	"\x05entry\x18\x02 \x01(\rR\x05entry\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x14\n" +
+	"\x05count\x18\x04 \x01(\rR\x05count\x12\x1c\n" +
+	"\tpositions\x18\x05 \x03(\rR\tpositions\".\n" +
+	"\aOutcome\x12\f\n" +
+	"\bREJECTED\x10\x00\x12\b\n" +
+	"\x04SHED\x10\x01\x12\v\n" +
+	"\aDROPPED\x10\x02\"7\n" +
 	"\aDropped\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\x12\x14\n" +
-	"\x05entry\x18\x04 \x01(\rR\x05entry\x12\x1c\n" +
-	"\tpositions\x18\x05 \x03(\rR\tpositions2Y\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count2Y\n" +
 	"\bIngester\x12M\n" +
 	"\x06Append\x12 .varve.ingester.v1.AppendRequest\x1a!.varve.ingester.v1.AppendResponseB+Z)github.com/varvedb/varve/proto/ingesterpbb\x06proto3"
 
@@ -627,22 +598,23 @@ func file_ingester_proto_rawDescGZIP() []byte {
 	return file_ingester_proto_rawDescData
 }
 
-var file_ingester_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_ingester_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_ingester_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_ingester_proto_goTypes = []any{
-	(*AppendRequest)(nil),  // 0: varve.ingester.v1.AppendRequest
-	(*MetricMetadata)(nil), // 1: varve.ingester.v1.MetricMetadata
-	(*AppendResponse)(nil), // 2: varve.ingester.v1.AppendResponse
-	(*Rejection)(nil),      // 3: varve.ingester.v1.Rejection
-	(*Shed)(nil),           // 4: varve.ingester.v1.Shed
+	(NotStored_Outcome)(0), // 0: varve.ingester.v1.NotStored.Outcome
+	(*AppendRequest)(nil),  // 1: varve.ingester.v1.AppendRequest
+	(*MetricMetadata)(nil), // 2: varve.ingester.v1.MetricMetadata
+	(*AppendResponse)(nil), // 3: varve.ingester.v1.AppendResponse
+	(*NotStored)(nil),      // 4: varve.ingester.v1.NotStored
 	(*Dropped)(nil),        // 5: varve.ingester.v1.Dropped
 }
 var file_ingester_proto_depIdxs = []int32{
-	1, // 0: varve.ingester.v1.AppendRequest.metadata:type_name -> varve.ingester.v1.MetricMetadata
-	3, // 1: varve.ingester.v1.AppendResponse.rejected:type_name -> varve.ingester.v1.Rejection
+	2, // 0: varve.ingester.v1.AppendRequest.metadata:type_name -> varve.ingester.v1.MetricMetadata
+	4, // 1: varve.ingester.v1.AppendResponse.not_stored:type_name -> varve.ingester.v1.NotStored
 	5, // 2: varve.ingester.v1.AppendResponse.dropped:type_name -> varve.ingester.v1.Dropped
-	4, // 3: varve.ingester.v1.AppendResponse.shed:type_name -> varve.ingester.v1.Shed
-	0, // 4: varve.ingester.v1.Ingester.Append:input_type -> varve.ingester.v1.AppendRequest
-	2, // 5: varve.ingester.v1.Ingester.Append:output_type -> varve.ingester.v1.AppendResponse
+	0, // 3: varve.ingester.v1.NotStored.outcome:type_name -> varve.ingester.v1.NotStored.Outcome
+	1, // 4: varve.ingester.v1.Ingester.Append:input_type -> varve.ingester.v1.AppendRequest
+	3, // 5: varve.ingester.v1.Ingester.Append:output_type -> varve.ingester.v1.AppendResponse
 	5, // [5:6] is the sub-list for method output_type
 	4, // [4:5] is the sub-list for method input_type
 	4, // [4:4] is the sub-list for extension type_name
@@ -660,13 +632,14 @@ func file_ingester_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_ingester_proto_rawDesc), len(file_ingester_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   6,
+			NumEnums:      1,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_ingester_proto_goTypes,
 		DependencyIndexes: file_ingester_proto_depIdxs,
+		EnumInfos:         file_ingester_proto_enumTypes,
 		MessageInfos:      file_ingester_proto_msgTypes,
 	}.Build()
 	File_ingester_proto = out.File

@@ -1245,78 +1245,17 @@ func (x *HeadStatsRequest) GetLimit() int64 {
 	return 0
 }
 
-type Stat struct {
+type HeadStatsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Count         uint64                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	Stats         []byte                 `protobuf:"bytes,1,opt,name=stats,proto3" json:"stats,omitempty"` // A tsdb.Stats as JSON, or null if the tenant has no open TSDB.
+	ChunkCount    int64                  `protobuf:"varint,2,opt,name=chunk_count,json=chunkCount,proto3" json:"chunk_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Stat) Reset() {
-	*x = Stat{}
-	mi := &file_store_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Stat) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Stat) ProtoMessage() {}
-
-func (x *Stat) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Stat.ProtoReflect.Descriptor instead.
-func (*Stat) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *Stat) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *Stat) GetCount() uint64 {
-	if x != nil {
-		return x.Count
-	}
-	return 0
-}
-
-// HeadStatsResponse mirrors the response of Prometheus' /api/v1/status/tsdb.
-type HeadStatsResponse struct {
-	state             protoimpl.MessageState `protogen:"open.v1"`
-	HasHead           bool                   `protobuf:"varint,1,opt,name=has_head,json=hasHead,proto3" json:"has_head,omitempty"` // False if the tenant has no open TSDB.
-	NumSeries         uint64                 `protobuf:"varint,2,opt,name=num_series,json=numSeries,proto3" json:"num_series,omitempty"`
-	Mint              int64                  `protobuf:"varint,3,opt,name=mint,proto3" json:"mint,omitempty"`
-	Maxt              int64                  `protobuf:"varint,4,opt,name=maxt,proto3" json:"maxt,omitempty"`
-	ChunkCount        int64                  `protobuf:"varint,5,opt,name=chunk_count,json=chunkCount,proto3" json:"chunk_count,omitempty"`
-	NumLabelPairs     int64                  `protobuf:"varint,6,opt,name=num_label_pairs,json=numLabelPairs,proto3" json:"num_label_pairs,omitempty"`
-	SeriesByMetric    []*Stat                `protobuf:"bytes,7,rep,name=series_by_metric,json=seriesByMetric,proto3" json:"series_by_metric,omitempty"`
-	ValuesByLabel     []*Stat                `protobuf:"bytes,8,rep,name=values_by_label,json=valuesByLabel,proto3" json:"values_by_label,omitempty"`
-	BytesByLabel      []*Stat                `protobuf:"bytes,9,rep,name=bytes_by_label,json=bytesByLabel,proto3" json:"bytes_by_label,omitempty"`
-	SeriesByLabelPair []*Stat                `protobuf:"bytes,10,rep,name=series_by_label_pair,json=seriesByLabelPair,proto3" json:"series_by_label_pair,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
-}
-
 func (x *HeadStatsResponse) Reset() {
 	*x = HeadStatsResponse{}
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1328,7 +1267,7 @@ func (x *HeadStatsResponse) String() string {
 func (*HeadStatsResponse) ProtoMessage() {}
 
 func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1341,35 +1280,14 @@ func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsResponse.ProtoReflect.Descriptor instead.
 func (*HeadStatsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{19}
+	return file_store_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *HeadStatsResponse) GetHasHead() bool {
+func (x *HeadStatsResponse) GetStats() []byte {
 	if x != nil {
-		return x.HasHead
+		return x.Stats
 	}
-	return false
-}
-
-func (x *HeadStatsResponse) GetNumSeries() uint64 {
-	if x != nil {
-		return x.NumSeries
-	}
-	return 0
-}
-
-func (x *HeadStatsResponse) GetMint() int64 {
-	if x != nil {
-		return x.Mint
-	}
-	return 0
-}
-
-func (x *HeadStatsResponse) GetMaxt() int64 {
-	if x != nil {
-		return x.Maxt
-	}
-	return 0
+	return nil
 }
 
 func (x *HeadStatsResponse) GetChunkCount() int64 {
@@ -1377,41 +1295,6 @@ func (x *HeadStatsResponse) GetChunkCount() int64 {
 		return x.ChunkCount
 	}
 	return 0
-}
-
-func (x *HeadStatsResponse) GetNumLabelPairs() int64 {
-	if x != nil {
-		return x.NumLabelPairs
-	}
-	return 0
-}
-
-func (x *HeadStatsResponse) GetSeriesByMetric() []*Stat {
-	if x != nil {
-		return x.SeriesByMetric
-	}
-	return nil
-}
-
-func (x *HeadStatsResponse) GetValuesByLabel() []*Stat {
-	if x != nil {
-		return x.ValuesByLabel
-	}
-	return nil
-}
-
-func (x *HeadStatsResponse) GetBytesByLabel() []*Stat {
-	if x != nil {
-		return x.BytesByLabel
-	}
-	return nil
-}
-
-func (x *HeadStatsResponse) GetSeriesByLabelPair() []*Stat {
-	if x != nil {
-		return x.SeriesByLabelPair
-	}
-	return nil
 }
 
 type VersionsRequest struct {
@@ -1425,7 +1308,7 @@ type VersionsRequest struct {
 
 func (x *VersionsRequest) Reset() {
 	*x = VersionsRequest{}
-	mi := &file_store_proto_msgTypes[20]
+	mi := &file_store_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1437,7 +1320,7 @@ func (x *VersionsRequest) String() string {
 func (*VersionsRequest) ProtoMessage() {}
 
 func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[20]
+	mi := &file_store_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1450,7 +1333,7 @@ func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsRequest.ProtoReflect.Descriptor instead.
 func (*VersionsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{20}
+	return file_store_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *VersionsRequest) GetTenant() string {
@@ -1483,7 +1366,7 @@ type VersionsResponse struct {
 
 func (x *VersionsResponse) Reset() {
 	*x = VersionsResponse{}
-	mi := &file_store_proto_msgTypes[21]
+	mi := &file_store_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1495,7 +1378,7 @@ func (x *VersionsResponse) String() string {
 func (*VersionsResponse) ProtoMessage() {}
 
 func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[21]
+	mi := &file_store_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1508,7 +1391,7 @@ func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsResponse.ProtoReflect.Descriptor instead.
 func (*VersionsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{21}
+	return file_store_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *VersionsResponse) GetVersions() []uint64 {
@@ -1621,24 +1504,11 @@ const file_store_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1d\n" +
 	"\n" +
 	"label_name\x18\x02 \x01(\tR\tlabelName\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\x03R\x05limit\"0\n" +
-	"\x04Stat\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count\"\xbf\x03\n" +
-	"\x11HeadStatsResponse\x12\x19\n" +
-	"\bhas_head\x18\x01 \x01(\bR\ahasHead\x12\x1d\n" +
-	"\n" +
-	"num_series\x18\x02 \x01(\x04R\tnumSeries\x12\x12\n" +
-	"\x04mint\x18\x03 \x01(\x03R\x04mint\x12\x12\n" +
-	"\x04maxt\x18\x04 \x01(\x03R\x04maxt\x12\x1f\n" +
-	"\vchunk_count\x18\x05 \x01(\x03R\n" +
-	"chunkCount\x12&\n" +
-	"\x0fnum_label_pairs\x18\x06 \x01(\x03R\rnumLabelPairs\x12>\n" +
-	"\x10series_by_metric\x18\a \x03(\v2\x14.varve.store.v1.StatR\x0eseriesByMetric\x12<\n" +
-	"\x0fvalues_by_label\x18\b \x03(\v2\x14.varve.store.v1.StatR\rvaluesByLabel\x12:\n" +
-	"\x0ebytes_by_label\x18\t \x03(\v2\x14.varve.store.v1.StatR\fbytesByLabel\x12E\n" +
-	"\x14series_by_label_pair\x18\n" +
-	" \x03(\v2\x14.varve.store.v1.StatR\x11seriesByLabelPair\"^\n" +
+	"\x05limit\x18\x03 \x01(\x03R\x05limit\"J\n" +
+	"\x11HeadStatsResponse\x12\x14\n" +
+	"\x05stats\x18\x01 \x01(\fR\x05stats\x12\x1f\n" +
+	"\vchunk_count\x18\x02 \x01(\x03R\n" +
+	"chunkCount\"^\n" +
 	"\x0fVersionsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1d\n" +
 	"\n" +
@@ -1667,7 +1537,7 @@ func file_store_proto_rawDescGZIP() []byte {
 	return file_store_proto_rawDescData
 }
 
-var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_store_proto_goTypes = []any{
 	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
 	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
@@ -1687,10 +1557,9 @@ var file_store_proto_goTypes = []any{
 	(*MetricMetadata)(nil),    // 15: varve.store.v1.MetricMetadata
 	(*MetadataResponse)(nil),  // 16: varve.store.v1.MetadataResponse
 	(*HeadStatsRequest)(nil),  // 17: varve.store.v1.HeadStatsRequest
-	(*Stat)(nil),              // 18: varve.store.v1.Stat
-	(*HeadStatsResponse)(nil), // 19: varve.store.v1.HeadStatsResponse
-	(*VersionsRequest)(nil),   // 20: varve.store.v1.VersionsRequest
-	(*VersionsResponse)(nil),  // 21: varve.store.v1.VersionsResponse
+	(*HeadStatsResponse)(nil), // 18: varve.store.v1.HeadStatsResponse
+	(*VersionsRequest)(nil),   // 19: varve.store.v1.VersionsRequest
+	(*VersionsResponse)(nil),  // 20: varve.store.v1.VersionsResponse
 }
 var file_store_proto_depIdxs = []int32{
 	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
@@ -1707,29 +1576,25 @@ var file_store_proto_depIdxs = []int32{
 	11, // 11: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
 	12, // 12: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
 	15, // 13: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
-	18, // 14: varve.store.v1.HeadStatsResponse.series_by_metric:type_name -> varve.store.v1.Stat
-	18, // 15: varve.store.v1.HeadStatsResponse.values_by_label:type_name -> varve.store.v1.Stat
-	18, // 16: varve.store.v1.HeadStatsResponse.bytes_by_label:type_name -> varve.store.v1.Stat
-	18, // 17: varve.store.v1.HeadStatsResponse.series_by_label_pair:type_name -> varve.store.v1.Stat
-	2,  // 18: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
-	5,  // 19: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
-	8,  // 20: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
-	10, // 21: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
-	14, // 22: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
-	17, // 23: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	20, // 24: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
-	7,  // 25: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
-	7,  // 26: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
-	9,  // 27: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
-	13, // 28: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	16, // 29: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	19, // 30: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	21, // 31: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
-	25, // [25:32] is the sub-list for method output_type
-	18, // [18:25] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	2,  // 14: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
+	5,  // 15: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
+	8,  // 16: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
+	10, // 17: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
+	14, // 18: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
+	17, // 19: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
+	19, // 20: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	7,  // 21: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
+	7,  // 22: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
+	9,  // 23: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
+	13, // 24: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	16, // 25: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	18, // 26: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	20, // 27: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	21, // [21:28] is the sub-list for method output_type
+	14, // [14:21] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_store_proto_init() }
@@ -1743,7 +1608,7 @@ func file_store_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_store_proto_rawDesc), len(file_store_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   22,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
