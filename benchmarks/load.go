@@ -85,7 +85,7 @@ func (l *load) dashboard() dashboard {
 // roundEncoder batches the samples of one round into write requests.
 type roundEncoder struct {
 	protocol  remotewrite.Protocol
-	enc       remotewrite.Encoder
+	enc       *remotewrite.Encoder
 	batchSize int
 	samples   int
 	end       int64

@@ -281,7 +281,7 @@ func (v outcome) String() string {
 
 // drawSeries adds a random, often invalid, series to e and returns its labels. Names and values come from small sets to
 // cause cache hits. If reuse is not nil, it is used as the labels.
-func drawSeries(t *rapid.T, e remotewrite.Encoder, now int64, reuse series.LabelBytes) series.LabelBytes {
+func drawSeries(t *rapid.T, e *remotewrite.Encoder, now int64, reuse series.LabelBytes) series.LabelBytes {
 	name := rapid.SampledFrom([]string{
 		"__name__", "__name__", "__name__", "UUID", "a", "b", "z", "Hostname", "", "\xff", "ключ",
 		strings.Repeat("n", 40),
@@ -334,7 +334,7 @@ func drawSeries(t *rapid.T, e remotewrite.Encoder, now int64, reuse series.Label
 
 // drawRequest adds random series to e and returns their labels. Like a real sender, it mostly repeats the series of the
 // previous request in the same order.
-func drawRequest(t *rapid.T, e remotewrite.Encoder, now int64, prev []series.LabelBytes) (sent []series.LabelBytes) {
+func drawRequest(t *rapid.T, e *remotewrite.Encoder, now int64, prev []series.LabelBytes) (sent []series.LabelBytes) {
 	for range rapid.IntRange(0, 12).Draw(t, "series") {
 		var reuse series.LabelBytes
 		switch rapid.IntRange(0, 9).Draw(t, "next") {

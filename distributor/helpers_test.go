@@ -287,7 +287,7 @@ func rawLabels(pairs ...string) series.LabelBytes {
 }
 
 // addSample adds a series with one sample of value v at testNow.
-func addSample(e remotewrite.Encoder, v float64, pairs ...string) {
+func addSample(e *remotewrite.Encoder, v float64, pairs ...string) {
 	e.Series(rawLabels(pairs...))
 	e.Sample(0, ms(testNow), v)
 }

@@ -41,7 +41,7 @@ func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.
 }
 
 func (d *Distributor) writeBatch(
-	ctx context.Context, tenant string, encoder remotewrite.Encoder, rejected *series.Rejections,
+	ctx context.Context, tenant string, encoder *remotewrite.Encoder, rejected *series.Rejections,
 ) error {
 	t := d.tenants.get(tenant, d.now())
 	req := d.getRequest()

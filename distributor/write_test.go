@@ -66,11 +66,11 @@ func want204(t *testing.T, resp response) {
 // An invalid series must not affect the other series in the request, regardless of its position.
 func TestInvalidSeriesRejectedIndividually(t *testing.T) {
 	now := ms(testNow)
-	withLabels := func(pairs ...string) func(remotewrite.Encoder) {
-		return func(e remotewrite.Encoder) { addSample(e, 9, pairs...) }
+	withLabels := func(pairs ...string) func(*remotewrite.Encoder) {
+		return func(e *remotewrite.Encoder) { addSample(e, 9, pairs...) }
 	}
-	withHistogram := func(h series.Histogram) func(remotewrite.Encoder) {
-		return func(e remotewrite.Encoder) {
+	withHistogram := func(h series.Histogram) func(*remotewrite.Encoder) {
+		return func(e *remotewrite.Encoder) {
 			e.Series(rawLabels("__name__", "bad"))
 			e.Histogram(h)
 		}
@@ -82,7 +82,7 @@ func TestInvalidSeriesRejectedIndividually(t *testing.T) {
 	cases := map[string]struct {
 		reason series.Reason
 		msg    string
-		bad    func(remotewrite.Encoder)
+		bad    func(*remotewrite.Encoder)
 	}{
 		"adjacent duplicate label": {
 			series.ReasonDuplicateLabel, `bad{z="a", z="b"}: duplicate label name "z"`,
@@ -158,7 +158,7 @@ func TestInvalidSeriesRejectedIndividually(t *testing.T) {
 			series.ReasonInvalidHistogram, "counter reset hint 9",
 			withHistogram(series.Histogram{T: now, H: &histogram.Histogram{CounterResetHint: 9}}),
 		},
-		"conflict in the appender": {series.ReasonConflict, "conflicting value", func(e remotewrite.Encoder) {
+		"conflict in the appender": {series.ReasonConflict, "conflicting value", func(e *remotewrite.Encoder) {
 			e.Series(rawLabels("__name__", "bad"))
 			e.Sample(0, now, 1)
 			e.Sample(0, now, 2)
@@ -194,8 +194,8 @@ func TestInvalidSeriesRejectedIndividually(t *testing.T) {
 	}
 }
 
-func sampleAt(t int64) func(remotewrite.Encoder) {
-	return func(e remotewrite.Encoder) {
+func sampleAt(t int64) func(*remotewrite.Encoder) {
+	return func(e *remotewrite.Encoder) {
 		e.Series(rawLabels("__name__", "bad"))
 		e.Sample(0, t, 9)
 	}

@@ -229,7 +229,7 @@ type ledger struct {
 	tenant   string // Empty for the default tenant.
 	start    time.Time
 	series   int // Number of series in each request.
-	encoder  remotewrite.Encoder
+	encoder  *remotewrite.Encoder
 	acked    []int // Numbers of the acknowledged requests.
 	rejected []int // Numbers of the failed requests, which resend will retry.
 	next     int   // Number of the next request.

@@ -156,7 +156,7 @@ type overloader struct {
 	churn    bool          // Whether each request creates new series.
 	retry    bool          // Whether rejected requests are retried.
 
-	encoder        remotewrite.Encoder
+	encoder        *remotewrite.Encoder
 	labels         []series.LabelBytes
 	requestOffsets []int // Offset of the request number in each element of labels.
 

@@ -141,7 +141,7 @@ type sender struct {
 	load       *load
 	protocol   remotewrite.Protocol
 	queue      scrapeQueue
-	enc        remotewrite.Encoder
+	enc        *remotewrite.Encoder
 	pending    int             // samples in enc
 	batchStart time.Time       // when the first pending sample was added
 	ctx        context.Context // canceled when the run ends; stored because Appender methods send too

@@ -27,7 +27,7 @@ type patient struct {
 	tenant  string
 	at      time.Time
 	server  *server
-	encoder remotewrite.Encoder
+	encoder *remotewrite.Encoder
 }
 
 func startClinic(t *testing.T, args ...string) (admit func(t *testing.T) *patient) {

@@ -23,7 +23,7 @@ import (
 )
 
 // gpuBatch collects samples for one remote write request. It implements fleet.Appender.
-type gpuBatch struct{ encoder remotewrite.Encoder }
+type gpuBatch struct{ encoder *remotewrite.Encoder }
 
 func (b gpuBatch) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	b.encoder.Series(ls)

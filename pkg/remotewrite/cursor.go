@@ -116,7 +116,8 @@ func (c *Cursor) Reset(p Protocol, body []byte, b *series.Batch, limits Limits) 
 	c.batch = b
 	c.limits = limits
 	c.err = nil
-	c.granted, c.used, c.resolved = 0, 0, 0
+	c.granted, c.used = 0, 0
+	c.resolved = 0
 	if p == Protocol2 {
 		c.readSymbols()
 	}
@@ -134,7 +135,8 @@ func (c *Cursor) Release() {
 	c.current = Series{}
 	c.request = message{}
 	c.prediction = Prediction{}
-	c.batch, c.body, c.encoded = nil, nil, nil
+	c.batch = nil
+	c.body, c.encoded = nil, nil
 	c.metadata = resetSlice(c.metadata, maxRetainedElements)
 	c.symbols = resetSlice(c.symbols, maxRetainedElements)
 	c.refs = resetSlice(c.refs, maxRetainedElements)

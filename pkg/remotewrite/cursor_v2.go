@@ -173,7 +173,8 @@ func appendLabel(dst, name, value []byte) []byte {
 	n := len(dst)
 	dst = slices.Grow(dst, pair+2)[:n+pair+2]
 	b := dst[n:]
-	b[0], b[1], b[2], b[3] = 1<<3|wireBytes, byte(pair), 1<<3|wireBytes, byte(len(name))
+	b[0], b[1] = 1<<3|wireBytes, byte(pair)
+	b[2], b[3] = 1<<3|wireBytes, byte(len(name))
 	b = b[4+copy(b[4:], name):]
 	b[0], b[1] = 2<<3|wireBytes, byte(len(value))
 	copy(b[2:], value)

@@ -5,11 +5,11 @@ import (
 	"encoding/binary"
 	"math"
 	"net/http"
+	"slices"
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/prompb"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -39,125 +39,34 @@ func SetRequestHeaders(h http.Header, p Protocol) {
 // Encoder builds a request body one series at a time. Samples, histograms and exemplars belong to the series most
 // recently started. After Reset, encoding float samples does not allocate. Input is not validated, so tests can build
 // invalid requests.
-type Encoder interface {
-	// Series starts a new series. It does not retain labels.
-	Series(labels series.LabelBytes)
-	// Sample adds a float sample to the series. Protocol 1.0 ignores st.
-	Sample(st, t int64, v float64)
-	// Histogram adds a native histogram, integer or float, to the series.
-	Histogram(h series.Histogram)
-	// Exemplar adds an exemplar to the series.
-	Exemplar(e series.Exemplar)
-	// Metadata adds metadata. In 1.0 it is a separate entry that ends the current series. In 2.0 it applies to the
-	// current series and m.Family is ignored.
-	Metadata(m series.Metadata)
-	// Len returns the uncompressed size of the body so far, which may exclude the current series.
-	Len() int
-	// AppendBody appends the uncompressed protobuf message to dst.
-	AppendBody(dst []byte) []byte
-	// Snappy returns the compressed body, which is valid until the next call to Snappy or Reset.
-	Snappy() []byte
-	// Reset empties the encoder and keeps its memory.
-	Reset()
+type Encoder struct {
+	protocol Protocol
+	done     []byte // Completed fields of the request, other than symbols.
+	cur      []byte // Fields of the current TimeSeries.
+	inSeries bool
+
+	exemplar         []byte // Scratch space.
+	body, compressed []byte // Buffers for Snappy.
+
+	// The remaining fields are used only by 2.0.
+
+	// symbols is kept across requests so that recurring strings do not allocate. A symbol is in the current request's
+	// table, and its ref is valid, only if symbol.request equals Encoder.request.
+	symbols map[string]*symbol
+	request uint64 // Incremented by Reset.
+	table   []byte // Encoded symbols fields.
+	count   uint32 // Number of symbols in table.
+	packed  []byte // Scratch space for labels_refs.
+	// prev holds the labels of the previous series. Adjacent series share most labels, and comparing with the label at
+	// the same position is ten times cheaper than a map lookup.
+	prev, prevExemplar []symbolPair
 }
 
 // NewEncoder returns an empty encoder for protocol p.
-func NewEncoder(p Protocol) Encoder {
-	if p == Protocol2 {
-		e := &EncoderV2{}
-		e.Reset()
-		return e
-	}
-	return &encoderV1{}
-}
-
-// encoderV1 builds prometheus.WriteRequest messages.
-type encoderV1 struct {
-	done     []byte // Completed fields of the WriteRequest.
-	cur      []byte // Fields of the current TimeSeries.
-	inSeries bool
-	snappy   compressor
-}
-
-func (e *encoderV1) Series(labels series.LabelBytes) {
-	e.finish()
-	e.inSeries = true
-	e.cur = append(e.cur, labels...)
-}
-
-func (e *encoderV1) Sample(_, t int64, v float64) {
-	e.cur = appendSample(e.cur, 0, t, v)
-}
-
-func (e *encoderV1) Histogram(h series.Histogram) {
-	var p prompb.Histogram
-	if h.FH != nil {
-		p = prompb.FromFloatHistogram(h.T, h.FH)
-	} else {
-		p = prompb.FromIntHistogram(h.T, h.H)
-	}
-	e.cur = appendMessage(e.cur, 4, &p)
-}
-
-func (e *encoderV1) Exemplar(x series.Exemplar) {
-	size := len(x.Labels) + doubleSize(x.V) + intSize(x.T)
-	e.cur = appendHeader(e.cur, 3, size)
-	e.cur = append(e.cur, x.Labels...)
-	e.cur = appendDouble(e.cur, 2, x.V)
-	e.cur = appendInt(e.cur, 3, x.T)
-}
-
-func (e *encoderV1) Metadata(m series.Metadata) {
-	e.finish()
-	p := prompb.MetricMetadata{
-		Type:             prompb.FromMetadataType(m.Type),
-		MetricFamilyName: m.Family, Help: m.Help, Unit: m.Unit,
-	}
-	e.done = appendMessage(e.done, 3, &p)
-}
-
-func (e *encoderV1) Len() int { return len(e.done) }
-
-func (e *encoderV1) AppendBody(dst []byte) []byte {
-	e.finish()
-	return append(dst, e.done...)
-}
-
-func (e *encoderV1) Snappy() []byte {
-	e.finish()
-	return e.snappy.compress(e.done)
-}
-
-func (e *encoderV1) Reset() { e.done, e.cur, e.inSeries = e.done[:0], e.cur[:0], false }
-
-func (e *encoderV1) finish() {
-	if !e.inSeries {
-		return
-	}
-	e.done = appendHeader(e.done, 1, len(e.cur))
-	e.done = append(e.done, e.cur...)
-	e.cur, e.inSeries = e.cur[:0], false
-}
-
-// EncoderV2 builds io.prometheus.write.v2.Request messages. The zero value must be Reset before use.
-type EncoderV2 struct {
-	// symbols is kept across requests so that recurring strings do not allocate. A symbol is in the current request's
-	// table, and its ref is valid, only if symbol.request equals EncoderV2.request.
-	symbols  map[string]*symbol
-	request  uint64 // Incremented by Reset.
-	table    []byte // Encoded symbols fields.
-	count    uint32 // Number of symbols in table.
-	done     []byte // Completed timeseries fields.
-	cur      []byte // Fields of the current TimeSeries.
-	inSeries bool
-	packed   []byte // Scratch space for labels_refs.
-
-	// prev holds the labels of the previous series. Adjacent series share most labels, and comparing with the label at
-	// the same position is ten times cheaper than a map lookup.
-	prev []symbolPair
-
-	body   []byte
-	snappy compressor
+func NewEncoder(p Protocol) *Encoder {
+	e := &Encoder{protocol: p}
+	e.Reset()
+	return e
 }
 
 type symbol struct {
@@ -173,135 +82,147 @@ type symbolPair struct {
 	name, value uint32
 }
 
-// Series implements Encoder.
-func (e *EncoderV2) Series(labels series.LabelBytes) {
+// field returns the number that a field has in the encoder's protocol.
+func (e *Encoder) field(v1, v2 int) int {
+	if e.protocol == Protocol2 {
+		return v2
+	}
+	return v1
+}
+
+// Series starts a new series. It does not retain labels.
+func (e *Encoder) Series(labels series.LabelBytes) {
 	e.finish()
 	e.inSeries = true
+	e.cur = e.appendLabels(e.cur, labels, &e.prev)
+}
+
+// appendLabels appends field 1 of a TimeSeries or an Exemplar: labels in 1.0, and references to symbols in 2.0.
+// It replaces the labels in cache with the given ones.
+func (e *Encoder) appendLabels(dst []byte, labels series.LabelBytes, cache *[]symbolPair) []byte {
+	if e.protocol != Protocol2 {
+		return append(dst, labels...)
+	}
 	e.packed = e.packed[:0]
-	n := 0
+	prev, n := *cache, 0
 	for ; len(labels) > 0; n++ {
-		if n < len(e.prev) && bytes.HasPrefix(labels, e.prev[n].label) {
-			labels = labels[len(e.prev[n].label):]
-		} else {
+		if n == len(prev) || !bytes.HasPrefix(labels, prev[n].label) {
 			name, value, rest, ok := labels.Next()
 			if !ok {
 				break
 			}
-			e.setPrev(n, labels[:len(labels)-len(rest)], e.symbol(name), e.symbol(value))
-			labels = rest
+			if n == len(prev) {
+				prev = slices.Grow(prev, 1)[:n+1] // Unlike append, this keeps the buffer of an earlier label.
+			}
+			label := append(prev[n].label[:0], labels[:len(labels)-len(rest)]...)
+			prev[n] = symbolPair{label, intern(e, name), intern(e, value)}
 		}
-		e.packed = appendUvarint(e.packed, e.prev[n].name)
-		e.packed = appendUvarint(e.packed, e.prev[n].value)
+		labels = labels[len(prev[n].label):]
+		e.packed = appendUvarint(e.packed, prev[n].name)
+		e.packed = appendUvarint(e.packed, prev[n].value)
 	}
-	e.prev = e.prev[:n]
-	if len(e.packed) > 0 {
-		e.cur = appendHeader(e.cur, 1, len(e.packed))
-		e.cur = append(e.cur, e.packed...)
+	*cache = prev[:n]
+	if len(e.packed) == 0 {
+		return dst
 	}
+	return append(appendHeader(dst, 1, len(e.packed)), e.packed...)
 }
 
-// setPrev records the nth label of the current series for comparison with the next series.
-func (e *EncoderV2) setPrev(n int, label []byte, name, value uint32) {
-	switch {
-	case n < len(e.prev):
-	case n < cap(e.prev):
-		e.prev = e.prev[:n+1]
-	default:
-		e.prev = append(e.prev, symbolPair{})
+// Sample adds a float sample to the series. Protocol 1.0 ignores st. As in proto3, zero values are omitted, except for
+// -0.
+func (e *Encoder) Sample(st, t int64, v float64) {
+	if e.protocol != Protocol2 {
+		st = 0
 	}
-	p := &e.prev[n]
-	p.label, p.name, p.value = append(p.label[:0], label...), name, value
+	dst := append(e.cur, 2<<3|wireBytes, 0)
+	start := len(dst)
+	dst = appendDouble(dst, 1, v)
+	dst = appendInt(dst, 2, t)
+	dst = appendInt(dst, 3, st)
+	dst[start-1] = byte(len(dst) - start) // At most 31, so the length takes one byte.
+	e.cur = dst
 }
 
-// Sample implements Encoder.
-func (e *EncoderV2) Sample(st, t int64, v float64) {
-	e.cur = appendSample(e.cur, st, t, v)
-}
-
-// Histogram implements Encoder.
-func (e *EncoderV2) Histogram(h series.Histogram) {
+// Histogram adds a native histogram, integer or float, to the series. The message of 1.0 differs from that of 2.0 only
+// in having no start timestamp.
+func (e *Encoder) Histogram(h series.Histogram) {
+	if e.protocol != Protocol2 {
+		h.ST = 0
+	}
 	var p writev2.Histogram
 	if h.FH != nil {
 		p = writev2.FromFloatHistogram(h.ST, h.T, h.FH)
 	} else {
 		p = writev2.FromIntHistogram(h.ST, h.T, h.H)
 	}
-	e.cur = appendMessage(e.cur, 3, &p)
+	e.cur = appendMessage(e.cur, e.field(4, 3), &p)
 }
 
-// Exemplar implements Encoder.
-func (e *EncoderV2) Exemplar(x series.Exemplar) {
-	e.packed = e.packed[:0]
-	for labels := x.Labels; ; {
-		name, value, rest, ok := labels.Next()
-		if !ok {
-			break
-		}
-		e.packed = binary.AppendUvarint(e.packed, uint64(e.symbol(name)))
-		e.packed = binary.AppendUvarint(e.packed, uint64(e.symbol(value)))
-		labels = rest
-	}
-	size := doubleSize(x.V) + intSize(x.T)
-	if n := len(e.packed); n > 0 {
-		size += 1 + protowire.SizeVarint(uint64(n)) + n
-	}
-	e.cur = appendHeader(e.cur, 4, size)
-	if len(e.packed) > 0 {
-		e.cur = appendHeader(e.cur, 1, len(e.packed))
-		e.cur = append(e.cur, e.packed...)
-	}
-	e.cur = appendDouble(e.cur, 2, x.V)
-	e.cur = appendInt(e.cur, 3, x.T)
+// Exemplar adds an exemplar to the series.
+func (e *Encoder) Exemplar(x series.Exemplar) {
+	msg := e.appendLabels(e.exemplar[:0], x.Labels, &e.prevExemplar)
+	msg = appendDouble(msg, 2, x.V)
+	e.exemplar = appendInt(msg, 3, x.T)
+	e.cur = append(appendHeader(e.cur, e.field(3, 4), len(e.exemplar)), e.exemplar...)
 }
 
-// Metadata implements Encoder.
-func (e *EncoderV2) Metadata(m series.Metadata) {
-	p := writev2.Metadata{
-		Type:    writev2.FromMetadataType(m.Type),
-		HelpRef: intern(e, m.Help), UnitRef: intern(e, m.Unit),
+// Metadata adds metadata. In 1.0 it is a separate entry that ends the current series. In 2.0 it applies to the current
+// series and m.Family is ignored.
+func (e *Encoder) Metadata(m series.Metadata) {
+	if e.protocol == Protocol2 {
+		p := writev2.Metadata{Type: writev2.FromMetadataType(m.Type), HelpRef: intern(e, m.Help), UnitRef: intern(e, m.Unit)}
+		e.cur = appendMessage(e.cur, 5, &p)
+		return
 	}
-	e.cur = appendMessage(e.cur, 5, &p)
+	e.finish()
+	e.done = appendMessage(e.done, 3, &prompb.MetricMetadata{
+		Type: prompb.FromMetadataType(m.Type), MetricFamilyName: m.Family, Help: m.Help, Unit: m.Unit,
+	})
 }
 
-// Len implements Encoder.
-func (e *EncoderV2) Len() int { return len(e.table) + len(e.done) }
+// Len returns the uncompressed size of the body so far, which may exclude the current series.
+func (e *Encoder) Len() int { return len(e.table) + len(e.done) }
 
-// AppendBody implements Encoder.
-func (e *EncoderV2) AppendBody(dst []byte) []byte {
+// AppendBody appends the uncompressed protobuf message to dst.
+func (e *Encoder) AppendBody(dst []byte) []byte {
 	e.finish()
 	dst = append(dst, e.table...)
 	return append(dst, e.done...)
 }
 
-// Snappy implements Encoder.
-func (e *EncoderV2) Snappy() []byte {
+// Snappy returns the compressed body, which is valid until the next call to Snappy or Reset.
+func (e *Encoder) Snappy() []byte {
 	e.body = e.AppendBody(e.body[:0])
-	return e.snappy.compress(e.body)
+	e.compressed = snappy.Encode(e.compressed[:cap(e.compressed)], e.body)
+	return e.compressed
 }
 
-// Reset implements Encoder.
-func (e *EncoderV2) Reset() {
+// Reset empties the encoder and keeps its memory.
+func (e *Encoder) Reset() {
+	e.done, e.cur = e.done[:0], e.cur[:0]
+	e.inSeries = false
+	if e.protocol != Protocol2 {
+		return
+	}
 	if e.symbols == nil || len(e.symbols) > maxSymbols {
 		e.symbols = map[string]*symbol{}
 	}
 	e.request++
-	e.table, e.done, e.cur = e.table[:0], e.done[:0], e.cur[:0]
-	e.prev, e.count, e.inSeries = e.prev[:0], 0, false
-	e.symbol(nil) // The specification requires the first symbol to be empty.
+	e.table, e.count = e.table[:0], 0
+	e.prev, e.prevExemplar = e.prev[:0], e.prevExemplar[:0]
+	intern(e, "") // The specification requires the first symbol to be empty.
 }
 
-func (e *EncoderV2) finish() {
+func (e *Encoder) finish() {
 	if !e.inSeries {
 		return
 	}
-	e.done = appendHeader(e.done, 5, len(e.cur))
+	e.done = appendHeader(e.done, e.field(1, 5), len(e.cur))
 	e.done = append(e.done, e.cur...)
 	e.cur, e.inSeries = e.cur[:0], false
 }
 
-func (e *EncoderV2) symbol(text []byte) uint32 { return intern(e, text) }
-
-func intern[T string | []byte](e *EncoderV2, text T) uint32 {
+func intern[T string | []byte](e *Encoder, text T) uint32 {
 	s, ok := e.symbols[string(text)]
 	if !ok {
 		s = &symbol{}
@@ -314,15 +235,6 @@ func intern[T string | []byte](e *EncoderV2, text T) uint32 {
 		e.table = append(e.table, text...)
 	}
 	return s.ref
-}
-
-type compressor struct{ buf []byte }
-
-func (c *compressor) compress(body []byte) []byte {
-	if n := snappy.MaxEncodedLen(len(body)); n > cap(c.buf) {
-		c.buf = make([]byte, n)
-	}
-	return snappy.Encode(c.buf[:cap(c.buf)], body)
 }
 
 // marshaler is implemented by messages generated with gogo/protobuf.
@@ -358,14 +270,6 @@ func appendUvarint(dst []byte, v uint32) []byte {
 	return binary.AppendUvarint(dst, uint64(v))
 }
 
-// appendSample appends the samples field of a TimeSeries. As in proto3, zero values are omitted, except for -0.
-func appendSample(dst []byte, st, t int64, v float64) []byte {
-	dst = append(dst, 2<<3|2, byte(doubleSize(v)+intSize(t)+intSize(st)))
-	dst = appendDouble(dst, 1, v)
-	dst = appendInt(dst, 2, t)
-	return appendInt(dst, 3, st)
-}
-
 func appendDouble(dst []byte, number int, v float64) []byte {
 	bits := math.Float64bits(v)
 	if bits == 0 {
@@ -381,18 +285,4 @@ func appendInt(dst []byte, number int, v int64) []byte {
 	}
 	dst = append(dst, byte(number<<3))
 	return binary.AppendUvarint(dst, uint64(v))
-}
-
-func doubleSize(v float64) int {
-	if math.Float64bits(v) == 0 {
-		return 0
-	}
-	return 9
-}
-
-func intSize(v int64) int {
-	if v == 0 {
-		return 0
-	}
-	return 1 + protowire.SizeVarint(uint64(v))
 }

@@ -21,7 +21,7 @@ import (
 )
 
 // encodeBatch encodes all entries of b. Metadata is encoded only for 1.0, because 2.0 attaches it to a series.
-func encodeBatch(e Encoder, b *series.Batch) {
+func encodeBatch(e *Encoder, b *series.Batch) {
 	for i := range b.Entries {
 		entry := &b.Entries[i]
 		e.Series(entry.Labels)
@@ -35,7 +35,7 @@ func encodeBatch(e Encoder, b *series.Batch) {
 			e.Exemplar(x)
 		}
 	}
-	if _, v1 := e.(*encoderV1); v1 {
+	if e.protocol == Protocol1 {
 		for _, m := range b.Metadata {
 			e.Metadata(m)
 		}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
+	"google.golang.org/protobuf/encoding/protowire"
 )
 
 // LabelBytes is a label set encoded as the label fields of a remote write 1.0 TimeSeries message. This encoding lets
@@ -115,25 +116,6 @@ func labelLen(name, value int) int {
 }
 
 func pairLen(name, value int) int { return 2 + uvarintLen(name) + name + uvarintLen(value) + value }
-
-// Compare orders canonical label sets in the same way as labels.Compare.
-func (b LabelBytes) Compare(other LabelBytes) int {
-	if bytes.Equal(b, other) { // Fast path for replicas of the same series.
-		return 0
-	}
-	for len(b) > 0 && len(other) > 0 {
-		name, value, rest, _ := b.Next()
-		otherName, otherValue, otherRest, _ := other.Next()
-		if c := bytes.Compare(name, otherName); c != 0 {
-			return c
-		}
-		if c := bytes.Compare(value, otherValue); c != 0 {
-			return c
-		}
-		b, other = rest, otherRest
-	}
-	return len(b) - len(other)
-}
 
 // Get returns the value of the named label, or nil if it is absent.
 func (b LabelBytes) Get(name string) []byte {
@@ -243,10 +225,4 @@ func readField(b []byte, tag byte) (content, rest []byte, ok bool) {
 	return b[1+w : end : end], b[end:], true
 }
 
-func uvarintLen(n int) int {
-	w := 1
-	for ; n >= 0x80; n >>= 7 {
-		w++
-	}
-	return w
-}
+func uvarintLen(n int) int { return protowire.SizeVarint(uint64(n)) }

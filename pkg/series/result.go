@@ -155,7 +155,8 @@ type AppendResult struct {
 
 // Reset empties a.
 func (a *AppendResult) Reset() {
-	a.Samples, a.Histograms, a.Exemplars = 0, 0, 0
+	a.Samples, a.Histograms = 0, 0
+	a.Exemplars = 0
 	a.Rejected.reset()
 	a.Dropped.reset()
 	a.Shed, a.ShedErr = 0, nil
