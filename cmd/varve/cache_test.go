@@ -260,8 +260,8 @@ func TestCacheInvalidation(t *testing.T) {
 			query: `count_over_time(m[1h])`, retention: 3 * day, before: func() { compactAfter(5 * day) },
 			change: func() { s.setTime(s.now.Add(5 * day)) },
 		},
-		"late sample for an expired day": { // It affects the whole day, not only its own hour.
-			query: `count_over_time(m[1h] offset 6h)`, retention: 3 * day, before: func() { compactAfter(5 * day) },
+		"late sample for an expired day": { // It adds a warning.
+			query: `count_over_time(m[1h])`, retention: 3 * day, before: func() { compactAfter(5 * day) },
 			uploaded: func() { s.mustSend(ago(20), ago(19), 1, "__name__", "other") }, // Opens the TSDB again.
 			change:   func() { s.mustSend(ago(10), ago(9), 1, "__name__", "m") },
 		},
