@@ -25,6 +25,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -103,11 +104,12 @@ func (env *testEnv) requireSamples() {
 	cache, err := rangecache.New(rangecache.Config{}, env.bucket, nil, nil)
 	require.NoError(env.t, err)
 	defer cache.Close()
-	q := scan.NewReader(cache, 1<<20, nil).Querier(tenant, env.liveBlocks(), minTime, maxTime)
+	src := scan.Blocks{Reader: scan.NewReader(cache, 1<<20, nil), Ranges: scan.FullRanges(env.liveBlocks())}
+	set, err := scantest.Select(env.t.Context(), src, scantest.Request(tenant, minTime, maxTime))
+	require.NoError(env.t, err)
 	got := map[string]string{}
-	set := q.Select(context.Background(), true, nil, labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+"))
-	for set.Next() {
-		it, prev := set.At().Iterator(nil), int64(0)
+	for _, s := range set {
+		it, prev := s.Iterator(nil), int64(0)
 		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
 			require.Greater(env.t, it.AtT(), prev)
 			prev = it.AtT()
@@ -119,12 +121,10 @@ func (env *testEnv) requireSamples() {
 				_, h := it.AtFloatHistogram(nil)
 				text = fmt.Sprint(h.Count)
 			}
-			got[fmt.Sprint(set.At().Labels(), it.AtT())] = text
+			got[fmt.Sprint(s.Labels(), it.AtT())] = text
 		}
 		require.NoError(env.t, it.Err())
 	}
-	require.NoError(env.t, set.Err())
-	require.NoError(env.t, q.Close())
 	require.Equal(env.t, env.want, got)
 }
 

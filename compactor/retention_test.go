@@ -42,13 +42,15 @@ func (env *testEnv) seriesIn(blocks []*block.Manifest) []string {
 	require.NoError(env.t, err)
 	defer objects.Close()
 	r := scan.NewReader(objects, 1<<20, nil)
-	sources, ranges, err := r.Find(env.t.Context(), tenant, nil, scan.FullRanges(blocks), minTime, maxTime, false)
+	fragments, err := r.Fragments(env.t.Context(), tenant, nil, scan.FullRanges(blocks), minTime, maxTime, false)
 	require.NoError(env.t, err)
 	var names []string
-	for _, rr := range ranges {
-		teams, err := sources[rr.Source].Table.Column(env.t.Context(), "team")
+	for _, f := range fragments {
+		teams, err := f.Table.Column(env.t.Context(), "team")
 		require.NoError(env.t, err)
-		names = append(names, sources[rr.Source].Metric+"/"+teams.Values[teams.Indexes[rr.Row]])
+		for _, ref := range f.Series {
+			names = append(names, f.Metric+"/"+teams.Values[teams.Indexes[ref.Row]])
+		}
 	}
 	slices.Sort(names)
 	return slices.Compact(names)

@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -111,17 +112,16 @@ func readWithMasks(t *testing.T, env *testEnv) (samples map[string]int, names []
 	defer objects.Close()
 	blocks := block.AttachTombstones([]*block.Manifest{day}, []*block.Tombstone{tombstone})
 	require.NotEmpty(t, blocks[0].Tombstones())
-	q := scan.NewReader(objects, 256<<20, nil).Querier(tenant, blocks, minTime, maxTime)
-	names, _, err = q.LabelNames(t.Context(), nil)
+	src := scan.Blocks{Reader: scan.NewReader(objects, 256<<20, nil), Ranges: scan.FullRanges(blocks)}
+	names, _, err = src.Labels(t.Context(), scantest.Request(tenant, minTime, maxTime), "")
 	require.NoError(t, err)
 	samples = map[string]int{}
-	set := q.Select(t.Context(), true, nil, all)
-	for set.Next() {
-		s := set.At()
+	set, err := scantest.Select(t.Context(), src, scantest.Request(tenant, minTime, maxTime, all))
+	require.NoError(t, err)
+	for _, s := range set {
 		for it := s.Iterator(nil); it.Next() != chunkenc.ValNone; {
 			samples[s.Labels().String()]++
 		}
 	}
-	require.NoError(t, set.Err())
 	return samples, names
 }

@@ -29,6 +29,8 @@ import (
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/rangecache"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -269,9 +271,9 @@ func (sim *simulation) verify() {
 	sim.t.Helper()
 	require.NoError(sim.t, sim.reader.Sync(sim.t.Context(), tenant))
 	for tries := 0; ; tries++ {
-		q, _, err := sim.reader.Querier(sim.t.Context(), tenant, minTime, maxTime, nil)
+		view, err := sim.reader.View(sim.t.Context(), tenant)
 		require.NoError(sim.t, err)
-		if err = sim.compare(q, minTime, maxTime, "all"); err == nil {
+		if err = sim.compare(view.Raw(minTime, maxTime), minTime, maxTime, "all"); err == nil {
 			break
 		}
 		if !sim.corrupted || tries > 5 { // Each failure makes the store skip one corrupt block, so retry.
@@ -279,11 +281,10 @@ func (sim *simulation) verify() {
 		}
 	}
 	for _, replica := range [][]string{nil, {"replica"}} {
-		all, err := sim.reader.Compacted(sim.t.Context(), tenant, replica)
+		view, err := sim.reader.View(sim.t.Context(), tenant)
 		require.NoError(sim.t, err)
-		for _, m := range all.Raw {
-			q := sim.reader.Reader().Querier(tenant, []*block.Manifest{m}, m.From, m.To-1)
-			if err := sim.compare(q, m.From, m.To-1, m.Name()); err != nil && !sim.corrupted {
+		for _, m := range view.Compacted(replica).Raw {
+			if err := sim.compare([]*block.Manifest{m}, m.From, m.To-1, m.Name()); err != nil && !sim.corrupted {
 				sim.fail("%v", err)
 			}
 		}
@@ -298,14 +299,17 @@ func (sim *simulation) fail(format string, args ...any) {
 	sim.t.Fatalf(format, args...)
 }
 
-// compare fails the test unless q returns exactly the expected samples in [mint, maxt]. It returns read errors.
-func (sim *simulation) compare(q storage.Querier, mint, maxt int64, desc string) error {
+// compare fails the test unless blocks have exactly the expected samples in [mint, maxt]. It returns read errors.
+func (sim *simulation) compare(blocks []*block.Manifest, mint, maxt int64, desc string) error {
 	sim.t.Helper()
-	defer q.Close()
+	src := scan.Blocks{Reader: sim.reader.Reader(), Ranges: scan.FullRanges(blocks)}
+	set, err := scantest.Select(sim.t.Context(), src, scantest.Request(tenant, mint, maxt))
+	if err != nil {
+		return err
+	}
 	got := map[string]string{}
-	set := q.Select(sim.t.Context(), true, nil, labels.MustNewMatcher(labels.MatchRegexp, "__name__", ".+"))
-	for set.Next() {
-		it, prev := set.At().Iterator(nil), int64(0)
+	for _, s := range set {
+		it, prev := s.Iterator(nil), int64(0)
 		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
 			require.Greater(sim.t, it.AtT(), prev)
 			prev = it.AtT()
@@ -317,14 +321,11 @@ func (sim *simulation) compare(q storage.Querier, mint, maxt int64, desc string)
 				_, h := it.AtFloatHistogram(nil)
 				text = fmt.Sprint(h.Count)
 			}
-			got[sampleKey(set.At().Labels(), it.AtT())] = text
+			got[sampleKey(s.Labels(), it.AtT())] = text
 		}
 		if it.Err() != nil {
 			return it.Err()
 		}
-	}
-	if set.Err() != nil {
-		return set.Err()
 	}
 	n := 0
 	for key, text := range sim.want {

@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -394,12 +395,10 @@ func TestStartTimestampsAreKept(t *testing.T) {
 		series.Sample{ST: at(-time.Minute), T: at(0), V: 1},
 		series.Sample{ST: at(-time.Minute), T: at(time.Second), V: 2}))
 	check := func() {
-		q, _, err := ti.Querier(t.Context(), "a", 0, math.MaxInt64, nil)
+		set, err := scantest.Select(t.Context(), ti, scantest.Request("a", 0, math.MaxInt64, byName("x_total")))
 		require.NoError(t, err)
-		defer q.Close()
-		set := q.Select(t.Context(), true, nil, byName("x_total"))
-		require.True(t, set.Next())
-		it := set.At().Iterator(nil)
+		require.Len(t, set, 1)
+		it := set[0].Iterator(nil)
 		for range 2 {
 			require.Equal(t, chunkenc.ValFloat, it.Next())
 			require.Equal(t, at(-time.Minute), it.AtST())

@@ -10,11 +10,11 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
 )
 
 // If a block is corrupted before its upload, the readable part is uploaded and so are later blocks.
@@ -83,9 +83,8 @@ func (ti *testIngester) readBucket() map[string][]string {
 	cache, err := rangecache.New(rangecache.Config{}, ti.bkt, nil, nil)
 	require.NoError(ti.t, err)
 	defer cache.Close()
-	q := scan.NewReader(cache, 1<<20, nil).Querier("a", ti.manifests(), math.MinInt64, math.MaxInt64)
-	defer q.Close()
-	return ti.selectAll(q, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+"))
+	src := scan.Blocks{Reader: scan.NewReader(cache, 1<<20, nil), Ranges: scan.FullRanges(ti.manifests())}
+	return ti.selectAll(src, "a")
 }
 
 // If a block is corrupted after its upload, queries that need it fail until it is served from the bucket.
@@ -101,20 +100,8 @@ func TestBlockCorruptedAfterUploadIsDeleted(t *testing.T) {
 	ti.corruptInPlace(filepath.Join(name, "chunks", "000001"), func(b []byte) { b[len(b)-6] ^= 1 })
 
 	query := func() error {
-		q, _, err := ti.Querier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
-		require.NoError(t, err)
-		defer q.Close()
-		set := q.Select(t.Context(), false, nil, byName("x"))
-		for set.Next() {
-			it := set.At().Iterator(nil)
-			for it.Next() != chunkenc.ValNone {
-				it.At()
-			}
-			if it.Err() != nil {
-				return it.Err()
-			}
-		}
-		return set.Err()
+		_, err := scantest.Select(t.Context(), ti, scantest.Request("a", math.MinInt64, math.MaxInt64, byName("x")))
+		return err
 	}
 	require.Error(t, query())
 	ti.runMaintenance(t.Context())
@@ -125,8 +112,8 @@ func TestBlockCorruptedAfterUploadIsDeleted(t *testing.T) {
 	ti.reloadBlocks()
 	require.Empty(t, tenant.db.Blocks())
 	require.NoError(t, query())
-	q, covered, err := ti.Querier(t.Context(), "a", math.MinInt64, math.MaxInt64, nil)
+	q, err := ti.Scan(t.Context(), scantest.Request("a", math.MinInt64, math.MaxInt64))
 	require.NoError(t, err)
-	require.NoError(t, q.Close())
-	require.Empty(t, covered, "block is served from the bucket")
+	q.Close()
+	require.Empty(t, q.Summary().Blocks, "block is served from the bucket")
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -192,7 +193,7 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 func TestOOOAppendDuringEviction(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
-	q, _, err := ti.Querier(t.Context(), "a", at(0), at(time.Hour), nil)
+	q, err := ti.Scan(t.Context(), scantest.Request("a", at(0), at(time.Hour)))
 	require.NoError(t, err)
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
@@ -202,7 +203,7 @@ func TestOOOAppendDuringEviction(t *testing.T) {
 	require.Eventually(t, removing, time.Minute, time.Millisecond)
 	tenant.readerGate.close() // Simulate an eviction that blocks readers for a long time.
 	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("active"), sampleAt(500*time.Millisecond, 1))).Samples)
-	require.NoError(t, q.Close())
+	q.Close()
 	<-done
 }
 
@@ -228,10 +229,10 @@ func TestEvictionWithOverlappingQueries(t *testing.T) {
 		readers.Go(func() {
 			time.Sleep(time.Duration(i) * 50 * time.Millisecond)
 			for !stop.Load() {
-				q, _, err := ti.Querier(t.Context(), "a", at(0), at(time.Hour), nil)
+				q, err := ti.Scan(t.Context(), scantest.Request("a", at(0), at(time.Hour)))
 				if err == nil {
 					time.Sleep(400 * time.Millisecond)
-					err = q.Close()
+					q.Close()
 				}
 				if err != nil {
 					t.Error(err)
@@ -259,13 +260,13 @@ func TestEvictionIsIndependentPerTenant(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	ti.appendStaleSeries("b")
-	q, _, err := ti.Querier(t.Context(), "a", at(0), at(time.Hour), nil)
+	q, err := ti.Scan(t.Context(), scantest.Request("a", at(0), at(time.Hour)))
 	require.NoError(t, err)
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
 	go func() { defer close(done); ti.runEviction(t.Context()) }()
 	require.Eventually(t, func() bool { return ti.headSeries() == 21+1 }, time.Minute, 10*time.Millisecond)
-	require.NoError(t, q.Close())
+	q.Close()
 	<-done
 	require.EqualValues(t, 2, ti.headSeries())
 }
@@ -276,7 +277,7 @@ func TestNoSeriesCreatedDuringEviction(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	later := 2*time.Hour + time.Minute // The head's last block range has no stale series.
 	ti.append("a", new(batch).floats(metric("active"), sampleAt(later, 1)))
-	q, _, err := ti.Querier(t.Context(), "a", at(0), at(time.Hour), nil)
+	q, err := ti.Scan(t.Context(), scantest.Request("a", at(0), at(time.Hour)))
 	require.NoError(t, err)
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
@@ -294,7 +295,7 @@ func TestNoSeriesCreatedDuringEviction(t *testing.T) {
 		res, err := ti.tryAppend("a", b)
 		return err == nil && res.Shed == 1
 	}, time.Minute, time.Millisecond)
-	require.NoError(t, q.Close())
+	q.Close()
 	<-done
 	res := ti.append("a", b)
 	require.Equal(t, 1, res.Samples, "%+v", res)

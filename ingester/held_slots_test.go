@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -147,7 +148,7 @@ func TestAllSlotsHeldWhileTenantIsUnreadable(t *testing.T) {
 	ti.startInCluster(func() { added++ })
 	require.Equal(t, slots.All(), ti.HeldSlots())
 	require.Equal(t, 1, added)
-	_, _, err := ti.Querier(t.Context(), "bad", 0, math.MaxInt64, nil)
+	_, err := ti.Scan(t.Context(), scantest.Request("bad", 0, math.MaxInt64))
 	require.Error(t, err)
 	ti.runMaintenance(t.Context())
 	require.Equal(t, slots.All(), ti.HeldSlots(), "still unreadable")

@@ -17,11 +17,12 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -211,10 +212,7 @@ func (ti *testIngester) setHeap(live, used int64) {
 // read returns the matching samples by series, formatted as "t:value" with t in seconds since base.
 func (ti *testIngester) read(tenant string, matchers ...*labels.Matcher) map[string][]string {
 	ti.t.Helper()
-	q, _, err := ti.Querier(context.Background(), tenant, math.MinInt64, math.MaxInt64, nil)
-	require.NoError(ti.t, err)
-	defer q.Close()
-	return ti.selectAll(q, matchers...)
+	return ti.selectAll(ti, tenant, matchers...)
 }
 
 // readSeries returns the samples of the series that has the given metric name and no other labels.
@@ -223,13 +221,14 @@ func (ti *testIngester) readSeries(tenant, name string) []string {
 	return ti.read(tenant, byName(name))[labels.FromStrings(model.MetricNameLabel, name).String()]
 }
 
-// selectAll is like read, but uses the given querier.
-func (ti *testIngester) selectAll(q storage.Querier, matchers ...*labels.Matcher) map[string][]string {
+// selectAll is like read, but uses the given source.
+func (ti *testIngester) selectAll(src source.Source, tenant string, matchers ...*labels.Matcher) map[string][]string {
 	ti.t.Helper()
 	got := map[string][]string{}
-	set := q.Select(context.Background(), true, nil, matchers...)
-	for set.Next() {
-		s := set.At()
+	req := scantest.Request(tenant, math.MinInt64, math.MaxInt64, matchers...)
+	set, err := scantest.Select(context.Background(), src, req)
+	require.NoError(ti.t, err)
+	for _, s := range set {
 		it := s.Iterator(nil)
 		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
 			var text string
@@ -256,7 +255,6 @@ func (ti *testIngester) selectAll(q storage.Querier, matchers ...*labels.Matcher
 		}
 		require.NoError(ti.t, it.Err())
 	}
-	require.NoError(ti.t, set.Err())
 	return got
 }
 

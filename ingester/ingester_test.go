@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -64,7 +65,7 @@ func TestTenantFailsToOpen(t *testing.T) {
 	ti.start()
 
 	require.Len(t, ti.read("good", byName("x")), 1)
-	_, _, err := ti.Querier(t.Context(), "bad", 0, math.MaxInt64, nil)
+	_, err := ti.Scan(t.Context(), scantest.Request("bad", 0, math.MaxInt64))
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	_, err = ti.tryAppend("bad", x)
 	require.Equal(t, series.Unavailable, series.KindOf(err))

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -145,7 +146,7 @@ func TestEvictionPreemptsQueries(t *testing.T) {
 	require.NoError(t, err)
 	defer b.Close()
 	openCtx, cancel := context.WithCancel(ctx) // The querier outlives the context that opened it.
-	q, _, err := ti.Querier(openCtx, "a", at(0), at(time.Hour), nil)
+	q, err := ti.Scan(openCtx, scantest.Request("a", at(0), at(time.Hour)))
 	cancel()
 	require.NoError(t, err)
 
@@ -153,10 +154,10 @@ func TestEvictionPreemptsQueries(t *testing.T) {
 	otherCtx, other, err := ti.Queries().Admit(t.Context(), 1000)
 	require.NoError(t, err)
 	defer other.Close()
-	closed, _, err := ti.Querier(otherCtx, "a", at(0), at(time.Hour), nil)
+	closed, err := ti.Scan(otherCtx, scantest.Request("a", at(0), at(time.Hour)))
 	require.NoError(t, err)
-	require.NoError(t, closed.Close())
-	older, _, err := ti.Querier(otherCtx, "a", at(-48*time.Hour), at(-24*time.Hour), nil)
+	closed.Close()
+	older, err := ti.Scan(otherCtx, scantest.Request("a", at(-48*time.Hour), at(-24*time.Hour)))
 	require.NoError(t, err)
 	defer older.Close()
 

@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
@@ -265,12 +266,12 @@ func TestQuerierReturnsLocalBlocks(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
-	q, covered, err := ti.Querier(t.Context(), "a", 0, at(time.Hour), nil)
+	q, err := ti.Scan(t.Context(), scantest.Request("a", 0, at(time.Hour)))
 	require.NoError(t, err)
-	require.NoError(t, q.Close())
-	require.Len(t, covered, 1)
+	q.Close()
+	require.Len(t, q.Summary().Blocks, 1)
 	for _, m := range ti.manifests() {
-		require.True(t, covered.Has(m.Sources[0]))
+		require.True(t, q.Summary().Blocks.Has(m.Sources[0]))
 	}
 }
 

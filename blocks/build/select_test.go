@@ -3,22 +3,26 @@ package build
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/blocks/source"
 )
 
-// A selection decodes neighboring series in batches and recycles their buffers. That must not show, whichever series
-// are read, how often, and by how many goroutines.
+// Tables recycle their cursors and buffers. That must not show, whichever series are read, how often, and by how many
+// goroutines that have streams of their own.
 func TestSelectInAnyOrder(t *testing.T) {
 	const numSeries, numSamples, step = 150, 1000, 60_000
 	valueAt := func(series, i int) float64 {
@@ -35,20 +39,32 @@ func TestSelectInAnyOrder(t *testing.T) {
 		}
 	}
 	m, dir := mustWrite(t, dayInput(createTSDBBlock(t, all)))
-	q := newDirReader(dir).Querier("tenant", []*block.Manifest{m}, from, from+24*hour)
-	defer q.Close()
-	var selected []storage.Series
-	for set := q.Select(t.Context(), true, nil, block.MetricSelector("m")...); set.Next(); {
-		selected = append(selected, set.At())
-	}
-	require.Len(t, selected, numSeries)
+	req := scantest.Request("tenant", from, from+24*hour, block.MetricSelector("m")...)
+	req.Retain = true
+	src := scan.Blocks{Reader: newDirReader(dir), Ranges: scan.FullRanges([]*block.Manifest{m})}
+	sel, err := src.Scan(t.Context(), req)
+	require.NoError(t, err)
+	defer sel.Close()
 	var readers sync.WaitGroup
 	for seed := range uint64(3) {
+		var selected [][]source.Copy
+		for join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{})); join.Next(); {
+			selected = append(selected, slices.Clone(join.Copies))
+		}
+		require.Len(t, selected, numSeries)
 		readers.Go(func() {
 			rng := rand.New(rand.NewPCG(seed, 0))
 			for _, n := range rng.Perm(3 * numSeries) {
-				s, first, last := selected[n%numSeries], rng.IntN(numSamples/2), numSamples-1-rng.IntN(numSamples/2)
-				k, _ := strconv.Atoi(s.Labels().Get("k"))
+				copies := selected[n%numSeries]
+				first, last := rng.IntN(numSamples/2), numSamples-1-rng.IntN(numSamples/2)
+				k, _ := strconv.Atoi(copies[0].Table.Get(copies[0].Row, "k"))
+				var chunks []replicas.Chunk
+				for _, c := range copies {
+					more, err := c.Table.AppendChunks(chunks, c.Ref, from)
+					assert.NoError(t, err)
+					chunks = more
+				}
+				s := replicas.Merge(chunks, req.Start, req.End)
 				var got, want samples.Floats
 				for i := first; i <= last; i++ {
 					want.Add(from+int64(i)*step, valueAt(k, i), 0)

@@ -67,7 +67,7 @@ func TestShardedOutput(t *testing.T) {
 		month, err := WriteMonth(t.Context(), out, []Block{{hourly, reader, "t"}})
 		require.NoError(t, err)
 		blocks = []*block.Manifest{raw, hourly, month}
-		return blocks, selectSamples(t, reader.Querier("t", blocks[:1], from, from+24*hour))
+		return blocks, selectSamples(t, reader, raw)
 	}
 	whole, want := write(Output{Concurrency: 4})
 	serial, _ := write(Output{shardSamples: 1000})

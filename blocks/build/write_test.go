@@ -21,11 +21,13 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
@@ -250,15 +252,18 @@ func appendTSDBBlock(t testing.TB, add func(app storage.AppenderV2)) tsdb.BlockR
 }
 
 // selectSamples returns the matching samples as text, keyed by series.
-func selectSamples(t testing.TB, q storage.Querier, matchers ...*labels.Matcher) map[string][]string {
+func selectSamples(t testing.TB, reader *scan.Reader, blocks ...*block.Manifest) map[string][]string {
 	t.Helper()
-	if len(matchers) == 0 {
-		matchers = append(matchers, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+"))
-	}
+	src := scan.Blocks{Reader: reader, Ranges: scan.FullRanges(blocks)}
+	all, err := scantest.Select(t.Context(), src, scantest.Request("t", math.MinInt64, math.MaxInt64))
+	require.NoError(t, err)
+	return formatSamples(t, all)
+}
+
+func formatSamples(t testing.TB, all []storage.Series) map[string][]string {
+	t.Helper()
 	bySeries := map[string][]string{}
-	set := q.Select(t.Context(), true, nil, matchers...)
-	for set.Next() {
-		s := set.At()
+	for _, s := range all {
 		it := s.Iterator(nil)
 		for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
 			sample := fmt.Sprint(it.AtT(), " from ", it.AtST(), ": ")
@@ -274,9 +279,6 @@ func selectSamples(t testing.TB, q storage.Querier, matchers ...*labels.Matcher)
 		if it.Err() != nil {
 			t.Fatal(it.Err())
 		}
-	}
-	if set.Err() != nil {
-		t.Fatal(set.Err())
 	}
 	return bySeries
 }
@@ -325,7 +327,11 @@ func TestWriteMatchesTSDB(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer q.Close()
-	want := selectSamples(t, q)
+	var all []storage.Series
+	for set := q.Select(t.Context(), true, nil, labels.MustNewMatcher(labels.MatchEqual, "", "")); set.Next(); {
+		all = append(all, set.At())
+	}
+	want := formatSamples(t, all)
 	if len(want) != 20 {
 		t.Fatalf("got %d series from TSDB, want 20", len(want))
 	}
@@ -342,8 +348,7 @@ func TestWriteMatchesTSDB(t *testing.T) {
 		*block.Manifest
 		dir string
 	}{{m, dir}, {rewritten, rewrittenDir}} {
-		querier := newDirReader(written.dir).Querier("t", []*block.Manifest{written.Manifest}, from, to-1)
-		got := selectSamples(t, querier)
+		got := selectSamples(t, newDirReader(written.dir), written.Manifest)
 		for name, samples := range want {
 			for i := range samples {
 				if i >= len(got[name]) || got[name][i] != samples[i] {
@@ -354,9 +359,6 @@ func TestWriteMatchesTSDB(t *testing.T) {
 		}
 		if len(got) != len(want) {
 			t.Errorf("got %d series, want %d", len(got), len(want))
-		}
-		if err := querier.Close(); err != nil {
-			t.Error(err)
 		}
 	}
 }
@@ -391,7 +393,7 @@ func TestWriteSingleReplica(t *testing.T) {
 		}
 		written = append(written, m)
 	}
-	got := selectSamples(t, newDirReader(dir).Querier("t", written, from, from+72*hour))
+	got := selectSamples(t, newDirReader(dir), written...)
 	want := map[string]int{
 		`{__name__="util", gpu="0", replica="a"}`: 2,
 		`{__name__="util", gpu="0", replica="b"}`: 2,
@@ -522,9 +524,7 @@ func TestQueryUnboundedRange(t *testing.T) {
 	m, dir := mustWrite(t, Input{From: from, To: from + 24*hour, TSDBBlocks: []tsdb.BlockReader{
 		createTSDBBlock(t, []testSeries{{labels.FromStrings("__name__", "up"), []promql.FPoint{{T: from, F: 1}}}}),
 	}})
-	q := newDirReader(dir).Querier("t", []*block.Manifest{m}, math.MinInt64, math.MaxInt64)
-	defer q.Close()
-	if got := selectSamples(t, q); len(got) != 1 {
+	if got := selectSamples(t, newDirReader(dir), m); len(got) != 1 {
 		t.Errorf("got %v, want one series", got)
 	}
 }
@@ -540,14 +540,14 @@ func TestWriteUnnamedSeries(t *testing.T) {
 	}})
 	reader := newDirReader(dir)
 	rewritten, dir := mustWrite(t, Input{From: from, To: from + 24*hour, Blocks: []Block{{first, reader, "t"}}})
-	q := newDirReader(dir).Querier("t", []*block.Manifest{rewritten}, from, from)
-	defer q.Close()
-	if got := selectSamples(t, q, labels.MustNewMatcher(labels.MatchEqual, "job", "x")); len(got) != 2 {
-		t.Errorf("got %v, want two series", got)
-	}
-	if names, _, err := q.LabelValues(t.Context(), model.MetricNameLabel, nil); !slices.Equal(names, []string{"up"}) {
-		t.Errorf("got metric names %q, %v, want [up]", names, err)
-	}
+	src := scan.Blocks{Reader: newDirReader(dir), Ranges: scan.FullRanges([]*block.Manifest{rewritten})}
+	got, err := scantest.Select(t.Context(), src,
+		scantest.Request("t", from, from, labels.MustNewMatcher(labels.MatchEqual, "job", "x")))
+	require.NoError(t, err)
+	require.Len(t, got, 2)
+	names, _, err := src.Labels(t.Context(), scantest.Request("t", from, from), model.MetricNameLabel)
+	require.NoError(t, err)
+	require.Equal(t, []string{"up"}, names)
 }
 
 // Ingesters often write identical data. Their file names must still differ, because otherwise deleting one ingester's

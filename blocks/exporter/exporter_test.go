@@ -44,10 +44,10 @@ const (
 	testTenant = "acme"
 )
 
-// samples maps each series to its samples, formatted as "timestamp value".
-type samples map[string][]string
+// seriesMap maps each series to its samples, formatted as "timestamp value".
+type seriesMap map[string][]string
 
-func (s samples) add(ls labels.Labels, t int64, v any) {
+func (s seriesMap) add(ls labels.Labels, t int64, v any) {
 	s[ls.String()] = append(s[ls.String()], fmt.Sprint(t, " ", v))
 }
 
@@ -57,7 +57,7 @@ func floatBits(v float64) string { return fmt.Sprintf("%016x", math.Float64bits(
 type fixture struct {
 	*testing.T
 	bucket   *bucket.Client
-	ingested samples
+	ingested seriesMap
 	config   Config
 	out      bytes.Buffer
 	now      time.Time // The compactor's clock.
@@ -70,7 +70,7 @@ func newFixture(t *testing.T) *fixture {
 }
 
 func newFixtureWithBucket(t *testing.T, bkt *bucket.Client) *fixture {
-	f := &fixture{T: t, bucket: bkt, ingested: samples{}}
+	f := &fixture{T: t, bucket: bkt, ingested: seriesMap{}}
 	for _, rangeIdx := range []int64{0, 1, 2, 12} { // Each range is two hours long.
 		block := blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, testDay.UnixMilli()+rangeIdx*2*hour) })
 		buildtest.Upload(t, f.bucket, testTenant, block, "replica")
@@ -123,7 +123,7 @@ func (f *fixture) fill(app storage.AppenderV2, from int64) {
 }
 
 // export exports TSDB blocks to a new directory and returns their samples.
-func (f *fixture) export(configure func(*Config)) samples {
+func (f *fixture) export(configure func(*Config)) seriesMap {
 	f.Helper()
 	dir := f.TempDir()
 	require.NoError(f, f.run(NewTSDBTarget(dir), configure))
@@ -141,9 +141,9 @@ func (f *fixture) run(target Target, configure func(*Config)) error {
 }
 
 // readBlocks reads the TSDB blocks in dir with Prometheus and checks them against their metadata.
-func readBlocks(t testing.TB, dir string) samples {
+func readBlocks(t testing.TB, dir string) seriesMap {
 	t.Helper()
-	got := samples{}
+	got := seriesMap{}
 	db, err := tsdb.OpenDBReadOnly(dir, t.TempDir(), nil)
 	require.NoError(t, err)
 	defer db.Close()
@@ -260,7 +260,7 @@ func TestExportTimeRangeAndSelectors(t *testing.T) {
 		c.From, c.To = from, to
 		c.Match = [][]*labels.Matcher{{eq("UUID", "GPU-2"), eq("replica", "b")}, {eq("__name__", "util"), eq("replica", "b")}}
 	})
-	want := samples{}
+	want := seriesMap{}
 	for _, name := range []string{
 		`{UUID="GPU-2", __name__="util", replica="b"}`, `{UUID="GPU-2", __name__="energy", replica="b"}`,
 		`{UUID="GPU-1", __name__="util", replica="b"}`,
@@ -381,7 +381,7 @@ func TestExportOpenMetrics(t *testing.T) {
 	require.Contains(t, f.out.String(), "skipped: 96 stale markers")
 	require.Contains(t, f.out.String(), "skipped: 48 native histogram samples")
 
-	got := samples{}
+	got := seriesMap{}
 	p := textparse.NewOpenMetricsParser(out.Bytes(), labels.NewSymbolTable())
 	for {
 		entry, err := p.Next()
@@ -396,7 +396,7 @@ func TestExportOpenMetrics(t *testing.T) {
 			got.add(ls, *ts, floatBits(v))
 		}
 	}
-	want := samples{}
+	want := seriesMap{}
 	for name, all := range f.ingested {
 		for _, s := range all {
 			if strings.HasSuffix(s, floatBits(math.Float64frombits(value.StaleNaN))) || strings.Contains(name, "latency") {

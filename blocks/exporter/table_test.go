@@ -114,7 +114,7 @@ func TestTableOfSamples(t *testing.T) {
 	require.Equal(t, []string{"time", "metric", "value", "histogram", "UUID", "k8s.node"}, columns)
 	require.Contains(t, f.out.String(), "skipped: 96 stale markers")
 	require.Contains(t, f.out.String(), "the bucket has no samples after 2026-03-02 02:00:00")
-	got, histograms := samples{}, []string{}
+	got, histograms := seriesMap{}, []string{}
 	for _, r := range rows {
 		at, err := time.Parse(time.RFC3339, r["time"])
 		require.NoError(t, err)

@@ -1,6 +1,8 @@
 package local
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -13,9 +15,14 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 const (
@@ -56,9 +63,52 @@ func appendRange(t *testing.T, db *tsdb.DB, from, to int64) {
 
 func unwrapped(b tsdb.BlockReader) tsdb.BlockReader { return b }
 
-func format(t *testing.T, set storage.SeriesSet) (lines []string) {
+// snapshotSource is a source.Source that opens a snapshot for each request.
+type snapshotSource struct {
+	db     *tsdb.DB
+	cache  *Cache
+	wrap   func(tsdb.BlockReader) tsdb.BlockReader
+	onOpen func(head *part)
+}
+
+func (s snapshotSource) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	snapshot, err := Open(s.db, s.cache, s.wrap, req)
+	if err != nil {
+		return nil, err
+	}
+	if s.onOpen != nil {
+		s.onOpen(snapshot.parts[len(snapshot.parts)-1])
+	}
+	return snapshot.Scan(ctx)
+}
+
+func (s snapshotSource) Labels(context.Context, source.Request, string) ([]string, annotations.Annotations, error) {
+	return nil, nil, errors.ErrUnsupported
+}
+
+func read(t *testing.T, src source.Source, req source.Request) []string {
+	all, err := scantest.Select(t.Context(), src, req)
+	require.NoError(t, err)
+	return format(t, all)
+}
+
+// readTSDB is like read, but uses TSDB's own querier.
+func readTSDB(t *testing.T, db *tsdb.DB, req source.Request) []string {
+	q, err := db.Querier(req.Start, req.End)
+	require.NoError(t, err)
+	defer q.Close()
+	var all []storage.Series
+	set := q.Select(t.Context(), true, nil, slices.Clone(req.Selectors[0])...)
 	for set.Next() {
-		line, it := []byte(set.At().Labels().String()), set.At().Iterator(nil)
+		all = append(all, set.At())
+	}
+	require.NoError(t, set.Err())
+	return format(t, all)
+}
+
+func format(t *testing.T, all []storage.Series) (lines []string) {
+	for _, s := range all {
+		line, it := []byte(s.Labels().String()), s.Iterator(nil)
 		for it.Next() != chunkenc.ValNone {
 			at, v := it.At()
 			line = fmt.Append(line, " ", at, v)
@@ -66,11 +116,11 @@ func format(t *testing.T, set storage.SeriesSet) (lines []string) {
 		require.NoError(t, it.Err())
 		lines = append(lines, string(line))
 	}
-	require.NoError(t, set.Err())
+	slices.Sort(lines)
 	return lines
 }
 
-func TestSelectMatchesTSDB(t *testing.T) {
+func TestScanMatchesTSDB(t *testing.T) {
 	db := openDB(t)
 	// The caches hold everything, only part of it, and nothing.
 	caches := []*Cache{NewCache(1 << 20), NewCache(20_000), NewCache(0)}
@@ -82,21 +132,18 @@ func TestSelectMatchesTSDB(t *testing.T) {
 			} {
 				m, err := parser.NewParser(parser.Options{}).ParseMetricSelector(selector)
 				require.NoError(t, err)
-				reference, err := db.Querier(r[0], r[1])
-				require.NoError(t, err)
-				want := format(t, reference.Select(t.Context(), true, nil, slices.Clone(m)...))
-				require.NoError(t, reference.Close())
+				req := scantest.Request("", r[0], r[1], m...)
+				want := readTSDB(t, db, req)
 				require.NotEmpty(t, want)
 				for _, cache := range caches {
-					q, err := Open(db, cache, unwrapped, r[0], r[1], nil)
-					require.NoError(t, err)
-					require.Len(t, q.Blocks, len(db.Blocks()))
-					require.Equal(t, want, format(t, q.Select(t.Context(), true, nil, m...)))
-					require.ElementsMatch(t, want, format(t, q.Select(t.Context(), false, nil, m...)))
-					limited := &storage.SelectHints{Start: r[0], End: r[1], Limit: 3}
-					require.Equal(t, want[:3], format(t, q.Select(t.Context(), true, limited, m...))[:3])
-					requireDisjointChunks(t, q, r, m)
-					require.NoError(t, q.Close())
+					src := snapshotSource{db: db, cache: cache, wrap: unwrapped}
+					require.Equal(t, want, read(t, src, req))
+					requireOneVote(t, src, req)
+					limited := req
+					limited.Limit = 3
+					require.Subset(t, want, read(t, src, limited), "series must be complete")
+					limited.LabelsOnly = true
+					require.Len(t, read(t, src, limited), 3)
 					require.Less(t, cache.Size(), cache.limit+1000)
 				}
 			}
@@ -111,18 +158,21 @@ func TestSelectMatchesTSDB(t *testing.T) {
 	compare()
 }
 
-func requireDisjointChunks(t *testing.T, q *Querier, r [2]int64, m []*labels.Matcher) {
-	hints := &storage.SelectHints{Start: r[0], End: r[1], DisableTrimming: true}
-	set := q.Chunks().Select(t.Context(), true, hints, m...)
-	for set.Next() {
-		metas, err := storage.ExpandChunks(set.At().Iterator(nil))
+// requireOneVote checks that no chunks of a series overlap, which would give the ingester several votes on a sample.
+func requireOneVote(t *testing.T, src snapshotSource, req source.Request) {
+	sel, err := src.Scan(t.Context(), req)
+	require.NoError(t, err)
+	defer sel.Close()
+	require.Len(t, sel.Summary().Blocks, len(src.db.Blocks()))
+	for join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{})); join.Next(); {
+		require.Len(t, join.Copies, 1)
+		loaded, err := join.Copies[0].Table.AppendChunks(nil, join.Copies[0].Ref, req.Start)
 		require.NoError(t, err)
-		require.NotEmpty(t, metas)
-		for i := 1; i < len(metas); i++ {
-			require.Greater(t, metas[i].MinTime, metas[i-1].MaxTime)
+		require.NotEmpty(t, loaded)
+		for i := 1; i < len(loaded); i++ {
+			require.Greater(t, loaded[i].MinTime, loaded[i-1].MaxTime)
 		}
 	}
-	require.NoError(t, set.Err())
 }
 
 // countingBlock counts the series that are decoded from its index.
@@ -150,11 +200,8 @@ func TestIndexEntriesAreDecodedOnce(t *testing.T) {
 	db, cache, decoded := openDB(t), NewCache(1<<20), 0
 	query := func(name, value string) {
 		wrap := func(b tsdb.BlockReader) tsdb.BlockReader { return countingBlock{b, &decoded} }
-		q, err := Open(db, cache, wrap, 0, 5*hour, nil)
-		require.NoError(t, err)
-		m := labels.MustNewMatcher(labels.MatchRegexp, name, value)
-		require.NotEmpty(t, format(t, q.Select(t.Context(), false, nil, m)))
-		require.NoError(t, q.Close())
+		req := scantest.Request("", 0, 5*hour, labels.MustNewMatcher(labels.MatchRegexp, name, value))
+		require.NotEmpty(t, read(t, snapshotSource{db: db, cache: cache, wrap: wrap}, req))
 	}
 	query("__name__", "temp|power")
 	require.Equal(t, 2*2*40, decoded, "two pods per series in each block")
@@ -186,17 +233,10 @@ func TestClosedHeadChunksAreReadOnce(t *testing.T) {
 		}
 		require.NoError(t, app.Commit())
 		app = db.Appender(t.Context())
-		m := labels.MustNewMatcher(labels.MatchEqual, "__name__", "fast")
-		reference, err := db.Querier(0, math.MaxInt64)
-		require.NoError(t, err)
-		defer reference.Close()
-		q, err := Open(db, cache, unwrapped, 0, math.MaxInt64, nil)
-		require.NoError(t, err)
-		defer q.Close()
-		head := q.parts[len(q.parts)-1]
-		head.chunks = countingHead{head.chunks, &reads}
-		want := format(t, reference.Select(t.Context(), true, nil, m))
-		require.Equal(t, want, format(t, q.Select(t.Context(), true, nil, m)))
+		req := scantest.Request("", 0, math.MaxInt64, block.MetricSelector("fast")...)
+		req.LabelsOnly = true // Keeps the scan itself from reading a chunk, to look for histograms.
+		count := func(head *part) { head.chunks = countingHead{head.chunks, &reads} }
+		require.Equal(t, readTSDB(t, db, req), read(t, snapshotSource{db, cache, unwrapped, count}, req))
 		return reads
 	}
 	require.Equal(t, 3, query(300), "a chunk has 120 samples")
@@ -218,18 +258,22 @@ func TestPace(t *testing.T) {
 	}
 	// step returns the shortest step from the hour at from to the one at last, and the chunks read from the head.
 	step := func(from, last int64) [2]int64 {
-		q, err := Open(db, cache, unwrapped, from, last+hour-1, nil)
+		reads := 0
+		count := func(head *part) { head.chunks = countingHead{head.chunks, &reads} }
+		req := scantest.Request("", from, last+hour-1, block.MetricSelector("paced")...)
+		sel, err := snapshotSource{db, cache, unwrapped, count}.Scan(t.Context(), req)
 		require.NoError(t, err)
-		defer q.Close()
-		head, reads := q.parts[len(q.parts)-1], 0
-		head.chunks = countingHead{head.chunks, &reads}
-		set := q.Select(t.Context(), false, nil, labels.MustNewMatcher(labels.MatchEqual, "__name__", "paced"))
-		require.True(t, set.Next())
-		pace := set.At().(*stored.Series).Loader.(stored.Pacer).Pace(last)
-		loaded, err := set.At().(*stored.Series).Load(from)
+		defer sel.Close()
+		join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{}))
+		require.True(t, join.Next())
+		c := join.Copies[0]
+		reads = 0
+		result := [2]int64{c.Table.Pace(c.Ref, last).Step}
+		result[1] = int64(reads)
+		loaded, err := c.Table.AppendChunks(nil, c.Ref, from)
 		require.NoError(t, err)
-		require.LessOrEqual(t, pace.Step, dedup.MeasurePace(loaded, last).Step)
-		return [2]int64{pace.Step, int64(reads) - 1} // Load has read the open chunk.
+		require.LessOrEqual(t, result[0], dedup.MeasurePace(replicas.Merge(loaded, from, req.End), last).Step)
+		return result
 	}
 	scrape(5*hour, 5*hour+10*minute, minute)
 	require.Equal(t, [2]int64{minute, 1}, step(5*hour, 5*hour))

@@ -179,7 +179,11 @@ func (s *Snapshot) Scan(ctx context.Context) (source.Selection, error) {
 		sel.release()
 		s.Close()
 	})
-	if err := sel.find(ctx, s.req.Limit); err != nil {
+	limit := 0
+	if s.req.LabelsOnly { // Stopping early would cost a series the samples that it has in later parts.
+		limit = s.req.Limit
+	}
+	if err := sel.find(ctx, limit); err != nil {
 		closeAll()
 		return nil, err
 	}

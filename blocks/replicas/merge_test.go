@@ -7,7 +7,6 @@ import (
 	"testing"
 
 	"github.com/prometheus/prometheus/model/histogram"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
@@ -36,6 +35,15 @@ func encodeChunks(t require.TestingT, points []point, n int) (metas []chunks.Met
 	return metas
 }
 
+// mergeSets merges the chunks of several replicas.
+func mergeSets(sets [][]chunks.Meta, mint, maxt int64) *Series {
+	var all []Chunk
+	for _, m := range slices.Concat(sets...) {
+		all = append(all, FromMeta(m))
+	}
+	return Merge(all, mint, maxt)
+}
+
 func readPoints(t require.TestingT, it chunkenc.Iterator) (points []point) {
 	for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
 		at, v := it.At()
@@ -53,15 +61,16 @@ func readFloats(t require.TestingT, r *Series, limit int) []point {
 	return readPoints(t, &it)
 }
 
-// readChunks decodes r.Chunks and checks that they do not overlap.
+// readChunks compacts the chunks of r, decodes them and checks that they do not overlap.
 func readChunks(t require.TestingT, r *Series) (points []point) {
-	metas, err := r.Chunks(chunkenc.EncXOR2)
+	metas, err := Compact(slices.Clone(r.chunks))
 	require.NoError(t, err)
 	for i, m := range metas {
 		if i > 0 {
 			require.Greater(t, m.MinTime, metas[i-1].MaxTime)
 		}
-		decoded := readPoints(t, m.Chunk.Iterator(nil))
+		require.Equal(t, 1, m.Weight)
+		decoded := readPoints(t, m.Samples.Iterator(nil))
 		require.Equal(t, []int64{m.MinTime, m.MaxTime}, []int64{decoded[0].t, decoded[len(decoded)-1].t})
 		points = append(points, decoded...)
 	}
@@ -108,7 +117,7 @@ func TestMerge(t *testing.T) {
 				expected = append(expected, point{p.t, v})
 			}
 		}
-		r := Merge(labels.EmptyLabels(), sets, mint, maxt)
+		r := mergeSets(sets, mint, maxt)
 		it := r.Iterator(nil)
 		require.Equal(t, expected, readPoints(t, it))
 		require.Equal(t, expected, readPoints(t, r.Iterator(it)), "reused iterator")
@@ -117,7 +126,7 @@ func TestMerge(t *testing.T) {
 		first := readFloats(t, r, limit)
 		require.GreaterOrEqual(t, len(first), min(limit, len(expected)))
 		require.Equal(t, expected[:len(first)], first)
-		if mint == 0 && maxt == 700 { // Chunks ignores the range
+		if mint == 0 && maxt == 700 { // Compact ignores the range
 			require.Equal(t, expected, readChunks(t, r))
 		}
 
@@ -139,8 +148,12 @@ func TestMerge(t *testing.T) {
 func TestMergeIdenticalChunks(t *testing.T) {
 	a := encodeChunks(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, 2)
 	b := encodeChunks(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, 2)
-	r := Merge(labels.EmptyLabels(), [][]chunks.Meta{a, b, encodeChunks(t, []point{{3, 3}}, 2)}, 0, 10)
-	require.Len(t, r.chunks, 3)
+	r := mergeSets([][]chunks.Meta{a, b, encodeChunks(t, []point{{3, 3}}, 2)}, 0, 10)
+	var weights []int
+	for _, c := range r.chunks {
+		weights = append(weights, c.Weight)
+	}
+	require.Equal(t, []int{2, 1, 2}, weights)
 	require.Equal(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, readPoints(t, r.Iterator(nil)))
 }
 
@@ -158,9 +171,9 @@ func TestMergeMajorityWins(t *testing.T) {
 		for _, points := range sets {
 			metas = append(metas, encodeChunks(t, points, 10))
 		}
-		got := readPoints(t, Merge(labels.EmptyLabels(), metas, 0, 10).Iterator(nil))
+		got := readPoints(t, mergeSets(metas, 0, 10).Iterator(nil))
 		require.Equal(t, []point{{1, 1}, {2, 2}}, got[:2], fmt.Sprint(i))
-		require.Equal(t, got, readFloats(t, Merge(labels.EmptyLabels(), metas, 0, 10), samples.All), fmt.Sprint(i))
+		require.Equal(t, got, readFloats(t, mergeSets(metas, 0, 10), samples.All), fmt.Sprint(i))
 	}
 }
 
@@ -177,7 +190,7 @@ func TestMergeResetHints(t *testing.T) {
 		}
 		return chunks.Meta{MinTime: from, MaxTime: from + 2, Chunk: c}
 	}
-	r := Merge(labels.EmptyLabels(), [][]chunks.Meta{{chunk(1)}, {chunk(5)}}, 0, 10)
+	r := mergeSets([][]chunks.Meta{{chunk(1)}, {chunk(5)}}, 0, 10)
 	it := r.Iterator(nil)
 	var hints []histogram.CounterResetHint
 	for it.Next() == chunkenc.ValHistogram {
@@ -211,7 +224,7 @@ func BenchmarkMerge(b *testing.B) {
 			var it chunkenc.Iterator
 			for b.Loop() {
 				n := 0
-				it = Merge(labels.EmptyLabels(), sets, 0, math.MaxInt64).Iterator(it)
+				it = mergeSets(sets, 0, math.MaxInt64).Iterator(it)
 				for it.Next() != chunkenc.ValNone {
 					_, _ = it.At()
 					n++
@@ -225,12 +238,11 @@ func BenchmarkMerge(b *testing.B) {
 	}
 }
 
-func TestChunksReusesNonOverlapping(t *testing.T) {
-	a := encodeChunks(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}, {5, 5}, {6, 6}}, 2)
-	b := encodeChunks(t, []point{{1, 1}, {2, 2}, {4, 4}, {5, 5}}, 2)
-	metas, err := Merge(labels.EmptyLabels(), [][]chunks.Meta{a, b}, 0, 10).Chunks(chunkenc.EncXOR)
+func TestCompactKeepsDisjointChunks(t *testing.T) {
+	a := encodeChunks(t, []point{{1, 1}, {2, 2}, {3, 3}, {4, 4}}, 2)
+	compacted, err := Compact([]Chunk{FromMeta(a[1]), FromMeta(a[0]), FromMeta(a[0])})
 	require.NoError(t, err)
-	require.Len(t, metas, 2)
-	require.Same(t, a[0].Chunk, metas[0].Chunk)
-	require.Equal(t, []point{{3, 3}, {4, 4}, {5, 5}, {6, 6}}, readPoints(t, metas[1].Chunk.Iterator(nil)))
+	require.Len(t, compacted, 2)
+	require.Same(t, a[0].Chunk, compacted[0].Samples)
+	require.Same(t, a[1].Chunk, compacted[1].Samples)
 }

@@ -78,26 +78,31 @@ type selection struct {
 func (s *selection) find(ranges []Range) error {
 	ranges = slices.Clone(ranges)
 	for i, r := range ranges {
+		// The stored IDs tell the shard, unless they were computed with other shard labels than the request's.
 		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsShardLabel) && r.storedWith(s.req.ReplicaLabels) {
 			ranges[i].shard = s.req.Shard
 		}
 	}
 	var found []*Fragment
 	for _, matchers := range s.req.Selectors {
-		fragments, err := s.reader.FragmentsWithin(
+		more, err := s.reader.FragmentsWithin(
 			s.ctx, s.budget, s.req.Tenant, matchers, ranges, s.req.Start, min(s.req.End, MaxTime), !s.req.LabelsOnly)
+		found = append(found, more...)
+		for i := 0; i < len(more) && err == nil; i++ {
+			err = s.identify(more[i])
+		}
 		if err != nil {
+			release(s.budget, found...)
 			return err
 		}
-		found = append(found, fragments...)
 	}
 	for _, frag := range found {
-		if err := s.identify(frag); err != nil {
-			return err
+		if len(frag.Series) > 0 {
+			s.fragments = append(s.fragments, frag)
+		} else {
+			release(s.budget, frag)
 		}
 	}
-	found = slices.DeleteFunc(found, func(frag *Fragment) bool { return len(frag.Series) == 0 })
-	s.fragments = append(s.fragments, found...)
 	return nil
 }
 
@@ -256,8 +261,6 @@ func (s *selection) Status() (annotations.Annotations, error) {
 }
 
 func (s *selection) Close() {
-	for _, frag := range s.fragments {
-		s.budget.Release(frag.MemorySize())
-	}
+	release(s.budget, s.fragments...)
 	s.fragments = nil
 }

@@ -172,7 +172,7 @@ func (c *Cursor) Histograms(rr source.Ref, dst []downsample.Point) ([]downsample
 			return err
 		})
 	})
-	gaps := f.maskedRanges(rr.Row)
+	gaps := f.MaskedRanges(rr.Row)
 	kept := slices.DeleteFunc(dst[start:], func(p downsample.Point) bool {
 		return p.T < f.scanRange.TimeRange.From || p.T >= f.scanRange.TimeRange.To ||
 			slices.ContainsFunc(gaps, f.rowInterval(downsample.IntervalEnd(p.T, f.width())).Overlaps)

@@ -84,6 +84,13 @@ func (f *Fragment) MemorySize() int64 {
 	return int64(unsafe.Sizeof(*f)) + int64(cap(f.Series))*int64(unsafe.Sizeof(source.Ref{}))
 }
 
+// release returns the memory that FragmentsWithin has reserved for fragments.
+func release(memory *budget.Budget, fragments ...*Fragment) {
+	for _, f := range fragments {
+		memory.Release(f.MemorySize())
+	}
+}
+
 func (f *Fragment) readError(ctx context.Context, err error) error {
 	return f.reader.readError(ctx, f.Table.tenant, f.manifest, f.object, err)
 }
@@ -115,10 +122,12 @@ func (r *Reader) FragmentsWithin(
 			return err
 		})
 	}
-	if err := group.Wait(); err != nil {
+	err := group.Wait()
+	fragments := slices.Concat(perRange...)
+	if err != nil {
+		release(memory, fragments...)
 		return nil, err
 	}
-	fragments := slices.Concat(perRange...)
 	for i, frag := range fragments {
 		if i > 0 && frag.object == fragments[i-1].object {
 			frag.readerAt = fragments[i-1].readerAt
@@ -152,6 +161,7 @@ func (r *Reader) eachFragment(
 	return nil
 }
 
+// findInBlock also returns, along with an error, the fragments for which it has reserved memory.
 func (r *Reader) findInBlock(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, sr Range,
 	mint, maxt int64, prefetch bool,
@@ -172,7 +182,7 @@ func (r *Reader) findInBlock(
 				rows, err = t.matchRows(ctx, matchers)
 			}
 			if err != nil {
-				return nil, err
+				return fragments, err
 			}
 		}
 		object := path.Join(block.TenantPrefix(tenant), desc.Name)
@@ -187,17 +197,17 @@ func (r *Reader) findInBlock(
 				frag.masks, err = t.masks(ctx, names[i])
 			}
 			if err != nil {
-				return nil, err
+				return fragments, err
 			}
 			if frag.Series, err = frag.find(ctx, rows, visible, mint, maxt, prefetch); len(frag.Series) > 0 {
 				if err := memory.Reserve(frag.MemorySize()); err != nil {
-					return nil, err
+					return fragments, err
 				}
 				fragments = append(fragments, frag)
 			}
 		}
 		if err != nil {
-			return nil, r.readError(ctx, tenant, m, object, err)
+			return fragments, r.readError(ctx, tenant, m, object, err)
 		}
 	}
 	return fragments, nil

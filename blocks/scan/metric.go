@@ -109,7 +109,7 @@ func (r *MetricReader) Chunks(i int) (chunks []replicas.Chunk) {
 		chunks = append(chunks, rows.table.chunk(rows.Ref, r.mint, r.maxt))
 	}
 	first := r.series[i][0]
-	source.Mask(chunks, first.table.maskedRanges(first.Row))
+	source.Mask(chunks, first.table.MaskedRanges(first.Row))
 	return chunks
 }
 

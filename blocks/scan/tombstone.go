@@ -43,8 +43,8 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, e
 // Masked reports whether tombstones may mask any of the fragment's rows.
 func (f *Fragment) Masked() bool { return len(f.masks) > 0 }
 
-// maskedRanges returns the masked time ranges of the series in the given table row.
-func (f *Fragment) maskedRanges(row uint32) (gaps []block.TimeRange) {
+// MaskedRanges returns the masked time ranges of the series in the given table row.
+func (f *Fragment) MaskedRanges(row uint32) (gaps []block.TimeRange) {
 	for _, m := range f.masks {
 		if m.rows == nil || m.rows[row] {
 			gaps = append(gaps, m.TimeRange)
@@ -59,13 +59,13 @@ func (f *Fragment) fullyMasked(row uint32, tr block.TimeRange) bool {
 		tr = block.TimeRange{From: tr.From - 1, To: tr.To - 1}
 	}
 	covers := func(g block.TimeRange) bool { return g.From <= tr.From && g.To >= tr.To }
-	return slices.ContainsFunc(f.maskedRanges(row), covers)
+	return slices.ContainsFunc(f.MaskedRanges(row), covers)
 }
 
 // dropMasked removes the rows, starting at index from, that overlap a masked range. Aggregates cannot be split, so any
 // overlap removes the whole row. columns[0] holds the timestamps; empty columns stay empty.
 func (f *Fragment) dropMasked(row uint32, from int, columns [][]int64) {
-	gaps := f.maskedRanges(row)
+	gaps := f.MaskedRanges(row)
 	if len(gaps) == 0 {
 		return
 	}
@@ -89,10 +89,10 @@ func (f *Fragment) rowInterval(t int64) block.TimeRange {
 	return block.TimeRange{From: t - f.width() + 1, To: t + 1}
 }
 
-// UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
+// UnMaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
 // file metadata, because an attached tombstone proves nothing: if it matches no series in a block, the block is not
 // rewritten and the tombstone stays attached.
-func (r *Reader) UnmaskedRanges(
+func (r *Reader) UnMaskedRanges(
 	ctx context.Context, tenant string, compacted catalog.Compacted, times []block.TimeRange,
 	matchers []*labels.Matcher,
 ) []block.TimeRange {

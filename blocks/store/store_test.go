@@ -25,6 +25,8 @@ import (
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/rangecache"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -97,15 +99,15 @@ func (env *testEnv) sync() {
 }
 
 // countSamples queries a range, validates each value and returns the number of samples.
-func (env *testEnv) countSamples(ctx context.Context, mint, maxt int64, skip series.BlockSet) (n int, err error) {
-	q, _, err := env.store.Querier(ctx, testTenant, mint, maxt, skip)
+func (env *testEnv) countSamples(ctx context.Context, mint, maxt int64) (n int, err error) {
+	view, err := env.store.View(ctx, testTenant)
 	if err != nil {
 		return 0, err
 	}
-	defer func() { err = errors.Join(err, q.Close()) }()
-	set := q.Select(ctx, true, nil, labels.MustNewMatcher(labels.MatchRegexp, "gpu", ".*"))
-	for set.Next() {
-		it := set.At().Iterator(nil)
+	src := scan.Blocks{Reader: env.store.Reader(), Ranges: scan.FullRanges(view.Raw(mint, maxt))}
+	set, err := scantest.Select(ctx, src, scantest.Request(testTenant, mint, maxt))
+	for _, s := range set {
+		it := s.Iterator(nil)
 		for it.Next() == chunkenc.ValFloat {
 			if at, v := it.At(); v != float64(at/step) {
 				return 0, fmt.Errorf("sample at %d: got %g, want %d", at, v, at/step)
@@ -116,12 +118,12 @@ func (env *testEnv) countSamples(ctx context.Context, mint, maxt int64, skip ser
 			return 0, it.Err()
 		}
 	}
-	return n, set.Err()
+	return n, err
 }
 
 func (env *testEnv) requireSamples(mint, maxt int64, want int) {
 	env.t.Helper()
-	got, err := env.countSamples(env.t.Context(), mint, maxt, nil)
+	got, err := env.countSamples(env.t.Context(), mint, maxt)
 	require.NoError(env.t, err)
 	require.Equal(env.t, want, got)
 }
@@ -142,7 +144,7 @@ func (env *testEnv) metric(name string) float64 {
 	return 0
 }
 
-func TestQuerier(t *testing.T) {
+func TestView(t *testing.T) {
 	env := newTestEnv(t, objstore.NewInMemBucket(), nil)
 	var ids []ulid.ULID
 	for i := range int64(3) {
@@ -153,10 +155,6 @@ func TestQuerier(t *testing.T) {
 	env.requireSamples(blockRange, 2*blockRange-1, samplesPerBlock)
 	env.requireSamples(blockRange-step, blockRange, 2*2) // Two series, with one sample on each side of the boundary.
 	env.requireSamples(5*blockRange, 6*blockRange, 0)
-	// Skip the second block, as if an ingester were serving it.
-	got, err := env.countSamples(t.Context(), 0, 3*blockRange, series.BlockSet{ids[1]: {}})
-	require.NoError(t, err)
-	require.Equal(t, 2*samplesPerBlock, got)
 
 	metas, err := env.store.Blocks(t.Context(), testTenant)
 	require.NoError(t, err)
@@ -184,12 +182,13 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 	}
 	env.sync()
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
-	found, err := env.store.Compacted(t.Context(), testTenant, nil)
+	view, err := env.store.View(t.Context(), testTenant)
 	require.NoError(t, err)
+	found := view.Compacted(nil)
 	require.Len(t, found.Raw, 1)
 	require.NoError(t, env.bkt.Delete(t.Context(), found.Raw[0].Objects(testTenant)[1])) // The first data file.
 	env = newTestEnv(t, bkt, nil)                                                        // Start with cold caches.
-	_, err = env.countSamples(t.Context(), 0, 3*blockRange, nil)
+	_, err = env.countSamples(t.Context(), 0, 3*blockRange)
 	require.Equal(t, series.Corrupt, series.KindOf(err), "the query that finds the corruption must fail")
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
 	require.EqualValues(t, 1, env.metric("varve_bucket_store_corruptions_total"))
@@ -247,7 +246,7 @@ func TestMaxSnapshotAge(t *testing.T) {
 	env.advance(env.cfg.MaxSnapshotAge)
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	env.advance(time.Second)
-	_, err := env.countSamples(t.Context(), 0, blockRange, nil)
+	_, err := env.countSamples(t.Context(), 0, blockRange)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorIs(t, err, errDown)
 	require.Positive(t, env.metric("varve_bucket_store_sync_failures_total"))
@@ -288,7 +287,7 @@ func TestSyncResumesAfterTimeout(t *testing.T) {
 	attempts := 0
 	for ; ; attempts++ {
 		bkt.manifestReadsLeft.Store(2)
-		n, err := env.countSamples(t.Context(), 0, 5*blockRange, nil)
+		n, err := env.countSamples(t.Context(), 0, 5*blockRange)
 		if err == nil {
 			require.Equal(t, 5*samplesPerBlock, n)
 			break
@@ -330,7 +329,7 @@ func TestSyncOutlivesCanceledQuery(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	errc := make(chan error, 1)
 	go func() {
-		_, err := env.countSamples(ctx, 0, blockRange, nil)
+		_, err := env.countSamples(ctx, 0, blockRange)
 		errc <- err
 	}()
 	<-blocked.entered
@@ -347,7 +346,7 @@ func TestCloseCancelsSync(t *testing.T) {
 	env := newTestEnv(t, blocked, nil)
 	errc := make(chan error, 1)
 	go func() {
-		_, err := env.countSamples(t.Context(), 0, blockRange, nil)
+		_, err := env.countSamples(t.Context(), 0, blockRange)
 		errc <- err
 	}()
 	<-blocked.entered
@@ -399,7 +398,7 @@ func TestInitialSyncFailure(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	bkt.fail.Store(true)
 	env := newTestEnv(t, bkt, nil)
-	_, err := env.countSamples(t.Context(), 0, blockRange, nil)
+	_, err := env.countSamples(t.Context(), 0, blockRange)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorIs(t, err, errDown)
 }
@@ -414,7 +413,7 @@ func TestCorruptManifest(t *testing.T) {
 	require.NoError(t, catalog.Unpublish(t.Context(), env.bkt, all[0].Name())) // Deletes the backup.
 	require.NoError(t, env.bkt.Upload(t.Context(), all[0].Name(), bytes.NewReader([]byte("{"))))
 	env.sync()
-	_, err = env.countSamples(t.Context(), 0, blockRange, nil)
+	_, err = env.countSamples(t.Context(), 0, blockRange)
 	require.Equal(t, series.Corrupt, series.KindOf(err))
 	env.requireSamples(24*hour, 26*hour, samplesPerBlock)
 	require.EqualValues(t, 1, env.metric("varve_bucket_store_blocks_unreadable"))

@@ -1,0 +1,51 @@
+// Package scantest reads sources in tests that do without a querier.
+package scantest
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// Request returns a request for one selector.
+func Request(tenant string, mint, maxt int64, matchers ...*labels.Matcher) source.Request {
+	return source.Request{Tenant: tenant, Start: mint, End: maxt, Selectors: [][]*labels.Matcher{matchers}}
+}
+
+// Select returns the series of src in the order of its streams, with their samples in memory. It merges the copies that
+// have the same ID, and applies the tombstones of Parquet blocks.
+func Select(ctx context.Context, src source.Source, req source.Request) (all []storage.Series, err error) {
+	sel, err := src.Scan(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	defer sel.Close()
+	join := source.NewJoin(sel.Streams(ctx, source.IDRange{}))
+	for join.Next() {
+		var chunks []replicas.Chunk
+		for _, c := range join.Copies {
+			start := len(chunks)
+			if chunks, err = c.Table.AppendChunks(chunks, c.Ref, req.Start); err != nil {
+				return nil, err
+			}
+			if columns, ok := c.Table.(*scan.Columns); ok {
+				source.Mask(chunks[start:], columns.MaskedRanges(c.Row))
+			}
+		}
+		if chunks, err = replicas.Encode(replicas.Merge(chunks, req.Start, req.End)); err != nil {
+			return nil, err
+		}
+		first := join.Copies[0]
+		ls := labels.NewBuilder(labels.New(first.Table.Append(nil, first.Row)...)).Set("__name__", join.Metric).Labels()
+		loaded := replicas.Merge(chunks, req.Start, req.End)
+		all = append(all, &storage.SeriesEntry{Lset: ls, SampleIteratorFn: loaded.Iterator})
+	}
+	_, err = sel.Status()
+	return all, cmp.Or(join.Err(), err)
+}

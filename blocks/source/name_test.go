@@ -1,0 +1,51 @@
+package source
+
+import (
+	"math/rand/v2"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// A Name must behave like the labels it encodes, including names on both sides of __name__, values with multi-byte
+// lengths, and series without a metric name.
+func TestNameMatchesLabels(t *testing.T) {
+	names := []string{"Hostname", "UUID", "__name__", "cluster", "replica", strings.Repeat("z", 130)}
+	values := []string{"", "", "a", "aa", "b", strings.Repeat("a", 116), strings.Repeat("a", 20_000)}
+	rng, b := rand.New(rand.NewPCG(1, 2)), labels.NewScratchBuilder(0)
+	var all []labels.Labels
+	for range 150 {
+		b.Reset()
+		for _, name := range names {
+			if value := values[rng.IntN(len(values))]; value != "" {
+				b.Add(name, value)
+			}
+		}
+		all = append(all, b.Labels())
+	}
+	parse := func(ls labels.Labels) Name { return ParseName(series.AppendLabels(nil, ls)) }
+	for _, ls := range all {
+		n := parse(ls)
+		require.Equal(t, series.AppendLabels(nil, ls), n.AppendLabelBytes(nil))
+		require.True(t, labels.Equal(labels.NewBuilder(ls).Del("__name__").Labels(), BuildLabels(n.Set.Append(nil))))
+		for _, name := range append(names, "absent") {
+			require.Equal(t, ls.Get(name), n.Get(name))
+		}
+		for _, without := range [][]string{nil, {"replica"}, {"UUID", "replica"}, nil} {
+			want := labels.NewBuilder(ls).Del(without...).Labels()
+			var replica []string
+			for _, name := range without {
+				replica = append(replica, ls.Get(name))
+			}
+			list, err := NewList(Request{Identity: Identity{ReplicaLabels: without}, LabelsOnly: true}, []Name{n}, nil)
+			require.NoError(t, err)
+			require.Equal(t, new(encoding.Hasher).ID(want), list.Batches[0].Refs[0].ID)
+			require.Equal(t, []string{strings.Join(replica, "\xff")}, list.HAReplicas())
+		}
+	}
+}
