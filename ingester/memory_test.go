@@ -142,16 +142,16 @@ func TestQueriesGetWhatWritesLeave(t *testing.T) {
 func TestEvictionPreemptsQueries(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	ti.setHeap(790, 801)
-	ctx, b, err := ti.Queries().Admit(t.Context(), 1000)
+	ctx, b, err := ti.Queries().Admit(t.Context(), 1<<20)
 	require.NoError(t, err)
 	defer b.Close()
-	openCtx, cancel := context.WithCancel(ctx) // The querier outlives the context that opened it.
+	openCtx, cancel := context.WithCancel(ctx) // The selection outlives the context that opened it.
 	q, err := ti.Scan(openCtx, scantest.Request("a", at(0), at(time.Hour)))
 	cancel()
 	require.NoError(t, err)
 
-	// Another query has closed its querier on the head, and reads only older samples.
-	otherCtx, other, err := ti.Queries().Admit(t.Context(), 1000)
+	// Another query has closed its selection of the head, and reads only older samples.
+	otherCtx, other, err := ti.Queries().Admit(t.Context(), 1<<20)
 	require.NoError(t, err)
 	defer other.Close()
 	closed, err := ti.Scan(otherCtx, scantest.Request("a", at(0), at(time.Hour)))

@@ -17,7 +17,7 @@ import (
 type readerGate struct {
 	mu      sync.Mutex
 	opened  chan struct{} // Closed when the gate opens. Nil while it is open.
-	queries sync.Map      // The *budget.Budget of each open querier that reads the head, by querier.
+	queries sync.Map      // The *budget.Budget of each open snapshot that reads the head, by snapshot.
 }
 
 // The gate first stays closed for minGateHold, which exceeds the interval at which TSDB polls for readers. The time
