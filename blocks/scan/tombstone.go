@@ -89,10 +89,10 @@ func (f *Fragment) rowInterval(t int64) block.TimeRange {
 	return block.TimeRange{From: t - f.width() + 1, To: t + 1}
 }
 
-// UnMaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
+// UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
 // file metadata, because an attached tombstone proves nothing: if it matches no series in a block, the block is not
 // rewritten and the tombstone stays attached.
-func (r *Reader) UnMaskedRanges(
+func (r *Reader) UnmaskedRanges(
 	ctx context.Context, tenant string, compacted catalog.Compacted, times []block.TimeRange,
 	matchers []*labels.Matcher,
 ) []block.TimeRange {
