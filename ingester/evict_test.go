@@ -1,6 +1,7 @@
 package ingester
 
 import (
+	"context"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -11,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -193,7 +195,7 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 func TestOOOAppendDuringEviction(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
-	q, err := ti.Scan(t.Context(), scantest.Request("a", at(0), at(time.Hour)))
+	q, err := ti.holdOpen(t.Context(), at(0), at(time.Hour))
 	require.NoError(t, err)
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
@@ -229,7 +231,7 @@ func TestEvictionWithOverlappingQueries(t *testing.T) {
 		readers.Go(func() {
 			time.Sleep(time.Duration(i) * 50 * time.Millisecond)
 			for !stop.Load() {
-				q, err := ti.Scan(t.Context(), scantest.Request("a", at(0), at(time.Hour)))
+				q, err := ti.holdOpen(t.Context(), at(0), at(time.Hour))
 				if err == nil {
 					time.Sleep(400 * time.Millisecond)
 					q.Close()
@@ -260,7 +262,7 @@ func TestEvictionIsIndependentPerTenant(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	ti.appendStaleSeries("b")
-	q, err := ti.Scan(t.Context(), scantest.Request("a", at(0), at(time.Hour)))
+	q, err := ti.holdOpen(t.Context(), at(0), at(time.Hour))
 	require.NoError(t, err)
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
@@ -277,7 +279,7 @@ func TestNoSeriesCreatedDuringEviction(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	later := 2*time.Hour + time.Minute // The head's last block range has no stale series.
 	ti.append("a", new(batch).floats(metric("active"), sampleAt(later, 1)))
-	q, err := ti.Scan(t.Context(), scantest.Request("a", at(0), at(time.Hour)))
+	q, err := ti.holdOpen(t.Context(), at(0), at(time.Hour))
 	require.NoError(t, err)
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
@@ -299,4 +301,9 @@ func TestNoSeriesCreatedDuringEviction(t *testing.T) {
 	<-done
 	res := ti.append("a", b)
 	require.Equal(t, 1, res.Samples, "%+v", res)
+}
+
+// holdOpen starts a query of tenant a. It selects nothing, so that it takes none of the tests' little memory.
+func (ti *testIngester) holdOpen(ctx context.Context, mint, maxt int64) (source.Selection, error) {
+	return ti.Scan(ctx, scantest.Request("a", mint, maxt, byName("absent")))
 }

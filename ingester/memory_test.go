@@ -9,7 +9,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -142,22 +141,22 @@ func TestQueriesGetWhatWritesLeave(t *testing.T) {
 func TestEvictionPreemptsQueries(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	ti.setHeap(790, 801)
-	ctx, b, err := ti.Queries().Admit(t.Context(), 1<<20)
+	ctx, b, err := ti.Queries().Admit(t.Context(), 1000)
 	require.NoError(t, err)
 	defer b.Close()
 	openCtx, cancel := context.WithCancel(ctx) // The selection outlives the context that opened it.
-	q, err := ti.Scan(openCtx, scantest.Request("a", at(0), at(time.Hour)))
+	q, err := ti.holdOpen(openCtx, at(0), at(time.Hour))
 	cancel()
 	require.NoError(t, err)
 
 	// Another query has closed its selection of the head, and reads only older samples.
-	otherCtx, other, err := ti.Queries().Admit(t.Context(), 1<<20)
+	otherCtx, other, err := ti.Queries().Admit(t.Context(), 1000)
 	require.NoError(t, err)
 	defer other.Close()
-	closed, err := ti.Scan(otherCtx, scantest.Request("a", at(0), at(time.Hour)))
+	closed, err := ti.holdOpen(otherCtx, at(0), at(time.Hour))
 	require.NoError(t, err)
 	closed.Close()
-	older, err := ti.Scan(otherCtx, scantest.Request("a", at(-48*time.Hour), at(-24*time.Hour)))
+	older, err := ti.holdOpen(otherCtx, at(-48*time.Hour), at(-24*time.Hour))
 	require.NoError(t, err)
 	defer older.Close()
 

@@ -4,7 +4,9 @@ package scantest
 import (
 	"cmp"
 	"context"
+	"slices"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 
@@ -42,9 +44,10 @@ func Select(ctx context.Context, src source.Source, req source.Request) (all []s
 			return nil, err
 		}
 		first := join.Copies[0]
-		ls := labels.NewBuilder(labels.New(first.Table.Append(nil, first.Row)...)).Set("__name__", join.Metric).Labels()
+		list := first.Table.Append([]labels.Label{{Name: model.MetricNameLabel, Value: join.Metric}}, first.Row)
+		slices.SortFunc(list, func(a, b labels.Label) int { return cmp.Compare(a.Name, b.Name) })
 		loaded := replicas.Merge(chunks, req.Start, req.End)
-		all = append(all, &storage.SeriesEntry{Lset: ls, SampleIteratorFn: loaded.Iterator})
+		all = append(all, &storage.SeriesEntry{Lset: source.BuildLabels(list), SampleIteratorFn: loaded.Iterator})
 	}
 	_, err = sel.Status()
 	return all, cmp.Or(join.Err(), err)
