@@ -176,10 +176,10 @@ func TestSymbolTableReplacedOnCompaction(t *testing.T) {
 	var stop atomic.Bool
 	var readers sync.WaitGroup
 	readers.Go(func() {
-		q, err := ti.ExemplarQuerier(t.Context(), "a")
+		var err error
 		for !stop.Load() && err == nil {
 			var got []exemplar.QueryResult
-			got, err = q.Select(at(0), at(time.Hour), []*labels.Matcher{byName("x")})
+			got, err = ti.Exemplars(t.Context(), "a", at(0), at(time.Hour), []*labels.Matcher{byName("x")})
 			if len(got) != 1 || len(got[0].Exemplars) != 100 {
 				t.Errorf("got exemplars %v, want one series with 100", got)
 			}

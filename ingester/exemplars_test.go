@@ -41,26 +41,20 @@ func TestInvalidExemplarsAreDropped(t *testing.T) {
 		series.ReasonExemplarNoSeries: 1,
 	}, countByReason(&res.Dropped))
 
-	eq, err := ti.ExemplarQuerier(t.Context(), "a")
-	require.NoError(t, err)
-	got, err := eq.Select(at(0), at(time.Hour), []*labels.Matcher{byName("x")})
+	got, err := ti.Exemplars(t.Context(), "a", at(0), at(time.Hour), []*labels.Matcher{byName("x")})
 	require.NoError(t, err)
 	require.Len(t, got, 1)
 	require.Len(t, got[0].Exemplars, 2)
 	require.Equal(t, `{trace_id="one"}`, got[0].Exemplars[0].Labels.String())
 
-	eq, err = ti.ExemplarQuerier(t.Context(), "unknown")
-	require.NoError(t, err)
-	got, err = eq.Select(at(0), at(time.Hour), []*labels.Matcher{byName("x")})
+	got, err = ti.Exemplars(t.Context(), "unknown", at(0), at(time.Hour), []*labels.Matcher{byName("x")})
 	require.NoError(t, err)
 	require.Empty(t, got)
 }
 
 // exemplars returns the trace IDs of the exemplars of tenant a's metric.
 func (ti *testIngester) exemplars(name string) (ids []string) {
-	q, err := ti.ExemplarQuerier(ti.t.Context(), "a")
-	require.NoError(ti.t, err)
-	found, err := q.Select(math.MinInt64, math.MaxInt64, []*labels.Matcher{byName(name)})
+	found, err := ti.Exemplars(ti.t.Context(), "a", math.MinInt64, math.MaxInt64, []*labels.Matcher{byName(name)})
 	require.NoError(ti.t, err)
 	for _, s := range found {
 		for _, e := range s.Exemplars {

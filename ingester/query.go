@@ -6,7 +6,6 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
 
@@ -79,9 +78,16 @@ func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	return skip
 }
 
-// ExemplarQuerier returns a querier for the tenant's in-memory exemplars.
-func (i *Ingester) ExemplarQuerier(_ context.Context, tenant string) (storage.ExemplarQuerier, error) {
-	return exemplarReader{i, tenant}, nil
+// Exemplars returns the in-memory exemplars in [start, end] (Unix ms) of the series that match any of the selectors.
+func (i *Ingester) Exemplars(
+	_ context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
+) ([]exemplar.QueryResult, error) {
+	t, err := i.acquireForRead(tenant)
+	if t == nil || err != nil {
+		return nil, err
+	}
+	defer t.release()
+	return t.exemplars.Select(start, end, selectors...)
 }
 
 // Metadata returns the distinct (type, help, unit) tuples of a metric family, oldest first. If family is empty, it
@@ -125,21 +131,6 @@ func (i *Ingester) acquireForRead(tenant string) (*tenantHead, error) {
 		return nil, err
 	}
 	return i.acquire(tenant, false)
-}
-
-// exemplarReader holds a tenant reference only during Select, because storage.ExemplarQuerier has no Close method.
-type exemplarReader struct {
-	ing    *Ingester
-	tenant string
-}
-
-func (r exemplarReader) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	t, err := r.ing.acquireForRead(r.tenant)
-	if t == nil || err != nil {
-		return nil, err
-	}
-	defer t.release()
-	return t.exemplars.Select(start, end, matchers...)
 }
 
 // HeadStats returns the cardinality statistics of the tenant's head, as tsdb.Head.Stats does, and the number of chunks

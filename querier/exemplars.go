@@ -33,7 +33,7 @@ func (q exemplarQuerier) Select(start, end int64, selectors ...[]*labels.Matcher
 			byTenant[s.tenant] = append(byTenant[s.tenant], s)
 		}
 	}
-	all := []exemplar.QueryResult{} // Encodes as [], not null.
+	var all []exemplar.QueryResult
 	for _, selectors := range byTenant {
 		results, err := q.selectTenant(start, end, selectors)
 		if err != nil {
@@ -41,8 +41,7 @@ func (q exemplarQuerier) Select(start, end int64, selectors ...[]*labels.Matcher
 		}
 		all = append(all, results...)
 	}
-	slices.SortFunc(all, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
-	return mergeExemplars(all), nil
+	return exemplars.Merge(all), nil
 }
 
 // selectTenant returns the exemplars that no tombstone covers, under the labels that the request sees.
@@ -61,11 +60,7 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	for _, selector := range selectors {
 		all = append(all, selector.matchers)
 	}
-	ingesters, err := s.ingesters.ExemplarQuerier(ctx, tenantID)
-	if err != nil {
-		return nil, err
-	}
-	results, err := ingesters.Select(start, end, restrict(ctx, all)...)
+	results, err := s.ingesters.Exemplars(ctx, tenantID, start, end, restrict(ctx, all)...)
 	results = maskExemplars(results, tombstones)
 	replicaLabels := plan.Select(slices.Concat(all...), plan.Usage{}, s.replicaLabels(ctx)).ReplicaLabels
 	for i, r := range results {
@@ -86,17 +81,4 @@ func maskExemplars(results []exemplar.QueryResult, tombstones []*block.Tombstone
 		}
 	}
 	return slices.DeleteFunc(results, func(r exemplar.QueryResult) bool { return len(r.Exemplars) == 0 })
-}
-
-// mergeExemplars merges adjacent results with equal labels, which come from HA replicas.
-func mergeExemplars(sorted []exemplar.QueryResult) []exemplar.QueryResult {
-	merged := sorted[:0]
-	for _, r := range sorted {
-		if n := len(merged); n > 0 && labels.Equal(merged[n-1].SeriesLabels, r.SeriesLabels) {
-			merged[n-1].Exemplars = exemplars.Merge(slices.Concat(merged[n-1].Exemplars, r.Exemplars))
-		} else {
-			merged = append(merged, r)
-		}
-	}
-	return merged
 }

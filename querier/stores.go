@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
 
@@ -32,8 +32,10 @@ import (
 // Ingesters serves recent data, from the local ingester or a quorum of remote ones.
 type Ingesters interface {
 	source.Source
-	// ExemplarQuerier reads the tenant's exemplars.
-	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
+	// Exemplars returns the exemplars in [start, end] (Unix ms) of the series that match any of the selectors.
+	Exemplars(
+		ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
+	) ([]exemplar.QueryResult, error)
 	// Metadata returns the distinct metadata of a metric family, or of all families if family is empty. The caller must
 	// not modify the result. On error, the result is valid but may be incomplete.
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)

@@ -9,7 +9,6 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"google.golang.org/grpc"
 
@@ -41,28 +40,20 @@ func (c *ReadClient) invalidResponse(err error) error {
 	return series.Errorf(series.Internal, "invalid response from %s: %w", c.peer, err)
 }
 
-// ExemplarQuerier implements Reader.
-func (c *ReadClient) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
-	return exemplarQuerier{c, ctx, tenant}, nil
-}
-
-type exemplarQuerier struct {
-	client *ReadClient
-	ctx    context.Context
-	tenant string
-}
-
-func (r exemplarQuerier) Select(start, end int64, sets ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	in := &storepb.ExemplarsRequest{Tenant: r.tenant, Mint: start, Maxt: end, Selectors: toSelectors(sets)}
-	out, err := r.client.rpc.Exemplars(r.ctx, in)
+// Exemplars implements Reader.
+func (c *ReadClient) Exemplars(
+	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
+) ([]exemplar.QueryResult, error) {
+	in := &storepb.ExemplarsRequest{Tenant: tenant, Mint: start, Maxt: end, Selectors: toSelectors(selectors)}
+	out, err := c.rpc.Exemplars(ctx, in)
 	if err != nil {
-		return nil, r.client.rpcError(r.ctx, err)
+		return nil, c.rpcError(ctx, err)
 	}
 	b := labels.NewScratchBuilder(8)
 	parse := func(encoded []byte) (labels.Labels, error) {
 		// Exemplar labels may be empty.
 		if err := series.LabelBytes(encoded).Validate(); err != nil && len(encoded) > 0 {
-			return labels.EmptyLabels(), r.client.invalidResponse(fmt.Errorf("invalid exemplar labels: %w", err))
+			return labels.EmptyLabels(), c.invalidResponse(fmt.Errorf("invalid exemplar labels: %w", err))
 		}
 		return series.LabelBytes(encoded).Labels(&b), nil
 	}

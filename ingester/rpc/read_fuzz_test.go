@@ -71,7 +71,7 @@ func FuzzReadResponses(f *testing.F) {
 		_, _ = c.Metadata(ctx, "a", "")
 		_, _, _ = c.HeadStats(ctx, "a", "", 1)
 		_ = c.AddVersions(ctx, "a", versions.Hours{Values: make([]uint64, 1)})
-		_, _ = exemplarQuerier{c, ctx, "a"}.Select(0, 1)
+		_, _ = c.Exemplars(ctx, "a", 0, 1)
 		_, _, _ = c.Labels(ctx, everything(), "")
 		decodeAll(ctx, c)
 	})

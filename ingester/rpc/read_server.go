@@ -7,8 +7,9 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"google.golang.org/grpc"
 
@@ -30,7 +31,9 @@ func RegisterReader(s grpc.ServiceRegistrar, ingester Reader, pool *budget.Pool)
 // Reader is an ingester's read API. See ingester.Ingester for the method contracts.
 type Reader interface {
 	source.Source
-	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
+	Exemplars(
+		ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
+	) ([]exemplar.QueryResult, error)
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
 	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
@@ -76,11 +79,7 @@ func (s *readServer) Exemplars(ctx context.Context, in *storepb.ExemplarsRequest
 	if err != nil {
 		return nil, invalidRequest("query exemplars", in.GetTenant(), err)
 	}
-	q, err := s.ingester.ExemplarQuerier(ctx, in.GetTenant())
-	if err != nil {
-		return nil, transport.ToStatus(err)
-	}
-	results, err := q.Select(in.GetMint(), in.GetMaxt(), sets...)
+	results, err := s.ingester.Exemplars(ctx, in.GetTenant(), in.GetMint(), in.GetMaxt(), sets...)
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}

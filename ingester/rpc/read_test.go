@@ -218,13 +218,9 @@ func TestClientMatchesIngester(t *testing.T) {
 	for name, reader := range map[string]Reader{"in process": r, "remote": c} {
 		t.Run(name, func(t *testing.T) { checkMetadataAPIs(t, reader) })
 	}
-	xr, err := r.ExemplarQuerier(t.Context(), "a")
+	want, err := r.Exemplars(t.Context(), "a", at(0), at(time.Hour), []*labels.Matcher{matchAll}, []*labels.Matcher{matchSpecial})
 	require.NoError(t, err)
-	xc, err := c.ExemplarQuerier(t.Context(), "a")
-	require.NoError(t, err)
-	want, err := xr.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll}, []*labels.Matcher{matchSpecial})
-	require.NoError(t, err)
-	got, err := xc.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll}, []*labels.Matcher{matchSpecial})
+	got, err := c.Exemplars(t.Context(), "a", at(0), at(time.Hour), []*labels.Matcher{matchAll}, []*labels.Matcher{matchSpecial})
 	require.NoError(t, err)
 	require.Equal(t, fmt.Sprint(want), fmt.Sprint(got))
 	for _, label := range []string{"__name__", "i"} {
@@ -253,9 +249,7 @@ func checkMetadataAPIs(t *testing.T, reader Reader) {
 	require.Equal(t, metrics[:3], values("__name__", 3))
 	require.Len(t, values("i", 0, labels.MustNewMatcher(labels.MatchRegexp, "i", "12..")), 100)
 	require.Empty(t, values("nothing", 0))
-	xq, err := reader.ExemplarQuerier(ctx, "a")
-	require.NoError(t, err)
-	results, err := xq.Select(at(0), at(time.Hour), []*labels.Matcher{matchAll})
+	results, err := reader.Exemplars(ctx, "a", at(0), at(time.Hour), []*labels.Matcher{matchAll})
 	require.NoError(t, err)
 	require.Len(t, results, 1)
 	require.Equal(t, `{trace_id="x"}`, results[0].Exemplars[0].Labels.String())

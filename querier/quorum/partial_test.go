@@ -21,9 +21,7 @@ func (fx *fixture) nonSelectCalls(ctx context.Context) map[string]func() (any, e
 		"label values": func() (any, error) { return fx.labels(ctx, "node") },
 		"label names":  func() (any, error) { return fx.labels(ctx, "") },
 		"exemplars": func() (any, error) {
-			q, err := fx.store.ExemplarQuerier(ctx, "a")
-			require.NoError(fx.t, err)
-			return q.Select(0, 10, []*labels.Matcher{eq("__name__", "m")})
+			return fx.store.Exemplars(ctx, "a", 0, 10, []*labels.Matcher{eq("__name__", "m")})
 		},
 		"metadata": func() (any, error) { return fx.store.Metadata(ctx, "a", "") },
 		"stats": func() (any, error) {

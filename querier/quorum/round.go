@@ -68,6 +68,13 @@ type response[T any] struct {
 	err    error
 }
 
+func concat[T any](responses []response[[]T]) (all []T) {
+	for _, resp := range responses {
+		all = append(all, resp.value...)
+	}
+	return all
+}
+
 // round is one call to a set of ingesters.
 type round[T any] struct {
 	*read

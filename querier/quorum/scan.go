@@ -51,11 +51,7 @@ func (s *Store) Labels(
 	if err != nil {
 		return nil, nil, err
 	}
-	var all []string
-	for _, resp := range responses {
-		all = append(all, resp.value...)
-	}
-	return source.Truncate(source.Union(all), req.Limit), r.warnings(), nil
+	return source.Truncate(source.Union(concat(responses)), req.Limit), r.warnings(), nil
 }
 
 func (s *Store) startRead(ctx context.Context, req source.Request) (*read, error) {

@@ -14,7 +14,6 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/index"
 
@@ -49,59 +48,25 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.timeout)}
 }
 
-// ExemplarQuerier implements querier.IngesterStore.
-func (s *Store) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
-	return exemplarQuerier{s, ctx, tenant}, nil
-}
-
-type exemplarQuerier struct {
-	s      *Store
-	ctx    context.Context
-	tenant string
-}
-
-// Select implements storage.ExemplarQuerier. The interface has no warnings, so a partial result is an error.
-func (e exemplarQuerier) Select(start, end int64, matchers ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
+// Exemplars implements querier.Ingesters. Its API has no warnings, so a partial result is an error.
+func (s *Store) Exemplars(
+	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
+) ([]exemplar.QueryResult, error) {
 	// Exemplars are never uploaded, so the bucket cannot replace an ingester.
-	r, err := e.s.newRead(e.ctx, e.s.matching(e.tenant, matchers), start, math.MaxInt64)
+	r, err := s.newRead(ctx, s.matching(tenant, selectors), start, math.MaxInt64)
 	if err != nil {
 		return nil, err
 	}
-	bySeries := map[string]*exemplar.QueryResult{}
-	fetch := func(ctx context.Context, ing Ingester) ([]exemplar.QueryResult, error) {
-		iq, err := ing.ExemplarQuerier(ctx, e.tenant)
-		if err != nil {
-			return nil, err
-		}
-		return iq.Select(start, end, matchers...)
-	}
-	responses, err := gather(e.ctx, r, fetch, nil)
+	responses, err := gather(ctx, r, func(ctx context.Context, ing Ingester) ([]exemplar.QueryResult, error) {
+		return ing.Exemplars(ctx, tenant, start, end, selectors...)
+	}, nil)
 	if err != nil {
 		return nil, err
 	}
-	for _, resp := range responses {
-		for _, r := range resp.value {
-			key := string(r.SeriesLabels.Bytes(nil))
-			if labels.ImplementationName == "dedupelabels" {
-				key = r.SeriesLabels.String() // Bytes depends on the symbol table
-			}
-			if old := bySeries[key]; old != nil {
-				old.Exemplars = append(old.Exemplars, r.Exemplars...)
-			} else {
-				bySeries[key] = &r
-			}
-		}
-	}
-	all := make([]exemplar.QueryResult, 0, len(bySeries)) // non-nil, to encode as [] in JSON
-	for _, r := range bySeries {
-		r.Exemplars = exemplars.Merge(r.Exemplars)
-		all = append(all, *r)
-	}
-	slices.SortFunc(all, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
-	return all, nil
+	return exemplars.Merge(concat(responses)), nil
 }
 
-// Metadata implements querier.IngesterStore. It returns the union of all ingesters' metadata. On a quorum error it also
+// Metadata implements querier.Ingesters. It returns the union of all ingesters' metadata. On a quorum error it also
 // returns the partial result.
 func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	r, err := s.newRead(ctx, slots.All(), 0, math.MaxInt64)
@@ -131,7 +96,7 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	return all, cmp.Or(err, r.quorumErr)
 }
 
-// HeadStats implements querier.IngesterStore. It divides the sum over all ingesters by the replication factor, so the
+// HeadStats implements querier.Ingesters. It divides the sum over all ingesters by the replication factor, so the
 // result is an estimate if replicas are missing.
 func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	type head struct {
@@ -146,51 +111,52 @@ func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) 
 		h.stats, h.chunks, err = ing.HeadStats(ctx, tenant, label, limit)
 		return h, err
 	}, nil)
-	var all []head
-	for _, resp := range responses {
-		if resp.value.stats != nil {
-			all = append(all, resp.value)
-		}
-	}
-	if err != nil || len(all) == 0 {
+	responses = slices.DeleteFunc(responses, func(resp response[head]) bool { return resp.value.stats == nil })
+	if err != nil || len(responses) == 0 {
 		return nil, 0, err
 	}
-	numReplicas := uint64(min(r.view.ReplicationFactor, len(r.view.Members)))
 	p := &index.PostingsStats{}
-	sum := &tsdb.Stats{MinTime: all[0].stats.MinTime, MaxTime: all[0].stats.MaxTime, IndexPostingStats: p}
+	sum := &tsdb.Stats{MinTime: math.MaxInt64, MaxTime: math.MinInt64, IndexPostingStats: p}
 	chunks := int64(0)
-	var postings []*index.PostingsStats
-	for _, resp := range all {
-		sum.NumSeries += resp.stats.NumSeries
-		sum.MinTime, sum.MaxTime = min(sum.MinTime, resp.stats.MinTime), max(sum.MaxTime, resp.stats.MaxTime)
-		chunks += resp.chunks
-		if stats := resp.stats.IndexPostingStats; stats != nil {
-			postings = append(postings, stats)
-			p.NumLabelPairs = max(p.NumLabelPairs, stats.NumLabelPairs)
+	for _, resp := range responses {
+		stats := resp.value.stats
+		sum.NumSeries += stats.NumSeries
+		sum.MinTime, sum.MaxTime = min(sum.MinTime, stats.MinTime), max(sum.MaxTime, stats.MaxTime)
+		chunks += resp.value.chunks
+		own := cmp.Or(stats.IndexPostingStats, &index.PostingsStats{})
+		p.NumLabelPairs = max(p.NumLabelPairs, own.NumLabelPairs)
+		for i, list := range statLists(p) {
+			*list = append(*list, *statLists(own)[i]...)
 		}
 	}
+	numReplicas := uint64(min(r.view.ReplicationFactor, len(r.view.Members)))
 	sum.NumSeries /= numReplicas
-	mergeStats := func(field func(*index.PostingsStats) []index.Stat) []index.Stat {
-		counts := map[string]uint64{}
-		for _, p := range postings {
-			for _, s := range field(p) {
-				counts[s.Name] += s.Count
-			}
-		}
-		var stats []index.Stat
-		for name, n := range counts {
-			stats = append(stats, index.Stat{Name: name, Count: max(1, n/numReplicas)})
-		}
-		slices.SortFunc(stats, func(a, b index.Stat) int {
-			return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Name, b.Name))
-		})
-		return stats[:min(len(stats), limit)]
+	for _, list := range statLists(p) {
+		merged := mergeStats(*list, numReplicas)
+		*list = merged[:min(len(merged), limit)]
 	}
-	p.CardinalityMetricsStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.CardinalityMetricsStats })
-	p.CardinalityLabelStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.CardinalityLabelStats })
-	p.LabelValueStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.LabelValueStats })
-	p.LabelValuePairsStats = mergeStats(func(p *index.PostingsStats) []index.Stat { return p.LabelValuePairsStats })
 	return sum, chunks / int64(numReplicas), nil
+}
+
+func statLists(p *index.PostingsStats) []*[]index.Stat {
+	return []*[]index.Stat{
+		&p.CardinalityMetricsStats, &p.CardinalityLabelStats, &p.LabelValueStats, &p.LabelValuePairsStats,
+	}
+}
+
+// mergeStats adds up the counts of each name and divides them by numReplicas. The largest come first.
+func mergeStats(all []index.Stat, numReplicas uint64) (merged []index.Stat) {
+	counts := map[string]uint64{}
+	for _, s := range all {
+		counts[s.Name] += s.Count
+	}
+	for name, n := range counts {
+		merged = append(merged, index.Stat{Name: name, Count: max(1, n/numReplicas)})
+	}
+	slices.SortFunc(merged, func(a, b index.Stat) int {
+		return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Name, b.Name))
+	})
+	return merged
 }
 
 type metrics struct {

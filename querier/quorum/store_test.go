@@ -15,7 +15,6 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
@@ -101,8 +100,10 @@ func (f *fakeIngester) Labels(
 	return values, nil, nil
 }
 
-func (f *fakeIngester) ExemplarQuerier(ctx context.Context, _ string) (storage.ExemplarQuerier, error) {
-	return fakeExemplars{f, ctx}, f.err
+func (f *fakeIngester) Exemplars(
+	ctx context.Context, _ string, _, _ int64, _ ...[]*labels.Matcher,
+) ([]exemplar.QueryResult, error) {
+	return f.exemplars, cmp.Or(f.err, f.wait(ctx))
 }
 
 func (f *fakeIngester) Metadata(ctx context.Context, _, _ string) (map[string][]metadata.Metadata, error) {
@@ -125,15 +126,6 @@ func (f *fakeIngester) AddVersions(ctx context.Context, _ string, dst versions.H
 	}
 	f.versions.AddTo(dst)
 	return f.err
-}
-
-type fakeExemplars struct {
-	f   *fakeIngester
-	ctx context.Context
-}
-
-func (e fakeExemplars) Select(int64, int64, ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	return e.f.exemplars, e.f.wait(e.ctx)
 }
 
 func (f *fakeIngester) wait(ctx context.Context) error {
@@ -591,9 +583,7 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 		if errs = append(errs, err); err == nil {
 			require.Equal(t, []string{"cluster"}, names)
 		}
-		xq, err := fx.store.ExemplarQuerier(ctx, "a")
-		require.NoError(t, err)
-		found, err := xq.Select(0, 10, []*labels.Matcher{eq("__name__", "m")})
+		found, err := fx.store.Exemplars(ctx, "a", 0, 10, []*labels.Matcher{eq("__name__", "m")})
 		if errs = append(errs, err); err == nil {
 			require.Equal(t, []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{one, two}}}, found)
 		}

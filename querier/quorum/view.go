@@ -17,8 +17,9 @@ import (
 	"sync"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/source"
@@ -30,7 +31,9 @@ import (
 // Ingester is the read API of a local or remote ingester.
 type Ingester interface {
 	source.Source
-	ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error)
+	Exemplars(
+		ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
+	) ([]exemplar.QueryResult, error)
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
 	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
 	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error

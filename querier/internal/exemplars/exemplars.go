@@ -9,13 +9,25 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// Merge sorts exemplars by timestamp and removes duplicates, in place. Ties are ordered by value and labels so that
-// duplicates are adjacent.
-func Merge(all []exemplar.Exemplar) []exemplar.Exemplar {
-	slices.SortStableFunc(all, compare)
-	return slices.CompactFunc(all, func(a, b exemplar.Exemplar) bool { return compare(a, b) == 0 })
+// Merge sorts results by their labels, and merges those of the same series. The result is not nil, so that it encodes as
+// [] in JSON.
+func Merge(results []exemplar.QueryResult) []exemplar.QueryResult {
+	slices.SortFunc(results, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
+	merged := []exemplar.QueryResult{}
+	for _, r := range results {
+		if len(merged) == 0 || !labels.Equal(merged[len(merged)-1].SeriesLabels, r.SeriesLabels) {
+			merged = append(merged, r)
+			continue
+		}
+		last := &merged[len(merged)-1]
+		all := slices.Concat(last.Exemplars, r.Exemplars)
+		slices.SortFunc(all, compare)
+		last.Exemplars = slices.CompactFunc(all, func(a, b exemplar.Exemplar) bool { return compare(a, b) == 0 })
+	}
+	return merged
 }
 
+// compare orders by timestamp. Ties are ordered by value and labels, so that duplicates are adjacent.
 func compare(a, b exemplar.Exemplar) int {
 	if c := cmp.Or(cmp.Compare(a.Ts, b.Ts), cmp.Compare(a.Value, b.Value)); c != 0 {
 		return c

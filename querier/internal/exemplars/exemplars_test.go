@@ -3,7 +3,6 @@ package exemplars_test
 import (
 	"math"
 	"math/rand/v2"
-	"slices"
 	"testing"
 
 	"github.com/prometheus/prometheus/model/exemplar"
@@ -34,7 +33,12 @@ func TestMergeRemovesDuplicates(t *testing.T) {
 			all = append(all, want...)
 		}
 		rnd.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
-		require.Equal(t, text(want), text(exemplars.Merge(slices.Clone(all))))
+		a, b := labels.FromStrings("a", "1"), labels.FromStrings("b", "1")
+		got := exemplars.Merge([]exemplar.QueryResult{
+			{SeriesLabels: a, Exemplars: all[:7]}, {SeriesLabels: b, Exemplars: want[:1]}, {SeriesLabels: a, Exemplars: all[7:]},
+		})
+		require.Len(t, got, 2)
+		require.Equal(t, text(want), text(got[0].Exemplars))
 	}
 	require.Empty(t, exemplars.Merge(nil))
 }

@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
 
@@ -93,15 +92,21 @@ func (ing *Ingester) Labels(
 	return values, nil, err
 }
 
-// ExemplarQuerier implements querier.Ingesters.
-func (ing *Ingester) ExemplarQuerier(ctx context.Context, tenant string) (storage.ExemplarQuerier, error) {
+// Exemplars implements querier.Ingesters.
+func (ing *Ingester) Exemplars(
+	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
+) ([]exemplar.QueryResult, error) {
 	if err := ing.ready(ctx); err != nil {
 		return nil, err
 	}
 	if ing.db(tenant) == nil {
-		return noExemplars{}, nil
+		return nil, nil
 	}
-	return ing.db(tenant).ExemplarQuerier(ctx)
+	q, err := ing.db(tenant).ExemplarQuerier(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return q.Select(start, end, selectors...)
 }
 
 // Metadata implements querier.Ingesters.
@@ -129,13 +134,6 @@ func (ing *Ingester) HeadStats(ctx context.Context, tenant, label string, limit 
 // AddVersions implements rpc.Reader. It always fails, because a plain TSDB does not track its changes.
 func (*Ingester) AddVersions(context.Context, string, versions.Hours) error {
 	return errors.ErrUnsupported
-}
-
-// noExemplars is the exemplar querier for unknown tenants.
-type noExemplars struct{}
-
-func (noExemplars) Select(int64, int64, ...[]*labels.Matcher) ([]exemplar.QueryResult, error) {
-	return nil, nil
 }
 
 // UnavailableBucket is a querier.Bucket that cannot be listed.
