@@ -6,7 +6,6 @@ import (
 	"io"
 	"math"
 	"mime"
-	"net"
 	"net/http"
 	"strconv"
 	"strings"
@@ -54,8 +53,7 @@ func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 	code := http.StatusNoContent
 	switch {
 	case err != nil:
-		code = d.errorStatus(w.Header(), err)
-		d.logInternalError(r, code, err)
+		code = d.errorStatus(w.Header(), r, err)
 		http.Error(w, err.Error(), code)
 	case res.Rejected.Total() > 0:
 		code = d.rejectionStatus(w.Header(), &res)
@@ -81,7 +79,8 @@ func (d *Distributor) handleRemoteWrite(
 	if err := d.receive(w, r, t, req); err != nil {
 		return p, err
 	}
-	if err := d.decompress(req); err != nil {
+	req.decoded, err = remotewrite.Decompress(req.decoded, req.body, d.cfg.MaxDecodedBytes, req.memory.grow)
+	if err != nil {
 		return p, err
 	}
 	if err := d.scan(t, req, p, req.decoded); err != nil {
@@ -184,9 +183,7 @@ func readAll(r io.Reader, buf []byte, hint, limit int, grow func(int) error) ([]
 			reserved = want
 		}
 		if cap(buf) < reserved {
-			bigger := make([]byte, len(buf), reserved)
-			copy(bigger, buf)
-			buf = bigger
+			buf = append(make([]byte, 0, reserved), buf...) // Unlike slices.Grow, this allocates no more than is reserved.
 		}
 		n, err := r.Read(buf[len(buf):reserved])
 		buf = buf[:len(buf)+n]
@@ -204,35 +201,12 @@ func readAll(r io.Reader, buf []byte, hint, limit int, grow func(int) error) ([]
 	}
 }
 
-// bodyError gives a read error the series.Kind that determines its HTTP status, unless it already has one. Timeouts are
-// retryable, because the network may be at fault.
+// bodyError blames the sender for a read error, unless it has a series.Kind already, as timeouts from deadlineReader do.
 func bodyError(n int, err error) error {
-	var classified *series.Error
-	var timeout net.Error
-	switch {
-	case errors.As(err, &classified):
+	if _, classified := errors.AsType[*series.Error](err); classified {
 		return err
-	case errors.As(err, &timeout) && timeout.Timeout():
-		return series.Errorf(series.Unavailable, "read body after %d bytes: %w", n, err)
 	}
 	return series.Errorf(series.Invalid, "read body after %d bytes: %w", n, err)
-}
-
-// decompress decodes req's snappy body. It reserves the declared decoded size before allocating it.
-func (d *Distributor) decompress(req *request) error {
-	n, err := remotewrite.DecodedLen(req.body, d.cfg.MaxDecodedBytes)
-	if err != nil {
-		return err
-	}
-	if err := req.memory.grow(n); err != nil {
-		return err
-	}
-	decoded, err := remotewrite.Decompress(req.decoded, req.body, d.cfg.MaxDecodedBytes)
-	if err != nil {
-		return err
-	}
-	req.decoded = decoded
-	return nil
 }
 
 // setWrittenHeaders reports how much was written. Deliberately dropped exemplars count as written, because Prometheus
@@ -263,39 +237,39 @@ func droppedByPolicy(reason series.Reason) bool {
 // rejectionStatus returns the HTTP status of a partially rejected request and sets Retry-After if needed.
 func (d *Distributor) rejectionStatus(h http.Header, res *series.AppendResult) int {
 	if d.cfg.RetrySeriesLimit && res.Rejected.Has(series.ReasonSeriesLimit) {
-		h.Set("Retry-After", strconv.Itoa(int(math.Ceil(d.cfg.retryAfter.Seconds()))))
+		setRetryAfter(h, d.cfg.retryAfter)
 		return http.StatusTooManyRequests
 	}
 	return http.StatusBadRequest
 }
 
-// errorStatus returns the HTTP status for err and sets the accompanying headers.
-func (d *Distributor) errorStatus(h http.Header, err error) int {
+// errorStatus returns the HTTP status for err and sets the accompanying headers. It logs only internal errors, and
+// leaves the others for the sender to log.
+func (d *Distributor) errorStatus(h http.Header, r *http.Request, err error) int {
 	switch {
 	case errors.Is(err, errUnsupportedMedia):
 		return http.StatusUnsupportedMediaType
 	case errors.Is(err, remotewrite.ErrTooLarge):
 		return http.StatusRequestEntityTooLarge
 	}
-	code := series.KindOf(err).HTTPStatus()
-	if code == http.StatusTooManyRequests || code == http.StatusServiceUnavailable {
-		wait := d.cfg.retryAfter
-		var limited *rateLimitError
-		if errors.As(err, &limited) {
-			wait = limited.wait
-		}
-		h.Set("Retry-After", strconv.Itoa(int(math.Ceil(wait.Seconds()))))
+	wait := d.cfg.retryAfter
+	if limited, ok := errors.AsType[*rateLimitError](err); ok {
+		wait = limited.wait
 	}
-	if code == http.StatusServiceUnavailable {
+	code := series.KindOf(err).HTTPStatus()
+	switch code {
+	case http.StatusTooManyRequests:
+		setRetryAfter(h, wait)
+	case http.StatusServiceUnavailable:
+		setRetryAfter(h, wait)
 		// Force a reconnect, which may land on a distributor that can reach more ingesters than this one.
 		h.Set("Connection", "close")
+	case http.StatusInternalServerError:
+		d.logger.Error("write request failed", "path", r.URL.Path, "remote", r.RemoteAddr, "err", err)
 	}
 	return code
 }
 
-// logInternalError logs err if the status is 500. Other errors are left for the sender to log.
-func (d *Distributor) logInternalError(r *http.Request, code int, err error) {
-	if code == http.StatusInternalServerError {
-		d.logger.Error("write request failed", "path", r.URL.Path, "remote", r.RemoteAddr, "err", err)
-	}
+func setRetryAfter(h http.Header, wait time.Duration) {
+	h.Set("Retry-After", strconv.Itoa(int(math.Ceil(wait.Seconds()))))
 }

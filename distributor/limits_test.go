@@ -83,7 +83,7 @@ func TestAdmitRejectsBeforeReadingBody(t *testing.T) {
 		require.Equal(t, "5", w.Header().Get("Retry-After"))
 		require.Contains(t, w.Body.String(), "disk is full")
 	}
-	n, _, _ := d.tenants.size()
+	n := len(d.tenants.all())
 	require.Zero(t, n, "a rejected request must not create tenant state")
 }
 

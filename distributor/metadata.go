@@ -74,7 +74,8 @@ func (c *metadataCache) intern(m *remotewrite.Metadata, now int64) (*family, ser
 		return nil, series.ReasonMetadataLimit
 	}
 	key := series.Metadata{Family: string(m.Family)}
-	key.Type, key.Help, key.Unit = m.Type, string(help), string(m.Unit)
+	key.Type = m.Type
+	key.Help, key.Unit = string(help), string(m.Unit)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

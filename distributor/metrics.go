@@ -79,11 +79,17 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) *metrics {
 	}
 	// A counter that appears with its first increment has no increase, and one request can lose a whole backlog.
 	m.discardedSamples.WithLabelValues(string(series.ReasonTooOld))
-	factory.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "varve_distributor_inflight_bytes",
-		Help: "Memory reserved by in-flight write requests, in bytes.",
-	}, func() float64 { return float64(d.inflight.Used()) })
-	reg.MustRegister(cacheCollector{&d.tenants}, usageCollector{&d.tenants})
+	gauge := func(name, help string, value func() int64) {
+		factory.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(value()) })
+	}
+	gauge("varve_distributor_inflight_bytes", "Memory reserved by in-flight write requests, in bytes.", d.inflight.Used)
+	gauge("varve_distributor_tenants", "Number of tenants with recent writes.",
+		func() int64 { return int64(len(d.tenants.all())) })
+	gauge("varve_distributor_label_cache_series", "Number of label sets in the label caches of all tenants.",
+		d.tenants.cachedSeries)
+	gauge("varve_distributor_label_cache_bytes", "Estimated size of the label caches of all tenants, in bytes.",
+		d.cacheBytes.Used)
+	reg.MustRegister(usageCollector{&d.tenants})
 	return m
 }
 
@@ -118,29 +124,6 @@ func (m *metrics) countAppended(res *series.AppendResult) {
 
 func (m *metrics) observe(protocol string, code int, duration time.Duration) {
 	m.requests.WithLabelValues(protocol, strconv.Itoa(code)).Observe(duration.Seconds())
-}
-
-var (
-	tenantsDesc = prometheus.NewDesc("varve_distributor_tenants",
-		"Number of tenants with recent writes.", nil, nil)
-	cacheSeriesDesc = prometheus.NewDesc("varve_distributor_label_cache_series",
-		"Number of label sets in the label caches of all tenants.", nil, nil)
-	cacheBytesDesc = prometheus.NewDesc("varve_distributor_label_cache_bytes",
-		"Estimated size of the label caches of all tenants, in bytes.", nil, nil)
-)
-
-// cacheCollector exports the number of tenants and the size of their label caches.
-type cacheCollector struct{ tenants *tenants }
-
-// Describe implements prometheus.Collector.
-func (c cacheCollector) Describe(ch chan<- *prometheus.Desc) { prometheus.DescribeByCollect(c, ch) }
-
-// Collect implements prometheus.Collector.
-func (c cacheCollector) Collect(ch chan<- prometheus.Metric) {
-	tenants, entries, bytes := c.tenants.size()
-	ch <- prometheus.MustNewConstMetric(tenantsDesc, prometheus.GaugeValue, float64(tenants))
-	ch <- prometheus.MustNewConstMetric(cacheSeriesDesc, prometheus.GaugeValue, float64(entries))
-	ch <- prometheus.MustNewConstMetric(cacheBytesDesc, prometheus.GaugeValue, float64(bytes))
 }
 
 // usage counts a tenant's writes. It is dropped with the tenant's state, which bounds the number of metrics.

@@ -1,6 +1,7 @@
 package distributor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -36,8 +37,7 @@ func (d *Distributor) serveOTLP(w http.ResponseWriter, r *http.Request) {
 	points, err := d.handleOTLP(w, r, req, resp.media, &res)
 	status := http.StatusOK
 	if err != nil {
-		status = d.errorStatus(w.Header(), err)
-		d.logInternalError(r, status, err)
+		status = d.errorStatus(w.Header(), r, err)
 		resp.fail(status, err)
 	} else {
 		resp.succeed(&res, points)
@@ -143,16 +143,12 @@ func (o otlpResponder) fail(httpCode int, err error) {
 }
 
 func (o otlpResponder) write(httpCode int, marshal func() ([]byte, error)) {
-	media := o.media
-	if media == "" {
-		media = typeJSON
-	}
 	body, err := marshal()
 	if err != nil { // Unreachable: valid UTF-8 strings always marshal.
 		http.Error(o.w, fmt.Sprintf("BUG: marshal response: %v", err), http.StatusInternalServerError)
 		return
 	}
-	o.w.Header().Set("Content-Type", media)
+	o.w.Header().Set("Content-Type", cmp.Or(o.media, typeJSON))
 	o.w.WriteHeader(httpCode)
 	_, _ = o.w.Write(body) // A write error means that the client has disconnected.
 }

@@ -137,55 +137,32 @@ const (
 	otlpAnyValue
 	otlpValues // ArrayValue.
 	otlpMap    // KeyValueList.
-	otlpString // A string, bytes or packed field.
 )
 
-// fieldKind returns the type of the length-delimited field n in a message of type k. Field numbers are those of OTLP's
-// metrics.proto, resource.proto and common.proto.
-func (k otlpKind) fieldKind(n protowire.Number) otlpKind {
-	switch {
-	case k == otlpExport && n == 1:
-		return otlpResourceMetrics
-	case k == otlpResourceMetrics && n == 1:
-		return otlpResource
-	case k == otlpResourceMetrics && (n == 2 || n == 1000):
-		return otlpScopeMetrics
-	case k == otlpScopeMetrics && n == 1:
-		return otlpScope
-	case k == otlpScopeMetrics && n == 2:
-		return otlpMetric
-	case k == otlpMetric && (n == 5 || n == 7):
-		return otlpNumbers
-	case k == otlpMetric && n == 9:
-		return otlpHistogram
-	case k == otlpMetric && n == 10:
-		return otlpExponentialHistogram
-	case k == otlpMetric && n == 11:
-		return otlpSummary
-	case k >= otlpNumbers && k <= otlpSummary && n == 1:
-		return k - otlpNumbers + otlpNumberPoint // Both are declared in the same order.
-	case k == otlpNumberPoint && n == 5, k == otlpHistogramPoint && n == 8, k == otlpExponentialPoint && n == 11:
-		return otlpExemplar
-	case k == otlpResource && n == 1,
-		k == otlpScope && n == 3,
-		k == otlpMetric && n == 12,
-		k == otlpNumberPoint && n == 7,
-		k == otlpHistogramPoint && n == 9,
-		k == otlpExponentialPoint && n == 1,
-		k == otlpSummaryPoint && n == 7,
-		k == otlpExemplar && n == 7,
-		k == otlpMap && n == 1:
-		return otlpKeyValue
-	case k == otlpKeyValue && n == 2, k == otlpValues && n == 1:
-		return otlpAnyValue
-	case k == otlpAnyValue && n == 5:
-		return otlpValues
-	case k == otlpAnyValue && n == 6:
-		return otlpMap
-	case k == otlpResource && n == 3, k == otlpSummaryPoint && n == 6, k == otlpExponentialPoint && (n == 8 || n == 9):
-		return otlpLeaf
-	}
-	return otlpString
+// otlpFields holds the fields of each message type that are messages. Their numbers are those of OTLP's metrics.proto,
+// resource.proto and common.proto.
+var otlpFields = [...]map[protowire.Number]otlpKind{
+	otlpExport:          {1: otlpResourceMetrics},
+	otlpResourceMetrics: {1: otlpResource, 2: otlpScopeMetrics, 1000: otlpScopeMetrics},
+	otlpResource:        {1: otlpKeyValue, 3: otlpLeaf},
+	otlpScopeMetrics:    {1: otlpScope, 2: otlpMetric},
+	otlpScope:           {3: otlpKeyValue},
+	otlpMetric: {
+		5: otlpNumbers, 7: otlpNumbers, 9: otlpHistogram, 10: otlpExponentialHistogram, 11: otlpSummary, 12: otlpKeyValue,
+	},
+	otlpNumbers:              {1: otlpNumberPoint},
+	otlpHistogram:            {1: otlpHistogramPoint},
+	otlpExponentialHistogram: {1: otlpExponentialPoint},
+	otlpSummary:              {1: otlpSummaryPoint},
+	otlpNumberPoint:          {5: otlpExemplar, 7: otlpKeyValue},
+	otlpHistogramPoint:       {8: otlpExemplar, 9: otlpKeyValue},
+	otlpExponentialPoint:     {1: otlpKeyValue, 8: otlpLeaf, 9: otlpLeaf, 11: otlpExemplar},
+	otlpSummaryPoint:         {6: otlpLeaf, 7: otlpKeyValue},
+	otlpExemplar:             {7: otlpKeyValue},
+	otlpKeyValue:             {2: otlpAnyValue},
+	otlpAnyValue:             {5: otlpValues, 6: otlpMap},
+	otlpValues:               {1: otlpAnyValue},
+	otlpMap:                  {1: otlpKeyValue},
 }
 
 // estimateProtoSize returns the approximate number of bytes needed to unmarshal body.
@@ -215,8 +192,8 @@ func (k otlpKind) decodedSize(msg []byte, depth int) (total int, _ error) {
 			continue
 		}
 		content, _ := protowire.ConsumeBytes(value)
-		kind := k.fieldKind(n)
-		if kind == otlpString {
+		kind, isMessage := otlpFields[k][n]
+		if !isMessage { // A string, bytes or packed field.
 			total += stringCost + 8*len(content) // In packed bucket counts, one byte can decode to eight.
 			continue
 		}

@@ -27,7 +27,6 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 	req.rejectPoints(md, func(_ pmetric.ResourceMetrics, _ pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
 		return func(p point) (series.Reason, string) { return req.validatePoint(m, p) }
 	})
-	normalizeStalePoints(md)
 	// Save the rejections so far (req.received counts only rejected points yet). If the conversion has to be
 	// repeated, its own rejections are discarded so that they are not counted twice, but these must be kept.
 	prechecks, rejected := req.local, req.received
@@ -52,7 +51,8 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 	prechecks.Dropped.Merge(&req.local.Dropped)
 	req.local = prechecks
 	for category, n := range otlptranslator.CountWarningsByCategory(conv.warnings) {
-		d.warnOTLP(ctx, t, string(category), n, conv.text())
+		example, _ := conv.warnings.AsStrings("", 1, 0)
+		d.warnOTLP(ctx, t, string(category), n, fmt.Sprint(example))
 	}
 	if conv.errs != nil { // All data points were translated, so the error must be about target_info.
 		d.warnOTLP(ctx, t, "target_info", 1, conv.errs.Error())
@@ -60,44 +60,25 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 	return nil
 }
 
-// normalizeStalePoints ensures that a histogram data point flagged NoRecordedValue yields a stale marker for each of
-// its series. The values of such a point are meaningless and senders omit them, but the converter emits no marker for
-// a missing sum or bucket, and may reject values that are present.
-func normalizeStalePoints(md pmetric.Metrics) {
-	for _, rm := range md.ResourceMetrics().All() {
-		for _, sm := range rm.ScopeMetrics().All() {
-			for _, m := range sm.Metrics().All() {
-				switch m.Type() {
-				case pmetric.MetricTypeHistogram:
-					for _, p := range m.Histogram().DataPoints().All() {
-						if p.Flags().NoRecordedValue() {
-							p.SetSum(0)
-							p.BucketCounts().FromRaw(make([]uint64, p.ExplicitBounds().Len()+1))
-						}
-					}
-				case pmetric.MetricTypeExponentialHistogram:
-					for _, p := range m.ExponentialHistogram().DataPoints().All() {
-						if p.Flags().NoRecordedValue() {
-							p.SetScale(0)
-							p.SetZeroCount(0)
-							p.Positive().BucketCounts().FromRaw(nil)
-							p.Negative().BucketCounts().FromRaw(nil)
-						}
-					}
-				}
-			}
-		}
+// normalizeStalePoint ensures that a histogram data point flagged NoRecordedValue yields a stale marker for each of its
+// series. The values of such a point are meaningless and senders omit them, but the converter emits no marker for a
+// missing sum or bucket, and may reject values that are present.
+func normalizeStalePoint(p point) {
+	switch p := p.(type) {
+	case pmetric.HistogramDataPoint:
+		p.SetSum(0)
+		p.BucketCounts().FromRaw(make([]uint64, p.ExplicitBounds().Len()+1))
+	case pmetric.ExponentialHistogramDataPoint:
+		p.SetScale(0)
+		p.SetZeroCount(0)
+		p.Positive().BucketCounts().FromRaw(nil)
+		p.Negative().BucketCounts().FromRaw(nil)
 	}
 }
 
 type conversion struct {
 	warnings annotations.Annotations
 	errs     error // Errors of individual metrics, which do not fail the request.
-}
-
-func (c conversion) text() string {
-	warnings, _ := c.warnings.AsStrings("", 1, 0)
-	return fmt.Sprint(warnings)
 }
 
 // convert runs Prometheus' converter. A returned error fails the whole request.
@@ -246,7 +227,10 @@ func (req *request) rewind() {
 }
 
 // point is a data point of any metric type.
-type point interface{ Timestamp() pcommon.Timestamp }
+type point interface {
+	Timestamp() pcommon.Timestamp
+	Flags() pmetric.DataPointFlags
+}
 
 // pointCheck returns the reason and message for rejecting a data point, or an empty reason if it is valid.
 type pointCheck func(point) (series.Reason, string)
@@ -325,7 +309,8 @@ func setPoint(m pmetric.Metric, p point) {
 
 // validatePoint rejects data points with a non-cumulative temporality, no value or an invalid timestamp. Timestamps are
 // checked before conversion because the converter emits target_info samples from a resource's first point to its last.
-// It also removes exemplars without a value from p, because they would make the converter skip their metric.
+// It also normalizes stale points, and removes exemplars without a value, which would make the converter skip their
+// metric.
 func (req *request) validatePoint(m pmetric.Metric, p point) (series.Reason, string) {
 	if t := temporality(m); t != pmetric.AggregationTemporalityCumulative {
 		return series.ReasonDeltaTemporality, fmt.Sprintf("aggregation temporality is %s, must be cumulative", t)
@@ -338,7 +323,9 @@ func (req *request) validatePoint(m pmetric.Metric, p point) (series.Reason, str
 		return series.ReasonTimestampInvalid, fmt.Sprintf("timestamp %d ns is before 2000-01-01", ns)
 	}
 	number, isNumber := p.(pmetric.NumberDataPoint)
-	if isNumber && number.ValueType() == pmetric.NumberDataPointValueTypeEmpty && !number.Flags().NoRecordedValue() {
+	if p.Flags().NoRecordedValue() {
+		normalizeStalePoint(p)
+	} else if isNumber && number.ValueType() == pmetric.NumberDataPointValueTypeEmpty {
 		return series.ReasonUntranslatable, "data point has no value"
 	}
 	if p, ok := p.(interface{ Exemplars() pmetric.ExemplarSlice }); ok {

@@ -45,7 +45,8 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 	at := rangeAt(len(b.Samples))
 	b.Samples = append(b.Samples, samples...)
 	at.To = uint32(len(b.Samples))
-	b.Entries, req.entries = append(b.Entries, series.Entry{Ref: e.ref(), Samples: at}), append(req.entries, e)
+	b.Entries = append(b.Entries, series.Entry{Ref: e.ref(), Samples: at})
+	req.entries = append(req.entries, e)
 	req.diverted += len(samples)
 	return nil
 }

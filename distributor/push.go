@@ -90,7 +90,8 @@ func (d *Distributor) putRequest(req *request) {
 	req.body, req.decoded = resetBuffer(req.body), resetBuffer(req.decoded)
 	req.arena, req.scratch = resetBuffer(req.arena), resetBuffer(req.scratch)
 	req.local.Reset()
-	req.predictedHits, req.hashHits, req.misses = 0, 0, 0
+	req.predictedHits, req.hashHits = 0, 0
+	req.misses = 0
 	d.requests.Put(req)
 }
 
@@ -183,15 +184,17 @@ func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite
 		req.rejectSeries(s, v)
 		return nil
 	}
+	if req.protocol == remotewrite.Protocol2 && s.Samples.Len() > 0 && s.Histograms.Len() > 0 {
+		req.rejectSeries(s, invalidf(series.ReasonMixedSamples,
+			"series %s: has %d floats and %d histograms, but remote write 2.0 allows only one type",
+			e, s.Samples.Len(), s.Histograms.Len()))
+		return nil
+	}
 	if s.BadHistograms > 0 {
 		err := s.HistogramError
 		req.local.Rejected.Add(series.ReasonInvalidHistogram, s.BadHistograms, func() string {
 			return fmt.Sprintf("series %s: %s", e, err)
 		})
-	}
-	if req.protocol == remotewrite.Protocol2 && s.Samples.Len() > 0 && s.Histograms.Len() > 0 {
-		req.rejectMixed(s, e)
-		return nil
 	}
 	return d.appendSeries(t, req, s, e)
 }
@@ -295,17 +298,6 @@ func (req *request) rejectSeries(s *remotewrite.Series, v *validationError) {
 	msg := func() string { return v.message }
 	req.local.Rejected.Add(v.reason, s.Samples.Len()+s.Histograms.Len()+s.BadHistograms, msg)
 	req.local.Dropped.Add(v.reason, s.Exemplars.Len(), msg)
-	req.removeFromBatch(s)
-}
-
-// rejectMixed rejects a series with both floats and histograms, which remote write 2.0 forbids.
-func (req *request) rejectMixed(s *remotewrite.Series, e *cacheEntry) {
-	message := func() string {
-		return fmt.Sprintf("series %s: has %d floats and %d histograms, but remote write 2.0 allows only one type",
-			e, s.Samples.Len(), s.Histograms.Len())
-	}
-	req.local.Rejected.Add(series.ReasonMixedSamples, s.Samples.Len()+s.Histograms.Len(), message)
-	req.local.Dropped.Add(series.ReasonMixedSamples, s.Exemplars.Len(), message)
 	req.removeFromBatch(s)
 }
 

@@ -116,13 +116,11 @@ func (t *tenants) all() []*tenantState {
 	return slices.Collect(maps.Values(t.byName))
 }
 
-// size returns the number of tenants and the total size of their label caches.
-func (t *tenants) size() (tenants, entries int, bytes int64) {
-	states := t.all()
-	for _, s := range states {
-		n, b := s.cache.size()
-		entries += n
-		bytes += b
+// cachedSeries returns the number of entries in all label caches.
+func (t *tenants) cachedSeries() (total int64) {
+	for _, s := range t.all() {
+		entries, _ := s.cache.size()
+		total += int64(entries)
 	}
-	return len(states), entries, bytes
+	return total
 }

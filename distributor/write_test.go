@@ -945,7 +945,7 @@ func TestMaxTenants(t *testing.T) {
 		srv.advance(time.Second)
 		want204(t, srv.post(v1, e.Snappy(), "X-Scope-OrgID", fmt.Sprint("t", i)))
 	}
-	if n, _, _ := srv.tenants.size(); n != 3 || len(srv.store.floats) != 20 {
+	if n := len(srv.tenants.all()); n != 3 || len(srv.store.floats) != 20 {
 		t.Errorf("got %d tenants and %d series, want 3 and 20", n, len(srv.store.floats))
 	}
 }
@@ -974,7 +974,7 @@ func TestConcurrentWrites(t *testing.T) {
 	if n := len(srv.store.ids); n != 300+8*100 {
 		t.Errorf("got %d series, want 1100", n)
 	}
-	_, entries, _ := srv.tenants.size()
+	entries := int(srv.tenants.cachedSeries())
 	if entries > 150 {
 		t.Errorf("got %d cached series, want at most 150", entries)
 	}

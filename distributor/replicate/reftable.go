@@ -118,7 +118,9 @@ func newRefTable(maxSeries int) *refTable {
 // series is sent with labels again, as after a restart.
 func (t *refTable) add(slot slots.Slot) series.Ref {
 	if t.free == 0 && t.n >= t.max || len(t.ownerEpochs) == maxOwnerEpochs {
-		t.epoch, t.pages, t.n, t.free, t.ownerEpochs = rand.Uint64()|1, nil, 0, 0, nil
+		t.epoch = rand.Uint64() | 1 // Never 0, the epoch of the zero Ref.
+		t.pages, t.ownerEpochs = nil, nil
+		t.n, t.free = 0, 0
 	}
 	pos := t.free
 	if pos == 0 {

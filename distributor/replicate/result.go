@@ -12,7 +12,9 @@ import (
 // fillResult reports the quorum decisions in res. It counts everything as stored, then subtracts what was not.
 func (req *request) fillResult(res *series.AppendResult) {
 	b := req.batch
-	res.Samples, res.Histograms, res.Exemplars = len(b.Samples), len(b.Histograms), len(b.Exemplars)
+	res.Samples = len(b.Samples)
+	res.Histograms = len(b.Histograms)
+	res.Exemplars = len(b.Exemplars)
 	entries := slices.Sorted(maps.Keys(req.sampleTallies))
 	for _, i := range entries {
 		req.subtractSamples(i, res)

@@ -86,7 +86,9 @@ func (req *request) send(sb *subBatch, newCall func() Call) {
 	const perEntry = 16 // Size of an element of sb.refs.
 	sb.size, sb.backlog = int64(call.Size()+perEntry*len(sb.refs)), backlog
 	sb.state.Store(stateInFlight)
-	r, table, responses, id := req.r, req.table, req.responses, req.id
+	// The goroutine may outlive the request, which then returns to the pool.
+	r, responses := req.r, req.responses
+	table, id := req.table, req.id
 	r.sending.Go(func() {
 		defer backlog.Close()
 		defer pending.Close()
@@ -154,7 +156,8 @@ func (sb *subBatch) detach(t *refTable, id uint32) {
 		// The request ended before it could resend, and its labels are no longer valid. Unblock later sub-batches.
 		sb.finish(t, id)
 	}
-	sb.batch, sb.entries, sb.resent = series.Batch{}, nil, nil
+	sb.batch = series.Batch{}
+	sb.entries, sb.resent = nil, nil
 }
 
 // complete is called when sb's call returns. resend indicates that the owner needs some entries again, with labels. It

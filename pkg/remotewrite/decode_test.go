@@ -642,6 +642,8 @@ func TestCursorReuseDoesNotAllocate(t *testing.T) {
 	}
 }
 
+func unlimited(int) error { return nil }
+
 func TestDecompress(t *testing.T) {
 	big := bytes.Repeat([]byte("0123456789"), 100_000)
 	framed := &bytes.Buffer{}
@@ -670,7 +672,7 @@ func TestDecompress(t *testing.T) {
 		"plausible size, no data": {[]byte{64, 0}, "corrupt input", false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, err := Decompress(nil, c.body, len(big))
+			_, err := Decompress(nil, c.body, len(big), unlimited)
 			if c.want == "" {
 				require.NoError(t, err)
 				return
@@ -681,7 +683,7 @@ func TestDecompress(t *testing.T) {
 		})
 	}
 	buf := make([]byte, 0, len(big))
-	out, err := Decompress(buf, packed, len(big))
+	out, err := Decompress(buf, packed, len(big), unlimited)
 	if err != nil || !bytes.Equal(out, big) || &out[0] != &buf[:1][0] {
 		t.Errorf("decoding into a buffer that is large enough: %v, %d bytes", err, len(out))
 	}
@@ -692,7 +694,7 @@ func FuzzDecompress(f *testing.F) {
 	f.Add(snappy.Encode(nil, []byte("hello hello hello hello")))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		const limit = 1 << 20
-		out, err := Decompress(nil, body, limit)
+		out, err := Decompress(nil, body, limit, unlimited)
 		want, wantErr := []byte(nil), errors.New("too large")
 		if n, err := snappy.DecodedLen(body); err == nil && n <= limit {
 			want, wantErr = snappy.Decode(nil, body)
@@ -767,7 +769,7 @@ func BenchmarkDecompressV1(b *testing.B) {
 	b.SetBytes(int64(len(body)))
 	for b.Loop() {
 		var err error
-		if dst, err = Decompress(dst, packed, 32<<20); err != nil {
+		if dst, err = Decompress(dst, packed, 32<<20, unlimited); err != nil {
 			b.Fatal(err)
 		}
 	}

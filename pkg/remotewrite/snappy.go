@@ -16,9 +16,8 @@ var ErrTooLarge = errors.New("request too large")
 // framedMagic starts the snappy framing format, which remote write does not use.
 var framedMagic = []byte("\xff\x06\x00\x00sNaPpY")
 
-// DecodedLen returns the decompressed size that the header of a snappy block declares. Errors are of kind Invalid, and
-// wrap ErrTooLarge if the size exceeds maxDecoded.
-func DecodedLen(body []byte, maxDecoded int) (int, error) {
+// decodedLen returns the decompressed size that the header of a snappy block declares.
+func decodedLen(body []byte, maxDecoded int) (int, error) {
 	if len(body) == 0 {
 		return 0, decompressError(body, "empty body")
 	}
@@ -41,10 +40,15 @@ func DecodedLen(body []byte, maxDecoded int) (int, error) {
 // copy in 3 bytes.
 func maxExpansion(n int) int { return n/3*64 + 64 }
 
-// Decompress decodes a snappy block, reusing dst if it has enough capacity. It checks the header with DecodedLen before
-// allocating. Errors are of kind Invalid.
-func Decompress(dst, body []byte, maxDecoded int) ([]byte, error) {
-	if _, err := DecodedLen(body, maxDecoded); err != nil {
+// Decompress decodes a snappy block, reusing dst if it has enough capacity. Before it allocates, it passes the declared
+// size to reserve, which may refuse it. Other errors are of kind Invalid, and wrap ErrTooLarge if the size exceeds
+// maxDecoded.
+func Decompress(dst, body []byte, maxDecoded int, reserve func(bytes int) error) ([]byte, error) {
+	n, err := decodedLen(body, maxDecoded)
+	if err != nil {
+		return nil, err
+	}
+	if err := reserve(n); err != nil {
 		return nil, err
 	}
 	out, err := snappy.Decode(dst[:cap(dst)], body)

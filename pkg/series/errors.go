@@ -28,18 +28,9 @@ const (
 
 // String returns the name of the kind.
 func (k Kind) String() string {
-	switch k {
-	case Invalid:
-		return "invalid"
-	case Limited:
-		return "limited"
-	case Unavailable:
-		return "unavailable"
-	case Corrupt:
-		return "corrupt"
-	default:
-		return "internal"
-	}
+	return [...]string{
+		Internal: "internal", Invalid: "invalid", Limited: "limited", Unavailable: "unavailable", Corrupt: "corrupt",
+	}[k]
 }
 
 // HTTPStatus returns the HTTP status code for the kind. Prometheus retries a 429 response only if retry_on_http_429 is

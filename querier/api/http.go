@@ -232,14 +232,8 @@ const decodedReadFactor = 8
 
 // decodeReadRequest decodes a remote read request, if its size allows that.
 func decodeReadRequest(body []byte, memory *budget.Budget) (*prompb.ReadRequest, error) {
-	size, err := remotewrite.DecodedLen(body, maxReadRequestBytes)
-	if err != nil {
-		return nil, err
-	}
-	if err := memory.Reserve(int64(size) * decodedReadFactor); err != nil {
-		return nil, err
-	}
-	encoded, err := remotewrite.Decompress(nil, body, maxReadRequestBytes)
+	reserve := func(size int) error { return memory.Reserve(int64(size) * decodedReadFactor) }
+	encoded, err := remotewrite.Decompress(nil, body, maxReadRequestBytes, reserve)
 	if err != nil {
 		return nil, err
 	}
