@@ -166,7 +166,7 @@ func (s memberServer) ReloadTombstones(ctx context.Context, req *clusterpb.Tenan
 	if err := tenant.Validate(req.Tenant); err != nil {
 		return nil, err
 	}
-	return &clusterpb.Empty{}, s.c.reloadTombstones(ctx, req.Tenant)
+	return &clusterpb.Empty{}, s.c.opts.ReloadTombstones(ctx, req.Tenant)
 }
 
 func (s memberServer) RuleStates(
@@ -175,7 +175,7 @@ func (s memberServer) RuleStates(
 	if err := s.check(gossip.Ruler, req.Tenant); err != nil {
 		return nil, err
 	}
-	states, err := s.c.ruleStates(req.Tenant)
+	states, err := s.c.opts.RuleStates(req.Tenant)
 	return &clusterpb.RuleStatesResponse{States: states}, err
 }
 

@@ -44,12 +44,8 @@ type Cluster struct {
 	cfg      *Config
 	bucket   objstore.Bucket
 	ingester *ingester.Ingester
-	httpAddr net.Addr
-	shutdown func()
 	log      *slog.Logger
-
-	reloadTombstones func(ctx context.Context, tenant string) error
-	ruleStates       func(tenant string) ([]byte, error)
+	opts     Options
 
 	processID uint64 // See gossip.Meta.Process.
 	gossip    *gossip.Gossip
@@ -102,11 +98,8 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 		cfg:                &cfg,
 		bucket:             opts.Bucket,
 		ingester:           opts.Ingester,
-		httpAddr:           opts.HTTPAddr,
-		shutdown:           opts.Shutdown,
 		log:                opts.Logger,
-		reloadTombstones:   opts.ReloadTombstones,
-		ruleStates:         opts.RuleStates,
+		opts:               opts,
 		processID:          rand.Uint64(),
 		peers:              map[string]*peer{},
 		wakeViewLoop:       make(chan struct{}, 1),
@@ -136,7 +129,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 	if c.listener, err = net.Listen("tcp", cfg.GRPCListenAddress); err != nil {
 		return nil, fmt.Errorf("listen for gRPC: %w", err)
 	}
-	c.grpc = grpc.NewServer(append(options, transport.AsMember(cfg.NodeName, c.processID)...)...)
+	c.grpc = grpc.NewServer(append(options, transport.AsMember(cfg.NodeName, c.processID))...)
 	return c, nil
 }
 
@@ -183,7 +176,7 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 		return errors.Join(err, c.gossip.Close())
 	}
 	err = c.gossip.Update(func(s *gossip.Meta) {
-		s.HTTP = advertisedAddr(c.httpAddr, host)
+		s.HTTP = advertisedAddr(c.opts.HTTPAddr, host)
 		s.GRPC = advertisedAddr(c.listener.Addr(), host)
 	})
 	if err != nil {

@@ -79,7 +79,7 @@ func TestRepeatedDataLossAccumulates(t *testing.T) {
 func TestDataLossAfterYieldingName(t *testing.T) {
 	t.Parallel()
 	c, ctx, stopped := newMember(t), t.Context(), false
-	c.shutdown = func() { stopped = true }
+	c.opts.Shutdown = func() { stopped = true }
 	held := slots.Of(1, 2)
 	c.registration.entrySlots.Store(&held)
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))

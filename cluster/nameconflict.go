@@ -56,7 +56,7 @@ func (c *Cluster) callRival(ctx context.Context, rival gossip.Member, yielded bo
 
 // yieldName shuts the process down in favor of holder. claimed is whether this process has been using the name.
 func (c *Cluster) yieldName(ctx context.Context, holder gossip.Member, claimed bool) {
-	defer c.shutdown()
+	defer c.opts.Shutdown()
 	defer c.gossip.YieldName() // Peers should switch to holder only after it has recorded its data loss.
 	c.nameHolder.Store(&holder.Meta)
 	c.log.Error("another member has the same --node.name, shutting down", "err", c.conflictErr())

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -68,7 +69,8 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 }
 
 func (c *Cluster) dial(name string, ep endpoint) (*grpc.ClientConn, error) {
-	return grpc.NewClient("passthrough:///"+ep.address, append(transport.ForMember(name, ep.processID), c.dialOpts...)...)
+	options := append(slices.Clip(c.dialOpts), transport.ForMember(name, ep.processID))
+	return grpc.NewClient("passthrough:///"+ep.address, options...)
 }
 
 // closePeers closes the connections that are not in wanted.

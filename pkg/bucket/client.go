@@ -190,51 +190,42 @@ func (b *fsBucket) IterWithAttributes(
 	if err := b.checkRoot(ctx); err != nil {
 		return err
 	}
-	var objects []objstore.IterObjectAttributes
+	objects, err := listAll(ctx, b.Bucket, dir, options)
+	for attempt := 0; errors.Is(err, fs.ErrNotExist) && attempt < 10; attempt++ {
+		objects, err = listAll(ctx, b.Bucket, dir, options)
+	}
+	for i := 0; i < len(objects) && err == nil; i++ {
+		err = f(objects[i])
+	}
+	return err
+}
+
+// listAll returns a whole listing.
+func listAll(
+	ctx context.Context, bkt objstore.BucketReader, dir string, options []objstore.IterOption,
+) (objects []objstore.IterObjectAttributes, err error) {
 	collect := func(o objstore.IterObjectAttributes) error { objects = append(objects, o); return nil }
-	for attempt := 0; ; attempt++ {
-		objects = objects[:0]
-		err := b.Bucket.IterWithAttributes(ctx, dir, collect, options...)
-		if err == nil {
-			break
-		}
-		if !errors.Is(err, fs.ErrNotExist) || attempt == 10 {
-			return err
-		}
-	}
-	for _, o := range objects {
-		if err := f(o); err != nil {
-			return err
-		}
-	}
-	return nil
+	err = bkt.IterWithAttributes(ctx, dir, collect, options...)
+	return objects, err
 }
 
 // writeAtomic writes r to a temporary file, syncs it and renames it to path.
-func writeAtomic(ctx context.Context, path string, r io.Reader) (err error) {
+func writeAtomic(ctx context.Context, path string, r io.Reader) error {
 	f, err := os.CreateTemp(filepath.Dir(path), ".uploading-*")
 	if err != nil {
 		return fmt.Errorf("create temporary file: %w", err)
 	}
-	defer func() {
-		if err != nil {
-			f.Close()
-			os.Remove(f.Name())
-		}
-	}()
-	if _, err := io.Copy(f, contextReader{ctx, r}); err != nil {
+	if _, err = io.Copy(f, contextReader{ctx, r}); err == nil {
+		err = errors.Join(f.Chmod(0o644), f.Sync())
+	}
+	if err = errors.Join(err, f.Close()); err == nil {
+		err = fileutil.Rename(f.Name(), path)
+	}
+	if err != nil {
+		os.Remove(f.Name())
 		return fmt.Errorf("write %s: %w", path, err)
 	}
-	if err := f.Sync(); err != nil {
-		return fmt.Errorf("sync %s: %w", path, err)
-	}
-	if err := f.Close(); err != nil {
-		return fmt.Errorf("close %s: %w", path, err)
-	}
-	if err := os.Chmod(f.Name(), 0o644); err != nil {
-		return fmt.Errorf("set mode of %s: %w", path, err)
-	}
-	return fileutil.Rename(f.Name(), path)
+	return nil
 }
 
 // contextReader makes io.Copy cancelable.

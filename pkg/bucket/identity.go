@@ -25,8 +25,7 @@ func (c *Client) CheckIdentity(stateFile string) error {
 	if err != nil {
 		return err
 	}
-	idFile := filepath.Join(c.LocalDir, identityFile)
-	id, err := readID(idFile)
+	id, err := readID(filepath.Join(c.LocalDir, identityFile))
 	if err != nil {
 		return err
 	}
@@ -34,15 +33,13 @@ func (c *Client) CheckIdentity(stateFile string) error {
 		return fmt.Errorf("bucket directory %s has changed since the last start (is it mounted?); "+
 			"if this is intended, remove %s", c.LocalDir, stateFile)
 	}
-	if id == "" {
-		if id, err = createIdentity(idFile); err != nil {
-			return err
-		}
+	if savedID != "" {
+		return nil
 	}
-	if savedID == "" {
-		return disk.WriteFile(stateFile, []byte(id))
+	if id, err = c.Identity(); err != nil {
+		return err
 	}
-	return nil
+	return disk.WriteFile(stateFile, []byte(id))
 }
 
 // Identity returns a value that is the same for all clients of a bucket: the ID of a filesystem bucket, wherever it is

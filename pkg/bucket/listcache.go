@@ -121,8 +121,7 @@ func (c *listCache) list(
 	if hit {
 		return objects, nil
 	}
-	collect := func(o objstore.IterObjectAttributes) error { objects = append(objects, o); return nil }
-	if err := c.Bucket.IterWithAttributes(ctx, dir, collect, options...); err != nil {
+	if objects, err = listAll(ctx, c.Bucket, dir, options); err != nil {
 		return nil, err
 	}
 	if settled {

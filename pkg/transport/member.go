@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 )
 
 // These headers name the cluster member and process that a call is meant for. The address is not enough, because
@@ -18,58 +18,37 @@ const (
 	processKey = "varve-process"
 )
 
-// ForMember returns dial options that address every call to the named cluster member. process is an ID that changes
+// ForMember returns a dial option that addresses every call to the named cluster member. process is an ID that changes
 // whenever the member restarts; 0 matches any.
-func ForMember(name string, process uint64) []grpc.DialOption {
-	headers := []string{memberKey, name}
+func ForMember(name string, process uint64) grpc.DialOption {
+	r := recipient{memberKey: name}
 	if process != 0 {
-		headers = append(headers, processKey, formatProcess(process))
+		r[processKey] = formatProcess(process)
 	}
-	unary := func(
-		ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
-		opts ...grpc.CallOption,
-	) error {
-		return invoke(metadata.AppendToOutgoingContext(ctx, headers...), method, in, out, conn, opts...)
-	}
-	stream := func(
-		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
-		opts ...grpc.CallOption,
-	) (grpc.ClientStream, error) {
-		return streamer(metadata.AppendToOutgoingContext(ctx, headers...), desc, conn, method, opts...)
-	}
-	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(unary), grpc.WithChainStreamInterceptor(stream)}
+	return grpc.WithPerRPCCredentials(r)
 }
+
+// recipient holds headers. It implements credentials.PerRPCCredentials, which is how gRPC adds some to every call.
+type recipient map[string]string
+
+func (r recipient) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return r, nil
+}
+func (recipient) RequireTransportSecurity() bool { return false }
 
 func formatProcess(process uint64) string { return strconv.FormatUint(process, 36) }
 
-// AsMember returns server options that reject calls addressed to another member or process with codes.Unavailable.
+// AsMember returns a server option that rejects calls addressed to another member or process with codes.Unavailable.
 // Unaddressed calls are accepted.
-func AsMember(name string, process uint64) []grpc.ServerOption {
+func AsMember(name string, process uint64) grpc.ServerOption {
 	self := formatProcess(process)
-	check := func(ctx context.Context) error {
-		for _, recipient := range metadata.ValueFromIncomingContext(ctx, memberKey) {
-			if recipient != name {
-				return status.Errorf(codes.Unavailable, "address now belongs to %s, not %s", name, recipient)
-			}
+	return grpc.InTapHandle(func(ctx context.Context, call *tap.Info) (context.Context, error) {
+		if to := call.Header[memberKey]; len(to) > 0 && to[0] != name {
+			return nil, status.Errorf(codes.Unavailable, "address now belongs to %s, not %s", name, to[0])
 		}
-		for _, recipient := range metadata.ValueFromIncomingContext(ctx, processKey) {
-			if recipient != self {
-				return status.Errorf(codes.Unavailable, "%s has restarted since the caller discovered it", name)
-			}
+		if to := call.Header[processKey]; len(to) > 0 && to[0] != self {
+			return nil, status.Errorf(codes.Unavailable, "%s has restarted since the caller discovered it", name)
 		}
-		return nil
-	}
-	unary := func(ctx context.Context, in any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-		if err := check(ctx); err != nil {
-			return nil, err
-		}
-		return handler(ctx, in)
-	}
-	stream := func(server any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-		if err := check(ss.Context()); err != nil {
-			return err
-		}
-		return handler(server, ss)
-	}
-	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
+		return ctx, nil
+	})
 }

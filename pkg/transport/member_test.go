@@ -21,7 +21,7 @@ func TestMemberIdentityCheck(t *testing.T) {
 	require.NoError(t, err)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	server := grpc.NewServer(append(serverOpts, AsMember("ingester dé", 7)...)...)
+	server := grpc.NewServer(append(serverOpts, AsMember("ingester dé", 7))...)
 	healthpb.RegisterHealthServer(server, health.NewServer())
 	done := make(chan error, 1)
 	go func() { done <- server.Serve(l) }()
@@ -39,20 +39,20 @@ func TestMemberIdentityCheck(t *testing.T) {
 		_, stream = watch.Recv()
 		return unary, stream
 	}
-	unary, stream := probe(ForMember("ingester dé", 7)...)
+	unary, stream := probe(ForMember("ingester dé", 7))
 	require.NoError(t, unary)
 	require.NoError(t, stream)
 	unary, stream = probe()
 	require.NoError(t, unary, "unaddressed call must be accepted")
 	require.NoError(t, stream)
-	unary, stream = probe(ForMember("ingester dé", 0)...)
+	unary, stream = probe(ForMember("ingester dé", 0))
 	require.NoError(t, unary, "process 0 must match any process")
 	require.NoError(t, stream)
-	for wantErr, options := range map[string][]grpc.DialOption{
+	for wantErr, option := range map[string]grpc.DialOption{
 		"address now belongs to ingester dé, not a": ForMember("a", 7),
 		"ingester dé has restarted":                 ForMember("ingester dé", 8),
 	} {
-		unary, stream = probe(options...)
+		unary, stream = probe(option)
 		for _, err := range []error{unary, stream} {
 			require.Equal(t, codes.Unavailable, status.Code(err))
 			require.ErrorContains(t, err, wantErr)

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
-	"log/slog"
 	"os"
 	"slices"
 	"sync"
@@ -31,16 +30,11 @@ type reloader struct {
 type configs struct{ server, client *tls.Config }
 
 func newReloader(t TLS) (*reloader, error) {
-	if t.Log == nil {
-		t.Log = slog.New(slog.DiscardHandler)
-	}
-	r := &reloader{cfg: t}
-	var err error
-	if r.current, err = loadConfigs(t); err != nil {
+	current, err := loadConfigs(t)
+	if err != nil {
 		return nil, err
 	}
-	r.checked = time.Now()
-	return r, nil
+	return &reloader{cfg: t, checked: time.Now(), current: current}, nil
 }
 
 // latest reloads the files if that is due, and returns the last valid configuration.
@@ -56,12 +50,12 @@ func (r *reloader) latest() configs {
 		// The certificate may have been replaced before its key.
 		if err.Error() != r.lastErr {
 			r.lastErr = err.Error()
-			r.cfg.Log.Error("failed to reload TLS files, keeping previous configuration", "err", err)
+			r.cfg.logger().Error("failed to reload TLS files, keeping previous configuration", "err", err)
 		}
 		return r.current
 	}
 	if !sameCertificates(c.server, r.current.server) {
-		r.cfg.Log.Info("reloaded TLS files", "cert", r.cfg.CertFile, "ca", r.cfg.CAFile)
+		r.cfg.logger().Info("reloaded TLS files", "cert", r.cfg.CertFile, "ca", r.cfg.CAFile)
 	}
 	r.current = c
 	r.lastErr = ""
@@ -83,9 +77,9 @@ func loadConfigs(t TLS) (configs, error) {
 		client: &tls.Config{MinVersion: tls.VersionTLS12},
 	}
 	if t.CertFile != "" {
-		cert, err := readPair(t.CertFile, t.KeyFile)
+		cert, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile)
 		if err != nil {
-			return configs{}, err
+			return configs{}, fmt.Errorf("load TLS certificate %s with key %s: %w", t.CertFile, t.KeyFile, err)
 		}
 		c.server.Certificates = []tls.Certificate{cert}
 		// Always send the certificate. If it were set in Certificates, Go would omit it unless one of the server's CAs
@@ -103,22 +97,6 @@ func loadConfigs(t TLS) (configs, error) {
 		c.client.RootCAs = cas
 	}
 	return c, nil
-}
-
-func readPair(certFile, keyFile string) (tls.Certificate, error) {
-	cert, err := os.ReadFile(certFile)
-	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("read TLS certificate: %w", err)
-	}
-	key, err := os.ReadFile(keyFile)
-	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("read TLS key: %w", err)
-	}
-	pair, err := tls.X509KeyPair(cert, key)
-	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("load TLS certificate %s with key %s: %w", certFile, keyFile, err)
-	}
-	return pair, nil
 }
 
 // readCAs is stricter than x509.CertPool.AppendCertsFromPEM, which silently skips invalid entries. A skipped CA would

@@ -106,7 +106,8 @@ func issue(key ed25519.PrivateKey, ca *tls.Certificate) (*tls.Certificate, error
 	template := &x509.Certificate{NotBefore: time.Unix(0, 0), NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)}
 	if ca == nil {
 		template.Subject = pkix.Name{CommonName: "Varve cluster CA"}
-		template.IsCA, template.BasicConstraintsValid, template.KeyUsage = true, true, x509.KeyUsageCertSign
+		template.IsCA, template.BasicConstraintsValid = true, true
+		template.KeyUsage = x509.KeyUsageCertSign
 		ca = &tls.Certificate{Leaf: template, PrivateKey: key}
 	} else {
 		template.DNSNames, template.KeyUsage = []string{memberName}, x509.KeyUsageDigitalSignature

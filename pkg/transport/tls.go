@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
 
@@ -36,17 +37,16 @@ func (t TLS) Validate() error {
 // Enabled reports whether connections use mutual TLS.
 func (t TLS) Enabled() bool { return t.Secret != nil || t.hasFiles() }
 
+func (t TLS) logger() *slog.Logger { return cmp.Or(t.Log, slog.New(slog.DiscardHandler)) }
+
 func (t TLS) hasFiles() bool { return t.CertFile+t.KeyFile+t.CAFile+t.ServerName != "" }
 
 func (t TLS) credentials() (credentials.TransportCredentials, error) {
-	if t.Log == nil {
-		t.Log = slog.New(slog.DiscardHandler)
-	}
 	switch {
 	case !t.Enabled():
 		return insecure.NewCredentials(), nil
 	case !t.hasFiles():
-		return newMutualTLS(func() configs { return configs{t.Secret.TLS, t.Secret.TLS} }, memberName, t.Log), nil
+		return newMutualTLS(func() configs { return configs{t.Secret.TLS, t.Secret.TLS} }, memberName, t.logger()), nil
 	case t.CertFile == "" || t.KeyFile == "" || t.CAFile == "":
 		return nil, errors.New("mutual TLS needs a certificate, a key and a CA file")
 	}
@@ -54,5 +54,5 @@ func (t TLS) credentials() (credentials.TransportCredentials, error) {
 	if err != nil {
 		return nil, err
 	}
-	return newMutualTLS(files.latest, t.ServerName, t.Log), nil
+	return newMutualTLS(files.latest, t.ServerName, t.logger()), nil
 }
