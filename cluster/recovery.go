@@ -142,7 +142,8 @@ const recoveryTimeout = time.Hour
 // recovery needs a peer that is down, because an ordered rollout may not start that peer until this one is ready. It
 // also does once the uploads are complete if all peers have lost their data too, since none is left to protect.
 func (c *Cluster) checkRecovered() error {
-	cfg, v, lost := c.cfg, c.current.Load(), c.registration.loss.Load()
+	cfg, v := c.cfg, c.current.Load()
+	lost := c.registration.loss.Load()
 	if lost == nil || cfg.ReplicationFactor < 2 || cfg.Now().Sub(lost.detectedAt) > recoveryTimeout {
 		return nil
 	}

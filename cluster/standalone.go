@@ -137,12 +137,7 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 
 // checkEarlierDisk adopts the lost ranges of the disk that this one replaces, and adds what that had not uploaded.
 func (s *Standalone) checkEarlierDisk(ctx context.Context) error {
-	var data []byte
-	r, err := s.bucket.Get(ctx, standaloneObject)
-	if err == nil {
-		defer r.Close()
-		data, err = bucket.ReadAllLimited(r, bucket.MaxMetadataBytes)
-	}
+	data, err := bucket.ReadObject(ctx, s.bucket, standaloneObject, bucket.MaxMetadataBytes)
 	var lost []series.LostRange
 	if err == nil {
 		earlier := s.decode(data)
@@ -150,7 +145,7 @@ func (s *Standalone) checkEarlierDisk(ctx context.Context) error {
 		logLostRange(s.log, notUploaded)
 		lost = append(earlier.LostRanges, notUploaded)
 	} else if !s.bucket.IsObjNotFoundErr(err) {
-		return fmt.Errorf("read %s: %w", standaloneObject, err)
+		return err
 	}
 	return s.change(func(rec *standaloneRecord) {
 		rec.LostRanges = state.MergeLostRanges(rec.LostRanges, lost...)

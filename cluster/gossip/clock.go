@@ -4,41 +4,15 @@ import (
 	"encoding/binary"
 	"maps"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 )
 
-// clockOffsets records how far each peer's clock is ahead of the local one, keyed by memberlist node name. Offsets come
-// from timestamps in probe acks.
-type clockOffsets struct {
-	mu    sync.Mutex
-	ahead map[string]time.Duration
-}
-
-func (c *clockOffsets) record(name string, ahead time.Duration) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.ahead == nil {
-		c.ahead = map[string]time.Duration{}
-	}
-	c.ahead[name] = ahead
-}
-
-func (c *clockOffsets) forget(name string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	delete(c.ahead, name)
-}
-
-// median returns the median offset, counting the local clock as zero. Of two middle values, it picks the one closer to
-// zero. That would hide a skewed local clock while only one of several peers is measured, so in that case it returns
-// the one measured offset.
-func (c *clockOffsets) median(peers int) time.Duration {
-	c.mu.Lock()
-	offsets := slices.Sorted(maps.Values(c.ahead))
-	c.mu.Unlock()
+// medianOffset returns the median of the peers' sorted clock offsets, counting the local clock as zero. Of two middle
+// values, it picks the one closer to zero. That would hide a skewed local clock while only one of several peers is
+// measured, so in that case it returns the one measured offset.
+func medianOffset(offsets []time.Duration, peers int) time.Duration {
 	if len(offsets) == 1 && peers > 1 {
 		return offsets[0]
 	}
@@ -54,13 +28,10 @@ func (c *clockOffsets) median(peers int) time.Duration {
 // ClockLag returns how far the local clock is behind the cluster median, or a negative duration if it is ahead.
 // Detecting skew requires at least three members.
 func (g *Gossip) ClockLag() time.Duration {
-	peers := -1
-	for _, m := range g.Snapshot().Members {
-		if m.Alive {
-			peers++
-		}
-	}
-	return g.clocks.median(peers)
+	peers := g.Snapshot().count(true) - 1
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return medianOffset(slices.Sorted(maps.Values(g.members.clockOffsets)), peers)
 }
 
 // AckPayload implements memberlist.PingDelegate.
@@ -72,6 +43,9 @@ func (d delegate) AckPayload() []byte {
 func (d delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
 	if len(payload) == 8 {
 		peerTime := time.UnixMilli(int64(binary.BigEndian.Uint64(payload)))
-		d.g.clocks.record(n.Name, peerTime.Add(rtt/2).Sub(d.g.now()))
+		offset := peerTime.Add(rtt / 2).Sub(d.g.now())
+		d.g.mu.Lock()
+		defer d.g.mu.Unlock()
+		d.g.members.clockOffsets[n.Name] = offset
 	}
 }

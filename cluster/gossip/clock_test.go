@@ -2,6 +2,7 @@ package gossip
 
 import (
 	"log/slog"
+	"slices"
 	"testing"
 	"time"
 
@@ -23,17 +24,9 @@ func TestMedianClockOffset(t *testing.T) {
 		{[]time.Duration{-m, m, 20 * m}, 0},
 		{[]time.Duration{15 * m, 15 * m, 0}, 0}, // Tie.
 	} {
-		var c clockOffsets
-		for i, offset := range test.ahead {
-			c.record(string(rune('a'+i)), offset)
-		}
-		c.record("gone", 99*m)
-		c.forget("gone")
-		require.Equal(t, test.want, c.median(len(test.ahead)), "%v", test.ahead)
+		require.Equal(t, test.want, medianOffset(slices.Sorted(slices.Values(test.ahead)), len(test.ahead)), "%v", test.ahead)
 	}
-	var c clockOffsets
-	c.record("a", 15*m)
-	require.Equal(t, 15*m, c.median(2), "only one of two peers measured")
+	require.Equal(t, 15*m, medianOffset([]time.Duration{15 * m}, 2), "only one of two peers measured")
 }
 
 func TestClockLag(t *testing.T) {

@@ -105,7 +105,6 @@ type Gossip struct {
 
 	broadcastWG sync.WaitGroup // Tracks broadcastLoop.
 	broadcastMu sync.Mutex     // Serializes broadcast.
-	clocks      clockOffsets
 
 	mu             sync.Mutex // Guards the fields below. Memberlist callbacks acquire it under memberlist's locks.
 	self           Meta
@@ -174,7 +173,9 @@ func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 		c.SuspicionMult, c.SuspicionMaxTimeoutMult = 3, 2
 		c.GossipToTheDeadTime = 2 * time.Second
 	}
-	c.Delegate, c.Events, c.Alive, c.Ping = delegate{g}, delegate{g}, delegate{g}, delegate{g}
+	d := delegate{g}
+	c.Delegate, c.Events = d, d
+	c.Alive, c.Ping = d, d
 	c.Logger = log.New(logWriter{g.log, &g.logLimiter, g.now}, "", 0)
 	if secret := g.cfg.Secret; secret != nil {
 		var err error
@@ -201,7 +202,8 @@ func (g *Gossip) Update(change func(*Meta)) error {
 	defer g.mu.Unlock()
 	s := g.self
 	change(&s)
-	s.Name, s.Process, s.Started, s.Bucket = g.self.Name, g.self.Process, g.self.Started, g.self.Bucket
+	s.Name, s.Process = g.self.Name, g.self.Process
+	s.Started, s.Bucket = g.self.Started, g.self.Bucket
 	if s == g.self {
 		return nil
 	}
@@ -298,20 +300,24 @@ func (g *Gossip) joinMissing(ctx context.Context, joined func()) {
 	}
 	missing = append(missing, g.resolveSeeds(ctx)...)
 	slices.Sort(missing)
+	forEachAddress(slices.Compact(missing), func(address string) {
+		if ctx.Err() != nil || address == g.Address() || g.Snapshot().aliveAt(address) {
+			return
+		}
+		if _, err := g.list.Join([]string{address}); err != nil {
+			g.handleJoinError(address, err)
+		} else {
+			joined()
+		}
+	})
+}
+
+// forEachAddress calls join concurrently, and waits for all calls.
+func forEachAddress(addresses []string, join func(address string)) {
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentJoins)
-	for _, address := range slices.Compact(missing) {
-		group.Go(func() error {
-			if ctx.Err() != nil || address == g.Address() || g.Snapshot().aliveAt(address) {
-				return nil
-			}
-			if _, err := g.list.Join([]string{address}); err != nil {
-				g.handleJoinError(address, err)
-			} else {
-				joined()
-			}
-			return nil
-		})
+	for _, address := range addresses {
+		group.Go(func() error { join(address); return nil })
 	}
 	_ = group.Wait() // Always nil.
 }
@@ -349,11 +355,11 @@ func (g *Gossip) SawIncompatiblePeer() bool { return g.sawIncompatible.Load() }
 // SyncNewPeers pushes the local metadata directly to every live peer whose process ID is not in synced, adds those IDs
 // to synced, and reports whether there were any. An unresponsive peer blocks it for about 10 s.
 func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
-	var peers []Member
+	var peers []string
 	for _, m := range g.Snapshot().Members {
 		if m.Alive && m.address != g.Address() && !synced[m.Process] {
 			synced[m.Process] = true
-			peers = append(peers, m)
+			peers = append(peers, m.address)
 		}
 	}
 	if len(peers) == 0 {
@@ -362,17 +368,11 @@ func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
 	if err := g.broadcast(time.Second); err != nil {
 		g.log.Debug("failed to broadcast member metadata", "err", err)
 	}
-	var group errgroup.Group
-	group.SetLimit(maxConcurrentJoins)
-	for _, m := range peers {
-		group.Go(func() error {
-			if _, err := g.list.Join([]string{m.address}); err != nil {
-				g.log.Debug("failed to sync with member", "member", m.Name, "err", err)
-			}
-			return nil
-		})
-	}
-	_ = group.Wait() // Always nil.
+	forEachAddress(peers, func(address string) {
+		if _, err := g.list.Join([]string{address}); err != nil {
+			g.log.Debug("failed to sync with member", "address", address, "err", err)
+		}
+	})
 	return true
 }
 
@@ -477,7 +477,6 @@ func (d delegate) handleAlive(n *memberlist.Node) {
 
 // NotifyLeave implements memberlist.EventDelegate.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
-	d.g.clocks.forget(n.Name)
 	meta, err := d.g.decodeNode(n)
 	if err != nil {
 		return
@@ -485,6 +484,7 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	g := d.g
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	delete(g.members.clockOffsets, n.Name)
 	g.members.markGone(&meta, meta.State == Left, g.now())
 	g.scheduleSnapshot()
 }

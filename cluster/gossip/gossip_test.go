@@ -448,7 +448,8 @@ func TestInvalidMetadata(t *testing.T) {
 		delegate{a}.NotifyJoin(n) // Memberlist would not call this after a rejection, but it must be harmless.
 		delegate{a}.NotifyLeave(n)
 	}
-	time.Sleep(50 * time.Millisecond)
+	require.NoError(t, a.Update(func(s *Meta) { s.Zone = "updated" }))
+	tc.waitFor(a, "a later snapshot", func(s *Snapshot) bool { return s.Get("a") != nil && s.Get("a").Zone == "updated" })
 	require.Len(t, a.Snapshot().Members, 1)
 }
 

@@ -41,6 +41,15 @@ func (s *Snapshot) Get(name string) *Member {
 	return &s.Members[i]
 }
 
+func (s *Snapshot) count(alive bool) (n int) {
+	for i := range s.Members {
+		if s.Members[i].Alive == alive {
+			n++
+		}
+	}
+	return n
+}
+
 func (s *Snapshot) aliveAt(address string) bool {
 	return slices.ContainsFunc(s.Members, func(m Member) bool { return m.Alive && m.address == address })
 }
@@ -51,6 +60,8 @@ type members struct {
 	known   map[uint64]Member
 	left    map[uint64]leaveRecord
 	foreign map[string]time.Time // When each member in Snapshot.Foreign was last seen.
+	// clockOffsets holds how far each peer's clock was ahead in its last probe ack, by memberlist node name.
+	clockOffsets map[string]time.Duration
 }
 
 type leaveRecord struct {
@@ -59,7 +70,10 @@ type leaveRecord struct {
 }
 
 func newMembers() *members {
-	return &members{known: map[uint64]Member{}, left: map[uint64]leaveRecord{}, foreign: map[string]time.Time{}}
+	return &members{
+		known: map[uint64]Member{}, left: map[uint64]leaveRecord{}, foreign: map[string]time.Time{},
+		clockOffsets: map[string]time.Duration{},
+	}
 }
 
 // markAlive adds or updates a live process and drops its dead predecessors.
@@ -68,7 +82,8 @@ func (l *members) markAlive(meta Meta, address string, now time.Time) {
 	if !ok || !m.Alive {
 		m.Since = now
 	}
-	m.Meta, m.Alive, m.address = meta, true, address
+	m.Meta, m.address = meta, address
+	m.Alive = true
 	l.known[meta.Process] = m
 	maps.DeleteFunc(l.known, func(_ uint64, other Member) bool { return other.Name == meta.Name && !other.Alive })
 }

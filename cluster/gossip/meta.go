@@ -72,15 +72,8 @@ const (
 
 // String implements fmt.Stringer.
 func (s State) String() string {
-	switch s {
-	case Starting:
-		return "starting"
-	case Active:
-		return "active"
-	case Leaving:
-		return "leaving"
-	case Left:
-		return "left"
+	if s <= Left {
+		return [...]string{Starting: "starting", Active: "active", Leaving: "leaving", Left: "left"}[s]
 	}
 	return fmt.Sprintf("state %d", uint8(s))
 }

@@ -7,34 +7,23 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/varvedb/varve/pkg/transport"
 )
 
 func (g *Gossip) registerMetrics(reg prometheus.Registerer) {
-	g.invalidMessages = prometheus.NewCounter(prometheus.CounterOpts{
+	factory := promauto.With(reg)
+	g.invalidMessages = factory.NewCounter(prometheus.CounterOpts{
 		Name: "varve_gossip_invalid_members_total",
 		Help: "Total number of gossip messages with invalid member metadata.",
 	})
-	if reg == nil {
-		return
-	}
-	count := func(name, help string, match func(*Member) bool) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 {
-			n, members := 0, g.Snapshot().Members
-			for i := range members {
-				if match(&members[i]) {
-					n++
-				}
-			}
-			return float64(n)
-		})
-	}
-	reg.MustRegister(g.invalidMessages,
-		count("varve_gossip_members", "Number of live members, including this one.",
-			func(m *Member) bool { return m.Alive }),
-		count("varve_gossip_members_unreachable", "Number of members that stopped responding without leaving.",
-			func(m *Member) bool { return !m.Alive }))
+	factory.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_gossip_members", Help: "Number of live members, including this one.",
+	}, func() float64 { return float64(g.Snapshot().count(true)) })
+	factory.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "varve_gossip_members_unreachable", Help: "Number of members that stopped responding without leaving.",
+	}, func() float64 { return float64(g.Snapshot().count(false)) })
 }
 
 // memberlistLevels demotes memberlist's log lines by one level, because it logs routine peer failures as errors.

@@ -59,9 +59,9 @@ func TestReplayWithOtherVersion(t *testing.T) {
 	// Measuring a's clock takes a probe, which a receives after the packet above.
 	b := tc.start("b", secret)
 	require.Eventually(t, func() bool {
-		b.clocks.mu.Lock()
-		defer b.clocks.mu.Unlock()
-		return len(b.clocks.ahead) > 0
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		return len(b.members.clockOffsets) > 0
 	}, time.Minute, 10*time.Millisecond)
 }
 

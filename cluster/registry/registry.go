@@ -180,33 +180,27 @@ func Read(ctx context.Context, bkt objstore.Bucket, name string) (*Entry, error)
 
 // Remove deletes the named entry, if it exists.
 func Remove(ctx context.Context, bkt objstore.Bucket, name string) error {
-	versions, err := listVersions(ctx, bkt, name)
-	if err != nil {
-		return fmt.Errorf("remove registry entry %s: %w", name, err)
-	}
-	return remove(ctx, bkt, name, versions)
+	_, err := RemoveIf(ctx, bkt, name, nil)
+	return err
 }
 
-// RemoveIf deletes the named entry if it satisfies cond. A version written concurrently is preserved.
+// RemoveIf deletes the named entry if it satisfies cond, or if cond is nil. A concurrent write is preserved.
 func RemoveIf(ctx context.Context, bkt objstore.Bucket, name string, cond func(*Entry) bool) (removed bool, err error) {
 	versions, err := listVersions(ctx, bkt, name) // List first, so that versions cond has not seen are not deleted.
 	if err != nil {
 		return false, fmt.Errorf("remove registry entry %s: %w", name, err)
 	}
-	e, err := Read(ctx, bkt, name)
-	if err != nil || e == nil || !cond(e) {
-		return false, err
-	}
-	return true, remove(ctx, bkt, name, versions)
-}
-
-func remove(ctx context.Context, bkt objstore.Bucket, name string, objects []string) error {
-	for _, object := range objects { // Oldest first, so that a stale version never becomes current.
-		if err := bkt.Delete(ctx, object); err != nil && !bkt.IsObjNotFoundErr(err) {
-			return fmt.Errorf("remove registry entry %s: %w", name, err)
+	if cond != nil {
+		if e, err := Read(ctx, bkt, name); err != nil || e == nil || !cond(e) {
+			return false, err
 		}
 	}
-	return nil
+	for _, object := range versions { // Oldest first, so that a stale version never becomes current.
+		if err := bkt.Delete(ctx, object); err != nil && !bkt.IsObjNotFoundErr(err) {
+			return false, fmt.Errorf("remove registry entry %s: %w", name, err)
+		}
+	}
+	return true, nil
 }
 
 // Reader lists the registry, fetching only entries that have changed. It is not safe for concurrent use.

@@ -17,7 +17,10 @@ import (
 type Keys struct {
 	Cluster []string // labels that name the monitored cluster
 	Node    []string // labels that name the monitored machine
-	replica []string // HA replica labels, which are never hashed
+	// replica lists the usual HA replica labels, which are never hashed. It does not follow the deduplication flags,
+	// because those may differ during a rollout, and members must agree on the slot of every series. With other labels,
+	// the replicas of a series without a node are in different slots, all of which queries read.
+	replica []string
 }
 
 // DefaultKeys returns the labels used by dcgm-exporter and by Prometheus on Kubernetes.

@@ -91,7 +91,8 @@ func findReplicas(
 		default:
 			// Include its registered slots, because a distributor with a stale view may write to any of them at any time.
 			r.Held = r.Held.Union(e.Held)
-			r.GRPC, r.reporting, r.reported, r.reportedBy = m.GRPC, true, m.Held, m.Process
+			r.GRPC, r.reporting = m.GRPC, true
+			r.reported, r.reportedBy = m.Held, m.Process
 		}
 		replicas = append(replicas, r)
 	}

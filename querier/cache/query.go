@@ -194,7 +194,8 @@ func (q *query) validRuns(e *entry, settled plan.Steps, current versions.Hours) 
 	valid := false
 	for t := common.Start; t <= common.End; t += common.Step {
 		if mint, maxt, _ := q.reads(t); mint != lastMint || maxt != lastMaxt { // Most steps read the same hours.
-			valid, lastMint, lastMaxt = slices.Equal(e.versions.Within(mint, maxt), current.Within(mint, maxt)), mint, maxt
+			valid = slices.Equal(e.versions.Within(mint, maxt), current.Within(mint, maxt))
+			lastMint, lastMaxt = mint, maxt
 		}
 		switch n := len(runs); {
 		case !valid:

@@ -196,8 +196,10 @@ func encodeOccurrences(err error) *querierpb.Occurrences {
 	}
 	_, quoted, _ := strings.Cut(errors.Unwrap(err).Error(), " for metric name ")
 	name, _ := strconv.Unquote(quoted) // empty if there is no name
-	o.MetricName, o.MinTime, o.MaxTime = []byte(name), field("minTs").Int(), field("maxTs").Int()
-	o.MinBucket, o.MaxBucket, o.MaxDiff = field("minBucket").Float(), field("maxBucket").Float(), field("maxDiff").Float()
+	o.MetricName = []byte(name)
+	o.MinTime, o.MaxTime = field("minTs").Int(), field("maxTs").Int()
+	o.MinBucket, o.MaxBucket = field("minBucket").Float(), field("maxBucket").Float()
+	o.MaxDiff = field("maxDiff").Float()
 	o.Count++ // This one counts from 0.
 	return o
 }

@@ -46,7 +46,8 @@ func ByTime(r plan.Steps, work []Work, n int) (ranges []plan.Steps) {
 		}
 		return samples
 	}
-	first, last, from := upTo(r.Start-r.Step), upTo(r.End), 0
+	first, last := upTo(r.Start-r.Step), upTo(r.End)
+	from := 0
 	for i := 1; i < n; i++ {
 		target := first + (last-first)*float64(i)/float64(n)
 		to := sort.Search(r.Len(), func(step int) bool { return upTo(r.At(step)-r.Step/2) > target })
