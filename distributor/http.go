@@ -201,7 +201,7 @@ func readAll(r io.Reader, buf []byte, hint, limit int, grow func(int) error) ([]
 	}
 }
 
-// bodyError blames the sender for a read error, unless it has a series.Kind already, as timeouts from deadlineReader do.
+// bodyError blames the sender for a read error, unless it has a series.Kind, as those of deadlineReader do.
 func bodyError(n int, err error) error {
 	if _, classified := errors.AsType[*series.Error](err); classified {
 		return err

@@ -218,9 +218,10 @@ func TestClientMatchesIngester(t *testing.T) {
 	for name, reader := range map[string]Reader{"in process": r, "remote": c} {
 		t.Run(name, func(t *testing.T) { checkMetadataAPIs(t, reader) })
 	}
-	want, err := r.Exemplars(t.Context(), "a", at(0), at(time.Hour), []*labels.Matcher{matchAll}, []*labels.Matcher{matchSpecial})
+	selectors := [][]*labels.Matcher{{matchAll}, {matchSpecial}}
+	want, err := r.Exemplars(t.Context(), "a", at(0), at(time.Hour), selectors...)
 	require.NoError(t, err)
-	got, err := c.Exemplars(t.Context(), "a", at(0), at(time.Hour), []*labels.Matcher{matchAll}, []*labels.Matcher{matchSpecial})
+	got, err := c.Exemplars(t.Context(), "a", at(0), at(time.Hour), selectors...)
 	require.NoError(t, err)
 	require.Equal(t, fmt.Sprint(want), fmt.Sprint(got))
 	for _, label := range []string{"__name__", "i"} {
@@ -243,7 +244,8 @@ func checkMetadataAPIs(t *testing.T, reader Reader) {
 		require.NoError(t, err)
 		return values
 	}
-	require.Equal(t, []string{"__name__", "Ä"}, values("", 0, labels.MustNewMatcher(labels.MatchEqual, "__name__", "stale")))
+	stale := labels.MustNewMatcher(labels.MatchEqual, "__name__", "stale")
+	require.Equal(t, []string{"__name__", "Ä"}, values("", 0, stale))
 	metrics := []string{"ch", "exemplary", "fh", "h", "hst", "huge", "long", "many", "stale"}
 	require.Equal(t, metrics, values("__name__", 0))
 	require.Equal(t, metrics[:3], values("__name__", 3))
@@ -675,8 +677,10 @@ func TestMalformedFrames(t *testing.T) {
 	const invalid = "invalid response from ingester ingester-1"
 	require.ErrorContains(t, lookup(oneChunk(1, 2, 0)), invalid)
 	require.Error(t, lookup(), "no summary")
+	missingChunk := noChunks(eightBytes, 8, 0, 0)
+	missingChunk.ChunkCounts[0] = 1
 	for name, frames := range map[string][]*storepb.ScanFrame{
-		"wrong chunk count":     {{Labels: eightBytes, LabelSizes: []uint32{8}, Ids: []uint64{0, 0}, ChunkCounts: []uint32{1}}},
+		"wrong chunk count":     {missingChunk},
 		"half an ID":            {noChunks(eightBytes, 8, 0)},
 		"wrong label size":      {noChunks(eightBytes, 7, 0, 0)},
 		"malformed labels":      {noChunks([]byte("nonsense"), 8, 0, 0)},

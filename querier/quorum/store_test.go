@@ -47,7 +47,8 @@ func (f *fakeIngester) parse(text string) labels.Labels {
 	var name, node, gpu string
 	_, _ = fmt.Sscanf(text, "%s %s %s", &name, &node, &gpu)
 	return source.BuildLabels([]labels.Label{
-		{Name: "__name__", Value: name}, {Name: "cluster", Value: "c"}, {Name: "gpu", Value: gpu}, {Name: "node", Value: node},
+		{Name: "__name__", Value: name}, {Name: "cluster", Value: "c"},
+		{Name: "gpu", Value: gpu}, {Name: "node", Value: node},
 	})
 }
 

@@ -9,8 +9,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// Merge sorts results by their labels, and merges those of the same series. The result is not nil, so that it encodes as
-// [] in JSON.
+// Merge sorts results by their labels, and merges those of the same series. The result is not nil, so that it encodes
+// as [] in JSON.
 func Merge(results []exemplar.QueryResult) []exemplar.QueryResult {
 	slices.SortFunc(results, func(a, b exemplar.QueryResult) int { return labels.Compare(a.SeriesLabels, b.SeriesLabels) })
 	merged := []exemplar.QueryResult{}
