@@ -47,6 +47,9 @@ var (
 	gpuLabels  = [...]string{"UUID", "gpu"}
 )
 
+// usualReplicaLabels never affect ID.Locality. Other replica labels work too, but are slower to deduplicate.
+var usualReplicaLabels = [...]string{"prometheus_replica", "__replica__", "replica"}
+
 // IsShardLabel reports whether a label can affect the shard of a series.
 func IsShardLabel(name string) bool {
 	return name == "cluster" || name == "instance" || name == "namespace" || slices.Contains(nodeLabels[:], name)
@@ -93,15 +96,19 @@ func (h *Hasher) ID(ls labels.Labels) ID {
 
 // SliceID is like ID for labels that are sorted by name.
 func (h *Hasher) SliceID(ls []labels.Label) ID {
+	return ID{Locality: h.locality(ls), Hash: h.hash(ls, nil)}
+}
+
+// hash returns the hash of ls without the metric name, h.Without and skip.
+func (h *Hasher) hash(ls []labels.Label, skip []string) uint64 {
 	buf := h.buf[:0]
 	for _, l := range ls {
-		if l.Name != model.MetricNameLabel && !slices.Contains(h.Without, l.Name) {
+		if l.Name != model.MetricNameLabel && !slices.Contains(h.Without, l.Name) && !slices.Contains(skip, l.Name) {
 			buf = append(append(append(append(buf, l.Name...), 0xff), l.Value...), 0xff)
 		}
 	}
 	h.buf = buf
-	hash := xxhash.Sum64(buf)
-	return ID{Locality: h.locality(ls), Hash: hash}
+	return xxhash.Sum64(buf)
 }
 
 func (h *Hasher) locality(ls []labels.Label) uint64 {
@@ -118,15 +125,18 @@ func (h *Hasher) locality(ls []labels.Label) uint64 {
 		h.buf = append(append(h.buf, value...), 0xff)
 	}
 	locality := xxhash.Sum64(h.buf) >> (64 - shardBits)
-	locality = appendHash(locality, cluster, clusterBits)
-	locality = appendHash(locality, node, nodeBits)
-	return appendHash(locality, h.first(ls, isSet, gpuLabels[:]...), gpuBits)
+	locality = appendHash(locality, xxhash.Sum64String(cluster), clusterBits)
+	locality = appendHash(locality, xxhash.Sum64String(node), nodeBits)
+	if gpu := h.first(ls, isSet, gpuLabels[:]...); gpu != "" {
+		return appendHash(locality, xxhash.Sum64String(gpu), gpuBits)
+	}
+	// A node has hundreds of series of some metrics. In a block that keeps HA replicas, this stores those of a series
+	// next to each other, and in the order in which deduplication reads them.
+	return appendHash(locality, h.hash(ls, usualReplicaLabels[:]), gpuBits)
 }
 
-// appendHash shifts the high bits of the hash of value into field.
-func appendHash(field uint64, value string, bits uint) uint64 {
-	return field<<bits | xxhash.Sum64String(value)>>(64-bits)
-}
+// appendHash shifts the high bits of hash into field.
+func appendHash(field, hash uint64, bits uint) uint64 { return field<<bits | hash>>(64-bits) }
 
 // first returns the first usable value among the named labels, or "".
 func (h *Hasher) first(ls []labels.Label, usable func(string) bool, names ...string) string {

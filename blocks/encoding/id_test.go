@@ -12,9 +12,17 @@ import (
 func TestLocalityIgnoresNUMANode(t *testing.T) {
 	var h Hasher
 	locality := func(pairs ...string) uint64 { return h.ID(labels.FromStrings(pairs...)).Locality }
-	require.Equal(t, locality("instance", "a"), locality("instance", "a", "node", "0"))
+	require.Equal(t, locality("instance", "a")>>gpuBits, locality("instance", "a", "node", "0")>>gpuBits)
 	require.NotEqual(t, locality("instance", "a", "node", "0"), locality("instance", "b", "node", "0"))
 	require.NotEqual(t, locality("gpu", "0"), locality("gpu", "1"))
+}
+
+func TestHAReplicasAreAdjacent(t *testing.T) {
+	var h Hasher
+	id := func(le, replica string) ID { return h.ID(labels.FromStrings("le", le, "prometheus_replica", replica)) }
+	require.NotEqual(t, id("1", "a"), id("1", "b"))
+	require.Equal(t, id("1", "a").Locality, id("1", "b").Locality)
+	require.NotEqual(t, id("1", "a").Locality, id("2", "a").Locality)
 }
 
 func TestShards(t *testing.T) {
