@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -17,9 +19,12 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/cluster/slots"
@@ -30,28 +35,32 @@ import (
 	"github.com/varvedb/varve/querier/quorum"
 )
 
+// serveIngester serves an ingester over gRPC, and returns it as a member that holds all slots.
+func serveIngester(t testing.TB, name string, ing rpc.Reader, opts ...grpc.ServerOption) quorum.Member {
+	server := grpc.NewServer(opts...)
+	rpc.RegisterReader(server, ing, nil)
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	servers := make(chan error, 1)
+	go func() { servers <- server.Serve(listener) }()
+	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		require.NoError(t, conn.Close())
+		server.Stop()
+		require.NoError(t, <-servers)
+	})
+	return quorum.Member{Name: name, Held: slots.All(), Ingester: rpc.NewReadClient("ingester "+name, conn)}
+}
+
 // remoteIngester returns a configuration function that serves the ingester over gRPC behind a quorum reader, along with
 // the given number of unreachable replicas.
 func remoteIngester(
 	t testing.TB, unreachable int, configure func(*querier.Config),
 ) func(*querier.Config, *querier.Options) {
 	return func(c *querier.Config, opts *querier.Options) {
-		server := grpc.NewServer()
-		rpc.RegisterReader(server, opts.Ingesters.(rpc.Reader), nil)
-		listener, err := net.Listen("tcp", "127.0.0.1:0")
-		require.NoError(t, err)
-		servers := make(chan error, 1)
-		go func() { servers <- server.Serve(listener) }()
-		conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-		require.NoError(t, err)
-		t.Cleanup(func() {
-			require.NoError(t, conn.Close())
-			server.Stop()
-			require.NoError(t, <-servers)
-		})
 		view := &quorum.View{ReplicationFactor: 1 + unreachable}
-		client := rpc.NewReadClient("ingester ingester-0", conn)
-		view.Members = append(view.Members, quorum.Member{Name: "ingester-0", Held: slots.All(), Ingester: client})
+		view.Members = append(view.Members, serveIngester(t, "ingester-0", opts.Ingesters.(rpc.Reader)))
 		for i := range unreachable {
 			name := fmt.Sprintf("ingester-%d", i+1)
 			view.Members = append(view.Members, quorum.Member{Name: name, Held: slots.All(), Reason: "unreachable"})
@@ -222,4 +231,67 @@ func TestLimitsWithManyHAReplicas(t *testing.T) {
 			require.Contains(t, resp.Warnings[0], "truncated")
 		}
 	}
+}
+
+// brokenStream fails after it has sent a number of messages.
+type brokenStream struct {
+	grpc.ServerStream
+	remaining int
+}
+
+func (s *brokenStream) SendMsg(m any) error {
+	if s.remaining--; s.remaining < 0 {
+		return status.Error(codes.Unavailable, "connection reset")
+	}
+	return s.ServerStream.SendMsg(m)
+}
+
+// A large selection is streamed after the quorum has been chosen. If an ingester fails halfway, the query starts over
+// with all replicas.
+func TestIngesterFailsInMidStream(t *testing.T) {
+	const numSeries, numIngesters = 3300, 3 // Each ingester has too many series to return them with the lookup.
+	var victim atomic.Int64
+	view := &quorum.View{ReplicationFactor: numIngesters, Current: func() bool { return true }}
+	padding := strings.Repeat("x", 200) // Makes the series span several frames.
+	for member := range numIngesters {
+		ing := &queriertest.Ingester{DB: queriertest.OpenDB(t, chunkenc.EncXOR2)}
+		queriertest.Fill(t, ing.DB, func(app storage.AppenderV2) {
+			for i := range numSeries {
+				if i%numIngesters != member { // No ingester has all series, but any two do.
+					mustAppend(t, app, labelSet("__name__", "x", "node", fmt.Sprint(i), "padding", padding), base, float64(i))
+				}
+			}
+		})
+		intercept := func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+			if victim.Load() == int64(member) {
+				stream = &brokenStream{stream, 2} // The summary and the first series.
+			}
+			return handle(srv, stream)
+		}
+		name := fmt.Sprint("ingester-", member)
+		view.Members = append(view.Members, serveIngester(t, name, ing, grpc.StreamInterceptor(intercept)))
+	}
+	store := &retryCounter{Store: quorum.New(quorum.DefaultConfig(), func() *quorum.View { return view }, nil)}
+	s := newServer(t, func(_ *querier.Config, opts *querier.Options) { opts.Ingesters = store })
+	for member := range numIngesters {
+		victim.Store(int64(member))
+		resp := s.Query("sum(x)", base)
+		require.Equal(t, 200, resp.Code, resp.Body)
+		require.Empty(t, resp.Warnings)
+		require.Contains(t, string(resp.Data), fmt.Sprintf(`"%d"`, numSeries*(numSeries-1)/2))
+	}
+	require.Positive(t, store.retries.Load()) // The standby's failure needs none.
+}
+
+// retryCounter counts the scans that ask for all replicas.
+type retryCounter struct {
+	*quorum.Store
+	retries atomic.Int64
+}
+
+func (c *retryCounter) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	if req.AllReplicas {
+		c.retries.Add(1)
+	}
+	return c.Store.Scan(ctx, req)
 }
