@@ -158,7 +158,11 @@ func (s *stores) remainingLabels(ctx context.Context, req source.Request, name s
 	if len(tombstones) == 0 {
 		return nil, false
 	}
-	req.Limit, req.AllReplicas = maxMaskedSeries, true
+	req.AllReplicas, req.Partial = true, false // The caller would not see warnings.
+	if !s.hasFewSeries(ctx, req) {
+		return nil, false
+	}
+	req.Limit = 0
 	recent, err := s.ingesters.Scan(ctx, req)
 	if err != nil {
 		return nil, false
@@ -166,7 +170,7 @@ func (s *stores) remainingLabels(ctx context.Context, req source.Request, name s
 	rules := merge.Rules{Start: req.Start, End: req.End, Tombstones: tombstones, Spellings: alias.Disabled()}
 	set := merge.New(rules, merge.Inputs{Recent: recent, Gaps: []merge.Gap{{From: req.Start, To: req.End}}})
 	defer set.Close()
-	for it := set.Read(ctx, source.IDRange{}); !set.Summary.Truncated; {
+	for it := set.Read(ctx, source.IDRange{}); ; {
 		merged, err := it.Next()
 		if merged == nil {
 			return values, err == nil
@@ -182,5 +186,16 @@ func (s *stores) remainingLabels(ctx context.Context, req source.Request, name s
 			}
 		}
 	}
-	return nil, false
+}
+
+// hasFewSeries reports whether no ingester has more than maxMaskedSeries for req. It takes a scan of its own, because
+// only one without samples stops at its limit.
+func (s *stores) hasFewSeries(ctx context.Context, req source.Request) bool {
+	req.Limit, req.LabelsOnly = maxMaskedSeries, true
+	recent, err := s.ingesters.Scan(ctx, req)
+	if err != nil {
+		return false
+	}
+	defer recent.Close()
+	return !recent.Summary().Truncated
 }

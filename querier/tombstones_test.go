@@ -1,17 +1,21 @@
 package querier_test
 
 import (
+	"context"
 	"net/http"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/api"
 	"github.com/varvedb/varve/querier/internal/queriertest"
@@ -132,4 +136,32 @@ func TestPartialDeletionOfHAPair(t *testing.T) {
 	if resp := s.Query("count_over_time(x[2d])", end); !strings.Contains(resp.Body, `"1320"]`) { // 22 hours remain.
 		t.Errorf("got %d %s, want 1320 samples", resp.Code, resp.Body)
 	}
+}
+
+// labelsOnlyIngester fails the test if samples are requested.
+type labelsOnlyIngester struct {
+	querier.Ingesters
+	t *testing.T
+}
+
+func (ing labelsOnlyIngester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	assert.True(ing.t, req.LabelsOnly, "samples were requested")
+	return ing.Ingesters.Scan(ctx, req)
+}
+
+// A deletion must not make every label request read all samples of the tenant.
+func TestLabelsOfManySeriesAfterDeletion(t *testing.T) {
+	const numSeries = 2000
+	s := newServer(t, nil)
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		for i := range numSeries {
+			mustAppend(t, app, labelSet("__name__", "x", "pod", strconv.Itoa(i)), base, 1)
+		}
+	})
+	s.enableDeletion(time.Now)
+	resp := s.Do(http.MethodPost, "/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {"y"}})
+	require.Equal(t, 204, resp.Code, resp.Body)
+	s.Registry = prometheus.NewRegistry()
+	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Ingesters = labelsOnlyIngester{o.Ingesters, t} })
+	require.Len(t, s.Get("/api/v1/label/pod/values", nil).Strings(t), numSeries)
 }
