@@ -191,6 +191,25 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 	}
 }
 
+// TSDB can delete an uploaded block while an older one is being uploaded. That must not make it count as pending.
+func TestBlockDeletedDuringUploadIsNotUploadedAgain(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
+	require.NoError(t, ti.Flush(ctx))
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	a := ti.head("a")
+	require.NoError(t, a.compactor.compactHead(ctx))
+	require.Len(t, a.db.Blocks(), 2)
+
+	ti.clock.advance(ti.cfg.VisibleAfter)
+	ti.bucket = &hookBucket{ti.bkt, sync.OnceFunc(ti.reloadBlocks)}
+	require.NoError(t, a.shipper.uploadPending(ctx, a.db, false))
+	require.Len(t, a.db.Blocks(), 1)
+	require.EqualValues(t, 2, ti.Uploads())
+}
+
 // A block that the compactor has merged and deleted does not count as missing.
 func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 	t.Parallel()

@@ -54,6 +54,19 @@ func TestUploadSnapshot(t *testing.T) {
 	require.Equal(t, before, copied)
 }
 
+// Recovery from data loss relies on a snapshot, so it must not trust the record of an earlier upload.
+func TestSnapshotUploadsMissingBlockAgain(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	require.NoError(t, ti.Flush(t.Context()))
+	for name := range ti.objects() {
+		require.NoError(t, ti.bkt.Delete(t.Context(), name))
+	}
+	require.NoError(t, ti.UploadSnapshot(t.Context()))
+	require.EqualValues(t, 1, ti.samplesInBucket())
+}
+
 // A snapshot needs disk space for only one block at a time, and leaves enough for writes.
 func TestSnapshotDiskUsage(t *testing.T) {
 	t.Parallel()
