@@ -132,6 +132,27 @@ func TestExpensiveTemplatesOfATenantTakeTurns(t *testing.T) {
 	})
 }
 
+func TestModelDoesNotWaitForTemplatesOfOtherGroups(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.onQuery(func(ctx context.Context, expr string) {
+			if expr == "slow" {
+				<-ctx.Done()
+			}
+		})
+		const file = `groups: [{name: %s, rules: [{alert: %s, expr: '1', annotations: {a: '%s'}}]}]`
+		const large = `{{ $x := printf "%99999s" "" }}`
+		for i := range 5 {
+			require.NoError(t, w.setFile(fmt.Sprintf("a/%d.yml", i), fmt.Sprintf(file, "g", "A", large+`{{ query "slow" }}`)))
+		}
+		w.failGPUs(1, 3)
+		require.NoError(t, w.setFile("a/model.yml", fmt.Sprintf(file, "varve.gpu.x", "OfModel", large)))
+		w.until(1.5)
+		w.run("r1")
+		w.until(1.9)
+		require.Len(t, w.pages("OfModel"), 1)
+	})
+}
+
 func TestDeletingAGroupStopsItsWork(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		var running atomic.Int64
