@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -170,6 +171,20 @@ func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 	require.Zero(t, env.countTombstones())
 	env.applyRules(`{team="guests"} raw 1d`)
 	require.Equal(t, 2., env.seriesDays(), "retention must still apply")
+}
+
+// Queriers ignore aggregates that were deduplicated by other labels, so raw data must outlast their replacement.
+func TestReplicaLabelChangeDelaysExpiry(t *testing.T) {
+	env := newMonthEnv(t, "{} raw 1y, 1h forever")
+	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	// The compactor that owns the other jobs is down.
+	env.c.owns = func(key string) bool { return key == tenant || strings.HasPrefix(key, tenant+"/retention/") }
+	env.applyRules("{} raw 1d, 1h forever")
+	require.Len(t, env.seriesIn(env.liveBlocks()), 3)
+
+	env.c.owns = func(string) bool { return true }
+	env.advance()
+	require.Empty(t, env.seriesIn(env.liveBlocks()))
 }
 
 // Backfill into a day on which other series have expired keeps their aggregates.
