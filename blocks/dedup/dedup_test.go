@@ -333,19 +333,22 @@ func TestSeekSkipsChunks(t *testing.T) {
 }
 
 // Storage returns whole chunks, so one replica may have samples beyond the read range while another does not. Here b
-// has one at exactly 2h. Switching to it must not drop any of a's samples from the queried range.
+// has some from 2h on. Switching to it must not drop any of a's samples from the queried range.
 func TestSamplesBeyondReadRangeIgnored(t *testing.T) {
-	const hour, from, to = 3600., 6000, 6600
-	a := generate(0, 2*hour, 60, linear)
-	b := append(generate(0, hour/2, 60, linear), secs(2*hour, 0)...) // counter reset
-	it := dedup.Iterate(nil, dedup.Series{
-		Replicas: []dedup.Replica{{ID: "a", Samples: cutChunks(t, a)}, {ID: "b", Samples: cutChunks(t, b)}},
-		From:     from * 1000, To: to * 1000, Now: 100 * hour * 1000,
-	})
-	n := 0
-	for ; it.Next() != chunkenc.ValNone; n++ {
-		require.EqualValues(t, from*1000+n*60_000, it.AtT())
+	const hour, from, to = 3600., 4000, 6800
+	// A switch drops the samples within a third of an interval, so only a long one reaches back into the queried range.
+	for _, interval := range []float64{60, 1800} {
+		a := generate(1300, 2*hour, interval, linear)
+		b := append(generate(0, hour/2, interval, linear), secs(2*hour, 0, 2*hour+interval, 1)...) // counter reset
+		it := dedup.Iterate(nil, dedup.Series{
+			Replicas: []dedup.Replica{{ID: "a", Samples: cutChunks(t, a)}, {ID: "b", Samples: cutChunks(t, b)}},
+			From:     from * 1000, To: to * 1000, Now: 100 * hour * 1000,
+		})
+		for _, want := range without(without(a, 0, from), to+1, 2*hour) {
+			require.Equal(t, chunkenc.ValFloat, it.Next(), "interval %v: sample at %d", interval, want.t)
+			require.Equal(t, want.t, it.AtT())
+		}
+		require.Equal(t, chunkenc.ValNone, it.Next())
+		require.NoError(t, it.Err())
 	}
-	require.NoError(t, it.Err())
-	require.Equal(t, 11, n)
 }
