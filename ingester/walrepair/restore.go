@@ -29,15 +29,15 @@ const restoredDir = "restored-series"
 func (r *repair) restoreSeries(dir string, dirs []*logDir) error {
 	known := map[chunks.HeadSeriesRef]bool{}
 	orphans := map[chunks.HeadSeriesRef]int64{} // Sample count by series reference.
-	logs := newScanner(func(rec []byte, _ recordInfo) {
+	logs := newScanner(func(rec []byte, info recordInfo) {
 		for _, s := range decodeSeries(rec) {
 			known[s.Ref] = true
 		}
-		eachSampleRef(rec, func(ref chunks.HeadSeriesRef) {
+		for _, ref := range info.sampleRefs {
 			if !known[ref] {
 				orphans[ref]++
 			}
-		})
+		}
 	})
 	for _, l := range dirs {
 		if err := logs.scanLog(r.ctx, l.dir, l.after); err != nil {

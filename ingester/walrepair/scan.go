@@ -112,12 +112,13 @@ type scanner struct {
 	flags   byte
 	payload []byte
 
-	ids     map[recordID]bool // Optional; collects the IDs of valid records.
-	decoded compression.DecodeBuffer
+	ids       map[recordID]bool // Optional; collects the IDs of valid records.
+	decoded   compression.DecodeBuffer
+	inspector inspector
 }
 
 func newScanner(visit func(rec []byte, info recordInfo)) *scanner {
-	return &scanner{visit: visit, decoded: compression.NewSyncDecodeBuffer()}
+	return &scanner{visit: visit, decoded: compression.NewSyncDecodeBuffer(), inspector: inspector{decoder: newDecoder()}}
 }
 
 // scanLog scans the segments in dir whose index is greater than after, for the sake of visit and ids.
@@ -309,7 +310,7 @@ func (s *scanner) finishRecord() {
 	rec, err := s.decompress()
 	if err == nil && !isFiller(rec) {
 		var info recordInfo
-		if info, err = inspect(rec, nil); err == nil {
+		if info, err = s.inspector.inspect(rec); err == nil {
 			s.visit(rec, info)
 			s.trackTimes(info)
 		}

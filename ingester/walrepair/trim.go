@@ -17,8 +17,10 @@ import (
 func Trim(ctx context.Context, dir string, mint int64, logger *slog.Logger) (err error) {
 	walDir := filepath.Join(dir, "wal")
 	needed := map[chunks.HeadSeriesRef]bool{}
-	need := func(rec []byte, _ recordInfo) {
-		eachSampleRef(rec, func(ref chunks.HeadSeriesRef) { needed[ref] = true })
+	need := func(_ []byte, info recordInfo) {
+		for _, ref := range info.sampleRefs {
+			needed[ref] = true
+		}
 	}
 	needRecent := func(rec []byte, info recordInfo) {
 		if info.samples > 0 && info.maxT >= mint {

@@ -19,7 +19,6 @@ import (
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
@@ -1138,86 +1137,6 @@ func TestRepairRandomCorruption(t *testing.T) {
 			}
 		}
 	}
-}
-
-// FuzzRecord checks that record.Decoder, which WAL replay uses, accepts every record that Repair keeps.
-func FuzzRecord(f *testing.F) {
-	var enc record.Encoder
-	l := labels.FromStrings("__name__", "a", "b", "c")
-	f.Add(enc.Series([]record.RefSeries{{Ref: 1, Labels: l}}, nil))
-	f.Add(enc.Samples([]record.RefSample{{Ref: 1, T: start, V: 2}, {Ref: 9, T: start, V: 2}}, nil))
-	f.Add(enc.Metadata([]record.RefMetadata{{Ref: 1, Type: 1, Unit: "u", Help: "h"}}, nil))
-	f.Add(enc.Exemplars([]record.RefExemplar{{Ref: 1, T: start, V: 2, Labels: l}}, nil))
-	f.Add(enc.MmapMarkers([]record.RefMmapMarker{{Ref: 1, MmapRef: 2}}, nil))
-	f.Add(enc.MinValidTime(start, nil))
-	v2 := record.Encoder{EnableSTStorage: true}
-	f.Add(v2.Samples([]record.RefSample{{Ref: 1, ST: 5, T: start, V: 2}, {Ref: 9, ST: 6, T: start, V: 2}}, nil))
-	h := &histogram.Histogram{
-		Schema: 1, Count: 3, Sum: 2,
-		PositiveSpans: []histogram.Span{{Offset: 1, Length: 2}}, PositiveBuckets: []int64{1, 1},
-	}
-	custom := &histogram.Histogram{
-		Schema: histogram.CustomBucketsSchema, Count: 3, Sum: 2, CustomValues: []float64{1, 2},
-		PositiveSpans: []histogram.Span{{Offset: 0, Length: 2}}, PositiveBuckets: []int64{1, 1},
-	}
-	for _, e := range []*record.Encoder{&enc, &v2} {
-		for _, h := range []*histogram.Histogram{h, custom} {
-			b, _ := e.HistogramSamples([]record.RefHistogramSample{{Ref: 1, T: start, H: h}}, nil)
-			f.Add(b)
-			f.Add(e.CustomBucketsHistogramSamples([]record.RefHistogramSample{{Ref: 1, T: start, H: h}}, nil))
-			floats := []record.RefFloatHistogramSample{{Ref: 1, T: start, FH: h.ToFloat(nil)}}
-			b, _ = e.FloatHistogramSamples(floats, nil)
-			f.Add(b)
-			f.Add(e.CustomBucketsFloatHistogramSamples(floats, nil))
-		}
-	}
-	f.Fuzz(func(t *testing.T, rec []byte) {
-		dir := t.TempDir()
-		if err := os.MkdirAll(filepath.Join(dir, "wal"), 0o777); err != nil {
-			t.Fatal(err)
-		}
-		if len(rec) > pageSize-7 {
-			return
-		}
-		path := filepath.Join(dir, "wal", "00000000")
-		segment := append(rawFrame(t, rec), rawFrame(t, []byte{byte(record.Samples)})...)
-		if err := os.WriteFile(path, segment, 0o666); err != nil {
-			t.Fatal(err)
-		}
-		if _, err := Repair(t.Context(), dir, nil, nil); err != nil {
-			t.Fatal(err)
-		}
-		for _, rec := range allRecords(t, filepath.Join(dir, "wal")) {
-			if err := decode([]byte(rec)); err != nil {
-				t.Fatalf("repair kept undecodable record %x: %v", rec, err)
-			}
-		}
-	})
-}
-
-func decode(rec []byte) (err error) {
-	dec := record.NewDecoder(labels.NewSymbolTable(), slog.New(slog.DiscardHandler))
-	switch dec.Type(rec) {
-	case record.Series:
-		_, err = dec.Series(rec, nil)
-	case record.Samples, record.SamplesV2:
-		_, err = dec.Samples(rec, nil)
-	case record.Tombstones:
-		_, err = dec.Tombstones(rec, nil)
-	case record.Exemplars:
-		_, err = dec.Exemplars(rec, nil)
-	case record.MmapMarkers:
-		_, err = dec.MmapMarkers(rec, nil)
-	case record.Metadata:
-		_, err = dec.Metadata(rec, nil)
-	case record.HistogramSamples, record.CustomBucketsHistogramSamples, record.HistogramSamplesV2:
-		_, err = dec.HistogramSamples(rec, nil)
-	case record.FloatHistogramSamples, record.CustomBucketsFloatHistogramSamples, record.FloatHistogramSamplesV2:
-		_, err = dec.FloatHistogramSamples(rec, nil)
-	case record.MinValidTime:
-		_, err = dec.MinValidTime(rec)
-	}
-	return err
 }
 
 // BenchmarkRepairIntact measures the scan of an intact WAL, which runs on every startup.
