@@ -8,7 +8,6 @@ import (
 
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/dedup"
@@ -315,21 +314,6 @@ func TestIteratorReuseAllocs(t *testing.T) {
 		it = dedup.Iterate(it, in)
 		drain(it)
 	}))
-}
-
-func TestSeekSkipsChunks(t *testing.T) {
-	all := generate(0, 36000, 15, linear)
-	c := cutChunks(t, all)
-	empty := chunkenc.NewXORChunk()
-	(*c)[3] = chunks.Meta{Chunk: empty, MinTime: (*c)[3].MinTime, MaxTime: (*c)[3].MaxTime}
-	it := c.Iterator(nil)
-	for _, at := range []int64{0, 100_000, 14_000_000, 14_000_001, 35_985_000} {
-		require.Equal(t, chunkenc.ValFloat, it.Seek(at))
-		require.Equal(t, (at+14_999)/15_000*15_000, it.AtT()) // at, rounded up to the next scrape
-	}
-	require.Equal(t, chunkenc.ValNone, it.Next())
-	require.Equal(t, chunkenc.ValNone, it.Seek(0))
-	require.NoError(t, it.Err())
 }
 
 // Storage returns whole chunks, so one replica may have samples beyond the read range while another does not. Here b

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
 )
 
@@ -77,9 +78,9 @@ func without(all []sample, from, to float64) []sample {
 }
 
 // cutChunks cuts chunks as the TSDB does: every 120 samples and at 2h boundaries.
-func cutChunks(t testing.TB, all []sample) *dedup.Chunks {
+func cutChunks(t testing.TB, all []sample) chunkenc.Iterable {
 	const window = 2 * 60 * 60 * 1000
-	var c dedup.Chunks
+	var c []chunks.Meta
 	for len(all) > 0 {
 		n := 1
 		for n < len(all) && n < 120 && all[n].t/window == all[0].t/window && (all[n].h == nil) == (all[0].h == nil) {
@@ -88,7 +89,15 @@ func cutChunks(t testing.TB, all []sample) *dedup.Chunks {
 		c = append(c, encodeChunks(t, all[:n])...)
 		all = all[n:]
 	}
-	return &c
+	return joinChunks(c)
+}
+
+func joinChunks(metas []chunks.Meta) chunkenc.Iterable {
+	var all []replicas.Chunk
+	for _, m := range metas {
+		all = append(all, replicas.FromMeta(m))
+	}
+	return replicas.Merge(all, math.MinInt64, math.MaxInt64)
 }
 
 // encodeChunks encodes samples of one type. A histogram reset starts a new chunk.

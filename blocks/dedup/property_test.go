@@ -11,6 +11,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/dedup"
@@ -165,13 +166,13 @@ func TestChunkBoundaryIndependence(t *testing.T) {
 			in := newReplicas(t, s.replicas...)
 			want := read(t, dedup.Iterate(nil, completeSeries(in...)))
 			for i, samples := range s.replicas {
-				var c dedup.Chunks
+				var c []chunks.Meta
 				for len(samples) > 0 {
 					n := min(1+rng.IntN(200), len(samples))
 					c = append(c, encodeChunks(t, samples[:n])...)
 					samples = samples[n:]
 				}
-				in[i].Samples = &c
+				in[i].Samples = joinChunks(c)
 			}
 			requireSamples(t, want, read(t, dedup.Iterate(nil, completeSeries(in...))), "seed %d, %v", seed, k)
 		}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"math"
 	"slices"
 	"sort"
 	"sync"
@@ -88,20 +89,14 @@ func (cr *columnReader) appendRows(dst []int64, first, n int64) (_ []int64, err 
 
 // append is like appendRows, but always decodes.
 func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err error) {
-	defer func() {
-		if err = wrapReadError(cr.name, recover(), err); err != nil {
-			if cr.pages != nil {
-				cr.file.offsetIndexes[cr.group][cr.column].Store(nil)
-			}
-			cr.end, cr.pages = 0, nil // Force a reload.
-		}
-	}()
+	defer func() { err = cr.fail(recover(), err) }()
 	dst = slices.Grow(dst, int(n))
 	for n > 0 {
 		if first < cr.first || first >= cr.end {
 			if err := cr.load(first); err != nil {
 				return dst, err
 			}
+			cr.row = math.MaxInt64 // Nothing of the page is decoded yet.
 		}
 		if first < cr.row {
 			if err := cr.rewind(); err != nil {
@@ -137,6 +132,19 @@ func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err erro
 	return dst, nil
 }
 
+// fail is like wrapReadError. After an error, the next read loads the page and its offset index again, because either
+// may have been corrupted in transit.
+func (cr *columnReader) fail(panicked any, err error) error {
+	if err = wrapReadError(cr.name, panicked, err); err != nil {
+		if cr.pages != nil {
+			cr.file.offsetIndexes[cr.group][cr.column].Store(nil)
+		}
+		cr.end, cr.pages = 0, nil
+	}
+	return err
+}
+
+// load reads the page that holds a row.
 func (cr *columnReader) load(row int64) error {
 	cr.first, cr.end = 0, 0
 	groups := cr.file.groupStarts
@@ -164,7 +172,7 @@ func (cr *columnReader) load(row int64) error {
 		return fmt.Errorf("page %d of %d: %w", i, len(cr.pages), err)
 	}
 	cr.first, cr.end = first, last
-	return cr.rewind()
+	return nil
 }
 
 // pageLocations returns the offset index of a column chunk. It is cached until a read fails.

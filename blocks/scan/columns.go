@@ -145,8 +145,7 @@ func (r *rawRows) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 		if err != nil {
 			return samples.ErrIterator(err)
 		}
-		all := []replicas.Chunk{{Samples: &histograms, MinTime: r.mint, MaxTime: r.maxt}}
-		return replicas.Merge(all, r.mint, r.maxt).Iterator(nil) // Clips them.
+		return replicas.Merge(histograms, r.mint, r.maxt).Iterator(it)
 	}
 	floats, ok := it.(*samples.Iterator)
 	if !ok {

@@ -11,13 +11,12 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/tsdb/chunks"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
 )
@@ -359,7 +358,7 @@ func (f *Fragment) find(
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.
-func (f *Fragment) histograms(ctx context.Context, rr source.Ref) (chks dedup.Chunks, err error) {
+func (f *Fragment) histograms(ctx context.Context, rr source.Ref) (chks []replicas.Chunk, err error) {
 	err = f.reader.retryCorrupt(f.object, f.fileSize, func() error {
 		chks = nil
 		return f.EachChunk(f.reader.objects.At(ctx, f.object, f.fileSize), rr.First, int64(rr.N), func(b []byte) error {
@@ -367,8 +366,18 @@ func (f *Fragment) histograms(ctx context.Context, rr source.Ref) (chks dedup.Ch
 				return fmt.Errorf("truncated chunk of %d bytes", len(b))
 			}
 			c, err := chunkenc.FromData(chunkenc.Encoding(b[0]), b[1:])
-			chks = append(chks, chunks.Meta{Chunk: c, MinTime: f.manifest.From, MaxTime: f.manifest.To - 1})
-			return err
+			if err != nil {
+				return err
+			}
+			it := c.Iterator(nil)
+			if it.Next() == chunkenc.ValNone {
+				return it.Err()
+			}
+			if n := len(chks); n > 0 { // Finding the true end would take decoding the whole chunk.
+				chks[n-1].MaxTime = it.AtT() - 1
+			}
+			chks = append(chks, replicas.Chunk{Samples: c, MinTime: it.AtT(), MaxTime: f.manifest.To - 1, Weight: 1})
+			return nil
 		})
 	})
 	return chks, f.readError(ctx, err)
@@ -381,7 +390,7 @@ func (f *Fragment) CountSamples(ctx context.Context, rr source.Ref) (n int64, er
 	}
 	chks, err := f.histograms(ctx, rr)
 	for _, c := range chks {
-		n += int64(c.Chunk.NumSamples())
+		n += int64(c.Samples.(chunkenc.Chunk).NumSamples())
 	}
 	return n, err
 }
