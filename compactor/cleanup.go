@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // verifyBlocks reads the blocks that overlap [from, to) and checks their hashes, skipping recently verified ones. It
@@ -117,12 +118,7 @@ func (c *Compactor) applyCleanup(ctx context.Context, plan cleanupPlan) error {
 			return err
 		}
 	}
-	for _, name := range files {
-		if err := c.deleteObject(ctx, name); err != nil {
-			return err
-		}
-	}
-	return nil
+	return bucket.Delete(ctx, c.bucket, files...)
 }
 
 // listObjects returns the modification times of a tenant's objects, by name. A manifest and its backup share an entry,
@@ -184,7 +180,7 @@ func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanu
 
 	plan.delete = c.dueForDeletion(t, objects)
 	return plan, errors.Join(
-		c.cancelUnsafeDeletions(ctx, t.name, t.state.raw, keptRaw, plan.delete),
+		c.cancelUnsafeDeletions(ctx, t.name, t.state.Raw, keptRaw, plan.delete),
 		c.cancelUnsafeDeletions(ctx, t.name, t.downsampled, keptDownsampled, plan.delete),
 	)
 }
@@ -217,7 +213,7 @@ func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Mani
 // manifest may belong to an upload in progress, so they must also outlast the longest pause in an upload. The wait
 // restarts for all files of a block when one of them changes, so a job may take any time while it makes progress.
 func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.Time) map[string]bool {
-	inManifest := objectNames(t.name, slices.Concat(t.state.raw, t.state.downsampled))
+	inManifest := objectNames(t.name, slices.Concat(t.state.Raw, t.state.Downsampled))
 	candidates, toDelete, now := map[string]deletionCandidate{}, map[string]bool{}, c.now()
 	lastChange := map[string]time.Time{} // By upload ID.
 	for name, modified := range unreferenced {

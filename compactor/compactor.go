@@ -20,7 +20,6 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // Options holds the dependencies of a Compactor.
@@ -66,7 +65,7 @@ type Compactor struct {
 
 // tenantState caches per-tenant information between passes.
 type tenantState struct {
-	raw, downsampled   []*block.Manifest            // As last listed, including corrupt blocks.
+	catalog.Listing                                 // The last one, including corrupt blocks.
 	deletionCandidates map[string]deletionCandidate // By object name.
 	masksData          map[string]bool              // Whether a block has data that a tombstone masks, by pair.
 	leftIngesters      map[ulid.ULID]bool           // Tombstones whose samples no ingester had before the last listing.
@@ -176,7 +175,7 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 func (c *Compactor) pruneState() {
 	exists := map[string]bool{}
 	for _, state := range c.tenants {
-		for _, m := range slices.Concat(state.raw, state.downsampled) {
+		for _, m := range slices.Concat(state.Raw, state.Downsampled) {
 			exists[m.Name()] = true
 		}
 	}
@@ -233,34 +232,28 @@ func (c *Compactor) compactTenant(
 // syncTenant lists the tenant's blocks. If some raw manifests or tombstones are corrupt, it returns both a usable view
 // and an error. Corrupt downsampled blocks are only logged, because they are rebuilt if their raw data still exists.
 func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenantState) (*tenantView, error) {
-	var rawErr, err error
-	state.raw, rawErr = catalog.List(ctx, c.bucket, tenant, state.raw)
-	if rawErr != nil && series.KindOf(rawErr) != series.Corrupt {
-		return nil, rawErr
-	}
-	state.downsampled, err = catalog.ListDownsampled(ctx, c.bucket, tenant, state.downsampled)
-	if err != nil && series.KindOf(err) != series.Corrupt {
+	var err error
+	if state.Listing, err = catalog.Load(ctx, c.bucket, tenant, state.Listing); err != nil {
 		return nil, err
 	}
-	if err := errors.Join(rawErr, err); errors.Is(err, block.ErrUnsupportedVersion) {
+	if err := state.CheckVersion(); err != nil {
 		return nil, fmt.Errorf("skip tenant: %w", err)
 	}
-	if err != nil {
-		c.log.Error("damaged downsampled manifest or tombstone", "tenant", tenant, "err", err)
+	if state.DownsampledDamage != nil {
+		c.log.Error("damaged downsampled manifest", "tenant", tenant, "err", state.DownsampledDamage)
 	}
-	tombstones, err := c.syncTombstones(ctx, tenant, state)
-	if err != nil {
+	if err := c.commitTombstones(ctx, tenant, state); err != nil {
 		return nil, err
 	}
 	isCorrupt := func(m *block.Manifest) bool { return hasCorruptManifest(m) || c.corrupt[m.Name()] }
 	t := &tenantView{
 		name: tenant, state: state, replicaLabels: slices.Sorted(slices.Values(c.replicaLabels(tenant))),
-		tombstones:  tombstones,
-		raw:         catalog.NewLiveSet(state.raw, isCorrupt),
-		downsampled: slices.DeleteFunc(slices.Clone(state.downsampled), isCorrupt),
+		tombstones:  state.Tombstones,
+		raw:         catalog.NewLiveSet(state.Raw, isCorrupt),
+		downsampled: slices.DeleteFunc(slices.Clone(state.Downsampled), isCorrupt),
 	}
-	t.unrecoverable = unrecoverable(state.downsampled, t.downsampled, t.raw.Intact)
-	return t, rawErr
+	t.unrecoverable = unrecoverable(state.Downsampled, t.downsampled, t.raw.Intact)
+	return t, state.RawDamage
 }
 
 // planJobs returns the tenant's jobs in order of priority: merges, downsampling, purges, retention and monthly

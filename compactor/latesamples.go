@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // holdBackLateSamples returns the merges that add no samples to a selector whose raw samples have expired. Ingesters
@@ -62,7 +63,14 @@ func (c *Compactor) findLateSamples(
 		if expired == nil || len(others) == 0 {
 			continue
 		}
-		example, err := findSeries(ctx, reader, t.name, m, expired)
+		example := labels.EmptyLabels()
+		err := reader.EachSeries(ctx, t.name, nil, scan.FullRanges(j.inputs[i:i+1]), m.From, m.To-1,
+			func(ls labels.Labels, _ *scan.Cursor, _ source.Ref) error {
+				if example.IsEmpty() && expired(ls) {
+					example = ls
+				}
+				return nil
+			})
 		if err != nil {
 			return false, err
 		}
@@ -74,25 +82,4 @@ func (c *Compactor) findLateSamples(
 		}
 	}
 	return found, nil
-}
-
-// findSeries returns the first series of a raw block that satisfies f, or empty labels.
-func findSeries(
-	ctx context.Context, reader *scan.Reader, tenant string, m *block.Manifest, f func(labels.Labels) bool,
-) (labels.Labels, error) {
-	builder := labels.NewScratchBuilder(32)
-	ranges := scan.FullRanges([]*block.Manifest{m})
-	fragments, err := reader.Fragments(ctx, tenant, nil, ranges, m.From, m.To-1, false)
-	for _, frag := range fragments {
-		sets, err := frag.Table.LabelSets(ctx)
-		if err != nil {
-			return labels.EmptyLabels(), err
-		}
-		for _, ref := range frag.Series {
-			if ls := sets.Labels(&builder, frag.Metric, ref.Row); f(ls) {
-				return ls.Copy(), nil
-			}
-		}
-	}
-	return labels.EmptyLabels(), err
 }

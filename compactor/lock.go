@@ -3,13 +3,13 @@ package compactor
 import (
 	"context"
 	"errors"
-	"fmt"
 	"path"
-	"strings"
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // Two compactors can both believe that they own a tenant, for example during a network partition. If their views or
@@ -37,32 +37,18 @@ func (c *Compactor) withLock(
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), unlockTimeout)
 		defer cancel()
-		err = errors.Join(err, c.deleteObject(ctx, own))
+		err = errors.Join(err, bucket.Delete(ctx, c.bucket, own))
 	}()
-	if err := c.bucket.Upload(ctx, own, strings.NewReader(c.now().UTC().Format(time.RFC3339))); err != nil {
-		return fmt.Errorf("upload %s: %w", own, err)
+	if err := bucket.WriteObject(ctx, c.bucket, own, []byte(c.now().UTC().Format(time.RFC3339))); err != nil {
+		return err
 	}
-	holder := ""
-	err = c.bucket.Iter(ctx, dir+"/", func(name string) error {
-		if name != own && !expired[name] {
-			holder = name
-		}
-		return nil
-	})
+	locks, err := bucket.List(ctx, c.bucket, dir+"/")
 	if err != nil {
-		return fmt.Errorf("list %s: %w", dir, err)
+		return err
 	}
-	if holder != "" {
-		c.log.Info("postponing cleanup, another compactor holds the lock", "tenant", tenant, "lock", holder)
+	if i := slices.IndexFunc(locks, func(name string) bool { return name != own && !expired[name] }); i >= 0 {
+		c.log.Info("postponing cleanup, another compactor holds the lock", "tenant", tenant, "lock", locks[i])
 		return nil
 	}
 	return f(ctx)
-}
-
-// deleteObject deletes an object if it exists.
-func (c *Compactor) deleteObject(ctx context.Context, name string) error {
-	if err := c.bucket.Delete(ctx, name); err != nil && !c.bucket.IsObjNotFoundErr(err) {
-		return fmt.Errorf("delete %s: %w", name, err)
-	}
-	return nil
 }

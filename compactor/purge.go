@@ -14,25 +14,20 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// syncTombstones commits the tombstones whose grace period has ended, and returns the active ones. It must run after
-// the blocks were listed. It leaves only committed tombstones attached to them, so that no job can remove samples on
-// behalf of a deletion that may yet be canceled.
-func (c *Compactor) syncTombstones(ctx context.Context, tenant string, state *tenantState) ([]*block.Tombstone, error) {
-	tombstones, err := catalog.ListTombstones(ctx, c.bucket, tenant)
-	if err != nil && series.KindOf(err) != series.Corrupt { // Listing the blocks has reported the corruption.
-		return nil, err
-	}
-	for _, tomb := range tombstones {
+// commitTombstones commits the listed tombstones whose grace period has ended. It leaves only committed tombstones
+// attached to the blocks, so that no job can remove samples on behalf of a deletion that may yet be canceled.
+func (c *Compactor) commitTombstones(ctx context.Context, tenant string, state *tenantState) error {
+	for _, tomb := range state.Tombstones {
 		if tomb.State == block.TombstonePending && !tomb.Cancelable(c.now()) {
 			if err := catalog.CommitTombstone(ctx, c.bucket, tenant, tomb); err != nil {
-				return nil, err
+				return err
 			}
 		}
 	}
-	committed := slices.DeleteFunc(slices.Clone(tombstones), func(t *block.Tombstone) bool { return !purgeable(t) })
-	state.raw = block.AttachTombstones(state.raw, committed)
-	state.downsampled = block.AttachTombstones(state.downsampled, committed)
-	return tombstones, nil
+	committed := slices.DeleteFunc(slices.Clone(state.Tombstones), func(t *block.Tombstone) bool { return !purgeable(t) })
+	state.Raw = block.AttachTombstones(state.Raw, committed)
+	state.Downsampled = block.AttachTombstones(state.Downsampled, committed)
+	return nil
 }
 
 func purgeable(t *block.Tombstone) bool { return t.State == block.TombstoneCommitted && t.Err == nil }
@@ -101,7 +96,7 @@ func (c *Compactor) findMasked(
 	}
 	defer closeReader()
 	masked, inUse = map[*block.Manifest]bool{}, map[ulid.ULID]bool{}
-	for _, m := range slices.Concat(t.state.raw, t.state.downsampled) {
+	for _, m := range slices.Concat(t.state.Raw, t.state.Downsampled) {
 		for _, tomb := range m.MaskingTombstones(nil) {
 			key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
 			matches, known := t.state.masksData[key]

@@ -2,7 +2,6 @@ package ingester
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math"
 	"sync"
@@ -13,9 +12,9 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
-	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -84,7 +83,7 @@ func (l *limiter) updateIdleCount(ctx context.Context, newest int64) error {
 	total, idle := uint64(0), uint64(0)
 	recent := tsdb.NewRangeHead(head, since, math.MaxInt64)
 	var recentChunks []chunks.Meta
-	err := forEachSeries(ctx, recent, &recentChunks, func(_ storage.SeriesRef, ls labels.Labels) error {
+	err := bucket.EachSeries(ctx, recent, &recentChunks, func(_ storage.SeriesRef, ls labels.Labels) error {
 		if l.seriesBySlot != nil && !owned.Has(l.slotOf(ls)) {
 			return nil
 		}
@@ -123,7 +122,7 @@ func (l *limiter) idleSeries(ctx context.Context) (refs []storage.SeriesRef, err
 	head := l.head.Load()
 	recent := tsdb.NewRangeHead(head, l.idleCutoff(head.MaxTime()), math.MaxInt64)
 	var recentChunks []chunks.Meta
-	err = forEachSeries(ctx, recent, &recentChunks, func(ref storage.SeriesRef, _ labels.Labels) error {
+	err = bucket.EachSeries(ctx, recent, &recentChunks, func(ref storage.SeriesRef, _ labels.Labels) error {
 		if len(recentChunks) == 0 {
 			refs = append(refs, ref)
 		}
@@ -133,40 +132,4 @@ func (l *limiter) idleSeries(ctx context.Context) (refs []storage.SeriesRef, err
 		return nil, fmt.Errorf("find idle series of tenant %s: %w", l.name, err)
 	}
 	return refs, nil
-}
-
-// indexSource is a head, a range of a head, or a block.
-type indexSource interface {
-	Index() (tsdb.IndexReader, error)
-}
-
-// forEachSeries calls f for each series in src until f returns an error. If metas is not nil, it holds the series'
-// chunks during the call.
-func forEachSeries(
-	ctx context.Context, src indexSource, metas *[]chunks.Meta, f func(ref storage.SeriesRef, ls labels.Labels) error,
-) error {
-	ix, err := src.Index()
-	if err != nil {
-		return err
-	}
-	defer ix.Close()
-	name, value := index.AllPostingsKey()
-	postings, err := ix.Postings(ctx, name, value)
-	if err != nil {
-		return err
-	}
-	builder := labels.NewScratchBuilder(0) // Reading a block's index requires a builder with a symbol table.
-	for postings.Next() {
-		err := ix.Series(postings.At(), &builder, metas)
-		if errors.Is(err, storage.ErrNotFound) {
-			continue // The series was just removed from the head.
-		}
-		if err == nil {
-			err = f(postings.At(), builder.Labels())
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return postings.Err()
 }

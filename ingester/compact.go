@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -162,7 +163,7 @@ func (c *headCompactor) fenceHeadStart(from int64) (unfence func(), err error) {
 	fenced := timeRange{c.head.minInOrderTime(), math.MaxInt64}
 	var metas []chunks.Meta
 	remaining := tsdb.NewRangeHead(c.head.db.Head(), from, math.MaxInt64)
-	err = forEachSeries(c.ing.ctx, remaining, &metas, func(storage.SeriesRef, labels.Labels) error {
+	err = bucket.EachSeries(c.ing.ctx, remaining, &metas, func(storage.SeriesRef, labels.Labels) error {
 		if len(metas) > 0 {
 			fenced.to = min(fenced.to, metas[0].MinTime)
 		}

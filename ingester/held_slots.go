@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -170,8 +171,8 @@ func (s *shipper) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) erro
 	return nil
 }
 
-func (t *tenantEnv) addSlots(src indexSource, add func(slots.Slot)) error {
-	return forEachSeries(t.ing.ctx, src, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
+func (t *tenantEnv) addSlots(src bucket.IndexSource, add func(slots.Slot)) error {
+	return bucket.EachSeries(t.ing.ctx, src, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
 		add(t.slotOf(ls))
 		return nil
 	})

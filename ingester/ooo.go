@@ -22,6 +22,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // A sender's backlog goes to TSDB's out-of-order head, where queries see it at once. That head is a buffer of bounded
@@ -280,7 +281,7 @@ func (h *tenantHead) planOOOBlocks(head *tsdb.OOOCompactionHead) (map[int64]*ooo
 	}
 	var builder labels.ScratchBuilder
 	var metas []chunks.Meta
-	err = forEachSeries(h.ing.ctx, h.db.Head(), nil, func(ref storage.SeriesRef, _ labels.Labels) error {
+	err = bucket.EachSeries(h.ing.ctx, h.db.Head(), nil, func(ref storage.SeriesRef, _ labels.Labels) error {
 		if err := ix.Series(ref, &builder, &metas); err != nil {
 			return err
 		}

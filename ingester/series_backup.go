@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/prometheus/util/compression"
 
 	"github.com/varvedb/varve/ingester/walrepair"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // seriesBackup is a second copy of the WAL's series records. Samples identify their series by reference, so a few
@@ -120,7 +121,7 @@ func (b *seriesBackup) writeAll(head *tsdb.Head) error {
 		list = list[:0]
 		return b.log.Log(rec)
 	}
-	err := forEachSeries(context.Background(), head, nil, func(ref storage.SeriesRef, ls labels.Labels) error {
+	err := bucket.EachSeries(context.Background(), head, nil, func(ref storage.SeriesRef, ls labels.Labels) error {
 		list = append(list, record.RefSeries{Ref: chunks.HeadSeriesRef(ref), Labels: ls})
 		if len(list) == backupBatchSize {
 			return flush()

@@ -33,6 +33,11 @@ func (s Selector) String() string {
 	return "{" + strings.Join(texts, ",") + "}"
 }
 
+// Matches reports whether s selects a series. value returns the value of one of its labels, or "" if it is absent.
+func (s Selector) Matches(value func(name string) string) bool {
+	return !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return !m.Matches(value(m.Name)) })
+}
+
 // Uses returns the first of the label names that s matches on, or "" if there is none.
 func (s Selector) Uses(names []string) string {
 	for _, m := range s {
@@ -95,7 +100,7 @@ func excludes(a, b *labels.Matcher) bool {
 // Hides reports whether f hides a series.
 func (f Filter) Hides(ls labels.Labels) bool {
 	for _, c := range f {
-		if !slices.ContainsFunc(c.Series, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }) {
+		if c.Series.Matches(ls.Get) {
 			return c.Hidden
 		}
 	}

@@ -110,11 +110,9 @@ func (t *Tombstone) Status(now time.Time) string {
 	}
 }
 
-// Matches reports whether a series is selected. value returns the value of one of its labels, or "" if it is absent.
+// Matches reports whether any selector matches a series; see Selector.Matches.
 func (t *Tombstone) Matches(value func(name string) string) bool {
-	return slices.ContainsFunc(t.Series, func(s Selector) bool {
-		return !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return !m.Matches(value(m.Name)) })
-	})
+	return slices.ContainsFunc(t.Series, func(s Selector) bool { return s.Matches(value) })
 }
 
 // UsesLabel reports whether any selector has a matcher on the label.

@@ -46,13 +46,14 @@ type labelSetFunc func(ref uint64, ls labels.Labels) seriesKey
 type tsdbReader struct {
 	indexReader tsdb.IndexReader
 	chunkReader tsdb.ChunkReader
+	omit        func(labels.Labels) bool // See Input.Omit.
 
 	hasUnnamed bool // Some series have no metric name.
 	builder    labels.ScratchBuilder
 	metas      []chunks.Meta
 }
 
-func newTSDBReader(b tsdb.BlockReader) (inputReader, error) {
+func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (inputReader, error) {
 	ix, err := b.Index()
 	if err != nil {
 		return nil, err
@@ -61,7 +62,7 @@ func newTSDBReader(b tsdb.BlockReader) (inputReader, error) {
 	if err != nil {
 		return nil, errors.Join(err, ix.Close())
 	}
-	return &tsdbReader{indexReader: ix, chunkReader: data}, nil
+	return &tsdbReader{indexReader: ix, chunkReader: data, omit: omit}, nil
 }
 
 func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b.chunkReader.Close()) }
@@ -69,7 +70,7 @@ func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b
 func (*tsdbReader) prepare(context.Context, keyFunc) error { return nil }
 
 func (b *tsdbReader) fork() inputReader {
-	return &tsdbReader{indexReader: b.indexReader, chunkReader: b.chunkReader}
+	return &tsdbReader{indexReader: b.indexReader, chunkReader: b.chunkReader, omit: b.omit}
 }
 
 func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
@@ -105,7 +106,9 @@ func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func
 		if err != nil {
 			return err
 		}
-		f(uint64(p.At()), ls)
+		if b.omit == nil || !b.omit(ls) {
+			f(uint64(p.At()), ls)
+		}
 	}
 	return errors.Join(p.Err(), ctx.Err())
 }

@@ -31,6 +31,8 @@ type Input struct {
 	// dedup.ReadRange. If values conflict at a timestamp, the one that the most original TSDB blocks agree on wins.
 	TSDBBlocks []tsdb.BlockReader
 	Blocks     []Block
+	// Omit, if set, selects series of TSDBBlocks to leave out.
+	Omit func(labels.Labels) bool
 	// Sources are the IDs of the original TSDB blocks, in any order; see block.Manifest.
 	Sources []ulid.ULID
 	// Backfills describes those of Sources that backfills have added, unless one of Blocks does.
@@ -192,7 +194,7 @@ func (s *columns) add(t, v, start int64) {
 
 func (w *writer) open(ctx context.Context) error {
 	for _, b := range w.in.TSDBBlocks {
-		r, err := newTSDBReader(b)
+		r, err := newTSDBReader(b, w.in.Omit)
 		if err != nil {
 			return err
 		}

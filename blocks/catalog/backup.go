@@ -52,13 +52,10 @@ func writeManifest(ctx context.Context, bkt objstore.Bucket, name string, data [
 	w := gzip.NewWriter(&backup)
 	_, _ = w.Write(data) // Writing to a bytes.Buffer cannot fail.
 	_ = w.Close()
-	if err := bkt.Upload(ctx, name, bytes.NewReader(data)); err != nil {
-		return fmt.Errorf("upload %s: %w", name, err)
+	if err := bucket.WriteObject(ctx, bkt, name, data); err != nil {
+		return err
 	}
-	if err := bkt.Upload(ctx, backupName(name), &backup); err != nil {
-		return fmt.Errorf("upload %s: %w", backupName(name), err)
-	}
-	return nil
+	return bucket.WriteObject(ctx, bkt, backupName(name), backup.Bytes())
 }
 
 // readManifest returns a manifest and its JSON. If the manifest is missing or corrupt, it reads the backup and records
@@ -111,10 +108,5 @@ func RepairManifest(ctx context.Context, bkt objstore.Bucket, name string) error
 
 // Unpublish deletes a manifest and its backup, if they exist. The block's files remain.
 func Unpublish(ctx context.Context, bkt objstore.Bucket, name string) error {
-	for _, object := range []string{backupName(name), name} {
-		if err := bkt.Delete(ctx, object); err != nil && !bkt.IsObjNotFoundErr(err) {
-			return fmt.Errorf("delete %s: %w", object, err)
-		}
-	}
-	return nil
+	return bucket.Delete(ctx, bkt, backupName(name), name)
 }

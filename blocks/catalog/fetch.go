@@ -86,11 +86,11 @@ func MissingTSDBBlocks(
 		bounds = block.TimeRange{From: min(bounds.From, tr.From), To: max(bounds.To, tr.To)}
 	}
 	bounds.From -= 24 * time.Hour.Milliseconds() // Include daily blocks, which start at the preceding midnight.
-	blocks, err := listRange(ctx, bkt, tenant, block.RawDir, nil, bounds)
-	if err != nil && series.KindOf(err) != series.Corrupt {
+	listing, err := load(ctx, bkt, tenant, Listing{}, bounds, block.RawDir)
+	if err != nil {
 		return nil, err
 	}
-	live := Live(block.Overlapping(blocks, bounds.From, bounds.To))
+	live := Live(block.Overlapping(listing.Raw, bounds.From, bounds.To))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentReads)
 	for i, m := range live {

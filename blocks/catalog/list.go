@@ -15,66 +15,94 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 // Tenants returns the tenants that have data in the bucket.
 func Tenants(ctx context.Context, bkt objstore.BucketReader) (tenants []string, err error) {
-	err = bkt.Iter(ctx, block.RootPrefix+"/", func(name string) error {
-		tenants = append(tenants, path.Base(name))
-		return nil
-	})
-	if err != nil {
-		return nil, fmt.Errorf("list %s: %w", block.RootPrefix, err)
+	dirs, err := bucket.List(ctx, bkt, block.RootPrefix+"/")
+	for _, dir := range dirs {
+		tenants = append(tenants, path.Base(dir))
 	}
-	return tenants, nil
+	return tenants, err
 }
 
 // maxConcurrentReads limits parallel bucket requests. A year of data has about 750 raw manifests.
 const maxConcurrentReads = 64
 
-// List returns a tenant's raw blocks, sorted by start time and with tombstones attached. Manifests in known are not
-// downloaded again.
-//
-// On error, List also returns the manifests that it could read. A series.Corrupt error means that the list is
-// nevertheless complete: a missing or corrupt manifest is read from its backup, or else appears as a placeholder with a
-// non-nil Err.
+// Listing holds what a tenant has in the bucket. Blocks are sorted by start time, and have the tombstones attached.
+type Listing struct {
+	Raw, Downsampled []*block.Manifest  // Monthly blocks are split into days.
+	Tombstones       []*block.Tombstone // The active ones.
+	// RawDamage and DownsampledDamage are series.Corrupt errors or nil. The lists are complete nevertheless: a missing or
+	// corrupt manifest is read from its backup, or else appears as a placeholder with a non-nil Err. RawDamage covers the
+	// tombstones too.
+	RawDamage, DownsampledDamage error
+}
+
+// Load lists a tenant's blocks and tombstones. It does not download the manifests in known again. After an error, the
+// result is incomplete, and good only as known for the next call.
+func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, known Listing) (Listing, error) {
+	return load(ctx, bkt, tenant, known, allTime, block.RawDir, block.DownsampledDir)
+}
+
+// List is like Load for the raw blocks alone. It also returns Listing.RawDamage as its error.
 func List(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
 ) ([]*block.Manifest, error) {
-	return listRange(ctx, bkt, tenant, block.RawDir, known, allTime)
+	l, err := load(ctx, bkt, tenant, Listing{Raw: known}, allTime, block.RawDir)
+	return l.Raw, cmp.Or(err, l.RawDamage)
 }
 
-// ListDownsampled is like List for downsampled blocks. It splits monthly blocks into days.
+// ListDownsampled is like List for downsampled blocks.
 func ListDownsampled(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
 ) ([]*block.Manifest, error) {
-	return listRange(ctx, bkt, tenant, block.DownsampledDir, known, allTime)
+	l, err := load(ctx, bkt, tenant, Listing{Downsampled: known}, allTime, block.DownsampledDir)
+	return l.Downsampled, cmp.Or(err, errors.Join(l.DownsampledDamage, l.RawDamage))
 }
 
 var allTime = block.TimeRange{From: math.MinInt64, To: math.MaxInt64}
 
-// listRange is like List for the manifests in dir whose day or month overlaps tr.
-func listRange(
-	ctx context.Context, bkt objstore.BucketReader, tenant, dir string, known []*block.Manifest, tr block.TimeRange,
-) (blocks []*block.Manifest, err error) {
-	for range 5 { // Retry if a compactor replaces a block during the listing.
-		blocks, err = listOnce(ctx, bkt, path.Join(block.TenantPrefix(tenant), dir), known, tr)
-		if !errors.Is(err, errListChanged) {
-			break
+// load is like Load for the manifests in dirs whose day or month overlaps tr.
+func load(
+	ctx context.Context, bkt objstore.BucketReader, tenant string, l Listing, tr block.TimeRange, dirs ...string,
+) (_ Listing, err error) {
+	for _, dir := range dirs {
+		blocks, damage := &l.Raw, &l.RawDamage
+		if dir == block.DownsampledDir {
+			blocks, damage = &l.Downsampled, &l.DownsampledDamage
 		}
-		known = blocks
-	}
-	if err != nil && series.KindOf(err) != series.Corrupt {
-		return blocks, err
+		for range 5 { // Retry if a compactor replaces a block during the listing.
+			*blocks, err = listOnce(ctx, bkt, path.Join(block.TenantPrefix(tenant), dir), *blocks, tr)
+			if !errors.Is(err, errListChanged) {
+				break
+			}
+		}
+		if err != nil && series.KindOf(err) != series.Corrupt {
+			return l, err
+		}
+		*damage = err
 	}
 	// List tombstones after manifests, so that a reader that sees a block published after a delete request also sees
 	// that request's tombstone. Otherwise it could return deleted samples from the block.
-	tombstones, tombstoneErr := ListTombstones(ctx, bkt, tenant)
-	if tombstoneErr != nil && series.KindOf(tombstoneErr) != series.Corrupt {
-		return blocks, tombstoneErr
+	l.Tombstones, err = ListTombstones(ctx, bkt, tenant)
+	if err != nil && series.KindOf(err) != series.Corrupt {
+		return l, err
 	}
-	return block.AttachTombstones(blocks, tombstones), errors.Join(err, tombstoneErr)
+	l.RawDamage = errors.Join(l.RawDamage, err)
+	l.Raw = block.AttachTombstones(l.Raw, l.Tombstones)
+	l.Downsampled = block.AttachTombstones(l.Downsampled, l.Tombstones)
+	return l, nil
+}
+
+// CheckVersion returns an error if a newer release has written any of the blocks. The tenant must then not be modified.
+func (l *Listing) CheckVersion() error {
+	if err := errors.Join(l.RawDamage, l.DownsampledDamage); errors.Is(err, block.ErrUnsupportedVersion) {
+		return err
+	}
+	return nil
 }
 
 // errListChanged means that the listing must be repeated: a listed manifest was deleted, and its replacement may be
@@ -137,7 +165,11 @@ func listManifests(
 ) (map[string]bool, error) {
 	listed := map[string]bool{}
 	for _, prefix := range []string{backupPrefix(dir), dir} {
-		err := bkt.Iter(ctx, prefix+"/", func(object string) error {
+		objects, err := bucket.List(ctx, bkt, prefix+"/")
+		if err != nil {
+			return nil, err
+		}
+		for _, object := range objects {
 			name := path.Join(dir, path.Base(object))
 			if prefix != dir {
 				name = strings.TrimSuffix(name, ".gz")
@@ -145,10 +177,6 @@ func listManifests(
 			if period, ok := block.ParsePeriod(name); ok && period.Overlaps(tr) {
 				listed[name] = prefix == dir
 			}
-			return nil
-		})
-		if err != nil {
-			return nil, fmt.Errorf("list %s: %w", prefix, err)
 		}
 	}
 	return listed, nil

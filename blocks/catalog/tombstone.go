@@ -1,13 +1,11 @@
 package catalog
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"path"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -34,13 +32,6 @@ func markerName(tenant string, id ulid.ULID, marker block.TombstoneState) string
 	return path.Join(block.TombstonePrefix(tenant), id.String()+"."+string(marker))
 }
 
-func writeMarker(ctx context.Context, bkt objstore.Bucket, name string) error {
-	if err := bkt.Upload(ctx, name, strings.NewReader("")); err != nil {
-		return fmt.Errorf("upload %s: %w", name, err)
-	}
-	return nil
-}
-
 func hasMarker(ctx context.Context, bkt objstore.Bucket, name string) (bool, error) {
 	exists, err := bkt.Exists(ctx, name)
 	if err != nil {
@@ -55,10 +46,7 @@ func PublishTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t
 	if err != nil {
 		return err
 	}
-	if err := bkt.Upload(ctx, name, bytes.NewReader(data)); err != nil {
-		return fmt.Errorf("upload %s: %w", name, err)
-	}
-	return nil
+	return bucket.WriteObject(ctx, bkt, name, data)
 }
 
 // CancelTombstone cancels a tombstone. If it returns nil, no sample has been or will be removed because of t. It
@@ -75,7 +63,7 @@ func CancelTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t 
 	if locked || !t.Cancelable(now) {
 		return series.Errorf(series.Invalid, "cannot cancel deletion %s: its grace period has ended", t.ID)
 	}
-	if err := writeMarker(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCanceled)); err != nil {
+	if err := bucket.WriteObject(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCanceled), nil); err != nil {
 		return err
 	}
 	return checkUnlocked(ctx, bkt, tenant, t)
@@ -93,7 +81,7 @@ func checkUnlocked(ctx context.Context, bkt objstore.Bucket, tenant string, t *b
 // CommitTombstone ends the grace period of a pending tombstone and updates t.State. The new state is canceled if the
 // tombstone has been canceled since it was listed.
 func CommitTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t *block.Tombstone) error {
-	if err := writeMarker(ctx, bkt, markerName(tenant, t.ID, lockedMarker)); err != nil {
+	if err := bucket.WriteObject(ctx, bkt, markerName(tenant, t.ID, lockedMarker), nil); err != nil {
 		return err
 	}
 	canceled, err := hasMarker(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCanceled))
@@ -104,7 +92,7 @@ func CommitTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t 
 		t.State = block.TombstoneCanceled
 		return nil
 	}
-	if err := writeMarker(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCommitted)); err != nil {
+	if err := bucket.WriteObject(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCommitted), nil); err != nil {
 		return err
 	}
 	t.State = block.TombstoneCommitted
@@ -113,7 +101,7 @@ func CommitTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t 
 
 // CompleteTombstone deactivates a committed tombstone. The samples that it masks must no longer exist anywhere.
 func CompleteTombstone(ctx context.Context, bkt objstore.Bucket, tenant string, t *block.Tombstone) error {
-	return writeMarker(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCompleted))
+	return bucket.WriteObject(ctx, bkt, markerName(tenant, t.ID, block.TombstoneCompleted), nil)
 }
 
 // ListTombstones returns a tenant's active tombstones in creation order. After a series.Corrupt error, the result is
@@ -130,13 +118,9 @@ func ListAllTombstones(ctx context.Context, bkt objstore.BucketReader, tenant st
 func listTombstones(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, include func(block.TombstoneState) bool,
 ) (tombstones []*block.Tombstone, err error) {
-	var names []string
-	err = bkt.Iter(ctx, block.TombstonePrefix(tenant)+"/", func(name string) error {
-		names = append(names, name)
-		return nil
-	})
+	names, err := bucket.List(ctx, bkt, block.TombstonePrefix(tenant)+"/")
 	if err != nil {
-		return nil, fmt.Errorf("list tombstones of tenant %s: %w", tenant, err)
+		return nil, err
 	}
 	slices.Sort(names)
 	var corrupt []error

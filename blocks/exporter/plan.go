@@ -123,10 +123,7 @@ func (s *sources) incomplete(matchers []*labels.Matcher) bool {
 
 // hidden reports whether retention has removed the series from a raw block.
 func (s *sources) hidden(ls labels.Labels) bool {
-	hides := func(f block.Filter) bool {
-		i := slices.IndexFunc(f, func(c block.Clause) bool { return matches(ls, c.Series) })
-		return i >= 0 && f[i].Hidden
-	}
+	hides := func(f block.Filter) bool { return f.Hides(ls) }
 	return slices.ContainsFunc(s.live, func(m *block.Manifest) bool { return slices.ContainsFunc(m.Expired, hides) })
 }
 

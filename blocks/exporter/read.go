@@ -69,24 +69,13 @@ func (d *rawDay) open(ctx context.Context) (err error) {
 	}
 	in := build.Input{From: d.plan.From, To: d.plan.To, ReplicaLabels: d.ReplicaLabels, Now: d.Now().UnixMilli()}
 	for _, m := range d.plan.inputs {
-		in.Blocks = append(in.Blocks, build.Block{Manifest: d.narrow(m), Reader: d.reader, Tenant: d.Tenant})
+		selected := m.OnlyMetrics(d.selectedMetrics(m))
+		in.Blocks = append(in.Blocks, build.Block{Manifest: selected, Reader: d.reader, Tenant: d.Tenant})
 		in.Sources = append(in.Sources, m.Sources...)
 	}
 	d.blockReader = scan.NewReader(scan.Dir(d.tempDir), tableCacheBytes, nil)
 	d.block, err = build.Write(ctx, build.Output{Dir: d.tempDir}, in)
 	return err
-}
-
-// narrow returns a view of m that has only the selected metrics.
-func (e *exporter) narrow(m *block.Manifest) *block.Manifest {
-	view := *m
-	view.Data = nil
-	for _, file := range m.Data {
-		if file.Metrics = e.selectedMetrics(&block.Manifest{Data: []block.File{file}}); len(file.Metrics) > 0 {
-			view.Data = append(view.Data, file)
-		}
-	}
-	return &view
 }
 
 // eachSeries calls f for each selected series of a metric.
@@ -101,48 +90,25 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 	}
 	series := d.blockReader.Metrics(d.Tenant, d.block, d.plan.From, d.plan.To-1)
 	defer series.Close()
-	for i, match := range d.Match {
+	scratch, builder := labels.NewScratchBuilder(32), labels.NewBuilder(labels.EmptyLabels())
+	for k, match := range d.Match {
 		if err := series.Select(ctx, metric, match...); err != nil {
 			return err
 		}
-		if err := d.eachSelected(ctx, series, metric, d.Match[:i], f); err != nil {
-			return err
+		for i := range series.Len() {
+			ls, err := series.Labels(i, &scratch)
+			if err != nil {
+				return err
+			}
+			if slices.ContainsFunc(d.Match[:k], func(m []*labels.Matcher) bool { return block.Selector(m).Matches(ls.Get) }) {
+				continue // An earlier selector has exported it.
+			}
+			builder.Reset(ls)
+			stored := replicas.Merge(series.Chunks(i), d.plan.From, d.plan.To-1)
+			if err := cmp.Or(f(outputSeries{stored, builder.Del(d.ReplicaLabels...).Labels()}), ctx.Err()); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
-}
-
-// eachSelected calls f for each selected series, except those that an earlier selector has already matched.
-func (d *rawDay) eachSelected(
-	ctx context.Context, series *scan.MetricReader, metric string, earlier [][]*labels.Matcher, f func(outputSeries) error,
-) error {
-	if series.Len() == 0 {
-		return nil
-	}
-	table, err := d.blockReader.SeriesTable(ctx, d.Tenant, d.block)
-	if err != nil {
-		return err
-	}
-	sets, err := table.LabelSets(ctx)
-	if err != nil {
-		return err
-	}
-	scratch, builder := labels.NewScratchBuilder(32), labels.NewBuilder(labels.EmptyLabels())
-	for i := range series.Len() {
-		_, row := series.At(i)
-		ls := sets.Labels(&scratch, metric, row)
-		if slices.ContainsFunc(earlier, func(matchers []*labels.Matcher) bool { return matches(ls, matchers) }) {
-			continue
-		}
-		builder.Reset(ls)
-		s := outputSeries{replicas.Merge(series.Chunks(i), d.plan.From, d.plan.To-1), builder.Del(d.ReplicaLabels...).Labels()}
-		if err := cmp.Or(f(s), ctx.Err()); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func matches(ls labels.Labels, matchers []*labels.Matcher) bool {
-	return !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) })
 }

@@ -108,7 +108,7 @@ func (t *tableExporter) findSchema(ctx context.Context, days []block.TimeRange) 
 		}
 		hasHistograms = hasHistograms || found
 	}
-	for _, name := range append([]string{model.MetricNameLabel}, t.ReplicaLabels...) {
+	for _, name := range t.ReplicaLabels {
 		delete(names, name)
 	}
 	return newSchema(t.width > 0, hasHistograms, slices.Sorted(maps.Keys(names))), nil
@@ -119,32 +119,25 @@ func (t *tableExporter) findLabels(
 	ctx context.Context, m *block.Manifest, names map[string]bool,
 ) (hasHistograms bool, err error) {
 	var table *scan.SeriesTable
-	rows, ranges := map[uint32]bool{}, scan.FullRanges([]*block.Manifest{m})
-	for _, metric := range t.selectedMetrics(m) {
-		for _, match := range t.Match {
-			matchers := append(block.MetricSelector(metric), match...)
-			fragments, err := t.reader.Fragments(ctx, t.Tenant, matchers, ranges, t.samples.From, t.samples.To-1, false)
-			if err != nil {
-				return false, err
+	var rows []bool
+	for _, match := range t.Match {
+		err := t.reader.EachFragment(ctx, t.Tenant, m, match, t.samples.From, t.samples.To-1, func(f *scan.Fragment) {
+			if table == nil {
+				table, rows = f.Table, make([]bool, len(f.Table.IDs))
 			}
-			for _, frag := range fragments {
-				table, hasHistograms = frag.Table, hasHistograms || frag.Scale == encoding.ChunkScale
-				for _, rr := range frag.Series {
-					rows[rr.Row] = true
-				}
+			hasHistograms = hasHistograms || f.Scale == encoding.ChunkScale
+			for _, ref := range f.Series {
+				rows[ref.Row] = true
 			}
+		})
+		if err != nil {
+			return false, err
 		}
 	}
-	if table == nil {
-		return false, nil
-	}
-	sets, err := table.LabelSets(ctx)
-	if err != nil {
-		return false, err
-	}
-	builder := labels.NewScratchBuilder(32)
-	for row := range rows {
-		sets.Labels(&builder, "", row).Range(func(l labels.Label) { names[l.Name] = true })
+	if table != nil {
+		for name := range table.NamesIn(rows) {
+			names[name] = true
+		}
 	}
 	return hasHistograms, nil
 }

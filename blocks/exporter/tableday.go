@@ -4,7 +4,6 @@ import (
 	"context"
 	"slices"
 
-	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -67,34 +66,29 @@ func (d *tableDay) countSamples(rows []row) {
 
 func (d *tableDay) exportRaw(ctx context.Context, metric string) error {
 	var it chunkenc.Iterator
+	var points []downsample.Point
 	return d.raw.eachSeries(ctx, metric, func(s outputSeries) error {
-		return d.exportSeries(s.labels, func(rows []row) ([]row, error) {
+		return d.exportSeries(s.labels, func(rows []row) (_ []row, err error) {
 			it = s.Iterator(it)
-			for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
-				var p downsample.Point
-				if kind == chunkenc.ValFloat {
-					p.T, p.F = it.At()
-				} else {
-					p.T, p.H = it.AtFloatHistogram(&histogram.FloatHistogram{})
-				}
-				rows = d.appendPoint(rows, p)
-			}
-			return rows, it.Err()
+			points, err = downsample.AppendPoints(points[:0], it, d.samples.From, d.samples.To-1)
+			return d.appendPoints(rows, points), err
 		})
 	})
 }
 
-func (d *tableDay) appendPoint(rows []row, p downsample.Point) []row {
-	switch {
-	case p.T < d.samples.From || p.T >= d.samples.To:
-		return rows
-	case value.IsStaleNaN(p.F) || p.H != nil && value.IsStaleNaN(p.H.Sum):
-		d.staleMarkers++
-		return rows
-	case p.H != nil:
-		return append(rows, row{time: p.T, histogram: p.H})
+func (d *tableDay) appendPoints(rows []row, points []downsample.Point) []row {
+	for _, p := range points {
+		switch {
+		case p.T < d.samples.From || p.T >= d.samples.To:
+		case value.IsStaleNaN(p.F):
+			d.staleMarkers++
+		case p.H != nil:
+			rows = append(rows, row{time: p.T, histogram: p.H})
+		default:
+			rows = append(rows, row{time: p.T, count: 1, sum: p.F, min: p.F, max: p.F, first: p.F, last: p.F})
+		}
 	}
-	return append(rows, row{time: p.T, count: 1, sum: p.F, min: p.F, max: p.F, first: p.F, last: p.F})
+	return rows
 }
 
 // aggregateColumns are the stored columns that a row is made of, sorted.
@@ -106,43 +100,30 @@ var aggregateColumns = slices.Sorted(slices.Values([]encoding.Column{
 func (d *tableDay) exportDownsampled(
 	ctx context.Context, blocks []*block.Manifest, metric string, keep func(labels.Labels) bool,
 ) error {
+	builder := labels.NewBuilder(labels.EmptyLabels())
+	export := func(ls labels.Labels, cursor *scan.Cursor, ref source.Ref) error {
+		builder.Reset(ls)
+		if ls = builder.Del(d.ReplicaLabels...).Labels(); !keep(ls) {
+			return nil
+		}
+		return d.exportSeries(ls, func(rows []row) ([]row, error) {
+			if cursor.HasHistograms() { // Downsampling keeps every float and the last histogram of each interval.
+				points, err := cursor.Histograms(ref, nil)
+				return d.appendPoints(rows, points), err
+			}
+			return d.readAggregates(cursor, ref, rows)
+		})
+	}
 	for _, m := range blocks {
 		ranges := []scan.Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: aggregateColumns, Histograms: true}}
 		for _, match := range d.Match {
 			matchers := append(block.MetricSelector(metric), match...)
-			found, err := d.reader.Fragments(ctx, d.Tenant, matchers, ranges, d.samples.From, d.samples.To-1, true)
-			for i := 0; err == nil && i < len(found); i++ {
-				err = d.exportFragment(ctx, found[i], keep)
-			}
-			if err != nil {
+			if err := d.reader.EachSeries(ctx, d.Tenant, matchers, ranges, d.samples.From, d.samples.To-1, export); err != nil {
 				return err
 			}
 		}
 	}
 	return nil
-}
-
-func (d *tableDay) exportFragment(ctx context.Context, frag *scan.Fragment, keep func(labels.Labels) bool) error {
-	sets, err := frag.Table.LabelSets(ctx)
-	if err != nil {
-		return err
-	}
-	cursor := frag.Cursor(ctx)
-	defer cursor.Close()
-	scratch, builder := labels.NewScratchBuilder(32), labels.NewBuilder(labels.EmptyLabels())
-	read := d.readAggregates
-	if frag.Scale == encoding.ChunkScale {
-		read = d.readHistograms
-	}
-	for _, rr := range frag.Series {
-		builder.Reset(sets.Labels(&scratch, frag.Metric, rr.Row))
-		if ls := builder.Del(d.ReplicaLabels...).Labels(); keep(ls) {
-			if err := d.exportSeries(ls, func(rows []row) ([]row, error) { return read(cursor, rr, rows) }); err != nil {
-				return err
-			}
-		}
-	}
-	return ctx.Err()
 }
 
 func (d *tableDay) readAggregates(cursor *scan.Cursor, rr source.Ref, rows []row) ([]row, error) {
@@ -161,13 +142,4 @@ func (d *tableDay) readAggregates(cursor *scan.Cursor, rr source.Ref, rows []row
 		}
 	}
 	return rows, nil
-}
-
-// readHistograms relies on downsampling to keep every float and the last histogram of each interval.
-func (d *tableDay) readHistograms(cursor *scan.Cursor, rr source.Ref, rows []row) ([]row, error) {
-	points, err := cursor.Histograms(rr, nil)
-	for _, p := range points {
-		rows = d.appendPoint(rows, p)
-	}
-	return rows, err
 }

@@ -2,12 +2,9 @@ package importer
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"maps"
 	"slices"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
@@ -16,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // retentionCheck sorts the series of one day by what retention does to them.
@@ -60,7 +58,7 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	if c.isExpired == nil && c.outlivedFilter == nil {
 		return true, nil
 	}
-	if in.TSDBBlocks, err = c.run(ctx, in.TSDBBlocks); err != nil {
+	if err := c.run(ctx, in.TSDBBlocks); err != nil {
 		return false, fmt.Errorf("check for expired series: %w", err)
 	}
 	im.mu.Lock()
@@ -69,104 +67,40 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	if c.expired.n == 0 {
 		return c.visible, nil
 	}
+	in.Omit = c.isExpired
 	// The day is only partly imported, so it must not count as done: a later run has to report the rejected series
 	// again, or import them if their aggregates have expired.
 	in.Sources = deriveSources(untimed(in.Sources), fmt.Sprintf("without=%x", c.expired.hash), im.Now())
 	return c.visible && !sourcesOfDay(im.existing, c.day).containsAll(in.Sources), nil
 }
 
-// run classifies the series in blocks, and returns the blocks without the expired ones.
-func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) (kept []tsdb.BlockReader, err error) {
-	indexes, metrics := map[*withoutSeries]tsdb.IndexReader{}, map[string]bool{}
+// run classifies the series in blocks.
+func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) error {
+	seen := map[uint64]bool{} // A series is usually in several of the blocks.
+	var metas []chunks.Meta
+	inDay := func(m chunks.Meta) bool { return m.MinTime < c.day.To && m.MaxTime >= c.day.From }
 	for _, b := range blocks {
-		ix, err := b.Index()
-		if err != nil {
-			return nil, err
-		}
-		defer ix.Close()
-		names, err := ix.LabelValues(ctx, model.MetricNameLabel, nil)
-		if err != nil {
-			return nil, err
-		}
-		for _, name := range names {
-			metrics[name] = true
-		}
-		view := &withoutSeries{b, map[storage.SeriesRef]bool{}}
-		kept, indexes[view] = append(kept, view), ix
-	}
-	for _, metric := range slices.Sorted(maps.Keys(metrics)) {
-		seen := map[uint64]bool{}
-		for view, ix := range indexes {
-			err := eachSeries(ctx, ix, metric, c.day, func(ref storage.SeriesRef, ls labels.Labels) {
-				isExpired := c.isExpired != nil && c.isExpired(ls)
-				if isExpired {
-					view.omitted[ref] = true
-				}
-				if hash := ls.Hash(); !seen[hash] {
-					seen[hash] = true
-					c.count(ls, isExpired)
-				}
-			})
-			if err != nil {
-				return nil, err
+		err := bucket.EachSeries(ctx, b, &metas, func(_ storage.SeriesRef, ls labels.Labels) error {
+			if hash := ls.Hash(); !seen[hash] && slices.ContainsFunc(metas, inDay) {
+				seen[hash] = true
+				c.count(ls)
 			}
+			return nil
+		})
+		if err != nil {
+			return err
 		}
 	}
-	return kept, nil
+	return nil
 }
 
-func (c *retentionCheck) count(ls labels.Labels, isExpired bool) {
+func (c *retentionCheck) count(ls labels.Labels) {
 	switch {
-	case isExpired:
+	case c.isExpired != nil && c.isExpired(ls):
 		c.expired.add(ls)
 	case c.outlivedFilter.Hides(ls):
 		c.outlived.add(ls)
 	default:
 		c.visible = true
 	}
-}
-
-// eachSeries calls f for each series of a metric that has chunks in tr.
-func eachSeries(
-	ctx context.Context, ix tsdb.IndexReader, metric string, tr block.TimeRange,
-	f func(storage.SeriesRef, labels.Labels),
-) error {
-	postings, err := ix.Postings(ctx, model.MetricNameLabel, metric)
-	if err != nil {
-		return err
-	}
-	builder, metas := labels.NewScratchBuilder(0), []chunks.Meta{}
-	for postings.Next() {
-		if err := ix.Series(postings.At(), &builder, &metas); err != nil {
-			return err
-		}
-		if slices.ContainsFunc(metas, func(m chunks.Meta) bool { return m.MinTime < tr.To && m.MaxTime >= tr.From }) {
-			f(postings.At(), builder.Labels())
-		}
-	}
-	return errors.Join(postings.Err(), ctx.Err())
-}
-
-// withoutSeries is a TSDB block in which some series have no chunks.
-type withoutSeries struct {
-	tsdb.BlockReader
-	omitted map[storage.SeriesRef]bool
-}
-
-func (w *withoutSeries) Index() (tsdb.IndexReader, error) {
-	ix, err := w.BlockReader.Index()
-	return indexWithout{ix, w.omitted}, err
-}
-
-type indexWithout struct {
-	tsdb.IndexReader
-	omitted map[storage.SeriesRef]bool
-}
-
-func (ix indexWithout) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
-	err := ix.IndexReader.Series(ref, b, metas)
-	if ix.omitted[ref] && metas != nil {
-		*metas = (*metas)[:0]
-	}
-	return err
 }

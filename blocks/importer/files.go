@@ -26,15 +26,14 @@ func listFiles(ctx context.Context, bkt objstore.BucketReader, meta *bucket.Meta
 	}
 	segments := meta.Thanos.SegmentFiles
 	if len(segments) == 0 {
-		dir := path.Join(meta.ULID.String(), bucket.ChunksDir) + "/"
-		err := bkt.Iter(ctx, dir, func(name string) error {
+		names, err := bucket.List(ctx, bkt, path.Join(meta.ULID.String(), bucket.ChunksDir)+"/")
+		if err != nil {
+			return nil, err
+		}
+		for _, name := range names {
 			if base := path.Base(name); !strings.HasSuffix(name, "/") && !strings.HasPrefix(base, ".") {
 				segments = append(segments, base)
 			}
-			return nil
-		})
-		if err != nil {
-			return nil, fmt.Errorf("list %s: %w", dir, err)
 		}
 	}
 	files := []bucket.File{{RelPath: bucket.IndexFile}}

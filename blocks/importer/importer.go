@@ -6,6 +6,7 @@
 package importer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -151,18 +152,15 @@ func (im *importer) replan(ctx context.Context) error {
 }
 
 func (im *importer) listDestination(ctx context.Context) (err error) {
-	raw, rawErr := catalog.List(ctx, im.Bucket, im.Tenant, nil)
-	downsampled, downsampledErr := catalog.ListDownsampled(ctx, im.Bucket, im.Tenant, nil)
-	for _, err := range []error{rawErr, downsampledErr} {
-		if err != nil && series.KindOf(err) != series.Corrupt || errors.Is(err, block.ErrUnsupportedVersion) {
-			return err
-		}
-	}
-	im.manifestErr = rawErr
-	if im.existing, err = im.filterComplete(ctx, raw); err != nil {
+	listing, err := catalog.Load(ctx, im.Bucket, im.Tenant, catalog.Listing{})
+	if err := cmp.Or(err, listing.CheckVersion()); err != nil {
 		return err
 	}
-	downsampled = slices.DeleteFunc(downsampled, func(m *block.Manifest) bool { return m.Err() != nil })
+	im.manifestErr = listing.RawDamage
+	if im.existing, err = im.filterComplete(ctx, listing.Raw); err != nil {
+		return err
+	}
+	downsampled := slices.DeleteFunc(listing.Downsampled, func(m *block.Manifest) bool { return m.Err() != nil })
 	// Aggregates make way for imported samples only if their deletion cannot be canceled anymore.
 	uncommitted := func(t *block.Tombstone) bool { return t.State != block.TombstoneCommitted }
 	downsampled = block.AttachTombstones(downsampled, slices.DeleteFunc(slices.Clone(im.tombstones), uncommitted))
@@ -174,16 +172,17 @@ func (im *importer) listDestination(ctx context.Context) (err error) {
 // filterComplete returns the blocks whose files all exist. Files can be missing if a compactor deleted the leftovers of
 // an interrupted import just after a later run had uploaded the same files again.
 func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest) ([]*block.Manifest, error) {
-	exists, prefix := map[string]bool{}, block.TenantPrefix(im.Tenant)+"/"
-	err := im.Bucket.Iter(ctx, prefix, func(name string) error {
-		exists[name] = true
-		return nil
-	}, objstore.WithRecursiveIter())
+	objects, err := bucket.List(ctx, im.Bucket, block.TenantPrefix(im.Tenant)+"/", objstore.WithRecursiveIter())
 	if err != nil {
-		return nil, fmt.Errorf("list %s: %w", prefix, err)
+		return nil, err
+	}
+	slices.Sort(objects)
+	isMissing := func(name string) bool {
+		_, found := slices.BinarySearch(objects, name)
+		return !found
 	}
 	return slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
-		return slices.ContainsFunc(m.Objects(im.Tenant), func(name string) bool { return !exists[name] })
+		return slices.ContainsFunc(m.Objects(im.Tenant), isMissing)
 	}), nil
 }
 

@@ -80,44 +80,31 @@ func (v *divertedView) addSeries(
 		if err != nil {
 			return err
 		}
-		in, out := chunkPart{Meta: chunks.Meta{Ref: m.Ref}}, chunkPart{Meta: chunks.Meta{Ref: m.Ref | divertedBit}}
+		var in, out int64
 		for it = c.Iterator(it); it.Next() == chunkenc.ValFloat; {
-			if t, value := it.At(); r.Excludes(value) {
-				out.add(t)
+			if _, value := it.At(); r.Excludes(value) {
+				out++
 			} else {
-				in.add(t)
+				in++
 			}
 		}
 		if it.Err() != nil {
 			return it.Err()
 		}
-		if out.samples == 0 {
+		if out == 0 || in > 0 {
 			kept = append(kept, m)
-			continue
 		}
-		if in.samples > 0 {
-			kept = append(kept, in.Meta)
+		if out > 0 {
+			v.split[m.Ref] = r
+			v.readings += out
+			m.Ref |= divertedBit
+			diverted = append(diverted, m)
 		}
-		diverted, v.split[m.Ref], v.readings = append(diverted, out.Meta), r, v.readings+out.samples
 	}
 	if len(diverted) > 0 {
 		v.series[ref], v.series[ref|divertedBit] = kept, diverted
 	}
 	return nil
-}
-
-// chunkPart describes a subset of a chunk's samples.
-type chunkPart struct {
-	chunks.Meta
-	samples int64
-}
-
-func (p *chunkPart) add(t int64) {
-	if p.samples == 0 {
-		p.MinTime = t
-	}
-	p.MaxTime = t
-	p.samples++
 }
 
 func (v *divertedView) Index() (tsdb.IndexReader, error) {

@@ -3,7 +3,6 @@ package importer
 import (
 	"context"
 	"fmt"
-	"io"
 	"os"
 	"path"
 	"path/filepath"
@@ -51,6 +50,9 @@ func OpenSource(ctx context.Context, src, tenant string) (*bucket.Client, error)
 }
 
 const inspectConcurrency = 16
+
+// maxTombstoneBytes allows for tens of millions of deleted series in a TSDB block.
+const maxTombstoneBytes = 1 << 30
 
 // listBlocks returns the TSDB blocks in source, reusing the entries in known.
 func listBlocks(ctx context.Context, source *bucket.Client, known map[ulid.ULID]*sourceBlock) ([]*sourceBlock, error) {
@@ -149,26 +151,13 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 		}
 		return nil, err
 	}
-	if err := b.readTombstones(ctx, source); err != nil {
-		return nil, fmt.Errorf("read tombstones of block %s: %w", id, err)
+	if b.Stats.NumTombstones > 0 {
+		b.tombstones, err = bucket.ReadObject(ctx, source, path.Join(id.String(), tombstones.TombstonesFilename), maxTombstoneBytes)
+		if err != nil && !source.IsObjNotFoundErr(err) {
+			return nil, err
+		}
 	}
 	return b, nil
-}
-
-func (b *sourceBlock) readTombstones(ctx context.Context, source *bucket.Client) error {
-	if b.Stats.NumTombstones == 0 {
-		return nil
-	}
-	r, err := source.Get(ctx, path.Join(b.ULID.String(), tombstones.TombstonesFilename))
-	if source.IsObjNotFoundErr(err) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	defer r.Close()
-	b.tombstones, err = io.ReadAll(r)
-	return err
 }
 
 func (b *sourceBlock) markCorrupt(err error) *sourceBlock {

@@ -13,7 +13,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // Inventory is a point-in-time listing of a tenant's blocks.
@@ -21,6 +20,7 @@ type Inventory struct {
 	Manifests []*block.Manifest // Sorted by start time; includes corrupt manifests.
 
 	tenant    string
+	listing   catalog.Listing
 	allBlocks []*block.Manifest // Like Manifests, but split into days and with pending tombstones attached.
 }
 
@@ -29,21 +29,17 @@ func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *I
 	if prev == nil {
 		prev = &Inventory{}
 	}
-	inv := &Inventory{tenant: tenant}
-	raw, err := catalog.List(ctx, bkt, tenant, prev.Manifests)
-	if err != nil && series.KindOf(err) != series.Corrupt { // Corrupt manifests are still listed.
+	listing, err := catalog.Load(ctx, bkt, tenant, prev.listing)
+	if err != nil {
 		return nil, err
 	}
-	downsampled, err := catalog.ListDownsampled(ctx, bkt, tenant, prev.Manifests)
-	if err != nil && series.KindOf(err) != series.Corrupt {
-		return nil, err
-	}
-	inv.allBlocks = slices.Concat(raw, downsampled)
+	inv := &Inventory{tenant: tenant, listing: listing, allBlocks: slices.Concat(listing.Raw, listing.Downsampled)}
 	block.Sort(inv.allBlocks)
 	seen := map[string]bool{}
-	for _, m := range slices.Concat(raw, downsampled) {
+	for _, m := range slices.Concat(listing.Raw, listing.Downsampled) {
 		if !seen[m.Name()] {
-			seen[m.Name()], inv.Manifests = true, append(inv.Manifests, m.WholeBlock())
+			seen[m.Name()] = true
+			inv.Manifests = append(inv.Manifests, m.WholeBlock())
 		}
 	}
 	slices.SortStableFunc(inv.Manifests, func(a, b *block.Manifest) int { return cmp.Compare(a.From, b.From) })

@@ -32,8 +32,7 @@ func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {
 // RawExpired returns the rule of a series if its raw samples on the day that ends at to (Unix ms) are past retention,
 // and otherwise nil.
 func (rules Rules) RawExpired(ls labels.Labels, to int64, now time.Time) *Rule {
-	mismatches := func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }
-	i := slices.IndexFunc(rules, func(r Rule) bool { return !slices.ContainsFunc(r.matchers, mismatches) })
+	i := slices.IndexFunc(rules, func(r Rule) bool { return r.matchers.Matches(ls.Get) })
 	if i < 0 || !rules[i].pastRetention(0, to, now) {
 		return nil
 	}

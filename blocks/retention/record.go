@@ -1,7 +1,6 @@
 package retention
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -29,14 +28,6 @@ type ruleRecord struct {
 // RecordPrefix returns the bucket prefix of a tenant's rule records.
 func RecordPrefix(tenant string) string { return path.Join(block.TenantPrefix(tenant), "retention") }
 
-func listRecords(ctx context.Context, bkt objstore.BucketReader, tenant string) (names []string, err error) {
-	err = bkt.Iter(ctx, RecordPrefix(tenant)+"/", func(name string) error {
-		names = append(names, name)
-		return nil
-	})
-	return names, err
-}
-
 // ActiveSince returns the time at which rules took effect for a tenant. ok is false if the latest record holds
 // different rules. A missing or corrupt record holds none.
 func ActiveSince(
@@ -59,7 +50,7 @@ func Recorded(ctx context.Context, bkt objstore.BucketReader, tenant string) (Ru
 func readRecord(
 	ctx context.Context, bkt objstore.BucketReader, tenant string,
 ) (texts []string, since time.Time, err error) {
-	names, err := listRecords(ctx, bkt, tenant)
+	names, err := bucket.List(ctx, bkt, RecordPrefix(tenant)+"/")
 	if err != nil || len(names) == 0 {
 		return nil, since, err
 	}
@@ -78,7 +69,7 @@ func readRecord(
 
 // Record stores rules as the tenant's rules as of now and deletes earlier records.
 func Record(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rules, now time.Time) error {
-	previous, err := listRecords(ctx, bkt, tenant)
+	previous, err := bucket.List(ctx, bkt, RecordPrefix(tenant)+"/")
 	if err != nil {
 		return err
 	}
@@ -87,17 +78,10 @@ func Record(ctx context.Context, bkt objstore.Bucket, tenant string, rules Rules
 		return err
 	}
 	name := path.Join(RecordPrefix(tenant), fmt.Sprintf("%020d.json", now.UnixMilli()))
-	if err := bkt.Upload(ctx, name, bytes.NewReader(data)); err != nil {
-		return fmt.Errorf("upload %s: %w", name, err)
+	if err := bucket.WriteObject(ctx, bkt, name, data); err != nil {
+		return err
 	}
-	for _, old := range previous {
-		if old != name {
-			if err := bkt.Delete(ctx, old); err != nil && !bkt.IsObjNotFoundErr(err) {
-				return fmt.Errorf("delete %s: %w", old, err)
-			}
-		}
-	}
-	return nil
+	return bucket.Delete(ctx, bkt, slices.DeleteFunc(previous, func(old string) bool { return old == name })...)
 }
 
 // Deletable returns a filter for the expired series of m whose grace period has elapsed, given that the rules last

@@ -39,6 +39,9 @@ func (c *Cursor) Close() {
 	c.columns = nil
 }
 
+// HasHistograms reports whether the rows hold native histograms instead of numbers.
+func (c *Cursor) HasHistograms() bool { return c.frag.Scale == encoding.ChunkScale }
+
 // read appends a column's values in rows [first, first+n) to dst, retrying once on corruption.
 func (c *Cursor) read(column encoding.Column, dst []int64, first int64, n int) ([]int64, error) {
 	values, err := c.columns.Read(column, dst, first, int64(n))

@@ -1,6 +1,7 @@
 package scan
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -137,9 +138,35 @@ func (r *Reader) FragmentsWithin(
 	return fragments, nil
 }
 
-// eachFragment calls f for each matching fragment in a block. It works one file at a time, because the row ranges of a
+// EachSeries calls f for each series of each fragment that Fragments finds, with its labels and a cursor for its rows.
+func (r *Reader) EachSeries(
+	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64,
+	f func(labels.Labels, *Cursor, source.Ref) error,
+) error {
+	fragments, err := r.Fragments(ctx, tenant, matchers, ranges, mint, maxt, true)
+	if err != nil {
+		return err
+	}
+	builder := labels.NewScratchBuilder(32)
+	for _, frag := range fragments {
+		sets, err := frag.Table.LabelSets(ctx)
+		if err != nil {
+			return err
+		}
+		cursor := frag.Cursor(ctx)
+		for _, ref := range frag.Series {
+			if err := cmp.Or(f(sets.Labels(&builder, frag.Metric, ref.Row), cursor, ref), ctx.Err()); err != nil {
+				return err
+			}
+		}
+		cursor.Close()
+	}
+	return nil
+}
+
+// EachFragment calls f for each matching fragment in a block. It works one file at a time, because the row ranges of a
 // whole monthly block may not fit in memory.
-func (r *Reader) eachFragment(
+func (r *Reader) EachFragment(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher, mint, maxt int64,
 	f func(*Fragment),
 ) error {

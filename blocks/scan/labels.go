@@ -98,7 +98,7 @@ func (l *labelLookup) add(ctx context.Context, m *block.Manifest, matchers []*la
 func (l *labelLookup) addMetrics(ctx context.Context, m *block.Manifest, matchers []*labels.Matcher) error {
 	inPart := len(matchers) > 0 && (m.From < l.mint || m.To-1 > l.maxt)
 	if inPart || slices.ContainsFunc(matchers, isLabelMatcher) || m.Err() != nil {
-		return l.reader.eachFragment(ctx, l.tenant, m, matchers, l.mint, l.maxt, func(f *Fragment) { l.insert(f.Metric) })
+		return l.reader.EachFragment(ctx, l.tenant, m, matchers, l.mint, l.maxt, func(f *Fragment) { l.insert(f.Metric) })
 	}
 	for _, file := range m.Data {
 		for _, name := range file.MatchingMetrics(matchers) {

@@ -22,6 +22,7 @@ type MetricReader struct {
 	block      *block.Manifest
 	mint, maxt int64
 
+	labels *encoding.LabelSets // Nil until needed.
 	tables []*Columns
 	series [][]seriesRows // In the order of the series table.
 }
@@ -97,6 +98,18 @@ func (r *MetricReader) Len() int { return len(r.series) }
 
 // At returns the ID and series table row of series i.
 func (r *MetricReader) At(i int) (encoding.ID, uint32) { return r.series[i][0].ID, r.series[i][0].Row }
+
+// Labels returns the labels of series i.
+func (r *MetricReader) Labels(i int, builder *labels.ScratchBuilder) (labels.Labels, error) {
+	first := r.series[i][0]
+	if r.labels == nil { // The Reader's cache may be too small to keep them between calls.
+		var err error
+		if r.labels, err = first.table.Table.LabelSets(first.table.ctx); err != nil {
+			return labels.EmptyLabels(), err
+		}
+	}
+	return r.labels.Labels(builder, first.table.Metric, first.Row), nil
+}
 
 // HasHistograms reports whether any selected series contains native histograms.
 func (r *MetricReader) HasHistograms() bool {

@@ -63,7 +63,7 @@ func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([
 // UsedRows returns a mask of the matching rows that have visible data in [mint, maxt].
 func (t *SeriesTable) UsedRows(ctx context.Context, matchers []*labels.Matcher, mint, maxt int64) ([]bool, error) {
 	used := make([]bool, len(t.IDs))
-	return used, t.reader.eachFragment(ctx, t.tenant, t.manifest, matchers, mint, maxt, func(frag *Fragment) {
+	return used, t.reader.EachFragment(ctx, t.tenant, t.manifest, matchers, mint, maxt, func(frag *Fragment) {
 		for _, s := range frag.Series {
 			used[s.Row] = true
 		}
@@ -93,7 +93,7 @@ func (r *Reader) ReclaimableBytes(
 	}
 	// For the files that remain, count the difference between the rows visible before and after.
 	for sign, view := range map[int64]*block.Manifest{1: &before, -1: after} {
-		err := r.eachFragment(ctx, tenant, view, nil, math.MinInt64, MaxTime, func(frag *Fragment) {
+		err := r.EachFragment(ctx, tenant, view, nil, math.MinInt64, MaxTime, func(frag *Fragment) {
 			for _, s := range frag.Series {
 				bytes += sign * frag.Size(s.First, int64(s.N))
 			}

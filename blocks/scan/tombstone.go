@@ -151,7 +151,7 @@ func (r *Reader) MatchesTombstone(
 		}
 	}
 	for i := 0; i < len(tomb.Series) && !found && err == nil; i++ {
-		if err = r.eachFragment(ctx, tenant, m.WithoutTombstones(), tomb.Series[i], mint, maxt, check); err == nil {
+		if err = r.EachFragment(ctx, tenant, m.WithoutTombstones(), tomb.Series[i], mint, maxt, check); err == nil {
 			err = readErr
 		}
 	}
@@ -179,33 +179,17 @@ func (r *Reader) EachAggregated(
 	}
 	columns := slices.Sorted(slices.Values([]encoding.Column{encoding.Count, encoding.FirstTime, encoding.LastTime}))
 	ranges := []Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: columns, Histograms: true}}
-	fragments, err := r.Fragments(ctx, tenant, matchers, ranges, math.MinInt64, MaxTime, true)
-	if err != nil {
+	visit := func(ls labels.Labels, cursor *Cursor, ref source.Ref) error {
+		if !include(ls) {
+			return nil
+		}
+		first, last, err := cursor.extent(ref, tr)
+		if err == nil && first <= last {
+			f(ls, first, last)
+		}
 		return err
 	}
-	builder := labels.NewScratchBuilder(0)
-	for _, frag := range fragments {
-		sets, err := frag.Table.LabelSets(ctx)
-		if err != nil {
-			return err
-		}
-		cursor := frag.Cursor(ctx)
-		for _, rr := range frag.Series {
-			ls := sets.Labels(&builder, frag.Metric, rr.Row)
-			if !include(ls) {
-				continue
-			}
-			first, last, err := cursor.extent(rr, tr)
-			if err != nil {
-				return err
-			}
-			if first <= last {
-				f(ls, first, last)
-			}
-		}
-		cursor.Close()
-	}
-	return nil
+	return r.EachSeries(ctx, tenant, matchers, ranges, math.MinInt64, MaxTime, visit)
 }
 
 // extent returns the first and last sample time of the unmasked downsampled rows of rr that overlap tr. If there are

@@ -127,7 +127,7 @@ func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block
 	if snap == nil {
 		return nil
 	}
-	for _, tomb := range snap.tombstones {
+	for _, tomb := range snap.Tombstones {
 		if tomb.From <= maxt && tomb.To > mint {
 			tombstones = append(tombstones, tomb)
 		}

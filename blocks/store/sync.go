@@ -2,6 +2,7 @@ package store
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"maps"
 	"math/rand/v2"
@@ -24,9 +25,8 @@ import (
 
 // listing is what a sync found in the bucket for a tenant.
 type listing struct {
-	syncedAt         time.Time
-	raw, downsampled []*block.Manifest
-	tombstones       []*block.Tombstone
+	catalog.Listing
+	syncedAt time.Time
 }
 
 // snapshot is an immutable view of a tenant's blocks. It is derived from a listing by hiding expired series and setting
@@ -47,7 +47,7 @@ type snapshot struct {
 }
 
 func (s *snapshot) empty() bool {
-	return len(s.raw)+len(s.downsampled)+len(s.tombstones) == 0
+	return len(s.Raw)+len(s.Downsampled)+len(s.Tombstones) == 0
 }
 
 // compacted returns the blocks that need no merging and no deduplication by replicaLabels.
@@ -70,9 +70,9 @@ func (s *syncer) installSnapshot(t *tenantState, l listing) {
 		_, ok := t.quarantined[m.Name()]
 		return ok || m.Resolution < 0 // A negative resolution marks a corrupt downsampled manifest.
 	}
-	set, rules := catalog.NewLiveSet(l.raw, isCorrupt), s.retention.For(t.name)
-	intact := slices.DeleteFunc(slices.Clone(l.downsampled), isCorrupt)
-	corrupt := slices.DeleteFunc(slices.Clone(l.downsampled), func(m *block.Manifest) bool { return !isCorrupt(m) })
+	set, rules := catalog.NewLiveSet(l.Raw, isCorrupt), s.retention.For(t.name)
+	intact := slices.DeleteFunc(slices.Clone(l.Downsampled), isCorrupt)
+	corrupt := slices.DeleteFunc(slices.Clone(l.Downsampled), func(m *block.Manifest) bool { return !isCorrupt(m) })
 	// While backfill awaits downsampling, all raw samples of its day stay visible, so that queries can merge them.
 	outdated := func(m *block.Manifest) bool { return !m.SupersedesAll(set.Live) }
 	current := slices.DeleteFunc(slices.Clone(intact), outdated)
@@ -150,13 +150,11 @@ type tenantState struct {
 	current  atomic.Pointer[snapshot]
 	lastUse  atomic.Int64 // Unix ms.
 	versions versions.Log
-	// syncLock is a cancelable mutex held during a sync. It guards the four fields below. raw and downsampled are kept
-	// even if the sync fails, so that the next one does not download those manifests again.
-	syncLock    chan struct{}
-	failedAt    time.Time
-	lastErr     error
-	raw         []*block.Manifest
-	downsampled []*block.Manifest
+	// syncLock is a cancelable mutex held during a sync. It guards the three fields below.
+	syncLock chan struct{}
+	failedAt time.Time
+	lastErr  error
+	listed   catalog.Listing // Kept even if the sync fails, so that the next one does not download those manifests again.
 
 	mu          sync.Mutex           // Guards quarantined and stores to current.
 	quarantined map[string]time.Time // Time of quarantine by manifest name.
@@ -227,19 +225,15 @@ func (s *syncer) sync(ctx context.Context, t *tenantState, force bool) error {
 	if err := acquire(ctx, t.syncLock); err != nil {
 		return err
 	}
-	if current := t.current.Load(); current != before && current != nil && current.syncedAt.After(called) {
+	current := t.current.Load()
+	isNew := current != nil && (before == nil || current.syncedAt.After(before.syncedAt))
+	switch {
+	case current != before && current.syncedAt.After(called), isNew && !force:
 		<-t.syncLock
 		return nil
-	}
-	if !force {
-		if current := t.current.Load(); current != nil && (before == nil || current.syncedAt.After(before.syncedAt)) {
-			<-t.syncLock
-			return nil
-		}
-		if err := t.lastErr; err != nil && s.now().Sub(t.failedAt) < retryAfter {
-			<-t.syncLock
-			return err
-		}
+	case !force && t.lastErr != nil && s.now().Sub(t.failedAt) < retryAfter:
+		defer func() { <-t.syncLock }()
+		return t.lastErr
 	}
 	if err := acquire(ctx, s.sem); err != nil {
 		<-t.syncLock
@@ -301,32 +295,18 @@ func (s *syncer) syncLocked(t *tenantState) error {
 // loadSnapshot lists the bucket and installs a new snapshot. It never installs a partial listing.
 func (s *syncer) loadSnapshot(ctx context.Context, t *tenantState) error {
 	ctx, syncedAt := bucket.WithPass(ctx), s.now()
-	raw, err := catalog.List(ctx, s.bucket, t.name, t.raw)
-	t.raw = raw
-	if err != nil && series.KindOf(err) != series.Corrupt {
+	var err error
+	if t.listed, err = catalog.Load(ctx, s.bucket, t.name, t.listed); err != nil {
 		return err
 	}
-	if err != nil {
+	if err := errors.Join(t.listed.RawDamage, t.listed.DownsampledDamage); err != nil {
 		s.log.Error("damaged manifest or tombstone", "tenant", t.name, "err", err)
 	}
-	t.downsampled, err = catalog.ListDownsampled(ctx, s.bucket, t.name, t.downsampled)
-	if err != nil && series.KindOf(err) != series.Corrupt {
-		return err
-	}
-	if err != nil {
-		s.log.Error("damaged downsampled manifest or tombstone", "tenant", t.name, "err", err)
-	}
-	tombstones, err := catalog.ListTombstones(ctx, s.bucket, t.name)
-	if err != nil && series.KindOf(err) != series.Corrupt { // Corruption was logged above.
-		return err
-	}
-	// A deletion may have been created or canceled between the listings. All data must agree on that.
-	raw, t.downsampled = block.AttachTombstones(raw, tombstones), block.AttachTombstones(t.downsampled, tombstones)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	elapsed := func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= quarantineDuration }
 	maps.DeleteFunc(t.quarantined, elapsed)
-	s.installSnapshot(t, listing{syncedAt, raw, t.downsampled, tombstones})
+	s.installSnapshot(t, listing{t.listed, syncedAt})
 	return nil
 }
 

@@ -55,7 +55,7 @@ func (s *snapshot) items() map[versions.Item]bool {
 			items[versions.Item{ID: id, MinTime: m.From, MaxTime: m.To - 1}] = true
 		}
 	}
-	for _, t := range s.tombstones {
+	for _, t := range s.Tombstones {
 		items[versions.Item{ID: t.ID.String(), MinTime: t.From, MaxTime: t.To - 1}] = true
 	}
 	return items

@@ -1,10 +1,13 @@
 package bucket
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/index"
@@ -18,34 +21,53 @@ func VerifyTSDBBlock(ctx context.Context, b *tsdb.Block) (err error) {
 			err = fmt.Errorf("read index: %v", p)
 		}
 	}()
-	ix, err := b.Index()
-	if err != nil {
-		return err
-	}
-	defer ix.Close()
 	reader, err := b.Chunks()
 	if err != nil {
 		return err
 	}
 	defer reader.Close()
+	var metas []chunks.Meta
+	return EachSeries(ctx, b, &metas, func(storage.SeriesRef, labels.Labels) error {
+		for _, m := range metas {
+			if _, _, err := reader.ChunkOrIterable(m); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// IndexSource is a head, a range of a head, or a block.
+type IndexSource interface {
+	Index() (tsdb.IndexReader, error)
+}
+
+// EachSeries calls f for each series in src until f returns an error. If metas is not nil, it holds the series'
+// chunks during the call.
+func EachSeries(
+	ctx context.Context, src IndexSource, metas *[]chunks.Meta, f func(ref storage.SeriesRef, ls labels.Labels) error,
+) error {
+	ix, err := src.Index()
+	if err != nil {
+		return err
+	}
+	defer ix.Close()
 	name, value := index.AllPostingsKey()
 	postings, err := ix.Postings(ctx, name, value)
 	if err != nil {
 		return err
 	}
-	builder := labels.NewScratchBuilder(0)
-	var metas []chunks.Meta
+	builder := labels.NewScratchBuilder(0) // Reading a block's index requires a builder with a symbol table.
 	for postings.Next() {
-		if err := ctx.Err(); err != nil {
-			return err
+		err := ix.Series(postings.At(), &builder, metas)
+		if errors.Is(err, storage.ErrNotFound) {
+			continue // The series was just removed from the head.
 		}
-		if err := ix.Series(postings.At(), &builder, &metas); err != nil {
-			return err
+		if err = cmp.Or(err, ctx.Err()); err == nil {
+			err = f(postings.At(), builder.Labels())
 		}
-		for _, m := range metas {
-			if _, _, err := reader.ChunkOrIterable(m); err != nil {
-				return err
-			}
+		if err != nil {
+			return err
 		}
 	}
 	return postings.Err()

@@ -1,0 +1,54 @@
+package bucket
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"time"
+
+	kitlog "github.com/go-kit/log"
+	"github.com/thanos-io/objstore"
+)
+
+// List returns the names in a directory of the bucket. Those of subdirectories end in a slash.
+func List(ctx context.Context, bkt objstore.BucketReader, dir string, o ...objstore.IterOption) ([]string, error) {
+	var names []string
+	err := bkt.Iter(ctx, dir, func(name string) error {
+		names = append(names, name)
+		return nil
+	}, o...)
+	if err != nil {
+		return nil, fmt.Errorf("list %s: %w", dir, err)
+	}
+	return names, nil
+}
+
+// WriteObject creates or replaces an object.
+func WriteObject(ctx context.Context, bkt objstore.Bucket, name string, data []byte) error {
+	if err := bkt.Upload(ctx, name, bytes.NewReader(data)); err != nil {
+		return fmt.Errorf("upload %s: %w", name, err)
+	}
+	return nil
+}
+
+// Delete deletes those of the objects that exist, in order.
+func Delete(ctx context.Context, bkt objstore.Bucket, names ...string) error {
+	for _, name := range names {
+		if err := bkt.Delete(ctx, name); err != nil && !bkt.IsObjNotFoundErr(err) {
+			return fmt.Errorf("delete %s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+// UploadFile uploads the local file src as the object dst.
+func UploadFile(ctx context.Context, bkt objstore.Bucket, src, dst string) error {
+	return objstore.UploadFile(ctx, kitlog.NewNopLogger(), bkt, src, dst)
+}
+
+// TransferTimeout returns a timeout for transferring the given number of bytes. It is long enough for a slow bucket but
+// keeps a stalled request from blocking other work indefinitely.
+func TransferTimeout(bytes int64) time.Duration {
+	const minThroughput = 256 << 10 // bytes per second
+	return 5*time.Minute + time.Duration(bytes/minThroughput)*time.Second
+}
