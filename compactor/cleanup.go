@@ -214,7 +214,9 @@ func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Mani
 // restarts for all files of a block when one of them changes, so a job may take any time while it makes progress.
 func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.Time) map[string]bool {
 	inManifest := objectNames(t.name, slices.Concat(t.state.Raw, t.state.Downsampled))
-	candidates, toDelete, now := map[string]deletionCandidate{}, map[string]bool{}, c.now()
+	candidates := map[string]deletionCandidate{}
+	toDelete := map[string]bool{}
+	now := c.now()
 	lastChange := map[string]time.Time{} // By upload ID.
 	for name, modified := range unreferenced {
 		cand, ok := t.state.deletionCandidates[name]

@@ -145,7 +145,9 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 		c.recordFailure(ctx, "", err)
 		return false
 	}
-	states, succeeded, jobs := map[string]*tenantState{}, true, 0
+	states := map[string]*tenantState{}
+	succeeded := true
+	jobs := 0
 	for _, tenant := range tenants {
 		state := cmp.Or(c.tenants[tenant], &tenantState{})
 		states[tenant] = state

@@ -66,9 +66,11 @@ func planOpenDay(blocks []*block.Manifest, cfg Config, now time.Time) (jobs []me
 // waitElapsed reports whether the newest block was created long enough ago to merge. A backfill of under 10% of the
 // largest block waits longer, so that more can be batched with it, because each merge rewrites the whole range.
 func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
-	newest, total, largest := int64(0), int64(0), int64(0)
+	var newest, total, largest int64
 	for _, m := range blocks {
-		newest, total, largest = max(newest, m.NewestSourceTime()), total+m.Samples, max(largest, m.Samples)
+		newest = max(newest, m.NewestSourceTime())
+		total += m.Samples
+		largest = max(largest, m.Samples)
 	}
 	wait := cfg.WaitPeriod
 	if len(blocks) > 1 && total-largest < largest/10 {

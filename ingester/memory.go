@@ -198,7 +198,9 @@ func (i *Ingester) limitQueries() {
 
 // isMemoryFull reports whether new series must be rejected. It measures the heap if cheap readings leave that open.
 func (i *Ingester) isMemoryFull() bool {
-	h, cached, reserved := i.opts.readHeap(), i.opts.Queries.Cached(), i.opts.Queries.Used()
+	h := i.opts.readHeap()
+	cached := i.opts.Queries.Cached()
+	reserved := i.opts.Queries.Used()
 	urgent := h.live > i.percentOfLimit(urgentPercent)
 	if !i.memFull.Load() {
 		suspect := urgent || h.used-cached-reserved > i.percentOfLimit(measurePercent)

@@ -83,11 +83,14 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 		return originAccepted
 	case t > s.last && origin == s.displaced && t < s.displacedUntil && origin > s.owner:
 		// The owner may have ended without a staleness marker, so it wins only if it returns in turn.
-		s.owner, s.displaced, s.displacedUntil = origin, s.owner, t+timeout
+		s.owner, s.displaced = origin, s.owner
+		s.displacedUntil = t + timeout
 		return originCollides
 	case t <= s.last, origin == s.displaced && t < s.displacedUntil, active && t < s.contestedUntil:
 		// The lowest origin wins, so that all replicas store the same one, in whichever order requests reach them.
-		s.owner, s.displacedUntil, s.contestedUntil = min(s.owner, origin), 0, t+timeout
+		s.owner = min(s.owner, origin)
+		s.displacedUntil = 0
+		s.contestedUntil = t + timeout
 		return originCollides
 	default:
 		if active && t >= s.displacedUntil {

@@ -36,11 +36,19 @@ func (m *Manifest) SplitDays() (days []*Manifest) {
 		return []*Manifest{m}
 	}
 	for _, day := range m.Days {
-		d := *day
-		d.Version, d.Resolution, d.Revision = m.Version, m.Resolution, m.Revision
-		d.Series, d.LabelSets, d.SingleReplicaLabels = m.Series, m.LabelSets, m.SingleReplicaLabels
-		d.Labels, d.SeriesTable, d.Data = m.Labels, m.SeriesTable, m.Data
-		d.name, d.err, d.month = m.name, m.err, m
+		d := *day // A day has its own sources, kinds and filters, and shares the rest.
+		d.Version = m.Version
+		d.Resolution = m.Resolution
+		d.Revision = m.Revision
+		d.Series = m.Series
+		d.LabelSets = m.LabelSets
+		d.SingleReplicaLabels = m.SingleReplicaLabels
+		d.Labels = m.Labels
+		d.SeriesTable = m.SeriesTable
+		d.Data = m.Data
+		d.name = m.name
+		d.err = m.err
+		d.month = m
 		days = append(days, &d)
 	}
 	return days

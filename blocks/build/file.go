@@ -89,7 +89,8 @@ func (s *sectionWriter) writeRows(kind encoding.Kind, id encoding.ID, row uint32
 // file returns the open file of a kind for rows of the given series, starting the metric's section on first use.
 func (s *sectionWriter) file(kind encoding.Kind, id encoding.ID) (*file, error) {
 	if len(s.open) == 0 || id != s.last { // Series arrive in order.
-		s.w.manifest.Series, s.last = s.w.manifest.Series+1, id
+		s.w.manifest.Series++
+		s.last = id
 	}
 	if f := s.open[kind]; f != nil {
 		return f, nil
@@ -212,7 +213,9 @@ func (w *writer) finish(kind encoding.Kind) error {
 	if err != nil {
 		return err
 	}
-	desc.Metrics, desc.RowType, desc.FooterBytes = f.metrics, w.rowType(kind), footer
+	desc.Metrics = f.metrics
+	desc.RowType = w.rowType(kind)
+	desc.FooterBytes = footer
 	w.manifest.Data = append(w.manifest.Data, desc)
 	return w.notify(desc)
 }

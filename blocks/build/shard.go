@@ -88,7 +88,10 @@ func corruptIfPanicked(p any) error {
 // fork returns a writer for one shard. It shares only state that is read-only once the series table is written.
 func (w *writer) fork() *writer {
 	part := *w.manifest
-	part.Samples, part.Data, part.Kinds, part.LargeMetrics = 0, nil, maps.Clone(part.Kinds), map[string]int64{}
+	part.Samples = 0
+	part.Data = nil
+	part.Kinds = maps.Clone(part.Kinds)
+	part.LargeMetrics = map[string]int64{}
 	part.Series = 0
 	fork := &writer{
 		in: w.in, out: w.out, manifest: &part, tableRows: w.tableRows, files: map[encoding.Kind]*file{},
@@ -104,7 +107,9 @@ func (w *writer) fork() *writer {
 // join adds the results of a fork, which wrote the given metrics, to the manifest.
 func (w *writer) join(part *block.Manifest, metrics []string) {
 	m := w.manifest
-	m.Series, m.Samples, m.Data = m.Series+part.Series, m.Samples+part.Samples, append(m.Data, part.Data...)
+	m.Series += part.Series
+	m.Samples += part.Samples
+	m.Data = append(m.Data, part.Data...)
 	for _, metric := range metrics {
 		if kind, ok := part.Kinds[metric]; ok {
 			m.Kinds[metric] = kind
@@ -146,7 +151,8 @@ func planShards(metrics []string, samples map[string]int64, minSamples int64) (s
 		total += samples[metric]
 	}
 	n := min(max(1, total/minSamples), maxShards)
-	start, current, before := 0, int64(0), int64(0)
+	start := 0
+	var current, before int64 // The index of the shard that begins at start, and the samples of the earlier metrics.
 	for i, metric := range metrics {
 		// A metric belongs to the nth of the total that contains its midpoint.
 		if shard := min((before+samples[metric]/2)*n/max(1, total), n-1); shard != current {

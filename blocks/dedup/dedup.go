@@ -92,7 +92,9 @@ func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error
 	}()
 	runs, err := p.plan(s)
 	for i := 0; i < len(runs) && err == nil; i++ {
-		r, from, to := &p.replicas[runs[i].replica], max(runs[i].from, s.From), min(runs[i].to, s.To)
+		r := &p.replicas[runs[i].replica]
+		from := max(runs[i].from, s.From)
+		to := min(runs[i].to, s.To)
 		if r.hasHistograms {
 			err = samples.Append(dst, r.Samples, from, to, samples.All)
 		} else {
@@ -128,7 +130,9 @@ func (p *planner) plan(in Series) ([]run, error) {
 		p.replicas[i].reset(r, in.Up)
 	}
 	slices.SortFunc(p.replicas, func(a, b replica) int { return cmp.Compare(a.ID, b.ID) })
-	p.now, p.runs, p.final = in.Now, p.runs[:0], 0
+	p.now = in.Now
+	p.runs = p.runs[:0]
+	p.final = 0
 	p.from, p.to = ReadRange(in.From, in.To, in.Now)
 	if n == 0 || in.From > in.To {
 		return nil, nil

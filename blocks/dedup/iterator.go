@@ -16,7 +16,10 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 		s = &iterator{}
 	}
 	s.rest, s.err = s.planner.plan(in)
-	s.it, s.typ, s.from, s.to = nil, chunkenc.ValNone, in.From, in.To
+	s.it = nil
+	s.typ = chunkenc.ValNone
+	s.from = in.From
+	s.to = in.To
 	for i := range s.planner.replicas {
 		if r := &s.planner.replicas[i]; r.hasHistograms && r.complete {
 			r.it = r.Samples.Iterator(r.it)

@@ -91,7 +91,9 @@ func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 
 // runFrom returns the run that starts at value i, for replica 0.
 func (p points) runFrom(i int, interval int64) run {
-	times, values, from := p.times, p.values[:p.len()], p.times[i]
+	times := p.times
+	values := p.values[:p.len()]
+	from := p.times[i]
 	to, longest := from, longestStep(interval)
 	for i++; i < len(times) && values[i] != noValue && times[i]-to <= longest; i++ {
 		to = times[i]

@@ -33,9 +33,13 @@ type replica struct {
 }
 
 func (r *replica) reset(in Replica, up bool) {
-	r.Replica, r.isUpMetric, r.points = in, up, points{}
+	r.Replica = in
+	r.isUpMetric = up
+	r.points = points{}
 	r.pacer, _ = in.Samples.(Pacer)
-	r.complete, r.exhausted, r.hasHistograms = false, false, false
+	r.complete = false
+	r.exhausted = false
+	r.hasHistograms = false
 }
 
 // isDeduplicated reports whether all of the replica's label values are empty, as in blocks that the compactor has
@@ -63,7 +67,9 @@ func (r *replica) read(from, to int64, limit int) (err error) {
 		dst.Truncate(0)
 		err = r.readCounts(from, to, limit)
 	}
-	r.points, r.complete, r.exhausted = points{dst.Times, dst.Values}, limit == samples.All, dst.Len() < limit
+	r.points = points{dst.Times, dst.Values}
+	r.complete = limit == samples.All
+	r.exhausted = dst.Len() < limit
 	if r.from = from; r.isUpMetric { // 0 means only that this replica's scrape failed
 		r.upValues = append(r.upValues[:0], dst.Values...)
 		for i := range r.upValues {

@@ -199,9 +199,16 @@ func (b *Builder) rowTime(end int64) int64 {
 	return end
 }
 
+// start sets the fields that the first sample of an interval determines.
+func (a *accumulator) start(t, v int64) {
+	a.first, a.firstTime = v, t
+	a.last, a.lastTime = v, t
+	a.min, a.max = v, v
+}
+
 func (a *accumulator) addDecimal(t, v int64) {
 	if a.count == 0 {
-		a.first, a.firstTime, a.min, a.max, a.last = v, t, v, v, v
+		a.start(t, v)
 	}
 	if v < a.last {
 		a.correction += a.last
@@ -215,17 +222,18 @@ func (a *accumulator) addDecimal(t, v int64) {
 	a.sum += v
 	a.magnitude |= v ^ v>>63
 	a.count++
-	a.last, a.lastTime, a.stale = v, t, 0
+	a.last = v
+	a.lastTime = t
+	a.stale = 0
 }
 
 // addFloat adds a value given as float64 bits. As in PromQL, min and max are NaN only if all values are.
 func (a *accumulator) addFloat(t, bits int64) {
 	v := math.Float64frombits(uint64(bits))
-	last, lo, hi := fromBits(a.last), fromBits(a.min), fromBits(a.max)
 	if a.count == 0 {
-		a.first, a.firstTime, a.min, a.max = bits, t, bits, bits
-		last, lo, hi = v, v, v
+		a.start(t, bits)
 	}
+	last := fromBits(a.last)
 	if v < last {
 		a.floatCorrection, a.correctionComp = kahansum.Inc(last, a.floatCorrection, a.correctionComp)
 		a.resets++
@@ -233,10 +241,10 @@ func (a *accumulator) addFloat(t, bits int64) {
 	if v != last && !(math.IsNaN(v) && math.IsNaN(last)) {
 		a.changes++
 	}
-	if v < lo || math.IsNaN(lo) {
+	if lo := fromBits(a.min); v < lo || math.IsNaN(lo) {
 		a.min = bits
 	}
-	if v > hi || math.IsNaN(hi) {
+	if hi := fromBits(a.max); v > hi || math.IsNaN(hi) {
 		a.max = bits
 	}
 	sum, comp := kahansum.Inc(v, a.floatSum, a.sumComp)
@@ -245,17 +253,19 @@ func (a *accumulator) addFloat(t, bits int64) {
 	}
 	a.floatSum, a.sumComp = sum, comp
 	a.count++
-	a.last, a.lastTime, a.stale = bits, t, 0
+	a.last = bits
+	a.lastTime = t
+	a.stale = 0
 }
 
 // fillEmpty sets the unused fields of an empty aggregate close to those of the previous one, which compresses better
 // than zeros.
 func (a *accumulator) fillEmpty(prev *Aggregates) {
-	a.firstTime, a.lastTime = a.end, a.end
+	var last int64
 	if n := prev.Len(); n > 0 {
-		last := prev.Columns[encoding.Last][n-1]
-		a.first, a.last, a.min, a.max = last, last, last, last
+		last = prev.Columns[encoding.Last][n-1]
 	}
+	a.start(a.end, last)
 }
 
 func fromBits(bits int64) float64 { return math.Float64frombits(uint64(bits)) }

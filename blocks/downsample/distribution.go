@@ -41,11 +41,17 @@ func (d *Distribution) Columns() [][]int64 {
 }
 
 func (d *Distribution) truncate(n int) {
-	d.Ends, d.Values, d.Counts, d.Minutes, d.Carry = d.Ends[:n], d.Values[:n], d.Counts[:n], d.Minutes[:n], d.Carry[:n]
+	d.Ends = d.Ends[:n]
+	d.Values = d.Values[:n]
+	d.Counts = d.Counts[:n]
+	d.Minutes = d.Minutes[:n]
+	d.Carry = d.Carry[:n]
 }
 
 func (d *Distribution) addRow(end, value, count, minutes, carry int64) {
-	d.Ends, d.Values, d.Counts = append(d.Ends, end), append(d.Values, value), append(d.Counts, count)
+	d.Ends = append(d.Ends, end)
+	d.Values = append(d.Values, value)
+	d.Counts = append(d.Counts, count)
 	d.Minutes, d.Carry = append(d.Minutes, minutes), append(d.Carry, carry)
 }
 
@@ -140,16 +146,24 @@ func (d *Distribution) round(start int, maxCount int64) {
 		round = roundFloat
 	}
 	for i := start; i < len(d.Values); i++ {
-		value, count, minutes, carry := d.Values[i], d.Counts[i], d.Minutes[i], d.Carry[i]
+		value := d.Values[i]
+		count := d.Counts[i]
+		minutes := d.Minutes[i]
+		carry := d.Carry[i]
 		if count <= maxCount {
 			value = round(value)
 		}
 		d.Rounded = d.Rounded || value != d.Values[i]
 		if n > start && d.Values[n-1] == value {
 			n--
-			count, minutes, carry = count+d.Counts[n], minutes+d.Minutes[n], carry+d.Carry[n]
+			count += d.Counts[n]
+			minutes += d.Minutes[n]
+			carry += d.Carry[n]
 		}
-		d.Values[n], d.Counts[n], d.Minutes[n], d.Carry[n] = value, count, minutes, carry
+		d.Values[n] = value
+		d.Counts[n] = count
+		d.Minutes[n] = minutes
+		d.Carry[n] = carry
 		n++
 	}
 	d.truncate(n)

@@ -100,7 +100,9 @@ func DecodePoints(dst []Point, b []byte) ([]Point, error) {
 	for _, sample := range s.Samples {
 		p := Point{T: sample.Timestamp, F: sample.Value}
 		if p.H = next(p.T); p.H != nil {
-			p.F, p.Skipped, p.Sum = 0, int(sample.Value), next(p.T)
+			p.F = 0
+			p.Skipped = int(sample.Value)
+			p.Sum = next(p.T)
 		}
 		dst = append(dst, p)
 	}

@@ -106,7 +106,9 @@ func (c *chunkWriter) appendPage(
 // writeTo writes the column chunk, returns its metadata and page locations, and resets c for the next row group.
 func (c *chunkWriter) writeTo(out *countingWriter) (format.ColumnMetaData, []format.PageLocation) {
 	meta, pages := c.meta, c.pages
-	meta.Type, meta.PathInSchema, meta.Codec = c.element.Type.V, []string{c.element.Name}, format.Zstd
+	meta.Type = c.element.Type.V
+	meta.PathInSchema = []string{c.element.Name}
+	meta.Codec = format.Zstd
 	if len(c.dictionary) > 0 {
 		meta.DictionaryPageOffset = out.n
 		out.write(c.dictionary)
@@ -144,7 +146,10 @@ func (w *keyWriter) write(key string, rows int) {
 		if w.element.Type.V == format.ByteArray {
 			w.entries = binary.LittleEndian.AppendUint32(w.entries, uint32(len(key)))
 		}
-		w.lookup[key], w.entries, w.min, w.max = index, append(w.entries, key...), min(w.min, key), max(w.max, key)
+		w.lookup[key] = index
+		w.entries = append(w.entries, key...)
+		w.min = min(w.min, key)
+		w.max = max(w.max, key)
 	}
 	if n := len(w.runs); n > 0 && w.runs[n-1].index == index {
 		w.runs[n-1].rows += rows

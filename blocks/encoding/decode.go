@@ -32,11 +32,17 @@ type pageDecoder struct {
 
 // reset starts decoding a page and checks that it has the expected number of rows.
 func (d *pageDecoder) reset(encoding format.Encoding, page, dictionary []byte, rows int64) error {
-	d.encoding, d.values, d.remaining, d.dictionary, d.widths = encoding, nil, rows, dictionary, nil
+	d.encoding = encoding
+	d.values = nil
+	d.remaining = rows
+	d.dictionary = dictionary
+	d.widths = nil
 	ok := false
 	switch {
 	case encoding == format.Plain:
-		d.rest, d.width, ok = page, 8, int64(len(page)) == 8*rows
+		d.rest = page
+		d.width = 8
+		ok = int64(len(page)) == 8*rows
 	case encoding == format.RLEDictionary && len(page) > 0:
 		d.width = int(page[0] / 8)
 		d.rest, ok = bytes.CutPrefix(page, appendIndexHeader(make([]byte, 0, 16), d.width, rows))
@@ -49,7 +55,9 @@ func (d *pageDecoder) reset(encoding format.Encoding, page, dictionary []byte, r
 			in.Uvarint64() == uint64(rows)
 		d.last = in.Varint64()
 		d.batch[0], ok = d.last, ok && in.Err() == nil
-		d.values, d.rest, d.remaining = d.batch[:1], in.B, rows-1
+		d.values = d.batch[:1]
+		d.rest = in.B
+		d.remaining = rows - 1
 	}
 	if !ok {
 		return fmt.Errorf("invalid %s page of %d bytes for %d rows", encoding, len(page), rows)
@@ -75,7 +83,9 @@ func (d *pageDecoder) decode(dst *[deltaBlockSize]int64) error {
 	if d.encoding == format.DeltaBinaryPacked {
 		return d.decodeDeltas(dst)
 	}
-	src, out, dictionary := d.rest[:int(n)*d.width], dst[:n], d.dictionary
+	src := d.rest[:int(n)*d.width]
+	out := dst[:n]
+	dictionary := d.dictionary
 	d.rest = d.rest[len(src):]
 	switch d.width { // An index beyond the dictionary panics, which columnReader.append reports as an error.
 	case 1:
@@ -151,7 +161,9 @@ func (d *pageDecoder) readBlockHeader() error {
 	if size <= 0 || uint64(len(d.rest)-size) < d.numWidths {
 		return errTruncatedPage
 	}
-	d.base, d.widths, d.rest = base, d.rest[size:][:d.numWidths], d.rest[size:][d.numWidths:]
+	d.base = base
+	d.widths = d.rest[size:][:d.numWidths]
+	d.rest = d.rest[size:][d.numWidths:]
 	return nil
 }
 
@@ -159,13 +171,19 @@ func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 	if err := d.readBlockHeader(); err != nil {
 		return err
 	}
-	widths, rest, base, last := [miniblocks]byte(d.widths), d.rest, d.base, d.last
+	widths := [miniblocks]byte(d.widths)
+	rest := d.rest
+	base := d.base
+	last := d.last
 	d.widths = d.widths[miniblocks:]
 	switch {
 	case widths == [miniblocks]byte{}: // Constant delta, typical of timestamps.
 		for i := 0; i < len(dst); i += 4 {
 			vals := (*[4]int64)(dst[i:])
-			vals[0], vals[1], vals[2], vals[3] = last+base, last+2*base, last+3*base, last+4*base
+			vals[0] = last + base
+			vals[1] = last + 2*base
+			vals[2] = last + 3*base
+			vals[3] = last + 4*base
 			last += 4 * base
 		}
 		d.last = last
@@ -178,7 +196,10 @@ func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 			b := a + (base + int64(in[1]))
 			c := b + (base + int64(in[2]))
 			last = c + (base + int64(in[3]))
-			vals[0], vals[1], vals[2], vals[3] = a, b, c, last
+			vals[0] = a
+			vals[1] = b
+			vals[2] = c
+			vals[3] = last
 		}
 		d.last, d.rest = last, rest[deltaBlockSize:]
 		return nil
@@ -206,7 +227,10 @@ func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 		b := a + base + vals[1]
 		c := b + base + vals[2]
 		next := last + c + base + vals[3]
-		vals[0], vals[1], vals[2], vals[3] = last+a, last+b, last+c, next
+		vals[0] = last + a
+		vals[1] = last + b
+		vals[2] = last + c
+		vals[3] = next
 		last = next
 	}
 	d.last, d.rest = last, rest

@@ -86,7 +86,9 @@ func newNumericWriter(c Column, scale int, effort *int) *numericWriter {
 	}
 	switch {
 	case columnTypes[c].valueType == timestampType:
-		w.layouts, w.pageRows, w.rawBytesPerByte = timestampLayouts, timePageRows, timeRawBytesPerByte
+		w.layouts = timestampLayouts
+		w.pageRows = timePageRows
+		w.rawBytesPerByte = timeRawBytesPerByte
 	case c.IsScaled() && scale == FloatScale:
 		w.layouts = doubleLayouts
 	}
@@ -169,7 +171,8 @@ func (w *numericWriter) runTrial() {
 		cost := len(w.trial.compressed) + dictionaryEntryBytes*(len(w.entries)-entries) +
 			len(w.trial.raw)/w.rawBytesPerByte
 		if cost < bestCost {
-			w.best, w.trial, w.layout, bestCost = w.trial, w.best, layout, cost
+			w.best, w.trial = w.trial, w.best
+			w.layout, bestCost = layout, cost
 		}
 	}
 	if w.layout != dictionaryLayout {

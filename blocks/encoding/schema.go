@@ -208,7 +208,9 @@ func indexColumns(schema *parquet.Schema) (idx columnIndexes) {
 	index := func(name string) int {
 		return slices.IndexFunc(names, func(path []string) bool { return len(path) == 1 && path[0] == name })
 	}
-	idx.metric, idx.series, idx.chunk = index("metric"), index("series"), index("chunk")
+	idx.metric = index("metric")
+	idx.series = index("series")
+	idx.chunk = index("chunk")
 	for c := range idx.numeric {
 		idx.numeric[c] = index(columnTypes[c].name)
 	}

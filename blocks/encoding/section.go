@@ -82,7 +82,9 @@ func decodeDirectory(encoded string, rows int64) (d directory, err error) {
 	d.checksum = checksum(in.Uvarint64())
 	for len(in.B) > 0 && in.Err() == nil {
 		e := directoryEntry{metric: string(in.UvarintBytes()), first: first}
-		e.bytes, e.rows, e.series = int64(in.Uvarint64()), int64(in.Uvarint64()), int(in.Uvarint64())
+		e.bytes = int64(in.Uvarint64())
+		e.rows = int64(in.Uvarint64())
+		e.series = int(in.Uvarint64())
 		e.runs = in.UvarintBytes()
 		if e.rows < 0 || e.rows > rows-first {
 			return d, fmt.Errorf("section %s extends beyond the file's %d rows", e.metric, rows)
@@ -139,7 +141,9 @@ func (e *directoryEntry) section() (_ *Section, err error) {
 		return nil, fmt.Errorf("truncated index: %d bytes for %d series", len(in.B), e.series)
 	}
 	sec := &Section{First: e.first, Series: make([]Run, e.series)}
-	from, width, row := int64(in.Uvarint64()), int64(in.Uvarint64()), uint32(0)
+	from := int64(in.Uvarint64())
+	width := int64(in.Uvarint64())
+	row := uint32(0)
 	for i := range sec.Series {
 		row += uint32(in.Uvarint64())
 		sec.Series[i].Row = row

@@ -85,7 +85,9 @@ func (t *SeriesTable) readGroup(c *tableChunk, group int) error {
 			}
 		}
 		t.rowShapes = append(t.rowShapes, shape)
-		repetitions, definitions, first = repetitions[levels:], definitions[levels:], first+n
+		repetitions = repetitions[levels:]
+		definitions = definitions[levels:]
+		first += n
 	}
 	if len(t.rowShapes) != len(t.IDs) {
 		return fmt.Errorf("got %d label sets for %d IDs", len(t.rowShapes), len(t.IDs))
@@ -128,7 +130,9 @@ func (c *tableChunk) read(group, column int) (err error) {
 	if size > c.file.Size() {
 		return fmt.Errorf("column chunk of %d bytes exceeds the file size", size)
 	}
-	c.rows, c.values, c.raw = int(g.NumRows), int(meta.NumValues), slices.Grow(c.raw[:0], int(size))[:size]
+	c.rows = int(g.NumRows)
+	c.values = int(meta.NumValues)
+	c.raw = slices.Grow(c.raw[:0], int(size))[:size]
 	if n, err := c.r.ReadAt(c.raw, start); n < len(c.raw) {
 		return fmt.Errorf("read %d bytes at offset %d: %w", size, start, err)
 	}

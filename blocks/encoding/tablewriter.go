@@ -25,9 +25,13 @@ const (
 
 func tableSchema() []format.SchemaElement {
 	required, two := thrift.New(format.Required), thrift.New[int32](2)
-	id, key, value := seriesElement, metricElement, metricElement
-	id.RepetitionType, key.RepetitionType, value.RepetitionType = required, required, required
-	key.Name, value.Name = "key", "value"
+	id := seriesElement
+	id.RepetitionType = required
+	text := func(name string) format.SchemaElement {
+		e := metricElement
+		e.Name, e.RepetitionType = name, required
+		return e
+	}
 	return []format.SchemaElement{
 		{Name: "series", NumChildren: two},
 		id,
@@ -36,7 +40,7 @@ func tableSchema() []format.SchemaElement {
 			LogicalType: format.LogicalType{Value: &format.MapType{}}, ConvertedType: thrift.New(deprecated.Map),
 		},
 		{Name: "key_value", RepetitionType: thrift.New(format.Repeated), NumChildren: two},
-		key, value,
+		text("key"), text("value"),
 	}
 }
 
@@ -92,7 +96,9 @@ func (w *tableWriter) add(id ID, ls labels.Labels) {
 		if w.stored[l.Name] && l.Value != "" {
 			w.names.add(l.Name)
 			w.values.add(l.Value)
-			w.repetitions, w.definitions, repetition = append(w.repetitions, repetition), append(w.definitions, 1), 1
+			w.repetitions = append(w.repetitions, repetition)
+			w.definitions = append(w.definitions, 1)
+			repetition = 1
 		}
 	})
 	if repetition == 0 {

@@ -59,7 +59,9 @@ func (r *row) merge(next row) {
 	if next.max > r.max || math.IsNaN(r.max) {
 		r.max = next.max
 	}
-	r.count, r.sum, r.last = r.count+next.count, r.sum+next.sum, next.last
+	r.count += next.count
+	r.sum += next.sum
+	r.last = next.last
 	r.resetCorrection += next.resetCorrection
 }
 

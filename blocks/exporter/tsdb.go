@@ -165,7 +165,9 @@ func (w *tsdbWriter) flushRun() error {
 	if err := writeRun(w.ctx, dir, w.run, &meta.Stats); err != nil {
 		return err
 	}
-	w.runs, w.run, w.runBytes = append(w.runs, dir), nil, 0
+	w.runs = append(w.runs, dir)
+	w.run = nil
+	w.runBytes = 0
 	return writeMeta(dir, meta)
 }
 

@@ -38,9 +38,12 @@ func (im *importer) printPlan() {
 }
 
 func (im *importer) printSummary() {
-	maxSeries, samples, bytes := 0, int64(0), int64(0)
+	maxSeries := 0
+	var samples, bytes int64
 	for _, m := range im.uploaded {
-		maxSeries, samples, bytes = max(maxSeries, m.Series), samples+m.Samples, bytes+m.Bytes()
+		maxSeries = max(maxSeries, m.Series)
+		samples += m.Samples
+		bytes += m.Bytes()
 	}
 	im.printf("imported %s into tenant %s in %s: %d samples, %s, up to %d series per day",
 		cliutil.Plural(len(im.uploaded), "day"), im.Tenant, location(im.Bucket),

@@ -41,7 +41,10 @@ func (e Expiry) Cells() [][2]string {
 
 func (e *Expiry) add(m *block.Manifest, deleteAt time.Time, bytes int64) {
 	if e.Bytes == 0 {
-		e.From, e.To, e.FirstDeletion, e.LastDeletion = utcTime(m.From), utcTime(m.To), deleteAt.UTC(), deleteAt.UTC()
+		e.From = utcTime(m.From)
+		e.To = utcTime(m.To)
+		e.FirstDeletion = deleteAt.UTC()
+		e.LastDeletion = deleteAt.UTC()
 	}
 	if to := utcTime(m.To); to.After(e.To) {
 		e.To = to
@@ -108,7 +111,9 @@ func (inv *Inventory) Expired(
 	for i, rule := range rules {
 		for _, resolution := range []string{Raw, "5m", "1h"} {
 			if byRule := byResolution[resolution]; byRule != nil && byRule[i].Bytes > 0 {
-				byRule[i].Tenant, byRule[i].Rule, byRule[i].Resolution = inv.tenant, rule.Text, resolution
+				byRule[i].Tenant = inv.tenant
+				byRule[i].Rule = rule.Text
+				byRule[i].Resolution = resolution
 				rows = append(rows, byRule[i])
 			}
 		}

@@ -119,7 +119,9 @@ func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*blo
 			if err != nil {
 				return err
 			}
-			seen[rr.ID], u.Samples, rows = true, u.Samples+n, rows+int64(rr.N)
+			seen[rr.ID] = true
+			u.Samples += n
+			rows += int64(rr.N)
 		}
 		u.Bytes += frag.Size(frag.Series[0].First, rows)
 	}

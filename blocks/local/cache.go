@@ -155,7 +155,9 @@ func (c *Cache) add(o owner, ref storage.SeriesRef, encoded series.LabelBytes, c
 	if !ok {
 		e = entry{name: c.intern(encoded), chunks: chunks, memo: newMemo(index)}
 		size := int64(entryBytes + chunkMetaBytes*len(chunks))
-		index.entries[ref], index.bytes, c.bytes = e, index.bytes+size, c.bytes+size
+		index.entries[ref] = e
+		index.bytes += size
+		c.bytes += size
 	}
 	return e
 }

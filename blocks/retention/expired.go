@@ -107,7 +107,10 @@ func (rules Rules) Unevaluable(blocks []*block.Manifest) (found []Unevaluable) {
 		u := Unevaluable{Rule: r.Text, TimeRange: block.TimeRange{From: math.MaxInt64, To: math.MinInt64}}
 		for _, m := range blocks {
 			if label := r.matchers.Uses(m.ReplicaLabels); label != "" {
-				u.Label, u.Blocks, u.From, u.To = label, u.Blocks+1, min(u.From, m.From), max(u.To, m.To)
+				u.Label = label
+				u.Blocks++
+				u.From = min(u.From, m.From)
+				u.To = max(u.To, m.To)
 			}
 		}
 		if u.Blocks > 0 {

@@ -47,7 +47,9 @@ func (f *Floats) PadStarts(n int) { f.Starts = append(f.Starts, make([]int64, n-
 
 // Truncate keeps the first n samples.
 func (f *Floats) Truncate(n int) {
-	f.Times, f.Values, f.Starts = f.Times[:n], f.Values[:n], f.Starts[:min(n, len(f.Starts))]
+	f.Times = f.Times[:n]
+	f.Values = f.Values[:n]
+	f.Starts = f.Starts[:min(n, len(f.Starts))]
 }
 
 // Delete removes the samples [i, j).

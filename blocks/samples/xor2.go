@@ -56,7 +56,9 @@ func appendXOR2(dst *Floats, b []byte, mint, maxt int64, limit int) error {
 		return errCorruptChunk
 	}
 	starts := xor2Starts{from: cmp.Or(int(b[2]&^hasFirstStart), math.MaxUint16)}
-	n, hasStart, b := int(binary.BigEndian.Uint16(b)), b[2]&hasFirstStart != 0, b[xor2HeaderSize:]
+	n := int(binary.BigEndian.Uint16(b))
+	hasStart := b[2]&hasFirstStart != 0
+	b = b[xor2HeaderSize:]
 	if n == 0 {
 		return nil
 	}
@@ -121,7 +123,9 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 				return 0, errCorruptChunk
 			}
 			copy(tail[:], b[pos/8:])
-			b, pos, end = tail[:], pos%8, end-pos/8*8
+			b = tail[:]
+			end -= pos / 8 * 8
+			pos %= 8
 		}
 		if i > starts.from {
 			var same bool
@@ -154,11 +158,17 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		case w>>61 == 0b101: // the same step and a new window: rewrite it as the equally long prefix of a value
 			w ^= 0b011 << 61
 		case w>>61 == 0b110:
-			step, w, pos = step+int64(w<<3)>>(64-13), w<<16, pos+16
+			step += int64(w<<3) >> (64 - 13)
+			w <<= 16
+			pos += 16
 		case w>>60 == 0b1110:
-			step, w, pos = step+int64(w<<4)>>(64-20), w<<24, pos+24
+			step += int64(w<<4) >> (64 - 20)
+			w <<= 24
+			pos += 24
 		case w>>59 == 0b11110:
-			step, w, pos = step+int64(load64(b, pos+5)), load57(b, pos+69), pos+69
+			step += int64(load64(b, pos+5))
+			w = load57(b, pos+69)
+			pos += 69
 		default: // 11111 is the same step and a stale marker, whose prefix as a value is 111
 			pos += 2
 		}

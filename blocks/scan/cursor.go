@@ -161,7 +161,11 @@ func (c *Cursor) Distribution(
 	}
 	c.frag.dropMasked(rr.Row, 0, cols)
 	dst.Scale = c.frag.ApplyFactor(cols[1])
-	dst.Ends, dst.Values, dst.Counts, dst.Minutes, dst.Carry = cols[0], cols[1], cols[2], cols[3], cols[4]
+	dst.Ends = cols[0]
+	dst.Values = cols[1]
+	dst.Counts = cols[2]
+	dst.Minutes = cols[3]
+	dst.Carry = cols[4]
 	return nil
 }
 
