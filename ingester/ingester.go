@@ -282,16 +282,11 @@ func (i *Ingester) openAll() error {
 // openTenant registers a tenant found on disk and opens its TSDB if it has data. A TSDB that fails to open does not
 // affect other tenants: its reads and writes fail until maintenance reopens it.
 func (i *Ingester) openTenant(name string) error {
-	t, err := newTenant(i, name)
-	if err != nil {
-		return err
-	}
 	i.mu.Lock()
-	i.tenants[name] = t
-	i.memory.shared.Store(len(i.tenants) > 1)
+	t, err := i.addTenant(name)
 	i.mu.Unlock()
-	if !t.hasData() {
-		return nil
+	if err != nil || !t.hasData() {
+		return err
 	}
 	t.walMaybeTruncated = i.opts.HostCrashed
 	h, err := t.retain(true)
@@ -356,6 +351,11 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	if len(i.tenants) >= i.cfg.MaxTenants {
 		return nil, series.Errorf(series.Invalid, "create tenant %s: limit of %d tenants reached", name, len(i.tenants))
 	}
+	return i.addTenant(name)
+}
+
+// addTenant adds a closed tenant. The caller must hold mu.
+func (i *Ingester) addTenant(name string) (*tenantDB, error) {
 	t, err := newTenant(i, name)
 	if err != nil {
 		return nil, err

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
@@ -44,12 +45,7 @@ func headFiles() []string { return []string{headChunksDir, "wbl", "wal"} }
 
 // hasData reports whether the tenant's directory contains any TSDB files.
 func (t *tenantEnv) hasData() bool {
-	for _, sub := range []string{"wal", "wbl", headChunksDir} {
-		if _, err := os.Stat(filepath.Join(t.dir, sub)); err == nil {
-			return true
-		}
-	}
-	return len(blockDirs(t.dir)) > 0
+	return slices.ContainsFunc(headFiles(), t.hasFile) || len(blockDirs(t.dir)) > 0
 }
 
 // hasFile reports whether any path in the tenant's directory matches the glob pattern.

@@ -9,7 +9,6 @@ import (
 	"path"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/common/model"
@@ -223,8 +222,8 @@ func CorruptManifest(name string, err error) *Manifest {
 		m.Resolution = -1 // Downsampled, at an unknown resolution.
 	}
 	if strings.Contains(path.Base(name), monthTag) {
-		for from, day := m.From, 24*time.Hour.Milliseconds(); from < m.To; from += day {
-			m.Days = append(m.Days, &Manifest{From: from, To: from + day})
+		for _, day := range UTCDays.Days(period) {
+			m.Days = append(m.Days, &Manifest{From: day.From, To: day.To})
 		}
 	}
 	return m

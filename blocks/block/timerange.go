@@ -1,6 +1,10 @@
 package block
 
-import "github.com/prometheus/prometheus/tsdb"
+import (
+	"time"
+
+	"github.com/prometheus/prometheus/tsdb"
+)
 
 // TimeRange is the half-open interval [From, To) in Unix milliseconds.
 type TimeRange struct{ From, To int64 }
@@ -15,6 +19,9 @@ func TSDBRange(b tsdb.BlockMeta) TimeRange { return TimeRange{b.MinTime, max(b.M
 // block, in milliseconds (normally 2h). A day is 12 base ranges. Both are aligned to the Unix epoch, so they nest.
 type Ranges int64
 
+// UTCDays has base ranges of 2h, which makes its days those of UTC.
+const UTCDays = Ranges(2 * time.Hour / time.Millisecond)
+
 const baseRangesPerDay = 12
 
 // Base returns the base range that contains t.
@@ -22,6 +29,14 @@ func (r Ranges) Base(t int64) TimeRange { return alignedRange(t, int64(r)) }
 
 // Day returns the range of the daily block that contains t.
 func (r Ranges) Day(t int64) TimeRange { return alignedRange(t, baseRangesPerDay*int64(r)) }
+
+// Days returns the ranges of the daily blocks that overlap tr.
+func (r Ranges) Days(tr TimeRange) (days []TimeRange) {
+	for from := tr.From; from < tr.To; from = r.Day(from).To {
+		days = append(days, r.Day(from))
+	}
+	return days
+}
 
 func alignedRange(t, width int64) TimeRange {
 	from := t - (t%width+width)%width

@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // sectionWriter writes one metric. Each encoding.Kind has its own file, in which the metric's rows form a section.
@@ -242,7 +243,7 @@ func (w *writer) table(kind encoding.Kind) string {
 }
 
 func (w *writer) fileDir(table, typeName string) string {
-	return w.manifest.FileDir(table, typeName, union(w.in.KeepReplicaLabels, w.in.TenantReplicaLabels))
+	return w.manifest.FileDir(table, typeName, source.Union(w.in.KeepReplicaLabels, w.in.TenantReplicaLabels))
 }
 
 func (w *writer) notify(desc block.File) error {

@@ -31,7 +31,7 @@ func RewriteDownsampled(ctx context.Context, out Output, blocks ...Block) (*bloc
 	m.Version, m.Resolution = block.Version, blocks[0].Resolution
 	in := Input{Blocks: blocks}
 	for _, b := range blocks { // Each version may hold a different HA replica of the same series.
-		in.ReplicaLabels = union(in.ReplicaLabels, b.SingleReplicaLabels)
+		in.ReplicaLabels = source.Union(in.ReplicaLabels, b.SingleReplicaLabels)
 	}
 	in.ReplicaLabels = droppableLabels(in.ReplicaLabels, blocks)
 	return m, rewrite(ctx, out, m, in)
@@ -65,10 +65,10 @@ func WriteMonth(ctx context.Context, out Output, blocks []Block) (*block.Manifes
 		day := mergeManifests([]Block{b})
 		// Even without an HA pair, the replica label may change from day to day. Treat it as deduplicated, so that it
 		// does not split a series within the month.
-		day.ReplicaLabels = union(b.ReplicaLabels, b.SingleReplicaLabels)
+		day.ReplicaLabels = source.Union(b.ReplicaLabels, b.SingleReplicaLabels)
 		day.Kinds = kindOverrides(m.Kinds, day.Kinds)
 		m.Days, m.Revision = append(m.Days, day), max(m.Revision, b.Revision+1)
-		in.ReplicaLabels, manifests = union(in.ReplicaLabels, b.SingleReplicaLabels), append(manifests, b.Manifest)
+		in.ReplicaLabels, manifests = source.Union(in.ReplicaLabels, b.SingleReplicaLabels), append(manifests, b.Manifest)
 	}
 	in.ReplicaLabels = droppableLabels(in.ReplicaLabels, blocks)
 	for _, b := range block.JoinAll(manifests) {
@@ -115,10 +115,6 @@ func mergeManifests(blocks []Block) *block.Manifest {
 		}
 	}
 	return m
-}
-
-func union(a, b []string) []string {
-	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(a, b))))
 }
 
 // rewrite copies the input rows into new files and fills in the rest of m.

@@ -53,13 +53,10 @@ func (s Shipper) Upload(
 
 // split returns the time ranges of the blocks to write for b: the base range (normally 2h) that contains it or, if
 // there is none, every day that it overlaps.
-func split(ranges block.Ranges, b tsdb.BlockMeta) (out []block.TimeRange) {
+func split(ranges block.Ranges, b tsdb.BlockMeta) []block.TimeRange {
 	tr := block.TSDBRange(b)
 	if base := ranges.Base(tr.From); tr.To <= base.To {
 		return []block.TimeRange{base}
 	}
-	for day := ranges.Day(tr.From); day.From < tr.To; day = ranges.Day(day.To) {
-		out = append(out, day)
-	}
-	return out
+	return ranges.Days(tr)
 }

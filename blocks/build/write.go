@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // Input describes a raw block to write.
@@ -96,7 +97,7 @@ func Write(ctx context.Context, out Output, in Input) (m *block.Manifest, err er
 func newWriter(out Output, m *block.Manifest, in Input) *writer {
 	in.targetFileSize = cmp.Or(in.targetFileSize, defaultFileSize)
 	return &writer{
-		in: in, out: out, manifest: m, hasher: encoding.Hasher{Without: union(in.ReplicaLabels, in.KeepReplicaLabels)},
+		in: in, out: out, manifest: m, hasher: encoding.Hasher{Without: source.Union(in.ReplicaLabels, in.KeepReplicaLabels)},
 		haReplicaIndex: map[string]int32{}, tableRows: map[encoding.ID]uint32{}, files: map[encoding.Kind]*file{},
 	}
 }
@@ -115,7 +116,7 @@ func (w *writer) begin(ctx context.Context) ([]string, error) {
 		if err != nil {
 			return nil, err
 		}
-		metrics = union(metrics, names)
+		metrics = source.Union(metrics, names)
 		if err := r.prepare(ctx, w.key); err != nil {
 			return nil, err
 		}
@@ -304,7 +305,7 @@ func (w *writer) writeTable(ctx context.Context) error {
 		}
 	}
 	for _, b := range w.in.Blocks {
-		w.manifest.ReplicaLabels = union(w.manifest.ReplicaLabels, b.ReplicaLabels)
+		w.manifest.ReplicaLabels = source.Union(w.manifest.ReplicaLabels, b.ReplicaLabels)
 	}
 	ids := slices.SortedFunc(maps.Keys(seen), encoding.ID.Compare)
 	for row, id := range ids {

@@ -19,9 +19,8 @@ const dayMillis = int64(24 * time.Hour / time.Millisecond)
 // splitDays returns the UTC days that the blocks overlap, clipped to [from, to) in Unix milliseconds.
 func splitDays(blocks []*block.Manifest, from, to int64) (days []block.TimeRange) {
 	for _, m := range blocks {
-		first, end := max(m.From, from), min(m.To, to)
-		for day := first - (first%dayMillis+dayMillis)%dayMillis; day < end; day += dayMillis {
-			days = append(days, block.TimeRange{From: max(day, from), To: min(day+dayMillis, to)})
+		for _, day := range block.UTCDays.Days(block.TimeRange{From: max(m.From, from), To: min(m.To, to)}) {
+			days = append(days, block.TimeRange{From: max(day.From, from), To: min(day.To, to)})
 		}
 	}
 	slices.SortFunc(days, func(a, b block.TimeRange) int { return cmp.Compare(a.From, b.From) })

@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // outputSeries is a storage.Series without start timestamps, which the widely supported XOR encoding cannot store.
@@ -40,8 +41,7 @@ func (e *exporter) selectedMetrics(blocks ...*block.Manifest) (names []string) {
 			}
 		}
 	}
-	slices.Sort(names)
-	return slices.Compact(names)
+	return source.Union(names)
 }
 
 // rawDay reads the raw samples of a day.

@@ -126,14 +126,12 @@ func containsAll(ids, subset []ulid.ULID) bool {
 func dayStarts(blocks []*sourceBlock) []int64 {
 	starts := map[int64]bool{}
 	for _, b := range blocks {
-		for from := midnight(b.MinTime); from < block.TSDBRange(b.BlockMeta).To; from += dayMillis {
-			starts[from] = true
+		for _, day := range block.UTCDays.Days(block.TSDBRange(b.BlockMeta)) {
+			starts[day.From] = true
 		}
 	}
 	return slices.SortedFunc(maps.Keys(starts), func(a, b int64) int { return cmp.Compare(b, a) })
 }
-
-func midnight(t int64) int64 { return t - ((t%dayMillis)+dayMillis)%dayMillis }
 
 // planDay selects the blocks that overlap the day and have not been imported into it.
 func planDay(

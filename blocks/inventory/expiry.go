@@ -58,7 +58,8 @@ func (e *Expiry) add(m *block.Manifest, deleteAt time.Time, bytes int64) {
 // LiveBlocks returns the blocks of all resolutions that queries use, with monthly blocks split into days.
 func (inv *Inventory) LiveBlocks(replicaLabels []string) []*block.Manifest {
 	states := inv.states(replicaLabels)
-	return slices.DeleteFunc(inv.splitDays(), func(m *block.Manifest) bool { return states[m.WholeBlock()] != stateLive })
+	isUnused := func(m *block.Manifest) bool { return states[m.WholeBlock()] != stateLive }
+	return slices.DeleteFunc(slices.Clone(inv.allBlocks), isUnused)
 }
 
 // Expired returns the data that has expired under rules, which last changed at since. It reads block metadata from the
@@ -66,7 +67,8 @@ func (inv *Inventory) LiveBlocks(replicaLabels []string) []*block.Manifest {
 func (inv *Inventory) Expired(
 	ctx context.Context, r *scan.Reader, rules retention.Rules, replicaLabels []string, since, now time.Time,
 ) (rows []Expiry, keptDays int, err error) {
-	downsampled := slices.DeleteFunc(inv.splitDays(), func(m *block.Manifest) bool { return m.Resolution <= 0 })
+	isCorrupt := func(m *block.Manifest) bool { return m.Err() != nil }
+	downsampled := slices.DeleteFunc(slices.Clone(inv.listing.Downsampled), isCorrupt)
 	// The compactor completes partial blocks when the raw samples are due, so assume that it has done so.
 	raw := inv.LiveSet(Raw)
 	var rebuilt []*block.Manifest

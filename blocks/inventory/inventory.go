@@ -50,15 +50,6 @@ func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *I
 // attached. The caller must not modify the result.
 func (inv *Inventory) Days() []*block.Manifest { return inv.allBlocks }
 
-// splitDays returns all blocks sorted by time, with monthly blocks split into days.
-func (inv *Inventory) splitDays() (blocks []*block.Manifest) {
-	for _, m := range inv.Manifests {
-		blocks = append(blocks, m.SplitDays()...)
-	}
-	block.Sort(blocks)
-	return blocks
-}
-
 // Raw is the resolution name of blocks that are not downsampled.
 const Raw = "raw"
 
@@ -73,7 +64,7 @@ func resolutionName(m *block.Manifest) string {
 // LiveSet classifies the blocks of a resolution ("raw", "5m" or "1h") as live, that is, not superseded, or unreadable.
 func (inv *Inventory) LiveSet(resolution string) catalog.LiveSet {
 	otherResolution := func(m *block.Manifest) bool { return resolutionName(m) != resolution }
-	blocks := slices.DeleteFunc(inv.splitDays(), otherResolution)
+	blocks := slices.DeleteFunc(slices.Clone(inv.allBlocks), otherResolution)
 	return catalog.NewLiveSet(blocks, func(*block.Manifest) bool { return false })
 }
 

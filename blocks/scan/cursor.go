@@ -9,6 +9,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // Cursor reads rows from a Fragment. It is not safe for concurrent use. Time bounds are inclusive Unix milliseconds.
@@ -48,16 +49,13 @@ func (c *Cursor) read(column encoding.Column, dst []int64, first int64, n int) (
 	if err == nil {
 		return values, nil
 	}
-	isRetry := false // Treat the failed read above as retryCorrupt's first attempt.
-	return values, c.frag.readError(c.ctx, c.frag.reader.retryCorrupt(c.frag.object, c.frag.fileSize, func() error {
-		if isRetry {
-			// Discard page locations, which may be corrupt.
-			c.columns.Reset(c.frag.File, c.frag.reader.objects.At(c.ctx, c.frag.object, c.frag.fileSize))
-			values, err = c.columns.Read(column, dst, first, int64(n))
-		}
-		isRetry = true
-		return err
-	}))
+	f := c.frag
+	if bucket.Classify(err) == bucket.Corrupt { // As in retryCorrupt, whose closure would cost too much here.
+		f.reader.objects.Evict(f.object, f.fileSize)
+		c.columns.Reset(f.File, f.reader.objects.At(c.ctx, f.object, f.fileSize)) // Discards page locations too.
+		values, err = c.columns.Read(column, dst, first, int64(n))
+	}
+	return values, f.readError(c.ctx, err)
 }
 
 // Samples appends the timestamps and encoded values of rr in [mint, maxt]; see encoding.Float. It does not apply

@@ -1,7 +1,8 @@
 package source
 
 import (
-	"container/heap"
+	"slices"
+	"sort"
 
 	"github.com/varvedb/varve/blocks/encoding"
 )
@@ -21,9 +22,9 @@ type Join struct {
 
 	inputs  []input
 	started bool
-	current []position  // A heap of the inputs that are at Metric.
-	waiting inputsQueue // The inputs that are at a later metric.
-	done    []func()    // Of the batches that ended with the current series.
+	current []position // A heap of the inputs that are at Metric.
+	waiting []*input   // The inputs that are at a later metric, sorted by it.
+	done    []func()   // Of the batches that ended with the current series.
 	err     error
 }
 
@@ -87,7 +88,7 @@ func (j *Join) advance(in *input) bool {
 		return false
 	}
 	if in.batch.Metric != j.Metric {
-		heap.Push(&j.waiting, in)
+		j.wait(in)
 		return false
 	}
 	return true
@@ -109,7 +110,7 @@ func (j *Join) fetch(in *input) bool {
 func (j *Join) startMetric() bool {
 	for i := 0; !j.started && i < len(j.inputs); i++ {
 		if j.fetch(&j.inputs[i]) {
-			heap.Push(&j.waiting, &j.inputs[i])
+			j.wait(&j.inputs[i])
 		}
 	}
 	j.started = true
@@ -118,7 +119,8 @@ func (j *Join) startMetric() bool {
 	}
 	j.Metric = j.waiting[0].batch.Metric
 	for len(j.waiting) > 0 && j.waiting[0].batch.Metric == j.Metric {
-		j.current = append(j.current, heap.Pop(&j.waiting).(*input).position())
+		j.current = append(j.current, j.waiting[0].position())
+		j.waiting = j.waiting[1:]
 	}
 	for i := len(j.current)/2 - 1; i >= 0; i-- {
 		siftDown(j.current, i)
@@ -126,18 +128,10 @@ func (j *Join) startMetric() bool {
 	return true
 }
 
-// inputsQueue implements heap.Interface, ordered by metric.
-type inputsQueue []*input
-
-func (q inputsQueue) Len() int           { return len(q) }
-func (q inputsQueue) Less(i, k int) bool { return q[i].batch.Metric < q[k].batch.Metric }
-func (q inputsQueue) Swap(i, k int)      { q[i], q[k] = q[k], q[i] }
-func (q *inputsQueue) Push(in any)       { *q = append(*q, in.(*input)) }
-
-func (q *inputsQueue) Pop() any {
-	last := (*q)[len(*q)-1]
-	*q = (*q)[:len(*q)-1]
-	return last
+// wait adds in to j.waiting. It goes after the others at the same metric, which usually means at the end.
+func (j *Join) wait(in *input) {
+	i := sort.Search(len(j.waiting), func(i int) bool { return j.waiting[i].batch.Metric > in.batch.Metric })
+	j.waiting = slices.Insert(j.waiting, i, in)
 }
 
 // position is the sort key of an input's next series.

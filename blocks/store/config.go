@@ -39,13 +39,9 @@ func (c Config) Validate() error {
 	switch {
 	case c.SyncInterval < time.Millisecond:
 		return series.Errorf(series.Invalid, "bucket store: sync interval %s must be at least 1ms", c.SyncInterval)
-	case c.syncTimeout <= 0:
-		return series.Errorf(series.Invalid, "bucket store: sync timeout %s must be positive", c.syncTimeout)
 	case c.MaxSnapshotAge < c.SyncInterval:
 		return series.Errorf(series.Invalid, "bucket store: max snapshot age %s must be at least the sync interval %s",
 			c.MaxSnapshotAge, c.SyncInterval)
-	case c.maxTenants <= 0:
-		return series.Errorf(series.Invalid, "bucket store: max tenants %d must be positive", c.maxTenants)
 	}
 	return nil
 }

@@ -1,7 +1,6 @@
 package walrepair
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,9 +8,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
-	"strconv"
-	"strings"
 
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/wlog"
@@ -24,7 +20,7 @@ const tmpSuffix = ".varve-repair"
 
 const maxQuarantined = 8
 
-// quarantine preserves the originals of repaired segments as <log>-<segment>.corrupt-<n>.
+// quarantine preserves the originals of repaired segments as <n>-<log>-<segment>, so that their names sort by age.
 type quarantine struct{ dir string }
 
 // rewrite atomically replaces the segment at path with the output of writePatched and returns the path of the
@@ -129,52 +125,26 @@ func (q quarantine) add(path string) (string, error) {
 	if err := os.MkdirAll(q.dir, 0o777); err != nil {
 		return "", err
 	}
-	old, err := q.list()
-	if err != nil {
-		return "", err
-	}
-	n := 1
+	old, _ := fs.Glob(os.DirFS(q.dir), "[0-9]*-*") // It fails only for an invalid pattern.
+	last := 0
 	if len(old) > 0 {
-		n = old[len(old)-1].seq + 1
+		_, _ = fmt.Sscanf(old[len(old)-1], "%d-", &last) // The pattern guarantees a number.
 	}
-	for len(old) >= maxQuarantined {
-		if err := os.Remove(filepath.Join(q.dir, old[0].name)); err != nil {
+	for ; len(old) >= maxQuarantined; old = old[1:] {
+		if err := os.Remove(filepath.Join(q.dir, old[0])); err != nil {
 			return "", err
 		}
-		old = old[1:]
 	}
 	log, segment := filepath.Base(filepath.Dir(path)), filepath.Base(path)
-	quarantined := filepath.Join(q.dir, fmt.Sprintf("%s-%s.corrupt-%d", log, segment, n))
+	quarantined := filepath.Join(q.dir, fmt.Sprintf("%06d-%s-%s", last+1, log, segment))
 	if err := os.Link(path, quarantined); err != nil {
 		// Not all file systems support hard links. A crash during the copy is harmless because the original is still in
 		// place.
-		if err := copyTo(quarantined, path); err != nil {
+		if err := writePatched(path, quarantined, "", scanResult{}, nil); err != nil {
 			return "", err
 		}
 	}
 	return quarantined, syncDir(q.dir)
-}
-
-type quarantinedFile struct {
-	name string
-	seq  int
-}
-
-// list returns the quarantined files, oldest first.
-func (q quarantine) list() ([]quarantinedFile, error) {
-	entries, err := os.ReadDir(q.dir)
-	if err != nil {
-		return nil, err
-	}
-	var files []quarantinedFile
-	for _, e := range entries {
-		_, number, ok := strings.Cut(e.Name(), ".corrupt-")
-		if n, err := strconv.Atoi(number); ok && err == nil {
-			files = append(files, quarantinedFile{e.Name(), n})
-		}
-	}
-	slices.SortFunc(files, func(a, b quarantinedFile) int { return cmp.Compare(a.seq, b.seq) })
-	return files, nil
 }
 
 // replaceSegment atomically creates or replaces the segment dst with the output of writePatched.
@@ -224,15 +194,6 @@ func copyFile(dst io.Writer, src string) (int64, error) {
 	}
 	defer f.Close()
 	return io.Copy(dst, f)
-}
-
-func copyTo(dst, src string) error {
-	f, err := os.Create(dst)
-	if err != nil {
-		return err
-	}
-	_, err = copyFile(f, src)
-	return errors.Join(err, f.Sync(), f.Close())
 }
 
 func syncDir(dir string) error {

@@ -814,7 +814,7 @@ func TestQuarantineLimit(t *testing.T) {
 	if err != nil || len(quarantined) != 8 {
 		t.Fatalf("%d segments quarantined, %v; want 8", len(quarantined), err)
 	}
-	if _, err := os.Stat(filepath.Join(dir, "corrupt-segments", "wal-00000000.corrupt-20")); err != nil {
+	if _, err := os.Stat(filepath.Join(dir, "corrupt-segments", "000020-wal-00000000")); err != nil {
 		t.Errorf("stat newest quarantined segment: %v", err)
 	}
 }
