@@ -179,6 +179,7 @@ func (w *writer) addMixed(merged chunkenc.Iterable, scale, limit int) error {
 	return nil
 }
 
+// add buffers a sample as a decimal if that is lossless, and otherwise as a float, which goes to another file.
 func (w *writer) add(t int64, v float64, start int64, scale int) {
 	if scale != encoding.FloatScale {
 		if d, ok := encoding.ToDecimal(v, scale); ok {
@@ -189,6 +190,7 @@ func (w *writer) add(t int64, v float64, start int64, scale int) {
 	w.floats.add(t, int64(math.Float64bits(v)), start)
 }
 
+// onlyHistograms skips the floats of a mixed series, which addMixed has already buffered.
 type onlyHistograms struct{ chunkenc.Iterator }
 
 func (o onlyHistograms) Next() chunkenc.ValueType {

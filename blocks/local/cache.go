@@ -187,6 +187,7 @@ func chunksSize(metas []chunks.Meta) (size int64) {
 	return size
 }
 
+// intern shares metric names and label sets among series, because most of a GPU's metrics have the same labels.
 func (c *Cache) intern(encoded series.LabelBytes) source.Name {
 	metric, key := source.Split(encoded)
 	name := source.Name{Metric: c.metrics[metric], Set: c.sets[key]}

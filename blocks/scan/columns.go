@@ -102,8 +102,8 @@ func (c *Columns) Pace(ref source.Ref, lastWindow int64) dedup.Pace {
 }
 
 // HasAggregatedSample reports whether the rows of a downsampled block stand for a sample in [mint, maxt] (Unix ms).
-// It needs the columns Count, FirstTime and LastTime. Unless the file holds aggregates,
-// it only tells whether the scan has no aggregates to ask instead.
+// It needs the columns Count, FirstTime and LastTime. A file without aggregates cannot tell, so it reports true unless
+// the scan has aggregates to ask instead.
 func (c *Columns) HasAggregatedSample(ref source.Ref, mint, maxt int64) (bool, error) {
 	if c.RowType != encoding.AggregateRows {
 		return len(c.scanRange.Columns) == 0, nil

@@ -46,6 +46,7 @@ func FullRanges(blocks []*block.Manifest) (ranges []Range) {
 	return ranges
 }
 
+// needsFile spares a query the footers of the downsampled files that its function does not read.
 func (sr *Range) needsFile(file block.File) bool {
 	switch file.RowType {
 	case block.AggregateRows:

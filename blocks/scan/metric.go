@@ -63,6 +63,7 @@ func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*l
 	}
 	r.Close()
 	r.tables = tables
+	// A series is in several files if some of its values do not fit its scale.
 	slices.SortStableFunc(all, func(a, b seriesRows) int { return cmp.Compare(a.Row, b.Row) })
 	for len(all) > 0 {
 		n := 1

@@ -69,6 +69,7 @@ func (j *Join) Next() bool {
 // Err returns the error that ended the iteration, if any.
 func (j *Join) Err() error { return j.err }
 
+// finishBatches runs one series late, because the caller reads the samples of a series after Next has returned it.
 func (j *Join) finishBatches() {
 	for _, done := range j.done {
 		done()
