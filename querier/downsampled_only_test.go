@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -230,6 +231,31 @@ func TestRemoteReadOfExpiredSamples(t *testing.T) {
 			resp, _ = s.RemoteRead(midnight+threeDays, midnight+2*threeDays, kind)
 			require.Equal(t, 200, resp.StatusCode)
 		}
+	}
+}
+
+// Expired samples are noticed even if the aggregates lack a label of the selector, or have it under its other name.
+func TestRemoteReadOfExpiredSamplesByOtherLabel(t *testing.T) {
+	s := newServer(t, nil)
+	const metric = "DCGM_FI_DEV_GPU_TEMP"
+	s.writeBlock(midnight, midnight+24*hour, s.Upload(func(app storage.AppenderV2) {
+		for _, replica := range []string{"a", "b"} {
+			ls := labelSet("__name__", metric, "Hostname", "n", "team", "a", "prometheus_replica", replica)
+			for at := midnight + 1000; at < midnight+24*hour; at += minute {
+				mustAppend(t, app, ls, at, 1)
+			}
+		}
+	}))
+	s.downsampleAll()
+	s.setRetention(10, `{team="a"} raw 1d, 1h 1y`)
+	ctx := tenant.NewContext(t.Context(), testTenant)
+	ctx = querier.WithRequestOptions(ctx, querier.RequestOptions{RequireComplete: true})
+	q, err := s.Querier.Queryable().Querier(midnight, midnight+24*hour)
+	require.NoError(t, err)
+	defer q.Close()
+	for name, value := range map[string]string{"Hostname": "n", "hostname": "n", "prometheus_replica": "a"} {
+		matchers := append(block.MetricSelector(metric), labels.MustNewMatcher(labels.MatchEqual, name, value))
+		assert.ErrorContains(t, q.Select(ctx, false, nil, matchers...).Err(), "have expired", name)
 	}
 }
 

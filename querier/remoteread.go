@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/querier/plan"
 )
 
 // checkComplete implements RequestOptions.RequireComplete. It returns a series.Invalid error if a read includes a day
@@ -36,7 +37,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 			continue
 		}
 		expired := m.Resolution == 0 && !m.MayContain(matchers)
-		for _, permitted := range restrict(ctx, [][]*labels.Matcher{matchers}) {
+		for _, permitted := range restrict(ctx, aggregateSelectors(r, m)) {
 			if m.Resolution == 0 {
 				break
 			}
@@ -58,6 +59,16 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 		}
 	}
 	return nil
+}
+
+// aggregateSelectors returns selectors for the aggregates in m of all series that r selects. They have the labels as
+// they were stored, except those that deduplication has removed.
+func aggregateSelectors(r read, m *block.Manifest) (selectors [][]*labels.Matcher) {
+	isRemoved := func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }
+	for _, matchers := range (&plan.Request{Scan: r.Scan}).Selectors() {
+		selectors = append(selectors, slices.DeleteFunc(slices.Clone(matchers), isRemoved))
+	}
+	return selectors
 }
 
 func incompleteError(m *block.Manifest, format string, args ...any) error {
