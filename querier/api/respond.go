@@ -94,6 +94,9 @@ func (w *deadlineWriter) WriteHeader(code int) {
 	if w.code == 0 {
 		w.code = code
 	}
+	if code != http.StatusOK { // An error is short, and may be what tells the client that time has run out.
+		w.end = time.Time{}
+	}
 	if h := w.Header(); len(h["Vary"]) > 1 { // Both the compressor and Prometheus' API add Accept-Encoding.
 		h["Vary"] = slices.Compact(slices.Sorted(slices.Values(h["Vary"])))
 	}
