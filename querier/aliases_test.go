@@ -186,7 +186,7 @@ func TestAliasesNotApplied(t *testing.T) {
 // An exporter may expose both names at once. Each GPU must still be counted once.
 func TestAliasesOverlap(t *testing.T) {
 	s := newServer(t, nil)
-	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(
+	queriertest.Fill(t, s.Ingester.DB, combine(
 		queriertest.Gauge("DCGM_FI_DEV_XID_ERRORS", base, base+hour, "gpu", "0"),
 		queriertest.Gauge("DCGM_FI_DEV_XID_ERROR", base, base+hour, "gpu", "0"),
 		queriertest.Gauge("DCGM_FI_DEV_XID_ERROR", base, base+hour, "gpu", "1"),

@@ -264,7 +264,7 @@ func TestBackfillInIngester(t *testing.T) {
 	l := newLifecycle(t, `{cluster="a"} raw 1d, 1h forever`)
 	l.upload(0, 24*hour, minute, 1, "x", "cluster", "a")
 	l.compactAll()
-	queriertest.Fill(t, l.Ingester.DB, queriertest.Combine(
+	queriertest.Fill(t, l.Ingester.DB, combine(
 		queriertest.Sample(midnight+hour, 1, nil, "x", "cluster", "a"),
 		queriertest.Sample(midnight+hour, 1, nil, "x", "cluster", "b"),
 	))

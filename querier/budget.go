@@ -1,21 +1,21 @@
 package querier
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
 )
 
-// Budgeted wraps q for Prometheus' series, label, search and remote read handlers, which collect everything that they
-// read from a storage.Querier and then encode it. It reserves that memory from the request's budget.
-func Budgeted(q Queryable) Queryable { return budgetedQueryable{q} }
+// Budgeted is like Queryable, for Prometheus' series and remote read handlers, which collect every series that they
+// read and then encode it. It reserves that memory from the request's budget. Engine treats both alike.
+func (q *Querier) Budgeted() Queryable { return budgetedQueryable{queryable{stores: q.stores}} }
 
 // Approximate memory per item of a response, in addition to its strings. It covers the handler's copy and its encoding.
 const (
@@ -26,45 +26,13 @@ const (
 	responseHistogramBytes = 512
 )
 
-type budgetedQueryable struct{ Queryable }
+type budgetedQueryable struct{ queryable }
 
 func (b budgetedQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
-	q, err := b.Queryable.Querier(mint, maxt)
-	if err != nil {
-		return nil, err
-	}
-	return budgetedQuerier{q}, nil
+	return budgetedQuerier{&adapter{queryable: b.queryable, mint: mint, maxt: maxt}}, nil
 }
 
-type budgetedQuerier struct{ storage.Querier }
-
-func (q budgetedQuerier) LabelNames(
-	ctx context.Context, hints *storage.LabelHints, matchers ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	names, warnings, err := q.Querier.LabelNames(ctx, hints, matchers...)
-	if err != nil {
-		return nil, warnings, err
-	}
-	return names, warnings, reserveStrings(ctx, names)
-}
-
-func (q budgetedQuerier) LabelValues(
-	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
-) ([]string, annotations.Annotations, error) {
-	values, warnings, err := q.Querier.LabelValues(ctx, name, hints, matchers...)
-	if err != nil {
-		return nil, warnings, err
-	}
-	return values, warnings, reserveStrings(ctx, values)
-}
-
-func reserveStrings(ctx context.Context, values []string) error {
-	bytes := 0
-	for _, v := range values {
-		bytes += responseValueBytes + 3*len(v) // the value, the encoder's buffer, and its copy
-	}
-	return reserve(ctx, bytes)
-}
+type budgetedQuerier struct{ *adapter }
 
 func reserve(ctx context.Context, bytes int) error {
 	if err := budget.FromContext(ctx).Reserve(int64(bytes)); err != nil {
@@ -76,7 +44,7 @@ func reserve(ctx context.Context, bytes int) error {
 func (q budgetedQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
-	set := q.Querier.Select(ctx, sorted, hints, matchers...)
+	set := q.adapter.Select(ctx, sorted, hints, matchers...)
 	return &budgetedSet{SeriesSet: set, ctx: ctx, stats: querystats.FromContext(ctx)}
 }
 
@@ -105,10 +73,7 @@ func (s *budgetedSet) Next() bool {
 func (s *budgetedSet) At() storage.Series { return s.cur }
 
 func (s *budgetedSet) Err() error {
-	if s.err != nil {
-		return s.err
-	}
-	return s.SeriesSet.Err()
+	return cmp.Or(s.err, s.SeriesSet.Err())
 }
 
 // budgetedIterator reserves memory for the samples that Next yields, in batches.
@@ -151,8 +116,5 @@ func (it *budgetedIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64
 }
 
 func (it *budgetedIterator) Err() error {
-	if it.set.err != nil {
-		return it.set.err
-	}
-	return it.Iterator.Err()
+	return cmp.Or(it.set.err, it.Iterator.Err())
 }

@@ -38,7 +38,8 @@ type cacheSource struct{ q *Querier }
 // results are cached.
 func (cacheSource) Scope(ctx context.Context) (string, bool) {
 	tenants, opts := tenant.AllFromContext(ctx), requestOptions(ctx)
-	scope := fmt.Sprintln(tenants, opts.NoDedup, opts.NoAliases, opts.MaxResolution, tenant.RestrictionFromContext(ctx).Selector)
+	restriction := tenant.RestrictionFromContext(ctx).Selector
+	scope := fmt.Sprintln(tenants, opts.NoDedup, opts.NoAliases, opts.MaxResolution, restriction)
 	return scope, len(tenants) > 0 && !opts.NoCache
 }
 
@@ -114,7 +115,7 @@ func (q *Querier) mixesSpellings(ctx context.Context, query string, mint, maxt i
 			return m.Name != model.MetricNameLabel
 		})
 		if aliases := q.stores.metricAliases(ctx, matchers); len(aliases) > 0 {
-			matchers = alias.Matchers(nil, append(aliasNames(aliases), matchers[0].Value))
+			matchers = alias.Matchers(nil, append(alias.Names(aliases), matchers[0].Value))
 		}
 		if mixes(pairs, matchers...) {
 			return true

@@ -101,6 +101,14 @@ func (c *Config) replicaLabelsFor(tenant string) []string {
 	return c.ReplicaLabels
 }
 
+// CheckSeries returns an error if a response with n series exceeds MaxSeries.
+func (c *Config) CheckSeries(n int) error {
+	if c.MaxSeries > 0 && n > c.MaxSeries {
+		return &seriesLimitError{c.MaxSeries}
+	}
+	return nil
+}
+
 // sampleBytes is the size of a float sample in Prometheus' engine.
 const sampleBytes = 16
 

@@ -81,7 +81,7 @@ func TestDedupLongRange(t *testing.T) {
 				}))
 			}
 		}
-		return queriertest.Combine(all...)
+		return combine(all...)
 	}
 	s.Upload(part(0, 120))
 	queriertest.Fill(t, s.Ingester.DB, part(110, 240))
@@ -142,7 +142,7 @@ func TestDedupShardedPrometheus(t *testing.T) {
 			}
 		}
 	}
-	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(all...))
+	queriertest.Fill(t, s.Ingester.DB, combine(all...))
 	for _, at := range []int64{base + 30*minute, base + 119*minute} {
 		require.Equal(t, map[string]string{`{prometheus="shard-0"}`: "5", `{prometheus="shard-1"}`: "5"},
 			s.Vector("count by (prometheus) (x)", at))

@@ -29,7 +29,6 @@ import (
 // Deletion is a delete request that has been validated against the stored data, but not yet published.
 type Deletion struct {
 	stores        *stores
-	reader        *scan.Reader
 	tenant        string
 	tombstone     *block.Tombstone
 	requested     []block.Selector // the tombstone's selectors before they were translated to stored labels
@@ -44,7 +43,7 @@ type Deletion struct {
 func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tombstone) (*Deletion, error) {
 	bucket := q.stores.bucket
 	d := &Deletion{
-		stores: q.stores, reader: bucket.Reader(), tenant: tenant, tombstone: t, requested: t.Series,
+		stores: q.stores, tenant: tenant, tombstone: t, requested: t.Series,
 		replicaLabels: q.stores.tenantReplicaLabels(tenant),
 	}
 	t.Series = d.storedSelectors(t.Series...)
@@ -109,7 +108,7 @@ func (d *Deletion) checkWholeDays(ctx context.Context) error {
 		found := false
 		for _, s := range t.Series {
 			// Include the series that other deletions mask, because those may be canceled.
-			err := d.eachExpired(ctx, d.blocks.Live, m.WithoutTombstones(), s, m.TimeRange(),
+			err := d.stores.eachExpired(ctx, d.tenant, d.blocks.Live, m.WithoutTombstones(), s, m.TimeRange(),
 				func(labels.Labels, int64, int64) { found = true })
 			if err != nil {
 				return err
@@ -131,16 +130,6 @@ func (d *Deletion) checkWholeDays(ctx context.Context) error {
 	}
 	return series.Errorf(series.Invalid, "delete series: the time range covers part of a UTC day whose raw samples "+
 		"have expired, and the remaining aggregates cannot be split; %s", advice)
-}
-
-// eachExpired calls f for the series of the downsampled day m whose samples have expired from the raw blocks; see
-// scan.Reader.EachAggregated.
-func (d *Deletion) eachExpired(
-	ctx context.Context, raw []*block.Manifest, m *block.Manifest, sel block.Selector, tr block.TimeRange,
-	f func(ls labels.Labels, first, last int64),
-) error {
-	expired := catalog.ExpiredSeries(m.TimeRange(), raw, []*block.Manifest{m}, sel)
-	return d.reader.EachAggregated(ctx, d.tenant, m, sel, expired, tr, f)
 }
 
 // rangeParams formats tr as parameters of the HTTP API.
@@ -213,7 +202,7 @@ func (d *Deletion) relatedSelectors(sel block.Selector) (related []block.Selecto
 		return !slices.ContainsFunc(sel, func(m *labels.Matcher) bool { return isName(m) && !m.Matches(name) })
 	}
 	for _, name := range d.stores.aliases.Names() {
-		if !selectsName(name) && slices.ContainsFunc(aliasNames(d.stores.aliases.Aliases(name)), selectsName) {
+		if !selectsName(name) && slices.ContainsFunc(alias.Names(d.stores.aliases.Aliases(name)), selectsName) {
 			related = append(related, append(block.MetricSelector(name), slices.DeleteFunc(slices.Clone(sel), isName)...))
 		}
 	}
@@ -251,7 +240,7 @@ func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block
 			return asAPIError(ctx, err)
 		}
 		for _, m := range block.Overlapping(s.aggregated, tr.From, tr.To) {
-			if err := s.eachExpired(ctx, s.blocks.Live, m, sel, tr, s.add); err != nil {
+			if err := s.stores.eachExpired(ctx, s.tenant, s.blocks.Live, m, sel, tr, s.add); err != nil {
 				return err
 			}
 		}
@@ -283,7 +272,7 @@ func (s *survey) addExpired(ctx context.Context) error {
 			switch {
 			case len(hidden) == 0:
 			case isDownsampled(m):
-				err = s.eachExpired(ctx, raw, m, sel, tr, add)
+				err = s.stores.eachExpired(ctx, s.tenant, raw, m, sel, tr, add)
 			default:
 				err = s.readBlock(ctx, m, tr, sel, add)
 			}
@@ -318,14 +307,13 @@ func (s *survey) readBlock(
 	add func(ls labels.Labels, first, last int64),
 ) error {
 	req := source.Request{Tenant: s.tenant, Selectors: [][]*labels.Matcher{sel}, Start: tr.From, End: tr.To - 1}
-	selection, err := scan.Blocks{Reader: s.reader, Ranges: scan.FullRanges([]*block.Manifest{m})}.Scan(ctx, req)
+	blocks := scan.Blocks{Reader: s.stores.bucket.Reader(), Ranges: scan.FullRanges([]*block.Manifest{m})}
+	selection, err := blocks.Scan(ctx, req)
 	if err != nil {
 		return err
 	}
 	defer selection.Close()
-	rules := merge.Rules{Start: req.Start, End: req.End, Spellings: alias.Disabled()}
-	inputs := merge.Inputs{Gaps: []merge.Gap{{From: req.Start, To: req.End, Blocks: selection}}}
-	return s.readRaw(ctx, merge.New(rules, inputs), add)
+	return s.readRaw(ctx, merge.AsStored(selection, req.Start, req.End, nil), add)
 }
 
 // readRaw calls add for each series of set that has samples.

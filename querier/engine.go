@@ -3,7 +3,6 @@ package querier
 import (
 	"cmp"
 	"context"
-	"errors"
 	"runtime"
 	"time"
 
@@ -63,7 +62,10 @@ func (e engine) newQuery(
 		return nil, err
 	}
 	result := &query{Query: parsed, e: e, queryable: q, parse: parse, startTimestamps: e.cfg.StartTimestamps}
-	if own, ok := q.(queryable); ok {
+	switch own := q.(type) { // Scans read the querier's own storage directly, not through Prometheus' interfaces.
+	case queryable:
+		result.stores = own.stores
+	case budgetedQueryable:
 		result.stores = own.stores
 	}
 	if opts != nil && opts.UseStartTimestamps() != nil {
@@ -96,12 +98,12 @@ func (q *query) Exec(ctx context.Context) *promql.Result {
 	if e := requestOptions(ctx).explanation; e != nil {
 		return q.explain(ctx, e)
 	}
-	result, _ := q.exec(ctx, false)
+	result, _ := q.evaluate(ctx, false)
 	return result
 }
 
-// exec evaluates the query, and with analyze also explains it.
-func (q *query) exec(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
+// evaluate runs the query, on several queriers if it is large. With analyze, it also explains it.
+func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
 	ctx, cancel := context.WithTimeout(ctx, q.e.cfg.Timeout)
 	defer cancel()
 	defer context.AfterFunc(q.canceled, cancel)()
@@ -124,12 +126,13 @@ func (q *query) exec(ctx context.Context, analyze bool) (*promql.Result, *plan.E
 	return result, explanation
 }
 
-// execLocally is like exec, but does not split the query, and leaves its timeout and errors to the caller.
+// execLocally is like evaluate, but does not split the query, and leaves its timeout and errors to the caller. It makes
+// another attempt as long as a failed one teaches it something new.
 func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
 	parsed, learned := q.Query, &lessons{}
 	for {
 		known := learned.len()
-		result, explanation := q.attempt(ctx, parsed, q.newScans(ctx, parsed, learned, analyze))
+		result, explanation := q.attempt(ctx, parsed, q.newScanOpener(ctx, parsed, learned, analyze))
 		if result.Err == nil || ctx.Err() != nil || learned.len() == known {
 			return result, explanation
 		}
@@ -180,6 +183,7 @@ func (q *query) attempt(
 	defer func() { endScope(resultBytes(result)) }()
 	defer scans.close()
 	root := q.plan(ctx, parsed)
+	// The executor reads storage only through these two callbacks, which are in scans.go and fallback.go.
 	env := exec.Env{
 		Open: scans.openScan, Fallback: scans.fallback, Analyze: scans.analyze,
 		Workers: runtime.GOMAXPROCS(0), RowsPerWorker: rowsPerWorker,
@@ -219,57 +223,6 @@ func (q *query) isInstant() bool {
 	return s.Interval == 0 && s.Start.Equal(s.End)
 }
 
-// fallback implements exec.Env.Fallback.
-func (o *scanOpener) fallback(
-	ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string,
-) *promql.Result {
-	q := o.q
-	if reason != "" {
-		q.e.metrics.fallbacks.WithLabelValues(reason).Inc()
-	}
-	var selectors storage.Queryable = emptyQueryable{}
-	lookback := time.Millisecond
-	if !precomputed {
-		lookback = q.Statement().(*parser.EvalStmt).LookbackDelta
-		if selectors = q.foreign(o.usages.Of); selectors == nil {
-			selectors = queryable{q.stores, o.usages.Of}
-		}
-	}
-	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)
-	start, end, step := time.UnixMilli(steps.Start), time.UnixMilli(steps.End), time.Duration(steps.Step)*time.Millisecond
-	if steps.Start == steps.End {
-		step = 0
-	}
-	// The engine only accepts text, so replace the expression of a placeholder.
-	meter := &engineMeter{Queryable: selectors, budget: budget.FromContext(ctx)}
-	defer meter.release()
-	placeholder, err := q.e.prometheus.NewRangeQuery(ctx, meter, opts, "0", start, end, step)
-	if err != nil {
-		return &promql.Result{Err: err}
-	}
-	statement := placeholder.Statement().(*parser.EvalStmt)
-	statement.Expr, meter.samples = expr, placeholder.Stats().Samples
-	stepBytes := subqueryBytes(statement)
-	if err := meter.budget.Reserve(stepBytes); err != nil {
-		return &promql.Result{Err: err}
-	}
-	defer meter.budget.Release(stepBytes)
-	result := placeholder.Exec(ctx) // It is not closed, because that would recycle the result.
-	if !precomputed {
-		querystats.FromContext(ctx).Samples.Add(meter.samples.SamplesRead)
-	}
-	if tooMany := promql.ErrTooManySamples(""); errors.As(result.Err, &tooMany) && budget.FromContext(ctx) != nil {
-		result.Err = budget.FromContext(ctx).Exceeded()
-	}
-	return result
-}
-
-type emptyQueryable struct{}
-
-func (emptyQueryable) Querier(int64, int64) (storage.Querier, error) {
-	return storage.NoopQuerier(), nil
-}
-
 // recordStats returns a function that records the time and the reads since the call in the query's statistics.
 func (q *query) recordStats(ctx context.Context) func() {
 	s, read := q.Stats(), querystats.FromContext(ctx)
@@ -285,21 +238,4 @@ func (q *query) recordStats(ctx context.Context) func() {
 		s.Samples.TotalSeries, s.Samples.TotalSamples = read.Series.Load()-seriesBefore, read.Samples.Load()-samplesBefore
 		s.Samples.SamplesRead, s.Samples.PeakSamples = s.Samples.TotalSamples, int(budget.FromContext(ctx).Peak()/sampleBytes)
 	}
-}
-
-// newQuery returns a query that bypasses the results cache. A zero step stands for an instant query at start.
-func (q *Querier) newQuery(
-	ctx context.Context, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
-) (*query, error) {
-	var parsed promql.Query
-	var err error
-	if step == 0 {
-		parsed, err = q.engine.NewInstantQuery(ctx, q.Queryable(), opts, qs, start)
-	} else {
-		parsed, err = q.engine.NewRangeQuery(ctx, q.Queryable(), opts, qs, start, end, step)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return parsed.(*query), nil
 }

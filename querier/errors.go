@@ -44,6 +44,12 @@ func ClassifyError(ctx context.Context, err error) (code int, errorType string) 
 	}
 }
 
+type seriesLimitError struct{ limit int }
+
+func (e *seriesLimitError) Error() string {
+	return fmt.Sprintf("result has more than %d series; narrow the request with match[], start, end or limit", e.limit)
+}
+
 // apiError carries a classified error through Prometheus' engine and API. It implements Is and As to match the error
 // types they recognize.
 type apiError struct {

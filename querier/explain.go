@@ -10,11 +10,14 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -63,7 +66,7 @@ func WithExplanation(ctx context.Context, analyze bool) (context.Context, *Expla
 func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Result) {
 	if e.analyze {
 		start, read := time.Now(), querystats.FromContext(ctx)
-		result, e.Plan = q.exec(ctx, true)
+		result, e.Plan = q.evaluate(ctx, true)
 		e.Total = &Total{read.Samples.Load(), read.Bytes(), budget.FromContext(ctx).Peak(), time.Since(start).Seconds()}
 		if e.Plan == nil { // The query was rejected before it started.
 			_, e.Plan = q.planScans(ctx)
@@ -79,7 +82,7 @@ func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Res
 func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanation) {
 	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
 	root, result := q.plan(ctx, q.Query), &promql.Result{}
-	scans := q.newScans(ctx, q.Query, &lessons{}, false)
+	scans := q.newScanOpener(ctx, q.Query, &lessons{}, false)
 	defer scans.close()
 	var parts []tenantScan
 	for _, n := range root.Nodes() {
@@ -88,7 +91,7 @@ func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanatio
 		}
 	}
 	for _, s := range parts {
-		annos, err := scans.plan(s.ctx, s.Scan)
+		annos, err := scans.chooseBlocks(s.ctx, s.Scan)
 		if err != nil {
 			result.Err = asAPIError(ctx, err)
 			break
@@ -96,6 +99,18 @@ func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanatio
 		result.Warnings.Merge(annos)
 	}
 	return result, plan.Explain(root, scans.describe, q.describeSplit(root, false))
+}
+
+// chooseBlocks plans a scan for its explanation, and returns the annotations that follow from the choice of blocks.
+func (o *scanOpener) chooseBlocks(ctx context.Context, sc *plan.Scan) (annotations.Annotations, error) {
+	r, err := o.newRead(ctx, sc)
+	if err != nil {
+		return nil, err
+	}
+	l := &leaf{scan: sc, selected: o.q.stores.newSelected(ctx, r, merge.Needs{})}
+	err = l.selected.scanRecentAndPlan()
+	o.register(l)
+	return l.annos.Merge(l.selected.outage.report(r.start, r.end)), err
 }
 
 // describe adds what a node reads to its explanation.
@@ -136,7 +151,7 @@ func (sel *selected) uncompactedDays() (notes []plan.Note) {
 	if sel.view == nil || sel.keepsReplicas() {
 		return nil
 	}
-	s, live := sel.outage.stores, sel.compacted().Live
+	s, live := sel.stores, sel.compacted().Live
 	replicaLabels := s.tenantReplicaLabels(sel.read.tenant)
 	for _, m := range live {
 		note := plan.Note{TimeRange: m.TimeRange(), Reason: "the daily block "}
@@ -187,7 +202,7 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 	tenantID, _ := tenant.FromContext(sc.ctx) // Without a tenant, there is nothing to find.
 	req := plan.Request{Scan: sc.Scan, Aliases: s.metricAliases(sc.ctx, sc.Matchers)}
 	if len(req.Aliases) > 0 {
-		lines = append(lines, "metric aliases: "+strings.Join(aliasNames(req.Aliases), ", "))
+		lines = append(lines, "metric aliases: "+strings.Join(alias.Names(req.Aliases), ", "))
 	}
 	selectors := req.Selectors()
 	_, _ = s.view(sc.ctx, tenantID) // The fallback may not have loaded the tenant's tombstones yet.

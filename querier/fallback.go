@@ -3,8 +3,12 @@ package querier
 import (
 	"cmp"
 	"context"
+	"errors"
+	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/stats"
@@ -12,7 +16,53 @@ import (
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/querier/plan"
 )
+
+// fallback implements exec.Env.Fallback.
+func (o *scanOpener) fallback(
+	ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string,
+) *promql.Result {
+	q := o.q
+	if reason != "" {
+		q.e.metrics.fallbacks.WithLabelValues(reason).Inc()
+	}
+	var selectors storage.Queryable = &storage.MockQueryable{MockQuerier: storage.NoopQuerier()}
+	lookback := time.Millisecond // Precomputed samples are exactly at the steps.
+	if !precomputed {
+		lookback = q.Statement().(*parser.EvalStmt).LookbackDelta
+		if selectors = q.foreign(o.usages.Of); selectors == nil {
+			selectors = queryable{q.stores, o.usages.Of}
+		}
+	}
+	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)
+	start, end, step := time.UnixMilli(steps.Start), time.UnixMilli(steps.End), time.Duration(steps.Step)*time.Millisecond
+	if steps.Start == steps.End {
+		step = 0
+	}
+	// The engine only accepts text, so replace the expression of a placeholder.
+	meter := &engineMeter{Queryable: selectors, budget: budget.FromContext(ctx)}
+	defer meter.release()
+	placeholder, err := q.e.prometheus.NewRangeQuery(ctx, meter, opts, "0", start, end, step)
+	if err != nil {
+		return &promql.Result{Err: err}
+	}
+	statement := placeholder.Statement().(*parser.EvalStmt)
+	statement.Expr, meter.samples = expr, placeholder.Stats().Samples
+	stepBytes := subqueryBytes(statement)
+	if err := meter.budget.Reserve(stepBytes); err != nil {
+		return &promql.Result{Err: err}
+	}
+	defer meter.budget.Release(stepBytes)
+	result := placeholder.Exec(ctx) // It is not closed, because that would recycle the result.
+	if !precomputed {
+		querystats.FromContext(ctx).Samples.Add(meter.samples.SamplesRead)
+	}
+	if tooMany := promql.ErrTooManySamples(""); errors.As(result.Err, &tooMany) && budget.FromContext(ctx) != nil {
+		result.Err = budget.FromContext(ctx).Exceeded()
+	}
+	return result
+}
 
 // engineSampleBytes is the memory of a sample in Prometheus' engine, including the spare capacity of its slice.
 const engineSampleBytes = 3 * sampleBytes / 2

@@ -11,7 +11,6 @@ import (
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
@@ -43,9 +42,7 @@ func openForeign(
 		return nil, nil, err
 	}
 	list.OnClose = closeQuerier
-	rules := merge.Rules{Start: req.Start, End: req.End, Spellings: alias.Disabled()}
-	inputs := merge.Inputs{Recent: list, Gaps: []merge.Gap{{From: req.Start, To: req.End}}}
-	return merge.New(rules, inputs), set.Warnings(), nil
+	return merge.AsStored(list, req.Start, req.End, nil), set.Warnings(), nil
 }
 
 // foreignSeries implements source.Loader.

@@ -2,8 +2,11 @@ package querier_test
 
 import (
 	"cmp"
+	"encoding/json"
 	"math/rand/v2"
+	"net/http"
 	"os"
+	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strconv"
@@ -108,4 +111,51 @@ func (s *server) compacted(replicaLabels []string) catalog.Compacted {
 	view, err := s.Store.View(s.T.Context(), testTenant)
 	require.NoError(s.T, err)
 	return view.Compacted(replicaLabels)
+}
+
+// DeleteObject deletes one object of the block that was uploaded from dir, leaving its manifest in place. It returns
+// the object's name.
+func (s *server) DeleteObject(dir string) string {
+	s.T.Helper()
+	manifests, err := catalog.List(s.T.Context(), s.Bucket, testTenant, nil)
+	require.NoError(s.T, err)
+	for _, m := range manifests {
+		if m.Sources[0].String() == filepath.Base(dir) {
+			object := m.Objects(testTenant)[0]
+			require.NoError(s.T, s.Bucket.Delete(s.T.Context(), object))
+			return object
+		}
+	}
+	s.T.Fatalf("no block in the bucket has source %s", dir)
+	return ""
+}
+
+// Vector runs an instant query and returns its values, keyed by label set.
+func (s *server) Vector(query string, at int64, params ...string) map[string]string {
+	s.T.Helper()
+	resp := s.Query(query, at, params...)
+	require.Equal(s.T, http.StatusOK, resp.Code, resp.Body)
+	var data struct {
+		Result []struct {
+			Metric map[string]string
+			Value  [2]any
+		}
+	}
+	require.NoError(s.T, json.Unmarshal(resp.Data, &data))
+	got := map[string]string{}
+	for _, r := range data.Result {
+		ls := labels.FromMap(r.Metric).String()
+		require.NotContains(s.T, got, ls)
+		got[ls] = r.Value[1].(string)
+	}
+	return got
+}
+
+// combine returns a function that calls each of fills in order.
+func combine(fills ...func(storage.AppenderV2)) func(storage.AppenderV2) {
+	return func(app storage.AppenderV2) {
+		for _, f := range fills {
+			f(app)
+		}
+	}
 }

@@ -139,7 +139,7 @@ func TestLabelAliasesMatchReference(t *testing.T) {
 func TestLabelAliases(t *testing.T) {
 	s := newServer(t, nil)
 	const power, rule, at = "DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_POWER_USAGE:node_sum", base + hour
-	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(
+	queriertest.Fill(t, s.Ingester.DB, combine(
 		queriertest.Sample(at, 300, nil, power, "Hostname", "n1"),
 		queriertest.Sample(at, 100, nil, "DCGM_FI_DEV_BOARD_POWER_WATTS", "hostname", "n2"),
 		queriertest.Sample(at, 1, nil, fbTotal, "Hostname", "n1", "gpu", "1"),

@@ -95,7 +95,7 @@ func (u *labelUnion) lookup(ctx context.Context, name string, limit int, selecto
 	return values
 }
 
-// result enforces Config.MaxLabels.
+// result enforces Config.MaxLabels, and reserves the memory of the response.
 func (u *labelUnion) result(kind string) ([]string, annotations.Annotations, error) {
 	if u.err != nil {
 		return nil, nil, iterationError(u.ctx, u.err)
@@ -105,7 +105,11 @@ func (u *labelUnion) result(kind string) ([]string, annotations.Annotations, err
 		return nil, nil, fmt.Errorf("result has %d %s, limit is %d; narrow the request with match[] or limit",
 			len(values), kind, limit)
 	}
-	return values, u.annos, nil
+	bytes := 0
+	for _, v := range values {
+		bytes += responseValueBytes + 3*len(v) // the value, the encoder's buffer, and its copy
+	}
+	return values, u.annos, reserve(u.ctx, bytes)
 }
 
 // labels is source.Source.Labels over the ingesters and the bucket, for the tenant and the restriction of ctx.
@@ -151,8 +155,8 @@ func (s *stores) labels(
 // maxMaskedSeries is the most series for which a label request checks whether they have been deleted.
 const maxMaskedSeries = 1500
 
-// remainingLabels is like Ingesters.Labels, but omits deleted series, which ingesters know nothing about. ok is false if
-// no tombstone applies, or if the series are too many or cannot be read.
+// remainingLabels is like Ingesters.Labels, but omits deleted series, which ingesters know nothing about. ok is false
+// if no tombstone applies, or if the series are too many or cannot be read.
 func (s *stores) remainingLabels(ctx context.Context, req source.Request, name string) (values []string, ok bool) {
 	tombstones := s.bucket.Tombstones(req.Tenant, req.Start, req.End)
 	if len(tombstones) == 0 {
@@ -167,8 +171,7 @@ func (s *stores) remainingLabels(ctx context.Context, req source.Request, name s
 	if err != nil {
 		return nil, false
 	}
-	rules := merge.Rules{Start: req.Start, End: req.End, Tombstones: tombstones, Spellings: alias.Disabled()}
-	set := merge.New(rules, merge.Inputs{Recent: recent, Gaps: []merge.Gap{{From: req.Start, To: req.End}}})
+	set := merge.AsStored(recent, req.Start, req.End, tombstones)
 	defer set.Close()
 	for it := set.Read(ctx, source.IDRange{}); ; {
 		merged, err := it.Next()

@@ -52,11 +52,13 @@ func (m readMode) hasWindow() bool { return m == evaluate || m == rawOnly }
 type selected struct {
 	*merge.Set // Nil until the last step.
 
+	ctx    context.Context
+	stores *stores
 	read   read
 	outage outage
 	rules  merge.Rules
 	inputs merge.Inputs
-	plan   plan.Request
+	plan   plan.Request // The blocks that were chosen, and why.
 	annos  annotations.Annotations
 
 	view     *store.View // Nil if the request does without the bucket.
@@ -64,7 +66,9 @@ type selected struct {
 	cancel   context.CancelFunc // Of blockCtx.
 }
 
-// open selects the series of a read. The caller must close the result.
+// open selects the series of a read, whether for PromQL or for the adapter. It selects them again if it finds HA
+// replicas or aliases that it did not expect, because merging those takes more from the sources. The caller must close
+// the result.
 func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 	var needs merge.Needs
 	if _, known := s.haTenants.Load(r.tenant); known && len(r.ReplicaLabels) > 0 {
@@ -87,7 +91,7 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 }
 
 func (s *stores) newSelected(ctx context.Context, r read, needs merge.Needs) *selected {
-	sel := &selected{read: r, outage: outage{ctx: ctx, stores: s}, plan: plan.Request{Scan: r.Scan}}
+	sel := &selected{ctx: ctx, stores: s, read: r, outage: outage{ctx: ctx, stores: s}, plan: plan.Request{Scan: r.Scan}}
 	sel.rules = merge.Rules{
 		Start: r.start, End: r.end, Now: s.now().UnixMilli(), ReplicaLabels: r.ReplicaLabels,
 		Metric: r.Metric, Aliases: r.aliases, Spellings: r.Spellings, Needs: needs,
@@ -103,7 +107,8 @@ func (sel *selected) Close() {
 	}
 }
 
-// scanAll scans every source of a read, and sets sel.Set.
+// scanAll scans every source of a read, and sets sel.Set. The ingesters come first, because the choice of blocks
+// depends on what they hold.
 func (sel *selected) scanAll() error {
 	if err := sel.scanRecentAndPlan(); err != nil {
 		return err
@@ -141,9 +146,9 @@ func (sel *selected) scanRecentAndPlan() error {
 
 // listBlocks sets sel.view and the tombstones.
 func (sel *selected) listBlocks() error {
-	s, tenantID := sel.outage.stores, sel.read.tenant
+	s, tenantID := sel.stores, sel.read.tenant
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	view, err := s.view(sel.outage.ctx, tenantID)
+	view, err := s.view(sel.ctx, tenantID)
 	if sel.view = nil; err == nil {
 		sel.view = &view
 	}
@@ -167,10 +172,10 @@ func (sel *selected) selectors() [][]*labels.Matcher {
 // request returns the request for the samples in [mint, maxt] (Unix ms). The restriction of the credential is applied
 // here, so no source can return other series.
 func (sel *selected) request(selectors [][]*labels.Matcher, mint, maxt int64) source.Request {
-	ctx, r := sel.outage.ctx, &sel.read
+	ctx, r := sel.ctx, &sel.read
 	projection := r.Projection.Names
 	if alias.Named(projection...) != (alias.Spellings{}) || sel.rules.LabelAliases {
-		for _, pair := range alias.RenamedLabels {
+		for _, pair := range alias.RenamedLabels { // The merge looks at both names of a renamed label.
 			projection = slices.Concat(projection, pair[:])
 		}
 	}
@@ -182,7 +187,7 @@ func (sel *selected) request(selectors [][]*labels.Matcher, mint, maxt int64) so
 }
 
 func (sel *selected) compacted() catalog.Compacted {
-	blocks := sel.outage.stores.compacted(sel.outage.ctx, *sel.view, sel.read.tenant)
+	blocks := sel.stores.compacted(sel.ctx, *sel.view, sel.read.tenant)
 	if sel.read.mode == rawOnly {
 		blocks.Downsampled, blocks.Fallback = nil, nil
 	}
@@ -191,7 +196,7 @@ func (sel *selected) compacted() catalog.Compacted {
 
 // compactedRanges returns the time ranges that the read could take from a single block each.
 func (sel *selected) compactedRanges() []block.TimeRange {
-	s, r := sel.outage.stores, &sel.read
+	s, r := sel.stores, &sel.read
 	if !r.mode.hasWindow() || sel.view == nil || sel.keepsReplicas() || s.ingestersCover(r.start) {
 		return nil
 	}
@@ -202,7 +207,7 @@ func (sel *selected) compactedRanges() []block.TimeRange {
 
 // keepsReplicas reports whether the read needs a replica label, which compacted blocks may have removed.
 func (sel *selected) keepsReplicas() bool {
-	return sel.read.KeepsReplicas || requestOptions(sel.outage.ctx).NoDedup
+	return sel.read.KeepsReplicas || requestOptions(sel.ctx).NoDedup
 }
 
 // scanIngesters also asks in which of the probed ranges they have samples. Those were backfilled or uploaded recently,
@@ -214,7 +219,7 @@ func (sel *selected) scanIngesters(probed []block.TimeRange) error {
 	if sel.view != nil {
 		req.Uploaded = uploadedBlocks(sel.view.Raw(from, to))
 	}
-	recent, err := sel.outage.stores.ingesters.Scan(sel.outage.ctx, req)
+	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
 	if err == nil {
 		sel.inputs.Recent = recent
 	}
@@ -248,12 +253,12 @@ func (sel *selected) checkRestriction() error {
 		return nil
 	}
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	return checkRestriction(sel.outage.ctx, slices.Concat(sel.view.Raw(from, to), sel.view.DownsampledOnly(from, to)))
+	return checkRestriction(sel.ctx, slices.Concat(sel.view.Raw(from, to), sel.view.DownsampledOnly(from, to)))
 }
 
 // planRanges chooses a block and a resolution for each range that needs no merging. The other times become gaps.
 func (sel *selected) planRanges(probed []block.TimeRange) {
-	ctx, req := sel.outage.ctx, &sel.plan
+	ctx, req := sel.ctx, &sel.plan
 	if sel.rules.MetricAliases {
 		req.Aliases = sel.read.aliases
 	}
@@ -270,7 +275,7 @@ func (sel *selected) planRanges(probed []block.TimeRange) {
 	req.NoteExcluded(ranges, complete, "the ingesters hold samples that the block may lack")
 	clean := complete
 	for _, matchers := range restrict(ctx, req.Selectors()) {
-		clean = sel.outage.stores.bucket.Reader().UnmaskedRanges(sel.blockContext(), sel.read.tenant, blocks, clean, matchers)
+		clean = sel.stores.bucket.Reader().UnmaskedRanges(sel.blockContext(), sel.read.tenant, blocks, clean, matchers)
 	}
 	req.NoteExcluded(complete, clean, "a tombstone has not been applied to the block yet")
 	annos := req.Plan(blocks, ranges, clean)
@@ -290,7 +295,7 @@ func (sel *selected) noteNoRanges() {
 	switch {
 	case sel.view == nil:
 		sel.noteAll("the bucket is unavailable")
-	case sel.keepsReplicas() && !sel.outage.stores.ingestersCover(sel.read.start):
+	case sel.keepsReplicas() && !sel.stores.ingestersCover(sel.read.start):
 		sel.noteAll("the query keeps HA replicas separate")
 	}
 }
@@ -330,7 +335,7 @@ func (sel *selected) scanRanges(req source.Request, ranges []scan.Range) (source
 	if len(ranges) == 0 {
 		return nil, nil
 	}
-	blocks := scan.Blocks{Reader: sel.outage.stores.bucket.Reader(), Ranges: ranges}
+	blocks := scan.Blocks{Reader: sel.stores.bucket.Reader(), Ranges: ranges}
 	selection, err := blocks.Scan(sel.blockContext(), req)
 	if err != nil {
 		return nil, sel.outage.ofBlocks(err)
@@ -384,11 +389,11 @@ func (sel *selected) annotate() {
 
 // warnIfExpired warns if a gap omits series that only have aggregates.
 func (sel *selected) warnIfExpired(gap merge.Gap) {
-	s := sel.outage.stores
-	if s.ingestersCover(gap.From) || requestOptions(sel.outage.ctx).NoDedup {
+	s := sel.stores
+	if s.ingestersCover(gap.From) || requestOptions(sel.ctx).NoDedup {
 		return
 	}
-	blocks, req := s.compacted(sel.outage.ctx, *sel.view, sel.read.tenant), sel.plan
+	blocks, req := s.compacted(sel.ctx, *sel.view, sel.read.tenant), sel.plan
 	req.Aliases = sel.read.aliases
 	if days := req.DownsampledOnlyRanges(blocks, plan.SplitRanges(blocks, gap.From, gap.To)); len(days) > 0 {
 		sel.annos.Add(fmt.Errorf("%w: the query needs raw samples of %s, and omits those that have expired from %s to %s",

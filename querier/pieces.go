@@ -95,12 +95,20 @@ func (s *splitter) catchUp(ctx context.Context, p *split.Piece) error {
 
 // evaluate evaluates a piece in this process.
 func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result, error) {
-	lookback, step := time.Duration(p.GetLookbackDelta())*time.Millisecond, time.Duration(p.GetStep())*time.Millisecond
+	lookback := time.Duration(p.GetLookbackDelta()) * time.Millisecond
 	opts := promql.NewPrometheusQueryOpts(false, lookback, new(p.GetStartTimestamps()))
-	q, err := s.newQuery(ctx, opts, string(p.GetQuery()), time.UnixMilli(p.GetStart()), time.UnixMilli(p.GetEnd()), step)
+	start, end := time.UnixMilli(p.GetStart()), time.UnixMilli(p.GetEnd())
+	var parsed promql.Query
+	var err error
+	if step := time.Duration(p.GetStep()) * time.Millisecond; step == 0 {
+		parsed, err = s.engine.NewInstantQuery(ctx, s.Queryable(), opts, string(p.GetQuery()), start)
+	} else {
+		parsed, err = s.engine.NewRangeQuery(ctx, s.Queryable(), opts, string(p.GetQuery()), start, end, step)
+	}
 	if err != nil {
 		return nil, series.Errorf(series.Internal, "prepare piece: %w", err) // The coordinator has accepted the query.
 	}
+	q := parsed.(*query)
 	var matrices []promql.Matrix
 	if len(p.GetNodes()) > 0 {
 		q.run = func(ctx context.Context, x *exec.Execution, root *plan.Node) (r promql.Result) {

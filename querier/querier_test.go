@@ -74,12 +74,12 @@ func TestIngesterBlocksSkippedInBucket(t *testing.T) {
 // Label values come from exactly the series that match within the time range.
 func TestLabelValuesMatchSeries(t *testing.T) {
 	s := newServer(t, nil)
-	s.Upload(queriertest.Combine(
+	s.Upload(combine(
 		queriertest.Gauge("up", base, base+hour, "job", "x", "cluster", "a"),
 		queriertest.Gauge("power", base, base+hour, "job", "y", "cluster", "b", "gpu.uuid", "GPU-1"),
 		queriertest.Gauge("short", base, base+10*step, "job", "z", "cluster", "c"),
 	))
-	queriertest.Fill(t, s.Ingester.DB, queriertest.Combine(
+	queriertest.Fill(t, s.Ingester.DB, combine(
 		queriertest.Gauge("up", base+hour, base+2*hour, "job", "x", "cluster", "d"),
 		queriertest.Gauge("temp", base+hour, base+2*hour, "job", "y"),
 	))

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"math"
 	"slices"
 	"sync"
@@ -35,11 +34,6 @@ type queryable struct {
 // later call.
 func (q queryable) Querier(mint, maxt int64) (storage.Querier, error) {
 	return &adapter{queryable: q, mint: mint, maxt: maxt}, nil
-}
-
-// ChunkQuerier implements storage.ChunkQueryable for remote read.
-func (q queryable) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
-	return chunkAdapter{&adapter{queryable: q, mint: mint, maxt: maxt}}, nil
 }
 
 // adapter implements storage.Querier. The series of one Select must be read by one goroutine at a time.
@@ -74,7 +68,7 @@ func (a *adapter) Select(
 	limit := 0
 	if hints != nil { // Remote read may omit them.
 		r.start, r.end, limit = hints.Start, hints.End, hints.Limit
-		if hints.Func == "series" {
+		if hints.Func == "series" { // This is how /api/v1/series says that it needs no samples.
 			r.mode = lookup
 		}
 	}
@@ -86,8 +80,8 @@ func (a *adapter) Select(
 	}
 	slices.SortFunc(list.series, func(x, y *storedSeries) int { return labels.Compare(x.labels, y.labels) })
 	list.series = source.Truncate(list.series, limit)
-	if r.mode == lookup {
-		return LimitSeries(list, a.stores.cfg.MaxSeries)
+	if err := a.stores.cfg.CheckSeries(len(list.series)); err != nil && r.mode == lookup {
+		return storage.ErrSeriesSet(err)
 	}
 	return list
 }
@@ -290,60 +284,6 @@ func (l *seriesList) switchTo(s *storedSeries) {
 	}
 	l.lastRead = s
 }
-
-// chunkAdapter serves streamed remote reads. They cannot negotiate encodings, so it uses only those that Prometheus
-// 2.40 understands.
-type chunkAdapter struct{ *adapter }
-
-func (a chunkAdapter) Select(
-	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
-) storage.ChunkSeriesSet {
-	return storage.NewSeriesSetToChunkSet(withoutStarts{a.adapter.Select(ctx, sorted, hints, matchers...)})
-}
-
-// withoutStarts hides start timestamps, which would make the encoder choose the newer encodings.
-type withoutStarts struct{ storage.SeriesSet }
-
-func (s withoutStarts) At() storage.Series {
-	stored := s.SeriesSet.At()
-	return &storage.SeriesEntry{Lset: stored.Labels(), SampleIteratorFn: func(chunkenc.Iterator) chunkenc.Iterator {
-		return samples.WithoutStarts{Iterator: stored.Iterator(nil)}
-	}}
-}
-
-type limitedSet struct {
-	storage.SeriesSet
-	remaining, limit int
-	err              error
-}
-
-// LimitSeries returns a set that fails if set has more than limit series. Zero means no limit.
-func LimitSeries(set storage.SeriesSet, limit int) storage.SeriesSet {
-	if limit == 0 {
-		return set
-	}
-	return &limitedSet{SeriesSet: set, remaining: limit, limit: limit}
-}
-
-type seriesLimitError struct{ limit int }
-
-func (e *seriesLimitError) Error() string {
-	return fmt.Sprintf("result has more than %d series; narrow the request with match[], start, end or limit", e.limit)
-}
-
-func (s *limitedSet) Next() bool {
-	if s.err != nil || !s.SeriesSet.Next() {
-		return false
-	}
-	if s.remaining == 0 {
-		s.err = &seriesLimitError{s.limit}
-		return false
-	}
-	s.remaining--
-	return true
-}
-
-func (s *limitedSet) Err() error { return cmp.Or(s.err, s.SeriesSet.Err()) }
 
 // iterationError reports err, or else ctx.Err(), to RequestOptions.OnError and classifies it for the API.
 func iterationError(ctx context.Context, err error) error {

@@ -7,12 +7,39 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/plan"
 )
+
+// ChunkQuerier implements storage.ChunkQueryable for remote read.
+func (q queryable) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
+	return chunkAdapter{&adapter{queryable: q, mint: mint, maxt: maxt}}, nil
+}
+
+// chunkAdapter serves streamed remote reads. They cannot negotiate encodings, so it uses only those that Prometheus
+// 2.40 understands.
+type chunkAdapter struct{ *adapter }
+
+func (a chunkAdapter) Select(
+	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
+) storage.ChunkSeriesSet {
+	return storage.NewSeriesSetToChunkSet(withoutStarts{a.adapter.Select(ctx, sorted, hints, matchers...)})
+}
+
+// withoutStarts hides start timestamps, which would make the encoder choose the newer encodings.
+type withoutStarts struct{ storage.SeriesSet }
+
+func (s withoutStarts) At() storage.Series {
+	stored := s.SeriesSet.At()
+	return &storage.SeriesEntry{Lset: stored.Labels(), SampleIteratorFn: func(chunkenc.Iterator) chunkenc.Iterator {
+		return samples.WithoutStarts{Iterator: stored.Iterator(nil)}
+	}}
+}
 
 // checkComplete implements RequestOptions.RequireComplete. It returns a series.Invalid error if a read includes a day
 // on which matching raw samples have expired, or on which deduplication has removed a label that the request needs, or
@@ -41,8 +68,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 			if m.Resolution == 0 {
 				break
 			}
-			isExpired := catalog.ExpiredSeries(m.TimeRange(), blocks.Live, []*block.Manifest{m}, permitted)
-			err := s.bucket.Reader().EachAggregated(ctx, r.tenant, m, permitted, isExpired, m.TimeRange(),
+			err := s.eachExpired(ctx, r.tenant, blocks.Live, m, permitted, m.TimeRange(),
 				func(labels.Labels, int64, int64) { expired = true })
 			if err != nil {
 				return err

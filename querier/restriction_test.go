@@ -70,7 +70,7 @@ func (s *server) cardinality() (status v1.TSDBStatus) {
 func newTeamsServer(t *testing.T) *server {
 	s := newServer(t, nil)
 	fill := func(from, to int64) func(storage.AppenderV2) {
-		return queriertest.Combine(
+		return combine(
 			queriertest.Gauge("x", from, to, "team", "a", "prometheus_replica", "0"),
 			queriertest.Gauge("x", from, to, "team", "a", "prometheus_replica", "1"),
 			queriertest.Gauge("latency_count", from, to, "team", "a"),

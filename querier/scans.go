@@ -102,7 +102,7 @@ type scanOpener struct {
 	closers []func()
 }
 
-func (q *query) newScans(ctx context.Context, parsed promql.Query, learned *lessons, analyze bool) *scanOpener {
+func (q *query) newScanOpener(ctx context.Context, parsed promql.Query, learned *lessons, analyze bool) *scanOpener {
 	usages := plan.FindUsages(parsed.Statement().(*parser.EvalStmt).Expr, q.planOptions(ctx))
 	return &scanOpener{
 		ctx: ctx, q: q, usages: usages, lessons: learned, analyze: analyze,
@@ -175,7 +175,8 @@ func (o *scanOpener) openLeaf(ctx context.Context, sc *plan.Scan) (exec.Leaf, er
 	return l, nil
 }
 
-// selectSeries returns the series of a leaf, and how they are read.
+// selectSeries returns the series of a leaf, and how they are read. They come from stores.open, except in a rule
+// backfill.
 func (o *scanOpener) selectSeries(ctx context.Context, l *leaf) (set *merge.Set, req plan.Request, err error) {
 	if foreign := o.q.foreign(func([]*labels.Matcher) plan.Usage { return l.scan.Usage }); foreign != nil {
 		if set, l.annos, err = openForeign(ctx, foreign, l.scan); err == nil {
@@ -192,18 +193,6 @@ func (o *scanOpener) selectSeries(ctx context.Context, l *leaf) (set *merge.Set,
 	}
 	o.register(l)
 	return l.selected.Set, l.selected.plan, nil
-}
-
-// plan chooses the blocks of a scan for its explanation, and returns the annotations that follow from the choice.
-func (o *scanOpener) plan(ctx context.Context, sc *plan.Scan) (annotations.Annotations, error) {
-	r, err := o.newRead(ctx, sc)
-	if err != nil {
-		return nil, err
-	}
-	l := &leaf{scan: sc, selected: o.q.stores.newSelected(ctx, r, merge.Needs{})}
-	err = l.selected.scanRecentAndPlan()
-	o.register(l)
-	return l.annos.Merge(l.selected.outage.report(r.start, r.end)), err
 }
 
 // register keeps a leaf for the explanation, and its series open until the attempt ends.

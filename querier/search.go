@@ -9,17 +9,18 @@ import (
 )
 
 // SearchLabelNames implements storage.Searcher, which backs /api/v1/search.
-func (s budgetedQuerier) SearchLabelNames(
+func (a *adapter) SearchLabelNames(
 	ctx context.Context, hints *storage.SearchHints, matchers ...*labels.Matcher,
 ) storage.SearchResultSet {
-	names, warnings, err := s.LabelNames(ctx, nil, matchers...)
+	names, warnings, err := a.LabelNames(ctx, nil, matchers...)
 	return searchResults(ctx, names, hints, warnings, err)
 }
 
-func (s budgetedQuerier) SearchLabelValues(
+// SearchLabelValues implements storage.Searcher.
+func (a *adapter) SearchLabelValues(
 	ctx context.Context, name string, hints *storage.SearchHints, matchers ...*labels.Matcher,
 ) storage.SearchResultSet {
-	values, warnings, err := s.LabelValues(ctx, name, nil, matchers...)
+	values, warnings, err := a.LabelValues(ctx, name, nil, matchers...)
 	return searchResults(ctx, values, hints, warnings, err)
 }
 

@@ -29,7 +29,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Ingesters serves recent data, from the local ingester or a quorum of remote ones.
+// Ingesters serves recent data. cmd/varve passes an ingester.Ingester, which reads its own head, or in a cluster a
+// quorum.Store, which reads remote ingesters.
 type Ingesters interface {
 	source.Source
 	// Exemplars returns the exemplars in [start, end] (Unix ms) of the series that match any of the selectors.
@@ -58,7 +59,8 @@ type Bucket interface {
 	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }
 
-// stores holds the two places where samples are, and what is known about reading them.
+// stores holds the two places where samples are, and what is known about reading them. Series are read by stores.open,
+// and label names and values by stores.labels. A new kind of source must be added to both.
 type stores struct {
 	ingesters Ingesters
 	bucket    Bucket
@@ -109,13 +111,6 @@ func (s *stores) metricAliases(ctx context.Context, matchers []*labels.Matcher) 
 
 func isName(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 
-func aliasNames(aliases []alias.Alias) (names []string) {
-	for _, a := range aliases {
-		names = append(names, a.Name)
-	}
-	return names
-}
-
 // view lists the tenant's blocks, leaving time to respond without them.
 func (s *stores) view(ctx context.Context, tenant string) (store.View, error) {
 	ctx, cancel := s.withBucketTimeout(ctx)
@@ -153,6 +148,16 @@ func (s *stores) tombstones(tenant string, mint, maxt int64) ([]*block.Tombstone
 		}
 	}
 	return tombstones, nil
+}
+
+// eachExpired calls f for the series of the downsampled day m whose samples have expired from the raw blocks; see
+// scan.Reader.EachAggregated.
+func (s *stores) eachExpired(
+	ctx context.Context, tenant string, raw []*block.Manifest, m *block.Manifest, sel block.Selector, tr block.TimeRange,
+	f func(ls labels.Labels, first, last int64),
+) error {
+	expired := catalog.ExpiredSeries(m.TimeRange(), raw, []*block.Manifest{m}, sel)
+	return s.bucket.Reader().EachAggregated(ctx, tenant, m, sel, expired, tr, f)
 }
 
 // ingestersCover reports whether the ingesters are guaranteed to hold all samples since mint.

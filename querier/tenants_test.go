@@ -69,7 +69,7 @@ func TestSeveralTenantsKeepTheirReplicaLabels(t *testing.T) {
 	})
 	s.Ingester.Others = map[string]*tsdb.DB{"other": queriertest.OpenDB(t, chunkenc.EncXOR2)}
 	for _, db := range []*tsdb.DB{s.Ingester.DB, s.Ingester.Others["other"]} {
-		queriertest.Fill(t, db, queriertest.Combine(
+		queriertest.Fill(t, db, combine(
 			queriertest.Gauge("x", base, base+hour, "copy", "1"), queriertest.Gauge("x", base, base+hour, "copy", "2")))
 	}
 	both := s.view("", testTenant, "other")

@@ -92,6 +92,14 @@ func (t *Table) Aliases(metric string) []Alias {
 // RenamesLabels reports whether RenamedLabels applies, which it does if any DCGM metric has an alias.
 func (t *Table) RenamesLabels() bool { return t != nil && t.hasDCGM }
 
+// Names returns the names of aliases.
+func Names(aliases []Alias) (names []string) {
+	for _, a := range aliases {
+		names = append(names, a.Name)
+	}
+	return names
+}
+
 // Parse parses flag values. "dcgm" expands to the built-in aliases that DCGM returns. "new=old*1e6" declares that
 // metric old was renamed to new, and that its values must be multiplied by 1e6 to match. The factor is optional.
 func Parse(specs []string) (pairs []Pair, err error) {

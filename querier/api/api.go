@@ -22,8 +22,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/common/route"
 	promconfig "github.com/prometheus/prometheus/config"
-	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/features"
 	"github.com/prometheus/prometheus/util/notifications"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
@@ -119,8 +117,8 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 // OpenAPI library again, which takes ten seconds.
 func (a *API) newUpstream(registry features.Collector) http.Handler {
 	upstream := v1.NewAPI(
-		boundEngine{a.querier.Engine(), a.querier.Queryable()},
-		querier.Budgeted(a.querier.Queryable()),
+		a.querier.Engine(),
+		a.querier.Budgeted(),
 		nil, // appendable: the distributor handles writes
 		a.querier.Queryable(),
 		func(context.Context) v1.ScrapePoolsRetriever { return noopRetriever{} },
@@ -167,25 +165,6 @@ func (a *API) newUpstream(registry features.Collector) http.Handler {
 	router := route.New()
 	upstream.Register(router)
 	return router
-}
-
-// boundEngine evaluates queries on its own queryable. The one that Prometheus' API passes accounts for responses that
-// are built directly from storage.
-type boundEngine struct {
-	engine    promql.QueryEngine
-	queryable storage.Queryable
-}
-
-func (e boundEngine) NewInstantQuery(
-	ctx context.Context, _ storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time,
-) (promql.Query, error) {
-	return e.engine.NewInstantQuery(ctx, e.queryable, opts, qs, ts)
-}
-
-func (e boundEngine) NewRangeQuery(
-	ctx context.Context, _ storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
-) (promql.Query, error) {
-	return e.engine.NewRangeQuery(ctx, e.queryable, opts, qs, start, end, step)
 }
 
 // features adds the server's features to those of the engine.

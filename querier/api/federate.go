@@ -18,7 +18,6 @@ import (
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/querier"
 )
 
 // federateFormats lists the supported exposition formats in order of preference.
@@ -76,11 +75,14 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 	for _, matchers := range selectors {
 		sets = append(sets, q.Select(ctx, true, &storage.SelectHints{Start: now - lookback, End: now}, matchers...))
 	}
-	set := querier.LimitSeries(storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge), a.cfg.MaxSeries)
+	set := storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge)
 	var samples promql.Vector
 	var chunks chunkenc.Iterator
 	it := storage.NewMemoizedEmptyIterator(lookback)
-	for set.Next() {
+	for n := 1; set.Next(); n++ {
+		if err := a.cfg.CheckSeries(n); err != nil {
+			return nil, err
+		}
 		cur := set.At()
 		chunks = cur.Iterator(chunks)
 		it.Reset(chunks)

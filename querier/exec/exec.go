@@ -281,23 +281,17 @@ func (n *node) drain(in stream.Stream, newSink func(part int, m *meter) func(*st
 	return n.x.parallel(in.Parts, in.Parts, func(part int) error {
 		defer n.x.addTime(&n.x.overlap, 1)()
 		m := &meter{n: n}
-		next, sink := in.Open(part), newSink(part, m)
-		for work := 0; ; {
+		next, sink := n.cancelable(in).Open(part), newSink(part, m)
+		for {
 			s, err := next()
 			if s == nil || err != nil {
 				return cmp.Or(err, m.flush(0))
 			}
-			work += 1 + len(s.Points) + len(s.Histograms)
 			if err := sink(s); err != nil {
 				return err
 			}
 			if err := m.flush(meterBatch); err != nil {
 				return err
-			}
-			if work > checkInterval {
-				if work = 0; n.x.ctx.Err() != nil {
-					return n.x.ctx.Err()
-				}
 			}
 		}
 	})
@@ -420,8 +414,8 @@ func (n *node) buildMeasured() (value, error) {
 	return v, nil
 }
 
-// cancelable checks for cancellation between the series of in. The check in drain is not enough, because a single call
-// there can pass a long series through many operators, or many series through one that drops them all.
+// cancelable checks for cancellation between the series of in. Every node needs it, because a single call in
+// drain can pass a long series through many operators, or many series through one that drops them all.
 func (n *node) cancelable(in stream.Stream) stream.Stream {
 	out := in
 	out.Open = func(part int) stream.Iterator {

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/stream"
 )
 
@@ -26,7 +27,7 @@ func newGrouping(names []string, without bool) grouping {
 	if without {
 		names = slices.Concat(names, metadataLabels)
 	}
-	return grouping{names: slices.Compact(slices.Sorted(slices.Values(names))), without: without}
+	return grouping{names: source.Union(names), without: without}
 }
 
 func (g grouping) keeps(name string) bool { return slices.Contains(g.names, name) != g.without }

@@ -13,6 +13,7 @@ import (
 	promvalue "github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql/parser"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
 )
@@ -74,7 +75,7 @@ func (n *node) hashJoin(e *parser.BinaryExpr, many, one stream.Stream) (out stre
 
 // load builds the hash table.
 func (j *join) load(one stream.Stream) (err error) {
-	steps, include := j.Steps.Len(), slices.Compact(slices.Sorted(slices.Values(j.VectorMatching.Include)))
+	steps, include := j.Steps.Len(), source.Union(j.VectorMatching.Include)
 	put := func(dst *match, src match, step int) int {
 		if dst.partner == nil {
 			*dst = src
@@ -165,7 +166,7 @@ func (j *join) apply(dst []stream.Point, p stream.Point, c *match) []stream.Poin
 // oneToOne returns series with the labels of the match group, and the metadata that a filter keeps.
 func (j *join) oneToOne(left stream.Stream) stream.Stream {
 	m := j.VectorMatching
-	kept := grouping{names: slices.Compact(slices.Sorted(slices.Values(m.MatchingLabels))), without: !m.On}
+	kept := grouping{names: source.Union(m.MatchingLabels), without: !m.On}
 	var deleted []labels.Label
 	if !m.On {
 		deleted = deletions(kept.names, left.Has)

@@ -22,7 +22,8 @@ func (it *Iterator) labels(metric string, c source.Copy) stream.Labels {
 	}
 	renames := it.set.renames && alias.IsDCGM(metric)
 	if t := it.edited; t == nil || t.stored != c.Table || t.renames != renames {
-		it.edited = &editedLabels{stored: c.Table, dropped: it.set.ReplicaLabels, renames: renames, spellings: it.set.Spellings}
+		it.edited = &editedLabels{stored: c.Table, renames: renames, spellings: it.set.Spellings}
+		it.edited.dropped = it.set.ReplicaLabels
 		if columns := Columns(c); columns != nil {
 			it.edited.dropped = columns.Range().Deduplicable(it.set.ReplicaLabels)
 		}

@@ -139,6 +139,13 @@ func New(rules Rules, in Inputs) *Set {
 	return s
 }
 
+// AsStored returns the series of a single selection in [start, end] (Unix ms), without deduplication or aliases. See
+// Rules for the tombstones.
+func AsStored(sel source.Selection, start, end int64, tombstones []*block.Tombstone) *Set {
+	rules := Rules{Start: start, End: end, Tombstones: tombstones, Spellings: alias.Disabled()}
+	return New(rules, Inputs{Recent: sel, Gaps: []Gap{{From: start, To: end}}})
+}
+
 // Close invalidates all samples.
 func (s *Set) Close() { s.in.Close() }
 

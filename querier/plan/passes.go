@@ -213,7 +213,7 @@ func (p Projection) with(names ...string) Projection {
 	if p.All {
 		return p
 	}
-	names = slices.Compact(slices.Sorted(slices.Values(slices.Concat(p.Names, names))))
+	names = source.Union(p.Names, names)
 	return Projection{Names: slices.DeleteFunc(names, func(name string) bool { return name == model.MetricNameLabel })}
 }
 

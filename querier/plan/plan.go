@@ -159,9 +159,11 @@ func (p planner) lower(expr parser.Expr, steps Steps) *Node {
 	case *parser.SubqueryExpr:
 		return p.lowerSubquery(n, e)
 	case *parser.StepInvariantExpr:
-		if n.Op, steps.End, steps.sparse = OpRepeat, steps.Start, nil; n.Steps.Len() == 1 {
+		steps = Steps{Start: steps.Start, End: steps.Start, Step: steps.Step}
+		if n.Steps.Len() == 1 {
 			return p.lower(e.Expr, steps)
 		}
+		n.Op = OpRepeat
 	case *parser.UnaryExpr:
 		if e.Op != parser.SUB {
 			return p.lower(e.Expr, steps)
@@ -274,7 +276,7 @@ func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
 		inner.Start += inner.Step
 	}
 	// If a subquery starts at the same time as its parent, the engine shifts each @ inside it by the subquery's offset.
-	if !ok || inner.Start == n.Steps.Start && offset != 0 && usesAt(s.Expr) {
+	if !ok || inner.Start == n.Steps.Start && offset != 0 && Contains(s.Expr, hasAt) {
 		return wholeFallback(n, ReasonModifier)
 	}
 	if inner.End < inner.Start {
@@ -294,17 +296,27 @@ func fixedOffset(steps Steps, offset time.Duration, at *int64) (int64, bool) {
 	return offset.Milliseconds() + steps.Start - *at, steps.Len() == 1
 }
 
-func usesAt(expr parser.Expr) (found bool) {
-	parser.Inspect(expr, func(node parser.Node, _ []parser.Node) error {
-		switch n := node.(type) {
-		case *parser.VectorSelector:
-			found = found || n.Timestamp != nil
-		case *parser.SubqueryExpr:
-			found = found || n.Timestamp != nil
+func hasAt(node parser.Node) bool {
+	switch n := node.(type) {
+	case *parser.VectorSelector:
+		return n.Timestamp != nil
+	case *parser.SubqueryExpr:
+		return n.Timestamp != nil
+	}
+	return false
+}
+
+// Contains reports whether node, or any node under it, matches.
+func Contains(node parser.Node, match func(parser.Node) bool) bool {
+	if match(node) {
+		return true
+	}
+	for child := range parser.ChildrenIter(node) {
+		if Contains(child, match) {
+			return true
 		}
-		return nil
-	})
-	return found
+	}
+	return false
 }
 
 // StringArg returns the value of a string argument.

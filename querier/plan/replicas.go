@@ -4,6 +4,8 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // replicaMarker keeps HA replicas separate if a query groups by a replica label, as in sum by (prometheus_replica)
@@ -53,7 +55,7 @@ func (p replicaMarker) keepInAggregation(n *parser.AggregateExpr, keep []string)
 		if n.Without {
 			return keep
 		}
-		return union(keep, grouped)
+		return source.Union(keep, grouped)
 	}
 	if n.Without {
 		return Subtract(keep, grouped)
@@ -77,7 +79,7 @@ func keepInOperands(n *parser.BinaryExpr, keep []string) (left, right []string) 
 	if m.On {
 		matched = intersect(keep, m.MatchingLabels)
 	}
-	many, one := Subtract(keep, m.Include), union(matched, intersect(keep, m.Include))
+	many, one := Subtract(keep, m.Include), source.Union(matched, intersect(keep, m.Include))
 	switch m.Card {
 	case parser.CardManyToOne:
 		return many, one
@@ -89,23 +91,12 @@ func keepInOperands(n *parser.BinaryExpr, keep []string) (left, right []string) 
 	return matched, matched
 }
 
-func intersect(a, b []string) (common []string) {
-	for _, name := range a {
-		if slices.Contains(b, name) {
-			common = append(common, name)
-		}
-	}
-	return common
+// intersect returns the names in a that are also in b.
+func intersect(a, b []string) []string {
+	return slices.DeleteFunc(slices.Clone(a), func(name string) bool { return !slices.Contains(b, name) })
 }
 
 // Subtract returns the names in a that are not in b.
-func Subtract(a, b []string) (rest []string) {
-	for _, name := range a {
-		if !slices.Contains(b, name) {
-			rest = append(rest, name)
-		}
-	}
-	return rest
+func Subtract(a, b []string) []string {
+	return slices.DeleteFunc(slices.Clone(a), func(name string) bool { return slices.Contains(b, name) })
 }
-
-func union(a, b []string) []string { return append(Subtract(a, b), b...) }

@@ -29,11 +29,7 @@ type Request struct {
 
 // metricNames returns the queried metric name followed by its aliases.
 func (req *Request) metricNames() []string {
-	names := []string{req.Metric}
-	for _, o := range req.Aliases {
-		names = append(names, o.Name)
-	}
-	return names
+	return append([]string{req.Metric}, alias.Names(req.Aliases)...)
 }
 
 // Selectors returns disjoint selectors for the stored series that the scans read, under any of their aliases.
@@ -111,10 +107,7 @@ func metricsIn(m *block.Manifest, names []string) (found []string) {
 
 // HasAliases reports whether any block from the first to the last of the sorted ranges contains one of the aliases.
 func HasAliases(aliases []alias.Alias, blocks catalog.Compacted, ranges []block.TimeRange) bool {
-	var names []string
-	for _, o := range aliases {
-		names = append(names, o.Name)
-	}
+	names := alias.Names(aliases)
 	for _, manifests := range append(slices.Clone(blocks.Fallback), blocks.Raw) {
 		for _, m := range manifests {
 			overlaps := ranges[0].From < m.To && m.From < ranges[len(ranges)-1].To

@@ -1,13 +1,10 @@
 package rangefn
 
 import (
-	"cmp"
 	"math"
 	"math/bits"
 	"slices"
 	"time"
-
-	"github.com/prometheus/prometheus/util/kahansum"
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/querier/plan"
@@ -35,7 +32,6 @@ type fastPath struct {
 	keyBuf   []int64 // backs keys for float samples
 	scratch  []int64
 	extremes slidingExtremes
-	leaders  []int // see loadTimeOfExtreme
 
 	special bool // buildKeys has seen NaN or -0
 	found   int  // see contains
@@ -54,18 +50,8 @@ func (f *fastPath) load(w *plan.Window, s *Samples, reference rangeFunc) rangeFu
 		return func(low, _ int, _ int64) (float64, bool) { return s.At(low), true }
 	case "last_over_time":
 		return func(_, high int, _ int64) (float64, bool) { return s.At(high - 1), true }
-	case "ts_of_first_over_time":
-		return func(low, _ int, _ int64) (float64, bool) { return float64(s.Times[low]) / 1000, true }
-	case "ts_of_last_over_time":
-		return func(_, high int, _ int64) (float64, bool) { return float64(s.Times[high-1]) / 1000, true }
-	case "ts_of_max_over_time":
-		return f.loadTimeOfExtreme(1)
-	case "ts_of_min_over_time":
-		return f.loadTimeOfExtreme(-1)
 	case "quantile_over_time":
 		return f.loadQuantile(w, reference)
-	case "mad_over_time":
-		return f.loadMedianDeviation()
 	case "max_over_time":
 		return f.loadExtreme(w, 1)
 	case "min_over_time":
@@ -106,8 +92,11 @@ func (f *fastPath) contains(low, high int, match func(float64) bool) bool {
 func isZero(v float64) bool      { return v == 0 }
 func isNotFinite(v float64) bool { return !(math.Abs(v) <= math.MaxFloat64) }
 
-// isHuge reports whether v is finite, but so large that the order of summation can decide an overflow.
-func isHuge(v float64) bool { return math.Abs(v) >= 1e290 && !math.IsInf(v, 0) }
+// Huge is the magnitude from which the order of summation can decide an overflow.
+const Huge = 1e290
+
+// IsHuge reports whether v is finite, but at least Huge.
+func IsHuge(v float64) bool { return math.Abs(v) >= Huge && !math.IsInf(v, 0) }
 
 func (f *fastPath) loadQuantile(w *plan.Window, reference rangeFunc) rangeFunc {
 	f.buildKeys(1)
@@ -152,27 +141,6 @@ func (f *fastPath) extremeValue(key int64, low, high int) float64 {
 	}
 }
 
-// loadTimeOfExtreme loads the time of the last maximum, or of the last minimum if sign is -1. f.leaders is a monotonic
-// queue of the samples that beat all later ones.
-func (f *fastPath) loadTimeOfExtreme(sign float64) rangeFunc {
-	f.leaders, f.to = slices.Grow(f.leaders[:0], len(f.Values)), 0
-	queue := f.leaders
-	return func(low, high int, _ int64) (float64, bool) {
-		for f.to = max(f.to, low); f.to < high; f.to++ {
-			for v := sign * f.At(f.to); len(queue) > 0; queue = queue[:len(queue)-1] {
-				if last := sign * f.At(queue[len(queue)-1]); cmp.Less(v, last) {
-					break
-				}
-			}
-			queue = append(queue, f.to)
-		}
-		for queue[0] < low {
-			queue = queue[1:]
-		}
-		return float64(f.Times[queue[0]]) / 1000, true
-	}
-}
-
 func (f *fastPath) loadSum(mean bool, reference rangeFunc) rangeFunc {
 	f.from, f.to, f.floatSum.mid = 0, 0, 0
 	if f.TryDecimals() {
@@ -184,7 +152,7 @@ func (f *fastPath) loadSum(mean bool, reference rangeFunc) rangeFunc {
 		}
 	}
 	return func(low, high int, at int64) (float64, bool) {
-		if f.contains(low, high, isHuge) {
+		if f.contains(low, high, IsHuge) {
 			return reference(low, high, at)
 		}
 		total := f.floatSum.eval(f.Samples, low, high)
@@ -446,11 +414,16 @@ func (f *fastPath) sum(low, high int) float64 {
 	if bits.Len64(uint64(magnitude))+bits.Len(uint(high-low)) < 64 {
 		return encoding.FromDecimal(total, f.Scale)
 	}
-	sum, comp := 0., 0.
+	return f.sumFloats(low, high)
+}
+
+// sumFloats returns the compensated sum of samples [low, high).
+func (f *fastPath) sumFloats(low, high int) float64 {
+	var total compensated
 	for i := low; i < high; i++ {
-		sum, comp = kahansum.Inc(f.At(i), sum, comp)
+		total = total.add(f.At(i))
 	}
-	return sum + comp
+	return total.sum + total.err
 }
 
 func (f *fastPath) findResets() {

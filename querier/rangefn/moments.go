@@ -26,7 +26,7 @@ func (c compensated) add(v float64) compensated {
 	return c
 }
 
-// eval returns the sum of samples [low, high), none of which isHuge. Neither bound may decrease between calls.
+// eval returns the sum of samples [low, high), none of which IsHuge. Neither bound may decrease between calls.
 func (f *floatSum) eval(s *Samples, low, high int) compensated {
 	if low >= f.mid {
 		f.older, f.newer, f.mid, f.to = slices.Grow(f.older[:0], high-low)[:high-low], compensated{}, high, high

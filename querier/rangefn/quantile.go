@@ -1,9 +1,7 @@
 package rangefn
 
 import (
-	"math"
 	"slices"
-	"sort"
 )
 
 // minSortedOverlap is the number of steps per range from which keeping the range sorted is faster than a selection at
@@ -62,32 +60,4 @@ func (f *fastPath) sortedQuantile(q float64, keys []int64) float64 {
 		return value
 	}
 	return value*(1-frac) + f.keyValue(keys[below+1])*frac
-}
-
-// loadMedianDeviation loads the median absolute deviation from the median.
-func (f *fastPath) loadMedianDeviation() rangeFunc {
-	f.buildKeys(1)
-	f.sorted.to = 0
-	return func(low, high int, _ int64) (float64, bool) {
-		keys := f.sorted.slide(f.keys, low, high)
-		median, k := f.sortedQuantile(0.5, keys), (len(keys)-1)/2
-		if isNotFinite(median) || math.IsNaN(f.keyValue(keys[0])) {
-			return math.NaN(), true
-		}
-		deviation := func(i int) float64 {
-			if i < 0 || i >= len(keys) {
-				return math.Inf(1)
-			}
-			return math.Abs(f.keyValue(keys[i]) - median)
-		}
-		// The k+1 values closest to the median are adjacent. They start at i, and the next closest is beside them.
-		i := sort.Search(len(keys)-k-1, func(i int) bool {
-			return median-f.keyValue(keys[i]) <= f.keyValue(keys[i+k+1])-median
-		})
-		v := max(deviation(i), deviation(i+k))
-		if len(keys)%2 == 0 {
-			v = v*0.5 + min(deviation(i-1), deviation(i+k+1))*0.5
-		}
-		return v, true
-	}
 }

@@ -21,8 +21,7 @@ var fastFuncs = map[string]float64{
 	"count_over_time": 0, "present_over_time": 0, "first_over_time": 0, "last_over_time": 0, "quantile_over_time": 0,
 	"max_over_time": 0, "min_over_time": 0, "rate": 0, "increase": 0, "delta": 0, "irate": 0, "idelta": 0,
 	"changes": 0, "resets": 0, "sum_over_time": 1e-14, "avg_over_time": 1e-14,
-	"stddev_over_time": 1e-9, "stdvar_over_time": 1e-9, "deriv": 1e-9, "predict_linear": 1e-9, "mad_over_time": 0,
-	"ts_of_first_over_time": 0, "ts_of_last_over_time": 0, "ts_of_max_over_time": 0, "ts_of_min_over_time": 0,
+	"stddev_over_time": 1e-9, "stdvar_over_time": 1e-9, "deriv": 1e-9, "predict_linear": 1e-9,
 }
 
 func newWindow(name string, param float64, steps plan.Steps, rangeMs, offset int64) *plan.Window {

@@ -1,8 +1,6 @@
 package rangefn
 
 import (
-	"github.com/prometheus/prometheus/util/kahansum"
-
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
@@ -26,11 +24,7 @@ func (t *SlidingSum) Eval(low, high int) float64 {
 	if t.fast.Scale != encoding.FloatScale {
 		return t.fast.sum(low, high)
 	}
-	sum, comp := 0., 0.
-	for i := low; i < high; i++ {
-		sum, comp = kahansum.Inc(t.fast.At(i), sum, comp)
-	}
-	return sum + comp
+	return t.fast.sumFloats(low, high)
 }
 
 // SlidingExtreme finds a column's minimum or maximum over a sliding range.

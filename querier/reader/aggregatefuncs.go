@@ -13,7 +13,6 @@ import (
 // interval. It uses only the columns that the function needs.
 type aggEvaluator struct {
 	aggs        *aggregates
-	function    string                                            // "" for an instant selector
 	result      func(*aggEvaluator, *plan.Window) (float64, bool) // nil for an instant selector or timestamp
 	acc         summary                                           // of the current range
 	needs       [encoding.ColumnCount]bool
@@ -80,7 +79,9 @@ func (s *aggEvaluator) load(aggs *aggregates, function string) {
 		}
 		s.result = aggregateFuncs[function]
 	}
-	s.aggs, s.function, s.low, s.high, s.boundaryPos = aggs, function, 0, 0, 0
+	s.aggs = aggs
+	s.low, s.high = 0, 0
+	s.boundaryPos = 0
 	s.counts.Load(aggs.Columns[encoding.Count], 0)
 	if s.needs[encoding.Sum] {
 		s.sum.Load(aggs.Columns[encoding.Sum], aggs.Scale)
@@ -125,14 +126,13 @@ func (s *aggEvaluator) loadTransitions(c encoding.Column, t *[2]rangefn.SlidingS
 // move locates the aggregates in a range. Neither bound may decrease between calls.
 func (s *aggEvaluator) move(start, end int64) {
 	s.start, s.end = start, end
-	ends, starts, low, high := s.aggs.Columns[encoding.Time], s.aggs.starts, s.low, s.high
-	for high < len(ends) && ends[high] <= end {
-		high++
+	ends, starts := s.aggs.Columns[encoding.Time], s.aggs.starts
+	for s.high < len(ends) && ends[s.high] <= end {
+		s.high++
 	}
-	for low < len(starts) && starts[low] < start {
-		low++
+	for s.low < len(starts) && starts[s.low] < start {
+		s.low++
 	}
-	s.low, s.high = low, high
 }
 
 // exhausted reports whether there are no samples after start.
@@ -276,11 +276,4 @@ func (s *summary) extrapolate(start, end int64, counter bool) (float64, bool) {
 		delta += s.correction
 	}
 	return delta * rangefn.ExtrapolationFactor(delta, s.first, s.firstAt, s.lastAt, s.n, start, end, counter), true
-}
-
-func boolToInt(b bool) int {
-	if b {
-		return 1
-	}
-	return 0
 }

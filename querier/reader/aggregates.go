@@ -128,14 +128,15 @@ func (a *aggregates) sort(from int) {
 	}
 }
 
-// hasHugeTerms reports whether a sum or counter increase over the aggregates may overflow; see isHuge.
+// hasHugeTerms reports whether a sum or counter increase over the aggregates may overflow. Such a sum depends on the
+// order of its terms, and an average cannot be derived from it, so it takes raw samples to match Prometheus.
 func (a *aggregates) hasHugeTerms() bool {
 	if a.Scale != encoding.FloatScale || len(a.Columns[encoding.Sum])+len(a.Columns[encoding.ResetCorrection]) == 0 {
 		return false
 	}
 	return slices.ContainsFunc(a.active, func(c encoding.Column) bool {
 		return c.IsScaled() &&
-			slices.ContainsFunc(a.Columns[c], func(v int64) bool { return isHuge(encoding.Float(v, a.Scale)) })
+			slices.ContainsFunc(a.Columns[c], func(v int64) bool { return rangefn.IsHuge(encoding.Float(v, a.Scale)) })
 	})
 }
 

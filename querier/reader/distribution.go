@@ -163,12 +163,12 @@ func (c *distSeries) addEdges(days []distDay) {
 	s.MergeTail(start, encoding.FloatScale)
 }
 
-func (w *worker) loadDist(rows []source.Copy) error {
+func (w *worker) loadDist(copies []source.Copy) error {
 	c := &w.dist
 	c.samples.Reset(0)
 	c.days, c.values, c.counts = c.days[:0], c.values[:0], c.counts[:0]
 	c.first, c.last = math.MaxInt64, math.MinInt64
-	for period := range merge.Periods(rows) {
+	for period := range merge.Periods(copies) {
 		if err := w.loadDistRange(period); err != nil {
 			return err
 		}
@@ -176,19 +176,19 @@ func (w *worker) loadDist(rows []source.Copy) error {
 	return nil
 }
 
-func (w *worker) loadDistRange(rows []source.Copy) error {
-	if !merge.IsDownsampled(rows[0]) {
-		return w.loadDistSamples(rows)
+func (w *worker) loadDistRange(copies []source.Copy) error {
+	if !merge.IsDownsampled(copies[0]) {
+		return w.loadDistSamples(copies)
 	}
-	p, start := merge.Columns(rows[0]).Range(), len(w.dist.days)
+	p, start := merge.Columns(copies[0]).Range(), len(w.dist.days)
 	w.aggregates.reset(p.Columns)
-	if err := w.loadDownsampled(rows); err != nil { // also fills w.duplicates
+	if err := w.loadDownsampled(copies); err != nil { // also fills w.duplicates
 		return err
 	}
 	w.dist.extend(p, &w.aggregates)
 	inner := w.reader.Threshold
 	var names []merge.StoredName
-	for _, s := range rows {
+	for _, s := range copies {
 		src := merge.Columns(s)
 		if src.RowType != encoding.DistributionRows {
 			continue
@@ -234,8 +234,8 @@ func (c *distSeries) hasSample(start, end int64) bool {
 }
 
 // loadDistSamples reads raw samples.
-func (w *worker) loadDistSamples(rows []source.Copy) error {
-	if err := w.load(rows); err != nil {
+func (w *worker) loadDistSamples(copies []source.Copy) error {
+	if err := w.load(copies); err != nil {
 		return err
 	}
 	buf, to := &w.samples, &w.dist.samples

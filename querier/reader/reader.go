@@ -37,7 +37,8 @@ var (
 	ErrUnsupported = errors.New("threshold scans do not support native histograms")
 )
 
-// Reader evaluates one scan. It is safe for concurrent use.
+// Reader evaluates one scan. It does no I/O of its own, but pulls samples from the sources behind its merge.Set. It
+// is safe for concurrent use.
 type Reader struct {
 	plan.Request
 	set    *merge.Set
@@ -50,7 +51,7 @@ type Reader struct {
 	distributions bool              // the plan reads value distributions
 	coarse        bool              // some ranges are not aligned with the aggregates
 	histograms    bool              // there may be native histograms
-	huge          atomic.Bool       // some sum has a term for which isHuge is true
+	huge          atomic.Bool       // some sum has a term for which rangefn.IsHuge is true
 	overlaps      atomic.Bool       // some interval has data under several aliases
 	rowsRead      atomic.Int64
 
@@ -194,16 +195,8 @@ func (rd *Reader) annotateCoarse(annos *annotations.Annotations) {
 		return
 	}
 	annos.Add(fmt.Errorf("%w: raw samples from %s to %s are no longer available; ranges in this period are widened to "+
-		"intervals of %s", annotations.PromQLInfo, formatTime(from), formatTime(to),
+		"intervals of %s", annotations.PromQLInfo, plan.FormatTime(from), plan.FormatTime(to),
 		model.Duration(time.Duration(width)*time.Millisecond)))
 }
-
-func formatTime(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.RFC3339) }
-
-// isHuge reports whether v is finite, but large enough that a sum with it may overflow. Such a sum depends on the order
-// of its terms, and an average cannot be derived from it, so it takes raw samples to match Prometheus.
-func isHuge(v float64) bool { return math.Abs(v) > huge && !math.IsInf(v, 0) }
-
-const huge = 1e290
 
 var staleNaN = math.Float64frombits(value.StaleNaN)

@@ -99,23 +99,23 @@ func (w *worker) evaluate(s *merge.Series) (err error) {
 			return err
 		}
 	}
-	out, rows := &w.out, s.Copies
+	out, copies := &w.out, s.Copies
 	*out = stream.Series{ID: s.ID, Labels: s.Labels, Points: out.Points[:0], Histograms: out.Histograms[:0]}
 	switch {
 	case w.reader.histograms:
-		if err = w.loadPoints(rows); err == nil {
+		if err = w.loadPoints(copies); err == nil {
 			w.rowsRead += int64(len(w.points))
 			err = w.evalPoints(out)
 		}
 	case w.reader.distributions:
-		if err = w.loadDist(rows); err == nil {
+		if err = w.loadDist(copies); err == nil {
 			w.rowsRead += int64(len(w.dist.values))
 			out.Points, err = w.evalDist(out.Points)
 		}
 	case w.reader.downsampled:
-		out.Points, err = w.evalAggregates(rows, out.Points)
+		out.Points, err = w.evalAggregates(copies, out.Points)
 	default:
-		if err = w.load(rows); err == nil {
+		if err = w.load(copies); err == nil {
 			out.Points, err = w.inner.Eval(w.ctx, &w.samples, out.Points)
 		}
 	}
@@ -127,13 +127,13 @@ func (w *worker) evaluate(s *merge.Series) (err error) {
 
 // evalAggregates evaluates a series on aggregates. The steps that see only the raw samples after the last downsampled
 // block are evaluated on those directly, which saves converting them.
-func (w *worker) evalAggregates(rows []source.Copy, dst []stream.Point) ([]stream.Point, error) {
+func (w *worker) evalAggregates(copies []source.Copy, dst []stream.Point) ([]stream.Point, error) {
 	c, rawFrom := w.inner, w.reader.rawFrom
-	n := slices.IndexFunc(rows, func(s source.Copy) bool { return s.From >= rawFrom })
+	n := slices.IndexFunc(copies, func(s source.Copy) bool { return s.From >= rawFrom })
 	if n < 0 {
-		n = len(rows)
+		n = len(copies)
 	}
-	if err := cmp.Or(w.loadAggregates(rows[:n]), w.load(rows[n:])); err != nil {
+	if err := cmp.Or(w.loadAggregates(copies[:n]), w.load(copies[n:])); err != nil {
 		return nil, err
 	}
 	w.rowsRead += int64(w.aggregates.Len())
@@ -146,7 +146,7 @@ func (w *worker) evalAggregates(rows []source.Copy, dst []stream.Point) ([]strea
 		w.aggregates.dropEmpty()
 	}
 	dst = c.overAggregates(&w.aggregates, split, w.aggregates.hasSample, dst)
-	mayHaveOverflowed := func(p stream.Point) bool { return !(math.Abs(p.V) < huge/1e30) }
+	mayHaveOverflowed := func(p stream.Point) bool { return !(math.Abs(p.V) < rangefn.Huge/1e30) }
 	if slices.ContainsFunc(dst, mayHaveOverflowed) && w.aggregates.hasHugeTerms() {
 		if !w.reader.DownsampledOnly {
 			return nil, ErrNeedsRaw
@@ -281,9 +281,9 @@ func (w *worker) finishAppend(start, scale int) {
 }
 
 // loadAggregates reads one series as aggregates, converting any raw samples.
-func (w *worker) loadAggregates(rows []source.Copy) error {
+func (w *worker) loadAggregates(copies []source.Copy) error {
 	w.aggregates.reset(w.reader.columns)
-	for period := range merge.Periods(rows) {
+	for period := range merge.Periods(copies) {
 		if err := w.loadPeriod(period); err != nil {
 			return err
 		}
@@ -291,11 +291,11 @@ func (w *worker) loadAggregates(rows []source.Copy) error {
 	return nil
 }
 
-func (w *worker) loadPeriod(rows []source.Copy) error {
-	if merge.IsDownsampled(rows[0]) {
-		return w.loadDownsampled(rows)
+func (w *worker) loadPeriod(copies []source.Copy) error {
+	if merge.IsDownsampled(copies[0]) {
+		return w.loadDownsampled(copies)
 	}
-	if err := w.load(rows); err != nil {
+	if err := w.load(copies); err != nil {
 		return err
 	}
 	w.aggregates.addSamples(&w.samples.Samples)
@@ -303,12 +303,12 @@ func (w *worker) loadPeriod(rows []source.Copy) error {
 }
 
 // loadDownsampled appends a series' aggregates and boundary samples.
-func (w *worker) loadDownsampled(rows []source.Copy) error {
+func (w *worker) loadDownsampled(copies []source.Copy) error {
 	set, start := w.reader.set, w.aggregates.Len()
 	if w.duplicates = nil; set.MergesAliases() {
-		set.SortByPrecedence(rows)
+		set.SortByPrecedence(copies)
 	}
-	for _, s := range rows {
+	for _, s := range copies {
 		src, mid := merge.Columns(s), w.aggregates.Len()
 		if src.RowType != encoding.AggregateRows {
 			continue
@@ -323,11 +323,11 @@ func (w *worker) loadDownsampled(rows []source.Copy) error {
 		w.aggregates.pad()
 		w.aggregates.setBounds(src.Resolution())
 		if mid > start { // a series can span several files or aliases within a month
-			w.dropDuplicates(start, mid, set.StoredName(rows[0]), set.StoredName(s))
+			w.dropDuplicates(start, mid, set.StoredName(copies[0]), set.StoredName(s))
 			w.aggregates.sort(start)
 		}
 	}
-	for _, s := range rows {
+	for _, s := range copies {
 		if merge.Columns(s).RowType == encoding.SampleRows {
 			if err := w.loadBoundary(s); err != nil {
 				return err

@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/querier/plan"
 )
@@ -156,7 +157,7 @@ func metricShare(m *block.Manifest, matchers []*labels.Matcher) (share float64) 
 		rest -= n
 	}
 	average := int64(-1) // of the other metrics
-	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
+	for _, name := range source.Union(names) {
 		if m.LargeMetrics[name] == 0 && average < 0 {
 			average = rest / int64(max(1, len(m.MetricNames())-len(m.LargeMetrics)))
 		}

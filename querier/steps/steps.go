@@ -55,7 +55,7 @@ func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 		end+to-(start+from) > maxExactSpan.Milliseconds() && mayUseDistributions(s.Expr) {
 		return Reach{}, false
 	}
-	return Reach{from, to, hasGaps(s), contains(s.Expr, isHistogramQuantile)}, true
+	return Reach{from, to, hasGaps(s), plan.Contains(s.Expr, isHistogramQuantile)}, true
 }
 
 func hasGaps(s parser.EvalStmt) bool {
@@ -87,7 +87,7 @@ func isSort(node parser.Node) bool {
 
 // usesRange reports whether the result of a step may depend on which other steps are evaluated with it.
 func usesRange(expr parser.Expr) bool {
-	return contains(expr, func(node parser.Node) bool {
+	return plan.Contains(expr, func(node parser.Node) bool {
 		switch n := node.(type) {
 		case *parser.VectorSelector:
 			// Even with a fixed timestamp, the engine evaluates some expressions around @ only at the first step.
@@ -96,13 +96,13 @@ func usesRange(expr parser.Expr) bool {
 			return callsRange(n.RangeExpr)
 		case *parser.SubqueryExpr:
 			// sort warns only if the subquery has several steps, which it may not have in a piece.
-			return n.Timestamp != nil || n.StartOrEnd != 0 || contains(n.Expr, isSort) ||
+			return n.Timestamp != nil || n.StartOrEnd != 0 || plan.Contains(n.Expr, isSort) ||
 				callsRange(n.OriginalOffsetExpr) || callsRange(n.RangeExpr) || callsRange(n.StepExpr)
 		case *parser.Call:
 			return n.Func.Name == "start" || n.Func.Name == "end" || n.Func.Name == "range"
 		case *parser.AggregateExpr:
 			// limitk depends on the order of its input. Parameters are validated over all steps at once.
-			return n.Op == parser.LIMITK || n.Param != nil && contains(n.Param, isCall)
+			return n.Op == parser.LIMITK || n.Param != nil && plan.Contains(n.Param, isCall)
 		}
 		return false
 	})
@@ -122,7 +122,7 @@ func callsRange(expr parser.Expr) bool {
 
 // mayUseDistributions reports whether expr has a quantile or a subquery over at least a day.
 func mayUseDistributions(expr parser.Expr) bool {
-	return contains(expr, func(node parser.Node) bool {
+	return plan.Contains(expr, func(node parser.Node) bool {
 		switch n := node.(type) {
 		case *parser.SubqueryExpr:
 			return n.Range >= day
@@ -134,16 +134,4 @@ func mayUseDistributions(expr parser.Expr) bool {
 		}
 		return false
 	})
-}
-
-func contains(node parser.Node, match func(parser.Node) bool) bool {
-	if match(node) {
-		return true
-	}
-	for child := range parser.ChildrenIter(node) {
-		if contains(child, match) {
-			return true
-		}
-	}
-	return false
 }

@@ -109,13 +109,10 @@ func search(list []labels.Label, name string) (int, bool) {
 
 // Compare orders sorted lists of labels as labels.Compare does.
 func Compare(a, b []labels.Label) int {
-	for i := range min(len(a), len(b)) {
-		if a[i].Name != b[i].Name {
-			return strings.Compare(a[i].Name, b[i].Name)
+	return slices.CompareFunc(a, b, func(x, y labels.Label) int {
+		if x.Name != y.Name {
+			return strings.Compare(x.Name, y.Name)
 		}
-		if a[i].Value != b[i].Value {
-			return strings.Compare(a[i].Value, b[i].Value)
-		}
-	}
-	return len(a) - len(b)
+		return strings.Compare(x.Value, y.Value)
+	})
 }

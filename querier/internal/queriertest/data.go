@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/local"
 )
@@ -48,14 +49,8 @@ func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
 func OpenDB(t testing.TB, enc chunkenc.Encoding) *tsdb.DB {
 	t.Helper()
 	db, err := tsdb.Open(t.TempDir(), slog.New(slog.DiscardHandler), nil, TSDBOptions(enc), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := db.Close(); err != nil {
-			t.Error(err)
-		}
-	})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, db.Close()) })
 	return db
 }
 
@@ -64,9 +59,7 @@ func Fill(t testing.TB, db *tsdb.DB, f func(storage.AppenderV2)) {
 	t.Helper()
 	app := db.AppenderV2(context.Background())
 	f(app)
-	if err := app.Commit(); err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, app.Commit())
 }
 
 var symbols = labels.NewSymbolTable()
@@ -89,15 +82,6 @@ func Gauge(name string, from, to int64, pairs ...string) func(storage.AppenderV2
 			if _, err := app.Append(0, ls, 0, at, 1, nil, nil, storage.AppendV2Options{}); err != nil {
 				panic(fmt.Sprintf("append %s at %d: %v", ls, at, err))
 			}
-		}
-	}
-}
-
-// Combine returns a function that calls each of fills in order.
-func Combine(fills ...func(storage.AppenderV2)) func(storage.AppenderV2) {
-	return func(app storage.AppenderV2) {
-		for _, f := range fills {
-			f(app)
 		}
 	}
 }

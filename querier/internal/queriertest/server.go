@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
-	"path/filepath"
 	"strings"
 	"sync"
 	"syscall"
@@ -20,14 +19,12 @@ import (
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/build/buildtest"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/auth/authtest"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -61,21 +58,15 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 	t.Helper()
 	s := &Server{T: t, Ingester: &Ingester{}, Registry: prometheus.NewRegistry()}
 	var err error
-	if s.Bucket, err = bucket.OpenDir(t.TempDir()); err != nil {
-		t.Fatal(err)
-	}
+	s.Bucket, err = bucket.OpenDir(t.TempDir())
+	require.NoError(t, err)
 	s.Objects.dir = s.Bucket.LocalDir
 	cfg := store.DefaultConfig()
 	cfg.SyncInterval, cfg.MaxSnapshotAge = time.Hour, 24*time.Hour // tests sync explicitly
 	opts := store.Options{Bucket: s.Bucket, Objects: &s.Objects, Registerer: s.Registry}
-	if s.Store, err = store.Open(cfg, opts); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := s.Store.Close(); err != nil {
-			t.Error(err)
-		}
-	})
+	s.Store, err = store.Open(cfg, opts)
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, s.Store.Close()) })
 	s.Ingester.DB = OpenDB(t, chunkenc.EncXOR2)
 	s.Listen(configure)
 	return s
@@ -91,9 +82,8 @@ func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 		configure(&cfg, &opts)
 	}
 	var err error
-	if s.Querier, err = querier.New(cfg, opts); err != nil {
-		s.T.Fatal(err)
-	}
+	s.Querier, err = querier.New(cfg, opts)
+	require.NoError(s.T, err)
 	s.APIOptions.Gatherer, s.APIOptions.Build = s.Registry, api.BuildInfo{Version: "0.1.0"}
 	q, apiOptions := s.Querier, s.APIOptions
 	lazyAPI := sync.OnceValue(func() *api.API {
@@ -125,30 +115,7 @@ func (s *Server) Upload(f func(storage.AppenderV2)) string {
 func (s *Server) UploadDir(dir string) {
 	s.T.Helper()
 	buildtest.Upload(s.T, s.Bucket, Tenant, dir, querier.DefaultConfig().ReplicaLabels...)
-	if err := s.Store.Sync(context.Background(), Tenant); err != nil {
-		s.T.Fatal(err)
-	}
-}
-
-// DeleteObject deletes one object of the block that was uploaded from dir, leaving its manifest in place. It returns
-// the object's name.
-func (s *Server) DeleteObject(dir string) string {
-	s.T.Helper()
-	manifests, err := catalog.List(s.T.Context(), s.Bucket, Tenant, nil)
-	if err != nil {
-		s.T.Fatal(err)
-	}
-	for _, m := range manifests {
-		if m.Sources[0].String() == filepath.Base(dir) {
-			object := m.Objects(Tenant)[0]
-			if err := s.Bucket.Delete(s.T.Context(), object); err != nil {
-				s.T.Fatal(err)
-			}
-			return object
-		}
-	}
-	s.T.Fatalf("no block in the bucket has source %s", dir)
-	return ""
+	require.NoError(s.T, s.Store.Sync(context.Background(), Tenant))
 }
 
 // Response is an HTTP response. The tagged fields hold Prometheus' API envelope if the body is JSON.
@@ -174,9 +141,7 @@ func (s *Server) Do(method, path string, form url.Values, header ...string) Resp
 		target += "?" + form.Encode()
 	}
 	r, err := http.NewRequestWithContext(context.Background(), method, target, body)
-	if err != nil {
-		s.T.Fatal(err)
-	}
+	require.NoError(s.T, err)
 	if method == http.MethodPost {
 		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	}
@@ -191,25 +156,18 @@ func (s *Server) Send(r *http.Request) Response {
 	s.T.Helper()
 	response, err := http.DefaultClient.Do(r)
 	for tries := 1; isConnReset(err) && r.GetBody != nil && tries < 20; tries++ {
-		if r.Body, err = r.GetBody(); err != nil {
-			s.T.Fatal(err)
-		}
+		r.Body, err = r.GetBody()
+		require.NoError(s.T, err)
 		response, err = http.DefaultClient.Do(r)
 	}
-	if err != nil {
-		s.T.Fatal(err)
-	}
+	require.NoError(s.T, err)
 	defer response.Body.Close()
 	body, err := io.ReadAll(response.Body)
-	if err != nil {
-		s.T.Fatal(err)
-	}
+	require.NoError(s.T, err)
 	resp := Response{Code: response.StatusCode, Header: response.Header, Body: string(body)}
 	resp.ContentType = resp.Header.Get("Content-Type")
 	if strings.HasPrefix(resp.ContentType, "application/json") && len(body) > 0 {
-		if err := json.Unmarshal(body, &resp); err != nil {
-			s.T.Fatalf("%s %s: decode response %q: %v", r.Method, r.URL, body, err)
-		}
+		require.NoError(s.T, json.Unmarshal(body, &resp), "%s %s: decode response %q", r.Method, r.URL, body)
 	}
 	return resp
 }
@@ -259,15 +217,9 @@ func (s *Server) Value(query string, at int64) string {
 			Value [2]any `json:"value"`
 		} `json:"result"`
 	}
-	if resp.Code != http.StatusOK {
-		s.T.Fatalf("query %s: %d %s", query, resp.Code, resp.Body)
-	}
-	if err := json.Unmarshal(resp.Data, &data); err != nil {
-		s.T.Fatalf("query %s: %v in %s", query, err, resp.Body)
-	}
-	if len(data.Result) != 1 {
-		s.T.Fatalf("query %s: %d results in %s, want 1", query, len(data.Result), resp.Body)
-	}
+	require.Equal(s.T, http.StatusOK, resp.Code, "query %s: %s", query, resp.Body)
+	require.NoError(s.T, json.Unmarshal(resp.Data, &data), "query %s: %s", query, resp.Body)
+	require.Len(s.T, data.Result, 1, "query %s: %s", query, resp.Body)
 	return data.Result[0].Value[1].(string)
 }
 
@@ -275,12 +227,8 @@ func (s *Server) Value(query string, at int64) string {
 func (r Response) Strings(t testing.TB) []string {
 	t.Helper()
 	var values []string
-	if r.Code != http.StatusOK {
-		t.Fatalf("got %d %s", r.Code, r.Body)
-	}
-	if err := json.Unmarshal(r.Data, &values); err != nil {
-		t.Fatalf("%v in %s", err, r.Body)
-	}
+	require.Equal(t, http.StatusOK, r.Code, r.Body)
+	require.NoError(t, json.Unmarshal(r.Data, &values), r.Body)
 	return values
 }
 
@@ -292,9 +240,7 @@ func (s *Server) Metric(name string) float64 {
 	s.T.Helper()
 	s.API() // registers its metrics
 	families, err := s.Registry.Gather()
-	if err != nil {
-		s.T.Fatal(err)
-	}
+	require.NoError(s.T, err)
 	for _, f := range families {
 		if f.GetName() == name {
 			return f.Metric[0].GetGauge().GetValue()
@@ -314,27 +260,6 @@ func (s *Server) Eventually(what string, f func() bool) {
 	}
 }
 
-// Vector runs an instant query and returns its values, keyed by label set.
-func (s *Server) Vector(query string, at int64, params ...string) map[string]string {
-	s.T.Helper()
-	resp := s.Query(query, at, params...)
-	require.Equal(s.T, http.StatusOK, resp.Code, resp.Body)
-	var data struct {
-		Result []struct {
-			Metric map[string]string
-			Value  [2]any
-		}
-	}
-	require.NoError(s.T, json.Unmarshal(resp.Data, &data))
-	got := map[string]string{}
-	for _, r := range data.Result {
-		ls := labels.FromMap(r.Metric).String()
-		require.NotContains(s.T, got, ls)
-		got[ls] = r.Value[1].(string)
-	}
-	return got
-}
-
 // ReadResponseTypes lists all remote read response types.
 var ReadResponseTypes = []prompb.ReadRequest_ResponseType{
 	prompb.ReadRequest_SAMPLES, prompb.ReadRequest_STREAMED_XOR_CHUNKS,
@@ -348,14 +273,10 @@ func (s *Server) RemoteRead(
 	s.T.Helper()
 	target := s.URL + "/api/v1/read?" + addParams(url.Values{}, params).Encode()
 	response, err := http.Post(target, "application/x-protobuf", bytes.NewReader(ReadRequest(s.T, mint, maxt, kind)))
-	if err != nil {
-		s.T.Fatal(err)
-	}
+	require.NoError(s.T, err)
 	defer response.Body.Close()
 	body, err := io.ReadAll(response.Body)
-	if err != nil {
-		s.T.Fatal(err)
-	}
+	require.NoError(s.T, err)
 	return response, body
 }
 
@@ -370,8 +291,6 @@ func ReadRequest(t testing.TB, mint, maxt int64, kind prompb.ReadRequest_Respons
 		}},
 	}
 	encoded, err := request.Marshal()
-	if err != nil {
-		t.Fatal(err)
-	}
+	require.NoError(t, err)
 	return snappy.Encode(nil, encoded)
 }
