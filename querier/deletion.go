@@ -232,7 +232,8 @@ type survey struct {
 }
 
 func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block.Selector) error {
-	s.seen, s.first, s.last = map[uint64]struct{}{}, math.MaxInt64, math.MinInt64
+	s.seen = map[uint64]struct{}{}
+	s.first, s.last = math.MaxInt64, math.MinInt64
 	// Series are not retained, so they do not count against the fetched bytes limit.
 	ctx = budget.NewContext(WithRequestOptions(ctx, RequestOptions{NoDedup: true, NoAliases: true}), nil)
 	for _, sel := range selectors {
@@ -256,7 +257,9 @@ func (s *survey) addExpired(ctx context.Context) error {
 	}
 	isDownsampled := func(m *block.Manifest) bool { return m.Resolution != 0 }
 	raw := slices.DeleteFunc(slices.Clone(stored), isDownsampled)
-	ctx, tr, found := budget.NewContext(ctx, nil), s.tombstone.TimeRange(), false
+	ctx = budget.NewContext(ctx, nil) // as in run
+	tr := s.tombstone.TimeRange()
+	found := false
 	for i, m := range stored {
 		if m == visible[i] || !m.TimeRange().Overlaps(tr) {
 			continue

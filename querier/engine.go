@@ -235,7 +235,9 @@ func (q *query) recordStats(ctx context.Context) func() {
 		for _, timer := range timers {
 			timer.Stop()
 		}
-		s.Samples.TotalSeries, s.Samples.TotalSamples = read.Series.Load()-seriesBefore, read.Samples.Load()-samplesBefore
-		s.Samples.SamplesRead, s.Samples.PeakSamples = s.Samples.TotalSamples, int(budget.FromContext(ctx).Peak()/sampleBytes)
+		s.Samples.TotalSeries = read.Series.Load() - seriesBefore
+		s.Samples.TotalSamples = read.Samples.Load() - samplesBefore
+		s.Samples.SamplesRead = s.Samples.TotalSamples
+		s.Samples.PeakSamples = int(budget.FromContext(ctx).Peak() / sampleBytes)
 	}
 }

@@ -59,7 +59,8 @@ func (e *Explanation) String() string {
 // even if it fails. Otherwise, only the blocks to read are chosen.
 func WithExplanation(ctx context.Context, analyze bool) (context.Context, *Explanation) {
 	opts := requestOptions(ctx)
-	opts.explanation, opts.NoCache = &Explanation{analyze: analyze}, true
+	opts.explanation = &Explanation{analyze: analyze}
+	opts.NoCache = true
 	return WithRequestOptions(ctx, opts), opts.explanation
 }
 
@@ -219,7 +220,8 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 				deleted = append(deleted, selector.String())
 			}
 		}
-		if slices.Sort(deleted); len(deleted) > 0 {
+		slices.Sort(deleted)
+		if len(deleted) > 0 {
 			lines = append(lines, fmt.Sprintf("tombstone: %s masks %s from %s to %s", t.ID,
 				strings.Join(slices.Compact(deleted), " or "),
 				plan.FormatTime(max(t.From, mint-1)), plan.FormatTime(min(t.To-1, maxt))))

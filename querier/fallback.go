@@ -36,7 +36,8 @@ func (o *scanOpener) fallback(
 		}
 	}
 	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)
-	start, end, step := time.UnixMilli(steps.Start), time.UnixMilli(steps.End), time.Duration(steps.Step)*time.Millisecond
+	start, end := time.UnixMilli(steps.Start), time.UnixMilli(steps.End)
+	step := time.Duration(steps.Step) * time.Millisecond
 	if steps.Start == steps.End {
 		step = 0
 	}
@@ -48,7 +49,8 @@ func (o *scanOpener) fallback(
 		return &promql.Result{Err: err}
 	}
 	statement := placeholder.Statement().(*parser.EvalStmt)
-	statement.Expr, meter.samples = expr, placeholder.Stats().Samples
+	statement.Expr = expr
+	meter.samples = placeholder.Stats().Samples
 	stepBytes := subqueryBytes(statement)
 	if err := meter.budget.Reserve(stepBytes); err != nil {
 		return &promql.Result{Err: err}
@@ -110,7 +112,8 @@ func (q meteredQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
 	set := &meteredSet{ctx: ctx, SeriesSet: q.Querier.Select(ctx, sorted, hints, matchers...), meter: q.meter}
-	if set.stats = querystats.FromContext(ctx); hints != nil && hints.Range == 0 && hints.Step > 0 {
+	set.stats = querystats.FromContext(ctx)
+	if hints != nil && hints.Range == 0 && hints.Step > 0 {
 		set.steps = (hints.End-hints.Start)/hints.Step + 1
 	}
 	return set

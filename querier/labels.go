@@ -120,7 +120,8 @@ func (s *stores) labels(
 		return nil, nil, err
 	}
 	unrestricted, o := req.Selectors, outage{ctx: ctx, stores: s}
-	req.Selectors, req.Partial = restrict(ctx, req.Selectors), requestOptions(ctx).Partial
+	req.Selectors = restrict(ctx, req.Selectors)
+	req.Partial = requestOptions(ctx).Partial
 	// Ask the ingesters first, so that a block that is uploaded meanwhile is visible in at least one of the two places.
 	recent, annos, err := s.ingesters.Labels(ctx, req, name)
 	if err := o.ofIngesters(err); err != nil {

@@ -84,8 +84,9 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 			sel.annotate()
 			return sel, nil
 		}
-		if sel.Close(); needs.HAReplicas {
-			s.haTenants.Store(r.tenant, true)
+		sel.Close()
+		if needs.HAReplicas {
+			s.haTenants.Store(r.tenant, true) // Spares its later reads the second selection.
 		}
 	}
 }
@@ -149,7 +150,8 @@ func (sel *selected) listBlocks() error {
 	s, tenantID := sel.stores, sel.read.tenant
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
 	view, err := s.view(sel.ctx, tenantID)
-	if sel.view = nil; err == nil {
+	sel.view = nil
+	if err == nil {
 		sel.view = &view
 	}
 	tombstones, corruptErr := s.tombstones(tenantID, from, to)

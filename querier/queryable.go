@@ -67,7 +67,8 @@ func (a *adapter) Select(
 	r := read{start: a.mint, end: a.maxt, mode: retained, allReplicas: true}
 	limit := 0
 	if hints != nil { // Remote read may omit them.
-		r.start, r.end, limit = hints.Start, hints.End, hints.Limit
+		r.start, r.end = hints.Start, hints.End
+		limit = hints.Limit
 		if hints.Func == "series" { // This is how /api/v1/series says that it needs no samples.
 			r.mode = lookup
 		}
@@ -113,7 +114,7 @@ func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit
 	if limit > 0 && limit < math.MaxInt32 && r.mode == lookup {
 		r.limit = max(limit, minScanLimit)
 	}
-	for start := len(list.series); ; r.limit = 0 {
+	for start := len(list.series); ; r.limit = 0 { // The second round, if any, reads all series.
 		sel, err := a.keepOpen(s.ctx, r)
 		if err != nil {
 			return err

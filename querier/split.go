@@ -102,7 +102,9 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 		return nil, "the range may have both names of a renamed label"
 	}
 	for _, p := range pieces {
-		p.Tenant, p.ConfigHash, p.BlocksHash, p.BlocksAge = tenantID, s.configHash, hash, age.Milliseconds()
+		p.Tenant = tenantID
+		p.ConfigHash = s.configHash
+		p.BlocksHash, p.BlocksAge = hash, age.Milliseconds()
 		setRequestOptions(ctx, p)
 	}
 	return split.Assign(pieces, queriers), reason
@@ -263,7 +265,8 @@ func (q *query) describeSplit(root *plan.Node, analyze bool) func(*plan.Node, *p
 	var names []string
 	for _, t := range tasks {
 		p := t.Piece
-		if names = append(names, t.Querier.Name); len(p.GetNodes()) == 0 {
+		names = append(names, t.Querier.Name)
+		if len(p.GetNodes()) == 0 {
 			r := plan.Steps{Start: p.GetStart(), End: p.GetEnd(), Step: p.GetStep()}
 			details[root] = append(details[root], fmt.Sprintf("split by time: %s on %s", r, t.Querier.Name))
 		}

@@ -239,7 +239,8 @@ func (o *outage) blockContext() (context.Context, context.CancelFunc) {
 
 // report returns the warnings, along with those about samples in [mint, maxt] (Unix ms) that were lost earlier.
 func (o *outage) report(mint, maxt int64) annotations.Annotations {
-	if o.warnings.Merge(o.stores.dataLossWarnings(mint, maxt)); len(o.warnings) > 0 {
+	o.warnings.Merge(o.stores.dataLossWarnings(mint, maxt))
+	if len(o.warnings) > 0 {
 		o.stores.metrics.partial.Inc()
 	}
 	return o.warnings

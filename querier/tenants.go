@@ -147,7 +147,8 @@ type tenantsLeaf struct {
 func (t *tenantsLeaf) Schema() (s stream.Schema) {
 	s.MixedMetadata = t.whole.Metric == ""
 	for _, l := range t.leaves {
-		s.MixedMetadata, s.Histograms = s.MixedMetadata || l.Schema().MixedMetadata, s.Histograms || l.Schema().Histograms
+		s.MixedMetadata = s.MixedMetadata || l.Schema().MixedMetadata
+		s.Histograms = s.Histograms || l.Schema().Histograms
 	}
 	s.Has = func(name string) bool {
 		return name == tenant.Label ||

@@ -93,7 +93,8 @@ func (a *API) deleteSeries(
 	a.log.Info("created deletion", "tenant", tenant, "id", t.ID, "series", t.Series,
 		"from", time.UnixMilli(max(0, t.From)).UTC(), "to", time.UnixMilli(t.To).UTC())
 	w.Header().Set(deletionIDHeader, t.ID.String())
-	if warnings.Merge(a.reloadTombstones(ctx, tenant)); len(warnings) == 0 {
+	warnings.Merge(a.reloadTombstones(ctx, tenant))
+	if len(warnings) == 0 {
 		return nil, nil, nil
 	}
 	return describeDeletion(t, a.deps.Now()), warnings, nil

@@ -40,7 +40,8 @@ func (a *API) serveExplain(router http.Handler) http.HandlerFunc {
 			a.respondError(w, r, fmt.Errorf("decode query response: %w", err))
 			return
 		}
-		if resp.Data = nil; explanation.Plan != nil {
+		resp.Data = nil
+		if explanation.Plan != nil {
 			resp.Data = explainData{explanation, explanation.String()}
 		}
 		a.write(w, buffered.code, resp)

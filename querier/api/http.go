@@ -358,7 +358,8 @@ func parseOptions(
 		if err != nil {
 			return nil, err
 		}
-		opts.RequireComplete, opts.OnError = !allowExpired, w.errStatus.record
+		opts.RequireComplete = !allowExpired
+		opts.OnError = w.errStatus.record
 	}
 	if text := form.Get("max_source_resolution"); text != "" && text != "auto" {
 		resolution, err := model.ParseDuration(text)

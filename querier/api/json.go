@@ -128,7 +128,8 @@ func (e *encoder) flush(size int) bool {
 
 func (e *encoder) matrix(result promql.Matrix) {
 	for i, s := range result {
-		if e.metric(i, s.Metric); len(s.Floats) > 0 {
+		e.metric(i, s.Metric)
+		if len(s.Floats) > 0 {
 			e.buf = append(e.buf, `,"values":[`...)
 			for _, p := range s.Floats {
 				if len(e.buf) >= writeSize && !e.flush(0) {
@@ -149,7 +150,8 @@ func (e *encoder) matrix(result promql.Matrix) {
 			}
 			e.buf[len(e.buf)-1] = ']'
 		}
-		if e.buf = append(e.buf, '}'); !e.flush(writeSize) {
+		e.buf = append(e.buf, '}')
+		if !e.flush(writeSize) {
 			return
 		}
 	}
@@ -157,13 +159,15 @@ func (e *encoder) matrix(result promql.Matrix) {
 
 func (e *encoder) vector(result promql.Vector) {
 	for i, s := range result {
-		if e.metric(i, s.Metric); s.H == nil {
+		e.metric(i, s.Metric)
+		if s.H == nil {
 			e.buf = e.appendPoint(append(e.buf, `,"value":`...), s.T, s.F)
 		} else {
 			e.buf = append(e.buf, `,"histogram":`...)
 			e.elements([]promql.HPoint{{T: s.T, H: s.H}})
 		}
-		if e.buf = append(e.buf, '}'); !e.flush(writeSize) {
+		e.buf = append(e.buf, '}')
+		if !e.flush(writeSize) {
 			return
 		}
 	}

@@ -111,7 +111,8 @@ func (w *deadlineWriter) Write(p []byte) (int, error) {
 	written := 0
 	for {
 		chunk := p[written:min(written+writeSize, len(p))]
-		if w.extend(); !w.end.IsZero() && !time.Now().Before(w.end) {
+		w.extend()
+		if !w.end.IsZero() && !time.Now().Before(w.end) {
 			return written, fmt.Errorf("write response: %w", os.ErrDeadlineExceeded)
 		}
 		n, err := w.ResponseWriter.Write(chunk)

@@ -40,7 +40,8 @@ type senderStats struct {
 func (a *API) withSender(h http.Handler, w http.ResponseWriter, r *http.Request) {
 	if q := requestFromContext(r.Context()); q != nil {
 		s := &sender{ResponseWriter: w, api: a, r: r, req: q, base: q.budget.Used()}
-		w, r = s, r.WithContext(context.WithValue(r.Context(), senderKey{}, s))
+		w = s
+		r = r.WithContext(context.WithValue(r.Context(), senderKey{}, s))
 	}
 	h.ServeHTTP(w, r)
 }

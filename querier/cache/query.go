@@ -91,7 +91,8 @@ func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, curren
 	case worthUsing(cached, q.steps):
 		cached, err = q.complete(ctx, old, cached)
 	case q.reach.Summaries: // Keep the annotations of the middle apart from those of the steps that soon change.
-		cached, err = nil, q.evaluate(ctx, append(q.cutStart(settled), subtract([]plan.Steps{q.steps}, settled)...)...)
+		cached = nil
+		err = q.evaluate(ctx, append(q.cutStart(settled), subtract([]plan.Steps{q.steps}, settled)...)...)
 	default:
 		return nil
 	}

@@ -72,7 +72,7 @@ func reduce[C any](
 	return value{Stream: generated(by.schema(in.Schema), len(list), func(i int, out *stream.Series) {
 		g := list[i]
 		list[i] = nil
-		out.ID.Hash, out.Labels, out.Rank = g.key, g.labels, g.rank
+		g.identify(out)
 		for k := range g.state.cells {
 			if n.partial {
 				out.Points = appendState(out.Points, g.state.first+k, &g.state.cells[k])
@@ -132,7 +132,8 @@ func addMeans(cells []mean, first int, points []stream.Point) int {
 	for _, p := range points {
 		c := &cells[p.Step-first]
 		if total, err := twoSum(c.sum, p.V); !c.scaled && !math.IsNaN(err) {
-			c.sum, c.comp, c.n = total, c.comp+err, c.n+1
+			c.sum, c.comp = total, c.comp+err
+			c.n++
 		} else {
 			c.merge(&mean{sum: p.V, n: 1})
 		}
@@ -147,12 +148,12 @@ func (c *mean) merge(o *mean) {
 	}
 	total := sum{c.sum, c.comp, c.n}
 	total.merge(&sum{o.sum, o.comp, o.n})
-	c.sum, c.comp, c.n = total.sum, total.comp, total.n
+	*c = mean{total.sum, total.comp, total.n, c.scaled}
 }
 
 func (c *mean) scale() {
 	if !c.scaled {
-		c.sum, c.comp, c.scaled = c.sum*overflowScale, c.comp*overflowScale, true
+		*c = mean{sum: c.sum * overflowScale, comp: c.comp * overflowScale, n: c.n, scaled: true}
 	}
 }
 
@@ -326,7 +327,8 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 		sortFunc(n, keys, func(a, b valueBlock) int { return cmp.Or(cmp.Compare(a.bits, b.bits), a.index-b.index) })
 		for first, i := 0, 1; i <= len(keys); i++ {
 			if i == len(keys) || keys[i].bits != keys[first].bits {
-				results, first = append(results, result{g, keys[first:i]}), i
+				results = append(results, result{g, keys[first:i]})
+				first = i
 			}
 		}
 	}
@@ -366,34 +368,4 @@ func (n *node) limitRatio(in stream.Stream, ratio scalar) (value, error) {
 			return nil
 		}
 	})}, nil
-}
-
-// fragments returns a stream in which each float series of in may become several. newFunc is called once per part. Its
-// result sets out from the leading points of s, and returns how many it has consumed.
-func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) (int, error)) stream.Stream {
-	result := in
-	result.Open = func(part int) stream.Iterator {
-		next, f := in.Open(part), newFunc()
-		var rest, out stream.Series
-		return func() (*stream.Series, error) {
-			for {
-				if len(rest.Points) == 0 {
-					s, err := next()
-					if s == nil || err != nil {
-						return nil, err
-					}
-					rest = *s
-				}
-				out = stream.Series{ID: rest.ID, Rank: rest.Rank}
-				consumed, err := f(&rest, &out)
-				if rest.Points = rest.Points[consumed:]; err != nil {
-					return nil, err
-				}
-				if len(out.Points) > 0 {
-					return &out, nil
-				}
-			}
-		}
-	}
-	return result
 }

@@ -46,7 +46,8 @@ func (n *node) binary(left, right value) (value, error) {
 		out = n.withScalar(e, right.Stream, left.scalar, true)
 	case left.IDScheme != "" && left.IDScheme == right.IDScheme && !m.On && len(m.MatchingLabels) == 0 &&
 		(m.Card == parser.CardOneToOne || m.Card == parser.CardManyToMany):
-		n.algorithm, out = "merge join", mergeJoin(e, left.Stream, right.Stream)
+		n.algorithm = "merge join"
+		out = mergeJoin(e, left.Stream, right.Stream)
 	case e.Op.IsSetOperator():
 		n.algorithm = "hash join"
 		out, err = n.setOperation(e, left.Stream, right.Stream)
@@ -75,7 +76,8 @@ func basicArithmetic(op parser.ItemType, a, b float64) (float64, bool) {
 
 // withScalar evaluates an operator between a vector and a scalar. swap is set if the scalar is on the left.
 func (n *node) withScalar(e *parser.BinaryExpr, in stream.Stream, operand scalar, swap bool) stream.Stream {
-	op, returnBool, filter := e.Op, e.ReturnBool, isFilter(e)
+	op, returnBool := e.Op, e.ReturnBool
+	filter := isFilter(e)
 	out := each(in, func(s *stream.Series) {
 		kept := s.Points[:0]
 		for _, p := range s.Points {
@@ -145,17 +147,23 @@ func (j *merger) iterate() (_ *stream.Series, err error) {
 		case left == nil && right == nil:
 			return nil, nil
 		case right == nil || left != nil && left.ID.Compare(right.ID) < 0:
-			if j.used[0] = true; op == parser.LOR || op == parser.LUNLESS {
+			j.used[0] = true
+			if op == parser.LOR || op == parser.LUNLESS {
 				out = left
 			}
 		case left == nil || left.ID != right.ID:
-			if j.used[1] = true; op == parser.LOR {
+			j.used[1] = true
+			if op == parser.LOR {
 				out = right
 			}
 		case op == parser.LOR: // What remains of right is returned in the next round.
-			right.Points, j.used[0], out = combine(parser.LUNLESS, false, right.Points, left.Points), true, left
+			right.Points = combine(parser.LUNLESS, false, right.Points, left.Points)
+			j.used[0] = true
+			out = left
 		default:
-			left.Points, j.used, out = combine(op, j.e.ReturnBool, left.Points, right.Points), [2]bool{true, true}, left
+			left.Points = combine(op, j.e.ReturnBool, left.Points, right.Points)
+			j.used = [2]bool{true, true}
+			out = left
 		}
 		if out != nil && len(out.Points) > 0 {
 			return out, nil

@@ -242,7 +242,8 @@ func (x *Execution) openScans() error {
 			continue
 		}
 		if size := n.leaf.Size(); size > largest {
-			largest, x.bounds = size, n.leaf.Split(int(min(int64(x.env.Workers), size/x.env.RowsPerWorker)))
+			largest = size
+			x.bounds = n.leaf.Split(int(min(int64(x.env.Workers), size/x.env.RowsPerWorker)))
 		}
 	}
 	return nil
@@ -384,7 +385,8 @@ func (n *node) buildMeasured() (value, error) {
 	stop, overlap := n.measure(), n.x.overlap.Load()
 	v, err := n.buildOperator()
 	n.nanos.Add(n.x.overlap.Load() - overlap)
-	if stop(); err != nil {
+	stop()
+	if err != nil {
 		return v, err
 	}
 	if v.Open != nil {
@@ -426,7 +428,8 @@ func (n *node) cancelable(in stream.Stream) stream.Stream {
 				return nil, err
 			}
 			if work += 1 + len(s.Points) + len(s.Histograms); work > checkInterval {
-				if work = 0; n.x.ctx.Err() != nil {
+				work = 0
+				if n.x.ctx.Err() != nil {
 					return nil, n.x.ctx.Err()
 				}
 			}

@@ -218,7 +218,8 @@ func (n *node) newScalar(at func(step int) float64) (scalar, error) {
 	}
 	s := make(scalar, n.Steps.Len())
 	for step := range s {
-		if s[step] = at(step); step%checkInterval == 0 && n.x.ctx.Err() != nil {
+		s[step] = at(step)
+		if step%checkInterval == 0 && n.x.ctx.Err() != nil {
 			return nil, n.x.ctx.Err()
 		}
 	}
@@ -346,11 +347,13 @@ func (n *node) histogramQuantile(q scalar, in stream.Stream) (value, error) {
 			counts = counts[:0]
 			for k := range buckets {
 				if b := &buckets[k]; len(b.points) > 0 && b.points[0].Step == step {
-					counts, b.points = append(counts, promql.Bucket{UpperBound: b.upperBound, Count: b.points[0].V}), b.points[1:]
+					counts = append(counts, promql.Bucket{UpperBound: b.upperBound, Count: b.points[0].V})
+					b.points = b.points[1:]
 				}
 			}
 			v, forced, _, low, high, diff := promql.BucketQuantile(q.at(step), counts)
-			if out.Points = append(out.Points, stream.Point{Step: step, V: v}); forced {
+			out.Points = append(out.Points, stream.Point{Step: step, V: v})
+			if forced {
 				pos := args[1].PositionRange()
 				n.warn(annotations.NewHistogramQuantileForcedMonotonicityInfo("", pos, n.Steps.At(step), low, high, diff))
 			}

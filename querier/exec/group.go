@@ -83,6 +83,12 @@ type group[S any] struct {
 	state  S
 }
 
+// identify makes out the series of the group. See grouping.schema.
+func (g *group[S]) identify(out *stream.Series) {
+	out.ID.Hash = g.key
+	out.Labels, out.Rank = g.labels, g.rank
+}
+
 // groupBytes approximates the size of a group and its map entry.
 const groupBytes = 160
 
@@ -112,7 +118,8 @@ func groupBy[S any](
 				}
 				if g == nil {
 					g = &group[S]{key: key, labels: keyer.labels(&s.Labels, deleted), rank: s.Rank}
-					groups[key], m.bytes = g, m.bytes+groupBytes+g.labels.EditBytes()
+					groups[key] = g
+					m.bytes += groupBytes + g.labels.EditBytes()
 				}
 			}
 			g.rank = min(g.rank, s.Rank)

@@ -40,17 +40,17 @@ func (c *histogramSum) add(h *histogram.FloatHistogram) int {
 	}
 	before := c.sum.Size()
 	comp, _, reconciled, err := c.sum.KahanAdd(h, c.comp)
-	c.comp, c.irregular = comp, c.irregular || reconciled || err != nil
+	c.comp = comp
+	c.irregular = c.irregular || reconciled || err != nil
 	return 2 * max(0, c.sum.Size()-before)
 }
 
-// result returns the sum, or nil if there are no terms.
-func (c *histogramSum) result() *histogram.FloatHistogram {
+// compensate adds the accumulated rounding error to the sum.
+func (c *histogramSum) compensate() {
 	if c.comp != nil && !c.irregular {
 		_, _, _, err := c.sum.Add(c.comp)
 		c.comp, c.irregular = nil, err != nil
 	}
-	return c.sum
 }
 
 func (c *histogramSum) merge(o *histogramSum) {
@@ -74,14 +74,16 @@ func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
 		w.cover([]stream.Point{{Step: s.Histograms[0].Step}, {Step: s.Histograms[len(s.Histograms)-1].Step}}, steps, m)
 		for _, p := range s.Histograms {
 			c := w.at(p.Step)
-			m.bytes, c.hints[p.H.CounterResetHint] = m.bytes+c.add(p.H), true
+			m.bytes += c.add(p.H)
+			c.hints[p.H.CounterResetHint] = true
 		}
 	}, mergeWindows((*histogramSum).merge))
 	list := sortedGroups(groups)
 	for _, g := range list {
 		for i := range g.state.cells {
 			c := &g.state.cells[i]
-			if c.result(); c.irregular || c.hints[histogram.CounterReset] && c.hints[histogram.NotCounterReset] {
+			c.compensate()
+			if c.irregular || c.hints[histogram.CounterReset] && c.hints[histogram.NotCounterReset] {
 				return value{}, errIrregular
 			}
 		}
@@ -89,7 +91,7 @@ func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
 	schema := by.schema(in.Schema)
 	schema.Histograms = true
 	return value{Stream: generated(schema, len(list), func(i int, out *stream.Series) {
-		out.ID.Hash, out.Labels, out.Rank = list[i].key, list[i].labels, list[i].rank
+		list[i].identify(out)
 		for k, c := range list[i].state.cells {
 			if c.sum != nil {
 				out.Histograms = append(out.Histograms, stream.HPoint{Step: list[i].state.first + k, H: c.sum.Compact(0)})

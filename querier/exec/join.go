@@ -175,7 +175,8 @@ func (j *join) oneToOne(left stream.Stream) stream.Stream {
 		keyer := j.by.newKeyer()
 		return func(s *stream.Series) error {
 			g, points := j.groups[keyer.key(&s.Labels)], s.Points
-			if s.Points = points[:0]; g == nil {
+			s.Points = points[:0]
+			if g == nil {
 				return nil
 			}
 			for _, p := range points {
@@ -243,7 +244,8 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 				}
 			}
 			if current != nil {
-				if out.Labels, out.Points = s.Labels.With(dropped), slices.Clip(points); !filter {
+				out.Labels, out.Points = s.Labels.With(dropped), slices.Clip(points)
+				if !filter {
 					out.Labels.Name = ""
 				}
 				out.Labels = out.Labels.With(current.include)
@@ -276,3 +278,34 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 
 // filteredOut marks a point for removal. No operator returns a staleness marker.
 var filteredOut = math.Float64frombits(promvalue.StaleNaN)
+
+// fragments returns a stream in which each float series of in may become several. newFunc is called once per part. Its
+// result sets out from the leading points of s, and returns how many it has consumed.
+func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) (int, error)) stream.Stream {
+	result := in
+	result.Open = func(part int) stream.Iterator {
+		next, f := in.Open(part), newFunc()
+		var rest, out stream.Series
+		return func() (*stream.Series, error) {
+			for {
+				if len(rest.Points) == 0 {
+					s, err := next()
+					if s == nil || err != nil {
+						return nil, err
+					}
+					rest = *s
+				}
+				out = stream.Series{ID: rest.ID, Rank: rest.Rank}
+				consumed, err := f(&rest, &out)
+				rest.Points = rest.Points[consumed:]
+				if err != nil {
+					return nil, err
+				}
+				if len(out.Points) > 0 {
+					return &out, nil
+				}
+			}
+		}
+	}
+	return result
+}

@@ -47,7 +47,8 @@ func stripMetadata(in stream.Stream) stream.Stream {
 	}
 	edits := deletions(metadataLabels[1:], in.Has)
 	out := each(in, func(s *stream.Series) {
-		if s.Labels.Name = ""; len(edits) > 0 {
+		s.Labels.Name = ""
+		if len(edits) > 0 {
 			s.Labels = s.Labels.With(edits)
 		}
 	})
@@ -93,7 +94,8 @@ func (n *node) requireUnique(in stream.Stream, errDuplicate error) stream.Stream
 					}
 				}
 			}
-			seen[key], m.bytes = spans, m.bytes+groupBytes+16*(cap(spans)-before)
+			seen[key] = spans
+			m.bytes += groupBytes + 16*(cap(spans)-before)
 			return m.flush(meterBatch)
 		}
 	})
@@ -108,7 +110,8 @@ const maxCachedEdits = 1 << 12
 func (n *node) relabel(in stream.Stream) (value, error) {
 	call := n.Expr.(*parser.Call)
 	target, sources := plan.StringArg(call.Args[1]), plan.SourceLabels(call)
-	separator, compute := plan.StringArg(call.Args[2]), func(joined string) (string, bool) { return joined, true }
+	separator := plan.StringArg(call.Args[2])
+	compute := func(joined string) (string, bool) { return joined, true }
 	valid := model.UTF8Validation.IsValidLabelName(target)
 	if call.Func.Name == "label_replace" {
 		template := separator

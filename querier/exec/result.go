@@ -286,8 +286,10 @@ func (t *table) stream() stream.Stream {
 			}
 			s := &chunk[0]
 			chunk = chunk[1:]
-			out.ID, out.Labels, out.Rank = s.ID, s.Labels, s.Rank
-			out.Points, out.Histograms = append(out.Points[:0], s.Points...), append(out.Histograms[:0], s.Histograms...)
+			out = stream.Series{ // The consumer may modify the points, so it gets a copy.
+				ID: s.ID, Labels: s.Labels, Rank: s.Rank,
+				Points: append(out.Points[:0], s.Points...), Histograms: append(out.Histograms[:0], s.Histograms...),
+			}
 			return &out, nil
 		}
 	}}
@@ -447,9 +449,11 @@ func (n *node) fromEngine(result parser.Value) (*table, error) {
 			out.Points[i] = stream.Point{Step: n.Steps.Ceil(p.T), V: p.F}
 		}
 		for _, p := range s.Histograms {
-			out.Histograms, schema.Histograms = append(out.Histograms, stream.HPoint{Step: n.Steps.Ceil(p.T), H: p.H}), true
+			out.Histograms = append(out.Histograms, stream.HPoint{Step: n.Steps.Ceil(p.T), H: p.H})
+			schema.Histograms = true
 		}
-		all, bytes = append(all, out), bytes+sizeOf(&out)+labelBytes*s.Metric.Len()
+		all = append(all, out)
+		bytes += sizeOf(&out) + labelBytes*s.Metric.Len()
 	}
 	return &table{schema, [][][]stream.Series{{all}}}, n.reserve(int64(bytes))
 }

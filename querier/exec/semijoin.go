@@ -29,7 +29,8 @@ func (n *node) buildJoinInputs(e *parser.BinaryExpr) ([]value, error) {
 	target, by, unique := operands[1-small].reducibleScan(newGrouping(m.MatchingLabels, !m.On))
 	if ok && target != nil && !values[small].Histograms {
 		// Duplicates on the "one" side are an error even if they have no match.
-		checksDuplicates, smallIsOne := !e.Op.IsSetOperator(), (small == 0) == (m.Card == parser.CardOneToMany)
+		checksDuplicates := !e.Op.IsSetOperator()
+		smallIsOne := (small == 0) == (m.Card == parser.CardOneToMany)
 		t, err := n.materialize(values[small].Stream, 0)
 		if err != nil {
 			return nil, err
@@ -75,13 +76,15 @@ func (n *node) size() (int64, bool) {
 	if n.sizeKnown {
 		return n.scanSize, n.aggregated
 	}
-	n.sizeKnown, n.aggregated = true, n.Op != plan.OpScan && n.Op != plan.OpFallback
+	n.sizeKnown = true
+	n.aggregated = n.Op != plan.OpScan && n.Op != plan.OpFallback
 	if n.leaf != nil {
 		n.scanSize = n.leaf.Size()
 	}
 	for _, input := range n.Inputs {
 		size, aggregated := n.x.nodes[input].size()
-		n.scanSize, n.aggregated = min(n.scanSize+size, 1<<60), n.aggregated && aggregated || n.Op == plan.OpAggregate
+		n.scanSize = min(n.scanSize+size, 1<<60)
+		n.aggregated = n.aggregated && aggregated || n.Op == plan.OpAggregate
 	}
 	return n.scanSize, n.aggregated
 }
@@ -118,7 +121,9 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 			// Only the labels of the groups can still match.
 			kept := slices.DeleteFunc(slices.Clone(e.Grouping), func(name string) bool { return !by.keeps(name) })
 			unique = unique || !aggregated && len(kept) == len(e.Grouping)
-			next, by, aggregated = n.Inputs[0], newGrouping(kept, false), true
+			next = n.Inputs[0]
+			by = newGrouping(kept, false)
+			aggregated = true
 		}
 		if next == nil {
 			break

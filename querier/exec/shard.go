@@ -27,7 +27,8 @@ func (x *Execution) RunShard(
 ) ([]promql.Matrix, annotations.Annotations, error) {
 	x.outputs, x.isShard = nil, true
 	for _, s := range nodes {
-		x.outputs, x.nodes[s.Node].partial = append(x.outputs, s.Node), s.Partial
+		x.outputs = append(x.outputs, s.Node)
+		x.nodes[s.Node].partial = s.Partial
 	}
 	results := make([]promql.Matrix, len(nodes))
 	annos, err := x.run(ctx, func() error {
@@ -53,7 +54,8 @@ func (x *Execution) RunShard(
 // Merge makes Run derive a node from its results on all shards instead of evaluating it.
 func (x *Execution) Merge(s plan.Shardable, shards []promql.Matrix) {
 	n := x.nodes[s.Node]
-	n.shards, n.merging = append(promql.Matrix{}, slices.Concat(shards...)...), s.Partial
+	n.shards = append(promql.Matrix{}, slices.Concat(shards...)...) // not nil, even without series
+	n.merging = s.Partial
 }
 
 // mergeShards returns the value of a node that was passed to Merge.

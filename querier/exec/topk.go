@@ -111,16 +111,20 @@ func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemT
 func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (stream.Stream, error) {
 	steps := n.Steps.Len()
 	groups, err := groupBy(n, in, by, func(l *leaders, s *stream.Series, m *meter) {
-		if l.cover(s.Points, steps, m); l.spare == nil {
+		l.cover(s.Points, steps, m)
+		if l.spare == nil {
 			l.spare = &contender{}
 		}
 		c := l.spare
-		c.labels, c.rank, c.list = s.Labels, s.Rank, c.list[:0]
+		c.labels = s.Labels
+		c.rank = s.Rank
+		c.list = c.list[:0]
 		charged := m.bytes
 		for _, p := range s.Points {
 			heap := l.at(p.Step)
 			if before := len(*heap); r.offer(heap, int(param.at(p.Step)), entry{p.V, c}) {
-				l.spare, m.bytes = nil, m.bytes+entryBytes*(len(*heap)-before)
+				l.spare = nil
+				m.bytes += entryBytes * (len(*heap) - before)
 			}
 		}
 		if m.bytes > charged { // Otherwise c has replaced another contender.

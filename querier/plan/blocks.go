@@ -101,7 +101,8 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 		if m.Partial() && slices.ContainsFunc(selectors, omits) {
 			continue
 		}
-		if c.downsampled = append(c.downsampled, m); !m.Partial() && (best == nil || exceeds(m, best)) {
+		c.downsampled = append(c.downsampled, m)
+		if !m.Partial() && (best == nil || exceeds(m, best)) {
 			best, c.downsampledOnly = m, true
 		}
 	}
@@ -138,7 +139,8 @@ func (req *Request) DownsampledOnlyRanges(blocks catalog.Compacted, ranges []blo
 // all compacted and unaffected by tombstones. It returns annotations for any approximations.
 func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRange) (annos annotations.Annotations) {
 	cands := make([]candidates, len(ranges))
-	downsampledOnly, histograms, selectors := false, false, req.Selectors()
+	selectors := req.Selectors()
+	var downsampledOnly, histograms bool
 	for i, s := range ranges {
 		cands[i] = req.candidates(blocks, s, slices.Contains(clean, s))
 		downsampledOnly = downsampledOnly || cands[i].downsampledOnly
@@ -264,7 +266,9 @@ func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
 			merged = last.Join(r.Manifest)
 		}
 		if merged != nil {
-			last.Manifest, last.TimeRange.To, last.Boundary = merged, r.TimeRange.To, last.Boundary || r.Boundary
+			last.Manifest = merged
+			last.TimeRange.To = r.TimeRange.To
+			last.Boundary = last.Boundary || r.Boundary
 			return scanRanges
 		}
 	}
@@ -313,7 +317,8 @@ func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
 	}
 	mint, maxt := req.Bounds()
 	// Assume that up to one day of raw samples follows the last block.
-	downsampled, raw := int64(0), min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis)
+	downsampled := int64(0)
+	raw := min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis)
 	for _, r := range scanRanges {
 		if length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint); r.Resolution > 0 {
 			downsampled += length
@@ -358,7 +363,8 @@ func (req *Request) chooseHistograms(c candidates) scan.Range {
 		return m.Resolution > 0 && m.Kind(req.Metric) != block.KindHistogram
 	})
 	needsAll := req.Func == "changes" || req.Func == "timestamp" // samples, not just the retained ones
-	if c.raw = nil; len(c.downsampled) == 0 || len(req.Aliases) > 0 || needsAll {
+	c.raw = nil
+	if len(c.downsampled) == 0 || len(req.Aliases) > 0 || needsAll {
 		return scan.Range{}
 	}
 	r := req.chooseAggregates(c)

@@ -74,11 +74,14 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 		params = nil
 	}
 	if n.Scan = operand.Scan; n.Scan != nil {
-		n.Op, n.Inputs, w, pos = OpScan, params, &n.Scan.Window, call.Args[at].PositionRange()
+		n.Op, n.Inputs = OpScan, params
+		w, pos = &n.Scan.Window, call.Args[at].PositionRange()
 	} else {
-		n.Op, n.Inputs[at], n.Window = OpSubquery, operand.Inputs[0], w
+		n.Op, n.Window = OpSubquery, w
+		n.Inputs[at] = operand.Inputs[0]
 	}
-	w.Func, w.Params, w.Args = name, constants, slices.Clone(call.Args)
+	w.Func, w.Params = name, constants
+	w.Args = slices.Clone(call.Args)
 	w.Args[at] = w.rangeArg(pos)
 	if name != "absent_over_time" {
 		return n
@@ -96,16 +99,19 @@ func pushDownThresholds(n *Node) *Node {
 		return n
 	}
 	e := n.Inputs[0].Expr.(*parser.BinaryExpr)
-	operand, number, op := n.Inputs[0].Inputs[0], n.Inputs[0].Inputs[1], e.Op
+	operand, number := n.Inputs[0].Inputs[0], n.Inputs[0].Inputs[1]
+	op := e.Op
 	if operand.Op == OpNumber {
-		operand, number, op = number, operand, mirrored[op]
+		operand, number = number, operand
+		op = mirrored[op]
 	}
 	sc := operand.Scan
 	if mirrored[op] == 0 || number.Op != OpNumber || sc == nil || sc.Func != "" || sc.Offset != 0 || sc.Metric == "" {
 		return n
 	}
 	sc.Steps = sc.Steps.Dense() // Value distributions may widen the ranges.
-	sc.Window, sc.Threshold = *n.Window, &Threshold{sc.Window, op, number.Value, e.ReturnBool}
+	sc.Threshold = &Threshold{sc.Window, op, number.Value, e.ReturnBool}
+	sc.Window = *n.Window
 	return &Node{Op: OpScan, Expr: n.Expr, Steps: n.Steps, Scan: sc}
 }
 

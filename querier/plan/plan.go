@@ -283,7 +283,8 @@ func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
 		return wholeFallback(n, ReasonParameter)
 	}
 	n.Window = &Window{Steps: n.Steps, Offset: offset, Range: s.Range.Milliseconds()}
-	n.Op, n.Inputs = OpSubquery, []*Node{p.lower(s.Expr, inner.within(n.Window.Spans()))}
+	n.Op = OpSubquery
+	n.Inputs = []*Node{p.lower(s.Expr, inner.within(n.Window.Spans()))}
 	return n
 }
 

@@ -26,7 +26,7 @@ func TestKeepReplicaLabels(t *testing.T) {
 		`sum by (r) (max without (a) (x))`:                             `x:r`,
 		`sum by (r) (max without (r) (x))`:                             `x`,
 		`sum by (r) (topk(3, x))`:                                      `x:r`,
-		`sum by (r) (topk by (q) (3, x))`:                              `x:rq`,
+		`sum by (r) (topk by (q) (3, x))`:                              `x:qr`,
 		`sum by (r) (topk without (r) (3, x))`:                         `x:r`,
 		`topk by (r) (scalar(y), x)`:                                   `x:r y`,
 		`count_values by (r) ("v", x)`:                                 `x:r`,

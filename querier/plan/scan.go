@@ -228,7 +228,8 @@ func Select(matchers []*labels.Matcher, usage Usage, replicaLabels []string) *Sc
 	sc.KeepsReplicas = len(sc.ReplicaLabels) < len(replicaLabels)
 	for _, m := range sc.Matchers {
 		if slices.Contains(replicaLabels, m.Name) {
-			if sc.KeepsReplicas = true; !m.Matches("") {
+			sc.KeepsReplicas = true
+			if !m.Matches("") {
 				sc.ReplicaLabels = Subtract(sc.ReplicaLabels, []string{m.Name})
 			}
 		}
@@ -243,7 +244,9 @@ func Select(matchers []*labels.Matcher, usage Usage, replicaLabels []string) *Sc
 func (s *Scan) WithSelector(matchers []*labels.Matcher, replicaLabels []string) *Scan {
 	sc := Select(matchers, s.Usage, replicaLabels)
 	sc.Window, sc.Threshold = s.Window, s.Threshold
-	sc.Projection, sc.SkipBuckets, sc.Shard = s.Projection, s.SkipBuckets, s.Shard
+	sc.Projection = s.Projection
+	sc.SkipBuckets = s.SkipBuckets
+	sc.Shard = s.Shard
 	return sc
 }
 

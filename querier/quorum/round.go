@@ -223,7 +223,8 @@ func (r *read) markFailed(member int, err error) {
 
 // checkQuorum fails if too many ingesters have, unless partial results are allowed.
 func (r *read) checkQuorum() error {
-	if r.quorumErr = r.tracker.check(); r.partial {
+	r.quorumErr = r.tracker.check()
+	if r.partial {
 		return nil
 	}
 	return r.quorumErr

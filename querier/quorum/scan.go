@@ -59,7 +59,8 @@ func (s *Store) startRead(ctx context.Context, req source.Request) (*read, error
 	if err != nil {
 		return nil, err
 	}
-	if r.partial = req.Partial; !req.AllReplicas {
+	r.partial = req.Partial
+	if !req.AllReplicas {
 		r.minimize(req)
 	}
 	return r, nil

@@ -142,7 +142,8 @@ func (f *fastPath) extremeValue(key int64, low, high int) float64 {
 }
 
 func (f *fastPath) loadSum(mean bool, reference rangeFunc) rangeFunc {
-	f.from, f.to, f.floatSum.mid = 0, 0, 0
+	f.from, f.to = 0, 0
+	f.floatSum.mid = 0
 	if f.TryDecimals() {
 		return func(low, high int, _ int64) (float64, bool) {
 			if mean {
@@ -216,7 +217,8 @@ func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
 	if w.Func == "rate" {
 		seconds = (time.Duration(w.Range) * time.Millisecond).Seconds()
 	}
-	if f.resets, f.resetPos = f.resets[:0], 0; counter {
+	f.resets, f.resetPos = f.resets[:0], 0
+	if counter {
 		f.findResets()
 	}
 	return func(low, high int, at int64) (float64, bool) {
@@ -233,13 +235,15 @@ func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
 				delta += s.At(f.resets[i] - 1)
 			}
 		}
-		first, last, start, end := s.Times[low], s.Times[high-1], at-w.Offset-w.Range, at-w.Offset
+		first, last := s.Times[low], s.Times[high-1]
+		start, end := at-w.Offset-w.Range, at-w.Offset
 		if counter && (n == 2 || firstValue <= delta) && delta > 0 { // Extrapolation may stop at zero.
 			factor := ExtrapolationFactor(delta, firstValue, first, last, float64(n), start, end, true)
 			return delta * (factor / seconds), true
 		}
 		if shape := (rangeShape{first - start, end - last, n}); shape != f.shape {
-			f.shape, f.factor = shape, ExtrapolationFactor(0, 0, first, last, float64(n), start, end, false)/seconds
+			f.shape = shape
+			f.factor = ExtrapolationFactor(0, 0, first, last, float64(n), start, end, false) / seconds
 		}
 		return delta * f.factor, true
 	}
@@ -264,7 +268,7 @@ func (f *fastPath) loadLastStep(perSecond bool) rangeFunc {
 
 // countTransitions sets counts[i] to the number of changes, or only of decreases, up to sample i.
 func (f *fastPath) countTransitions(decreases bool) {
-	f.counts = slices.Grow(f.counts[:0], len(f.Values))[:len(f.Values)]
+	f.counts = resized(f.counts, len(f.Values))
 	n, prev := 0, f.At(0)
 	for i := range f.counts {
 		v := f.At(i)
@@ -283,7 +287,7 @@ func (f *fastPath) buildKeys(sign int64) {
 	if f.Scale != encoding.FloatScale {
 		return
 	}
-	keys := slices.Grow(f.keyBuf[:0], len(f.Values))[:len(f.Values)]
+	keys := resized(f.keyBuf, len(f.Values))
 	for i, v := range f.Values {
 		keys[i] = flip(v)
 		if math.IsNaN(math.Float64frombits(uint64(v))) {
@@ -308,22 +312,20 @@ func (f *fastPath) keyValue(key int64) float64 {
 // quantile returns the q-quantile of samples [low, high) with linear interpolation, for 0 <= q <= 1.
 func (f *fastPath) quantile(q float64, low, high int) float64 {
 	f.scratch = append(f.scratch[:0], f.keys[low:high]...)
-	rank := q * float64(high-low-1)
-	below := int(rank)
-	frac := rank - float64(below)
+	// Only the two keys around the quantile need to be in their sorted positions.
+	below := int(q * float64(high-low-1))
 	quickselect(f.scratch, below)
-	value := f.keyValue(f.scratch[below])
-	if frac == 0 {
-		return value
+	if above := f.scratch[below+1:]; len(above) > 0 {
+		above[0] = extremeKey(-1, above)
 	}
-	return value*(1-frac) + f.keyValue(extremeKey(-1, f.scratch[below+1:]))*frac
+	return f.sortedQuantile(q, f.scratch)
 }
 
 // quickselect partitions keys around the element that belongs at index n. The inner loops are branch-free.
 func quickselect(keys []int64, n int) {
 	for low, high := 0, len(keys); high-low > 1; {
-		a, b, c := keys[low], keys[(low+high)/2], keys[high-1]
-		pivot := max(min(a, b), min(max(a, b), c))
+		a, b := keys[low], keys[(low+high)/2]
+		pivot := max(min(a, b), min(max(a, b), keys[high-1])) // the median of three
 		rest := keys[low:high]
 		less := 0
 		for i, k := range rest {
@@ -381,7 +383,7 @@ type slidingExtremes struct {
 func (f *fastPath) extreme(sign int64, low, high int) int64 {
 	e, invert := &f.extremes, sign>>63 // inverting all bits reverses the order
 	if low >= e.mid {
-		e.older, e.newer, e.mid, e.to = slices.Grow(e.older[:0], high-low)[:high-low], math.MinInt64, high, high
+		*e = slidingExtremes{older: resized(e.older, high-low), newer: math.MinInt64, mid: high, to: high}
 		best := int64(math.MinInt64)
 		for i := range e.older {
 			best = max(best, f.keys[high-1-i]^invert)
@@ -400,7 +402,8 @@ func (f *fastPath) extreme(sign int64, low, high int) int64 {
 // so it accumulates no error; if it could overflow, the range is summed as floats instead.
 func (f *fastPath) sum(low, high int) float64 {
 	if low >= f.to {
-		f.total, f.magnitude, f.from, f.to = 0, 0, low, low
+		f.total, f.magnitude = 0, 0
+		f.from, f.to = low, low
 	}
 	total, magnitude := f.total, f.magnitude
 	for _, d := range f.Values[f.to:high] {
@@ -410,7 +413,8 @@ func (f *fastPath) sum(low, high int) float64 {
 	for _, d := range f.Values[f.from:low] {
 		total -= d
 	}
-	f.total, f.magnitude, f.from, f.to = total, magnitude, low, high
+	f.total, f.magnitude = total, magnitude
+	f.from, f.to = low, high
 	if bits.Len64(uint64(magnitude))+bits.Len(uint(high-low)) < 64 {
 		return encoding.FromDecimal(total, f.Scale)
 	}

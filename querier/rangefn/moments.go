@@ -2,7 +2,6 @@ package rangefn
 
 import (
 	"math"
-	"slices"
 
 	"github.com/prometheus/prometheus/util/kahansum"
 )
@@ -29,7 +28,7 @@ func (c compensated) add(v float64) compensated {
 // eval returns the sum of samples [low, high), none of which IsHuge. Neither bound may decrease between calls.
 func (f *floatSum) eval(s *Samples, low, high int) compensated {
 	if low >= f.mid {
-		f.older, f.newer, f.mid, f.to = slices.Grow(f.older[:0], high-low)[:high-low], compensated{}, high, high
+		*f = floatSum{older: resized(f.older, high-low), mid: high, to: high}
 		var c compensated
 		for i := range f.older {
 			c = c.add(s.At(high - 1 - i))
@@ -47,6 +46,15 @@ func (f *floatSum) eval(s *Samples, low, high int) compensated {
 // moments holds the sums that variance and linear regression need. x is in seconds and y is the value, both relative to
 // a sample in the range, which avoids cancellation however large the values are.
 type moments struct{ x, y, xx, xy, yy float64 }
+
+// setSum sets m to a plus b. It works field by field, because copying structs of this size takes several times as long.
+func (m *moments) setSum(a, b *moments) {
+	m.x = a.x + b.x
+	m.y = a.y + b.y
+	m.xx = a.xx + b.xx
+	m.xy = a.xy + b.xy
+	m.yy = a.yy + b.yy
+}
 
 // constant reports whether all values are equal and finite.
 func (m *moments) constant() bool { return m.y == 0 && m.xy == 0 && m.yy == 0 }
@@ -72,28 +80,29 @@ func (m *slidingMoments) relative(s *Samples, i int) (x, y float64) {
 }
 
 // eval returns the moments of samples [low, high), which are valid until the next call. Neither bound may decrease
-// between calls. It works field by field, because copying structs of this size takes several times as long.
+// between calls.
 func (m *slidingMoments) eval(s *Samples, low, high int) *moments {
 	if low >= m.mid {
-		m.older, m.newer, m.mid, m.to = slices.Grow(m.older[:0], high-low)[:high-low], moments{}, high, high
-		if m.origin = s.At(high - 1); len(s.Times) > 0 {
+		m.older = resized(m.older, high-low)
+		m.newer = moments{}
+		m.mid, m.to = high, high
+		m.origin = s.At(high - 1)
+		if len(s.Times) > 0 {
 			m.originTime = s.Times[high-1]
 		}
-		var sumX, sumY, sumXX, sumXY, sumYY float64
+		previous := &m.newer // still zero
 		for i := range m.older {
 			x, y := m.relative(s, high-1-i)
-			sumX, sumY, sumXX, sumXY, sumYY = sumX+x, sumY+y, sumXX+x*x, sumXY+x*y, sumYY+y*y
-			o := &m.older[i]
-			o.x, o.y, o.xx, o.xy, o.yy = sumX, sumY, sumXX, sumXY, sumYY
+			m.older[i].setSum(previous, &moments{x, y, x * x, x * y, y * y})
+			previous = &m.older[i]
 		}
 	}
-	o, n, t := &m.older[m.mid-1-low], &m.newer, &m.total
 	for ; m.to < high; m.to++ {
 		x, y := m.relative(s, m.to)
-		n.x, n.y, n.xx, n.xy, n.yy = n.x+x, n.y+y, n.xx+x*x, n.xy+x*y, n.yy+y*y
+		m.newer.setSum(&m.newer, &moments{x, y, x * x, x * y, y * y})
 	}
-	t.x, t.y, t.xx, t.xy, t.yy = o.x+n.x, o.y+n.y, o.xx+n.xx, o.xy+n.xy, o.yy+n.yy
-	return t
+	m.total.setSum(&m.older[m.mid-1-low], &m.newer)
+	return &m.total
 }
 
 // A result is reliable only if its estimated relative error is below tolerance, which leaves a margin to the documented

@@ -19,21 +19,25 @@ type sortedRange struct {
 // slide returns keys[low:high] in sorted order. Neither bound may decrease between calls.
 func (r *sortedRange) slide(keys []int64, low, high int) []int64 {
 	if low >= r.to {
-		r.sorted, r.from, r.to = r.sorted[:0], low, low
+		r.sorted = r.sorted[:0]
+		r.from, r.to = low, low
 	}
 	r.leaving, r.entering = append(r.leaving[:0], keys[r.from:low]...), append(r.entering[:0], keys[r.to:high]...)
 	r.from, r.to = low, high
 	slices.Sort(r.leaving)
 	slices.Sort(r.entering)
-	rest, merged, leaving, entering := r.sorted, r.spare[:0], r.leaving, r.entering
+	rest, merged := r.sorted, r.spare[:0]
+	leaving, entering := r.leaving, r.entering
 	for len(leaving)+len(entering) > 0 {
 		switch {
 		case len(leaving) == 0 || len(entering) > 0 && entering[0] < leaving[0]:
 			i := lowerBound(rest, entering[0])
-			merged, rest, entering = append(append(merged, rest[:i]...), entering[0]), rest[i:], entering[1:]
+			merged = append(append(merged, rest[:i]...), entering[0])
+			rest, entering = rest[i:], entering[1:]
 		case len(entering) == 0 || leaving[0] < entering[0]:
 			i := lowerBound(rest, leaving[0])
-			merged, rest, leaving = append(merged, rest[:i]...), rest[i+1:], leaving[1:]
+			merged = append(merged, rest[:i]...)
+			rest, leaving = rest[i+1:], leaving[1:]
 		default:
 			leaving, entering = leaving[1:], entering[1:]
 		}

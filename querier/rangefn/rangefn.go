@@ -63,7 +63,8 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 		}
 		return dst, nil
 	}
-	w, times, low, high, work := f.Window, s.Times, 0, 0, 0
+	w, times := f.Window, s.Times
+	var low, high, work int
 	size, stride := 0, 0 // size and advance of the previous range in samples, used as search hints
 	for step, steps := w.Steps.Ceil(times[0]+w.Offset), w.Steps.Len(); step < steps; step++ {
 		at := w.Steps.At(step)
@@ -82,7 +83,8 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 			dst = append(dst, stream.Point{Step: step, V: v})
 		}
 		if work += size; work > checkInterval {
-			if work = 0; ctx.Err() != nil {
+			work = 0
+			if ctx.Err() != nil {
 				return dst, ctx.Err()
 			}
 		}
@@ -95,7 +97,9 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 
 // evalInstant implements Eval for a window that looks only at the latest sample.
 func (f *Func) evalInstant(s *Samples, dst []stream.Point) []stream.Point {
-	w, times, high, stride, timestamp := f.Window, s.Times, 0, 0, f.Func == "timestamp"
+	w, times := f.Window, s.Times
+	timestamp := f.Func == "timestamp"
+	var high, stride int
 	lookback := max(1, w.Range) // Even if it is under 1 ms, a sample at the step counts.
 	for step, steps := w.Steps.Ceil(times[0]+w.Offset), w.Steps.Len(); step < steps; step++ {
 		end, prevHigh := w.Steps.At(step)-w.Offset, high
@@ -181,7 +185,8 @@ func (f *Func) CheckCounterName() {
 	if f.Metric == f.checked {
 		return
 	}
-	if f.checked = f.Metric; f.DoubtsCounter(f.Metric) {
+	f.checked = f.Metric
+	if f.DoubtsCounter(f.Metric) {
 		f.Annotations.Add(annotations.NewPossibleNonCounterInfo(f.Metric, f.Args[0].PositionRange()))
 	}
 }

@@ -20,13 +20,14 @@ type Samples struct {
 
 // Reset clears the buffer and reserves space for n values.
 func (s *Samples) Reset(n int) {
-	s.Times, s.Values, s.points = s.Times[:0], slices.Grow(s.Values[:0], n), s.points[:0]
+	s.Times, s.Values = s.Times[:0], slices.Grow(s.Values[:0], n)
+	s.points = s.points[:0]
 }
 
 // floats returns the samples in the engine's representation.
 func (s *Samples) floats() []promql.FPoint {
 	if len(s.points) != len(s.Values) {
-		s.points = slices.Grow(s.points[:0], len(s.Values))[:len(s.Values)]
+		s.points = resized(s.points, len(s.Values))
 		for i := range s.points {
 			s.points[i].F = s.At(i)
 		}
@@ -36,6 +37,9 @@ func (s *Samples) floats() []promql.FPoint {
 	}
 	return s.points
 }
+
+// resized returns a slice of n arbitrary elements that reuses the memory of buf.
+func resized[T any](buf []T, n int) []T { return slices.Grow(buf[:0], n)[:n] }
 
 // after returns the first index at or after from whose timestamp exceeds t. It starts at guess, or just before, if that
 // is not too far.

@@ -12,7 +12,8 @@ type SlidingSum struct {
 
 // Load starts a new column; see downsample.Samples for the meaning of scale.
 func (t *SlidingSum) Load(values []int64, scale int) {
-	t.column.Values, t.column.Scale, t.fast.Samples = values, scale, &t.column
+	t.column.Values, t.column.Scale = values, scale
+	t.fast.Samples = &t.column
 	t.fast.from, t.fast.to = 0, 0
 }
 
@@ -36,7 +37,9 @@ type SlidingExtreme struct {
 
 // Load starts a new column. sign is 1 for the maximum and -1 for the minimum.
 func (e *SlidingExtreme) Load(values []int64, scale int, sign int64) {
-	e.column.Values, e.column.Scale, e.fast.Samples, e.sign = values, scale, &e.column, sign
+	e.column.Values, e.column.Scale = values, scale
+	e.fast.Samples = &e.column
+	e.sign = sign
 	e.fast.extremes.mid, e.fast.found = 0, 0
 	e.fast.buildKeys(sign)
 }

@@ -47,7 +47,9 @@ func (s *summary) merge(o summary) {
 	correction, resets, changes := transition(s.last, o.first)
 	s.correction = s.correction + correction + o.correction
 	s.resets, s.changes = s.resets+resets+o.resets, s.changes+changes+o.changes
-	s.n, s.sum, s.last, s.lastAt = s.n+o.n, s.sum+o.sum, o.last, o.lastAt
+	s.n += o.n
+	s.sum += o.sum
+	s.last, s.lastAt = o.last, o.lastAt
 	if o.min < s.min || math.IsNaN(s.min) {
 		s.min = o.min
 	}
@@ -110,7 +112,8 @@ func (s *aggEvaluator) loadTransitions(c encoding.Column, t *[2]rangefn.SlidingS
 	first, last := s.aggs.Columns[encoding.First], s.aggs.Columns[encoding.Last]
 	transitions := append(s.transitions[c][:0], 0)
 	for i := 1; i < len(first); i++ {
-		a, b, delta := encoding.Float(last[i-1], s.aggs.Scale), encoding.Float(first[i], s.aggs.Scale), int64(0)
+		a, b := encoding.Float(last[i-1], s.aggs.Scale), encoding.Float(first[i], s.aggs.Scale)
+		var delta int64
 		switch isReset := b < a; {
 		case c == encoding.ResetCorrection && isReset:
 			delta = last[i-1]

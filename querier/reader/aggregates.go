@@ -19,7 +19,8 @@ type aggregates struct {
 }
 
 func (a *aggregates) reset(active []encoding.Column) {
-	a.Scale, a.Columns[encoding.Time] = encoding.FloatScale, a.Columns[encoding.Time][:0]
+	a.Scale = encoding.FloatScale
+	a.Columns[encoding.Time] = a.Columns[encoding.Time][:0]
 	for _, c := range a.active {
 		a.Columns[c] = a.Columns[c][:0]
 	}
@@ -52,7 +53,8 @@ func (a *aggregates) addSamples(s *downsample.Samples) {
 			continue
 		}
 		for _, c := range a.active {
-			if a.Columns[c][start+i] = 0; c == encoding.Stale {
+			a.Columns[c][start+i] = 0
+			if c == encoding.Stale {
 				a.Columns[c][start+i] = 1
 			}
 		}

@@ -9,7 +9,8 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// This file merges the aggregates of a metric's aliases. Package merge does the same for raw samples. See
+// This file merges the aggregates of a metric's aliases. Package merge decides their precedence, and merges raw
+// samples. Its rule, which picks an alias for each sample, cannot apply to an aggregate of many. See
 // docs/design/deduplication.md.
 
 // aliasTolerance is the maximum difference, in ms, at which two aliases are considered to start or end together.
@@ -23,7 +24,8 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 		return
 	}
 	cols, starts := &w.aggregates.Columns, w.aggregates.starts
-	counts, firsts, lasts := cols[encoding.Count], cols[encoding.FirstTime], cols[encoding.LastTime]
+	counts := cols[encoding.Count]
+	firsts, lasts := cols[encoding.FirstTime], cols[encoding.LastTime]
 	w.aggregates.drop(mid, func(i int) bool {
 		k, found := slices.BinarySearch(starts[start:mid], starts[i])
 		switch k += start; {

@@ -128,7 +128,8 @@ func span(end int64, day []distDay) (from, to int64) {
 	for i := range day {
 		lead, carry = min(lead, day[i].lead), max(carry, day[i].carry)
 	}
-	if to = end; carry > 0 {
+	to = end
+	if carry > 0 {
 		to -= (lookbackSteps - carry) * minuteMillis
 	}
 	return end - plan.DayMillis + lead*minuteMillis, to
@@ -166,7 +167,9 @@ func (c *distSeries) addEdges(days []distDay) {
 func (w *worker) loadDist(copies []source.Copy) error {
 	c := &w.dist
 	c.samples.Reset(0)
-	c.days, c.values, c.counts = c.days[:0], c.values[:0], c.counts[:0]
+	c.days = c.days[:0]
+	c.values = c.values[:0]
+	c.counts = c.counts[:0]
 	c.first, c.last = math.MaxInt64, math.MinInt64
 	for period := range merge.Periods(copies) {
 		if err := w.loadDistRange(period); err != nil {
@@ -295,14 +298,15 @@ func (rd *Reader) needsCounts() bool {
 type tally struct{ total, count, sum float64 }
 
 func (t *tally) add(values []weighted, c *plan.Threshold) {
-	total, count, sum := t.total, t.count, t.sum
+	acc := *t // A local copy stays in registers.
 	for _, w := range values {
-		total += w.n
+		acc.total += w.n
 		if v, ok := c.Apply(w.v); ok && w.n > 0 {
-			count, sum = count+w.n, sum+w.n*v
+			acc.count += w.n
+			acc.sum += w.n * v
 		}
 	}
-	*t = tally{total, count, sum}
+	*t = acc
 }
 
 // tallyDay returns the number of subquery steps with a result within a day's span, and the sum of those results.
@@ -312,7 +316,8 @@ func tallyDay(t *plan.Threshold, ds *distSeries, end int64, day []distDay) (coun
 		if d.isMidnight() {
 			continue
 		}
-		if minutes.add(ds.values[d.from:d.to], t); len(ds.counts) > 0 {
+		minutes.add(ds.values[d.from:d.to], t)
+		if len(ds.counts) > 0 {
 			samples.add(ds.counts[d.from:d.to], t)
 		}
 	}
@@ -393,7 +398,8 @@ func (c *distSeries) collect(start, end int64) []weighted {
 func weightedQuantile(q float64, values []weighted) float64 {
 	total, sorted := 0., true // a single day is already sorted
 	for i, w := range values {
-		total, sorted = total+w.n, sorted && (i == 0 || values[i-1].v <= w.v)
+		total += w.n
+		sorted = sorted && (i == 0 || values[i-1].v <= w.v)
 	}
 	if !sorted {
 		// NaN sorts first, as in the engine.

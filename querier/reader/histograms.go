@@ -107,7 +107,8 @@ func (w *worker) evalPoints(out *stream.Series) error {
 	for step := range c.Steps.Len() {
 		switch v, ok := w.evalPointsAt(c.Steps.At(step)); {
 		case ok && v.H != nil:
-			out.Histograms, bytes = append(out.Histograms, stream.HPoint{Step: step, H: v.H}), bytes+int64(v.H.Size())
+			out.Histograms = append(out.Histograms, stream.HPoint{Step: step, H: v.H})
+			bytes += int64(v.H.Size())
 		case ok:
 			out.Points = append(out.Points, stream.Point{Step: step, V: v.F})
 			c.CheckCounterName()
@@ -164,7 +165,8 @@ func (w *worker) evalDownsampled(points []downsample.Point, start, end int64) (v
 	case "sum_over_time":
 		v, ok = c.Call("sum_over_time", c.Args, end, w.inRange)
 	case "rate":
-		name, factor = "increase", factor/(time.Duration(c.Range)*time.Millisecond).Seconds()
+		name = "increase"
+		factor /= (time.Duration(c.Range) * time.Millisecond).Seconds()
 		fallthrough
 	case "increase", "delta":
 		all := w.inRange.Histograms

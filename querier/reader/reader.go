@@ -122,8 +122,10 @@ func (rd *Reader) Read(ctx context.Context, from, to *encoding.ID, keep func(*st
 			if err := cmp.Or(w.evaluate(s), w.grow(0)); err != nil {
 				return nil, err
 			}
-			if w.numSeries++; w.numSeries+w.rowsRead > reportInterval {
-				if w.report(); ctx.Err() != nil {
+			w.numSeries++
+			if w.numSeries+w.rowsRead > reportInterval {
+				w.report()
+				if ctx.Err() != nil {
 					return nil, ctx.Err()
 				}
 			}

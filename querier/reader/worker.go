@@ -64,10 +64,12 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 		return c
 	}
 	w.outer = newCall(&rd.Window)
-	if w.inner = w.outer; rd.Threshold != nil {
+	w.inner = w.outer
+	if rd.Threshold != nil {
 		w.inner = newCall(rd.Inner())
 	}
-	w.keepStale, w.valuesOnly = w.inner.IsInstant(), !rd.downsampled && w.inner.IgnoresTimes()
+	w.keepStale = w.inner.IsInstant()
+	w.valuesOnly = !rd.downsampled && w.inner.IgnoresTimes()
 	return w
 }
 
@@ -305,7 +307,8 @@ func (w *worker) loadPeriod(copies []source.Copy) error {
 // loadDownsampled appends a series' aggregates and boundary samples.
 func (w *worker) loadDownsampled(copies []source.Copy) error {
 	set, start := w.reader.set, w.aggregates.Len()
-	if w.duplicates = nil; set.MergesAliases() {
+	w.duplicates = nil
+	if set.MergesAliases() {
 		set.SortByPrecedence(copies)
 	}
 	for _, s := range copies {

@@ -80,7 +80,8 @@ func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, no
 	w.Compacted = w.Total()
 	newest := int64(0)
 	for _, m := range blocks.Live {
-		if newest = max(newest, m.To); m.To > mint && m.From <= maxt && !w.reads(m.TimeRange()) {
+		newest = max(newest, m.To)
+		if m.To > mint && m.From <= maxt && !w.reads(m.TimeRange()) {
 			add(m.TimeRange(), density(m)*uncompactedCost)
 		}
 	}

@@ -76,7 +76,8 @@ func sendResult(stream frameStream, r *Result, query string, read *querystats.St
 	for node, matrix := range r.Matrices {
 		for _, s := range matrix {
 			encoded := encodeSeries(s)
-			encoded.Node, frame.Series = uint32(node), append(frame.Series, encoded)
+			encoded.Node = uint32(node)
+			frame.Series = append(frame.Series, encoded)
 			size += len(encoded.Labels) + len(encoded.Times) + 8*len(encoded.Floats) + len(encoded.Histograms)
 			if size >= frameBytes {
 				if err := stream.Send(frame); err != nil {

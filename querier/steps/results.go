@@ -102,7 +102,8 @@ func Concat(memory *budget.Budget, pieces ...promql.Matrix) (promql.Matrix, erro
 		if len(next) == 0 {
 			return joined, nil
 		}
-		s, floats, histograms := promql.Series{Metric: pieces[next[0]][0].Metric}, 0, 0
+		s := promql.Series{Metric: pieces[next[0]][0].Metric}
+		var floats, histograms int
 		for _, i := range next {
 			floats, histograms = floats+len(pieces[i][0].Floats), histograms+len(pieces[i][0].Histograms)
 		}
@@ -146,7 +147,8 @@ func clone(annotation error) error {
 // PromQL and of metric aliases. Those about retention and accuracy describe a range, or the blocks chosen for it.
 func Composes(annotation error) bool {
 	if positioned, ok := clone(annotation).(mutableAnnotation); ok {
-		if positioned.SetQuery("query"); positioned.Error() != annotation.Error() {
+		positioned.SetQuery("query")
+		if positioned.Error() != annotation.Error() {
 			return true
 		}
 	}

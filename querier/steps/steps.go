@@ -68,7 +68,8 @@ func hasGaps(s parser.EvalStmt) bool {
 		return true // Its first and last steps depend on the outer ones.
 	}
 	for child := range parser.ChildrenIter(s.Expr) {
-		if s.Expr = child.(parser.Expr); hasGaps(s) {
+		s.Expr = child.(parser.Expr)
+		if hasGaps(s) {
 			return true
 		}
 	}
