@@ -287,7 +287,9 @@ func (truncatedIngesters) Scan(_ context.Context, req source.Request) (source.Se
 }
 
 func TestHeadTruncationIsRetryable(t *testing.T) {
-	s := queriertest.NewServer(t, func(_ *querier.Config, o *querier.Options) { o.Ingesters = truncatedIngesters{o.Ingesters} })
+	s := queriertest.NewServer(t, func(_ *querier.Config, o *querier.Options) {
+		o.Ingesters = truncatedIngesters{o.Ingesters}
+	})
 	for _, query := range []string{"x", "rate(x[5m])"} {
 		resp := s.Get("/api/v1/query", url.Values{"query": {query}, "time": {"1"}})
 		require.Equal(t, 503, resp.Code, "%s: %s", query, resp.Body)
