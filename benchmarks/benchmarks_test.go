@@ -188,7 +188,7 @@ func TestRunFails(t *testing.T) {
 		"two stores are called fake": {fake, fake},
 		`unknown key or process "x"`: {fake + ",x=1"},
 		"invalid number of replicas": {fake + ",fake=0"},
-		"field nmae not found":       {"--store=" + writeFile(t, "a.yaml", "nmae: a")},
+		"field title not found":      {"--store=" + writeFile(t, "a.yaml", "title: a")},
 		"query 2: want a name":       {fake, "--sets=" + writeFile(t, "q.yaml", "[{name: a, kind: rule, query: up}, {}]")},
 		"no flood matches":           {fake, "--flood=rain"},
 	} {

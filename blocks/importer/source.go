@@ -152,7 +152,8 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 		return nil, err
 	}
 	if b.Stats.NumTombstones > 0 {
-		b.tombstones, err = bucket.ReadObject(ctx, source, path.Join(id.String(), tombstones.TombstonesFilename), maxTombstoneBytes)
+		name := path.Join(id.String(), tombstones.TombstonesFilename)
+		b.tombstones, err = bucket.ReadObject(ctx, source, name, maxTombstoneBytes)
 		if err != nil && !source.IsObjNotFoundErr(err) {
 			return nil, err
 		}
