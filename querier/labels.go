@@ -135,8 +135,7 @@ func (s *stores) labels(
 	if remaining, ok := s.remainingLabels(ctx, req, name); ok {
 		recent = remaining
 	}
-	raw := view.Raw(req.Start, req.End)
-	all := slices.Concat(raw, view.DownsampledOnly(req.Start, req.End))
+	all := slices.Concat(view.DownsampledOnly(req.Start, req.End), view.Raw(req.Start, req.End))
 	if err := checkRestriction(ctx, all); err != nil {
 		return nil, nil, err
 	}
@@ -148,7 +147,7 @@ func (s *stores) labels(
 		return nil, nil, err
 	}
 	annos.Merge(warnings)
-	annos.Merge(removedLabelWarnings(raw, slices.Concat(unrestricted...)))
+	annos.Merge(removedLabelWarnings(all, slices.Concat(unrestricted...)))
 	annos.Merge(o.report(req.Start, req.End))
 	return source.Union(recent, older), annos, nil
 }

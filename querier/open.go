@@ -1,7 +1,6 @@
 package querier
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -126,17 +125,17 @@ func (sel *selected) scanRecentAndPlan() error {
 	if err := sel.listBlocks(); err != nil {
 		return err
 	}
+	if err := sel.findTombstones(); err != nil {
+		return err
+	}
 	probed := sel.compactedRanges()
 	sel.rules.MetricAliases = sel.rules.MetricAliases ||
 		len(probed) > 0 && plan.HasAliases(sel.read.aliases, sel.compacted(), probed)
 	if err := sel.scanIngesters(probed); err != nil {
 		return err
 	}
-	// List the blocks again, so that one that was uploaded meanwhile is visible in at least one of the two places.
-	if sel.view != nil {
-		if err := sel.listBlocks(); err != nil {
-			return err
-		}
+	if err := sel.listBlocksAgain(); err != nil {
+		return err
 	}
 	if err := sel.checkRestriction(); err != nil {
 		return err
@@ -145,17 +144,38 @@ func (sel *selected) scanRecentAndPlan() error {
 	return nil
 }
 
-// listBlocks sets sel.view and the tombstones.
+// listBlocks sets sel.view.
 func (sel *selected) listBlocks() error {
-	s, tenantID := sel.stores, sel.read.tenant
-	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	view, err := s.view(sel.ctx, tenantID)
-	sel.view = nil
-	if err == nil {
-		sel.view = &view
+	view, err := sel.stores.view(sel.ctx, sel.read.tenant)
+	if err != nil {
+		sel.view = nil
+		from, _ := sel.rules.ReadRange(sel.read.start, sel.read.end)
+		return sel.outage.ofListing(err, from)
 	}
-	tombstones, corruptErr := s.tombstones(tenantID, from, to)
-	if err := cmp.Or(corruptErr, sel.outage.ofListing(err, from)); err != nil {
+	sel.view = &view
+	return nil
+}
+
+// listBlocksAgain makes a block that was uploaded during the scan of the ingesters visible in at least one of the two
+// places.
+func (sel *selected) listBlocksAgain() error {
+	if sel.view == nil {
+		return nil
+	}
+	if err := sel.listBlocks(); err != nil || sel.view != nil {
+		return err
+	}
+	// The bucket has just failed, and the ingesters may have left their uploaded blocks to it.
+	sel.inputs.Close()
+	sel.inputs = merge.Inputs{}
+	return sel.scanIngesters(nil)
+}
+
+// findTombstones sets the tombstones that apply to the ingesters. They are as recent as the last listing.
+func (sel *selected) findTombstones() error {
+	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	tombstones, err := sel.stores.tombstones(sel.read.tenant, from, to)
+	if err != nil {
 		return err
 	}
 	sel.rules.Tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool {
@@ -377,6 +397,9 @@ func (sel *selected) annotate() {
 	for i := 0; sel.view != nil && i < len(sel.inputs.Gaps); i++ {
 		gap := sel.inputs.Gaps[i]
 		blocks := sel.view.Raw(gap.From, gap.To)
+		if r.mode == lookup {
+			blocks = slices.Concat(sel.view.DownsampledOnly(gap.From, gap.To), blocks)
+		}
 		for _, matchers := range sel.selectors() {
 			sel.annos.Merge(removedLabelWarnings(blocks, matchers))
 			if r.mode != lookup {

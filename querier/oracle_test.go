@@ -334,7 +334,7 @@ func (o *oracle) diff(t testing.TB, q oracleQuery, want, got apiResponse) string
 	if isDuplicateError(want) && isDuplicateError(got) {
 		return o.diffDuplicateErrors(t, q, got)
 	}
-	if countsRoundedValues(q) {
+	if dependsOnRounding(q) {
 		want.Data = got.Data
 	}
 	inOrder := got
@@ -408,8 +408,12 @@ func (o *oracle) diffDuplicateErrors(t testing.TB, q oracleQuery, got apiRespons
 
 var subqueryRange = regexp.MustCompile(`\[\w+:\w*]`)
 
-// countsRoundedValues reports whether q makes labels of values that depend on the order of their terms.
-func countsRoundedValues(q oracleQuery) (found bool) {
+// dependsOnRounding reports whether the order of terms can visibly change the result of q, because q makes labels of
+// rounded values, or takes the variance of values that differ only in their last digits.
+func dependsOnRounding(q oracleQuery) (found bool) {
+	if varianceOfSaturated.MatchString(q.text) {
+		return true
+	}
 	expr, err := corpusParser().ParseExpr(q.text)
 	if err != nil || !strings.Contains(q.text, "count_values") {
 		return false
@@ -422,6 +426,8 @@ func countsRoundedValues(q oracleQuery) (found bool) {
 	})
 	return found
 }
+
+var varianceOfSaturated = regexp.MustCompile(`\bstd(dev|var)\b.*\b(atan|tanh)\(`)
 
 var roundedOperation = regexp.MustCompile(`\b(avg|stddev|stdvar|sum_over_time|rate|increase|delta)`)
 

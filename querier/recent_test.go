@@ -8,12 +8,14 @@ import (
 	"net/url"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
@@ -92,6 +94,36 @@ func TestClusterReadsUploadedBlocksOnce(t *testing.T) {
 
 	require.Equal(t, want, s.Vector(query, recentEnd, "partial_response", "true"))
 	require.EqualValues(t, 3, blocks.Load(), "a partial response must not depend on the bucket")
+}
+
+// failingSecondListing is a bucket that fails after its first listing.
+type failingSecondListing struct {
+	querier.Bucket
+	listed *atomic.Bool
+}
+
+func (b failingSecondListing) View(ctx context.Context, tenant string) (store.View, error) {
+	if b.listed.Swap(true) {
+		return queriertest.UnavailableBucket{}.View(ctx, tenant)
+	}
+	return b.Bucket.View(ctx, tenant)
+}
+
+// Ingesters leave their uploaded blocks to the bucket, so they must be asked again if that fails during the query.
+func TestBucketFailsAfterIngestersAreScanned(t *testing.T) {
+	s := newServer(t, nil)
+	s.UploadDir(fillRecent(t, s, 4)[0])
+	const query = "sum_over_time(DCGM_FI_DEV_GPU_TEMP[8h])"
+	want := s.Query(query, recentEnd)
+	s.Listen(func(c *querier.Config, o *querier.Options) {
+		remoteIngester(t, 0, nil)(c, o)
+		c.IngesterRetention = 24 * time.Hour
+		o.Now = func() time.Time { return time.UnixMilli(recentEnd) }
+		o.Bucket, o.Registerer = failingSecondListing{o.Bucket, &atomic.Bool{}}, nil
+	})
+	got := s.Query(query, recentEnd)
+	require.Len(t, got.Warnings, 1, got.Body)
+	require.JSONEq(t, string(want.Data), string(got.Data))
 }
 
 // Queries skip the second HA replica if it is known not to be faster, which must not hide the hours in which it is.

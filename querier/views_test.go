@@ -11,6 +11,7 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -196,8 +197,11 @@ func requireSameView(
 				results++
 			}
 			if !isDuplicateError(w) || !isDuplicateError(g) {
-				if countsRoundedValues(q) {
+				if dependsOnRounding(q) {
 					w.Data = g.Data
+				}
+				if strings.Contains(q.text, "info(") { // It returns series in the order of a map.
+					w, g = sortedByLabels(w), sortedByLabels(g)
 				}
 				assert.Empty(t, diffResponses(w, g), "%s, %s: %s", layout.name, mode, q)
 			}

@@ -217,7 +217,7 @@ const maxExactSeries = 1_500
 // exact for the time range, so that a dashboard of one node does not list the pods that have left it.
 func (s *Snapshot) Labels(ctx context.Context, name string) ([]string, error) {
 	defer s.Close()
-	if name != "" && !slices.ContainsFunc(s.req.Selectors, func(m []*labels.Matcher) bool { return len(m) == 0 }) {
+	if name != "" {
 		sel := &selection{Snapshot: s, budget: budget.FromContext(ctx)}
 		defer sel.release()
 		if err := sel.find(ctx, maxExactSeries); err != nil {
