@@ -41,7 +41,9 @@ func newLoad(f loadFlags, now time.Time) (*load, error) {
 	cfg := plainFleet(max(1, (f.Series+perNode-1)/perNode), f.Interval)
 	cfg.Profile = f.Profile
 	cfg.CollectInterval = 2 * f.Interval // as with the Helm chart's defaults
-	cfg.Failures, cfg.Churn, cfg.Rollouts = 0, 0, 0
+	cfg.Failures = 0
+	cfg.Churn = 0
+	cfg.Rollouts = 0
 	cfg.TargetSeries = false
 	fl, err := fleet.New(cfg)
 	if err != nil {
@@ -104,9 +106,6 @@ func (e *roundEncoder) Sample(ls series.LabelBytes, st, t int64, v float64) {
 
 // Histogram implements fleet.Appender. dcgm-exporter has no histograms.
 func (*roundEncoder) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-
-// Exemplar implements fleet.Appender.
-func (*roundEncoder) Exemplar(series.LabelBytes, int64, float64) {}
 
 func (e *roundEncoder) finishRequest() {
 	e.requests = append(e.requests, writeRequest{e.protocol, bytes.Clone(e.enc.Snappy())})

@@ -110,7 +110,9 @@ func (c *rulesCommand) writeFleet(ctx context.Context, s *store, end time.Time) 
 	cfg.Nodes = c.clusterNodes()
 	cfg.Convention = fleet.Operator
 	cfg.ScrapeInterval = scrapeInterval
-	cfg.Cooling, cfg.Training, cfg.VLLM = false, false, false
+	cfg.Cooling = false
+	cfg.Training = false
+	cfg.VLLM = false
 	set, err := scrape(cfg, 0, end.Add(-rulesFuture-rulesHistory).UnixMilli(), end.UnixMilli(), nil)
 	if err != nil {
 		return err

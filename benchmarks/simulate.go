@@ -38,8 +38,12 @@ func plainFleet(nodes int, interval time.Duration) fleet.Config {
 	cfg.Nodes = nodes
 	cfg.Clusters = min(3, nodes)
 	cfg.ScrapeInterval = interval
-	cfg.MIG, cfg.TimeSlicing, cfg.Garbage = 0, 0, 0
-	cfg.Cooling, cfg.Training, cfg.VLLM = false, false, false
+	cfg.MIG = 0
+	cfg.TimeSlicing = 0
+	cfg.Garbage = 0
+	cfg.Cooling = false
+	cfg.Training = false
+	cfg.VLLM = false
 	return cfg
 }
 
@@ -117,9 +121,6 @@ func (c *collector) Sample(ls series.LabelBytes, _, t int64, v float64) {
 
 // Histogram implements fleet.Appender.
 func (*collector) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
-
-// Exemplar implements fleet.Appender.
-func (*collector) Exemplar(series.LabelBytes, int64, float64) {}
 
 // countChecked returns the number of samples of checkedMetric, without stale markers.
 func countChecked(set []memSeries) (n int) {
