@@ -180,7 +180,7 @@ func (p *process) waitReady(ctx context.Context) error {
 	defer cancel()
 	for {
 		body, err := get(ctx, p.url+p.spec.Ready)
-		if err == nil && bytes.Contains(body, []byte(p.spec.ReadyText)) {
+		if err == nil && bytes.Contains(bytes.ReplaceAll(body, []byte(" "), nil), []byte(p.spec.ReadyText)) {
 			return nil
 		}
 		if err := errors.Join(sleep(ctx, 20*time.Millisecond), p.checkAlive()); err != nil {

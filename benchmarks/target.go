@@ -51,7 +51,8 @@ type processSpec struct {
 	Replicas int      `yaml:"replicas"` // 0 means 1
 	Binary   string   `yaml:"binary"`   // a file beside the target's binary, to run instead
 	Args     []string `yaml:"args"`
-	// Ready is a path that responds with 200, and with ReadyText in its body, once the process is ready.
+	// Ready is a path that responds with 200, and with ReadyText in its body, once the process is ready. Spaces in the
+	// body are ignored.
 	Ready     string `yaml:"ready"`
 	ReadyText string `yaml:"readyText"`
 }
