@@ -41,14 +41,15 @@ import (
 // it accepts must have exactly the effect that it has on the model.
 func TestLifecycleMatchesModel(t *testing.T) {
 	t.Parallel()
-	for _, seed := range testSeeds(t, scaled(1, 50)) {
+	const incomparableFilters = 41 // A seed that has found a bug.
+	for _, seed := range append(testSeeds(t, scaled(1, 50)), incomparableFilters) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			s := newSimulation(t, seed)
 			steps := []func(){
 				s.write, s.write, s.importBlock, s.importBlock, s.importBlock, s.delete, s.delete, s.cancelDeletion,
 				s.changeRules, s.advance, s.advance, s.compact, s.compact, s.compactFully, s.crash, s.backfill, s.backfill,
 			}
-			for range scaled(30, 80) {
+			for range 80 {
 				steps[s.rng.IntN(len(steps))]()
 				s.check()
 			}

@@ -102,7 +102,10 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 			continue
 		}
 		c.downsampled = append(c.downsampled, m)
-		if !m.Partial() && (best == nil || exceeds(m, best)) {
+		// The coarsest block has every series that is left. After a change of rules, the filters may not prove that,
+		// because a block does not record one that finds nothing to remove.
+		coarsest := i == len(blocks.Downsampled)-1
+		if !m.Partial() && (best == nil || exceeds(m, best) || coarsest && !covers(best, m)) {
 			best, c.downsampledOnly = m, true
 		}
 	}
