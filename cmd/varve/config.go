@@ -261,7 +261,8 @@ func (f *serveCmd) querierConfig() querier.Config {
 	c.MaxMemory = int64(f.Query.MaxMemory)
 	c.CacheBytes = f.memory.resultsCache
 	c.SlowQueryThreshold = f.Query.LogQueriesLongerThan
-	c.MaxConcurrent = f.Query.MaxConcurrent
+	// Go shares the CPUs equally among running queries, so more slots would let a flood delay everyone else for longer.
+	c.MaxConcurrent = cmp.Or(f.Query.MaxConcurrent, max(4, 2*runtime.GOMAXPROCS(0)))
 	c.SplitSamples = f.Query.SplitSamples
 	c.LookbackDelta = f.Query.LookbackDelta
 	c.StartTimestamps = f.Query.StartTimestamps

@@ -109,7 +109,7 @@ type serveCmd struct {
 		Timeout              time.Duration     `default:"2m" help:"Maximum time a query may take before being aborted."`
 		MaxMemory            units.Base2Bytes  `placeholder:"SIZE" help:"Maximum memory a single query can use, including its response. Larger queries are rejected with 422. Defaults to a quarter of --memory.limit. All queries together may use half of it."`
 		CacheSize            *units.Base2Bytes `placeholder:"SIZE" help:"Memory for the results of range queries, which lets a refreshing dashboard evaluate only its newest steps. 0 disables the cache. Defaults to 1/32 of --memory.limit, and at most 1GiB."`
-		MaxConcurrent        int               `default:"20" help:"Maximum number of queries executed concurrently. Further queries are queued, but tenants that run fewer than an equal share may exceed it by about a quarter."`
+		MaxConcurrent        int               `placeholder:"N" help:"Maximum number of queries executed concurrently. Further queries are queued, but tenants that run fewer than an equal share may exceed it by about a quarter. Defaults to twice the number of CPUs, and at least 4."`
 		LogQueriesLongerThan time.Duration     `default:"10s" help:"Log read requests that take at least this long, with their tenant, query, memory and what they read. 0 to disable."`
 		SplitSamples         int64             `default:"2000000" help:"In a cluster, split a query among as many queriers as can each be given this many samples, by estimate. 0 disables splitting."`
 		LookbackDelta        time.Duration     `default:"5m" help:"Maximum lookback duration for retrieving metrics during expression evaluation."`
