@@ -17,6 +17,7 @@ import (
 
 	"github.com/golang/snappy"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/stretchr/testify/require"
@@ -105,7 +106,7 @@ func (s *fakeStore) write(body io.Reader) error {
 	return nil
 }
 
-var countQuery = regexp.MustCompile(`^sum\(count_over_time\((\w+)\[(\d+)ms\]\)\)$`)
+var countQuery = regexp.MustCompile(`^sum\(count_over_time\((\w+)(?:{.*})?\[(\d+)ms\]\)\)$`)
 
 func (s *fakeStore) count(r *http.Request) (n int) {
 	match := countQuery.FindStringSubmatch(r.FormValue("query"))
@@ -164,26 +165,27 @@ func report(t *testing.T, args ...string) (string, error) {
 
 func smallRun(args ...string) []string {
 	return append([]string{
-		"run", "--series=400", "--profile=default-25", "--rounds=3", "--batch=150", "--repetitions=1", "--settle=0s",
-		"--min-cpu=0s", "--visible-within=0s",
+		"run", "--gpus=16", "--no-ha", "--duration=90s", "--batch=150", "--settle=0s", "--min-cpu=0s", "--visible-within=0s",
 	}, args...)
 }
 
 func TestRun(t *testing.T) {
 	fake := fakeTarget(t)
-	out, err := report(t, smallRun("--kill", fake+",name=good", fake+",name=forgetful,arg=forget,fake=1")...)
+	out, err := report(t, smallRun("--gpus=32", fake+",name=good", fake+",name=forgetful,arg=forget,fake=1")...)
 	require.NoError(t, err)
 	require.Contains(t, out, "- forgetful: `fake 1.0 forget`\n")
-	require.Contains(t, out, "\n400 series (16 GPUs), 3 timed samples each")
+	require.Contains(t, out, "\n16 GPUs, 400 active series")
 	require.Regexp(t, `\n\| CPU per sample, µs \| [\d.]+ \| [\d.]+ \(×[\d.]+\) \| 0 \|\n`, out)
-	require.Contains(t, out, "\n| Samples lost per series | 0 | 5.00 | 0 |\n")
+	require.Contains(t, out, "\n| Samples lost per series after SIGKILL | 0 | 5.00 | 0 |\n")
+	require.Contains(t, out, "\n| Failed writes | 1.00 | 1.00 (×1.00) | 0 |\n")
+	require.Contains(t, out, "  title \"good: blue, forgetful: orange\"\n  x-axis GPUs [16.0, 32.0]\n")
 	require.NotContains(t, out, "Notes")
 }
 
 func TestRunFails(t *testing.T) {
 	fake := fakeTarget(t)
 	for want, args := range map[string][]string{
-		"but acknowledged 64":        {fake + ",arg=drop"},
+		"lacks 8 acknowledged":       {fake + ",arg=drop"},
 		"exited unexpectedly":        {fake + ",binary=false"},
 		"two stores are called fake": {fake, fake},
 		`unknown key or process "x"`: {fake + ",x=1"},
@@ -229,8 +231,8 @@ func TestCommands(t *testing.T) {
 		rows []string
 	}{
 		"run": {
-			smallRun("--kill", "--protocol=2", store("varve"), store("varve-cluster")),
-			[]string{"Samples lost per series | 0 | 0"},
+			smallRun("--ha", "--duration=3h20m", "--protocol=2", store("varve"), store("varve-cluster")),
+			[]string{"Samples lost per series after SIGKILL | 0 | 0", "Failed queries | 0 | 0"},
 		},
 		"corpus": {
 			corpus("--ranges=rules,24h", "--run=gpu-temperature-average|gpu-heating-up", store("varve"),
@@ -276,34 +278,49 @@ func TestBuiltinTargets(t *testing.T) {
 	}
 }
 
-// Sample ordering relies on each series having the same request index in every round, regardless of jitter.
-func TestLoadIsSteady(t *testing.T) {
+// Every series must get one sample per round, in order, until a stale marker ends it.
+func TestLoad(t *testing.T) {
 	now := time.Now()
-	f := loadFlags{Series: 5000, Profile: fleet.H100Full, Rounds: 3, Interval: 15 * time.Second, Batch: 500, Protocol: 1}
-	l, err := newLoad(f, now)
+	f := loadFlags{
+		Profile: fleet.H100Full, HA: true, Duration: 7 * time.Hour, Interval: time.Hour, Batch: 2500, Senders: 1, Protocol: 1,
+	}
+	l, err := newLoad(f, 20, now)
 	require.NoError(t, err)
-	require.Equal(t, 40*147, l.series)
-	require.Len(t, l.timed(), f.Rounds)
-	require.WithinRange(t, l.dashboard().end, now.Add(-time.Minute), now)
-	requestIndex := map[string]int{}
-	for _, round := range l.rounds {
-		for i, encoded := range round {
-			req, err := decodeRequest(encoded.body)
+	require.Equal(t, 2*24*147, l.series())
+	require.Less(t, l.roundStart(l.rounds(f.Duration)), now.UnixMilli())
+	s, active, ended := l.newStream(endpoint{}).senders[0], map[string]int{}, 0
+	for round := range l.rounds(f.Duration) {
+		for i := range l.requestsPerRound() {
+			req, err := decodeRequest(s.request(round, i).body)
 			require.NoError(t, err)
-			require.LessOrEqual(t, len(req.Timeseries), f.Batch)
 			for _, ts := range req.Timeseries {
-				var key string
-				for _, l := range ts.Labels {
-					key += l.Value
+				require.Len(t, ts.Labels, 17)
+				require.True(t, slices.IsSortedFunc(ts.Labels, func(a, b prompb.Label) int { return strings.Compare(a.Name, b.Name) }))
+				key, sample := fmt.Sprint(ts.Labels), ts.Samples[0]
+				require.True(t, l.roundStart(round) < sample.Timestamp && sample.Timestamp < l.roundStart(round+1))
+				if previous, ok := active[key]; ok {
+					require.Equal(t, round-1, previous)
 				}
-				if previous, ok := requestIndex[key]; ok && previous != i {
-					t.Fatalf("%s moved from request %d to %d", key, previous, i)
+				if active[key] = round; value.IsStaleNaN(sample.Value) {
+					delete(active, key)
+					ended++
 				}
-				requestIndex[key] = i
 			}
 		}
+		require.Len(t, active, l.series())
 	}
-	require.Len(t, requestIndex, l.series)
+	require.Equal(t, l.series(), ended) // Each pod is replaced once in six hours.
+}
+
+func BenchmarkLoad(b *testing.B) {
+	f := loadFlags{Profile: fleet.Default25, Duration: time.Hour, Interval: time.Minute, Batch: 2000, Senders: 1, Protocol: 1}
+	l, err := newLoad(f, 100_000, time.Now())
+	require.NoError(b, err)
+	s := l.newStream(endpoint{}).senders[0]
+	for i := 0; b.Loop(); i++ {
+		s.request(1, i%l.requestsPerRound())
+	}
+	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*f.Batch), "ns/sample")
 }
 
 // A query that selects nothing would be fast on any store.

@@ -103,9 +103,9 @@ func (e endpoint) value(ctx context.Context, expr string, at int64) (float64, er
 	return magnitude, nil
 }
 
-// countSamples returns the number of samples of a metric in [from, to], in Unix milliseconds.
-func (e endpoint) countSamples(ctx context.Context, metric string, from, to int64) (int, error) {
-	n, err := e.value(ctx, fmt.Sprintf("sum(count_over_time(%s[%dms]))", metric, to-from+1), to)
+// countSamples returns the number of samples that a selector has in [from, to], in Unix milliseconds.
+func (e endpoint) countSamples(ctx context.Context, selector string, from, to int64) (int, error) {
+	n, err := e.value(ctx, fmt.Sprintf("sum(count_over_time(%s[%dms]))", selector, to-from+1), to)
 	return int(n), err
 }
 
@@ -116,9 +116,13 @@ func formatSeconds(ms int64) string { return strconv.FormatFloat(float64(ms)/100
 var errNoMetric = errors.New("metric is not exposed")
 
 // metric returns the sum of the named metrics over all series and processes of the store.
-func (s *store) metric(ctx context.Context, names ...string) (sum float64, err error) {
+func (s *store) metric(ctx context.Context, names ...string) (float64, error) {
+	return sumMetrics(ctx, s.processes, names...)
+}
+
+func sumMetrics(ctx context.Context, processes []*process, names ...string) (sum float64, err error) {
 	found := map[string]bool{}
-	for _, p := range s.processes {
+	for _, p := range processes {
 		body, err := get(ctx, p.url+"/metrics")
 		if err != nil {
 			return 0, errors.Join(err, p.checkAlive())

@@ -80,14 +80,14 @@ func selectFloods(pattern string) ([]flood, error) {
 type tenantClient struct {
 	endpoint
 	dashboard dashboard
-	nodes     []string
+	nodes     int
 	// sequence spreads queries over the nodes, and makes new series and timestamps distinct.
 	sequence atomic.Int64
 	start    int64 // Unix milliseconds; the timestamp of a write is start plus its number
 	writes   atomic.Int64
 }
 
-func newTenantClient(e endpoint, d dashboard, nodes []string) *tenantClient {
+func newTenantClient(e endpoint, d dashboard, nodes int) *tenantClient {
 	c := &tenantClient{endpoint: e, dashboard: d, nodes: nodes, start: time.Now().UnixMilli()}
 	c.sequence.Store(time.Now().UnixNano())
 	return c
@@ -95,7 +95,7 @@ func newTenantClient(e endpoint, d dashboard, nodes []string) *tenantClient {
 
 func (c *tenantClient) bind(expr string) request {
 	d := c.dashboard
-	d.node = c.nodes[c.sequence.Add(1)%int64(len(c.nodes))]
+	d.node = nodeName(int(c.sequence.Add(1) % int64(c.nodes)))
 	return query{Kind: "panel", Query: expr}.bind(d)
 }
 
@@ -140,11 +140,12 @@ func newFloodTable() table {
 }
 
 // measureFloods gives the noisy tenant its data, and adds one row for each flood.
-func (r *runner) measureFloods(ctx context.Context, s *store, floods []flood) error {
+func (r *runner) measureFloods(ctx context.Context, floods []flood) error {
+	s := r.store
 	if err := requireKinds([]*target{s.target}, varveKind); err != nil {
 		return err
 	}
-	if _, err := s.as(noisyTenant).writeRounds(ctx, r.Senders, r.load.rounds); err != nil {
+	if err := r.stream.newStream(s.as(noisyTenant)).sendUntil(ctx, r.stream.round); err != nil {
 		return err
 	}
 	for _, f := range floods {
@@ -158,12 +159,12 @@ func (r *runner) measureFloods(ctx context.Context, s *store, floods []flood) er
 // measureFlood sends 100 small queries and 10 writes per second during a flood, and then counts the written samples.
 func (r *runner) measureFlood(ctx context.Context, s *store, name string) error {
 	const existing, created = 490, 10
-	d := r.load.dashboard()
-	stop, err := startFlood(ctx, floodJob{name, s.writeURL, s.queryURL, d.end, d.length, d.step, r.load.nodes})
+	d := r.stream.dashboard(r.stream.round)
+	stop, err := startFlood(ctx, floodJob{name, s.writeURL, s.queryURL, d.end, d.length, d.step, r.stream.nodes})
 	if err != nil {
 		return err
 	}
-	quiet := newTenantClient(s.endpoint, d, r.load.nodes)
+	quiet := newTenantClient(s.endpoint, d, r.stream.nodes)
 	small := func() error { return quiet.panel(ctx, smallQuery) }
 	repeat(r.FloodDuration/10, 10*time.Millisecond, small) // Let the flood build up.
 	var queries, writes attempts
@@ -186,7 +187,7 @@ func (r *runner) measureFlood(ctx context.Context, s *store, name string) error 
 	if err != nil {
 		return err
 	}
-	r.floods.add(s.name, name, rate, cores, milliseconds(quantile(queries.latencies, 0.5)),
+	r.report.floods.add(s.name, name, rate, cores, milliseconds(quantile(queries.latencies, 0.5)),
 		milliseconds(quantile(queries.latencies, 0.99)), queries, writes, len(writes.latencies)*(existing+created)-stored)
 	return nil
 }
@@ -197,7 +198,7 @@ type floodJob struct {
 	WriteURL, QueryURL string
 	End                time.Time
 	Length, Step       time.Duration
-	Nodes              []string
+	Nodes              int
 }
 
 // startFlood sends a flood from a process of the lowest priority. In the harness, it would delay the measured requests

@@ -1,12 +1,19 @@
 package main
 
 import (
-	"bytes"
-	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/value"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/remotewrite"
@@ -15,99 +22,257 @@ import (
 
 // loadFlags describe the load of the run command.
 type loadFlags struct {
-	Series   int           `default:"100000" help:"Active series, rounded up to whole nodes."`
-	Profile  fleet.Profile `enum:"default-25,h100-147" default:"h100-147" help:"Metrics per GPU: ${enum}."`
-	Rounds   int           `default:"60" help:"Samples per series to measure, after the first, which creates the series."`
-	Interval time.Duration `default:"15s" help:"Scrape interval."`
-	Batch    int           `default:"2000" help:"Samples per request."`
+	Profile  fleet.Profile `enum:"default-25,h100-147" default:"default-25" help:"Metrics per GPU: ${enum}."`
+	HA       bool          `name:"ha" default:"true" negatable:"" help:"Send every series from both servers of an HA pair."`
+	Duration time.Duration `default:"3h20m" help:"Time range of the samples. From 3h on, it includes a block cut."`
+	Interval time.Duration `default:"30s" help:"Scrape interval."`
+	Batch    int           `default:"2000" help:"Samples per request, rounded down to whole nodes."`
+	Senders  int           `default:"4" help:"Concurrent write requests."`
 	Protocol int           `enum:"1,2" default:"1" help:"Remote write version: ${enum}."`
 }
 
-// load holds write requests, encoded in advance so that the generator does not compete with the store for CPU.
+const (
+	// podLifetime is how long a pod occupies a node. Its successor has other labels, which ends all series of the node.
+	podLifetime = 6 * time.Hour
+	// templateNodes are simulated. All other nodes repeat their values.
+	templateNodes = 8
+	nodesPerRack  = 4
+)
+
+// load generates the scrapes of a fleet of any size. Labels and timestamps are functions of the node and the round (a
+// scrape of all nodes), so it holds no state per series. It is safe for concurrent use.
 type load struct {
-	// Each round is one scrape of the fleet. The first creates the series, and the last is reserved for --kill.
-	rounds   [][]writeRequest
-	ends     []int64 // the newest timestamp of each round, in Unix milliseconds
-	from     int64   // before the first sample
-	series   int
-	gpus     int
-	nodes    []string
-	interval time.Duration
+	loadFlags
+	nodes    int
+	replicas []string // the values of fleet.ReplicaLabel
+	start    int64    // of round 0, in Unix milliseconds
+	metrics  []templateMetric
 }
 
-// newLoad generates a steady load, without churn, that ends shortly before now.
-func newLoad(f loadFlags, now time.Time) (*load, error) {
-	perNode := gpusPerNode * map[fleet.Profile]int{fleet.Default25: 25, fleet.H100Full: 147}[f.Profile]
-	cfg := plainFleet(max(1, (f.Series+perNode-1)/perNode), f.Interval)
+// templateMetric holds the simulated values of a metric, by GPU and round.
+type templateMetric struct {
+	label  series.LabelBytes // __name__
+	values [][]float64
+}
+
+// newLoad returns a load that starts with a TSDB block and ends before now.
+func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
+	if gpus < 1 || f.Senders < 1 || f.Interval < time.Second || f.Duration < f.Interval {
+		return nil, errors.New("--gpus and --senders must be positive, --interval at least 1s, and --duration no shorter")
+	}
+	l := &load{loadFlags: f, nodes: (gpus + gpusPerNode - 1) / gpusPerNode, replicas: []string{"prometheus-k8s-0"}}
+	if f.HA {
+		l.replicas = append(l.replicas, "prometheus-k8s-1")
+	}
+	start := now.Add(-f.Duration - 2*f.Interval).Truncate(ingesterBlockDuration)
+	l.start = start.UnixMilli()
+	cfg := plainFleet(templateNodes, f.Interval)
 	cfg.Profile = f.Profile
-	cfg.CollectInterval = 2 * f.Interval // as with the Helm chart's defaults
 	cfg.Failures = 0
 	cfg.Churn = 0
 	cfg.Rollouts = 0
 	cfg.TargetSeries = false
-	fl, err := fleet.New(cfg)
-	if err != nil {
-		return nil, err
+	set, err := scrape(cfg, 0, l.start, start.Add(f.Duration+f.Interval).UnixMilli(), nil)
+	byMetric := map[string][][]float64{}
+	for _, s := range set {
+		name := s.Labels.Get(model.MetricNameLabel)
+		byMetric[name] = append(byMetric[name], s.Values)
 	}
-	first := now.Add(-time.Duration(f.Rounds+3) * f.Interval).UnixMilli()
-	l := &load{from: first - time.Second.Milliseconds(), gpus: cfg.Nodes * gpusPerNode, interval: f.Interval}
-	var scrapers []*fleet.Scraper
-	for i := range fl.Targets() {
-		scrapers = append(scrapers, fl.NewScraper(&fl.Targets()[i], 0, first))
-		l.nodes = append(l.nodes, fl.Targets()[i].Name)
+	for _, name := range slices.Sorted(maps.Keys(byMetric)) {
+		l.metrics = append(l.metrics, templateMetric{series.FromStrings(model.MetricNameLabel, name), byMetric[name]})
 	}
-	// Sort by scrape offset only once: writeRounds requires each series to have the same request index in every round.
-	slices.SortStableFunc(scrapers, func(a, b *fleet.Scraper) int { return cmp.Compare(a.At(), b.At()) })
-	protocol := remotewrite.Protocol(f.Protocol)
-	enc := remotewrite.NewEncoder(protocol)
-	for range f.Rounds + 2 {
-		round := roundEncoder{protocol: protocol, enc: enc, batchSize: f.Batch}
-		for _, s := range scrapers {
-			s.Scrape(&round)
+	return l, err
+}
+
+func (l *load) gpus() int { return l.nodes * gpusPerNode }
+
+// series returns the number of active series, which is also that of the samples in a round without stale markers.
+func (l *load) series() int { return l.gpus() * len(l.metrics) * len(l.replicas) }
+
+// rounds returns the number of rounds that start within d.
+func (l *load) rounds(d time.Duration) int { return int((d + l.Interval - 1) / l.Interval) }
+
+// roundStart returns a time in Unix milliseconds that is after all samples of earlier rounds, and before all others.
+func (l *load) roundStart(round int) int64 { return l.start + int64(round)*l.Interval.Milliseconds() }
+
+// dashboard covers up to an hour before a round.
+func (l *load) dashboard(round int) dashboard {
+	length := min(time.Hour, time.Duration(round)*l.Interval)
+	return dashboard{end: time.UnixMilli(l.roundStart(round)), length: length, step: l.Interval, node: nodeName(0)}
+}
+
+// mix hashes its arguments, with the finalizer of SplitMix64.
+func mix(values ...int) int64 {
+	var h uint64
+	for _, v := range values {
+		h += uint64(v) + 0x9e3779b97f4a7c15
+		h = (h ^ h>>30) * 0xbf58476d1ce4e5b9
+		h = (h ^ h>>27) * 0x94d049bb133111eb
+		h ^= h >> 31
+	}
+	return int64(h >> 1)
+}
+
+// scrapeTime returns the timestamp of a scrape. Each target has its own offset, and 1% of the scrapes are late.
+func (l *load) scrapeTime(node, replica, round int) int64 {
+	const maxJitter = 50
+	t := l.roundStart(round) + 1 + mix(node, replica)%(l.Interval.Milliseconds()-maxJitter-1)
+	if jitter := mix(node, replica, round) % (100 * maxJitter); jitter < maxJitter {
+		t += jitter
+	}
+	return t
+}
+
+// podAt numbers the pod that occupies a node at t, in Unix milliseconds.
+func podAt(node int, t int64) int {
+	return int((t + mix(node)%podLifetime.Milliseconds()) / podLifetime.Milliseconds())
+}
+
+func clusterName(node int) string { return fmt.Sprintf("gpu-eu-%02d", 1+node/nodesPerRack%3) }
+
+func nodeName(node int) string { return fmt.Sprintf("%s-node-%05d", clusterName(node), node+1) }
+
+// gpuLabels holds the labels of a GPU that sort before and after __name__.
+type gpuLabels struct{ before, after series.LabelBytes }
+
+// set gives g the labels of dcgm-exporter on Kubernetes. If replica is empty, the label is omitted.
+func (g *gpuLabels) set(gpu, pod int, replica string) {
+	node, index := gpu/gpusPerNode, gpu%gpusPerNode
+	encode := func(dst series.LabelBytes, pairs ...string) series.LabelBytes {
+		for pair := range slices.Chunk(pairs, 2) {
+			if pair[1] != "" {
+				dst = series.AppendLabel(dst, pair[0], pair[1])
+			}
 		}
-		if round.samples%f.Batch != 0 {
-			round.finishRequest()
+		return dst
+	}
+	id, workload := mix(gpu), mix(node, pod)
+	namespaces := [...]string{"research-llm", "speech", "recsys", "search", "vision"}
+	g.before = encode(g.before[:0], "DCGM_FI_DRIVER_VERSION", "570.86.15", "Hostname", nodeName(node),
+		"UUID", fmt.Sprintf("GPU-%08x-%04x-4c1d-9a3e-%012x", id>>32, id&0xffff, gpu))
+	g.after = encode(g.after[:0], "cluster", clusterName(node), "container", "trainer",
+		"device", fmt.Sprint("nvidia", index), "gpu", fmt.Sprint(index),
+		"instance", fmt.Sprintf("10.%d.%d.%d:9400", 120+node>>16, node>>8&0xff, node&0xff), "job", "dcgm-exporter",
+		"modelName", "NVIDIA H100 80GB HBM3", "namespace", namespaces[workload%int64(len(namespaces))],
+		"node", nodeName(node), "pci_bus_id", fmt.Sprintf("00000000:%02X:00.0", 0x18+0x20*index),
+		"pod", fmt.Sprintf("train-%010x-worker-0", workload>>23), fleet.ReplicaLabel, replica,
+		"rack", fmt.Sprintf("r%04d", node/nodesPerRack))
+}
+
+// with appends the labels of one of the GPU's series to dst. name is the encoded __name__ label.
+func (g *gpuLabels) with(dst, name series.LabelBytes) series.LabelBytes {
+	return append(append(append(dst, g.before...), name...), g.after...)
+}
+
+// sender encodes the requests of a load.
+type sender struct {
+	*load
+	enc    *remotewrite.Encoder
+	gpus   [gpusPerNode]gpuLabels
+	labels series.LabelBytes
+}
+
+func (l *load) nodesPerRequest() int { return max(1, l.Batch/gpusPerNode/len(l.metrics)) }
+
+func (l *load) requestsPerRound() int {
+	return len(l.replicas) * ((l.nodes + l.nodesPerRequest() - 1) / l.nodesPerRequest())
+}
+
+// request returns the ith request of a round. It is valid until the next call.
+func (s *sender) request(round, i int) writeRequest {
+	s.enc.Reset()
+	replica, first := i%len(s.replicas), i/len(s.replicas)*s.nodesPerRequest()
+	for node := first; node < min(first+s.nodesPerRequest(), s.nodes); node++ {
+		pod := podAt(node, s.roundStart(round))
+		s.encodePod(node, replica, round, pod, false)
+		if previous := podAt(node, s.roundStart(round-1)); previous != pod && round > 0 {
+			s.encodePod(node, replica, round, previous, true)
 		}
-		l.rounds = append(l.rounds, round.requests)
-		l.ends = append(l.ends, round.end)
-		l.series = round.samples
 	}
-	return l, nil
+	return writeRequest{remotewrite.Protocol(s.Protocol), s.enc.Snappy()}
 }
 
-// timed returns the rounds whose cost per sample is measured.
-func (l *load) timed() [][]writeRequest { return l.rounds[1 : len(l.rounds)-1] }
-
-// dashboard covers the rounds up to the last timed one.
-func (l *load) dashboard() dashboard {
-	end := time.UnixMilli(l.ends[len(l.timed())])
-	return dashboard{end: end, length: time.Duration(len(l.timed())) * l.interval, step: l.interval, node: firstNode}
-}
-
-// roundEncoder batches the samples of one round into write requests.
-type roundEncoder struct {
-	protocol  remotewrite.Protocol
-	enc       *remotewrite.Encoder
-	batchSize int
-	samples   int
-	end       int64
-	requests  []writeRequest
-}
-
-// Sample implements fleet.Appender.
-func (e *roundEncoder) Sample(ls series.LabelBytes, st, t int64, v float64) {
-	e.end = max(e.end, t)
-	e.enc.Series(ls)
-	e.enc.Sample(st, t, v)
-	if e.samples++; e.samples%e.batchSize == 0 {
-		e.finishRequest()
+// encodePod adds a sample, or a stale marker, to each series of a pod.
+func (s *sender) encodePod(node, replica, round, pod int, stale bool) {
+	for i := range s.gpus {
+		s.gpus[i].set(node*gpusPerNode+i, pod, s.replicas[replica])
+	}
+	t := s.scrapeTime(node, replica, round)
+	for _, m := range s.metrics {
+		for i := range s.gpus {
+			values := m.values[(node*gpusPerNode+i)%len(m.values)]
+			v := values[min(round, len(values)-1)]
+			if stale {
+				v = math.Float64frombits(value.StaleNaN)
+			}
+			s.labels = s.gpus[i].with(s.labels[:0], m.label)
+			s.enc.Series(s.labels)
+			s.enc.Sample(0, t, v)
+		}
 	}
 }
 
-// Histogram implements fleet.Appender. dcgm-exporter has no histograms.
-func (*roundEncoder) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+// stream sends the rounds of a load to one tenant of a store, as fast as that accepts them.
+type stream struct {
+	*load
+	endpoint endpoint
+	senders  []*sender
+	round    int // the next one to send
 
-func (e *roundEncoder) finishRequest() {
-	e.requests = append(e.requests, writeRequest{e.protocol, bytes.Clone(e.enc.Snappy())})
-	e.enc.Reset()
+	mu     sync.Mutex
+	writes attempts // A failed request is retried, which counts toward its latency.
+}
+
+func (l *load) newStream(e endpoint) *stream {
+	s := &stream{load: l, endpoint: e}
+	for range l.Senders {
+		s.senders = append(s.senders, &sender{load: l, enc: remotewrite.NewEncoder(remotewrite.Protocol(l.Protocol))})
+	}
+	return s
+}
+
+// sendUntil sends the rounds before end. Each is complete before the next begins, which keeps every series in order.
+func (s *stream) sendUntil(ctx context.Context, end int) error {
+	for ; s.round < end; s.round++ {
+		var taken atomic.Int64
+		group, ctx := errgroup.WithContext(ctx)
+		for _, sender := range s.senders {
+			group.Go(func() error {
+				for i := int(taken.Add(1)); i <= s.requestsPerRound(); i = int(taken.Add(1)) {
+					if err := s.send(ctx, sender.request(s.round, i-1)); err != nil {
+						return err
+					}
+				}
+				return nil
+			})
+		}
+		if err := group.Wait(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *stream) send(ctx context.Context, req writeRequest) error {
+	start := time.Now()
+	retries, err := s.endpoint.retry(ctx, req)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.writes.latencies = append(s.writes.latencies, time.Since(start))
+	s.writes.failed += min(retries, 1)
+	return err
+}
+
+// missing returns how many of the samples of checkedMetric that were sent the store does not return.
+func (s *stream) missing(ctx context.Context) (int, error) {
+	missing := s.gpus() * len(s.replicas) * s.round
+	for _, replica := range s.replicas {
+		selector := fmt.Sprintf("%s{%s=%q}", checkedMetric, fleet.ReplicaLabel, replica)
+		n, err := s.endpoint.countSamples(ctx, selector, s.start, s.roundStart(s.round))
+		if err != nil {
+			return 0, err
+		}
+		missing -= n
+	}
+	return missing, nil
 }

@@ -122,7 +122,9 @@ func (m meter) once(ctx context.Context, s *store, req request) (c cost, body []
 		return err
 	})
 	c.cpu = u.cpu
-	c.busiest = quantile(u.byProcess, 1)
+	for _, p := range u.byProcess {
+		c.busiest = max(c.busiest, p.cpu)
+	}
 	return c, body, err
 }
 

@@ -6,44 +6,36 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"slices"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 )
 
 type runCommand struct {
+	GPUs          []int         `name:"gpus" default:"4000" help:"Fleet sizes. With several, the report plots cost against size."`
 	Load          loadFlags     `embed:""`
-	Senders       int           `default:"4" help:"Concurrent write requests."`
-	Repetitions   int           `default:"3" help:"Runs per store, alternating between stores. Results are medians."`
+	Repetitions   int           `default:"1" help:"Runs per store, alternating between stores. Results are medians."`
 	Settle        time.Duration `default:"3s" help:"Pause after writing. Its CPU time counts toward writes."`
 	VisibleWithin time.Duration `default:"30s" help:"Maximum time for samples to become queryable."`
 	Profiling     profiling     `embed:""`
 
-	Sets  []string `default:"recent" help:"Query sets: files, or the names of those in benchmarks/queries."`
-	Meter meter    `embed:""`
+	Sets    []string      `default:"recent" help:"Query sets: files, or the names of those in benchmarks/queries."`
+	Meter   meter         `embed:""`
+	Refresh time.Duration `default:"5m" help:"After the first hour, run the queries once for this much of the samples' time range."`
 
-	Kill          bool          `help:"Measure recovery time and data loss after SIGKILL."`
+	Restart       bool          `default:"true" negatable:"" help:"Restart the store after SIGKILL, and later after SIGTERM."`
 	Flood         string        `placeholder:"REGEX" help:"Measure a quiet tenant while another sends the floods whose names match: heavy queries, small queries, unread responses, unfinished writes, new series."`
 	FloodDuration time.Duration `default:"10s" help:"How long to measure each flood."`
 }
 
-// runner holds the inputs and the results of the run command.
-type runner struct {
-	*runCommand
-	load     *load
-	requests []request
-	checkers []checker // one per request
+// A TSDB head holds the most samples just before its first block is due.
+const (
+	blockDue = ingesterBlockDuration * 3 / 2
+	fullHead = blockDue - 2*time.Minute
+)
 
-	titles  []string                         // of the figures, in the order in which they were first recorded
-	figures map[string]map[*target][]float64 // by title, one value per repetition
-	floods  table
-	notes   []string
-}
-
-// Run measures each store on the same load, in a new directory for each repetition.
+// Run measures each store on the same load, in a new directory for each size and repetition.
 func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
-	if c.Senders < 1 || c.Load.Rounds < 1 || c.Load.Batch < 1 {
-		return errors.New("--senders, --rounds and --batch must be positive")
-	}
 	floods, err := selectFloods(c.Flood)
 	if err != nil {
 		return err
@@ -52,179 +44,256 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 	if err != nil {
 		return err
 	}
-	l, err := newLoad(c.Load, time.Now())
-	if err != nil {
-		return fmt.Errorf("generate load: %w", err)
-	}
-	r := runner{
-		runCommand: c, load: l, checkers: make([]checker, len(queries)),
-		figures: map[string]map[*target][]float64{}, floods: newFloodTable(),
-	}
-	for _, q := range queries {
-		r.requests = append(r.requests, q.bind(l.dashboard()))
-	}
-	for i := range c.Repetitions {
-		for _, t := range targets {
-			slog.Info("measuring", "store", t.name, "repetition", i+1)
-			if err := withStore(ctx, t, nil, func(s *store) error { return r.measure(ctx, s, floods) }); err != nil {
-				return fmt.Errorf("%s, repetition %d: %w", t.name, i+1, err)
+	var reports []*runReport
+	for _, gpus := range c.GPUs {
+		l, err := newLoad(c.Load, gpus, time.Now())
+		if err != nil {
+			return fmt.Errorf("generate load: %w", err)
+		}
+		report := newRunReport(l, targets)
+		for i := range c.Repetitions * len(targets) {
+			t := targets[i%len(targets)]
+			slog.Info("measuring", "store", t.name, "gpus", gpus, "repetition", 1+i/len(targets))
+			err = withStore(ctx, t, nil, func(s *store) error {
+				r := runner{runCommand: c, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
+				return r.run(ctx, floods)
+			})
+			if err != nil {
+				report.write(stdout) // A large run takes long, so keep what it has measured.
+				return fmt.Errorf("%s, %d GPUs: %w", t.name, gpus, err)
 			}
 		}
+		report.write(stdout)
+		reports = append(reports, report)
 	}
-	r.report(stdout, targets)
+	writePlots(stdout, reports)
 	return nil
 }
 
-func (r *runner) measure(ctx context.Context, s *store, floods []flood) error {
-	if err := r.measureWrites(ctx, s); err != nil {
-		return err
+// runner takes one store through a load.
+type runner struct {
+	*runCommand
+	store   *store
+	stream  *stream
+	queries []query
+	report  *runReport
+
+	lost    int      // samples of checkedMetric, in restarts
+	peakRSS int64    // of the processes before the last restart, in bytes
+	panels  attempts // while writes were running
+}
+
+func (r *runner) run(ctx context.Context, floods []flood) error {
+	steps := []func(context.Context) error{r.writeFirstHour, r.checkStored, r.measureQueries}
+	if r.Restart {
+		steps = append(steps, r.restartAfterKill)
 	}
-	if err := r.checkStored(ctx, s); err != nil {
-		return err
+	if r.Load.Duration > time.Hour {
+		steps = append(steps, r.runSteadily, r.checkStored)
 	}
-	if err := r.measureQueries(ctx, s); err != nil {
-		return err
-	}
-	if r.Kill {
-		if err := r.measureRecovery(ctx, s); err != nil {
+	for _, step := range steps {
+		if err := step(ctx); err != nil {
 			return err
 		}
 	}
 	if len(floods) > 0 { // They leave other data on the disk.
-		return r.measureFloods(ctx, s, floods)
+		return r.measureFloods(ctx, floods)
 	}
-	return r.measureDisk(s)
+	return r.finish()
 }
 
-func (r *runner) record(s *store, title string, value float64) {
-	if r.figures[title] == nil {
-		r.titles = append(r.titles, title)
-		r.figures[title] = map[*target][]float64{}
-	}
-	r.figures[title][s.target] = append(r.figures[title][s.target], value)
+func (r *runner) record(title string, value float64) {
+	slog.Info("measured", "store", r.store.name, "figure", title, "value", formatNumber(value))
+	r.report.add(r.store.target, title, value)
 }
 
-func (r *runner) measureWrites(ctx context.Context, s *store) error {
-	var latencies []time.Duration
-	var wall time.Duration
-	write := func(rounds [][]writeRequest) (err error) {
-		start := time.Now()
-		if latencies, err = s.writeRounds(ctx, r.Senders, rounds); err != nil {
-			return err
+// writeFirstHour creates the series and sends an hour of samples. Nothing is queried, so all CPU time is due to writes.
+func (r *runner) writeFirstHour(ctx context.Context) error {
+	write := func(end int) func() error {
+		return func() error {
+			if err := r.stream.sendUntil(ctx, end); err != nil {
+				return err
+			}
+			return sleep(ctx, r.Settle)
 		}
-		wall = time.Since(start)
-		return sleep(ctx, r.Settle)
 	}
-	creation, err := s.during(func() error { return write(r.load.rounds[:1]) })
+	creation, err := r.store.during(write(1))
 	if err != nil {
 		return fmt.Errorf("create series: %w", err)
 	}
-	steady, err := s.during(func() error {
-		return r.Profiling.profile(ctx, s, func() error { return write(r.load.timed()) })
-	})
+	rounds, series := r.stream.rounds(min(time.Hour, r.Load.Duration)), float64(r.stream.series())
+	u, err := r.store.during(func() error { return r.Profiling.profile(ctx, r.store, write(1+rounds)) })
 	if err != nil {
 		return err
 	}
-	samples := float64(r.load.series * len(r.load.timed()))
-	r.record(s, "CPU per sample, µs", 1e6*steady.cpu.Seconds()/samples)
-	r.record(s, "CPU per new series, µs", 1e6*creation.cpu.Seconds()/float64(r.load.series))
-	r.record(s, "Samples per second", samples/wall.Seconds())
-	r.record(s, "Write p99, ms", milliseconds(quantile(latencies, 0.99)))
-	r.record(s, "Peak RSS after writes, MB", megabytes(steady.peakRSS))
+	r.record(cpuPerSample, 1e6*u.cpu.Seconds()/series/float64(rounds))
+	r.record("CPU per new series, µs", 1e6*creation.cpu.Seconds()/series)
+	r.record(memoryPerSeries, float64(u.peakRSS)/series)
+	r.recordBusiest("writes", u)
 	return nil
 }
 
-// checkStored waits until the store returns exactly the acknowledged samples of checkedMetric.
-func (r *runner) checkStored(ctx context.Context, s *store) error {
-	want, deadline := r.load.gpus*(1+len(r.load.timed())), time.Now().Add(r.VisibleWithin)
-	return poll(ctx, 200*time.Millisecond, func() (bool, error) {
-		got, err := s.countSamples(ctx, checkedMetric, r.load.from, r.load.dashboard().end.UnixMilli())
-		if err == nil && got != want && time.Now().After(deadline) {
-			err = fmt.Errorf("the store holds %d samples of %s, but acknowledged %d", got, checkedMetric, want)
+// recordBusiest records the most that one of several processes with the same role has used.
+func (r *runner) recordBusiest(activity string, u usage) {
+	for _, spec := range r.store.Processes {
+		var busiest processUsage
+		for i, p := range r.store.processes {
+			if p.spec.Name == spec.Name {
+				busiest.cpu = max(busiest.cpu, u.byProcess[i].cpu)
+				busiest.peakRSS = max(busiest.peakRSS, u.byProcess[i].peakRSS)
+			}
 		}
-		return got == want, err
+		if spec.Replicas > 1 {
+			r.record(fmt.Sprintf("Busiest %s, CPU s for %s", spec.Name, activity), busiest.cpu.Seconds())
+			r.record(fmt.Sprintf("Busiest %s, peak RSS after %s, MB", spec.Name, activity), megabytes(busiest.peakRSS))
+		}
+	}
+}
+
+// checkStored waits until the store returns exactly the acknowledged samples of checkedMetric.
+func (r *runner) checkStored(ctx context.Context) error {
+	deadline := time.Now().Add(r.VisibleWithin)
+	return poll(ctx, 200*time.Millisecond, func() (bool, error) {
+		missing, err := r.stream.missing(ctx)
+		if err == nil && missing != r.lost && time.Now().After(deadline) {
+			err = fmt.Errorf("the store lacks %d acknowledged samples of %s", missing-r.lost, checkedMetric)
+		}
+		return missing == r.lost, err
 	})
 }
 
-func (r *runner) measureQueries(ctx context.Context, s *store) error {
+// measureQueries runs one query at a time, while nothing is written.
+func (r *runner) measureQueries(ctx context.Context) error {
 	var total cost
-	for i, req := range r.requests {
-		c, body, err := r.Meter.measure(ctx, s, req)
-		if err != nil {
-			return fmt.Errorf("query %q: %w", req.Name, err)
+	u, err := r.store.during(func() error {
+		for _, q := range r.queries {
+			c, body, err := r.Meter.measure(ctx, r.store, q.bind(r.stream.dashboard(r.stream.round)))
+			if err == nil {
+				err = r.report.check(r.store.target, q, body)
+			}
+			if err != nil {
+				return fmt.Errorf("query %q: %w", q.Name, err)
+			}
+			r.record("Query CPU, ms: "+q.Name, milliseconds(c.cpu))
+			total.add(c)
 		}
-		notes, err := r.checkers[i].check(s.target, body)
-		if err != nil {
-			return fmt.Errorf("query %q: %w", req.Name, err)
-		}
-		for _, note := range notes {
-			r.notes = append(r.notes, req.Name+": "+note)
-		}
-		r.record(s, "Query CPU, ms: "+req.Name, milliseconds(c.cpu))
-		total.add(c)
-	}
-	r.record(s, "All queries, CPU ms", milliseconds(total.cpu))
-	r.record(s, "All queries, wall ms", milliseconds(total.wall))
-	u, err := s.usage()
-	r.record(s, "Peak RSS after queries, MB", megabytes(u.peakRSS))
-	return err
-}
-
-// measureRecovery sends one more round, kills and restarts the store, and counts the samples that are missing.
-func (r *runner) measureRecovery(ctx context.Context, s *store) error {
-	l, last := r.load, len(r.load.rounds)-1
-	if _, err := s.writeRounds(ctx, r.Senders, l.rounds[last:]); err != nil {
-		return err
-	}
-	s.kill()
-	start := time.Now()
-	if err := s.start(ctx); err != nil {
-		return err
-	}
-	r.record(s, "Restart after SIGKILL, s", time.Since(start).Seconds())
-	u, err := s.usage()
+		return nil
+	})
 	if err != nil {
 		return err
 	}
-	r.record(s, "Restart after SIGKILL, CPU s", u.cpu.Seconds())
-	recovered, err := s.countSamples(ctx, checkedMetric, l.from, l.ends[last])
-	r.record(s, "Samples lost per series", float64(len(l.rounds))-float64(recovered)/float64(l.gpus))
-	return err
+	r.record(cpuOfQueries, milliseconds(total.cpu))
+	r.record("All queries, wall ms", milliseconds(total.wall))
+	r.recordBusiest("queries", u)
+	return nil
 }
 
-func (r *runner) measureDisk(s *store) error {
-	if err := s.stop(); err != nil {
+// restartAfterKill kills the store right after it has acknowledged another round.
+func (r *runner) restartAfterKill(ctx context.Context) error {
+	if err := r.stream.sendUntil(ctx, r.stream.round+1); err != nil {
 		return err
 	}
-	samples := float64(r.load.series * (1 + len(r.load.timed())))
-	total, err := diskUsage(s.dataDir())
-	r.record(s, "Disk per sample, B", float64(total)/samples)
+	return r.restart(ctx, "SIGKILL", func() error { r.store.kill(); return nil })
+}
+
+// restart measures the time from the signal until the store is ready, and counts the samples that it has lost.
+func (r *runner) restart(ctx context.Context, signal string, stop func() error) error {
+	u, err := r.store.usage()
+	if err != nil {
+		return err
+	}
+	r.peakRSS = max(r.peakRSS, u.peakRSS)
+	start := time.Now()
+	if err := stop(); err != nil {
+		return err
+	}
+	if err := r.store.start(ctx); err != nil {
+		return err
+	}
+	r.record("Restart after "+signal+", s", time.Since(start).Seconds())
+	missing, err := r.stream.missing(ctx)
+	r.record("Samples lost per series after "+signal, float64(missing-r.lost)/float64(r.stream.gpus()))
+	r.lost = missing
 	return err
 }
 
-func (r *runner) report(w io.Writer, targets []*target) {
-	fmt.Fprintf(w, "\n%d series (%d GPUs), %d timed samples each, remote write %d.0, %d senders. Medians of %d runs.\n",
-		r.load.series, r.load.gpus, r.Load.Rounds, r.Load.Protocol, r.Senders, r.Repetitions)
-	results := newTable(slices.Concat([]string{"Figure"}, perStore(targets, ""), []string{"Largest spread, %"})...)
-	for _, title := range r.titles {
-		var medians []float64
-		spread := 0.0 // between the runs of one store, relative to their median
-		for _, t := range targets {
-			values := r.figures[title][t]
-			median := quantile(values, 0.5)
-			medians = append(medians, median)
-			if median > 0 {
-				spread = max(spread, (slices.Max(values)-slices.Min(values))/median)
-			}
+// runSteadily sends the rest of the load while the queries are repeated. It restarts the store when its head is full.
+func (r *runner) runSteadily(ctx context.Context) error {
+	first := r.stream.round
+	filling, err := r.writeAndQuery(ctx, min(fullHead, r.Load.Duration), false)
+	if err == nil && r.Restart {
+		err = r.restart(ctx, "SIGTERM", r.store.stop)
+	}
+	if err != nil {
+		return err
+	}
+	cutting, err := r.writeAndQuery(ctx, r.Load.Duration, r.Load.Duration > blockDue && r.store.Kind == varveKind)
+	if err != nil {
+		return err
+	}
+	samples := float64(r.stream.series() * max(1, r.stream.round-first))
+	r.record("CPU per sample with queries and blocks, µs", 1e6*(filling+cutting).Seconds()/samples)
+	r.record("Slowest query during writes, s", quantile(r.panels.latencies, 1).Seconds())
+	r.record("Failed queries", float64(r.panels.failed))
+	return nil
+}
+
+// writeAndQuery sends the samples up to an offset into the load, and returns the store's CPU time. If untilUploaded is
+// set, it goes on in real time until every ingester has uploaded a block.
+func (r *runner) writeAndQuery(ctx context.Context, end time.Duration, untilUploaded bool) (time.Duration, error) {
+	var dashboards errgroup.Group
+	dashboards.SetLimit(1)
+	next := func() error {
+		if d := r.stream.dashboard(r.stream.round); r.stream.round%r.stream.rounds(r.Refresh) == 0 {
+			dashboards.Go(func() error { r.refresh(ctx, d); return nil })
 		}
-		results.add(slices.Concat([]any{title}, withRatios(medians), []any{int(100 * spread)})...)
+		return r.stream.sendUntil(ctx, r.stream.round+1)
 	}
-	results.write(w)
-	r.floods.write(w)
-	notes := newTable("Notes")
-	slices.Sort(r.notes)
-	for _, note := range slices.Compact(r.notes) {
-		notes.add(note)
+	u, err := r.store.during(func() (err error) {
+		defer dashboards.Wait()
+		for err == nil && r.stream.round < r.stream.rounds(end) {
+			err = next()
+		}
+		if err != nil || !untilUploaded {
+			return err
+		}
+		ctx, cancel := context.WithTimeoutCause(ctx, time.Hour, errors.New("no block was uploaded within an hour"))
+		defer cancel()
+		sent := time.Now()
+		return poll(ctx, time.Second, func() (bool, error) {
+			if time.Since(sent) < r.Load.Interval {
+				return r.store.allUploaded(ctx)
+			}
+			sent = sent.Add(r.Load.Interval)
+			return false, next()
+		})
+	})
+	return u.cpu, err
+}
+
+// refresh runs each query once.
+func (r *runner) refresh(ctx context.Context, d dashboard) {
+	for _, q := range r.queries {
+		start := time.Now()
+		if _, err := r.store.query(ctx, q.bind(d)); err != nil {
+			slog.Warn("query failed", "query", q.Name, "err", err)
+			r.panels.failed++
+		}
+		r.panels.latencies = append(r.panels.latencies, time.Since(start))
 	}
-	notes.write(w)
+}
+
+// finish records the figures of the whole run.
+func (r *runner) finish() error {
+	u, err := r.store.usage()
+	if err != nil {
+		return err
+	}
+	r.record("Peak RSS, MB", megabytes(max(r.peakRSS, u.peakRSS)))
+	r.record("Write p99, ms", milliseconds(quantile(r.stream.writes.latencies, 0.99)))
+	r.record("Slowest write, ms", milliseconds(quantile(r.stream.writes.latencies, 1)))
+	r.record("Failed writes", float64(r.stream.writes.failed))
+	total, err := diskUsage(r.store.dataDir())
+	r.record("Disk per sample, B", float64(total)/float64(r.stream.series()*r.stream.round))
+	return err
 }

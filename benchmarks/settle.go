@@ -62,6 +62,17 @@ func (s *store) merge(ctx context.Context) error {
 	return errors.Join(s.waitIdle(ctx, 6*time.Second), s.waitZero(ctx, "vm_active_merges"))
 }
 
+// allUploaded reports whether each of Varve's ingesters has uploaded a block since it started.
+func (s *store) allUploaded(ctx context.Context) (bool, error) {
+	for i := range s.processes {
+		uploads, err := sumMetrics(ctx, s.processes[i:i+1], "varve_ingester_shipper_uploads_total")
+		if uploads == 0 && !errors.Is(err, errNoMetric) {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
 // lastCompaction returns when Varve's compactor last finished a pass, in Unix seconds, or 0. It fails if a job has.
 func (s *store) lastCompaction(ctx context.Context) (float64, error) {
 	failures, err := s.metric(ctx, "varve_compactor_failures_total")

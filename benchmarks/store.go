@@ -237,11 +237,16 @@ func (s *store) kill() {
 
 func (s *store) dataDir() string { return filepath.Join(s.dir, "data") }
 
-// usage is what the processes of a store have used since they started.
+// processUsage is what a process has used since it started.
+type processUsage struct {
+	cpu     time.Duration // user and system time
+	peakRSS int64         // in bytes
+}
+
+// usage is the sum over the processes of a store.
 type usage struct {
-	cpu       time.Duration   // user and system time of all processes
-	byProcess []time.Duration // the same, in the order of store.processes
-	peakRSS   int64           // sum of the processes' peaks, in bytes
+	processUsage
+	byProcess []processUsage // in the order of store.processes
 }
 
 func (s *store) usage() (u usage, err error) {
@@ -252,12 +257,12 @@ func (s *store) usage() (u usage, err error) {
 			return u, errors.Join(fmt.Errorf("read CPU clock of %s: %w", p.name, err), p.checkAlive())
 		}
 		u.cpu += time.Duration(t.Nano())
-		u.byProcess = append(u.byProcess, time.Duration(t.Nano()))
 		rss, err := readKilobytes(p.procFile("status"), "VmHWM")
 		if err != nil {
 			return u, errors.Join(err, p.checkAlive())
 		}
 		u.peakRSS += rss
+		u.byProcess = append(u.byProcess, processUsage{time.Duration(t.Nano()), rss})
 	}
 	return u, nil
 }
@@ -274,8 +279,8 @@ func (s *store) during(f func() error) (usage, error) {
 		return usage{}, errors.Join(failure, err)
 	}
 	u.cpu -= before.cpu
-	for i, cpu := range before.byProcess {
-		u.byProcess[i] -= cpu
+	for i, p := range before.byProcess {
+		u.byProcess[i].cpu -= p.cpu
 	}
 	return u, failure
 }

@@ -6,10 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/pkg/remotewrite"
@@ -32,44 +29,27 @@ func (e endpoint) post(ctx context.Context, req writeRequest) error {
 
 // write sends req, and retries for a while after 429 and 5xx.
 func (e endpoint) write(ctx context.Context, req writeRequest) error {
+	_, err := e.retry(ctx, req)
+	return err
+}
+
+// retry is like write, and also returns the number of retries.
+func (e endpoint) retry(ctx context.Context, req writeRequest) (retries int, _ error) {
 	const maxRetries, backoff = 600, 50 * time.Millisecond
-	for retries := 0; ; retries++ {
+	for ; ; retries++ {
 		err := e.post(ctx, req)
 		if err == nil {
-			return nil
+			return retries, nil
 		}
 		var rejected *statusError
 		retryable := errors.As(err, &rejected) && (rejected.status == http.StatusTooManyRequests || rejected.status >= 500)
 		if !retryable || retries == maxRetries {
-			return fmt.Errorf("write samples: %w", err)
+			return retries, fmt.Errorf("write samples: %w", err)
 		}
 		if err := sleep(ctx, backoff); err != nil {
-			return err
+			return retries, err
 		}
 	}
-}
-
-// writeRounds sends rounds as fast as the store accepts them, and returns the latency of each request, retries
-// included. Requests with the same index in each round share a sender, which keeps every series in order.
-func (e endpoint) writeRounds(ctx context.Context, senders int, rounds [][]writeRequest) ([]time.Duration, error) {
-	latencies := make([][]time.Duration, senders)
-	group, ctx := errgroup.WithContext(ctx)
-	for sender := range senders {
-		group.Go(func() error {
-			for _, round := range rounds {
-				for i := sender; i < len(round); i += senders {
-					start := time.Now()
-					if err := e.write(ctx, round[i]); err != nil {
-						return err
-					}
-					latencies[sender] = append(latencies[sender], time.Since(start))
-				}
-			}
-			return nil
-		})
-	}
-	err := group.Wait()
-	return slices.Concat(latencies...), err
 }
 
 // writeSeries sends one series after another, so Varve accepts only a short time range this way.

@@ -1,4 +1,7 @@
-# The queries of the run command, over all of its data. See tuned.yaml for the format.
+# The queries of the run command, over its last hour. See tuned.yaml for the format.
+- name: count
+  kind: rule
+  query: count(DCGM_FI_DEV_GPU_UTIL)
 - name: GPUs
   kind: rule
   query: count(count by (cluster, node, UUID) (DCGM_FI_DEV_GPU_TEMP))
