@@ -73,10 +73,12 @@ type Manifest struct {
 	Series    int   `json:"series,omitzero"`     // Distinct combinations of metric name and label set.
 	LabelSets int   `json:"label_sets,omitzero"` // Rows of the series table.
 	Samples   int64 `json:"samples,omitzero"`    // Raw samples stored or represented.
-	// LargeMetrics holds the sample counts of a raw block's largest metrics, by which compaction divides its work.
+	// LargeMetrics holds the sample counts of a raw block's largest metrics, by which queries estimate their cost.
 	LargeMetrics map[string]int64 `json:"large_metrics,omitempty"`
-	SeriesTable  File             `json:"series_table,omitzero"`
-	Data         []File           `json:"data,omitzero"`
+	// A block has either one SeriesTable or several Shards; see SplitShards.
+	SeriesTable File    `json:"series_table,omitzero"`
+	Shards      []Shard `json:"shards,omitempty"`
+	Data        []File  `json:"data,omitzero"` // Sorted by File.Shard.
 
 	// Damage is set if the manifest's object is missing or corrupt, so that it was read from its backup.
 	Damage error `json:"-"`
@@ -107,6 +109,8 @@ type File struct {
 	Metrics []string `json:"metrics,omitempty"`
 	// RowType is one of the constants below in downsampled blocks, and empty in raw blocks.
 	RowType string `json:"row_type,omitempty"`
+	// Shard is the index in Manifest.Shards of a data file's shard.
+	Shard int `json:"shard,omitempty"`
 }
 
 // Values of File.RowType in downsampled blocks.
@@ -147,8 +151,16 @@ func (f *File) MatchingMetrics(matchers []*labels.Matcher) []string {
 	return names
 }
 
-// Files returns the series table followed by the data files.
-func (m *Manifest) Files() []File { return append([]File{m.SeriesTable}, m.Data...) }
+// Files returns the series tables followed by the data files.
+func (m *Manifest) Files() (files []File) {
+	if len(m.Shards) == 0 {
+		files = append(files, m.SeriesTable)
+	}
+	for _, s := range m.Shards {
+		files = append(files, s.SeriesTable)
+	}
+	return append(files, m.Data...)
+}
 
 // MetricNames returns the sorted, distinct names of the block's metrics.
 func (m *Manifest) MetricNames() (names []string) {

@@ -45,6 +45,7 @@ func (m *Manifest) SplitDays() (days []*Manifest) {
 		d.SingleReplicaLabels = m.SingleReplicaLabels
 		d.Labels = m.Labels
 		d.SeriesTable = m.SeriesTable
+		d.Shards = m.Shards
 		d.Data = m.Data
 		d.name = m.name
 		d.err = m.err

@@ -79,6 +79,16 @@ func (s Shard) Compare(id ID) int {
 // Contains reports whether a series is in the shard.
 func (s Shard) Contains(id ID) bool { return s.Compare(id) == 0 }
 
+// Overlaps reports whether a series can be in both s and o.
+func (s Shard) Overlaps(o Shard) bool {
+	for key := range uint64(MaxShards) {
+		if id := (ID{Locality: key << (64 - shardBits)}); s.Contains(id) && o.Contains(id) {
+			return true
+		}
+	}
+	return false
+}
+
 // Hasher computes series IDs. It is not safe for concurrent use.
 type Hasher struct {
 	// Without lists labels to ignore, normally the HA replica labels.

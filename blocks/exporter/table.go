@@ -102,11 +102,13 @@ func (t *tableExporter) findSchema(ctx context.Context, days []block.TimeRange) 
 	names, hasHistograms := map[string]bool{}, false
 	for i, m := range blocks {
 		t.progress.Show(fmt.Sprintf("finding labels in %d of %d blocks", i, len(blocks)))
-		found, err := t.findLabels(ctx, m, names)
-		if err != nil {
-			return schema{}, err
+		for _, shard := range m.SplitShards(encoding.Shard{}) {
+			found, err := t.findLabels(ctx, shard, names)
+			if err != nil {
+				return schema{}, err
+			}
+			hasHistograms = hasHistograms || found
 		}
-		hasHistograms = hasHistograms || found
 	}
 	for _, name := range t.ReplicaLabels {
 		delete(names, name)
@@ -114,7 +116,7 @@ func (t *tableExporter) findSchema(ctx context.Context, days []block.TimeRange) 
 	return newSchema(t.width > 0, hasHistograms, slices.Sorted(maps.Keys(names))), nil
 }
 
-// findLabels adds the label names of the selected series in m to names.
+// findLabels adds the label names of the selected series in the shard m to names.
 func (t *tableExporter) findLabels(
 	ctx context.Context, m *block.Manifest, names map[string]bool,
 ) (hasHistograms bool, err error) {

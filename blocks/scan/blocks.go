@@ -168,7 +168,7 @@ func sortByID(refs []source.Ref) {
 func (s *selection) summarize() {
 	s.tables = map[*encoding.SeriesTable]*pinnedLabels{}
 	metrics, names := map[string]bool{}, map[string]bool{}
-	var longest []source.Ref
+	longest := &Fragment{}
 	for _, frag := range s.fragments {
 		if s.tables[frag.Table.SeriesTable] == nil {
 			s.tables[frag.Table.SeriesTable] = s.pinLabels(frag.Table)
@@ -182,13 +182,27 @@ func (s *selection) summarize() {
 		for i := range frag.Series {
 			s.summary.Rows += int64(frag.Series[i].N)
 		}
-		if len(frag.Series) > len(longest) {
-			longest = frag.Series
+		if len(frag.Series) > len(longest.Series) {
+			longest = frag
 		}
 	}
 	s.summary.Metrics = slices.Sorted(maps.Keys(metrics))
 	s.summary.Labels = slices.Sorted(maps.Keys(names))
-	s.summary.Quantiles = source.Quantiles(longest)
+	s.summary.Quantiles = source.Quantiles(s.sampleShards(longest))
+}
+
+// sampleShards returns evenly spaced series of a fragment and of its counterparts in the block's other shards.
+func (s *selection) sampleShards(of *Fragment) (refs []source.Ref) {
+	step := 1 + len(of.Series)/256
+	for _, frag := range s.fragments {
+		if frag.Metric == of.Metric && frag.Kind == of.Kind && frag.scanRange.TimeRange == of.scanRange.TimeRange {
+			for i := 0; i < len(frag.Series); i += step {
+				refs = append(refs, frag.Series[i])
+			}
+		}
+	}
+	sortByID(refs)
+	return refs
 }
 
 func (s *selection) Summary() source.Summary { return s.summary }

@@ -46,6 +46,16 @@ func FullRanges(blocks []*block.Manifest) (ranges []Range) {
 	return ranges
 }
 
+// splitShards returns a range for each of the blocks' shards that may have selected series.
+func splitShards(ranges []Range) (split []Range) {
+	for _, sr := range ranges {
+		for _, sr.Manifest = range sr.SplitShards(sr.shard) {
+			split = append(split, sr)
+		}
+	}
+	return split
+}
+
 // needsFile spares a query the footers of the downsampled files that its function does not read.
 func (sr *Range) needsFile(file block.File) bool {
 	switch file.RowType {
@@ -99,7 +109,7 @@ func (f *Fragment) readError(ctx context.Context, err error) error {
 const maxConcurrentLookups = 16
 
 // Fragments finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
-// range. If prefetch is set, Fragments also fetches the pages that hold the series.
+// range and shard. If prefetch is set, Fragments also fetches the pages that hold the series.
 func (r *Reader) Fragments(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
 ) ([]*Fragment, error) {
@@ -111,6 +121,7 @@ func (r *Reader) FragmentsWithin(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, ranges []Range,
 	mint, maxt int64, prefetch bool,
 ) ([]*Fragment, error) {
+	ranges = splitShards(ranges)
 	perRange := make([][]*Fragment, len(ranges))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentLookups)
@@ -174,15 +185,17 @@ func (r *Reader) EachFragment(
 	if m.Err() != nil {
 		return r.readError(ctx, tenant, m, m.Name(), m.Err())
 	}
-	for i := range m.Data {
-		view := *m
-		view.Data = m.Data[i : i+1]
-		fragments, err := r.Fragments(ctx, tenant, matchers, FullRanges([]*block.Manifest{&view}), mint, maxt, false)
-		if err != nil {
-			return err
-		}
-		for _, frag := range fragments {
-			f(frag)
+	for _, sr := range splitShards(FullRanges([]*block.Manifest{m})) {
+		for file := range slices.Chunk(sr.Data, 1) {
+			view := *sr.Manifest
+			view.Data = file
+			fragments, err := r.Fragments(ctx, tenant, matchers, FullRanges([]*block.Manifest{&view}), mint, maxt, false)
+			if err != nil {
+				return err
+			}
+			for _, frag := range fragments {
+				f(frag)
+			}
 		}
 	}
 	return nil

@@ -25,7 +25,7 @@ func (b Blocks) Labels(
 	warnings, err := b.readPartial(ctx, req, func(ranges []Range) error {
 		group, ctx := errgroup.WithContext(ctx)
 		group.SetLimit(maxConcurrentLabelLookups)
-		for _, r := range ranges {
+		for _, r := range splitShards(ranges) {
 			for _, matchers := range req.Selectors {
 				group.Go(func() error { return lookup.add(ctx, r.Manifest, matchers, name) })
 			}

@@ -1,7 +1,6 @@
 package scan
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -22,9 +21,9 @@ type MetricReader struct {
 	block      *block.Manifest
 	mint, maxt int64
 
-	labels *encoding.LabelSets // Nil until needed.
+	labels map[string]*encoding.LabelSets // By series table, once needed.
 	tables []*Columns
-	series [][]seriesRows // In the order of the series table.
+	series [][]seriesRows // Sorted by ID.
 }
 
 // seriesRows locates the rows of a series in one file.
@@ -35,7 +34,9 @@ type seriesRows struct {
 
 // Metrics returns a MetricReader for the samples of m in [mint, maxt], in Unix milliseconds.
 func (r *Reader) Metrics(tenant string, m *block.Manifest, mint, maxt int64) *MetricReader {
-	return &MetricReader{reader: r, tenant: tenant, block: m, mint: mint, maxt: maxt}
+	return &MetricReader{
+		reader: r, tenant: tenant, block: m, mint: mint, maxt: maxt, labels: map[string]*encoding.LabelSets{},
+	}
 }
 
 // Clone returns a reader for the same samples, for another goroutine.
@@ -64,10 +65,10 @@ func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*l
 	r.Close()
 	r.tables = tables
 	// A series is in several files if some of its values do not fit its scale.
-	slices.SortStableFunc(all, func(a, b seriesRows) int { return cmp.Compare(a.Row, b.Row) })
+	slices.SortStableFunc(all, func(a, b seriesRows) int { return a.ID.Compare(b.ID) })
 	for len(all) > 0 {
 		n := 1
-		for n < len(all) && all[n].Row == all[0].Row {
+		for n < len(all) && all[n].ID == all[0].ID {
 			n++
 		}
 		r.series, all = append(r.series, all[:n]), all[n:]
@@ -103,13 +104,15 @@ func (r *MetricReader) At(i int) (encoding.ID, uint32) { return r.series[i][0].I
 // Labels returns the labels of series i.
 func (r *MetricReader) Labels(i int, builder *labels.ScratchBuilder) (labels.Labels, error) {
 	first := r.series[i][0]
-	if r.labels == nil { // The Reader's cache may be too small to keep them between calls.
-		var err error
-		if r.labels, err = first.table.Table.LabelSets(first.table.ctx); err != nil {
+	table := first.table.Table
+	if r.labels[table.object] == nil { // The Reader's cache may be too small to keep them between calls.
+		sets, err := table.LabelSets(first.table.ctx)
+		if err != nil {
 			return labels.EmptyLabels(), err
 		}
+		r.labels[table.object] = sets
 	}
-	return r.labels.Labels(builder, first.table.Metric, first.Row), nil
+	return r.labels[table.object].Labels(builder, first.table.Metric, first.Row), nil
 }
 
 // HasHistograms reports whether any selected series contains native histograms.

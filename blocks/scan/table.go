@@ -23,7 +23,7 @@ type SeriesTable struct {
 	object   string
 }
 
-// SeriesTable opens the series table of a block.
+// SeriesTable opens the series table of an unsharded block, or of a view from block.Manifest.SplitShards.
 func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manifest) (*SeriesTable, error) {
 	if m.Err() != nil {
 		return nil, r.readError(ctx, tenant, m, m.Name(), m.Err())

@@ -1,0 +1,53 @@
+package block
+
+import (
+	"slices"
+
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// A large block is divided into shards, ranges of series IDs that each have their own series table and data files. They
+// are written independently but published in one manifest, so only code that opens files needs to know about them.
+//
+// INVARIANT: the IDs of a sharded block omit no shard label (see encoding.IsShardLabel), so a series' shard follows
+// from its stored labels.
+
+// Shard describes one shard of a block. The fields are those of Manifest.
+type Shard struct {
+	Series       int              `json:"series,omitzero"`
+	LabelSets    int              `json:"label_sets,omitzero"`
+	Samples      int64            `json:"samples,omitzero"`
+	LargeMetrics map[string]int64 `json:"large_metrics,omitempty"`
+	SeriesTable  File             `json:"series_table"`
+}
+
+// NumShards returns the number of shards, which is a power of two.
+func (m *Manifest) NumShards() int { return max(1, len(m.Shards)) }
+
+// SplitShards returns a view of each shard that overlaps within, in order. A view looks like an unsharded block that
+// has only the files of its shard, and is only for reading. If m is not sharded, SplitShards returns only m.
+func (m *Manifest) SplitShards(within encoding.Shard) (views []*Manifest) {
+	if len(m.Shards) == 0 {
+		return []*Manifest{m}
+	}
+	rest := m.Data
+	for i, s := range m.Shards {
+		n := slices.IndexFunc(rest, func(f File) bool { return f.Shard > i })
+		if n < 0 {
+			n = len(rest)
+		}
+		if within.Overlaps(encoding.Shard{Index: uint32(i), Count: uint32(len(m.Shards))}) {
+			view := *m
+			view.Shards = nil
+			view.Series = s.Series
+			view.LabelSets = s.LabelSets
+			view.Samples = s.Samples
+			view.LargeMetrics = s.LargeMetrics
+			view.SeriesTable = s.SeriesTable
+			view.Data = rest[:n:n]
+			views = append(views, &view)
+		}
+		rest = rest[n:]
+	}
+	return views
+}
