@@ -36,6 +36,7 @@ type tenantHead struct {
 	reg     *prometheus.Registry
 	epoch   uint64 // Random nonzero ID of this head, to detect outdated series references.
 	stripes int
+	replay  *replay
 
 	// Each of these parts is safe for concurrent use.
 	gate       appendGate
@@ -62,22 +63,23 @@ type tenantHead struct {
 	walErr    atomic.Pointer[error]              // If set, writes fail until the tenant is reopened.
 }
 
-// openHead opens the TSDB in t's directory, whose logs contain numSeries series, and replays them. Call restore next.
-func openHead(t *tenantDB, numSeries int64, stats *tsdb.DBStats) (_ *tenantHead, err error) {
+// openHead opens the TSDB in t's directory, and loads its head. Call restore next.
+func openHead(t *tenantDB, r *replay) (_ *tenantHead, err error) {
 	h := &tenantHead{
 		tenantEnv: t.tenantEnv,
 		tenant:    t,
 		shipper:   t.shipper,
 		reg:       prometheus.NewRegistry(),
 		epoch:     rand.Uint64() | 1,
-		stripes:   t.ing.reserveStripes(numSeries),
+		stripes:   t.ing.reserveStripes(r.series),
+		replay:    r,
 		createMu:  make(ctxMutex, 1),
 	}
 	h.compactor = headCompactor{tenantEnv: t.tenantEnv, head: h}
 	h.limiter = newLimiter(t.tenantEnv, &h.eviction)
 	h.symbols.Store(labels.NewSymbolTable())
 	reg := prometheus.WrapRegistererWith(prometheus.Labels{"tenant": t.name}, h.reg)
-	if h.db, err = tsdb.Open(t.dir, slog.New(&tsdbLogHook{t.log.Handler(), h}), reg, h.tsdbOptions(), stats); err != nil {
+	if h.db, err = tsdb.Open(t.dir, slog.New(&tsdbLogHook{t.log.Handler(), h}), reg, h.tsdbOptions(), nil); err != nil {
 		t.ing.releaseStripes(h.stripes)
 		return nil, err
 	}
@@ -88,6 +90,10 @@ func openHead(t *tenantDB, numSeries int64, stats *tsdb.DBStats) (_ *tenantHead,
 // restore derives the rest of the head's state from the replayed TSDB.
 func (h *tenantHead) restore() (err error) {
 	h.lastWrite.Store(h.ing.now().UnixMilli())
+	if err := h.removeChunkSnapshots(); err != nil {
+		return err
+	}
+	h.replay.newest = h.db.Head().MaxTime()
 	h.ooo.init(h.db.Head())
 	h.eviction.init(h.db, h.ing.now())
 	if err := h.openSeriesBackup(); err != nil {
@@ -105,15 +111,32 @@ func (h *tenantHead) restore() (err error) {
 // release gives up a reference.
 func (h *tenantHead) release() { h.tenant.release() }
 
-// close closes the TSDB and the logs. There must be no references left.
-func (h *tenantHead) close() error {
+// close closes the TSDB and the logs. There must be no references left. If shutdown is set, it leaves a chunk snapshot
+// for the next process if it can.
+func (h *tenantHead) close(shutdown bool) error {
 	defer h.ing.releaseStripes(h.stripes)
 	err := h.checkFiles()
 	if err == nil {
-		err = h.db.Close()
+		err = h.closeTSDB(shutdown && h.canSnapshot())
 	}
 	if err := errors.Join(err, h.backup.close(), h.exemplars.close()); err != nil {
 		return fmt.Errorf("close tenant %s: %w", h.name, err)
+	}
+	return nil
+}
+
+func (h *tenantHead) closeTSDB(keepSnapshot bool) error {
+	err := h.db.Close()
+	switch {
+	case err != nil && !strings.HasPrefix(err.Error(), "chunk snapshot:"): // TSDB's last step, if all others succeeded.
+		return err
+	case !keepSnapshot:
+		return h.removeChunkSnapshots()
+	case err == nil:
+		err = h.sealChunkSnapshot(h.db.Head().NumSeries())
+	}
+	if err != nil {
+		h.log.Warn("failed to write chunk snapshot, the next start will replay the WAL", "err", err)
 	}
 	return nil
 }
@@ -134,15 +157,24 @@ func (h *tenantHead) writeErr() error {
 	return nil
 }
 
-// seriesLifecycle implements tsdb.SeriesLifecycleCallback. The limiter provides PreCreation.
+// seriesLifecycle implements tsdb.SeriesLifecycleCallback.
 type seriesLifecycle struct {
 	*limiter
 	owner *tenantHead
 }
 
+func (s seriesLifecycle) PreCreation(ls labels.Labels) error {
+	if s.replaying() {
+		s.owner.replay.seriesRead.Add(1)
+	}
+	return s.limiter.PreCreation(ls)
+}
+
 func (s seriesLifecycle) PostCreation(ls labels.Labels) {
 	s.count(ls, 1)
-	if !s.replaying() {
+	if s.replaying() {
+		s.owner.replay.seriesCreated.Add(1)
+	} else {
 		s.owner.backup.add(ls)
 	}
 }
@@ -155,7 +187,7 @@ func (s seriesLifecycle) PostDeletion(deleted map[chunks.HeadSeriesRef]labels.La
 }
 
 // tsdbLogHook stops writes after a failed write to the WBL, the log of out-of-order samples. TSDB (as of Prometheus
-// 3.16) only logs that error, so the samples would be acknowledged and then lost on restart.
+// 3.16) only logs that error, so the samples would be acknowledged and then lost on restart. It also follows the replay.
 type tsdbLogHook struct {
 	slog.Handler
 	head *tenantHead
@@ -165,6 +197,10 @@ func (h *tsdbLogHook) Handle(ctx context.Context, r slog.Record) error {
 	switch {
 	case r.Level == slog.LevelError && strings.HasPrefix(r.Message, "Failed to log out of order samples"):
 		h.head.failWrites(errors.New("failed to write out-of-order samples to the WBL"))
+	case r.Level == slog.LevelError:
+		h.head.replay.failed.Store(true)
+	case r.Message == "WAL segment loaded" || r.Message == "WBL segment loaded":
+		h.head.replay.segmentsRead.Add(1)
 	case r.Message == "Compactions disabled":
 		return nil // Misleading, because the ingester runs the compactions.
 	}
@@ -194,6 +230,7 @@ func (h *tenantHead) tsdbOptions() *tsdb.Options {
 	opts.RetentionDuration = 0
 	opts.NoLockfile = true        // The ingester locks the parent directory.
 	opts.EnableFastStartup = true // Makes TSDB save its last series reference; see restoreSeriesState.
+	opts.EnableMemorySnapshotOnShutdown = true
 	opts.BlocksToDelete = h.shipper.blocksToDelete
 	opts.WALCompression = compression.Snappy
 	// Disabling isolation saves a transaction ring per series, but lets queries see a partially committed request. TSDB

@@ -1,6 +1,7 @@
 package ingester
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -112,10 +113,10 @@ func (ti *testIngester) start() {
 	ti.startWith(opts)
 }
 
-// startWith starts a new Ingester with opts, the fake clock and no logging.
+// startWith starts a new Ingester with opts and the fake clock.
 func (ti *testIngester) startWith(opts Options) {
 	ti.t.Helper()
-	opts.Logger, opts.Now = slog.New(slog.DiscardHandler), ti.clock.now
+	opts.Logger, opts.Now = cmp.Or(opts.Logger, slog.New(slog.DiscardHandler)), ti.clock.now
 	ti.lost.Store(new([]series.LostRange))
 	opts.OnDataLoss = func(r series.LostRange) error {
 		ti.lossReports.Add(1)

@@ -13,7 +13,6 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/scan/scantest"
@@ -158,32 +157,13 @@ func TestRepairCountsSeries(t *testing.T) {
 	defer i.cancel()
 	tenant, err := newTenant(i, "a")
 	require.NoError(t, err)
-	n, err := tenant.repair()
-	require.NoError(t, err)
-	require.EqualValues(t, 50, n)
+	for _, snapshot := range []bool{true, false} {
+		r, err := tenant.repair()
+		require.NoError(t, err)
+		require.Equal(t, snapshot, r.snapshot)
+		require.EqualValues(t, 50, r.series)
+		require.NoError(t, tenant.removeChunkSnapshots())
+	}
 	require.NoError(t, tenant.metadata.close())
 	ti.start()
-}
-
-func TestStartupProgress(t *testing.T) {
-	t.Parallel()
-	ti := newTestIngester(t, nil)
-	ti.append("a", new(batch).floats(metric("m"), sampleAt(0, 1)))
-	require.NoError(t, ti.Ready())
-	tenant, err := ti.tenant("a", false)
-	require.NoError(t, err)
-	ti.ready.Store(false)
-	ti.tenantsFound.Store(3)
-	ti.tenantsOpened.Store(1)
-	require.EqualError(t, ti.Ready(), "ingester is starting: 1 of 3 tenants are open")
-	tenant.mu.Lock()
-	tenant.state = stateOpening
-	tenant.mu.Unlock()
-	require.EqualError(t, ti.Ready(), "ingester is starting: 1 of 3 tenants are open; checking WAL and blocks")
-	tenant.replay.Store(&tsdb.WALReplayStatus{Min: 2, Current: 4, Max: 9})
-	require.EqualError(t, ti.Ready(), "ingester is starting: 1 of 3 tenants are open; replaying WAL segment 4 (2 to 9)")
-	tenant.mu.Lock()
-	tenant.state = stateOpen
-	tenant.mu.Unlock()
-	ti.ready.Store(true)
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -24,10 +25,40 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// repair fixes the corruption that a crash or a disk fault may have left in the logs and blocks. TSDB itself would
-// either fail to open, or truncate the WAL at the first corrupt record. Unreadable data is quarantined. repair returns
-// an upper bound on the number of series in the logs.
-func (t *tenantDB) repair() (int64, error) {
+// repair fixes the corruption that a crash or a disk fault may have left in the logs and blocks, and decides how to
+// load the head. Unreadable data is quarantined.
+func (t *tenantDB) repair() (*replay, error) {
+	inBlocks := int64(math.MinInt64)
+	for _, name := range blockDirs(t.dir) {
+		meta, err := t.quarantineIfCorrupt(name)
+		if err != nil {
+			return nil, err
+		}
+		if meta != nil && !meta.Compaction.FromOutOfOrder() && !isEvictionBlock(meta) {
+			inBlocks = max(inBlocks, meta.MaxTime)
+		}
+	}
+	if t.hasFile(chunkSnapshotDirs) {
+		numSeries, err := t.prepareChunkSnapshot()
+		if err == nil {
+			return &replay{snapshot: true, series: numSeries}, nil
+		}
+		if t.ing.ctx.Err() != nil {
+			return nil, err // Keep the snapshot for the next process.
+		}
+		t.log.Warn("chunk snapshot is unusable, replaying WAL", "err", err)
+		if err := t.removeChunkSnapshots(); err != nil {
+			return nil, err
+		}
+	}
+	numSeries, err := t.repairLogs(inBlocks)
+	return &replay{series: numSeries, segments: int64(len(t.glob(logSegments)))}, err
+}
+
+// repairLogs prepares the logs for a replay, and returns an upper bound on their number of series. TSDB itself would
+// either fail to open, or truncate the WAL at the first corrupt record. In-order samples before inBlocks (Unix ms) are
+// in local blocks.
+func (t *tenantDB) repairLogs(inBlocks int64) (int64, error) {
 	// Even without an out-of-order window, TSDB accepts in-order samples up to half a block range behind the head.
 	inOrderWindow := t.ing.cfg.BlockDuration.Milliseconds() / 2
 	window := max(t.ing.cfg.OutOfOrderTimeWindow.Milliseconds(), inOrderWindow)
@@ -66,12 +97,7 @@ func (t *tenantDB) repair() (int64, error) {
 		return 0, err
 	}
 	if !keepChunks {
-		t.trimBacklogFromWAL()
-	}
-	for _, name := range blockDirs(t.dir) {
-		if err := t.quarantineIfCorrupt(name); err != nil {
-			return 0, err
-		}
+		t.trimWAL(inBlocks, report.Series)
 	}
 	return report.Series, nil
 }
@@ -142,28 +168,41 @@ func (h *tenantHead) markBacklog(minTime int64) error {
 	return nil
 }
 
-// trimBacklogFromWAL keeps a backlog out of the replay. TSDB logs late samples in the WAL too, and truncates that only
-// after in-order blocks. Replay would create every series of the backlog at once and, before the first such block, take
-// its samples for in-order ones. Trimming only saves memory and work, so a failure is merely logged.
-func (t *tenantDB) trimBacklogFromWAL() {
-	path := filepath.Join(t.dir, backlogFile)
-	data, err := os.ReadFile(path)
-	if err != nil {
+// trimWAL keeps series that have left the head out of the replay, which would hold all numSeries of the WAL at once.
+// Trimming only saves memory and work, so a failure is merely logged.
+func (t *tenantDB) trimWAL(inBlocks, numSeries int64) {
+	truncated, ok, _ := wlog.ReadMinValidTime(filepath.Join(t.dir, "wal"))
+	if !ok {
+		truncated = math.MinInt64
+	}
+	mint := t.backlogEnd(truncated)
+	// The WAL has hours of churn more than the head. Trimming rewrites it, so it is only done if that may not fit.
+	if i := t.ing; i.cfg.MemoryLimit > 0 && i.opts.readHeap().live+numSeries*seriesBytes > i.percentOfLimit(fullPercent) {
+		mint = max(mint, inBlocks, truncated) // Replay skips older samples anyway.
+	}
+	if mint == math.MinInt64 {
 		return
 	}
-	mint, err := strconv.ParseInt(string(data), 10, 64)
-	// Each checkpoint drops two thirds of the WAL, so little is left of a backlog after three.
-	truncated, _, _ := wlog.ReadMinValidTime(filepath.Dir(path))
-	switch {
-	case err != nil:
-	case truncated > mint+3*t.ing.cfg.BlockDuration.Milliseconds():
-		err = os.Remove(path)
-	default: // The file stays, because the WBL may have more of the backlog.
-		err = walrepair.Trim(t.ing.ctx, t.dir, mint, t.log)
+	if err := walrepair.Trim(t.ing.ctx, t.dir, mint, t.log); err != nil {
+		t.log.Warn("failed to trim WAL, replaying all of it", "err", err)
 	}
+}
+
+// backlogEnd returns the time in backlogFile, or math.MinInt64 if the WAL, which was last truncated at the given time,
+// has no backlog. TSDB logs late samples in the WAL too, and truncates that only after in-order blocks. Before the
+// first such block, replay would take them for in-order ones.
+func (t *tenantDB) backlogEnd(truncated int64) int64 {
+	path := filepath.Join(t.dir, backlogFile)
+	data, _ := os.ReadFile(path)
+	end, err := strconv.ParseInt(string(data), 10, 64)
 	if err != nil {
-		t.log.Warn("failed to trim backlog from WAL, replaying all of it", "err", err)
+		return math.MinInt64
 	}
+	// Each checkpoint drops two thirds of the WAL, so little is left of a backlog after three.
+	if truncated > end+3*t.ing.cfg.BlockDuration.Milliseconds() && os.Remove(path) == nil {
+		return math.MinInt64
+	}
+	return end // The file stays, because the WBL may have more of the backlog.
 }
 
 // seriesStateFile is where TSDB records the last series reference that it assigned.
@@ -205,8 +244,12 @@ type headChunks struct {
 	outOfOrder bool   // Whether any chunk is out of order.
 }
 
+func openHeadChunks(dir string) (*chunks.ChunkDiskMapper, error) {
+	return chunks.NewChunkDiskMapper(nil, dir, chunkenc.NewPool(), chunks.DefaultWriteBufferSize, 0)
+}
+
 func scanHeadChunks(dir string) (found headChunks, err error) {
-	mapper, err := chunks.NewChunkDiskMapper(nil, dir, chunkenc.NewPool(), chunks.DefaultWriteBufferSize, 0)
+	mapper, err := openHeadChunks(dir)
 	if err != nil {
 		return found, err
 	}
@@ -221,14 +264,14 @@ func scanHeadChunks(dir string) (found headChunks, err error) {
 }
 
 // quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless queriers can read the block from
-// the bucket, it first reports data loss.
-func (t *tenantDB) quarantineIfCorrupt(name string) error {
+// the bucket, it first reports data loss. It returns the metadata of an intact block.
+func (t *tenantDB) quarantineIfCorrupt(name string) (*tsdb.BlockMeta, error) {
 	block, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
 	switch {
 	case err == nil:
-		return block.Close()
+		return new(block.Meta()), block.Close()
 	case bucket.Classify(err) == bucket.Transient:
-		return fmt.Errorf("open block %s: %w", name, err)
+		return nil, fmt.Errorf("open block %s: %w", name, err)
 	}
 	if id, parseErr := ulid.Parse(name); parseErr != nil || !t.shipper.visibleInBucket(id) || !t.inBucket(id) {
 		t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
@@ -238,10 +281,10 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 			mint = maxt - (2*t.ing.cfg.BlockDuration + t.ing.cfg.OutOfOrderTimeWindow).Milliseconds()
 		}
 		if err := t.ing.opts.OnDataLoss(series.LostRange{From: mint, To: maxt}); err != nil {
-			return fmt.Errorf("report loss of block %s: %w", name, err)
+			return nil, fmt.Errorf("report loss of block %s: %w", name, err)
 		}
 	}
-	return t.quarantine(name, err)
+	return nil, t.quarantine(name, err)
 }
 
 // inBucket reports whether the bucket has the data of a local block that cannot be opened. It returns false on error or

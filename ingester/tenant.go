@@ -11,8 +11,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/prometheus/tsdb"
-
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -24,7 +22,7 @@ type tenantDB struct {
 	shipper  *shipper
 	metadata *metadataLog
 	tooOld   tooOldLog
-	replay   atomic.Pointer[tsdb.WALReplayStatus] // Set while the TSDB is being opened.
+	replay   atomic.Pointer[replay] // Set while the TSDB is being opened.
 
 	// mu guards the fields below. It is released while the head is being opened or closed; state records that such a
 	// transition is in progress, and only the goroutine that began it may end it.
@@ -182,26 +180,37 @@ func (t *tenantDB) open() (*tenantHead, error) {
 	if err := t.ing.failed(); err != nil {
 		return nil, err
 	}
-	numSeries, err := t.repair()
+	r, err := t.repair()
 	if err != nil {
 		return nil, fmt.Errorf("repair: %w", err)
 	}
-	stats := tsdb.NewDBStats()
-	t.replay.Store(stats.Head.WALReplayStatus)
+	t.replay.Store(r)
 	defer t.replay.Store(nil)
-	h, err := openHead(t, numSeries, stats)
+	h, err := openHead(t, r)
+	if r.snapshot && (err != nil || r.failed.Load()) {
+		// TSDB falls back to the WAL by itself, but then counts stale series twice.
+		if err == nil {
+			err = h.close(false)
+		}
+		t.log.Warn("failed to load chunk snapshot, replaying WAL", "err", err)
+		if err := t.removeChunkSnapshots(); err != nil {
+			return nil, err
+		}
+		t.replay.Store(nil)
+		return t.open()
+	}
 	if err != nil && t.hasFile(headChunksDir+"/*") && bucket.Classify(err) != bucket.Transient &&
 		t.quarantine(headChunksDir, err) == nil {
-		h, err = openHead(t, numSeries, stats) // WAL replay rebuilds the head chunks.
+		h, err = openHead(t, r) // WAL replay rebuilds the head chunks.
 	}
 	if err != nil {
 		return nil, err
 	}
 	if err := h.restore(); err != nil {
-		return nil, errors.Join(err, h.close())
+		return nil, errors.Join(err, h.close(false))
 	}
 	t.log.Info("opened tenant", "series", h.db.Head().NumSeries(), "blocks", len(h.db.Blocks()),
-		"duration", time.Since(started).Round(time.Millisecond))
+		"from_snapshot", r.snapshot, "duration", time.Since(started).Round(time.Millisecond))
 	return h, nil
 }
 
@@ -216,8 +225,7 @@ func (t *tenantDB) openProgress() string {
 	case replay == nil:
 		return "checking WAL and blocks"
 	default:
-		s := replay.GetWALReplayStatus()
-		return fmt.Sprintf("replaying WAL segment %d (%d to %d)", s.Current, s.Min, s.Max)
+		return replay.String()
 	}
 }
 
@@ -243,7 +251,7 @@ func (t *tenantDB) closeLocked(interim tenantState) error {
 	}
 	t.mu.Unlock()
 	defer t.mu.Lock()
-	return h.close()
+	return h.close(interim == stateStopped)
 }
 
 // reopenDrainTimeout is how long reopen waits for a moment without readers before it starts rejecting new ones.

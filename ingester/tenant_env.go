@@ -28,6 +28,8 @@ const (
 	uploadDir = "upload"
 	// snapshotDir holds snapshots of the head, as TSDB blocks, while they are uploaded.
 	snapshotDir = "snapshot"
+	// logSegments matches the segments of the WAL and the WBL.
+	logSegments = "w[ab]l/[0-9]*"
 )
 
 // tenantEnv is what all parts of a tenant share: its name and directory, and the ingester's configuration. It is
@@ -49,9 +51,15 @@ func (t *tenantEnv) hasData() bool {
 }
 
 // hasFile reports whether any path in the tenant's directory matches the glob pattern.
-func (t *tenantEnv) hasFile(pattern string) bool {
-	matches, err := fs.Glob(os.DirFS(t.dir), pattern) // Not filepath.Glob, because "*" is a valid tenant ID.
-	return err == nil && len(matches) > 0
+func (t *tenantEnv) hasFile(pattern string) bool { return len(t.glob(pattern)) > 0 }
+
+// glob returns the paths that match the patterns, relative to the tenant's directory.
+func (t *tenantEnv) glob(patterns ...string) (names []string) {
+	for _, pattern := range patterns {
+		matches, _ := fs.Glob(os.DirFS(t.dir), pattern) // Not filepath.Glob, because "*" is a valid tenant ID.
+		names = append(names, matches...)
+	}
+	return names
 }
 
 // quarantine moves an unreadable entry of the tenant's directory into quarantineDir.

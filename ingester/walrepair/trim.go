@@ -16,10 +16,10 @@ import (
 // series that those or the WBL need. It must follow Repair. If it fails or crashes, the WAL stays valid.
 func Trim(ctx context.Context, dir string, mint int64, logger *slog.Logger) (err error) {
 	walDir := filepath.Join(dir, "wal")
-	needed := map[chunks.HeadSeriesRef]bool{}
+	needed := map[chunks.HeadSeriesRef]uint64{} // A sparse bitmap, which fits in the CPU cache.
 	need := func(_ []byte, info recordInfo) {
 		for _, ref := range info.sampleRefs {
-			needed[ref] = true
+			needed[ref/64] |= 1 << (ref % 64)
 		}
 	}
 	needRecent := func(rec []byte, info recordInfo) {
@@ -48,7 +48,7 @@ func Trim(ctx context.Context, dir string, mint int64, logger *slog.Logger) (err
 		return fmt.Errorf("open WAL: %w", err)
 	}
 	defer func() { err = errors.Join(err, wal.Close()) }()
-	keep := func(ref chunks.HeadSeriesRef) bool { return needed[ref] }
+	keep := func(ref chunks.HeadSeriesRef) bool { return needed[ref/64]&(1<<(ref%64)) != 0 }
 	if _, err := wlog.Checkpoint(logger, wal, first, last, keep, mint, true, true); err != nil {
 		return fmt.Errorf("create checkpoint: %w", err)
 	}

@@ -33,7 +33,7 @@ spec:
   serviceAccountName: {{ $name }}
   automountServiceAccountToken: false
   enableServiceLinks: false
-  terminationGracePeriodSeconds: 300 {{- /* Lets in-flight requests finish. */}}
+  terminationGracePeriodSeconds: 300 {{- /* For in-flight requests, and then the head snapshot. */}}
   securityContext: {{ toJson $v.podSecurityContext }}
   {{- with $v.image.pullSecrets }}
   imagePullSecrets:
