@@ -20,9 +20,12 @@ import (
 // A GPU has about a hundred series that differ only in the metric name. An entry therefore consists of two interned
 // fragments, the name and the remaining labels. This cuts memory use to a quarter and keeps the compared bytes in the
 // CPU cache.
+//
+// Entries leave only when they have gone unused; see sweep. A full cache admits no more, because senders cycle through
+// their series: evicting one to admit another would make every lookup a miss, instead of only those of the excess.
 type labelCache struct {
 	hash      func([]byte) uint64
-	shards    []cacheShard
+	shards    [cacheShards]cacheShard
 	fragments fragmentTable
 	budget    cacheBudget
 	unused    unusedRefs
@@ -83,7 +86,7 @@ type cacheEntry struct {
 
 // Bits of cacheEntry.flags.
 const (
-	flagReferenced uint32 = 1 << iota // Used since cacheShard.hand last passed the entry.
+	flagReferenced uint32 = 1 << iota // Used since the last sweep.
 	flagEvicted                       // Removed from the cache, or never admitted to it.
 )
 
@@ -99,48 +102,40 @@ type nonCanonical struct {
 	needs   privilege
 }
 
-// cacheShard is an open-addressing hash table with linear probing and CLOCK eviction: a hand cycles through the table
-// and spares the entries that were used since its previous pass, so regularly written series survive churn.
+// cacheShard is an open-addressing hash table with linear probing.
 type cacheShard struct {
 	mu     sync.Mutex
 	slots  []*cacheEntry // INVARIANT: The length is zero or a power of two.
 	n      int           // Occupied slots. INVARIANT: At most 3/4 of len(slots).
-	hand   int           // The next slot to consider for eviction.
 	closed bool          // If set, inserted entries are not stored.
-
-	maxEntries int
 }
 
-// cacheBudget is one cache's part of the bytes of all tenants' caches. When it is exceeded, an insert evicts entries
-// from its own shard. If that is not enough, the new entry is not cached.
+// cacheBudget is one cache's part of the bytes of all tenants' caches.
 type cacheBudget struct {
 	*fair.Account
 	max int64 // For all caches together.
 }
 
-func (b cacheBudget) exceeded() bool { return !b.Allows(0, b.max) }
-
 const (
-	cacheShards = 32
-	// minShardedEntries is the capacity below which a cache has a single shard, so that small limits are exact.
-	minShardedEntries = 64 << 10
+	cacheShards = 64
 	// entryOverhead is the size of an entry and its share of the hash table, in bytes.
 	entryOverhead = 80
 	// maxCachedLabelBytes is the size above which label sets are not cached, because they are probably invalid.
 	maxCachedLabelBytes = 64 << 10
 )
 
-func newLabelCache(maxEntries int, maxBytes int64, hash func([]byte) uint64) *labelCache {
-	n := cacheShards
-	if maxEntries < minShardedEntries {
-		n = 1
-	}
-	c := &labelCache{hash: hash, shards: make([]cacheShard, n)}
-	c.budget = cacheBudget{new(fair.Quota).Open(fair.Client{}), maxBytes}
+func newLabelCache(budget cacheBudget, hash func([]byte) uint64) *labelCache {
+	return &labelCache{hash: hash, budget: budget}
+}
+
+// sweep evicts the entries that have not been used since the previous sweep.
+func (c *labelCache) sweep() {
 	for i := range c.shards {
-		c.shards[i].maxEntries = max(1, maxEntries/n)
+		s := &c.shards[i]
+		s.mu.Lock()
+		c.retain(s, func(e *cacheEntry) bool { return e.flags.And(^flagReferenced)&flagReferenced != 0 })
+		s.mu.Unlock()
 	}
-	return c
 }
 
 // close empties the cache and releases its budget. In-flight requests may continue to use it, but their inserts are not
@@ -152,10 +147,7 @@ func (c *labelCache) close() {
 		s := &c.shards[i]
 		s.mu.Lock()
 		s.closed = true
-		for s.n > 0 {
-			c.evict(s)
-		}
-		s.slots = nil
+		c.retain(s, func(*cacheEntry) bool { return false })
 		s.mu.Unlock()
 	}
 }
@@ -262,6 +254,7 @@ func (c *labelCache) find(h uint64, raw []byte) *cacheEntry {
 func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 	e := &cacheEntry{hash: h, nonCanonical: x}
 	e.name, e.rest = splitLabels(raw)
+	e.touch()
 	s := c.shard(h)
 	if len(raw) > maxCachedLabelBytes {
 		e.markEvicted()
@@ -279,7 +272,7 @@ func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 }
 
 func (c *labelCache) shard(h uint64) *cacheShard {
-	return &c.shards[h>>32%uint64(len(c.shards))]
+	return &c.shards[h>>32%cacheShards]
 }
 
 // size returns the number of entries and their size in bytes.
@@ -324,7 +317,6 @@ func (s *cacheShard) grow() {
 	old := s.slots
 	s.slots = make([]*cacheEntry, max(8, 2*len(old)))
 	s.n = 0
-	s.hand = 0
 	for _, e := range old {
 		if e != nil {
 			s.put(e)
@@ -332,58 +324,34 @@ func (s *cacheShard) grow() {
 	}
 }
 
-// remove empties slot i and shifts later entries back, because a lookup stops probing at the first empty slot.
-func (s *cacheShard) remove(i int) {
-	mask := len(s.slots) - 1
-	for j := s.nextSlot(i); s.slots[j] != nil; j = s.nextSlot(j) {
-		if fromHome := (j - s.home(s.slots[j].hash)) & mask; fromHome >= (j-i)&mask {
-			s.slots[i] = s.slots[j]
-			i = j
-		}
-	}
-	s.slots[i] = nil
-	s.n--
-}
-
-// store adds e to s, evicting other entries as needed. It reports whether e was added.
+// store adds e to s if it fits, and reports whether it did.
 func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
-	if s.closed {
+	// Its fragments are counted in full, because finding out whether they are new takes a lock.
+	if s.closed || !c.budget.Allows(e.size()+e.name.size()+e.rest.size(), c.budget.max) {
 		return false
 	}
-	for s.n >= s.maxEntries {
-		c.evict(s)
-	}
 	c.budget.Add(c.fragments.intern(e) + e.size())
-	for c.budget.exceeded() {
-		if s.n == 0 {
-			c.budget.Add(-e.size() - c.fragments.release(e))
-			return false
-		}
-		c.evict(s)
-	}
 	s.put(e)
 	return true
 }
 
-// evict advances s.hand to the first entry without flagReferenced and removes it, clearing the flag on the way.
-// Concurrent requests could set the flags again forever, so after one full rotation it removes the next entry anyway.
-func (c *labelCache) evict(s *cacheShard) {
-	for skipped := 0; ; s.hand = s.nextSlot(s.hand) {
-		e := s.slots[s.hand]
-		if e == nil {
-			continue
+// retain rebuilds the table of s with the entries that keep accepts, and evicts the others.
+func (c *labelCache) retain(s *cacheShard, keep func(*cacheEntry) bool) {
+	old := s.slots
+	// A smaller table would take the entries in the order of their slots, which makes probing quadratic.
+	s.slots, s.n = make([]*cacheEntry, len(old)), 0
+	for _, e := range old {
+		switch {
+		case e == nil:
+		case keep(e):
+			s.put(e)
+		default:
+			c.budget.Add(-e.size() - c.fragments.release(e))
+			// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted ones alive.
+			e.markEvicted()
+			e.next.Store(nil)
+			c.unused.add(e.ref())
 		}
-		if skipped < s.n && e.flags.And(^flagReferenced)&flagReferenced != 0 {
-			skipped++
-			continue
-		}
-		s.remove(s.hand)
-		c.budget.Add(-e.size() - c.fragments.release(e))
-		// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted entries alive.
-		e.markEvicted()
-		e.next.Store(nil)
-		c.unused.add(e.ref())
-		return
 	}
 }
 

@@ -7,8 +7,10 @@ import (
 	"testing"
 	"unsafe"
 
+	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
 
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -53,24 +55,32 @@ func makeKeys(prefix string, from, to int) []series.LabelBytes {
 	return out
 }
 
-func TestCacheKeepsActiveSeriesUnderChurn(t *testing.T) {
-	capacities := []int{1000, minShardedEntries}
-	if testing.Short() {
-		capacities = capacities[:1]
+func newTestCache(maxBytes int64, hash func([]byte) uint64) *labelCache {
+	return newLabelCache(cacheBudget{new(fair.Quota).Open(fair.Client{}), maxBytes}, hash)
+}
+
+// A cache that evicts to admit would have no hits at all on more series than it holds.
+func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
+	c, keys := newTestCache(200_000, seededHash()), makeKeys("m", 0, 1000)
+	c.lookupAll(keys)
+	cached, _ := c.size()
+	require.Less(t, cached, len(keys))
+	require.Greater(t, cached, len(keys)/2)
+	for range 3 {
+		c.sweep()
+		require.Equal(t, cached, c.lookupAll(keys))
 	}
-	for _, capacity := range capacities {
-		c := newLabelCache(capacity, 1<<40, seededHash())
-		steady := makeKeys("steady", 0, capacity/4)
-		c.lookupAll(steady)
-		for round := range 40 { // Churn through ten times the capacity.
-			c.lookupAll(makeKeys("churn", round*capacity/4, (round+1)*capacity/4))
-			if hits := c.lookupAll(steady); round > 0 && hits != len(steady) {
-				t.Fatalf("round %d: got %d hits for steady series, want %d", round, hits, len(steady))
-			}
-		}
-		if n, _ := c.size(); n > capacity {
-			t.Errorf("got %d entries, want at most %d", n, capacity)
-		}
+}
+
+func TestSweepMakesRoomForNewSeries(t *testing.T) {
+	c, steady := newTestCache(200_000, seededHash()), makeKeys("steady", 0, 100)
+	c.lookupAll(steady)
+	for round := range 40 { // Churn through several times the capacity.
+		churned := makeKeys("churn", 100*(round+1), 100*(round+2))
+		c.lookupAll(churned)
+		c.sweep()
+		require.Equal(t, len(steady), c.lookupAll(steady))
+		require.Equal(t, len(churned), c.lookupAll(churned))
 	}
 }
 
@@ -82,7 +92,7 @@ func TestCacheEntryFitsCacheLine(t *testing.T) {
 
 func TestCacheByteLimit(t *testing.T) {
 	const limit = 1 << 20
-	c := newLabelCache(1_000_000, limit, seededHash())
+	c := newTestCache(limit, seededHash())
 	c.lookupAll(makeKeys("k", 0, 20_000))
 	n, size := c.size()
 	if size > limit || n == 0 {
@@ -104,9 +114,9 @@ func TestFullCacheAdmitsOtherTenants(t *testing.T) {
 	flood.lookupAll(makeKeys("k", 0, 20_000))
 	other.lookupAll(makeKeys("k", 0, 500))
 	flood.lookupAll(makeKeys("k", 20_000, 40_000))
-	if n, _ := other.size(); n != 500 || d.cacheBytes.Used() > limit {
-		t.Errorf("got %d entries and %d bytes in all, want 500 and at most %d", n, d.cacheBytes.Used(), limit)
-	}
+	n, _ := other.size()
+	require.Equal(t, 500, n)
+	require.Less(t, d.cacheBytes.Used(), int64(limit*5/4)) // A tenant below its share may overdraw.
 }
 
 // actualBytes recomputes the size of the cache's entries and fragments.
@@ -126,28 +136,25 @@ func (c *labelCache) actualBytes() int64 {
 }
 
 func TestCacheEviction(t *testing.T) {
-	c := newLabelCache(2, 1<<20, func([]byte) uint64 { return 1 })
+	c := newTestCache(1<<20, func([]byte) uint64 { return 1 })
 	a, b, d := rawLabels("__name__", "a"), rawLabels("__name__", "b"), rawLabels("__name__", "d")
 	ea := c.insert(1, a, nil)
 	eb := c.insert(1, b, nil)
 	link(ea, eb)
-	ed := c.insert(1, d, nil) // Evicts a or b.
-	evicted, kept := ea, eb
-	if eb.evicted() {
-		evicted, kept = eb, ea
-	}
-	if !evicted.evicted() || kept.evicted() {
-		t.Errorf("a evicted: %v, b evicted: %v, want exactly one", ea.evicted(), eb.evicted())
-	}
-	if c.find(1, evicted.appendRaw(nil)) != nil || c.find(1, kept.appendRaw(nil)) != kept || c.find(1, d) != ed {
-		t.Error("lookups do not match the entries that should remain")
-	}
-	if predictedEntry(ea, b) != nil && eb.evicted() {
-		t.Error("evicted entry was predicted")
-	}
-	if evicted.next.Load() != nil {
-		t.Error("evicted entry still links to its successor")
-	}
+	c.sweep()
+	eb.touch()
+	ed := c.insert(1, d, nil)
+	c.sweep()
+	require.True(t, ea.evicted())
+	require.Nil(t, ea.next.Load())
+	require.Nil(t, c.find(1, a))
+	require.Same(t, eb, c.find(1, b))
+	require.Same(t, ed, c.find(1, d))
+	link(eb, ed)
+	c.sweep()
+	eb.touch()
+	c.sweep()
+	require.Nil(t, predictedEntry(eb, d))
 }
 
 // Lookups must agree with a map of all inserted entries, however often the hash function collides.
@@ -155,9 +162,8 @@ func TestCacheMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		bits := rapid.SampledFrom([]uint64{0, 1, 7, ^uint64(0)}).Draw(t, "bits")
 		hash := seededHash()
-		capacity := rapid.IntRange(1, 20).Draw(t, "max")
 		maxBytes := int64(rapid.IntRange(300, 20_000).Draw(t, "bytes"))
-		c := newLabelCache(capacity, maxBytes, func(b []byte) uint64 { return hash(b) & bits })
+		c := newTestCache(maxBytes, func(b []byte) uint64 { return hash(b) & bits })
 		model := map[string]*cacheEntry{}
 		var last *cacheEntry
 		for range rapid.IntRange(1, 200).Draw(t, "steps") {
@@ -180,10 +186,13 @@ func TestCacheMatchesModel(t *testing.T) {
 			}
 			link(last, e)
 			last = e
+			if rapid.IntRange(0, 9).Draw(t, "sweep") == 0 {
+				c.sweep()
+			}
 			n, bytes := c.size()
-			if n > capacity || bytes > c.budget.max || bytes != c.actualBytes() {
-				t.Fatalf("got %d entries and %d bytes (actually %d), want at most %d and %d",
-					n, bytes, c.actualBytes(), capacity, c.budget.max)
+			if bytes > c.budget.max || bytes != c.actualBytes() {
+				t.Fatalf("got %d entries and %d bytes (actually %d), want at most %d bytes",
+					n, bytes, c.actualBytes(), c.budget.max)
 			}
 			for _, e := range c.shards[0].slots {
 				if e != nil && c.shards[0].find(e.hash, e.appendRaw(nil)) != e {
@@ -199,7 +208,7 @@ func TestCacheMatchesModel(t *testing.T) {
 }
 
 func TestCacheRefIsAtomic(t *testing.T) {
-	c := newLabelCache(10, 1<<20, seededHash())
+	c := newTestCache(1<<20, seededHash())
 	k := rawLabels("__name__", "m")
 	e := c.insert(c.hash(k), k, nil)
 	done := make(chan struct{})
@@ -222,7 +231,7 @@ func TestCacheRefIsAtomic(t *testing.T) {
 }
 
 func BenchmarkCacheHashed(b *testing.B) {
-	c := newLabelCache(1<<20, 1<<30, seededHash())
+	c := newTestCache(1<<30, seededHash())
 	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 100_000)
 	c.lookupAll(keys)
 	b.ReportAllocs()
@@ -238,7 +247,7 @@ func BenchmarkCacheHashed(b *testing.B) {
 
 // BenchmarkCachePredicted measures the common case: a hit by prediction.
 func BenchmarkCachePredicted(b *testing.B) {
-	c := newLabelCache(1<<20, 1<<30, seededHash())
+	c := newTestCache(1<<30, seededHash())
 	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 100_000)
 	c.lookupAll(keys)
 	c.lookupAll(keys)
@@ -261,9 +270,9 @@ func BenchmarkCachePredicted(b *testing.B) {
 	}
 }
 
-// BenchmarkCacheInsert measures inserting a new series, including eviction.
+// BenchmarkCacheInsert measures inserting a new series, and a miss once the cache is full.
 func BenchmarkCacheInsert(b *testing.B) {
-	c := newLabelCache(1<<16, 1<<30, seededHash())
+	c := newTestCache(1<<24, seededHash())
 	keys := makeKeys("DCGM_FI_DEV_GPU_UTIL", 0, 200_000)
 	b.ReportAllocs()
 	i := 0

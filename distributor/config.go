@@ -61,7 +61,6 @@ type Config struct {
 	bodyStallTimeout    time.Duration // See stallDeadline.
 	retryAfter          time.Duration // Default for the Retry-After header.
 	maxMetadataFamilies int           // Maximum metric families in one tenant's metadata cache.
-	cacheSeries         int           // Maximum series in one tenant's label cache. A miss costs a few microseconds.
 }
 
 // DefaultConfig returns the default configuration.
@@ -85,7 +84,6 @@ func DefaultConfig() Config {
 		bodyStallTimeout:    10 * time.Second,
 		retryAfter:          5 * time.Second,
 		maxMetadataFamilies: 20_000,
-		cacheSeries:         2_000_000,
 	}
 }
 
@@ -102,7 +100,6 @@ func (c Config) Validate() error {
 		{"max label names per series", int64(c.MaxLabelNamesPerSeries)},
 		{"max label name length", int64(c.MaxLabelNameLength)},
 		{"max label value length", int64(c.MaxLabelValueLength)},
-		{"label cache series", int64(c.cacheSeries)},
 		{"label cache bytes", c.CacheBytes},
 		{"max tenants", int64(c.MaxTenants)},
 	} {
@@ -133,9 +130,7 @@ func configError(format string, args ...any) error {
 }
 
 // MaxCachedSeries returns the maximum number of series in one tenant's label cache.
-func (c *Config) MaxCachedSeries() int {
-	return int(min(int64(c.cacheSeries), c.CacheBytes/entryOverhead))
-}
+func (c *Config) MaxCachedSeries() int { return int(min(c.CacheBytes/entryOverhead, math.MaxInt32)) }
 
 // ClampRequestLimits lowers MaxRequestBytes, but not below MaxDecodedBytes, so that the largest request fits into
 // MaxInflightBytes.

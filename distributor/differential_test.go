@@ -358,7 +358,7 @@ func TestPushMatchesReference(t *testing.T) {
 		rec := &recorder{t: t}
 		cfg := DefaultConfig()
 		cfg.MaxLabelNamesPerSeries, cfg.MaxLabelNameLength, cfg.MaxLabelValueLength = 6, 30, 50
-		cfg.cacheSeries = rapid.SampledFrom([]int{8, 100}).Draw(t, "cached")
+		cfg.CacheBytes = rapid.SampledFrom([]int64{2000, 30_000}).Draw(t, "cached")
 		d := mustNew(t, rec, cfg)
 		var sent []series.LabelBytes
 		for range rapid.IntRange(1, 6).Draw(t, "requests") {

@@ -95,8 +95,7 @@ func New(
 }
 
 func (d *Distributor) newTenantState(name string) *tenantState {
-	cache := newLabelCache(d.cfg.cacheSeries, d.cfg.CacheBytes, d.hash)
-	cache.budget.Account = d.cacheBytes.Open(fair.Client{Tenant: name})
+	cache := newLabelCache(cacheBudget{d.cacheBytes.Open(fair.Client{Tenant: name}), d.cfg.CacheBytes}, d.hash)
 	cache.unused.enabled = d.forgetter != nil
 	return &tenantState{
 		name:       name,
@@ -130,18 +129,31 @@ func (d *Distributor) Register(mux *http.ServeMux) {
 	mux.HandleFunc("/api/v1/otlp/v1/metrics", d.serveOTLP)
 }
 
-// Run periodically drops the state of idle tenants until ctx is canceled. It always returns nil.
+// sweepInterval is how often unused entries leave the label caches. Behind a load balancer, a distributor sees a series
+// only once in many scrapes.
+const sweepInterval = 15 * time.Minute
+
+// Run periodically drops unused state until ctx is canceled. It always returns nil.
 func (d *Distributor) Run(ctx context.Context) error {
-	ticker := time.NewTicker(time.Minute)
+	ticker := time.NewTicker(sweepInterval)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-ticker.C:
-			if n := d.tenants.dropIdle(d.now()); n > 0 {
-				d.logger.Info("dropped state of idle tenants", "tenants", n)
-			}
+			d.sweep()
 		}
+	}
+}
+
+// sweep drops the state of idle tenants, and the cached labels of series that have ended.
+func (d *Distributor) sweep() {
+	if n := d.tenants.dropIdle(d.now()); n > 0 {
+		d.logger.Info("dropped state of idle tenants", "tenants", n)
+	}
+	for _, t := range d.tenants.all() {
+		t.cache.sweep()
+		d.forgetUnused(t)
 	}
 }

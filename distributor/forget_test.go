@@ -67,9 +67,8 @@ func pushSeries(t *testing.T, d *Distributor, tenant string, names ...string) {
 
 // Under churn, the appender must not hold more references than the label cache.
 func TestAppenderForgetsEvictedRefs(t *testing.T) {
-	const cached = 50
 	records := &refTracker{records: map[string]map[series.Ref]bool{}}
-	d := newTestDistributor(t, records, func(c *Config) { c.cacheSeries = cached })
+	d := newTestDistributor(t, records, func(c *Config) { c.CacheBytes = 10_000 })
 	var senders sync.WaitGroup
 	for s := range 4 {
 		senders.Go(func() {
@@ -79,10 +78,14 @@ func TestAppenderForgetsEvictedRefs(t *testing.T) {
 					names = append(names, fmt.Sprint("n", (s+1)*round*7%400+i))
 				}
 				pushSeries(t, d, "a", names...)
+				if round%10 == 0 {
+					d.sweep()
+				}
 			}
 		})
 	}
 	senders.Wait()
+	cached := int(d.tenants.cachedSeries())
 	if n := len(records.records["a"]); n == 0 || n > cached {
 		t.Errorf("got %d references, want 1 to %d", n, cached)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -87,8 +88,7 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) *metrics {
 		func() int64 { return int64(len(d.tenants.all())) })
 	gauge("varve_distributor_label_cache_series", "Number of label sets in the label caches of all tenants.",
 		d.tenants.cachedSeries)
-	gauge("varve_distributor_label_cache_bytes", "Estimated size of the label caches of all tenants, in bytes.",
-		d.cacheBytes.Used)
+	budget.ExportCache(reg, "labels", d.cacheBytes.Used, d.cfg.CacheBytes)
 	reg.MustRegister(usageCollector{&d.tenants})
 	return m
 }

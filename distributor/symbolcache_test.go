@@ -17,7 +17,7 @@ func TestSymbolCache(t *testing.T) {
 		k := rawLabels(pairs...)
 		return c.insert(c.hash(k), k, nil)
 	}
-	c := newLabelCache(100, 1<<20, seededHash())
+	c := newTestCache(1<<20, seededHash())
 	// Each list holds alternating label names and values as indexes into symbols. For example, power0 is
 	// {UUID="u", __name__="power", gpu="0"}.
 	power0, power1 := []uint32{7, 8, 1, 2, 4, 5}, []uint32{7, 8, 1, 2, 4, 6}

@@ -951,7 +951,7 @@ func TestMaxTenants(t *testing.T) {
 }
 
 func TestConcurrentWrites(t *testing.T) {
-	srv := newTestServer(t, func(c *Config) { c.cacheSeries = 150 }) // Small enough to evict constantly.
+	srv := newTestServer(t, func(c *Config) { c.CacheBytes = 30_000 }) // Too small for all series.
 	var wg sync.WaitGroup
 	for w := range 8 {
 		wg.Go(func() {

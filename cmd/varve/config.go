@@ -238,8 +238,7 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	c.MaxDecodedBytes = int(f.Write.MaxDecoded)
 	c.MaxInflightBytes = int64(f.Write.MaxInflightBytes)
 	c.ClampRequestLimits()
-	// A series' label cache entry is about a tenth of its total memory, so an eighth of the limit is enough.
-	c.CacheBytes = min(c.CacheBytes, max(int64(f.MemoryLimit)/8, 1<<20))
+	c.CacheBytes = f.memory.labelCache
 	if f.clustered() {
 		c.CacheBytes -= c.CacheBytes / 3 // Reserved for the replicator: 40 bytes per cache entry of 80 or more.
 	}

@@ -73,7 +73,7 @@ type serveCmd struct {
 		DownsampleAll      bool          `help:"Write every metric at every resolution. By default, metrics are omitted where downsampled data would add more than 50% to the raw samples at a 15s scrape interval, or 100% at longer intervals."`
 		HAReplicaRetention time.Duration `name:"ha-replica-retention" default:"720h" help:"How long to keep the samples of every HA replica, counted from the end of their day. After that, only deduplicated series remain."`
 		Interval           time.Duration `default:"5m" hidden:"" help:"Interval between compaction runs. For tests."`
-		WaitPeriod         time.Duration `default:"10m" hidden:"" help:"Time without uploads before a range is compacted. For tests."`
+		WaitPeriod         time.Duration `default:"20m" hidden:"" help:"Time without uploads before a range is compacted. For tests."`
 	} `embed:"" prefix:"compactor." group:"Compactor"`
 
 	Write struct {
@@ -108,7 +108,7 @@ type serveCmd struct {
 	Query struct {
 		Timeout              time.Duration     `default:"2m" help:"Maximum time a query may take before being aborted."`
 		MaxMemory            units.Base2Bytes  `placeholder:"SIZE" help:"Maximum memory a single query can use, including its response. Larger queries are rejected with 422. Defaults to a quarter of --memory.limit. All queries together may use half of it."`
-		CacheSize            *units.Base2Bytes `placeholder:"SIZE" help:"Memory for the results of range queries, which lets a refreshing dashboard evaluate only its newest steps. 0 disables the cache. Defaults to 1/32 of --memory.limit, and at most 1GiB."`
+		CacheSize            *units.Base2Bytes `placeholder:"SIZE" help:"Memory for the results of range queries, which lets a refreshing dashboard evaluate only its newest steps. 0 disables the cache. Defaults to 1/32 of --memory.limit."`
 		MaxConcurrent        int               `placeholder:"N" help:"Maximum number of queries executed concurrently. Further queries are queued, but tenants that run fewer than an equal share may exceed it by about a quarter. Defaults to twice the number of CPUs, and at least 4."`
 		LogQueriesLongerThan time.Duration     `default:"10s" help:"Log read requests that take at least this long, with their tenant, query, memory and what they read. 0 to disable."`
 		SplitSamples         int64             `default:"2000000" help:"In a cluster, split a query among as many queriers as can each be given this many samples, by estimate. 0 disables splitting."`
@@ -216,7 +216,7 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 	} else if f.MemoryLimit < minMemoryLimit {
 		return fmt.Errorf("--memory.limit: must be at least %s, got %s", minMemoryLimit, f.MemoryLimit)
 	}
-	f.memory = divideMemory(int64(f.MemoryLimit))
+	f.memory = divideMemory(int64(f.MemoryLimit), f.roles)
 	f.Query.CacheSize = cmp.Or(f.Query.CacheSize, new(units.Base2Bytes(f.memory.resultsCache)))
 	if size := *f.Query.CacheSize; size < 0 || size > f.MemoryLimit/4 {
 		return fmt.Errorf("--query.cache-size: must be between 0 and %s, a quarter of --memory.limit, got %s",

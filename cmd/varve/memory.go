@@ -11,6 +11,7 @@ import (
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/alecthomas/units"
 
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/budget"
 )
 
@@ -39,23 +40,33 @@ func memoryUsage() (used, limit int64) {
 	return int64(samples[0].Value.Uint64() - samples[1].Value.Uint64()), int64(samples[2].Value.Uint64())
 }
 
-// memoryShares divides the read path's part of --memory.limit. All sizes are in bytes.
+// memoryShares divides --memory.limit. All sizes are in bytes.
 type memoryShares struct {
 	queries       int64 // all running queries and unsent responses
 	metadataCache int64 // series tables and Parquet metadata of bucket blocks
 	pageCache     int64 // decompressed pages of bucket blocks
 	resultsCache  int64
-	indexCache    int64 // series of the ingester's local blocks
+	indexCache    int64 // series that queries have selected from the ingester
+	labelCache    int64 // series that the distributor has seen
 }
 
-func divideMemory(limit int64) memoryShares {
-	return memoryShares{
+// divideMemory gives larger caches to a process without an ingester, whose head needs most of the memory.
+func divideMemory(limit int64, roles gossip.Role) memoryShares {
+	shares := memoryShares{
 		queries:       limit / 2,
-		metadataCache: min(limit/16, 4<<30),
-		pageCache:     min(limit/32, 1<<30),
-		resultsCache:  min(limit/32, 1<<30),
-		indexCache:    min(limit/32, 1<<30),
+		metadataCache: limit / 16,
+		pageCache:     limit / 32,
+		resultsCache:  limit / 32,
+		indexCache:    limit / 16,
+		labelCache:    limit / 8, // A GPU's series takes a tenth as much there as in the head.
 	}
+	if roles&gossip.Ingester == 0 {
+		shares.metadataCache = limit / 8
+	}
+	if roles == gossip.Distributor { // Behind a load balancer, it sees every series of the cluster.
+		shares.labelCache = limit / 2
+	}
+	return shares
 }
 
 // By default, Go lets the heap double between collections. Varve's heap is mostly long-lived head series, and appending
