@@ -47,7 +47,7 @@ func DefaultConfig(blockDuration time.Duration) Config {
 		Interval:           5 * time.Minute, // Each pass lists every object.
 		// An ingester cuts a block half a block duration after the block's end. The rest is slack for the upload.
 		uploadGracePeriod:  blockDuration*3/4 + blockDuration,
-		WaitPeriod:         10 * time.Minute,
+		WaitPeriod:         20 * time.Minute, // Ingesters spread their uploads over this period.
 		backfillWaitPeriod: 24 * time.Hour,
 		DeletionDelay:      2 * time.Hour,
 		Concurrency:        1,

@@ -245,8 +245,8 @@ func (a *batchAppender) commitPending() error {
 }
 
 // lockCreate acquires createMu until the next commit or rollback. It thereby waits for other requests that have
-// uncommitted new series or out-of-order samples. In-order samples that come with a cached series reference need no
-// lock: a caller only learns a reference after the commit that wrote the series record to the WAL.
+// uncommitted new series or out-of-order samples. In-order samples of a series whose record is in the WAL need no lock.
+// That holds for a cached reference, which a caller only learns after the commit, and for any up to loggedRef.
 func (a *batchAppender) lockCreate() error {
 	if a.holdsCreateMu {
 		return nil
@@ -261,6 +261,7 @@ func (a *batchAppender) lockCreate() error {
 func (a *batchAppender) unlockCreate() {
 	if a.holdsCreateMu {
 		a.holdsCreateMu = false
+		a.head.loggedRef.Store(max(a.head.loggedRef.Load(), a.head.eviction.lastRef.Load()))
 		a.head.createMu.unlock()
 	}
 }
@@ -372,16 +373,26 @@ func (a *batchAppender) resolveRef(e *series.Entry) error {
 	return a.resolveByLabels()
 }
 
+// resolveByLabels sets a.ref, or 0 if the series is not in the head. It sets a.lset, with which TSDB creates a missing
+// series, only under createMu.
 func (a *batchAppender) resolveByLabels() error {
-	ls := a.labels()
-	if ls == nil {
+	encoded := a.labels()
+	if encoded == nil {
 		return errUnknownRef
+	}
+	ls := encoded.Labels(a.labelBuilder())
+	hash := ls.Hash()
+	if !a.holdsCreateMu {
+		a.ref, _ = a.app.(storage.GetRef).GetRef(ls, hash)
+		if a.ref != 0 && uint64(a.ref) <= a.head.loggedRef.Load() {
+			return a.commitIfPending()
+		}
 	}
 	if err := a.lockCreate(); err != nil {
 		return err
 	}
-	a.lset = ls.Labels(a.labelBuilder())
-	a.ref, _ = a.app.(storage.GetRef).GetRef(a.lset, a.lset.Hash())
+	a.lset = ls
+	a.ref, _ = a.app.(storage.GetRef).GetRef(ls, hash)
 	if a.ref == 0 && a.sampleIdx == 0 && !a.finalPass && a.head.limiter.checkLimit() != nil {
 		return errDeferred
 	}

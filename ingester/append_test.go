@@ -410,3 +410,34 @@ func TestStartTimestampsAreKept(t *testing.T) {
 	require.NoError(t, ti.Flush(t.Context()))
 	check()
 }
+
+// A distributor that has just started, or whose cache is full, sends labels instead of references.
+func TestExistingSeriesDoNotWaitForCreation(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("replayed"), sampleAt(0, 1)))
+	ti.restart()
+	ti.append("a", new(batch).floats(metric("created"), sampleAt(0, 1)))
+
+	// This request creates a series, and then pauses before its commit.
+	slow := new(batch).floats(metric("uncommitted"), sampleAt(0, 1)).floats(nil, sampleAt(0, 1))
+	started, resume := make(chan struct{}), make(chan struct{})
+	slow.LabelsOf = func(int) series.LabelBytes {
+		close(started)
+		<-resume
+		return metric("other")
+	}
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	defer close(resume)
+	requests.Go(func() { ti.append("a", slow) })
+	<-started
+	ti.append("a", new(batch).floats(metric("replayed"), sampleAt(time.Second, 2)))
+	ti.append("a", new(batch).floats(metric("created"), sampleAt(time.Second, 2)))
+
+	// A sample must not get into the WAL ahead of its series record.
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+	defer cancel()
+	early := new(batch).floats(metric("uncommitted"), sampleAt(time.Second, 2))
+	require.ErrorContains(t, ti.Append(ctx, "a", &early.Batch, new(series.AppendResult)), "series creation lock")
+}

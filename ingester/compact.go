@@ -83,7 +83,7 @@ func (h *tenantHead) nextBlock(newest int64) (from, to int64, due bool) {
 	}
 	from, to = firstBlockRange(oldest, newest, h.blockWidth(oldest))
 	// TSDB accepts in-order samples up to half a block range behind the newest one.
-	return from, to, newest-to > h.ing.cfg.BlockDuration.Milliseconds()/2
+	return from, to, newest-to > (h.ing.cfg.BlockDuration/2 + h.ing.cfg.CutDelay).Milliseconds()
 }
 
 func (h *tenantHead) blockDue() bool {

@@ -194,3 +194,20 @@ func TestSymbolTableReplacedOnCompaction(t *testing.T) {
 	readers.Wait()
 	require.NotSame(t, before, tenant.symbols.Load())
 }
+
+func TestCutDelay(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, func(c *Config) { c.BlockDuration, c.CutDelay = time.Minute, 10*time.Second })
+	blocksAfter := func(newest time.Duration) int {
+		ti.append("a", new(batch).floats(metric("x"), sampleAt(newest, 1)))
+		require.NoError(t, ti.head("a").compactor.compactDue(t.Context()))
+		return len(ti.head("a").db.Blocks())
+	}
+	require.Zero(t, blocksAfter(0))
+	require.Zero(t, blocksAfter(95*time.Second))
+	require.Equal(t, 1, blocksAfter(101*time.Second))
+
+	a, b := StaggeredCutDelay("ingester-1", 2*time.Hour), StaggeredCutDelay("ingester-2", 2*time.Hour)
+	require.NotEqual(t, a, b)
+	require.Less(t, max(a, b), 20*time.Minute)
+}

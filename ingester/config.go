@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -19,6 +21,8 @@ type Config struct {
 	OutOfOrderTimeWindow time.Duration
 	// minOOOCompaction is the number of out-of-order samples from which even a small head compacts them early.
 	minOOOCompaction int64
+	// CutDelay postpones each cut of a block, in the time of the samples. See StaggeredCutDelay.
+	CutDelay time.Duration
 	// LocalRetention is how long an uploaded block is kept on disk, measured from its newest sample, so that queries
 	// for recent data do not need the bucket. A block is never deleted before it has been uploaded.
 	LocalRetention time.Duration
@@ -83,6 +87,12 @@ func DefaultConfig() Config {
 		memoryFullTimeout:      2 * time.Minute,
 		CreationGracePeriod:    10 * time.Minute,
 	}
+}
+
+// StaggeredCutDelay returns a CutDelay for the named member of a cluster. Cutting a block takes a core for minutes, and
+// a write waits for two of its three replicas, so they should not cut at the same time. The head grows by up to a ninth.
+func StaggeredCutDelay(name string, blockDuration time.Duration) time.Duration {
+	return time.Duration(xxhash.Sum64String(name) % uint64(max(1, blockDuration/6)))
 }
 
 // usualLag is how far a sample can lag behind the newest one without counting as a backlog, in ms.

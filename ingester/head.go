@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/index"
 	"github.com/prometheus/prometheus/util/compression"
 
 	"github.com/varvedb/varve/blocks/local"
@@ -51,12 +52,14 @@ type tenantHead struct {
 	exemplars  *exemplarStore
 	backup     *seriesBackup
 
-	// createMu is held until commit by requests that look up or create series by labels, or append out of order.
+	// createMu is held until commit by requests that may create series, or that append out of order.
 	// Otherwise a request could find a series that another one has just created, and log a sample ahead of the series
 	// record in the WAL. Replay would drop that sample. It also guards the next two fields.
 	createMu      ctxMutex
 	lookups       lookupCache
 	markedBacklog int64 // The time in backlogFile, or 0.
+	// loggedRef is a series reference up to which all series records are in the WAL. It changes only under createMu.
+	loggedRef atomic.Uint64
 
 	symbols   atomic.Pointer[labels.SymbolTable] // Interns the labels of new series.
 	lastWrite atomic.Int64                       // Unix ms.
@@ -95,6 +98,9 @@ func (h *tenantHead) restore() (err error) {
 	}
 	h.replay.newest = h.db.Head().MaxTime()
 	h.ooo.init(h.db.Head())
+	if err := h.initLoggedRef(); err != nil {
+		return err
+	}
 	h.eviction.init(h.db, h.ing.now())
 	if err := h.openSeriesBackup(); err != nil {
 		return err
@@ -106,6 +112,20 @@ func (h *tenantHead) restore() (err error) {
 	}
 	h.limiter.head.Store(h.db.Head())
 	return h.shipper.addBlockSlots(h.db.Blocks(), h.ing.held.add)
+}
+
+func (h *tenantHead) initLoggedRef() error {
+	ix, err := h.db.Head().Index()
+	if err != nil {
+		return err
+	}
+	defer ix.Close()
+	name, value := index.AllPostingsKey()
+	refs, err := ix.Postings(h.ing.ctx, name, value)
+	for err == nil && refs.Next() {
+		h.loggedRef.Store(uint64(refs.At()))
+	}
+	return err
 }
 
 // release gives up a reference.

@@ -182,6 +182,9 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 	c := ingester.DefaultConfig()
 	c.Dir = filepath.Join(f.StoragePath, "ingester")
 	c.BlockDuration = f.Ingester.BlockDuration
+	if f.clustered() {
+		c.CutDelay = ingester.StaggeredCutDelay(f.Node.Name, c.BlockDuration)
+	}
 	c.HeadStripes = f.Ingester.HeadStripes
 	c.OutOfOrderTimeWindow = f.Ingester.OutOfOrderTimeWindow
 	// Resent samples and rules that catch up are checked for conflicts against local data, so some must be kept.
