@@ -194,6 +194,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		watermark:  watermark{lower: opts.LowerWatermark},
 	}
 	opts.Queries.AddCache(i.indexCache.Size)
+	budget.ExportCache(opts.Registerer, "index", i.indexCache.Size, cfg.IndexCacheBytes)
 	i.held.current.Store(new(atomicSlotSet))
 	i.watermark.enforced.Store(math.MinInt64)
 	if opts.LowerWatermark != nil {

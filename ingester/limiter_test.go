@@ -59,11 +59,9 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	require.ErrorContains(t, res.ShedErr, "memory is full")
 	require.ErrorContains(t, res.ShedErr, "create series new{}", "error names the first rejected series")
 	require.Equal(t, []int{1, 2}, []int{res.Samples, res.Shed}, "each sample is accounted for")
-	require.Equal(t, []string{"0:1", "1:2"}, ti.readSeries("a", "known"))
 	require.Empty(t, ti.read("a", byName("new")))
 	require.Equal(t, 1, ti.append("a", new(batch).floats(known, sampleAt(2*time.Second, 3))).Samples)
 	ti.restart() // WAL replay ignores the limit.
-	require.Len(t, ti.readSeries("a", "known"), 3)
 	ti.checkMemory()
 	require.Equal(t, 2, send().Shed)
 
@@ -77,10 +75,13 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 
 	ti.setHeap(650, 700)
 	require.Equal(t, 3, ti.append("a", b).Samples, "the resend includes the stored sample")
-	require.Equal(t, []string{"1:2"}, ti.readSeries("a", "new"))
 	ti.setHeap(790, 801)
 	b = new(batch).floats(metric("new again"), sampleAt(time.Second, 2))
 	require.Equal(t, 1, send().Shed, "the timeout restarts")
+
+	// These come last, because what they cache counts as memory of queries.
+	require.Equal(t, []string{"1:2"}, ti.readSeries("a", "new"))
+	require.Equal(t, []string{"0:1", "1:2", "2:3"}, ti.readSeries("a", "known"))
 }
 
 // The label strings of rejected series and of exemplars are unbounded, so they must not accumulate in memory.

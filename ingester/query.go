@@ -47,7 +47,8 @@ func (i *Ingester) openSnapshot(ctx context.Context, req source.Request) (snapsh
 		req.Uploaded = t.skippable(req.Uploaded)
 	}
 	if err = t.readerGate.wait(ctx); err == nil {
-		snapshot, err = local.Open(t.db, i.indexCache, t.monitor, req)
+		db := local.DB{DB: t.db, Cache: i.indexCache, Wrap: t.monitor, CompactedOOO: t.ooo.lastCompactedChunk}
+		snapshot, err = db.Open(req)
 	}
 	if err != nil {
 		t.release()

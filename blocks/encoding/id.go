@@ -58,6 +58,12 @@ func IsShardLabel(name string) bool {
 // MaxShards is the number of distinct shard keys.
 const MaxShards = 1 << shardBits
 
+// ShardKey returns the bits of the ID that determine its shard, a number below MaxShards.
+func (i ID) ShardKey() uint8 { return uint8(i.Locality >> (64 - shardBits)) }
+
+// FirstID returns the lowest ID with the given shard key.
+func FirstID(shardKey uint8) ID { return ID{Locality: uint64(shardKey) << (64 - shardBits)} }
+
 // Shard is one of Count consecutive ranges of IDs that hold about equally many nodes. If Count is a power of two, the
 // IDs in a shard are those that start with Index. The zero Shard holds all series.
 type Shard struct{ Index, Count uint32 }
@@ -72,8 +78,7 @@ func (s Shard) Validate() error {
 
 // Compare returns -1 if a series is in an earlier shard, 0 if it is in s, and +1 if it is in a later one.
 func (s Shard) Compare(id ID) int {
-	key := uint32(id.Locality >> (64 - shardBits))
-	return cmp.Compare(key*s.Count/MaxShards, s.Index)
+	return cmp.Compare(uint32(id.ShardKey())*s.Count/MaxShards, s.Index)
 }
 
 // Contains reports whether a series is in the shard.

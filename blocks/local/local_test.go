@@ -72,7 +72,7 @@ type snapshotSource struct {
 }
 
 func (s snapshotSource) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
-	snapshot, err := Open(s.db, s.cache, s.wrap, req)
+	snapshot, err := DB{DB: s.db, Cache: s.cache, Wrap: s.wrap}.Open(req)
 	if err != nil {
 		return nil, err
 	}
@@ -208,6 +208,54 @@ func TestIndexEntriesAreDecodedOnce(t *testing.T) {
 	require.Len(t, cache.sets, 4*20, "metrics and blocks share label sets")
 	query("pod", "1")
 	require.Equal(t, 2*2*40, decoded)
+}
+
+// A cache that starts over when it is full, or evicts the oldest entry, would have no hits here.
+func TestFullCacheKeepsMostEntries(t *testing.T) {
+	db, decoded := openDB(t), 0
+	query := func(cache *Cache) int {
+		decoded = 0
+		wrap := func(b tsdb.BlockReader) tsdb.BlockReader { return countingBlock{b, &decoded} }
+		for gpu := range 20 {
+			req := scantest.Request("", 0, 4*hour-1, labels.MustNewMatcher(labels.MatchEqual, "UUID", fmt.Sprint(gpu)))
+			require.NotEmpty(t, read(t, snapshotSource{db: db, cache: cache, wrap: wrap}, req))
+		}
+		return decoded
+	}
+	large := NewCache(1 << 20)
+	all, small, misses := query(large), NewCache(large.Size()*19/20), 0
+	query(small)
+	for range 10 {
+		misses += query(small)
+	}
+	require.Positive(t, misses)
+	require.Less(t, misses, 10*all/2)
+}
+
+func TestRangesOfIDsPartitionSeries(t *testing.T) {
+	db := openDB(t)
+	app := db.Appender(t.Context())
+	for node := range 200 {
+		_, err := app.Append(0, labels.FromStrings("__name__", "up", "node", fmt.Sprint("n", node)), 5*hour, 1)
+		require.NoError(t, err)
+	}
+	require.NoError(t, app.Commit())
+	src := snapshotSource{db: db, cache: NewCache(1 << 20)}
+	req := scantest.Request("", 0, 5*hour, block.MetricSelector("up")...)
+	whole, err := src.Scan(t.Context(), req)
+	require.NoError(t, err)
+	defer whole.Close()
+	bound, streamed := whole.Summary().Quantiles[20], 0
+	for _, req.Within = range []source.IDRange{{To: &bound}, {From: &bound}} {
+		sel, err := src.Scan(t.Context(), req)
+		require.NoError(t, err)
+		require.Less(t, sel.Summary().Series, 180)
+		for join := source.NewJoin(sel.Streams(t.Context(), req.Within)); join.Next(); {
+			streamed++
+		}
+		sel.Close()
+	}
+	require.Equal(t, 200, streamed)
 }
 
 // countingHead counts the chunks that are read from the head.

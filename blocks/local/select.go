@@ -1,12 +1,12 @@
 package local
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
 	"math"
+	"math/bits"
 	"slices"
 	"sync"
 
@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
@@ -56,8 +57,7 @@ type piece struct {
 	ref    storage.SeriesRef
 	chunks []chunkMeta // Nil for the head, which is asked when the series is loaded.
 	memo   *memo
-	series storage.ChunkSeries // Replaces the fields above if the part has no index.
-	next   int32               // The series' next piece, or 0.
+	next   int32 // The series' next piece, or 0.
 }
 
 // batchSize is the number of series between checks for cancellation.
@@ -81,12 +81,6 @@ func (s *selection) find(ctx context.Context, limit int) error {
 }
 
 func (s *selection) addPart(ctx context.Context, p *part, matchers []*labels.Matcher) error {
-	if p.index == nil {
-		// Step must stay zero. It enables TSDB's cache of head chunks, which makes concurrent reads unsafe.
-		hints := &storage.SelectHints{Start: s.req.Start, End: s.req.End, DisableTrimming: true}
-		s.grow(0)
-		return s.addSet(ctx, p.Select(ctx, false, hints, slices.Clone(matchers)...))
-	}
 	found, err := findCandidates(ctx, p.index, matchers)
 	if err != nil {
 		return err
@@ -135,8 +129,9 @@ type candidates struct {
 	filters []*labels.Matcher
 }
 
-// maxFiltered is the number of series up to which checking their labels is preferred to scanning the index.
-const maxFiltered = 256
+// maxFiltered is the number of series up to which checking their labels is preferred to scanning the index. It covers
+// an HA pair's series of one node.
+const maxFiltered = 4096
 
 // findCandidates looks up matchers in an index. For a matcher such as pod!="" or pod=~"a.*", the index visits every
 // value of the label, however few series the other matchers leave. Such matchers become filters instead.
@@ -175,64 +170,80 @@ func expandPostings(
 
 // addCandidates adds the selected series of a part, except those without chunks in the time range.
 func (s *selection) addCandidates(ctx context.Context, p *part, c candidates) error {
-	expected := len(source.Truncate(c.refs, s.limit))
-	if err := s.reserve(expected); err != nil {
-		return err
-	}
-	s.grow(expected)
+	shardKeys := s.req.ShardKeys()
+	s.grow(len(source.Truncate(c.refs, s.limit)) * bits.OnesCount64(shardKeys) / encoding.MaxShards)
 	entries := make([]entry, 0, min(len(c.refs), batchSize))
 	for batch := range slices.Chunk(c.refs, batchSize) {
 		if s.truncated || ctx.Err() != nil {
 			return ctx.Err()
 		}
+		before := len(s.pieces)
 		entries = s.cache.lookup(entries[:0], p.owner, batch)
 		for i, e := range entries {
-			e, inRange, err := s.resolve(p, batch[i], e)
-			if errors.Is(err, storage.ErrNotFound) {
-				continue // The series has left the head.
-			} else if err != nil {
+			err := s.addCandidate(p, batch[i], e, shardKeys, c.filters)
+			if err != nil && !errors.Is(err, storage.ErrNotFound) { // Unless the series has left the head.
 				return fmt.Errorf("get series %d: %w", batch[i], err)
 			}
-			rejects := func(m *labels.Matcher) bool { return !m.Matches(e.name.Get(m.Name)) }
-			if inRange && !slices.ContainsFunc(c.filters, rejects) {
-				s.add(e.name, piece{part: p, ref: batch[i], chunks: e.chunks, memo: e.memo})
-			}
+		}
+		if err := s.reserve(len(s.pieces) - before); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// resolve returns the entry of a series, limited to the time range, and whether it has chunks there. e is what the
-// cache has. Looking up a series in the head takes several CPU cache misses, so a known sample in the range settles it.
-func (s *selection) resolve(p *part, ref storage.SeriesRef, e entry) (_ entry, inRange bool, err error) {
-	cached := e.name.Set != nil
-	if cached && p.isHead {
-		if t := e.memo.sampleTime.Load(); t != math.MinInt64 && max(p.mint, s.req.Start) <= t &&
-			t <= min(p.maxt, s.req.End) {
-			return e, true, nil
+// addCandidate adds a series if it is selected. e is what the cache has.
+func (s *selection) addCandidate(
+	p *part, ref storage.SeriesRef, e entry, shardKeys uint64, filters []*labels.Matcher,
+) (err error) {
+	if e.cachedSeries == nil {
+		if e, err = s.decode(p, ref); e.cachedSeries == nil {
+			return err
 		}
 	}
-	if !cached && !p.isHead && !s.hasSymbols {
+	rejects := func(m *labels.Matcher) bool { return !m.Matches(e.name.Get(m.Name)) }
+	if shardKeys&(1<<e.shardKey) == 0 || slices.ContainsFunc(filters, rejects) {
+		return nil
+	}
+	found := piece{part: p, ref: ref, chunks: s.clip(e.chunks), memo: &e.memo}
+	inRange := len(found.chunks) > 0
+	if p.isHead {
+		inRange, err = s.inHeadRange(&found)
+	}
+	if inRange {
+		s.add(e.name, found)
+	}
+	return err
+}
+
+// decode reads the entry of a series from the index and caches it. It is zero if the part has no chunks to offer.
+func (s *selection) decode(p *part, ref storage.SeriesRef) (entry, error) {
+	if !p.isHead && !s.hasSymbols {
 		s.builder, s.hasSymbols = labels.NewScratchBuilder(32), true
 	}
-	if !cached || p.isHead {
-		if err := p.index.Series(ref, &s.builder, &s.metas); err != nil || len(s.metas) == 0 {
-			return e, false, err
-		}
+	if err := p.index.Series(ref, &s.builder, &s.metas); err != nil || len(s.metas) == 0 {
+		return entry{}, err
 	}
-	if !cached {
-		for i := 0; !p.isHead && i < len(s.metas); i++ {
-			m := s.metas[i]
-			e.chunks = append(slices.Grow(e.chunks, len(s.metas)-i), chunkMeta{uint64(m.Ref), m.MinTime, m.MaxTime})
-		}
-		s.encoded = series.AppendLabels(s.encoded[:0], s.builder.Labels())
-		e = s.cache.add(p.owner, ref, s.encoded, e.chunks)
+	var metas []chunkMeta
+	for i := 0; !p.isHead && i < len(s.metas); i++ {
+		m := s.metas[i]
+		metas = append(slices.Grow(metas, len(s.metas)-i), chunkMeta{uint64(m.Ref), m.MinTime, m.MaxTime})
 	}
-	if p.isHead {
-		return e, slices.ContainsFunc(s.metas, s.overlaps), nil
+	s.encoded = series.AppendLabels(s.encoded[:0], s.builder.Labels())
+	return s.cache.add(p.owner, ref, s.encoded, metas), nil
+}
+
+// inHeadRange reports whether a series of the head has chunks in the time range. Looking it up takes several CPU cache
+// misses, so a known sample in the range settles it.
+func (s *selection) inHeadRange(p *piece) (bool, error) {
+	t := p.memo.sampleTime.Load()
+	if t != math.MinInt64 && max(p.part.mint, s.req.Start) <= t && t <= min(p.part.maxt, s.req.End) {
+		return true, nil
 	}
-	e.chunks = s.clip(e.chunks)
-	return e, len(e.chunks) > 0, nil
+	if err := p.part.index.Series(p.ref, &s.builder, &s.metas); err != nil {
+		return false, err
+	}
+	return slices.ContainsFunc(s.metas, s.overlaps), nil
 }
 
 func (s *selection) overlaps(m chunks.Meta) bool {
@@ -248,19 +259,6 @@ func (s *selection) clip(metas []chunkMeta) []chunkMeta {
 		metas = metas[:len(metas)-1]
 	}
 	return metas
-}
-
-// addSet adds the series that TSDB's querier has selected from a part.
-func (s *selection) addSet(ctx context.Context, set storage.ChunkSeriesSet) error {
-	for !s.truncated && set.Next() {
-		if err := cmp.Or(ctx.Err(), s.reserve(1)); err != nil {
-			return err
-		}
-		cs := set.At()
-		s.encoded = series.AppendLabels(s.encoded[:0], cs.Labels())
-		s.add(source.ParseName(slices.Clone(s.encoded)), piece{series: cs})
-	}
-	return set.Err()
 }
 
 // add appends a piece to the chain of its series.
@@ -326,7 +324,7 @@ func (s *selection) Pace(ref source.Ref, lastWindow int64) dedup.Pace {
 // pace returns the pace of a piece, and reads its chunks only if no earlier query has measured the same hours.
 func (s *selection) pace(p *piece, lastWindow int64) dedup.Pace {
 	m := p.memo
-	if m == nil {
+	if p.part.late != nil { // Late samples can change the first ones of an hour.
 		return dedup.Pace{}
 	}
 	m.mu.Lock()
@@ -352,13 +350,6 @@ func (s *selection) merge(loaded []replicas.Chunk) *replicas.Series {
 }
 
 func (s *selection) appendPiece(dst []replicas.Chunk, p *piece, since int64) (_ []replicas.Chunk, err error) {
-	if p.series != nil {
-		it := p.series.Iterator(nil)
-		for it.Next() {
-			dst = append(dst, replicas.FromMeta(it.At()))
-		}
-		return dst, it.Err()
-	}
 	if p.part.isHead {
 		return s.appendHeadChunks(dst, p, since)
 	}
@@ -384,7 +375,7 @@ type headLookup struct {
 var headLookups = sync.Pool{New: func() any { return &headLookup{} }}
 
 func (s *selection) appendHeadChunks(dst []replicas.Chunk, p *piece, since int64) ([]replicas.Chunk, error) {
-	index, err := p.part.reader.Index() // The part's own is not safe for concurrent use.
+	index, err := p.part.openIndex() // The part's own is not safe for concurrent use.
 	if err != nil {
 		return nil, err
 	}
@@ -400,6 +391,9 @@ func (s *selection) appendHeadChunks(dst []replicas.Chunk, p *piece, since int64
 	defer clear(metas) // The pool must not keep chunks alive.
 	if len(metas) == 0 {
 		return dst, nil
+	}
+	if p.part.late != nil {
+		return p.part.late.appendChunks(dst, metas)
 	}
 	if err := s.loadHeadChunks(p, metas); err != nil {
 		return nil, err
@@ -439,7 +433,7 @@ func (s *selection) loadHeadChunks(p *piece, metas []chunks.Meta) (err error) {
 		}
 	}
 	if missed {
-		return s.cache.setClosed(p.part.owner, p.memo, metas[:numClosed])
+		return s.cache.setClosed(p.memo, metas[:numClosed])
 	}
 	return nil
 }

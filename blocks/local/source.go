@@ -15,9 +15,10 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/tombstones"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
@@ -40,11 +41,11 @@ type part struct {
 	id                   ulid.ULID
 	owner                owner
 	isHead               bool
-	reader               tsdb.BlockReader
 	mint, maxt           int64 // Inclusive bounds on the samples that can be read.
-	// index is nil if only TSDB's querier can read the part: it has out-of-order samples or TSDB tombstones.
-	index  tsdb.IndexReader
-	chunks tsdb.ChunkReader
+	openIndex            func() (tsdb.IndexReader, error)
+	index                tsdb.IndexReader
+	chunks               tsdb.ChunkReader // Nil if late is set.
+	late                 *lateHead        // Set if the head has out-of-order samples in the time range.
 }
 
 func openPart(b tsdb.BlockReader, mint, maxt int64) (*part, error) {
@@ -54,19 +55,49 @@ func openPart(b tsdb.BlockReader, mint, maxt int64) (*part, error) {
 		return nil, err
 	}
 	meta := b.Meta()
-	p := &part{ChunkQuerier: q, id: meta.ULID, reader: b, mint: meta.MinTime, maxt: meta.MaxTime}
-	if r.tombstones == nil || r.tombstones.Total() == 0 {
-		p.index, p.chunks = r.index, r.chunks
+	if meta.Stats.NumTombstones > 0 { // Varve writes none, so someone has copied this block here.
+		return nil, errors.Join(errors.New("block has TSDB tombstones; load it with varve import instead"), q.Close())
 	}
-	return p, nil
+	return &part{
+		ChunkQuerier: q, id: meta.ULID, mint: meta.MinTime, maxt: meta.MaxTime,
+		openIndex: b.Index, index: r.index, chunks: r.chunks,
+	}, nil
+}
+
+// lateHead reads the in-order and the out-of-order chunks of a head together.
+type lateHead struct {
+	head        *tsdb.Head
+	mint, maxt  int64
+	inOrderFrom int64                     // Earlier in-order samples are in blocks, and may leave the head.
+	compacted   chunks.ChunkDiskMapperRef // Likewise for the out-of-order chunks up to this one.
+}
+
+func (h *lateHead) index() (tsdb.IndexReader, error) {
+	return tsdb.NewHeadAndOOOIndexReader(h.head, h.inOrderFrom, h.mint, h.maxt, h.compacted), nil
+}
+
+// appendChunks loads the chunks of a series. They cannot be cached, because TSDB reuses their references.
+func (h *lateHead) appendChunks(dst []replicas.Chunk, metas []chunks.Meta) ([]replicas.Chunk, error) {
+	reader := tsdb.NewHeadAndOOOChunkReader(h.head, h.mint, h.maxt, nil, nil, 0)
+	defer reader.Close()
+	for _, m := range metas {
+		chunk, merged, maxTime, err := reader.ChunkOrIterableWithCopy(m)
+		if err != nil {
+			return nil, fmt.Errorf("read chunk %d of the head: %w", m.Ref, err)
+		}
+		if merged == nil {
+			merged = chunk
+		}
+		dst = append(dst, replicas.Chunk{Samples: merged, MinTime: m.MinTime, MaxTime: maxTime, Weight: 1})
+	}
+	return dst, nil
 }
 
 // recordingReader remembers the readers that were opened through it.
 type recordingReader struct {
 	tsdb.BlockReader
-	index      tsdb.IndexReader
-	chunks     tsdb.ChunkReader
-	tombstones tombstones.Reader
+	index  tsdb.IndexReader
+	chunks tsdb.ChunkReader
 }
 
 func (r *recordingReader) Index() (_ tsdb.IndexReader, err error) {
@@ -77,11 +108,6 @@ func (r *recordingReader) Index() (_ tsdb.IndexReader, err error) {
 func (r *recordingReader) Chunks() (_ tsdb.ChunkReader, err error) {
 	r.chunks, err = r.BlockReader.Chunks()
 	return r.chunks, err
-}
-
-func (r *recordingReader) Tombstones() (_ tombstones.Reader, err error) {
-	r.tombstones, err = r.BlockReader.Tombstones()
-	return r.tombstones, err
 }
 
 // Snapshot holds the head and the blocks of a TSDB open for one request.
@@ -95,34 +121,48 @@ type Snapshot struct {
 	blocks series.BlockSet // All that the TSDB had, apart from skipped ones.
 }
 
-// Open returns the snapshot that serves req. The TSDB's options must have gone through Configure. Blocks are read
-// through wrap. The caller must call exactly one of Scan, Labels and Close.
-func Open(
-	db *tsdb.DB, cache *Cache, wrap func(tsdb.BlockReader) tsdb.BlockReader, req source.Request,
-) (*Snapshot, error) {
+// DB is a TSDB whose options have gone through Configure.
+type DB struct {
+	*tsdb.DB
+	Cache *Cache
+	// Wrap, if set, returns the reader for a block.
+	Wrap func(tsdb.BlockReader) tsdb.BlockReader
+	// CompactedOOO returns the reference up to which the head's out-of-order chunks are in the blocks that are loaded,
+	// or 0. It may be nil if they are never compacted during a query.
+	CompactedOOO func(*tsdb.DB) chunks.ChunkDiskMapperRef
+}
+
+// Open returns the snapshot that serves req. The caller must call exactly one of Scan, Labels and Close.
+func (db DB) Open(req source.Request) (*Snapshot, error) {
 	// Open the head first. Samples are in a block before they leave the head, so none are missed.
-	head, err := openHead(db, req.Start, req.End)
+	head, err := db.openHead(req.Start, req.End)
 	if err != nil {
 		return nil, err
 	}
-	s := &Snapshot{req: req, cache: cache}
+	s := &Snapshot{req: req, cache: db.Cache}
 	for blocks := slices.Clone(db.Blocks()); ; {
-		if err = s.openBlocks(blocks, wrap); err == nil {
+		if err = s.openBlocks(blocks, db.Wrap); err == nil {
 			break
 		}
 		// A block may have been deleted or replaced since it was listed.
 		previous := blocks
 		if blocks = slices.Clone(db.Blocks()); !errors.Is(err, tsdb.ErrClosing) || slices.Equal(blocks, previous) {
-			return nil, errors.Join(err, head.Close())
+			if head != nil {
+				err = errors.Join(err, head.Close())
+			}
+			return nil, err
 		}
 	}
-	s.parts = append(s.parts, head)
+	if head != nil {
+		s.parts = append(s.parts, head)
+	}
 	return s, nil
 }
 
-func openHead(db *tsdb.DB, mint, maxt int64) (*part, error) {
+// openHead returns nil if the head does not overlap the time range.
+func (db DB) openHead(mint, maxt int64) (*part, error) {
 	q, err := db.ChunkQuerier(mint, maxt)
-	if err != nil {
+	if err != nil || q == storage.NoopChunkedQuerier() {
 		return nil, err
 	}
 	head, inOrder := q.(*part)
@@ -130,9 +170,23 @@ func openHead(db *tsdb.DB, mint, maxt int64) (*part, error) {
 		head.mint = max(head.mint, db.Head().MinTime())
 	} else {
 		head = &part{ChunkQuerier: q, mint: min(db.Head().MinTime(), db.Head().MinOOOTime()), maxt: math.MaxInt64}
+		head.late = db.lateHead(mint, maxt)
+		head.openIndex = head.late.index
+		head.index, _ = head.late.index() // It cannot fail, and holds nothing.
 	}
 	head.owner, head.isHead = ownerOf(db.Head()), true
 	return head, nil
+}
+
+// lateHead must be called after TSDB's querier was opened, which keeps all that is not yet in a block in the head.
+func (db DB) lateHead(mint, maxt int64) *lateHead {
+	h := &lateHead{head: db.Head(), mint: mint, maxt: maxt}
+	_, _, truncating := h.head.IsQuerierCollidingWithTruncation(mint, maxt)
+	h.inOrderFrom = max(mint, truncating, h.head.MinTime())
+	if db.CompactedOOO != nil {
+		h.compacted = db.CompactedOOO(db.DB)
+	}
+	return h
 }
 
 // openBlocks sets s.blocks and s.parts. If it fails, it leaves nothing open.
@@ -146,7 +200,11 @@ func (s *Snapshot) openBlocks(blocks []*tsdb.Block, wrap func(tsdb.BlockReader) 
 		if !b.OverlapsClosedInterval(s.req.Start, s.req.End) {
 			continue
 		}
-		p, err := openPart(wrap(b), s.req.Start, s.req.End)
+		var reader tsdb.BlockReader = b
+		if wrap != nil {
+			reader = wrap(b)
+		}
+		p, err := openPart(reader, s.req.Start, s.req.End)
 		if err != nil {
 			s.Close()
 			return fmt.Errorf("open block %s: %w", b, err)
@@ -158,9 +216,7 @@ func (s *Snapshot) openBlocks(blocks []*tsdb.Block, wrap func(tsdb.BlockReader) 
 }
 
 // ReadsHead reports whether s holds the head open, which keeps TSDB from removing series.
-func (s *Snapshot) ReadsHead() bool {
-	return s.parts[len(s.parts)-1].ChunkQuerier != storage.NoopChunkedQuerier()
-}
+func (s *Snapshot) ReadsHead() bool { return len(s.parts) > 0 && s.parts[len(s.parts)-1].isHead }
 
 // Close releases the head and the blocks.
 func (s *Snapshot) Close() {

@@ -57,7 +57,7 @@ func openSources(t *testing.T, respell bool, haReplicas ...string) map[string]sc
 
 	cache := local.NewCache(1 << 20)
 	sources := map[string]scanFunc{"local": func(ctx context.Context, req source.Request) (source.Selection, error) {
-		snapshot, err := local.Open(db, cache, func(b tsdb.BlockReader) tsdb.BlockReader { return b }, req)
+		snapshot, err := local.DB{DB: db, Cache: cache}.Open(req)
 		require.NoError(t, err)
 		return snapshot.Scan(ctx)
 	}}

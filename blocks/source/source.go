@@ -9,6 +9,7 @@ package source
 
 import (
 	"context"
+	"math"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
@@ -39,6 +40,8 @@ type Request struct {
 	Selectors  [][]*labels.Matcher
 	Start, End int64 // Inclusive, in Unix milliseconds.
 	Shard      encoding.Shard
+	// Within promises that only this range will be streamed, so the source may omit other series.
+	Within IDRange
 	Identity
 
 	// LabelsOnly promises that no samples will be read.
@@ -62,6 +65,22 @@ type Request struct {
 	// Uploaded lists TSDB blocks that the caller can read from the bucket. If SkipUploaded is set, they are omitted.
 	Uploaded     series.BlockSet
 	SkipUploaded bool
+}
+
+// ShardKeys returns a bit for each ID.ShardKey that the request may select. The keys are those of the stored labels, so
+// a source can apply them before it computes any ID.
+func (r *Request) ShardKeys() (keys uint64) {
+	if len(r.Renames) > 0 || slices.ContainsFunc(r.ReplicaLabels, encoding.IsShardLabel) {
+		return math.MaxUint64
+	}
+	from, to := r.Within.From, r.Within.To
+	for key := range uint8(encoding.MaxShards) {
+		if r.Shard.Contains(encoding.FirstID(key)) &&
+			(from == nil || key >= from.ShardKey()) && (to == nil || key <= to.ShardKey()) {
+			keys |= 1 << key
+		}
+	}
+	return keys
 }
 
 // Selection is the result of a scan. It is safe for concurrent use.

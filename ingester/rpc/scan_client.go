@@ -102,8 +102,8 @@ func (s *largeSelection) Streams(ctx context.Context, ids source.IDRange) []sour
 
 // hasGrown reports whether the summary may fail to describe some series of a later selection.
 func (s *largeSelection) hasGrown(now source.List) bool {
-	return !slices.Equal(now.Info.Metrics, s.Info.Metrics) || !slices.Equal(now.Info.Labels, s.Info.Labels) ||
-		!slices.Equal(now.Replicas, s.Replicas)
+	adds := func(later, known []string) bool { return len(source.Union(later, known)) > len(known) }
+	return adds(now.Info.Metrics, s.Info.Metrics) || adds(now.Info.Labels, s.Info.Labels) || adds(now.Replicas, s.Replicas)
 }
 
 // describes reports whether the summary covers a series. The query was planned for the summary's metrics, labels and HA

@@ -26,7 +26,7 @@ const (
 type frameStream = grpc.ServerStreamingServer[storepb.ScanFrame]
 
 func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
-	return s.scan(stream, in, func(sel source.Selection, w *frameWriter) error {
+	return s.scan(stream, in, source.IDRange{}, func(sel source.Selection, w *frameWriter) error {
 		summary := toSummary(sel)
 		summary.Inline = sel.Summary().Series <= maxInlineSeries
 		if err := stream.Send(&storepb.ScanFrame{Summary: summary}); err != nil || !summary.Inline {
@@ -37,22 +37,24 @@ func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
 }
 
 func (s *readServer) Read(in *storepb.ReadRequest, stream frameStream) error {
-	return s.scan(stream, in.GetScan(), func(sel source.Selection, w *frameWriter) error {
+	ids := source.IDRange{From: fromID(in.GetFrom()), To: fromID(in.GetTo())}
+	return s.scan(stream, in.GetScan(), ids, func(sel source.Selection, w *frameWriter) error {
 		if err := stream.Send(&storepb.ScanFrame{Summary: toSummary(sel)}); err != nil {
 			return err
 		}
-		return w.writeAll(sel, source.IDRange{From: fromID(in.GetFrom()), To: fromID(in.GetTo())})
+		return w.writeAll(sel, ids)
 	})
 }
 
 // scan selects series and passes them to send, which returns a gRPC status.
 func (s *readServer) scan(
-	stream frameStream, in *storepb.ScanRequest, send func(source.Selection, *frameWriter) error,
+	stream frameStream, in *storepb.ScanRequest, within source.IDRange, send func(source.Selection, *frameWriter) error,
 ) error {
 	req, err := fromRequest(in)
 	if err != nil {
 		return invalidRequest("scan", in.GetTenant(), err)
 	}
+	req.Within = within
 	return s.serve(stream.Context(), req.Tenant, func(ctx context.Context) error {
 		sel, err := s.ingester.Scan(ctx, req)
 		if err != nil {

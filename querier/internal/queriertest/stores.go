@@ -68,7 +68,7 @@ func (ing *Ingester) open(ctx context.Context, req source.Request) (*local.Snaps
 	}
 	ing.once.Do(func() { ing.cache = local.NewCache(64 << 20) })
 	wrap := func(b tsdb.BlockReader) tsdb.BlockReader { return b }
-	return local.Open(ing.db(req.Tenant), ing.cache, wrap, req)
+	return local.DB{DB: ing.db(req.Tenant), Cache: ing.cache, Wrap: wrap}.Open(req)
 }
 
 // Scan implements source.Source.
