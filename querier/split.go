@@ -26,13 +26,15 @@ import (
 )
 
 // A large query is cut into pieces for several queriers, either by time or by series. Cutting by time suits almost any
-// range query. Cutting by series suits instant queries and long windows, but only the shardable nodes of their plans.
+// range query. Cutting by series suits instant queries, long windows and recent data, but only the shardable nodes
+// of their plans.
 
 // splitter splits queries, and evaluates the pieces of other queriers.
 type splitter struct {
 	*Querier
 	coordinator *split.Coordinator
 	configHash  uint64
+	recent      recentSeries
 }
 
 // newSplitter returns nil if q cannot take part in split queries.
@@ -42,7 +44,7 @@ func newSplitter(q *Querier) *splitter {
 		return nil
 	}
 	settings := fmt.Sprint(q.cfg.ReplicaLabels, q.cfg.TenantReplicaLabels, q.cfg.MetricAliases)
-	return &splitter{q, coordinator, xxhash.Sum64String(settings)}
+	return &splitter{Querier: q, coordinator: coordinator, configHash: xxhash.Sum64String(settings)}
 }
 
 // split returns the tasks of a query, or nil if it should run in this querier alone, and the reason for the decision.
@@ -73,9 +75,9 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 		return nil, "failed to estimate the work: " + err.Error()
 	}
 	all := slices.Collect(maps.Values(work))
-	total, compacted := split.Sum(all)
-	reason = fmt.Sprintf("estimated work of %.0f samples, %.0f of them in compacted blocks; "+
-		"each piece needs %d (--query.split-samples)", total, compacted, s.cfg.SplitSamples)
+	total, recent := split.Sum(all)
+	reason = fmt.Sprintf("estimated work of %.0f samples, %.0f of them in ingesters; "+
+		"each piece needs %d (--query.split-samples)", total, recent, s.cfg.SplitSamples)
 	if tenant.RestrictionFromContext(ctx).Applies() { // The estimate counts other series too.
 		reason = "by the estimated work (--query.split-samples)"
 	}
@@ -136,8 +138,15 @@ func (s *splitter) estimate(
 		if sc.KeepsReplicas || requestOptions(ctx).NoDedup {
 			usable = catalog.Compacted{Live: blocks.Live}
 		}
-		work[sc] = split.Estimate(sc, s.stores.metricAliases(ctx, sc.Matchers), usable, s.opts.Now().UnixMilli())
-		if ctx.Err() != nil {
+		w := split.Estimate(sc, s.stores.metricAliases(ctx, sc.Matchers), usable)
+		if r := w.RecentRange(blocks, s.opts.Now().UnixMilli()); r.From < r.To {
+			n, err := s.recent.estimate(ctx, s.stores.ingesters, tenantID, sc)
+			if err != nil {
+				return nil, err
+			}
+			w.AddRecent(r, n)
+		}
+		if work[sc] = w; ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
 	}
@@ -148,6 +157,9 @@ func (s *splitter) estimate(
 func (s *splitter) cutByTime(q *query, work []split.Work, n int) (pieces []*split.Piece, whyNot string) {
 	if q.isInstant() {
 		return nil, "the query has one step"
+	}
+	if total, recent := split.Sum(work); recent > total/2 {
+		return nil, "each piece would fetch the same series from the ingesters"
 	}
 	stmt := *q.Statement().(*parser.EvalStmt)
 	var err error
@@ -183,7 +195,7 @@ func (s *splitter) cutBySeries(
 		}
 	}
 	if len(nodes) == 0 {
-		return nil, "no subexpression that can run per shard reads enough from compacted blocks for what it returns"
+		return nil, "no subexpression that can run per shard reads enough for what it returns"
 	}
 	count := uint32(split.Count(sharded, s.cfg.SplitSamples, min(n, encoding.MaxShards)))
 	for index := range count {

@@ -306,13 +306,38 @@ func TestSplitOnlyLargeQueries(t *testing.T) {
 	require.Zero(t, members[2].pieces("local")+members[3].pieces("local"), "pieces are not split again")
 
 	for i, want := range []string{
-		`not split: estimated work of \d+ samples, 0 of them in compacted blocks; each piece needs 3000 \S+"`,
+		`not split: estimated work of \d+ samples, \d+ of them in ingesters; each piece needs 3000 \S+"`,
 		`not split: --query.split-samples is 0`,
-		`not split: estimated .* by time: the query has one step; by series: .* compacted blocks`,
+		`not split: estimated .* by time: the query has one step; by series: .*`,
 	} {
-		form := url.Values{"query": {`sum(max_over_time(late{job="0"}[2h]))`}, "time": {queriertest.Seconds(base + 2*hour)}}
+		form := url.Values{"query": {`max_over_time(late{job="0"}[1m])`}, "time": {queriertest.Seconds(base + 2*hour)}}
 		require.Regexp(t, want, members[i].Get("/api/v1/explain", form).Body)
 	}
+}
+
+// A new tenant has no blocks from which to estimate the work.
+func TestSplitRecentData(t *testing.T) {
+	s := newServer(t, nil)
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		for i := range 400 {
+			queriertest.Gauge("up", base, base+10*minute, "node", fmt.Sprint("n", i/2), "prometheus_replica", fmt.Sprint(i%2))(app)
+		}
+	})
+	m := startSplitting(t, s, 1, func(_ int, cfg *querier.Config, _ *querier.Options) { cfg.SplitSamples = 20_000 })[0]
+	for query, pieces := range map[string]int{"count(up)": 3, "up > 0": 3, "sum(rate(up[5m]))": 3, `up{node="n1"}`: 0} {
+		for _, q := range []oracleQuery{
+			{text: query, start: base + 10*minute, end: base + 10*minute},
+			{text: query, start: base, end: base + 10*minute, step: time.Minute},
+		} {
+			before, want := m.pieces("remote"), s.execute(q)
+			require.Empty(t, diffResponses(want, withPositionsOf(want, m.execute(q))), q)
+			require.Equal(t, pieces, m.pieces("remote")-before, q)
+		}
+	}
+	form := url.Values{
+		"query": {"count(up)"}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + hour)}, "step": {"60"},
+	}
+	require.Contains(t, m.Get("/api/v1/explain", form).Body, "split by series")
 }
 
 // hookedIngester calls a function, if one is set, before each read.

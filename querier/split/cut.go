@@ -9,12 +9,12 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// Sum returns the work of some scans in samples, and the part of it that is in compacted blocks.
-func Sum(work []Work) (total, compacted float64) {
+// Sum returns the work of some scans in samples, and the part of it that is in ingesters.
+func Sum(work []Work) (total, recent float64) {
 	for _, w := range work {
-		total, compacted = total+w.Total(), compacted+w.Compacted
+		total, recent = total+w.Total(), recent+w.Recent
 	}
-	return total, compacted
+	return total, recent
 }
 
 // Count returns the number of pieces for some scans: one per querier, unless each would have less than minSamples.
@@ -66,11 +66,15 @@ const minRowsPerPoint = 100
 func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
 	reduces := func(w Work) bool {
 		mint, maxt := w.Bounds()
-		return len(w.Ranges) > 0 &&
-			(s.Partial || (maxt-mint)/max(w.Ranges[0].Resolution, defaultInterval)/int64(s.Steps.Len()) >= minRowsPerPoint)
+		resolution := int64(defaultInterval)
+		if len(w.Ranges) > 0 {
+			resolution = max(resolution, w.Ranges[0].Resolution)
+		}
+		return (maxt-mint)/resolution/int64(s.Steps.Len()) >= minRowsPerPoint
 	}
-	_, compacted := Sum(work)
-	return compacted >= float64(minSamples) && slices.ContainsFunc(work, reduces)
+	total, recent := Sum(work)
+	// Fetching the copies of a series from ingesters costs several times as much as passing on its result.
+	return total >= float64(minSamples) && (s.Partial || recent > total/2 || slices.ContainsFunc(work, reduces))
 }
 
 // Assign assigns each piece to a different querier. queriers must be sorted by name, and at least as many as pieces.

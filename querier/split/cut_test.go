@@ -25,7 +25,11 @@ func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matc
 	blocks.Live = blocks.Raw
 	sc := plan.Select(append(block.MetricSelector("x"), extra...), plan.Usage{}, nil)
 	sc.Window = plan.Window{Func: "rate", Steps: plan.Steps(r), Range: window}
-	return []Work{Estimate(sc, nil, blocks, 5*day)}
+	w := Estimate(sc, nil, blocks)
+	if r := w.RecentRange(blocks, int64(len(samples))*day+hour); r.To-r.From > 1 {
+		w.AddRecent(r, 10)
+	}
+	return []Work{w}
 }
 
 func TestCount(t *testing.T) {
@@ -37,8 +41,8 @@ func TestCount(t *testing.T) {
 	require.Equal(t, 8, Count(work, 1, 8))
 	require.Equal(t, 1, Count(estimate(r, hour, days, labels.MustNewMatcher(labels.MatchEqual, "node", "a")), 1100, 8))
 
-	r.End = 10 * day // The fifth day is still in the ingesters, and the rest is in the future.
-	require.InDelta(t, 4000+1000*uncompactedCost, estimate(r, hour, days)[0].Total(), 1)
+	r.End = 10 * day // An hour is still in the ingesters, and the rest is in the future.
+	require.InDelta(t, 4000+10*(recentSeriesCost+120), estimate(r, hour, days)[0].Total(), 1)
 }
 
 func TestByTime(t *testing.T) {

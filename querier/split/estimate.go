@@ -27,8 +27,9 @@ type Load struct {
 type Work struct {
 	plan.Request // with the blocks that the scan would read if no samples were backfilled or deleted
 	Loads        []Load
-	// Compacted is the part of the loads that is in compacted blocks. Only that divides well by series.
-	Compacted float64
+	// Recent is the part of the loads that is in ingesters. Most of it is a cost per series, which each piece of a query
+	// would pay again if that were cut by time.
+	Recent float64
 	// Annotated is set if the result may have annotations about its accuracy, which depend on the query's range.
 	Annotated bool
 }
@@ -43,14 +44,16 @@ func (w Work) Total() (samples float64) {
 
 // Assumptions about what manifests do not record.
 const (
-	defaultInterval = 30_000 // between scrapes, in ms
-	aggregateCost   = 6      // of one aggregate, in samples
-	uncompactedCost = 4      // of one sample that must be merged, counting each of its copies
-	selectivity     = 0.25   // fraction of the series that have a given label value
+	defaultInterval  = 30_000        // between scrapes, in ms
+	aggregateCost    = 6             // of one aggregate, in samples
+	uncompactedCost  = 4             // of one sample that must be merged, counting each of its copies
+	recentSeriesCost = 400           // of fetching a series from an ingester, apart from its samples
+	headRange        = 3 * 3_600_000 // the most that ingesters hold beyond the newest block, in ms
+	selectivity      = 0.25          // fraction of the series that have a given label value
 )
 
-// Estimate estimates the work of a scan from manifests alone. aliases are those of its metric, and now is in Unix ms.
-func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, now int64) Work {
+// Estimate estimates the work of a scan in the bucket, from manifests alone. aliases are those of its metric.
+func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted) Work {
 	w := Work{Request: plan.Request{Scan: sc}}
 	mint, maxt := sc.Bounds()
 	if ranges := plan.SplitRanges(blocks, mint, maxt); len(ranges) > 0 {
@@ -77,20 +80,30 @@ func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, no
 			add(r.TimeRange, density(r.Manifest))
 		}
 	}
-	w.Compacted = w.Total()
-	newest := int64(0)
 	for _, m := range blocks.Live {
-		newest = max(newest, m.To)
 		if m.To > mint && m.From <= maxt && !w.reads(m.TimeRange()) {
 			add(m.TimeRange(), density(m)*uncompactedCost)
 		}
 	}
-	for _, m := range blocks.Live {
-		if m.To == newest { // Assume that the ingesters have received samples at the same rate since.
-			add(block.TimeRange{From: newest, To: min(now, newest+plan.DayMillis)}, density(m)*uncompactedCost)
-		}
-	}
 	return w
+}
+
+// RecentRange returns the time range that the scan is expected to read from ingesters, which may be empty. now is in
+// Unix ms.
+func (w *Work) RecentRange(blocks catalog.Compacted, now int64) block.TimeRange {
+	mint, maxt := w.Bounds()
+	r := block.TimeRange{To: min(maxt, now) + 1}
+	r.From = max(mint, r.To-headRange)
+	for _, m := range blocks.Live {
+		r.From = max(r.From, m.To)
+	}
+	return r
+}
+
+// AddRecent adds the work of reading series from ingesters, in a time range that is not empty.
+func (w *Work) AddRecent(r block.TimeRange, series int) {
+	w.Recent = float64(series) * (recentSeriesCost + float64(r.To-r.From)/defaultInterval)
+	w.Loads = append(w.Loads, Load{r.From, r.To, w.Recent})
 }
 
 // reads reports whether the scan reads compacted blocks for the start of r.
