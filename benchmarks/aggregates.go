@@ -26,7 +26,7 @@ import (
 func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set []memSeries) error {
 	return withTempDir(func(dir string) error {
 		source := ulid.MustNew(uint64(tr.From), nil)
-		m, err := build.DownsampleFloats(ctx, dir, tr, source, newMemSource(set), downsample.Coarsest())
+		m, err := build.DownsampleFloats(ctx, dir, tr, source, downsample.Coarsest(), newMemSource(set))
 		if err != nil {
 			return err
 		}

@@ -46,7 +46,8 @@ func BenchmarkMerge(b *testing.B) {
 			j := mergeJob{block.TimeRange{From: blocks[0].From, To: blocks[len(blocks)-1].To}, blocks}
 			view := &tenantView{name: tenant, raw: catalog.LiveSet{Live: blocks}}
 			for b.Loop() {
-				require.NoError(b, c.runJob(b.Context(), view, j))
+				_, err := c.newTask(view, j).run(b.Context())
+				require.NoError(b, err)
 			}
 			total := int64(0)
 			for _, m := range blocks {

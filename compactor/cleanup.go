@@ -172,6 +172,22 @@ func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanu
 			referenced[name] = referenced[name] || name != m.Name()
 		}
 	}
+	// The shards of a pending job are kept however long the others take.
+	for name := range objects {
+		if !t.state.stagingDirs[path.Dir(name)] {
+			continue
+		}
+		part, err := readPart(ctx, c.bucket, name)
+		if err != nil {
+			return cleanupPlan{}, err
+		}
+		if part != nil {
+			referenced[name] = true
+			for _, f := range part.Files() {
+				referenced[path.Join(block.TenantPrefix(t.name), f.Name)] = true
+			}
+		}
+	}
 	maps.DeleteFunc(objects, func(name string, _ time.Time) bool {
 		dir := path.Dir(name)
 		return referenced[name] || block.MayBelongToCorrupt(unreadable, name) ||
@@ -211,7 +227,7 @@ func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Mani
 // dueForDeletion records the unreferenced objects as deletion candidates and returns those that have been candidates
 // for longer than DeletionDelay, which protects running queries and stale catalog snapshots. Objects not listed in any
 // manifest may belong to an upload in progress, so they must also outlast the longest pause in an upload. The wait
-// restarts for all files of a block when one of them changes, so a job may take any time while it makes progress.
+// restarts for all files of a shard when one of them changes, so a job may take any time while it makes progress.
 func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.Time) map[string]bool {
 	inManifest := objectNames(t.name, slices.Concat(t.state.Raw, t.state.Downsampled))
 	candidates := map[string]deletionCandidate{}
@@ -241,7 +257,7 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 	return toDelete
 }
 
-// uploadID returns the hash of a block's inputs from the name of one of its files. For other objects, it returns the
+// uploadID returns the hash of a shard's inputs from the name of one of its files. For other objects, it returns the
 // whole name.
 func uploadID(object string) string {
 	if parts := strings.Split(path.Base(object), "."); len(parts) == 3 && parts[2] == "parquet" {

@@ -11,6 +11,7 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"sync"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -61,6 +62,7 @@ type Compactor struct {
 	// verifiedAt and corrupt are keyed by manifest name.
 	verifiedAt map[string]time.Time
 	corrupt    map[string]bool
+	markMu     sync.Mutex // Serializes markCorrupt, the only access to these two while shards are being written.
 }
 
 // tenantState caches per-tenant information between passes.
@@ -70,6 +72,7 @@ type tenantState struct {
 	masksData          map[string]bool              // Whether a block has data that a tombstone masks, by pair.
 	leftIngesters      map[ulid.ULID]bool           // Tombstones whose samples no ingester had before the last listing.
 	reclaimable        map[string]int64             // Bytes that a retention filter would free, by block and filter.
+	stagingDirs        map[string]bool              // Of the jobs that were planned last.
 
 	lateSamples map[string]bool   // Whether a merge would add samples to an expired series, by its blocks.
 	heldDays    []block.TimeRange // Days that are not compacted because of such samples.
@@ -195,17 +198,17 @@ func (c *Compactor) recordFailure(ctx context.Context, tenant string, err error)
 	c.log.Error("compaction failed", "tenant", tenant, "err", err)
 }
 
-// job is a unit of work that writes new blocks.
+// job writes one block.
 type job interface {
-	// key identifies the job within a tenant and determines which compactor owns it.
+	// key identifies the job within a tenant and determines which compactors own its shards.
 	key() string
 	// describe names the operation in errors.
 	describe() string
-	// run executes the job.
-	run(ctx context.Context, c *Compactor, t *tenantView, w *workspace) error
+	// plan describes the block, with inputs that it opens in w. It does no I/O, and is called again for each shard.
+	plan(c *Compactor, t *tenantView, w *workspace) output
 }
 
-// compactTenant cleans up, plans the tenant's jobs and runs them until one succeeds. pending counts the planned jobs,
+// compactTenant cleans up, plans the tenant's jobs and runs them until one makes progress. pending counts the planned jobs,
 // including those owned by other compactors.
 func (c *Compactor) compactTenant(
 	ctx context.Context, tenant string, state *tenantState,
@@ -222,8 +225,14 @@ func (c *Compactor) compactTenant(
 	}
 	jobs, err := c.planJobs(ctx, t)
 	errs = append(errs, err)
-	for _, j := range jobs {
-		done, err := c.tryJob(ctx, t, j)
+	tasks := make([]*task, len(jobs))
+	state.stagingDirs = map[string]bool{}
+	for i, j := range jobs {
+		tasks[i] = c.newTask(t, j)
+		state.stagingDirs[tasks[i].stagingDir] = true
+	}
+	for _, task := range tasks {
+		done, err := c.tryTask(ctx, task)
 		if errs = append(errs, err); done {
 			return true, len(jobs), errors.Join(errs...)
 		}
@@ -291,34 +300,25 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	return jobs, errors.Join(mergeErr, purgeErr, retentionErr, fullErr)
 }
 
-// tryJob runs a job unless another compactor owns it or it is backing off. A failed job backs off exponentially, from
-// one minute up to one hour.
-func (c *Compactor) tryJob(ctx context.Context, t *tenantView, j job) (done bool, err error) {
-	key := t.name + "/" + j.key()
-	if ctx.Err() != nil || !c.owns(key) || c.inBackoff(key) {
+// tryTask runs a task unless it is backing off, and reports whether that made progress. A failed task backs off
+// exponentially, from one minute up to one hour.
+func (c *Compactor) tryTask(ctx context.Context, t *task) (progress bool, err error) {
+	key := t.ownerKey()
+	if ctx.Err() != nil || c.inBackoff(key) {
 		return false, nil
 	}
 	start := time.Now()
-	err = c.runJob(ctx, t, j)
+	progress, err = t.run(ctx)
 	c.metrics.jobSeconds.Add(time.Since(start).Seconds())
 	if err == nil {
 		delete(c.backoffs, key)
-		return true, nil
+		return progress, nil
 	}
 	if ctx.Err() == nil {
 		failures := c.backoffs[key].failures
 		c.backoffs[key] = backoff{failures + 1, c.now().Add(min(time.Minute<<min(failures, 6), time.Hour))}
 	}
-	return false, fmt.Errorf("%s: %w", j.describe(), err)
+	return false, fmt.Errorf("%s: %w", t.job.describe(), err)
 }
 
 func (c *Compactor) inBackoff(key string) bool { return c.now().Before(c.backoffs[key].until) }
-
-// runJob runs j in a temporary directory.
-func (c *Compactor) runJob(ctx context.Context, t *tenantView, j job) error {
-	w, err := c.newWorkspace(t.name)
-	if err != nil {
-		return err
-	}
-	return errors.Join(j.run(ctx, c, t, w), w.close())
-}

@@ -32,8 +32,10 @@ type Config struct {
 	// DeletionDelay is how long a block is kept after it is found to be superseded. It must exceed the time that
 	// queriers need to discover the replacement.
 	DeletionDelay time.Duration
-	// Concurrency is the number of goroutines that a job uses for a large block.
+	// Concurrency is the number of shards of a large block that are written at a time.
 	Concurrency int
+	// MinShards divides even small blocks into shards, for tests.
+	MinShards int
 	// MinFreeDisk is the number of bytes to leave free on the file system of Dir.
 	MinFreeDisk int64
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
@@ -13,21 +12,55 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/blocks/scan"
 )
 
-// downsampleJob builds the missing resolutions of a daily block.
+// downsampleJob builds one resolution of a daily block.
 type downsampleJob struct {
-	day         *block.Manifest
-	resolutions []downsample.Resolution
-	complete    bool // Omit no metrics, so that the raw samples can expire.
+	day      *block.Manifest
+	res      downsample.Resolution
+	complete bool // Omit no metrics, so that the raw samples can expire.
 }
 
-func (j downsampleJob) key() string      { return fmt.Sprintf("downsample/%d", j.day.From) }
-func (j downsampleJob) describe() string { return "downsample block " + j.day.Name() }
+func (j downsampleJob) key() string { return fmt.Sprintf("downsample/%d/%s", j.day.From, j.res.Name) }
 
-func (j downsampleJob) run(ctx context.Context, c *Compactor, t *tenantView, w *workspace) error {
-	return c.writeResolutions(ctx, w, w.open(j.day)[0], j.resolutions, j.complete, t.downsampled)
+func (j downsampleJob) describe() string {
+	return fmt.Sprintf("downsample block %s to %s", j.day.Name(), j.res.Name)
+}
+
+func (j downsampleJob) plan(c *Compactor, t *tenantView, w *workspace) output {
+	raw, complete := w.open(j.day)[0], j.complete || c.cfg.DownsampleAll
+	old := downsampledForDay(t.downsampled, j.day, j.res.Width)
+	if base := t.beforePurge(j.day, old); base != nil && isReusable(base, j.day) && !(complete && base.Partial()) {
+		raw.Manifest = raw.OnlyMetrics(base.MetricNames())
+		raw.OmittedBytes = base.OmittedBytes
+		return output{Plan: build.PlanDownsample(raw, j.res), base: base}
+	}
+	old = slices.DeleteFunc(old, (*block.Manifest).Partial)
+	switch {
+	case !raw.FullyRetained() && len(old) > 0:
+		return output{Plan: build.PlanCarryOver(raw, j.res, w.open(old...))}
+	case complete:
+		return output{Plan: build.PlanDownsample(raw, j.res)}
+	}
+	// The resolutions share a size budget, on which the coarsest has the first claim.
+	spent := int64(0)
+	for _, res := range downsample.Resolutions {
+		for _, m := range downsampledForDay(t.downsampled, j.day, res.Width) {
+			if whole := m.WholeBlock(); res.Width > j.res.Width {
+				spent += build.StoredBytes(whole) / int64(max(1, len(whole.Days)))
+			}
+		}
+	}
+	return output{Plan: build.PlanWithinBudget(raw, j.res, spent), variant: fmt.Sprint("spent ", spent)}
+}
+
+// isReusable reports whether shards of a downsampled block can be combined with new ones that are built from raw.
+func isReusable(m, raw *block.Manifest) bool {
+	histograms := raw.HistogramMetrics()
+	hasOnlyFloats := func(metric string) bool { return !slices.Contains(histograms, metric) }
+	return m.NumShards() > 1 && m.NumShards() == raw.NumShards() &&
+		slices.Equal(m.SingleReplicaLabels, raw.SingleReplicaLabels) &&
+		!slices.ContainsFunc(m.HistogramMetrics(), hasOnlyFloats)
 }
 
 // alignedResolutions returns the resolutions whose intervals align with both ends of m.
@@ -40,8 +73,9 @@ func alignedResolutions(m *block.Manifest) (aligned []downsample.Resolution) {
 	return aligned
 }
 
-// planDownsampling returns a job for each fully compacted day that is missing a resolution, newest first. It skips days
-// with a corrupt downsampled block whose raw data has expired, because a new block would replace it with less data.
+// planDownsampling returns a job for each fully compacted day that is missing a resolution, newest first, to write the
+// coarsest such resolution. It skips days with a corrupt downsampled block whose raw data has expired, because a new
+// block would replace it with less data.
 func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 	compacted := catalog.NewCompacted(t.raw.Intact, t.raw.Live, t.downsampled, t.replicaLabels)
 	current := slices.Concat(compacted.Downsampled...)
@@ -61,7 +95,7 @@ func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 			})
 		}
 		if missing := slices.DeleteFunc(alignedResolutions(m), exists); len(missing) > 0 {
-			jobs = append(jobs, downsampleJob{day: m, resolutions: missing})
+			jobs = append(jobs, downsampleJob{day: m, res: missing[len(missing)-1]})
 		}
 	}
 	return jobs
@@ -70,63 +104,6 @@ func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 // anyOverlaps reports whether any block overlaps [from, to), in Unix milliseconds.
 func anyOverlaps(blocks []*block.Manifest, from, to int64) bool {
 	return slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return m.From < to && m.To > from })
-}
-
-// downsampleNew downsamples a daily block that was just built. Partially expired blocks are left to
-// planDownsampling, because their output must be merged with the existing downsampled blocks.
-func (c *Compactor) downsampleNew(ctx context.Context, w *workspace, b build.Block) error {
-	if !b.FullyRetained() {
-		return nil
-	}
-	return c.writeResolutions(ctx, w, b, alignedResolutions(b.Manifest), false, nil)
-}
-
-// writeResolutions downsamples b and uploads one block per resolution. Unless complete is set, the blocks share a size
-// budget, on which the coarsest has the first claim. existing is the tenant's downsampled blocks.
-func (c *Compactor) writeResolutions(
-	ctx context.Context, w *workspace, b build.Block, resolutions []downsample.Resolution, complete bool,
-	existing []*block.Manifest,
-) error {
-	spent := int64(0)
-	for _, res := range slices.Backward(downsample.Resolutions) {
-		old := downsampledForDay(existing, b.Manifest, res.Width)
-		if !slices.Contains(resolutions, res) {
-			for _, m := range old {
-				spent += build.StoredBytes(m.WholeBlock()) / int64(max(1, len(m.WholeBlock().Days)))
-			}
-			continue
-		}
-		old = slices.DeleteFunc(old, (*block.Manifest).Partial)
-		m, err := w.upload(ctx, func(out build.Output) (*block.Manifest, error) {
-			if b.FullyRetained() || len(old) == 0 {
-				if complete || c.cfg.DownsampleAll {
-					return build.Downsample(ctx, out, b, res, old...)
-				}
-				return build.DownsampleWithinBudget(ctx, out, b, res, spent)
-			}
-			// Carry over the aggregates whose raw data has expired. They survive only in the old blocks.
-			dir, err := os.MkdirTemp(out.Dir, "")
-			if err != nil {
-				return nil, err
-			}
-			m, err := build.Downsample(ctx, build.Output{Dir: dir, Concurrency: out.Concurrency}, b, res, old...)
-			if err != nil {
-				return nil, err
-			}
-			fresh := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), tableCacheBytes, nil), Tenant: b.Tenant}
-			inputs := []build.Block{fresh}
-			for _, o := range w.open(old...) {
-				o.Manifest = o.ExpiredIn(b.Manifest)
-				inputs = append(inputs, o)
-			}
-			return build.RewriteDownsampled(ctx, out, inputs...)
-		})
-		if err != nil {
-			return fmt.Errorf("write resolution %s: %w", res.Name, err)
-		}
-		spent += build.StoredBytes(m)
-	}
-	return nil
 }
 
 // planFullDownsampling returns a job for each day whose partial blocks should be rebuilt with all metrics, so that its
@@ -163,8 +140,10 @@ func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jo
 		day := *m
 		j := downsampleJob{day: &day, complete: true}
 		for _, o := range complete {
-			res, _ := downsample.ByWidth(o.Resolution)
-			j.resolutions, day.Sources = append(j.resolutions, res), slices.Concat(day.Sources, o.Sources)
+			if res, _ := downsample.ByWidth(o.Resolution); res.Width > j.res.Width {
+				j.res = res
+			}
+			day.Sources = slices.Concat(day.Sources, o.Sources)
 		}
 		slices.SortFunc(day.Sources, ulid.ULID.Compare)
 		day.Sources = slices.Compact(day.Sources)

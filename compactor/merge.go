@@ -26,39 +26,32 @@ func (c *Compactor) openReader() (_ *scan.Reader, closeReader func(), _ error) {
 	return scan.NewReader(objects, tableCacheBytes, nil), func() { _ = objects.Close() }, nil
 }
 
-// run merges the input blocks into one, preserving HA replica labels. It skips this step if a single input covers the
-// range or any input is deduplicated. For a daily block, it then writes a deduplicated version and downsamples.
-func (j mergeJob) run(ctx context.Context, c *Compactor, t *tenantView, w *workspace) error {
-	replicaLabels := t.replicaLabels
+// plan merges the input blocks into one, preserving HA replica labels. If a single input covers the range or any input
+// is deduplicated, it deduplicates instead.
+func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	in := build.Input{From: j.From, To: j.To, Blocks: w.open(j.inputs...), Now: c.now().UnixMilli()}
+	in.MinShards = c.cfg.MinShards
 	for _, m := range j.inputs {
 		in.Sources = append(in.Sources, m.Sources...)
 	}
 	alreadyMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
 	deduplicated := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 })
 	if !alreadyMerged && !deduplicated {
-		in.KeepReplicaLabels = replicaLabels
-		m, err := w.writeRaw(ctx, in)
-		if err != nil || j.TimeRange != c.cfg.blockRanges.Day(j.From) {
-			return err
-		}
-		in.Blocks, in.Sources = w.open(m), m.Sources
-		if m.Deduplicated(replicaLabels) {
-			return c.downsampleNew(ctx, w, in.Blocks[0])
-		}
+		in.KeepReplicaLabels = t.replicaLabels
+		return output{Plan: build.PlanRaw(in)}
 	}
 	// Deduplication near the day's boundaries depends on samples in the adjacent blocks.
-	in.ReplicaLabels, in.KeepReplicaLabels = replicaLabels, nil
+	in.ReplicaLabels = t.replicaLabels
 	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)
 	adjacent := slices.DeleteFunc(slices.Clone(t.raw.Live), func(m *block.Manifest) bool {
 		return m.From > to || m.To <= from || j.Overlaps(m.TimeRange())
 	})
 	in.Blocks = append(in.Blocks, w.open(adjacent...)...)
-	m, err := w.writeRaw(ctx, in)
-	if err != nil {
-		return err
+	out := output{Plan: build.PlanRaw(in)}
+	if alreadyMerged {
+		out.base = t.beforePurge(j.inputs[0], t.raw.Intact)
 	}
-	return c.downsampleNew(ctx, w, w.open(m)[0])
+	return out
 }
 
 // verify checks the hashes of a block's files, with a timeout, and records corruption.
@@ -74,10 +67,8 @@ func (c *Compactor) verify(ctx context.Context, tenant string, m *block.Manifest
 
 // markCorrupt makes planning ignore m, so that any blocks it superseded are used again.
 func (c *Compactor) markCorrupt(m *block.Manifest) {
+	c.markMu.Lock()
+	defer c.markMu.Unlock()
 	c.corrupt[m.Name()] = true
 	delete(c.verifiedAt, m.Name())
-}
-
-func (w *workspace) writeRaw(ctx context.Context, in build.Input) (*block.Manifest, error) {
-	return w.upload(ctx, func(out build.Output) (*block.Manifest, error) { return build.Write(ctx, out, in) })
 }

@@ -1,7 +1,6 @@
 package compactor
 
 import (
-	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -24,11 +23,8 @@ func (j monthJob) describe() string {
 	return "write monthly block " + time.UnixMilli(j.From).UTC().Format("2006-01")
 }
 
-func (j monthJob) run(ctx context.Context, _ *Compactor, _ *tenantView, w *workspace) error {
-	_, err := w.upload(ctx, func(out build.Output) (*block.Manifest, error) {
-		return build.WriteMonth(ctx, out, w.open(j.days...))
-	})
-	return err
+func (j monthJob) plan(_ *Compactor, _ *tenantView, w *workspace) output {
+	return output{Plan: build.PlanMonth(w.open(j.days...))}
 }
 
 // isSplit reports whether the days are stored in more than one block.

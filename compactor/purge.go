@@ -11,6 +11,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -51,6 +52,24 @@ func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels [
 		}
 		return masked > 0 && (exempt || losesLabel)
 	})
+}
+
+// beforePurge returns the candidate that was derived from the daily block raw before tombstones were applied to that,
+// or nil. Deriving it again changes only the shards that those tombstones match.
+func (t *tenantView) beforePurge(raw *block.Manifest, candidates []*block.Manifest) *block.Manifest {
+	for _, m := range candidates {
+		isNewData := func(id ulid.ULID) bool {
+			return !m.HasSource(id) && !slices.ContainsFunc(m.Tombstones(), func(t *block.Tombstone) bool { return t.ID == id })
+		}
+		// A deduplicated block cannot tell which of its series a tombstone on a replica label has changed.
+		isUntraceable := func(t *block.Tombstone) bool { return slices.ContainsFunc(m.ReplicaLabels, t.UsesLabel) }
+		if m.TimeRange() == raw.TimeRange() && !m.IsPartOfMonth() && m.Deduplicated(t.replicaLabels) &&
+			m.FullyRetained() && raw.FullyRetained() && raw.Supersedes(m) && !m.Supersedes(raw) &&
+			!slices.ContainsFunc(raw.Sources, isNewData) && !slices.ContainsFunc(m.Tombstones(), isUntraceable) {
+			return m
+		}
+	}
+	return nil
 }
 
 // planPurges returns jobs that remove the data of committed tombstones from daily and monthly blocks. Shorter blocks
@@ -101,10 +120,7 @@ func (c *Compactor) findMasked(
 			key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
 			matches, known := t.state.masksData[key]
 			if !known && !c.corrupt[m.Name()] {
-				// Ignore the time range within the block. Even if it holds no raw samples, it may overlap aggregates.
-				wide := *tomb
-				wide.From, wide.To = m.From, m.To
-				if matches, err = reader.MatchesTombstone(ctx, t.name, m, &wide); series.KindOf(err) == series.Corrupt {
+				if matches, err = hasMatchingSeries(ctx, reader, t.name, m, *tomb); series.KindOf(err) == series.Corrupt {
 					c.markCorrupt(m)
 				}
 				if err != nil {
@@ -118,6 +134,14 @@ func (c *Compactor) findMasked(
 		}
 	}
 	return masked, inUse, nil
+}
+
+// hasMatchingSeries ignores the tombstone's time range. Even if that holds no raw samples, it may overlap aggregates.
+func hasMatchingSeries(
+	ctx context.Context, r *scan.Reader, tenant string, m *block.Manifest, tomb block.Tombstone,
+) (bool, error) {
+	tomb.From, tomb.To = m.From, m.To
+	return r.MatchesTombstone(ctx, tenant, m, &tomb)
 }
 
 // completeTombstone completes a tombstone that masks nothing in the listed blocks, unless masked samples may yet reach

@@ -21,26 +21,24 @@ type rewriteJob struct {
 func (j rewriteJob) key() string      { return fmt.Sprintf("retention/%s/%d", j.original.Name(), j.From) }
 func (j rewriteJob) describe() string { return "rewrite block " + j.original.Name() }
 
-func (j rewriteJob) run(ctx context.Context, c *Compactor, t *tenantView, w *workspace) error {
-	if j.forRetention { // Verify the coarser resolutions first, since they will be all that remains of the dropped data.
-		coarser := slices.DeleteFunc(retainedDownsampled(t.downsampled, j.ReplicaLabels), func(m *block.Manifest) bool {
-			return m.Resolution <= j.Resolution
-		})
-		if err := c.verifyBlocks(ctx, t.name, coarser, j.From, j.To); err != nil {
-			return err
-		}
-	}
+func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output) {
 	inputs := w.open(j.Manifest)
-	_, err := w.upload(ctx, func(out build.Output) (*block.Manifest, error) {
-		if j.Resolution > 0 {
-			return build.RewriteDownsampled(ctx, out, inputs...)
-		}
-		return build.Write(ctx, out, build.Input{
+	if j.Resolution > 0 {
+		out.Plan = build.PlanRewrite(inputs...)
+	} else {
+		out.Plan = build.PlanRaw(build.Input{
 			From: j.From, To: j.To, Blocks: inputs, Sources: j.Sources,
 			KeepReplicaLabels: j.SingleReplicaLabels, TenantReplicaLabels: t.replicaLabels, Now: c.now().UnixMilli(),
 		})
-	})
-	return err
+	}
+	switch {
+	case j.forRetention: // The coarser resolutions will be all that remains of the dropped data.
+		kept := retainedDownsampled(block.Overlapping(t.downsampled, j.From, j.To), j.ReplicaLabels)
+		out.reliesOn = slices.DeleteFunc(kept, func(m *block.Manifest) bool { return m.Resolution <= j.Resolution })
+	case j.Resolution == 0 || len(j.SingleReplicaLabels) == 0: // Rewriting aggregates drops these labels.
+		out.base = j.Manifest
+	}
+	return out
 }
 
 // planRetention returns a job for each block with data that expired at least retention.GracePeriod ago. If the rules

@@ -10,10 +10,8 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
@@ -24,7 +22,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// workspace is a job's temporary directory. It holds only the files of the metrics that are being written: an input
+// workspace is the directory for one shard. It holds only the files of the metrics that are being written: an input
 // file is downloaded when it is first read and deleted when package build releases it, and an output file is deleted
 // as soon as it is uploaded.
 type workspace struct {
@@ -45,18 +43,12 @@ type inputFile struct {
 	corrupt bool // The last download found the object missing or corrupt.
 }
 
-func (c *Compactor) newWorkspace(tenant string) (*workspace, error) {
-	if err := os.MkdirAll(c.cfg.Dir, 0o777); err != nil {
-		return nil, err
-	}
-	dir, err := os.MkdirTemp(c.cfg.Dir, "job-*")
-	if err != nil {
-		return nil, err
-	}
-	w := &workspace{c: c, tenant: tenant, dir: dir}
+// newWorkspace returns a workspace whose directory does not exist until write is called.
+func (c *Compactor) newWorkspace(tenant string) *workspace {
+	w := &workspace{c: c, tenant: tenant}
 	// Every metric needs the series tables of all inputs, so any smaller cache would thrash.
 	w.reader = scan.NewReader(w, math.MaxInt64, nil)
-	return w, os.Mkdir(w.inputDir(), 0o777)
+	return w
 }
 
 // inputDir is separate because a rebuilt file can have the name of an input.
@@ -152,43 +144,25 @@ func (w *workspace) checkDiskSpace(need int64) error {
 	return err
 }
 
-// upload calls write to build a block, uploads its files as they are completed, and publishes it.
-func (w *workspace) upload(
-	ctx context.Context, write func(build.Output) (*block.Manifest, error),
-) (*block.Manifest, error) {
-	c, start := w.c, time.Now()
-	m, err := write(build.Output{Dir: w.dir, Concurrency: c.cfg.Concurrency, OnFile: func(f block.File) error {
+// write writes shard i of a plan whose inputs were opened in w, and uploads its files as they are completed.
+func (w *workspace) write(
+	ctx context.Context, plan *build.Plan, i int, parts []*block.Manifest,
+) (_ *block.Manifest, err error) {
+	if err := os.MkdirAll(w.c.cfg.Dir, 0o777); err != nil {
+		return nil, err
+	}
+	if w.dir, err = os.MkdirTemp(w.c.cfg.Dir, "job-*"); err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, w.close()) }()
+	if err := os.Mkdir(w.inputDir(), 0o777); err != nil {
+		return nil, err
+	}
+	upload := func(f block.File) error {
 		ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(f.Bytes))
 		defer cancel()
-		return errors.Join(catalog.UploadFile(ctx, c.bucket, w.tenant, w.dir, f),
+		return errors.Join(catalog.UploadFile(ctx, w.c.bucket, w.tenant, w.dir, f),
 			os.Remove(filepath.Join(w.dir, path.Base(f.Name))))
-	}})
-	if err != nil {
-		return nil, err
 	}
-	if err := w.publish(ctx, m); err != nil {
-		return nil, err
-	}
-	delete(c.corrupt, m.Name()) // A rebuilt block can have the same name.
-	c.metrics.blocksWritten.Inc()
-	c.metrics.samplesWritten.Add(float64(m.Samples))
-	c.log.Info("uploaded block", "tenant", w.tenant,
-		"from", time.UnixMilli(m.From).UTC(), "to", time.UnixMilli(m.To).UTC(),
-		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(),
-		"resolution", time.Duration(m.Resolution)*time.Millisecond,
-		"replica_labels", strings.Join(m.ReplicaLabels, ","), "duration", time.Since(start).Round(time.Millisecond))
-	return m, nil
-}
-
-// publish uploads the manifest, unless the upload has paused for so long that cleanup has deleted a file.
-func (w *workspace) publish(ctx context.Context, m *block.Manifest) error {
-	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
-	defer cancel()
-	switch ok, err := catalog.FilesPresent(ctx, w.c.bucket, w.tenant, m); {
-	case err != nil:
-		return err
-	case !ok:
-		return errors.New("publish block: some of its files were deleted after their upload")
-	}
-	return catalog.Publish(ctx, w.c.bucket, w.tenant, m)
+	return plan.WriteShard(ctx, build.Output{Dir: w.dir, OnFile: upload}, i, parts)
 }

@@ -3,6 +3,7 @@ package block
 import (
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/prometheus/prometheus/model/labels"
 )
@@ -45,4 +46,13 @@ func (m *Manifest) HasHistograms(matchers []*labels.Matcher) bool {
 	return slices.ContainsFunc(m.Data, func(f File) bool {
 		return f.RowType == HistogramRows && slices.ContainsFunc(f.MatchingMetrics(matchers), isHistogram)
 	})
+}
+
+// HistogramMetrics returns the sorted names of the metrics in the block's files of native histograms.
+func (m *Manifest) HistogramMetrics() []string {
+	view := *m
+	view.Data = slices.DeleteFunc(slices.Clone(m.Data), func(f File) bool {
+		return !strings.Contains(f.Name, HistogramRows+"/") // Raw files have no RowType.
+	})
+	return view.MetricNames()
 }

@@ -40,9 +40,20 @@ const (
 	maxStagedBytes = 256 << 20
 )
 
-// DownsampleWithinBudget is like Downsample, but omits metrics to stay within the day's budget, of which the coarser
+// PlanWithinBudget is like PlanDownsample, but omits metrics to stay within the day's budget, of which the coarser
 // resolutions have already spent the given number of bytes. The result may be partial; see block.Manifest.Partial.
-func DownsampleWithinBudget(
+func PlanWithinBudget(b Block, res downsample.Resolution, spent int64) *Plan {
+	p := PlanDownsample(b, res)
+	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
+		if len(out.peers) > 0 { // All shards omit the same metrics.
+			return downsampleWithout(ctx, out, b, res, out.peers[0].Omitted, out.peers[0].OmittedBytes)
+		}
+		return downsampleWithinBudget(ctx, out, b, res, spent)
+	}
+	return p
+}
+
+func downsampleWithinBudget(
 	ctx context.Context, out Output, b Block, res downsample.Resolution, spent int64,
 ) (*block.Manifest, error) {
 	costs, err := estimateCosts(ctx, out, b, res)
@@ -51,13 +62,16 @@ func DownsampleWithinBudget(
 	}
 	limit := budget(b.Manifest, costs, res) - spent
 	essential := rank(costs, res)
-	n := affordable(costs, essential, limit-b.SeriesTable.Bytes)
+	n := affordable(costs, essential, limit-b.OnlyMetrics(nil).Bytes())
+	if b.NumShards() > 1 { // Shards that start together must agree, so they go by the estimates alone.
+		return downsampleSubset(ctx, out, b, res, costs[n:])
+	}
 	for margin := int64(1); ; margin *= 2 {
 		attempt, staged := out, n > essential && limit <= maxStagedBytes && out.OnFile != nil
 		if staged {
 			attempt.OnFile = nil
 		}
-		m, err := downsampleSubset(ctx, attempt, b, res, costs[:n], costs[n:])
+		m, err := downsampleSubset(ctx, attempt, b, res, costs[n:])
 		if err != nil {
 			return nil, err
 		}
@@ -163,39 +177,56 @@ func affordable(costs []metricCost, essential int, limit int64) (n int) {
 }
 
 func downsampleSubset(
-	ctx context.Context, out Output, b Block, res downsample.Resolution, kept, omitted []metricCost,
+	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted []metricCost,
 ) (*block.Manifest, error) {
 	var metrics []string
-	for _, c := range kept {
+	bytes := min(1, int64(len(omitted)))
+	for _, c := range omitted {
 		metrics = append(metrics, c.metric)
-	}
-	slices.Sort(metrics)
-	b.Manifest = b.OnlyMetrics(metrics)
-	if len(omitted) > 0 {
 		// The size of a greatly reduced metric is mostly overhead that the days of a monthly block share. It is no
 		// reason to keep raw samples past their retention.
-		isFree := func(c metricCost) bool { return c.greatlyReduced(res) }
-		b.OmittedBytes = 1 + totalBytes(slices.DeleteFunc(slices.Clone(omitted), isFree))
+		if !c.greatlyReduced(res) {
+			bytes += c.bytes
+		}
 	}
-	return Downsample(ctx, out, b, res)
+	slices.Sort(metrics)
+	return downsampleWithout(ctx, out, b, res, metrics, bytes)
 }
 
-// estimateCosts downsamples evenly spaced series of each metric into a temporary directory, and extrapolates
-// from the result. It uses all series of a small block.
+// downsampleWithout writes a part that lacks the given sorted metrics, and lists them in Omitted.
+func downsampleWithout(
+	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted []string, omittedBytes int64,
+) (*block.Manifest, error) {
+	b.Manifest = b.OnlyMetrics(slices.DeleteFunc(b.MetricNames(), func(metric string) bool {
+		_, ok := slices.BinarySearch(omitted, metric)
+		return ok
+	}))
+	b.OmittedBytes = omittedBytes
+	m, err := PlanDownsample(b, res).write(ctx, out)
+	if err == nil && b.NumShards() > 1 {
+		m.Omitted = omitted
+	}
+	return m, err
+}
+
+// estimateCosts downsamples evenly spaced series of each metric in the largest shard into a temporary directory, and
+// extrapolates from the result. It uses all series of a small block.
 func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Resolution) (_ []metricCost, err error) {
 	dir, err := os.MkdirTemp(out.Dir, "trial-*")
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	shards := b.shards(encoding.Shard{})
+	largest := slices.MaxFunc(shards, func(a, b Block) int { return cmp.Compare(a.Samples, b.Samples) })
+	out = Output{Dir: dir, shard: encoding.Shard{Index: uint32(slices.Index(shards, largest)), Count: uint32(len(shards))}}
 	in := &trialInput{
-		rawBlockInput: newRawBlockInput(b, int(b.Samples/trialSamples)),
+		rawBlockInput: newRawBlockInput(b, out.shard, int(largest.Samples/trialSamples)),
 		width:         res.Width, metrics: map[string]*trialMetric{},
 	}
 	for _, metric := range b.MetricNames() {
 		in.metrics[metric] = &trialMetric{}
 	}
-	out = Output{Dir: dir, Concurrency: out.Concurrency}
 	m, err := writeDownsampled(ctx, out, in, &block.Manifest{From: b.From, To: b.To, Resolution: res.Width})
 	if err != nil {
 		return nil, err
@@ -206,9 +237,10 @@ func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Reso
 		}
 	}
 	var costs []metricCost
+	toBlock := float64(b.Samples) / float64(max(1, largest.Samples))
 	for _, metric := range b.MetricNames() {
 		t := in.metrics[metric]
-		scale := func(n int64) int64 { return n * t.allSeries / max(1, t.series) }
+		scale := func(n int64) int64 { return int64(toBlock * float64(n*t.allSeries/max(1, t.series))) }
 		costs = append(costs, metricCost{metric, scale(t.samples), scale(t.rows), scale(t.bytes)})
 	}
 	return costs, nil
@@ -233,10 +265,6 @@ func (t *trialMetric) addSeries(n int, time func(i int) int64, width int64) {
 			t.rows, end = t.rows+1, downsample.IntervalEnd(time(i), width)
 		}
 	}
-}
-
-func (in *trialInput) fork() downsampleInput {
-	return &trialInput{in.rawBlockInput.fork().(*rawBlockInput), in.width, in.metrics}
 }
 
 // writeTable writes nothing, because the trial's files are only measured.

@@ -14,17 +14,24 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// Downsample writes a downsampled version of a raw block and returns its manifest. The result has the same
-// sources and deduplication state. previous lists earlier versions at this resolution; if some of a metric's series
-// have expired, they tell whether it is a counter or histogram.
-func Downsample(
-	ctx context.Context, out Output, b Block, res downsample.Resolution, previous ...*block.Manifest,
-) (*block.Manifest, error) {
-	return writeDownsampled(ctx, out, newRawBlockInput(b, 0), &block.Manifest{
-		From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels, LabelSets: b.LabelSets,
+// Downsample writes the block that PlanDownsample plans.
+func Downsample(ctx context.Context, out Output, b Block, res downsample.Resolution) (*block.Manifest, error) {
+	return PlanDownsample(b, res).Write(ctx, out)
+}
+
+// PlanDownsample plans a downsampled version of a raw block, with the same sources, shards and deduplication state.
+// previous lists earlier versions at this resolution; if some of a metric's series have expired, they tell whether it
+// is a counter or histogram.
+func PlanDownsample(b Block, res downsample.Resolution, previous ...*block.Manifest) *Plan {
+	p := &Plan{Shards: b.NumShards(), header: &block.Manifest{
+		Version: block.Version, From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels,
 		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels,
 		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired, OmittedBytes: b.OmittedBytes,
-	}, previous...)
+	}}
+	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
+		return writeDownsampled(ctx, out, newRawBlockInput(b, out.shard, 0), p.newPart(), previous...)
+	}
+	return p
 }
 
 // downsampleInput supplies the raw samples to downsample.
@@ -33,8 +40,6 @@ type downsampleInput interface {
 	MetricNames() []string
 	// blocks returns the Parquet blocks that the samples are read from.
 	blocks() []Block
-	// fork returns an input for use by another goroutine.
-	fork() downsampleInput
 	// eachSeries calls f for each series of a metric in ID order. f must not retain the samples. If the metric has
 	// native histograms, eachSeries returns false without calling f.
 	eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error)
@@ -48,43 +53,48 @@ type (
 	pointsFunc  = func(id encoding.ID, row uint32, points []downsample.Point) error
 )
 
-// writeDownsampled writes the block described by m and fills in the rest of m.
+// writeDownsampled writes the part described by m and fills in the rest of m.
 func writeDownsampled(
 	ctx context.Context, out Output, src downsampleInput, m *block.Manifest, previous ...*block.Manifest,
-) (*block.Manifest, error) {
+) (_ *block.Manifest, err error) {
 	res, _ := downsample.ByWidth(m.Resolution)
 	if !res.HasDistribution(m.From, m.To) {
 		res.DistributionWidth = 0
 	}
 	m.Version, m.Kinds = block.Version, map[string]block.AggregateKind{}
 	w := newWriter(out, m, Input{From: m.From, To: m.To, Blocks: src.blocks()})
+	defer func() { err = errors.Join(err, corruptIfPanicked(recover()), w.close()) }()
 	if err := src.writeTable(ctx, w); err != nil {
 		return nil, fmt.Errorf("write series table: %w", err)
 	}
-	return m, w.writeAll(ctx, src.MetricNames(), func(shard *writer) metricFunc {
-		return (&downsampleWriter{
-			writer: shard, src: src.fork(), res: res, previous: previous,
-			builder: downsample.Builder{Resolution: res, From: m.From, To: m.To},
-		}).writeMetric
-	})
+	d := &downsampleWriter{
+		writer: w, src: src, res: res, previous: previous,
+		builder: downsample.Builder{Resolution: res, From: m.From, To: m.To},
+	}
+	return m, w.writeAll(ctx, src.MetricNames(), d.writeMetric)
 }
 
+// rawBlockInput reads one shard of a raw block.
 type rawBlockInput struct {
 	Block
 	series  *scan.MetricReader
 	samples downsample.Samples // Reused for each series.
+	// histograms lists the metrics with native histograms in any shard, because all must store them in the same way.
+	histograms []string
 
 	skip      int // Number of series to skip after each one that is read.
 	numSeries int // Of the current metric, including the skipped ones.
 }
 
-func newRawBlockInput(b Block, skip int) *rawBlockInput {
-	return &rawBlockInput{Block: b, series: b.Reader.Metrics(b.Tenant, b.Manifest, b.From, b.To-1), skip: skip}
+func newRawBlockInput(whole Block, shard encoding.Shard, skip int) *rawBlockInput {
+	b := whole.shards(shard)[0]
+	return &rawBlockInput{
+		Block: b, series: b.Reader.Metrics(b.Tenant, b.Manifest, b.From, b.To-1), histograms: whole.HistogramMetrics(),
+		skip: skip,
+	}
 }
 
 func (b *rawBlockInput) blocks() []Block { return []Block{b.Block} }
-
-func (b *rawBlockInput) fork() downsampleInput { return newRawBlockInput(b.Block, b.skip) }
 
 // writeTable copies the raw block's series table, so that row numbers stay valid.
 func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
@@ -92,6 +102,7 @@ func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
 		return w.encodeTable(nil, nil, nil)
 	}
 	table := b.SeriesTable
+	w.manifest.LabelSets = b.LabelSets
 	src := io.NewSectionReader(b.Reader.Open(ctx, b.Tenant, table), 0, table.Bytes)
 	return w.writeTableFile(
 		func(dst io.Writer) error { _, err := io.Copy(dst, src); return err },
@@ -100,8 +111,10 @@ func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
 }
 
 func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error) {
-	err := b.series.Select(ctx, metric)
-	if err != nil || b.series.HasHistograms() {
+	if _, ok := slices.BinarySearch(b.histograms, metric); ok {
+		return false, nil
+	}
+	if err := b.series.Select(ctx, metric); err != nil {
 		return false, err
 	}
 	b.numSeries = b.series.Len()
@@ -143,7 +156,7 @@ type downsampleWriter struct {
 	src      downsampleInput
 	res      downsample.Resolution
 	builder  downsample.Builder
-	previous []*block.Manifest // See Downsample.
+	previous []*block.Manifest // See PlanDownsample.
 	isGauge  bool              // The current metric is a gauge, so it never uses the monotonic schema.
 }
 

@@ -19,7 +19,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/source"
 )
 
 // sectionWriter writes one metric. Each encoding.Kind has its own file, in which the metric's rows form a section.
@@ -243,7 +242,7 @@ func (w *writer) table(kind encoding.Kind) string {
 }
 
 func (w *writer) fileDir(table, typeName string) string {
-	return w.manifest.FileDir(table, typeName, source.Union(w.in.KeepReplicaLabels, w.in.TenantReplicaLabels))
+	return w.manifest.FileDir(table, typeName, w.in.replicaLabels())
 }
 
 func (w *writer) notify(desc block.File) error {
@@ -253,10 +252,10 @@ func (w *writer) notify(desc block.File) error {
 	return w.out.OnFile(desc)
 }
 
-// fileName derives a name from the content hash and the block's inputs. Including the inputs keeps different blocks
-// from sharing an identical file, because deleting one block could then remove a file that the other needs.
+// fileName derives a name from the content hash and the shard's inputs. Including the inputs keeps a new block from
+// uploading a file under the name of an identical one that is about to be deleted.
 func (w *writer) fileName(hash []byte) string {
-	inputs := fmt.Append(nil, w.in.ReplicaLabels, w.manifest.Resolution, w.manifest.Revision)
+	inputs := fmt.Append(nil, w.in.ReplicaLabels, w.manifest.Resolution, w.manifest.Revision, w.out.shard)
 	for _, d := range w.manifest.SplitDays() {
 		inputs = fmt.Append(inputs, d.From, d.To, d.Sources, d.Expired, d.OmittedBytes)
 	}

@@ -21,14 +21,19 @@ type FloatSource interface {
 	EachSeries(metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) error
 }
 
-// DownsampleFloats is like Downsample, but reads from src. Benchmarks use it to generate years of data without writing
-// raw blocks.
+// DownsampleFloats is like Downsample, but reads each shard from a source, which must have exactly the series of that
+// encoding.Shard. Benchmarks use it to generate years of data without writing raw blocks.
 func DownsampleFloats(
-	ctx context.Context, dir string, tr block.TimeRange, source ulid.ULID, src FloatSource, res downsample.Resolution,
+	ctx context.Context, dir string, tr block.TimeRange, source ulid.ULID, res downsample.Resolution,
+	shards ...FloatSource,
 ) (*block.Manifest, error) {
-	return writeDownsampled(ctx, Output{Dir: dir}, floatInput{src}, &block.Manifest{
+	p := &Plan{Shards: len(shards), header: &block.Manifest{
 		From: tr.From, To: tr.To, Resolution: res.Width, Sources: []ulid.ULID{source},
-	})
+	}}
+	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
+		return writeDownsampled(ctx, out, floatInput{shards[out.shard.Index]}, p.newPart())
+	}
+	return p.Write(ctx, Output{Dir: dir})
 }
 
 type floatInput struct{ src FloatSource }
@@ -36,8 +41,6 @@ type floatInput struct{ src FloatSource }
 func (in floatInput) MetricNames() []string { return in.src.Metrics() }
 
 func (floatInput) blocks() []Block { return nil }
-
-func (in floatInput) fork() downsampleInput { return in }
 
 func (in floatInput) eachSeries(_ context.Context, metric string, f samplesFunc) (bool, error) {
 	return true, in.src.EachSeries(metric, f)

@@ -29,8 +29,6 @@ type inputReader interface {
 	metrics(ctx context.Context) ([]string, error)
 	// prepare must be called after the output's series table is written, and before the methods below.
 	prepare(ctx context.Context, makeKey keyFunc) error
-	// fork returns a reader for another goroutine to select metrics with. It need not be closed.
-	fork() inputReader
 	// selectMetric calls f for each series of a metric. The references are valid until the next call.
 	selectMetric(ctx context.Context, name string, makeKey keyFunc, f func(ref uint64, k seriesKey)) error
 	// appendChunks appends the chunks that overlap [from, to] for a reference from selectMetric.
@@ -47,13 +45,14 @@ type tsdbReader struct {
 	indexReader tsdb.IndexReader
 	chunkReader tsdb.ChunkReader
 	omit        func(labels.Labels) bool // See Input.Omit.
+	shard       *[]storage.SeriesRef     // The series to read, or nil for all.
 
 	hasUnnamed bool // Some series have no metric name.
 	builder    labels.ScratchBuilder
 	metas      []chunks.Meta
 }
 
-func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (inputReader, error) {
+func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbReader, error) {
 	ix, err := b.Index()
 	if err != nil {
 		return nil, err
@@ -69,8 +68,29 @@ func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b
 
 func (*tsdbReader) prepare(context.Context, keyFunc) error { return nil }
 
-func (b *tsdbReader) fork() inputReader {
-	return &tsdbReader{indexReader: b.indexReader, chunkReader: b.chunkReader, omit: b.omit}
+// tsdbPartition holds the sorted series references of each shard of a TSDB block.
+type tsdbPartition [][]storage.SeriesRef
+
+// selectShard restricts b to a shard. It fills in the partition on first use, because a TSDB index has to be read in
+// full to find the series of a shard.
+func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, partition *tsdbPartition) error {
+	if shard.Count == 1 {
+		return nil
+	}
+	if *partition == nil {
+		refs, hasher := make(tsdbPartition, shard.Count), encoding.Hasher{}
+		name, value := index.AllPostingsKey()
+		err := b.eachPosting(ctx, name, value, func(ref uint64, ls labels.Labels) {
+			i := hasher.ID(ls).ShardIndex(shard.Count)
+			refs[i] = append(refs[i], storage.SeriesRef(ref))
+		})
+		if err != nil {
+			return err
+		}
+		*partition = refs
+	}
+	b.shard = &(*partition)[shard.Index]
+	return nil
 }
 
 func (b *tsdbReader) eachLabelSet(ctx context.Context, from, to int64, f labelSetFunc) error {
@@ -100,6 +120,9 @@ func (b *tsdbReader) eachPosting(ctx context.Context, name, value string, f func
 	p, err := b.indexReader.Postings(ctx, name, value)
 	if err != nil {
 		return err
+	}
+	if b.shard != nil {
+		p = index.Intersect(p, index.NewListPostings(*b.shard))
 	}
 	for p.Next() {
 		ls, err := b.labels(uint64(p.At()))
@@ -152,6 +175,7 @@ func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, from, to int
 type parquetReader struct {
 	Block
 	series *scan.MetricReader
+	shard  encoding.Shard // The one being written.
 
 	keys        []seriesKey         // Indexed by series table row.
 	labelSets   *encoding.LabelSets // Held only while the output's series table is written.
@@ -183,8 +207,9 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 		}
 	}
 	p.labelSets, p.keys = sets, make([]seriesKey, len(t.IDs))
-	for row := range p.keys {
-		if used == nil || used[row] {
+	hasShardKeys := !slices.ContainsFunc(p.SingleReplicaLabels, encoding.IsShardLabel)
+	for row, id := range t.IDs {
+		if (used == nil || used[row]) && (!hasShardKeys || p.shard.Contains(id)) {
 			ls, _ := p.labels(uint64(row))
 			p.keys[row] = f(uint64(row), ls)
 		}
@@ -208,10 +233,6 @@ func (p *parquetReader) prepare(ctx context.Context, makeKey keyFunc) (err error
 	}
 	p.labelSets = nil // Free the labels.
 	return err
-}
-
-func (p *parquetReader) fork() inputReader {
-	return &parquetReader{Block: p.Block, series: p.series.Clone(), keys: p.keys}
 }
 
 func (p *parquetReader) selectMetric(ctx context.Context, name string, _ keyFunc, f func(uint64, seriesKey)) error {

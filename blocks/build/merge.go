@@ -66,7 +66,7 @@ func runs[T any, K comparable](s []T, key func(T) K) iter.Seq[[]T] {
 func (w *writer) find(ctx context.Context, metric string) (matches []inputSeries, err error) {
 	for i, r := range w.inputs {
 		err := r.selectMetric(ctx, metric, w.key, func(ref uint64, k seriesKey) {
-			if _, ok := w.tableRows[k.id]; ok { // Other series lie outside the block's time range.
+			if _, ok := w.tableRows[k.id]; ok { // Other series lie outside the shard or the time range.
 				matches = append(matches, inputSeries{k, int32(i), ref})
 			}
 		})

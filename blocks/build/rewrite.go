@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"os"
 	"slices"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -14,13 +15,13 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// RewriteDownsampled rewrites one day of downsampled data, dropping expired and deleted data. After backfill, several
+// PlanRewrite plans to rewrite one day of downsampled data, dropping expired and deleted data. After backfill, several
 // versions of the day may be given. The first must be built from the raw samples that still exist; the others supply
 // the series whose raw samples have expired.
 //
 // Each series is copied whole from the first version that has it. Aggregates of the same series and day are never
 // merged, because they do not reveal which samples they have in common.
-func RewriteDownsampled(ctx context.Context, out Output, blocks ...Block) (*block.Manifest, error) {
+func PlanRewrite(blocks ...Block) *Plan {
 	m := mergeManifests(blocks)
 	if len(blocks) > 1 {
 		m.PartiallyExpired = nil
@@ -29,12 +30,42 @@ func RewriteDownsampled(ctx context.Context, out Output, blocks ...Block) (*bloc
 		}
 	}
 	m.Version, m.Resolution = block.Version, blocks[0].Resolution
-	in := Input{Blocks: blocks}
+	in := Input{From: m.From, To: m.To, Blocks: blocks}
 	for _, b := range blocks { // Each version may hold a different HA replica of the same series.
 		in.ReplicaLabels = source.Union(in.ReplicaLabels, b.SingleReplicaLabels)
 	}
 	in.ReplicaLabels = droppableLabels(in.ReplicaLabels, blocks)
-	return m, rewrite(ctx, out, m, in)
+	return planCopy(m, in, bindRewriter)
+}
+
+// PlanCarryOver is like PlanDownsample for a raw block from which series have expired. It carries over their
+// aggregates, which survive only in the old blocks.
+func PlanCarryOver(raw Block, res downsample.Resolution, old []Block) *Plan {
+	var previous []*block.Manifest
+	inputs := []Block{raw} // It stands in for its aggregates, which have the same shards and labels.
+	for _, b := range old {
+		previous = append(previous, b.Manifest)
+		inputs = append(inputs, Block{b.ExpiredIn(raw.Manifest), b.Reader, b.Tenant})
+	}
+	p, fresh := PlanRewrite(inputs...), PlanDownsample(raw, res, previous...)
+	p.write = func(ctx context.Context, out Output) (m *block.Manifest, err error) {
+		dir, err := os.MkdirTemp(out.Dir, "")
+		if err != nil {
+			return nil, err
+		}
+		if p.Shards < fresh.Shards {
+			m, err = fresh.Write(ctx, Output{Dir: dir})
+		} else {
+			m, err = fresh.WriteShard(ctx, Output{Dir: dir}, int(out.shard.Index)*fresh.Shards/p.Shards, nil)
+		}
+		if err != nil {
+			return nil, err
+		}
+		m.Labels = raw.Labels // Even if the shard is empty, so that all shards drop the same labels.
+		aggregates := Block{m, scan.NewReader(scan.Dir(dir), math.MaxInt64, nil), raw.Tenant}
+		return PlanRewrite(append([]Block{aggregates}, inputs[1:]...)...).write(ctx, out)
+	}
+	return p
 }
 
 // droppableLabels returns the HA replica labels that distinguish no series within any of the blocks. The others must
@@ -51,15 +82,20 @@ const (
 	monthlyRowGroupRows = 12 << 20
 )
 
-// WriteMonth combines downsampled daily blocks into a monthly block, dropping expired and deleted data. The
-// blocks must be sorted, lie in one month and share a Reader. Either all or none of them must be deduplicated.
+// WriteMonth writes the block that PlanMonth plans.
 func WriteMonth(ctx context.Context, out Output, blocks []Block) (*block.Manifest, error) {
+	return PlanMonth(blocks).Write(ctx, out)
+}
+
+// PlanMonth plans to combine downsampled daily blocks into a monthly block, dropping expired and deleted data. The
+// blocks must be sorted, lie in one month and share a Reader. Either all or none of them must be deduplicated.
+func PlanMonth(blocks []Block) *Plan {
 	month := block.MonthRange(blocks[0].From)
 	m := &block.Manifest{
 		Version: block.Version, From: month.From, To: month.To,
 		Resolution: blocks[0].Resolution, Kinds: blocks[0].AllKinds(),
 	}
-	in := Input{targetFileSize: monthlyFileSize}
+	in := Input{From: m.From, To: m.To, targetFileSize: monthlyFileSize}
 	var manifests []*block.Manifest
 	for _, b := range blocks {
 		day := mergeManifests([]Block{b})
@@ -74,13 +110,15 @@ func WriteMonth(ctx context.Context, out Output, blocks []Block) (*block.Manifes
 	for _, b := range block.JoinAll(manifests) {
 		in.Blocks = append(in.Blocks, Block{b, blocks[0].Reader, blocks[0].Tenant})
 	}
-	err := rewrite(ctx, out, m, in)
-	for i, b := range blocks {
-		if b.Partial() {
-			m.Days[i].Omitted = slices.DeleteFunc(m.MetricNames(), b.HasMetric)
+	p := planCopy(m, in, bindRewriter)
+	p.finish = func(m *block.Manifest) {
+		for i, b := range blocks {
+			if b.Partial() {
+				m.Days[i].Omitted = slices.DeleteFunc(m.MetricNames(), b.HasMetric)
+			}
 		}
 	}
-	return m, err
+	return p
 }
 
 // kindOverrides returns the aggregate kinds in which a day differs from its month.
@@ -108,26 +146,12 @@ func mergeManifests(blocks []Block) *block.Manifest {
 	}
 	inherit(m, blocks, true)
 	for _, b := range blocks {
-		for metric, kind := range b.AllKinds() {
-			if known := m.Kinds[metric]; known == block.KindExact || known == block.KindRounded {
-				m.Kinds[metric] = kind
-			}
-		}
+		mergeKinds(m.Kinds, b.AllKinds())
 	}
 	return m
 }
 
-// rewrite copies the input rows into new files and fills in the rest of m.
-func rewrite(ctx context.Context, out Output, m *block.Manifest, in Input) (err error) {
-	in.From, in.To = m.From, m.To
-	w := newWriter(out, m, in)
-	defer func() { err = errors.Join(err, w.close()) }()
-	metrics, err := w.begin(ctx)
-	if err != nil {
-		return err
-	}
-	return w.writeAll(ctx, metrics, func(shard *writer) metricFunc { return (&rewriter{writer: shard}).writeMetric })
-}
+func bindRewriter(w *writer) metricFunc { return (&rewriter{writer: w}).writeMetric }
 
 // rewriter copies the rows of blocks without merging or aggregating them again.
 type rewriter struct {
@@ -164,17 +188,15 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 			for k := range frag.Series {
 				s := &frag.Series[k]
 				s.ID = w.inputs[i].(*parquetReader).keys[s.Row].id
-				ranges = append(ranges, inputRange{s, i, frag, cursor})
+				if _, inShard := w.tableRows[s.ID]; inShard {
+					ranges = append(ranges, inputRange{s, i, frag, cursor})
+				}
 			}
 		}
 	}
 	slices.SortStableFunc(ranges, func(a, b inputRange) int { return a.ID.Compare(b.ID) })
 	if len(w.manifest.Days) == 0 {
 		ranges = firstVersions(ranges)
-		if slices.ContainsFunc(ranges, func(r inputRange) bool { return r.hasHistograms() != ranges[0].hasHistograms() }) {
-			return errors.New("cannot downsample backfill for a metric with both floats and native histograms; " +
-				"the backfilled samples stay in raw blocks")
-		}
 	}
 	sections := sectionWriter{w: w.writer, metric: metric}
 	for run := range runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {

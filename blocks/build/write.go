@@ -23,6 +23,7 @@ import (
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Input describes a raw block to write.
@@ -47,20 +48,21 @@ type Input struct {
 	// the names of the files; see block.Manifest.FileDir.
 	TenantReplicaLabels []string
 	Now                 int64 // Unix milliseconds.
+	// MinShards divides even a small block into shards, for tests.
+	MinShards int
 
 	targetFileSize int64 // See Shipper.
 }
 
-// Output says where and how to write a block's files. It does not affect their content.
+// Output says where to write a block's files. It does not affect their content.
 type Output struct {
 	// Dir is the existing directory that receives the files.
 	Dir string
-	// Concurrency is the number of goroutines that write the metrics of a large block. The default is 1.
-	Concurrency int
-	// OnFile, if set, is called for each completed file, possibly concurrently. It may delete the file.
+	// OnFile, if set, is called for each completed file. It may delete the file.
 	OnFile func(block.File) error
 
-	shardSamples int64 // Replaces minShardSamples in tests.
+	shard encoding.Shard    // The one being written.
+	peers []*block.Manifest // The parts that have been written before it.
 }
 
 // Block is an existing Parquet block used as input. Each of its files is released from Reader once it is no longer
@@ -71,13 +73,25 @@ type Block struct {
 	Tenant string
 }
 
+// shards returns the shards of b that overlap the given one.
+func (b Block) shards(within encoding.Shard) (shards []Block) {
+	for _, b.Manifest = range b.SplitShards(within) {
+		shards = append(shards, b)
+	}
+	return shards
+}
+
 const defaultFileSize = 128 << 20
 
-// Write writes a raw block, verifies its files and returns its manifest. It holds all label sets in memory, and for
-// each goroutine the index of one metric and a few megabytes of samples.
-func Write(ctx context.Context, out Output, in Input) (m *block.Manifest, err error) {
-	defer func() { err = errors.Join(err, corruptIfPanicked(recover())) }()
-	m = &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
+// Write writes a raw block, verifies its files and returns its manifest.
+func Write(ctx context.Context, out Output, in Input) (*block.Manifest, error) {
+	return PlanRaw(in).Write(ctx, out)
+}
+
+// PlanRaw plans a raw block. Writing a shard holds its label sets in memory, with the index of one metric and a few
+// megabytes of samples.
+func PlanRaw(in Input) *Plan {
+	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
 	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
 	// Applied tombstones count as sources, but do not add them when first deduplicating a block. With more sources than
@@ -85,28 +99,61 @@ func Write(ctx context.Context, out Output, in Input) (m *block.Manifest, err er
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
 	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
 	m.Backfills = mergeBackfills(in.Backfills, overlapping)
-	w := newWriter(out, m, in)
-	defer func() { err = errors.Join(err, w.close()) }()
-	metrics, err := w.begin(ctx)
-	if err != nil {
-		return nil, err
+	return planCopy(m, in, func(w *writer) metricFunc { return w.writeMetric })
+}
+
+// metricFunc writes one metric.
+type metricFunc func(ctx context.Context, metric string) error
+
+// planCopy plans a block with the series of its inputs. bind returns the function that writes them to w.
+func planCopy(header *block.Manifest, in Input, bind func(w *writer) metricFunc) *Plan {
+	p := &Plan{
+		Shards: countShards(in), header: header, keepReplicaLabels: in.KeepReplicaLabels, replicaLabels: in.replicaLabels(),
 	}
-	return m, w.writeAll(ctx, metrics, func(shard *writer) metricFunc { return shard.writeMetric })
+	partitions := make([]tsdbPartition, len(in.TSDBBlocks))
+	p.write = func(ctx context.Context, out Output) (_ *block.Manifest, err error) {
+		w := newWriter(out, p.newPart(), in)
+		defer func() { err = errors.Join(err, corruptIfPanicked(recover()), w.close()) }()
+		if err := w.open(ctx, partitions); err != nil {
+			return nil, err
+		}
+		metrics, err := w.begin(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return w.manifest, w.writeAll(ctx, metrics, bind(w))
+	}
+	return p
+}
+
+// replicaLabels returns the HA replica labels that the block may still have.
+func (in *Input) replicaLabels() []string {
+	return source.Union(in.KeepReplicaLabels, in.TenantReplicaLabels)
+}
+
+// corruptIfPanicked converts the result of recover to an error. TSDB index readers can panic on corrupt input.
+func corruptIfPanicked(p any) error {
+	if p == nil {
+		return nil
+	}
+	return series.Errorf(series.Corrupt, "read blocks: %v", p)
 }
 
 func newWriter(out Output, m *block.Manifest, in Input) *writer {
 	in.targetFileSize = cmp.Or(in.targetFileSize, defaultFileSize)
+	var shards []Block
+	for _, b := range in.Blocks {
+		shards = append(shards, b.shards(out.shard)...)
+	}
+	in.Blocks = shards
 	return &writer{
 		in: in, out: out, manifest: m, hasher: encoding.Hasher{Without: source.Union(in.ReplicaLabels, in.KeepReplicaLabels)},
 		haReplicaIndex: map[string]int32{}, tableRows: map[encoding.ID]uint32{}, files: map[encoding.Kind]*file{},
 	}
 }
 
-// begin opens the inputs, writes the series table and returns the sorted metric names.
+// begin writes the series table and returns the sorted metric names.
 func (w *writer) begin(ctx context.Context) ([]string, error) {
-	if err := w.open(ctx); err != nil {
-		return nil, err
-	}
 	if err := w.writeTable(ctx); err != nil {
 		return nil, fmt.Errorf("write series table: %w", err)
 	}
@@ -123,6 +170,51 @@ func (w *writer) begin(ctx context.Context) ([]string, error) {
 	}
 	return metrics, nil
 }
+
+// writeAll calls write for each of the sorted metrics, and completes the manifest.
+func (w *writer) writeAll(ctx context.Context, metrics []string, write metricFunc) error {
+	lastUse := map[string]string{} // The last metric of each input file. The days of a monthly block share files.
+	for _, b := range w.in.Blocks {
+		defer b.Reader.Release(b.Tenant, b.SeriesTable)
+		for _, f := range b.Data {
+			lastUse[f.Name] = max(lastUse[f.Name], f.Metrics[len(f.Metrics)-1])
+		}
+	}
+	releases := map[string][]func(){} // By metric.
+	for _, b := range w.in.Blocks {
+		for _, f := range b.Data {
+			releases[lastUse[f.Name]] = append(releases[lastUse[f.Name]], func() { b.Reader.Release(b.Tenant, f) })
+		}
+	}
+	m, counts := w.manifest, map[string]int64{}
+	for _, metric := range metrics {
+		before := m.Samples
+		if err := cmp.Or(write(ctx, metric), ctx.Err()); err != nil {
+			return fmt.Errorf("write %s: %w", metric, err)
+		}
+		counts[metric] = m.Samples - before
+		for _, release := range releases[metric] {
+			release()
+		}
+	}
+	large := max(minLargeMetricSamples, m.Samples/maxLargeMetrics)
+	maps.DeleteFunc(counts, func(_ string, n int64) bool { return n < large })
+	if m.Resolution == 0 && len(counts) > 0 {
+		m.LargeMetrics = counts
+	}
+	for _, kind := range w.kinds() {
+		if err := w.finish(kind); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// These limit block.Manifest.LargeMetrics.
+const (
+	minLargeMetricSamples = 64 << 10
+	maxLargeMetrics       = 256
+)
 
 // inherit copies the inputs' retention filters to m and, if addTombstones is set, adds their tombstones to its sources.
 // A filter that only some inputs have moves to PartiallyExpired. Keeping it in Expired would hide the other inputs'
@@ -155,7 +247,7 @@ func mergeBackfills(records []block.Backfill, inputs []Block) []block.Backfill {
 	return slices.Compact(records)
 }
 
-// writer writes the files of one block and records them in manifest.
+// writer writes the files of one shard and records them in manifest.
 type writer struct {
 	in             Input
 	out            Output
@@ -193,13 +285,16 @@ func (s *columns) add(t, v, start int64) {
 	s.hasStarts = s.hasStarts || start != 0
 }
 
-func (w *writer) open(ctx context.Context) error {
-	for _, b := range w.in.TSDBBlocks {
+func (w *writer) open(ctx context.Context, partitions []tsdbPartition) error {
+	for i, b := range w.in.TSDBBlocks {
 		r, err := newTSDBReader(b, w.in.Omit)
 		if err != nil {
 			return err
 		}
 		w.inputs = append(w.inputs, r)
+		if err := r.selectShard(ctx, w.out.shard, &partitions[i]); err != nil {
+			return err
+		}
 	}
 	from, to := w.in.From, w.in.To-1
 	if len(w.in.ReplicaLabels) > 0 {
@@ -207,7 +302,7 @@ func (w *writer) open(ctx context.Context) error {
 	}
 	for _, b := range w.in.Blocks {
 		series := b.Reader.Metrics(b.Tenant, b.Manifest, max(from, b.From), min(to, b.To-1))
-		w.inputs = append(w.inputs, &parquetReader{Block: b, series: series})
+		w.inputs = append(w.inputs, &parquetReader{Block: b, series: series, shard: w.out.shard})
 	}
 	return ctx.Err()
 }
@@ -217,13 +312,7 @@ func (w *writer) close() error {
 	for _, r := range w.inputs {
 		errs = append(errs, r.close())
 	}
-	return errors.Join(errs...)
-}
-
-// closeFiles closes the files that remain open after an error.
-func (w *writer) closeFiles() error {
-	var errs []error
-	for _, f := range w.files {
+	for _, f := range w.files { // They remain open only after an error.
 		errs = append(errs, f.tmp.Close())
 	}
 	return errors.Join(errs...)
@@ -267,6 +356,9 @@ func (w *writer) labelSets(
 	for i, r := range w.inputs {
 		err := r.eachLabelSet(ctx, w.in.From, w.in.To, func(ref uint64, ls labels.Labels) seriesKey {
 			k := w.key(ls)
+			if !w.out.shard.Contains(k.id) {
+				return k
+			}
 			prev, ok := seen[k.id]
 			if !ok {
 				seen[k.id] = labelSetRef{ref, int32(i), k.haReplica}
@@ -286,13 +378,20 @@ func (w *writer) labelSets(
 }
 
 func (w *writer) writeTable(ctx context.Context) error {
+	// If the HA replicas of any shard are kept, IDs must include the replica labels.
+	if haReplicaLabels(w.out.peers, w.in.KeepReplicaLabels) != nil {
+		w.hasher.Without = nil
+	}
 	seen, names, hasHAReplicas, err := w.labelSets(ctx)
 	if err == nil && hasHAReplicas && len(w.in.KeepReplicaLabels) > 0 {
-		w.hasher.Without = nil // The HA replicas are kept, so their IDs must include the replica labels.
+		w.hasher.Without = nil
 		seen, names, _, err = w.labelSets(ctx)
 	}
 	if err != nil {
 		return err
+	}
+	for _, name := range haReplicaLabels(w.out.peers, w.in.replicaLabels()) {
+		names[name] = true // Even if no series of this shard has it.
 	}
 	for _, name := range w.hasher.Without {
 		switch {

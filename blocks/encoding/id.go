@@ -77,9 +77,10 @@ func (s Shard) Validate() error {
 }
 
 // Compare returns -1 if a series is in an earlier shard, 0 if it is in s, and +1 if it is in a later one.
-func (s Shard) Compare(id ID) int {
-	return cmp.Compare(uint32(id.ShardKey())*s.Count/MaxShards, s.Index)
-}
+func (s Shard) Compare(id ID) int { return cmp.Compare(id.ShardIndex(s.Count), s.Index) }
+
+// ShardIndex returns which of count shards the series is in.
+func (i ID) ShardIndex(count uint32) uint32 { return uint32(i.ShardKey()) * count / MaxShards }
 
 // Contains reports whether a series is in the shard.
 func (s Shard) Contains(id ID) bool { return s.Compare(id) == 0 }

@@ -39,11 +39,6 @@ func (r *Reader) Metrics(tenant string, m *block.Manifest, mint, maxt int64) *Me
 	}
 }
 
-// Clone returns a reader for the same samples, for another goroutine.
-func (r *MetricReader) Clone() *MetricReader {
-	return r.reader.Metrics(r.tenant, r.block, r.mint, r.maxt)
-}
-
 // Select switches to the series of a metric that satisfy matchers. It does not load their labels, which are slower to
 // read than the samples.
 func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*labels.Matcher) error {
@@ -113,11 +108,6 @@ func (r *MetricReader) Labels(i int, builder *labels.ScratchBuilder) (labels.Lab
 		r.labels[table.object] = sets
 	}
 	return r.labels[table.object].Labels(builder, first.table.Metric, first.Row), nil
-}
-
-// HasHistograms reports whether any selected series contains native histograms.
-func (r *MetricReader) HasHistograms() bool {
-	return slices.ContainsFunc(r.tables, func(t *Columns) bool { return t.Scale == encoding.ChunkScale })
 }
 
 // Chunks returns the samples of series i, which are valid until the next call to Select.

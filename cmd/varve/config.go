@@ -214,6 +214,7 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	c.Concurrency = cmp.Or(f.Compactor.Concurrency,
 		defaultCompactorConcurrency(f.roles, runtime.GOMAXPROCS(0), int64(f.MemoryLimit)))
 	c.Interval = f.Compactor.Interval
+	c.MinShards = f.Compactor.MinShards
 	c.WaitPeriod = f.Compactor.WaitPeriod
 	c.DownsampleAll = f.Compactor.DownsampleAll
 	c.HAReplicaRetention = f.Compactor.HAReplicaRetention
@@ -224,8 +225,8 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	return c
 }
 
-// defaultCompactorConcurrency allows one goroutine per CPU and GiB of memory, and leaves half of them to any other
-// roles. Beyond 16, the largest metric usually determines the duration of a job.
+// defaultCompactorConcurrency allows one shard per CPU and GiB of memory, and leaves half of them to any other
+// roles. Few blocks have more than 16 shards.
 func defaultCompactorConcurrency(roles gossip.Role, cpus int, memoryLimit int64) int {
 	n := int(min(int64(cpus), memoryLimit>>30))
 	if roles != gossip.Compactor {

@@ -1,0 +1,212 @@
+package build
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// Plan describes a block that is written shard by shard, in any order and by any number of processes. Making one does
+// no I/O.
+//
+// Writing a shard yields a part: the manifest of a block with only that shard's series. A list of parts is indexed by
+// shard, and has nil for those that have yet to be written.
+type Plan struct {
+	Shards int
+
+	header *block.Manifest // The fields that are known before writing.
+	write  func(ctx context.Context, out Output) (*block.Manifest, error)
+	finish func(*block.Manifest) // If set, completes the joined manifest.
+	// A raw block keeps the HA replicas of all shards apart if it does so for one. That decides whether IDs omit
+	// keepReplicaLabels, and by replicaLabels, the directories of the files.
+	keepReplicaLabels, replicaLabels []string
+}
+
+// A shard holds up to a few minutes of work per day, and a gigabyte's worth of label sets.
+const (
+	maxShardSamplesPerDay = 1 << 30
+	maxShardLabelSets     = 512 << 10
+)
+
+// shardsFor returns the number of shards for a block of the given size. It goes by the rate of samples, so that a day
+// and its 2h blocks get the same number.
+func shardsFor(samples, labelSets float64, tr block.TimeRange) float64 {
+	days := max(float64(tr.To)-float64(tr.From), float64(block.UTCDays)) / float64(24*time.Hour.Milliseconds())
+	return max(samples/days/maxShardSamplesPerDay, labelSets/maxShardLabelSets)
+}
+
+// countShards returns the number of shards for the block that is written from the given inputs. No input has more, so
+// that each shard reads one shard of each input.
+func countShards(in Input) int {
+	if slices.ContainsFunc(slices.Concat(in.ReplicaLabels, in.KeepReplicaLabels), encoding.IsShardLabel) {
+		return 1 // The HA replicas of a series are in different shards of the inputs.
+	}
+	tr, n := block.TimeRange{From: in.From, To: in.To}, float64(in.MinShards)
+	var samples, labelSets float64
+	for _, b := range in.TSDBBlocks {
+		meta := b.Meta()
+		r := block.TSDBRange(meta)
+		overlap := float64(min(r.To, tr.To)) - float64(max(r.From, tr.From))
+		samples += float64(meta.Stats.NumSamples) * max(0, overlap) / (float64(r.To) - float64(r.From))
+	}
+	for _, b := range in.Blocks {
+		if len(b.Data) == 0 || !tr.Overlaps(b.TimeRange()) {
+			continue
+		}
+		// How much the inputs have in common is unknown. Three ingesters upload each sample. Even if the result is too
+		// small, the next block that is written from it will see its true size.
+		const copies = 3
+		sets, whole := float64(b.LabelSets), b.WholeBlock()
+		sets *= float64(b.To-b.From) / float64(whole.To-whole.From) // The days of a monthly block share its table.
+		samples += float64(b.Samples) / copies
+		labelSets += sets / copies
+		n = max(n, float64(b.NumShards()), shardsFor(float64(b.Samples), sets, b.TimeRange()))
+	}
+	n = min(max(1, n, shardsFor(samples, labelSets, tr)), encoding.MaxShards)
+	return 1 << int(math.Ceil(math.Log2(n)))
+}
+
+// Write writes all shards, one after the other, and returns the block's manifest.
+func (p *Plan) Write(ctx context.Context, out Output) (_ *block.Manifest, err error) {
+	parts := make([]*block.Manifest, p.Shards)
+	for i := 0; i >= 0; i = slices.Index(parts, nil) {
+		if parts[i], err = p.WriteShard(ctx, out, i, parts); err != nil {
+			return nil, err
+		}
+		p.DropOutdated(parts)
+	}
+	return p.Join(parts)
+}
+
+// WriteShard writes shard i and returns its part. It follows the decisions that other parts have made for the block.
+func (p *Plan) WriteShard(ctx context.Context, out Output, i int, parts []*block.Manifest) (*block.Manifest, error) {
+	out.shard = encoding.Shard{Index: uint32(i), Count: uint32(p.Shards)}
+	out.peers = written(parts)
+	return p.write(ctx, out)
+}
+
+func written(parts []*block.Manifest) []*block.Manifest {
+	return slices.DeleteFunc(slices.Clone(parts), func(m *block.Manifest) bool { return m == nil })
+}
+
+// newPart returns a copy of the header for a writer to fill in.
+func (p *Plan) newPart() *block.Manifest {
+	part := *p.header
+	part.Kinds = maps.Clone(part.Kinds)
+	return &part
+}
+
+// ReuseShard returns a part that refers to the files of a shard of an earlier version of the block. The caller must
+// know that writing the shard would give the same samples.
+func (p *Plan) ReuseShard(shard *block.Manifest) *block.Manifest {
+	part := p.newPart()
+	part.Labels = shard.Labels
+	part.ReplicaLabels = shard.ReplicaLabels
+	part.SingleReplicaLabels = shard.SingleReplicaLabels
+	part.Kinds = shard.Kinds
+	part.Series = shard.Series
+	part.LabelSets = shard.LabelSets
+	part.Samples = shard.Samples
+	part.LargeMetrics = shard.LargeMetrics
+	part.SeriesTable = shard.SeriesTable
+	part.Data = shard.Data
+	return part
+}
+
+// DropOutdated sets to nil the parts that must be written again, because they disagree with others about the block.
+func (p *Plan) DropOutdated(parts []*block.Manifest) {
+	peers := written(parts)
+	for i, part := range parts {
+		if part == nil {
+			continue
+		}
+		missedHAReplicas := func(names []string) bool {
+			return !part.HasHAReplicas(names) && haReplicaLabels(peers, names) != nil
+		}
+		if missedHAReplicas(p.keepReplicaLabels) || missedHAReplicas(p.replicaLabels) ||
+			!slices.Equal(part.Omitted, peers[0].Omitted) {
+			parts[i] = nil
+		}
+	}
+}
+
+// haReplicaLabels returns those of the replica labels in which series of any of the parts may differ.
+func haReplicaLabels(parts []*block.Manifest, replicaLabels []string) (found []string) {
+	for _, name := range replicaLabels {
+		if slices.ContainsFunc(parts, func(m *block.Manifest) bool { return m.HasHAReplicas([]string{name}) }) {
+			found = append(found, name)
+		}
+	}
+	return found
+}
+
+// Join returns the block's manifest. No part may be missing or outdated.
+func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
+	m := parts[0]
+	if len(parts) > 1 {
+		m = joinParts(parts)
+	}
+	m.Omitted = nil
+	if p.finish != nil {
+		p.finish(m)
+	}
+	if len(m.Days) > 0 {
+		return m, nil
+	}
+	histograms := m.HistogramMetrics()
+	for _, f := range m.Data {
+		for _, metric := range f.Metrics {
+			if _, ok := slices.BinarySearch(histograms, metric); ok && f.RowType == block.AggregateRows {
+				return nil, fmt.Errorf("cannot downsample backfill for %s, a metric with both floats and native histograms; "+
+					"the backfilled samples stay in raw blocks", metric)
+			}
+		}
+	}
+	return m, nil
+}
+
+func joinParts(parts []*block.Manifest) *block.Manifest {
+	m := *parts[0]
+	m.Series = 0
+	m.LabelSets = 0
+	m.Samples = 0
+	m.SeriesTable, m.Data = block.File{}, nil
+	m.Kinds, m.LargeMetrics = map[string]block.AggregateKind{}, map[string]int64{}
+	for i, part := range parts {
+		m.Labels = source.Union(m.Labels, part.Labels)
+		m.ReplicaLabels = source.Union(m.ReplicaLabels, part.ReplicaLabels)
+		m.SingleReplicaLabels = source.Union(m.SingleReplicaLabels, part.SingleReplicaLabels)
+		mergeKinds(m.Kinds, part.Kinds)
+		m.Series += part.Series
+		m.LabelSets += part.LabelSets
+		m.Samples += part.Samples
+		for metric, n := range part.LargeMetrics {
+			m.LargeMetrics[metric] += n
+		}
+		m.Shards = append(m.Shards, block.Shard{
+			Series: part.Series, LabelSets: part.LabelSets, Samples: part.Samples, LargeMetrics: part.LargeMetrics,
+			SeriesTable: part.SeriesTable,
+		})
+		for _, f := range part.Data {
+			f.Shard = i
+			m.Data = append(m.Data, f)
+		}
+	}
+	return &m
+}
+
+// mergeKinds adds src to dst. Of two kinds, it keeps the one that promises less about the metric's distributions.
+func mergeKinds(dst, src map[string]block.AggregateKind) {
+	for metric, kind := range src {
+		if known := dst[metric]; known == block.KindExact || known == block.KindRounded {
+			dst[metric] = kind
+		}
+	}
+}

@@ -1,0 +1,251 @@
+package compactor
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"path"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/bucket"
+)
+
+// Each shard of a job has its own owner, who uploads the shard's files and then stages its part (see build.Plan) in a
+// directory that is named after all that goes into the block. Staged shards are not written again, and whoever finds
+// all of them publishes the manifest. Readers never see staged parts, so losing one only costs work.
+
+// output describes the block that a job writes.
+type output struct {
+	*build.Plan
+	// variant is whatever affects the block besides the job's key, its inputs and the replica labels.
+	variant string
+	// base, if set, is an earlier version that differs from the block only in what its attached tombstones mask.
+	base *block.Manifest
+	// reliesOn lists blocks that must be intact when the block is published.
+	reliesOn []*block.Manifest
+}
+
+// task is a compactor's share of a job.
+type task struct {
+	output
+	c          *Compactor
+	tenant     *tenantView
+	job        job
+	stagingDir string // Empty if the block has one shard.
+}
+
+func (c *Compactor) newTask(tenant *tenantView, j job) *task {
+	w := c.newWorkspace(tenant.name)
+	t := &task{output: j.plan(c, tenant, w), c: c, tenant: tenant, job: j}
+	if t.Shards == 1 {
+		return t
+	}
+	hash := sha256.New()
+	fmt.Fprintln(hash, j.key(), t.Shards, t.variant, tenant.replicaLabels)
+	if t.base != nil {
+		w.open(t.base)
+	}
+	for _, m := range w.blocks {
+		fmt.Fprintln(hash, m.Name(), m.TimeRange(), m.Sources, m.Expired)
+		for _, tomb := range m.Tombstones() {
+			fmt.Fprintln(hash, tomb.ID)
+		}
+	}
+	t.stagingDir = path.Join(block.TenantPrefix(tenant.name), "staged", fmt.Sprintf("%x", hash.Sum(nil)[:16]))
+	return t
+}
+
+func (t *task) ownerKey() string { return t.tenant.name + "/" + t.job.key() }
+
+// run writes the missing shards that the compactor owns, and publishes the block if that completes it.
+func (t *task) run(ctx context.Context) (progress bool, err error) {
+	if t.Shards > 1 {
+		return t.runShards(ctx)
+	}
+	if !t.c.owns(t.ownerKey()) {
+		return false, nil
+	}
+	part, err := t.write(ctx, 0, nil)
+	if err != nil {
+		return false, err
+	}
+	return true, t.publish(ctx, []*block.Manifest{part})
+}
+
+func (t *task) runShards(ctx context.Context) (progress bool, err error) {
+	parts, err := t.loadParts(ctx)
+	if err != nil {
+		return false, err
+	}
+	var mu sync.Mutex // Guards parts.
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(t.c.cfg.Concurrency)
+	for i, staged := range slices.Clone(parts) {
+		if staged != nil || !t.c.owns(fmt.Sprint(t.ownerKey(), "/", i)) {
+			continue
+		}
+		progress = true
+		group.Go(func() error {
+			if groupCtx.Err() != nil { // A failure does not cancel the shards that have started.
+				return groupCtx.Err()
+			}
+			mu.Lock()
+			peers := slices.Clone(parts)
+			mu.Unlock()
+			part, err := t.stage(ctx, i, peers)
+			if err != nil {
+				return fmt.Errorf("shard %d of %d: %w", i, t.Shards, err)
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			parts[i] = part
+			return nil
+		})
+	}
+	if err = group.Wait(); err == nil && progress {
+		parts, err = t.loadParts(ctx) // Other compactors have made progress too.
+	}
+	if err != nil || slices.Contains(parts, nil) {
+		return progress, err
+	}
+	return true, t.publish(ctx, parts)
+}
+
+// write writes shard i in a workspace of its own.
+func (t *task) write(ctx context.Context, i int, parts []*block.Manifest) (*block.Manifest, error) {
+	w := t.c.newWorkspace(t.tenant.name)
+	return w.write(ctx, t.job.plan(t.c, t.tenant, w).Plan, i, parts)
+}
+
+// stage reuses or writes shard i, and stores its part.
+func (t *task) stage(ctx context.Context, i int, parts []*block.Manifest) (*block.Manifest, error) {
+	part, err := t.reuse(ctx, i)
+	if part == nil && err == nil {
+		part, err = t.write(ctx, i, parts)
+	}
+	if err != nil {
+		return nil, err
+	}
+	data, err := part.Encode(t.tenant.name)
+	if err != nil {
+		return nil, err
+	}
+	if data, err = json.Marshal(stagedPart{part.Name(), data}); err != nil {
+		return nil, err
+	}
+	t.c.log.Info("staged shard", "tenant", t.tenant.name, "job", t.job.describe(), "shard", i, "shards", t.Shards)
+	return part, bucket.WriteObject(ctx, t.c.bucket, t.partName(i), data)
+}
+
+// reuse returns a part with the files of shard i of the base, or nil if there is none or a tombstone matches it.
+func (t *task) reuse(ctx context.Context, i int) (*block.Manifest, error) {
+	if t.base == nil || t.base.NumShards() != t.Shards {
+		return nil, nil
+	}
+	reader, closeReader, err := t.c.openReader()
+	if err != nil {
+		return nil, err
+	}
+	defer closeReader()
+	shard := t.base.SplitShards(encoding.Shard{})[i]
+	// A new manifest must not hide corruption, and this also covers the reads below.
+	if err := t.c.verify(ctx, t.tenant.name, shard); err != nil {
+		return nil, err
+	}
+	for _, tomb := range shard.Tombstones() {
+		if matches, err := hasMatchingSeries(ctx, reader, t.tenant.name, shard, *tomb); matches || err != nil {
+			return nil, err
+		}
+	}
+	return t.ReuseShard(shard), nil
+}
+
+// stagedPart is the stored form of a part. Name includes the hash of Manifest.
+type stagedPart struct {
+	Name     string `json:"name"`
+	Manifest []byte `json:"manifest"`
+}
+
+func (t *task) partName(i int) string { return path.Join(t.stagingDir, strconv.Itoa(i)+".json") }
+
+// loadParts returns the staged parts that are not outdated.
+func (t *task) loadParts(ctx context.Context) ([]*block.Manifest, error) {
+	names, err := bucket.List(ctx, t.c.bucket, t.stagingDir+"/")
+	parts := make([]*block.Manifest, t.Shards)
+	for i := 0; i < len(parts) && err == nil; i++ {
+		if slices.Contains(names, t.partName(i)) {
+			parts[i], err = readPart(ctx, t.c.bucket, t.partName(i))
+		}
+	}
+	t.DropOutdated(parts)
+	return parts, err
+}
+
+// readPart returns nil if a staged part is missing or corrupt, so that it is written again.
+func readPart(ctx context.Context, bkt *bucket.Client, name string) (*block.Manifest, error) {
+	data, err := bucket.ReadObject(ctx, bkt, name, math.MaxInt32)
+	if err != nil && !bkt.IsObjNotFoundErr(err) {
+		return nil, err
+	}
+	var staged stagedPart
+	_ = json.Unmarshal(data, &staged) // The hash tells.
+	part, _ := block.DecodeManifest(staged.Name, staged.Manifest)
+	return part, nil
+}
+
+// publish uploads the manifest, unless cleanup has deleted a file because its upload seemed abandoned.
+func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
+	c, tenant := t.c, t.tenant.name
+	m, err := t.Join(parts)
+	if err == nil {
+		err = c.verifyBlocks(ctx, tenant, t.reliesOn, m.From, m.To)
+	}
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
+	defer cancel()
+	for i, part := range parts {
+		switch ok, err := catalog.FilesPresent(ctx, c.bucket, tenant, part); {
+		case err != nil:
+			return err
+		case !ok:
+			return errors.Join(errors.New("publish block: some of its files were deleted after their upload"), t.unstage(ctx, i))
+		}
+	}
+	if err := catalog.Publish(ctx, c.bucket, tenant, m); err != nil {
+		return err
+	}
+	delete(c.corrupt, m.Name()) // A rebuilt block can have the same name.
+	c.metrics.blocksWritten.Inc()
+	c.metrics.samplesWritten.Add(float64(m.Samples))
+	c.log.Info("uploaded block", "tenant", tenant,
+		"from", time.UnixMilli(m.From).UTC(), "to", time.UnixMilli(m.To).UTC(),
+		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(), "shards", t.Shards,
+		"resolution", time.Duration(m.Resolution)*time.Millisecond, "replica_labels", strings.Join(m.ReplicaLabels, ","))
+	// Should the block turn out to be corrupt, it must be rebuilt from scratch.
+	for i := 0; i < t.Shards && err == nil; i++ {
+		err = t.unstage(ctx, i)
+	}
+	return err
+}
+
+func (t *task) unstage(ctx context.Context, i int) error {
+	if t.Shards == 1 {
+		return nil
+	}
+	return bucket.Delete(ctx, t.c.bucket, t.partName(i))
+}
