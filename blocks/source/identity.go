@@ -29,9 +29,10 @@ type Identifier struct {
 	renames  [][2]string // Those that apply to metric.
 	key      string
 
-	hasher encoding.Hasher
-	labels []labels.Label
-	values []string
+	hasher   encoding.Hasher
+	labels   []labels.Label
+	values   []string
+	replicas []string // The first results of HAReplica, which are much faster to find here.
 }
 
 // NewIdentifier returns an Identifier for the series of a metric.
@@ -70,7 +71,13 @@ func (i *Identifier) HAReplica(get func(label string) string) string {
 	for _, name := range i.identity.ReplicaLabels {
 		i.values = append(i.values, get(name))
 	}
-	return unique.Make(strings.Join(i.values, "\xff")).Value()
+	joined := strings.Join(i.values, "\xff")
+	if known := slices.Index(i.replicas, joined); known >= 0 {
+		return i.replicas[known]
+	}
+	joined = unique.Make(joined).Value()
+	i.replicas = AddHAReplica(i.replicas, joined)
+	return joined
 }
 
 // rename applies a {from, to} pair to labels sorted by name, preserving the order, unless their values differ.

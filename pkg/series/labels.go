@@ -71,6 +71,12 @@ func AppendLabels(dst []byte, ls labels.Labels) []byte {
 
 // Next returns the first label and the remaining ones. ok is false if b is empty or malformed.
 func (b LabelBytes) Next() (name, value []byte, rest LabelBytes, ok bool) {
+	if len(b) >= 6 && b[0] == tagLabel && b[1] < 0x80 && b[2] == tagName { // Usually, each length takes one byte.
+		end, nameEnd := 2+int(b[1]), 4+int(b[3])
+		if end <= len(b) && nameEnd+2 <= end && b[nameEnd] == tagValue && nameEnd+2+int(b[nameEnd+1]) == end {
+			return b[4:nameEnd:nameEnd], b[nameEnd+2 : end : end], b[end:], true
+		}
+	}
 	pair, rest, ok := readField(b, tagLabel)
 	if !ok {
 		return nil, nil, nil, false
@@ -101,7 +107,7 @@ func (b LabelBytes) Validate() error {
 			return fmt.Errorf("label %q has an empty name or value", name)
 		case bytes.Compare(prev, name) >= 0:
 			return fmt.Errorf("label %q is duplicate or out of order after %q", name, prev)
-		case len(next)+labelLen(len(name), len(value)) != len(rest):
+		case len(rest)-len(next) != 6+len(name)+len(value) && len(rest)-len(next) != labelLen(len(name), len(value)):
 			return fmt.Errorf("label %q has a non-minimal length encoding", name)
 		}
 		prev, rest = name, next
