@@ -258,6 +258,34 @@ func TestRangesOfIDsPartitionSeries(t *testing.T) {
 	require.Equal(t, 200, streamed)
 }
 
+func TestLabelRequestsDecodeFewSeries(t *testing.T) {
+	db, decoded := openDB(t), 0
+	app, b := db.Appender(t.Context()), labels.NewScratchBuilder(4)
+	for i := range 3 * maxExactSeries {
+		b.Reset()
+		b.Add("__name__", "many")
+		b.Add("id", fmt.Sprintf("%05d", i))
+		if i == 3*maxExactSeries-1 {
+			b.Add("rare", "1")
+		}
+		_, err := app.Append(0, b.Labels(), 5*hour, 1)
+		require.NoError(t, err)
+	}
+	require.NoError(t, app.Commit())
+	require.NoError(t, db.CompactHead(tsdb.NewRangeHead(db.Head(), 4*hour, 6*hour-1)))
+	wrap := func(b tsdb.BlockReader) tsdb.BlockReader { return countingBlock{b, &decoded} }
+	req := scantest.Request("", 0, 6*hour, block.MetricSelector("many")...)
+	snapshot, err := DB{DB: db, Cache: NewCache(0)}.Open(req)
+	require.NoError(t, err)
+	names, err := snapshot.Labels(t.Context(), "")
+	require.NoError(t, err)
+	require.Equal(t, []string{"__name__", "id", "rare"}, names)
+
+	req.LabelsOnly, req.Limit = true, 10
+	require.Len(t, read(t, snapshotSource{db: db, cache: NewCache(0), wrap: wrap}, req), 10)
+	require.Equal(t, 11, decoded)
+}
+
 // countingHead counts the chunks that are read from the head.
 type countingHead struct {
 	tsdb.ChunkReader

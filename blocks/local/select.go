@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
@@ -125,8 +126,8 @@ func (s *selection) values(label string) (values []string) {
 
 // candidates lists series of a part, of which those that satisfy filters are selected.
 type candidates struct {
-	refs    []storage.SeriesRef
-	filters []*labels.Matcher
+	postings index.Postings
+	filters  []*labels.Matcher
 }
 
 // maxFiltered is the number of series up to which checking their labels is preferred to scanning the index. It covers
@@ -145,42 +146,54 @@ func findCandidates(ctx context.Context, r tsdb.IndexReader, matchers []*labels.
 		}
 	}
 	if len(lookups) > 0 && len(c.filters) > 0 {
-		if c.refs, err = expandPostings(ctx, r, lookups, maxFiltered+1); len(c.refs) <= maxFiltered || err != nil {
+		if c.postings, err = tsdb.PostingsForMatchers(ctx, r, lookups...); err != nil {
 			return c, err
 		}
+		if refs := take(c.postings, maxFiltered+1); len(refs) <= maxFiltered && c.postings.Err() == nil {
+			return candidates{index.NewListPostings(refs), c.filters}, nil
+		}
 	}
-	c.filters = nil
-	c.refs, err = expandPostings(ctx, r, slices.Clone(matchers), math.MaxInt)
-	return c, err
+	postings, err := tsdb.PostingsForMatchers(ctx, r, slices.Clone(matchers)...) // It reorders them.
+	return candidates{postings: postings}, err
 }
 
-// expandPostings returns up to limit matching series. It may reorder matchers.
-func expandPostings(
-	ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher, limit int,
-) (refs []storage.SeriesRef, err error) {
-	postings, err := tsdb.PostingsForMatchers(ctx, r, matchers...)
-	if err != nil {
-		return nil, err
+// take returns up to n further series. If they are fewer, the postings have ended or failed.
+func take(p index.Postings, n int) (refs []storage.SeriesRef) {
+	for len(refs) < n && p.Next() {
+		refs = append(refs, p.At())
 	}
-	for len(refs) < limit && postings.Next() {
-		refs = append(refs, postings.At())
-	}
-	return refs, postings.Err()
+	return refs
 }
 
 // addCandidates adds the selected series of a part, except those without chunks in the time range.
 func (s *selection) addCandidates(ctx context.Context, p *part, c candidates) error {
+	n := math.MaxInt // Knowing the number of series saves growing the selection.
+	if s.limit > 0 {
+		n = batchSize
+	}
+	for {
+		refs := take(c.postings, n)
+		if err := s.addRefs(ctx, p, refs, c.filters); err != nil || s.truncated {
+			return err
+		}
+		if len(refs) < n {
+			return c.postings.Err()
+		}
+	}
+}
+
+func (s *selection) addRefs(ctx context.Context, p *part, refs []storage.SeriesRef, filters []*labels.Matcher) error {
 	shardKeys := s.req.ShardKeys()
-	s.grow(len(source.Truncate(c.refs, s.limit)) * bits.OnesCount64(shardKeys) / encoding.MaxShards)
-	entries := make([]entry, 0, min(len(c.refs), batchSize))
-	for batch := range slices.Chunk(c.refs, batchSize) {
+	s.grow(len(source.Truncate(refs, s.limit)) * bits.OnesCount64(shardKeys) / encoding.MaxShards)
+	entries := make([]entry, 0, min(len(refs), batchSize))
+	for batch := range slices.Chunk(refs, batchSize) {
 		if s.truncated || ctx.Err() != nil {
 			return ctx.Err()
 		}
 		before := len(s.pieces)
 		entries = s.cache.lookup(entries[:0], p.owner, batch)
-		for i, e := range entries {
-			err := s.addCandidate(p, batch[i], e, shardKeys, c.filters)
+		for i := 0; i < len(batch) && !s.truncated; i++ {
+			err := s.addCandidate(p, batch[i], entries[i], shardKeys, filters)
 			if err != nil && !errors.Is(err, storage.ErrNotFound) { // Unless the series has left the head.
 				return fmt.Errorf("get series %d: %w", batch[i], err)
 			}

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/replicas"
@@ -303,10 +304,44 @@ func (s *Snapshot) Labels(ctx context.Context, name string) ([]string, error) {
 // labels returns label values or names from the part's index. It sets no limit, because TSDB applies that before it
 // sorts.
 func (p *part) labels(ctx context.Context, name string, matchers []*labels.Matcher) (values []string, err error) {
-	if name == "" {
-		values, _, err = p.LabelNames(ctx, nil, slices.Clone(matchers)...)
-	} else {
+	switch {
+	case name != "":
 		values, _, err = p.LabelValues(ctx, name, nil, slices.Clone(matchers)...)
+	case len(matchers) == 0:
+		values, _, err = p.LabelNames(ctx, nil)
+	default:
+		return p.matchingNames(ctx, matchers)
 	}
 	return values, err
+}
+
+// matchingNames returns the label names of the matching series. TSDB would decode all of those, so if they are many, it
+// looks for one series with each name instead.
+func (p *part) matchingNames(ctx context.Context, matchers []*labels.Matcher) (found []string, _ error) {
+	postings, err := tsdb.PostingsForMatchers(ctx, p.index, slices.Clone(matchers)...)
+	if err != nil {
+		return nil, err
+	}
+	refs, err := index.ExpandPostings(postings)
+	if err != nil {
+		return nil, err
+	}
+	if found, err = p.index.LabelNamesFor(ctx, index.NewListPostings(source.Truncate(refs, maxExactSeries))); err != nil {
+		return nil, err
+	}
+	if len(refs) <= maxExactSeries {
+		return found, nil
+	}
+	names, _, err := p.LabelNames(ctx, nil)
+	for i := 0; i < len(names) && err == nil; i++ {
+		if slices.Contains(found, names[i]) {
+			continue
+		}
+		both := index.Intersect(index.NewListPostings(refs), p.index.PostingsForAllLabelValues(ctx, names[i]))
+		if both.Next() {
+			found = append(found, names[i])
+		}
+		err = both.Err()
+	}
+	return found, err
 }
