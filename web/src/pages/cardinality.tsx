@@ -23,6 +23,8 @@ interface Growth {
 }
 
 const TOP = 30;
+/** The most series whose growth is counted unasked. That reads each of them twice. */
+const MAX_COUNTED = 200_000;
 const periods = { "1h": "1h", "1d": "1d", "7d": "7d", "30d": "30d" };
 const asStored = { dedup: "false", aliases: "false" };
 
@@ -130,7 +132,8 @@ const growthColumns = (period: string): Column<Growth>[] => [
 ];
 
 function Metrics({ head, period }: { head: HeadStatus; period: string }) {
-  const load = useLoad((api) => metricGrowth(api, head, period), [period]);
+  const counted = sum(head.seriesCountByMetricName.map((m) => m.value)) <= MAX_COUNTED;
+  const load = useLoad(async (api) => (counted ? metricGrowth(api, head, period) : undefined), [period]);
   const table = (rows: Growth[]) => (
     <Table
       id="metrics"
@@ -138,7 +141,7 @@ function Metrics({ head, period }: { head: HeadStatus; period: string }) {
       empty="There are no series."
       columns={[
         { title: "Metric", value: (r) => r.name, link: (r) => href("status", { period, metric: r.name }) },
-        ...growthColumns(period),
+        ...growthColumns(period).slice(0, counted ? undefined : 1),
       ]}
     />
   );
@@ -146,7 +149,7 @@ function Metrics({ head, period }: { head: HeadStatus; period: string }) {
   const sizes = head.seriesCountByMetricName.map(({ name, value }) => ({ name, inMemory: value }));
   return (
     <>
-      {load.data || load.error ? <Loaded load={load} what="the growth" children={table} /> : null}
+      {load.data || load.error ? <Loaded load={load} what="the growth" children={(rows) => table(rows!)} /> : null}
       {!load.data && table(sizes)}
     </>
   );
