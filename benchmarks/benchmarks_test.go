@@ -244,7 +244,7 @@ func TestCommands(t *testing.T) {
 			[]string{"long | 1y | varve | 2 | 0"},
 		},
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
-		"compact": {[]string{"compact", "--nodes=1", "--interval=30s", store("varve")}, []string{"varve | 8"}},
+		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},
 		"rules": {
 			[]string{"rules", "--gpus=400", "--evaluations=1", "--interval=2s", store("varve")}, []string{"varve | 400"},
 		},

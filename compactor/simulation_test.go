@@ -183,7 +183,7 @@ func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, back
 			sim.want[sampleKey(ls, ts)] = text
 		}
 		for k := range 3 {
-			add(labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(sim.rng.IntN(3))), k, false)
+			add(labels.FromStrings("__name__", "x", "node", fmt.Sprint("n", sim.rng.IntN(3))), k, false)
 			add(labels.FromStrings("__name__", "mixed"), k, (from.Hour()+k)%4 == 0)
 			if !backfill {
 				add(labels.FromStrings("__name__", "ha", "replica", "a"), k, false)
@@ -385,6 +385,7 @@ func TestNoDataLossUnderFaults(t *testing.T) {
 func (sim *simulation) startCompactor() *Compactor {
 	c := sim.newCompactor(sim.now)
 	c.replicaLabels = func(string) []string { return []string{"replica"} }
+	c.cfg.MinShards = 1 << sim.rng.IntN(3)
 	c.id = fmt.Sprint(sim.rng.Uint64())
 	sim.logf("compactor %p: restarted", c)
 	return c

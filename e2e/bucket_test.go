@@ -98,7 +98,7 @@ func testBlockUpload(t *testing.T, dir string, bkt *bucket.Client, args ...strin
 func historyRequest(n int, start time.Time, step time.Duration, from, to int) []byte {
 	e := remotewrite.NewEncoder(remotewrite.Protocol1)
 	for g := range n {
-		e.Series(series.FromStrings("__name__", "history", "g", fmt.Sprint(g)))
+		e.Series(series.FromStrings("__name__", "history", "g", fmt.Sprint(g), "node", fmt.Sprint("n", g)))
 		for k := from; k < to; k++ {
 			e.Sample(0, start.Add(time.Duration(k)*step).UnixMilli(), float64(k))
 		}

@@ -18,7 +18,7 @@ import (
 func TestClusterCompactsReplicas(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	c := newCluster(t, "--replication-factor=2", "--query.timeout=5s",
+	c := newCluster(t, "--replication-factor=2", "--query.timeout=5s", "--compactor.min-shards=4",
 		"--compactor.interval=100ms", "--compactor.wait-period=1s", "--compactor.deletion-delay=1s")
 	const (
 		step   = 5 * time.Minute

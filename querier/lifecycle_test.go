@@ -73,7 +73,7 @@ func (l *lifecycle) backfill() {
 	tombstones, err := catalog.ListTombstones(l.T.Context(), l.Bucket, testTenant)
 	require.NoError(l.T, err)
 	guests := labelSet("__name__", "x", "team", "guests", "upload", fmt.Sprint(l.rng.Uint64()))
-	own := labelSet("__name__", "x", "team", fmt.Sprint(team))
+	own := labelSet("__name__", "x", "team", fmt.Sprint(team), "node", fmt.Sprint("n", team))
 	isClosed := func(d int64) bool { return l.isSealed(guests, d) && l.isSealed(own, d) }
 	if isClosed(from/24) && isClosed((to-1)/24) {
 		return
@@ -139,6 +139,7 @@ func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 	cfg.Dir, cfg.WaitPeriod = l.T.TempDir(), max(cfg.WaitPeriod, waitPeriod)
 	cfg.MinTombstoneAge *= time.Duration(1 + 1000*l.rng.IntN(2))
 	cfg.DownsampleAll = l.rng.IntN(2) == 0
+	cfg.MinShards = 1 << l.rng.IntN(3)
 	failing.remaining.Store(maxUploads)
 	rules, err := retention.Parse(l.rules)
 	require.NoError(l.T, err)

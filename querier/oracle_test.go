@@ -239,6 +239,7 @@ func runCompactor(t testing.TB) func(*bucket.Client) {
 	return func(b *bucket.Client) {
 		cfg := compactor.DefaultConfig(2 * time.Hour)
 		cfg.Dir, cfg.MinFreeDisk = filepath.Join(t.TempDir(), "compactor"), 1
+		cfg.MinShards = 4
 		now := time.Now().Add(100 * time.Hour)
 		c, err := compactor.New(cfg, compactor.Options{
 			Bucket: b, Now: func() time.Time { return now },

@@ -29,6 +29,7 @@ func (s *server) compactFully(now *time.Time, ruleTexts ...string) {
 	s.T.Helper()
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir, cfg.MinFreeDisk = s.T.TempDir(), 1
+	cfg.MinShards = 2
 	rules, err := retention.Parse(ruleTexts)
 	require.NoError(s.T, err)
 	c, err := compactor.New(cfg, compactor.Options{

@@ -19,6 +19,7 @@ type Shipper struct {
 	KeepReplicaLabels []string // See Input.KeepReplicaLabels.
 	// TargetFileSize is the size in bytes above which no more metrics are added to a file. The default is 128 MiB.
 	TargetFileSize int64
+	MinShards      int // See Input.MinShards.
 }
 
 // Upload converts and uploads b and returns the published manifests. dir must be empty. To limit disk usage, each file
@@ -29,7 +30,7 @@ func (s Shipper) Upload(
 	meta := b.Meta()
 	in := Input{
 		TSDBBlocks: []tsdb.BlockReader{b}, Sources: meta.Compaction.Sources,
-		KeepReplicaLabels: s.KeepReplicaLabels, targetFileSize: s.TargetFileSize,
+		KeepReplicaLabels: s.KeepReplicaLabels, targetFileSize: s.TargetFileSize, MinShards: s.MinShards,
 	}
 	out := Output{Dir: dir, OnFile: func(f block.File) error {
 		if err := catalog.UploadFile(ctx, bkt, tenant, dir, f); err != nil {

@@ -44,7 +44,7 @@ func TestLifecycleMatchesModel(t *testing.T) {
 	const incomparableFilters = 41 // A seed that has found a bug.
 	for _, seed := range append(testSeeds(t, scaled(1, 50)), incomparableFilters) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
-			s := newSimulation(t, seed)
+			s := newSimulation(t, seed, fmt.Sprint("--compactor.min-shards=", 1+seed%2))
 			steps := []func(){
 				s.write, s.write, s.importBlock, s.importBlock, s.importBlock, s.delete, s.delete, s.cancelDeletion,
 				s.changeRules, s.advance, s.advance, s.compact, s.compact, s.compactFully, s.crash, s.backfill, s.backfill,
@@ -386,6 +386,7 @@ func (s *simulation) backfill() {
 	}
 	expr := fmt.Sprintf(`label_replace((vector(time()) >= %d) / 60 - %d, "team", "%s", "", "")`,
 		from.Unix(), earliest.Unix()/60, team)
+	expr = fmt.Sprintf(`label_replace(%s, "node", "n%s", "", "")`, expr, team)
 	out, err := s.replay("backfill", ruleFile("z", expr), start, start.Add(day))
 	s.logf("backfill z{team=%q} from %s: %q", team, from.Format("01-02 15:04"), out)
 	require.NoError(s.t, err)

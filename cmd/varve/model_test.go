@@ -28,7 +28,8 @@ type sampleID struct {
 func (id sampleID) value() float64 { return float64((id.t - earliest.UnixMilli()) / 60_000) }
 
 func (id sampleID) labels() labels.Labels {
-	return labels.FromStrings("__name__", id.name, "team", id.team, "prometheus_replica", id.replica).WithoutEmpty()
+	return labels.FromStrings("__name__", id.name, "team", id.team, "prometheus_replica", id.replica,
+		"node", "n"+id.team).WithoutEmpty() // The node gives each team its own shard.
 }
 
 func (id sampleID) matches(selector block.Selector) bool {
