@@ -23,10 +23,10 @@ import (
 
 // writeDownsampled uploads a day whose raw samples have expired: a block at 1h resolution, and an empty raw block.
 // It uses the production writer without ever storing the raw samples, so the blocks have the format of this commit.
-func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, set []memSeries) error {
+func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, shards ...build.FloatSource) error {
 	return withTempDir(func(dir string) error {
 		source := ulid.MustNew(uint64(tr.From), nil)
-		m, err := build.DownsampleFloats(ctx, dir, tr, source, downsample.Coarsest(), newMemSource(set))
+		m, err := build.DownsampleFloats(ctx, dir, tr, source, downsample.Coarsest(), shards...)
 		if err != nil {
 			return err
 		}

@@ -243,6 +243,10 @@ func TestCommands(t *testing.T) {
 			corpus("--ranges=1y", "--sets=long", "--run=peak power|label values", "--cold", store("varve")),
 			[]string{"long | 1y | varve | 2 | 0"},
 		},
+		"history": {
+			corpus("--ranges=90d", "--sets=history", store("varve")),
+			[]string{"history | 90d | varve | 8 | 0", "history | 90d, refresh | varve | 4 | 0"},
+		},
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},
 		"rules": {

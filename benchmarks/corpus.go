@@ -26,7 +26,7 @@ type corpusCommand struct {
 
 	Sets   []string `default:"tuned" help:"Query sets: files, or the names of those in benchmarks/queries."`
 	Match  string   `name:"run" placeholder:"REGEX" help:"Run only the queries whose names match."`
-	Ranges []string `enum:"rules,1h,6h,24h,7d,30d,1y" default:"rules,1h,6h,24h,7d,30d,1y" help:"Ranges to query: ${enum}."`
+	Ranges []string `enum:"rules,1h,6h,24h,7d,30d,90d,1y" default:"rules,1h,6h,24h,7d,30d,1y" help:"Ranges to query: ${enum}."`
 	Meter  meter    `embed:""`
 	All    bool     `help:"List every query, not only those with notes or with CPU times that are 1.5 times apart."`
 
@@ -37,6 +37,7 @@ type corpusCommand struct {
 const (
 	rulesRange   = "rules" // stands for no range: rules are evaluated once, at the end of the data
 	refreshRange = "24h"
+	historyRange = "90d"
 )
 
 // dashboardRanges have the steps that Grafana chooses for a panel 900 pixels wide.
@@ -47,6 +48,7 @@ var dashboardRanges = map[string]dashboard{
 	refreshRange: {length: dayLength, step: 2 * time.Minute},
 	"7d":         {length: 7 * dayLength, step: 10 * time.Minute},
 	"30d":        {length: 30 * dayLength, step: time.Hour},
+	historyRange: {length: 90 * dayLength, step: 2 * time.Hour},
 	"1y":         {length: 360 * dayLength, step: 12 * time.Hour},
 }
 
@@ -62,6 +64,7 @@ func (c *corpusCommand) datasets() []dataset {
 			Name: "year", Ranges: []string{"1y"}, Nodes: 8, Copies: 16, Days: 365, RawDays: 7, Interval: 4 * time.Minute,
 			GPUOnly: true,
 		},
+		{Name: "history", Ranges: []string{historyRange}, Nodes: 625, Days: 90, Interval: 30 * time.Minute, History: true},
 	}
 	for i := range sets {
 		d := &sets[i]
@@ -152,8 +155,12 @@ func (s *session) measureRanges(ctx context.Context, ranges []string) error {
 			return err
 		}
 	}
-	if slices.Contains(ranges, refreshRange) && !s.Cold {
-		return s.measureRefresh(ctx)
+	switch {
+	case s.Cold:
+	case slices.Contains(ranges, refreshRange):
+		return s.measureRefresh(ctx, refreshRange, s.data.End)
+	case s.data.History:
+		return s.measureRefresh(ctx, historyRange, s.data.End.Add(-dashboardRanges[historyRange].step))
 	}
 	return nil
 }
@@ -203,6 +210,9 @@ func (d *dataset) requests(queries []query, rangeName string, end time.Time) ([]
 	board.node = firstNode
 	if d.Copies > 1 {
 		board.node += "-0"
+	}
+	if d.History {
+		board.node = nodeName(0)
 	}
 	var requests []request
 	for _, q := range queries {
@@ -295,19 +305,19 @@ func (s *store) fallbacks(ctx context.Context) float64 {
 	return n
 }
 
-// measureRefresh loads the panels of refreshRange with the results cache on, writes one step of new samples, and loads
-// them again one step later.
-func (s *session) measureRefresh(ctx context.Context) error {
+// measureRefresh loads the panels of a range until end with the results cache on, and again one step later. In between,
+// it writes the samples of that step, unless the data set has them.
+func (s *session) measureRefresh(ctx context.Context, rangeName string, end time.Time) error {
 	panels := slices.DeleteFunc(slices.Clone(s.queries), func(q query) bool { return q.Kind != "panel" })
-	if err := s.compare(ctx, panels, refreshRange, s.data.End, "first load"); err != nil {
+	if err := s.compare(ctx, panels, rangeName, end, "first load"); err != nil {
 		return err
 	}
-	next := s.data.End.Add(dashboardRanges[refreshRange].step)
-	step := block.TimeRange{From: s.data.End.UnixMilli(), To: next.UnixMilli()}
-	for _, st := range s.stores {
-		if _, err := s.data.writeLive(ctx, st, step); err != nil {
-			return fmt.Errorf("%s: %w", st.name, err)
+	next := end.Add(dashboardRanges[rangeName].step)
+	step := block.TimeRange{From: end.UnixMilli(), To: next.UnixMilli()}
+	for i := 0; i < len(s.stores) && next.After(s.data.End); i++ {
+		if _, err := s.data.writeLive(ctx, s.stores[i], step); err != nil {
+			return fmt.Errorf("%s: %w", s.stores[i].name, err)
 		}
 	}
-	return s.compare(ctx, panels, refreshRange, next, "refresh")
+	return s.compare(ctx, panels, rangeName, next, "refresh")
 }

@@ -50,17 +50,25 @@ func (r *corpusReport) write(w io.Writer, all, withMemory bool) {
 	}
 	loads.write(w)
 	r.totals(withMemory).write(w)
-	header := slices.Concat([]string{"Query", "Range"}, perStore(r.targets, ", CPU ms"), []string{"Notes"})
-	details := newTable(header...)
+	header := slices.Concat([]string{"Query", "Range"}, perStore(r.targets, ", CPU ms"))
+	for i := 0; withMemory && i < len(r.targets); i++ {
+		header = append(header, r.targets[i].name+", MB")
+	}
+	details := newTable(append(header, "Notes")...)
 	for _, o := range r.outcomes {
 		if !all && !o.notable() {
 			continue
 		}
 		var cpu []float64
+		var rest []any
 		for _, run := range o.runs {
 			cpu = append(cpu, milliseconds(run.cpu))
+			if withMemory {
+				rest = append(rest, megabytes(run.memory))
+			}
 		}
-		details.add(slices.Concat([]any{o.Name, o.rangeName}, withRatios(cpu), []any{strings.Join(o.notes, "; ")})...)
+		rest = append(rest, strings.Join(o.notes, "; "))
+		details.add(slices.Concat([]any{o.Name, o.rangeName}, withRatios(cpu), rest)...)
 	}
 	details.write(w)
 }

@@ -34,6 +34,7 @@ type dataset struct {
 	RawDays  int           // the most recent of Days, which have raw samples; the others have 1h aggregates only
 	Interval time.Duration // scrape interval of Days; the last day has scrapeInterval
 	GPUOnly  bool          // only dcgm-exporter is scraped, and only for yearMetrics
+	History  bool          // the fleet is that of the run command, and has only whole days of historyMetric
 
 	End        time.Time
 	RawSamples int // of checkedMetric in RawDays
@@ -145,6 +146,9 @@ func (d *dataset) open(ctx context.Context, root string) error {
 	d.dir = filepath.Join(root, d.Name)
 	return loadOrCreate(filepath.Join(d.dir, "dataset.json"), d, func() (err error) {
 		d.End = time.Now().UTC().Add(-endOfData).Truncate(dayLength).Add(endOfData)
+		if d.History {
+			d.End = d.End.Truncate(dayLength)
+		}
 		d.RawSamples, err = d.writeDays(ctx, d.Days-d.RawDays, d.Days, func(_ block.TimeRange, set []memSeries) error {
 			_, err := realdata.WriteBlock(ctx, filepath.Join(d.dir, "tsdb"), set)
 			return err
@@ -159,6 +163,9 @@ func (d *dataset) load(ctx context.Context, t *target) (loaded, error) {
 	l := loaded{dir: filepath.Join(d.dir, strings.ReplaceAll(t.Binary[1:], "/", "-"))}
 	err := loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() error {
 		slog.Info("loading", "dataset", d.Name, "store", t.name)
+		if t.Kind != varveKind && d.History {
+			return errors.New("only Varve can load aggregates")
+		}
 		if t.Kind != varveKind {
 			return d.loadPeer(ctx, t, &l)
 		}
@@ -166,7 +173,7 @@ func (d *dataset) load(ctx context.Context, t *target) (loaded, error) {
 		if err != nil {
 			return err
 		}
-		if err := d.importDays(ctx, single, &l); err != nil {
+		if err := d.importDays(ctx, single, &l); err != nil || d.History {
 			return err
 		}
 		return d.writeLastDay(ctx, single, &l)
@@ -186,18 +193,15 @@ func startAt(ctx context.Context, t *target, dir string, now time.Time, args ...
 
 // importDays puts the whole days into Varve's bucket as the compactor leaves them: deduplicated and downsampled.
 func (d *dataset) importDays(ctx context.Context, t *target, l *loaded) error {
-	cmd := exec.CommandContext(ctx, t.Binary, "import", "--tenant="+tenant.Default,
-		"--storage.path="+filepath.Join(l.dir, "data"), filepath.Join(d.dir, "tsdb"))
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("varve import: %w\n%s", err, out)
+	if d.RawDays > 0 {
+		cmd := exec.CommandContext(ctx, t.Binary, "import", "--tenant="+tenant.Default,
+			"--storage.path="+filepath.Join(l.dir, "data"), filepath.Join(d.dir, "tsdb"))
+		if out, err := cmd.CombinedOutput(); err != nil {
+			return fmt.Errorf("varve import: %w\n%s", err, out)
+		}
+		l.CPU = cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
 	}
-	bkt, err := bucket.OpenDir(bucketDir(l.dir))
-	if err != nil {
-		return err
-	}
-	expired, err := d.writeDays(ctx, 0, d.Days-d.RawDays, func(tr block.TimeRange, set []memSeries) error {
-		return writeDownsampled(ctx, bkt, tr, set)
-	})
+	expired, err := d.writeExpiredDays(ctx, bucketDir(l.dir))
 	if err != nil {
 		return err
 	}
@@ -207,9 +211,26 @@ func (d *dataset) importDays(ctx context.Context, t *target, l *loaded) error {
 	if err != nil {
 		return err
 	}
-	l.CPU = cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime() + compaction
+	l.CPU += compaction
 	l.Bytes, err = diskUsage(bucketDir(l.dir))
 	return err
+}
+
+// writeExpiredDays uploads the days that have only aggregates, and returns their number of checked samples.
+func (d *dataset) writeExpiredDays(ctx context.Context, dir string) (int, error) {
+	if err := os.MkdirAll(dir, 0o777); err != nil {
+		return 0, err
+	}
+	bkt, err := bucket.OpenDir(dir)
+	if err != nil {
+		return 0, err
+	}
+	if d.History {
+		return d.writeHistory(ctx, bkt)
+	}
+	return d.writeDays(ctx, 0, d.Days-d.RawDays, func(tr block.TimeRange, set []memSeries) error {
+		return writeDownsampled(ctx, bkt, tr, newMemSource(set))
+	})
 }
 
 // writeLastDay sends the last day to Varve. It waits until Varve has uploaded its blocks, and deleted those that are
@@ -294,10 +315,14 @@ func (d *dataset) loadPeer(ctx context.Context, t *target, l *loaded) error {
 
 // check verifies that s serves the samples that were loaded.
 func (d *dataset) check(ctx context.Context, s *store, l loaded) error {
-	got, err := s.countSamples(ctx, checkedMetric, d.day(0).From, d.End.UnixMilli())
+	metric := checkedMetric
+	if d.History {
+		metric = historyMetric
+	}
+	got, err := s.countSamples(ctx, metric, d.day(0).From, d.End.UnixMilli())
 	// Deduplication takes a few samples from the second replica, or drops them where timestamps jitter.
 	if err == nil && !within(float64(got), float64(l.Samples), 1e-3) {
-		err = fmt.Errorf("the store has %d of %d samples of %s", got, l.Samples, checkedMetric)
+		err = fmt.Errorf("the store has %d of %d samples of %s", got, l.Samples, metric)
 	}
 	if err != nil {
 		return fmt.Errorf("check the data in %s: %w", l.dir, err)

@@ -1,0 +1,114 @@
+package main
+
+import (
+	"context"
+	"slices"
+	"sort"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// historyMetric is the only metric of a data set with History.
+const historyMetric = "DCGM_FI_DEV_GPU_UTIL"
+
+// writeHistory uploads the whole days of a data set with History, and returns their number of samples.
+func (d *dataset) writeHistory(ctx context.Context, bkt *bucket.Client) (int, error) {
+	err := inParallel(ctx, d.Days, func(i int) error {
+		return writeDownsampled(ctx, bkt, d.day(i), newHistoryDay(d, d.day(i)).shards(d.Nodes)...)
+	})
+	return d.Days * d.Nodes * gpusPerNode * int(dayLength/d.Interval), err
+}
+
+// historyDay provides a day of the run command's fleet to build.DownsampleFloats. It computes samples on demand.
+type historyDay struct {
+	block.TimeRange
+	interval int64           // in milliseconds
+	series   []historySeries // sorted by ID
+}
+
+type historySeries struct {
+	id       encoding.ID
+	labels   labels.Labels
+	gpu, pod int
+}
+
+func newHistoryDay(d *dataset, tr block.TimeRange) *historyDay {
+	day := &historyDay{TimeRange: tr, interval: d.Interval.Milliseconds()}
+	var (
+		hasher  encoding.Hasher
+		g       gpuLabels
+		encoded series.LabelBytes
+	)
+	builder := labels.NewScratchBuilder(32)
+	for gpu := range d.Nodes * gpusPerNode {
+		node := gpu / gpusPerNode
+		for pod := podAt(node, tr.From); pod <= podAt(node, tr.To-1); pod++ {
+			g.set(gpu, pod, "")
+			encoded = g.with(encoded[:0], nil)
+			ls := encoded.Labels(&builder)
+			day.series = append(day.series, historySeries{hasher.ID(ls), ls, gpu, pod})
+		}
+	}
+	slices.SortFunc(day.series, func(a, b historySeries) int { return a.id.Compare(b.id) })
+	return day
+}
+
+// shards divides the day about as the compactor would if the nodes had all their metrics and samples.
+func (day *historyDay) shards(nodes int) (shards []build.FloatSource) {
+	const maxNodes = 800
+	count := uint32(1)
+	for int(count)*maxNodes < nodes && count < encoding.MaxShards {
+		count *= 2
+	}
+	for rest := day.series; len(shards) < int(count); {
+		shard := encoding.Shard{Index: uint32(len(shards)), Count: count}
+		n := sort.Search(len(rest), func(i int) bool { return !shard.Contains(rest[i].id) })
+		shards = append(shards, &historyDay{day.TimeRange, day.interval, rest[:n]})
+		rest = rest[n:]
+	}
+	return shards
+}
+
+func (day *historyDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
+	for _, s := range day.series {
+		ids = append(ids, s.id)
+		sets = append(sets, s.labels)
+	}
+	return ids, sets
+}
+
+func (day *historyDay) Metrics() []string { return []string{historyMetric} }
+
+// EachSeries scrapes each node shortly before the end of each interval, so that a query sees what it would with a
+// real scrape interval. Values are noise, which is the slowest to decode.
+func (day *historyDay) EachSeries(_ string, f func(encoding.ID, uint32, *downsample.Samples) error) error {
+	var buf downsample.Samples
+	for row, s := range day.series {
+		buf = downsample.Samples{Times: buf.Times[:0], Values: buf.Values[:0]}
+		node := s.gpu / gpusPerNode
+		for t := day.From + day.interval - 1 - mix(node)%scrapeInterval.Milliseconds(); t < day.To; t += day.interval {
+			switch {
+			case podAt(node, t) == s.pod:
+				buf.Times = append(buf.Times, t)
+				buf.Values = append(buf.Values, mix(s.gpu, int(t))%101)
+			case podAt(node, t-day.interval) == s.pod:
+				buf.Times = append(buf.Times, t)
+				buf.Values = append(buf.Values, downsample.StaleMarker)
+			}
+		}
+		if len(buf.Times) == 0 {
+			continue
+		}
+		if err := f(s.id, uint32(row), &buf); err != nil {
+			return err
+		}
+	}
+	return nil
+}

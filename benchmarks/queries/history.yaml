@@ -1,0 +1,28 @@
+# Queries for the 90d range, whose data set has one metric. See tuned.yaml for the format.
+- name: average utilization
+  kind: panel
+  query: avg(DCGM_FI_DEV_GPU_UTIL)
+- name: mean utilization by team
+  kind: panel
+  query: avg by (namespace) (avg_over_time(DCGM_FI_DEV_GPU_UTIL[$__interval]))
+- name: one node
+  kind: panel
+  query: DCGM_FI_DEV_GPU_UTIL{node="$node"}
+- name: one GPU by UUID
+  kind: panel
+  query: avg(DCGM_FI_DEV_GPU_UTIL{UUID="GPU-7110541c-e6d7-4c1d-9a3e-000000000000"})
+- name: nodes
+  kind: labels
+  label: node
+  query: DCGM_FI_DEV_GPU_UTIL
+- name: teams in a cluster
+  kind: labels
+  label: namespace
+  query: DCGM_FI_DEV_GPU_UTIL{cluster="$cluster"}
+- name: pods of a node
+  kind: labels
+  label: pod
+  query: DCGM_FI_DEV_GPU_UTIL{node="$node"}
+- name: series of a node
+  kind: series
+  query: DCGM_FI_DEV_GPU_UTIL{node="$node"}
