@@ -49,7 +49,7 @@ func (env *testEnv) seriesIn(blocks []*block.Manifest) []string {
 		teams, err := f.Table.Column(env.t.Context(), "team")
 		require.NoError(env.t, err)
 		for _, ref := range f.Series {
-			names = append(names, f.Metric+"/"+teams.Values[teams.Indexes[ref.Row]])
+			names = append(names, f.Metric+"/"+teams.Value(ref.Row))
 		}
 	}
 	slices.Sort(names)

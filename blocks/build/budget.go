@@ -302,15 +302,7 @@ func (in *trialInput) measure(name string, desc block.File) error {
 		return err
 	}
 	for _, metric := range desc.Metrics {
-		section, err := file.Section(metric)
-		if err != nil {
-			return err
-		}
-		rows := int64(0)
-		for _, run := range section.Series {
-			rows += int64(run.N)
-		}
-		in.metrics[metric].bytes += file.Size(section.First, rows) + desc.FooterBytes/int64(len(desc.Metrics))
+		in.metrics[metric].bytes += file.SectionSize(metric) + desc.FooterBytes/int64(len(desc.Metrics))
 	}
 	return nil
 }

@@ -196,7 +196,13 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 	if err != nil {
 		return err
 	}
-	sets, err := t.UncachedLabelSets(ctx)
+	first, end := uint32(0), uint32(t.Len())
+	if !slices.ContainsFunc(p.SingleReplicaLabels, encoding.IsShardLabel) { // Otherwise the IDs lack the shard keys.
+		if first, end, err = t.ShardRows(ctx, p.shard); err != nil {
+			return err
+		}
+	}
+	sets, err := t.UncachedLabelSets(ctx, first, end)
 	if err != nil {
 		return err
 	}
@@ -206,10 +212,9 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 			return err
 		}
 	}
-	p.labelSets, p.keys = sets, make([]seriesKey, len(t.IDs))
-	hasShardKeys := !slices.ContainsFunc(p.SingleReplicaLabels, encoding.IsShardLabel)
-	for row, id := range t.IDs {
-		if (used == nil || used[row]) && (!hasShardKeys || p.shard.Contains(id)) {
+	p.labelSets, p.keys = sets, make([]seriesKey, t.Len())
+	for row := first; row < end; row++ {
+		if used == nil || used[row] {
 			ls, _ := p.labels(uint64(row))
 			p.keys[row] = f(uint64(row), ls)
 		}

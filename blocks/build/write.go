@@ -423,12 +423,9 @@ func (w *writer) encodeTable(ids []encoding.ID, names map[string]bool, row func(
 	write := func(dst io.Writer) error { return encoding.WriteTable(dst, ids, w.manifest.Labels, row) }
 	return w.writeTableFile(write, func(r io.ReaderAt, size int64) error {
 		table, err := encoding.OpenTable(r, size)
-		if err == nil && !slices.Equal(table.IDs, ids) {
-			err = errors.New("series IDs differ from those written")
+		if err != nil {
+			return err
 		}
-		if err == nil {
-			_, err = table.ReadLabelSets(r)
-		}
-		return err
+		return table.Verify(r, ids)
 	})
 }

@@ -102,14 +102,14 @@ func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := make([]string, len(table.IDs))
+	names := make([]string, table.Len())
 	for _, label := range table.Names() {
 		column, err := table.ReadLabel(tableFile, label)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for row := range names {
-			if v := column.Values[column.Indexes[row]]; v != "" {
+			if v := column.Value(uint32(row)); v != "" {
 				names[row] += fmt.Sprintf("%s=%q ", label, v)
 			}
 		}
@@ -124,12 +124,14 @@ func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]
 		if err != nil {
 			t.Fatal(err)
 		}
-		section, err := f.Section(metric)
+		parts, _ := f.Section(metric)
+		require.Len(t, parts, 1)
+		runs, err := f.ReadRuns(r, &parts[0], nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		cursor, first := f.Cursor(r), section.First
-		for _, run := range section.Series {
+		cursor, first := f.Cursor(r), parts[0].First
+		for _, run := range runs {
 			times, err := cursor.Read(encoding.Time, nil, first, int64(run.N))
 			if err != nil {
 				t.Fatal(err)

@@ -3,6 +3,7 @@ package encoding
 import (
 	"bytes"
 	"fmt"
+	"io"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
+	"github.com/stretchr/testify/require"
 )
 
 func TestDecimalRoundTrip(t *testing.T) {
@@ -107,8 +109,8 @@ func TestSeriesTableRoundTrip(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !slices.Equal(table.IDs, ids) {
-		t.Error("IDs did not round-trip")
+	if err := table.Verify(r, ids); err != nil || table.Verify(r, ids[1:]) == nil {
+		t.Error("IDs did not round-trip:", err)
 	}
 	if got := fmt.Sprint(table.Names()); got != "[k8s.gpu/type node pod]" {
 		t.Errorf("unexpected label names %s", got)
@@ -119,7 +121,7 @@ func TestSeriesTableRoundTrip(t *testing.T) {
 			t.Fatal(err)
 		}
 		for row, ls := range labelSets {
-			if got, want := column.Values[column.Indexes[row]], ls.Get(name); got != want {
+			if got, want := column.Value(uint32(row)), ls.Get(name); got != want {
 				t.Fatalf("label %s of row %d is %q, want %q", name, row, got, want)
 			}
 		}
@@ -137,7 +139,7 @@ func TestTableWithoutLabels(t *testing.T) {
 		t.Fatal(err)
 	}
 	table, err := OpenTable(bytes.NewReader(file.Bytes()), int64(file.Len()))
-	if err != nil || !slices.Equal(table.IDs, ids) {
+	if err != nil || table.Verify(bytes.NewReader(file.Bytes()), ids) != nil {
 		t.Errorf("got table %v, %v, want IDs %v", table, err, ids)
 	}
 }
@@ -196,7 +198,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 		}
 		cursor := f.Cursor(r)
 		for _, name := range []string{"metric_3", "metric_0", "metric_1", "metric_4", "metric_2"} {
-			sec, err := f.Section(name)
+			sec, err := readSection(f, r, name)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -234,7 +236,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 				first += int64(run.N)
 			}
 		}
-		if sec, err := f.Section("other"); sec != nil || err != nil {
+		if sec, err := readSection(f, r, "other"); sec != nil || err != nil {
 			t.Errorf("unknown metric: got %v, %v, want nil", sec, err)
 		}
 		if err := f.Verify(r); err != nil {
@@ -278,7 +280,7 @@ func TestChunksRoundTrip(t *testing.T) {
 		t.Fatalf("got scale %d, %v, want ChunkScale", f.Scale, err)
 	}
 	for _, metric := range []string{"b", "a"} {
-		sec, err := f.Section(metric)
+		sec, err := readSection(f, r, metric)
 		if err != nil || len(sec.Series) != 300 {
 			t.Fatalf("got %d series, %v, want 300", len(sec.Series), err)
 		}
@@ -321,7 +323,7 @@ func FuzzOpen(f *testing.F) {
 		if err != nil {
 			return
 		}
-		sec, err := file.Section("m")
+		sec, err := readSection(file, r, "m")
 		if err != nil || sec == nil {
 			return
 		}
@@ -420,4 +422,57 @@ func BenchmarkRead(b *testing.B) {
 			b.ReportMetric(float64(len(data))/1440/1500, "B/sample")
 		})
 	}
+}
+
+type section struct {
+	First  int64
+	Series []Run
+}
+
+// readSection returns the runs of all parts, or nil if the file lacks the metric.
+func readSection(f *File, r io.ReaderAt, metric string) (*section, error) {
+	parts, _ := f.Section(metric)
+	if len(parts) == 0 {
+		return nil, nil
+	}
+	sec := &section{First: parts[0].First}
+	for _, part := range parts {
+		runs, err := f.ReadRuns(r, &part, nil)
+		if err != nil {
+			return nil, err
+		}
+		sec.Series = append(sec.Series, runs...)
+	}
+	return sec, nil
+}
+
+// Metrics with the same series share their index, and opening a file reads none of it.
+func TestSectionIndexIsReadInParts(t *testing.T) {
+	var file bytes.Buffer
+	w := NewWriter(&file, Kind{})
+	var want []uint32
+	for _, metric := range []string{"a", "b", "c"} {
+		require.NoError(t, w.Begin(metric))
+		rng, row := rand.New(rand.NewPCG(1, 2)), uint32(0)
+		want = nil
+		for range 3*partSeries + 1 {
+			row += 1 + rng.Uint32N(200)
+			want = append(want, row)
+			require.NoError(t, w.Write(ID{Hash: uint64(row)}, row, []int64{rng.Int64N(1000)}, []int64{1}, nil))
+		}
+	}
+	require.NoError(t, w.Close())
+	r := &countingReader{ReaderAt: bytes.NewReader(file.Bytes())}
+	f, err := Open(r, int64(file.Len()))
+	require.NoError(t, err)
+	require.Less(t, r.bytes, 4<<10)
+	require.Less(t, f.SectionSize("c"), f.SectionSize("a")-3*partSeries)
+	sec, err := readSection(f, r, "c")
+	require.NoError(t, err)
+	require.True(t, slices.EqualFunc(want, sec.Series, func(row uint32, run Run) bool { return run.Row == row }))
+	require.NoError(t, f.Verify(r))
+
+	parts, _ := f.Section("c")
+	file.Bytes()[parts[1].runs.offset+parts[1].runs.size/2] ^= 1
+	require.ErrorContains(t, f.Verify(r), "checksum")
 }

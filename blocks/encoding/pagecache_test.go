@@ -42,7 +42,11 @@ func writeColumn(t *testing.T, rng *rand.Rand) (*File, *countingReader, []int64)
 func TestReadsInAnyOrder(t *testing.T) {
 	rng := rand.New(rand.NewPCG(5, 6))
 	f, r, all := writeColumn(t, rng)
-	for _, cache := range []*PageCache{nil, NewPageCache(300 << 10), NewPageCache(1 << 30)} {
+	for _, size := range []int64{0, 1 << 20, 1 << 30} {
+		var cache *PageCache
+		if size > 0 {
+			cache = NewPageCache(size)
+		}
 		f.CachePages(cache)
 		for _, jump := range []int{10, 3000, 100_000} {
 			cursor, first := f.Cursor(r), 0
@@ -54,9 +58,7 @@ func TestReadsInAnyOrder(t *testing.T) {
 				require.True(t, slices.Equal(all[first:first+n], got), "%d rows from %d", n, first)
 			}
 		}
-		if cache != nil {
-			require.LessOrEqual(t, 2*cache.youngBytes, cache.maxBytes)
-		}
+		require.LessOrEqual(t, cache.Size(), size)
 	}
 }
 

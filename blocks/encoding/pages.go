@@ -250,7 +250,7 @@ var pageBuffers = sync.Pool{New: func() any { return new([]byte) }}
 func (cr *columnReader) fetch(offset int64, buf *[]byte, read func() ([]byte, error)) (page, error) {
 	cache, key := cr.file.cache, pageKey{cr.file.cacheID, offset}
 	if cache != nil {
-		if p, ok := cache.get(key); ok {
+		if p, ok := cache.pages.Get(key); ok {
 			return p, nil
 		}
 	}
@@ -270,7 +270,7 @@ func (cr *columnReader) fetch(offset int64, buf *[]byte, read func() ([]byte, er
 	p := page{*buf, header.DataPageHeader.V.Encoding, int64(header.DataPageHeader.V.NumValues)}
 	if cache != nil {
 		p.data = append(make([]byte, 0, len(p.data)+bitpack.PaddingInt64), p.data...)
-		cache.put(key, p)
+		cache.pages.Put(key, p, int64(cap(p.data))+pageOverhead)
 	}
 	return p, nil
 }

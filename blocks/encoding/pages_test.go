@@ -123,7 +123,7 @@ func TestMixedEncodings(t *testing.T) {
 		rows := readRows(t, r)
 		require.Len(t, rows, len(want[0]))
 		for _, e := range f.directory.entries {
-			sec, err := f.Section(e.metric)
+			sec, err := readSection(f, r, e.metric)
 			require.NoError(t, err)
 			i := sec.First
 			for _, run := range sec.Series {

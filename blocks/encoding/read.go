@@ -40,8 +40,7 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 		f.groupStarts = append(f.groupStarts, f.numRows()+g.NumRows())
 		f.offsetIndexes = append(f.offsetIndexes, make([]atomic.Pointer[[]format.PageLocation], numColumns))
 	}
-	encoded, _ := f.file.Lookup(directoryKey)
-	if f.directory, err = decodeDirectory(encoded, f.numRows()); err != nil {
+	if f.directory, err = decodeDirectory(f.file, f.numRows()); err != nil {
 		return nil, fmt.Errorf("decode section directory: %w", err)
 	}
 	f.sections = make(map[string]*directoryEntry, len(f.directory.entries))
@@ -77,34 +76,32 @@ func (f *File) numRows() int64 { return f.groupStarts[len(f.groupStarts)-1] }
 func (f *File) MemorySize() int64 {
 	sum := int64(4<<10) * int64(len(f.groupStarts)) // About 4 KiB of parsed metadata per row group.
 	for _, e := range f.directory.entries {
-		sum += 128 + 3*int64(len(e.metric)+len(e.runs)) // The encoded directory is also retained.
+		sum += 128 + 3*int64(len(e.metric)) // The encoded directory is also retained.
+		for _, p := range e.parts {
+			sum += 160 + 2*int64(len(p.runs.inline))
+		}
 	}
 	return sum
 }
 
-// Section returns the location of a metric's rows, or nil if the file does not contain the metric.
-func (f *File) Section(metric string) (*Section, error) {
-	e := f.sections[metric]
-	if e == nil {
-		return nil, nil
+// Section returns the parts of a metric's section, or false if the file does not contain the metric. The caller must
+// not modify them.
+func (f *File) Section(metric string) ([]Part, bool) {
+	if e := f.sections[metric]; e != nil {
+		return e.parts, true
 	}
-	sec, err := e.section()
-	if err != nil {
-		return nil, fmt.Errorf("decode section index of %s: %w", metric, err)
-	}
-	return sec, nil
+	return nil, false
 }
 
-// ByteRanges returns the half-open byte ranges that hold the given columns of a section, coalescing nearby ranges. If
-// no columns are given, it covers all except the metric name and series ID columns.
-func (f *File) ByteRanges(sec *Section, cols ...Column) (ranges [][2]int64) {
-	end := sec.First + sec.numRows()
+// ByteRanges returns the half-open byte ranges that hold the given columns of rows [first, end), coalescing nearby
+// ranges. If no columns are given, it covers all except the metric name and series ID columns.
+func (f *File) ByteRanges(first, end int64, cols ...Column) (ranges [][2]int64) {
 	wanted := func(column int) bool {
 		return column != f.indexes.metric && column != f.indexes.series &&
 			(len(cols) == 0 || slices.ContainsFunc(cols, func(c Column) bool { return f.indexes.numeric[c] == column }))
 	}
 	for i, group := range f.file.Metadata().RowGroups {
-		if f.groupStarts[i] >= end || f.groupStarts[i+1] <= sec.First {
+		if f.groupStarts[i] >= end || f.groupStarts[i+1] <= first {
 			continue
 		}
 		for column := range group.Columns {
@@ -151,17 +148,18 @@ func (f *File) Size(first, n int64) (bytes int64) {
 	return bytes
 }
 
+// SectionSize estimates the compressed size in bytes of a metric, which the file must contain.
+func (f *File) SectionSize(metric string) int64 { return f.sections[metric].bytes }
+
 // Verify reads all rows from r and checks them against the checksum of the rows that were written.
-func (f *File) Verify(r io.ReaderAt) error {
+func (f *File) Verify(r io.ReaderAt) (err error) {
 	var sum checksum
 	cursor := f.Cursor(r)
 	for _, e := range f.directory.entries {
-		sec, err := f.Section(e.metric)
-		if err != nil {
-			return err
-		}
-		if sum, err = cursor.checksum(sum, sec); err != nil {
-			return err
+		for _, part := range e.parts {
+			if sum, err = cursor.checksum(sum, &part); err != nil {
+				return err
+			}
 		}
 	}
 	if sum != f.directory.checksum {
@@ -170,18 +168,22 @@ func (f *File) Verify(r io.ReaderAt) error {
 	return nil
 }
 
-// checksum adds the rows of a section to sum.
-func (c *Cursor) checksum(sum checksum, sec *Section) (_ checksum, err error) {
+// checksum adds the rows of a part to sum.
+func (c *Cursor) checksum(sum checksum, part *Part) (checksum, error) {
+	runs, err := c.file.ReadRuns(c.r, part, nil)
+	if err != nil {
+		return 0, err
+	}
 	if c.file.Scale == ChunkScale {
-		err = c.file.EachChunk(c.r, sec.First, sec.numRows(), func(chunk []byte) error {
+		err = c.file.EachChunk(c.r, part.First, part.Rows, func(chunk []byte) error {
 			sum.addChunk(chunk)
 			return nil
 		})
 		return sum, err
 	}
-	columns, first := c.file.Columns(), sec.First
+	columns, first := c.file.Columns(), part.First
 	values := make([][]int64, len(columns))
-	for _, run := range sec.Series {
+	for _, run := range runs {
 		for i, col := range columns {
 			if values[i], err = c.Read(col, values[i][:0], first, int64(run.N)); err != nil {
 				return 0, err

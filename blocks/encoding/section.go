@@ -1,37 +1,37 @@
 package encoding
 
 import (
-	"encoding/base64"
-	"encoding/binary"
 	"errors"
 	"fmt"
+	"io"
 	"math"
+	"slices"
 	"sort"
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/parquet-go/parquet-go"
-	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
 )
 
-// Section describes the contiguous rows of one metric in a file.
-type Section struct {
-	First  int64 // First row in the file.
-	Series []Run // Sorted by ID.
+// A section holds the contiguous rows of one metric in a file. Its index is divided into parts of up to partSeries
+// series, so that a query of one node decodes only one of them.
+const partSeries = 8 << 10
+
+// Part describes consecutive series of a section.
+type Part struct {
+	First, Rows       int64  // It holds rows [First, First+Rows) of the file.
+	Series            int    // Number of runs.
+	FirstRow, LastRow uint32 // Of its first and last series in the series table.
+	From, To          int64  // Inclusive bounds on the timestamps, in Unix milliseconds.
+
+	runs blob
 }
 
-func (sec *Section) numRows() (n int64) {
-	for _, run := range sec.Series {
-		n += int64(run.N)
-	}
-	return n
-}
-
-// Run describes the consecutive, time-ordered rows of one series. Each run in a section starts where the last one ends.
+// Run describes the consecutive, time-ordered rows of one series. Each run in a part starts where the last one ends.
 type Run struct {
 	Row uint32 // Row in the series table.
 	N   uint32 // Number of rows.
 	// From and To are inclusive bounds on the timestamps, in Unix milliseconds. Each is stored in one byte, so it is
-	// rounded outward by up to 1/255 of the section's time range.
+	// rounded outward by up to 1/255 of the part's time range.
 	From, To int64
 }
 
@@ -44,55 +44,53 @@ type directory struct {
 	entries  []directoryEntry // In file order.
 }
 
-// directoryEntry describes a section. Its runs stay encoded until they are needed.
+// directoryEntry describes a section.
 type directoryEntry struct {
 	metric      string
 	first, rows int64
-	bytes       int64 // The section's share of the column chunks.
-	series      int
-	runs        []byte
+	bytes       int64 // The section's share of the column chunks and blobs.
+	parts       []Part
 }
 
-// The runs of a section with more than maxUncompressedRuns series are compressed on their own, which keeps an open
-// file small. Smaller sections compress better together with the rest of the directory.
-const maxUncompressedRuns = 64
-
-func (d *directory) encode() string {
-	b := binary.AppendUvarint(nil, uint64(d.checksum))
+func (d *directory) encode() []byte {
+	b := appendUvarints(nil, int64(d.checksum))
 	for _, e := range d.entries {
-		b = append(binary.AppendUvarint(b, uint64(len(e.metric))), e.metric...)
-		for _, n := range []int64{e.bytes, e.rows, int64(e.series), int64(len(e.runs))} {
-			b = binary.AppendUvarint(b, uint64(n))
+		b = appendUvarints(appendString(b, e.metric), e.bytes, int64(len(e.parts)))
+		for _, p := range e.parts {
+			b = appendUvarints(b, p.Rows, int64(p.Series), int64(p.FirstRow), int64(p.LastRow-p.FirstRow), p.From, p.To-p.From)
+			b = p.runs.appendTo(b)
 		}
-		b = append(b, e.runs...)
 	}
-	return base64.RawStdEncoding.EncodeToString(compress(nil, b)) // Metadata values must be text.
+	return b
 }
 
 // decodeDirectory parses a directory and validates it against the file's row count.
-func decodeDirectory(encoded string, rows int64) (d directory, err error) {
-	b, err := base64.RawStdEncoding.DecodeString(encoded)
-	if err == nil {
-		b, err = parquet.Zstd.Decode(nil, b)
-	}
+func decodeDirectory(f *parquet.File, rows int64) (d directory, err error) {
+	in, err := readDirectory(f, directoryKey)
 	if err != nil {
 		return d, err
 	}
-	in, first := tsdbenc.Decbuf{B: b}, int64(0)
-	d.checksum = checksum(in.Uvarint64())
-	for len(in.B) > 0 && in.Err() == nil {
-		e := directoryEntry{metric: string(in.UvarintBytes()), first: first}
-		e.bytes = int64(in.Uvarint64())
-		e.rows = int64(in.Uvarint64())
-		e.series = int(in.Uvarint64())
-		e.runs = in.UvarintBytes()
-		if e.rows < 0 || e.rows > rows-first {
-			return d, fmt.Errorf("section %s extends beyond the file's %d rows", e.metric, rows)
+	d.checksum = checksum(in.number())
+	next := int64(0)
+	for in.more() {
+		e := directoryEntry{metric: string(in.UvarintBytes()), first: next, bytes: in.number()}
+		for n := in.number(); n > 0 && in.Err() == nil; n-- {
+			p := Part{First: next, Rows: in.number(), Series: int(in.number()), FirstRow: uint32(in.number())}
+			p.LastRow = p.FirstRow + uint32(in.number())
+			p.From = in.number()
+			p.To = p.From + in.number()
+			p.runs = in.blob()
+			if p.Rows < 0 || p.Rows > rows-next || uint(p.Series) > partSeries || p.LastRow < p.FirstRow {
+				return d, fmt.Errorf("section %s extends beyond the file's %d rows", e.metric, rows)
+			}
+			e.parts = append(e.parts, p)
+			next += p.Rows
 		}
-		d.entries, first = append(d.entries, e), first+e.rows
+		e.rows = next - e.first
+		d.entries = append(d.entries, e)
 	}
-	if in.Err() != nil || first != rows {
-		return d, fmt.Errorf("sections cover %d of %d rows", first, rows)
+	if in.Err() != nil || next != rows {
+		return d, fmt.Errorf("sections cover %d of %d rows", next, rows)
 	}
 	return d, nil
 }
@@ -108,57 +106,75 @@ func (d *directory) eachOverlap(first, end int64, f func(e *directoryEntry, rows
 	}
 }
 
-// setRuns encodes the runs one field at a time, which compresses better than one run at a time.
-func (e *directoryEntry) setRuns(runs []Run) {
-	from, to := int64(math.MaxInt64), int64(math.MinInt64)
+// newPart encodes the runs one field at a time, which compresses better than one run at a time.
+func newPart(runs []Run, blobs *blobWriter) Part {
+	p := Part{
+		Series: len(runs), FirstRow: runs[0].Row, LastRow: runs[len(runs)-1].Row, From: math.MaxInt64, To: math.MinInt64,
+	}
+	var b []byte
+	last := p.FirstRow
 	for _, r := range runs {
-		from, to = min(from, r.From), max(to, r.To)
-	}
-	width, last := max(1, to-from), uint32(0)
-	b := binary.AppendUvarint(binary.AppendUvarint(nil, uint64(from)), uint64(width))
-	for _, r := range runs {
-		b, last = binary.AppendUvarint(b, uint64(r.Row-last)), r.Row
+		p.From, p.To = min(p.From, r.From), max(p.To, r.To)
+		p.Rows += int64(r.N)
+		b = appendUvarints(b, int64(r.Row-last))
+		last = r.Row
 	}
 	for _, r := range runs {
-		b = binary.AppendUvarint(b, uint64(r.N))
+		b = appendUvarints(b, int64(r.N))
 	}
+	width := max(1, p.To-p.From)
 	for _, r := range runs {
-		b = append(b, byte((r.From-from)*255/width), byte(((r.To-from)*255+width-1)/width))
+		b = append(b, byte((r.From-p.From)*255/width), byte(((r.To-p.From)*255+width-1)/width))
 	}
-	if e.series, e.runs = len(runs), b; e.series > maxUncompressedRuns {
-		e.runs = compress([]byte{}, b)
-	}
+	p.runs = blobs.add(b)
+	return p
 }
 
-func (e *directoryEntry) section() (_ *Section, err error) {
-	in := tsdbenc.Decbuf{B: e.runs}
-	if e.series > maxUncompressedRuns {
-		if in.B, err = parquet.Zstd.Decode(nil, e.runs); err != nil {
-			return nil, err
-		}
+// readBlob is like blob.read, but uses the page cache.
+func (f *File) readBlob(r io.ReaderAt, b blob) ([]byte, error) {
+	if f.cache == nil || b.size == 0 {
+		return b.read(r)
 	}
-	if e.series < 0 || e.series > len(in.B) {
-		return nil, fmt.Errorf("truncated index: %d bytes for %d series", len(in.B), e.series)
+	key := pageKey{f.cacheID, b.offset}
+	if p, ok := f.cache.pages.Get(key); ok {
+		return p.data, nil
 	}
-	sec := &Section{First: e.first, Series: make([]Run, e.series)}
-	from := int64(in.Uvarint64())
-	width := int64(in.Uvarint64())
-	row := uint32(0)
-	for i := range sec.Series {
-		row += uint32(in.Uvarint64())
-		sec.Series[i].Row = row
+	data, err := b.read(r)
+	if err == nil {
+		f.cache.pages.Put(key, page{data: data}, int64(cap(data))+pageOverhead)
 	}
-	for i := range sec.Series {
-		sec.Series[i].N = uint32(in.Uvarint64())
+	return data, err
+}
+
+// ReadRuns reads the runs of a part from r, into buf if that has room. They are sorted by ID.
+func (f *File) ReadRuns(r io.ReaderAt, p *Part, buf []Run) (runs []Run, err error) {
+	defer func() { err = wrapReadError("section index", recover(), err) }()
+	b, err := f.readBlob(r, p.runs)
+	if err != nil {
+		return nil, err
 	}
-	if in.Err() != nil || len(in.B) != 2*e.series || sec.numRows() != e.rows {
+	runs = slices.Grow(buf[:0], p.Series)[:p.Series]
+	var n, rows uint64
+	pos, row := 0, uint64(p.FirstRow)
+	for i := range runs {
+		n, pos = uvarint(b, pos)
+		row += uint64(uint32(n))
+		runs[i].Row = uint32(row)
+	}
+	for i := range runs {
+		n, pos = uvarint(b, pos)
+		rows += n
+		runs[i].N = uint32(n)
+	}
+	if b = b[pos:]; len(b) != 2*len(runs) || row != uint64(p.LastRow) || rows != uint64(p.Rows) {
 		return nil, errors.New("index does not match the section's rows")
 	}
-	for i := range sec.Series {
-		start, end := int64(in.B[2*i]), int64(in.B[2*i+1])
-		sec.Series[i].From, sec.Series[i].To = from+start*width/255, from+(end*width+254)/255
+	width := uint64(p.To - p.From)
+	for i := range runs {
+		runs[i].From = p.From + int64(uint64(b[2*i])*width/255)
+		runs[i].To = p.From + int64((uint64(b[2*i+1])*width+254)/255)
 	}
-	return sec, nil
+	return runs, nil
 }
 
 // checksum is an order-dependent hash of a file's rows.

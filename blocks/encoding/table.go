@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"io"
 	"iter"
 	"slices"
+	"sync"
 
 	"github.com/parquet-go/parquet-go"
 	"github.com/parquet-go/parquet-go/encoding/rle"
@@ -17,103 +19,88 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
-// SeriesTable holds the IDs and label names of a block's label sets, which exclude metric names. Label values are read
-// on demand.
+// SeriesTable describes a block's label sets, which exclude metric names. Its rows are sorted by ID. It holds only
+// metadata: IDs and label sets are read by row group, and single labels from the index. It is safe for concurrent use.
 type SeriesTable struct {
-	// IDs holds the ID of each row, in ascending order.
-	IDs   []ID
-	file  *parquet.File
-	names []string // Sorted label names.
-	// A shape is the sorted list of a row's label names. Most tables have few distinct shapes.
-	shapes    [][]string
-	rowShapes []uint32 // Index into shapes, by row.
+	file        *parquet.File
+	groupStarts []uint32 // First row of each row group, then the row count.
+	lastIDs     []ID     // Of each row group.
+	names       []string // Sorted label names.
+	index       map[string]labelBlobs
 }
 
-// OpenTable opens the series table in r.
+// OpenTable reads the metadata of the series table in r.
 func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
 	defer func() { err = wrapReadError("series table", recover(), err) }()
-	t = &SeriesTable{}
+	t = &SeriesTable{groupStarts: []uint32{0}, index: map[string]labelBlobs{}}
 	if t.file, err = open(r, size); err != nil {
 		return nil, err
 	}
 	if columns := t.file.Schema().Columns(); len(columns) != valueColumn+1 || columns[idColumn][0] != "series" {
 		return nil, fmt.Errorf("unexpected columns %v", columns)
 	}
-	c := tableChunk{file: t.file, r: r}
-	for group := range t.file.Metadata().RowGroups {
-		if err := t.readGroup(&c, group); err != nil {
-			return nil, fmt.Errorf("row group %d: %w", group, err)
-		}
+	in, err := readDirectory(t.file, labelsKey)
+	if err != nil {
+		return nil, err
 	}
-	slices.Sort(t.names)
-	t.names = slices.Clone(slices.Compact(t.names))
-	return t, nil
+	for _, group := range t.file.Metadata().RowGroups {
+		t.groupStarts = append(t.groupStarts, uint32(t.Len())+uint32(group.NumRows))
+		t.lastIDs = append(t.lastIDs, ID{in.Be64(), in.Be64()})
+	}
+	for in.more() {
+		name := string(in.UvarintBytes())
+		t.names = append(t.names, name)
+		t.index[name] = labelBlobs{values: in.blob(), runs: in.blob()}
+	}
+	return t, in.Err()
 }
 
-// readGroup appends the IDs and label names of a row group.
-func (t *SeriesTable) readGroup(c *tableChunk, group int) error {
-	if err := c.read(group, idColumn); err != nil {
-		return err
+// Len returns the number of rows.
+func (t *SeriesTable) Len() int { return int(t.groupStarts[len(t.groupStarts)-1]) }
+
+// LastIDs returns the last ID of each row group. The caller must not modify the result.
+func (t *SeriesTable) LastIDs() []ID { return t.lastIDs }
+
+// Group returns the row group that holds a row.
+func (t *SeriesTable) Group(row uint32) int {
+	next, _ := slices.BinarySearch(t.groupStarts, row+1)
+	return next - 1
+}
+
+// GroupRows returns the rows [first, end) of a row group.
+func (t *SeriesTable) GroupRows(group int) (first, end uint32) {
+	return t.groupStarts[group], t.groupStarts[group+1]
+}
+
+// IDs holds the IDs of consecutive rows.
+type IDs []ID
+
+// MemorySize returns the memory held by ids, in bytes.
+func (ids IDs) MemorySize() int64 { return 16 * int64(len(ids)) }
+
+// ReadIDs reads the IDs of a row group from r.
+func (t *SeriesTable) ReadIDs(r io.ReaderAt, group int) (ids IDs, err error) {
+	defer func() { err = wrapReadError(fmt.Sprint("IDs of row group ", group), recover(), err) }()
+	c := tableChunks.Get().(*tableChunk)
+	defer tableChunks.Put(c)
+	if err := c.read(t.file, r, group, idColumn); err != nil {
+		return nil, err
 	}
 	if len(c.page) != 16*c.rows {
-		return fmt.Errorf("got %d bytes for %d IDs", len(c.page), c.rows)
+		return nil, fmt.Errorf("got %d bytes for %d IDs", len(c.page), c.rows)
 	}
-	t.IDs, t.rowShapes = slices.Grow(t.IDs, c.rows), slices.Grow(t.rowShapes, c.rows)
-	for id := range slices.Chunk(c.page, 16) {
-		t.IDs = append(t.IDs, decodeID(id))
+	ids = make(IDs, c.rows)
+	for i := range ids {
+		ids[i] = decodeID(c.page[16*i:])
 	}
-
-	if err := c.read(group, nameColumn); err != nil {
-		return err
-	}
-	repetitions, definitions, err := c.levels()
-	if err != nil {
-		return err
-	}
-	names, known := c.appendEntries(nil), map[string]uint32{} // Shapes by their encoded indexes.
-	t.names = append(t.names, names...)
-	for first := 0; len(repetitions) > 0; {
-		levels := cmp.Or(1+bytes.IndexByte(repetitions[1:], 0), len(repetitions))
-		n := levels * int(definitions[0]) // A row without labels has one level too.
-		key := c.indexes[first*c.width : (first+n)*c.width]
-		shape, ok := known[string(key)]
-		if !ok {
-			shape, t.shapes = uint32(len(t.shapes)), append(t.shapes, make([]string, n))
-			known[string(key)] = shape
-			for i := range n {
-				t.shapes[shape][i] = names[c.index(first+i)]
-			}
-		}
-		t.rowShapes = append(t.rowShapes, shape)
-		repetitions = repetitions[levels:]
-		definitions = definitions[levels:]
-		first += n
-	}
-	if len(t.rowShapes) != len(t.IDs) {
-		return fmt.Errorf("got %d label sets for %d IDs", len(t.rowShapes), len(t.IDs))
-	}
-	return nil
+	return ids, nil
 }
 
-// eachValueChunk calls f with the label values of each row group and the shapes of its rows.
-func (t *SeriesTable) eachValueChunk(r io.ReaderAt, f func(c *tableChunk, rowShapes []uint32)) error {
-	c, rowShapes := tableChunk{file: t.file, r: r}, t.rowShapes
-	for group := range t.file.Metadata().RowGroups {
-		if err := c.read(group, valueColumn); err != nil {
-			return fmt.Errorf("row group %d: %w", group, err)
-		}
-		f(&c, rowShapes[:c.rows])
-		rowShapes = rowShapes[c.rows:]
-	}
-	return nil
-}
+var tableChunks = sync.Pool{New: func() any { return new(tableChunk) }}
 
 // tableChunk holds one column chunk of a series table, in the layout that WriteTable produces. Unlike parquet-go's
-// reader, it can pick one label of each row without decoding the others. Its methods panic on malformed pages.
+// reader, it does not box each value. Its methods panic on malformed pages.
 type tableChunk struct {
-	file *parquet.File
-	r    io.ReaderAt
-
 	rows, values          int // values counts the levels of a label column.
 	raw, page, dictionary []byte
 	// For a label column:
@@ -123,17 +110,17 @@ type tableChunk struct {
 	indexes       []byte
 }
 
-func (c *tableChunk) read(group, column int) (err error) {
-	g := &c.file.Metadata().RowGroups[group]
+func (c *tableChunk) read(file *parquet.File, r io.ReaderAt, group, column int) (err error) {
+	g := &file.Metadata().RowGroups[group]
 	meta := &g.Columns[column].MetaData
 	start, size := cmp.Or(meta.DictionaryPageOffset, meta.DataPageOffset), meta.TotalCompressedSize
-	if size > c.file.Size() {
+	if size > file.Size() {
 		return fmt.Errorf("column chunk of %d bytes exceeds the file size", size)
 	}
 	c.rows = int(g.NumRows)
 	c.values = int(meta.NumValues)
 	c.raw = slices.Grow(c.raw[:0], int(size))[:size]
-	if n, err := c.r.ReadAt(c.raw, start); n < len(c.raw) {
+	if n, err := r.ReadAt(c.raw, start); n < len(c.raw) {
 		return fmt.Errorf("read %d bytes at offset %d: %w", size, start, err)
 	}
 	dictionary, page := c.raw[:meta.DataPageOffset-start], c.raw[meta.DataPageOffset-start:]
@@ -186,9 +173,9 @@ func (c *tableChunk) appendEntries(dst []string) []string {
 
 // MemorySize estimates the memory held by t, in bytes.
 func (t *SeriesTable) MemorySize() int64 {
-	size := 4<<10 + int64(len(t.IDs))*20 + stringsSize(t.names)
-	for _, shape := range t.shapes {
-		size += 24 + int64(len(shape))*16
+	size := 4<<10 + int64(len(t.lastIDs))*2<<10 + stringsSize(t.names) // About 2 KiB of parsed metadata per row group.
+	for _, b := range t.index {
+		size += 128 + 2*int64(len(b.values.inline)+len(b.runs.inline))
 	}
 	return size
 }
@@ -203,108 +190,105 @@ func stringsSize(values []string) (size int64) {
 // Names returns the sorted label names. The caller must not modify the result.
 func (t *SeriesTable) Names() []string { return t.names }
 
-// NamesIn yields the label names of the rows that a mask selects (nil for all), possibly more than once.
-func (t *SeriesTable) NamesIn(rows []bool) iter.Seq[string] {
-	return func(yield func(string) bool) {
-		seen := make([]bool, len(t.shapes))
-		for row := range rows {
-			seen[t.rowShapes[row]] = seen[t.rowShapes[row]] || rows[row]
-		}
-		for shape, names := range t.shapes {
-			for _, name := range names {
-				if (rows == nil || seen[shape]) && !yield(name) {
-					return
-				}
-			}
-		}
-	}
-}
-
 // Has reports whether any series has the label.
 func (t *SeriesTable) Has(label string) bool {
-	_, ok := slices.BinarySearch(t.names, label)
+	_, ok := t.index[label]
 	return ok
 }
 
-// LabelColumn is a dictionary-encoded label: the value of a row is Values[Indexes[row]], which is empty if the row
-// lacks the label. Values may contain duplicates.
-type LabelColumn struct {
-	Values  []string
-	Indexes []uint32
-}
-
-// MemorySize estimates the memory held by c, in bytes.
-func (c *LabelColumn) MemorySize() int64 { return int64(len(c.Indexes))*4 + stringsSize(c.Values) }
-
-// ReadLabel reads one label of all rows from r. It returns nil if no series has the label. It has to decompress all
-// labels, but needs much less memory than ReadLabelSets.
-func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (col *LabelColumn, err error) {
-	defer func() { err = wrapReadError("label "+name, recover(), err) }()
-	if !t.Has(name) {
-		return nil, nil
-	}
-	positions := make([]int, len(t.shapes))
-	for i, shape := range t.shapes {
-		positions[i] = slices.Index(shape, name)
-	}
-	col = &LabelColumn{Values: []string{""}, Indexes: make([]uint32, 0, len(t.IDs))}
-	return col, t.eachValueChunk(r, func(c *tableChunk, rowShapes []uint32) {
-		copied, first := make([]uint32, len(c.offsets)-1), 0 // Index into col.Values by dictionary index, or 0.
-		for _, shape := range rowShapes {
-			value := uint32(0)
-			if pos := positions[shape]; pos >= 0 {
-				i := c.index(first + pos)
-				if copied[i] == 0 {
-					copied[i] = uint32(len(col.Values))
-					col.Values = append(col.Values, string(c.dictionary[c.offsets[i]+4:c.offsets[i+1]]))
-				}
-				value = copied[i]
-			}
-			col.Indexes, first = append(col.Indexes, value), first+len(t.shapes[shape])
-		}
-	})
-}
-
-// LabelSets holds all labels of a series table.
+// LabelSets holds all labels of consecutive rows of a series table.
 type LabelSets struct {
-	table   *SeriesTable
-	values  []string
-	indexes []uint32 // Index into values for each label of each row.
-	starts  []int    // Position of each row in indexes.
+	first uint32 // Row in the table.
+	// A shape is the sorted list of a row's label names. Most tables have few distinct shapes.
+	shapes    [][]string
+	rowShapes []uint32 // Index into shapes, by row.
+	values    []string
+	indexes   []uint32 // Index into values for each label of each row.
+	starts    []int    // Position of each row in indexes.
 }
 
-// ReadLabelSets reads all labels from r.
-func (t *SeriesTable) ReadLabelSets(r io.ReaderAt) (s *LabelSets, err error) {
+// ReadLabelSets reads the labels of row groups [from, to) from r.
+func (t *SeriesTable) ReadLabelSets(r io.ReaderAt, from, to int) (s *LabelSets, err error) {
 	defer func() { err = wrapReadError("labels", recover(), err) }()
-	s = &LabelSets{table: t, starts: make([]int, len(t.IDs))}
-	total := 0
-	for row, shape := range t.rowShapes {
-		s.starts[row], total = total, total+len(t.shapes[shape])
+	s = &LabelSets{first: t.groupStarts[from]}
+	c := tableChunks.Get().(*tableChunk)
+	defer tableChunks.Put(c)
+	for group := from; group < to; group++ {
+		if err := s.appendGroup(c, t.file, r, group); err != nil {
+			return nil, fmt.Errorf("row group %d: %w", group, err)
+		}
 	}
-	s.indexes = make([]uint32, 0, total)
-	return s, t.eachValueChunk(r, func(c *tableChunk, rowShapes []uint32) {
-		first, n := uint32(len(s.values)), 0
-		s.values = c.appendEntries(s.values)
-		for _, shape := range rowShapes {
-			n += len(t.shapes[shape])
+	return s, nil
+}
+
+func (s *LabelSets) appendGroup(c *tableChunk, file *parquet.File, r io.ReaderAt, group int) error {
+	if err := c.read(file, r, group, nameColumn); err != nil {
+		return err
+	}
+	count, err := s.appendShapes(c)
+	if err != nil {
+		return err
+	}
+	if err := c.read(file, r, group, valueColumn); err != nil {
+		return err
+	}
+	first := uint32(len(s.values))
+	s.values = c.appendEntries(s.values)
+	s.indexes = slices.Grow(s.indexes, count)
+	for i := range count {
+		index := first + c.index(i)
+		_, s.indexes = s.values[index], append(s.indexes, index) // Fail now if the index is out of range.
+	}
+	return nil
+}
+
+// appendShapes appends the rows whose label names c holds, and returns their number of labels.
+func (s *LabelSets) appendShapes(c *tableChunk) (count int, err error) {
+	repetitions, definitions, err := c.levels()
+	if err != nil {
+		return 0, err
+	}
+	names, known := c.appendEntries(nil), map[string]uint32{} // Shapes by their encoded indexes.
+	before := len(s.starts)
+	s.rowShapes, s.starts = slices.Grow(s.rowShapes, c.rows), slices.Grow(s.starts, c.rows)
+	for len(repetitions) > 0 {
+		levels := cmp.Or(1+bytes.IndexByte(repetitions[1:], 0), len(repetitions))
+		n := levels * int(definitions[0]) // A row without labels has one level too.
+		key := c.indexes[count*c.width : (count+n)*c.width]
+		shape, ok := known[string(key)]
+		if !ok {
+			shape, s.shapes = uint32(len(s.shapes)), append(s.shapes, make([]string, n))
+			known[string(key)] = shape
+			for i := range n {
+				s.shapes[shape][i] = names[c.index(count+i)]
+			}
 		}
-		for i := range n {
-			index := first + c.index(i)
-			_, s.indexes = s.values[index], append(s.indexes, index) // Fail now if the index is out of range.
-		}
-	})
+		s.rowShapes = append(s.rowShapes, shape)
+		s.starts = append(s.starts, len(s.indexes)+count)
+		repetitions = repetitions[levels:]
+		definitions = definitions[levels:]
+		count += n
+	}
+	if len(s.starts)-before != c.rows {
+		return 0, fmt.Errorf("got %d label sets for %d rows", len(s.starts)-before, c.rows)
+	}
+	return count, nil
 }
 
 // MemorySize estimates the memory held by s, in bytes.
 func (s *LabelSets) MemorySize() int64 {
-	return int64(len(s.indexes))*4 + int64(len(s.starts))*8 + stringsSize(s.values)
+	size := int64(len(s.indexes))*4 + int64(len(s.starts))*12 + stringsSize(s.values)
+	for _, shape := range s.shapes {
+		size += 24 + int64(len(shape))*16
+	}
+	return size
 }
 
-// All yields the names and values of a row's labels, sorted by name.
+// All yields the names and values of the labels in a row of the table, sorted by name.
 func (s *LabelSets) All(row uint32) iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
-		indexes := s.indexes[s.starts[row]:]
-		for i, name := range s.table.shapes[s.table.rowShapes[row]] {
+		indexes := s.indexes[s.starts[row-s.first]:]
+		for i, name := range s.shapes[s.rowShapes[row-s.first]] {
 			if !yield(name, s.values[indexes[i]]) {
 				return
 			}
@@ -326,6 +310,30 @@ func (s *LabelSets) Labels(b *labels.ScratchBuilder, metric string, row uint32) 
 		b.Add(model.MetricNameLabel, metric)
 	}
 	return b.Labels()
+}
+
+// Verify reads the whole table from r, and checks that it has the given IDs.
+func (t *SeriesTable) Verify(r io.ReaderAt, want []ID) error {
+	var all []ID
+	for group := range t.lastIDs {
+		ids, err := t.ReadIDs(r, group)
+		if err != nil {
+			return err
+		}
+		all = append(all, ids...)
+		if _, err := t.ReadLabelSets(r, group, group+1); err != nil {
+			return err
+		}
+	}
+	for _, name := range t.names {
+		if _, err := t.ReadLabel(r, name); err != nil {
+			return err
+		}
+	}
+	if !slices.Equal(all, want) {
+		return errors.New("series IDs differ from those written")
+	}
+	return nil
 }
 
 // open opens a Parquet file. It defers loading page indexes, and skips the leading magic bytes to save a request.

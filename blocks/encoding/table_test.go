@@ -3,10 +3,12 @@ package encoding
 import (
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/parquet-go/parquet-go"
@@ -17,7 +19,7 @@ import (
 // The table has several row groups, indexes of one, two and three bytes, and rows without labels.
 func TestTableOfIrregularLabels(t *testing.T) {
 	rng, b := rand.New(rand.NewPCG(1, 2)), labels.NewScratchBuilder(0)
-	ids, want, names := make([]ID, tableGroupRows+500), []map[string]string{}, map[string]bool{}
+	ids, want, names := make([]ID, 2*tableGroupRows+500), []map[string]string{}, map[string]bool{}
 	for row := range ids {
 		ls := map[string]string{}
 		for range rng.IntN(12) {
@@ -47,9 +49,9 @@ func TestTableOfIrregularLabels(t *testing.T) {
 
 	table, err := OpenTable(r, r.Size())
 	require.NoError(t, err)
-	require.Equal(t, ids, table.IDs)
+	require.NoError(t, table.Verify(r, ids))
 	require.Equal(t, slices.Sorted(maps.Keys(names)), table.Names())
-	sets, err := table.ReadLabelSets(r)
+	sets, err := table.ReadLabelSets(r, 0, 3)
 	require.NoError(t, err)
 	column, err := table.ReadLabel(r, "a0")
 	require.NoError(t, err)
@@ -59,19 +61,27 @@ func TestTableOfIrregularLabels(t *testing.T) {
 	require.NoError(t, err)
 	for row, ls := range want {
 		require.Equal(t, toLabels(ls, "m").String(), sets.Labels(&b, "m", uint32(row)).String())
-		require.Equal(t, ls["a0"], column.Values[column.Indexes[row]])
+		require.Equal(t, ls["a0"], column.Value(uint32(row)))
 		require.True(t, maps.Equal(ls, generic[row].Labels), "row %d as read by parquet-go", row)
 	}
-	mask := make([]bool, len(ids))
-	mask[2] = true
-	require.Equal(t, slices.Sorted(maps.Keys(want[2])), slices.Collect(table.NamesIn(mask)))
+	last, err := table.ReadLabelSets(r, 2, 3)
+	require.NoError(t, err)
+	require.True(t, maps.Equal(want[len(want)-2], maps.Collect(last.All(uint32(len(want)-2)))))
+	next := 0
+	for run := range column.Runs() {
+		require.Equal(t, next, run.From)
+		for ; next < run.To; next++ {
+			require.Equal(t, want[next]["a0"], column.Values[run.Index])
+		}
+	}
+	require.Equal(t, len(want), next)
 }
 
 // The metadata has a checksum in the manifest. A flipped bit anywhere else must cause an error or change nothing.
 func TestCorruptTable(t *testing.T) {
 	var file bytes.Buffer
 	require.NoError(t, WriteTable(&file, []ID{{1, 1}, {1, 2}}, []string{"a", "b"}, func(row int) (labels.Labels, error) {
-		return labels.FromStrings("a", "x", "b", fmt.Sprint(row)), nil
+		return labels.FromStrings("a", "x", "b", strings.Repeat(fmt.Sprint(row), maxInlineBytes)), nil
 	}))
 	read := func(data []byte) (string, error) {
 		r := bytes.NewReader(data)
@@ -79,11 +89,13 @@ func TestCorruptTable(t *testing.T) {
 		if err != nil {
 			return "", err
 		}
-		sets, err := table.ReadLabelSets(r)
-		if err != nil {
+		ids, idErr := table.ReadIDs(r, 0)
+		sets, setErr := table.ReadLabelSets(r, 0, 1)
+		column, err := table.ReadLabel(r, "b")
+		if err := errors.Join(idErr, setErr, err); err != nil {
 			return "", err
 		}
-		return fmt.Sprint(table.IDs, maps.Collect(sets.All(0)), maps.Collect(sets.All(1))), nil
+		return fmt.Sprint(ids, maps.Collect(sets.All(0)), maps.Collect(sets.All(1)), column.Value(0), column.Value(1)), nil
 	}
 	data := file.Bytes()
 	want, err := read(data)

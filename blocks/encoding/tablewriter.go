@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 
 	"github.com/parquet-go/parquet-go/deprecated"
@@ -47,16 +48,16 @@ func tableSchema() []format.SchemaElement {
 // A row group of a series table has one page per column. It ends after tableGroupRows rows, which usually keeps
 // dictionary indexes within two bytes, or once its distinct names and values reach tableGroupBytes.
 const (
-	tableGroupRows  = 16 << 10
+	tableGroupRows  = 8 << 10
 	tableGroupBytes = 16 << 20
 )
 
 // WriteTable writes a block's series table, with one row per ID. ids must be sorted. Only the labels in names, which
 // must not include __name__, are stored.
 func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int) (labels.Labels, error)) error {
-	w := tableWriter{out: countingWriter{w: out}, stored: make(map[string]bool, len(names))}
+	w := tableWriter{out: countingWriter{w: out}, index: make(map[string]*labelIndexWriter, len(names))}
 	for _, name := range names {
-		w.stored[name] = true
+		w.index[name] = &labelIndexWriter{indexes: map[string]int64{}}
 	}
 	w.out.write([]byte(magic))
 	for row, id := range ids {
@@ -71,6 +72,7 @@ func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int)
 			}
 		}
 	}
+	w.writeIndex(ids)
 	w.meta.Version, w.meta.Schema = 1, tableSchema()
 	footer, err := thrift.Marshal(new(thrift.CompactProtocol), &w.meta)
 	w.out.write(append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), magic...))
@@ -78,9 +80,9 @@ func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int)
 }
 
 type tableWriter struct {
-	out    countingWriter
-	stored map[string]bool
-	meta   format.FileMetaData
+	out   countingWriter
+	index map[string]*labelIndexWriter // By the names of the stored labels.
+	meta  format.FileMetaData
 
 	// The current row group. It has one repetition and definition level for each label and each row without labels.
 	rows                     int
@@ -91,9 +93,11 @@ type tableWriter struct {
 
 func (w *tableWriter) add(id ID, ls labels.Labels) {
 	bytes, repetition := id.Bytes(), byte(0) // Level 0 starts a row.
+	row := int(w.meta.NumRows) + w.rows
 	w.rows, w.ids.raw = w.rows+1, append(w.ids.raw, bytes[:]...)
 	ls.Range(func(l labels.Label) {
-		if w.stored[l.Name] && l.Value != "" {
+		if index := w.index[l.Name]; index != nil && l.Value != "" {
+			index.add(row, l.Value)
 			w.names.add(l.Name)
 			w.values.add(l.Value)
 			w.repetitions = append(w.repetitions, repetition)
@@ -131,8 +135,33 @@ func (w *tableWriter) endGroup() error {
 		group.TotalByteSize += meta.TotalUncompressedSize
 	}
 	w.meta.RowGroups, w.meta.NumRows = append(w.meta.RowGroups, group), w.meta.NumRows+group.NumRows
-	*w = tableWriter{out: w.out, stored: w.stored, meta: w.meta}
+	*w = tableWriter{out: w.out, index: w.index, meta: w.meta}
 	return err
+}
+
+// labelsKey is the Parquet metadata key of a series table's directory.
+const labelsKey = "varve.labels"
+
+// writeIndex writes the last ID of each row group, and the index of each label that some row has.
+func (w *tableWriter) writeIndex(ids []ID) {
+	var directory []byte
+	end := int64(0)
+	for _, group := range w.meta.RowGroups {
+		end += group.NumRows
+		last := ids[end-1].Bytes()
+		directory = append(directory, last[:]...)
+	}
+	var blobs blobWriter
+	for _, name := range slices.Sorted(maps.Keys(w.index)) {
+		if index := w.index[name]; index.to > 0 {
+			index.extend(len(ids), "")
+			index.endRun()
+			directory = appendString(directory, name)
+			directory = blobs.add(index.values).appendTo(directory)
+			directory = blobs.add(index.runs).appendTo(directory)
+		}
+	}
+	w.meta.KeyValueMetadata = []format.KeyValue{{Key: labelsKey, Value: blobs.finish(&w.out, directory)}}
 }
 
 // dictionaryColumn buffers the strings of one column chunk.

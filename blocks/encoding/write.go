@@ -28,6 +28,7 @@ type Writer struct {
 	columns         []*chunkWriter   // All of the above, in file order.
 
 	directory directory
+	blobs     blobWriter
 	runs      []Run // Runs of the last section, until it ends.
 	rows      int64 // Rows in the file.
 
@@ -97,7 +98,11 @@ func (w *Writer) End() error {
 	if w.runs == nil {
 		return nil
 	}
-	w.section().setRuns(w.runs)
+	section, before := w.section(), len(w.blobs.data)
+	for runs := range slices.Chunk(w.runs, partSeries) {
+		section.parts = append(section.parts, newPart(runs, &w.blobs))
+	}
+	section.bytes += int64(len(w.blobs.data) - before)
 	w.runs = nil
 	for _, c := range w.numbers {
 		if err := c.endMetric(); err != nil {
@@ -212,11 +217,12 @@ func (w *Writer) attribute(c *chunkWriter) {
 // Size returns the number of bytes written, excluding the current row group.
 func (w *Writer) Size() int64 { return w.out.n }
 
-// Close flushes buffered rows and writes the offset indexes and the file metadata.
+// Close flushes buffered rows and writes the indexes and the file metadata.
 func (w *Writer) Close() error {
 	if err := errors.Join(w.End(), w.endGroup()); err != nil {
 		return err
 	}
+	w.meta.KeyValueMetadata = []format.KeyValue{{Key: directoryKey, Value: w.blobs.finish(&w.out, w.directory.encode())}}
 	for i, pages := range w.pages {
 		index, err := thrift.Marshal(new(thrift.CompactProtocol), &format.OffsetIndex{PageLocations: pages})
 		if err != nil {
@@ -235,7 +241,6 @@ func (w *Writer) Close() error {
 		w.meta.Schema = append(w.meta.Schema, element)
 		w.meta.ColumnOrders = append(w.meta.ColumnOrders, format.ColumnOrder{Value: &format.TypeDefinedOrder{}})
 	}
-	w.meta.KeyValueMetadata = []format.KeyValue{{Key: directoryKey, Value: w.directory.encode()}}
 	footer, err := thrift.Marshal(new(thrift.CompactProtocol), &w.meta)
 	w.out.write(append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), magic...))
 	return cmp.Or(err, w.out.err)

@@ -125,7 +125,7 @@ func (t *tableExporter) findLabels(
 	for _, match := range t.Match {
 		err := t.reader.EachFragment(ctx, t.Tenant, m, match, t.samples.From, t.samples.To-1, func(f *scan.Fragment) {
 			if table == nil {
-				table, rows = f.Table, make([]bool, len(f.Table.IDs))
+				table, rows = f.Table, make([]bool, f.Table.Len())
 			}
 			hasHistograms = hasHistograms || f.Scale == encoding.ChunkScale
 			for _, ref := range f.Series {
@@ -136,8 +136,13 @@ func (t *tableExporter) findLabels(
 			return false, err
 		}
 	}
-	if table != nil {
-		for name := range table.NamesIn(rows) {
+	if table == nil {
+		return false, nil
+	}
+	for _, name := range table.Names() {
+		if has, err := table.HasIn(ctx, name, rows); err != nil {
+			return false, err
+		} else if has {
 			names[name] = true
 		}
 	}

@@ -109,13 +109,13 @@ func (env *testEnv) sampleCounts() map[string]int {
 		r := open(m.SeriesTable)
 		table, err := encoding.OpenTable(r, m.SeriesTable.Bytes)
 		require.NoError(env, err)
-		names := make([][]string, len(table.IDs))
+		names := make([][]string, table.Len())
 		for _, name := range slices.Sorted(slices.Values(table.Names())) {
 			column, err := table.ReadLabel(r, name)
 			require.NoError(env, err)
-			for row, value := range column.Indexes {
-				if column.Values[value] != "" {
-					names[row] = append(names[row], name+"="+column.Values[value])
+			for row := range names {
+				if value := column.Value(uint32(row)); value != "" {
+					names[row] = append(names[row], name+"="+value)
 				}
 			}
 		}
@@ -123,9 +123,11 @@ func (env *testEnv) sampleCounts() map[string]int {
 			f, err := encoding.Open(open(file), file.Bytes)
 			require.NoError(env, err)
 			for _, metric := range file.Metrics {
-				section, err := f.Section(metric)
+				parts, _ := f.Section(metric)
+				require.Len(env, parts, 1)
+				runs, err := f.ReadRuns(open(file), &parts[0], nil)
 				require.NoError(env, err)
-				for _, run := range section.Series {
+				for _, run := range runs {
 					name := fmt.Sprintf("%s %s{%s}", cliutil.Day(m.From)[8:], metric, strings.Join(names[run.Row], ","))
 					counts[name] += int(run.N)
 				}

@@ -82,6 +82,9 @@ func (s *selection) find(ranges []Range) error {
 		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsShardLabel) && r.storedWith(s.req.ReplicaLabels) {
 			ranges[i].shard = s.req.Shard
 		}
+		if ranges[i].shard == s.req.Shard {
+			ranges[i].limit = s.req.Limit
+		}
 	}
 	var found []*Fragment
 	for _, matchers := range s.req.Selectors {
@@ -129,17 +132,16 @@ func (s *selection) identify(frag *Fragment) error {
 	isRenamed := func(pair [2]string) bool { return frag.Table.Has(pair[0]) && alias.IsDCGM(frag.Metric) }
 	if !r.storedWith(identity.ReplicaLabels) || r.HasHAReplicas(identity.ReplicaLabels) ||
 		slices.ContainsFunc(identity.Renames, isRenamed) {
-		ids, err := frag.Table.idsBy(s.ctx, source.NewIdentifier(identity, frag.Metric))
-		if err != nil {
+		identifier := source.NewIdentifier(identity, frag.Metric)
+		load := func(group int) (encoding.IDs, error) { return frag.Table.idsBy(s.ctx, group, identifier) }
+		if err := frag.Table.setIDs(frag.Series, load); err != nil {
 			return err
-		}
-		for i := range frag.Series {
-			frag.Series[i].ID = ids[frag.Series[i].Row]
 		}
 		sortByID(frag.Series)
 	}
 	if r.shard != s.req.Shard {
 		frag.Series = slices.DeleteFunc(frag.Series, func(ref source.Ref) bool { return !s.req.Shard.Contains(ref.ID) })
+		frag.rows /= int64(s.req.Shard.Count)
 	}
 	return nil
 }
@@ -172,16 +174,15 @@ func (s *selection) summarize() {
 	for _, frag := range s.fragments {
 		if s.tables[frag.Table.SeriesTable] == nil {
 			s.tables[frag.Table.SeriesTable] = s.pinLabels(frag.Table)
-			for name := range frag.Table.NamesIn(nil) {
+			for _, name := range frag.Table.Names() {
 				names[name] = true
 			}
 		}
 		metrics[frag.Metric] = true
 		s.summary.Series += len(frag.Series)
 		s.summary.Histograms = s.summary.Histograms || frag.Scale == encoding.ChunkScale
-		for i := range frag.Series {
-			s.summary.Rows += int64(frag.Series[i].N)
-		}
+		s.summary.Rows += frag.rows
+		s.summary.Truncated = s.summary.Truncated || frag.truncated
 		if len(frag.Series) > len(longest.Series) {
 			longest = frag
 		}
@@ -214,7 +215,7 @@ func (s *selection) HasLabel(name string) bool {
 			s.fail(err)
 			return err != nil
 		}
-		return slices.ContainsFunc(frag.Series, func(ref source.Ref) bool { return c.Values[c.Indexes[ref.Row]] != "" })
+		return slices.ContainsFunc(frag.Series, func(ref source.Ref) bool { return c.Value(ref.Row) != "" })
 	})
 }
 

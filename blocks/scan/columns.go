@@ -69,7 +69,7 @@ func (c *Columns) Get(row uint32, name string) string {
 
 // Append implements source.Table.
 func (c *Columns) Append(dst []labels.Label, row uint32) []labels.Label {
-	if sets := c.labels.all(); sets != nil {
+	if sets := c.labels.all(row); sets != nil {
 		for name, value := range sets.All(row) {
 			dst = append(dst, labels.Label{Name: name, Value: value})
 		}
@@ -163,7 +163,7 @@ func (r *rawRows) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 // alternates between blocks, which would thrash the Reader's cache. Its functions return nil after an error.
 type pinnedLabels struct {
 	table      *SeriesTable
-	all        func() *encoding.LabelSets
+	groups     []func() *encoding.LabelSets // By row group.
 	projected  []pinnedColumn
 	haReplicas func() haReplicas
 }
@@ -175,7 +175,9 @@ type pinnedColumn struct {
 
 func (s *selection) pinLabels(table *SeriesTable) *pinnedLabels {
 	p := &pinnedLabels{table: table}
-	p.all = pin(s, func() (*encoding.LabelSets, error) { return table.LabelSets(s.ctx) })
+	for group := range table.LastIDs() {
+		p.groups = append(p.groups, pin(s, func() (*encoding.LabelSets, error) { return table.labelSets(s.ctx, group) }))
+	}
 	p.haReplicas = pin(s, func() (haReplicas, error) { return table.haReplicas(s.ctx, s.req.ReplicaLabels) })
 	for _, name := range s.req.Projection {
 		if table.Has(name) {
@@ -204,19 +206,22 @@ func pin[T interface{ MemorySize() int64 }](s *selection, load func() (T, error)
 	})
 }
 
+// all returns the label sets that include a row.
+func (p *pinnedLabels) all(row uint32) *encoding.LabelSets { return p.groups[p.table.Group(row)]() }
+
 func (p *pinnedLabels) get(row uint32, name string) string {
 	for i := range p.projected {
 		if p.projected[i].name == name {
 			if c := p.projected[i].load(); c != nil {
-				return c.Values[c.Indexes[row]]
+				return c.Value(row)
 			}
 			return ""
 		}
 	}
-	if !p.table.Has(name) || p.all() == nil {
+	if !p.table.Has(name) || p.all(row) == nil {
 		return ""
 	}
-	for other, value := range p.all().All(row) {
+	for other, value := range p.all(row).All(row) {
 		if other == name {
 			return value
 		}

@@ -5,9 +5,11 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math"
 	"path"
 	"slices"
-	"sort"
+	"sync"
+	"sync/atomic"
 	"unsafe"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -35,6 +37,7 @@ type Range struct {
 	Coarse bool
 
 	shard    encoding.Shard // Selects series by their stored IDs.
+	limit    int            // Unless zero, the lookup may stop once a file has more series.
 	allFiles bool           // Read files of every row type.
 }
 
@@ -81,7 +84,10 @@ type Fragment struct {
 	// Factor converts values to another unit as they are read. Zero means no conversion.
 	Factor float64
 
+	rows      int64 // Of all Series.
+	truncated bool  // The lookup has stopped here, because of Range.limit.
 	scanRange Range
+	visible   []bool // The rows of the table that have not expired for the metric.
 	masks     []mask // Tombstones that apply to the metric.
 	manifest  *block.Manifest
 	object    string
@@ -106,6 +112,8 @@ func (f *Fragment) readError(ctx context.Context, err error) error {
 	return f.reader.readError(ctx, f.Table.tenant, f.manifest, f.object, err)
 }
 
+func isTruncated(f *Fragment) bool { return f.truncated }
+
 const maxConcurrentLookups = 16
 
 // Fragments finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
@@ -125,12 +133,16 @@ func (r *Reader) FragmentsWithin(
 	perRange := make([][]*Fragment, len(ranges))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentLookups)
+	var truncated atomic.Bool
 	for i, sr := range ranges {
-		if sr.TimeRange.From > maxt || sr.TimeRange.To <= mint {
+		if sr.TimeRange.From > maxt || sr.TimeRange.To <= mint || truncated.Load() {
 			continue
 		}
 		group.Go(func() (err error) {
 			perRange[i], err = r.findInBlock(groupCtx, memory, tenant, matchers, sr, mint, maxt, prefetch)
+			if slices.ContainsFunc(perRange[i], isTruncated) {
+				truncated.Store(true)
+			}
 			return err
 		})
 	}
@@ -139,6 +151,10 @@ func (r *Reader) FragmentsWithin(
 	if err != nil {
 		release(memory, fragments...)
 		return nil, err
+	}
+	if last := slices.IndexFunc(fragments, isTruncated); last >= 0 { // The result must not depend on timing.
+		release(memory, fragments[last+1:]...)
+		fragments = fragments[:last+1]
 	}
 	for i, frag := range fragments {
 		if i > 0 && frag.object == fragments[i-1].object {
@@ -161,13 +177,13 @@ func (r *Reader) EachSeries(
 	}
 	builder := labels.NewScratchBuilder(32)
 	for _, frag := range fragments {
-		sets, err := frag.Table.LabelSets(ctx)
-		if err != nil {
-			return err
-		}
-		cursor := frag.Cursor(ctx)
+		cursor, groups := frag.Cursor(ctx), pinnedGroups{}
 		for _, ref := range frag.Series {
-			if err := cmp.Or(f(sets.Labels(&builder, frag.Metric, ref.Row), cursor, ref), ctx.Err()); err != nil {
+			ls, err := groups.get(ctx, frag, ref.Row, &builder)
+			if err != nil {
+				return err
+			}
+			if err := cmp.Or(f(ls, cursor, ref), ctx.Err()); err != nil {
 				return err
 			}
 		}
@@ -206,51 +222,69 @@ func (r *Reader) findInBlock(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, sr Range,
 	mint, maxt int64, prefetch bool,
 ) (fragments []*Fragment, err error) {
-	m := sr.Manifest
-	var t *SeriesTable // Loaded only if some file has a matching metric.
-	var rows []bool
-	if m.Err() != nil {
-		return nil, r.readError(ctx, tenant, m, m.Name(), m.Err())
+	hasMetric := func(desc block.File) bool { return sr.needsFile(desc) && len(desc.MatchingMetrics(matchers)) > 0 }
+	if sr.Err() == nil && !slices.ContainsFunc(sr.Data, hasMetric) {
+		return nil, nil
 	}
-	for _, desc := range m.Data {
+	t, rows, err := r.matchingRows(ctx, tenant, sr.Manifest, matchers)
+	if t == nil {
+		return nil, err
+	}
+	found := map[string]int{} // By file, because a series can be in several.
+	err = t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
+		limit := math.MaxInt
+		if sr.limit > 0 {
+			limit = sr.limit - found[frag.object]
+		}
+		s, err := frag.newSearch(ctx, rows, mint, maxt)
+		if err != nil {
+			return false, err
+		}
+		if err := frag.load(ctx, s, limit, prefetch); err != nil || len(frag.Series) == 0 {
+			return true, err
+		}
+		if err := memory.Reserve(frag.MemorySize()); err != nil {
+			return false, err
+		}
+		found[frag.object] += len(frag.Series)
+		fragments = append(fragments, frag)
+		return !frag.truncated, nil
+	})
+	return fragments, err
+}
+
+// eachSection calls f with a fragment without series for each metric that satisfies matchers in each file of the
+// table's block, for as long as f asks for more.
+func (t *SeriesTable) eachSection(
+	ctx context.Context, sr Range, matchers []*labels.Matcher, f func(*Fragment) (more bool, err error),
+) error {
+	for _, desc := range sr.Data {
 		names := desc.MatchingMetrics(matchers)
 		if len(names) == 0 || !sr.needsFile(desc) {
 			continue
 		}
-		if t == nil {
-			if t, err = r.SeriesTable(ctx, tenant, m); err == nil {
-				rows, err = t.matchRows(ctx, matchers)
-			}
-			if err != nil {
-				return fragments, err
-			}
-		}
-		object := path.Join(block.TenantPrefix(tenant), desc.Name)
-		file, err := r.openFile(ctx, object, desc)
-		for i := 0; i < len(names) && err == nil; i++ {
-			frag := &Fragment{
-				File: file, Metric: names[i], Table: t,
-				scanRange: sr, manifest: m, object: object, fileSize: desc.Bytes, reader: r,
-			}
-			var visible []bool
-			if visible, err = t.visibleRows(ctx, names[i]); err == nil {
-				frag.masks, err = t.masks(ctx, names[i])
-			}
-			if err != nil {
-				return fragments, err
-			}
-			if frag.Series, err = frag.find(ctx, rows, visible, mint, maxt, prefetch); len(frag.Series) > 0 {
-				if err := memory.Reserve(frag.MemorySize()); err != nil {
-					return fragments, err
-				}
-				fragments = append(fragments, frag)
-			}
-		}
+		object := path.Join(block.TenantPrefix(t.tenant), desc.Name)
+		file, err := t.reader.openFile(ctx, object, desc)
 		if err != nil {
-			return fragments, r.readError(ctx, tenant, m, object, err)
+			return t.reader.readError(ctx, t.tenant, t.manifest, object, err)
+		}
+		for _, name := range names {
+			frag := &Fragment{
+				File: file, Metric: name, Table: t,
+				scanRange: sr, manifest: t.manifest, object: object, fileSize: desc.Bytes, reader: t.reader,
+			}
+			if frag.visible, err = t.visibleRows(ctx, name); err != nil {
+				return err
+			}
+			if frag.masks, err = t.masks(ctx, name); err != nil {
+				return err
+			}
+			if more, err := f(frag); !more || err != nil {
+				return err
+			}
 		}
 	}
-	return fragments, nil
+	return nil
 }
 
 // ApplyFactor multiplies values in place by the fragment's Factor, if any, and returns their resulting scale.
@@ -305,97 +339,112 @@ func (f *Fragment) Bounds(mint, maxt int64) (int64, int64) {
 	return max(mint, from+downsample.MidnightOffset), min(lastRow, to)
 }
 
-// inShard returns the part of a section that holds the scan range's shard.
-func (f *Fragment) inShard(section *encoding.Section) *encoding.Section {
-	shard := f.scanRange.shard
-	if shard == (encoding.Shard{}) {
-		return section
-	}
-	// search returns the first series for which Shard.Compare is at least order.
-	search := func(order int) int {
-		return sort.Search(len(section.Series), func(i int) bool {
-			row := int(section.Series[i].Row)
-			return row >= len(f.Table.IDs) || shard.Compare(f.Table.IDs[row]) >= order // find reports a corrupt row.
-		})
-	}
-	from := search(0)
-	to := max(from, search(+1))
-	first := section.First
-	for _, run := range section.Series[:from] {
-		first += int64(run.N)
-	}
-	return &encoding.Section{First: first, Series: section.Series[from:to]}
+// search selects series of a fragment.
+type search struct {
+	rows       []bool
+	from, to   uint32 // The rows [from, to) of the table are in the scan range's shard.
+	mint, maxt int64  // Bounds on the timestamps of the file's rows.
+
+	parts     []encoding.Part // Those that may have selected series.
+	maxSeries int
+	totalRows int64 // Of the whole section.
 }
 
-// section returns the fragment's section, which must not be modified. Decoding it costs more than reading a few of its
-// series, but little compared to reading all of them, so only selective queries cache it.
-func (f *Fragment) section(ctx context.Context, selective bool) (*encoding.Section, error) {
-	if !selective {
-		return f.Section(f.Metric)
+// newSearch prepares to find the visible series in a mask that have rows in [mint, maxt].
+func (f *Fragment) newSearch(ctx context.Context, rows []bool, mint, maxt int64) (s search, err error) {
+	s.rows = rows
+	s.mint, s.maxt = f.Bounds(mint, maxt)
+	if s.from, s.to, err = f.Table.ShardRows(ctx, f.scanRange.shard); err != nil {
+		return s, err
 	}
-	return getOrLoad(ctx, f.reader, f.object+" section "+f.Metric, func() (*encoding.Section, int64, error) {
-		section, err := f.Section(f.Metric)
-		if section == nil {
-			return nil, 0, err
+	parts, ok := f.Section(f.Metric)
+	if !ok {
+		return s, f.readError(ctx, fmt.Errorf("metric %s is listed in the manifest but missing from the file", f.Metric))
+	}
+	for _, part := range parts {
+		if int(part.LastRow) >= f.Table.Len() {
+			return s, f.readError(ctx, fmt.Errorf("series row %d out of range: table has %d rows", part.LastRow, f.Table.Len()))
 		}
-		return section, 256 + int64(len(section.Series))*int64(unsafe.Sizeof(encoding.Run{})), nil
-	})
-}
-
-// countSelected returns the number of runs in a mask of series table rows. A nil mask selects all.
-func countSelected(runs []encoding.Run, rows []bool) (n int) {
-	if rows == nil {
-		return len(runs)
-	}
-	for i := range runs {
-		if row := int(runs[i].Row); row < len(rows) && rows[row] {
-			n++
-		}
-	}
-	return n
-}
-
-// find returns the row ranges that overlap [mint, maxt] for the series table rows that both masks select.
-func (f *Fragment) find(
-	ctx context.Context, rows, visible []bool, mint, maxt int64, prefetch bool,
-) (ranges []source.Ref, err error) {
-	mint, maxt = f.Bounds(mint, maxt)
-	section, err := f.section(ctx, rows != nil)
-	if err == nil && section == nil {
-		err = fmt.Errorf("metric %s is listed in the manifest but missing from the file", f.Metric)
-	}
-	if err != nil {
-		return nil, err
-	}
-	section = f.inShard(section)
-	next, n := section.First, int64(0)
-	ranges = make([]source.Ref, 0, countSelected(section.Series, rows))
-	for _, run := range section.Series {
-		if int(run.Row) >= len(f.Table.IDs) {
-			return nil, fmt.Errorf("series row %d out of range: table has %d rows", run.Row, len(f.Table.IDs))
-		}
-		first := next
-		next += int64(run.N)
-		if rows != nil && !rows[run.Row] || visible != nil && !visible[run.Row] || run.From > maxt || run.To < mint {
+		s.totalRows += part.Rows
+		from, to := max(s.from, part.FirstRow), min(s.to, part.LastRow+1)
+		if from >= to || part.From > s.maxt || part.To < s.mint {
 			continue
 		}
-		overlap := block.TimeRange{From: max(run.From, mint), To: min(run.To, maxt) + 1}
-		if run.N > 0 && overlap.From < overlap.To && (len(f.masks) == 0 || !f.fullyMasked(run.Row, overlap)) {
-			ranges = append(ranges, source.Ref{
-				ID: f.Table.IDs[run.Row], First: first, N: run.N, Row: run.Row,
-				Inside: run.From >= mint && run.To <= maxt,
-			})
-			n += int64(run.N)
+		if n := count(rows, int(from), int(to)); n > 0 {
+			s.parts = append(s.parts, part)
+			s.maxSeries += min(n, part.Series)
 		}
 	}
-	if prefetch && n > (next-section.First)/8 { // Sparse selections read their pages on demand.
-		for _, byteRange := range f.ByteRanges(section, f.prefetchColumns()...) {
-			if err := f.reader.objects.Prefetch(ctx, f.object, f.fileSize, byteRange[0], byteRange[1]); err != nil {
-				return nil, err
+	return s, nil
+}
+
+var runBuffers = sync.Pool{New: func() any { return new([]encoding.Run) }}
+
+// find calls yield with the series that s selects, in order and without their IDs, until it returns false.
+func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bool) error {
+	runs := runBuffers.Get().(*[]encoding.Run)
+	defer runBuffers.Put(runs)
+	for _, part := range s.parts {
+		err := f.reader.read(ctx, f.object, f.fileSize, f.fileSize, func(r io.ReaderAt) (err error) {
+			*runs, err = f.ReadRuns(r, &part, *runs)
+			return cmp.Or(err, ctx.Err())
+		})
+		if err != nil {
+			return f.readError(ctx, err)
+		}
+		next := part.First
+		for _, run := range *runs {
+			first := next
+			next += int64(run.N)
+			if s.rows != nil && !s.rows[run.Row] || f.visible != nil && !f.visible[run.Row] ||
+				run.Row < s.from || run.Row >= s.to {
+				continue
+			}
+			overlap := block.TimeRange{From: max(run.From, s.mint), To: min(run.To, s.maxt) + 1}
+			if run.N == 0 || overlap.From >= overlap.To || len(f.masks) > 0 && f.fullyMasked(run.Row, overlap) {
+				continue
+			}
+			if !yield(source.Ref{First: first, N: run.N, Row: run.Row, Inside: run.From >= s.mint && run.To <= s.maxt}) {
+				return nil
 			}
 		}
 	}
-	return ranges, nil
+	return nil
+}
+
+// load sets f.Series to the series that s selects. It stops once there are more than limit.
+func (f *Fragment) load(ctx context.Context, s search, limit int, prefetch bool) error {
+	f.Series = make([]source.Ref, 0, min(s.maxSeries, limit))
+	err := f.find(ctx, s, func(ref source.Ref) bool {
+		f.Series = append(f.Series, ref)
+		f.rows += int64(ref.N)
+		return len(f.Series) <= limit
+	})
+	if err != nil || len(f.Series) == 0 {
+		return err
+	}
+	f.truncated = len(f.Series) > limit
+	// Sparse selections read their pages on demand.
+	if share := float64(s.to-s.from) / float64(f.Table.Len()); prefetch && float64(f.rows) > share*float64(s.totalRows)/8 {
+		if err := f.prefetch(ctx, share == 1 && len(s.parts) > 1); err != nil {
+			return err
+		}
+	}
+	return f.Table.setIDs(f.Series, func(group int) (encoding.IDs, error) { return f.Table.ids(ctx, group) })
+}
+
+// prefetch fetches the pages of f.Series, and optionally the series table.
+func (f *Fragment) prefetch(ctx context.Context, table bool) error {
+	last := f.Series[len(f.Series)-1]
+	for _, byteRange := range f.ByteRanges(f.Series[0].First, last.First+int64(last.N), f.prefetchColumns()...) {
+		if err := f.reader.objects.Prefetch(ctx, f.object, f.fileSize, byteRange[0], byteRange[1]); err != nil {
+			return f.readError(ctx, err)
+		}
+	}
+	if !table {
+		return nil
+	}
+	return f.Table.prefetch(ctx)
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.

@@ -20,12 +20,14 @@ func (b Blocks) Labels(
 	ctx context.Context, req source.Request, name string,
 ) ([]string, annotations.Annotations, error) {
 	lookup := &labelLookup{
-		reader: b.Reader, tenant: req.Tenant, mint: req.Start, maxt: min(req.End, MaxTime), found: map[string]bool{},
+		reader: b.Reader, tenant: req.Tenant, mint: req.Start, maxt: min(req.End, MaxTime), limit: req.Limit,
+		found: map[string]bool{},
 	}
 	warnings, err := b.readPartial(ctx, req, func(ranges []Range) error {
 		group, ctx := errgroup.WithContext(ctx)
-		group.SetLimit(maxConcurrentLabelLookups)
-		for _, r := range splitShards(ranges) {
+		group.SetLimit(maxConcurrentLookups)
+		// The latest blocks are the smallest, and spare the others the search for what they have.
+		for _, r := range slices.Backward(splitShards(ranges)) {
 			for _, matchers := range req.Selectors {
 				group.Go(func() error { return lookup.add(ctx, r.Manifest, matchers, name) })
 			}
@@ -35,27 +37,40 @@ func (b Blocks) Labels(
 	if err != nil {
 		return nil, nil, err
 	}
-	delete(lookup.found, "") // Series without the label.
 	return source.Truncate(slices.Sorted(maps.Keys(lookup.found)), req.Limit), warnings, nil
 }
 
-// maxConcurrentLabelLookups is low because each lookup may decompress all labels of a block.
-const maxConcurrentLabelLookups = 4
-
-// labelLookup collects label names or values.
+// labelLookup collects label names or values. It looks at the rows of a block only if the block's index lists some that
+// are still missing, so its cost follows the size of the answer.
 type labelLookup struct {
 	reader     *Reader
 	tenant     string
 	mint, maxt int64
+	limit      int
 
-	mu    sync.Mutex // Guards found.
+	mu    sync.Mutex // Guards the fields below.
 	found map[string]bool
+	last  string // Unless empty, anything greater is beyond the limit.
+}
+
+// isMissing reports whether s would add to the answer.
+func (l *labelLookup) isMissing(s string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return s != "" && (l.last == "" || s < l.last) && !l.found[s]
 }
 
 func (l *labelLookup) insert(s string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if s == "" {
+		return
+	}
 	l.found[s] = true
+	if l.limit > 0 && len(l.found)/2 >= l.limit {
+		l.last = slices.Sorted(maps.Keys(l.found))[l.limit-1]
+		maps.DeleteFunc(l.found, func(s string, _ bool) bool { return s > l.last })
+	}
 }
 
 func isNameMatcher(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
@@ -74,31 +89,75 @@ func (l *labelLookup) add(ctx context.Context, m *block.Manifest, matchers []*la
 	if err != nil {
 		return err
 	}
-	var rows []bool
-	inPart := name != "" && len(matchers) > 0 && (m.From < l.mint || m.To-1 > l.maxt)
-	if inPart || slices.ContainsFunc(matchers, isNameMatcher) || len(m.Hidden(nil))+len(m.MaskingTombstones(nil)) > 0 {
-		rows, err = t.UsedRows(ctx, matchers, l.mint, l.maxt)
-	} else {
-		rows, err = t.matchRows(ctx, matchers)
-	}
-	if err != nil || rows != nil && !slices.Contains(rows, true) {
+	if ok, err := t.mayMatch(ctx, matchers); !ok {
 		return err
 	}
-	if name != "" {
-		return t.eachValue(ctx, name, rows, l.insert)
+	if name == "" {
+		return l.addNames(ctx, t, matchers)
+	}
+	return l.addValues(ctx, t, matchers, name)
+}
+
+// mayLackData reports whether a row that satisfies matchers may still have no series to show.
+func mayLackData(m *block.Manifest, matchers []*labels.Matcher) bool {
+	return slices.ContainsFunc(matchers, isNameMatcher) || len(m.Hidden(nil))+len(m.MaskingTombstones(nil)) > 0
+}
+
+// inPart reports whether a request with matchers covers only part of a block.
+func (l *labelLookup) inPart(m *block.Manifest, matchers []*labels.Matcher) bool {
+	return len(matchers) > 0 && (m.From < l.mint || m.To-1 > l.maxt)
+}
+
+func (l *labelLookup) addValues(ctx context.Context, t *SeriesTable, matchers []*labels.Matcher, name string) error {
+	if values, err := t.values(ctx, name); err != nil || !slices.ContainsFunc(values, l.isMissing) {
+		return err
+	}
+	column, err := t.Column(ctx, name)
+	if err != nil {
+		return err
+	}
+	rows, err := t.matchRows(ctx, matchers)
+	if err == nil && (l.inPart(t.manifest, matchers) || mayLackData(t.manifest, matchers)) {
+		rows, err = t.withData(ctx, t.narrow(rows, column, l.isMissing), matchers, l.mint, l.maxt)
+	}
+	if err != nil {
+		return err
+	}
+	for value := range valuesIn(column, rows) {
+		l.insert(value)
+	}
+	return nil
+}
+
+func (l *labelLookup) addNames(ctx context.Context, t *SeriesTable, matchers []*labels.Matcher) error {
+	if !l.isMissing(model.MetricNameLabel) && !slices.ContainsFunc(t.Names(), l.isMissing) {
+		return nil
+	}
+	rows, err := t.matchRows(ctx, matchers)
+	if err == nil && mayLackData(t.manifest, matchers) {
+		rows, err = t.withData(ctx, rows, matchers, l.mint, l.maxt)
+	}
+	if err != nil || count(rows, 0, t.Len()) == 0 {
+		return err
 	}
 	l.insert(model.MetricNameLabel)
-	for name := range t.NamesIn(rows) {
-		l.insert(name)
+	for _, name := range t.Names() {
+		if !l.isMissing(name) {
+			continue
+		}
+		if has, err := t.HasIn(ctx, name, rows); err != nil {
+			return err
+		} else if has {
+			l.insert(name)
+		}
 	}
 	return nil
 }
 
 // addMetrics adds the name of each metric that has a matching series. Without matchers, the manifest tells.
 func (l *labelLookup) addMetrics(ctx context.Context, m *block.Manifest, matchers []*labels.Matcher) error {
-	inPart := len(matchers) > 0 && (m.From < l.mint || m.To-1 > l.maxt)
-	if inPart || slices.ContainsFunc(matchers, isLabelMatcher) || m.Err() != nil {
-		return l.reader.EachFragment(ctx, l.tenant, m, matchers, l.mint, l.maxt, func(f *Fragment) { l.insert(f.Metric) })
+	if l.inPart(m, matchers) || slices.ContainsFunc(matchers, isLabelMatcher) || m.Err() != nil {
+		return l.searchMetrics(ctx, m, matchers)
 	}
 	for _, file := range m.Data {
 		for _, name := range file.MatchingMetrics(matchers) {
@@ -108,4 +167,29 @@ func (l *labelLookup) addMetrics(ctx context.Context, m *block.Manifest, matcher
 		}
 	}
 	return nil
+}
+
+// searchMetrics looks for one matching series of each metric that is still missing.
+func (l *labelLookup) searchMetrics(ctx context.Context, m *block.Manifest, matchers []*labels.Matcher) error {
+	hasMissing := func(file block.File) bool { return slices.ContainsFunc(file.MatchingMetrics(matchers), l.isMissing) }
+	if m.Err() == nil && !slices.ContainsFunc(m.Data, hasMissing) {
+		return nil
+	}
+	t, rows, err := l.reader.matchingRows(ctx, l.tenant, m, matchers)
+	if t == nil {
+		return err
+	}
+	return t.eachSection(ctx, FullRanges([]*block.Manifest{m})[0], matchers, func(frag *Fragment) (bool, error) {
+		if !l.isMissing(frag.Metric) {
+			return true, nil
+		}
+		s, err := frag.newSearch(ctx, rows, l.mint, l.maxt)
+		if err != nil {
+			return false, err
+		}
+		return true, frag.find(ctx, s, func(source.Ref) bool {
+			l.insert(frag.Metric)
+			return false
+		})
+	})
 }

@@ -21,7 +21,7 @@ type MetricReader struct {
 	block      *block.Manifest
 	mint, maxt int64
 
-	labels map[string]*encoding.LabelSets // By series table, once needed.
+	labels pinnedGroups
 	tables []*Columns
 	series [][]seriesRows // Sorted by ID.
 }
@@ -35,7 +35,7 @@ type seriesRows struct {
 // Metrics returns a MetricReader for the samples of m in [mint, maxt], in Unix milliseconds.
 func (r *Reader) Metrics(tenant string, m *block.Manifest, mint, maxt int64) *MetricReader {
 	return &MetricReader{
-		reader: r, tenant: tenant, block: m, mint: mint, maxt: maxt, labels: map[string]*encoding.LabelSets{},
+		reader: r, tenant: tenant, block: m, mint: mint, maxt: maxt, labels: pinnedGroups{},
 	}
 }
 
@@ -99,15 +99,25 @@ func (r *MetricReader) At(i int) (encoding.ID, uint32) { return r.series[i][0].I
 // Labels returns the labels of series i.
 func (r *MetricReader) Labels(i int, builder *labels.ScratchBuilder) (labels.Labels, error) {
 	first := r.series[i][0]
-	table := first.table.Table
-	if r.labels[table.object] == nil { // The Reader's cache may be too small to keep them between calls.
-		sets, err := table.LabelSets(first.table.ctx)
-		if err != nil {
+	return r.labels.get(first.table.ctx, &first.table.Fragment, first.Row, builder)
+}
+
+// pinnedGroups keeps the label sets of row groups once they are needed, for which the Reader's cache may be too small.
+type pinnedGroups map[cacheKey]*encoding.LabelSets
+
+func (p pinnedGroups) get(
+	ctx context.Context, frag *Fragment, row uint32, builder *labels.ScratchBuilder,
+) (labels.Labels, error) {
+	key := cacheKey{object: frag.Table.object, index: frag.Table.Group(row)}
+	sets := p[key]
+	if sets == nil {
+		var err error
+		if sets, err = frag.Table.labelSets(ctx, key.index); err != nil {
 			return labels.EmptyLabels(), err
 		}
-		r.labels[table.object] = sets
+		p[key] = sets
 	}
-	return r.labels[table.object].Labels(builder, first.table.Metric, first.Row), nil
+	return sets.Labels(builder, frag.Metric, row), nil
 }
 
 // Chunks returns the samples of series i, which are valid until the next call to Select.

@@ -4,13 +4,12 @@ import (
 	"context"
 	"io"
 	"path"
-	"strings"
 	"sync"
-	"time"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/lru"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -24,15 +23,14 @@ type ObjectReader interface {
 	Evict(name string, size int64)
 }
 
-// Reader reads blocks, keeping series tables and file metadata in an LRU cache. It is safe for concurrent use.
+// Reader reads blocks, keeping series tables and file metadata in a cache. It is safe for concurrent use.
 type Reader struct {
 	objects   ObjectReader
 	cacheSize int64
 	onCorrupt func(tenant string, m *block.Manifest, err error)
 
-	mu          sync.Mutex // Guards cache, its entries and cachedBytes.
-	cache       map[string]*cacheEntry
-	cachedBytes int64
+	cache   *lru.Cache[cacheKey, any]
+	loading sync.Map // Holds a channel for each cacheKey that is being loaded, which is closed afterward.
 
 	pages   *encoding.PageCache // May be nil.
 	cursors sync.Pool           // Holds *encoding.Cursor; allocating one costs more than reading a page.
@@ -41,18 +39,21 @@ type Reader struct {
 // CachePages makes r keep up to maxBytes of decompressed pages. It must be called before r is used.
 func (r *Reader) CachePages(maxBytes int64) { r.pages = encoding.NewPageCache(maxBytes) }
 
-// CachedBytes returns the approximate size of the cached metadata and pages.
-func (r *Reader) CachedBytes() int64 {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.cachedBytes + r.pages.Size()
-}
+// MetadataBytes returns the approximate size of the cached series tables and file metadata.
+func (r *Reader) MetadataBytes() int64 { return r.cache.Bytes() }
 
-type cacheEntry struct {
-	loading  chan struct{} // Cancelable lock, held while loading value.
-	value    any
-	bytes    int64
-	lastUsed time.Time
+// PageBytes returns the approximate size of the cached pages.
+func (r *Reader) PageBytes() int64 { return r.pages.Size() }
+
+// CachedBytes returns the sum of MetadataBytes and PageBytes.
+func (r *Reader) CachedBytes() int64 { return r.MetadataBytes() + r.PageBytes() }
+
+// cacheKey identifies something that was decoded from an object.
+type cacheKey struct {
+	object string
+	kind   string // Empty for the object's metadata.
+	name   string // Of a label or metric, for example.
+	index  int    // Of a row group or part.
 }
 
 // NewReader returns a Reader that caches about cacheSize bytes. onCorrupt, if not nil, is called when a block turns out
@@ -60,7 +61,7 @@ type cacheEntry struct {
 func NewReader(
 	objects ObjectReader, cacheSize int64, onCorrupt func(tenant string, m *block.Manifest, err error),
 ) *Reader {
-	return &Reader{objects: objects, cacheSize: cacheSize, onCorrupt: onCorrupt, cache: map[string]*cacheEntry{}}
+	return &Reader{objects: objects, cacheSize: cacheSize, onCorrupt: onCorrupt, cache: lru.New[cacheKey, any](cacheSize)}
 }
 
 // Open returns a reader for the unverified bytes of a block file.
@@ -72,14 +73,7 @@ func (r *Reader) Open(ctx context.Context, tenant string, file block.File) io.Re
 func (r *Reader) Release(tenant string, file block.File) {
 	object := path.Join(block.TenantPrefix(tenant), file.Name)
 	r.objects.Evict(object, file.Bytes)
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for name, entry := range r.cache {
-		if strings.HasPrefix(name, object) { // Includes values derived from a series table.
-			r.cachedBytes -= entry.bytes
-			delete(r.cache, name)
-		}
-	}
+	r.cache.DeleteFunc(func(key cacheKey) bool { return key.object == object })
 }
 
 // retryCorrupt calls read and, on corruption, evicts the object and retries once. The cache may hold bytes that were
@@ -111,62 +105,51 @@ func (r *Reader) readError(ctx context.Context, tenant string, m *block.Manifest
 	return series.Errorf(kind, "read %s: %w", object, err)
 }
 
-// getOrLoad returns the cached value for name, or calls load, which returns the value and its size in bytes. Concurrent
+// getOrLoad returns the cached value for key, or calls load, which returns the value and its size in bytes. Concurrent
 // callers wait for a single load until their ctx is canceled.
-func getOrLoad[T any](ctx context.Context, r *Reader, name string, load func() (T, int64, error)) (value T, err error) {
-	r.mu.Lock()
-	entry := r.cache[name]
-	if entry == nil {
-		entry = &cacheEntry{loading: make(chan struct{}, 1)}
-		r.cache[name] = entry
-	}
-	entry.lastUsed = time.Now()
-	value, ok := entry.value.(T)
-	r.mu.Unlock()
-	if ok {
-		return value, nil
-	}
-	select {
-	case entry.loading <- struct{}{}:
-		defer func() { <-entry.loading }()
-	case <-ctx.Done():
-		return value, ctx.Err()
-	}
-	r.mu.Lock()
-	value, ok = entry.value.(T) // The previous lock holder may have loaded it.
-	r.mu.Unlock()
-	if ok {
-		return value, nil
-	}
-	value, bytes, err := load()
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	inCache := r.cache[name] == entry // False if a failed load removed the entry while we waited.
-	if err != nil {
-		if inCache {
-			delete(r.cache, name)
+func getOrLoad[T any](ctx context.Context, r *Reader, key cacheKey, load func() (T, int64, error)) (value T, err error) {
+	for {
+		if cached, ok := r.cache.Get(key); ok {
+			return cached.(T), nil
 		}
-		return value, err
-	}
-	entry.value = value
-	if inCache {
-		entry.bytes = bytes
-		r.cachedBytes += bytes
-	}
-	for r.cachedBytes > r.cacheSize {
-		oldest := ""
-		for name, other := range r.cache {
-			if other.bytes > 0 && other != entry && (oldest == "" || other.lastUsed.Before(r.cache[oldest].lastUsed)) {
-				oldest = name
-			}
-		}
-		if oldest == "" {
+		done := make(chan struct{})
+		other, busy := r.loading.LoadOrStore(key, done)
+		if !busy {
+			defer close(done)
+			defer r.loading.Delete(key)
 			break
 		}
-		r.cachedBytes -= r.cache[oldest].bytes
-		delete(r.cache, oldest)
+		select {
+		case <-other.(chan struct{}):
+		case <-ctx.Done():
+			return value, ctx.Err()
+		}
 	}
-	return value, nil
+	if cached, ok := r.cache.Get(key); ok { // Another load has just ended.
+		return cached.(T), nil
+	}
+	value, bytes, err := load()
+	if err == nil {
+		r.cache.Put(key, value, bytes+entryBytes)
+	}
+	return value, err
+}
+
+// entryBytes approximates the size of a cache entry with its key.
+const entryBytes = 384
+
+// read calls decode with a reader for an object, as retryCorrupt does. It first fetches the object from an offset on.
+func (r *Reader) read(ctx context.Context, object string, size, from int64, decode func(io.ReaderAt) error) error {
+	ctx, cancel := context.WithCancel(ctx) // Closes a local file.
+	defer cancel()
+	return r.retryCorrupt(object, size, func() error {
+		if from < size {
+			if err := r.objects.Prefetch(ctx, object, size, from, size); err != nil {
+				return err
+			}
+		}
+		return decode(r.objects.At(ctx, object, size))
+	})
 }
 
 // Files up to this size are fetched whole, which is faster than separate requests for the footer and each column.
@@ -178,13 +161,9 @@ func (r *Reader) openFile(ctx context.Context, object string, file block.File) (
 	if file.Bytes <= smallFileSize && file.RowType != "" { // Small downsampled files are fetched whole.
 		from = 0
 	}
-	return getOrLoad(ctx, r, object, func() (f *encoding.File, bytes int64, err error) {
-		err = r.retryCorrupt(object, file.Bytes, func() (err error) {
-			ra := r.objects.At(ctx, object, file.Bytes)
-			if err = r.objects.Prefetch(ctx, object, file.Bytes, from, file.Bytes); err == nil {
-				err = file.VerifyMetadata(ra)
-			}
-			if err == nil {
+	return getOrLoad(ctx, r, cacheKey{object: object}, func() (f *encoding.File, bytes int64, err error) {
+		err = r.read(ctx, object, file.Bytes, from, func(ra io.ReaderAt) (err error) {
+			if err = file.VerifyMetadata(ra); err == nil {
 				f, err = encoding.Open(ra, file.Bytes)
 			}
 			return err

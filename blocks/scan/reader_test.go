@@ -11,7 +11,7 @@ func TestGetOrLoadCanceledWaiter(t *testing.T) {
 	r := NewReader(nil, 1, nil)
 	loading, done, first := make(chan struct{}), make(chan struct{}), make(chan int)
 	go func() {
-		value, _ := getOrLoad(t.Context(), r, "table", func() (int, int64, error) {
+		value, _ := getOrLoad(t.Context(), r, cacheKey{}, func() (int, int64, error) {
 			close(loading)
 			<-done
 			return 7, 1, nil
@@ -22,14 +22,14 @@ func TestGetOrLoadCanceledWaiter(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	reload := func() (int, int64, error) { return 8, 1, nil }
-	if value, err := getOrLoad(ctx, r, "table", reload); !errors.Is(err, context.Canceled) {
+	if value, err := getOrLoad(ctx, r, cacheKey{}, reload); !errors.Is(err, context.Canceled) {
 		t.Errorf("canceled query: got %d, %v, want context.Canceled", value, err)
 	}
 	close(done)
 	if value := <-first; value != 7 {
 		t.Errorf("first query: got %d, want 7", value)
 	}
-	if value, err := getOrLoad(t.Context(), r, "table", reload); value != 7 || err != nil {
+	if value, err := getOrLoad(t.Context(), r, cacheKey{}, reload); value != 7 || err != nil {
 		t.Errorf("later query: got %d, %v, want the cached 7", value, err)
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // RetentionAnnotations returns an info annotation for the latest block in which matching series have expired, if any.
@@ -42,9 +43,9 @@ func (t *SeriesTable) FilterRows(ctx context.Context, filters []block.Filter) ([
 }
 
 func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([]bool, error) {
-	visible := slices.Repeat([]bool{true}, len(t.IDs))
+	visible := slices.Repeat([]bool{true}, t.Len())
 	for _, f := range filters {
-		decided := make([]bool, len(t.IDs))
+		decided := make([]bool, t.Len())
 		for _, c := range f {
 			matched, err := t.matchRows(ctx, c.Series)
 			if err != nil {
@@ -62,11 +63,34 @@ func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([
 
 // UsedRows returns a mask of the matching rows that have visible data in [mint, maxt].
 func (t *SeriesTable) UsedRows(ctx context.Context, matchers []*labels.Matcher, mint, maxt int64) ([]bool, error) {
-	used := make([]bool, len(t.IDs))
-	return used, t.reader.EachFragment(ctx, t.tenant, t.manifest, matchers, mint, maxt, func(frag *Fragment) {
-		for _, s := range frag.Series {
-			used[s.Row] = true
+	rows, err := t.matchRows(ctx, matchers)
+	if err != nil {
+		return nil, err
+	}
+	return t.withData(ctx, rows, matchers, mint, maxt)
+}
+
+// withData returns those rows of a mask that have visible data in [mint, maxt], of a metric that satisfies matchers.
+// It overwrites the mask.
+func (t *SeriesTable) withData(
+	ctx context.Context, rows []bool, matchers []*labels.Matcher, mint, maxt int64,
+) ([]bool, error) {
+	used := make([]bool, t.Len())
+	if rows == nil {
+		rows = slices.Repeat([]bool{true}, t.Len())
+	}
+	sr := FullRanges([]*block.Manifest{t.manifest})[0]
+	return used, t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
+		s, err := frag.newSearch(ctx, rows, mint, maxt)
+		if err != nil {
+			return false, err
 		}
+		err = frag.find(ctx, s, func(ref source.Ref) bool {
+			used[ref.Row] = true
+			rows[ref.Row] = false // Other metrics need not be asked.
+			return true
+		})
+		return count(rows, 0, len(rows)) > 0, err
 	})
 }
 

@@ -1,10 +1,14 @@
 package scan
 
 import (
+	"bytes"
 	"context"
 	"io"
+	"iter"
 	"path"
 	"slices"
+	"sort"
+	"unsafe"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
@@ -14,7 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// SeriesTable holds a block's label sets, one per row. Label values are loaded on demand through the Reader's cache.
+// SeriesTable holds a block's label sets, one per row. IDs and labels are loaded on demand, and cached.
 type SeriesTable struct {
 	*encoding.SeriesTable
 	reader   *Reader
@@ -31,7 +35,7 @@ func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manife
 	file := m.SeriesTable
 	t := &SeriesTable{reader: r, tenant: tenant, manifest: m, object: path.Join(block.TenantPrefix(tenant), file.Name)}
 	var err error
-	t.SeriesTable, err = cachedPart(ctx, t, "", func(ra io.ReaderAt) (*encoding.SeriesTable, error) {
+	t.SeriesTable, err = cachedPart(ctx, t, cacheKey{}, func(ra io.ReaderAt) (*encoding.SeriesTable, error) {
 		if err := file.VerifyMetadata(ra); err != nil {
 			return nil, err
 		}
@@ -40,24 +44,29 @@ func (r *Reader) SeriesTable(ctx context.Context, tenant string, m *block.Manife
 	return t, err
 }
 
-// readPart decodes part of a table. It fetches the whole file, because the parts of any label are spread all over it.
-func readPart[T any](ctx context.Context, t *SeriesTable, decode func(io.ReaderAt) (T, error)) (part T, err error) {
-	objects, size := t.reader.objects, t.manifest.SeriesTable.Bytes
-	err = t.reader.retryCorrupt(t.object, size, func() (err error) {
-		if err = objects.Prefetch(ctx, t.object, size, 0, size); err == nil {
-			part, err = decode(objects.At(ctx, t.object, size))
-		}
+// readPart decodes part of a table, after fetching all of it if whole is set.
+func readPart[T any](
+	ctx context.Context, t *SeriesTable, whole bool, decode func(io.ReaderAt) (T, error),
+) (part T, err error) {
+	size := t.manifest.SeriesTable.Bytes
+	from := size
+	if whole {
+		from = 0
+	}
+	err = t.reader.read(ctx, t.object, size, from, func(r io.ReaderAt) (err error) {
+		part, err = decode(r)
 		return err
 	})
 	return part, t.reader.readError(ctx, t.tenant, t.manifest, t.object, err)
 }
 
-// cachedPart is like readPart, but caches the result under the table's name followed by key.
+// cachedPart is like readPart, but caches the result. It sets key.object.
 func cachedPart[T interface{ MemorySize() int64 }](
-	ctx context.Context, t *SeriesTable, key string, decode func(io.ReaderAt) (T, error),
+	ctx context.Context, t *SeriesTable, key cacheKey, decode func(io.ReaderAt) (T, error),
 ) (T, error) {
-	return getOrLoad(ctx, t.reader, t.object+key, func() (T, int64, error) {
-		part, err := readPart(ctx, t, decode)
+	key.object = t.object
+	return getOrLoad(ctx, t.reader, key, func() (T, int64, error) {
+		part, err := readPart(ctx, t, false, decode)
 		if err != nil {
 			return part, 0, err
 		}
@@ -65,45 +74,111 @@ func cachedPart[T interface{ MemorySize() int64 }](
 	})
 }
 
-// Column returns a label's column, or nil if no series has the label. Loading it decompresses all labels, so use
-// LabelSets to read more than a few.
+// prefetch fetches the whole table, for a caller that will read most of its row groups.
+func (t *SeriesTable) prefetch(ctx context.Context) error {
+	_, err := readPart(ctx, t, true, func(io.ReaderAt) (any, error) { return nil, nil })
+	return err
+}
+
+// values returns the distinct values of a label, including "" if a row lacks it.
+func (t *SeriesTable) values(ctx context.Context, label string) (encoding.LabelValues, error) {
+	if !t.Has(label) {
+		return encoding.LabelValues{""}, nil
+	}
+	return cachedPart(ctx, t, cacheKey{kind: "values", name: label}, func(r io.ReaderAt) (encoding.LabelValues, error) {
+		return t.ReadValues(r, label)
+	})
+}
+
+// Column returns a label's column, or nil if no series has the label.
 func (t *SeriesTable) Column(ctx context.Context, label string) (*encoding.LabelColumn, error) {
 	if !t.Has(label) {
 		return nil, nil
 	}
-	return cachedPart(ctx, t, " column "+label, func(r io.ReaderAt) (*encoding.LabelColumn, error) {
+	return cachedPart(ctx, t, cacheKey{kind: "column", name: label}, func(r io.ReaderAt) (*encoding.LabelColumn, error) {
 		return t.ReadLabel(r, label)
 	})
 }
 
-// LabelSets returns all labels.
-func (t *SeriesTable) LabelSets(ctx context.Context) (*encoding.LabelSets, error) {
-	return cachedPart(ctx, t, " labels", t.ReadLabelSets)
+// labelSets returns all labels of a row group.
+func (t *SeriesTable) labelSets(ctx context.Context, group int) (*encoding.LabelSets, error) {
+	return cachedPart(ctx, t, cacheKey{kind: "labels", index: group}, func(r io.ReaderAt) (*encoding.LabelSets, error) {
+		return t.ReadLabelSets(r, group, group+1)
+	})
 }
 
-// UncachedLabelSets is like LabelSets for callers that need them only once.
-func (t *SeriesTable) UncachedLabelSets(ctx context.Context) (*encoding.LabelSets, error) {
-	return readPart(ctx, t, t.ReadLabelSets)
+// UncachedLabelSets returns all labels of at least the rows [from, to).
+func (t *SeriesTable) UncachedLabelSets(ctx context.Context, from, to uint32) (*encoding.LabelSets, error) {
+	return readPart(ctx, t, true, func(r io.ReaderAt) (*encoding.LabelSets, error) {
+		return t.ReadLabelSets(r, t.Group(from), min(t.Group(to)+1, len(t.LastIDs())))
+	})
 }
 
-// idsBy returns the ID that identifier gives each row.
-func (t *SeriesTable) idsBy(ctx context.Context, identifier *source.Identifier) ([]encoding.ID, error) {
-	return getOrLoad(ctx, t.reader, t.object+" ids "+identifier.Key(), func() ([]encoding.ID, int64, error) {
-		sets, err := t.LabelSets(ctx)
+// ids returns the stored IDs of a row group.
+func (t *SeriesTable) ids(ctx context.Context, group int) (encoding.IDs, error) {
+	return cachedPart(ctx, t, cacheKey{kind: "ids", index: group}, func(r io.ReaderAt) (encoding.IDs, error) {
+		return t.ReadIDs(r, group)
+	})
+}
+
+// idsBy returns the ID that identifier gives each row of a row group.
+func (t *SeriesTable) idsBy(ctx context.Context, group int, identifier *source.Identifier) (encoding.IDs, error) {
+	key := cacheKey{t.object, "ids by", identifier.Key(), group}
+	return getOrLoad(ctx, t.reader, key, func() (ids encoding.IDs, _ int64, _ error) {
+		sets, err := t.labelSets(ctx, group)
 		if err != nil {
 			return nil, 0, err
 		}
-		ids := make([]encoding.ID, len(t.IDs))
+		first, end := t.GroupRows(group)
+		ids = make(encoding.IDs, end-first)
 		var list []labels.Label
-		for row := range ids {
+		for i := range ids {
 			list = list[:0]
-			for name, value := range sets.All(uint32(row)) {
+			for name, value := range sets.All(first + uint32(i)) {
 				list = append(list, labels.Label{Name: name, Value: value})
 			}
-			ids[row] = identifier.ID(list)
+			ids[i] = identifier.ID(list)
 		}
-		return ids, int64(len(ids)) * 16, nil
+		return ids, ids.MemorySize(), nil
 	})
+}
+
+// setIDs gives refs, which are sorted by row, the IDs that load returns for their row groups.
+func (t *SeriesTable) setIDs(refs []source.Ref, load func(group int) (encoding.IDs, error)) error {
+	for i := 0; i < len(refs); {
+		group := t.Group(refs[i].Row)
+		ids, err := load(group)
+		if err != nil {
+			return err
+		}
+		for first, end := t.GroupRows(group); i < len(refs) && refs[i].Row < end; i++ {
+			refs[i].ID = ids[refs[i].Row-first]
+		}
+	}
+	return nil
+}
+
+// ShardRows returns the rows [from, to) whose stored IDs are in a shard.
+func (t *SeriesTable) ShardRows(ctx context.Context, shard encoding.Shard) (from, to uint32, err error) {
+	if shard.Index > 0 {
+		from, err = t.search(ctx, func(id encoding.ID) bool { return shard.Compare(id) >= 0 })
+	}
+	if err == nil {
+		to, err = t.search(ctx, func(id encoding.ID) bool { return shard.Compare(id) > 0 })
+	}
+	return from, to, err
+}
+
+// search is like sort.Search over the IDs of all rows. It reads at most one row group.
+func (t *SeriesTable) search(ctx context.Context, f func(encoding.ID) bool) (uint32, error) {
+	search := func(ids []encoding.ID) int { return sort.Search(len(ids), func(i int) bool { return f(ids[i]) }) }
+	group := search(t.LastIDs())
+	if group == len(t.LastIDs()) {
+		return uint32(t.Len()), nil
+	}
+	first, _ := t.GroupRows(group)
+	ids, err := t.ids(ctx, group)
+	return first + uint32(search(ids)), err
 }
 
 // haReplicas holds the HA replica of each row of a series table, or a single one for all rows.
@@ -117,18 +192,19 @@ func (t *SeriesTable) haReplicas(ctx context.Context, replicaLabels []string) (h
 	if !slices.ContainsFunc(replicaLabels, t.Has) {
 		return haReplicas{identifier.HAReplica(func(string) string { return "" })}, nil
 	}
-	return getOrLoad(ctx, t.reader, t.object+" replicas "+identifier.Key(), func() (_ haReplicas, _ int64, err error) {
+	key := cacheKey{object: t.object, kind: "replicas", name: identifier.Key()}
+	return getOrLoad(ctx, t.reader, key, func() (_ haReplicas, _ int64, err error) {
 		columns := map[string]*encoding.LabelColumn{}
 		for _, name := range replicaLabels {
 			if columns[name], err = t.Column(ctx, name); err != nil {
 				return nil, 0, err
 			}
 		}
-		byRow := make(haReplicas, len(t.IDs))
+		byRow := make(haReplicas, t.Len())
 		for row := range byRow {
 			byRow[row] = identifier.HAReplica(func(name string) string {
 				if c := columns[name]; c != nil {
-					return c.Values[c.Indexes[row]]
+					return c.Value(uint32(row))
 				}
 				return ""
 			})
@@ -140,15 +216,45 @@ func (t *SeriesTable) haReplicas(ctx context.Context, replicaLabels []string) (h
 // cachedMask caches a row mask that would otherwise be computed again for each metric. key must identify the mask,
 // which the caller must not modify.
 func (t *SeriesTable) cachedMask(ctx context.Context, key string, compute func() ([]bool, error)) ([]bool, error) {
-	return getOrLoad(ctx, t.reader, t.object+" mask "+key, func() ([]bool, int64, error) {
+	return getOrLoad(ctx, t.reader, cacheKey{object: t.object, kind: "mask", name: key}, func() ([]bool, int64, error) {
 		rows, err := compute()
-		return rows, int64(len(rows) + len(key) + 256), err
+		return rows, int64(len(rows) + len(key)), err
 	})
 }
 
+// matchingRows returns a block's table and the result of its matchRows, or no table if no row matches.
+func (r *Reader) matchingRows(
+	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher,
+) (*SeriesTable, []bool, error) {
+	t, err := r.SeriesTable(ctx, tenant, m)
+	if err != nil {
+		return nil, nil, err
+	}
+	if ok, err := t.mayMatch(ctx, matchers); !ok {
+		return nil, nil, err
+	}
+	rows, err := t.matchRows(ctx, matchers)
+	if err != nil || count(rows, 0, t.Len()) == 0 {
+		return nil, nil, err
+	}
+	return t, rows, nil
+}
+
+// mayMatch reports whether each of the matchers, apart from those on __name__, matches some row. It reads only values.
+func (t *SeriesTable) mayMatch(ctx context.Context, matchers []*labels.Matcher) (bool, error) {
+	for _, m := range matchers {
+		if m.Name == model.MetricNameLabel {
+			continue
+		}
+		if values, err := t.values(ctx, m.Name); err != nil || !slices.ContainsFunc(values, m.Matches) {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
 // matchRows returns a mask of the rows that satisfy matchers, ignoring those on __name__.
-func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher) ([]bool, error) {
-	var rows []bool
+func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher) (rows []bool, err error) {
 	for _, m := range matchers {
 		if m.Name == model.MetricNameLabel {
 			continue
@@ -157,39 +263,70 @@ func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher)
 		if err != nil {
 			return nil, err
 		}
-		if rows == nil {
-			rows = slices.Repeat([]bool{true}, len(t.IDs))
-		}
-		if column == nil {
-			if !m.Matches("") {
-				clear(rows)
-			}
-			continue
-		}
-		matches := make([]bool, len(column.Values))
-		for i, v := range column.Values {
-			matches[i] = m.Matches(v)
-		}
-		for row, idx := range column.Indexes {
-			rows[row] = rows[row] && matches[idx]
+		if column != nil {
+			rows = t.narrow(rows, column, m.Matches)
+		} else if !m.Matches("") {
+			return make([]bool, t.Len()), nil
 		}
 	}
 	return rows, nil
 }
 
-// eachValue calls f for each non-empty value of a label in the row mask, possibly more than once.
-func (t *SeriesTable) eachValue(ctx context.Context, name string, rows []bool, f func(string)) error {
-	column, err := t.Column(ctx, name)
-	if column == nil || err != nil {
-		return err
+// narrow removes the rows whose value keep rejects from a mask, in place unless it is nil.
+func (t *SeriesTable) narrow(rows []bool, column *encoding.LabelColumn, keep func(string) bool) []bool {
+	kept := make([]bool, len(column.Values))
+	for i, value := range column.Values {
+		kept[i] = keep(value)
 	}
-	seen := make([]bool, len(column.Values))
-	for row, idx := range column.Indexes {
-		if !seen[idx] && (rows == nil || rows[row]) {
-			if seen[idx] = true; column.Values[idx] != "" {
-				f(column.Values[idx])
+	if !slices.Contains(kept, false) {
+		return rows
+	}
+	if rows == nil {
+		rows = slices.Repeat([]bool{true}, t.Len())
+	}
+	for run := range column.Runs() {
+		if !kept[run.Index] {
+			clear(rows[run.From:run.To])
+		}
+	}
+	return rows
+}
+
+// count returns how many of the rows [from, to) a mask selects. A loop would cost more than a query of one node.
+func count(rows []bool, from, to int) int {
+	if rows == nil {
+		return to - from
+	}
+	return bytes.Count(unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(rows))), len(rows))[from:to], []byte{1})
+}
+
+// valuesIn yields the distinct non-empty values that a column has in the rows of a mask.
+func valuesIn(column *encoding.LabelColumn, rows []bool) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		seen := make([]bool, len(column.Values))
+		for run := range column.Runs() {
+			if seen[run.Index] || rows != nil && !slices.Contains(rows[run.From:run.To], true) {
+				continue
+			}
+			seen[run.Index] = true
+			if value := column.Values[run.Index]; value != "" && !yield(value) {
+				return
 			}
 		}
 	}
-	return nil
+}
+
+// HasIn reports whether any row of a mask has the label.
+func (t *SeriesTable) HasIn(ctx context.Context, label string, rows []bool) (bool, error) {
+	if rows == nil || !t.Has(label) {
+		return t.Has(label), nil
+	}
+	column, err := t.Column(ctx, label)
+	if err != nil {
+		return false, err
+	}
+	for range valuesIn(column, rows) {
+		return true, nil
+	}
+	return false, nil
 }

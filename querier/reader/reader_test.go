@@ -30,8 +30,8 @@ func TestLabelsReadOnce(t *testing.T) {
 	c := &countingObjects{memObjects: objects}
 	results, err := readAll(t, scan.NewReader(c, 1, nil), "sum by (namespace, pod) (util)", baseTime+n*day, blocks)
 	check(t, err)
-	// Per block: the series table, the data file, two labels and the samples.
-	if limit := int64(n * 5); c.n.Load() > limit || len(results) < 100 {
+	// Per block: the series table, its IDs, two labels, the data file, its index and the samples.
+	if limit := int64(n * 7); c.n.Load() > limit || len(results) < 100 {
 		t.Errorf("%d series took %d reads, want at most %d", len(results), c.n.Load(), limit)
 	}
 }

@@ -1,0 +1,138 @@
+package encoding
+
+import (
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+	"fmt"
+	"hash/crc32"
+	"io"
+
+	"github.com/parquet-go/parquet-go"
+	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
+)
+
+// A file's index consists of a directory in the Parquet metadata, and of blobs that are read on demand. Those follow the
+// last row group, where other readers do not look. See docs/reference/storage-format.md.
+
+// blob locates a compressed part of the index, or holds a small one.
+type blob struct {
+	inline       []byte
+	offset, size int64 // The offset is relative to the first blob until the directory is decoded.
+	crc          uint32
+}
+
+// Blobs of up to maxInlineBytes compress better together with the rest of the directory.
+const maxInlineBytes = 384
+
+// blobWriter buffers the blobs of a file. It stores equal ones once, because most metrics have the same series.
+type blobWriter struct {
+	data   []byte
+	byHash map[[sha256.Size]byte]blob
+}
+
+// add takes ownership of content.
+func (w *blobWriter) add(content []byte) blob {
+	if len(content) <= maxInlineBytes {
+		return blob{inline: content}
+	}
+	hash := sha256.Sum256(content)
+	b, ok := w.byHash[hash]
+	if ok {
+		return b
+	}
+	b.offset = int64(len(w.data))
+	w.data = compress(w.data, content)
+	b.size = int64(len(w.data)) - b.offset
+	b.crc = crc32.ChecksumIEEE(w.data[b.offset:])
+	if w.byHash == nil {
+		w.byHash = map[[sha256.Size]byte]blob{}
+	}
+	w.byHash[hash] = b
+	return b
+}
+
+// finish writes the blobs, and returns the metadata value for a directory that refers to them.
+func (w *blobWriter) finish(out *countingWriter, directory []byte) string {
+	directory = append(appendUvarints(nil, out.n), directory...)
+	out.write(w.data)
+	return base64.RawStdEncoding.EncodeToString(compress(nil, directory)) // Metadata values must be text.
+}
+
+func (b blob) appendTo(dst []byte) []byte {
+	if b.size == 0 {
+		return append(appendUvarints(dst, 0, int64(len(b.inline))), b.inline...)
+	}
+	return appendUvarints(dst, b.size, b.offset, int64(b.crc))
+}
+
+// read returns the contents of the blob, which must not be modified.
+func (b blob) read(r io.ReaderAt) ([]byte, error) {
+	if b.size == 0 {
+		return b.inline, nil
+	}
+	raw := make([]byte, b.size)
+	if n, err := r.ReadAt(raw, b.offset); n < len(raw) {
+		return nil, fmt.Errorf("read %d bytes at offset %d: %w", b.size, b.offset, err)
+	}
+	if crc := crc32.ChecksumIEEE(raw); crc != b.crc {
+		return nil, fmt.Errorf("corrupt index at offset %d: got checksum %08x, want %08x", b.offset, crc, b.crc)
+	}
+	return parquet.Zstd.Decode(nil, raw)
+}
+
+// directoryReader decodes a directory. The caller must check Err at the end.
+type directoryReader struct {
+	tsdbenc.Decbuf
+	firstBlob, fileSize int64
+}
+
+func readDirectory(f *parquet.File, key string) (*directoryReader, error) {
+	encoded, _ := f.Lookup(key)
+	b, err := base64.RawStdEncoding.DecodeString(encoded)
+	if err == nil {
+		b, err = parquet.Zstd.Decode(nil, b)
+	}
+	in := &directoryReader{Decbuf: tsdbenc.Decbuf{B: b}, fileSize: f.Size()}
+	in.firstBlob = in.number()
+	return in, err
+}
+
+func (in *directoryReader) more() bool { return len(in.B) > 0 && in.Err() == nil }
+
+func (in *directoryReader) number() int64 { return int64(in.Uvarint64()) }
+
+func (in *directoryReader) blob() (b blob) {
+	if b.size = in.number(); b.size == 0 {
+		return blob{inline: in.UvarintBytes()}
+	}
+	if b.size < 0 || b.size > in.fileSize {
+		in.E = fmt.Errorf("blob of %d bytes exceeds the file size", b.size)
+	}
+	b.offset = in.firstBlob + in.number()
+	b.crc = uint32(in.number())
+	return b
+}
+
+func appendUvarints(dst []byte, numbers ...int64) []byte {
+	for _, n := range numbers {
+		dst = binary.AppendUvarint(dst, uint64(n))
+	}
+	return dst
+}
+
+func appendString(dst []byte, s string) []byte {
+	return append(appendUvarints(dst, int64(len(s))), s...)
+}
+
+// uvarint decodes the number at b[pos:], and returns the position after it. Unlike binary.Uvarint, it is inlined, and
+// panics if b is truncated.
+func uvarint(b []byte, pos int) (n uint64, next int) {
+	for shift := uint(0); ; shift += 7 {
+		c := b[pos]
+		pos++
+		if n |= uint64(c&0x7f) << (shift & 63); c < 0x80 {
+			return n, pos
+		}
+	}
+}

@@ -1,0 +1,155 @@
+package encoding
+
+import (
+	"fmt"
+	"io"
+	"iter"
+	"math/bits"
+	"slices"
+)
+
+// The map in a series table yields all labels of a few rows. For one label of all rows, the table's index holds a
+// second, run-length encoded copy. As rows are sorted by node and GPU, most labels have few runs however many pods
+// have come and gone.
+
+// labelBlobs locates the index of a label. Its values are separate, because they alone often rule out a table.
+type labelBlobs struct{ values, runs blob }
+
+// labelIndexWriter builds the index of one label.
+type labelIndexWriter struct {
+	indexes      map[string]int64 // Values are numbered in the order in which they first appear.
+	values, runs []byte
+	current      string // The value of rows [from, to), which are not in runs yet.
+	from, to     int
+}
+
+// add sets the value of a row. Rows that are skipped lack the label.
+func (w *labelIndexWriter) add(row int, value string) {
+	w.extend(row, "")
+	w.extend(row+1, value)
+}
+
+// extend gives a value to the rows from w.to up to end.
+func (w *labelIndexWriter) extend(end int, value string) {
+	if end > w.to && value != w.current {
+		w.endRun()
+		w.current = value
+	}
+	w.to = end
+}
+
+func (w *labelIndexWriter) endRun() {
+	if w.from == w.to {
+		return
+	}
+	known := int64(len(w.indexes))
+	index, ok := w.indexes[w.current]
+	if !ok {
+		index = known
+		w.indexes[w.current] = index
+		w.values = appendString(w.values, w.current)
+	}
+	w.runs = appendUvarints(w.runs, int64(w.to-w.from), known-index) // Values tend to recur soon or never.
+	w.from = w.to
+}
+
+// LabelValues holds the distinct values of a label in no particular order, including "" if a row lacks the label.
+type LabelValues []string
+
+// MemorySize estimates the memory held by v, in bytes.
+func (v LabelValues) MemorySize() int64 { return stringsSize(v) }
+
+// ReadValues reads the values of a label from r. The table must have the label.
+func (t *SeriesTable) ReadValues(r io.ReaderAt, name string) (values LabelValues, err error) {
+	defer func() { err = wrapReadError("values of label "+name, recover(), err) }()
+	b, err := t.index[name].values.read(r)
+	all := string(b)
+	for pos := 0; pos < len(b); {
+		size, start := uvarint(b, pos)
+		pos = start + int(size)
+		values = append(values, all[start:pos])
+	}
+	return values, err
+}
+
+// LabelColumn holds one label of all rows.
+type LabelColumn struct {
+	Values LabelValues
+
+	rows       int
+	indexes    []uint32 // Index into Values, by run.
+	starts     []uint64 // A bitmap of the rows that start a run.
+	runsBefore []uint32 // Number of bits set before each word of starts.
+}
+
+// ReadLabel reads one label of all rows from r. It returns nil if no series has the label.
+func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err error) {
+	if !t.Has(name) {
+		return nil, nil
+	}
+	words := (t.Len() + 63) / 64
+	c = &LabelColumn{starts: make([]uint64, words), runsBefore: make([]uint32, words+1)}
+	if c.Values, err = t.ReadValues(r, name); err != nil {
+		return nil, err
+	}
+	defer func() { err = wrapReadError("label "+name, recover(), err) }()
+	b, err := t.index[name].runs.read(r)
+	if err != nil {
+		return nil, err
+	}
+	c.indexes = slices.Grow(c.indexes, len(b)/2)
+	var length, distance, known uint64
+	for pos := 0; pos < len(b); c.rows += int(length) {
+		length, pos = uvarint(b, pos)
+		distance, pos = uvarint(b, pos)
+		if length == 0 || known-distance >= uint64(len(c.Values)) {
+			return nil, fmt.Errorf("invalid run at row %d", c.rows)
+		}
+		c.starts[c.rows/64] |= 1 << (c.rows % 64)
+		c.indexes = append(c.indexes, uint32(known-distance))
+		if distance == 0 {
+			known++
+		}
+	}
+	if c.rows != t.Len() {
+		return nil, fmt.Errorf("index covers %d of %d rows", c.rows, t.Len())
+	}
+	for i, word := range c.starts {
+		c.runsBefore[i+1] = c.runsBefore[i] + uint32(bits.OnesCount64(word))
+	}
+	return c, nil
+}
+
+// MemorySize estimates the memory held by c, in bytes.
+func (c *LabelColumn) MemorySize() int64 {
+	return int64(4*cap(c.indexes)+12*len(c.starts)) + c.Values.MemorySize()
+}
+
+// Value returns the value of a row, which is empty if the row lacks the label.
+func (c *LabelColumn) Value(row uint32) string {
+	started := bits.OnesCount64(c.starts[row/64] << (63 - row%64))
+	return c.Values[c.indexes[int(c.runsBefore[row/64])+started-1]]
+}
+
+// LabelRun says that rows [From, To) have the value with the given index in LabelColumn.Values.
+type LabelRun struct{ From, To, Index int }
+
+// Runs yields the runs in the order of the rows.
+func (c *LabelColumn) Runs() iter.Seq[LabelRun] {
+	return func(yield func(LabelRun) bool) {
+		from, run := 0, 0
+		for i, word := range c.starts {
+			for ; word != 0; word &= word - 1 {
+				to := 64*i + bits.TrailingZeros64(word)
+				if run > 0 && !yield(LabelRun{from, to, int(c.indexes[run-1])}) {
+					return
+				}
+				from = to
+				run++
+			}
+		}
+		if run > 0 {
+			yield(LabelRun{from, c.rows, int(c.indexes[run-1])})
+		}
+	}
+}

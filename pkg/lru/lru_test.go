@@ -1,0 +1,52 @@
+package lru_test
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/lru"
+)
+
+func TestHitRateOfCycleFallsGradually(t *testing.T) {
+	const capacity, rounds = 1000, 20
+	for keys, want := range map[int]float64{capacity: 0.95, capacity * 11 / 10: 0.6, capacity * 5 / 4: 0.35} {
+		c, hits := lru.New[int, int](10*capacity), 0
+		for i := range rounds * keys {
+			if value, ok := c.Get(i % keys); ok {
+				require.Equal(t, i%keys, value)
+				hits++
+			} else {
+				c.Put(i%keys, i%keys, 10)
+			}
+		}
+		require.EqualValues(t, 10*capacity, c.Bytes())
+		require.GreaterOrEqual(t, float64(hits)/float64(rounds*keys), want, "%d keys", keys)
+	}
+}
+
+func TestEntryInUseOutlivesScan(t *testing.T) {
+	c, misses := lru.New[int, int](100), 0
+	for i := range 20_000 {
+		c.Put(i, i, 1)
+		if _, ok := c.Get(-1); !ok {
+			c.Put(-1, -1, 1)
+			misses++
+		}
+	}
+	require.Less(t, misses, 50, "random eviction would miss 200 times")
+}
+
+func TestSize(t *testing.T) {
+	c := lru.New[string, int](10)
+	c.Put("a", 1, 4)
+	c.Put("a", 2, 5)
+	c.Put("b", 3, 3)
+	require.EqualValues(t, 8, c.Bytes())
+	c.DeleteFunc(func(key string) bool { return key == "a" })
+	require.EqualValues(t, 3, c.Bytes())
+	c.Put("large", 4, 11)
+	require.EqualValues(t, 11, c.Bytes())
+	c.Put("c", 5, 1)
+	require.EqualValues(t, 1, c.Bytes())
+}
