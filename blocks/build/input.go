@@ -53,7 +53,7 @@ type tsdbReader struct {
 }
 
 func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbReader, error) {
-	ix, err := b.Index()
+	ix, err := openIndex(b)
 	if err != nil {
 		return nil, err
 	}

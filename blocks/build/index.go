@@ -1,0 +1,76 @@
+package build
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"path/filepath"
+	"strings"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
+	"github.com/prometheus/prometheus/tsdb/fileutil"
+	"github.com/prometheus/prometheus/tsdb/index"
+)
+
+// bulkIndex is an index reader for decoding all series of a block on disk. It holds the symbols in memory, because TSDB
+// searches the file for each label name and value, which would be most of the cost of an upload. The format is in
+// tsdb/docs/format/index.md of Prometheus' repository. It is not safe for concurrent use.
+type bulkIndex struct {
+	tsdb.IndexReader
+	file    *fileutil.MmapFile
+	symbols []string
+	table   *labels.SymbolTable
+}
+
+// openIndex returns a bulkIndex if it can, and otherwise the block's own reader.
+func openIndex(b tsdb.BlockReader) (tsdb.IndexReader, error) {
+	ix, err := b.Index()
+	onDisk, ok := b.(*tsdb.Block)
+	if err != nil || !ok {
+		return ix, err
+	}
+	file, err := fileutil.OpenMmapFile(filepath.Join(onDisk.Dir(), "index"))
+	if err != nil {
+		return nil, errors.Join(err, ix.Close())
+	}
+	if data := file.Bytes(); len(data) < index.HeaderLen || data[index.HeaderLen-1] != index.FormatV2 {
+		return ix, file.Close()
+	}
+	bulk, symbols := &bulkIndex{IndexReader: ix, file: file, table: labels.NewSymbolTable()}, ix.Symbols()
+	for symbols.Next() {
+		bulk.symbols = append(bulk.symbols, strings.Clone(symbols.At()))
+	}
+	if err := symbols.Err(); err != nil {
+		return nil, errors.Join(err, bulk.Close())
+	}
+	return bulk, nil
+}
+
+func (x *bulkIndex) Series(ref storage.SeriesRef, builder *labels.ScratchBuilder, metas *[]chunks.Meta) error {
+	const alignment = 16 // A reference is the offset of its entry, divided by this.
+	entry := tsdbenc.NewDecbufUvarintAt(x, int(ref*alignment), crc32.MakeTable(crc32.Castagnoli))
+	if entry.Err() != nil {
+		return fmt.Errorf("read series %d: %w", ref, entry.Err())
+	}
+	builder.SetSymbolTable(x.table)
+	decoder := index.Decoder{LookupSymbol: x.symbol}
+	return decoder.Series(entry.Get(), builder, metas)
+}
+
+func (x *bulkIndex) symbol(_ context.Context, i uint32) (string, error) {
+	if int(i) >= len(x.symbols) {
+		return "", fmt.Errorf("symbol %d is out of range: the index has %d", i, len(x.symbols))
+	}
+	return x.symbols[i], nil
+}
+
+// Len and Range implement tsdbenc.ByteSlice.
+func (x *bulkIndex) Len() int                  { return len(x.file.Bytes()) }
+func (x *bulkIndex) Range(from, to int) []byte { return x.file.Bytes()[from:to] }
+
+func (x *bulkIndex) Close() error { return errors.Join(x.file.Close(), x.IndexReader.Close()) }
