@@ -109,6 +109,7 @@ func (c *headCompactor) trigger() {
 		ctx := c.ing.ctx
 		if err := c.compactDue(ctx); err != nil && ctx.Err() == nil {
 			c.log.Error("failed to compact head", "err", err)
+			c.head.suspect.Store(true)
 			select {
 			case <-ctx.Done():
 			case <-time.After(compactionBackoff):

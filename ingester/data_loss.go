@@ -40,22 +40,28 @@ func walLossRange(r walrepair.Report, inOrderWindow, window, now int64) series.L
 // block minus the out-of-order window. It returns 0 if there are no blocks.
 func (t *tenantEnv) persistedBefore() (ms int64) {
 	for _, name := range blockDirs(t.dir) {
-		if _, to, ok := t.blockTimeRange(name); ok {
-			ms = max(ms, to-t.ing.cfg.OutOfOrderTimeWindow.Milliseconds())
+		if meta, err := t.blockMeta(name); err == nil {
+			ms = max(ms, meta.MaxTime-t.ing.cfg.OutOfOrderTimeWindow.Milliseconds())
 		}
 	}
 	return ms
 }
 
-// blockTimeRange reads a local block's time range, in Unix ms, from its meta.json.
-func (t *tenantEnv) blockTimeRange(block string) (from, to int64, ok bool) {
+// inOrderBlocksEnd returns the time before which local blocks have replaced the in-order head, in Unix ms, or 0.
+func (t *tenantEnv) inOrderBlocksEnd() (ms int64) {
+	for _, name := range blockDirs(t.dir) {
+		if m, err := t.blockMeta(name); err == nil && !m.Compaction.FromOutOfOrder() && !isEvictionBlock(&m.BlockMeta) {
+			ms = max(ms, m.MaxTime)
+		}
+	}
+	return ms
+}
+
+// blockMeta reads a local block's meta.json.
+func (t *tenantEnv) blockMeta(block string) (*bucket.Meta, error) {
 	data, err := os.ReadFile(filepath.Join(t.dir, block, bucket.MetaFile))
 	if err != nil {
-		return 0, 0, false
+		return nil, err
 	}
-	meta, err := bucket.ParseMeta(data)
-	if err != nil {
-		return 0, 0, false
-	}
-	return meta.MinTime, meta.MaxTime, true
+	return bucket.ParseMeta(data)
 }

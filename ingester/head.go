@@ -64,6 +64,9 @@ type tenantHead struct {
 	symbols   atomic.Pointer[labels.SymbolTable] // Interns the labels of new series.
 	lastWrite atomic.Int64                       // Unix ms.
 	walErr    atomic.Pointer[error]              // If set, writes fail until the tenant is reopened.
+	// suspect is set if TSDB has logged an error or a compaction has failed. The WAL may then be corrupt, and only a
+	// start without a chunk snapshot repairs it.
+	suspect atomic.Bool
 }
 
 // openHead opens the TSDB in t's directory, and loads its head. Call restore next.
@@ -218,9 +221,10 @@ func (h *tsdbLogHook) Handle(ctx context.Context, r slog.Record) error {
 	case r.Level == slog.LevelError && strings.HasPrefix(r.Message, "Failed to log out of order samples"):
 		h.head.failWrites(errors.New("failed to write out-of-order samples to the WBL"))
 	case r.Level == slog.LevelError:
-		h.head.replay.failed.Store(true)
+		h.head.suspect.Store(true)
 	case r.Message == "WAL segment loaded" || r.Message == "WBL segment loaded":
 		h.head.replay.segmentsRead.Add(1)
+		r.Add("progress", h.head.replay.String())
 	case r.Message == "Compactions disabled":
 		return nil // Misleading, because the ingester runs the compactions.
 	}

@@ -266,9 +266,6 @@ func (i *Ingester) openAll() error {
 		}
 	}
 	i.tenantsFound.Store(int64(len(names)))
-	opened := make(chan struct{})
-	defer close(opened)
-	go i.logStartupProgress(opened)
 	group, ctx := errgroup.WithContext(i.ctx)
 	group.SetLimit(2)
 	for _, name := range names {
@@ -311,17 +308,6 @@ func (i *Ingester) Ready() error {
 		return series.Errorf(series.Unavailable, "ingester is starting: %s", i.startupProgress())
 	}
 	return nil
-}
-
-func (i *Ingester) logStartupProgress(done <-chan struct{}) {
-	for {
-		select {
-		case <-done:
-			return
-		case <-time.After(10 * time.Second):
-			i.log.Info("opening tenants", "progress", i.startupProgress())
-		}
-	}
 }
 
 func (i *Ingester) startupProgress() string {

@@ -95,9 +95,6 @@ func (h *oooHead) init(head *tsdb.Head) {
 	}
 }
 
-// hasReplayed reports whether samples that were replayed from the WBL have yet to be compacted.
-func (h *oooHead) hasReplayed() bool { return h.since.Load() == 0 && h.total().Samples > 0 }
-
 func (h *oooHead) add(c Tally, now int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

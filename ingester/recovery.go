@@ -5,11 +5,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math"
 	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -25,17 +25,32 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// replay describes how a head is loaded, and tracks the progress. It is safe for concurrent use.
+type replay struct {
+	snapshot bool  // The head is loaded from a chunk snapshot instead of the WAL.
+	series   int64 // An upper bound on the series to load.
+	segments int64 // Of the WAL and WBL.
+
+	seriesRead, seriesCreated, segmentsRead atomic.Int64
+
+	newest int64 // The head's maximum time after the replay, in Unix ms. Set by restore.
+}
+
+func (r *replay) String() string {
+	series := r.seriesCreated.Load()
+	step, percent := "replaying WAL", 100*r.segmentsRead.Load()/max(r.segments, 1)
+	if r.snapshot {
+		step, percent = "loading snapshot", 100*series/max(r.series, 1)
+	}
+	return fmt.Sprintf("%s (%d%%, %d series)", step, min(percent, 99), series)
+}
+
 // repair fixes the corruption that a crash or a disk fault may have left in the logs and blocks, and decides how to
 // load the head. Unreadable data is quarantined.
 func (t *tenantDB) repair() (*replay, error) {
-	inBlocks := int64(math.MinInt64)
 	for _, name := range blockDirs(t.dir) {
-		meta, err := t.quarantineIfCorrupt(name)
-		if err != nil {
+		if err := t.quarantineIfCorrupt(name); err != nil {
 			return nil, err
-		}
-		if meta != nil && !meta.Compaction.FromOutOfOrder() && !isEvictionBlock(meta) {
-			inBlocks = max(inBlocks, meta.MaxTime)
 		}
 	}
 	if t.hasFile(chunkSnapshotDirs) {
@@ -43,22 +58,18 @@ func (t *tenantDB) repair() (*replay, error) {
 		if err == nil {
 			return &replay{snapshot: true, series: numSeries}, nil
 		}
-		if t.ing.ctx.Err() != nil {
-			return nil, err // Keep the snapshot for the next process.
-		}
-		t.log.Warn("chunk snapshot is unusable, replaying WAL", "err", err)
+		t.log.Info("not using chunk snapshot", "reason", err)
 		if err := t.removeChunkSnapshots(); err != nil {
 			return nil, err
 		}
 	}
-	numSeries, err := t.repairLogs(inBlocks)
+	numSeries, err := t.repairLogs()
 	return &replay{series: numSeries, segments: int64(len(t.glob(logSegments)))}, err
 }
 
 // repairLogs prepares the logs for a replay, and returns an upper bound on their number of series. TSDB itself would
-// either fail to open, or truncate the WAL at the first corrupt record. In-order samples before inBlocks (Unix ms) are
-// in local blocks.
-func (t *tenantDB) repairLogs(inBlocks int64) (int64, error) {
+// either fail to open, or truncate the WAL at the first corrupt record.
+func (t *tenantDB) repairLogs() (int64, error) {
 	// Even without an out-of-order window, TSDB accepts in-order samples up to half a block range behind the head.
 	inOrderWindow := t.ing.cfg.BlockDuration.Milliseconds() / 2
 	window := max(t.ing.cfg.OutOfOrderTimeWindow.Milliseconds(), inOrderWindow)
@@ -97,7 +108,7 @@ func (t *tenantDB) repairLogs(inBlocks int64) (int64, error) {
 		return 0, err
 	}
 	if !keepChunks {
-		t.trimWAL(inBlocks, report.Series)
+		t.trimWAL(report.Series)
 	}
 	return report.Series, nil
 }
@@ -168,41 +179,29 @@ func (h *tenantHead) markBacklog(minTime int64) error {
 	return nil
 }
 
-// trimWAL keeps series that have left the head out of the replay, which would hold all numSeries of the WAL at once.
+// trimWAL keeps series that have left the head out of the replay, which would create all numSeries of the WAL at once.
 // Trimming only saves memory and work, so a failure is merely logged.
-func (t *tenantDB) trimWAL(inBlocks, numSeries int64) {
-	truncated, ok, _ := wlog.ReadMinValidTime(filepath.Join(t.dir, "wal"))
-	if !ok {
-		truncated = math.MinInt64
+func (t *tenantDB) trimWAL(numSeries int64) {
+	path := filepath.Join(t.dir, backlogFile)
+	truncated, _, _ := wlog.ReadMinValidTime(filepath.Dir(path))
+	// TSDB logs late samples in the WAL too, and truncates that only after in-order blocks. Before the first such block,
+	// replay would take a backlog for in-order samples. The file stays, because the WBL may have more of the backlog.
+	data, _ := os.ReadFile(path)
+	mint, _ := strconv.ParseInt(string(data), 10, 64) // 0 means that there is nothing to trim.
+	// Each checkpoint drops two thirds of the WAL, so little is left of a backlog after three.
+	if truncated > mint+3*t.ing.cfg.BlockDuration.Milliseconds() && os.Remove(path) == nil {
+		mint = 0
 	}
-	mint := t.backlogEnd(truncated)
-	// The WAL has hours of churn more than the head. Trimming rewrites it, so it is only done if that may not fit.
+	// The WAL also has hours of churn more than the head. Trimming rewrites it, so that is only done if it may not fit.
 	if i := t.ing; i.cfg.MemoryLimit > 0 && i.opts.readHeap().live+numSeries*seriesBytes > i.percentOfLimit(fullPercent) {
-		mint = max(mint, inBlocks, truncated) // Replay skips older samples anyway.
+		mint = max(mint, truncated, t.inOrderBlocksEnd()) // Replay skips older samples anyway.
 	}
-	if mint == math.MinInt64 {
+	if mint == 0 {
 		return
 	}
 	if err := walrepair.Trim(t.ing.ctx, t.dir, mint, t.log); err != nil {
 		t.log.Warn("failed to trim WAL, replaying all of it", "err", err)
 	}
-}
-
-// backlogEnd returns the time in backlogFile, or math.MinInt64 if the WAL, which was last truncated at the given time,
-// has no backlog. TSDB logs late samples in the WAL too, and truncates that only after in-order blocks. Before the
-// first such block, replay would take them for in-order ones.
-func (t *tenantDB) backlogEnd(truncated int64) int64 {
-	path := filepath.Join(t.dir, backlogFile)
-	data, _ := os.ReadFile(path)
-	end, err := strconv.ParseInt(string(data), 10, 64)
-	if err != nil {
-		return math.MinInt64
-	}
-	// Each checkpoint drops two thirds of the WAL, so little is left of a backlog after three.
-	if truncated > end+3*t.ing.cfg.BlockDuration.Milliseconds() && os.Remove(path) == nil {
-		return math.MinInt64
-	}
-	return end // The file stays, because the WBL may have more of the backlog.
 }
 
 // seriesStateFile is where TSDB records the last series reference that it assigned.
@@ -244,12 +243,8 @@ type headChunks struct {
 	outOfOrder bool   // Whether any chunk is out of order.
 }
 
-func openHeadChunks(dir string) (*chunks.ChunkDiskMapper, error) {
-	return chunks.NewChunkDiskMapper(nil, dir, chunkenc.NewPool(), chunks.DefaultWriteBufferSize, 0)
-}
-
 func scanHeadChunks(dir string) (found headChunks, err error) {
-	mapper, err := openHeadChunks(dir)
+	mapper, err := chunks.NewChunkDiskMapper(nil, dir, chunkenc.NewPool(), chunks.DefaultWriteBufferSize, 0)
 	if err != nil {
 		return found, err
 	}
@@ -264,27 +259,27 @@ func scanHeadChunks(dir string) (found headChunks, err error) {
 }
 
 // quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless queriers can read the block from
-// the bucket, it first reports data loss. It returns the metadata of an intact block.
-func (t *tenantDB) quarantineIfCorrupt(name string) (*tsdb.BlockMeta, error) {
+// the bucket, it first reports data loss.
+func (t *tenantDB) quarantineIfCorrupt(name string) error {
 	block, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
 	switch {
 	case err == nil:
-		return new(block.Meta()), block.Close()
+		return block.Close()
 	case bucket.Classify(err) == bucket.Transient:
-		return nil, fmt.Errorf("open block %s: %w", name, err)
+		return fmt.Errorf("open block %s: %w", name, err)
 	}
 	if id, parseErr := ulid.Parse(name); parseErr != nil || !t.shipper.visibleInBucket(id) || !t.inBucket(id) {
-		t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
-		mint, maxt, ok := t.blockTimeRange(name)
-		if !ok {
-			maxt = int64(id.Time()) // The block's creation time.
-			mint = maxt - (2*t.ing.cfg.BlockDuration + t.ing.cfg.OutOfOrderTimeWindow).Milliseconds()
+		t.ing.held.addUnknown()  // The block could hold any series, so HeldSlots returns all slots from now on.
+		maxt := int64(id.Time()) // The block's creation time.
+		mint := maxt - (2*t.ing.cfg.BlockDuration + t.ing.cfg.OutOfOrderTimeWindow).Milliseconds()
+		if meta, err := t.blockMeta(name); err == nil {
+			mint, maxt = meta.MinTime, meta.MaxTime
 		}
 		if err := t.ing.opts.OnDataLoss(series.LostRange{From: mint, To: maxt}); err != nil {
-			return nil, fmt.Errorf("report loss of block %s: %w", name, err)
+			return fmt.Errorf("report loss of block %s: %w", name, err)
 		}
 	}
-	return nil, t.quarantine(name, err)
+	return t.quarantine(name, err)
 }
 
 // inBucket reports whether the bucket has the data of a local block that cannot be opened. It returns false on error or
@@ -294,7 +289,9 @@ func (t *tenantEnv) inBucket(id ulid.ULID) bool {
 	defer cancel()
 	var b tsdb.BlockMeta
 	b.ULID, b.Compaction.Sources = id, []ulid.ULID{id}
-	b.MinTime, b.MaxTime, _ = t.blockTimeRange(id.String()) // The lookup is by time range.
+	if meta, err := t.blockMeta(id.String()); err == nil {
+		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime // The lookup is by time range.
+	}
 	missing, err := catalog.MissingTSDBBlocks(ctx, t.ing.bucket, t.name, []tsdb.BlockMeta{b})
 	return err == nil && len(missing) == 0
 }

@@ -187,7 +187,7 @@ func (t *tenantDB) open() (*tenantHead, error) {
 	t.replay.Store(r)
 	defer t.replay.Store(nil)
 	h, err := openHead(t, r)
-	if r.snapshot && (err != nil || r.failed.Load()) {
+	if r.snapshot && (err != nil || h.suspect.Load()) {
 		// TSDB falls back to the WAL by itself, but then counts stale series twice.
 		if err == nil {
 			err = h.close(false)
@@ -196,7 +196,6 @@ func (t *tenantDB) open() (*tenantHead, error) {
 		if err := t.removeChunkSnapshots(); err != nil {
 			return nil, err
 		}
-		t.replay.Store(nil)
 		return t.open()
 	}
 	if err != nil && t.hasFile(headChunksDir+"/*") && bucket.Classify(err) != bucket.Transient &&

@@ -2,6 +2,7 @@ package walrepair
 
 import (
 	"context"
+	"errors"
 	"path/filepath"
 
 	"github.com/prometheus/prometheus/tsdb/record"
@@ -11,7 +12,7 @@ import (
 )
 
 // DropMarkers blanks the m-map markers in the WBL of the TSDB directory dir, so that replay restores all of its
-// samples. It must follow Repair, and returns a series.Unavailable error for I/O failures.
+// samples. It returns a series.Unavailable error for I/O failures, and for corruption that needs a Repair.
 //
 // A marker tells replay to forget a series' preceding samples because they are in a head chunk file. Those files are
 // buffered, so replay ignores markers of chunks that it cannot find. But the marker after a chunk that a compaction has
@@ -39,6 +40,9 @@ func dropSegmentMarkers(ctx context.Context, path string) error {
 		}
 	}
 	result, err := sc.scanFile(ctx, path)
+	if err == nil && len(result.holes) > 0 {
+		return errors.New(result.holes[0].cause)
+	}
 	if err != nil || len(markers.spans) == 0 {
 		return err
 	}

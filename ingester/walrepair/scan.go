@@ -103,8 +103,6 @@ type sampleTimes struct {
 // scanner reads one segment frame by frame.
 type scanner struct {
 	visit func(rec []byte, info recordInfo) // Called for each valid record.
-	// trustChecksums skips compressed records whose frames are valid, without decoding or visiting them.
-	trustChecksums bool
 
 	result scanResult
 	inHole bool // The last hole can still be extended.
@@ -309,11 +307,6 @@ func (s *scanner) addFrame(off int64, f frame) {
 
 // finishRecord validates the assembled record and passes it to visit.
 func (s *scanner) finishRecord() {
-	// No checksum covers the compression flag. If it is set by mistake, the record's type is taken for a tiny length.
-	if n, _ := snappy.DecodedLen(s.payload); s.trustChecksums && s.flags == snappyFlag && n > len(s.payload) {
-		s.frames, s.inHole = s.frames[:0], false
-		return
-	}
 	rec, err := s.decompress()
 	if err == nil && !isFiller(rec) {
 		var info recordInfo

@@ -20,15 +20,12 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strconv"
-	"sync"
 	"time"
 
 	"github.com/prometheus/prometheus/tsdb/record"
 	"github.com/prometheus/prometheus/tsdb/wlog"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -78,8 +75,9 @@ func (f Fault) InWBL() bool { return filepath.Base(f.dir) == wlog.WblDirName }
 
 // Report summarizes a call to Repair.
 type Report struct {
-	Series int64 // Number of series in series records, including duplicates.
-	Newest int64 // Highest sample timestamp in milliseconds, or 0.
+	segments int
+	Series   int64 // Number of series in series records, including duplicates.
+	Newest   int64 // Highest sample timestamp in milliseconds, or 0.
 	// unknown counts records of an unknown type, which the TSDB skips. Either a newer version wrote them or their type
 	// is corrupt.
 	unknown int64
@@ -108,10 +106,16 @@ func Repair(ctx context.Context, dir string, logger *slog.Logger, beforeRepair f
 	}
 	r := &repair{ctx: ctx, quarantine: quarantine{dir: filepath.Join(dir, "corrupt-segments")}}
 	defer r.log(logger) // Log on failure as well: the next run will not see faults already repaired.
-	wal, wbl, err := r.scan(dir)
+	wal, err := r.scanWAL(filepath.Join(dir, "wal"))
 	if err != nil {
-		return r.report, err
+		return r.report, fmt.Errorf("scan WAL in %s: %w", dir, err)
 	}
+	wbl, err := r.scanDir(filepath.Join(dir, wlog.WblDirName), outOfOrder, -1)
+	if err != nil {
+		return r.report, fmt.Errorf("scan WBL in %s: %w", dir, err)
+	}
+	r.collectFaults(wal)
+	r.collectFaults([]*logDir{wbl})
 	if mayHaveLostSeries(wal) {
 		defer os.RemoveAll(filepath.Join(dir, restoredDir))
 		if err := r.restoreSeries(dir, append(wal, wbl)); err != nil {
@@ -134,39 +138,12 @@ func Repair(ctx context.Context, dir string, logger *slog.Logger, beforeRepair f
 	return r.report, nil
 }
 
-// Check returns an error if the logs in the TSDB directory dir need a Repair. It is several times faster, because it
-// trusts the checksums of compressed WAL records. That is not enough for a WAL that is about to be replayed: TSDB would
-// truncate it at a record that has valid frames but cannot be decoded.
-func Check(ctx context.Context, dir string) error {
-	r := &repair{ctx: ctx, trustChecksums: true}
-	if _, _, err := r.scan(dir); err != nil || len(r.report.Faults) == 0 {
-		return err
-	}
-	return series.Errorf(series.Corrupt, "%s in %s", r.report.Faults[0].Kind, r.report.Faults[0].dir)
-}
-
-// scan scans the logs in the TSDB directory dir, and adds their faults to the report.
-func (r *repair) scan(dir string) (wal []*logDir, wbl *logDir, err error) {
-	if wal, err = r.scanWAL(filepath.Join(dir, "wal")); err != nil {
-		return nil, nil, fmt.Errorf("scan WAL in %s: %w", dir, err)
-	}
-	if wbl, err = r.scanDir(filepath.Join(dir, wlog.WblDirName), outOfOrder, -1); err != nil {
-		return nil, nil, fmt.Errorf("scan WBL in %s: %w", dir, err)
-	}
-	r.collectFaults(wal)
-	r.collectFaults([]*logDir{wbl})
-	return wal, wbl, nil
-}
-
-// repair holds the state of one call to Repair or Check.
+// repair holds the state of one call to Repair.
 type repair struct {
-	ctx            context.Context
-	quarantine     quarantine
-	trustChecksums bool
-
-	mu     sync.Mutex // Guards the next two fields while segments are being scanned.
-	report Report
-	maxRef uint64 // Highest series reference in any record.
+	ctx        context.Context
+	quarantine quarantine
+	report     Report
+	maxRef     uint64 // Highest series reference in any record.
 
 	// restoredFile holds the restored series records, padded to full pages. It is prepended to firstCorrupt, the path
 	// of the first segment with a fault.
@@ -229,20 +206,13 @@ func (r *repair) scanDir(dir string, role role, after int) (*logDir, error) {
 	if err := l.findMissing(indexes, after); err != nil {
 		return l, err
 	}
-	var group errgroup.Group
-	group.SetLimit(runtime.GOMAXPROCS(0))
 	for _, i := range indexes {
-		s := &segment{index: i}
-		l.segments = append(l.segments, s)
-		group.Go(func() (err error) {
-			sc := newScanner(r.countRecord)
-			sc.trustChecksums = r.trustChecksums && role != outOfOrder
-			s.scan, err = sc.scanFile(r.ctx, wlog.SegmentName(dir, i))
-			return err
-		})
-	}
-	if err := group.Wait(); err != nil {
-		return l, err
+		scan, err := newScanner(r.countRecord).scanFile(r.ctx, wlog.SegmentName(dir, i))
+		if err != nil {
+			return l, err
+		}
+		l.segments = append(l.segments, &segment{i, scan})
+		r.report.segments++
 	}
 	l.markTornTail()
 	return l, nil
@@ -295,8 +265,6 @@ func (l *logDir) markTornTail() {
 
 // countRecord adds a valid record to the totals.
 func (r *repair) countRecord(_ []byte, info recordInfo) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
 	r.maxRef = max(r.maxRef, info.maxRef)
 	r.report.Series += int64(info.series)
 	r.report.Newest = max(r.report.Newest, info.maxT)
