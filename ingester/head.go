@@ -210,7 +210,8 @@ func (s seriesLifecycle) PostDeletion(deleted map[chunks.HeadSeriesRef]labels.La
 }
 
 // tsdbLogHook stops writes after a failed write to the WBL, the log of out-of-order samples. TSDB (as of Prometheus
-// 3.16) only logs that error, so the samples would be acknowledged and then lost on restart. It also follows the replay.
+// 3.16) only logs that error, so the samples would be acknowledged and then lost on restart. It also follows the
+// replay, and notes errors.
 type tsdbLogHook struct {
 	slog.Handler
 	head *tenantHead
