@@ -1,9 +1,9 @@
 package compactor
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -90,33 +89,21 @@ func (t *task) runShards(ctx context.Context) (progress bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	var mu sync.Mutex // Guards parts.
-	group, groupCtx := errgroup.WithContext(ctx)
+	group, failed := errgroup.WithContext(ctx) // A failure does not cancel the shards that have started.
 	group.SetLimit(t.c.cfg.Concurrency)
-	for i, staged := range slices.Clone(parts) {
-		if staged != nil || !t.c.owns(fmt.Sprint(t.ownerKey(), "/", i)) {
-			continue
+	for i, staged := range parts {
+		if staged == nil && t.c.owns(fmt.Sprint(t.ownerKey(), "/", i)) {
+			progress = true
+			group.Go(func() error {
+				if failed.Err() != nil {
+					return failed.Err()
+				}
+				return t.stage(ctx, i)
+			})
 		}
-		progress = true
-		group.Go(func() error {
-			if groupCtx.Err() != nil { // A failure does not cancel the shards that have started.
-				return groupCtx.Err()
-			}
-			mu.Lock()
-			peers := slices.Clone(parts)
-			mu.Unlock()
-			part, err := t.stage(ctx, i, peers)
-			if err != nil {
-				return fmt.Errorf("shard %d of %d: %w", i, t.Shards, err)
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			parts[i] = part
-			return nil
-		})
 	}
 	if err = group.Wait(); err == nil && progress {
-		parts, err = t.loadParts(ctx) // Other compactors have made progress too.
+		parts, err = t.loadParts(ctx)
 	}
 	if err != nil || slices.Contains(parts, nil) {
 		return progress, err
@@ -131,23 +118,25 @@ func (t *task) write(ctx context.Context, i int, parts []*block.Manifest) (*bloc
 }
 
 // stage reuses or writes shard i, and stores its part.
-func (t *task) stage(ctx context.Context, i int, parts []*block.Manifest) (*block.Manifest, error) {
+func (t *task) stage(ctx context.Context, i int) error {
+	parts, err := t.loadParts(ctx) // The shard may have waited for hours.
+	if err != nil || parts[i] != nil {
+		return err
+	}
 	part, err := t.reuse(ctx, i)
 	if part == nil && err == nil {
 		part, err = t.write(ctx, i, parts)
 	}
 	if err != nil {
-		return nil, err
+		return fmt.Errorf("shard %d of %d: %w", i, t.Shards, err)
 	}
 	data, err := part.Encode(t.tenant.name)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	if data, err = json.Marshal(stagedPart{part.Name(), data}); err != nil {
-		return nil, err
-	}
-	t.c.log.Info("staged shard", "tenant", t.tenant.name, "job", t.job.describe(), "shard", i, "shards", t.Shards)
-	return part, bucket.WriteObject(ctx, t.c.bucket, t.partName(i), data)
+	t.c.log.Info("uploaded shard", "tenant", t.tenant.name, "job", t.job.describe(), "shard", i, "shards", t.Shards)
+	// The first line is the part's name, which includes a hash of the rest.
+	return bucket.WriteObject(ctx, t.c.bucket, t.partName(i), append([]byte(part.Name()+"\n"), data...))
 }
 
 // reuse returns a part with the files of shard i of the base, or nil if there is none or a tombstone matches it.
@@ -173,13 +162,7 @@ func (t *task) reuse(ctx context.Context, i int) (*block.Manifest, error) {
 	return t.ReuseShard(shard), nil
 }
 
-// stagedPart is the stored form of a part. Name includes the hash of Manifest.
-type stagedPart struct {
-	Name     string `json:"name"`
-	Manifest []byte `json:"manifest"`
-}
-
-func (t *task) partName(i int) string { return path.Join(t.stagingDir, strconv.Itoa(i)+".json") }
+func (t *task) partName(i int) string { return path.Join(t.stagingDir, strconv.Itoa(i)) }
 
 // loadParts returns the staged parts that are not outdated.
 func (t *task) loadParts(ctx context.Context) ([]*block.Manifest, error) {
@@ -200,9 +183,8 @@ func readPart(ctx context.Context, bkt *bucket.Client, name string) (*block.Mani
 	if err != nil && !bkt.IsObjNotFoundErr(err) {
 		return nil, err
 	}
-	var staged stagedPart
-	_ = json.Unmarshal(data, &staged) // The hash tells.
-	part, _ := block.DecodeManifest(staged.Name, staged.Manifest)
+	header, manifest, _ := bytes.Cut(data, []byte("\n"))
+	part, _ := block.DecodeManifest(string(header), manifest)
 	return part, nil
 }
 

@@ -54,7 +54,7 @@ func TestAnalytics(t *testing.T) {
 	block, dir := writeFleetBlock(t, start, start.AddDate(0, 0, days)), t.TempDir()
 	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(block))
 	varve := startVarve(t, dir,
-		"--compactor.downsample-all",
+		"--compactor.downsample-all", "--compactor.min-shards=2",
 		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
 	bucket := filepath.Join(dir, "bucket")
 	waitFor(t, "all days are downsampled and June is compacted into a monthly block", func() bool {

@@ -40,7 +40,7 @@ func (s *server) downsampleAll() {
 		for _, res := range downsample.Resolutions {
 			outDir := s.T.TempDir()
 			src := build.Block{Manifest: m, Reader: reader, Tenant: testTenant}
-			downsampled, err := build.Downsample(s.T.Context(), build.Output{Dir: outDir}, src, res)
+			downsampled, err := build.PlanDownsample(src, res).Write(s.T.Context(), build.Output{Dir: outDir})
 			if err == nil {
 				err = catalog.Upload(s.T.Context(), s.Bucket, testTenant, outDir, downsampled)
 			}
@@ -63,7 +63,7 @@ func (s *server) compactMonth() *block.Manifest {
 	for _, m := range blocks.Downsampled[len(blocks.Downsampled)-1] {
 		inputs = append(inputs, build.Block{Manifest: m, Reader: reader, Tenant: testTenant})
 	}
-	month, err := build.WriteMonth(ctx, build.Output{Dir: dir}, inputs)
+	month, err := build.PlanMonth(inputs).Write(ctx, build.Output{Dir: dir})
 	require.NoError(s.T, err)
 	require.NoError(s.T, catalog.Upload(ctx, s.Bucket, testTenant, dir, month))
 	for _, d := range inputs {

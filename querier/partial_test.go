@@ -99,7 +99,7 @@ func TestPartialBlocks(t *testing.T) {
 			b := build.Block{Manifest: raw.OnlyMetrics(metrics), Reader: s.Store.Reader(), Tenant: testTenant}
 			b.OmittedBytes = 1
 			out := build.Output{Dir: t.TempDir()}
-			m, err := build.Downsample(t.Context(), out, b, res)
+			m, err := build.PlanDownsample(b, res).Write(t.Context(), out)
 			require.NoError(t, err)
 			require.NoError(t, catalog.Upload(t.Context(), s.Bucket, testTenant, out.Dir, m))
 		}

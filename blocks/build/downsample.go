@@ -14,11 +14,6 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// Downsample writes the block that PlanDownsample plans.
-func Downsample(ctx context.Context, out Output, b Block, res downsample.Resolution) (*block.Manifest, error) {
-	return PlanDownsample(b, res).Write(ctx, out)
-}
-
 // PlanDownsample plans a downsampled version of a raw block, with the same sources, shards and deduplication state.
 // previous lists earlier versions at this resolution; if some of a metric's series have expired, they tell whether it
 // is a counter or histogram.

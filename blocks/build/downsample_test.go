@@ -76,7 +76,7 @@ func BenchmarkDownsample(b *testing.B) {
 		measure("raw", func() (*block.Manifest, error) { return Write(b.Context(), Output{Dir: dir}, in) })
 		for _, res := range downsample.Resolutions {
 			measure(res.Name, func() (*block.Manifest, error) {
-				return Downsample(b.Context(), Output{Dir: dir}, Block{m, newDirReader(dir), "t"}, res)
+				return PlanDownsample(Block{m, newDirReader(dir), "t"}, res).Write(b.Context(), Output{Dir: dir})
 			})
 		}
 	}

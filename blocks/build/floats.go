@@ -21,8 +21,8 @@ type FloatSource interface {
 	EachSeries(metric string, f func(id encoding.ID, row uint32, s *downsample.Samples) error) error
 }
 
-// DownsampleFloats is like Downsample, but reads each shard from a source, which must have exactly the series of that
-// encoding.Shard. Benchmarks use it to generate years of data without writing raw blocks.
+// DownsampleFloats is like PlanDownsample, but reads each shard from a source, which must have exactly the series of
+// that encoding.Shard. Benchmarks use it to generate years of data without writing raw blocks.
 func DownsampleFloats(
 	ctx context.Context, dir string, tr block.TimeRange, source ulid.ULID, res downsample.Resolution,
 	shards ...FloatSource,

@@ -104,20 +104,11 @@ func (p *Plan) newPart() *block.Manifest {
 }
 
 // ReuseShard returns a part that refers to the files of a shard of an earlier version of the block. The caller must
-// know that writing the shard would give the same samples.
+// know that writing the shard would change nothing but its sources.
 func (p *Plan) ReuseShard(shard *block.Manifest) *block.Manifest {
-	part := p.newPart()
-	part.Labels = shard.Labels
-	part.ReplicaLabels = shard.ReplicaLabels
-	part.SingleReplicaLabels = shard.SingleReplicaLabels
-	part.Kinds = shard.Kinds
-	part.Series = shard.Series
-	part.LabelSets = shard.LabelSets
-	part.Samples = shard.Samples
-	part.LargeMetrics = shard.LargeMetrics
-	part.SeriesTable = shard.SeriesTable
-	part.Data = shard.Data
-	return part
+	part := *shard
+	part.Sources = p.header.Sources
+	return &part
 }
 
 // DropOutdated sets to nil the parts that must be written again, because they disagree with others about the block.

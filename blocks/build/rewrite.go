@@ -82,11 +82,6 @@ const (
 	monthlyRowGroupRows = 12 << 20
 )
 
-// WriteMonth writes the block that PlanMonth plans.
-func WriteMonth(ctx context.Context, out Output, blocks []Block) (*block.Manifest, error) {
-	return PlanMonth(blocks).Write(ctx, out)
-}
-
 // PlanMonth plans to combine downsampled daily blocks into a monthly block, dropping expired and deleted data. The
 // blocks must be sorted, lie in one month and share a Reader. Either all or none of them must be deduplicated.
 func PlanMonth(blocks []Block) *Plan {

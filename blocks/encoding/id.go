@@ -85,14 +85,9 @@ func (i ID) ShardIndex(count uint32) uint32 { return uint32(i.ShardKey()) * coun
 // Contains reports whether a series is in the shard.
 func (s Shard) Contains(id ID) bool { return s.Compare(id) == 0 }
 
-// Overlaps reports whether a series can be in both s and o.
+// Overlaps reports whether a series may be in both s and o.
 func (s Shard) Overlaps(o Shard) bool {
-	for key := range uint64(MaxShards) {
-		if id := (ID{Locality: key << (64 - shardBits)}); s.Contains(id) && o.Contains(id) {
-			return true
-		}
-	}
-	return false
+	return s.Count == 0 || o.Count == 0 || s.Index*o.Count < (o.Index+1)*s.Count && o.Index*s.Count < (s.Index+1)*o.Count
 }
 
 // Hasher computes series IDs. It is not safe for concurrent use.

@@ -496,7 +496,7 @@ func (env *testEnv) expireRaw() {
 		dir := env.TempDir()
 		require.NoError(env, catalog.Fetch(env.Context(), env.Bucket, env.Tenant, dir, m))
 		in := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), 1<<20, nil), Tenant: env.Tenant}
-		hourly, err := build.Downsample(env.Context(), build.Output{Dir: dir}, in, downsample.Coarsest())
+		hourly, err := build.PlanDownsample(in, downsample.Coarsest()).Write(env.Context(), build.Output{Dir: dir})
 		require.NoError(env, err)
 		require.NoError(env, catalog.Upload(env.Context(), env.Bucket, env.Tenant, dir, hourly))
 		require.NoError(env, catalog.Publish(env.Context(), env.Bucket, env.Tenant, m.Without(block.Filter{{Hidden: true}})))

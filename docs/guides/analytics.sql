@@ -29,7 +29,7 @@ SELECT filename AS name, d."from" AS min_time, d."to" AS max_time, epoch_ms(d."f
     d.expired IS NULL AND d.partially_expired IS NULL AS fully_retained,
     list_has_all(coalesce(single_replica_labels, []), list_intersect(coalesce(labels, []), replica_labels))
         AS deduplicated,
-    labels, series_table.name AS table_file, data, coalesce(d.omitted, []) AS omitted,
+    labels, coalesce(shards, [{series_table: series_table}]) AS shards, data, coalesce(d.omitted, []) AS omitted,
     map_concat(aggregate_kinds, d.aggregate_kinds) AS kinds
 FROM (SELECT coalesce(getvariable('replica_labels'), ['prometheus_replica', '__replica__']) AS replica_labels),
     (SELECT *, unnest(coalesce(days, [{"from": "from", "to": "to", sources: sources, expired: expired,
@@ -39,7 +39,8 @@ FROM (SELECT coalesce(getvariable('replica_labels'), ['prometheus_replica', '__r
         "from": 'BIGINT', "to": 'BIGINT', resolution: 'BIGINT', sources: 'VARCHAR[]', labels: 'VARCHAR[]',
         single_replica_labels: 'VARCHAR[]', expired: 'JSON[]', partially_expired: 'JSON[]', revision: 'BIGINT',
         omitted_bytes: 'BIGINT', aggregate_kinds: 'MAP(VARCHAR, VARCHAR)',
-        series_table: 'STRUCT(name VARCHAR)', data: 'STRUCT(name VARCHAR, metrics VARCHAR[])[]',
+        series_table: 'STRUCT(name VARCHAR)', shards: 'STRUCT(series_table STRUCT(name VARCHAR))[]',
+        data: 'STRUCT(name VARCHAR, metrics VARCHAR[], shard BIGINT)[]',
         days: 'STRUCT("from" BIGINT, "to" BIGINT, sources VARCHAR[], expired JSON[], partially_expired JSON[],
             omitted_bytes BIGINT, omitted VARCHAR[], aggregate_kinds MAP(VARCHAR, VARCHAR))[]'}));
 
@@ -62,9 +63,10 @@ ON m.resolution = o.resolution AND m.min_time < o.max_time AND m.max_time > o.mi
 CREATE OR REPLACE TEMP TABLE contents AS
 WITH stored AS (
     SELECT resolution || ' ' || regexp_extract(file.name, '/(?:uncompacted_|replica_)?(\w+)/', 1) AS source, metric,
-        stored_day, getvariable('prefix') || file.name AS filename, getvariable('prefix') || table_file AS table_file
+        stored_day, getvariable('prefix') || file.name AS filename,
+        getvariable('prefix') || shards[1 + coalesce(file.shard, 0)].series_table.name AS table_file
     FROM (SELECT *, unnest(file.metrics) AS metric
-        FROM (SELECT resolution, stored_day, table_file, omitted, kinds, unnest(data) AS file FROM chosen))
+        FROM (SELECT resolution, stored_day, shards, omitted, kinds, unnest(data) AS file FROM chosen))
     WHERE NOT list_contains(omitted, metric)
         AND NOT (source = '1h distributions' AND kinds[metric] IS NOT DISTINCT FROM 'counter'))
 FROM stored
@@ -80,7 +82,7 @@ SET VARIABLE files = (
         SELECT source || ' ' || metric AS key,
             {data: list(DISTINCT filename), series: list(DISTINCT table_file)} AS files
         FROM contents GROUP BY key));
-SET VARIABLE any_series_table = (SELECT getvariable('prefix') || any_value(table_file) FROM chosen);
+SET VARIABLE any_series_table = (SELECT getvariable('prefix') || any_value(shards[1].series_table.name) FROM chosen);
 SET VARIABLE label_columns = (
     SELECT string_agg(format(', coalesce(labels[''{}''], '''') AS "{}"', replace(name, '''', ''''''),
         replace(name, '"', '""')), '' ORDER BY name)
