@@ -10,6 +10,8 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/ingester/walrepair"
 )
@@ -77,14 +79,55 @@ func (t *tenantDB) prepareChunkSnapshot() (numSeries int64, err error) {
 	if err != nil || t.walMaybeTruncated {
 		return 0, errors.New("the shutdown was not clean, or files have changed since")
 	}
-	if found, err := scanHeadChunks(filepath.Join(t.dir, headChunksDir)); err != nil || found.outOfOrder {
-		return 0, errors.Join(err, errors.New("head chunks must be rebuilt")) // See rebuildOOOFromWBL.
-	}
 	// The WBL is replayed in any case. This also detects corruption from before the shutdown.
 	if err := walrepair.DropMarkers(t.ing.ctx, t.dir); err != nil {
 		return 0, err
 	}
+	if err := t.dropOOOChunks(); err != nil {
+		return 0, err
+	}
 	return strconv.ParseInt(string(seal), 10, 64)
+}
+
+// dropOOOChunks rewrites headChunksDir without its out-of-order chunks. See rebuildOOOFromWBL for the reason.
+func (t *tenantEnv) dropOOOChunks() error {
+	dir, tmp := filepath.Join(t.dir, headChunksDir), filepath.Join(t.dir, trashDir)
+	if found, err := scanHeadChunks(dir); err != nil || !found.outOfOrder {
+		return err
+	}
+	defer os.RemoveAll(tmp)
+	if err := copyInOrderChunks(dir, filepath.Join(tmp, "new")); err != nil {
+		return fmt.Errorf("copy in-order head chunks: %w", err)
+	}
+	if err := os.Rename(dir, filepath.Join(tmp, "old")); err != nil {
+		return err
+	}
+	return os.Rename(filepath.Join(tmp, "new"), dir)
+}
+
+func copyInOrderChunks(from, to string) (err error) {
+	src, err := openHeadChunks(from)
+	if err != nil {
+		return err
+	}
+	defer src.Close()
+	dst, err := openHeadChunks(to)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, dst.Close()) }()
+	return src.IterateAllChunks(func(
+		series chunks.HeadSeriesRef, ref chunks.ChunkDiskMapperRef, mint, maxt int64, _ uint16, _ chunkenc.Encoding, ooo bool,
+	) error {
+		if ooo {
+			return nil
+		}
+		chunk, err := src.Chunk(ref)
+		if err == nil {
+			dst.WriteChunk(series, mint, maxt, chunk, false, func(writeErr error) { err = writeErr }) // Synchronous.
+		}
+		return err
+	})
 }
 
 func (t *tenantEnv) removeChunkSnapshots() (err error) {

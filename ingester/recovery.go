@@ -243,8 +243,12 @@ type headChunks struct {
 	outOfOrder bool   // Whether any chunk is out of order.
 }
 
+func openHeadChunks(dir string) (*chunks.ChunkDiskMapper, error) {
+	return chunks.NewChunkDiskMapper(nil, dir, chunkenc.NewPool(), chunks.DefaultWriteBufferSize, 0)
+}
+
 func scanHeadChunks(dir string) (found headChunks, err error) {
-	mapper, err := chunks.NewChunkDiskMapper(nil, dir, chunkenc.NewPool(), chunks.DefaultWriteBufferSize, 0)
+	mapper, err := openHeadChunks(dir)
 	if err != nil {
 		return found, err
 	}
