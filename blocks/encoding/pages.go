@@ -62,6 +62,11 @@ const maxReach = 1 << 15
 // ignore a renamed label or a replica label keep only the order of localities. Once that happens, the reader retains
 // as many decoded rows as it has been asked to go back, so that each row is still decoded about once.
 func (cr *columnReader) appendRows(dst []int64, first, n int64) (_ []int64, err error) {
+	// Under churn, a series has only a few aggregates, so most reads continue within the batch that was decoded last.
+	if cr.reach == 0 && first >= max(cr.next, cr.row) && first+n <= min(cr.end, cr.row+int64(len(cr.decoder.values))) {
+		cr.next = first + n
+		return append(dst, cr.decoder.values[first-cr.row:][:n]...), nil
+	}
 	start, distance := cr.next-int64(len(cr.recent)), cr.next-first
 	if first < start && distance <= maxReach {
 		cr.reach = max(cr.reach, 2*distance)

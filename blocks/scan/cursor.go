@@ -125,7 +125,9 @@ func (c *Cursor) Aggregates(rr source.Ref, mint, maxt int64, dst *downsample.Agg
 			}
 		}
 	}
-	c.frag.dropMasked(rr.Row, start, dst.Columns[:])
+	if c.frag.Masked() {
+		c.frag.dropMasked(rr.Row, start, dst.Columns[:])
+	}
 	scale := c.frag.Scale
 	if c.frag.Factor != 0 {
 		var scaled [][]int64

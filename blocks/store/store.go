@@ -17,7 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/lru"
+	"github.com/varvedb/varve/pkg/budget"
 )
 
 // Options holds the dependencies of a Store.
@@ -55,8 +55,8 @@ func Open(cfg Config, opts Options) (*Store, error) {
 	if cfg.PageCacheBytes > 0 {
 		reader.CachePages(cfg.PageCacheBytes)
 	}
-	lru.RegisterMetrics(opts.Registerer, "metadata", reader.MetadataBytes, cfg.MetadataCacheBytes)
-	lru.RegisterMetrics(opts.Registerer, "pages", reader.PageBytes, cfg.PageCacheBytes)
+	budget.ExportCache(opts.Registerer, "metadata", reader.MetadataBytes, cfg.MetadataCacheBytes)
+	budget.ExportCache(opts.Registerer, "pages", reader.PageBytes, cfg.PageCacheBytes)
 	return &Store{syncer: s, reader: reader}, nil
 }
 

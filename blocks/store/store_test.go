@@ -425,3 +425,13 @@ func numTenants(s *Store) int {
 	defer s.syncer.mu.Unlock()
 	return len(s.syncer.tenants)
 }
+
+func TestCacheMetrics(t *testing.T) {
+	env := newTestEnv(t, objstore.NewInMemBucket(), func(c *Config) { c.PageCacheBytes = 1 << 20 })
+	env.upload(testTenant, 0)
+	require.Zero(t, env.metric("varve_cache_bytes"))
+	env.requireSamples(0, blockRange, samplesPerBlock)
+	require.Positive(t, env.store.Reader().PageBytes())
+	require.Positive(t, env.metric("varve_cache_bytes")) // The first is that of the metadata.
+	require.EqualValues(t, env.cfg.MetadataCacheBytes, env.metric("varve_cache_limit_bytes"))
+}

@@ -1,12 +1,7 @@
 // Package lru provides a cache that is limited by the size of its values.
 package lru
 
-import (
-	"sync"
-
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
-)
+import "sync"
 
 // Cache evicts the less recently used of two random entries. Strict LRU would miss every time when a dashboard cycles
 // through slightly more than fits, whereas this hit rate falls gradually. It is safe for concurrent use.
@@ -91,15 +86,4 @@ func (c *Cache[K, V]) Bytes() int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.bytes
-}
-
-// RegisterMetrics exports the size and the limit of a cache of any kind, in bytes. reg may be nil.
-func RegisterMetrics(reg prometheus.Registerer, cache string, size func() int64, limit int64) {
-	factory, labels := promauto.With(reg), prometheus.Labels{"cache": cache}
-	factory.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "varve_cache_bytes", Help: "Approximate memory used by a cache.", ConstLabels: labels,
-	}, func() float64 { return float64(size()) })
-	factory.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "varve_cache_limit_bytes", Help: "Memory that a cache may use.", ConstLabels: labels,
-	}, func() float64 { return float64(limit) })
 }

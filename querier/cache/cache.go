@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/querier/steps"
 )
 
@@ -85,9 +86,7 @@ func Wrap(engine promql.QueryEngine, opts Options) *Engine {
 			Help: "Total number of entries evicted because the results cache was full.",
 		}),
 	}
-	factory.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "varve_query_cache_size_bytes", Help: "Memory used by the results cache.",
-	}, func() float64 { return float64(e.Size()) })
+	budget.ExportCache(opts.Registerer, "results", e.Size, opts.MaxBytes)
 	for _, result := range []string{resultHit, resultMiss, resultUncacheable, resultUnverified} {
 		e.requests.WithLabelValues(result)
 	}

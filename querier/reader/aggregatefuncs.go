@@ -84,6 +84,9 @@ func (s *aggEvaluator) load(aggs *aggregates, function string) {
 	s.aggs = aggs
 	s.low, s.high = 0, 0
 	s.boundaryPos = 0
+	if s.result == nil {
+		return
+	}
 	s.counts.Load(aggs.Columns[encoding.Count], 0)
 	if s.needs[encoding.Sum] {
 		s.sum.Load(aggs.Columns[encoding.Sum], aggs.Scale)

@@ -65,7 +65,9 @@ func (a *aggregates) addSamples(s *downsample.Samples) {
 // pad fills the active columns with zeros where a scan range did not read them.
 func (a *aggregates) pad() {
 	for _, c := range a.active {
-		a.Columns[c] = append(a.Columns[c], make([]int64, a.Len()-len(a.Columns[c]))...)
+		if missing := a.Len() - len(a.Columns[c]); missing > 0 {
+			a.Columns[c] = append(a.Columns[c], make([]int64, missing)...)
+		}
 	}
 }
 
@@ -174,6 +176,7 @@ func (a *aggregates) drop(from int, remove func(i int) bool) {
 type call struct {
 	*rangefn.Func
 	aggEval aggEvaluator
+	scaled  bool                // see scaledFuncs
 	widthAt func(t int64) int64 // see Reader.widthAt; nil if all ranges are aligned
 }
 
@@ -206,12 +209,14 @@ func (c *call) overAggregates(
 	}
 	w, before := c.Window, len(dst)
 	length := max(1, w.Range) // As in package rangefn, a sample at the step always counts.
-	scaled := slices.Contains(scaledFuncs, w.Func)
 	c.aggEval.load(a, w.Func)
 	first, _ := c.widen(a.starts[0], a.starts[0])
 	for step := w.Steps.Ceil(first + 1 + w.Offset); step < steps; step++ {
 		end := w.Steps.At(step) - w.Offset
-		from, to := c.widen(end-length, end)
+		from, to := end-length, end
+		if c.widthAt != nil {
+			from, to = c.widen(from, to)
+		}
 		if c.aggEval.exhausted(from) {
 			break
 		}
@@ -221,7 +226,7 @@ func (c *call) overAggregates(
 		}
 		c.aggEval.move(from, to)
 		if v, ok := c.aggEval.value(w); ok {
-			if widened && scaled {
+			if widened && c.scaled {
 				v *= float64(length) / float64(to-from)
 			}
 			dst = append(dst, stream.Point{Step: step, V: v})

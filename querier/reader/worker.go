@@ -1,7 +1,6 @@
 package reader
 
 import (
-	"cmp"
 	"context"
 	"math"
 	"slices"
@@ -26,6 +25,7 @@ type worker struct {
 	reader     *Reader
 	mint, maxt int64
 	needed     samples.Spans // the raw samples that the scan's ranges may contain
+	rawStep    int           // the first step that sees only the raw samples after the last downsampled range
 	// outer evaluates the scan's window. inner is the same, except in a threshold scan, where it evaluates the selector.
 	inner, outer *call
 
@@ -57,7 +57,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 		w.needed = rd.Inner().Spans().IfGapsReach(minGap)
 	}
 	newCall := func(window *plan.Window) *call {
-		c := &call{Func: rangefn.New(window)}
+		c := &call{Func: rangefn.New(window), scaled: slices.Contains(scaledFuncs, window.Func)}
 		if rd.coarse {
 			c.widthAt = rd.widthAt
 		}
@@ -68,6 +68,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	if rd.Threshold != nil {
 		w.inner = newCall(rd.Inner())
 	}
+	w.rawStep = min(w.inner.Steps.Ceil(rd.rawFrom+w.inner.Offset+w.inner.Range), w.inner.Steps.Len())
 	w.keepStale = w.inner.IsInstant()
 	w.valuesOnly = !rd.downsampled && w.inner.IgnoresTimes()
 	return w
@@ -130,19 +131,23 @@ func (w *worker) evaluate(s *merge.Series) (err error) {
 // evalAggregates evaluates a series on aggregates. The steps that see only the raw samples after the last downsampled
 // block are evaluated on those directly, which saves converting them.
 func (w *worker) evalAggregates(copies []source.Copy, dst []stream.Point) ([]stream.Point, error) {
-	c, rawFrom := w.inner, w.reader.rawFrom
-	n := slices.IndexFunc(copies, func(s source.Copy) bool { return s.From >= rawFrom })
-	if n < 0 {
-		n = len(copies)
+	c, split, n := w.inner, w.rawStep, len(copies)
+	for n > 0 && copies[n-1].From >= w.reader.rawFrom {
+		n--
 	}
-	if err := cmp.Or(w.loadAggregates(copies[:n]), w.load(copies[n:])); err != nil {
+	if err := w.loadAggregates(copies[:n]); err != nil {
 		return nil, err
 	}
 	w.rowsRead += int64(w.aggregates.Len())
-	split := min(c.Steps.Ceil(rawFrom+c.Offset+c.Range), c.Steps.Len())
-	raw := w.samples.Samples
-	if n, _ = slices.BinarySearch(raw.Times, c.Steps.At(split-1)-c.Offset+1); n > 0 {
-		w.aggregates.addSamples(&downsample.Samples{Times: raw.Times[:n], Values: raw.Values[:n], Scale: raw.Scale})
+	hasRaw := n < len(copies)
+	if hasRaw {
+		if err := w.load(copies[n:]); err != nil {
+			return nil, err
+		}
+		raw := &w.samples.Samples
+		if n, _ = slices.BinarySearch(raw.Times, c.Steps.At(split-1)-c.Offset+1); n > 0 {
+			w.aggregates.addSamples(&downsample.Samples{Times: raw.Times[:n], Values: raw.Values[:n], Scale: raw.Scale})
+		}
 	}
 	if !w.keepStale {
 		w.aggregates.dropEmpty()
@@ -155,7 +160,7 @@ func (w *worker) evalAggregates(copies []source.Copy, dst []stream.Point) ([]str
 		}
 		w.reader.huge.Store(true)
 	}
-	if split == c.Steps.Len() {
+	if !hasRaw || split == c.Steps.Len() {
 		return dst, nil
 	}
 	before := len(dst)
