@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 const (
@@ -40,6 +41,7 @@ type churn []oneSample
 // newChurn returns a day of 40 nodes with many pods. The last ten nodes have another metric and another label.
 func newChurn(from int64, pods int) (c churn) {
 	var hasher encoding.Hasher
+	builder := labels.NewScratchBuilder(5)
 	for i := range 40 * pods {
 		node, team := i%40, i/40%4
 		pairs := []string{"node", fmt.Sprint("n", node), "pod", fmt.Sprint("p", from/day, "-", i), "team", fmt.Sprint(team)}
@@ -48,7 +50,7 @@ func newChurn(from int64, pods int) (c churn) {
 		} else {
 			pairs = append(pairs, "__name__", "host", "disk", "sda")
 		}
-		ls := labels.FromStrings(pairs...)
+		ls := series.FromStrings(pairs...).Labels(&builder)
 		c = append(c, oneSample{hasher.ID(ls), ls, from + 12*hour})
 	}
 	slices.SortFunc(c, func(a, b oneSample) int { return a.id.Compare(b.id) })
@@ -185,9 +187,9 @@ func TestLookupsUnderChurn(t *testing.T) {
 		var hasher encoding.Hasher
 		for join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{})); join.Next(); {
 			c := join.Copies[0]
-			ls := source.BuildLabels(c.Table.Append(nil, c.Row))
-			require.Equal(t, hasher.ID(ls), c.ID)
-			found = append(found, ls.Get("pod"))
+			ls := c.Table.Append(nil, c.Row)
+			require.Equal(t, hasher.SliceID(ls), c.ID)
+			found = append(found, c.Table.Get(c.Row, "pod"))
 		}
 		return found, sel.Summary()
 	}
