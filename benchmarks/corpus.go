@@ -181,7 +181,11 @@ func (s *session) addStore(ctx context.Context, t *target, l loaded, dir string)
 // start starts a store and waits for its startup work to end.
 func (s *session) start(ctx context.Context, t *target, dir string) (*store, error) {
 	// Right after the end, the deduplication of the newest samples would still change as the clock advances.
-	st, err := startAt(ctx, t, dir, s.data.End.Add(15*time.Minute))
+	now := s.data.End.Add(15 * time.Minute)
+	if s.data.History { // Varve expects the last hours in the ingester, which has nothing.
+		now = now.Add(endOfData)
+	}
+	st, err := startAt(ctx, t, dir, now)
 	if err != nil {
 		return nil, err
 	}
