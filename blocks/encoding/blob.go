@@ -12,8 +12,8 @@ import (
 	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
 )
 
-// A file's index consists of a directory in the Parquet metadata, and of blobs that are read on demand. Those follow the
-// last row group, where other readers do not look. See docs/reference/storage-format.md.
+// A file's index consists of a directory in the Parquet metadata, and of blobs that are read on demand. Those follow
+// the last row group, where other readers do not look. See docs/reference/storage-format.md.
 
 // blob locates a compressed part of the index, or holds a small one.
 type blob struct {

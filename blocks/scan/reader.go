@@ -107,7 +107,9 @@ func (r *Reader) readError(ctx context.Context, tenant string, m *block.Manifest
 
 // getOrLoad returns the cached value for key, or calls load, which returns the value and its size in bytes. Concurrent
 // callers wait for a single load until their ctx is canceled.
-func getOrLoad[T any](ctx context.Context, r *Reader, key cacheKey, load func() (T, int64, error)) (value T, err error) {
+func getOrLoad[T any](
+	ctx context.Context, r *Reader, key cacheKey, load func() (T, int64, error),
+) (value T, err error) {
 	for {
 		if cached, ok := r.cache.Get(key); ok {
 			return cached.(T), nil
