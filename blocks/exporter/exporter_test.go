@@ -98,9 +98,9 @@ func (f *fixture) fill(app storage.AppenderV2, from int64) {
 		}
 	}
 	for i, replica := range []string{"a", "b"} {
-		for _, gpu := range []string{"GPU-1", "GPU-2"} {
-			util := labels.FromStrings("__name__", "util", "UUID", gpu, "replica", replica)
-			energy := labels.FromStrings("__name__", "energy", "UUID", gpu, "replica", replica)
+		for _, gpu := range []string{"n0", "n2"} {
+			util := labels.FromStrings("__name__", "util", "Hostname", gpu, "replica", replica)
+			energy := labels.FromStrings("__name__", "energy", "Hostname", gpu, "replica", replica)
 			for t := from; t < from+2*hour; t += minute {
 				n := (t - testDay.UnixMilli()) / minute
 				if ts := t + int64(i)*7_000; replica == "b" || n <= 5*60+10 || n >= 5*60+20 {
@@ -192,6 +192,7 @@ func (f *fixture) compactAt(rules retention.Rules, times ...time.Time) {
 	f.Helper()
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir, cfg.DownsampleAll = f.TempDir(), true
+	cfg.MinShards = 4
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: f.bucket, Now: func() time.Time { return f.now }, Retention: retention.Fixed(rules),
 		ReplicaLabels: func(string) []string { return []string{"replica"} },
@@ -228,11 +229,11 @@ func TestExportTSDB(t *testing.T) {
 	f := newFixture(t)
 	require.Equal(t, f.ingested, f.export(nil))
 	deduplicated := f.export(withDedup)
-	for _, gpu := range []string{"GPU-1", "GPU-2"} {
-		util := deduplicated[labels.FromStrings("__name__", "util", "UUID", gpu).String()]
+	for _, gpu := range []string{"n0", "n2"} {
+		util := deduplicated[labels.FromStrings("__name__", "util", "Hostname", gpu).String()]
 		// The fixture has eight hours of data, with one sample per minute.
 		require.Len(t, util, 8*60)
-		replicaA := f.ingested[labels.FromStrings("__name__", "util", "UUID", gpu, "replica", "a").String()]
+		replicaA := f.ingested[labels.FromStrings("__name__", "util", "Hostname", gpu, "replica", "a").String()]
 		require.Equal(t, replicaA[:5*60], util[:5*60], "deduplication must follow HA replica a until its gap")
 		require.Equal(t, replicaA[len(replicaA)-2*60:], util[6*60:])
 	}
@@ -258,12 +259,12 @@ func TestExportTimeRangeAndSelectors(t *testing.T) {
 	eq := func(name, value string) *labels.Matcher { return labels.MustNewMatcher(labels.MatchEqual, name, value) }
 	got := f.export(func(c *Config) {
 		c.From, c.To = from, to
-		c.Match = [][]*labels.Matcher{{eq("UUID", "GPU-2"), eq("replica", "b")}, {eq("__name__", "util"), eq("replica", "b")}}
+		c.Match = [][]*labels.Matcher{{eq("Hostname", "n2"), eq("replica", "b")}, {eq("__name__", "util"), eq("replica", "b")}}
 	})
 	want := seriesMap{}
 	for _, name := range []string{
-		`{UUID="GPU-2", __name__="util", replica="b"}`, `{UUID="GPU-2", __name__="energy", replica="b"}`,
-		`{UUID="GPU-1", __name__="util", replica="b"}`,
+		`{Hostname="n2", __name__="util", replica="b"}`, `{Hostname="n2", __name__="energy", replica="b"}`,
+		`{Hostname="n0", __name__="util", replica="b"}`,
 	} {
 		// One sample per minute for hours 3-6 and 24-25, which are adjacent in the fixture.
 		want[name] = f.ingested[name][3*60 : 7*60]
@@ -309,11 +310,11 @@ func TestExportResume(t *testing.T) {
 // Exports into one directory add up to blocks that do not overlap, which readBlocks checks.
 func TestExportIntoEarlierExport(t *testing.T) {
 	f, dir := newFixture(t), t.TempDir()
-	for _, selector := range []string{"util", `{UUID="GPU-1"}`, "util"} {
+	for _, selector := range []string{"util", `{Hostname="n0"}`, "util"} {
 		require.NoError(t, f.run(NewTSDBTarget(dir), selecting(selector)))
 	}
 	require.Contains(t, f.out.String(), "already exported: 2 days")
-	require.Equal(t, f.export(selecting("util", `{UUID="GPU-1"}`)), readBlocks(t, dir))
+	require.Equal(t, f.export(selecting("util", `{Hostname="n0"}`)), readBlocks(t, dir))
 
 	buildtest.Upload(t, f.bucket, testTenant,
 		blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, testDay.UnixMilli()+26*hour) }), "replica")

@@ -37,7 +37,7 @@ func (r record) number(column string) float64 {
 	return v
 }
 
-func (r record) key() string { return r["metric"] + "/" + r["UUID"] + "/" + r["time"] }
+func (r record) key() string { return r["metric"] + "/" + r["Hostname"] + "/" + r["time"] }
 
 // table exports a deduplicated table in both formats, checks that they agree and returns the columns and rows.
 func (f *fixture) table(width int64, configure func(*Config)) (columns []string, rows []record) {
@@ -111,14 +111,14 @@ func TestTableOfSamples(t *testing.T) {
 	f := newFixture(t)
 	want := f.export(withDedup)
 	columns, rows := f.table(0, nil)
-	require.Equal(t, []string{"time", "metric", "value", "histogram", "UUID", "k8s.node"}, columns)
+	require.Equal(t, []string{"time", "metric", "value", "histogram", "Hostname", "k8s.node"}, columns)
 	require.Contains(t, f.out.String(), "skipped: 96 stale markers")
 	require.Contains(t, f.out.String(), "the bucket has no samples after 2026-03-02 02:00:00")
 	got, histograms := seriesMap{}, []string{}
 	for _, r := range rows {
 		at, err := time.Parse(time.RFC3339, r["time"])
 		require.NoError(t, err)
-		ls := labels.FromStrings("__name__", r["metric"], "UUID", r["UUID"], "k8s.node", r["k8s.node"]).WithoutEmpty()
+		ls := labels.FromStrings("__name__", r["metric"], "Hostname", r["Hostname"], "k8s.node", r["k8s.node"]).WithoutEmpty()
 		if r["value"] == "" {
 			histograms = append(histograms, r["histogram"])
 		} else {
@@ -133,8 +133,8 @@ func TestTableOfSamples(t *testing.T) {
 	}
 	require.Equal(t, want, got)
 
-	columns, rows = f.table(0, selecting(`util`, `{__name__="util",UUID="GPU-1"}`))
-	require.Equal(t, []string{"time", "metric", "value", "UUID"}, columns, "only the selected series add columns")
+	columns, rows = f.table(0, selecting(`util`, `{__name__="util",Hostname="n0"}`))
+	require.Equal(t, []string{"time", "metric", "value", "Hostname"}, columns, "only the selected series add columns")
 	require.Len(t, rows, 2*480)
 	columns, rows = f.table(0, selecting(`absent`))
 	require.Equal(t, []string{"time", "metric", "value"}, columns)
@@ -149,7 +149,7 @@ func (f *fixture) requireAggregates(samples []record, width int64, configure fun
 		at, err := time.Parse(time.RFC3339, s["time"])
 		require.NoError(f, err)
 		end := formatTime((at.UnixMilli() + width - 1) / width * width)
-		key := record{"metric": s["metric"], "UUID": s["UUID"], "time": end}.key()
+		key := record{"metric": s["metric"], "Hostname": s["Hostname"], "time": end}.key()
 		intervals[key] = append(intervals[key], s)
 	}
 	_, rows := f.table(width, configure)
@@ -213,16 +213,16 @@ func TestTableOfIntervals(t *testing.T) {
 
 	// The deletion ends within an interval, whose other samples must remain.
 	from, to := testDay.UnixMilli()+hour, testDay.UnixMilli()+2*hour+12*minute
-	f.delete(`util{UUID="GPU-2"}`, from, to)
+	f.delete(`util{Hostname="n2"}`, from, to)
 	samples = slices.DeleteFunc(samples, func(r record) bool {
-		return strings.HasPrefix(r.key(), "util/GPU-2/") && r["time"] >= formatTime(from) && r["time"] <= formatTime(to)
+		return strings.HasPrefix(r.key(), "util/n2/") && r["time"] >= formatTime(from) && r["time"] <= formatTime(to)
 	})
 	check(5*minute, hour)
 
-	f.expire(`{UUID="GPU-1"} raw 1d, 5m forever`, `{__name__="latency"} raw 1d, 5m forever`)
+	f.expire(`{Hostname="n0"} raw 1d, 5m forever`, `{__name__="latency"} raw 1d, 5m forever`)
 	check(5*minute, hour)
 	_, rows := f.table(0, selecting("util"))
-	require.False(t, slices.ContainsFunc(rows, func(r record) bool { return r["UUID"] == "GPU-1" }))
+	require.False(t, slices.ContainsFunc(rows, func(r record) bool { return r["Hostname"] == "n0" }))
 	require.Contains(t, f.out.String(), "have expired at this resolution on 2 days (2026-03-01 to 2026-03-02)")
 
 	f.expire(`{} raw 1d, 1h forever`)

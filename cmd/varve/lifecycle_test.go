@@ -44,7 +44,7 @@ func TestLifecycleMatchesModel(t *testing.T) {
 	const incomparableFilters = 41 // A seed that has found a bug.
 	for _, seed := range append(testSeeds(t, scaled(1, 50)), incomparableFilters) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
-			s := newSimulation(t, seed, fmt.Sprint("--compactor.min-shards=", 1+seed%2))
+			s := newSimulation(t, seed, fmt.Sprint("--compactor.min-shards=", 1+seed%2*3))
 			steps := []func(){
 				s.write, s.write, s.importBlock, s.importBlock, s.importBlock, s.delete, s.delete, s.cancelDeletion,
 				s.changeRules, s.advance, s.advance, s.compact, s.compact, s.compactFully, s.crash, s.backfill, s.backfill,
@@ -303,7 +303,7 @@ func (s *simulation) importBlock() {
 		}
 		dir := blocktest.Write(s.t, func(app storage.AppenderV2) {
 			for _, id := range samples {
-				ls := labels.NewBuilder(id.labels()).Del("team").Labels()
+				ls := labels.NewBuilder(id.labels()).Del("team", "node").Labels()
 				_, err := app.Append(0, ls, 0, id.t, id.value(), nil, nil, storage.AppendV2Options{})
 				require.NoError(s.t, err)
 			}
@@ -319,6 +319,7 @@ func (s *simulation) importBlock() {
 	}
 	var out strings.Builder
 	args := append([]string{"import", b.dir, "--tenant=" + modelTenant, "--label=team=" + team}, s.flags()...)
+	args = append(args, "--label=node=n"+team)
 	err := run(cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}, args)
 	s.logf("import %s: %q, error %v", describe(b.samples), out.String(), err)
 	if err != nil {

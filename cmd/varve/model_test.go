@@ -29,7 +29,7 @@ func (id sampleID) value() float64 { return float64((id.t - earliest.UnixMilli()
 
 func (id sampleID) labels() labels.Labels {
 	return labels.FromStrings("__name__", id.name, "team", id.team, "prometheus_replica", id.replica,
-		"node", "n"+id.team).WithoutEmpty() // The node gives each team its own shard.
+		"node", "n"+id.team).WithoutEmpty() // The node spreads the teams over shards.
 }
 
 func (id sampleID) matches(selector block.Selector) bool {
