@@ -208,8 +208,8 @@ type job interface {
 	plan(c *Compactor, t *tenantView, w *workspace) output
 }
 
-// compactTenant cleans up, plans the tenant's jobs and runs them until one makes progress. pending counts the planned jobs,
-// including those owned by other compactors.
+// compactTenant cleans up, plans the tenant's jobs and runs them until one makes progress. pending counts the planned
+// jobs, including those owned by other compactors.
 func (c *Compactor) compactTenant(
 	ctx context.Context, tenant string, state *tenantState,
 ) (ran bool, pending int, err error) {

@@ -259,7 +259,9 @@ func TestExportTimeRangeAndSelectors(t *testing.T) {
 	eq := func(name, value string) *labels.Matcher { return labels.MustNewMatcher(labels.MatchEqual, name, value) }
 	got := f.export(func(c *Config) {
 		c.From, c.To = from, to
-		c.Match = [][]*labels.Matcher{{eq("Hostname", "n2"), eq("replica", "b")}, {eq("__name__", "util"), eq("replica", "b")}}
+		c.Match = [][]*labels.Matcher{
+			{eq("Hostname", "n2"), eq("replica", "b")}, {eq("__name__", "util"), eq("replica", "b")},
+		}
 	})
 	want := seriesMap{}
 	for _, name := range []string{
