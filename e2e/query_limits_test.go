@@ -57,7 +57,7 @@ func TestQueriesDoNotRejectWrites(t *testing.T) {
 
 // TestAbandonedQueriesStop fills all query slots with queries that would run for many minutes.
 func TestAbandonedQueriesStop(t *testing.T) {
-	varve := startVarve(t, t.TempDir(), "--query.log-queries-longer-than=1ns")
+	varve := startVarve(t, t.TempDir(), "--query.log-queries-longer-than=1ns", "--query.max-concurrent=20")
 	var conns []net.Conn
 	for range 20 {
 		const query = "max_over_time(double_exponential_smoothing(vector(time())[2d:1s], 0.5, 0.5)[1d:1s])"
