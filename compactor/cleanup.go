@@ -172,9 +172,9 @@ func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanu
 			referenced[name] = referenced[name] || name != m.Name()
 		}
 	}
-	// The shards of a pending job are kept however long the others take.
+	// A staged part keeps its files. The parts of a job that this compactor has planned stay however long it takes.
 	for name := range objects {
-		if !t.state.stagingDirs[path.Dir(name)] {
+		if !isStagedPart(t.name, name) {
 			continue
 		}
 		part, err := readPart(ctx, c.bucket, name)
@@ -182,7 +182,7 @@ func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanu
 			return cleanupPlan{}, err
 		}
 		if part != nil {
-			referenced[name] = true
+			referenced[name] = t.state.stagingDirs[path.Dir(name)]
 			for _, f := range part.Files() {
 				referenced[path.Join(block.TenantPrefix(t.name), f.Name)] = true
 			}
@@ -227,7 +227,7 @@ func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Mani
 // dueForDeletion records the unreferenced objects as deletion candidates and returns those that have been candidates
 // for longer than DeletionDelay, which protects running queries and stale catalog snapshots. Objects not listed in any
 // manifest may belong to an upload in progress, so they must also outlast the longest pause in an upload. The wait
-// restarts for all files of a shard when one of them changes, so a job may take any time while it makes progress.
+// restarts for all objects of an upload when one of them changes, so a job may take any time while it makes progress.
 func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.Time) map[string]bool {
 	inManifest := objectNames(t.name, slices.Concat(t.state.Raw, t.state.Downsampled))
 	candidates := map[string]deletionCandidate{}
@@ -240,7 +240,7 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 			cand = deletionCandidate{now, modified}
 		}
 		candidates[name] = cand
-		if id := uploadID(name); cand.since.After(lastChange[id]) {
+		if id := uploadID(t.name, name); cand.since.After(lastChange[id]) {
 			lastChange[id] = cand.since
 		}
 	}
@@ -249,7 +249,7 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 		if !inManifest[name] {
 			wait = max(wait, 2*catalog.MaxUploadDuration)
 		}
-		if now.Sub(lastChange[uploadID(name)]) > wait {
+		if now.Sub(lastChange[uploadID(t.name, name)]) > wait {
 			toDelete[name] = true
 		}
 	}
@@ -257,9 +257,16 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 	return toDelete
 }
 
-// uploadID returns the hash of a shard's inputs from the name of one of its files. For other objects, it returns the
-// whole name.
-func uploadID(object string) string {
+func isStagedPart(tenant, object string) bool {
+	return strings.HasPrefix(object, stagingPrefix(tenant)+"/")
+}
+
+// uploadID returns what the objects of an upload have in common: the hash of the inputs for the files of a shard, and
+// the directory for the staged parts of a job. For other objects, it returns the whole name.
+func uploadID(tenant, object string) string {
+	if isStagedPart(tenant, object) {
+		return path.Dir(object)
+	}
 	if parts := strings.Split(path.Base(object), "."); len(parts) == 3 && parts[2] == "parquet" {
 		return parts[1]
 	}

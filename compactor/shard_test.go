@@ -2,6 +2,8 @@ package compactor
 
 import (
 	"fmt"
+	"math"
+	"path"
 	"slices"
 	"strings"
 	"testing"
@@ -157,12 +159,44 @@ func TestShardsOfOutdatedJobAreDeleted(t *testing.T) {
 	env.compactAt(c, afterWait)
 	env.uploadShards(1, 1, fleetSeries("x"))
 	c.owns = ownsShards(0, 1, 2, 3)
-	for hours := range time.Duration(3) {
+	for hours := range time.Duration(4) {
 		env.compactAt(c, afterWait.Add(3*hours*time.Hour))
 	}
 	env.requireSamples()
 	env.requireNoOrphans()
 	require.Empty(t, env.objectsWith("/staged/"))
+}
+
+// Only the owner of its shard finds a corrupt file. From then on, it plans other jobs than the rest of the compactors.
+func TestCorruptShardDoesNotStallCompactors(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadShards(4, 0, fleetSeries("x"))
+	corrupt := env.liveBlocks()[0].SplitShards(encoding.Shard{})[1].Data[0]
+	env.modifyObject(path.Join(block.TenantPrefix(tenant), corrupt.Name), func(b []byte) []byte { b[10]++; return b })
+	env.uploadShards(4, 0, fleetSeries("x"))
+	env.uploadShards(4, 1, fleetSeries("x"))
+	compactors := []*Compactor{env.newCompactor(afterWait), env.newCompactor(afterWait)}
+	compactors[0].owns, compactors[1].owns = ownsShards(0, 2), ownsShards(1, 3)
+	for i := range 6 {
+		env.compactAt(compactors[i%2], afterWait.Add(time.Duration(i)*10*time.Minute))
+	}
+	require.Len(t, env.downsampledBlocks(), 2)
+	require.EqualValues(t, len(env.want), env.downsampledAt(hour).Samples)
+}
+
+// A job that the compactor which cleans up does not plan keeps its shards for as long as it makes progress.
+func TestSlowUnplannedJobKeepsShards(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadShards(4, 0, fleetSeries("x"))
+	writer, cleaner := env.newCompactor(afterWait), env.newCompactor(afterWait)
+	cleaner.cfg.WaitPeriod = math.MaxInt64
+	for i := range 4 {
+		now := afterWait.Add(time.Duration(i) * 90 * time.Minute)
+		env.compactAt(cleaner, now)
+		writer.owns = func(key string) bool { return strings.HasSuffix(key, fmt.Sprint("/", i)) }
+		env.compactAt(writer, now)
+	}
+	require.NotNil(t, env.dailyBlock())
 }
 
 // Deleting a node rewrites only its shard, in each version and resolution of the day.

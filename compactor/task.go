@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
 )
@@ -44,11 +45,17 @@ type task struct {
 	tenant     *tenantView
 	job        job
 	stagingDir string // Empty if the block has one shard.
+	// alone is set if the job was planned around a corrupt block. The other compactors may never read the corrupt file,
+	// so they cannot be expected to plan the same job.
+	alone bool
 }
 
 func (c *Compactor) newTask(tenant *tenantView, j job) *task {
 	w := c.newWorkspace(tenant.name)
 	t := &task{output: j.plan(c, tenant, w), c: c, tenant: tenant, job: j}
+	from, to := dedup.ReadRange(t.TimeRange().From, t.TimeRange().To-1, c.now().UnixMilli())
+	isCorrupt := func(m *block.Manifest) bool { return m.From <= to && m.To > from && c.corrupt[m.Name()] }
+	t.alone = slices.ContainsFunc(tenant.state.Raw, isCorrupt) || slices.ContainsFunc(tenant.state.Downsampled, isCorrupt)
 	if t.Shards == 1 {
 		return t
 	}
@@ -63,18 +70,23 @@ func (c *Compactor) newTask(tenant *tenantView, j job) *task {
 			fmt.Fprintln(hash, tomb.ID)
 		}
 	}
-	t.stagingDir = path.Join(block.TenantPrefix(tenant.name), "staged", fmt.Sprintf("%x", hash.Sum(nil)[:16]))
+	t.stagingDir = path.Join(stagingPrefix(tenant.name), fmt.Sprintf("%x", hash.Sum(nil)[:16]))
 	return t
 }
 
+// stagingPrefix returns the parent of the staging directories of a tenant's jobs.
+func stagingPrefix(tenant string) string { return path.Join(block.TenantPrefix(tenant), "staged") }
+
 func (t *task) ownerKey() string { return t.tenant.name + "/" + t.job.key() }
+
+func (t *task) owns(key string) bool { return t.alone || t.c.owns(key) }
 
 // run writes the missing shards that the compactor owns, and publishes the block if that completes it.
 func (t *task) run(ctx context.Context) (progress bool, err error) {
 	if t.Shards > 1 {
 		return t.runShards(ctx)
 	}
-	if !t.c.owns(t.ownerKey()) {
+	if !t.owns(t.ownerKey()) {
 		return false, nil
 	}
 	part, err := t.write(ctx, 0, nil)
@@ -92,7 +104,7 @@ func (t *task) runShards(ctx context.Context) (progress bool, err error) {
 	group, failed := errgroup.WithContext(ctx) // A failure does not cancel the shards that have started.
 	group.SetLimit(t.c.cfg.Concurrency)
 	for i, staged := range parts {
-		if staged == nil && t.c.owns(fmt.Sprint(t.ownerKey(), "/", i)) {
+		if staged == nil && t.owns(fmt.Sprint(t.ownerKey(), "/", i)) {
 			progress = true
 			group.Go(func() error {
 				if failed.Err() != nil {

@@ -73,6 +73,9 @@ func countShards(in Input) int {
 	return 1 << int(math.Ceil(math.Log2(n)))
 }
 
+// TimeRange returns the time range of the block.
+func (p *Plan) TimeRange() block.TimeRange { return p.header.TimeRange() }
+
 // Write writes all shards, one after the other, and returns the block's manifest.
 func (p *Plan) Write(ctx context.Context, out Output) (_ *block.Manifest, err error) {
 	parts := make([]*block.Manifest, p.Shards)
