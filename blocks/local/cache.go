@@ -22,8 +22,7 @@ import (
 )
 
 // Cache holds the decoded index entries of the series that queries have selected. Decoding one from a block is slow,
-// because each label name and value is looked up in the block's symbol table. It is safe for concurrent
-// use.
+// because each label name and value is looked up in the block's symbol table. It is safe for concurrent use.
 //
 // A full cache evicts at random. Dashboards cycle through their series, so evicting the least recently used would make
 // every lookup a miss as soon as they no longer fit.

@@ -30,8 +30,7 @@ const (
 	hour   = 60 * minute
 )
 
-// openDB returns a TSDB with two blocks of two hours and a head. Each of 20 GPUs changes its pod every 90 minutes.
-func openDB(t *testing.T) *tsdb.DB {
+func openEmptyDB(t *testing.T) *tsdb.DB {
 	opts := tsdb.DefaultOptions()
 	opts.IsolationDisabled, opts.StripeSize, opts.OutOfOrderTimeWindow = true, 16, 10*hour
 	Configure(opts)
@@ -39,6 +38,12 @@ func openDB(t *testing.T) *tsdb.DB {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, db.Close()) })
 	db.DisableCompactions()
+	return db
+}
+
+// openDB returns a TSDB with two blocks of two hours and a head. Each of 20 GPUs changes its pod every 90 minutes.
+func openDB(t *testing.T) *tsdb.DB {
+	db := openEmptyDB(t)
 	appendRange(t, db, 0, 5*hour)
 	for from := int64(0); from < 4*hour; from += 2 * hour {
 		require.NoError(t, db.CompactHead(tsdb.NewRangeHead(db.Head(), from, from+2*hour-1)))
@@ -60,8 +65,6 @@ func appendRange(t *testing.T, db *tsdb.DB, from, to int64) {
 	}
 	require.NoError(t, app.Commit())
 }
-
-func unwrapped(b tsdb.BlockReader) tsdb.BlockReader { return b }
 
 // snapshotSource is a source.Source that opens a snapshot for each request.
 type snapshotSource struct {
@@ -136,7 +139,7 @@ func TestScanMatchesTSDB(t *testing.T) {
 				want := readTSDB(t, db, req)
 				require.NotEmpty(t, want)
 				for _, cache := range caches {
-					src := snapshotSource{db: db, cache: cache, wrap: unwrapped}
+					src := snapshotSource{db: db, cache: cache}
 					require.Equal(t, want, read(t, src, req))
 					requireOneVote(t, src, req)
 					limited := req
@@ -156,6 +159,14 @@ func TestScanMatchesTSDB(t *testing.T) {
 	compare()
 	require.NoError(t, db.CompactOOOHead(t.Context())) // Overlapping blocks.
 	compare()
+}
+
+func TestLateSamplesBefore1970(t *testing.T) {
+	db := openEmptyDB(t)
+	appendRange(t, db, -hour, -hour/2)
+	appendRange(t, db, -hour+1, -hour+2) // Out of order.
+	req := scantest.Request("", -hour, 0, block.MetricSelector("temp")...)
+	require.Equal(t, readTSDB(t, db, req), read(t, snapshotSource{db: db, cache: NewCache(0)}, req))
 }
 
 // requireOneVote checks that no chunks of a series overlap, which would give the ingester several votes on a sample.
@@ -312,7 +323,7 @@ func TestClosedHeadChunksAreReadOnce(t *testing.T) {
 		req := scantest.Request("", 0, math.MaxInt64, block.MetricSelector("fast")...)
 		req.LabelsOnly = true // Keeps the scan itself from reading a chunk, to look for histograms.
 		count := func(head *part) { head.chunks = countingHead{head.chunks, &reads} }
-		require.Equal(t, readTSDB(t, db, req), read(t, snapshotSource{db, cache, unwrapped, count}, req))
+		require.Equal(t, readTSDB(t, db, req), read(t, snapshotSource{db, cache, nil, count}, req))
 		return reads
 	}
 	require.Equal(t, 3, query(300), "a chunk has 120 samples")
@@ -337,7 +348,7 @@ func TestPace(t *testing.T) {
 		reads := 0
 		count := func(head *part) { head.chunks = countingHead{head.chunks, &reads} }
 		req := scantest.Request("", from, last+hour-1, block.MetricSelector("paced")...)
-		sel, err := snapshotSource{db, cache, unwrapped, count}.Scan(t.Context(), req)
+		sel, err := snapshotSource{db, cache, nil, count}.Scan(t.Context(), req)
 		require.NoError(t, err)
 		defer sel.Close()
 		join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{}))

@@ -181,9 +181,11 @@ func (db DB) openHead(mint, maxt int64) (*part, error) {
 
 // lateHead must be called after TSDB's querier was opened, which keeps all that is not yet in a block in the head.
 func (db DB) lateHead(mint, maxt int64) *lateHead {
-	h := &lateHead{head: db.Head(), mint: mint, maxt: maxt}
-	_, _, truncating := h.head.IsQuerierCollidingWithTruncation(mint, maxt)
-	h.inOrderFrom = max(mint, truncating, h.head.MinTime())
+	h := &lateHead{head: db.Head(), mint: mint, maxt: maxt, inOrderFrom: mint}
+	if truncating, _, truncatedBefore := h.head.IsQuerierCollidingWithTruncation(mint, maxt); truncating {
+		h.inOrderFrom = truncatedBefore
+	}
+	h.inOrderFrom = max(h.inOrderFrom, h.head.MinTime()) // Read last, in case a truncation has just ended.
 	if db.CompactedOOO != nil {
 		h.compacted = db.CompactedOOO(db.DB)
 	}
