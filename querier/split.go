@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/lru"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/exec"
@@ -32,9 +33,9 @@ import (
 // splitter splits queries, and evaluates the pieces of other queriers.
 type splitter struct {
 	*Querier
-	coordinator *split.Coordinator
-	configHash  uint64
-	recent      recentSeries
+	coordinator  *split.Coordinator
+	configHash   uint64
+	recentCounts *lru.Cache[uint64, int] // Of recentSeries, by the hash of the tenant, the selector and the period.
 }
 
 // newSplitter returns nil if q cannot take part in split queries.
@@ -44,7 +45,7 @@ func newSplitter(q *Querier) *splitter {
 		return nil
 	}
 	settings := fmt.Sprint(q.cfg.ReplicaLabels, q.cfg.TenantReplicaLabels, q.cfg.MetricAliases)
-	return &splitter{Querier: q, coordinator: coordinator, configHash: xxhash.Sum64String(settings)}
+	return &splitter{q, coordinator, xxhash.Sum64String(settings), lru.New[uint64, int](recentCountsBytes)}
 }
 
 // split returns the tasks of a query, or nil if it should run in this querier alone, and the reason for the decision.
@@ -140,7 +141,7 @@ func (s *splitter) estimate(
 		}
 		w := split.Estimate(sc, s.stores.metricAliases(ctx, sc.Matchers), usable)
 		if r := w.RecentRange(blocks, s.opts.Now().UnixMilli()); r.From < r.To {
-			n, err := s.recent.estimate(ctx, s.stores.ingesters, tenantID, sc)
+			n, err := s.recentSeries(ctx, tenantID, sc)
 			if err != nil {
 				return nil, err
 			}

@@ -320,7 +320,8 @@ func TestSplitRecentData(t *testing.T) {
 	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 400 {
-			queriertest.Gauge("up", base, base+10*minute, "node", fmt.Sprint("n", i/2), "prometheus_replica", fmt.Sprint(i%2))(app)
+			node, replica := fmt.Sprint("n", i/2), fmt.Sprint(i%2)
+			queriertest.Gauge("up", base, base+10*minute, "node", node, "prometheus_replica", replica)(app)
 		}
 	})
 	m := startSplitting(t, s, 1, func(_ int, cfg *querier.Config, _ *querier.Options) { cfg.SplitSamples = 20_000 })[0]
@@ -335,7 +336,8 @@ func TestSplitRecentData(t *testing.T) {
 		}
 	}
 	form := url.Values{
-		"query": {"count(up)"}, "start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + hour)}, "step": {"60"},
+		"query": {"count(up)"}, "step": {"60"},
+		"start": {queriertest.Seconds(base)}, "end": {queriertest.Seconds(base + hour)},
 	}
 	require.Contains(t, m.Get("/api/v1/explain", form).Body, "split by series")
 }

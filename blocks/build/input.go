@@ -3,7 +3,6 @@ package build
 import (
 	"context"
 	"errors"
-	"math"
 	"slices"
 	"strings"
 
@@ -208,7 +207,7 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 	}
 	var used []bool // Nil means all rows.
 	if len(p.Expired)+len(p.Tombstones()) > 0 || p.IsPartOfMonth() {
-		if used, err = t.UsedRows(ctx, nil, math.MinInt64, scan.MaxTime); err != nil {
+		if used, err = t.UsedRows(ctx); err != nil {
 			return err
 		}
 	}

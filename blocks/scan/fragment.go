@@ -101,7 +101,7 @@ func (f *Fragment) MemorySize() int64 {
 	return int64(unsafe.Sizeof(*f)) + int64(cap(f.Series))*int64(unsafe.Sizeof(source.Ref{}))
 }
 
-// release returns the memory that FragmentsWithin has reserved for fragments.
+// release returns the memory that fragmentsWithin has reserved for fragments.
 func release(memory *budget.Budget, fragments ...*Fragment) {
 	for _, f := range fragments {
 		memory.Release(f.MemorySize())
@@ -121,11 +121,11 @@ const maxConcurrentLookups = 16
 func (r *Reader) Fragments(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
 ) ([]*Fragment, error) {
-	return r.FragmentsWithin(ctx, nil, tenant, matchers, ranges, mint, maxt, prefetch)
+	return r.fragmentsWithin(ctx, nil, tenant, matchers, ranges, mint, maxt, prefetch)
 }
 
-// FragmentsWithin is like Fragments, but reserves the MemorySize of each fragment from memory as it goes.
-func (r *Reader) FragmentsWithin(
+// fragmentsWithin is like Fragments, but reserves the MemorySize of each fragment from memory as it goes.
+func (r *Reader) fragmentsWithin(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, ranges []Range,
 	mint, maxt int64, prefetch bool,
 ) ([]*Fragment, error) {

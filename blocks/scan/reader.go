@@ -52,8 +52,8 @@ func (r *Reader) CachedBytes() int64 { return r.MetadataBytes() + r.PageBytes() 
 type cacheKey struct {
 	object string
 	kind   string // Empty for the object's metadata.
-	name   string // Of a label or metric, for example.
-	index  int    // Of a row group or part.
+	name   string // Of a label, for example.
+	index  int    // Of a row group.
 }
 
 // NewReader returns a Reader that caches about cacheSize bytes. onCorrupt, if not nil, is called when a block turns out

@@ -26,22 +26,20 @@ func RetentionAnnotations(blocks []*block.Manifest, matchers []*labels.Matcher) 
 	return nil
 }
 
-// visibleRows returns a mask of the series table rows whose series have not expired for the metric.
+// visibleRows returns a mask of the series table rows whose series have not expired for the metric. The caller must not
+// modify it.
 func (t *SeriesTable) visibleRows(ctx context.Context, metric string) ([]bool, error) {
 	if len(t.manifest.Expired) == 0 { // Fast path.
 		return nil, nil
 	}
-	return t.FilterRows(ctx, t.manifest.Hidden(block.MetricSelector(metric)))
-}
-
-// FilterRows returns a mask of the rows that no filter hides. The caller must not modify it.
-func (t *SeriesTable) FilterRows(ctx context.Context, filters []block.Filter) ([]bool, error) {
+	filters := t.manifest.Hidden(block.MetricSelector(metric))
 	if len(filters) == 0 {
 		return nil, nil
 	}
 	return t.cachedMask(ctx, fmt.Sprint(filters), func() ([]bool, error) { return t.filterRows(ctx, filters) })
 }
 
+// filterRows returns a mask of the rows that no filter hides.
 func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([]bool, error) {
 	visible := slices.Repeat([]bool{true}, t.Len())
 	for _, f := range filters {
@@ -61,13 +59,9 @@ func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([
 	return visible, nil
 }
 
-// UsedRows returns a mask of the matching rows that have visible data in [mint, maxt].
-func (t *SeriesTable) UsedRows(ctx context.Context, matchers []*labels.Matcher, mint, maxt int64) ([]bool, error) {
-	rows, err := t.matchRows(ctx, matchers)
-	if err != nil {
-		return nil, err
-	}
-	return t.withData(ctx, rows, matchers, mint, maxt)
+// UsedRows returns a mask of the rows that have visible data.
+func (t *SeriesTable) UsedRows(ctx context.Context) ([]bool, error) {
+	return t.withData(ctx, nil, nil, math.MinInt64, MaxTime)
 }
 
 // withData returns those rows of a mask that have visible data in [mint, maxt], of a metric that satisfies matchers.

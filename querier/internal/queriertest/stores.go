@@ -67,8 +67,7 @@ func (ing *Ingester) open(ctx context.Context, req source.Request) (*local.Snaps
 		return nil, err
 	}
 	ing.once.Do(func() { ing.cache = local.NewCache(64 << 20) })
-	wrap := func(b tsdb.BlockReader) tsdb.BlockReader { return b }
-	return local.DB{DB: ing.db(req.Tenant), Cache: ing.cache, Wrap: wrap}.Open(req)
+	return local.DB{DB: ing.db(req.Tenant), Cache: ing.cache}.Open(req)
 }
 
 // Scan implements source.Source.
