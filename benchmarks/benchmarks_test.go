@@ -299,7 +299,8 @@ func TestLoad(t *testing.T) {
 			require.NoError(t, err)
 			for _, ts := range req.Timeseries {
 				require.Len(t, ts.Labels, 17)
-				require.True(t, slices.IsSortedFunc(ts.Labels, func(a, b prompb.Label) int { return strings.Compare(a.Name, b.Name) }))
+				byName := func(a, b prompb.Label) int { return strings.Compare(a.Name, b.Name) }
+				require.True(t, slices.IsSortedFunc(ts.Labels, byName))
 				key, sample := fmt.Sprint(ts.Labels), ts.Samples[0]
 				require.True(t, l.roundStart(round) < sample.Timestamp && sample.Timestamp < l.roundStart(round+1))
 				if previous, ok := active[key]; ok {
@@ -317,7 +318,9 @@ func TestLoad(t *testing.T) {
 }
 
 func BenchmarkLoad(b *testing.B) {
-	f := loadFlags{Profile: fleet.Default25, Duration: time.Hour, Interval: time.Minute, Batch: 2000, Senders: 1, Protocol: 1}
+	f := loadFlags{
+		Profile: fleet.Default25, Duration: time.Hour, Interval: time.Minute, Batch: 2000, Senders: 1, Protocol: 1,
+	}
 	l, err := newLoad(f, 100_000, time.Now())
 	require.NoError(b, err)
 	s := l.newStream(endpoint{}).senders[0]

@@ -247,12 +247,12 @@ func (r *runner) writeAndQuery(ctx context.Context, end time.Duration, untilUplo
 	dashboards.SetLimit(1)
 	next := func() error {
 		if d := r.stream.dashboard(r.stream.round); r.stream.round%r.stream.rounds(r.Refresh) == 0 {
-			dashboards.Go(func() error { r.refresh(ctx, d); return nil })
+			dashboards.Go(func() error { r.refresh(ctx, d); return ctx.Err() })
 		}
 		return r.stream.sendUntil(ctx, r.stream.round+1)
 	}
 	u, err := r.store.during(func() (err error) {
-		defer dashboards.Wait()
+		defer func() { err = errors.Join(err, dashboards.Wait()) }()
 		for err == nil && r.stream.round < r.stream.rounds(end) {
 			err = next()
 		}

@@ -320,6 +320,10 @@ func (p *part) labels(ctx context.Context, name string, matchers []*labels.Match
 // matchingNames returns the label names of the matching series. TSDB would decode all of those, so if they are many, it
 // looks for one series with each name instead.
 func (p *part) matchingNames(ctx context.Context, matchers []*labels.Matcher) (found []string, _ error) {
+	names, _, err := p.LabelNames(ctx, nil)
+	if len(names) == 0 { // Unlike the postings, this considers the head's time range.
+		return nil, err
+	}
 	postings, err := tsdb.PostingsForMatchers(ctx, p.index, slices.Clone(matchers)...)
 	if err != nil {
 		return nil, err
@@ -334,7 +338,6 @@ func (p *part) matchingNames(ctx context.Context, matchers []*labels.Matcher) (f
 	if len(refs) <= maxExactSeries {
 		return found, nil
 	}
-	names, _, err := p.LabelNames(ctx, nil)
 	for i := 0; i < len(names) && err == nil; i++ {
 		if slices.Contains(found, names[i]) {
 			continue
