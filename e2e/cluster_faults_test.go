@@ -18,6 +18,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // faultCount returns the number of faults to inject: VARVE_FAULTS if set (make faults), otherwise 20.
@@ -87,6 +90,7 @@ func (c *chaos) faults() []fault {
 		{"ingester replaced", 1, fullyAvailable, c.replace},
 		{"distributor killed", 1, fullyAvailable, c.killRole("distributor")},
 		{"querier killed", 1, fullyAvailable, c.killRole("querier")},
+		{"compactor killed", 1, fullyAvailable, c.killRole("compactor")},
 		{"querier hangs", 1, fullyAvailable, c.hang("querier")},
 		{"bucket unavailable", 2, writesAvailable, c.breakBucket},
 		{"two ingesters killed", 2, noGuarantee, c.killTwo},
@@ -188,7 +192,9 @@ func (c *chaos) exercise(rounds int, g guarantee) {
 	c.t.Helper()
 	for range rounds {
 		for _, l := range c.ledgers {
-			c.write(l, g.writes)
+			if l.at(l.next).Before(time.Now()) {
+				c.write(l, g.writes)
+			}
 			c.query(l, g.queries)
 		}
 	}
@@ -395,7 +401,7 @@ func (c *chaos) breakBucket() (heal func()) {
 // partition splits the nodes randomly into two groups that cannot reach each other. Both can reach the bucket.
 func (c *chaos) partition() (heal func()) {
 	side := map[bool][]*node{}
-	for _, role := range []string{"ingester", "distributor", "querier"} {
+	for _, role := range []string{"ingester", "distributor", "querier", "compactor"} {
 		for _, n := range c.running(role) {
 			left := c.rng.IntN(2) == 0
 			side[left] = append(side[left], n)
@@ -459,7 +465,7 @@ func (c *chaos) killRole(role string) func() (heal func()) {
 
 func (c *chaos) killAll() (heal func()) {
 	c.logf("killing and restarting all processes")
-	nodes := slices.Concat(c.running("ingester"), c.running("distributor"), c.running("querier"))
+	nodes := slices.Concat(c.running("ingester"), c.running("distributor"), c.running("querier"), c.running("compactor"))
 	for _, n := range nodes {
 		n.kill()
 	}
@@ -544,10 +550,11 @@ func (c *chaos) mountDisks() {
 	}
 }
 
-// startCluster starts three to five ingesters, two distributors and two queriers, with a random configuration.
+// startCluster starts three to five ingesters, and two of each other role, with a random configuration.
 func (c *chaos) startCluster() {
 	restartTimeout := []time.Duration{10 * time.Minute, 8 * time.Second}[c.rng.IntN(2)]
 	c.args = append(c.args, "--cluster.restart-timeout="+restartTimeout.String())
+	c.args = append(c.args, "--compactor.min-shards=4", "--compactor.interval=2s", "--compactor.wait-period=5s")
 	if c.s3 = c.rng.IntN(2) == 0; c.s3 {
 		c.useS3(func(s3 http.Handler) http.Handler {
 			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -563,7 +570,7 @@ func (c *chaos) startCluster() {
 	for range 3 + c.rng.IntN(3) {
 		c.join()
 	}
-	for _, role := range []string{"distributor", "querier"} {
+	for _, role := range []string{"distributor", "querier", "compactor"} {
 		c.start(role, role)
 		c.start(role+"-2", role)
 	}
@@ -571,8 +578,25 @@ func (c *chaos) startCluster() {
 	c.waitSettled(c.ingesters())
 }
 
+// countSharded returns the number of a tenant's raw blocks that have several shards.
+func (c *chaos) countSharded(tenant string) (n int) {
+	config, err := os.ReadFile(c.bucketConfig)
+	require.NoError(c.t, err)
+	bkt, err := bucket.Open(c.t.Context(), config)
+	require.NoError(c.t, err)
+	blocks, err := catalog.List(c.t.Context(), bkt, tenant, nil)
+	require.NoError(c.t, err)
+	for _, m := range blocks {
+		if m.NumShards() > 1 {
+			n++
+		}
+	}
+	return n
+}
+
 // TestClusterFaults injects random faults into a cluster running in network namespaces, while two tenants continuously
-// write samples and verify everything that was acknowledged.
+// write samples and verify everything that was acknowledged. The second one's samples are minutes apart, so that its
+// blocks are cut, uploaded and compacted into shards throughout.
 func TestClusterFaults(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -586,6 +610,8 @@ func TestClusterFaults(t *testing.T) {
 	}
 	c.ledgers = []*ledger{newLedger(t, 40), newLedger(t, 20)}
 	c.ledgers[1].tenant = "another"
+	c.ledgers[1].step = 4 * time.Minute
+	c.ledgers[1].start = c.ledgers[1].start.Add(-6 * 24 * time.Hour)
 	c.net = newNetwork(t)
 	t.Cleanup(func() {
 		t.Logf("VARVE_SEED=%d\n%s", seed, c.statsTable())
@@ -609,5 +635,7 @@ func TestClusterFaults(t *testing.T) {
 	}
 	c.beginStats("final flush")
 	c.flush()
+	waitFor(t, "a block is compacted", func() bool { return c.countSharded("another") > 0 })
+	t.Logf("the bucket has %d sharded blocks", c.countSharded("another"))
 	c.exercise(2, fullyAvailable)
 }

@@ -223,12 +223,13 @@ func postStatus(url string) int {
 }
 
 // ledger writes deterministic samples and records which were acknowledged, so that query results can be verified.
-// Request k has one sample per series, k seconds after start.
+// Request k has one sample per series, k steps after start.
 type ledger struct {
 	t        *testing.T
 	tenant   string // Empty for the default tenant.
 	start    time.Time
-	series   int // Number of series in each request.
+	step     time.Duration // A whole number of seconds.
+	series   int           // Number of series in each request.
 	encoder  *remotewrite.Encoder
 	acked    []int // Numbers of the acknowledged requests.
 	rejected []int // Numbers of the failed requests, which resend will retry.
@@ -239,10 +240,11 @@ type ledger struct {
 // newLedger returns a ledger that writes the given number of series in each request, starting 30 minutes ago.
 func newLedger(t *testing.T, series int) *ledger {
 	start := time.Now().Add(-30 * time.Minute).Truncate(time.Second)
-	return &ledger{t: t, start: start, series: series, encoder: remotewrite.NewEncoder(remotewrite.Protocol2)}
+	encoder := remotewrite.NewEncoder(remotewrite.Protocol2)
+	return &ledger{t: t, start: start, step: time.Second, series: series, encoder: encoder}
 }
 
-func (l *ledger) at(k int) time.Time { return l.start.Add(time.Duration(k) * time.Second) }
+func (l *ledger) at(k int) time.Time { return l.start.Add(time.Duration(k) * l.step) }
 
 func (l *ledger) value(i, k int) float64 { return float64(k*1000 + i) }
 
@@ -290,7 +292,8 @@ func (l *ledger) send(to *node, k int) int {
 // correct. If the query itself fails, check returns the error instead.
 func (l *ledger) check(from *node) error {
 	l.t.Helper()
-	params := url.Values{"query": {fmt.Sprintf(`m[%ds]`, l.next+60)}, "time": {formatTime(l.at(l.next + 1))}}
+	step := int(l.step.Seconds())
+	params := url.Values{"query": {fmt.Sprintf(`m[%ds]`, (l.next+2)*step)}, "time": {formatTime(l.at(l.next + 1))}}
 	req, err := http.NewRequest(http.MethodGet, from.url+"/api/v1/query?"+params.Encode(), nil)
 	require.NoError(l.t, err)
 	if l.tenant != "" {
@@ -315,9 +318,9 @@ func (l *ledger) check(from *node) error {
 			if err != nil {
 				l.t.Fatal(err)
 			}
-			k := int(math.Round(at)) - int(l.start.Unix())
+			k := (int(math.Round(at)) - int(l.start.Unix())) / step
 			if _, dup := values[k]; dup {
-				l.t.Fatalf("series %v: duplicate sample at second %d", p.Metric, k)
+				l.t.Fatalf("series %v: duplicate sample of request %d", p.Metric, k)
 			}
 			values[k] = string(v[1])
 		}
@@ -329,13 +332,13 @@ func (l *ledger) check(from *node) error {
 		for _, k := range l.acked {
 			if v := got[name][k]; v != l.valueJSON(i, k) {
 				if missing++; missing < 5 {
-					l.t.Errorf("series %s, second %d: got %q, want %s", name, k, v, l.valueJSON(i, k))
+					l.t.Errorf("series %s, request %d: got %q, want %s", name, k, v, l.valueJSON(i, k))
 				}
 			}
 		}
 		for k, v := range got[name] {
 			if v != l.valueJSON(i, k) {
-				l.t.Fatalf("series %s, second %d: got %s, which was never written", name, k, v)
+				l.t.Fatalf("series %s, request %d: got %s, which was never written", name, k, v)
 			}
 		}
 	}
