@@ -93,7 +93,8 @@ func gcPercent(live, queried uint64) int {
 }
 
 // tuneGC adjusts GOGC after each collection until ctx is canceled. It does nothing if GOGC is set in the environment.
-func tuneGC(ctx context.Context, queries *budget.Pool) {
+// It waits for the process to be ready, because frequent collections would slow down the replay of the WAL.
+func tuneGC(ctx context.Context, queries *budget.Pool, ready func() error) {
 	if os.Getenv("GOGC") != "" {
 		return
 	}
@@ -103,8 +104,9 @@ func tuneGC(ctx context.Context, queries *budget.Pool) {
 		metrics.Read(live)
 		queried := queries.Total() - reserved
 		reserved += queried
+		p := gcPercent(live[0].Value.Uint64(), uint64(queried))
 		// SetGCPercent stops the world, so skip small changes.
-		if p := gcPercent(live[0].Value.Uint64(), uint64(queried)); p < current*9/10 || p > current*11/10 {
+		if (p < current*9/10 || p > current*11/10) && ready() == nil {
 			current = p
 			debug.SetGCPercent(p)
 		}

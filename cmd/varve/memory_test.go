@@ -49,13 +49,13 @@ func TestTuneGC(t *testing.T) {
 
 	t.Setenv("GOGC", "77")
 	queries := budget.NewPool(1 << 30)
-	tuneGC(t.Context(), queries) // Returns immediately.
+	tuneGC(t.Context(), queries, func() error { return nil }) // Returns immediately.
 	require.EqualValues(t, 100, percent())
 
 	t.Setenv("GOGC", "")
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan struct{})
-	go func() { tuneGC(ctx, queries); close(done) }()
+	go func() { tuneGC(ctx, queries, func() error { return nil }); close(done) }()
 	require.Eventually(t, func() bool { runtime.GC(); return percent() < 30 }, time.Minute, time.Millisecond)
 	require.Eventually(t, func() bool {
 		b := queries.NewBudget(1 << 30)
