@@ -172,8 +172,8 @@ groups:
             the bucket. Do not restart them until this alert resolves.
       - alert: VarveReplicationFailing
         expr: |
-          sum by (ingester) (rate(varve_distributor_ingester_append_failures_total[5m])
-          + rate(varve_distributor_ingester_queue_full_total[5m])) > 0
+          sum by (ingester) (rate(varve_distributor_ingester_append_failures_total[5m])) > 0
+          or sum by (ingester) (rate(varve_distributor_ingester_queue_full_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
