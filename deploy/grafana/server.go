@@ -63,9 +63,11 @@ func server() *board {
 		rate("Failed rules", "varve_ruler_rule_failures_total"))
 
 	b.row("Resources")
-	b.graph(12, "CPU", "none", "Cores in use.",
+	b.graph(8, "CPU", "none", "Cores in use.",
 		query{name: "{{instance}}", expr: process("rate(process_cpu_seconds_total{$filter}[$__rate_interval])")})
-	b.graph(12, "Memory", "bytes", "Resident memory.",
+	b.graph(8, "Memory", "bytes", "Resident memory.",
 		query{name: "{{instance}}", expr: process("process_resident_memory_bytes{$filter}")})
+	b.graph(8, "Cache fill", "percentunit", "In the fullest process. A full labels cache makes writes cost more CPU.",
+		query{name: "{{cache}}", expr: "max by (cache) (varve_cache_bytes{$filter} / varve_cache_limit_bytes{$filter})"})
 	return b
 }
