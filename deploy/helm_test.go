@@ -15,6 +15,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -158,6 +159,9 @@ func TestHelm(t *testing.T) {
 	varve := filepath.Join(t.TempDir(), "varve")
 	out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", varve, "../cmd/varve").CombinedOutput()
 	require.NoError(t, err, "%s", out)
+	sizing := filepath.Join(t.TempDir(), "values.yaml")
+	example := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindSubmatch(readFile(t, "../docs/guides/sizing.md"))
+	require.NoError(t, os.WriteFile(sizing, example[1], 0o600))
 
 	for name, args := range map[string][]string{
 		"single":            nil,
@@ -165,6 +169,7 @@ func TestHelm(t *testing.T) {
 		"single, anonymous": {"--set=auth.credentials=null,auth.anonymousScopes={read,write}"},
 		"cluster":           {clusterValues},
 		"cluster, full":     {clusterValues, fullValues, threeZones},
+		"cluster, sizing":   {clusterValues, "--values=" + sizing},
 		"cluster, existing secrets": {
 			"--set=mode=cluster,auth.credentials=null,auth.existingSecret=my-credentials",
 			"--set=objstore.existingSecret=my-bucket,cluster.existingSecret=my-cluster",
