@@ -77,6 +77,20 @@ func (t *tenantView) retainedRaw(haRetention time.Duration, now time.Time) (kept
 	return kept, expired
 }
 
+// awaitingDeduplication returns the deduplicated blocks that a purge has superseded but that are yet to be replaced.
+// They must be kept, because a replacement that reuses their files may be published at any moment.
+func (t *tenantView) awaitingDeduplication(kept []*block.Manifest) (bases []*block.Manifest) {
+	for _, m := range kept {
+		isDeduplicatedVersion := func(o *block.Manifest) bool {
+			return o.TimeRange() == m.TimeRange() && o.Deduplicated(t.replicaLabels)
+		}
+		if base := t.beforePurge(m, t.raw.Intact); base != nil && !slices.ContainsFunc(kept, isDeduplicatedVersion) {
+			bases = append(bases, base)
+		}
+	}
+	return bases
+}
+
 // deletionCandidate tracks an object that no retained block references.
 type deletionCandidate struct {
 	since    time.Time // When the object was first seen unreferenced.
@@ -147,6 +161,7 @@ func (c *Compactor) listObjects(
 // planCleanup compares the tenant's view with the objects in the bucket. The plan is valid even if there is an error.
 func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanupPlan, err error) {
 	keptRaw, expired := t.retainedRaw(c.cfg.HAReplicaRetention, c.now())
+	keptRaw = append(keptRaw, t.awaitingDeduplication(keptRaw)...)
 	keptDownsampled := retainedDownsampled(t.downsampled, t.replicaLabels)
 	kept := slices.Concat(keptRaw, keptDownsampled)
 	objects, copies, err := c.listObjects(ctx, t.name)

@@ -6,6 +6,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -199,6 +200,19 @@ func TestSlowUnplannedJobKeepsShards(t *testing.T) {
 	require.NotNil(t, env.dailyBlock())
 }
 
+func (env *testEnv) deleteFirstNode() *block.Tombstone {
+	node := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "node", "n0")}
+	tomb, err := block.NewTombstone(minTime, maxTime, time.Now(), 0, node)
+	require.NoError(env.t, err)
+	require.NoError(env.t, catalog.PublishTombstone(env.t.Context(), env.bucket, tenant, tomb))
+	for key := range env.want {
+		if strings.Contains(key, `"n0"`) {
+			delete(env.want, key)
+		}
+	}
+	return tomb
+}
+
 // Deleting a node rewrites only its shard, in each version and resolution of the day.
 func TestPurgeRewritesOneShard(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
@@ -214,15 +228,7 @@ func TestPurgeRewritesOneShard(t *testing.T) {
 	env.compactAt(c, afterWait)
 	before := current()
 
-	node := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "node", "n0")}
-	tomb, err := block.NewTombstone(minTime, maxTime, time.Now(), 0, node)
-	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
-	for key := range env.want {
-		if strings.Contains(key, `"n0"`) {
-			delete(env.want, key)
-		}
-	}
+	tomb := env.deleteFirstNode()
 	for hours := range time.Duration(3) {
 		env.compactAt(c, afterWait.Add(3*hours*time.Hour))
 	}
@@ -240,6 +246,29 @@ func TestPurgeRewritesOneShard(t *testing.T) {
 			}
 		}
 	}
+}
+
+// A purge supersedes the deduplicated block too. Its replacement reuses its files, and may appear during a cleanup.
+func TestCleanupKeepsReusedShards(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadShards(4, 0, slices.Concat(fleetSeries("x", "replica", "a"), fleetSeries("x", "replica", "b")))
+	writer := env.newCompactor(afterWait)
+	writer.replicaLabels, writer.cfg.HAReplicaRetention = byReplica, 1000*24*time.Hour
+	env.compactAt(writer, afterWait)
+	tomb := env.deleteFirstNode()
+	writer.owns = func(key string) bool { return strings.Contains(key, "/retention/") }
+	env.compactAt(writer, afterWait)
+
+	later := afterWait.Add(3 * time.Hour)
+	writer.owns = func(key string) bool { return key != tenant }
+	var once sync.Once
+	cleaner := env.observedCompactor(func(string, bool) { once.Do(func() { env.compactAt(writer, later) }) })
+	cleaner.replicaLabels, cleaner.cfg = byReplica, writer.cfg
+	cleaner.owns = func(key string) bool { return key == tenant }
+	env.compactAt(cleaner, afterWait)
+	env.compactAt(cleaner, later)
+	require.True(t, env.dailyBlock("replica").HasSource(tomb.ID))
+	require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", env.dailyBlock("replica")))
 }
 
 // What only one shard has still decides how all shards are stored.

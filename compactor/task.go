@@ -33,6 +33,7 @@ type output struct {
 	// variant is whatever affects the block besides the job's key, its inputs and the replica labels.
 	variant string
 	// base, if set, is an earlier version that differs from the block only in what its attached tombstones mask.
+	// INVARIANT: Cleanup keeps it until the block is published.
 	base *block.Manifest
 	// reliesOn lists blocks that must be intact when the block is published.
 	reliesOn []*block.Manifest
