@@ -7,6 +7,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -311,4 +312,27 @@ func TestReplayOmitsCompactedSeries(t *testing.T) {
 		require.Contains(t, progress[len(progress)-1], loaded)
 		require.Equal(t, want, ti.readWithST())
 	}
+}
+
+// A replay reads the labels of all series that were evicted since the last checkpoint. They must not stay in memory.
+func TestReplayReleasesEvictedLabels(t *testing.T) { // Not parallel, because it measures the heap.
+	const numSeries, labelBytes = 32, 1 << 20
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
+	for i := range numSeries {
+		x := metric("x", "query", fmt.Sprint(i, strings.Repeat("a", labelBytes)))
+		ti.append("a", new(batch).floats(x, sampleAt(0, 1), sampleAt(time.Second, staleNaN)))
+	}
+	ti.append("a", new(batch).floats(metric("live"), sampleAt(time.Minute, 1)))
+	ti.setHeap(790, 801)
+	ti.runEviction(t.Context())
+	ti.kill()
+	liveHeap := func() int64 {
+		runtime.GC()
+		runtime.GC() // Pools survive one cycle.
+		return readHeapStats().live
+	}
+	before := liveHeap()
+	ti.startFromSnapshot()
+	require.EqualValues(t, 1, ti.headSeries())
+	require.Less(t, liveHeap()-before, int64(numSeries*labelBytes/2))
 }

@@ -100,6 +100,7 @@ func (h *tenantHead) restore() (err error) {
 		return err
 	}
 	h.replay.newest = h.db.Head().MaxTime()
+	h.releaseReplayedLabels()
 	h.ooo.init(h.db.Head())
 	if err := h.initLoggedRef(); err != nil {
 		return err

@@ -204,6 +204,16 @@ func (t *tenantDB) trimWAL(numSeries int64) {
 	}
 }
 
+// releaseReplayedLabels frees the labels of series that were replayed and then removed, such as evicted ones. TSDB
+// would keep them until it writes the next block. That takes a pass over the head, so it is only done if memory is low.
+func (h *tenantHead) releaseReplayedLabels() {
+	i, head := h.ing, h.db.Head()
+	removed := uint64(h.replay.seriesCreated.Load()) > head.NumSeries()
+	if removed && i.cfg.MemoryLimit > 0 && i.opts.readHeap().used > i.percentOfLimit(recoveredPercent) {
+		head.RebuildSymbolTable(h.log)
+	}
+}
+
 // seriesStateFile is where TSDB records the last series reference that it assigned.
 const seriesStateFile = "wal/series_state.json"
 
