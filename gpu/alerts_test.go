@@ -303,8 +303,8 @@ func TestRealIncidents(t *testing.T) {
 	}
 	t.Logf("all alerts: %s", o.alerts())
 	// These are as they came out. The temperatures are real, and nodes go silent wherever a window of the data ends.
-	assert.Equal(t, "GPUApplicationError:info=3 GPUClusterSilent:warning=3 GPUMemoryTemperatureCritical:critical=35 "+
-		"GPUMemoryTemperatureHigh:warning=8 GPUNodeSilent:warning=9 GPUTemperatureCritical:critical=8 "+
+	assert.Equal(t, "GPUClusterSilent:warning=3 GPUMemoryTemperatureCritical:critical=3 "+
+		"GPUMemoryTemperatureHigh:warning=8 GPUNodeSilent:warning=9 GPUTemperatureCritical:critical=2 "+
 		"GPUTemperatureHigh:warning=13 GPUThermalThrottling:warning=17", others.alerts())
 
 	hours := func(expr string) float64 {

@@ -15,7 +15,7 @@ import (
 type device struct {
 	id string
 	identity
-	added   int64 // When it entered the inventory, or 0 if that is unknown.
+	added   int64 // When it first reported from its node and slot, or 0 if that is unknown.
 	removed bool  // It is no longer in the inventory.
 
 	history
@@ -110,7 +110,7 @@ func (o *observation) scrapeTime(r *row) float64 {
 // vitals are the readings that keep changing on a working GPU. NaN means unknown.
 type vitals struct{ power, temperature, energy float64 }
 
-// event is an XID and the time of its first sample. The zero value means none.
+// event is an XID and the time of its first sample, or 0 if it is older than the GPU's. The zero value means none.
 type event struct {
 	code int
 	time int64
@@ -190,16 +190,11 @@ func (d *device) updateVitals() {
 func (d *device) updateXID() {
 	current := event{}
 	for _, r := range d.xids {
-		e := event{int(r.value), d.sampleTime}
-		if code, err := strconv.Atoi(r.get("xid")); err == nil { // The value is then the time of the event.
-			e = event{code, millis(r.value)}
-		} else if e.code == d.xid.code {
-			e = d.xid
-		}
+		e := d.eventOf(r)
 		if e.code > 0 && e.time > d.xid.time {
 			d.latch(e)
 		}
-		if e.code > 0 && e.time > current.time {
+		if e.code > 0 && (current.code == 0 || e.time > current.time) {
 			current = e
 		}
 	}
@@ -209,6 +204,28 @@ func (d *device) updateXID() {
 	if d.fault.code == xidOffTheBus && !d.lost() && d.xid.code != d.fault.code {
 		d.fault = event{}
 	}
+}
+
+// eventOf dates the XID of a row. One that a GPU had from the start may be months old, so it stays undated unless the
+// readings show that the GPU has not recovered from it.
+func (d *device) eventOf(r *row) event {
+	e := event{int(r.value), d.sampleTime}
+	old := d.previousTime == 0
+	if code, err := strconv.Atoi(r.get("xid")); err == nil { // The value is then the time of the event.
+		e = event{code, millis(r.value)}
+		old = old || d.xid.code != 0 && d.xid.time == 0 && e.time <= d.previousTime
+	} else if e.code == d.xid.code {
+		e, old = d.xid, d.xid.time == 0
+	}
+	unreadable := math.IsNaN(d.reading(signalPower)) && math.IsNaN(d.reading(signalTemperature))
+	switch {
+	case !old:
+	case xidRank(e.code) > 0 && (d.frozen() || unreadable):
+		e.time = d.sampleTime
+	default:
+		e.time = 0
+	}
+	return e
 }
 
 func (d *device) latch(e event) {

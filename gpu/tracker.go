@@ -151,6 +151,9 @@ func (t *tracker) identify(d *device) {
 	if id.cluster == d.cluster && id.node == d.node {
 		id.rack, id.scheduler = cmp.Or(id.rack, d.rack), cmp.Or(id.scheduler, d.scheduler)
 	}
+	if id.cluster != d.cluster || id.node != d.node || id.slot != d.slot {
+		d.added = t.time
+	}
 	d.identity = id
 }
 
@@ -211,13 +214,16 @@ func (t *tracker) prune() {
 	})
 }
 
-// replaces reports whether d has taken the place of a missing GPU of its node. When a GPU is lost, the others can move
-// up to its index, so the index counts only for a GPU that was added afterward.
+// replaces reports whether d has taken the place of a missing GPU of its node. It must have arrived afterward: others
+// can move up to the index of a lost GPU, and nodes of different sites can have the same name.
 func (d *device) replaces(missing *device) bool {
-	if d.node == "" || d.slot != "" && missing.slot != "" {
-		return d.node != "" && d.slot == missing.slot
+	if d.node == "" || d.added <= missing.sampleTime {
+		return false
 	}
-	return d.index != "" && d.index == missing.index && d.added > missing.sampleTime
+	if d.slot != "" && missing.slot != "" {
+		return d.slot == missing.slot
+	}
+	return d.index != "" && d.index == missing.index
 }
 
 // record adds the current step to out.

@@ -158,7 +158,33 @@ var inventoryCases = map[string]struct {
 		db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 43, 312.5)
 		db.constant(xidA, 0, 43, 79)
 		db.working(gpuA, 45, 60)
-	}, "0-60", "0-45", "GPULost:critical=1"},
+	}, "0-60", "10-45", "GPULost:critical=1"},
+	"lost before the model started, without readings": {func(db memDB) {
+		db.constant("DCGM_FI_DEV_GPU_UTIL{"+gpuA+"}", 0, 60, 0)
+		db.constant(xidA, 0, 60, 79)
+	}, "0-60", "0-60", "GPULost:critical=1"},
+	"XID from before the first sample, and then a new one": {func(db memDB) {
+		db.working(gpuA, 0, 60)
+		db.constant(xidA, 0, 38, 119)
+		db.constant(xidA, 40, 60, 48)
+		db.working(gpuB, 5, 60)
+		db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuB+"}", 5, 60, 31)
+	}, "0-60", "40-60", "GPUNeedsReset:critical=1"},
+	"dated XID from before the first sample, and then again": {func(db memDB) {
+		db.constant(`nvidia_smi_gpu_info{uuid="a"}`, 0, 60, 1)
+		db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 60, 40)
+		db.scrape(`nvidia_smi_xid_last_timestamp_seconds{uuid="a", xid="48"}`, 0, 60, 1,
+			func(m int) float64 { return seconds(minute(m/40*100 - 60)) })
+	}, "0-60", "40-60", "GPUNeedsReset:critical=1"},
+	"not replaced by a GPU that has reported beside it": {func(db memDB) {
+		db.working(gpuA+`, pci_bus_id="1"`, 0, 19)
+		db.working(`UUID="other", Hostname="n1", gpu="0", pci_bus_id="1"`, 0, 60)
+	}, "0-60", "20-60", "GPUMissing:critical=1"},
+	"replaced by a GPU from another node": {func(db memDB) {
+		db.working(gpuA+`, pci_bus_id="1"`, 0, 19)
+		db.working(gpuC+`, pci_bus_id="1"`, 0, 19)
+		db.working(`UUID="GPU-c", Hostname="n1", gpu="0", pci_bus_id="1"`, 25, 60)
+	}, "0-24", "20-24", ""},
 	"frozen": {func(db memDB) {
 		db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 1,
 			func(m int) float64 { return 300.5 + float64(min(m, 5)+max(m, 49)) })

@@ -48,12 +48,13 @@ groups:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} is within 3 °C of its temperature limit.
           action: Check the node's fans or cold plates, and its inlet temperature.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputemperaturehigh
+      # A GPU with poor cooling crosses its limit with every job. Firing for a whole day's cycle makes that one page.
       - alert: GPUTemperatureCritical
         expr: |
           varve:gpu_temperature_headroom_celsius <= 0
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
         for: 3m
-        keep_firing_for: 10m
+        keep_firing_for: 1d
         labels: {severity: critical}
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has reached its temperature limit.
@@ -75,7 +76,7 @@ groups:
           varve:gpu_memory_temperature_headroom_celsius <= 0
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
         for: 3m
-        keep_firing_for: 10m
+        keep_firing_for: 1d
         labels: {severity: critical}
         annotations:
           summary: The memory of GPU {{ $labels.gpu }} of {{ $labels.node }} has reached its temperature limit.
