@@ -1,7 +1,6 @@
 package gpu
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"regexp"
@@ -134,7 +133,7 @@ const (
 	lackUnsupported = "support by the exporter"
 )
 
-// needOfSeries returns the need of a selector in a rule other than a source rule. It may read the given rules.
+// needOfSeries returns the need of a selector in a rule. It may read the given rules.
 func (d *doctor) needOfSeries(s rules.Selector, earlier []*rules.Rule) need {
 	var needs, recorded []need
 	for _, m := range s {
@@ -165,18 +164,18 @@ func (d *doctor) needOfTracked(s rules.Selector) need {
 	case metricAllocated, metricShare:
 		return owned
 	case metricWorkloadBusy:
-		return allOf(owned, d.needOfSignals(signalUtilization, signalPartition))
+		return allOf(owned, d.needOfSignals(fieldUtilization, fieldPartition))
 	case metricWorkloadPower:
-		return allOf(owned, d.needOfSignals(signalPower))
+		return allOf(owned, d.needOfSignals(fieldPower))
 	case metricUtilization:
-		return d.needOfSignals(signalUtilization, signalPartition)
+		return d.needOfSignals(fieldUtilization, fieldPartition)
 	case metricXID:
-		return d.needOfSignals(signalXID)
+		return d.needOfSignals(fieldXID)
 	case metricFault:
 		var reasons []need
 		for reason, n := range map[string]need{
-			reasonMissing: allOf(), reasonFrozen: d.needOfSignals(signalPower), reasonXID: d.needOfSignals(signalXID),
-			reasonReported: d.needOfSignals(signalUnhealthy, signalRemapFailed),
+			reasonMissing: allOf(), reasonFrozen: d.needOfSignals(fieldPower), reasonXID: d.needOfSignals(fieldXID),
+			reasonReported: d.needOfSignals(fieldUnhealthy, fieldRemapFailed),
 		} {
 			// Only XID faults have a code and a class.
 			other := func(m *labels.Matcher) bool { return (m.Name == "xid" || m.Name == "class") && !m.Matches("") }
@@ -186,22 +185,35 @@ func (d *doctor) needOfTracked(s rules.Selector) need {
 			}
 		}
 		return anyOf(reasons...)
+	case fieldHeadroom.metricName():
+		return anyOf(d.needOfSignals(fieldHeadroom), d.needOfHeadroom(fieldTemperature, fieldTemperatureLimit))
+	case fieldMemoryHeadroom.metricName():
+		return d.needOfHeadroom(fieldMemoryTemperature, fieldMemoryLimit)
+	case fieldPCIeWidthRatio.metricName():
+		return allOf(d.needOfSignals(fieldPCIeWidth), d.needOfSignals(fieldPCIeMaxWidth))
 	default:
-		if signal, ok := strings.CutPrefix(name, modelPrefix); ok {
-			return d.needOfSignals(signal)
-		}
-		return d.needOfField(s, nil)
+		return d.needOfSignals(field(strings.TrimPrefix(name, modelPrefix)))
 	}
 }
 
-// needOfSignals is covered if one of a GPU's exporters supplies one of the signals.
-func (d *doctor) needOfSignals(signals ...string) need {
+// needOfHeadroom falls back to the limit in the source if a GPU does not report its own.
+func (d *doctor) needOfHeadroom(temperature, limit field) need {
+	reported := firstOf(d.needOfSignals(limit), allOf())
+	return allOf(d.needOfSignals(temperature), func(g *examinee) (Coverage, []lack) {
+		if !slices.ContainsFunc(g.exporters, func(e *exporter) bool { return len(e.source.Fields[limit]) > 0 }) {
+			return Covered, nil
+		}
+		return reported(g)
+	})
+}
+
+// needOfSignals is covered if one of a GPU's exporters supplies one of the fields.
+func (d *doctor) needOfSignals(signals ...field) need {
 	byExporter := map[*exporter][]need{}
 	for _, e := range d.found {
-		for _, r := range e.group.Rules {
-			if slices.Contains(signals, signalOf(r)) {
-				n := needOf(r.Expr, func(s rules.Selector) need { return d.needOfField(s, e) })
-				byExporter[e] = append(byExporter[e], n)
+		for _, r := range e.reads {
+			if slices.Contains(signals, r.field) {
+				byExporter[e] = append(byExporter[e], d.needOfMetric(r, e))
 			}
 		}
 	}
@@ -214,43 +226,32 @@ func (d *doctor) needOfSignals(signals ...string) need {
 			return CannotFire, []lack{{name: lackUnsupported}}
 		}
 		c, lacks := anyOf(needs...)(g)
-		if c == CannotFire && signals[0] == signalXID {
+		if c == CannotFire && signals[0] == fieldXID {
 			c = Unconfirmed
 		}
 		return c, lacks
 	}
 }
 
-// needOfField returns the need of a raw metric. A series that names no GPU counts for all of them.
-func (d *doctor) needOfField(s rules.Selector, e *exporter) need {
-	s = slices.DeleteFunc(slices.Clone(s), func(m *labels.Matcher) bool { return m.Name != model.MetricNameLabel })
-	ids := d.fields[s.String()]
+// needOfMetric is covered if a GPU has the metric of a read, whatever its value.
+func (d *doctor) needOfMetric(r *read, e *exporter) need {
+	name := fieldName(r.inputs[0])
+	ids := d.fields[name]
 	if ids == nil {
-		idLabels := []string{"uuid", "UUID"}
-		if e != nil {
-			idLabels = append(strings.Fields(e.rows[0].get("id_labels")), idLabels...)
-		}
 		ids = map[string]bool{}
-		for _, found := range d.instant("group by (%s) (%s)", strings.Join(idLabels, ", "), s) {
-			id := ""
-			for _, name := range idLabels {
-				id = cmp.Or(id, found.Metric.Get(name))
-			}
-			ids[NormalizeID(id)] = true
+		for _, s := range d.instant("group by (%s) (%s)", r.grouping(d.model.cfg, 0), r.inputs[0][:1]) {
+			ids[(&row{Series: s, read: r}).identify(&d.model.cfg)] = true
 		}
-		d.fields[s.String()] = ids
+		d.fields[name] = ids
 	}
-	return requires(lack{fieldName(s), e}, func(g *examinee) bool { return ids[g.id] || ids[""] })
+	return requires(lack{r.Selector[0].Value, e}, func(g *examinee) bool { return ids[g.id] })
 }
 
-// variants matches an optional part of a pattern, or alternatives. Its submatch is the first alternative.
-var variants = regexp.MustCompile(`\([^()]*\)\?|\(([^|()]*)[^()]*\)`)
-
-// fieldName returns the metric name of a selector, or the plainest name that its pattern matches.
+// fieldName returns the metric name of a selector.
 func fieldName(s rules.Selector) string {
 	for _, m := range s {
 		if m.Name == model.MetricNameLabel {
-			return variants.ReplaceAllString(m.Value, "$1")
+			return m.Value
 		}
 	}
 	return ""
@@ -296,7 +297,7 @@ func (d *doctor) checkAlerts() {
 		}
 	}
 	for _, e := range d.found {
-		known, ok := knownExporters[e.group.Name]
+		known, ok := knownExporters[e.source.Name]
 		for _, field := range slices.Sorted(maps.Keys(e.lacked)) {
 			if ok {
 				e.Where, e.Enable = known.where, slices.Compact(append(e.Enable, known.line(field)))
@@ -315,18 +316,18 @@ var labelFixes = [][2]string{
 	{lackWorkload, "Run dcgm-exporter with --kubernetes or --hpc-job-mapping-dir. A cluster without jobs looks the same."},
 }
 
-// knownExporters describe the built-in groups of source rules. line returns the configuration that enables a field.
+// knownExporters describe the built-in sources. line returns the configuration that enables a field.
 var knownExporters = map[string]struct {
-	name, where string
-	line        func(field string) string
+	where string
+	line  func(field string) string
 }{
-	GroupName + ".dcgm": {"dcgm-exporter", "Add to the counters file of dcgm-exporter (--collectors)", dcgmLine},
-	GroupName + ".amd": {
-		"device-metrics-exporter", "Add to GPUConfig.Fields in the config.json of device-metrics-exporter",
+	"dcgm": {"Add to the counters file of dcgm-exporter (--collectors)", dcgmLine},
+	"amd": {
+		"Add to GPUConfig.Fields in the config.json of device-metrics-exporter",
 		func(field string) string { return fmt.Sprintf("%q,", strings.ToUpper(field)) },
 	},
-	GroupName + ".nvidia-smi": {
-		"nvidia_gpu_exporter", "XIDs and energy need the NVML backend of nvidia_gpu_exporter. For other fields, pass",
+	"nvidia-smi": {
+		"XIDs and energy need the NVML backend of nvidia_gpu_exporter. For other fields, pass",
 		func(string) string { return "--query-field-names=AUTO" },
 	},
 }

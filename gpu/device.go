@@ -7,7 +7,6 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 )
 
@@ -51,35 +50,38 @@ type identity struct {
 
 // observation holds what the sources say about a GPU at the current step.
 type observation struct {
-	info, owners, partitions, xids []*row
-	readings                       []*row // One per signal.
-	unhealthy                      bool
+	info, partitionInfo, utilizations, xids []*row
+	readings                                []*row // One per field.
+	partitions, memories                    []*row // One per field and partition.
+	unhealthy                               bool
+	holders                                 []holder
 }
 
 func (o *observation) reset() {
 	*o = observation{
-		info: o.info[:0], owners: o.owners[:0], partitions: o.partitions[:0], xids: o.xids[:0], readings: o.readings[:0],
+		info: o.info[:0], partitionInfo: o.partitionInfo[:0], utilizations: o.utilizations[:0], xids: o.xids[:0],
+		readings: o.readings[:0], partitions: o.partitions[:0], memories: o.memories[:0],
 	}
 }
 
-// reading returns the value of a signal, or NaN.
-func (o *observation) reading(signal string) float64 {
+// reading returns the value of a field, or NaN.
+func (o *observation) reading(f field) float64 {
 	for _, r := range o.readings {
-		if r.signal == signal {
+		if r.field == f {
 			return r.value
 		}
 	}
 	return math.NaN()
 }
 
-// choose adds r to rows, or resolves its conflict with one of them. The first rule that has a value takes precedence,
+// choose adds r to rows, or resolves its conflict with one of them. The first metric that has a value takes precedence,
 // then the newest sample, then the largest value. Without staleness markers, old series remain for the whole lookback.
 func (o *observation) choose(rows []*row, r *row, conflicts func(*row) bool) []*row {
 	i := slices.IndexFunc(rows, conflicts)
 	if i < 0 {
 		return append(rows, r)
 	}
-	if old := rows[i]; r.rule == old.rule &&
+	if old := rows[i]; r.read == old.read &&
 		cmp.Or(cmp.Compare(o.scrapeTime(r), o.scrapeTime(old)), cmp.Compare(r.value, old.value)) > 0 {
 		rows[i] = r
 	}
@@ -93,8 +95,7 @@ func (o *observation) scrapeTime(r *row) float64 {
 		for _, info := range o.info {
 			matches := true
 			r.Metric.Range(func(l labels.Label) {
-				derived := l.Name == model.MetricNameLabel || l.Name == "partition" || l.Name == "share"
-				matches = matches && (derived || info.Metric.Get(l.Name) == l.Value)
+				matches = matches && info.Metric.Get(l.Name) == l.Value
 			})
 			if matches && (r.info == nil || info.Metric.Len() < r.info.Metric.Len()) {
 				r.info = info
@@ -164,7 +165,7 @@ func (d *device) update() {
 }
 
 func (d *device) updateVitals() {
-	now := vitals{d.reading(signalPower), d.reading(signalTemperature), d.reading(signalEnergy)}
+	now := vitals{d.reading(fieldPower), d.reading(fieldTemperature), d.reading(fieldEnergy)}
 	if now.energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
 		d.fault = event{}
 	}
@@ -211,13 +212,13 @@ func (d *device) updateXID() {
 func (d *device) eventOf(r *row) event {
 	e := event{int(r.value), d.sampleTime}
 	old := d.previousTime == 0
-	if code, err := strconv.Atoi(r.get("xid")); err == nil { // The value is then the time of the event.
+	if code, err := strconv.Atoi(r.first(r.Labels.XID)); err == nil { // The value is then the time of the event.
 		e = event{code, millis(r.value)}
 		old = old || d.xid.code != 0 && d.xid.time == 0 && e.time <= d.previousTime
 	} else if e.code == d.xid.code {
 		e, old = d.xid, d.xid.time == 0
 	}
-	unreadable := math.IsNaN(d.reading(signalPower)) && math.IsNaN(d.reading(signalTemperature))
+	unreadable := math.IsNaN(d.reading(fieldPower)) && math.IsNaN(d.reading(fieldTemperature))
 	switch {
 	case !old:
 	case xidRank(e.code) > 0 && (d.frozen() || unreadable):
@@ -243,7 +244,7 @@ func (d *device) reporting(t int64) bool {
 // staleness markers, a series whose labels have changed would otherwise count for the whole lookback.
 func (d *device) current(r *row) bool {
 	return millis(r.value) > d.previousTime || !slices.ContainsFunc(d.info, func(i *row) bool {
-		return i.value > r.value && i.source == r.source && i.get("job") == r.get("job")
+		return i.value > r.value && i.read == r.read && i.get("job") == r.get("job")
 	})
 }
 

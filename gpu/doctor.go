@@ -34,7 +34,7 @@ type Diagnosis struct {
 	Problems []Problem       `json:"problems"`
 }
 
-// Exporter describes the GPUs that one group of source rules has found.
+// Exporter describes the GPUs that one source has found.
 type Exporter struct {
 	Name        string   `json:"name"`
 	GPUs        int      `json:"gpus"`
@@ -79,10 +79,11 @@ type examinee struct {
 	allocationKnown bool
 }
 
-// exporter is a group of source rules that finds GPUs.
+// exporter is a source that finds GPUs.
 type exporter struct {
 	Exporter
-	group  *rules.Group
+	source *source
+	reads  []*read
 	rows   []*row
 	lacked map[string]bool // Fields.
 }
@@ -109,11 +110,18 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	// Several steps show how the energy counter grows, and let the tracker see GPUs that are rarely scraped.
 	const step = minSilence - time.Minute
 	steps := rules.Steps{Start: at.Add(-3 * step).UnixMilli(), End: at.UnixMilli(), Interval: step.Milliseconds()}
-	rows := d.readSources(steps)
+	readers := m.readers(nil)
+	rows, err := readSources(ctx, &m.cfg, query, readers, allFields, steps, false)
+	if err != nil {
+		return nil, err
+	}
+	d.findExporters(readers, rows)
 	for _, e := range d.found {
 		d.describe(e)
 		d.checkUnits(e)
 	}
+	d.checkScrapes(rows)
+	d.checkUnread()
 	d.count(d.modelSeries(rows, steps), rows)
 	d.checkAlerts()
 	d.checkDiverted()
@@ -144,39 +152,43 @@ func (d *doctor) report(fix, format string, args ...any) {
 	d.Problems = append(d.Problems, Problem{fmt.Sprintf(format, args...), fix})
 }
 
-func isInfo(r *rules.Rule) bool { return r.Name == sourcePrefix+signalInfo }
-
-// readSources evaluates the source rules, apart from those of exporters that report no GPU.
-func (d *doctor) readSources(steps rules.Steps) (all []*row) {
-	for _, g := range d.model.builtin {
-		var rows []*row
-		read := func(info bool) {
-			for _, r := range g.Rules {
-				if strings.HasPrefix(r.Name, sourcePrefix) && isInfo(r) == info {
-					rows = appendRows(rows, r, d.query(rules.Query{Expr: r.Text(), Steps: steps, Lookback: lookback}))
-				}
+// findExporters lists the sources that have found GPUs, and reports the series that identify none.
+func (d *doctor) findExporters(readers []reader, rows []*row) {
+	for _, reader := range readers {
+		if reader.presence == nil {
+			continue
+		}
+		e := &exporter{source: reader.presence.source, reads: reader.reads, lacked: map[string]bool{}}
+		e.Name = cmp.Or(e.source.Exporter, e.source.Name)
+		var skipped []*row
+		for _, r := range rows {
+			switch {
+			case r.read == reader.presence && r.id == "":
+				skipped = append(skipped, r)
+			case r.read == reader.presence || slices.Contains(reader.reads, r.read):
+				e.rows = append(e.rows, r)
 			}
 		}
-		read(true)
-		findsGPUs := len(rows) > 0
-		if findsGPUs || !slices.ContainsFunc(g.Rules, isInfo) {
-			read(false)
+		if len(skipped) > 0 {
+			d.report("Keep the label that holds the UUID or serial number when relabeling. If an application happens to use "+
+				"the same metric name, nothing is wrong.",
+				"The model ignores %d series that look like those of %s, such as %s, because they do not identify a GPU.",
+				len(skipped), e.Name, skipped[0].Metric)
 		}
-		if all = append(all, rows...); findsGPUs {
-			d.found = append(d.found, &exporter{group: g, rows: rows, lacked: map[string]bool{}})
+		if len(e.rows) > 0 {
+			d.found = append(d.found, e)
 		}
 	}
-	return all
 }
 
-// conventions are recognized by a label on the rows of a signal.
-var conventions = []struct{ signal, label, text string }{
-	{signalInfo, "GPU_I_ID", "MIG"},
-	{signalInfo, "vgpu", "time slicing"},
-	{signalOwner, "exported_pod", "workloads in exported_pod"},
-	{signalOwner, "hpc_job", "Slurm jobs in hpc_job"},
-	{signalOwner, "job_id", "Slurm jobs in job_id"},
-	{signalOwner, "pod", "workloads in pod"},
+// convention says how the row of a GPU names its partition or its workload.
+func convention(r *row, what string, names []string) string {
+	for _, name := range names {
+		if value := r.get(name); value != "" && !r.ExporterPods.matches(value) {
+			return what + " in " + name
+		}
+	}
+	return ""
 }
 
 // releases tells the versions of dcgm-exporter apart by the names of two of their fields.
@@ -187,31 +199,22 @@ var releases = [][2]string{
 }
 
 func (d *doctor) describe(e *exporter) {
-	e.Name = cmp.Or(knownExporters[e.group.Name].name, e.group.Name)
-	seen, anonymous := map[string]bool{}, 0
+	seen := map[string]bool{}
 	for _, r := range e.rows {
-		for _, c := range conventions {
-			if c.signal == r.signal && r.get(c.label) != "" {
-				seen[c.text] = true
-				break
-			}
-		}
-		if r.signal != signalInfo {
+		if r.field != fieldPresence {
 			continue
 		}
-		if r.id == "" {
-			anonymous++
-		} else if g := d.examinee(r.id); !slices.Contains(g.exporters, e) {
+		seen[convention(r, "partitions", r.Labels.Partition)] = true
+		seen[convention(r, "Slurm jobs", r.Labels.Job)] = true
+		seen[convention(r, "workloads", r.Labels.Pod)] = true
+		if g := d.examinee(r.id); !slices.Contains(g.exporters, e) {
 			g.exporters, e.GPUs = append(g.exporters, e), e.GPUs+1
 		}
 	}
-	if anonymous > 0 {
-		d.report("Keep the label that holds the UUID or serial number when relabeling.",
-			"The model ignores %d series of %s, because they do not identify their GPU.", anonymous, e.Name)
-	}
+	delete(seen, "")
 	first := e.rows[0]
 	for _, release := range releases {
-		if alias.IsDCGM(fieldName(first.rule.Inputs[0])) && d.stored(release[0]) {
+		if alias.IsDCGM(fieldName(first.inputs[0])) && d.stored(release[0]) {
 			e.Conventions = append(e.Conventions, release[1])
 		}
 	}
@@ -231,7 +234,7 @@ func (d *doctor) examinee(id string) *examinee {
 // scrapeInterval returns the median time between the samples behind an info row, in seconds, or 0.
 func (d *doctor) scrapeInterval(r *row) float64 {
 	var gaps []float64
-	for _, input := range r.rule.Inputs {
+	for _, input := range r.inputs {
 		for _, name := range []string{"job", "instance", "UUID"} {
 			input = append(slices.Clip(input), labels.MustNewMatcher(labels.MatchEqual, name, r.Metric.Get(name)))
 		}
@@ -257,6 +260,9 @@ func (d *doctor) modelSeries(rows []*row, steps rules.Steps) promql.Matrix {
 	if len(last) > 0 {
 		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
 	}
+	if len(d.found) == 0 {
+		d.explainSilence()
+	}
 	if d.ModelRunning = d.Time.Sub(d.LastRecorded) <= lookback; d.ModelRunning {
 		return d.query(rules.Query{
 			Expr:  rules.Named(metricInfo, metricFault, metricAllocated, metricShare).String(),
@@ -264,8 +270,6 @@ func (d *doctor) modelSeries(rows []*row, steps rules.Steps) promql.Matrix {
 		})
 	}
 	if len(d.found) == 0 {
-		d.report("Check the tenant, and that dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter is "+
-			"scraped. For imported history, pass --time.", "No GPU has reported within %s.", model.Duration(lookback))
 		return nil
 	}
 	d.report("Run a server with the ruler role and without --no-gpu.model. It starts within three minutes of the first "+
@@ -278,15 +282,15 @@ func (d *doctor) modelSeries(rows []*row, steps rules.Steps) promql.Matrix {
 func (d *doctor) count(series promql.Matrix, rows []*row) {
 	cfg := d.model.cfg
 	wanted := []struct {
-		name, metric, signal string
-		from                 []string
+		name, metric string
+		from         []string
 	}{
-		{"cluster", metricInfo, signalInfo, cfg.ClusterLabels},
-		{"node", metricInfo, signalInfo, append(slices.Clip(cfg.NodeLabels), "instance")},
-		{"rack", metricInfo, signalInfo, cfg.RackLabels},
-		{"team", metricShare, signalOwner, cfg.TeamLabels},
-		{"workload", metricShare, signalOwner, []string{"exported_pod", "hpc_job", "job_id", "pod"}},
-		{"scheduler", metricInfo, "", nil},
+		{"cluster", metricInfo, cfg.ClusterLabels},
+		{"node", metricInfo, append(slices.Clip(cfg.NodeLabels), "instance")},
+		{"rack", metricInfo, cfg.RackLabels},
+		{"team", metricShare, cfg.TeamLabels},
+		{"workload", metricShare, []string{"hpc_job", "job_id", "exported_pod", "kube_pod", "pod"}},
+		{"scheduler", metricInfo, nil},
 	}
 	for _, w := range wanted {
 		ids := map[string]bool{}
@@ -298,7 +302,8 @@ func (d *doctor) count(series promql.Matrix, rows []*row) {
 			}
 		}
 		for _, r := range rows {
-			if i := slices.IndexFunc(w.from, func(l string) bool { return r.get(l) != "" }); i >= 0 && r.signal == w.signal {
+			i := slices.IndexFunc(w.from, func(l string) bool { return r.get(l) != "" })
+			if i >= 0 && r.field == fieldPresence && ids[r.id] {
 				from[w.from[i]] = true
 			}
 		}
@@ -321,9 +326,9 @@ func (d *doctor) count(series promql.Matrix, rows []*row) {
 	c.AllocationUnknown = c.Reporting - c.Allocated - c.Free
 }
 
-// misreading is a range of values that a signal has only if its field is in the wrong unit.
+// misreading is a range of values that a field has only if its metric is in the wrong unit.
 type misreading struct {
-	signal     string
+	field      field
 	above, max float64
 	factor     float64 // By which the values are too large.
 	unit       string
@@ -331,18 +336,22 @@ type misreading struct {
 
 // misreadings check the energy counter by its growth relative to the power.
 var misreadings = []misreading{
-	{signalUtilization, 1.1, 110, 100, "percent instead of a ratio"},
-	{signalUtilization, 0, 0.0099, 0.01, "a ratio instead of percent"}, // Exporters report whole percent.
-	{signalPartition, 1.1, 110, 100, "percent instead of a ratio"},
+	{fieldUtilization, 1.1, 110, 100, "percent instead of a ratio"},
+	{fieldUtilization, 0, 0.0099, 0.01, "a ratio instead of percent"}, // Exporters report whole percent.
+	{fieldPartition, 1.1, 110, 100, "percent instead of a ratio"},
 	{"tensor_activity_ratio", 1.1, 110, 100, "percent instead of a ratio"},
-	{signalPower, 5e3, 5e6, 1e3, "milliwatts instead of watts"},
-	{signalPower, 5e6, 5e9, 1e6, "microwatts instead of watts"},
-	{signalPower, 0, 1, 1e-3, "kilowatts instead of watts"},
-	{signalEnergy, 50, 5e4, 1e3, "a unit that is 1,000 times too small"},
-	{signalEnergy, 5e4, 5e7, 1e6, "a unit that is a million times too small"},
-	{signalEnergy, 2e-4, 2e-3, 1e-3, "a unit that is 1,000 times too large"},
-	{"memory_total_bytes", 0, 1 << 20, 1.0 / (1 << 20), "MiB instead of bytes"},
-	{"memory_total_bytes", 1 << 48, 1 << 60, 1 << 20, "bytes instead of MiB"},
+	{fieldPower, 5e3, 5e6, 1e3, "milliwatts instead of watts"},
+	{fieldPower, 5e6, 5e9, 1e6, "microwatts instead of watts"},
+	{fieldPower, 0, 1, 1e-3, "kilowatts instead of watts"},
+	{fieldEnergy, 50, 5e4, 1e3, "a unit that is 1,000 times too small"},
+	{fieldEnergy, 5e4, 5e7, 1e6, "a unit that is a million times too small"},
+	{fieldEnergy, 2e-4, 2e-3, 1e-3, "a unit that is 1,000 times too large"},
+	{fieldMemoryUsed, 0, 1<<20 - 1, 1.0 / (1 << 20), "MiB instead of bytes"},
+	{fieldMemoryUsed, 1 << 48, 1 << 60, 1 << 20, "bytes instead of MiB"},
+	{fieldMemoryFree, 0, 1<<20 - 1, 1.0 / (1 << 20), "MiB instead of bytes"},
+	{fieldMemoryFree, 1 << 48, 1 << 60, 1 << 20, "bytes instead of MiB"},
+	{fieldMemoryTotal, 0, 1<<20 - 1, 1.0 / (1 << 20), "MiB instead of bytes"},
+	{fieldMemoryTotal, 1 << 48, 1 << 60, 1 << 20, "bytes instead of MiB"},
 	{"clock_hertz", 0, 1e4, 1e-6, "MHz instead of Hz"},
 	{"clock_hertz", 1e13, 1e16, 1e6, "Hz instead of MHz"},
 }
@@ -350,39 +359,39 @@ var misreadings = []misreading{
 func (d *doctor) checkUnits(e *exporter) {
 	power := map[string]float64{}
 	for _, r := range e.rows {
-		if r.signal == signalPower {
+		if r.field == fieldPower {
 			power[r.id] = r.Floats[len(r.Floats)-1].F
 		}
 	}
 	for _, m := range misreadings {
-		var rule *rules.Rule
+		var wrong *read
 		ids := map[string]bool{}
 		for _, r := range e.rows {
 			first, last := r.Floats[0], r.Floats[len(r.Floats)-1]
 			v := last.F
-			if r.signal == signalEnergy {
+			if r.field == fieldEnergy {
 				v = (last.F - first.F) / seconds(last.T-first.T) / power[r.id]
 			}
-			if r.signal == m.signal && v > m.above && v <= m.max {
-				rule, ids[r.id] = r.rule, true
+			if r.field == m.field && v > m.above && v <= m.max {
+				wrong, ids[r.id] = r.read, true
 			}
 		}
-		if rule != nil {
-			field, fix := d.fixUnit(e, rule, m.factor)
+		if wrong != nil {
+			field, fix := d.fixUnit(wrong, m.factor)
 			d.report(fix, "On %s, %s seems to hold %s.", cliutil.Plural(len(ids), "GPU"), field, m.unit)
 		}
-		if rule != nil && m.signal == signalPower {
+		if wrong != nil && m.field == fieldPower {
 			clear(power) // It cannot vouch for the energy.
 		}
 	}
 }
 
-// fixUnit names the fields behind a rule whose values are too large by a factor, and says how to correct them.
-func (d *doctor) fixUnit(e *exporter, rule *rules.Rule, factor float64) (field, fix string) {
+// fixUnit names the fields behind a read whose values are too large by a factor, and says how to correct them.
+func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
 	var names, aliases []string
 	for _, p := range alias.DCGM() {
 		reads := func(s rules.Selector) bool { return fieldName(s) == p.Alias }
-		if slices.ContainsFunc(rule.Inputs, reads) && d.stored(p.Name) {
+		if slices.ContainsFunc(r.inputs, reads) && d.stored(p.Name) {
 			names = append(names, p.Name)
 			aliases = append(aliases, fmt.Sprintf("%s=%s*%.7g", p.Name, p.Alias, p.Factor*factor))
 		}
@@ -391,8 +400,8 @@ func (d *doctor) fixUnit(e *exporter, rule *rules.Rule, factor float64) (field, 
 		return strings.Join(names, " or "),
 			fmt.Sprintf("Start Varve with --query.metric-aliases='dcgm,%s'.", strings.Join(aliases, ","))
 	}
-	return fieldName(rule.Inputs[0]), fmt.Sprintf("Override the rule %s of the group %s with its expression * %.7g; "+
-		"see varve gpu rules --help.", rule.Name, e.group.Name, 1/factor)
+	return fieldName(r.inputs[0]), fmt.Sprintf("Override the field %s of the source %s with the factor %.7g; "+
+		"see varve gpu rules --help.", r.field, r.Name, cmp.Or(r.Factor, 1)/factor)
 }
 
 // checkDiverted reports the fields whose latest values are so far off that they were not stored under their own name.
@@ -401,8 +410,76 @@ func (d *doctor) checkDiverted() {
 	diverted := d.instant("count by (%s) (count_over_time(%s[%s]) > 2 and (%[2]s < 2^31 - 16 or %[2]s > 2^31 < 2^47))",
 		outofrange.SourceLabel, outofrange.MetricName, model.Duration(2*lookback))
 	for _, s := range diverted {
-		d.report("Correct the exporter, or pass --write.keep-out-of-range and override the source rule that reads it.",
+		d.report("Correct the exporter, or pass --write.keep-out-of-range and override its factor in the source.",
 			"%.0f series of %s keep having impossible values, which are stored as %s. Its unit may be wrong.",
 			s.Floats[0].F, s.Metric.Get(outofrange.SourceLabel), outofrange.MetricName)
+	}
+}
+
+// explainSilence says why no GPU is reporting.
+func (d *doctor) explainSilence() {
+	const silent = "No GPU has reported within %s"
+	down := d.instant(`count(up{job=~".*(dcgm|gpu|nvidia|metrics-exporter|xpu).*"} == 0)`)
+	switch {
+	case len(down) > 0:
+		d.report("Check that the exporters run, and that Prometheus can reach them.",
+			silent+", and the scrapes of %s fail.", model.Duration(lookback), cliutil.Plural(int(down[0].Floats[0].F), "exporter"))
+	case len(d.instant("count(up or target_info)")) > 0:
+		d.report("Scrape dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter, and check the relabeling.",
+			silent+", although the tenant receives other metrics.", model.Duration(lookback))
+	default:
+		d.report("Check --tenant against the senders' X-Scope-OrgID header, and their remote write. For imported history, "+
+			"pass --time.", silent+", nor has any scrape target of this tenant.", model.Duration(lookback))
+	}
+}
+
+// checkScrapes reports the targets that answer for several nodes, and the positions that several GPUs hold at once.
+func (d *doctor) checkScrapes(rows []*row) {
+	cfg := &d.model.cfg
+	nodes, ids := map[[2]string]string{}, map[[3]string]string{}
+	var shared, crowded string
+	for _, r := range rows {
+		if r.field != fieldPresence || r.id == "" {
+			continue
+		}
+		cluster, node, target := r.first(cfg.ClusterLabels), r.node(cfg), r.get(model.InstanceLabel)
+		if key := [2]string{cluster, target}; target != "" && cmp.Or(nodes[key], node) != node {
+			shared = fmt.Sprintf("The target %s serves several nodes, such as %s and %s.", target, nodes[key], node)
+		} else {
+			nodes[key] = node
+		}
+		position := cmp.Or(r.first(r.Labels.Slot), r.first(r.Labels.Index))
+		if last := r.Floats[len(r.Floats)-1]; position == "" || r.partition != "" || last.T != d.Time.UnixMilli() {
+			continue
+		}
+		if key := [3]string{cluster, node, position}; cmp.Or(ids[key], r.id) != r.id {
+			crowded = fmt.Sprintf("The GPUs %s and %s both report from position %s of %s.", ids[key], r.id, position, node)
+		} else {
+			ids[key] = r.id
+		}
+	}
+	if shared != "" {
+		d.report("Scrape each exporter, not a load-balanced Service. Otherwise GPUs seem to come and go.", "%s", shared)
+	}
+	if crowded != "" {
+		d.report("If nodes of several clusters have the same name, add the external label cluster.", "%s", crowded)
+	}
+}
+
+// unread lists a metric of each accelerator or sharing scheme that has no source.
+var unread = [][2]string{
+	{"hami_vgpu_memory_allocated_bytes|vGPUMemoryAllocated", "HAMi, so the GPUs that it shares may seem free"},
+	{"ceems_compute_unit_gpu_index_flag", "CEEMS, so the owners that it names are unknown"},
+	{"npu_chip_info_power", "Ascend NPUs"},
+	{"neuroncore_utilization_ratio", "AWS Neuron"},
+	{"habanalabs_utilization", "Intel Gaudi"},
+}
+
+func (d *doctor) checkUnread() {
+	for _, u := range unread {
+		if d.stored(u[0]) {
+			d.report("A source file can add an accelerator; see varve gpu rules --help.",
+				"The model does not read the metrics of %s.", u[1])
+		}
 	}
 }

@@ -1,8 +1,8 @@
 // Package gpu turns the metrics of GPU exporters into one vendor-neutral model, and defines alerts on that model.
 //
-// The files in the rules directory are Prometheus rule files. Recording rules named source:gpu_* convert one exporter's
-// metrics to base units. Their results are not stored. A tracker combines them with its inventory of GPUs, and records
-// the series named varve:gpu_*. All other rules read those. See docs/reference/gpu-model.md.
+// The files in the sources directory map the metrics and labels of exporters to the model's fields. A tracker combines
+// those with its inventory of GPUs, and records the series named varve:gpu_*. The files in the rules directory are
+// Prometheus rule files, which read those series. See docs/reference/gpu-model.md.
 package gpu
 
 import (
@@ -22,14 +22,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-//go:embed rules/*.yml
+//go:embed rules/*.yml sources/*.yml
 var files embed.FS
 
-// Files returns the built-in rule files.
-func Files() fs.FS {
-	sub, _ := fs.Sub(files, "rules") // Fails only for an invalid name.
-	return sub
-}
+// Files returns the built-in files, in the directories rules and sources.
+func Files() fs.FS { return files }
 
 const (
 	// GroupName names the group in which the model and its alerts are evaluated. The groups of the rule files, whose
@@ -38,7 +35,6 @@ const (
 	// File is the file name under which the rules API lists that group.
 	File = "built-in"
 
-	sourcePrefix   = "source:gpu_"
 	reservedPrefix = "varve:"
 	modelPrefix    = reservedPrefix + "gpu_"
 )
@@ -56,8 +52,8 @@ type Config struct {
 // DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	return Config{
-		ClusterLabels: []string{"cluster", "cluster_name"},
-		NodeLabels:    []string{"node", "kubernetes_node", "Hostname", "hostname"},
+		ClusterLabels: []string{"cluster", "k8s_cluster_name", "cluster_name"},
+		NodeLabels:    []string{"node", "kubernetes_node", "k8s_node_name", "Hostname", "hostname"},
 		RackLabels:    []string{"rack", "label_rack"},
 		TeamLabels:    []string{"team", "label_team", "account", "exported_namespace", "namespace"},
 		Expiry:        7 * 24 * time.Hour,
@@ -74,23 +70,49 @@ type Model struct {
 // New parses the built-in rules.
 func New(cfg Config) (*Model, error) {
 	m := &Model{cfg: cfg}
-	return m, fs.WalkDir(Files(), ".", func(name string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() {
-			return err
-		}
-		content, err := fs.ReadFile(Files(), name)
+	names, _ := fs.Glob(files, "rules/*") // It fails only for an invalid pattern.
+	for _, name := range names {
+		content, err := files.ReadFile(name)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		groups, err := rules.Parse(name, content, cfg.Defaults)
+		if err != nil {
+			return nil, err
+		}
 		for _, g := range groups {
 			for _, r := range g.Rules {
 				r.BuiltIn = true
 			}
 		}
 		m.builtin = append(m.builtin, groups...)
-		return err
-	})
+	}
+	_, err := loadSources()
+	return m, err
+}
+
+// loadSources returns the built-in sources, changed by the given source files, and then the new ones among those.
+func loadSources(custom ...[]byte) (sources []*source, _ error) {
+	entries, _ := files.ReadDir("sources") // It is embedded.
+	for _, e := range entries {
+		s := &source{}
+		content, _ := files.ReadFile("sources/" + e.Name())
+		if err := parseSource(s, content); err != nil {
+			return nil, fmt.Errorf("%s: %w", e.Name(), err)
+		}
+		sources = append(sources, s)
+	}
+	var errs error
+	for _, content := range custom {
+		name := sourceName(content)
+		i := slices.IndexFunc(sources, func(s *source) bool { return s.Name == name })
+		if i < 0 {
+			i, sources = len(sources), append(sources, &source{})
+		}
+		sources[i].custom = true
+		errs = errors.Join(errs, parseSource(sources[i], content))
+	}
+	return sources, errs
 }
 
 // Reserved reports whether only the model may record a metric.
@@ -98,16 +120,24 @@ func Reserved(name string) bool { return strings.HasPrefix(name, reservedPrefix)
 
 // Parse is like rules.Parse, but also checks the names of recording rules. Only the groups that extend the model may
 // use reserved names. The automatic backfill replaces their series, so they must not have the names of other metrics.
+//
+// A source file becomes a group without rules that extends the model.
 func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group, error) {
+	if name := sourceName(content); name != "" {
+		if _, err := loadSources(content); err != nil {
+			return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
+		}
+		return []*rules.Group{{File: file, Name: GroupName + ".source." + name, Source: content}}, nil
+	}
 	groups, err := rules.Parse(file, content, defaults)
 	for _, g := range groups {
 		for _, r := range g.Recording().Rules {
 			switch {
 			case !Extends(g) && Reserved(r.Name):
 				return nil, series.Errorf(series.Invalid, "%s: group %q, rule %q: %w", file, g.Name, r.Name, ErrReserved)
-			case Extends(g) && !Reserved(r.Name) && !strings.HasPrefix(r.Name, sourcePrefix):
+			case Extends(g) && !Reserved(r.Name):
 				return nil, series.Errorf(series.Invalid, "%s: group %q extends the GPU model, so the name of its rule %q "+
-					"must start with %s or %s", file, g.Name, r.Name, reservedPrefix, sourcePrefix)
+					"must start with %s", file, g.Name, r.Name, reservedPrefix)
 			}
 		}
 	}
@@ -141,32 +171,27 @@ func Extends(g *rules.Group) bool { return strings.HasPrefix(g.Name, GroupName+"
 // Group returns the model and its alerts as one group. Each rule in overrides replaces the built-in rules that have its
 // kind, its name and its group's name, or is added if there are none.
 func (m *Model) Group(overrides []*rules.Group) *rules.Group {
-	var sources []source
 	var recording, alerting []*rules.Rule
 	for _, g := range override(m.builtin, overrides) {
-		var s source
 		for _, r := range g.Rules {
-			switch {
-			case r.Alerting:
+			if r.Alerting {
 				alerting = append(alerting, r)
-			case r.Name == sourcePrefix+signalInfo:
-				s.info = append(s.info, r)
-			case strings.HasPrefix(r.Name, sourcePrefix):
-				s.signals = append(s.signals, r)
-			default:
+			} else {
 				recording = append(recording, r)
 			}
 		}
-		sources = append(sources, s)
+	}
+	var custom [][]byte
+	for _, g := range overrides {
+		if g.Source != nil {
+			custom = append(custom, g.Source)
+		}
 	}
 	return &rules.Group{
 		File: File, Name: GroupName, Interval: m.cfg.Interval, Offset: m.cfg.Offset,
-		Rules: slices.Concat([]*rules.Rule{m.trackerRule(sources)}, recording, alerting),
+		Rules: slices.Concat([]*rules.Rule{m.trackerRule(custom)}, recording, alerting),
 	}
 }
-
-// source holds the source rules of one group. If it has info rules and they find no GPU, its signals are not evaluated.
-type source struct{ info, signals []*rules.Rule }
 
 func override(builtin, overrides []*rules.Group) []*rules.Group {
 	groups := slices.Clone(builtin)
@@ -195,72 +220,51 @@ func override(builtin, overrides []*rules.Group) []*rules.Group {
 	return groups
 }
 
-func (m *Model) trackerRule(sources []source) *rules.Rule {
+// readers returns the queries of the sources, given a tenant's source files.
+func (m *Model) readers(custom [][]byte) (readers []reader) {
+	sources, _ := loadSources(custom...) // New and Parse have checked the files.
+	for _, s := range sources {
+		readers = append(readers, s.readers(m.cfg)...)
+	}
+	return readers
+}
+
+func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
 	r := &rules.Rule{
-		Name: modelPrefix + signalInfo, Expr: &parser.VectorSelector{Name: sourcePrefix + signalInfo},
+		Name: metricInfo, Expr: &parser.VectorSelector{Name: metricInfo},
 		Labels: labels.EmptyLabels(), Annotations: labels.EmptyLabels(),
 	}
-	definition, names := fmt.Sprint(m.cfg), append(trackedMetrics(), ledgerMetrics()...)
+	readers := m.readers(custom)
+	definition := fmt.Sprintf("%v %q", m.cfg, custom)
 	var essential []rules.Selector
-	for _, s := range sources {
-		for _, rule := range s.info {
-			essential = append(essential, rule.Inputs...)
+	for _, reader := range readers {
+		if reader.presence != nil {
+			essential = append(essential, reader.presence.inputs...)
 		}
-		for _, rule := range slices.Concat(s.info, s.signals) {
-			definition += fmt.Sprint(rule.Name, rule.Labels, rule.Text())
-			r.Inputs = append(r.Inputs, rule.Inputs...)
-			if signal := signalOf(rule); isReading(signal) {
-				names = append(names, modelPrefix+signal)
-			}
+		for _, read := range reader.reads {
+			definition += read.expr
+			r.Inputs = append(r.Inputs, read.inputs...)
 		}
 	}
+	r.Inputs = append(r.Inputs, essential...)
+	names := slices.Concat(trackedMetrics(), readingMetrics(), ledgerMetrics())
 	slices.Sort(names)
 	r.Output = rules.Named(slices.Compact(names)...)
 	r.Custom = &rules.Custom{
 		New: func(linger time.Duration) rules.Recorder {
-			return &recorder{cfg: m.cfg, sources: sources, linger: linger}
+			return &recorder{cfg: m.cfg, readers: readers, linger: linger}
 		},
 		Outdated: func(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (bool, error) {
 			if incomplete, err := ledgerIsIncomplete(ctx, query, steps); incomplete || err != nil {
 				return incomplete, err
 			}
-			return hasLateSamples(ctx, sources, query, steps)
+			return hasLateSamples(ctx, &m.cfg, readers, query, steps)
 		},
 		Essential: essential,
 		Heartbeat: rules.Named(metricHeartbeat), StepLength: rules.Named(LedgerRecordedSeconds),
 		Observed: rules.Named(metricReporting), Source: definition,
 	}
 	return r
-}
-
-func signalOf(r *rules.Rule) string { return strings.TrimPrefix(r.Name, sourcePrefix) }
-
-// Signals, the names of source rules without their prefix, that have a meaning to the tracker.
-const (
-	signalInfo         = "info"
-	signalOwner        = "owner"
-	signalXID          = "xid"
-	signalUnhealthy    = "unhealthy"
-	signalPartition    = "partition_utilization_ratio"
-	signalNodeInfo     = "node_info"
-	signalNodeAlias    = "node_alias"
-	signalWorkloadInfo = "workload_info"
-
-	signalUtilization = "utilization_ratio"
-	signalPower       = "power_watts"
-	signalEnergy      = "energy_joules_total"
-	signalTemperature = "temperature_celsius"
-	signalRemapFailed = "row_remap_failed"
-)
-
-// isReading reports whether a signal is a value per GPU, which the model records under the GPU's labels.
-func isReading(signal string) bool {
-	switch signal {
-	case signalInfo, signalOwner, signalXID, signalUnhealthy, signalPartition, signalNodeInfo, signalNodeAlias,
-		signalWorkloadInfo:
-		return false
-	}
-	return true
 }
 
 // Metrics that the tracker computes.
@@ -273,16 +277,17 @@ const (
 	metricShare         = modelPrefix + "workload_share_ratio"
 	metricWorkloadBusy  = modelPrefix + "workload_busy_ratio"
 	metricWorkloadPower = modelPrefix + "workload_power_watts"
-	metricUtilization   = modelPrefix + signalUtilization
-	metricEnergy        = modelPrefix + signalEnergy
+	metricUtilization   = modelPrefix + string(fieldUtilization)
+	metricEnergy        = modelPrefix + string(fieldEnergy)
 	metricReporting     = modelPrefix + "model_reporting_gpus"
+	metricSkipped       = modelPrefix + "model_skipped_series"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
 )
 
 func trackedMetrics() []string {
 	return []string{
 		metricInfo, metricHealthy, metricFault, metricXID, metricAllocated, metricShare, metricWorkloadBusy,
-		metricWorkloadPower, metricUtilization, metricEnergy, metricReporting, metricHeartbeat,
+		metricWorkloadPower, metricUtilization, metricEnergy, metricReporting, metricSkipped, metricHeartbeat,
 	}
 }
 

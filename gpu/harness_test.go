@@ -158,13 +158,18 @@ func scrapeFleet(t *testing.T, c fleet.Config, until int64) (*fleet.Fleet, memDB
 	return f, db
 }
 
-func modelGroup(t *testing.T, cfg Config, overrides string) *rules.Group {
+// modelGroup returns the model with the given rule and source files.
+func modelGroup(t *testing.T, cfg Config, files ...string) *rules.Group {
 	t.Helper()
 	m, err := New(cfg)
 	require.NoError(t, err)
-	groups, err := rules.Parse("test.yml", []byte(overrides), cfg.Defaults)
-	require.NoError(t, err)
-	return m.Group(groups)
+	var overrides []*rules.Group
+	for _, file := range files {
+		groups, err := Parse("test.yml", []byte(file), cfg.Defaults)
+		require.NoError(t, err)
+		overrides = append(overrides, groups...)
+	}
+	return m.Group(overrides)
 }
 
 func defaultGroup(t *testing.T, interval time.Duration) *rules.Group {

@@ -14,7 +14,9 @@ import (
 const lateSampleStride = 5
 
 // hasLateSamples reports whether a GPU was recorded as missing at a time for which samples have since arrived.
-func hasLateSamples(ctx context.Context, sources []source, query rules.QueryFunc, steps rules.Steps) (bool, error) {
+func hasLateSamples(
+	ctx context.Context, cfg *Config, readers []reader, query rules.QueryFunc, steps rules.Steps,
+) (bool, error) {
 	steps.Interval *= lateSampleStride
 	expr := fmt.Sprintf("max by (uuid) (%s{reason=%q})", metricFault, reasonMissing)
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
@@ -31,24 +33,13 @@ func hasLateSamples(ctx context.Context, sources []source, query rules.QueryFunc
 			lastSeen[key{s.Metric.Get("uuid"), p.T}] = p.F
 		}
 	}
-	for _, s := range sources {
-		for _, rule := range s.info {
-			m, err := query(ctx, rules.Query{Expr: rule.Text(), Steps: steps, Lookback: lookback, Internal: true})
-			if err != nil {
-				return false, err
-			}
-			for _, r := range appendRows(nil, rule, m) {
-				isLate := func(p promql.FPoint) bool {
-					seen, missing := lastSeen[key{r.id, p.T}]
-					return missing && p.F > seen
-				}
-				if slices.ContainsFunc(r.Floats, isLate) {
-					return true, nil
-				}
-			}
-		}
-	}
-	return false, nil
+	rows, err := readSources(ctx, cfg, query, readers, noFields, steps, false)
+	return slices.ContainsFunc(rows, func(r *row) bool {
+		return slices.ContainsFunc(r.Floats, func(p promql.FPoint) bool {
+			seen, missing := lastSeen[key{r.id, p.T}]
+			return missing && p.F > seen
+		})
+	}), err
 }
 
 // ledgerIsIncomplete reports whether some entries were rejected, as those of new workloads are at a series limit. The

@@ -73,10 +73,13 @@ func divide(entries []entry, d *device, reporting bool, utilization float64, usa
 	if state != "" {
 		return append(entries, entry{state, nil, rest})
 	}
+	if unseen := min(rest, d.unseenShare()); unseen > 0 {
+		entries, rest = append(entries, entry{Unknown, nil, unseen}), rest-unseen
+	}
 	unowned := 0.0 // The share that is busy without a known workload.
 	for _, p := range d.partitions {
 		if p.value >= busyThreshold {
-			unowned += parseShare(p.get("share"))
+			unowned += known(d.shareOf(p), 0)
 		}
 	}
 	if len(d.partitions) == 0 && len(usages) == 0 && utilization >= busyThreshold {

@@ -1,6 +1,7 @@
 package gpu
 
 import (
+	"fmt"
 	"maps"
 	"os"
 	"regexp"
@@ -143,7 +144,11 @@ func TestMIGShares(t *testing.T) {
 	}
 	db := memDB{}
 	for profile := range want {
-		instance := `{UUID="` + profile + `", GPU_I_ID="1", GPU_I_PROFILE="` + profile + `", pod="p"}`
+		name := "NVIDIA A100-SXM4-80GB"
+		if slices.Contains([]string{"1g.6gb", "2g.12gb", "4g.24gb"}, profile) {
+			name = "NVIDIA A30"
+		}
+		instance := fmt.Sprintf(`{UUID=%q, GPU_I_ID="1", GPU_I_PROFILE=%[1]q, modelName=%q, pod="p"}`, profile, name)
 		db.constant("DCGM_FI_DEV_GPU_TEMP"+instance, 0, 0, 40)
 		db.constant("DCGM_FI_PROF_GR_ENGINE_ACTIVE"+instance, 0, 0, 1)
 	}
@@ -189,12 +194,15 @@ func TestSchedulerLabels(t *testing.T) {
 		o.by(minute(0), "varve:scheduler_gpus", "state"))
 }
 
-// The example in the reference changes a limit, turns an alert off and adds a vendor.
+// The examples in the reference change a limit, turn an alert off and add a vendor.
 func TestOverrideExample(t *testing.T) {
 	t.Parallel()
 	doc, err := os.ReadFile("../docs/reference/gpu-model.md")
 	require.NoError(t, err)
-	example := string(regexp.MustCompile("(?s)```yaml\n(.*?)```").FindSubmatch(doc)[1])
+	var examples []string
+	for _, m := range regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllSubmatch(doc, -1) {
+		examples = append(examples, string(m[1]))
+	}
 	db := memDB{}
 	db.constant(`DCGM_FI_DEV_GPU_TEMP{UUID="a", Hostname="n1", pod="idle"}`, 0, 70, 78)
 	db.constant(`DCGM_FI_DEV_GPU_UTIL{UUID="a", Hostname="n1", pod="idle"}`, 0, 70, 0)
@@ -203,7 +211,7 @@ func TestOverrideExample(t *testing.T) {
 
 	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(70))
 	assert.Equal(t, "GPUAllocatedButIdle:info=1", o.alerts())
-	o = replayGroup(t, modelGroup(t, DefaultConfig(), example), db, minute(0), minute(70))
+	o = replayGroup(t, modelGroup(t, DefaultConfig(), examples...), db, minute(0), minute(70))
 	assert.Equal(t, "GPUMemoryTemperatureHigh:warning=1 GPUTemperatureHigh:warning=1", o.alerts())
 	assert.Equal(t, map[string]float64{"n2/3/b/acme": 250},
 		o.by(minute(70), "varve:gpu_power_watts * on (uuid) group_right varve:gpu_info", "node", "gpu", "uuid", "vendor"))
@@ -211,7 +219,6 @@ func TestOverrideExample(t *testing.T) {
 
 func TestAlertsDoNotReplaceRecordingRules(t *testing.T) {
 	const overrides = `groups:
-- {name: varve.gpu.dcgm, rules: [{alert: "source:gpu_info", expr: up}]}
 - {name: varve.gpu.alerts, rules: [{alert: "varve:node_hot_gpus", expr: up}]}`
 	assert.Equal(t, defaultGroup(t, time.Minute).Recording().Fingerprint(),
 		modelGroup(t, DefaultConfig(), overrides).Recording().Fingerprint())

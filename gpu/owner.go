@@ -5,71 +5,229 @@ import (
 	"math"
 	"regexp"
 	"slices"
-	"strconv"
-	"strings"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 )
 
-// owner is a workload that holds a GPU or one of its partitions.
-type owner struct {
-	workload  string   // Empty if the GPU is in use, but the exporter does not say by whom.
-	labels    []string // Names and values.
-	partition string
-	share     float64 // Of the partition in the GPU.
+// workloadKey identifies a pod or, without a namespace, a batch job within a cluster.
+type workloadKey struct{ namespace, name string }
+
+// claim is what the labels of a row say about a workload.
+type claim struct {
+	job string
+	pod workloadKey
+	// targetPod is the label that may also have come from the scrape target, whose pod is the exporter's.
+	targetPod targetKey
+	// stem is the pod without its generated suffix.
+	stem workloadKey
 }
 
-// workloadKey identifies a pod or a batch job.
-type workloadKey struct{ cluster, namespace, name string }
-
-func keyOfWorkload(cluster string, r *row) workloadKey {
-	return workloadKey{cluster, r.get("namespace"), cmp.Or(r.get("pod"), r.get("workload"))}
-}
+type targetKey struct{ instance, pod string }
 
 // generatedSuffix matches what Kubernetes controllers and training operators append to the name of a workload to name
 // its pods. Generated names contain no vowels.
 var generatedSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief))?(-\d{1,3})?` +
 	`((-[b-df-hj-np-tv-z2-9]{8,10})?-[b-df-hj-np-tv-z2-9]{5})?$`)
 
+// claims parses the labels of a row. stems caches the names of pods without their suffixes.
+func (r *row) claims(stems map[string]string) *claim {
+	if r.claim != nil {
+		return r.claim
+	}
+	c := &claim{
+		job: r.first(r.Labels.Job), pod: workloadKey{r.first(r.Labels.Namespace), r.first(r.Labels.Pod)},
+		targetPod: targetKey{r.get(model.InstanceLabel), r.get("pod")},
+	}
+	stem, ok := stems[c.pod.name]
+	if !ok && r.field == fieldPresence {
+		stem = generatedSuffix.ReplaceAllString(c.pod.name, "")
+		stems[c.pod.name] = stem
+	}
+	c.stem = workloadKey{c.pod.namespace, stem}
+	r.claim = c
+	return c
+}
+
+// key identifies the innermost workload.
+func (c *claim) key() workloadKey {
+	if c.job != "" {
+		return workloadKey{name: c.job}
+	}
+	return c.pod
+}
+
+// observeClaim notes the pods that a GPU's row shows to be no workloads.
+func (t *tracker) observeClaim(r *row) {
+	c := r.claims(t.stems)
+	if c.pod.name != c.targetPod.pod { // The scrape has renamed the workload's label, because the target has its own.
+		t.exporterPods[c.targetPod] = true
+	}
+	if c.job != "" {
+		t.jobHosts[c.stem] = true
+	}
+}
+
+// owner is a workload that holds a GPU or one of its partitions.
+type owner struct {
+	key    workloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
+	labels []string    // Names and values.
+}
+
+// holder is the hold of an owner on one partition, or on a whole GPU.
+type holder struct {
+	*owner
+	row *row
+}
+
+// findHolders returns the holders of a GPU. An owner that several scrapes report counts once.
+func (t *tracker) findHolders(d *device) (holders []holder) {
+	add := func(o *owner, r *row) {
+		redundant := func(h holder) bool { return h.row.partition == r.partition && (h.key == o.key || o.labels == nil) }
+		if !slices.ContainsFunc(holders, redundant) {
+			unnamed := func(h holder) bool { return h.row.partition == r.partition && h.labels == nil }
+			holders = append(slices.DeleteFunc(holders, unnamed), holder{o, r})
+		}
+	}
+	for _, r := range d.info {
+		if d.current(r) && t.namesWorkload(r) {
+			add(t.ownerOf(d, r), r)
+		}
+	}
+	for _, r := range d.memories {
+		if r.field == fieldMemoryUsed && r.partition != "" && r.IdlePartitionBytes > 0 && r.value > r.IdlePartitionBytes {
+			add(&owner{}, r)
+		}
+	}
+	return holders
+}
+
+// namesWorkload rules out the exporter's own pod, and pods such as Slurm's workers that only wait for jobs.
+func (t *tracker) namesWorkload(r *row) bool {
+	switch c := r.claims(t.stems); {
+	case c.job != "":
+		return true
+	case c.pod.name == "" || t.jobHosts[c.stem]:
+		return false
+	default:
+		return c.pod.name != c.targetPod.pod || !t.exporterPods[c.targetPod] && !r.ExporterPods.matches(c.pod.name)
+	}
+}
+
 // ownerOf describes the workload of a row, with the help of what its scheduler reports.
 func (t *tracker) ownerOf(d *device, r *row) *owner {
-	if r.ownerKey.name == "" {
-		r.ownerKey = keyOfWorkload(d.cluster, r)
+	c := r.claims(t.stems)
+	key := c.key()
+	info := t.inCluster(t.workloads[key], d.cluster)
+	targets := t.inCluster(t.targets[c.targetPod.instance], d.cluster)
+	if joined := slices.Concat(info, targets); r.owner == nil || !slices.Equal(joined, r.ownerInfo) {
+		r.ownerInfo, r.owner = joined, &owner{}
+		if !r.ReservationNamespaces.matches(key.namespace) {
+			r.owner = &owner{key, t.ownerLabels(r, info, targets)}
+		}
 	}
-	info := t.workloads[r.ownerKey]
-	if r.owner != nil && slices.Equal(info, r.ownerInfo) {
-		return r.owner
+	return r.owner
+}
+
+// ownerLabels combines the labels of a GPU's row with those of the scheduler's rows for its workload.
+func (t *tracker) ownerLabels(r *row, info, targets []*row) []string {
+	c := r.claim
+	namespace, pod, workload, user := "", "", c.job, r.first(r.Labels.User)
+	if c.job == "" {
+		namespace, pod = c.pod.namespace, c.pod.name
 	}
-	get := func(name string) string {
+	for _, i := range info {
+		workload = cmp.Or(workload, i.first(i.Labels.Workload))
+		user = cmp.Or(user, i.first(i.Labels.User))
+	}
+	pairs := []string{"workload", cmp.Or(workload, c.stem.name), "namespace", namespace, "pod", pod, "user", user}
+	var team, targetTeam string
+	for _, name := range t.cfg.TeamLabels { // A credential may be restricted by any of them.
 		value := r.get(name)
+		if slices.ContainsFunc(targets, func(up *row) bool { return up.get(name) == value }) && name != "namespace" {
+			targetTeam, value = cmp.Or(targetTeam, value), ""
+		}
 		for _, i := range info {
 			value = cmp.Or(value, i.get(name))
 		}
-		return value
-	}
-	o := &owner{
-		workload:  cmp.Or(get("workload"), generatedSuffix.ReplaceAllString(r.get("pod"), "")),
-		partition: r.get("partition"), share: parseShare(r.get("share")),
-	}
-	if o.workload != "" {
-		o.labels = []string{"workload", o.workload, "namespace", r.get("namespace"), "pod", r.get("pod"), "user", get("user")}
-		team := ""
-		for _, name := range t.cfg.TeamLabels { // A credential may be restricted by any of them.
-			team, o.labels = cmp.Or(team, get(name)), append(o.labels, name, get(name))
+		if name == "namespace" {
+			value = namespace
 		}
-		o.labels = append(o.labels, "team", team)
+		team, pairs = cmp.Or(team, value), append(pairs, name, value)
 	}
-	r.owner, r.ownerInfo = o, info
-	return o
+	return append(pairs, "team", cmp.Or(team, targetTeam))
 }
 
-// parseShare parses a fraction such as 3/7. Anything else stands for the whole GPU.
-func parseShare(text string) float64 {
-	numerator, denominator, _ := strings.Cut(text, "/")
-	n, _ := strconv.ParseFloat(numerator, 64)
-	d, _ := strconv.ParseFloat(denominator, 64)
-	if share := n / d; share > 0 && share < 1 {
-		return share
+// inCluster returns the rows of a scheduler that apply to a cluster. Either side may lack the label, as long as that is
+// not ambiguous.
+func (t *tracker) inCluster(rows []*row, cluster string) []*row {
+	with := func(name string) []*row {
+		other := func(r *row) bool { return r.first(t.cfg.ClusterLabels) != name }
+		if !slices.ContainsFunc(rows, other) {
+			return rows
+		}
+		return slices.DeleteFunc(slices.Clone(rows), other)
 	}
-	return 1
+	if exact := with(cluster); len(exact) > 0 || len(rows) == 0 {
+		return exact
+	}
+	if cluster != "" {
+		return with("")
+	}
+	if first := with(rows[0].first(t.cfg.ClusterLabels)); len(first) == len(rows) {
+		return rows
+	}
+	return nil
+}
+
+// shareOf returns the fraction of the GPU that the partition of a row has, or NaN if that is unknown.
+func (d *device) shareOf(r *row) float64 {
+	if r.partition == "" {
+		return 1
+	}
+	profile := r.first(r.Labels.Profile)
+	for _, rows := range [][]*row{d.partitionInfo, d.info} {
+		for _, i := range rows {
+			if profile == "" && i.source == r.source && i.partition == r.partition {
+				profile = i.first(i.Labels.Profile)
+			}
+		}
+	}
+	return r.share(d.model, profile)
+}
+
+// unseenShare returns the fraction of a GPU that belongs to partitions that its exporter omits.
+func (d *device) unseenShare() float64 {
+	seen := map[string]bool{}
+	unseen := 1.0
+	for _, r := range d.info {
+		if !r.PartitionsAreComplete {
+			return 0
+		}
+		if !seen[r.partition] {
+			seen[r.partition] = true
+			unseen -= d.shareOf(r)
+		}
+	}
+	return max(0, known(unseen, 1))
+}
+
+// activity returns the utilization of what a holder has. An exporter may measure it for each of the pods on a GPU.
+func (d *device) activity(h holder, utilization float64) float64 {
+	if math.IsNaN(utilization) {
+		return utilization
+	}
+	for _, p := range d.partitions {
+		if h.row.partition != "" && p.partition == h.row.partition {
+			return p.value
+		}
+	}
+	for _, u := range d.utilizations {
+		if len(d.utilizations) > 1 && labels.Equal(u.Metric, h.row.Metric) {
+			return u.value
+		}
+	}
+	return utilization
 }
 
 // usage is what a workload holds and uses of one GPU.
@@ -79,53 +237,41 @@ type usage struct {
 	active      float64 // The part of share that is not idle.
 }
 
-// recordOwners divides a GPU among its workloads. Those that share a partition get equal parts of it.
-func (t *tracker) recordOwners(out *output, d *device, utilization, power float64) (usages []usage) {
-	var holders []*owner
-	for _, r := range d.owners {
-		o := t.ownerOf(d, r)
-		redundant := func(h *owner) bool {
-			return h.partition == o.partition && (o.workload == "" || slices.Equal(h.labels, o.labels))
-		}
-		if !slices.ContainsFunc(holders, redundant) {
-			holders = slices.DeleteFunc(holders, func(h *owner) bool { return h.partition == o.partition && h.workload == "" })
-			holders = append(holders, o)
-		}
-	}
+// recordOwners divides a GPU among its workloads. Those that share a partition get equal parts of it. It returns false
+// if the size of a partition is unknown.
+func recordOwners(out *output, d *device, utilization, power float64) (usages []usage, ok bool) {
 	total := 0.0
-	for _, o := range holders {
-		sharers, activity := 0.0, utilization
-		for _, h := range holders {
-			if h.partition == o.partition {
+	for _, h := range d.holders {
+		sharers := 0.0
+		for _, other := range d.holders {
+			if other.row.partition == h.row.partition {
 				sharers++
 			}
 		}
-		for _, p := range d.partitions {
-			if !math.IsNaN(utilization) && o.partition != "" && p.get("partition") == o.partition {
-				activity = p.value
-			}
-		}
-		i := slices.IndexFunc(usages, func(u usage) bool { return slices.Equal(u.labels, o.labels) })
+		i := slices.IndexFunc(usages, func(u usage) bool { return u.key == h.key })
 		if i < 0 {
-			i, usages = len(usages), append(usages, usage{owner: o})
+			i, usages = len(usages), append(usages, usage{owner: h.owner})
 		}
-		share := o.share / sharers
-		usages[i].share = usages[i].share + share
-		usages[i].busy = usages[i].busy + share*activity
-		total = total + share
+		share, activity := d.shareOf(h.row)/sharers, d.activity(h, utilization)
+		usages[i].share += share
+		usages[i].busy += share * activity
+		total += share
 		if activity >= busyThreshold {
 			usages[i].active += share
 		}
 	}
+	if math.IsNaN(total) {
+		return nil, false
+	}
 	scale := 1 / max(1, total) // Sources may disagree, but a GPU is never counted twice.
 	for i := range usages {
 		u := &usages[i]
-		u.share = u.share * scale
-		u.busy = u.busy * scale
-		u.active = u.active * scale
+		u.share *= scale
+		u.busy *= scale
+		u.active *= scale
 		out.add(metricShare, u.share, u.labels...)
 		out.add(metricWorkloadBusy, u.busy, u.labels...)
 		out.add(metricWorkloadPower, u.share*power, u.labels...)
 	}
-	return usages
+	return usages, true
 }

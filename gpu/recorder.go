@@ -7,7 +7,6 @@ import (
 	"math"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -16,14 +15,14 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// lookback is the lookback delta of source rules. It allows for scrape intervals of up to ten minutes. GPUs that are
+// lookback is the lookback delta of sources. It allows for scrape intervals of up to ten minutes. GPUs that are
 // scraped more often go missing sooner; see device.reporting.
 const lookback = 15 * time.Minute
 
 // recorder implements rules.Recorder. It runs the queries on behalf of a tracker.
 type recorder struct {
 	cfg     Config
-	sources []source
+	readers []reader
 	linger  time.Duration
 	tracker *tracker // Nil until it has been restored.
 	// origin is the step at which the tracker started from an empty inventory, or 0. adoptedAt is the last step before it
@@ -55,7 +54,7 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 	if err != nil {
 		return nil, err
 	}
-	m, err := r.advance(ctx, query, r.sources, steps)
+	m, err := r.advance(ctx, query, allFields, steps)
 	switch {
 	case len(m) > 0 || err != nil:
 		return m, err
@@ -67,10 +66,10 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 
 // advance runs the tracker through the steps.
 func (r *recorder) advance(
-	ctx context.Context, query rules.QueryFunc, sources []source, steps rules.Steps,
+	ctx context.Context, query rules.QueryFunc, wanted func(field) bool, steps rules.Steps,
 ) (promql.Matrix, error) {
 	t := r.tracker
-	rows, err := readSources(ctx, query, sources, steps, len(t.devices) > 0)
+	rows, err := readSources(ctx, &r.cfg, query, r.readers, wanted, steps, len(t.devices) > 0)
 	if err != nil {
 		return nil, err
 	}
@@ -89,12 +88,8 @@ func (r *recorder) advance(
 
 // findsGPUs reports whether any source has GPUs at the steps.
 func (r *recorder) findsGPUs(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (bool, error) {
-	infoOnly := slices.Clone(r.sources)
-	for i := range infoOnly {
-		infoOnly[i].signals = nil
-	}
-	rows, err := readSources(ctx, query, infoOnly, steps, false)
-	return len(rows) > 0 && err == nil, err
+	rows, err := readSources(ctx, &r.cfg, query, r.readers, noFields, steps, false)
+	return slices.ContainsFunc(rows, isIdentified), err
 }
 
 // adoptionPeriod is how long a tracker that started without an inventory waits for a backfill of the steps before it.
@@ -132,57 +127,8 @@ func (r *recorder) skipTo(ctx context.Context, query rules.QueryFunc, start int6
 	if steps.Len() == 0 {
 		return nil
 	}
-	_, err := r.advance(ctx, query, r.healthSources(), steps)
+	_, err := r.advance(ctx, query, affectsHealth, steps)
 	return err
-}
-
-// healthSources returns the source rules on which the identity and health of a GPU depend.
-func (r *recorder) healthSources() []source {
-	needed := []string{
-		signalPower, signalTemperature, signalEnergy, signalXID, signalUnhealthy, signalRemapFailed, signalNodeInfo,
-		signalNodeAlias,
-	}
-	sources := slices.Clone(r.sources)
-	for i, s := range sources {
-		sources[i].signals = slices.DeleteFunc(slices.Clone(s.signals), func(rule *rules.Rule) bool {
-			return !slices.Contains(needed, signalOf(rule))
-		})
-	}
-	return sources
-}
-
-// readSources evaluates the source rules. It returns no rows if no GPU is reporting or in the inventory.
-func readSources(
-	ctx context.Context, query rules.QueryFunc, sources []source, steps rules.Steps, hasInventory bool,
-) (rows []*row, err error) {
-	read := func(source int, list []*rules.Rule) (found bool) {
-		for _, rule := range list {
-			if err != nil {
-				break
-			}
-			var m promql.Matrix
-			q := rules.Query{Expr: rule.Text(), Steps: steps, Lookback: lookback, Limited: !rule.BuiltIn}
-			if m, err = query(ctx, q); err != nil {
-				err = fmt.Errorf("evaluate %s: %w", rule.Name, err)
-			}
-			rows, found = appendRows(rows, rule, m), found || len(m) > 0
-			for _, r := range rows[len(rows)-len(m):] {
-				r.source = source
-			}
-		}
-		return found
-	}
-	for i, s := range sources {
-		if read(i, s.info) {
-			read(i, s.signals)
-		}
-	}
-	for i, s := range sources {
-		if len(s.info) == 0 && (len(rows) > 0 || hasInventory) {
-			read(i, s.signals)
-		}
-	}
-	return rows, err
 }
 
 // restore returns a tracker with the state of the last step that was recorded up to the given time. The model's own
@@ -256,7 +202,7 @@ func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 	if steps.Len() == 0 {
 		return nil
 	}
-	rows, err := readSources(ctx, query, r.healthSources(), steps, false)
+	rows, err := readSources(ctx, &r.cfg, query, r.readers, affectsHealth, steps, false)
 	if err != nil {
 		return err
 	}
@@ -317,60 +263,3 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 		d.reportedSince = millis(v)
 	}
 }
-
-// row is one series of a source rule.
-type row struct {
-	promql.Series
-	rule   *rules.Rule
-	source int // Identifies the group of the rule.
-	signal string
-	metric string // The name under which a reading is recorded.
-	id     string // Of the GPU. Empty for a signal about a node or a workload.
-
-	value float64 // At the current step.
-
-	// These cache what is derived from the labels.
-	device    *device
-	info      *row // From the same scrape target and labels; see scrapeTime.
-	identity  *identity
-	owner     *owner
-	ownerKey  workloadKey
-	ownerInfo []*row
-}
-
-// get returns a label as the rule would record it.
-func (r *row) get(name string) string {
-	if v := r.rule.Labels.Get(name); v != "" {
-		return v
-	}
-	return r.Metric.Get(name)
-}
-
-// first returns the first of the labels that the row has.
-func (r *row) first(names []string) string {
-	for _, name := range names {
-		if v := r.get(name); v != "" {
-			return v
-		}
-	}
-	return ""
-}
-
-func appendRows(rows []*row, rule *rules.Rule, m promql.Matrix) []*row {
-	idLabels := append(strings.Fields(rule.Labels.Get("id_labels")), "uuid", "UUID")
-	added, signal := make([]row, len(m)), signalOf(rule)
-	metric := modelPrefix + signal
-	for i, s := range m {
-		r := &added[i]
-		r.Series = s
-		r.rule = rule
-		r.signal = signal
-		r.metric = metric
-		r.id = NormalizeID(r.first(idLabels))
-		rows = append(rows, r)
-	}
-	return rows
-}
-
-// NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on whether NVIDIA's prefix is part of it.
-func NormalizeID(id string) string { return strings.TrimPrefix(id, "GPU-") }

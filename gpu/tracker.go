@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"maps"
 	"math"
-	"net"
 	"slices"
 	"sort"
 	"time"
@@ -12,11 +11,9 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/series"
 )
 
-// tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the source rules. It performs
-// no I/O.
+// tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the sources. It performs no I/O.
 type tracker struct {
 	cfg        Config
 	time       int64 // The last step, in Unix milliseconds, or 0.
@@ -24,11 +21,15 @@ type tracker struct {
 	devices    map[string]*device
 	pruned     map[string]bool // If not nil, it collects the GPUs that leave the inventory.
 
-	// What the schedulers report at the current step.
-	nodes     map[nodeKey][]*row
-	clusters  map[string]bool // Those that have nodes.
-	aliases   map[nodeKey]string
-	workloads map[workloadKey][]*row
+	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
+	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
+	workloads               map[workloadKey][]*row
+	clusters                map[string]bool // Those that have nodes.
+	exporterPods            map[targetKey]bool
+	jobHosts                map[workloadKey]bool // By claim.stem.
+	skipped                 int                  // Series that identify no GPU.
+
+	stems map[string]string // See row.claims.
 }
 
 type nodeKey struct{ cluster, node string }
@@ -70,8 +71,15 @@ func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps, lin
 
 // observe distributes the rows that have a value at the current step.
 func (t *tracker) observe(rows []*row) {
-	t.nodes, t.clusters = make(map[nodeKey][]*row, len(t.nodes)), map[string]bool{}
-	t.aliases, t.workloads = map[nodeKey]string{}, map[workloadKey][]*row{}
+	t.nodes = make(map[string][]*row, len(t.nodes))
+	t.aliases = map[string][]*row{}
+	t.targets = make(map[string][]*row, len(t.targets))
+	t.workloads = make(map[workloadKey][]*row, len(t.workloads))
+	t.clusters = map[string]bool{}
+	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
+	t.jobHosts = map[workloadKey]bool{}
+	t.skipped = 0
+	t.stems = map[string]string{}
 	for _, d := range t.devices {
 		d.reset()
 	}
@@ -82,14 +90,19 @@ func (t *tracker) observe(rows []*row) {
 		if r.value, r.Floats = r.Floats[0].F, r.Floats[1:]; math.IsNaN(r.value) || math.IsInf(r.value, 0) {
 			continue
 		}
-		switch r.signal {
-		case signalNodeInfo:
-			key := nodeKey{r.first(t.cfg.ClusterLabels), r.get("node")}
-			t.nodes[key], t.clusters[key.cluster] = append(t.nodes[key], r), true
-		case signalNodeAlias:
-			t.aliases[nodeKey{r.first(t.cfg.ClusterLabels), r.get("alias")}] = r.get("node")
-		case signalWorkloadInfo:
-			key := keyOfWorkload(r.first(t.cfg.ClusterLabels), r)
+		switch r.field {
+		case fieldNodeInfo:
+			t.nodes[r.get("node")] = append(t.nodes[r.get("node")], r)
+			t.clusters[r.first(t.cfg.ClusterLabels)] = true
+		case fieldNodeAlias:
+			pod := r.first(r.Labels.Pod)
+			t.aliases[pod] = append(t.aliases[pod], r)
+		case fieldTargetInfo:
+			target := r.claims(t.stems).targetPod
+			t.targets[target.instance] = append(t.targets[target.instance], r)
+			t.exporterPods[target] = true
+		case fieldWorkloadInfo:
+			key := r.claims(t.stems).key()
 			t.workloads[key] = append(t.workloads[key], r)
 		default:
 			t.observeDevice(r)
@@ -102,35 +115,45 @@ func (t *tracker) observeDevice(r *row) {
 		r.device = t.devices[r.id]
 	}
 	// A GPU that has left the inventory must not return because its last sample is still within the lookback.
-	if r.device == nil && r.id != "" && r.signal == signalInfo &&
+	if r.device == nil && r.id != "" && r.field == fieldPresence &&
 		t.time-millis(r.value) < max(minSilence, t.cfg.Interval).Milliseconds() {
 		r.device = t.add(r.id)
 	}
 	d := r.device
+	samePartition := func(o *row) bool { return o.field == r.field && o.partition == r.partition }
 	switch {
+	case r.id == "" && r.field == fieldPresence:
+		t.skipped++
 	case d == nil:
-	case r.signal == signalInfo:
+	case r.field == fieldPresence:
 		d.info = append(d.info, r)
-	case r.signal == signalOwner:
-		d.owners = append(d.owners, r)
-	case r.signal == signalPartition:
-		d.partitions = d.choose(d.partitions, r, func(p *row) bool { return p.get("partition") == r.get("partition") })
-	case r.signal == signalXID:
+		t.observeClaim(r)
+	case r.field == fieldPartitionInfo:
+		d.partitionInfo = append(d.partitionInfo, r)
+	case r.field == fieldPartition:
+		d.partitions = d.choose(d.partitions, r, samePartition)
+	case fields[r.field]&isMemory != 0:
+		d.memories = d.choose(d.memories, r, samePartition)
+	case r.field == fieldXID:
 		d.xids = append(d.xids, r)
-	case r.signal == signalUnhealthy:
-		d.unhealthy = d.unhealthy || r.value != 0
+	case r.field == fieldUnhealthy:
+		d.unhealthy = true
 	default:
-		d.readings = d.choose(d.readings, r, func(o *row) bool { return o.signal == r.signal })
-		d.unhealthy = d.unhealthy || r.signal == signalRemapFailed && r.value != 0
+		d.readings = d.choose(d.readings, r, func(o *row) bool { return o.field == r.field })
+		d.unhealthy = d.unhealthy || r.field == fieldRemapFailed
+		if r.field == fieldUtilization {
+			d.utilizations = append(d.utilizations, r)
+		}
 	}
 }
 
 // identify updates the labels of a reporting GPU.
 func (t *tracker) identify(d *device) {
 	var r *row
-	for _, c := range d.info { // If several exporters report the GPU, always choose the same one.
-		if d.current(c) && (r == nil ||
-			c.rule == r.rule && cmp.Or(cmp.Compare(c.get("job"), r.get("job")), cmp.Compare(r.value, c.value)) < 0) {
+	for _, c := range d.info { // If several exporters or partitions report the GPU, always choose the same one.
+		if d.current(c) && (r == nil || c.read == r.read && cmp.Or(
+			cmp.Compare(c.get("job"), r.get("job")), cmp.Compare(r.value, c.value), cmp.Compare(c.partition, r.partition),
+		) < 0) {
 			r = c
 		}
 	}
@@ -139,14 +162,17 @@ func (t *tracker) identify(d *device) {
 	}
 	if r.identity == nil {
 		r.identity = &identity{
-			cluster: r.first(t.cfg.ClusterLabels), rack: r.first(t.cfg.RackLabels), node: t.nodeOf(r), index: r.get("gpu"),
-			model: r.get("model"), vendor: r.get("vendor"), slot: r.get("pci_bus_id"), job: r.get("job"),
+			cluster: r.first(t.cfg.ClusterLabels), rack: r.first(t.cfg.RackLabels), node: r.node(&t.cfg),
+			index: r.first(r.Labels.Index), model: r.first(r.Labels.Model), vendor: r.Vendor, slot: r.first(r.Labels.Slot),
+			job: r.get("job"),
 		}
 	}
 	id := *r.identity
-	id.node = cmp.Or(t.aliases[nodeKey{id.cluster, id.node}], id.node)
-	for _, n := range t.nodes[nodeKey{id.cluster, id.node}] {
-		id.rack, id.scheduler = cmp.Or(id.rack, n.first(t.cfg.RackLabels)), cmp.Or(id.scheduler, n.get("scheduler"))
+	for _, alias := range t.inCluster(t.aliases[id.node], id.cluster) {
+		id.node = alias.get("node")
+	}
+	for _, n := range t.inCluster(t.nodes[id.node], id.cluster) {
+		id.rack, id.scheduler = cmp.Or(id.rack, n.first(t.cfg.RackLabels)), cmp.Or(id.scheduler, n.Scheduler)
 	}
 	if id.cluster == d.cluster && id.node == d.node {
 		id.rack, id.scheduler = cmp.Or(id.rack, d.rack), cmp.Or(id.scheduler, d.scheduler)
@@ -155,18 +181,6 @@ func (t *tracker) identify(d *device) {
 		d.added = t.time
 	}
 	d.identity = id
-}
-
-func (t *tracker) nodeOf(r *row) string {
-	for _, name := range t.cfg.NodeLabels {
-		if v := r.get(name); series.IsHostName(v) {
-			return v
-		}
-	}
-	if host, _, err := net.SplitHostPort(r.get("instance")); err == nil {
-		return host
-	}
-	return r.get("instance")
 }
 
 // apply carries out the operator's actions that precede the current step.
@@ -194,7 +208,8 @@ func (t *tracker) prune() {
 	for _, d := range t.devices {
 		if key := (nodeKey{d.cluster, d.node}); !d.reporting(t.time) {
 			missing[key] = append(missing[key], d)
-			scaledDown := d.scheduler != "" && t.clusters[d.cluster] && t.nodes[key] == nil
+			listed := t.clusters[d.cluster] || t.clusters[""] || d.cluster == "" && len(t.clusters) == 1
+			scaledDown := d.scheduler != "" && listed && len(t.inCluster(t.nodes[d.node], d.cluster)) == 0
 			d.removed = d.removed || scaledDown || t.time-d.sampleTime > t.cfg.Expiry.Milliseconds()
 		}
 	}
@@ -231,8 +246,8 @@ func (t *tracker) record(out *output) {
 	out.time = t.time
 	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
 	for _, d := range t.devices {
-		d.owners = slices.DeleteFunc(d.owners, func(r *row) bool { return !d.current(r) })
-		if slices.ContainsFunc(d.owners, func(r *row) bool { return t.ownerOf(d, r).workload != "" }) {
+		d.holders = t.findHolders(d)
+		if slices.ContainsFunc(d.holders, func(h holder) bool { return h.row.field == fieldPresence }) {
 			attributed[[2]string{d.cluster, d.job}] = true
 		}
 	}
@@ -253,16 +268,22 @@ func (t *tracker) record(out *output) {
 		}
 		out.sum(metricReporting, 1, nil)
 		if !d.frozen() && !d.lost() {
-			utilization, power = recordReadings(out, d), d.reading(signalPower)
+			utilization, power = recordReadings(out, d), d.reading(fieldPower)
 		}
-		d.ownershipKnown = d.ownershipKnown || len(d.owners) > 0 || attributed[[2]string{d.cluster, d.job}]
+		d.ownershipKnown = d.ownershipKnown || len(d.holders) > 0 || attributed[[2]string{d.cluster, d.job}]
 		if d.ownershipKnown {
-			out.add(metricAllocated, float64(min(1, len(d.owners))))
-			usages = t.recordOwners(out, d, utilization, power)
+			out.add(metricAllocated, float64(min(1, len(d.holders))))
+			var sized bool
+			if usages, sized = recordOwners(out, d, utilization, power); !sized {
+				utilization = math.NaN()
+			}
 		}
 		ledger.add(d, true, utilization, power, usages)
 	}
 	ledger.finish()
+	if t.skipped > 0 {
+		out.sum(metricSkipped, float64(t.skipped), nil)
+	}
 	out.heartbeat = append(out.heartbeat, promql.FPoint{T: t.time, F: seconds(t.time)})
 }
 
@@ -289,22 +310,4 @@ func (t *tracker) recordHealth(out *output, d *device, reporting bool) {
 		out.add(metricXID, seconds(d.xid.time), d.xid.labels()...)
 	}
 	out.add(metricHealthy, healthy)
-}
-
-// recordReadings returns the utilization, or NaN. That of a partitioned GPU is the weighted sum of its partitions'.
-func recordReadings(out *output, d *device) (utilization float64) {
-	for _, r := range d.readings {
-		if r.signal != signalEnergy {
-			out.add(r.metric, r.value)
-		}
-	}
-	if utilization = d.reading(signalUtilization); !math.IsNaN(utilization) || len(d.partitions) == 0 {
-		return utilization
-	}
-	utilization = 0
-	for _, p := range d.partitions {
-		utilization += p.value * parseShare(p.get("share"))
-	}
-	out.add(metricUtilization, min(1, utilization))
-	return min(1, utilization)
 }

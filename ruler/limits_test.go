@@ -400,11 +400,11 @@ func TestLargeResultsFailTheirRules(t *testing.T) {
 		w.until(2)
 		require.Contains(t, m.request("a", "GET", "/api/v1/rules", "").Body.String(), want)
 		path := fmt.Sprintf("/api/v1/rules/backtest?start=%d&end=%d", w.start.Unix(), w.minute(1).Unix())
-		for _, group := range []string{
-			"{name: g, rules: [{record: r, expr: large}, {alert: A, expr: up}]}",
-			"{name: varve.gpu.x, rules: [{record: 'source:gpu_info', expr: large}]}",
+		for _, file := range []string{
+			"groups: [{name: g, rules: [{record: r, expr: large}, {alert: A, expr: up}]}]",
+			"{source: x, presence: [large], labels: {id: [id]}}",
 		} {
-			require.Contains(t, m.request("a", "POST", path, "groups: ["+group+"]").Body.String(), want)
+			require.Contains(t, m.request("a", "POST", path, file).Body.String(), want)
 		}
 	})
 }

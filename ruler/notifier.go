@@ -24,6 +24,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	commonconfig "github.com/prometheus/common/config"
+	"golang.org/x/time/rate"
 
 	"github.com/varvedb/varve/pkg/secret"
 )
@@ -118,6 +119,7 @@ type sender struct {
 	// addresses holds the last known ones of each of alertmanagers. Only discover uses it.
 	addresses [][]string
 	running   sync.WaitGroup
+	unheard   rate.Sometimes // Limits the warnings about the lack of Alertmanagers.
 
 	mu      sync.Mutex
 	targets map[string]*target // By URL.
@@ -146,6 +148,7 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 	s := &sender{
 		alertmanagers: list, resolver: cmp.Or[Resolver](opts.Resolver, net.DefaultResolver), do: opts.Do, log: opts.Logger,
 		addresses: make([][]string, len(list)), targets: map[string]*target{},
+		unheard: rate.Sometimes{Interval: time.Hour},
 		sent: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "prometheus_notifications_sent_total", Help: "Alerts that an Alertmanager has accepted.",
 		}, byTarget),
@@ -250,6 +253,9 @@ func (s *sender) setTargets(ctx context.Context, clients map[string]*http.Client
 
 // send queues notifications for all Alertmanagers. They must not be modified afterward.
 func (s *sender) send(list []*notification) {
+	if len(s.alertmanagers) == 0 && len(list) > 0 {
+		s.unheard.Do(func() { s.log.Warn(NoAlertmanager) })
+	}
 	if len(list) == 0 {
 		return
 	}

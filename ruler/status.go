@@ -133,6 +133,9 @@ type tenantStatus struct {
 	Alertmanagers []string       `json:"alertmanagers"`
 }
 
+// NoAlertmanager is the warning of the rules and alerts APIs, and of the log, while nobody learns of firing alerts.
+const NoAlertmanager = "alerts are firing, but nobody is notified: set --alertmanager.url"
+
 // Status returns the state of a tenant's groups on this ruler, for Options.Peers.
 func (r *Ruler) Status(tenant string) ([]byte, error) { return json.Marshal(r.localStatus(tenant)) }
 
@@ -157,6 +160,10 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		}
 		for _, g := range run.gaps.list() {
 			status.Gaps = append(status.Gaps, g.String())
+		}
+		isFiring := func(rule *ruleStatus) bool { return rule.State == "firing" }
+		if len(r.cfg.AlertmanagerURLs) == 0 && slices.ContainsFunc(status.Rules, isFiring) {
+			s.Warnings = append(s.Warnings, NoAlertmanager)
 		}
 		s.Groups = append(s.Groups, &status)
 	}

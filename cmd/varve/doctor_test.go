@@ -3,6 +3,7 @@ package main
 import (
 	"encoding/json"
 	"net/http"
+	"net/http/httptest"
 	"regexp"
 	"slices"
 	"strings"
@@ -74,7 +75,10 @@ func (p *patient) examine(args ...string) string {
 	}
 	out, err := execute(p.t, append([]string{"gpu", "doctor", "--url=http://" + p.server.listener.Addr().String(),
 		"--tenant=" + p.tenant, "--time=" + p.at.Format(time.RFC3339)}, args...)...)
-	require.NoError(p.t, err)
+	if err != nil {
+		require.EqualError(p.t, err, "no GPU is reporting")
+		out += "FAILED"
+	}
 	return regexp.MustCompile(" +").ReplaceAllString(out, " ")
 }
 
@@ -88,7 +92,7 @@ func TestDoctorOnExporterPages(t *testing.T) {
 		"helm-default":      {"1 reporting (0 allocated, 0 free, 1 unknown)"},
 		"t4-busy":           {"1 reporting (0 allocated, 0 free, 1 unknown)", "2.0 to 4.8", "GPULost unconfirmed"},
 		"vgpu":              {"1 reporting", "DCGM_FI_DEV_GPU_TEMP, gauge, "},
-		"mig":               {"1 reporting (1 allocated", "MIG"},
+		"mig":               {"1 reporting (1 allocated", "partitions in GPU_I_ID"},
 		"fraction":          {"2 reporting (1 allocated, 1 free"},
 		"smi":               {"1 reporting", "nvidia_gpu_exporter, 1 GPU"},
 		"smi-mig":           {"1 reporting"},
@@ -177,7 +181,7 @@ func TestDoctorFindsWrongUnits(t *testing.T) {
 	for _, m := range regexp.MustCompile(`--query.metric-aliases='dcgm,(.*)'`).FindAllStringSubmatch(out, -1) {
 		aliases = append(aliases, m[1])
 	}
-	require.Len(t, aliases, 4, out)
+	require.Len(t, aliases, 5, out)
 
 	t.Run("fixed", func(t *testing.T) {
 		p := startClinic(t, "--query.metric-aliases=dcgm,"+strings.Join(aliases, ","))(t)
@@ -192,7 +196,7 @@ func TestDoctorFindsWrongUnits(t *testing.T) {
 		p.add("DCGM_FI_DEV_POWER_USAGE", 500e3, 0, "UUID", "GPU-1")
 		out := p.examine()
 		assert.Contains(t, out, "DCGM_FI_DEV_GPU_UTIL seems to hold a ratio instead of percent")
-		assert.Contains(t, out, "source:gpu_utilization_ratio of the group varve.gpu.dcgm with its expression * 100;")
+		assert.Contains(t, out, "field utilization_ratio of the source dcgm with the factor 1;")
 		assert.Contains(t, out, "1 series of DCGM_FI_DEV_POWER_USAGE keep having impossible values")
 	})
 }
@@ -222,4 +226,32 @@ func TestDoctorReadsRecordedModel(t *testing.T) {
 		assert.Equal(t, a.Status == "ok", len(a.Lacks) == 0)
 		assert.False(t, slices.Contains(a.Lacks, "rack label"))
 	}
+}
+
+func TestDoctorTellsSilencesApart(t *testing.T) {
+	p := startClinic(t)(t)
+	assert.Regexp(t, "(?s)nor has any scrape target of this tenant.*FAILED", p.examine())
+	p.add("up", 1, 0, "job", "node")
+	assert.Regexp(t, "(?s)the tenant receives other metrics.*FAILED", p.examine())
+	p.add("up", 0, 0, "job", "nvidia-dcgm-exporter")
+	p.add("npu_chip_info_power", 190, 0, "id", "0")
+	assert.Regexp(t, "(?s)Ascend NPUs.*the scrapes of 1 exporter fail.*FAILED", p.examine())
+
+	other := httptest.NewServer(http.NotFoundHandler())
+	defer other.Close()
+	_, err := execute(t, "gpu", "doctor", "--url="+other.URL)
+	assert.ErrorContains(t, err, "is not a Varve server")
+}
+
+func TestDoctorChecksScrapes(t *testing.T) {
+	p := startClinic(t)(t)
+	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1", "Hostname", "n1", "gpu", "0", "instance", "a:9400")
+	assert.NotRegexp(t, "serves several|both report|ignores|FAILED", p.examine())
+	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-2", "Hostname", "n2", "gpu", "0", "instance", "a:9400")
+	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-3", "Hostname", "n1", "gpu", "0", "instance", "b:9400")
+	p.add("gpu_power_usage", 1, 0, "gpu_id", "0", "gpu", "total", "instance", "app:80")
+	out := p.examine()
+	assert.Contains(t, out, "The target a:9400 serves several nodes")
+	assert.Contains(t, out, "both report from position 0 of n1")
+	assert.Contains(t, out, "ignores 1 series that look like those of device-metrics-exporter")
 }

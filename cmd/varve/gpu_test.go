@@ -101,7 +101,7 @@ func TestGPUCommands(t *testing.T) {
 	out, err = execute(t, "gpu", "rules")
 	require.NoError(t, err)
 	require.Contains(t, out, "alerts.yml\n")
-	out, err = execute(t, "gpu", "rules", "alerts.yml")
+	out, err = execute(t, "gpu", "rules", "rules/alerts.yml")
 	require.NoError(t, err)
 	require.Contains(t, out, "alert: GPUMissing")
 	_, err = execute(t, "gpu", "rules", "nosuch.yml")

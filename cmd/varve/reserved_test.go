@@ -112,7 +112,7 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 		{"user", "POST", config, "{name: g, labels: {__name__: 'varve:x'}, rules: [{record: r, expr: up}]}", 400, "__name__"},
 		{"admin", "POST", backfill, "groups: [" + record("g", gpu.LedgerTeamSeconds) + "]", 400, reserved},
 		{"user", "POST", config, record("varve.gpu.x", gpu.LedgerTeamSeconds), 403, reserved},
-		{"user", "POST", config, record("varve.gpu.dcgm", "source:gpu_owner"), 403, admin},
+		{"user", "POST", config, record("varve.gpu.dcgm", "varve:custom"), 403, admin},
 		{"user", "POST", config, record("g", gpu.ActionMetric), 403, admin},
 		{"admin", "POST", config, record("g", gpu.ActionMetric), 202, ""},
 		{"user", "POST", config, alert, 403, admin},
@@ -121,7 +121,7 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 		{"user", "DELETE", config + "/g", "", 403, admin},
 		{"admin", "POST", config, alert, 202, ""},
 		{"user", "DELETE", config + "/varve.gpu.dcgm", "", 403, admin},
-		{"admin", "POST", config, record("varve.gpu.dcgm", "source:gpu_owner"), 202, ""},
+		{"admin", "POST", config, record("varve.gpu.dcgm", "varve:custom"), 202, ""},
 		// Removing an override changes the model too.
 		{"user", "POST", config, alert, 403, admin},
 		{"user", "DELETE", config + "/varve.gpu.dcgm", "", 403, admin},

@@ -2,10 +2,6 @@
 groups:
   - name: varve.gpu.slurm
     rules:
-      # Neither maps jobs to accounts. A site can export slurm_job_info{job_id, account, user} to do so.
-      - record: source:gpu_workload_info
-        expr: label_replace(max without (pod, namespace) (slurm_job_info), "workload", "$1", "job_id", "(.+)")
-
       - record: varve:scheduler_gpus
         labels: {scheduler: slurm, state: capacity}
         expr: max by (cluster) (slurm_gpus_total) or sum by (cluster) (max by (cluster, node) (slurm_node_gpus))

@@ -22,13 +22,14 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/ruler"
 )
 
 type gpuCmd struct {
 	Doctor gpuDoctorCmd `cmd:"" help:"Report the exporters and GPUs found, the alerts that cannot fire, and wrong units."`
 	Retire gpuRetireCmd `cmd:"" help:"Remove missing GPUs from the inventory."`
 	Clear  gpuClearCmd  `cmd:"" help:"Mark GPUs as healthy again after an XID error, if no reset has been detected."`
-	Rules  gpuRulesCmd  `cmd:"" help:"List or print the built-in rule files."`
+	Rules  gpuRulesCmd  `cmd:"" help:"List or print the built-in rule and source files."`
 }
 
 type gpuDoctorCmd struct {
@@ -40,7 +41,7 @@ type gpuDoctorCmd struct {
 
 func (*gpuDoctorCmd) Help() string {
 	return `This evaluates the built-in rules of this binary, without a tenant's changes to them, and works even if the
-model is not recorded. Findings do not affect the exit status.`
+model is not recorded. It fails if the URL is not Varve's or no GPU is reporting.`
 }
 
 func (c *gpuDoctorCmd) Run(e cli.Env) error {
@@ -52,14 +53,28 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
+	if _, err := c.fetch(e.Ctx, "status/session"); errors.Is(err, errNoEndpoint) {
+		return fmt.Errorf("%s is not a Varve server: %w", c.URL.Redacted(), err)
+	}
 	d, err := m.Diagnose(e.Ctx, c.evaluate, time.UnixMilli(at))
 	if err != nil {
 		return err
 	}
-	if c.JSON {
-		return json.NewEncoder(e.Stdout).Encode(d)
+	// A restricted credential may not list alerts, which is no finding.
+	if warnings, _ := c.fetch(e.Ctx, "alerts"); slices.Contains(warnings, ruler.NoAlertmanager) {
+		d.Problems = slices.Insert(d.Problems, 0, gpu.Problem{
+			Summary: "ALERTS ARE FIRING, BUT NOBODY IS NOTIFIED.", Fix: "Start the rulers with --alertmanager.url.",
+		})
 	}
-	return printDiagnosis(e.Stdout, d)
+	if c.JSON {
+		err = json.NewEncoder(e.Stdout).Encode(d)
+	} else {
+		err = printDiagnosis(e.Stdout, d)
+	}
+	if err == nil && len(d.Exporters) == 0 {
+		return errors.New("no GPU is reporting")
+	}
+	return err
 }
 
 func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
@@ -205,17 +220,18 @@ func (c *gpuActionFlags) selectUUIDs(faults model.Vector) (selected model.Vector
 }
 
 type gpuRulesCmd struct {
-	File string `arg:"" optional:"" help:"File to print, such as alerts.yml."`
+	File string `arg:"" optional:"" help:"File to print, such as rules/alerts.yml."`
 }
 
 func (*gpuRulesCmd) Help() string {
 	return `To change a built-in rule, put a rule with the same name into a group with the same name, in --rules.dir or
-through the API. To add a vendor or an alert, use a new group whose name starts with "varve.gpu.". Through the API,
-such groups need the admin scope.`
+through the API. To add an alert, use a new group whose name starts with "varve.gpu.". Through the API, such groups need
+the admin scope. To add a vendor, put a source file into --rules.dir. One with the name of a built-in source replaces
+only the keys, labels and fields that it lists.`
 }
 
 func (c *gpuRulesCmd) Run(e cli.Env) error {
-	names, _ := fs.Glob(gpu.Files(), "*")
+	names, _ := fs.Glob(gpu.Files(), "*/*")
 	content := []byte(strings.Join(names, "\n") + "\n")
 	if c.File != "" {
 		var err error

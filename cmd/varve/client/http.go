@@ -33,12 +33,18 @@ type serverFlags struct {
 func (f *serverFlags) send(
 	ctx context.Context, endpoint string, params url.Values, header http.Header, body []byte,
 ) (*http.Response, error) {
+	return f.do(ctx, http.MethodPost, endpoint, params, header, body)
+}
+
+func (f *serverFlags) do(
+	ctx context.Context, method, endpoint string, params url.Values, header http.Header, body []byte,
+) (*http.Response, error) {
 	if f.URL.Host == "" {
 		return nil, fmt.Errorf("--url: expected a value such as http://127.0.0.1:9433, got %q", f.URL.Redacted())
 	}
 	target := f.URL.JoinPath("api/v1", endpoint)
 	target.RawQuery = params.Encode()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target.String(), bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, method, target.String(), bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
@@ -70,6 +76,24 @@ func (f *serverFlags) call(
 	failure := struct{ Error string }{strings.TrimSpace(string(text))}
 	_ = json.Unmarshal(text, &failure) // Not all errors are JSON.
 	return nil, fmt.Errorf("%s: %s", resp.Status, failure.Error)
+}
+
+var errNoEndpoint = errors.New("no such endpoint")
+
+// fetch gets an endpoint under /api/v1, and returns the warnings of its response. It fails with errNoEndpoint if the
+// server does not know it, or does not respond as an API does.
+func (f *serverFlags) fetch(ctx context.Context, endpoint string) (warnings []string, _ error) {
+	resp, err := f.do(ctx, http.MethodGet, endpoint, nil, nil, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	var body struct{ Warnings []string }
+	err = json.NewDecoder(resp.Body).Decode(&body)
+	if resp.StatusCode == http.StatusNotFound || resp.StatusCode == http.StatusOK && err != nil {
+		return nil, fmt.Errorf("get /api/v1/%s: %w", endpoint, errNoEndpoint)
+	}
+	return body.Warnings, err
 }
 
 // vector runs an instant query. params may set further parameters, such as the time.

@@ -1,0 +1,191 @@
+package gpu
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// field is something that a source can report. Its name ends in its unit.
+type field string
+
+// The fields that have a meaning to the tracker.
+const (
+	fieldPresence      field = "presence" // It has a key of its own in a source file.
+	fieldXID           field = "xid"
+	fieldUnhealthy     field = "unhealthy"
+	fieldPartitionInfo field = "partition_info"
+	fieldPartition     field = "partition_utilization_ratio"
+	fieldNodeInfo      field = "node_info"
+	fieldNodeAlias     field = "node_alias"
+	fieldWorkloadInfo  field = "workload_info"
+	fieldTargetInfo    field = "target_info"
+
+	fieldUtilization       field = "utilization_ratio"
+	fieldPower             field = "power_watts"
+	fieldEnergy            field = "energy_joules_total"
+	fieldRemapFailed       field = "row_remap_failed"
+	fieldMemoryUsed        field = "memory_used_bytes"
+	fieldMemoryFree        field = "memory_free_bytes"
+	fieldMemoryReserved    field = "memory_reserved_bytes"
+	fieldMemoryTotal       field = "memory_total_bytes"
+	fieldTemperature       field = "temperature_celsius"
+	fieldTemperatureLimit  field = "temperature_limit_celsius"
+	fieldHeadroom          field = "temperature_headroom_celsius"
+	fieldMemoryTemperature field = "memory_temperature_celsius"
+	fieldMemoryLimit       field = "memory_temperature_limit_celsius"
+	fieldPCIeWidth         field = "pcie_width"
+	fieldPCIeMaxWidth      field = "pcie_max_width"
+)
+
+// Readings that only the model computes.
+const (
+	fieldMemoryHeadroom field = "memory_temperature_headroom_celsius"
+	fieldPCIeWidthRatio field = "pcie_width_ratio"
+)
+
+// trait says how a field is read and recorded.
+type trait int
+
+const (
+	isRecorded  trait = 1 << iota // The model records it as it is, under its own name.
+	isFault                       // It matters only if it is above 0.
+	isCounter                     // Its metric is a counter.
+	isRecent                      // Its value is the recent increase of that counter.
+	isMemory                      // It adds up over partitions.
+	ofOwner                       // Its series keep the labels of their workload.
+	ofScheduler                   // It belongs to no GPU.
+
+	recentErrors = isRecorded | isFault | isCounter | isRecent
+)
+
+var fields = map[field]trait{
+	fieldXID:           isFault,
+	fieldUnhealthy:     isFault,
+	fieldPartitionInfo: ofOwner,
+	fieldPartition:     ofOwner,
+	fieldNodeInfo:      ofScheduler,
+	fieldNodeAlias:     ofScheduler,
+	fieldWorkloadInfo:  ofScheduler,
+	fieldTargetInfo:    ofScheduler,
+
+	fieldUtilization:        isRecorded | ofOwner,
+	"tensor_activity_ratio": isRecorded,
+	"clock_hertz":           isRecorded,
+	fieldPower:              isRecorded | ofOwner,
+	fieldEnergy:             isCounter,
+	fieldMemoryUsed:         isMemory,
+	fieldMemoryFree:         isMemory,
+	fieldMemoryReserved:     isMemory,
+	fieldMemoryTotal:        isMemory,
+	fieldTemperature:        isRecorded | ofOwner,
+	fieldTemperatureLimit:   0,
+	fieldHeadroom:           0,
+	fieldMemoryTemperature:  isRecorded,
+	fieldMemoryLimit:        0,
+	fieldPCIeWidth:          0,
+	fieldPCIeMaxWidth:       0,
+
+	"thermal_throttling_ratio":           isRecorded | isFault,
+	"uncorrected_ecc_errors":             isRecorded | isFault | isCounter,
+	"row_remap_pending":                  isRecorded | isFault,
+	fieldRemapFailed:                     isRecorded | isFault,
+	"recent_corrected_ecc_errors":        recentErrors,
+	"recent_uncorrectable_remapped_rows": recentErrors,
+	"recent_pcie_replays":                recentErrors,
+	"recent_link_errors":                 recentErrors,
+}
+
+func (f *field) UnmarshalYAML(n *yaml.Node) error {
+	*f = field(n.Value)
+	if _, ok := fields[*f]; !ok {
+		return errorAt(n, "unknown field %q, want one of %v", n.Value, slices.Sorted(maps.Keys(fields)))
+	}
+	return nil
+}
+
+// metricName returns the name under which a reading is recorded.
+func (f field) metricName() string { return modelPrefix + string(f) }
+
+// readingMetrics returns the names of the series that recordReadings adds.
+func readingMetrics() (names []string) {
+	for _, f := range []field{fieldMemoryUsed, fieldMemoryTotal, fieldHeadroom, fieldMemoryHeadroom, fieldPCIeWidthRatio} {
+		names = append(names, f.metricName())
+	}
+	for f, traits := range fields {
+		if traits&isRecorded != 0 {
+			names = append(names, f.metricName())
+		}
+	}
+	return names
+}
+
+// maxHeadroom is the distance from a temperature limit, in °C, up to which it is recorded.
+const maxHeadroom = 10
+
+// recordReadings returns the utilization, or NaN. That of a partitioned GPU is the weighted sum of its partitions'.
+func recordReadings(out *output, d *device) (utilization float64) {
+	for _, r := range d.readings {
+		switch traits := fields[r.field]; {
+		case traits&isRecent != 0:
+			out.add(r.name, math.Round(r.value))
+		case traits&isRecorded != 0:
+			out.add(r.name, r.value)
+		}
+	}
+	used := d.memory(fieldMemoryUsed)
+	out.add(modelPrefix+string(fieldMemoryUsed), used)
+	out.add(modelPrefix+string(fieldMemoryTotal),
+		known(d.memory(fieldMemoryTotal), used+d.memory(fieldMemoryFree)+known(d.memory(fieldMemoryReserved), 0)))
+	if h := known(d.reading(fieldHeadroom), d.headroom(fieldTemperature, fieldTemperatureLimit)); h <= maxHeadroom {
+		out.add(fieldHeadroom.metricName(), h)
+	}
+	if h := d.headroom(fieldMemoryTemperature, fieldMemoryLimit); h <= maxHeadroom {
+		out.add(fieldMemoryHeadroom.metricName(), h)
+	}
+	if ratio := d.reading(fieldPCIeWidth) / d.reading(fieldPCIeMaxWidth); ratio < 1 {
+		out.add(fieldPCIeWidthRatio.metricName(), ratio)
+	}
+	if utilization = d.reading(fieldUtilization); !math.IsNaN(utilization) || len(d.partitions) == 0 {
+		return utilization
+	}
+	utilization = 0
+	for _, p := range d.partitions {
+		utilization += p.value * d.shareOf(p)
+	}
+	out.add(metricUtilization, min(1, utilization))
+	return min(1, utilization)
+}
+
+// known returns v, or fallback if that is NaN.
+func known(v, fallback float64) float64 {
+	if math.IsNaN(v) {
+		return fallback
+	}
+	return v
+}
+
+// memory returns the sum of a field over the partitions, or NaN. It takes them all from the same metric.
+func (d *device) memory(f field) float64 {
+	var first *read
+	sum := math.NaN()
+	for _, r := range d.memories {
+		if r.field == f && cmp.Or(first, r.read) == r.read {
+			first, sum = r.read, known(sum, 0)+r.value
+		}
+	}
+	return sum
+}
+
+// headroom returns the distance of a temperature from its limit, or NaN.
+func (d *device) headroom(temperature, limit field) float64 {
+	for _, r := range d.readings {
+		if r.field == temperature {
+			return known(d.reading(limit), cmp.Or(r.Limit, math.NaN())) - r.value
+		}
+	}
+	return math.NaN()
+}

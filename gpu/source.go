@@ -1,0 +1,269 @@
+package gpu
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/pkg/promparser"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// source describes an exporter. docs/reference/gpu-model.md explains the keys of its file.
+type source struct {
+	Name      string `yaml:"source"`
+	Exporter  string
+	Vendor    string
+	Scheduler string
+	Prefixes  []string
+	Presence  []selector
+	Labels    struct {
+		ID, Index, Slot, Model, Partition, Profile, XID []string
+		Job, User, Pod, Namespace, Workload             []string
+	}
+	Fields map[field][]metric
+
+	PlaceholderIDs        pattern `yaml:"placeholder_ids"`
+	ExporterPods          pattern `yaml:"exporter_pods"`
+	ReservationNamespaces pattern `yaml:"reservation_namespaces"`
+	Partitions            []struct {
+		Model, Profile pattern
+		Share          string
+	}
+	PartitionsAreComplete bool    `yaml:"partitions_are_complete"`
+	IdlePartitionBytes    float64 `yaml:"idle_partition_bytes"`
+
+	custom bool // A tenant has written or changed it.
+}
+
+// metric supplies a field.
+type metric struct {
+	Selector selector `yaml:"metric"`
+	If       condition
+	Function function
+	Factor   float64 // To the field's unit. Zero means 1.
+	Limit    float64 // Of a temperature, for GPUs that report none.
+}
+
+// parseSource applies a source file to s. The keys that the file lacks keep their values.
+func parseSource(s *source, content []byte) error {
+	decoder := yaml.NewDecoder(bytes.NewReader(content))
+	decoder.KnownFields(true)
+	if err := decoder.Decode(s); err != nil {
+		return err
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
+		switch {
+		case slices.ContainsFunc(s.Fields[name], func(m metric) bool { return m.Selector == nil }):
+			return fmt.Errorf("field %s: an entry has no metric", name)
+		case len(s.Presence) == 0 && fields[name]&ofScheduler == 0:
+			return fmt.Errorf("field %s: the source has no presence, the metrics that every GPU reports", name)
+		}
+	}
+	if slices.ContainsFunc(s.Presence, func(s selector) bool { return s == nil }) {
+		return errors.New("presence: an entry is empty")
+	}
+	if len(s.Presence) > 0 && len(s.Labels.ID)+len(s.Labels.Index)+len(s.Labels.Slot) == 0 {
+		return errors.New("labels: id, index or slot is required")
+	}
+	return nil
+}
+
+// sourceName returns the name of the source that a file describes, or "" if it is not a source file.
+func sourceName(content []byte) string {
+	var file struct{ Source string }
+	if !bytes.Contains(content, []byte("source")) || rules.CheckYAML(content) != nil {
+		return ""
+	}
+	_ = yaml.Unmarshal(content, &file) // The parser of rule files reports what is wrong.
+	return file.Source
+}
+
+func errorAt(n *yaml.Node, format string, args ...any) error {
+	return fmt.Errorf("line %d: %w", n.Line, fmt.Errorf(format, args...))
+}
+
+// selector selects the series of one metric. Its first matcher is that of the name.
+type selector rules.Selector
+
+func (s *selector) UnmarshalYAML(n *yaml.Node) error {
+	parsed, err := promparser.Parser{Limiter: &promparser.Limiter{}}.ParseMetricSelectors([]string{n.Value})
+	if err != nil {
+		return errorAt(n, "%w", err)
+	}
+	matchers := parsed[0]
+	i := slices.IndexFunc(matchers, func(m *labels.Matcher) bool {
+		return m.Name == model.MetricNameLabel && m.Type == labels.MatchEqual
+	})
+	if i < 0 {
+		return errorAt(n, "selector %s must name one metric", n.Value)
+	}
+	*s = slices.Concat(matchers[i:i+1], matchers[:i], matchers[i+1:])
+	return nil
+}
+
+// renamed adds a prefix and a suffix to the metric's name.
+func (s selector) renamed(prefix, suffix string) rules.Selector {
+	return append(rules.Named(prefix+s[0].Value+suffix), s[1:]...)
+}
+
+// pattern is an anchored regular expression. The zero value matches nothing.
+type pattern struct{ *regexp.Regexp }
+
+func (p *pattern) UnmarshalYAML(n *yaml.Node) (err error) {
+	if p.Regexp, err = regexp.Compile("^(?:" + n.Value + ")$"); err != nil {
+		return errorAt(n, "%w", err)
+	}
+	return nil
+}
+
+func (p pattern) matches(s string) bool { return p.Regexp != nil && p.MatchString(s) }
+
+// condition compares a sample with a number.
+type condition string
+
+var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=) *-?\d+(\.\d+)?$`)
+
+func (c *condition) UnmarshalYAML(n *yaml.Node) error {
+	if *c = condition(n.Value); !validCondition.MatchString(n.Value) {
+		return errorAt(n, "invalid condition %q, want a comparison with a number such as \"> 0\"", n.Value)
+	}
+	return nil
+}
+
+// function turns the recent samples of a series into a value.
+type function string
+
+// functions are in PromQL. 25 minutes hold two samples at the longest scrape interval.
+var functions = map[function]string{
+	"increase": "increase(%s[25m])",
+	"rate":     "(rate(%s[5m]) or irate(%[1]s[25m]))",
+	"average":  "(avg_over_time(%s[5m]) or %[1]s)",
+}
+
+func (f *function) UnmarshalYAML(n *yaml.Node) error {
+	if *f = function(n.Value); functions[*f] == "" {
+		return errorAt(n, "unknown function %q, want one of %v", n.Value, slices.Sorted(maps.Keys(functions)))
+	}
+	return nil
+}
+
+// share returns the fraction of a GPU that a partition has, or NaN if that is unknown.
+func (s *source) share(model, profile string) float64 {
+	for _, p := range s.Partitions {
+		if p.Model.Regexp != nil && !p.Model.matches(model) || !p.Profile.matches(profile) {
+			continue
+		}
+		numerator, denominator, _ := strings.Cut(p.Profile.ReplaceAllString(profile, p.Share), "/")
+		n, _ := strconv.ParseFloat(numerator, 64)
+		d, _ := strconv.ParseFloat(denominator, 64)
+		if share := n / d; share > 0 && share <= 1 {
+			return share
+		}
+	}
+	return math.NaN()
+}
+
+// reader holds the queries of a source for one of its prefixes. If presence finds no GPU, the others are skipped.
+type reader struct {
+	presence *read // Nil for a source without GPUs.
+	reads    []*read
+}
+
+// read is the query for one metric. It keeps only the labels that the model needs, and reads a single metric name per
+// operand, so no series can make it fail.
+type read struct {
+	*source
+	metric
+	field  field
+	inputs []rules.Selector
+	expr   string
+}
+
+// readers returns the queries of a source.
+func (s *source) readers(cfg Config) (readers []reader) {
+	prefixes := s.Prefixes
+	if len(prefixes) == 0 {
+		prefixes = []string{""}
+	}
+	for _, prefix := range prefixes {
+		r := reader{presence: s.presenceRead(cfg, prefix)}
+		for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
+			for _, m := range s.Fields[name] {
+				r.reads = append(r.reads, s.fieldRead(cfg, name, m, m.Selector.renamed(prefix, "")))
+				// OTLP's translation adds this suffix to counters.
+				if (fields[name]&isCounter != 0 || m.Function == "rate") && !strings.HasSuffix(m.Selector[0].Value, "_total") {
+					r.reads = append(r.reads, s.fieldRead(cfg, name, m, m.Selector.renamed(prefix, "_total")))
+				}
+			}
+		}
+		readers = append(readers, r)
+	}
+	return readers
+}
+
+// presenceRead returns the time of each GPU's last scrape, in seconds.
+func (s *source) presenceRead(cfg Config, prefix string) *read {
+	if len(s.Presence) == 0 {
+		return nil
+	}
+	r := &read{source: s, field: fieldPresence}
+	var operands []string
+	for _, m := range s.Presence {
+		r.inputs = append(r.inputs, m.renamed(prefix, ""))
+		operands = append(operands, fmt.Sprintf("timestamp(%s)", m.renamed(prefix, "")))
+	}
+	r.expr = fmt.Sprintf("max by (%s) (%s)", s.grouping(cfg, ofOwner), strings.Join(operands, " or "))
+	return r
+}
+
+func (s *source) fieldRead(cfg Config, name field, m metric, input rules.Selector) *read {
+	traits, expr := fields[name], input.String()
+	if traits&isRecent != 0 {
+		m.Function = cmp.Or(m.Function, "increase")
+	}
+	if traits&isFault != 0 {
+		m.If = cmp.Or(m.If, "> 0")
+	}
+	if m.Function != "" {
+		expr = fmt.Sprintf(functions[m.Function], expr)
+	}
+	expr = fmt.Sprintf("max by (%s) (%s %s)", s.grouping(cfg, traits), expr, m.If)
+	return &read{source: s, metric: m, field: name, inputs: []rules.Selector{input}, expr: expr}
+}
+
+// grouping lists the labels that the model reads from a field.
+func (s *source) grouping(cfg Config, traits trait) string {
+	l := &s.Labels
+	names := slices.Concat(cfg.ClusterLabels, cfg.NodeLabels, []string{model.InstanceLabel}, l.ID, l.Index, l.Slot,
+		l.Partition, l.XID)
+	if traits&(ofOwner|ofScheduler) != 0 {
+		names = slices.Concat(names, cfg.RackLabels, cfg.TeamLabels, []string{model.JobLabel}, l.Model, l.Profile, l.Job,
+			l.User, l.Pod, l.Namespace, l.Workload)
+	}
+	slices.Sort(names)
+	names = slices.DeleteFunc(slices.Compact(names), func(name string) bool { return name == "" })
+	for i, name := range names {
+		names[i] = strconv.Quote(name)
+	}
+	return strings.Join(names, ", ")
+}
+
+// convert returns a sample in the unit of the field.
+func (r *read) convert(v float64) float64 {
+	if divisor := math.Round(1 / r.Factor); r.Factor != 0 && divisor > 1 && 1/divisor == r.Factor {
+		return v / divisor // Unlike its inverse, a power of ten is exact.
+	}
+	return v * cmp.Or(r.Factor, 1)
+}

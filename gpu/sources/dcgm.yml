@@ -1,0 +1,60 @@
+# NVIDIA's dcgm-exporter. Names are those of release 4.8; Varve's metric aliases extend them to 4.9 and 1.x.
+source: dcgm
+exporter: dcgm-exporter
+vendor: nvidia
+presence: [DCGM_FI_DEV_GPU_TEMP, DCGM_FI_DEV_GPU_UTIL, DCGM_FI_DEV_POWER_USAGE]
+labels:
+  id: [UUID, uuid]
+  index: [gpu]
+  slot: [pci_bus_id]
+  model: [modelName]
+  partition: [GPU_I_ID]
+  profile: [GPU_I_PROFILE]
+  job: [hpc_job]
+  pod: [exported_pod, pod_name, pod]
+  namespace: [exported_namespace, pod_namespace, namespace]
+placeholder_ids: GPU-0{8}[0-]*
+exporter_pods: .*dcgm-exporter.*
+# The pods of Run:ai and KAI hold a GPU on behalf of the workloads that share it.
+reservation_namespaces: runai-reservation|kai-resource-reservation
+# A MIG profile names its compute slices. How many there are depends on the model.
+partitions:
+  - {model: '.*\b(A30|RTX PRO 6000)\b.*', profile: '(?:\dc\.)?(\d)g\..*', share: $1/4}
+  - {model: '.*\b([AH][18]00|H20|G?H200|G?B[23]00)X?\b.*', profile: '(?:\dc\.)?(\d)g\..*', share: $1/7}
+# The exporter often fails to map MIG instances to pods. One that holds more memory than this is in use.
+idle_partition_bytes: 268435456
+fields:
+  utilization_ratio: [{metric: 'DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}', factor: 0.01}]
+  partition_utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}'}]
+  tensor_activity_ratio: [{metric: 'DCGM_FI_PROF_PIPE_TENSOR_ACTIVE{GPU_I_ID=""}'}]
+  memory_used_bytes: [{metric: DCGM_FI_DEV_FB_USED, factor: 1048576}]
+  memory_free_bytes: [{metric: DCGM_FI_DEV_FB_FREE, factor: 1048576}]
+  memory_reserved_bytes: [{metric: DCGM_FI_DEV_FB_RESERVED, factor: 1048576}]
+  power_watts: [{metric: DCGM_FI_DEV_POWER_USAGE}]
+  energy_joules_total: [{metric: DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION, factor: 0.001}]
+  clock_hertz: [{metric: DCGM_FI_DEV_SM_CLOCK, factor: 1e6}]
+  temperature_celsius: [{metric: DCGM_FI_DEV_GPU_TEMP, limit: 87}]
+  temperature_limit_celsius: [{metric: DCGM_FI_DEV_GPU_MAX_OP_TEMP, if: "> 0"}]
+  memory_temperature_celsius: [{metric: DCGM_FI_DEV_MEMORY_TEMP, if: "> 0", limit: 95}] # 0 without HBM.
+  memory_temperature_limit_celsius: [{metric: DCGM_FI_DEV_MEM_MAX_OP_TEMP, if: "> 0"}]
+  thermal_throttling_ratio: [{metric: DCGM_FI_DEV_THERMAL_VIOLATION, function: rate, factor: 1e-9}]
+  recent_corrected_ecc_errors: [{metric: DCGM_FI_DEV_ECC_SBE_VOL_TOTAL}]
+  uncorrected_ecc_errors: [{metric: DCGM_FI_DEV_ECC_DBE_VOL_TOTAL}]
+  recent_uncorrectable_remapped_rows: [{metric: DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS}]
+  row_remap_pending: [{metric: DCGM_FI_DEV_ROW_REMAP_PENDING}]
+  row_remap_failed: [{metric: DCGM_FI_DEV_ROW_REMAP_FAILURE}]
+  recent_pcie_replays: [{metric: DCGM_FI_DEV_PCIE_REPLAY_COUNTER}]
+  pcie_width: [{metric: DCGM_FI_DEV_PCIE_LINK_WIDTH}]
+  pcie_max_width: [{metric: DCGM_FI_DEV_PCIE_MAX_LINK_WIDTH}]
+  recent_link_errors:
+    - {metric: DCGM_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL}
+    - {metric: DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL}
+    - {metric: DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL}
+    - {metric: DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL}
+  xid: [{metric: DCGM_FI_DEV_XID_ERRORS}]
+  # Other checks, such as those of IMEX and NVLink, also fail on GPUs that work.
+  unhealthy:
+    - metric: >-
+        DCGM_EXP_GPU_HEALTH_STATUS{
+          health_error_code=~"|.*(DBE|UNCONTAINED|FAULTY_MEMORY|REMAP|RETIRED_PAGES|SRAM|OFF_BUS|GPU_RECOVERY).*"}
+      if: ">= 20"
