@@ -388,7 +388,7 @@ func TestLargeResultsFailTheirRules(t *testing.T) {
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
 			query := o.Query
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-				if q.Expr != "large" {
+				if !strings.Contains(q.Expr, "large") {
 					return query(ctx, q)
 				}
 				ls := labels.FromStrings("l", strings.Repeat("x", 1<<20))

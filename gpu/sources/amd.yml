@@ -16,6 +16,7 @@ labels:
   user: [job_user]
   pod: [exported_pod, pod]
   namespace: [exported_namespace, namespace]
+placeholder_ids: (0x)?0+
 exporter_pods: .*metrics-exporter.*
 partitions:
   - {profile: "(?i)|spx|none|na", share: 1/1}
