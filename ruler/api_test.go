@@ -334,3 +334,15 @@ func TestRulesAPIMatchesPrometheus(t *testing.T) {
 		}
 	})
 }
+
+func TestWarnsIfNobodyIsNotified(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.also(func(c *ruler.Config, _ *ruler.Options) { c.AlertmanagerURLs = nil })
+		w.setRules("{alert: A, expr: vector(1), for: 3m}")
+		m := w.run("1")
+		w.until(2)
+		require.Empty(t, m.get("a", "alerts").Warnings)
+		w.until(6)
+		require.Equal(t, []string{ruler.NoAlertmanager}, m.get("a", "alerts").Warnings)
+	})
+}
