@@ -17,6 +17,9 @@ type device struct {
 	added   int64 // When it first reported from its node and slot, or 0 if that is unknown.
 	removed bool  // It is no longer in the inventory.
 
+	// listedIn is the cluster label of the scheduler's series for its node, which may differ from its own.
+	listedIn string
+
 	history
 
 	xid            event // The last XID, while the exporter reports it.
@@ -75,14 +78,21 @@ func (o *observation) reading(f field) float64 {
 }
 
 // choose adds r to rows, or resolves its conflict with one of them. The first metric that has a value takes precedence,
-// then the newest sample, then the largest value. Without staleness markers, old series remain for the whole lookback.
+// except for faults. Then comes the newest sample, if the labels tell, and then the largest value. Without staleness
+// markers, old series remain for the whole lookback.
 func (o *observation) choose(rows []*row, r *row, conflicts func(*row) bool) []*row {
 	i := slices.IndexFunc(rows, conflicts)
 	if i < 0 {
 		return append(rows, r)
 	}
-	if old := rows[i]; r.read == old.read &&
-		cmp.Or(cmp.Compare(o.scrapeTime(r), o.scrapeTime(old)), cmp.Compare(r.value, old.value)) > 0 {
+	old, traits, newer := rows[i], fields[r.field], 0
+	if r.read != old.read && traits&isFault == 0 {
+		return rows
+	}
+	if traits&ofOwner != 0 {
+		newer = cmp.Compare(o.scrapeTime(r), o.scrapeTime(old))
+	}
+	if cmp.Or(newer, cmp.Compare(r.value, old.value)) > 0 {
 		rows[i] = r
 	}
 	return rows

@@ -82,7 +82,7 @@ var fleetCases = map[string]struct {
 	"the scrape target has a team": {`
 		DCGM_FI_DEV_GPU_UTIL{OP,team="platform",UUID="GPU-01",exported_namespace="shared",exported_pod="train-0"} 90
 		up{OP,team="platform"} 1
-		kube_pod_labels{namespace="shared",pod="train-0",label_team="vision"} 1`,
+		kube_pod_labels{team="platform",namespace="shared",pod="train-0",label_team="vision"} 1`,
 		map[string]float64{"busy/vision/train": 600}, nil},
 	"the exporter's pod has an unusual name": {`
 		DCGM_FI_DEV_GPU_UTIL{instance="a:9400",UUID="GPU-01",namespace="monitoring",pod="probe-x"} 0
@@ -104,6 +104,11 @@ var fleetCases = map[string]struct {
 		gpu_power_usage{gpu_id="0",gpu="total",instance="app:80"} 2
 		amd_gpu_power_usage{gpu_id="0",gpu="total",instance="app:80"} 2`,
 		map[string]float64{"busy//": 600}, []string{"varve:gpu_model_skipped_series == 2"}},
+	"throttling has two causes": {`
+		amd_gpu_gfx_activity{serial_number="9"} 90
+		amd_gpu_violation_socket_thermal_residency_percentage{serial_number="9"} 1
+		amd_gpu_violation_hbm_thermal_residency_percentage{serial_number="9"} 60`,
+		map[string]float64{"busy//": 600}, []string{"varve:gpu_thermal_throttling_ratio == 0.6"}},
 	"Intel": {`
 		xpum_power_watts{node="n1",pci_bdf="0000:3a:00.0",dev_name="Max 1550",kube_namespace="ml",kube_pod="a"} 300
 		xpum_power_watts{node="n1",pci_bdf="0000:3a:00.0",dev_name="Max 1550",sub_dev="0"} 140
@@ -150,4 +155,19 @@ func TestBadSourceFiles(t *testing.T) {
 		assert.ErrorContains(t, err, "my.yml: ", file)
 		assert.ErrorContains(t, err, want, file)
 	}
+}
+
+func TestMemoryWithoutStalenessMarkers(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	for i, pod := range []string{"a", ""} {
+		labels := fmt.Sprintf(`{UUID="a", modelName="A100", GPU_I_ID="3", GPU_I_PROFILE="1g.10gb", pod=%q}`, pod)
+		db.constant("DCGM_FI_DEV_GPU_TEMP"+labels, 10*i, 10*i+9, 40)
+		db.constant("DCGM_FI_DEV_FB_USED"+labels, 10*i, 10*i+9, []float64{9000, 10}[i])
+		db.constant("DCGM_FI_DEV_FB_FREE"+labels, 10*i, 10*i+9, []float64{1000, 9990}[i])
+	}
+	db.dropStaleMarkers()
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(19))
+	assert.Equal(t, "0-9", o.spans(metricAllocated+" == 1"))
+	assert.Equal(t, "0-19", o.spans("varve:gpu_memory_total_bytes == 10000 * 2^20"))
 }

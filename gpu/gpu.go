@@ -109,7 +109,6 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 		if i < 0 {
 			i, sources = len(sources), append(sources, &source{})
 		}
-		sources[i].custom = true
 		errs = errors.Join(errs, parseSource(sources[i], content))
 	}
 	return sources, errs
@@ -226,6 +225,12 @@ func (m *Model) readers(custom [][]byte) (readers []reader) {
 	for _, s := range sources {
 		readers = append(readers, s.readers(m.cfg)...)
 	}
+	if len(custom) > 0 {
+		builtin := allReads(m.readers(nil))
+		for _, r := range allReads(readers) {
+			r.custom = !slices.ContainsFunc(builtin, func(b *read) bool { return b.expr == r.expr })
+		}
+	}
 	return readers
 }
 
@@ -241,12 +246,11 @@ func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
 		if reader.presence != nil {
 			essential = append(essential, reader.presence.inputs...)
 		}
-		for _, read := range reader.reads {
-			definition += read.expr
-			r.Inputs = append(r.Inputs, read.inputs...)
-		}
 	}
-	r.Inputs = append(r.Inputs, essential...)
+	for _, read := range allReads(readers) {
+		definition += read.expr
+		r.Inputs = append(r.Inputs, read.inputs...)
+	}
 	names := slices.Concat(trackedMetrics(), readingMetrics(), ledgerMetrics())
 	slices.Sort(names)
 	r.Output = rules.Named(slices.Compact(names)...)

@@ -25,6 +25,12 @@ type claim struct {
 
 type targetKey struct{ instance, pod string }
 
+// hostKey identifies a set of pods that run batch jobs.
+type hostKey struct {
+	cluster string
+	stem    workloadKey
+}
+
 // generatedSuffix matches what Kubernetes controllers and training operators append to the name of a workload to name
 // its pods. Generated names contain no vowels.
 var generatedSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief))?(-\d{1,3})?` +
@@ -64,7 +70,7 @@ func (t *tracker) observeClaim(r *row) {
 		t.exporterPods[c.targetPod] = true
 	}
 	if c.job != "" {
-		t.jobHosts[c.stem] = true
+		t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}] = true
 	}
 }
 
@@ -107,7 +113,7 @@ func (t *tracker) namesWorkload(r *row) bool {
 	switch c := r.claims(t.stems); {
 	case c.job != "":
 		return true
-	case c.pod.name == "" || t.jobHosts[c.stem]:
+	case c.pod.name == "" || len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}]:
 		return false
 	default:
 		return c.pod.name != c.targetPod.pod || !t.exporterPods[c.targetPod] && !r.ExporterPods.matches(c.pod.name)
@@ -143,12 +149,14 @@ func (t *tracker) ownerLabels(r *row, info, targets []*row) []string {
 	pairs := []string{"workload", cmp.Or(workload, c.stem.name), "namespace", namespace, "pod", pod, "user", user}
 	var team, targetTeam string
 	for _, name := range t.cfg.TeamLabels { // A credential may be restricted by any of them.
-		value := r.get(name)
-		if slices.ContainsFunc(targets, func(up *row) bool { return up.get(name) == value }) && name != "namespace" {
-			targetTeam, value = cmp.Or(targetTeam, value), ""
-		}
-		for _, i := range info {
-			value = cmp.Or(value, i.get(name))
+		value := ""
+		for _, from := range slices.Concat([]*row{r}, info) {
+			v := from.get(name)
+			if !slices.ContainsFunc(targets, func(up *row) bool { return up.get(name) == v }) {
+				value = cmp.Or(value, v)
+			} else if name != "namespace" {
+				targetTeam = cmp.Or(targetTeam, v)
+			}
 		}
 		if name == "namespace" {
 			value = namespace

@@ -246,6 +246,7 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 			model: get("model"), vendor: get("vendor"), slot: get("pci_bus_id"), scheduler: get("scheduler"),
 		}
 		d.sampleTime, d.added = t.time, 0
+		d.listedIn = d.cluster
 	case d == nil:
 	case metric == metricXID:
 		d.xid = event{code, millis(v)}

@@ -43,8 +43,6 @@ type source struct {
 	}
 	PartitionsAreComplete bool    `yaml:"partitions_are_complete"`
 	IdlePartitionBytes    float64 `yaml:"idle_partition_bytes"`
-
-	custom bool // A tenant has written or changed it.
 }
 
 // metric supplies a field.
@@ -181,6 +179,15 @@ type reader struct {
 	reads    []*read
 }
 
+func allReads(readers []reader) (reads []*read) {
+	for _, r := range readers {
+		if reads = append(reads, r.reads...); r.presence != nil {
+			reads = append(reads, r.presence)
+		}
+	}
+	return reads
+}
+
 // read is the query for one metric. It keeps only the labels that the model needs, and reads a single metric name per
 // operand, so no series can make it fail.
 type read struct {
@@ -189,6 +196,7 @@ type read struct {
 	field  field
 	inputs []rules.Selector
 	expr   string
+	custom bool // A tenant has written or changed the query.
 }
 
 // readers returns the queries of a source.

@@ -26,8 +26,8 @@ type tracker struct {
 	workloads               map[workloadKey][]*row
 	clusters                map[string]bool // Those that have nodes.
 	exporterPods            map[targetKey]bool
-	jobHosts                map[workloadKey]bool // By claim.stem.
-	skipped                 int                  // Series that identify no GPU.
+	jobHosts                map[hostKey]bool
+	skipped                 int // Series that identify no GPU.
 
 	stems map[string]string // See row.claims.
 }
@@ -77,7 +77,7 @@ func (t *tracker) observe(rows []*row) {
 	t.workloads = make(map[workloadKey][]*row, len(t.workloads))
 	t.clusters = map[string]bool{}
 	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
-	t.jobHosts = map[workloadKey]bool{}
+	t.jobHosts = map[hostKey]bool{}
 	t.skipped = 0
 	t.stems = map[string]string{}
 	for _, d := range t.devices {
@@ -135,7 +135,7 @@ func (t *tracker) observeDevice(r *row) {
 	case fields[r.field]&isMemory != 0:
 		d.memories = d.choose(d.memories, r, samePartition)
 	case r.field == fieldXID:
-		d.xids = append(d.xids, r)
+		d.xids = d.choose(d.xids, r, func(o *row) bool { return o.first(o.Labels.XID) == r.first(r.Labels.XID) })
 	case r.field == fieldUnhealthy:
 		d.unhealthy = true
 	default:
@@ -173,6 +173,7 @@ func (t *tracker) identify(d *device) {
 	}
 	for _, n := range t.inCluster(t.nodes[id.node], id.cluster) {
 		id.rack, id.scheduler = cmp.Or(id.rack, n.first(t.cfg.RackLabels)), cmp.Or(id.scheduler, n.Scheduler)
+		d.listedIn = n.first(t.cfg.ClusterLabels)
 	}
 	if id.cluster == d.cluster && id.node == d.node {
 		id.rack, id.scheduler = cmp.Or(id.rack, d.rack), cmp.Or(id.scheduler, d.scheduler)
@@ -208,8 +209,8 @@ func (t *tracker) prune() {
 	for _, d := range t.devices {
 		if key := (nodeKey{d.cluster, d.node}); !d.reporting(t.time) {
 			missing[key] = append(missing[key], d)
-			listed := t.clusters[d.cluster] || t.clusters[""] || d.cluster == "" && len(t.clusters) == 1
-			scaledDown := d.scheduler != "" && listed && len(t.inCluster(t.nodes[d.node], d.cluster)) == 0
+			isListed := func(r *row) bool { return r.first(t.cfg.ClusterLabels) == d.listedIn }
+			scaledDown := d.scheduler != "" && t.clusters[d.listedIn] && !slices.ContainsFunc(t.nodes[d.node], isListed)
 			d.removed = d.removed || scaledDown || t.time-d.sampleTime > t.cfg.Expiry.Milliseconds()
 		}
 	}

@@ -115,6 +115,18 @@ var inventoryCases = map[string]struct {
 		db.constant(`kube_node_info{node="n1"}`, 0, 14, 1)
 		db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
 	}, "0-14", "10-14", ""},
+	"silent cluster beside one without a cluster label": {func(db memDB) {
+		db.working(gpuA+`, cluster="b"`, 0, 19)
+		db.constant(`kube_node_info{cluster="b", node="n1"}`, 0, 19, 1)
+		db.working(gpuC, 0, 60)
+		db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
+	}, "0-60", "20-60", "GPUNodeSilent:critical=1"},
+	"two XIDs from two scrapes": {func(db memDB) {
+		db.working(gpuA, 0, 29)
+		db.working(gpuA, 32, 60)
+		db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="a"}`, 10, 60, 119)
+		db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="b"}`, 20, 60, 43)
+	}, "0-60", "10-31", "GPUNeedsReset:critical=1"},
 	"silent node that Kubernetes lists": {func(db memDB) {
 		db.working(gpuA, 0, 19)
 		db.working(gpuB, 0, 19)
