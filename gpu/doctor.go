@@ -422,8 +422,9 @@ func (d *doctor) explainSilence() {
 	down := d.instant(`count(up{job=~".*(dcgm|gpu|nvidia|metrics-exporter|xpu).*"} == 0)`)
 	switch {
 	case len(down) > 0:
+		exporters := cliutil.Plural(int(down[0].Floats[0].F), "exporter")
 		d.report("Check that the exporters run, and that Prometheus can reach them.",
-			silent+", and the scrapes of %s fail.", model.Duration(lookback), cliutil.Plural(int(down[0].Floats[0].F), "exporter"))
+			silent+", and the scrapes of %s fail.", model.Duration(lookback), exporters)
 	case len(d.instant("count(up or target_info)")) > 0:
 		d.report("Scrape dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter, and check the relabeling.",
 			silent+", although the tenant receives other metrics.", model.Duration(lookback))

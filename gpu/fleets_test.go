@@ -96,8 +96,8 @@ var fleetCases = map[string]struct {
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="kai-resource-reservation",exported_pod="gpu-n1-bcdfg"} 90`,
 		map[string]float64{"busy//": 600}, []string{"varve:gpu_allocated == 1"}},
 	"one of two partitions is exported": {`
-		amd_gpu_gfx_activity{serial_number="9",gpu_partition_id="0",gpu_compute_partition_type="dpx",namespace="ml",pod="a"} 90`,
-		map[string]float64{"busy/ml/a": 300, "unknown//": 300}, nil},
+		amd_gpu_gfx_activity{serial_number="9",gpu_partition_id="0",gpu_compute_partition_type="dpx",pod="a"} 90`,
+		map[string]float64{"busy//a": 300, "unknown//": 300}, nil},
 	"an application uses a metric name of AMD's": {`
 		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01"} 90
 		gpu_power_usage{gpu_id="0",gpu="cuda:0",instance="app:80"} 1
@@ -130,7 +130,8 @@ func TestReportedFleets(t *testing.T) {
 			db.constant(series+"}", 0, 9, v)
 		}
 		o := replayGroup(t, g, db, minute(0), minute(9))
-		assert.Equal(t, c.ledger, o.by(minute(9), "sum_over_time("+LedgerGPUSeconds+"[1h])", "state", "team", "workload"), name)
+		ledger := o.by(minute(9), "sum_over_time("+LedgerGPUSeconds+"[1h])", "state", "team", "workload")
+		assert.Equal(t, c.ledger, ledger, name)
 		for _, expr := range c.holds {
 			assert.NotEmpty(t, o.at(minute(9), expr), "%s: %s", name, expr)
 		}

@@ -64,8 +64,8 @@ func (r *row) node(cfg *Config) string {
 // placeholder matches what exporters report in place of a value that they do not know.
 var placeholder = regexp.MustCompile(`^(?i:\[?(n/?a|none|null|unknown|not supported)\]?|-1|(0x)?(0{4,}|f{8,}))$`)
 
-// identify returns the UUID or serial number of the row's GPU, or else its position. The names of AMD's metrics are also
-// those of many applications, so a position only introduces a GPU together with a model.
+// identify returns the UUID or serial number of the row's GPU, or else its position. The names of AMD's metrics are
+// also those of many applications, so a position only introduces a GPU together with a model.
 func (r *row) identify(cfg *Config) string {
 	for _, name := range r.Labels.ID {
 		if id := r.get(name); id != "" && !placeholder.MatchString(id) && !r.PlaceholderIDs.matches(id) {

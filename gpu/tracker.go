@@ -13,7 +13,8 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the sources. It performs no I/O.
+// tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the sources. It performs
+// no I/O.
 type tracker struct {
 	cfg        Config
 	time       int64 // The last step, in Unix milliseconds, or 0.
