@@ -34,6 +34,9 @@ type Diagnosis struct {
 	Problems []Problem       `json:"problems"`
 }
 
+// Silent reports whether no GPU is reporting, not even through one of the tenant's own sources.
+func (d *Diagnosis) Silent() bool { return len(d.Exporters) == 0 && d.GPUs.Reporting == 0 }
+
 // Exporter describes the GPUs that one source has found.
 type Exporter struct {
 	Name        string   `json:"name"`
@@ -127,6 +130,9 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	d.checkDiverted()
 	for _, e := range d.found {
 		d.Exporters = append(d.Exporters, e.Exporter)
+	}
+	if d.Silent() {
+		d.explainSilence()
 	}
 	return &d.Diagnosis, d.err
 }
@@ -259,9 +265,6 @@ func (d *doctor) modelSeries(rows []*row, steps rules.Steps) promql.Matrix {
 	last := d.instant("max(last_over_time(%s[%s]) <= time())", metricHeartbeat, model.Duration(d.model.cfg.Expiry))
 	if len(last) > 0 {
 		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
-	}
-	if len(d.found) == 0 {
-		d.explainSilence()
 	}
 	if d.ModelRunning = d.Time.Sub(d.LastRecorded) <= lookback; d.ModelRunning {
 		return d.query(rules.Query{

@@ -237,6 +237,11 @@ func TestDoctorTellsSilencesApart(t *testing.T) {
 	p.add("npu_chip_info_power", 190, 0, "id", "0")
 	assert.Regexp(t, "(?s)Ascend NPUs.*the scrapes of 1 exporter fail.*FAILED", p.examine())
 
+	// The doctor does not know a tenant's own sources, but sees what the model has recorded from them.
+	p.record("varve:gpu_model_timestamp_seconds", float64(p.at.Unix()))
+	p.record("varve:gpu_info", 1, "uuid", "1")
+	assert.NotRegexp(t, "No GPU has reported|FAILED", p.examine())
+
 	other := httptest.NewServer(http.NotFoundHandler())
 	defer other.Close()
 	_, err := execute(t, "gpu", "doctor", "--url="+other.URL)

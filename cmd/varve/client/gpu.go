@@ -71,7 +71,7 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	} else {
 		err = printDiagnosis(e.Stdout, d)
 	}
-	if err == nil && len(d.Exporters) == 0 {
+	if err == nil && d.Silent() {
 		return errors.New("no GPU is reporting")
 	}
 	return err

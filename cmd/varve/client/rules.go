@@ -43,7 +43,11 @@ func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
 			for _, g := range groups {
 				n += len(g.Rules)
 			}
-			fmt.Fprintf(e.Stdout, "%s is valid: %s\n", file, cliutil.Plural(n, "rule"))
+			contents := cliutil.Plural(n, "rule")
+			if len(groups) == 1 && groups[0].Source != nil {
+				contents = "a source of the GPU model"
+			}
+			fmt.Fprintf(e.Stdout, "%s is valid: %s\n", file, contents)
 		}
 	}
 	return errs
