@@ -224,7 +224,14 @@ func TestChunkSnapshotWithDamagedFiles(t *testing.T) {
 		for damage := range strings.FieldsSeq(c.damages) {
 			name := damage + " " + c.pattern
 			ti.restoreDir(intact)
-			files := env.glob(c.pattern)
+			// Depending on the timing of a background compaction, the last file may hold only its header.
+			files := slices.DeleteFunc(env.glob(c.pattern), func(file string) bool {
+				info, err := os.Stat(filepath.Join(env.dir, file))
+				return err == nil && info.Size() <= 10 && !strings.Contains(file, "seal")
+			})
+			if strings.HasSuffix(c.pattern, "index") { // That compaction's blocks are the only copy of their samples.
+				files = files[:1]
+			}
 			require.NotEmpty(t, files, name)
 			require.NoError(t, damages[damage](filepath.Join(env.dir, files[len(files)-1])), name)
 			require.False(t, ti.startFromSnapshot(), name)
