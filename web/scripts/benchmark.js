@@ -1,4 +1,5 @@
 // Measures how long the fleet page takes to draw and to respond. Usage: node scripts/benchmark.js [GPUS] [PNG]
+// Set NO_RACKS for a fleet without the label rack.
 import { launchBrowser, settled, startVarve, write } from "../test/harness.js";
 
 const [count = 10_000, picture] = process.argv.slice(2);
@@ -8,12 +9,12 @@ const teams = ["vision", "speech", "robotics", "language", "search", "research"]
 /** Returns a number from 0 to 1 that depends only on n. */
 const noise = (n) => Math.abs(Math.sin(n * 12.9898) * 43758.5453) % 1;
 
-/** Returns half an hour of the model's series for a GPU. Nodes have 8 GPUs, racks 16 nodes, and jobs 4 nodes. */
+/** Returns the model's series for a GPU. Nodes have 8 GPUs, racks 16 nodes, and jobs 4 nodes. */
 function modelSeries(i, now) {
   const [node, rack, job] = [i >> 3, i >> 7, i >> 5];
   const gpu = {
     cluster: `cluster-${rack >> 5}`,
-    rack: `r${String(rack).padStart(3, "0")}`,
+    rack: process.env.NO_RACKS ? "" : `r${String(rack).padStart(3, "0")}`,
     node: `node-${String(node).padStart(5, "0")}`,
     gpu: i % 8,
     uuid: `${String(i).padStart(8, "0")}-7f3a-4c1e-9b2d-5e6f7a8b9c0d`,
@@ -23,7 +24,7 @@ function modelSeries(i, now) {
   const failed = i % 997 === 500;
   const series = (name, value, labels = {}) => ({
     labels: { __name__: `bench:${name}`, ...(name.startsWith("gpu") && gpu), ...labels },
-    samples: Array.from({ length: 28 }, (_, step) => [now + (step - 20) * 60, value]),
+    value,
   });
   const state = failed ? "unhealthy" : load ? "busy" : owner ? "idle" : "free";
   return [
@@ -43,11 +44,13 @@ async function writeFleet(url) {
   const unique = new Map(); // The ledger's series are sums over GPUs.
   for (const s of Array.from({ length: count }, (_, i) => modelSeries(i, now)).flat()) {
     const key = JSON.stringify(s.labels);
-    unique.get(key)?.samples.forEach((sample, i) => (s.samples[i][1] += sample[1]));
+    s.value += unique.get(key)?.value ?? 0;
     unique.set(key, s);
   }
   const all = [...unique.values()];
-  while (all.length) await write(url, all.splice(0, 2000));
+  const steps = Array.from({ length: 14 }, (_, step) => now + (step - 6) * 60);
+  const withSamples = ({ labels, value }) => ({ labels, samples: steps.map((t) => [t, value]) });
+  while (all.length) await write(url, all.splice(0, 2000).map(withSamples));
 }
 
 /** Runs in the page. It returns the milliseconds from an action until the frame after the heat map has changed. */

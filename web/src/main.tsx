@@ -1,7 +1,7 @@
 import { type FunctionComponent, render } from "preact";
 import { useEffect, useErrorBoundary, useState } from "preact/hooks";
 import { Field, IconButton } from "./components/controls";
-import { Loaded, Notice } from "./components/layout";
+import { Loaded, Notice, UnheardAlerts } from "./components/layout";
 import { type Session, SessionContext, getToken, setToken, useLoad } from "./lib/api";
 import { ThemeContext, useThemeSetting } from "./lib/theme";
 import { currentPage, href, interceptLink, param, setParams, useLocation } from "./lib/url";
@@ -82,6 +82,7 @@ function Page({ session }: { session: Session }) {
   if (!session.querier) return <Notice>This Varve process serves no queries. Open the address of a querier.</Notice>;
   return (
     <SessionContext value={session}>
+      {!session.matchers.length && <UnheardAlerts />}
       <Content />
     </SessionContext>
   );

@@ -61,7 +61,10 @@ const hostileRules = {
   ],
 };
 
-/** Starts a cluster of one member. The default tenant has the fleet, "hostile" has bad labels, and others nothing. */
+/**
+ * Starts a cluster of one member. The default tenant has the fleet, "rackless" has it without node-b's rack, "hostile"
+ * has bad labels, and others have nothing.
+ */
 export async function startFleet() {
   const varve = await startVarve(
     [
@@ -81,6 +84,8 @@ export async function startFleet() {
   const as = (tenant) => ({ Authorization: "Bearer admin", "X-Scope-OrgID": tenant });
   const hostileMetric = { labels: { __name__: HOSTILE, le: HOSTILE, [HOSTILE]: HOSTILE }, samples: samples(() => 1) };
   await eventually(() => write(varve.url, gpus.flatMap(exporterSeries), as("anonymous")));
+  const rackless = gpus.map((g) => (g.node === "node-b" ? { ...g, rack: "" } : g));
+  await eventually(() => write(varve.url, rackless.flatMap(exporterSeries), as("rackless")));
   await eventually(() => write(varve.url, [...exporterSeries(hostileGPU), hostileMetric], as("hostile")));
   const call = async (tenant, path, init) => {
     const response = await fetch(`${varve.url}/${path}`, { headers: as(tenant), ...init });
@@ -98,6 +103,7 @@ export async function startFleet() {
   const recorded = encodeURIComponent("sum_over_time(varve:ledger_recorded_seconds[2h]) > 3500");
   await waitFor("anonymous", `api/v1/query?query=${recorded}`, "value");
   await waitFor("anonymous", "api/v1/alerts", "GPULost");
+  await waitFor("rackless", "api/v1/alerts", "GPULost");
   await waitFor("hostile", `api/v1/query?query=${recorded}`, "value");
   await waitFor("hostile", "api/v1/alerts", "Hostile");
   return varve;

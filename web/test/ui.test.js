@@ -47,6 +47,8 @@ const card = (page, name) => page.getByRole("region", { name, exact: true });
 const button = (scope, name) => scope.getByRole("button", { name, exact: true });
 const link = (scope, name) => scope.getByRole("link", { name, exact: true }).first();
 const tile = (page, name) => page.getByRole("group", { name, exact: true }).locator(".value");
+const alert = (page) => page.locator("[role=alert]:not([aria-label])");
+const unheard = (page) => page.getByRole("alert", { name: "No Alertmanager" });
 const param = (page, name) => new URL(page.url()).searchParams.get(name);
 
 /** Waits until the text of the first match contains a string or matches a pattern. */
@@ -71,7 +73,7 @@ uiTest("fleet: search, colors, filters and time", {}, async (page) => {
   await shows(tile(page, "Allocated but idle"), /^2$/);
   await shows(tile(page, "Power"), "2.31 kW");
   await shows(card(page, "Needs attention").locator("tbody"), /node-b \/ 3.*XID 79/);
-  await shows(page.getByRole("alert"), "GPULost node-b / 3");
+  await shows(alert(page), "GPULost node-b / 3");
   const map = page.getByRole("application");
   const pictures = new Set();
   for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
@@ -108,6 +110,97 @@ uiTest("fleet: search, colors, filters and time", {}, async (page) => {
   await hoverShows(page, card(page, "Power by node"), "2.1 kW");
   await page.goBack();
   await shows(tile(page, "GPUs"), /^8$/);
+});
+
+/** Counts the pixels of the heat map that have the color of a CSS variable. */
+const pixels = (page, name) =>
+  page.getByRole("application").evaluate((canvas, name) => {
+    const color = getComputedStyle(canvas).getPropertyValue(`--${name}`).trim();
+    const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
+    const wanted = parseInt(`ff${color.slice(5, 7)}${color.slice(3, 5)}${color.slice(1, 3)}`, 16);
+    return new Uint32Array(data.buffer).filter((pixel) => pixel === wanted).length;
+  }, name);
+
+/** Moves through the cells of the heat map from the first, and checks their tooltips. */
+async function visitCells(page, ...texts) {
+  await settled(page);
+  await page.getByRole("application").press("Escape");
+  for (const text of texts) {
+    await page.keyboard.press("ArrowRight");
+    await shows(page.getByRole("tooltip"), text);
+  }
+}
+
+uiTest("a large fleet is drawn by rack", { path: "status" }, async (page) => {
+  await settled(page);
+  const responses = [];
+  page.on("response", (r) => r.url().endsWith("/query") && responses.push(r.text().catch(() => "")));
+  await page.goto("./?cells=4");
+  await shows(card(page, "GPUs"), "Each cell is a rack.");
+  await shows(page.locator(".tiles"), /8in 2 nodes.*4 busy, 1 free.*2of 6 allocated.*2.31 kW.*70 °C.*Unhealthy10 unk/);
+  await shows(card(page, "Needs attention").locator("tbody"), /node-b \/ 3.*XID 79/);
+  await shows(card(page, "Workloads").locator("tbody"), /^robotics \/ notebook2$/);
+  await visitCells(page, /rack-a.*Busy4.*95%.*70 °C.*525 W/, /rack-b.*idle2Free1Unhealthy1/);
+  const named = new Set((await Promise.all(responses)).join().match(/(?<="uuid":")[^"]+/g));
+  assert.ok(named.has("node-b3") && named.size <= 2, "only the faulty and the hottest GPU are downloaded");
+  for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
+    await button(page.getByRole("group", { name: "Color by" }), mode).click();
+    await page.getByRole("button", { name: mode, exact: true, pressed: true }).waitFor();
+    assert.ok((await pixels(page, "unhealthy")) > 100, `${mode} hides the unhealthy GPU`);
+  }
+  await visitCells(page, "vision (4)", "robotics (2)");
+  await page.keyboard.press("Enter");
+  await shows(tile(page, "GPUs"), /^4$/);
+  assert.equal(param(page, "rack"), "rack-b");
+  await visitCells(page, "node-b / 0");
+  await page.goBack();
+
+  // Queries do the searching, and few enough results are shown singly.
+  for (const [text, count] of [
+    ["ROBOT", 2],
+    ["xid 79", 1],
+    ["idle", 2],
+    ["h100", 8],
+    ["node-a busy", 4],
+    ["free", 1],
+  ]) {
+    await page.getByRole("searchbox").fill(text);
+    await shows(tile(page, "GPUs"), new RegExp(`^${count}$`));
+    await settled(page);
+    assert.equal(await tile(page, "GPUs").innerText(), String(count), text);
+  }
+  await page.getByRole("searchbox").fill(`unknown ${HOSTILE}($&`);
+  await shows(card(page, "GPUs"), "No GPU matches.");
+  await page.goto("./?cells=1&team=robotics");
+  await visitCells(page, /rack-b2 GPUs.*idle2/);
+});
+
+uiTest("a large fleet with GPUs outside racks", { path: "?tenant=rackless&cells=3" }, async (page) => {
+  await shows(card(page, "GPUs"), "Each cell is a rack or node.");
+  await visitCells(page, /node-b4 GPUs.*Unhealthy1/, "rack-a");
+  await page.keyboard.press("Enter");
+  await shows(card(page, "GPUs"), "Each cell is a node."); // The rack is still too large.
+  await visitCells(page, /node-a4 GPUs.*Busy4/);
+  await page.keyboard.press("Enter");
+  await shows(page.locator("h1"), "node-a");
+});
+
+uiTest("a large fleet with a restricted token", { path: "?cells=1", token: "robotics" }, async (page) => {
+  await shows(tile(page, "Power"), "140 W");
+  await visitCells(page, /rack-b2 GPUs.*idle2/);
+});
+
+uiTest("alerts that reach nobody", {}, async (page) => {
+  for (const name of ["Fleet", "Alerts"]) {
+    await link(page, name).click();
+    await shows(page.locator("h1"), name);
+    await shows(unheard(page), /nobody is notified.*--alertmanager\.url/);
+    await settled(page);
+    assert.equal(await page.getByText("nobody is notified").count(), 1);
+  }
+  await Promise.all([page.waitForResponse(/rules\?/), page.goto("./?tenant=new")]);
+  await shows(page.locator("main"), "Connect Prometheus");
+  assert.equal(await unheard(page).count(), 0);
 });
 
 uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, async (page) => {
@@ -216,7 +309,7 @@ uiTest("alerts, rules and backtests", { path: "alerts", statuses: [400] }, async
   await shows(card(page, "Result").locator("tbody tr"), /^Busy33/);
   await file.fill("groups: nonsense");
   await button(page, "Run backtest").click();
-  await shows(page.getByRole("alert"), "Could not load the backtest");
+  await shows(alert(page), "Could not load the backtest");
 });
 
 uiTest("status", { path: "status" }, async (page) => {
@@ -233,7 +326,7 @@ uiTest("a restricted token", { token: "", statuses: [401, 403] }, async (page) =
   for (const token of ["wrong", "robotics"]) {
     await page.getByLabel("Token").fill(token);
     await Promise.all([page.waitForEvent("load"), page.keyboard.press("Enter")]);
-    if (token === "wrong") await shows(page.getByRole("alert"), "invalid credentials");
+    if (token === "wrong") await shows(alert(page), "invalid credentials");
   }
   await shows(tile(page, "GPUs"), /^2$/);
   await shows(tile(page, "Power"), "140 W");
@@ -359,7 +452,7 @@ uiTest("an API error", { path: "alerts", statuses: [503] }, async (page) => {
   const json = { status: "error", error: "too few ingesters" };
   await page.route("**/api/v1/query", (route) => route.fulfill({ status: 503, json }));
   await link(page, "Fleet").click();
-  await shows(page.getByRole("alert"), "Could not load the fleet. too few ingesters");
+  await shows(alert(page), "Could not load the fleet. too few ingesters");
   await page.unrouteAll({ behavior: "wait" });
   await button(page, "Retry").click();
   await shows(tile(page, "GPUs"), /^8$/);

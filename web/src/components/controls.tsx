@@ -63,9 +63,11 @@ export function Search({ placeholder }: { placeholder: string }) {
   return <input type="search" aria-label="Search" placeholder={placeholder} value={text} onInput={onInput} />;
 }
 
+export const searchWords = () => param("q").toLowerCase().split(/\s+/).filter(Boolean);
+
 /** Returns a function that reports whether some texts together contain each word of the parameter q. */
 export function searchFilter() {
-  const words = param("q").toLowerCase().split(/\s+/).filter(Boolean);
+  const words = searchWords();
   return (texts: () => string[]) => {
     const text = words.length ? texts().join("\n").toLowerCase() : "";
     return words.every((word) => text.includes(word));

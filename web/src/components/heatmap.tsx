@@ -1,10 +1,12 @@
 // The fleet's heat map. It is a canvas, because 10,000 elements would make the page slow.
+import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
+import type { Labels } from "../lib/api";
 import type { Coloring } from "../lib/coloring";
 import { type Box, type Floorplan, arrange, neighbor } from "../lib/floorplan";
 import { format } from "../lib/format";
 import { max } from "../lib/math";
-import { type GPU, faultName, gpuName, links, workloadName } from "../lib/model";
+import { type GPU, faultName, gpuName, links, nodeKey, workloadName } from "../lib/model";
 import { cssValue, textOn, useTheme } from "../lib/theme";
 import { navigate, setParams } from "../lib/url";
 import { Facts, StateLabel, Tooltip, useWidth } from "./layout";
@@ -16,19 +18,34 @@ const directions: Record<string, number[]> = {
   ArrowDown: [0, 1],
 };
 
-export function HeatMap({ gpus, coloring }: { gpus: GPU[]; coloring: Coloring }) {
+interface CellMapProps<T> {
+  label: string;
+  /** The map is drawn again whenever either of these is another function. */
+  arrange(width: number): Floorplan<T>;
+  draw(ctx: CanvasRenderingContext2D, boxes: Box<T>[]): void;
+  describe(item: T): ComponentChildren;
+  open(box: Box<T>, shift?: boolean): void;
+}
+
+/** A canvas whose boxes can be selected and opened with the pointer and the keyboard. */
+export function CellMap<T extends { labels: Labels }>({ label, arrange, draw, describe, open }: CellMapProps<T>) {
   const [frame, canvas] = [useRef<HTMLDivElement>(null), useRef<HTMLCanvasElement>(null)];
   const [width, theme] = [useWidth(frame), useTheme()];
-  const plan = useMemo(() => {
-    const nameWidth = Math.min(width / 3, 190, 10 + 6.7 * max(gpus.map((g) => g.labels.node?.length ?? 0)));
-    return width ? arrange(gpus, width, Math.round(nameWidth)) : { boxes: [], height: 0 };
-  }, [gpus, width]);
-  useLayoutEffect(() => draw(canvas.current!, plan, width, coloring), [plan, coloring, theme]);
+  const plan = useMemo(() => (width ? arrange(width) : { boxes: [], height: 0 }), [arrange, width]);
+  useLayoutEffect(() => {
+    canvas.current!.width = width * devicePixelRatio;
+    canvas.current!.height = plan.height * devicePixelRatio;
+    const ctx = canvas.current!.getContext("2d")!;
+    ctx.scale(devicePixelRatio, devicePixelRatio);
+    ctx.textBaseline = "middle";
+    draw(ctx, plan.boxes);
+  }, [plan, draw, theme]);
 
   // The selection names its box, so that it survives a refresh.
-  const [selected, select] = useState<Box>();
-  const active = selected && plan.boxes.find((b) => b.kind === selected.kind && b.gpu.labels.uuid === uuid(selected));
-  const first = () => plan.boxes.find((b) => b.kind === "gpu");
+  const [selected, select] = useState<Box<T>>();
+  const id = ({ item: { labels } }: Box<T>) => labels.uuid ?? nodeKey(labels);
+  const active = selected && plan.boxes.find((b) => b.kind === selected.kind && id(b) === id(selected));
+  const first = () => plan.boxes.find((b) => b.kind === "cell");
   const boxAt = ({ offsetX: x, offsetY: y }: MouseEvent) =>
     plan.boxes.find((b) => x >= b.x && x <= b.x + b.width + 1 && y >= b.y && y <= b.y + b.height + 1);
   const onKeyDown = (event: KeyboardEvent) => {
@@ -39,7 +56,7 @@ export function HeatMap({ gpus, coloring }: { gpus: GPU[]; coloring: Coloring })
       scrollBy(0, Math.min(0, y - 100) + Math.max(0, y + 100 - innerHeight));
       select(next);
       event.preventDefault();
-    } else if (event.key === "Enter" && active) open(event.shiftKey ? { ...active, kind: "node" } : active);
+    } else if (event.key === "Enter" && active) open(active, event.shiftKey);
     else if (event.key === "Escape") select(undefined);
   };
   const origin = active && canvas.current!.getBoundingClientRect();
@@ -49,13 +66,13 @@ export function HeatMap({ gpus, coloring }: { gpus: GPU[]; coloring: Coloring })
         ref={canvas}
         tabIndex={0}
         role="application"
-        aria-label="Heat map of GPUs. Arrow keys select a GPU. Enter opens it, and Shift+Enter opens its node."
+        aria-label={label}
         style={{ height: `${plan.height}px`, cursor: active ? "pointer" : "" }}
         onPointerMove={(e) => select(boxAt(e))}
         onPointerLeave={() => select(undefined)}
         onFocus={(e) => e.currentTarget.matches(":focus-visible") && select(first())}
         onBlur={() => select(undefined)}
-        onClick={(e) => open(boxAt(e))}
+        onClick={(e) => boxAt(e) && open(boxAt(e)!)}
         onKeyDown={onKeyDown}
       />
       {active && (
@@ -65,9 +82,9 @@ export function HeatMap({ gpus, coloring }: { gpus: GPU[]; coloring: Coloring })
         />
       )}
       <div aria-live="polite">
-        {active?.kind === "gpu" && (
+        {active?.kind === "cell" && (
           <Tooltip x={origin!.left + active.x + active.width - 8} y={origin!.top + active.y + active.height - 8}>
-            <Summary gpu={active.gpu} />
+            {describe(active.item)}
           </Tooltip>
         )}
       </div>
@@ -75,13 +92,26 @@ export function HeatMap({ gpus, coloring }: { gpus: GPU[]; coloring: Coloring })
   );
 }
 
-const uuid = (box: Box) => box.gpu.labels.uuid;
+export function HeatMap({ gpus, coloring }: { gpus: GPU[]; coloring: Coloring }) {
+  const place = (width: number) => {
+    const nameWidth = Math.min(width / 3, 190, 10 + 6.7 * max(gpus.map((g) => g.labels.node?.length ?? 0)));
+    return arrange(gpus, width, Math.round(nameWidth));
+  };
+  return (
+    <CellMap
+      label="Heat map of GPUs. Arrow keys select a GPU. Enter opens it, and Shift+Enter opens its node."
+      arrange={useMemo(() => place, [gpus])}
+      draw={useMemo(() => drawGPUs.bind(null, coloring), [coloring])}
+      describe={(gpu) => <Summary gpu={gpu} />}
+      open={open}
+    />
+  );
+}
 
-function open(box?: Box) {
-  if (!box) return;
-  const { labels } = box.gpu;
-  if (box.kind === "gpu" || box.kind === "node") navigate(links[box.kind](labels));
-  else setParams({ cluster: labels.cluster, rack: box.kind === "rack" ? labels.rack : undefined });
+function open({ kind, item: { labels } }: Box<GPU>, shift?: boolean) {
+  if (kind === "node" || shift) navigate(links.node(labels));
+  else if (kind === "cell") navigate(links.gpu(labels));
+  else setParams({ cluster: labels.cluster, rack: kind === "rack" ? labels.rack : undefined });
 }
 
 function Summary({ gpu }: { gpu: GPU }) {
@@ -104,29 +134,34 @@ function Summary({ gpu }: { gpu: GPU }) {
   );
 }
 
-function draw(canvas: HTMLCanvasElement, plan: Floorplan, width: number, coloring: Coloring) {
-  canvas.width = width * devicePixelRatio;
-  canvas.height = plan.height * devicePixelRatio;
-  const ctx = canvas.getContext("2d")!;
-  ctx.scale(devicePixelRatio, devicePixelRatio);
-  ctx.textBaseline = "middle";
-  const write = (text: string, box: Box, font: string, color: string) => {
-    const centered = box.kind === "gpu";
-    ctx.font = `${font} ${cssValue("font")}`;
-    // The names of hardware tend to differ at their ends, so a long one loses its start.
-    const room = box.width - (centered ? 4 : 0);
-    for (let n = text.length - 1, full = text; n > 0 && ctx.measureText(text).width > room; n--) {
-      text = centered ? `${full.slice(0, n)}…` : `…${full.slice(-n)}`;
-    }
-    ctx.fillStyle = color;
-    ctx.textAlign = centered ? "center" : "left";
-    ctx.fillText(text, box.x + (centered ? box.width / 2 : 0), box.y + box.height / 2 + 0.5);
-  };
-  for (const box of plan.boxes) {
-    const { kind, gpu, x, y, width, height } = box;
-    if (kind !== "gpu") {
+export function write(ctx: CanvasRenderingContext2D, text: string, box: Box<unknown>, font: string, color: string) {
+  const centered = box.kind === "cell";
+  ctx.font = `${font} ${cssValue("font")}`;
+  // The names of hardware tend to differ at their ends, so a long one loses its start.
+  const room = box.width - (centered ? 4 : 0);
+  for (let n = text.length - 1, full = text; n > 0 && ctx.measureText(text).width > room; n--) {
+    text = centered ? `${full.slice(0, n)}…` : `…${full.slice(-n)}`;
+  }
+  ctx.fillStyle = color;
+  ctx.textAlign = centered ? "center" : "left";
+  ctx.fillText(text, box.x + (centered ? box.width / 2 : 0), box.y + box.height / 2 + 0.5);
+}
+
+/** Makes a tiny cell stand out among thousands. */
+export function ring(ctx: CanvasRenderingContext2D, { x, y, width, height }: Box<unknown>) {
+  ctx.strokeStyle = cssValue("unhealthy");
+  ctx.lineWidth = 1.5;
+  ctx.beginPath();
+  ctx.arc(x + width / 2, y + height / 2, Math.max(8, width / 2 + 3), 0, 2 * Math.PI);
+  ctx.stroke();
+}
+
+function drawGPUs(coloring: Coloring, ctx: CanvasRenderingContext2D, boxes: Box<GPU>[]) {
+  for (const box of boxes) {
+    const { kind, item: gpu, x, y, width, height } = box;
+    if (kind !== "cell") {
       const font = { cluster: "600 13px", rack: width < 60 ? "10px" : "600 11px", node: "11px" }[kind];
-      write(gpu.labels[kind] ?? "", box, font, cssValue(kind === "cluster" ? "text" : "muted"));
+      write(ctx, gpu.labels[kind] ?? "", box, font, cssValue(kind === "cluster" ? "text" : "muted"));
       continue;
     }
     const color = gpu.state === "unhealthy" ? cssValue("unhealthy") : coloring.color(gpu);
@@ -144,23 +179,16 @@ function draw(canvas: HTMLCanvasElement, plan: Floorplan, width: number, colorin
     }
     const font = height >= 36 && width >= 64 ? "500 14px" : "11px";
     if (gpu.faults.length && width >= 130 && height >= 17) {
-      write(faultName(gpu.faults[0].labels), box, font, color ? textOn(color) : cssValue("muted"));
+      write(ctx, faultName(gpu.faults[0].labels), box, font, color ? textOn(color) : cssValue("muted"));
     } else if (gpu.faults.length) {
-      // A fault has a shape as well as a color. In a small cell, it is a ring that stands out among thousands.
+      // A fault has a shape as well as a color. In a small cell, it is a ring.
       const [cx, cy, r] = [x + width / 2, y + height / 2, Math.min(width, height, 28) / 4];
       ctx.strokeStyle = color ? textOn(color) : cssValue("unknown");
       ctx.lineWidth = 1.5;
       if (height >= 8) ctx.stroke(new Path2D(`M${cx - r} ${cy - r}l${2 * r} ${2 * r}m0 ${-2 * r}l${-2 * r} ${2 * r}`));
     } else if (color && width >= 38 && height >= 17) {
-      write(coloring.text(gpu), box, font, textOn(color));
+      write(ctx, coloring.text(gpu), box, font, textOn(color));
     }
   }
-  ctx.strokeStyle = cssValue("unhealthy");
-  ctx.lineWidth = 1.5;
-  for (const { gpu, kind, x, y, width, height } of plan.boxes) {
-    if (kind !== "gpu" || height >= 8 || gpu.state !== "unhealthy") continue;
-    ctx.beginPath();
-    ctx.arc(x + width / 2, y + height / 2, 8, 0, 2 * Math.PI);
-    ctx.stroke();
-  }
+  for (const box of boxes) if (box.kind === "cell" && box.height < 8 && box.item.state === "unhealthy") ring(ctx, box);
 }

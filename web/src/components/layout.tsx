@@ -1,8 +1,9 @@
 // The building blocks of pages.
 import type { ComponentChildren, RefObject } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import type { Labels, Load } from "../lib/api";
+import { type Labels, type Load, NO_ALERTMANAGER, useLoad } from "../lib/api";
 import { type State, states } from "../lib/model";
+import { useNow } from "../lib/time";
 
 type Children = { children?: ComponentChildren };
 
@@ -68,6 +69,19 @@ export const Notice = ({ tone, children }: Children & { tone?: "warning" | "bad"
   </div>
 );
 
+/** Warns on every page while alerts fire that reach nobody. A credential that may not read rules sees nothing. */
+export function UnheardAlerts() {
+  // No group has an empty name, so the response has only the warnings.
+  const { warnings } = useLoad((api) => api.get("rules?rule_group[]="), [useNow(30)]);
+  if (!warnings.includes(NO_ALERTMANAGER)) return null;
+  return (
+    <div class="notice loud" role="alert" aria-label="No Alertmanager">
+      <b>Alerts are firing, but nobody is notified.</b> No Alertmanager is configured. Start Varve with{" "}
+      <code>--alertmanager.url</code>.
+    </div>
+  );
+}
+
 export const Empty = ({ children }: Children) => <div class="empty">{children}</div>;
 
 export const LabelList = ({ labels }: { labels: Labels }) => (
@@ -108,9 +122,11 @@ export function Loaded<T>(props: { load: Load<T>; what: string; children: (data:
   }
   return (
     <div class="loaded" aria-busy={loading}>
-      {warnings.map((warning) => (
-        <Notice tone="warning">{warning}</Notice>
-      ))}
+      {warnings
+        .filter((warning) => warning !== NO_ALERTMANAGER)
+        .map((warning) => (
+          <Notice tone="warning">{warning}</Notice>
+        ))}
       {data === undefined ? <div class="skeleton" /> : props.children(data)}
     </div>
   );

@@ -3,12 +3,12 @@
 import { type Client, type Labels, type Series, selector, useLoad, useSession } from "../lib/api";
 import { type Unit, compareText, format, formatTime, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
-import { groupBy, max, mean, sum } from "../lib/math";
+import { groupBy, sum } from "../lib/math";
 import {
-  type GPU,
   MAX_INTERVAL,
   MODEL_DELAY,
   type State,
+  type Totals,
   faultName,
   gpuName,
   ledger,
@@ -130,20 +130,14 @@ export function RackPanels({ labels, window }: Scope) {
   );
 }
 
-/** Sums up GPUs at one instant. */
-export function GPUTiles({ gpus }: { gpus: GPU[] }) {
-  const count = (state: State) => gpus.filter((g) => g.state === state).length;
-  const allocated = gpus.filter((g) => g.owners.length || g.state === "idle").length;
-  const nodes = new Set(gpus.map((g) => `${g.labels.cluster}\n${g.labels.node}`)).size;
-  const [power, peak] = [gpus.map((g) => g.power), max(gpus.map((g) => g.temperature))];
-  const hottest = gpus.find((g) => g.temperature === peak)?.labels;
-  const seesHealth = gpus.some((g) => g.labels.model || g.faults.length); // The inventory is not restricted.
+export function GPUTiles({ totals }: { totals: Totals }) {
+  const { gpus, count, seesHealth, nodes, allocated, utilization, power, meanPower, hottest } = totals;
   return (
     <div class="tiles">
-      <Tile label="GPUs" value={format(gpus.length)} detail={`in ${plural(nodes, "node")}`} />
+      <Tile label="GPUs" value={format(gpus)} detail={nodes && `in ${plural(nodes, "node")}`} />
       <Tile
         label="Utilization"
-        value={format(mean(gpus.map((g) => g.utilization)), "ratio")}
+        value={format(utilization, "ratio")}
         detail={`${format(count("busy"))} busy, ${format(count("free"))} free`}
       />
       <Tile
@@ -154,14 +148,14 @@ export function GPUTiles({ gpus }: { gpus: GPU[] }) {
       />
       <Tile
         label="Power"
-        value={format(sum(power), "watts")}
-        detail={mean(power) >= 0 && `${format(mean(power), "watts")} per GPU`}
+        value={format(power, "watts")}
+        detail={meanPower! >= 0 && `${format(meanPower, "watts")} per GPU`}
       />
       {seesHealth && (
         <Tile
           label="Hottest"
-          value={format(peak, "celsius")}
-          detail={hottest && <a href={links.gpu(hottest)}>{gpuName(hottest)}</a>}
+          value={format(hottest?.value, "celsius")}
+          detail={hottest && <a href={links.gpu(hottest.labels)}>{gpuName(hottest.labels)}</a>}
         />
       )}
       {seesHealth && (

@@ -70,6 +70,9 @@ async function errorText(response: Response): Promise<string> {
   }
 }
 
+/** The warning of the rules and alerts APIs that NoAlertmanager in ruler/status.go defines. */
+export const NO_ALERTMANAGER = "alerts are firing, but nobody is notified: set --alertmanager.url";
+
 /** Makes the requests of one load, and collects their warnings. */
 export class Client {
   readonly warnings = new Set<string>();
@@ -158,11 +161,18 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
   return { ...state, loading: state.key !== key, retry: () => setAttempt(attempt + 1) };
 }
 
-/** Returns a PromQL selector's braces. An empty value matches an absent label, and an undefined one is left out. */
-export function selector(labels: Partial<Labels>) {
+export const escapeRegex = (text: string) => text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&");
+
+/** An empty value matches an absent label, a list matches any of its values, and an undefined value is left out. */
+export type Matchers = Record<string, string | string[] | undefined>;
+
+/** Returns a PromQL selector's braces. */
+export function selector(labels: Matchers) {
   const quoted = (name: string) => (/^[a-zA-Z_]\w*$/.test(name) ? name : JSON.stringify(name));
+  const test = (value: Matchers[string]) =>
+    Array.isArray(value) ? `=~${JSON.stringify(value.map(escapeRegex).join("|"))}` : `=${JSON.stringify(value)}`;
   const pairs = Object.entries(labels).filter(([, value]) => value !== undefined);
-  return `{${pairs.map(([name, value]) => `${quoted(name)}=${JSON.stringify(value)}`).join(", ")}}`;
+  return `{${pairs.map(([name, value]) => quoted(name) + test(value)).join(", ")}}`;
 }
 
 export function seriesName({ __name__: name = "", ...labels }: Labels) {

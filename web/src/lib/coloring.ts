@@ -1,13 +1,16 @@
 // What the heat map's colors can stand for.
 import { type Unit, compareText, format } from "./format";
-import { clamp, groupBy, max } from "./math";
+import { clamp, groupBy, max, sum } from "./math";
 import { type GPU, type State, states } from "./model";
 import { CATEGORIES, category, cssValue, rampColor } from "./theme";
 
+/** What decides a GPU's color. With a count, it stands for that many GPUs. */
+export type Look = Omit<GPU, "labels" | "slot" | "faults"> & { count?: number };
+
 export interface Coloring {
   /** Returns undefined if the GPU lacks the reading. */
-  color(gpu: GPU): string | undefined;
-  text(gpu: GPU): string;
+  color(gpu: Look): string | undefined;
+  text(gpu: Look): string;
   /** The legend has a ramp, keys or both. Colors are the names of CSS variables. */
   ramp?: { name: string; low: string; high: string };
   keys?: { label: string; color: string }[];
@@ -43,12 +46,14 @@ function byHealth(): Coloring {
 }
 
 /** The largest teams get a color each. They are assigned by name, so that they rarely change over time. */
-function byTeam(gpus: GPU[]): Coloring {
-  const team = (gpu: GPU) => gpu.owners[0]?.team;
-  const sizes = [...groupBy(gpus.filter(team), team)].sort((a, b) => b[1].length - a[1].length);
-  const names = sizes.slice(0, CATEGORIES).map(([name]) => name);
+function byTeam(gpus: Look[]): Coloring {
+  const team = (gpu: Look) => gpu.owners[0]?.team;
+  const sizes = [...groupBy(gpus.filter(team), team)]
+    .map(([name, held]) => ({ name, size: sum(held.map((gpu) => gpu.count ?? 1)) }))
+    .sort((a, b) => b.size - a.size);
+  const names = sizes.slice(0, CATEGORIES).map(({ name }) => name);
   const colors = new Map(names.sort(compareText).map((name, i) => [name, category(i)]));
-  const color = (gpu: GPU) => colors.get(team(gpu)) ?? (gpu.owners.length ? "muted" : "free");
+  const color = (gpu: Look) => colors.get(team(gpu)) ?? (gpu.owners.length ? "muted" : "free");
   return {
     color: (gpu) => (gpu.state === "unknown" && !gpu.owners.length ? undefined : cssValue(color(gpu))),
     text: (gpu) => (gpu.owners.length ? (team(gpu) ?? "") : "free"),
@@ -64,7 +69,7 @@ function byTeam(gpus: GPU[]): Coloring {
 export const colorings = {
   utilization: byUtilization,
   temperature: () => scale("temperature", "celsius", 30, 90),
-  power: (gpus: GPU[]) => scale("power", "watts", 0, 100 * Math.ceil((max(gpus.map((g) => g.power)) || 100) / 100)),
+  power: (gpus: Look[]) => scale("power", "watts", 0, 100 * Math.ceil((max(gpus.map((g) => g.power)) || 100) / 100)),
   health: byHealth,
   team: byTeam,
 };

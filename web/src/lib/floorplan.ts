@@ -3,18 +3,18 @@ import type { Labels } from "./api";
 import { groupBy, max } from "./math";
 import { type GPU, nodeKey } from "./model";
 
-export interface Box {
-  kind: "cluster" | "rack" | "node" | "gpu";
+export interface Box<T> {
+  kind: "cluster" | "rack" | "node" | "cell";
   x: number;
   y: number;
   width: number;
   height: number;
-  /** The GPU, or the first of those that the box names. */
-  gpu: GPU;
+  /** What the cell shows, or the first of the items that the box names. */
+  item: T;
 }
 
-export interface Floorplan {
-  boxes: Box[];
+export interface Floorplan<T> {
+  boxes: Box<T>[];
   height: number;
 }
 
@@ -26,7 +26,7 @@ const MAX_ROWS = 18;
 const [CLUSTER_HEIGHT, RACK_HEIGHT, MIN_NAMED_ROW] = [28, 21, 15];
 
 /** gpus must be sorted by location. nameWidth is the room that a node's name needs. */
-export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorplan {
+export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorplan<GPU> {
   const by = (items: GPU[], key: (l: Labels) => string) => [...groupBy(items, (g) => key(g.labels)).values()];
   const clusters = by(gpus, (l) => l.cluster).map((cluster) =>
     by(cluster, (l) => l.rack).flatMap((rack) => split(by(rack, nodeKey))),
@@ -65,20 +65,77 @@ export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorpla
   const plans = ROW_HEIGHTS.map(place);
   const { blocks, row, name, cell, pitch, height } = plans.find((plan) => plan.fits) ?? plans.at(-1)!;
 
-  const boxes: Box[] = [];
+  const boxes: Box<GPU>[] = [];
   const spacing = row >= 28 ? 4 : row >= 12 ? 2 : 1;
   for (const { nodes, x, y, span } of blocks) {
-    const gpu = nodes[0][0];
-    if (span && gpu.labels.cluster) {
+    const item = nodes[0][0];
+    if (span && item.labels.cluster) {
       const room = Math.min(span * pitch, width - x, 240);
-      boxes.push({ kind: "cluster", gpu, x, y: y - CLUSTER_HEIGHT, width: room, height: CLUSTER_HEIGHT - 4 });
+      boxes.push({ kind: "cluster", item, x, y: y - CLUSTER_HEIGHT, width: room, height: CLUSTER_HEIGHT - 4 });
     }
-    if (gpu.labels.rack) boxes.push({ kind: "rack", gpu, x, y, width: name + slots * cell, height: RACK_HEIGHT - 2 });
+    if (item.labels.rack) boxes.push({ kind: "rack", item, x, y, width: name + slots * cell, height: RACK_HEIGHT - 2 });
     nodes.forEach((node, i) => {
       const line = { y: y + rackHeight + i * row, height: row - spacing };
-      if (name) boxes.push({ kind: "node", gpu: node[0], x, width: name - 6, ...line });
+      if (name) boxes.push({ kind: "node", item: node[0], x, width: name - 6, ...line });
       for (const gpu of node)
-        boxes.push({ kind: "gpu", gpu, x: x + name + gpu.slot * cell, width: cell - spacing, ...line });
+        boxes.push({ kind: "cell", item: gpu, x: x + name + gpu.slot * cell, width: cell - spacing, ...line });
+    });
+  }
+  return { boxes, height };
+}
+
+/** The width and height of a group's cell, and the height of its name above it. */
+const GROUP_SIZES = [
+  [160, 40, 20],
+  [110, 28, 18],
+  [80, 20, 16],
+  [60, 16, 14],
+  [44, 14, 14],
+  [40, 16, 0],
+  [30, 14, 0],
+  [22, 12, 0],
+  [14, 10, 0],
+  [10, 7, 0],
+  [7, 7, 0],
+  [5, 5, 0],
+];
+
+/** Gives each cluster a block with a cell for each of its groups, which must be sorted by location. */
+export function arrangeGroups<T extends { labels: Labels }>(groups: T[], width: number): Floorplan<T> {
+  const clusters = [...groupBy(groups, (g) => g.labels.cluster).values()];
+  const heading = groups.some((g) => g.labels.cluster) ? CLUSTER_HEIGHT : 0;
+  const gap = 16;
+
+  /** Places blocks that are up to across to a line. */
+  const place = ([cellWidth, cellHeight, name]: number[], across: number) => {
+    const spacing = cellHeight >= 14 ? 5 : cellHeight >= 10 ? 3 : 1;
+    const room = Math.floor((width + gap) / across) - gap;
+    const columns = Math.max(1, Math.floor((room + spacing) / (cellWidth + spacing)));
+    const pitch = { x: Math.floor((room + spacing) / columns), y: name + cellHeight + spacing };
+    let [x, y, bottom] = [0, 0, 0];
+    const blocks = clusters.map((items) => {
+      const span = Math.min(room, Math.max(160, items.length * pitch.x));
+      if (x + span > width) [x, y] = [0, bottom + gap / 2];
+      const block = { items, x, y, span };
+      x += span + gap;
+      bottom = Math.max(bottom, y + heading + Math.ceil(items.length / columns) * pitch.y);
+      return block;
+    });
+    return { blocks, columns, pitch, name, cell: { width: pitch.x - spacing, height: cellHeight }, height: bottom };
+  };
+  const choices = [1, 2, 3, 4, 5, 6, 7, 8].filter((across) => across === 1 || width / across >= 176);
+  const plans = GROUP_SIZES.map((size) => choices.map((n) => place(size, n)).sort((a, b) => a.height - b.height)[0]);
+  const { blocks, columns, pitch, name, cell, height } = plans.find((plan) => plan.height <= 800) ?? plans.at(-1)!;
+
+  const boxes: Box<T>[] = [];
+  for (const { items, x: left, y: top, span } of blocks) {
+    if (items[0].labels.cluster) {
+      boxes.push({ kind: "cluster", item: items[0], x: left, y: top, width: Math.min(span, 240), height: heading - 4 });
+    }
+    items.forEach((item, i) => {
+      const [x, y] = [left + (i % columns) * pitch.x, top + heading + Math.floor(i / columns) * pitch.y];
+      if (name) boxes.push({ kind: "rack", item, x, y, width: cell.width, height: name - 1 });
+      boxes.push({ kind: "cell", item, x, y: y + name, ...cell });
     });
   }
   return { boxes, height };
@@ -92,13 +149,13 @@ function split<T>(rows: T[]) {
 }
 
 /** Returns the closest box in a direction, preferring those that are straight ahead. */
-export function neighbor(boxes: Box[], from: Box, [dx, dy]: number[]) {
+export function neighbor<T>(boxes: Box<T>[], from: Box<T>, [dx, dy]: number[]) {
   let [best, bestDistance] = [from, Infinity];
   for (const box of boxes) {
     const [x, y] = [box.x - from.x, box.y - from.y];
     const ahead = x * dx + y * dy;
     const distance = ahead + 50 * Math.abs(x * dy + y * dx);
-    if (box.kind === "gpu" && ahead > 0 && distance < bestDistance) [best, bestDistance] = [box, distance];
+    if (box.kind === "cell" && ahead > 0 && distance < bestDistance) [best, bestDistance] = [box, distance];
   }
   return best;
 }

@@ -1,7 +1,7 @@
 // Queries of the GPU model (docs/reference/gpu-model.md). The UI reads no exporter's metrics.
-import { type Client, type Labels, type Sample, selector } from "./api";
+import { type Client, type Labels, type Matchers, type Sample, selector } from "./api";
 import { compareText } from "./format";
-import { groupBy } from "./math";
+import { groupBy, max, mean, sum } from "./math";
 import { MINUTE, type Window, formatDuration } from "./time";
 import { type Params, href, param } from "./url";
 
@@ -38,6 +38,11 @@ export const MAX_INTERVAL = 30 * MINUTE;
 export const MODEL_DELAY = 2 * MINUTE;
 
 export const SHARE = "varve:gpu_workload_share_ratio";
+export const FAULT = "varve:gpu_fault_timestamp_seconds";
+
+/** Returns the expression of the GPUs that are close to a temperature limit, by the thresholds of the alerts. */
+export const hotGPUs = (match: string) =>
+  `varve:gpu_temperature_headroom_celsius${match} <= 3 or varve:gpu_memory_temperature_headroom_celsius${match} <= 5`;
 
 /** Wraps a selector so that it covers a step. fn names the function, such as avg for avg_over_time. */
 type Over = (series: string, fn: string) => string;
@@ -73,20 +78,21 @@ export const ledger = (metric: string, match: string, by: string, seconds: numbe
 const readings = { utilization: "utilization_ratio", power: "power_watts", temperature: "temperature_celsius" };
 export type Reading = keyof typeof readings;
 
-/** Reads the GPUs that match some labels at one time. */
+/** Reads the GPUs that match some labels at one time. narrow can add conditions to each query. */
 export class Snapshot {
   private match: string;
 
   constructor(
     private api: Client,
-    labels: Partial<Labels>,
+    labels: Matchers,
     private time: number,
     private restricted: boolean,
+    private narrow = (query: string) => query,
   ) {
     this.match = selector(labels);
   }
 
-  private query = (query: string) => this.api.query(query, this.time);
+  private query = (query: string) => this.api.query(this.narrow(query), this.time);
   private read = (field: Reading) => this.query(reading(readings[field], this.match, "uuid", this.restricted));
 
   /** Returns the GPUs in the order of their location, with their states and the given further readings. */
@@ -98,7 +104,7 @@ export class Snapshot {
     const [gpus, owners, faults, allocated, ...values] = await Promise.all([
       this.query(`group by (${location}, model) (varve:gpu_info${match})${own}`).then(inventory),
       this.query(`sum by (uuid, cluster, team, workload, user) (${SHARE}${match})`),
-      this.query(`max by (uuid, reason, xid) (varve:gpu_fault_timestamp_seconds${match})`),
+      this.query(`max by (uuid, reason, xid) (${FAULT}${match})`),
       // A restricted credential may see that a GPU is allocated, but not to whom.
       this.restricted ? this.query(`max by (uuid) (varve:gpu_allocated${match}) > 0`) : [],
       ...fields.map(this.read),
@@ -150,6 +156,35 @@ function stateOf({ faults, utilization }: GPU, allocated: boolean): State {
   return utilization >= BUSY_RATIO ? "busy" : allocated ? "idle" : "free";
 }
 
+/** Sums up GPUs at one instant. */
+export interface Totals {
+  gpus: number;
+  count(state: State): number;
+  seesHealth: boolean;
+  nodes?: number;
+  allocated?: number;
+  utilization?: number;
+  power?: number;
+  meanPower?: number;
+  hottest?: Sample;
+}
+
+export function totalsOf(gpus: GPU[]): Totals {
+  const peak = max(gpus.map((g) => g.temperature));
+  const hottest = gpus.find((g) => g.temperature === peak);
+  return {
+    gpus: gpus.length,
+    count: (state) => gpus.filter((g) => g.state === state).length,
+    seesHealth: gpus.some((g) => g.labels.model || g.faults.length), // The inventory is not restricted.
+    nodes: new Set(gpus.map((g) => `${g.labels.cluster}\n${g.labels.node}`)).size,
+    allocated: gpus.filter((g) => g.owners.length || g.state === "idle").length,
+    utilization: mean(gpus.map((g) => g.utilization)),
+    power: sum(gpus.map((g) => g.power)),
+    meanPower: mean(gpus.map((g) => g.power)),
+    hottest: hottest && { labels: hottest.labels, value: peak },
+  };
+}
+
 export function compareLocations(a: Labels, b: Labels) {
   const name = ["cluster", "rack", "node", "gpu"].find((name) => a[name] !== b[name]);
   return name ? compareText(a[name] ?? "", b[name] ?? "") : 0;
@@ -160,7 +195,7 @@ export const workloadKey = (l: Labels) => `${l.cluster}\n${l.team}\n${l.workload
 export const gpuName = (l: Labels) => `${l.node ?? "Unknown node"} / ${l.gpu ?? l.uuid}`;
 export const workloadName = (l: Labels) => [l.team, l.workload].filter(Boolean).join(" / ") || "Unnamed workload";
 
-const reasons: Labels = { missing: "Not reporting", frozen: "Frozen readings", reported: "Failed health check" };
+export const reasons: Labels = { missing: "Not reporting", frozen: "Frozen readings", reported: "Failed health check" };
 export const faultName = (l: Labels) => (l.xid ? `XID ${l.xid}` : (reasons[l.reason] ?? l.reason));
 
 /** The time that links carry over. The fleet's selected instant becomes the end of the next page's window. */

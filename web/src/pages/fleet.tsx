@@ -1,15 +1,28 @@
+import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 
-import { Search, Segmented, TimePicker, searchFilter, useDraft } from "../components/controls";
+import { Search, Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
+import { GroupMap, looksOf } from "../components/groupmap";
 import { HeatMap } from "../components/heatmap";
 import { Badge, Card, Empty, Icon, Loaded, Notice, PageHeader, Swatch } from "../components/layout";
 import { GPUTiles, RackPanels, StatesPanel, columns } from "../components/panels";
 import { Table } from "../components/table";
-import { type Labels, type Sample, selector, useLoad, useSession } from "../lib/api";
+import { type Client, type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { type Coloring, colorings } from "../lib/coloring";
-import { format, formatTime } from "../lib/format";
+import { compareText, format, formatTime } from "../lib/format";
 import { groupBy, max, mean } from "../lib/math";
-import { type GPU, type Reading, Snapshot, faultName, gpuName, links, subjectOf, workloadKey } from "../lib/model";
+import {
+  type GPU,
+  type Reading,
+  faultName,
+  gpuName,
+  hotGPUs,
+  links,
+  subjectOf,
+  totalsOf,
+  workloadKey,
+} from "../lib/model";
+import { type Filter, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
 import { useTheme } from "../lib/theme";
 import { DAY, type Window, formatAge, setWindow, steps, timeParam, useWindow } from "../lib/time";
 import { choice, href, param, setParams } from "../lib/url";
@@ -24,21 +37,19 @@ const modes = {
 };
 const filterNames = ["cluster", "rack", "team"] as const;
 
+/** The most cells that the heat map has. More would be too small to see, and slow to load. */
+const maxCells = () => Number(param("cells")) || 15_000;
+
+function currentFilter(): Filter {
+  const [cluster, rack, team] = filterNames.map((name) => param(name) || undefined);
+  return { cluster, rack, team, words: searchWords() };
+}
+
 export function FleetPage() {
   const restricted = useSession().matchers.length > 0;
   const window = useWindow(DAY);
   const time = timeParam("at") ?? window.end;
-  const load = useLoad<{ time: number; gpus: GPU[] }>(
-    async (api, preview) => {
-      // The heat map does not wait for readings that it does not show.
-      const [snapshot, sensors] = [new Snapshot(api, {}, time, restricted), ["power", "temperature"] as Reading[]];
-      const [shown, others] = [true, false].map((is) => sensors.filter((s) => (s === param("color")) === is));
-      const gpus = await snapshot.load(shown);
-      preview({ time, gpus });
-      return { time, gpus: await snapshot.extend(gpus, others) };
-    },
-    [time],
-  );
+  const load = useLoad(async (api) => ({ time, racks: await new Overview(api, {}, time, restricted).racks() }), [time]);
   const filters = filterNames.filter((name) => param(name));
   const live = window.live && !param("at");
   return (
@@ -53,14 +64,93 @@ export function FleetPage() {
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       <Loaded load={load} what="the fleet">
-        {({ gpus, time }) => (gpus.length || !live ? <Fleet {...{ gpus, time, window }} /> : <NoGPUs time={time} />)}
+        {({ racks, time }) => (racks.length || !live ? <Fleet {...{ racks, time, window }} /> : <NoGPUs time={time} />)}
       </Loaded>
     </>
   );
 }
 
-function Fleet({ gpus: all, time, window }: { gpus: GPU[]; time: number; window: Window }) {
-  const [cluster, rack, team] = filterNames.map((name) => param(name) || undefined);
+interface Moment {
+  time: number;
+  window: Window;
+}
+
+/** A small fleet is loaded whole, and filtered in the browser. A large one is filtered, and summed up, by queries. */
+function Fleet({ racks: all, time, window }: Moment & { racks: Sample[] }) {
+  const restricted = useSession().matchers.length > 0;
+  const limit = maxCells();
+  const large = total(all) > limit;
+  const filter = large ? currentFilter() : {};
+  const color = choice("color", modes);
+  const load = useLoad<{ time: number; filter: Filter; gpus?: GPU[]; summary?: Summary }>(
+    async (api, preview) => {
+      const overview = new Overview(api, filter, time, restricted);
+      const racks = Object.values(filter).some((value) => value?.length) ? await overview.racks() : all;
+      // The heat map does not wait for readings that it does not show.
+      if (total(racks) > limit) {
+        const summary = await overview.load(racks, limit, color, (summary) => preview({ time, filter, summary }));
+        return { time, filter, summary };
+      }
+      const [snapshot, sensors] = [overview.snapshot(), ["power", "temperature"] as Reading[]];
+      const [shown, others] = [true, false].map((is) => sensors.filter((s) => (s === color) === is));
+      const gpus = await snapshot.load(shown);
+      preview({ time, filter, gpus });
+      return { time, filter, gpus: await snapshot.extend(gpus, others) };
+    },
+    [time, filter, limit, large && color === "team"],
+  );
+  return (
+    <Loaded load={load} what="the fleet">
+      {({ time, filter, gpus, summary }) =>
+        summary ? (
+          <Groups {...{ summary, filter, time, window }} />
+        ) : (
+          <GPUs gpus={gpus!} empty={!all.length} {...{ time, window }} />
+        )
+      }
+    </Loaded>
+  );
+}
+
+function Groups({ summary: { groups, totals }, filter, time, window }: Moment & { summary: Summary; filter: Filter }) {
+  const restricted = useSession().matchers.length > 0;
+  const mode = choice("color", modes);
+  const coloring = useMemo(() => colorings[mode](groups.flatMap((g) => looksOf(g, mode))), [groups, mode, useTheme()]);
+  const overview = (api: Client) => new Overview(api, filter, time, restricted);
+  const troubled = useLoad((api) => overview(api).troubled(), [filter, time]);
+  const idle = useLoad((api) => overview(api).idleWorkloads(), [filter, time]);
+  const kinds = new Set(groups.map(({ labels }) => (labels.node ? "node" : labels.rack ? "rack" : "cluster")));
+  const note = `Each cell is a ${[...kinds].sort().reverse().join(" or ")}. Click one, or search, to see single GPUs.`;
+  return (
+    <>
+      <CriticalAlerts time={time} />
+      <GPUTiles totals={totals} />
+      <MapCard {...{ coloring, window, note }}>
+        <GroupMap {...{ groups, mode, coloring }} />
+      </MapCard>
+      <States window={window} />
+      <div class="grid">
+        <Attention load={troubled} time={time} />
+        <Card title="Workloads" note={`Up to ${MAX_ROWS} of those with the most idle GPUs`}>
+          <Loaded load={idle} what="the workloads">
+            {(rows) => (
+              <Table
+                id="workloads"
+                limit={8}
+                rows={rows}
+                empty="No workload holds an idle GPU."
+                columns={[columns.workload, { title: "Idle", unit: "number", bar: "idle", value: (w) => w.value }]}
+              />
+            )}
+          </Loaded>
+        </Card>
+      </div>
+    </>
+  );
+}
+
+function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty: boolean }) {
+  const { cluster, rack, team } = currentFilter();
   const gpus = useMemo(() => {
     const matches = searchFilter();
     return all.filter(
@@ -77,52 +167,66 @@ function Fleet({ gpus: all, time, window }: { gpus: GPU[]; time: number; window:
   }, [all, cluster, rack, team, param("q")]);
   const mode = choice("color", modes);
   const coloring = useMemo(() => colorings[mode](all), [all, mode, useTheme()]);
-  const metric = rack ? (team ? "gpu_seconds" : "rack_seconds") : "team_seconds";
+  const query = hotGPUs(selector({ cluster, rack }));
+  const hot = useLoad(async (api) => new Set((await api.query(query, time)).map((s) => s.labels.uuid)), [query, time]);
   return (
     <>
-      <CriticalAlerts labels={{ cluster, rack }} time={time} />
-      {gpus.length > 0 && <GPUTiles gpus={gpus} />}
-      <Card
-        title="GPUs"
-        actions={<Segmented label="Color by" options={modes} value={mode} onChange={(color) => setParams({ color })} />}
-      >
+      <CriticalAlerts time={time} />
+      {gpus.length > 0 && <GPUTiles totals={totalsOf(gpus)} />}
+      <MapCard {...{ coloring, window }}>
         {gpus.length ? (
           <HeatMap gpus={gpus} coloring={coloring} />
         ) : (
-          <Empty>{all.length ? "No GPU matches." : "No GPUs were reporting at this time."}</Empty>
+          <Empty>{empty ? "No GPUs were reporting at this time." : "No GPU matches."}</Empty>
         )}
-        <footer>
-          <Legend coloring={coloring} />
-          <Slider window={window} />
-        </footer>
-      </Card>
+      </MapCard>
       {rack && <RackPanels labels={{ cluster, rack }} window={window} />}
-      <StatesPanel
-        metric={metric}
-        labels={{ cluster, rack, team }}
-        window={window}
-        height={150}
-        marker={timeParam("at")}
-      />
+      <States window={window} />
       <div class="grid">
-        <Attention gpus={gpus} time={time} />
+        <Attention load={{ ...hot, data: hot.data && { gpus, hot: hot.data } }} time={time} />
         <Workloads gpus={gpus} />
       </div>
     </>
   );
 }
 
+function MapCard(props: { coloring: Coloring; window: Window; note?: string; children: ComponentChildren }) {
+  const mode = choice("color", modes);
+  return (
+    <Card
+      title="GPUs"
+      note={props.note}
+      actions={<Segmented label="Color by" options={modes} value={mode} onChange={(color) => setParams({ color })} />}
+    >
+      {props.children}
+      <footer>
+        <Legend coloring={props.coloring} />
+        <Slider window={props.window} />
+      </footer>
+    </Card>
+  );
+}
+
+function States({ window }: { window: Window }) {
+  const { cluster, rack, team } = currentFilter();
+  const metric = rack ? (team ? "gpu_seconds" : "rack_seconds") : "team_seconds";
+  return <StatesPanel {...{ metric, window }} labels={{ cluster, rack, team }} height={150} marker={timeParam("at")} />;
+}
+
 /** Names the critical alerts that fire at a time, with the subject of those that have only one. */
-function CriticalAlerts({ labels, time }: { labels: Partial<Labels>; time: number }) {
-  const query = `ALERTS${selector({ ...labels, alertstate: "firing", severity: "critical" })}`;
+function CriticalAlerts({ time }: { time: number }) {
+  const { cluster, rack } = currentFilter();
+  const alerts = `ALERTS${selector({ cluster, rack, alertstate: "firing", severity: "critical" })}`;
+  const counts = `count by (alertname) (${alerts})`;
+  const query = `${counts} > 1 or on (alertname) ${alerts}`;
   const load = useLoad((api) => api.query(query, time), [query, time]);
-  const describe = ([name, alerts]: [string, Sample[]]) => {
-    const subject = alerts.length === 1 && subjectOf(alerts[0].labels);
+  const describe = ({ labels, value }: Sample) => {
+    const subject = subjectOf(labels);
     return (
       <span>
-        <b>{name}</b>{" "}
-        <a href={subject ? subject.link : href("alerts", { q: name })}>
-          {subject ? subject.name : `× ${alerts.length}`}
+        <b>{labels.alertname}</b>{" "}
+        <a href={subject ? subject.link : href("alerts", { q: labels.alertname })}>
+          {subject ? subject.name : `× ${value}`}
         </a>
       </span>
     );
@@ -132,7 +236,9 @@ function CriticalAlerts({ labels, time }: { labels: Partial<Labels>; time: numbe
     <Loaded load={load} what="the alerts">
       {(alerts) => (
         <Notice tone="bad">
-          <div class="alerts">{[...groupBy(alerts, (a) => a.labels.alertname)].map(describe)}</div>
+          <div class="alerts">
+            {alerts.toSorted((a, b) => compareText(a.labels.alertname, b.labels.alertname)).map(describe)}
+          </div>
         </Notice>
       )}
     </Loaded>
@@ -233,15 +339,13 @@ function problems(gpus: GPU[], hot: Set<string>) {
 }
 
 /** Lists the GPUs that have a fault, or are close to a temperature limit. */
-function Attention({ gpus, time }: { gpus: GPU[]; time: number }) {
+function Attention({ load, time }: { load: Load<{ gpus: GPU[]; hot: Set<string>; more?: boolean }>; time: number }) {
   const restricted = useSession().matchers.length > 0;
-  // These are the thresholds of the alerts.
-  const query = "varve:gpu_temperature_headroom_celsius <= 3 or varve:gpu_memory_temperature_headroom_celsius <= 5";
-  const load = useLoad(async (api) => new Set((await api.query(query, time)).map((s) => s.labels.uuid)), [time]);
+  const which = load.data?.more ? `Only ${MAX_ROWS} of the GPUs` : "GPUs";
   return (
-    <Card title="Needs attention" note="GPUs with a fault, or close to a temperature limit">
-      <Loaded load={load} what="the temperature limits">
-        {(hot) => (
+    <Card title="Needs attention" note={`${which} with a fault, or close to a temperature limit`}>
+      <Loaded load={load} what="the faults and temperature limits">
+        {({ gpus, hot }) => (
           <Table
             id="attention"
             limit={8}

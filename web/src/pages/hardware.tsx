@@ -14,7 +14,7 @@ import {
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { format, formatTime } from "../lib/format";
-import { type GPU, Snapshot, faultName, gpuName, links, states, workloadName } from "../lib/model";
+import { type GPU, Snapshot, faultName, gpuName, links, states, workloadName, totalsOf } from "../lib/model";
 import { setWindow, useWindow } from "../lib/time";
 import { param } from "../lib/url";
 
@@ -55,7 +55,7 @@ export function NodePage() {
 function NodeSummary({ gpus }: { gpus: GPU[] }) {
   return (
     <>
-      <GPUTiles gpus={gpus} />
+      <GPUTiles totals={totalsOf(gpus)} />
       <Card title="GPUs">
         <Table
           id="gpus"

@@ -1,0 +1,233 @@
+// Queries for more GPUs than the fleet page can show singly. None of them returns a series for each GPU.
+import { type Client, type Labels, type Sample, escapeRegex, selector } from "./api";
+import { groupBy, sum } from "./math";
+import {
+  BUSY_RATIO,
+  FAULT,
+  SHARE,
+  Snapshot,
+  type State,
+  type Totals,
+  compareLocations,
+  hotGPUs,
+  nodeKey,
+  reading,
+  reasons,
+} from "./model";
+
+export interface Filter {
+  cluster?: string;
+  rack?: string;
+  team?: string;
+  /** The words of a search, in lower case. */
+  words?: string[];
+}
+
+/** The GPUs of a rack, a node or a cluster. */
+export interface Group {
+  labels: Labels;
+  gpus: number;
+  states: Record<State, number>;
+  /** Those in the state unknown that do not report. */
+  missing: number;
+  /** The mean utilization of the busy GPUs, the mean power and the highest temperature. */
+  utilization?: number;
+  power?: number;
+  temperature?: number;
+  /** The GPUs' worth that each team holds. */
+  teams?: Sample[];
+}
+
+export interface Summary {
+  groups: Group[];
+  totals: Totals;
+}
+
+/** The most rows that a table gets. */
+export const MAX_ROWS = 500;
+
+const LOCATION = "cluster, rack, node, gpu, uuid";
+
+/** Returns an expression, given the braces for its selectors. */
+type Expr = (match: string) => string;
+
+const also = (match: string, matcher: string) => match.replace("{", () => `{${matcher}, `);
+
+export const total = (samples: Sample[]) => sum(samples.map((s) => s.value)) || 0;
+
+/** Reads the GPUs that pass a filter at one time. */
+export class Overview {
+  private labels: Partial<Labels>;
+  private match: string;
+  /** Sets of GPUs, for the parts of the filter that a selector cannot express. */
+  private conditions: string[];
+
+  constructor(
+    private api: Client,
+    { cluster, rack, team, words = [] }: Filter,
+    private time: number,
+    private restricted: boolean,
+  ) {
+    this.labels = { cluster, rack };
+    this.match = selector(this.labels);
+    this.conditions = words.map((word) => this.search(word));
+    if (team) this.conditions.push(SHARE + selector({ ...this.labels, team }));
+  }
+
+  private narrow = (expr: string) => [expr, ...this.conditions].map((e) => `(${e})`).join(" and on (uuid) ");
+  private query = (query: string) => this.api.query(query, this.time);
+
+  private inventory: Expr = (m) =>
+    `varve:gpu_info${m}${this.restricted ? ` or on (uuid) group by (${LOCATION}) (${SHARE}${m})` : ""}`;
+  private read = (name: string, m: string) =>
+    this.restricted ? `(${reading(name, m, LOCATION, true)})` : `varve:gpu_${name}${m}`;
+  private held: Expr = (m) => `(${SHARE}${m}${this.restricted ? ` or varve:gpu_allocated${m} > 0` : ""})`;
+  private working = (m: string, test: string) =>
+    `${this.read("utilization_ratio", m)} ${test} unless on (uuid) ${FAULT}${m}`;
+  private missing: Expr = (m) => FAULT + also(m, 'reason="missing"');
+
+  /** The GPUs in each state, as in a Snapshot. */
+  private states: Record<State, Expr> = {
+    busy: (m) => this.working(m, `>= ${BUSY_RATIO}`),
+    idle: (m) => `${this.working(m, `< ${BUSY_RATIO}`)} and on (uuid) ${this.held(m)}`,
+    free: (m) => `${this.working(m, `< ${BUSY_RATIO}`)} unless on (uuid) ${this.held(m)}`,
+    unhealthy: (m) => `group by (${LOCATION}) (${FAULT}${m}) unless on (uuid) ${this.missing(m)}`,
+    unknown: (m) => `(${this.inventory(m)}) unless on (uuid) (${this.working(m, "")} or (${this.states.unhealthy(m)}))`,
+  };
+
+  /** Returns the GPUs that have a word in their location, owners, faults or state. */
+  private search(word: string) {
+    const { match } = this;
+    const containing = (name: string) => also(match, `${name}=~${JSON.stringify(`(?i).*${escapeRegex(word)}.*`)}`);
+    const named = Object.entries({ ...reasons, xid: "XID" }).filter(([, name]) => name.toLowerCase().includes(word));
+    const sets = [
+      ...[...LOCATION.split(", "), "model"].map((name) => this.inventory(containing(name))),
+      ...["team", "workload", "user"].map((name) => SHARE + containing(name)),
+      FAULT + containing("xid"),
+      ...named.map(([reason]) => FAULT + selector({ ...this.labels, reason })),
+      ...Object.entries(this.states).flatMap(([state, expr]) => (state.includes(word) ? expr(match) : [])),
+    ];
+    return sets.map((set) => `(${set})`).join(" or on (uuid) ");
+  }
+
+  /** Counts the GPUs of each rack. */
+  racks = () => this.query(`count by (cluster, rack) (${this.narrow(this.inventory(this.match))})`);
+
+  /** Returns a reader of the single GPUs, for when they are few enough. */
+  snapshot = () => new Snapshot(this.api, this.labels, this.time, this.restricted, this.narrow);
+
+  private async countNodes(match: string) {
+    return total(await this.query(`count(group by (cluster, node) (${this.narrow(this.inventory(match))}))`));
+  }
+
+  /**
+   * Sums up each of the racks. GPUs without a rack, and those of a chosen rack, are summed up by node instead, unless
+   * that makes more than limit groups. preview gets the result as soon as it has what colors the map.
+   */
+  async load(racks: Sample[], limit: number, color: string, preview: (summary: Summary) => void): Promise<Summary> {
+    const { match } = this;
+    const whole = this.labels.rack ? [] : racks.filter((r) => r.labels.rack);
+    const loose = whole.length ? also(match, 'rack=""') : match;
+    const byNode = whole.length < racks.length && (await this.countNodes(loose)) <= limit;
+    const parts = byNode ? [["cluster, rack, node", loose]] : [["cluster, rack", match]];
+    if (byNode && whole.length) parts.push(["cluster, rack", also(match, 'rack!=""')]);
+    const each = async (operator: string, expr: Expr, further = "", parameter = "") => {
+      const queries = parts.map(([by, m]) => `${operator} by (${by}${further}) (${parameter}${this.narrow(expr(m))})`);
+      return groupBy(await this.query(queries.join(" or ")), (s) => nodeKey(s.labels));
+    };
+    const power: Expr = (m) => this.read("power_watts", m);
+    const temperature: Expr = (m) => `varve:gpu_temperature_celsius${m}`;
+    const sensors = {
+      power: () => each("avg", power),
+      temperature: () => each("max", temperature),
+    };
+    const [sizes, working, idle, unhealthy, missing, utilization, teams, shown] = await Promise.all([
+      byNode ? each("count", this.inventory) : groupBy(racks, (s) => nodeKey(s.labels)),
+      // Reading the GPUs takes nearly all of the time, so this counts both sides of the threshold at once.
+      each("count_values", (m) => this.working(m, `>= bool ${BUSY_RATIO}`), "", '"busy", '),
+      each("count", this.states.idle),
+      each("count", this.states.unhealthy),
+      each("count", this.missing),
+      each("avg", this.states.busy),
+      color === "team" ? each("sum", (m) => `${SHARE}${m} unless on (uuid) ${FAULT}${m}`, ", team") : undefined,
+      color === "power" || color === "temperature" ? sensors[color]() : undefined,
+    ]);
+    const groups = [...sizes].map(([key, [{ labels, value: gpus }]]): Group => {
+      const count = (counts: typeof sizes, busy?: string) =>
+        counts.get(key)?.find((s) => s.labels.busy === busy)?.value ?? 0;
+      const known = {
+        busy: count(working, "1"),
+        idle: count(idle),
+        free: count(working, "0") - count(idle),
+        unhealthy: count(unhealthy),
+      };
+      return {
+        labels,
+        gpus,
+        states: { ...known, unknown: Math.max(0, gpus - sum(Object.values(known))) },
+        missing: count(missing),
+        utilization: utilization.get(key)?.[0].value,
+        teams: teams && (teams.get(key) ?? []),
+        ...(shown && { [color]: shown.get(key)?.[0].value }),
+      };
+    });
+    groups.sort((a, b) => compareLocations(a.labels, b.labels));
+    const counts = { gpus: total(racks), count: (state: State) => sum(groups.map((g) => g.states[state])) };
+    preview({ groups, totals: { ...counts, seesHealth: !this.restricted } });
+
+    const overall = async (operator: string, expr: string) =>
+      (await this.query(`${operator}(${this.narrow(expr)})`))[0]?.value;
+    const [powers, metered, temperatures, nodes, allocated, meanUtilization] = await Promise.all([
+      color === "power" ? shown! : sensors.power(),
+      each("count", power),
+      color === "temperature" ? shown! : sensors.temperature(),
+      this.countNodes(match),
+      overall("count", `group by (uuid) (${this.held(match)})`),
+      overall("avg", this.read("utilization_ratio", match)),
+    ]);
+    const totalPower = sum([...powers].map(([key, [{ value }]]) => value * metered.get(key)?.[0].value!));
+    const [warmest] = [...temperatures.values()].flat().sort((a, b) => b.value - a.value);
+    const peak = warmest && temperature(selector({ ...this.labels, ...warmest.labels }));
+    const [hottest] = peak ? await this.query(`topk(1, ${this.narrow(peak)})`) : [];
+    return {
+      groups: groups.map((group) => ({
+        ...group,
+        power: powers.get(nodeKey(group.labels))?.[0].value,
+        temperature: temperatures.get(nodeKey(group.labels))?.[0].value,
+      })),
+      totals: {
+        ...counts,
+        nodes,
+        allocated: allocated ?? 0,
+        utilization: meanUtilization,
+        power: totalPower,
+        meanPower: totalPower / total([...metered.values()].flat()),
+        hottest,
+        seesHealth: !this.restricted || hottest !== undefined,
+      },
+    };
+  }
+
+  /** Returns up to MAX_ROWS of the GPUs that need attention, the unhealthy ones first, and whether there are more. */
+  async troubled() {
+    const sets = [this.states.unhealthy(this.match), hotGPUs(this.match), this.missing(this.match)];
+    const found = await Promise.all(
+      sets.map((set) => this.query(`topk(${MAX_ROWS + 1}, group by (uuid) (${this.narrow(set)}))`)),
+    );
+    const uuids = [...new Set(found.flat().map((s) => s.labels.uuid))];
+    const snapshot = new Snapshot(this.api, { uuid: uuids.slice(0, MAX_ROWS) }, this.time, this.restricted);
+    return {
+      gpus: uuids.length ? await snapshot.load(["temperature"]) : [],
+      hot: new Set(found[1].map((s) => s.labels.uuid)),
+      more: uuids.length > MAX_ROWS,
+    };
+  }
+
+  /** Returns the number of idle GPUs of the workloads that have the most. */
+  async idleWorkloads() {
+    const [by, { match }] = ["cluster, team, workload", this];
+    const idle = this.narrow(`${SHARE}${match} and on (uuid) (${this.working(match, `< ${BUSY_RATIO}`)})`);
+    const rows = await this.query(`topk(${MAX_ROWS}, count by (${by}) (group by (${by}, uuid) (${idle})))`);
+    return rows.sort((a, b) => b.value - a.value);
+  }
+}
