@@ -48,7 +48,8 @@ async function writeFleet(url) {
     unique.set(key, s);
   }
   const all = [...unique.values()];
-  const steps = Array.from({ length: 14 }, (_, step) => now + (step - 6) * 60);
+  // The slider goes back up to ten minutes, and the runs take a few.
+  const steps = Array.from({ length: 16 }, (_, step) => now + (step - 10) * 60);
   const withSamples = ({ labels, value }) => ({ labels, samples: steps.map((t) => [t, value]) });
   while (all.length) await write(url, all.splice(0, 2000).map(withSamples));
 }
@@ -57,7 +58,8 @@ async function writeFleet(url) {
 async function timeChange([selector, value]) {
   const start = performance.now();
   const changed = new Promise((resolve) => {
-    new MutationObserver(resolve).observe(document.querySelector(".heatmap canvas"), { attributeFilter: ["width"] });
+    const observer = new MutationObserver((changes) => changes.some((c) => c.target.closest(".heatmap")) && resolve());
+    observer.observe(document.body, { subtree: true, attributeFilter: ["width"] });
   });
   const element = document.querySelector(selector);
   if (value === undefined) element.click();
