@@ -41,11 +41,14 @@ func (c *Cluster) OwnsCompaction(key string) bool {
 	return c.current.Load().Compactors.Owner(key) == c.cfg.NodeName
 }
 
-// OwnsRuleGroup reports whether the rule group with the given key is assigned to this member. While members' views
-// differ, a group may briefly have two owners or none.
-func (c *Cluster) OwnsRuleGroup(key string) bool {
-	return c.current.Load().rulers.Owner(key) == c.cfg.NodeName
+// RulerRank returns this member's place in the order of the n rulers for a rule group, or -1 if it is not among them.
+// The first one owns the group. While members' views differ, a group may briefly have two owners or none.
+func (c *Cluster) RulerRank(key string) (rank, n int) {
+	return c.current.Load().rulers.Rank(key, c.cfg.NodeName)
 }
+
+// HasRulers reports whether any ruler is active.
+func (c *Cluster) HasRulers() bool { return c.current.Load().rulers.Owner("") != "" }
 
 // viewLoop rebuilds the views whenever their inputs change.
 func (c *Cluster) viewLoop(ctx context.Context) {

@@ -87,7 +87,7 @@ type tenantView struct {
 	raw           catalog.LiveSet
 	downsampled   []*block.Manifest  // Readable downsampled blocks.
 	unrecoverable []*block.Manifest  // Unreadable downsampled blocks that cannot be rebuilt.
-	tombstones    []*block.Tombstone // Only the committed ones are attached to the blocks.
+	tombstones    []*block.Tombstone // Of deletions. Only the committed ones are attached to the blocks.
 }
 
 type backoff struct {
@@ -259,7 +259,7 @@ func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenant
 	isCorrupt := func(m *block.Manifest) bool { return hasCorruptManifest(m) || c.corrupt[m.Name()] }
 	t := &tenantView{
 		name: tenant, state: state, replicaLabels: slices.Sorted(slices.Values(c.replicaLabels(tenant))),
-		tombstones:  state.Tombstones,
+		tombstones:  slices.DeleteFunc(slices.Clone(state.Tombstones), isReplacement),
 		raw:         catalog.NewLiveSet(state.Raw, isCorrupt),
 		downsampled: slices.DeleteFunc(slices.Clone(state.Downsampled), isCorrupt),
 	}

@@ -31,6 +31,9 @@ func (c *Compactor) commitTombstones(ctx context.Context, tenant string, state *
 	return nil
 }
 
+// isReplacement reports whether a tombstone needs no purge, because merging in the new results applies it.
+func isReplacement(t *block.Tombstone) bool { return t.Replacement != nil }
+
 func purgeable(t *block.Tombstone) bool { return t.State == block.TombstoneCommitted && t.Err == nil }
 
 // mergeAwaitsPurge reports whether a merge would change which samples one of the tombstones masks.
@@ -116,7 +119,7 @@ func (c *Compactor) findMasked(
 	defer closeReader()
 	masked, inUse = map[*block.Manifest]bool{}, map[ulid.ULID]bool{}
 	for _, m := range slices.Concat(t.state.Raw, t.state.Downsampled) {
-		for _, tomb := range m.MaskingTombstones(nil) {
+		for _, tomb := range slices.DeleteFunc(m.MaskingTombstones(nil), isReplacement) {
 			key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
 			matches, known := t.state.masksData[key]
 			if !known && !c.corrupt[m.Name()] {

@@ -32,6 +32,8 @@ type Config struct {
 
 	// CreationGracePeriod is how far a timestamp may be ahead of the local clock.
 	CreationGracePeriod time.Duration
+	// LateAfter is the age from which rules may have been evaluated without a sample. See Distributor.ReportLate.
+	LateAfter time.Duration
 
 	// Limits supplies each tenant's relabeling rules and ingestion rate. The rate and burst size are cluster-wide; see
 	// Distributor.SetInstanceCount. A request is admitted in full as long as the tenant has any tokens left, so requests
@@ -74,6 +76,7 @@ func DefaultConfig() Config {
 		MaxLabelNameLength:     1024,
 		MaxLabelValueLength:    8 << 10,
 		CreationGracePeriod:    10 * time.Minute,
+		LateAfter:              time.Minute,
 		Exemplars:              true,
 		DivertOutOfRange:       true,
 		CacheBytes:             1 << 30,

@@ -52,9 +52,9 @@ type Distributor struct {
 	admitter   Admitter  // Nil unless appender implements it.
 	forgetter  Forgetter // Nil unless appender implements it.
 	now        func() time.Time
-	hash       func([]byte) uint64   // For the label caches.
-	instances  func() int            // See SetInstanceCount.
-	bucket     objstore.BucketReader // See SetBucket. May be nil.
+	hash       func([]byte) uint64 // For the label caches.
+	instances  func() int          // See SetInstanceCount.
+	bucket     objstore.Bucket     // See SetBucket. May be nil.
 	logger     *slog.Logger
 	metrics    *metrics
 	tenants    tenants
@@ -62,6 +62,7 @@ type Distributor struct {
 	cacheBytes fair.Quota // Of all label caches.
 	requests   sync.Pool  // Of *request.
 	otlp       otlpDecoder
+	late       lateSamples
 }
 
 // New returns a Distributor that passes valid data to app. The clock now is used to validate timestamps and to enforce

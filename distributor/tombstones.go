@@ -38,9 +38,9 @@ type tombstoneCache struct {
 	loading   *semaphore.Weighted // Keeps an older listing from replacing a newer one.
 }
 
-// SetBucket makes the distributor reject the samples that the tombstones in bkt mask. It must be called before the
-// first write.
-func (d *Distributor) SetBucket(bkt objstore.BucketReader) { d.bucket = bkt }
+// SetBucket makes the distributor reject the samples that the tombstones in bkt mask, and lets it report late ones. It
+// must be called before the first write.
+func (d *Distributor) SetBucket(bkt objstore.Bucket) { d.bucket = bkt }
 
 // ReloadTombstones makes all later writes of the tenant observe the tombstones that are in the bucket now.
 func (d *Distributor) ReloadTombstones(ctx context.Context, tenant string) error {

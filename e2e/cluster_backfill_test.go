@@ -10,8 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestClusterBackfillsRules replaces a day through one querier and reads it from another. While an ingester is down, it
-// may hold old results, so nothing is replaced.
+// TestClusterBackfillsRules replaces a day through one querier and reads it from another. It needs no ingester.
 func TestClusterBackfillsRules(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -35,5 +34,5 @@ func TestClusterBackfillsRules(t *testing.T) {
 		})
 	}
 	c.nodes["ingester-0"].kill()
-	require.Contains(t, backfill(3), "existing results are kept")
+	require.Contains(t, backfill(3), "1 replaced")
 }

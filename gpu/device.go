@@ -15,6 +15,7 @@ type device struct {
 	id string
 	identity
 	added   int64 // When it first reported from its node and slot, or 0 if that is unknown.
+	own     bool  // It is in one of the tracker's shards.
 	removed bool  // It is no longer in the inventory.
 
 	// listedIn is the cluster label of the scheduler's series for its node, which may differ from its own.

@@ -114,7 +114,8 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	const step = minSilence - time.Minute
 	steps := rules.Steps{Start: at.Add(-3 * step).UnixMilli(), End: at.UnixMilli(), Interval: step.Milliseconds()}
 	readers := m.readers(nil)
-	rows, err := readSources(ctx, &m.cfg, query, readers, allFields, steps, false)
+	r := &recorder{cfg: m.cfg, readers: readers, shards: shardsOf(rules.Shard{})}
+	rows, err := r.readSources(ctx, query, allFields, steps, false)
 	if err != nil {
 		return nil, err
 	}
@@ -277,8 +278,9 @@ func (d *doctor) modelSeries(rows []*row, steps rules.Steps) promql.Matrix {
 	}
 	d.report("Run a server with the ruler role and without --no-gpu.model. It starts within three minutes of the first "+
 		"samples. For history, see varve rules backfill --gpu.", "The model is not recorded, so no alert is evaluated.")
-	t := &tracker{cfg: d.model.cfg, devices: map[string]*device{}}
-	return rules.Filter(t.run(rows, nil, steps, lookback), func(p promql.FPoint) bool { return p.T == steps.End })
+	t := &tracker{cfg: d.model.cfg, shards: shardsOf(rules.Shard{}), devices: map[string]*device{}}
+	ended := func(s promql.Series) bool { return s.Floats[len(s.Floats)-1].T != steps.End }
+	return slices.DeleteFunc(t.run(rows, nil, steps), ended)
 }
 
 // count fills in the census and the labels.

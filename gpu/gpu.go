@@ -6,7 +6,6 @@
 package gpu
 
 import (
-	"context"
 	"embed"
 	"errors"
 	"fmt"
@@ -15,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 
@@ -83,12 +83,20 @@ func New(cfg Config) (*Model, error) {
 		for _, g := range groups {
 			for _, r := range g.Rules {
 				r.BuiltIn = true
+				if !slices.ContainsFunc(r.Inputs, isRaw) { // A series that has ended may lack its staleness marker.
+					r.Lookback = time.Millisecond
+				}
 			}
 		}
 		m.builtin = append(m.builtin, groups...)
 	}
 	_, err := loadSources()
 	return m, err
+}
+
+// isRaw reports whether a selector reads series that the model has not recorded at each of its steps.
+func isRaw(s rules.Selector) bool {
+	return !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel && Reserved(m.Value) })
 }
 
 // loadSources returns the built-in sources, changed by the given source files, and then the new ones among those.
@@ -118,7 +126,7 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 func Reserved(name string) bool { return strings.HasPrefix(name, reservedPrefix) }
 
 // Parse is like rules.Parse, but also checks the names of recording rules. Only the groups that extend the model may
-// use reserved names. The automatic backfill replaces their series, so they must not have the names of other metrics.
+// use reserved names. Recomputation replaces their series, so they must not have the names of other metrics.
 //
 // A source file becomes a group without rules that extends the model.
 func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group, error) {
@@ -241,31 +249,20 @@ func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
 	}
 	readers := m.readers(custom)
 	definition := fmt.Sprintf("%v %q", m.cfg, custom)
-	var essential []rules.Selector
-	for _, reader := range readers {
-		if reader.presence != nil {
-			essential = append(essential, reader.presence.inputs...)
-		}
-	}
 	for _, read := range allReads(readers) {
 		definition += read.expr
 		r.Inputs = append(r.Inputs, read.inputs...)
 	}
-	names := slices.Concat(trackedMetrics(), readingMetrics(), ledgerMetrics())
+	r.Inputs = append(r.Inputs, rules.Named(ActionMetric))
+	names := slices.Concat(trackedMetrics(), readingMetrics())
 	slices.Sort(names)
 	r.Output = rules.Named(slices.Compact(names)...)
 	r.Custom = &rules.Custom{
-		New: func(linger time.Duration) rules.Recorder {
-			return &recorder{cfg: m.cfg, readers: readers, linger: linger}
+		New: func(shard rules.Shard, until int64) rules.Recorder {
+			return &recorder{cfg: m.cfg, readers: readers, shards: shardsOf(shard), until: until}
 		},
-		Outdated: func(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (bool, error) {
-			if incomplete, err := ledgerIsIncomplete(ctx, query, steps); incomplete || err != nil {
-				return incomplete, err
-			}
-			return hasLateSamples(ctx, &m.cfg, readers, query, steps)
-		},
-		Essential: essential,
-		Heartbeat: rules.Named(metricHeartbeat), StepLength: rules.Named(LedgerRecordedSeconds),
+		Heartbeat: rules.Named(metricHeartbeat), Await: awaitShards,
+		State:    rules.Named(metricInfo, metricFault, metricAllocated),
 		Observed: rules.Named(metricReporting), Source: definition,
 	}
 	return r
@@ -292,6 +289,7 @@ func trackedMetrics() []string {
 	return []string{
 		metricInfo, metricHealthy, metricFault, metricXID, metricAllocated, metricShare, metricWorkloadBusy,
 		metricWorkloadPower, metricUtilization, metricEnergy, metricReporting, metricSkipped, metricHeartbeat,
+		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds,
 	}
 }
 

@@ -7,7 +7,7 @@ import (
 
 // The ledger accounts for the time and energy of every GPU in the inventory. Each sample holds the amount for the
 // interval that ends at its step, so sum_over_time gives the total for any range, at any resolution. The metrics for
-// workloads, teams and racks are sums of those for GPUs, which keeps reports over years cheap.
+// workloads, teams and racks are sums of those for GPUs; see rules/ledger.yml.
 const (
 	LedgerGPUSeconds      = "varve:ledger_gpu_seconds"
 	LedgerGPUJoules       = "varve:ledger_gpu_joules"
@@ -22,13 +22,6 @@ const (
 	// LedgerRecordedSeconds is the length of each step that has been recorded.
 	LedgerRecordedSeconds = "varve:ledger_recorded_seconds"
 )
-
-func ledgerMetrics() []string {
-	return []string{
-		LedgerGPUSeconds, LedgerGPUJoules, LedgerWorkloadSeconds, LedgerTeamSeconds, LedgerTeamJoules, LedgerRackSeconds,
-		LedgerStrandedSeconds, LedgerFailures, LedgerRecordedSeconds,
-	}
-}
 
 // Values of the ledger's "state" label.
 const (
@@ -95,35 +88,11 @@ type ledger struct {
 	seconds float64 // The length of the step.
 	entries []entry
 	labels  []string
-	nodes   map[nodeKey]*nodeUse
-	failing []*device // Missing GPUs, which count as failures if the rest of their node reports.
 }
 
-type nodeUse struct {
-	reporting, inUse bool
-	free             []*device
-}
-
-// newLedger returns a ledger that records nothing unless isNew is set. A step that is booked twice with different
-// results would count twice.
-func newLedger(out *output, isNew bool) *ledger {
-	if !isNew {
-		return nil
-	}
-	return &ledger{out: out, seconds: seconds(out.steps.Interval), nodes: map[nodeKey]*nodeUse{}}
-}
-
-// add records the GPU that is selected in the output. power is NaN if it is unknown.
-func (l *ledger) add(d *device, reporting bool, utilization, power float64, usages []usage) {
-	if l == nil {
-		return
-	}
-	key := nodeKey{d.cluster, d.node}
-	if l.nodes[key] == nil {
-		l.nodes[key] = &nodeUse{}
-	}
-	node := l.nodes[key]
-	node.reporting = node.reporting || reporting
+// add records the GPU that is selected in the output. power is NaN if it is unknown. A missing GPU has failed only if
+// the rest of its node reports.
+func (l *ledger) add(d *device, reporting, nodeReports bool, utilization, power float64, usages []usage) {
 	l.entries = divide(l.entries[:0], d, reporting, utilization, usages)
 	total, booked := 0.0, 0.0
 	for i, e := range l.entries {
@@ -137,9 +106,6 @@ func (l *ledger) add(d *device, reporting bool, utilization, power float64, usag
 			continue
 		}
 		l.book(d, e, upTo-booked, math.Round((upTo-booked)*power))
-		if node.inUse = node.inUse || e.state == Busy || e.state == Idle; e.state == Free && upTo-booked == l.seconds {
-			node.free = append(node.free, d)
-		}
 		booked = upTo
 	}
 	unhealthy := l.entries[len(l.entries)-1].state == Unhealthy
@@ -147,10 +113,10 @@ func (l *ledger) add(d *device, reporting bool, utilization, power float64, usag
 	case d.failed:
 	case unhealthy:
 		l.out.add(LedgerFailures, 1, "model", d.model, "reason", d.failure())
-	case !reporting:
-		l.failing = append(l.failing, d)
+	case !reporting && nodeReports:
+		l.out.add(LedgerFailures, 1, "model", d.model, "reason", reasonMissing)
 	}
-	d.failed = unhealthy || d.failed && !reporting
+	d.failed = unhealthy || !reporting && (d.failed || nodeReports)
 }
 
 // failure returns the reason for which a GPU is unhealthy.
@@ -169,47 +135,14 @@ func (l *ledger) book(d *device, e entry, seconds, joules float64) {
 	if !d.ownershipKnown && e.state != Unknown {
 		ownership = "unknown"
 	}
-	l.labels = append(l.labels[:0], "cluster", d.cluster, "model", d.model, "state", e.state, "ownership", ownership)
-	common := len(l.labels)
-	l.out.sum(LedgerRackSeconds, seconds, append(l.labels, "rack", d.rack))
-	// The labels of the team precede those of the workload. A pod's name would only multiply the series.
-	var ofWorkload []string
+	l.labels = append(l.labels[:0], "model", d.model, "state", e.state, "ownership", ownership)
 	if e.owner != nil {
 		for pair := range slices.Chunk(e.owner.labels, 2) {
-			if name := pair[0]; name == "workload" || name == "user" {
-				ofWorkload = append(ofWorkload, pair...)
-			} else if name != "pod" {
+			if pair[0] != "pod" { // Its name would only multiply the series.
 				l.labels = append(l.labels, pair...)
 			}
 		}
 	}
-	l.out.sum(LedgerTeamSeconds, seconds, l.labels)
-	l.out.sum(LedgerTeamJoules, joules, l.labels)
-	if l.labels = append(l.labels, ofWorkload...); len(l.labels) > common {
-		l.out.sum(LedgerWorkloadSeconds, seconds, l.labels)
-	}
 	l.out.add(LedgerGPUSeconds, seconds, l.labels...)
 	l.out.add(LedgerGPUJoules, joules, l.labels...)
-}
-
-// finish records what depends on all GPUs of a node.
-func (l *ledger) finish() {
-	if l == nil {
-		return
-	}
-	for _, node := range l.nodes {
-		for _, d := range node.free {
-			if node.inUse {
-				l.out.sum(LedgerStrandedSeconds, l.seconds, []string{"cluster", d.cluster, "model", d.model})
-			}
-		}
-	}
-	for _, d := range l.failing {
-		if l.nodes[nodeKey{d.cluster, d.node}].reporting {
-			d.failed = true
-			l.out.begin(d)
-			l.out.add(LedgerFailures, 1, "model", d.model, "reason", reasonMissing)
-		}
-	}
-	l.out.sum(LedgerRecordedSeconds, l.seconds, nil)
 }

@@ -229,7 +229,7 @@ func TestReferenceListsAllSeries(t *testing.T) {
 	require.NoError(t, err)
 	for _, r := range defaultGroup(t, time.Minute).Recording().Rules {
 		for name := range strings.SplitSeq(r.Output[0].Value, "|") {
-			assert.True(t, slices.Contains(ledgerMetrics(), name) || strings.Contains(string(doc), "`"+name+"`"), name)
+			assert.True(t, strings.HasPrefix(name, "varve:ledger_") || strings.Contains(string(doc), "`"+name+"`"), name)
 		}
 	}
 }

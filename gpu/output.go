@@ -17,8 +17,6 @@ type output struct {
 	series    promql.Matrix
 	byLabels  map[uint64]int // Indexes series.
 	byDevice  map[*device]*deviceOutput
-	sums      map[string]int // By key; see sum.
-	key       []byte
 	builder   *labels.Builder
 	heartbeat []promql.FPoint
 
@@ -43,7 +41,7 @@ type deviceSeries struct {
 
 func newOutput(steps rules.Steps) *output {
 	return &output{
-		steps: steps, byLabels: map[uint64]int{}, byDevice: map[*device]*deviceOutput{}, sums: map[string]int{},
+		steps: steps, byLabels: map[uint64]int{}, byDevice: map[*device]*deviceOutput{},
 		builder: labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()),
 	}
 }
@@ -86,21 +84,9 @@ func (o *output) accumulate(index int, v float64) {
 	}
 }
 
-// sum is like add for a series that does not belong to one GPU. pairs holds the names and values of all its labels.
-func (o *output) sum(metric string, v float64, pairs []string) {
-	if math.IsNaN(v) {
-		return
-	}
-	o.key = append(o.key[:0], metric...)
-	for _, s := range pairs {
-		o.key = append(append(o.key, 0xff), s...)
-	}
-	index, ok := o.sums[string(o.key)]
-	if !ok {
-		index = o.indexOf(o.reset(metric, pairs).Labels())
-		o.sums[string(o.key)] = index
-	}
-	o.accumulate(index, v)
+// addTotal is like add for a series that belongs to no GPU.
+func (o *output) addTotal(metric string, v float64) {
+	o.accumulate(o.indexOf(o.reset(metric, nil).Labels()), v)
 }
 
 func (o *output) reset(metric string, pairs []string) *labels.Builder {
@@ -132,11 +118,13 @@ func (o *output) indexOf(ls labels.Labels) int {
 	return index
 }
 
-// matrix returns the series. The heartbeat is last, so that a step whose heartbeat is stored is complete.
-func (o *output) matrix() promql.Matrix {
-	if len(o.heartbeat) == 0 {
-		return nil
+// matrix returns the series, which end with the heartbeats of the given shards.
+func (o *output) matrix(shards shardSet) promql.Matrix {
+	for i, digit := range shardDigits {
+		if shards[i] && len(o.heartbeat) > 0 {
+			ls := o.reset(metricHeartbeat, []string{"shard", string(digit)}).Labels()
+			o.series = append(o.series, promql.Series{Metric: ls, Floats: o.heartbeat})
+		}
 	}
-	ls := labels.FromStrings(model.MetricNameLabel, metricHeartbeat)
-	return append(o.series, promql.Series{Metric: ls, Floats: o.heartbeat})
+	return o.series
 }

@@ -23,123 +23,48 @@ const lookback = 15 * time.Minute
 type recorder struct {
 	cfg     Config
 	readers []reader
-	linger  time.Duration
+	shards  shardSet
+	until   int64    // See rules.Custom.New.
 	tracker *tracker // Nil until it has been restored.
-	// origin is the step at which the tracker started from an empty inventory, or 0. adoptedAt is the last step before it
-	// whose inventory has been adopted.
-	origin, adoptedAt int64
 }
 
 func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (promql.Matrix, error) {
-	if r.tracker == nil {
-		t, err := r.restore(ctx, query, steps.Start)
+	if r.tracker == nil || r.tracker.time == 0 { // Without any step so far, history may yet be computed.
+		t, err := r.restore(ctx, query, min(cmp.Or(r.until, steps.Start), steps.Start-1))
 		if err != nil {
 			return nil, fmt.Errorf("restore GPU inventory: %w", err)
 		}
 		r.tracker = t
 	}
-	if len(r.tracker.devices) == 0 {
-		if found, err := r.findsGPUs(ctx, query, steps); !found {
-			return nil, cmp.Or(err, rules.ErrInactive)
-		}
-		// Their samples may reach back to steps that were evaluated before they arrived.
-		r.tracker.time = r.tracker.restoredAt
-		r.tracker.pruned = map[string]bool{}
-		r.origin = steps.Start
-	}
-	err := r.skipTo(ctx, query, steps.Start)
-	if err == nil && steps.Len() == 1 { // A backfill, which has many steps, must not adopt the results that it replaces.
-		err = r.adoptHistory(ctx, query)
-	}
+	t := r.tracker
+	rows, err := r.readSources(ctx, query, allFields, steps, len(t.devices) > 0)
 	if err != nil {
 		return nil, err
 	}
-	m, err := r.advance(ctx, query, allFields, steps)
-	switch {
-	case len(m) > 0 || err != nil:
-		return m, err
-	case len(r.tracker.devices) > 0:
-		return nil, rules.ErrPaused
+	if len(t.devices) == 0 && !slices.ContainsFunc(rows, isIdentified) {
+		return nil, rules.ErrInactive
+	}
+	// An action can be written a while after its timestamp, and applying it twice is harmless.
+	since := time.Duration(max(steps.Interval, steps.Start-cmp.Or(t.time, steps.Start))) * time.Millisecond
+	expr := fmt.Sprintf("max_over_time(%s[%s])", ActionMetric, model.Duration(since+lookback))
+	actions, err := query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
+	if err != nil {
+		return nil, fmt.Errorf("read operator actions: %w", err)
+	}
+	if m := t.run(rows, actions, steps); len(m) > 0 || len(t.devices) > 0 {
+		return m, nil
 	}
 	return nil, rules.ErrInactive
 }
 
-// advance runs the tracker through the steps.
-func (r *recorder) advance(
-	ctx context.Context, query rules.QueryFunc, wanted func(field) bool, steps rules.Steps,
-) (promql.Matrix, error) {
-	t := r.tracker
-	rows, err := readSources(ctx, &r.cfg, query, r.readers, wanted, steps, len(t.devices) > 0)
-	if err != nil {
-		return nil, err
-	}
-	var actions promql.Matrix
-	if len(rows) > 0 || len(t.devices) > 0 {
-		// An action can be written a while after its timestamp, and applying it twice is harmless.
-		since := time.Duration(max(steps.Interval, steps.Start-cmp.Or(t.time, steps.Start))) * time.Millisecond
-		expr := fmt.Sprintf("max_over_time(%s[%s])", ActionMetric, model.Duration(since+lookback))
-		actions, err = query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
-		if err != nil {
-			return nil, fmt.Errorf("read operator actions: %w", err)
-		}
-	}
-	return t.run(rows, actions, steps, r.linger), nil
-}
-
-// findsGPUs reports whether any source has GPUs at the steps.
-func (r *recorder) findsGPUs(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (bool, error) {
-	rows, err := readSources(ctx, &r.cfg, query, r.readers, noFields, steps, false)
-	return slices.ContainsFunc(rows, isIdentified), err
-}
-
-// adoptionPeriod is how long a tracker that started without an inventory waits for a backfill of the steps before it.
-const adoptionPeriod = 24 * time.Hour
-
-// adoptHistory adds the GPUs that such a backfill has found and the tracker has never seen, because they had gone
-// missing before it started.
-func (r *recorder) adoptHistory(ctx context.Context, query rules.QueryFunc) error {
-	t := r.tracker
-	if r.origin == 0 || t.time-r.origin > adoptionPeriod.Milliseconds() {
-		r.origin, t.pruned = 0, nil
-		return nil
-	}
-	at, err := r.lastStep(ctx, query, r.origin-1)
-	if err != nil || at <= max(r.adoptedAt, t.restoredAt) {
-		return err
-	}
-	past, err := r.restore(ctx, query, at)
-	if err != nil {
-		return err
-	}
-	for id, d := range past.devices {
-		if t.devices[id] == nil && !t.pruned[id] {
-			t.devices[id] = d
-		}
-	}
-	r.adoptedAt = at
-	return nil
-}
-
-// skipTo runs the tracker through the last steps before start that it has missed, and discards the result. Otherwise a
-// failure that began in them would count at start, and again when a backfill records them.
-func (r *recorder) skipTo(ctx context.Context, query rules.QueryFunc, start int64) error {
-	steps := rules.StepsIn(max(r.tracker.time+1, start-historyWindow.Milliseconds()), start-1, r.cfg.Interval)
-	if steps.Len() == 0 {
-		return nil
-	}
-	_, err := r.advance(ctx, query, affectsHealth, steps)
-	return err
-}
-
 // restore returns a tracker with the state of the last step that was recorded up to the given time. The model's own
-// series hold that state, so a new ruler, a catch-up and a backfill all start in the same way.
+// series hold that state, so a new ruler and a recomputation start in the same way, at any step.
 func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int64) (*tracker, error) {
-	t := &tracker{cfg: r.cfg, devices: map[string]*device{}}
-	at, err := r.lastStep(ctx, query, until)
-	if err != nil || at == 0 {
+	t := &tracker{cfg: r.cfg, shards: r.shards, devices: map[string]*device{}}
+	var err error
+	if t.time, err = r.lastStep(ctx, query, until); err != nil || t.time == 0 {
 		return t, err
 	}
-	t.time, t.restoredAt = at, at
 	for _, metric := range []string{metricInfo, metricFault, metricXID, metricEnergy, metricAllocated} {
 		// The short lookback leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
 		m, err := query(ctx, rules.Query{Expr: metric, Steps: rules.At(t.time), Lookback: time.Millisecond, Internal: true})
@@ -159,15 +84,17 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int
 	return t, r.restoreHistory(ctx, query, t)
 }
 
-// lastStep returns the last step that was recorded up to the given time, or 0 if its inventory would have expired.
+// lastStep returns the last step that all shards have recorded up to the given time, or 0 if its inventory would have
+// expired.
 //
 // The value of a heartbeat is its own timestamp. An import can hold others, and restoring from a step that was never
-// recorded would lose the inventory or, if it lies ahead, stop the ledger until then.
+// recorded would lose the inventory.
 func (r *recorder) lastStep(ctx context.Context, query rules.QueryFunc, until int64) (int64, error) {
 	window := model.Duration(r.cfg.Expiry + lookback)
-	last := fmt.Sprintf("max(last_over_time(%s[%s]))", metricHeartbeat, window)
-	lastValid := fmt.Sprintf("max(max_over_time((%s == timestamp(%[1]s))[%s:%s]))", // It is much slower.
-		metricHeartbeat, window, model.Duration(r.cfg.Interval))
+	recent := fmt.Sprintf("last_over_time(%s[%s])", metricHeartbeat, window)
+	last := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, MaxShards)
+	lastValid := fmt.Sprintf("max_over_time((vector(time()) and count(%s == time()) == %d)[%s:%s])", // It is slower.
+		metricHeartbeat, MaxShards, window, model.Duration(r.cfg.Interval))
 	for _, expr := range []string{last, lastValid} {
 		m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(until), Internal: true})
 		if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
@@ -202,11 +129,11 @@ func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 	if steps.Len() == 0 {
 		return nil
 	}
-	rows, err := readSources(ctx, &r.cfg, query, r.readers, affectsHealth, steps, false)
+	rows, err := r.readSources(ctx, query, affectsHealth, steps, false)
 	if err != nil {
 		return err
 	}
-	past := &tracker{cfg: r.cfg, devices: map[string]*device{}}
+	past := &tracker{cfg: r.cfg, shards: r.shards, devices: map[string]*device{}}
 	for past.time = steps.Start; past.time <= steps.End; past.time += steps.Interval {
 		past.observe(rows)
 		for _, d := range past.devices {
@@ -239,7 +166,7 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 		d.failed = true
 	}
 	switch {
-	case metric == metricInfo:
+	case metric == metricInfo && get("uuid") != "":
 		d = t.add(get("uuid"))
 		d.identity = identity{
 			cluster: get("cluster"), rack: get("rack"), node: get("node"), index: get("gpu"),

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/rules"
@@ -82,9 +83,15 @@ func (r *row) identify(cfg *Config) string {
 // NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on whether NVIDIA's prefix is part of it.
 func NormalizeID(id string) string { return strings.TrimPrefix(id, "GPU-") }
 
-// run returns the rows of a read.
-func (r *read) run(ctx context.Context, cfg *Config, query rules.QueryFunc, steps rules.Steps) ([]*row, error) {
-	m, err := query(ctx, rules.Query{Expr: r.expr, Steps: steps, Lookback: lookback, Limited: r.custom})
+// run returns the rows of a read. Unless it is nil, only selects among the series of a field.
+func (r *read) run(
+	ctx context.Context, cfg *Config, query rules.QueryFunc, steps rules.Steps, only *labels.Matcher,
+) ([]*row, error) {
+	expr := r.expr
+	if only != nil {
+		expr = strings.ReplaceAll(expr, r.inputs[0].String(), append(slices.Clip(r.inputs[0]), only).String())
+	}
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps, Lookback: lookback, Limited: r.custom})
 	if err != nil {
 		return nil, fmt.Errorf("read %s of source %s: %w", r.field, r.Name, err)
 	}
@@ -106,36 +113,48 @@ func (r *read) run(ctx context.Context, cfg *Config, query rules.QueryFunc, step
 }
 
 // readSources reads the fields that satisfy wanted. It returns no rows if no GPU is reporting or in the inventory.
-func readSources(
-	ctx context.Context, cfg *Config, query rules.QueryFunc, readers []reader, wanted func(field) bool, steps rules.Steps,
-	hasInventory bool,
+func (r *recorder) readSources(
+	ctx context.Context, query rules.QueryFunc, wanted func(field) bool, steps rules.Steps, hasInventory bool,
 ) (rows []*row, _ error) {
-	var reads, ofSchedulers []*read
-	for _, r := range readers {
-		if r.presence == nil {
-			ofSchedulers = append(ofSchedulers, r.reads...)
+	var ofSchedulers []*read
+	readAll := func(reads []*read, only *labels.Matcher) error {
+		for _, read := range reads {
+			if !wanted(read.field) {
+				continue
+			}
+			matcher := only
+			if fields[read.field]&ofScheduler != 0 {
+				matcher = nil
+			}
+			found, err := read.run(ctx, &r.cfg, query, steps, matcher)
+			if rows = append(rows, found...); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	presence := make([][]*row, len(r.readers))
+	for i, reader := range r.readers {
+		if reader.presence == nil {
+			ofSchedulers = append(ofSchedulers, reader.reads...)
 			continue
 		}
-		found, err := r.presence.run(ctx, cfg, query, steps)
-		if err != nil {
+		var err error
+		if presence[i], err = reader.presence.run(ctx, &r.cfg, query, steps, nil); err != nil {
 			return nil, err
 		}
-		if rows = append(rows, found...); slices.ContainsFunc(found, isIdentified) {
-			reads = append(reads, r.reads...)
+		rows = append(rows, presence[i]...)
+	}
+	for i, reader := range r.readers {
+		if slices.ContainsFunc(presence[i], isIdentified) {
+			if err := readAll(reader.reads, r.shards.matcher(presence[i])); err != nil {
+				return nil, err
+			}
 		}
 	}
-	if len(reads) > 0 || hasInventory {
-		reads = append(reads, ofSchedulers...)
-	}
-	for _, r := range reads {
-		if !wanted(r.field) {
-			continue
-		}
-		found, err := r.run(ctx, cfg, query, steps)
-		if err != nil {
-			return nil, err
-		}
-		rows = append(rows, found...)
+	if hasInventory || slices.ContainsFunc(rows, isIdentified) {
+		err := readAll(ofSchedulers, nil)
+		return rows, err
 	}
 	return rows, nil
 }
@@ -143,8 +162,6 @@ func readSources(
 func isIdentified(r *row) bool { return r.id != "" }
 
 func allFields(field) bool { return true }
-
-func noFields(field) bool { return false }
 
 // affectsHealth reports whether the identity or the health of a GPU depends on a field.
 func affectsHealth(f field) bool {

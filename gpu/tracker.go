@@ -6,7 +6,6 @@ import (
 	"math"
 	"slices"
 	"sort"
-	"time"
 
 	"github.com/prometheus/prometheus/promql"
 
@@ -16,11 +15,10 @@ import (
 // tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the sources. It performs
 // no I/O.
 type tracker struct {
-	cfg        Config
-	time       int64 // The last step, in Unix milliseconds, or 0.
-	restoredAt int64 // The step from which the state was restored, or 0.
-	devices    map[string]*device
-	pruned     map[string]bool // If not nil, it collects the GPUs that leave the inventory.
+	cfg     Config
+	shards  shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
+	time    int64    // The last step, in Unix milliseconds, or 0.
+	devices map[string]*device
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
 	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
@@ -38,36 +36,31 @@ type nodeKey struct{ cluster, node string }
 func (t *tracker) add(id string) *device {
 	nan := math.NaN()
 	d := &device{id: id, added: t.time, history: history{interval: lookback.Milliseconds(), last: vitals{nan, nan, nan}}}
+	d.own = t.shards[shardOf(id)]
 	t.devices[id] = d
 	return d
 }
 
 // run advances the tracker through the steps and returns the model's series.
-//
-// It stops recording once no GPU has reported for linger. Ingesters accept late samples only within a window behind the
-// tenant's newest sample, so recording through an outage would make them reject the backlog of the senders.
-func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps, linger time.Duration) promql.Matrix {
+func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps) promql.Matrix {
 	out := newOutput(steps)
-	for at := steps.Start; at <= steps.End; at += steps.Interval {
-		t.time = at
+	for t.time = steps.Start; ; t.time += steps.Interval {
 		t.observe(rows)
-		lastSample, reporting := int64(0), false
 		for _, d := range t.devices {
-			if d.update(); d.reporting(at) {
+			if d.update(); d.reporting(t.time) {
 				t.identify(d)
-				reporting = true
 			}
-			lastSample = max(lastSample, d.sampleTime)
 		}
 		before := len(t.devices)
 		t.apply(actions)
 		t.prune()
-		// The step at which the inventory becomes empty is recorded too, so that a restore finds it empty.
-		if before > 0 && (reporting || at-lastSample <= linger.Milliseconds()) {
+		if before > 0 { // The step at which the inventory becomes empty is recorded too, so that a restore finds it empty.
 			t.record(out)
 		}
+		if t.time >= steps.End {
+			return out.matrix(t.shards)
+		}
 	}
-	return out.matrix()
 }
 
 // observe distributes the rows that have a value at the current step.
@@ -129,6 +122,7 @@ func (t *tracker) observeDevice(r *row) {
 	case r.field == fieldPresence:
 		d.info = append(d.info, r)
 		t.observeClaim(r)
+	case !d.own:
 	case r.field == fieldPartitionInfo:
 		d.partitionInfo = append(d.partitionInfo, r)
 	case r.field == fieldPartition:
@@ -223,12 +217,7 @@ func (t *tracker) prune() {
 			m.removed = m.removed || d.reporting(t.time) && d.replaces(m)
 		}
 	}
-	maps.DeleteFunc(t.devices, func(id string, d *device) bool {
-		if d.removed && t.pruned != nil {
-			t.pruned[id] = true
-		}
-		return d.removed
-	})
+	maps.DeleteFunc(t.devices, func(_ string, d *device) bool { return d.removed })
 }
 
 // replaces reports whether d has taken the place of a missing GPU of its node. It must have arrived afterward: others
@@ -247,46 +236,59 @@ func (d *device) replaces(missing *device) bool {
 func (t *tracker) record(out *output) {
 	out.time = t.time
 	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
+	reportingNodes, reporting := map[nodeKey]bool{}, 0
 	for _, d := range t.devices {
-		d.holders = t.findHolders(d)
-		if slices.ContainsFunc(d.holders, func(h holder) bool { return h.row.field == fieldPresence }) {
-			attributed[[2]string{d.cluster, d.job}] = true
+		names := func(r *row) bool { return d.current(r) && t.namesWorkload(r) }
+		if key := [2]string{d.cluster, d.job}; !attributed[key] && slices.ContainsFunc(d.info, names) {
+			attributed[key] = true
+		}
+		if d.reporting(t.time) {
+			reportingNodes[nodeKey{d.cluster, d.node}] = true
+			reporting++
 		}
 	}
-	ledger := newLedger(out, t.time > t.restoredAt)
+	ledger := &ledger{out: out, seconds: seconds(out.steps.Interval)}
 	for _, d := range t.devices {
-		out.begin(d)
-		reporting := d.reporting(t.time)
-		t.recordHealth(out, d, reporting)
-		if !math.IsNaN(d.last.energy) { // It stays constant while the GPU is down, so that a reset can be detected.
-			out.add(metricEnergy, d.last.energy)
-		}
-		utilization := math.NaN()
-		power := math.NaN()
-		usages := []usage(nil)
-		if !reporting {
-			ledger.add(d, false, utilization, power, nil)
+		if !d.own {
 			continue
 		}
-		out.sum(metricReporting, 1, nil)
-		if !d.frozen() && !d.lost() {
-			utilization, power = recordReadings(out, d), d.reading(fieldPower)
+		out.begin(d)
+		t.recordHealth(out, d, d.reporting(t.time))
+		out.add(metricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
+		if d.reporting(t.time) {
+			t.recordUse(ledger, d, attributed[[2]string{d.cluster, d.job}])
+		} else {
+			ledger.add(d, false, reportingNodes[nodeKey{d.cluster, d.node}], math.NaN(), math.NaN(), nil)
 		}
-		d.ownershipKnown = d.ownershipKnown || len(d.holders) > 0 || attributed[[2]string{d.cluster, d.job}]
-		if d.ownershipKnown {
-			out.add(metricAllocated, float64(min(1, len(d.holders))))
-			var sized bool
-			if usages, sized = recordOwners(out, d, utilization, power); !sized {
-				utilization = math.NaN()
-			}
-		}
-		ledger.add(d, true, utilization, power, usages)
 	}
-	ledger.finish()
-	if t.skipped > 0 {
-		out.sum(metricSkipped, float64(t.skipped), nil)
+	if t.shards[0] {
+		out.addTotal(LedgerRecordedSeconds, ledger.seconds)
+	}
+	if t.shards[0] && reporting > 0 {
+		out.addTotal(metricReporting, float64(reporting))
+	}
+	if t.shards[0] && t.skipped > 0 {
+		out.addTotal(metricSkipped, float64(t.skipped))
 	}
 	out.heartbeat = append(out.heartbeat, promql.FPoint{T: t.time, F: seconds(t.time)})
+}
+
+// recordUse records the readings, the owners and the time of a GPU that reports.
+func (t *tracker) recordUse(ledger *ledger, d *device, attributed bool) {
+	utilization, power := math.NaN(), math.NaN()
+	if !d.frozen() && !d.lost() {
+		utilization, power = recordReadings(ledger.out, d), d.reading(fieldPower)
+	}
+	var usages []usage
+	d.holders = t.findHolders(d)
+	if d.ownershipKnown = d.ownershipKnown || len(d.holders) > 0 || attributed; d.ownershipKnown {
+		ledger.out.add(metricAllocated, float64(min(1, len(d.holders))))
+		var sized bool
+		if usages, sized = recordOwners(ledger.out, d, utilization, power); !sized {
+			utilization = math.NaN()
+		}
+	}
+	ledger.add(d, true, true, utilization, power, usages)
 }
 
 func (t *tracker) recordHealth(out *output, d *device, reporting bool) {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -242,33 +243,15 @@ func TestFailuresAreCountedOnce(t *testing.T) {
 	}
 }
 
-// Live evaluation starts at the present, and a backfill records the steps before it later.
-func TestFailuresAreCountedOnceAcrossAGap(t *testing.T) {
-	t.Parallel()
-	tracker := inventoryGroup(t).Rules[0].Custom
-	for _, name := range []string{"worse XID takes over", "frozen", "missing after its node has rebooted"} {
-		for _, gapStart := range []int{0, 5} {
-			db, failures := memDB{}, 0
-			inventoryCases[name].setup(db)
-			for _, span := range [][2]int{{0, gapStart - 1}, {40, 60}, {gapStart, 39}} {
-				if span[0] > span[1] {
-					continue
-				}
-				steps := rules.StepsIn(minute(span[0]), minute(span[1]), time.Minute)
-				m, err := tracker.New(time.Hour).Record(t.Context(), db.query, steps)
-				require.NoError(t, err)
-				for _, s := range m {
-					if s.Metric.Get("__name__") == LedgerFailures {
-						failures += len(s.Floats)
-					}
-				}
-				if span[0] == 0 {
-					db.insert(m...)
-				}
-			}
-			assert.Equal(t, 1, failures, "%s, with a gap from minute %d", name, gapStart)
+// filter returns the samples of m that satisfy keep.
+func filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix) {
+	for _, s := range m {
+		s.Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return !keep(p) })
+		if len(s.Floats) > 0 {
+			kept = append(kept, s)
 		}
 	}
+	return kept
 }
 
 // A ruler that takes over at any step records the same series as one that never stopped.
@@ -292,17 +275,17 @@ func TestRestore(t *testing.T) {
 						sources[q.Expr], err = db.query(ctx, all)
 					}
 					wanted := func(p promql.FPoint) bool { return q.Steps.Start <= p.T && p.T <= q.Steps.End }
-					return rules.Filter(sources[q.Expr], wanted), err
+					return filter(sources[q.Expr], wanted), err
 				}
-				m, err := tracker.New(time.Hour).Record(t.Context(), query, rules.StepsIn(minute(from), minute(60), time.Minute))
+				m, err := tracker.New(rules.Shard{}, 0).Record(t.Context(), query, rules.StepsIn(minute(from), minute(60), time.Minute))
 				require.NoError(t, err)
 				return m
 			}
 			want := record(db, 0)
 			for from := 1; from <= 60; from++ {
 				stored, wanted, got := maps.Clone(db), memDB{}, memDB{}
-				stored.insert(rules.Filter(want, func(p promql.FPoint) bool { return p.T < minute(from) })...)
-				wanted.insert(rules.Filter(want, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
+				stored.insert(filter(want, func(p promql.FPoint) bool { return p.T < minute(from) })...)
+				wanted.insert(filter(want, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
 				got.insert(record(stored, from)...)
 				require.Equal(t, wanted.matrix().String(), got.matrix().String(), "restart at minute %d", from)
 			}
@@ -324,7 +307,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 			require.NoError(t, err)
 			stored.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(29) + 1, F: v}}})
 			steps := rules.StepsIn(minute(30), minute(40), time.Minute)
-			m, err := g.Rules[0].Custom.New(time.Hour).Record(t.Context(), stored.query, steps)
+			m, err := g.Rules[0].Custom.New(rules.Shard{}, 0).Record(t.Context(), stored.query, steps)
 			require.NoError(t, err)
 			after := outcome{t: t, recorded: memDB{}}
 			after.recorded.insert(m...)
@@ -388,34 +371,6 @@ func TestReadingsWithoutStalenessMarkers(t *testing.T) {
 		assert.Equal(t, "0-19", o.spans(LedgerGPUSeconds+`{state="busy"}`), e.util)
 		assert.Equal(t, "40-59", o.spans("varve:gpu_power_watts < 200"), e.util)
 		assert.Empty(t, o.spans(metricFault), e.util)
-	}
-}
-
-// History arrives while the model is running, and is backfilled after live evaluation has begun.
-func TestLiveEvaluationContinuesLateHistory(t *testing.T) {
-	t.Parallel()
-	db, tracker := memDB{}, defaultGroup(t, time.Minute).Rules[0].Custom
-	live := tracker.New(time.Hour)
-	record := func(r rules.Recorder, from, to int) error {
-		m, err := r.Record(t.Context(), db.query, rules.StepsIn(minute(from), minute(to), time.Minute))
-		db.insert(m...)
-		return err
-	}
-	require.ErrorIs(t, record(live, 49, 49), rules.ErrInactive)
-	db.working(gpuA, 0, 60)
-	db.constant(xidA, 30, 60, 48)
-	db.working(gpuB, 0, 9)
-	require.NoError(t, record(live, 50, 50))
-	require.NoError(t, record(tracker.New(0), 0, 49))
-	for step := 51; step <= 60; step++ {
-		require.NoError(t, record(live, step, step))
-	}
-	for expr, want := range map[string]float64{
-		"count(varve:gpu_healthy == 0)": 2, "sum(sum_over_time(" + LedgerFailures + "[2h]))": 2,
-	} {
-		m, err := db.query(t.Context(), rules.Query{Expr: expr, Steps: rules.At(minute(60))})
-		require.NoError(t, err)
-		require.Equal(t, want, m[0].Floats[0].F, expr)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/gpu/alias"
@@ -156,10 +157,10 @@ func (s *stores) labels(
 const maxMaskedSeries = 1500
 
 // remainingLabels is like Ingesters.Labels, but omits deleted series, which ingesters know nothing about. ok is false
-// if no tombstone applies, or if the series are too many or cannot be read.
+// if no deletion applies, or if the series are too many or cannot be read.
 func (s *stores) remainingLabels(ctx context.Context, req source.Request, name string) (values []string, ok bool) {
 	tombstones := s.bucket.Tombstones(req.Tenant, req.Start, req.End)
-	if len(tombstones) == 0 {
+	if !slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool { return t.Replacement == nil }) {
 		return nil, false
 	}
 	req.AllReplicas, req.Partial = true, false // The caller would not see warnings.

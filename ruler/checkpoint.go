@@ -9,6 +9,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -19,7 +20,6 @@ type checkpoint struct {
 	Evaluated int64 `json:"evaluated"`
 	// SavedAt is when the checkpoint was written, and so about when its alerts were last sent.
 	SavedAt int64                     `json:"saved_at"`
-	Gaps    []gap                     `json:"gaps,omitempty"`
 	Alerts  map[string][]*rules.Alert `json:"alerts,omitempty"` // By rules.State.Key.
 }
 
@@ -36,9 +36,10 @@ const (
 
 // progress tracks a group's evaluations and its checkpoint.
 type progress struct {
-	evaluated int64 // The last complete step, or 0.
-	takenOver bool  // That step was evaluated by another runner.
-	failing   bool  // The last step was not complete.
+	evaluated int64        // The last complete step, or 0.
+	takenOver bool         // That step was evaluated by another runner.
+	failing   bool         // The last step was not complete.
+	gaps      []late.Range // Those that are not in the queue yet.
 
 	restored bool   // The checkpoint has been read, so it may be overwritten.
 	saved    uint64 // Its hash.
@@ -49,6 +50,9 @@ type progress struct {
 // another ruler has got further, as when this one was frozen or cut off from the cluster. While the bucket is
 // unavailable, the group is evaluated without its checkpoint, because a late alert is better than none.
 func (r *runner) restore(ctx context.Context) {
+	if r.shard.Index > 0 {
+		return
+	}
 	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
 	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
 		r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
@@ -70,11 +74,8 @@ func (r *runner) restore(ctx context.Context) {
 		p.evaluated, p.takenOver = c.Evaluated, true
 	case !first:
 		return
-	case c.Evaluated > 0: // The catch-up also repeats the steps that this runner has evaluated.
-		c.Gaps = append(c.Gaps, gap{c.Evaluated + 1, p.evaluated})
-	}
-	for _, g := range c.Gaps {
-		r.gaps.add(g)
+	case c.Evaluated > 0 && r.records(): // The gap also covers the steps that this runner has evaluated.
+		r.addGap(c.Evaluated+1, p.evaluated)
 	}
 	outage := now.Sub(time.UnixMilli(c.SavedAt))
 	if outage <= alertValidity+max(r.evaluator.Group.Interval, resendInterval) {
@@ -82,14 +83,14 @@ func (r *runner) restore(ctx context.Context) {
 	}
 	p.saved, p.savedAt = c.hash(), time.Now()
 	if r.evaluator.Restore(c.Alerts, c.Evaluated, outage); !first {
-		p.saved = r.snapshot().hash() // The other ruler keeps saving, whatever gaps this one has in addition.
+		p.saved = r.snapshot().hash() // The other ruler keeps saving.
 	}
 	r.outbox.postponeRenewal(time.Now())
 	r.outbox.replace(r.notifications())
 }
 
 func (r *runner) snapshot() checkpoint {
-	c := checkpoint{r.progress.evaluated, r.opts.Now().UnixMilli(), r.gaps.list(), map[string][]*rules.Alert{}}
+	c := checkpoint{r.progress.evaluated, r.opts.Now().UnixMilli(), map[string][]*rules.Alert{}}
 	for _, s := range r.evaluator.States {
 		for _, a := range s.Alerts {
 			c.Alerts[s.Key] = append(c.Alerts[s.Key], a)
@@ -98,11 +99,8 @@ func (r *runner) snapshot() checkpoint {
 	return c
 }
 
-// hash covers the gaps and the states of the alerts, in any order. It is 0 if there are none.
+// hash covers the states of the alerts, in any order. It is 0 if there are none.
 func (c checkpoint) hash() (sum uint64) {
-	for _, g := range c.Gaps {
-		sum += xxhash.Sum64(fmt.Append(nil, g))
-	}
 	for key, alerts := range c.Alerts {
 		for _, a := range alerts {
 			if a != nil {
@@ -113,16 +111,25 @@ func (c checkpoint) hash() (sum uint64) {
 	return sum
 }
 
-// save writes the checkpoint if its alerts or gaps have changed. Mere progress is saved less often, unless forced.
+// save queues the gaps, and then writes the checkpoint if its alerts have changed. Mere progress is saved less often,
+// unless forced.
 func (r *runner) save(ctx context.Context, force bool) {
-	p, c := &r.progress, r.snapshot()
+	writeCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	p := &r.progress
+	if err := late.Add(writeCtx, r.opts.Bucket, r.tenant, p.gaps...); err != nil {
+		r.fail(ctx, "checkpoint", "failed to queue missed steps", err, "group", r.id)
+		return
+	}
+	p.gaps = nil
+	c := r.snapshot()
 	var due bool
 	switch age := time.Since(p.savedAt); {
 	case len(c.Alerts) > 0 && p.failing:
 		due = age >= failingCheckpointInterval
 	case len(c.Alerts) > 0:
 		due = force || age >= alertCheckpointInterval
-	case r.records() && r.evaluator.Idle == nil && p.evaluated > 0:
+	case r.records() && !r.evaluator.Inactive && p.evaluated > 0:
 		due = force || age >= checkpointInterval
 	}
 	state := c.hash()
@@ -131,9 +138,7 @@ func (r *runner) save(ctx context.Context, force bool) {
 	}
 	data, err := json.Marshal(c)
 	if err == nil {
-		ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
-		defer cancel()
-		err = r.opts.Bucket.Upload(ctx, checkpointPrefix+r.id, bytes.NewReader(data))
+		err = r.opts.Bucket.Upload(writeCtx, checkpointPrefix+r.id, bytes.NewReader(data))
 	}
 	if r.fail(ctx, "checkpoint", "failed to write checkpoint", err, "group", r.id); err == nil {
 		p.saved, p.savedAt = state, time.Now()

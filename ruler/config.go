@@ -31,10 +31,8 @@ type Config struct {
 	Evaluates bool
 	// MaxConcurrent limits the queries of rules that run at once.
 	MaxConcurrent int
-	// PollInterval is how often the stored groups and the tenants are listed.
+	// PollInterval is how often the stored groups, the late samples and the tenants are listed.
 	PollInterval time.Duration
-	// CatchUpWindow is the age up to which missed results can be written to the ingesters. Older ones go to the bucket.
-	CatchUpWindow time.Duration
 	// EnableAdminAPI allows backfills that remove series which they cannot compute again.
 	EnableAdminAPI bool
 	// GPU configures the GPU model. Nil disables it.
@@ -88,14 +86,15 @@ type Options struct {
 	Ready func() error
 	// Tenants returns the tenants that have samples in ingesters. The result may be valid in spite of an error.
 	Tenants func(context.Context) ([]string, error)
-	// CheckIngesters returns nil only if no ingester has samples of the tenant before the time in Unix milliseconds.
-	CheckIngesters func(ctx context.Context, tenant string, before int64) error
-	ReplicaLabels  func(tenant string) []string
-	Limits         tenant.LimitsFunc
+	// Reload makes all processes that query, including this one, list the tenant's blocks again.
+	Reload        func(ctx context.Context, tenant string) error
+	ReplicaLabels func(tenant string) []string
+	Limits        tenant.LimitsFunc
 
-	// Owns reports whether this ruler evaluates the group with the given key. Peers calls Status on the other rulers,
-	// and its result is valid in spite of an error. Both are nil outside a cluster.
-	Owns  func(key string) bool
+	// Rank returns this ruler's place among the n rulers for the group with the given key, or -1. The first evaluates the
+	// group, and the others take shards of it if it is a GPU model. Peers calls Status on the other rulers, and its result
+	// is valid in spite of an error. Both are nil outside a cluster.
+	Rank  func(key string) (rank, n int)
 	Peers func(ctx context.Context, tenant string) ([][]byte, error)
 
 	// Memory, if set, returns the bytes that the process uses, and its limit.

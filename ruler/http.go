@@ -491,7 +491,7 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 		return err
 	}
 	isSet := func(param string) bool { return req.URL.Query().Get(param) == "true" }
-	b := &backfill{Ruler: r, tenant: tenant, force: isSet("force"), allowRemoval: isSet("allow_removal")}
+	b := &backfill{Ruler: r, tenant: tenant, allowRemoval: isSet("allow_removal")}
 	if b.allowRemoval && !r.cfg.EnableAdminAPI {
 		return invalid("allow_removal can delete any series, so it needs --web.enable-admin-api")
 	}

@@ -14,8 +14,6 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/store"
-	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
@@ -49,15 +47,7 @@ func (w *world) limit(l tenant.Limits) {
 
 // failGPUs enables the GPU model, and gives tenant a GPUs that raise GPURowRemapFailed from the given minute.
 func (w *world) failGPUs(n, from int) {
-	blocks, err := store.Open(store.DefaultConfig(), store.Options{Bucket: w.bucket, Objects: memoryObjects{w.bucket}})
-	require.NoError(w.t, err)
-	w.t.Cleanup(func() { blocks.Close() })
-	w.also(func(c *ruler.Config, o *ruler.Options) {
-		c.GPU = new(gpu.DefaultConfig())
-		o.Blocks = blocks
-		o.Tenants = func(context.Context) ([]string, error) { return []string{"a"}, nil }
-		o.CheckIngesters = func(context.Context, string, int64) error { return errDown }
-	})
+	w.withModel()
 	for i := range n {
 		for name, first := range map[string]int{"DCGM_FI_DEV_GPU_TEMP": 0, "DCGM_FI_DEV_ROW_REMAP_FAILURE": from} {
 			s := promql.Series{Metric: labels.FromStrings(
@@ -225,12 +215,12 @@ func TestChangingAGroupStopsItsCatchUp(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 		hangs.Store(true)
-		w.until(6.5)
+		w.until(7.5)
 		require.EqualValues(t, 2, running.Load(), "the evaluation and the catch-up")
 		w.setRules("{record: r, expr: '1'}")
-		w.until(8.5)
+		w.until(12.5)
 		require.Zero(t, running.Load())
-		require.Equal(t, "2-7:1", w.points("r"), "the step that was cut short is caught up too")
+		require.Equal(t, "2-11:1", w.points("r"), "the step that was cut short is caught up too")
 	})
 }
 

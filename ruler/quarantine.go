@@ -56,7 +56,7 @@ func (c *crashState) against(version string) (_ crashRecord, found bool) {
 }
 
 // quarantine returns an error that explains why a definition is quarantined, or nil. It is retryable, so that the steps
-// that are missed are caught up.
+// that are missed are recomputed.
 func (r *runner) quarantine(d *definition) error {
 	if d == nil {
 		return nil
@@ -138,21 +138,21 @@ func (r *Ruler) writeRecord(ctx context.Context, id string, record crashRecord) 
 
 func (r *Ruler) timestamp() string { return r.opts.Now().UTC().Format(time.RFC3339) }
 
-// guard calls work, and returns an error if that panics. Unless version is empty, a crash quarantines that version.
-func (r *runner) guard(ctx context.Context, version string, work func(context.Context)) (err error) {
+// guard calls work for a group, and returns an error if that panics. Unless version is empty, a crash of the process
+// quarantines that version.
+func (r *Ruler) guard(ctx context.Context, id, version string, work func(context.Context)) (err error) {
 	defer func() {
-		p := recover()
-		if p == nil {
-			return
-		}
-		r.log.Error("rule group panicked", "panic", p, "stack", string(debug.Stack()))
-		err = series.Errorf(series.Unavailable, "evaluation panicked; see the ruler's log")
-		if version != "" {
-			r.setRecord(ctx, crashRecord{version, "its evaluation panicked at " + r.timestamp()})
+		if p := recover(); p != nil {
+			r.opts.Logger.Error("rule group panicked", "group", id, "panic", p, "stack", string(debug.Stack()))
+			err = series.Errorf(series.Unavailable, "evaluation panicked; see the ruler's log")
 		}
 	}()
-	pprof.Do(ctx, pprof.Labels(crashLabel, r.id+" "+version), work) // See ReportCrash.
+	pprof.Do(ctx, pprof.Labels(crashLabel, id+" "+version), work) // See ReportCrash.
 	return nil
+}
+
+func (r *Ruler) panicRecord(version string) crashRecord {
+	return crashRecord{version, "its evaluation panicked at " + r.timestamp()}
 }
 
 var (

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"maps"
 	"math"
+	"os"
 	"slices"
 	"sync"
 	"time"
@@ -37,8 +38,6 @@ type Ruler struct {
 	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
 	// cannot stop the others' backtests.
 	backtests, backfills *fair.Gate
-	// building guards Config.Dir. A gate cannot, because it may exceed its slots to admit another tenant.
-	building *semaphore.Weighted
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
 	uploads *fair.Gate
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
@@ -46,10 +45,13 @@ type Ruler struct {
 	// trials serializes the evaluations of groups that are suspected of a crash.
 	trials *semaphore.Weighted
 	ready  chan struct{} // See waitReady.
+	// listedStored is set once the tenants in the bucket have been listed. Only poll uses it.
+	listedStored bool
 
 	mu             sync.Mutex
-	runners        map[string]*runner // By groupID.
-	tenants        map[string]bool    // Those that have had samples.
+	runners        map[string]*runner    // By groupID.
+	desired        map[string]definition // By groupID, whoever owns them.
+	tenants        map[string]bool       // Those that have had samples.
 	quotas         map[quotaKey]*rules.Quota
 	unsavedCrashes map[string]crashRecord // By groupID, until the group's runner starts.
 }
@@ -66,8 +68,8 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	if opts.Owns == nil {
-		opts.Owns = func(string) bool { return true }
+	if opts.Rank == nil {
+		opts.Rank = func(string) (int, int) { return 0, 1 }
 	}
 	r := &Ruler{
 		cfg: cfg, opts: opts, runners: map[string]*runner{}, tenants: map[string]bool{}, ready: make(chan struct{}),
@@ -80,7 +82,6 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		backfills: fair.NewGate(1, func(string) int { return 1 }),
 		uploads:   fair.NewGate(2, func(string) int { return 1 }),
 		templates: fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
-		building:  semaphore.NewWeighted(1),
 		trials:    semaphore.NewWeighted(1),
 		quotas:    map[quotaKey]*rules.Quota{},
 		metrics:   newMetrics(opts.Registerer),
@@ -90,6 +91,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 			return nil, err
 		}
 	}
+	_ = os.RemoveAll(cfg.Dir) // What a backfill has left in a crash only takes space.
 	r.sender, err = newSender(cfg, opts)
 	return r, err
 }
@@ -108,12 +110,12 @@ func newMetrics(reg prometheus.Registerer) metrics {
 		missed: counter("varve_ruler_missed_evaluations_total",
 			"Evaluations of rule groups that were skipped because the previous one took too long.", "tenant"),
 		backgroundFailures: counter("varve_ruler_operation_failures_total",
-			"Failures of the operations sync, checkpoint, quarantine, catch_up and backfill. All are retried.", "operation"),
+			"Failures of the operations sync, checkpoint, quarantine and recompute. All are retried.", "operation"),
 		quarantined: promauto.With(reg).NewGaugeVec(prometheus.GaugeOpts{
 			Name: "varve_ruler_quarantined_groups", Help: "Rule groups that are not evaluated because they crashed a ruler.",
 		}, []string{"tenant"}),
 		groups: gauge("varve_ruler_groups", "Rule groups that this ruler evaluates, including one GPU model per tenant."),
-		gaps:   gauge("varve_ruler_gaps", "Time ranges whose recording rules have yet to be caught up."),
+		gaps:   gauge("varve_ruler_gaps", "Time ranges whose recording rules have yet to be recomputed."),
 	}
 }
 
@@ -150,11 +152,7 @@ func (r *Ruler) Run(ctx context.Context) {
 			}
 		}
 		close(r.ready)
-		for r.model != nil && sleep(ctx, reconcileInterval) {
-			if r.source.listed.Load() {
-				r.maintainModels(ctx)
-			}
-		}
+		r.followInputs(ctx)
 	})
 	// Definitions are costly to build, so they are reused until a group changes. Tenants are never removed, so their
 	// number tells whether there are new ones.
@@ -182,22 +180,22 @@ func (r *Ruler) waitReady(ctx context.Context) bool {
 // poll reloads the stored groups, and looks for tenants that may need the GPU model.
 func (r *Ruler) poll(ctx context.Context) {
 	r.fail(ctx, "sync", "failed to reload stored rule groups", cmp.Or(r.source.sync(ctx, ""), r.source.storedErr()))
-	if r.model != nil {
-		names, err := r.opts.Tenants(ctx)
-		r.addTenants(names)
-		if err != nil { // The other replicas have the same tenants.
-			r.opts.Logger.Debug("failed to list the tenants of some ingesters", "err", err)
-		}
+	if r.model == nil {
+		return
 	}
-}
-
-// addStoredTenants adds the tenants that have blocks, and may have no samples in ingesters.
-func (r *Ruler) addStoredTenants(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
-	defer cancel()
-	names, err := catalog.Tenants(ctx, r.opts.Bucket)
+	names, err := r.opts.Tenants(ctx)
 	r.addTenants(names)
-	return err
+	if err != nil { // The other replicas have the same tenants.
+		r.opts.Logger.Debug("failed to list the tenants of some ingesters", "err", err)
+	}
+	if !r.listedStored { // A fleet whose samples have all left the ingesters is still missing.
+		ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+		defer cancel()
+		names, err = catalog.Tenants(ctx, r.opts.Bucket)
+		r.addTenants(names)
+		r.listedStored = err == nil
+		r.fail(ctx, "sync", "failed to list tenants", err)
+	}
 }
 
 func (r *Ruler) addTenants(names []string) {
@@ -294,11 +292,12 @@ func isModel(g *rules.Group) bool { return g.File == gpu.File && g.Name == gpu.G
 func (r *Ruler) reconcile(ctx context.Context, wg *sync.WaitGroup, desired map[string]definition) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	r.desired = desired
 	for id, run := range r.runners {
 		switch d, ok := desired[id]; {
 		case run.done.Load():
 			delete(r.runners, id)
-		case !r.opts.Owns(id):
+		case r.shardOf(id, run.isModel) != run.shard:
 			run.stop() // The group has moved, so its series and alerts go on.
 		case !ok:
 			run.update(nil)
@@ -307,11 +306,23 @@ func (r *Ruler) reconcile(ctx context.Context, wg *sync.WaitGroup, desired map[s
 		}
 	}
 	for id, d := range desired {
-		if r.runners[id] == nil && r.opts.Owns(id) {
-			r.runners[id] = r.startRunner(ctx, wg, id, d)
+		if shard := r.shardOf(id, isModel(d.group)); r.runners[id] == nil && shard.Count > 0 {
+			r.runners[id] = r.startRunner(ctx, wg, id, d, shard)
 		}
 	}
 	r.metrics.groups.Set(float64(len(r.runners)))
+}
+
+// shardOf returns the part of a group that this ruler evaluates. Its Count is 0 if there is none.
+func (r *Ruler) shardOf(id string, model bool) rules.Shard {
+	rank, n := r.opts.Rank(id)
+	if n = min(n, gpu.MaxShards); !model {
+		n = 1
+	}
+	if rank < 0 || rank >= n {
+		return rules.Shard{}
+	}
+	return rules.Shard{Index: rank, Count: n}
 }
 
 // quotaKey gives the alerts that a tenant adds to the GPU model a quota of their own, because they may replace built-in

@@ -2,7 +2,6 @@ package ruler
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -11,29 +10,29 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// linger is how long the GPU model is recorded after the last GPU has stopped reporting. Later steps are left open for
-// the senders' backlog, because recorded results cannot be changed until their day is recomputed.
-const linger = 45 * time.Minute
-
 // runner evaluates one group on its schedule.
 type runner struct {
 	*Ruler
 	id, tenant string
-	log        *slog.Logger
-	ctx        context.Context
-	stop       context.CancelFunc
-	done       atomic.Bool
+	isModel    bool
+	// shard is the part of the group to evaluate. Only the first has the alerts, the checkpoint and the status.
+	shard rules.Shard
+	log   *slog.Logger
+	ctx   context.Context
+	stop  context.CancelFunc
+	done  atomic.Bool
 
 	wanted  atomic.Pointer[definition]  // Nil once the group has been deleted.
 	status  atomic.Pointer[groupStatus] // Nil until the first evaluation.
-	gaps    gapList
 	outbox  outbox
 	crashes crashState
 
@@ -43,7 +42,8 @@ type runner struct {
 	resolved    []notification // Since the last evaluation. The alerts of removed rules appear nowhere else.
 	lastError   string
 	store       func(context.Context, promql.Matrix) error
-	quarantined bool // As last reported.
+	rewoundBy   ulid.ULID // See rewind.
+	quarantined bool      // As last reported.
 	lastLink    struct {
 		rule *rules.Rule
 		url  string
@@ -51,16 +51,16 @@ type runner struct {
 }
 
 // startRunner adds a runner to wg. The caller must hold r.mu.
-func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition) *runner {
+func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition, shard rules.Shard) *runner {
 	run := &runner{
-		Ruler: r, id: id, tenant: d.tenant,
+		Ruler: r, id: id, tenant: d.tenant, isModel: isModel(d.group), shard: shard,
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
 	}
 	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]
 	delete(r.unsavedCrashes, id)
 	run.store = run.write
 	env := rules.Env{
-		Query: r.query, Linger: linger, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
+		Query: r.query, Shard: shard, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
 		Quota:  r.quota(d.tenant, isModel(d.group)),
 		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
 		OnResolve: func(rule *rules.Rule, a rules.Alert) {
@@ -72,12 +72,23 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 	} else { // The built-in alerts must not wait for the templates of other groups.
 		env.Throttle = r.throttleTemplates
 	}
+	d = run.ownPart(d)
 	run.evaluator = rules.NewEvaluator(d.group, env)
 	run.ctx, run.stop = context.WithCancel(tenant.NewContext(ctx, d.tenant))
 	d.ctx, d.cancel = context.WithCancel(run.ctx)
 	run.wanted.Store(&d)
 	wg.Go(func() { run.run(run.ctx) })
 	return run
+}
+
+// ownPart leaves only the custom rule in the definition of any shard but the first.
+func (r *runner) ownPart(d definition) definition {
+	if r.shard.Index == 0 {
+		return d
+	}
+	g := *d.group
+	g.Rules = g.Rules[:1]
+	return definition{tenant: d.tenant, group: &g, fingerprint: d.fingerprint}
 }
 
 // update replaces the group's definition, and cancels the work on the old one. A step that is cut short becomes a gap.
@@ -88,6 +99,7 @@ func (r *runner) update(d *definition) {
 		return
 	}
 	if d != nil {
+		*d = r.ownPart(*d)
 		d.ctx, d.cancel = context.WithCancel(r.ctx)
 	}
 	r.wanted.Store(d)
@@ -107,7 +119,6 @@ func (r *runner) run(ctx context.Context) {
 		return
 	}
 	r.syncRecord(ctx, "")
-	wg.Go(func() { r.catchUp(ctx) })
 	for last := int64(0); ctx.Err() == nil; {
 		d := r.wanted.Load()
 		if d == nil {
@@ -168,10 +179,32 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 		version = "" // The fallback is never quarantined.
 	}
 	r.apply(d)
-	if err := r.guard(ctx, version, func(ctx context.Context) { errs = r.evaluator.Eval(ctx, step) }); err != nil {
+	r.rewind(step)
+	eval := func(ctx context.Context) { errs = r.evaluator.Eval(ctx, step) }
+	if err := r.guard(ctx, r.id, version, eval); err != nil {
+		if version != "" {
+			r.setRecord(ctx, r.panicRecord(version))
+		}
 		return r.evaluator.Fail(err)
 	}
 	return errs
+}
+
+// maxRewind is the age up to which a recomputed state replaces the current one. A recomputation that ends with an
+// older one goes on.
+const maxRewind = 15 * time.Minute
+
+// rewind makes the GPU model continue from a recomputation that has ended with another state than was recorded.
+func (r *runner) rewind(step rules.Steps) {
+	if !r.isModel {
+		return
+	}
+	for _, t := range r.opts.Blocks.Tombstones(r.tenant, step.Start-maxRewind.Milliseconds(), step.Start) {
+		if t.Replacement != nil && t.Replacement.Diverged && t.ID.Compare(r.rewoundBy) > 0 {
+			r.evaluator.Rewind(t.To - 1)
+			r.rewoundBy = t.ID
+		}
+	}
 }
 
 // evaluate evaluates one step, notifies the Alertmanagers and saves the state.
@@ -206,12 +239,22 @@ func (r *runner) advance(step rules.Steps) {
 	if p.failing = slices.ContainsFunc(r.evaluator.States, failed); p.failing {
 		return
 	}
-	// The gap includes this step, at which only a catch-up knows which of the previous owner's series have ended.
-	interrupted := p.takenOver || step.Start > p.evaluated+step.Interval
-	if records && r.evaluator.Idle == nil && interrupted && p.evaluated > 0 && step.Start > p.evaluated {
-		r.gaps.add(gap{p.evaluated + 1, step.Start})
+	// The gap includes this step, at which only a recomputation knows which of the previous owner's series have ended.
+	interrupted := p.evaluated > 0 && (p.takenOver || step.Start > p.evaluated+step.Interval)
+	switch {
+	case !records || r.evaluator.Inactive || step.Start <= p.evaluated:
+	case interrupted:
+		r.addGap(p.evaluated+1, step.Start)
+	case r.isModel && (r.evaluator.States[0].Err != nil || r.shard.Index > 0 && p.evaluated == 0):
+		r.addGap(step.Start, step.Start) // The ledger must be complete even if ingesters have rejected a part of it.
 	}
 	p.takenOver, p.evaluated = false, max(p.evaluated, step.Start)
+}
+
+// addGap notes that the steps in [from, to] must be computed again. save puts them in the queue.
+func (r *runner) addGap(from, to int64) {
+	gap := late.Range{Group: r.id, From: from, To: to, Seen: r.opts.Now().UnixMilli()}
+	r.progress.gaps = late.Merge(append(r.progress.gaps, gap))
 }
 
 // records reports whether the group has recording rules.
@@ -260,13 +303,8 @@ func (r *runner) write(ctx context.Context, m promql.Matrix) error {
 			n += count
 		}
 	})
-	switch {
-	case rejected.Has(series.ReasonTooOld):
-		return fmt.Errorf("%w: %w", errTooOld, rejected)
-	case n > 0:
+	if n > 0 {
 		return fmt.Errorf("results were rejected: %w", rejected)
 	}
 	return nil
 }
-
-var errTooOld = errors.New("results are too old for the ingesters")

@@ -1,10 +1,8 @@
 package ruler_test
 
 import (
-	"bytes"
 	"context"
 	"fmt"
-	"io"
 	"math"
 	"strings"
 	"testing"
@@ -13,9 +11,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
-	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler"
@@ -293,55 +289,6 @@ func TestCatchUpAfterOutage(t *testing.T) {
 		require.Regexp(t, "^[01]-49:8$", w.points("twice")) // The order of the groups decides about the first step.
 		require.Zero(t, m.metric("varve_ruler_gaps"))
 		w.requirePages("", "6-15", "6-15 40-")
-	})
-}
-
-// memoryObjects reads the blocks of an in-memory bucket.
-type memoryObjects struct{ *objstore.InMemBucket }
-
-func (memoryObjects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
-func (memoryObjects) Evict(string, int64)                                         {}
-
-func (o memoryObjects) At(_ context.Context, name string, _ int64) io.ReaderAt {
-	return bytes.NewReader(o.Objects()[name])
-}
-
-func TestCatchUpWritesOldResultsToTheBucket(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		blocks, err := store.Open(store.DefaultConfig(), store.Options{Bucket: w.bucket, Objects: memoryObjects{w.bucket}})
-		require.NoError(t, err)
-		defer blocks.Close()
-		w.configure = func(_ *ruler.Config, o *ruler.Options) { o.Blocks = blocks }
-		w.temp(0, 200, 100, 110)
-		w.setRules(countRule, hotRule)
-		w.until(1.5)
-		m := w.run("r1")
-		w.until(10.5)
-		m.stop()
-		w.until(190.5)
-		m = w.run("r1")
-		w.until(195.5)
-		require.Empty(t, m.get("a", "rules").Data.Groups[0].Gaps)
-		require.Equal(t, "0-9:1 83-194:1", w.points("gpus"))
-		w.requirePages()
-
-		require.NoError(t, blocks.Sync(t.Context(), "a"))
-		stored, _, err := blocks.Stored(t.Context(), "a")
-		require.NoError(t, err)
-		var s promql.Series
-		for _, manifest := range stored {
-			r := blocks.Reader().Metrics("a", manifest, manifest.From, manifest.To-1)
-			defer r.Close()
-			require.NoError(t, r.Select(t.Context(), "gpus"))
-			require.Equal(t, 1, r.Len())
-			for _, c := range r.Chunks(0) {
-				for it := c.Samples.Iterator(nil); it.Next() != 0; {
-					at, v := it.At()
-					s.Floats = append(s.Floats, promql.FPoint{T: at, F: v})
-				}
-			}
-		}
-		require.Equal(t, "10-82:1", w.describe(promql.Matrix{s}))
 	})
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -30,7 +31,7 @@ type groupStatus struct {
 	Limit          int           `json:"limit"`
 	EvaluationTime float64       `json:"evaluationTime"`
 	LastEvaluation time.Time     `json:"lastEvaluation"`
-	// Gaps are the time ranges that have yet to be caught up.
+	// Gaps are the time ranges that have yet to be recomputed.
 	Gaps []string `json:"gaps,omitempty"`
 	// Quarantine says why the group is quarantined, if it is.
 	Quarantine string `json:"quarantine,omitempty"`
@@ -80,7 +81,7 @@ func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64) *groupSta
 	g := &groupStatus{
 		Name: e.Group.Name, File: e.Group.File, Rules: []*ruleStatus{}, Interval: e.Group.Interval.Seconds(),
 		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at,
-		Inactive: errors.Is(e.Idle, rules.ErrInactive) || at.IsZero() && isModel(e.Group),
+		Inactive: e.Inactive || at.IsZero() && isModel(e.Group),
 	}
 	for _, s := range e.States {
 		r := &ruleStatus{
@@ -149,7 +150,7 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		r.mu.Lock()
 		run := r.runners[groupID(tenant, g.File, g.Name)]
 		r.mu.Unlock()
-		if run == nil || run.status.Load() == nil {
+		if run == nil || run.shard.Index > 0 || run.status.Load() == nil {
 			s.Groups = append(s.Groups, newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0))
 			continue
 		}
@@ -157,9 +158,6 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		if err := run.quarantine(run.wanted.Load()); err != nil {
 			status.Quarantine = err.Error()
 			s.Warnings = append(s.Warnings, fmt.Sprintf("%s: %q: %s", g.File, g.Name, err))
-		}
-		for _, g := range run.gaps.list() {
-			status.Gaps = append(status.Gaps, g.String())
 		}
 		isFiring := func(rule *ruleStatus) bool { return rule.State == "firing" }
 		if len(r.cfg.AlertmanagerURLs) == 0 && slices.ContainsFunc(status.Rules, isFiring) {
@@ -170,9 +168,10 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 	return s
 }
 
-// mergedStatus merges the states of all rulers. Each group appears once, as of its latest evaluation.
-func (r *Ruler) mergedStatus(ctx context.Context, tenant string) (s tenantStatus, unreachable bool) {
+// clusterStatus merges the states of all rulers. Each group appears once, as of its latest evaluation.
+func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatus) {
 	var parts []tenantStatus
+	var unreachable bool
 	if r.opts.Peers != nil {
 		responses, err := r.opts.Peers(ctx, tenant)
 		for _, data := range responses {
@@ -200,12 +199,6 @@ func (r *Ruler) mergedStatus(ctx context.Context, tenant string) (s tenantStatus
 		return cmp.Or(cmp.Compare(a.File, b.File), cmp.Compare(a.Name, b.Name), b.LastEvaluation.Compare(a.LastEvaluation))
 	})
 	s.Groups = slices.CompactFunc(s.Groups, func(a, b *groupStatus) bool { return a.File == b.File && a.Name == b.Name })
-	return s, unreachable
-}
-
-// clusterStatus returns the state of a tenant's groups as the API shows it.
-func (r *Ruler) clusterStatus(ctx context.Context, tenant string) tenantStatus {
-	s, unreachable := r.mergedStatus(ctx, tenant)
 	// A model that nobody has evaluated may be running on a ruler that did not answer, so it is then listed as unknown.
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {
 		return g.Inactive && (!unreachable || !g.LastEvaluation.IsZero())
@@ -231,6 +224,10 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 		return invalid("group_limit must be a positive integer, got %q", params.Get("group_limit"))
 	}
 	status := r.clusterStatus(req.Context(), tenant)
+	gaps, err := r.gaps(req.Context(), tenant)
+	if err != nil {
+		status.Warnings = append(status.Warnings, fmt.Sprint("failed to list gaps: ", err))
+	}
 	result := struct {
 		Groups []*groupStatus `json:"groups"`
 		Next   string         `json:"groupNextToken,omitempty"`
@@ -247,6 +244,11 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 		if limit > 0 && len(result.Groups) == limit {
 			result.Next = token
 			break
+		}
+		for _, gap := range gaps {
+			if gap.Group == groupID(tenant, g.File, g.Name) {
+				g.Gaps = append(g.Gaps, cliutil.Time(gap.From)+" to "+cliutil.Time(gap.To))
+			}
 		}
 		result.Groups = append(result.Groups, g)
 	}

@@ -31,6 +31,10 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -44,6 +48,7 @@ type world struct {
 	t      *testing.T
 	start  time.Time
 	bucket *objstore.InMemBucket
+	blocks *store.Store
 	engine *promql.Engine
 	// configure may change the settings of the rulers that start later.
 	configure func(*ruler.Config, *ruler.Options)
@@ -53,6 +58,7 @@ type world struct {
 	mu       sync.Mutex
 	series   map[string]map[string]*promql.Series // By tenant and labels.
 	members  map[string]*member                   // As gossip reports them.
+	loaded   map[string]bool                      // The blocks whose samples are in series.
 	files    map[string][]byte
 	receiver map[string]*receiver // By address.
 }
@@ -62,8 +68,12 @@ func simulate(t *testing.T, f func(*testing.T, *world)) {
 		time.Sleep(24 * time.Hour) // Virtual time starts at the earliest valid timestamp.
 
 		t.Cleanup(func() { time.Sleep(time.Minute) }) // Let requests time out.
+		bkt := objstore.NewInMemBucket()
+		blocks, err := store.Open(store.DefaultConfig(), store.Options{Bucket: bkt, Objects: memoryObjects{bkt}})
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = blocks.Close() })
 		f(t, &world{
-			t: t, start: time.Now(), bucket: objstore.NewInMemBucket(), files: map[string][]byte{},
+			t: t, start: time.Now(), bucket: bkt, blocks: blocks, files: map[string][]byte{}, loaded: map[string]bool{},
 			engine:   promql.NewEngine(promql.EngineOpts{MaxSamples: 1e8, Timeout: time.Minute}),
 			series:   map[string]map[string]*promql.Series{},
 			members:  map[string]*member{},
@@ -103,6 +113,69 @@ func (w *world) write(tenant string, m promql.Matrix) *series.Rejections {
 		}
 	}
 	return rejected
+}
+
+// memoryObjects reads the blocks of an in-memory bucket.
+type memoryObjects struct{ *objstore.InMemBucket }
+
+func (memoryObjects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
+func (memoryObjects) Evict(string, int64)                                         {}
+
+func (o memoryObjects) At(_ context.Context, name string, _ int64) io.ReaderAt {
+	return bytes.NewReader(o.Objects()[name])
+}
+
+// reload applies the new blocks of results to the stored series.
+func (w *world) reload(ctx context.Context, tenant string) error {
+	stored, _, err := w.blocks.Stored(ctx, tenant)
+	require.NoError(w.t, err)
+	for _, m := range stored {
+		if w.remove(tenant, m) {
+			continue
+		}
+		ranges := scan.FullRanges([]*block.Manifest{m})
+		for _, metric := range m.MetricNames() {
+			r := w.blocks.Reader().Metrics(tenant, m, m.From, m.To-1)
+			defer r.Close()
+			require.NoError(w.t, r.Select(ctx, metric))
+			require.NoError(w.t, w.blocks.Reader().EachSeries(ctx, tenant, rules.Named(metric), ranges, m.From, m.To-1,
+				func(ls labels.Labels, _ *scan.Cursor, ref source.Ref) error {
+					for i := range r.Len() {
+						if _, row := r.At(i); row == ref.Row {
+							w.write(tenant, promql.Matrix{{Metric: ls.Copy(), Floats: floatsOf(r.Chunks(i))}})
+						}
+					}
+					return nil
+				}))
+		}
+	}
+	return nil
+}
+
+// remove removes the samples that a block replaces, unless it has been loaded before.
+func (w *world) remove(tenant string, m *block.Manifest) (known bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.loaded[m.Name()] {
+		return true
+	}
+	w.loaded[m.Name()] = true
+	t := m.Replacements[0].Tombstone()
+	for _, s := range w.series[tenant] {
+		if t.Matches(s.Metric.Get) {
+			s.Floats = slices.DeleteFunc(s.Floats, func(p promql.FPoint) bool { return t.From <= p.T && p.T < t.To })
+		}
+	}
+	maps.DeleteFunc(w.series[tenant], func(_ string, s *promql.Series) bool { return len(s.Floats) == 0 })
+	return false
+}
+
+func floatsOf(chunks []replicas.Chunk) (points []promql.FPoint) {
+	for it := replicas.Merge(chunks, 0, math.MaxInt64).Iterator(nil); it.Next() != 0; {
+		at, v := it.At()
+		points = append(points, promql.FPoint{T: at, F: v})
+	}
+	return points
 }
 
 // temp gives a GPU of tenant a one sample per minute up to the last: 95 in the ranges [hot[0], hot[1]), [hot[2],
@@ -146,6 +219,10 @@ func (s *matrixSet) Next() bool {
 
 func (w *world) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 	name, _ := tenant.FromContext(ctx)
+	return w.queryTenant(ctx, name, q)
+}
+
+func (w *world) queryTenant(ctx context.Context, name string, q rules.Query) (promql.Matrix, error) {
 	return q.Exec(ctx, w.engine, &storage.MockQueryable{MockQuerier: &storage.MockQuerier{
 		SelectMockFunction: func(_ bool, _ *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
 			return &matrixSet{SeriesSet: storage.EmptySeriesSet(), rest: w.selectSeries(name, matchers)}
@@ -214,14 +291,15 @@ func (w *world) run(name string, prepare ...func(*member)) *member {
 	m := &member{w: w, name: name, registry: prometheus.NewRegistry()}
 	cfg := ruler.Config{
 		Defaults: rules.Defaults{Interval: time.Minute, Offset: time.Minute}, Evaluates: name != "querier",
-		MaxConcurrent: 8, PollInterval: 10 * time.Second, CatchUpWindow: 108 * time.Minute,
+		MaxConcurrent: 8, PollInterval: 10 * time.Second,
 		AlertmanagerURLs: []string{"http://am:9093"}, ExternalURL: &url.URL{Scheme: "http", Host: "varve"},
 		DefaultTenant: "a", Dir: w.t.TempDir(), BlockRanges: block.Ranges(2 * time.Hour / time.Millisecond),
 	}
 	errIf := func(failed bool) error { return map[bool]error{true: errDown}[failed] }
 	opts := ruler.Options{
-		Bucket: memberBucket{w.bucket, m}, Owns: m.owns, Peers: m.peers, Now: time.Now, Registerer: m.registry,
+		Bucket: memberBucket{w.bucket, m}, Rank: m.rank, Peers: m.peers, Now: time.Now, Registerer: m.registry,
 		Logger: slog.New(slog.DiscardHandler), ReplicaLabels: func(string) []string { return nil },
+		Blocks: w.blocks, Reload: w.reload,
 		Ready: func() error { return errIf(m.notReady.Load()) },
 		Query: func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 			if m.dead.Load() || m.failQueries.Load() {
@@ -290,8 +368,8 @@ func (m *member) view() map[string]*member {
 	return view
 }
 
-func (m *member) owns(key string) bool {
-	return slots.NewRendezvous(slices.Collect(maps.Keys(m.view()))...).Owner(key) == m.name
+func (m *member) rank(key string) (rank, n int) {
+	return slots.NewRendezvous(slices.Collect(maps.Keys(m.view()))...).Rank(key, m.name)
 }
 
 func (m *member) peers(_ context.Context, tenant string) (responses [][]byte, errs error) {

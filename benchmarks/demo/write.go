@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"os"
 	"runtime"
 	"slices"
@@ -46,19 +45,11 @@ func writeDay(ctx context.Context, bkt objstore.Bucket, tenant string, periods [
 		return err
 	}
 	defer os.RemoveAll(dir)
-	opts := tsdb.DefaultHeadOptions()
-	opts.ChunkDirRoot, opts.ChunkRange = dir, 1<<40 // Any order among series is then allowed.
-	opts.IsolationDisabled = true
-	opts.SamplesPerChunk = 720
-	opts.StripeSize = 256
-	head, err := tsdb.NewHead(nil, nil, nil, nil, opts, nil)
+	head, err := build.NewHead(dir)
 	if err != nil {
 		return err
 	}
 	defer head.Close()
-	if err := head.Init(math.MinInt64); err != nil {
-		return err
-	}
 	for _, p := range periods {
 		if err := scrape(ctx, head, p, max(from, p.From.UnixMilli()), min(to, p.To.UnixMilli())); err != nil {
 			return err

@@ -39,8 +39,8 @@ type Manifest struct {
 	//
 	// INVARIANT: sorted.
 	Sources []ulid.ULID `json:"sources,omitzero"`
-	// Backfills describes the sources of a raw block that backfills of rules have added, sorted by source.
-	Backfills []Backfill `json:"backfills,omitempty"`
+	// Replacements are those of the recomputed results in a raw block, sorted by ID. Their IDs are among Sources.
+	Replacements []*Replacement `json:"replacements,omitempty"`
 	// ReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
 	ReplicaLabels []string `json:"replica_labels,omitempty"`
 	// SingleReplicaLabels are the sorted HA replica labels, set only if no two series differ in them alone. They are

@@ -27,6 +27,8 @@ type Tombstone struct {
 	CancelableUntil int64 `json:"cancelable_until"`
 
 	State TombstoneState `json:"-"`
+	// Replacement is set if the tombstone stands for one. It is then always committed, and has no object of its own.
+	Replacement *Replacement `json:"-"`
 	// Err is non-nil if the stored tombstone is corrupt. Series and the time range then cover everything that it may
 	// have deleted, and reading any of that fails.
 	Err error `json:"-"`

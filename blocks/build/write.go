@@ -37,8 +37,8 @@ type Input struct {
 	Omit func(labels.Labels) bool
 	// Sources are the IDs of the original TSDB blocks, in any order; see block.Manifest.
 	Sources []ulid.ULID
-	// Backfills describes those of Sources that backfills have added, unless one of Blocks does.
-	Backfills []block.Backfill
+	// Replacement, if set, is that of the results in TSDBBlocks. Its ID must be among Sources.
+	Replacement *block.Replacement
 	// ReplicaLabels are the labels by which to deduplicate HA replicas. If empty, series are written unchanged.
 	ReplicaLabels []string
 	// KeepReplicaLabels are the HA replica labels of a block that is not to be deduplicated. If no two series differ in
@@ -98,7 +98,9 @@ func PlanRaw(in Input) *Plan {
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
 	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
-	m.Backfills = mergeBackfills(in.Backfills, overlapping)
+	if in.Replacement != nil {
+		m.Replacements = append(m.Replacements, in.Replacement)
+	}
 	return planCopy(m, in, func(w *writer) metricFunc { return w.writeMetric })
 }
 
@@ -216,11 +218,12 @@ const (
 	maxLargeMetrics       = 256
 )
 
-// inherit copies the inputs' retention filters to m and, if addTombstones is set, adds their tombstones to its sources.
-// A filter that only some inputs have moves to PartiallyExpired. Keeping it in Expired would hide the other inputs'
-// samples, which may not have been downsampled yet.
+// inherit copies the inputs' replacements and retention filters to m and, if addTombstones is set, adds their
+// tombstones to its sources. A filter that only some inputs have moves to PartiallyExpired. Keeping it in Expired would
+// hide the other inputs' samples, which may not have been downsampled yet.
 func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	for _, b := range inputs {
+		m.Replacements = block.Replacements(m, b.Manifest)
 		m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, b.PartiallyExpired)
 		for _, f := range b.Expired {
 			if slices.ContainsFunc(inputs, func(o Block) bool { return !slices.ContainsFunc(o.Expired, f.Equal) }) {
@@ -235,16 +238,6 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	}
 	slices.SortFunc(m.Sources, ulid.ULID.Compare)
 	m.Sources = slices.Compact(m.Sources)
-}
-
-// mergeBackfills returns the given records and those of the inputs, sorted and distinct.
-func mergeBackfills(records []block.Backfill, inputs []Block) []block.Backfill {
-	records = slices.Clone(records)
-	for _, b := range inputs {
-		records = append(records, b.Backfills...)
-	}
-	slices.SortFunc(records, func(a, b block.Backfill) int { return a.Source.Compare(b.Source) })
-	return slices.Compact(records)
 }
 
 // writer writes the files of one shard and records them in manifest.

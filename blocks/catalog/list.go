@@ -34,7 +34,7 @@ const maxConcurrentReads = 64
 // Listing holds what a tenant has in the bucket. Blocks are sorted by start time, and have the tombstones attached.
 type Listing struct {
 	Raw, Downsampled []*block.Manifest  // Monthly blocks are split into days.
-	Tombstones       []*block.Tombstone // The active ones.
+	Tombstones       []*block.Tombstone // The active ones, followed by those of replacements.
 	// RawDamage and DownsampledDamage are series.Corrupt errors or nil. The lists are complete nevertheless: a missing or
 	// corrupt manifest is read from its backup, or else appears as a placeholder with a non-nil Err. RawDamage covers the
 	// tombstones too.
@@ -92,6 +92,9 @@ func load(
 		return l, err
 	}
 	l.RawDamage = errors.Join(l.RawDamage, err)
+	for _, r := range block.Replacements(l.Raw...) {
+		l.Tombstones = append(l.Tombstones, r.Tombstone())
+	}
 	l.Raw = block.AttachTombstones(l.Raw, l.Tombstones)
 	l.Downsampled = block.AttachTombstones(l.Downsampled, l.Tombstones)
 	return l, nil

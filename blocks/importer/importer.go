@@ -25,6 +25,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -289,7 +290,16 @@ func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) e
 	im.progress.show(fmt.Sprintf("uploading %s (%s)", cliutil.Day(m.From), cliutil.Bytes(m.Bytes())))
 	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(m.Bytes()), catalog.MaxUploadDuration))
 	defer cancel()
-	return catalog.Upload(ctx, im.Bucket, im.Tenant, dir, m)
+	for _, file := range m.Files() {
+		if err := catalog.UploadFile(ctx, im.Bucket, im.Tenant, dir, file); err != nil {
+			return err
+		}
+	}
+	// This precedes the manifest, because a repeated import would skip the day. Rulers wait a while before they start.
+	if err := late.Add(ctx, im.Bucket, im.Tenant, late.OfBlock(m, im.Now())...); err != nil {
+		return err
+	}
+	return catalog.Publish(ctx, im.Bucket, im.Tenant, m)
 }
 
 // buildDay writes the Parquet block for d into dir, leaving HA deduplication to the compactor. It returns a
@@ -317,6 +327,9 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 		if tomb.State.Active() && tomb.TimeRange().Overlaps(d.timeRange()) {
 			in.Sources = append(in.Sources, tomb.ID)
 		}
+	}
+	for _, r := range block.Replacements(block.Overlapping(im.live, d.from, d.to)...) {
+		in.Sources = append(in.Sources, r.ID)
 	}
 	inputs := cliutil.Plural(len(in.TSDBBlocks), "block")
 	im.progress.show(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))

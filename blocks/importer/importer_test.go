@@ -315,7 +315,7 @@ type interruptingBucket struct {
 func (b *interruptingBucket) Upload(
 	ctx context.Context, name string, r io.Reader, opts ...objstore.ObjectUploadOption,
 ) error {
-	if strings.HasSuffix(name, ".json") {
+	if _, isManifest := block.ParsePeriod(name); isManifest {
 		if b.remaining--; b.remaining == 0 {
 			defer b.stop()
 			if !b.after {

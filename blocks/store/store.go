@@ -123,15 +123,20 @@ func (s *Store) Stored(ctx context.Context, tenant string) (stored, visible []*b
 	return snap.stored, slices.Concat(snap.queryableRaw, snap.intactDownsampled), nil
 }
 
-// Tombstones returns the tenant's active tombstones that overlap [mint, maxt], in Unix milliseconds. It uses the
-// current snapshot without syncing.
+// maxResultAge is how long ingesters are assumed to hold the results of rules. Replacements never complete, so queries
+// over years would otherwise match each recent series against all of them.
+const maxResultAge = 7 * 24 * time.Hour
+
+// Tombstones returns the tombstones that apply to the tenant's ingesters and overlap [mint, maxt], in Unix
+// milliseconds. It uses the current snapshot without syncing.
 func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block.Tombstone) {
 	snap := s.syncer.tenant(tenant).current.Load()
 	if snap == nil {
 		return nil
 	}
 	for _, tomb := range snap.Tombstones {
-		if tomb.From <= maxt && tomb.To > mint {
+		isPast := tomb.Replacement != nil && snap.syncedAt.Sub(time.UnixMilli(tomb.To)) > maxResultAge
+		if tomb.From <= maxt && tomb.To > mint && !isPast {
 			tombstones = append(tombstones, tomb)
 		}
 	}

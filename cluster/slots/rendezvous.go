@@ -35,3 +35,18 @@ func (r Rendezvous) Owner(key string) string {
 	}
 	return best
 }
+
+// Rank returns how many of the n members precede one for key, or -1 if it is not a member. The owner has rank 0.
+func (r Rendezvous) Rank(key, name string) (rank, n int) {
+	own, ok := slices.BinarySearch(r.names, name)
+	if !ok {
+		return -1, len(r.names)
+	}
+	seed := mix(xxhash.Sum64String(key))
+	for _, hash := range r.hashes {
+		if mix(hash^seed) > mix(r.hashes[own]^seed) {
+			rank++
+		}
+	}
+	return rank, len(r.names)
+}

@@ -22,6 +22,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -192,7 +193,7 @@ func TestBackfillDependentRules(t *testing.T) {
 	// A rule that reads itself continues from the previous day, and ignores the results that it replaces.
 	counter := "groups: [{name: g, interval: 4m, rules: [{record: n, expr: (sum(n) or vector(0)) + 1}]}]"
 	for range 2 {
-		s.requireBackfill(counter, 0, "replaced replaced", "--force")
+		s.requireBackfill(counter, 0, "replaced replaced")
 		require.Equal(t, "720", s.values("n", pastDay(2).Add(-time.Second)))
 	}
 }
@@ -216,7 +217,6 @@ func TestBackfillReplacesOnlyItsSeries(t *testing.T) {
 	s.compact()
 	want := others()
 	s.requireBackfill(rule("count by (i) (in)"), 0, "replaced replaced replaced")
-	s.requireBackfill(rule("count by (i) (in)"), 0, "unchanged unchanged unchanged")
 	s.compactFully()
 	s.requireValues("4320", total, pastDay(4))
 
@@ -227,13 +227,11 @@ func TestBackfillReplacesOnlyItsSeries(t *testing.T) {
 	s.requireValues("8640", total, pastDay(4))
 	require.True(t, want == others())
 
-	// The days are now in monthly blocks, and lose their HA replicas. A day depends on the one before it.
+	// The days are now in monthly blocks, and lose their HA replicas.
 	s.compactFully()
 	s.importSeries(pastSeries{`in{i="2"}`, pastDay(1), pastDay(1).Add(56 * time.Minute)})
-	require.Contains(t, s.requireBackfill(rule("2 * count(in)"), 1, "skipped"), "waiting for the compactor")
-	s.compactFully()
 	want = others()
-	s.requireBackfill(rule("2 * count(in)"), 0, "unchanged replaced replaced")
+	s.requireBackfill(rule("2 * count(in)"), 1, "replaced replaced")
 	s.requireValues("8760", total, pastDay(4))
 	s.compactFully()
 	s.requireValues("8760", total, pastDay(4))
@@ -256,9 +254,8 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 			require.Greater(t, n, int64(8))
 			break
 		}
-		resumed, err := s.replay("backfill", file, pastDay(0), pastDay(2))
+		_, err = s.replay("backfill", file, pastDay(strings.Count(out, "replaced")), pastDay(2))
 		require.NoError(t, err)
-		require.GreaterOrEqual(t, strings.Count(resumed, "already computed"), strings.Count(out, "replaced"))
 		require.Equal(t, "2880", s.values(fmt.Sprintf(`count_over_time(r{version="%d"}[3d])`, n), pastDay(2)))
 	}
 	s.compactFully()
@@ -266,7 +263,7 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 	s.requireValues("2880", "count_over_time(in[5d])", pastDay(4))
 }
 
-// Two processes rewrite one day, and neither sees the other before it publishes its block.
+// Two processes replace the same series, and neither sees the other before it publishes its block.
 func TestConcurrentBackfills(t *testing.T) {
 	t.Parallel()
 	flag := "--objstore.config-file=" + writeConfig(t, "{type: FILESYSTEM, config: {directory: "+t.TempDir()+"}}")
@@ -274,7 +271,7 @@ func TestConcurrentBackfills(t *testing.T) {
 	const old = `label_replace(vector(1), "old", "true", "", "")`
 	s.requireBackfill(ruleFile("a", old, "b", old), 0, "replaced")
 	s.bucket.beforeManifest.Store(new(func() {
-		_, err := other.replay("backfill", ruleFile("b", "vector(2)"), pastDay(0), pastDay(1))
+		_, err := other.replay("backfill", ruleFile("a", "vector(1)", "b", "vector(2)"), pastDay(0), pastDay(1))
 		assert.NoError(t, err)
 	}))
 	s.requireBackfill(ruleFile("a", "vector(3)"), 0, "replaced")
@@ -332,7 +329,7 @@ func TestBackfillAndDeletions(t *testing.T) {
 	id := remove(`in{i="2"}`)
 	require.Contains(t, s.requireBackfill(file, 0, "skipped"), "can still be canceled")
 	require.Equal(t, http.StatusNoContent, s.post("/api/v1/admin/tsdb/cancel_deletion", url.Values{"id": {id}}, nil).Code)
-	s.requireBackfill(file, 0, "unchanged")
+	s.requireValues("2880", "sum_over_time(r[3d])", pastDay(2))
 	for _, match := range []string{`in{i="2"}`, "r"} {
 		remove(match)
 		s.setTime(s.now.Add(2 * day))
@@ -352,9 +349,9 @@ func TestBackfillKeepsWhatItCannotCompute(t *testing.T) {
 	s := newSimulation(t, 0, "--rules.dir="+dir)
 	s.importSeries(pastSeries{`in{instance="a"}`, pastDay(0), pastDay(1)}, pastSeries{"r:old", pastDay(0), pastDay(1)})
 	for _, file := range []string{ruleFile("in", "vector(1)"), ruleFile("in", "2 * in or vector(1)")} {
-		require.Contains(t, s.requireBackfill(file, 0, "skipped"), `in{instance="a"} look scraped`)
+		require.Contains(t, s.requireBackfill(file, 0, "skipped"), `instance="a"} look scraped`)
 	}
-	require.Contains(t, s.requireBackfill(ruleFile("r:old", "typo"), 0, "skipped", "--force"), "has no results")
+	require.Contains(t, s.requireBackfill(ruleFile("r:old", "typo"), 0, "skipped"), "has no results")
 	_, err := s.replay("backfill", "groups: [{name: g, rules: [{record: 'r:live', expr: in}]}]", pastDay(0), pastDay(1))
 	require.ErrorContains(t, err, `group "r:live" of a.yml also records`)
 	require.Equal(t, "2", s.values(`count({__name__=~".+"})`, pastDay(1)))
@@ -362,20 +359,38 @@ func TestBackfillKeepsWhatItCannotCompute(t *testing.T) {
 	s.requireBackfill(ruleFile("r:live", "in", "copy", "in"), 0, "replaced")
 	s.requireBackfill(ruleFile("copy", "2 * in"), 0, "replaced")
 	s.requireBackfill(ruleFile("r:old", "typo"), 0, "replaced", "--allow-removal")
+	s.compactFully()
 	require.Equal(t, []string{"copy", "in", "r:live"}, s.storedMetrics(0, 0))
 }
 
-func TestBackfillFillsRecentDays(t *testing.T) {
+func TestBackfillReplacesResultsInIngesters(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0)
 	start := s.now.Add(-time.Hour)
-	s.sendSeries(pastSeries{"in", start, s.now}, pastSeries{"r", start.Add(20 * time.Minute), start.Add(30 * time.Minute)})
-	kept := s.result("r[10m]", start.Add(29*time.Minute))
-	s.requireBackfill(ruleFile("r", "-in"), 10, "filled")
-	s.requireBackfill(ruleFile("r", "-in"), 10, "unchanged")
+	s.sendSeries(pastSeries{"in", start, s.now},
+		pastSeries{`r{old="true"}`, start.Add(20 * time.Minute), start.Add(30 * time.Minute)})
+	s.requireBackfill(ruleFile("r", "in > bool 0"), 10, "replaced")
 	for range 2 {
-		require.Equal(t, kept, s.result("r[10m]", start.Add(29*time.Minute)))
-		require.Equal(t, "59", s.values("count_over_time(r[1d])", simulationStart))
+		s.requireValues("59", "sum_over_time(r[1d])", simulationStart)
+		require.NoError(t, s.server.ingester.Flush(t.Context()))
+		s.requireValues("59", "sum_over_time(r[1d])", simulationStart)
+		s.compactFully()
+	}
+}
+
+// A backfill leaves the blocks of raw samples as they are, and a later import of the same series is visible.
+func TestBackfillOnlyAddsABlock(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)})
+	s.requireBackfill(ruleFile("r", "in"), 0, "replaced")
+	require.ElementsMatch(t, []string{"in", "r"}, s.storedMetrics(0, 0))
+	stored, _, err := s.server.bucketStore.Stored(t.Context(), modelTenant)
+	require.NoError(t, err)
+	require.Len(t, stored, 2)
+	s.importSeries(pastSeries{`r{from="elsewhere"}`, pastDay(0), pastDay(1)})
+	for range 2 {
+		s.requireValues("1440 1440", "count_over_time(r[3d])", pastDay(2))
 		s.compactFully()
 	}
 }
@@ -386,75 +401,50 @@ func gpuSeries(uuid string, from, to time.Time) pastSeries {
 	return pastSeries{fmt.Sprintf(`DCGM_FI_DEV_POWER_USAGE{UUID=%q,gpu=%[1]q,Hostname="node"}`, uuid), from, to}
 }
 
-func (s *simulation) waitValues(want, query string, at time.Time) {
+// settle lets time pass until the rulers' queue is empty.
+func (s *simulation) settle() {
 	s.t.Helper()
-	for start := time.Now(); s.values(query, at) != want && time.Since(start) < time.Minute; {
-		time.Sleep(20 * time.Millisecond)
-	}
-	require.Equal(s.t, want, s.values(query, at), query)
-}
-
-// waitBackfills waits until the log reports at least n automatic backfills with the outcome, and returns their days.
-func (s *simulation) waitBackfills(outcome string, n int) (days []int) {
-	s.t.Helper()
+	s.server.distributor.ReportLate(s.t.Context())
 	require.Eventually(s.t, func() bool {
-		text, _ := os.ReadFile(s.serverLog.Name())
-		days = nil
-		for line := range strings.Lines(string(text)) {
-			for d := range 20 {
-				if strings.Contains(line, "day="+pastDay(d).Format(time.DateOnly)+" outcome="+outcome) {
-					days = append(days, d)
-				}
-			}
+		queues, err := late.List(s.t.Context(), s.server.bucket)
+		if len(queues) > 0 {
+			s.setTime(s.now.Add(10 * time.Second))
 		}
-		return len(days) >= n
+		return err == nil && len(queues) == 0
 	}, time.Minute, 20*time.Millisecond)
-	return days
 }
 
-func TestGPUModelIsBackfilledAfterImport(t *testing.T) {
+func TestGPUModelIsComputedAfterImport(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0, gpuModelFlags...)
 	s.stop()
 	end := pastDay(2).Add(time.Hour)
 	s.importSeries(gpuSeries("0", pastDay(0), end), gpuSeries("1", pastDay(0), pastDay(0).Add(time.Hour)))
 	s.start()
-	require.Equal(t, []int{0, 1, 2}, s.waitBackfills("replaced", 3))
+	report := func() string {
+		return s.post("/api/v1/capacity", url.Values{"start": {pastDay(0).Format(time.DateOnly)}}, nil).Body.String()
+	}
+	require.Contains(t, report(), `"provisionalFrom":"`+pastDay(0).Format(time.DateOnly))
+	s.settle()
+	require.NotContains(t, report(), "rovisional")
 	require.Equal(t, "1 0", s.values("varve:gpu_healthy", end))
 
-	// Neither compaction nor a restart repeats the work. Older history changes the inventory of the following days.
+	// Older history changes the inventory of the following days.
 	s.compactFully()
 	s.restart()
-	s.importSeries(gpuSeries("2", pastDay(1), pastDay(1).Add(time.Hour)))
-	require.Equal(t, []int{0, 1, 2, 1, 2}, s.waitBackfills("replaced", 5))
+	s.importSeries(gpuSeries("2", pastDay(0), pastDay(0).Add(time.Hour)))
+	s.settle()
 	require.Equal(t, "1 0 0", s.values("varve:gpu_healthy", end))
-	s.requireBackfill("", 0, "unchanged unchanged unchanged", "--gpu")
+	s.requireValues("259200", "sum(sum_over_time(varve:ledger_team_seconds[1d]))", pastDay(2))
 
 	// The model outlives its inputs.
 	resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {"DCGM_FI_DEV_POWER_USAGE"}}, nil)
 	require.Less(t, resp.Code, 300, resp.Body)
 	s.compactFully()
-	s.importSeries(pastSeries{"unrelated", pastDay(1), pastDay(2)})
+	s.importSeries(pastSeries{"up", pastDay(1), pastDay(2)})
+	s.settle()
 	s.requireBackfill("", 1, "skipped", "--gpu")
 	require.Equal(t, "1 0 0", s.values("varve:gpu_healthy", pastDay(1).Add(12*time.Hour)))
-}
-
-func TestGPUModelIsBackfilledAfterRemoteWrite(t *testing.T) {
-	t.Parallel()
-	s := newSimulation(t, 0, gpuModelFlags...)
-	start, end := pastDay(10).Add(-time.Hour), pastDay(10).Add(time.Hour)
-	s.sendSeries(gpuSeries("0", start, end), gpuSeries("1", start, start.Add(30*time.Minute)))
-	require.Equal(t, []int{9, 10}, s.waitBackfills("filled", 2))
-	require.Equal(t, "1 0", s.values("varve:gpu_healthy", end))
-
-	// Once the days have left the ingester, they are computed from all of their samples.
-	require.NoError(t, s.server.ingester.Flush(t.Context()))
-	s.setTime(s.now.Add(day))
-	require.Equal(t, []int{9, 10}, s.waitBackfills("replaced", 2))
-	require.Equal(t, []int{9, 10}, s.waitBackfills("filled", 2))
-	// The ledger accounts for the rest of the day, although no GPU reported.
-	require.Equal(t, "0 0", s.values("varve:gpu_healthy", end.Add(20*time.Hour)))
-	require.Equal(t, "7200", s.values("sum(sum_over_time(varve:ledger_gpu_seconds[1h]))", end.Add(20*time.Hour)))
 }
 
 func TestGPUModelWithAShorterInterval(t *testing.T) {
@@ -462,31 +452,50 @@ func TestGPUModelWithAShorterInterval(t *testing.T) {
 	s := newSimulation(t, 0, append(gpuModelFlags, "--rules.evaluation-interval=5m")...)
 	start, end := pastDay(10).Add(time.Minute), pastDay(10).Add(time.Hour)
 	s.sendSeries(gpuSeries("0", start, end.Add(30*time.Minute)))
-	s.waitBackfills("filled", 1)
+	s.settle()
+	const total = "sum(sum_over_time(varve:ledger_gpu_seconds[1h]))"
+	require.Equal(t, "3600", s.values(total, end))
 	s.serveFlags = gpuModelFlags
 	s.restart()
-	_, err := s.replay("backfill", "", pastDay(10), end, "--gpu")
-	require.NoError(t, err)
-	require.Equal(t, "3600", s.values("sum(sum_over_time(varve:ledger_gpu_seconds[1h]))", end))
+	s.requireBackfill("", 10, "replaced", "--gpu")
+	require.Equal(t, "3600", s.values(total, end))
 }
 
-// The model pauses during an outage of all senders, so that it can be computed from their backlog.
-func TestGPUModelAcceptsBacklog(t *testing.T) {
+// Varve and its sender are down, and Varve catches up before the backlog arrives.
+func TestResultsFollowABacklog(t *testing.T) {
 	t.Parallel()
-	s := newSimulation(t, 0, gpuModelFlags...)
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, modelTenant), 0o777))
+	file := ruleFile("r:gpus", "count(DCGM_FI_DEV_POWER_USAGE)", "r:none", "absent(DCGM_FI_DEV_POWER_USAGE)")
+	require.NoError(t, os.WriteFile(filepath.Join(dir, modelTenant, "a.yml"), []byte(file), 0o666))
+	s := newSimulation(t, 0, append(gpuModelFlags, "--rules.dir="+dir)...)
 	outage := s.now
 	s.sendSeries(gpuSeries("0", outage.Add(-10*time.Minute), outage))
-	for _, d := range []time.Duration{2 * time.Minute, 40 * time.Minute, 3 * time.Hour, 5 * time.Hour} {
+	for _, d := range []time.Duration{5 * time.Minute, 40 * time.Minute, 5 * time.Hour} {
+		s.settle()
 		s.stop() // A restart evaluates the rules at once.
-		s.setTime(outage.Add(d))
+		s.setTime(outage.Add(d).Add(s.now.Sub(outage)))
 		s.start()
 		require.Eventually(t, func() bool {
 			_, body := s.server.request(t, http.MethodGet, "/api/v1/rules", "")
-			return strings.Contains(body, `"lastEvaluation":"`+s.readClock().Format("2006-01-02T15:04"))
+			return strings.Count(body, `"gaps"`) == 3 || d == 5*time.Minute && !strings.Contains(body, `"unknown"`)
 		}, time.Minute, 20*time.Millisecond)
 	}
-	require.Equal(t, "0", s.values("varve:gpu_healthy", outage.Add(40*time.Minute)))
-	s.sendSeries(gpuSeries("0", outage, s.now))
-	require.NoError(t, s.server.ingester.Flush(t.Context()))
-	s.waitValues("180", "sum_over_time(varve:gpu_healthy[3h])", outage.Add(4*time.Hour-time.Minute))
+	s.settle()
+	end := outage.Add(4 * time.Hour)
+	const states = "sum by (state) (sum_over_time(varve:ledger_rack_seconds[3h]))"
+	require.Equal(t, "0", s.values("sum_over_time(varve:gpu_healthy[3h])", end))
+	require.Equal(t, "180", s.values("sum_over_time(r:none[3h])", end))
+	s.sendSeries(gpuSeries("0", outage, s.now), pastSeries{
+		`DCGM_FI_DEV_GPU_UTIL{UUID="0",gpu="0",Hostname="node"}`, outage, s.now,
+	})
+	s.settle()
+	for range 2 {
+		s.requireValues("180", "sum_over_time(varve:gpu_healthy[3h])", end)
+		require.Regexp(t, `^\[{"metric":{"state":"busy"},"value":\[[\d.]+,"10800"]}]$`, s.result(states, end))
+		s.requireValues("180", "sum_over_time(r:gpus[3h])", end)
+		s.requireValues("", "sum_over_time(r:none[3h])", end)
+		require.NoError(t, s.server.ingester.Flush(t.Context()))
+		s.compactFully()
+	}
 }

@@ -202,12 +202,6 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 	return c
 }
 
-// conflictWindow returns the age up to which ingesters both accept a sample and detect that it has another value.
-func (f *serveCmd) conflictWindow() time.Duration {
-	c := f.ingesterConfig()
-	return min(c.OutOfOrderTimeWindow, c.LocalRetention-c.BlockDuration)
-}
-
 func (f *serveCmd) compactorConfig() compactor.Config {
 	c := compactor.DefaultConfig(f.Ingester.BlockDuration)
 	c.Dir = filepath.Join(f.StoragePath, "compactor")
@@ -247,6 +241,7 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 		c.CacheBytes -= c.CacheBytes / 3 // Reserved for the replicator: 40 bytes per cache entry of 80 or more.
 	}
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
+	c.LateAfter = f.Rules.QueryOffset
 	c.PromoteResourceAttributes = f.PromoteResourceAttributes
 	c.RetrySeriesLimit = f.Limits.SeriesRetry
 	c.MaxLabelNamesPerSeries = f.Limits.MaxLabelNamesPerSeries

@@ -24,6 +24,7 @@ func (s *server) run(ctx context.Context) error {
 	s.background.Go(func() error { s.probe.run(backgroundCtx); return nil })
 	if s.distributor != nil {
 		s.background.Go(func() error { return s.distributor.Run(backgroundCtx) })
+		s.background.Go(func() error { s.reportLateSamples(backgroundCtx); return nil })
 	}
 	var left <-chan struct{}
 	if s.cluster != nil {
@@ -148,6 +149,7 @@ func (s *server) stop() error {
 	}{
 		{"http", true, s.stopHTTP},
 		{"background", true, s.background.Wait},
+		{"distributor", s.distributor != nil, func() error { s.distributor.ReportLate(context.Background()); return nil }},
 		{"cluster", s.cluster != nil, s.stopCluster},
 		{"bucket-store", s.bucketStore != nil, s.bucketStore.Close},
 		{"range-cache", s.rangeCache != nil, s.rangeCache.Close},

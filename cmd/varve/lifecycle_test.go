@@ -382,7 +382,7 @@ func (*simulation) series(t int64) (ids []sampleID) {
 func (s *simulation) backfill() {
 	from, _ := s.randomRange()
 	start, team := from.Truncate(day), pick(s, "0", "1")
-	if s.now.Sub(start) < 2*day || !s.leftIngesters(start.Add(day)) {
+	if s.now.Sub(start) < day+time.Hour {
 		return
 	}
 	expr := fmt.Sprintf(`label_replace((vector(time()) >= %d) / 60 - %d, "team", "%s", "", "")`,
@@ -392,11 +392,7 @@ func (s *simulation) backfill() {
 	s.logf("backfill z{team=%q} from %s: %q", team, from.Format("01-02 15:04"), out)
 	require.NoError(s.t, err)
 	if strings.Contains(out, "1 skipped") {
-		require.Regexp(s.t, "expired|waiting for the compactor|can still be canceled", out)
-		return
-	}
-	if strings.Contains(out, "1 unchanged") { // The model must already have these samples.
-		require.Contains(s.t, s.samples, sampleID{name: "z", team: team, t: from.UnixMilli()})
+		require.Regexp(s.t, "expired|can still be canceled", out)
 		return
 	}
 	maps.DeleteFunc(s.samples, func(id sampleID, _ *sampleState) bool {
@@ -408,17 +404,6 @@ func (s *simulation) backfill() {
 	if !slices.ContainsFunc(s.days, start.Equal) {
 		s.days = append(s.days, start)
 	}
-}
-
-// leftIngesters gives the ingester a moment to drop its uploaded samples before t, and reports whether it has none.
-func (s *simulation) leftIngesters(t time.Time) bool {
-	for range 100 {
-		if s.server.ingester.CheckNoSamplesBefore(s.t.Context(), modelTenant, t.UnixMilli()) == nil {
-			return true
-		}
-		time.Sleep(10 * time.Millisecond)
-	}
-	return false
 }
 
 func (s *simulation) cancelDeletion() {

@@ -81,7 +81,7 @@ func (s *server) routes() (routes []route) {
 			"search/metric_names", "search/label_names", "search/label_values", "read", "metadata", "format_query",
 			"parse_query", "status/active_queries")
 		api(auth.Policy{Scope: auth.Read, Matchers: true}, "status/tsdb")
-		reports := capacity.NewHandler(s.flags.capacity, s.querier.Evaluate, s.flags.now)
+		reports := capacity.NewHandler(s.flags.capacity, s.querier.Evaluate, s.ruler.ModelGaps, s.flags.now)
 		add(auth.Policy{Scope: auth.Read, Matchers: true}, reports.ServeHTTP, "/api/v1/capacity")
 		api(readTenant, "status/tsdb/blocks")
 		add(readTenant, s.serveTenantStatus, "/api/v1/status/tenant")

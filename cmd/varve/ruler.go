@@ -25,7 +25,7 @@ type rulerFlags struct {
 		EvaluationInterval time.Duration `default:"1m" help:"Interval of the GPU model, and of the groups that do not set one."`
 		QueryOffset        time.Duration `default:"1m" help:"How long to wait for samples before evaluating rules at their time. A group's query_offset overrides it."`
 		MaxConcurrent      int           `default:"8" help:"Maximum number of queries that rules run at once in one process. The GPU models have as many slots of their own."`
-		PollInterval       time.Duration `default:"10s" hidden:"" help:"Interval between listings of stored groups and tenants. For tests."`
+		PollInterval       time.Duration `default:"10s" hidden:"" help:"Interval between listings of stored groups, late samples and tenants. For tests."`
 	} `embed:"" prefix:"rules." group:"Rules"`
 	Alertmanager struct {
 		URL            []string `sep:"none" placeholder:"URL" help:"Alertmanager to send all alerts to, such as http://alertmanager:9093. Repeat the flag for each member of a cluster, or prefix the URL with dns+ or dnssrv+ to look them up."`
@@ -57,7 +57,6 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 		Defaults: f.ruleDefaults(), Evaluates: f.roles.Has(gossip.Ruler),
 		EnableAdminAPI: f.Web.EnableAdminAPI,
 		MaxConcurrent:  f.Rules.MaxConcurrent, PollInterval: f.Rules.PollInterval,
-		CatchUpWindow:    f.conflictWindow() * 9 / 10, // A catch-up takes time.
 		AlertmanagerURLs: f.Alertmanager.URL, AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
 		ExternalURL: &url.URL{Scheme: f.webScheme(), Host: address}, DefaultTenant: f.Tenant.Default,
 		Dir:         filepath.Join(f.StoragePath, "ruler"),
@@ -86,23 +85,36 @@ func withCustom(configured, defaults []string) []string {
 func (s *server) initRuler() (err error) {
 	options := ruler.Options{
 		Bucket: s.bucket, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
-		ReplicaLabels: s.flags.ReplicaLabelsOf, Limits: s.limits, Memory: memoryUsage,
+		Reload: s.reloadTombstonesEverywhere, ReplicaLabels: s.flags.ReplicaLabelsOf, Limits: s.limits, Memory: memoryUsage,
 		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now,
 	}
 	if s.distributor != nil {
 		options.Write = s.distributor.WriteResults
 	}
 	if c := s.cluster; c != nil {
-		options.Owns, options.Peers = c.OwnsRuleGroup, c.RuleStates
-		options.Tenants, options.CheckIngesters = c.Tenants, c.CheckNoSamplesBefore
+		options.Rank, options.Peers = c.RulerRank, c.RuleStates
+		options.Tenants = c.Tenants
 	} else {
 		options.Tenants = func(context.Context) ([]string, error) { return s.ingester.Tenants(), nil }
-		options.CheckIngesters = s.ingester.CheckNoSamplesBefore
 	}
 	if s.ruler, err = ruler.New(s.flags.rulerConfig(s.listener.Addr().String()), options); err != nil {
 		return err
 	}
 	return s.reloader.watchWith("rules", s.flags.Rules.Dir, ruler.ReadDir, s.ruler.LoadDir)
+}
+
+// reportLateSamples passes the distributor's late samples on to the rulers until ctx is canceled. While there are none,
+// it leaves them in memory, where they do not pile up.
+func (s *server) reportLateSamples(ctx context.Context) {
+	for tick := time.Tick(s.flags.Rules.PollInterval / 2); ctx.Err() == nil; {
+		select {
+		case <-ctx.Done():
+		case <-tick:
+			if s.cluster == nil || s.cluster.HasRulers() {
+				s.distributor.ReportLate(ctx)
+			}
+		}
+	}
 }
 
 // crashReportFile, under --storage.path, receives a copy of the runtime's output if the process crashes.

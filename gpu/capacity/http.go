@@ -2,10 +2,13 @@ package capacity
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
+	"math"
 	"net/http"
 	"time"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
@@ -17,16 +20,20 @@ import (
 type Handler struct {
 	settings Settings
 	query    rules.QueryFunc
+	gaps     GapsFunc
 	now      func() time.Time
 	gate     *fair.Gate
 }
+
+// GapsFunc returns Request.Gaps for a tenant.
+type GapsFunc func(ctx context.Context, tenant string) ([]block.TimeRange, error)
 
 // maxConcurrent limits the reports that are built at once. Further ones wait their tenant's turn.
 const maxConcurrent = 4
 
 // NewHandler returns a handler that uses settings as the defaults of requests.
-func NewHandler(settings Settings, query rules.QueryFunc, now func() time.Time) *Handler {
-	return &Handler{settings, query, now, fair.NewGate(maxConcurrent, nil)}
+func NewHandler(settings Settings, query rules.QueryFunc, gaps GapsFunc, now func() time.Time) *Handler {
+	return &Handler{settings, query, gaps, now, fair.NewGate(maxConcurrent, nil)}
 }
 
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -65,6 +72,13 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	defer slot.Release()
 	if err := slot.Wait(r.Context()); err != nil {
 		return "", nil, err
+	}
+	for _, name := range tenant.AllFromContext(r.Context()) {
+		gaps, err := h.gaps(r.Context(), name)
+		if err != nil { // Any hour may be affected.
+			gaps = []block.TimeRange{{To: math.MaxInt64}}
+		}
+		req.Gaps = append(req.Gaps, gaps...)
 	}
 	report, err := Build(r.Context(), h.query, req)
 	if err != nil {

@@ -65,11 +65,11 @@ func (r *Report) heading() string {
 
 // Caveats returns the notes, and says which hours are provisional.
 func (r *Report) Caveats() []string {
-	if !r.End.After(r.ProvisionalFrom) {
+	if r.ProvisionalFrom.IsZero() {
 		return r.Notes
 	}
 	return append(slices.Clip(r.Notes), fmt.Sprintf(
-		"Hours from %s on are provisional, because late samples may still change them.",
+		"Hours from %s on are provisional: some have yet to be recomputed after late samples or an outage.",
 		r.ProvisionalFrom.Format(timeFormat)))
 }
 

@@ -27,8 +27,8 @@ type Report struct {
 	Prices string `json:"prices,omitempty"`
 	// AsOf is the time of the forecasts and of the GPUs' status.
 	AsOf time.Time `json:"asOf"`
-	// ProvisionalFrom is the time from which the ledger may still be corrected for late samples.
-	ProvisionalFrom time.Time `json:"provisionalFrom"`
+	// ProvisionalFrom is the first time in the report whose ledger has yet to be recomputed, or zero.
+	ProvisionalFrom time.Time `json:"provisionalFrom,omitzero"`
 
 	Findings  []Finding  `json:"findings"`
 	Summary   []Figure   `json:"summary"`
@@ -84,8 +84,6 @@ const (
 	statusRemoved = "removed"
 	// maxLag is how far the ledger can be behind the clock without a note.
 	maxLag = 10 * time.Minute
-	// settleTime is how long after the end of a UTC day its ledger is normally final; see docs/guides/capacity.md.
-	settleTime = 9 * time.Hour
 )
 
 // Build runs the queries of a report and computes it.
@@ -101,7 +99,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	b := builder{&r, d}
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
-		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.Now.Add(-settleTime).Truncate(24 * time.Hour),
+		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstGap(r.Start, r.End),
 		Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
 	for _, m := range b.fleetMeasures() {
@@ -109,7 +107,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	}
 	report.Tables = []*Table{
 		b.teams(), b.workloads(), b.offenders(), b.failureRates("models", "Failures by model", "model"),
-		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.periods(report.ProvisionalFrom),
+		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.periods(),
 	}
 	report.Findings = report.findings()
 	return report, nil
@@ -340,7 +338,7 @@ func (b builder) offenders() *Table {
 	return t
 }
 
-func (b builder) periods(provisionalFrom time.Time) *Table {
+func (b builder) periods() *Table {
 	t := &Table{
 		ID: "periods", Title: "By " + b.Period, Rows: [][]any{},
 		Columns: []Column{{ID: "period", Title: "From"}, {ID: "status", Title: "Status"}},
@@ -363,7 +361,7 @@ func (b builder) periods(provisionalFrom time.Time) *Table {
 		for periodStart(end, b.Period).Equal(start) {
 			end = nextDay(end)
 		}
-		if end.After(provisionalFrom) && b.End.After(provisionalFrom) {
+		if !b.firstGap(start, end).IsZero() {
 			status = "provisional"
 		} else if start.Before(b.Start) || end.After(b.End) {
 			status = "partial"
@@ -420,4 +418,15 @@ func (b builder) notes() []string {
 		}
 	}
 	return append(notes, b.warnings...)
+}
+
+// firstGap returns the first time from start to end that is in the report and in one of its gaps, or zero.
+func (r *Request) firstGap(start, end time.Time) (first time.Time) {
+	for _, gap := range r.Gaps {
+		from := max(gap.From, start.UnixMilli(), r.Start.UnixMilli())
+		if from < min(gap.To, end.UnixMilli(), r.End.UnixMilli()) && (first.IsZero() || from < first.UnixMilli()) {
+			first = time.UnixMilli(from).In(r.Start.Location())
+		}
+	}
+	return first
 }

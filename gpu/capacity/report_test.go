@@ -1,6 +1,7 @@
 package capacity
 
 import (
+	"context"
 	"encoding/csv"
 	"fmt"
 	"math/rand/v2"
@@ -15,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -190,7 +192,7 @@ func TestRestrictedCredential(t *testing.T) {
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text"))
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	w := httptest.NewRecorder()
-	NewHandler(Settings{}, s.query, func() time.Time { return end }).ServeHTTP(w, r)
+	NewHandler(Settings{}, s.query, noGaps, func() time.Time { return end }).ServeHTTP(w, r)
 	require.Contains(t, w.Body.String(), `restricted to {team=~"a|"}`)
 	require.NotRegexp(t, "Forecast|rejected", w.Body.String())
 }
@@ -210,7 +212,7 @@ func TestCredentialRestrictedToAUser(t *testing.T) {
 
 func TestFormats(t *testing.T) {
 	s, end := newLedger(t, 35, func(day int) float64 { return 50 + float64(day) })
-	h := NewHandler(Settings{Prices: []string{"2"}, Currency: "EUR"}, s.query, func() time.Time { return end })
+	h := NewHandler(Settings{Prices: []string{"2"}, Currency: "EUR"}, s.query, noGaps, func() time.Time { return end })
 	get := func(params string, code int) string {
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/?range=last-week&"+params, nil))
@@ -240,3 +242,5 @@ func TestFormats(t *testing.T) {
 	require.Contains(t, get("format=x", http.StatusBadRequest), "format must be")
 	require.Contains(t, get("cluster=none&format=html", http.StatusOK), "The ledger has no entries")
 }
+
+func noGaps(context.Context, string) ([]block.TimeRange, error) { return nil, nil }

@@ -37,11 +37,10 @@ const (
 
 // markerOf returns the change marker that covers an object or directory, or "" if there is none.
 func markerOf(name string) string {
-	if strings.HasPrefix(name, "__varve__/ingesters/") {
-		return markerPrefix + "ingesters"
-	}
-	if strings.HasPrefix(name, "__varve__/rules/") {
-		return markerPrefix + "rules"
+	for _, dir := range []string{"ingesters", "late", "rules"} {
+		if strings.HasPrefix(name, "__varve__/"+dir+"/") {
+			return markerPrefix + dir
+		}
 	}
 	rest, inBlocks := strings.CutPrefix(name, "__varve__/blocks/")
 	if tenant, _, inTenant := strings.Cut(rest, "/"); inBlocks && inTenant {

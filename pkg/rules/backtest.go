@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
@@ -35,7 +34,7 @@ func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
 		firings = append(firings,
 			Firing{a.Labels, time.UnixMilli(a.FiredAt).UTC(), time.UnixMilli(end).UTC(), a.ResolvedAt == 0})
 	}
-	r.OnResolve, r.Linger = func(_ *Rule, a Alert) { add(a, a.ResolvedAt) }, math.MaxInt64
+	r.OnResolve = func(_ *Rule, a Alert) { add(a, a.ResolvedAt) }
 	evaluators, err := r.Run(ctx)
 	for _, e := range evaluators {
 		for _, s := range e.States {

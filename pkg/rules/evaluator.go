@@ -24,8 +24,8 @@ type Env struct {
 	// Append receives the result of each rule, with staleness markers, before the next rule is evaluated. An error that
 	// is not Retryable means that some samples were rejected and the others stored.
 	Append func(context.Context, *Rule, promql.Matrix) error
-	// Linger is passed to Custom.New.
-	Linger time.Duration
+	// Shard is passed to Custom.New. The evaluator with the index 0 waits for the others before the later rules.
+	Shard Shard
 	// Live enables annotations and the series ALERTS and ALERTS_FOR_STATE.
 	Live        bool
 	ExternalURL *url.URL // For templates.
@@ -47,8 +47,8 @@ type Evaluator struct {
 	Group *Group
 	// States is parallel to Group.Rules.
 	States []*State
-	// Idle is ErrInactive or ErrPaused if a Recorder returned it in the last evaluation.
-	Idle error
+	// Inactive is set if a Recorder returned ErrInactive in the last evaluation.
+	Inactive bool
 
 	env     Env
 	removed []*State // Rules whose series and alerts have yet to be ended.
@@ -96,7 +96,7 @@ func (e *Evaluator) Update(g *Group) {
 			old = slices.Delete(old, i, i+1)
 		}
 		if s.Rule, s.recorder = r, nil; r.Custom != nil {
-			s.recorder = r.Custom.New(e.env.Linger)
+			s.recorder = r.Custom.New(e.env.Shard, 0)
 		}
 		e.States = append(e.States, s)
 	}
@@ -104,6 +104,13 @@ func (e *Evaluator) Update(g *Group) {
 		e.env.Quota.releaseAlerts(&s.share) // Its series are retained until they have been ended.
 	}
 	e.removed = append(e.removed, old...)
+}
+
+// Rewind makes a custom rule continue from the state that is stored at a step.
+func (e *Evaluator) Rewind(step int64) {
+	if c := e.Group.Custom(); c != nil {
+		e.States[0].recorder = c.New(e.env.Shard, step)
+	}
 }
 
 // Close returns the evaluator's share of Env.Quota.
@@ -152,13 +159,13 @@ func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.D
 // Eval evaluates the rules at the given steps, and returns their errors. A rule that fails keeps its series and alerts
 // as they are, and so do the rules that read its result.
 func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
-	e.Idle, e.points = nil, 0
+	e.Inactive, e.points = false, 0
 	for i, s := range e.States {
 		start := time.Now()
 		s.Ran = true
 		s.skipped = true
 		s.Err = e.checkInputs(s.Rule, e.States[:i])
-		if s.Err == nil && !errors.Is(e.Idle, ErrPaused) {
+		if s.Err == nil {
 			s.Err = e.evalRule(ctx, s, steps)
 		}
 		if s.Duration = time.Since(start); s.Err != nil {
@@ -187,7 +194,7 @@ func (e *Evaluator) Fail(err error) (errs []error) {
 }
 
 // checkInputs fails if r depends on an earlier rule that has stored no result. It would otherwise take the missing
-// series for ended ones, and resolve alerts. All rules depend on a Recorder, which decides whether the group is idle.
+// series for ended ones, and resolve alerts. All rules depend on a Recorder, which decides whether the group runs.
 func (e *Evaluator) checkInputs(r *Rule, earlier []*State) error {
 	for _, s := range earlier {
 		if s.skipped && s.Err != nil && (r.Reads(s.Rule) || s.recorder != nil) {
@@ -215,13 +222,13 @@ func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
 	var m promql.Matrix
 	var err error
 	switch {
-	case e.Idle != nil:
+	case e.Inactive:
 	case s.recorder != nil:
-		if m, err = s.recorder.Record(ctx, query, steps); errors.Is(err, ErrInactive) || errors.Is(err, ErrPaused) {
-			e.Idle, err = err, nil
+		if m, err = s.recorder.Record(ctx, query, steps); errors.Is(err, ErrInactive) {
+			e.Inactive, err = true, nil
 		}
 	default:
-		if m, err = query(ctx, Query{Expr: r.Text(), Steps: steps}); err == nil {
+		if m, err = query(ctx, Query{Expr: r.Text(), Steps: steps, Lookback: r.Lookback}); err == nil {
 			err = checkLimit(m, steps, e.Group.Limit)
 		}
 		if err == nil && !r.Alerting {
@@ -231,10 +238,16 @@ func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
 	if err == nil && r.Alerting {
 		m, err = e.evalAlerts(ctx, s, m, steps, query)
 	}
-	if err != nil || errors.Is(e.Idle, ErrPaused) {
+	if err != nil {
 		return err
 	}
-	return e.store(ctx, s, m, steps)
+	err = e.store(ctx, s, m, steps)
+	if s.skipped || r.Custom == nil || e.Inactive || e.env.Shard.Index > 0 || e.env.Shard.Count <= 1 {
+		return err
+	}
+	waitErr := r.Custom.Await(ctx, query, steps)
+	s.skipped = waitErr != nil
+	return cmp.Or(waitErr, err)
 }
 
 // checkLimit applies the limit to each step, so that a range fails exactly when live evaluation would have.
@@ -299,8 +312,14 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 		retained = labelBytes(m)
 	}
 	m, current := markStale(m, s.previous, steps)
-	if len(m) > 0 {
-		err = e.env.Append(ctx, s.Rule, m)
+	n := len(m)
+	for s.Rule.Custom != nil && n > 0 && s.Rule.Custom.Heartbeat.Matches(m[n-1].Metric) {
+		n--
+	}
+	for _, part := range []promql.Matrix{m[:n], m[n:]} {
+		if len(part) > 0 && !Retryable(err) {
+			err = cmp.Or(e.env.Append(ctx, s.Rule, part), err)
+		}
 	}
 	// After a retryable error nothing may have been stored, so the same series still need their markers.
 	if !Retryable(err) {
@@ -342,5 +361,5 @@ func markStale(
 			ended = append(ended, promql.Series{Metric: ls, Floats: []promql.FPoint{staleAt(steps.Start)}})
 		}
 	}
-	return append(ended, m...), current // A Recorder relies on its last series being written last.
+	return append(ended, m...), current // The heartbeat of a Recorder stays last.
 }

@@ -1,7 +1,7 @@
 // Package rules evaluates groups of Prometheus recording and alerting rules. It performs no I/O of its own.
 //
 // Unlike Prometheus' rules package, it evaluates a group over a range of steps, with one range query per rule. Live
-// evaluation is the case of a single step, so catch-up, backfill and backtests share its code and its results. The
+// evaluation is the case of a single step, so recomputation and backtests share its code and its results. The
 // state of alerts is plain data that can be saved and restored.
 package rules
 
@@ -63,6 +63,8 @@ type Rule struct {
 	Custom *Custom
 	// BuiltIn exempts a rule that ships with Varve from the limits on templates, alerts and results.
 	BuiltIn bool
+	// Lookback replaces the lookback delta of Expr, unless it is zero.
+	Lookback time.Duration
 
 	metered map[string]string // See instrumentTemplates.
 	// Parse sets these, so that loops which serve all tenants need not print or hash a rule.
@@ -81,38 +83,37 @@ func (r *Rule) Text() string {
 // limited reports whether a tenant has written the rule. A Recorder answers for its queries; see Query.Limited.
 func (r *Rule) limited() bool { return !r.BuiltIn && r.Custom == nil }
 
-// Custom describes a recording rule that is implemented in Go, because it needs state.
+// Custom describes a recording rule that is implemented in Go, because it needs state. Its recorded series hold that
+// state. It is the first rule of its group, and several evaluators can share its work; see Env.Shard.
 type Custom struct {
-	// New returns a recorder that keeps recording for up to linger after its inputs have ended.
-	New func(linger time.Duration) Recorder
-	// Heartbeat selects a series that has a sample at each step that was recorded.
+	// New returns a recorder that continues from the last step that was recorded before its first one, or up to until if
+	// that is not zero.
+	New func(shard Shard, until int64) Recorder
+	// Heartbeat selects the series that say that a shard has stored a step. They end the result, and are appended last.
 	Heartbeat Selector
-	// StepLength selects a series that holds the length of each recorded step in seconds.
-	StepLength Selector
+	// Await returns nil once all shards have stored a step.
+	Await func(ctx context.Context, query QueryFunc, step Steps) error
+	// State selects the series whose labels at one step affect the results of later steps.
+	State Selector
 	// Observed selects series that have samples only at steps at which the rule had inputs.
 	Observed Selector
-	// Essential selects the inputs of which at least one must have samples for the rule to have a result.
-	Essential []Selector
-	// Outdated reports whether samples have arrived that change what was recorded at the given steps.
-	Outdated func(context.Context, QueryFunc, Steps) (bool, error)
 	// Source identifies the definition, so that changes can be detected.
 	Source string
 }
 
+// Shard is one of Count parts of the work of a custom rule. The zero value is all of it.
+type Shard struct{ Index, Count int }
+
 // Recorder computes the result of a custom rule.
 type Recorder interface {
 	// Record returns named series with samples at the given steps, which never move backward between calls. It may
-	// return ErrInactive or ErrPaused.
+	// return ErrInactive.
 	Record(ctx context.Context, query QueryFunc, steps Steps) (promql.Matrix, error)
 }
 
-// A Recorder returns these errors if it has no result at any step. The later rules of its group are not evaluated.
-var (
-	// ErrInactive means that the group has nothing to watch. Its series end, and its alerts resolve.
-	ErrInactive = errors.New("rule group is inactive")
-	// ErrPaused means that the group's inputs have been absent for long. Its alerts keep their state.
-	ErrPaused = errors.New("rule group is paused")
-)
+// ErrInactive means that a Recorder has nothing to watch at any step. The later rules of its group are not evaluated,
+// so their series end and their alerts resolve.
+var ErrInactive = errors.New("rule group is inactive")
 
 // Defaults are the settings of groups that do not specify them.
 type Defaults struct{ Interval, Offset time.Duration }
@@ -323,6 +324,14 @@ func (g *Group) Recording() *Group {
 	clone := *g
 	clone.Rules = slices.DeleteFunc(slices.Clone(g.Rules), func(r *Rule) bool { return r.Alerting })
 	return &clone
+}
+
+// Custom returns that of the first rule, or nil.
+func (g *Group) Custom() *Custom {
+	if len(g.Rules) == 0 {
+		return nil
+	}
+	return g.Rules[0].Custom
 }
 
 // Reads reports whether r may read series that o records.

@@ -176,21 +176,6 @@ func timestamps(buf []int64, s promql.Series) []int64 {
 	return buf
 }
 
-// Filter returns the samples of m that satisfy keep, which gets only the timestamp of a histogram.
-// It does not modify m.
-func Filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix) {
-	for _, s := range m {
-		s.Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return !keep(p) })
-		s.Histograms = slices.DeleteFunc(slices.Clone(s.Histograms), func(p promql.HPoint) bool {
-			return !keep(promql.FPoint{T: p.T})
-		})
-		if len(s.Floats)+len(s.Histograms) > 0 {
-			kept = append(kept, s)
-		}
-	}
-	return kept
-}
-
 // Concat joins the results of one query over consecutive steps.
 func Concat(a, b promql.Matrix) promql.Matrix {
 	m, _ := merge(append(a, b...))

@@ -79,7 +79,8 @@ func TestReplaysLimitWhatTheyRetain(t *testing.T) {
 		g := parseRules(t, c.list)
 		g.Rules[0].BuiltIn = c.builtIn
 		replay := rules.Replay{
-			Groups: []*rules.Group{g}, From: 60_000, To: 700 * 60_000, Query: query, Lenient: true, MaxBytes: 1 << 20,
+			Groups: []*rules.Group{g}, From: 60_000, To: 700 * 60_000, Query: query, MaxBytes: 1 << 20,
+			OnError: func(*rules.Rule, error) {},
 		}
 		if c.appends {
 			replay.Append = func(context.Context, promql.Matrix) error { return nil }

@@ -18,17 +18,17 @@ type Replay struct {
 	// From and To are the inclusive time range in Unix milliseconds.
 	From, To int64
 	Query    QueryFunc
-	Linger   time.Duration // See Custom.New.
-	// Filter, if set, returns the part of a rule's result to append. It must not modify the result.
-	Filter func(*Rule, promql.Matrix) promql.Matrix
+	// Before, if set, receives the recorded series of the step before the range, which are then discarded.
+	Before func(promql.Matrix)
 	// Append, if set, receives the recorded series of each window. Each series appears once and is in order.
 	Append func(context.Context, promql.Matrix) error
 	// OnResolve, if set, is called when a firing alert resolves.
 	OnResolve func(*Rule, Alert)
 	// Progress, if set, is called with the end of each window.
 	Progress func(t int64)
-	// Lenient ignores the errors of rules that are not Retryable, other than that of MaxBytes.
-	Lenient bool
+	// OnError, if set, receives the errors of rules that are not Retryable, other than that of MaxBytes. The replay then
+	// goes on.
+	OnError func(*Rule, error)
 	// MaxBytes limits the memory of the results of rules that are not built in, unless it is zero. It includes the
 	// labels of all series that Append has received, which may keep them.
 	MaxBytes int64
@@ -60,7 +60,7 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	var overflow error
 	appended := labelSets{known: map[uint64]labels.Labels{}, builder: labels.NewScratchBuilder(0)}
 	env := Env{
-		Query: r.Query, Linger: r.Linger, OnResolve: r.OnResolve, wrap: overlay.wrap, allowance: new(replayAllowance),
+		Query: r.Query, OnResolve: r.OnResolve, wrap: overlay.wrap, allowance: new(replayAllowance),
 		Quota: NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
 	}
 	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
@@ -68,9 +68,6 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 			return overflow
 		}
 		added := overlay.add(rule, m)
-		if r.Filter != nil {
-			m = r.Filter(rule, m)
-		}
 		if r.Append != nil {
 			if rule.limited() {
 				added += appended.intern(m) + sampleBytes(m)
@@ -149,17 +146,27 @@ func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 	states := e.States
 	defer func() { e.States, e.env = states, env }()
 	e.States = slices.DeleteFunc(slices.Clone(states), func(s *State) bool { return s.Rule.Alerting })
-	e.env.Append = func(context.Context, *Rule, promql.Matrix) error { return nil }
-	r.Lenient = true
+	e.env.Append = func(_ context.Context, _ *Rule, m promql.Matrix) error {
+		if r.Before != nil {
+			r.Before(m)
+		}
+		return nil
+	}
+	r.OnError = func(*Rule, error) {}
 	return r.eval(ctx, e, steps)
 }
 
-// eval does not skip a retryable error even if it is lenient, because the caller would take the range for complete.
+// eval never skips a retryable error, because the caller would take the range for complete.
 func (r Replay) eval(ctx context.Context, e *Evaluator, steps Steps) error {
-	for _, err := range e.Eval(ctx, steps) {
-		if !r.Lenient || Retryable(err) || errors.Is(err, errResultsTooLarge) {
-			return fmt.Errorf("evaluate group %q from %s: %w",
-				e.Group.Name, time.UnixMilli(steps.Start).UTC().Format(time.RFC3339), errors.Join(err, ctx.Err()))
+	e.Eval(ctx, steps)
+	for _, s := range e.States {
+		switch {
+		case s.Err == nil:
+		case r.OnError == nil || Retryable(s.Err) || errors.Is(s.Err, errResultsTooLarge):
+			return fmt.Errorf("evaluate group %q from %s: rule %s: %w", e.Group.Name,
+				time.UnixMilli(steps.Start).UTC().Format(time.RFC3339), s.Rule.Name, errors.Join(s.Err, ctx.Err()))
+		default:
+			r.OnError(s.Rule, s.Err)
 		}
 	}
 	return ctx.Err()

@@ -168,7 +168,6 @@ func (c *rulesBacktestCmd) Run(e cli.Env) error {
 
 type rulesBackfillCmd struct {
 	DryRun       bool `help:"Print the series that would be replaced, without writing anything."`
-	Force        bool `help:"Also compute the days whose rules and samples have not changed since their last backfill."`
 	AllowRemoval bool `help:"Also replace series that look scraped, and those of rules that have no results. The server must run with --web.enable-admin-api."`
 
 	replayFlags
@@ -176,9 +175,7 @@ type rulesBackfillCmd struct {
 
 func (*rulesBackfillCmd) Help() string {
 	return `For each UTC day in the time range, all series that have a rule's name and static labels are replaced in one
-step, at every resolution. This needs the admin scope. Days that are up to date are skipped, so running an interrupted
-backfill again resumes it. Days whose raw samples have expired are left alone. On days that ingesters still hold,
-results are only added where there are none.
+step, at every resolution. This needs the admin scope. Days whose raw samples have expired are left alone.
 
 Examples:
 
@@ -188,7 +185,7 @@ Examples:
 
 func (c *rulesBackfillCmd) Run(e cli.Env) error {
 	counts := map[ruler.Outcome]int{}
-	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "force": {strconv.FormatBool(c.Force)}}
+	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}}
 	params.Set("allow_removal", strconv.FormatBool(c.AllowRemoval))
 	_, _, err := c.replay(e, "backfill", params, func(event ruler.Event) {
 		if c.DryRun && event.Series != nil {
@@ -202,11 +199,11 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 		}
 	})
 	if err != nil && len(counts) > 0 {
-		return fmt.Errorf("%w; run the same command again to resume", err)
+		return fmt.Errorf("%w; to resume, set --start to the day after the last one printed", err)
 	}
 	if err == nil && !c.DryRun {
-		fmt.Fprintf(e.Stdout, "Days: %d replaced, %d filled, %d unchanged, %d skipped.\n",
-			counts[ruler.Replaced], counts[ruler.Filled], counts[ruler.Unchanged], counts[ruler.Skipped])
+		fmt.Fprintf(e.Stdout, "Days: %d replaced, %d unchanged, %d skipped.\n",
+			counts[ruler.Replaced], counts[ruler.Unchanged], counts[ruler.Skipped])
 	}
 	return err
 }

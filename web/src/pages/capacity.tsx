@@ -50,7 +50,7 @@ interface Report {
   timezone: string;
   currency: string;
   prices?: string;
-  provisionalFrom: string;
+  provisionalFrom?: string;
   findings: Finding[];
   summary: (Measure & { value: number | null })[];
   tables: ReportTable[];
@@ -133,13 +133,13 @@ export function CapacityPage() {
 
 function describePeriod({ start, end, timezone, prices, provisionalFrom }: Report) {
   const last = dayOf(end) - (end.includes("T00:00") ? DAY / 2 : 0);
-  const from = new Date(provisionalFrom).toLocaleString("en-US", {
+  const from = new Date(provisionalFrom ?? end).toLocaleString("en-US", {
     timeZone: timezone === "Local" ? undefined : timezone,
     dateStyle: "medium",
     timeStyle: "short",
     hourCycle: "h23",
   });
-  const provisional = parseTime(provisionalFrom) < parseTime(end) ? ` · Provisional from ${from}` : "";
+  const provisional = provisionalFrom ? ` · Provisional from ${from}` : "";
   const days = `${formatDate(dayOf(start))} to ${formatDate(last)}, ${timezone}`;
   return days + provisional + (prices ? ` · ${prices}` : "");
 }

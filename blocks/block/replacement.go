@@ -1,0 +1,33 @@
+package block
+
+import (
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+)
+
+// Replacement says that a raw block holds recomputed results of rules, in place of all other samples of those series
+// in a time range. It acts as a committed Tombstone, which takes effect together with the results because it is part
+// of their manifest. See docs/design/ruler.md.
+type Replacement struct {
+	ID     ulid.ULID  `json:"id"`
+	From   int64      `json:"from"` // Unix milliseconds, inclusive.
+	To     int64      `json:"to"`   // Unix milliseconds, exclusive.
+	Series []Selector `json:"series"`
+	// Diverged is set if the rules have state, and later results were computed from another one than these end with.
+	Diverged bool `json:"diverged,omitempty"`
+}
+
+// Replacements returns the distinct replacements of the blocks, sorted by ID.
+func Replacements(blocks ...*Manifest) (all []*Replacement) {
+	for _, m := range blocks {
+		all = append(all, m.Replacements...)
+	}
+	slices.SortFunc(all, func(a, b *Replacement) int { return a.ID.Compare(b.ID) })
+	return slices.CompactFunc(all, func(a, b *Replacement) bool { return a.ID == b.ID })
+}
+
+// Tombstone returns the tombstone that masks the replaced samples.
+func (r *Replacement) Tombstone() *Tombstone {
+	return &Tombstone{ID: r.ID, From: r.From, To: r.To, Series: r.Series, State: TombstoneCommitted, Replacement: r}
+}

@@ -1,0 +1,92 @@
+package gpu
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Rulers share a model by GPU. Each of them knows the whole inventory, which takes only the presence of the GPUs and
+// what schedulers report. It reads the other fields of its own GPUs, and records only those. What is computed over
+// several GPUs from other fields is a rule, which waits for all shards.
+
+// MaxShards is the number of shards, and so the most rulers that can share a model. Each is named by a digit.
+const (
+	MaxShards   = len(shardDigits)
+	shardDigits = "0123456789abcdef"
+)
+
+// shardOf returns the shard of a GPU. That is the last digit of its ID if possible, for which queries can select.
+func shardOf(id string) int {
+	if i := strings.Index(shardDigits, strings.ToLower(id[len(id)-1:])); i >= 0 && !strings.Contains(id, "/") {
+		return i
+	}
+	return int(xxhash.Sum64String(id) % uint64(MaxShards))
+}
+
+// shardSet says which shards a ruler has.
+type shardSet [MaxShards]bool
+
+// shardsOf deals the shards in turn, which also balances decimal serial numbers. The first ruler evaluates the rules as
+// well, so it sits out two rounds of three.
+func shardsOf(ruler rules.Shard) (own shardSet) {
+	n, dealt := max(1, ruler.Count), 0
+	for round := 1; dealt < MaxShards; round++ {
+		for i := n - 1; i >= 0 && dealt < MaxShards; i-- {
+			if i > 0 || round%3 == 0 || n < 3 {
+				own[dealt] = i == ruler.Index
+				dealt++
+			}
+		}
+	}
+	return own
+}
+
+// matcher returns a matcher that leaves out most series of other shards, given the presence rows of a source, or nil.
+func (s shardSet) matcher(presence []*row) *labels.Matcher {
+	if len(presence) == 0 || len(presence[0].Labels.ID) == 0 {
+		return nil
+	}
+	name, needed := presence[0].Labels.ID[0], s
+	for _, r := range presence { // A placeholder ends in another digit than the GPU's position hashes to.
+		if v := r.get(name); v != "" && r.id != "" && s[shardOf(r.id)] {
+			needed[shardOf(v[len(v)-1:])] = true
+		}
+	}
+	var others string
+	for i, digit := range shardDigits {
+		if !needed[i] {
+			others += string(digit) + strings.ToUpper(string(digit))
+		}
+	}
+	if others == "" {
+		return nil
+	}
+	return labels.MustNewMatcher(labels.MatchNotRegexp, name, ".*["+others+"]")
+}
+
+// awaitShards polls the heartbeats for up to an interval.
+func awaitShards(ctx context.Context, query rules.QueryFunc, step rules.Steps) error {
+	interval := time.Duration(step.Interval) * time.Millisecond
+	for deadline := time.Now().Add(interval); ; {
+		m, err := query(ctx, rules.Query{Expr: metricHeartbeat, Steps: step, Lookback: time.Millisecond, Internal: true})
+		if err != nil || len(m) >= MaxShards {
+			return err
+		}
+		if time.Now().After(deadline) {
+			return series.Errorf(series.Unavailable, "other rulers have not recorded %d of %d shards", MaxShards-len(m),
+				MaxShards)
+		}
+		select {
+		case <-ctx.Done():
+			return series.Errorf(series.Unavailable, "wait for other rulers: %w", ctx.Err())
+		case <-time.After(interval / 120):
+		}
+	}
+}
