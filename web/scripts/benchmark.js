@@ -77,13 +77,14 @@ function renameMetrics() {
     original(rename(url), { ...init, body: init?.body && new URLSearchParams(rename(init.body)) });
 }
 
-/** Runs in the page from its start. It notes the first frame with the heat map, and the first with all data. */
+/** Runs in the page from its start. It notes the first frames with the heat map, its states and all data. */
 function watchFirstDraw() {
   window.times = {};
   const note = (name) => setTimeout(() => (times[name] ??= performance.now()));
   const check = () => {
     const drawn = document.querySelector(".heatmap canvas")?.clientHeight > 0;
     if (drawn) note("drawn");
+    if (/\d/.test(document.querySelector("[aria-label='Allocated but idle'] .value")?.textContent)) note("states");
     if (drawn && !document.querySelector("[aria-busy=true]")) note("complete");
     else requestAnimationFrame(check);
   };
@@ -106,8 +107,11 @@ try {
     await devtools.send("Performance.enable", { timeDomain: "threadTicks" });
     const serverBefore = await serverSeconds();
     await page.goto(varve.url);
-    const { drawn, complete } = await (await page.waitForFunction(() => window.times?.complete && times)).jsonValue();
+    const { drawn, states, complete } = await (
+      await page.waitForFunction(() => window.times?.complete && times)
+    ).jsonValue();
     record("Draw the heat map", drawn);
+    record("Show idle GPUs", states);
     record("Complete the page", complete);
     // Unlike the elapsed time, these hardly depend on what else the machine is doing.
     const { metrics } = await devtools.send("Performance.getMetrics");

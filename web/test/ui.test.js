@@ -137,7 +137,10 @@ uiTest("a large fleet is drawn by rack", { path: "status" }, async (page) => {
   page.on("response", (r) => r.url().endsWith("/query") && responses.push(r.text().catch(() => "")));
   await page.goto("./?cells=4");
   await shows(card(page, "GPUs"), "Each cell is a rack.");
-  await shows(page.locator(".tiles"), /8in 2 nodes.*4 busy, 1 free.*2of 6 allocated.*2.31 kW.*70 °C.*Unhealthy10 unk/);
+  await shows(
+    page.locator(".tiles"),
+    /8in 2 nodes.*54%4 busy, 1 free.*2of 6 allocated.*2.31 kW.*70 °C.*Unhealthy10 unk/,
+  );
   await shows(card(page, "Needs attention").locator("tbody"), /node-b \/ 3.*XID 79/);
   await shows(card(page, "Workloads").locator("tbody"), /^robotics \/ notebook2$/);
   await visitCells(page, /rack-a.*Busy4.*95%.*70 °C.*525 W/, /rack-b.*idle2Free1Unhealthy1/);

@@ -4,7 +4,7 @@ import { type Coloring, type Look, colorings } from "../lib/coloring";
 import { type Box, arrangeGroups } from "../lib/floorplan";
 import { format, plural } from "../lib/format";
 import { type State, links, states } from "../lib/model";
-import { type Group, total } from "../lib/overview";
+import { type Group, total, workingGPUs } from "../lib/overview";
 import { cssValue, textOn } from "../lib/theme";
 import { navigate, setParams } from "../lib/url";
 import { CellMap, ring, write } from "./heatmap";
@@ -14,19 +14,23 @@ type Mode = keyof typeof colorings;
 
 /** Divides a group into GPUs that look alike. */
 export function looksOf(group: Group, mode: Mode): Look[] {
-  const { gpus, states, missing, power, temperature } = group;
-  const look = (state: State, count: number, rest?: Partial<Look>): Look => ({ state, count, owners: [], ...rest });
+  const { gpus, states, missing, utilization, power, temperature } = group;
+  const look = (state: State, count = 0, rest?: Partial<Look>): Look => ({ state, count, owners: [], ...rest });
   const faulty = [look("unknown", missing), look("unhealthy", states.unhealthy)];
   const others = gpus - missing - states.unhealthy;
-  const unknown = states.unknown - missing;
+  const unknown = states.unknown! - missing;
   let looks = [
-    look("busy", states.busy, { utilization: group.utilization }),
+    // The other GPUs add next to nothing to the mean.
+    look("busy", states.busy, { utilization: utilization && (utilization * workingGPUs(group)) / states.busy! }),
     look("idle", states.idle),
     look("free", states.free, { utilization: 0 }),
     look("unknown", unknown),
   ];
-  if (mode === "power" || mode === "temperature") looks = [look("busy", others, { power, temperature })];
-  if (mode === "team") {
+  if (states.busy === undefined || mode === "power" || mode === "temperature") {
+    looks = [
+      look(mode === "health" || mode === "team" ? "unknown" : "busy", others, { utilization, power, temperature }),
+    ];
+  } else if (mode === "team") {
     const teams = group.teams?.toSorted((a, b) => b.value - a.value) ?? [];
     const rest = others - total(teams);
     const free = group.teams ? Math.max(0, rest - unknown) : 0;
@@ -66,7 +70,7 @@ function Summary({ group }: { group: Group }) {
       <Facts
         facts={{
           ...Object.fromEntries(counts),
-          "Utilization of the busy": utilization !== undefined && format(utilization, "ratio"),
+          Utilization: utilization !== undefined && format(utilization, "ratio"),
           Hottest: temperature !== undefined && format(temperature, "celsius"),
           "Power per GPU": power !== undefined && format(power, "watts"),
           Teams: largest?.map((t) => `${t.labels.team ?? "Unnamed"} (${format(t.value)})`).join(", "),

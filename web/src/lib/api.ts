@@ -138,8 +138,8 @@ export interface Load<T> {
 }
 
 /**
- * Runs load whenever the JSON form of its inputs changes, and cancels the previous run. A slow load can pass an
- * incomplete result to preview, which is shown if there is no earlier one.
+ * Runs load whenever the JSON form of its inputs changes, and cancels the previous run. A slow load can pass
+ * incomplete results to preview, which are shown until there is a complete one.
  */
 export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Promise<T>, inputs: unknown[]): Load<T> {
   const [attempt, setAttempt] = useState(0);
@@ -151,7 +151,8 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
     const finish = (result: { data?: T; error?: Error }) => {
       if (!controller.signal.aborted) setState({ key, warnings: [...api.warnings], ...result });
     };
-    const preview = (data: T) => controller.signal.aborted || setState((s) => (s.data ? s : { data, warnings: [] }));
+    const preview = (data: T) =>
+      controller.signal.aborted || setState((s) => (s.data && s.key ? s : { data, warnings: [] }));
     load(api, preview).then(
       (data) => finish({ data }),
       (error) => finish({ error }),

@@ -1,9 +1,10 @@
 // Queries for more GPUs than the fleet page can show singly. None of them returns a series for each GPU.
 import { type Client, type Labels, type Sample, escapeRegex, selector } from "./api";
-import { groupBy, sum } from "./math";
+import { groupBy, max, sum } from "./math";
 import {
   BUSY_RATIO,
   FAULT,
+  type Reading,
   SHARE,
   Snapshot,
   type State,
@@ -27,16 +28,20 @@ export interface Filter {
 export interface Group {
   labels: Labels;
   gpus: number;
-  states: Record<State, number>;
+  /** The first preview counts only the unhealthy GPUs. */
+  states: Partial<Record<State, number>> & { unhealthy: number };
   /** Those in the state unknown that do not report. */
   missing: number;
-  /** The mean utilization of the busy GPUs, the mean power and the highest temperature. */
+  /** The mean utilization and power, and the highest temperature. */
   utilization?: number;
   power?: number;
   temperature?: number;
   /** The GPUs' worth that each team holds. */
   teams?: Sample[];
 }
+
+/** Counts the GPUs that have a utilization and no fault. */
+export const workingGPUs = ({ states }: Group) => sum([states.busy, states.idle, states.free]);
 
 export interface Summary {
   groups: Group[];
@@ -122,7 +127,7 @@ export class Overview {
 
   /**
    * Sums up each of the racks. GPUs without a rack, and those of a chosen rack, are summed up by node instead, unless
-   * that makes more than limit groups. preview gets the result as soon as it has what colors the map.
+   * that makes more than limit groups. preview gets the result while it is incomplete.
    */
   async load(racks: Sample[], limit: number, color: string, preview: (summary: Summary) => void): Promise<Summary> {
     const { match } = this;
@@ -137,75 +142,80 @@ export class Overview {
     };
     const power: Expr = (m) => this.read("power_watts", m);
     const temperature: Expr = (m) => `varve:gpu_temperature_celsius${m}`;
-    const sensors = {
+    const readings = {
+      utilization: () => each("avg", (m) => this.working(m, "")),
       power: () => each("avg", power),
       temperature: () => each("max", temperature),
     };
-    const [sizes, working, idle, unhealthy, missing, utilization, teams, shown] = await Promise.all([
+    type Results = Awaited<ReturnType<typeof each>>;
+    const valueOf = (results: Results, { labels }: { labels: Labels }, busy?: string) =>
+      results.get(nodeKey(labels))?.find((s) => s.labels.busy === busy)?.value;
+
+    // The time goes into reading each GPU's series, so the first picture needs only the reading that it shows.
+    const first = color === "power" || color === "temperature" ? color : "utilization";
+    const [sizes, unhealthy, missing, shown] = await Promise.all([
       byNode ? each("count", this.inventory) : groupBy(racks, (s) => nodeKey(s.labels)),
-      // Reading the GPUs takes nearly all of the time, so this counts both sides of the threshold at once.
-      each("count_values", (m) => this.working(m, `>= bool ${BUSY_RATIO}`), "", '"busy", '),
-      each("count", this.states.idle),
       each("count", this.states.unhealthy),
       each("count", this.missing),
-      each("avg", this.states.busy),
-      color === "team" ? each("sum", (m) => `${SHARE}${m} unless on (uuid) ${FAULT}${m}`, ", team") : undefined,
-      color === "power" || color === "temperature" ? sensors[color]() : undefined,
+      readings[first](),
     ]);
-    const groups = [...sizes].map(([key, [{ labels, value: gpus }]]): Group => {
-      const count = (counts: typeof sizes, busy?: string) =>
-        counts.get(key)?.find((s) => s.labels.busy === busy)?.value ?? 0;
-      const known = {
-        busy: count(working, "1"),
-        idle: count(idle),
-        free: count(working, "0") - count(idle),
-        unhealthy: count(unhealthy),
-      };
-      return {
-        labels,
-        gpus,
-        states: { ...known, unknown: Math.max(0, gpus - sum(Object.values(known))) },
-        missing: count(missing),
-        utilization: utilization.get(key)?.[0].value,
-        teams: teams && (teams.get(key) ?? []),
-        ...(shown && { [color]: shown.get(key)?.[0].value }),
-      };
-    });
+    let groups = [...sizes.values()].flat().map((size): Group => ({
+      labels: size.labels,
+      gpus: size.value,
+      states: { unhealthy: valueOf(unhealthy, size) ?? 0 },
+      missing: valueOf(missing, size) ?? 0,
+      [first]: valueOf(shown, size),
+    }));
     groups.sort((a, b) => compareLocations(a.labels, b.labels));
-    const counts = { gpus: total(racks), count: (state: State) => sum(groups.map((g) => g.states[state])) };
-    preview({ groups, totals: { ...counts, seesHealth: !this.restricted } });
-
-    const overall = async (operator: string, expr: string) =>
-      (await this.query(`${operator}(${this.narrow(expr)})`))[0]?.value;
-    const [powers, metered, temperatures, nodes, allocated, meanUtilization] = await Promise.all([
-      color === "power" ? shown! : sensors.power(),
-      each("count", power),
-      color === "temperature" ? shown! : sensors.temperature(),
-      this.countNodes(match),
-      overall("count", `group by (uuid) (${this.held(match)})`),
-      overall("avg", this.read("utilization_ratio", match)),
-    ]);
-    const totalPower = sum([...powers].map(([key, [{ value }]]) => value * metered.get(key)?.[0].value!));
-    const [warmest] = [...temperatures.values()].flat().sort((a, b) => b.value - a.value);
-    const peak = warmest && temperature(selector({ ...this.labels, ...warmest.labels }));
-    const [hottest] = peak ? await this.query(`topk(1, ${this.narrow(peak)})`) : [];
-    return {
-      groups: groups.map((group) => ({
-        ...group,
-        power: powers.get(nodeKey(group.labels))?.[0].value,
-        temperature: temperatures.get(nodeKey(group.labels))?.[0].value,
-      })),
-      totals: {
-        ...counts,
-        nodes,
-        allocated: allocated ?? 0,
-        utilization: meanUtilization,
-        power: totalPower,
-        meanPower: totalPower / total([...metered.values()].flat()),
-        hottest,
-        seesHealth: !this.restricted || hottest !== undefined,
-      },
+    const summary = (totals?: Partial<Totals>, all = groups): Summary => {
+      const count = (state: State) => sum(all.map((g) => g.states[state]));
+      return { groups: all, totals: { gpus: total(racks), count, seesHealth: !this.restricted, ...totals } };
     };
+    if (first === color) preview(summary());
+
+    const [working, idle, teams] = await Promise.all([
+      each("count_values", (m) => this.working(m, `>= bool ${BUSY_RATIO}`), "", '"busy", '),
+      each("count", this.states.idle),
+      color === "team" ? each("sum", (m) => `${SHARE}${m} unless on (uuid) ${FAULT}${m}`, ", team") : undefined,
+    ]);
+    groups = groups.map((g) => {
+      const [busy, low] = ["1", "0"].map((value) => valueOf(working, g, value) ?? 0);
+      const wasted = valueOf(idle, g) ?? 0;
+      const unknown = Math.max(0, g.gpus - busy - low - g.states.unhealthy);
+      const states = { ...g.states, busy, idle: wasted, free: low - wasted, unknown };
+      return { ...g, states, teams: teams && (teams.get(nodeKey(g.labels)) ?? []) };
+    });
+    preview(summary());
+
+    const read = (name: Reading) => (name === first ? shown : readings[name]());
+    const [utilizations, powers, temperatures, metered, nodes, allocated] = await Promise.all([
+      read("utilization"),
+      read("power"),
+      read("temperature"),
+      each("count", power),
+      this.countNodes(match),
+      this.query(`count(${this.narrow(`group by (uuid) (${this.held(match)})`)})`).then(total),
+    ]);
+    groups = groups.map((g) => ({
+      ...g,
+      utilization: valueOf(utilizations, g),
+      power: valueOf(powers, g),
+      temperature: valueOf(temperatures, g),
+    }));
+    const totalPower = sum(groups.map((g) => g.power! * valueOf(metered, g)!));
+    const peak = max(groups.map((g) => g.temperature));
+    const warmest = groups.find((g) => g.temperature === peak);
+    const within = warmest && temperature(selector({ ...this.labels, ...warmest.labels }));
+    const [hottest] = within ? await this.query(`topk(1, ${this.narrow(within)})`) : [];
+    return summary({
+      nodes,
+      allocated,
+      utilization: sum(groups.map((g) => g.utilization! * workingGPUs(g))) / sum(groups.map(workingGPUs)),
+      power: totalPower,
+      meanPower: totalPower / sum(groups.map((g) => valueOf(metered, g))),
+      hottest,
+      seesHealth: !this.restricted || hottest !== undefined,
+    });
   }
 
   /** Returns up to MAX_ROWS of the GPUs that need attention, the unhealthy ones first, and whether there are more. */
