@@ -30,7 +30,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 			continue
 		}
 		names[r.Name] = true
-		assert.Contains(t, []string{"critical", "warning", "info"}, r.Labels.Get("severity"), r.Name)
+		assert.Regexp(t, `^(critical|warning|info|{{[^}]*}})+$`, r.Labels.Get("severity"), r.Name)
 		assert.NotEmpty(t, r.Annotations.Get("summary"), r.Name)
 		assert.NotEmpty(t, r.Annotations.Get("action"), r.Name)
 		assert.Regexp(t, "/docs/guides/gpu-alerts.md#"+strings.ToLower(r.Name)+"$", r.Annotations.Get("runbook_url"))
@@ -40,6 +40,18 @@ func TestAlertsAreDocumented(t *testing.T) {
 		}
 	}
 	assert.Len(t, names, strings.Count(string(runbook), "\n### "))
+
+	// The doctor knows what each alert needs, unless it needs nothing.
+	for _, need := range alertNeeds {
+		assert.Subset(t, slices.Collect(maps.Keys(names)), strings.Fields(need.alerts))
+		assert.Subset(t, append(slices.Collect(maps.Keys(fields)), needRack, needWorkload), need.oneOf)
+		for name := range strings.FieldsSeq(need.alerts) {
+			names[name] = false
+		}
+	}
+	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
+	assert.Equal(t, []string{"GPUClusterSilent", "GPUMissing", "GPUNodeSilent", "GPUSourceFailing"},
+		slices.Sorted(maps.Keys(names)))
 }
 
 func TestAlertsWithPromtool(t *testing.T) {

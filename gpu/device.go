@@ -3,8 +3,10 @@ package gpu
 import (
 	"cmp"
 	"math"
+	"path"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -22,6 +24,8 @@ type device struct {
 	listedIn string
 
 	history
+	// arrivals holds the first sample from each position, while its ID is reported from several. See hasTwin.
+	arrivals map[string]float64
 
 	xid            event // The last XID, while the exporter reports it.
 	fault          event // The latched XID.
@@ -55,6 +59,7 @@ type identity struct {
 // observation holds what the sources say about a GPU at the current step.
 type observation struct {
 	info, partitionInfo, utilizations, xids []*row
+	holds, checks                           []*row
 	readings                                []*row // One per field.
 	partitions, memories                    []*row // One per field and partition.
 	unhealthy                               bool
@@ -65,6 +70,7 @@ func (o *observation) reset() {
 	*o = observation{
 		info: o.info[:0], partitionInfo: o.partitionInfo[:0], utilizations: o.utilizations[:0], xids: o.xids[:0],
 		readings: o.readings[:0], partitions: o.partitions[:0], memories: o.memories[:0],
+		holds: o.holds[:0], checks: o.checks[:0],
 	}
 }
 
@@ -117,6 +123,60 @@ func (o *observation) scrapeTime(r *row) float64 {
 		return 0
 	}
 	return r.info.value
+}
+
+// twinID identifies a GPU that has the same serial number as another.
+func (r *row) twinID(cfg *Config) string {
+	return r.id + "@" + path.Join(r.first(cfg.ClusterLabels), r.node(cfg), r.position())
+}
+
+func (r *row) position() string { return cmp.Or(r.first(r.Labels.Slot), r.first(r.Labels.Index)) }
+
+// findTwins notes the IDs that several GPUs have had at once. The inventory remembers them, so that a GPU keeps its ID
+// when its twin goes missing.
+func (t *tracker) findTwins() {
+	t.twins = map[string]bool{}
+	for id, d := range t.devices {
+		if serial, _, isTwin := strings.Cut(id, "@"); isTwin && serial != "" {
+			t.twins[serial] = true
+		} else if d.hasTwin(&t.cfg) {
+			t.twins[id], d.removed = true, true
+			delete(t.devices, id)
+		}
+	}
+}
+
+// hasTwin reports whether each of two positions has reported the GPU's ID since the other began to. The series of a GPU
+// that has moved may still be within the lookback, but they have no new samples.
+func (d *device) hasTwin(cfg *Config) bool {
+	previous := d.arrivals
+	d.arrivals = nil
+	arrival := func(r *row) float64 {
+		if d.arrivals == nil {
+			d.arrivals = map[string]float64{}
+		}
+		id := r.twinID(cfg)
+		d.arrivals[id] = cmp.Or(previous[id], r.value)
+		return d.arrivals[id]
+	}
+	for i, a := range d.info {
+		for _, b := range d.info[:i] {
+			if !a.IDsMayRepeat || a.read != b.read || a.partition != b.partition || !d.apart(a, b, cfg) {
+				continue
+			}
+			if sinceA, sinceB := arrival(a), arrival(b); a.value >= sinceB && b.value >= sinceA {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// apart reports whether two rows are from different positions. Scrape jobs can differ in their names for a node, and
+// the partitions of one GPU can have indexes of their own.
+func (d *device) apart(a, b *row, cfg *Config) bool {
+	return a.get("job") == b.get("job") &&
+		(a.first(cfg.NodeLabels) != b.first(cfg.NodeLabels) || a.position() != b.position() && d.shareOf(a) == 1)
 }
 
 // vitals are the readings that keep changing on a working GPU. NaN means unknown.

@@ -15,7 +15,10 @@ type field string
 // The fields that have a meaning to the tracker.
 const (
 	fieldPresence      field = "presence" // It has a key of its own in a source file.
+	fieldFailure       field = "failure"  // A row that stands in for those of a failed read.
 	fieldXID           field = "xid"
+	fieldFailedCheck   field = "failed_check"
+	fieldHolder        field = "holder"
 	fieldUnhealthy     field = "unhealthy"
 	fieldPartitionInfo field = "partition_info"
 	fieldPartition     field = "partition_utilization_ratio"
@@ -65,6 +68,8 @@ const (
 var fields = map[field]trait{
 	fieldXID:           isFault,
 	fieldUnhealthy:     isFault,
+	fieldFailedCheck:   isRecorded | isFault,
+	fieldHolder:        ofOwner,
 	fieldPartitionInfo: ofOwner,
 	fieldPartition:     ofOwner,
 	fieldNodeInfo:      ofScheduler,
@@ -135,6 +140,9 @@ func recordReadings(out *output, d *device) (utilization float64) {
 		case traits&isRecorded != 0:
 			out.add(r.name, r.value)
 		}
+	}
+	for _, r := range d.checks {
+		out.add(r.name, 1, "check", r.first(r.Labels.Check))
 	}
 	used := d.memory(fieldMemoryUsed)
 	out.add(modelPrefix+string(fieldMemoryUsed), used)

@@ -1,17 +1,34 @@
 package gpu
 
 import (
+	"context"
 	"fmt"
+	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // operator has the labels that a scrape under the GPU Operator adds.
 const operator = `job="dcgm",instance="10.0.1.5:9400",namespace="gpu-operator",pod="nvidia-dcgm-exporter-bcdf2"`
+
+// expand replaces the abbreviations for sets of labels.
+var expand = strings.NewReplacer(
+	"{OP,", "{"+operator+",",
+	"{RTX,", `{modelName="NVIDIA RTX PRO 6000 Blackwell",`,
+	"{A30,", `{UUID="GPU-02",gpu="2",modelName="NVIDIA A30",GPU_I_PROFILE="1g.6gb",`,
+	"{H100,", `{UUID="GPU-01",modelName="NVIDIA H100 80GB HBM3",GPU_I_PROFILE="1g.10gb",`,
+	"{VF,", `{gpu_id="0",card_series="Instinct MI300X VF",gpu_compute_partition_type="spx",cluster_name="amd",`,
+	"{CPX,", `{serial_number="9",node="n1",card_series="MI300X",gpu_compute_partition_type="cpx",gpu_partition_id="0",`,
+)
 
 // fleetCases follow public reports. Each line of a page is a series and its constant value. The ledger holds the
 // seconds of ten minutes by state, team and workload.
@@ -25,18 +42,20 @@ var fleetCases = map[string]struct {
 		DCGM_EXP_GPU_HEALTH_STATUS{UUID="GPU-01",health_watch="NVLINK",health_error_code="DCGM_FR_IMEX_UNHEALTHY"} 20
 		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-02",Hostname="n1"} 0
 		DCGM_EXP_GPU_HEALTH_STATUS{UUID="GPU-02",health_watch="MEM",health_error_code="DCGM_FR_VOLATILE_DBE_DETECTED"} 20`,
-		map[string]float64{"busy/ml/train": 600, "unhealthy//": 600}, nil},
+		map[string]float64{"busy/ml/train": 600, "unhealthy//": 600},
+		[]string{`varve:gpu_healthy{uuid="01"} == 1`, `absent(last_over_time(varve:ledger_gpu_failures{uuid="01"}[1h]))`}},
 	"virtual functions without serial numbers": {`
 		amd_gpu_gfx_activity{gpu_id="0",gpu_partition_id="0",hostname="n1",card_series="MI300X VF",pod="a",namespace="ml"} 90
 		amd_gpu_gfx_activity{gpu_id="1",gpu_partition_id="0",hostname="n1",card_series="MI300X VF",serial_number="N/A"} 0
 		amd_gpu_gfx_activity{gpu_id="1",gpu_partition_id="0",hostname="n2",card_series="MI300X VF",serial_number="N/A"} 0`,
-		map[string]float64{"busy/ml/a": 600, "free//": 1200}, []string{`varve:gpu_info{uuid="n1/0",model="MI300X VF"}`}},
+		map[string]float64{"busy/ml/a": 600, "free//": 1200},
+		[]string{`varve:gpu_info{uuid="n1/0",model="MI300X VF"}`, "sum(varve:gpu_allocated) == 1"}},
 	"Slurm in pods": {`
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="slurm",exported_pod="worker-0",hpc_job="4711"} 90
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-02",exported_namespace="slurm",exported_pod="worker-0"} 0
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-03",exported_namespace="slurm",exported_pod="worker-1"} 0
 		slurm_job_info{job_id="4711",account="physics",user="ada"} 1`,
-		map[string]float64{"busy/physics/4711": 600, "free//": 1200}, nil},
+		map[string]float64{"busy/physics/4711": 600, "free//": 1200}, []string{"sum(varve:gpu_allocated) == 1"}},
 	"MIG with four slices, and with an unknown number": {`
 		DCGM_FI_DEV_GPU_TEMP{RTX,UUID="GPU-01",GPU_I_ID="3",GPU_I_PROFILE="1g.24gb",namespace="ml",pod="a"} 50
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{RTX,UUID="GPU-01",GPU_I_ID="3",GPU_I_PROFILE="1g.24gb",namespace="ml",pod="a"} 1
@@ -44,21 +63,26 @@ var fleetCases = map[string]struct {
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{RTX,UUID="GPU-02",GPU_I_ID="3",GPU_I_PROFILE="4g.96gb",namespace="ml",pod="b"} 1
 		DCGM_FI_DEV_GPU_TEMP{modelName="Z9",UUID="GPU-03",GPU_I_ID="3",GPU_I_PROFILE="1g.9gb",namespace="ml",pod="c"} 50
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{modelName="Z9",UUID="GPU-03",GPU_I_ID="3",GPU_I_PROFILE="1g.9gb"} 1`,
-		map[string]float64{"busy/ml/a": 150, "busy/ml/b": 600, "free//": 450, "unknown//": 600}, nil},
+		map[string]float64{"busy/ml/a": 150, "busy/ml/b": 600, "free//": 450, "unknown//": 600},
+		[]string{`varve:gpu_utilization_ratio{uuid="01"} == 0.25`, `varve:gpu_workload_share_ratio{uuid="02"} == 1`}},
 	"OTLP": {`
 		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01",Hostname="pod-1",k8s_node_name="n1",k8s_cluster_name="c1"} 90
 		DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION_total{UUID="GPU-01",Hostname="pod-1",k8s_cluster_name="c1"} 5000`,
 		map[string]float64{"busy//": 600}, []string{`varve:gpu_energy_joules_total{cluster="c1",node="n1"} == 5`}},
 	"DRA": {`
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="shared",exported_pod="train-0",dra_claim_name="gpu"} 90
+		DCGM_FI_DEV_GPU_TEMP{OP,UUID="GPU-01",exported_namespace="shared",exported_pod="train-0",dra_claim_name="gpu"} 60
 		kube_pod_labels{namespace="shared",pod="train-0",label_team="vision"} 1
-		kube_pod_owner{namespace="shared",pod="train-0",owner_kind="Job",owner_name="real-owner"} 1`,
-		map[string]float64{"busy/vision/real-owner": 600}, nil},
+		kube_pod_owner{namespace="shared",pod="train-0",owner_kind="Job",owner_name="real-owner"} 1
+		kube_pod_container_resource_requests{namespace="shared",pod="train-0",resource="cpu",node="n1"} 1`,
+		map[string]float64{"busy/vision/real-owner": 600}, []string{`varve:scheduler_gpus{state="allocated"} == 1`}},
 	"shared resources": {`
 		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01",node="n1"} 0
 		kube_node_status_allocatable{node="n1",resource="nvidia_com_gpu"} 0
-		kube_node_status_allocatable{node="n1",resource="nvidia_com_gpu_shared"} 8`,
-		map[string]float64{"free//": 600}, []string{`varve:scheduler_gpus{state="capacity"} == 8`}},
+		kube_node_status_allocatable{node="n1",resource="nvidia_com_gpu_shared"} 8
+		kube_node_status_allocatable{cluster="b",node="n2",resource="amd_com_cpx_nps4"} 64`,
+		map[string]float64{"free//": 600},
+		[]string{`varve:scheduler_gpus{state="capacity"} == 8`, `varve:scheduler_gpus{cluster="b"} == 64`}},
 	"utilization per pod": {`
 		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01"} 90
 		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01",vgpu="0",pod_uid="a",namespace="ml",pod="busy-0"} 90
@@ -114,28 +138,238 @@ var fleetCases = map[string]struct {
 		xpum_power_watts{node="n1",pci_bdf="0000:3a:00.0",dev_name="Max 1550",sub_dev="0"} 140
 		xpum_engine_ratio{node="n1",pci_bdf="0000:3a:00.0",dev_name="Max 1550",kube_namespace="ml",kube_pod="a"} 0.8`,
 		map[string]float64{"busy/ml/a": 600}, []string{`varve:gpu_power_watts == 300`, `varve:gpu_info{vendor="intel"}`}},
+	// ROCm/device-metrics-exporter#233.
+	"a guest without serial number or partition number": {`
+		amd_gpu_gfx_activity{VF,hostname="vm1",gpu_partition_id="4294967295",namespace="ml",pod="a"} 90
+		amd_gpu_gfx_activity{VF,hostname="vm2",gpu_partition_id="4294967295"} 0`,
+		map[string]float64{"busy/ml/a": 600, "free//": 600}, []string{"count(varve:gpu_info) == 2"}},
+	// NVIDIA/dcgm-exporter#736.
+	"MIG without profiling fields, beside another model": {`
+		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01",gpu="1",modelName="NVIDIA RTX 2000 Ada Generation"} 40
+		DCGM_FI_DEV_GPU_TEMP{A30,GPU_I_ID="3",namespace="ml",pod="server-d6bc4f55-72xbz"} 40
+		DCGM_FI_DEV_FB_USED{A30,GPU_I_ID="3",namespace="ml",pod="server-d6bc4f55-72xbz"} 3000
+		DCGM_FI_DEV_GPU_TEMP{A30,GPU_I_ID="4"} 40
+		DCGM_FI_DEV_FB_USED{A30,GPU_I_ID="4"} 12`,
+		map[string]float64{"busy//": 600, "unknown/ml/server": 150, "unknown//": 450}, nil},
+	// NVIDIA/dcgm-exporter#512.
+	"MIG without memory fields": {`
+		DCGM_FI_DEV_GPU_TEMP{H100,GPU_I_ID="7",namespace="ml",pod="asr-00003-deployment-6c8d9f7b54-wq2lp"} 40
+		DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="7",namespace="ml",pod="asr-00003-deployment-6c8d9f7b54-wq2lp"} 0
+		DCGM_FI_DEV_GPU_TEMP{H100,GPU_I_ID="8"} 40
+		DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="8"} 0`,
+		map[string]float64{"idle/ml/asr-00003-deployment": 85.78125, "free//": 514.21875},
+		[]string{"absent(varve:gpu_memory_used_bytes)"}},
+	// After a line that the source of Kaiwo quotes.
+	"CPX with a partition number that repeats": {`
+		amd_gpu_gfx_activity{CPX,gpu_id="46",pod="default-metrics-exporter-bcdfg"} 0
+		amd_gpu_gfx_activity{CPX,gpu_id="47",pod="default-metrics-exporter-bcdfg"} 0
+		amd_gpu_gfx_activity{serial_number="8",gpu_compute_partition_type="spx",gpu_partition_id="0",pod="load-57ls6"} 99`,
+		map[string]float64{"busy//load": 600, "free//": 75, "unknown//": 525}, []string{"count(varve:gpu_info) == 2"}},
+	"HAMi": {`
+		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="ml",exported_pod="train-0"} 90
+		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-09"} 0
+		hami_vgpu_memory_allocated_bytes{device_uuid="GPU-09",namespace="lab",pod="nb-0"} 8e10
+		vGPUMemoryAllocated{deviceuuid="GPU-09",podnamespace="lab",podname="nb-0",namespace="hami",pod="scheduler"} 8e10`,
+		map[string]float64{"busy/ml/train": 600, "idle/lab/nb": 600}, nil},
+	"CEEMS, on a whole GPU and on an unnamed partition": {`
+		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-03"} 90
+		ceems_compute_unit_gpu_index_flag{gpuuuid="GPU-03",manager="slurm",uuid="4711",account="physics"} 1
+		ceems_compute_unit_gpu_index_flag{gpuuuid="GPU-03",manager="slurm",uuid="4710"} 0
+		DCGM_FI_DEV_GPU_TEMP{H100,GPU_I_ID="7"} 40
+		DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="7"} 0
+		ceems_compute_unit_gpu_index_flag{gpuuuid="GPU-01",manager="slurm",uuid="4712"} 1`,
+		map[string]float64{"busy/physics/4711": 600, "unknown//": 600}, nil},
+	"MIG as nvidia_gpu_exporter reports it": {`
+		nvidia_smi_gpu_info{uuid="01",name="NVIDIA A30"} 1
+		nvidia_smi_mig_info{uuid="01",gpu_instance_id="1",profile="2g.12gb"} 1
+		nvidia_smi_mig_graphics_activity_ratio{uuid="01",gpu_instance_id="1"} 1`,
+		map[string]float64{"busy//": 300, "free//": 300}, nil},
+}
+
+// page adds a page's series from one minute to another.
+func (db memDB) page(page string, from, to int) {
+	for line := range strings.Lines(expand.Replace(strings.TrimSpace(page))) {
+		series, text, _ := strings.Cut(line, "} ")
+		v, err := strconv.ParseFloat(strings.TrimSpace(text), 64)
+		if err != nil {
+			panic(err)
+		}
+		db.constant(series+"}", from, to, v)
+	}
+}
+
+// ledgerUntil returns the seconds of the ten minutes up to the given one, by state, team and workload.
+func (o outcome) ledgerUntil(last int) map[string]float64 {
+	return o.by(minute(last), "sum_over_time("+LedgerGPUSeconds+"[10m])", "state", "team", "workload")
 }
 
 func TestReportedFleets(t *testing.T) {
 	t.Parallel()
 	g := defaultGroup(t, time.Minute)
-	expand := strings.NewReplacer("{OP,", "{"+operator+",", "RTX,", `modelName="NVIDIA RTX PRO 6000 Blackwell",`)
 	for name, c := range fleetCases {
 		db := memDB{}
-		for line := range strings.Lines(expand.Replace(strings.TrimSpace(c.page))) {
-			series, text, _ := strings.Cut(line, "} ")
-			var v float64
-			_, err := fmt.Sscan(text, &v)
-			require.NoError(t, err, line)
-			db.constant(series+"}", 0, 9, v)
-		}
+		db.page(c.page, 0, 9)
 		o := replayGroup(t, g, db, minute(0), minute(9))
-		ledger := o.by(minute(9), "sum_over_time("+LedgerGPUSeconds+"[1h])", "state", "team", "workload")
-		assert.Equal(t, c.ledger, ledger, name)
+		assert.Equal(t, c.ledger, o.ledgerUntil(9), name)
 		for _, expr := range c.holds {
 			assert.NotEmpty(t, o.at(minute(9), expr), "%s: %s", name, expr)
 		}
 	}
+}
+
+// fleetStories change within an hour. The ledger is that of its last ten minutes, and spans holds the minutes in which
+// expressions have a result.
+var fleetStories = map[string]struct {
+	setup  func(memDB)
+	ledger map[string]float64
+	alerts string
+	spans  map[string]string
+}{
+	"Slurm's pods between jobs": {func(db memDB) {
+		const worker = `DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="slurm",exported_pod="worker-0"`
+		db.page(worker+`,hpc_job="4711"} 90`, 0, 9)
+		db.page(worker+"} 0", 10, 60)
+	}, map[string]float64{"free//": 600}, "", map[string]string{"varve:gpu_allocated == 0": "10-60"}},
+	"a reset shows in a counter that OTLP has renamed": {func(db memDB) {
+		const gpu = `{UUID="GPU-01",Hostname="n1",k8s_cluster_name="c1"}`
+		for _, boot := range [][2]int{{0, 44}, {50, 60}} {
+			db.constant("DCGM_FI_DEV_GPU_UTIL"+gpu, boot[0], boot[1], 90)
+			db.scrape("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION_total"+gpu, boot[0], boot[1], 1,
+				func(m int) float64 { return 6e6 * float64(m-boot[0]) })
+		}
+		db.constant("DCGM_FI_DEV_XID_ERRORS"+gpu, 30, 44, 119)
+	}, map[string]float64{"busy//": 600}, "GPUNeedsReset:critical=1",
+		map[string]string{`varve:gpu_healthy{cluster="c1"} == 1`: "0-29 50-60"}},
+	"nodes of two clusters have the same name": {func(db memDB) {
+		db.page(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01",Hostname="n1",pci_bus_id="18",k8s_cluster_name="c0"} 0`, 0, 60)
+		db.page(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-02",Hostname="n1",pci_bus_id="18",k8s_cluster_name="c1"} 0`, 0, 29)
+	}, map[string]float64{"free//": 600, "unknown//": 600}, "GPUNodeSilent:warning=1",
+		map[string]string{`varve:gpu_fault_timestamp_seconds{uuid="02",reason="missing"}`: "30-60"}},
+	"a node is scaled down, and only the exporter names the cluster": {func(db memDB) {
+		db.page(`amd_gpu_gfx_activity{serial_number="1",hostname="n1",cluster_name="amd"} 0`, 0, 19)
+		db.page(`kube_node_info{node="n1"} 1`, 0, 21)
+		db.page(`amd_gpu_gfx_activity{serial_number="2",hostname="n2",cluster_name="amd"} 0
+			kube_node_info{node="n2"} 1`, 0, 60)
+	}, map[string]float64{"free//": 600}, "", map[string]string{`varve:gpu_info{node="n1"}`: "0-21"}},
+	"the exporter omits the GPUs without a DRA claim": {func(db memDB) {
+		for i := range 4 {
+			gpu := fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{OP,Hostname="n1",gpu="%d",UUID="GPU-0%[1]d"`, i)
+			db.page(gpu+"} 0", 0, 9)
+			db.page(gpu+"} 0", 40, 60)
+		}
+		db.page(`DCGM_FI_DEV_GPU_UTIL{OP,Hostname="n1",gpu="0",UUID="GPU-00",exported_pod="train-0"} 90`, 10, 39)
+	}, map[string]float64{"free//": 2400}, "GPUMissing:critical=1", map[string]string{
+		"count(varve:gpu_allocated) == 4": "40-60", `varve:ledger_gpu_seconds{ownership="unknown"}`: "0-9",
+	}},
+	"GPUs of a node have one serial number, and one of them fails": {func(db memDB) {
+		db.page(`amd_gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0",pod="a"} 90`, 0, 60)
+		db.page(`amd_gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="1"} 0`, 0, 29)
+	}, map[string]float64{"busy//a": 600, "unknown//": 600}, "GPUMissing:critical=1", map[string]string{
+		`varve:gpu_healthy{uuid="123@n1/0"} == 1`: "1-60", `varve:gpu_info{uuid="123"}`: "0-0",
+	}},
+	"GPUs of two nodes have one serial number, and are scraped in turn": {func(db memDB) {
+		db.scrape(`gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0"}`, 0, 60, 4, func(int) float64 { return 0 })
+		db.scrape(`gpu_gfx_activity{serial_number="123",hostname="n2",gpu_id="0"}`, 2, 60, 4, func(int) float64 { return 9 })
+	}, map[string]float64{"free//": 600, "busy//": 600}, "", map[string]string{"count(varve:gpu_info) == 2": "5-60"}},
+	"a GPU moves twice without staleness markers, and another is scraped twice": {func(db memDB) {
+		db.page(`gpu_gfx_activity{serial_number="1",hostname="n1",gpu_id="0"} 0`, 0, 9)
+		db.page(`gpu_gfx_activity{serial_number="1",hostname="n1",gpu_id="1"} 0`, 10, 14)
+		db.page(`gpu_gfx_activity{serial_number="1",hostname="n2",gpu_id="1"} 0`, 15, 60)
+		db.page(`gpu_gfx_activity{serial_number="2",hostname="n3",gpu_id="0",job="a"} 0
+			gpu_gfx_activity{serial_number="2",node="n3.example",gpu_id="0",job="b"} 0`, 0, 60)
+		db.dropStaleMarkers()
+	}, map[string]float64{"free//": 1200}, "", map[string]string{"count(varve:gpu_info) == 2": "0-60"}},
+}
+
+func TestFleetStories(t *testing.T) {
+	t.Parallel()
+	g := defaultGroup(t, time.Minute)
+	for name, c := range fleetStories {
+		db := memDB{}
+		c.setup(db)
+		o := replayGroup(t, g, db, minute(0), minute(60))
+		assert.Equal(t, c.ledger, o.ledgerUntil(60), name)
+		assert.Equal(t, c.alerts, o.alerts(), name)
+		for expr, want := range c.spans {
+			assert.Equal(t, want, o.spans(expr), "%s: %s", name, expr)
+		}
+
+		shared := outcome{t: t, recorded: memDB{}}
+		for i := range 4 {
+			ruler := g.Rules[0].Custom.New(rules.Shard{Index: i, Count: 4}, 0)
+			m, err := ruler.Record(t.Context(), db.query, rules.StepsIn(minute(0), minute(60), time.Minute))
+			require.NoError(t, err)
+			shared.recorded.insert(m...)
+		}
+		assert.Equal(t, c.ledger, shared.ledgerUntil(60), "%s, with four rulers", name)
+
+		// A ruler that takes over knows what the first has learned.
+		for _, s := range o.recorded.matrix() {
+			s.Floats = slices.DeleteFunc(s.Floats, func(p promql.FPoint) bool { return p.T > minute(50) })
+			db.insert(s)
+		}
+		assert.Equal(t, c.ledger, replayGroup(t, g, db, minute(51), minute(60)).ledgerUntil(60), name)
+	}
+}
+
+func TestHealthCodes(t *testing.T) {
+	t.Parallel()
+	const warning, page = "GPUHealthCheckFailing:warning=1", "GPUUnhealthy:critical=2"
+	g := defaultGroup(t, time.Minute)
+	for code, want := range map[string]string{
+		"IMEX_UNHEALTHY": warning, "NVLINK_DOWN": warning, "GPU_RECOVERY_IMEX_DOMAIN": warning,
+		"PENDING_ROW_REMAP": warning, "CONTAINED_ERROR": warning, "XID_ERROR": "",
+		"VOLATILE_DBE_DETECTED": page, "RETIRED_PAGES_LIMIT": page, "FAULTY_MEMORY": page, "ROW_REMAP_FAILURE": page,
+		"UNCONTAINED_ERROR": page, "FALLEN_OFF_BUS": page, "GPU_RECOVERY_DRAIN_RESET": page, "GPU_RECOVERY_REBOOT": page,
+	} {
+		db := memDB{}
+		for _, gpu := range []string{gpuA, gpuB} {
+			db.working(gpu, 0, 9)
+			db.constant(fmt.Sprintf(`DCGM_EXP_GPU_HEALTH_STATUS{%s, health_error_code="DCGM_FR_%s"}`, gpu, code), 0, 9, 20)
+		}
+		assert.Equal(t, want, replayGroup(t, g, db, minute(0), minute(9)).alerts(), code)
+	}
+}
+
+// After NVIDIA/DCGM#226 and NVIDIA/gpu-operator#614. Reading both metrics by default would cost every fleet a query.
+func TestEngineActivityInPlaceOfUtilization(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	db.page(`DCGM_FI_DEV_GPU_TEMP{UUID="GPU-01",namespace="ml",pod="notebook-0"} 40
+		DCGM_FI_PROF_GR_ENGINE_ACTIVE{UUID="GPU-01",namespace="ml",pod="notebook-0"} 0`, 0, 9)
+	const override = `{source: dcgm, fields: {utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}'}]}}`
+	for file, state := range map[string]string{"": Unknown, override: Idle} {
+		o := replayGroup(t, modelGroup(t, DefaultConfig(), file), db, minute(0), minute(9))
+		assert.Equal(t, map[string]float64{state + "/ml/notebook": 600}, o.ledgerUntil(9))
+	}
+}
+
+func TestFailingSource(t *testing.T) {
+	t.Parallel()
+	g := modelGroup(t, DefaultConfig(), "{source: acme, presence: [acme_up], labels: {id: [serial]}}")
+	db := memDB{}
+	backtest := func(kind series.Kind) (outcome, error) {
+		firings, err := rules.Backtest(t.Context(), rules.Replay{
+			Groups: []*rules.Group{g}, From: minute(0), To: minute(9),
+			Query: func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				if strings.Contains(q.Expr, "acme_up") {
+					return nil, series.Errorf(kind, "too many samples")
+				}
+				return db.query(ctx, q)
+			},
+		})
+		return outcome{firings: firings}, err
+	}
+	_, err := backtest(series.Invalid)
+	require.ErrorContains(t, err, "too many samples", "without other GPUs")
+
+	db.working(gpuA, 0, 9)
+	db.constant(xidA, 5, 9, 48)
+	o, err := backtest(series.Invalid)
+	require.NoError(t, err)
+	require.Equal(t, "GPUNeedsReset:critical=1 GPUSourceFailing:warning=1", o.alerts())
+	_, err = backtest(series.Unavailable)
+	require.Error(t, err, "the step must be retried")
 }
 
 func TestBadSourceFiles(t *testing.T) {

@@ -6,6 +6,7 @@
 package gpu
 
 import (
+	"bytes"
 	"embed"
 	"errors"
 	"fmt"
@@ -34,6 +35,8 @@ const (
 	GroupName = "varve.gpu"
 	// File is the file name under which the rules API lists that group.
 	File = "built-in"
+
+	runbook = "https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#"
 
 	reservedPrefix = "varve:"
 	modelPrefix    = reservedPrefix + "gpu_"
@@ -82,7 +85,9 @@ func New(cfg Config) (*Model, error) {
 		}
 		for _, g := range groups {
 			for _, r := range g.Rules {
-				r.BuiltIn = true
+				if r.BuiltIn = true; r.Alerting {
+					r.Annotations = labels.NewBuilder(r.Annotations).Set("runbook_url", runbook+strings.ToLower(r.Name)).Labels()
+				}
 				if !slices.ContainsFunc(r.Inputs, isRaw) { // A series that has ended may lack its staleness marker.
 					r.Lookback = time.Millisecond
 				}
@@ -118,6 +123,11 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 			i, sources = len(sources), append(sources, &source{})
 		}
 		errs = errors.Join(errs, parseSource(sources[i], content))
+	}
+	for _, s := range sources { // The sizes of partitions depend on the hardware, not on its exporter.
+		if i := slices.IndexFunc(sources, func(o *source) bool { return o.Vendor == s.Vendor }); s.Partitions == nil {
+			s.Partitions = sources[i].Partitions
+		}
 	}
 	return sources, errs
 }
@@ -175,6 +185,9 @@ func NeedsAdmin(g *rules.Group) error {
 // Extends reports whether a tenant's group is part of the model rather than a group of its own.
 func Extends(g *rules.Group) bool { return strings.HasPrefix(g.Name, GroupName+".") }
 
+// sourceSeparator joins a tenant's source files into one YAML stream.
+const sourceSeparator = "\n--- # Next file.\n"
+
 // Group returns the model and its alerts as one group. Each rule in overrides replaces the built-in rules that have its
 // kind, its name and its group's name, or is added if there are none.
 func (m *Model) Group(overrides []*rules.Group) *rules.Group {
@@ -196,7 +209,8 @@ func (m *Model) Group(overrides []*rules.Group) *rules.Group {
 	}
 	return &rules.Group{
 		File: File, Name: GroupName, Interval: m.cfg.Interval, Offset: m.cfg.Offset,
-		Rules: slices.Concat([]*rules.Rule{m.trackerRule(custom)}, recording, alerting),
+		Source: bytes.Join(custom, []byte(sourceSeparator)),
+		Rules:  slices.Concat([]*rules.Rule{m.trackerRule(custom)}, recording, alerting),
 	}
 }
 
@@ -282,6 +296,8 @@ const (
 	metricEnergy        = modelPrefix + string(fieldEnergy)
 	metricReporting     = modelPrefix + "model_reporting_gpus"
 	metricSkipped       = modelPrefix + "model_skipped_series"
+	metricFailedReads   = modelPrefix + "model_failed_reads"
+	metricJobHost       = modelPrefix + "model_job_host_timestamp_seconds"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
 )
 
@@ -289,7 +305,7 @@ func trackedMetrics() []string {
 	return []string{
 		metricInfo, metricHealthy, metricFault, metricXID, metricAllocated, metricShare, metricWorkloadBusy,
 		metricWorkloadPower, metricUtilization, metricEnergy, metricReporting, metricSkipped, metricHeartbeat,
-		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds,
+		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricFailedReads, metricJobHost,
 	}
 }
 

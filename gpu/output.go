@@ -85,8 +85,8 @@ func (o *output) accumulate(index int, v float64) {
 }
 
 // addTotal is like add for a series that belongs to no GPU.
-func (o *output) addTotal(metric string, v float64) {
-	o.accumulate(o.indexOf(o.reset(metric, nil).Labels()), v)
+func (o *output) addTotal(metric string, v float64, pairs ...string) {
+	o.accumulate(o.indexOf(o.reset(metric, pairs).Labels()), v)
 }
 
 func (o *output) reset(metric string, pairs []string) *labels.Builder {

@@ -46,7 +46,7 @@ func (r *row) claims(stems map[string]string) *claim {
 		targetPod: targetKey{r.get(model.InstanceLabel), r.get("pod")},
 	}
 	stem, ok := stems[c.pod.name]
-	if !ok && r.field == fieldPresence {
+	if !ok && fields[r.field]&ofScheduler == 0 {
 		stem = generatedSuffix.ReplaceAllString(c.pod.name, "")
 		stems[c.pod.name] = stem
 	}
@@ -69,8 +69,27 @@ func (t *tracker) observeClaim(r *row) {
 	if c.pod.name != c.targetPod.pod { // The scrape has renamed the workload's label, because the target has its own.
 		t.exporterPods[c.targetPod] = true
 	}
-	if c.job != "" {
-		t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}] = true
+	if c.job != "" && c.pod.name != "" {
+		t.addJobHost(hostKey{r.first(t.cfg.ClusterLabels), c.stem}, t.time)
+	}
+}
+
+func (t *tracker) addJobHost(key hostKey, lastJob int64) {
+	if t.jobHosts == nil {
+		t.jobHosts = map[hostKey]int64{}
+	}
+	t.jobHosts[key] = lastJob
+}
+
+// recordJobHosts lets a restore know the pods that only wait for jobs, even if none of them runs one at the time.
+func (t *tracker) recordJobHosts(out *output) {
+	for k, lastJob := range t.jobHosts {
+		if t.time-lastJob > t.cfg.Expiry.Milliseconds() {
+			delete(t.jobHosts, k)
+		} else if t.shards[0] {
+			out.addTotal(metricJobHost, seconds(lastJob), "cluster", k.cluster, "namespace", k.stem.namespace,
+				"workload", k.stem.name)
+		}
 	}
 }
 
@@ -100,6 +119,11 @@ func (t *tracker) findHolders(d *device) (holders []holder) {
 			add(t.ownerOf(d, r), r)
 		}
 	}
+	for _, r := range d.holds {
+		if t.namesWorkload(r) {
+			add(t.ownerOf(d, r), r)
+		}
+	}
 	for _, r := range d.memories {
 		if r.field == fieldMemoryUsed && r.partition != "" && r.IdlePartitionBytes > 0 && r.value > r.IdlePartitionBytes {
 			add(&owner{}, r)
@@ -113,7 +137,7 @@ func (t *tracker) namesWorkload(r *row) bool {
 	switch c := r.claims(t.stems); {
 	case c.job != "":
 		return true
-	case c.pod.name == "" || len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}]:
+	case c.pod.name == "" || len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}] != 0:
 		return false
 	default:
 		return c.pod.name != c.targetPod.pod || !t.exporterPods[c.targetPod] && !r.ExporterPods.matches(c.pod.name)
@@ -190,6 +214,12 @@ func (t *tracker) inCluster(rows []*row, cluster string) []*row {
 
 // shareOf returns the fraction of the GPU that the partition of a row has, or NaN if that is unknown.
 func (d *device) shareOf(r *row) float64 {
+	if r.field == fieldHolder { // It does not say which partition it holds.
+		if slices.ContainsFunc(d.info, func(i *row) bool { return d.shareOf(i) != 1 }) {
+			return math.NaN()
+		}
+		return 1
+	}
 	if r.partition == "" {
 		return 1
 	}

@@ -42,6 +42,9 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 		return nil, err
 	}
 	if len(t.devices) == 0 && !slices.ContainsFunc(rows, isIdentified) {
+		if i := slices.IndexFunc(rows, func(r *row) bool { return r.field == fieldFailure }); i >= 0 {
+			return nil, fmt.Errorf("source %s: %s", rows[i].Name, rows[i].get("error")) // No series is there to show it.
+		}
 		return nil, rules.ErrInactive
 	}
 	// An action can be written a while after its timestamp, and applying it twice is harmless.
@@ -65,7 +68,7 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int
 	if t.time, err = r.lastStep(ctx, query, until); err != nil || t.time == 0 {
 		return t, err
 	}
-	for _, metric := range []string{metricInfo, metricFault, metricXID, metricEnergy, metricAllocated} {
+	for _, metric := range []string{metricInfo, metricFault, metricXID, metricEnergy, metricAllocated, metricJobHost} {
 		// The short lookback leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
 		m, err := query(ctx, rules.Query{Expr: metric, Steps: rules.At(t.time), Lookback: time.Millisecond, Internal: true})
 		if err != nil {
@@ -174,6 +177,8 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 		}
 		d.sampleTime, d.added = t.time, 0
 		d.listedIn = d.cluster
+	case metric == metricJobHost:
+		t.addJobHost(hostKey{get("cluster"), workloadKey{get("namespace"), get("workload")}}, millis(v))
 	case d == nil:
 	case metric == metricXID:
 		d.xid = event{code, millis(v)}

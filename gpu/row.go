@@ -1,7 +1,6 @@
 package gpu
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -73,7 +72,7 @@ func (r *row) identify(cfg *Config) string {
 			return NormalizeID(id)
 		}
 	}
-	node, position := r.node(cfg), cmp.Or(r.first(r.Labels.Slot), r.first(r.Labels.Index))
+	node, position := r.node(cfg), r.position()
 	if node == "" || position == "" || r.field == fieldPresence && r.first(r.Labels.Model) == "" {
 		return ""
 	}
@@ -92,6 +91,9 @@ func (r *read) run(
 		expr = strings.ReplaceAll(expr, r.inputs[0].String(), append(slices.Clip(r.inputs[0]), only).String())
 	}
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps, Lookback: lookback, Limited: r.custom})
+	if err != nil && r.custom && ctx.Err() == nil && series.KindOf(err) != series.Unavailable {
+		return r.failure(err, steps), nil
+	}
 	if err != nil {
 		return nil, fmt.Errorf("read %s of source %s: %w", r.field, r.Name, err)
 	}
@@ -110,6 +112,15 @@ func (r *read) run(
 		}
 	}
 	return rows, nil
+}
+
+// failure returns the row that stands in for a tenant's read that a retry would not help.
+func (r *read) failure(err error, steps rules.Steps) []*row {
+	s := promql.Series{Metric: labels.FromStrings("error", fmt.Sprintf("%s: %.200s", r.field, err))}
+	for at := steps.Start; at <= steps.End; at += steps.Interval {
+		s.Floats = append(s.Floats, promql.FPoint{T: at, F: 1})
+	}
+	return []*row{{Series: s, read: &read{source: r.source, field: fieldFailure}}}
 }
 
 // readSources reads the fields that satisfy wanted. It returns no rows if no GPU is reporting or in the inventory.

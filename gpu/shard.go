@@ -24,6 +24,9 @@ const (
 
 // shardOf returns the shard of a GPU. That is the last digit of its ID if possible, for which queries can select.
 func shardOf(id string) int {
+	if i := strings.IndexByte(id, '@'); i > 0 { // Twins stay in the shard of their serial number.
+		id = id[:i]
+	}
 	if i := strings.Index(shardDigits, strings.ToLower(id[len(id)-1:])); i >= 0 && !strings.Contains(id, "/") {
 		return i
 	}

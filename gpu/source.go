@@ -29,11 +29,13 @@ type source struct {
 	Prefixes  []string
 	Presence  []selector
 	Labels    struct {
-		ID, Index, Slot, Model, Partition, Profile, XID []string
-		Job, User, Pod, Namespace, Workload             []string
+		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
+		Job, User, Pod, Namespace, Workload                    []string
 	}
 	Fields map[field][]metric
+	Enable struct{ Where, Line string }
 
+	IDsMayRepeat          bool    `yaml:"ids_may_repeat"`
 	PlaceholderIDs        pattern `yaml:"placeholder_ids"`
 	ExporterPods          pattern `yaml:"exporter_pods"`
 	ReservationNamespaces pattern `yaml:"reservation_namespaces"`
@@ -54,6 +56,8 @@ type metric struct {
 	Limit    float64 // Of a temperature, for GPUs that report none.
 }
 
+func (m metric) isCounter(f field) bool { return fields[f]&isCounter != 0 || m.Function == "rate" }
+
 // parseSource applies a source file to s. The keys that the file lacks keep their values.
 func parseSource(s *source, content []byte) error {
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
@@ -65,7 +69,7 @@ func parseSource(s *source, content []byte) error {
 		switch {
 		case slices.ContainsFunc(s.Fields[name], func(m metric) bool { return m.Selector == nil }):
 			return fmt.Errorf("field %s: an entry has no metric", name)
-		case len(s.Presence) == 0 && fields[name]&ofScheduler == 0:
+		case len(s.Presence) == 0 && fields[name]&ofScheduler == 0 && name != fieldHolder:
 			return fmt.Errorf("field %s: the source has no presence, the metrics that every GPU reports", name)
 		}
 	}
@@ -211,7 +215,7 @@ func (s *source) readers(cfg Config) (readers []reader) {
 			for _, m := range s.Fields[name] {
 				r.reads = append(r.reads, s.fieldRead(cfg, name, m, m.Selector.renamed(prefix, "")))
 				// OTLP's translation adds this suffix to counters.
-				if (fields[name]&isCounter != 0 || m.Function == "rate") && !strings.HasSuffix(m.Selector[0].Value, "_total") {
+				if m.isCounter(name) && !strings.HasSuffix(m.Selector[0].Value, "_total") {
 					r.reads = append(r.reads, s.fieldRead(cfg, name, m, m.Selector.renamed(prefix, "_total")))
 				}
 			}
@@ -255,7 +259,7 @@ func (s *source) fieldRead(cfg Config, name field, m metric, input rules.Selecto
 func (s *source) grouping(cfg Config, traits trait) string {
 	l := &s.Labels
 	names := slices.Concat(cfg.ClusterLabels, cfg.NodeLabels, []string{model.InstanceLabel}, l.ID, l.Index, l.Slot,
-		l.Partition, l.XID)
+		l.Partition, l.XID, l.Check)
 	if traits&(ofOwner|ofScheduler) != 0 {
 		names = slices.Concat(names, cfg.RackLabels, cfg.TeamLabels, []string{model.JobLabel}, l.Model, l.Profile, l.Job,
 			l.User, l.Pod, l.Namespace, l.Workload)

@@ -15,17 +15,19 @@ import (
 // tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the sources. It performs
 // no I/O.
 type tracker struct {
-	cfg     Config
-	shards  shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
-	time    int64    // The last step, in Unix milliseconds, or 0.
-	devices map[string]*device
+	cfg      Config
+	shards   shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
+	time     int64    // The last step, in Unix milliseconds, or 0.
+	devices  map[string]*device
+	jobHosts map[hostKey]int64 // The last step at which each ran a job.
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
 	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
 	workloads               map[workloadKey][]*row
 	clusters                map[string]bool // Those that have nodes.
 	exporterPods            map[targetKey]bool
-	jobHosts                map[hostKey]bool
+	twins                   map[string]bool // See findTwins.
+	failures                []*row
 	skipped                 int // Series that identify no GPU.
 
 	stems map[string]string // See row.claims.
@@ -71,9 +73,10 @@ func (t *tracker) observe(rows []*row) {
 	t.workloads = make(map[workloadKey][]*row, len(t.workloads))
 	t.clusters = map[string]bool{}
 	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
-	t.jobHosts = map[hostKey]bool{}
+	t.failures = nil
 	t.skipped = 0
 	t.stems = map[string]string{}
+	t.findTwins()
 	for _, d := range t.devices {
 		d.reset()
 	}
@@ -85,6 +88,8 @@ func (t *tracker) observe(rows []*row) {
 			continue
 		}
 		switch r.field {
+		case fieldFailure:
+			t.failures = append(t.failures, r)
 		case fieldNodeInfo:
 			t.nodes[r.get("node")] = append(t.nodes[r.get("node")], r)
 			t.clusters[r.first(t.cfg.ClusterLabels)] = true
@@ -105,6 +110,9 @@ func (t *tracker) observe(rows []*row) {
 }
 
 func (t *tracker) observeDevice(r *row) {
+	if t.twins[r.id] {
+		r.id, r.device = r.twinID(&t.cfg), nil
+	}
 	if r.device == nil || r.device.removed {
 		r.device = t.devices[r.id]
 	}
@@ -123,6 +131,10 @@ func (t *tracker) observeDevice(r *row) {
 		d.info = append(d.info, r)
 		t.observeClaim(r)
 	case !d.own:
+	case r.field == fieldHolder:
+		d.holds = append(d.holds, r)
+	case r.field == fieldFailedCheck:
+		d.checks = d.choose(d.checks, r, func(o *row) bool { return o.first(o.Labels.Check) == r.first(r.Labels.Check) })
 	case r.field == fieldPartitionInfo:
 		d.partitionInfo = append(d.partitionInfo, r)
 	case r.field == fieldPartition:
@@ -235,6 +247,14 @@ func (d *device) replaces(missing *device) bool {
 // record adds the current step to out.
 func (t *tracker) record(out *output) {
 	out.time = t.time
+	t.recordJobHosts(out)
+	for i, digit := range shardDigits { // A read may fail on only one ruler.
+		for _, r := range t.failures {
+			if t.shards[i] {
+				out.addTotal(metricFailedReads, 1, "shard", string(digit), "source", r.Name, "error", r.get("error"))
+			}
+		}
+	}
 	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
 	reportingNodes, reporting := map[nodeKey]bool{}, 0
 	for _, d := range t.devices {
@@ -255,8 +275,9 @@ func (t *tracker) record(out *output) {
 		out.begin(d)
 		t.recordHealth(out, d, d.reporting(t.time))
 		out.add(metricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
+		d.ownershipKnown = d.ownershipKnown || attributed[[2]string{d.cluster, d.job}]
 		if d.reporting(t.time) {
-			t.recordUse(ledger, d, attributed[[2]string{d.cluster, d.job}])
+			t.recordUse(ledger, d)
 		} else {
 			ledger.add(d, false, reportingNodes[nodeKey{d.cluster, d.node}], math.NaN(), math.NaN(), nil)
 		}
@@ -274,14 +295,14 @@ func (t *tracker) record(out *output) {
 }
 
 // recordUse records the readings, the owners and the time of a GPU that reports.
-func (t *tracker) recordUse(ledger *ledger, d *device, attributed bool) {
+func (t *tracker) recordUse(ledger *ledger, d *device) {
 	utilization, power := math.NaN(), math.NaN()
 	if !d.frozen() && !d.lost() {
 		utilization, power = recordReadings(ledger.out, d), d.reading(fieldPower)
 	}
 	var usages []usage
 	d.holders = t.findHolders(d)
-	if d.ownershipKnown = d.ownershipKnown || len(d.holders) > 0 || attributed; d.ownershipKnown {
+	if d.ownershipKnown = d.ownershipKnown || len(d.holders) > 0; d.ownershipKnown {
 		ledger.out.add(metricAllocated, float64(min(1, len(d.holders))))
 		var sized bool
 		if usages, sized = recordOwners(ledger.out, d, utilization, power); !sized {

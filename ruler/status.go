@@ -37,6 +37,8 @@ type groupStatus struct {
 	Quarantine string `json:"quarantine,omitempty"`
 	// Inactive is set for the GPU model of a tenant without GPUs. Such a group is not listed.
 	Inactive bool `json:"inactive,omitempty"`
+	// Sources holds the tenant's source files for the GPU model.
+	Sources string `json:"sources,omitempty"`
 }
 
 type ruleStatus struct {
@@ -80,7 +82,7 @@ func (a *alertStatus) UnmarshalJSON(data []byte) error {
 func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64) *groupStatus {
 	g := &groupStatus{
 		Name: e.Group.Name, File: e.Group.File, Rules: []*ruleStatus{}, Interval: e.Group.Interval.Seconds(),
-		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at,
+		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at, Sources: string(e.Group.Source),
 		Inactive: e.Inactive || at.IsZero() && isModel(e.Group),
 	}
 	for _, s := range e.States {

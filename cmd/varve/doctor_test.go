@@ -2,8 +2,11 @@ package main
 
 import (
 	"encoding/json"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -90,7 +93,7 @@ func TestDoctorOnExporterPages(t *testing.T) {
 		"operator-exported": {"8 reporting (1 allocated, 7 free, 0 unknown)", "workloads in exported_pod"},
 		"operator-honor":    {"16 reporting (1 allocated, 15 free, 0 unknown)", "workloads in pod"},
 		"helm-default":      {"1 reporting (0 allocated, 0 free, 1 unknown)"},
-		"t4-busy":           {"1 reporting (0 allocated, 0 free, 1 unknown)", "2.0 to 4.8", "GPULost unconfirmed"},
+		"t4-busy":           {"1 reporting (0 allocated, 0 free, 1 unknown)", "GPULost unconfirmed"},
 		"vgpu":              {"1 reporting", "DCGM_FI_DEV_GPU_TEMP, gauge, "},
 		"mig":               {"1 reporting (1 allocated", "partitions in GPU_I_ID"},
 		"fraction":          {"2 reporting (1 allocated, 1 free"},
@@ -125,15 +128,15 @@ func TestDoctorOnConventions(t *testing.T) {
 		want, unwanted []string
 	}{
 		{fleet.Operator, "4.8.2", fleet.Default25, []string{"exported_pod", throttling}, []string{"rack label"}},
-		{fleet.OperatorHonor, "4.9.0", fleet.Default25, []string{"names of 4.9", "rack 16 1 rack"}, []string{"to 4.8"}},
-		{fleet.Mixed, "1.7", fleet.Default25, []string{"names of 1.x"}, nil},
+		{fleet.OperatorHonor, "4.9.0", fleet.Default25, []string{"workloads in pod", "racks in rack"}, nil},
+		{fleet.Mixed, "1.7", fleet.Default25, nil, nil},
 		{fleet.Slurm, "4.8.3", fleet.H100Full, []string{"Slurm jobs in hpc_job"}, []string{throttling, "workload labels"}},
 		{fleet.Standalone, "4.8.2", fleet.Default25, []string{
-			"node 16 2 Hostname", "16 unknown", "cannot fire 16 rack label", "cannot fire 16 workload labels",
+			"nodes in Hostname", "16 unknown", "cannot fire 16 rack label", "cannot fire 16 workload labels",
 			"fallback 16 DCGM_FI_DEV_MEM_MAX_OP_TEMP",
 		}, nil},
 		{fleet.AMD, "4.8.3", fleet.Default25, []string{"cannot fire 16 support by the exporter"}, []string{"DCGM"}},
-		{fleet.NvidiaSMI, "4.8.3", fleet.Default25, []string{"node 16 2 instance"}, []string{"DCGM"}},
+		{fleet.NvidiaSMI, "4.8.3", fleet.Default25, []string{"nvidia_gpu_exporter, 16 GPUs"}, []string{"DCGM"}},
 	} {
 		t.Run(string(c.convention), func(t *testing.T) {
 			if c.convention != fleet.Standalone {
@@ -153,10 +156,10 @@ func TestDoctorOnConventions(t *testing.T) {
 				}
 			}
 			out := p.examine()
-			for _, text := range append(c.want, "16 reporting", "scraped every 2m", "Model: not running") {
+			for _, text := range append(c.want, "16 reporting", "Model: not running") {
 				assert.Contains(t, out, text)
 			}
-			for _, text := range append(c.unwanted, "seems to hold", "impossible") {
+			for _, text := range append(c.unwanted, "seems to hold", "impossible", "matches no GPU", "had no sample") {
 				assert.NotContains(t, out, text)
 			}
 		})
@@ -176,7 +179,7 @@ func TestDoctorFindsWrongUnits(t *testing.T) {
 	p := admit(t)
 	write(p)
 	out := p.examine()
-	assert.Contains(t, out, "On 1 GPU, DCGM_FI_DEV_GPU_UTIL_RATIO seems to hold percent instead of a ratio.")
+	assert.Contains(t, out, "DCGM_FI_DEV_GPU_UTIL_RATIO seems to hold percent instead of a ratio, for example on the GPU 1")
 	var aliases []string
 	for _, m := range regexp.MustCompile(`--query.metric-aliases='dcgm,(.*)'`).FindAllStringSubmatch(out, -1) {
 		aliases = append(aliases, m[1])
@@ -223,21 +226,25 @@ func TestDoctorReadsRecordedModel(t *testing.T) {
 	assert.Equal(t, struct{ Reporting, Missing int }{1, 1}, got.GPUs)
 	require.NotEmpty(t, got.Alerts)
 	for _, a := range got.Alerts {
-		assert.Equal(t, a.Status == "ok", len(a.Lacks) == 0)
+		assert.NotEmpty(t, a.Lacks)
 		assert.False(t, slices.Contains(a.Lacks, "rack label"))
 	}
 }
 
 func TestDoctorTellsSilencesApart(t *testing.T) {
 	p := startClinic(t)(t)
-	assert.Regexp(t, "(?s)nor has any scrape target of this tenant.*FAILED", p.examine())
+	assert.Regexp(t, "(?s)nor has any scrape target of a tenant that you may read.*FAILED", p.examine())
 	p.add("up", 1, 0, "job", "node")
 	assert.Regexp(t, "(?s)the tenant receives other metrics.*FAILED", p.examine())
+	mistyped := *p
+	mistyped.tenant += "x"
+	assert.Regexp(t, "(?s)Other tenants have samples: "+p.tenant+`\..*FAILED`, mistyped.examine())
 	p.add("up", 0, 0, "job", "nvidia-dcgm-exporter")
 	p.add("npu_chip_info_power", 190, 0, "id", "0")
-	assert.Regexp(t, "(?s)Ascend NPUs.*the scrapes of 1 exporter fail.*FAILED", p.examine())
+	p.add("neuroncore_utilization_ratio", 0.8, 0, "neuroncore", "0")
+	assert.Regexp(t, "(?s)Ascend NPUs.*AWS Neuron.*the scrapes of 1 exporter fail.*FAILED", p.examine())
 
-	// The doctor does not know a tenant's own sources, but sees what the model has recorded from them.
+	// The server may find GPUs that the doctor's defaults do not.
 	p.record("varve:gpu_model_timestamp_seconds", float64(p.at.Unix()))
 	p.record("varve:gpu_info", 1, "uuid", "1")
 	assert.NotRegexp(t, "No GPU has reported|FAILED", p.examine())
@@ -252,11 +259,56 @@ func TestDoctorChecksScrapes(t *testing.T) {
 	p := startClinic(t)(t)
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1", "Hostname", "n1", "gpu", "0", "instance", "a:9400")
 	assert.NotRegexp(t, "serves several|both report|ignores|FAILED", p.examine())
+	// Nodes of different clusters may have the same name.
+	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-4", "Hostname", "n1", "gpu", "0", "k8s_cluster_name", "c1")
+	assert.NotContains(t, p.examine(), "both report")
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-2", "Hostname", "n2", "gpu", "0", "instance", "a:9400")
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-3", "Hostname", "n1", "gpu", "0", "instance", "b:9400")
 	p.add("gpu_power_usage", 1, 0, "gpu_id", "0", "gpu", "total", "instance", "app:80")
+	rare := series.AppendLabels(nil, labels.FromStrings("__name__", "DCGM_FI_DEV_GPU_TEMP", "UUID", "GPU-5"))
+	p.Sample(rare, 0, p.at.Add(-15*time.Minute).UnixMilli(), 60)
+	p.Sample(rare, 0, p.at.UnixMilli(), 60)
 	out := p.examine()
+	assert.Contains(t, out, "The GPU 5 had no sample for 15 minutes")
 	assert.Contains(t, out, "The target a:9400 serves several nodes")
 	assert.Contains(t, out, "both report from position 0 of n1")
-	assert.Contains(t, out, "ignores 1 series that look like those of device-metrics-exporter")
+	assert.Regexp(t, "ignores 1 series .*app:80.* of the source amd", out)
+}
+
+func TestDoctorChecksJoins(t *testing.T) {
+	p := startClinic(t)(t)
+	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1", "Hostname", "n1", "cluster", "a", "namespace", "ml", "pod", "p")
+	p.add("kube_node_info", 1, 0, "node", "n1.example")
+	p.add("kube_pod_labels", 1, 0, "cluster", "b", "namespace", "ml", "pod", "p")
+	p.add("slurm_job_info", 1, 0, "job_id", "1")
+	out := p.examine()
+	assert.Regexp(t, "kube_node_info matches no GPU.*n1.example.* such as n1", out)
+	assert.Contains(t, out, "kube_pod_labels matches no GPU")
+	assert.NotContains(t, out, "slurm_job_info") // No GPU runs a job.
+
+	p.add("kube_node_info", 1, 0, "node", "n1")
+	p.add("kube_pod_labels", 1, 0, "namespace", "ml", "pod", "p")
+	assert.NotContains(t, p.examine(), "matches no GPU")
+}
+
+func TestDoctorAsksTheRuler(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "default"), 0o700))
+	for _, name := range []string{"acme", "other"} {
+		const format = "{source: %s, presence: [%[1]s_up], labels: {id: [id]}, fields: {unhealthy: [{metric: bad}]}}"
+		file := fmt.Sprintf(format, name)
+		require.NoError(t, os.WriteFile(filepath.Join(dir, "default", name+".yml"), []byte(file), 0o600))
+	}
+	rule := "groups: [{name: g, rules: [{alert: A, expr: vector(1)}]}]"
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "default", "rule.yml"), []byte(rule), 0o600))
+	s := startGPUServer(t, "--tenant.default=default", "--rules.dir="+dir)
+	ls := series.AppendLabels(nil, labels.FromStrings("__name__", "other_up", "id", "1"))
+	s.writeGPUs(t, func(b gpuBatch) { b.Sample(ls, 0, time.Now().UnixMilli(), 1) })
+	s.waitModel(t, `ALERTS and on () count_over_time(varve:gpu_info[1m]) > 1`)
+	out, err := execute(t, "gpu", "doctor", "--url=http://"+s.listener.Addr().String())
+	require.NoError(t, err)
+	assert.Contains(t, out, "other, 1 GPU")
+	assert.Regexp(t, `GPUUnhealthy +cannot fire +1 +bad`, out)
+	assert.Contains(t, out, "ALERTS ARE FIRING, BUT NOBODY IS NOTIFIED")
 }

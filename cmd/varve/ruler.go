@@ -86,16 +86,13 @@ func (s *server) initRuler() (err error) {
 	options := ruler.Options{
 		Bucket: s.bucket, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
 		Reload: s.reloadTombstonesEverywhere, ReplicaLabels: s.flags.ReplicaLabelsOf, Limits: s.limits, Memory: memoryUsage,
-		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now,
+		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now, Tenants: s.activeTenants,
 	}
 	if s.distributor != nil {
 		options.Write = s.distributor.WriteResults
 	}
 	if c := s.cluster; c != nil {
 		options.Rank, options.Peers = c.RulerRank, c.RuleStates
-		options.Tenants = c.Tenants
-	} else {
-		options.Tenants = func(context.Context) ([]string, error) { return s.ingester.Tenants(), nil }
 	}
 	if s.ruler, err = ruler.New(s.flags.rulerConfig(s.listener.Addr().String()), options); err != nil {
 		return err

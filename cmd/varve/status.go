@@ -54,10 +54,24 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		status["tooOldError"] = err.Error()
 	}
-	if p := auth.FromContext(r.Context()); p.HasTenant(auth.AnyTenant) && slices.Contains(p.Scopes, auth.Admin) {
+	p := auth.FromContext(r.Context())
+	others, _ := s.activeTenants(r.Context()) // They are only a hint, and the same failure shows in tooOldError.
+	others = slices.DeleteFunc(others, func(other string) bool { return other == name || !p.HasTenant(other) })
+	if slices.Sort(others); len(others) > 0 {
+		status["otherTenants"] = slices.Compact(others)
+	}
+	if p.HasTenant(auth.AnyTenant) && slices.Contains(p.Scopes, auth.Admin) {
 		status["bucket"] = s.bucket.Name()
 	}
 	respond(w, status)
+}
+
+// activeTenants returns the tenants of the ingesters, possibly with duplicates.
+func (s *server) activeTenants(ctx context.Context) ([]string, error) {
+	if s.cluster != nil {
+		return s.cluster.Tenants(ctx)
+	}
+	return s.ingester.Tenants(), nil
 }
 
 func (s *server) tooOldSamples(ctx context.Context, tenant string) (ingester.TooOld, error) {

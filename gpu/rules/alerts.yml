@@ -1,5 +1,5 @@
 # Alerts on the GPU model. They read only series named varve:*, so they work for every vendor. Each has an entry in
-# docs/guides/gpu-alerts.md. Critical alerts are meant to page.
+# docs/guides/gpu-alerts.md, which Varve adds as the annotation runbook_url. Critical alerts are meant to page.
 #
 # A sample stays in the model until the next scrape, so "for" also works with long scrape intervals.
 groups:
@@ -36,7 +36,6 @@ groups:
         annotations:
           summary: The GPUs of rack {{ $labels.rack }} are overheating together.
           action: Check the rack's coolant flow or air supply. If cooling cannot be restored at once, drain the rack.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpurackcoolingfailure
       - alert: GPUTemperatureHigh
         expr: |
           varve:gpu_temperature_headroom_celsius <= 3
@@ -47,7 +46,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} is within 3 °C of its temperature limit.
           action: Check the node's fans or cold plates, and its inlet temperature.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputemperaturehigh
       # A GPU with poor cooling crosses its limit with every job. Firing for a whole day's cycle makes that one page.
       - alert: GPUTemperatureCritical
         expr: |
@@ -59,7 +57,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has reached its temperature limit.
           action: Drain the node or lower the GPU's power limit, and repair its cooling.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputemperaturecritical
       - alert: GPUMemoryTemperatureHigh
         expr: |
           varve:gpu_memory_temperature_headroom_celsius <= 5
@@ -70,7 +67,6 @@ groups:
         annotations:
           summary: The memory of GPU {{ $labels.gpu }} of {{ $labels.node }} is within 5 °C of its temperature limit.
           action: Check the node's fans or cold plates, and its inlet temperature.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpumemorytemperaturehigh
       - alert: GPUMemoryTemperatureCritical
         expr: |
           varve:gpu_memory_temperature_headroom_celsius <= 0
@@ -81,7 +77,6 @@ groups:
         annotations:
           summary: The memory of GPU {{ $labels.gpu }} of {{ $labels.node }} has reached its temperature limit.
           action: Drain the node or lower the GPU's power limit, and repair its cooling.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpumemorytemperaturecritical
       # dcgm-exporter omits throttled time by default. A hot, busy GPU with a low clock stands in for it.
       - alert: GPUThermalThrottling
         expr: |
@@ -101,7 +96,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} is slowed down by its temperature.
           action: Move synchronous jobs off the node, and check its cooling.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputhermalthrottling
 
       # XID errors.
       - alert: GPULost
@@ -115,55 +109,33 @@ groups:
           workloads: &workloads >-
             {{ range printf "varve:gpu_workload_share_ratio{uuid=%q,workload!=''}" $labels.uuid | query -}}
             {{ with .Labels.team }}{{ . }}/{{ end }}{{ .Labels.workload }} {{ end }}
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpulost
       - alert: GPUNeedsReset
         expr: |
-          max by (cluster, rack, node, gpu, uuid, xid) (
-            varve:gpu_fault_timestamp_seconds{class="reset", xid!~"136|155|156"})
+          max by (cluster, rack, node, gpu, uuid, xid) (varve:gpu_fault_timestamp_seconds{class="reset"})
           unless on (uuid) varve:gpu_row_remap_failed
-        labels: {severity: critical}
-        annotations: &GPUNeedsReset
+        labels: {severity: '{{ if eq $labels.xid "136" "155" "156" }}warning{{ else }}critical{{ end }}'}
+        annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} needs a reset after XID {{ $labels.xid }}.
           action: Drain the GPU and reset it. Reboot the node if that fails.
           workloads: *workloads
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuneedsreset
-      - alert: GPUNeedsReset
-        expr: max by (cluster, rack, node, gpu, uuid, xid) (varve:gpu_fault_timestamp_seconds{xid=~"136|155|156"})
-        labels: {severity: warning}
-        annotations: *GPUNeedsReset
       # The other classes are events, whose alerts last for 30 minutes. XID 43 and 45 only follow other errors.
       - alert: GPUApplicationError
         expr: |
           max by (cluster, rack, node, gpu, uuid, xid) (
-            time() - varve:gpu_xid_timestamp_seconds{class="application", xid!="94"}) < 1800
-        labels: {severity: info}
-        annotations: &GPUApplicationError
+            time() - varve:gpu_xid_timestamp_seconds{class="application"}) < 1800
+        labels: {severity: '{{ if eq $labels.xid "94" }}warning{{ else }}info{{ end }}'}
+        annotations:
           summary: A job on GPU {{ $labels.gpu }} of {{ $labels.node }} has failed with XID {{ $labels.xid }}.
           action: Restart the job. Suspect the GPU only if different jobs fail on it.
           workloads: *workloads
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuapplicationerror
-      - alert: GPUApplicationError
-        expr: |
-          max by (cluster, rack, node, gpu, uuid, xid) (
-            time() - varve:gpu_xid_timestamp_seconds{xid="94"}) < 1800
-        labels: {severity: warning}
-        annotations: *GPUApplicationError
       - alert: GPUDegrading
         expr: |
-          max by (cluster, rack, node, gpu, uuid, xid) (
-            time() - varve:gpu_xid_timestamp_seconds{class="watch", xid!="63"}) < 1800
-        labels: {severity: warning}
-        annotations: &GPUDegrading
+          max by (cluster, rack, node, gpu, uuid, xid) (time() - varve:gpu_xid_timestamp_seconds{class="watch"}) < 1800
+        labels: {severity: '{{ if eq $labels.xid "63" }}info{{ else }}warning{{ end }}'}
+        annotations:
           summary: >-
             GPU {{ $labels.gpu }} of {{ $labels.node }} has recovered from a hardware error (XID {{ $labels.xid }}).
           action: Reset the GPU when it is next free. Tell the vendor if the error recurs.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpudegrading
-      - alert: GPUDegrading
-        expr: |
-          max by (cluster, rack, node, gpu, uuid, xid) (
-            time() - varve:gpu_xid_timestamp_seconds{xid="63"}) < 1800
-        labels: {severity: info}
-        annotations: *GPUDegrading
       - alert: GPUUnclassifiedXID
         expr: |
           max by (cluster, rack, node, gpu, uuid, xid) (
@@ -174,7 +146,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has reported XID {{ $labels.xid }}.
           action: Read the node's kernel log, and look the code up at https://docs.nvidia.com/deploy/xid-errors/.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuunclassifiedxid
 
       # Memory.
       - alert: GPURowRemapFailed
@@ -184,7 +155,6 @@ groups:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} could not replace a faulty memory row.
           action: Drain the GPU and have it replaced.
           workloads: *workloads
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpurowremapfailed
       - alert: GPURowRemapPending
         expr: varve:gpu_row_remap_pending unless on (uuid) varve:gpu_fault_timestamp_seconds
         for: 5m
@@ -192,7 +162,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has a faulty memory row that is still to be replaced.
           action: Reset the GPU when its job has ended.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpurowremappending
       - alert: GPUUncorrectableMemoryErrors
         expr: |
           (varve:gpu_uncorrected_ecc_errors or varve:gpu_recent_uncorrectable_remapped_rows)
@@ -201,7 +170,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has had an uncorrectable memory error.
           action: Restart the affected job from a checkpoint. Reset the GPU when it is free, and run diagnostics.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuuncorrectablememoryerrors
       - alert: GPUCorrectedMemoryErrors
         expr: varve:gpu_recent_corrected_ecc_errors > 1000
         keep_firing_for: 30m
@@ -209,7 +177,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has corrected {{ $value }} memory errors in 25 minutes.
           action: Run diagnostics when the GPU is next free.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpucorrectedmemoryerrors
       - alert: GPUUnhealthy
         expr: |
           max by (cluster, rack, node, gpu, uuid) (varve:gpu_fault_timestamp_seconds{reason="reported"})
@@ -220,7 +187,17 @@ groups:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} is unhealthy according to its exporter.
           action: Drain the GPU, and read the node's kernel log for the cause.
           workloads: *workloads
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuunhealthy
+      - alert: GPUHealthCheckFailing
+        expr: count by (cluster, rack, node) (varve:gpu_failed_check unless on (uuid) varve:gpu_fault_timestamp_seconds)
+        for: 5m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            GPUs of {{ $labels.node }} still work, but fail a health check:
+            {{- range printf "group by (check) (varve:gpu_failed_check{cluster=%q,node=%q})" $labels.cluster
+              $labels.node | query | sortByLabel "check" }} {{ .Labels.check }}{{ end }}.
+          action: Run dcgmi health -c on the node. For IMEX and NVLink, check whether the node is meant to use them.
 
       # Links.
       - alert: GPULinkErrors
@@ -232,7 +209,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has NVLink errors.
           action: Check both ends of the link in the kernel log. Drain the node if the errors continue.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpulinkerrors
       - alert: GPUPCIeReplays
         expr: varve:gpu_recent_pcie_replays > 100
         keep_firing_for: 30m
@@ -240,7 +216,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} has repeated {{ $value }} PCIe transfers in 25 minutes.
           action: Reseat the GPU and its riser at the next opportunity.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpupciereplays
       - alert: GPUPCIeWidthDegraded
         expr: varve:gpu_pcie_width_ratio < 1
         for: 15m
@@ -248,7 +223,6 @@ groups:
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} uses {{ $value | humanizePercentage }} of its PCIe lanes.
           action: Reboot the node, and reseat the GPU if the link stays narrow.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpupciewidthdegraded
 
       # Missing and frozen GPUs.
       - record: varve:node_reporting_gpus
@@ -260,36 +234,35 @@ groups:
             varve:gpu_info unless on (cluster, node) varve:node_reporting_gpus)
       - record: varve:cluster_silent_nodes
         expr: count by (cluster) (varve:node_silent_gpus unless on (cluster) varve:node_reporting_gpus) > 1
+      # Several GPUs of a node are one alert.
       - alert: GPUMissing
         expr: |
-          max by (cluster, rack, node, gpu, uuid) (varve:gpu_fault_timestamp_seconds{reason="missing"})
+          (
+            count by (cluster, rack, node) (
+              varve:gpu_fault_timestamp_seconds{reason="missing"}
+              unless on (uuid) varve:gpu_fault_timestamp_seconds{class="node"}) > 1
+            or on (cluster, node) max by (cluster, rack, node, gpu, uuid) (
+              varve:gpu_fault_timestamp_seconds{reason="missing"}
+              unless on (uuid) varve:gpu_fault_timestamp_seconds{class="node"})
+          )
           and on (cluster, node) varve:node_reporting_gpus
-          unless on (uuid) varve:gpu_fault_timestamp_seconds{class="node"}
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: >-
-            GPU {{ $labels.gpu }} of {{ $labels.node }} has disappeared, while the node's other GPUs still report.
-          action: Drain and reboot the node. If the GPU was removed on purpose, run varve gpu retire.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpumissing
+            {{ $labels.node }} has lost {{ if $labels.uuid }}GPU {{ $labels.gpu }}{{ else }}{{ $value }} GPUs{{ end }},
+            while its other GPUs still report.
+          action: >-
+            If nvidia-smi lists all GPUs, restart the exporter. Otherwise drain and reboot the node. If a GPU was
+            removed on purpose, run varve gpu retire.
       # Only a scheduler can tell a failed node from one that an autoscaler has removed. 15 minutes allow for a reboot.
       - alert: GPUNodeSilent
-        expr: |
-          sum by (cluster, rack, node) (varve:node_silent_gpus{scheduler!=""})
-          unless on (cluster) varve:cluster_silent_nodes
+        expr: varve:node_silent_gpus unless on (cluster) varve:cluster_silent_nodes
         for: 15m
-        labels: {severity: critical}
-        annotations: &GPUNodeSilent
+        labels: {severity: "{{ if $labels.scheduler }}critical{{ else }}warning{{ end }}"}
+        annotations:
           summary: None of the {{ $value }} GPUs of {{ $labels.node }} is reporting.
           action: Check the node and its exporter. If the node was removed on purpose, run varve gpu retire --node.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpunodesilent
-      - alert: GPUNodeSilent
-        expr: |
-          sum by (cluster, rack, node) (varve:node_silent_gpus{scheduler=""})
-          unless on (cluster) varve:cluster_silent_nodes
-        for: 15m
-        labels: {severity: warning}
-        annotations: *GPUNodeSilent
       - alert: GPUClusterSilent
         expr: varve:cluster_silent_nodes and on (cluster) varve:node_silent_gpus{scheduler!=""}
         for: 10m
@@ -298,7 +271,6 @@ groups:
           summary: None of the {{ $value }} GPU nodes{{ with $labels.cluster }} of {{ . }}{{ end }} is reporting.
           action: >-
             Check the cluster's Prometheus, its remote write and the exporters. No other GPU alert can fire until then.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuclustersilent
       - alert: GPUClusterSilent
         expr: varve:cluster_silent_nodes unless on (cluster) varve:node_silent_gpus{scheduler!=""}
         for: 10m
@@ -316,7 +288,6 @@ groups:
         annotations:
           summary: The readings of {{ $value }} GPUs of {{ $labels.node }} have stopped changing.
           action: Restart the exporter and its host engine. If nvidia-smi hangs too, drain and reboot the node.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpunodetelemetryfrozen
       - alert: GPUTelemetryFrozen
         expr: |
           max by (cluster, rack, node, gpu, uuid) (varve:gpu_fault_timestamp_seconds{reason="frozen"})
@@ -328,7 +299,12 @@ groups:
           summary: The readings of GPU {{ $labels.gpu }} of {{ $labels.node }} have stopped changing.
           action: Read the node's kernel log. Reset the GPU if it does not respond, and otherwise restart the exporter.
           workloads: *workloads
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gputelemetryfrozen
+      - alert: GPUSourceFailing
+        expr: max without (shard) (varve:gpu_model_failed_reads)
+        labels: {severity: warning}
+        annotations:
+          summary: The model cannot read all of the source {{ $labels.source }}.
+          action: Correct the source file. Until then, its GPUs lack readings or seem missing.
 
       # Workloads. These keep the labels that name a team, because credentials are restricted by them.
       # Utilization stays high while a GPU waits for its peers, so this compares power. It does so within a node, whose
@@ -352,7 +328,6 @@ groups:
             GPU {{ $labels.gpu }} of {{ $labels.node }} draws {{ $value | humanizePercentage }} of the power of its
             peers in {{ $labels.workload }}.
           action: Look for throttling or link errors on the GPU. If there are none, check how the job divides its work.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpustraggler
       - alert: GPUAllocatedButIdle
         expr: |
           sum without (rack, node, gpu, uuid, pod) (
@@ -366,4 +341,3 @@ groups:
           summary: >-
             {{ $labels.workload }} is not using its {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }}.
           action: Ask the owner to release the GPUs.
-          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpuallocatedbutidle

@@ -16,6 +16,7 @@ labels:
   user: [job_user]
   pod: [exported_pod, pod]
   namespace: [exported_namespace, namespace]
+ids_may_repeat: true
 placeholder_ids: (0x)?0+
 exporter_pods: .*metrics-exporter.*
 partitions:
@@ -27,6 +28,7 @@ partitions:
   - {model: .*MI308X.*, profile: "(?i)cpx", share: 1/4}
   - {model: .*MI3(00|25|5.)X.*, profile: "(?i)cpx", share: 1/8}
 partitions_are_complete: true
+enable: {where: Add to GPUConfig.Fields in the config.json of device-metrics-exporter, line: '"$METRIC",'}
 fields:
   utilization_ratio: [{metric: gpu_gfx_activity, factor: 0.01}]
   tensor_activity_ratio: [{metric: gpu_prof_tensor_active_percent, factor: 0.01}]

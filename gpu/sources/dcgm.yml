@@ -10,6 +10,7 @@ labels:
   model: [modelName]
   partition: [GPU_I_ID]
   profile: [GPU_I_PROFILE]
+  check: [health_error_code]
   job: [hpc_job]
   pod: [exported_pod, pod_name, pod]
   namespace: [exported_namespace, pod_namespace, namespace]
@@ -23,6 +24,7 @@ partitions:
   - {model: '.*\b([AH][18]00|H20|G?H200|G?B[23]00)X?\b.*', profile: '(?:\dc\.)?(\d)g\..*', share: $1/7}
 # The exporter often fails to map MIG instances to pods. One that holds more memory than this is in use.
 idle_partition_bytes: 268435456
+enable: {where: Add to the counters file of dcgm-exporter (--collectors), line: "$metric, $type, $field"}
 fields:
   utilization_ratio: [{metric: 'DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}', factor: 0.01}]
   partition_utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}'}]
@@ -52,9 +54,10 @@ fields:
     - {metric: DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL}
     - {metric: DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL}
   xid: [{metric: DCGM_FI_DEV_XID_ERRORS}]
-  # Other checks, such as those of IMEX and NVLink, also fail on GPUs that work.
+  # Other checks, such as those of IMEX and NVLink, also fail on GPUs that work. XIDs count by their class.
   unhealthy:
     - metric: >-
-        DCGM_EXP_GPU_HEALTH_STATUS{
-          health_error_code=~"|.*(DBE|UNCONTAINED|FAULTY_MEMORY|REMAP|RETIRED_PAGES|SRAM|OFF_BUS|GPU_RECOVERY).*"}
+        DCGM_EXP_GPU_HEALTH_STATUS{health_error_code=~
+          ".*_(DBE_.*|PAGES_LIMIT|FAULTY_MEMORY|REMAP_FAILURE|UNCONTAINED_ERROR|OFF_BUS|RECOVERY.*_(RESET|REBOOT))"}
       if: ">= 20"
+  failed_check: [{metric: 'DCGM_EXP_GPU_HEALTH_STATUS{health_error_code!~"DCGM_FR_(OK|XID_ERROR)"}', if: ">= 20"}]

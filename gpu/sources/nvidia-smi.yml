@@ -11,9 +11,9 @@ labels:
   partition: [gpu_instance_id]
   profile: [profile]
   xid: [xid]
-partitions:
-  - {model: '.*\b(A30|RTX PRO 6000)\b.*', profile: '(?:\dc\.)?(\d)g\..*', share: $1/4}
-  - {model: '.*\b([AH][18]00|H20|G?H200|G?B[23]00)X?\b.*', profile: '(?:\dc\.)?(\d)g\..*', share: $1/7}
+enable:
+  where: XIDs and energy need the NVML backend of nvidia_gpu_exporter. For other fields, pass
+  line: --query-field-names=AUTO
 fields:
   utilization_ratio: [{metric: nvidia_smi_utilization_gpu_ratio}]
   partition_info: [{metric: nvidia_smi_mig_info}]

@@ -20,7 +20,21 @@ tests:
                 Drain and reboot the node. If it happens again, check the GPU's seating and power cables, and call the
                 vendor.
               workloads: "ml/second "
-              runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpulost
+
+  - name: the failed checks of a node are one warning, which names their codes
+    interval: 1m
+    input_series:
+      - {series: 'varve:gpu_failed_check{node="n1", uuid="a", check="IMEX"}', values: 1x6}
+      - {series: 'varve:gpu_failed_check{node="n1", uuid="b", check="IMEX"}', values: 1x6}
+      - {series: 'varve:gpu_failed_check{node="n1", uuid="b", check="NVLINK"}', values: 1x6}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: GPUHealthCheckFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n1}
+            exp_annotations:
+              summary: "GPUs of n1 still work, but fail a health check: IMEX NVLINK."
+              action: Run dcgmi health -c on the node. For IMEX and NVLink, check whether the node is meant to use them.
 
   - name: only a storm of corrected errors alerts
     interval: 1m
@@ -35,7 +49,6 @@ tests:
             exp_annotations:
               summary: GPU 1 of n1 has corrected 5000 memory errors in 25 minutes.
               action: Run diagnostics when the GPU is next free.
-              runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpucorrectedmemoryerrors
 
   - name: a rack that heats up alerts only if its power has not risen
     interval: 1m
@@ -53,4 +66,3 @@ tests:
               summary: The GPUs of rack pump are overheating together.
               action: >-
                 Check the rack's coolant flow or air supply. If cooling cannot be restored at once, drain the rack.
-              runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#gpurackcoolingfailure

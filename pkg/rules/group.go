@@ -40,7 +40,8 @@ type Group struct {
 	// Limit is the most series or alerts that a rule may produce at one step. Zero means no limit.
 	Limit int
 	Rules []*Rule
-	// Source is set in place of Rules for a file that describes an exporter to the GPU model.
+	// Source is set in place of Rules for a file that describes an exporter to the GPU model. The model's own group
+	// holds all such files.
 	Source []byte
 	// Bytes is the approximate memory of the parsed rules.
 	Bytes int64

@@ -40,8 +40,8 @@ type gpuDoctorCmd struct {
 }
 
 func (*gpuDoctorCmd) Help() string {
-	return `This evaluates the built-in rules of this binary, without a tenant's changes to them, and works even if the
-model is not recorded. It fails if the URL is not Varve's or no GPU is reporting.`
+	return `This evaluates the built-in rules of this binary, without a tenant's changes to them, and the tenant's sources.
+It works even if the model is not recorded. It fails if the URL is not Varve's or no GPU is reporting.`
 }
 
 func (c *gpuDoctorCmd) Run(e cli.Env) error {
@@ -53,15 +53,22 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
-	if _, err := c.fetch(e.Ctx, "status/session"); errors.Is(err, errNoEndpoint) {
+	if _, err := c.fetch(e.Ctx, "status/session", nil, nil); errors.Is(err, errNoEndpoint) {
 		return fmt.Errorf("%s is not a Varve server: %w", c.URL.Redacted(), err)
 	}
-	d, err := m.Diagnose(e.Ctx, c.evaluate, time.UnixMilli(at))
+	// A restricted credential may read neither of these, which is no finding.
+	var patient gpu.Patient
+	_, _ = c.fetch(e.Ctx, "status/tenant", nil, &patient)
+	var listed struct{ Groups []struct{ Sources string } }
+	warnings, _ := c.fetch(e.Ctx, "rules", url.Values{"file[]": {gpu.File}, "exclude_alerts": {"true"}}, &listed)
+	for _, g := range listed.Groups {
+		patient.Sources += g.Sources
+	}
+	d, err := m.Diagnose(e.Ctx, c.evaluate, time.UnixMilli(at), patient)
 	if err != nil {
 		return err
 	}
-	// A restricted credential may not list alerts, which is no finding.
-	if warnings, _ := c.fetch(e.Ctx, "alerts"); slices.Contains(warnings, ruler.NoAlertmanager) {
+	if slices.Contains(warnings, ruler.NoAlertmanager) {
 		d.Problems = slices.Insert(d.Problems, 0, gpu.Problem{
 			Summary: "ALERTS ARE FIRING, BUT NOBODY IS NOTIFIED.", Fix: "Start the rulers with --alertmanager.url.",
 		})
@@ -89,37 +96,19 @@ func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
 	fmt.Fprintf(w, "Time:\t%s\nModel:\t%s\n", d.Time.Format(time.RFC3339), state)
 	for _, e := range d.Exporters {
 		facts := append([]string{e.Name, cliutil.Plural(e.GPUs, "GPU")}, e.Conventions...)
-		if e.ScrapeInterval > 0 {
-			facts = append(facts, "scraped every "+model.Duration(e.ScrapeInterval*float64(time.Second)).String())
-		}
 		fmt.Fprintf(w, "Exporter:\t%s\n", strings.Join(facts, ", "))
 	}
 	c := d.GPUs
 	fmt.Fprintf(w, "GPUs:\t%d reporting (%d allocated, %d free, %d unknown), %d missing\n",
 		c.Reporting, c.Allocated, c.Free, c.AllocationUnknown, c.Missing)
-	if c.Reporting+c.Missing > 0 {
-		fmt.Fprint(w, "\nLABEL\tGPUS\tVALUES\tFROM\n")
-		for _, l := range d.Labels {
-			fmt.Fprintf(w, "%s\t%d\t%d\t%s\n", l.Name, l.GPUs, l.Values, cmp.Or(strings.Join(l.From, ", "), "-"))
-		}
-	}
-	limited := slices.DeleteFunc(slices.Clone(d.Alerts), func(a gpu.AlertCoverage) bool { return a.Status == gpu.Covered })
-	if len(d.Alerts) > 0 {
-		fmt.Fprintf(w, "\nAlerts that have all they need: %d\n", len(d.Alerts)-len(limited))
-	}
-	for i, a := range limited {
+	for i, a := range d.Alerts {
 		if i == 0 {
 			fmt.Fprint(w, "\nALERT\tSTATUS\tGPUS\tLACKS\n")
 		}
 		fmt.Fprintf(w, "%s\t%s\t%d\t%s\n", a.Alert, a.Status, a.GPUs, strings.Join(a.Lacks, ", "))
 	}
-	for _, e := range d.Exporters {
-		if len(e.Enable) > 0 {
-			fmt.Fprintf(w, "\n%s:\n  %s\n", e.Where, strings.Join(e.Enable, "\n  "))
-		}
-	}
 	for _, p := range d.Problems {
-		fmt.Fprintf(w, "\n%s\n  %s\n", p.Summary, p.Fix)
+		fmt.Fprintf(w, "\n%s\n  %s\n", p.Summary, strings.ReplaceAll(p.Fix, "\n", "\n  "))
 	}
 	return w.Flush()
 }

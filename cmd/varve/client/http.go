@@ -80,15 +80,18 @@ func (f *serverFlags) call(
 
 var errNoEndpoint = errors.New("no such endpoint")
 
-// fetch gets an endpoint under /api/v1, and returns the warnings of its response. It fails with errNoEndpoint if the
+// fetch gets an endpoint under /api/v1, decodes its data, and returns its warnings. It fails with errNoEndpoint if the
 // server does not know it, or does not respond as an API does.
-func (f *serverFlags) fetch(ctx context.Context, endpoint string) (warnings []string, _ error) {
-	resp, err := f.do(ctx, http.MethodGet, endpoint, nil, nil, nil)
+func (f *serverFlags) fetch(ctx context.Context, endpoint string, params url.Values, data any) ([]string, error) {
+	resp, err := f.do(ctx, http.MethodGet, endpoint, params, nil, nil)
 	if err != nil {
 		return nil, err
 	}
 	defer resp.Body.Close()
-	var body struct{ Warnings []string }
+	body := struct {
+		Data     any
+		Warnings []string
+	}{Data: data}
 	err = json.NewDecoder(resp.Body).Decode(&body)
 	if resp.StatusCode == http.StatusNotFound || resp.StatusCode == http.StatusOK && err != nil {
 		return nil, fmt.Errorf("get /api/v1/%s: %w", endpoint, errNoEndpoint)
