@@ -337,8 +337,8 @@ func TestEngineActivityInPlaceOfUtilization(t *testing.T) {
 	db := memDB{}
 	db.page(`DCGM_FI_DEV_GPU_TEMP{UUID="GPU-01",namespace="ml",pod="notebook-0"} 40
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{UUID="GPU-01",namespace="ml",pod="notebook-0"} 0`, 0, 9)
-	const override = `{source: dcgm, fields: {utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}'}]}}`
-	for file, state := range map[string]string{"": Unknown, override: Idle} {
+	const source = `{source: dcgm, fields: {utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}'}]}}`
+	for file, state := range map[string]string{"": Unknown, source: Idle} {
 		o := replayGroup(t, modelGroup(t, DefaultConfig(), file), db, minute(0), minute(9))
 		assert.Equal(t, map[string]float64{state + "/ml/notebook": 600}, o.ledgerUntil(9))
 	}

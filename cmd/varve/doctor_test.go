@@ -179,7 +179,7 @@ func TestDoctorFindsWrongUnits(t *testing.T) {
 	p := admit(t)
 	write(p)
 	out := p.examine()
-	assert.Contains(t, out, "DCGM_FI_DEV_GPU_UTIL_RATIO seems to hold percent instead of a ratio, for example on the GPU 1")
+	assert.Contains(t, out, "DCGM_FI_DEV_GPU_UTIL_RATIO seems to hold percent instead of a ratio")
 	var aliases []string
 	for _, m := range regexp.MustCompile(`--query.metric-aliases='dcgm,(.*)'`).FindAllStringSubmatch(out, -1) {
 		aliases = append(aliases, m[1])

@@ -1,6 +1,5 @@
 # kube-state-metrics. It needs --metric-labels-allowlist to export the labels that name racks and teams.
 source: kubernetes
-exporter: kube-state-metrics
 scheduler: kubernetes
 labels:
   pod: [exported_pod, pod]

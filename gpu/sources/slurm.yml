@@ -1,6 +1,5 @@
 # Slurm's exporters do not map jobs to accounts. A site can export slurm_job_info{job_id, account, user} to do so.
 source: slurm
-exporter: Slurm
 labels:
   job: [job_id]
   user: [user]

@@ -1,6 +1,5 @@
 # The labels of a scrape target describe the exporter, not the workloads that it reports.
 source: targets
-exporter: Prometheus
 labels:
   pod: [pod]
 fields:

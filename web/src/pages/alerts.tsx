@@ -209,6 +209,8 @@ function Rules({ groups }: { groups: Group[] }) {
 function RuleRow({ rule }: { rule: Rule }) {
   const { alerts = [], lastError } = rule;
   const count = alerts.filter((alert) => alert.state === rule.state).length;
+  // A template chooses among the severities in its text.
+  const severity = rule.labels.severity?.split(/\{\{.*?\}\}/).filter(Boolean).join(" or ");
   return (
     <details class="rule">
       <summary>
@@ -216,7 +218,7 @@ function RuleRow({ rule }: { rule: Rule }) {
         {rule.type === "recording" && <LabelList labels={rule.labels} />}
         {lastError && <Badge tone="bad">error</Badge>}
         {count > 0 && <Badge tone={toneOf(alerts)}>{`${count} ${rule.state}`}</Badge>}
-        <span class="muted">{rule.type === "recording" ? "recording" : rule.labels.severity}</span>
+        <span class="muted">{rule.type === "recording" ? "recording" : severity}</span>
       </summary>
       {lastError && <Notice tone="bad">{lastError}</Notice>}
       <pre>{rule.query}</pre>
