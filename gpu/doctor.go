@@ -100,7 +100,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	}
 	d.checkUnits(rows)
 	d.checkScrapes(rows)
-	t := &tracker{cfg: m.cfg, shards: r.shards, devices: map[string]*device{}}
+	t := r.newTracker()
 	ended := func(s promql.Series) bool { return s.Floats[len(s.Floats)-1].T != steps.End }
 	computed := slices.DeleteFunc(t.run(rows, nil, steps), ended)
 	d.checkJoins(t, rows)

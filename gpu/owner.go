@@ -70,15 +70,8 @@ func (t *tracker) observeClaim(r *row) {
 		t.exporterPods[c.targetPod] = true
 	}
 	if c.job != "" && c.pod.name != "" {
-		t.addJobHost(hostKey{r.first(t.cfg.ClusterLabels), c.stem}, t.time)
+		t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}] = t.time
 	}
-}
-
-func (t *tracker) addJobHost(key hostKey, lastJob int64) {
-	if t.jobHosts == nil {
-		t.jobHosts = map[hostKey]int64{}
-	}
-	t.jobHosts[key] = lastJob
 }
 
 // recordJobHosts lets a restore know the pods that only wait for jobs, even if none of them runs one at the time.

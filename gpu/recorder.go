@@ -28,6 +28,10 @@ type recorder struct {
 	tracker *tracker // Nil until it has been restored.
 }
 
+func (r *recorder) newTracker() *tracker {
+	return &tracker{cfg: r.cfg, shards: r.shards, devices: map[string]*device{}, jobHosts: map[hostKey]int64{}}
+}
+
 func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (promql.Matrix, error) {
 	if r.tracker == nil || r.tracker.time == 0 { // Without any step so far, history may yet be computed.
 		t, err := r.restore(ctx, query, min(cmp.Or(r.until, steps.Start), steps.Start-1))
@@ -63,7 +67,7 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 // restore returns a tracker with the state of the last step that was recorded up to the given time. The model's own
 // series hold that state, so a new ruler and a recomputation start in the same way, at any step.
 func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int64) (*tracker, error) {
-	t := &tracker{cfg: r.cfg, shards: r.shards, devices: map[string]*device{}}
+	t := r.newTracker()
 	var err error
 	if t.time, err = r.lastStep(ctx, query, until); err != nil || t.time == 0 {
 		return t, err
@@ -136,7 +140,7 @@ func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 	if err != nil {
 		return err
 	}
-	past := &tracker{cfg: r.cfg, shards: r.shards, devices: map[string]*device{}}
+	past := r.newTracker()
 	for past.time = steps.Start; past.time <= steps.End; past.time += steps.Interval {
 		past.observe(rows)
 		for _, d := range past.devices {
@@ -178,7 +182,7 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 		d.sampleTime, d.added = t.time, 0
 		d.listedIn = d.cluster
 	case metric == metricJobHost:
-		t.addJobHost(hostKey{get("cluster"), workloadKey{get("namespace"), get("workload")}}, millis(v))
+		t.jobHosts[hostKey{get("cluster"), workloadKey{get("namespace"), get("workload")}}] = millis(v)
 	case d == nil:
 	case metric == metricXID:
 		d.xid = event{code, millis(v)}
