@@ -34,6 +34,7 @@ type device struct {
 	failed         bool // The ledger has counted its current failure.
 
 	observation
+	series []deviceSeries
 }
 
 // history summarizes the recent samples of a GPU. The model's series do not hold it, so a restore recomputes it.
@@ -136,14 +137,14 @@ func (r *row) position() string { return cmp.Or(r.first(r.Labels.Slot), r.first(
 // when its twin goes missing.
 func (t *tracker) findTwins() {
 	t.twins = map[string]bool{}
-	for id, d := range t.devices {
-		if serial, _, isTwin := strings.Cut(id, "@"); isTwin && serial != "" {
+	for _, d := range t.order {
+		if serial, _, isTwin := strings.Cut(d.id, "@"); isTwin && serial != "" {
 			t.twins[serial] = true
 		} else if d.hasTwin(&t.cfg) {
-			t.twins[id], d.removed = true, true
-			delete(t.devices, id)
+			t.twins[d.id], d.removed = true, true
 		}
 	}
+	t.sweep()
 }
 
 // hasTwin reports whether each of two positions has reported the GPU's ID since the other began to. The series of a GPU

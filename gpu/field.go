@@ -112,6 +112,12 @@ func (f *field) UnmarshalYAML(n *yaml.Node) error {
 	return nil
 }
 
+// isReading reports whether the labels of a field say nothing but which GPU and partition it is from.
+func (f field) isReading() bool {
+	return fields[f]&ofScheduler == 0 &&
+		!slices.Contains([]field{fieldXID, fieldFailedCheck, fieldHolder, fieldPartitionInfo}, f)
+}
+
 // metricName returns the name under which a reading is recorded.
 func (f field) metricName() string { return modelPrefix + string(f) }
 

@@ -4,6 +4,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
@@ -15,44 +16,49 @@ import (
 type output struct {
 	steps     rules.Steps
 	series    promql.Matrix
-	byLabels  map[uint64]int // Indexes series.
-	byDevice  map[*device]*deviceOutput
+	totals    map[uint64]int // Indexes the series that belong to no GPU, by the hash of their labels.
 	builder   *labels.Builder
 	heartbeat []promql.FPoint
+	points    []promql.FPoint // Room for the samples of further series.
 
 	// The step and the GPU that are being recorded.
-	time    int64
-	device  *device
-	current *deviceOutput
+	time   int64
+	device *device
+	place  uint64 // A hash of the GPU's labels.
+	next   int    // In device.series, follows the one that was added last. Steps usually add theirs in the same order.
+	key    []byte
 }
 
-// deviceOutput remembers the series of a GPU, so that their labels are not built again at each step.
-type deviceOutput struct {
-	identity identity
-	series   []deviceSeries
-	next     int // Follows the series that was added last. Steps usually add theirs in the same order.
-}
-
+// deviceSeries is a series that a GPU has had since the last run, so that its labels are not built at each step.
 type deviceSeries struct {
-	metric string
-	extra  []string
-	index  int
+	key    uint64
+	labels labels.Labels
+	index  int // In output.series, or -1.
 }
 
-func newOutput(steps rules.Steps) *output {
+// newOutput makes room for about n series.
+func newOutput(steps rules.Steps, n int) *output {
 	return &output{
-		steps: steps, byLabels: map[uint64]int{}, byDevice: map[*device]*deviceOutput{},
+		steps: steps, series: make(promql.Matrix, 0, n+n/16), totals: map[uint64]int{},
 		builder: labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()),
 	}
 }
 
 // begin selects the GPU that add records.
 func (o *output) begin(d *device) {
-	o.device, o.current = d, o.byDevice[d]
-	if o.current == nil || o.current.identity != d.identity {
-		o.current = &deviceOutput{identity: d.identity}
-		o.byDevice[d] = o.current
+	o.device, o.next = d, 0
+	o.place = o.hash("", []string{"cluster", d.cluster, "rack", d.rack, "node", d.node, "gpu", d.index})
+}
+
+func (o *output) hash(metric string, pairs []string) uint64 {
+	o.key = append(o.key[:0], metric...)
+	for i := 0; i < len(pairs); i += 2 {
+		if pairs[i+1] != "" {
+			o.key = append(append(o.key, 0xff), pairs[i]...)
+			o.key = append(append(o.key, 0xff), pairs[i+1]...)
+		}
 	}
+	return xxhash.Sum64(o.key)
 }
 
 // add records a value, unless it is NaN. extra holds the names and values of labels other than those of the GPU.
@@ -60,18 +66,20 @@ func (o *output) add(metric string, v float64, extra ...string) {
 	if math.IsNaN(v) {
 		return
 	}
-	known := o.current.series
-	matches := func(s deviceSeries) bool { return s.metric == metric && slices.Equal(s.extra, extra) }
-	i := o.current.next
-	if i == len(known) || !matches(known[i]) {
-		i = slices.IndexFunc(known, matches)
+	d, key := o.device, o.place+o.hash(metric, extra)
+	i := o.next
+	if i == len(d.series) || d.series[i].key != key {
+		i = slices.IndexFunc(d.series, func(s deviceSeries) bool { return s.key == key })
 	}
 	if i < 0 {
-		i, known = len(known), append(known, deviceSeries{metric, slices.Clone(extra), o.create(metric, extra)})
-		o.current.series = known
+		b := o.reset(metric, extra).Set("cluster", d.cluster).Set("rack", d.rack).Set("node", d.node)
+		i, d.series = len(d.series), append(d.series, deviceSeries{key, b.Set("gpu", d.index).Set("uuid", d.id).Labels(), -1})
 	}
-	o.current.next = i + 1
-	o.accumulate(known[i].index, v)
+	s := &d.series[i]
+	if o.next = i + 1; s.index < 0 {
+		s.index = o.create(s.labels)
+	}
+	o.accumulate(s.index, v)
 }
 
 // accumulate adds v to the current sample of a series.
@@ -86,7 +94,13 @@ func (o *output) accumulate(index int, v float64) {
 
 // addTotal is like add for a series that belongs to no GPU.
 func (o *output) addTotal(metric string, v float64, pairs ...string) {
-	o.accumulate(o.indexOf(o.reset(metric, pairs).Labels()), v)
+	ls := o.reset(metric, pairs).Labels()
+	index, ok := o.totals[ls.Hash()]
+	if !ok {
+		index = o.create(ls)
+		o.totals[ls.Hash()] = index
+	}
+	o.accumulate(index, v)
 }
 
 func (o *output) reset(metric string, pairs []string) *labels.Builder {
@@ -97,25 +111,16 @@ func (o *output) reset(metric string, pairs []string) *labels.Builder {
 	return o.builder.Set(model.MetricNameLabel, metric)
 }
 
-// create returns the index of a series of the current GPU.
-func (o *output) create(metric string, extra []string) int {
-	d := o.device
-	b := o.reset(metric, extra).Set("cluster", d.cluster).Set("rack", d.rack).Set("node", d.node)
-	index := o.indexOf(b.Set("gpu", d.index).Set("uuid", d.id).Labels())
-	if len(extra) == 0 { // Such series rarely end.
-		o.series[index].Floats = slices.Grow(o.series[index].Floats, o.steps.Len()-o.steps.Index(o.time))
+// create adds a series, with room for the remaining steps of a short run.
+func (o *output) create(ls labels.Labels) (index int) {
+	const maxReserved = 64
+	n := min(maxReserved, o.steps.Len()-o.steps.Index(o.time))
+	if len(o.points) < n {
+		o.points = make([]promql.FPoint, 16*maxReserved)
 	}
-	return index
-}
-
-func (o *output) indexOf(ls labels.Labels) int {
-	hash := ls.Hash()
-	index, ok := o.byLabels[hash]
-	if !ok {
-		index, o.byLabels[hash] = len(o.series), len(o.series)
-		o.series = append(o.series, promql.Series{Metric: ls})
-	}
-	return index
+	o.series = append(o.series, promql.Series{Metric: ls, Floats: o.points[:0:n]})
+	o.points = o.points[n:]
+	return len(o.series) - 1
 }
 
 // matrix returns the series, which end with the heartbeats of the given shards.

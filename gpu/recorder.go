@@ -143,7 +143,7 @@ func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 	past := r.newTracker()
 	for past.time = steps.Start; past.time <= steps.End; past.time += steps.Interval {
 		past.observe(rows)
-		for _, d := range past.devices {
+		for _, d := range past.order {
 			d.update()
 		}
 	}
@@ -173,7 +173,7 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 		d.failed = true
 	}
 	switch {
-	case metric == metricInfo && get("uuid") != "":
+	case metric == metricInfo && get("uuid") != "" && d == nil:
 		d = t.add(get("uuid"))
 		d.identity = identity{
 			cluster: get("cluster"), rack: get("rack"), node: get("node"), index: get("gpu"),

@@ -39,9 +39,11 @@ type row struct {
 func (r *row) get(name string) string { return r.Metric.Get(name) }
 
 // first returns the first of the labels that the row has.
-func (r *row) first(names []string) string {
+func (r *row) first(names []string) string { return firstOf(&r.Metric, names) }
+
+func firstOf(ls rules.LabelReader, names []string) string {
 	for _, name := range names {
-		if v := r.get(name); v != "" {
+		if v := ls.Get(name); v != "" {
 			return v
 		}
 	}
@@ -82,15 +84,48 @@ func (r *row) identify(cfg *Config) string {
 // NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on whether NVIDIA's prefix is part of it.
 func NormalizeID(id string) string { return strings.TrimPrefix(id, "GPU-") }
 
-// run returns the rows of a read. Unless it is nil, only selects among the series of a field.
-func (r *read) run(
-	ctx context.Context, cfg *Config, query rules.QueryFunc, steps rules.Steps, only *labels.Matcher,
-) ([]*row, error) {
-	expr := r.expr
-	if only != nil {
-		expr = strings.ReplaceAll(expr, r.inputs[0].String(), append(slices.Clip(r.inputs[0]), only).String())
+// presence is what the presence rows of a source tell the reads of its fields.
+type presence struct {
+	only *labels.Matcher // Leaves out most series of other shards. It may be nil.
+	// sole has the row of each GPU or partition that has exactly one, and nil for the others. Its readings share that
+	// row's labels, because building them would take longer than reading the samples.
+	sole map[[2]string]*row
+}
+
+func newPresence(rows []*row, shards shardSet) presence {
+	p := presence{shards.matcher(rows), make(map[[2]string]*row, len(rows))}
+	for _, r := range rows {
+		key := r.key(&r.Metric)
+		if _, seen := p.sole[key]; seen || key[0] == "" {
+			r = nil
+		}
+		p.sole[key] = r
 	}
-	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps, Lookback: lookback, Limited: r.custom})
+	return p
+}
+
+// key indexes presence.sole.
+func (r *read) key(ls rules.LabelReader) [2]string {
+	return [2]string{firstOf(ls, r.Labels.ID), firstOf(ls, r.Labels.Partition)}
+}
+
+// run returns the rows of a read.
+func (r *read) run(
+	ctx context.Context, cfg *Config, query rules.QueryFunc, steps rules.Steps, p presence,
+) ([]*row, error) {
+	q := rules.Query{Expr: r.expr, Steps: steps, Lookback: lookback, Limited: r.custom}
+	if p.only != nil && fields[r.field]&ofScheduler == 0 {
+		q.Expr = strings.ReplaceAll(q.Expr, r.inputs[0].String(), append(slices.Clip(r.inputs[0]), p.only).String())
+	}
+	if r.projection != nil {
+		q.Keep = func(ls rules.LabelReader) labels.Labels {
+			if sole := p.sole[r.key(ls)]; sole != nil {
+				return sole.Metric
+			}
+			return rules.Project(ls, r.projection)
+		}
+	}
+	m, err := query(ctx, q)
 	if err != nil && r.custom && ctx.Err() == nil && series.KindOf(err) != series.Unavailable {
 		return r.failure(err, steps), nil
 	}
@@ -104,11 +139,14 @@ func (r *read) run(
 		}
 		all[i] = row{Series: s, read: r, name: name}
 		rows[i] = &all[i]
-		if partition := rows[i].first(r.Labels.Partition); partition != "NA" {
-			rows[i].partition = partition
+		key := r.key(&all[i].Metric)
+		if key[1] != "NA" {
+			all[i].partition = key[1]
 		}
-		if fields[r.field]&ofScheduler == 0 {
-			rows[i].id = rows[i].identify(cfg)
+		if sole := p.sole[key]; sole != nil {
+			all[i].id = sole.id
+		} else if fields[r.field]&ofScheduler == 0 {
+			all[i].id = all[i].identify(cfg)
 		}
 	}
 	return rows, nil
@@ -128,46 +166,38 @@ func (r *recorder) readSources(
 	ctx context.Context, query rules.QueryFunc, wanted func(field) bool, steps rules.Steps, hasInventory bool,
 ) (rows []*row, _ error) {
 	var ofSchedulers []*read
-	readAll := func(reads []*read, only *labels.Matcher) error {
+	var fieldRows []*row
+	readAll := func(reads []*read, p presence) error {
 		for _, read := range reads {
-			if !wanted(read.field) {
-				continue
-			}
-			matcher := only
-			if fields[read.field]&ofScheduler != 0 {
-				matcher = nil
-			}
-			found, err := read.run(ctx, &r.cfg, query, steps, matcher)
-			if rows = append(rows, found...); err != nil {
-				return err
+			if wanted(read.field) {
+				found, err := read.run(ctx, &r.cfg, query, steps, p)
+				if fieldRows = append(fieldRows, found...); err != nil {
+					return err
+				}
 			}
 		}
 		return nil
 	}
-	presence := make([][]*row, len(r.readers))
-	for i, reader := range r.readers {
+	for _, reader := range r.readers {
 		if reader.presence == nil {
 			ofSchedulers = append(ofSchedulers, reader.reads...)
 			continue
 		}
-		var err error
-		if presence[i], err = reader.presence.run(ctx, &r.cfg, query, steps, nil); err != nil {
+		found, err := reader.presence.run(ctx, &r.cfg, query, steps, presence{})
+		if rows = append(rows, found...); err == nil && slices.ContainsFunc(found, isIdentified) {
+			hasInventory = true
+			err = readAll(reader.reads, newPresence(found, r.shards))
+		}
+		if err != nil {
 			return nil, err
 		}
-		rows = append(rows, presence[i]...)
 	}
-	for i, reader := range r.readers {
-		if slices.ContainsFunc(presence[i], isIdentified) {
-			if err := readAll(reader.reads, r.shards.matcher(presence[i])); err != nil {
-				return nil, err
-			}
+	if hasInventory {
+		if err := readAll(ofSchedulers, presence{}); err != nil {
+			return nil, err
 		}
 	}
-	if hasInventory || slices.ContainsFunc(rows, isIdentified) {
-		err := readAll(ofSchedulers, nil)
-		return rows, err
-	}
-	return rows, nil
+	return append(rows, fieldRows...), nil
 }
 
 func isIdentified(r *row) bool { return r.id != "" }

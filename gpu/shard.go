@@ -24,6 +24,9 @@ const (
 
 // shardOf returns the shard of a GPU. That is the last digit of its ID if possible, for which queries can select.
 func shardOf(id string) int {
+	if serial, _, _ := strings.Cut(id, "@"); serial != "" { // Twins stay together; see row.twinID.
+		id = serial
+	}
 	if i := strings.IndexByte(id, '@'); i > 0 { // Twins stay in the shard of their serial number.
 		id = id[:i]
 	}

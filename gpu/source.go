@@ -200,7 +200,9 @@ type read struct {
 	field  field
 	inputs []rules.Selector
 	expr   string
-	custom bool // A tenant has written or changed the query.
+	// projection lists the labels that the model needs, if expr leaves it to read.run to remove the others.
+	projection []string
+	custom     bool // A tenant has written or changed the query.
 }
 
 // readers returns the queries of a source.
@@ -236,7 +238,7 @@ func (s *source) presenceRead(cfg Config, prefix string) *read {
 		r.inputs = append(r.inputs, m.renamed(prefix, ""))
 		operands = append(operands, fmt.Sprintf("timestamp(%s)", m.renamed(prefix, "")))
 	}
-	r.expr = fmt.Sprintf("max by (%s) (%s)", s.grouping(cfg, ofOwner), strings.Join(operands, " or "))
+	r.expr = maxBy(s.grouping(cfg, ofOwner), strings.Join(operands, " or "))
 	return r
 }
 
@@ -251,12 +253,23 @@ func (s *source) fieldRead(cfg Config, name field, m metric, input rules.Selecto
 	if m.Function != "" {
 		expr = fmt.Sprintf(functions[m.Function], expr)
 	}
-	expr = fmt.Sprintf("max by (%s) (%s %s)", s.grouping(cfg, traits), expr, m.If)
-	return &read{source: s, metric: m, field: name, inputs: []rules.Selector{input}, expr: expr}
+	r := &read{source: s, metric: m, field: name, inputs: []rules.Selector{input}, expr: expr + " " + string(m.If)}
+	if r.projection = s.grouping(cfg, traits); !name.isReading() {
+		r.expr, r.projection = maxBy(r.projection, r.expr), nil
+	}
+	return r
+}
+
+func maxBy(names []string, expr string) string {
+	var quoted []string
+	for _, name := range names {
+		quoted = append(quoted, strconv.Quote(name))
+	}
+	return fmt.Sprintf("max by (%s) (%s)", strings.Join(quoted, ", "), expr)
 }
 
 // grouping lists the labels that the model reads from a field.
-func (s *source) grouping(cfg Config, traits trait) string {
+func (s *source) grouping(cfg Config, traits trait) []string {
 	l := &s.Labels
 	names := slices.Concat(cfg.ClusterLabels, cfg.NodeLabels, []string{model.InstanceLabel}, l.ID, l.Index, l.Slot,
 		l.Partition, l.XID, l.Check)
@@ -265,11 +278,7 @@ func (s *source) grouping(cfg Config, traits trait) string {
 			l.User, l.Pod, l.Namespace, l.Workload)
 	}
 	slices.Sort(names)
-	names = slices.DeleteFunc(slices.Compact(names), func(name string) bool { return name == "" })
-	for i, name := range names {
-		names[i] = strconv.Quote(name)
-	}
-	return strings.Join(names, ", ")
+	return slices.DeleteFunc(slices.Compact(names), func(name string) bool { return name == "" })
 }
 
 // convert returns a sample in the unit of the field.

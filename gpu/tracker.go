@@ -2,7 +2,6 @@ package gpu
 
 import (
 	"cmp"
-	"maps"
 	"math"
 	"slices"
 	"sort"
@@ -15,11 +14,14 @@ import (
 // tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the sources. It performs
 // no I/O.
 type tracker struct {
-	cfg      Config
-	shards   shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
-	time     int64    // The last step, in Unix milliseconds, or 0.
-	devices  map[string]*device
+	cfg     Config
+	shards  shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
+	time    int64    // The last step, in Unix milliseconds, or 0.
+	devices map[string]*device
+	// order lists the devices. Series that are written in the same order each time are much cheaper to store and to read.
+	order    []*device
 	jobHosts map[hostKey]int64 // The last step at which each ran a job.
+	outputs  int               // The number of series of the last run.
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
 	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
@@ -40,15 +42,26 @@ func (t *tracker) add(id string) *device {
 	d := &device{id: id, added: t.time, history: history{interval: lookback.Milliseconds(), last: vitals{nan, nan, nan}}}
 	d.own = t.shards[shardOf(id)]
 	t.devices[id] = d
+	t.order = append(t.order, d)
 	return d
+}
+
+// sweep takes the removed devices out of the inventory.
+func (t *tracker) sweep() {
+	t.order = slices.DeleteFunc(t.order, func(d *device) bool {
+		if d.removed {
+			delete(t.devices, d.id)
+		}
+		return d.removed
+	})
 }
 
 // run advances the tracker through the steps and returns the model's series.
 func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps) promql.Matrix {
-	out := newOutput(steps)
+	out := newOutput(steps, t.outputs)
 	for t.time = steps.Start; ; t.time += steps.Interval {
 		t.observe(rows)
-		for _, d := range t.devices {
+		for _, d := range t.order {
 			if d.update(); d.reporting(t.time) {
 				t.identify(d)
 			}
@@ -60,9 +73,21 @@ func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps) pro
 			t.record(out)
 		}
 		if t.time >= steps.End {
-			return out.matrix(t.shards)
+			return t.finish(out)
 		}
 	}
+}
+
+// finish returns the series of a run, and forgets what only the run needed.
+func (t *tracker) finish(out *output) promql.Matrix {
+	for _, d := range t.order {
+		d.series = slices.DeleteFunc(d.series, func(s deviceSeries) bool { return s.index < 0 })
+		for i := range d.series {
+			d.series[i].index = -1
+		}
+	}
+	t.outputs = len(out.series)
+	return out.matrix(t.shards)
 }
 
 // observe distributes the rows that have a value at the current step.
@@ -75,9 +100,11 @@ func (t *tracker) observe(rows []*row) {
 	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
 	t.failures = nil
 	t.skipped = 0
-	t.stems = map[string]string{}
+	if t.stems == nil || len(t.stems) > 2*len(t.order) {
+		t.stems = map[string]string{}
+	}
 	t.findTwins()
-	for _, d := range t.devices {
+	for _, d := range t.order {
 		d.reset()
 	}
 	for _, r := range rows {
@@ -110,7 +137,7 @@ func (t *tracker) observe(rows []*row) {
 }
 
 func (t *tracker) observeDevice(r *row) {
-	if t.twins[r.id] {
+	if len(t.twins) > 0 && t.twins[r.id] {
 		r.id, r.device = r.twinID(&t.cfg), nil
 	}
 	if r.device == nil || r.device.removed {
@@ -213,7 +240,7 @@ func (t *tracker) apply(actions promql.Matrix) {
 // prune removes the missing GPUs that have been retired, replaced or scaled down, or have expired.
 func (t *tracker) prune() {
 	missing := map[nodeKey][]*device{}
-	for _, d := range t.devices {
+	for _, d := range t.order {
 		if key := (nodeKey{d.cluster, d.node}); !d.reporting(t.time) {
 			missing[key] = append(missing[key], d)
 			isListed := func(r *row) bool { return r.first(t.cfg.ClusterLabels) == d.listedIn }
@@ -224,12 +251,12 @@ func (t *tracker) prune() {
 	if len(missing) == 0 {
 		return
 	}
-	for _, d := range t.devices {
+	for _, d := range t.order {
 		for _, m := range missing[nodeKey{d.cluster, d.node}] {
 			m.removed = m.removed || d.reporting(t.time) && d.replaces(m)
 		}
 	}
-	maps.DeleteFunc(t.devices, func(_ string, d *device) bool { return d.removed })
+	t.sweep()
 }
 
 // replaces reports whether d has taken the place of a missing GPU of its node. It must have arrived afterward: others
@@ -257,7 +284,7 @@ func (t *tracker) record(out *output) {
 	}
 	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
 	reportingNodes, reporting := map[nodeKey]bool{}, 0
-	for _, d := range t.devices {
+	for _, d := range t.order {
 		names := func(r *row) bool { return d.current(r) && t.namesWorkload(r) }
 		if key := [2]string{d.cluster, d.job}; !attributed[key] && slices.ContainsFunc(d.info, names) {
 			attributed[key] = true
@@ -268,7 +295,7 @@ func (t *tracker) record(out *output) {
 		}
 	}
 	ledger := &ledger{out: out, seconds: seconds(out.steps.Interval)}
-	for _, d := range t.devices {
+	for _, d := range t.order {
 		if !d.own {
 			continue
 		}

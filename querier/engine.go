@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/split"
 	"github.com/varvedb/varve/querier/steps"
+	"github.com/varvedb/varve/querier/stream"
 )
 
 // engine implements promql.QueryEngine with plans and the executor. Prometheus' engine parses and validates queries,
@@ -31,6 +32,7 @@ type engine struct {
 	checkLength func(ctx context.Context, millis float64) error
 	// wrap, if set, returns the storage that queries read in place of the querier's own. See rules.Query.Wrap.
 	wrap func(storage.Queryable) storage.Queryable
+	keep func(*stream.Labels) labels.Labels // See rules.Query.Keep. It may be nil.
 }
 
 func (e engine) NewInstantQuery(
@@ -185,7 +187,7 @@ func (q *query) attempt(
 	root := q.plan(ctx, parsed)
 	// The executor reads storage only through these two callbacks, which are in scans.go and fallback.go.
 	env := exec.Env{
-		Open: scans.openScan, Fallback: scans.fallback, Analyze: scans.analyze,
+		Open: scans.openScan, Fallback: scans.fallback, Analyze: scans.analyze, Keep: q.e.keep,
 		Workers: runtime.GOMAXPROCS(0), RowsPerWorker: rowsPerWorker,
 		MaxShared: min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
 	}

@@ -334,15 +334,18 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 func markStale(
 	m promql.Matrix, previous map[uint64]labels.Labels, steps Steps,
 ) (_ promql.Matrix, current map[uint64]labels.Labels) {
-	current, seen := make(map[uint64]labels.Labels, len(m)), make(map[uint64]bool, len(m))
+	current = make(map[uint64]labels.Labels, len(m))
+	marked, continued := map[uint64]bool{}, 0 // The series that end within the steps, and how many of previous are in m.
 	var times []int64
 	for i := range m {
 		s, hash := &m[i], m[i].Metric.Hash()
-		times, seen[hash] = timestamps(times, *s), true
+		times = timestamps(times, *s)
 		n := len(s.Floats)
 		s.Floats = slices.Clip(s.Floats) // Series may share an array.
-		if _, ok := previous[hash]; ok && times[0] != steps.Start {
-			s.Floats = append(s.Floats, staleAt(steps.Start))
+		if _, ok := previous[hash]; ok {
+			if continued++; times[0] != steps.Start {
+				s.Floats = append(s.Floats, staleAt(steps.Start))
+			}
 		}
 		for k, t := range times {
 			if t == steps.End {
@@ -352,14 +355,18 @@ func markStale(
 			}
 		}
 		if len(s.Floats) > n {
+			marked[hash] = true
 			slices.SortFunc(s.Floats, func(a, b promql.FPoint) int { return cmp.Compare(a.T, b.T) })
 		}
 	}
 	var ended promql.Matrix
 	for hash, ls := range previous {
-		if !seen[hash] {
+		if continued+len(ended) == len(previous) {
+			break
+		}
+		if _, ok := current[hash]; !ok && !marked[hash] {
 			ended = append(ended, promql.Series{Metric: ls, Floats: []promql.FPoint{staleAt(steps.Start)}})
 		}
 	}
-	return append(ended, m...), current // The heartbeat of a Recorder stays last.
+	return slices.Insert(m, 0, ended...), current // The heartbeat of a Recorder stays last.
 }

@@ -50,9 +50,15 @@ type Query struct {
 	Limited bool
 	// OnAnnotations, if set, receives the warnings and infos of the query.
 	OnAnnotations func(annotations.Annotations)
+	// Keep, if set, returns the labels for a series of the result, which may then have duplicates and any order. Sharing
+	// label sets among results is much faster than building them. It is called concurrently.
+	Keep func(LabelReader) labels.Labels
 	// Wrap, if set, returns the storage to query in place of the given one.
 	Wrap func(storage.Queryable) storage.Queryable
 }
+
+// LabelReader returns the value of a label, or "".
+type LabelReader interface{ Get(name string) string }
 
 // QueryFunc evaluates a query. It fails rather than return a partial result. The caller may modify the result.
 type QueryFunc func(context.Context, Query) (promql.Matrix, error)
@@ -70,7 +76,11 @@ func (q Query) Exec(ctx context.Context, engine promql.QueryEngine, source stora
 	if q.OnAnnotations != nil {
 		q.OnAnnotations(result.Warnings)
 	}
-	return toMatrix(result)
+	m, err := toMatrix(result)
+	for i := 0; q.Keep != nil && i < len(m); i++ {
+		m[i].Metric = q.Keep(m[i].Metric)
+	}
+	return m, err
 }
 
 func (q Query) prepare(ctx context.Context, engine promql.QueryEngine, source storage.Queryable) (promql.Query, error) {

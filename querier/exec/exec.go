@@ -20,6 +20,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -55,6 +56,9 @@ type Env struct {
 	RowsPerWorker int64
 	// MaxShared limits the bytes that are kept of the result of a shared node. Zero means no limit.
 	MaxShared int64
+	// Keep, if set, returns the labels of a series of a range query's result, which is then neither sorted nor free of
+	// duplicates. It is called concurrently.
+	Keep func(*stream.Labels) labels.Labels
 	// Analyze collects the statistics for Observe.
 	Analyze bool
 }

@@ -52,13 +52,23 @@ type keyer struct {
 
 func (g grouping) newKeyer() *keyer { return &keyer{grouping: g} }
 
+// maxLookups is the number of labels up to which looking each up is faster than listing all.
+const maxLookups = 4
+
 // key hashes the selected labels. Like Prometheus, it assumes that 64 bits do not collide within a query.
 func (k *keyer) key(ls *stream.Labels) uint64 {
-	if k.without {
+	if k.without || len(k.names) > maxLookups {
 		k.list = ls.List(k.list)
-		for _, name := range k.names {
-			k.list = stream.Set(k.list, labels.Label{Name: name})
+		names, kept := k.names, k.list[:0]
+		for _, l := range k.list {
+			for len(names) > 0 && names[0] < l.Name {
+				names = names[1:]
+			}
+			if named := len(names) > 0 && names[0] == l.Name; named != k.without {
+				kept = append(kept, l)
+			}
 		}
+		k.list = kept
 	} else {
 		k.list = k.list[:0]
 		for _, name := range k.names {

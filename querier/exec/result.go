@@ -61,6 +61,8 @@ func (n *node) evaluate() (parser.Value, error) {
 	order := byLabels
 	if instant {
 		order = byRank
+	} else if n.x.env.Keep != nil {
+		order = asKept
 	}
 	matrix, err := n.collect(v, source.Steps, order)
 	if source != n {
@@ -110,6 +112,7 @@ type seriesOrder int
 
 const (
 	anyOrder seriesOrder = iota
+	asKept               // like anyOrder, and with the labels that Env.Keep returns
 	byLabels
 	byRank // and then by labels; only for a single step, because fragments may differ in rank
 )
@@ -131,8 +134,9 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 			if order == byRank {
 				out.rank = s.Rank
 			}
-			list = s.Labels.List(list)
-			if len(list) > 0 {
+			if order == asKept {
+				out.Metric = n.x.env.Keep(&s.Labels)
+			} else if list = s.Labels.List(list); len(list) > 0 {
 				out.Metric = source.BuildLabels(list)
 			}
 			if len(s.Points) > 0 {
@@ -145,7 +149,9 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 				out.Histograms = append(out.Histograms, promql.HPoint{T: steps.At(p.Step), H: p.H})
 			}
 			parts[part] = append(parts[part], out)
-			m.bytes += sizeOf(s) + labelBytes*len(list) + max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)
+			if m.bytes += sizeOf(s); order != asKept {
+				m.bytes += labelBytes*len(list) + max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)
+			}
 			return nil
 		}
 	})
@@ -153,7 +159,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 		return nil, err
 	}
 	all := slices.Concat(parts...)
-	if order != anyOrder {
+	if order > asKept {
 		sortFunc(n, all, func(a, b rankedSeries) int {
 			if a.rank != b.rank {
 				return a.rank - b.rank
@@ -165,7 +171,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 	for i := range all {
 		matrix[i] = all[i].Series
 	}
-	if v.Fragmented {
+	if v.Fragmented && order != asKept {
 		matrix = joinFragments(matrix)
 	}
 	return matrix, nil
