@@ -298,6 +298,8 @@ const (
 	metricSkipped       = modelPrefix + "model_skipped_series"
 	metricFailedReads   = modelPrefix + "model_failed_reads"
 	metricJobHost       = modelPrefix + "model_job_host_timestamp_seconds"
+	metricNodeReporting = reservedPrefix + "node_reporting_gpus"
+	metricNodeSilent    = reservedPrefix + "node_silent_gpus"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
 )
 
@@ -305,7 +307,7 @@ func trackedMetrics() []string {
 	return []string{
 		metricInfo, metricHealthy, metricFault, metricXID, metricAllocated, metricShare, metricWorkloadBusy,
 		metricWorkloadPower, metricUtilization, metricEnergy, metricReporting, metricSkipped, metricHeartbeat,
-		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricFailedReads, metricJobHost,
+		metricNodeReporting, metricNodeSilent, LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricFailedReads, metricJobHost,
 	}
 }
 

@@ -283,15 +283,14 @@ func (t *tracker) record(out *output) {
 		}
 	}
 	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
-	reportingNodes, reporting := map[nodeKey]bool{}, 0
+	reporting := map[nodeKey]int{}
 	for _, d := range t.order {
 		names := func(r *row) bool { return d.current(r) && t.namesWorkload(r) }
 		if key := [2]string{d.cluster, d.job}; !attributed[key] && slices.ContainsFunc(d.info, names) {
 			attributed[key] = true
 		}
 		if d.reporting(t.time) {
-			reportingNodes[nodeKey{d.cluster, d.node}] = true
-			reporting++
+			reporting[nodeKey{d.cluster, d.node}]++
 		}
 	}
 	ledger := &ledger{out: out, seconds: seconds(out.steps.Interval)}
@@ -306,19 +305,34 @@ func (t *tracker) record(out *output) {
 		if d.reporting(t.time) {
 			t.recordUse(ledger, d)
 		} else {
-			ledger.add(d, false, reportingNodes[nodeKey{d.cluster, d.node}], math.NaN(), math.NaN(), nil)
+			ledger.add(d, false, reporting[nodeKey{d.cluster, d.node}] > 0, math.NaN(), math.NaN(), nil)
 		}
 	}
 	if t.shards[0] {
-		out.addTotal(LedgerRecordedSeconds, ledger.seconds)
-	}
-	if t.shards[0] && reporting > 0 {
-		out.addTotal(metricReporting, float64(reporting))
-	}
-	if t.shards[0] && t.skipped > 0 {
-		out.addTotal(metricSkipped, float64(t.skipped))
+		t.recordTotals(out, reporting)
 	}
 	out.heartbeat = append(out.heartbeat, promql.FPoint{T: t.time, F: seconds(t.time)})
+}
+
+// recordTotals records what the presence of the GPUs tells, given how many of each node report.
+func (t *tracker) recordTotals(out *output, reporting map[nodeKey]int) {
+	out.addTotal(LedgerRecordedSeconds, seconds(out.steps.Interval))
+	total, done := 0, make(map[nodeKey]bool, len(reporting))
+	for _, d := range t.order {
+		switch key := (nodeKey{d.cluster, d.node}); {
+		case reporting[key] == 0:
+			out.addTotal(metricNodeSilent, 1, "cluster", d.cluster, "rack", d.rack, "node", d.node, "scheduler", d.scheduler)
+		case !done[key]:
+			out.addTotal(metricNodeReporting, float64(reporting[key]), "cluster", d.cluster, "node", d.node)
+			done[key], total = true, total+reporting[key]
+		}
+	}
+	if total > 0 {
+		out.addTotal(metricReporting, float64(total))
+	}
+	if t.skipped > 0 {
+		out.addTotal(metricSkipped, float64(t.skipped))
+	}
 }
 
 // recordUse records the readings, the owners and the time of a GPU that reports.

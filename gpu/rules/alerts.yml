@@ -225,13 +225,6 @@ groups:
           action: Reboot the node, and reseat the GPU if the link stays narrow.
 
       # Missing and frozen GPUs.
-      - record: varve:node_reporting_gpus
-        expr: |
-          count by (cluster, node) (varve:gpu_info unless on (uuid) varve:gpu_fault_timestamp_seconds{reason="missing"})
-      - record: varve:node_silent_gpus
-        expr: |
-          count by (cluster, rack, node, scheduler) (
-            varve:gpu_info unless on (cluster, node) varve:node_reporting_gpus)
       - record: varve:cluster_silent_nodes
         expr: count by (cluster) (varve:node_silent_gpus unless on (cluster) varve:node_reporting_gpus) > 1
       # Several GPUs of a node are one alert.
@@ -330,11 +323,12 @@ groups:
           action: Look for throttling or link errors on the GPU. If there are none, check how the job divides its work.
       - alert: GPUAllocatedButIdle
         expr: |
-          sum without (rack, node, gpu, uuid, pod) (
-            varve:gpu_workload_share_ratio{workload!=""} and varve:gpu_workload_busy_ratio)
-          > 20 * sum without (rack, node, gpu, uuid, pod) (varve:gpu_workload_busy_ratio)
-          unless ignoring (rack, node, gpu, uuid, pod) (
-            varve:gpu_workload_share_ratio and on (uuid) varve:gpu_healthy == 0)
+          (
+            sum without (model, state, ownership) (varve:ledger_workload_seconds{state=~"busy|idle"})
+            unless sum without (model, state, ownership) (varve:ledger_workload_seconds{state=~"busy|idle"})
+              <= 20 * sum without (model, state, ownership) (varve:ledger_workload_seconds{state="busy"})
+            unless ignoring (model, state, ownership) varve:ledger_workload_seconds{state="unhealthy"}
+          ) / scalar(varve:ledger_recorded_seconds)
         for: 1h
         labels: {severity: info}
         annotations:

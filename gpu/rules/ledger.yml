@@ -5,7 +5,9 @@ groups:
       - record: varve:ledger_workload_seconds
         expr: sum without (rack, node, gpu, uuid) (varve:ledger_gpu_seconds{workload!=""})
       - record: varve:ledger_team_seconds
-        expr: sum without (rack, node, gpu, uuid, workload, user) (varve:ledger_gpu_seconds)
+        expr: |
+          sum without (rack, node, gpu, uuid, workload, user) (
+            varve:ledger_workload_seconds or varve:ledger_gpu_seconds{workload=""})
       - record: varve:ledger_team_joules
         expr: sum without (rack, node, gpu, uuid, workload, user) (varve:ledger_gpu_joules)
       - record: varve:ledger_rack_seconds
