@@ -148,10 +148,9 @@ func TestDashboards(t *testing.T) {
 	cfg.ScrapeInterval = time.Minute
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	periods := []demo.Period{{From: end.Add(-2 * time.Hour), To: end, Config: cfg}}
+	periods := []demo.Period{{From: end.Add(-2 * time.Hour), To: end, Config: cfg, Step: time.Minute}}
 	require.NoError(t, demo.Write(t.Context(), bkt, "demo", periods))
 	varve := startVarve(t, dir, "--gpu.model").withTenant("demo")
-	backfillModel(t, varve, "demo", end)
 	views := map[string]view{}
 	for _, name := range gpuDashboards {
 		views[name] = openDashboard(t, varve, name, end, 110*time.Minute)

@@ -75,6 +75,18 @@ func (o *observation) reset() {
 	}
 }
 
+// release drops the rows of the fields, which would otherwise stay in memory while the next ones are read.
+func (o *observation) release() {
+	for _, rows := range [][]*row{
+		o.partitionInfo, o.utilizations, o.xids, o.holds, o.checks, o.readings, o.partitions, o.memories,
+	} {
+		clear(rows[:cap(rows)])
+	}
+	info, holders := o.info, o.holders
+	o.reset()
+	o.info, o.holders = info, holders
+}
+
 // reading returns the value of a field, or NaN.
 func (o *observation) reading(f field) float64 {
 	for _, r := range o.readings {

@@ -158,7 +158,7 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 	d.Exporters = append(d.Exporters, Exporter{name, len(ids), slices.Sorted(maps.Keys(conventions))})
 	for _, r := range from.reads { // The rows do not tell, because they are only those that satisfy a condition.
 		for _, s := range d.instant("group by (%s) (%s)", r.grouping(*d.cfg, 0), r.inputs[0][:1]) {
-			found := &row{Series: s, read: r}
+			found := &row{Metric: s.Metric, read: r}
 			found.id = found.identify(d.cfg)
 			d.has[gpuField{found.id, r.field}], d.has[gpuField{found.twinID(d.cfg), r.field}] = true, true
 		}

@@ -19,9 +19,9 @@ import (
 
 // row is one series of a read, in the unit of its field.
 type row struct {
-	promql.Series
+	Metric labels.Labels
+	Floats []promql.FPoint // Those that are still to come.
 	*read
-	name      string // Under which a reading is recorded.
 	id        string // Of the GPU. Empty if the row belongs to none, or does not say to which.
 	partition string
 
@@ -132,19 +132,19 @@ func (r *read) run(
 	if err != nil {
 		return nil, fmt.Errorf("read %s of source %s: %w", r.field, r.Name, err)
 	}
-	rows, all, name := make([]*row, len(m)), make([]row, len(m)), r.field.metricName()
+	rows, all := make([]*row, len(m)), make([]row, len(m))
 	for i, s := range m {
 		for k := range s.Floats {
 			s.Floats[k].F = r.convert(s.Floats[k].F)
 		}
-		all[i] = row{Series: s, read: r, name: name}
+		all[i] = row{Metric: s.Metric, Floats: s.Floats, read: r}
 		rows[i] = &all[i]
 		key := r.key(&all[i].Metric)
 		if key[1] != "NA" {
 			all[i].partition = key[1]
 		}
 		if sole := p.sole[key]; sole != nil {
-			all[i].id = sole.id
+			all[i].id, all[i].info = sole.id, sole
 		} else if fields[r.field]&ofScheduler == 0 {
 			all[i].id = all[i].identify(cfg)
 		}
@@ -158,7 +158,7 @@ func (r *read) failure(err error, steps rules.Steps) []*row {
 	for at := steps.Start; at <= steps.End; at += steps.Interval {
 		s.Floats = append(s.Floats, promql.FPoint{T: at, F: 1})
 	}
-	return []*row{{Series: s, read: &read{source: r.source, field: fieldFailure}}}
+	return []*row{{Metric: s.Metric, Floats: s.Floats, read: &read{source: r.source, field: fieldFailure}}}
 }
 
 // readSources reads the fields that satisfy wanted. It returns no rows if no GPU is reporting or in the inventory.

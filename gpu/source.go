@@ -198,6 +198,7 @@ type read struct {
 	*source
 	metric
 	field  field
+	name   string // Under which a reading is recorded.
 	inputs []rules.Selector
 	expr   string
 	// projection lists the labels that the model needs, if expr leaves it to read.run to remove the others.
@@ -253,7 +254,8 @@ func (s *source) fieldRead(cfg Config, name field, m metric, input rules.Selecto
 	if m.Function != "" {
 		expr = fmt.Sprintf(functions[m.Function], expr)
 	}
-	r := &read{source: s, metric: m, field: name, inputs: []rules.Selector{input}, expr: expr + " " + string(m.If)}
+	r := &read{source: s, metric: m, field: name, name: name.metricName(), inputs: []rules.Selector{input}}
+	r.expr = expr + " " + string(m.If)
 	if r.projection = s.grouping(cfg, traits); !name.isReading() {
 		r.expr, r.projection = maxBy(r.projection, r.expr), nil
 	}

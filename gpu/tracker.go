@@ -81,6 +81,7 @@ func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps) pro
 // finish returns the series of a run, and forgets what only the run needed.
 func (t *tracker) finish(out *output) promql.Matrix {
 	for _, d := range t.order {
+		d.release()
 		d.series = slices.DeleteFunc(d.series, func(s deviceSeries) bool { return s.index < 0 })
 		for i := range d.series {
 			d.series[i].index = -1
@@ -137,6 +138,9 @@ func (t *tracker) observe(rows []*row) {
 }
 
 func (t *tracker) observeDevice(r *row) {
+	if r.info != nil && r.device == nil { // It saves a lookup for most rows.
+		r.device = r.info.device
+	}
 	if len(t.twins) > 0 && t.twins[r.id] {
 		r.id, r.device = r.twinID(&t.cfg), nil
 	}

@@ -182,7 +182,8 @@ func (q *query) attempt(
 	ctx context.Context, parsed promql.Query, scans *scanOpener,
 ) (result *promql.Result, _ *plan.Explanation) {
 	ctx, endScope := budget.Scope(ctx)
-	defer func() { endScope(resultBytes(result)) }()
+	var retained int64
+	defer func() { endScope(retained) }()
 	defer scans.close()
 	root := q.plan(ctx, parsed)
 	// The executor reads storage only through these two callbacks, which are in scans.go and fallback.go.
@@ -203,8 +204,11 @@ func (q *query) attempt(
 	}
 	// Series can share a long label, but the results cache and a split query copy it for each of them.
 	memory := budget.FromContext(ctx)
-	if err := memory.Reserve(max(0, resultBytes(result)-memory.ScopePeak())); err != nil {
-		*result = promql.Result{Err: err}
+	if q.e.keep == nil { // Otherwise the caller has the labels already.
+		retained = resultBytes(result)
+	}
+	if err := memory.Reserve(max(0, retained-memory.ScopePeak())); err != nil {
+		*result, retained = promql.Result{Err: err}, 0
 	}
 	if !scans.analyze {
 		return result, nil

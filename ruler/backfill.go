@@ -17,7 +17,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -322,22 +321,8 @@ func (h *results) append(ctx context.Context, m promql.Matrix) error {
 	}
 	for _, s := range m {
 		h.describe(s)
-		app, ref := h.Appender(ctx), storage.SeriesRef(0)
-		var err error
-		for floats, histograms := s.Floats, s.Histograms; err == nil && len(floats)+len(histograms) > 0; {
-			if len(histograms) == 0 || len(floats) > 0 && floats[0].T < histograms[0].T {
-				ref, err = app.Append(ref, s.Metric, floats[0].T, floats[0].F)
-				floats = floats[1:]
-			} else {
-				ref, err = app.AppendHistogram(ref, s.Metric, histograms[0].T, nil, histograms[0].H)
-				histograms = histograms[1:]
-			}
-		}
-		if err = errors.Join(err, app.Commit()); err != nil {
-			return fmt.Errorf("buffer %s: %w", s.Metric, err)
-		}
 	}
-	return nil
+	return build.Append(ctx, h.Head, m)
 }
 
 func countValues(s promql.Series) int {

@@ -2,7 +2,6 @@
 package demo
 
 import (
-	"slices"
 	"time"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
@@ -18,7 +17,7 @@ const (
 // Scenario is the demo that starts at a given time.
 type Scenario struct{ Start time.Time }
 
-// midnight ends the history. It is far enough back for the ruler to consider the day before it complete.
+// midnight ends the history.
 func (s Scenario) midnight() time.Time { return s.Start.Add(-detailed).Truncate(day) }
 
 // Config returns the fleet: 128 GPUs in four racks. Nodes 1 to 7 train, 8 to 14 serve models, 15 transcodes video, and
@@ -62,26 +61,21 @@ func (s Scenario) Config() fleet.Config {
 type Period struct {
 	From, To time.Time
 	Config   fleet.Config
+	Step     time.Duration // The interval of the GPU model.
 }
 
-// History returns the five weeks up to a recent midnight. They depend only on the date of that midnight.
-func (s Scenario) History() []Period {
-	return []Period{s.coarse(s.midnight().Add(-historyDays*day), s.midnight(), 15*time.Minute)}
-}
-
-// Recent returns the periods between the history and the start.
-func (s Scenario) Recent() []Period {
-	from := s.Start.Add(-detailed)
-	// The model of these periods starts without an inventory, so all GPUs must report by its first step.
-	first := slices.MinFunc([]time.Time{from, s.midnight().Add(2 * time.Minute)}, time.Time.Compare)
+// Periods returns the five weeks up to a recent midnight, and the time from then to the start.
+func (s Scenario) Periods() []Period {
+	midnight, from := s.midnight(), s.Start.Add(-detailed)
 	return []Period{
-		s.coarse(s.midnight(), first, 30*time.Second), s.coarse(first, from, 2*time.Minute),
-		{From: from, To: s.Start, Config: s.Config()},
+		s.coarse(midnight.Add(-historyDays*day), midnight, 15*time.Minute, 30*time.Minute),
+		s.coarse(midnight, from, 2*time.Minute, time.Minute),
+		{From: from, To: s.Start, Config: s.Config(), Step: time.Minute},
 	}
 }
 
 // coarse returns a period with little more than the GPU model needs.
-func (s Scenario) coarse(from, to time.Time, interval time.Duration) Period {
+func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Period {
 	cfg := s.Config()
 	cfg.ScrapeInterval = interval
 	cfg.Training = false
@@ -93,5 +87,5 @@ func (s Scenario) coarse(from, to time.Time, interval time.Duration) Period {
 		"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_PROF_GR_ENGINE_ACTIVE", "DCGM_FI_DEV_FB_USED", "DCGM_FI_DEV_POWER_USAGE",
 		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_MEMORY_TEMP", "DCGM_FI_DEV_XID_ERRORS",
 	}
-	return Period{From: from, To: to, Config: cfg}
+	return Period{From: from, To: to, Config: cfg, Step: step}
 }

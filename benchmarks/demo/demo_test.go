@@ -29,7 +29,7 @@ func TestStory(t *testing.T) {
 			require.GreaterOrEqual(t, idle["robotics"], idle[team], "%s: %v", s.Start, idle)
 		}
 		// The queue makes up for any lack of jobs, so demand grows unless there were too many at first.
-		allocated, first := 0.0, s.History()[0].From
+		allocated, first := 0.0, s.Periods()[0].From
 		for i := range 14 {
 			for _, gpu := range f.GPUs(first.Add(time.Duration(i) * day).UnixMilli()) {
 				allocated += min(1, float64(len(gpu.Owners))) / 14 / 128
@@ -44,18 +44,4 @@ func TestStory(t *testing.T) {
 		}
 		require.GreaterOrEqual(t, hot, 8, "%s: the alert needs a quarter of the rack", s.Start)
 	}
-}
-
-// TestHistoryDependsOnlyOnDate checks what allows scripts/demo.sh to reuse the history.
-func TestHistoryDependsOnlyOnDate(t *testing.T) {
-	midnight := time.Date(2026, 11, 2, 0, 0, 0, 0, time.UTC)
-	var states [][]fleet.GPU
-	for _, start := range []time.Time{midnight.Add(3 * time.Hour), midnight.Add(27*time.Hour - time.Second)} {
-		history := Scenario{Start: start}.History()[0]
-		require.Equal(t, midnight, history.To)
-		f, err := fleet.New(history.Config)
-		require.NoError(t, err)
-		states = append(states, f.GPUs(midnight.UnixMilli()))
-	}
-	require.Equal(t, states[0], states[1])
 }

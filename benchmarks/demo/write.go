@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"runtime"
 	"slices"
@@ -12,34 +13,25 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Write uploads one block for each UTC day of the periods, which must be consecutive. This takes a fraction of the time
-// of remote write.
+// Write uploads consecutive periods, with their GPU model, as one block for each UTC day. This takes a fraction of the
+// time of remote write. A ruler could compute the model too, but only at its own interval, which would take minutes.
 func Write(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Period) error {
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(min(8, runtime.GOMAXPROCS(0)))
-	for from := periods[0].From.Truncate(day); from.Before(periods[len(periods)-1].To); from = from.Add(day) {
-		group.Go(func() error {
-			if err := writeDay(ctx, bkt, tenant, periods, from.UnixMilli(), from.Add(day).UnixMilli()); err != nil {
-				return fmt.Errorf("write %s: %w", from.UTC().Format(time.DateOnly), err)
-			}
-			return nil
-		})
-	}
-	return group.Wait()
-}
-
-func writeDay(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Period, from, to int64) error {
 	dir, err := os.MkdirTemp("", "fleetgen")
 	if err != nil {
 		return err
@@ -51,42 +43,71 @@ func writeDay(ctx context.Context, bkt objstore.Bucket, tenant string, periods [
 	}
 	defer head.Close()
 	for _, p := range periods {
-		if err := scrape(ctx, head, p, max(from, p.From.UnixMilli()), min(to, p.To.UnixMilli())); err != nil {
+		if err := scrape(ctx, head, p); err != nil {
 			return err
 		}
 	}
-	if head.NumSeries() == 0 {
-		return nil
+	for _, p := range periods {
+		if err := record(ctx, head, p); err != nil {
+			return err
+		}
 	}
-	m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
-		From: from, To: to, TSDBBlocks: []tsdb.BlockReader{head}, Sources: []ulid.ULID{ulid.Make()},
-		KeepReplicaLabels: []string{fleet.ReplicaLabel},
-	})
-	if err != nil {
-		return err
+	for _, tr := range block.UTCDays.Days(block.TimeRange{From: periods[0].From.UnixMilli(), To: head.MaxTime() + 1}) {
+		m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
+			From: tr.From, To: tr.To, TSDBBlocks: []tsdb.BlockReader{head}, Sources: []ulid.ULID{ulid.Make()},
+			KeepReplicaLabels: []string{fleet.ReplicaLabel},
+		})
+		if err == nil {
+			err = catalog.Upload(ctx, bkt, tenant, dir, m)
+		}
+		if err != nil {
+			return fmt.Errorf("write %s: %w", cliutil.Day(tr.From), err)
+		}
 	}
-	return catalog.Upload(ctx, bkt, tenant, dir, m)
+	return nil
 }
 
-// scrape appends the samples of a period in [from, to).
-func scrape(ctx context.Context, head *tsdb.Head, p Period, from, to int64) error {
+// scrape appends the samples of a period.
+func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
 	f, err := fleet.New(p.Config)
 	if err != nil {
 		return err
 	}
-	app := &appender{from: from, refs: map[string]storage.SeriesRef{}}
-	app.builder = labels.NewScratchBuilder(0)
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(runtime.GOMAXPROCS(0))
 	for i := range f.Targets() {
-		app.Appender = head.Appender(ctx)
-		// One earlier scrape tells which series need a staleness marker in the first.
-		for s := f.NewScraper(&f.Targets()[i], 0, from-p.Config.ScrapeInterval.Milliseconds()); s.At() < to; {
-			s.Scrape(app)
-		}
-		if err := errors.Join(app.err, app.Commit(), ctx.Err()); err != nil {
-			return err
-		}
+		group.Go(func() error {
+			app := &appender{Appender: head.Appender(ctx), from: p.From.UnixMilli(), refs: map[string]storage.SeriesRef{}}
+			app.builder = labels.NewScratchBuilder(0)
+			// One earlier scrape tells which series need a staleness marker in the first.
+			s := f.NewScraper(&f.Targets()[i], 0, p.From.Add(-p.Config.ScrapeInterval).UnixMilli())
+			for s.At() < p.To.UnixMilli() {
+				s.Scrape(app)
+			}
+			return errors.Join(app.err, app.Commit(), ctx.Err())
+		})
 	}
-	return nil
+	return group.Wait()
+}
+
+// record appends the GPU model for the steps that account for a period.
+func record(ctx context.Context, head *tsdb.Head, p Period) error {
+	cfg := gpu.DefaultConfig()
+	cfg.Interval = p.Step
+	model, err := gpu.New(cfg)
+	if err != nil {
+		return err
+	}
+	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: math.MaxInt32, Timeout: time.Hour})
+	stored := storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
+		return tsdb.NewBlockQuerier(tsdb.NewRangeHead(head, mint, maxt), mint, maxt)
+	})
+	_, err = rules.Replay{
+		Groups: []*rules.Group{model.Group(nil).Recording()}, From: p.From.UnixMilli() + 1, To: p.To.UnixMilli(),
+		Query:  func(ctx context.Context, q rules.Query) (promql.Matrix, error) { return q.Exec(ctx, engine, stored) },
+		Append: func(ctx context.Context, m promql.Matrix) error { return build.Append(ctx, head, m) },
+	}.Run(ctx)
+	return err
 }
 
 // appender implements fleet.Appender.

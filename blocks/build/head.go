@@ -1,9 +1,13 @@
 package build
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"math"
 
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 )
 
@@ -23,4 +27,25 @@ func NewHead(dir string) (*tsdb.Head, error) {
 		return nil, errors.Join(err, head.Close())
 	}
 	return head, nil
+}
+
+// Append adds the samples of m to a head.
+func Append(ctx context.Context, head *tsdb.Head, m promql.Matrix) error {
+	for _, s := range m {
+		app, ref := head.Appender(ctx), storage.SeriesRef(0)
+		var err error
+		for floats, histograms := s.Floats, s.Histograms; err == nil && len(floats)+len(histograms) > 0; {
+			if len(histograms) == 0 || len(floats) > 0 && floats[0].T < histograms[0].T {
+				ref, err = app.Append(ref, s.Metric, floats[0].T, floats[0].F)
+				floats = floats[1:]
+			} else {
+				ref, err = app.AppendHistogram(ref, s.Metric, histograms[0].T, nil, histograms[0].H)
+				histograms = histograms[1:]
+			}
+		}
+		if err = errors.Join(err, app.Commit()); err != nil {
+			return fmt.Errorf("buffer %s: %w", s.Metric, err)
+		}
+	}
+	return nil
 }

@@ -15,7 +15,7 @@ import (
 )
 
 type demoCommand struct {
-	Part   string `arg:"" enum:"history,recent,live" help:"What to generate: five weeks up to a recent midnight (history), the time from then to the start (recent), or the time since (live)."`
+	Part   string `arg:"" enum:"past,live" help:"What to generate: five weeks up to the start (past), or the time since (live)."`
 	Start  int64  `required:"" placeholder:"SECONDS" help:"Unix time at which the demo starts."`
 	Bucket string `type:"path" placeholder:"DIR" help:"Bucket directory that receives the past as blocks."`
 	URL    string `default:"http://127.0.0.1:9433" help:"Server that receives the live samples, along with its own metrics."`
@@ -34,11 +34,7 @@ func (c *demoCommand) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	periods := scenario.Recent()
-	if c.Part == "history" {
-		periods = scenario.History()
-	}
-	return demo.Write(ctx, bkt, "anonymous", periods)
+	return demo.Write(ctx, bkt, "anonymous", scenario.Periods())
 }
 
 func (c *demoCommand) live(ctx context.Context, scenario demo.Scenario) error {

@@ -67,7 +67,7 @@ type State struct {
 	Err      error
 	Duration time.Duration
 
-	previous map[uint64]labels.Labels // The series that had a value at the last step.
+	previous []labels.Labels // The series that had a value at the last step.
 	recorder Recorder
 	share    share // Of Env.Quota.
 	skipped  bool  // The last evaluation stored no result.
@@ -331,42 +331,66 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 
 // markStale adds a marker at each step at which a series loses its value. previous holds the series that had a value at
 // the preceding step, and current those that have one at the last step.
-func markStale(
-	m promql.Matrix, previous map[uint64]labels.Labels, steps Steps,
-) (_ promql.Matrix, current map[uint64]labels.Labels) {
-	current = make(map[uint64]labels.Labels, len(m))
-	marked, continued := map[uint64]bool{}, 0 // The series that end within the steps, and how many of previous are in m.
+func markStale(m promql.Matrix, previous []labels.Labels, steps Steps) (_ promql.Matrix, current []labels.Labels) {
+	continues, gone := compare(m, previous)
+	current = make([]labels.Labels, 0, len(m))
 	var times []int64
 	for i := range m {
-		s, hash := &m[i], m[i].Metric.Hash()
+		s := &m[i]
 		times = timestamps(times, *s)
 		n := len(s.Floats)
 		s.Floats = slices.Clip(s.Floats) // Series may share an array.
-		if _, ok := previous[hash]; ok {
-			if continued++; times[0] != steps.Start {
-				s.Floats = append(s.Floats, staleAt(steps.Start))
-			}
+		if continues[i] && times[0] != steps.Start {
+			s.Floats = append(s.Floats, staleAt(steps.Start))
 		}
 		for k, t := range times {
 			if t == steps.End {
-				current[hash] = s.Metric
+				current = append(current, s.Metric)
 			} else if k+1 == len(times) || times[k+1] != t+steps.Interval {
 				s.Floats = append(s.Floats, staleAt(t+steps.Interval))
 			}
 		}
 		if len(s.Floats) > n {
-			marked[hash] = true
 			slices.SortFunc(s.Floats, func(a, b promql.FPoint) int { return cmp.Compare(a.T, b.T) })
 		}
 	}
 	var ended promql.Matrix
-	for hash, ls := range previous {
-		if continued+len(ended) == len(previous) {
-			break
-		}
-		if _, ok := current[hash]; !ok && !marked[hash] {
-			ended = append(ended, promql.Series{Metric: ls, Floats: []promql.FPoint{staleAt(steps.Start)}})
-		}
+	for _, ls := range gone {
+		ended = append(ended, promql.Series{Metric: ls, Floats: []promql.FPoint{staleAt(steps.Start)}})
 	}
 	return slices.Insert(m, 0, ended...), current // The heartbeat of a Recorder stays last.
+}
+
+// compare reports for each series of m whether previous has it, and returns those that only previous has. Results keep
+// their order from step to step, so it hashes only the series that are out of line.
+func compare(m promql.Matrix, previous []labels.Labels) (continues []bool, gone map[uint64]labels.Labels) {
+	continues, gone = make([]bool, len(m)), map[uint64]labels.Labels{}
+	added := map[uint64]int{}
+	for i := 0; i < len(m) || len(previous) > 0; {
+		if i < len(m) && len(previous) > 0 && labels.Equal(m[i].Metric, previous[0]) {
+			continues[i], previous = true, previous[1:]
+			i++
+			continue
+		}
+		if i < len(m) {
+			hash := m[i].Metric.Hash()
+			_, found := gone[hash]
+			continues[i] = found
+			if i++; found {
+				delete(gone, hash)
+				continue
+			}
+			added[hash] = i - 1
+		}
+		for found := true; found && len(previous) > 0; previous = previous[1:] {
+			hash := previous[0].Hash()
+			var k int
+			if k, found = added[hash]; found {
+				continues[k] = true
+			} else {
+				gone[hash] = previous[0]
+			}
+		}
+	}
+	return continues, gone
 }

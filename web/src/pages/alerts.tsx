@@ -194,7 +194,7 @@ function Rules({ groups }: { groups: Group[] }) {
       title={g.name}
       note={`${g.file} · Every ${formatDuration(g.interval)} · Last took ${format(g.evaluationTime, "seconds")}`}
     >
-      {g.gaps && <Notice tone="warning">Not yet caught up: {g.gaps.join(", ")}</Notice>}
+      {g.gaps && <Notice tone="warning">Not yet recomputed: {g.gaps.join(", ")}</Notice>}
       <div>
         {g.rules
           .toSorted((a, b) => compareText(a.type, b.type))
