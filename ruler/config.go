@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -37,6 +38,8 @@ type Config struct {
 	EnableAdminAPI bool
 	// GPU configures the GPU model. Nil disables it.
 	GPU *gpu.Config
+	// Aliases are the other names under which queries find a metric. It may be nil.
+	Aliases *alias.Table
 
 	// AlertmanagerURLs may have the prefix dns+ or dnssrv+, and a user name and password.
 	AlertmanagerURLs []string

@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
@@ -131,11 +132,22 @@ func (r *Ruler) readQueue(ctx context.Context, names []string, cache map[string]
 				return nil, err
 			}
 			r.fail(ctx, "recompute", "ignoring late samples", err)
-			cache[name] = ranges
+			cache[name] = withAliases(ranges, r.cfg.Aliases)
 		}
 		queue = append(queue, cache[name]...)
 	}
 	return late.Merge(queue), nil
+}
+
+// withAliases adds an entry for each other name under which rules read the late samples.
+func withAliases(queue []late.Range, aliases *alias.Table) []late.Range {
+	for _, r := range queue {
+		for _, name := range alias.Names(aliases.Aliases(r.Metric)) {
+			r.Metric = name
+			queue = append(queue, r)
+		}
+	}
+	return queue
 }
 
 func (r *Ruler) listQueues(ctx context.Context) (map[string][]string, error) {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler"
@@ -103,6 +104,23 @@ func TestUnrelatedLateSamplesCostNothing(t *testing.T) {
 		w.until(25)
 		w.requireEmptyQueue()
 		require.Empty(t, w.loaded)
+	})
+}
+
+func TestResultsFollowLateSamplesOfAnAlias(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		pairs, err := alias.Parse([]string{"temp=temperature"})
+		require.NoError(t, err)
+		w.also(func(c *ruler.Config, _ *ruler.Options) { c.Aliases = alias.NewTable(pairs) })
+		w.temp(0, 30)
+		w.setRules(countRule)
+		w.until(1.5)
+		w.run("r1")
+		w.until(20.5)
+		w.send("temperature", 5, 10, constant(1))
+		w.until(25)
+		w.requireEmptyQueue()
+		require.NotEmpty(t, w.loaded)
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/promparser"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Filter describes the series that retention has removed from a block, with one clause per retention rule. The first
@@ -69,9 +70,8 @@ func (s *Selector) UnmarshalText(text []byte) error {
 // conditions that matchers already decide. An empty result means that f hides none of those series.
 func (f Filter) Restrict(matchers []*labels.Matcher) (restricted Filter) {
 	for _, c := range f {
-		undecided, disjoint := c.Series, false
+		undecided, disjoint := c.Series, series.Disjoint(c.Series, matchers)
 		for _, known := range matchers {
-			disjoint = disjoint || slices.ContainsFunc(c.Series, func(m *labels.Matcher) bool { return excludes(m, known) })
 			if known.Type == labels.MatchEqual {
 				sameLabel := func(m *labels.Matcher) bool { return m.Name == known.Name }
 				undecided = slices.DeleteFunc(slices.Clone(undecided), sameLabel)
@@ -89,12 +89,6 @@ func (f Filter) Restrict(matchers []*labels.Matcher) (restricted Filter) {
 		restricted = restricted[:len(restricted)-1]
 	}
 	return restricted
-}
-
-// excludes reports whether a and b provably cannot match the same series.
-func excludes(a, b *labels.Matcher) bool {
-	return a.Name == b.Name &&
-		(a.Type == labels.MatchEqual && !b.Matches(a.Value) || b.Type == labels.MatchEqual && !a.Matches(b.Value))
 }
 
 // Hides reports whether f hides a series.

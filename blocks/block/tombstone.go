@@ -124,11 +124,7 @@ func (t *Tombstone) UsesLabel(name string) bool {
 
 // SelectorsFor returns the selectors that may select some of the matching series.
 func (t *Tombstone) SelectorsFor(matchers []*labels.Matcher) []Selector {
-	return slices.DeleteFunc(slices.Clone(t.Series), func(s Selector) bool {
-		return slices.ContainsFunc(s, func(a *labels.Matcher) bool {
-			return slices.ContainsFunc(matchers, func(b *labels.Matcher) bool { return excludes(a, b) })
-		})
-	})
+	return slices.DeleteFunc(slices.Clone(t.Series), func(s Selector) bool { return series.Disjoint(s, matchers) })
 }
 
 // AttachTombstones returns the blocks, each with the overlapping tombstones that have not yet been applied to it, in

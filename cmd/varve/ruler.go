@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
 )
@@ -61,6 +62,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 		ExternalURL: &url.URL{Scheme: f.webScheme(), Host: address}, DefaultTenant: f.Tenant.Default,
 		Dir:         filepath.Join(f.StoragePath, "ruler"),
 		BlockRanges: block.Ranges(f.Ingester.BlockDuration.Milliseconds()),
+		Aliases:     alias.NewTable(f.aliases),
 	}
 	if u := f.Web.ExternalURL; u != nil {
 		c.ExternalURL = &url.URL{Scheme: u.Scheme, Host: u.Host, Path: strings.TrimSuffix(u.Path, "/")}

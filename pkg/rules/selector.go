@@ -8,6 +8,8 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Selector is a conjunction of label matchers.
@@ -34,31 +36,7 @@ func (s Selector) Matches(ls labels.Labels) bool {
 }
 
 // Overlaps reports whether a series may match both selectors.
-func (s Selector) Overlaps(o Selector) bool {
-	excludes := func(a, b *labels.Matcher) bool {
-		values := possibleValues(a)
-		return len(values) > 0 && !slices.ContainsFunc(values, b.Matches)
-	}
-	for _, a := range s {
-		for _, b := range o {
-			if a.Name == b.Name && (excludes(a, b) || excludes(b, a)) {
-				return false
-			}
-		}
-	}
-	return true
-}
-
-// possibleValues returns all values that m accepts, or nil if they cannot be listed.
-func possibleValues(m *labels.Matcher) []string {
-	switch m.Type {
-	case labels.MatchEqual:
-		return []string{m.Value}
-	case labels.MatchRegexp:
-		return m.SetMatches()
-	}
-	return nil
-}
+func (s Selector) Overlaps(o Selector) bool { return !series.Disjoint(s, o) }
 
 // ByMetric splits a selector that lists several metric names into one selector for each.
 func (s Selector) ByMetric() (split []Selector) {
@@ -66,7 +44,7 @@ func (s Selector) ByMetric() (split []Selector) {
 		if m.Name != model.MetricNameLabel {
 			continue
 		}
-		for _, name := range possibleValues(m) {
+		for _, name := range series.PossibleValues(m) {
 			split = append(split, slices.Concat(s[:i], Named(name), s[i+1:]))
 		}
 		if len(split) > 0 {

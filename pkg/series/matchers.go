@@ -1,0 +1,34 @@
+package series
+
+import (
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+)
+
+// Disjoint reports whether it is certain that no series matches both selectors.
+func Disjoint(x, y []*labels.Matcher) bool {
+	excludes := func(a, b *labels.Matcher) bool {
+		values := PossibleValues(a)
+		return len(values) > 0 && !slices.ContainsFunc(values, b.Matches)
+	}
+	for _, a := range x {
+		for _, b := range y {
+			if a.Name == b.Name && (excludes(a, b) || excludes(b, a)) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// PossibleValues returns all values that m accepts, or nil if they cannot be listed.
+func PossibleValues(m *labels.Matcher) []string {
+	switch m.Type {
+	case labels.MatchEqual:
+		return []string{m.Value}
+	case labels.MatchRegexp:
+		return m.SetMatches()
+	}
+	return nil
+}
