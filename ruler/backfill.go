@@ -401,7 +401,7 @@ func (b *backfill) checkRemoval(
 
 // findShared returns the reason to believe that others write series which a rule would replace, or nil. Before the
 // range, the stored results are up to date, so the rule must be able to compute them all. Within it, other writers
-// give themselves away by their external labels.
+// give themselves away by their timestamps or their external labels.
 func (b *backfill) findShared(ctx context.Context, r *rules.Rule, tr block.TimeRange, made *results) (reason, _ error) {
 	switch {
 	case made.custom != nil: // Its names are reserved.
@@ -409,7 +409,19 @@ func (b *backfill) findShared(ctx context.Context, r *rules.Rule, tr block.TimeR
 	case b.shared:
 		return errors.New("a client writes one of the group's metrics"), nil
 	}
-	step := rules.StepsIn(0, tr.From-1, b.groups[0].Interval).End
+	own := b.groups[0]
+	rival := func(o *rules.Rule) bool { return o.Output.Overlaps(r.Output) && o.Text() != r.Text() }
+	for id, g := range b.recordingGroups(b.tenant) {
+		if id != groupID(b.tenant, own.File, own.Name) && slices.ContainsFunc(g.Rules, rival) {
+			return fmt.Errorf("group %q of %s also records %s", g.Name, g.File, r.Output), nil
+		}
+	}
+	steps := rules.StepsIn(tr.From, tr.To+own.Interval.Milliseconds()-1, own.Interval)
+	between := fmt.Sprintf("count(count_over_time(%s[%dms] offset 1ms))", r.Output, steps.Interval-1)
+	if m, err := b.query(ctx, rules.Query{Expr: between, Steps: steps, Internal: true}); err != nil || len(m) > 0 {
+		return fmt.Errorf("%s has samples between the rule's steps", r.Output), err
+	}
+	step := rules.StepsIn(0, tr.From-1, own.Interval).End
 	before, err := b.query(ctx, rules.Query{Expr: r.Output.String(), Steps: rules.At(step), Internal: true})
 	for _, s := range before {
 		if !made.before[s.Metric.Hash()] {

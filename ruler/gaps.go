@@ -92,19 +92,20 @@ func followUps(
 		return gaps
 	}
 	change := late.Range{From: done.From, To: done.To - 1, Seen: now, Depth: gap.Depth + 1}
-	for _, changed := range g.Rules {
+	var reach time.Duration // The sum covers any chain of rules within the group.
+	for _, rule := range g.Rules {
 		for id, other := range groups {
 			if id != gap.Group {
-				gaps = append(gaps, readers(id, other, changed.Output, change)...)
+				gaps = append(gaps, readers(id, other, rule.Output, change)...)
 			}
 		}
-		// Within the group, the results have been read from memory, but not by the steps after them.
-		for _, rule := range g.Rules {
-			to := min(change.To+rule.Reach().Milliseconds(), now-g.Offset.Milliseconds())
-			if gap.Depth == 0 && !rule.BuiltIn && rule.Reads(changed) && to >= done.To {
-				gaps = append(gaps, late.Range{Group: gap.Group, From: done.To, To: to, Seen: now, Depth: 1})
-			}
+		if !rule.BuiltIn && slices.ContainsFunc(g.Rules, rule.Reads) {
+			reach += rule.Reach()
 		}
+	}
+	// Within the group, the results have been read from memory, but not by the steps after them.
+	if to := min(change.To+reach.Milliseconds(), now-g.Offset.Milliseconds()); !gap.Tail && to >= done.To {
+		gaps = append(gaps, late.Range{Group: gap.Group, From: done.To, To: to, Seen: now, Depth: gap.Depth, Tail: true})
 	}
 	return gaps
 }
@@ -190,10 +191,15 @@ type queueState struct {
 	gaps atomic.Int64
 
 	objects map[string][]late.Range // By name.
-	waits   map[string]wait         // By the ID of a group that has gaps.
+	waits   map[string]wait         // By waitKey.
 }
 
-// wait delays the gaps of a group.
+// waitKey identifies a gap while it grows, so that one that keeps failing does not hold up the others of its group.
+func waitKey(gap late.Range) string {
+	return fmt.Sprint(gap.Group, " ", gap.From/late.MaxDistance.Milliseconds())
+}
+
+// wait delays a gap.
 type wait struct {
 	since   time.Time // When it was first found waiting for a sender, or zero.
 	retryAt time.Time
@@ -264,11 +270,11 @@ func (r *Ruler) workOff(ctx context.Context, name string, state *queueState) (mo
 		gap := gaps[i]
 		res, err := r.recompute(ctx, name, gap, groups[gap.Group], tr)
 		if err != nil {
-			backoff := min(max(2*state.waits[gap.Group].backoff, r.cfg.PollInterval), time.Hour)
-			state.waits[gap.Group] = wait{retryAt: time.Now().Add(backoff), backoff: backoff}
+			backoff := min(max(2*state.waits[waitKey(gap)].backoff, r.cfg.PollInterval), time.Hour)
+			state.waits[waitKey(gap)] = wait{retryAt: time.Now().Add(backoff), backoff: backoff}
 			return true, fmt.Errorf("group %q from %s: %w", groups[gap.Group].Name, cliutil.Time(tr.From), err)
 		}
-		delete(state.waits, gap.Group)
+		delete(state.waits, waitKey(gap))
 		now := r.opts.Now()
 		gaps = slices.Replace(gaps, i, i+1, followUps(groups, gap, tr, res, now.UnixMilli())...)
 		gaps = findGaps(groups, slices.DeleteFunc(gaps, func(g late.Range) bool { return g.From > g.To }), now)
@@ -296,11 +302,11 @@ func (r *Ruler) chooseGap(
 	delay := min(r.cfg.Interval, time.Minute)
 	now := r.opts.Now()
 	for i, gap := range gaps {
-		w := waits[gap.Group]
+		w := waits[waitKey(gap)]
 		if now.Sub(time.UnixMilli(gap.Seen)) < delay {
 			if w.since.IsZero() {
 				w.since = now
-				waits[gap.Group] = w
+				waits[waitKey(gap)] = w
 			}
 			if now.Sub(w.since) < maxPostponements*delay {
 				continue

@@ -163,6 +163,61 @@ func TestRecomputationKeepsTheSeriesOfOthers(t *testing.T) {
 	}
 }
 
+func TestRecomputationFollowsChainsWithinAGroup(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		require.NoError(t, w.setFile("a/f.yml", `groups:
+- {name: x, rules: [{record: a, expr: "count(last_over_time(temp[1m])) or vector(0)"}]}
+- name: y
+  rules: [{record: b, expr: a}, {record: c, expr: "min_over_time(b[40m])"}, {record: d, expr: "min_over_time(c[40m])"}]`))
+		w.send(`temp{gpu="0"}`, -5, 9, constant(60))
+		w.send(`temp{gpu="0"}`, 20, 140, constant(60))
+		w.run("r1")
+		w.until(110.5)
+		w.send(`temp{gpu="0"}`, 10, 19, constant(60))
+		w.until(120)
+		w.requireEmptyQueue()
+		require.Equal(t, 1.0, w.value("min_over_time(d[110m])", 115))
+	})
+}
+
+// The series have the same label names as the rule's own, and begin within the gap.
+func TestRecomputationKeepsSimilarSeriesOfOthers(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		require.NoError(t, w.setFile("a/f.yml", `groups:
+- {name: x, rules: [{record: a, expr: 'temp{gpu="0"}'}, {record: b, expr: temp}]}
+- {name: y, rules: [{record: a, expr: 'temp{gpu="1"}'}]}`))
+		sent := []promql.FPoint{{T: w.minute(12.3).UnixMilli(), F: 7}}
+		_ = w.write("a", promql.Matrix{{Metric: labels.FromStrings("__name__", "b", "gpu", "9"), Floats: sent}})
+		w.run("r1")
+		w.until(30.5)
+		w.send(`temp{gpu="0"}`, 10, 19, constant(60))
+		w.send(`temp{gpu="1"}`, 10, 19, constant(60))
+		w.until(40)
+		require.Equal(t, 2.0, w.value("count(a)", 15))
+		require.Equal(t, 3.0, w.value("count(b)", 15))
+	})
+}
+
+func TestFailingGapDelaysNoOther(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.also(func(_ *ruler.Config, o *ruler.Options) {
+			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				if q.Steps.Start < w.minute(-60).UnixMilli() {
+					return nil, errDown
+				}
+				return w.query(ctx, q)
+			}
+		})
+		w.setRules(`{record: gpus, expr: "count(last_over_time(temp[1m]))"}`)
+		w.run("r1")
+		w.send(`temp{gpu="0"}`, -120, -110, constant(60))
+		w.until(50.5)
+		w.send(`temp{gpu="0"}`, 30, 39, constant(60))
+		w.until(55)
+		require.Equal(t, "30-39:1 40:stale", w.points("gpus"))
+	})
+}
+
 func TestGroupsThatReadEachOtherComeToRest(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		require.NoError(t, w.setFile("a/f.yml", `groups:

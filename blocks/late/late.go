@@ -31,12 +31,14 @@ type Range struct {
 	Seen int64 `json:"seen"`
 	// Depth counts the recomputations that have led to this one.
 	Depth int `json:"depth,omitempty"`
+	// Tail is set if the range only follows a recomputation of its own group, and so needs no tail of its own.
+	Tail bool `json:"tail,omitempty"`
 	// Shared is set if a client has written a metric that the group records.
 	Shared bool `json:"shared,omitempty"`
 }
 
-// maxDistance is how far apart ranges may be and still be merged. Covering too much only costs time.
-const maxDistance = 10 * time.Minute
+// MaxDistance is how far apart ranges may be and still be merged. Covering too much only costs time.
+const MaxDistance = 10 * time.Minute
 
 // Merge sorts the ranges, and joins those of a metric or group that are close to each other. It modifies its argument.
 func Merge(ranges []Range) []Range {
@@ -47,13 +49,14 @@ func Merge(ranges []Range) []Range {
 	for _, r := range ranges {
 		i := len(merged) - 1
 		if i < 0 || merged[i].Metric != r.Metric || merged[i].Group != r.Group ||
-			r.From-merged[i].To > maxDistance.Milliseconds() {
+			r.From-merged[i].To > MaxDistance.Milliseconds() {
 			merged = append(merged, r)
 			continue
 		}
 		last := &merged[i]
 		last.To, last.Seen = max(last.To, r.To), max(last.Seen, r.Seen)
 		last.Depth, last.Shared = min(last.Depth, r.Depth), last.Shared || r.Shared
+		last.Tail = last.Tail && r.Tail
 	}
 	return merged
 }
