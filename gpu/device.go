@@ -143,7 +143,7 @@ func (r *row) twinID(cfg *Config) string {
 	return r.id + "@" + path.Join(r.first(cfg.ClusterLabels), r.node(cfg), r.position())
 }
 
-func (r *row) position() string { return cmp.Or(r.first(r.Labels.Slot), r.first(r.Labels.Index)) }
+func (r *row) position() string { return cmp.Or(r.slot(), r.first(r.Labels.Index)) }
 
 // findTwins notes the IDs that several GPUs have had at once. The inventory remembers them, so that a GPU keeps its ID
 // when its twin goes missing.

@@ -108,6 +108,16 @@ var fleetCases = map[string]struct {
 		up{OP,team="platform"} 1
 		kube_pod_labels{team="platform",namespace="shared",pod="train-0",label_team="vision"} 1`,
 		map[string]float64{"busy/vision/train": 600}, nil},
+	"the scrape targets have a team, and up is not sent": {`
+		DCGM_FI_DEV_GPU_UTIL{OP,team="infra",UUID="GPU-01",exported_namespace="shared",exported_pod="train-0"} 90
+		kube_pod_labels{team="platform",namespace="shared",pod="train-0",label_team="vision"} 1`,
+		map[string]float64{"busy/vision/train": 600}, nil},
+	"placeholders for UUIDs and slots": {`
+		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n1",gpu="0",UUID="<<<NULL>>>",pci_bus_id="N/A"} 0
+		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n1",gpu="1",UUID="<<<NULL>>>",pci_bus_id="N/A"} 0
+		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n2",gpu="0",UUID="00000000-0000-0000",pci_bus_id="00000000:00:00.0"} 0
+		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n2",gpu="1",UUID="00000000-0000-0000",pci_bus_id="00000000:00:00.0"} 0`,
+		map[string]float64{"free//": 2400}, []string{`varve:gpu_info{uuid="n2/1"}`}},
 	"the exporter's pod has an unusual name": {`
 		DCGM_FI_DEV_GPU_UTIL{instance="a:9400",UUID="GPU-01",namespace="monitoring",pod="probe-x"} 0
 		up{instance="a:9400",namespace="monitoring",pod="probe-x"} 1`,

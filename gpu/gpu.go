@@ -58,7 +58,7 @@ func DefaultConfig() Config {
 		ClusterLabels: []string{"cluster", "k8s_cluster_name", "cluster_name"},
 		NodeLabels:    []string{"node", "kubernetes_node", "k8s_node_name", "Hostname", "hostname"},
 		RackLabels:    []string{"rack", "label_rack"},
-		TeamLabels:    []string{"team", "label_team", "account", "exported_namespace", "namespace"},
+		TeamLabels:    []string{"label_team", "team", "account", "exported_namespace", "namespace"},
 		Expiry:        7 * 24 * time.Hour,
 		Defaults:      rules.Defaults{Interval: time.Minute, Offset: time.Minute},
 	}

@@ -64,7 +64,16 @@ func (r *row) node(cfg *Config) string {
 }
 
 // placeholder matches what exporters report in place of a value that they do not know.
-var placeholder = regexp.MustCompile(`^(?i:\[?(n/?a|none|null|unknown|not supported)\]?|-1|(0x)?(0{4,}|f{8,}))$`)
+var placeholder = regexp.MustCompile(`^(?i:[\[<]*(n/?a|none|null|nil|unknown.*|not[ _].*|.*error.*)[\]>]*|-1|` +
+	`(0x)?(0{4}[0:.]*|f{8,}))$`)
+
+// slot returns the PCI address of the row's GPU, if it has a usable one.
+func (r *row) slot() string {
+	if slot := r.first(r.Labels.Slot); slot != "" && !placeholder.MatchString(slot) {
+		return slot
+	}
+	return ""
+}
 
 // identify returns the UUID or serial number of the row's GPU, or else its position. The names of AMD's metrics are
 // also those of many applications, so a position only introduces a GPU together with a model.

@@ -201,7 +201,7 @@ func (t *tracker) identify(d *device) {
 	if r.identity == nil {
 		r.identity = &identity{
 			cluster: r.first(t.cfg.ClusterLabels), rack: r.first(t.cfg.RackLabels), node: r.node(&t.cfg),
-			index: r.first(r.Labels.Index), model: r.first(r.Labels.Model), vendor: r.Vendor, slot: r.first(r.Labels.Slot),
+			index: r.first(r.Labels.Index), model: r.first(r.Labels.Model), vendor: r.Vendor, slot: r.slot(),
 			job: r.get("job"),
 		}
 	}

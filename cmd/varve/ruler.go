@@ -34,7 +34,7 @@ type rulerFlags struct {
 	} `embed:"" prefix:"alertmanager." group:"Rules"`
 	GPU struct {
 		Model      bool          `default:"true" negatable:"" help:"Record the GPU model and evaluate the built-in alerts for tenants that send GPU metrics."`
-		TeamLabels []string      `default:"team,label_team,account,exported_namespace,namespace" placeholder:"LABEL" help:"Labels that name the team of a workload; the first one present is used."`
+		TeamLabels []string      `default:"label_team,team,account,exported_namespace,namespace" placeholder:"LABEL" help:"Labels that name the team of a workload; the first one present is used."`
 		RackLabels []string      `default:"rack,label_rack" placeholder:"LABEL" help:"Labels that name the rack of a GPU or of its node; the first one present is used."`
 		Expiry     time.Duration `default:"168h" help:"How long a missing GPU stays in the inventory unless it is replaced or retired."`
 	} `embed:"" prefix:"gpu." group:"Rules"`

@@ -14,7 +14,7 @@ labels:
   job: [hpc_job]
   pod: [exported_pod, pod_name, pod]
   namespace: [exported_namespace, pod_namespace, namespace]
-placeholder_ids: GPU-0{8}[0-]*
+placeholder_ids: (GPU-)?(0{8}[0-]*|f{8}[f-]*)
 exporter_pods: .*dcgm-exporter.*
 # The pods of Run:ai and KAI hold a GPU on behalf of the workloads that share it.
 reservation_namespaces: runai-reservation|kai-resource-reservation
