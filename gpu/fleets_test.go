@@ -112,6 +112,10 @@ var fleetCases = map[string]struct {
 		DCGM_FI_DEV_GPU_UTIL{OP,team="infra",UUID="GPU-01",exported_namespace="shared",exported_pod="train-0"} 90
 		kube_pod_labels{team="platform",namespace="shared",pod="train-0",label_team="vision"} 1`,
 		map[string]float64{"busy/vision/train": 600}, nil},
+	"a position is too long for a label": {`
+		DCGM_FI_DEV_GPU_UTIL{RTX,gpu="0",Hostname="` + strings.Repeat("n", 8192) + `"} 90
+		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-01"} 0`,
+		map[string]float64{"free//": 600}, []string{"varve:gpu_model_skipped_series == 1"}},
 	"placeholders for UUIDs and slots": {`
 		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n1",gpu="0",UUID="<<<NULL>>>",pci_bus_id="N/A"} 0
 		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n1",gpu="1",UUID="<<<NULL>>>",pci_bus_id="N/A"} 0

@@ -87,8 +87,15 @@ func (r *row) identify(cfg *Config) string {
 	if node == "" || position == "" || r.field == fieldPresence && r.first(r.Labels.Model) == "" {
 		return ""
 	}
-	return path.Join(r.first(cfg.ClusterLabels), node, position)
+	if id := path.Join(r.first(cfg.ClusterLabels), node, position); len(id) <= maxPositionLength {
+		return id
+	}
+	return ""
 }
+
+// maxPositionLength keeps an ID that joins several labels within the limit for one. Results that are rejected would
+// have every step computed again.
+const maxPositionLength = 1024
 
 // NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on whether NVIDIA's prefix is part of it.
 func NormalizeID(id string) string { return strings.TrimPrefix(id, "GPU-") }
