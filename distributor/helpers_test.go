@@ -44,8 +44,9 @@ type memAppender struct {
 	starts        map[string]int64 // Latest start timestamp of each series.
 	batches       int
 	err           error
-	rejectEntries int // Reject this many entries per batch with ReasonSeriesLimit.
-	shedEntries   int // Reject this many entries per batch with a retryable error.
+	rejectEntries int   // Reject this many entries per batch with ReasonSeriesLimit.
+	oldest        int64 // Reject earlier floats with ReasonTooOld, unless it is zero.
+	shedEntries   int   // Reject this many entries per batch with a retryable error.
 	t             testing.TB
 }
 
@@ -110,6 +111,10 @@ func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, 
 }
 
 func (m *memAppender) appendFloat(key string, s series.Sample, res *series.AppendResult) {
+	if m.oldest != 0 && s.T < m.oldest {
+		res.Rejected.Add(series.ReasonTooOld, 1, func() string { return "too old" })
+		return
+	}
 	if m.floats[key] == nil {
 		m.floats[key] = map[int64]uint64{}
 	}

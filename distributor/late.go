@@ -2,6 +2,7 @@ package distributor
 
 import (
 	"context"
+	"iter"
 	"maps"
 	"math"
 	"slices"
@@ -41,7 +42,7 @@ func (l *lateSamples) add(tenant string, ranges ...late.Range) {
 }
 
 // noteLate records the samples of a request that are older than Config.LateAfter. It runs after they have been stored.
-func (d *Distributor) noteLate(tenant string, req *request) {
+func (d *Distributor) noteLate(tenant string, req *request, res *series.AppendResult) {
 	now := d.now().UnixMilli()
 	threshold := now - d.cfg.LateAfter.Milliseconds()
 	isLate := func(s series.Sample) bool { return s.T <= threshold }
@@ -49,10 +50,11 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 		len(req.batch.Histograms) == 0 && !slices.ContainsFunc(req.batch.Samples, isLate) {
 		return
 	}
+	tooOld := req.newestTooOld(res)
 	var ranges []late.Range
 	var previous *cacheEntry
 	for i, e := range req.entries {
-		from, to := req.extent(i)
+		from, to := req.extent(i, tooOld)
 		if from > threshold {
 			continue
 		}
@@ -75,14 +77,52 @@ func (req *request) metricOf(i int) string {
 	return string(req.labelsOf(i).Get(model.MetricNameLabel))
 }
 
-// extent returns the lowest and the highest timestamp of batch entry i.
-func (req *request) extent(i int) (from, to int64) {
-	from, to = math.MaxInt64, math.MinInt64
-	for _, s := range req.batch.SamplesOf(&req.batch.Entries[i]) {
-		from, to = min(from, s.T), max(to, s.T)
+// newestTooOld returns the time up to which samples have been rejected for their age, which ingesters only count. One
+// from a sender with a wrong clock would otherwise have years of results computed again.
+func (req *request) newestTooOld(res *series.AppendResult) int64 {
+	n := 0
+	res.Rejected.Each(func(reason series.Reason, count int) {
+		if reason == series.ReasonTooOld {
+			n = count
+		}
+	})
+	if n == 0 {
+		return math.MinInt64
 	}
-	for _, h := range req.batch.HistogramsOf(&req.batch.Entries[i]) {
-		from, to = min(from, h.T), max(to, h.T)
+	var times []int64
+	for i := range req.entries {
+		times = slices.AppendSeq(times, req.timestamps(i))
+	}
+	slices.Sort(times)
+	if n >= len(times) {
+		return math.MaxInt64
+	}
+	return times[n] - 1 // Retention can reject only some of the samples with one timestamp.
+}
+
+// timestamps yields those of batch entry i.
+func (req *request) timestamps(i int) iter.Seq[int64] {
+	return func(yield func(int64) bool) {
+		for _, s := range req.batch.SamplesOf(&req.batch.Entries[i]) {
+			if !yield(s.T) {
+				return
+			}
+		}
+		for _, h := range req.batch.HistogramsOf(&req.batch.Entries[i]) {
+			if !yield(h.T) {
+				return
+			}
+		}
+	}
+}
+
+// extent returns the lowest and the highest timestamp of batch entry i that are later than after.
+func (req *request) extent(i int, after int64) (from, to int64) {
+	from, to = math.MaxInt64, math.MinInt64
+	for t := range req.timestamps(i) {
+		if t > after {
+			from, to = min(from, t), max(to, t)
+		}
 	}
 	return from, to
 }

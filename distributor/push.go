@@ -509,7 +509,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 				t.cache.setRef(e, r)
 			}
 		}
-		d.noteLate(t.name, req)
+		d.noteLate(t.name, req, res)
 	}
 	// Refund the shed (temporarily rejected) samples, because they are charged again when the sender retries them.
 	t.limiter.charge(d.now(), -res.Shed)
