@@ -168,6 +168,9 @@ func (sel *selected) listBlocksAgain() error {
 	// The bucket has just failed, and the ingesters may have left their uploaded blocks to it.
 	sel.inputs.Close()
 	sel.inputs = merge.Inputs{}
+	if err := sel.findTombstones(); err != nil {
+		return err
+	}
 	return sel.scanIngesters(nil)
 }
 
@@ -179,6 +182,9 @@ func (sel *selected) findTombstones() error {
 		return err
 	}
 	sel.rules.Tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool {
+		if t.Replacement != nil && sel.view == nil { // The old results of rules are better than none.
+			return true
+		}
 		return !slices.ContainsFunc(sel.selectors(), func(m []*labels.Matcher) bool { return len(t.SelectorsFor(m)) > 0 })
 	})
 	// Only its samples tell whether a series that a tombstone selects is left with any.

@@ -41,6 +41,8 @@ type Manifest struct {
 	Sources []ulid.ULID `json:"sources,omitzero"`
 	// Replacements are those of the recomputed results in a raw block, sorted by ID. Their IDs are among Sources.
 	Replacements []*Replacement `json:"replacements,omitempty"`
+	// OnlyReplacements is set if the block has no other samples than those results; see MayHaveSamples.
+	OnlyReplacements bool `json:"only_replacements,omitempty"`
 	// ReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
 	ReplicaLabels []string `json:"replica_labels,omitempty"`
 	// SingleReplicaLabels are the sorted HA replica labels, set only if no two series differ in them alone. They are

@@ -31,3 +31,10 @@ func Replacements(blocks ...*Manifest) (all []*Replacement) {
 func (r *Replacement) Tombstone() *Tombstone {
 	return &Tombstone{ID: r.ID, From: r.From, To: r.To, Series: r.Series, State: TombstoneCommitted, Replacement: r}
 }
+
+// MayHaveSamples reports whether an overlapping block may have samples in tr. A block of results spans a whole base
+// range or day, which often includes the present. Live rules would otherwise read it, and need the bucket, at each step.
+func (m *Manifest) MayHaveSamples(tr TimeRange) bool {
+	overlaps := func(r *Replacement) bool { return tr.Overlaps(TimeRange{r.From, r.To}) }
+	return !m.OnlyReplacements || slices.ContainsFunc(m.Replacements, overlaps)
+}

@@ -132,7 +132,12 @@ func (t *Tombstone) SelectorsFor(matchers []*labels.Matcher) []Selector {
 func AttachTombstones(blocks []*Manifest, tombstones []*Tombstone) []*Manifest {
 	out := slices.Clone(blocks)
 	for i, m := range blocks {
-		masking := slices.DeleteFunc(slices.Clone(tombstones), func(t *Tombstone) bool { return !t.Masks(m) })
+		var masking []*Tombstone // Replacements accumulate, so a copy of all tombstones for each block would be large.
+		for _, t := range tombstones {
+			if t.Masks(m) {
+				masking = append(masking, t)
+			}
+		}
 		if len(masking) > 0 || len(m.tombstones) > 0 {
 			clone := *m
 			clone.tombstones = masking

@@ -101,6 +101,9 @@ func PlanRaw(in Input) *Plan {
 	if in.Replacement != nil {
 		m.Replacements = append(m.Replacements, in.Replacement)
 	}
+	hasOthers := func(b Block) bool { return !b.OnlyReplacements }
+	m.OnlyReplacements = (in.Replacement != nil || len(in.TSDBBlocks) == 0) && len(m.Replacements) > 0 &&
+		!slices.ContainsFunc(overlapping, hasOthers)
 	return planCopy(m, in, func(w *writer) metricFunc { return w.writeMetric })
 }
 

@@ -105,7 +105,9 @@ func (v View) Compacted(replicaLabels []string) catalog.Compacted {
 
 // Raw returns the blocks that together hold all raw samples in [mint, maxt] (Unix ms), sorted by start time.
 func (v View) Raw(mint, maxt int64) []*block.Manifest {
-	return block.Overlapping(v.snap.queryableRaw, mint, min(maxt, scan.MaxTime)+1)
+	tr := block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}
+	isEmpty := func(m *block.Manifest) bool { return !m.MayHaveSamples(tr) }
+	return slices.DeleteFunc(block.Overlapping(v.snap.queryableRaw, tr.From, tr.To), isEmpty)
 }
 
 // DownsampledOnly is like Raw for the downsampled blocks that have series whose raw samples have expired.
