@@ -1,7 +1,6 @@
 package ruler
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -10,6 +9,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -138,7 +138,7 @@ func (r *runner) save(ctx context.Context, force bool) {
 	}
 	data, err := json.Marshal(c)
 	if err == nil {
-		err = r.opts.Bucket.Upload(writeCtx, checkpointPrefix+r.id, bytes.NewReader(data))
+		err = bucket.WriteObject(writeCtx, r.opts.Bucket, checkpointPrefix+r.id, data)
 	}
 	if r.fail(ctx, "checkpoint", "failed to write checkpoint", err, "group", r.id); err == nil {
 		p.saved, p.savedAt = state, time.Now()

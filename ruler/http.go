@@ -21,6 +21,7 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -190,7 +191,7 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if err := r.source.sync(req.Context(), tenant); err != nil {
 		return err
 	}
-	if err := cmp.Or(r.authorizeUpload(req.Context(), tenant, group), r.checkLimits(tenant, group)); err != nil {
+	if err := r.checkUpload(req.Context(), tenant, group); err != nil {
 		return err
 	}
 	data, err := json.Marshal(s)
@@ -203,21 +204,11 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	ctx, cancel := context.WithTimeout(req.Context(), bucketTimeout)
 	defer cancel()
 	name := groupsPrefix + groupID(tenant, s.Namespace, s.Name)
-	if err := r.opts.Bucket.Upload(ctx, name, bytes.NewReader(data)); err != nil {
+	if err := bucket.WriteObject(ctx, r.opts.Bucket, name, data); err != nil {
 		return fmt.Errorf("store rule group: %w", err)
 	}
 	_ = r.source.sync(req.Context(), tenant) // If this fails, the group takes effect at the next poll.
 	return respondAccepted(w)
-}
-
-// authorizeUpload returns an error unless the client may store g, and remove the group that g replaces.
-func (r *Ruler) authorizeUpload(ctx context.Context, tenant string, g *rules.Group) error {
-	_, objects := r.source.entries(tenant)
-	key := groupID(tenant, g.File, g.Name)
-	if i := slices.IndexFunc(objects, func(e *entry) bool { return e.key == key }); i >= 0 {
-		return cmp.Or(authorize(ctx, g), authorize(ctx, objects[i].groups...))
-	}
-	return authorize(ctx, g)
 }
 
 // validName reports whether a later request can name a namespace or a group in its path.
@@ -264,16 +255,22 @@ var position = regexp.MustCompile(`(?:\d+:\d+: )+([gG]roup)`)
 // maxTenantBytes limits the memory of a tenant's stored groups, which every ruler holds.
 const maxTenantBytes = 2 * rules.MaxBytes
 
-func (r *Ruler) checkLimits(tenant string, g *rules.Group) error {
+// checkUpload returns an error unless the client may store g, and remove the group that g replaces.
+func (r *Ruler) checkUpload(ctx context.Context, tenant string, g *rules.Group) error {
 	files, objects := r.source.entries(tenant)
 	isSame := func(e *entry) bool {
 		return slices.ContainsFunc(e.groups, func(o *rules.Group) bool { return o.File == g.File && o.Name == g.Name })
 	}
-	total := g.Bytes
+	total, affected := g.Bytes, []*rules.Group{g}
 	for _, e := range objects {
-		if len(e.groups) > 0 && !isSame(e) {
+		if isSame(e) {
+			affected = append(affected, e.groups...)
+		} else if len(e.groups) > 0 {
 			total += e.groups[0].Bytes
 		}
+	}
+	if err := authorize(ctx, affected...); err != nil {
+		return err
 	}
 	switch l := r.opts.Limits.For(tenant); {
 	case total > maxTenantBytes:
@@ -306,8 +303,7 @@ func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant st
 		}
 	}
 	for _, e := range found {
-		err := r.opts.Bucket.Delete(req.Context(), groupsPrefix+e.key)
-		if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+		if err := bucket.Delete(req.Context(), r.opts.Bucket, groupsPrefix+e.key); err != nil {
 			return err
 		}
 	}
@@ -360,7 +356,7 @@ type replayRequest struct {
 // minTime is the earliest timestamp that distributors accept, 2000-01-01.
 const minTime = 946_684_800_000
 
-func (r *Ruler) parseReplay(req *http.Request, tenant string, body []byte) (p replayRequest, err error) {
+func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p replayRequest, err error) {
 	params := req.URL.Query()
 	for name, t := range map[string]*int64{"start": &p.from, "end": &p.to} {
 		seconds, err := strconv.ParseFloat(params.Get(name), 64)
@@ -383,26 +379,16 @@ func (r *Ruler) parseReplay(req *http.Request, tenant string, body []byte) (p re
 	if r.model == nil {
 		return p, invalid("the GPU model is disabled by --no-gpu.model")
 	}
-	own, err := r.modelOverrides(req.Context(), tenant)
-	if err != nil {
-		return p, err
+	// A restricted client may not list the tenant's extensions of the model, and results would reveal their names.
+	if !tenant.RestrictionFromContext(req.Context()).Applies() {
+		if err := r.source.sync(req.Context(), tenantID); err != nil {
+			return p, err
+		}
+		groups = append(r.source.overrides(tenantID), groups...)
 	}
-	groups = r.withModel(append(own, groups...))
+	groups = r.withModel(groups)
 	p.groups, p.model = groups[:len(groups)-1], groups[len(groups)-1]
 	return p, nil
-}
-
-// modelOverrides returns the tenant's groups that extend the GPU model. A restricted client may not list rules, and
-// results would reveal their names and labels, so it gets none.
-func (r *Ruler) modelOverrides(ctx context.Context, tenantID string) ([]*rules.Group, error) {
-	if tenant.RestrictionFromContext(ctx).Applies() {
-		return nil, nil
-	}
-	if err := r.source.sync(ctx, tenantID); err != nil {
-		return nil, err
-	}
-	groups, _ := r.source.groups(tenantID)
-	return slices.DeleteFunc(groups, func(g *rules.Group) bool { return !gpu.Extends(g) }), nil
 }
 
 // serveBacktest reports when alerts would have fired. With other alerts in the file, the model only supplies series.

@@ -1,15 +1,14 @@
 package ruler
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"regexp"
 	"runtime/debug"
 	"runtime/pprof"
-	"sync"
 	"time"
 
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -35,11 +34,8 @@ const (
 	maxTrialWait = time.Minute
 )
 
-// crashState is a runner's copy of its crashRecord. It is safe for concurrent use.
+// crashState is a runner's copy of its crashRecord.
 type crashState struct {
-	syncing sync.Mutex // Held during I/O.
-
-	mu      sync.Mutex
 	record  crashRecord
 	read    bool // The bucket has been read once.
 	unsaved bool // The bucket has yet to be updated to record.
@@ -47,8 +43,6 @@ type crashState struct {
 
 // against returns the record if it applies to the given version.
 func (c *crashState) against(version string) (_ crashRecord, found bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
 	if version == "" || c.record.Version != version {
 		return crashRecord{}, false
 	}
@@ -58,9 +52,6 @@ func (c *crashState) against(version string) (_ crashRecord, found bool) {
 // quarantine returns an error that explains why a definition is quarantined, or nil. It is retryable, so that the steps
 // that are missed are recomputed.
 func (r *runner) quarantine(d *definition) error {
-	if d == nil {
-		return nil
-	}
 	record, _ := r.crashes.against(d.version)
 	switch {
 	case record.Reason == "":
@@ -74,39 +65,23 @@ func (r *runner) quarantine(d *definition) error {
 
 // setRecord replaces the group's record. The zero value deletes it.
 func (r *runner) setRecord(ctx context.Context, record crashRecord) {
-	r.crashes.mu.Lock()
-	r.crashes.record = record
-	r.crashes.unsaved = true
-	r.crashes.mu.Unlock()
+	r.crashes.record, r.crashes.unsaved = record, true
 	r.syncRecord(context.WithoutCancel(ctx), "")
 }
 
 // syncRecord completes a write that has failed. Otherwise it reads the record at first, and again as long as that
 // applies to the version, because an operator may delete it. A group whose record cannot be read is evaluated.
 func (r *runner) syncRecord(ctx context.Context, version string) {
-	c := &r.crashes
-	c.syncing.Lock()
-	defer c.syncing.Unlock()
-	c.mu.Lock()
-	before := c.record
-	read := c.read
-	unsaved := c.unsaved
-	c.mu.Unlock()
 	var err error
-	record := before
-	switch {
-	case unsaved:
+	record := r.crashes.record
+	switch _, applies := r.crashes.against(version); {
+	case r.crashes.unsaved:
 		err = r.writeRecord(ctx, r.id, record)
-	case !read || version != "" && record.Version == version:
+	case !r.crashes.read || applies:
 		record, err = r.readRecord(ctx, r.id)
 	}
-	r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id)
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if err == nil && c.record == before {
-		c.record = record
-		c.read = true
-		c.unsaved = false
+	if r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id); err == nil {
+		r.crashes = crashState{record: record, read: true}
 	}
 }
 
@@ -124,16 +99,13 @@ func (r *Ruler) writeRecord(ctx context.Context, id string, record crashRecord) 
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 	if record == (crashRecord{}) {
-		if err := r.opts.Bucket.Delete(ctx, quarantinePrefix+id); err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
-			return err
-		}
-		return nil
+		return bucket.Delete(ctx, r.opts.Bucket, quarantinePrefix+id)
 	}
 	data, err := json.Marshal(record)
 	if err != nil {
 		return err
 	}
-	return r.opts.Bucket.Upload(ctx, quarantinePrefix+id, bytes.NewReader(data))
+	return bucket.WriteObject(ctx, r.opts.Bucket, quarantinePrefix+id, data)
 }
 
 func (r *Ruler) timestamp() string { return r.opts.Now().UTC().Format(time.RFC3339) }
@@ -149,10 +121,6 @@ func (r *Ruler) guard(ctx context.Context, id, version string, work func(context
 	}()
 	pprof.Do(ctx, pprof.Labels(crashLabel, id+" "+version), work) // See ReportCrash.
 	return nil
-}
-
-func (r *Ruler) panicRecord(version string) crashRecord {
-	return crashRecord{version, "its evaluation panicked at " + r.timestamp()}
 }
 
 var (
@@ -227,14 +195,9 @@ func (r *runner) watchMemory(ctx context.Context, d *definition) (stop func()) {
 	return func() {
 		cancel()
 		endTrial()
-		if !<-wrote && !suspect {
-			return
+		if <-wrote || suspect {
+			r.setRecord(ctx, crashRecord{})
 		}
-		record, _ := r.crashes.against(d.version)
-		if record.Reason == "" { // Otherwise it has panicked meanwhile.
-			record = crashRecord{}
-		}
-		r.setRecord(ctx, record)
 	}
 }
 

@@ -237,12 +237,9 @@ func (r *Ruler) define(tenant string, g *rules.Group) definition {
 		d.version = d.fingerprint
 	}
 	if isModel(g) {
-		groups, _ := r.source.groups(tenant)
 		var overrides []*rules.Group
-		for _, o := range groups {
-			if gpu.Extends(o) {
-				overrides = append(overrides, o.Recording())
-			}
+		for _, o := range r.source.overrides(tenant) {
+			overrides = append(overrides, o.Recording())
 		}
 		d.fallback = r.model.Group(overrides)
 	}

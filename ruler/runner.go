@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -31,14 +32,14 @@ type runner struct {
 	stop  context.CancelFunc
 	done  atomic.Bool
 
-	wanted  atomic.Pointer[definition]  // Nil once the group has been deleted.
-	status  atomic.Pointer[groupStatus] // Nil until the first evaluation.
-	outbox  outbox
-	crashes crashState
+	wanted atomic.Pointer[definition]  // Nil once the group has been deleted.
+	status atomic.Pointer[groupStatus] // Nil until the first evaluation.
+	outbox outbox
 
 	// Only the goroutine of run uses these.
 	evaluator   *rules.Evaluator
 	progress    progress
+	crashes     crashState
 	resolved    []notification // Since the last evaluation. The alerts of removed rules appear nowhere else.
 	lastError   string
 	store       func(context.Context, promql.Matrix) error
@@ -160,7 +161,7 @@ func (r *runner) apply(d *definition) *rules.Group {
 	if g != r.evaluator.Group {
 		r.evaluator.Update(g)
 		if s := r.status.Load(); s != nil {
-			r.status.Store(newGroupStatus(r.evaluator, s.LastEvaluation, s.EvaluationTime))
+			r.status.Store(newGroupStatus(r.evaluator, s.LastEvaluation, s.EvaluationTime, r.quarantine(d)))
 		}
 	}
 	return g
@@ -169,10 +170,10 @@ func (r *runner) apply(d *definition) *rules.Group {
 // evalRules evaluates the rules at one step unless they are quarantined, and returns their errors.
 func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
 	r.syncRecord(ctx, d.version)
-	version := d.version
+	version, stopWatching := d.version, func() {}
 	switch err := r.quarantine(d); {
 	case err == nil:
-		defer r.watchMemory(ctx, d)()
+		stopWatching = r.watchMemory(ctx, d)
 	case d.fallback == nil:
 		return r.evaluator.Fail(err)
 	default:
@@ -180,14 +181,14 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 	}
 	r.apply(d)
 	r.rewind(step)
-	eval := func(ctx context.Context) { errs = r.evaluator.Eval(ctx, step) }
-	if err := r.guard(ctx, r.id, version, eval); err != nil {
-		if version != "" {
-			r.setRecord(ctx, r.panicRecord(version))
-		}
-		return r.evaluator.Fail(err)
+	err := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.evaluator.Eval(ctx, step) })
+	if stopWatching(); err == nil {
+		return errs
 	}
-	return errs
+	if version != "" {
+		r.setRecord(ctx, crashRecord{version, "its evaluation panicked at " + r.timestamp()})
+	}
+	return r.evaluator.Fail(err)
 }
 
 // maxRewind is the age up to which a recomputed state replaces the current one. A recomputation that ends with an
@@ -226,7 +227,7 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 	if r.advance(step); r.progress.failing || took > r.evaluator.Group.Interval {
 		r.restore(ctx) // Another ruler may be doing better. This one must not contradict it.
 	}
-	r.status.Store(newGroupStatus(r.evaluator, r.opts.Now(), took.Seconds()))
+	r.status.Store(newGroupStatus(r.evaluator, r.opts.Now(), took.Seconds(), r.quarantine(d)))
 	r.notify()
 	r.save(ctx, false)
 }
@@ -258,9 +259,7 @@ func (r *runner) addGap(from, to int64) {
 }
 
 // records reports whether the group has recording rules.
-func (r *runner) records() bool {
-	return slices.ContainsFunc(r.evaluator.Group.Rules, func(rule *rules.Rule) bool { return !rule.Alerting })
-}
+func (r *runner) records() bool { return len(r.evaluator.Group.Recording().Rules) > 0 }
 
 // delete resolves the group's alerts, removes its objects, and ends its series at the step after last.
 func (r *runner) delete(ctx context.Context, last int64) {
@@ -277,10 +276,7 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.setRecord(ctx, crashRecord{})
 	deleteCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	err := r.opts.Bucket.Delete(deleteCtx, checkpointPrefix+r.id)
-	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
-		r.log.Warn("failed to delete checkpoint", "err", err)
-	}
+	r.fail(ctx, "checkpoint", "failed to delete checkpoint", bucket.Delete(deleteCtx, r.opts.Bucket, checkpointPrefix+r.id))
 	r.done.Store(true) // The group may be created again.
 	// If the rules have only moved to another group, its results come first, and the markers are rejected.
 	wait := end.Add(empty.Offset + min(empty.Interval, time.Minute)).Sub(r.opts.Now())

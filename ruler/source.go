@@ -242,12 +242,7 @@ func (s *source) readGroup(ctx context.Context, key string) (stored storedGroup,
 func readObject(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	r, err := bkt.Get(ctx, name)
-	if err != nil {
-		return nil, err
-	}
-	defer r.Close()
-	return bucket.ReadAllLimited(r, limit)
+	return bucket.ReadObject(ctx, bkt, name, limit)
 }
 
 // tenants returns the tenants that have groups, and a number that changes whenever any group does.
@@ -299,4 +294,10 @@ func (s *source) groups(tenant string) (groups []*rules.Group, errs []error) {
 		}
 	}
 	return groups, errs
+}
+
+// overrides returns a tenant's groups that extend the GPU model.
+func (s *source) overrides(tenant string) []*rules.Group {
+	groups, _ := s.groups(tenant)
+	return slices.DeleteFunc(groups, func(g *rules.Group) bool { return !gpu.Extends(g) })
 }

@@ -79,11 +79,14 @@ func (a *alertStatus) UnmarshalJSON(data []byte) error {
 }
 
 // newGroupStatus describes a group that was last evaluated at the given time, or never if that is zero.
-func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64) *groupStatus {
+func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64, quarantine error) *groupStatus {
 	g := &groupStatus{
 		Name: e.Group.Name, File: e.Group.File, Rules: []*ruleStatus{}, Interval: e.Group.Interval.Seconds(),
 		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at, Sources: string(e.Group.Source),
 		Inactive: e.Inactive || at.IsZero() && isModel(e.Group),
+	}
+	if quarantine != nil {
+		g.Quarantine = quarantine.Error()
 	}
 	for _, s := range e.States {
 		r := &ruleStatus{
@@ -153,19 +156,18 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		run := r.runners[groupID(tenant, g.File, g.Name)]
 		r.mu.Unlock()
 		if run == nil || run.shard.Index > 0 || run.status.Load() == nil {
-			s.Groups = append(s.Groups, newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0))
+			s.Groups = append(s.Groups, newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil))
 			continue
 		}
-		status := *run.status.Load()
-		if err := run.quarantine(run.wanted.Load()); err != nil {
-			status.Quarantine = err.Error()
-			s.Warnings = append(s.Warnings, fmt.Sprintf("%s: %q: %s", g.File, g.Name, err))
+		status := run.status.Load()
+		if status.Quarantine != "" {
+			s.Warnings = append(s.Warnings, fmt.Sprintf("%s: %q: %s", g.File, g.Name, status.Quarantine))
 		}
 		isFiring := func(rule *ruleStatus) bool { return rule.State == "firing" }
 		if len(r.cfg.AlertmanagerURLs) == 0 && slices.ContainsFunc(status.Rules, isFiring) {
 			s.Warnings = append(s.Warnings, NoAlertmanager)
 		}
-		s.Groups = append(s.Groups, &status)
+		s.Groups = append(s.Groups, status)
 	}
 	return s
 }
