@@ -94,7 +94,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 		custom = bytes.Split([]byte(p.Sources), []byte(sourceSeparator))
 	}
 	r := &recorder{cfg: m.cfg, readers: m.readers(custom), shards: shardsOf(rules.Shard{})}
-	rows, err := r.readSources(ctx, query, allFields, steps, false)
+	rows, err := r.readSources(ctx, query, anyTrait, steps, false)
 	if err != nil {
 		return nil, err
 	}

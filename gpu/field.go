@@ -61,32 +61,34 @@ const (
 	isMemory                      // It adds up over partitions.
 	ofOwner                       // Its series keep the labels of their workload.
 	ofScheduler                   // It belongs to no GPU.
+	ofHealth                      // The identity or the health of a GPU depends on it.
 
-	recentErrors = isRecorded | isFault | isCounter | isRecent
+	anyTrait     trait = 0
+	recentErrors       = isRecorded | isFault | isCounter | isRecent
 )
 
 var fields = map[field]trait{
-	fieldXID:           isFault,
-	fieldUnhealthy:     isFault,
+	fieldXID:           isFault | ofHealth,
+	fieldUnhealthy:     isFault | ofHealth,
 	fieldFailedCheck:   isRecorded | isFault,
 	fieldHolder:        ofOwner,
 	fieldPartitionInfo: ofOwner,
 	fieldPartition:     ofOwner,
-	fieldNodeInfo:      ofScheduler,
-	fieldNodeAlias:     ofScheduler,
+	fieldNodeInfo:      ofScheduler | ofHealth,
+	fieldNodeAlias:     ofScheduler | ofHealth,
 	fieldWorkloadInfo:  ofScheduler,
 	fieldTargetInfo:    ofScheduler,
 
 	fieldUtilization:        isRecorded | ofOwner,
 	"tensor_activity_ratio": isRecorded,
 	"clock_hertz":           isRecorded,
-	fieldPower:              isRecorded | ofOwner,
-	fieldEnergy:             isCounter,
+	fieldPower:              isRecorded | ofOwner | ofHealth,
+	fieldEnergy:             isCounter | ofHealth,
 	fieldMemoryUsed:         isMemory | ofOwner,
 	fieldMemoryFree:         isMemory | ofOwner,
 	fieldMemoryReserved:     isMemory | ofOwner,
 	fieldMemoryTotal:        isMemory | ofOwner,
-	fieldTemperature:        isRecorded | ofOwner,
+	fieldTemperature:        isRecorded | ofOwner | ofHealth,
 	fieldTemperatureLimit:   0,
 	fieldHeadroom:           0,
 	fieldMemoryTemperature:  isRecorded,
@@ -97,7 +99,7 @@ var fields = map[field]trait{
 	"thermal_throttling_ratio":           isRecorded | isFault,
 	"uncorrected_ecc_errors":             isRecorded | isFault | isCounter,
 	"row_remap_pending":                  isRecorded | isFault,
-	fieldRemapFailed:                     isRecorded | isFault,
+	fieldRemapFailed:                     isRecorded | isFault | ofHealth,
 	"recent_corrected_ecc_errors":        recentErrors,
 	"recent_uncorrectable_remapped_rows": recentErrors,
 	"recent_pcie_replays":                recentErrors,
@@ -120,19 +122,6 @@ func (f field) isReading() bool {
 
 // metricName returns the name under which a reading is recorded.
 func (f field) metricName() string { return modelPrefix + string(f) }
-
-// readingMetrics returns the names of the series that recordReadings adds.
-func readingMetrics() (names []string) {
-	for _, f := range []field{fieldMemoryUsed, fieldMemoryTotal, fieldHeadroom, fieldMemoryHeadroom, fieldPCIeWidthRatio} {
-		names = append(names, f.metricName())
-	}
-	for f, traits := range fields {
-		if traits&isRecorded != 0 {
-			names = append(names, f.metricName())
-		}
-	}
-	return names
-}
 
 // maxHeadroom is the distance from a temperature limit, in °C, up to which it is recorded.
 const maxHeadroom = 10

@@ -262,22 +262,18 @@ func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
 		Labels: labels.EmptyLabels(), Annotations: labels.EmptyLabels(),
 	}
 	readers := m.readers(custom)
-	definition := fmt.Sprintf("%v %q", m.cfg, custom)
 	for _, read := range allReads(readers) {
-		definition += read.expr
 		r.Inputs = append(r.Inputs, read.inputs...)
 	}
 	r.Inputs = append(r.Inputs, rules.Named(ActionMetric))
-	names := slices.Concat(trackedMetrics(), readingMetrics())
-	slices.Sort(names)
-	r.Output = rules.Named(slices.Compact(names)...)
+	r.Output = rules.Named(trackedMetrics()...)
 	r.Custom = &rules.Custom{
 		New: func(shard rules.Shard, until int64) rules.Recorder {
 			return &recorder{cfg: m.cfg, readers: readers, shards: shardsOf(shard), until: until}
 		},
 		Heartbeat: rules.Named(metricHeartbeat), Await: awaitShards,
 		State:    rules.Named(metricInfo, metricFault, metricAllocated),
-		Observed: rules.Named(metricReporting), Source: definition,
+		Observed: rules.Named(metricReporting),
 	}
 	return r
 }
@@ -303,12 +299,21 @@ const (
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
 )
 
+// trackedMetrics returns the sorted names of all series that the tracker records.
 func trackedMetrics() []string {
-	return []string{
+	names := []string{
 		metricInfo, metricHealthy, metricFault, metricXID, metricAllocated, metricShare, metricWorkloadBusy,
-		metricWorkloadPower, metricUtilization, metricEnergy, metricReporting, metricSkipped, metricHeartbeat,
-		metricNodeReporting, metricNodeSilent, LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricFailedReads, metricJobHost,
+		metricWorkloadPower, metricEnergy, metricReporting, metricSkipped, metricFailedReads, metricJobHost,
+		metricNodeReporting, metricNodeSilent, metricHeartbeat, fieldMemoryUsed.metricName(), fieldMemoryTotal.metricName(),
+		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
+		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds,
 	}
+	for f, traits := range fields {
+		if traits&isRecorded != 0 {
+			names = append(names, f.metricName())
+		}
+	}
+	return slices.Sorted(slices.Values(names))
 }
 
 // ActionMetric records an operator's decision. Its value is the time of the decision in Unix seconds, its "action"

@@ -41,7 +41,7 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 		r.tracker = t
 	}
 	t := r.tracker
-	rows, err := r.readSources(ctx, query, allFields, steps, len(t.devices) > 0)
+	rows, err := r.readSources(ctx, query, anyTrait, steps, len(t.devices) > 0)
 	if err != nil {
 		return nil, err
 	}
@@ -136,7 +136,7 @@ func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 	if steps.Len() == 0 {
 		return nil
 	}
-	rows, err := r.readSources(ctx, query, affectsHealth, steps, false)
+	rows, err := r.readSources(ctx, query, ofHealth, steps, false)
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package gpu
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -13,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -151,7 +153,7 @@ func (r *read) run(
 	rows, all := make([]*row, len(m)), make([]row, len(m))
 	for i, s := range m {
 		for k := range s.Floats {
-			s.Floats[k].F = r.convert(s.Floats[k].F)
+			s.Floats[k].F = alias.Multiply(s.Floats[k].F, cmp.Or(r.Factor, 1))
 		}
 		all[i] = row{Metric: s.Metric, Floats: s.Floats, read: r}
 		rows[i] = &all[i]
@@ -177,15 +179,15 @@ func (r *read) failure(err error, steps rules.Steps) []*row {
 	return []*row{{Metric: s.Metric, Floats: s.Floats, read: &read{source: r.source, field: fieldFailure}}}
 }
 
-// readSources reads the fields that satisfy wanted. It returns no rows if no GPU is reporting or in the inventory.
+// readSources reads the fields that have some traits. It returns no rows if no GPU is reporting or in the inventory.
 func (r *recorder) readSources(
-	ctx context.Context, query rules.QueryFunc, wanted func(field) bool, steps rules.Steps, hasInventory bool,
+	ctx context.Context, query rules.QueryFunc, wanted trait, steps rules.Steps, hasInventory bool,
 ) (rows []*row, _ error) {
 	var ofSchedulers []*read
 	var fieldRows []*row
 	readAll := func(reads []*read, p presence) error {
 		for _, read := range reads {
-			if wanted(read.field) {
+			if fields[read.field]&wanted == wanted {
 				found, err := read.run(ctx, &r.cfg, query, steps, p)
 				if fieldRows = append(fieldRows, found...); err != nil {
 					return err
@@ -217,15 +219,3 @@ func (r *recorder) readSources(
 }
 
 func isIdentified(r *row) bool { return r.id != "" }
-
-func allFields(field) bool { return true }
-
-// affectsHealth reports whether the identity or the health of a GPU depends on a field.
-func affectsHealth(f field) bool {
-	switch f {
-	case fieldPower, fieldTemperature, fieldEnergy, fieldXID, fieldUnhealthy, fieldRemapFailed, fieldNodeInfo,
-		fieldNodeAlias:
-		return true
-	}
-	return false
-}

@@ -27,9 +27,6 @@ func shardOf(id string) int {
 	if serial, _, _ := strings.Cut(id, "@"); serial != "" { // Twins stay together; see row.twinID.
 		id = serial
 	}
-	if i := strings.IndexByte(id, '@'); i > 0 { // Twins stay in the shard of their serial number.
-		id = id[:i]
-	}
 	if i := strings.Index(shardDigits, strings.ToLower(id[len(id)-1:])); i >= 0 && !strings.Contains(id, "/") {
 		return i
 	}

@@ -282,11 +282,3 @@ func (s *source) grouping(cfg Config, traits trait) []string {
 	slices.Sort(names)
 	return slices.DeleteFunc(slices.Compact(names), func(name string) bool { return name == "" })
 }
-
-// convert returns a sample in the unit of the field.
-func (r *read) convert(v float64) float64 {
-	if divisor := math.Round(1 / r.Factor); r.Factor != 0 && divisor > 1 && 1/divisor == r.Factor {
-		return v / divisor // Unlike its inverse, a power of ten is exact.
-	}
-	return v * cmp.Or(r.Factor, 1)
-}

@@ -414,14 +414,8 @@ func (x *expander) instantQuery(ctx context.Context, expr string, t time.Time) (
 	if Retryable(err) {
 		x.queryErr = err
 	}
-	for _, s := range m {
-		sample := promql.Sample{Metric: s.Metric, T: t.UnixMilli()}
-		if len(s.Floats) > 0 {
-			sample.F = s.Floats[0].F
-		} else {
-			sample.H = s.Histograms[0].H
-		}
-		v = append(v, sample)
+	for i := range m {
+		v = append(v, sampleOf(&m[i], 0))
 	}
 	return v, err
 }

@@ -77,6 +77,7 @@ type State struct {
 
 // NewEvaluator returns an evaluator without any state.
 func NewEvaluator(g *Group, env Env) *Evaluator {
+	env.Quota = cmp.Or(env.Quota, NewQuota("", func() int { return 0 }, 0))
 	e := &Evaluator{env: env}
 	e.Update(g)
 	return e

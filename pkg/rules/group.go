@@ -98,8 +98,6 @@ type Custom struct {
 	State Selector
 	// Observed selects series that have samples only at steps at which the rule had inputs.
 	Observed Selector
-	// Source identifies the definition, so that changes can be detected.
-	Source string
 }
 
 // Shard is one of Count parts of the work of a custom rule. The zero value is all of it.
@@ -310,12 +308,9 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults 
 // Fingerprint is a hash that is equal for groups that give the same results.
 func (g *Group) Fingerprint() string {
 	h := sha256.New()
-	fmt.Fprintln(h, g.Interval, g.Offset, g.Limit)
+	fmt.Fprintf(h, "%s %s %d %q", g.Interval, g.Offset, g.Limit, g.Source)
 	for _, r := range g.Rules {
 		h.Write(r.digest[:])
-		if r.Custom != nil {
-			h.Write([]byte(r.Custom.Source))
-		}
 	}
 	return fmt.Sprintf("%x", h.Sum(nil))
 }

@@ -1,6 +1,7 @@
 package rules
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -22,36 +23,28 @@ type overlay struct {
 	from    int64
 	outputs []Selector
 	readers map[*Rule]bool
-	inputs  []Selector // Of the readers.
-	series  map[string]promql.Matrix
+	metrics map[string]*keptMetric // By name.
+}
 
-	// limited has the names that a tenant's rule writes or reads. They count toward the quota, and only they are kept
-	// for the reach of such rules.
-	limited       map[string]bool
-	limitedInputs []Selector
-	// How far back all readers and the built-in ones look, in milliseconds.
-	reach, builtInReach int64
+// keptMetric holds the recent results with one name.
+type keptMetric struct {
+	series promql.Matrix
+	reach  int64 // How far back its readers look, in milliseconds. It is 0 if there are none.
+	// limited is set if a tenant's rule writes or reads it. It then counts toward the quota.
+	limited bool
 }
 
 // maxLookback is the largest lookback delta that the overlay allows for.
 const maxLookback = time.Hour
 
 func newOverlay(rules []*Rule, from int64) *overlay {
-	o := &overlay{from: from, readers: map[*Rule]bool{}, series: map[string]promql.Matrix{}}
-	o.limited = map[string]bool{}
+	o := &overlay{from: from, readers: map[*Rule]bool{}, metrics: map[string]*keptMetric{}}
 	for _, r := range rules {
 		if r.Output != nil {
 			o.outputs = append(o.outputs, r.Output)
 		}
 		if slices.ContainsFunc(rules, r.Reads) {
-			o.readers[r], o.inputs = true, append(o.inputs, r.Inputs...)
-			reach := (r.Reach() + maxLookback).Milliseconds()
-			o.reach = max(o.reach, reach)
-			if r.limited() {
-				o.limitedInputs = append(o.limitedInputs, r.Inputs...)
-			} else {
-				o.builtInReach = max(o.builtInReach, reach)
-			}
+			o.readers[r] = true
 		}
 	}
 	return o
@@ -75,54 +68,55 @@ func reach(node parser.Node) (d time.Duration) {
 	return d
 }
 
-// add keeps what other rules read of a rule's result. It returns how many bytes that adds at most to limitedBytes.
-func (o *overlay) add(r *Rule, m promql.Matrix) (bytes int64) {
-	if r.Output == nil || !slices.ContainsFunc(o.inputs, r.Output.Overlaps) {
-		return 0
-	}
-	added := map[string]promql.Matrix{}
-	for _, s := range m {
-		name := s.Metric.Get(model.MetricNameLabel)
-		added[name] = append(added[name], s)
-	}
-	for name, m := range added {
-		if !slices.ContainsFunc(o.inputs, Named(name).Overlaps) {
-			continue
+func (o *overlay) metric(name string) *keptMetric {
+	if o.metrics[name] == nil {
+		k := &keptMetric{}
+		for r := range o.readers {
+			if slices.ContainsFunc(r.Inputs, Named(name).Overlaps) {
+				k.reach = max(k.reach, (r.Reach() + cmp.Or(r.Lookback, maxLookback)).Milliseconds())
+				k.limited = k.limited || r.limited()
+			}
 		}
-		if r.limited() || slices.ContainsFunc(o.limitedInputs, Named(name).Overlaps) {
-			o.limited[name] = true
+		o.metrics[name] = k
+	}
+	return o.metrics[name]
+}
+
+// add keeps what other rules read of a rule's result. It returns how many bytes that adds at most to the quota.
+func (o *overlay) add(r *Rule, m promql.Matrix) (bytes int64) {
+	added := map[*keptMetric]promql.Matrix{}
+	for _, s := range m {
+		if k := o.metric(s.Metric.Get(model.MetricNameLabel)); k.reach > 0 {
+			added[k] = append(added[k], s)
+		}
+	}
+	for k, m := range added {
+		if k.limited = k.limited || r.limited(); k.limited {
 			bytes += labelBytes(m) + sampleBytes(m)
 		}
-		all := append(o.series[name], m...)
-		o.series[name], _ = merge(all)
-		clear(all[len(o.series[name]):])
+		all := append(k.series, m...)
+		k.series, _ = merge(all)
+		clear(all[len(k.series):])
 	}
 	return bytes
 }
 
-// limitedBytes returns the approximate memory of the series that count toward the quota.
-func (o *overlay) limitedBytes() (bytes int64) {
-	for name := range o.limited {
-		bytes += labelBytes(o.series[name]) + sampleBytes(o.series[name])
-	}
-	return bytes
-}
-
-// trim drops the samples that no rule reads after time t.
-func (o *overlay) trim(t int64) {
-	for name, m := range o.series {
-		from := t - o.builtInReach
-		if o.limited[name] {
-			from = t - o.reach
-		}
-		for i := range m {
-			s := &m[i]
-			s.Floats = s.Floats[sort.Search(len(s.Floats), func(k int) bool { return s.Floats[k].T >= from }):]
+// trim drops the samples that no rule reads after time t, and returns the bytes that still count toward the quota.
+func (o *overlay) trim(t int64) (bytes int64) {
+	for _, k := range o.metrics {
+		from := t - k.reach
+		for i := range k.series {
+			s := &k.series[i]
+			s.Floats = s.Floats[sort.Search(len(s.Floats), func(n int) bool { return s.Floats[n].T >= from }):]
 			h := s.Histograms
-			s.Histograms = h[sort.Search(len(h), func(k int) bool { return h[k].T >= from }):]
+			s.Histograms = h[sort.Search(len(h), func(n int) bool { return h[n].T >= from }):]
 		}
-		o.series[name] = slices.DeleteFunc(m, func(s promql.Series) bool { return len(s.Floats)+len(s.Histograms) == 0 })
+		k.series = slices.DeleteFunc(k.series, func(s promql.Series) bool { return len(s.Floats)+len(s.Histograms) == 0 })
+		if k.limited {
+			bytes += labelBytes(k.series) + sampleBytes(k.series)
+		}
 	}
+	return bytes
 }
 
 // wrap directs a rule's query to the overlay if it needs to. Other queries keep the querier's faster access to blocks.
@@ -168,9 +162,9 @@ func (q *overlayQuerier) Select(
 			return storage.ErrSeriesSet(errors.Join(err, set.Err()))
 		}
 	}
-	for name, computed := range q.o.series {
+	for name, k := range q.o.metrics {
 		if selector.Overlaps(Named(name)) {
-			for _, s := range computed {
+			for _, s := range k.series {
 				if selector.Matches(s.Metric) {
 					m = append(m, s)
 				}

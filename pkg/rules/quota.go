@@ -24,7 +24,7 @@ func Weight(ls, annotations labels.Labels) int {
 }
 
 // Quota limits the total Weight of the alerts of several evaluators, and the memory that they retain of recorded
-// series. It is safe for concurrent use. A nil Quota has no limit.
+// series. It is safe for concurrent use.
 type Quota struct {
 	name     string
 	limit    func() int
@@ -50,9 +50,6 @@ type share struct {
 
 // check returns an error if a single rule may not have that many alerts.
 func (q *Quota) check(active int) error {
-	if q == nil {
-		return nil
-	}
 	if limit := q.limit(); limit > 0 && active > limit {
 		return series.Errorf(series.Invalid, "too many alerts: %s is %d for all rules together, and an alert counts once "+
 			"for each %d bytes of its labels and annotations", q.name, limit, alertUnitBytes)
@@ -62,9 +59,6 @@ func (q *Quota) check(active int) error {
 
 // setActive changes the pending and firing alerts of a share. Only an increase can fail.
 func (q *Quota) setActive(s *share, n int) error {
-	if q == nil {
-		return nil
-	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	total := q.active - s.active + n
@@ -78,9 +72,6 @@ func (q *Quota) setActive(s *share, n int) error {
 
 // setResolved changes the resolved alerts of a share. If they do not fit, it holds none and returns false.
 func (q *Quota) setResolved(s *share, n int) bool {
-	if q == nil {
-		return true
-	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.resolved -= s.resolved
@@ -102,7 +93,7 @@ var errResultsTooLarge = errors.New("the results of recording rules take too muc
 
 // grow raises the bytes of a share to at least n.
 func (q *Quota) grow(s *share, n int64) error {
-	if q == nil || n <= s.bytes {
+	if n <= s.bytes {
 		return nil
 	}
 	q.mu.Lock()
@@ -119,7 +110,7 @@ func (q *Quota) grow(s *share, n int64) error {
 
 // shrink lowers the bytes of a share to at most n.
 func (q *Quota) shrink(s *share, n int64) {
-	if q == nil || n >= s.bytes {
+	if n >= s.bytes {
 		return
 	}
 	q.mu.Lock()

@@ -108,8 +108,7 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		if r.Progress != nil {
 			r.Progress(to)
 		}
-		overlay.trim(to)
-		env.Quota.shrink(&held, overlay.limitedBytes()+appended.bytes)
+		env.Quota.shrink(&held, overlay.trim(to)+appended.bytes)
 		window = nil
 		n = nextWindow((to-from)/interval+1, points)
 		from = to + 1
