@@ -359,3 +359,27 @@ func TestShardsGiveTheSameResults(t *testing.T) {
 		}
 	}
 }
+
+// Reports read the sums of the ledger, which are ordinary rules.
+func TestRejectedSumsOfTheLedgerAreRecomputed(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		const metric = "varve:ledger_team_seconds"
+		w.withModel()
+		w.also(func(_ *ruler.Config, o *ruler.Options) {
+			write := o.Write
+			o.Write = func(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
+				if m[0].Metric.Get("__name__") != metric || m[0].Floats[0].T != w.minute(5).UnixMilli() {
+					return write(ctx, tenant, m)
+				}
+				rejected := &series.Rejections{}
+				rejected.Add(series.ReasonSeriesLimit, len(m), nil)
+				return rejected, nil
+			}
+		})
+		w.sendGPU(0, 0, 20)
+		w.run("r1")
+		w.until(12.5)
+		w.requireEmptyQueue()
+		require.Equal(t, "0-11:60", w.points(metric))
+	})
+}

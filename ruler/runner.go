@@ -2,6 +2,7 @@ package ruler
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -242,11 +243,15 @@ func (r *runner) advance(step rules.Steps) {
 	}
 	// The gap includes this step, at which only a recomputation knows which of the previous owner's series have ended.
 	interrupted := p.evaluated > 0 && (p.takenOver || step.Start > p.evaluated+step.Interval)
+	isIncomplete := func(s *rules.State) bool {
+		return s.Rule.Custom != nil && s.Err != nil ||
+			s.Rule.BuiltIn && !s.Rule.Alerting && errors.As(s.Err, new(*series.Rejections))
+	}
 	switch {
 	case !records || r.evaluator.Inactive || step.Start <= p.evaluated:
 	case interrupted:
 		r.addGap(p.evaluated+1, step.Start)
-	case r.isModel && (r.evaluator.States[0].Err != nil || r.shard.Index > 0 && p.evaluated == 0):
+	case slices.ContainsFunc(r.evaluator.States, isIncomplete) || r.shard.Index > 0 && p.evaluated == 0:
 		r.addGap(step.Start, step.Start) // The ledger must be complete even if ingesters have rejected a part of it.
 	}
 	p.takenOver, p.evaluated = false, max(p.evaluated, step.Start)

@@ -388,10 +388,6 @@ func (b builder) coverageNotes() (notes []string) {
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range, "+
 			"because no GPU was reporting or their history has yet to be computed.", missing, length))
 	}
-	if hours := (b.racks.sum() - b.data.teams.sum()) / 3600; hours >= 0.5 {
-		notes = append(notes, fmt.Sprintf("%.0f GPU-hours are missing, because their entries were rejected; check the "+
-			"tenant's series limit.", hours))
-	}
 	clusters := b.seconds.all().groups("cluster")
 	for _, name := range slices.Sorted(maps.Keys(b.queued.all().groups("cluster"))) {
 		if clusters[name] == nil {
