@@ -101,7 +101,8 @@ func New(cfg Config) (*Model, error) {
 
 // isRaw reports whether a selector reads series that the model has not recorded at each of its steps.
 func isRaw(s rules.Selector) bool {
-	return !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel && Reserved(m.Value) })
+	isReserved := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel && Reserved(m.Value) }
+	return !slices.ContainsFunc(s, isReserved)
 }
 
 // loadSources returns the built-in sources, changed by the given source files, and then the new ones among those.

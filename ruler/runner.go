@@ -53,7 +53,9 @@ type runner struct {
 }
 
 // startRunner adds a runner to wg. The caller must hold r.mu.
-func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition, shard rules.Shard) *runner {
+func (r *Ruler) startRunner(
+	ctx context.Context, wg *sync.WaitGroup, id string, d definition, shard rules.Shard,
+) *runner {
 	run := &runner{
 		Ruler: r, id: id, tenant: d.tenant, isModel: isModel(d.group), shard: shard,
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
@@ -281,7 +283,9 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.setRecord(ctx, crashRecord{})
 	deleteCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	r.fail(ctx, "checkpoint", "failed to delete checkpoint", bucket.Delete(deleteCtx, r.opts.Bucket, checkpointPrefix+r.id))
+	if err := bucket.Delete(deleteCtx, r.opts.Bucket, checkpointPrefix+r.id); err != nil {
+		r.log.Warn("failed to delete checkpoint", "err", err)
+	}
 	r.done.Store(true) // The group may be created again.
 	// If the rules have only moved to another group, its results come first, and the markers are rejected.
 	wait := end.Add(empty.Offset + min(empty.Interval, time.Minute)).Sub(r.opts.Now())

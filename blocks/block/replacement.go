@@ -33,7 +33,7 @@ func (r *Replacement) Tombstone() *Tombstone {
 }
 
 // MayHaveSamples reports whether an overlapping block may have samples in tr. A block of results spans a whole base
-// range or day, which often includes the present. Live rules would otherwise read it, and need the bucket, at each step.
+// range or day, which often includes the present. Live rules would otherwise need the bucket at each step.
 func (m *Manifest) MayHaveSamples(tr TimeRange) bool {
 	overlaps := func(r *Replacement) bool { return tr.Overlaps(TimeRange{r.From, r.To}) }
 	return !m.OnlyReplacements || slices.ContainsFunc(m.Replacements, overlaps)
