@@ -100,7 +100,7 @@ func (s *source) supply(wanted []field) (names, lines []string) {
 			if m.isCounter(f) {
 				kind = "counter"
 			}
-			fill := strings.NewReplacer("$metric", name, "$METRIC", strings.ToUpper(name), "$type", kind, "$field", string(f))
+			fill := strings.NewReplacer("$metric", name, "$METRIC", strings.ToUpper(name), "$type", kind)
 			names, lines = append(names, name), append(lines, fill.Replace(s.Enable.Line))
 		}
 	}

@@ -157,7 +157,7 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 	name := cmp.Or(from.presence.Exporter, from.presence.Name)
 	d.Exporters = append(d.Exporters, Exporter{name, len(ids), slices.Sorted(maps.Keys(conventions))})
 	for _, r := range from.reads { // The rows do not tell, because they are only those that satisfy a condition.
-		for _, s := range d.instant("group by (%s) (%s)", r.grouping(*d.cfg, 0), r.inputs[0][:1]) {
+		for _, s := range d.instant("%s", maxBy(r.grouping(*d.cfg, 0), r.inputs[0][:1].String())) {
 			found := &row{Metric: s.Metric, read: r}
 			found.id = found.identify(d.cfg)
 			d.has[gpuField{found.id, r.field}], d.has[gpuField{found.twinID(d.cfg), r.field}] = true, true
@@ -191,8 +191,8 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
 	}
 	if len(computed) > 0 {
-		d.report("Run a server with the ruler role and without --no-gpu.model. It starts within three minutes of the first "+
-			"samples. For history, see varve rules backfill --gpu.", "The model is not recorded, so no alert is evaluated.")
+		d.report("Allow three minutes after the first samples. Check that a server has the ruler role and lacks "+
+			"--no-gpu.model. For history, see varve rules backfill --gpu.", "The model is not recorded, so no alert is evaluated.")
 	}
 	return computed
 }
@@ -210,6 +210,8 @@ func (d *doctor) count(series promql.Matrix) {
 			}
 		case name == metricFault && s.Metric.Get("reason") == reasonMissing:
 			c.Reporting, c.Missing = c.Reporting-1, c.Missing+1
+			d.reportOnce("Check their nodes, exporters and senders. If they were removed on purpose, run varve gpu retire.",
+				"Some GPUs are missing, such as %s of %s since %s.", id, s.Metric.Get("node"), cliutil.Time(millis(s.Floats[0].F)))
 		case name == metricAllocated:
 			d.has[gpuField{id, needWorkload}] = true
 			c.Allocated, c.Free = c.Allocated+int(s.Floats[0].F), c.Free+1-int(s.Floats[0].F)
@@ -218,7 +220,8 @@ func (d *doctor) count(series promql.Matrix) {
 		}
 	}
 	if c.AllocationUnknown = c.Reporting - c.Allocated - c.Free; c.AllocationUnknown > 0 {
-		d.report("Run dcgm-exporter with --kubernetes or --hpc-job-mapping-dir. A cluster without jobs looks the same.",
+		d.report("Have the exporter name pods or jobs, as dcgm-exporter does with --kubernetes or --hpc-job-mapping-dir. "+
+			"A cluster without jobs looks the same.",
 			"The workloads of some GPUs are unknown.")
 	}
 }
@@ -355,8 +358,10 @@ func (d *doctor) explainSilence(others []string) {
 		exporters := cliutil.Plural(int(down[0].Floats[0].F), "exporter")
 		d.report("Check that the exporters run, and that Prometheus can reach them.",
 			silent+", and the scrapes of %s fail.", model.Duration(lookback), exporters)
-	case len(d.instant("count(up or target_info)")) > 0:
-		d.report("Scrape dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter, and check the relabeling.",
+	case d.GPUs.Missing > 0: // That says it all.
+	case len(d.instant(`count({__name__!=""})`)) > 0:
+		d.report("Scrape dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter, and check the relabeling. "+
+			"In a source file, check presence and labels.",
 			silent+", although the tenant receives other metrics.", model.Duration(lookback))
 	case len(others) > 0:
 		d.report("Check --tenant against the senders' X-Scope-OrgID header.",

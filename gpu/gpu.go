@@ -264,7 +264,9 @@ func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
 	}
 	readers := m.readers(custom)
 	for _, read := range allReads(readers) {
-		r.Inputs = append(r.Inputs, read.inputs...)
+		if read.field != fieldTargetInfo { // Any late sender has those. The ones that matter come with a GPU's samples.
+			r.Inputs = append(r.Inputs, read.inputs...)
+		}
 	}
 	r.Inputs = append(r.Inputs, rules.Named(ActionMetric))
 	r.Output = rules.Named(trackedMetrics()...)

@@ -112,7 +112,11 @@ func (b *backfill) replace(ctx context.Context, tr block.TimeRange) (res DayResu
 	if tr.From >= tr.To {
 		return res, nil
 	}
-	slot := b.backfills.Request(fair.Reader(ctx))
+	gate := b.backfills
+	if slices.ContainsFunc(b.groups, isModel) {
+		gate = b.modelBackfills
+	}
+	slot := gate.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
 		return res, err
@@ -462,6 +466,12 @@ func (b *backfill) newReplacement(ctx context.Context, tr block.TimeRange, made 
 	}
 	if made.custom == nil || made.lastStep < tr.From {
 		return replacement, nil
+	}
+	for _, t := range b.opts.Blocks.Tombstones(b.tenant, tr.To-1, tr.To-1) { // A retry would compare with its own results.
+		if t.Replacement != nil && t.Replacement.Diverged && t.To == tr.To {
+			replacement.Diverged = true
+			return replacement, nil
+		}
 	}
 	state, err := b.stored(ctx, made.custom.State, block.TimeRange{From: made.lastStep, To: made.lastStep + 1})
 	if err != nil || hashState(state, nil, made.lastStep) == made.state {

@@ -23,8 +23,9 @@ import (
 // A gap is a late.Range with a group: its steps were missed, or evaluated before their inputs had arrived.
 
 const (
-	// maxLookback is how long a sample can affect the steps after it, apart from the ranges in a rule.
-	maxLookback = 15 * time.Minute
+	// maxLookback is how long a sample can affect the steps after it, apart from the ranges in a rule. It is longest in
+	// the GPU model.
+	maxLookback = 30 * time.Minute
 	// maxGapAge limits what is recomputed for a tenant's own groups. varve rules backfill can compute the rest.
 	maxGapAge = 7 * 24 * time.Hour
 	// maxDepth limits the chains of groups that are recomputed because of each other, which may be cycles.
@@ -122,20 +123,17 @@ func (r *Ruler) recordingGroups(tenant string) map[string]*rules.Group {
 	return byID
 }
 
-// readQueue returns the entries of the given objects, which never change. It keeps them in cache.
-func (r *Ruler) readQueue(ctx context.Context, names []string, cache map[string][]late.Range) ([]late.Range, error) {
+// readQueue returns the entries of the given objects.
+func (r *Ruler) readQueue(ctx context.Context, names []string) ([]late.Range, error) {
 	var queue []late.Range
 	for _, name := range names {
-		if _, ok := cache[name]; !ok {
-			readCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
-			ranges, err := late.Read(readCtx, r.opts.Bucket, name)
-			if cancel(); err != nil && !errors.Is(err, late.ErrCorrupt) {
-				return nil, err
-			}
-			r.fail(ctx, "recompute", "ignoring late samples", err)
-			cache[name] = withAliases(ranges, r.cfg.Aliases)
+		readCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
+		ranges, err := late.Read(readCtx, r.opts.Bucket, name)
+		if cancel(); err != nil && !errors.Is(err, late.ErrCorrupt) {
+			return nil, err
 		}
-		queue = append(queue, cache[name]...)
+		r.fail(ctx, "recompute", "ignoring late samples", err)
+		queue = append(queue, withAliases(ranges, r.cfg.Aliases)...)
 	}
 	return late.Merge(queue), nil
 }
@@ -168,7 +166,7 @@ func (r *Ruler) gaps(ctx context.Context, tenant string) ([]late.Range, error) {
 	if !r.cfg.Evaluates {
 		err = r.source.sync(ctx, tenant)
 	}
-	queue, readErr := r.readQueue(ctx, names[tenant], map[string][]late.Range{})
+	queue, readErr := r.readQueue(ctx, names[tenant])
 	return findGaps(r.recordingGroups(tenant), queue, r.opts.Now()), cmp.Or(err, readErr)
 }
 
@@ -185,13 +183,11 @@ func (r *Ruler) ModelGaps(ctx context.Context, tenant string) (ranges []block.Ti
 
 func modelID(tenant string) string { return groupID(tenant, gpu.File, gpu.GroupName) }
 
-// queueState is what followInputs remembers of a tenant. The other fields belong to whoever has set busy.
+// queueState is what followInputs remembers of a tenant.
 type queueState struct {
-	busy atomic.Bool
-	gaps atomic.Int64
-
-	objects map[string][]late.Range // By name.
-	waits   map[string]wait         // By waitKey.
+	busy  atomic.Bool
+	gaps  atomic.Int64
+	waits map[string]wait // By waitKey. It belongs to whoever has set busy.
 }
 
 // waitKey identifies a gap while it grows, so that one that keeps failing does not hold up the others of its group.
@@ -227,7 +223,7 @@ func (r *Ruler) followInputs(ctx context.Context) {
 				continue
 			}
 			r.addTenants([]string{name})
-			state := cmp.Or(states[name], &queueState{objects: map[string][]late.Range{}, waits: map[string]wait{}})
+			state := cmp.Or(states[name], &queueState{waits: map[string]wait{}})
 			if states[name] = state; state.busy.Swap(true) {
 				continue
 			}
@@ -256,38 +252,37 @@ func (r *Ruler) workOff(ctx context.Context, name string, state *queueState) (mo
 		return false, err
 	}
 	objects := queues[name]
-	queue, err := r.readQueue(ctx, objects, state.objects)
+	queue, err := r.readQueue(ctx, objects)
 	if err != nil {
 		return false, err
 	}
 	groups := r.recordingGroups(name)
 	gaps := findGaps(groups, queue, r.opts.Now())
-	if state.gaps.Store(int64(len(gaps))); len(gaps) > 0 {
-		i, tr := r.chooseGap(gaps, groups, state.waits)
-		if i < 0 {
-			return false, nil
-		}
+	state.gaps.Store(int64(len(gaps)))
+	var failure error
+	i, tr := r.chooseGap(gaps, groups, state.waits)
+	if i >= 0 {
 		gap := gaps[i]
-		res, err := r.recompute(ctx, name, gap, groups[gap.Group], tr)
-		if err != nil {
+		if res, err := r.recompute(ctx, name, gap, groups[gap.Group], tr); err != nil {
 			backoff := min(max(2*state.waits[waitKey(gap)].backoff, r.cfg.PollInterval), time.Hour)
 			state.waits[waitKey(gap)] = wait{retryAt: time.Now().Add(backoff), backoff: backoff}
-			return true, fmt.Errorf("group %q from %s: %w", groups[gap.Group].Name, cliutil.Time(tr.From), err)
+			failure = fmt.Errorf("group %q from %s: %w", groups[gap.Group].Name, cliutil.Time(tr.From), err)
+		} else {
+			delete(state.waits, waitKey(gap))
+			gaps = slices.Replace(gaps, i, i+1, followUps(groups, gap, tr, res, r.opts.Now().UnixMilli())...)
+			gaps = findGaps(groups, slices.DeleteFunc(gaps, func(g late.Range) bool { return g.From > g.To }), r.opts.Now())
 		}
-		delete(state.waits, waitKey(gap))
-		now := r.opts.Now()
-		gaps = slices.Replace(gaps, i, i+1, followUps(groups, gap, tr, res, now.UnixMilli())...)
-		gaps = findGaps(groups, slices.DeleteFunc(gaps, func(g late.Range) bool { return g.From > g.To }), now)
+	} else if len(gaps) > 0 && len(objects) == 1 { // More than one would pile up behind a gap that keeps failing.
+		return false, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	if err := late.Add(ctx, r.opts.Bucket, name, gaps...); err != nil {
-		return false, err
+		return false, cmp.Or(failure, err)
 	}
-	clear(state.objects)
 	state.gaps.Store(int64(len(gaps)))
 	err = bucket.Delete(ctx, r.opts.Bucket, objects...)
-	return len(gaps) > 0 && err == nil, err
+	return i >= 0 && len(gaps) > 0 && err == nil, cmp.Or(failure, err)
 }
 
 // chooseGap returns the index of the newest gap that is due, or -1, and the part of it to compute first. A gap is due

@@ -215,6 +215,13 @@ func TestFailingGapDelaysNoOther(t *testing.T) {
 		w.send(`temp{gpu="0"}`, 30, 39, constant(60))
 		w.until(55)
 		require.Equal(t, "30-39:1 40:stale", w.points("gpus"))
+		for n := range 5 {
+			w.send("other", n, n, constant(1))
+		}
+		w.until(56)
+		queues, err := late.List(t.Context(), w.bucket)
+		require.NoError(t, err)
+		require.Len(t, queues["a"], 1, "objects must not pile up behind the gap")
 	})
 }
 
@@ -287,6 +294,11 @@ func TestMissingFleetPagesAfterAnOutage(t *testing.T) {
 
 // An XID that only the backlog shows still has to be acted on, and counts as one failure.
 func TestModelContinuesFromRecomputedState(t *testing.T) {
+	t.Run("at once", func(t *testing.T) { testModelContinues(t, 31) })
+	t.Run("after a retry", func(t *testing.T) { testModelContinues(t, 34) })
+}
+
+func testModelContinues(t *testing.T, queueWritableAt float64) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.withModel()
 		w.sendGPU(0, 0, 9)
@@ -296,6 +308,9 @@ func TestModelContinuesFromRecomputedState(t *testing.T) {
 		w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(0)+"}", 15, 60, func(n int) float64 {
 			return map[bool]float64{true: 48, false: 45}[n < 20]
 		})
+		w.failUpload.Store(new("__varve__/late/"))
+		w.until(queueWritableAt)
+		w.failUpload.Store(nil)
 		w.until(50.5)
 		w.requireEmptyQueue()
 		require.Regexp(t, `^\[GPUNeedsReset 3[23]-\]$`, fmt.Sprint(w.allPages()))

@@ -37,7 +37,7 @@ type Ruler struct {
 	modelGate *fair.Gate
 	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
 	// cannot stop the others' backtests.
-	backtests, backfills *fair.Gate
+	backtests, backfills, modelBackfills *fair.Gate
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
 	uploads *fair.Gate
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
@@ -76,15 +76,16 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		source: &source{
 			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
-		gate:      fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
-		modelGate: fair.NewGate(cfg.MaxConcurrent, nil),
-		backtests: fair.NewGate(2, func(string) int { return 1 }),
-		backfills: fair.NewGate(1, func(string) int { return 1 }),
-		uploads:   fair.NewGate(2, func(string) int { return 1 }),
-		templates: fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
-		trials:    semaphore.NewWeighted(1),
-		quotas:    map[quotaKey]*rules.Quota{},
-		metrics:   newMetrics(opts.Registerer),
+		gate:           fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
+		modelGate:      fair.NewGate(cfg.MaxConcurrent, nil),
+		backtests:      fair.NewGate(2, func(string) int { return 1 }),
+		backfills:      fair.NewGate(1, func(string) int { return 1 }),
+		modelBackfills: fair.NewGate(1, func(string) int { return 1 }),
+		uploads:        fair.NewGate(2, func(string) int { return 1 }),
+		templates:      fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
+		trials:         semaphore.NewWeighted(1),
+		quotas:         map[quotaKey]*rules.Quota{},
+		metrics:        newMetrics(opts.Registerer),
 	}
 	if cfg.GPU != nil {
 		if r.model, err = gpu.New(*cfg.GPU); err != nil {

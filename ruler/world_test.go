@@ -53,7 +53,7 @@ type world struct {
 	// configure may change the settings of the rulers that start later.
 	configure func(*ruler.Config, *ruler.Options)
 	// The bucket fails these operations on names with the prefix.
-	failList, failGet atomic.Pointer[string]
+	failList, failGet, failUpload atomic.Pointer[string]
 
 	mu       sync.Mutex
 	series   map[string]map[string]*promql.Series // By tenant and labels.
@@ -462,7 +462,7 @@ func (b memberBucket) Get(ctx context.Context, name string) (io.ReadCloser, erro
 }
 
 func (b memberBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
-	if b.m.dead.Load() {
+	if b.fails(&b.m.w.failUpload, name) {
 		return errDown
 	}
 	return b.Bucket.Upload(ctx, name, r, o...)

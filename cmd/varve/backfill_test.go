@@ -60,7 +60,11 @@ func (s *simulation) requireBackfill(file string, first int, outcomes string, ar
 	s.t.Helper()
 	want := strings.Fields(outcomes)
 	out, err := s.replay("backfill", file, pastDay(first), pastDay(first+len(want)), args...)
-	require.NoError(s.t, err)
+	if slices.Contains(want, "skipped") && !slices.Contains(want, "replaced") {
+		require.EqualError(s.t, err, "no day could be computed")
+	} else {
+		require.NoError(s.t, err)
+	}
 	for i, outcome := range want {
 		require.Contains(s.t, out, pastDay(first+i).Format(time.DateOnly)+"  "+outcome)
 	}

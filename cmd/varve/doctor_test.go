@@ -223,6 +223,7 @@ func TestDoctorReadsRecordedModel(t *testing.T) {
 	}
 	require.NoError(t, json.Unmarshal([]byte(p.examine("--json")), &got))
 	assert.True(t, got.ModelRunning)
+	assert.Contains(t, p.examine(), "Some GPUs are missing, such as 2 ")
 	assert.Equal(t, struct{ Reporting, Missing int }{1, 1}, got.GPUs)
 	require.NotEmpty(t, got.Alerts)
 	for _, a := range got.Alerts {

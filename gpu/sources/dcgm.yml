@@ -24,7 +24,7 @@ partitions:
   - {model: '.*\b([AH][18]00|H20|G?H200|G?B[23]00)X?\b.*', profile: '(?:\dc\.)?(\d)g\..*', share: $1/7}
 # The exporter often fails to map MIG instances to pods. One that holds more memory than this is in use.
 idle_partition_bytes: 268435456
-enable: {where: Add to the counters file of dcgm-exporter (--collectors), line: "$metric, $type, $field"}
+enable: {where: Add to the counters file of dcgm-exporter (--collectors), line: "$metric, $type, for Varve"}
 fields:
   utilization_ratio: [{metric: 'DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}', factor: 0.01}]
   partition_utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}'}]

@@ -68,10 +68,14 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
-	if slices.Contains(warnings, ruler.NoAlertmanager) {
-		d.Problems = slices.Insert(d.Problems, 0, gpu.Problem{
-			Summary: "ALERTS ARE FIRING, BUT NOBODY IS NOTIFIED.", Fix: "Start the rulers with --alertmanager.url.",
-		})
+	for _, warning := range warnings {
+		problem := gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
+		if warning == ruler.NoAlertmanager {
+			problem = gpu.Problem{
+				Summary: "ALERTS ARE FIRING, BUT NOBODY IS NOTIFIED.", Fix: "Start the rulers with --alertmanager.url.",
+			}
+		}
+		d.Problems = slices.Insert(d.Problems, 0, problem)
 	}
 	if c.JSON {
 		err = json.NewEncoder(e.Stdout).Encode(d)

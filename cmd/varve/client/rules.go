@@ -205,5 +205,8 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 		fmt.Fprintf(e.Stdout, "Days: %d replaced, %d unchanged, %d skipped.\n",
 			counts[ruler.Replaced], counts[ruler.Unchanged], counts[ruler.Skipped])
 	}
+	if err == nil && !c.DryRun && counts[ruler.Skipped] > 0 && counts[ruler.Replaced] == 0 {
+		return errors.New("no day could be computed")
+	}
 	return err
 }
