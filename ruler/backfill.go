@@ -270,8 +270,8 @@ func (b *backfill) compute(ctx context.Context, tr block.TimeRange) (_ *results,
 		return nil, errors.Join(err, os.RemoveAll(h.dir))
 	}
 	replay := rules.Replay{
-		Groups: b.groups, From: tr.From, To: tr.To - 1, Query: b.query, Append: h.append, MaxBytes: b.maxResultBytes(),
-		Before: h.addBefore,
+		Groups: b.groups, From: tr.From, To: tr.To - 1, Query: b.queryBehindModel, Append: h.append,
+		MaxBytes: b.maxResultBytes(), Before: h.addBefore,
 	}
 	if b.automatic {
 		replay.OnError = func(r *rules.Rule, err error) { h.errors[r] = err }
@@ -284,6 +284,17 @@ func (b *backfill) compute(ctx context.Context, tr block.TimeRange) (_ *results,
 		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 	return h, nil
+}
+
+// queryBehindModel makes an automatic backfill wait for the current step of the tenant's GPU model. On a busy machine,
+// it would otherwise delay alerts, and the steps that are missed would have to be computed again in turn.
+func (b *backfill) queryBehindModel(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	b.mu.Lock()
+	live := b.runners[modelID(b.tenant)]
+	b.mu.Unlock()
+	for b.automatic && live != nil && live.evaluating.Load() && sleep(ctx, 50*time.Millisecond) {
+	}
+	return b.query(ctx, q)
 }
 
 func (h *results) addBefore(m promql.Matrix) {

@@ -32,6 +32,8 @@ type runner struct {
 	ctx   context.Context
 	stop  context.CancelFunc
 	done  atomic.Bool
+	// evaluating is set during a step.
+	evaluating atomic.Bool
 
 	wanted atomic.Pointer[definition]  // Nil once the group has been deleted.
 	status atomic.Pointer[groupStatus] // Nil until the first evaluation.
@@ -214,6 +216,8 @@ func (r *runner) rewind(step rules.Steps) {
 // evaluate evaluates one step, notifies the Alertmanagers and saves the state.
 func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) {
 	start := time.Now()
+	r.evaluating.Store(true)
+	defer r.evaluating.Store(false)
 	errs := r.evalRules(ctx, d, step)
 	r.reportQuarantine(r.quarantine(d))
 	if ctx.Err() != nil {
