@@ -3,12 +3,13 @@ package gpu
 import (
 	"cmp"
 	"math"
-	"path"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 )
 
@@ -48,6 +49,8 @@ type history struct {
 	unchangedSince int64
 	repeats        int // Consecutive samples in which the vitals have not changed.
 	changes        int // Consecutive samples since the latched fault in which they have.
+
+	xidSeen int64 // The last sample with an XID since the GPU was reset.
 }
 
 // identity holds the labels of a GPU.
@@ -138,12 +141,13 @@ func (o *observation) scrapeTime(r *row) float64 {
 	return r.info.value
 }
 
-// twinID identifies a GPU that has the same serial number as another.
+// twinID identifies a GPU that has the same ID as another.
 func (r *row) twinID(cfg *Config) string {
-	return r.id + "@" + path.Join(r.first(cfg.ClusterLabels), r.node(cfg), r.position())
+	if place := r.place(cfg); place != r.id {
+		return r.id + "@" + place
+	}
+	return r.id + "@" + r.host()
 }
-
-func (r *row) position() string { return cmp.Or(r.slot(), r.first(r.Labels.Index)) }
 
 // findTwins notes the IDs that several GPUs have had at once. The inventory remembers them, so that a GPU keeps its ID
 // when its twin goes missing.
@@ -174,7 +178,7 @@ func (d *device) hasTwin(cfg *Config) bool {
 	}
 	for i, a := range d.info {
 		for _, b := range d.info[:i] {
-			if !a.IDsMayRepeat || a.read != b.read || a.partition != b.partition || !d.apart(a, b, cfg) {
+			if a.read != b.read || a.partition != b.partition || !d.apart(a, b, cfg) {
 				continue
 			}
 			if sinceA, sinceB := arrival(a), arrival(b); a.value >= sinceB && b.value >= sinceA {
@@ -185,11 +189,31 @@ func (d *device) hasTwin(cfg *Config) bool {
 	return false
 }
 
-// apart reports whether two rows are from different positions. Scrape jobs can differ in their names for a node, and
-// the partitions of one GPU can have indexes of their own.
+// transientName matches the generated names of pods and containers, and IP addresses. A node can have several.
+var transientName = regexp.MustCompile(`-[b-df-hj-np-tv-z2-9]{5}$|^[0-9a-f]{12}$|^[\d.]+$|:`)
+
+// apart reports whether two rows cannot be from one GPU, even through two scrapes or two exporters.
 func (d *device) apart(a, b *row, cfg *Config) bool {
-	return a.get("job") == b.get("job") &&
-		(a.first(cfg.NodeLabels) != b.first(cfg.NodeLabels) || a.position() != b.position() && d.shareOf(a) == 1)
+	differ := func(x, y string) bool { return x != y && x != "" && y != "" }
+	transient := func(r *row) bool {
+		name := r.node(cfg)
+		return name == r.get("pod") || r.ExporterPods.matches(name) || transientName.MatchString(name)
+	}
+	switch {
+	case a.IDsMayRepeat && differ(a.first(cfg.ClusterLabels), b.first(cfg.ClusterLabels)):
+		return true
+	case a.get("job") != b.get("job"): // Scrape jobs can differ in their names for a node.
+		return false
+	case a.node(cfg) != b.node(cfg) && strings.HasPrefix(a.id, "00000000-0000-"): // A redacted UUID.
+		return true
+	case a.node(cfg) != b.node(cfg):
+		return !transient(a) && !transient(b) && (a.IDsMayRepeat || a.host() == "" || a.host() != b.host())
+	case a.get(model.InstanceLabel) == b.get(model.InstanceLabel): // Partitions can have indexes of their own.
+		return a.value == b.value && differ(a.position(), b.position()) && d.shareOf(a) == 1
+	}
+	// Machines can have the same name, unless Kubernetes has named them.
+	return differ(a.host(), b.host()) && a.id == a.place(cfg) &&
+		cmp.Or(a.get("node"), a.get("pod"), b.get("node"), b.get("pod")) == ""
 }
 
 // vitals are the readings that keep changing on a working GPU. NaN means unknown.
@@ -251,7 +275,7 @@ func (d *device) update() {
 func (d *device) updateVitals() {
 	now := vitals{d.reading(fieldPower), d.reading(fieldTemperature), d.reading(fieldEnergy)}
 	if now.energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
-		d.fault = event{}
+		d.fault, d.xidSeen = event{}, 0
 	}
 	changed := false
 	for _, v := range [][2]*float64{
@@ -283,7 +307,11 @@ func (d *device) updateXID() {
 			current = e
 		}
 	}
-	d.xid = current
+	if current.code != 0 {
+		d.xid, d.xidSeen = current, d.sampleTime
+	} else if d.xid.code == d.fault.code || d.previousTime-d.xidSeen >= minSilence.Milliseconds() {
+		d.xid = event{} // Not sooner, or an old code that a few scrapes lack would return as an event.
+	}
 	// A GPU that had left the bus and works again has been rebooted, even if its energy counter is absent or has already
 	// passed its old value.
 	if d.fault.code == xidOffTheBus && !d.lost() && d.xid.code != d.fault.code {

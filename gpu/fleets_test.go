@@ -27,6 +27,7 @@ var expand = strings.NewReplacer(
 	"{A30,", `{UUID="GPU-02",gpu="2",modelName="NVIDIA A30",GPU_I_PROFILE="1g.6gb",`,
 	"{H100,", `{UUID="GPU-01",modelName="NVIDIA H100 80GB HBM3",GPU_I_PROFILE="1g.10gb",`,
 	"{VF,", `{gpu_id="0",card_series="Instinct MI300X VF",gpu_compute_partition_type="spx",cluster_name="amd",`,
+	"{DPX,", `{card_series="MI300X",gpu_compute_partition_type="dpx",`,
 	"{CPX,", `{serial_number="9",node="n1",card_series="MI300X",gpu_compute_partition_type="cpx",gpu_partition_id="0",`,
 )
 
@@ -49,7 +50,7 @@ var fleetCases = map[string]struct {
 		amd_gpu_gfx_activity{gpu_id="1",gpu_partition_id="0",hostname="n1",card_series="MI300X VF",serial_number="N/A"} 0
 		amd_gpu_gfx_activity{gpu_id="1",gpu_partition_id="0",hostname="n2",card_series="MI300X VF",serial_number="N/A"} 0`,
 		map[string]float64{"busy/ml/a": 600, "free//": 1200},
-		[]string{`varve:gpu_info{uuid="n1/0",model="MI300X VF"}`, "sum(varve:gpu_allocated) == 1"}},
+		[]string{`varve:gpu_info{uuid="n1/amd/0",model="MI300X VF"}`, "sum(varve:gpu_allocated) == 1"}},
 	"Slurm in pods": {`
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="slurm",exported_pod="worker-0",hpc_job="4711"} 90
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-02",exported_namespace="slurm",exported_pod="worker-0"} 0
@@ -121,7 +122,21 @@ var fleetCases = map[string]struct {
 		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n1",gpu="1",UUID="<<<NULL>>>",pci_bus_id="N/A"} 0
 		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n2",gpu="0",UUID="00000000-0000-0000",pci_bus_id="00000000:00:00.0"} 0
 		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n2",gpu="1",UUID="00000000-0000-0000",pci_bus_id="00000000:00:00.0"} 0`,
-		map[string]float64{"free//": 2400}, []string{`varve:gpu_info{uuid="n2/1"}`}},
+		map[string]float64{"free//": 2400}, []string{`varve:gpu_info{uuid="n2/nvidia/1"}`}},
+	"two vendors at one index": {`
+		gpu_gfx_activity{VF,hostname="n1"} 0
+		DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n1",gpu="0",cluster="amd"} 90`,
+		map[string]float64{"free//": 600, "busy//": 600}, nil},
+	"placeholders for workloads, and UUIDs in either case": {`
+		DCGM_FI_DEV_GPU_UTIL{UUID="GPU-AB12CD34-0000-4000-8000-00000000000F",hpc_job="0"} 0
+		nvidia_smi_gpu_info{uuid="gpu-ab12cd34-0000-4000-8000-00000000000f"} 1
+		gpu_gfx_activity{serial_number="PCB5",job_id="N/A",pod="N/A"} 0`,
+		map[string]float64{"free//": 1200}, []string{`varve:gpu_info{uuid="PCB5"}`}},
+	"a MIG instance has no activity": {`
+		DCGM_FI_DEV_GPU_TEMP{A30,GPU_I_ID="1",pod="a"} 50
+		DCGM_FI_DEV_GPU_TEMP{A30,GPU_I_ID="2",pod="b"} 50
+		DCGM_FI_PROF_GR_ENGINE_ACTIVE{A30,GPU_I_ID="1",pod="a"} 1`,
+		map[string]float64{"busy//a": 150, "unknown//b": 150, "free//": 300}, nil},
 	"the exporter's pod has an unusual name": {`
 		DCGM_FI_DEV_GPU_UTIL{instance="a:9400",UUID="GPU-01",namespace="monitoring",pod="probe-x"} 0
 		up{instance="a:9400",namespace="monitoring",pod="probe-x"} 1`,
@@ -279,12 +294,46 @@ var fleetStories = map[string]struct {
 		db.page(`amd_gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0",pod="a"} 90`, 0, 60)
 		db.page(`amd_gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="1"} 0`, 0, 29)
 	}, map[string]float64{"busy//a": 600, "unknown//": 600}, "GPUMissing:critical=1", map[string]string{
-		`varve:gpu_healthy{uuid="123@n1/0"} == 1`: "1-60", `varve:gpu_info{uuid="123"}`: "0-0",
+		`varve:gpu_healthy{uuid="123@n1/amd/0"} == 1`: "1-60", `varve:gpu_info{uuid="123"}`: "0-0",
 	}},
 	"GPUs of two nodes have one serial number, and are scraped in turn": {func(db memDB) {
 		db.scrape(`gpu_gfx_activity{serial_number="123",hostname="n1",gpu_id="0"}`, 0, 60, 4, func(int) float64 { return 0 })
 		db.scrape(`gpu_gfx_activity{serial_number="123",hostname="n2",gpu_id="0"}`, 2, 60, 4, func(int) float64 { return 9 })
 	}, map[string]float64{"free//": 600, "busy//": 600}, "", map[string]string{"count(varve:gpu_info) == 2": "5-60"}},
+	"GPUs have the same UUID, serial number or host name": {func(db memDB) {
+		db.page(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-ab12",Hostname="n1",gpu="0"} 90
+			DCGM_FI_DEV_GPU_UTIL{UUID="GPU-ab12",Hostname="n2",gpu="0"} 0
+			DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="ubuntu",instance="10.0.0.1:9400",gpu="0"} 90
+			DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="ubuntu",instance="10.0.0.2:9400",gpu="0"} 0
+			gpu_gfx_activity{serial_number="9",hostname="n3",gpu_id="0",cluster="a"} 90
+			gpu_gfx_activity{serial_number="9",hostname="n3",gpu_id="0",cluster="b"} 0`, 0, 60)
+	}, map[string]float64{"busy//": 1800, "free//": 1800}, "",
+		map[string]string{`varve:gpu_info{uuid="ubuntu/nvidia/0@10.0.0.2"}`: "1-60"}},
+	"GPUs have zeros for UUIDs": {func(db memDB) {
+		for i := range 2 {
+			db.page(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="0",Hostname="n1",gpu="%d"} 0
+				nvidia_smi_gpu_info{uuid="00000000-0000-0000-0000-000000000000",instance="10.0.0.%[1]d:9835"} 1`, i), 0, 60)
+		}
+	}, map[string]float64{"free//": 1200, "unknown//": 1200}, "", nil},
+	"GPUs have two exporters, a new address, or another index for a while": {func(db memDB) {
+		for i, name := range []string{"mon-x7k2p", "mon-bcdfg"} {
+			db.page(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-1",Hostname=%q,instance="10.0.0.%d:9400"} 0
+				DCGM_FI_DEV_GPU_UTIL{RTX,node="n2",gpu="0",instance="10.0.1.%[2]d:9400"} 0
+				DCGM_FI_DEV_GPU_UTIL{UUID="GPU-3",Hostname="c%[2]d",instance="n3:940%[2]d"} 0`, name, i), 0, 60)
+			db.page(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{RTX,Hostname="n4",gpu="0",instance="10.0.2.%d:1"} 0`, i), 31*i, 30+30*i)
+		}
+		for _, boot := range [][3]int{{1, 0, 9}, {0, 10, 14}, {1, 15, 60}} {
+			db.page(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-5",Hostname="n5",gpu="%d"} 0`, boot[0]), boot[1], boot[2])
+		}
+		db.dropStaleMarkers()
+	}, map[string]float64{"free//": 3000}, "", map[string]string{"count(varve:gpu_info) == 5": "0-60"}},
+	"partitioned GPUs have no serial number, or the same": {func(db memDB) {
+		for i := range 4 {
+			db.page(fmt.Sprintf(`gpu_gfx_activity{DPX,hostname="n1",gpu_id="%d",gpu_partition_id="%d"} 0
+				gpu_gfx_activity{DPX,serial_number="9",hostname="m%d",gpu_id="%[2]d",gpu_partition_id="%[2]d"} 0`,
+				i, i%2, i/2), 0, 60)
+		}
+	}, map[string]float64{"free//": 2400}, "", map[string]string{"count(varve:gpu_info) == 4": "1-60"}},
 	"a GPU moves twice without staleness markers, and another is scraped twice": {func(db memDB) {
 		db.page(`gpu_gfx_activity{serial_number="1",hostname="n1",gpu_id="0"} 0`, 0, 9)
 		db.page(`gpu_gfx_activity{serial_number="1",hostname="n1",gpu_id="1"} 0`, 10, 14)
@@ -398,11 +447,18 @@ func TestBadSourceFiles(t *testing.T) {
 		"source: dcgm\nlabel: {}":                                            "line 2: field label not found",
 		"source: new\nfields:\n  power_watts: [{metric: a}]":                 "has no presence",
 		"source: new\npresence: [a]":                                         "id, index or slot is required",
+		"source: dcgm\nfields:\n  power_watts: [{metric: a, factor: 0}]":     "line 3: factor must be",
+		"source: dcgm\nfields:\n  power_watts: [{metric: a, limit: 1}]":      "line 3: only temperature_celsius and",
+		"source: dcgm\nlabels: {uuid: [x]}":                                  "line 2: field uuid not found",
+		"source: dcgm\nlabels: {id: x}":                                      "line 2: unexpected string `x`, want a list",
+		"source: dcgm\nlabels: []":                                           "line 2: unexpected list, want a mapping",
+		"source: dgcm\nexporter_pods: a":                                     "the built-in ones are amd, ceems, dcgm,",
 		"source: dcgm\npresence: [null]":                                     "presence: an entry is empty",
 	} {
 		_, err := Parse("my.yml", []byte(file), DefaultConfig().Defaults)
 		assert.ErrorContains(t, err, "my.yml: ", file)
 		assert.ErrorContains(t, err, want, file)
+		assert.NotRegexp(t, `struct|gpu\.`, err, file)
 	}
 }
 

@@ -107,6 +107,7 @@ func isRaw(s rules.Selector) bool {
 
 // loadSources returns the built-in sources, changed by the given source files, and then the new ones among those.
 func loadSources(custom ...[]byte) (sources []*source, _ error) {
+	var builtin []string
 	entries, _ := files.ReadDir("sources") // It is embedded.
 	for _, e := range entries {
 		s := &source{}
@@ -114,7 +115,7 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 		if err := parseSource(s, content); err != nil {
 			return nil, fmt.Errorf("%s: %w", e.Name(), err)
 		}
-		sources = append(sources, s)
+		sources, builtin = append(sources, s), append(builtin, s.Name)
 	}
 	var errs error
 	for _, content := range custom {
@@ -123,7 +124,11 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 		if i < 0 {
 			i, sources = len(sources), append(sources, &source{})
 		}
-		errs = errors.Join(errs, parseSource(sources[i], content))
+		err := parseSource(sources[i], content)
+		if err != nil && i >= len(builtin) {
+			err = fmt.Errorf("%w (%q is a new source; the built-in ones are %s)", err, name, strings.Join(builtin, ", "))
+		}
+		errs = errors.Join(errs, err)
 	}
 	for _, s := range sources { // The sizes of partitions depend on the hardware, not on its exporter.
 		if i := slices.IndexFunc(sources, func(o *source) bool { return o.Vendor == s.Vendor }); s.Partitions == nil {

@@ -60,7 +60,8 @@ func divide(entries []entry, d *device, reporting bool, utilization float64, usa
 		if rest, active = rest-u.share, active+u.active; state != "" {
 			entries = append(entries, entry{state, u.owner, u.share})
 		} else {
-			entries = append(entries, entry{Busy, u.owner, u.active}, entry{Idle, u.owner, u.share - u.active})
+			entries = append(entries, entry{Busy, u.owner, u.active}, entry{Unknown, u.owner, u.unknown},
+				entry{Idle, u.owner, u.share - u.active - u.unknown})
 		}
 	}
 	if state != "" {

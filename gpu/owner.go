@@ -45,6 +45,9 @@ func (r *row) claims(stems map[string]string) *claim {
 		job: r.first(r.Labels.Job), pod: workloadKey{r.first(r.Labels.Namespace), r.first(r.Labels.Pod)},
 		targetPod: targetKey{r.get(model.InstanceLabel), r.get("pod")},
 	}
+	if c.job == "0" || c.job != "" && placeholder.MatchString(c.job) {
+		c.job = ""
+	}
 	stem, ok := stems[c.pod.name]
 	if !ok && fields[r.field]&ofScheduler == 0 {
 		stem = generatedSuffix.ReplaceAllString(c.pod.name, "")
@@ -130,7 +133,8 @@ func (t *tracker) namesWorkload(r *row) bool {
 	switch c := r.claims(t.stems); {
 	case c.job != "":
 		return true
-	case c.pod.name == "" || len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}] != 0:
+	case c.pod.name == "" || c.pod.name == "N/A",
+		len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}] != 0:
 		return false
 	default:
 		return c.pod.name != c.targetPod.pod || !t.exporterPods[c.targetPod] && !r.ExporterPods.matches(c.pod.name)
@@ -253,6 +257,9 @@ func (d *device) activity(h holder, utilization float64) float64 {
 			return p.value
 		}
 	}
+	if h.row.partition != "" && len(h.row.Fields[fieldPartition]) > 0 { // The GPU's average says nothing about it.
+		return math.NaN()
+	}
 	for _, u := range d.utilizations {
 		if len(d.utilizations) > 1 && labels.Equal(u.Metric, h.row.Metric) {
 			return u.value
@@ -265,7 +272,8 @@ func (d *device) activity(h holder, utilization float64) float64 {
 type usage struct {
 	*owner
 	share, busy float64
-	active      float64 // The part of share that is not idle.
+	// The parts of share that are not idle, and that have no known activity.
+	active, unknown float64
 }
 
 // recordOwners divides a GPU among its workloads. Those that share a partition get equal parts of it. It returns false
@@ -289,6 +297,8 @@ func recordOwners(out *output, d *device, utilization, power float64) (usages []
 		total += share
 		if activity >= busyThreshold {
 			usages[i].active += share
+		} else if math.IsNaN(activity) {
+			usages[i].unknown += share
 		}
 	}
 	if math.IsNaN(total) {
@@ -300,6 +310,7 @@ func recordOwners(out *output, d *device, utilization, power float64) (usages []
 		u.share *= scale
 		u.busy *= scale
 		u.active *= scale
+		u.unknown *= scale
 		out.add(metricShare, u.share, u.labels...)
 		out.add(metricWorkloadBusy, u.busy, u.labels...)
 		out.add(metricWorkloadPower, u.share*power, u.labels...)

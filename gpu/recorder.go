@@ -191,7 +191,7 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 	case metric == metricAllocated:
 		d.ownershipKnown = true
 	case get("reason") == reasonMissing:
-		d.sampleTime = millis(v)
+		d.sampleTime, d.ownershipKnown = millis(v), get("ownership") != ""
 	case get("reason") == reasonFrozen:
 		d.unchangedSince, d.repeats = millis(v), minFrozenRepeats
 	case get("reason") == reasonXID:

@@ -8,6 +8,7 @@ import (
 	"path"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/prometheus/common/model"
@@ -59,6 +60,10 @@ func (r *row) node(cfg *Config) string {
 			return v
 		}
 	}
+	return r.host()
+}
+
+func (r *row) host() string {
 	if host, _, err := net.SplitHostPort(r.get(model.InstanceLabel)); err == nil {
 		return host
 	}
@@ -85,12 +90,25 @@ func (r *row) identify(cfg *Config) string {
 			return NormalizeID(id)
 		}
 	}
-	node, position := r.node(cfg), r.position()
-	if node == "" || position == "" || r.field == fieldPresence && r.first(r.Labels.Model) == "" {
+	if r.node(cfg) == "" || r.position() == "" || r.field == fieldPresence && r.first(r.Labels.Model) == "" {
 		return ""
 	}
-	if id := path.Join(r.first(cfg.ClusterLabels), node, position); len(id) <= maxPositionLength {
-		return id
+	return r.place(cfg)
+}
+
+func (r *row) position() string { return cmp.Or(r.slot(), r.first(r.Labels.Index)) }
+
+// place says where in the fleet the row's GPU is. Each vendor numbers its GPUs from 0.
+func (r *row) place(cfg *Config) string {
+	position := r.position()
+	if r.PartitionsHaveIndexes {
+		index, _ := strconv.Atoi(position)
+		if n, _ := strconv.Atoi(r.first(r.Labels.Partition)); n > 0 && n <= index {
+			position = strconv.Itoa(index - n)
+		}
+	}
+	if place := path.Join(r.first(cfg.ClusterLabels), r.node(cfg), r.Vendor, position); len(place) <= maxPositionLength {
+		return place
 	}
 	return ""
 }
@@ -99,8 +117,14 @@ func (r *row) identify(cfg *Config) string {
 // have every step computed again.
 const maxPositionLength = 1024
 
-// NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on whether NVIDIA's prefix is part of it.
-func NormalizeID(id string) string { return strings.TrimPrefix(id, "GPU-") }
+// NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on the prefix and the case of a UUID.
+func NormalizeID(id string) string {
+	uuid := strings.TrimPrefix(strings.ToLower(id), "gpu-")
+	if strings.HasPrefix(id, "GPU-") || len(uuid) == 36 && strings.Count(uuid, "-") == 4 && !strings.Contains(id, "/") {
+		return uuid
+	}
+	return id
+}
 
 // presence is what the presence rows of a source tell the reads of its fields.
 type presence struct {

@@ -44,6 +44,7 @@ type source struct {
 		Share          string
 	}
 	PartitionsAreComplete bool    `yaml:"partitions_are_complete"`
+	PartitionsHaveIndexes bool    `yaml:"partitions_have_indexes"`
 	IdlePartitionBytes    float64 `yaml:"idle_partition_bytes"`
 }
 
@@ -58,20 +59,44 @@ type metric struct {
 
 func (m metric) isCounter(f field) bool { return fields[f]&isCounter != 0 || m.Function == "rate" }
 
+// goType matches the name of a type in an error of the YAML decoder. yamlTerms rewords what its group leaves of it.
+var (
+	goType    = regexp.MustCompile(`(?m)( in type| into (?:\[\]|\w+)).*$`)
+	yamlTerms = strings.NewReplacer("yaml: unmarshal errors:\n  ", "", " in type", "", "cannot unmarshal", "unexpected",
+		"!!seq", "list", "!!map", "mapping", "!!str", "string", "!!", "", " into []", ", want a list",
+		" into map", ", want a mapping", " into struct", ", want a mapping", " into gpu", ", want a mapping",
+		" into float64", ", want a number", " into bool", ", want true or false", " into string", ", want a string")
+)
+
 // parseSource applies a source file to s. The keys that the file lacks keep their values.
 func parseSource(s *source, content []byte) error {
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(s); err != nil {
-		return err
+		return errors.New(yamlTerms.Replace(goType.ReplaceAllString(err.Error(), "$1")))
 	}
+	var written struct {
+		Fields map[field][]struct{ Factor, Limit yaml.Node }
+	}
+	_ = yaml.Unmarshal(content, &written) // It has just been decoded.
 	for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
+		for i, m := range written.Fields[name] {
+			if v := s.Fields[name][i].Factor; !m.Factor.IsZero() && (v == 0 || math.IsNaN(v) || math.IsInf(v, 0)) {
+				return errorAt(&m.Factor, "factor must be a number other than 0")
+			}
+			if !m.Limit.IsZero() && name != fieldTemperature && name != fieldMemoryTemperature {
+				return errorAt(&m.Limit, "only %s and %s have a limit", fieldTemperature, fieldMemoryTemperature)
+			}
+		}
 		switch {
 		case slices.ContainsFunc(s.Fields[name], func(m metric) bool { return m.Selector == nil }):
 			return fmt.Errorf("field %s: an entry has no metric", name)
 		case len(s.Presence) == 0 && fields[name]&ofScheduler == 0 && name != fieldHolder:
 			return fmt.Errorf("field %s: the source has no presence, the metrics that every GPU reports", name)
 		}
+	}
+	if len(s.Presence) == 0 && s.Fields == nil {
+		return errors.New("the source has neither presence nor fields")
 	}
 	if slices.ContainsFunc(s.Presence, func(s selector) bool { return s == nil }) {
 		return errors.New("presence: an entry is empty")

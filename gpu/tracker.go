@@ -302,10 +302,10 @@ func (t *tracker) record(out *output) {
 		if !d.own {
 			continue
 		}
+		d.ownershipKnown = d.ownershipKnown || attributed[[2]string{d.cluster, d.job}]
 		out.begin(d)
 		t.recordHealth(out, d, d.reporting(t.time))
 		out.add(metricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
-		d.ownershipKnown = d.ownershipKnown || attributed[[2]string{d.cluster, d.job}]
 		if d.reporting(t.time) {
 			t.recordUse(ledger, d)
 		} else {
@@ -365,6 +365,8 @@ func (t *tracker) recordHealth(out *output, d *device, reporting bool) {
 		out.add(metricFault, seconds(since), append(more, "reason", reason)...)
 	}
 	switch {
+	case !reporting && d.ownershipKnown: // A restore cannot tell from metricAllocated, which is absent.
+		fault(reasonMissing, d.sampleTime, "ownership", "known")
 	case !reporting:
 		fault(reasonMissing, d.sampleTime)
 	case d.frozen():

@@ -183,6 +183,17 @@ var inventoryCases = map[string]struct {
 		db.working(gpuB, 5, 60)
 		db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuB+"}", 5, 60, 31)
 	}, "0-60", "40-60", "GPUNeedsReset:critical=1"},
+	"XID from before the first sample that a scrape lacks, and then again": {func(db memDB) {
+		db.working(gpuA, 0, 60)
+		db.constant(xidA, 0, 10, 48)
+		db.constant(xidA, 12, 29, 48)
+		db.constant(xidA, 40, 60, 48)
+	}, "0-60", "40-60", "GPUNeedsReset:critical=1"},
+	"missing after its last workload": {func(db memDB) {
+		db.working(gpuA+`, pod="train"`, 0, 9)
+		db.working(gpuA, 40, 60)
+		db.working(gpuB, 0, 60)
+	}, "0-60", "10-39", "GPUMissing:critical=1"},
 	"dated XID from before the first sample, and then again": {func(db memDB) {
 		db.constant(`nvidia_smi_gpu_info{uuid="a"}`, 0, 60, 1)
 		db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 60, 40)
@@ -277,7 +288,8 @@ func TestRestore(t *testing.T) {
 					wanted := func(p promql.FPoint) bool { return q.Steps.Start <= p.T && p.T <= q.Steps.End }
 					return filter(sources[q.Expr], wanted), err
 				}
-				m, err := tracker.New(rules.Shard{}, 0).Record(t.Context(), query, rules.StepsIn(minute(from), minute(60), time.Minute))
+				steps := rules.StepsIn(minute(from), minute(60), time.Minute)
+				m, err := tracker.New(rules.Shard{}, 0).Record(t.Context(), query, steps)
 				require.NoError(t, err)
 				return m
 			}

@@ -28,6 +28,7 @@ partitions:
   - {model: .*MI308X.*, profile: "(?i)cpx", share: 1/4}
   - {model: .*MI3(00|25|5.)X.*, profile: "(?i)cpx", share: 1/8}
 partitions_are_complete: true
+partitions_have_indexes: true
 enable: {where: Add to GPUConfig.Fields in the config.json of device-metrics-exporter, line: '"$METRIC",'}
 fields:
   utilization_ratio: [{metric: gpu_gfx_activity, factor: 0.01}]
