@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/benchmarks/demo"
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
+	demomodel "github.com/varvedb/varve/cmd/fleetgen/model"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -149,7 +150,7 @@ func TestDashboards(t *testing.T) {
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
 	periods := []demo.Period{{From: end.Add(-2 * time.Hour), To: end, Config: cfg, Step: time.Minute}}
-	require.NoError(t, demo.Write(t.Context(), bkt, "demo", periods))
+	require.NoError(t, demo.Write(t.Context(), bkt, "demo", periods, demomodel.Record))
 	varve := startVarve(t, dir, "--gpu.model").withTenant("demo")
 	views := map[string]view{}
 	for _, name := range gpuDashboards {

@@ -4,11 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"os"
 	"runtime"
 	"slices"
-	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/histogram"
@@ -23,15 +21,18 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Write uploads consecutive periods, with their GPU model, as one block for each UTC day. This takes a fraction of the
-// time of remote write. A ruler could compute the model too, but only at its own interval, which would take minutes.
-func Write(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Period) error {
+// Recorder passes the results of rules for the steps that account for a period to store.
+type Recorder func(
+	ctx context.Context, p Period, stored storage.Queryable, store func(context.Context, promql.Matrix) error,
+) error
+
+// Write uploads consecutive periods, with what record makes of them, as one block for each UTC day. This takes a
+// fraction of the time of remote write.
+func Write(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Period, record Recorder) error {
 	dir, err := os.MkdirTemp("", "fleetgen")
 	if err != nil {
 		return err
@@ -47,8 +48,12 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Pe
 			return err
 		}
 	}
+	stored := storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
+		return tsdb.NewBlockQuerier(tsdb.NewRangeHead(head, mint, maxt), mint, maxt)
+	})
+	store := func(ctx context.Context, m promql.Matrix) error { return build.Append(ctx, head, m) }
 	for _, p := range periods {
-		if err := record(ctx, head, p); err != nil {
+		if err := record(ctx, p, stored, store); err != nil {
 			return err
 		}
 	}
@@ -88,26 +93,6 @@ func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
 		})
 	}
 	return group.Wait()
-}
-
-// record appends the GPU model for the steps that account for a period.
-func record(ctx context.Context, head *tsdb.Head, p Period) error {
-	cfg := gpu.DefaultConfig()
-	cfg.Interval = p.Step
-	model, err := gpu.New(cfg)
-	if err != nil {
-		return err
-	}
-	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: math.MaxInt32, Timeout: time.Hour})
-	stored := storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
-		return tsdb.NewBlockQuerier(tsdb.NewRangeHead(head, mint, maxt), mint, maxt)
-	})
-	_, err = rules.Replay{
-		Groups: []*rules.Group{model.Group(nil).Recording()}, From: p.From.UnixMilli() + 1, To: p.To.UnixMilli(),
-		Query:  func(ctx context.Context, q rules.Query) (promql.Matrix, error) { return q.Exec(ctx, engine, stored) },
-		Append: func(ctx context.Context, m promql.Matrix) error { return build.Append(ctx, head, m) },
-	}.Run(ctx)
-	return err
 }
 
 // appender implements fleet.Appender.

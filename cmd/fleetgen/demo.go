@@ -11,6 +11,7 @@ import (
 
 	"github.com/varvedb/varve/benchmarks/demo"
 	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/cmd/fleetgen/model"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
@@ -34,7 +35,7 @@ func (c *demoCommand) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return demo.Write(ctx, bkt, "anonymous", scenario.Periods())
+	return demo.Write(ctx, bkt, "anonymous", scenario.Periods(), model.Record)
 }
 
 func (c *demoCommand) live(ctx context.Context, scenario demo.Scenario) error {

@@ -390,11 +390,12 @@ func (s *simulation) backfill() {
 	expr = fmt.Sprintf(`label_replace(%s, "node", "n%s", "", "")`, expr, team)
 	out, err := s.replay("backfill", ruleFile("z", expr), start, start.Add(day))
 	s.logf("backfill z{team=%q} from %s: %q", team, from.Format("01-02 15:04"), out)
-	require.NoError(s.t, err)
 	if strings.Contains(out, "1 skipped") {
+		require.Error(s.t, err)
 		require.Regexp(s.t, "expired|can still be canceled", out)
 		return
 	}
+	require.NoError(s.t, err)
 	maps.DeleteFunc(s.samples, func(id sampleID, _ *sampleState) bool {
 		return id.name == "z" && time.UnixMilli(id.t).Truncate(day).Equal(start)
 	})
