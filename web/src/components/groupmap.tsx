@@ -19,10 +19,12 @@ export function looksOf(group: Group, mode: Mode): Look[] {
   const faulty = [look("unknown", missing), look("unhealthy", states.unhealthy)];
   const others = gpus - missing - states.unhealthy;
   const unknown = states.unknown! - missing;
+  const active = states.busy! + states.stalled! + states.blocked!; // The others add next to nothing to the mean.
   let looks = [
-    // The other GPUs add next to nothing to the mean.
-    look("busy", states.busy, { utilization: utilization && (utilization * workingGPUs(group)) / states.busy! }),
+    look("busy", states.busy, { utilization: utilization && (utilization * workingGPUs(group)) / active }),
     look("idle", states.idle),
+    look("stalled", states.stalled),
+    look("blocked", states.blocked),
     look("free", states.free, { utilization: 0 }),
     look("unknown", unknown),
   ];

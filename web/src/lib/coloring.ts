@@ -1,7 +1,7 @@
 // What the heat map's colors can stand for.
 import { type Unit, compareText, format } from "./format";
 import { clamp, groupBy, max, sum } from "./math";
-import { type GPU, type State, states } from "./model";
+import { type GPU, type State, WAITING, states } from "./model";
 import { CATEGORIES, category, cssValue, rampColor } from "./theme";
 
 /** What decides a GPU's color. With a count, it stands for that many GPUs. */
@@ -27,13 +27,16 @@ function scale(field: "utilization" | "temperature" | "power", unit: Unit, low: 
   };
 }
 
-/** Waste must not look like free capacity, so GPUs that are allocated but idle have their own color. */
+const keysOf = (some: State[]) => some.map((state) => ({ label: states[state], color: state }));
+
+/** Waste must look like neither free capacity nor work, so GPUs that are held to no use have their own colors. */
 function byUtilization(): Coloring {
   const base = scale("utilization", "ratio", 0, 1);
+  const useless: State[] = ["idle", ...WAITING];
   return {
     ...base,
-    color: (gpu) => (gpu.state === "idle" ? cssValue("idle") : base.color(gpu)),
-    keys: [{ label: states.idle, color: "idle" }],
+    color: (gpu) => (useless.includes(gpu.state) ? cssValue(gpu.state) : base.color(gpu)),
+    keys: keysOf(useless),
   };
 }
 
@@ -41,7 +44,7 @@ function byHealth(): Coloring {
   return {
     color: (gpu) => (gpu.state === "unknown" ? undefined : cssValue(gpu.state)),
     text: (gpu) => gpu.state,
-    keys: (["busy", "idle", "free"] as State[]).map((state) => ({ label: states[state], color: state })),
+    keys: keysOf(["busy", "idle", ...WAITING, "free"]),
   };
 }
 

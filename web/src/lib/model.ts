@@ -2,13 +2,15 @@
 import { type Client, type Labels, type Matchers, type Sample, selector } from "./api";
 import { compareText } from "./format";
 import { groupBy, max, mean, sum } from "./math";
-import { MINUTE, type Window, formatDuration } from "./time";
+import { HOUR, MINUTE, type Window, clock, formatDuration } from "./time";
 import { type Params, href, param } from "./url";
 
 /** The states of the ledger. Each has a color of the same name. */
 export const states = {
   busy: "Busy",
   idle: "Allocated but idle",
+  stalled: "Stalled",
+  blocked: "Blocked by a failure",
   free: "Free",
   unhealthy: "Unhealthy",
   unknown: "Unknown",
@@ -39,6 +41,10 @@ export const MODEL_DELAY = 2 * MINUTE;
 
 export const SHARE = "varve:gpu_workload_share_ratio";
 export const FAULT = "varve:gpu_fault_timestamp_seconds";
+
+/** The states that readings alone do not reveal, so that they are taken from the ledger. */
+export const WAITING: State[] = ["stalled", "blocked"];
+export const LEDGER = "varve:ledger_gpu_seconds";
 
 /** Returns the expression of the GPUs that are close to a temperature limit, by the thresholds of the alerts. */
 export const hotGPUs = (match: string) =>
@@ -84,7 +90,7 @@ export class Snapshot {
 
   constructor(
     private api: Client,
-    labels: Matchers,
+    private labels: Matchers,
     private time: number,
     private restricted: boolean,
     private narrow = (query: string) => query,
@@ -101,10 +107,11 @@ export class Snapshot {
     const location = "cluster, rack, node, gpu, uuid";
     const own = this.restricted ? ` or on (uuid) group by (${location}) (${SHARE}${match})` : "";
     fields = ["utilization", ...fields];
-    const [gpus, owners, faults, allocated, ...values] = await Promise.all([
+    const [gpus, owners, faults, waiting, allocated, ...values] = await Promise.all([
       this.query(`group by (${location}, model) (varve:gpu_info${match})${own}`).then(inventory),
       this.query(`sum by (uuid, cluster, team, workload, user) (${SHARE}${match})`),
       this.query(`max by (uuid, reason, xid) (${FAULT}${match})`),
+      this.query(`group by (uuid, state) (${LEDGER}${selector({ ...this.labels, state: WAITING })})`),
       // A restricted credential may see that a GPU is allocated, but not to whom.
       this.restricted ? this.query(`max by (uuid) (varve:gpu_allocated${match}) > 0`) : [],
       ...fields.map(this.read),
@@ -115,6 +122,10 @@ export class Snapshot {
     assign(gpus, fields, values);
     const taken = new Set(allocated.map((s) => s.labels.uuid));
     for (const gpu of gpus.values()) gpu.state = stateOf(gpu, gpu.owners.length > 0 || taken.has(gpu.labels.uuid));
+    for (const { labels } of waiting) {
+      const gpu = gpus.get(labels.uuid);
+      if (gpu && gpu.state !== "unknown" && !gpu.faults.length) gpu.state = labels.state as State;
+    }
     return [...gpus.values()];
   }
 
@@ -201,9 +212,22 @@ export const faultName = (l: Labels) => (l.xid ? `XID ${l.xid}` : (reasons[l.rea
 /** The time that links carry over. The fleet's selected instant becomes the end of the next page's window. */
 const sameTime = (): Params => ({ range: param("range"), end: param("at") || param("end") });
 
+/** Returns the parameters of a time range, for links. A range that ends about now follows the clock. */
+export const during = (start: number, end: number): Params => ({
+  range: formatDuration(Math.ceil((end - start) / MINUTE) * MINUTE),
+  end: end < clock() - MODEL_DELAY ? Math.round(end) : undefined,
+});
+
+/** Like during, for an event. It adds the time before and after, against which the event stands out. */
+export function around(start: number, end = start) {
+  const margin = Math.max(HOUR / 2, (end - start) / 4);
+  return during(start - margin, Math.min(end + margin, clock()));
+}
+
 /** These return the pages of what a label set names. */
 export const links = {
   fleet: (filter: Params) => href("", filter),
+  rack: ({ cluster, rack }: Labels, time = sameTime()) => href("", { cluster, rack, ...time }),
   node: ({ cluster, node }: Labels, time = sameTime()) => href("node", { cluster, node, ...time }),
   gpu: ({ uuid }: Labels, time = sameTime()) => href("gpu", { uuid, ...time }),
   workload: ({ cluster, team, workload }: Labels, time = sameTime()) =>

@@ -4,11 +4,13 @@ import { groupBy, max, sum } from "./math";
 import {
   BUSY_RATIO,
   FAULT,
+  LEDGER,
   type Reading,
   SHARE,
   Snapshot,
   type State,
   type Totals,
+  WAITING,
   compareLocations,
   hotGPUs,
   nodeKey,
@@ -41,7 +43,8 @@ export interface Group {
 }
 
 /** Counts the GPUs that have a utilization and no fault. */
-export const workingGPUs = ({ states }: Group) => sum([states.busy, states.idle, states.free]);
+export const workingGPUs = ({ states }: Group) =>
+  sum([states.busy, states.idle, states.stalled, states.blocked, states.free]);
 
 export interface Summary {
   groups: Group[];
@@ -90,12 +93,18 @@ export class Overview {
   private working = (m: string, test: string) =>
     `${this.read("utilization_ratio", m)} ${test} unless on (uuid) ${FAULT}${m}`;
   private missing: Expr = (m) => FAULT + also(m, 'reason="missing"');
+  private booked = (m: string, states: State[]) => LEDGER + also(m, `state=~"${states.join("|")}"`);
+  private waiting = (m: string, states: State[]) =>
+    `group by (${LOCATION}) (${this.booked(m, states)}) unless on (uuid) ${FAULT}${m}`;
+  private running = (m: string, test: string) => `${this.working(m, test)} unless on (uuid) ${this.booked(m, WAITING)}`;
 
   /** The GPUs in each state, as in a Snapshot. */
   private states: Record<State, Expr> = {
-    busy: (m) => this.working(m, `>= ${BUSY_RATIO}`),
-    idle: (m) => `${this.working(m, `< ${BUSY_RATIO}`)} and on (uuid) ${this.held(m)}`,
-    free: (m) => `${this.working(m, `< ${BUSY_RATIO}`)} unless on (uuid) ${this.held(m)}`,
+    busy: (m) => this.running(m, `>= ${BUSY_RATIO}`),
+    idle: (m) => `${this.running(m, `< ${BUSY_RATIO}`)} and on (uuid) ${this.held(m)}`,
+    stalled: (m) => this.waiting(m, ["stalled"]),
+    blocked: (m) => this.waiting(m, ["blocked"]),
+    free: (m) => `${this.running(m, `< ${BUSY_RATIO}`)} unless on (uuid) ${this.held(m)}`,
     unhealthy: (m) => `group by (${LOCATION}) (${FAULT}${m}) unless on (uuid) ${this.missing(m)}`,
     unknown: (m) => `(${this.inventory(m)}) unless on (uuid) (${this.working(m, "")} or (${this.states.unhealthy(m)}))`,
   };
@@ -173,16 +182,19 @@ export class Overview {
     };
     if (first === color) preview(summary());
 
-    const [working, idle, teams] = await Promise.all([
-      each("count_values", (m) => this.working(m, `>= bool ${BUSY_RATIO}`), "", '"busy", '),
+    const [working, idle, stalls, blocks, teams] = await Promise.all([
+      each("count_values", (m) => this.running(m, `>= bool ${BUSY_RATIO}`), "", '"busy", '),
       each("count", this.states.idle),
+      each("count", this.states.stalled),
+      each("count", this.states.blocked),
       color === "team" ? each("sum", (m) => `${SHARE}${m} unless on (uuid) ${FAULT}${m}`, ", team") : undefined,
     ]);
     groups = groups.map((g) => {
       const [busy, low] = ["1", "0"].map((value) => valueOf(working, g, value) ?? 0);
       const wasted = valueOf(idle, g) ?? 0;
-      const unknown = Math.max(0, g.gpus - busy - low - g.states.unhealthy);
-      const states = { ...g.states, busy, idle: wasted, free: low - wasted, unknown };
+      const [stalled, blocked] = [stalls, blocks].map((results) => valueOf(results, g) ?? 0);
+      const unknown = Math.max(0, g.gpus - busy - low - stalled - blocked - g.states.unhealthy);
+      const states = { ...g.states, busy, idle: wasted, stalled, blocked, free: low - wasted, unknown };
       return { ...g, states, teams: teams && (teams.get(nodeKey(g.labels)) ?? []) };
     });
     preview(summary());
@@ -236,7 +248,7 @@ export class Overview {
   /** Returns the number of idle GPUs of the workloads that have the most. */
   async idleWorkloads() {
     const [by, { match }] = ["cluster, team, workload", this];
-    const idle = this.narrow(`${SHARE}${match} and on (uuid) (${this.working(match, `< ${BUSY_RATIO}`)})`);
+    const idle = this.narrow(`${SHARE}${match} and on (uuid) (${this.running(match, `< ${BUSY_RATIO}`)})`);
     const rows = await this.query(`topk(${MAX_ROWS}, count by (${by}) (group by (${by}, uuid) (${idle})))`);
     return rows.sort((a, b) => b.value - a.value);
   }
