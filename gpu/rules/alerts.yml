@@ -15,7 +15,7 @@ groups:
           count by (cluster, rack, node) (
             varve:gpu_temperature_headroom_celsius <= 3 or varve:gpu_memory_temperature_headroom_celsius <= 5)
       # Either many GPUs on several nodes are near their limit, or the rack heats up without drawing more power. A job
-      # that starts heats a rack just as fast, but its power rises first.
+      # that starts heats a rack just as fast, but its power rises first, which a short history would not show.
       - record: varve:rack_cooling_fault
         expr: |
           group by (cluster, rack) (
@@ -28,6 +28,7 @@ groups:
                 - max_over_time(varve:rack_gpu_temperature_celsius[15m] offset 5m) >= 10
               and max_over_time(varve:rack_gpu_power_watts[5m])
                 <= 1.15 * avg_over_time(varve:rack_gpu_power_watts[15m] offset 5m)
+              and present_over_time(varve:rack_gpu_power_watts[10m] offset 10m)
             )
           )
       - alert: GPURackCoolingFailure
