@@ -53,6 +53,11 @@ var alertNeeds = []struct {
 	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeWidth}},
 	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeMaxWidth}},
 	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []field{needWorkload}},
+	{"GPUWorkloadStalled GPUWorkloadBlocked GPUNodeSlow", cannotFire, []field{needWorkload}},
+	{"GPUWorkloadStalled", cannotFire, []field{fieldUtilization}},
+	{"GPUWorkloadStalled", cannotFire, []field{fieldMemoryActivity}},
+	{"GPUWorkloadStalled", cannotFire, []field{fieldEnergy}},
+	{"GPUNodeSlow", cannotFire, []field{"clock_hertz"}},
 	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []field{fieldUtilization, fieldPartition}},
 	{"GPUStraggler GPUTelemetryFrozen GPUNodeTelemetryFrozen", cannotFire, []field{fieldPower}},
 }

@@ -18,8 +18,9 @@ type device struct {
 	id string
 	identity
 	added   int64 // When it first reported from its node and slot, or 0 if that is unknown.
-	own     bool  // It is in one of the tracker's shards.
-	removed bool  // It is no longer in the inventory.
+	shard   int
+	own     bool // It is in one of the tracker's shards.
+	removed bool // It is no longer in the inventory.
 
 	// listedIn is the cluster label of the scheduler's series for its node, which may differ from its own.
 	listedIn string
@@ -33,6 +34,7 @@ type device struct {
 	reportedSince  int64 // Since when the exporter has declared it unhealthy.
 	ownershipKnown bool
 	failed         bool // The ledger has counted its current failure.
+	tasks          []task
 
 	observation
 	series []deviceSeries
@@ -51,6 +53,8 @@ type history struct {
 	changes        int // Consecutive samples since the latched fault in which they have.
 
 	xidSeen int64 // The last sample with an XID since the GPU was reset.
+
+	suspect []powerSample // The latest samples, if it has looked hung in all of them.
 }
 
 // identity holds the labels of a GPU.
@@ -264,6 +268,7 @@ func (d *device) update() {
 		d.previousTime, d.sampleTime = d.sampleTime, newest
 		d.updateVitals()
 		d.updateXID()
+		d.updateSuspicion()
 	}
 	if !d.unhealthy {
 		d.reportedSince = 0

@@ -28,6 +28,8 @@ const (
 	fieldTargetInfo    field = "target_info"
 
 	fieldUtilization       field = "utilization_ratio"
+	fieldMemoryActivity    field = "memory_activity_ratio"
+	fieldTensorActivity    field = "tensor_activity_ratio"
 	fieldPower             field = "power_watts"
 	fieldEnergy            field = "energy_joules_total"
 	fieldRemapFailed       field = "row_remap_failed"
@@ -62,6 +64,7 @@ const (
 	ofOwner                       // Its series keep the labels of their workload.
 	ofScheduler                   // It belongs to no GPU.
 	ofHealth                      // The identity or the health of a GPU depends on it.
+	ofSpinning                    // It tells a GPU that spins from one that works.
 
 	anyTrait     trait = 0
 	recentErrors       = isRecorded | isFault | isCounter | isRecent
@@ -79,22 +82,23 @@ var fields = map[field]trait{
 	fieldWorkloadInfo:  ofScheduler,
 	fieldTargetInfo:    ofScheduler,
 
-	fieldUtilization:        isRecorded | ofOwner,
-	"tensor_activity_ratio": isRecorded,
-	"clock_hertz":           isRecorded,
-	fieldPower:              isRecorded | ofOwner | ofHealth,
-	fieldEnergy:             isCounter | ofHealth,
-	fieldMemoryUsed:         isMemory | ofOwner,
-	fieldMemoryFree:         isMemory | ofOwner,
-	fieldMemoryReserved:     isMemory | ofOwner,
-	fieldMemoryTotal:        isMemory | ofOwner,
-	fieldTemperature:        isRecorded | ofOwner | ofHealth,
-	fieldTemperatureLimit:   0,
-	fieldHeadroom:           0,
-	fieldMemoryTemperature:  isRecorded,
-	fieldMemoryLimit:        0,
-	fieldPCIeWidth:          0,
-	fieldPCIeMaxWidth:       0,
+	fieldUtilization:       isRecorded | ofOwner | ofSpinning,
+	fieldMemoryActivity:    ofSpinning,
+	fieldTensorActivity:    isRecorded | ofSpinning,
+	"clock_hertz":          isRecorded,
+	fieldPower:             isRecorded | ofOwner | ofHealth,
+	fieldEnergy:            isCounter | ofHealth,
+	fieldMemoryUsed:        isMemory | ofOwner,
+	fieldMemoryFree:        isMemory | ofOwner,
+	fieldMemoryReserved:    isMemory | ofOwner,
+	fieldMemoryTotal:       isMemory | ofOwner,
+	fieldTemperature:       isRecorded | ofOwner | ofHealth,
+	fieldTemperatureLimit:  0,
+	fieldHeadroom:          0,
+	fieldMemoryTemperature: isRecorded,
+	fieldMemoryLimit:       0,
+	fieldPCIeWidth:         0,
+	fieldPCIeMaxWidth:      0,
 
 	"thermal_throttling_ratio":           isRecorded | isFault,
 	"uncorrected_ecc_errors":             isRecorded | isFault | isCounter,

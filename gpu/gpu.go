@@ -280,7 +280,7 @@ func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
 			return &recorder{cfg: m.cfg, readers: readers, shards: shardsOf(shard), until: until}
 		},
 		Heartbeat: rules.Named(metricHeartbeat), Await: awaitShards,
-		State:    rules.Named(metricInfo, metricFault, metricAllocated),
+		State:    rules.Named(metricInfo, metricFault, metricAllocated, metricActivity),
 		Observed: rules.Named(metricReporting),
 	}
 	return r
@@ -302,6 +302,8 @@ const (
 	metricSkipped       = modelPrefix + "model_skipped_series"
 	metricFailedReads   = modelPrefix + "model_failed_reads"
 	metricJobHost       = modelPrefix + "model_job_host_timestamp_seconds"
+	metricIdlePower     = modelPrefix + "model_idle_power_watts"
+	metricActivity      = modelPrefix + "activity_timestamp_seconds"
 	metricNodeReporting = reservedPrefix + "node_reporting_gpus"
 	metricNodeSilent    = reservedPrefix + "node_silent_gpus"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
@@ -314,7 +316,7 @@ func trackedMetrics() []string {
 		metricWorkloadPower, metricEnergy, metricReporting, metricSkipped, metricFailedReads, metricJobHost,
 		metricNodeReporting, metricNodeSilent, metricHeartbeat, fieldMemoryUsed.metricName(), fieldMemoryTotal.metricName(),
 		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
-		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds,
+		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
 	}
 	for f, traits := range fields {
 		if traits&isRecorded != 0 {

@@ -26,7 +26,9 @@ const (
 // Values of the ledger's "state" label.
 const (
 	Busy      = "busy"
-	Idle      = "idle" // Allocated, but not busy.
+	Idle      = "idle"    // Allocated, but not busy.
+	Stalled   = "stalled" // Spinning, while no GPU of its workload works.
+	Blocked   = "blocked" // Idle or hung since another GPU of its workload has failed.
 	Free      = "free"
 	Unhealthy = "unhealthy"
 	Unknown   = "unknown"
@@ -44,6 +46,17 @@ type entry struct {
 	state string
 	owner *owner // Nil if no workload holds this part.
 	share float64
+	cause failure // If it is blocked.
+}
+
+// isHeld reports whether a workload has this part, even an unknown one.
+func (e entry) isHeld() bool { return e.share > 0 && (e.owner != nil || e.state == Busy) }
+
+func (e entry) workload() workloadKey {
+	if e.owner == nil {
+		return workloadKey{}
+	}
+	return e.owner.workload
 }
 
 // divide splits the current step of a GPU. The shares add up to 1. utilization is NaN if it is unknown.
@@ -55,20 +68,26 @@ func divide(entries []entry, d *device, reporting bool, utilization float64, usa
 	case !reporting || math.IsNaN(utilization):
 		state = Unknown
 	}
+	add := func(state string, o *owner, share float64) {
+		entries = append(entries, entry{state: state, owner: o, share: share})
+	}
 	active := 0.0
 	for _, u := range usages {
 		if rest, active = rest-u.share, active+u.active; state != "" {
-			entries = append(entries, entry{state, u.owner, u.share})
+			add(state, u.owner, u.share)
 		} else {
-			entries = append(entries, entry{Busy, u.owner, u.active}, entry{Unknown, u.owner, u.unknown},
-				entry{Idle, u.owner, u.share - u.active - u.unknown})
+			add(Busy, u.owner, u.active)
+			add(Unknown, u.owner, u.unknown)
+			add(Idle, u.owner, u.share-u.active-u.unknown)
 		}
 	}
 	if state != "" {
-		return append(entries, entry{state, nil, rest})
+		add(state, nil, rest)
+		return entries
 	}
 	if unseen := min(rest, d.unseenShare()); unseen > 0 {
-		entries, rest = append(entries, entry{Unknown, nil, unseen}), rest-unseen
+		add(Unknown, nil, unseen)
+		rest -= unseen
 	}
 	unowned := 0.0 // The share that is busy without a known workload.
 	for _, p := range d.partitions {
@@ -80,21 +99,25 @@ func divide(entries []entry, d *device, reporting bool, utilization float64, usa
 		unowned = 1
 	}
 	unowned = min(rest, max(0, unowned-active))
-	return append(entries, entry{Busy, nil, unowned}, entry{Free, nil, rest - unowned})
+	add(Busy, nil, unowned)
+	add(Free, nil, rest-unowned)
+	return entries
 }
 
 // ledger records the entries of one step.
 type ledger struct {
-	out     *output
-	seconds float64 // The length of the step.
-	entries []entry
-	labels  []string
+	out        *output
+	classifier *classifier
+	seconds    float64 // The length of the step.
+	entries    []entry
+	labels     []string
 }
 
 // add records the GPU that is selected in the output. power is NaN if it is unknown. A missing GPU has failed only if
 // the rest of its node reports.
 func (l *ledger) add(d *device, reporting, nodeReports bool, utilization, power float64, usages []usage) {
 	l.entries = divide(l.entries[:0], d, reporting, utilization, usages)
+	l.classifier.classify(d, l.entries)
 	total, booked := 0.0, 0.0
 	for i, e := range l.entries {
 		// Rounding the running total, rather than each entry, keeps the sum exact.
@@ -136,7 +159,8 @@ func (l *ledger) book(d *device, e entry, seconds, joules float64) {
 	if !d.ownershipKnown && e.state != Unknown {
 		ownership = "unknown"
 	}
-	l.labels = append(l.labels[:0], "model", d.model, "state", e.state, "ownership", ownership)
+	l.labels = append(l.labels[:0], "model", d.model, "state", e.state, "ownership", ownership,
+		"failed_node", e.cause.node, "failed_uuid", e.cause.uuid)
 	if e.owner != nil {
 		for pair := range slices.Chunk(e.owner.labels, 2) {
 			if pair[0] != "pod" { // Its name would only multiply the series.

@@ -91,8 +91,18 @@ func (t *tracker) recordJobHosts(out *output) {
 
 // owner is a workload that holds a GPU or one of its partitions.
 type owner struct {
-	key    workloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
-	labels []string    // Names and values.
+	key      workloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
+	labels   []string    // Names and values.
+	workload workloadKey // As in those.
+}
+
+func (o *owner) get(label string) string {
+	for pair := range slices.Chunk(o.labels, 2) {
+		if pair[0] == label {
+			return pair[1]
+		}
+	}
+	return ""
 }
 
 // holder is the hold of an owner on one partition, or on a whole GPU.
@@ -150,7 +160,8 @@ func (t *tracker) ownerOf(d *device, r *row) *owner {
 	if joined := slices.Concat(info, targets); r.owner == nil || !slices.Equal(joined, r.ownerInfo) {
 		r.ownerInfo, r.owner = joined, &owner{}
 		if !r.ReservationNamespaces.matches(key.namespace) {
-			r.owner = &owner{key, t.ownerLabels(r, info, targets)}
+			r.owner = &owner{key: key, labels: t.ownerLabels(r, info, targets)}
+			r.owner.workload = workloadOf(r.owner.get)
 		}
 	}
 	return r.owner

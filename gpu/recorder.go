@@ -29,7 +29,9 @@ type recorder struct {
 }
 
 func (r *recorder) newTracker() *tracker {
-	return &tracker{cfg: r.cfg, shards: r.shards, devices: map[string]*device{}, jobHosts: map[hostKey]int64{}}
+	return &tracker{
+		cfg: r.cfg, shards: r.shards, devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
+	}
 }
 
 func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (promql.Matrix, error) {
@@ -39,6 +41,11 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 			return nil, fmt.Errorf("restore GPU inventory: %w", err)
 		}
 		r.tracker = t
+	} else if slices.Contains(r.shards[:], false) {
+		err := readRecorded(ctx, query, r.tracker.time, r.tracker.bulletin.read, metricActivity, metricIdlePower)
+		if err != nil {
+			return nil, fmt.Errorf("read the activity of other shards: %w", err)
+		}
 	}
 	t := r.tracker
 	rows, err := r.readSources(ctx, query, anyTrait, steps, len(t.devices) > 0)
@@ -72,23 +79,41 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int
 	if t.time, err = r.lastStep(ctx, query, until); err != nil || t.time == 0 {
 		return t, err
 	}
-	for _, metric := range []string{metricInfo, metricFault, metricXID, metricEnergy, metricAllocated, metricJobHost} {
+	wanted := ofHealth
+	restore := func(metric string, get func(label string) string, v float64) {
+		if t.restore(metric, get, v); get("activity") == activitySuspect || get("activity") == activitySpinning {
+			wanted |= ofSpinning
+		}
+	}
+	err = readRecorded(ctx, query, t.time, restore, metricInfo, metricFault, metricXID, metricEnergy, metricAllocated,
+		metricJobHost, ledgerOfWorkloads, metricActivity, metricIdlePower)
+	if err != nil || len(t.devices) == 0 {
+		return t, err
+	}
+	t.restoreMissing()
+	return t, r.restoreHistory(ctx, query, t, wanted)
+}
+
+const ledgerOfWorkloads = LedgerGPUSeconds + `{workload!=""}`
+
+// readRecorded calls f with each sample that the selectors have at a step.
+func readRecorded(
+	ctx context.Context, query rules.QueryFunc, step int64,
+	f func(selector string, get func(label string) string, v float64), selectors ...string,
+) error {
+	for _, selector := range selectors {
 		// The short lookback leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
-		m, err := query(ctx, rules.Query{Expr: metric, Steps: rules.At(t.time), Lookback: time.Millisecond, Internal: true})
+		m, err := query(ctx, rules.Query{Expr: selector, Steps: rules.At(step), Lookback: time.Millisecond, Internal: true})
 		if err != nil {
-			return nil, err
+			return err
 		}
 		for _, s := range m {
 			if len(s.Floats) > 0 {
-				t.restore(metric, s.Metric.Get, s.Floats[0].F)
+				f(selector, s.Metric.Get, s.Floats[0].F)
 			}
 		}
 	}
-	if len(t.devices) == 0 {
-		return t, nil
-	}
-	t.restoreMissing()
-	return t, r.restoreHistory(ctx, query, t)
+	return nil
 }
 
 // lastStep returns the last step that all shards have recorded up to the given time, or 0 if its inventory would have
@@ -131,12 +156,12 @@ func (t *tracker) restoreMissing() {
 const historyWindow = 30 * time.Minute
 
 // restoreHistory recomputes the history of the GPUs from the samples that precede the tracker's last step.
-func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker) error {
+func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker, wanted trait) error {
 	steps := rules.StepsIn(max(0, t.time-historyWindow.Milliseconds()), t.time, r.cfg.Interval)
 	if steps.Len() == 0 {
 		return nil
 	}
-	rows, err := r.readSources(ctx, query, ofHealth, steps, false)
+	rows, err := r.readSources(ctx, query, wanted, steps, false)
 	if err != nil {
 		return err
 	}
@@ -172,6 +197,9 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 	if d != nil && metric == metricFault && get("reason") != reasonMissing {
 		d.failed = true
 	}
+	if metric == metricActivity || metric == metricIdlePower {
+		t.bulletin.read(metric, get, v)
+	}
 	switch {
 	case metric == metricInfo && get("uuid") != "" && d == nil:
 		d = t.add(get("uuid"))
@@ -182,8 +210,10 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 		d.sampleTime, d.added = t.time, 0
 		d.listedIn = d.cluster
 	case metric == metricJobHost:
-		t.jobHosts[hostKey{get("cluster"), workloadKey{get("namespace"), get("workload")}}] = millis(v)
+		t.jobHosts[hostKey{get("cluster"), workloadOf(get)}] = millis(v)
 	case d == nil:
+	case metric == ledgerOfWorkloads || metric == metricActivity:
+		d.restoreTask(get, v, t.time)
 	case metric == metricXID:
 		d.xid = event{code, millis(v)}
 	case metric == metricEnergy:

@@ -211,7 +211,7 @@ func (r *recorder) readSources(
 	var fieldRows []*row
 	readAll := func(reads []*read, p presence) error {
 		for _, read := range reads {
-			if fields[read.field]&wanted == wanted {
+			if wanted == anyTrait || fields[read.field]&wanted != 0 {
 				found, err := read.run(ctx, &r.cfg, query, steps, p)
 				if fieldRows = append(fieldRows, found...); err != nil {
 					return err

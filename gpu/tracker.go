@@ -21,6 +21,7 @@ type tracker struct {
 	// order lists the devices. Series that are written in the same order each time are much cheaper to store and to read.
 	order    []*device
 	jobHosts map[hostKey]int64 // The last step at which each ran a job.
+	bulletin *bulletin         // Of the last step.
 	outputs  int               // The number of series of the last run.
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
@@ -40,7 +41,8 @@ type nodeKey struct{ cluster, node string }
 func (t *tracker) add(id string) *device {
 	nan := math.NaN()
 	d := &device{id: id, added: t.time, history: history{interval: lookback.Milliseconds(), last: vitals{nan, nan, nan}}}
-	d.own = t.shards[shardOf(id)]
+	d.shard = shardOf(id)
+	d.own = t.shards[d.shard]
 	t.devices[id] = d
 	t.order = append(t.order, d)
 	return d
@@ -297,7 +299,7 @@ func (t *tracker) record(out *output) {
 			reporting[nodeKey{d.cluster, d.node}]++
 		}
 	}
-	ledger := &ledger{out: out, seconds: seconds(out.steps.Interval)}
+	ledger := &ledger{out: out, classifier: newClassifier(out, t.bulletin), seconds: seconds(out.steps.Interval)}
 	for _, d := range t.order {
 		if !d.own {
 			continue
@@ -312,6 +314,7 @@ func (t *tracker) record(out *output) {
 			ledger.add(d, false, reporting[nodeKey{d.cluster, d.node}] > 0, math.NaN(), math.NaN(), nil)
 		}
 	}
+	t.bulletin = ledger.classifier.finish()
 	if t.shards[0] {
 		t.recordTotals(out, reporting)
 	}

@@ -313,6 +313,7 @@ groups:
             and on (cluster, node, namespace, workload)
             count by (cluster, node, namespace, workload) (avg_over_time(varve:gpu_workload_busy_ratio[15m]) > 0.7) >= 3
           )
+          unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state=~"stalled|blocked"}
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
         for: 15m
         keep_firing_for: 10m
@@ -322,13 +323,67 @@ groups:
             GPU {{ $labels.gpu }} of {{ $labels.node }} draws {{ $value | humanizePercentage }} of the power of its
             peers in {{ $labels.workload }}.
           action: Look for throttling or link errors on the GPU. If there are none, check how the job divides its work.
+      - record: varve:node_workload_clock_hertz
+        expr: |
+          min without (gpu, uuid, state, ownership) (
+            varve:gpu_clock_hertz * on (uuid) group_right ()
+              (varve:ledger_gpu_seconds{state="busy", workload!=""} > bool 0))
+      # Of two nodes, the median would include the slow one.
+      - alert: GPUNodeSlow
+        expr: |
+          varve:node_workload_clock_hertz / ignoring (rack, node) group_left () (
+            max without (rack, node) (varve:node_workload_clock_hertz)
+              and count without (rack, node) (varve:node_workload_clock_hertz) == 2
+            or quantile without (rack, node) (0.5, varve:node_workload_clock_hertz)
+          ) < 0.8
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 15m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            A GPU of {{ $labels.node }} runs at {{ $value | humanizePercentage }} of the clock of the other nodes of
+            {{ $labels.workload }}.
+          action: Check the node's power limits, power supplies and cooling. Replace it in the job if they are in order.
+      - record: varve:workload_ignores_stalls
+        expr: |
+          group by (cluster, namespace, workload) (
+            varve:gpu_workload_share_ratio and on (namespace, pod) kube_pod_labels{label_varve_ignore_stalls="true"}
+            or varve:ledger_workload_seconds and on (workload) varve_ignore_stalls
+            or varve:ledger_workload_seconds and on (team) varve_ignore_stalls{workload="", team!=""})
+      # Spinning takes ten minutes to detect, so this fires half an hour into a hang.
+      - alert: GPUWorkloadStalled
+        expr: |
+          sum without (model, state, ownership) (varve:ledger_workload_seconds{state="stalled"})
+            / scalar(varve:ledger_recorded_seconds)
+          unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state="blocked"}
+          unless on (cluster, namespace, workload) varve:workload_ignores_stalls
+        for: 20m
+        keep_firing_for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.workload }} appears to hang: its {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }}
+            show full utilization, but do no work.
+          action: Look for the rank that the others wait for, and for port errors. Restart the job from a checkpoint.
+      - alert: GPUWorkloadBlocked
+        expr: |
+          sum without (model, state, ownership, failed_uuid) (varve:ledger_workload_seconds{state="blocked"})
+            / scalar(varve:ledger_recorded_seconds)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.workload }} has held {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }} without working
+            since a GPU of {{ $labels.failed_node }} failed.
+          action: Restart the job on other nodes, or end it to free its GPUs.
       - alert: GPUAllocatedButIdle
         expr: |
           (
             sum without (model, state, ownership) (varve:ledger_workload_seconds{state=~"busy|idle"})
             unless sum without (model, state, ownership) (varve:ledger_workload_seconds{state=~"busy|idle"})
               <= 20 * sum without (model, state, ownership) (varve:ledger_workload_seconds{state="busy"})
-            unless ignoring (model, state, ownership) varve:ledger_workload_seconds{state="unhealthy"}
+            unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state=~"unhealthy|blocked|stalled"}
           ) / scalar(varve:ledger_recorded_seconds)
         for: 1h
         labels: {severity: info}

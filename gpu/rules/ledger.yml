@@ -16,4 +16,4 @@ groups:
         expr: |
           sum by (cluster, model) (
             varve:ledger_gpu_seconds{state="free"} == scalar(varve:ledger_recorded_seconds)
-            and on (cluster, node) varve:ledger_gpu_seconds{state=~"busy|idle"})
+            and on (cluster, node) varve:ledger_gpu_seconds{state=~"busy|idle|stalled|blocked"})

@@ -32,6 +32,7 @@ partitions_have_indexes: true
 enable: {where: Add to GPUConfig.Fields in the config.json of device-metrics-exporter, line: '"$METRIC",'}
 fields:
   utilization_ratio: [{metric: gpu_gfx_activity, factor: 0.01}]
+  memory_activity_ratio: [{metric: gpu_umc_activity, factor: 0.01}]
   tensor_activity_ratio: [{metric: gpu_prof_tensor_active_percent, factor: 0.01}]
   memory_used_bytes: [{metric: gpu_used_vram, factor: 1048576}]
   memory_total_bytes: [{metric: gpu_total_vram, factor: 1048576}]

@@ -16,6 +16,7 @@ enable:
   line: --query-field-names=AUTO
 fields:
   utilization_ratio: [{metric: nvidia_smi_utilization_gpu_ratio}]
+  memory_activity_ratio: [{metric: nvidia_smi_utilization_memory_ratio}]
   partition_info: [{metric: nvidia_smi_mig_info}]
   partition_utilization_ratio: [{metric: nvidia_smi_mig_graphics_activity_ratio}]
   memory_used_bytes: [{metric: nvidia_smi_memory_used_bytes}]

@@ -1,0 +1,270 @@
+package gpu
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"time"
+)
+
+// Whether a GPU is stalled or blocked depends on the other GPUs of its workload, which other rulers may record. So each
+// step records what is unusual as metricActivity, and the next one reads that from all shards. A single ruler does the
+// same from memory, which keeps the results independent of the number of rulers.
+
+// Values of metricActivity's "activity" label. Unless noted, the value is the last step at which the GPU worked.
+const (
+	activityWorking  = "working" // Recorded only while another GPU of the workload looks hung.
+	activityIdle     = "idle"    // Recorded only while a failure can still explain it.
+	activitySuspect  = "suspect" // It looks hung, but is not known to be spinning.
+	activitySpinning = "spinning"
+	activityBlocked  = "blocked" // The value is the time of the failure.
+	activityFailed   = "failed"  // Likewise.
+)
+
+const (
+	// A failure blocks the GPUs that last worked between workedBefore before it and workedAfter after it. A job can take
+	// a while to notice, but one that goes on for longer does not need the failed GPU.
+	workedBefore = 30 * time.Minute
+	workedAfter  = 15 * time.Minute
+	// failureMemory is how long a failure can begin to block others. It allows for the longest scrape interval.
+	failureMemory = time.Hour
+)
+
+// job identifies a workload. It has no name if that is unknown.
+type job struct {
+	cluster string
+	workloadKey
+}
+
+// task is the part that a GPU has in a workload.
+type task struct {
+	workloadKey
+	worked    int64 // The last step at which it did, or 0.
+	blockedBy failure
+}
+
+// failure is that of a GPU. The zero value means none.
+type failure struct {
+	time       int64
+	node, uuid string
+}
+
+// bulletin is what one step tells the next about the GPUs of all shards.
+type bulletin struct {
+	suspect, working map[job]bool
+	failures         map[job][]failure
+	idlePower        map[string]map[int]float64 // By model and shard.
+}
+
+func newBulletin() *bulletin {
+	return &bulletin{map[job]bool{}, map[job]bool{}, map[job][]failure{}, map[string]map[int]float64{}}
+}
+
+// add notes an activity. f describes the GPU and holds the value.
+func (b *bulletin) add(j job, activity string, f failure) {
+	switch {
+	case j.name == "": // Nothing says that such GPUs work together.
+	case activity == activityWorking:
+		b.working[j] = true
+	case activity == activitySuspect || activity == activitySpinning:
+		b.suspect[j] = true
+	case activity == activityFailed:
+		b.failures[j] = append(b.failures[j], f)
+	}
+}
+
+func (b *bulletin) setIdlePower(model string, shard int, watts float64) {
+	if b.idlePower[model] == nil {
+		b.idlePower[model] = map[int]float64{}
+	}
+	b.idlePower[model][shard] = watts
+}
+
+// read adds a recorded sample of metricActivity or metricIdlePower.
+func (b *bulletin) read(metric string, get func(label string) string, v float64) {
+	if metric == metricActivity {
+		b.add(job{get("cluster"), workloadOf(get)}, get("activity"), failure{millis(v), get("node"), get("uuid")})
+	} else if shard := get("shard"); shard != "" {
+		b.setIdlePower(get("model"), shardOf(shard), v)
+	}
+}
+
+func workloadOf(get func(label string) string) workloadKey {
+	return workloadKey{get("namespace"), get("workload")}
+}
+
+// cause returns the first failure that explains why a task has stopped working.
+func (b *bulletin) cause(j job, k *task) (first failure) {
+	for _, f := range b.failures[j] {
+		explains := k.worked >= f.time-workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
+		if explains && (first.time == 0 || cmp.Or(cmp.Compare(f.time, first.time), cmp.Compare(f.uuid, first.uuid)) < 0) {
+			first = f
+		}
+	}
+	return first
+}
+
+// task returns the GPU's task in a workload, which it adds if necessary.
+func (d *device) task(workload workloadKey) *task {
+	i := slices.IndexFunc(d.tasks, func(k task) bool { return k.workloadKey == workload })
+	if i < 0 {
+		i, d.tasks = len(d.tasks), append(d.tasks, task{workloadKey: workload})
+	}
+	return &d.tasks[i]
+}
+
+// restoreTask applies a recorded sample of the ledger, or after those one of metricActivity.
+func (d *device) restoreTask(get func(label string) string, v float64, step int64) {
+	switch k, activity := d.task(workloadOf(get)), get("activity"); {
+	case get("state") == Busy:
+		k.worked = step
+	case activity == activityBlocked:
+		k.blockedBy = failure{millis(v), get("failed_node"), get("failed_uuid")}
+	case activity != "" && activity != activityFailed:
+		k.worked = millis(v)
+	}
+}
+
+// classifier finds the stalled and blocked time of one step.
+type classifier struct {
+	out            *output
+	previous, next *bulletin
+	maxSpinPower   map[string]float64           // By model, if it is known.
+	emptyPower     map[string]map[int][]float64 // By model and shard.
+}
+
+func newClassifier(out *output, previous *bulletin) *classifier {
+	c := &classifier{out, previous, newBulletin(), map[string]float64{}, map[string]map[int][]float64{}}
+	for model, byShard := range previous.idlePower {
+		c.maxSpinPower[model] = maxSpinPowerRatio * median(slices.Collect(maps.Values(byShard)))
+	}
+	return c
+}
+
+// classify changes those busy and idle entries of the selected GPU that are stalled or blocked.
+func (c *classifier) classify(d *device, entries []entry) {
+	failedSince := d.failedSince(c.out.time)
+	c.addEmptyPower(d, failedSince == 0 && d.isEmpty())
+	if failedSince != 0 {
+		c.fail(d, failedSince)
+		return
+	}
+	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool { return !slices.ContainsFunc(entries, k.has) })
+	for _, e := range entries {
+		if e.isHeld() {
+			d.task(e.workload())
+		}
+	}
+	for i := range d.tasks {
+		k := &d.tasks[i]
+		state := c.advance(d, k, slices.ContainsFunc(entries, func(e entry) bool { return e.state == Busy && k.has(e) }))
+		for n, e := range entries {
+			if k.has(e) && (state == Stalled && e.state == Busy || state == Blocked && e.state != Unknown) {
+				entries[n].state, entries[n].cause = state, k.blockedBy
+			}
+		}
+	}
+}
+
+func (k task) has(e entry) bool { return e.isHeld() && e.workload() == k.workloadKey }
+
+// fail tells the workloads that a GPU had when it failed. Its exporter may no longer name them.
+func (c *classifier) fail(d *device, since int64) {
+	if c.out.time-since > failureMemory.Milliseconds() {
+		d.tasks = nil
+	}
+	for i := range d.tasks {
+		k := &d.tasks[i]
+		k.worked = 0 // GPUs that have all been out of sight do not block each other.
+		if k.name != "" {
+			c.record(d, k, activityFailed, since)
+		}
+		if k.blockedBy.time != 0 {
+			c.record(d, k, activityBlocked, k.blockedBy.time)
+		}
+	}
+}
+
+// advance records what a task does, and returns Stalled, Blocked or "".
+func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
+	j, now := job{d.cluster, k.workloadKey}, c.out.time
+	limit, isLimited := c.maxSpinPower[d.model]
+	suspect := len(d.suspect) > 0 && (!isLimited || d.last.power < limit)
+	if busy && !suspect {
+		k.worked, k.blockedBy = now, failure{}
+		if c.previous.suspect[j] {
+			c.record(d, k, activityWorking, now)
+		}
+		return ""
+	}
+	// A GPU that is back within minutes has only missed some scrapes.
+	stillFailed := slices.ContainsFunc(c.previous.failures[j], func(f failure) bool { return f.uuid == k.blockedBy.uuid })
+	if !stillFailed && now-k.blockedBy.time <= minSilence.Milliseconds() {
+		k.blockedBy = failure{}
+	}
+	if k.blockedBy.time == 0 {
+		k.blockedBy = c.previous.cause(j, k)
+	}
+	switch {
+	case busy && d.spinning():
+		if c.record(d, k, activitySpinning, k.worked); !c.previous.working[j] {
+			state = Stalled
+		}
+	case busy:
+		c.record(d, k, activitySuspect, k.worked)
+	case now-k.worked <= (workedBefore + failureMemory).Milliseconds():
+		c.record(d, k, activityIdle, k.worked)
+	}
+	if k.blockedBy.time != 0 {
+		c.record(d, k, activityBlocked, k.blockedBy.time)
+		return Blocked
+	}
+	return state
+}
+
+func (c *classifier) record(d *device, k *task, activity string, at int64) {
+	pairs := []string{"activity", activity, "namespace", k.namespace, "workload", k.name}
+	if activity == activityBlocked {
+		pairs = append(pairs, "failed_node", k.blockedBy.node, "failed_uuid", k.blockedBy.uuid)
+	}
+	c.out.add(metricActivity, seconds(at), pairs...)
+	c.next.add(job{d.cluster, k.workloadKey}, activity, failure{at, d.node, d.id})
+}
+
+func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
+	if c.emptyPower[d.model] == nil {
+		c.emptyPower[d.model] = map[int][]float64{}
+	}
+	byShard := c.emptyPower[d.model]
+	values := byShard[d.shard]
+	if isEmpty {
+		values = append(values, d.last.power)
+	}
+	byShard[d.shard] = values
+}
+
+// finish records the idle power of each model and shard, which keeps its value while none of those GPUs is empty.
+func (c *classifier) finish() *bulletin {
+	for _, model := range slices.Sorted(maps.Keys(c.emptyPower)) {
+		for shard, values := range c.emptyPower[model] {
+			if watts := known(math.Round(median(values)), c.previous.idlePower[model][shard]); watts > 0 {
+				c.out.addTotal(metricIdlePower, watts, "model", model, "shard", shardDigits[shard:shard+1])
+				c.next.setIdlePower(model, shard, watts)
+			}
+		}
+	}
+	return c.next
+}
+
+// failedSince returns the time of a GPU's latest fault, or 0 if it is healthy at time t.
+func (d *device) failedSince(t int64) int64 {
+	since := max(d.fault.time, d.reportedSince)
+	switch {
+	case !d.reporting(t):
+		return d.sampleTime
+	case d.frozen():
+		return max(since, d.unchangedSince)
+	}
+	return since
+}

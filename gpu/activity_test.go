@@ -1,0 +1,285 @@
+package gpu
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// load is what a GPU does, in the units of dcgm-exporter. The gauge shows power, while the energy counter grows at
+// meanPower if that is set. Negative values are not reported.
+type load struct{ utilization, memory, tensor, power, meanPower, clock float64 }
+
+var (
+	training = load{utilization: 99, memory: 45, tensor: 0.6, power: 620, clock: 1980}
+	hanging  = load{utilization: 100, power: 110, clock: 1980}
+	resting  = load{power: 70, clock: 345}
+	absent   = load{-1, -1, -1, -1, -1, -1}
+)
+
+// phases maps minutes to the load that begins at them.
+type phases map[int]load
+
+const lastMinute = 110
+
+// run adds GPUs to a node, which a Slurm job holds unless its name is empty.
+func (db memDB) run(node string, first, count int, job string, p phases) {
+	for i := first; i < first+count; i++ {
+		ls := fmt.Sprintf(`{UUID="GPU-%s-%x", Hostname=%q, gpu="%d", modelName="H100", hpc_job=%q}`,
+			node, (i+int(node[1]))%16, node, i, job)
+		starts, energy := slices.Sorted(maps.Keys(p)), 1e9
+		for k, from := range starts {
+			l, to := p[from], append(starts, lastMinute+1)[k+1]-1
+			add := func(name string, present float64, v func(minute int) float64) {
+				if present >= 0 {
+					db.scrape("DCGM_FI_"+name+ls, from, to, 1, v)
+				}
+			}
+			for name, v := range map[string]float64{
+				"DEV_GPU_UTIL": l.utilization, "DEV_MEM_COPY_UTIL": l.memory, "PROF_PIPE_TENSOR_ACTIVE": l.tensor,
+				"DEV_SM_CLOCK": l.clock,
+			} {
+				add(name, v, func(int) float64 { return v })
+			}
+			add("DEV_POWER_USAGE", l.power, func(m int) float64 { return l.power + float64((m+i)%3)/2 })
+			add("DEV_TOTAL_ENERGY_CONSUMPTION", l.power, func(int) float64 {
+				energy += 60e3 * max(l.power, l.meanPower)
+				return energy
+			})
+		}
+	}
+	for _, byLabels := range db { // A phase replaces the staleness marker of the previous one.
+		for _, s := range byLabels {
+			slices.Reverse(s.Floats)
+			s.Floats = slices.CompactFunc(s.Floats, func(a, b promql.FPoint) bool { return a.T == b.T })
+			slices.Reverse(s.Floats)
+		}
+	}
+}
+
+func (db memDB) xid(node string, i, from int, code float64) {
+	db.constant(fmt.Sprintf(`DCGM_FI_DEV_XID_ERRORS{UUID="GPU-%s-%x", Hostname=%q, gpu="%d"}`,
+		node, (i+int(node[1]))%16, node, i), from, lastMinute, code)
+}
+
+func hangs(db memDB, job string) {
+	db.run("n1", 0, 2, job, phases{0: training, 20: hanging, 90: training})
+	db.run("n2", 0, 2, job, phases{0: training, 20: hanging, 90: training})
+}
+
+// lookAlike is a healthy job with a phase of the given load.
+func lookAlike(l load, minutes int) func(memDB) {
+	return func(db memDB) { db.run("n1", 0, 2, "a", phases{0: training, 20: l, 20 + minutes: training}) }
+}
+
+// activityCases list the GPU-minutes in the states stalled, blocked and idle, by "workload/state/failed node".
+var activityCases = map[string]struct {
+	setup   func(memDB)
+	minutes map[string]float64
+	alerts  string
+}{
+	"hung job": {
+		func(db memDB) { hangs(db, "a"); db.run("n3", 0, 1, "b", phases{0: training}) },
+		map[string]float64{"a/stalled/": 4 * 60}, "GPUWorkloadStalled:warning=1",
+	},
+	"hung from the start, with a rank that has left": {
+		func(db memDB) {
+			db.run("n1", 0, 3, "a", phases{0: hanging, 50: training})
+			db.run("n1", 3, 1, "a", phases{0: resting, 50: training})
+		},
+		map[string]float64{"a/stalled/": 3 * 40, "a/idle/": 50}, "GPUWorkloadStalled:warning=1",
+	},
+	"hung without workload labels": {func(db memDB) { hangs(db, "") }, map[string]float64{"/stalled/": 4 * 60}, ""},
+	"opted out": {
+		func(db memDB) { hangs(db, "a"); db.constant(`varve_ignore_stalls{workload="a"}`, 0, lastMinute, 1) },
+		map[string]float64{"a/stalled/": 4 * 60}, "",
+	},
+	"short hang": {lookAlike(hanging, 25), map[string]float64{"a/stalled/": 2 * 15}, ""},
+	"peers spin after an XID": {
+		func(db memDB) {
+			db.run("n1", 0, 4, "a", phases{0: training, 20: hanging})
+			db.run("n2", 0, 4, "a", phases{0: training, 20: hanging})
+			db.xid("n2", 1, 20, 119)
+			db.run("n3", 0, 1, "b", phases{0: training, 20: resting, 40: training})
+		},
+		map[string]float64{"a/blocked/n2": 7 * 90, "b/idle/": 20}, "GPUNeedsReset:critical=1 GPUWorkloadBlocked:warning=1",
+	},
+	"peers idle after a GPU vanishes, even once it is back": {
+		func(db memDB) {
+			db.run("n1", 0, 3, "a", phases{0: training, 22: resting, 100: training})
+			db.run("n1", 3, 1, "a", phases{0: training, 20: absent, 40: training})
+		},
+		map[string]float64{"a/blocked/n1": 3 * 78}, "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
+	},
+	"job outlives the failure": {
+		func(db memDB) {
+			db.run("n1", 0, 1, "a", phases{0: training, 45: resting, 60: training})
+			db.run("n1", 1, 1, "a", phases{0: training, 20: absent})
+		},
+		map[string]float64{"a/idle/": 15}, "GPUMissing:critical=1",
+	},
+	"idle long before the failure": {
+		func(db memDB) {
+			db.run("n1", 0, 1, "a", phases{0: training, 5: resting, 60: training})
+			db.run("n1", 1, 1, "a", phases{0: training, 40: absent})
+		},
+		map[string]float64{"a/idle/": 55}, "GPUMissing:critical=1",
+	},
+	"exporter restarts": {
+		func(db memDB) {
+			db.run("n1", 0, 1, "a", phases{0: training, 10: resting, 50: training})
+			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 22: training})
+		},
+		map[string]float64{"a/idle/": 38, "a/blocked/n2": 2}, "",
+	},
+	"all GPUs out of sight": {
+		func(db memDB) { db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 30: resting, 50: training}) },
+		map[string]float64{"a/idle/": 2 * 20}, "",
+	},
+	"slow node": {
+		func(db memDB) {
+			slow := training
+			slow.clock = 1400
+			db.run("n1", 0, 2, "a", phases{0: training})
+			db.run("n2", 0, 2, "a", phases{0: training, 20: slow})
+			db.run("n3", 0, 2, "b", phases{0: slow}) // A job is compared only with itself.
+			db.run("n4", 0, 2, "b", phases{0: slow})
+		},
+		nil, "GPUNodeSlow:warning=1",
+	},
+
+	"low-batch inference": {setup: lookAlike(load{utilization: 98, memory: 12, power: 140}, 70)},
+	"power cap":           {setup: lookAlike(load{utilization: 100, memory: 20, tensor: 0.3, power: 150}, 70)},
+	"FP64 code":           {setup: lookAlike(load{utilization: 100, memory: 30, power: 170}, 70)},
+	"code within caches":  {setup: lookAlike(load{utilization: 100, power: 400}, 70)},
+	"small tensors":       {setup: lookAlike(load{utilization: 100, tensor: 0.05, power: 150}, 70)},
+	"checkpoint":          {setup: lookAlike(hanging, 9)},
+	"gauge hits pauses":   {setup: lookAlike(load{utilization: 100, power: 110, meanPower: 160}, 70)},
+	"no memory activity":  {setup: lookAlike(load{utilization: 100, memory: -1, power: 110}, 70)},
+	"trainer awaits rollouts": {setup: func(db memDB) {
+		hangs(db, "a")
+		db.run("n3", 0, 1, "a", phases{0: training})
+	}},
+}
+
+// activityFleet has an empty GPU too, which shows the idle power.
+func activityFleet(setup func(memDB)) memDB {
+	db := memDB{}
+	db.run("n9", 0, 1, "", phases{0: resting})
+	setup(db)
+	return db
+}
+
+func TestStalledAndBlockedTime(t *testing.T) {
+	t.Parallel()
+	g := defaultGroup(t, time.Minute)
+	for name, c := range activityCases {
+		o := replayGroup(t, g, activityFleet(c.setup), minute(0), minute(lastMinute))
+		lost := fmt.Sprintf(`sum_over_time(%s{state=~"stalled|blocked|idle"}[2h]) / 60`, LedgerGPUSeconds)
+		got := o.by(minute(lastMinute), lost, "workload", "state", "failed_node")
+		assert.True(t, maps.Equal(c.minutes, got), "%s: got %v, want %v", name, got, c.minutes)
+		assert.Equal(t, c.alerts, o.alerts(), name)
+		for id, seconds := range o.by(minute(lastMinute), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid") {
+			assert.Equal(t, 3600.0, seconds, "%s: %s", name, id)
+		}
+	}
+}
+
+// Rulers learn of each other's GPUs only from what they record, and are replaced every few steps.
+func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
+	t.Parallel()
+	tracker := defaultGroup(t, time.Minute).Rules[0].Custom
+	for name, c := range activityCases {
+		if testing.Short() && name != "peers idle after a GPU vanishes, even once it is back" && name != "short hang" {
+			continue
+		}
+		db, want, got := activityFleet(c.setup), memDB{}, memDB{}
+		steps := rules.StepsIn(minute(0), minute(60), time.Minute)
+		m, err := tracker.New(rules.Shard{}, 0).Record(t.Context(), db.query, steps)
+		require.NoError(t, err)
+		want.insert(m...)
+		rulers := make([]rules.Recorder, 3)
+		for n := 0; n <= 60; n++ {
+			for i := range rulers {
+				if n == 0 || n%5 == i {
+					rulers[i] = tracker.New(rules.Shard{Index: i, Count: len(rulers)}, 0)
+				}
+				m, err := rulers[i].Record(t.Context(), db.query, rules.StepsIn(minute(n), minute(n), time.Minute))
+				require.NoError(t, err)
+				db.insert(m...)
+				got.insert(m...)
+			}
+		}
+		require.Equal(t, want.matrix().String(), got.matrix().String(), name)
+	}
+}
+
+// dcgm-exporter collects every 30 s, whenever it is scraped, so the energy counter seems to grow unevenly.
+func TestSpinningWithHeldReadings(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	for at := int64(0); at <= 40*60; at += 25 {
+		collected := float64(at / 30 * 30)
+		for name, v := range map[string]float64{
+			"GPU_UTIL": 100, "MEM_COPY_UTIL": 0, "POWER_USAGE": 110 + math.Sin(collected),
+			"TOTAL_ENERGY_CONSUMPTION": 110e3 * collected,
+		} {
+			ls := labels.FromStrings("__name__", "DCGM_FI_DEV_"+name, "UUID", "GPU-a", "hpc_job", "a")
+			db.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(0) + at*1000, F: v}}})
+		}
+	}
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(40))
+	assert.Equal(t, "10-40", o.spans(LedgerGPUSeconds+`{state="stalled"}`))
+}
+
+// Nodes 039a and 6a5e started work together. The GPUs of the first spun once the second had fallen off the bus.
+func TestRealHang(t *testing.T) {
+	if testing.Short() {
+		t.Skip("replays a lot of data")
+	}
+	t.Parallel()
+	data, err := realdata.Load("dcgm-sparse")
+	require.NoError(t, err)
+	const step = 10 * time.Minute
+	episodes := func(data []realdata.Series) (list []string) {
+		from, to, _ := realdata.Bounds(data)
+		o := replayGroup(t, defaultGroup(t, step), realDB(data), from, to)
+		expr := fmt.Sprintf(`count by (node, state, failed_node) (%s{state=~"stalled|blocked"})`, LedgerGPUSeconds)
+		m, err := o.recorded.query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})
+		require.NoError(t, err)
+		for _, s := range m {
+			for _, p := range s.Floats {
+				at, get := time.UnixMilli(p.T).UTC().Format("2006-01-02 15:04"), s.Metric.Get
+				line := fmt.Sprintf("%s %v %s %.9s %.9s", at, p.F, get("state"), get("node"), get("failed_node"))
+				list = append(list, strings.TrimSpace(line))
+			}
+		}
+		return slices.Sorted(slices.Values(list))
+	}
+	assert.Equal(t, []string{
+		"2025-03-15 14:10 4 stalled node_039a", "2025-03-15 14:20 2 stalled node_039a",
+		"2025-03-15 14:30 2 stalled node_039a", "2025-03-15 14:40 2 stalled node_039a",
+	}, episodes(data))
+
+	start := time.Date(2025, 3, 15, 12, 50, 0, 0, time.UTC)
+	before := realdata.Between(data, start.Add(-12*time.Hour).UnixMilli(), start.UnixMilli())
+	during := realdata.Between(data, start.UnixMilli(), start.Add(130*time.Minute).UnixMilli())
+	for i, s := range during {
+		if node := s.Labels.Get("Hostname"); strings.HasPrefix(node, "node_039a") || strings.HasPrefix(node, "node_6a5e") {
+			during[i].Labels = labels.NewBuilder(s.Labels).Set("hpc_job", "1").Labels()
+		}
+	}
+	assert.Equal(t, []string{}, episodes(slices.Concat(before, during)))
+}
