@@ -256,6 +256,7 @@ func (r *Ruler) workOff(ctx context.Context, name string, state *queueState) (mo
 	if err != nil {
 		return false, err
 	}
+	r.reportHidden(ctx, name, queue)
 	groups := r.recordingGroups(name)
 	gaps := findGaps(groups, queue, r.opts.Now())
 	state.gaps.Store(int64(len(gaps)))
@@ -283,6 +284,19 @@ func (r *Ruler) workOff(ctx context.Context, name string, state *queueState) (mo
 	state.gaps.Store(int64(len(gaps)))
 	err = bucket.Delete(ctx, r.opts.Bucket, objects...)
 	return i >= 0 && len(gaps) > 0 && err == nil, cmp.Or(failure, err)
+}
+
+// reportHidden warns of late samples that results with their name have replaced before they arrived.
+func (r *Ruler) reportHidden(ctx context.Context, name string, queue []late.Range) {
+	for _, e := range queue {
+		replaces := func(t *block.Tombstone) bool {
+			return t.Replacement != nil && len(t.SelectorsFor(rules.Named(e.Metric))) > 0
+		}
+		if e.Metric != "" && slices.ContainsFunc(r.opts.Blocks.Tombstones(name, e.From, e.To), replaces) {
+			r.fail(ctx, "recompute", "late samples may be lost", errors.New("a rule with their name has been recomputed"),
+				"tenant", name, "metric", e.Metric, "from", cliutil.Time(e.From), "to", cliutil.Time(e.To))
+		}
+	}
 }
 
 // chooseGap returns the index of the newest gap that is due, or -1, and the part of it to compute first. A gap is due

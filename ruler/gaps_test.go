@@ -198,6 +198,20 @@ func TestRecomputationKeepsSimilarSeriesOfOthers(t *testing.T) {
 	})
 }
 
+func TestSamplesThatArriveAfterTheirReplacementAreReported(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.setRules(`{record: gpus, expr: "count(last_over_time(temp[1m]))"}`)
+		m := w.run("r1")
+		w.until(20.5)
+		w.send(`temp{gpu="0"}`, 10, 19, constant(60))
+		w.until(25)
+		require.Zero(t, m.metric("varve_ruler_operation_failures_total"))
+		w.send(`gpus{from="elsewhere"}`, 10, 19, constant(7))
+		w.until(26)
+		require.EqualValues(t, 1, m.metric("varve_ruler_operation_failures_total"))
+	})
+}
+
 func TestFailingGapDelaysNoOther(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
