@@ -281,5 +281,9 @@ func TestRealHang(t *testing.T) {
 			during[i].Labels = labels.NewBuilder(s.Labels).Set("hpc_job", "1").Labels()
 		}
 	}
-	assert.Equal(t, []string{}, episodes(slices.Concat(before, during)))
+	var want []string
+	for minutes := 0; minutes < 60; minutes += 10 {
+		want = append(want, fmt.Sprintf("2025-03-15 14:%02d 4 blocked node_039a node_6a5e", minutes))
+	}
+	assert.Equal(t, want, episodes(slices.Concat(before, during)))
 }
