@@ -171,14 +171,13 @@ func smallRun(args ...string) []string {
 
 func TestRun(t *testing.T) {
 	fake := fakeTarget(t)
-	out, err := report(t, smallRun("--gpus=32", fake+",name=good", fake+",name=forgetful,arg=forget,fake=1")...)
+	out, err := report(t, smallRun(fake+",name=good", fake+",name=forgetful,arg=forget,fake=1")...)
 	require.NoError(t, err)
 	require.Contains(t, out, "- forgetful: `fake 1.0 forget`\n")
 	require.Contains(t, out, "\n16 GPUs, 400 active series")
-	require.Regexp(t, `\n\| CPU per sample, µs \| [\d.]+ \| [\d.]+ \(×[\d.]+\) \| 0 \|\n`, out)
-	require.Contains(t, out, "\n| Samples lost per series after SIGKILL | 0 | 5.00 | 0 |\n")
-	require.Contains(t, out, "\n| Failed writes | 1.00 | 1.00 (×1.00) | 0 |\n")
-	require.Contains(t, out, "  title \"good: blue, forgetful: orange\"\n  x-axis GPUs [16.0, 32.0]\n")
+	require.Regexp(t, `\n\| CPU per sample, µs \| [\d.]+ \| [\d.]+ \(×[\d.]+\) \|\n`, out)
+	require.Contains(t, out, "\n| Samples lost per series after SIGKILL | 0 | 5.00 |\n")
+	require.Contains(t, out, "\n| Failed writes | 1.00 | 1.00 (×1.00) |\n")
 	require.NotContains(t, out, "Notes")
 }
 

@@ -12,9 +12,8 @@ import (
 )
 
 type runCommand struct {
-	GPUs          []int         `name:"gpus" default:"4000" help:"Fleet sizes. With several, the report plots cost against size."`
+	GPUs          int           `name:"gpus" default:"4000" help:"Fleet size."`
 	Load          loadFlags     `embed:""`
-	Repetitions   int           `default:"1" help:"Runs per store, alternating between stores. Results are medians."`
 	Settle        time.Duration `default:"3s" help:"Pause after writing. Its CPU time counts toward writes."`
 	VisibleWithin time.Duration `default:"30s" help:"Maximum time for samples to become queryable."`
 	Profiling     profiling     `embed:""`
@@ -34,7 +33,7 @@ const (
 	fullHead = blockDue - 2*time.Minute
 )
 
-// Run measures each store on the same load, in a new directory for each size and repetition.
+// Run measures each store on the same load, in a new directory.
 func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
 	floods, err := selectFloods(c.Flood)
 	if err != nil {
@@ -44,29 +43,21 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 	if err != nil {
 		return err
 	}
-	var reports []*runReport
-	for _, gpus := range c.GPUs {
-		l, err := newLoad(c.Load, gpus, time.Now())
-		if err != nil {
-			return fmt.Errorf("generate load: %w", err)
-		}
-		report := newRunReport(l, targets)
-		for i := range c.Repetitions * len(targets) {
-			t := targets[i%len(targets)]
-			slog.Info("measuring", "store", t.name, "gpus", gpus, "repetition", 1+i/len(targets))
-			err = withStore(ctx, t, nil, func(s *store) error {
-				r := runner{runCommand: c, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
-				return r.run(ctx, floods)
-			})
-			if err != nil {
-				report.write(stdout) // A large run takes long, so keep what it has measured.
-				return fmt.Errorf("%s, %d GPUs: %w", t.name, gpus, err)
-			}
-		}
-		report.write(stdout)
-		reports = append(reports, report)
+	l, err := newLoad(c.Load, c.GPUs, time.Now())
+	if err != nil {
+		return fmt.Errorf("generate load: %w", err)
 	}
-	writePlots(stdout, reports)
+	report := newRunReport(l, targets)
+	defer report.write(stdout) // A large run takes long, so keep what it has measured before a failure.
+	for _, t := range targets {
+		err := withStore(ctx, t, nil, func(s *store) error {
+			r := runner{runCommand: c, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
+			return r.run(ctx, floods)
+		})
+		if err != nil {
+			return fmt.Errorf("%s: %w", t.name, err)
+		}
+	}
 	return nil
 }
 
@@ -126,9 +117,9 @@ func (r *runner) writeFirstHour(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.record(cpuPerSample, 1e6*u.cpu.Seconds()/series/float64(rounds))
+	r.record("CPU per sample, µs", 1e6*u.cpu.Seconds()/series/float64(rounds))
 	r.record("CPU per new series, µs", 1e6*creation.cpu.Seconds()/series)
-	r.record(memoryPerSeries, float64(u.peakRSS)/series)
+	r.record("Peak RSS per active series, B", float64(u.peakRSS)/series)
 	r.recordBusiest("writes", u)
 	return nil
 }
@@ -184,7 +175,7 @@ func (r *runner) measureQueries(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.record(cpuOfQueries, milliseconds(total.cpu))
+	r.record("All queries, CPU ms", milliseconds(total.cpu))
 	r.record("All queries, wall ms", milliseconds(total.wall))
 	r.recordBusiest("queries", u)
 	return nil

@@ -4,23 +4,15 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 )
 
-// The figures that are plotted against the size of the fleet.
-const (
-	cpuPerSample    = "CPU per sample, µs"
-	memoryPerSeries = "Peak RSS per active series, B"
-	cpuOfQueries    = "All queries, CPU ms"
-)
-
-// runReport holds the results of the run command for one size.
+// runReport holds the results of the run command.
 type runReport struct {
 	load    *load
 	targets []*target
 
-	titles   []string                         // of the figures, in the order in which they were first recorded
-	figures  map[string]map[*target][]float64 // by title, one value per repetition
+	titles   []string                       // of the figures, in the order in which they were first recorded
+	figures  map[string]map[*target]float64 // by title
 	checkers map[string]*checker
 	floods   table
 	notes    []string
@@ -29,16 +21,16 @@ type runReport struct {
 func newRunReport(l *load, targets []*target) *runReport {
 	return &runReport{
 		load: l, targets: targets, floods: newFloodTable(),
-		figures: map[string]map[*target][]float64{}, checkers: map[string]*checker{},
+		figures: map[string]map[*target]float64{}, checkers: map[string]*checker{},
 	}
 }
 
 func (r *runReport) add(t *target, title string, value float64) {
 	if r.figures[title] == nil {
 		r.titles = append(r.titles, title)
-		r.figures[title] = map[*target][]float64{}
+		r.figures[title] = map[*target]float64{}
 	}
-	r.figures[title][t] = append(r.figures[title][t], value)
+	r.figures[title][t] = value
 }
 
 // check compares a response with those of the other stores.
@@ -61,25 +53,19 @@ func (r *runReport) write(w io.Writer) {
 	l := r.load
 	fmt.Fprintf(w, "\n%d GPUs, %d active series (HA pair: %t), scraped every %s for %s, remote write %d.0.\n",
 		l.gpus(), l.series(), l.HA, l.Interval, l.Duration, l.Protocol)
-	results := newTable(slices.Concat([]string{"Figure"}, perStore(r.targets, ""), []string{"Largest spread, %"})...)
+	results := newTable(append([]string{"Figure"}, perStore(r.targets, "")...)...)
 	for _, title := range r.titles {
-		var medians []float64
-		spread := 0.0 // between the runs of one store, relative to their median
+		var values []float64
 		for _, t := range r.targets {
-			values := r.figures[title][t]
-			median := quantile(values, 0.5)
-			medians = append(medians, median)
-			if median > 0 {
-				spread = max(spread, (slices.Max(values)-slices.Min(values))/median)
-			}
+			values = append(values, r.figures[title][t])
 		}
-		cells := withRatios(medians)
+		cells := withRatios(values)
 		for i, t := range r.targets {
-			if r.figures[title][t] == nil {
+			if _, ok := r.figures[title][t]; !ok {
 				cells[i] = "none"
 			}
 		}
-		results.add(slices.Concat([]any{title}, cells, []any{int(100 * spread)})...)
+		results.add(append([]any{title}, cells...)...)
 	}
 	results.write(w)
 	r.floods.write(w)
@@ -89,36 +75,4 @@ func (r *runReport) write(w io.Writer) {
 		notes.add(note)
 	}
 	notes.write(w)
-}
-
-// writePlots plots the main figures of several reports as Mermaid charts. Those have no legend, so the title is one.
-func writePlots(w io.Writer, reports []*runReport) {
-	colors := []string{"blue", "orange", "green", "red", "purple", "gray"}
-	if len(reports) < 2 || len(reports[0].targets) > len(colors) {
-		return
-	}
-	list := func(f func(*runReport) float64) string {
-		var values []string
-		for _, r := range reports {
-			values = append(values, formatNumber(f(r)))
-		}
-		return "[" + strings.Join(values, ", ") + "]"
-	}
-	for _, title := range []string{cpuPerSample, memoryPerSeries, cpuOfQueries} {
-		var legend, lines []string
-		var top float64
-		for i, t := range reports[0].targets {
-			legend = append(legend, t.name+": "+colors[i])
-			lines = append(lines, "  line "+list(func(r *runReport) float64 {
-				median := quantile(r.figures[title][t], 0.5)
-				top = max(top, median)
-				return median
-			}))
-		}
-		fmt.Fprintf(w, "\n```mermaid\n%%%%{init: {\"themeVariables\": {\"xyChart\": {\"plotColorPalette\": %q}}}}%%%%\n",
-			strings.Join(colors, ","))
-		fmt.Fprintf(w, "xychart-beta\n  title %q\n  x-axis GPUs %s\n  y-axis %q 0 --> %s\n%s\n```\n",
-			strings.Join(legend, ", "), list(func(r *runReport) float64 { return float64(r.load.gpus()) }),
-			title, formatNumber(1.1*top), strings.Join(lines, "\n"))
-	}
 }
