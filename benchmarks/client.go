@@ -9,9 +9,7 @@ import (
 	"maps"
 	"net/http"
 	"net/url"
-	"os"
 	"strconv"
-	"time"
 
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
@@ -145,32 +143,4 @@ func sumMetrics(ctx context.Context, processes []*process, names ...string) (sum
 		}
 	}
 	return sum, nil
-}
-
-// profiling holds the flags for CPU profiles.
-type profiling struct {
-	CPUProfile      string        `name:"cpu-profile" placeholder:"PREFIX" help:"Save a CPU profile of each process as PREFIX-STORE-PROCESS.pprof."`
-	ProfileDuration time.Duration `default:"10s" help:"Duration of a CPU profile. It must fit within the measured work."`
-}
-
-// profile runs work while the store's processes record CPU profiles, if these were requested.
-func (f profiling) profile(ctx context.Context, s *store, work func() error) error {
-	if f.CPUProfile == "" {
-		return work()
-	}
-	saved := make(chan error, len(s.processes))
-	for _, p := range s.processes {
-		go func() {
-			data, err := get(ctx, fmt.Sprintf("%s/debug/pprof/profile?seconds=%.0f", p.url, f.ProfileDuration.Seconds()))
-			if err == nil {
-				err = os.WriteFile(fmt.Sprintf("%s-%s-%s.pprof", f.CPUProfile, s.name, p.name), data, 0o666)
-			}
-			saved <- err
-		}()
-	}
-	err := work()
-	for range cap(saved) {
-		err = errors.Join(err, <-saved)
-	}
-	return err
 }

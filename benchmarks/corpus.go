@@ -30,8 +30,7 @@ type corpusCommand struct {
 	Meter  meter    `embed:""`
 	All    bool     `help:"List every query, not only those with notes or with CPU times that are 1.5 times apart."`
 
-	Cold      bool      `help:"Restart before each query, run it once, and measure its memory."`
-	Profiling profiling `embed:""`
+	Cold bool `help:"Restart before each query, run it once, and measure its memory."`
 }
 
 const (
@@ -141,12 +140,7 @@ func (s *session) run(ctx context.Context, targets []*target, ranges []string) (
 			return fmt.Errorf("%s: %w", t.name, err)
 		}
 	}
-	measure := func() error { return s.measureRanges(ctx, ranges) }
-	for _, st := range s.stores {
-		work := measure
-		measure = func() error { return s.Profiling.profile(ctx, st, work) }
-	}
-	return measure()
+	return s.measureRanges(ctx, ranges)
 }
 
 func (s *session) measureRanges(ctx context.Context, ranges []string) error {

@@ -17,7 +17,6 @@ type rulesCommand struct {
 	GPUs        int           `name:"gpus" default:"10000" help:"GPUs, rounded up to a multiple of 80."`
 	Evaluations int           `default:"3" help:"Evaluations to measure."`
 	Interval    time.Duration `default:"1m" help:"Time between evaluations. Results are converted to one evaluation a minute."`
-	Profiling   profiling     `embed:""`
 }
 
 // The samples are written in advance, so that the measured period contains nothing but evaluations. The history covers
@@ -84,11 +83,9 @@ func (c *rulesCommand) measure(ctx context.Context, t *target, dir string, resul
 		return err
 	}
 	var last float64
-	u, err := s.during(func() error {
-		return c.Profiling.profile(ctx, s, func() (err error) {
-			last, err = awaitEvaluations(ctx, s, first+float64(c.Evaluations))
-			return err
-		})
+	u, err := s.during(func() (err error) {
+		last, err = awaitEvaluations(ctx, s, first+float64(c.Evaluations))
+		return err
 	})
 	if err != nil {
 		return err

@@ -16,7 +16,6 @@ type runCommand struct {
 	Load          loadFlags     `embed:""`
 	Settle        time.Duration `default:"3s" help:"Pause after writing. Its CPU time counts toward writes."`
 	VisibleWithin time.Duration `default:"30s" help:"Maximum time for samples to become queryable."`
-	Profiling     profiling     `embed:""`
 
 	Sets    []string      `default:"recent" help:"Query sets: files, or the names of those in benchmarks/queries."`
 	Meter   meter         `embed:""`
@@ -113,7 +112,7 @@ func (r *runner) writeFirstHour(ctx context.Context) error {
 		return fmt.Errorf("create series: %w", err)
 	}
 	rounds, series := r.stream.rounds(min(time.Hour, r.Load.Duration)), float64(r.stream.series())
-	u, err := r.store.during(func() error { return r.Profiling.profile(ctx, r.store, write(1+rounds)) })
+	u, err := r.store.during(write(1 + rounds))
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -98,6 +99,7 @@ func (s *store) start(ctx context.Context) (err error) {
 		if err := p.waitReady(ctx); err != nil {
 			return err
 		}
+		slog.Info("started", "store", s.name, "process", p.name, "url", p.url)
 	}
 	return nil
 }
