@@ -230,7 +230,7 @@ func TestCommands(t *testing.T) {
 		rows []string
 	}{
 		"run": {
-			smallRun("--ha", "--duration=3h20m", "--protocol=2", store("varve"), store("varve-cluster")),
+			smallRun("--ha", "--duration=3h20m", store("varve"), store("varve-cluster")),
 			[]string{"Samples lost per series after SIGKILL | 0 | 0", "Failed queries | 0 | 0"},
 		},
 		"corpus": {
@@ -285,7 +285,7 @@ func TestBuiltinTargets(t *testing.T) {
 func TestLoad(t *testing.T) {
 	now := time.Now()
 	f := loadFlags{
-		Profile: fleet.H100Full, HA: true, Duration: 7 * time.Hour, Interval: time.Hour, Batch: 2500, Senders: 1, Protocol: 1,
+		Profile: fleet.H100Full, HA: true, Duration: 7 * time.Hour, Interval: time.Hour, Batch: 2500, Senders: 1,
 	}
 	l, err := newLoad(f, 20, now)
 	require.NoError(t, err)
@@ -294,7 +294,7 @@ func TestLoad(t *testing.T) {
 	s, active, ended := l.newStream(endpoint{}).senders[0], map[string]int{}, 0
 	for round := range l.rounds(f.Duration) {
 		for i := range l.requestsPerRound() {
-			req, err := decodeRequest(s.request(round, i).body)
+			req, err := decodeRequest(s.request(round, i))
 			require.NoError(t, err)
 			for _, ts := range req.Timeseries {
 				require.Len(t, ts.Labels, 17)
@@ -318,7 +318,7 @@ func TestLoad(t *testing.T) {
 
 func BenchmarkLoad(b *testing.B) {
 	f := loadFlags{
-		Profile: fleet.Default25, Duration: time.Hour, Interval: time.Minute, Batch: 2000, Senders: 1, Protocol: 1,
+		Profile: fleet.Default25, Duration: time.Hour, Interval: time.Minute, Batch: 2000, Senders: 1,
 	}
 	l, err := newLoad(f, 100_000, time.Now())
 	require.NoError(b, err)

@@ -119,7 +119,7 @@ func (c *tenantClient) push(ctx context.Context, existing, created int) error {
 		enc.Series(series.FromStrings("__name__", writtenMetric, "id", strconv.FormatInt(id, 10)))
 		enc.Sample(0, t, 1)
 	}
-	return c.post(ctx, writeRequest{remotewrite.Protocol1, enc.Snappy()})
+	return c.post(ctx, enc.Snappy())
 }
 
 // stall sends raw bytes, and then holds the connection for five seconds without reading from it.

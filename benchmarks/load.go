@@ -28,7 +28,6 @@ type loadFlags struct {
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
 	Batch    int           `default:"2000" help:"Samples per request, rounded down to whole nodes."`
 	Senders  int           `default:"4" help:"Concurrent write requests."`
-	Protocol int           `enum:"1,2" default:"1" help:"Remote write version: ${enum}."`
 }
 
 const (
@@ -179,7 +178,7 @@ func (l *load) requestsPerRound() int {
 }
 
 // request returns the ith request of a round. It is valid until the next call.
-func (s *sender) request(round, i int) writeRequest {
+func (s *sender) request(round, i int) []byte {
 	s.enc.Reset()
 	replica, first := i%len(s.replicas), i/len(s.replicas)*s.nodesPerRequest()
 	for node := first; node < min(first+s.nodesPerRequest(), s.nodes); node++ {
@@ -189,7 +188,7 @@ func (s *sender) request(round, i int) writeRequest {
 			s.encodePod(node, replica, round, previous, true)
 		}
 	}
-	return writeRequest{remotewrite.Protocol(s.Protocol), s.enc.Snappy()}
+	return s.enc.Snappy()
 }
 
 // encodePod adds a sample, or a stale marker, to each series of a pod.
@@ -226,7 +225,7 @@ type stream struct {
 func (l *load) newStream(e endpoint) *stream {
 	s := &stream{load: l, endpoint: e}
 	for range l.Senders {
-		s.senders = append(s.senders, &sender{load: l, enc: remotewrite.NewEncoder(remotewrite.Protocol(l.Protocol))})
+		s.senders = append(s.senders, &sender{load: l, enc: remotewrite.NewEncoder(remotewrite.Protocol1)})
 	}
 	return s
 }
@@ -253,9 +252,9 @@ func (s *stream) sendUntil(ctx context.Context, end int) error {
 	return nil
 }
 
-func (s *stream) send(ctx context.Context, req writeRequest) error {
+func (s *stream) send(ctx context.Context, req []byte) error {
 	start := time.Now()
-	retries, err := s.endpoint.retry(ctx, req)
+	retries, err := s.endpoint.write(ctx, req)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.writes.latencies = append(s.writes.latencies, time.Since(start))

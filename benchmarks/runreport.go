@@ -51,8 +51,8 @@ func (r *runReport) check(t *target, q query, body []byte) error {
 
 func (r *runReport) write(w io.Writer) {
 	l := r.load
-	fmt.Fprintf(w, "\n%d GPUs, %d active series (HA pair: %t), scraped every %s for %s, remote write %d.0.\n",
-		l.gpus(), l.series(), l.HA, l.Interval, l.Duration, l.Protocol)
+	fmt.Fprintf(w, "\n%d GPUs, %d active series (HA pair: %t), scraped every %s for %s.\n",
+		l.gpus(), l.series(), l.HA, l.Interval, l.Duration)
 	results := newTable(append([]string{"Figure"}, perStore(r.targets, "")...)...)
 	for _, title := range r.titles {
 		var values []float64

@@ -13,28 +13,16 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// writeRequest is an encoded remote write request.
-type writeRequest struct {
-	protocol remotewrite.Protocol
-	body     []byte
-}
-
-// post sends req once.
-func (e endpoint) post(ctx context.Context, req writeRequest) error {
+// post sends an encoded remote write request once.
+func (e endpoint) post(ctx context.Context, req []byte) error {
 	header := http.Header{}
-	remotewrite.SetRequestHeaders(header, req.protocol)
-	_, err := e.do(ctx, http.MethodPost, e.writeURL, header, req.body)
+	remotewrite.SetRequestHeaders(header, remotewrite.Protocol1)
+	_, err := e.do(ctx, http.MethodPost, e.writeURL, header, req)
 	return err
 }
 
 // write sends req, and retries for a while after 429 and 5xx.
-func (e endpoint) write(ctx context.Context, req writeRequest) error {
-	_, err := e.retry(ctx, req)
-	return err
-}
-
-// retry is like write, and also returns the number of retries.
-func (e endpoint) retry(ctx context.Context, req writeRequest) (retries int, _ error) {
+func (e endpoint) write(ctx context.Context, req []byte) (retries int, _ error) {
 	const maxRetries, backoff = 600, 50 * time.Millisecond
 	for ; ; retries++ {
 		err := e.post(ctx, req)
@@ -62,7 +50,7 @@ func (e endpoint) writeSeries(ctx context.Context, set []memSeries) error {
 			enc.Sample(0, t, s.Values[k])
 		}
 		if pending += len(s.Times); pending >= batchSize || i == len(set)-1 {
-			if err := e.write(ctx, writeRequest{remotewrite.Protocol1, bytes.Clone(enc.Snappy())}); err != nil {
+			if _, err := e.write(ctx, bytes.Clone(enc.Snappy())); err != nil {
 				return err
 			}
 			enc.Reset()
