@@ -191,7 +191,6 @@ func TestRunFails(t *testing.T) {
 		"invalid number of replicas": {fake + ",fake=0"},
 		"field title not found":      {"--store=" + writeFile(t, "a.yaml", "title: a")},
 		"query 2: want a name":       {fake, "--sets=" + writeFile(t, "q.yaml", "[{name: a, kind: rule, query: up}, {}]")},
-		"no flood matches":           {fake, "--flood=rain"},
 	} {
 		_, err := report(t, smallRun(args...)...)
 		require.ErrorContains(t, err, want)
@@ -205,7 +204,7 @@ func TestFloodCountsLostSamples(t *testing.T) {
 	if testing.Short() {
 		t.Skip("a process of the lowest priority may wait long on a busy machine")
 	}
-	out, err := report(t, smallRun(fakeTarget(t)+",arg=drop-written", "--flood=small", "--flood-duration=200ms")...)
+	out, err := report(t, smallRun(fakeTarget(t)+",arg=drop-written", "--flood", "--flood-duration=200ms")...)
 	require.NoError(t, err)
 	require.Regexp(t, `\n\| fake \| small queries \|.* \| 0 of 20 \| 0 of 2 \| 2 \|\n`, out)
 }

@@ -11,7 +11,6 @@ import (
 	"net"
 	"os"
 	"os/exec"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -57,23 +56,6 @@ func allFloods() []flood {
 		{"unfinished writes", 128, func(ctx context.Context, c *tenantClient) error { return c.stall(ctx, unfinished) }},
 		{"new series", 16, func(ctx context.Context, c *tenantClient) error { return c.push(ctx, 0, 2000) }},
 	}
-}
-
-// selectFloods returns the floods whose names match pattern, after a baseline without one. An empty pattern selects
-// nothing.
-func selectFloods(pattern string) ([]flood, error) {
-	if pattern == "" {
-		return nil, nil
-	}
-	re, err := regexp.Compile(pattern)
-	if err != nil {
-		return nil, fmt.Errorf("invalid --flood: %w", err)
-	}
-	floods := slices.DeleteFunc(allFloods(), func(f flood) bool { return f.connections > 0 && !re.MatchString(f.name) })
-	if len(floods) == 1 {
-		return nil, fmt.Errorf("no flood matches %q", pattern)
-	}
-	return floods, nil
 }
 
 // tenantClient sends the requests of one tenant. It is safe for concurrent use.
@@ -140,7 +122,7 @@ func newFloodTable() table {
 }
 
 // measureFloods gives the noisy tenant its data, and adds one row for each flood.
-func (r *runner) measureFloods(ctx context.Context, floods []flood) error {
+func (r *runner) measureFloods(ctx context.Context) error {
 	s := r.store
 	if err := requireKinds([]*target{s.target}, varveKind); err != nil {
 		return err
@@ -148,7 +130,7 @@ func (r *runner) measureFloods(ctx context.Context, floods []flood) error {
 	if err := r.stream.newStream(s.as(noisyTenant)).sendUntil(ctx, r.stream.round); err != nil {
 		return err
 	}
-	for _, f := range floods {
+	for _, f := range allFloods() {
 		if err := r.measureFlood(ctx, s, f.name); err != nil {
 			return fmt.Errorf("flood %q: %w", f.name, err)
 		}

@@ -22,7 +22,7 @@ type runCommand struct {
 	Refresh time.Duration `default:"5m" help:"After the first hour, run the queries once for this much of the samples' time range."`
 
 	Restart       bool          `default:"true" negatable:"" help:"Restart the store after SIGKILL, and later after SIGTERM."`
-	Flood         string        `placeholder:"REGEX" help:"Measure a quiet tenant while another sends the floods whose names match: heavy queries, small queries, unread responses, unfinished writes, new series."`
+	Flood         bool          `help:"Measure a quiet tenant while another floods the store."`
 	FloodDuration time.Duration `default:"10s" help:"How long to measure each flood."`
 }
 
@@ -34,10 +34,6 @@ const (
 
 // Run measures each store on the same load, in a new directory.
 func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
-	floods, err := selectFloods(c.Flood)
-	if err != nil {
-		return err
-	}
 	queries, err := readQueries(c.Sets, "")
 	if err != nil {
 		return err
@@ -51,7 +47,7 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 	for _, t := range targets {
 		err := withStore(ctx, t, nil, func(s *store) error {
 			r := runner{runCommand: c, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
-			return r.run(ctx, floods)
+			return r.run(ctx)
 		})
 		if err != nil {
 			return fmt.Errorf("%s: %w", t.name, err)
@@ -73,7 +69,7 @@ type runner struct {
 	panels  attempts // while writes were running
 }
 
-func (r *runner) run(ctx context.Context, floods []flood) error {
+func (r *runner) run(ctx context.Context) error {
 	steps := []func(context.Context) error{r.writeFirstHour, r.checkStored, r.measureQueries}
 	if r.Restart {
 		steps = append(steps, r.restartAfterKill)
@@ -86,8 +82,8 @@ func (r *runner) run(ctx context.Context, floods []flood) error {
 			return err
 		}
 	}
-	if len(floods) > 0 { // They leave other data on the disk.
-		return r.measureFloods(ctx, floods)
+	if r.Flood { // Floods leave other data on the disk.
+		return r.measureFloods(ctx)
 	}
 	return r.finish()
 }
