@@ -19,7 +19,7 @@ type commands struct {
 	Run     runCommand     `cmd:"" help:"Take a fleet through its steady state: writes, queries, a block cut and restarts."`
 	Corpus  corpusCommand  `cmd:"" help:"Measure the queries of typical dashboards and rules, from an hour to a year."`
 	Size    sizeCommand    `cmd:"" help:"Measure the stored bytes per sample on real data."`
-	Compact compactCommand `cmd:"" help:"Measure the compaction of a day against fleet size and concurrency."`
+	Compact compactCommand `cmd:"" help:"Measure the compaction of a day."`
 	Rules   rulesCommand   `cmd:"" help:"Measure the CPU time of the GPU model and its alerts."`
 }
 
