@@ -118,12 +118,13 @@ func (s *session) run(ctx context.Context, targets []*target, ranges []string) (
 	if err := s.data.open(ctx, s.Dir); err != nil {
 		return err
 	}
+	var loads []loaded
 	for _, t := range targets {
 		l, err := s.data.load(ctx, t)
 		if err != nil {
 			return fmt.Errorf("load %s: %w", t.name, err)
 		}
-		s.report.loads = append(s.report.loads, l)
+		loads = append(loads, l)
 	}
 	dir, err := os.MkdirTemp(s.Dir, "run-") // Hard links need the same file system.
 	if err != nil {
@@ -136,7 +137,7 @@ func (s *session) run(ctx context.Context, targets []*target, ranges []string) (
 		err = errors.Join(err, os.RemoveAll(dir))
 	}()
 	for i, t := range targets {
-		if err := s.addStore(ctx, t, s.report.loads[i], filepath.Join(dir, fmt.Sprint(i))); err != nil {
+		if err := s.addStore(ctx, t, loads[i], filepath.Join(dir, fmt.Sprint(i))); err != nil {
 			return fmt.Errorf("%s: %w", t.name, err)
 		}
 	}

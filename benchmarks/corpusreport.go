@@ -13,7 +13,6 @@ const notableRatio = 1.5
 // corpusReport collects the results on one data set. Slices that have an element per store follow targets.
 type corpusReport struct {
 	targets  []*target
-	loads    []loaded
 	outcomes []outcome
 }
 
@@ -44,11 +43,6 @@ func (o outcome) notable() bool {
 }
 
 func (r *corpusReport) write(w io.Writer, all, withMemory bool) {
-	loads := newTable("Store", "CPU to load the whole days, s", "Their size, MB")
-	for i, l := range r.loads {
-		loads.add(r.targets[i].name, l.CPU.Seconds(), megabytes(l.Bytes))
-	}
-	loads.write(w)
 	r.totals(withMemory).write(w)
 	header := slices.Concat([]string{"Query", "Range"}, perStore(r.targets, ", CPU ms"))
 	for i := 0; withMemory && i < len(r.targets); i++ {

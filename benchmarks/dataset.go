@@ -44,9 +44,7 @@ type dataset struct {
 
 // loaded describes a store that holds a data set. It is saved in the store's directory once that is complete.
 type loaded struct {
-	Samples int           // of checkedMetric, after deduplication
-	CPU     time.Duration // that the store used to load and compact the whole days
-	Bytes   int64         // of the whole days
+	Samples int // of checkedMetric, after deduplication
 
 	dir string
 }
@@ -199,7 +197,6 @@ func (d *dataset) importDays(ctx context.Context, t *target, l *loaded) error {
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("varve import: %w\n%s", err, out)
 		}
-		l.CPU = cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
 	}
 	expired, err := d.writeExpiredDays(ctx, bucketDir(l.dir))
 	if err != nil {
@@ -207,13 +204,7 @@ func (d *dataset) importDays(ctx context.Context, t *target, l *loaded) error {
 	}
 	l.Samples = d.RawSamples + expired
 	// Days that are sparse only to save time must be downsampled as dense ones would be.
-	compaction, err := compactAll(ctx, t, l.dir, fmt.Sprint("--compactor.downsample-all=", d.Interval > scrapeInterval))
-	if err != nil {
-		return err
-	}
-	l.CPU += compaction
-	l.Bytes, err = diskUsage(bucketDir(l.dir))
-	return err
+	return compactAll(ctx, t, l.dir, fmt.Sprint("--compactor.downsample-all=", d.Interval > scrapeInterval))
 }
 
 // writeExpiredDays uploads the days that have only aggregates, and returns their number of checked samples.
@@ -289,20 +280,14 @@ func (d *dataset) loadPeer(ctx context.Context, t *target, l *loaded) error {
 		return err
 	}
 	defer s.kill()
-	u, err := s.during(func() (err error) {
-		l.Samples, err = d.writeDays(ctx, 0, d.Days, func(_ block.TimeRange, set []memSeries) error {
-			return s.writeSeries(ctx, set)
-		})
-		if err != nil {
-			return err
-		}
-		return s.merge(ctx) // Only whole days are merged. Merging the last would make short queries decode long blocks.
+	l.Samples, err = d.writeDays(ctx, 0, d.Days, func(_ block.TimeRange, set []memSeries) error {
+		return s.writeSeries(ctx, set)
 	})
 	if err != nil {
 		return err
 	}
-	l.CPU = u.cpu
-	if l.Bytes, err = diskUsage(s.dataDir(), "small", "big", "indexdb"); err != nil {
+	// Only whole days are merged. Merging the last would make short queries decode long blocks.
+	if err := s.merge(ctx); err != nil {
 		return err
 	}
 	samples, err := d.writeLive(ctx, s, d.day(d.Days))

@@ -88,15 +88,14 @@ func (s *store) lastCompaction(ctx context.Context) (float64, error) {
 // bucketDir returns the bucket of a Varve store in dir.
 func bucketDir(dir string) string { return filepath.Join(dir, "data", "bucket") }
 
-// compactAll runs Varve in dir until it has compacted and downsampled the bucket and deleted the superseded blocks. It
-// returns the CPU time that this took.
-func compactAll(ctx context.Context, t *target, dir string, args ...string) (time.Duration, error) {
+// compactAll runs Varve in dir until it has compacted and downsampled the bucket and deleted the superseded blocks.
+func compactAll(ctx context.Context, t *target, dir string, args ...string) error {
 	s, err := startStore(ctx, t, dir, append(args, "--compactor.interval=500ms", "--compactor.wait-period=1ms",
 		"--compactor.deletion-delay=1ms",
 		// These bound the deletion delay from below.
 		"--query.timeout=1ms", "--bucket-store.sync-interval=500ms", "--ingester.visible-after=2s")...)
 	if err != nil {
-		return 0, err
+		return err
 	}
 	defer s.kill()
 	// A pass may leave work for the next, so wait until the bucket has not changed for longer than the deletion delay.
@@ -119,8 +118,7 @@ func compactAll(ctx context.Context, t *target, dir string, args ...string) (tim
 		return passes == quietPasses, err
 	})
 	if err != nil {
-		return 0, err
+		return err
 	}
-	u, err := s.usage()
-	return u.cpu, errors.Join(err, s.stop())
+	return s.stop()
 }

@@ -103,7 +103,7 @@ func (r *storedSize) measureVarve(ctx context.Context, s *store, _ []memSeries) 
 	if err := s.stop(); err != nil {
 		return 0, err
 	}
-	if _, err := compactAll(ctx, s.target, s.dir); err != nil {
+	if err := compactAll(ctx, s.target, s.dir); err != nil {
 		return 0, err
 	}
 	var manifests []string
