@@ -55,10 +55,10 @@ var dashboardRanges = map[string]dashboard{
 func (c *corpusCommand) datasets() []dataset {
 	sets := []dataset{
 		{
-			Name: "recent", Ranges: []string{rulesRange, "1h", "6h", refreshRange, "7d"}, Nodes: 48, Days: 8, RawDays: 8,
+			Name: "recent", Ranges: []string{rulesRange, "1h", "6h", refreshRange, "7d"}, Nodes: 48, Days: 8,
 			Interval: scrapeInterval,
 		},
-		{Name: "month", Ranges: []string{"30d"}, Nodes: 6, Days: 31, RawDays: 31, Interval: scrapeInterval},
+		{Name: "month", Ranges: []string{"30d"}, Nodes: 6, Days: 31, Interval: scrapeInterval},
 		{
 			Name: "year", Ranges: []string{"1y"}, Nodes: 8, Copies: 16, Days: 365, RawDays: 7, Interval: 4 * time.Minute,
 			GPUOnly: true,
@@ -180,7 +180,7 @@ func (s *session) start(ctx context.Context, t *target, dir string) (*store, err
 	if s.data.History { // Varve expects the last hours in the ingester, which has nothing.
 		now = now.Add(endOfData)
 	}
-	st, err := startAt(ctx, t, dir, now)
+	st, err := s.data.startAt(ctx, t, dir, now)
 	if err != nil {
 		return nil, err
 	}

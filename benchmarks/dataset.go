@@ -19,11 +19,10 @@ import (
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// dataset is the data of a fleet for the corpus. Its directory holds this description, the raw days as TSDB blocks, and
+// dataset is the data of a fleet for the corpus. Its directory holds this description, the whole days as TSDB blocks, and
 // a subdirectory for each binary that has loaded the data.
 type dataset struct {
 	Name     string
@@ -31,13 +30,13 @@ type dataset struct {
 	Nodes    int           // simulated nodes
 	Copies   int           // if above 1, the number of relabeled copies of each node
 	Days     int           // whole days before the last, partial one
-	RawDays  int           // the most recent of Days, which have raw samples; the others have 1h aggregates only
+	RawDays  int           // if positive, Varve's retention of raw samples; older days have 1h aggregates only
 	Interval time.Duration // scrape interval of Days; the last day has scrapeInterval
 	GPUOnly  bool          // only dcgm-exporter is scraped, and only for yearMetrics
 	History  bool          // the fleet is that of the run command, and has only whole days of historyMetric
 
-	End        time.Time
-	RawSamples int // of checkedMetric in RawDays
+	End     time.Time
+	Samples int // of checkedMetric in the TSDB blocks
 
 	dir string
 }
@@ -67,8 +66,8 @@ var (
 )
 
 func (d *dataset) String() string {
-	return fmt.Sprintf("%d GPUs scraped every %s for %d days (%d raw), and then until %s",
-		gpusPerNode*d.Nodes*max(1, d.Copies), d.Interval, d.Days, d.RawDays, d.End.Format(time.RFC3339))
+	return fmt.Sprintf("%d GPUs scraped every %s for %d days, and then until %s",
+		gpusPerNode*d.Nodes*max(1, d.Copies), d.Interval, d.Days, d.End.Format(time.RFC3339))
 }
 
 // day returns the time range of the ith day. The last, partial one has the index d.Days.
@@ -101,21 +100,19 @@ func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error)
 	return clones, err
 }
 
-// writeDays calls write with the samples of each day in [first, end), and returns their number for checkedMetric.
-func (d *dataset) writeDays(
-	ctx context.Context, first, end int, write func(block.TimeRange, []memSeries) error,
-) (int, error) {
+// writeDays calls write with the samples of each whole day, and returns their number for checkedMetric.
+func (d *dataset) writeDays(ctx context.Context, write func([]memSeries) error) (int, error) {
 	var samples atomic.Int64
-	err := inParallel(ctx, end-first, func(i int) error {
-		if i%max(1, (end-first)/8) == 0 {
-			slog.Info("generating samples", "dataset", d.Name, "day", first+i+1, "days", d.Days)
+	err := inParallel(ctx, d.Days, func(i int) error {
+		if i%max(1, d.Days/8) == 0 {
+			slog.Info("generating samples", "dataset", d.Name, "day", i+1, "days", d.Days)
 		}
-		set, err := d.generate(0, d.day(first+i))
+		set, err := d.generate(0, d.day(i))
 		if err != nil {
 			return err
 		}
 		samples.Add(int64(countChecked(set)))
-		return write(d.day(first+i), set)
+		return write(set)
 	})
 	return int(samples.Load()), err
 }
@@ -146,8 +143,9 @@ func (d *dataset) open(ctx context.Context, root string) error {
 		d.End = time.Now().UTC().Add(-endOfData).Truncate(dayLength).Add(endOfData)
 		if d.History {
 			d.End = d.End.Truncate(dayLength)
+			return nil
 		}
-		d.RawSamples, err = d.writeDays(ctx, d.Days-d.RawDays, d.Days, func(_ block.TimeRange, set []memSeries) error {
+		d.Samples, err = d.writeDays(ctx, func(set []memSeries) error {
 			_, err := realdata.WriteBlock(ctx, filepath.Join(d.dir, "tsdb"), set)
 			return err
 		})
@@ -159,75 +157,65 @@ func (d *dataset) open(ctx context.Context, root string) error {
 // with different formats can be compared.
 func (d *dataset) load(ctx context.Context, t *target) (loaded, error) {
 	l := loaded{dir: filepath.Join(d.dir, strings.ReplaceAll(t.Binary[1:], "/", "-"))}
-	err := loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() error {
+	err := loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() (err error) {
 		slog.Info("loading", "dataset", d.Name, "store", t.name)
-		if t.Kind != varveKind && d.History {
+		switch {
+		case t.Kind != varveKind && d.History:
 			return errors.New("only Varve can load aggregates")
-		}
-		if t.Kind != varveKind {
+		case t.Kind != varveKind:
 			return d.loadPeer(ctx, t, &l)
+		case d.History:
+			l.Samples, err = d.writeHistory(ctx, bucketDir(l.dir))
+			return err
 		}
 		single, err := parseStore("varve,binary=" + t.Binary)
 		if err != nil {
 			return err
 		}
-		if err := d.importDays(ctx, single, &l); err != nil || d.History {
+		if err := d.importDays(ctx, single, l.dir); err != nil {
 			return err
 		}
+		l.Samples = d.Samples
 		return d.writeLastDay(ctx, single, &l)
 	})
 	return l, err
 }
 
 // startAt starts a store in dir. Varve's clock is set to now, so that the data does not age between runs.
-func startAt(ctx context.Context, t *target, dir string, now time.Time, args ...string) (*store, error) {
+func (d *dataset) startAt(ctx context.Context, t *target, dir string, now time.Time, args ...string) (*store, error) {
 	if t.Kind == varveKind {
 		args = append(args, "--compactor.interval=24h", fmt.Sprint("--clock-skew=", time.Until(now)))
+		args = append(args, d.retention()...)
 	} else {
 		args = append(args, fmt.Sprint("--dedup.minScrapeInterval=", scrapeInterval))
 	}
 	return startStore(ctx, t, dir, args...)
 }
 
-// importDays puts the whole days into Varve's bucket as the compactor leaves them: deduplicated and downsampled.
-func (d *dataset) importDays(ctx context.Context, t *target, l *loaded) error {
-	if d.RawDays > 0 {
-		cmd := exec.CommandContext(ctx, t.Binary, "import", "--tenant="+tenant.Default,
-			"--storage.path="+filepath.Join(l.dir, "data"), filepath.Join(d.dir, "tsdb"))
-		if out, err := cmd.CombinedOutput(); err != nil {
-			return fmt.Errorf("varve import: %w\n%s", err, out)
-		}
+// retention returns Varve's flags for RawDays.
+func (d *dataset) retention() []string {
+	if d.RawDays == 0 {
+		return nil
 	}
-	expired, err := d.writeExpiredDays(ctx, bucketDir(l.dir))
-	if err != nil {
-		return err
-	}
-	l.Samples = d.RawSamples + expired
-	// Days that are sparse only to save time must be downsampled as dense ones would be.
-	return compactAll(ctx, t, l.dir, fmt.Sprint("--compactor.downsample-all=", d.Interval > scrapeInterval))
+	return []string{fmt.Sprintf("--retention={} raw %dd, 1h forever", d.RawDays)}
 }
 
-// writeExpiredDays uploads the days that have only aggregates, and returns their number of checked samples.
-func (d *dataset) writeExpiredDays(ctx context.Context, dir string) (int, error) {
-	if err := os.MkdirAll(dir, 0o777); err != nil {
-		return 0, err
+// importDays puts the whole days into Varve's bucket as the compactor leaves them: deduplicated and downsampled.
+func (d *dataset) importDays(ctx context.Context, t *target, dir string) error {
+	cmd := exec.CommandContext(ctx, t.Binary, "import", "--tenant="+tenant.Default,
+		"--storage.path="+filepath.Join(dir, "data"), filepath.Join(d.dir, "tsdb"))
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("varve import: %w\n%s", err, out)
 	}
-	bkt, err := bucket.OpenDir(dir)
-	if err != nil {
-		return 0, err
-	}
-	if d.History {
-		return d.writeHistory(ctx, bkt)
-	}
-	return d.writeDays(ctx, 0, d.Days-d.RawDays, func(tr block.TimeRange, set []memSeries) error {
-		return writeDownsampled(ctx, bkt, tr, newMemSource(set))
-	})
+	// Days that are sparse only to save time must be downsampled as dense ones would be.
+	downsampleAll := fmt.Sprint("--compactor.downsample-all=", d.Interval > scrapeInterval)
+	return compactAll(ctx, t, dir, append(d.retention(), downsampleAll)...)
 }
 
 // writeLastDay sends the last day to Varve. It waits until Varve has uploaded its blocks, and deleted those that are
 // past their local retention.
 func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error {
-	s, err := startAt(ctx, t, l.dir, d.End, "--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s",
+	s, err := d.startAt(ctx, t, l.dir, d.End, "--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s",
 		"--bucket-store.sync-interval=500ms")
 	if err != nil {
 		return err
@@ -275,14 +263,12 @@ func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (
 }
 
 func (d *dataset) loadPeer(ctx context.Context, t *target, l *loaded) error {
-	s, err := startAt(ctx, t, l.dir, d.End)
+	s, err := d.startAt(ctx, t, l.dir, d.End)
 	if err != nil {
 		return err
 	}
 	defer s.kill()
-	l.Samples, err = d.writeDays(ctx, 0, d.Days, func(_ block.TimeRange, set []memSeries) error {
-		return s.writeSeries(ctx, set)
-	})
+	l.Samples, err = d.writeDays(ctx, func(set []memSeries) error { return s.writeSeries(ctx, set) })
 	if err != nil {
 		return err
 	}

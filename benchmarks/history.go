@@ -2,28 +2,56 @@ package main
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sort"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // historyMetric is the only metric of a data set with History.
 const historyMetric = "DCGM_FI_DEV_GPU_UTIL"
 
-// writeHistory uploads the whole days of a data set with History, and returns their number of samples.
-func (d *dataset) writeHistory(ctx context.Context, bkt *bucket.Client) (int, error) {
-	err := inParallel(ctx, d.Days, func(i int) error {
+// writeHistory uploads the whole days of a data set with History to a bucket directory, and returns their number of
+// samples.
+func (d *dataset) writeHistory(ctx context.Context, dir string) (int, error) {
+	bkt, err := bucket.OpenDir(dir)
+	if err != nil {
+		return 0, err
+	}
+	err = inParallel(ctx, d.Days, func(i int) error {
 		return writeDownsampled(ctx, bkt, d.day(i), newHistoryDay(d, d.day(i)).shards(d.Nodes)...)
 	})
 	return d.Days * d.Nodes * gpusPerNode * int(dayLength/d.Interval), err
+}
+
+// writeDownsampled uploads a day whose raw samples have expired: a block at 1h resolution, and an empty raw block.
+// It uses the production writer without ever storing the raw samples, so the blocks have the format of this commit.
+func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, shards ...build.FloatSource) error {
+	return withTempDir(func(dir string) error {
+		source := ulid.MustNew(uint64(tr.From), nil)
+		m, err := build.DownsampleFloats(ctx, dir, tr, source, downsample.Coarsest(), shards...)
+		if err != nil {
+			return err
+		}
+		expired, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{From: tr.From, To: tr.To, Sources: m.Sources})
+		if err != nil {
+			return err
+		}
+		// A filter without a selector marks all series as expired.
+		return errors.Join(catalog.Upload(ctx, bkt, tenant.Default, dir, m),
+			catalog.Upload(ctx, bkt, tenant.Default, dir, expired.Without(block.Filter{{Hidden: true}})))
+	})
 }
 
 // historyDay provides a day of the run command's fleet to build.DownsampleFloats. It computes samples on demand.
