@@ -166,7 +166,7 @@ func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) []*group {
 		groups = append(groups, s.smiGroup(gpu))
 	case s.node.role == roleMIG:
 		for _, instance := range gpu.partitions {
-			ls := slices.Insert(s.deviceLabels(gpu), 5, // after modelName
+			ls := append(s.deviceLabels(gpu),
 				label{"GPU_I_PROFILE", instance.profile.name}, label{"GPU_I_ID", strconv.Itoa(instance.id)})
 			if instance.pod != nil {
 				ls = append(ls, s.workloadLabels(instance.pod)...)
@@ -189,7 +189,7 @@ func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) []*group {
 	return groups
 }
 
-// deviceLabels returns a GPU's labels in exposition order.
+// deviceLabels returns a GPU's own labels.
 func (s *dcgmSource) deviceLabels(gpu *gpuReading) []label {
 	ls := []label{
 		{"gpu", strconv.Itoa(gpu.index)},
@@ -227,11 +227,7 @@ func (s *dcgmSource) workloadLabels(w *workload) []label {
 	if w.slurmID != "" {
 		return []label{{"hpc_job", w.slurmID}}
 	}
-	ls := []label{{"container", w.container}, {"namespace", w.namespace}, {"pod", w.pod}}
-	if s.fleet.cfg.Exporter != v490 {
-		ls = append(ls, label{"pod_uid", ""}) // Older versions expose the label even when it is empty.
-	}
-	return ls
+	return []label{{"container", w.container}, {"namespace", w.namespace}, {"pod", w.pod}}
 }
 
 // metricsGroup returns a group of all GPU metrics with the labels ls, followed by the extra series. The XID series has

@@ -241,7 +241,7 @@ func (g *group) sameLabels(o *group) bool {
 	}
 	for i := range g.len() {
 		a, b := g.series(i), o.series(i)
-		if a.metric != b.metric || string(a.encodedLabels) != string(b.encodedLabels) {
+		if string(a.encodedName) != string(b.encodedName) || string(a.encodedLabels) != string(b.encodedLabels) {
 			return false
 		}
 	}
@@ -256,13 +256,13 @@ func checkGroupsEqual(t *testing.T, tg *Target, at int64, old, fresh []*group) {
 	}
 	for i := range old {
 		if !old[i].sameLabels(fresh[i]) {
-			t.Errorf("%s at %d: labels of group %d differ: %s and %s", tg.Path(), at, i, old[i].text, fresh[i].text)
+			t.Errorf("%s at %d: labels of group %d differ: %q and %q", tg.Path(), at, i, old[i].tail, fresh[i].tail)
 			return
 		}
 		for k := range old[i].vals {
 			if math.Float64bits(old[i].vals[k]) != math.Float64bits(fresh[i].vals[k]) {
-				t.Errorf("%s at %d: %s{%s} is %v, a fresh source has %v",
-					tg.Path(), at, old[i].series(k).metric, old[i].text, old[i].vals[k], fresh[i].vals[k])
+				t.Errorf("%s at %d: %s of group %d is %v, a fresh source has %v",
+					tg.Path(), at, old[i].series(k).family.name, i, old[i].vals[k], fresh[i].vals[k])
 				return
 			}
 		}

@@ -2,10 +2,7 @@ package fleet
 
 import (
 	"bytes"
-	"fmt"
 	"math"
-	"strconv"
-	"strings"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
@@ -23,10 +20,8 @@ func isAbsent(v float64) bool { return math.Float64bits(v) == math.Float64bits(a
 // seriesDesc describes one series of a group. Its value is in group.vals.
 type seriesDesc struct {
 	family        *family
-	encodedName   []byte // encoded __name__ label, used if encodedLabels is nil
-	metric        string
+	encodedName   []byte               // encoded __name__ label, used if encodedLabels is nil
 	encodedLabels []byte               // full label set, for series with extra labels
-	text          string               // the same labels in exposition format
 	cumulative    bool                 // the value accumulates from group.start, which is sent as its start timestamp
 	native        *histogram.Histogram // current value of a native histogram series; nil for float series
 }
@@ -35,7 +30,6 @@ type seriesDesc struct {
 type group struct {
 	// head and tail are the encoded labels that sort before and after __name__.
 	head, tail []byte
-	text       string       // common labels in exposition format, without braces; set only for a Page
 	plain      []seriesDesc // series with only the common labels; the slice may be shared between groups
 	extra      []seriesDesc // series with additional labels
 	vals       []float64    // values of the plain series, followed by those of the extra series
@@ -47,10 +41,9 @@ type group struct {
 // groupSpec holds the parameters of newGroup. Exporter labels that collide with target labels become exported_*, as
 // with honor_labels: false.
 type groupSpec struct {
-	exporter []label // in exposition order
+	exporter []label
 	target   []label
 	start    int64
-	page     bool // also render labels in exposition format
 }
 
 // extraSeries specifies a series that may have labels in addition to its group's. See seriesDesc for the fields.
@@ -69,9 +62,6 @@ func newGroup(spec groupSpec, plain []seriesDesc, extra []extraSeries) *group {
 		base = insertLabel(base, p)
 	}
 	g.head, g.tail = splitName(base)
-	if spec.page {
-		g.text = renderLabels(spec.exporter)
-	}
 	g.extra = make([]seriesDesc, 0, len(extra))
 	arena := make([]byte, 0, len(extra)*(len(g.head)+len(g.tail)+80))
 	var scratch []label
@@ -83,14 +73,8 @@ func newGroup(spec groupSpec, plain []seriesDesc, extra []extraSeries) *group {
 		for _, p := range scratch {
 			arena = series.AppendLabel(arena, p.name, p.value)
 		}
-		desc := seriesDesc{family: x.family, metric: x.name, cumulative: x.cumulative, native: x.native}
+		desc := seriesDesc{family: x.family, cumulative: x.cumulative, native: x.native}
 		desc.encodedLabels = arena[from:len(arena):len(arena)]
-		if spec.page {
-			desc.text = g.text
-			if extraText := renderLabels(x.labels); extraText != "" {
-				desc.text = strings.TrimPrefix(g.text+","+extraText, ",")
-			}
-		}
 		g.extra = append(g.extra, desc)
 	}
 	g.vals = make([]float64, g.len())
@@ -186,20 +170,6 @@ func splitName(sorted []label) (head, tail []byte) {
 	return head, tail
 }
 
-func renderLabels(ps []label) string {
-	var b strings.Builder
-	for i, p := range ps {
-		if i > 0 {
-			b.WriteByte(',')
-		}
-		b.WriteString(p.name)
-		b.WriteByte('=')
-		// Quote escapes more than the exposition format does, but no simulated label value is affected.
-		b.WriteString(strconv.Quote(p.value))
-	}
-	return b.String()
-}
-
 // source generates a target's series and values.
 type source interface {
 	// refresh moves the source to time t and reports whether the target is up. If it is down, the groups are invalid.
@@ -231,67 +201,4 @@ func (s *baseSource) startCollection(t int64) bool {
 	outdated := !s.filled || t != s.collectedAt
 	s.collectedAt, s.filled = t, true
 	return outdated
-}
-
-type seriesRef struct {
-	group *group
-	index int
-}
-
-// writePage renders groups by family, in order of first appearance.
-func writePage(b []byte, groups []*group) []byte {
-	order, refs := byFamily(groups)
-	for _, f := range order {
-		b = fmt.Appendf(b, "# HELP %s %s\n# TYPE %[1]s %[3]s\n", f.name, f.help, f.kind)
-		for _, p := range refs[f] {
-			b = appendLine(b, p)
-		}
-	}
-	return b
-}
-
-func byFamily(groups []*group) (order []*family, refs map[*family][]seriesRef) {
-	refs = map[*family][]seriesRef{}
-	for _, g := range groups {
-		for i := range g.len() {
-			f := g.series(i).family
-			if isAbsent(g.vals[i]) || g.series(i).native != nil {
-				continue
-			}
-			if refs[f] == nil {
-				order = append(order, f)
-			}
-			refs[f] = append(refs[f], seriesRef{g, i})
-		}
-	}
-	return order, refs
-}
-
-func appendLine(b []byte, ref seriesRef) []byte {
-	desc := ref.group.series(ref.index)
-	text := ref.group.text
-	if desc.encodedLabels != nil {
-		text = desc.text
-	}
-	b = append(b, desc.metric...)
-	if text != "" {
-		b = append(b, '{')
-		b = append(b, text...)
-		b = append(b, '}')
-	}
-	b = append(b, ' ')
-	b = appendValue(b, desc.family, ref.group.vals[ref.index])
-	return append(b, '\n')
-}
-
-// appendValue formats v as its exporter would: %d or %f for DCGM, otherwise the shortest representation.
-func appendValue(b []byte, f *family, v float64) []byte {
-	switch {
-	case !strings.HasPrefix(f.name, "DCGM_") && !strings.HasPrefix(f.name, "dcgm_"):
-		return strconv.AppendFloat(b, v, 'g', -1, 64)
-	case f.decimals:
-		return strconv.AppendFloat(b, v, 'f', 6, 64)
-	default:
-		return strconv.AppendInt(b, int64(v), 10)
-	}
 }

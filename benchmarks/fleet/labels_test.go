@@ -2,6 +2,7 @@ package fleet
 
 import (
 	"bytes"
+	"slices"
 	"strings"
 	"testing"
 
@@ -41,63 +42,34 @@ func TestTargetLabels(t *testing.T) {
 	require.Greater(t, len(owners), 3)
 }
 
-// gpuLabelSets maps each distinct list of label names on the GPU temperature metric to an example label set.
-func gpuLabelSets(t *testing.T, configure func(*Config)) map[string]string {
+// gpuLabelSets returns each distinct list of label names on the GPU temperature metric.
+func gpuLabelSets(t *testing.T, configure func(*Config)) []string {
 	t.Helper()
 	f := testFleet(t, func(c *Config) {
 		c.Nodes, c.Failures, c.MIG, c.Inference, c.TimeSlicing = 60, 0, 0.3, 0.3, 0.5
 		configure(c)
 	})
-	sets := map[string]string{}
+	var b bytes.Buffer
 	for i := range f.nodes {
-		var b bytes.Buffer
 		require.NoError(t, f.NewPage(f.target("/node/"+f.nodes[i].name+"/metrics")).Write(&b, testTime))
-		for _, m := range pageLine.FindAllStringSubmatch(b.String(), -1) {
-			if !strings.HasPrefix(m[1], "DCGM_FI_DEV_GPU_TEMP") {
-				continue
-			}
-			var names []string
-			for _, l := range labelName.FindAllStringSubmatch(m[2], -1) {
-				names = append(names, l[1])
-			}
-			sets[strings.Join(names, " ")] = m[2]
-		}
 	}
-	return sets
+	sets := labelSets(b.String())
+	return append(sets["DCGM_FI_DEV_GPU_TEMP"], sets["DCGM_FI_DEV_GPU_TEMP_CELSIUS"]...)
 }
 
 func TestPodLabelsByVersion(t *testing.T) {
 	skipIfShort(t)
 	const (
-		device    = "gpu UUID pci_bus_id device modelName hostname"
-		mig       = "gpu UUID pci_bus_id device modelName GPU_I_PROFILE GPU_I_ID hostname"
-		oldDriver = " DCGM_FI_DRIVER_VERSION"
-		newDriver = " DCGM_FI_SYSTEM_DRIVER_VERSION"
-		pod       = " container namespace pod"
-		podUID    = pod + " pod_uid"
-		emptyUID  = `pod_uid=""`
+		device = " gpu UUID pci_bus_id device modelName hostname"
+		mig    = device + " GPU_I_PROFILE GPU_I_ID"
+		pod    = " container namespace pod"
 	)
-	for name, tc := range map[string]struct {
-		configure        func(*Config)
-		driver, pod, uid string
-	}{
-		"4.8": {configure: func(*Config) {}, driver: oldDriver, pod: podUID, uid: emptyUID},
-		"4.9": {configure: func(c *Config) { c.Exporter = v490 }, driver: newDriver, pod: pod},
-	} {
-		t.Run(name, func(t *testing.T) {
-			sets := gpuLabelSets(t, tc.configure)
-			got := make([]string, 0, len(sets))
-			for set, text := range sets {
-				got = append(got, set)
-				if strings.Contains(set, "pod_uid") {
-					require.Regexp(t, tc.uid, text)
-				}
-			}
-			require.ElementsMatch(t, []string{
-				device + tc.driver, device + tc.driver + " hpc_job",
-				device + tc.driver + tc.pod, device + tc.driver + tc.pod + " vgpu",
-				mig + tc.driver, mig + tc.driver + tc.pod,
-			}, got)
-		})
+	drivers := map[Version]string{v483: "DCGM_FI_DRIVER_VERSION", v490: "DCGM_FI_SYSTEM_DRIVER_VERSION"}
+	for version, driver := range drivers {
+		var want []string
+		for _, set := range []string{device, device + " hpc_job", device + pod, device + pod + " vgpu", mig, mig + pod} {
+			want = append(want, strings.Join(slices.Sorted(strings.FieldsSeq(driver+set)), " "))
+		}
+		require.ElementsMatch(t, want, gpuLabelSets(t, func(c *Config) { c.Exporter = version }), version)
 	}
 }

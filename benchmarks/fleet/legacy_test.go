@@ -20,7 +20,7 @@ var (
 	labelName = regexp.MustCompile(`([a-zA-Z_][a-zA-Z0-9_]*)="[^"]*"`)
 )
 
-// labelSets returns each metric's distinct lists of label names, in exposition order.
+// labelSets returns each metric's distinct lists of label names.
 func labelSets(page string) map[string][]string {
 	sets := map[string][]string{}
 	for _, m := range pageLine.FindAllStringSubmatch(page, -1) {
@@ -77,7 +77,7 @@ func TestLegacyExporterNames(t *testing.T) {
 		}
 	}
 	require.ElementsMatch(t, legacyNames(), slices.Collect(maps.Keys(names)))
-	require.ElementsMatch(t, []string{"gpu uuid", "gpu uuid pod_name pod_namespace container_name"},
+	require.ElementsMatch(t, []string{"gpu uuid", "container_name gpu pod_name pod_namespace uuid"},
 		slices.Collect(maps.Keys(sets)))
 }
 

@@ -34,7 +34,6 @@ type metric struct {
 // family is the metadata of a metric family. kind is its type, such as "gauge".
 type family struct {
 	name, kind, help string
-	decimals         bool // printed with %f
 }
 
 // value returns the metric's value in the exposed unit.
@@ -61,7 +60,7 @@ func newMetricSet(cfg Config) (s metricSet, err error) {
 		if m.isXID {
 			continue
 		}
-		desc := seriesDesc{family: &m.family, encodedName: series.AppendLabel(nil, "__name__", m.name), metric: m.name}
+		desc := seriesDesc{family: &m.family, encodedName: series.AppendLabel(nil, "__name__", m.name)}
 		s.whole = append(s.whole, desc)
 		if !m.noMIG {
 			s.mig = append(s.mig, desc)
@@ -88,7 +87,6 @@ func dcgmMetrics(cfg Config) ([]*metric, error) {
 		if to, ok := renamedIn49[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok && cfg.Exporter == v490 {
 			m.name = "DCGM_FI_" + to.name
 			m.mul, m.div = to.mul, to.div
-			m.decimals = m.decimals || to.div != 1
 		}
 	}
 	if cfg.Exporter == v17 {
@@ -133,12 +131,6 @@ func define(kind, name, help string, read func(g *gpuReading) float64) *metric {
 	return &metric{family: fam, read: read, mul: 1, div: 1}
 }
 
-// asDouble marks a DCGM double field, which the exporter prints with %f.
-func (m *metric) asDouble() *metric {
-	m.decimals = true
-	return m
-}
-
 func (m *metric) withXID() *metric {
 	m.isXID = true
 	return m
@@ -169,7 +161,7 @@ func defaultMetrics() []*metric {
 		define(gauge, "DEV_GPU_TEMP", "Die temperature (C).",
 			func(g *gpuReading) float64 { return g.temp }),
 		define(gauge, "DEV_POWER_USAGE", "Power drawn by the board (W).",
-			func(g *gpuReading) float64 { return roundTo(g.watts, 3) }).asDouble(),
+			func(g *gpuReading) float64 { return roundTo(g.watts, 3) }),
 		define(counter, "DEV_TOTAL_ENERGY_CONSUMPTION", "Energy since the driver was loaded (mJ).",
 			func(g *gpuReading) float64 { return floorNonNeg(g.joules * 1000) }),
 		define(counter, "DEV_PCIE_REPLAY_COUNTER", "PCIe retries.", (*gpuReading).pcieReplays),
@@ -196,11 +188,11 @@ func defaultMetrics() []*metric {
 			(*gpuReading).nvlinkBandwidth),
 		define(gauge, "DEV_VGPU_LICENSE_STATUS", "vGPU license status.", zero),
 		define(gauge, "PROF_GR_ENGINE_ACTIVE", "Fraction of time the graphics engine was active.",
-			(*gpuReading).engineActive).asDouble(),
+			(*gpuReading).engineActive),
 		define(gauge, "PROF_PIPE_TENSOR_ACTIVE", "Fraction of cycles the tensor pipe was active.",
-			(*gpuReading).tensorActive).asDouble(),
+			(*gpuReading).tensorActive),
 		define(gauge, "PROF_DRAM_ACTIVE", "Fraction of cycles the memory interface was active.",
-			(*gpuReading).dramActive).asDouble(),
+			(*gpuReading).dramActive),
 		define(gauge, "PROF_PCIE_TX_BYTES", "PCIe bytes sent (B/s).",
 			func(g *gpuReading) float64 { return g.pcieBytes(31) }),
 		define(gauge, "PROF_PCIE_RX_BYTES", "PCIe bytes received (B/s).",
@@ -238,7 +230,7 @@ func fullMetrics() []*metric {
 		add(gauge, c.name, c.help, fixed(c.v))
 	}
 	add(gauge, "DEV_POWER_USAGE_INSTANT", "Instantaneous power draw (W).",
-		func(g *gpuReading) float64 { return roundTo(g.instantWatts, 3) }).asDouble()
+		func(g *gpuReading) float64 { return roundTo(g.instantWatts, 3) })
 	limit := func(g *gpuReading) float64 { return g.cap.watts }
 	for _, c := range []struct {
 		name, help string
@@ -250,7 +242,7 @@ func fullMetrics() []*metric {
 		{"DEV_POWER_MGMT_LIMIT_DEF", "Default power limit (W).", fixed(powerLimit)},
 		{"DEV_ENFORCED_POWER_LIMIT", "Enforced power limit (W).", limit},
 	} {
-		add(gauge, c.name, c.help, c.read).asDouble()
+		add(gauge, c.name, c.help, c.read)
 	}
 	add(counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).",
 		func(g *gpuReading) float64 { return g.powerThrottleNanos })
@@ -263,7 +255,7 @@ func fullMetrics() []*metric {
 	}
 	add(gauge, "DEV_FB_TOTAL", "Frame buffer total (MiB).", fixed(fbTotal))
 	add(gauge, "DEV_FB_USED_PERCENT", "Fraction of the frame buffer used.",
-		func(g *gpuReading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) }).asDouble()
+		func(g *gpuReading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) })
 	add(gauge, "DEV_BAR1_TOTAL", "BAR1 total (MiB).", fixed(131072))
 	add(gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", (*gpuReading).bar1Used)
 	add(gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).",
@@ -307,7 +299,7 @@ func addPipeMetrics(add addMetricFunc) {
 	} {
 		stream := uint64(120 + i)
 		add(gauge, "PROF_"+p.name, "Fraction of cycles or warps active.",
-			func(g *gpuReading) float64 { return g.pipeActive(stream, p.busy, p.serve, p.checkpoint) }).asDouble()
+			func(g *gpuReading) float64 { return g.pipeActive(stream, p.busy, p.serve, p.checkpoint) })
 	}
 }
 

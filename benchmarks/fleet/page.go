@@ -1,7 +1,12 @@
 package fleet
 
 import (
+	"fmt"
 	"io"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -10,7 +15,6 @@ import (
 type Page struct {
 	target *Target
 	src    source
-	buf    []byte
 }
 
 // NewPage returns a Page for the target tg.
@@ -22,7 +26,36 @@ func (p *Page) Write(w io.Writer, t int64) error {
 	if !p.src.refresh(max(t, epoch+day)) {
 		return series.Errorf(series.Unavailable, "scrape %s: target is down", p.target.Path())
 	}
-	p.buf = writePage(p.buf[:0], p.src.groups())
-	_, err := w.Write(p.buf)
-	return err
+	var order []*family // The lines of a family must be adjacent.
+	text := map[*family][]byte{}
+	for _, g := range p.src.groups() {
+		for i, v := range g.vals {
+			desc := g.series(i)
+			if isAbsent(v) || desc.native != nil {
+				continue
+			}
+			if text[desc.family] == nil {
+				order = append(order, desc.family)
+			}
+			ls, _ := g.labels(slices.Clip(g.head), i)
+			text[desc.family] = appendLine(text[desc.family], ls, v)
+		}
+	}
+	for _, f := range order {
+		if _, err := fmt.Fprintf(w, "# HELP %s %s\n# TYPE %[1]s %[3]s\n%s", f.name, f.help, f.kind, text[f]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func appendLine(b []byte, ls series.LabelBytes, v float64) []byte {
+	var pairs []string
+	for name, value, rest, ok := ls.Next(); ok; name, value, rest, ok = rest.Next() {
+		if string(name) != model.MetricNameLabel {
+			// %q escapes more than the exposition format does, but no simulated label value is affected.
+			pairs = append(pairs, fmt.Sprintf("%s=%q", name, value))
+		}
+	}
+	return fmt.Appendf(b, "%s{%s} %g\n", ls.Get(model.MetricNameLabel), strings.Join(pairs, ","), v)
 }

@@ -58,13 +58,16 @@ const noReplica = -1
 
 // groupSpec returns the specification of a group with the exporter labels ls, as seen by the given HA replica.
 func (tg *Target) groupSpec(replica int, ls []label) groupSpec {
+	if replica == noReplica {
+		return groupSpec{exporter: ls}
+	}
 	target := tg.labels(replica)
 	if tg.Kind == NodeTarget && tg.fleet.cfg.Convention == OperatorHonor {
 		target = slices.DeleteFunc(target, func(t label) bool {
 			return slices.ContainsFunc(ls, func(l label) bool { return l.name == t.name })
 		})
 	}
-	return groupSpec{page: replica == noReplica, exporter: ls, target: target}
+	return groupSpec{exporter: ls, target: target}
 }
 
 // labels returns the target labels, plus the HA replica's external labels unless replica is noReplica.
