@@ -61,8 +61,8 @@ var (
 		"DCGM_FI_DEV_SM_CLOCK", "DCGM_FI_DEV_XID_ERRORS", "DCGM_FI_PROF_PIPE_TENSOR_ACTIVE")
 
 	// omittedMetrics are not read by any query, and would double the time to load the data.
-	omittedMetrics = regexp.MustCompile(`^(scrape_|vllm:(request_(queue|inference|prefill|decode|prompt|generation)|` +
-		`iteration|time_per_output_token_seconds_bucket))`)
+	omittedMetrics = regexp.MustCompile(`^vllm:(request_(queue|inference|prefill|decode|prompt|generation)|` +
+		`iteration|time_per_output_token_seconds_bucket)`)
 )
 
 func (d *dataset) String() string {

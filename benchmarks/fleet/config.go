@@ -88,7 +88,7 @@ type Config struct {
 	// Kubelet adds the cAdvisor and kube-state-metrics series of each node and its pods.
 	Kubelet bool
 
-	// TargetSeries adds the series that Prometheus generates per scrape, such as up.
+	// TargetSeries adds up, which Prometheus generates for each scrape.
 	TargetSeries bool
 }
 

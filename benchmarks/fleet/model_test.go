@@ -193,7 +193,7 @@ func checkPagesMatchScrapes(t *testing.T, f *Fleet) {
 		sent := 0
 		for _, k := range c.order {
 			ls := series.LabelBytes(k).Labels(&sb)
-			if name := ls.Get("__name__"); name == "up" || strings.HasPrefix(name, "scrape_") {
+			if ls.Get("__name__") == "up" {
 				continue
 			}
 			sent++

@@ -33,13 +33,12 @@ type Scraper struct {
 	target  *Target
 	replica int
 	src     source
-	report  *group // up and scrape_* series
+	up      *group
 
 	scheduledAt int64    // scheduled time of the next scrape
 	nextAt      int64    // scheduledAt plus jitter
 	prevGroups  []*group // groups in the previous scrape
 	buf         []byte   // scratch space for labels
-	appended    int      // samples appended by the current scrape
 
 	metaApp metadataAppender // the current appender, if it accepts metadata
 }
@@ -48,11 +47,7 @@ type Scraper struct {
 // in Unix milliseconds, but no earlier than a day after Epoch.
 func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
 	s := &Scraper{fleet: f, target: tg, replica: replica, src: tg.newSource(replica)}
-	var report []extraSeries
-	for i := range reportFamilies {
-		report = append(report, extraSeries{family: &reportFamilies[i], name: reportFamilies[i].name})
-	}
-	s.report = newGroup(tg.groupSpec(replica, nil), nil, report)
+	s.up = newGroup(tg.groupSpec(replica, nil), nil, []extraSeries{{family: &family{name: "up"}, name: "up"}})
 	interval := f.cfg.ScrapeInterval.Milliseconds()
 	offset := int64(tg.key.child(1).child(uint64(replica)).uniform() * float64(interval))
 	s.schedule(floorDiv(max(from, epoch+day)-offset+interval-1, interval)*interval + offset)
@@ -61,13 +56,6 @@ func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
 
 // At returns the timestamp of the next scrape.
 func (s *Scraper) At() int64 { return s.nextAt }
-
-// Scrape performs the next scrape and returns the number of samples appended.
-func (s *Scraper) Scrape(app Appender) int {
-	n := s.scrapeAt(s.nextAt, app)
-	s.schedule(s.scheduledAt + s.fleet.cfg.ScrapeInterval.Milliseconds())
-	return n
-}
 
 func (s *Scraper) schedule(t int64) {
 	s.scheduledAt = t
@@ -87,11 +75,12 @@ func (s *Scraper) jitter() int64 {
 	return j
 }
 
-func (s *Scraper) scrapeAt(t int64, app Appender) int {
-	s.appended = 0
+// Scrape performs the next scrape.
+func (s *Scraper) Scrape(app Appender) {
+	t := s.nextAt
+	s.schedule(s.scheduledAt + s.fleet.cfg.ScrapeInterval.Milliseconds())
 	s.metaApp, _ = app.(metadataAppender)
 	up := s.src.refresh(t)
-	scraped, added := 0, 0
 	var current []*group
 	if up {
 		current = s.src.groups()
@@ -100,51 +89,40 @@ func (s *Scraper) scrapeAt(t int64, app Appender) int {
 		for _, g := range s.prevGroups {
 			if !slices.Contains(current, g) {
 				g.transferSent(current)
-				s.markStale(g, t, app)
+				s.emit(g, t, true, app)
 			}
 		}
 	}
 	for _, g := range current {
-		n, newSeries := s.emit(g, t, app)
-		scraped, added = scraped+n, added+newSeries
+		s.emit(g, t, false, app)
 	}
 	s.prevGroups = append(s.prevGroups[:0], current...)
 	if s.fleet.cfg.TargetSeries {
-		s.emitReport(t, up, scraped, added, app)
+		s.up.vals[0] = boolToFloat(up)
+		s.emit(s.up, t, false, app)
 	}
-	return s.appended
 }
 
 var staleNaN = math.Float64frombits(value.StaleNaN)
 
 var staleHistogram = &histogram.Histogram{Sum: staleNaN}
 
-// emit appends the group's samples, and stale markers for series that have disappeared.
-func (s *Scraper) emit(g *group, t int64, app Appender) (scraped, added int) {
+// emit appends the group's samples, and stale markers for series that have disappeared. If the group has ended, all of
+// them have.
+func (s *Scraper) emit(g *group, t int64, ended bool, app Appender) {
 	b := append(s.buf[:0], g.head...)
 	var ls []byte
 	for i, v := range g.vals {
-		missing := isAbsent(v)
-		if missing && !g.sent[i] {
-			continue
-		}
-		desc := g.series(i)
+		present := !ended && !isAbsent(v)
 		ls, b = g.labels(b, i)
-		s.appended++
-		if missing {
-			g.sent[i] = false
-			s.appendStale(desc, ls, t, app)
-			continue
+		if present {
+			s.appendSample(g, i, ls, t, v, app)
+		} else if g.sent[i] {
+			s.appendStale(g.series(i), ls, t, app)
 		}
-		scraped++
-		if !g.sent[i] {
-			added++
-			g.sent[i] = true
-		}
-		s.appendSample(g, i, ls, t, v, app)
+		g.sent[i] = present
 	}
 	s.buf = b
-	return scraped, added
 }
 
 // appendSample appends one sample with its metadata.
@@ -164,44 +142,10 @@ func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, a
 	}
 }
 
-// markStale appends stale markers for the group's series.
-func (s *Scraper) markStale(g *group, t int64, app Appender) {
-	b := append(s.buf[:0], g.head...)
-	var ls []byte
-	for i, sent := range g.sent {
-		if !sent {
-			continue
-		}
-		g.sent[i] = false
-		ls, b = g.labels(b, i)
-		s.appended++
-		s.appendStale(g.series(i), ls, t, app)
-	}
-	s.buf = b
-}
-
 func (s *Scraper) appendStale(desc *seriesDesc, ls series.LabelBytes, t int64, app Appender) {
 	if desc.native != nil {
 		app.Histogram(ls, 0, t, staleHistogram)
 		return
 	}
 	app.Sample(ls, 0, t, staleNaN)
-}
-
-var reportFamilies = [...]family{
-	{name: "up"}, {name: "scrape_duration_seconds"}, {name: "scrape_samples_scraped"},
-	{name: "scrape_samples_post_metric_relabeling"}, {name: "scrape_series_added"},
-}
-
-// emitReport appends the up and scrape_* series.
-func (s *Scraper) emitReport(t int64, up bool, scraped, added int, app Appender) {
-	k := s.target.key.child(3).child(uint64(t))
-	duration := 0.004 + 0.00001*float64(scraped)*k.logNormal(1, 0.3)
-	if !up {
-		duration = 10.0001 // just over the scrape timeout
-	}
-	copy(s.report.vals, []float64{ // in the order of reportFamilies
-		boolToFloat(up), roundTo(duration, 9), float64(scraped), float64(scraped), float64(added),
-	})
-	s.emit(s.report, t, app)
 }
