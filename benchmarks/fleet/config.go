@@ -21,7 +21,7 @@ const (
 type Version string
 
 const (
-	// v17 uses dcgm_* names and the uuid label.
+	// v17 uses dcgm_* names and the uuid label, and has only default metrics.
 	v17 Version = "1.7"
 	// v482 uses the Hostname label.
 	v482 Version = "4.8.2"

@@ -3,7 +3,6 @@ package fleet
 import (
 	"bytes"
 	"maps"
-	"math"
 	"regexp"
 	"slices"
 	"strings"
@@ -53,7 +52,7 @@ func lastValues(c *recorder, name string, by ...string) map[string]float64 {
 
 func legacyNames() []string {
 	return expand("dcgm_{sm_clock,memory_clock,memory_temp,gpu_temp,power_usage,total_energy_consumption,"+
-		"pcie_tx_throughput,pcie_rx_throughput,pcie_replay_counter,gpu_utilization,mem_copy_utilization,"+
+		"pcie_replay_counter,gpu_utilization,mem_copy_utilization,"+
 		"enc_utilization,dec_utilization,xid_errors,fb_free,fb_used,nvlink_bandwidth_total}",
 		"dcgm_fi_prof_{gr_engine_active,pipe_tensor_active,dram_active,pcie_tx_bytes,pcie_rx_bytes}")
 }
@@ -81,31 +80,20 @@ func TestLegacyExporterNames(t *testing.T) {
 		slices.Collect(maps.Keys(sets)))
 }
 
-func TestLegacyExporterFullProfile(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Profile, c.Exporter = H100Full, v17 })
-	got := f.metricNames()
-	require.Len(t, got, len(legacyFields)+2) // plus the two PCIe throughput metrics
-	require.Subset(t, got, append(legacyNames(),
-		"dcgm_thermal_violation", "dcgm_ecc_dbe_aggregate_total", "dcgm_nvlink_replay_error_count_total"))
-}
-
 func TestLegacyExporterValues(t *testing.T) {
 	at := func(v Version) *recorder {
 		f := testFleet(t, func(c *Config) {
-			c.Exporter, c.Nodes, c.Profile, c.NoJitter = v, 6, H100Full, true
+			c.Exporter, c.Nodes, c.NoJitter = v, 6, true
 			c.Failures, c.MIG, c.TimeSlicing = 0, 0, 0
 		})
 		return collect(f, NodeTarget, testTime, testTime+minute)
 	}
 	old, current := at(v17), at(v483)
 	for name, to := range legacyFields {
-		oldValues := lastValues(old, to.name, "uuid")
-		require.Len(t, oldValues, 48, to.name)
+		oldValues := lastValues(old, to, "uuid")
+		require.Len(t, oldValues, 48, to)
 		for id, v := range lastValues(current, "DCGM_FI_"+name, "UUID") {
-			if to.div != 1 {
-				v = math.Floor(v / to.div)
-			}
-			require.Equal(t, v, oldValues[id], "%s on %s", to.name, id)
+			require.Equal(t, v, oldValues[id], "%s on %s", to, id)
 		}
 	}
 }
