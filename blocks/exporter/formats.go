@@ -3,7 +3,6 @@ package exporter
 import (
 	"bufio"
 	"encoding/csv"
-	"errors"
 	"io"
 	"math"
 	"slices"
@@ -43,7 +42,7 @@ func newCSVWriter(w io.Writer, s *schema) (tableWriter, error) {
 	return &csvWriter{schema: s, out: out}, out.Write(s.columns())
 }
 
-func (w *csvWriter) write(metric string, labelValues []string, rows []row) (err error) {
+func (w *csvWriter) write(metric string, labelValues []string, rows []row) error {
 	for i := range rows {
 		r := &rows[i]
 		w.record = append(w.record[:0], formatTime(r.time), metric)
@@ -60,12 +59,12 @@ func (w *csvWriter) write(metric string, labelValues []string, rows []row) (err 
 		if w.hasHistograms {
 			var text []byte
 			if r.histogram != nil {
-				text, err = histogramJSON(r.histogram)
+				text = histogramJSON(r.histogram)
 			}
 			w.record = append(w.record, string(text))
 		}
 		w.record = append(w.record, labelValues...)
-		if err := errors.Join(err, w.out.Write(w.record)); err != nil {
+		if err := w.out.Write(w.record); err != nil {
 			return err
 		}
 	}
@@ -156,9 +155,7 @@ func (w *parquetWriter) write(metric string, labelValues []string, rows []row) e
 		labels[i] = parquet.ValueOf(v)
 	}
 	for i := range rows {
-		if err := w.appendRow(metricValue, labels, &rows[i]); err != nil {
-			return err
-		}
+		w.appendRow(metricValue, labels, &rows[i])
 		if len(w.values)*len(w.values[0]) >= batchValues {
 			if err := w.flush(); err != nil {
 				return err
@@ -168,7 +165,7 @@ func (w *parquetWriter) write(metric string, labelValues []string, rows []row) e
 	return nil
 }
 
-func (w *parquetWriter) appendRow(metric parquet.Value, labels []parquet.Value, r *row) error {
+func (w *parquetWriter) appendRow(metric parquet.Value, labels []parquet.Value, r *row) {
 	column := 0
 	put := func(v parquet.Value, definitionLevel int) {
 		w.values[column] = append(w.values[column], v.Level(0, definitionLevel, column))
@@ -187,18 +184,13 @@ func (w *parquetWriter) appendRow(metric parquet.Value, labels []parquet.Value, 
 		}
 	}
 	if r.histogram != nil {
-		text, err := histogramJSON(r.histogram)
-		if err != nil {
-			return err
-		}
-		put(parquet.ByteArrayValue(text), 1)
+		put(parquet.ByteArrayValue(histogramJSON(r.histogram)), 1)
 	} else if w.hasHistograms {
 		put(parquet.NullValue(), 0)
 	}
 	for _, v := range labels {
 		put(v, 0)
 	}
-	return nil
 }
 
 // flush passes the buffered rows to the Parquet writer.

@@ -1,13 +1,14 @@
 package exporter
 
 import (
-	"encoding/json"
 	"math"
 	"slices"
 
+	jsoniter "github.com/json-iterator/go"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/util/jsonutil"
 
 	"github.com/varvedb/varve/blocks/downsample"
 )
@@ -66,28 +67,10 @@ func (r *row) merge(next row) {
 }
 
 // histogramJSON formats a native histogram as the Prometheus HTTP API does.
-func histogramJSON(h *histogram.FloatHistogram) ([]byte, error) {
-	out := model.SampleHistogram{
-		Count: model.FloatString(h.Count), Sum: model.FloatString(h.Sum), Buckets: model.HistogramBuckets{},
-	}
-	for it := h.AllBucketIterator(); it.Next(); {
-		b, boundaries := it.At(), int32(2) // Both bounds are exclusive.
-		switch {
-		case b.Count == 0:
-			continue
-		case b.LowerInclusive && b.UpperInclusive:
-			boundaries = 3
-		case b.LowerInclusive:
-			boundaries = 1
-		case b.UpperInclusive:
-			boundaries = 0
-		}
-		out.Buckets = append(out.Buckets, &model.HistogramBucket{
-			Boundaries: boundaries,
-			Lower:      model.FloatString(b.Lower), Upper: model.FloatString(b.Upper), Count: model.FloatString(b.Count),
-		})
-	}
-	return json.Marshal(out)
+func histogramJSON(h *histogram.FloatHistogram) []byte {
+	stream := jsoniter.NewStream(jsoniter.ConfigDefault, nil, 0)
+	jsonutil.MarshalHistogram(h, stream)
+	return stream.Buffer()
 }
 
 // schema lists the columns of a table: time, metric, count, the floats, histogram and the labels.
