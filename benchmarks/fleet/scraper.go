@@ -11,19 +11,11 @@ import (
 )
 
 // Appender receives scraped data. Labels and histograms are valid only during the call. Times are Unix milliseconds.
-//
-// If it also has a method Metadata(series.Metadata), that is called immediately after each sample.
 type Appender interface {
 	// Sample appends a float sample. st is its start timestamp, or 0 if unknown.
 	Sample(ls series.LabelBytes, st, t int64, v float64)
 	// Histogram appends a native histogram sample.
 	Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histogram)
-}
-
-// metadataAppender is an optional extension of Appender.
-type metadataAppender interface {
-	Appender
-	Metadata(m series.Metadata)
 }
 
 // Scraper simulates the Prometheus scrape loop for one target, including scheduling and staleness tracking. It is not
@@ -39,8 +31,6 @@ type Scraper struct {
 	nextAt      int64    // scheduledAt plus jitter
 	prevGroups  []*group // groups in the previous scrape
 	buf         []byte   // scratch space for labels
-
-	metaApp metadataAppender // the current appender, if it accepts metadata
 }
 
 // NewScraper returns the scrape loop for tg in one Prometheus of an HA pair (replica 0 or 1). Scraping starts at from,
@@ -79,7 +69,6 @@ func (s *Scraper) jitter() int64 {
 func (s *Scraper) Scrape(app Appender) {
 	t := s.nextAt
 	s.schedule(s.scheduledAt + s.fleet.cfg.ScrapeInterval.Milliseconds())
-	s.metaApp, _ = app.(metadataAppender)
 	up := s.src.refresh(t)
 	var current []*group
 	if up {
@@ -125,7 +114,7 @@ func (s *Scraper) emit(g *group, t int64, ended bool, app Appender) {
 	s.buf = b
 }
 
-// appendSample appends one sample with its metadata.
+// appendSample appends one sample.
 func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, app Appender) {
 	desc := g.series(i)
 	st := int64(0)
@@ -136,9 +125,6 @@ func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, a
 		app.Histogram(ls, st, t, desc.native)
 	} else {
 		app.Sample(ls, st, t, v)
-	}
-	if s.metaApp != nil && desc.family.kind != "" {
-		s.metaApp.Metadata(desc.family.metadata())
 	}
 }
 

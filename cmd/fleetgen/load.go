@@ -27,7 +27,6 @@ type loadCommand struct {
 	fleetFlags     `embed:""`
 	URL            string `default:"http://127.0.0.1:9433/api/v1/write" help:"Remote-write endpoint."`
 	AllowRemote    bool   `help:"Allow a non-loopback URL."`
-	Protocol       string `default:"1.0" enum:"1.0,2.0" help:"Remote write protocol: ${enum}."`
 	From           string `default:"now" help:"First timestamp: now, an offset such as -14d, or RFC 3339. Past samples are sent as fast as possible."`
 	To             string `placeholder:"TIME" help:"Last timestamp. By default, continue in real time."`
 	HAPairs        bool   `help:"Send every series from both replicas of a Prometheus HA pair."`
@@ -139,24 +138,19 @@ func (l *load) logProgress(t int64) {
 // sender scrapes a shard of the targets in time order and sends one request at a time.
 type sender struct {
 	load       *load
-	protocol   remotewrite.Protocol
 	queue      scrapeQueue
 	enc        *remotewrite.Encoder
 	pending    int             // samples in enc
 	batchStart time.Time       // when the first pending sample was added
 	ctx        context.Context // canceled when the run ends; stored because Appender methods send too
 
-	families     []series.Metadata // set only on the sender that sends remote write 1.0 metadata
+	families     []series.Metadata // set only on the sender that sends metadata
 	lastMetadata time.Time
 }
 
 func (l *load) newSender(ctx context.Context, id int) *sender {
-	s := &sender{load: l, ctx: ctx, protocol: remotewrite.Protocol1}
-	if l.cmd.Protocol == "2.0" {
-		s.protocol = remotewrite.Protocol2
-	}
-	s.enc = remotewrite.NewEncoder(s.protocol)
-	if id == 0 && s.protocol == remotewrite.Protocol1 {
+	s := &sender{load: l, ctx: ctx, enc: remotewrite.NewEncoder(remotewrite.Protocol1)}
+	if id == 0 {
 		s.families = l.fleet.Families()
 	}
 	replicas := 1
@@ -184,15 +178,11 @@ func (q *scrapeQueue) Pop() any          { panic("BUG: the queue never shrinks")
 
 // sendUntil delivers the scrapes up to and including the time to.
 func (s *sender) sendUntil(to int64) {
-	var app fleet.Appender = s
-	if s.protocol == remotewrite.Protocol2 {
-		app = metadataSender{s}
-	}
 	for len(s.queue) > 0 && s.ctx.Err() == nil && s.queue[0].At() <= to {
 		s.waitFor(s.queue[0].At())
 		s.load.logProgress(s.queue[0].At())
 		s.sendMetadata()
-		s.queue[0].Scrape(app)
+		s.queue[0].Scrape(s)
 		heap.Fix(&s.queue, 0)
 	}
 	s.flush()
@@ -245,8 +235,7 @@ func (s *sender) Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histo
 	s.enc.Histogram(series.Histogram{ST: st, T: t, H: h})
 }
 
-// startSample flushes the request if it is full. Flushing before a sample, rather than after it, keeps the sample's
-// metadata in the same request.
+// startSample flushes the request if it is full.
 func (s *sender) startSample() {
 	if s.pending >= s.load.cmd.SamplesPerSend {
 		s.flush()
@@ -256,9 +245,3 @@ func (s *sender) startSample() {
 	}
 	s.pending++
 }
-
-// metadataSender attaches metadata to every series, for remote write 2.0.
-type metadataSender struct{ *sender }
-
-// Metadata implements the optional method of fleet.Appender.
-func (d metadataSender) Metadata(m series.Metadata) { d.enc.Metadata(m) }

@@ -20,7 +20,6 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/textparse"
 	"github.com/prometheus/prometheus/prompb"
-	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/leaks"
@@ -76,12 +75,7 @@ func (s *store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	before := s.samples
-	if strings.Contains(r.Header.Get("Content-Type"), "v2") {
-		s.err = s.appendV2(body)
-	} else {
-		s.err = s.appendV1(body)
-	}
-	if s.err != nil {
+	if s.err = s.appendV1(body); s.err != nil {
 		http.Error(w, s.err.Error(), http.StatusBadRequest)
 		return
 	}
@@ -107,31 +101,6 @@ func (s *store) appendV1(body []byte) error {
 	}
 	for _, m := range req.Metadata {
 		s.metadata[m.MetricFamilyName] = m.Type.String()
-	}
-	return nil
-}
-
-func (s *store) appendV2(body []byte) error {
-	var req writev2.Request
-	if err := req.Unmarshal(body); err != nil {
-		return err
-	}
-	b := labels.NewScratchBuilder(0)
-	for i := range req.Timeseries {
-		ts := &req.Timeseries[i]
-		ls, err := ts.ToLabels(&b, req.Symbols)
-		if err != nil {
-			return err
-		}
-		for _, x := range ts.Samples {
-			s.add(ls, x.Timestamp, x.Value)
-		}
-		for _, x := range ts.Histograms {
-			s.add(ls, x.Timestamp, x.Sum)
-		}
-		if m, err := ts.ToMetadata(req.Symbols); err == nil && m.Help != "" {
-			s.metadata[ls.Get("__name__")] = strings.ToUpper(string(m.Type))
-		}
 	}
 	return nil
 }
@@ -178,7 +147,7 @@ const testFrom, testTo = "--from=2024-01-03T09:00:00Z", "--to=2024-01-03T09:01:0
 
 func TestLoadOrdering(t *testing.T) {
 	totals := map[int]bool{}
-	for _, arg := range []string{"--protocol=1.0", "--protocol=2.0", "--concurrency=1"} {
+	for _, arg := range []string{"--concurrency=4", "--concurrency=1"} {
 		s, url := newStore(t, nil)
 		r := runLoad(t.Context(), t, url, testFrom, testTo, "--ha-pairs", "--samples-per-send=500", arg)
 		s.checkOrder(t)
@@ -225,7 +194,7 @@ func TestLoadPartialRejection(t *testing.T) {
 func TestLoadLiveUntilCanceled(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	_, url := newStore(t, func(int) (int, http.Header) { cancel(); return 503, nil })
-	r := runLoad(ctx, t, url, "--interval=1s", "--protocol=2.0", "--samples-per-send=1000000000")
+	r := runLoad(ctx, t, url, "--interval=1s", "--samples-per-send=1000000000")
 	require.Zero(t, r.accepted+r.rejected)
 }
 
@@ -241,7 +210,6 @@ func TestInvalidArguments(t *testing.T) {
 		"time before epoch":     {[]string{"load", "--from", "2020-01-01T00:00:00Z"}, "after the simulation epoch"},
 		"zero nodes":            {[]string{"load", "--nodes", "0"}, "invalid node count 0"},
 		"unknown flag":          {[]string{"load", "--frob"}, "unknown flag"},
-		"unknown protocol":      {[]string{"load", "--protocol", "3.0"}, "must be one of"},
 	} {
 		err := run(t.Context(), c.args, io.Discard)
 		if err == nil || !strings.Contains(err.Error(), c.want) {

@@ -66,7 +66,7 @@ func (s *sender) post(body []byte) (response, error) {
 	if err != nil {
 		return response{}, err
 	}
-	remotewrite.SetRequestHeaders(req.Header, s.protocol)
+	remotewrite.SetRequestHeaders(req.Header, remotewrite.Protocol1)
 	req.Header.Set("User-Agent", "fleetgen")
 	if s.load.cmd.Tenant != "" {
 		req.Header.Set(tenant.Header, s.load.cmd.Tenant)
