@@ -1,7 +1,6 @@
 package main
 
 import (
-	"container/heap"
 	"context"
 	"errors"
 	"fmt"
@@ -38,8 +37,8 @@ type loadCommand struct {
 }
 
 const (
-	// batchDeadline is how long live samples wait for a request to fill up.
-	batchDeadline = time.Second
+	// liveInterval is how often live samples are sent.
+	liveInterval = time.Second
 	// maxSkew limits the difference in sample time between senders, because receivers reject samples that are much older
 	// than their newest one.
 	maxSkew        = 10 * time.Minute
@@ -119,12 +118,21 @@ func (l *load) run(ctx context.Context) {
 		senders[i] = l.newSender(ctx, i)
 	}
 	// No sender starts a window before all have delivered the previous one.
-	for from := l.from; from <= l.to && ctx.Err() == nil; from += maxSkew.Milliseconds() {
+	for to := l.from; ctx.Err() == nil; {
+		now := time.Now().UnixMilli()
+		to = min(to+maxSkew.Milliseconds(), l.to, now)
 		var wg sync.WaitGroup
 		for _, s := range senders {
-			wg.Go(func() { s.sendUntil(min(from+maxSkew.Milliseconds(), l.to)) })
+			wg.Go(func() { s.sendUntil(to) })
 		}
 		wg.Wait()
+		l.logProgress(to)
+		switch to {
+		case l.to:
+			return
+		case now:
+			sleep(ctx, liveInterval)
+		}
 	}
 }
 
@@ -135,14 +143,13 @@ func (l *load) logProgress(t int64) {
 	})
 }
 
-// sender scrapes a shard of the targets in time order and sends one request at a time.
+// sender scrapes a shard of the targets and sends one request at a time.
 type sender struct {
-	load       *load
-	queue      scrapeQueue
-	enc        *remotewrite.Encoder
-	pending    int             // samples in enc
-	batchStart time.Time       // when the first pending sample was added
-	ctx        context.Context // canceled when the run ends; stored because Appender methods send too
+	load     *load
+	scrapers []*fleet.Scraper
+	enc      *remotewrite.Encoder
+	pending  int             // samples in enc
+	ctx      context.Context // canceled when the run ends; stored because Appender methods send too
 
 	families     []series.Metadata // set only on the sender that sends metadata
 	lastMetadata time.Time
@@ -160,30 +167,23 @@ func (l *load) newSender(ctx context.Context, id int) *sender {
 	targets := l.fleet.Targets()
 	for i := id; i < len(targets); i += l.cmd.Concurrency {
 		for r := range replicas {
-			s.queue = append(s.queue, l.fleet.NewScraper(&targets[i], r, l.from))
+			s.scrapers = append(s.scrapers, l.fleet.NewScraper(&targets[i], r, l.from))
 		}
 	}
-	heap.Init(&s.queue)
 	return s
 }
 
-// scrapeQueue is a heap of scrapers, ordered by their next scrape.
-type scrapeQueue []*fleet.Scraper
-
-func (q scrapeQueue) Len() int           { return len(q) }
-func (q scrapeQueue) Less(i, j int) bool { return q[i].At() < q[j].At() }
-func (q scrapeQueue) Swap(i, j int)      { q[i], q[j] = q[j], q[i] }
-func (q *scrapeQueue) Push(x any)        { *q = append(*q, x.(*fleet.Scraper)) }
-func (q *scrapeQueue) Pop() any          { panic("BUG: the queue never shrinks") }
-
-// sendUntil delivers the scrapes up to and including the time to.
+// sendUntil delivers the scrapes up to and including the time to. The targets take turns, as they would in real time.
 func (s *sender) sendUntil(to int64) {
-	for len(s.queue) > 0 && s.ctx.Err() == nil && s.queue[0].At() <= to {
-		s.waitFor(s.queue[0].At())
-		s.load.logProgress(s.queue[0].At())
-		s.sendMetadata()
-		s.queue[0].Scrape(s)
-		heap.Fix(&s.queue, 0)
+	s.sendMetadata()
+	for more := true; more && s.ctx.Err() == nil; {
+		more = false
+		for _, scraper := range s.scrapers {
+			if scraper.At() <= to {
+				scraper.Scrape(s)
+				more = true
+			}
+		}
 	}
 	s.flush()
 }
@@ -194,7 +194,6 @@ func (s *sender) sendMetadata() {
 	if len(s.families) == 0 || time.Since(s.lastMetadata) < time.Minute {
 		return
 	}
-	s.flush()
 	s.lastMetadata = time.Now()
 	for chunk := range slices.Chunk(s.families, perRequest) {
 		for _, m := range chunk {
@@ -204,19 +203,9 @@ func (s *sender) sendMetadata() {
 	}
 }
 
-// waitFor blocks until the wall clock reaches t.
-func (s *sender) waitFor(t int64) {
-	if due := time.UnixMilli(t); time.Now().Before(due) {
-		if due.Sub(s.batchStart) > batchDeadline {
-			s.flush()
-		}
-		s.sleep(time.Until(due))
-	}
-}
-
-func (s *sender) sleep(d time.Duration) {
+func sleep(ctx context.Context, d time.Duration) {
 	select {
-	case <-s.ctx.Done():
+	case <-ctx.Done():
 	case <-time.After(d):
 	}
 }
@@ -239,9 +228,6 @@ func (s *sender) Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histo
 func (s *sender) startSample() {
 	if s.pending >= s.load.cmd.SamplesPerSend {
 		s.flush()
-	}
-	if s.pending == 0 {
-		s.batchStart = time.Now()
 	}
 	s.pending++
 }

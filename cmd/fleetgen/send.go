@@ -46,7 +46,7 @@ func (s *sender) send() {
 			slog.Warn("failed to send samples, will retry", "status", res.status, "message", res.message, "err", err)
 		}
 		s.load.retries.Add(1)
-		s.sleep(max(backoff, res.retryAfter))
+		sleep(s.ctx, max(backoff, res.retryAfter))
 	}
 }
 
