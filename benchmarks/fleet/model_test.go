@@ -568,10 +568,10 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 			profiles[k][profile] = true
 			perGPU[gpu+" "+profile]++
 			for i := range g.len() {
-				if g.series(i).metric == "DCGM_FI_DEV_GPU_UTIL" {
+				if g.series(i).family.name == "DCGM_FI_DEV_GPU_UTIL" {
 					t.Fatal("a MIG instance has GPU_UTIL")
 				}
-				if g.series(i).metric == "DCGM_FI_DEV_POWER_USAGE" {
+				if g.series(i).family.name == "DCGM_FI_DEV_POWER_USAGE" {
 					if power[gpu] == nil {
 						power[gpu] = map[float64]bool{}
 					}
