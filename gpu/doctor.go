@@ -187,7 +187,7 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
 	}
 	if d.ModelRunning = d.Time.Sub(d.LastRecorded) <= lookback; d.ModelRunning {
-		wanted := rules.Named(metricInfo, metricFault, metricAllocated, metricFailedReads)
+		wanted := rules.Named(metricInfo, metricFault, metricAllocated, metricFailedReads, metricUnmatched)
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
 	}
 	if len(computed) > 0 {
@@ -215,6 +215,10 @@ func (d *doctor) count(series promql.Matrix) {
 		case name == metricAllocated:
 			d.has[gpuField{id, needWorkload}] = true
 			c.Allocated, c.Free = c.Allocated+int(s.Floats[0].F), c.Free+1-int(s.Floats[0].F)
+		case name == metricUnmatched:
+			d.report("Label them with their pod and namespace, their Slurm job, or their node and GPU, as the GPUs are. "+
+				"If they run without GPUs, nothing is wrong.", "Some series of the source %s match no workload.",
+				s.Metric.Get("source"))
 		case name == metricFailedReads:
 			d.reportOnce("Correct the source "+s.Metric.Get("source")+".", "The model cannot read %s", s.Metric.Get("error"))
 		}

@@ -65,8 +65,14 @@ const (
 	ofScheduler                   // It belongs to no GPU.
 	ofHealth                      // The identity or the health of a GPU depends on it.
 	ofSpinning                    // It tells a GPU that spins from one that works.
+	ofPort                        // It belongs to a network port.
+	ofLoop                        // It belongs to a coolant loop.
+	ofWorkload                    // It belongs to a workload.
+	ofHost                        // It describes the host that other signals come from.
+	isEvent                       // Its histogram has few observations, whose times matter.
 
 	anyTrait     trait = 0
+	isSignal           = ofPort | ofLoop | ofWorkload | ofHost
 	recentErrors       = isRecorded | isFault | isCounter | isRecent
 )
 
@@ -108,6 +114,27 @@ var fields = map[field]trait{
 	"recent_uncorrectable_remapped_rows": recentErrors,
 	"recent_pcie_replays":                recentErrors,
 	"recent_link_errors":                 recentErrors,
+
+	fieldHostInfo:                ofHost,
+	fieldHostBoot:                ofHost,
+	fieldPortActive:              ofPort | isRecorded,
+	"port_rate_bytes_per_second": ofPort | isRecorded,
+	"port_link_downs":            ofPort | isRecorded | isFault | isCounter,
+	"port_errors":                ofPort | isRecorded | isFault | isCounter,
+
+	"coolant_flow_liters_per_minute":     ofLoop | isRecorded,
+	"coolant_supply_temperature_celsius": ofLoop | isRecorded,
+	"coolant_return_temperature_celsius": ofLoop | isRecorded,
+	"coolant_leak":                       ofLoop | isRecorded | isFault,
+
+	fieldLoss:                      ofWorkload | isRecorded,
+	"workload_step_seconds":        ofWorkload | isRecorded,
+	"workload_tokens_per_second":   ofWorkload | isRecorded,
+	"workload_checkpoint_seconds":  ofWorkload | isRecorded | isEvent,
+	"workload_first_token_seconds": ofWorkload | isRecorded,
+	"workload_request_seconds":     ofWorkload | isRecorded,
+	"workload_waiting_requests":    ofWorkload | isRecorded,
+	"workload_kv_cache_ratio":      ofWorkload | isRecorded,
 }
 
 func (f *field) UnmarshalYAML(n *yaml.Node) error {
@@ -124,8 +151,13 @@ func (f field) isReading() bool {
 		!slices.Contains([]field{fieldXID, fieldFailedCheck, fieldHolder, fieldPartitionInfo}, f)
 }
 
-// metricName returns the name under which a reading is recorded.
-func (f field) metricName() string { return modelPrefix + string(f) }
+// metricName returns the name under which a reading or a signal is recorded.
+func (f field) metricName() string {
+	if fields[f]&isSignal != 0 {
+		return cmp.Or(levels[f], reservedPrefix+string(f))
+	}
+	return modelPrefix + string(f)
+}
 
 // maxHeadroom is the distance from a temperature limit, in °C, up to which it is recorded.
 const maxHeadroom = 10

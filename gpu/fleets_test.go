@@ -452,7 +452,9 @@ func TestBadSourceFiles(t *testing.T) {
 		"source: dcgm\nlabels: {uuid: [x]}":                                  "line 2: field uuid not found",
 		"source: dcgm\nlabels: {id: x}":                                      "line 2: unexpected string `x`, want a list",
 		"source: dcgm\nlabels: []":                                           "line 2: unexpected list, want a mapping",
-		"source: dgcm\nexporter_pods: a":                                     "the built-in ones are amd, ceems, dcgm,",
+		"source: dgcm\nexporter_pods: a":                                     "the built-in ones are amd, ceems, coolant,",
+		"source: dcgm\nfields: {power_watts: [{metric: a, combine: sum}]}":   "only the fields of workloads",
+		"source: vllm\nfields: {workload_loss: [{metric: a, combine: x}]}":   "unknown combine",
 		"source: dcgm\npresence: [null]":                                     "presence: an entry is empty",
 	} {
 		_, err := Parse("my.yml", []byte(file), DefaultConfig().Defaults)

@@ -269,7 +269,8 @@ func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
 	}
 	readers := m.readers(custom)
 	for _, read := range allReads(readers) {
-		if read.field != fieldTargetInfo { // Any late sender has those. The ones that matter come with a GPU's samples.
+		// Any late sender has the series of targets and hosts. The ones that matter come with other samples.
+		if read.field != fieldTargetInfo && fields[read.field]&ofHost == 0 {
 			r.Inputs = append(r.Inputs, read.inputs...)
 		}
 	}
@@ -280,7 +281,8 @@ func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
 			return &recorder{cfg: m.cfg, readers: readers, shards: shardsOf(shard), until: until}
 		},
 		Heartbeat: rules.Named(metricHeartbeat), Await: awaitShards,
-		State:    rules.Named(metricInfo, metricFault, metricAllocated, metricActivity),
+		State: rules.Named(metricInfo, metricFault, metricAllocated, metricActivity, metricPortDown,
+			metricPortExpectedRate),
 		Observed: rules.Named(metricReporting),
 	}
 	return r
@@ -317,6 +319,7 @@ func trackedMetrics() []string {
 		metricNodeReporting, metricNodeSilent, metricHeartbeat, fieldMemoryUsed.metricName(), fieldMemoryTotal.metricName(),
 		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
 		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
+		metricLossNotFinite, metricUnmatched,
 	}
 	for f, traits := range fields {
 		if traits&isRecorded != 0 {

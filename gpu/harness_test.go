@@ -57,7 +57,7 @@ func (db memDB) seriesOf(ls series.LabelBytes) *promql.Series {
 func (db memDB) insert(m ...promql.Series) {
 	for _, in := range m {
 		s := db.seriesOf(series.AppendLabels(nil, in.Metric))
-		s.Floats = append(s.Floats, in.Floats...)
+		s.Floats, s.Histograms = append(s.Floats, in.Floats...), append(s.Histograms, in.Histograms...)
 		slices.SortStableFunc(s.Floats, func(a, b promql.FPoint) int { return int(a.T - b.T) })
 	}
 }
@@ -99,7 +99,7 @@ func (db memDB) Querier(mint, maxt int64) (storage.Querier, error) {
 			set := &memSet{}
 			for _, s := range db.matrix(matchers...) {
 				from := sort.Search(len(s.Floats), func(i int) bool { return s.Floats[i].T >= mint })
-				if s.Floats = s.Floats[from:]; len(s.Floats) > 0 && s.Floats[0].T <= maxt {
+				if s.Floats = s.Floats[from:]; len(s.Floats) > 0 && s.Floats[0].T <= maxt || len(s.Histograms) > 0 {
 					set.m = append(set.m, s)
 				}
 			}

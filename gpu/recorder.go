@@ -26,11 +26,14 @@ type recorder struct {
 	shards  shardSet
 	until   int64    // See rules.Custom.New.
 	tracker *tracker // Nil until it has been restored.
+
+	hasSignals map[int]bool // The readers that had any in the last run.
 }
 
 func (r *recorder) newTracker() *tracker {
 	return &tracker{
 		cfg: r.cfg, shards: r.shards, devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
+		signals: signals{fallen: map[signalKey]float64{}},
 	}
 }
 
@@ -65,6 +68,11 @@ func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rule
 	if err != nil {
 		return nil, fmt.Errorf("read operator actions: %w", err)
 	}
+	if r.shards[0] {
+		if t.signals.rows, err = r.readSignals(ctx, query, steps); err != nil {
+			return nil, err
+		}
+	}
 	if m := t.run(rows, actions, steps); len(m) > 0 || len(t.devices) > 0 {
 		return m, nil
 	}
@@ -86,7 +94,7 @@ func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int
 		}
 	}
 	err = readRecorded(ctx, query, t.time, restore, metricInfo, metricFault, metricXID, metricEnergy, metricAllocated,
-		metricJobHost, ledgerOfWorkloads, metricActivity, metricIdlePower)
+		metricJobHost, ledgerOfWorkloads, metricActivity, metricIdlePower, metricPortDown, metricPortExpectedRate)
 	if err != nil || len(t.devices) == 0 {
 		return t, err
 	}
@@ -211,6 +219,8 @@ func (t *tracker) restore(metric string, get func(label string) string, v float6
 		d.listedIn = d.cluster
 	case metric == metricJobHost:
 		t.jobHosts[hostKey{get("cluster"), workloadOf(get)}] = millis(v)
+	case metric == metricPortDown || metric == metricPortExpectedRate:
+		t.signals.restore(metric, get, v)
 	case d == nil:
 	case metric == ledgerOfWorkloads || metric == metricActivity:
 		d.restoreTask(get, v, t.time)

@@ -156,7 +156,11 @@ func (r *read) run(
 	ctx context.Context, cfg *Config, query rules.QueryFunc, steps rules.Steps, p presence,
 ) ([]*row, error) {
 	q := rules.Query{Expr: r.expr, Steps: steps, Lookback: lookback, Limited: r.custom}
-	if p.only != nil && fields[r.field]&ofScheduler == 0 {
+	traits := fields[r.field]
+	if traits&ofWorkload != 0 { // A series that ends without a staleness marker must not count for the next workload.
+		q.Lookback = minSilence
+	}
+	if p.only != nil && traits&ofScheduler == 0 {
 		q.Expr = strings.ReplaceAll(q.Expr, r.inputs[0].String(), append(slices.Clip(r.inputs[0]), p.only).String())
 	}
 	if r.projection != nil {
@@ -168,7 +172,7 @@ func (r *read) run(
 		}
 	}
 	m, err := query(ctx, q)
-	if err != nil && r.custom && ctx.Err() == nil && series.KindOf(err) != series.Unavailable {
+	if err != nil && (r.custom || traits&isSignal != 0) && ctx.Err() == nil && series.KindOf(err) != series.Unavailable {
 		return r.failure(err, steps), nil
 	}
 	if err != nil {
@@ -187,14 +191,14 @@ func (r *read) run(
 		}
 		if sole := p.sole[key]; sole != nil {
 			all[i].id, all[i].info = sole.id, sole
-		} else if fields[r.field]&ofScheduler == 0 {
+		} else if traits&(ofScheduler|isSignal) == 0 {
 			all[i].id = all[i].identify(cfg)
 		}
 	}
 	return rows, nil
 }
 
-// failure returns the row that stands in for a tenant's read that a retry would not help.
+// failure returns the row that stands in for a read that a retry would not help, and that the model can do without.
 func (r *read) failure(err error, steps rules.Steps) []*row {
 	s := promql.Series{Metric: labels.FromStrings("error", fmt.Sprintf("%s: %.200s", r.field, err))}
 	for at := steps.Start; at <= steps.End; at += steps.Interval {

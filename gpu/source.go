@@ -31,6 +31,7 @@ type source struct {
 	Labels    struct {
 		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
 		Job, User, Pod, Namespace, Workload                    []string
+		Host, Device, Port, Rack, CDU, Loop, Replica           []string
 	}
 	Fields map[field][]metric
 	Enable struct{ Where, Line string }
@@ -39,6 +40,7 @@ type source struct {
 	PlaceholderIDs        pattern `yaml:"placeholder_ids"`
 	ExporterPods          pattern `yaml:"exporter_pods"`
 	ReservationNamespaces pattern `yaml:"reservation_namespaces"`
+	ExcludedDevices       pattern `yaml:"excluded_devices"`
 	Partitions            []struct {
 		Model, Profile pattern
 		Share          string
@@ -55,6 +57,8 @@ type metric struct {
 	Function function
 	Factor   float64 // To the field's unit. Zero means 1.
 	Limit    float64 // Of a temperature, for GPUs that report none.
+	Combine  string  // How the series of one workload become one.
+	Kind     string  // Of a port's errors.
 }
 
 func (m metric) isCounter(f field) bool { return fields[f]&isCounter != 0 || m.Function == "rate" }
@@ -87,11 +91,14 @@ func parseSource(s *source, content []byte) error {
 			if !m.Limit.IsZero() && name != fieldTemperature && name != fieldMemoryTemperature {
 				return errorAt(&m.Limit, "only %s and %s have a limit", fieldTemperature, fieldMemoryTemperature)
 			}
+			if err := s.Fields[name][i].checkSignal(name); err != nil {
+				return err
+			}
 		}
 		switch {
 		case slices.ContainsFunc(s.Fields[name], func(m metric) bool { return m.Selector == nil }):
 			return fmt.Errorf("field %s: an entry has no metric", name)
-		case len(s.Presence) == 0 && fields[name]&ofScheduler == 0 && name != fieldHolder:
+		case len(s.Presence) == 0 && fields[name]&(ofScheduler|isSignal) == 0 && name != fieldHolder:
 			return fmt.Errorf("field %s: the source has no presence, the metrics that every GPU reports", name)
 		}
 	}
@@ -160,7 +167,7 @@ func (p pattern) matches(s string) bool { return p.Regexp != nil && p.MatchStrin
 // condition compares a sample with a number.
 type condition string
 
-var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=) *-?\d+(\.\d+)?$`)
+var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=)( bool)? *-?\d+(\.\d+)?$`)
 
 func (c *condition) UnmarshalYAML(n *yaml.Node) error {
 	if *c = condition(n.Value); !validCondition.MatchString(n.Value) {
@@ -177,6 +184,8 @@ var functions = map[function]string{
 	"increase": "increase(%s[25m])",
 	"rate":     "(rate(%s[5m]) or irate(%[1]s[25m]))",
 	"average":  "(avg_over_time(%s[5m]) or %[1]s)",
+
+	histogramMean: "%s", // See signalReads.
 }
 
 func (f *function) UnmarshalYAML(n *yaml.Node) error {
@@ -206,11 +215,12 @@ func (s *source) share(model, profile string) float64 {
 type reader struct {
 	presence *read // Nil for a source without GPUs.
 	reads    []*read
+	signals  []*read // They do not depend on presence.
 }
 
 func allReads(readers []reader) (reads []*read) {
 	for _, r := range readers {
-		if reads = append(reads, r.reads...); r.presence != nil {
+		if reads = slices.Concat(reads, r.reads, r.signals); r.presence != nil {
 			reads = append(reads, r.presence)
 		}
 	}
@@ -229,6 +239,7 @@ type read struct {
 	// projection lists the labels that the model needs, if expr leaves it to read.run to remove the others.
 	projection []string
 	custom     bool // A tenant has written or changed the query.
+	weighs     bool // Its values are the weights of a histogramMean.
 }
 
 // readers returns the queries of a source.
@@ -241,10 +252,16 @@ func (s *source) readers(cfg Config) (readers []reader) {
 		r := reader{presence: s.presenceRead(cfg, prefix)}
 		for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
 			for _, m := range s.Fields[name] {
-				r.reads = append(r.reads, s.fieldRead(cfg, name, m, m.Selector.renamed(prefix, "")))
-				// OTLP's translation adds this suffix to counters.
+				suffixes := []string{""}
 				if m.isCounter(name) && !strings.HasSuffix(m.Selector[0].Value, "_total") {
-					r.reads = append(r.reads, s.fieldRead(cfg, name, m, m.Selector.renamed(prefix, "_total")))
+					suffixes = append(suffixes, "_total") // OTLP's translation adds it to counters.
+				}
+				for _, suffix := range suffixes {
+					if fields[name]&isSignal != 0 {
+						r.signals = append(r.signals, s.signalReads(cfg, name, m, prefix, suffix)...)
+					} else {
+						r.reads = append(r.reads, s.fieldRead(cfg, name, m, m.Selector.renamed(prefix, suffix)))
+					}
 				}
 			}
 		}

@@ -23,6 +23,7 @@ type tracker struct {
 	jobHosts map[hostKey]int64 // The last step at which each ran a job.
 	bulletin *bulletin         // Of the last step.
 	outputs  int               // The number of series of the last run.
+	signals  signals
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
 	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
@@ -89,7 +90,7 @@ func (t *tracker) finish(out *output) promql.Matrix {
 			d.series[i].index = -1
 		}
 	}
-	t.outputs = len(out.series)
+	t.outputs, t.signals.rows = len(out.series), nil
 	return out.matrix(t.shards)
 }
 
@@ -163,9 +164,9 @@ func (t *tracker) observeDevice(r *row) {
 	case r.field == fieldPresence:
 		d.info = append(d.info, r)
 		t.observeClaim(r)
-	case !d.own:
-	case r.field == fieldHolder:
+	case r.field == fieldHolder: // Signals need the workloads of all GPUs.
 		d.holds = append(d.holds, r)
+	case !d.own:
 	case r.field == fieldFailedCheck:
 		d.checks = d.choose(d.checks, r, func(o *row) bool { return o.first(o.Labels.Check) == r.first(r.Labels.Check) })
 	case r.field == fieldPartitionInfo:
@@ -317,6 +318,7 @@ func (t *tracker) record(out *output) {
 	t.bulletin = ledger.classifier.finish()
 	if t.shards[0] {
 		t.recordTotals(out, reporting)
+		t.recordSignals(out)
 	}
 	out.heartbeat = append(out.heartbeat, promql.FPoint{T: t.time, F: seconds(t.time)})
 }

@@ -333,6 +333,23 @@ func testModelContinues(t *testing.T, queueWritableAt float64) {
 	})
 }
 
+// A port that went down in a backlog stays down in live evaluation, which has never seen it active.
+func TestPortStateFollowsLateSamples(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.withModel()
+		w.sendGPU(0, 0, 70)
+		w.run("r1")
+		w.until(30.5)
+		w.send(`node_infiniband_state_id{instance="n0:9100", device="mlx5_0"}`, 0, 70, func(n int) float64 {
+			return map[bool]float64{true: 4, false: 1}[n < 5]
+		})
+		w.until(50.5)
+		w.requireEmptyQueue()
+		require.Equal(t, "5-49:1", w.points("varve:port_down"))
+		require.Regexp(t, `^\[PortDown \d+-\]$`, fmt.Sprint(w.allPages()))
+	})
+}
+
 func TestShardsGiveTheSameResults(t *testing.T) {
 	run := func(rulers int, killed ...int) (results map[string]string, pages []string, written []int) {
 		simulate(t, func(t *testing.T, w *world) {
@@ -344,6 +361,12 @@ func TestShardsGiveTheSameResults(t *testing.T) {
 			w.send(`DCGM_FI_DEV_POWER_USAGE{UUID="GPU-new", Hostname="n1", rack="r0", gpu="1"}`, 25, 40, constant(70))
 			w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(2)+"}", 8, 12, constant(119))
 			w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(10)+"}", 17, 40, constant(48))
+			for i := range 24 { // Signals need the nodes and workloads of all shards.
+				w.send(fmt.Sprintf(`train_loss{node="n%d", gpu="%d"}`, i/4, i%4), 0, 40, constant(float64(i)))
+			}
+			w.send(`node_infiniband_state_id{instance="n3:9100", device="mlx5_0"}`, 0, 40, func(n int) float64 {
+				return map[bool]float64{true: 4, false: 1}[n < 5]
+			})
 			written = make([]int, rulers)
 			configure := w.configure
 			var members []*member
@@ -378,7 +401,8 @@ func TestShardsGiveTheSameResults(t *testing.T) {
 		return results, pages, written
 	}
 	want, wantPages, total := run(1)
-	require.Len(t, wantPages, 4)
+	require.Len(t, wantPages, 5)
+	require.Contains(t, want, `{__name__="varve:workload_loss", namespace="team-0", team="team-0", workload="job0"}`)
 	for _, killed := range [][]int{nil, {0, 1, 2}} {
 		got, pages, written := run(4, killed...)
 		require.Equal(t, want, got, killed)

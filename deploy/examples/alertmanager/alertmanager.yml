@@ -27,6 +27,9 @@ inhibit_rules:
   - source_matchers: [severity="critical", uuid!=""]
     target_matchers: [severity!="critical"]
     equal: [uuid]
+  - source_matchers: [severity="critical", device!=""] # The same for a network port.
+    target_matchers: [severity!="critical"]
+    equal: [cluster, node, device, port]
 
 receivers:
   - name: pager

@@ -1,0 +1,148 @@
+package gpu
+
+import (
+	"cmp"
+	"math"
+)
+
+// signals is the part of a tracker that records signals.
+type signals struct {
+	rows []*row // Of the current run.
+	// fallen holds the level to which a port has yet to return.
+	fallen map[signalKey]float64
+}
+
+// signalKey identifies a recorded series: that of a workload, or else the one with the other labels.
+type signalKey struct {
+	metric                                             string
+	workload                                           *subject
+	cluster, rack, node, device, port, kind, cdu, loop string
+}
+
+func (k *signalKey) labels() []string {
+	if k.workload != nil {
+		return k.workload.labels
+	}
+	return []string{
+		"cluster", k.cluster, "rack", k.rack, "node", k.node, "device", k.device, "port", k.port, "kind", k.kind,
+		"cdu", k.cdu, "loop", k.loop,
+	}
+}
+
+// restore applies a recorded sample of a level that has fallen.
+func (s *signals) restore(metric string, get func(label string) string, v float64) {
+	s.fallen[signalKey{
+		metric: metric, cluster: get("cluster"), rack: get("rack"), node: get("node"), device: get("device"),
+		port: get("port"),
+	}] = v
+}
+
+// advance moves a row to a step, and reports whether it has a value there. previous is that of the step before, or NaN.
+func (r *row) advance(t, interval int64) (previous float64, ok bool) {
+	previous = math.NaN()
+	for ; len(r.Floats) > 0 && r.Floats[0].T < t; r.Floats = r.Floats[1:] {
+		if r.Floats[0].T == t-interval {
+			previous = r.Floats[0].F
+		}
+	}
+	if len(r.Floats) == 0 || r.Floats[0].T != t {
+		return previous, false
+	}
+	r.value = r.Floats[0].F
+	return previous, true
+}
+
+func isFinite(v float64) bool { return !math.IsNaN(v) && !math.IsInf(v, 0) }
+
+// combination is the value of a series at one step.
+type combination struct {
+	*read         // The first that has a value.
+	value, weight float64
+}
+
+// combine adds the value of a row to the series with a key. The first entry of a field that has a value takes
+// precedence, unless both want the maximum.
+func combine(values map[signalKey]*combination, key signalKey, r *row, v float64) {
+	isMax := func(r *read) bool { return r.Function != histogramMean && cmp.Or(r.Combine, "max") == "max" }
+	c := values[key]
+	if c == nil {
+		c = &combination{read: r.read}
+		if values[key] = c; isMax(r.read) {
+			c.value = v
+		}
+	}
+	switch {
+	case isMax(c.read) && isMax(r.read):
+		c.value = max(c.value, v)
+	case c.Selector[0] != r.Selector[0]:
+	case r.weighs:
+		c.weight += v
+	case r.Combine == combineMean:
+		c.value, c.weight = c.value+v, c.weight+1
+	default:
+		c.value += v
+	}
+}
+
+// recordSignals adds the signals of the current step to out.
+func (t *tracker) recordSignals(out *output) {
+	fallen := t.signals.fallen
+	t.signals.fallen = map[signalKey]float64{}
+	if len(t.signals.rows) == 0 {
+		return
+	}
+	dir := t.newDirectory(out)
+	values := map[signalKey]*combination{}
+	wasDown := map[uint64]bool{} // By the labels of a port's rows. Fields are read in alphabetical order.
+	for _, r := range t.signals.rows {
+		previous, ok := r.advance(t.time, out.steps.Interval)
+		key, v, traits := signalKey{metric: r.name}, r.value, fields[r.field]
+		switch {
+		case !ok || traits&ofHost != 0 || !isFinite(v) && r.field != fieldLoss:
+			continue
+		case r.field == fieldFailure:
+			out.addTotal(metricFailedReads, 1, "shard", "0", "source", r.Name, "error", r.get("error"))
+			continue
+		case traits&ofWorkload != 0:
+			if key.workload = dir.workloadOf(r); key.workload == nil {
+				out.addTotal(metricUnmatched, 1, "source", r.Name)
+				continue
+			}
+			if !isFinite(v) { // Recording it would spoil every average of the loss.
+				key.metric = metricLossNotFinite
+				values[key] = &combination{read: r.read, value: 1, weight: 1}
+				continue
+			}
+		case traits&ofLoop != 0:
+			dir.locateLoop(&key, r)
+		case levels[r.field] == "":
+			ok = dir.locatePort(&key, r)
+		default:
+			if r.field == fieldPortActive && previous == 0 {
+				wasDown[r.Metric.Hash()] = true
+			} else if v < previous && wasDown[r.Metric.Hash()] { // Without a link, a port reports an arbitrary rate.
+				previous = math.NaN()
+			}
+			if !(v < previous) && len(fallen) == 0 || !dir.locatePort(&key, r) {
+				continue
+			}
+			if v = fallen[key]; isFinite(previous) {
+				v = max(v, previous)
+			}
+			if ok = r.value < v; ok {
+				t.signals.fallen[key] = max(v, t.signals.fallen[key])
+			}
+		}
+		if ok {
+			combine(values, key, r, v)
+		}
+	}
+	for key, c := range values {
+		if c.Function == histogramMean || c.Combine == combineMean {
+			c.value /= c.weight
+		}
+		if isFinite(c.value) {
+			out.addTotal(key.metric, c.value, key.labels()...)
+		}
+	}
+}

@@ -1,0 +1,337 @@
+package gpu
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// stairs returns a function that begins with a value, and then changes at pairs of a minute and a value.
+func stairs(first float64, changes ...float64) func(int) float64 {
+	return func(m int) float64 {
+		v := first
+		for pair := range slices.Chunk(changes, 2) {
+			if float64(m) >= pair[0] {
+				v = pair[1]
+			}
+		}
+		return v
+	}
+}
+
+func perMinute(v float64) func(int) float64 { return func(m int) float64 { return v * float64(m) } }
+
+// busyGPU adds a GPU of cluster c and rack r1. Node nN has the address 10.0.0.N.
+func (db memDB) busyGPU(node, index int, owner string, to int) {
+	ls := fmt.Sprintf(`UUID="GPU-%d%d", cluster="c", rack="r1", Hostname="n%[1]d", instance="10.0.0.%[1]d:9400", `+
+		`gpu="%[2]d", %s`, node, index, owner)
+	db.working(ls, 0, to)
+	db.constant("DCGM_FI_DEV_GPU_UTIL{"+ls+"}", 0, to, 90)
+}
+
+// observations adds a classic histogram that gets n observations of a value each minute.
+func (db memDB) observations(name, ls string, to int, n, v float64) {
+	db.scrape(name+"_sum{"+ls+"}", 0, to, 1, perMinute(n*v))
+	db.scrape(name+"_count{"+ls+"}", 0, to, 1, perMinute(n))
+}
+
+func TestWorkloadSignals(t *testing.T) {
+	t.Parallel()
+	const end = 12
+	db := memDB{}
+	const chatA, chatB = `namespace="ml", pod="chat-7d9f8b6c5d-x2x4z"`, `namespace="ml", pod="chat-7d9f8b6c5d-b5b7k"`
+	db.busyGPU(1, 0, chatA, end)
+	db.busyGPU(1, 1, chatB, end)
+	db.busyGPU(2, 0, `hpc_job="41"`, end)
+	db.busyGPU(2, 1, `hpc_job="42"`, end)
+	db.busyGPU(3, 0, `namespace="lab", pod="llama-worker-0"`, end)
+	db.constant(`slurm_job_info{job_id="41", account="bio", user="ann"}`, 0, end, 1)
+	db.constant(`kube_pod_labels{namespace="lab", pod="llama-worker-0", label_team="nlp"}`, 0, end, 1)
+
+	for _, ls := range []string{`engine="0", job="a"`, `engine="0", job="b"`, `engine="1", job="a"`} {
+		db.scrape("vllm:generation_tokens_total{"+chatA+", "+ls+"}", 0, end, 1, perMinute(6000))
+	}
+	db.scrape("vllm:generation_tokens_total{"+chatB+"}", 0, end, 1, perMinute(600))
+	db.observations("vllm:time_to_first_token_seconds", chatA, end, 90, 1)
+	db.observations("vllm:time_to_first_token_seconds", chatB, end, 10, 11)
+	db.observations("vllm:e2e_request_latency_seconds", chatA, end, 90, 8)
+	db.observations("vllm:e2e_request_latency_seconds", chatB, end, 10, math.NaN())
+	db.constant("vllm:kv_cache_usage_perc{"+chatA+"}", 0, end, 0.5)
+	db.constant("vllm:gpu_cache_usage_perc{"+chatB+"}", 0, end, 0.75)
+	db.constant("vllm:num_requests_waiting{"+chatA+"}", 0, end, 3)
+	db.constant("vllm:num_requests_waiting{"+chatB+"}", 0, end, 4)
+	db.constant(`vllm:num_requests_waiting{namespace="cpu", pod="small-0", node="n3"}`, 0, end, 9)
+
+	db.constant(`train_loss{slurm_job_id="41", rank="0"}`, 0, end, 2)
+	db.scrape(`train_loss{slurm_job_id="41", rank="1"}`, 0, end, 1, stairs(4, 3, math.NaN(), 6, 4))
+	db.constant(`train_loss{instance="10.0.0.2:9600", gpu="1"}`, 0, end, 5)
+	db.constant(`train_tokens_per_second{node="n2"}`, 0, end, 7) // The node has two jobs.
+	db.constant(`megatron_training_loss{namespace="lab", pod="llama-launcher"}`, 0, end, 6)
+	db.observations("megatron_training_step_duration_ms_milliseconds", `node="n3.example.org"`, end, 20, 3000)
+	db.scrape(`train_checkpoint_duration_seconds_sum{node="n3"}`, 0, end, 1, stairs(0, 4, 80))
+	db.scrape(`train_checkpoint_duration_seconds_count{node="n3"}`, 0, end, 1, stairs(0, 4, 1))
+	native := promql.Series{Metric: labels.FromStrings("__name__", "train_step_seconds", "hpc_job", "42")}
+	for m := range end + 1 {
+		n := 10 * float64(m)
+		h := &histogram.FloatHistogram{Count: n, ZeroCount: n, Sum: 6 * n}
+		native.Histograms = append(native.Histograms, promql.HPoint{T: minute(m), H: h})
+	}
+	db.insert(native)
+
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(end))
+	assert.InDeltaMapValues(t, map[string]float64{
+		"varve:workload_tokens_per_second/chat":   210,
+		"varve:workload_first_token_seconds/chat": 2,
+		"varve:workload_request_seconds/chat":     8,
+		"varve:workload_kv_cache_ratio/chat":      0.75,
+		"varve:workload_waiting_requests/chat":    7,
+		"varve:workload_loss/41":                  3,
+		"varve:workload_loss/42":                  5,
+		"varve:workload_step_seconds/42":          6,
+		"varve:workload_loss/llama":               6,
+		"varve:workload_step_seconds/llama":       3,
+	}, o.by(minute(end), `{__name__=~"varve:workload_.*"}`, "__name__", "workload"), 1e-9)
+	assert.Empty(t, o.at(minute(end),
+		`{__name__=~"varve:workload_.*"} unless ignoring (model, state) varve:ledger_workload_seconds`))
+	assert.Equal(t, map[string]float64{"training": 1, "vllm": 1}, o.by(minute(end), metricUnmatched, "source"))
+	assert.Equal(t, "4-4", o.spans("varve:workload_checkpoint_seconds == 80"))
+	assert.Equal(t, "3-5", o.spans(`varve:workload_loss{team="bio"} == 2 and varve:workload_loss_not_finite`))
+	assert.Equal(t, "WorkloadLossNotFinite:info=1", o.alerts())
+}
+
+func TestSignalsEndWithTheirWorkload(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	db.working(`UUID="GPU-1", Hostname="n1", hpc_job="1"`, 0, 7)
+	db.working(`UUID="GPU-1", Hostname="n1", hpc_job="2"`, 8, 15)
+	db.observations("train_step_seconds", `node="n1"`, 7, 10, 6)
+	db.constant(`train_loss{node="n1", slurm_job_id="1"}`, 0, 15, 2) // As a gateway would keep it.
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(15))
+	assert.Equal(t, "1-7", o.spans("varve:workload_step_seconds"))
+	assert.Equal(t, "0-7", o.spans("varve:workload_loss"))
+}
+
+func TestSignalsOfTheSimulator(t *testing.T) {
+	t.Parallel()
+	for _, convention := range []fleet.Convention{fleet.Operator, fleet.Slurm} {
+		cfg := quietFleet(convention, 8, 2)
+		cfg.HostSeries = 50
+		f, db := scrapeFleet(t, cfg, minute(10))
+		for i := range f.Targets() {
+			if target := &f.Targets()[i]; target.Kind != fleet.NodeTarget {
+				for s := f.NewScraper(target, 0, minute(0)); s.At() <= minute(10); {
+					s.Scrape(db)
+				}
+			}
+		}
+		o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(10))
+		found := o.by(minute(10), `{__name__=~"varve:(workload|coolant|port|gpu_model_unm).*"}`, "__name__")
+		t.Log(convention, found)
+		assert.Contains(t, found, "varve:workload_step_seconds", convention)
+		assert.Contains(t, found, "varve:workload_loss", convention)
+		assert.Empty(t, o.at(minute(10),
+			`{__name__=~"varve:workload_.*"} unless ignoring (model, state) varve:ledger_workload_seconds`))
+		assert.Empty(t, o.firings)
+	}
+}
+
+const portEnd = 45
+
+// port adds a metric of a device of node n1, whose exporter has nothing but an address that no GPU has.
+func (db memDB) port(metric, device string, v func(int) float64) {
+	db.scrape(fmt.Sprintf(`node_infiniband_%s{instance="10.9.9.9:9100", device=%q, port="1"}`, metric, device),
+		0, portEnd, 1, v)
+}
+
+func (db memDB) reboot(at float64) {
+	boot := seconds(minute(0))
+	db.scrape(`node_boot_time_seconds{instance="10.9.9.9:9100"}`, 0, portEnd, 1, stairs(boot-86400, at, boot+60*at-30))
+}
+
+func TestPorts(t *testing.T) {
+	t.Parallel()
+	const state, rate, downs = "state_id", "rate_bytes_per_second", "link_downed_total"
+	for name, c := range map[string]struct {
+		setup               func(db memDB)
+		alerts, expr, spans string
+	}{
+		"one link-down": {
+			func(db memDB) { db.port(downs, "a", stairs(7, 20, 8)) },
+			"PortLinkDowned:warning=1", "varve:port_link_downs == 1", "20-20",
+		},
+		"flaps, one of them during a failed scrape": {
+			func(db memDB) {
+				const name = `node_infiniband_link_downed_total{instance="10.0.0.1:9100", device="a", port="1"}`
+				db.scrape(name, 0, 19, 1, stairs(0, 5, 1))
+				db.constant(name, 22, portEnd, 2)
+			},
+			"PortFlapping:critical=1 PortLinkDowned:warning=1", "varve:port_link_downs == 1", "5-5 22-22",
+		},
+		"down, and back at half the rate": {
+			func(db memDB) {
+				db.port(state, "a", stairs(4, 5, 1, 25, 4))
+				db.port(rate, "a", stairs(50e9, 5, 1.25e9, 25, 25e9, 40, 50e9))
+			},
+			"PortDown:critical=1 PortRateDegraded:warning=1",
+			metricPortExpectedRate + " == 50e9 unless " + metricPortDown, "25-39",
+		},
+		"errors": {
+			func(db memDB) {
+				db.port("symbol_error_total", "a", perMinute(3))
+				db.port("symbol_error_total", "b", perMinute(2))
+				db.port("symbol_error_total", "c", stairs(0, 3, math.NaN(), 4, math.Inf(1), 5, 0))
+				db.port("rnr_nak_retry_packets_received_total", "a", stairs(0, 9, 1))
+				db.port("port_errors_received_total", "b", perMinute(500))
+			},
+			"PortErrors:warning=1 PortFailing:critical=1", `varve:port_errors{kind="rnr_retry"}`, "9-9",
+		},
+		"unused, newly used, excluded and waiting": {
+			setup: func(db memDB) {
+				db.port(state, "unused", stairs(1))
+				db.port(downs, "unused", stairs(3))
+				db.port(state, "new", stairs(1, 9, 4))
+				db.port(rate, "new", stairs(5e9, 9, 3e9))
+				db.port(state, "mgmt0", stairs(4, 9, 1))
+				db.port(downs, "mgmt0", perMinute(1))
+				db.port("port_transmit_wait_total", "a", perMinute(1e6))
+			},
+			expr: `{__name__=~"varve:port_.*"}`,
+		},
+		"a reboot that swaps names": {
+			setup: func(db memDB) {
+				db.reboot(15)
+				db.port(state, "a", stairs(4, 15, 1))
+				db.port(state, "b", stairs(1, 15, 2, 18, 4))
+				db.port(rate, "c", stairs(50e9, 15, 3e9))
+				db.port(downs, "b", stairs(5, 15, 0, 17, 2))
+				db.port("symbol_error_total", "b", stairs(0, 15, 900))
+			},
+			expr: `{__name__=~"varve:port_.*"}`,
+		},
+		"a reboot ends a fault": {
+			func(db memDB) {
+				db.reboot(20)
+				db.port(state, "a", stairs(4, 5, 1))
+			},
+			"PortDown:critical=1", metricPortDown, "5-19",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			db := memDB{}
+			db.busyGPU(1, 0, "", portEnd)
+			db.constant(`node_uname_info{instance="10.9.9.9:9100", nodename="n1.example.org"}`, 0, portEnd, 1)
+			c.setup(db)
+			g := modelGroup(t, DefaultConfig(), "{source: infiniband, excluded_devices: n1/mgmt.*}")
+			o := replayGroup(t, g, db, minute(0), minute(portEnd))
+			assert.Equal(t, c.alerts, o.alerts())
+			assert.Equal(t, c.spans, o.spans(c.expr))
+			for _, f := range o.firings {
+				assert.Equal(t, `{cluster="c", device="a", node="n1", port="1", rack="r1"}`,
+					labels.NewBuilder(f.Labels).Del("alertname", "severity", "kind").Labels().String())
+			}
+
+			// Another ruler continues with the same results.
+			const takeover = 16
+			stored, resumed := maps.Clone(db), memDB{}
+			stored.insert(filter(o.recorded.matrix(), func(p promql.FPoint) bool { return p.T < minute(takeover) })...)
+			m, err := g.Rules[0].Custom.New(rules.Shard{}, 0).Record(t.Context(), stored.query,
+				rules.StepsIn(minute(takeover), minute(portEnd), time.Minute))
+			require.NoError(t, err)
+			resumed.insert(m...)
+			o.recorded.dropStaleMarkers()
+			ports := labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:port_.*")
+			want := filter(o.recorded.matrix(ports), func(p promql.FPoint) bool { return p.T >= minute(takeover) })
+			assert.Equal(t, want.String(), resumed.matrix(ports).String())
+		})
+	}
+}
+
+// The node has two healthy ports, and reboots once. Its transmit wait grows.
+func TestRealPortsAreSilent(t *testing.T) {
+	t.Parallel()
+	node, err := realdata.Load("node-10m")
+	require.NoError(t, err)
+	from := time.Date(2025, time.July, 3, 0, 0, 0, 0, time.UTC).UnixMilli()
+	to := from + 24*time.Hour.Milliseconds()
+	db := realDB(realdata.Between(node, from, to))
+	gpu := promql.Series{Metric: labels.FromStrings(
+		"__name__", "DCGM_FI_DEV_GPU_TEMP", "UUID", "GPU-1", "Hostname", "node_6a5ebc855306")}
+	for at := from; at <= to; at += 600_000 {
+		gpu.Floats = append(gpu.Floats, promql.FPoint{T: at, F: float64(40 + len(gpu.Floats)%2)})
+	}
+	db.insert(gpu)
+	require.Len(t, db["node_infiniband_state_id"], 2)
+	o := replayGroup(t, defaultGroup(t, 10*time.Minute), db, from, to)
+	assert.Empty(t, o.firings)
+	assert.Empty(t, o.recorded.matrix(labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:port_.*")))
+}
+
+func TestCoolant(t *testing.T) {
+	t.Parallel()
+	const end = 40
+	db := memDB{}
+	db.busyGPU(1, 0, "", end)
+	db.working(`UUID="GPU-off", cluster="c", rack="off", Hostname="n9"`, 0, 29)
+	flow := func(ls string, v func(int) float64) { db.scrape("acme_flow_m3h{"+ls+"}", 0, end, 1, v) }
+	flow(`cabinet="r1", loop="a"`, stairs(7.8, 30, 3.6))
+	flow(`cabinet="r1", loop="b"`, stairs(7.8, 5, 1e6, 6, math.NaN(), 7, 7.8))
+	flow(`cabinet="r1", loop="spare"`, stairs(0.01, 30, 0))
+	flow(`cabinet="off"`, stairs(7.8, 30, 0))
+	db.scrape(`coolant_supply_temperature_celsius{rack="r1"}`, 0, end, 1, stairs(40, 30, 48))
+	db.scrape(`coolant_leak_detected{rack="r1", level="tray", node="n1"}`, 0, end, 1, stairs(0, 30, 1))
+	db.scrape(`coolant_leak_detected{rack="r1", level="rack"}`, 0, end, 1, stairs(0, 32, 1))
+	const file = `
+source: coolant
+labels: {rack: [cabinet]}
+fields:
+  coolant_flow_liters_per_minute: [{metric: acme_flow_m3h, factor: 16.667}]`
+	o := replayGroup(t, modelGroup(t, DefaultConfig(), file), db, minute(0), minute(end))
+	assert.Equal(t, "CoolantFlowLow:critical=1 CoolantLeak:critical=1 CoolantSupplyTemperatureHigh:warning=1", o.alerts())
+	for _, f := range o.firings {
+		assert.Equal(t, "c/r1", f.Labels.Get("cluster")+"/"+f.Labels.Get("rack"))
+	}
+}
+
+func TestSignalsDoNotBurdenTheModel(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	db.busyGPU(1, 0, "", 5)
+	var portQueries int
+	record := func(shard rules.Shard) outcome {
+		query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+			if strings.Contains(q.Expr, "infiniband") {
+				portQueries++
+			}
+			if strings.Contains(q.Expr, "train_loss") {
+				return nil, series.Errorf(series.Invalid, "too many samples")
+			}
+			return db.query(ctx, q)
+		}
+		recorder := defaultGroup(t, time.Minute).Rules[0].Custom.New(shard, 0)
+		m, err := recorder.Record(t.Context(), query, rules.StepsIn(minute(5), minute(5), time.Minute))
+		require.NoError(t, err)
+		o := outcome{t: t, recorded: memDB{}}
+		o.recorded.insert(m...)
+		return o
+	}
+	assert.Equal(t, map[string]float64{"training": 1}, record(rules.Shard{}).by(minute(5), metricFailedReads, "source"))
+	assert.Empty(t, record(rules.Shard{Index: 0, Count: 2}).at(minute(5), metricFailedReads))
+	assert.Equal(t, 1, portQueries, "an absent source takes one query of one ruler")
+}

@@ -1,0 +1,8 @@
+# Liquid cooling. Its metrics have no standard names, so replace these with those of your vendor.
+source: coolant
+labels: {cdu: [cdu], loop: [loop]}
+fields:
+  coolant_flow_liters_per_minute: [{metric: coolant_flow_liters_per_minute}]
+  coolant_supply_temperature_celsius: [{metric: coolant_supply_temperature_celsius}]
+  coolant_return_temperature_celsius: [{metric: coolant_return_temperature_celsius}]
+  coolant_leak: [{metric: coolant_leak_detected}]

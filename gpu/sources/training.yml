@@ -1,0 +1,22 @@
+# Megatron's metrics as OTLP translates them, and generic names for those of other training code.
+source: training
+labels:
+  job: [slurm_job_id, hpc_job, job_id]
+  pod: [exported_pod, pod, k8s_pod_name]
+  namespace: [exported_namespace, namespace, k8s_namespace_name]
+  index: [gpu]
+  replica: [rank]
+# These pods pass on the metrics of others.
+exporter_pods: .*(node-exporter|pushgateway|collector).*
+fields:
+  workload_step_seconds:
+    - {metric: megatron_training_step_duration_ms_milliseconds, function: histogram_mean, factor: 0.001}
+    - {metric: train_step_seconds, function: histogram_mean}
+  # Each rank that reports the throughput reports that of the whole job.
+  workload_tokens_per_second:
+    - {metric: megatron_training_tokens_per_sec_per_second}
+    - {metric: train_tokens_per_second}
+  workload_loss:
+    - {metric: megatron_training_loss, combine: mean}
+    - {metric: train_loss, combine: mean}
+  workload_checkpoint_seconds: [{metric: train_checkpoint_duration_seconds, function: histogram_mean}]

@@ -1,0 +1,18 @@
+# vLLM. Some collectors replace the colon in its names.
+source: vllm
+prefixes: ["vllm:", vllm_]
+labels:
+  job: [slurm_job_id, hpc_job, job_id]
+  pod: [exported_pod, pod, k8s_pod_name]
+  namespace: [exported_namespace, namespace, k8s_namespace_name]
+  index: [gpu]
+  replica: [engine, model_name]
+# These pods pass on the metrics of others.
+exporter_pods: .*(node-exporter|pushgateway|collector).*
+fields:
+  workload_tokens_per_second: [{metric: generation_tokens_total, function: rate, combine: sum}]
+  workload_first_token_seconds: [{metric: time_to_first_token_seconds, function: histogram_mean}]
+  workload_request_seconds: [{metric: e2e_request_latency_seconds, function: histogram_mean}]
+  workload_waiting_requests: [{metric: num_requests_waiting, combine: sum}]
+  # Despite their names, these are ratios. The second is that of older releases.
+  workload_kv_cache_ratio: [{metric: kv_cache_usage_perc}, {metric: gpu_cache_usage_perc}]
