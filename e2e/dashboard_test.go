@@ -182,7 +182,7 @@ func TestDashboards(t *testing.T) {
 	capacity := views["capacity"]
 	assert.InDelta(t, 128*110.0/60, capacity.value(t, "GPU-hours", 0), 1e-9)
 	assert.InEpsilon(t, wattHours, capacity.value(t, "Energy", 0), 0.03)
-	assert.InEpsilon(t, busyHours, capacity.value(t, "Busy", 0)*capacity.value(t, "GPU-hours", 0), 0.05)
+	assert.InEpsilon(t, busyHours, capacity.value(t, "Busy share", 0)*capacity.value(t, "GPU-hours", 0), 0.05)
 	assert.Equal(t, 1.0, capacity.value(t, "Repeat offenders", 0))
 	assert.EqualValues(t, "5", slices.MaxFunc(views["workloads"]["Stragglers"][0], func(a, b *model.SampleStream) int {
 		return int(1000 * (a.Values[0].Value - b.Values[0].Value))
@@ -196,7 +196,7 @@ func TestDashboards(t *testing.T) {
 	// The exporter of a dead GPU repeats its last utilization.
 	require.NotEmpty(t, varve.instant(`DCGM_FI_DEV_GPU_UTIL{node="`+deadNode+`", gpu="3"} > 50`, end))
 	dead := openDashboard(t, varve, "node", end, 90*time.Minute, "node", deadNode, "gpu", "3")
-	for i, want := range []float64{0, 0, 0, 1.5, 0} { // Busy, idle, free, unhealthy and unknown.
+	for i, want := range []float64{0, 0, 0, 0, 0, 1.5, 0} { // The states, of which the sixth is unhealthy.
 		assert.Equal(t, want, dead.value(t, "Hours by GPU", i))
 	}
 

@@ -36,7 +36,10 @@ Prometheus data source.</p>
 // Patterns returns the http.ServeMux patterns that Handler serves. Pages are all in one directory and use relative
 // URLs, so they work under any path prefix.
 func Patterns() []string {
-	return []string{"/{$}", "/node", "/gpu", "/workload", "/capacity", "/graph", "/alerts", "/status", "/assets/{file}"}
+	return []string{
+		"/{$}", "/node", "/gpu", "/workload", "/team", "/capacity", "/suspects", "/graph", "/alerts", "/status",
+		"/assets/{file}",
+	}
 }
 
 // Handler serves the embedded UI or, if it was not built, a page that says how to build it.

@@ -26,3 +26,7 @@ func ExporterPages() (map[string][]Series, error) {
 	}
 	return pages, nil
 }
+
+// Faults returns a series for each kind of fault of each node in a fleet of 400. It is 1 when a fault starts, and 0
+// when it ends.
+func Faults() ([]Series, error) { return readFile("faults") }

@@ -174,12 +174,15 @@ type capacityFlags struct {
 		Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name contains MODEL, or else for all others. Repeat the flag for several models. Without it, reports show no costs."`
 		EnergyPrice float64  `placeholder:"PRICE" help:"Price of a kWh."`
 		Currency    string   `default:"USD" placeholder:"NAME" help:"Currency of the prices."`
+		Operator    string   `default:"Operator" placeholder:"NAME" help:"Name of the provider and invoice issuer in FOCUS exports."`
 	} `embed:"" prefix:"capacity." group:"Rules"`
 }
 
 func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
 	c := f.Capacity
-	s := capacity.Settings{Timezone: c.Timezone, Prices: c.Price, EnergyPrice: c.EnergyPrice, Currency: c.Currency}
+	s := capacity.Settings{
+		Timezone: c.Timezone, Prices: c.Price, EnergyPrice: c.EnergyPrice, Currency: c.Currency, Operator: c.Operator,
+	}
 	if _, err := capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now()); err != nil {
 		return s, fmt.Errorf("invalid --capacity flag: %w", err)
 	}

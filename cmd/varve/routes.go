@@ -83,6 +83,7 @@ func (s *server) routes() (routes []route) {
 		api(auth.Policy{Scope: auth.Read, Matchers: true}, "status/tsdb")
 		reports := capacity.NewHandler(s.flags.capacity, s.querier.Evaluate, s.ruler.ModelGaps, s.flags.now)
 		add(auth.Policy{Scope: auth.Read, Matchers: true}, reports.ServeHTTP, "/api/v1/capacity")
+		add(readTenant, reports.ServeHTTP, capacity.SuspectsPath) // A ranking of only some nodes would mislead.
 		api(readTenant, "status/tsdb/blocks")
 		add(readTenant, s.serveTenantStatus, "/api/v1/status/tenant")
 		api(info, "status/buildinfo", "status/walreplay", "features", "openapi.yaml", "notifications", "notifications/live",

@@ -41,7 +41,8 @@ var clients = []struct{ name, permissions, header string }{
 // access lists who may use which paths. It deliberately repeats the route table, so that granting access takes two
 // changes. Paths without a leading slash are under /api/v1.
 var access = map[string]string{
-	"everyone": "/-/ready /-/healthy /{$} /node /gpu /workload /capacity /graph /alerts /status /assets/{file}",
+	"everyone": `/-/ready /-/healthy /{$} /node /gpu /workload /team /capacity /suspects /graph /alerts /status
+		/assets/{file}`,
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata
 		targets/relabel_steps`,
@@ -50,7 +51,7 @@ var access = map[string]string{
 		status/active_queries`,
 	"reader restricted": "status/tsdb rules/backtest capacity",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
-	"reader":            "status/tsdb/blocks status/tenant rules alerts",
+	"reader":            "status/tsdb/blocks status/tenant rules alerts gpu/suspects",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill`,

@@ -10,8 +10,16 @@ import (
 
 // states are those of the ledger, with their colors.
 var states = []struct{ name, color string }{
-	{gpu.Busy, blue}, {gpu.Idle, orange}, {gpu.Free, skyBlue}, {gpu.Unhealthy, vermillion}, {gpu.Unknown, gray},
+	{gpu.Busy, blue}, {gpu.Idle, orange}, {gpu.Stalled, yellow}, {gpu.Blocked, purple}, {gpu.Free, skyBlue},
+	{gpu.Unhealthy, vermillion}, {gpu.Unknown, gray},
 }
+
+// Patterns for sets of states. Blocked time is neither charged to a team nor its waste.
+const (
+	wasted    = "idle|stalled"
+	charged   = "busy|" + wasted
+	allocated = charged + "|blocked"
+)
 
 // total returns the sum of a ledger metric over the dashboard's range. matchers is empty or starts with a comma.
 func total(metric, by, matchers string) string {
@@ -47,7 +55,8 @@ func (b *board) gpusByState(width uint32, metric string) {
 		queries = append(queries, query{name: state.name, expr: averageGPUs(metric, state.name), color: state.color})
 	}
 	b.stack(width, "GPUs by state", "none",
-		"Idle GPUs are allocated, but less than 5% utilized. The state of a GPU that does not report is unknown.", queries...)
+		"Idle GPUs are allocated, but less than 5% utilized. Stalled ones spin in a hung workload, and blocked ones wait "+
+			"for a failed GPU. The state of a GPU that does not report is unknown.", queries...)
 }
 
 func (b *board) inventory(width uint32) {
@@ -155,36 +164,40 @@ func capacity() *board {
 		DefaultValue(dashboard.StringOrMap{String: new("2.5")}).Current(option("2.5", "2.5")))
 
 	const teams, workloads = gpu.LedgerTeamSeconds, gpu.LedgerWorkloadSeconds
-	idle := orZero(hours(teams, "", gpu.Idle), teams, "")
+	waste := orZero(hours(teams, "", wasted), teams, "")
 	b.stat(4, "GPU-hours", "short", "The time of all GPUs in the inventory.", hours(teams, "", ".+"))
-	b.stat(4, "Busy", "percentunit", "The part of it in which a working GPU was at least 5% utilized.",
-		"("+orZero(total(teams, "", `, state="busy"`), teams, "")+") / "+total(teams, "", ""))
-	b.stat(4, "Idle GPU-hours", "short", "The time in which GPUs were allocated, but not busy.", idle)
-	b.stat(4, "Cost of idle time", "short", "Idle GPU-hours times the price above.", "("+idle+") * $price")
+	b.stat(4, "Busy share", "percentunit", "The part of the observed time in which GPUs were busy.",
+		"("+orZero(total(teams, "", `, state="busy"`), teams, "")+") / "+total(teams, "", `, state!="unknown"`))
+	b.stat(4, "Wasted GPU-hours", "short", "The time in which allocated GPUs were idle or stalled.", waste)
+	b.stat(4, "Cost of waste", "short", "Wasted GPU-hours times the price above.", "("+waste+") * $price")
 	b.stat(4, "Energy", "watth", "Energy of the GPU boards.", wattHours(gpu.LedgerTeamJoules, ""))
 	b.stat(4, "Failures", "none", "How often a GPU became unhealthy or left its node.",
 		orZero(total(gpu.LedgerFailures, "", ""), gpu.LedgerRackSeconds, "")) // Unknown to a team, rather than 0.
 
 	b.row("Supply and demand")
 	b.gpusByState(12, teams)
-	allocated := averageGPUs(teams, "busy|idle")
+	held := averageGPUs(teams, allocated)
 	b.graph(12, "Demand", "none", "Queued GPUs come from kube-state-metrics or Kueue.",
-		query{name: "Allocated", expr: allocated},
-		query{name: "Allocated and queued", expr: allocated + `
+		query{name: "Allocated", expr: held},
+		query{name: "Allocated and queued", expr: held + `
 			+ sum(sum_over_time(varve:scheduler_gpus{$filter, state="queued"}[$__interval]))
 			/ (sum(count_over_time(` + gpu.LedgerRecordedSeconds + `[$__interval]))
 			or max(count_over_time(varve:scheduler_gpus{$filter}[$__interval])))`},
-		query{name: "Healthy GPUs", expr: averageGPUs(teams, "busy|idle|free"), color: gray})
+		query{name: "Healthy GPUs", expr: averageGPUs(teams, allocated+"|free"), color: gray})
 
 	b.row("Waste")
-	ofTeams := func(metric, matchers string) string { return total(metric, "team", `, team!=""`+matchers) }
-	b.table(12, "Teams", "GPU-hours and energy of each team's workloads.", "team",
-		query{name: "Idle", unit: gpuHours, expr: ofTeams(teams, `, state="idle"`) + " / 3600"},
-		query{name: "Busy", unit: gpuHours, expr: ofTeams(teams, `, state="busy"`) + " / 3600"},
-		query{name: "Cost of idle time", unit: "short", expr: ofTeams(teams, `, state="idle"`) + " / 3600 * $price"},
-		query{name: "Energy", unit: "watth", expr: ofTeams(gpu.LedgerTeamJoules, "") + " / 3600"})
-	b.table(12, "Most wasteful workloads", "The 20 workloads with the most idle GPU-hours.", "team workload cluster",
-		query{name: "Idle", unit: gpuHours, expr: "topk(20, " + hours(workloads, "cluster, team, workload", gpu.Idle) + ")"})
+	ofTeams := func(states string) string {
+		return total(teams, "team", fmt.Sprintf(`, team!="", state=~%q`, states)) + " / 3600"
+	}
+	b.table(12, "Teams", "Teams pay for busy, idle and stalled time, and waste the last two.", "team",
+		query{name: "Wasted", unit: gpuHours, expr: ofTeams(wasted)},
+		query{name: "Busy", unit: gpuHours, expr: ofTeams(gpu.Busy)},
+		query{name: "Blocked", unit: gpuHours, expr: ofTeams(gpu.Blocked)},
+		query{name: "Cost", unit: "short", expr: ofTeams(charged) + " * $price"},
+		query{name: "Energy", unit: "watth", expr: total(gpu.LedgerTeamJoules, "team", `, team!=""`) + " / 3600"})
+	b.table(12, "Most wasteful workloads", "The 20 workloads with the most idle or stalled GPU-hours.",
+		"team workload cluster",
+		query{name: "Wasted", unit: gpuHours, expr: "topk(20, " + hours(workloads, "cluster, team, workload", wasted) + ")"})
 	b.graph(24, "Fragmentation", "none", "Free GPUs in nodes that are partly in use cannot take a job that needs a node.",
 		query{name: "Free", expr: averageGPUs(teams, gpu.Free), color: skyBlue},
 		query{name: "Free in partly used nodes", expr: fmt.Sprintf(
@@ -194,7 +207,7 @@ func capacity() *board {
 	failures := total(gpu.LedgerFailures, "cluster, node, gpu, uuid", "")
 	b.table(14, "Repeat offenders", "The 20 GPUs that failed most often.", "node gpu uuid cluster",
 		query{name: "Failures", unit: "none", expr: "topk(20, " + failures + ")"})
-	b.racks(10, "GPU-hours lost by rack", "short", "The time in which GPUs were unhealthy or did not report.",
-		hours(gpu.LedgerRackSeconds, "cluster, rack", "unhealthy|unknown"))
+	b.racks(10, "GPU-hours lost by rack", "short", "The time in which GPUs were unhealthy, blocked or did not report.",
+		hours(gpu.LedgerRackSeconds, "cluster, rack", "unhealthy|blocked|unknown"))
 	return b
 }

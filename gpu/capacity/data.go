@@ -23,7 +23,11 @@ import (
 // data holds the results of a report's queries.
 type data struct {
 	// Totals over the report's range.
-	teams, energy, workloads, racks, stranded, downtime amounts
+	teams, energy, users, workloads, racks, stranded amounts
+	// The number of workloads, of which workloads may have only the first.
+	workloadCount amounts
+	// Sums over each hour of the range; see readLosses.
+	losses timeline
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures timeline
 	// The faults and the inventory at AsOf.
@@ -104,8 +108,11 @@ func (r *Request) selector(metric string, matchers ...string) string {
 	if r.Cluster != "" && metric != gpu.LedgerRecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("cluster=%q", r.Cluster))
 	}
+	if r.Team != "" && metric != gpu.LedgerRecordedSeconds {
+		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", r.Team))
+	}
 	if r.perGPU {
-		metric = strings.Replace(metric, "ledger_team_", "ledger_gpu_", 1)
+		metric = strings.NewReplacer("ledger_team_", "ledger_gpu_", "ledger_workload_", "ledger_gpu_").Replace(metric)
 	}
 	if len(matchers) == 0 {
 		return metric
@@ -120,11 +127,11 @@ func inState(states ...string) string {
 	return fmt.Sprintf("state=~%q", strings.Join(states, "|"))
 }
 
-// idleCost returns PromQL for the cost of the idle time in a metric, with one term for each price.
-func (r *Request) idleCost(metric string, by []string) string {
+// costQuery returns PromQL for the cost of the time in a metric, with one term for each price.
+func (r *Request) costQuery(metric string, by []string, common ...string) string {
 	var terms, earlier []string
 	for _, p := range r.prices {
-		matchers := []string{inState(gpu.Idle)}
+		matchers := slices.Clone(common)
 		if len(earlier) > 0 {
 			matchers = append(matchers, fmt.Sprintf("model!~%q", ".*("+strings.Join(earlier, "|")+").*"))
 		}
@@ -140,7 +147,10 @@ func (r *Request) idleCost(metric string, by []string) string {
 	return fmt.Sprintf("sum by (%s) (%s) / 3600", strings.Join(by, ", "), strings.Join(terms, " or "))
 }
 
-const queuedMetric = "varve:scheduler_gpus"
+const (
+	queuedMetric = "varve:scheduler_gpus"
+	faultMetric  = "varve:gpu_fault_timestamp_seconds"
+)
 
 // reader runs queries concurrently.
 type reader struct {
@@ -179,64 +189,99 @@ func (rd *reader) instant(dst *amounts, expr string, at time.Time) error {
 	return rd.run(expr, rules.At(at.UnixMilli()), func(_ int64, a amount) { *dst = append(*dst, a) })
 }
 
-// read runs the report's queries.
-func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error) {
-	d, rd := &data{}, &reader{query: query}
+func newReader(ctx context.Context, query rules.QueryFunc) *reader {
+	rd := &reader{query: query}
 	rd.group, rd.ctx = errgroup.WithContext(ctx)
 	rd.group.SetLimit(4)
-	rd.group.Go(func() error { return r.readWorkloads(rd, &d.workloads) })
+	return rd
+}
 
-	instant := func(dst *amounts, expr string, at time.Time) {
-		rd.group.Go(func() error { return rd.instant(dst, expr, at) })
+// startInstant is like instant, but dst is complete only after wait.
+func (rd *reader) startInstant(dst *amounts, expr string, at time.Time) {
+	rd.group.Go(func() error { return rd.instant(dst, expr, at) })
+}
+
+// startTimeline adds the values of expr for the intervals that end at the steps. dst is complete only after wait.
+func (rd *reader) startTimeline(dst timeline, expr string, steps rules.Steps) {
+	rd.group.Go(func() error {
+		return rd.run(expr, steps, func(end int64, a amount) {
+			start := (end - steps.Interval) / 1000
+			dst[start] = append(dst[start], a)
+		})
+	})
+}
+
+// wait returns the warnings of all queries.
+func (rd *reader) wait() ([]string, error) {
+	err := rd.group.Wait()
+	return slices.Compact(slices.Sorted(slices.Values(rd.warnings))), err
+}
+
+// read runs the report's queries.
+func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err error) {
+	d, rd := &data{}, newReader(ctx, query)
+	if r.Table == "" || r.Table == "workloads" {
+		rd.group.Go(func() error { return r.readWorkloads(rd, d) })
 	}
+	d.losses = r.readLosses(rd)
 	total := func(dst *amounts, metric, by string, matchers ...string) {
-		instant(dst, r.total(metric, strings.Fields(by), matchers...), r.End)
+		rd.startInstant(dst, r.total(metric, strings.Fields(by), matchers...), r.End)
 	}
-	total(&d.downtime, gpu.LedgerGPUSeconds, "cluster node gpu uuid model state", inState(gpu.Unhealthy))
+	total(&d.users, gpu.LedgerWorkloadSeconds, "team user model state", inState(allocatedStates...))
 	total(&d.teams, gpu.LedgerTeamSeconds, "cluster team model state ownership")
 	total(&d.energy, gpu.LedgerTeamJoules, "cluster team")
 	total(&d.racks, gpu.LedgerRackSeconds, "cluster rack model state")
 	total(&d.stranded, gpu.LedgerStrandedSeconds, "cluster")
-	instant(&d.faults, r.selector("varve:gpu_fault_timestamp_seconds"), r.AsOf)
-	instant(&d.inventory, "group by (uuid) ("+r.selector("varve:gpu_healthy")+")", r.AsOf)
+	rd.startInstant(&d.faults, r.selector(faultMetric), r.AsOf)
+	rd.startInstant(&d.inventory, "group by (uuid) ("+r.selector("varve:gpu_healthy")+")", r.AsOf)
 
 	daily := func(expr func(time.Duration) string) timeline {
 		t := timeline{}
 		for _, steps := range r.intervals() {
-			rd.group.Go(func() error {
-				return rd.run(expr(time.Duration(steps.Interval)*time.Millisecond), steps, func(end int64, a amount) {
-					start := (end - steps.Interval) / 1000
-					t[start] = append(t[start], a)
-				})
-			})
+			rd.startTimeline(t, expr(time.Duration(steps.Interval)*time.Millisecond), steps)
 		}
 		return t
 	}
 	sums := func(metric string, by ...string) timeline {
 		return daily(func(length time.Duration) string { return r.sumOver(metric, length, by) })
 	}
-	d.seconds, d.joules = sums(gpu.LedgerTeamSeconds, "cluster", "state"), sums(gpu.LedgerTeamJoules)
+	by := []string{"cluster", "state"}
+	if r.Table == focusTable {
+		by = append(by, "team", "model")
+	}
+	d.seconds, d.joules = sums(gpu.LedgerTeamSeconds, by...), sums(gpu.LedgerTeamJoules)
 	d.recorded, d.queued = sums(gpu.LedgerRecordedSeconds), daily(r.queuedSeconds)
 	d.failures = sums(gpu.LedgerFailures, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
 
-	err := rd.group.Wait()
-	d.warnings = slices.Compact(slices.Sorted(slices.Values(rd.warnings)))
+	d.warnings, err = rd.wait()
 	return d, err
 }
 
-// readWorkloads ranks the workloads before it reads their details, because a year can have millions.
-func (r *Request) readWorkloads(rd *reader, dst *amounts) error {
-	var top amounts
-	idle := r.total(gpu.LedgerWorkloadSeconds, []string{"cluster", "team", "workload"}, inState(gpu.Idle))
-	if err := rd.instant(&top, fmt.Sprintf("topk(%d, %s)", topRows, idle), r.End); err != nil || len(top) == 0 {
-		return err
+// maxUnranked is the most workloads that are read for a table that shows fewer.
+const maxUnranked = 5000
+
+// readWorkloads ranks the workloads before it reads their details if there are many. A year can have millions.
+func (r *Request) readWorkloads(rd *reader, d *data) error {
+	const metric = gpu.LedgerWorkloadSeconds
+	matchers := []string{inState(allocatedStates...)}
+	if r.limit > 0 && r.limit < maxUnranked {
+		if err := rd.instant(&d.workloadCount, "count("+r.total(metric, byWorkload, matchers...)+")", r.End); err != nil {
+			return err
+		}
 	}
-	var names []string
-	for _, a := range top {
-		names = append(names, regexp.QuoteMeta(a.Get("workload")))
+	if d.workloadCount.sum() > maxUnranked {
+		var top amounts
+		ranking := fmt.Sprintf("topk(%d, %s)", r.limit, r.order(metric, byWorkload, nil).Query)
+		if err := rd.instant(&top, ranking, r.End); err != nil {
+			return err
+		}
+		var names []string
+		for _, a := range top {
+			names = append(names, regexp.QuoteMeta(a.Get("workload")))
+		}
+		matchers = append(matchers, fmt.Sprintf("workload=~%q", strings.Join(names, "|")))
 	}
-	by, match := strings.Fields("cluster team workload model state"), fmt.Sprintf("workload=~%q", strings.Join(names, "|"))
-	return rd.instant(dst, r.total(gpu.LedgerWorkloadSeconds, by, inState(gpu.Busy, gpu.Idle), match), r.End)
+	return rd.instant(&d.workloads, r.total(metric, append(slices.Clip(byWorkload), "model", "state"), matchers...), r.End)
 }
 
 // intervals divides the range and the forecast's history at local midnights, and at the range's own ends. Each step is

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/varvedb/varve/gpu"
 )
 
 // Finding is the short answer to one of the questions for which people open a report.
@@ -19,7 +21,7 @@ type Finding struct {
 
 // findings derives the findings from the report's tables and forecasts. It leaves out those without data.
 func (r *Report) findings() []Finding {
-	all := []Finding{r.mostWaste(), r.worstGPU(), r.runOut()}
+	all := []Finding{r.mostWaste(), r.failureCost(), r.worstGPU(), r.runOut()}
 	return slices.DeleteFunc(all, func(f Finding) bool { return f.Answer == "" })
 }
 
@@ -48,39 +50,73 @@ func (rec record) number(id string) float64 {
 	return v
 }
 
-func (r *Report) mostWaste() Finding {
-	for _, team := range r.records("teams") {
-		if team.text("team") == "" || team.number("idle") == 0 {
-			continue
-		}
-		detail := fmt.Sprintf("%s GPU-hours were allocated but idle, %s of its allocation",
-			r.format(Column{}, team["idle"]), r.format(Column{Unit: unitRatio}, team["idleRatio"]))
-		if team.number("idleCost") > 0 {
-			detail += fmt.Sprintf(", at a cost of %s %s", r.format(Column{Unit: unitCurrency}, team["idleCost"]), r.Currency)
-		}
-		name := team.text("team")
-		return Finding{"waste", "Team with the most waste", name, detail + ".", map[string]string{"team": name}}
+// money formats a cost that may be absent, in which case it returns "".
+func (r *Report) money(cost any) string {
+	if cost == nil {
+		return ""
 	}
-	return Finding{}
+	return r.format(Column{Unit: unitCurrency}, cost) + " " + r.Currency
+}
+
+func (r *Report) mostWaste() Finding {
+	wasted := func(team record) float64 { return team.number(gpu.Idle) + team.number(gpu.Stalled) }
+	teams := slices.DeleteFunc(r.records("teams"), func(t record) bool { return t.text("team") == "" || wasted(t) == 0 })
+	if len(teams) == 0 || r.Team != "" {
+		return Finding{}
+	}
+	team := slices.MaxFunc(teams, func(a, b record) int { return cmp.Compare(wasted(a), wasted(b)) })
+	detail := fmt.Sprintf("%s GPU-hours were idle or stalled, %s of its allocation",
+		r.format(Column{}, wasted(team)), r.format(Column{Unit: unitRatio}, team["wasteRatio"]))
+	if cost := r.money(team["wasteCost"]); cost != "" {
+		detail += ", at a cost of " + cost
+	}
+	name := team.text("team")
+	return Finding{"waste", "Team with the most waste", name, detail + ".", map[string]string{"team": name}}
+}
+
+func (r *Report) failureCost() Finding {
+	failures, total := r.records("failures"), record{}
+	if len(failures) == 0 {
+		return Finding{}
+	}
+	for _, f := range r.Summary {
+		total[f.ID] = f.Value
+	}
+	hours := func(id string) string {
+		sum := 0.0
+		for _, f := range failures {
+			sum += f.number(id)
+		}
+		return r.format(Column{}, sum)
+	}
+	count := fmt.Sprint(len(failures), " failures")
+	if len(failures) == 1 {
+		count = "1 failure"
+	}
+	return Finding{
+		ID: "failures", Title: "Cost of failures", Answer: cmp.Or(r.money(total["failureCost"]), hours("lost")+" GPU-hours"),
+		Detail: fmt.Sprintf("%s took %s GPU-hours: %s unhealthy, %s missing, and %s blocked while waiting for those.",
+			count, hours("lost"), hours(gpu.Unhealthy), hours("missing"), hours(gpu.Blocked)),
+	}
 }
 
 func (r *Report) worstGPU() Finding {
-	for _, gpu := range r.records("offenders") {
-		failures, span := gpu.number("recentFailures"), "six months"
-		if gpu.number("failures") > failures {
-			failures, span = gpu.number("failures"), "this time range"
+	for _, device := range r.records("offenders") {
+		failures, span := device.number("recentFailures"), "six months"
+		if device.number("failures") > failures {
+			failures, span = device.number("failures"), "this time range"
 		}
-		if failures < minRepeats || gpu.text("status") == statusRemoved {
+		if failures < minRepeats || device.text("status") == statusRemoved {
 			continue
 		}
-		name, detail := gpu.text("uuid"), fmt.Sprintf("It has failed %.0f times in %s", failures, span)
-		if gpu.text("node") != "" && gpu.text("gpu") != "" {
-			name = fmt.Sprintf("%s, GPU %s", gpu.text("node"), gpu.text("gpu"))
+		name, detail := device.text("uuid"), fmt.Sprintf("It has failed %.0f times in %s", failures, span)
+		if device.text("node") != "" && device.text("gpu") != "" {
+			name = fmt.Sprintf("%s, GPU %s", device.text("node"), device.text("gpu"))
 		}
-		if status := gpu.text("status"); status != "" {
+		if status := device.text("status"); status != "" {
 			detail += ", and is " + status
 		}
-		return Finding{"replace", "GPU to replace first", name, detail + ".", map[string]string{"uuid": gpu.text("uuid")}}
+		return Finding{"replace", "GPU to replace first", name, detail + ".", map[string]string{"uuid": device.text("uuid")}}
 	}
 	return Finding{}
 }

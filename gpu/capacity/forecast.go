@@ -76,7 +76,7 @@ func (r *Request) historyStart() time.Time {
 
 func (b builder) forecasts() []Forecast {
 	forecasts := []Forecast{}
-	if b.Restriction != "" { // The credential may see only a part of the demand and of the inventory.
+	if b.partial() {
 		return forecasts
 	}
 	days := func(t timeline) timeline { return t.between(b.historyStart(), b.historyEnd(), "day") }
@@ -103,7 +103,7 @@ func (b builder) history(cluster string, seconds, recorded, queued timeline) []D
 		date, length := time.Unix(start, 0).In(b.Start.Location()), recorded[start].sum()
 		own := seconds[start].where("cluster", cluster)
 		gpus := func(states ...string) float64 { return own.where("state", states...).sum() / length }
-		known := gpus(gpu.Busy, gpu.Idle, gpu.Free, gpu.Unhealthy)
+		known := gpus(observedStates...)
 		if length < minRecorded*24*3600 || known == 0 {
 			continue
 		}
@@ -111,8 +111,8 @@ func (b builder) history(cluster string, seconds, recorded, queued timeline) []D
 			continue
 		}
 		days = append(days, Day{
-			Date: date.Format(time.DateOnly), Allocated: gpus(gpu.Busy, gpu.Idle),
-			Capacity: gpus(gpu.Busy, gpu.Idle, gpu.Free), Queued: queued[start].where("cluster", cluster).sum() / length,
+			Date: date.Format(time.DateOnly), Allocated: gpus(allocatedStates...),
+			Capacity: gpus(healthyStates...), Queued: queued[start].where("cluster", cluster).sum() / length,
 			index: math.Round(date.Sub(b.historyStart()).Hours() / 24),
 		})
 	}
@@ -131,7 +131,7 @@ func (r *Request) forecastQueries() map[string]string {
 		return r.sumOver(gpu.LedgerTeamSeconds, day, []string{"cluster"}, inState(states...)) + perSecond
 	}
 	return map[string]string{
-		"allocated": gpus(gpu.Busy, gpu.Idle), "capacity": gpus(gpu.Busy, gpu.Idle, gpu.Free),
+		"allocated": gpus(allocatedStates...), "capacity": gpus(healthyStates...),
 		"queued": r.queuedSeconds(day) + perSecond,
 	}
 }

@@ -16,7 +16,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Handler serves /api/v1/capacity. The caller must authorize requests and put their tenant into the context.
+// Handler serves /api/v1/capacity and SuspectsPath. The caller must authorize requests and put their tenant into the
+// context.
 type Handler struct {
 	settings Settings
 	query    rules.QueryFunc
@@ -24,6 +25,9 @@ type Handler struct {
 	now      func() time.Time
 	gate     *fair.Gate
 }
+
+// SuspectsPath is where Handler serves Suspects.
+const SuspectsPath = "/api/v1/gpu/suspects"
 
 // GapsFunc returns Request.Gaps for a tenant.
 type GapsFunc func(ctx context.Context, tenant string) ([]block.TimeRange, error)
@@ -79,6 +83,14 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 			gaps = []block.TimeRange{{To: math.MaxInt64}}
 		}
 		req.Gaps = append(req.Gaps, gaps...)
+		req.Tenant = name
+	}
+	if r.URL.Path == SuspectsPath {
+		suspects, err := FindSuspects(r.Context(), h.query, req)
+		if err != nil {
+			return "", nil, err
+		}
+		return encodeJSON(suspects)
 	}
 	report, err := Build(r.Context(), h.query, req)
 	if err != nil {
@@ -87,18 +99,23 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	var out bytes.Buffer
 	switch format := params.Get("format"); format {
 	case "", "json":
-		contentType = "application/json"
-		err = json.NewEncoder(&out).Encode(map[string]any{"status": "success", "data": report})
+		return encodeJSON(report)
 	case "text":
 		contentType, err = "text/plain; charset=utf-8", report.WriteText(&out, params.Get("promql") == "true")
 	case "html":
 		contentType, err = "text/html; charset=utf-8", report.WriteHTML(&out)
 	case "csv":
-		if contentType, err = "text/csv; charset=utf-8", report.WriteCSV(&out, params.Get("table")); err != nil {
-			err = series.Errorf(series.Invalid, "%w", err)
+		if req.Table == "" {
+			return "", nil, series.Errorf(series.Invalid, "format csv needs a table, such as teams or focus")
 		}
+		contentType, err = "text/csv; charset=utf-8", report.Tables[0].WriteCSV(&out)
 	default:
 		err = series.Errorf(series.Invalid, "format must be json, text, csv or html, got %q", format)
 	}
 	return contentType, out.Bytes(), err
+}
+
+func encodeJSON(data any) (contentType string, body []byte, err error) {
+	body, err = json.Marshal(map[string]any{"status": "success", "data": data})
+	return "application/json", append(body, '\n'), err
 }

@@ -189,7 +189,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		rows := report.records("teams")
 		require.Len(t, rows, len(teams))
 		for _, row := range rows {
-			got := usage{row["busy"].(float64), row["idle"].(float64), row["energy"].(float64)}
+			got := usage{row.number("busy"), row.number("idle"), row.number("energy")}
 			want := teams[row["team"].(string)]
 			t.Logf("%s: %.2f, truth %.2f", row["team"], got, want)
 			tolerance := 0.005 * (want.busy + want.idle)
@@ -211,6 +211,13 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			reasons = append(reasons, row["reasons"])
 		}
 		require.Equal(t, []any{"xid 79", "missing"}, reasons)
+		down := map[string]float64{}
+		for _, row := range report.records("failures") {
+			down[row.text("node")+": "+row.text("reasons")] = row.number("unhealthy") + row.number("missing")
+		}
+		require.InDeltaMapValues(t, map[string]float64{
+			"node-00001: xid 79": 3, "node-00002: missing": 2, "node-00003: node not reporting": 8,
+		}, down, 0.3)
 	})
 
 	t.Run("each query gives its figure", func(t *testing.T) {
@@ -228,7 +235,9 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			require.InDelta(t, value, got, 1e-6, "%s in %v", c.Query, row)
 		}
 		for _, f := range report.Summary {
-			check(f.Column, nil, f.Value)
+			if f.Query != "" {
+				check(f.Column, nil, f.Value)
+			}
 		}
 		for _, table := range report.Tables {
 			require.NotEmpty(t, table.Rows, table.ID)
@@ -247,7 +256,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		require.Len(t, rows, 2)
 		for i, hours := range []float64{3.5, 8.5} {
 			sum := 0.0
-			for _, state := range []string{gpu.Busy, gpu.Idle, gpu.Free, gpu.Unhealthy, gpu.Unknown} {
+			for _, state := range allStates {
 				sum += rows[i][state].(float64)
 			}
 			require.InDelta(t, 64*hours, sum, 1e-9)

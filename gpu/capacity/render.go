@@ -60,7 +60,20 @@ func (r *Report) unit(c Column) string {
 const timeFormat = "2006-01-02 15:04"
 
 func (r *Report) heading() string {
-	return fmt.Sprintf("%s to %s, %s", r.Start.Format(timeFormat), r.End.Format(timeFormat), r.Timezone)
+	span := fmt.Sprintf("%s to %s, %s", r.Start.Format(timeFormat), r.End.Format(timeFormat), r.Timezone)
+	if r.Team != "" {
+		return "team " + printable(r.Team) + ", " + span
+	}
+	return span
+}
+
+// Omission says which rows the table lacks, if any.
+func (t *Table) Omission() string {
+	if len(t.Rows) == t.TotalRows {
+		return ""
+	}
+	return fmt.Sprintf("Showing the first %d of %d rows. For all, use --limit=0 or --table=%s.",
+		len(t.Rows), t.TotalRows, t.ID)
 }
 
 // Caveats returns the notes, and says which hours are provisional.
@@ -105,7 +118,7 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 		}
 	}
 	for _, t := range r.Tables {
-		if len(t.Rows) == 0 {
+		if t.TotalRows == 0 {
 			continue
 		}
 		var titles, units []string
@@ -120,6 +133,7 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 			}
 			line(strings.Join(cells, "\t"))
 		}
+		line(t.Omission())
 		if queries || t.ID != "periods" { // Its note is about the queries.
 			line(t.Note)
 		}
@@ -136,8 +150,7 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 
 // shortTitles keep text tables narrow.
 var shortTitles = map[string]string{
-	"idle": "Idle", "idleRatio": "Idle share", "idleCost": "Idle cost", "energyCost": "Energy cost",
-	"fragmentation": "Fragm.", "utilization": "Util.",
+	"idle": "Idle", "wasteCost": "Waste cost", "energyCost": "Energy cost", "fragmentation": "Fragm.",
 }
 
 func (r *Report) forecastTitle(f Forecast) string {
@@ -148,59 +161,20 @@ func (r *Report) forecastTitle(f Forecast) string {
 	return title + ", as of " + r.AsOf.Format(time.DateOnly)
 }
 
-// WriteCSV writes one table, or with an empty ID the whole report with one figure and its query per line.
-func (r *Report) WriteCSV(out io.Writer, tableID string) error {
-	text := func(value any) string {
-		if v, ok := value.(float64); ok {
-			return strconv.FormatFloat(v, 'f', -1, 64)
-		}
-		s, _ := value.(string)
-		if s != "" && strings.ContainsRune("=+-@\t\r", rune(s[0])) { // A spreadsheet would evaluate it.
-			return "'" + s
-		}
-		return s
-	}
-	records := [][]string{{"table", "row", "figure", "value", "unit", "query"}}
-	add := func(table, row string, c Column, value any) {
-		records = append(records, []string{table, text(row), c.ID, text(value), cmp.Or(r.unit(c), c.Unit), c.Query})
-	}
-	for _, f := range r.Summary {
-		add("summary", "", f.Column, f.Value)
-	}
-	for _, f := range r.Forecasts {
-		add("forecasts", f.Cluster, Column{ID: "summary"}, f.Summary)
-	}
-	for _, note := range r.Caveats() {
-		add("notes", "", Column{ID: "note"}, note)
-	}
-	var ids []string
-	for _, t := range r.Tables {
-		wide := make([][]string, 1+len(t.Rows))
-		for i, c := range t.Columns {
-			wide[0] = append(wide[0], c.ID)
-			for k, row := range t.Rows {
-				if wide[k+1] = append(wide[k+1], text(row[i])); c.Unit != "" {
-					add(t.ID, t.rowName(row), c, row[i])
-				}
+// WriteCSV writes the table with the IDs of its columns. An undefined figure is an empty field.
+func (t *Table) WriteCSV(out io.Writer) error {
+	records := make([][]string, 1+len(t.Rows))
+	for i, c := range t.Columns {
+		records[0] = append(records[0], c.ID)
+		for k, row := range t.Rows {
+			text, _ := row[i].(string)
+			if v, ok := row[i].(float64); ok {
+				text = strconv.FormatFloat(v, 'f', -1, 64)
+			} else if text != "" && strings.ContainsRune("=+-@\t\r", rune(text[0])) { // A spreadsheet would evaluate it.
+				text = "'" + text
 			}
+			records[k+1] = append(records[k+1], text)
 		}
-		if ids = append(ids, t.ID); t.ID == tableID {
-			return csv.NewWriter(out).WriteAll(wide)
-		}
-	}
-	if tableID != "" {
-		return fmt.Errorf("table must be one of %s, got %q", strings.Join(ids, ", "), tableID)
 	}
 	return csv.NewWriter(out).WriteAll(records)
-}
-
-// rowName lists the labels of a row.
-func (t *Table) rowName(row []any) string {
-	var pairs []string
-	for i, c := range t.Columns {
-		if value, _ := row[i].(string); value != "" {
-			pairs = append(pairs, c.ID+"="+value)
-		}
-	}
-	return strings.Join(pairs, ";")
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Report is a capacity report. Its queries are instant queries at End, unless their table says otherwise.
@@ -21,6 +22,7 @@ type Report struct {
 	Start    time.Time `json:"start"`
 	End      time.Time `json:"end"`
 	Timezone string    `json:"timezone"`
+	Team     string    `json:"team,omitempty"`
 	Period   string    `json:"period"`
 	Currency string    `json:"currency"`
 	// Prices states the prices behind the costs, for people to read.
@@ -69,7 +71,28 @@ type Table struct {
 	Note    string   `json:"note,omitempty"`
 	Columns []Column `json:"columns"`
 	Rows    [][]any  `json:"rows"`
+	// TotalRows is more than the number of Rows if the table has been shortened.
+	TotalRows int `json:"totalRows"`
 }
+
+// Sets of the ledger's states.
+var (
+	wastedStates = []string{gpu.Idle, gpu.Stalled}
+	// Teams pay for chargedStates, and the operator carries operatorStates.
+	chargedStates   = []string{gpu.Busy, gpu.Idle, gpu.Stalled}
+	operatorStates  = []string{gpu.Blocked, gpu.Free, gpu.Unhealthy, gpu.Unknown}
+	allocatedStates = append(slices.Clip(chargedStates), gpu.Blocked)
+	healthyStates   = append(slices.Clip(allocatedStates), gpu.Free)
+	observedStates  = append(slices.Clip(healthyStates), gpu.Unhealthy)
+	allStates       = slices.Concat(chargedStates, operatorStates)
+)
+
+var byWorkload = []string{"cluster", "team", "workload"}
+
+// titles are those of labels and states that are not just their capitalized names.
+var titles = map[string]string{"gpu": "GPU", "uuid": "UUID", gpu.Idle: "Allocated but idle"}
+
+func titleOf(name string) string { return cmp.Or(titles[name], strings.ToUpper(name[:1])+name[1:]) }
 
 // measure is a numeric column, with a function that computes it for the row with the given key.
 type measure struct {
@@ -78,7 +101,6 @@ type measure struct {
 }
 
 const (
-	topRows = 20
 	// minRepeats is the number of failures that make a GPU a repeat offender.
 	minRepeats    = 2
 	statusRemoved = "removed"
@@ -96,26 +118,56 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	if err != nil {
 		return nil, err
 	}
-	b := builder{&r, d}
+	b := builder{&r, d, outagesOf(d.losses, r.Start)}
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstGap(r.Start, r.End),
-		Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
+		Team: r.Team, Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
-	for _, m := range b.fleetMeasures() {
+	for _, m := range slices.Concat(b.fleetMeasures(), b.charges(), b.failureTotals()) {
 		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
 	}
 	report.Tables = []*Table{
-		b.teams(), b.workloads(), b.offenders(), b.failureRates("models", "Failures by model", "model"),
+		b.teams(), b.users(), b.workloads(), b.failureCosts(), b.offenders(),
+		b.failureRates("models", "Failures by model", "model"),
 		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.periods(),
 	}
 	report.Findings = report.findings()
+	if r.Table != "" {
+		t, err := b.only(report.Tables)
+		if err != nil {
+			return nil, series.Errorf(series.Invalid, "%w", err)
+		}
+		report.Tables = []*Table{t}
+	}
+	for _, t := range report.Tables {
+		t.TotalRows = max(t.TotalRows, len(t.Rows))
+		if r.limit > 0 && t.ID != "periods" { // Its chart needs all rows.
+			t.Rows = t.Rows[:min(r.limit, len(t.Rows))]
+		}
+	}
 	return report, nil
 }
 
 type builder struct {
 	*Request
 	*data
+	outages []*outage
+}
+
+// only returns the table that the request names.
+func (b builder) only(tables []*Table) (*Table, error) {
+	if b.Table == focusTable {
+		return b.focus()
+	}
+	var ids []string
+	for _, t := range tables {
+		if t.ID == b.Table {
+			return t, nil
+		}
+		ids = append(ids, t.ID)
+	}
+	return nil, fmt.Errorf("table must be one of %s or %s, got %q", strings.Join(ids, ", "), focusTable, b.Table)
 }
 
 // cell returns nil for an undefined figure, such as a ratio of nothing, which JSON cannot encode as a number.
@@ -126,25 +178,21 @@ func cell(v float64) any {
 	return v
 }
 
-// table returns a table with a row for each key, sorted by the measure with the given ID, largest first.
-func table(id, title string, by, keys []string, measures []measure, sortBy string, limit int) *Table {
+// table returns a table with a row for each key, sorted by a measure, largest first.
+func table(id, title string, by, keys []string, measures []measure, sortBy measure) *Table {
 	t := &Table{ID: id, Title: title, Rows: [][]any{}}
 	for _, name := range by {
-		title := strings.ToUpper(name[:1]) + name[1:]
-		if name == "gpu" || name == "uuid" {
-			title = strings.ToUpper(name)
-		}
-		t.Columns = append(t.Columns, Column{ID: name, Title: title})
+		t.Columns = append(t.Columns, Column{ID: name, Title: titleOf(name)})
 	}
-	order := map[string]float64{}
 	for _, m := range measures {
-		for i := 0; m.ID == sortBy && i < len(keys); i++ {
-			order[keys[i]] = m.value(keys[i])
-		}
 		t.Columns = append(t.Columns, m.Column)
 	}
+	order := map[string]float64{}
+	for _, key := range keys {
+		order[key] = sortBy.value(key)
+	}
 	slices.SortFunc(keys, func(a, b string) int { return cmp.Or(cmp.Compare(order[b], order[a]), cmp.Compare(a, b)) })
-	for _, key := range keys[:min(limit, len(keys))] {
+	for _, key := range keys {
 		var row []any
 		for value := range strings.SplitSeq(key, keySeparator) {
 			row = append(row, value)
@@ -158,17 +206,32 @@ func table(id, title string, by, keys []string, measures []measure, sortBy strin
 }
 
 // hours returns the measure of the time in some states, or in all, given the groups of a metric.
-func (b builder) hours(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
+func (r *Request) hours(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
 	var matchers []string
 	if len(states) > 0 {
 		matchers = append(matchers, inState(states...))
 	}
-	return measure{Column{id, title, unitHours, b.total(metric, by, matchers...) + " / 3600"}, func(key string) float64 {
+	return measure{Column{id, title, unitHours, r.total(metric, by, matchers...) + " / 3600"}, func(key string) float64 {
 		if len(states) == 0 {
 			return groups[key].sum() / 3600
 		}
 		return groups[key].where("state", states...).sum() / 3600
 	}}
+}
+
+// cost is like hours, for the cost of that time.
+func (r *Request) cost(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
+	return measure{Column{id, title, unitCurrency, r.costQuery(metric, by, inState(states...))}, func(key string) float64 {
+		return r.costOf(groups[key].where("state", states...))
+	}}
+}
+
+// ifPriced returns the measures if there is a price, and otherwise none.
+func (r *Request) ifPriced(measures ...measure) []measure {
+	if len(r.prices) == 0 {
+		return nil
+	}
+	return measures
 }
 
 func ratio(id, title string, numerator, denominator measure) measure {
@@ -178,23 +241,26 @@ func ratio(id, title string, numerator, denominator measure) measure {
 	}}
 }
 
-// waste returns the measures of allocated time.
-func (b builder) waste(metric string, by []string, groups map[string]amounts) []measure {
-	idle := b.hours("idle", "Allocated but idle", metric, by, groups, gpu.Idle)
-	measures := []measure{
-		b.hours("busy", "Busy", metric, by, groups, gpu.Busy), idle,
-		ratio("idleRatio", "Idle share of allocation", idle, b.hours("", "", metric, by, groups, gpu.Busy, gpu.Idle)),
+// usage returns the measures of allocated time. Blocked time is no part of the waste, nor of what that is a share of.
+func (b builder) usage(metric string, by []string, groups map[string]amounts) (measures []measure) {
+	for _, state := range allocatedStates {
+		measures = append(measures, b.hours(state, titleOf(state), metric, by, groups, state))
 	}
-	if len(b.prices) == 0 {
-		return measures
+	wasted := b.hours("", "", metric, by, groups, wastedStates...)
+	charged := b.hours("", "", metric, by, groups, chargedStates...)
+	measures = append(measures, ratio("wasteRatio", "Wasted share", wasted, charged))
+	return append(measures, b.ifPriced(b.cost("wasteCost", "Cost of waste", metric, by, groups, wastedStates...))...)
+}
+
+// order returns the measure by which teams, users and workloads are sorted.
+func (r *Request) order(metric string, by []string, groups map[string]amounts) measure {
+	switch {
+	case !r.byCost:
+		return r.hours("", "", metric, by, groups, wastedStates...)
+	case len(r.prices) == 0:
+		return r.hours("", "", metric, by, groups, chargedStates...)
 	}
-	cost := func(key string) (sum float64) {
-		for _, x := range groups[key].where("state", gpu.Idle) {
-			sum += x.value / 3600 * b.priceOf(x.Get("model"))
-		}
-		return sum
-	}
-	return append(measures, measure{Column{"idleCost", "Cost of idle time", unitCurrency, b.idleCost(metric, by)}, cost})
+	return r.cost("", "", metric, by, groups, chargedStates...)
 }
 
 func (b builder) energyMeasures(by []string) []measure {
@@ -218,42 +284,76 @@ func (b builder) fleetMeasures(by ...string) []measure {
 	hours := func(id, title string, states ...string) measure {
 		return b.hours(id, title, gpu.LedgerTeamSeconds, by, groups, states...)
 	}
-	free, observed := hours("free", "Free", gpu.Free), hours("", "", gpu.Busy, gpu.Idle, gpu.Free, gpu.Unhealthy)
+	free, observed := hours("free", "Free", gpu.Free), hours("", "", observedStates...)
 	return slices.Concat(
-		[]measure{hours("total", "Inventory"), ratio("utilization", "Utilization", hours("", "", gpu.Busy), observed)},
-		b.waste(gpu.LedgerTeamSeconds, by, groups),
+		[]measure{hours("total", "Inventory"), ratio("busyShare", "Busy share", hours("", "", gpu.Busy), observed)},
+		b.usage(gpu.LedgerTeamSeconds, by, groups),
 		[]measure{
 			free, ratio("fragmentation", "Fragmentation", b.hours("", "", gpu.LedgerStrandedSeconds, by, stranded), free),
 			hours("unhealthy", "Unhealthy", gpu.Unhealthy), hours("unknown", "Unknown", gpu.Unknown),
 		},
 		b.energyMeasures(by),
+		b.ifPriced(b.cost("totalCost", "Total cost", gpu.LedgerTeamSeconds, by, groups, allStates...)),
+	)
+}
+
+// charges divide the total cost by who pays.
+func (b builder) charges() []measure {
+	const metric = gpu.LedgerTeamSeconds
+	var owned, unowned amounts
+	for _, x := range b.data.teams {
+		if x.Has("team") {
+			owned = append(owned, x)
+		} else {
+			unowned = append(unowned, x)
+		}
+	}
+	charge := func(id, title, matcher string, seconds amounts) measure {
+		m := b.cost(id, title, metric, nil, seconds.groups(), chargedStates...)
+		m.Query = b.costQuery(metric, nil, inState(chargedStates...), matcher)
+		return m
+	}
+	return b.ifPriced(
+		charge("teamCost", "Charged to teams", `team!=""`, owned),
+		charge("unattributedCost", "Used without a team", `team=""`, unowned),
+		b.cost("operatorCost", "Carried by the operator", metric, nil, b.data.teams.groups(), operatorStates...),
 	)
 }
 
 func keys(groups map[string]amounts) []string { return slices.Collect(maps.Keys(groups)) }
 
+// owners returns a table of what teams, users or workloads cost and waste.
+func (b builder) owners(id, metric string, by []string, seconds amounts, more ...measure) *Table {
+	groups := seconds.where("state", allocatedStates...).groups(by...)
+	cost := b.ifPriced(b.cost("cost", "Cost", metric, by, groups, chargedStates...))
+	measures := slices.Concat(cost, b.usage(metric, by, groups), more)
+	return table(id, titleOf(id), by, keys(groups), measures, b.order(metric, by, groups))
+}
+
 func (b builder) teams() *Table {
 	by := []string{"team"}
-	groups := b.data.teams.groups(by...)
-	measures := append(b.waste(gpu.LedgerTeamSeconds, by, groups), b.energyMeasures(by)...)
-	names := keys(b.data.teams.where("state", gpu.Busy, gpu.Idle).groups(by...))
-	t := table("teams", "Waste by team", by, names, measures, "idle", math.MaxInt)
-	if slices.Contains(names, "") {
-		t.Note = "The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
+	t := b.owners("teams", gpu.LedgerTeamSeconds, by, b.data.teams, b.energyMeasures(by)...)
+	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
+	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[0] == "" }) {
+		t.Note += " The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
 	}
 	return t
 }
 
+func (b builder) users() *Table {
+	return b.owners("users", gpu.LedgerWorkloadSeconds, []string{"team", "user"}, b.data.users)
+}
+
 func (b builder) workloads() *Table {
-	by := []string{"cluster", "team", "workload"}
-	wasteful := keys(b.data.workloads.where("state", gpu.Idle).groups(by...))
-	measures := b.waste(gpu.LedgerWorkloadSeconds, by, b.data.workloads.groups(by...))
-	return table("workloads", "Most wasteful workloads", by, wasteful, measures, "idle", topRows)
+	t := b.owners("workloads", gpu.LedgerWorkloadSeconds, byWorkload, b.data.workloads)
+	t.TotalRows = int(b.workloadCount.sum())
+	return t
 }
 
 func (b builder) clusters() *Table {
 	by := []string{"cluster"}
-	t := table("clusters", "Clusters", by, keys(b.data.teams.groups(by...)), b.fleetMeasures(by...), "total", math.MaxInt)
+	measures := b.fleetMeasures(by...)
+	t := table("clusters", "Clusters", by, keys(b.data.teams.groups(by...)), measures, measures[0])
 	t.Note = "Fragmentation is the share of free time in nodes whose other GPUs are in use."
 	return t
 }
@@ -274,7 +374,7 @@ func (b builder) failureRates(id, title string, by ...string) *Table {
 		func(key string) float64 { return 24000 * failures.value(key) / total.value(key) },
 	}
 	unhealthy := b.hours("unhealthy", "Unhealthy", gpu.LedgerRackSeconds, by, groups, gpu.Unhealthy)
-	return table(id, title, by, keys(groups), []measure{total, failures, rate, unhealthy}, "failureRate", topRows)
+	return table(id, title, by, keys(groups), []measure{total, failures, rate, unhealthy}, rate)
 }
 
 // recentFailures returns the failures since the start of the forecast's history by GPU, and their number. With them, a
@@ -299,7 +399,8 @@ func (a amounts) list(label string) string {
 // offenders lists the GPUs that failed or were unhealthy in the range, and those in service that keep failing.
 func (b builder) offenders() *Table {
 	by := []string{"uuid"}
-	failures, downtime := b.failures.within(b.Start, b.End).groups(by...), b.downtime.groups(by...)
+	failures := b.failures.within(b.Start, b.End).groups(by...)
+	downtime := b.losses.all().where("state", gpu.Unhealthy).groups(by...)
 	faults, inventory := b.faults.groups(by...), b.inventory.groups(by...)
 	status := func(id string) string {
 		switch {
@@ -324,10 +425,10 @@ func (b builder) offenders() *Table {
 			cmp.Compare(hours.value(y), hours.value(x)))
 	})
 	t := table("offenders", "Repeat offenders", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
-		nil, []measure{recent, count, hours}, "", 0)
+		nil, []measure{recent, count, hours}, count)
 	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a vanished GPU. " +
 		"The status is as of " + b.AsOf.Format(timeFormat) + "."
-	for _, id := range ids[:min(topRows, len(ids))] {
+	for _, id := range ids {
 		known := slices.Concat(failures[id], past[id], downtime[id], faults[id])
 		t.Rows = append(t.Rows, []any{
 			known.list("cluster"), known.list("node"), known.list("gpu"), id, known.list("model"),
@@ -345,13 +446,9 @@ func (b builder) periods() *Table {
 		Note:    "The queries give a row when they are evaluated at its end, with a range as long as the row.",
 	}
 	length := time.Duration(map[string]int{"day": 1, "week": 7, "month": 30}[b.Period]) * 24 * time.Hour
-	states := [][2]string{
-		{gpu.Busy, "Busy"}, {gpu.Idle, "Allocated but idle"}, {gpu.Free, "Free"}, {gpu.Unhealthy, "Unhealthy"},
-		{gpu.Unknown, "Unknown"},
-	}
-	for _, s := range states {
-		query := b.sumOver(gpu.LedgerTeamSeconds, length, nil, inState(s[0])) + " / 3600"
-		t.Columns = append(t.Columns, Column{s[0], s[1], unitHours, query})
+	for _, state := range allStates {
+		query := b.sumOver(gpu.LedgerTeamSeconds, length, nil, inState(state)) + " / 3600"
+		t.Columns = append(t.Columns, Column{state, titleOf(state), unitHours, query})
 	}
 	query := b.sumOver(gpu.LedgerTeamJoules, length, nil) + " / 3.6e6"
 	t.Columns = append(t.Columns, Column{"energy", "Energy", unitEnergy, query})
@@ -367,8 +464,8 @@ func (b builder) periods() *Table {
 			status = "partial"
 		}
 		row := []any{start.Format(time.DateOnly), status}
-		for _, s := range states {
-			row = append(row, seconds[start.Unix()].where("state", s[0]).sum()/3600)
+		for _, state := range allStates {
+			row = append(row, seconds[start.Unix()].where("state", state).sum()/3600)
 		}
 		if len(seconds[start.Unix()]) > 0 || len(t.Rows) > 0 {
 			t.Rows = append(t.Rows, append(row, joules[start.Unix()].sum()/3.6e6))
@@ -408,10 +505,12 @@ func (b builder) notes() []string {
 			"exporter reports no workloads.", hours))
 	}
 	for _, name := range slices.Sorted(maps.Keys(b.data.teams.groups("model"))) {
-		applies := func(p price) bool { return strings.Contains(name, p.model) }
-		if len(b.prices) > 0 && !slices.ContainsFunc(b.prices, applies) {
-			notes = append(notes, fmt.Sprintf("Costs leave out the model %q, which has no price.", name))
+		if len(b.prices) > 0 && math.IsNaN(b.priceOf(name)) {
+			notes = append(notes, fmt.Sprintf("The model %q has no price, so costs that include it are blank.", name))
 		}
+	}
+	if len(b.prices) == 0 {
+		notes = append(notes, "There are no costs, because no price is set. Give one, or start Varve with --capacity.price.")
 	}
 	return append(notes, b.warnings...)
 }

@@ -24,24 +24,30 @@ import (
 func TestParseRequest(t *testing.T) {
 	now := time.Date(2026, 11, 4, 10, 20, 0, 0, time.UTC) // A Wednesday.
 	for params, want := range map[string]string{
-		"":                 "2026-10-05T00:00:00Z 2026-11-04T11:00:00Z day",
-		"start=-1y":        "2025-11-04T10:00:00Z 2026-11-04T11:00:00Z month",
-		"range=last-month": "2026-10-01T00:00:00Z 2026-11-01T00:00:00Z day",
-		"range=this-year":  "2026-01-01T00:00:00Z 2026-11-04T11:00:00Z month",
+		"":                           "2026-10-05T00:00:00Z 2026-11-04T11:00:00Z day",
+		"start=-1y":                  "2025-11-04T10:00:00Z 2026-11-04T11:00:00Z month",
+		"range=last-month":           "2026-10-01T00:00:00Z 2026-11-01T00:00:00Z day",
+		"range=7d":                   "2026-10-28T10:00:00Z 2026-11-04T11:00:00Z day",
+		"range=1d12h&end=2026-11-03": "2026-11-01T12:00:00Z 2026-11-03T00:00:00Z day",
+		"range=this-year":            "2026-01-01T00:00:00Z 2026-11-04T11:00:00Z month",
 		"start=2026-11-01&end=2030-01-01&timezone=Asia/Kathmandu&period=week": "2026-11-01T00:00:00+05:45 " +
 			"2026-11-04T17:00:00+05:45 week",
 		"range=last-week&timezone=America/New_York": "2026-10-26T00:00:00-04:00 2026-11-02T00:00:00-05:00 day",
 		"start=2026-09-06&end=2026-09-07&timezone=America/Santiago": "2026-09-06T01:00:00-03:00 " +
 			"2026-09-07T00:00:00-03:00 day",
 
-		"range=yesterday":  "range must be",
-		"timezone=Mars":    "timezone must be",
-		"start=monday":     "start must be a value",
-		"start=2027-01-01": "start must be in the past",
-		"start=1990-01-01": "by at most",
-		"period=hour":      "period must be",
-		"price=H100":       "a price must be",
-		"energy_price=NaN": "a price must be",
+		"range=yesterday":    "range must be",
+		"timezone=Mars":      "timezone must be",
+		"start=monday":       "start must be a value",
+		"start=2027-01-01":   "start must be in the past",
+		"start=1990-01-01":   "by at most",
+		"range=0s":           "start must be in the past",
+		"sort=name":          "sort must be",
+		"limit=-1":           "limit must be",
+		"format=csv&limit=5": "always complete",
+		"period=hour":        "period must be",
+		"price=H100":         "a price must be",
+		"energy_price=NaN":   "a price must be",
 
 		"price=2&price=50":                    "the price 50 would never apply, because 2 precedes it",
 		"price=1&price=A1%3D2&price=A100%3D3": "the price A100=3 would never apply, because A1=2 precedes it",
@@ -168,7 +174,8 @@ func TestAsOf(t *testing.T) {
 		findings = append(findings, f.Answer+": "+f.Detail)
 	}
 	require.Equal(t, []string{
-		hostile + ": 13,608 GPU-hours were allocated but idle, 100.0% of its allocation.",
+		hostile + ": 13,608 GPU-hours were idle or stalled, 100.0% of its allocation.",
+		"0 GPU-hours: 3 failures took 0 GPU-hours: 0 unhealthy, 0 missing, and 0 blocked while waiting for those.",
 		"often: It has failed 4 times in six months, and is down (xid).",
 		"Around 2026-02-24: Past errors suggest 2026-02-24 to 2026-02-24.",
 	}, findings)
@@ -221,7 +228,7 @@ func TestFormats(t *testing.T) {
 	}
 	// The demand on the last seven days is 78 to 84 GPUs.
 	text := get("format=text&promql=true", http.StatusOK)
-	require.Regexp(t, `Cost of idle time +27,216 EUR`, text)
+	require.Regexp(t, `Cost of waste +27,216 EUR`, text)
 	require.Contains(t, text, "sum_over_time(varve:ledger_team_seconds")
 	require.NotContains(t, text, "\x1b")
 
@@ -233,9 +240,10 @@ func TestFormats(t *testing.T) {
 	records, err := csv.NewReader(strings.NewReader(get("format=csv&table=teams", http.StatusOK))).ReadAll()
 	require.NoError(t, err)
 	require.Equal(t, [][]string{
-		{"team", "busy", "idle", "idleRatio", "idleCost", "energy"}, {"'" + hostile, "0", "13608", "1", "27216", "0"},
+		{"team", "cost", "busy", "idle", "stalled", "blocked", "wasteRatio", "wasteCost", "energy"},
+		{"'" + hostile, "27216", "0", "13608", "0", "0", "1", "27216", "0"},
 	}, records)
-	require.Contains(t, get("format=csv", http.StatusOK), "summary,,idleCost,27216,EUR,")
+	require.Contains(t, get("format=csv", http.StatusBadRequest), "needs a table")
 	require.Contains(t, get("", http.StatusOK), `"runsOut":"2026-02-2`)
 
 	require.Contains(t, get("format=csv&table=x", http.StatusBadRequest), "table must be one of teams")

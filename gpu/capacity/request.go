@@ -1,5 +1,5 @@
-// Package capacity builds capacity reports from the GPU ledger. A report is a function of the results of a few PromQL
-// queries, and gives for each of its figures a query that reproduces it. See docs/guides/capacity.md.
+// Package capacity builds capacity and cost reports, and the list of suspect nodes, from the GPU ledger. Each is a
+// function of the results of a few PromQL queries. See docs/guides/capacity.md.
 package capacity
 
 import (
@@ -29,6 +29,8 @@ type Settings struct {
 	// EnergyPrice is that of a kWh, or 0.
 	EnergyPrice float64
 	Currency    string
+	// Operator is who runs the fleet, and issues its invoices.
+	Operator string
 }
 
 // Request describes a report.
@@ -42,14 +44,23 @@ type Request struct {
 	AsOf    time.Time
 	Period  string // day, week or month.
 	Cluster string // Empty for all.
+	Team    string // Empty for all.
+	Table   string // The ID of the only table to build, or empty for the usual ones.
+	Tenant  string
 	// Restriction is the selector to which the credential is restricted, if any.
 	Restriction string
 
 	prices      []price // Those with a model come first.
 	energyPrice float64
 	currency    string
-	perGPU      bool // Read the series of GPUs in place of their sums by team.
+	operator    string
+	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
+	limit       int  // The most rows in a table, or 0 for all.
+	perGPU      bool // Read the series of GPUs in place of their sums by team or workload.
 }
+
+// partial reports whether the request sees only some of the fleet.
+func (r *Request) partial() bool { return r.Restriction != "" || r.Team != "" }
 
 type price struct {
 	model   string
@@ -63,6 +74,8 @@ func (p price) String() string {
 const (
 	maxLength = 10 * 366 * 24 * time.Hour
 	maxPrices = 32
+	// textRows is the default limit in text. Other formats are complete by default.
+	textRows = 20
 	// maxParameterBytes keeps the queries small, which repeat the cluster and the models many times.
 	maxParameterBytes = 2048
 )
@@ -84,9 +97,12 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 	if err != nil {
 		return r, fmt.Errorf("timezone must be a name such as Europe/Berlin, got %q", zone)
 	}
-	r = Request{Now: now.In(location), Cluster: params.Get("cluster"), energyPrice: defaults.EnergyPrice}
-	r.currency = cmp.Or(params.Get("currency"), defaults.Currency)
-	if err := r.parseRange(params); err != nil {
+	r = Request{
+		Now: now.In(location), Cluster: params.Get("cluster"), Team: params.Get("team"), Table: params.Get("table"),
+		currency: cmp.Or(params.Get("currency"), defaults.Currency), energyPrice: defaults.EnergyPrice,
+		operator: defaults.Operator,
+	}
+	if err := cmp.Or(r.parseRange(params), r.parseRows(params)); err != nil {
 		return r, err
 	}
 	switch r.Period = params.Get("period"); {
@@ -125,6 +141,26 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 	return r, nil
 }
 
+func (r *Request) parseRows(params url.Values) (err error) {
+	order, format := params.Get("sort"), params.Get("format")
+	if !slices.Contains([]string{"", "waste", "cost"}, order) {
+		return fmt.Errorf("sort must be waste or cost, got %q", order)
+	}
+	r.byCost = order == "cost"
+	if format == "text" {
+		r.limit = textRows
+	}
+	if text := params.Get("limit"); text != "" {
+		if r.limit, err = strconv.Atoi(text); err != nil || r.limit < 0 {
+			return fmt.Errorf("limit must be a number of rows, or 0 for all, got %q", text)
+		}
+	}
+	if r.limit > 0 && (format == "csv" || r.Table == focusTable) {
+		return errors.New("an export is always complete, so it cannot have a limit")
+	}
+	return nil
+}
+
 func parsePrice(text string) (float64, error) {
 	v, err := strconv.ParseFloat(text, 64)
 	if err != nil || !(v >= 0) || math.IsInf(v, 0) {
@@ -134,13 +170,16 @@ func parsePrice(text string) (float64, error) {
 }
 
 func (r *Request) parseRange(params url.Values) (err error) {
-	if name := params.Get("range"); name != "" {
-		if params.Get("start") != "" || params.Get("end") != "" {
-			return errors.New("range cannot be combined with start or end")
-		}
+	name := params.Get("range")
+	length, notDuration := model.ParseDuration(name)
+	if name != "" && (params.Get("start") != "" || params.Get("end") != "" && notDuration != nil) {
+		return errors.New("range cannot be combined with start, nor with end unless it is a duration")
+	}
+	if name != "" && notDuration != nil {
 		which, period, _ := strings.Cut(name, "-")
 		if which != "this" && which != "last" || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
-			return fmt.Errorf("range must be this- or last- followed by day, week, month or year, got %q", name)
+			return fmt.Errorf("range must be a duration such as 7d, or this- or last- followed by day, week, month or "+
+				"year, got %q", name)
 		}
 		if r.Start, r.End = periodStart(r.Now, period), r.Now; which == "last" {
 			r.Start, r.End = periodStart(r.Start.Add(-time.Hour), period), r.Start
@@ -150,6 +189,9 @@ func (r *Request) parseRange(params url.Values) (err error) {
 			return err
 		}
 		fallback := periodStart(r.End, "day").AddDate(0, 0, -30)
+		if name != "" {
+			fallback = r.End.Add(-time.Duration(length))
+		}
 		if r.Start, err = r.parseTime("start", params.Get("start"), fallback); err != nil {
 			return err
 		}
@@ -240,12 +282,20 @@ func (r *Request) describePrices() string {
 	return "Prices: " + strings.Join(parts, ", ")
 }
 
-// priceOf returns the price of a GPU-hour, or 0.
+// priceOf returns the price of a GPU-hour, or NaN, which makes every sum with it undefined too.
 func (r *Request) priceOf(gpuModel string) float64 {
 	for _, p := range r.prices {
 		if strings.Contains(gpuModel, p.model) {
 			return p.perHour
 		}
 	}
-	return 0
+	return math.NaN()
+}
+
+// costOf returns the cost of some seconds of the ledger.
+func (r *Request) costOf(seconds amounts) (sum float64) {
+	for _, x := range seconds {
+		sum += x.value / 3600 * r.priceOf(x.Get("model"))
+	}
+	return sum
 }

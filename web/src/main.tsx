@@ -11,6 +11,8 @@ import { FleetPage } from "./pages/fleet";
 import { GPUPage, NodePage } from "./pages/hardware";
 import { QueryPage } from "./pages/query";
 import { StatusPage } from "./pages/status";
+import { SuspectsPage } from "./pages/suspects";
+import { TeamPage } from "./pages/team";
 import { WorkloadPage } from "./pages/workload";
 import "./style.css";
 
@@ -20,12 +22,14 @@ const pages: Record<string, FunctionComponent> = {
   node: NodePage,
   gpu: GPUPage,
   workload: WorkloadPage,
+  team: TeamPage,
   capacity: CapacityPage,
+  suspects: SuspectsPage,
   graph: QueryPage,
   alerts: AlertsPage,
   status: StatusPage,
 };
-const menu = { "": "Fleet", capacity: "Capacity", graph: "Query", alerts: "Alerts", status: "Status" };
+const menu = { "": "Fleet", capacity: "Capacity", suspects: "Suspects", graph: "Query", alerts: "Alerts", status: "Status" };
 
 function App() {
   useLocation();
@@ -39,7 +43,7 @@ function App() {
     if (ambiguous && !param("tenant")) setParams({ tenant: tenants[0] }, "replaceState");
     return session;
   }, []);
-  const section = currentPage() in menu ? currentPage() : "";
+  const section = currentPage() in menu ? currentPage() : currentPage() === "team" ? "capacity" : "";
   // A page starts afresh when its subject changes, so that it never shows the previous subject's data.
   const subject = [currentPage(), ...["tenant", "node", "uuid", "workload"].map((name) => param(name))].join("\n");
   return (

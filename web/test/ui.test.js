@@ -251,13 +251,13 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
 });
 
 uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (page) => {
-  await shows(card(page, "Waste by team").locator("tbody tr"), "robotics");
+  await shows(card(page, "Teams").locator("tbody tr"), "robotics");
   await shows(tile(page, "Team with the most waste"), "robotics");
   await shows(card(page, "Repeat offenders"), "down (xid)");
   await page.getByPlaceholder("Price per GPU-hour").fill("H100=1000, 1");
   await page.keyboard.press("Enter");
-  await shows(tile(page, "Cost of idle time"), /^[12],\d{3}$/); // Two GPUs for an hour.
-  assert.match(await download(page, button(card(page, "Waste by team"), "CSV")), /^robotics,/m);
+  await shows(tile(page, "Cost of waste"), /^[12],\d{3}$/); // Two GPUs for an hour.
+  assert.match(await download(page, button(card(page, "Teams"), "CSV")), /^robotics,/m);
   assert.match(await download(page, button(page, "Report")), /<html[^]*robotics/);
   await page.getByLabel("Time range").selectOption("last-year");
   await page.getByLabel("Time range").selectOption("custom");
@@ -265,10 +265,43 @@ uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (p
   await page.getByLabel("End, exclusive").fill("2020-01-08");
   await shows(page.locator("main"), /Jan 1, 2020 to Jan 7, 2020.*no entries/);
   await page.getByLabel("Time range").selectOption("");
-  await shows(card(page, "Waste by team"), "robotics");
+  await shows(card(page, "Teams"), "robotics");
   await button(page, "PromQL").click();
-  await card(page, "Waste by team").locator(".queries a").nth(1).click();
+  await card(page, "Teams").locator(".queries a").nth(1).click();
   await shows(card(page, "Query").locator("tbody"), 'team="robotics"');
+});
+
+uiTest("the cost of a failure, and of a team", { path: "capacity?range=7d", statuses: [400] }, async (page) => {
+  await shows(page.locator("main"), "no price is set");
+  await shows(tile(page, "Cost of failures"), "GPU-hours");
+  await button(page, "FOCUS").click();
+  await shows(alert(page), "FOCUS needs a price");
+  await page.getByPlaceholder("Price per GPU-hour").fill("1000");
+  await page.keyboard.press("Enter");
+  await shows(tile(page, "Cost of failures"), /^\d{3} USD$/); // One GPU for some 20 minutes.
+  await link(card(page, "Cost of each failure"), "node-b").click();
+  await shows(card(page, "Faults").locator("tbody"), "XID 79");
+  assert.match(param(page, "range"), /^[123]h/);
+  await page.goBack();
+
+  await link(card(page, "Teams"), "vision").click();
+  await shows(page.locator("h1"), "vision");
+  await shows(tile(page, "Owed"), /^[345],\d{3}$/); // Four GPUs for an hour.
+  assert.doesNotMatch(await page.locator("main").innerText(), /robotics|notebook/);
+  const focus = await download(page, button(page, "FOCUS"));
+  assert.match(focus, /^BillingPeriodStart,[^]*,anonymous,vision,vision,/);
+  assert.doesNotMatch(focus, /robotics/);
+  await link(card(page, "Workloads"), "train").click();
+  await shows(page.locator("h1"), "train");
+  assert.match(param(page, "range"), /^7d/);
+});
+
+uiTest("suspect nodes", { path: "suspects" }, async (page) => {
+  const first = card(page, "Ranking").locator("tbody tr").first();
+  await shows(first, /^1node-b1.*XID 79GPULost.*xid 79$/);
+  await first.getByRole("link").last().click();
+  await shows(page.locator("h1"), "node-b");
+  assert.match(param(page, "range"), /^[123]h/);
 });
 
 uiTest("query: completion, views and several expressions", { path: "graph", statuses: [400] }, async (page) => {
@@ -341,9 +374,13 @@ uiTest("a restricted token", { token: "", statuses: [401, 403] }, async (page) =
   };
   await visit("robotics / notebook", page.locator("main"), "100% of the allocation");
   await visit("GPU 0", tile(page, "State"), "Allocated but idle");
-  await visit("Capacity", card(page, "Waste by team"), "robotics");
+  await visit("Capacity", card(page, "Teams"), "robotics");
+  await visit("robotics", card(page, "Workloads"), "notebook");
+  await visit("Suspects", page.locator("main"), "You do not have access to the suspect nodes");
   await visit("Alerts", page.locator("main"), "You do not have access to the rules and alerts");
   await visit("Status", card(page, "Members"), "You do not have access");
+  await page.goto("./team?team=vision");
+  await shows(page.locator("main"), "The ledger has no entries");
   await button(page, "Sign out").click();
   await shows(page.locator("h1"), "Sign in");
 });
@@ -368,8 +405,11 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await link(card(page, "Workloads"), `${HOSTILE} / ${HOSTILE}`).click();
   await literal(card(page, "GPUs side by side"));
   await link(page, "Capacity").click();
-  await literal(card(page, "Most wasteful workloads"));
+  await literal(card(page, "Workloads"));
   assert.doesNotMatch(await download(page, button(page, "Report")), /<img/);
+  await link(card(page, "Teams"), HOSTILE).click();
+  await literal(page.locator("h1"));
+  await literal(card(page, "Workloads"));
   await link(page, "Alerts").click();
   await literal(card(page, "Hostile").locator("tbody"), `other: ${HOSTILE}`);
   await link(card(page, "Hostile"), "Backtest").click();
@@ -417,6 +457,8 @@ uiTest("a path prefix, on a phone", { base: prefixProxy, ...phone }, async (page
     ["vision / train", "Straggler"],
     ["node-a", "Peak temperature"],
     ["Capacity", "robotics"],
+    ["robotics", "Its GPUs now"],
+    ["Suspects", "XID 79"],
     ["Alerts", "GPULost"],
     ["Status", "Replication factor"],
     ["Query", "Enter a PromQL expression"],
@@ -439,6 +481,7 @@ uiTest("an empty store", {}, async (page) => {
   await shows(page.locator("pre"), `url: ${varve.url}/api/v1/write headers: {X-Scope-OrgID: "new"}`);
   for (const [name, text] of [
     ["Capacity", "The ledger has no entries"],
+    ["Suspects", "no evidence against any node"],
     ["Alerts", "No alerts are firing"],
     ["Status", "There are no series"],
   ]) {

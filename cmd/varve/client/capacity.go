@@ -12,21 +12,23 @@ import (
 )
 
 type capacityCmd struct {
-	Range       string   `xor:"start,end" placeholder:"NAME" help:"Calendar range: this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday."`
+	Range       string   `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday."`
 	Start       string   `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
-	End         string   `xor:"end" placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. The forecast is made as of this time. Defaults to now."`
+	End         string   `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. The forecast is made as of this time. Defaults to now."`
 	Timezone    string   `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
 	Period      string   `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
 	Cluster     string   `placeholder:"NAME" help:"Report on one cluster only."`
+	Team        string   `placeholder:"NAME" help:"Report on one team only."`
+	Sort        string   `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost."`
+	Limit       string   `xor:"rows" placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
 	Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name contains MODEL, or else for all others. Can be repeated. Defaults to the server's --capacity.price."`
 	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
 	JSON   bool   `xor:"format" help:"Print the API's response."`
-	CSV    bool   `xor:"format" help:"Print CSV, with one figure per line."`
-	Table  string `xor:"format" placeholder:"NAME" help:"Print one table as CSV: teams, workloads, periods, clusters, models, racks or offenders."`
+	Table  string `xor:"format,rows" placeholder:"NAME" help:"Print all rows of one table as CSV: teams, users, workloads, failures, offenders, models, racks, clusters, periods, or focus for FinOps FOCUS 1.2."`
 	HTML   bool   `xor:"format" help:"Print a self-contained web page with charts."`
-	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON, HTML and --csv always include them."`
+	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
 
 	serverFlags
 }
@@ -36,12 +38,13 @@ func (*capacityCmd) Help() string {
 
 	varve capacity --range=last-week
 	varve capacity --range=last-month --timezone=America/New_York --price=H100=2.50 --price=1.20 --html > report.html
-	varve capacity --start=2026-01-01 --table=teams > teams.csv`
+	varve capacity --range=7d --team=robotics --sort=cost
+	varve capacity --range=last-month --table=focus > focus.csv`
 }
 
 func (c *capacityCmd) Run(e cli.Env) error {
 	format := "text"
-	for name, chosen := range map[string]bool{"json": c.JSON || c.Table != "", "csv": c.CSV, "html": c.HTML} {
+	for name, chosen := range map[string]bool{"json": c.JSON || c.Table != "", "html": c.HTML} {
 		if chosen {
 			format = name
 		}
@@ -49,6 +52,7 @@ func (c *capacityCmd) Run(e cli.Env) error {
 	params := url.Values{
 		"range": {c.Range}, "start": {c.Start}, "end": {c.End}, "timezone": {c.Timezone}, "period": {c.Period},
 		"cluster": {c.Cluster}, "price": c.Price, "energy_price": {c.EnergyPrice}, "currency": {c.Currency},
+		"team": {c.Team}, "sort": {c.Sort}, "limit": {c.Limit}, "table": {c.Table},
 		"format": {format}, "promql": {strconv.FormatBool(c.PromQL)},
 	}
 	body, err := c.call(e.Ctx, "capacity", params, nil, nil)
@@ -68,5 +72,33 @@ func (c *capacityCmd) Run(e cli.Env) error {
 	for _, note := range response.Data.Caveats() {
 		fmt.Fprintln(e.Stderr, note)
 	}
-	return response.Data.WriteCSV(e.Stdout, c.Table)
+	if len(response.Data.Tables) != 1 {
+		return fmt.Errorf("read the report: it has %d tables instead of one", len(response.Data.Tables))
+	}
+	return response.Data.Tables[0].WriteCSV(e.Stdout)
+}
+
+type gpuSuspectsCmd struct {
+	End     string `placeholder:"TIME" help:"End of the 28 days: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to now."`
+	Cluster string `placeholder:"NAME" help:"Rank the nodes of one cluster only."`
+	JSON    bool   `help:"Print the API's response."`
+
+	serverFlags
+}
+
+func (c *gpuSuspectsCmd) Run(e cli.Env) error {
+	body, err := c.call(e.Ctx, "gpu/suspects", url.Values{"end": {c.End}, "cluster": {c.Cluster}}, nil, nil)
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	if c.JSON {
+		_, err = io.Copy(e.Stdout, body)
+		return err
+	}
+	var response struct{ Data capacity.Suspects }
+	if err := json.NewDecoder(body).Decode(&response); err != nil {
+		return fmt.Errorf("read the suspects: %w", err)
+	}
+	return response.Data.WriteText(e.Stdout)
 }

@@ -1,0 +1,169 @@
+package capacity
+
+import (
+	"encoding/csv"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+var monday = time.Date(2026, 3, 30, 0, 0, 0, 0, time.UTC)
+
+// during adds a sample in the middle of each hour in [from, to), counted from monday. labels are like "a=b c=d".
+func (s *store) during(from, to int, v float64, metric, labels string) {
+	pairs := append([]string{metric}, strings.Fields(strings.ReplaceAll(labels, "=", " "))...)
+	for h := from; h < to; h++ {
+		s.add(monday.Add(time.Duration(h)*time.Hour+30*time.Minute), v, pairs...)
+	}
+}
+
+// book adds the time of some GPUs to the ledger and its sums.
+func (s *store) book(from, to int, gpus float64, labels string) {
+	for _, metric := range []string{gpu.LedgerGPUSeconds, gpu.LedgerWorkloadSeconds, gpu.LedgerTeamSeconds} {
+		if metric != gpu.LedgerWorkloadSeconds || strings.Contains(labels, "workload=") {
+			s.during(from, to, 3600*gpus, metric, labels)
+		}
+	}
+}
+
+func (s *store) get(path string, code int) string {
+	now := func() time.Time { return monday.AddDate(0, 0, 7) }
+	r := httptest.NewRequestWithContext(tenant.NewContext(s.t.Context(), "acme"), http.MethodGet, path, nil)
+	w := httptest.NewRecorder()
+	NewHandler(Settings{Currency: "EUR", Operator: "IT"}, s.query, noGaps, now).ServeHTTP(w, r)
+	require.Equal(s.t, code, w.Code, w.Body)
+	return w.Body.String()
+}
+
+// export returns the rows of a table in CSV.
+func (s *store) export(params string) (rows []map[string]string) {
+	records, err := csv.NewReader(strings.NewReader(s.get("/?format=csv&"+params, http.StatusOK))).ReadAll()
+	require.NoError(s.t, err)
+	for _, record := range records[1:] {
+		row := map[string]string{}
+		for i, name := range records[0] {
+			row[name] = record[i]
+		}
+		rows = append(rows, row)
+	}
+	return rows
+}
+
+// sums adds up a column by the values of another.
+func sums(t *testing.T, rows []map[string]string, column, by string) map[string]float64 {
+	sums := map[string]float64{}
+	for _, row := range rows {
+		v, err := strconv.ParseFloat(row[column], 64)
+		require.NoError(t, err)
+		sums[row[by]] += v
+	}
+	return sums
+}
+
+// newCosts stores three days in which one team hangs, and the other waits much longer for a failed GPU.
+func newCosts(t *testing.T) *store {
+	s := newStore(t)
+	const ann, bob = "team=a user=ann workload=train model=H100 ", "team=b user=bob workload=hang model=A100 "
+	s.book(0, 72, 8, ann+"state=busy")
+	s.book(10, 20, 7, ann+"state=blocked failed_node=n1 failed_uuid=u1")
+	s.book(10, 20, 1, ann+"state=unhealthy node=n1 gpu=3 uuid=u1")
+	s.during(10, 11, 1, gpu.LedgerFailures, "node=n1 gpu=3 uuid=u1 model=H100 reason=xid")
+	s.book(0, 2, 1, "team=a user=al workload=shell model=A100 state=idle")
+	s.book(0, 4, 4, bob+"state=stalled")
+	s.book(0, 5, 1, "model=A100 state=busy")
+	s.book(0, 72, 1, "model=A100 state=free")
+	return s
+}
+
+const prices = "price=H100=3&price=A100=1"
+
+func TestCosts(t *testing.T) {
+	s, now := newCosts(t), monday.AddDate(0, 0, 7)
+	report := s.report(prices, now)
+	for id, want := range map[string]float64{
+		"totalCost": 2063, "teamCost": 1746, "unattributedCost": 5, "operatorCost": 312, "wasteCost": 18,
+		"failureCost": 240, "lost": 80, "stalled": 16, "blocked": 70,
+	} {
+		require.Equal(t, want, report.figure(id), id)
+	}
+	require.Equal(t, "b", report.Findings[0].Answer, "blocked time is no waste")
+	require.Equal(t, "240 EUR", report.Findings[1].Answer)
+	require.Equal(t, []record{{
+		"from": "2026-03-30T10:00:00Z", "to": "2026-03-30T20:00:00Z", "cluster": "", "node": "n1", "gpu": "3",
+		"reasons": "xid", "team": "a", "workload": "train",
+		"failureCost": 240.0, "lost": 80.0, "unhealthy": 10.0, "missing": 0.0, "blocked": 70.0,
+	}}, report.records("failures"))
+
+	for _, table := range []string{"teams", "users", "workloads"} {
+		costs := sums(t, s.export(prices+"&table="+table), "cost", "team")
+		delete(costs, "")
+		require.Equal(t, map[string]float64{"a": 1730, "b": 16}, costs, table)
+	}
+	require.Equal(t, "hang", s.export(prices + "&table=workloads")[0]["workload"])
+	require.Equal(t, "train", s.export(prices + "&table=workloads&sort=cost")[0]["workload"])
+
+	team := s.report(prices+"&team=a", now)
+	require.Equal(t, 1730.0, team.figure("teamCost"))
+	require.Equal(t, 240.0, team.figure("operatorCost"))
+	require.Len(t, team.records("workloads"), 2)
+}
+
+func TestMissingPrice(t *testing.T) {
+	s := newCosts(t)
+	require.Contains(t, s.get("/?format=text", http.StatusOK), "no price is set")
+	require.Contains(t, s.get("/?format=text&price=A100=1", http.StatusOK), `"H100" has no price`)
+	costs := map[string]string{}
+	for _, row := range s.export("table=teams&price=A100=1") {
+		costs[row["team"]] = row["cost"]
+	}
+	require.Equal(t, map[string]string{"a": "", "b": "16", "": "5"}, costs)
+	require.Contains(t, s.get("/?table=focus&price=A100=1", http.StatusBadRequest), "needs a price")
+	require.Contains(t, s.get("/?table=focus&price=1&currency=credits", http.StatusBadRequest), "currency code")
+}
+
+func TestFOCUS(t *testing.T) {
+	rows := newCosts(t).export(prices + "&table=focus&timezone=Europe/Berlin&start=2026-03-30T00:00:00Z")
+	require.Equal(t, map[string]float64{"a": 1730, "b": 16, "": 317}, sums(t, rows, "BilledCost", "SubAccountId"))
+	for _, name := range strings.Fields(`BilledCost BillingAccountId BillingAccountName BillingCurrency BillingPeriodEnd
+		BillingPeriodStart ChargeCategory ChargeDescription ChargePeriodEnd ChargePeriodStart ContractedCost EffectiveCost
+		InvoiceIssuerName ListCost PricingQuantity PricingUnit ProviderName PublisherName ServiceCategory ServiceName`) {
+		require.NotEmpty(t, rows[0][name], name)
+	}
+	require.Contains(t, rows[0], "ChargeClass")
+	var periods []string
+	for _, row := range rows {
+		periods = append(periods, row["ChargePeriodStart"]+" "+row["ChargePeriodEnd"]+" "+row["BillingPeriodStart"]+" "+
+			row["BillingPeriodEnd"])
+	}
+	require.Equal(t, []string{
+		"2026-03-30T00:00:00Z 2026-03-30T22:00:00Z 2026-02-28T23:00:00Z 2026-03-31T22:00:00Z",
+		"2026-03-30T22:00:00Z 2026-03-31T22:00:00Z 2026-02-28T23:00:00Z 2026-03-31T22:00:00Z",
+		"2026-03-31T22:00:00Z 2026-04-01T22:00:00Z 2026-03-31T22:00:00Z 2026-04-30T22:00:00Z",
+		"2026-04-01T22:00:00Z 2026-04-02T22:00:00Z 2026-03-31T22:00:00Z 2026-04-30T22:00:00Z",
+	}, slices.Compact(periods))
+}
+
+func TestExportsAreComplete(t *testing.T) {
+	for _, n := range []int{74, maxUnranked + 1} {
+		s := newStore(t)
+		for i := range n {
+			s.during(0, 1, 3600*float64(i+1), gpu.LedgerWorkloadSeconds, fmt.Sprintf("state=idle workload=job%d", i+1))
+		}
+		require.Len(t, s.export("table=workloads"), n)
+		require.Contains(t, s.get("/?format=html", http.StatusOK), ">job1<")
+		text := s.get("/?format=text", http.StatusOK)
+		require.Contains(t, text, fmt.Sprintf("first 20 of %d rows", n))
+		require.Contains(t, text, fmt.Sprintf("job%d ", n-19))
+		require.NotContains(t, text, fmt.Sprintf("job%d ", n-20))
+	}
+}

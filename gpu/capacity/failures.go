@@ -1,0 +1,139 @@
+package capacity
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// minSilence is how long GPUs must be missing for that alone to be a failure. It allows for a reboot.
+const minSilence = 30 * time.Minute
+
+// everyHour returns the end of each hour of the range.
+func (r *Request) everyHour() rules.Steps {
+	hour := time.Hour.Milliseconds()
+	return rules.Steps{Start: r.Start.UnixMilli() + hour, End: r.End.UnixMilli(), Interval: hour}
+}
+
+// readLosses starts to read, for each hour, the failures of GPUs, which have no state, and the seconds that were lost
+// to them. Unknown time counts only for a missing GPU, and not while its whole cluster is silent, which is more likely
+// a failure of the monitoring.
+func (r *Request) readLosses(rd *reader) timeline {
+	sum := func(metric, by string, matchers ...string) string {
+		return r.sumOver(metric, time.Hour, strings.Fields("cluster model "+by), matchers...)
+	}
+	const ofGPU = "rack node gpu uuid state reason"
+	losses := timeline{}
+	for _, expr := range []string{
+		sum(gpu.LedgerFailures, ofGPU),
+		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unhealthy)),
+		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unknown)) +
+			fmt.Sprintf(` and on (uuid) count_over_time(%s{reason="missing"}[1h])`, faultMetric) +
+			" unless on (cluster) count_over_time(varve:cluster_silent_nodes[1h])",
+		sum(gpu.LedgerWorkloadSeconds, "failed_node failed_uuid team workload state", inState(gpu.Blocked)),
+	} {
+		rd.startTimeline(losses, expr, r.everyHour())
+	}
+	return losses
+}
+
+// outage is one failure of a node, however many of its GPUs take part, with all that was lost to it.
+type outage struct {
+	start, end    time.Time // Whole hours.
+	cluster, node string
+	losses        amounts
+}
+
+// hours returns the GPU-hours that were lost in some states.
+func (o *outage) hours(states ...string) float64 {
+	return o.losses.where("state", states...).sum() / 3600
+}
+
+// reasons says why the GPUs failed.
+func (o *outage) reasons(rangeStart time.Time) string {
+	if o.start.Equal(rangeStart) || o.hours(gpu.Unhealthy) > 0 {
+		return cmp.Or(o.losses.list("reason"), "began earlier")
+	}
+	return cmp.Or(o.losses.list("reason"), "node not reporting")
+}
+
+// lostStates are those of the seconds in an outage.
+var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked}
+
+// outagesOf groups the result of readLosses, which begins at from, in the order of time. An outage lasts while each
+// hour adds to it. GPUs of a node that fail in the same hour or the next have failed together.
+func outagesOf(losses timeline, from time.Time) (outages []*outage) {
+	byGPU, byNode := map[string]*outage{}, map[[2]string]*outage{}
+	for _, start := range slices.Sorted(maps.Keys(losses)) {
+		hour := time.Unix(start, 0).In(from.Location())
+		// Failures have no state and so come first, before the time that is lost to them.
+		slices.SortFunc(losses[start], func(a, b amount) int { return strings.Compare(a.Get("state"), b.Get("state")) })
+		for _, x := range losses[start] {
+			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"))
+			node := [2]string{x.Get("cluster"), cmp.Or(x.Get("failed_node"), x.Get("node"))}
+			o, failed := byGPU[id], !x.Has("state")
+			if o == nil || o.end.Before(hour) || failed {
+				o = byNode[node]
+			}
+			if o == nil || o.end.Before(hour) || failed && hour.Sub(o.start) > time.Hour {
+				o = &outage{start: hour, cluster: node[0], node: node[1]}
+				byNode[node] = o
+				outages = append(outages, o)
+			}
+			byGPU[id] = o
+			o.end = hour.Add(time.Hour)
+			o.losses = append(o.losses, x)
+		}
+	}
+	return slices.DeleteFunc(outages, func(o *outage) bool {
+		silent := o.losses.where("state", gpu.Unknown)
+		return len(silent) == len(o.losses) && silent.sum() < minSilence.Seconds()*float64(len(silent.groups("uuid")))
+	})
+}
+
+// lossMeasures returns the measures of all that was lost, given its groups. They have no query, because only
+// outagesOf tells which time belongs to a failure.
+func (b builder) lossMeasures(groups map[string]amounts, hoursTitle, costTitle string) []measure {
+	hours := b.hours("lost", hoursTitle, "", nil, groups, lostStates...)
+	cost := b.cost("failureCost", costTitle, "", nil, groups, lostStates...)
+	hours.Query, cost.Query = "", ""
+	return append(b.ifPriced(cost), hours)
+}
+
+func (b builder) failureTotals() []measure {
+	var all amounts
+	for _, o := range b.outages {
+		all = append(all, o.losses...)
+	}
+	return b.lossMeasures(all.groups(), "Lost to failures", "Cost of failures")
+}
+
+func (b builder) failureCosts() *Table {
+	groups := map[string]amounts{}
+	for _, o := range b.outages {
+		reasons := o.reasons(b.Start)
+		if b.partial() { // The failures themselves belong to no team, so they may be hidden.
+			reasons = o.losses.list("reason")
+		}
+		groups[strings.Join([]string{
+			o.start.Format(time.RFC3339), o.end.Format(time.RFC3339), o.cluster, o.node,
+			o.losses.where("state", "", gpu.Unhealthy).list("gpu"), reasons, o.losses.list("team"), o.losses.list("workload"),
+		}, keySeparator)] = o.losses
+	}
+	measures := b.lossMeasures(groups, "Lost", "Cost")
+	for i, id := range []string{gpu.Unhealthy, "missing", gpu.Blocked} {
+		m := b.hours(id, titleOf(id), "", nil, groups, lostStates[i])
+		m.Query = ""
+		measures = append(measures, m)
+	}
+	by := strings.Fields("from to cluster node gpu reasons team workload")
+	t := table("failures", "Cost of each failure", by, keys(groups), measures, measures[0])
+	t.Note = "GPUs of a node that fail together count once. Blocked GPUs are those of the workload that waited for them."
+	return t
+}

@@ -1,0 +1,143 @@
+package capacity
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// suspectWindow is how far back evidence counts.
+const suspectWindow = 28 * 24 * time.Hour
+
+// Suspects ranks the nodes against which there is any evidence. Automation reads it, so fields may only be added.
+type Suspects struct {
+	Start time.Time `json:"start"`
+	End   time.Time `json:"end"`
+	Nodes []Suspect `json:"nodes"`
+	// Notes say what the evidence lacks.
+	Notes []string `json:"notes"`
+}
+
+// Suspect is the evidence against one node, in the order in which it decides the rank.
+type Suspect struct {
+	Rank            int       `json:"rank"`
+	Cluster         string    `json:"cluster"`
+	Node            string    `json:"node"`
+	Episodes        []Episode `json:"episodes"`
+	BlockedGPUHours float64   `json:"blockedGpuHours"`
+	LinkFlaps       float64   `json:"linkFlaps"`
+	// SlowHours is the number of hours in which an alert called the node or one of its GPUs slow.
+	SlowHours float64 `json:"slowHours"`
+	// Faults are the reasons for which GPUs are down now, and Alerts the names of those that fire for the hardware.
+	Faults []string `json:"faults"`
+	Alerts []string `json:"alerts"`
+}
+
+// Episode is a failure of one or more GPUs of a node. Its times are whole hours.
+type Episode struct {
+	Start   time.Time `json:"start"`
+	End     time.Time `json:"end"`
+	Reasons string    `json:"reasons"`
+}
+
+// FindSuspects ranks nodes by the four weeks up to the request's AsOf.
+func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspects, error) {
+	r.End = hourEnd(r.AsOf)
+	r.Start = r.End.Add(-suspectWindow)
+	r.Team = ""
+	byNode := []string{"cluster", "node"}
+	firing := func(names string) string {
+		return r.selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
+	}
+	var flaps, faults, alerts amounts
+	rd, slow := newReader(ctx, query), timeline{}
+	losses := r.readLosses(rd)
+	rd.startInstant(&flaps, r.total("varve:port_link_downs", byNode), r.End)
+	rd.startTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
+		r.everyHour())
+	rd.startInstant(&faults, r.selector(faultMetric), r.AsOf)
+	rd.startInstant(&alerts, firing("(GPU|Port).*"), r.AsOf)
+	warnings, err := rd.wait()
+	if err != nil {
+		return nil, err
+	}
+
+	s := &Suspects{Start: r.Start, End: r.End, Nodes: []Suspect{}, Notes: append([]string{}, warnings...)}
+	if !r.firstGap(r.Start, r.End).IsZero() {
+		s.Notes = append(s.Notes, "The ranking is provisional: some hours have yet to be recomputed.")
+	}
+	nodes := map[string]*Suspect{}
+	at := func(cluster, node string) *Suspect {
+		key := cluster + keySeparator + node
+		if nodes[key] == nil {
+			nodes[key] = &Suspect{Cluster: cluster, Node: node, Episodes: []Episode{}, Faults: []string{}, Alerts: []string{}}
+		}
+		return nodes[key]
+	}
+	of := func(x amount) *Suspect { return at(x.Get("cluster"), x.Get("node")) }
+	for _, o := range outagesOf(losses, r.Start) {
+		n := at(o.cluster, o.node)
+		n.Episodes = append(n.Episodes, Episode{o.start, o.end, o.reasons(r.Start)})
+		n.BlockedGPUHours += o.hours(gpu.Blocked)
+	}
+	for _, x := range flaps {
+		of(x).LinkFlaps += x.value
+	}
+	for _, x := range slow.all() {
+		of(x).SlowHours++
+	}
+	add := func(set *[]string, name string) {
+		*set = slices.Compact(slices.Sorted(slices.Values(append(*set, name))))
+	}
+	for _, x := range faults {
+		add(&of(x).Faults, strings.TrimSpace(x.Get("reason")+" "+x.Get("xid")))
+	}
+	for _, x := range alerts {
+		add(&of(x).Alerts, x.Get("alertname"))
+	}
+	for _, n := range slices.SortedFunc(maps.Values(nodes), compareSuspects) {
+		if n.Node != "" {
+			n.Rank = len(s.Nodes) + 1
+			s.Nodes = append(s.Nodes, *n)
+		}
+	}
+	return s, nil
+}
+
+func compareSuspects(a, b *Suspect) int {
+	return cmp.Or(
+		cmp.Compare(len(b.Episodes), len(a.Episodes)), cmp.Compare(b.BlockedGPUHours, a.BlockedGPUHours),
+		cmp.Compare(b.LinkFlaps, a.LinkFlaps), cmp.Compare(b.SlowHours, a.SlowHours),
+		cmp.Compare(len(b.Faults)+len(b.Alerts), len(a.Faults)+len(a.Alerts)),
+		cmp.Compare(a.Cluster, b.Cluster), cmp.Compare(a.Node, b.Node),
+	)
+}
+
+// WriteText writes all suspects as a table.
+func (s *Suspects) WriteText(out io.Writer) error {
+	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	fmt.Fprintf(w, "Suspect nodes, %s to %s\n\n", s.Start.Format(timeFormat), s.End.Format(timeFormat+" MST"))
+	fmt.Fprintln(w, "RANK\tCLUSTER\tNODE\tEPISODES\tBLOCKED GPU-HOURS\tLINK FLAPS\tSLOW HOURS\tLAST EPISODE\tNOW")
+	for _, n := range s.Nodes {
+		last := "-"
+		for _, e := range n.Episodes {
+			last = e.Start.Format(timeFormat) + ", " + e.Reasons
+		}
+		fmt.Fprintf(w, "%d\t%s\t%s\t%d\t%.1f\t%.0f\t%.0f\t%s\t%s\n", n.Rank, printable(n.Cluster), printable(n.Node),
+			len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, printable(last),
+			printable(cmp.Or(strings.Join(slices.Concat(n.Faults, n.Alerts), ", "), "-")))
+	}
+	for _, note := range s.Notes {
+		fmt.Fprintln(w, note)
+	}
+	return w.Flush()
+}

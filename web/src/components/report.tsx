@@ -1,0 +1,323 @@
+// The parts of pages that show a report of /api/v1/capacity; see gpu/capacity/report.go.
+import { useMemo, useState } from "preact/hooks";
+import { Client, type Labels, useLoad } from "../lib/api";
+import { type Unit, format, formatDate, formatTime } from "../lib/format";
+import { tableLink } from "../lib/links";
+import { around, during, links, states } from "../lib/model";
+import { DAY, clock, parseTime } from "../lib/time";
+import { type Params, href, param, search, setParams } from "../lib/url";
+import { Chart, type Line } from "./chart";
+import { Field, Select } from "./controls";
+import { Badge, Card, Icon, Notice, Tile } from "./layout";
+import { type Column, Table } from "./table";
+
+interface Measure {
+  id: string;
+  title: string;
+  unit?: string;
+  query?: string;
+}
+type Row = (string | number | null)[];
+
+interface ReportTable {
+  id: string;
+  title: string;
+  note?: string;
+  columns: Measure[];
+  rows: Row[];
+  totalRows: number;
+}
+
+export interface Forecast {
+  cluster: string;
+  summary: string;
+  history: { date: string; allocated: number; queued: number; capacity: number }[];
+  queries: Record<string, string>;
+  trend?: { demand: number; perDay: number; capacity: number; error: number; runsOut?: string };
+}
+
+interface Finding {
+  id: string;
+  title: string;
+  answer: string;
+  detail: string;
+  labels?: Labels;
+}
+
+export interface Report {
+  start: string;
+  end: string;
+  asOf: string;
+  timezone: string;
+  team?: string;
+  currency: string;
+  prices?: string;
+  provisionalFrom?: string;
+  findings: Finding[];
+  summary: (Measure & { value: number | null })[];
+  tables: ReportTable[];
+  forecasts: Forecast[];
+  notes: string[];
+}
+
+const ranges = {
+  "": "Last 30 days",
+  "this-day": "Today",
+  "7d": "Last 7 days",
+  "this-week": "This week",
+  "last-week": "Last week",
+  "this-month": "This month",
+  "last-month": "Last month",
+  "this-year": "This year",
+  "last-year": "Last year",
+  custom: "Custom range",
+};
+
+/** These parameters of the page are the API's too, but its price is a list separated by commas. */
+const settings = ["range", "start", "end", "timezone", "period", "cluster", "price", "energy_price", "currency"];
+
+/** Returns the settings, for links to another report on the same period. */
+export const sameReport = () => Object.fromEntries(settings.map((name) => [name, param(name)]));
+
+function reportPath(more: Params) {
+  const { price, ...others } = sameReport();
+  const ofTeam = param("team") && { team: param("team"), sort: "cost" };
+  const params = new URLSearchParams(search({ ...others, ...ofTeam, ...more }));
+  for (const part of price.split(",")) if (part.trim()) params.append("price", part.trim());
+  return `capacity?${params}`;
+}
+
+export function useReport() {
+  const path = reportPath({ limit: 1000 });
+  return useLoad((api) => api.get<Report>(path), [path]);
+}
+
+/** Returns the local midnight of a date or timestamp in the report's zone, so that it is shown as the same date. */
+export const dayOf = (text: string) => parseTime(`${text.slice(0, 10)}T00:00`);
+
+/** Likewise, returns the local time that reads as a timestamp does. */
+const wallClock = (text: string) => parseTime(text.slice(0, 16));
+
+/** Returns the start of a timestamp's day, at the same offset from UTC. */
+export const midnight = (time: string) => time.replace(/T[\d:]+/, "T00:00:00");
+
+export function ReportControls({ report }: { report?: Report }) {
+  const clusters = useLoad(
+    (api) => api.get<string[]>("label/cluster/values", { "match[]": "varve:ledger_team_seconds" }),
+    [],
+  );
+  const custom = !param("range") && (param("start") || param("end"));
+  const field = (name: string, label: string, props = {}) => (
+    <Field label={label} value={param(name)} onChange={(value) => setParams({ [name]: value })} {...props} />
+  );
+  const setRange = (range: string) => {
+    const start = (report?.start ?? new Date((clock() - 30 * DAY) * 1000).toISOString()).slice(0, 10);
+    setParams(range === "custom" ? { range: "", start, end: "" } : { range, start: "", end: "" });
+  };
+  return (
+    <>
+        <Select label="Time range" options={ranges} value={custom ? "custom" : param("range")} onChange={setRange} />
+        {custom && [field("start", "First day", { type: "date" }), field("end", "End, exclusive", { type: "date" })]}
+        {(param("cluster") || clusters.data?.[1]) && (
+          <Select
+            label="Cluster"
+            options={Object.fromEntries([["", "All clusters"], ...(clusters.data ?? []).map((c) => [c, c])])}
+            value={param("cluster")}
+            onChange={(cluster) => setParams({ cluster })}
+          />
+        )}
+        {field("timezone", "Time zone", {
+          placeholder: `Time zone: ${report?.timezone ?? ""}`,
+          suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
+        })}
+        {field("price", "Price of a GPU-hour, such as 2.50 or H100=2.50, 1.20", { placeholder: "Price per GPU-hour" })}
+        <button aria-pressed={!!param("promql")} onClick={() => setParams({ promql: param("promql") ? "" : 1 })}>
+          <Icon name="code" /> PromQL
+        </button>
+        <Download file="capacity.html" params={{ format: "html" }} text="Report" />
+<Download file="focus.csv" params={{ format: "csv", table: "focus" }} text="FOCUS" />
+    </>
+  );
+}
+
+export function describePeriod({ start, end, timezone, prices, provisionalFrom }: Report) {
+  const last = dayOf(end) - (end.includes("T00:00") ? DAY / 2 : 0);
+  const from = new Date(provisionalFrom ?? end).toLocaleString("en-US", {
+    timeZone: timezone === "Local" ? undefined : timezone,
+    dateStyle: "medium",
+    timeStyle: "short",
+    hourCycle: "h23",
+  });
+  const provisional = provisionalFrom ? ` · Provisional from ${from}` : "";
+  const days = `${formatDate(dayOf(start))} to ${formatDate(last)}, ${timezone}`;
+  return days + provisional + (prices ? ` · ${prices}` : "");
+}
+
+function Download({ file, params, text, quiet }: { file: string; params: Params; text: string; quiet?: boolean }) {
+  const [error, setError] = useState("");
+  const save = async () => {
+    // A link could not send the token.
+    const blob = await (await new Client().send(`api/v1/${reportPath(params)}`)).blob();
+    const url = URL.createObjectURL(blob);
+    Object.assign(document.createElement("a"), { href: url, download: file }).click();
+    setTimeout(() => URL.revokeObjectURL(url), 60_000);
+    setError("");
+  };
+  return (
+    <>
+      {error && <Notice tone="bad">{error}</Notice>}
+      <button
+        class={quiet ? "quiet" : undefined}
+        title={`Download ${file}`}
+        onClick={() => save().catch((e) => setError(e.message))}
+      >
+        <Icon name="download" /> {text}
+      </button>
+    </>
+  );
+}
+
+const units: Record<string, Unit> = { ratio: "ratio", kWh: "kWh", currency: "money" };
+const unitOf = (m: Measure) => units[m.unit!] ?? "number";
+const colorOf = (m: Measure) => (m.id in states ? m.id : undefined);
+
+/** Returns the unit of a measure, unless its numbers show it. */
+function unitText({ unit }: Measure, report: Report) {
+  return unit === "currency" ? report.currency : ["ratio", "kWh", "count"].includes(unit!) ? undefined : unit;
+}
+
+const explanations: Labels = {
+  busyShare: "of observed time",
+  wasteRatio: "of charged time",
+  fragmentation: "of free time is in used nodes",
+  energy: "drawn by the GPUs",
+  totalCost: "for all GPU-hours",
+  teamCost: "for busy, idle and stalled time",
+  unattributedCost: "that nobody is charged",
+  operatorCost: "for all other time",
+  wasteCost: "for idle and stalled time",
+  energyCost: "and not charged",
+};
+
+/** Shows those of the figures that the report has. renamed gives some of them another title and explanation. */
+export function Figures(props: { report: Report; ids: string[]; renamed?: Record<string, [string, string]> }) {
+  const { report, ids, renamed } = props;
+  const figures = ids.flatMap((id) => report.summary.filter((f) => f.id === id));
+  if (!figures.length) return null;
+  return (
+    <>
+      <div class="tiles">
+        {figures.map((figure) => {
+          const [label, explanation] = renamed?.[figure.id] ?? [figure.title, explanations[figure.id]];
+          const detail = [unitText(figure, report), explanation].filter(Boolean).join(" ");
+          return <Tile label={label} color={colorOf(figure)} value={format(figure.value, unitOf(figure))} detail={detail} />;
+        })}
+      </div>
+      <Queries measures={figures} at={report.end} />
+    </>
+  );
+}
+
+/** Returns the links from the label columns of a report. */
+export function targetsOf(report: Report): Record<string, (labels: Labels) => string | undefined> {
+  const [start, end, asOf] = [report.start, report.end, report.asOf].map(parseTime);
+  // A failure has its own times. Otherwise, links to hardware end at the time of its status.
+  const ofFailure = (l: Labels) => (l.from ? around(parseTime(l.from), parseTime(l.to)) : undefined);
+  const latest = during(asOf - Math.max(30 * DAY, Math.ceil((asOf - start) / DAY) * DAY), asOf);
+  const several = (l: Labels) => l.from && `${l.team}${l.workload}`.includes(", ");
+  return {
+    workload: (l) => (several(l) ? undefined : links.workload(l, ofFailure(l) ?? during(start, end))),
+    node: (l) => links.node(l, ofFailure(l) ?? latest),
+    uuid: (l) => links.gpu(l, latest),
+    team: (l) => (several(l) ? undefined : href("team", { team: l.team, ...sameReport() })),
+    rack: ({ cluster, rack }) => links.fleet({ cluster, rack, ...during(start, end) }),
+  };
+}
+
+/** Lists the query behind each figure, if the user has asked for that. */
+export function Queries({ measures, at }: { measures: Pick<Measure, "title" | "query">[]; at: string }) {
+  if (!param("promql")) return null;
+  return (
+    <dl class="queries">
+      {measures.map(
+        ({ title, query }) =>
+          query && [
+            <dt>{title}</dt>,
+            <dd>
+              <a href={tableLink(query, parseTime(at))}>
+                <code>{query}</code>
+              </a>
+            </dd>,
+          ],
+      )}
+    </dl>
+  );
+}
+
+export function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean }) {
+  const lines = useMemo(
+    () =>
+      table.columns.flatMap((c, i): Line[] =>
+        colorOf(c) ? [{ label: c.title, color: c.id, values: table.rows.map((row) => row[i] as number) }] : [],
+      ),
+    [table],
+  );
+  const periods = { "": "Automatic", day: "By day", week: "By week", month: "By month" };
+  return (
+    <Card
+      title={`GPU-hours ${table.title.toLowerCase()}`}
+      note="Every hour of every GPU is in exactly one state."
+      wide={wide}
+      actions={
+        <Select label="Period" options={periods} value={param("period")} onChange={(period) => setParams({ period })} />
+      }
+    >
+      <Chart kind="bars" days height={255} times={table.rows.map((row) => dayOf(row[0] as string))} lines={lines} />
+    </Card>
+  );
+}
+
+export const tableOf = (report: Report, id: string) => report.tables.find((t) => t.id === id)!;
+
+/** Shows a table. One of users is left out if no exporter names any. */
+export function TableCard({ id, report }: { id: string; report: Report }) {
+  const table = tableOf(report, id);
+  if (id === "users" && !table.rows.some(([, user]) => user)) return null;
+  const labelsOf = (row: Row) => Object.fromEntries(table.columns.map((c, i) => [c.id, row[i]])) as Labels;
+  const targets = targetsOf(report);
+  const oneCluster = id !== "clusters" && tableOf(report, "clusters").rows.length === 1;
+  const hidden = ["to", oneCluster && "cluster", report.team && "team"];
+  const columns = table.columns.map((c, i): Column<Row> => {
+    const column = { title: c.title, value: (row: Row) => row[i] };
+    if (c.id === "status") {
+      return {
+        ...column,
+        render: (row) => <Badge tone={String(row[i]).startsWith("down") ? "bad" : undefined}>{row[i]}</Badge>,
+      };
+    }
+    if (c.id === "from") return { ...column, render: (row) => formatTime(wallClock(row[i] as string)) };
+    if (!c.unit) return { ...column, link: (row) => targets[c.id]?.(labelsOf(row)) };
+    const bar = ["teams", "users", "workloads"].includes(id) && ["busy", "idle"].includes(c.id) ? c.id : undefined;
+    return { ...column, unit: unitOf(c), caption: unitText(c, report), bar };
+  });
+  return (
+    <Card
+      title={table.title}
+      note={id === "periods" && !param("promql") ? undefined : table.note} // That one is about its queries.
+      actions={<Download file={`${id}.csv`} params={{ format: "csv", table: id }} text="CSV" quiet />}
+    >
+      {table.rows.length < table.totalRows && (
+        <Notice>
+          These are the first {format(table.rows.length)} of {format(table.totalRows)} rows. The CSV has all of them.
+        </Notice>
+      )}
+      <Table
+        id={id}
+        columns={columns.filter((_, i) => !hidden.includes(table.columns[i].id))}
+        rows={id === "periods" ? table.rows.toReversed() : table.rows}
+        empty="None in this time range."
+      />
+      <Queries measures={table.columns} at={id === "periods" ? midnight(report.end) : report.end} />
+    </Card>
+  );
+}

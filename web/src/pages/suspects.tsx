@@ -1,0 +1,86 @@
+// Shows the ranking of /api/v1/gpu/suspects; see gpu/capacity/suspects.go.
+import { Badge, Card, Loaded, Notice, PageHeader } from "../components/layout";
+import { type Column, Table } from "../components/table";
+import { useLoad } from "../lib/api";
+import { formatDate, formatTime } from "../lib/format";
+import { around, during, faultName, links } from "../lib/model";
+import { MINUTE, parseTime, useNow } from "../lib/time";
+
+interface Suspect {
+  rank: number;
+  cluster: string;
+  node: string;
+  episodes: { start: string; end: string; reasons: string }[];
+  blockedGpuHours: number;
+  linkFlaps: number;
+  slowHours: number;
+  faults: string[];
+  alerts: string[];
+}
+
+interface Suspects {
+  start: string;
+  end: string;
+  nodes: Suspect[];
+  notes: string[];
+}
+
+export function SuspectsPage() {
+  const load = useLoad((api) => api.get<Suspects>("gpu/suspects"), [useNow(5 * MINUTE)]);
+  return (
+    <>
+      <PageHeader title="Suspect nodes" below={load.data && `Evidence of the 28 days since ${formatDate(parseTime(load.data.start))}`} />
+      <Loaded load={load} what="the suspect nodes">
+        {(suspects) => (
+          <>
+            {suspects.notes.map((note) => (
+              <Notice>{note}</Notice>
+            ))}
+            <Card title="Ranking" note="By fault episodes, then by each further column. GPUs that fail together count once. This is a record, not a prediction.">
+              <Table id="suspects" columns={columnsOf(suspects)} rows={suspects.nodes} limit={25} empty="There is no evidence against any node." />
+            </Card>
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}
+
+function columnsOf({ start, end, nodes }: Suspects): Column<Suspect>[] {
+  const page = ({ cluster, node }: Suspect, time = during(parseTime(start), parseTime(end))) => links.node({ cluster, node }, time);
+  const severalClusters = new Set(nodes.map((n) => n.cluster)).size > 1;
+  const fault = (text: string) => faultName({ reason: text.split(" ")[0], xid: text.split(" ")[1] });
+  return [
+    { title: "Rank", value: (n) => n.rank },
+    { title: "Node", value: (n) => n.node, link: (n) => page(n) },
+    { title: "Cluster", value: (n) => (severalClusters ? n.cluster : undefined) },
+    { title: "Episodes", unit: "number", bar: "unhealthy", value: (n) => n.episodes.length },
+    { title: "Blocked", caption: "GPU-hours", unit: "number", value: (n) => n.blockedGpuHours },
+    { title: "Link flaps", unit: "number", value: (n) => n.linkFlaps },
+    { title: "Slow", caption: "hours", unit: "number", value: (n) => n.slowHours },
+    {
+      title: "Wrong now",
+      value: (n) => [...n.faults, ...n.alerts].join(),
+      render: (n) => (
+        <div class="stack">
+          {n.faults.map((text) => <Badge tone="bad">{fault(text)}</Badge>)}
+          {n.alerts.map((name) => <Badge tone="warning">{name}</Badge>)}
+        </div>
+      ),
+    },
+    {
+      title: "Latest episodes",
+      value: (n) => n.episodes.at(-1)?.start,
+      render: (n) => (
+        <div class="stack">
+          {n.episodes.toReversed().slice(0, 5).map((e) => (
+            <span>
+              <a href={page(n, around(parseTime(e.start), parseTime(e.end)))}>{formatTime(parseTime(e.start))}</a>{" "}
+              <span class="muted">{e.reasons}</span>
+            </span>
+          ))}
+        </div>
+      ),
+    },
+  ];
+}

@@ -1,0 +1,41 @@
+import { Loaded, Notice, PageHeader } from "../components/layout";
+import { Figures, PeriodChart, ReportControls, TableCard, describePeriod, sameReport, tableOf, useReport } from "../components/report";
+import { links } from "../lib/model";
+import { href, param } from "../lib/url";
+
+const renamed: Record<string, [string, string]> = {
+  teamCost: ["Owed", "for busy, idle and stalled time"],
+  operatorCost: ["Not charged", "for failed and blocked GPUs"],
+};
+
+/** The key keeps another team's figures from showing while this one's load. */
+export const TeamPage = () => <Team key={param("team")} team={param("team")} />;
+
+function Team({ team }: { team: string }) {
+  const load = useReport();
+  const all = <a href={href("capacity", sameReport())}>All teams</a>;
+  if (!team) return <Notice>This address names no team. {all}</Notice>;
+  const gpus = <a href={links.fleet({ cluster: param("cluster"), team })}>Its GPUs now</a>;
+  return (
+    <>
+      <PageHeader title={team} above={all} below={load.data && <>{describePeriod(load.data)} · {gpus}</>}>
+        <ReportControls report={load.data} />
+      </PageHeader>
+      <Loaded load={load} what="the team's report">
+        {(report) => (
+          <>
+            {report.notes.map((note) => (
+              <Notice>{note}</Notice>
+            ))}
+            <Figures report={report} ids={["teamCost", "wasteCost", "operatorCost"]} renamed={renamed} />
+            <Figures report={report} ids={["busy", "idle", "stalled", "blocked", "wasteRatio", "energy"]} />
+            <TableCard id="workloads" report={report} />
+            <TableCard id="users" report={report} />
+            <PeriodChart table={tableOf(report, "periods")} wide />
+            <TableCard id="failures" report={report} />
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}
