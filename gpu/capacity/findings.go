@@ -75,12 +75,9 @@ func (r *Report) mostWaste() Finding {
 }
 
 func (r *Report) failureCost() Finding {
-	failures, total := r.records("failures"), record{}
+	failures := r.records("failures")
 	if len(failures) == 0 {
 		return Finding{}
-	}
-	for _, f := range r.Summary {
-		total[f.ID] = f.Value
 	}
 	hours := func(id string) string {
 		sum := 0.0
@@ -89,15 +86,13 @@ func (r *Report) failureCost() Finding {
 		}
 		return r.format(Column{}, sum)
 	}
-	count := fmt.Sprint(len(failures), " failures")
-	if len(failures) == 1 {
-		count = "1 failure"
+	answer := hours("lost") + " GPU-hours"
+	if i := slices.IndexFunc(r.Summary, func(f Figure) bool { return f.ID == "failureCost" }); i >= 0 {
+		answer = cmp.Or(r.money(r.Summary[i].Value), answer)
 	}
-	return Finding{
-		ID: "failures", Title: "Cost of failures", Answer: cmp.Or(r.money(total["failureCost"]), hours("lost")+" GPU-hours"),
-		Detail: fmt.Sprintf("%s took %s GPU-hours: %s unhealthy, %s missing, and %s blocked while waiting for those.",
-			count, hours("lost"), hours(gpu.Unhealthy), hours("missing"), hours(gpu.Blocked)),
-	}
+	detail := fmt.Sprintf("Failures: %d. GPU-hours lost: %s unhealthy, %s missing and %s blocked.",
+		len(failures), hours(gpu.Unhealthy), hours("missing"), hours(gpu.Blocked))
+	return Finding{ID: "failures", Title: "Cost of failures", Answer: answer, Detail: detail}
 }
 
 func (r *Report) worstGPU() Finding {

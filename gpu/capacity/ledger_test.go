@@ -213,11 +213,12 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		require.Equal(t, []any{"xid 79", "missing"}, reasons)
 		down := map[string]float64{}
 		for _, row := range report.records("failures") {
-			down[row.text("node")+": "+row.text("reasons")] = row.number("unhealthy") + row.number("missing")
+			down[strings.TrimPrefix(row.text("node"), row.text("cluster")+"-")+": "+row.text("reasons")] =
+				row.number("unhealthy") + row.number("missing")
 		}
 		require.InDeltaMapValues(t, map[string]float64{
 			"node-00001: xid 79": 3, "node-00002: missing": 2, "node-00003: node not reporting": 8,
-		}, down, 0.3)
+		}, down, 0.9, "a repair ends with a reboot, in which all eight GPUs are missing for some minutes")
 	})
 
 	t.Run("each query gives its figure", func(t *testing.T) {
@@ -290,4 +291,8 @@ func TestLedgerOfRealIncidents(t *testing.T) {
 	worst := report.records("offenders")[0]
 	require.Equal(t, 6.0, worst["failures"])
 	require.Contains(t, worst["node"], "6a5e")
+	lost := slices.DeleteFunc(report.records("failures"), func(row record) bool {
+		return !strings.Contains(row.text("reasons"), "xid 79")
+	})
+	require.Len(t, lost, strings.Count(realdata.IncidentsCSV, "\n")-1, "a node's GPUs fail together")
 }

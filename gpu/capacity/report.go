@@ -300,14 +300,7 @@ func (b builder) fleetMeasures(by ...string) []measure {
 // charges divide the total cost by who pays.
 func (b builder) charges() []measure {
 	const metric = gpu.LedgerTeamSeconds
-	var owned, unowned amounts
-	for _, x := range b.data.teams {
-		if x.Has("team") {
-			owned = append(owned, x)
-		} else {
-			unowned = append(unowned, x)
-		}
-	}
+	owned := slices.DeleteFunc(slices.Clone(b.data.teams), func(x amount) bool { return !x.Has("team") })
 	charge := func(id, title, matcher string, seconds amounts) measure {
 		m := b.cost(id, title, metric, nil, seconds.groups(), chargedStates...)
 		m.Query = b.costQuery(metric, nil, inState(chargedStates...), matcher)
@@ -315,7 +308,7 @@ func (b builder) charges() []measure {
 	}
 	return b.ifPriced(
 		charge("teamCost", "Charged to teams", `team!=""`, owned),
-		charge("unattributedCost", "Used without a team", `team=""`, unowned),
+		charge("unattributedCost", "Used without a team", `team=""`, b.data.teams.where("team", "")),
 		b.cost("operatorCost", "Carried by the operator", metric, nil, b.data.teams.groups(), operatorStates...),
 	)
 }

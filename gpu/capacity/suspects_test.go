@@ -53,7 +53,8 @@ func TestSuspects(t *testing.T) {
 	require.NoError(t, err)
 	var got []string
 	for _, n := range suspects.Nodes {
-		got = append(got, fmt.Sprintln(n.Node, len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, n.Faults, n.Alerts))
+		got = append(got,
+			fmt.Sprintln(n.Node, len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, n.Faults, n.Alerts))
 	}
 	require.Equal(t, `twice 2 0 0 0 [] []
 blocking 1 14 0 0 [] []
@@ -79,6 +80,9 @@ hot 0 0 0 0 [] [GPUTemperatureHigh]
 // TestSuspectsOfRealFaults measures the figures in docs/guides/capacity.md. Each kind of fault of a node stands for one
 // of its GPUs. The data has no jobs, so ties go by name.
 func TestSuspectsOfRealFaults(t *testing.T) {
+	if testing.Short() {
+		t.Skip("it ranks a year of faults 42 times")
+	}
 	t.Parallel()
 	all, err := realdata.Faults()
 	require.NoError(t, err)
@@ -133,6 +137,6 @@ func TestSuspectsOfRealFaults(t *testing.T) {
 	for group, n := range listed {
 		percent[group] = 100 * float64(failed[group]) / float64(n)
 	}
-	t.Log(listed, percent)
-	require.InDeltaMapValues(t, map[string]float64{"top": 0, "several": 0, "one": 0, "none": 0, "all": 0}, percent, 0.5)
+	want := map[string]float64{"top": 27, "several": 26, "one": 15, "none": 8, "all": 9}
+	require.InDeltaMapValues(t, want, percent, 0.5)
 }

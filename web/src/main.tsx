@@ -29,7 +29,14 @@ const pages: Record<string, FunctionComponent> = {
   alerts: AlertsPage,
   status: StatusPage,
 };
-const menu = { "": "Fleet", capacity: "Capacity", suspects: "Suspects", graph: "Query", alerts: "Alerts", status: "Status" };
+const menu = {
+  "": "Fleet",
+  capacity: "Capacity",
+  suspects: "Suspects",
+  graph: "Query",
+  alerts: "Alerts",
+  status: "Status",
+};
 
 function App() {
   useLocation();

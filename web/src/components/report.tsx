@@ -116,26 +116,26 @@ export function ReportControls({ report }: { report?: Report }) {
   };
   return (
     <>
-        <Select label="Time range" options={ranges} value={custom ? "custom" : param("range")} onChange={setRange} />
-        {custom && [field("start", "First day", { type: "date" }), field("end", "End, exclusive", { type: "date" })]}
-        {(param("cluster") || clusters.data?.[1]) && (
-          <Select
-            label="Cluster"
-            options={Object.fromEntries([["", "All clusters"], ...(clusters.data ?? []).map((c) => [c, c])])}
-            value={param("cluster")}
-            onChange={(cluster) => setParams({ cluster })}
-          />
-        )}
-        {field("timezone", "Time zone", {
-          placeholder: `Time zone: ${report?.timezone ?? ""}`,
-          suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
-        })}
-        {field("price", "Price of a GPU-hour, such as 2.50 or H100=2.50, 1.20", { placeholder: "Price per GPU-hour" })}
-        <button aria-pressed={!!param("promql")} onClick={() => setParams({ promql: param("promql") ? "" : 1 })}>
-          <Icon name="code" /> PromQL
-        </button>
-        <Download file="capacity.html" params={{ format: "html" }} text="Report" />
-<Download file="focus.csv" params={{ format: "csv", table: "focus" }} text="FOCUS" />
+      <Select label="Time range" options={ranges} value={custom ? "custom" : param("range")} onChange={setRange} />
+      {custom && [field("start", "First day", { type: "date" }), field("end", "End, exclusive", { type: "date" })]}
+      {(param("cluster") || clusters.data?.[1]) && (
+        <Select
+          label="Cluster"
+          options={Object.fromEntries([["", "All clusters"], ...(clusters.data ?? []).map((c) => [c, c])])}
+          value={param("cluster")}
+          onChange={(cluster) => setParams({ cluster })}
+        />
+      )}
+      {field("timezone", "Time zone", {
+        placeholder: `Time zone: ${report?.timezone ?? ""}`,
+        suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
+      })}
+      {field("price", "Price of a GPU-hour, such as 2.50 or H100=2.50, 1.20", { placeholder: "Price per GPU-hour" })}
+      <button aria-pressed={!!param("promql")} onClick={() => setParams({ promql: param("promql") ? "" : 1 })}>
+        <Icon name="code" /> PromQL
+      </button>
+      <Download file="capacity.html" params={{ format: "html" }} text="Report" />
+      <Download file="focus.csv" params={{ format: "csv", table: "focus" }} text="FOCUS" />
     </>
   );
 }
@@ -210,7 +210,9 @@ export function Figures(props: { report: Report; ids: string[]; renamed?: Record
         {figures.map((figure) => {
           const [label, explanation] = renamed?.[figure.id] ?? [figure.title, explanations[figure.id]];
           const detail = [unitText(figure, report), explanation].filter(Boolean).join(" ");
-          return <Tile label={label} color={colorOf(figure)} value={format(figure.value, unitOf(figure))} detail={detail} />;
+          return (
+            <Tile label={label} color={colorOf(figure)} value={format(figure.value, unitOf(figure))} detail={detail} />
+          );
         })}
       </div>
       <Queries measures={figures} at={report.end} />

@@ -1,7 +1,21 @@
 import { useMemo } from "preact/hooks";
 import { Chart, type Line } from "../components/chart";
 import { Card, Empty, Loaded, Notice, PageHeader } from "../components/layout";
-import { Figures, type Forecast, PeriodChart, Queries, type Report, ReportControls, TableCard, dayOf, describePeriod, midnight, tableOf, targetsOf, useReport } from "../components/report";
+import {
+  Figures,
+  type Forecast,
+  PeriodChart,
+  Queries,
+  type Report,
+  ReportControls,
+  TableCard,
+  dayOf,
+  describePeriod,
+  midnight,
+  tableOf,
+  targetsOf,
+  useReport,
+} from "../components/report";
 import { formatDate } from "../lib/format";
 import { DAY } from "../lib/time";
 
@@ -19,7 +33,9 @@ export function CapacityPage() {
   );
 }
 
-const usage = "total busy idle stalled blocked free unhealthy unknown busyShare wasteRatio fragmentation energy".split(" ");
+const usage = "total busy idle stalled blocked free unhealthy unknown busyShare wasteRatio fragmentation energy".split(
+  " ",
+);
 
 function ReportView({ report }: { report: Report }) {
   // While no cluster has a history to chart, one card says so for all.
@@ -33,7 +49,10 @@ function ReportView({ report }: { report: Report }) {
         <Notice>{note}</Notice>
       ))}
       <Findings report={report} />
-      <Figures report={report} ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]} />
+      <Figures
+        report={report}
+        ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
+      />
       {cards("teams", "failures")}
       <Figures report={report} ids={usage} />
       <div class="grid">

@@ -29,15 +29,27 @@ export function SuspectsPage() {
   const load = useLoad((api) => api.get<Suspects>("gpu/suspects"), [useNow(5 * MINUTE)]);
   return (
     <>
-      <PageHeader title="Suspect nodes" below={load.data && `Evidence of the 28 days since ${formatDate(parseTime(load.data.start))}`} />
+      <PageHeader
+        title="Suspect nodes"
+        below={load.data && `Evidence of the 28 days since ${formatDate(parseTime(load.data.start))}`}
+      />
       <Loaded load={load} what="the suspect nodes">
         {(suspects) => (
           <>
             {suspects.notes.map((note) => (
               <Notice>{note}</Notice>
             ))}
-            <Card title="Ranking" note="By fault episodes, then by each further column. GPUs that fail together count once. This is a record, not a prediction.">
-              <Table id="suspects" columns={columnsOf(suspects)} rows={suspects.nodes} limit={25} empty="There is no evidence against any node." />
+            <Card
+              title="Ranking"
+              note="By fault episodes, then by each further column. GPUs that fail together count once. This is a record, not a prediction."
+            >
+              <Table
+                id="suspects"
+                columns={columnsOf(suspects)}
+                rows={suspects.nodes}
+                limit={25}
+                empty="There is no evidence against any node."
+              />
             </Card>
           </>
         )}
@@ -47,7 +59,8 @@ export function SuspectsPage() {
 }
 
 function columnsOf({ start, end, nodes }: Suspects): Column<Suspect>[] {
-  const page = ({ cluster, node }: Suspect, time = during(parseTime(start), parseTime(end))) => links.node({ cluster, node }, time);
+  const page = ({ cluster, node }: Suspect, time = during(parseTime(start), parseTime(end))) =>
+    links.node({ cluster, node }, time);
   const severalClusters = new Set(nodes.map((n) => n.cluster)).size > 1;
   const fault = (text: string) => faultName({ reason: text.split(" ")[0], xid: text.split(" ")[1] });
   return [
@@ -63,8 +76,12 @@ function columnsOf({ start, end, nodes }: Suspects): Column<Suspect>[] {
       value: (n) => [...n.faults, ...n.alerts].join(),
       render: (n) => (
         <div class="stack">
-          {n.faults.map((text) => <Badge tone="bad">{fault(text)}</Badge>)}
-          {n.alerts.map((name) => <Badge tone="warning">{name}</Badge>)}
+          {n.faults.map((text) => (
+            <Badge tone="bad">{fault(text)}</Badge>
+          ))}
+          {n.alerts.map((name) => (
+            <Badge tone="warning">{name}</Badge>
+          ))}
         </div>
       ),
     },
@@ -73,12 +90,15 @@ function columnsOf({ start, end, nodes }: Suspects): Column<Suspect>[] {
       value: (n) => n.episodes.at(-1)?.start,
       render: (n) => (
         <div class="stack">
-          {n.episodes.toReversed().slice(0, 5).map((e) => (
-            <span>
-              <a href={page(n, around(parseTime(e.start), parseTime(e.end)))}>{formatTime(parseTime(e.start))}</a>{" "}
-              <span class="muted">{e.reasons}</span>
-            </span>
-          ))}
+          {n.episodes
+            .toReversed()
+            .slice(0, 5)
+            .map((e) => (
+              <span>
+                <a href={page(n, around(parseTime(e.start), parseTime(e.end)))}>{formatTime(parseTime(e.start))}</a>{" "}
+                <span class="muted">{e.reasons}</span>
+              </span>
+            ))}
         </div>
       ),
     },

@@ -1,5 +1,14 @@
 import { Loaded, Notice, PageHeader } from "../components/layout";
-import { Figures, PeriodChart, ReportControls, TableCard, describePeriod, sameReport, tableOf, useReport } from "../components/report";
+import {
+  Figures,
+  PeriodChart,
+  ReportControls,
+  TableCard,
+  describePeriod,
+  sameReport,
+  tableOf,
+  useReport,
+} from "../components/report";
 import { links } from "../lib/model";
 import { href, param } from "../lib/url";
 
@@ -18,7 +27,17 @@ function Team({ team }: { team: string }) {
   const gpus = <a href={links.fleet({ cluster: param("cluster"), team })}>Its GPUs now</a>;
   return (
     <>
-      <PageHeader title={team} above={all} below={load.data && <>{describePeriod(load.data)} · {gpus}</>}>
+      <PageHeader
+        title={team}
+        above={all}
+        below={
+          load.data && (
+            <>
+              {describePeriod(load.data)} · {gpus}
+            </>
+          )
+        }
+      >
         <ReportControls report={load.data} />
       </PageHeader>
       <Loaded load={load} what="the team's report">
