@@ -85,6 +85,8 @@ type Config struct {
 	Training   bool // metrics of each training process (rank)
 	VLLM       bool // vLLM engines on inference nodes
 	HostSeries int  // node_exporter-like series per node; 0 for none
+	// InfiniBand adds the state and errors of the ports among the host series, of which there are then at least 40.
+	InfiniBand bool
 	// Kubelet adds the cAdvisor and kube-state-metrics series of each node and its pods.
 	Kubelet bool
 

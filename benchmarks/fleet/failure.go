@@ -49,12 +49,20 @@ const (
 	straggler
 	// idleJob allocates GPUs to a job that does not use them.
 	idleJob
+	// hungJob makes all GPUs of a training job spin in a collective.
+	hungJob
+	// blockedJob is offTheBus in a training job. The node's other GPUs idle, and those of the job's other node spin.
+	blockedJob
+	// slowNode lowers the clocks of a node, and with them the pace of its training job.
+	slowNode
+	// portFlap takes the node's first InfiniBand port down for a moment, every few minutes.
+	portFlap
 )
 
 var failureNames = [...]string{
 	"", "off_the_bus", "memory_error", "thermal", "link_error", "firmware", "node_down", "hang", "narrow_link",
 	"coolant_loss", "vanished", "gpu_hot", "memory_hot", "throttling", "remap_failure", "xid", "pcie_replays",
-	"straggler", "idle",
+	"straggler", "idle", "hung_job", "blocked_job", "slow_node", "port_flap",
 }
 
 // String returns the kind's name.
@@ -74,7 +82,8 @@ type Failure struct {
 
 // reboots reports whether the node reboots when the failure is repaired.
 func (f *Failure) reboots() bool {
-	return !slices.Contains([]FailureKind{hostEngineHang, hotDie, hotMemory, straggler, idleJob}, f.Kind)
+	return !slices.Contains(
+		[]FailureKind{hostEngineHang, hotDie, hotMemory, straggler, idleJob, hungJob, slowNode, portFlap}, f.Kind)
 }
 
 // overlaps reports whether f and o, each followed by a reboot, have any time in common.
@@ -195,7 +204,7 @@ func (f *Fleet) failureAt(n *gpuNode, t int64) (latest *Failure, valid span) {
 }
 
 // steadyAround returns the span around t in which the failure neither starts nor ends.
-func (f *Failure) steadyAround(t int64) span { return splitAt(f.At, t).intersect(splitAt(f.Until, t)) }
+func (f *Failure) steadyAround(t int64) span { return span{f.At, f.Until}.steadyAround(t) }
 
 // A rack has at most one coolant loss per coolantPeriod.
 const coolantPeriod = 30 * day

@@ -67,9 +67,10 @@ type gpuNode struct {
 	indexInCluster int
 	role           role
 	pool           nodePool
-	timeSliced     bool      // several pods share each GPU
-	failureProne   bool      // fails ten times as often as other nodes
-	injected       []Failure // INVARIANT: they do not overlap, reboots included
+	timeSliced     bool          // several pods share each GPU
+	failureProne   bool          // fails ten times as often as other nodes
+	injected       []Failure     // INVARIANT: they do not overlap, reboots included
+	injectedJobs   []injectedJob // INVARIANT: they do not overlap
 }
 
 // nodePool is a range of nodes that share a job schedule, and that one job may span. Its size is a power of two.
@@ -97,6 +98,9 @@ type rack struct {
 // New builds the fleet that cfg describes.
 func New(cfg Config) (*Fleet, error) {
 	cfg.Convention = cmp.Or(cfg.Convention, Mixed)
+	if cfg.InfiniBand {
+		cfg.HostSeries = max(cfg.HostSeries, 40) // Four ports, and the boot time.
+	}
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}

@@ -103,7 +103,7 @@ func (m *meter) startSegment(f *Fleet, n *gpuNode, gpu int) {
 // powerFactor returns the power draw during the failure relative to normal.
 func (f *Failure) powerFactor() float64 {
 	switch f.Kind {
-	case overheating, throttling, straggler:
+	case overheating, throttling, straggler, slowNode:
 		return 0.6
 	case narrowLink:
 		return 0.85
@@ -245,6 +245,8 @@ func (g *gpuReading) setClocks(uncapped float64) {
 			if failure.ramp(g.t, 20*minute) > 0.3 {
 				g.throttleReasons |= reasonSlowdown | reasonSoftThermal | reasonHardThermal
 			}
+		case slowNode:
+			g.smClock = clockStep * math.Floor(slowPace*smClockMax/clockStep)
 		case coolantLoss:
 			if failure.flowFactor(g.t) < 0.7 {
 				g.smClock = math.Max(idleClock, g.smClock-clockStep*math.Floor(50*(1-failure.flowFactor(g.t))))
@@ -337,6 +339,8 @@ func (g *gpuReading) util() float64 {
 		return percent(100 * (g.load*1.15 + 0.12*draw.normal()))
 	case phaseVideo:
 		return percent(30 + 8*draw.normal())
+	case phaseSpin:
+		return 100
 	default:
 		return 0
 	}

@@ -17,6 +17,9 @@ func (s span) contains(t int64) bool { return s.from <= t && t < s.to }
 
 func (s span) intersect(o span) span { return span{max(s.from, o.from), min(s.to, o.to)} }
 
+// steadyAround returns the span around t in which s neither starts nor ends.
+func (s span) steadyAround(t int64) span { return splitAt(s.from, t).intersect(splitAt(s.to, t)) }
+
 var always = span{math.MinInt64, never}
 
 // splitAt splits the timeline at change and returns the half that contains t.

@@ -90,15 +90,16 @@ func (c *classicHistogram) fill(vals []float64, cdfs bucketCDF, m mixture, total
 // end returns the index in group.vals that follows the histogram's +Inf bucket, _sum and _count.
 func (c *classicHistogram) end() int { return c.offset + len(c.bounds) + 3 }
 
-// nativeHistogram returns a schema 3 native histogram of n lognormal observations.
-func nativeHistogram(n, median, sigma float64) *histogram.Histogram {
+// nativeHistogram returns a schema 3 native histogram of n observations, of which numSlow are slow.
+func nativeHistogram(m mixture, n, numSlow float64) *histogram.Histogram {
 	const schema, from, to = 3, -40, 60 // bucket indices for values from about 0.03 to 180
 	bound := func(i int) float64 { return math.Pow(2, float64(i)/8) }
 	h := &histogram.Histogram{Schema: schema, ZeroThreshold: 1e-128}
 	prevCount, prevCumulative := int64(0), 0.0
 	gap := 0
 	for i := from; i <= to; i++ {
-		cumulative := math.Floor(n * cdf(bound(i), median, sigma))
+		cumulative := math.Floor((n-numSlow)*cdf(bound(i), m.median, m.sigma) +
+			numSlow*cdf(bound(i), m.slowMedian, m.slowSigma))
 		count := int64(cumulative - prevCumulative)
 		prevCumulative = cumulative
 		if count == 0 {
@@ -118,6 +119,6 @@ func nativeHistogram(n, median, sigma float64) *histogram.Histogram {
 		prevCount = count
 		h.Count += uint64(count)
 	}
-	h.Sum = float64(h.Count) * median * math.Exp(sigma*sigma/2)
+	h.Sum = (float64(h.Count)-numSlow)*m.mean() + numSlow*m.slowMean()
 	return h
 }

@@ -70,8 +70,11 @@ func (s *hostSource) addSeries(i int, list *seriesList) {
 	case 4:
 		list.add("node_network_receive_bytes_total", counter, traffic(1e4, 1e7), ethernet)
 	case 5:
-		list.add("node_infiniband_port_data_received_bytes_total", counter, traffic(1e6, 2e10),
-			label{"device", fmt.Sprintf("mlx5_%d", n)}, label{"port", "1"})
+		port := []label{{"device", fmt.Sprintf("mlx5_%d", n)}, {"port", "1"}}
+		list.add("node_infiniband_port_data_received_bytes_total", counter, traffic(1e6, 2e10), port...)
+		if s.fleet.cfg.InfiniBand {
+			s.addPortSeries(n, port, list)
+		}
 	case 6:
 		s.addSystemSeries(n, k, list)
 	case 7:
@@ -83,6 +86,38 @@ func (s *hostSource) addSeries(i int, list *seriesList) {
 	default:
 		list.add("node_network_transmit_bytes_total", counter, traffic(1e4, 1e7), ethernet)
 	}
+}
+
+// A flapping port goes down once per flapInterval, for flapDuration.
+const (
+	flapInterval = 7 * minute
+	flapDuration = 20 * second
+)
+
+// addPortSeries adds the state and the errors of the nth port.
+func (s *hostSource) addPortSeries(n int, port []label, list *seriesList) {
+	flaps := func(t int64, _ randKey) float64 { // since the boot
+		count := int64(0)
+		for _, x := range s.node.injected {
+			if n == 0 && x.Kind == portFlap && x.At >= s.driver.loadedAt && x.At <= t {
+				count += (min(t, x.Until-1)-x.At)/flapInterval + 1
+			}
+		}
+		return float64(count)
+	}
+	state := func(up, down float64) hostReader {
+		return func(t int64, noise randKey) float64 {
+			if flaps(t, noise) > flaps(t-flapDuration, noise) {
+				return down
+			}
+			return up
+		}
+	}
+	list.add("node_infiniband_link_downed_total", counter, flaps, port...)
+	list.add("node_infiniband_state_id", gauge, state(4, 1), port...)
+	list.add("node_infiniband_physical_state_id", gauge, state(5, 2), port...)
+	list.add("node_infiniband_rate_bytes_per_second", gauge, constantly(50e9), port...)
+	list.add("node_infiniband_symbol_error_total", counter, constantly(0), port...)
 }
 
 // addSystemSeries adds the nth series that describes the whole host.

@@ -28,7 +28,7 @@ type Injection struct {
 func FailureKinds() []string { return slices.Clone(failureNames[1:]) }
 
 var defaultXIDs = map[FailureKind]int{
-	offTheBus: 79, vanished: 79, firmwareHang: 119, memoryError: 48, remapFailure: 64, linkError: 74,
+	offTheBus: 79, vanished: 79, blockedJob: 79, firmwareHang: 119, memoryError: 48, remapFailure: 64, linkError: 74,
 }
 
 // inject adds a failure to each node or rack that in targets.
@@ -52,10 +52,12 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 		return errors.New("XID must be positive")
 	case in.XID != 0 && !slices.Contains([]FailureKind{xidOnly, memoryError, remapFailure, linkError}, x.Kind):
 		return errors.New("kind does not take an XID")
-	case oneGPU && (x.Kind == nodeDown || x.Kind == hostEngineHang || x.Kind == coolantLoss):
+	case oneGPU && slices.Contains([]FailureKind{nodeDown, hostEngineHang, coolantLoss, hungJob, portFlap}, x.Kind):
 		return errors.New("kind cannot affect a single GPU")
-	case !oneGPU && x.Kind == straggler:
+	case !oneGPU && (x.Kind == straggler || x.Kind == blockedJob):
 		return errors.New("kind needs a single GPU")
+	case x.Kind == portFlap && !f.cfg.InfiniBand:
+		return errors.New("fleet has no InfiniBand metrics")
 	}
 	matches := func(full, cluster string) bool { return name == "all" || name == full || cluster+"-"+name == full }
 	found := false
@@ -72,12 +74,17 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 			if r := n.rack; n == r.nodes[0] {
 				r.injected = append(r.injected, x)
 			}
-		case x.needsJob() && n.role == roleMIG:
-			return fmt.Errorf("node %s has partitioned GPUs", n.name)
 		case slices.ContainsFunc(n.injected, func(o Failure) bool { return o.overlaps(&x) }):
 			return fmt.Errorf("node %s has another failure or reboot at that time", n.name)
 		default:
-			n.injected = append(n.injected, x)
+			if err := f.injectJob(n, x); err != nil {
+				return err
+			}
+			own := x
+			if x.Kind == blockedJob { // Only the job sets it apart.
+				own.Kind = offTheBus
+			}
+			n.injected = append(n.injected, own)
 		}
 	}
 	if !found {
@@ -86,13 +93,50 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 	return nil
 }
 
-// needsJob reports whether the failure brings its own job, so that its symptoms do not depend on the schedule.
-func (f *Failure) needsJob() bool {
-	return f.Kind == throttling || f.Kind == straggler || f.Kind == idleJob
+// injectedJob is a job that a failure brings with it, so that its symptoms do not depend on the schedule.
+type injectedJob struct {
+	span
+	cause            Failure
+	firstNode, nodes int // in terms of gpuNode.indexInCluster
 }
 
-// injectedJob returns a job that lasts as long as x: a notebook, or training on the whole node without pauses.
-func (f *Fleet) injectedJob(n *gpuNode, x *Failure) *job {
+// healthyLead is how long a job on two nodes runs before its failure, and after a slowdown.
+const healthyLead = 2 * hour
+
+// injectJob adds the job of a failure of n, if it has one. A job on two nodes takes n and its neighbor.
+func (f *Fleet) injectJob(n *gpuNode, x Failure) error {
+	j := injectedJob{span: span{x.At, x.Until}, cause: x, firstNode: n.indexInCluster, nodes: 1}
+	switch x.Kind {
+	case throttling, straggler, idleJob:
+	case hungJob, blockedJob, slowNode:
+		j.from -= healthyLead
+		j.firstNode, j.nodes = n.indexInCluster&^1, 2
+		if x.Kind == slowNode {
+			j.to += healthyLead
+		}
+	default:
+		return nil
+	}
+	first := n.index - n.indexInCluster + j.firstNode
+	for i := first; i < first+j.nodes; i++ {
+		if j.nodes > 1 && (i == len(f.nodes) || f.nodes[i].cluster != n.cluster || f.nodes[i].role != roleTraining) {
+			return fmt.Errorf("node %s and its neighbor must both be training nodes", n.name)
+		}
+		member := &f.nodes[i]
+		if member.role == roleMIG {
+			return fmt.Errorf("node %s has partitioned GPUs", n.name)
+		}
+		if slices.ContainsFunc(member.injectedJobs, func(o injectedJob) bool { return o.from < j.to && j.from < o.to }) {
+			return fmt.Errorf("node %s runs the job of another failure at that time", member.name)
+		}
+		member.injectedJobs = append(member.injectedJobs, j)
+	}
+	return nil
+}
+
+// on returns the job as it runs on n: a notebook, or training on whole nodes.
+func (in *injectedJob) on(f *Fleet, n *gpuNode) *job {
+	x := &in.cause
 	kind := jobTraining
 	first := 0
 	units := f.cfg.GPUsPerNode
@@ -100,13 +144,21 @@ func (f *Fleet) injectedJob(n *gpuNode, x *Failure) *job {
 		kind = jobIdle
 	}
 	if n.role == roleTraining {
-		first, units = n.indexInCluster, 1
+		first, units = in.firstNode, in.nodes
 	} else if kind == jobIdle && x.GPU >= 0 {
 		first, units = x.GPU, 1
 	}
-	j := f.newJob(n, x.key, kind, span{x.At, x.Until}, first, units)
-	j.allocatedAt = j.start
-	j.loadTime = 0
-	j.checkpointDuration = 0
+	j := f.newJob(n, x.key, kind, in.span, first, units)
+	switch x.Kind {
+	case hungJob, blockedJob:
+		j.stalledAt = x.At
+		j.spins = x.Kind == hungJob || n.name != x.Node
+	case slowNode:
+		j.slow = span{x.At, x.Until}
+	default: // The symptoms are there from the start, without pauses.
+		j.allocatedAt = j.start
+		j.loadTime = 0
+		j.checkpointDuration = 0
+	}
 	return j
 }

@@ -63,6 +63,12 @@ func TestInject(t *testing.T) {
 		"node_down":     {target: "gpu-eu-01-node-00002", health: Missing},
 		"straggler":     {above: values{"GPU_UTIL": 50}, below: values{"GPU_UTIL": 65, "POWER_USAGE": 480}},
 		"idle":          {above: values{"FB_USED": 0}, below: values{"GPU_UTIL": 1}},
+		"hung_job": {
+			target: "node-00002", above: values{"GPU_UTIL": 99}, below: values{"MEM_COPY_UTIL": 1, "POWER_USAGE": 140},
+		},
+		"blocked_job": {health: Dead, frozen: true, above: values{"XID_ERRORS": 78}},
+		"slow_node":   {target: "node-00002", above: values{"SM_CLOCK": 1000}, below: values{"SM_CLOCK": 1300}},
+		"port_flap":   {target: "node-00002"},
 	}
 	require.ElementsMatch(t, FailureKinds(), slices.Collect(maps.Keys(tests)))
 	for kind, tt := range tests {
@@ -70,6 +76,7 @@ func TestInject(t *testing.T) {
 			f := testFleet(t, func(c *Config) {
 				healthy(c)
 				c.Profile, c.Liquid, c.ScrapeInterval = H100Full, 0, 5*time.Minute
+				c.InfiniBand = true
 				c.Inject = []Injection{{
 					Kind: kind, Target: cmp.Or(tt.target, "node-00002/3"), XID: tt.xid,
 					Start: time.UnixMilli(testTime), Duration: 3 * time.Hour,
@@ -92,6 +99,9 @@ func TestInject(t *testing.T) {
 			truth := f.GPUAt(1, 3, testTime+2*hour)
 			require.Equal(t, cmp.Or(tt.health, Healthy), truth.Health)
 			require.Equal(t, tt.frozen, truth.Frozen)
+			if kind == "blocked_job" {
+				kind = "off_the_bus"
+			}
 			require.Equal(t, kind, truth.Failure.Kind.String())
 			require.Equal(t, tt.target != "", f.GPUAt(1, 4, testTime+2*hour).Failure != nil)
 			require.Nil(t, f.GPUAt(4, 3, testTime+2*hour).Failure)
@@ -110,6 +120,49 @@ func TestInject(t *testing.T) {
 	}
 }
 
+// TestInjectedJobs reads the progress of a job on nodes 1 and 2, before, during and after a failure of node 2.
+func TestInjectedJobs(t *testing.T) {
+	for kind, tt := range map[string]struct {
+		target         string
+		pace           float64
+		ownUtilization float64 // Of the other GPUs of node 2.
+	}{
+		"hung_job":    {"node-00002", 0, 1},
+		"blocked_job": {"node-00002/3", 0, 0},
+		"slow_node":   {"node-00002", slowPace, 1},
+	} {
+		t.Run(kind, func(t *testing.T) {
+			f := testFleet(t, func(c *Config) {
+				healthy(c)
+				c.Inject = []Injection{{Kind: kind, Target: tt.target, Start: time.UnixMilli(testTime), Duration: time.Hour}}
+			})
+			read := func(name string, at int64) (v float64) {
+				c := newRecorder()
+				f.NewScraper(f.target("/train/gpu-eu-01-node-00001/metrics"), 0, at).Scrape(c)
+				c.each(name, func(_ series.LabelBytes, ps []point) { v = ps[0].v })
+				return v
+			}
+			increase := func(name string, from int64) float64 { return read(name, from+55*minute) - read(name, from) }
+			before, during := testTime-hour, testTime+minute
+			const steps, loss = "train_step_total", "megatron_training_loss"
+			require.InDelta(t, tt.pace, increase(steps, during)/increase(steps, before), 0.05)
+			require.Equal(t, tt.pace == 0, increase(loss, during) == 0)
+			require.Positive(t, increase("train_checkpoint_duration_seconds_count", before))
+			if tt.pace > 0 {
+				const step, tokens = "megatron_training_step_duration_ms_milliseconds", "megatron_training_tokens_per_sec_per_second"
+				mean := func(from int64) float64 { return increase(step+"_sum", from) / increase(step+"_count", from) }
+				require.InDelta(t, tt.pace, mean(before)/mean(during), 0.01)
+				require.InDelta(t, 1, mean(before)/mean(during+hour), 0.01)
+				require.InDelta(t, tt.pace, read(tokens, during)/read(tokens, before), 0.05)
+				return
+			}
+			peer, own := f.GPUAt(0, 0, during), f.GPUAt(1, 0, during)
+			require.Equal(t, peer.Owners[0].Job, own.Owners[0].Job)
+			require.Equal(t, []float64{1, tt.ownUtilization}, []float64{peer.Utilization, own.Utilization})
+		})
+	}
+}
+
 func TestInvalidInjections(t *testing.T) {
 	for want, in := range map[string]Injection{
 		"kind must be":    {Kind: "fire", Target: "all"},
@@ -118,6 +171,8 @@ func TestInvalidInjections(t *testing.T) {
 		"GPU must be":     {Kind: "idle", Target: "node-00002/8"},
 		"XID must be":     {Kind: "xid", Target: "node-00002"},
 		"partitioned":     {Kind: "idle", Target: "node-00010"},
+		"neighbor":        {Kind: "hung_job", Target: "node-00009"},
+		"no InfiniBand":   {Kind: "port_flap", Target: "node-00002"},
 		"another failure": {Kind: "hang", Target: "r0001"},
 	} {
 		c := DefaultConfig()

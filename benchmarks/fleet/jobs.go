@@ -42,6 +42,10 @@ type job struct {
 	peakPhase          float64    // offset of the daily load peak, in radians
 	memoryMiB          float64    // per GPU
 	caps               []powerCap // temporary power limits during the job
+
+	stalledAt int64 // from then on, the job waits for a collective that never completes
+	spins     bool  // its GPUs on this node run a kernel while it waits
+	slow      span  // in which a slow node holds the job to slowPace
 }
 
 func (j *job) holdsGPUs(t int64) bool { return j.kind != jobNone && t >= j.allocatedAt }
@@ -68,6 +72,8 @@ func (j *job) readyAt() int64 { return j.allocatedAt + j.loadTime }
 const (
 	idleWatts    = 68.5
 	loadingWatts = 115
+	spinWatts    = 130
+	slowPace     = 0.6
 )
 
 // stopProbability[i] is the probability that bisection stops at a length of about scheduleWindow>>i. It is tuned for a
@@ -77,15 +83,12 @@ var stopProbability = [...]float64{.053, .113, .127, .136, .21, .334, .5, .65, .
 // jobAt returns the job on the given GPU of n at t. An injected failure may suspend the scheduled job for its own.
 func (f *Fleet) jobAt(n *gpuNode, gpu int, t int64) *job {
 	j := f.scheduledJobAt(n, gpu, t)
-	for i := range n.injected {
-		x := &n.injected[i]
-		if !x.needsJob() {
-			continue
+	for i := range n.injectedJobs {
+		in := &n.injectedJobs[i]
+		if in.contains(t) && (in.cause.Kind != idleJob || in.cause.affects(gpu)) {
+			return in.on(f, n)
 		}
-		if x.active(t) && (x.Kind != idleJob || x.affects(gpu)) {
-			return f.injectedJob(n, x)
-		}
-		valid := x.steadyAround(t)
+		valid := in.steadyAround(t)
 		j.start, j.end = max(j.start, valid.from), min(j.end, valid.to)
 	}
 	return j
@@ -178,7 +181,7 @@ func (f *Fleet) stopSplitting(k randKey, length int64) bool {
 // newJob derives a job's properties from its key.
 func (f *Fleet) newJob(n *gpuNode, k randKey, kind jobKind, when span, firstUnit, numUnits int) *job {
 	start, end := when.from, when.to
-	j := &job{key: k, kind: kind, start: start, end: end, firstUnit: firstUnit, numUnits: numUnits}
+	j := &job{key: k, kind: kind, start: start, end: end, firstUnit: firstUnit, numUnits: numUnits, stalledAt: never}
 	gap := int64(k.child(1).between(45, 600)) * second
 	j.allocatedAt = start + min(gap, (end-start)/10)
 	if n.role == roleTraining {
@@ -270,12 +273,18 @@ const (
 	phaseCheckpoint
 	phaseServe
 	phaseVideo
+	phaseSpin // a kernel waits for other GPUs
 )
 
 // phaseAt returns the job's phase and load (0 to about 1) at t.
 func (j *job) phaseAt(t int64) (phase, float64) {
 	elapsed := t - j.allocatedAt
 	if elapsed < 0 || j.kind == jobNone || j.kind == jobIdle {
+		return phaseIdle, 0
+	}
+	if t >= j.stalledAt && j.spins {
+		return phaseSpin, 0
+	} else if t >= j.stalledAt {
 		return phaseIdle, 0
 	}
 	if elapsed < j.loadTime {
@@ -309,6 +318,8 @@ func (j *job) uncappedWatts(t int64) float64 {
 		return j.checkpointWatts
 	case phaseServe:
 		return servingBaseWatts + servingLoadWatts*load
+	case phaseSpin:
+		return spinWatts
 	default:
 		return idleWatts
 	}
@@ -321,6 +332,9 @@ const (
 
 // joules returns the integral of uncappedWatts from the job's start to t.
 func (j *job) joules(t int64) float64 {
+	if t > j.stalledAt {
+		return j.joules(j.stalledAt) + j.uncappedWatts(t)*seconds(t-j.stalledAt)
+	}
 	x := seconds(min(t, j.allocatedAt) - j.start)
 	sum := idleWatts * x
 	if t <= j.allocatedAt {
@@ -347,7 +361,7 @@ func (j *job) joules(t int64) float64 {
 
 // busySeconds returns a training job's compute time up to t.
 func (j *job) busySeconds(t int64) float64 {
-	elapsed := t - j.readyAt()
+	elapsed := min(t, j.stalledAt) - j.readyAt()
 	if j.kind != jobTraining || elapsed <= 0 {
 		return 0
 	}

@@ -397,7 +397,7 @@ func (g *gpuReading) memCopyUtil() float64 {
 		return percent(g.normal(11, 45, 4))
 	case phaseServe:
 		return percent(g.normal(11, 25, 10))
-	case phaseIdle:
+	case phaseIdle, phaseSpin:
 		return 0
 	default:
 		return percent(g.normal(11, 4, 2))
@@ -483,6 +483,8 @@ func (g *gpuReading) engineActive() float64 {
 		return ratio(0.15 + g.load*g.normal(13, 0.75, 0.08))
 	case phaseVideo:
 		return ratio(g.normal(13, 0.3, 0.05))
+	case phaseSpin:
+		return 1
 	case phaseIdle:
 		return 0
 	default:
@@ -512,7 +514,7 @@ func (g *gpuReading) dramActive() float64 {
 		return ratio(g.normal(15, 0.45, 0.05))
 	case phaseServe:
 		return ratio(0.3 + g.load*g.normal(15, 0.45, 0.05))
-	case phaseIdle:
+	case phaseIdle, phaseSpin:
 		return ratio(0.0002 * g.sampleKey.child(15).uniform())
 	default:
 		return ratio(g.normal(15, 0.06, 0.02))

@@ -108,7 +108,7 @@ func (s *trainingSource) build(t int64) {
 		}
 		if i == 0 {
 			r.nativeIndex = len(extra)
-			empty := nativeHistogram(0, 1, 1)
+			empty := nativeHistogram(j.stepDurations(1), 0, 0)
 			extra = append(extra, extraSeries{family: &trainStep, name: trainStep.name, cumulative: true, native: empty})
 		}
 		r.group = s.newGroup(ls, extra)
@@ -142,11 +142,24 @@ func (s *trainingSource) buildLeader() {
 
 func (j *job) stepSeconds() float64 { return j.key.child(201).between(1.5, 9) }
 
+// stepDurations returns the distribution of the job's steps, in units of which a second has perSecond.
+func (j *job) stepDurations(perSecond float64) mixture {
+	median := j.stepSeconds() * perSecond
+	return mixture{median: median, sigma: 0.08, slowMedian: median / slowPace, slowSigma: 0.08}
+}
+
+// steps returns the number of steps completed by t.
+func (j *job) steps(t int64) float64 {
+	slowed := j.busySeconds(min(t, j.slow.to)) - j.busySeconds(min(t, j.slow.from))
+	return math.Floor((j.busySeconds(t) - (1-slowPace)*slowed) / j.stepSeconds())
+}
+
 func (s *trainingSource) fill(t int64) {
 	j := s.job
+	t = min(t, j.stalledAt) // The processes still answer scrapes, with their last values.
 	busy := j.busySeconds(t)
-	stepSeconds := j.stepSeconds()
-	steps := math.Floor(busy / stepSeconds)
+	steps := j.steps(t)
+	slowSteps := j.steps(min(t, j.slow.to)) - j.steps(min(t, j.slow.from))
 	for i := range s.ranks {
 		r := &s.ranks[i]
 		k := j.key.child(202).child(uint64(r.number))
@@ -164,11 +177,11 @@ func (s *trainingSource) fill(t int64) {
 			seconds(min(max(t-j.allocatedAt, 0), j.loadTime)), // loading
 		})
 		if r.nativeIndex >= 0 {
-			r.group.extra[r.nativeIndex].native = nativeHistogram(steps, stepSeconds, 0.08)
+			r.group.extra[r.nativeIndex].native = nativeHistogram(j.stepDurations(1), steps, slowSteps)
 		}
 	}
 	if s.leader != nil {
-		s.fillLeader(s.leader, steps, stepSeconds)
+		s.fillLeader(s.leader, t, steps, slowSteps)
 	}
 }
 
@@ -184,20 +197,25 @@ func (s *trainingSource) fillCheckpoints(v []float64, r *rank, t int64, k randKe
 }
 
 // fillLeader sets the job-wide metrics. Most change only every ten steps, when rank 0 logs them.
-func (s *trainingSource) fillLeader(l *leader, steps, stepSeconds float64) {
+func (s *trainingSource) fillLeader(l *leader, t int64, steps, slowSteps float64) {
 	j := s.job
 	logged := math.Floor(steps/10) * 10
 	k := j.key.child(203)
 	noise := k.child(uint64(logged))
 	v := l.group.vals
-	m := mixture{median: stepSeconds * 1000, sigma: 0.08}
-	l.step.fill(v, l.step.bucketCDF(m), m, steps, 0, k)
+	m := j.stepDurations(1000)
+	l.step.fill(v, l.step.bucketCDF(m), m, steps, slowSteps, k)
+	pace := 1.0
+	if j.slow.contains(t) {
+		pace = slowPace
+	}
+	tokens := float64(j.numGPUs) * 2200 * 9 / (j.stepSeconds() + 1)
 	v = v[l.step.end():]
 	v[0] = j.loss(logged)
-	v[1] = 420 + 60*k.uniform() + 6*noise.child(1).normal()                                       // TFLOP/s
-	v[2] = float64(j.numGPUs) * 2200 * (1 + 0.01*noise.child(2).normal()) * 9 / (stepSeconds + 1) // tokens/s
-	v[3] = noise.child(3).logNormal(0.8, 0.4)                                                     // gradient norm
-	v[4] = math.Floor(steps / 900 * k.child(4).uniform())                                         // skipped iterations
+	v[1] = pace * (420 + 60*k.uniform() + 6*noise.child(1).normal()) // TFLOP/s
+	v[2] = pace * tokens * (1 + 0.01*noise.child(2).normal())        // tokens/s
+	v[3] = noise.child(3).logNormal(0.8, 0.4)                        // gradient norm
+	v[4] = math.Floor(steps / 900 * k.child(4).uniform())            // skipped iterations
 	// The learning rate warms up linearly, then follows a cosine decay.
 	v[5] = 3e-4 * min(1, logged/2000) * (0.55 + 0.45*math.Cos(math.Pi*min(1, logged/200000)))
 	v[6] = j.memoryMiB / 1024

@@ -38,6 +38,7 @@ type fleetFlags struct {
 	Garbage         float64       `default:"1e-6" help:"Fraction of GPU_UTIL samples that are out of range."`
 	OnlyGPUs        bool          `name:"only-gpus" help:"Omit the training, vLLM and cooling targets."`
 	HostSeries      int           `default:"0" help:"node_exporter-like series per node."`
+	InfiniBand      bool          `name:"infiniband" help:"Add the state and errors of InfiniBand ports. Injecting port_flap implies it."`
 }
 
 func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
@@ -48,7 +49,7 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 		Profile: fleet.Profile(f.Profile), ScrapeInterval: f.Interval, CollectInterval: f.Collect,
 		Inference: f.Inference, MIG: f.MIG, Video: defaults.Video, TimeSlicing: defaults.TimeSlicing, Liquid: defaults.Liquid,
 		Failures: f.Failures, Churn: f.Churn, Rollouts: f.Rollouts, Garbage: f.Garbage,
-		NoIdleJobs: f.NoIdleJobs, WastefulTeam: f.WastefulTeam,
+		NoIdleJobs: f.NoIdleJobs, WastefulTeam: f.WastefulTeam, InfiniBand: f.InfiniBand,
 		Cooling: !f.OnlyGPUs, Training: !f.OnlyGPUs, VLLM: !f.OnlyGPUs, TargetSeries: true, HostSeries: f.HostSeries,
 	}
 	for _, s := range f.Inject {
@@ -57,6 +58,7 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 			return nil, fmt.Errorf("--inject=%s: %w", s, err)
 		}
 		cfg.Inject = append(cfg.Inject, in)
+		cfg.InfiniBand = cfg.InfiniBand || in.Kind == "port_flap"
 	}
 	return fleet.New(cfg)
 }
