@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -89,9 +90,22 @@ func (r *runner) restore(ctx context.Context) {
 	r.outbox.replace(r.notifications())
 }
 
+// HandOver makes the next ruler that evaluates a tenant's group continue with the alerts of e.
+func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.Evaluator, now time.Time) error {
+	data, err := json.Marshal(newCheckpoint(e, 0, now))
+	if err != nil {
+		return err
+	}
+	return bucket.WriteObject(ctx, bkt, checkpointPrefix+groupID(tenant, e.Group.File, e.Group.Name), data)
+}
+
 func (r *runner) snapshot() checkpoint {
-	c := checkpoint{r.progress.evaluated, r.opts.Now().UnixMilli(), map[string][]*rules.Alert{}}
-	for _, s := range r.evaluator.States {
+	return newCheckpoint(r.evaluator, r.progress.evaluated, r.opts.Now())
+}
+
+func newCheckpoint(e *rules.Evaluator, evaluated int64, now time.Time) checkpoint {
+	c := checkpoint{evaluated, now.UnixMilli(), map[string][]*rules.Alert{}}
+	for _, s := range e.States {
 		for _, a := range s.Alerts {
 			c.Alerts[s.Key] = append(c.Alerts[s.Key], a)
 		}

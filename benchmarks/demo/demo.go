@@ -2,6 +2,7 @@
 package demo
 
 import (
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
@@ -20,6 +21,13 @@ type Scenario struct{ Start time.Time }
 // midnight ends the history.
 func (s Scenario) midnight() time.Time { return s.Start.Add(-detailed).Truncate(day) }
 
+// first starts the history, which covers five weeks and the last calendar month.
+func (s Scenario) first() time.Time {
+	year, month, _ := s.Start.UTC().Date()
+	lastMonth := time.Date(year, month-1, 1, 0, 0, 0, 0, time.UTC)
+	return slices.MinFunc([]time.Time{lastMonth, s.midnight().Add(-historyDays * day)}, time.Time.Compare)
+}
+
 // Config returns the fleet: 128 GPUs in four racks. Nodes 1 to 7 train, 8 to 14 serve models, 15 transcodes video, and
 // 16 has MIG partitions.
 func (s Scenario) Config() fleet.Config {
@@ -28,6 +36,7 @@ func (s Scenario) Config() fleet.Config {
 	cfg.Inference = 0.45
 	cfg.Convention = fleet.Operator
 	cfg.Kubelet = true
+	cfg.InfiniBand = true
 	cfg.ScrapeInterval = 30 * time.Second
 	cfg.NoJitter = true
 	cfg.Garbage = 0
@@ -40,20 +49,24 @@ func (s Scenario) Config() fleet.Config {
 	}
 	ago := func(hours time.Duration) time.Time { return midnight.Add(-hours * time.Hour) }
 	// Counters are integrated from the last reboot, so a recent one makes the simulation much cheaper.
-	inject("node_down", "all", ago(historyDays*24+1), time.Minute)
+	inject("node_down", "all", s.first().Add(-time.Hour), time.Minute)
 	const worstGPU = "node-00006/3"
 	inject("memory_error", worstGPU, ago(590), 3*time.Hour)
-	inject("off_the_bus", worstGPU, ago(370), 7*time.Hour)
-	inject("off_the_bus", worstGPU, ago(205), 11*time.Hour)
-	inject("off_the_bus", worstGPU, ago(62), 14*time.Hour)
+	// These are less than seven days apart, so that the last calendar week has one.
+	inject("blocked_job", worstGPU, ago(370), 7*time.Hour)
+	inject("blocked_job", worstGPU, ago(205), 11*time.Hour)
+	inject("blocked_job", worstGPU, ago(62), 14*time.Hour)
 	inject("node_down", "node-00013", ago(470), 20*time.Hour)
 	inject("firmware", "node-00002/6", ago(300), 2*time.Hour)
 	inject("memory_error", "node-00010/1", ago(130), 4*time.Hour)
 	inject("idle", "node-00014/0", ago(100), 0)
 
 	inject("straggler", "node-00007/5", s.Start.Add(-150*time.Minute), 0)
-	inject("off_the_bus", worstGPU, s.Start.Add(-95*time.Minute), 0)
+	inject("blocked_job", worstGPU, s.Start.Add(-95*time.Minute), 0)
 	inject("coolant_loss", "r0003", s.Start.Add(-25*time.Minute), 0)
+	inject("slow_node", "node-00004", s.Start.Add(-100*time.Minute), 70*time.Minute)
+	inject("port_flap", "node-00001", s.Start.Add(-85*time.Minute), 0)
+	inject("hung_job", "node-00002", s.Start.Add(-70*time.Minute), 0)
 	return cfg
 }
 
@@ -64,11 +77,11 @@ type Period struct {
 	Step     time.Duration // The interval of the GPU model.
 }
 
-// Periods returns the five weeks up to a recent midnight, and the time from then to the start.
+// Periods returns the history up to a recent midnight, and the time from then to the start.
 func (s Scenario) Periods() []Period {
 	midnight, from := s.midnight(), s.Start.Add(-detailed)
 	return []Period{
-		s.coarse(midnight.Add(-historyDays*day), midnight, 15*time.Minute, 30*time.Minute),
+		s.coarse(s.first(), midnight, 15*time.Minute, 30*time.Minute),
 		s.coarse(midnight, from, 2*time.Minute, time.Minute),
 		{From: from, To: s.Start, Config: s.Config(), Step: time.Minute},
 	}
@@ -82,10 +95,12 @@ func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Perio
 	cfg.VLLM = false
 	cfg.Cooling = false
 	cfg.Kubelet = false
+	cfg.InfiniBand = false
 	cfg.TargetSeries = false
 	cfg.Metrics = []string{
 		"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_PROF_GR_ENGINE_ACTIVE", "DCGM_FI_DEV_FB_USED", "DCGM_FI_DEV_POWER_USAGE",
 		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_MEMORY_TEMP", "DCGM_FI_DEV_XID_ERRORS",
+		"DCGM_FI_DEV_MEM_COPY_UTIL", "DCGM_FI_DEV_SM_CLOCK",
 	}
 	return Period{From: from, To: to, Config: cfg, Step: step}
 }

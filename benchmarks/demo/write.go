@@ -26,9 +26,10 @@ import (
 )
 
 // Recorder passes the results of rules for the steps that account for a period to store.
-type Recorder func(
-	ctx context.Context, p Period, stored storage.Queryable, store func(context.Context, promql.Matrix) error,
-) error
+type Recorder func(ctx context.Context, p Period, stored storage.Queryable, store Store) error
+
+// Store appends series.
+type Store func(context.Context, promql.Matrix) error
 
 // Write uploads consecutive periods, with what record makes of them, as one block for each UTC day. This takes a
 // fraction of the time of remote write.
@@ -52,7 +53,12 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Pe
 		return tsdb.NewBlockQuerier(tsdb.NewRangeHead(head, mint, maxt), mint, maxt)
 	})
 	store := func(ctx context.Context, m promql.Matrix) error { return build.Append(ctx, head, m) }
-	for _, p := range periods {
+	from := periods[0].From
+	for i, p := range periods {
+		if i+1 < len(periods) && periods[i+1].Step == p.Step {
+			continue // Alerts would start over with each period.
+		}
+		p.From, from = from, p.To
 		if err := record(ctx, p, stored, store); err != nil {
 			return err
 		}

@@ -16,7 +16,7 @@ import (
 )
 
 type demoCommand struct {
-	Part   string `arg:"" enum:"past,live" help:"What to generate: five weeks up to the start (past), or the time since (live)."`
+	Part   string `arg:"" enum:"past,live" help:"What to generate: the weeks up to the start (past), or the time since (live)."`
 	Start  int64  `required:"" placeholder:"SECONDS" help:"Unix time at which the demo starts."`
 	Bucket string `type:"path" placeholder:"DIR" help:"Bucket directory that receives the past as blocks."`
 	URL    string `default:"http://127.0.0.1:9433" help:"Server that receives the live samples, along with its own metrics."`
@@ -35,7 +35,7 @@ func (c *demoCommand) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return demo.Write(ctx, bkt, "anonymous", scenario.Periods(), model.Record)
+	return demo.Write(ctx, bkt, "anonymous", scenario.Periods(), model.Recorder(bkt, "anonymous"))
 }
 
 func (c *demoCommand) live(ctx context.Context, scenario demo.Scenario) error {

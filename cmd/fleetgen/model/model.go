@@ -1,38 +1,79 @@
-// Package model computes the GPU model of the demo's past. A ruler could do that too, but only at its own interval,
-// which would take minutes.
+// Package model computes the GPU model and the alerts of the demo's past. A ruler could record the model too, but only
+// at its own interval, which would take minutes.
 package model
 
 import (
 	"context"
+	"math"
+	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/benchmarks/demo"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/ruler"
 )
 
-// Record is a demo.Recorder.
-func Record(
-	ctx context.Context, p demo.Period, stored storage.Queryable, store func(context.Context, promql.Matrix) error,
-) error {
+// Recorder returns a recorder that leaves the last state of the alerts in bkt, so that they go on firing in the server.
+func Recorder(bkt objstore.Bucket, tenant string) demo.Recorder {
+	return func(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) error {
+		e, err := replay(ctx, p, stored, store)
+		if err != nil {
+			return err
+		}
+		return ruler.HandOver(ctx, bkt, tenant, e, p.To)
+	}
+}
+
+// replay stores the results of the built-in rules, and returns their final state.
+func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) (*rules.Evaluator, error) {
 	cfg := gpu.DefaultConfig()
 	cfg.Interval = p.Step
 	m, err := gpu.New(cfg)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	q, err := querier.New(querier.DefaultConfig(), querier.Options{})
 	if err != nil {
-		return err
+		return nil, err
 	}
-	_, err = rules.Replay{
-		Groups: []*rules.Group{m.Group(nil).Recording()}, From: p.From.UnixMilli() + 1, To: p.To.UnixMilli(), Append: store,
+	var firings promql.Matrix
+	evaluators, err := rules.Replay{
+		Groups: []*rules.Group{m.Group(nil)}, From: p.From.UnixMilli() + 1, To: p.To.UnixMilli(), Append: store,
 		Query: func(ctx context.Context, query rules.Query) (promql.Matrix, error) {
 			return query.Exec(ctx, q.Engine(), stored)
 		},
+		OnResolve: func(_ *rules.Rule, a rules.Alert) { firings = append(firings, firing(a, p.To)) },
 	}.Run(ctx)
-	return err
+	if err != nil {
+		return nil, err
+	}
+	for _, s := range evaluators[0].States {
+		for _, a := range s.Alerts {
+			if a.State() == "firing" {
+				firings = append(firings, firing(*a, p.To))
+			}
+		}
+	}
+	return evaluators[0], store(ctx, firings)
+}
+
+// firing returns the samples of ALERTS that a ruler would have written for an alert, up to the given end.
+func firing(a rules.Alert, end time.Time) promql.Series {
+	name := labels.NewBuilder(a.Labels).Set("__name__", "ALERTS").Set("alertstate", "firing")
+	s := promql.Series{Metric: name.Labels()}
+	for t := a.FiredAt; t <= end.UnixMilli(); t += time.Minute.Milliseconds() {
+		if t == a.ResolvedAt {
+			s.Floats = append(s.Floats, promql.FPoint{T: t, F: math.Float64frombits(value.StaleNaN)})
+			break
+		}
+		s.Floats = append(s.Floats, promql.FPoint{T: t, F: 1})
+	}
+	return s
 }
