@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
@@ -30,6 +31,8 @@ type Options struct {
 	// Queriers returns the queriers that share large queries, including this one, sorted by name. It is nil outside a
 	// cluster.
 	Queriers func() []split.Querier
+	// Metadata describes the series that Varve records itself, by name.
+	Metadata map[string]metadata.Metadata
 	// Memory is shared by the budgets of all requests, and provides the tenants' limits. It defaults to twice
 	// Config.MaxMemory, without such limits.
 	Memory *budget.Pool

@@ -74,10 +74,18 @@ var FamilySuffixes = map[model.MetricType][]string{
 	model.MetricTypeGaugeHistogram: {"_bucket", "_sum", "_count", "_gsum", "_gcount"},
 }
 
-// Metadata is like Ingesters.Metadata. It has no labels, so a restriction permits that of the metrics of which the
-// ingesters hold a permitted series.
+// Metadata adds Options.Metadata to Ingesters.Metadata. It has no labels, so a restriction permits that of the metrics
+// of which the ingesters hold a permitted series.
 func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[string][]metadata.Metadata, error) {
 	all, incomplete := q.stores.ingesters.Metadata(ctx, tenantID, family)
+	for name, m := range q.opts.Metadata {
+		if all == nil {
+			all = map[string][]metadata.Metadata{}
+		}
+		if family == "" || family == name {
+			all[name] = []metadata.Metadata{m}
+		}
+	}
 	if !tenant.RestrictionFromContext(ctx).Applies() || len(all) == 0 {
 		return all, incomplete
 	}

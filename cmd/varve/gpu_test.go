@@ -83,6 +83,9 @@ func TestGPUCommands(t *testing.T) {
 	s.waitModel(t, `sum(varve:gpu_workload_busy_ratio) == 1.5`)
 	s.waitModel(t, `sum(varve:gpu_workload_busy_ratio) == 0.5`, "Authorization", "Bearer token")
 	s.waitModel(t, `ALERTS{alertname="GPUNeedsReset", alertstate="firing", uuid="0"}`)
+	_, body := s.send(t, http.MethodGet, "/api/v1/metadata?metric=varve:gpu_energy_joules_total")
+	require.JSONEq(t, `{"status": "success", "data": {"varve:gpu_energy_joules_total": [
+		{"type": "counter", "unit": "joules", "help": "Energy since the driver was loaded."}]}}`, body)
 
 	_, err := gpu("retire", "--node=n1")
 	require.EqualError(t, err, "no selected GPU is missing")

@@ -27,6 +27,7 @@ import (
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -229,7 +230,12 @@ func (s *server) initBucketStore() (err error) {
 
 func (s *server) initQuerier() error {
 	s.queries.AddCache(s.bucketStore.Reader().CachedBytes)
+	described, err := gpu.Metadata()
+	if err != nil {
+		return err
+	}
 	options := querier.Options{
+		Metadata:   described,
 		Ingesters:  s.ingester,
 		Bucket:     s.bucketStore,
 		LostRanges: s.lostRanges,

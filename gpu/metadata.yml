@@ -1,0 +1,61 @@
+# The help of each series of the model, by its name without "varve:". The type and the unit follow from the name.
+# docs/reference/gpu-model.md has the labels and the details.
+
+gpu_info: 1 for each GPU in the inventory, even if it is missing.
+gpu_healthy: 1, or 0 while the GPU has a fault.
+gpu_fault_timestamp_seconds: When a current fault of the GPU began.
+gpu_xid_timestamp_seconds: When the GPU's last XID was first seen.
+gpu_model_timestamp_seconds: Time of the last evaluation of a shard of the GPU model.
+gpu_model_reporting_gpus: GPUs that report.
+gpu_model_skipped_series: Series of GPU exporters that identify no GPU.
+gpu_model_failed_reads: Queries of the tenant's own sources that failed.
+gpu_model_job_host_timestamp_seconds: When a set of pods last ran a Slurm job.
+
+gpu_utilization_ratio: Fraction of the time in which a kernel ran.
+gpu_tensor_activity_ratio: Fraction of cycles in which the tensor cores were active.
+gpu_memory_used_bytes: GPU memory in use.
+gpu_memory_total_bytes: Size of the GPU's memory.
+gpu_power_watts: Power of the board.
+gpu_energy_joules_total: Energy since the driver was loaded.
+gpu_clock_hertz: Clock of the compute units.
+gpu_temperature_celsius: Temperature of the die.
+gpu_memory_temperature_celsius: Temperature of the memory.
+
+gpu_temperature_headroom_celsius: Distance of the die's temperature from its limit, while it is close.
+gpu_memory_temperature_headroom_celsius: Distance of the memory's temperature from its limit, while it is close.
+gpu_thermal_throttling_ratio: Fraction of the time in which heat lowered the clock, if any.
+gpu_recent_corrected_ecc_errors: Recently corrected memory errors, if any.
+gpu_uncorrected_ecc_errors: Uncorrectable memory errors since the last reset, if any.
+gpu_recent_uncorrectable_remapped_rows: Memory rows recently remapped after uncorrectable errors, if any.
+gpu_row_remap_pending: 1 while a faulty memory row is still to be replaced.
+gpu_row_remap_failed: 1 if a faulty memory row could not be replaced.
+gpu_failed_check: 1 for each health check that the GPU fails.
+gpu_recent_pcie_replays: Recently repeated PCIe transfers, if any.
+gpu_pcie_width_ratio: Fraction of the PCIe lanes in use, if it is below 1.
+gpu_recent_link_errors: The largest of the recent NVLink error counts, if any.
+
+gpu_allocated: 1 if a workload holds any part of the GPU, and otherwise 0.
+gpu_workload_share_ratio: Fraction of the GPU that a workload holds.
+gpu_workload_busy_ratio: A workload's share of the GPU times its utilization.
+gpu_workload_power_watts: A workload's share of the GPU's power.
+
+scheduler_gpus: GPUs as the scheduler counts them, by state.
+scheduler_queued_jobs: Pending Slurm jobs.
+rack_gpu_temperature_celsius: Average temperature of the rack's GPUs.
+rack_gpu_power_watts: Average power of the rack's GPUs.
+rack_cooling_fault: 1 while the rack's cooling appears to have failed.
+node_reporting_gpus: GPUs of the node that are not missing.
+node_hot_gpus: GPUs of the node that are near a temperature limit, if any.
+node_frozen_gpus: GPUs of the node whose readings are frozen without an XID, if any.
+node_silent_gpus: GPUs of a node on which all are missing.
+cluster_silent_nodes: Nodes of a cluster in which all are silent.
+
+ledger_gpu_seconds: Time of a GPU in each state during one step. Add it up with sum_over_time.
+ledger_gpu_joules: Energy of a GPU in each state during one step. Add it up with sum_over_time.
+ledger_gpu_failures: 1 at the step at which a GPU fails. Add it up with sum_over_time.
+ledger_workload_seconds: GPU time of a workload in each state during one step. Add it up with sum_over_time.
+ledger_team_seconds: GPU time of a team in each state during one step. Add it up with sum_over_time.
+ledger_team_joules: GPU energy of a team in each state during one step. Add it up with sum_over_time.
+ledger_rack_seconds: GPU time of a rack in each state during one step. Add it up with sum_over_time.
+ledger_stranded_seconds: Free GPU time in nodes that are in use, during one step. Add it up with sum_over_time.
+ledger_recorded_seconds: Length of each recorded step.
