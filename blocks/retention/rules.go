@@ -37,10 +37,13 @@ const minPeriod = 24 * time.Hour
 // Rules is an ordered list in which the first matching rule applies. Series that match no rule are kept indefinitely.
 type Rules []Rule
 
-// Parse parses rules such as `up{job="a"} raw 7d, 1h 1y`: a PromQL selector and periods. Errors identify the rule
-// and the position within it.
+// Parse parses rules such as `up{job="a"} raw 7d, 1h 1y`: a PromQL selector and periods. A period alone keeps all
+// samples for that long. Errors identify the rule and the position within it.
 func Parse(texts []string) (rules Rules, err error) {
 	for i, text := range texts {
+		if _, err := model.ParseDuration(text); err == nil || text == "forever" {
+			text = "{} raw " + text
+		}
 		r, pos, err := parse(text)
 		if err != nil {
 			return nil, series.Errorf(series.Invalid, "rule %d, %s: at %q: %w", i+1, text, text[pos:], err)
@@ -62,7 +65,7 @@ func parse(text string) (r Rule, pos int, err error) {
 		return r, start, fmt.Errorf("%s is ambiguous: write %[1]s{...} for a metric; a tenant's rules go into its section "+
 			"of the limits file", name)
 	case !strings.ContainsAny(strings.Split(rest, ",")[0], " \t"):
-		return r, start, errors.New(`expected a selector and periods, such as 'up{job="a"} raw 30d' or '{} raw 1y'`)
+		return r, start, errors.New(`expected a selector and periods, such as 'up{job="a"} raw 30d', or just 1y`)
 	}
 	if r.matchers, err = (promparser.Parser{}).ParseMetricSelector(text[start:end]); err != nil {
 		return r, start, err

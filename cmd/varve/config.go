@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -31,8 +32,8 @@ type configCheckCmd struct {
 }
 
 func (*configCheckCmd) Help() string {
-	return `Validates keys, values, listen addresses and the limits, credentials and rule files without opening a port or
-contacting the bucket. The object store configuration, node names and peer addresses are checked only at startup.
+	return `Validates keys, values, listen addresses and the object store, limits, credentials and rule files without
+opening a port or contacting the bucket. Node names and peer addresses are checked only at startup.
 
 Examples:
 
@@ -50,7 +51,7 @@ func (c *configCheckCmd) Run(e cli.Env) error {
 	}
 	cmds, _, err := parse(args, e.Stdout, e.Stderr)
 	if err == nil {
-		err = cmds.Serve.validateComponents()
+		err = cmds.Serve.validateComponents(e.Ctx)
 	}
 	if err == nil {
 		_, err = fmt.Fprintln(e.Stdout, subject, "is valid")
@@ -59,7 +60,7 @@ func (c *configCheckCmd) Run(e cli.Env) error {
 }
 
 // validateComponents validates the configuration of every enabled component without creating the component.
-func (f *serveCmd) validateComponents() error {
+func (f *serveCmd) validateComponents(ctx context.Context) error {
 	errs := []error{f.validateWeb()}
 	if f.roles.Writes() {
 		errs = append(errs, f.distributorConfig().Validate())
@@ -84,10 +85,7 @@ func (f *serveCmd) validateComponents() error {
 	check("web.listen-address", f.Web.ListenAddress, validateAddress)
 	check("auth.credentials-file", f.Auth.CredentialsFile, validateCredentialsFile)
 	check("rules.dir", f.Rules.Dir, f.validateRulesDir)
-	check("objstore.config-file", f.ObjstoreConfigFile, func(path string) error {
-		_, err := os.Stat(path)
-		return cli.WithoutPath(err)
-	})
+	check("objstore.config-file", f.ObjstoreConfigFile, func(string) error { return f.CheckBucket(ctx) })
 	if f.clustered() {
 		check("grpc.listen-address", f.GRPC.ListenAddress, validateAddress)
 		check("gossip.listen-address", f.Gossip.ListenAddress, validateAddress)

@@ -39,7 +39,7 @@ func TestDefaults(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:9433", f.Web.ListenAddress)
 	require.Equal(t, "data", filepath.Base(f.StoragePath))
-	require.NoError(t, f.validateComponents())
+	require.NoError(t, f.validateComponents(t.Context()))
 	require.Equal(t, "168h0m0s", f.flagValues["ingester.out-of-order-time-window"])
 }
 
@@ -123,7 +123,7 @@ func TestRequestLimitFitsInflightLimit(t *testing.T) {
 	}
 	f, err := parseServe(t, "", "--write.max-inflight-bytes=64MiB")
 	require.NoError(t, err)
-	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents()) // 64 MiB given, 121 MiB needed.
+	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents(t.Context())) // 64 MiB given, 121 MiB needed.
 }
 
 func TestTenantReplicaLabels(t *testing.T) {

@@ -31,14 +31,21 @@ type commands struct {
 	} `cmd:"" help:"Work with configuration files."`
 	Version    versionCmd    `cmd:"" help:"Print the version."`
 	Completion completionCmd `cmd:"" help:"Print a shell completion script."`
+	Help       helpCmd       `cmd:"" help:"Describe a command."`
 
 	VersionFlag kong.VersionFlag `name:"version" help:"Print the version and exit."`
 }
 
 const description = `Varve is a long-term metrics store for GPU fleets.
 
-Without arguments, it runs a complete store on 127.0.0.1:9433 and keeps its data in ./data. Run "varve serve --help"
+Without arguments, it runs a complete store on 127.0.0.1:9433 and keeps its data in ./data. Run "varve help serve"
 for the server's flags.`
+
+type helpCmd struct {
+	Command []string `arg:"" optional:"" help:"The command, such as bucket ls."`
+}
+
+func (c *helpCmd) Run(e cli.Env) error { return run(e, append(c.Command, "--help")) }
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)

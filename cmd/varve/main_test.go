@@ -5,11 +5,13 @@ import (
 	"encoding/json"
 	"io"
 	"os"
+	"reflect"
 	"runtime/debug"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/alecthomas/kong"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
@@ -69,6 +71,9 @@ func TestHelp(t *testing.T) {
 	} {
 		out, err := execute(t, append(strings.Fields(command), "--help")...)
 		require.NoError(t, err, command)
+		same, err := execute(t, strings.Fields("help "+command)...)
+		require.NoError(t, err, command)
+		require.Equal(t, out, same)
 		for _, text := range want {
 			require.Contains(t, out, text, command)
 		}
@@ -77,6 +82,78 @@ func TestHelp(t *testing.T) {
 			require.LessOrEqual(t, len(line), 121, line)
 		}
 	}
+}
+
+func TestHelpForUnknownCommand(t *testing.T) {
+	for _, command := range []string{"improt", "bucket lss"} {
+		_, err := execute(t, strings.Fields("help "+command)...)
+		require.ErrorContains(t, err, "unexpected argument")
+	}
+}
+
+func TestDurations(t *testing.T) {
+	count := 0
+	require.NoError(t, kong.Visit(newParser(&commands{}).Model, func(node kong.Visitable, next kong.Next) error {
+		if f, ok := node.(*kong.Flag); ok && f.Target.Type() == reflect.TypeFor[time.Duration]() {
+			require.NoError(t, f.Parse(kong.Scan("1y2w3d"), f.Target), f.Name)
+			require.Equal(t, 382*24*time.Hour, f.Target.Interface(), f.Name)
+			count++
+		}
+		return next(nil)
+	}))
+	require.Greater(t, count, 20)
+
+	for _, arg := range []string{
+		"--retention=1y", writeConfig(t, "retention: 2w"), writeConfig(t, "{retention: [7d], gpu.expiry: 2w}"),
+		"--limits.file=" + writeConfig(t, "tenants: {a: {retention: 1y, max_query_length: 2w}}"),
+	} {
+		_, err := execute(t, "config", "check", arg)
+		require.NoError(t, err, arg)
+	}
+	_, err := execute(t, "config", "check", "--retention=1h")
+	require.ErrorContains(t, err, "at least 1d")
+}
+
+func TestConfigCheckOfBuckets(t *testing.T) {
+	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", "")
+	dir := t.TempDir()
+	check := func(config string) error {
+		_, err := execute(t, "config", "check", "--storage.path="+dir, "--objstore.config-file="+writeConfig(t, config))
+		return err
+	}
+	const s3, azure = "S3, config: {bucket: varve, endpoint: s3.invalid", "AZURE, config: {storage_account: a, container: c"
+	for config, want := range map[string]string{
+		s3:                                  "",
+		s3 + ", access_key: key":            "secret_key",
+		s3 + ", buckte: a":                  "line 1",
+		s3 + ", sse_config: {type: none}":   "SSE",
+		s3 + "/path":                        "Endpoint",
+		"S3, config: {bucket: varve":        "no s3 endpoint",
+		"S3, config: {endpoint: s3.invalid": "Bucket name",
+		"GCS, config: {bucket: varve":       "",
+		"GCS, config: {":                    "bucket name",
+		"GCS, config: {bucket: varve, service_account: nonsense": "credentials",
+		azure + ", storage_create_container: true":               "",
+		azure + ", storage_account_key: not-base64":              "decode account key",
+		"AZURE, config: {storage_account: a":                     "container",
+		"FILESYSTEM, config: {directory: " + dir + "/new/bucket": "",
+		"FILESYSTEM, config: {directory: main.go/bucket":         "not a directory",
+		"FILESYSTEM, config: {":                                  "directory is missing",
+		"SWIFT, config: {":                                       "type must be",
+	} {
+		if err := check("{type: " + config + "}}"); want == "" {
+			require.NoError(t, err, config)
+		} else {
+			require.ErrorContains(t, err, want, config)
+		}
+	}
+	require.NoDirExists(t, dir+"/new")
+	for _, kind := range []string{"S3", "GCS", "AZURE", "FILESYSTEM"} {
+		require.Error(t, check("type: "+kind), kind)
+	}
+
+	require.NoError(t, os.WriteFile(dir+"/bucket-id", []byte("other"), 0o666))
+	require.ErrorContains(t, check("{type: FILESYSTEM, config: {directory: "+dir+"}}"), "is it mounted?")
 }
 
 func TestVersion(t *testing.T) {

@@ -63,7 +63,7 @@ func Open(ctx context.Context, data []byte) (*Client, error) {
 	}
 	client, err := openProvider(ctx, cfg)
 	if err != nil {
-		return nil, fmt.Errorf("open %s bucket: %w", cfg.kind, cfg.redact(err))
+		return nil, err
 	}
 	client.Location = cfg.kind + " " + client.Name()
 	client.Endpoint = strings.Trim(cfg.public["storage_account"]+"."+cfg.public["endpoint"], ".")
@@ -90,13 +90,10 @@ func openProvider(ctx context.Context, cfg *config) (*Client, error) {
 	case "AZURE":
 		bkt, err = azure.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", nil)
 	default:
-		if cfg.public["directory"] == "" {
-			return nil, errors.New("config.directory is missing")
-		}
 		return OpenDir(cfg.public["directory"])
 	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("open %s bucket: %w", cfg.kind, cfg.redact(err))
 	}
 	return &Client{Bucket: resumingBucket{redactingBucket{bkt, cfg.redactor}}}, nil
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/minio/minio-go/v7/pkg/s3utils"
 	"github.com/thanos-io/objstore/providers/azure"
 	"github.com/thanos-io/objstore/providers/filesystem"
 	"github.com/thanos-io/objstore/providers/gcs"
@@ -69,9 +70,13 @@ func parseConfig(data []byte) (*config, error) {
 	// The providers parse their part themselves. Decoding it here first gives errors the line numbers of the file.
 	switch cfg.kind {
 	case "FILESYSTEM":
-		_, err = decodeConfig[filesystem.Config](data)
+		if _, err = decodeConfig[filesystem.Config](data); err == nil && cfg.public["directory"] == "" {
+			err = errors.New("config.directory is missing")
+		}
 	case "S3":
-		_, err = decodeConfig[s3.Config](data)
+		if _, err = decodeConfig[s3.Config](data); err == nil {
+			err = s3utils.CheckValidBucketName(cfg.public["bucket"]) // The client would check it only with each request.
+		}
 	case "GCS":
 		_, err = decodeConfig[gcs.Config](data)
 	case "AZURE":

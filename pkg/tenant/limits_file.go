@@ -174,6 +174,9 @@ func parseNumber[T int | float64](value *yaml.Node) (T, error) {
 }
 
 func parseRetention(list *yaml.Node) (rules []string, err error) {
+	if _, err := parseDuration(list); err == nil {
+		return []string{list.Value}, nil
+	}
 	if list.Kind != yaml.SequenceNode {
 		return nil, errors.New("expected a list of rules")
 	}

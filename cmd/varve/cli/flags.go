@@ -34,13 +34,24 @@ func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
 		err = os.MkdirAll(f.StoragePath, 0o777)
 	}
 	if err == nil {
-		err = bkt.CheckIdentity(filepath.Join(f.StoragePath, "bucket-id"))
+		err = bkt.CheckIdentity(f.bucketIDFile())
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
 	}
 	return bkt, nil
 }
+
+// CheckBucket returns the errors of --objstore.config-file that show without a request or a change to any file.
+func (f *StorageFlags) CheckBucket(ctx context.Context) error {
+	config, err := os.ReadFile(f.ObjstoreConfigFile)
+	if err != nil {
+		return WithoutPath(err)
+	}
+	return bucket.Check(ctx, config, f.bucketIDFile())
+}
+
+func (f *StorageFlags) bucketIDFile() string { return filepath.Join(f.StoragePath, "bucket-id") }
 
 // WithoutPath removes the path from an error of package os. A user may have passed a file's secret content instead.
 func WithoutPath(err error) error {
@@ -73,7 +84,7 @@ func (f *DedupFlags) ReplicaLabelsOf(tenant string) []string {
 type RetentionFlags struct {
 	LimitsFile    string   `name:"limits.file" type:"path" placeholder:"FILE" group:"Limits" help:"YAML file of limits, retention and relabeling rules per tenant, which override the flags. It is reloaded when it changes, on SIGHUP and on POST /-/reload."`
 	MetricAliases []string `name:"query.metric-aliases" group:"Queries" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"Aliases for renamed metrics, such as dcgm,new_bytes=old_kb*1024. A query for either name returns the samples of both, converted to that name's unit. dcgm stands for the metrics and labels renamed by dcgm-exporter. Empty to disable."`
-	Retention     []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', for tenants without rules in --limits.file. Repeat the flag for several rules; the first that matches a series applies. The 5m resolution is kept only if the rule lists it. The 1h resolution is kept at least as long as any other. Series that match no rule are kept indefinitely."`
+	Retention     []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as 1y for all series or '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', for tenants without rules in --limits.file. Repeat the flag for several rules; the first that matches a series applies. The 5m resolution is kept only if the rule lists it. The 1h resolution is kept at least as long as any other. Series that match no rule are kept indefinitely."`
 }
 
 // ParseAliases returns the pairs of --query.metric-aliases.
