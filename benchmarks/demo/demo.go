@@ -11,6 +11,8 @@ import (
 const (
 	day         = 24 * time.Hour
 	historyDays = 35
+	// workloadDays is how much of the history has the metrics of training jobs and vLLM. It covers the last week.
+	workloadDays = 14
 	// detailed is how long before the start all metrics are scraped at the live interval.
 	detailed = 3 * time.Hour
 )
@@ -75,13 +77,18 @@ type Period struct {
 	From, To time.Time
 	Config   fleet.Config
 	Step     time.Duration // The interval of the GPU model.
+	// Sparse keeps only those samples of training jobs and vLLM that the model reads.
+	Sparse bool
 }
 
 // Periods returns the history up to a recent midnight, and the time from then to the start.
 func (s Scenario) Periods() []Period {
 	midnight, from := s.midnight(), s.Start.Add(-detailed)
+	oldest := s.coarse(s.first(), midnight.Add(-workloadDays*day), 15*time.Minute, 30*time.Minute)
+	oldest.Config.Training, oldest.Config.VLLM = false, false
 	return []Period{
-		s.coarse(s.first(), midnight, 15*time.Minute, 30*time.Minute),
+		oldest,
+		s.coarse(oldest.To, midnight, 15*time.Minute, 30*time.Minute),
 		s.coarse(midnight, from, 2*time.Minute, time.Minute),
 		{From: from, To: s.Start, Config: s.Config(), Step: time.Minute},
 	}
@@ -91,8 +98,6 @@ func (s Scenario) Periods() []Period {
 func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Period {
 	cfg := s.Config()
 	cfg.ScrapeInterval = interval
-	cfg.Training = false
-	cfg.VLLM = false
 	cfg.Cooling = false
 	cfg.Kubelet = false
 	cfg.InfiniBand = false
@@ -102,5 +107,5 @@ func (s Scenario) coarse(from, to time.Time, interval, step time.Duration) Perio
 		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_MEMORY_TEMP", "DCGM_FI_DEV_XID_ERRORS",
 		"DCGM_FI_DEV_MEM_COPY_UTIL", "DCGM_FI_DEV_SM_CLOCK",
 	}
-	return Period{From: from, To: to, Config: cfg, Step: step}
+	return Period{From: from, To: to, Config: cfg, Step: step, Sparse: true}
 }

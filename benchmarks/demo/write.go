@@ -7,6 +7,7 @@ import (
 	"os"
 	"runtime"
 	"slices"
+	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/histogram"
@@ -92,8 +93,12 @@ func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
 			app.builder = labels.NewScratchBuilder(0)
 			// One earlier scrape tells which series need a staleness marker in the first.
 			s := f.NewScraper(&f.Targets()[i], 0, p.From.Add(-p.Config.ScrapeInterval).UnixMilli())
-			for s.At() < p.To.UnixMilli() {
-				s.Scrape(app)
+			if p.Sparse && f.Targets()[i].Kind != fleet.NodeTarget {
+				scrapeSparsely(s, p, app)
+			} else {
+				for s.At() < p.To.UnixMilli() {
+					s.Scrape(app)
+				}
 			}
 			return errors.Join(app.err, app.Commit(), ctx.Err())
 		})
@@ -101,10 +106,32 @@ func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
 	return group.Wait()
 }
 
+// scrapeSparsely scrapes a workload just often enough for its rates over two and five minutes at each step.
+func scrapeSparsely(s *fleet.Scraper, p Period, app *appender) {
+	app.only = []string{
+		"megatron_training_loss", "megatron_training_tokens_per_sec_per_second",
+		"vllm:generation_tokens_total", "vllm:num_requests_waiting", "vllm:kv_cache_usage_perc",
+	}
+	for _, name := range []string{
+		"megatron_training_step_duration_ms_milliseconds", "train_checkpoint_duration_seconds",
+		"vllm:time_to_first_token_seconds", "vllm:e2e_request_latency_seconds",
+	} {
+		app.only = append(app.only, name+"_sum", name+"_count")
+	}
+	for step := p.From.Truncate(p.Step).Add(p.Step); !step.After(p.To); step = step.Add(p.Step) {
+		for _, ago := range []time.Duration{290 * time.Second, 110 * time.Second, time.Second} {
+			if ago < p.Step {
+				s.ScrapeAt(step.Add(-ago).UnixMilli(), app)
+			}
+		}
+	}
+}
+
 // appender implements fleet.Appender.
 type appender struct {
 	storage.Appender
 	from    int64
+	only    []string                     // The metrics to keep, or nil for all.
 	refs    map[string]storage.SeriesRef // By encoded labels.
 	builder labels.ScratchBuilder
 	err     error
@@ -117,10 +144,10 @@ func (a *appender) Histogram(ls series.LabelBytes, _, t int64, h *histogram.Hist
 }
 
 func (a *appender) add(encoded series.LabelBytes, t int64, v float64, h *histogram.Histogram) {
-	ref, known := a.refs[string(encoded)]
-	if t < a.from || a.err != nil {
+	if t < a.from || a.err != nil || a.only != nil && !slices.Contains(a.only, string(encoded.Get("__name__"))) {
 		return
 	}
+	ref, known := a.refs[string(encoded)]
 	ls := labels.EmptyLabels()
 	if !known {
 		ls = series.LabelBytes(slices.Clone(encoded)).Labels(&a.builder)

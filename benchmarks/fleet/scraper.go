@@ -67,8 +67,12 @@ func (s *Scraper) jitter() int64 {
 
 // Scrape performs the next scrape.
 func (s *Scraper) Scrape(app Appender) {
-	t := s.nextAt
+	s.ScrapeAt(s.nextAt, app)
 	s.schedule(s.scheduledAt + s.fleet.cfg.ScrapeInterval.Milliseconds())
+}
+
+// ScrapeAt performs a scrape outside the schedule. t must not precede the last one.
+func (s *Scraper) ScrapeAt(t int64, app Appender) {
 	up := s.src.refresh(t)
 	var current []*group
 	if up {
