@@ -10,6 +10,7 @@ gpu_model_reporting_gpus: GPUs that report.
 gpu_model_skipped_series: Series of GPU exporters that identify no GPU.
 gpu_model_failed_reads: Queries of the tenant's own sources that failed.
 gpu_model_job_host_timestamp_seconds: When a set of pods last ran a Slurm job.
+gpu_model_idle_power_watts: Median power of the empty GPUs of a model.
 
 gpu_utilization_ratio: Fraction of the time in which a kernel ran.
 gpu_tensor_activity_ratio: Fraction of cycles in which the tensor cores were active.
@@ -38,6 +39,9 @@ gpu_allocated: 1 if a workload holds any part of the GPU, and otherwise 0.
 gpu_workload_share_ratio: Fraction of the GPU that a workload holds.
 gpu_workload_busy_ratio: A workload's share of the GPU times its utilization.
 gpu_workload_power_watts: A workload's share of the GPU's power.
+gpu_activity_timestamp_seconds: When a GPU that may be stalled or blocked last worked, or when the failure occurred.
+workload_ignores_stalls: 1 for each workload that has opted out of the alert for stalls.
+node_workload_clock_hertz: Clock of a workload's slowest busy GPU on the node.
 
 scheduler_gpus: GPUs as the scheduler counts them, by state.
 scheduler_queued_jobs: Pending Slurm jobs.
