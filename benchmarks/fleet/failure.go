@@ -55,7 +55,7 @@ const (
 	blockedJob
 	// slowNode lowers the clocks of a node, and with them the pace of its training job.
 	slowNode
-	// portFlap takes the node's first InfiniBand port down for a moment, every few minutes.
+	// portFlap takes the node's first InfiniBand port down for a moment, every few minutes. See Config.InfiniBand.
 	portFlap
 )
 

@@ -56,8 +56,6 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 		return errors.New("kind cannot affect a single GPU")
 	case !oneGPU && (x.Kind == straggler || x.Kind == blockedJob):
 		return errors.New("kind needs a single GPU")
-	case x.Kind == portFlap && !f.cfg.InfiniBand:
-		return errors.New("fleet has no InfiniBand metrics")
 	}
 	matches := func(full, cluster string) bool { return name == "all" || name == full || cluster+"-"+name == full }
 	found := false

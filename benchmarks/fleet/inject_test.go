@@ -76,7 +76,6 @@ func TestInject(t *testing.T) {
 			f := testFleet(t, func(c *Config) {
 				healthy(c)
 				c.Profile, c.Liquid, c.ScrapeInterval = H100Full, 0, 5*time.Minute
-				c.InfiniBand = true
 				c.Inject = []Injection{{
 					Kind: kind, Target: cmp.Or(tt.target, "node-00002/3"), XID: tt.xid,
 					Start: time.UnixMilli(testTime), Duration: 3 * time.Hour,
@@ -172,7 +171,6 @@ func TestInvalidInjections(t *testing.T) {
 		"XID must be":     {Kind: "xid", Target: "node-00002"},
 		"partitioned":     {Kind: "idle", Target: "node-00010"},
 		"neighbor":        {Kind: "hung_job", Target: "node-00009"},
-		"no InfiniBand":   {Kind: "port_flap", Target: "node-00002"},
 		"another failure": {Kind: "hang", Target: "r0001"},
 	} {
 		c := DefaultConfig()
