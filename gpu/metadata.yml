@@ -8,6 +8,7 @@ gpu_xid_timestamp_seconds: When the GPU's last XID was first seen.
 gpu_model_timestamp_seconds: Time of the last evaluation of a shard of the GPU model.
 gpu_model_reporting_gpus: GPUs that report.
 gpu_model_skipped_series: Series of GPU exporters that identify no GPU.
+gpu_model_unmatched_series: Series of training jobs and inference servers that match no workload.
 gpu_model_failed_reads: Queries of the tenant's own sources that failed.
 gpu_model_job_host_timestamp_seconds: When a set of pods last ran a Slurm job.
 gpu_model_idle_power_watts: Median power of the empty GPUs of a model.
@@ -53,6 +54,25 @@ node_hot_gpus: GPUs of the node that are near a temperature limit, if any.
 node_frozen_gpus: GPUs of the node whose readings are frozen without an XID, if any.
 node_silent_gpus: GPUs of a node on which all are missing.
 cluster_silent_nodes: Nodes of a cluster in which all are silent.
+
+port_link_downs: Times that the port's link went down during one step, if any.
+port_errors: Errors of the port during one step, by kind, if any.
+port_down: 1 while a port that was active is down.
+port_expected_rate_bytes_per_second: The earlier rate of a port, while it runs below it.
+coolant_flow_liters_per_minute: Flow through the coolant loop.
+coolant_supply_temperature_celsius: Temperature at which the coolant reaches the rack.
+coolant_return_temperature_celsius: Temperature at which the coolant leaves the rack.
+coolant_leak: Present while a sensor detects a leak.
+
+workload_step_seconds: Mean duration of recent training steps.
+workload_tokens_per_second: Tokens that the workload trains on or generates.
+workload_loss: Training loss.
+workload_loss_not_finite: 1 while the training loss is NaN or infinite.
+workload_checkpoint_seconds: Duration of a checkpoint that has just ended.
+workload_first_token_seconds: Mean time to the first token of recent requests.
+workload_request_seconds: Mean duration of recent requests.
+workload_waiting_requests: Requests in the queues of all replicas.
+workload_kv_cache_ratio: Fraction of the KV cache in use, in the fullest replica.
 
 ledger_gpu_seconds: Time of a GPU in each state during one step. Add it up with sum_over_time.
 ledger_gpu_joules: Energy of a GPU in each state during one step. Add it up with sum_over_time.
