@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs Varve with a simulated fleet of 128 GPUs: five weeks of history, followed by live samples. The scenario is in
+# Runs Varve with a simulated fleet of 128 GPUs: up to two months of history, followed by live samples. The scenario is in
 # benchmarks/demo. Each run starts over, so that its incidents are current.
 #
 #   LISTEN  HTTP listen address (default 127.0.0.1:9433)
@@ -28,7 +28,7 @@ stop() {
 trap stop EXIT
 
 rm -rf "$data/store" "$log"
-echo "Simulating five weeks of a GPU fleet, and computing their ledger. This takes up to a minute..."
+echo "Simulating a GPU fleet since the start of last month, with its ledger and alerts..."
 GOGC=400 "$bin/fleetgen" demo past --start="$start" --bucket="$data/store/bucket"
 
 # The lookback delta spans the interval of the GPU model in the history.
@@ -44,12 +44,12 @@ cat <<END
 
 Varve is running at $url (after $SECONDS s). Some things to find out:
 
-  Which rack is overheating?
-  Which team wasted the most GPU-hours last week?
-  Which GPU should be replaced?
-  When does the cluster run out of GPUs?
+  Why did diffusion-xl-pretrain-tgjh7 slow down in the last two hours?
+  Which job hangs, and which rack is overheating?
+  What did last week's failures cost, and which node should be drained?
+  What does the team robotics owe for last month?
 
-The last three are also in: $bin/varve capacity --range=last-week --url=$url
+Costs are also in: $bin/varve capacity --range=last-week --url=$url
 For Grafana, add the address as a Prometheus data source, and import deploy/grafana/dashboards.
 The log is in $log. Press Ctrl-C to stop.
 END

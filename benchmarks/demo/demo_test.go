@@ -1,6 +1,7 @@
 package demo
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -36,6 +37,12 @@ func TestStory(t *testing.T) {
 			}
 		}
 		require.Less(t, allocated, s.Config().Demand.Level-0.1, s.Start)
+		today := s.Start.Truncate(day)
+		require.False(t, first.After(today.AddDate(0, 0, 1-today.Day()).AddDate(0, -1, 0)), "it lacks the last month")
+		monday := s.Start.Truncate(7 * day) // The zero time is a Monday.
+		require.True(t, slices.ContainsFunc(s.Config().Inject, func(in fleet.Injection) bool {
+			return in.Kind == "blocked_job" && in.Start.After(monday.Add(-7*day)) && in.Start.Before(monday.Add(-time.Hour))
+		}), "%s: no job was blocked last week", s.Start)
 		hot := 0
 		for _, gpu := range f.GPUs(s.Start.UnixMilli()) {
 			if gpu.Rack == "gpu-eu-01-r0003" && gpu.Celsius >= 84 {

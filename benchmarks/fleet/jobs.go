@@ -372,7 +372,7 @@ func (j *job) busySeconds(t int64) float64 {
 // checkpoints returns the number of checkpoints completed by t.
 func (j *job) checkpoints(t int64) int64 {
 	elapsed := t - j.readyAt()
-	if j.kind != jobTraining || elapsed < 0 {
+	if j.kind != jobTraining || elapsed < 0 || j.checkpointDuration == 0 {
 		return 0
 	}
 	return elapsed / j.checkpointInterval

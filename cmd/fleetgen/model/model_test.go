@@ -1,0 +1,91 @@
+package model
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/benchmarks/demo"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/querier"
+)
+
+// The jobs of the incidents have the same names on any day.
+const (
+	hung           = "llm-7b-pretrain-8brwh"
+	blocked        = "llm-7b-pretrain-fvvjs"
+	blockedEarlier = "diffusion-xl-pretrain-bpv8c"
+	slow           = "diffusion-xl-pretrain-tgjh7" // The README and scripts/demo.sh name it.
+)
+
+// TestDemo checks that each incident in the last three days of the demo gives its state and alerts, and nothing else
+// does.
+func TestDemo(t *testing.T) {
+	start := time.Date(2026, 11, 2, 4, 0, 0, 0, time.UTC)
+	periods := demo.Scenario{Start: start}.Periods()[1:]
+	periods[0].From = periods[0].To.Add(-72 * time.Hour)
+	bkt := objstore.NewInMemBucket()
+	record := func(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) error {
+		err := Recorder(bkt, "demo")(ctx, p, stored, store)
+		if err == nil && p.To.Equal(start) {
+			checkStory(t, stored, start)
+		}
+		return err
+	}
+	require.NoError(t, demo.Write(t.Context(), bkt, "demo", periods, record))
+}
+
+func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
+	q, err := querier.New(querier.DefaultConfig(), querier.Options{})
+	require.NoError(t, err)
+	// by returns the result of an expression by the values of some labels.
+	by := func(expr string, names ...string) map[string]float64 {
+		m, err := rules.Query{Expr: expr, Steps: rules.At(start.UnixMilli())}.Exec(t.Context(), q.Engine(), stored)
+		require.NoError(t, err)
+		result := map[string]float64{}
+		for _, s := range m {
+			var values []string
+			for _, name := range names {
+				values = append(values, strings.TrimPrefix(s.Metric.Get(name), "gpu-eu-01-"))
+			}
+			result[strings.Join(strings.Fields(strings.Join(values, " ")), " ")] += s.Floats[0].F
+		}
+		return result
+	}
+	// The simulator also has idle jobs, and some whose loss diverges.
+	alerts := by(`count_over_time(ALERTS{alertname!~"GPUAllocatedButIdle|WorkloadLossNotFinite"}[4d])`,
+		"alertname", "node", "workload")
+	assert.ElementsMatch(t, []string{
+		"GPUWorkloadStalled " + hung, "GPUWorkloadBlocked " + blocked, "GPUWorkloadBlocked " + blockedEarlier,
+		"GPULost node-00006", "GPUNodeSlow node-00004 " + slow, "PortLinkDowned node-00001", "PortFlapping node-00001",
+		"GPUStraggler node-00007 moe-8x22b-pretrain-srpdj", "GPURackCoolingFailure", "CoolantFlowLow",
+	}, slices.Collect(maps.Keys(alerts)))
+	assert.Empty(t, by(`ALERTS{alertname="GPUNodeSlow"}`), "the node has recovered")
+	assert.Len(t, by(`ALERTS{alertname=~"GPUWorkload.*|PortFlapping"}`, "alertname"), 3)
+	assert.Empty(t, by(`count_over_time(ALERTS{alertname="GPUAllocatedButIdle", team!~"robotics|notebooks"}[4d])`))
+
+	// Spinning takes ten minutes to detect, and a failure one step to block others.
+	assert.InDeltaMapValues(t, map[string]float64{
+		"stalled " + hung:                           16 * (70 - 10),
+		"blocked " + blocked + " node-00006":        15 * (95 - 1),
+		"blocked " + blockedEarlier + " node-00006": 15 * (14*60 - 30),
+	}, by(`sum_over_time(varve:ledger_gpu_seconds{state=~"stalled|blocked"}[4d]) / 60`, "state", "workload", "failed_node"),
+		16)
+
+	for metric, want := range map[string]float64{"step_seconds": 1 / 0.6, "tokens_per_second": 0.6} {
+		ratio := by(fmt.Sprintf(`varve:workload_%s offset 1h / varve:workload_%[1]s offset 2h`, metric), "workload")
+		assert.InEpsilon(t, want, ratio[slow], 0.1, metric)
+	}
+	assert.Contains(t, by(`count_over_time(varve:workload_checkpoint_seconds[1h])`, "workload"), slow)
+	assert.Contains(t, by(`count_over_time(varve:workload_step_seconds[4d])`, "workload"), blockedEarlier)
+	assert.NotEmpty(t, by(`varve:workload_first_token_seconds offset 2d`))
+}
