@@ -1,4 +1,3 @@
-// Package docs checks that the documentation is consistent with the repository.
 package docs
 
 import (

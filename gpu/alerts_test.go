@@ -33,7 +33,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 		assert.Regexp(t, `^(critical|warning|info|{{[^}]*}})+$`, r.Labels.Get("severity"), r.Name)
 		assert.NotEmpty(t, r.Annotations.Get("summary"), r.Name)
 		assert.NotEmpty(t, r.Annotations.Get("action"), r.Name)
-		assert.Regexp(t, "/docs/guides/gpu-alerts.md#"+strings.ToLower(r.Name)+"$", r.Annotations.Get("runbook_url"))
+		assert.Equal(t, "{{ $externalURL }}/runbook#"+strings.ToLower(r.Name), r.Annotations.Get("runbook_url"))
 		assert.True(t, strings.Contains(string(runbook), "\n### "+r.Name+"\n"), "%s has no runbook entry", r.Name)
 		for _, input := range r.Inputs {
 			assert.Contains(t, input.String(), `__name__="varve:`, r.Name)

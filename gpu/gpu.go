@@ -36,7 +36,8 @@ const (
 	// File is the file name under which the rules API lists that group.
 	File = "built-in"
 
-	runbook = "https://github.com/varvedb/varve/blob/main/docs/guides/gpu-alerts.md#"
+	// runbook is where the web UI shows docs/guides/gpu-alerts.md.
+	runbook = "{{ $externalURL }}/runbook#"
 
 	reservedPrefix = "varve:"
 	modelPrefix    = reservedPrefix + "gpu_"

@@ -11,6 +11,7 @@ import (
 	"io/fs"
 	"net/http"
 	"path"
+	"strings"
 	"time"
 
 	"github.com/klauspost/compress/gzhttp"
@@ -23,6 +24,8 @@ var dist embed.FS
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; " +
 	"connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; " +
 	"require-trusted-types-for 'script'"
+
+const runbook = "guides/gpu-alerts.md"
 
 const notBuiltPage = `<!doctype html>
 <html lang="en"><meta name="color-scheme" content="light dark"><title>Varve</title>
@@ -38,24 +41,29 @@ Prometheus data source.</p>
 func Patterns() []string {
 	return []string{
 		"/{$}", "/node", "/gpu", "/workload", "/team", "/capacity", "/suspects", "/graph", "/alerts", "/status",
-		"/assets/{file}",
+		"/runbook", "/docs/{page...}", "/assets/{file}",
 	}
 }
 
-// Handler serves the embedded UI or, if it was not built, a page that says how to build it.
-func Handler() http.Handler { return newHandler(dist) }
+// Handler serves the embedded UI or, if it was not built, a page that says how to build it. docs has the Markdown files
+// that the UI shows as the runbook.
+func Handler(docs fs.FS) http.Handler { return newHandler(dist, docs) }
 
-func newHandler(files fs.FS) http.Handler {
+func newHandler(files, docs fs.FS) http.Handler {
 	return gzhttp.GzipHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodGet && r.Method != http.MethodHead {
 			w.Header().Set("Allow", "GET, HEAD")
 			http.Error(w, "method not allowed", http.StatusMethodNotAllowed)
 			return
 		}
-		asset := r.PathValue("file")
-		name := cmp.Or(asset, "index.html")
-		content, err := fs.ReadFile(files, "dist/"+name)
-		if err != nil && asset != "" {
+		from, name := files, "dist/"+cmp.Or(r.PathValue("file"), "index.html")
+		if page := r.PathValue("page"); page != "" {
+			from, name = docs, page
+		} else if _, err := fs.Stat(files, name); err != nil && strings.HasSuffix(r.Pattern, "/runbook") {
+			from, name = docs, runbook // The links in alerts must work without the UI too.
+		}
+		content, err := fs.ReadFile(from, name)
+		if err != nil && name != "dist/index.html" {
 			http.NotFound(w, r)
 			return
 		} else if err != nil {
@@ -63,6 +71,9 @@ func newHandler(files fs.FS) http.Handler {
 		}
 		h := w.Header()
 		h.Set("Content-Security-Policy", contentSecurityPolicy)
+		if path.Ext(name) == ".md" {
+			h.Set("Content-Type", "text/plain; charset=utf-8") // Browsers would download text/markdown.
+		}
 		h.Set("X-Content-Type-Options", "nosniff")
 		h.Set("Referrer-Policy", "same-origin")
 		h.Set("Cache-Control", "no-cache")

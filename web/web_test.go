@@ -11,10 +11,11 @@ import (
 
 func TestHandler(t *testing.T) {
 	built := fstest.MapFS{"dist/index.html": {Data: []byte("shell")}, "dist/main.js": {Data: []byte("code")}}
+	docs := fstest.MapFS{"guides/gpu-alerts.md": {Data: []byte("# Alerts")}}
 	send := func(files fstest.MapFS, method, target, etag string) *httptest.ResponseRecorder {
 		mux := http.NewServeMux()
 		for _, pattern := range Patterns() {
-			mux.Handle(pattern, newHandler(files))
+			mux.Handle(pattern, newHandler(files, docs))
 		}
 		r, w := httptest.NewRequest(method, target, nil), httptest.NewRecorder()
 		r.Header.Set("If-None-Match", etag)
@@ -29,6 +30,9 @@ func TestHandler(t *testing.T) {
 		{built, "/graph?g0.expr=up", "text/html", "shell"},
 		{built, "/assets/main.js", "javascript", "code"},
 		{nil, "/gpu", "text/html", "Node.js"},
+		{built, "/runbook", "text/html", "shell"},
+		{built, "/docs/guides/gpu-alerts.md", "text/plain", "# Alerts"},
+		{nil, "/runbook", "text/plain", "# Alerts"},
 	} {
 		w := send(c.files, "GET", c.target, "")
 		require.Equal(t, 200, w.Code, c.target)
@@ -38,5 +42,6 @@ func TestHandler(t *testing.T) {
 		require.Equal(t, 304, send(c.files, "GET", c.target, w.Header().Get("ETag")).Code)
 	}
 	require.Equal(t, 404, send(built, "GET", "/assets/other.js", "").Code)
+	require.Equal(t, 404, send(built, "GET", "/docs/guides", "").Code)
 	require.Equal(t, 405, send(built, "POST", "/", "").Code, "a misdirected write must not appear to succeed")
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/docs"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/web"
@@ -47,7 +48,7 @@ func (s *server) routes() (routes []route) {
 
 	add(public, s.serveReady, "/-/ready")
 	add(public, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "Varve is healthy.") }, "/-/healthy")
-	add(public, web.Handler().ServeHTTP, web.Patterns()...)
+	add(public, web.Handler(docs.Files()).ServeHTTP, web.Patterns()...)
 	add(info, serveVersion, "/version")
 	add(info, s.serveSession, "/api/v1/status/session")
 	add(metrics, s.metricsHandler().ServeHTTP, "/metrics")

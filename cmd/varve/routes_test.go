@@ -42,7 +42,7 @@ var clients = []struct{ name, permissions, header string }{
 // changes. Paths without a leading slash are under /api/v1.
 var access = map[string]string{
 	"everyone": `/-/ready /-/healthy /{$} /node /gpu /workload /team /capacity /suspects /graph /alerts /status
-		/assets/{file}`,
+		/runbook /docs/{page...} /assets/{file}`,
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata
 		targets/relabel_steps`,

@@ -28,8 +28,8 @@ func TestSessionAndTenantStatus(t *testing.T) {
 		require.Equal(t, 200, status, body)
 		return body
 	}
-	require.Contains(t, get("session", "restricted"), `"credential":"restricted","defaultTenant":"",`+
-		`"matchers":["team=\"x\""],"querier":true,"tenants":["a"]`)
+	require.Contains(t, get("session", "restricted"), `"credential":"restricted","currency":"USD","defaultTenant":"",`+
+		`"matchers":["team=\"x\""],"prices":[],"querier":true,"tenants":["a"]`)
 	require.Contains(t, get("session", "operator"), `"defaultTenant":"anonymous"`)
 
 	own := get("tenant", "reader")

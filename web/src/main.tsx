@@ -10,13 +10,14 @@ import { CapacityPage } from "./pages/capacity";
 import { FleetPage } from "./pages/fleet";
 import { GPUPage, NodePage } from "./pages/hardware";
 import { QueryPage } from "./pages/query";
+import { RunbookPage } from "./pages/runbook";
 import { StatusPage } from "./pages/status";
 import { SuspectsPage } from "./pages/suspects";
 import { TeamPage } from "./pages/team";
 import { WorkloadPage } from "./pages/workload";
 import "./style.css";
 
-// web.go lists the same paths.
+// web.go lists the same paths, and that of the runbook.
 const pages: Record<string, FunctionComponent> = {
   "": FleetPage,
   node: NodePage,
@@ -37,6 +38,8 @@ const menu = {
   alerts: "Alerts",
   status: "Status",
 };
+/** The entries of the menu for pages that have none, unless that is the fleet. */
+const sections: Record<string, string> = { team: "capacity", runbook: "alerts" };
 
 function App() {
   useLocation();
@@ -50,7 +53,7 @@ function App() {
     if (ambiguous && !param("tenant")) setParams({ tenant: tenants[0] }, "replaceState");
     return session;
   }, []);
-  const section = currentPage() in menu ? currentPage() : currentPage() === "team" ? "capacity" : "";
+  const section = currentPage() in menu ? currentPage() : (sections[currentPage()] ?? "");
   // A page starts afresh when its subject changes, so that it never shows the previous subject's data.
   const subject = [currentPage(), ...["tenant", "node", "uuid", "workload"].map((name) => param(name))].join("\n");
   return (
@@ -74,7 +77,9 @@ function App() {
         </div>
       </header>
       <main>
-        {denial !== undefined || session.error?.status === 403 ? (
+        {currentPage() === "runbook" ? (
+          <RunbookPage /> // It needs neither a credential nor a querier.
+        ) : denial !== undefined || session.error?.status === 403 ? (
           <SignIn reason={denial ?? session.error!.message} />
         ) : (
           <Loaded load={session} what="the session">

@@ -22,6 +22,51 @@ const hostileGPU = {
   ...idle,
 };
 
+/** As DCGM prints it. */
+export const UUID = "GPU-5FD4A3B2-7C1E-4F0A-9B6D-2E8C1A7F3D90";
+
+const job = (pod, node, count, g) =>
+  Array.from({ length: count }, (_, gpu) => ({
+    ...{ cluster: "east", rack: `rack-${node[0]}`, node, gpu, model: "H100", id: `${node}-${gpu}` },
+    ...{ owner: { namespace: "research", pod }, ...busy, ...g(gpu) },
+  }));
+
+/** Workloads in trouble. A reading can be a function of the minute of the hour. */
+const jobs = [
+  ...job("hung", "hung", 2, () => ({
+    utilization: 100,
+    power: 110,
+    more: { MEM_COPY_UTIL: 0, TOTAL_ENERGY_CONSUMPTION: (i) => 1e9 + i * 110 * 60_000 },
+  })),
+  ...job("broken", "broken", 4, (gpu) => (gpu === 3 ? { xid: 79 } : { utilization: (i) => (i > 40 ? 0 : 95) })),
+  ...["slow-1", "slow-2", "slow-3"].flatMap((node) =>
+    job("slow", node, 2, () => ({ more: { SM_CLOCK: (i) => (node === "slow-3" && i >= 30 ? 1000 : 1980) } })),
+  ),
+  ...job("chat", "chat", 1, () => ({ id: UUID.slice(4), more: { ECC_DBE_VOL_TOTAL: (i) => +(i >= 50) } })),
+  // One workload ends, and another takes its GPU.
+  ...job("early", "turns", 1, () => ({ minutes: [0, 10] })),
+  ...job("late", "turns", 1, () => ({ minutes: [10] })),
+];
+
+/** What the workloads report, and an alert that has ended. */
+function jobSeries() {
+  const series = (name, labels, value, minutes = []) => ({
+    labels: { __name__: name, cluster: "east", ...labels },
+    samples: samples(value).slice(...minutes),
+  });
+  const [slow, chat] = ["slow", "chat"].map((pod) => ({ namespace: "research", pod }));
+  const port = { rack: "rack-t", node: "turns", device: "mlx5_0", port: 1 };
+  const flapping = { alertname: "PortFlapping", alertstate: "firing", severity: "critical", ...port };
+  return [
+    series("train_step_seconds_sum", slow, (i) => 60 * i),
+    series("train_step_seconds_count", slow, (i) => 30 * Math.min(i, 30) + 15 * Math.max(0, i - 30)),
+    series("train_loss", slow, (i) => 3 - i / 100),
+    series("vllm:generation_tokens_total", chat, (i) => 60_000 * i),
+    series("vllm:num_requests_waiting", chat, () => 7),
+    series("ALERTS", flapping, () => 1, [30, 40]),
+  ];
+}
+
 /** Returns an hour of samples. They reach into the future, so that no GPU goes missing while the tests run. */
 function samples(value) {
   const now = Math.floor(Date.now() / 60_000) * 60;
@@ -31,14 +76,15 @@ function samples(value) {
 function exporterSeries({ cluster, rack, node, gpu, model, id, owner, ...g }) {
   const labels = { cluster, rack, Hostname: node, gpu, modelName: model, UUID: `GPU-${id}`, job: "dcgm", ...owner };
   const readings = {
-    GPU_UTIL: () => g.utilization,
+    GPU_UTIL: g.utilization,
     POWER_USAGE: (i) => g.power + (g.xid && i >= 40 ? 0 : i % 7) / 100, // Readings freeze after an XID.
-    GPU_TEMP: () => g.temperature,
+    GPU_TEMP: g.temperature,
     XID_ERRORS: (i) => (i >= 40 && g.xid) || 0,
+    ...g.more,
   };
   return Object.entries(readings).map(([name, value]) => ({
     labels: { __name__: `DCGM_FI_DEV_${name}`, ...labels },
-    samples: samples(value),
+    samples: samples(typeof value === "number" ? () => value : value).slice(...(g.minutes ?? [])),
   }));
 }
 
@@ -63,7 +109,7 @@ const hostileRules = {
 
 /**
  * Starts a cluster of one member. The default tenant has the fleet, "rackless" has it without node-b's rack, "hostile"
- * has bad labels, and others have nothing.
+ * has bad labels, "jobs" has workloads in trouble, and others have nothing.
  */
 export async function startFleet() {
   const varve = await startVarve(
@@ -71,6 +117,7 @@ export async function startFleet() {
       "--auth.credentials-file=credentials.yaml",
       "--retention={} raw 30d, 1h 5y",
       "--limits.max-global-series-per-tenant=123456",
+      "--capacity.price=H100=3.60",
       "--rules.poll-interval=1s",
       "--rules.evaluation-interval=5s",
       "--rules.query-offset=0s",
@@ -87,6 +134,7 @@ export async function startFleet() {
   const rackless = gpus.map((g) => (g.node === "node-b" ? { ...g, rack: "" } : g));
   await eventually(() => write(varve.url, rackless.flatMap(exporterSeries), as("rackless")));
   await eventually(() => write(varve.url, [...exporterSeries(hostileGPU), hostileMetric], as("hostile")));
+  await eventually(() => write(varve.url, [...jobs.flatMap(exporterSeries), ...jobSeries()], as("jobs")));
   const call = async (tenant, path, init) => {
     const response = await fetch(`${varve.url}/${path}`, { headers: as(tenant), ...init });
     if (!response.ok) throw new Error(`${path}: ${await response.text()}`);
@@ -106,5 +154,7 @@ export async function startFleet() {
   await waitFor("rackless", "api/v1/alerts", "GPULost");
   await waitFor("hostile", `api/v1/query?query=${recorded}`, "value");
   await waitFor("hostile", "api/v1/alerts", "Hostile");
+  await waitFor("jobs", `api/v1/query?query=${recorded}`, "value");
+  await waitFor("jobs", "api/v1/alerts", "GPUUncorrectableMemoryErrors");
   return varve;
 }

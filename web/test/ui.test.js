@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer, request } from "node:http";
 import { after, before, test } from "node:test";
-import { HOSTILE, startFleet } from "./fixture.js";
+import { HOSTILE, UUID, startFleet } from "./fixture.js";
 import { TIMEOUT, eventually, launchBrowser, settled } from "./harness.js";
 
 let browser, varve;
@@ -49,6 +49,7 @@ const link = (scope, name) => scope.getByRole("link", { name, exact: true }).fir
 const tile = (page, name) => page.getByRole("group", { name, exact: true }).locator(".value");
 const alert = (page) => page.locator("[role=alert]:not([aria-label])");
 const unheard = (page) => page.getByRole("alert", { name: "No Alertmanager" });
+const alerts = (page) => card(page, "Alerts and faults");
 const param = (page, name) => new URL(page.url()).searchParams.get(name);
 
 /** Waits until the text of the first match contains a string or matches a pattern. */
@@ -173,7 +174,7 @@ uiTest("a large fleet is drawn by rack", { path: "status" }, async (page) => {
     assert.equal(await tile(page, "GPUs").innerText(), String(count), text);
   }
   await page.getByRole("searchbox").fill(`unknown ${HOSTILE}($&`);
-  await shows(card(page, "GPUs"), "No GPU matches.");
+  await shows(card(page, "GPUs"), "No GPU matches at this time.");
   await page.goto("./?cells=1&team=robotics");
   await visitCells(page, /rack-b2 GPUs.*idle2/);
 });
@@ -247,8 +248,117 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
   });
 
   await page.goto("./node?node=node-b");
-  await shows(card(page, "Faults").locator("tbody"), /GPU 3.*XID 79.*[123]\dm$/);
+  await shows(alerts(page), /GPULost.*XID 79: The GPU has fallen off the bus.*node-b \/ 3.*Drain and reboot/);
 });
+
+const workload = (name) => `workload?tenant=jobs&cluster=east&team=research&workload=${name}&range=1h`;
+const lanes = async (page) => (await settled(page), card(page, "Timeline").locator("h3").allTextContents());
+
+uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) => {
+  await shows(card(page, "Clock").locator("header"), /Below the others: slow-3$/);
+  assert.deepEqual(await lanes(page), ["Step time", "Loss", "Power", "Clock", "Utilization", "GPUs by state"]);
+  await hoverShows(page, card(page, "Step time"), "4 s");
+  await hoverShows(page, card(page, "Clock"), "1.98 GHz (1 GHz to 1.98 GHz)");
+  assert.doesNotMatch(await card(page, "Power").innerText(), /Below the others/);
+  const edges = await page
+    .locator(".lane .u-over")
+    .evaluateAll((plots) => plots.map((p) => p.style.left + p.style.width));
+  assert.equal(new Set(edges).size, 1, "the charts share their time axis");
+});
+
+uiTest("the timeline of an inference server", { path: workload("chat") }, async (page) => {
+  await hoverShows(page, card(page, "Queue"), "GPUUncorrectableMemoryErrors");
+  const cost = card(page, "Cost per million tokens");
+  const costs = (text) =>
+    eventually(async () => {
+      await cost.locator(".u-over").hover();
+      assert.equal(await page.getByRole("tooltip").locator(".row b").innerText(), text);
+    });
+  await costs("1"); // 3.60 an hour, for 1,000 tokens a second.
+  await page.getByPlaceholder("Price per GPU-hour").fill("1, H100=9");
+  await page.keyboard.press("Enter");
+  await costs("2.5");
+});
+
+uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async (page) => {
+  await shows(alert(page), "This workload is stalled");
+  await shows(tile(page, "Stalled"), /^1\.\d$/);
+  await shows(tile(page, "Busy share"), /^\d\d?%$/);
+  await page.goto(`./${workload("broken")}`);
+  await shows(alert(page), /This workload is blocked.*a GPU of broken/);
+  await shows(alerts(page), /GPULost.*broken \/ 3/);
+  await link(page, "a GPU of broken").click();
+  await shows(page.locator("h1"), "broken / 3");
+  for (const cells of ["", 4]) {
+    await page.goto(`./?tenant=jobs&cells=${cells}`);
+    await shows(tile(page, "Stalled"), /^2$/);
+    await shows(tile(page, "Blocked by a failure"), /^3$/);
+  }
+});
+
+uiTest("no page looks calm while an alert fires", { path: "?tenant=jobs&color=health" }, async (page) => {
+  for (const cells of [4, ""]) {
+    await page.goto(`./?tenant=jobs&color=health&cells=${cells}`);
+    await shows(card(page, "Needs attention"), /chat \/ 0GPUUncorrectableMemoryErrors/);
+    await settled(page);
+    assert.ok((await pixels(page, "alert")) > 100);
+  }
+  for (const path of [`gpu?uuid=${UUID}`, "node?node=chat", "?rack=rack-c"]) {
+    await page.goto(`./${path}&tenant=jobs`);
+    await shows(page.getByRole("status"), "GPUUncorrectableMemoryErrors chat / 0");
+    await shows(alerts(page), /warning, firing.*What to do: Restart the affected job/);
+    assert.equal(await alerts(page).getByRole("listitem").count(), 1, path);
+  }
+});
+
+uiTest("past alerts belong to what was there", { path: "gpu?tenant=jobs&uuid=turns-0" }, async (page) => {
+  await shows(alerts(page), /PortFlappingcritical, ended.*turns mlx5_0/);
+  await page.goto(`./${workload("early")}`);
+  await shows(alerts(page), "None in this time range.");
+  await page.goto(`./${workload("late")}`.replace("1h", "7d"));
+  await link(alerts(page), "turns mlx5_0").click();
+  await shows(page.locator("h1"), /^turns$/);
+  assert.match(param(page, "range"), /^1h/);
+  await shows(alerts(page), "PortFlapping");
+});
+
+uiTest("search covers the time range", { path: "?tenant=jobs&q=research+EARLY" }, async (page) => {
+  await shows(card(page, "GPUs"), "No GPU matches at this time.");
+  await link(card(page, "Found"), "research / early").click();
+  await shows(tile(page, "GPUs"), /^1$/);
+  for (const cells of ["", 4]) {
+    await page.goto(`./?tenant=jobs&cells=${cells}&q=${UUID}`);
+    await shows(tile(page, "GPUs"), /^1$/);
+    await shows(card(page, "Found"), /GPUschat \/ 0$/);
+  }
+  await page.getByRole("searchbox").fill("resea");
+  await link(card(page, "Found"), "research").click();
+  await shows(page.locator("h1"), "research");
+});
+
+uiTest("the runbook is served without a credential", { path: "runbook", token: "", statuses: [401] }, async (page) => {
+  const response = await page.request.get("api/v1/alerts", { headers: { Authorization: "Bearer admin" } });
+  const lost = (await response.json()).data.alerts.find((a) => a.labels.alertname === "GPULost");
+  const url = new URL(lost.annotations.runbook_url);
+  assert.equal(url.hostname, "127.0.0.1");
+  await page.goto(`.${url.pathname}${url.hash}`);
+  await shows(page.locator(".target"), "GPULost");
+  await page.waitForFunction(() => scrollY > 0);
+  await link(page, "sees a reset").click();
+  await shows(page.locator(".target"), "Health");
+});
+
+for (const width of [1440, 390]) {
+  uiTest(`nothing is clipped at ${width} px`, { viewport: { width, height: 900 } }, async (page) => {
+    for (const path of ["?tenant=jobs", "alerts?tenant=jobs", "node?tenant=jobs&node=broken", workload("broken")]) {
+      await page.goto(`./${path}`);
+      await page.locator("tbody a").first().waitFor();
+      await settled(page);
+      const clipped = (all) => all.filter((e) => e.scrollWidth > e.clientWidth + 1).map((e) => e.textContent);
+      assert.deepEqual(await page.locator("html, .table").evaluateAll(clipped), [], path);
+    }
+  });
+}
 
 uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (page) => {
   await shows(card(page, "Teams").locator("tbody tr"), "robotics");
@@ -333,6 +443,9 @@ uiTest("query: completion, views and several expressions", { path: "graph", stat
 
 uiTest("alerts, rules and backtests", { path: "alerts", statuses: [400] }, async (page) => {
   await shows(card(page, "GPULost").locator("tbody"), /critical.*GPU 3 of node-b/);
+  await link(card(page, "GPULost"), "Graph").click();
+  await shows(card(page, "Query"), "the time since each");
+  await page.goBack();
   await button(page, "Rules").click();
   await page.getByRole("searchbox").fill("GPULost");
   await page.locator("summary", { hasText: "GPUTemperatureHigh" }).waitFor({ state: "detached" });
@@ -372,7 +485,7 @@ uiTest("a restricted token", { token: "", statuses: [401, 403] }, async (page) =
     await settled(page);
     assert.doesNotMatch(await page.locator("main").innerText(), /\bvision|node-a|Could not/);
   };
-  await visit("robotics / notebook", page.locator("main"), "100% of the allocation");
+  await visit("robotics / notebook", page.locator("main"), "100% of its time");
   await visit("GPU 0", tile(page, "State"), "Allocated but idle");
   await visit("Capacity", card(page, "Teams"), "robotics");
   await visit("robotics", card(page, "Workloads"), "notebook");

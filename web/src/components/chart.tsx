@@ -1,11 +1,12 @@
-import { useLayoutEffect, useRef, useState } from "preact/hooks";
+import { createContext } from "preact";
+import { useContext, useLayoutEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 import type { Value } from "../lib/api";
 import { type Unit, dateFormat, format, formatDate, formatTime } from "../lib/format";
-import { clamp } from "../lib/math";
+import { clamp, groupBy, max, min } from "../lib/math";
 import { category, cssValue, useTheme } from "../lib/theme";
-import { DAY, MINUTE, type SetWindow } from "../lib/time";
+import { DAY, HOUR, MINUTE, type SetWindow } from "../lib/time";
 import { Empty, Swatch, Tooltip, useWidth } from "./layout";
 
 export interface Line {
@@ -15,7 +16,22 @@ export interface Line {
   color?: string;
   /** Makes the line an estimate: dashed, in a band that reaches this far above and below it. */
   margin?: number;
+  /** The edges of a band around the line, which stands for many series. */
+  low?: Value[];
+  high?: Value[];
 }
+
+/** A time range to point out, such as that of an alert. */
+export interface Mark {
+  label: string;
+  detail?: string;
+  color: string;
+  start: number;
+  end: number;
+}
+
+/** The marks of all charts within it. Where their labels would overlap, the earlier in the list is written. */
+export const MarksContext = createContext<Mark[]>([]);
 
 export interface ChartProps {
   times: number[];
@@ -28,6 +44,8 @@ export interface ChartProps {
   height?: number;
   /** A time to mark with a vertical line. */
   marker?: number;
+  /** The first and last time of an axis that several charts share, with their cursor. */
+  axis?: [number, number];
   onZoom?: SetWindow;
 }
 
@@ -52,16 +70,18 @@ function Plot(props: ChartProps) {
   latest.current = props;
 
   // Parents build new arrays each time they render, but the arrays of values change only with new data.
-  const inputs = [width, theme, only, props.kind, props.marker, props.times[0], props.times.at(-1), useVersion(lines)];
+  const marks = useContext(MarksContext).filter((m) => m.end >= props.times[0] && m.start <= props.times.at(-1)!);
+  const settings = JSON.stringify([only, props.kind, props.marker, props.times[0], props.times.at(-1), marks]);
+  const inputs = [width, theme, settings, useVersion(lines)];
   useLayoutEffect(() => {
     if (!width) return;
-    const [options, data] = configure({ ...props, lines }, width);
+    const [options, data] = configure({ ...props, lines }, marks, width);
     options.hooks!.setCursor = [
       (u) => {
         const { idx, left = -1, top = -1 } = u.cursor;
         const box = u.over.getBoundingClientRect();
         const at = { index: idx!, x: box.left + left, y: box.top + top, value: u.posToVal(top, "y") };
-        setCursor(idx == null || left < 0 ? undefined : at);
+        setCursor(idx == null || left < 0 || !u.over.matches(":hover") ? undefined : at);
       },
     ];
     options.hooks!.setSelect = [
@@ -85,9 +105,10 @@ function Plot(props: ChartProps) {
             <div class="row">
               <Swatch color={line.color!} />
               <span>{line.label}</span>
-              <b>{format(line.values[cursor.index], props.unit)}</b>
+              <b>{describe(line, cursor.index, props.unit)}</b>
             </div>
           ))}
+          <MarkList marks={marks} time={props.times[cursor.index]} step={props.times[1] - props.times[0]} />
         </Tooltip>
       )}
       {props.lines.some((line) => line.label) && (
@@ -109,6 +130,23 @@ function Plot(props: ChartProps) {
       )}
     </div>
   );
+}
+
+function describe({ values, low, high }: Line, i: number, unit?: Unit) {
+  const range = low && high && low[i] !== high[i] ? ` (${format(low[i], unit)} to ${format(high[i], unit)})` : "";
+  return format(values[i], unit) + range;
+}
+
+function MarkList({ marks, time, step }: { marks: Mark[]; time: number; step: number }) {
+  const current = marks.filter((m) => m.start <= time + step && m.end >= time - step);
+  return [...groupBy(current, (m) => m.label)].slice(0, MAX_TOOLTIP).map(([label, [first, ...others]]) => (
+    <div class="row">
+      <Swatch color={first.color} />
+      <span>
+        {label} <span class="muted">{`${first.detail ?? ""}${others.length ? ` and ${others.length} more` : ""}`}</span>
+      </span>
+    </div>
+  ));
 }
 
 /** Returns a number that changes when the lines have other arrays of values. */
@@ -144,16 +182,66 @@ function timeTick(time: number, spacing: number) {
   return (spacing < MINUTE ? tickFormats.second : tickFormats.minute)(time);
 }
 
-function drawBand({ ctx, bbox, valToPos }: uPlot, times: number[], { values, margin, color }: Line) {
-  if (!margin) return;
+const DURATION_STEPS = [
+  ...[1, 5, 15, 30].flatMap((n) => [n, n * MINUTE]),
+  ...[1, 3, 6, 12].map((n) => n * HOUR),
+  ...ROUND_STEPS.filter((n) => n >= 1).map((n) => n * DAY),
+].sort((a, b) => a - b);
+const tickSteps: Partial<Record<Unit, number[]>> = {
+  bytes: Array.from({ length: 55 }, (_, i) => 2 ** i),
+  duration: DURATION_STEPS,
+};
+
+function drawBand({ ctx, bbox, valToPos }: uPlot, times: number[], { values, margin, low, high, color }: Line) {
+  if (!margin && !low) return;
   const y = (v: number) => clamp(valToPos(v, "y", true), bbox.top, bbox.top + bbox.height);
-  const edge = (offset: number) =>
-    values.flatMap((v, i) => (v === null ? [] : `${valToPos(times[i], "x", true)} ${y(v + offset)}`));
-  ctx.fillStyle = `${cssValue(color!)}2e`;
-  ctx.fill(new Path2D(`M${[...edge(margin), ...edge(-margin).reverse()].join("L")}`));
+  const point = (i: number, edge: Value[] | undefined, sign: number) =>
+    `${valToPos(times[i], "x", true)} ${y(edge?.[i] ?? values[i]! + sign * (margin ?? 0))}`;
+  const pieces = values.map((v, i) =>
+    v === null || values[i - 1] == null
+      ? ""
+      : `M${[point(i - 1, high, 1), point(i, high, 1), point(i, low, -1), point(i - 1, low, -1)].join("L")}Z`,
+  );
+  ctx.fillStyle = `${cssValue(color!)}${margin ? "2e" : "40"}`;
+  ctx.fill(new Path2D(pieces.join("")));
 }
 
-function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.AlignedData] {
+/** The height of the row above a plot that names its marks. */
+const MARK_ROW = 20;
+
+/** Shades the time of each mark, and draws a line with its label where it begins. */
+function drawMarks({ ctx, bbox, valToPos }: uPlot, marks: Mark[]) {
+  const [px, right] = [devicePixelRatio, bbox.left + bbox.width];
+  const x = (time: number) => Math.round(clamp(valToPos(time, "x", true), bbox.left, right));
+  ctx.save();
+  for (const [color, alike] of [...groupBy(marks, (m) => m.color)].reverse()) {
+    const fill = (alpha: number, rect: (from: number, to: number) => [number, number, number, number]) => {
+      const path = new Path2D(); // One path, so that marks that overlap do not add up.
+      for (const { start, end } of alike) path.rect(...rect(x(start), x(end)));
+      ctx.globalAlpha = alpha;
+      ctx.fill(path);
+    };
+    ctx.fillStyle = cssValue(color);
+    fill(0.08, (from, to) => [from, bbox.top, to - from, bbox.height]);
+    fill(1, (from, to) => [from, bbox.top - 5 * px, to - from, 2 * px]);
+    fill(1, (from) => [from, bbox.top - 5 * px, px, bbox.height + 5 * px]);
+  }
+  ctx.font = `600 ${10.5 * px}px ${cssValue("font")}`;
+  ctx.textAlign = "left";
+  ctx.textBaseline = "bottom";
+  const taken: number[][] = [];
+  for (const { label, start, color } of marks) {
+    const width = ctx.measureText(label).width + 6 * px;
+    const left = Math.min(x(start), right - width + 6 * px);
+    if (taken.some(([from, to]) => left < to && left + width > from)) continue;
+    taken.push([left, left + width]);
+    ctx.fillStyle = cssValue(color);
+    ctx.fillText(label, left, bbox.top - 6 * px);
+  }
+  ctx.restore();
+}
+
+function configure(props: ChartProps, marks: Mark[], width: number): [uPlot.Options, uPlot.AlignedData] {
   const { times, unit, kind = "lines", marker } = props;
   let { lines } = props;
   if (kind !== "lines") {
@@ -171,19 +259,27 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
   const paths = {
     lines: undefined,
     areas: uPlot.paths.stepped!({ align: -1 }),
-    bars: uPlot.paths.bars!({ size: [0.72, 64] }),
+    bars: uPlot.paths.bars!({ size: [0.72, 64, props.axis ? 3 : 1] }),
   };
   const options: uPlot.Options = {
     width,
     height: props.height ?? 190,
-    padding: [8, 18, 0, 0],
+    padding: [marks.length ? MARK_ROW : 8, 18, 0, 0],
     legend: { show: false },
-    cursor: { y: false, points: { show: false }, drag: { x: !!props.onZoom, setScale: false } },
+    cursor: {
+      y: false,
+      points: { show: false },
+      drag: { x: !!props.onZoom, setScale: false },
+      // Only moves are shared, so that one chart does the zooming.
+      sync: props.axis && { key: "axis", filters: { pub: (type) => type === "mousemove" } },
+    },
     scales: {
-      x: { range: [times[0] - margin, times.at(-1)! + margin] },
+      x: { range: props.axis ?? [times[0] - margin, times.at(-1)! + margin] },
       y: {
         range: (_, low, high) => {
           if (low === null) return [0, 1];
+          low = min([low, ...lines.flatMap((line) => line.low ?? [])]);
+          high = max([high, ...lines.flatMap((line) => line.high ?? [])]);
           if (unit === "ratio") return [0, Math.max(1, high)];
           if (unit === "celsius") return [Math.min(20, low), Math.max(90, high + 2)];
           if (kind === "areas" && low >= 0 && high > 0) return [0, high];
@@ -202,16 +298,16 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
       },
       {
         ...axis,
-        size: (_, labels) => 12 + 6.5 * Math.max(4, ...(labels ?? []).map((label) => label.length)),
-        space: 26,
+        size: props.axis ? 64 : (_, labels) => 12 + 6.5 * Math.max(4, ...(labels ?? []).map((label) => label.length)),
+        space: props.axis ? 20 : 26,
         grid: { stroke: cssValue("line"), width: 1 },
-        incrs: unit === "bytes" ? Array.from({ length: 55 }, (_, i) => 2 ** i) : ROUND_STEPS,
+        incrs: tickSteps[unit!] ?? ROUND_STEPS,
         values: (_, ticks) => ticks.map((v) => format(v, unit)),
       },
     ],
     series: [
       {},
-      ...lines.map(({ color, margin, values }): uPlot.Series => {
+      ...lines.map(({ color, margin, low, values }): uPlot.Series => {
         const stroke = cssValue(color!);
         if (kind !== "lines") return { fill: stroke, width: 0, paths: paths[kind], points: { show: false } };
         const lone = values.flatMap((v, i) => (v !== null && values[i - 1] == null && values[i + 1] == null ? i : []));
@@ -219,7 +315,7 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
           stroke,
           width: 1.5,
           dash: margin !== undefined ? [6, 5] : undefined,
-          fill: lines.length === 1 ? `${stroke}1c` : undefined,
+          fill: lines.length === 1 && !low ? `${stroke}1c` : undefined,
           points: { show: false, filter: lone.length ? lone : null, size: 4, fill: stroke },
         };
       }),
@@ -227,6 +323,7 @@ function configure(props: ChartProps, width: number): [uPlot.Options, uPlot.Alig
     hooks: {
       drawAxes: [(plot) => lines.forEach((line) => drawBand(plot, times, line))],
       draw: [
+        (plot) => drawMarks(plot, marks),
         ({ ctx, bbox, valToPos }) => {
           if (marker === undefined) return;
           ctx.fillStyle = cssValue("text");

@@ -1,5 +1,6 @@
 import type { ComponentProps } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
+import { modelUUID } from "../lib/model";
 import { type SetWindow, type Window, clock, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
 import { Icon } from "./layout";
@@ -63,7 +64,7 @@ export function Search({ placeholder }: { placeholder: string }) {
   return <input type="search" aria-label="Search" placeholder={placeholder} value={text} onInput={onInput} />;
 }
 
-export const searchWords = () => param("q").toLowerCase().split(/\s+/).filter(Boolean);
+export const searchWords = () => param("q").toLowerCase().split(/\s+/).filter(Boolean).map(modelUUID);
 
 /** Returns a function that reports whether some texts together contain each word of the parameter q. */
 export function searchFilter() {

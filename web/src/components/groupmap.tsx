@@ -3,11 +3,11 @@ import { useMemo } from "preact/hooks";
 import { type Coloring, type Look, colorings } from "../lib/coloring";
 import { type Box, arrangeGroups } from "../lib/floorplan";
 import { format, plural } from "../lib/format";
-import { type State, links, states } from "../lib/model";
+import { type State, links, severities, states } from "../lib/model";
 import { type Group, total, workingGPUs } from "../lib/overview";
 import { cssValue, textOn } from "../lib/theme";
 import { navigate, setParams } from "../lib/url";
-import { CellMap, ring, write } from "./heatmap";
+import { CellMap, flag, ring, write } from "./heatmap";
 import { Facts } from "./layout";
 
 type Mode = keyof typeof colorings;
@@ -72,6 +72,8 @@ function Summary({ group }: { group: Group }) {
       <Facts
         facts={{
           ...Object.fromEntries(counts),
+          "Critical alerts": group.alerts.critical || undefined,
+          Warnings: group.alerts.warning || undefined,
           Utilization: utilization !== undefined && format(utilization, "ratio"),
           Hottest: temperature !== undefined && format(temperature, "celsius"),
           "Power per GPU": power !== undefined && format(power, "watts"),
@@ -97,7 +99,17 @@ function drawGroups(mode: Mode, coloring: Coloring, ctx: CanvasRenderingContext2
       ctx.fillStyle = color ?? cssValue("surface");
       ctx.fillRect(x, y, edge() - x, height);
       ctx.strokeStyle = cssValue("unknown");
+      ctx.lineWidth = 1;
       if (!color && edge() > x) ctx.strokeRect(x + 0.5, y + 0.5, edge() - x - 1, height - 1);
+    }
+    const severity = (["critical", "warning"] as const).find((severity) => group.alerts[severity]);
+    if (!severity) continue;
+    const color = cssValue(severities[severity].color);
+    flag(ctx, box, color);
+    if (mode === "health") {
+      ctx.strokeStyle = color;
+      ctx.lineWidth = 3;
+      ctx.strokeRect(box.x + 1.5, y + 1.5, box.width - 3, height - 3);
     }
   }
   // One GPU is less than a pixel of its rack, so faults get a mark of their own.

@@ -2,7 +2,7 @@
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import type { Labels } from "../lib/api";
-import type { Coloring } from "../lib/coloring";
+import { type Coloring, alertColor } from "../lib/coloring";
 import { type Box, type Floorplan, arrange, neighbor } from "../lib/floorplan";
 import { format } from "../lib/format";
 import { max } from "../lib/math";
@@ -124,6 +124,7 @@ function Summary({ gpu }: { gpu: GPU }) {
         facts={{
           State: <StateLabel state={gpu.state} />,
           Fault: gpu.faults.map((f) => faultName(f.labels)).join(", "),
+          Alerts: [...new Set(gpu.alerts?.map((l) => l.alertname))].join(", "),
           Utilization: gpu.utilization !== undefined && format(gpu.utilization, "ratio"),
           Temperature: gpu.temperature !== undefined && format(gpu.temperature, "celsius"),
           Power: gpu.power !== undefined && format(gpu.power, "watts"),
@@ -156,6 +157,18 @@ export function ring(ctx: CanvasRenderingContext2D, { x, y, width, height }: Box
   ctx.stroke();
 }
 
+/** Marks a cell that has an alert, whatever its color. A tiny one is filled. */
+export function flag(ctx: CanvasRenderingContext2D, { x, y, width, height }: Box<unknown>, color: string) {
+  const size = Math.min(height, width, 8 + height / 6);
+  const corner = new Path2D(`M${x} ${y}h${size}l${-size} ${size}z`);
+  ctx.fillStyle = color;
+  if (height < 8) return ctx.fillRect(x, y, width, height);
+  ctx.strokeStyle = cssValue("surface");
+  ctx.lineWidth = 2;
+  ctx.stroke(corner);
+  ctx.fill(corner);
+}
+
 function drawGPUs(coloring: Coloring, ctx: CanvasRenderingContext2D, boxes: Box<GPU>[]) {
   for (const box of boxes) {
     const { kind, item: gpu, x, y, width, height } = box;
@@ -177,6 +190,8 @@ function drawGPUs(coloring: Coloring, ctx: CanvasRenderingContext2D, boxes: Box<
       ctx.lineWidth = 1;
       ctx.strokeRect(x + 0.5, y + 0.5, width - 1, height - 1);
     }
+    const alerted = gpu.state !== "unhealthy" && alertColor(gpu);
+    if (alerted) flag(ctx, box, alerted);
     const font = height >= 36 && width >= 64 ? "500 14px" : "11px";
     if (gpu.faults.length && width >= 130 && height >= 17) {
       write(ctx, faultName(gpu.faults[0].labels), box, font, color ? textOn(color) : cssValue("muted"));

@@ -1,7 +1,7 @@
 // The parts that the pages of the fleet, a node, a GPU and a workload have in common.
 
-import { type Client, type Labels, type Series, selector, useLoad, useSession } from "../lib/api";
-import { type Unit, compareText, format, formatTime, plural } from "../lib/format";
+import { type Labels, type Matchers, type Series, selector, useLoad, useSession } from "../lib/api";
+import { type Unit, compareText, format, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { groupBy, sum } from "../lib/math";
 import {
@@ -9,7 +9,7 @@ import {
   MODEL_DELAY,
   type State,
   type Totals,
-  faultName,
+  WAITING,
   gpuName,
   ledger,
   links,
@@ -19,9 +19,9 @@ import {
   workloadKey,
   workloadName,
 } from "../lib/model";
-import { HOUR, MINUTE, type Window, clock, formatAge, setWindow, steps, withLastStep } from "../lib/time";
+import { HOUR, MINUTE, type Window, clock, formatDuration, setWindow, steps, withLastStep } from "../lib/time";
 import { Chart, type ChartProps, type Line } from "./chart";
-import { Badge, Card, Icon, Loaded, Tile } from "./layout";
+import { Card, Icon, Loaded, Tile } from "./layout";
 import { type Column, Table } from "./table";
 
 /** The series that a page is about, and its time window. */
@@ -52,7 +52,8 @@ export function Panel({ title, query, window, toLines, optional, wide, ...chart 
     async (api) => ({ times: steps(window), lines: toLines(await api.queryRange(query, window)) }),
     [query, steps(window).at(-1), window.range],
   );
-  if (optional && load.data?.lines.every((line) => line.values.filter((v) => v !== null).length < 2)) return null;
+  const drawable = (line: Line) => line.values.filter((v) => v !== null).length >= (chart.kind === "bars" ? 1 : 2);
+  if (optional && load.data && !load.data.lines.some(drawable)) return null;
   return (
     <Card title={title} wide={wide} actions={<QueryLink to={graphLink(query, window)} />}>
       <Loaded load={load} what="the chart">
@@ -62,24 +63,32 @@ export function Panel({ title, query, window, toLines, optional, wide, ...chart 
   );
 }
 
-/** The average number of GPUs in each state of the ledger. */
-export function StatesPanel({ metric, labels, window, ...props }: Scope & Partial<PanelProps> & { metric: string }) {
-  const toLines = (series: Series[]) =>
-    Object.entries(states).flatMap(([state, label]) =>
-      series.filter((s) => s.labels.state === state).map(({ values }) => ({ label, values, color: state })),
-    );
+export const stateLines = (series: Series[]) =>
+  Object.entries(states).flatMap(([state, label]) =>
+    series.filter((s) => s.labels.state === state).map(({ values }) => ({ label, values, color: state })),
+  );
 
-  const seconds = (over: number) => ledger(metric, selector(labels), "state", over);
-  const average = (over: number) =>
-    `${seconds(over)} / on () group_left () ${ledger("recorded_seconds", "", "", over)}`;
-  let query = [...new Set([window.step, Math.max(window.step, MAX_INTERVAL)])].map(average).join(" or on () ");
-  if (useSession().matchers.length) {
+/** Returns the query of the average number of GPUs in a ledger metric, and the window for which it is right. */
+export function heldGPUs(metric: string, labels: Matchers, by: string, window: Window, restricted: boolean) {
+  const seconds = (over: number) => ledger(metric, selector(labels), by, over);
+  if (restricted) {
     // The recorded time is hidden, so only spans that are certainly complete can be used.
     const complete = Math.max(window.step, 10 * MINUTE);
-    query = `${seconds(complete)} / ${complete}`;
-    window = { ...window, end: Math.min(window.end, clock() - MODEL_DELAY) };
-  } else window = withLastStep(window);
-  return <Panel title="GPUs by state" kind="areas" query={query} window={window} toLines={toLines} {...props} />;
+    const end = Math.min(window.end, clock() - MODEL_DELAY);
+    return { query: `${seconds(complete)} / ${complete}`, window: { ...window, end } };
+  }
+  const average = (over: number) =>
+    `${seconds(over)} / on () group_left () ${ledger("recorded_seconds", "", "", over)}`;
+  const [short, long] = [window.step, MAX_INTERVAL];
+  // The longer span stands in only for steps without a record, or a workload would seem to outlast its end.
+  const sparse = ` or (${average(long)} unless on () ${ledger("recorded_seconds", "", "", short)})`;
+  return { query: average(short) + (short < long ? sparse : ""), window: withLastStep(window) };
+}
+
+/** The average number of GPUs in each state of the ledger. */
+export function StatesPanel({ metric, labels, window, ...props }: Scope & Partial<PanelProps> & { metric: string }) {
+  const held = heldGPUs(metric, labels, "state", window, useSession().matchers.length > 0);
+  return <Panel title="GPUs by state" kind="areas" toLines={stateLines} {...held} {...props} />;
 }
 
 /** Each reading's title, name in the model and unit. */
@@ -110,12 +119,29 @@ export function ReadingPanels({ labels, window }: Scope) {
   );
 }
 
-/** Charts of a rack's nodes. */
+const linesBy =
+  (...names: string[]) =>
+  (series: Series[]) =>
+    series
+      .map(({ labels, values }) => ({ label: names.flatMap((name) => labels[name] ?? []).join(" "), values }))
+      .sort((a, b) => compareText(a.label, b.label));
+
+/** The times at which the ports of a node went down. */
+export function PortPanel({ labels, window }: Scope) {
+  const events = `sum_over_time(varve:port_link_downs${selector(labels)}[${formatDuration(window.step)}])`;
+  const chart = { query: `sum by (device, port) (${events})`, toLines: linesBy("device", "port") };
+  return <Panel title="Links down" kind="bars" window={withLastStep(window)} optional {...chart} />;
+}
+
+const coolant: [string, string, Unit][] = [
+  ["Coolant flow, liters per minute", "flow_liters_per_minute", "number"],
+  ["Coolant return temperature", "return_temperature_celsius", "celsius"],
+];
+
+/** Charts of a rack's nodes and coolant. */
 export function RackPanels({ labels, window }: Scope) {
   const [match, over] = [selector(labels), overStep(window)];
-  const toLines = (series: Series[]) =>
-    series.map((s) => ({ label: s.labels.node, values: s.values })).sort((a, b) => compareText(a.label, b.label));
-  const common = { toLines, window: withLastStep(window), optional: true };
+  const common = { toLines: linesBy("node"), window: withLastStep(window), optional: true };
   const power = `sum by (node) (${reading("power_watts", match, "node, uuid", false, over)})`;
   return (
     <div class="grid">
@@ -126,6 +152,13 @@ export function RackPanels({ labels, window }: Scope) {
         {...common}
       />
       <Panel title="Power by node" unit="watts" query={power} {...common} />
+      {coolant.map(([title, name, unit]) => (
+        <Panel
+          {...{ title, unit, ...common }}
+          query={`max by (cdu, loop) (${over(`varve:coolant_${name}${match}`, "avg")})`}
+          toLines={linesBy("cdu", "loop")}
+        />
+      ))}
     </div>
   );
 }
@@ -133,7 +166,7 @@ export function RackPanels({ labels, window }: Scope) {
 export function GPUTiles({ totals }: { totals: Totals }) {
   const { gpus, count, seesHealth, nodes, allocated, utilization, power, meanPower, hottest } = totals;
   return (
-    <div class="tiles">
+    <div class="tiles narrow">
       <Tile label="GPUs" value={format(gpus)} detail={nodes && `in ${plural(nodes, "node")}`} />
       <Tile
         label="Utilization"
@@ -146,6 +179,9 @@ export function GPUTiles({ totals }: { totals: Totals }) {
         value={format(count("idle"))}
         detail={`of ${format(allocated)} allocated`}
       />
+      {WAITING.filter(count).map((state) => (
+        <Tile label={states[state]} color={state} value={format(count(state))} detail="doing no work" />
+      ))}
       <Tile
         label="Power"
         value={format(power, "watts")}
@@ -190,9 +226,9 @@ export function WorkloadHistory({ labels, window }: Scope) {
       const named = (await api.query(query, window.end)).filter((s) => s.labels.workload || s.labels.team);
       const rows = [...groupBy(named, (s) => workloadKey(s.labels)).values()].map((parts) => {
         const hours = (state: State) => sum(parts.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR;
-        return { labels: parts[0].labels, busy: hours("busy"), idle: hours("idle") };
+        return { labels: parts[0].labels, hours, total: sum(parts.map((s) => s.value)) };
       });
-      return rows.sort((a, b) => b.busy + b.idle - a.busy - a.idle);
+      return rows.sort((a, b) => b.total - a.total);
     },
     [query, window.end],
   );
@@ -208,69 +244,10 @@ export function WorkloadHistory({ labels, window }: Scope) {
             columns={[
               columns.workload,
               { title: "User", value: (r) => r.labels.user },
-              { title: "Busy", unit: "number", bar: "busy", value: (r) => r.busy },
-              { title: "Idle", unit: "number", bar: "idle", value: (r) => r.idle },
-            ]}
-          />
-        )}
-      </Loaded>
-    </Card>
-  );
-}
-
-/** The API allows 11,000 steps. */
-const MAX_STEPS = 10_500;
-
-/** Returns the faults and XID errors of a window. Their series hold the time of their start. */
-async function loadFaults(api: Client, { labels, window }: Scope) {
-  const match = selector(labels);
-  // These series are sparse, so they can be read in much finer steps than a chart has, which keeps faults apart.
-  const step = [MINUTE, 5 * MINUTE, HOUR].find((step) => window.range / step <= MAX_STEPS) ?? window.step;
-  window = withLastStep({ ...window, step });
-  const range = (query: string) => api.queryRange(query, window);
-  const events = (metric: string) => range(overStep(window)(`varve:gpu_${metric}_timestamp_seconds${match}`, "max"));
-  const down = `${match.slice(0, -1)}, state=~"unhealthy|unknown"}`;
-  const [faults, xids, downtime] = await Promise.all([
-    events("fault"),
-    events("xid"),
-    range(ledger("gpu_seconds", down, "uuid", window.step)),
-  ]);
-  const harmless = xids.filter((x) => !["node", "reset"].includes(x.labels.class)); // The others are faults.
-  const sightings = [...faults, ...harmless].flatMap(({ labels, values }) =>
-    values.flatMap((start, step) => (start === null ? [] : { labels, start, step })),
-  );
-  // Symptoms that begin together, such as an XID and frozen readings, are one incident.
-  const incidents = [...groupBy(sightings, (s) => `${s.labels.uuid} ${s.start}`).values()].map((parts) => {
-    const { labels, start } = parts[0];
-    const seconds = downtime.find((s) => s.labels.uuid === labels.uuid)?.values ?? [];
-    const failed = new Set(parts.filter((p) => p.labels.reason).map((p) => p.step));
-    const names = [...new Set(parts.map((p) => faultName(p.labels)))].sort().reverse().join(", ");
-    return { labels, start, names, failed: failed.size > 0, down: sum([...failed].map((step) => seconds[step])) };
-  });
-  return incidents.sort((a, b) => b.start - a.start);
-}
-
-export function FaultHistory({ labels, window }: Scope) {
-  const restricted = useSession().matchers.length > 0;
-  const load = useLoad((api) => loadFaults(api, { labels, window }), [labels, window]);
-  return (
-    <Card title="Faults" note="Failures and XID errors in this time range">
-      <Loaded load={load} what="the faults">
-        {(rows) => (
-          <Table
-            id="faults"
-            rows={rows}
-            limit={6}
-            empty={restricted ? "No faults that this credential may see." : "No faults in this time range."}
-            columns={[
-              { title: "Began", value: (r) => r.start, render: (r) => formatTime(r.start) },
-              { ...columns.gpu, value: (r) => (labels.uuid ? undefined : `GPU ${r.labels.gpu}`) },
-              {
-                title: "Fault",
-                value: (r) => r.names,
-                render: (r) => <Badge tone={r.failed ? "bad" : undefined}>{r.names}</Badge>,
-              },
-              { title: "Downtime", unit: "seconds", value: (r) => r.down, render: (r) => formatAge(r.down) },
+              { title: "Busy", unit: "number", bar: "busy", value: (r) => r.hours("busy") },
+              { title: "Idle", unit: "number", bar: "idle", value: (r) => r.hours("idle") },
+              { title: "Stalled", unit: "number", value: (r) => r.hours("stalled") || undefined },
+              { title: "Blocked", unit: "number", value: (r) => r.hours("blocked") || undefined },
             ]}
           />
         )}

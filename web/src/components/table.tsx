@@ -88,11 +88,11 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, .
 
 function Cell<Row>({ column: c, row, full }: { column: Column<Row>; row: Row; full: number }) {
   const value = c.value(row);
-  if (missing(value)) return <td class={c.unit ? "number muted" : "muted"}>–</td>;
+  if (missing(value)) return <td class={c.unit ? "number muted none" : "muted none"}>–</td>;
   const content = c.render?.(row) ?? (c.unit ? format(value as number, c.unit) : value);
   const link = c.link?.(row);
   return (
-    <td class={c.unit ? "number" : c.wrap ? "wrap" : undefined}>
+    <td class={c.unit ? "number" : c.wrap ? "wrap" : undefined} data-title={c.title}>
       {link ? <a href={link}>{content}</a> : content}
       {c.bar && (
         <span class="bar">

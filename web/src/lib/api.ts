@@ -27,6 +27,9 @@ export interface Session {
   matchers: string[];
   querier: boolean;
   cluster: boolean;
+  /** The defaults of capacity reports. */
+  prices: string[];
+  currency: string;
 }
 
 export const SessionContext = createContext<Session>(undefined!);
@@ -163,6 +166,12 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
 }
 
 export const escapeRegex = (text: string) => text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&");
+
+/** Returns the matcher of the values that contain a word, in any case. */
+export const containing = (name: string, word: string) => `${name}=~${JSON.stringify(`(?i).*${escapeRegex(word)}.*`)}`;
+
+/** Adds matchers to a selector's braces. */
+export const also = (match: string, matchers: string) => match.replace("{", () => `{${matchers}, `);
 
 /** An empty value matches an absent label, a list matches any of its values, and an undefined value is left out. */
 export type Matchers = Record<string, string | string[] | undefined>;

@@ -1,7 +1,7 @@
 // What the heat map's colors can stand for.
 import { type Unit, compareText, format } from "./format";
 import { clamp, groupBy, max, sum } from "./math";
-import { type GPU, type State, WAITING, states } from "./model";
+import { type GPU, type State, WAITING, severities, severityOf, states } from "./model";
 import { CATEGORIES, category, cssValue, rampColor } from "./theme";
 
 /** What decides a GPU's color. With a count, it stands for that many GPUs. */
@@ -40,10 +40,19 @@ function byUtilization(): Coloring {
   };
 }
 
+/** Returns the color of a GPU's most severe alert, unless that is only informational. */
+export function alertColor({ alerts }: Look) {
+  const severity = alerts?.length ? severityOf(alerts[0]) : "info";
+  return severity === "info" ? undefined : cssValue(severities[severity].color);
+}
+
 function byHealth(): Coloring {
   return {
-    color: (gpu) => (gpu.state === "unknown" ? undefined : cssValue(gpu.state)),
-    text: (gpu) => gpu.state,
+    color: (gpu) => {
+      if (gpu.state === "unknown") return undefined;
+      return WAITING.includes(gpu.state) ? cssValue(gpu.state) : (alertColor(gpu) ?? cssValue(gpu.state));
+    },
+    text: (gpu) => (alertColor(gpu) && !WAITING.includes(gpu.state) ? "alert" : gpu.state),
     keys: keysOf(["busy", "idle", ...WAITING, "free"]),
   };
 }

@@ -1,4 +1,5 @@
 import type { Value } from "./api";
+import { clock, formatDuration } from "./time";
 
 /** Returns a number with about three significant digits, or more if it is at least 1,000. */
 function plain(v: number) {
@@ -38,6 +39,7 @@ const formats = {
   kWh: withUnit(1000, si.slice(1), "Wh"),
   bytes: withUnit(1024, ["", "Ki", "Mi", "Gi", "Ti", "Pi"], "B"),
   seconds: (v: number) => (v < 1 ? `${plain(v * 1000)} ms` : `${plain(v)} s`),
+  duration: (v: number) => (v < 0 ? "-" : "") + formatDuration(Math.abs(v), 2),
 };
 
 export type Unit = keyof typeof formats;
@@ -54,6 +56,17 @@ export const dateFormat = (options: Intl.DateTimeFormatOptions) => {
 
 export const formatDate = dateFormat({ dateStyle: "medium" });
 export const formatTime = dateFormat({ dateStyle: "medium", timeStyle: "short" });
+
+const formatDay = dateFormat({ month: "short", day: "numeric" });
+const formatHour = dateFormat({ timeStyle: "short" });
+
+/** Formats a time range, which may be open, and leaves out the dates that go without saying. */
+export function formatSpan(start: number, end?: number) {
+  const relativeTo = (other: number, time: number) =>
+    formatDate(time) === formatDate(other) ? formatHour(time) : `${formatDay(time)}, ${formatHour(time)}`;
+  const from = relativeTo(clock(), start);
+  return end === undefined ? `since ${from}` : end > start ? `${from} to ${relativeTo(start, end)}` : from;
+}
 
 /** Orders text with numbers as people do: node-2 before node-10. */
 export const compareText = new Intl.Collator("en", { numeric: true }).compare;

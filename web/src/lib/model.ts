@@ -1,5 +1,5 @@
 // Queries of the GPU model (docs/reference/gpu-model.md). The UI reads no exporter's metrics.
-import { type Client, type Labels, type Matchers, type Sample, selector } from "./api";
+import { type Client, type Labels, type Matchers, type Sample, also, selector } from "./api";
 import { compareText } from "./format";
 import { groupBy, max, mean, sum } from "./math";
 import { HOUR, MINUTE, type Window, clock, formatDuration } from "./time";
@@ -28,6 +28,8 @@ export interface GPU {
   /** The labels of the workloads that hold it, the largest share first, and of its faults. */
   owners: Labels[];
   faults: Sample[];
+  /** The labels of the alerts that concern it, the most severe first. Only the fleet page loads them. */
+  alerts?: Labels[];
   utilization?: number;
   power?: number;
   temperature?: number;
@@ -80,6 +82,67 @@ export function overStep({ step }: Window): Over {
 /** Returns the expression of a ledger metric's total over a duration. */
 export const ledger = (metric: string, match: string, by: string, seconds: number) =>
   `sum by (${by}) (sum_over_time(varve:ledger_${metric}${match}[${formatDuration(seconds)}]))`;
+
+/** Each has its order of urgency, the name of its color, and the tone of its notices. */
+export const severities = {
+  critical: { rank: 0, color: "unhealthy", tone: "bad" },
+  warning: { rank: 1, color: "alert", tone: "warning" },
+  info: { rank: 2, color: "muted", tone: undefined },
+} as const;
+export type Severity = keyof typeof severities;
+
+/** Other people's rules have other severities, which are better noticed than missed. */
+export const severityOf = ({ severity }: Labels): Severity =>
+  severity === "critical" ? severity : severity === "info" || severity === "none" ? "info" : "warning";
+export const bySeverity = (a: Labels, b: Labels) => severities[severityOf(a)].rank - severities[severityOf(b)].rank;
+
+/** Returns a selector that excludes the alerts of other places, but not those that name no place. */
+function nearby({ cluster, rack, node, uuid }: Matchers) {
+  const orNone = (value: Matchers[string]) => (value === undefined ? value : [value, ""].flat());
+  return selector({ cluster: orNone(cluster), rack: orNone(rack), node: orNone(node), uuid: orNone(uuid) });
+}
+
+/**
+ * Returns the expression of the firing alerts that concern some GPUs: their own, and those of their nodes, racks,
+ * clusters and workloads. entries are those of the GPUs in the ledger, which says where each is and who holds it.
+ */
+export function alertsOf(labels: Matchers, entries: string, over = (series: string) => series) {
+  const gpus = `group by (cluster, rack, node, uuid, team, workload) (${entries})`;
+  const levels = {
+    uuid: 'uuid!=""',
+    "cluster, node": 'uuid="", node!=""',
+    "cluster, rack": 'uuid="", node="", rack!=""',
+    "cluster, team, workload": 'uuid="", node="", rack="", workload!=""',
+    cluster: 'uuid="", node="", rack="", workload="", alertname=~"GPU.*"', // Any other alert may have a cluster too.
+  };
+  const firing = (matchers: string) => over(`ALERTS${also(nearby(labels), `alertstate="firing", ${matchers}`)}`);
+  return Object.entries(levels)
+    .map(([on, matchers]) => `(${firing(matchers)} and on (${on}) ${gpus})`)
+    .join(" or ");
+}
+
+/** Gives alerts the time at which they became active as their value. It stays 1 where that was not recorded. */
+export function withStart(labels: Matchers, alerts: string, over = (series: string) => series) {
+  const firing = `ALERTS${also(nearby(labels), 'alertstate="firing"')}`;
+  const values = `${over(`ALERTS_FOR_STATE${nearby(labels)}`)} or ignoring (alertstate) ${over(firing)}`;
+  return `max without (alertstate) ((${values}) and ignoring (alertstate) (${alerts}))`;
+}
+
+/** Returns copies of the GPUs with the alerts that concern them. */
+export function withAlerts(gpus: GPU[], alerts: Labels[]): GPU[] {
+  const subject = ({ cluster, rack, node, uuid, team, workload }: Partial<Labels>) =>
+    uuid ?? [cluster, node, node ? "" : rack, ...(node || rack ? [] : [team, workload])].join("\n");
+  const located = alerts.filter((l) => l.uuid || l.node || l.rack || l.workload);
+  const bySubject = groupBy(located, subject);
+  return gpus.map((gpu) => {
+    const { cluster, rack, node, uuid } = gpu.labels;
+    const workloads = gpu.owners.map(({ team, workload }) => ({ cluster, team, workload }));
+    const own = [{ uuid }, { cluster, node }, { cluster, rack }, ...workloads].flatMap(
+      (labels) => bySubject.get(subject(labels)) ?? [],
+    );
+    return { ...gpu, alerts: own.sort(bySeverity) };
+  });
+}
 
 const readings = { utilization: "utilization_ratio", power: "power_watts", temperature: "temperature_celsius" };
 export type Reading = keyof typeof readings;
@@ -203,6 +266,10 @@ export function compareLocations(a: Labels, b: Labels) {
 
 export const nodeKey = (l: Labels) => `${l.cluster}\n${l.rack}\n${l.node}`;
 export const workloadKey = (l: Labels) => `${l.cluster}\n${l.team}\n${l.workload}`;
+
+/** Returns a UUID as the model has it, given one as DCGM prints it. Any other text is returned as it is. */
+export const modelUUID = (text: string) => (/^GPU-[\da-f]{6}/i.test(text) ? text.slice(4).toLowerCase() : text);
+
 export const gpuName = (l: Labels) => `${l.node ?? "Unknown node"} / ${l.gpu ?? l.uuid}`;
 export const workloadName = (l: Labels) => [l.team, l.workload].filter(Boolean).join(" / ") || "Unnamed workload";
 
@@ -232,13 +299,15 @@ export const links = {
   gpu: ({ uuid }: Labels, time = sameTime()) => href("gpu", { uuid, ...time }),
   workload: ({ cluster, team, workload }: Labels, time = sameTime()) =>
     href("workload", { cluster, team, workload, ...time }),
+  team: ({ team }: Labels) => href("team", { team }),
 };
 
 /** Returns the most specific part of the fleet that an alert's labels name. */
-export function subjectOf(l: Labels) {
-  if (l.uuid) return { name: gpuName(l), link: links.gpu(l, {}) };
-  if (l.workload) return { name: workloadName(l), link: links.workload(l, {}) };
-  if (l.node) return { name: l.node, link: links.node(l, {}) };
-  if (l.rack)
-    return { name: l.rack, link: links.fleet({ cluster: l.cluster, rack: l.rack, color: "temperature", range: "6h" }) };
+export function subjectOf(l: Labels, time = sameTime()) {
+  // The port of a node, or the coolant loop of a rack.
+  const named = (place: string) => [place, l.device, l.cdu].filter(Boolean).join(" ");
+  if (l.uuid) return { name: gpuName(l), link: links.gpu(l, time) };
+  if (l.node) return { name: named(l.node), link: links.node(l, time) };
+  if (l.workload) return { name: workloadName(l), link: links.workload(l, time) };
+  if (l.rack) return { name: named(l.rack), link: links.rack(l, { color: "temperature", ...time }) };
 }

@@ -1,5 +1,5 @@
 // Queries for more GPUs than the fleet page can show singly. None of them returns a series for each GPU.
-import { type Client, type Labels, type Sample, escapeRegex, selector } from "./api";
+import { type Client, type Labels, type Sample, also, containing, selector } from "./api";
 import { groupBy, max, sum } from "./math";
 import {
   BUSY_RATIO,
@@ -8,14 +8,18 @@ import {
   type Reading,
   SHARE,
   Snapshot,
+  type Severity,
   type State,
   type Totals,
   WAITING,
+  alertsOf,
   compareLocations,
   hotGPUs,
   nodeKey,
   reading,
   reasons,
+  severityOf,
+  withStart,
 } from "./model";
 
 export interface Filter {
@@ -34,6 +38,8 @@ export interface Group {
   states: Partial<Record<State, number>> & { unhealthy: number };
   /** Those in the state unknown that do not report. */
   missing: number;
+  /** The number of firing alerts. */
+  alerts: Record<Severity, number>;
   /** The mean utilization and power, and the highest temperature. */
   utilization?: number;
   power?: number;
@@ -54,12 +60,13 @@ export interface Summary {
 /** The most rows that a table gets. */
 export const MAX_ROWS = 500;
 
+/** The most alerts of one name that are listed singly. */
+export const MAX_ALERTS = 5;
+
 const LOCATION = "cluster, rack, node, gpu, uuid";
 
 /** Returns an expression, given the braces for its selectors. */
 type Expr = (match: string) => string;
-
-const also = (match: string, matcher: string) => match.replace("{", () => `{${matcher}, `);
 
 export const total = (samples: Sample[]) => sum(samples.map((s) => s.value)) || 0;
 
@@ -112,16 +119,36 @@ export class Overview {
   /** Returns the GPUs that have a word in their location, owners, faults or state. */
   private search(word: string) {
     const { match } = this;
-    const containing = (name: string) => also(match, `${name}=~${JSON.stringify(`(?i).*${escapeRegex(word)}.*`)}`);
+    const having = (name: string) => also(match, containing(name, word));
     const named = Object.entries({ ...reasons, xid: "XID" }).filter(([, name]) => name.toLowerCase().includes(word));
     const sets = [
-      ...[...LOCATION.split(", "), "model"].map((name) => this.inventory(containing(name))),
-      ...["team", "workload", "user"].map((name) => SHARE + containing(name)),
-      FAULT + containing("xid"),
+      ...[...LOCATION.split(", "), "model"].map((name) => this.inventory(having(name))),
+      ...["team", "workload", "user"].map((name) => SHARE + having(name)),
+      FAULT + having("xid"),
       ...named.map(([reason]) => FAULT + selector({ ...this.labels, reason })),
       ...Object.entries(this.states).flatMap(([state, expr]) => (state.includes(word) ? expr(match) : [])),
     ];
     return sets.map((set) => `(${set})`).join(" or on (uuid) ");
+  }
+
+  /** Returns the expression of the firing alerts. Unless the filter needs it, it reads no series of GPUs. */
+  private firing() {
+    const { cluster, rack } = this.labels;
+    if (rack || this.conditions.length) return alertsOf(this.labels, this.narrow(LEDGER + this.match));
+    return `ALERTS${selector({ cluster, alertstate: "firing" })}`;
+  }
+
+  /** Returns all firing alerts, for when the GPUs are few enough. */
+  alerts = async () => (await this.query(this.firing())).map((s) => s.labels);
+
+  /** Returns the number of each kind of firing alert, and some of each with the time at which they became active. */
+  async alertSummary() {
+    const by = "by (alertname, severity)";
+    const [counts, some] = await Promise.all([
+      this.query(`count ${by} (${this.firing()})`),
+      this.query(`topk ${by} (${MAX_ALERTS}, ${withStart(this.labels, this.firing())})`),
+    ]);
+    return { counts, some };
   }
 
   /** Counts the GPUs of each rack. */
@@ -162,17 +189,31 @@ export class Overview {
 
     // The time goes into reading each GPU's series, so the first picture needs only the reading that it shows.
     const first = color === "power" || color === "temperature" ? color : "utilization";
-    const [sizes, unhealthy, missing, shown] = await Promise.all([
+    const [sizes, unhealthy, missing, shown, alerts] = await Promise.all([
       byNode ? each("count", this.inventory) : groupBy(racks, (s) => nodeKey(s.labels)),
       each("count", this.states.unhealthy),
       each("count", this.missing),
       readings[first](),
+      this.query(`count by (cluster, rack, ${byNode ? "node, " : ""}severity) (${this.firing()})`),
     ]);
+    const wholeRack = (l: Labels) => !byNode || (l.rack && whole.length > 0);
+    const alertsByPlace = groupBy(alerts, ({ labels: l }) =>
+      nodeKey(wholeRack(l) ? { cluster: l.cluster, rack: l.rack } : l),
+    );
+    const countAlerts = (labels: Labels) => {
+      const { cluster, rack, node } = labels;
+      // A node shares in the alerts of its rack.
+      const places = node && rack ? [labels, { cluster, rack }] : [labels];
+      const own = places.flatMap((place) => alertsByPlace.get(nodeKey(place)) ?? []);
+      const count = (severity: Severity) => total(own.filter((s) => severityOf(s.labels) === severity));
+      return { critical: count("critical"), warning: count("warning"), info: count("info") };
+    };
     let groups = [...sizes.values()].flat().map((size): Group => ({
       labels: size.labels,
       gpus: size.value,
       states: { unhealthy: valueOf(unhealthy, size) ?? 0 },
       missing: valueOf(missing, size) ?? 0,
+      alerts: countAlerts(size.labels),
       [first]: valueOf(shown, size),
     }));
     groups.sort((a, b) => compareLocations(a.labels, b.labels));

@@ -1,3 +1,5 @@
+import { createContext } from "preact";
+import { useContext } from "preact/hooks";
 import { Search, Segmented, searchFilter } from "../components/controls";
 import { Badge, Card, Empty, Facts, LabelList, Loaded, Notice, PageHeader, Tile } from "../components/layout";
 import { Table } from "../components/table";
@@ -5,6 +7,7 @@ import { type Labels, useLoad } from "../lib/api";
 import { compareText, format, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { subjectOf } from "../lib/model";
+import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { formatAge, formatDuration, parseTime, useNow } from "../lib/time";
 import { choice, href, setParams } from "../lib/url";
 import { Backtest } from "./backtest";
@@ -53,13 +56,17 @@ export function AlertsPage() {
   );
 }
 
+const RunbookContext = createContext<Runbook | undefined>(undefined);
+
 function Current({ tab }: { tab: "active" | "rules" }) {
   const now = useNow(30);
   const load = useLoad((api) => api.get<{ groups: Group[] }>("rules"), [now]);
   return (
-    <Loaded load={load} what="the rules and alerts">
-      {({ groups }) => (tab === "active" ? <Active groups={groups} now={now} /> : <Rules groups={groups} />)}
-    </Loaded>
+    <RunbookContext value={useRunbook().data}>
+      <Loaded load={load} what="the rules and alerts">
+        {({ groups }) => (tab === "active" ? <Active groups={groups} now={now} /> : <Rules groups={groups} />)}
+      </Loaded>
+    </RunbookContext>
   );
 }
 
@@ -134,9 +141,11 @@ function Active({ groups, now }: { groups: Group[]; now: number }) {
 function AlertText({ alert }: { alert: Alert }) {
   const { summary, action: _action, runbook_url: _runbook, ...others } = alert.annotations;
   const { alertname: _name, severity: _severity, ...labels } = alert.labels;
+  const xid = useContext(RunbookContext)?.xid(labels.xid);
   return (
     <>
       <div>{summary}</div>
+      {labels.xid && xid && <div>{`XID ${labels.xid}: ${xid.meaning}`}</div>}
       {Object.entries(others).map(([name, text]) => text && <div class="muted">{`${name}: ${text}`}</div>)}
       <LabelList labels={labels} />
     </>
@@ -145,9 +154,16 @@ function AlertText({ alert }: { alert: Alert }) {
 
 function RuleLinks({ rule }: { rule: Rule }) {
   const runbook = (rule.alerts?.[0] ?? rule).annotations?.runbook_url ?? "";
+  // This address works, whatever the external URL is.
+  const own = useContext(RunbookContext)?.alert(rule.name) && (!runbook || runbook.includes("/runbook#"));
   return (
     <>
-      {/^https?:\/\//.test(runbook) && (
+      {own && (
+        <a class="button" href={runbookLink(rule.name)}>
+          Runbook
+        </a>
+      )}
+      {!own && /^https?:\/\//.test(runbook) && (
         <a class="button" href={runbook} target="_blank" rel="noreferrer">
           Runbook
         </a>
@@ -210,7 +226,10 @@ function RuleRow({ rule }: { rule: Rule }) {
   const { alerts = [], lastError } = rule;
   const count = alerts.filter((alert) => alert.state === rule.state).length;
   // A template chooses among the severities in its text.
-  const severity = rule.labels.severity?.split(/\{\{.*?\}\}/).filter(Boolean).join(" or ");
+  const severity = rule.labels.severity
+    ?.split(/\{\{.*?\}\}/)
+    .filter(Boolean)
+    .join(" or ");
   return (
     <details class="rule">
       <summary>

@@ -6,7 +6,7 @@ import { Table } from "../components/table";
 import { type Client, type Labels, type Value, useLoad } from "../lib/api";
 import { formatDate, formatTime } from "../lib/format";
 import { groupBy, sum } from "../lib/math";
-import { subjectOf } from "../lib/model";
+import { around, subjectOf } from "../lib/model";
 import { DAY, clock, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
 
@@ -130,7 +130,11 @@ function Result({ file, range }: { file: string; range: number }) {
               empty="No alert would have fired."
               columns={[
                 { title: "Began", value: (f) => f.start, render: (f) => formatTime(f.start) },
-                { title: "Subject", value: (f) => subjectOf(f.labels)?.name, link: (f) => subjectOf(f.labels)?.link },
+                {
+                  title: "Subject",
+                  value: (f) => subjectOf(f.labels)?.name,
+                  link: (f) => subjectOf(f.labels, around(f.start, f.end))?.link,
+                },
                 {
                   title: "Labels",
                   wrap: true,

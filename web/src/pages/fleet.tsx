@@ -1,28 +1,36 @@
 import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 
+import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
+import { MarksContext } from "../components/chart";
 import { Search, Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
+import { Found } from "../components/found";
 import { GroupMap, looksOf } from "../components/groupmap";
 import { HeatMap } from "../components/heatmap";
 import { Badge, Card, Empty, Icon, Loaded, Notice, PageHeader, Swatch } from "../components/layout";
 import { GPUTiles, RackPanels, StatesPanel, columns } from "../components/panels";
-import { Table } from "../components/table";
-import { type Client, type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
+import { type Column, Table } from "../components/table";
+import { type Client, type Labels, type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { type Coloring, colorings } from "../lib/coloring";
 import { compareText, format, formatTime } from "../lib/format";
-import { groupBy, max, mean } from "../lib/math";
+import { groupBy, max, mean, min } from "../lib/math";
 import {
   type GPU,
   type Reading,
+  type Severity,
+  type State,
   faultName,
   gpuName,
   hotGPUs,
   links,
+  severities,
+  severityOf,
   subjectOf,
   totalsOf,
+  withAlerts,
   workloadKey,
 } from "../lib/model";
-import { type Filter, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
+import { type Filter, MAX_ALERTS, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
 import { useTheme } from "../lib/theme";
 import { DAY, type Window, formatAge, setWindow, steps, timeParam, useWindow } from "../lib/time";
 import { choice, href, param, setParams } from "../lib/url";
@@ -60,9 +68,10 @@ export function FleetPage() {
             {name}: {param(name)} <Icon name="close" />
           </button>
         ))}
-        <Search placeholder="Search nodes, racks, teams, workloads" />
+        <Search placeholder="Search workloads, teams, nodes, UUIDs" />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
+      {searchWords().length > 0 && <Found words={searchWords()} window={window} />}
       <Loaded load={load} what="the fleet">
         {({ racks, time }) => (racks.length || !live ? <Fleet {...{ racks, time, window }} /> : <NoGPUs time={time} />)}
       </Loaded>
@@ -93,7 +102,8 @@ function Fleet({ racks: all, time, window }: Moment & { racks: Sample[] }) {
       }
       const [snapshot, sensors] = [overview.snapshot(), ["power", "temperature"] as Reading[]];
       const [shown, others] = [true, false].map((is) => sensors.filter((s) => (s === color) === is));
-      const gpus = await snapshot.load(shown);
+      const [bare, alerts] = await Promise.all([snapshot.load(shown), overview.alerts()]);
+      const gpus = withAlerts(bare, alerts);
       preview({ time, filter, gpus });
       return { time, filter, gpus: await snapshot.extend(gpus, others) };
     },
@@ -119,18 +129,19 @@ function Groups({ summary: { groups, totals }, filter, time, window }: Moment & 
   const overview = (api: Client) => new Overview(api, filter, time, restricted);
   const troubled = useLoad((api) => overview(api).troubled(), [filter, time]);
   const idle = useLoad((api) => overview(api).idleWorkloads(), [filter, time]);
+  const alerts = useAlertSummary(time);
   const kinds = new Set(groups.map(({ labels }) => (labels.node ? "node" : labels.rack ? "rack" : "cluster")));
   const note = `Each cell is a ${[...kinds].sort().reverse().join(" or ")}. Click one, or search, to see single GPUs.`;
   return (
     <>
-      <CriticalAlerts time={time} />
-      <GPUTiles totals={totals} />
-      <MapCard {...{ coloring, window, note }}>
-        <GroupMap {...{ groups, mode, coloring }} />
-      </MapCard>
-      <States window={window} />
+      <Top {...{ alerts, time, window }}>
+        <GPUTiles totals={totals} />
+        <MapCard {...{ coloring, window, note }}>
+          <GroupMap {...{ groups, mode, coloring }} />
+        </MapCard>
+      </Top>
       <div class="grid">
-        <Attention load={troubled} time={time} />
+        <Attention load={troubled} {...{ alerts, time }} />
         <Card title="Workloads" note={`Up to ${MAX_ROWS} of those with the most idle GPUs`}>
           <Loaded load={idle} what="the workloads">
             {(rows) => (
@@ -169,21 +180,21 @@ function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty:
   const coloring = useMemo(() => colorings[mode](all), [all, mode, useTheme()]);
   const query = hotGPUs(selector({ cluster, rack }));
   const hot = useLoad(async (api) => new Set((await api.query(query, time)).map((s) => s.labels.uuid)), [query, time]);
+  const alerts = useAlertSummary(time);
   return (
     <>
-      <CriticalAlerts time={time} />
-      {gpus.length > 0 && <GPUTiles totals={totalsOf(gpus)} />}
-      <MapCard {...{ coloring, window }}>
-        {gpus.length ? (
-          <HeatMap gpus={gpus} coloring={coloring} />
-        ) : (
-          <Empty>{empty ? "No GPUs were reporting at this time." : "No GPU matches."}</Empty>
-        )}
-      </MapCard>
-      {rack && <RackPanels labels={{ cluster, rack }} window={window} />}
-      <States window={window} />
+      <Top {...{ alerts, time, window }}>
+        {gpus.length > 0 && <GPUTiles totals={totalsOf(gpus)} />}
+        <MapCard {...{ coloring, window }}>
+          {gpus.length ? (
+            <HeatMap gpus={gpus} coloring={coloring} />
+          ) : (
+            <Empty>{empty ? "No GPUs were reporting at this time." : "No GPU matches at this time."}</Empty>
+          )}
+        </MapCard>
+      </Top>
       <div class="grid">
-        <Attention load={{ ...hot, data: hot.data && { gpus, hot: hot.data } }} time={time} />
+        <Attention load={{ ...hot, data: hot.data && { gpus, hot: hot.data } }} {...{ alerts, time }} />
         <Workloads gpus={gpus} />
       </div>
     </>
@@ -213,35 +224,64 @@ function States({ window }: { window: Window }) {
   return <StatesPanel {...{ metric, window }} labels={{ cluster, rack, team }} height={150} marker={timeParam("at")} />;
 }
 
-/** Names the critical alerts that fire at a time, with the subject of those that have only one. */
-function CriticalAlerts({ time }: { time: number }) {
+function useAlertSummary(time: number) {
+  const restricted = useSession().matchers.length > 0;
+  const filter = currentFilter();
+  return useLoad((api) => new Overview(api, filter, time, restricted).alertSummary(), [filter, time]);
+}
+
+type Alerts = { alerts: ReturnType<typeof useAlertSummary> };
+type Children = { children: ComponentChildren };
+
+/** Puts the alerts above the heat map, and the history below it. */
+function Top({ alerts, time, window, children }: Moment & Alerts & Children) {
+  if (param("rack")) return <Rack {...{ time, window, children }} />;
+  return (
+    <>
+      <CriticalAlerts alerts={alerts} />
+      {children}
+      <States window={window} />
+    </>
+  );
+}
+
+function Rack({ time, window, children }: Moment & Children) {
   const { cluster, rack } = currentFilter();
-  const alerts = `ALERTS${selector({ cluster, rack, alertstate: "firing", severity: "critical" })}`;
-  const counts = `count by (alertname) (${alerts})`;
-  const query = `${counts} > 1 or on (alertname) ${alerts}`;
-  const load = useLoad((api) => api.query(query, time), [query, time]);
+  const scope = { labels: { cluster, rack }, window };
+  const episodes = useEpisodes(scope, time);
+  return (
+    <MarksContext value={marksOf(episodes.data)}>
+      <AlertBanner load={episodes} />
+      {children}
+      <AlertsCard load={episodes} note="Of this rack, and of its nodes, GPUs and workloads" wide />
+      <RackPanels {...scope} />
+      <States window={window} />
+    </MarksContext>
+  );
+}
+
+const alike = (a: Labels, b: Labels) => a.alertname === b.alertname && a.severity === b.severity;
+const allAlerts = ({ alertname }: Labels) => href("alerts", { q: alertname });
+
+/** Names the critical alerts, with the subject of those that have only one. Attention reports a failure to load. */
+function CriticalAlerts({ alerts: { data } }: Alerts) {
+  const critical = data?.counts.filter((count) => count.labels.severity === "critical");
+  if (!critical?.length) return null;
   const describe = ({ labels, value }: Sample) => {
-    const subject = subjectOf(labels);
+    const subject = value === 1 && subjectOf(data!.some.find((s) => alike(s.labels, labels))?.labels ?? {});
     return (
       <span>
         <b>{labels.alertname}</b>{" "}
-        <a href={subject ? subject.link : href("alerts", { q: labels.alertname })}>
-          {subject ? subject.name : `× ${value}`}
-        </a>
+        <a href={subject ? subject.link : allAlerts(labels)}>{subject ? subject.name : `× ${value}`}</a>
       </span>
     );
   };
-  if (load.data?.length === 0 || (!load.data && !load.error)) return null;
   return (
-    <Loaded load={load} what="the alerts">
-      {(alerts) => (
-        <Notice tone="bad">
-          <div class="alerts">
-            {alerts.toSorted((a, b) => compareText(a.labels.alertname, b.labels.alertname)).map(describe)}
-          </div>
-        </Notice>
-      )}
-    </Loaded>
+    <Notice tone="bad">
+      <div class="alerts">
+        {critical.sort((a, b) => compareText(a.labels.alertname, b.labels.alertname)).map(describe)}
+      </div>
+    </Notice>
   );
 }
 
@@ -261,6 +301,14 @@ function Legend({ coloring: { ramp, keys } }: { coloring: Coloring }) {
           {label}
         </span>
       ))}
+      <span>
+        <i class="swatch flag" style={{ background: "var(--unhealthy)" }} />
+        Critical alert
+      </span>
+      <span>
+        <i class="swatch flag" style={{ background: "var(--alert)" }} />
+        Warning
+      </span>
       <span>
         <i class="swatch hollow" />
         No reading
@@ -297,9 +345,8 @@ function Slider({ window }: { window: Window }) {
 interface Problem {
   name: string;
   link: string;
-  text: string;
-  /** Lower is more urgent. */
-  rank: number;
+  texts: string[];
+  severity: Severity;
   rack?: string;
   since?: number;
   temperature?: number;
@@ -308,12 +355,13 @@ interface Problem {
 /** From this many, the hot GPUs of a rack are one problem. */
 const MIN_HOT_RACK = 4;
 
-function problems(gpus: GPU[], hot: Set<string>) {
+/** Returns a problem for each GPU, node, rack or workload that has any, the most urgent first. */
+function problems(gpus: GPU[], hot: Set<string>, { counts, some }: NonNullable<Alerts["alerts"]["data"]>) {
   const ofGPU = ({ labels, faults, state, temperature }: GPU): Problem => ({
     name: gpuName(labels),
     link: links.gpu(labels),
-    text: faults.map((f) => faultName(f.labels)).join(", ") || "Too hot",
-    rank: state === "unhealthy" ? 0 : faults.length ? 2 : 1,
+    texts: faults.length ? faults.map((f) => faultName(f.labels)) : ["Too hot"],
+    severity: state === "unhealthy" ? "critical" : "warning",
     rack: labels.rack,
     since: faults[0]?.value,
     temperature,
@@ -321,48 +369,72 @@ function problems(gpus: GPU[], hot: Set<string>) {
   const ofRack = (gpus: GPU[]): Problem[] => {
     const { cluster, rack } = gpus[0].labels;
     if (!rack || gpus.length < MIN_HOT_RACK) return gpus.map(ofGPU);
-    const link = links.fleet({
-      cluster,
-      rack,
-      color: "temperature",
-      range: param("range"),
-      end: param("end"),
-      at: param("at"),
-    });
     const temperature = max(gpus.map((g) => g.temperature));
-    return [{ name: `${gpus.length} GPUs`, link, text: "Too hot", rank: 0, rack, temperature }];
+    const texts = [`${gpus.length} GPUs too hot`];
+    return [{ ...subjectOf({ cluster, rack })!, texts, severity: "critical", rack, temperature }];
   };
+  const ofAlert = ({ labels, value }: Sample): Problem => ({
+    ...(subjectOf(labels) ?? { name: labels.cluster ?? "Fleet", link: allAlerts(labels) }),
+    texts: [labels.alertname],
+    severity: severityOf(labels),
+    rack: labels.rack,
+    since: value > 1 ? value : undefined,
+  });
+  const ofTheRest = ({ labels, value }: Sample): Problem => ({
+    name: `${format(value - MAX_ALERTS)} more`,
+    link: allAlerts(labels),
+    texts: [labels.alertname],
+    severity: severityOf(labels),
+  });
   const overheating = gpus.filter((g) => !g.faults.length && hot.has(g.labels.uuid));
   const racks = [...groupBy(overheating, (g) => `${g.labels.cluster}\n${g.labels.rack}`).values()];
-  const all = [...gpus.filter((g) => g.faults.length).map(ofGPU), ...racks.flatMap(ofRack)];
-  return all.sort((a, b) => a.rank - b.rank || (b.temperature ?? 0) - (a.temperature ?? 0));
+  const all = [
+    ...gpus.filter((g) => g.faults.length).map(ofGPU),
+    ...racks.flatMap(ofRack),
+    ...some.map(ofAlert),
+    ...counts.filter((count) => count.value > MAX_ALERTS).map(ofTheRest),
+  ];
+  const rank = (p: Problem) => severities[p.severity].rank;
+  const merged = [...groupBy(all, (p) => p.link).values()].map((parts): Problem => ({
+    ...parts[0],
+    texts: [...new Set(parts.flatMap((p) => p.texts))],
+    severity: parts.toSorted((a, b) => rank(a) - rank(b))[0].severity,
+    since: min(parts.map((p) => p.since)),
+  }));
+  return merged.sort((a, b) => rank(a) - rank(b) || (b.temperature ?? 0) - (a.temperature ?? 0));
 }
 
-/** Lists the GPUs that have a fault, or are close to a temperature limit. */
-function Attention({ load, time }: { load: Load<{ gpus: GPU[]; hot: Set<string>; more?: boolean }>; time: number }) {
+type Troubled = Load<{ gpus: GPU[]; hot: Set<string>; more?: boolean }>;
+
+/** Lists what has an alert or a fault, or is close to a temperature limit. */
+function Attention({ load, alerts, time }: Alerts & { load: Troubled; time: number }) {
   const restricted = useSession().matchers.length > 0;
-  const which = load.data?.more ? `Only ${MAX_ROWS} of the GPUs` : "GPUs";
+  const which = load.data?.more ? `only ${MAX_ROWS} of the GPUs` : "GPUs";
+  const columns: Column<Problem>[] = [
+    { title: "Subject", value: (p) => p.name, link: (p) => p.link },
+    {
+      title: "Problem",
+      value: (p) => p.texts.join(),
+      render: (p) => (
+        <span class="labels">
+          {p.texts.map((text) => (
+            <Badge tone={severities[p.severity].tone}>{text}</Badge>
+          ))}
+        </span>
+      ),
+    },
+    { title: "Rack", value: (p) => p.rack },
+    { title: "For", unit: "seconds", value: (p) => time - p.since!, render: (p) => formatAge(time - p.since!) },
+    { title: "Heat", unit: "celsius", value: (p) => p.temperature },
+  ];
+  const empty = restricted ? "Nothing that this credential may see." : "No alerts, no faults, and no GPU is too hot.";
   return (
-    <Card title="Needs attention" note={`${which} with a fault, or close to a temperature limit`}>
+    <Card title="Needs attention" note={`Firing alerts, and ${which} with a fault or close to a temperature limit`}>
       <Loaded load={load} what="the faults and temperature limits">
         {({ gpus, hot }) => (
-          <Table
-            id="attention"
-            limit={8}
-            rows={problems(gpus, hot)}
-            empty={restricted ? "No faults that this credential may see." : "No faults, and no GPU is too hot."}
-            columns={[
-              { title: "GPU", value: (p) => p.name, link: (p) => p.link },
-              {
-                title: "Problem",
-                value: (p) => p.text,
-                render: (p) => <Badge tone={p.rank ? "warning" : "bad"}>{p.text}</Badge>,
-              },
-              { title: "Rack", value: (p) => p.rack },
-              { title: "For", value: (p) => p.since, render: (p) => formatAge(time - p.since!) },
-              { title: "Temperature", unit: "celsius", value: (p) => p.temperature },
-            ]}
-          />
+          <Loaded load={alerts} what="the alerts">
+            {(alerts) => <Table id="attention" limit={8} rows={problems(gpus, hot, alerts)} {...{ empty, columns }} />}
+          </Loaded>
         )}
       </Loaded>
     </Card>
@@ -372,16 +444,17 @@ function Attention({ load, time }: { load: Load<{ gpus: GPU[]; hot: Set<string>;
 function Workloads({ gpus }: { gpus: GPU[] }) {
   const rows = useMemo(() => {
     const held = gpus.flatMap((gpu) => gpu.owners.map((labels) => ({ gpu, labels })));
-    const rows = [...groupBy(held, (h) => workloadKey(h.labels)).values()].map((parts) => ({
-      labels: parts[0].labels,
-      gpus: parts.length,
-      idle: parts.filter((p) => p.gpu.state === "idle").length,
-      utilization: mean(parts.map((p) => p.gpu.utilization)),
-    }));
-    return rows.sort((a, b) => b.idle - a.idle || b.gpus - a.gpus);
+    const rows = [...groupBy(held, (h) => workloadKey(h.labels)).values()].map((parts) => {
+      const count = (state: State) => parts.filter((p) => p.gpu.state === state).length;
+      const [idle, stalled, blocked] = (["idle", "stalled", "blocked"] as const).map(count);
+      const utilization = mean(parts.map((p) => p.gpu.utilization));
+      return { labels: parts[0].labels, gpus: parts.length, idle, stalled, blocked, utilization };
+    });
+    const unused = (w: (typeof rows)[number]) => w.idle + w.stalled + w.blocked;
+    return rows.sort((a, b) => unused(b) - unused(a) || b.gpus - a.gpus);
   }, [gpus]);
   return (
-    <Card title="Workloads" note={`${format(rows.length)} on these GPUs, those with the most idle GPUs first`}>
+    <Card title="Workloads" note={`${format(rows.length)} on these GPUs, those with the most that do no work first`}>
       <Table
         id="workloads"
         limit={8}
@@ -391,6 +464,8 @@ function Workloads({ gpus }: { gpus: GPU[] }) {
           columns.workload,
           { title: "GPUs", unit: "number", value: (w) => w.gpus },
           { title: "Idle", unit: "number", value: (w) => w.idle },
+          { title: "Stalled", unit: "number", value: (w) => w.stalled || undefined },
+          { title: "Blocked", unit: "number", value: (w) => w.blocked || undefined },
           { title: "Utilization", unit: "ratio", bar: "busy", value: (w) => w.utilization },
         ]}
       />

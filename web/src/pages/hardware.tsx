@@ -1,10 +1,12 @@
 // The pages of a node and of a GPU.
+import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
+import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
 import { Card, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import {
   Crumbs,
-  FaultHistory,
   GPUTiles,
+  PortPanel,
   ReadingPanels,
   type Scope,
   StatesPanel,
@@ -12,9 +14,21 @@ import {
   columns,
 } from "../components/panels";
 import { Table } from "../components/table";
-import { type Labels, useLoad, useSession } from "../lib/api";
-import { format, formatTime } from "../lib/format";
-import { type GPU, Snapshot, faultName, gpuName, links, states, workloadName, totalsOf } from "../lib/model";
+import type { Episode } from "../lib/alerts";
+import { type Labels, type Load, useLoad, useSession } from "../lib/api";
+import { format } from "../lib/format";
+import {
+  type GPU,
+  Snapshot,
+  faultName,
+  gpuName,
+  links,
+  modelUUID,
+  states,
+  totalsOf,
+  withAlerts,
+  workloadName,
+} from "../lib/model";
 import { setWindow, useWindow } from "../lib/time";
 import { param } from "../lib/url";
 
@@ -25,7 +39,7 @@ function useGPUs(labels: Partial<Labels>) {
     (api) => new Snapshot(api, labels, window.end, restricted).load(["power", "temperature"]),
     [labels, window.end],
   );
-  return { load, window, first: load.data?.[0]?.labels };
+  return { load, window, episodes: useEpisodes({ labels, window }), first: load.data?.[0]?.labels };
 }
 
 const absent = (noun: string) => (
@@ -34,7 +48,8 @@ const absent = (noun: string) => (
 
 export function NodePage() {
   const labels = { cluster: param("cluster") || undefined, node: param("node") };
-  const { load, window, first } = useGPUs(labels);
+  const { load, window, episodes, first } = useGPUs(labels);
+  const firing = episodes.data?.flatMap((e) => (e.ongoing && e.labels.alertname ? e.labels : [])) ?? [];
   return (
     <>
       <PageHeader
@@ -44,10 +59,11 @@ export function NodePage() {
       >
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
+      <AlertBanner load={episodes} />
       <Loaded load={load} what="the node">
-        {(gpus) => (gpus.length ? <NodeSummary gpus={gpus} /> : absent("node"))}
+        {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firing)} /> : absent("node"))}
       </Loaded>
-      <History labels={labels} window={window} />
+      <History {...{ labels, window, episodes }} />
     </>
   );
 }
@@ -65,6 +81,7 @@ function NodeSummary({ gpus }: { gpus: GPU[] }) {
             { ...columns.gpu, value: (g) => `GPU ${g.labels.gpu ?? g.labels.uuid}` },
             { title: "State", value: (g) => g.state, render: (g) => <StateLabel state={g.state} /> },
             { title: "Fault", value: (g) => g.faults.map((f) => faultName(f.labels)).join(", ") },
+            { title: "Alerts", value: (g) => [...new Set(g.alerts!.map((l) => l.alertname))].join(", ") },
             {
               title: "Workloads",
               value: (g) => g.owners.map(workloadName).join(),
@@ -85,8 +102,8 @@ const Owners = ({ gpu }: { gpu: GPU }) => (
 );
 
 export function GPUPage() {
-  const labels = { uuid: param("uuid") };
-  const { load, window, first } = useGPUs(labels);
+  const labels = { uuid: modelUUID(param("uuid")) };
+  const { load, window, episodes, first } = useGPUs(labels);
   return (
     <>
       <PageHeader
@@ -96,10 +113,11 @@ export function GPUPage() {
       >
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
+      <AlertBanner load={episodes} />
       <Loaded load={load} what="the GPU">
         {([gpu]) => (gpu ? <GPUSummary gpu={gpu} /> : absent("GPU"))}
       </Loaded>
-      <History labels={labels} window={window} />
+      <History {...{ labels, window, episodes }} />
     </>
   );
 }
@@ -107,37 +125,29 @@ export function GPUPage() {
 function GPUSummary({ gpu }: { gpu: GPU }) {
   const when = gpu.power === undefined && gpu.utilization === undefined ? "No reading" : "At the end of the time range";
   return (
-    <>
-      {gpu.faults.length > 0 && (
-        <Notice tone="bad">
-          {gpu.faults.map((fault) => (
-            <div>
-              <b>{faultName(fault.labels)}</b> since {formatTime(fault.value)}
-            </div>
-          ))}
-        </Notice>
-      )}
-      <div class="tiles">
-        <Tile label="State" color={gpu.state} value={states[gpu.state]} detail={<Owners gpu={gpu} />} />
-        <Tile label="Utilization" value={format(gpu.utilization, "ratio")} detail={when} />
-        <Tile label="Power" value={format(gpu.power, "watts")} detail={when} />
-        <Tile label="Temperature" value={format(gpu.temperature, "celsius")} detail={when} />
-      </div>
-    </>
+    <div class="tiles">
+      <Tile label="State" color={gpu.state} value={states[gpu.state]} detail={<Owners gpu={gpu} />} />
+      <Tile label="Utilization" value={format(gpu.utilization, "ratio")} detail={when} />
+      <Tile label="Power" value={format(gpu.power, "watts")} detail={when} />
+      <Tile label="Temperature" value={format(gpu.temperature, "celsius")} detail={when} />
+    </div>
   );
 }
 
-function History(scope: Scope) {
+function History({ episodes, ...scope }: Scope & { episodes: Load<Episode[]> }) {
+  const { uuid } = scope.labels;
+  const note = uuid
+    ? "Of this GPU, and of its node, rack and workloads"
+    : "Of this node, and of its GPUs, rack and workloads";
   return (
-    <div class="grid">
-      <WorkloadHistory {...scope} />
-      <FaultHistory {...scope} />
-      <StatesPanel
-        {...scope}
-        metric="gpu_seconds"
-        {...(scope.labels.uuid && { title: "Time by state", unit: "ratio" })}
-      />
-      <ReadingPanels {...scope} />
-    </div>
+    <MarksContext value={marksOf(episodes.data)}>
+      <div class="grid">
+        <AlertsCard load={episodes} note={note} wide />
+        <WorkloadHistory {...scope} />
+        <StatesPanel {...scope} metric="gpu_seconds" {...(uuid && { title: "Time by state", unit: "ratio" })} />
+        <ReadingPanels {...scope} />
+        {!uuid && <PortPanel {...scope} />}
+      </div>
+    </MarksContext>
   );
 }

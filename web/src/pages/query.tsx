@@ -6,7 +6,7 @@ import { IconButton, Segmented, TimePicker } from "../components/controls";
 import { Empty, Loaded, PageHeader } from "../components/layout";
 import { Table } from "../components/table";
 import { type Client, type RawSeries, type Series, seriesName, useLoad } from "../lib/api";
-import { format, plural } from "../lib/format";
+import { format, formatTime, plural } from "../lib/format";
 import { queryTime } from "../lib/links";
 import {
   HOUR,
@@ -150,6 +150,10 @@ function useTimed<T>(load: (api: Client) => Promise<T>, inputs: unknown[]) {
   }, inputs);
 }
 
+/** Reports whether the value of an expression is a Unix time, by the conventions for the names of metrics. */
+const isTime = (expr: string, value: number) =>
+  /_time(stamp)?_seconds\b|ALERTS_FOR_STATE/.test(expr) && value > 1e9 && value < 1e10;
+
 function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean; onZoom: SetWindow }) {
   const { expr, window } = request;
   const load = useTimed(
@@ -158,7 +162,12 @@ function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean
       // Labels that all series share would only make the legend long.
       const differs = ([name, value]: string[]) => series.length < 2 || series.some((s) => s.labels[name] !== value);
       const label = (s: Series) => seriesName(Object.fromEntries(Object.entries(s.labels).filter(differs)));
-      return { times: steps(window), lines: series.map((s) => ({ label: label(s), values: s.values })) };
+      const times = steps(window);
+      // The graph of a time would be a flat line at 1.8 G. Zero commonly stands for no time at all.
+      const known = series.flatMap((s) => s.values).filter(Boolean);
+      const ages = known.length > 0 && known.every((v) => isTime(expr, v!));
+      const values = (s: Series) => (ages ? s.values.map((v, i) => (v ? times[i] - v : null)) : s.values);
+      return { ages, times, lines: series.map((s) => ({ label: label(s), values: values(s) })) };
     },
     [request],
   );
@@ -166,7 +175,14 @@ function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean
     <Loaded load={load} what="the result">
       {({ result, took }) => (
         <>
-          <Chart {...result} unit="precise" height={340} kind={stacked ? "areas" : "lines"} onZoom={onZoom} />
+          {result.ages && <p class="muted">The values are Unix times, so the graph shows the time since each.</p>}
+          <Chart
+            {...result}
+            unit={result.ages ? "duration" : "precise"}
+            height={340}
+            kind={stacked ? "areas" : "lines"}
+            onZoom={onZoom}
+          />
           <p class="footnote">
             {format(result.lines.length)} series in {took}, with a step of {formatDuration(window.step)}
           </p>
@@ -213,6 +229,11 @@ function TableView({ id, ...request }: Request & { id: string }) {
                 unit: "precise",
                 value: (s) => Number(s.value?.[1]) || 0,
                 render: (s) => <code class="lines">{samplesText(s)}</code>,
+              },
+              {
+                title: "As a time",
+                value: (s) => (isTime(request.expr, Number(s.value?.[1])) ? s.value![1] : undefined),
+                render: (s) => formatTime(Number(s.value![1])),
               },
             ]}
           />

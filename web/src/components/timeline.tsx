@@ -1,0 +1,168 @@
+// What a workload reports of itself, above what its GPUs do, on one time axis.
+import type { ComponentChildren } from "preact";
+import { type Client, type Labels, type Series, selector, useLoad, useSession } from "../lib/api";
+import type { Unit } from "../lib/format";
+import { graphLink } from "../lib/links";
+import { sum } from "../lib/math";
+import { links, overStep } from "../lib/model";
+import { HOUR, type Window, setWindow, steps, withLastStep } from "../lib/time";
+import { param, setParams } from "../lib/url";
+import { type Workload, linkDowns, loadBand, memberReading, priceOf } from "../lib/workload";
+import { Chart, type ChartProps, type Line } from "./chart";
+import { Field } from "./controls";
+import { Card, Loaded } from "./layout";
+import { QueryLink, heldGPUs, stateLines } from "./panels";
+
+interface Row extends Pick<ChartProps, "times" | "lines" | "unit" | "kind"> {
+  title: string;
+  note?: ComponentChildren;
+  query: string;
+}
+
+/** Each has its name in the model, and the function that sums up a step. */
+const signals: (Omit<Row, "times" | "lines" | "query"> & { name: string; fn?: string; serving?: boolean })[] = [
+  { title: "Step time", name: "step_seconds", unit: "seconds" },
+  { title: "Time to first token", name: "first_token_seconds", unit: "seconds", serving: true },
+  { title: "Request latency", name: "request_seconds", unit: "seconds", serving: true },
+  { title: "Throughput", name: "tokens_per_second", unit: "precise", note: "Tokens per second" },
+  { title: "Loss", name: "loss", unit: "precise" },
+  { title: "Checkpoints", name: "checkpoint_seconds", unit: "seconds", note: "Duration", kind: "bars", fn: "max" },
+  { title: "Queue", name: "waiting_requests", note: "Waiting requests", serving: true },
+  { title: "KV cache", name: "kv_cache_ratio", unit: "ratio", note: "In use", serving: true },
+];
+
+/** Each reading's title, name in the model and unit, and the fraction of the usual value that makes an outlier. */
+const readings: [string, string, Unit, number?][] = [
+  ["Power", "power_watts", "watts", 0.75],
+  ["Clock", "clock_hertz", "hertz", 0.85],
+  ["Utilization", "utilization_ratio", "ratio"],
+];
+
+/** The states for which a team pays. */
+const PAID = ["busy", "idle", "stalled"];
+
+const hasData = (row: Row) => row.lines.some((line) => line.values.some((v) => v !== null));
+
+interface Request {
+  labels: Labels;
+  window: Window;
+  nodes: string[];
+  restricted: boolean;
+  prices: string[];
+  currency: string;
+}
+
+async function loadSignals(api: Client, request: Request) {
+  const window = withLastStep(request.window);
+  const load = async ({ name, fn = "avg", ...row }: (typeof signals)[number]) => {
+    const query = `max(${overStep(window)(`varve:workload_${name}${selector(request.labels)}`, fn)})`;
+    const lines = (await api.queryRange(query, window)).map(({ values }) => ({ label: "", values }));
+    return { ...row, name, query, lines, times: steps(window) };
+  };
+  const rows = (await Promise.all(signals.map(load))).filter(hasData);
+  const tokens = rows.find((row) => row.name === "tokens_per_second");
+  const serving = tokens !== undefined && rows.some((row) => row.serving);
+  return { serving, rows: serving ? [...rows, await loadCost(api, request, tokens)] : rows };
+}
+
+async function loadCost(api: Client, request: Request, tokens: Row): Promise<Row> {
+  const { labels, restricted, prices, currency } = request;
+  const held = heldGPUs("workload_seconds", { ...labels, state: PAID }, "model", request.window, restricted);
+  const models = await api.queryRange(held.query, held.window);
+  const price = (model: Series) => priceOf(model.labels.model ?? "", prices);
+  const priced = models.every((model) => price(model)! >= 0);
+  const times = steps(held.window);
+  const values = times.map((time, i) => {
+    const perHour = sum(models.map((model) => model.values[i] && model.values[i] * price(model)!));
+    const rate = tokens.lines[0].values[tokens.times.indexOf(time)];
+    return priced && rate && perHour >= 0 ? (1e6 * perHour) / (rate * HOUR) : null;
+  });
+  const note = `In ${currency}, from the price of its GPUs`;
+  return { title: "Cost per million tokens", note, query: "", times, lines: [{ label: "", values }] };
+}
+
+async function loadHardware(api: Client, { labels, nodes, restricted, ...request }: Request): Promise<Row[]> {
+  const window = withLastStep(request.window);
+  const times = steps(window);
+  const by = nodes.length > 1 ? "node" : "gpu";
+  const band = async ([title, name, unit, fraction]: (typeof readings)[number]) => {
+    const read = memberReading(name, labels, nodes, window);
+    const { low, middle, high, outliers } = await loadBand(api, read, window, by, fraction);
+    const nameOf = (s: Series) => s.labels.node ?? `GPU ${s.labels.gpu}`;
+    const lines: Line[] = [
+      { label: outliers.length ? "Median" : "", values: middle, low, high },
+      ...outliers.map((s, i) => ({ label: nameOf(s), values: s.values, color: `series-${[5, 3, 7][i]}` })),
+    ];
+    const behind = outliers.map((s, i) => [
+      i ? ", " : ". Below the others: ",
+      s.labels.node ? <a href={links.node({ ...labels, ...s.labels })}>{nameOf(s)}</a> : <b>{nameOf(s)}</b>,
+    ]);
+    return { title, unit, query: read({}), times, lines, note: ["Median and range of its GPUs", behind] };
+  };
+  const ports = async (): Promise<Row> => {
+    const query = linkDowns(labels, nodes, window);
+    const series = await api.queryRange(query, window);
+    const lines = series.map(({ labels, values }) => ({ label: `${labels.node} ${labels.device}`, values }));
+    return { title: "Links down", note: "Events on the ports of its nodes", kind: "bars", query, times, lines };
+  };
+  const states = async (): Promise<Row> => {
+    const { query, window } = heldGPUs("workload_seconds", labels, "state", request.window, restricted);
+    const lines = stateLines(await api.queryRange(query, window));
+    return { title: "GPUs by state", kind: "areas", query, times: steps(window), lines };
+  };
+  return Promise.all([...readings.map(band), ports(), states()]);
+}
+
+export function Timeline({ labels, workload: { window, members } }: { labels: Labels; workload: Workload }) {
+  const session = useSession();
+  const request: Request = {
+    labels,
+    window,
+    nodes: [...new Set(members.map((m) => m.labels.node ?? ""))],
+    restricted: session.matchers.length > 0,
+    prices: param("price") ? param("price").split(/\s*,\s*/) : session.prices,
+    currency: session.currency,
+  };
+  const signals = useLoad((api) => loadSignals(api, request), [request]);
+  const hardware = useLoad((api) => loadHardware(api, request), [{ ...request, prices: [] }]);
+  const times = steps(withLastStep(window));
+  const draw = (rows: Row[]) =>
+    rows.filter(hasData).map(({ title, note, query, ...chart }) => (
+      <section key={title} class="lane" aria-label={title}>
+        <header>
+          <h3>{title}</h3>
+          <span class="muted">{note}</span>
+          {query && <QueryLink to={graphLink(query, window)} />}
+        </header>
+        <Chart
+          {...chart}
+          height={chart.kind === "bars" ? 96 : 132}
+          axis={[times[0], times.at(-1)!]}
+          onZoom={setWindow}
+        />
+      </section>
+    ));
+  return (
+    <Card
+      title="Timeline"
+      note="Alerts and faults are marked on every chart. Point at a time for details, or drag to zoom in."
+      actions={
+        signals.data?.serving && (
+          <Field
+            label="Price of a GPU-hour, such as 2.50 or H100=2.50, 1.20"
+            placeholder="Price per GPU-hour"
+            value={param("price")}
+            onChange={(price) => setParams({ price })}
+          />
+        )
+      }
+    >
+      <Loaded load={signals} what="the workload's own metrics">
+        {({ rows }) => draw(rows)}
+      </Loaded>
+      <Loaded load={hardware} what="the readings of its GPUs">
+        {draw}
+      </Loaded>
+    </Card>
+  );
+}

@@ -1,0 +1,99 @@
+// The history of the alerts and faults of a GPU, a node, a rack or a workload.
+import { type Client, type Labels, type Matchers, type Series, also, selector } from "./api";
+import { groupBy } from "./math";
+import { FAULT, LEDGER, type Severity, alertsOf, faultName, overStep, severityOf, withStart } from "./model";
+import { HOUR, MINUTE, type Window, steps, withLastStep } from "./time";
+
+/** A time in which an alert fired, or a GPU had a fault. */
+export interface Episode {
+  labels: Labels;
+  name: string;
+  severity: Severity;
+  /** When its condition began, which for an alert includes the time in which it was pending. */
+  start: number;
+  end: number;
+  /** Whether it lasts at the time that the page shows. */
+  ongoing: boolean;
+}
+
+/** Returns the episodes of a window, the latest first. time decides which are ongoing. */
+export async function loadEpisodes(api: Client, labels: Matchers, window: Window, time: number) {
+  // Steps that are finer than a chart's keep episodes apart. The API allows 11,000, which suits only a few GPUs.
+  const maxSteps = labels.uuid || labels.node ? 10_500 : 1500;
+  const step = [MINUTE, 5 * MINUTE, HOUR].find((step) => window.range / step <= maxSteps) ?? window.step;
+  const fine = withLastStep({ ...window, step });
+  const over = overStep(fine);
+  const [past, present] = await Promise.all([
+    api.queryRange(
+      query(labels, (series) => over(series, "max")),
+      fine,
+    ),
+    api.query(query(labels), time),
+  ]);
+  const times = steps(fine);
+  const seen = past.flatMap((series) => spans(series, times, step));
+  const bySeries = groupBy(seen, (span) => JSON.stringify(span.labels));
+  for (const { labels, value } of present) {
+    const span = bySeries.get(JSON.stringify(labels))?.findLast((s) => s.start <= time && time <= s.end + step);
+    if (span) span.ongoing = true;
+    else if (value) seen.push({ labels, start: isTime(value) ? value : time, end: time, ongoing: true });
+  }
+  const episodes = seen.map(({ labels, start, end, ongoing }): Episode => {
+    const name = labels.alertname ?? faultName(labels);
+    // The exporter repeats a harmless XID for long, but it is an event.
+    if (!labels.alertname && !labels.reason)
+      return { labels, name, severity: "info", start, end: start, ongoing: false };
+    const severity = labels.alertname ? severityOf(labels) : labels.reason === "missing" ? "warning" : "critical";
+    end = Math.min(window.end, Math.max(start, end, ongoing ? time : 0));
+    return { labels, name, severity, start, end, ongoing };
+  });
+  const visible = episodes.filter((e) => e.start <= window.end && (e.ongoing || e.end >= window.end - window.range));
+  return withoutSymptoms(visible).sort((a, b) => b.start - a.start);
+}
+
+/**
+ * Returns the expression of what concerns some GPUs. Each value is a time of start. ALERTS exists only where the ruler
+ * has run live, so this adds the faults, which the model also computes for imports.
+ */
+function query(labels: Matchers, over = (series: string) => series) {
+  const gpus = over(LEDGER + selector(labels));
+  const { cluster, rack, node, uuid } = labels;
+  const place = selector({ cluster, rack, node, uuid });
+  const harmless = `varve:gpu_xid_timestamp_seconds${also(place, 'class!~"node|reset"')}`;
+  const faults = [FAULT + place, harmless].map(
+    (series) => `max by (cluster, rack, node, gpu, uuid, reason, xid) (${over(series)}) and on (uuid) ${gpus}`,
+  );
+  return [withStart(labels, alertsOf(labels, gpus, over), over), ...faults].map((expr) => `(${expr})`).join(" or ");
+}
+
+const isTime = (value: number) => value > 1;
+
+/** Divides a series wherever its time of start changes or, if it has none, at its gaps. */
+function spans({ labels, values }: Series, times: number[], step: number) {
+  const all: Omit<Episode, "name" | "severity">[] = [];
+  values.forEach((value, i) => {
+    if (!value) return;
+    const last = all.at(-1);
+    const continues = isTime(value) ? last && value <= last.end : values[i - 1];
+    const start = isTime(value) ? value : times[i] - step + MINUTE;
+    if (continues) last!.end = times[i];
+    else all.push({ labels, start, end: times[i], ongoing: false });
+  });
+  return all;
+}
+
+/** How far apart the starts of a fault and of what it causes can be. */
+const SAME_INCIDENT = 15 * MINUTE;
+
+/** Leaves out the faults that an alert stands for, and those that only accompany an XID. */
+function withoutSymptoms(episodes: Episode[]) {
+  const byNode = groupBy(episodes, (e) => e.labels.node);
+  const explains = ({ labels: cause, start }: Episode, { labels: fault, start: since }: Episode) => {
+    if (Math.abs(start - since) > SAME_INCIDENT || (cause.uuid ?? fault.uuid) !== fault.uuid) return false;
+    if (fault.xid) return cause.alertname && cause.xid === fault.xid;
+    return cause.alertname ? cause.alertname.startsWith("GPU") && !cause.workload : cause.reason === "xid";
+  };
+  const explained = (fault: Episode) =>
+    byNode.get(fault.labels.node)!.some((cause) => cause.end >= fault.end - SAME_INCIDENT && explains(cause, fault));
+  return episodes.filter((e) => e.labels.alertname || !explained(e));
+}

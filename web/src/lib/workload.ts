@@ -1,0 +1,190 @@
+// Queries of a workload's page. Only those for small workloads return a time series for each GPU.
+import { type Client, type Labels, type Matchers, type Series, type Value, selector } from "./api";
+import { groupBy, median, sum } from "./math";
+import {
+  LEDGER,
+  SHARE,
+  type State,
+  WAITING,
+  compareLocations,
+  heldReading,
+  ledger,
+  nodeKey,
+  overStep,
+  reading,
+} from "./model";
+import { HOUR, MINUTE, type Window, formatDuration, steps, withLastStep } from "./time";
+
+const GPU = "cluster, node, gpu, uuid";
+
+/** One GPU's part in a workload. */
+export interface Member {
+  labels: Labels;
+  busyShare?: number;
+  utilization?: number;
+  power?: number;
+  history?: Value[];
+  /** Its power relative to the median of the workload's GPUs in its node, if they are comparable. */
+  relativePower?: number;
+}
+
+// The thresholds of the GPUStraggler alert.
+const [STRAGGLER_POWER, PEER_UTILIZATION, MIN_PEERS] = [0.75, 0.7, 3];
+export const STRAGGLER_TIME = 15 * MINUTE;
+export const isStraggler = (m: Member) => m.relativePower! < STRAGGLER_POWER;
+
+/** The most GPUs whose utilization is loaded singly. */
+const MAX_HISTORIES = 64;
+
+const overLast = (seconds: number) => (series: string, fn: string) =>
+  `${fn}_over_time(${series}[${formatDuration(seconds)}])`;
+
+/** Returns what a workload has held and done in a window, or null if it held nothing. */
+export async function loadWorkload(api: Client, labels: Labels, window: Window) {
+  const match = selector(labels);
+  const stepped = withLastStep(window);
+  const by = "state, failed_node, failed_uuid";
+  const [history, current, seconds, joules] = await Promise.all([
+    api.queryRange(`group by (${by}) (${overStep(window)(`varve:ledger_workload_seconds${match}`, "sum")})`, stepped),
+    api.query(`group by (${by}) (varve:ledger_workload_seconds${match})`, window.end),
+    api.query(ledger("workload_seconds", match, by, window.range), window.end),
+    api.query(ledger("gpu_joules", match, "", window.range), window.end),
+  ]);
+  if (!seconds.length || !history.length) return null;
+  const times = steps(stepped);
+  const timeOf = (step: number) => Math.min(times[step], window.end);
+  const active = times.flatMap((_, i) => (history.some((s) => s.values[i] !== null) ? i : []));
+  const last = timeOf(active.at(-1)!);
+  const sameWait = (a: Labels) => (b: { labels: Labels }) => JSON.stringify(a) === JSON.stringify(b.labels);
+  const waits = history
+    .filter((s) => WAITING.includes(s.labels.state as State))
+    .map(({ labels, values }) => {
+      const end = values.findLastIndex((v) => v !== null);
+      const start = values.findLastIndex((v, i) => i < end && v === null) + 1;
+      return {
+        labels,
+        // These are of its latest time in this state.
+        start: times[start] - window.step,
+        end: timeOf(end),
+        earlier: values.some((v, i) => i < start && v !== null),
+        ongoing: current.some(sameWait(labels)),
+        hours: seconds.find(sameWait(labels))?.value! / HOUR,
+      };
+    });
+  return {
+    window,
+    first: times[active[0]] - window.step,
+    last,
+    waits: waits.sort((a, b) => b.end - a.end),
+    hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
+    energy: joules[0]?.value / 3.6e6,
+    members: await loadMembers(api, labels, window, last),
+  };
+}
+
+export type Workload = NonNullable<Awaited<ReturnType<typeof loadWorkload>>>;
+
+/** last is the time at which the workload was last seen. */
+async function loadMembers(api: Client, labels: Labels, window: Window, last: number) {
+  const match = selector(labels);
+  const read = async (query: string, time: number) =>
+    new Map((await api.query(query, time)).map((s) => [s.labels.uuid, s.value]));
+  const recent = overLast(Math.max(STRAGGLER_TIME, window.step));
+  const whole = `and on (uuid) ${recent(SHARE + match, "max")} > 0.99`;
+  const overall = overLast(window.range);
+  const [seconds, utilization, power, recentUtilization, recentPower] = await Promise.all([
+    api.query(ledger("gpu_seconds", match, `${GPU}, state`, window.range), window.end),
+    read(heldReading("utilization_ratio", match, "uuid", overall), window.end),
+    read(heldReading("power_watts", match, "uuid", overall), window.end),
+    read(`${heldReading("utilization_ratio", match, "uuid", recent)} ${whole}`, last),
+    read(`${heldReading("power_watts", match, "uuid", recent)} ${whole}`, last),
+  ]);
+  const members = [...groupBy(seconds, (s) => s.labels.uuid)].map(([uuid, parts]): Member => {
+    const observed = sum(parts.map((s) => (s.labels.state === "unknown" ? 0 : s.value)));
+    const busyShare = (parts.find((s) => s.labels.state === "busy")?.value ?? 0) / observed;
+    return { labels: parts[0].labels, busyShare, utilization: utilization.get(uuid), power: power.get(uuid) };
+  });
+  // A GPU that holds its peers up draws less power than they do.
+  for (const peers of groupBy(members, (m) => nodeKey(m.labels)).values()) {
+    if (peers.filter((m) => recentUtilization.get(m.labels.uuid)! > PEER_UTILIZATION).length < MIN_PEERS) continue;
+    const typical = median(peers.map((m) => recentPower.get(m.labels.uuid)));
+    for (const m of peers) m.relativePower = recentPower.get(m.labels.uuid)! / typical;
+  }
+  if (members.length <= MAX_HISTORIES) {
+    const query = heldReading("utilization_ratio", match, "uuid", overStep(window));
+    const series = await api.queryRange(query, withLastStep(window));
+    for (const m of members) m.history = series.find((s) => s.labels.uuid === m.labels.uuid)?.values;
+  }
+  return members.sort((a, b) => +isStraggler(b) - +isStraggler(a) || compareLocations(a.labels, b.labels));
+}
+
+/** Returns the expression of a reading for each GPU that has some further labels. */
+type Read = (only: Matchers) => string;
+
+/** Reads GPUs while the workload holds them. */
+export const memberReading =
+  (name: string, labels: Labels, nodes: string[], window: Window): Read =>
+  (only) => {
+    const [match, over] = [selector({ ...labels, ...only }), overStep(window)];
+    if (name === "utilization_ratio" || name === "power_watts") return heldReading(name, match, GPU, over);
+    const all = reading(name, selector({ cluster: labels.cluster, node: nodes, ...only }), GPU, false, over);
+    return `${all} and on (uuid) ${over(SHARE + match, "max")}`;
+  };
+
+/** Returns the expression of the link-down events of the nodes that a workload holds. */
+export function linkDowns(labels: Labels, nodes: string[], window: Window) {
+  const ports = `varve:port_link_downs${selector({ cluster: labels.cluster, node: nodes })}`;
+  const events = `sum by (node, device) (${overLast(window.step)(ports, "sum")})`;
+  return `${events} and on (node) ${overStep(window)(LEDGER + selector(labels), "max")}`;
+}
+
+/** The most nodes or GPUs that are singled out, and for how long they must have been behind the others. */
+const [MAX_OUTLIERS, OUTLIER_TIME] = [3, 10 * MINUTE];
+
+/**
+ * Sums up a reading of any number of GPUs. Outliers are the nodes, or with by="gpu" the GPUs, whose lowest reading has
+ * stayed below a fraction of what is usual.
+ */
+export async function loadBand(api: Client, read: Read, window: Window, by: string, fraction?: number) {
+  const expr = read({});
+  const lowest = `min by (${by}) (${expr})`;
+  const parts = {
+    low: `min(${expr})`,
+    median: `quantile(0.5, ${expr})`,
+    high: `max(${expr})`,
+    // The median would be too low if one of two nodes is slow.
+    behind:
+      fraction && `bottomk(${MAX_OUTLIERS}, ${lowest}) < on () group_left () ${fraction} * quantile(0.75, ${expr})`,
+  };
+  const named = Object.entries(parts).flatMap(([name, e]) =>
+    e ? `label_replace(${e}, "part", "${name}", "", "")` : [],
+  );
+  const series = groupBy(await api.queryRange(named.join(" or "), window), (s) => s.labels.part);
+  const names = (series.get("behind") ?? [])
+    .map((s) => ({ name: s.labels[by] ?? "", run: longestRun(s) }))
+    .filter(({ run }) => run * window.step >= OUTLIER_TIME)
+    .sort((a, b) => b.run - a.run)
+    .map(({ name }) => name)
+    .slice(0, MAX_OUTLIERS);
+  const [low, middle, high] = ["low", "median", "high"].map((name) => series.get(name)?.[0].values ?? []);
+  const outliers = names.length ? await api.queryRange(`min by (${by}) (${read({ [by]: names })})`, window) : [];
+  return { low, middle, high, outliers };
+}
+
+function longestRun({ values }: Series) {
+  let [longest, run] = [0, 0];
+  for (const v of values) {
+    run = v === null ? 0 : run + 1;
+    longest = Math.max(longest, run);
+  }
+  return longest;
+}
+
+/** Returns the price of a GPU-hour by the rules of capacity reports. Each of prices is PRICE or MODEL=PRICE. */
+export function priceOf(model: string, prices: string[]) {
+  const parsed = prices.map((text) => {
+    const i = text.lastIndexOf("=");
+    return { part: text.slice(0, Math.max(0, i)), price: Number(text.slice(i + 1)) };
+  });
+  return (parsed.find(({ part }) => part && model.includes(part)) ?? parsed.find(({ part }) => !part))?.price;
+}
