@@ -49,7 +49,7 @@ const absent = (noun: string) => (
 export function NodePage() {
   const labels = { cluster: param("cluster") || undefined, node: param("node") };
   const { load, window, episodes, first } = useGPUs(labels);
-  const firing = episodes.data?.flatMap((e) => (e.ongoing && e.labels.alertname ? e.labels : [])) ?? [];
+  const firing = episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
   return (
     <>
       <PageHeader
