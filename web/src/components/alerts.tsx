@@ -1,12 +1,12 @@
 // Shows the alerts and faults of a GPU, a node, a rack or a workload.
 import { useState } from "preact/hooks";
 import { type Episode, loadEpisodes } from "../lib/alerts";
-import { type Load, useLoad, useSession } from "../lib/api";
+import { type Load, selector, useLoad, useSession } from "../lib/api";
 import { formatSpan, plural } from "../lib/format";
 import { groupBy } from "../lib/math";
-import { around, severities, subjectOf } from "../lib/model";
+import { LEDGER, alertsOf, around, severities, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
-import { formatAge } from "../lib/time";
+import { formatAge, setWindow, useNow } from "../lib/time";
 import { href } from "../lib/url";
 import type { Mark } from "./chart";
 import { Badge, Card, Empty, Loaded, Notice } from "./layout";
@@ -36,8 +36,35 @@ export const marksOf = (episodes: Episode[] = []): Mark[] =>
     }));
 
 /** Names what is ongoing, for the top of a page. AlertsCard explains it, and reports errors. */
-export function AlertBanner({ load }: { load: Load<Episode[]> }) {
-  const ongoing = kinds(load.data?.filter((e) => e.ongoing) ?? []);
+export function AlertBanner({ load, ...scope }: Scope & { load: Load<Episode[]> }) {
+  return (
+    <>
+      <Ongoing episodes={load.data ?? []} />
+      {!scope.window.live && <FiringNow {...scope} />}
+    </>
+  );
+}
+
+/** A link into the past must not hide what is wrong at present. */
+function FiringNow({ labels, window }: Scope) {
+  const now = useNow();
+  const query = `group by (alertname) (${alertsOf(labels, LEDGER + selector(labels))})`;
+  const load = useLoad((api) => api.query(query, now), [query, now]);
+  if (!load.error && !load.data?.length) return null;
+  return (
+    <Loaded load={load} what="the present alerts">
+      {(alerts) => (
+        <Notice>
+          This page shows the past. <b>Firing now:</b> {alerts.map((a) => a.labels.alertname).join(", ")}
+          <button onClick={() => setWindow(window.range)}>Show the present</button>
+        </Notice>
+      )}
+    </Loaded>
+  );
+}
+
+function Ongoing({ episodes }: { episodes: Episode[] }) {
+  const ongoing = kinds(episodes.filter((e) => e.ongoing));
   if (!ongoing.length) return null;
   const describe = (episodes: Episode[]) => {
     const subject = subjectOf(episodes[0].labels);

@@ -258,8 +258,8 @@ export function WorkloadHistory({ labels, window }: Scope) {
 
 /** Links to the parts of the fleet that contain something. */
 export function Crumbs({ labels, levels }: { labels: Labels; levels: ("cluster" | "rack" | "node" | "team")[] }) {
-  const link = (level: string) =>
-    level === "node" ? links.node(labels) : links.fleet({ cluster: labels.cluster, [level]: labels[level] });
+  const link = (level: (typeof levels)[number]) =>
+    level === "cluster" ? links.fleet({ cluster: labels.cluster }) : links[level](labels);
   return (
     <>
       <a href={links.fleet({})}>Fleet</a>

@@ -251,7 +251,7 @@ function Rack({ time, window, children }: Moment & Children) {
   const episodes = useEpisodes(scope, time);
   return (
     <MarksContext value={marksOf(episodes.data)}>
-      <AlertBanner load={episodes} />
+      <AlertBanner load={episodes} {...scope} />
       {children}
       <AlertsCard load={episodes} note="Of this rack, and of its nodes, GPUs and workloads" wide />
       <RackPanels {...scope} />

@@ -59,7 +59,7 @@ export function NodePage() {
       >
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
-      <AlertBanner load={episodes} />
+      <AlertBanner load={episodes} {...{ labels, window }} />
       <Loaded load={load} what="the node">
         {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firing)} /> : absent("node"))}
       </Loaded>
@@ -113,7 +113,7 @@ export function GPUPage() {
       >
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
-      <AlertBanner load={episodes} />
+      <AlertBanner load={episodes} {...{ labels, window }} />
       <Loaded load={load} what="the GPU">
         {([gpu]) => (gpu ? <GPUSummary gpu={gpu} /> : absent("GPU"))}
       </Loaded>

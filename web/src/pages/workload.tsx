@@ -43,7 +43,7 @@ export function WorkloadPage() {
               {workload.waits.map((wait) => (
                 <Wait {...wait} cluster={labels.cluster} />
               ))}
-              <AlertBanner load={episodes} />
+              <AlertBanner load={episodes} {...{ labels, window }} />
               <Summary workload={workload} />
               <div class="with-aside">
                 <AlertsCard
