@@ -119,7 +119,7 @@ export async function startFleet() {
       "--limits.max-global-series-per-tenant=123456",
       "--capacity.price=H100=3.60",
       "--rules.poll-interval=1s",
-      "--rules.evaluation-interval=5s",
+      "--rules.evaluation-interval=15s",
       "--rules.query-offset=0s",
       "--replication-factor=1",
       "--gossip.fast",

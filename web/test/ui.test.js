@@ -306,7 +306,7 @@ uiTest("no page looks calm while an alert fires", { path: "?tenant=jobs&color=he
   for (const path of [`gpu?uuid=${UUID}`, "node?node=chat", "?rack=rack-c"]) {
     await page.goto(`./${path}&tenant=jobs`);
     await shows(page.getByRole("status"), "GPUUncorrectableMemoryErrors chat / 0");
-    await shows(alerts(page), /warning, firing.*What to do: Restart the affected job/);
+    await shows(alerts(page), /warning, firing.*What to do: Restart the affected job/s);
     assert.equal(await alerts(page).getByRole("listitem").count(), 1, path);
   }
 });
