@@ -428,7 +428,7 @@ type delegate struct{ g *Gossip }
 func (d delegate) NodeMeta(int) []byte {
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()
-	return d.g.self.encode(nil)
+	return d.g.self.encode()
 }
 
 // NotifyAlive rejects processes that have left, use another bucket or have invalid metadata.

@@ -136,7 +136,7 @@ func TestJoinAndUpdate(t *testing.T) {
 			return m != nil && m.Held == held && m.State == Leaving
 		})
 	}
-	require.ErrorContains(t, b.Update(func(s *Meta) { s.Zone = strings.Repeat("z", 300) }), "limit 255")
+	require.ErrorContains(t, b.Update(func(s *Meta) { s.Zone = strings.Repeat("z", 400) }), "too long")
 }
 
 // An unreachable member stays listed. A member that left is removed, and stale gossip cannot resurrect it.
@@ -384,22 +384,22 @@ func FuzzDecode(f *testing.F) {
 		Name: "ingester-0", Zone: "z", Host: "h", Roles: Ingester, GRPC: "10.0.0.1:9434",
 		Held: slots.All(), PendingUploads: 7, Started: time.UnixMilli(5),
 	}
-	f.Add(s.encode(nil))
+	f.Add(s.encode())
 	s.State, s.FreshDisk, s.DataLoss = Leaving, true, true
-	f.Add(s.encode(nil))
-	got, err := decode(s.encode(nil))
+	f.Add(s.encode())
+	got, err := decode(s.encode())
 	require.NoError(f, err)
 	require.Equal(f, s, got)
 	s.ReadOnly = true
-	got, err = decode(append(s.encode(nil), "future fields"...))
+	got, err = decode(append(s.encode(), "future fields"...))
 	require.NoError(f, err)
 	require.Equal(f, s, got)
 	s.ReadOnly = false
-	_, err = decode(s.encode(nil)[:len(s.encode(nil))-1])
+	_, err = decode(s.encode()[:len(s.encode())-1])
 	require.Error(f, err, "truncated metadata")
 	s.Version = strings.Repeat("v", 255)
-	f.Add(s.encode(nil))
-	got, err = decode(s.encode(nil))
+	f.Add(s.encode())
+	got, err = decode(s.encode())
 	require.NoError(f, err, "maximum string length")
 	require.Equal(f, s, got)
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -407,7 +407,7 @@ func FuzzDecode(f *testing.F) {
 		if err != nil {
 			return
 		}
-		decoded, err := decode(s.encode(nil))
+		decoded, err := decode(s.encode())
 		require.NoError(t, err)
 		require.Equal(t, s, decoded)
 	})
@@ -441,7 +441,7 @@ func TestInvalidMetadata(t *testing.T) {
 	t.Parallel()
 	tc := &testCluster{t: t}
 	a := tc.start("a", nil)
-	for _, meta := range [][]byte{nil, {1}, bytes.Repeat([]byte{7}, 400), (&Meta{Name: "b"}).encode(nil)} {
+	for _, meta := range [][]byte{nil, {1}, bytes.Repeat([]byte{7}, 400), (&Meta{Name: "b"}).encode()} {
 		n := node(&Meta{Name: "z"})
 		n.Meta = meta
 		require.Error(t, delegate{a}.NotifyAlive(n))
@@ -508,7 +508,7 @@ func TestConverge(t *testing.T) {
 }
 
 func node(s *Meta) *memberlist.Node {
-	return &memberlist.Node{Name: s.Name + "/0", Addr: net.IPv4(127, 0, 0, 1), Port: 1, Meta: s.encode(nil)}
+	return &memberlist.Node{Name: s.Name + "/0", Addr: net.IPv4(127, 0, 0, 1), Port: 1, Meta: s.encode()}
 }
 
 // Peers keep using the process that has claimed a name, and only the newcomer sees a rival, whatever its clock says.

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/hashicorp/memberlist"
+
 	"github.com/varvedb/varve/cluster/slots"
 )
 
@@ -78,20 +80,8 @@ func (s State) String() string {
 	return fmt.Sprintf("state %d", uint8(s))
 }
 
-// Meta is the metadata a member gossips about itself. Its encoding must fit memberlist's limit of 512 bytes. Integers
-// are big-endian.
-//
-//	1 byte     format version (1)
-//	1 byte     Roles
-//	1 byte     State, with 0x40 set for FreshDisk and 0x80 for DataLoss
-//	8 bytes    Process
-//	8 bytes    generation
-//	8 bytes    Started, in Unix milliseconds
-//	128 bytes  Held, see slots.Set
-//	6 strings  Name, Zone, Host, GRPC, HTTP and Version, each prefixed with a length byte
-//	2 bytes    PendingUploads
-//	8 bytes    Bucket
-//	1 byte     flags: 0x01 for ReadOnly
+// Meta is the metadata a member gossips about itself. It is encoded as a header and then its stringFields, each
+// followed by a NUL.
 type Meta struct {
 	Name    string // Identifies the member across restarts and address changes.
 	Zone    string // Failure domain; may be empty.
@@ -118,45 +108,35 @@ type Meta struct {
 	ReadOnly bool
 }
 
-// Flags in the encoded State byte.
-const (
-	flagFreshDisk = 1 << 6
-	flagDataLoss  = 1 << 7
-	stateMask     = flagFreshDisk - 1
-)
+// header holds the fields of a Meta that have a fixed size, for package binary.
+type header struct {
+	Format                        uint8
+	Roles                         Role
+	State                         State
+	FreshDisk, DataLoss, ReadOnly bool
+	PendingUploads                uint16
+	Process, Generation, Bucket   uint64
+	Started                       int64 // Unix milliseconds.
+	Held                          slots.Set
+}
 
-// flagReadOnly is a bit of the trailing flags byte.
-const flagReadOnly = 1
-
-const (
-	formatVersion = 1
-	maxBytes      = 512 // memberlist.MetaMaxSize
-	headerSize    = 3 + 3*8 + slots.SetBytes
-	trailerSize   = 2 + 8 + 1
-)
+const formatVersion = 1
 
 func (s *Meta) stringFields() [6]*string {
 	return [6]*string{&s.Name, &s.Zone, &s.Host, &s.GRPC, &s.HTTP, &s.Version}
 }
 
-// validate returns an error if the name is invalid or the metadata is too large to encode.
+// validate returns an error if the name is invalid or the metadata cannot be encoded.
 func (s *Meta) validate() error {
-	if s.Name == "" {
+	switch excess := len(s.encode()) - memberlist.MetaMaxSize; {
+	case s.Name == "":
 		return errors.New("node name is empty")
-	}
-	if strings.ContainsAny(s.Name, "/\x00") {
-		return fmt.Errorf("node name %q contains a slash or a NUL", s.Name)
-	}
-	n := headerSize + trailerSize
-	for _, t := range s.stringFields() {
-		if len(*t) > 255 {
-			return fmt.Errorf("value %q... of node %s is too long: %d bytes, limit 255", (*t)[:32], s.Name, len(*t))
-		}
-		n += 1 + len(*t)
-	}
-	if n > maxBytes {
-		return fmt.Errorf("name, zone, host, addresses and version of node %s are too long: %d bytes, limit %d",
-			s.Name, n-headerSize-trailerSize, maxBytes-headerSize-trailerSize)
+	case strings.Contains(s.Name, "/"):
+		return fmt.Errorf("node name %q contains a slash", s.Name)
+	case strings.Contains(s.Name+s.Zone+s.Host, "\x00"):
+		return fmt.Errorf("name, zone or host of node %q contains a NUL", s.Name)
+	case excess > 0:
+		return fmt.Errorf("name, zone, host, addresses and version of node %s are too long by %d bytes", s.Name, excess)
 	}
 	return nil
 }
@@ -175,59 +155,36 @@ func (s *Meta) precedes(o *Meta) bool {
 	return cmp.Or(s.Started.Compare(o.Started), cmp.Compare(s.Process, o.Process)) < 0
 }
 
-// encode appends the encoding of s to dst. s must be valid.
-func (s *Meta) encode(dst []byte) []byte {
-	state := byte(s.State)
-	if s.FreshDisk {
-		state |= flagFreshDisk
-	}
-	if s.DataLoss {
-		state |= flagDataLoss
-	}
-	dst = append(dst, formatVersion, byte(s.Roles), state)
-	dst = binary.BigEndian.AppendUint64(dst, s.Process)
-	dst = binary.BigEndian.AppendUint64(dst, s.generation)
-	dst = binary.BigEndian.AppendUint64(dst, uint64(s.Started.UnixMilli()))
-	dst = s.Held.Append(dst)
+func (s *Meta) encode() []byte {
+	b, _ := binary.Append(nil, binary.BigEndian, header{ // This fails only if the size of a type is not fixed.
+		Format: formatVersion, Roles: s.Roles, State: s.State, Held: s.Held, PendingUploads: s.PendingUploads,
+		FreshDisk: s.FreshDisk, DataLoss: s.DataLoss, ReadOnly: s.ReadOnly,
+		Process: s.Process, Generation: s.generation, Bucket: s.Bucket, Started: s.Started.UnixMilli(),
+	})
 	for _, t := range s.stringFields() {
-		dst = append(dst, byte(len(*t)))
-		dst = append(dst, *t...)
+		b = append(append(b, *t...), 0)
 	}
-	dst = binary.BigEndian.AppendUint16(dst, s.PendingUploads)
-	dst = binary.BigEndian.AppendUint64(dst, s.Bucket)
-	if s.ReadOnly {
-		return append(dst, flagReadOnly)
-	}
-	return append(dst, 0)
+	return b
 }
 
 // decode is the inverse of encode. It ignores trailing bytes so that later versions can append fields.
 func decode(b []byte) (Meta, error) {
-	var s Meta
-	if len(b) < headerSize {
-		return s, fmt.Errorf("metadata too short: got %d bytes, need at least %d", len(b), headerSize)
+	var h header
+	n, err := binary.Decode(b, binary.BigEndian, &h)
+	if err != nil || h.Format != formatVersion {
+		return Meta{}, fmt.Errorf("metadata of %d bytes is too short or has an unknown format", len(b))
 	}
-	if b[0] != formatVersion {
-		return s, fmt.Errorf("unknown metadata format %d", b[0])
+	s := Meta{
+		Roles: h.Roles, State: h.State, Held: h.Held, PendingUploads: h.PendingUploads,
+		FreshDisk: h.FreshDisk, DataLoss: h.DataLoss, ReadOnly: h.ReadOnly,
+		Process: h.Process, generation: h.Generation, Bucket: h.Bucket, Started: time.UnixMilli(h.Started),
 	}
-	s.Roles, s.State = Role(b[1]), State(b[2]&stateMask)
-	s.FreshDisk, s.DataLoss = b[2]&flagFreshDisk != 0, b[2]&flagDataLoss != 0
-	s.Process, s.generation = binary.BigEndian.Uint64(b[3:]), binary.BigEndian.Uint64(b[11:])
-	s.Started = time.UnixMilli(int64(binary.BigEndian.Uint64(b[19:])))
-	s.Held, _ = slots.Decode(b[27:headerSize])
-	b = b[headerSize:]
+	rest := string(b[n:])
 	for _, t := range s.stringFields() {
-		if len(b) == 0 || len(b) < 1+int(b[0]) {
+		var complete bool
+		if *t, rest, complete = strings.Cut(rest, "\x00"); !complete {
 			return s, fmt.Errorf("truncated metadata for member %q", s.Name)
 		}
-		end := 1 + int(b[0])
-		*t, b = string(b[1:end]), b[end:]
 	}
-	if len(b) < trailerSize {
-		return s, fmt.Errorf("truncated metadata for member %q", s.Name)
-	}
-	s.PendingUploads = binary.BigEndian.Uint16(b)
-	s.Bucket = binary.BigEndian.Uint64(b[2:])
-	s.ReadOnly = b[2+8]&flagReadOnly != 0
 	return s, s.validate()
 }

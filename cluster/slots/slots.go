@@ -22,9 +22,6 @@ type Slot uint16
 // Set is a set of slots. The zero value is empty; sets can be compared with ==.
 type Set [Count / 64]uint64
 
-// SetBytes is the length of an encoded Set.
-const SetBytes = Count / 8
-
 // All returns the set of all slots.
 func All() Set {
 	var s Set
@@ -98,35 +95,18 @@ func (s Set) Slots() iter.Seq[Slot] {
 	}
 }
 
-// Append appends the set's SetBytes bytes: bit i of byte j is slot 8j+i.
-func (s Set) Append(dst []byte) []byte {
-	for _, w := range s {
-		dst = binary.LittleEndian.AppendUint64(dst, w)
-	}
-	return dst
+// MarshalText encodes the set in hexadecimal: bit i of byte j is slot 8j+i.
+func (s Set) MarshalText() ([]byte, error) {
+	b, err := binary.Append(nil, binary.LittleEndian, s[:])
+	return hex.AppendEncode(nil, b), err
 }
-
-// Decode parses the encoding produced by Append.
-func Decode(b []byte) (Set, error) {
-	var s Set
-	if len(b) != SetBytes {
-		return s, fmt.Errorf("slot set must be %d bytes, got %d", SetBytes, len(b))
-	}
-	for i := range s {
-		s[i] = binary.LittleEndian.Uint64(b[i*8:])
-	}
-	return s, nil
-}
-
-// MarshalText returns the Append encoding in hexadecimal.
-func (s Set) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, s.Append(nil)), nil }
 
 // UnmarshalText implements encoding.TextUnmarshaler.
 func (s *Set) UnmarshalText(text []byte) error {
-	bits, err := hex.AppendDecode(nil, text)
-	if err != nil {
-		return fmt.Errorf("decode slot set: %w", err)
+	b, err := hex.AppendDecode(nil, text)
+	if err != nil || len(b) != Count/8 {
+		return fmt.Errorf("slot set must be %d hexadecimal digits, got %.40q", Count/4, text)
 	}
-	*s, err = Decode(bits)
+	_, err = binary.Decode(b, binary.LittleEndian, s[:])
 	return err
 }

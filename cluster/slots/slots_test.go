@@ -44,8 +44,10 @@ func TestSet(t *testing.T) {
 		require.Len(t, listed, n)
 		require.True(t, slices.IsSorted(listed))
 		require.Equal(t, a, Of(listed...))
-		decoded, err := Decode(a.Append(nil))
+		text, err := a.MarshalText()
 		require.NoError(t, err)
+		var decoded Set
+		require.NoError(t, decoded.UnmarshalText(text))
 		require.Equal(t, a, decoded)
 	})
 	all := All()
@@ -53,8 +55,7 @@ func TestSet(t *testing.T) {
 	all = all.Without(Of(7))
 	require.False(t, all.Has(7))
 	require.Equal(t, Count-1, all.Len())
-	_, err := Decode(make([]byte, 127))
-	require.ErrorContains(t, err, "128 bytes, got 127")
+	require.ErrorContains(t, all.UnmarshalText([]byte("00ff")), "256 hexadecimal digits")
 }
 
 var encodeLabels = series.FromStrings
