@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
-	"slices"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -87,20 +86,13 @@ func isLoopback(address string) bool {
 
 // clusterID identifies the cluster in the registry. It includes the replication factor, on which quorum reads depend.
 func (cfg *Config) clusterID() string {
-	if cfg.ReplicationFactor != 3 {
-		return fmt.Sprintf("%s, replication factor %d", cfg.ClusterName, cfg.ReplicationFactor)
-	}
-	return cfg.ClusterName
+	return fmt.Sprintf("%s, replication factor %d", cfg.ClusterName, cfg.ReplicationFactor)
 }
 
 // gossipLabel returns the label that members must share in order to gossip. It includes SlotKeys, because a querier
 // that shards series differently would skip ingesters that it needs.
 func (cfg *Config) gossipLabel() string {
-	keys, defaults := cfg.SlotKeys, slots.DefaultKeys()
-	if slices.Equal(keys.Cluster, defaults.Cluster) && slices.Equal(keys.Node, defaults.Node) {
-		return cfg.clusterID()
-	}
-	hash := xxhash.Sum64String(fmt.Sprintf("%q %q", keys.Cluster, keys.Node))
+	hash := xxhash.Sum64String(fmt.Sprintf("%q %q", cfg.SlotKeys.Cluster, cfg.SlotKeys.Node))
 	return fmt.Sprintf("%s, slot keys %016x", cfg.clusterID(), hash)
 }
 

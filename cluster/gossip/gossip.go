@@ -67,9 +67,6 @@ func (c *Config) validate() error {
 			return fmt.Errorf("gossip: invalid join address %q: %w", a, err)
 		}
 	}
-	if c.rejoinInterval <= 0 {
-		return fmt.Errorf("gossip: rejoin interval must be positive, got %s", c.rejoinInterval)
-	}
 	return nil
 }
 

@@ -327,7 +327,6 @@ func TestConfigValidate(t *testing.T) {
 		`address ""`:           func(c *Config) { c.Listen = "" },
 		"invalid port":         func(c *Config) { c.Listen = "127.0.0.1:http" },
 		"invalid join address": func(c *Config) { c.Join = []string{"host"} },
-		"positive":             func(c *Config) { c.rejoinInterval = 0 },
 	} {
 		c := good()
 		change(&c)
