@@ -90,8 +90,7 @@ func (r *registration) needsWrite() bool {
 	if r.entrySlots.Load() == nil || r.hasCompactor() != r.entryHasCompactor.Load() {
 		return true
 	}
-	missing := r.requiredSlots().Without(r.ingester.AnnouncedSlots())
-	return !missing.Empty()
+	return !r.requiredSlots().Without(r.ingester.AnnouncedSlots()).Empty()
 }
 
 // hasCompactor returns the value for registry.Entry.HasCompactor. It must not be cleared before the member has read the
@@ -112,8 +111,7 @@ func (r *registration) hasStaleSlots() bool {
 	if written == nil || r.cfg.Now().Sub(r.entryWrittenAt) < state.HandoverPeriod {
 		return false
 	}
-	dropped := written.Without(r.requiredSlots())
-	return !dropped.Empty()
+	return !written.Without(r.requiredSlots()).Empty()
 }
 
 // requiredSlots returns the slots for which the ingester has samples or may soon receive some.

@@ -56,7 +56,10 @@ func (s *Set) Len() int {
 }
 
 // Empty reports whether the set is empty.
-func (s *Set) Empty() bool { return *s == Set{} }
+func (s Set) Empty() bool { return s == Set{} }
+
+// Overlaps reports whether s and o have a slot in common.
+func (s Set) Overlaps(o Set) bool { return !s.Intersection(o).Empty() }
 
 // Union returns the slots that are in either set.
 func (s Set) Union(o Set) Set {

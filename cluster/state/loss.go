@@ -47,8 +47,7 @@ func Losses(ingesters, markers []registry.Entry, abandoned []string) (losses []L
 // PendingUploaders returns the ingesters that share a slot with l and have not completed a recovery upload for it.
 func (l *Loss) PendingUploaders(ingesters []registry.Entry) (names []string) {
 	for _, e := range ingesters {
-		common := e.HeldOrLost().Intersection(l.Slots)
-		if e.Name != l.Name && !common.Empty() && e.RecoveryUploads[l.Name] < l.Time {
+		if e.Name != l.Name && e.HeldOrLost().Overlaps(l.Slots) && e.RecoveryUploads[l.Name] < l.Time {
 			names = append(names, e.Name)
 		}
 	}
@@ -58,8 +57,7 @@ func (l *Loss) PendingUploaders(ingesters []registry.Entry) (names []string) {
 // HasSurvivor reports whether an ingester that shares a slot with l has not lost data itself.
 func (l *Loss) HasSurvivor(ingesters []registry.Entry) bool {
 	return slices.ContainsFunc(ingesters, func(e registry.Entry) bool {
-		common := e.Held.Intersection(l.Slots)
-		return e.Lost.Empty() && !common.Empty()
+		return e.Lost.Empty() && e.Held.Overlaps(l.Slots)
 	})
 }
 

@@ -232,8 +232,7 @@ func (r *read) checkQuorum() error {
 
 // completeWithout reports whether the other ingesters that have not failed are a quorum.
 func (r *read) completeWithout(members []int) bool {
-	uncovered := r.assumeFailed(members).uncovered()
-	return uncovered.Empty()
+	return r.assumeFailed(members).uncovered().Empty()
 }
 
 // canAbandon reports whether the result is complete without the given ingesters. Once no standbys remain, an ingester

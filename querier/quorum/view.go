@@ -99,8 +99,7 @@ func (v *View) readSet(wanted slots.Set) []int {
 	var matching, reachable []int
 	failed := false
 	for i, m := range v.Members {
-		common := m.Held.Intersection(wanted)
-		holds := !common.Empty()
+		holds := m.Held.Overlaps(wanted)
 		if m.Ingester == nil {
 			failed = failed || holds
 			continue
@@ -237,7 +236,7 @@ func (t *failureTracker) check() error {
 	}
 	var failed multiError
 	for _, f := range t.failures {
-		if common := f.slots.Intersection(uncovered); !common.Empty() {
+		if f.slots.Overlaps(uncovered) {
 			failed = append(failed, fmt.Errorf("%s (%w)", t.view.Members[f.member].Name, f.err))
 		}
 	}
@@ -257,7 +256,7 @@ func (t *failureTracker) dropUploaded(affected slots.Set) {
 	isUploaded := make([]bool, len(t.failures))
 	var wg sync.WaitGroup
 	for i, f := range t.failures {
-		if common := f.slots.Intersection(affected); !common.Empty() {
+		if f.slots.Overlaps(affected) {
 			wg.Go(func() { isUploaded[i] = t.isUploaded(t.view.Members[f.member].Name) })
 		}
 	}
