@@ -36,7 +36,7 @@ import (
 )
 
 // serveIngester serves an ingester over gRPC, and returns it as a member that holds all slots.
-func serveIngester(t testing.TB, name string, ing rpc.Reader, opts ...grpc.ServerOption) quorum.Member {
+func serveIngester(t testing.TB, name string, ing source.Recent, opts ...grpc.ServerOption) quorum.Member {
 	server := grpc.NewServer(opts...)
 	rpc.RegisterReader(server, ing, nil)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -60,7 +60,7 @@ func remoteIngester(
 ) func(*querier.Config, *querier.Options) {
 	return func(c *querier.Config, opts *querier.Options) {
 		view := &quorum.View{ReplicationFactor: 1 + unreachable}
-		view.Members = append(view.Members, serveIngester(t, "ingester-0", opts.Ingesters.(rpc.Reader)))
+		view.Members = append(view.Members, serveIngester(t, "ingester-0", opts.Ingesters.(source.Recent)))
 		for i := range unreachable {
 			name := fmt.Sprintf("ingester-%d", i+1)
 			view.Members = append(view.Members, quorum.Member{Name: name, Held: slots.All(), Reason: "unreachable"})

@@ -156,7 +156,7 @@ func (s *stores) labels(
 // maxMaskedSeries is the most series for which a label request checks whether they have been deleted.
 const maxMaskedSeries = 1500
 
-// remainingLabels is like Ingesters.Labels, but omits deleted series, which ingesters know nothing about. ok is false
+// remainingLabels is like Recent.Labels, but omits deleted series, which ingesters know nothing about. ok is false
 // if no deletion applies, or if the series are too many or cannot be read.
 func (s *stores) remainingLabels(ctx context.Context, req source.Request, name string) (values []string, ok bool) {
 	tombstones := s.bucket.Tombstones(req.Tenant, req.Start, req.End)

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/features"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/promparser"
@@ -20,7 +21,8 @@ import (
 
 // Options holds the dependencies of a Querier.
 type Options struct {
-	Ingesters Ingesters
+	// Ingesters is an ingester.Ingester, or in a cluster a quorum.Store, which reads remote ingesters.
+	Ingesters source.Recent
 	Bucket    Bucket
 	// IngestersCompleteSince returns the time before which samples may exist only in the bucket, for example because
 	// the ingester that held them has left. During a bucket outage, a query must start after this time, and within

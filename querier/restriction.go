@@ -74,7 +74,7 @@ var FamilySuffixes = map[model.MetricType][]string{
 	model.MetricTypeGaugeHistogram: {"_bucket", "_sum", "_count", "_gsum", "_gcount"},
 }
 
-// Metadata adds Options.Metadata to Ingesters.Metadata. It has no labels, so a restriction permits that of the metrics
+// Metadata adds Options.Metadata to Recent.Metadata. It has no labels, so a restriction permits that of the metrics
 // of which the ingesters hold a permitted series.
 func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[string][]metadata.Metadata, error) {
 	all, incomplete := q.stores.ingesters.Metadata(ctx, tenantID, family)
@@ -108,7 +108,7 @@ func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[st
 	return permitted, incomplete
 }
 
-// HeadStats is like Ingesters.HeadStats. With a restriction, it indexes the permitted series in the head's time range,
+// HeadStats is like Recent.HeadStats. With a restriction, it indexes the permitted series in the head's time range,
 // and does not count their chunks.
 func (q *Querier) HeadStats(ctx context.Context, tenantID, label string, limit int) (*tsdb.Stats, int64, error) {
 	head, chunks, err := q.stores.ingesters.HeadStats(ctx, tenantID, label, limit)

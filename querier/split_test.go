@@ -344,7 +344,7 @@ func TestSplitRecentData(t *testing.T) {
 
 // hookedIngester calls a function, if one is set, before each read.
 type hookedIngester struct {
-	querier.Ingesters
+	source.Recent
 	hook atomic.Pointer[func(context.Context) error]
 }
 
@@ -354,7 +354,7 @@ func (h *hookedIngester) Scan(ctx context.Context, req source.Request) (source.S
 			return nil, err
 		}
 	}
-	return h.Ingesters.Scan(ctx, req)
+	return h.Recent.Scan(ctx, req)
 }
 
 // hang makes reads block until they are canceled. The returned channels report both events.
@@ -388,7 +388,7 @@ func TestSplitFailures(t *testing.T) {
 	want := s.queryTwoHours("sum(up)").Body
 	// start returns the coordinator, and another querier with its view of the ingesters.
 	start := func(t *testing.T, configure func(*querier.Config, *querier.Options)) (_, _ splitMember, _ *hookedIngester) {
-		ingester := &hookedIngester{Ingesters: s.Ingester}
+		ingester := &hookedIngester{Recent: s.Ingester}
 		members := startSplitting(t, s, 3, func(i int, cfg *querier.Config, opts *querier.Options) {
 			if i == 2 {
 				cfg.MaxConcurrent, opts.Ingesters = 1, ingester

@@ -10,9 +10,7 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
 
@@ -29,24 +27,6 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Ingesters serves recent data. cmd/varve passes an ingester.Ingester, which reads its own head, or in a cluster a
-// quorum.Store, which reads remote ingesters.
-type Ingesters interface {
-	source.Source
-	// Exemplars returns the exemplars in [start, end] (Unix ms) of the series that match any of the selectors.
-	Exemplars(
-		ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
-	) ([]exemplar.QueryResult, error)
-	// Metadata returns the distinct metadata of a metric family, or of all families if family is empty. The caller must
-	// not modify the result. On error, the result is valid but may be incomplete.
-	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
-	// HeadStats returns the top limit entries of each head cardinality statistic, with series counted by the values of
-	// label, and the number of head chunks. stats is nil if the tenant has no head.
-	HeadStats(ctx context.Context, tenant, label string, limit int) (stats *tsdb.Stats, chunks int64, err error)
-	// AddVersions adds the versions of the tenant's samples to dst. They reflect every acknowledged change.
-	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
-}
-
 // Bucket lists and reads the blocks in the bucket. See store.Store for the methods.
 type Bucket interface {
 	View(ctx context.Context, tenant string) (store.View, error)
@@ -62,7 +42,7 @@ type Bucket interface {
 // stores holds the two places where samples are, and what is known about reading them. Series are read by stores.open,
 // and label names and values by stores.labels. A new kind of source must be added to both.
 type stores struct {
-	ingesters Ingesters
+	ingesters source.Recent
 	bucket    Bucket
 	cfg       Config
 	now       func() time.Time

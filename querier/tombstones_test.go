@@ -140,13 +140,13 @@ func TestPartialDeletionOfHAPair(t *testing.T) {
 
 // labelsOnlyIngester fails the test if samples are requested.
 type labelsOnlyIngester struct {
-	querier.Ingesters
+	source.Recent
 	t *testing.T
 }
 
 func (ing labelsOnlyIngester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
 	assert.True(ing.t, req.LabelsOnly, "samples were requested")
-	return ing.Ingesters.Scan(ctx, req)
+	return ing.Recent.Scan(ctx, req)
 }
 
 // A deletion must not make every label request read all samples of the tenant.

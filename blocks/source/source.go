@@ -16,10 +16,15 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/tsdb"
+
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -229,4 +234,21 @@ func Quantiles(refs []Ref) (ids []encoding.ID) {
 		ids = append(ids, refs[i*len(refs)/n].ID)
 	}
 	return slices.Compact(ids)
+}
+
+// Recent is the Source of one or more ingesters, along with the data that only they have.
+type Recent interface {
+	Source
+	// Exemplars returns the exemplars in [start, end] (Unix ms) of the series that match any of the selectors.
+	Exemplars(
+		ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
+	) ([]exemplar.QueryResult, error)
+	// Metadata returns the distinct metadata of a metric family, or of all families if family is empty. The caller must
+	// not modify the result. On error, the result is valid but may be incomplete.
+	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
+	// HeadStats returns the top limit entries of each head cardinality statistic, with series counted by the values of
+	// label, and the number of head chunks. stats is nil if the tenant has no head.
+	HeadStats(ctx context.Context, tenant, label string, limit int) (stats *tsdb.Stats, chunks int64, err error)
+	// AddVersions adds the versions of the tenant's samples to dst. They reflect every acknowledged change.
+	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// ReadClient implements Reader for a remote ingester. It is safe for concurrent use.
+// ReadClient implements source.Recent for a remote ingester. It is safe for concurrent use.
 type ReadClient struct {
 	peer string
 	rpc  storepb.StoreClient
@@ -40,7 +40,7 @@ func (c *ReadClient) invalidResponse(err error) error {
 	return series.Errorf(series.Internal, "invalid response from %s: %w", c.peer, err)
 }
 
-// Exemplars implements Reader.
+// Exemplars implements source.Recent.
 func (c *ReadClient) Exemplars(
 	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
 ) ([]exemplar.QueryResult, error) {
@@ -77,7 +77,7 @@ func (c *ReadClient) Exemplars(
 	return results, nil
 }
 
-// Metadata implements Reader.
+// Metadata implements source.Recent.
 func (c *ReadClient) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	out, err := c.rpc.Metadata(ctx, &storepb.MetadataRequest{Tenant: tenant, MetricFamilyName: family})
 	if err != nil {
@@ -94,7 +94,7 @@ func (c *ReadClient) Metadata(ctx context.Context, tenant, family string) (map[s
 	return families, nil
 }
 
-// HeadStats implements Reader.
+// HeadStats implements source.Recent.
 func (c *ReadClient) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	out, err := c.rpc.HeadStats(ctx, &storepb.HeadStatsRequest{Tenant: tenant, LabelName: label, Limit: int64(limit)})
 	if err != nil {

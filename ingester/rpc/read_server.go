@@ -7,14 +7,9 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/prometheus/prometheus/model/exemplar"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/tsdb"
 	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -24,25 +19,14 @@ import (
 
 // RegisterReader registers a store service backed by ingester. Reads of series and labels are admitted by pool, which
 // may be nil.
-func RegisterReader(s grpc.ServiceRegistrar, ingester Reader, pool *budget.Pool) {
+func RegisterReader(s grpc.ServiceRegistrar, ingester source.Recent, pool *budget.Pool) {
 	storepb.RegisterStoreServer(s, &readServer{ingester: ingester, pool: pool})
-}
-
-// Reader is an ingester's read API. See ingester.Ingester for the method contracts.
-type Reader interface {
-	source.Source
-	Exemplars(
-		ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
-	) ([]exemplar.QueryResult, error)
-	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
-	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
-	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }
 
 // readServer implements storepb.StoreServer. It is safe for concurrent use.
 type readServer struct {
 	storepb.UnimplementedStoreServer
-	ingester Reader
+	ingester source.Recent
 	pool     *budget.Pool
 	frames   sync.Pool // of *storepb.ScanFrame
 }

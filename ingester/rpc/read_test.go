@@ -32,7 +32,7 @@ import (
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-func newServer(ingester Reader) *readServer { return &readServer{ingester: ingester} }
+func newServer(ingester source.Recent) *readServer { return &readServer{ingester: ingester} }
 
 // dialStore serves s and returns a connected client.
 func dialStore(t testing.TB, s storepb.StoreServer) *ReadClient {
@@ -215,7 +215,7 @@ func TestClientMatchesIngester(t *testing.T) {
 	require.Len(t, withoutChunks, fixtureSeries)
 	require.Empty(t, slices.Concat(slices.Collect(maps.Values(withoutChunks))...))
 
-	for name, reader := range map[string]Reader{"in process": r, "remote": c} {
+	for name, reader := range map[string]source.Recent{"in process": r, "remote": c} {
 		t.Run(name, func(t *testing.T) { checkMetadataAPIs(t, reader) })
 	}
 	selectors := [][]*labels.Matcher{{matchAll}, {matchSpecial}}
@@ -235,7 +235,7 @@ func TestClientMatchesIngester(t *testing.T) {
 }
 
 // checkMetadataAPIs exercises every method except Scan.
-func checkMetadataAPIs(t *testing.T, reader Reader) {
+func checkMetadataAPIs(t *testing.T, reader source.Recent) {
 	ctx := t.Context()
 	values := func(name string, limit int, matchers ...*labels.Matcher) []string {
 		req := everything(matchers...)
@@ -277,7 +277,7 @@ func checkMetadataAPIs(t *testing.T, reader Reader) {
 
 // fakeReader serves a fixed list of series.
 type fakeReader struct {
-	Reader
+	source.Recent
 	source.Loader
 	names  []source.Name
 	chunks [][]replicas.Chunk // Parallel to names.

@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/proto/storepb"
 )
 
-// AddVersions implements Reader.
+// AddVersions implements source.Recent.
 func (c *ReadClient) AddVersions(ctx context.Context, tenant string, dst versions.Hours) error {
 	n := len(dst.Values)
 	out, err := c.rpc.Versions(ctx, &storepb.VersionsRequest{Tenant: tenant, FirstHour: dst.First, Hours: uint32(n)})

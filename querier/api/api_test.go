@@ -191,7 +191,7 @@ up{job="a",instance=""} 2 %[3]d
 
 // slowIngesters responds only after the request's context is done. It calls onRead when a read starts.
 type slowIngesters struct {
-	querier.Ingesters
+	source.Recent
 	onRead *func()
 }
 
@@ -280,7 +280,7 @@ func TestTimeoutAndCancellationStatus(t *testing.T) {
 }
 
 // truncatedIngesters simulates a series that head truncation removes just as it is read.
-type truncatedIngesters struct{ querier.Ingesters }
+type truncatedIngesters struct{ source.Recent }
 
 func (truncatedIngesters) Scan(_ context.Context, req source.Request) (source.Selection, error) {
 	return seriesOf(req, 1, samples.ErrIterator(fmt.Errorf("cannot populate chunk 1: %w", storage.ErrNotFound)))

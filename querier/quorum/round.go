@@ -79,7 +79,7 @@ func concat[T any](responses []response[[]T]) (all []T) {
 type round[T any] struct {
 	*read
 	ctx     context.Context
-	fetch   func(context.Context, Ingester) (T, error)
+	fetch   func(context.Context, source.Recent) (T, error)
 	discard func(T) // Receives the values that arrive after the round has ended. It may be nil.
 
 	pending   map[int]time.Time // When each ingester that has yet to respond was called.
@@ -90,7 +90,7 @@ type round[T any] struct {
 // gather calls fetch on the ingesters of r concurrently. It hedges, and abandons slow ingesters if the result is
 // complete without them. It fails without a quorum, unless r.partial is set. The responses are valid even on error.
 func gather[T any](
-	ctx context.Context, r *read, fetch func(context.Context, Ingester) (T, error), discard func(T),
+	ctx context.Context, r *read, fetch func(context.Context, source.Recent) (T, error), discard func(T),
 ) ([]response[T], error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -27,7 +27,7 @@ func (s *Store) Scan(ctx context.Context, req source.Request) (source.Selection,
 	// Moving samples between processes costs more than reading them from the bucket's cache. However, a partial response
 	// needs the ingesters' copy if reading a block from the bucket fails.
 	req.SkipUploaded = !req.Partial
-	scan := func(ctx context.Context, ing Ingester) (source.Selection, error) { return ing.Scan(ctx, req) }
+	scan := func(ctx context.Context, ing source.Recent) (source.Selection, error) { return ing.Scan(ctx, req) }
 	sel := &selection{read: r}
 	if sel.members, err = gather(ctx, r, scan, source.Selection.Close); err != nil {
 		sel.Close()
@@ -44,7 +44,7 @@ func (s *Store) Labels(
 	if err != nil {
 		return nil, nil, err
 	}
-	responses, err := gather(ctx, r, func(ctx context.Context, ing Ingester) ([]string, error) {
+	responses, err := gather(ctx, r, func(ctx context.Context, ing source.Recent) ([]string, error) {
 		values, _, err := ing.Labels(ctx, req, name) // An ingester has no warnings.
 		return values, err
 	}, nil)

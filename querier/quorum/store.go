@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/index"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/querier/internal/exemplars"
 )
@@ -48,7 +49,7 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.timeout)}
 }
 
-// Exemplars implements querier.Ingesters. Its API has no warnings, so a partial result is an error.
+// Exemplars implements source.Recent. Its API has no warnings, so a partial result is an error.
 func (s *Store) Exemplars(
 	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
 ) ([]exemplar.QueryResult, error) {
@@ -57,7 +58,7 @@ func (s *Store) Exemplars(
 	if err != nil {
 		return nil, err
 	}
-	responses, err := gather(ctx, r, func(ctx context.Context, ing Ingester) ([]exemplar.QueryResult, error) {
+	responses, err := gather(ctx, r, func(ctx context.Context, ing source.Recent) ([]exemplar.QueryResult, error) {
 		return ing.Exemplars(ctx, tenant, start, end, selectors...)
 	}, nil)
 	if err != nil {
@@ -66,7 +67,7 @@ func (s *Store) Exemplars(
 	return exemplars.Merge(concat(responses)), nil
 }
 
-// Metadata implements querier.Ingesters. It returns the union of all ingesters' metadata. On a quorum error it also
+// Metadata implements source.Recent. It returns the union of all ingesters' metadata. On a quorum error it also
 // returns the partial result.
 func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	r, err := s.newRead(ctx, slots.All(), 0, math.MaxInt64)
@@ -75,7 +76,7 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	}
 	r.partial = true
 	all := map[string][]metadata.Metadata{}
-	fetch := func(ctx context.Context, ing Ingester) (map[string][]metadata.Metadata, error) {
+	fetch := func(ctx context.Context, ing source.Recent) (map[string][]metadata.Metadata, error) {
 		return ing.Metadata(ctx, tenant, family)
 	}
 	responses, err := gather(ctx, r, fetch, nil)
@@ -96,7 +97,7 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	return all, cmp.Or(err, r.quorumErr)
 }
 
-// HeadStats implements querier.Ingesters. It divides the sum over all ingesters by the replication factor, so the
+// HeadStats implements source.Recent. It divides the sum over all ingesters by the replication factor, so the
 // result is an estimate if replicas are missing.
 func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	type head struct {
@@ -107,7 +108,7 @@ func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) 
 	if err != nil {
 		return nil, 0, err
 	}
-	responses, err := gather(ctx, r, func(ctx context.Context, ing Ingester) (h head, err error) {
+	responses, err := gather(ctx, r, func(ctx context.Context, ing source.Recent) (h head, err error) {
 		h.stats, h.chunks, err = ing.HeadStats(ctx, tenant, label, limit)
 		return h, err
 	}, nil)

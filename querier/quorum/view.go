@@ -17,27 +17,11 @@ import (
 	"sync"
 
 	"github.com/cespare/xxhash/v2"
-	"github.com/prometheus/prometheus/model/exemplar"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
 )
-
-// Ingester is the read API of a local or remote ingester.
-type Ingester interface {
-	source.Source
-	Exemplars(
-		ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
-	) ([]exemplar.QueryResult, error)
-	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
-	HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error)
-	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
-}
 
 // Member is a snapshot of an ingester's state.
 type Member struct {
@@ -57,7 +41,7 @@ type Member struct {
 	// unavailability or data loss.
 	MissingUntil int64
 	// Ingester is nil while the ingester is unavailable. Reason describes the unavailability or data loss.
-	Ingester Ingester
+	Ingester source.Recent
 	Reason   string
 	// Suspect is set if the ingester recently stopped responding to gossip. It is still queried.
 	Suspect bool

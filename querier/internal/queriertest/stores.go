@@ -23,7 +23,7 @@ import (
 	"github.com/varvedb/varve/querier"
 )
 
-// Ingester is a querier.Ingesters that serves Tenant from a plain TSDB.
+// Ingester is a source.Recent that serves Tenant from a plain TSDB.
 type Ingester struct {
 	DB       *tsdb.DB
 	Others   map[string]*tsdb.DB // by tenant; they have samples and exemplars only
@@ -91,7 +91,7 @@ func (ing *Ingester) Labels(
 	return values, nil, err
 }
 
-// Exemplars implements querier.Ingesters.
+// Exemplars implements source.Recent.
 func (ing *Ingester) Exemplars(
 	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
 ) ([]exemplar.QueryResult, error) {
@@ -108,7 +108,7 @@ func (ing *Ingester) Exemplars(
 	return q.Select(start, end, selectors...)
 }
 
-// Metadata implements querier.Ingesters.
+// Metadata implements source.Recent.
 func (ing *Ingester) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	if err := ing.ready(ctx); err != nil || tenant != Tenant {
 		return nil, err
@@ -122,7 +122,7 @@ func (ing *Ingester) Metadata(ctx context.Context, tenant, family string) (map[s
 	return nil, nil
 }
 
-// HeadStats implements querier.Ingesters. It always reports 42 chunks.
+// HeadStats implements source.Recent. It always reports 42 chunks.
 func (ing *Ingester) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
 	if err := ing.ready(ctx); err != nil || tenant != Tenant {
 		return nil, 0, err
@@ -130,7 +130,7 @@ func (ing *Ingester) HeadStats(ctx context.Context, tenant, label string, limit 
 	return ing.DB.Head().Stats(label, limit), 42, nil
 }
 
-// AddVersions implements rpc.Reader. It always fails, because a plain TSDB does not track its changes.
+// AddVersions implements source.Recent. It always fails, because a plain TSDB does not track its changes.
 func (*Ingester) AddVersions(context.Context, string, versions.Hours) error {
 	return errors.ErrUnsupported
 }
