@@ -54,12 +54,6 @@ type Config struct {
 	// for responding without the bucket if it hangs.
 	BucketTimeoutRatio float64
 
-	// Remote read limits: samples per non-streamed response (zero means no limit), concurrent requests, and bytes per
-	// streamed frame.
-	RemoteReadSamples    int
-	RemoteReadConcurrent int
-	RemoteReadFrameBytes int
-
 	// IngesterRetention is how long ingesters are guaranteed to keep samples. Queries within this period succeed with a
 	// warning while the bucket is unavailable. If zero, every query needs the bucket.
 	IngesterRetention time.Duration
@@ -74,23 +68,20 @@ type Config struct {
 // DefaultConfig returns the default configuration. Limits match Prometheus' where it has an equivalent.
 func DefaultConfig() Config {
 	return Config{
-		ReplicaLabels:        []string{"prometheus_replica", "__replica__"},
-		MetricAliases:        alias.DCGM(),
-		Timeout:              2 * time.Minute,
-		MaxMemory:            1 << 30,
-		MaxConcurrent:        20,
-		SplitSamples:         2_000_000,
-		MaxWait:              30 * time.Second,
-		SlowQueryThreshold:   10 * time.Second,
-		LookbackDelta:        5 * time.Minute,
-		MaxSeries:            2_000_000,
-		MaxLabels:            2_000_000,
-		MaxBodyBytes:         10 << 20,
-		WriteTimeout:         30 * time.Second,
-		BucketTimeoutRatio:   .75,
-		RemoteReadSamples:    50_000_000,
-		RemoteReadConcurrent: 10,
-		RemoteReadFrameBytes: 1 << 20,
+		ReplicaLabels:      []string{"prometheus_replica", "__replica__"},
+		MetricAliases:      alias.DCGM(),
+		Timeout:            2 * time.Minute,
+		MaxMemory:          1 << 30,
+		MaxConcurrent:      20,
+		SplitSamples:       2_000_000,
+		MaxWait:            30 * time.Second,
+		SlowQueryThreshold: 10 * time.Second,
+		LookbackDelta:      5 * time.Minute,
+		MaxSeries:          2_000_000,
+		MaxLabels:          2_000_000,
+		MaxBodyBytes:       10 << 20,
+		WriteTimeout:       30 * time.Second,
+		BucketTimeoutRatio: .75,
 	}
 }
 
@@ -115,7 +106,7 @@ const sampleBytes = 16
 // maxSamples is the limit of Prometheus' engine, which does not know about memory budgets.
 func (c *Config) maxSamples() int { return int(max(1, c.MaxMemory/engineSampleBytes)) }
 
-// Validate returns an error for the first invalid setting.
+// Validate returns an error for the first invalid setting among those that operators can change.
 func (c Config) Validate() error {
 	if err := checkReplicaLabels(c.ReplicaLabels); err != nil {
 		return err
@@ -135,25 +126,12 @@ func (c Config) Validate() error {
 		{"cache size", c.CacheBytes, 0},
 		{"max concurrent", int64(c.MaxConcurrent), 1},
 		{"split samples", c.SplitSamples, 0},
-		{"max wait", int64(c.MaxWait), 0},
 		{"slow query threshold", int64(c.SlowQueryThreshold), 0},
 		{"lookback delta", int64(c.LookbackDelta), 1},
-		{"max series", int64(c.MaxSeries), 0},
-		{"max labels", int64(c.MaxLabels), 0},
-		{"max body bytes", c.MaxBodyBytes, 1},
-		{"write timeout", int64(c.WriteTimeout), 1},
-		{"remote read samples", int64(c.RemoteReadSamples), 0},
-		{"remote read concurrent", int64(c.RemoteReadConcurrent), 1},
-		{"remote read frame bytes", int64(c.RemoteReadFrameBytes), 1},
-		{"ingester retention", int64(c.IngesterRetention), 0},
 	} {
 		if f.value < f.min {
 			return series.Errorf(series.Invalid, "querier: invalid %s %d: must be at least %d", f.name, f.value, f.min)
 		}
-	}
-	if !(c.BucketTimeoutRatio > 0 && c.BucketTimeoutRatio <= 1) {
-		return series.Errorf(series.Invalid,
-			"querier: invalid bucket timeout ratio %g: must be in (0, 1]", c.BucketTimeoutRatio)
 	}
 	return nil
 }

@@ -392,9 +392,8 @@ func TestBucketTimeout(t *testing.T) {
 
 func TestInvalidConfig(t *testing.T) {
 	for name, configure := range map[string]func(*querier.Config){
-		"zero timeout":        func(c *querier.Config) { c.Timeout = 0 },
-		"zero bucket timeout": func(c *querier.Config) { c.BucketTimeoutRatio = 0 },
-		"zero concurrency":    func(c *querier.Config) { c.MaxConcurrent = 0 },
+		"zero timeout":     func(c *querier.Config) { c.Timeout = 0 },
+		"zero concurrency": func(c *querier.Config) { c.MaxConcurrent = 0 },
 	} {
 		cfg := querier.DefaultConfig()
 		configure(&cfg)

@@ -33,6 +33,13 @@ import (
 // detection.
 const prometheusVersion = "3.16.0"
 
+// The limits on remote reads are Prometheus' defaults.
+const (
+	remoteReadConcurrent = 10
+	remoteReadSamples    = 50_000_000 // In a response that is not streamed.
+	remoteReadFrameBytes = 1 << 20
+)
+
 // BuildInfo describes the Varve binary.
 type BuildInfo struct {
 	Version   string
@@ -89,7 +96,7 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 		log: deps.Logger, started: deps.Now(), metrics: newMetrics(deps.Registerer),
 	}
 	a.queryGate = a.newGate("queries", cfg.MaxConcurrent)
-	a.remoteReadGate = a.newGate("remote_reads", cfg.RemoteReadConcurrent)
+	a.remoteReadGate = a.newGate("remote_reads", remoteReadConcurrent)
 	if deps.Registerer != nil {
 		deps.Registerer.MustRegister(tenantUsage{a})
 	}
@@ -135,9 +142,9 @@ func (a *API) newUpstream(registry features.Collector) http.Handler {
 		0,     // search limit: Config.MaxLabels applies instead
 		a.log,
 		func(context.Context) v1.RulesRetriever { return noopRetriever{} },
-		a.cfg.RemoteReadSamples,
+		remoteReadSamples,
 		math.MaxInt32, // concurrent remote reads: remoteReadGate limits them instead
-		a.cfg.RemoteReadFrameBytes,
+		remoteReadFrameBytes,
 		false,                    // agent
 		regexp.MustCompile(`^$`), // CORS origins: none, because the caller handles CORS
 		a.runtimeInfo,
