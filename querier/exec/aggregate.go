@@ -9,11 +9,9 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/kahansum"
 
-	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
@@ -44,8 +42,6 @@ func (n *node) aggregate(param scalar, in stream.Stream) (value, error) {
 		return quantile(n, in, by, param)
 	case parser.COUNT_VALUES:
 		return countValues(n, in, e)
-	case parser.LIMIT_RATIO:
-		return n.limitRatio(in, param)
 	}
 	return n.topK(in, by, param, e.Op)
 }
@@ -348,24 +344,4 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 			}
 		}
 	}, n.releaser())}, err
-}
-
-// limitRatio keeps the series that Prometheus' sampler selects by the hash of their labels.
-func (n *node) limitRatio(in stream.Stream, ratio scalar) (value, error) {
-	invalid := func(r float64) bool { return !(math.Abs(r) <= 1) }
-	if n.isInstant() && in.MaxRank > 0 || slices.ContainsFunc(ratio, invalid) {
-		return value{}, needsEngineError{reason: plan.ReasonParameter}
-	}
-	return value{Stream: transform(in, func() func(*stream.Series) error {
-		var sampler promql.HashRatioSampler
-		var list []labels.Label
-		return func(s *stream.Series) error {
-			list = s.Labels.List(list)
-			offset := sampler.SampleOffset(new(source.BuildLabels(list)))
-			s.Points = slices.DeleteFunc(s.Points, func(p stream.Point) bool {
-				return !sampler.AddRatioSampleWithOffset(ratio.at(p.Step), offset)
-			})
-			return nil
-		}
-	})}, nil
 }

@@ -157,6 +157,10 @@ func markFallbacks(n *Node) *Node {
 	switch e := n.Expr.(type) {
 	case *parser.MatrixSelector:
 		return wholeFallback(n, ReasonResultType)
+	case *parser.AggregateExpr:
+		if e.Op == parser.LIMIT_RATIO {
+			n.Op, n.Reason = OpFallback, ReasonFunction
+		}
 	case *parser.BinaryExpr:
 		if m := e.VectorMatching; m != nil && (m.FillValues.LHS != nil || m.FillValues.RHS != nil) {
 			n.Op, n.Reason = OpFallback, ReasonModifier
