@@ -13,7 +13,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -39,13 +38,6 @@ type metadataLog struct {
 	families map[string][]metadata.Metadata
 	file     *os.File
 	size     int64 // Total length of the complete lines in file.
-}
-
-type metadataLine struct {
-	Family string `json:"family"`
-	Type   string `json:"type"`
-	Unit   string `json:"unit,omitempty"`
-	Help   string `json:"help,omitempty"`
 }
 
 // openMetadata loads the metadata file in dir, creating it if necessary. It truncates a torn final line.
@@ -79,13 +71,12 @@ func (m *metadataLog) load(r io.Reader) (size int64, err error) {
 			return size, err
 		}
 		size += int64(len(line))
-		var l metadataLine
+		var l series.Metadata
 		if err := json.Unmarshal(bytes.TrimSpace(line), &l); err != nil {
 			m.log.Warn("skipping corrupt metadata", "file", metadataFile, "offset", size-int64(len(line)), "err", err)
 			continue
 		}
-		entry := metadata.Metadata{Type: model.MetricType(l.Type), Unit: l.Unit, Help: l.Help}
-		m.families[l.Family] = append(m.families[l.Family], entry)
+		m.families[l.Family] = append(m.families[l.Family], l.Metadata)
 	}
 }
 
@@ -123,7 +114,7 @@ func (m *metadataLog) insert(f *series.Metadata) error {
 	case len(known) >= maxMetadataVariants:
 		return fmt.Errorf("limit of %d variants per metric family reached", maxMetadataVariants)
 	}
-	line, err := json.Marshal(metadataLine{Family: f.Family, Type: string(f.Type), Unit: f.Unit, Help: f.Help})
+	line, err := json.Marshal(f)
 	if err != nil {
 		return err
 	}

@@ -85,7 +85,7 @@ type Exemplar struct {
 
 // Metadata describes a metric family. The appender may retain its strings.
 type Metadata struct {
-	Family string
+	Family string `json:"family"`
 	metadata.Metadata
 }
 
