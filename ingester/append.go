@@ -251,8 +251,8 @@ func (a *batchAppender) lockCreate() error {
 	if a.holdsCreateMu {
 		return nil
 	}
-	if err := a.head.createMu.lock(a.ctx); err != nil {
-		return err
+	if err := a.head.createMu.Acquire(a.ctx, 1); err != nil {
+		return series.Errorf(series.Unavailable, "wait for series creation lock: %w", errors.Join(err, context.Cause(a.ctx)))
 	}
 	a.holdsCreateMu = true
 	return a.head.writeErr()
@@ -262,24 +262,9 @@ func (a *batchAppender) unlockCreate() {
 	if a.holdsCreateMu {
 		a.holdsCreateMu = false
 		a.head.loggedRef.Store(max(a.head.loggedRef.Load(), a.head.eviction.lastRef.Load()))
-		a.head.createMu.unlock()
+		a.head.createMu.Release(1)
 	}
 }
-
-// ctxMutex is a mutex whose lock method can be canceled. The channel must have a capacity of 1.
-type ctxMutex chan struct{}
-
-func (c ctxMutex) lock(ctx context.Context) error {
-	select {
-	case c <- struct{}{}:
-		return nil
-	case <-ctx.Done():
-		cause := errors.Join(ctx.Err(), context.Cause(ctx))
-		return series.Errorf(series.Unavailable, "wait for series creation lock: %w", cause)
-	}
-}
-
-func (c ctxMutex) unlock() { <-c }
 
 // appendDeferred retries the new series that exceeded the series limit, which may have room by now. When labels change,
 // as after a driver upgrade, a scrape has the new series first and the staleness markers of the old ones last.

@@ -328,14 +328,14 @@ func TestCancelWhileWaitingForCreateLock(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("old"), sampleAt(0, 1)))
 	other := ti.head("a").createMu
-	require.NoError(t, other.lock(t.Context()))
+	require.NoError(t, other.Acquire(t.Context(), 1))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	var res series.AppendResult
 	err := ti.Append(ctx, "a", &new(batch).floats(metric("new"), sampleAt(0, 1)).Batch, &res)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorIs(t, err, context.Canceled)
-	other.unlock()
+	other.Release(1)
 	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
 }
 

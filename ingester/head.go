@@ -19,6 +19,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/index"
 	"github.com/prometheus/prometheus/util/compression"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/versions"
@@ -55,7 +56,7 @@ type tenantHead struct {
 	// createMu is held until commit by requests that may create series, or that append out of order.
 	// Otherwise a request could find a series that another one has just created, and log a sample ahead of the series
 	// record in the WAL. Replay would drop that sample. It also guards the next two fields.
-	createMu      ctxMutex
+	createMu      *semaphore.Weighted
 	lookups       lookupCache
 	markedBacklog int64 // The time in backlogFile, or 0.
 	// loggedRef is a series reference up to which all series records are in the WAL. It changes only under createMu.
@@ -79,7 +80,7 @@ func openHead(t *tenantDB, r *replay) (_ *tenantHead, err error) {
 		epoch:     rand.Uint64() | 1,
 		stripes:   t.ing.reserveStripes(r.series),
 		replay:    r,
-		createMu:  make(ctxMutex, 1),
+		createMu:  semaphore.NewWeighted(1),
 	}
 	h.compactor = headCompactor{tenantEnv: t.tenantEnv, head: h}
 	h.limiter = newLimiter(t.tenantEnv, &h.eviction)

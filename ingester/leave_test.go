@@ -27,7 +27,7 @@ func TestStopWritesThenFlush(t *testing.T) {
 	require.NoError(t, write("known"))
 
 	createMu := ti.head("a").createMu
-	createMu <- struct{}{} // Block series creation.
+	require.True(t, createMu.TryAcquire(1)) // Block series creation.
 	slow := make(chan error, 1)
 	go func() { slow <- write("slow") }()
 	inFlight := func() bool {
@@ -46,7 +46,7 @@ func TestStopWritesThenFlush(t *testing.T) {
 	}()
 	require.Eventually(t, ti.leaving.Load, time.Minute, time.Millisecond)
 	rejected() // Even while StopWrites is still waiting.
-	<-createMu
+	createMu.Release(1)
 	require.NoError(t, <-slow, "admitted before StopWrites")
 	require.NoError(t, <-flushed)
 	require.EqualValues(t, 2, ti.samplesInBucket())

@@ -189,10 +189,10 @@ func (c *headCompactor) compactOOOLocked(ctx context.Context) error {
 	}
 	c.head.ooo.endCompaction(began)
 	c.head.limiter.idleCache.invalidate() // It may count series that had only late samples, which are gone now.
-	if err := c.head.createMu.lock(ctx); err != nil {
+	if err := c.head.createMu.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer c.head.createMu.unlock()
+	defer c.head.createMu.Release(1)
 	c.head.lookups = lookupCache{}
 	return nil
 }
