@@ -54,8 +54,7 @@ type List struct {
 	Info     Summary // Its Labels are exact.
 	Replicas []string
 	Batches  []Batch // In the order of a stream.
-	Warnings annotations.Annotations
-	OnClose  func() // May be nil.
+	OnClose  func()  // May be nil.
 }
 
 // NewList returns those of the named series that are in the request's shard. Ref.Row is the index into names.
@@ -192,7 +191,7 @@ func (l *List) Streams(ctx context.Context, ids IDRange) []Stream {
 }
 
 // Status implements Selection.
-func (l *List) Status() (annotations.Annotations, error) { return l.Warnings, nil }
+func (l *List) Status() (annotations.Annotations, error) { return nil, nil }
 
 // Close implements Selection.
 func (l *List) Close() {

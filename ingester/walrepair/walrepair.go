@@ -75,9 +75,8 @@ func (f Fault) InWBL() bool { return filepath.Base(f.dir) == wlog.WblDirName }
 
 // Report summarizes a call to Repair.
 type Report struct {
-	segments int
-	Series   int64 // Number of series in series records, including duplicates.
-	Newest   int64 // Highest sample timestamp in milliseconds, or 0.
+	Series int64 // Number of series in series records, including duplicates.
+	Newest int64 // Highest sample timestamp in milliseconds, or 0.
 	// unknown counts records of an unknown type, which the TSDB skips. Either a newer version wrote them or their type
 	// is corrupt.
 	unknown int64
@@ -212,7 +211,6 @@ func (r *repair) scanDir(dir string, role role, after int) (*logDir, error) {
 			return l, err
 		}
 		l.segments = append(l.segments, &segment{i, scan})
-		r.report.segments++
 	}
 	l.markTornTail()
 	return l, nil

@@ -884,7 +884,7 @@ func TestRepairSegmentGapTooLarge(t *testing.T) {
 func TestRepairMissingDir(t *testing.T) {
 	t.Parallel()
 	rep := mustRepair(t, filepath.Join(t.TempDir(), "no such tenant"))
-	if rep.segments != 0 || len(rep.Faults) != 0 {
+	if len(rep.Faults) != 0 {
 		t.Fatalf("report = %+v; want an empty one", rep)
 	}
 }
