@@ -124,8 +124,8 @@ func (d *Distributor) SetInstanceCount(count func() int) { d.instances = count }
 
 // Register adds the remote write and OTLP endpoints to mux. The context of a request must carry its tenant.
 func (d *Distributor) Register(mux *http.ServeMux) {
-	mux.HandleFunc("/api/v1/write", d.serveRemoteWrite)
-	mux.HandleFunc("/api/v1/push", d.serveRemoteWrite)
+	mux.HandleFunc("POST /api/v1/write", d.serveRemoteWrite)
+	mux.HandleFunc("POST /api/v1/push", d.serveRemoteWrite)
 	mux.HandleFunc("/otlp/v1/metrics", d.serveOTLP)
 	mux.HandleFunc("/api/v1/otlp/v1/metrics", d.serveOTLP)
 }

@@ -38,11 +38,6 @@ func (e *rateLimitError) Unwrap() error { return e.err }
 
 func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 	start := d.now()
-	if r.Method != http.MethodPost {
-		w.Header().Set("Allow", http.MethodPost)
-		http.Error(w, "method not allowed, use POST", http.StatusMethodNotAllowed)
-		return
-	}
 	req := d.getRequest()
 	defer d.putRequest(req)
 	var res series.AppendResult
