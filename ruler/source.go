@@ -45,7 +45,7 @@ type entry struct {
 	groups []*rules.Group
 	err    error
 
-	key string // Of an object.
+	key string // In source.files or source.objects.
 	// stored is the object as it was last read, even if its rules are invalid.
 	stored storedGroup
 	// parseErr describes stored. readErr is set if the object may have changed since. err is the first of them.
@@ -127,7 +127,7 @@ func (s *source) loadDir(content []byte) (errs error) {
 			errs = errors.Join(errs, fmt.Errorf("%s must be in the directory of a tenant, such as %s/", key, tenant.Default))
 			continue
 		}
-		e := &entry{}
+		e := &entry{key: key}
 		if e.err = tenant.Validate(name); e.err == nil {
 			e.groups, e.err = gpu.Parse(file, files[key], s.defaults)
 		}
@@ -262,16 +262,12 @@ func (s *source) entries(tenant string) (files, objects []*entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	of := func(entries map[string]*entry) (found []*entry) {
-		var keys []string
-		for key := range entries {
+		for key, e := range entries {
 			if path.Dir(key) == tenant {
-				keys = append(keys, key)
+				found = append(found, e)
 			}
 		}
-		slices.Sort(keys)
-		for _, key := range keys {
-			found = append(found, entries[key])
-		}
+		slices.SortFunc(found, func(a, b *entry) int { return strings.Compare(a.key, b.key) })
 		return found
 	}
 	return of(s.files), of(s.objects)
