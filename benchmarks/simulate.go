@@ -101,7 +101,7 @@ type collector struct {
 }
 
 // Sample implements fleet.Appender.
-func (c *collector) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (c *collector) Sample(ls series.LabelBytes, t int64, v float64) {
 	i, ok := c.index[string(ls)]
 	if !ok && c.keep != nil && !c.keep(ls.Get(model.MetricNameLabel)) {
 		c.index[string(ls)] = -1
@@ -120,7 +120,7 @@ func (c *collector) Sample(ls series.LabelBytes, _, t int64, v float64) {
 }
 
 // Histogram implements fleet.Appender.
-func (*collector) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (*collector) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
 // countChecked returns the number of samples of checkedMetric, without stale markers.
 func countChecked(set []memSeries) (n int) {

@@ -281,9 +281,9 @@ type scrapeSink struct {
 	b    labels.ScratchBuilder
 }
 
-func (s *scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (s *scrapeSink) Sample(ls series.LabelBytes, t int64, v float64) {
 	ref, err := s.app.Append(s.refs[string(ls)], ls.Labels(&s.b), 0, t, v, nil, nil, storage.AppendV2Options{})
 	require.NoError(s.t, err)
 	s.refs[string(ls)] = ref
 }
-func (*scrapeSink) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (*scrapeSink) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}

@@ -63,12 +63,12 @@ func (db memDB) insert(m ...promql.Series) {
 }
 
 // Sample implements fleet.Appender.
-func (db memDB) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (db memDB) Sample(ls series.LabelBytes, t int64, v float64) {
 	s := db.seriesOf(ls)
 	s.Floats = append(s.Floats, promql.FPoint{T: t, F: v})
 }
 
-func (memDB) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (memDB) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
 // matrix returns the series that match, sorted by their labels.
 func (db memDB) matrix(matchers ...*labels.Matcher) (m promql.Matrix) {

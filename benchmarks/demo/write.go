@@ -137,9 +137,9 @@ type appender struct {
 	err     error
 }
 
-func (a *appender) Sample(ls series.LabelBytes, _, t int64, v float64) { a.add(ls, t, v, nil) }
+func (a *appender) Sample(ls series.LabelBytes, t int64, v float64) { a.add(ls, t, v, nil) }
 
-func (a *appender) Histogram(ls series.LabelBytes, _, t int64, h *histogram.Histogram) {
+func (a *appender) Histogram(ls series.LabelBytes, t int64, h *histogram.Histogram) {
 	a.add(ls, t, 0, h.Copy())
 }
 

@@ -86,13 +86,13 @@ func withEvents(c *Config) {
 
 type countingAppender struct{ samples, histograms, stale int }
 
-func (c *countingAppender) Sample(_ series.LabelBytes, _, _ int64, v float64) {
+func (c *countingAppender) Sample(_ series.LabelBytes, _ int64, v float64) {
 	c.samples++
 	if value.IsStaleNaN(v) {
 		c.stale++
 	}
 }
-func (c *countingAppender) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {
+func (c *countingAppender) Histogram(series.LabelBytes, int64, *histogram.Histogram) {
 	c.histograms++
 }
 
@@ -110,14 +110,14 @@ type recorder struct {
 
 func newRecorder() *recorder { return &recorder{series: map[string][]point{}} }
 
-func (c *recorder) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (c *recorder) Sample(ls series.LabelBytes, t int64, v float64) {
 	k := string(ls)
 	if _, ok := c.series[k]; !ok {
 		c.order = append(c.order, k)
 	}
 	c.series[k] = append(c.series[k], point{t, v})
 }
-func (c *recorder) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) { c.histograms++ }
+func (c *recorder) Histogram(series.LabelBytes, int64, *histogram.Histogram) { c.histograms++ }
 
 // each calls f for every series of the named metric, in order of appearance.
 func (c *recorder) each(name string, f func(ls series.LabelBytes, ps []point)) {
@@ -149,11 +149,11 @@ type digest struct {
 	n        int
 }
 
-func (d *digest) add(ls series.LabelBytes, st, t int64, bits ...uint64) {
+func (d *digest) add(ls series.LabelBytes, t int64, bits ...uint64) {
 	if t < d.from || t >= d.to {
 		return
 	}
-	k := randKey(xxhash.Sum64(ls)).child(uint64(st)).child(uint64(t))
+	k := randKey(xxhash.Sum64(ls)).child(uint64(t))
 	for _, b := range bits {
 		k = k.child(b)
 	}
@@ -161,15 +161,15 @@ func (d *digest) add(ls series.LabelBytes, st, t int64, bits ...uint64) {
 	d.n++
 }
 
-func (d *digest) Sample(ls series.LabelBytes, st, t int64, v float64) {
+func (d *digest) Sample(ls series.LabelBytes, t int64, v float64) {
 	if !value.IsStaleNaN(v) {
-		d.add(ls, st, t, math.Float64bits(v))
+		d.add(ls, t, math.Float64bits(v))
 	}
 }
 
-func (d *digest) Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histogram) {
+func (d *digest) Histogram(ls series.LabelBytes, t int64, h *histogram.Histogram) {
 	if !value.IsStaleNaN(h.Sum) {
-		d.add(ls, st, t, h.Count, math.Float64bits(h.Sum), uint64(len(h.PositiveBuckets)))
+		d.add(ls, t, h.Count, math.Float64bits(h.Sum), uint64(len(h.PositiveBuckets)))
 	}
 }
 
@@ -234,9 +234,9 @@ func TestStartTimeIndependent(t *testing.T) {
 	}
 }
 
-// sameLabels reports whether g and o have the same series and start time.
+// sameLabels reports whether g and o have the same series.
 func (g *group) sameLabels(o *group) bool {
-	if g.len() != o.len() || g.start != o.start || string(g.head) != string(o.head) || string(g.tail) != string(o.tail) {
+	if g.len() != o.len() || string(g.head) != string(o.head) || string(g.tail) != string(o.tail) {
 		return false
 	}
 	for i := range g.len() {

@@ -22,7 +22,6 @@ type seriesDesc struct {
 	family        *family
 	encodedName   []byte               // encoded __name__ label, used if encodedLabels is nil
 	encodedLabels []byte               // full label set, for series with extra labels
-	cumulative    bool                 // the value accumulates from group.start, which is sent as its start timestamp
 	native        *histogram.Histogram // current value of a native histogram series; nil for float series
 }
 
@@ -33,7 +32,6 @@ type group struct {
 	plain      []seriesDesc // series with only the common labels; the slice may be shared between groups
 	extra      []seriesDesc // series with additional labels
 	vals       []float64    // values of the plain series, followed by those of the extra series
-	start      int64        // start time of cumulative series, or 0 if unknown
 
 	sent []bool // parallel to vals: whether the series was in the last scrape
 }
@@ -43,20 +41,18 @@ type group struct {
 type groupSpec struct {
 	exporter []label
 	target   []label
-	start    int64
 }
 
 // extraSeries specifies a series that may have labels in addition to its group's. See seriesDesc for the fields.
 type extraSeries struct {
-	family     *family
-	name       string
-	labels     []label
-	cumulative bool
-	native     *histogram.Histogram
+	family *family
+	name   string
+	labels []label
+	native *histogram.Histogram
 }
 
 func newGroup(spec groupSpec, plain []seriesDesc, extra []extraSeries) *group {
-	g := &group{start: spec.start, plain: plain}
+	g := &group{plain: plain}
 	base := appendScraped(nil, spec.exporter, spec.target)
 	for _, p := range spec.target {
 		base = insertLabel(base, p)
@@ -73,7 +69,7 @@ func newGroup(spec groupSpec, plain []seriesDesc, extra []extraSeries) *group {
 		for _, p := range scratch {
 			arena = series.AppendLabel(arena, p.name, p.value)
 		}
-		desc := seriesDesc{family: x.family, cumulative: x.cumulative, native: x.native}
+		desc := seriesDesc{family: x.family, native: x.native}
 		desc.encodedLabels = arena[from:len(arena):len(arena)]
 		g.extra = append(g.extra, desc)
 	}

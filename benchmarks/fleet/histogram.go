@@ -21,10 +21,10 @@ func (c *classicHistogram) appendSeries(extra []extraSeries, labels ...label) []
 	c.offset = len(extra)
 	for _, le := range append(slices.Clone(c.bounds), math.Inf(1)) {
 		ls := append(slices.Clone(labels), label{"le", formatBound(le)})
-		extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_bucket", labels: ls, cumulative: true})
+		extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_bucket", labels: ls})
 	}
-	extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_sum", labels: labels, cumulative: true})
-	return append(extra, extraSeries{family: c.family, name: c.family.name + "_count", labels: labels, cumulative: true})
+	extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_sum", labels: labels})
+	return append(extra, extraSeries{family: c.family, name: c.family.name + "_count", labels: labels})
 }
 
 func formatBound(le float64) string {

@@ -153,11 +153,11 @@ func (s *vllmSource) newEngine(j *job) *engine {
 	}
 	for i := range vllmCounters {
 		f := &vllmCounters[i].family
-		extra = append(extra, extraSeries{family: f, name: f.name, cumulative: true})
+		extra = append(extra, extraSeries{family: f, name: f.name})
 	}
 	for _, r := range vllmReasons {
 		reason := []label{{"finished_reason", r.name}}
-		extra = append(extra, extraSeries{family: &vllmSuccess, name: vllmSuccess.name, labels: reason, cumulative: true})
+		extra = append(extra, extraSeries{family: &vllmSuccess, name: vllmSuccess.name, labels: reason})
 	}
 	for i := range vllmHistograms {
 		def := &vllmHistograms[i]
@@ -169,9 +169,7 @@ func (s *vllmSource) newEngine(j *job) *engine {
 		h.cdf = h.bucketCDF(h.mixture)
 		e.histograms = append(e.histograms, h)
 	}
-	spec := s.target.groupSpec(s.replica, ls)
-	spec.start = j.readyAt()
-	e.group = newGroup(spec, nil, extra)
+	e.group = newGroup(s.target.groupSpec(s.replica, ls), nil, extra)
 	return e
 }
 

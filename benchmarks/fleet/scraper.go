@@ -12,10 +12,10 @@ import (
 
 // Appender receives scraped data. Labels and histograms are valid only during the call. Times are Unix milliseconds.
 type Appender interface {
-	// Sample appends a float sample. st is its start timestamp, or 0 if unknown.
-	Sample(ls series.LabelBytes, st, t int64, v float64)
+	// Sample appends a float sample.
+	Sample(ls series.LabelBytes, t int64, v float64)
 	// Histogram appends a native histogram sample.
-	Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histogram)
+	Histogram(ls series.LabelBytes, t int64, h *histogram.Histogram)
 }
 
 // Scraper simulates the Prometheus scrape loop for one target, including scheduling and staleness tracking. It is not
@@ -108,34 +108,17 @@ func (s *Scraper) emit(g *group, t int64, ended bool, app Appender) {
 	for i, v := range g.vals {
 		present := !ended && !isAbsent(v)
 		ls, b = g.labels(b, i)
-		if present {
-			s.appendSample(g, i, ls, t, v, app)
-		} else if g.sent[i] {
-			s.appendStale(g.series(i), ls, t, app)
+		switch native := g.series(i).native; {
+		case present && native != nil:
+			app.Histogram(ls, t, native)
+		case present:
+			app.Sample(ls, t, v)
+		case g.sent[i] && native != nil:
+			app.Histogram(ls, t, staleHistogram)
+		case g.sent[i]:
+			app.Sample(ls, t, staleNaN)
 		}
 		g.sent[i] = present
 	}
 	s.buf = b
-}
-
-// appendSample appends one sample.
-func (s *Scraper) appendSample(g *group, i int, ls []byte, t int64, v float64, app Appender) {
-	desc := g.series(i)
-	st := int64(0)
-	if desc.cumulative {
-		st = g.start
-	}
-	if desc.native != nil {
-		app.Histogram(ls, st, t, desc.native)
-	} else {
-		app.Sample(ls, st, t, v)
-	}
-}
-
-func (s *Scraper) appendStale(desc *seriesDesc, ls series.LabelBytes, t int64, app Appender) {
-	if desc.native != nil {
-		app.Histogram(ls, 0, t, staleHistogram)
-		return
-	}
-	app.Sample(ls, 0, t, staleNaN)
 }

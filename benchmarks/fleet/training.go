@@ -99,19 +99,19 @@ func (s *trainingSource) build(t int64) {
 		extra = r.allreduce.appendSeries(extra)
 		extra = r.checkpoints.appendSeries(extra)
 		extra = append(extra, extraSeries{family: &trainBubble, name: trainBubble.name},
-			extraSeries{family: &trainDataWait, name: trainDataWait.name, cumulative: true},
-			extraSeries{family: &trainSteps, name: trainSteps.name, cumulative: true})
+			extraSeries{family: &trainDataWait, name: trainDataWait.name},
+			extraSeries{family: &trainSteps, name: trainSteps.name})
 		for _, state := range goodputStates {
 			byState := []label{{"state", state}}
 			extra = append(extra,
-				extraSeries{family: &trainGoodput, name: trainGoodput.name, labels: byState, cumulative: true})
+				extraSeries{family: &trainGoodput, name: trainGoodput.name, labels: byState})
 		}
 		if i == 0 {
 			r.nativeIndex = len(extra)
 			empty := nativeHistogram(j.stepDurations(1), 0, 0)
-			extra = append(extra, extraSeries{family: &trainStep, name: trainStep.name, cumulative: true, native: empty})
+			extra = append(extra, extraSeries{family: &trainStep, name: trainStep.name, native: empty})
 		}
-		r.group = s.newGroup(ls, extra)
+		r.group = newGroup(s.target.groupSpec(s.replica, ls), nil, extra)
 		r.latency = mixture{median: 0.045 * (1 + 0.1*j.key.child(200).child(uint64(r.number)).normal()), sigma: 0.35}
 		r.cdf = r.allreduce.bucketCDF(r.latency)
 		s.ranks = append(s.ranks, r)
@@ -122,20 +122,14 @@ func (s *trainingSource) build(t int64) {
 	}
 }
 
-func (s *trainingSource) newGroup(ls []label, extra []extraSeries) *group {
-	spec := s.target.groupSpec(s.replica, ls)
-	spec.start = s.job.allocatedAt
-	return newGroup(spec, nil, extra)
-}
-
 func (s *trainingSource) buildLeader() {
 	l := &leader{step: classicHistogram{family: &megatronStep, bounds: stepBounds}}
 	extra := l.step.appendSeries(nil)
 	for i := range megatronFamilies {
 		f := &megatronFamilies[i]
-		extra = append(extra, extraSeries{family: f, name: f.name, cumulative: f.kind == counter})
+		extra = append(extra, extraSeries{family: f, name: f.name})
 	}
-	l.group = s.newGroup([]label{{"run", s.job.name}}, extra)
+	l.group = newGroup(s.target.groupSpec(s.replica, []label{{"run", s.job.name}}), nil, extra)
 	s.leader = l
 	s.current = append(s.current, l.group)
 }

@@ -16,7 +16,7 @@ import (
 // scrapeSink collects scraped float samples by series.
 type scrapeSink map[string]*testSeries
 
-func (sink scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (sink scrapeSink) Sample(ls series.LabelBytes, t int64, v float64) {
 	s := sink[string(ls)]
 	if s == nil {
 		b := labels.NewScratchBuilder(20)
@@ -26,7 +26,7 @@ func (sink scrapeSink) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	s.points = append(s.points, promql.FPoint{T: t, F: v})
 }
 
-func (scrapeSink) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (scrapeSink) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
 // simulateDay returns one day of GPU metrics, scraped every 15s.
 func simulateDay(tb testing.TB, nodes int, profile fleet.Profile) []testSeries {

@@ -211,17 +211,17 @@ func sleep(ctx context.Context, d time.Duration) {
 }
 
 // Sample implements fleet.Appender.
-func (s *sender) Sample(ls series.LabelBytes, st, t int64, v float64) {
+func (s *sender) Sample(ls series.LabelBytes, t int64, v float64) {
 	s.startSample()
 	s.enc.Series(ls)
-	s.enc.Sample(st, t, v)
+	s.enc.Sample(0, t, v)
 }
 
 // Histogram implements fleet.Appender.
-func (s *sender) Histogram(ls series.LabelBytes, st, t int64, h *histogram.Histogram) {
+func (s *sender) Histogram(ls series.LabelBytes, t int64, h *histogram.Histogram) {
 	s.startSample()
 	s.enc.Series(ls)
-	s.enc.Histogram(series.Histogram{ST: st, T: t, H: h})
+	s.enc.Histogram(series.Histogram{T: t, H: h})
 }
 
 // startSample flushes the request if it is full.

@@ -46,11 +46,11 @@ func startClinic(t *testing.T, args ...string) (admit func(t *testing.T) *patien
 	}
 }
 
-func (p *patient) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (p *patient) Sample(ls series.LabelBytes, t int64, v float64) {
 	p.encoder.Series(ls)
 	p.encoder.Sample(0, t, v)
 }
-func (*patient) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (*patient) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
 // add writes a sample for each of the last 20 minutes, growing by slope per second.
 func (p *patient) add(name string, v, slope float64, more ...string) {

@@ -25,12 +25,12 @@ import (
 // gpuBatch collects samples for one remote write request. It implements fleet.Appender.
 type gpuBatch struct{ encoder *remotewrite.Encoder }
 
-func (b gpuBatch) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (b gpuBatch) Sample(ls series.LabelBytes, t int64, v float64) {
 	b.encoder.Series(ls)
 	b.encoder.Sample(0, t, v)
 }
 
-func (gpuBatch) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (gpuBatch) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
 func (s *server) writeGPUs(t *testing.T, fill func(gpuBatch)) {
 	t.Helper()

@@ -66,7 +66,7 @@ func (s *store) append(ctx context.Context, m promql.Matrix) (err error) {
 	return app.Commit()
 }
 
-func (s *store) Sample(ls series.LabelBytes, _, t int64, v float64) {
+func (s *store) Sample(ls series.LabelBytes, t int64, v float64) {
 	ref, lset := s.refs[string(ls)], labels.EmptyLabels()
 	if ref == 0 {
 		lset = ls.Labels(new(labels.NewScratchBuilder(0)))
@@ -77,7 +77,7 @@ func (s *store) Sample(ls series.LabelBytes, _, t int64, v float64) {
 	}
 }
 
-func (*store) Histogram(series.LabelBytes, int64, int64, *histogram.Histogram) {}
+func (*store) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
 // record computes the model in (from, to], and returns its rule.
 func (s *store) record(from, to time.Time, interval time.Duration) {
