@@ -128,7 +128,7 @@ func realDB(in []realdata.Series) memDB {
 	for _, s := range in {
 		ls := series.AppendLabels(nil, s.Labels)
 		for i, t := range s.Times {
-			db.Sample(ls, 0, t, s.Values[i])
+			db.Sample(ls, t, s.Values[i])
 		}
 	}
 	return db

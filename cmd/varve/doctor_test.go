@@ -56,7 +56,7 @@ func (*patient) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 func (p *patient) add(name string, v, slope float64, more ...string) {
 	ls := series.AppendLabels(nil, labels.FromStrings(append(more, "__name__", name)...))
 	for s := -1200; s <= 0; s += 60 {
-		p.Sample(ls, 0, p.at.UnixMilli()+int64(s)*1000, v+slope*float64(s))
+		p.Sample(ls, p.at.UnixMilli()+int64(s)*1000, v+slope*float64(s))
 	}
 }
 
@@ -107,7 +107,7 @@ func TestDoctorOnExporterPages(t *testing.T) {
 			}
 			p := admit(t)
 			for _, s := range pages[page] {
-				p.Sample(series.AppendLabels(nil, s.Labels), 0, s.Times[0], s.Values[0])
+				p.Sample(series.AppendLabels(nil, s.Labels), s.Times[0], s.Values[0])
 			}
 			out := p.examine()
 			for _, text := range want {
@@ -267,8 +267,8 @@ func TestDoctorChecksScrapes(t *testing.T) {
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-3", "Hostname", "n1", "gpu", "0", "instance", "b:9400")
 	p.add("gpu_power_usage", 1, 0, "gpu_id", "0", "gpu", "total", "instance", "app:80")
 	rare := series.AppendLabels(nil, labels.FromStrings("__name__", "DCGM_FI_DEV_GPU_TEMP", "UUID", "GPU-5"))
-	p.Sample(rare, 0, p.at.Add(-15*time.Minute).UnixMilli(), 60)
-	p.Sample(rare, 0, p.at.UnixMilli(), 60)
+	p.Sample(rare, p.at.Add(-15*time.Minute).UnixMilli(), 60)
+	p.Sample(rare, p.at.UnixMilli(), 60)
 	out := p.examine()
 	assert.Contains(t, out, "The GPU 5 had no sample for 15 minutes")
 	assert.Contains(t, out, "The target a:9400 serves several nodes")
@@ -305,7 +305,7 @@ func TestDoctorAsksTheRuler(t *testing.T) {
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "default", "rule.yml"), []byte(rule), 0o600))
 	s := startGPUServer(t, "--tenant.default=default", "--rules.dir="+dir)
 	ls := series.AppendLabels(nil, labels.FromStrings("__name__", "other_up", "id", "1"))
-	s.writeGPUs(t, func(b gpuBatch) { b.Sample(ls, 0, time.Now().UnixMilli(), 1) })
+	s.writeGPUs(t, func(b gpuBatch) { b.Sample(ls, time.Now().UnixMilli(), 1) })
 	s.waitModel(t, `ALERTS and on () count_over_time(varve:gpu_info[1m]) > 1`)
 	out, err := execute(t, "gpu", "doctor", "--url=http://"+s.listener.Addr().String())
 	require.NoError(t, err)

@@ -72,7 +72,7 @@ func TestGPUCommands(t *testing.T) {
 	write := func(metric, id, namespace string, v float64) {
 		ls := labels.FromStrings("__name__", "DCGM_FI_DEV_"+metric, "UUID", "GPU-"+id, "Hostname", "n1", "gpu", id,
 			"namespace", namespace, "pod", namespace+"-job")
-		s.writeGPUs(t, func(b gpuBatch) { b.Sample(series.AppendLabels(nil, ls), 0, time.Now().UnixMilli(), v) })
+		s.writeGPUs(t, func(b gpuBatch) { b.Sample(series.AppendLabels(nil, ls), time.Now().UnixMilli(), v) })
 	}
 	gpu := func(args ...string) (string, error) {
 		return execute(t, append(append([]string{"gpu"}, args...), "--url=http://"+s.listener.Addr().String())...)
