@@ -268,8 +268,11 @@ func TestRealPortsAreSilent(t *testing.T) {
 	t.Parallel()
 	node, err := realdata.Load("node-10m")
 	require.NoError(t, err)
-	from := time.Date(2025, time.July, 3, 0, 0, 0, 0, time.UTC).UnixMilli()
-	to := from + 24*time.Hour.Milliseconds()
+	from, to, _ := realdata.Bounds(node)
+	if testing.Short() { // Only the hours around the reboot.
+		from = time.Date(2025, time.July, 3, 12, 0, 0, 0, time.UTC).UnixMilli()
+		to = from + 6*time.Hour.Milliseconds()
+	}
 	db := realDB(realdata.Between(node, from, to))
 	gpu := promql.Series{Metric: labels.FromStrings(
 		"__name__", "DCGM_FI_DEV_GPU_TEMP", "UUID", "GPU-1", "Hostname", "node_6a5ebc855306")}

@@ -3,9 +3,12 @@ package gpu
 import (
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -105,7 +108,11 @@ func (r *recorder) readSignals(ctx context.Context, query rules.QueryFunc, steps
 			if levels[read.field] != "" {
 				steps.Start -= steps.Interval
 			}
-			found, err := read.run(ctx, &r.cfg, query, steps, presence{})
+			only, needed := r.changedTargets(ctx, query, steps, read)
+			if !needed {
+				continue
+			}
+			found, err := read.run(ctx, &r.cfg, query, steps, presence{only: only})
 			if rows = append(rows, found...); err != nil {
 				return err
 			}
@@ -137,6 +144,28 @@ func (r *recorder) readSignals(ctx context.Context, query rules.QueryFunc, steps
 	}
 	err := run(ofHosts)
 	return rows, err
+}
+
+// changedTargets returns a matcher for the targets on which a port's counter has changed, or nil for all. Most never
+// change, and finding that out is much cheaper than subtracting. It leaves errors to the read.
+func (r *recorder) changedTargets(
+	ctx context.Context, query rules.QueryFunc, steps rules.Steps, of *read,
+) (_ *labels.Matcher, changed bool) {
+	const maxTargets = 500 // It keeps the matcher within the limits of a query.
+	if fields[of.field]&isCounter == 0 || of.Function != "" || of.If != "> 0" {
+		return nil, true
+	}
+	expr := fmt.Sprintf("group by (instance) (changes(%s[%s]) > 0)", of.inputs[0], model.Duration(lookback+r.cfg.Interval))
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps})
+	if err != nil || len(m) > maxTargets {
+		return nil, true
+	}
+	var targets []string
+	for _, s := range m {
+		targets = append(targets, regexp.QuoteMeta(s.Metric.Get(model.InstanceLabel)))
+	}
+	only, _ := labels.NewMatcher(labels.MatchRegexp, model.InstanceLabel, strings.Join(targets, "|"))
+	return only, len(m) > 0
 }
 
 // isAbsent finds out with a single query that none of the reads can have a result. It leaves errors to them.
