@@ -5,6 +5,7 @@ import { launchBrowser, settled, startVarve, write } from "../test/harness.js";
 const [count = 10_000, picture] = process.argv.slice(2);
 const RUNS = Number(process.env.RUNS ?? 7);
 const teams = ["vision", "speech", "robotics", "language", "search", "research"];
+const warning = { alertname: "GPUPCIeReplays", alertstate: "firing", severity: "warning" };
 
 /** Returns a number from 0 to 1 that depends only on n. */
 const noise = (n) => Math.abs(Math.sin(n * 12.9898) * 43758.5453) % 1;
@@ -33,6 +34,7 @@ function modelSeries(i, now) {
     i === 0 && series("ledger_recorded_seconds", 60),
     owner && series("gpu_workload_share_ratio", 1, owner),
     failed && series("gpu_fault_timestamp_seconds", now - 3600, { reason: "xid", xid: "79", class: "node" }),
+    i % 100 === 50 && { labels: { __name__: "ALERTS", ...warning, ...gpu }, value: 1 },
     !failed && series("gpu_utilization_ratio", load),
     !failed && series("gpu_power_watts", 70 + 620 * load),
     !failed && series("gpu_temperature_celsius", Math.round(32 + 40 * load + (rack === 20 ? 20 : 4 * noise(i + 0.3)))),

@@ -115,7 +115,11 @@ async function loadMembers(api: Client, labels: Labels, window: Window, last: nu
     const series = await api.queryRange(query, withLastStep(window));
     for (const m of members) m.history = series.find((s) => s.labels.uuid === m.labels.uuid)?.values;
   }
-  return members.sort((a, b) => +isStraggler(b) - +isStraggler(a) || compareLocations(a.labels, b.labels));
+  // Of many GPUs, only the first are seen, so those that draw the least power come first.
+  const byPower = (a: Member, b: Member) => members.length > MAX_HISTORIES && (a.power ?? 0) - (b.power ?? 0);
+  return members.sort(
+    (a, b) => +isStraggler(b) - +isStraggler(a) || byPower(a, b) || compareLocations(a.labels, b.labels),
+  );
 }
 
 /** Returns the expression of a reading for each GPU that has some further labels. */

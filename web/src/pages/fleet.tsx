@@ -68,7 +68,7 @@ export function FleetPage() {
             {name}: {param(name)} <Icon name="close" />
           </button>
         ))}
-        <Search placeholder="Search workloads, teams, nodes, UUIDs" />
+        <Search placeholder="Search jobs, teams, nodes, UUIDs" />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       {searchWords().length > 0 && <Found words={searchWords()} window={window} />}
