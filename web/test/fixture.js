@@ -96,7 +96,7 @@ const credentials = Object.entries({
 
 const hostileRules = {
   name: HOSTILE,
-  interval: "5s",
+  interval: "15s",
   rules: [
     {
       alert: "Hostile",
