@@ -233,3 +233,13 @@ func TestReferenceListsAllSeries(t *testing.T) {
 		}
 	}
 }
+
+// A rule that read a later one would lag by a step, and make backfills evaluate each step on its own.
+func TestRulesReadOnlyEarlierRules(t *testing.T) {
+	all := defaultGroup(t, time.Minute).Rules
+	for i, r := range all {
+		for _, later := range all[i:] {
+			require.False(t, r.Reads(later), "%s reads %s", r.Name, later.Name)
+		}
+	}
+}

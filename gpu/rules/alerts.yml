@@ -345,12 +345,6 @@ groups:
             A GPU of {{ $labels.node }} runs at {{ $value | humanizePercentage }} of the clock of the other nodes of
             {{ $labels.workload }}.
           action: Check the node's power limits, power supplies and cooling. Replace it in the job if they are in order.
-      - record: varve:workload_ignores_stalls
-        expr: |
-          group by (cluster, namespace, workload) (
-            varve:gpu_workload_share_ratio and on (namespace, pod) kube_pod_labels{label_varve_ignore_stalls="true"}
-            or varve:ledger_workload_seconds and on (workload) varve_ignore_stalls
-            or varve:ledger_workload_seconds and on (team) varve_ignore_stalls{workload="", team!=""})
       # Spinning takes ten minutes to detect, so this fires half an hour into a hang.
       - alert: GPUWorkloadStalled
         expr: |

@@ -17,3 +17,10 @@ groups:
           sum by (cluster, model) (
             varve:ledger_gpu_seconds{state="free"} == scalar(varve:ledger_recorded_seconds)
             and on (cluster, node) varve:ledger_gpu_seconds{state=~"busy|idle|stalled|blocked"})
+      # For GPUWorkloadStalled. It must follow the sums that it reads.
+      - record: varve:workload_ignores_stalls
+        expr: |
+          group by (cluster, namespace, workload) (
+            varve:gpu_workload_share_ratio and on (namespace, pod) kube_pod_labels{label_varve_ignore_stalls="true"}
+            or varve:ledger_workload_seconds and on (workload) varve_ignore_stalls
+            or varve:ledger_workload_seconds and on (team) varve_ignore_stalls{workload="", team!=""})
