@@ -28,7 +28,7 @@ stop() {
 trap stop EXIT
 
 rm -rf "$data/store" "$log"
-echo "Simulating a GPU fleet since the start of last month, with its ledger and alerts..."
+echo "Simulating a GPU fleet since the start of last month, with its ledger and alerts. This takes a minute or two..."
 GOGC=400 "$bin/fleetgen" demo past --start="$start" --bucket="$data/store/bucket"
 
 # The lookback delta spans the interval of the GPU model in the history.
