@@ -150,6 +150,9 @@ func TestInjectedFailures(t *testing.T) {
 		{kind: "straggler", target: one, want: "Straggler:warning"},
 		{kind: "straggler", target: one, convention: fleet.Slurm, want: "Straggler:warning"},
 		{kind: "idle", target: node, want: "AllocatedButIdle:info"},
+		{kind: "hung_job", target: node, want: "WorkloadStalled:warning"},
+		{kind: "blocked_job", target: one, want: "Lost:critical WorkloadBlocked:warning"},
+		{kind: "slow_node", target: node, want: "NodeSlow:warning"},
 	}
 	g, kinds := defaultGroup(t, time.Minute), []string(nil)
 	for _, c := range cases {
