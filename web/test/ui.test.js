@@ -381,29 +381,48 @@ uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (p
   await shows(card(page, "Query").locator("tbody"), 'team="robotics"');
 });
 
-uiTest("the cost of a failure, and of a team", { path: "capacity?range=7d", statuses: [400] }, async (page) => {
-  await shows(page.locator("main"), "no price is set");
-  await shows(tile(page, "Cost of failures"), "GPU-hours");
-  await button(page, "FOCUS").click();
-  await shows(alert(page), "FOCUS needs a price");
-  await page.getByPlaceholder("Price per GPU-hour").fill("1000");
-  await page.keyboard.press("Enter");
-  await shows(tile(page, "Cost of failures"), /^\d{3} USD$/); // One GPU for some 20 minutes.
-  await link(card(page, "Cost of each failure"), "node-b").click();
-  await shows(card(page, "Faults").locator("tbody"), "XID 79");
-  assert.match(param(page, "range"), /^[123]h/);
-  await page.goBack();
+uiTest(
+  "the cost of a failure, and of a team",
+  { path: "capacity?range=7d&price=A100=1", statuses: [400] },
+  async (page) => {
+    await shows(page.locator("main"), '"H100" has no price');
+    await shows(tile(page, "Cost of failures"), "GPU-hours");
+    await button(page, "FOCUS").click();
+    await shows(alert(page), "FOCUS needs a price");
+    await page.getByPlaceholder("Price per GPU-hour").fill("1000");
+    await page.keyboard.press("Enter");
+    await shows(tile(page, "Cost of failures"), /^\d{3} USD$/); // One GPU for some 20 minutes.
+    await link(card(page, "Cost of each failure"), "node-b").click();
+    await shows(page.locator("h1"), "node-b");
+    assert.match(param(page, "range"), /^[123]h/);
+    await page.goBack();
 
-  await link(card(page, "Teams"), "vision").click();
-  await shows(page.locator("h1"), "vision");
-  await shows(tile(page, "Owed"), /^[345],\d{3}$/); // Four GPUs for an hour.
-  assert.doesNotMatch(await page.locator("main").innerText(), /robotics|notebook/);
-  const focus = await download(page, button(page, "FOCUS"));
-  assert.match(focus, /^BillingPeriodStart,[^]*,anonymous,vision,vision,/);
-  assert.doesNotMatch(focus, /robotics/);
-  await link(card(page, "Workloads"), "train").click();
-  await shows(page.locator("h1"), "train");
-  assert.match(param(page, "range"), /^7d/);
+    await link(card(page, "Teams"), "vision").click();
+    await shows(page.locator("h1"), "vision");
+    await shows(tile(page, "Owed"), /^[345],\d{3}$/); // Four GPUs for an hour.
+    assert.doesNotMatch(await page.locator("main").innerText(), /robotics|notebook/);
+    const focus = await download(page, button(page, "FOCUS"));
+    assert.match(focus, /^BillingPeriodStart,[^]*,anonymous,vision,vision,/);
+    assert.doesNotMatch(focus, /robotics/);
+    await link(card(page, "Workloads"), "train").click();
+    await shows(page.locator("h1"), "train");
+    assert.match(param(page, "range"), /^7d/);
+  },
+);
+
+uiTest("stalled time is waste, and blocked time is not", { path: "team?team=research&tenant=jobs" }, async (page) => {
+  const cells = async (workload) => {
+    const table = card(page, "Workloads");
+    await link(table, workload).waitFor();
+    const titles = await table.locator("th button").allInnerTexts();
+    const values = await table.getByRole("row", { name: workload }).locator("td").allInnerTexts();
+    return Object.fromEntries(titles.map((title, i) => [title, parseFloat(values[i])]));
+  };
+  const [hung, broken] = [await cells("hung"), await cells("broken")];
+  assert.ok(hung.Stalled > 1 && hung["Wasted share"] > 50, JSON.stringify(hung));
+  assert.ok(broken.Blocked > 0.5 && broken["Wasted share"] < 10, JSON.stringify(broken));
+  await link(card(page, "Cost of each failure"), "broken").click();
+  await shows(page.locator("h1"), "broken");
 });
 
 uiTest("suspect nodes", { path: "suspects" }, async (page) => {

@@ -75,7 +75,7 @@ function columnsOf({ start, end, nodes }: Suspects): Column<Suspect>[] {
       title: "Wrong now",
       value: (n) => [...n.faults, ...n.alerts].join(),
       render: (n) => (
-        <div class="stack">
+        <div class="evidence">
           {n.faults.map((text) => (
             <Badge tone="bad">{fault(text)}</Badge>
           ))}
@@ -89,7 +89,7 @@ function columnsOf({ start, end, nodes }: Suspects): Column<Suspect>[] {
       title: "Latest episodes",
       value: (n) => n.episodes.at(-1)?.start,
       render: (n) => (
-        <div class="stack">
+        <div class="evidence">
           {n.episodes
             .toReversed()
             .slice(0, 5)
