@@ -58,9 +58,10 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	firing := func(names string) string {
 		return r.selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
 	}
-	var flaps, faults, alerts amounts
+	var recorded, flaps, faults, alerts amounts
 	rd, slow := newReader(ctx, query), timeline{}
 	losses := r.readLosses(rd)
+	rd.startInstant(&recorded, r.total(gpu.LedgerRecordedSeconds, nil), r.End)
 	rd.startInstant(&flaps, r.total("varve:port_link_downs", byNode), r.End)
 	rd.startTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
 		r.everyHour())
@@ -74,6 +75,9 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	s := &Suspects{Start: r.Start, End: r.End, Nodes: []Suspect{}, Notes: append([]string{}, warnings...)}
 	if !r.firstGap(r.Start, r.End).IsZero() {
 		s.Notes = append(s.Notes, "The ranking is provisional: some hours have yet to be recomputed.")
+	}
+	if days := recorded.sum() / 86400; days < suspectWindow.Hours()/24-1 {
+		s.Notes = append(s.Notes, fmt.Sprintf("The ledger covers only %.1f of the 28 days.", days))
 	}
 	nodes := map[string]*Suspect{}
 	at := func(cluster, node string) *Suspect {

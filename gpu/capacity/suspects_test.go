@@ -71,7 +71,8 @@ hot 0 0 0 0 [] [GPUTemperatureHigh]
 
 	// Automation depends on these names.
 	require.JSONEq(t, `{"status": "success", "data": {
-		"start": "2026-02-15T00:00:00Z", "end": "2026-03-15T00:00:00Z", "notes": [], "nodes": [{
+		"start": "2026-02-15T00:00:00Z", "end": "2026-03-15T00:00:00Z",
+		"notes": ["The ledger covers only 0.0 of the 28 days."], "nodes": [{
 			"rank": 1, "cluster": "", "node": "healed", "blockedGpuHours": 0, "linkFlaps": 0, "slowHours": 0,
 			"episodes": [{"start": "2026-03-05T00:00:00Z", "end": "2026-03-05T10:00:00Z", "reasons": "xid"}],
 			"faults": [], "alerts": []}]}}`, s.get(SuspectsPath+"?end=2026-03-15", http.StatusOK))

@@ -377,7 +377,7 @@ uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (p
   await page.getByLabel("Time range").selectOption("");
   await shows(card(page, "Teams"), "robotics");
   await button(page, "PromQL").click();
-  await card(page, "Teams").locator(".queries a").nth(1).click();
+  await card(page, "Teams").locator(".queries a").nth(2).click();
   await shows(card(page, "Query").locator("tbody"), 'team="robotics"');
 });
 
