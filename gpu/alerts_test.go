@@ -34,7 +34,9 @@ func TestAlertsAreDocumented(t *testing.T) {
 		assert.NotEmpty(t, r.Annotations.Get("summary"), r.Name)
 		assert.NotEmpty(t, r.Annotations.Get("action"), r.Name)
 		assert.Equal(t, "{{ $externalURL }}/runbook#"+strings.ToLower(r.Name), r.Annotations.Get("runbook_url"))
-		assert.True(t, strings.Contains(string(runbook), "\n### "+r.Name+"\n"), "%s has no runbook entry", r.Name)
+		_, rest, _ := strings.Cut(string(runbook), "\n### "+r.Name+"\n\n")
+		entry, _, _ := strings.Cut(rest, "\n\n#")
+		assert.Contains(t, entry, "\n\n", "%s needs a runbook entry with a meaning and an action, for the UI", r.Name)
 		for _, input := range r.Inputs {
 			assert.Contains(t, input.String(), `__name__="varve:`, r.Name)
 		}

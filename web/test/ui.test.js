@@ -287,12 +287,13 @@ uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async
   await page.goto(`./${workload("broken")}`);
   await shows(alert(page), /This workload is blocked.*a GPU of broken/);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
+  assert.equal(await alerts(page).getByText("fallen off the bus").count(), 1, "the alert stands for its fault");
   await link(page, "a GPU of broken").click();
   await shows(page.locator("h1"), "broken / 3");
   for (const cells of ["", 4]) {
     await page.goto(`./?tenant=jobs&cells=${cells}`);
     await shows(tile(page, "Stalled"), /^2$/);
-    await shows(tile(page, "Blocked by a failure"), /^3$/);
+    await shows(tile(page, "Blocked"), /^3$/);
   }
 });
 

@@ -9,7 +9,6 @@ import {
   MODEL_DELAY,
   type State,
   type Totals,
-  WAITING,
   gpuName,
   ledger,
   links,
@@ -179,9 +178,12 @@ export function GPUTiles({ totals }: { totals: Totals }) {
         value={format(count("idle"))}
         detail={`of ${format(allocated)} allocated`}
       />
-      {WAITING.filter(count).map((state) => (
-        <Tile label={states[state]} color={state} value={format(count(state))} detail="doing no work" />
-      ))}
+      {count("stalled") > 0 && (
+        <Tile label="Stalled" color="stalled" value={format(count("stalled"))} detail="doing no work" />
+      )}
+      {count("blocked") > 0 && (
+        <Tile label="Blocked" color="blocked" value={format(count("blocked"))} detail="by a failed GPU" />
+      )}
       <Tile
         label="Power"
         value={format(power, "watts")}

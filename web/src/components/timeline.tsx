@@ -24,7 +24,7 @@ const signals: (Omit<Row, "times" | "lines" | "query"> & { name: string; fn?: st
   { title: "Step time", name: "step_seconds", unit: "seconds" },
   { title: "Time to first token", name: "first_token_seconds", unit: "seconds", serving: true },
   { title: "Request latency", name: "request_seconds", unit: "seconds", serving: true },
-  { title: "Throughput", name: "tokens_per_second", unit: "precise", note: "Tokens per second" },
+  { title: "Throughput", name: "tokens_per_second", unit: "compact", note: "Tokens per second" },
   { title: "Loss", name: "loss", unit: "precise" },
   { title: "Checkpoints", name: "checkpoint_seconds", unit: "seconds", note: "Duration", kind: "bars", fn: "max" },
   { title: "Queue", name: "waiting_requests", note: "Waiting requests", serving: true },

@@ -47,6 +47,13 @@ export async function loadEpisodes(api: Client, labels: Matchers, window: Window
     end = Math.min(window.end, Math.max(start, end, ongoing ? time : 0));
     return { labels, name, severity, start, end, ongoing };
   });
+  // An alert on an XID is as old as its fault, even if the ruler has started since.
+  for (const alike of groupBy(episodes, (e) => e.labels.xid && `${e.labels.uuid} ${e.labels.xid}`).values()) {
+    for (const alert of alike.filter((e) => e.labels.xid && e.labels.alertname)) {
+      alert.start =
+        alike.find((e) => e.labels.reason && e.start < alert.start && alert.start <= e.end)?.start ?? alert.start;
+    }
+  }
   const visible = episodes.filter((e) => e.start <= window.end && (e.ongoing || e.end >= window.end - window.range));
   return withoutSymptoms(visible).sort((a, b) => b.start - a.start);
 }

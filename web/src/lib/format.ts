@@ -30,6 +30,7 @@ const formats = {
     const power = Math.max(0, Math.min(5, Math.floor(Math.log10(Math.abs(v)) / 3)));
     return +(v / 1000 ** power).toPrecision(6) + si[power];
   },
+  compact: (v: number) => scaled(v, 1000, si),
   signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
   money: (v: number) => plain(v >= 1 ? Math.round(v) : v),
   ratio: (v: number) => `${Math.round(100 * v)}%`,
