@@ -143,14 +143,18 @@ func newClassifier(out *output, previous *bulletin) *classifier {
 }
 
 // classify changes those busy and idle entries of the selected GPU that are stalled or blocked.
-func (c *classifier) classify(d *device, entries []entry) {
+func (c *classifier) classify(d *device, nodeReports bool, entries []entry) {
 	failedSince := d.failedSince(c.out.time)
 	c.addEmptyPower(d, failedSince == 0 && d.isEmpty())
 	if failedSince != 0 {
-		c.fail(d, failedSince)
+		// A node that is silent for some minutes may only have missed scrapes.
+		c.fail(d, failedSince, d.failed || nodeReports || d.overdue(c.out.time))
 		return
 	}
-	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool { return !slices.ContainsFunc(entries, k.has) })
+	// A workload may restart its pods after a failure, and then go on waiting.
+	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool {
+		return !slices.ContainsFunc(entries, k.has) && c.previous.cause(job{d.cluster, k.workloadKey}, &k).time == 0
+	})
 	for _, e := range entries {
 		if e.isHeld() {
 			d.task(e.workload())
@@ -169,15 +173,16 @@ func (c *classifier) classify(d *device, entries []entry) {
 
 func (k task) has(e entry) bool { return e.isHeld() && e.workload() == k.workloadKey }
 
-// fail tells the workloads that a GPU had when it failed. Its exporter may no longer name them.
-func (c *classifier) fail(d *device, since int64) {
+// fail tells the workloads that a GPU had when it failed, once that is certain. Its exporter may no longer name them.
+func (c *classifier) fail(d *device, since int64, certain bool) {
 	if c.out.time-since > failureMemory.Milliseconds() {
 		d.tasks = nil
 	}
 	for i := range d.tasks {
 		k := &d.tasks[i]
-		k.worked = 0 // GPUs that have all been out of sight do not block each other.
-		if k.name != "" {
+		if !certain {
+			c.record(d, k, activityIdle, k.worked)
+		} else if k.worked = 0; k.name != "" { // GPUs that have all been out of sight do not block each other.
 			c.record(d, k, activityFailed, since)
 		}
 		if k.blockedBy.time != 0 {
@@ -197,11 +202,6 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 			c.record(d, k, activityWorking, now)
 		}
 		return ""
-	}
-	// A GPU that is back within minutes has only missed some scrapes.
-	stillFailed := slices.ContainsFunc(c.previous.failures[j], func(f failure) bool { return f.uuid == k.blockedBy.uuid })
-	if !stillFailed && now-k.blockedBy.time <= minSilence.Milliseconds() {
-		k.blockedBy = failure{}
 	}
 	if k.blockedBy.time == 0 {
 		k.blockedBy = c.previous.cause(j, k)

@@ -142,7 +142,36 @@ var activityCases = map[string]struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 10: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 22: training})
 		},
-		map[string]float64{"a/idle/": 38, "a/blocked/n2": 2}, "",
+		map[string]float64{"a/idle/": 40}, "",
+	},
+	"node crashes": {
+		func(db memDB) {
+			db.run("n1", 0, 1, "a", phases{0: training, 20: resting, 50: training})
+			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 30: training})
+		},
+		map[string]float64{"a/idle/": 6, "a/blocked/n2": 24}, "GPUWorkloadBlocked:warning=1",
+	},
+	"failure takes the exporter down": {
+		func(db memDB) {
+			db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 23: resting, 50: training})
+			db.run("n1", 2, 1, "a", phases{0: training, 20: absent})
+		},
+		map[string]float64{"a/idle/": 2, "a/blocked/n1": 2 * 26}, "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
+	},
+	"failed GPU is back at once": {
+		func(db memDB) {
+			db.run("n1", 0, 1, "a", phases{0: training, 21: resting, 50: training})
+			db.run("n1", 1, 1, "a", phases{0: training, 20: absent, 22: training})
+		},
+		map[string]float64{"a/blocked/n1": 29}, "GPUWorkloadBlocked:warning=1",
+	},
+	"pods restart and go on waiting": {
+		func(db memDB) {
+			db.run("n1", 0, 1, "a", phases{0: training, 21: resting, 26: absent, 29: resting, 50: training})
+			db.run("n1", 0, 1, "", phases{26: resting, 29: absent})
+			db.run("n1", 1, 1, "a", phases{0: training, 20: absent})
+		},
+		map[string]float64{"a/blocked/n1": 26}, "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
 	"all GPUs out of sight": {
 		func(db memDB) { db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 30: resting, 50: training}) },
@@ -202,7 +231,7 @@ func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
 	t.Parallel()
 	tracker := defaultGroup(t, time.Minute).Rules[0].Custom
 	for name, c := range activityCases {
-		if testing.Short() && name != "peers idle after a GPU vanishes, even once it is back" && name != "short hang" {
+		if testing.Short() && name != "failure takes the exporter down" && name != "short hang" {
 			continue
 		}
 		db, want, got := activityFleet(c.setup), memDB{}, memDB{}

@@ -353,8 +353,11 @@ func (d *device) latch(e event) {
 }
 
 // reporting reports whether the GPU has a current sample at time t.
-func (d *device) reporting(t int64) bool {
-	return len(d.info) > 0 && t-d.sampleTime <= max(minSilence.Milliseconds(), d.interval*3/2)
+func (d *device) reporting(t int64) bool { return len(d.info) > 0 && !d.overdue(t) }
+
+// overdue reports whether the GPU has had no sample for too long at time t.
+func (d *device) overdue(t int64) bool {
+	return t-d.sampleTime > max(minSilence.Milliseconds(), d.interval*3/2)
 }
 
 // current reports whether a row whose value is a timestamp belongs to its exporter's latest scrape of the GPU. Without

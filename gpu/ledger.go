@@ -117,7 +117,7 @@ type ledger struct {
 // the rest of its node reports.
 func (l *ledger) add(d *device, reporting, nodeReports bool, utilization, power float64, usages []usage) {
 	l.entries = divide(l.entries[:0], d, reporting, utilization, usages)
-	l.classifier.classify(d, l.entries)
+	l.classifier.classify(d, nodeReports, l.entries)
 	total, booked := 0.0, 0.0
 	for i, e := range l.entries {
 		// Rounding the running total, rather than each entry, keeps the sum exact.

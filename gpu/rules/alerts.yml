@@ -365,6 +365,7 @@ groups:
           sum without (model, state, ownership, failed_uuid) (varve:ledger_workload_seconds{state="blocked"})
             / scalar(varve:ledger_recorded_seconds)
         for: 10m
+        keep_firing_for: 5m
         labels: {severity: warning}
         annotations:
           summary: >-
