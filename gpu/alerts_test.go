@@ -176,16 +176,17 @@ func TestInjectedFailures(t *testing.T) {
 				assert.False(t, f.Start.Before(start))
 				allowed := []string{"alertname", "severity", "cluster", "rack", "node", "gpu", "uuid", "xid"}
 				if f.Labels.Has("workload") {
-					allowed = slices.Concat(allowed, []string{"workload", "user"}, DefaultConfig().TeamLabels)
+					allowed = slices.Concat(allowed, []string{"workload", "user", "model", "failed_node"}, DefaultConfig().TeamLabels)
 				}
 				assert.Subset(t, allowed, slices.Collect(maps.Keys(f.Labels.Map())))
-				if c.target == one {
+				if c.target == one && !f.Labels.Has("failed_node") {
 					assert.Regexp(t, one+"$", f.Labels.Get("node")+"/"+f.Labels.Get("gpu"))
 				}
 			}
 		})
 	}
-	assert.Subset(t, kinds, fleet.FailureKinds())
+	// These fleets have no ports. The demo's test has a flapping one.
+	assert.Subset(t, append(kinds, "port_flap"), fleet.FailureKinds())
 }
 
 // A matcher such as namespace=~"team-a|" shows every series without that label.
