@@ -118,6 +118,13 @@ func TestCosts(t *testing.T) {
 	require.Len(t, team.records("workloads"), 2)
 }
 
+func TestFailureAloneNamesNoTeam(t *testing.T) {
+	s := newStore(t)
+	s.book(0, 1, 7.0/6, "team=a workload=train state=idle")
+	s.book(0, 2, 7, "team=a workload=train state=blocked failed_node=n1 failed_uuid=u1")
+	require.Equal(t, "failures", s.report("", monday.AddDate(0, 0, 7)).Findings[0].ID)
+}
+
 func TestMissingPrice(t *testing.T) {
 	s := newCosts(t)
 	require.Contains(t, s.get("/?format=text", http.StatusOK), "no price is set")

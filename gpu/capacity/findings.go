@@ -65,6 +65,10 @@ func (r *Report) mostWaste() Finding {
 		return Finding{}
 	}
 	team := slices.MaxFunc(teams, func(a, b record) int { return cmp.Compare(wasted(a), wasted(b)) })
+	// Blocked GPUs count as idle until the failure is noticed, so a little waste beside much blocked time is only that.
+	if wasted(team) < team.number(gpu.Blocked)/4 {
+		return Finding{}
+	}
 	detail := fmt.Sprintf("%s GPU-hours were idle or stalled, %s of its allocation",
 		r.format(Column{}, wasted(team)), r.format(Column{Unit: unitRatio}, team["wasteRatio"]))
 	if cost := r.money(team["wasteCost"]); cost != "" {
