@@ -22,8 +22,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// dataset is the data of a fleet for the corpus. Its directory holds this description, the whole days as TSDB blocks, and
-// a subdirectory for each binary that has loaded the data.
+// dataset is the data of a fleet for the corpus. Its directory holds this description, the whole days as TSDB blocks,
+// and a subdirectory for each binary that has loaded the data.
 type dataset struct {
 	Name     string
 	Ranges   []string      // names of the dashboard ranges that it serves

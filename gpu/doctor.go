@@ -192,7 +192,8 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 	}
 	if len(computed) > 0 {
 		d.report("Allow three minutes after the first samples. Check that a server has the ruler role and lacks "+
-			"--no-gpu.model. For history, see varve rules backfill --gpu.", "The model is not recorded, so no alert is evaluated.")
+			"--no-gpu.model. For history, see varve rules backfill --gpu.",
+			"The model is not recorded, so no alert is evaluated.")
 	}
 	return computed
 }

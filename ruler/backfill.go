@@ -292,7 +292,10 @@ func (b *backfill) queryBehindModel(ctx context.Context, q rules.Query) (promql.
 	b.mu.Lock()
 	live := b.runners[modelID(b.tenant)]
 	b.mu.Unlock()
-	for b.automatic && live != nil && live.evaluating.Load() && sleep(ctx, 50*time.Millisecond) {
+	for b.automatic && live != nil && live.evaluating.Load() {
+		if !sleep(ctx, 50*time.Millisecond) {
+			return nil, ctx.Err()
+		}
 	}
 	return b.query(ctx, q)
 }

@@ -168,7 +168,10 @@ func TestRecomputationFollowsChainsWithinAGroup(t *testing.T) {
 		require.NoError(t, w.setFile("a/f.yml", `groups:
 - {name: x, rules: [{record: a, expr: "count(last_over_time(temp[1m])) or vector(0)"}]}
 - name: y
-  rules: [{record: b, expr: a}, {record: c, expr: "min_over_time(b[40m])"}, {record: d, expr: "min_over_time(c[40m])"}]`))
+  rules:
+  - {record: b, expr: a}
+  - {record: c, expr: "min_over_time(b[40m])"}
+  - {record: d, expr: "min_over_time(c[40m])"}`))
 		w.send(`temp{gpu="0"}`, -5, 9, constant(60))
 		w.send(`temp{gpu="0"}`, 20, 140, constant(60))
 		w.run("r1")
@@ -390,7 +393,8 @@ func TestShardsGiveTheSameResults(t *testing.T) {
 			require.Equal(t, http.StatusOK, members[rulers-1].request("a", http.MethodGet, "/api/v1/rules", "").Code)
 			require.Empty(t, members[rulers-1].get("a", "rules").Warnings)
 			results, pages = map[string]string{}, w.allPages()
-			for _, s := range w.selectSeries("a", rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:.*")}) {
+			model := rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:.*")}
+			for _, s := range w.selectSeries("a", model) {
 				for _, p := range s.Floats {
 					if !value.IsStaleNaN(p.F) {
 						results[s.Metric.String()] += fmt.Sprint(p.T/60_000%1000, ":", math.Round(p.F*1e9), " ")

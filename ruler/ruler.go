@@ -71,12 +71,13 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 	if opts.Rank == nil {
 		opts.Rank = func(string) (int, int) { return 0, 1 }
 	}
+	tenantLimit := func(tenant string) int { return opts.Limits.For(tenant).MaxConcurrentQueries }
 	r := &Ruler{
 		cfg: cfg, opts: opts, runners: map[string]*runner{}, tenants: map[string]bool{}, ready: make(chan struct{}),
 		source: &source{
 			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
-		gate:           fair.NewGate(cfg.MaxConcurrent, func(t string) int { return opts.Limits.For(t).MaxConcurrentQueries }),
+		gate:           fair.NewGate(cfg.MaxConcurrent, tenantLimit),
 		modelGate:      fair.NewGate(cfg.MaxConcurrent, nil),
 		backtests:      fair.NewGate(2, func(string) int { return 1 }),
 		backfills:      fair.NewGate(1, func(string) int { return 1 }),

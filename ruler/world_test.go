@@ -142,7 +142,7 @@ func (w *world) reload(ctx context.Context, tenant string) error {
 				func(ls labels.Labels, _ *scan.Cursor, ref source.Ref) error {
 					for i := range r.Len() {
 						if _, row := r.At(i); row == ref.Row {
-							w.write(tenant, promql.Matrix{{Metric: ls.Copy(), Floats: floatsOf(r.Chunks(i))}})
+							_ = w.write(tenant, promql.Matrix{{Metric: ls.Copy(), Floats: floatsOf(r.Chunks(i))}})
 						}
 					}
 					return nil

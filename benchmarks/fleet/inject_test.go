@@ -148,7 +148,8 @@ func TestInjectedJobs(t *testing.T) {
 			require.Equal(t, tt.pace == 0, increase(loss, during) == 0)
 			require.Positive(t, increase("train_checkpoint_duration_seconds_count", before))
 			if tt.pace > 0 {
-				const step, tokens = "megatron_training_step_duration_ms_milliseconds", "megatron_training_tokens_per_sec_per_second"
+				const step = "megatron_training_step_duration_ms_milliseconds"
+				const tokens = "megatron_training_tokens_per_sec_per_second"
 				mean := func(from int64) float64 { return increase(step+"_sum", from) / increase(step+"_count", from) }
 				require.InDelta(t, tt.pace, mean(before)/mean(during), 0.01)
 				require.InDelta(t, 1, mean(before)/mean(during+hour), 0.01)

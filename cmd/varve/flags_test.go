@@ -123,7 +123,8 @@ func TestRequestLimitFitsInflightLimit(t *testing.T) {
 	}
 	f, err := parseServe(t, "", "--write.max-inflight-bytes=64MiB")
 	require.NoError(t, err)
-	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents(t.Context())) // 64 MiB given, 121 MiB needed.
+	// 64 MiB are given, and 121 MiB needed.
+	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents(t.Context()))
 }
 
 func TestTenantReplicaLabels(t *testing.T) {

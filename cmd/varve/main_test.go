@@ -121,7 +121,8 @@ func TestConfigCheckOfBuckets(t *testing.T) {
 		_, err := execute(t, "config", "check", "--storage.path="+dir, "--objstore.config-file="+writeConfig(t, config))
 		return err
 	}
-	const s3, azure = "S3, config: {bucket: varve, endpoint: s3.invalid", "AZURE, config: {storage_account: a, container: c"
+	const s3 = "S3, config: {bucket: varve, endpoint: s3.invalid"
+	const azure = "AZURE, config: {storage_account: a, container: c"
 	for config, want := range map[string]string{
 		s3:                                  "",
 		s3 + ", access_key: key":            "secret_key",

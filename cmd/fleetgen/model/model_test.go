@@ -78,8 +78,8 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 		"stalled " + hung:                           16 * (70 - 10),
 		"blocked " + blocked + " node-00006":        15 * (95 - 1),
 		"blocked " + blockedEarlier + " node-00006": 15 * (14*60 - 30),
-	}, by(`sum_over_time(varve:ledger_gpu_seconds{state=~"stalled|blocked"}[4d]) / 60`, "state", "workload", "failed_node"),
-		16)
+	}, by(`sum_over_time(varve:ledger_gpu_seconds{state=~"stalled|blocked"}[4d]) / 60`,
+		"state", "workload", "failed_node"), 16)
 
 	for metric, want := range map[string]float64{"step_seconds": 1 / 0.6, "tokens_per_second": 0.6} {
 		ratio := by(fmt.Sprintf(`varve:workload_%s offset 1h / varve:workload_%[1]s offset 2h`, metric), "workload")
