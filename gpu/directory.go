@@ -138,7 +138,7 @@ func shortName(host string) string {
 // nodeOf returns the node of a row, and the time at which it booted or 0. One without GPUs has the row's own labels.
 func (dir *directory) nodeOf(r *row) (_ *subject, bootTime int64) {
 	cluster, node, host := r.first(dir.cfg.ClusterLabels), r.node(&dir.cfg), r.host()
-	hostName := ""
+	hostName := r.first(r.Labels.Host)
 	for _, h := range dir.inCluster(dir.hosts[node], cluster) {
 		if hostName = max(hostName, h.first(h.Labels.Host)); h.field == fieldHostBoot {
 			bootTime = max(bootTime, millis(h.value))

@@ -116,7 +116,8 @@ func (t *tracker) recordSignals(out *output) {
 		case traits&ofLoop != 0:
 			dir.locateLoop(&key, r)
 		case levels[r.field] == "":
-			ok = dir.locatePort(&key, r)
+			// A port without a link, such as an unused one, counts all kinds of errors while it tries to get one.
+			ok = (r.Kind == "" || !wasDown[r.Metric.Hash()]) && dir.locatePort(&key, r)
 		default:
 			if r.field == fieldPortActive && previous == 0 {
 				wasDown[r.Metric.Hash()] = true

@@ -75,7 +75,8 @@ func TestWorkloadSignals(t *testing.T) {
 	db.constant("vllm:kv_cache_usage_perc{"+chatA+"}", 0, end, 0.5)
 	db.constant("vllm:gpu_cache_usage_perc{"+chatB+"}", 0, end, 0.75)
 	db.constant("vllm:num_requests_waiting{"+chatA+"}", 0, end, 3)
-	db.constant("vllm:num_requests_waiting{"+chatB+"}", 0, end, 4)
+	db.constant(`vllm:num_requests_waiting{kubernetes_namespace="ml", kubernetes_pod_name="chat-7d9f8b6c5d-b5b7k"}`,
+		0, end, 4)
 	db.constant(`vllm:num_requests_waiting{namespace="cpu", pod="small-0", node="n3"}`, 0, end, 9)
 
 	db.constant(`train_loss{slurm_job_id="41", rank="0"}`, 0, end, 2)
@@ -83,7 +84,7 @@ func TestWorkloadSignals(t *testing.T) {
 	db.constant(`train_loss{instance="10.0.0.2:9600", gpu="1"}`, 0, end, 5)
 	db.constant(`train_tokens_per_second{node="n2"}`, 0, end, 7) // The node has two jobs.
 	db.constant(`megatron_training_loss{namespace="lab", pod="llama-launcher"}`, 0, end, 6)
-	db.observations("megatron_training_step_duration_ms_milliseconds", `node="n3.example.org"`, end, 20, 3000)
+	db.observations("megatron_training_step_duration_ms_milliseconds", `host_name="n3.example.org"`, end, 20, 3000)
 	db.scrape(`train_checkpoint_duration_seconds_sum{node="n3"}`, 0, end, 1, stairs(0, 4, 80))
 	db.scrape(`train_checkpoint_duration_seconds_count{node="n3"}`, 0, end, 1, stairs(0, 4, 1))
 	native := promql.Series{Metric: labels.FromStrings("__name__", "train_step_seconds", "hpc_job", "42")}
@@ -145,6 +146,7 @@ func TestSignalsOfTheSimulator(t *testing.T) {
 		t.Log(convention, found)
 		assert.Contains(t, found, "varve:workload_step_seconds", convention)
 		assert.Contains(t, found, "varve:workload_loss", convention)
+		assert.Contains(t, found, "varve:workload_waiting_requests", convention)
 		assert.Empty(t, o.at(minute(10),
 			`{__name__=~"varve:workload_.*"} unless ignoring (model, state) varve:ledger_workload_seconds`))
 		assert.Empty(t, o.firings)
@@ -205,6 +207,7 @@ func TestPorts(t *testing.T) {
 			setup: func(db memDB) {
 				db.port(state, "unused", stairs(1))
 				db.port(downs, "unused", stairs(3))
+				db.port("symbol_error_total", "unused", perMinute(100))
 				db.port(state, "new", stairs(1, 9, 4))
 				db.port(rate, "new", stairs(5e9, 9, 3e9))
 				db.port(state, "mgmt0", stairs(4, 9, 1))

@@ -147,6 +147,9 @@ func (s *vllmSource) newEngine(j *job) *engine {
 	model := vllmModels[j.key.child(23).pick(len(vllmModels))]
 	pod := j.pod(s.node.indexInCluster)
 	ls := []label{{"model_name", model.name}, {"engine", "0"}, {"namespace", j.namespace}, {"pod", pod}}
+	if j.slurmID != "" {
+		ls = append(ls[:2], label{"slurm_job_id", j.slurmID})
+	}
 	var extra []extraSeries
 	for i := range vllmGauges {
 		extra = append(extra, extraSeries{family: &vllmGauges[i], name: vllmGauges[i].name})

@@ -2,8 +2,9 @@
 source: training
 labels:
   job: [slurm_job_id, hpc_job, job_id]
-  pod: [exported_pod, pod, k8s_pod_name]
-  namespace: [exported_namespace, namespace, k8s_namespace_name]
+  pod: [exported_pod, pod, k8s_pod_name, kubernetes_pod_name, pod_name]
+  namespace: [exported_namespace, namespace, k8s_namespace_name, kubernetes_namespace, pod_namespace]
+  host: [host_name]
   index: [gpu]
   replica: [rank]
 # These pods pass on the metrics of others.

@@ -3,8 +3,9 @@ source: vllm
 prefixes: ["vllm:", vllm_]
 labels:
   job: [slurm_job_id, hpc_job, job_id]
-  pod: [exported_pod, pod, k8s_pod_name]
-  namespace: [exported_namespace, namespace, k8s_namespace_name]
+  pod: [exported_pod, pod, k8s_pod_name, kubernetes_pod_name, pod_name]
+  namespace: [exported_namespace, namespace, k8s_namespace_name, kubernetes_namespace, pod_namespace]
+  host: [host_name]
   index: [gpu]
   replica: [engine, model_name]
 # These pods pass on the metrics of others.
