@@ -147,6 +147,7 @@ func TestFOCUS(t *testing.T) {
 		require.NotEmpty(t, rows[0][name], name)
 	}
 	require.Contains(t, rows[0], "ChargeClass")
+	require.NotContains(t, newCosts(t).get("/?table=focus&"+prices, http.StatusOK), `,"",`, "absent values are null")
 	var periods []string
 	for _, row := range rows {
 		periods = append(periods, row["ChargePeriodStart"]+" "+row["ChargePeriodEnd"]+" "+row["BillingPeriodStart"]+" "+

@@ -22,20 +22,21 @@ func (r *Request) everyHour() rules.Steps {
 }
 
 // readLosses starts to read, for each hour, the failures of GPUs, which have no state, and the seconds that were lost
-// to them. Unknown time counts only for a missing GPU, and not while its whole cluster is silent, which is more likely
-// a failure of the monitoring.
+// to them. Unknown time counts only for a missing GPU, and not if its whole cluster was silent for half of that
+// time, which is more likely a failure of the monitoring.
 func (r *Request) readLosses(rd *reader) timeline {
 	sum := func(metric, by string, matchers ...string) string {
 		return r.sumOver(metric, time.Hour, strings.Fields("cluster model "+by), matchers...)
 	}
 	const ofGPU = "rack node gpu uuid state reason"
+	const missing = `count_over_time(` + faultMetric + `{reason="missing"}[1h])`
+	const clusterSilent = "count_over_time(varve:cluster_silent_nodes[1h])"
 	losses := timeline{}
 	for _, expr := range []string{
 		sum(gpu.LedgerFailures, ofGPU),
 		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unhealthy)),
 		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unknown)) +
-			fmt.Sprintf(` and on (uuid) count_over_time(%s{reason="missing"}[1h])`, faultMetric) +
-			" unless on (cluster) count_over_time(varve:cluster_silent_nodes[1h])",
+			fmt.Sprintf(" and on (uuid) (%s unless %[1]s <= on (cluster) group_left () 2 * %s)", missing, clusterSilent),
 		sum(gpu.LedgerWorkloadSeconds, "failed_node failed_uuid team workload state", inState(gpu.Blocked)),
 	} {
 		rd.startTimeline(losses, expr, r.everyHour())
@@ -75,7 +76,7 @@ func outagesOf(losses timeline, from time.Time) (outages []*outage) {
 		// Failures have no state and so come first, before the time that is lost to them.
 		slices.SortFunc(losses[start], func(a, b amount) int { return strings.Compare(a.Get("state"), b.Get("state")) })
 		for _, x := range losses[start] {
-			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"))
+			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"), x.Get("failed_node"))
 			node := [2]string{x.Get("cluster"), cmp.Or(x.Get("failed_node"), x.Get("node"))}
 			o, failed := byGPU[id], !x.Has("state")
 			if o == nil || o.end.Before(hour) || failed {
@@ -91,9 +92,12 @@ func outagesOf(losses timeline, from time.Time) (outages []*outage) {
 			o.losses = append(o.losses, x)
 		}
 	}
+	// Blocked time names no GPU while that may only have missed scrapes.
+	isCertain := func(x amount) bool { return !x.Has("state") || x.Get("state") == gpu.Unhealthy || x.Has("failed_uuid") }
 	return slices.DeleteFunc(outages, func(o *outage) bool {
 		silent := o.losses.where("state", gpu.Unknown)
-		return len(silent) == len(o.losses) && silent.sum() < minSilence.Seconds()*float64(len(silent.groups("uuid")))
+		perGPU := silent.sum() / float64(max(1, len(silent.groups("uuid"))))
+		return perGPU < minSilence.Seconds() && !slices.ContainsFunc(o.losses, isCertain)
 	})
 }
 

@@ -49,14 +49,20 @@ func (b builder) focus() (*Table, error) {
 			if slices.Contains(chargedStates, x.Get("state")) {
 				payer = x.Get("team")
 			}
-			t.Rows = append(t.Rows, []any{
+			row := []any{
 				utc(month), utc(nextMonth), utc(from), utc(to),
 				cost, cost, cost, cost, price, b.currency,
 				hours, "GPU-Hours", hours, "GPU-Hours",
 				b.Tenant, b.Tenant, payer, payer, b.operator, b.operator, b.operator,
 				"Usage", "", strings.TrimSpace(x.Get("model") + " GPU time, " + x.Get("state")), "Compute", "GPU",
 				x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"),
-			})
+			}
+			for i := range row {
+				if row[i] == "" { // The format forbids empty strings.
+					row[i] = nil
+				}
+			}
+			t.Rows = append(t.Rows, row)
 		}
 	}
 	return t, nil

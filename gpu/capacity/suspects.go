@@ -54,7 +54,6 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	r.End = hourEnd(r.AsOf)
 	r.Start = r.End.Add(-suspectWindow)
 	r.Team = ""
-	byNode := []string{"cluster", "node"}
 	firing := func(names string) string {
 		return r.selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
 	}
@@ -62,10 +61,12 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	rd, slow := newReader(ctx, query), timeline{}
 	losses := r.readLosses(rd)
 	rd.startInstant(&recorded, r.total(gpu.LedgerRecordedSeconds, nil), r.End)
-	rd.startInstant(&flaps, r.total("varve:port_link_downs", byNode), r.End)
+	rd.startInstant(&flaps, r.total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
 	rd.startTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
 		r.everyHour())
-	rd.startInstant(&faults, r.selector(faultMetric), r.AsOf)
+	// If a whole cluster is silent, its monitoring has more likely failed, and automation must not drain every node.
+	const unmonitored = faultMetric + `{reason="missing"} and on (cluster) varve:cluster_silent_nodes`
+	rd.startInstant(&faults, r.selector(faultMetric)+" unless ("+unmonitored+")", r.AsOf)
 	rd.startInstant(&alerts, firing("(GPU|Port).*"), r.AsOf)
 	warnings, err := rd.wait()
 	if err != nil {

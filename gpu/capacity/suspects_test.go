@@ -35,7 +35,13 @@ func TestSuspects(t *testing.T) {
 	silence(9, 12, 1, "node=together uuid=together7")
 	fail(5, 6, "blocking", "0")
 	s.book(5, 7, 7, "state=blocked workload=w node=innocent failed_node=blocking failed_uuid=blocking0")
-	silence(20, 23, 1, "node=down uuid=down0")
+	silence(20, 22, 1, "node=down uuid=down0")
+	for _, minutes := range []time.Duration{40, 50} { // The monitoring fails for a third of one of those hours.
+		s.add(monday.Add(21*time.Hour+minutes*time.Minute), 1, faultMetric, "node", "down", "uuid", "down0",
+			"reason", "missing")
+	}
+	s.during(21, 22, 2, "varve:cluster_silent_nodes", "")
+	silence(22, 23, 1, "node=down uuid=down0")
 	s.during(3, 5, 2, "varve:port_link_downs", "node=flapping")
 	s.during(3, 6, 1, "ALERTS", "node=slow alertname=GPUNodeSlow alertstate=firing")
 	s.add(now, 1, "ALERTS", "node", "hot", "alertname", "GPUTemperatureHigh", "alertstate", "firing")
@@ -43,8 +49,11 @@ func TestSuspects(t *testing.T) {
 
 	// None of these is evidence.
 	silence(20, 21, 0.2, "node=rebooted uuid=rebooted0")
+	s.book(20, 21, 0.2, "state=blocked workload=w failed_node=unscraped")
 	silence(20, 30, 1, "cluster=dark node=unmonitored uuid=unmonitored0")
 	s.during(20, 30, 2, "varve:cluster_silent_nodes", "cluster=dark")
+	s.add(now, 1, faultMetric, "cluster", "dark", "node", "unmonitored", "uuid", "unmonitored0", "reason", "missing")
+	s.add(now, 2, "varve:cluster_silent_nodes", "cluster", "dark")
 	s.book(0, 50, 1, "node=unmeasured uuid=unmeasured0 state=unknown")
 	s.add(now, 1, "ALERTS", "node", "misused", "alertname", "GPUApplicationError", "alertstate", "firing",
 		"severity", "info")
