@@ -20,6 +20,7 @@ const (
 	activitySpinning = "spinning"
 	activityBlocked  = "blocked" // The value is the time of the failure.
 	activityFailed   = "failed"  // Likewise.
+	activitySilent   = "silent"  // It has failed or only missed scrapes. The value is the time of its last sample.
 )
 
 const (
@@ -27,6 +28,8 @@ const (
 	// a while to notice, but one that goes on for longer does not need the failed GPU.
 	workedBefore = 30 * time.Minute
 	workedAfter  = 15 * time.Minute
+	// workedBeforeSilence replaces workedBefore while the failure is in doubt: the others must have stopped with it.
+	workedBeforeSilence = time.Minute
 	// failureMemory is how long a failure can begin to block others. It allows for the longest scrape interval.
 	failureMemory = time.Hour
 )
@@ -42,9 +45,10 @@ type task struct {
 	workloadKey
 	worked    int64 // The last step at which it did, or 0.
 	blockedBy failure
+	silent    bool // It was at the last step.
 }
 
-// failure is that of a GPU. The zero value means none.
+// failure is that of a GPU. The zero value means none. It has no uuid while the GPU is only silent.
 type failure struct {
 	time       int64
 	node, uuid string
@@ -71,6 +75,8 @@ func (b *bulletin) add(j job, activity string, f failure) {
 		b.suspect[j] = true
 	case activity == activityFailed:
 		b.failures[j] = append(b.failures[j], f)
+	case activity == activitySilent:
+		b.failures[j] = append(b.failures[j], failure{time: f.time, node: f.node})
 	}
 }
 
@@ -97,8 +103,13 @@ func workloadOf(get func(label string) string) workloadKey {
 // cause returns the first failure that explains why a task has stopped working.
 func (b *bulletin) cause(j job, k *task) (first failure) {
 	for _, f := range b.failures[j] {
-		explains := k.worked >= f.time-workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
-		if explains && (first.time == 0 || cmp.Or(cmp.Compare(f.time, first.time), cmp.Compare(f.uuid, first.uuid)) < 0) {
+		before := workedBefore
+		if f.uuid == "" {
+			before = workedBeforeSilence
+		}
+		explains := k.worked >= f.time-before.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
+		order := cmp.Or(cmp.Compare(f.time, first.time), cmp.Compare(f.uuid, first.uuid), cmp.Compare(f.node, first.node))
+		if explains && (first.time == 0 || order < 0) {
 			first = f
 		}
 	}
@@ -121,6 +132,8 @@ func (d *device) restoreTask(get func(label string) string, v float64, step int6
 		k.worked = step
 	case activity == activityBlocked:
 		k.blockedBy = failure{millis(v), get("failed_node"), get("failed_uuid")}
+	case activity == activitySilent:
+		k.silent = true
 	case activity != "" && activity != activityFailed:
 		k.worked = millis(v)
 	}
@@ -180,8 +193,9 @@ func (c *classifier) fail(d *device, since int64, certain bool) {
 	}
 	for i := range d.tasks {
 		k := &d.tasks[i]
-		if !certain {
+		if k.silent = !certain; k.silent {
 			c.record(d, k, activityIdle, k.worked)
+			c.record(d, k, activitySilent, since)
 		} else if k.worked = 0; k.name != "" { // GPUs that have all been out of sight do not block each other.
 			c.record(d, k, activityFailed, since)
 		}
@@ -196,6 +210,10 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	j, now := job{d.cluster, k.workloadKey}, c.out.time
 	limit, isLimited := c.maxSpinPower[d.model]
 	suspect := len(d.suspect) > 0 && (!isLimited || d.last.power < limit)
+	wasSilent := k.silent
+	if k.silent = d.late(now); k.silent { // Without staleness markers, it keeps its state for some minutes.
+		c.record(d, k, activitySilent, d.sampleTime)
+	}
 	if busy && !suspect {
 		k.worked, k.blockedBy = now, failure{}
 		if c.previous.suspect[j] {
@@ -203,7 +221,7 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 		}
 		return ""
 	}
-	if k.blockedBy.time == 0 {
+	if k.blockedBy.uuid == "" && !wasSilent { // Silence blocks only while it lasts, and only others.
 		k.blockedBy = c.previous.cause(j, k)
 	}
 	switch {

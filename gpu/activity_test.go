@@ -106,6 +106,17 @@ var activityCases = map[string]struct {
 		func(db memDB) { hangs(db, "a"); db.constant(`varve_ignore_stalls{workload="a"}`, 0, lastMinute, 1) },
 		map[string]float64{"a/stalled/": 4 * 60}, "",
 	},
+	"opt-out withdrawn": {
+		func(db memDB) { hangs(db, "a"); db.constant(`varve_ignore_stalls{workload="a"}`, 0, lastMinute, 0) },
+		map[string]float64{"a/stalled/": 4 * 60}, "GPUWorkloadStalled:warning=1",
+	},
+	"one rank stirs now and then": {
+		func(db memDB) {
+			db.run("n1", 0, 1, "a", phases{0: training, 20: hanging, 70: training})
+			db.run("n1", 1, 1, "a", phases{0: training, 20: resting, 40: training, 41: resting, 55: training, 56: resting})
+		},
+		map[string]float64{"a/stalled/": 38, "a/idle/": 89}, "GPUWorkloadStalled:warning=1",
+	},
 	"short hang": {lookAlike(hanging, 25), map[string]float64{"a/stalled/": 2 * 15}, ""},
 	"peers spin after an XID": {
 		func(db memDB) {
@@ -149,7 +160,22 @@ var activityCases = map[string]struct {
 			db.run("n1", 0, 1, "a", phases{0: training, 20: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 30: training})
 		},
-		map[string]float64{"a/idle/": 6, "a/blocked/n2": 24}, "GPUWorkloadBlocked:warning=1",
+		map[string]float64{"a/idle/": 1, "a/blocked/n2": 29}, "GPUWorkloadBlocked:warning=1",
+	},
+	"GPU vanishes without staleness markers": {
+		func(db memDB) {
+			db.run("n1", 0, 3, "a", phases{0: training, 20: resting, 50: training})
+			db.run("n1", 3, 1, "a", phases{0: training, 20: absent})
+			db.dropStaleMarkers()
+		},
+		map[string]float64{"a/idle/": 3 * 2, "a/blocked/n1": 3 * 28}, "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
+	},
+	"job pauses while scrapes are missed": {
+		func(db memDB) {
+			db.run("n1", 0, 1, "a", phases{0: training, 20: resting, 50: training})
+			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 22: training})
+		},
+		map[string]float64{"a/idle/": 28, "a/blocked/n2": 2}, "",
 	},
 	"failure takes the exporter down": {
 		func(db memDB) {
@@ -176,6 +202,10 @@ var activityCases = map[string]struct {
 	"all GPUs out of sight": {
 		func(db memDB) { db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 30: resting, 50: training}) },
 		map[string]float64{"a/idle/": 2 * 20}, "",
+	},
+	"job pauses while briefly out of sight": {
+		func(db memDB) { db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 22: resting, 50: training}) },
+		map[string]float64{"a/idle/": 2 * 28}, "",
 	},
 	"slow node": {
 		func(db memDB) {
@@ -224,6 +254,24 @@ func TestStalledAndBlockedTime(t *testing.T) {
 			assert.Equal(t, 3600.0, seconds, "%s: %s", name, id)
 		}
 	}
+}
+
+func TestPodsOfOneWorkload(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	for i, pod := range []string{"set-workers-0-0-x2x4z", "set-workers-1-0-b5b7k", "big-master-0", "big-worker-1024"} {
+		db.busyGPU(1, i, fmt.Sprintf(`namespace="ml", pod=%q`, pod), 2)
+		ls := fmt.Sprintf(`namespace="monitoring", pod="ksm", exported_namespace="ml", exported_pod=%q`, pod)
+		if i < 2 {
+			db.constant(fmt.Sprintf(`kube_pod_owner{%s, owner_kind="Job", owner_name="set-workers-%d"}`, ls, i), 0, 2, 1)
+			db.constant("kube_pod_labels{"+ls+`, label_jobset_sigs_k8s_io_jobset_name="set"}`, 0, 2, 1)
+		} else {
+			db.constant("kube_pod_labels{"+ls+`, label_varve_ignore_stalls="true"}`, 0, 2, 1)
+		}
+	}
+	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(2))
+	assert.Equal(t, map[string]float64{"set": 2, "big": 2}, o.by(minute(2), metricShare, "workload"))
+	assert.Equal(t, map[string]float64{"big": 1}, o.by(minute(2), "varve:workload_ignores_stalls", "workload"))
 }
 
 // Rulers learn of each other's GPUs only from what they record, and are replaced every few steps.

@@ -357,8 +357,11 @@ func (d *device) reporting(t int64) bool { return len(d.info) > 0 && !d.overdue(
 
 // overdue reports whether the GPU has had no sample for too long at time t.
 func (d *device) overdue(t int64) bool {
-	return t-d.sampleTime > max(minSilence.Milliseconds(), d.interval*3/2)
+	return d.late(t) && t-d.sampleTime > minSilence.Milliseconds()
 }
+
+// late reports whether the GPU has missed a scrape at time t.
+func (d *device) late(t int64) bool { return t-d.sampleTime > d.interval*3/2 }
 
 // current reports whether a row whose value is a timestamp belongs to its exporter's latest scrape of the GPU. Without
 // staleness markers, a series whose labels have changed would otherwise count for the whole lookback.

@@ -33,7 +33,7 @@ type hostKey struct {
 
 // generatedSuffix matches what Kubernetes controllers and training operators append to the name of a workload to name
 // its pods. Generated names contain no vowels.
-var generatedSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief))?(-\d{1,3})?` +
+var generatedSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief)(-\d+)?|-\d{1,3})?` +
 	`((-[b-df-hj-np-tv-z2-9]{8,10})?-[b-df-hj-np-tv-z2-9]{5})?$`)
 
 // claims parses the labels of a row. stems caches the names of pods without their suffixes.

@@ -345,14 +345,17 @@ groups:
             A GPU of {{ $labels.node }} runs at {{ $value | humanizePercentage }} of the clock of the other nodes of
             {{ $labels.workload }}.
           action: Check the node's power limits, power supplies and cooling. Replace it in the job if they are in order.
-      # Spinning takes ten minutes to detect, so this fires half an hour into a hang.
+      # Spinning takes ten minutes to detect, so this fires half an hour into a hang. Unlike "for", the count is not
+      # reset by a missed scrape, or by a rank that stirs for a moment.
       - alert: GPUWorkloadStalled
         expr: |
           sum without (model, state, ownership) (varve:ledger_workload_seconds{state="stalled"})
             / scalar(varve:ledger_recorded_seconds)
+          and on (cluster, namespace, workload)
+            count_over_time(varve:ledger_workload_seconds{state="stalled"}[30m])
+              * scalar(varve:ledger_recorded_seconds) > 20 * 60
           unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state="blocked"}
           unless on (cluster, namespace, workload) varve:workload_ignores_stalls
-        for: 20m
         keep_firing_for: 5m
         labels: {severity: warning}
         annotations:

@@ -21,7 +21,7 @@ prometheus:
 kube-state-metrics:
   metricLabelsAllowlist:
     - nodes=[rack]
-    - pods=[team]
+    - pods=[team,varve-ignore-stalls,jobset.sigs.k8s.io/jobset-name,leaderworkerset.sigs.k8s.io/name]
 
 grafana:
   envValueFrom:
