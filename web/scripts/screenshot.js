@@ -22,6 +22,8 @@ await eventually(async () => {
   await page.getByRole("application").waitFor({ timeout: 15_000 });
 });
 await settled(page);
+// This banner is about the demo's setup, not about its fleet.
+await page.getByRole("alert", { name: "No Alertmanager" }).evaluateAll((all) => all.forEach((e) => e.remove()));
 const { y, height } = await page.getByRole("region", { name: "GPUs by state" }).boundingBox();
 const clip = { x: 0, y: 0, width: viewport.width, height: y + height + 15 };
 await page.screenshot({ path: "../docs/images/fleet.png", fullPage: true, clip });

@@ -54,13 +54,14 @@ function jobSeries() {
     labels: { __name__: name, cluster: "east", ...labels },
     samples: samples(value).slice(...minutes),
   });
-  const [slow, chat] = ["slow", "chat"].map((pod) => ({ namespace: "research", pod }));
+  const [slow, chat, hung] = ["slow", "chat", "hung"].map((pod) => ({ namespace: "research", pod }));
   const port = { rack: "rack-t", node: "turns", device: "mlx5_0", port: 1 };
   const flapping = { alertname: "PortFlapping", alertstate: "firing", severity: "critical", ...port };
   return [
     series("train_step_seconds_sum", slow, (i) => 60 * i),
     series("train_step_seconds_count", slow, (i) => 30 * Math.min(i, 30) + 15 * Math.max(0, i - 30)),
     series("train_loss", slow, (i) => 3 - i / 100),
+    series("train_tokens_per_second", hung, () => 5000),
     series("vllm:generation_tokens_total", chat, (i) => 60_000 * i),
     series("vllm:num_requests_waiting", chat, () => 7),
     series("ALERTS", flapping, () => 1, [30, 40]),

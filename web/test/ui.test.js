@@ -284,6 +284,11 @@ uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async
   await shows(alert(page), "This workload is stalled");
   await shows(tile(page, "Stalled"), /^1\.\d$/);
   await shows(tile(page, "Busy share"), /^\d\d?%$/);
+  await shows(tile(page, "Cost"), /^[678]$/); // Two GPUs for an hour.
+  await eventually(async () => {
+    await card(page, "Throughput").locator(".u-over").hover();
+    assert.equal(await page.getByRole("tooltip").locator(".row b").innerText(), "0", "its gauge is stuck at 5k");
+  });
   await page.goto(`./${workload("broken")}`);
   await shows(alert(page), /This workload is blocked.*a GPU of broken/);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
@@ -310,6 +315,10 @@ uiTest("no page looks calm while an alert fires", { path: "?tenant=jobs&color=he
     await shows(alerts(page), /warning, firing.*What to do: Restart the affected job/s);
     assert.equal(await alerts(page).getByRole("listitem").count(), 1, path);
   }
+  for (const path of ["team?team=research&range=last-year", "node?node=broken&end=1700000000"]) {
+    await page.goto(`./${path}&tenant=jobs`);
+    await shows(alert(page), /Firing now:GPULost broken \/ 3/);
+  }
 });
 
 uiTest("past alerts belong to what was there", { path: "gpu?tenant=jobs&uuid=turns-0" }, async (page) => {
@@ -325,7 +334,11 @@ uiTest("past alerts belong to what was there", { path: "gpu?tenant=jobs&uuid=tur
 
 uiTest("search covers the time range", { path: "?tenant=jobs&q=research+EARLY" }, async (page) => {
   await shows(card(page, "GPUs"), "No GPU matches at this time.");
+  await button(page, "Search 30 days").click();
+  await page.waitForURL(/range=30d/);
+  await settled(page);
   await link(card(page, "Found"), "research / early").click();
+  await page.waitForURL(/workload\?.*range=\d+h/); // It zooms to the run.
   await shows(tile(page, "GPUs"), /^1$/);
   for (const cells of ["", 4]) {
     await page.goto(`./?tenant=jobs&cells=${cells}&q=${UUID}`);
@@ -351,12 +364,13 @@ uiTest("the runbook is served without a credential", { path: "runbook", token: "
 
 for (const width of [1440, 390]) {
   uiTest(`nothing is clipped at ${width} px`, { viewport: { width, height: 900 } }, async (page) => {
-    for (const path of ["?tenant=jobs", "alerts?tenant=jobs", "node?tenant=jobs&node=broken", workload("broken")]) {
+    const pages = ["?", "alerts?", "capacity?", "suspects?", "node?node=broken&"].map((path) => `${path}tenant=jobs`);
+    for (const path of [...pages, workload("broken")]) {
       await page.goto(`./${path}`);
       await page.locator("tbody a").first().waitFor();
       await settled(page);
       const clipped = (all) => all.filter((e) => e.scrollWidth > e.clientWidth + 1).map((e) => e.textContent);
-      assert.deepEqual(await page.locator("html, .table").evaluateAll(clipped), [], path);
+      assert.deepEqual(await page.locator("html, .table, .detail").evaluateAll(clipped), [], path);
     }
   });
 }

@@ -1,13 +1,14 @@
 // Shows the alerts and faults of a GPU, a node, a rack or a workload.
+import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { type Episode, loadEpisodes } from "../lib/alerts";
-import { type Load, selector, useLoad, useSession } from "../lib/api";
+import { type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { formatSpan, plural } from "../lib/format";
 import { groupBy } from "../lib/math";
-import { LEDGER, alertsOf, around, severities, subjectOf } from "../lib/model";
+import { LEDGER, alertsOf, around, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { formatAge, setWindow, useNow } from "../lib/time";
-import { href } from "../lib/url";
+import { type Params, href } from "../lib/url";
 import type { Mark } from "./chart";
 import { Badge, Card, Empty, Loaded, Notice } from "./layout";
 import { Markdown } from "./markdown";
@@ -36,38 +37,50 @@ export const marksOf = (episodes: Episode[] = []): Mark[] =>
     }));
 
 /** Names what is ongoing, for the top of a page. AlertsCard explains it, and reports errors. */
-export function AlertBanner({ load, ...scope }: Scope & { load: Load<Episode[]> }) {
+export function AlertBanner({ load, labels, window }: Scope & { load: Load<Episode[]> }) {
+  const ongoing = load.data?.filter((e) => e.ongoing) ?? [];
   return (
     <>
-      <Ongoing episodes={load.data ?? []} />
-      {!scope.window.live && <FiringNow {...scope} />}
+      <Ongoing episodes={ongoing} />
+      {/* A link into the past must not hide what is wrong at present. */}
+      {!window.live && (
+        <FiringNow labels={labels} lead="This page shows the past. Firing now:">
+          <button onClick={() => setWindow(window.range)}>Show the present</button>
+        </FiringNow>
+      )}
     </>
   );
 }
 
-/** A link into the past must not hide what is wrong at present. */
-function FiringNow({ labels, window }: Scope) {
+type Framed = { lead?: string; children?: ComponentChildren };
+
+/** Names the present alerts of some GPUs, whatever time the page shows. */
+export function FiringNow({ labels, ...frame }: Pick<Scope, "labels"> & Framed) {
   const now = useNow();
-  const query = `group by (alertname) (${alertsOf(labels, LEDGER + selector(labels))})`;
+  const query = alertsOf(labels, LEDGER + selector(labels));
   const load = useLoad((api) => api.query(query, now), [query, now]);
   if (!load.error && !load.data?.length) return null;
+  const toEpisode = ({ labels }: Sample): Episode => ({
+    labels,
+    name: labels.alertname,
+    severity: severityOf(labels),
+    start: now,
+    end: now,
+    ongoing: true,
+  });
   return (
     <Loaded load={load} what="the present alerts">
-      {(alerts) => (
-        <Notice>
-          This page shows the past. <b>Firing now:</b> {alerts.map((a) => a.labels.alertname).join(", ")}
-          <button onClick={() => setWindow(window.range)}>Show the present</button>
-        </Notice>
-      )}
+      {(alerts) => <Ongoing episodes={alerts.map(toEpisode)} time={{}} {...frame} />}
     </Loaded>
   );
 }
 
-function Ongoing({ episodes }: { episodes: Episode[] }) {
-  const ongoing = kinds(episodes.filter((e) => e.ongoing));
+/** time is that of the links, by default the page's. */
+function Ongoing({ episodes, time, lead, children }: Framed & { episodes: Episode[]; time?: Params }) {
+  const ongoing = kinds(episodes);
   if (!ongoing.length) return null;
   const describe = (episodes: Episode[]) => {
-    const subject = subjectOf(episodes[0].labels);
+    const subject = subjectOf(episodes[0].labels, time);
     return (
       <span>
         <b>{episodes[0].name}</b> {subject && <a href={subject.link}>{subject.name}</a>}
@@ -77,7 +90,11 @@ function Ongoing({ episodes }: { episodes: Episode[] }) {
   };
   return (
     <Notice tone={severities[ongoing[0][0].severity].tone}>
-      <div class="alerts">{ongoing.map(describe)}</div>
+      <div class="alerts">
+        {lead && <span>{lead}</span>}
+        {ongoing.map(describe)}
+        {children}
+      </div>
     </Notice>
   );
 }

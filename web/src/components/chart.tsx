@@ -209,30 +209,40 @@ function drawBand({ ctx, bbox, valToPos }: uPlot, times: number[], { values, mar
 /** The height of the row above a plot that names its marks. */
 const MARK_ROW = 20;
 
-/** Shades the time of each mark, and draws a line with its label where it begins. */
-function drawMarks({ ctx, bbox, valToPos }: uPlot, marks: Mark[]) {
-  const [px, right] = [devicePixelRatio, bbox.left + bbox.width];
-  const x = (time: number) => Math.round(clamp(valToPos(time, "x", true), bbox.left, right));
+/** Draws a rectangle for each mark, given its left and right edges. */
+function fillMarks({ ctx, bbox, valToPos }: uPlot, marks: Mark[], alpha: number, rect: Rectangle) {
+  const x = (time: number) => Math.round(clamp(valToPos(time, "x", true), bbox.left, bbox.left + bbox.width));
   ctx.save();
+  ctx.globalAlpha = alpha;
   for (const [color, alike] of [...groupBy(marks, (m) => m.color)].reverse()) {
-    const fill = (alpha: number, rect: (from: number, to: number) => [number, number, number, number]) => {
-      const path = new Path2D(); // One path, so that marks that overlap do not add up.
-      for (const { start, end } of alike) path.rect(...rect(x(start), x(end)));
-      ctx.globalAlpha = alpha;
-      ctx.fill(path);
-    };
+    const path = new Path2D(); // One path, so that marks that overlap do not add up.
+    for (const { start, end } of alike) path.rect(...rect(x(start), x(end)));
     ctx.fillStyle = cssValue(color);
-    fill(0.08, (from, to) => [from, bbox.top, to - from, bbox.height]);
-    fill(1, (from, to) => [from, bbox.top - 5 * px, to - from, 2 * px]);
-    fill(1, (from) => [from, bbox.top - 5 * px, px, bbox.height + 5 * px]);
+    ctx.fill(path);
   }
+  ctx.restore();
+}
+
+type Rectangle = (from: number, to: number) => [number, number, number, number];
+
+/** Shades the time of each mark. This goes below the series, whose colors have a meaning. */
+const shadeMarks = (plot: uPlot, marks: Mark[]) =>
+  fillMarks(plot, marks, 0.08, (from, to) => [from, plot.bbox.top, to - from, plot.bbox.height]);
+
+/** Draws a line over the time of each mark, and one with its label where it begins. */
+function drawMarks(plot: uPlot, marks: Mark[]) {
+  const { ctx, bbox, valToPos } = plot;
+  const [px, right] = [devicePixelRatio, bbox.left + bbox.width];
+  fillMarks(plot, marks, 1, (from, to) => [from, bbox.top - 5 * px, to - from, 2 * px]);
+  fillMarks(plot, marks, 1, (from) => [from, bbox.top - 5 * px, px, bbox.height + 5 * px]);
+  ctx.save();
   ctx.font = `600 ${10.5 * px}px ${cssValue("font")}`;
   ctx.textAlign = "left";
   ctx.textBaseline = "bottom";
   const taken: number[][] = [];
   for (const { label, start, color } of marks) {
     const width = ctx.measureText(label).width + 6 * px;
-    const left = Math.min(x(start), right - width + 6 * px);
+    const left = clamp(valToPos(start, "x", true), bbox.left, right - width + 6 * px);
     if (taken.some(([from, to]) => left < to && left + width > from)) continue;
     taken.push([left, left + width]);
     ctx.fillStyle = cssValue(color);
@@ -261,10 +271,11 @@ function configure(props: ChartProps, marks: Mark[], width: number): [uPlot.Opti
     areas: uPlot.paths.stepped!({ align: -1 }),
     bars: uPlot.paths.bars!({ size: [0.72, 64, props.axis ? 3 : 1] }),
   };
+  const counts = !unit && lines.every((line) => line.values.every((v) => Number.isInteger(v ?? 0)));
   const options: uPlot.Options = {
     width,
     height: props.height ?? 190,
-    padding: [marks.length ? MARK_ROW : 8, 18, 0, 0],
+    padding: [marks.length ? MARK_ROW : 8, props.days ? 28 : 18, 0, 0],
     legend: { show: false },
     cursor: {
       y: false,
@@ -301,7 +312,7 @@ function configure(props: ChartProps, marks: Mark[], width: number): [uPlot.Opti
         size: props.axis ? 64 : (_, labels) => 12 + 6.5 * Math.max(4, ...(labels ?? []).map((label) => label.length)),
         space: props.axis ? 20 : 26,
         grid: { stroke: cssValue("line"), width: 1 },
-        incrs: tickSteps[unit!] ?? ROUND_STEPS,
+        incrs: tickSteps[unit!] ?? ROUND_STEPS.filter((step) => step >= 1 || !counts),
         values: (_, ticks) => ticks.map((v) => format(v, unit)),
       },
     ],
@@ -321,7 +332,7 @@ function configure(props: ChartProps, marks: Mark[], width: number): [uPlot.Opti
       }),
     ],
     hooks: {
-      drawAxes: [(plot) => lines.forEach((line) => drawBand(plot, times, line))],
+      drawAxes: [(plot) => shadeMarks(plot, marks), (plot) => lines.forEach((line) => drawBand(plot, times, line))],
       draw: [
         (plot) => drawMarks(plot, marks),
         ({ ctx, bbox, valToPos }) => {

@@ -58,7 +58,7 @@ export function Found({ words, window }: { words: string[]; window: Window }) {
           <Facts
             facts={{
               Teams: list(teams, (l) => l.team, links.team),
-              Workloads: list(workloads, workloadName, links.workload),
+              Workloads: list(workloads, workloadName, (l) => links.workload(l, { ...time, zoom: "run" })),
               Nodes: list(nodes, (l) => l.node, links.node),
               GPUs: list(gpus, gpuName, links.gpu),
             }}

@@ -196,7 +196,7 @@ const explanations: Labels = {
   unattributedCost: "that nobody is charged",
   operatorCost: "for all other time",
   wasteCost: "for idle and stalled time",
-  energyCost: "and not charged",
+  energyCost: "that teams do not pay",
 };
 
 /** Shows those of the figures that the report has. renamed gives some of them another title and explanation. */
@@ -228,7 +228,8 @@ export function targetsOf(report: Report): Record<string, (labels: Labels) => st
   const latest = during(asOf - Math.max(30 * DAY, Math.ceil((asOf - start) / DAY) * DAY), asOf);
   const several = (l: Labels) => l.from && `${l.team}${l.workload}`.includes(", ");
   return {
-    workload: (l) => (several(l) ? undefined : links.workload(l, ofFailure(l) ?? during(start, end))),
+    workload: (l) =>
+      several(l) ? undefined : links.workload(l, { ...(ofFailure(l) ?? during(start, end)), price: param("price") }),
     node: (l) => links.node(l, ofFailure(l) ?? latest),
     uuid: (l) => links.gpu(l, latest),
     team: (l) => (several(l) ? undefined : href("team", { team: l.team, ...sameReport() })),

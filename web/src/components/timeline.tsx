@@ -4,7 +4,7 @@ import { type Client, type Labels, type Series, selector, useLoad, useSession } 
 import type { Unit } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { sum } from "../lib/math";
-import { links, overStep } from "../lib/model";
+import { PAID, WAITING, links, overStep } from "../lib/model";
 import { HOUR, type Window, setWindow, steps, withLastStep } from "../lib/time";
 import { param, setParams } from "../lib/url";
 import { type Workload, linkDowns, loadBand, memberReading, priceOf } from "../lib/workload";
@@ -38,9 +38,6 @@ const readings: [string, string, Unit, number?][] = [
   ["Utilization", "utilization_ratio", "ratio"],
 ];
 
-/** The states for which a team pays. */
-const PAID = ["busy", "idle", "stalled"];
-
 const hasData = (row: Row) => row.lines.some((line) => line.values.some((v) => v !== null));
 
 interface Request {
@@ -54,8 +51,13 @@ interface Request {
 
 async function loadSignals(api: Client, request: Request) {
   const window = withLastStep(request.window);
+  const booked = (state: string[]) =>
+    `group(${overStep(window)(`varve:ledger_workload_seconds${selector({ ...request.labels, state })}`, "sum")})`;
+  // A trainer that hangs keeps reporting the throughput of its last step.
+  const progressing = `(0 * ${booked(WAITING)} unless ${booked(["busy"])}) or vector(1)`;
   const load = async ({ name, fn = "avg", ...row }: (typeof signals)[number]) => {
-    const query = `max(${overStep(window)(`varve:workload_${name}${selector(request.labels)}`, fn)})`;
+    const reported = `max(${overStep(window)(`varve:workload_${name}${selector(request.labels)}`, fn)})`;
+    const query = name === "tokens_per_second" ? `${reported} * (${progressing})` : reported;
     const lines = (await api.queryRange(query, window)).map(({ values }) => ({ label: "", values }));
     return { ...row, name, query, lines, times: steps(window) };
   };
@@ -113,6 +115,12 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
   return Promise.all([...readings.map(band), ports(), states()]);
 }
 
+/** Returns the prices that the user has entered, or else the server's. */
+export function usePrices() {
+  const { prices } = useSession();
+  return param("price") ? param("price").split(/\s*,\s*/) : prices;
+}
+
 export function Timeline({ labels, workload: { window, members } }: { labels: Labels; workload: Workload }) {
   const session = useSession();
   const request: Request = {
@@ -120,7 +128,7 @@ export function Timeline({ labels, workload: { window, members } }: { labels: La
     window,
     nodes: [...new Set(members.map((m) => m.labels.node ?? ""))],
     restricted: session.matchers.length > 0,
-    prices: param("price") ? param("price").split(/\s*,\s*/) : session.prices,
+    prices: usePrices(),
     currency: session.currency,
   };
   const signals = useLoad((api) => loadSignals(api, request), [request]);

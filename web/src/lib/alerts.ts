@@ -83,7 +83,8 @@ function spans({ labels, values }: Series, times: number[], step: number) {
     const last = all.at(-1);
     const continues = isTime(value) ? last && value <= last.end : values[i - 1];
     const start = isTime(value) ? value : times[i] - step + MINUTE;
-    if (continues) last!.end = times[i];
+    // The start can be recorded later than the alert, and still be earlier.
+    if (continues) Object.assign(last!, { start: Math.min(last!.start, start), end: times[i] });
     else all.push({ labels, start, end: times[i], ongoing: false });
   });
   return all;

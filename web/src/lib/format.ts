@@ -39,7 +39,7 @@ const formats = {
   hertz: withUnit(1000, si, "Hz"),
   kWh: withUnit(1000, si.slice(1), "Wh"),
   bytes: withUnit(1024, ["", "Ki", "Mi", "Gi", "Ti", "Pi"], "B"),
-  seconds: (v: number) => (v < 1 ? `${plain(v * 1000)} ms` : `${plain(v)} s`),
+  seconds: (v: number) => (v && v < 1 ? `${plain(v * 1000)} ms` : `${plain(v)} s`),
   duration: (v: number) => (v < 0 ? "-" : "") + formatDuration(Math.abs(v), 2),
 };
 

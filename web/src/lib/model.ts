@@ -46,6 +46,8 @@ export const FAULT = "varve:gpu_fault_timestamp_seconds";
 
 /** The states that readings alone do not reveal, so that they are taken from the ledger. */
 export const WAITING: State[] = ["stalled", "blocked"];
+/** The states for which a team pays. */
+export const PAID: State[] = ["busy", "idle", "stalled"];
 export const LEDGER = "varve:ledger_gpu_seconds";
 
 /** Returns the expression of the GPUs that are close to a temperature limit, by the thresholds of the alerts. */

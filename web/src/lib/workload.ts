@@ -3,6 +3,7 @@ import { type Client, type Labels, type Matchers, type Series, type Value, selec
 import { groupBy, median, sum } from "./math";
 import {
   LEDGER,
+  PAID,
   SHARE,
   type State,
   WAITING,
@@ -44,11 +45,12 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
   const match = selector(labels);
   const stepped = withLastStep(window);
   const by = "state, failed_node, failed_uuid";
-  const [history, current, seconds, joules] = await Promise.all([
+  const [history, current, seconds, joules, paid] = await Promise.all([
     api.queryRange(`group by (${by}) (${overStep(window)(`varve:ledger_workload_seconds${match}`, "sum")})`, stepped),
     api.query(`group by (${by}) (varve:ledger_workload_seconds${match})`, window.end),
     api.query(ledger("workload_seconds", match, by, window.range), window.end),
     api.query(ledger("gpu_joules", match, "", window.range), window.end),
+    api.query(ledger("workload_seconds", selector({ ...labels, state: PAID }), "model", window.range), window.end),
   ]);
   if (!seconds.length || !history.length) return null;
   const times = steps(stepped);
@@ -77,6 +79,9 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
     last,
     waits: waits.sort((a, b) => b.end - a.end),
     hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
+    /** It is NaN if a model has no price. */
+    cost: (prices: string[]) =>
+      paid.reduce((total, s) => total + (s.value / HOUR) * (priceOf(s.labels.model ?? "", prices) ?? NaN), 0),
     energy: joules[0]?.value / 3.6e6,
     members: await loadMembers(api, labels, window, last),
   };

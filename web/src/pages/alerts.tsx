@@ -6,7 +6,8 @@ import { Table } from "../components/table";
 import { type Labels, useLoad } from "../lib/api";
 import { compareText, format, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
-import { subjectOf } from "../lib/model";
+import { min } from "../lib/math";
+import { severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { formatAge, formatDuration, parseTime, useNow } from "../lib/time";
 import { choice, href, setParams } from "../lib/url";
@@ -72,8 +73,10 @@ function Current({ tab }: { tab: "active" | "rules" }) {
 
 const isFiring = (alert: Alert) => alert.state === "firing";
 const isCritical = (alert: Alert) => isFiring(alert) && alert.labels.severity === "critical";
-const urgency = (alerts: Alert[]) => +alerts.some(isCritical) + +alerts.some(isFiring);
-const toneOf = (alerts: Alert[]) => ([undefined, "warning", "bad"] as const)[urgency(alerts)];
+/** Pending alerts come after the firing ones of all severities. */
+const rank = (alert: Alert) => (isFiring(alert) ? severities[severityOf(alert.labels)].rank : 3);
+const bestRank = (alerts: Alert[]) => min(alerts.map(rank));
+const toneOf = (alerts: Alert[]) => Object.values(severities).find((s) => s.rank === bestRank(alerts))?.tone;
 
 function Active({ groups, now }: { groups: Group[]; now: number }) {
   const rules = groups.flatMap((g) => g.rules);
@@ -84,7 +87,7 @@ function Active({ groups, now }: { groups: Group[]; now: number }) {
   const active = rules
     .map((rule) => ({ rule, alerts: rule.alerts?.filter(shown) ?? [] }))
     .filter(({ alerts }) => alerts.length)
-    .sort((a, b) => urgency(b.alerts) - urgency(a.alerts) || compareText(a.rule.name, b.rule.name));
+    .sort((a, b) => bestRank(a.alerts) - bestRank(b.alerts) || compareText(a.rule.name, b.rule.name));
   const [firing, critical] = [all.filter(isFiring).length, all.filter(isCritical).length];
   return (
     <>

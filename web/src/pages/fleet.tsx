@@ -62,7 +62,7 @@ export function FleetPage() {
   const live = window.live && !param("at");
   return (
     <>
-      <PageHeader title="Fleet" below={live ? "Live" : formatTime(time)}>
+      <PageHeader title={param("rack") ? `Rack ${param("rack")}` : "Fleet"} below={live ? "Live" : formatTime(time)}>
         {filters.map((name) => (
           <button class="chip" title="Remove this filter" onClick={() => setParams({ [name]: undefined })}>
             {name}: {param(name)} <Icon name="close" />
@@ -189,16 +189,28 @@ function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty:
           {gpus.length ? (
             <HeatMap gpus={gpus} coloring={coloring} />
           ) : (
-            <Empty>{empty ? "No GPUs were reporting at this time." : "No GPU matches at this time."}</Empty>
+            <Empty>
+              {empty ? "No GPUs were reporting at this time." : "No GPU matches at this time."}
+              <SearchFurther window={window} />
+            </Empty>
           )}
         </MapCard>
       </Top>
-      <div class="grid">
-        <Attention load={{ ...hot, data: hot.data && { gpus, hot: hot.data } }} {...{ alerts, time }} />
-        <Workloads gpus={gpus} />
-      </div>
+      {(gpus.length > 0 || !searchWords().length) && (
+        <div class="grid">
+          <Attention load={{ ...hot, data: hot.data && { gpus, hot: hot.data } }} {...{ alerts, time }} />
+          <Workloads gpus={gpus} />
+        </div>
+      )}
     </>
   );
+}
+
+/** Offers a longer time range to a search for something that has ended. */
+function SearchFurther({ window }: { window: Window }) {
+  const days = [30, 365].find((days) => days * DAY > window.range);
+  if (!days || !searchWords().length) return null;
+  return <button onClick={() => setWindow(days * DAY, timeParam("end"))}>Search {days} days</button>;
 }
 
 function MapCard(props: { coloring: Coloring; window: Window; note?: string; children: ComponentChildren }) {
@@ -220,6 +232,7 @@ function MapCard(props: { coloring: Coloring; window: Window; note?: string; chi
 
 function States({ window }: { window: Window }) {
   const { cluster, rack, team } = currentFilter();
+  if (searchWords().length) return null; // It would show more than was found.
   const metric = rack ? (team ? "gpu_seconds" : "rack_seconds") : "team_seconds";
   return <StatesPanel {...{ metric, window }} labels={{ cluster, rack, team }} height={150} marker={timeParam("at")} />;
 }
@@ -345,9 +358,8 @@ function Slider({ window }: { window: Window }) {
 interface Problem {
   name: string;
   link: string;
-  texts: string[];
+  text: string;
   severity: Severity;
-  rack?: string;
   since?: number;
   temperature?: number;
 }
@@ -355,52 +367,54 @@ interface Problem {
 /** From this many, the hot GPUs of a rack are one problem. */
 const MIN_HOT_RACK = 4;
 
-/** Returns a problem for each GPU, node, rack or workload that has any, the most urgent first. */
+/** Returns the problems of each GPU, node, rack or workload that has any, the most urgent first. */
 function problems(gpus: GPU[], hot: Set<string>, { counts, some }: NonNullable<Alerts["alerts"]["data"]>) {
-  const ofGPU = ({ labels, faults, state, temperature }: GPU): Problem => ({
-    name: gpuName(labels),
-    link: links.gpu(labels),
-    texts: faults.length ? faults.map((f) => faultName(f.labels)) : ["Too hot"],
-    severity: state === "unhealthy" ? "critical" : "warning",
-    rack: labels.rack,
-    since: faults[0]?.value,
-    temperature,
-  });
+  const ofGPU = ({ labels, faults, state, temperature }: GPU): Problem[] =>
+    (faults.length ? faults.map((f) => faultName(f.labels)) : ["Too hot"]).map((text) => ({
+      name: gpuName(labels),
+      link: links.gpu(labels),
+      text,
+      severity: state === "unhealthy" ? "critical" : "warning",
+      since: faults[0]?.value,
+      temperature,
+    }));
   const ofRack = (gpus: GPU[]): Problem[] => {
     const { cluster, rack } = gpus[0].labels;
-    if (!rack || gpus.length < MIN_HOT_RACK) return gpus.map(ofGPU);
+    if (!rack || gpus.length < MIN_HOT_RACK) return gpus.flatMap(ofGPU);
     const temperature = max(gpus.map((g) => g.temperature));
-    const texts = [`${gpus.length} GPUs too hot`];
-    return [{ ...subjectOf({ cluster, rack })!, texts, severity: "critical", rack, temperature }];
+    const text = `${gpus.length} GPUs too hot`;
+    return [{ ...subjectOf({ cluster, rack })!, text, severity: "critical", temperature }];
   };
   const ofAlert = ({ labels, value }: Sample): Problem => ({
     ...(subjectOf(labels) ?? { name: labels.cluster ?? "Fleet", link: allAlerts(labels) }),
-    texts: [labels.alertname],
+    text: labels.alertname,
     severity: severityOf(labels),
-    rack: labels.rack,
     since: value > 1 ? value : undefined,
   });
   const ofTheRest = ({ labels, value }: Sample): Problem => ({
     name: `${format(value - MAX_ALERTS)} more`,
     link: allAlerts(labels),
-    texts: [labels.alertname],
+    text: labels.alertname,
     severity: severityOf(labels),
   });
   const overheating = gpus.filter((g) => !g.faults.length && hot.has(g.labels.uuid));
   const racks = [...groupBy(overheating, (g) => `${g.labels.cluster}\n${g.labels.rack}`).values()];
   const all = [
-    ...gpus.filter((g) => g.faults.length).map(ofGPU),
+    ...gpus.filter((g) => g.faults.length).flatMap(ofGPU),
     ...racks.flatMap(ofRack),
     ...some.map(ofAlert),
     ...counts.filter((count) => count.value > MAX_ALERTS).map(ofTheRest),
   ];
   const rank = (p: Problem) => severities[p.severity].rank;
-  const merged = [...groupBy(all, (p) => p.link).values()].map((parts): Problem => ({
-    ...parts[0],
-    texts: [...new Set(parts.flatMap((p) => p.texts))],
-    severity: parts.toSorted((a, b) => rank(a) - rank(b))[0].severity,
-    since: min(parts.map((p) => p.since)),
-  }));
+  const merged = [...groupBy(all, (p) => p.link).values()].map((parts) => {
+    const sorted = parts.toSorted((a, b) => rank(a) - rank(b));
+    return {
+      ...parts[0],
+      parts: [...groupBy(sorted, (p) => p.text).values()].map(([first]) => first),
+      severity: sorted[0].severity,
+      since: min(parts.map((p) => p.since)),
+    };
+  });
   return merged.sort((a, b) => rank(a) - rank(b) || (b.temperature ?? 0) - (a.temperature ?? 0));
 }
 
@@ -410,20 +424,19 @@ type Troubled = Load<{ gpus: GPU[]; hot: Set<string>; more?: boolean }>;
 function Attention({ load, alerts, time }: Alerts & { load: Troubled; time: number }) {
   const restricted = useSession().matchers.length > 0;
   const which = load.data?.more ? `only ${MAX_ROWS} of the GPUs` : "GPUs";
-  const columns: Column<Problem>[] = [
+  const columns: Column<Problem & { parts: Problem[] }>[] = [
     { title: "Subject", value: (p) => p.name, link: (p) => p.link },
     {
       title: "Problem",
-      value: (p) => p.texts.join(),
+      value: (p) => p.parts.map((part) => part.text).join(),
       render: (p) => (
         <span class="labels">
-          {p.texts.map((text) => (
-            <Badge tone={severities[p.severity].tone}>{text}</Badge>
+          {p.parts.map(({ text, severity }) => (
+            <Badge tone={severities[severity].tone}>{text}</Badge>
           ))}
         </span>
       ),
     },
-    { title: "Rack", value: (p) => p.rack },
     { title: "For", unit: "seconds", value: (p) => time - p.since!, render: (p) => formatAge(time - p.since!) },
     { title: "Heat", unit: "celsius", value: (p) => p.temperature },
   ];
@@ -454,7 +467,7 @@ function Workloads({ gpus }: { gpus: GPU[] }) {
     return rows.sort((a, b) => unused(b) - unused(a) || b.gpus - a.gpus);
   }, [gpus]);
   return (
-    <Card title="Workloads" note={`${format(rows.length)} on these GPUs, those with the most that do no work first`}>
+    <Card title="Workloads" note={`${format(rows.length)} on these GPUs, by their number of unproductive GPUs`}>
       <Table
         id="workloads"
         limit={8}

@@ -16,7 +16,7 @@ import {
 import { Table } from "../components/table";
 import type { Episode } from "../lib/alerts";
 import { type Labels, type Load, useLoad, useSession } from "../lib/api";
-import { format } from "../lib/format";
+import { format, formatTime } from "../lib/format";
 import {
   type GPU,
   Snapshot,
@@ -29,7 +29,7 @@ import {
   withAlerts,
   workloadName,
 } from "../lib/model";
-import { setWindow, useWindow } from "../lib/time";
+import { type Window, setWindow, useWindow } from "../lib/time";
 import { param } from "../lib/url";
 
 /** Loads the GPUs that have the labels at the end of the window. */
@@ -61,18 +61,18 @@ export function NodePage() {
       </PageHeader>
       <AlertBanner load={episodes} {...{ labels, window }} />
       <Loaded load={load} what="the node">
-        {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firing)} /> : absent("node"))}
+        {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firing)} window={window} /> : absent("node"))}
       </Loaded>
       <History {...{ labels, window, episodes }} />
     </>
   );
 }
 
-function NodeSummary({ gpus }: { gpus: GPU[] }) {
+function NodeSummary({ gpus, window }: { gpus: GPU[]; window: Window }) {
   return (
     <>
       <GPUTiles totals={totalsOf(gpus)} />
-      <Card title="GPUs">
+      <Card title="GPUs" note={window.live ? undefined : `At the end of the time range, ${formatTime(window.end)}`}>
         <Table
           id="gpus"
           rows={gpus}

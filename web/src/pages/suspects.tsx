@@ -1,7 +1,7 @@
 // Shows the ranking of /api/v1/gpu/suspects; see gpu/capacity/suspects.go.
 import { Badge, Card, Loaded, Notice, PageHeader } from "../components/layout";
 import { type Column, Table } from "../components/table";
-import { useLoad } from "../lib/api";
+import { type Sample, useLoad } from "../lib/api";
 import { formatDate, formatTime } from "../lib/format";
 import { around, during, faultName, links } from "../lib/model";
 import { MINUTE, parseTime, useNow } from "../lib/time";
@@ -26,7 +26,15 @@ interface Suspects {
 }
 
 export function SuspectsPage() {
-  const load = useLoad((api) => api.get<Suspects>("gpu/suspects"), [useNow(5 * MINUTE)]);
+  const now = useNow(5 * MINUTE);
+  const load = useLoad(
+    async (api) => {
+      const suspects = await api.get<Suspects>("gpu/suspects");
+      const query = 'group by (cluster, node, alertname) (ALERTS{alertstate="firing", severity="critical"})';
+      return { ...suspects, critical: await api.query(query, now) };
+    },
+    [now],
+  );
   return (
     <>
       <PageHeader
@@ -58,11 +66,13 @@ export function SuspectsPage() {
   );
 }
 
-function columnsOf({ start, end, nodes }: Suspects): Column<Suspect>[] {
+function columnsOf({ start, end, nodes, critical }: Suspects & { critical: Sample[] }): Column<Suspect>[] {
   const page = ({ cluster, node }: Suspect, time = during(parseTime(start), parseTime(end))) =>
     links.node({ cluster, node }, time);
   const severalClusters = new Set(nodes.map((n) => n.cluster)).size > 1;
   const fault = (text: string) => faultName({ reason: text.split(" ")[0], xid: text.split(" ")[1] });
+  const isCritical = (n: Suspect, name: string) =>
+    critical.some(({ labels: l }) => l.alertname === name && l.node === n.node && (l.cluster ?? "") === n.cluster);
   return [
     { title: "Rank", value: (n) => n.rank },
     { title: "Node", value: (n) => n.node, link: (n) => page(n) },
@@ -80,7 +90,7 @@ function columnsOf({ start, end, nodes }: Suspects): Column<Suspect>[] {
             <Badge tone="bad">{fault(text)}</Badge>
           ))}
           {n.alerts.map((name) => (
-            <Badge tone="warning">{name}</Badge>
+            <Badge tone={isCritical(n, name) ? "bad" : "warning"}>{name}</Badge>
           ))}
         </div>
       ),

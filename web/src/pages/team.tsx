@@ -1,3 +1,4 @@
+import { FiringNow } from "../components/alerts";
 import { Loaded, Notice, PageHeader } from "../components/layout";
 import {
   Figures,
@@ -40,6 +41,7 @@ function Team({ team }: { team: string }) {
       >
         <ReportControls report={load.data} />
       </PageHeader>
+      <FiringNow labels={{ cluster: param("cluster") || undefined, team }} lead="Firing now:" />
       <Loaded load={load} what="the team's report">
         {(report) => (
           <>

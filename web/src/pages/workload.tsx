@@ -1,3 +1,4 @@
+import { useEffect } from "preact/hooks";
 import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
 import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
@@ -5,13 +6,13 @@ import { Badge, Card, Empty, Loaded, Notice, PageHeader, Tile } from "../compone
 import { Crumbs, columns } from "../components/panels";
 import { Strip } from "../components/strip";
 import { Table } from "../components/table";
-import { Timeline } from "../components/timeline";
-import { type Labels, useLoad } from "../lib/api";
-import { format, formatSpan, formatTime, plural } from "../lib/format";
+import { Timeline, usePrices } from "../components/timeline";
+import { type Labels, useLoad, useSession } from "../lib/api";
+import { format, formatSpan, plural } from "../lib/format";
 import { sum } from "../lib/math";
-import { type State, WAITING, around, links, states } from "../lib/model";
+import { type State, WAITING, around, during, links, states } from "../lib/model";
 import { HOUR, formatDuration, setWindow, useWindow } from "../lib/time";
-import { param } from "../lib/url";
+import { param, setParams } from "../lib/url";
 import { STRAGGLER_TIME, type Workload, isStraggler, loadWorkload } from "../lib/workload";
 
 export function WorkloadPage() {
@@ -22,18 +23,20 @@ export function WorkloadPage() {
   const { first, last } = load.data ?? {};
   // An alert can be older than the workload.
   const marks = marksOf(episodes.data).map((mark) => ({ ...mark, start: Math.max(mark.start, first ?? 0) }));
+  const short = first! > 0 && last! - first! < window.range / 2 && window.range > HOUR;
+  const run = short ? during(Math.min(first! - window.step, last! - HOUR), last! + window.step) : undefined;
+  // A search knows only that the workload ran in its time range.
+  useEffect(() => {
+    if (param("zoom") && load.data) setParams({ ...run, zoom: undefined }, "replaceState");
+  }, [load.data]);
   return (
     <>
       <PageHeader
         title={labels.workload || "Unnamed workload"}
         above={<Crumbs labels={labels} levels={["cluster", "team"]} />}
-        below={first! > 0 && `Seen between ${formatTime(first!)} and ${formatTime(last!)}`}
+        below={first! > 0 && `Seen from ${formatSpan(first!, last!)}`}
       >
-        {first! > 0 && last! - first! < window.range / 2 && window.range > HOUR && (
-          <button onClick={() => setWindow(Math.max(HOUR, last! - first! + 2 * window.step), last! + window.step)}>
-            Zoom to its run
-          </button>
-        )}
+        {run && <button onClick={() => setParams(run)}>Zoom to its run</button>}
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       <Loaded load={load} what="the workload">
@@ -86,11 +89,12 @@ function Wait({
       ({span}
       {earlier && ", and earlier"}).{" "}
       {labels.state === "stalled" ? (
-        "Its GPUs report full utilization, but do no work, as when a collective operation hangs."
+        "Stalled GPUs report full utilization, but do no work, as when a collective operation hangs."
       ) : (
         <>
-          Its GPUs wait for <a href={links.gpu(failed, around(start, end))}>a GPU of {failed.node}</a> that has failed.
-          The team is not charged for this.
+          Its GPUs {ongoing ? "wait" : "waited"} for{" "}
+          <a href={links.gpu(failed, around(start, end))}>a GPU of {failed.node}</a> that failed. The team is not
+          charged for this.
         </>
       )}{" "}
       {format(hours)} GPU-hours are lost in this time range.
@@ -98,7 +102,8 @@ function Wait({
   );
 }
 
-function Summary({ workload: { members, hours, energy } }: { workload: Workload }) {
+function Summary({ workload: { members, hours, energy, cost } }: { workload: Workload }) {
+  const [prices, { currency }] = [usePrices(), useSession()];
   const observed = sum((Object.keys(states) as State[]).filter((state) => state !== "unknown").map(hours));
   const stragglers = members.filter(isStraggler).length;
   const nodes = new Set(members.map((m) => m.labels.node)).size;
@@ -127,6 +132,13 @@ function Summary({ workload: { members, hours, energy } }: { workload: Workload 
             detail={`GPU-hours, ${format(hours(state) / observed, "ratio")} of its time`}
           />
         ))}
+        {prices.length > 0 && (
+          <Tile
+            label="Cost"
+            value={format(cost(prices), "money")}
+            detail={`${currency} for busy, idle and stalled time`}
+          />
+        )}
         <Tile label="Energy" value={format(energy, "kWh")} detail="drawn by its GPUs" />
       </div>
     </>
