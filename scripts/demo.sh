@@ -28,7 +28,7 @@ stop() {
 trap stop EXIT
 
 rm -rf "$data/store" "$log"
-echo "Simulating a GPU fleet since the start of last month, with its ledger and alerts. This takes a minute or two..."
+echo "Simulating a GPU fleet since the start of last month, with its ledger and alerts. This takes a few minutes..."
 GOGC=400 "$bin/fleetgen" demo past --start="$start" --bucket="$data/store/bucket"
 
 # The lookback delta spans the interval of the GPU model in the history.
@@ -50,6 +50,7 @@ Varve is running at $url (after $SECONDS s). Some things to find out:
   What does the team robotics owe for last month?
 
 Costs are also in: $bin/varve capacity --range=last-week --url=$url
+The demo has no Alertmanager, so a red banner says that nobody is notified.
 For Grafana, add the address as a Prometheus data source, and import deploy/grafana/dashboards.
 The log is in $log. Press Ctrl-C to stop.
 END
