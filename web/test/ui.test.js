@@ -254,6 +254,13 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
 const workload = (name) => `workload?tenant=jobs&cluster=east&team=research&workload=${name}&range=1h`;
 const lanes = async (page) => (await settled(page), card(page, "Timeline").locator("h3").allTextContents());
 
+/** Waits until a chart of the timeline has a value in its middle. */
+const laneHas = (page, name, value) =>
+  eventually(async () => {
+    await card(page, name).locator(".u-over").hover();
+    assert.equal(await page.getByRole("tooltip").locator(".row b").innerText(), value);
+  });
+
 uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) => {
   await shows(card(page, "Clock").locator("header"), /Below the others: slow-3$/);
   assert.deepEqual(await lanes(page), ["Step time", "Loss", "Power", "Clock", "Utilization", "GPUs by state"]);
@@ -267,13 +274,9 @@ uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) =>
 });
 
 uiTest("the timeline of an inference server", { path: workload("chat") }, async (page) => {
-  await hoverShows(page, card(page, "Queue"), "GPUUncorrectableMemoryErrors");
-  const cost = card(page, "Cost per million tokens");
-  const costs = (text) =>
-    eventually(async () => {
-      await cost.locator(".u-over").hover();
-      assert.equal(await page.getByRole("tooltip").locator(".row b").innerText(), text);
-    });
+  await shows(alerts(page), "GPUUncorrectableMemoryErrors");
+  await laneHas(page, "Queue", "7");
+  const costs = (text) => laneHas(page, "Cost per million tokens", text);
   await costs("1"); // 3.60 an hour, for 1,000 tokens a second.
   await page.getByPlaceholder("Price per GPU-hour").fill("1, H100=9");
   await page.keyboard.press("Enter");
@@ -285,13 +288,11 @@ uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async
   await shows(tile(page, "Stalled"), /^1\.\d$/);
   await shows(tile(page, "Busy share"), /^\d\d?%$/);
   await shows(tile(page, "Cost"), /^[678]$/); // Two GPUs for an hour.
-  await eventually(async () => {
-    await card(page, "Throughput").locator(".u-over").hover();
-    assert.equal(await page.getByRole("tooltip").locator(".row b").innerText(), "0", "its gauge is stuck at 5k");
-  });
+  await laneHas(page, "Throughput", "0"); // Its gauge is stuck at 5,000.
   await page.goto(`./${workload("broken")}`);
   await shows(alert(page), /This workload is blocked.*a GPU of broken/);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
+  await hoverShows(page, card(page, "Power"), "GPULost");
   assert.equal(await alerts(page).getByText("fallen off the bus").count(), 1, "the alert stands for its fault");
   await link(page, "a GPU of broken").click();
   await shows(page.locator("h1"), "broken / 3");
