@@ -124,7 +124,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstGap(r.Start, r.End),
 		Team: r.Team, Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
-	for _, m := range slices.Concat(b.charges(), b.failureTotals(), b.fleetMeasures()) {
+	for _, m := range slices.Concat(b.charges(), b.fleetMeasures(), b.failureTotals()) {
 		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
 	}
 	report.Tables = []*Table{
