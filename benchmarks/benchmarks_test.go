@@ -284,11 +284,11 @@ func TestBuiltinTargets(t *testing.T) {
 func TestLoad(t *testing.T) {
 	now := time.Now()
 	f := loadFlags{
-		Profile: fleet.H100Full, HA: true, Duration: 7 * time.Hour, Interval: time.Hour, Batch: 2500, Senders: 1,
+		Profile: fleet.Extended, HA: true, Duration: 7 * time.Hour, Interval: time.Hour, Batch: 700, Senders: 1,
 	}
 	l, err := newLoad(f, 20, now)
 	require.NoError(t, err)
-	require.Equal(t, 2*24*147, l.series())
+	require.Equal(t, 2*24*39, l.series())
 	require.Less(t, l.roundStart(l.rounds(f.Duration)), now.UnixMilli())
 	s, active, ended := l.newStream(endpoint{}).senders[0], map[string]int{}, 0
 	for round := range l.rounds(f.Duration) {

@@ -82,7 +82,7 @@ func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error)
 	if tr.From >= d.day(d.Days).From {
 		cfg.ScrapeInterval = scrapeInterval
 	}
-	cfg.Profile = fleet.H100Full
+	cfg.Profile = fleet.Extended
 	cfg.Metrics = yearMetrics
 	if !d.GPUOnly {
 		cfg.Metrics = corpusGPUMetrics

@@ -25,7 +25,7 @@ services:
     image: varve
     depends_on: [varve] # The varve service builds the image.
     entrypoint: [/usr/bin/fleetgen]
-    command: [serve, --listen=:9400, --allow-remote, --nodes=16, --profile=h100-147]
+    command: [serve, --listen=:9400, --allow-remote, --nodes=16, --profile=extended]
     restart: unless-stopped
 
   prometheus-a:

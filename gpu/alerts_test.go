@@ -75,7 +75,7 @@ func TestAlertsWithPromtool(t *testing.T) {
 // Each failure lasts from minute 30 to the end. The test logs the delay of the first alert.
 func TestInjectedFailures(t *testing.T) {
 	t.Parallel()
-	const one, node, full = "node-00001/1", "node-00001", fleet.H100Full
+	const one, node, full = "node-00001/1", "node-00001", fleet.Extended
 	cases := []struct {
 		kind, target string
 		xid          int

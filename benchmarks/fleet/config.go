@@ -13,8 +13,8 @@ type Profile string
 const (
 	// Default25 is the default metric set of dcgm-exporter 4.8: 25 series per GPU.
 	Default25 Profile = "default-25"
-	// H100Full is the full metric set of an H100: 147 series per GPU.
-	H100Full Profile = "h100-147"
+	// Extended adds 14 metrics, such as throttled time and ECC errors.
+	Extended Profile = "extended"
 )
 
 // Version is a dcgm-exporter release. It determines metric names, units and label names.
@@ -131,8 +131,8 @@ func (c *Config) validate() error {
 		return invalid("convention %q excludes the options of dcgm-exporter", c.Convention)
 	case c.WastefulTeam != "" && !slices.Contains(teams[:], c.WastefulTeam):
 		return invalid("invalid wasteful team %q: must be one of %q", c.WastefulTeam, teams)
-	case c.Profile != Default25 && c.Profile != H100Full:
-		return invalid("invalid profile %q: must be %q or %q", c.Profile, Default25, H100Full)
+	case c.Profile != Default25 && c.Profile != Extended:
+		return invalid("invalid profile %q: must be %q or %q", c.Profile, Default25, Extended)
 	case !slices.Contains(versions, c.Exporter):
 		return invalid("invalid exporter version %q: must be one of %q", c.Exporter, versions)
 	case c.ScrapeInterval < time.Second || c.ScrapeInterval > time.Hour:

@@ -78,7 +78,7 @@ func (f *Fleet) Failures(from, to int64) []Failure {
 // withEvents enables failures, churn, power caps and invalid values at high rates.
 func withEvents(c *Config) {
 	c.Nodes, c.Clusters = 24, 2
-	c.Profile = H100Full
+	c.Profile = Extended
 	c.PowerCaps, c.HostSeries = true, 30
 	c.MIG, c.TimeSlicing, c.Failures, c.Churn = 0.1, 0.5, 20, 4
 	c.Garbage = 1e-3
@@ -344,7 +344,7 @@ func TestFamilies(t *testing.T) {
 }
 
 func BenchmarkScrape(b *testing.B) {
-	for _, p := range []Profile{Default25, H100Full} {
+	for _, p := range []Profile{Default25, Extended} {
 		for _, collect := range []time.Duration{30 * time.Second, 15 * time.Second} {
 			b.Run(string(p)+"/collect="+collect.String(), func(b *testing.B) {
 				f := testFleet(b, func(c *Config) { c.Nodes, c.Profile, c.CollectInterval = 50, p, collect })

@@ -37,8 +37,7 @@ type gpuReading struct {
 	phase                phase
 	load                 float64 // 0 to about 1
 	cap                  powerCap
-	watts                float64 // averaged, unlike instantWatts
-	instantWatts         float64
+	watts                float64
 	temp                 float64
 	memTemp              float64
 	joules               float64
@@ -189,7 +188,6 @@ func (g *gpuReading) measure(t int64, lagged laggedPower, interval int64) {
 	uncapped := g.powerBias * (g.job.uncappedWatts(t) + noise) * factor
 	g.cap = g.job.powerCap(t)
 	g.watts = min(uncapped, g.cap.watts+0.4*g.sampleKey.child(1).uniform())
-	g.instantWatts = min(g.watts+0.02*g.watts*g.sampleKey.child(2).normal()*min(1, noise*noise), g.cap.watts*1.03)
 	g.setClocks(uncapped)
 	g.setTemperatures(lagged, factor)
 }

@@ -75,7 +75,7 @@ func TestInject(t *testing.T) {
 		t.Run(kind, func(t *testing.T) {
 			f := testFleet(t, func(c *Config) {
 				healthy(c)
-				c.Profile, c.Liquid, c.ScrapeInterval = H100Full, 0, 5*time.Minute
+				c.Profile, c.Liquid, c.ScrapeInterval = Extended, 0, 5*time.Minute
 				c.Inject = []Injection{{
 					Kind: kind, Target: cmp.Or(tt.target, "node-00002/3"), XID: tt.xid,
 					Start: time.UnixMilli(testTime), Duration: 3 * time.Hour,
@@ -190,7 +190,7 @@ func TestHealthyFleet(t *testing.T) {
 		for index := range 8 {
 			g := s.lookUpGPU(index, testTime)
 			g.measure(testTime, laggedPowerAt(g.job, testTime), s.interval)
-			require.Zero(t, g.pcieReplays()+g.linkErrors(replayErrors, allLanes)+g.remapFailed())
+			require.Zero(t, g.pcieReplays()+g.linkErrors(replayErrors)+g.remapFailed())
 			require.NotEqual(t, jobIdle, g.job.kind)
 			require.Less(t, max(g.temp, g.memTemp), 85.0)
 		}

@@ -1,7 +1,6 @@
 package fleet
 
 import (
-	"fmt"
 	"math"
 	"slices"
 	"strings"
@@ -12,12 +11,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-const (
-	nvlinkLanes = 18 // NVLinks (high-speed links between GPUs) on an H100
-	allLanes    = -1 // selects the sum over all lanes
-	// replayErrors is the index of REPLAY among the kinds of NVLink error in addLinkMetrics.
-	replayErrors = 2
-)
+// replayErrors is the index of REPLAY among the kinds of NVLink error in extendedMetrics.
+const replayErrors = 2
 
 // metric defines how a GPU metric is computed and exposed.
 type metric struct {
@@ -72,8 +67,8 @@ func newMetricSet(cfg Config) (s metricSet, err error) {
 // dcgmMetrics returns the metrics that cfg selects, with the names and units of its version of dcgm-exporter.
 func dcgmMetrics(cfg Config) ([]*metric, error) {
 	metrics := defaultMetrics()
-	if cfg.Profile == H100Full {
-		metrics = append(metrics, fullMetrics()...)
+	if cfg.Profile == Extended {
+		metrics = append(metrics, extendedMetrics()...)
 	}
 	if n := len(cfg.Metrics); n > 0 {
 		metrics = slices.DeleteFunc(metrics, func(m *metric) bool { return !slices.Contains(cfg.Metrics, m.name) })
@@ -200,153 +195,28 @@ func defaultMetrics() []*metric {
 	}
 }
 
-// fullMetrics returns the 122 additional metrics available on an H100.
-func fullMetrics() []*metric {
-	var metrics []*metric
-	add := func(kind, name, help string, read func(g *gpuReading) float64) *metric {
-		m := define(kind, name, help, read)
-		metrics = append(metrics, m)
-		return m
+// extendedMetrics returns the metrics that dcgm-exporter disables by default, and that are of use to Varve.
+func extendedMetrics() []*metric {
+	metrics := []*metric{
+		define(gauge, "DEV_MEM_MAX_OP_TEMP", "Maximum operating memory temperature (C).", fixed(hbmMaxTemp)),
+		define(gauge, "DEV_GPU_MAX_OP_TEMP", "Maximum operating die temperature (C).", fixed(87)),
+		define(gauge, "DEV_ENFORCED_POWER_LIMIT", "Enforced power limit (W).",
+			func(g *gpuReading) float64 { return g.cap.watts }),
+		define(counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).",
+			func(g *gpuReading) float64 { return g.powerThrottleNanos }),
+		define(counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).",
+			func(g *gpuReading) float64 { return g.thermalThrottleNanos }),
+		define(counter, "DEV_ECC_SBE_VOL_TOTAL", "Single-bit ECC errors.", eccTotal(true, true)),
+		define(counter, "DEV_ECC_DBE_VOL_TOTAL", "Double-bit ECC errors.", eccTotal(false, true)),
+		define(gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", (*gpuReading).remapPending),
+		define(gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", (*gpuReading).pcieWidth),
+		define(gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16)),
 	}
-	add(gauge, "DEV_VIDEO_CLOCK", "Video clock (MHz).",
-		func(g *gpuReading) float64 { return math.Floor(g.smClock * 0.89) })
-	add(gauge, "DEV_APP_SM_CLOCK", "SM application clock (MHz).", fixed(smClockMax))
-	add(gauge, "DEV_APP_MEM_CLOCK", "Memory application clock (MHz).", fixed(memClock))
-	add(gauge, "DEV_MAX_SM_CLOCK", "Maximum SM clock (MHz).", fixed(smClockMax))
-	add(gauge, "DEV_MAX_MEM_CLOCK", "Maximum memory clock (MHz).", fixed(memClock))
-	add(gauge, "DEV_CLOCKS_EVENT_REASONS", "Clock throttle reasons (bit mask).",
-		func(g *gpuReading) float64 { return float64(g.throttleReasons) })
-	add(gauge, "DEV_GPU_TEMP_LIMIT", "Thermal margin before slowdown (C).",
-		func(g *gpuReading) float64 { return 87 - g.temp })
-	for _, c := range []struct {
-		name, help string
-		v          float64
-	}{
-		{"DEV_MEM_MAX_OP_TEMP", "Maximum operating memory temperature (C).", hbmMaxTemp},
-		{"DEV_GPU_MAX_OP_TEMP", "Maximum operating die temperature (C).", 87},
-		{"DEV_SLOWDOWN_TEMP", "Slowdown temperature (C).", 89},
-		{"DEV_SHUTDOWN_TEMP", "Shutdown temperature (C).", 94},
-	} {
-		add(gauge, c.name, c.help, fixed(c.v))
-	}
-	add(gauge, "DEV_POWER_USAGE_INSTANT", "Instantaneous power draw (W).",
-		func(g *gpuReading) float64 { return roundTo(g.instantWatts, 3) })
-	limit := func(g *gpuReading) float64 { return g.cap.watts }
-	for _, c := range []struct {
-		name, help string
-		read       func(g *gpuReading) float64
-	}{
-		{"DEV_POWER_MGMT_LIMIT", "Power limit (W).", limit},
-		{"DEV_POWER_MGMT_LIMIT_MIN", "Minimum power limit (W).", fixed(200)},
-		{"DEV_POWER_MGMT_LIMIT_MAX", "Maximum power limit (W).", fixed(powerLimit)},
-		{"DEV_POWER_MGMT_LIMIT_DEF", "Default power limit (W).", fixed(powerLimit)},
-		{"DEV_ENFORCED_POWER_LIMIT", "Enforced power limit (W).", limit},
-	} {
-		add(gauge, c.name, c.help, c.read)
-	}
-	add(counter, "DEV_POWER_VIOLATION", "Time throttled by the power limit (ns).",
-		func(g *gpuReading) float64 { return g.powerThrottleNanos })
-	add(counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).",
-		func(g *gpuReading) float64 { return g.thermalThrottleNanos })
-	for _, v := range []string{
-		"SYNC_BOOST", "BOARD_LIMIT", "LOW_UTIL", "RELIABILITY", "TOTAL_APP_CLOCKS", "TOTAL_BASE_CLOCKS",
-	} {
-		add(counter, "DEV_"+v+"_VIOLATION", "Time throttled for this reason (ns).", zero)
-	}
-	add(gauge, "DEV_FB_TOTAL", "Frame buffer total (MiB).", fixed(fbTotal))
-	add(gauge, "DEV_FB_USED_PERCENT", "Fraction of the frame buffer used.",
-		func(g *gpuReading) float64 { return ratio(g.fbUsed() / (fbTotal - fbReserved)) })
-	add(gauge, "DEV_BAR1_TOTAL", "BAR1 total (MiB).", fixed(131072))
-	add(gauge, "DEV_BAR1_USED", "BAR1 used (MiB).", (*gpuReading).bar1Used)
-	add(gauge, "DEV_BAR1_FREE", "BAR1 free (MiB).",
-		func(g *gpuReading) float64 { return 131072 - g.bar1Used() })
-	addMemoryErrorMetrics(add)
-	addPipeMetrics(add)
-	add(gauge, "PROF_NVLINK_TX_BYTES", "NVLink bytes sent (B/s).",
-		func(g *gpuReading) float64 { return g.nvlinkBytes(33) })
-	add(gauge, "PROF_NVLINK_RX_BYTES", "NVLink bytes received (B/s).",
-		func(g *gpuReading) float64 { return g.nvlinkBytes(34) })
-	addLinkMetrics(add)
-	for _, c := range []struct {
-		name string
-		v    float64
-	}{
-		{"PSTATE", 0}, {"MIG_MODE", -1}, {"FABRIC_MANAGER_STATUS", 3}, {"PERSISTENCE_MODE", 1},
-		{"COMPUTE_MODE", 0}, {"CC_MODE", 0}, {"VIRTUAL_MODE", 0},
-	} {
-		read := fixed(c.v)
-		if c.name == "MIG_MODE" {
-			read = func(g *gpuReading) float64 { return boolToFloat(g.node.role == roleMIG) }
-		}
-		add(gauge, "DEV_"+c.name, "Mode or state of the device.", read)
+	for i, kind := range []string{"CRC_FLIT", "CRC_DATA", "REPLAY", "RECOVERY"} {
+		metrics = append(metrics, define(counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.",
+			func(g *gpuReading) float64 { return g.linkErrors(i) }))
 	}
 	return metrics
-}
-
-type addMetricFunc func(kind, name, help string, read func(g *gpuReading) float64) *metric
-
-// addPipeMetrics adds the activity ratios of the GPU's execution pipelines. The table holds their means by job phase.
-func addPipeMetrics(add addMetricFunc) {
-	for i, p := range []struct {
-		name                    string
-		busy, serve, checkpoint float64
-	}{
-		{"SM_ACTIVE", 0.90, 0.6, 0.02}, {"SM_OCCUPANCY", 0.25, 0.18, 0.01},
-		{"PIPE_FP64_ACTIVE", 0, 0, 0}, {"PIPE_FP32_ACTIVE", 0.10, 0.08, 0.004},
-		{"PIPE_FP16_ACTIVE", 0.05, 0.06, 0.001}, {"PIPE_INT_ACTIVE", 0.10, 0.07, 0.002},
-		{"PIPE_TENSOR_IMMA_ACTIVE", 0, 0, 0}, {"PIPE_TENSOR_HMMA_ACTIVE", 0.60, 0.25, 0.001},
-		{"PIPE_TENSOR_DFMA_ACTIVE", 0, 0, 0},
-	} {
-		stream := uint64(120 + i)
-		add(gauge, "PROF_"+p.name, "Fraction of cycles or warps active.",
-			func(g *gpuReading) float64 { return g.pipeActive(stream, p.busy, p.serve, p.checkpoint) })
-	}
-}
-
-// addMemoryErrorMetrics adds the ECC, retired-page and remapping metrics.
-func addMemoryErrorMetrics(add addMetricFunc) {
-	for _, bits := range []string{"SBE", "DBE"} {
-		for _, scope := range []string{"VOL", "AGG"} {
-			for _, location := range []string{"TOTAL", "DEV", "L2", "REG", "SRM"} {
-				single, volatile := bits == "SBE", scope == "VOL"
-				name := "DEV_ECC_" + bits + "_" + scope + "_" + location
-				add(counter, name, "ECC errors.", func(g *gpuReading) float64 {
-					return g.eccErrors(single, volatile, location)
-				})
-			}
-		}
-	}
-	add(gauge, "DEV_ECC_CURRENT", "Whether ECC is on.", fixed(1))
-	add(counter, "DEV_RETIRED_SBE", "Pages retired for single-bit errors.", zero)
-	add(counter, "DEV_RETIRED_DBE", "Pages retired for double-bit errors.", zero)
-	add(counter, "DEV_RETIRED_PENDING", "Pages waiting to be retired.", zero)
-	add(gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", (*gpuReading).remapPending)
-	for i, level := range []string{"MAX", "HIGH", "PARTIAL", "LOW", "NONE"} {
-		add(gauge, "DEV_BANKS_REMAP_ROWS_AVAIL_"+level, "Banks with this many spare rows.",
-			func(g *gpuReading) float64 { return g.banksWithSpareRows(i) })
-	}
-}
-
-// addLinkMetrics adds the PCIe link and NVLink metrics.
-func addLinkMetrics(add addMetricFunc) {
-	add(gauge, "DEV_PCIE_LINK_GEN", "PCIe generation in use.", fixed(5))
-	add(gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", (*gpuReading).pcieWidth)
-	add(gauge, "DEV_PCIE_MAX_LINK_GEN", "Maximum PCIe generation.", fixed(5))
-	add(gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16))
-	for i, kind := range []string{"CRC_FLIT", "CRC_DATA", "REPLAY", "RECOVERY"} {
-		add(counter, "DEV_NVLINK_"+kind+"_ERROR_COUNT_TOTAL", "NVLink errors, all lanes.",
-			func(g *gpuReading) float64 { return g.linkErrors(i, allLanes) })
-	}
-	for lane := range nvlinkLanes {
-		name := fmt.Sprintf("DEV_NVLINK_BANDWIDTH_L%d", lane)
-		add(counter, name, "NVLink bandwidth of the lane (MB/s).", func(g *gpuReading) float64 {
-			return floorNonNeg(g.nvlinkBandwidth() / nvlinkLanes * (1 + 0.03*g.sampleKey.child(100+uint64(lane)).normal()))
-		})
-	}
-	for lane := range nvlinkLanes {
-		add(counter, fmt.Sprintf("DEV_NVLINK_REPLAY_ERROR_COUNT_L%d", lane), "NVLink replays of the lane.",
-			func(g *gpuReading) float64 { return g.linkErrors(replayErrors, lane) })
-	}
 }
 
 func boolToFloat(b bool) float64 {
@@ -422,13 +292,6 @@ func (g *gpuReading) fbUsed() float64 {
 	return g.job.memoryMiB
 }
 
-func (g *gpuReading) bar1Used() float64 {
-	if g.fbUsed() > 0 {
-		return 27
-	}
-	return 1
-}
-
 // linkFactor returns the fraction of NVLink bandwidth available.
 func (g *gpuReading) linkFactor() float64 {
 	if g.failure.active(g.t) && g.failure.Kind == linkError {
@@ -443,19 +306,6 @@ func (g *gpuReading) nvlinkBandwidth() float64 {
 		return floorNonNeg(g.normal(12, 150000, 40000) * g.linkFactor())
 	case g.phase == phaseServe && g.job.numGPUs > 1:
 		return floorNonNeg(20000 * g.load * g.sampleKey.child(12).uniform() * g.linkFactor())
-	default:
-		return 0
-	}
-}
-
-func (g *gpuReading) nvlinkBytes(stream uint64) float64 {
-	switch {
-	case g.phase == phaseBusy && g.communicating:
-		return floorNonNeg(g.normal(stream, 3.6e11, 3e10) * g.linkFactor())
-	case g.phase == phaseBusy:
-		return floorNonNeg(g.normal(stream, 1.1e11, 4e10) * g.linkFactor())
-	case g.phase == phaseServe && g.job.numGPUs > 1:
-		return floorNonNeg(4e10 * g.load * g.sampleKey.child(stream).uniform() * g.linkFactor())
 	default:
 		return 0
 	}
@@ -521,27 +371,11 @@ func (g *gpuReading) dramActive() float64 {
 	}
 }
 
-// pipeActive returns a noisy profiling ratio around the mean for the current phase.
-func (g *gpuReading) pipeActive(stream uint64, busy, serve, other float64) float64 {
-	switch g.phase {
-	case phaseBusy:
-		return ratio(g.pace() * busy * g.normal(stream, 1, 0.05))
-	case phaseServe:
-		return ratio(serve * g.load * g.normal(stream, 1, 0.15))
-	case phaseIdle:
-		return 0
-	default:
-		return ratio(other * g.normal(stream, 1, 0.2))
-	}
-}
-
 // eccErrors counts single- or double-bit memory errors, since the driver was loaded or over the board's lifetime.
 func (g *gpuReading) eccErrors(singleBit, sinceLoad bool, location string) float64 {
 	switch location {
 	case "TOTAL":
 		return g.eccErrors(singleBit, sinceLoad, "DEV") + g.eccErrors(singleBit, sinceLoad, "SRM")
-	case "L2", "REG":
-		return 0
 	}
 	if !singleBit {
 		return g.doubleBitErrors(sinceLoad, location)
@@ -568,34 +402,13 @@ func (g *gpuReading) doubleBitErrors(sinceLoad bool, location string) float64 {
 	return boolToFloat(g.failure.active(g.t) && g.failure.Kind == memoryError)
 }
 
-// banksWithSpareRows counts the memory banks by how many spare rows they have left, from level 0 (all) to 4 (none).
-func (g *gpuReading) banksWithSpareRows(level int) float64 {
-	used := g.remappedRows + g.correctableRows()
-	low := boolToFloat(used >= 8)
-	high := min(used, 4)
-	switch level {
-	case 0:
-		return 2560 - high - low
-	case 1:
-		return high
-	case 3:
-		return low
-	default:
-		return 0
-	}
-}
-
 // linkErrors counts NVLink errors of one kind since the driver was loaded. They occur on a few faulty boards and during
-// link failures, always on a single lane.
-func (g *gpuReading) linkErrors(kind, lane int) float64 {
+// link failures.
+func (g *gpuReading) linkErrors(kind int) float64 {
 	k := g.board.key.child(13)
 	faultyBoard := k.uniform() < 0.004 && g.fleet.cfg.Failures != 0
 	failing := g.failure.active(g.t) && g.failure.Kind == linkError
 	if !faultyBoard && !failing {
-		return 0
-	}
-	faultyLane := k.child(1).pick(nvlinkLanes)
-	if lane != allLanes && lane != faultyLane {
 		return 0
 	}
 	if kind != replayErrors && !failing {
@@ -639,7 +452,6 @@ var renamedIn49 = map[string]struct {
 	"PROF_GR_ENGINE_ACTIVE":           {"PROF_GR_ENGINE_UTIL_RATIO", 1, 1},
 	"PROF_PIPE_TENSOR_ACTIVE":         {"PROF_TENSOR_UTIL_RATIO", 1, 1},
 	"PROF_DRAM_ACTIVE":                {"PROF_DRAM_UTIL_RATIO", 1, 1},
-	"PROF_SM_ACTIVE":                  {"PROF_SM_UTIL_RATIO", 1, 1},
 }
 
 // Throttle reason bits of DEV_CLOCKS_EVENT_REASONS.

@@ -47,33 +47,16 @@ func h100Names() (defaults, all []string) {
 		"DCGM_FI_DEV_{FB_RESERVED,UNCORRECTABLE_REMAPPED_ROWS,CORRECTABLE_REMAPPED_ROWS,ROW_REMAP_FAILURE}",
 		"DCGM_FI_DEV_{NVLINK_BANDWIDTH_TOTAL,VGPU_LICENSE_STATUS}",
 		"DCGM_FI_PROF_{GR_ENGINE_ACTIVE,PIPE_TENSOR_ACTIVE,DRAM_ACTIVE,PCIE_TX_BYTES,PCIE_RX_BYTES}")
-	lanes := make([]string, 18)
-	for i := range lanes {
-		lanes[i] = fmt.Sprintf("L%d", i)
-	}
-	l := "{" + strings.Join(lanes, ",") + "}"
 	all = append(slices.Clone(defaults), expand(
-		"DCGM_FI_DEV_{VIDEO_CLOCK,APP_SM_CLOCK,APP_MEM_CLOCK,MAX_SM_CLOCK,MAX_MEM_CLOCK,CLOCKS_EVENT_REASONS}",
-		"DCGM_FI_DEV_{GPU_TEMP_LIMIT,MEM_MAX_OP_TEMP,GPU_MAX_OP_TEMP,SLOWDOWN_TEMP,SHUTDOWN_TEMP}",
-		"DCGM_FI_DEV_{POWER_USAGE_INSTANT,ENFORCED_POWER_LIMIT}", "DCGM_FI_DEV_POWER_MGMT_LIMIT{,_MIN,_MAX,_DEF}",
-		"DCGM_FI_DEV_{POWER,THERMAL,SYNC_BOOST,BOARD_LIMIT,LOW_UTIL,RELIABILITY}_VIOLATION",
-		"DCGM_FI_DEV_TOTAL_{APP,BASE}_CLOCKS_VIOLATION",
-		"DCGM_FI_DEV_{FB_TOTAL,FB_USED_PERCENT}", "DCGM_FI_DEV_BAR1_{TOTAL,USED,FREE}",
-		"DCGM_FI_DEV_ECC_{SBE,DBE}_{VOL,AGG}_{TOTAL,DEV,L2,REG,SRM}", "DCGM_FI_DEV_ECC_CURRENT",
-		"DCGM_FI_DEV_RETIRED_{SBE,DBE,PENDING}", "DCGM_FI_DEV_ROW_REMAP_PENDING",
-		"DCGM_FI_DEV_BANKS_REMAP_ROWS_AVAIL_{MAX,HIGH,PARTIAL,LOW,NONE}",
-		"DCGM_FI_PROF_{SM_ACTIVE,SM_OCCUPANCY,PIPE_FP64_ACTIVE,PIPE_FP32_ACTIVE,PIPE_FP16_ACTIVE,PIPE_INT_ACTIVE,"+
-			"PIPE_TENSOR_IMMA_ACTIVE,PIPE_TENSOR_HMMA_ACTIVE,PIPE_TENSOR_DFMA_ACTIVE,NVLINK_TX_BYTES,NVLINK_RX_BYTES}",
-		"DCGM_FI_DEV_PCIE_{LINK_GEN,LINK_WIDTH,MAX_LINK_GEN,MAX_LINK_WIDTH}",
-		"DCGM_FI_DEV_NVLINK_{CRC_FLIT,CRC_DATA,REPLAY,RECOVERY}_ERROR_COUNT_TOTAL",
-		"DCGM_FI_DEV_NVLINK_BANDWIDTH_"+l, "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_"+l,
-		"DCGM_FI_DEV_{PSTATE,MIG_MODE,FABRIC_MANAGER_STATUS,PERSISTENCE_MODE,COMPUTE_MODE,CC_MODE,VIRTUAL_MODE}")...)
+		"DCGM_FI_DEV_{MEM_MAX_OP_TEMP,GPU_MAX_OP_TEMP,ENFORCED_POWER_LIMIT,POWER_VIOLATION,THERMAL_VIOLATION}",
+		"DCGM_FI_DEV_{ECC_SBE_VOL_TOTAL,ECC_DBE_VOL_TOTAL,ROW_REMAP_PENDING,PCIE_LINK_WIDTH,PCIE_MAX_LINK_WIDTH}",
+		"DCGM_FI_DEV_NVLINK_{CRC_FLIT,CRC_DATA,REPLAY,RECOVERY}_ERROR_COUNT_TOTAL")...)
 	return defaults, all
 }
 
 func TestProfileSubset(t *testing.T) {
 	subset := []string{"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_THERMAL_VIOLATION"}
-	f := testFleet(t, func(c *Config) { c.Profile, c.Metrics = H100Full, subset })
+	f := testFleet(t, func(c *Config) { c.Profile, c.Metrics = Extended, subset })
 	if got := f.metricNames(); !slices.Equal(got, subset) {
 		t.Errorf("got %q, want %q", got, subset)
 	}
@@ -86,10 +69,10 @@ func TestProfileSubset(t *testing.T) {
 
 func TestProfileMetricNames(t *testing.T) {
 	defaults, all := h100Names()
-	if len(defaults) != 25 || len(all) != 147 {
-		t.Fatalf("the expected lists have %d and %d names, want 25 and 147", len(defaults), len(all))
+	if len(defaults) != 25 || len(all) != 39 {
+		t.Fatalf("the expected lists have %d and %d names, want 25 and 39", len(defaults), len(all))
 	}
-	for p, want := range map[Profile][]string{Default25: defaults, H100Full: all} {
+	for p, want := range map[Profile][]string{Default25: defaults, Extended: all} {
 		f := testFleet(t, func(c *Config) { c.Profile = p })
 		got := f.metricNames()
 		slices.Sort(got)
@@ -605,7 +588,7 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 func withFailure(t *testing.T, kind FailureKind, check func(t *testing.T, f *Fleet, tg *Target, failure Failure)) {
 	t.Run(kind.String(), func(t *testing.T) {
 		f := testFleet(t, func(c *Config) {
-			c.Nodes, c.Profile, c.Failures, c.MIG = 200, H100Full, 10, 0
+			c.Nodes, c.Profile, c.Failures, c.MIG = 200, Extended, 10, 0
 			c.Cooling, c.Training, c.VLLM = false, false, false
 		})
 		for _, failure := range f.Failures(testTime, testTime+60*day) {

@@ -13,7 +13,7 @@ import (
 func withPowerCaps(c *Config) {
 	c.Nodes, c.CollectInterval, c.Failures, c.Rollouts, c.NoJitter = 6, 15*time.Second, 0, 0, true
 	c.Inference, c.Video, c.MIG, c.Training, c.TargetSeries = 0, 0, 0, false, false
-	c.Profile, c.PowerCaps = H100Full, true
+	c.Profile, c.PowerCaps = Extended, true
 }
 
 func TestPowerCapFleetWide(t *testing.T) {
@@ -21,22 +21,17 @@ func TestPowerCapFleetWide(t *testing.T) {
 	limit := f.powerCapIn((testTime - epoch) / week)
 	require.Less(t, limit.watts, 585.0, "the cap must be below the power draw of every training job")
 	c := collect(f, "", limit.from-10*minute, limit.from+20*minute)
-	for _, name := range []string{"DCGM_FI_DEV_POWER_MGMT_LIMIT", "DCGM_FI_DEV_ENFORCED_POWER_LIMIT"} {
-		all := byGPU(c, name)
-		require.Len(t, all, 48)
-		for id, ps := range all {
-			for _, p := range ps {
-				switch {
-				case p.t < limit.from:
-					require.Equal(t, 700.0, p.v, id)
-				case p.t >= limit.from+15*second:
-					require.Equal(t, limit.watts, p.v, id)
-				}
+	all := byGPU(c, "DCGM_FI_DEV_ENFORCED_POWER_LIMIT")
+	require.Len(t, all, 48)
+	for id, ps := range all {
+		for _, p := range ps {
+			switch {
+			case p.t < limit.from:
+				require.Equal(t, 700.0, p.v, id)
+			case p.t >= limit.from+15*second:
+				require.Equal(t, limit.watts, p.v, id)
 			}
 		}
-	}
-	for _, ps := range byGPU(c, "DCGM_FI_DEV_POWER_MGMT_LIMIT_DEF") {
-		require.Equal(t, 700.0, ps[len(ps)-1].v)
 	}
 	maxValue := func(name string, from, to int64) (v float64) {
 		for _, ps := range byGPU(c, name) {

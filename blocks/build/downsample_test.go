@@ -55,7 +55,7 @@ func simulateDay(tb testing.TB, nodes int, profile fleet.Profile) []testSeries {
 // raw block. Run with -cpu=1 to measure CPU time.
 func BenchmarkDownsample(b *testing.B) {
 	const nodes = 8
-	for _, profile := range []fleet.Profile{fleet.Default25, fleet.H100Full} {
+	for _, profile := range []fleet.Profile{fleet.Default25, fleet.Extended} {
 		in := dayInput(createTSDBBlock(b, simulateDay(b, nodes, profile)))
 		m, dir := mustWrite(b, in)
 		measure := func(name string, write func() (*block.Manifest, error)) {

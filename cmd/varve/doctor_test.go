@@ -130,7 +130,7 @@ func TestDoctorOnConventions(t *testing.T) {
 		{fleet.Operator, "4.8.2", fleet.Default25, []string{"exported_pod", throttling}, []string{"rack label"}},
 		{fleet.OperatorHonor, "4.9.0", fleet.Default25, []string{"workloads in pod", "racks in rack"}, nil},
 		{fleet.Mixed, "1.7", fleet.Default25, nil, nil},
-		{fleet.Slurm, "4.8.3", fleet.H100Full, []string{"Slurm jobs in hpc_job"}, []string{throttling, "workload labels"}},
+		{fleet.Slurm, "4.8.3", fleet.Extended, []string{"Slurm jobs in hpc_job"}, []string{throttling, "workload labels"}},
 		{fleet.Standalone, "4.8.2", fleet.Default25, []string{
 			"nodes in Hostname", "16 unknown", "cannot fire 16 rack label", "cannot fire 16 workload labels",
 			"fallback 16 DCGM_FI_DEV_MEM_MAX_OP_TEMP",
