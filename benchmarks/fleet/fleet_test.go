@@ -337,7 +337,7 @@ func TestFamilies(t *testing.T) {
 	}
 	for name, kind := range map[string]string{
 		"DCGM_FI_DEV_GPU_TEMP": "gauge", "coolant_flow_liters_per_minute": "gauge",
-		"vllm:num_requests_running": "gauge", "train_step_total": "counter",
+		"vllm:num_requests_running": "gauge", "vllm:prompt_tokens_total": "counter",
 	} {
 		require.Equal(t, kind, types[name], name)
 	}

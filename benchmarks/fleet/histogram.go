@@ -17,14 +17,14 @@ type classicHistogram struct {
 }
 
 // appendSeries appends the _bucket, _sum and _count series to extra.
-func (c *classicHistogram) appendSeries(extra []extraSeries, labels ...label) []extraSeries {
+func (c *classicHistogram) appendSeries(extra []extraSeries) []extraSeries {
 	c.offset = len(extra)
 	for _, le := range append(slices.Clone(c.bounds), math.Inf(1)) {
-		ls := append(slices.Clone(labels), label{"le", formatBound(le)})
+		ls := []label{{"le", formatBound(le)}}
 		extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_bucket", labels: ls})
 	}
-	extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_sum", labels: labels})
-	return append(extra, extraSeries{family: c.family, name: c.family.name + "_count", labels: labels})
+	extra = append(extra, extraSeries{family: c.family, name: c.family.name + "_sum"})
+	return append(extra, extraSeries{family: c.family, name: c.family.name + "_count"})
 }
 
 func formatBound(le float64) string {
@@ -59,11 +59,7 @@ func (c *classicHistogram) bucketCDF(m mixture) bucketCDF {
 	var s bucketCDF
 	for _, b := range c.bounds {
 		s.typical = append(s.typical, cdf(b, m.median, m.sigma))
-		if m.slowMedian > 0 {
-			s.slow = append(s.slow, cdf(b, m.slowMedian, m.slowSigma))
-		} else {
-			s.slow = append(s.slow, 0)
-		}
+		s.slow = append(s.slow, cdf(b, m.slowMedian, m.slowSigma))
 	}
 	return s
 }

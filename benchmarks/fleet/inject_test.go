@@ -143,7 +143,7 @@ func TestInjectedJobs(t *testing.T) {
 			}
 			increase := func(name string, from int64) float64 { return read(name, from+55*minute) - read(name, from) }
 			before, during := testTime-hour, testTime+minute
-			const steps, loss = "train_step_total", "megatron_training_loss"
+			const steps, loss = "megatron_training_step_duration_ms_milliseconds_count", "megatron_training_loss"
 			require.InDelta(t, tt.pace, increase(steps, during)/increase(steps, before), 0.05)
 			require.Equal(t, tt.pace == 0, increase(loss, during) == 0)
 			require.Positive(t, increase("train_checkpoint_duration_seconds_count", before))
