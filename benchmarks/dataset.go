@@ -10,7 +10,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -59,10 +58,6 @@ var (
 	}
 	corpusGPUMetrics = append(slices.Clone(yearMetrics),
 		"DCGM_FI_DEV_SM_CLOCK", "DCGM_FI_DEV_XID_ERRORS", "DCGM_FI_PROF_PIPE_TENSOR_ACTIVE")
-
-	// omittedMetrics are not read by any query, and would double the time to load the data.
-	omittedMetrics = regexp.MustCompile(`^vllm:(request_(queue|inference|prefill|decode|prompt|generation)|` +
-		`iteration|time_per_output_token_seconds_bucket)`)
 )
 
 func (d *dataset) String() string {
@@ -89,7 +84,7 @@ func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error)
 		cfg.VLLM, cfg.Kubelet = true, true
 		cfg.HostSeries = 50
 	}
-	set, err := scrape(cfg, replica, tr.From, tr.To, func(name []byte) bool { return !omittedMetrics.Match(name) })
+	set, err := scrape(cfg, replica, tr.From, tr.To)
 	if set = withLabel(set, fleet.ReplicaLabel, ""); d.Copies <= 1 {
 		return set, err
 	}

@@ -71,7 +71,7 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	cfg.Churn = 0
 	cfg.Rollouts = 0
 	cfg.TargetSeries = false
-	set, err := scrape(cfg, 0, l.start, start.Add(f.Duration+f.Interval).UnixMilli(), nil)
+	set, err := scrape(cfg, 0, l.start, start.Add(f.Duration+f.Interval).UnixMilli())
 	byMetric := map[string][][]float64{}
 	for _, s := range set {
 		name := s.Labels.Get(model.MetricNameLabel)

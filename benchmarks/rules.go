@@ -110,7 +110,7 @@ func (c *rulesCommand) writeFleet(ctx context.Context, s *store, end time.Time) 
 	cfg.Cooling = false
 	cfg.Training = false
 	cfg.VLLM = false
-	set, err := scrape(cfg, 0, end.Add(-rulesFuture-rulesHistory).UnixMilli(), end.UnixMilli(), nil)
+	set, err := scrape(cfg, 0, end.Add(-rulesFuture-rulesHistory).UnixMilli(), end.UnixMilli())
 	if err != nil {
 		return err
 	}

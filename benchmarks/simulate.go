@@ -47,13 +47,13 @@ func plainFleet(nodes int, interval time.Duration) fleet.Config {
 	return cfg
 }
 
-// scrape returns the samples that an HA replica scrapes in [from, to). If keep is not nil, it selects the metrics.
-func scrape(cfg fleet.Config, replica int, from, to int64, keep func(metric []byte) bool) ([]memSeries, error) {
+// scrape returns the samples that an HA replica scrapes in [from, to).
+func scrape(cfg fleet.Config, replica int, from, to int64) ([]memSeries, error) {
 	fl, err := fleet.New(cfg)
 	if err != nil {
 		return nil, err
 	}
-	c := collector{index: map[string]int{}, keep: keep}
+	c := collector{index: map[string]int{}}
 	for i := range fl.Targets() {
 		// Start early, so that series that end with the first scrape get their stale markers.
 		for s := fl.NewScraper(&fl.Targets()[i], replica, from-2*cfg.ScrapeInterval.Milliseconds()); s.At() < to; {
@@ -95,21 +95,13 @@ func cloneLabels(ls labels.Labels, i int) labels.Labels {
 
 // collector groups samples by series.
 type collector struct {
-	index  map[string]int // -1 for a dropped series
+	index  map[string]int
 	series []memSeries
-	keep   func(metric []byte) bool // nil keeps all series
 }
 
 // Sample implements fleet.Appender.
 func (c *collector) Sample(ls series.LabelBytes, t int64, v float64) {
 	i, ok := c.index[string(ls)]
-	if !ok && c.keep != nil && !c.keep(ls.Get(model.MetricNameLabel)) {
-		c.index[string(ls)] = -1
-		return
-	}
-	if i < 0 {
-		return
-	}
 	if !ok {
 		i = len(c.series)
 		builder := labels.NewScratchBuilder(20)

@@ -56,12 +56,9 @@ var (
 	}{{"stop", 0.9}, {"length", 0.085}, {"abort", 0.015}}
 
 	latencyBounds    = []float64{.3, .5, .8, 1, 1.5, 2, 2.5, 5, 10, 15, 20, 30, 40, 50, 60, 120, 240, 480, 960, 1920, 7680}
-	tokenBounds      = []float64{1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10000, 20000, 50000, 100000}
 	firstTokenBounds = []float64{
 		.001, .005, .01, .02, .04, .06, .08, .1, .25, .5, .75, 1, 2.5, 5, 7.5, 10, 20, 40, 80, 160, 640, 2560,
 	}
-	perTokenBounds  = []float64{.01, .025, .05, .075, .1, .15, .2, .3, .4, .5, .75, 1, 2.5, 5, 7.5, 10, 20, 40, 80}
-	iterationBounds = []float64{1, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384}
 
 	vllmHistograms = [...]struct {
 		family     family
@@ -70,15 +67,8 @@ var (
 		perRequest float64
 	}{
 		{histogramFamily("time_to_first_token_seconds"), firstTokenBounds, mixture{0.25, 0.5, 2.5, 0.9}, 1},
-		{histogramFamily("time_per_output_token_seconds"), perTokenBounds, mixture{0.03, 0.3, 0.09, 0.5}, 310},
+		{histogramFamily("time_per_output_token_seconds"), nil, mixture{0.03, 0.3, 0.09, 0.5}, 310}, // Only its mean is read.
 		{histogramFamily("e2e_request_latency_seconds"), latencyBounds, mixture{9, 0.7, 30, 0.8}, 1},
-		{histogramFamily("request_queue_time_seconds"), latencyBounds, mixture{0.05, 1, 2, 0.9}, 1},
-		{histogramFamily("request_inference_time_seconds"), latencyBounds, mixture{8.7, 0.7, 27, 0.8}, 1},
-		{histogramFamily("request_prefill_time_seconds"), latencyBounds, mixture{0.2, 0.5, 0.5, 0.6}, 1},
-		{histogramFamily("request_decode_time_seconds"), latencyBounds, mixture{8.4, 0.7, 26, 0.8}, 1},
-		{histogramFamily("request_prompt_tokens"), tokenBounds, mixture{550, 1, 2500, 0.8}, 1},
-		{histogramFamily("request_generation_tokens"), tokenBounds, mixture{220, 0.8, 600, 0.6}, 1},
-		{histogramFamily("iteration_tokens_total"), iterationBounds, mixture{90, 0.9, 700, 0.7}, 40},
 	}
 )
 

@@ -882,7 +882,7 @@ func TestHistogramsAreCumulative(t *testing.T) {
 			counts[base+id] = c.series[k]
 		}
 	}
-	if len(sets) < 50 {
+	if len(sets) < 20 {
 		t.Fatalf("only %d histograms", len(sets))
 	}
 	perEngine := map[string]int{}
@@ -915,8 +915,8 @@ func TestHistogramsAreCumulative(t *testing.T) {
 		}
 	}
 	for pod, n := range perEngine {
-		if n < 200 || n > 350 {
-			t.Errorf("engine %s has %d series, want about 300", pod, n)
+		if n < 50 || n > 100 {
+			t.Errorf("engine %s has %d series, want about 65", pod, n)
 		}
 	}
 	if train.histograms == 0 {
