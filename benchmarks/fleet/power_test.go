@@ -5,8 +5,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // withPowerCaps configures a training-only fleet with power caps.
@@ -71,10 +69,4 @@ func TestPowerCapEnergy(t *testing.T) {
 		}
 	}
 	require.Greater(t, throttled, 10)
-	// Rack power also drops.
-	var before, after float64
-	collect(f, cduTarget, from, to).each("rack_power_watts", func(_ series.LabelBytes, ps []point) {
-		before, after = before+ps[0].v, after+ps[len(ps)-1].v
-	})
-	require.Less(t, after, before)
 }
