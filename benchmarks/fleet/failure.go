@@ -26,7 +26,7 @@ const (
 	hostEngineHang
 	// narrowLink halves the PCIe link width, slowing the GPU down without reporting an error.
 	narrowLink
-	// coolantLoss reduces coolant flow, heating the entire rack.
+	// coolantLoss reduces coolant flow, heating the entire rack. It occurs only when injected.
 	coolantLoss
 	// vanished is like offTheBus, but all of the GPU's series end.
 	vanished
@@ -70,14 +70,13 @@ func (k FailureKind) String() string { return failureNames[k] }
 
 // Failure is a node or GPU failure. Times are Unix milliseconds.
 type Failure struct {
-	Kind     FailureKind
-	GPU      int // -1 if the whole node is affected
-	At       int64
-	Until    int64 // repair time; after most kinds, the node then reboots
-	XID      int   // 0 if none
-	Node     string
-	key      randKey
-	injected bool
+	Kind  FailureKind
+	GPU   int // -1 if the whole node is affected
+	At    int64
+	Until int64 // repair time; after most kinds, the node then reboots
+	XID   int   // 0 if none
+	Node  string
+	key   randKey
 }
 
 // reboots reports whether the node reboots when the failure is repaired.
@@ -206,44 +205,18 @@ func (f *Fleet) failureAt(n *gpuNode, t int64) (latest *Failure, valid span) {
 // steadyAround returns the span around t in which the failure neither starts nor ends.
 func (f *Failure) steadyAround(t int64) span { return span{f.At, f.Until}.steadyAround(t) }
 
-// A rack has at most one coolant loss per coolantPeriod.
-const coolantPeriod = 30 * day
-
-// coolantLossIn returns the rack's coolant loss in the given coolantPeriod, counted from the epoch, or nil.
-func (r *rack) coolantLossIn(period int64) *Failure {
-	k := r.key.child(41).child(uint64(period))
-	if !r.liquid || period < 0 || k.uniform() >= 0.05*r.fleet.cfg.Failures {
-		return nil
-	}
-	at := epoch + period*coolantPeriod + int64(k.child(1).uniform()*float64(coolantPeriod-2*hour))
-	return &Failure{Kind: coolantLoss, GPU: -1, At: at, key: k,
-		Until: at + int64(k.child(2).between(10, 40)*float64(minute))}
-}
-
 // coolantLossAt returns the coolant loss active at t, or nil, and the span over which that result is valid.
 func (r *rack) coolantLossAt(t int64) (*Failure, span) {
-	valid := periodAt(t, coolantPeriod)
+	valid := always
 	var active *Failure
-	for _, loss := range r.coolantLosses(t, t) {
+	for i := range r.injected {
+		loss := &r.injected[i]
 		valid = valid.intersect(loss.steadyAround(t))
 		if loss.active(t) {
 			active = loss
 		}
 	}
 	return active, valid
-}
-
-// coolantLosses returns the random coolant losses of the periods from from to to, followed by all injected ones.
-func (r *rack) coolantLosses(from, to int64) (losses []*Failure) {
-	for period := floorDiv(from-epoch, coolantPeriod); period <= floorDiv(to-epoch, coolantPeriod); period++ {
-		if loss := r.coolantLossIn(period); loss != nil {
-			losses = append(losses, loss)
-		}
-	}
-	for i := range r.injected {
-		losses = append(losses, &r.injected[i])
-	}
-	return losses
 }
 
 // flowFactor returns the coolant flow at t relative to normal. It drops over five minutes and recovers over two.

@@ -279,13 +279,10 @@ func (g *gpuReading) setTemperatures(lagged laggedPower, factor float64) {
 		case hotMemory:
 			memory += (105 - memory) * failure.ramp(g.t, 2*hour)
 		case coolantLoss:
-			if failure.injected { // Overheat every GPU, whatever its load.
-				severity := (1 - failure.flowFactor(g.t)) / maxFlowLoss
-				die, memory = die+(93-die)*severity, memory+(99-memory)*severity
-				break
-			}
-			die += 45 * (1 - failure.flowFactor(g.t))
-			memory += 50 * (1 - failure.flowFactor(g.t))
+			// Overheat every GPU, whatever its load.
+			severity := (1 - failure.flowFactor(g.t)) / maxFlowLoss
+			die += (93 - die) * severity
+			memory += (99 - memory) * severity
 		}
 	}
 	g.temp = math.Round(die + 0.5*g.sampleKey.child(5).normal())
@@ -431,7 +428,7 @@ func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 // coolantThrottledMillis returns the time in (from, t] during which coolant loss throttled the rack's GPUs.
 func (r *rack) coolantThrottledMillis(from, t int64) int64 {
 	ms := int64(0)
-	for _, loss := range r.coolantLosses(from, t) {
+	for _, loss := range r.injected {
 		// Throttling starts at 70% flow, three minutes after the pump fails, and is active half of the time.
 		a, b := max(loss.At+3*minute, from), min(loss.Until-minute, t)
 		ms += max(0, b-a) / 2

@@ -33,7 +33,7 @@ var defaultXIDs = map[FailureKind]int{
 
 // inject adds a failure to each node or rack that in targets.
 func (f *Fleet) inject(in Injection, k randKey) error {
-	x := Failure{Kind: FailureKind(slices.Index(FailureKinds(), in.Kind) + 1), GPU: -1, injected: true}
+	x := Failure{Kind: FailureKind(slices.Index(FailureKinds(), in.Kind) + 1), GPU: -1}
 	x.At, x.XID = in.Start.UnixMilli(), cmp.Or(in.XID, defaultXIDs[x.Kind])
 	x.Until = x.At + cmp.Or(in.Duration.Milliseconds(), 3650*day)
 	name, index, oneGPU := strings.Cut(in.Target, "/")

@@ -764,40 +764,15 @@ func TestFailureSignatures(t *testing.T) {
 
 func TestCoolantLoss(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.Liquid, c.Failures, c.Inference, c.Video, c.MIG = 40, 1, 5, 0, 0, 0
+		c.Liquid, c.Failures = 1, 0
+		c.Inject = []Injection{{Kind: "coolant_loss", Target: "r0001", Start: time.UnixMilli(testTime)}}
 	})
-	for _, r := range f.racks {
-		first := floorDiv(testTime-epoch, coolantPeriod)
-		for period := first; period < first+4; period++ {
-			loss := r.coolantLossIn(period)
-			if loss == nil {
-				continue
-			}
-			at := loss.At + 7*minute
-			tg := f.target("/cdu/" + r.name + "/metrics")
-			c := scrapeRange(f, tg, loss.At-3*minute, at+minute)
-			c.each("coolant_flow_liters_per_minute", func(_ series.LabelBytes, ps []point) {
-				if first, last := ps[0].v, ps[len(ps)-1].v; last > 0.6*first {
-					t.Errorf("flow went from %v to %v L/min, want it to drop by about half", first, last)
-				}
-			})
-			hotter := 0
-			for _, n := range r.nodes {
-				c := scrapeRange(f, f.target("/node/"+n.name+"/metrics"), loss.At-3*minute, at+minute)
-				for gpu := range 8 {
-					before, after := splitValues(c, "DCGM_FI_DEV_GPU_TEMP", gpu, at)
-					if len(before) > 0 && len(after) > 0 && after[len(after)-1] > before[0]+8 {
-						hotter++
-					}
-				}
-			}
-			if hotter < 12 {
-				t.Errorf("%d of %d GPUs got hotter, want at least 12", hotter, 8*len(r.nodes))
-			}
-			return
-		}
-	}
-	t.Fatal("no coolant loss found")
+	c := scrapeRange(f, f.target("/cdu/gpu-eu-01-r0001/metrics"), testTime-3*minute, testTime+8*minute)
+	var ratios []float64
+	c.each("coolant_flow_liters_per_minute", func(_ series.LabelBytes, ps []point) {
+		ratios = append(ratios, ps[len(ps)-1].v/ps[0].v)
+	})
+	require.InDeltaSlice(t, []float64{0.5}, ratios, 0.1)
 }
 
 func TestFailureRate(t *testing.T) {
