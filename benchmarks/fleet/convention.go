@@ -72,7 +72,7 @@ func throttledBy(reason uint64) func(*gpuReading) float64 {
 }
 
 func eccTotal(singleBit, sinceLoad bool) func(*gpuReading) float64 {
-	return func(g *gpuReading) float64 { return g.eccErrors(singleBit, sinceLoad, "TOTAL") }
+	return func(g *gpuReading) float64 { return g.eccErrors(singleBit, sinceLoad) }
 }
 
 const (

@@ -223,7 +223,7 @@ func (g *gpuReading) setClocks(uncapped float64) {
 	const idleClock, clockStep = 345, 15 // MHz
 	g.throttleReasons = 0
 	if g.phase == phaseIdle {
-		g.smClock, g.throttleReasons = idleClock, reasonIdle
+		g.smClock = idleClock
 	} else {
 		g.smClock = smClockMax
 		if over := uncapped - (g.cap.watts - 60); over > 0 {
@@ -231,9 +231,6 @@ func (g *gpuReading) setClocks(uncapped float64) {
 		}
 		if uncapped > g.cap.watts-10 {
 			g.throttleReasons |= reasonPowerCap
-			if g.cap.contains(g.t) && g.t < g.cap.from+powerBrakeDuration {
-				g.throttleReasons |= reasonSlowdown | reasonPowerBrake
-			}
 		}
 	}
 	if failure := g.failure; failure.active(g.t) && g.phase != phaseIdle {
@@ -241,7 +238,7 @@ func (g *gpuReading) setClocks(uncapped float64) {
 		case overheating, throttling:
 			g.smClock = math.Max(idleClock, g.smClock-clockStep*math.Floor(60*failure.ramp(g.t, 20*minute)))
 			if failure.ramp(g.t, 20*minute) > 0.3 {
-				g.throttleReasons |= reasonSlowdown | reasonSoftThermal | reasonHardThermal
+				g.throttleReasons |= reasonSoftThermal | reasonHardThermal
 			}
 		case slowNode:
 			g.smClock = clockStep * math.Floor(slowPace*smClockMax/clockStep)

@@ -372,15 +372,14 @@ func (g *gpuReading) dramActive() float64 {
 }
 
 // eccErrors counts single- or double-bit memory errors, since the driver was loaded or over the board's lifetime.
-func (g *gpuReading) eccErrors(singleBit, sinceLoad bool, location string) float64 {
-	switch location {
-	case "TOTAL":
-		return g.eccErrors(singleBit, sinceLoad, "DEV") + g.eccErrors(singleBit, sinceLoad, "SRM")
+func (g *gpuReading) eccErrors(singleBit, sinceLoad bool) float64 {
+	switch {
+	case !singleBit && sinceLoad:
+		return boolToFloat(g.failure.is(memoryError, g.t))
+	case !singleBit:
+		return g.remappedRows
 	}
-	if !singleBit {
-		return g.doubleBitErrors(sinceLoad, location)
-	}
-	k := g.board.key.child(12).child(uint64(len(location) + int(location[0])))
+	k := g.board.key.child(12).child(71)
 	if k.uniform() >= 0.015 {
 		return 0
 	}
@@ -390,16 +389,6 @@ func (g *gpuReading) eccErrors(singleBit, sinceLoad bool, location string) float
 		n -= k.child(2).eventCount(seconds(max(g.driver.loadedAt, g.board.installedAt)-g.board.installedAt), interval)
 	}
 	return n
-}
-
-func (g *gpuReading) doubleBitErrors(sinceLoad bool, location string) float64 {
-	if location != "DEV" {
-		return 0
-	}
-	if !sinceLoad {
-		return g.remappedRows
-	}
-	return boolToFloat(g.failure.active(g.t) && g.failure.Kind == memoryError)
 }
 
 // linkErrors counts NVLink errors of one kind since the driver was loaded. They occur on a few faulty boards and during
@@ -454,14 +443,9 @@ var renamedIn49 = map[string]struct {
 	"PROF_DRAM_ACTIVE":                {"PROF_DRAM_UTIL_RATIO", 1, 1},
 }
 
-// Throttle reason bits of DEV_CLOCKS_EVENT_REASONS.
+// Reasons for throttling.
 const (
-	reasonIdle uint64 = 1 << iota
-	_                 // application clocks
-	reasonPowerCap
-	reasonSlowdown // any hardware slowdown
-	_              // sync boost
+	reasonPowerCap uint64 = 1 << iota
 	reasonSoftThermal
 	reasonHardThermal
-	reasonPowerBrake
 )

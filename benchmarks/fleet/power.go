@@ -8,9 +8,6 @@ type powerCap struct {
 
 var defaultCap = powerCap{watts: powerLimit}
 
-// powerBrakeDuration is how long the hardware forces the clocks down at the start of a cap.
-const powerBrakeDuration = minute
-
 // powerCapIn returns the cap in week w since the epoch. It is low enough to throttle training GPUs only.
 func (f *Fleet) powerCapIn(w int64) powerCap {
 	k := f.key.child(7).child(uint64(w))
