@@ -33,6 +33,7 @@ func newCoolingSource(base baseSource) source {
 	add("coolant_return_temperature_celsius", "Coolant temperature at the rack outlet.", cdu, loop)
 	add("coolant_flow_liters_per_minute", "Coolant flow through the rack.", cdu, loop)
 	add("coolant_leak_detected", "Whether a leak is detected.", label{"level", "rack"})
+	add("rack_power_budget_watts", "Power budget of the rack.")
 	s.group = newGroup(s.target.groupSpec(s.replica, nil), nil, extra)
 	s.current = []*group{s.group}
 	return s
@@ -52,7 +53,8 @@ func (s *coolingSource) refresh(t int64) bool {
 	dailySwing := 2 * math.Sin(dailyFrequency*seconds(at-epoch))
 	supplyTemp := 34 + 6*s.rack.key.child(2).uniform() + dailySwing + 0.05*noise.child(2).normal()
 	returnTemp := supplyTemp + heatWatts/1000/(max(flow, 1)/60*coolantSpecificHeat)
-	copy(s.group.vals, []float64{roundTo(supplyTemp, 1), roundTo(returnTemp, 1), flow, 0}) // It never leaks.
+	const leak, wattsPerGPU = 0, 950
+	copy(s.group.vals, []float64{roundTo(supplyTemp, 1), roundTo(returnTemp, 1), flow, leak, gpus * wattsPerGPU})
 	return true
 }
 
