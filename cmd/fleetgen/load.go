@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -95,17 +94,10 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	if l.to, err = cliutil.ParseTime(c.To, now, math.MaxInt64); err != nil {
 		return nil, fmt.Errorf("--to: %w", err)
 	}
-	tlsConfig, err := c.TLSConfig()
-	if err = errors.Join(err, c.Authorize(&http.Request{Header: http.Header{}})); err != nil {
+	if l.client, err = c.Client(c.Tenant); err != nil {
 		return nil, err
 	}
-	l.client = &http.Client{
-		Timeout: requestTimeout,
-		Transport: &http.Transport{
-			MaxIdleConnsPerHost: c.Concurrency, MaxConnsPerHost: c.Concurrency, DisableCompression: true,
-			TLSClientConfig: tlsConfig,
-		},
-	}
+	l.client.Timeout = requestTimeout
 	return l, nil
 }
 

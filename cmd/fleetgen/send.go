@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/remotewrite"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Retry backoff, as in Prometheus.
@@ -68,12 +67,6 @@ func (s *sender) post(body []byte) (response, error) {
 	}
 	remotewrite.SetRequestHeaders(req.Header, remotewrite.Protocol1)
 	req.Header.Set("User-Agent", "fleetgen")
-	if s.load.cmd.Tenant != "" {
-		req.Header.Set(tenant.Header, s.load.cmd.Tenant)
-	}
-	if err := s.load.cmd.Authorize(req); err != nil {
-		return response{}, err
-	}
 	resp, err := s.load.client.Do(req)
 	if err != nil {
 		return response{}, err

@@ -1,14 +1,13 @@
 package cliutil
 
 import (
-	"cmp"
-	"crypto/tls"
-	"crypto/x509"
-	"errors"
-	"fmt"
 	"net/http"
 	"os"
 	"strings"
+
+	"github.com/prometheus/common/config"
+
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // ClientFlags are the flags with which a command authenticates to a server. There is no flag for the token itself,
@@ -20,36 +19,19 @@ type ClientFlags struct {
 	KeyFile   string `name:"tls.key-file" type:"path" placeholder:"FILE" and:"certificate" help:"Private key of the client certificate."`
 }
 
-// Authorize adds the token, if there is one, to r. It reads the file every time, so that the token can be rotated.
-func (f *ClientFlags) Authorize(r *http.Request) error {
-	token := strings.TrimSpace(os.Getenv("VARVE_TOKEN"))
+// Client returns an HTTP client that sends the token, and the tenant unless that is empty. It reads the token's file
+// for every request, so that the token can be rotated.
+func (f *ClientFlags) Client(tenantID string) (*http.Client, error) {
+	c := config.DefaultHTTPClientConfig
+	c.ProxyFromEnvironment = true
+	c.TLSConfig = config.TLSConfig{CAFile: f.CAFile, CertFile: f.CertFile, KeyFile: f.KeyFile}
 	if f.TokenFile != "" {
-		content, err := os.ReadFile(f.TokenFile)
-		if token = strings.TrimSpace(string(content)); token == "" {
-			return fmt.Errorf("read --token-file: %w", cmp.Or(err, errors.New("the file is empty")))
-		}
+		c.Authorization = &config.Authorization{Type: "Bearer", CredentialsFile: f.TokenFile}
+	} else if token := strings.TrimSpace(os.Getenv("VARVE_TOKEN")); token != "" {
+		c.Authorization = &config.Authorization{Type: "Bearer", Credentials: config.Secret(token)}
 	}
-	if token != "" {
-		r.Header.Set("Authorization", "Bearer "+token)
+	if tenantID != "" {
+		c.HTTPHeaders = &config.Headers{Headers: map[string]config.Header{tenant.Header: {Values: []string{tenantID}}}}
 	}
-	return nil
-}
-
-// TLSConfig loads the files of the TLS flags.
-func (f *ClientFlags) TLSConfig() (*tls.Config, error) {
-	c := &tls.Config{}
-	if f.CAFile != "" {
-		content, err := os.ReadFile(f.CAFile)
-		if c.RootCAs = x509.NewCertPool(); !c.RootCAs.AppendCertsFromPEM(content) {
-			return nil, fmt.Errorf("read --tls.ca-file: %w", cmp.Or(err, errors.New("no certificates found")))
-		}
-	}
-	if f.CertFile != "" {
-		pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
-		if err != nil {
-			return nil, fmt.Errorf("load --tls.cert-file and --tls.key-file: %w", err)
-		}
-		c.Certificates = []tls.Certificate{pair}
-	}
-	return c, nil
+	return config.NewClientFromConfig(c, "varve")
 }

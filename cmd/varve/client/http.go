@@ -18,7 +18,6 @@ import (
 
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // serverFlags select a server and a tenant, for the commands that use the HTTP API.
@@ -49,14 +48,11 @@ func (f *serverFlags) do(
 		return nil, err
 	}
 	maps.Copy(req.Header, header)
-	if req.Close = true; f.Tenant != "" {
-		req.Header.Set(tenant.Header, f.Tenant)
-	}
-	tlsConfig, err := f.TLSConfig()
-	if err = errors.Join(err, f.Authorize(req)); err != nil {
+	req.Close = true
+	client, err := f.Client(f.Tenant)
+	if err != nil {
 		return nil, err
 	}
-	client := http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: tlsConfig}}
 	return client.Do(req)
 }
 
