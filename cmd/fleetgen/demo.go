@@ -5,7 +5,6 @@ import (
 	"errors"
 	"log/slog"
 	"math"
-	"net/http"
 	"sync"
 	"time"
 
@@ -46,7 +45,9 @@ func (c *demoCommand) live(ctx context.Context, scenario demo.Scenario) error {
 	l := &load{
 		cmd:   &loadCommand{URL: c.URL + "/api/v1/write", Concurrency: 1, SamplesPerSend: 2000},
 		fleet: f, from: scenario.Start.UnixMilli(), to: math.MaxInt64,
-		client: &http.Client{Timeout: requestTimeout},
+	}
+	if err := l.connect(); err != nil {
+		return err
 	}
 	var wg sync.WaitGroup
 	defer wg.Wait()

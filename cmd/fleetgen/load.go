@@ -12,6 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/exp/api/remote"
+
 	"github.com/prometheus/prometheus/model/histogram"
 	"golang.org/x/time/rate"
 
@@ -63,10 +65,11 @@ type load struct {
 	fleet    *fleet.Fleet
 	from, to int64 // inclusive Unix milliseconds
 	client   *http.Client
+	api      *remote.API
 
 	accepted, rejected atomic.Int64 // samples
 	retries            atomic.Int64
-	progress           rate.Sometimes
+	progress, retryLog rate.Sometimes
 }
 
 func (c *loadCommand) prepare(now time.Time) (*load, error) {
@@ -94,17 +97,25 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	if l.to, err = cliutil.ParseTime(c.To, now, math.MaxInt64); err != nil {
 		return nil, fmt.Errorf("--to: %w", err)
 	}
-	if l.client, err = c.Client(c.Tenant); err != nil {
-		return nil, err
+	return l, l.connect()
+}
+
+// connect creates the client. Its backoff is that of Prometheus, without a limit on retries.
+func (l *load) connect() (err error) {
+	if l.client, err = l.cmd.Client(l.cmd.Tenant); err != nil {
+		return err
 	}
 	l.client.Timeout = requestTimeout
-	return l, nil
+	l.api, err = remote.NewAPI(l.cmd.URL, remote.WithAPIPath(""), remote.WithAPIHTTPClient(l.client),
+		remote.WithAPIBackoff(remote.BackoffConfig{Min: 30 * time.Millisecond, Max: 5 * time.Second}))
+	return err
 }
 
 // run returns once all senders have reached l.to, or ctx is canceled.
 func (l *load) run(ctx context.Context) {
 	defer l.client.CloseIdleConnections()
 	l.progress.Interval = 10 * time.Second
+	l.retryLog.Interval = 10 * time.Second
 	senders := make([]*sender, l.cmd.Concurrency)
 	for i := range senders {
 		senders[i] = l.newSender(ctx, i)
@@ -222,4 +233,28 @@ func (s *sender) startSample() {
 		s.flush()
 	}
 	s.pending++
+}
+
+func (s *sender) flush() {
+	if s.pending > 0 {
+		s.send()
+	}
+}
+
+// send sends the current request, retrying on 429, 5xx and network errors until the run ends. It blocks the sender in
+// order to preserve sample order.
+func (s *sender) send() {
+	l := s.load
+	_, err := l.api.Write(s.ctx, remote.WriteV1MessageType, s.enc, remote.WithWriteRetryCallback(func(err error) {
+		l.retries.Add(1)
+		l.retryLog.Do(func() { slog.Warn("failed to send samples, will retry", "err", err) })
+	}))
+	if err == nil {
+		l.accepted.Add(int64(s.pending))
+	} else if s.ctx.Err() == nil {
+		l.rejected.Add(int64(s.pending)) // Remote write 1.0 does not tell how many of them were stored.
+		slog.Warn("samples were rejected", "err", err)
+	}
+	s.pending = 0
+	s.enc.Reset()
 }

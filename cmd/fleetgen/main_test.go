@@ -181,13 +181,13 @@ func valueIf(cond bool, status int) int {
 	return 0
 }
 
-func TestLoadPartialRejection(t *testing.T) {
+func TestLoadRejection(t *testing.T) {
 	s, url := newStore(t, func(n int) (int, http.Header) {
-		return valueIf(n == 2, 400), http.Header{"X-Prometheus-Remote-Write-Samples-Written": {"7"}}
+		return valueIf(n == 2, 400), nil
 	})
 	r := runLoad(t.Context(), t, url, testFrom, testTo, "--concurrency=1", "--samples-per-send=500")
-	// The first request after the metadata is rejected, but the response reports that 7 of its samples were written.
-	require.Equal(t, report{accepted: s.samples + 7, rejected: 493}, r)
+	// The first request after the metadata is rejected.
+	require.Equal(t, report{accepted: s.samples, rejected: 500}, r)
 }
 
 // Live samples must not wait for a full request, and a retry must not outlast the run.

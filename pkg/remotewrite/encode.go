@@ -190,6 +190,17 @@ func (e *Encoder) AppendBody(dst []byte) []byte {
 	return append(dst, e.done...)
 }
 
+// Size returns the length of the uncompressed protobuf message.
+func (e *Encoder) Size() int {
+	e.finish()
+	return e.Len()
+}
+
+// MarshalToSizedBuffer writes the message to a buffer of its Size. Prometheus' remote write client calls it.
+func (e *Encoder) MarshalToSizedBuffer(buf []byte) (int, error) {
+	return len(e.AppendBody(buf[:0])), nil
+}
+
 // Snappy returns the compressed body, which is valid until the next call to Snappy or Reset.
 func (e *Encoder) Snappy() []byte {
 	e.body = e.AppendBody(e.body[:0])
