@@ -12,6 +12,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/pkg/lru"
+
 	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
 
@@ -119,7 +121,7 @@ type credentials struct {
 	certificates []certificateGrant
 	oidc         []oidcGrant
 	issuers      map[string]*issuer
-	verified     jwtCache
+	verified     *lru.Cache[digest, *grant] // The grants of valid JWTs, by their hash. Each has the size 1.
 }
 
 type certificateGrant struct {
@@ -150,7 +152,9 @@ func parseCredentials(content []byte) (*credentials, error) {
 	if err := yaml.Unmarshal(content, &nodes); err != nil {
 		return nil, secret.YAMLError(err)
 	}
-	all := &credentials{tokens: map[digest]*grant{}, issuers: map[string]*issuer{}}
+	all := &credentials{
+		tokens: map[digest]*grant{}, issuers: map[string]*issuer{}, verified: lru.New[digest, *grant](jwtCacheSize),
+	}
 	for _, node := range nodes {
 		var c Credential
 		if err := errors.Join(rejectBlanks(&node), secret.YAMLError(node.Decode(&c))); err != nil {

@@ -209,12 +209,12 @@ func (g *Guard) findToken(all *credentials, header string, r *http.Request, now 
 	if found := all.tokens[hash]; found != nil {
 		return found, nil
 	}
-	if found := all.verified.get(hash); found != nil && !found.expired(now) {
+	if found, ok := all.verified.Get(hash); ok && !found.expired(now) {
 		return found, nil
 	}
 	found, err := all.verifyJWT(token, now, g.cfg.Logger)
 	if err == nil {
-		all.verified.put(hash, found)
+		all.verified.Put(hash, found, 1)
 	}
 	return found, err
 }

@@ -124,27 +124,6 @@ func (all *credentials) verifyJWT(text string, now time.Time, log *slog.Logger) 
 	return &g, nil
 }
 
-// jwtCache holds the grants of valid JWTs by their hash. Invalid ones are never stored.
-type jwtCache struct {
-	mu     sync.RWMutex
-	grants map[digest]*grant
-}
-
-func (c *jwtCache) get(hash digest) *grant {
-	c.mu.RLock()
-	defer c.mu.RUnlock()
-	return c.grants[hash]
-}
-
-func (c *jwtCache) put(hash digest, g *grant) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.grants == nil || len(c.grants) >= jwtCacheSize {
-		c.grants = map[digest]*grant{}
-	}
-	c.grants[hash] = g
-}
-
 // issuer caches the signing keys of an OIDC issuer.
 type issuer struct {
 	url      string
