@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/exp/api/remote"
-
 	"github.com/prometheus/prometheus/model/histogram"
 	"golang.org/x/time/rate"
 

@@ -1,9 +1,8 @@
 package transport
 
 import (
-	"google.golang.org/grpc/mem"
-
 	"google.golang.org/grpc/experimental"
+	"google.golang.org/grpc/mem"
 )
 
 // gRPC's default buffer pool has no tier between 32 KiB and 1 MiB and zeroes whole buffers, so a 40 KiB message would
