@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"math"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -77,13 +78,14 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	if err := slot.Wait(r.Context()); err != nil {
 		return "", nil, err
 	}
-	for _, name := range tenant.AllFromContext(r.Context()) {
+	tenants := tenant.AllFromContext(r.Context())
+	req.Tenant = strings.Join(tenants, "|")
+	for _, name := range tenants {
 		gaps, err := h.gaps(r.Context(), name)
 		if err != nil { // Any hour may be affected.
 			gaps = []block.TimeRange{{To: math.MaxInt64}}
 		}
 		req.Gaps = append(req.Gaps, gaps...)
-		req.Tenant = name
 	}
 	if r.URL.Path == SuspectsPath {
 		suspects, err := FindSuspects(r.Context(), h.query, req)
