@@ -38,7 +38,7 @@ func TestParseRequest(t *testing.T) {
 
 		"range=yesterday":    "range must be",
 		"timezone=Mars":      "timezone must be",
-		"start=monday":       "start must be a value",
+		"start=monday":       "start: invalid time",
 		"start=2027-01-01":   "start must be in the past",
 		"start=1990-01-01":   "by at most",
 		"range=0s":           "start must be in the past",

@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -211,25 +212,17 @@ func (r *Request) parseRange(params url.Values) (err error) {
 	return nil
 }
 
+// parseTime is like cliutil.ParseTime, but a date is one in the report's time zone.
 func (r *Request) parseTime(name, text string, fallback time.Time) (time.Time, error) {
 	location := r.Now.Location()
-	if t, err := time.Parse(time.RFC3339, text); err == nil {
-		return t.In(location), nil
-	}
 	if noon, err := time.ParseInLocation(time.DateTime, text+" 12:00:00", location); err == nil {
 		return periodStart(noon, "day"), nil // The day may have no midnight.
 	}
-	if d, err := model.ParseDuration(strings.TrimPrefix(text, "-")); err == nil && text[0] == '-' {
-		return r.Now.Add(-time.Duration(d)), nil
+	ms, err := cliutil.ParseTime(text, r.Now, fallback.UnixMilli())
+	if err != nil {
+		return fallback, fmt.Errorf("%s: %w", name, err)
 	}
-	if seconds, err := strconv.ParseFloat(text, 64); err == nil && seconds >= 0 && seconds < 1e11 {
-		return time.Unix(int64(seconds), 0).In(location), nil
-	}
-	if text == "" {
-		return fallback, nil
-	}
-	return fallback, fmt.Errorf("%s must be a value such as 2026-12-01, 2026-12-01T14:00:00Z, 1797775200 or -30d, got %q",
-		name, text)
+	return time.UnixMilli(ms).In(location), nil
 }
 
 // hourStart differs from Truncate, which rounds in UTC, in the time zones whose offset is not a whole number of hours.
