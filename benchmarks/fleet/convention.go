@@ -71,10 +71,6 @@ func throttledBy(reason uint64) func(*gpuReading) float64 {
 	return func(g *gpuReading) float64 { return boolToFloat(g.throttleReasons&reason != 0) }
 }
 
-func eccTotal(singleBit, sinceLoad bool) func(*gpuReading) float64 {
-	return func(g *gpuReading) float64 { return g.eccErrors(singleBit, sinceLoad) }
-}
-
 const (
 	amdModelName = "AMD Instinct MI300X"
 	amdMemory    = 196592 // MiB
@@ -96,10 +92,8 @@ func amdMetrics() []*metric {
 	v.add(gauge, "violation_hbm_thermal_residency_percentage", 70, func(g *gpuReading) float64 {
 		return boolToFloat(g.throttleReasons&reasonSoftThermal != 0 && g.memTemp >= hbmMaxTemp)
 	})
-	v.add(gauge, "violation_ppt_residency_percentage", 70, throttledBy(reasonPowerCap))
-	v.add(counter, "ecc_correct_total", 1, eccTotal(true, true))
-	v.add(counter, "ecc_uncorrect_total", 1, eccTotal(false, true))
-	v.add(counter, "ecc_deferred_total", 1, zero)
+	v.add(counter, "ecc_correct_total", 1, (*gpuReading).singleBitErrors)
+	v.add(counter, "ecc_uncorrect_total", 1, (*gpuReading).doubleBitErrors)
 	v.add(gauge, "health", 1, func(g *gpuReading) float64 { return boolToFloat(g.recoveryAction() == 0) })
 	return v.metrics
 }
@@ -147,24 +141,14 @@ func smiMetrics() []*metric {
 	v.add(gauge, "memory_used_bytes", mib, (*gpuReading).fbUsed)
 	v.add(gauge, "memory_total_bytes", mib, fixed(fbTotal))
 	v.add(gauge, "power_draw_watts", 1, func(g *gpuReading) float64 { return roundTo(g.watts, 2) })
-	v.add(gauge, "power_limit_watts", 1, func(g *gpuReading) float64 { return g.cap.watts })
 	v.add(counter, "energy_joules_total", 1, func(g *gpuReading) float64 { return roundTo(max(g.joules, 0), 3) })
 	v.add(gauge, "temperature_gpu", 1, func(g *gpuReading) float64 { return g.temp })
 	v.add(gauge, "temperature_memory", 1, func(g *gpuReading) float64 { return g.memTemp })
 	v.add(gauge, "clocks_current_sm_clock_hz", 1e6, func(g *gpuReading) float64 { return g.smClock })
 	v.add(gauge, "clocks_event_reasons_hw_thermal_slowdown", 1, throttledBy(reasonHardThermal))
 	v.add(gauge, "clocks_event_reasons_sw_thermal_slowdown", 1, throttledBy(reasonSoftThermal))
-	v.add(gauge, "clocks_event_reasons_sw_power_cap", 1, throttledBy(reasonPowerCap))
-	v.add(gauge, "clocks_event_reasons_counters_hw_thermal_slowdown_seconds", 1, zero)
-	v.add(gauge, "clocks_event_reasons_counters_sw_thermal_slowdown_seconds", 1,
-		func(g *gpuReading) float64 { return g.thermalThrottleNanos / 1e9 })
-	v.add(gauge, "clocks_event_reasons_counters_sw_power_cap_seconds", 1,
-		func(g *gpuReading) float64 { return g.powerThrottleNanos / 1e9 })
-	v.add(gauge, "ecc_errors_corrected_volatile_total", 1, eccTotal(true, true))
-	v.add(gauge, "ecc_errors_corrected_aggregate_total", 1, eccTotal(true, false))
-	v.add(gauge, "ecc_errors_uncorrected_volatile_total", 1, eccTotal(false, true))
-	v.add(gauge, "ecc_errors_uncorrected_aggregate_total", 1, eccTotal(false, false))
-	v.add(gauge, "remapped_rows_correctable", 1, (*gpuReading).correctableRows)
+	v.add(gauge, "ecc_errors_corrected_volatile_total", 1, (*gpuReading).singleBitErrors)
+	v.add(gauge, "ecc_errors_uncorrected_volatile_total", 1, (*gpuReading).doubleBitErrors)
 	v.add(gauge, "remapped_rows_uncorrectable", 1, func(g *gpuReading) float64 { return g.remappedRows })
 	v.add(gauge, "remapped_rows_failure", 1, (*gpuReading).remapFailed)
 	v.add(gauge, "remapped_rows_pending", 1, (*gpuReading).remapPending)

@@ -229,9 +229,6 @@ func (g *gpuReading) setClocks(uncapped float64) {
 		if over := uncapped - (g.cap.watts - 60); over > 0 {
 			g.smClock -= clockStep * math.Floor(1+over/8)
 		}
-		if uncapped > g.cap.watts-10 {
-			g.throttleReasons |= reasonPowerCap
-		}
 	}
 	if failure := g.failure; failure.active(g.t) && g.phase != phaseIdle {
 		switch failure.Kind {

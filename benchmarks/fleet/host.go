@@ -115,7 +115,6 @@ func (s *hostSource) addPortSeries(n int, port []label, list *seriesList) {
 	}
 	list.add("node_infiniband_link_downed_total", counter, flaps, port...)
 	list.add("node_infiniband_state_id", gauge, state(4, 1), port...)
-	list.add("node_infiniband_physical_state_id", gauge, state(5, 2), port...)
 	list.add("node_infiniband_rate_bytes_per_second", gauge, constantly(50e9), port...)
 	list.add("node_infiniband_symbol_error_total", counter, constantly(0), port...)
 }

@@ -206,8 +206,8 @@ func extendedMetrics() []*metric {
 			func(g *gpuReading) float64 { return g.powerThrottleNanos }),
 		define(counter, "DEV_THERMAL_VIOLATION", "Time throttled by temperature (ns).",
 			func(g *gpuReading) float64 { return g.thermalThrottleNanos }),
-		define(counter, "DEV_ECC_SBE_VOL_TOTAL", "Single-bit ECC errors.", eccTotal(true, true)),
-		define(counter, "DEV_ECC_DBE_VOL_TOTAL", "Double-bit ECC errors.", eccTotal(false, true)),
+		define(counter, "DEV_ECC_SBE_VOL_TOTAL", "Single-bit ECC errors.", (*gpuReading).singleBitErrors),
+		define(counter, "DEV_ECC_DBE_VOL_TOTAL", "Double-bit ECC errors.", (*gpuReading).doubleBitErrors),
 		define(gauge, "DEV_ROW_REMAP_PENDING", "Whether a row remapping is pending.", (*gpuReading).remapPending),
 		define(gauge, "DEV_PCIE_LINK_WIDTH", "PCIe lanes in use.", (*gpuReading).pcieWidth),
 		define(gauge, "DEV_PCIE_MAX_LINK_WIDTH", "Maximum PCIe link width.", fixed(16)),
@@ -371,25 +371,17 @@ func (g *gpuReading) dramActive() float64 {
 	}
 }
 
-// eccErrors counts single- or double-bit memory errors, since the driver was loaded or over the board's lifetime.
-func (g *gpuReading) eccErrors(singleBit, sinceLoad bool) float64 {
-	switch {
-	case !singleBit && sinceLoad:
-		return boolToFloat(g.failure.is(memoryError, g.t))
-	case !singleBit:
-		return g.remappedRows
-	}
+// singleBitErrors counts corrected memory errors since the driver was loaded. They occur on 1.5% of boards.
+func (g *gpuReading) singleBitErrors() float64 {
 	k := g.board.key.child(12).child(71)
 	if k.uniform() >= 0.015 {
 		return 0
 	}
 	interval := 3600 / math.Pow(10, k.child(1).between(-1.5, 0.5))
-	n := k.child(2).eventCount(seconds(g.t-g.board.installedAt), interval)
-	if sinceLoad {
-		n -= k.child(2).eventCount(seconds(max(g.driver.loadedAt, g.board.installedAt)-g.board.installedAt), interval)
-	}
-	return n
+	return k.child(2).eventCount(seconds(g.t-max(g.driver.loadedAt, g.board.installedAt)), interval)
 }
+
+func (g *gpuReading) doubleBitErrors() float64 { return boolToFloat(g.failure.is(memoryError, g.t)) }
 
 // linkErrors counts NVLink errors of one kind since the driver was loaded. They occur on a few faulty boards and during
 // link failures.
@@ -445,7 +437,6 @@ var renamedIn49 = map[string]struct {
 
 // Reasons for throttling.
 const (
-	reasonPowerCap uint64 = 1 << iota
-	reasonSoftThermal
+	reasonSoftThermal uint64 = 1 << iota
 	reasonHardThermal
 )
