@@ -67,7 +67,8 @@ func combine(values map[signalKey]*combination, key signalKey, r *row, v float64
 	c := values[key]
 	if c == nil {
 		c = &combination{read: r.read}
-		if values[key] = c; isMax(r.read) {
+		values[key] = c
+		if isMax(r.read) {
 			c.value = v
 		}
 	}
@@ -78,7 +79,8 @@ func combine(values map[signalKey]*combination, key signalKey, r *row, v float64
 	case r.weighs:
 		c.weight += v
 	case r.Combine == combineMean:
-		c.value, c.weight = c.value+v, c.weight+1
+		c.value += v
+		c.weight++
 	default:
 		c.value += v
 	}
@@ -96,7 +98,8 @@ func (t *tracker) recordSignals(out *output) {
 	wasDown := map[uint64]bool{} // By the labels of a port's rows. Fields are read in alphabetical order.
 	for _, r := range t.signals.rows {
 		previous, ok := r.advance(t.time, out.steps.Interval)
-		key, v, traits := signalKey{metric: r.name}, r.value, fields[r.field]
+		key := signalKey{metric: r.name}
+		v, traits := r.value, fields[r.field]
 		switch {
 		case !ok || traits&ofHost != 0 || !isFinite(v) && r.field != fieldLoss:
 			continue
@@ -127,10 +130,12 @@ func (t *tracker) recordSignals(out *output) {
 			if !(v < previous) && len(fallen) == 0 || !dir.locatePort(&key, r) {
 				continue
 			}
-			if v = fallen[key]; isFinite(previous) {
+			v = fallen[key]
+			if isFinite(previous) {
 				v = max(v, previous)
 			}
-			if ok = r.value < v; ok {
+			ok = r.value < v
+			if ok {
 				t.signals.fallen[key] = max(v, t.signals.fallen[key])
 			}
 		}

@@ -60,7 +60,8 @@ func (m metric) checkSignal(f field) error {
 // signalReads returns the queries for one entry of a signal. They drop the labels that the model does not know, so a
 // series that is scraped twice counts once.
 func (s *source) signalReads(cfg Config, name field, m metric, prefix, suffix string) []*read {
-	l, traits, input := &s.Labels, fields[name], m.Selector.renamed(prefix, suffix)
+	l, traits := &s.Labels, fields[name]
+	input := m.Selector.renamed(prefix, suffix)
 	grouping := slices.Concat(s.grouping(cfg, ofOwner), l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Replica)
 	grouping = slices.DeleteFunc(grouping, func(label string) bool {
 		return label == model.JobLabel || slices.Contains(cfg.TeamLabels, label) && !slices.Contains(l.Namespace, label)
@@ -88,7 +89,7 @@ func (s *source) signalReads(cfg Config, name field, m metric, prefix, suffix st
 		return []*read{newRead(sumRate, sum, input), weight}
 	case m.Function != "":
 		expr = fmt.Sprintf("(%s and %s)", fmt.Sprintf(functions[m.Function], input), input)
-	case traits&isCounter != 0: // The increase in one step. That at a reset is negative, and is left out.
+	case traits&isCounter != 0: // The increase in one step. At a reset it is negative, and is left out.
 		expr = fmt.Sprintf("%s) - %[1]s offset %s)", last, model.Duration(cfg.Interval))
 	case traits&(ofPort|ofHost) != 0:
 		expr = last + ")"
@@ -113,9 +114,10 @@ func (r *recorder) readSignals(ctx context.Context, query rules.QueryFunc, steps
 				continue
 			}
 			found, err := read.run(ctx, &r.cfg, query, steps, presence{only: only})
-			if rows = append(rows, found...); err != nil {
+			if err != nil {
 				return err
 			}
+			rows = append(rows, found...)
 		}
 		return nil
 	}
