@@ -5,10 +5,8 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/model/value"
-	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/samples"
 )
 
 // Samples holds the time-ordered float samples of one series. Values are kept as scaled integers (decimals) as long as
@@ -26,17 +24,6 @@ const StaleMarker = math.MinInt64
 func (s *Samples) At(i int) float64 { return encoding.Float(s.Values[i], s.Scale) }
 
 func (s *Samples) add(t, v int64) { s.Times, s.Values = append(s.Times, t), append(s.Values, v) }
-
-// AppendSeries appends at least the needed samples of src in [mint, maxt] as float64 bits, to be followed by a call to
-// MergeTail. If Times is shorter than Values, it is padded first. It returns samples.ErrHistograms for native
-// histograms.
-func (s *Samples) AppendSeries(src chunkenc.Iterable, mint, maxt int64, needed samples.Spans) error {
-	times := slices.Grow(s.Times, len(s.Values)-len(s.Times))[:len(s.Values)]
-	floats := samples.Floats{Times: times, Values: s.Values, Needed: needed}
-	err := samples.Append(&floats, src, mint, maxt, samples.All)
-	s.Times, s.Values = floats.Times, floats.Values
-	return err
-}
 
 // MergeTail merges the samples from index start on, which were appended in the given scale, with the earlier ones.
 // Afterward all samples share s.Scale and are sorted by time.

@@ -148,6 +148,9 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 			for _, p := range s.Histograms {
 				out.Histograms = append(out.Histograms, promql.HPoint{T: steps.At(p.Step), H: p.H})
 			}
+			if len(parts[part]) == cap(parts[part]) { // append alone would grow it by a quarter, and copy it far more often.
+				parts[part] = slices.Grow(parts[part], len(parts[part]))
+			}
 			parts[part] = append(parts[part], out)
 			if m.bytes += sizeOf(s); order != asKept {
 				m.bytes += labelBytes*len(list) + max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)

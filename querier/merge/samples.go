@@ -81,7 +81,7 @@ func (s *Set) deduplicate(copies []source.Copy) (chunkenc.Iterable, error) {
 
 // mergeCopies merges the unmasked samples in [mint, maxt] that the sources have of one HA replica.
 func (s *Set) mergeCopies(copies []source.Copy, mint, maxt int64) (_ *replicas.Series, err error) {
-	chunks := make([]replicas.Chunk, 0, max(4, 2*len(copies)))
+	chunks := make([]replicas.Chunk, 0, 2*len(copies))
 	for _, c := range copies {
 		start := len(chunks)
 		if chunks, err = c.Table.AppendChunks(chunks, c.Ref, mint); err != nil {

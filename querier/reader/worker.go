@@ -30,6 +30,7 @@ type worker struct {
 	inner, outer *call
 
 	samples      rangefn.Samples
+	floats       samples.Floats // a view of samples, which would otherwise be allocated for each series
 	aggregates   aggregates
 	dist         distSeries
 	points       []downsample.Point                   // native histograms
@@ -240,11 +241,15 @@ func (w *worker) appendMerged(period []source.Copy) error {
 	if err != nil {
 		return err
 	}
-	start := len(w.samples.Values)
+	s, start := &w.samples, len(w.samples.Values)
+	w.floats.Times = slices.Grow(s.Times, start-len(s.Times))[:start] // The earlier samples may lack theirs.
+	w.floats.Values, w.floats.Starts = s.Values, w.floats.Starts[:0]
+	w.floats.Needed = w.needed
 	from, to := w.reader.set.Bounds(period[0])
-	if err := w.samples.AppendSeries(merged, from, to, w.needed); err != nil {
+	if err := samples.Append(&w.floats, merged, from, to, samples.All); err != nil {
 		return err
 	}
+	s.Times, s.Values = w.floats.Times, w.floats.Values
 	w.finishAppend(start, encoding.FloatScale)
 	return nil
 }
