@@ -75,23 +75,19 @@ type observation struct {
 }
 
 func (o *observation) reset() {
-	*o = observation{
-		info: o.info[:0], partitionInfo: o.partitionInfo[:0], utilizations: o.utilizations[:0], xids: o.xids[:0],
-		readings: o.readings[:0], partitions: o.partitions[:0], memories: o.memories[:0],
-		holds: o.holds[:0], checks: o.checks[:0],
-	}
+	o.release()
+	o.info, o.holders = slices.Delete(o.info, 0, len(o.info)), nil
 }
 
-// release drops the rows of the fields, which would otherwise stay in memory while the next ones are read.
+// release drops the rows of the fields. The rows of a read share their memory, so a single one that is left behind the
+// end of a slice would keep those of all GPUs.
 func (o *observation) release() {
-	for _, rows := range [][]*row{
-		o.partitionInfo, o.utilizations, o.xids, o.holds, o.checks, o.readings, o.partitions, o.memories,
+	for _, rows := range []*[]*row{
+		&o.partitionInfo, &o.utilizations, &o.xids, &o.holds, &o.checks, &o.readings, &o.partitions, &o.memories,
 	} {
-		clear(rows[:cap(rows)])
+		*rows = slices.Delete(*rows, 0, len(*rows))
 	}
-	info, holders := o.info, o.holders
-	o.reset()
-	o.info, o.holders = info, holders
+	o.unhealthy = false
 }
 
 // reading returns the value of a field, or NaN.

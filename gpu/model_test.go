@@ -1,20 +1,25 @@
 package gpu
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"os"
 	"regexp"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+	"weak"
 
+	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/rules"
 )
 
 var allConventions = []fleet.Convention{
@@ -242,4 +247,35 @@ func TestRulesReadOnlyEarlierRules(t *testing.T) {
 			require.False(t, r.Reads(later), "%s reads %s", r.Name, later.Name)
 		}
 	}
+}
+
+// TestModelReleasesItsInputs guards against a leak that grew by 2 kB per GPU at each step at which a workload ended.
+func TestModelReleasesItsInputs(t *testing.T) {
+	t.Parallel()
+	c := quietFleet(fleet.Operator, 6, 4)
+	c.Churn = 50
+	_, db := scrapeFleet(t, c, minute(60))
+	db.dropStaleMarkers() // A GPU then has more series than usual for a while.
+	recorder := defaultGroup(t, time.Minute).Custom().New(rules.Shard{}, 0)
+	samples := map[int64][]weak.Pointer[promql.FPoint]{}
+	query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+		m, err := db.query(ctx, q)
+		if len(m) > 0 {
+			m[0].Floats = append(make([]promql.FPoint, 0, 8), m[0].Floats...)
+			samples[q.Steps.Start] = append(samples[q.Steps.Start], weak.Make(&m[0].Floats[0]))
+		}
+		return m, err
+	}
+	for n := 1; n <= 60; n++ {
+		_, err := recorder.Record(t.Context(), query, rules.StepsIn(minute(n), minute(n), time.Minute))
+		require.NoError(t, err)
+	}
+	runtime.GC()
+	for n := 1; n < 60; n++ {
+		require.NotEmpty(t, samples[minute(n)])
+		for _, p := range samples[minute(n)] {
+			require.Nil(t, p.Value(), "step %d", n)
+		}
+	}
+	runtime.KeepAlive(recorder)
 }

@@ -3,6 +3,7 @@ package gpu
 import (
 	"math"
 	"slices"
+	"time"
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
@@ -36,12 +37,20 @@ type deviceSeries struct {
 	index  int // In output.series, or -1.
 }
 
-// newOutput makes room for about n series.
-func newOutput(steps rules.Steps, n int) *output {
-	return &output{
-		steps: steps, series: make(promql.Matrix, 0, n+n/16), totals: map[uint64]int{},
-		builder: labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()),
+// symbolLifetime is how long the model's labels share a symbol table, which never shrinks. With one for each run, a
+// workload would keep that of its first step until it ends.
+const symbolLifetime = 6 * time.Hour
+
+// newOutput makes room for about as many series as the last run had.
+func (t *tracker) newOutput(steps rules.Steps) *output {
+	if t.builder == nil || steps.Start-t.builderSince >= symbolLifetime.Milliseconds() {
+		t.builder, t.builderSince = labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()), steps.Start
+		for _, d := range t.order {
+			d.series = nil
+		}
 	}
+	series := make(promql.Matrix, 0, t.outputs+t.outputs/16)
+	return &output{steps: steps, series: series, totals: map[uint64]int{}, builder: t.builder}
 }
 
 // begin selects the GPU that add records.

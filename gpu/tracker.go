@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/rules"
@@ -24,6 +25,9 @@ type tracker struct {
 	bulletin *bulletin         // Of the last step.
 	outputs  int               // The number of series of the last run.
 	signals  signals
+
+	builder      *labels.Builder // See symbolLifetime.
+	builderSince int64
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
 	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
@@ -61,7 +65,7 @@ func (t *tracker) sweep() {
 
 // run advances the tracker through the steps and returns the model's series.
 func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps) promql.Matrix {
-	out := newOutput(steps, t.outputs)
+	out := t.newOutput(steps)
 	for t.time = steps.Start; ; t.time += steps.Interval {
 		t.observe(rows)
 		for _, d := range t.order {
