@@ -43,9 +43,9 @@ type job struct {
 // task is the part that a GPU has in a workload.
 type task struct {
 	workloadKey
-	worked    int64 // The last step at which it did, or 0.
+	worked    int64 // The last step at which the GPU worked for it, or 0.
 	blockedBy failure
-	silent    bool // It was at the last step.
+	silent    bool // The GPU was silent at the last step.
 }
 
 // failure is that of a GPU. The zero value means none. It has no uuid while the GPU is only silent.
@@ -120,7 +120,8 @@ func (b *bulletin) cause(j job, k *task) (first failure) {
 func (d *device) task(workload workloadKey) *task {
 	i := slices.IndexFunc(d.tasks, func(k task) bool { return k.workloadKey == workload })
 	if i < 0 {
-		i, d.tasks = len(d.tasks), append(d.tasks, task{workloadKey: workload})
+		i = len(d.tasks)
+		d.tasks = append(d.tasks, task{workloadKey: workload})
 	}
 	return &d.tasks[i]
 }
@@ -193,10 +194,14 @@ func (c *classifier) fail(d *device, since int64, certain bool) {
 	}
 	for i := range d.tasks {
 		k := &d.tasks[i]
-		if k.silent = !certain; k.silent {
+		k.silent = !certain
+		if certain {
+			k.worked = 0 // GPUs that have all been out of sight do not block each other.
+		}
+		if k.silent {
 			c.record(d, k, activityIdle, k.worked)
 			c.record(d, k, activitySilent, since)
-		} else if k.worked = 0; k.name != "" { // GPUs that have all been out of sight do not block each other.
+		} else if k.name != "" {
 			c.record(d, k, activityFailed, since)
 		}
 		if k.blockedBy.time != 0 {
@@ -211,7 +216,8 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	limit, isLimited := c.maxSpinPower[d.model]
 	suspect := len(d.suspect) > 0 && (!isLimited || d.last.power < limit)
 	wasSilent := k.silent
-	if k.silent = d.late(now); k.silent { // Without staleness markers, it keeps its state for some minutes.
+	k.silent = d.late(now)
+	if k.silent { // Without staleness markers, it keeps its state for some minutes.
 		c.record(d, k, activitySilent, d.sampleTime)
 	}
 	if busy && !suspect {
@@ -226,7 +232,8 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	}
 	switch {
 	case busy && d.spinning():
-		if c.record(d, k, activitySpinning, k.worked); !c.previous.working[j] {
+		c.record(d, k, activitySpinning, k.worked)
+		if !c.previous.working[j] {
 			state = Stalled
 		}
 	case busy:

@@ -43,7 +43,8 @@ func (t *tracker) newDirectory(out *output) *directory {
 	dir := &directory{tracker: t, subjects: map[name][]*subject{}, hosts: map[string][]*row{}}
 	var wanted trait
 	for _, r := range t.signals.rows {
-		if wanted |= fields[r.field]; fields[r.field]&ofHost == 0 {
+		wanted |= fields[r.field]
+		if fields[r.field]&ofHost == 0 {
 			continue
 		}
 		if _, ok := r.advance(t.time, 0); ok {
@@ -140,7 +141,8 @@ func (dir *directory) nodeOf(r *row) (_ *subject, bootTime int64) {
 	cluster, node, host := r.first(dir.cfg.ClusterLabels), r.node(&dir.cfg), r.host()
 	hostName := r.first(r.Labels.Host)
 	for _, h := range dir.inCluster(dir.hosts[node], cluster) {
-		if hostName = max(hostName, h.first(h.Labels.Host)); h.field == fieldHostBoot {
+		hostName = max(hostName, h.first(h.Labels.Host))
+		if h.field == fieldHostBoot {
 			bootTime = max(bootTime, millis(h.value))
 		}
 	}
@@ -175,7 +177,8 @@ func (dir *directory) locatePort(key *signalKey, r *row) bool {
 // locateLoop sets the labels of a row's coolant loop.
 func (dir *directory) locateLoop(key *signalKey, r *row) {
 	key.cluster, key.rack = r.first(dir.cfg.ClusterLabels), cmp.Or(r.first(r.Labels.Rack), r.first(dir.cfg.RackLabels))
-	if key.cdu, key.loop = r.first(r.Labels.CDU), r.first(r.Labels.Loop); key.rack == "" {
+	key.cdu, key.loop = r.first(r.Labels.CDU), r.first(r.Labels.Loop)
+	if key.rack == "" {
 		key.cdu = cmp.Or(key.cdu, r.host())
 	}
 	if rack := dir.find(key.cluster, name{rackName, "", key.rack}); rack != nil {
