@@ -161,6 +161,15 @@ func TestFOCUS(t *testing.T) {
 	}, slices.Compact(periods))
 }
 
+func TestFOCUSOfSeveralTenants(t *testing.T) {
+	ctx := tenant.NewContext(t.Context(), "a", "b")
+	r := httptest.NewRequestWithContext(ctx, http.MethodGet, "/?table=focus&"+prices, nil)
+	w := httptest.NewRecorder()
+	now := func() time.Time { return monday.AddDate(0, 0, 7) }
+	NewHandler(Settings{Currency: "EUR", Operator: "IT"}, newCosts(t).query, noGaps, now).ServeHTTP(w, r)
+	require.Contains(t, w.Body.String(), "a|b")
+}
+
 func TestExportsAreComplete(t *testing.T) {
 	for _, n := range []int{74, maxUnranked + 1} {
 		s := newStore(t)
