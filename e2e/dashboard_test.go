@@ -170,7 +170,7 @@ func TestDashboards(t *testing.T) {
 			if wattHours += gpu.Watts / 12; gpu.Node == migNode {
 				migWattHours += gpu.Watts / 12
 			}
-			if gpu.Utilization >= 0.05 {
+			if gpu.Utilization >= 0.05 && !gpu.Waiting {
 				busyHours += 1.0 / 12
 			}
 		}

@@ -29,6 +29,7 @@ type GPU struct {
 
 	// Utilization is 0 to 1, and 0 unless the GPU is healthy. MIG instances count by their shares.
 	Utilization float64
+	Waiting     bool // its job has hung, or has lost a GPU
 	// The remaining fields are 0 if the GPU is missing, or both dead and frozen.
 	Watts                  float64
 	Celsius, MemoryCelsius float64
@@ -95,6 +96,7 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 	gpu.MemoryCelsius = g.memTemp
 	if g.recoveryAction() == 0 {
 		gpu.Health, gpu.Utilization = Healthy, g.utilization()
+		gpu.Waiting = g.job.holdsGPUs(at) && at >= g.job.stalledAt
 		g.setUtilization(gpu.Owners)
 	}
 	return gpu
