@@ -113,11 +113,7 @@ func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jo
 	if len(rules) == 0 {
 		return nil, nil
 	}
-	reader, closeReader, err := c.openReader()
-	if err != nil {
-		return nil, err
-	}
-	defer closeReader()
+	reader := c.newReader()
 	downsampled := t.queryableDownsampled()
 	known := t.state.reclaimable
 	t.state.reclaimable = map[string]int64{}

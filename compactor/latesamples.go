@@ -52,11 +52,7 @@ func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merg
 func (c *Compactor) findLateSamples(
 	ctx context.Context, t *tenantView, j mergeJob, downsampled []*block.Manifest,
 ) (found bool, err error) {
-	reader, closeReader, err := c.openReader()
-	if err != nil {
-		return false, err
-	}
-	defer closeReader()
+	reader := c.newReader()
 	for i, m := range j.inputs {
 		others := slices.Delete(slices.Clone(j.inputs), i, i+1)
 		expired := catalog.ExpiredSeries(j.TimeRange, others, downsampled, nil)

@@ -17,13 +17,9 @@ import (
 // tableCacheBytes limits the memory used to cache the series labels of blocks.
 const tableCacheBytes = 64 << 20
 
-// openReader returns a reader for looking into blocks without downloading them, and a function that closes it.
-func (c *Compactor) openReader() (_ *scan.Reader, closeReader func(), _ error) {
-	objects, err := rangecache.New(rangecache.Config{}, c.bucket, nil, nil)
-	if err != nil {
-		return nil, nil, err
-	}
-	return scan.NewReader(objects, tableCacheBytes, nil), func() { _ = objects.Close() }, nil
+// newReader returns a reader for looking into blocks without downloading them.
+func (c *Compactor) newReader() *scan.Reader {
+	return scan.NewReader(rangecache.Uncached(c.bucket), tableCacheBytes, nil)
 }
 
 // plan merges the input blocks into one, preserving HA replica labels. If a single input covers the range or any input

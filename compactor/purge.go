@@ -112,11 +112,7 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewri
 func (c *Compactor) findMasked(
 	ctx context.Context, t *tenantView,
 ) (masked map[*block.Manifest]bool, inUse map[ulid.ULID]bool, err error) {
-	reader, closeReader, err := c.openReader()
-	if err != nil {
-		return nil, nil, err
-	}
-	defer closeReader()
+	reader := c.newReader()
 	masked, inUse = map[*block.Manifest]bool{}, map[ulid.ULID]bool{}
 	for _, m := range slices.Concat(t.state.Raw, t.state.Downsampled) {
 		for _, tomb := range slices.DeleteFunc(m.MaskingTombstones(nil), isReplacement) {

@@ -157,11 +157,7 @@ func (t *task) reuse(ctx context.Context, i int) (*block.Manifest, error) {
 	if t.base == nil || t.base.NumShards() != t.Shards {
 		return nil, nil
 	}
-	reader, closeReader, err := t.c.openReader()
-	if err != nil {
-		return nil, err
-	}
-	defer closeReader()
+	reader := t.c.newReader()
 	shard := t.base.SplitShards(encoding.Shard{})[i]
 	// A new manifest must not hide corruption, and this also covers the reads below.
 	if err := t.c.verify(ctx, t.tenant.name, shard); err != nil {

@@ -79,6 +79,12 @@ func New(cfg Config, bkt objstore.BucketReader, logger *slog.Logger, reg prometh
 	return r, nil
 }
 
+// Uncached returns a Reader without a cache, which needs no closing.
+func Uncached(bkt objstore.BucketReader) *Reader {
+	r, _ := New(Config{}, bkt, nil, nil) // Only opening a cache can fail.
+	return r
+}
+
 // Close closes the cache, leaving it on disk. All reads must have finished.
 func (r *Reader) Close() error { return r.cache.close() }
 

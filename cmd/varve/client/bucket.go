@@ -64,14 +64,9 @@ func (c *bucketCmd) run(e cli.Env, f func(*bucketEnv) error) error {
 	if err != nil {
 		return err
 	}
-	objects, err := rangecache.New(rangecache.Config{}, bkt, nil, nil)
-	if err != nil {
-		return err
-	}
-	defer objects.Close()
 	progress := cliutil.NewProgress(e.Stderr, time.Now)
 	defer progress.End()
-	return f(&bucketEnv{e, c, bkt, scan.NewReader(objects, 64<<20, nil), progress})
+	return f(&bucketEnv{e, c, bkt, scan.NewReader(rangecache.Uncached(bkt), 64<<20, nil), progress})
 }
 
 // load returns a tenant's inventory. If the tenant has no blocks, it returns an error along with the empty inventory.
