@@ -1,7 +1,6 @@
 package rangecache
 
 import (
-	"cmp"
 	"container/list"
 	"encoding/binary"
 	"errors"
@@ -11,7 +10,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"slices"
 	"sync"
 )
 
@@ -29,7 +27,6 @@ type cache struct {
 	entries map[key]*list.Element
 	lru     *list.List // of *record, least recently used first
 	free    []uint32   // unused slots
-	seq     uint64     // last sequence number assigned
 	failing bool       // the last write failed
 }
 
@@ -46,7 +43,6 @@ const pageSize = 4 << 10
 type record struct {
 	Key  key
 	Slot uint32
-	Seq  uint64                         // restores the LRU order at startup; assigned on write and renumbered on close
 	Sums [segmentSize / pageSize]uint32 // CRC-32C of each page
 }
 
@@ -54,7 +50,7 @@ var (
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
 	recordSize = int64(binary.Size(record{})) + crc32.Size
 	// formatSeed seeds record checksums, which invalidates records written in another format.
-	formatSeed = crc32.Checksum(fmt.Appendf(nil, "varve ranges 1, %d, %d", segmentSize, pageSize), castagnoli)
+	formatSeed = crc32.Checksum(fmt.Appendf(nil, "varve ranges 2, %d, %d", segmentSize, pageSize), castagnoli)
 )
 
 func openCache(cfg Config, log *slog.Logger, m *metrics) (*cache, error) {
@@ -79,26 +75,20 @@ func openCache(cfg Config, log *slog.Logger, m *metrics) (*cache, error) {
 	return c, err
 }
 
-// load restores the index and truncates the files if the capacity has shrunk.
+// load restores the index, but not its LRU order, and truncates the files if the capacity has shrunk.
 func (c *cache) load() error {
 	index, err := io.ReadAll(io.LimitReader(c.index, c.numSlots*recordSize))
 	if err != nil {
 		return err
 	}
-	var records []*record
 	for slot := c.numSlots - 1; slot >= 0; slot-- {
 		if off := slot * recordSize; off+recordSize <= int64(len(index)) {
 			if r := (&record{}); r.decode(index[off:off+recordSize]) && int64(r.Slot) == slot {
-				records = append(records, r)
+				c.add(r)
 				continue
 			}
 		}
 		c.free = append(c.free, uint32(slot))
-	}
-	slices.SortFunc(records, func(a, b *record) int { return cmp.Compare(a.Seq, b.Seq) })
-	for _, r := range records {
-		c.add(r)
-		c.seq = r.Seq
 	}
 	info, err := c.segments.Stat()
 	if err != nil || info.Size() <= c.numSlots*segmentSize {
@@ -226,25 +216,14 @@ func (c *cache) allocate(r *record) bool {
 	if len(c.free) == 0 {
 		return false // the cache is disabled, or every slot is being written
 	}
-	c.seq++
-	r.Seq, r.Slot = c.seq, c.free[len(c.free)-1]
+	r.Slot = c.free[len(c.free)-1]
 	c.free = c.free[:len(c.free)-1]
 	return true
 }
 
-// close persists the LRU order and closes the files.
 func (c *cache) close() error {
 	if c.numSlots == 0 {
 		return nil
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	var err error
-	for e := c.lru.Front(); e != nil && err == nil; e = e.Next() {
-		c.seq++
-		r := *e.Value.(*record)
-		r.Seq = c.seq
-		err = c.writeRecord(&r)
-	}
-	return errors.Join(err, c.segments.Close(), c.index.Close())
+	return errors.Join(c.segments.Close(), c.index.Close())
 }

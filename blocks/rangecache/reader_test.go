@@ -303,8 +303,8 @@ func TestLRUEviction(t *testing.T) {
 	require.Zero(t, readSegment(0))
 	require.Equal(t, 1, readSegment(4), "evicts segment 1")
 	require.Zero(t, readSegment(2))
-	s.restart(cfg)
 	require.Equal(t, 1, readSegment(5), "evicts segment 3")
+	s.restart(cfg)
 	for _, n := range []int{0, 4, 2, 5} {
 		require.Zero(t, readSegment(n), "segment %d", n)
 	}
