@@ -95,7 +95,7 @@ func openProvider(ctx context.Context, cfg *config) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open %s bucket: %w", cfg.kind, cfg.redact(err))
 	}
-	return &Client{Bucket: resumingBucket{redactingBucket{bkt, cfg.redactor}}}, nil
+	return &Client{Bucket: remoteBucket{bkt, cfg.redactor}}, nil
 }
 
 // fsBucket adds atomic, crash-safe uploads and unmount detection to objstore's filesystem provider.

@@ -2,53 +2,17 @@ package bucket
 
 import (
 	"context"
-	"errors"
 	"io"
-
-	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// resumingBucket protects readers from truncated responses, which can look like successful ones. When a body ends, it
-// compares the offset with the object size and requests any missing bytes.
-type resumingBucket struct{ objstore.Bucket }
-
-func (c resumingBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
-	r, err := c.Bucket.Get(ctx, name)
-	if err != nil {
-		return nil, err
-	}
-	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: c.Bucket, name: name, end: -1}, nil
-}
-
-func (c resumingBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
-	r, err := c.Bucket.GetRange(ctx, name, off, length)
-	if err != nil {
-		return nil, err
-	}
-	end := int64(-1)
-	if length >= 0 {
-		end = off + length
-	}
-	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: c.Bucket, name: name, offset: off, end: end}, nil
-}
-
-// IsObjNotFoundErr unwraps err, which not every provider does.
-func (c resumingBucket) IsObjNotFoundErr(err error) bool {
-	for ; err != nil; err = errors.Unwrap(err) {
-		if c.Bucket.IsObjNotFoundErr(err) {
-			return true
-		}
-	}
-	return false
-}
-
-// resumingReader reads the byte range [offset, end) of an object.
+// resumingReader reads the byte range [offset, end) of an object. A truncated response can look like a successful
+// one, so when a body ends, it compares the offset with the object size and requests any missing bytes.
 type resumingReader struct {
 	io.ReadCloser
 	ctx         context.Context
-	bucket      objstore.BucketReader
+	bucket      remoteBucket
 	name        string
 	offset, end int64 // end is -1 if unknown
 	resumes     int
@@ -63,7 +27,7 @@ func (b *resumingReader) Read(p []byte) (int, error) {
 	if err == nil || err == io.EOF && b.offset == b.end {
 		return n, err
 	}
-	return n, b.resume(err)
+	return n, b.resume(b.bucket.Redact(err))
 }
 
 // resume reopens the object at the current offset. It returns io.EOF if no bytes remain.
@@ -88,9 +52,9 @@ func (b *resumingReader) resume(cause error) error {
 		return series.Errorf(series.Unavailable,
 			"read %s: response truncated at byte %d of %d: %w", b.name, b.offset, b.end, cause)
 	}
-	rest, err := b.bucket.GetRange(b.ctx, b.name, b.offset, b.end-b.offset)
+	rest, err := b.bucket.Bucket.GetRange(b.ctx, b.name, b.offset, b.end-b.offset)
 	if err != nil {
-		return series.Errorf(series.Unavailable, "read %s from byte %d: %w", b.name, b.offset, err)
+		return series.Errorf(series.Unavailable, "read %s from byte %d: %w", b.name, b.offset, b.bucket.Redact(err))
 	}
 	_ = b.Close()
 	b.ReadCloser = rest

@@ -1,0 +1,76 @@
+package bucket
+
+import (
+	"context"
+	"errors"
+	"io"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/secret"
+)
+
+// remoteBucket masks credentials in a provider's errors, which quote URLs and responses and can reach API clients. It
+// also resumes truncated responses.
+type remoteBucket struct {
+	objstore.Bucket
+	secret.Redactor
+}
+
+func (b remoteBucket) Iter(ctx context.Context, dir string, f func(string) error, o ...objstore.IterOption) error {
+	return b.Redact(b.Bucket.Iter(ctx, dir, f, o...))
+}
+
+func (b remoteBucket) IterWithAttributes(
+	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, o ...objstore.IterOption,
+) error {
+	return b.Redact(b.Bucket.IterWithAttributes(ctx, dir, f, o...))
+}
+
+func (b remoteBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	r, err := b.Bucket.Get(ctx, name)
+	if err != nil {
+		return nil, b.Redact(err)
+	}
+	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, end: -1}, nil
+}
+
+func (b remoteBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
+	r, err := b.Bucket.GetRange(ctx, name, off, length)
+	if err != nil {
+		return nil, b.Redact(err)
+	}
+	end := int64(-1)
+	if length >= 0 {
+		end = off + length
+	}
+	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, offset: off, end: end}, nil
+}
+
+func (b remoteBucket) Exists(ctx context.Context, name string) (bool, error) {
+	exists, err := b.Bucket.Exists(ctx, name)
+	return exists, b.Redact(err)
+}
+
+func (b remoteBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
+	attrs, err := b.Bucket.Attributes(ctx, name)
+	return attrs, b.Redact(err)
+}
+
+func (b remoteBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+	return b.Redact(b.Bucket.Upload(ctx, name, r, o...))
+}
+
+func (b remoteBucket) Delete(ctx context.Context, name string) error {
+	return b.Redact(b.Bucket.Delete(ctx, name))
+}
+
+// IsObjNotFoundErr unwraps err, which not every provider does.
+func (b remoteBucket) IsObjNotFoundErr(err error) bool {
+	for ; err != nil; err = errors.Unwrap(err) {
+		if b.Bucket.IsObjNotFoundErr(err) {
+			return true
+		}
+	}
+	return false
+}
