@@ -3,7 +3,6 @@ package ingester
 import (
 	"cmp"
 	"math"
-	"os"
 	"path/filepath"
 
 	"github.com/varvedb/varve/ingester/walrepair"
@@ -59,9 +58,5 @@ func (t *tenantEnv) inOrderBlocksEnd() (ms int64) {
 
 // blockMeta reads a local block's meta.json.
 func (t *tenantEnv) blockMeta(block string) (*bucket.Meta, error) {
-	data, err := os.ReadFile(filepath.Join(t.dir, block, bucket.MetaFile))
-	if err != nil {
-		return nil, err
-	}
-	return bucket.ParseMeta(data)
+	return bucket.ReadMetaFile(filepath.Join(t.dir, block))
 }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -88,12 +87,15 @@ const exportHint = "varve-export-"
 
 // adopt arranges for the block in dir to be merged into the new block, if they overlap.
 func (w *tsdbWriter) adopt(dir string) error {
-	meta, err := readMeta(dir)
+	meta, err := bucket.ReadMetaFile(dir)
 	if errors.Is(err, fs.ErrNotExist) { // The writer of another day has just replaced it.
 		return nil
 	}
-	if err != nil || !w.timeRange.Overlaps(block.TimeRange{From: meta.MinTime, To: meta.MaxTime}) {
-		return err
+	if err != nil {
+		return fmt.Errorf("read block %s: %w", dir, err)
+	}
+	if !w.timeRange.Overlaps(block.TimeRange{From: meta.MinTime, To: meta.MaxTime}) {
+		return nil
 	}
 	if !slices.ContainsFunc(meta.Compaction.Hints, func(h string) bool { return strings.HasPrefix(h, exportHint) }) {
 		return series.Errorf(series.Invalid, "block %s overlaps %s and was not written by an export; "+
@@ -101,18 +103,6 @@ func (w *tsdbWriter) adopt(dir string) error {
 	}
 	w.replaces, w.hints = append(w.replaces, dir), append(w.hints, meta.Compaction.Hints...)
 	return nil
-}
-
-func readMeta(dir string) (tsdb.BlockMeta, error) {
-	buf, err := os.ReadFile(filepath.Join(dir, bucket.MetaFile))
-	if err != nil {
-		return tsdb.BlockMeta{}, err
-	}
-	meta, err := bucket.ParseMeta(buf)
-	if err != nil {
-		return tsdb.BlockMeta{}, fmt.Errorf("read block %s: %w", dir, err)
-	}
-	return meta.BlockMeta, nil
 }
 
 // tsdbWriter writes one TSDB block using an external merge sort. Series arrive by metric name, but TSDB orders them by
@@ -221,16 +211,7 @@ func addSeriesStats(stats *tsdb.BlockStats, metas []chunks.Meta) {
 func writeMeta(dir string, meta tsdb.BlockMeta) error {
 	meta.Version = 1
 	meta.Compaction = tsdb.BlockMetaCompaction{Level: 1, Sources: []ulid.ULID{meta.ULID}, Hints: meta.Compaction.Hints}
-	buf, err := json.MarshalIndent(meta, "", "\t")
-	if err != nil {
-		return err
-	}
-	f, err := os.Create(filepath.Join(dir, bucket.MetaFile))
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(buf)
-	return errors.Join(err, f.Sync(), f.Close())
+	return bucket.WriteMeta(&bucket.Meta{BlockMeta: meta}, dir)
 }
 
 func (w *tsdbWriter) commit() error {
@@ -256,12 +237,12 @@ func (w *tsdbWriter) commit() error {
 		}
 		result = filepath.Join(w.tmpDir, ids[0].String())
 	}
-	meta, err := readMeta(result)
+	meta, err := bucket.ReadMetaFile(result)
 	if err != nil {
 		return err
 	}
 	meta.ULID, meta.Compaction.Hints = w.id, slices.Compact(slices.Sorted(slices.Values(w.hints)))
-	if err := writeMeta(result, meta); err != nil {
+	if err := writeMeta(result, meta.BlockMeta); err != nil {
 		return err
 	}
 	if err := fileutil.Rename(result, w.finalDir); err != nil {

@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 
@@ -24,7 +25,7 @@ const (
 // Meta is a TSDB block's meta.json, including the extension written by Thanos, Mimir and Cortex.
 type Meta struct {
 	tsdb.BlockMeta
-	Thanos Thanos `json:"thanos"`
+	Thanos Thanos `json:"thanos,omitzero"`
 }
 
 // Thanos is the part of the "thanos" section of meta.json that Varve uses. See Thanos's pkg/block/metadata.
@@ -64,9 +65,18 @@ func (m *Meta) sources() []ulid.ULID {
 	return sources
 }
 
+// ReadMetaFile is ParseMeta for dir/meta.json.
+func ReadMetaFile(dir string) (*Meta, error) {
+	data, err := os.ReadFile(filepath.Join(dir, MetaFile))
+	if err != nil {
+		return nil, err
+	}
+	return ParseMeta(data)
+}
+
 // WriteMeta writes meta to dir/meta.json.
 func WriteMeta(meta *Meta, dir string) error {
-	data, err := json.Marshal(meta)
+	data, err := json.MarshalIndent(meta, "", "\t")
 	if err != nil {
 		return err
 	}

@@ -41,18 +41,12 @@ func ReadObject(ctx context.Context, bkt objstore.BucketReader, name string, lim
 		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
 	defer r.Close()
-	data, err := ReadAllLimited(r, limit)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
-	}
-	return data, nil
-}
-
-// ReadAllLimited is like io.ReadAll but returns an error if r yields more than limit bytes.
-func ReadAllLimited(r io.Reader, limit int64) ([]byte, error) {
 	data, err := io.ReadAll(io.LimitReader(r, limit+1))
 	if err == nil && int64(len(data)) > limit {
 		err = fmt.Errorf("size exceeds limit of %d bytes", limit)
 	}
-	return data, err
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+	return data, nil
 }

@@ -3,7 +3,6 @@ package blocktest
 
 import (
 	"context"
-	"encoding/json"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -52,14 +51,9 @@ func Clone(t testing.TB, dir string) string {
 	id := ulid.MustNew(ulid.Now(), ulid.DefaultEntropy())
 	clone := filepath.Join(t.TempDir(), id.String())
 	require.NoError(t, os.CopyFS(clone, os.DirFS(dir)))
-	name := filepath.Join(clone, bucket.MetaFile)
-	data, err := os.ReadFile(name)
+	meta, err := bucket.ReadMetaFile(clone)
 	require.NoError(t, err)
-	var meta map[string]any
-	require.NoError(t, json.Unmarshal(data, &meta))
-	meta["ulid"] = id.String()
-	data, err = json.Marshal(meta)
-	require.NoError(t, err)
-	require.NoError(t, os.WriteFile(name, data, 0o666))
+	meta.ULID = id
+	require.NoError(t, bucket.WriteMeta(meta, clone))
 	return clone
 }
