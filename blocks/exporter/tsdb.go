@@ -14,13 +14,11 @@ import (
 	"runtime"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/index"
@@ -107,7 +105,7 @@ func (w *tsdbWriter) adopt(dir string) error {
 
 // tsdbWriter writes one TSDB block using an external merge sort. Series arrive by metric name, but TSDB orders them by
 // all labels, and names such as UUID sort before __name__. Up to maxRunBytes of series at a time are sorted and written
-// as a temporary block, called a run. The TSDB compactor then merges the runs.
+// as a temporary block, called a run. The TSDB compactor then merges the runs and counts their samples.
 type tsdbWriter struct {
 	ctx         context.Context
 	id          ulid.ULID
@@ -152,7 +150,7 @@ func (w *tsdbWriter) flushRun() error {
 	dir := filepath.Join(w.tmpDir, fmt.Sprintf("run-%d", len(w.runs)))
 	slices.SortFunc(w.run, func(x, y encodedSeries) int { return labels.Compare(x.labels, y.labels) })
 	meta := tsdb.BlockMeta{ULID: ulid.Make(), MinTime: w.timeRange.From, MaxTime: w.timeRange.To}
-	if err := writeRun(w.ctx, dir, w.run, &meta.Stats); err != nil {
+	if err := writeRun(w.ctx, dir, w.run); err != nil {
 		return err
 	}
 	w.runs = append(w.runs, dir)
@@ -162,7 +160,7 @@ func (w *tsdbWriter) flushRun() error {
 }
 
 // writeRun writes the chunks and index for run, which must be sorted by labels.
-func writeRun(ctx context.Context, dir string, run []encodedSeries, stats *tsdb.BlockStats) (err error) {
+func writeRun(ctx context.Context, dir string, run []encodedSeries) (err error) {
 	chunkWriter, err := chunks.NewWriter(filepath.Join(dir, bucket.ChunksDir))
 	if err != nil {
 		return err
@@ -189,23 +187,8 @@ func writeRun(ctx context.Context, dir string, run []encodedSeries, stats *tsdb.
 		if err := ix.AddSeries(storage.SeriesRef(i), s.labels, s.chunks...); err != nil {
 			return err
 		}
-		addSeriesStats(stats, s.chunks)
 	}
 	return ctx.Err()
-}
-
-func addSeriesStats(stats *tsdb.BlockStats, metas []chunks.Meta) {
-	stats.NumSeries++
-	stats.NumChunks += uint64(len(metas))
-	for _, c := range metas {
-		n := uint64(c.Chunk.NumSamples())
-		stats.NumSamples += n
-		if c.Chunk.Encoding() == chunkenc.EncXOR {
-			stats.NumFloatSamples += n
-		} else {
-			stats.NumHistogramSamples += n
-		}
-	}
 }
 
 func writeMeta(dir string, meta tsdb.BlockMeta) error {
@@ -223,20 +206,15 @@ func (w *tsdbWriter) commit() error {
 	if len(w.runs) == 0 {
 		return nil
 	}
-	w.runs = append(w.runs, w.replaces...)
-	result := w.runs[0]
-	if len(w.runs) > 1 {
-		log := slog.New(slog.DiscardHandler)
-		compactor, err := tsdb.NewLeveledCompactor(w.ctx, nil, log, []int64{24 * time.Hour.Milliseconds()}, nil, nil)
-		if err != nil {
-			return err
-		}
-		ids, err := compactor.Compact(w.tmpDir, w.runs, nil)
-		if err != nil {
-			return err
-		}
-		result = filepath.Join(w.tmpDir, ids[0].String())
+	compactor, err := tsdb.NewLeveledCompactor(w.ctx, nil, slog.New(slog.DiscardHandler), []int64{dayMillis}, nil, nil)
+	if err != nil {
+		return err
 	}
+	ids, err := compactor.Compact(w.tmpDir, append(w.runs, w.replaces...), nil)
+	if err != nil {
+		return err
+	}
+	result := filepath.Join(w.tmpDir, ids[0].String())
 	meta, err := bucket.ReadMetaFile(result)
 	if err != nil {
 		return err
