@@ -43,7 +43,7 @@ type cacheEntry struct {
 }
 
 type openBlock struct {
-	blockView
+	view  *blockView
 	block *tsdb.Block // Nil if its TSDB tombstones delete all of its samples.
 	dir   string      // Temporary copy, if any.
 }
@@ -146,24 +146,14 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 	if err = c.applyTombstones(ctx, o); err != nil || o.block == nil {
 		return o, err
 	}
-	reader, err := c.divertOutOfRange(ctx, o.block)
-	if err != nil {
-		return o, err
+	o.view = &blockView{BlockReader: o.block, labels: externalLabels(b.Meta, c.labels)}
+	if !c.keepOutOfRange {
+		err = o.view.divertOutOfRange(ctx)
 	}
-	o.blockView, err = newBlockView(ctx, reader, externalLabels(b.Meta, c.labels))
+	if err == nil {
+		c.diverted.Add(o.view.readings)
+	}
 	return o, err
-}
-
-func (c *blockCache) divertOutOfRange(ctx context.Context, b tsdb.BlockReader) (tsdb.BlockReader, error) {
-	if c.keepOutOfRange {
-		return b, nil
-	}
-	view, err := newDivertedView(ctx, b)
-	if err != nil || view.readings == 0 {
-		return b, err
-	}
-	c.diverted.Add(view.readings)
-	return view, nil
 }
 
 func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, err error) {

@@ -317,7 +317,7 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 			return nil, err
 		}
 		if opened.block != nil {
-			in.TSDBBlocks = append(in.TSDBBlocks, opened.blockView)
+			in.TSDBBlocks = append(in.TSDBBlocks, opened.view)
 		}
 	}
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {

@@ -15,37 +15,24 @@ import (
 	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/gpu/outofrange"
-	"github.com/varvedb/varve/pkg/series"
 )
-
-// divertedView presents a TSDB block as if its out-of-range readings had been written to their own series. It splits
-// the affected chunks when they are read, so it holds no samples. Like blockView, it overrides only the methods that
-// package build uses.
-type divertedView struct {
-	tsdb.BlockReader
-	series   map[storage.SeriesRef][]chunks.Meta   // Chunks of the affected series and of their diverted series.
-	split    map[chunks.ChunkRef]*outofrange.Range // The affected chunks.
-	added    []storage.SeriesRef                   // The diverted series, sorted.
-	readings int64                                 // Number of diverted samples.
-}
 
 // divertedBit turns the reference of a series or chunk into that of its out-of-range readings. Real references are
 // file offsets, which never have this bit.
 const divertedBit = 1 << 62
 
-// newDivertedView reads all series of b that have a range.
-func newDivertedView(ctx context.Context, b tsdb.BlockReader) (_ *divertedView, err error) {
-	v := &divertedView{
-		BlockReader: b, series: map[storage.SeriesRef][]chunks.Meta{}, split: map[chunks.ChunkRef]*outofrange.Range{},
-	}
-	ix, err := b.Index()
+// divertOutOfRange reads all series that have a range, and makes the view present their out-of-range readings as series
+// of their own.
+func (v *blockView) divertOutOfRange(ctx context.Context) (err error) {
+	v.series, v.split = map[storage.SeriesRef][]chunks.Meta{}, map[chunks.ChunkRef]*outofrange.Range{}
+	ix, err := v.BlockReader.Index()
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer func() { err = errors.Join(err, ix.Close()) }()
-	data, err := b.Chunks()
+	data, err := v.BlockReader.Chunks()
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer func() { err = errors.Join(err, data.Close()) }()
 
@@ -56,21 +43,21 @@ func newDivertedView(ctx context.Context, b tsdb.BlockReader) (_ *divertedView, 
 	var metas []chunks.Meta
 	for p.Next() {
 		if err := errors.Join(ctx.Err(), ix.Series(p.At(), &builder, &metas)); err != nil {
-			return nil, err
+			return err
 		}
 		r := outofrange.ForMetric(builder.Labels().Get(model.MetricNameLabel))
 		if err := v.addSeries(data, p.At(), metas, r); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	v.added = slices.DeleteFunc(slices.Sorted(maps.Keys(v.series)), func(ref storage.SeriesRef) bool {
 		return ref&divertedBit == 0
 	})
-	return v, p.Err()
+	return p.Err()
 }
 
 // addSeries records how to split a series, if it has out-of-range readings.
-func (v *divertedView) addSeries(
+func (v *blockView) addSeries(
 	data tsdb.ChunkReader, ref storage.SeriesRef, metas []chunks.Meta, r *outofrange.Range,
 ) error {
 	var kept, diverted []chunks.Meta
@@ -107,32 +94,22 @@ func (v *divertedView) addSeries(
 	return nil
 }
 
-func (v *divertedView) Index() (tsdb.IndexReader, error) {
-	ix, err := v.BlockReader.Index()
-	return divertedIndex{ix, v}, err
-}
-
-func (v *divertedView) Chunks() (tsdb.ChunkReader, error) {
+func (v *blockView) Chunks() (tsdb.ChunkReader, error) {
 	data, err := v.BlockReader.Chunks()
 	return divertedChunks{data, v}, err
 }
 
-type divertedIndex struct {
-	tsdb.IndexReader
-	view *divertedView
-}
-
-func (ix divertedIndex) LabelValues(
+func (ix viewIndex) LabelValues(
 	ctx context.Context, name string, hints *storage.LabelHints, matchers ...*labels.Matcher,
 ) ([]string, error) {
 	values, err := ix.IndexReader.LabelValues(ctx, name, hints, matchers...)
-	if name == model.MetricNameLabel && !slices.Contains(values, outofrange.MetricName) {
+	if name == model.MetricNameLabel && len(ix.view.added) > 0 && !slices.Contains(values, outofrange.MetricName) {
 		values = append(slices.Clip(values), outofrange.MetricName)
 	}
 	return values, err
 }
 
-func (ix divertedIndex) Postings(ctx context.Context, name string, values ...string) (index.Postings, error) {
+func (ix viewIndex) Postings(ctx context.Context, name string, values ...string) (index.Postings, error) {
 	p, err := ix.IndexReader.Postings(ctx, name, values...)
 	all, _ := index.AllPostingsKey()
 	if err == nil && (name == all || name == model.MetricNameLabel && slices.Contains(values, outofrange.MetricName)) {
@@ -141,26 +118,9 @@ func (ix divertedIndex) Postings(ctx context.Context, name string, values ...str
 	return p, err
 }
 
-func (ix divertedIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
-	if err := ix.IndexReader.Series(ref&^divertedBit, b, metas); err != nil {
-		return err
-	}
-	if replaced, ok := ix.view.series[ref]; ok && metas != nil {
-		*metas = append((*metas)[:0], replaced...)
-	}
-	if ref&divertedBit != 0 {
-		diverted := series.LabelBytes(outofrange.AppendLabels(nil, series.AppendLabels(nil, b.Labels())))
-		b.Reset()
-		for name, value, rest, ok := diverted.Next(); ok; name, value, rest, ok = rest.Next() {
-			b.Add(string(name), string(value))
-		}
-	}
-	return nil
-}
-
 type divertedChunks struct {
 	tsdb.ChunkReader
-	view *divertedView
+	view *blockView
 }
 
 func (data divertedChunks) ChunkOrIterable(m chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {

@@ -1,8 +1,6 @@
 package importer
 
 import (
-	"context"
-	"errors"
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -10,7 +8,9 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
+	"github.com/varvedb/varve/gpu/outofrange"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // internalLabels are external labels that Cortex and Mimir use for bookkeeping. They are not added to series.
@@ -31,48 +31,46 @@ func externalLabels(m *bucket.Meta, extra map[string]string) (lbls []labels.Labe
 	return lbls
 }
 
-// blockView adds external labels to the series of a TSDB block.
+// blockView adds external labels to the series of a TSDB block, and may divert its out-of-range readings. It splits the
+// affected chunks when they are read, so it holds no samples. It overrides only the methods that package build uses.
 type blockView struct {
 	tsdb.BlockReader
 	labels []labels.Label
-	// conflicts is true if some series already have one of the labels. As in Prometheus, the series' own value wins.
-	conflicts bool
+
+	series   map[storage.SeriesRef][]chunks.Meta   // Chunks of the affected series and of their diverted series.
+	split    map[chunks.ChunkRef]*outofrange.Range // The affected chunks.
+	added    []storage.SeriesRef                   // The diverted series, sorted.
+	readings int64                                 // Number of diverted samples.
 }
 
-func newBlockView(ctx context.Context, b tsdb.BlockReader, external []labels.Label) (blockView, error) {
-	v := blockView{BlockReader: b, labels: external}
-	ix, err := b.Index()
-	if err != nil {
-		return v, err
-	}
-	names, err := ix.LabelNames(ctx)
-	v.conflicts = slices.ContainsFunc(external, func(l labels.Label) bool { return slices.Contains(names, l.Name) })
-	return v, errors.Join(err, ix.Close())
-}
-
-func (v blockView) Index() (tsdb.IndexReader, error) {
+func (v *blockView) Index() (tsdb.IndexReader, error) {
 	ix, err := v.BlockReader.Index()
 	return viewIndex{ix, v}, err
 }
 
-// viewIndex overrides only Series, which is how package build reads labels.
 type viewIndex struct {
 	tsdb.IndexReader
-	view blockView
+	view *blockView
 }
 
 func (ix viewIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
-	if err := ix.IndexReader.Series(ref, b, metas); err != nil || len(ix.view.labels) == 0 {
+	if err := ix.IndexReader.Series(ref&^divertedBit, b, metas); err != nil {
 		return err
 	}
-	own := labels.EmptyLabels()
-	if ix.view.conflicts {
-		own = b.Labels()
-		b.Reset() // Add is not allowed after Labels.
-		own.Range(func(l labels.Label) { b.Add(l.Name, l.Value) })
+	if replaced, ok := ix.view.series[ref]; ok && metas != nil {
+		*metas = append((*metas)[:0], replaced...)
 	}
+	if ref&divertedBit == 0 && len(ix.view.labels) == 0 {
+		return nil
+	}
+	own := b.Labels()
+	if ref&divertedBit != 0 {
+		own = series.LabelBytes(outofrange.AppendLabels(nil, series.AppendLabels(nil, own))).Labels(b)
+	}
+	b.Reset() // Add is not allowed after Labels.
+	own.Range(func(l labels.Label) { b.Add(l.Name, l.Value) })
 	for _, l := range ix.view.labels {
-		if !own.Has(l.Name) {
+		if !own.Has(l.Name) { // As in Prometheus, the series' own value wins.
 			b.Add(l.Name, l.Value)
 		}
 	}
