@@ -49,38 +49,29 @@ type openBlock struct {
 }
 
 // reset sets the reference counts for days and closes unreferenced blocks. It must not run concurrently with an import.
-func (c *blockCache) reset(days []dayPlan) (err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+func (c *blockCache) reset(days []dayPlan) error {
 	for _, entry := range c.blocks {
 		entry.refs = 0
 	}
+	return c.addRefs(1, days...)
+}
+
+// addRefs adds n references to each block of the days and closes unreferenced blocks.
+func (c *blockCache) addRefs(n int, days ...dayPlan) (err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, d := range days {
 		for _, b := range d.blocks {
 			if c.blocks[b.ULID] == nil {
 				c.blocks[b.ULID] = &cacheEntry{}
 			}
-			c.blocks[b.ULID].refs++
+			c.blocks[b.ULID].refs += n
 		}
 	}
 	for id, entry := range c.blocks {
 		if entry.refs == 0 {
 			err = errors.Join(err, entry.opened.close())
 			delete(c.blocks, id)
-		}
-	}
-	return err
-}
-
-// release drops the references held by d and closes unreferenced blocks.
-func (c *blockCache) release(d dayPlan) (err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, b := range d.blocks {
-		entry := c.blocks[b.ULID]
-		if entry.refs--; entry.refs == 0 {
-			err = errors.Join(err, entry.opened.close())
-			delete(c.blocks, b.ULID)
 		}
 	}
 	return err

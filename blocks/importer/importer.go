@@ -242,7 +242,7 @@ func (im *importer) importDays(ctx context.Context, cache *blockCache) error {
 			if err := im.importDay(groupCtx, cache, d); err != nil {
 				return err
 			}
-			return cache.release(d)
+			return cache.addRefs(-1, d)
 		})
 	}
 	return group.Wait()
