@@ -94,12 +94,12 @@ func Run(ctx context.Context, cfg Config) (err error) {
 			return err
 		}
 	}
-	im.progress = newProgress(cfg.Progress, cfg.Now, im.plan)
+	im.progress = cliutil.NewProgress(cfg.Progress, cfg.Now)
 	err = im.importAll(ctx)
 	if err == nil {
 		err = im.verifyUploads(ctx)
 	}
-	im.progress.printer.End()
+	im.progress.End()
 	im.printSummary()
 	if err != nil {
 		if ctx.Err() != nil {
@@ -124,15 +124,16 @@ type importer struct {
 	// as sources, so that they do not mask the imported samples.
 	tombstones []*block.Tombstone
 	plan       plan
-	progress   *progress
+	progress   *cliutil.Progress
 
-	mu           sync.Mutex     // Guards the fields below while days are imported.
-	finishedDays map[int64]bool // By start of day.
-	uploaded     []*block.Manifest
-	uploadedDays []dayPlan
-	failed       []error           // One per failed day.
-	checks       []*retentionCheck // One per day on which retention affects some series.
-	existingDays int               // Days that were already imported.
+	mu            sync.Mutex     // Guards the fields below while days are imported.
+	finishedDays  map[int64]bool // By start of day.
+	finishedBytes int64          // Their input size.
+	uploaded      []*block.Manifest
+	uploadedDays  []dayPlan
+	failed        []error           // One per failed day.
+	checks        []*retentionCheck // One per day on which retention affects some series.
+	existingDays  int               // Days that were already imported.
 }
 
 // replan lists the source and the destination and updates im.plan.
@@ -211,7 +212,7 @@ func checkDiskSpace(dir string, need int64) error {
 // plan can use the block's own inputs, or the larger block that it has since been compacted into.
 func (im *importer) importAll(ctx context.Context) (err error) {
 	cache := &blockCache{
-		source: im.Source, dir: im.workDir, labels: im.Labels, showProgress: im.progress.show,
+		source: im.Source, dir: im.workDir, labels: im.Labels, showProgress: im.showProgress,
 		blocks: map[ulid.ULID]*cacheEntry{}, keepOutOfRange: im.KeepOutOfRange, diverted: &im.diverted,
 	}
 	defer func() { err = errors.Join(err, cache.reset(nil)) }()
@@ -226,7 +227,6 @@ func (im *importer) importAll(ctx context.Context) (err error) {
 		if err := im.replan(ctx); err != nil {
 			return err
 		}
-		im.progress.replan(im.plan)
 	}
 }
 
@@ -269,6 +269,7 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 }
 
 func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
+	defer im.showProgress("finished " + cliutil.Day(d.from))
 	im.mu.Lock()
 	defer im.mu.Unlock()
 	im.finishedDays[d.from] = true
@@ -278,7 +279,7 @@ func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
 	if m.Samples > 0 {
 		im.uploaded, im.uploadedDays = append(im.uploaded, m), append(im.uploadedDays, d)
 	}
-	im.progress.finishDay(d, m)
+	im.finishedBytes += d.bytes
 }
 
 func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) error {
@@ -287,7 +288,7 @@ func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) e
 			return err
 		}
 	}
-	im.progress.show(fmt.Sprintf("uploading %s (%s)", cliutil.Day(m.From), cliutil.Bytes(m.Bytes())))
+	im.showProgress(fmt.Sprintf("uploading %s (%s)", cliutil.Day(m.From), cliutil.Bytes(m.Bytes())))
 	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(m.Bytes()), catalog.MaxUploadDuration))
 	defer cancel()
 	for _, file := range m.Files() {
@@ -332,7 +333,7 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 		in.Sources = append(in.Sources, r.ID)
 	}
 	inputs := cliutil.Plural(len(in.TSDBBlocks), "block")
-	im.progress.show(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))
+	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))
 	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
 	if bucket.Classify(err) != bucket.Transient {
 		return nil, series.Errorf(series.Corrupt, "%w", err)

@@ -37,14 +37,33 @@ func (im *importer) printPlan() {
 	im.printOverridden("would override", im.plan.days)
 }
 
-func (im *importer) printSummary() {
-	maxSeries := 0
-	var samples, bytes int64
+// uploadTotals returns the size of the uploaded blocks, and the most series that one of them has.
+func (im *importer) uploadTotals() (samples, bytes int64, maxSeries int) {
 	for _, m := range im.uploaded {
 		maxSeries = max(maxSeries, m.Series)
 		samples += m.Samples
 		bytes += m.Bytes()
 	}
+	return samples, bytes, maxSeries
+}
+
+func (im *importer) showProgress(status string) {
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	totalDays, totalBytes := len(im.finishedDays), im.finishedBytes
+	for _, d := range im.plan.days {
+		if !im.finishedDays[d.from] {
+			totalDays++
+			totalBytes += d.bytes
+		}
+	}
+	samples, bytes, _ := im.uploadTotals()
+	im.progress.Show(fmt.Sprintf("%d of %d days, %s samples, %s%s; %s", len(im.finishedDays), totalDays,
+		cliutil.Count(samples), cliutil.Bytes(bytes), im.progress.ETA(im.finishedBytes, totalBytes), status))
+}
+
+func (im *importer) printSummary() {
+	samples, bytes, maxSeries := im.uploadTotals()
 	im.printf("imported %s into tenant %s in %s: %d samples, %s, up to %d series per day",
 		cliutil.Plural(len(im.uploaded), "day"), im.Tenant, location(im.Bucket),
 		samples, cliutil.Bytes(bytes), maxSeries)
