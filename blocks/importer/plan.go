@@ -160,26 +160,15 @@ func (d dayPlan) timeRange() block.TimeRange { return block.TimeRange{From: d.fr
 
 // peakDiskUsage estimates the scratch space in bytes for the days in progress and, if download is set, their inputs.
 func (p *plan) peakDiskUsage(download bool, concurrency int) (peak int64) {
-	type use struct{ first, last int } // Indexes into p.days.
-	uses := map[*sourceBlock]use{}
-	for i, d := range p.days {
-		for _, b := range d.blocks {
-			u, ok := uses[b]
-			if !ok {
-				u.first = i
-			}
-			uses[b] = use{u.first, i}
-		}
-	}
 	for i := range p.days {
-		end := min(i+concurrency, len(p.days))
-		need := int64(0)
-		for _, d := range p.days[i:end] {
+		need, counted := int64(0), map[*sourceBlock]bool{}
+		for _, d := range p.days[i:min(i+concurrency, len(p.days))] {
 			need += d.bytes // Upper bound: Parquet output is smaller.
-		}
-		for b, u := range uses {
-			if download && u.first < end && u.last >= i {
-				need += b.bytes
+			for _, b := range d.blocks {
+				if download && !counted[b] {
+					counted[b] = true
+					need += b.bytes
+				}
 			}
 		}
 		peak = max(peak, need)
