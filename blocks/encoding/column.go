@@ -1,6 +1,7 @@
 package encoding
 
 import (
+	"cmp"
 	"encoding/binary"
 	"hash/crc32"
 	"math/bits"
@@ -60,11 +61,12 @@ type chunkWriter struct {
 	dictionary []byte                // The dictionary page, if any.
 	data       []byte                // The data pages.
 	pages      []format.PageLocation // Offsets are relative to data.
+	err        error                 // The first failure to encode a page header. writeTo passes it on.
 }
 
-func (c *chunkWriter) addPage(p *encodedPage, encoding format.Encoding, rows int) (err error) {
+func (c *chunkWriter) addPage(p *encodedPage, encoding format.Encoding, rows int) {
 	start := len(c.data)
-	c.data, err = c.appendPage(c.data, p, encoding, format.PageHeader{
+	c.data = c.appendPage(c.data, p, encoding, format.PageHeader{
 		Type: format.DataPage,
 		DataPageHeader: thrift.New(format.DataPageHeader{ // Required columns store no levels.
 			NumValues: int32(rows), Encoding: encoding,
@@ -75,36 +77,36 @@ func (c *chunkWriter) addPage(p *encodedPage, encoding format.Encoding, rows int
 		Offset: int64(start), CompressedPageSize: int32(len(c.data) - start), FirstRowIndex: c.meta.NumValues,
 	})
 	c.meta.NumValues += int64(rows)
-	return err
 }
 
 // setDictionary sets the dictionary to n PLAIN-encoded entries.
-func (c *chunkWriter) setDictionary(entries []byte, n int) (err error) {
+func (c *chunkWriter) setDictionary(entries []byte, n int) {
 	p := encodedPage{raw: entries}
 	p.compress()
-	c.dictionary, err = c.appendPage(nil, &p, format.Plain, format.PageHeader{
+	c.dictionary = c.appendPage(nil, &p, format.Plain, format.PageHeader{
 		Type:                 format.DictionaryPage,
 		DictionaryPageHeader: thrift.New(format.DictionaryPageHeader{NumValues: int32(n), Encoding: format.Plain}),
 	})
-	return err
 }
 
 func (c *chunkWriter) appendPage(
 	dst []byte, p *encodedPage, encoding format.Encoding, header format.PageHeader,
-) ([]byte, error) {
+) []byte {
 	header.UncompressedPageSize, header.CompressedPageSize = int32(len(p.raw)), int32(len(p.compressed))
 	header.CRC = int32(crc32.ChecksumIEEE(p.compressed))
 	encoded, err := thrift.Marshal(new(thrift.CompactProtocol), &header)
+	c.err = cmp.Or(c.err, err)
 	if !slices.Contains(c.meta.Encoding, encoding) {
 		c.meta.Encoding = append(c.meta.Encoding, encoding)
 	}
 	c.meta.TotalUncompressedSize += int64(len(encoded) + len(p.raw))
 	c.meta.TotalCompressedSize += int64(len(encoded) + len(p.compressed))
-	return append(append(dst, encoded...), p.compressed...), err
+	return append(append(dst, encoded...), p.compressed...)
 }
 
 // writeTo writes the column chunk, returns its metadata and page locations, and resets c for the next row group.
 func (c *chunkWriter) writeTo(out *countingWriter) (format.ColumnMetaData, []format.PageLocation) {
+	out.err = cmp.Or(out.err, c.err)
 	meta, pages := c.meta, c.pages
 	meta.Type = c.element.Type.V
 	meta.PathInSchema = []string{c.element.Name}
@@ -159,7 +161,7 @@ func (w *keyWriter) write(key string, rows int) {
 }
 
 // endChunk completes the column chunk's page, dictionary and statistics.
-func (w *keyWriter) endChunk() error {
+func (w *keyWriter) endChunk() {
 	width := max(1, bits.Len(uint(len(w.lookup)-1)))
 	p, rows := encodedPage{raw: []byte{byte(width)}}, 0
 	for _, run := range w.runs {
@@ -168,12 +170,10 @@ func (w *keyWriter) endChunk() error {
 	}
 	p.compress()
 	w.meta.Statistics = format.Statistics{MinValue: []byte(w.min), MaxValue: []byte(w.max)}
-	if err := w.setDictionary(w.entries, len(w.lookup)); err != nil {
-		return err
-	}
+	w.setDictionary(w.entries, len(w.lookup))
 	clear(w.lookup)
 	w.entries, w.runs = w.entries[:0], w.runs[:0]
-	return w.addPage(&p, format.RLEDictionary, rows)
+	w.addPage(&p, format.RLEDictionary, rows)
 }
 
 // bytesWriter writes the column of native histogram chunks.
@@ -183,21 +183,19 @@ type bytesWriter struct {
 	rows int // Rows in page.
 }
 
-func (w *bytesWriter) write(value []byte) error {
+func (w *bytesWriter) write(value []byte) {
 	const pageSize = 128 << 10
 	w.page.raw = append(binary.LittleEndian.AppendUint32(w.page.raw, uint32(len(value))), value...)
-	if w.rows++; len(w.page.raw) < pageSize {
-		return nil
+	if w.rows++; len(w.page.raw) >= pageSize {
+		w.flushPage()
 	}
-	return w.flushPage()
 }
 
-func (w *bytesWriter) flushPage() error {
+func (w *bytesWriter) flushPage() {
 	if w.rows == 0 {
-		return nil
+		return
 	}
 	w.page.compress()
-	err := w.addPage(&w.page, format.Plain, w.rows)
+	w.addPage(&w.page, format.Plain, w.rows)
 	w.page.raw, w.rows = w.page.raw[:0], 0
-	return err
 }

@@ -95,24 +95,21 @@ func newNumericWriter(c Column, scale int, effort *int) *numericWriter {
 	return w
 }
 
-func (w *numericWriter) write(values []int64) error {
+func (w *numericWriter) write(values []int64) {
 	for len(values) > 0 {
 		n := min(len(values), w.pageRows-len(w.values))
 		if w.values, values = append(w.values, values[:n]...), values[n:]; len(w.values) == w.pageRows {
-			if err := w.flushPage(); err != nil {
-				return err
-			}
+			w.flushPage()
 		}
 	}
-	return nil
 }
 
 // endMetric ends the page, so that the next metric gets its own layout and compression statistics. A page with little
 // in it stays open, because that gains less than another page costs.
-func (w *numericWriter) endMetric() error {
+func (w *numericWriter) endMetric() {
 	const minRows, minChanges = 4096, 512
 	if w.pageRows == timePageRows {
-		return nil
+		return
 	}
 	changes := 0
 	for i := 1; i < len(w.values); i++ {
@@ -120,30 +117,26 @@ func (w *numericWriter) endMetric() error {
 			changes++
 		}
 	}
-	if len(w.values) < minRows && changes < minChanges {
-		w.untilTrial = 0
-		return nil
+	if len(w.values) >= minRows || changes >= minChanges {
+		w.flushPage()
 	}
-	err := w.flushPage()
 	w.untilTrial = 0
-	return err
 }
 
 // endChunk completes the column chunk's pages and dictionary.
-func (w *numericWriter) endChunk() error {
-	if err := w.flushPage(); err != nil || len(w.entries) == 0 {
-		return err
+func (w *numericWriter) endChunk() {
+	w.flushPage()
+	if len(w.entries) > 0 {
+		w.setDictionary(appendBytes(nil, w.entries, 8), len(w.entries))
+		w.truncateDictionary(0)
 	}
-	err := w.setDictionary(appendBytes(nil, w.entries, 8), len(w.entries))
-	w.truncateDictionary(0)
-	return err
 }
 
 // flushPage writes the buffered rows. To save CPU time, it keeps the previous layout while the pages stay within a
 // factor of two in size.
-func (w *numericWriter) flushPage() error {
+func (w *numericWriter) flushPage() {
 	if len(w.values) == 0 {
-		return nil
+		return
 	}
 	entries := len(w.entries)
 	w.untilTrial--
@@ -156,9 +149,8 @@ func (w *numericWriter) flushPage() error {
 		*w.effort -= len(w.best.compressed)
 		w.best.recompress()
 	}
-	err := w.addPage(&w.best, w.layout.encoding(), len(w.values))
+	w.addPage(&w.best, w.layout.encoding(), len(w.values))
 	w.values = w.values[:0]
-	return err
 }
 
 // runTrial encodes the page in every layout and leaves the best result in w.best.

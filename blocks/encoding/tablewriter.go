@@ -3,7 +3,6 @@ package encoding
 import (
 	"cmp"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -122,9 +121,9 @@ func (w *tableWriter) endGroup() error {
 	schema := tableSchema()
 	chunks := [...]chunkWriter{{element: schema[1]}, {element: schema[4]}, {element: schema[5]}}
 	w.ids.compress()
-	err := errors.Join(chunks[idColumn].addPage(&w.ids, format.Plain, w.rows),
-		w.names.encode(&chunks[nameColumn], levels, len(w.definitions)),
-		w.values.encode(&chunks[valueColumn], levels, len(w.definitions)))
+	chunks[idColumn].addPage(&w.ids, format.Plain, w.rows)
+	w.names.encode(&chunks[nameColumn], levels, len(w.definitions))
+	w.values.encode(&chunks[valueColumn], levels, len(w.definitions))
 	group := format.RowGroup{NumRows: int64(w.rows), FileOffset: w.out.n}
 	for i := range chunks {
 		meta, _ := chunks[i].writeTo(&w.out)
@@ -136,7 +135,7 @@ func (w *tableWriter) endGroup() error {
 	}
 	w.meta.RowGroups, w.meta.NumRows = append(w.meta.RowGroups, group), w.meta.NumRows+group.NumRows
 	*w = tableWriter{out: w.out, index: w.index, meta: w.meta}
-	return err
+	return w.out.err
 }
 
 // labelsKey is the Parquet metadata key of a series table's directory.
@@ -185,7 +184,7 @@ func (c *dictionaryColumn) add(s string) {
 
 // encode writes the dictionary and a page that starts with n encoded levels. Indexes take whole bytes: adjacent rows
 // share most of their labels, but zstd finds those repetitions only if they are byte-aligned.
-func (c *dictionaryColumn) encode(dst *chunkWriter, levels []byte, n int) error {
+func (c *dictionaryColumn) encode(dst *chunkWriter, levels []byte, n int) {
 	width, rows := max(1, byteWidth(uint64(len(c.lookup)))), len(c.indexes)
 	p := encodedPage{raw: slices.Clip(levels)}
 	if rows == 0 {
@@ -195,5 +194,6 @@ func (c *dictionaryColumn) encode(dst *chunkWriter, levels []byte, n int) error 
 		p.raw = appendBytes(appendIndexHeader(p.raw, width, int64(rows)), padded, width)
 	}
 	p.compress()
-	return errors.Join(dst.setDictionary(c.entries, len(c.lookup)), dst.addPage(&p, format.RLEDictionary, n))
+	dst.setDictionary(c.entries, len(c.lookup))
+	dst.addPage(&p, format.RLEDictionary, n)
 }

@@ -105,9 +105,7 @@ func (w *Writer) End() error {
 	section.bytes += int64(len(w.blobs.data) - before)
 	w.runs = nil
 	for _, c := range w.numbers {
-		if err := c.endMetric(); err != nil {
-			return err
-		}
+		c.endMetric()
 	}
 	size := 0
 	for _, c := range w.columns {
@@ -146,9 +144,7 @@ func (w *Writer) WriteChunk(id ID, row uint32, from, to int64, chunk []byte) err
 		w.runs = append(w.runs, Run{row, 1, from, to})
 	}
 	w.directory.checksum.addChunk(chunk)
-	if err := w.chunks.write(chunk); err != nil {
-		return err
-	}
+	w.chunks.write(chunk)
 	return w.writeRows(id, [][]int64{{from}})
 }
 
@@ -158,9 +154,7 @@ func (w *Writer) writeRows(id ID, data [][]int64) error {
 	w.metrics.write(w.section().metric, len(times))
 	w.series.write(string(key[:]), len(times))
 	for i, c := range w.numbers {
-		if err := c.write(data[i][:len(times)]); err != nil {
-			return err
-		}
+		c.write(data[i][:len(times)])
 	}
 	w.minTime, w.maxTime = min(w.minTime, times[0]), max(w.maxTime, times[len(times)-1])
 	w.section().rows += int64(len(times))
@@ -176,12 +170,13 @@ func (w *Writer) endGroup() error {
 	if w.groupRows() == 0 {
 		return nil
 	}
-	err := errors.Join(w.metrics.endChunk(), w.series.endChunk())
+	w.metrics.endChunk()
+	w.series.endChunk()
 	for _, c := range w.numbers {
-		err = errors.Join(err, c.endChunk())
+		c.endChunk()
 	}
 	if w.chunks != nil {
-		err = errors.Join(err, w.chunks.flushPage())
+		w.chunks.flushPage()
 	}
 	w.numbers[0].meta.Statistics = format.Statistics{
 		MinValue: binary.LittleEndian.AppendUint64(nil, uint64(w.minTime)),
@@ -197,7 +192,7 @@ func (w *Writer) endGroup() error {
 	}
 	w.meta.RowGroups, w.meta.NumRows = append(w.meta.RowGroups, group), w.rows
 	w.minTime, w.maxTime = math.MaxInt64, math.MinInt64
-	return cmp.Or(err, w.out.err)
+	return w.out.err
 }
 
 // attribute divides each page of a column chunk among the sections that have rows in it.
