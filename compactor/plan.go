@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // mergeJob merges the raw blocks in a time range.
@@ -49,15 +50,10 @@ func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now tim
 
 // planOpenDay returns a job for each range that has several blocks, newest first. blocks must be sorted by time.
 func planOpenDay(blocks []*block.Manifest, cfg Config, now time.Time) (jobs []mergeJob) {
-	for len(blocks) > 0 {
-		n := 1
-		for n < len(blocks) && blocks[n].TimeRange() == blocks[0].TimeRange() {
-			n++
+	for same := range source.Runs(blocks, (*block.Manifest).TimeRange) {
+		if len(same) > 1 && waitElapsed(same, cfg, now) {
+			jobs = append(jobs, mergeJob{same[0].TimeRange(), same})
 		}
-		if n > 1 && waitElapsed(blocks[:n], cfg, now) {
-			jobs = append(jobs, mergeJob{blocks[0].TimeRange(), blocks[:n]})
-		}
-		blocks = blocks[n:]
 	}
 	slices.Reverse(jobs)
 	return jobs

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"iter"
 	"math"
 	"slices"
 
@@ -16,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // inputSeries identifies a series in one input block.
@@ -35,7 +35,7 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 		return err
 	}
 	sections := sectionWriter{w: w, metric: metric}
-	for copies := range runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
+	for copies := range source.Runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
 		seriesScale, err := w.mergeAtBestScale(metric, copies, scale)
 		if err != nil {
 			return err
@@ -45,21 +45,6 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 		}
 	}
 	return sections.end()
-}
-
-// runs yields the maximal subslices of s whose elements have the same key.
-func runs[T any, K comparable](s []T, key func(T) K) iter.Seq[[]T] {
-	return func(yield func([]T) bool) {
-		for start, end := 0, 1; start < len(s); end++ {
-			if end < len(s) && key(s[end]) == key(s[start]) {
-				continue
-			}
-			if !yield(s[start:end]) {
-				return
-			}
-			start = end
-		}
-	}
 }
 
 // find returns a metric's series from all inputs, sorted by ID, HA replica and input.
@@ -132,7 +117,7 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 		from, to = dedup.ReadRange(from, to, w.in.Now)
 	}
 	haReplicas := make([]dedup.Replica, 0, 2)
-	for run := range runs(copies, func(s inputSeries) int32 { return s.haReplica }) {
+	for run := range source.Runs(copies, func(s inputSeries) int32 { return s.haReplica }) {
 		var all []replicas.Chunk
 		for _, s := range run {
 			var err error

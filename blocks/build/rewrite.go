@@ -167,8 +167,6 @@ type inputRange struct {
 	cursor   *scan.Cursor
 }
 
-func (r inputRange) hasHistograms() bool { return r.fragment.Scale == encoding.ChunkScale }
-
 func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	var ranges []inputRange
 	for i, b := range w.in.Blocks {
@@ -190,28 +188,16 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 		}
 	}
 	slices.SortStableFunc(ranges, func(a, b inputRange) int { return a.ID.Compare(b.ID) })
-	if len(w.manifest.Days) == 0 {
-		ranges = firstVersions(ranges)
-	}
 	sections := sectionWriter{w: w.writer, metric: metric}
-	for run := range runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
+	for run := range source.Runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
+		if first := run[0].input; len(w.manifest.Days) == 0 { // The inputs are versions of one day.
+			run = slices.DeleteFunc(run, func(r inputRange) bool { return r.input != first })
+		}
 		if err := errors.Join(w.writeSeries(&sections, run), ctx.Err()); err != nil {
 			return err
 		}
 	}
 	return errors.Join(sections.end(), ctx.Err())
-}
-
-// firstVersions keeps only the ranges of each series' first input. ranges must be sorted by series and input.
-func firstVersions(ranges []inputRange) (kept []inputRange) {
-	for run := range runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
-		for _, r := range run {
-			if r.input == run[0].input {
-				kept = append(kept, r)
-			}
-		}
-	}
-	return kept
 }
 
 func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) error {
@@ -224,7 +210,7 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) err
 			return err
 		}
 		if buf.kind.RowType == encoding.AggregateRows {
-			for _, n := range buf.counts() {
+			for _, n := range buf.columns[slices.Index(buf.kind.Columns(), encoding.Count)] {
 				w.manifest.Samples += n
 			}
 		}
@@ -239,7 +225,7 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) err
 func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err error) {
 	for _, r := range ranges {
 		var points []downsample.Point
-		if r.hasHistograms() {
+		if r.cursor.HasHistograms() {
 			points, err = r.cursor.Histograms(*r.Ref, nil)
 		} else {
 			err = r.cursor.Rows(*r.Ref, w.buffer(r.fragment.Kind).columns)
@@ -257,15 +243,7 @@ func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err e
 func (w *rewriter) buffer(kind encoding.Kind) *rowBuffer {
 	i := slices.IndexFunc(w.buffers, func(buf *rowBuffer) bool { return buf.kind == kind })
 	if i < 0 {
-		i, w.buffers = len(w.buffers), append(w.buffers, newRowBuffer(kind))
+		i, w.buffers = len(w.buffers), append(w.buffers, &rowBuffer{kind, make([][]int64, len(kind.Columns()))})
 	}
 	return w.buffers[i]
-}
-
-func newRowBuffer(kind encoding.Kind) *rowBuffer {
-	return &rowBuffer{kind, make([][]int64, len(kind.Columns()))}
-}
-
-func (buf *rowBuffer) counts() []int64 {
-	return buf.columns[slices.Index(buf.kind.Columns(), encoding.Count)]
 }

@@ -61,13 +61,7 @@ func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*l
 	r.tables = tables
 	// A series is in several files if some of its values do not fit its scale.
 	slices.SortStableFunc(all, func(a, b seriesRows) int { return a.ID.Compare(b.ID) })
-	for len(all) > 0 {
-		n := 1
-		for n < len(all) && all[n].ID == all[0].ID {
-			n++
-		}
-		r.series, all = append(r.series, all[:n]), all[n:]
-	}
+	r.series = slices.AppendSeq(r.series, source.Runs(all, func(r seriesRows) encoding.ID { return r.ID }))
 	return nil
 }
 

@@ -9,6 +9,7 @@ package source
 
 import (
 	"context"
+	"iter"
 	"math"
 	"slices"
 
@@ -150,6 +151,21 @@ func Union(lists ...[]string) []string {
 	all := slices.Concat(lists...)
 	slices.Sort(all)
 	return slices.Compact(all)
+}
+
+// Runs yields the maximal subslices of s whose elements have the same key.
+func Runs[T any, K comparable](s []T, key func(T) K) iter.Seq[[]T] {
+	return func(yield func([]T) bool) {
+		for start, end := 0, 1; start < len(s); end++ {
+			if end < len(s) && key(s[end]) == key(s[start]) {
+				continue
+			}
+			if !yield(s[start:end]) {
+				return
+			}
+			start = end
+		}
+	}
 }
 
 // Truncate returns at most limit values. Zero means no limit.
