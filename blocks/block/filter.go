@@ -126,7 +126,7 @@ func (m *Manifest) Without(filters ...Filter) *Manifest {
 	if len(view.Expired) == len(m.Expired) {
 		return m
 	}
-	return view.withoutMetrics(func(metric string) bool { return !view.MayContain(MetricSelector(metric)) })
+	return view.WithoutMetrics(func(metric string) bool { return !view.MayContain(MetricSelector(metric)) })
 }
 
 // UnionFilters returns a copy of filters, extended by the non-empty filters in extra that it does not already contain.

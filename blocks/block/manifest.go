@@ -314,8 +314,7 @@ func (m *Manifest) Deduplicated(replicaLabels []string) bool {
 // HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.
 func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {
 	return slices.ContainsFunc(replicaLabels, func(name string) bool {
-		_, present := slices.BinarySearch(m.Labels, name)
-		return present && !slices.Contains(m.SingleReplicaLabels, name)
+		return Contains(m.Labels, name) && !slices.Contains(m.SingleReplicaLabels, name)
 	})
 }
 

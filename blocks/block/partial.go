@@ -12,11 +12,14 @@ func (m *Manifest) Partial() bool { return m.OmittedBytes > 0 }
 
 // HasMetric reports whether the block stores a metric.
 func (m *Manifest) HasMetric(metric string) bool {
-	contains := func(names []string) bool {
-		_, ok := slices.BinarySearch(names, metric)
-		return ok
-	}
-	return !contains(m.Omitted) && slices.ContainsFunc(m.Data, func(f File) bool { return contains(f.Metrics) })
+	return !Contains(m.Omitted, metric) &&
+		slices.ContainsFunc(m.Data, func(f File) bool { return Contains(f.Metrics, metric) })
+}
+
+// Contains reports whether a sorted list of names has the given one.
+func Contains(sorted []string, name string) bool {
+	_, ok := slices.BinarySearch(sorted, name)
+	return ok
 }
 
 // Omits reports whether m is partial and lacks a matching metric that one of the raw blocks for its day has.
@@ -33,13 +36,11 @@ func (m *Manifest) Omits(raw []*Manifest, matchers []*labels.Matcher) bool {
 
 // OnlyMetrics returns a copy of m that hides all metrics but the given sorted ones. It is only for reading.
 func (m *Manifest) OnlyMetrics(metrics []string) *Manifest {
-	return m.withoutMetrics(func(metric string) bool {
-		_, ok := slices.BinarySearch(metrics, metric)
-		return !ok
-	})
+	return m.WithoutMetrics(func(metric string) bool { return !Contains(metrics, metric) })
 }
 
-func (m *Manifest) withoutMetrics(hide func(metric string) bool) *Manifest {
+// WithoutMetrics is like OnlyMetrics, but hides the metrics for which hide returns true.
+func (m *Manifest) WithoutMetrics(hide func(metric string) bool) *Manifest {
 	view := *m
 	view.Data = nil
 	for _, f := range m.Data {
@@ -53,5 +54,5 @@ func (m *Manifest) withoutMetrics(hide func(metric string) bool) *Manifest {
 // ExpiredIn returns a view of a downsampled block with only the metrics of which raw may lack series. For the others,
 // raw is complete, so a series that it does not have has been removed by a backfill of rules.
 func (m *Manifest) ExpiredIn(raw *Manifest) *Manifest {
-	return m.withoutMetrics(func(metric string) bool { return len(raw.Missing(MetricSelector(metric))) == 0 })
+	return m.WithoutMetrics(func(metric string) bool { return len(raw.Missing(MetricSelector(metric))) == 0 })
 }

@@ -197,10 +197,7 @@ func downsampleSubset(
 func downsampleWithout(
 	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted []string, omittedBytes int64,
 ) (*block.Manifest, error) {
-	b.Manifest = b.OnlyMetrics(slices.DeleteFunc(b.MetricNames(), func(metric string) bool {
-		_, ok := slices.BinarySearch(omitted, metric)
-		return ok
-	}))
+	b.Manifest = b.WithoutMetrics(func(metric string) bool { return block.Contains(omitted, metric) })
 	b.OmittedBytes = omittedBytes
 	m, err := PlanDownsample(b, res).write(ctx, out)
 	if err == nil && b.NumShards() > 1 {

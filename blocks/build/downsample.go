@@ -1,6 +1,7 @@
 package build
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -105,45 +106,38 @@ func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
 	)
 }
 
+// each selects a metric, and calls f with the index, ID and series table row of each series that is not skipped.
+func (b *rawBlockInput) each(ctx context.Context, metric string, f func(int, encoding.ID, uint32) error) error {
+	err := b.series.Select(ctx, metric)
+	b.numSeries = b.series.Len()
+	for i := 0; i < b.numSeries && err == nil; i += 1 + b.skip {
+		id, row := b.series.At(i)
+		err = cmp.Or(f(i, id, row), ctx.Err())
+	}
+	return err
+}
+
 func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error) {
-	if _, ok := slices.BinarySearch(b.histograms, metric); ok {
+	if block.Contains(b.histograms, metric) {
 		return false, nil
 	}
-	if err := b.series.Select(ctx, metric); err != nil {
-		return false, err
-	}
-	b.numSeries = b.series.Len()
-	for i := 0; i < b.series.Len(); i += 1 + b.skip {
-		id, row := b.series.At(i)
+	return true, b.each(ctx, metric, func(i int, id encoding.ID, row uint32) error {
 		if err := b.series.Samples(i, &b.samples); err != nil {
-			return false, err
+			return err
 		}
-		if err := f(id, row, &b.samples); err != nil {
-			return false, err
-		}
-	}
-	return true, ctx.Err()
+		return f(id, row, &b.samples)
+	})
 }
 
 func (b *rawBlockInput) eachHistogram(ctx context.Context, metric string, f pointsFunc) error {
-	err := b.series.Select(ctx, metric)
-	if err != nil {
-		return err
-	}
 	var points []downsample.Point
-	b.numSeries = b.series.Len()
-	for i := 0; i < b.series.Len(); i += 1 + b.skip {
-		id, row := b.series.At(i)
+	return b.each(ctx, metric, func(i int, id encoding.ID, row uint32) (err error) {
 		it := replicas.Merge(b.series.Chunks(i), b.From, b.To-1).Iterator(nil)
-		points, err = downsample.AppendPoints(points[:0], it, b.From, b.To-1)
-		if err == nil {
-			err = f(id, row, points)
-		}
-		if err = errors.Join(err, ctx.Err()); err != nil {
+		if points, err = downsample.AppendPoints(points[:0], it, b.From, b.To-1); err != nil {
 			return err
 		}
-	}
-	return nil
+		return f(id, row, points)
+	})
 }
 
 type downsampleWriter struct {

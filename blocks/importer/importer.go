@@ -179,10 +179,7 @@ func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest
 		return nil, err
 	}
 	slices.Sort(objects)
-	isMissing := func(name string) bool {
-		_, found := slices.BinarySearch(objects, name)
-		return !found
-	}
+	isMissing := func(name string) bool { return !block.Contains(objects, name) }
 	return slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
 		return slices.ContainsFunc(m.Objects(im.Tenant), isMissing)
 	}), nil
