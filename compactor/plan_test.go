@@ -49,7 +49,7 @@ func parseBlock(t *testing.T, line string) *block.Manifest {
 	_, err := fmt.Sscanf(line, "%s [%d,%d) created=%g", &sources, &from, &to, &created)
 	require.NoError(t, err, line)
 
-	m := &block.Manifest{From: from * hour, To: to * hour, Samples: 100}
+	m := &block.Manifest{From: from * hour, To: to * hour, Shard: block.Shard{Samples: 100}}
 	for name := range strings.SplitSeq(sources, "+") {
 		id := ulid.MustNew(uint64(created*float64(hour)), nil)
 		copy(id[6:], name)

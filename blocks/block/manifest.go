@@ -72,15 +72,10 @@ type Manifest struct {
 	Days     []*Manifest `json:"days,omitempty"`
 	Revision int         `json:"revision,omitempty"`
 
-	Series    int   `json:"series,omitzero"`     // Distinct combinations of metric name and label set.
-	LabelSets int   `json:"label_sets,omitzero"` // Rows of the series table.
-	Samples   int64 `json:"samples,omitzero"`    // Raw samples stored or represented.
-	// LargeMetrics holds the sample counts of a raw block's largest metrics, by which queries estimate their cost.
-	LargeMetrics map[string]int64 `json:"large_metrics,omitempty"`
-	// A block has either one SeriesTable or several Shards; see SplitShards.
-	SeriesTable File    `json:"series_table,omitzero"`
-	Shards      []Shard `json:"shards,omitempty"`
-	Data        []File  `json:"data,omitzero"` // Sorted by File.Shard.
+	// Shard holds the totals of the block. A block has either one SeriesTable or several Shards; see SplitShards.
+	Shard
+	Shards []Shard `json:"shards,omitempty"`
+	Data   []File  `json:"data,omitzero"` // Sorted by File.Shard.
 
 	// Damage is set if the manifest's object is missing or corrupt, so that it was read from its backup.
 	Damage error `json:"-"`

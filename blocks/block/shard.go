@@ -12,13 +12,14 @@ import (
 // INVARIANT: the IDs of a sharded block omit no shard label (see encoding.IsShardLabel), so a series' shard follows
 // from its stored labels.
 
-// Shard describes one shard of a block. The fields are those of Manifest.
+// Shard describes one shard of a block, or all of them together.
 type Shard struct {
-	Series       int              `json:"series,omitzero"`
-	LabelSets    int              `json:"label_sets,omitzero"`
-	Samples      int64            `json:"samples,omitzero"`
+	Series    int   `json:"series,omitzero"`     // Distinct combinations of metric name and label set.
+	LabelSets int   `json:"label_sets,omitzero"` // Rows of the series table.
+	Samples   int64 `json:"samples,omitzero"`    // Raw samples stored or represented.
+	// LargeMetrics holds the sample counts of a raw block's largest metrics, by which queries estimate their cost.
 	LargeMetrics map[string]int64 `json:"large_metrics,omitempty"`
-	SeriesTable  File             `json:"series_table"`
+	SeriesTable  File             `json:"series_table,omitzero"`
 }
 
 // NumShards returns the number of shards, which is a power of two.
@@ -39,11 +40,7 @@ func (m *Manifest) SplitShards(within encoding.Shard) (views []*Manifest) {
 		if within.Overlaps(encoding.Shard{Index: uint32(i), Count: uint32(len(m.Shards))}) {
 			view := *m
 			view.Shards = nil
-			view.Series = s.Series
-			view.LabelSets = s.LabelSets
-			view.Samples = s.Samples
-			view.LargeMetrics = s.LargeMetrics
-			view.SeriesTable = s.SeriesTable
+			view.Shard = s
 			view.Data = rest[:n:n]
 			views = append(views, &view)
 		}

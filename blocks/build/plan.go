@@ -168,11 +168,8 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 
 func joinParts(parts []*block.Manifest) *block.Manifest {
 	m := *parts[0]
-	m.Series = 0
-	m.LabelSets = 0
-	m.Samples = 0
-	m.SeriesTable, m.Data = block.File{}, nil
-	m.Kinds, m.LargeMetrics = map[string]block.AggregateKind{}, map[string]int64{}
+	m.Shard = block.Shard{LargeMetrics: map[string]int64{}}
+	m.Data, m.Kinds = nil, map[string]block.AggregateKind{}
 	for i, part := range parts {
 		m.Labels = source.Union(m.Labels, part.Labels)
 		m.ReplicaLabels = source.Union(m.ReplicaLabels, part.ReplicaLabels)
@@ -184,10 +181,7 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 		for metric, n := range part.LargeMetrics {
 			m.LargeMetrics[metric] += n
 		}
-		m.Shards = append(m.Shards, block.Shard{
-			Series: part.Series, LabelSets: part.LabelSets, Samples: part.Samples, LargeMetrics: part.LargeMetrics,
-			SeriesTable: part.SeriesTable,
-		})
+		m.Shards = append(m.Shards, part.Shard)
 		for _, f := range part.Data {
 			f.Shard = i
 			m.Data = append(m.Data, f)

@@ -26,7 +26,8 @@ func TestShardCount(t *testing.T) {
 		for i := range int64(c.inputs) {
 			start := from + 2*i%c.hours*hour
 			in.Blocks = append(in.Blocks, Block{Manifest: &block.Manifest{
-				From: start, To: start + 2*hour, Samples: c.samples, LabelSets: c.labelSets, Data: make([]block.File, 1),
+				From: start, To: start + 2*hour, Data: make([]block.File, 1),
+				Shard: block.Shard{Samples: c.samples, LabelSets: c.labelSets},
 			}})
 		}
 		require.Equal(t, c.want, PlanRaw(in).Shards, name)

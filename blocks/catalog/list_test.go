@@ -90,7 +90,8 @@ func (r *replacingBucket) Get(ctx context.Context, name string) (io.ReadCloser, 
 // If a compactor replaces a manifest after List has seen its name but before List reads it, List must start over.
 func TestListConcurrentReplacement(t *testing.T) {
 	inner := objstore.NewInMemBucket()
-	old, next := &block.Manifest{Version: 1, To: 24 * hour}, &block.Manifest{Version: 1, To: 24 * hour, Samples: 1}
+	old := &block.Manifest{Version: 1, To: 24 * hour}
+	next := &block.Manifest{Version: 1, To: 24 * hour, Shard: block.Shard{Samples: 1}}
 	if err := Publish(t.Context(), inner, "t", old); err != nil {
 		t.Fatal(err)
 	}
@@ -125,7 +126,7 @@ func TestListDuringCleanup(t *testing.T) {
 	inner := objstore.NewInMemBucket()
 	var names []string
 	for i := range int64(10) {
-		m := &block.Manifest{Version: 1, To: 24 * hour, Samples: i}
+		m := &block.Manifest{Version: 1, To: 24 * hour, Shard: block.Shard{Samples: i}}
 		if err := Publish(t.Context(), inner, "t", m); err != nil {
 			t.Fatal(err)
 		}
@@ -146,7 +147,8 @@ func TestListCorruptManifest(t *testing.T) {
 	bkt := objstore.NewInMemBucket()
 	m := &block.Manifest{
 		Version: 1, From: from, To: from + 24*hour, Sources: []ulid.ULID{{1}}, ReplicaLabels: []string{"replica"},
-		SeriesTable: block.File{Name: "a", Bytes: 7}, Data: []block.File{{Name: "b", Bytes: 9, Metrics: []string{"util"}}},
+		Shard: block.Shard{SeriesTable: block.File{Name: "a", Bytes: 7}},
+		Data:  []block.File{{Name: "b", Bytes: 9, Metrics: []string{"util"}}},
 	}
 	if err := Publish(t.Context(), bkt, "t", m); err != nil {
 		t.Fatal(err)

@@ -41,12 +41,12 @@ func TestSessionAndTenantStatus(t *testing.T) {
 
 func TestSummarizeBlocks(t *testing.T) {
 	files := block.File{Bytes: 10}
-	month := &block.Manifest{Resolution: 3_600_000, SeriesTable: files, Days: []*block.Manifest{
+	month := &block.Manifest{Resolution: 3_600_000, Shard: block.Shard{SeriesTable: files}, Days: []*block.Manifest{
 		{From: 1000, To: 2000}, {From: 2000, To: 3000},
 	}}
 	require.Equal(t,
 		[]resolutionStatus{{0, 2, 20, 4, 6}, {3600, 1, 10, 1, 3}},
 		summarizeBlocks(append(month.SplitDays(),
-			&block.Manifest{From: 5000, To: 6000, SeriesTable: files},
-			&block.Manifest{From: 4000, To: 5000, SeriesTable: files})))
+			&block.Manifest{From: 5000, To: 6000, Shard: block.Shard{SeriesTable: files}},
+			&block.Manifest{From: 4000, To: 5000, Shard: block.Shard{SeriesTable: files}})))
 }

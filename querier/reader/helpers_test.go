@@ -99,7 +99,8 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 			objects[name] = file
 			return block.File{Name: name, Bytes: int64(len(file)), MetadataChecksum: sum, Metrics: metrics}
 		}
-		m := &block.Manifest{From: from, To: to, SeriesTable: object(fmt.Sprint(d, "/table"), table.Bytes())}
+		m := &block.Manifest{From: from, To: to}
+		m.SeriesTable = object(fmt.Sprint(d, "/table"), table.Bytes())
 		m.Data = []block.File{object(fmt.Sprint(d, "/data"), file.Bytes(), "energy", "util")}
 		blocks = append(blocks, m)
 	}

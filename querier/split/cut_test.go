@@ -18,8 +18,9 @@ func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matc
 	var blocks catalog.Compacted
 	for i, n := range samples {
 		blocks.Raw = append(blocks.Raw, &block.Manifest{
-			From: int64(i) * day, To: int64(i+1) * day, Samples: 10 * n, LargeMetrics: map[string]int64{"x": n},
-			Data: []block.File{{Metrics: []string{"x", "y"}}},
+			From: int64(i) * day, To: int64(i+1) * day,
+			Shard: block.Shard{Samples: 10 * n, LargeMetrics: map[string]int64{"x": n}},
+			Data:  []block.File{{Metrics: []string{"x", "y"}}},
 		})
 	}
 	blocks.Live = blocks.Raw
