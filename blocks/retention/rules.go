@@ -6,6 +6,7 @@
 package retention
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -60,7 +61,7 @@ func parse(text string) (r Rule, pos int, err error) {
 	end := start + strings.IndexAny(text[start:]+" ", "{ \t")
 	switch name, rest := text[start:end], strings.TrimSpace(text[end:]); {
 	case strings.HasPrefix(text[end:], "{"):
-		end = selectorEnd(text, end)
+		end += cmp.Or(1+strings.LastIndex(text[end:], "}"), len(text)-end) // Periods contain no braces.
 	case strings.HasPrefix(rest, "{"):
 		return r, start, fmt.Errorf("%s is ambiguous: write %[1]s{...} for a metric; a tenant's rules go into its section "+
 			"of the limits file", name)
@@ -81,26 +82,6 @@ func parse(text string) (r Rule, pos int, err error) {
 		return r, end, errors.New(`missing raw retention period: every rule needs one, such as "raw 30d"`)
 	}
 	return r, pos, nil
-}
-
-// selectorEnd returns the offset just past the first unquoted closing brace after start, or len(text) if there is none.
-func selectorEnd(text string, start int) int {
-	quote := byte(0)
-	for i := start; i < len(text); i++ {
-		switch c := text[i]; {
-		case quote != 0 && c == '\\' && quote != '`':
-			i++
-		case quote != 0:
-			if c == quote {
-				quote = 0
-			}
-		case c == '"' || c == '\'' || c == '`':
-			quote = c
-		case c == '}':
-			return i + 1
-		}
-	}
-	return len(text)
 }
 
 // parsePeriod adds a resolution and its period, such as "1h 2y", to r.periods.
