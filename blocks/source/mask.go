@@ -1,9 +1,9 @@
 package source
 
 import (
-	"slices"
-
+	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/tombstones"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/replicas"
@@ -40,21 +40,9 @@ func (m *masked) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) 
 }
 
 func (m *masked) Iterator(chunkenc.Iterator) chunkenc.Iterator {
-	return &maskedIterator{m.all.Iterator(nil), m.deleted}
-}
-
-type maskedIterator struct {
-	chunkenc.Iterator
-	deleted []block.TimeRange
-}
-
-func (it *maskedIterator) Next() chunkenc.ValueType        { return it.skip(it.Iterator.Next()) }
-func (it *maskedIterator) Seek(t int64) chunkenc.ValueType { return it.skip(it.Iterator.Seek(t)) }
-
-func (it *maskedIterator) skip(kind chunkenc.ValueType) chunkenc.ValueType {
-	hasCurrent := func(tr block.TimeRange) bool { return tr.From <= it.AtT() && it.AtT() < tr.To }
-	for kind != chunkenc.ValNone && slices.ContainsFunc(it.deleted, hasCurrent) {
-		kind = it.Iterator.Next()
+	it := &tsdb.DeletedIterator{Iter: m.all.Iterator(nil)}
+	for _, tr := range m.deleted {
+		it.Intervals = it.Intervals.Add(tombstones.Interval{Mint: tr.From, Maxt: tr.To - 1})
 	}
-	return kind
+	return it
 }
