@@ -5,7 +5,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-func (s *syncer) registerMetrics(reg prometheus.Registerer) {
+func (s *Store) registerMetrics(reg prometheus.Registerer) {
 	factory := promauto.With(reg)
 	s.failures = factory.NewCounter(prometheus.CounterOpts{
 		Name: "varve_bucket_store_sync_failures_total",
@@ -34,5 +34,5 @@ func (s *syncer) registerMetrics(reg prometheus.Registerer) {
 	gauge("varve_bucket_store_blocks_unreadable", "Number of unreadable blocks that no other block covers.",
 		func(n float64, snap *snapshot) float64 { return n + float64(snap.numUnreadable) })
 	gauge("varve_bucket_store_sync_age_seconds", "Time since the last successful sync, for the stalest tenant.",
-		func(age float64, snap *snapshot) float64 { return max(age, s.now().Sub(snap.syncedAt).Seconds()) })
+		func(age float64, snap *snapshot) float64 { return max(age, s.opts.Now().Sub(snap.syncedAt).Seconds()) })
 }

@@ -33,12 +33,6 @@ type Options struct {
 	Now func() time.Time
 }
 
-// Store is a queryable view of the bucket. It is safe for concurrent use.
-type Store struct {
-	syncer *syncer
-	reader *scan.Reader
-}
-
 // Open returns a Store and starts its background sync. Tenants are loaded on their first query.
 func Open(cfg Config, opts Options) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
@@ -50,24 +44,27 @@ func Open(cfg Config, opts Options) (*Store, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
-	s := startSyncer(cfg, opts)
-	reader := scan.NewReader(opts.Objects, cfg.MetadataCacheBytes, s.quarantine)
+	s := &Store{cfg: cfg, opts: opts, sem: make(chan struct{}, maxConcurrentSyncs), tenants: map[string]*tenantState{}}
+	s.reader = scan.NewReader(opts.Objects, cfg.MetadataCacheBytes, s.quarantine)
 	if cfg.PageCacheBytes > 0 {
-		reader.CachePages(cfg.PageCacheBytes)
+		s.reader.CachePages(cfg.PageCacheBytes)
 	}
-	budget.ExportCache(opts.Registerer, "metadata", reader.MetadataBytes, cfg.MetadataCacheBytes)
-	budget.ExportCache(opts.Registerer, "pages", reader.PageBytes, cfg.PageCacheBytes)
-	return &Store{syncer: s, reader: reader}, nil
+	budget.ExportCache(opts.Registerer, "metadata", s.reader.MetadataBytes, cfg.MetadataCacheBytes)
+	budget.ExportCache(opts.Registerer, "pages", s.reader.PageBytes, cfg.PageCacheBytes)
+	s.registerMetrics(opts.Registerer)
+	s.ctx, s.stop = context.WithCancel(context.Background())
+	s.tasks.Go(s.syncLoop)
+	return s, nil
 }
 
 // Sync reloads the tenant's block list from the bucket immediately.
 func (s *Store) Sync(ctx context.Context, tenant string) error {
-	return s.syncer.sync(ctx, s.syncer.tenant(tenant), true)
+	return s.sync(ctx, s.tenant(tenant), true)
 }
 
 // Blocks describes the tenant's queryable raw blocks as TSDB block metadata, sorted by start time.
 func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, error) {
-	snap, err := s.syncer.get(ctx, tenant)
+	snap, err := s.get(ctx, tenant)
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +91,7 @@ type View struct{ snap *snapshot }
 
 // View returns the tenant's current blocks.
 func (s *Store) View(ctx context.Context, tenant string) (View, error) {
-	snap, err := s.syncer.get(ctx, tenant)
+	snap, err := s.get(ctx, tenant)
 	return View{snap}, err
 }
 
@@ -118,7 +115,7 @@ func (v View) DownsampledOnly(mint, maxt int64) []*block.Manifest {
 // Stored returns the tenant's raw blocks and then its downsampled blocks, each sorted by start time. visible has the
 // same blocks as queries see them. An element differs only if retention may hide series that it has yet to delete.
 func (s *Store) Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error) {
-	snap, err := s.syncer.get(ctx, tenant)
+	snap, err := s.get(ctx, tenant)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -132,7 +129,7 @@ const maxResultAge = 7 * 24 * time.Hour
 // Tombstones returns the tombstones that apply to the tenant's ingesters and overlap [mint, maxt], in Unix
 // milliseconds. It uses the current snapshot without syncing.
 func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block.Tombstone) {
-	snap := s.syncer.tenant(tenant).current.Load()
+	snap := s.tenant(tenant).current.Load()
 	if snap == nil {
 		return nil
 	}
@@ -147,9 +144,3 @@ func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block
 
 // Reader returns the store's shared block reader.
 func (s *Store) Reader() *scan.Reader { return s.reader }
-
-// Close stops all syncs and waits for them to return.
-func (s *Store) Close() error {
-	s.syncer.close()
-	return nil
-}

@@ -259,7 +259,7 @@ func TestConcurrentSyncsShareListing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 		env := newTestEnv(t, bkt, nil)
-		lock := env.store.syncer.tenant(testTenant).syncLock
+		lock := env.store.tenant(testTenant).syncLock
 		lock <- struct{}{}
 		results := make(chan error, 3)
 		for range cap(results) {
@@ -369,7 +369,7 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 		query(fmt.Sprint("unknown-", i))
 	}
 	query("unknown-999")
-	env.store.syncer.syncAll()
+	env.store.syncAll()
 	require.LessOrEqual(t, numTenants(env.store), 10)
 	require.Equal(t, 1, bkt.listings("unknown-999"))
 	require.Equal(t, 2, bkt.listings(testTenant), "want one listing for the query and one for the background sync")
@@ -377,7 +377,7 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	query("unknown-999")
 	require.Equal(t, 2, bkt.listings("unknown-999"), "a query must reload a stale block list")
 	env.advance(env.cfg.MaxSnapshotAge + time.Second)
-	env.store.syncer.syncAll()
+	env.store.syncAll()
 	require.Equal(t, 1, numTenants(env.store), "idle tenants without blocks must be evicted")
 }
 
@@ -421,9 +421,9 @@ func TestCorruptManifest(t *testing.T) {
 
 // numTenants returns the number of cached tenants.
 func numTenants(s *Store) int {
-	s.syncer.mu.Lock()
-	defer s.syncer.mu.Unlock()
-	return len(s.syncer.tenants)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.tenants)
 }
 
 func TestCacheMetrics(t *testing.T) {

@@ -3,7 +3,6 @@ package store
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -13,11 +12,11 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
@@ -65,12 +64,12 @@ func (s *snapshot) compacted(replicaLabels []string) catalog.Compacted {
 // installSnapshot determines which listed blocks queries should read, hides expired series and makes the result the
 // tenant's current snapshot. Quarantined blocks do not supersede others, so queries fall back to their inputs if those
 // still exist. The caller must hold t.mu.
-func (s *syncer) installSnapshot(t *tenantState, l listing) {
+func (s *Store) installSnapshot(t *tenantState, l listing) {
 	isCorrupt := func(m *block.Manifest) bool {
 		_, ok := t.quarantined[m.Name()]
 		return ok || m.Resolution < 0 // A negative resolution marks a corrupt downsampled manifest.
 	}
-	set, rules := catalog.NewLiveSet(l.Raw, isCorrupt), s.retention.For(t.name)
+	set, rules := catalog.NewLiveSet(l.Raw, isCorrupt), s.opts.Retention.For(t.name)
 	intact := slices.DeleteFunc(slices.Clone(l.Downsampled), isCorrupt)
 	corrupt := slices.DeleteFunc(slices.Clone(l.Downsampled), func(m *block.Manifest) bool { return !isCorrupt(m) })
 	// While backfill awaits downsampling, all raw samples of its day stay visible, so that queries can merge them.
@@ -94,13 +93,12 @@ func (s *syncer) installSnapshot(t *tenantState, l listing) {
 	t.versions.Track(items)
 }
 
-// syncer maintains the snapshots of recently queried tenants.
-type syncer struct {
+// Store is a queryable view of the bucket, with a snapshot of each recently queried tenant. It is safe for concurrent
+// use.
+type Store struct {
 	cfg         Config
-	bucket      objstore.BucketReader
-	log         *slog.Logger
-	now         func() time.Time
-	retention   retention.Func
+	opts        Options
+	reader      *scan.Reader
 	failures    prometheus.Counter
 	corruptions prometheus.Counter
 
@@ -109,25 +107,14 @@ type syncer struct {
 	tasks sync.WaitGroup // Running syncs and syncLoop.
 	sem   chan struct{}  // Limits concurrent syncs across tenants.
 
-	mu      sync.Mutex // Guards tenants, and keeps tasks from starting after close.
+	mu      sync.Mutex // Guards tenants, and keeps tasks from starting after Close.
 	tenants map[string]*tenantState
 }
 
 const maxConcurrentSyncs = 16
 
-func startSyncer(cfg Config, opts Options) *syncer {
-	s := &syncer{
-		cfg: cfg, bucket: opts.Bucket, log: opts.Logger, now: opts.Now, retention: opts.Retention,
-		sem: make(chan struct{}, maxConcurrentSyncs), tenants: map[string]*tenantState{},
-	}
-	s.registerMetrics(opts.Registerer)
-	s.ctx, s.stop = context.WithCancel(context.Background())
-	s.tasks.Go(s.syncLoop)
-	return s
-}
-
 // syncLoop syncs all tenants periodically, with 10% jitter to spread the load from multiple queriers.
-func (s *syncer) syncLoop() {
+func (s *Store) syncLoop() {
 	for {
 		select {
 		case <-s.ctx.Done():
@@ -138,11 +125,13 @@ func (s *syncer) syncLoop() {
 	}
 }
 
-func (s *syncer) close() {
+// Close stops all syncs and waits for them to return.
+func (s *Store) Close() error {
 	s.mu.Lock()
 	s.stop()
 	s.mu.Unlock()
 	s.tasks.Wait()
+	return nil
 }
 
 type tenantState struct {
@@ -171,17 +160,17 @@ const retryAfter = 5 * time.Second
 
 // get returns the tenant's snapshot, syncing first if it is missing or stale. If the sync fails, it returns the
 // previous snapshot unless that is older than MaxSnapshotAge.
-func (s *syncer) get(ctx context.Context, tenant string) (*snapshot, error) {
+func (s *Store) get(ctx context.Context, tenant string) (*snapshot, error) {
 	t := s.tenant(tenant)
 	s.applyRetention(t)
 	current := t.current.Load()
-	if current != nil && s.now().Sub(current.syncedAt) <= s.staleAfter(current) {
+	if current != nil && s.opts.Now().Sub(current.syncedAt) <= s.staleAfter(current) {
 		return current, nil
 	}
 	err := s.sync(ctx, t, false)
 	current = t.current.Load()
 	switch {
-	case err == nil, current != nil && s.now().Sub(current.syncedAt) <= s.cfg.MaxSnapshotAge:
+	case err == nil, current != nil && s.opts.Now().Sub(current.syncedAt) <= s.cfg.MaxSnapshotAge:
 		return current, nil
 	case current != nil:
 		return nil, series.Errorf(series.Unavailable,
@@ -193,10 +182,10 @@ func (s *syncer) get(ctx context.Context, tenant string) (*snapshot, error) {
 }
 
 // applyRetention derives a new snapshot from the last listing if the tenant's retention rules have changed.
-func (s *syncer) applyRetention(t *tenantState) {
+func (s *Store) applyRetention(t *tenantState) {
 	outdated := func() bool {
 		current := t.current.Load()
-		return current != nil && !current.rules.Equal(s.retention.For(t.name))
+		return current != nil && !current.rules.Equal(s.opts.Retention.For(t.name))
 	}
 	if !outdated() {
 		return
@@ -210,7 +199,7 @@ func (s *syncer) applyRetention(t *tenantState) {
 
 // staleAfter returns the age at which a query must sync snap. It is shorter for empty snapshots, which are not synced
 // in the background.
-func (s *syncer) staleAfter(snap *snapshot) time.Duration {
+func (s *Store) staleAfter(snap *snapshot) time.Duration {
 	if snap.empty() {
 		return s.cfg.SyncInterval
 	}
@@ -220,8 +209,8 @@ func (s *syncer) staleAfter(snap *snapshot) time.Duration {
 // sync updates the tenant's snapshot. It reuses a listing that started after the call and, unless force is set, the
 // result of any concurrent sync or a recent failure. If ctx is canceled, the sync continues in the background for the
 // benefit of later callers.
-func (s *syncer) sync(ctx context.Context, t *tenantState, force bool) error {
-	before, called := t.current.Load(), s.now()
+func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
+	before, called := t.current.Load(), s.opts.Now()
 	if err := acquire(ctx, t.syncLock); err != nil {
 		return err
 	}
@@ -231,7 +220,7 @@ func (s *syncer) sync(ctx context.Context, t *tenantState, force bool) error {
 	case current != before && current.syncedAt.After(called), isNew && !force:
 		<-t.syncLock
 		return nil
-	case !force && t.lastErr != nil && s.now().Sub(t.failedAt) < retryAfter:
+	case !force && t.lastErr != nil && s.opts.Now().Sub(t.failedAt) < retryAfter:
 		defer func() { <-t.syncLock }()
 		return t.lastErr
 	}
@@ -262,8 +251,8 @@ func acquire(ctx context.Context, c chan struct{}) error {
 	}
 }
 
-// start runs f in a goroutine. After close it runs f inline, where it fails fast on the canceled context.
-func (s *syncer) start(f func()) {
+// start runs f in a goroutine. After Close it runs f inline, where it fails fast on the canceled context.
+func (s *Store) start(f func()) {
 	s.mu.Lock()
 	closed := s.ctx.Err() != nil
 	if !closed {
@@ -276,7 +265,7 @@ func (s *syncer) start(f func()) {
 }
 
 // syncLocked runs one sync with a timeout and records its outcome. The caller must hold t.syncLock.
-func (s *syncer) syncLocked(t *tenantState) error {
+func (s *Store) syncLocked(t *tenantState) error {
 	ctx, cancel := context.WithTimeout(s.ctx, s.cfg.syncTimeout)
 	defer cancel()
 	err := s.loadSnapshot(ctx, t)
@@ -285,7 +274,7 @@ func (s *syncer) syncLocked(t *tenantState) error {
 		return series.Errorf(series.Unavailable, "sync block list: store is closing")
 	case err != nil:
 		s.failures.Inc()
-		t.failedAt, t.lastErr = s.now(), err
+		t.failedAt, t.lastErr = s.opts.Now(), err
 		return err
 	}
 	t.lastErr = nil
@@ -293,14 +282,14 @@ func (s *syncer) syncLocked(t *tenantState) error {
 }
 
 // loadSnapshot lists the bucket and installs a new snapshot. It never installs a partial listing.
-func (s *syncer) loadSnapshot(ctx context.Context, t *tenantState) error {
-	ctx, syncedAt := bucket.WithPass(ctx), s.now()
+func (s *Store) loadSnapshot(ctx context.Context, t *tenantState) error {
+	ctx, syncedAt := bucket.WithPass(ctx), s.opts.Now()
 	var err error
-	if t.listed, err = catalog.Load(ctx, s.bucket, t.name, t.listed); err != nil {
+	if t.listed, err = catalog.Load(ctx, s.opts.Bucket, t.name, t.listed); err != nil {
 		return err
 	}
 	if err := errors.Join(t.listed.RawDamage, t.listed.DownsampledDamage); err != nil {
-		s.log.Error("damaged manifest or tombstone", "tenant", t.name, "err", err)
+		s.opts.Logger.Error("damaged manifest or tombstone", "tenant", t.name, "err", err)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -314,16 +303,16 @@ const quarantineDuration = 15 * time.Minute
 
 // quarantine stops using a corrupt block for quarantineDuration. Queries still try to read it if no other blocks cover
 // its data.
-func (s *syncer) quarantine(tenant string, m *block.Manifest, err error) {
+func (s *Store) quarantine(tenant string, m *block.Manifest, err error) {
 	t := s.tenant(tenant)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, known := t.quarantined[m.Name()]; known {
 		return
 	}
-	t.quarantined[m.Name()] = s.now()
+	t.quarantined[m.Name()] = s.opts.Now()
 	s.corruptions.Inc()
-	s.log.Error("quarantined corrupt block", "tenant", tenant, "block", m.Name(), "err", err)
+	s.opts.Logger.Error("quarantined corrupt block", "tenant", tenant, "block", m.Name(), "err", err)
 	if last := t.current.Load(); last != nil {
 		s.installSnapshot(t, last.listing)
 	}

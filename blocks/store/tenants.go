@@ -3,7 +3,7 @@ package store
 import "time"
 
 // tenant returns the tenant's state, creating it if necessary, and marks it as used.
-func (s *syncer) tenant(name string) *tenantState {
+func (s *Store) tenant(name string) *tenantState {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.tenants[name]
@@ -14,13 +14,13 @@ func (s *syncer) tenant(name string) *tenantState {
 		t = &tenantState{name: name, syncLock: make(chan struct{}, 1), quarantined: map[string]time.Time{}}
 		s.tenants[name] = t
 	}
-	t.lastUse.Store(s.now().UnixMilli())
+	t.lastUse.Store(s.opts.Now().UnixMilli())
 	return t
 }
 
 // evictLocked drops all tenants without data or, if there are none, the least recently used one. Running queries are
 // unaffected. The caller must hold s.mu.
-func (s *syncer) evictLocked() {
+func (s *Store) evictLocked() {
 	var oldest *tenantState
 	before := len(s.tenants)
 	for name, t := range s.tenants {
@@ -41,7 +41,7 @@ const idleTimeout = time.Hour
 
 // tenantsToSync evicts idle tenants and returns the remaining non-empty ones. Empty tenants are only synced on demand,
 // so queries for nonexistent tenants cause no ongoing bucket traffic.
-func (s *syncer) tenantsToSync() []*tenantState {
+func (s *Store) tenantsToSync() []*tenantState {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var due []*tenantState
@@ -51,7 +51,7 @@ func (s *syncer) tenantsToSync() []*tenantState {
 			timeout = min(timeout, s.cfg.MaxSnapshotAge)
 		}
 		switch {
-		case s.now().Sub(time.UnixMilli(t.lastUse.Load())) > timeout:
+		case s.opts.Now().Sub(time.UnixMilli(t.lastUse.Load())) > timeout:
 			delete(s.tenants, name)
 		case !empty:
 			due = append(due, t)
@@ -60,13 +60,13 @@ func (s *syncer) tenantsToSync() []*tenantState {
 	return due
 }
 
-func (s *syncer) syncAll() {
+func (s *Store) syncAll() {
 	for _, t := range s.tenantsToSync() {
 		if s.ctx.Err() != nil {
 			return
 		}
 		if err := s.sync(s.ctx, t, true); err != nil && s.ctx.Err() == nil {
-			s.log.Warn("failed to sync block list; queries use the previous list until it is too old",
+			s.opts.Logger.Warn("failed to sync block list; queries use the previous list until it is too old",
 				"tenant", t.name, "err", err)
 		}
 	}

@@ -16,7 +16,7 @@ import (
 // Call it after adding those of the ingesters. Once raw samples have expired, any sample of a day can decide whether
 // the day is read from aggregates, so AddVersions gives all hours of such a day the same version.
 func (s *Store) AddVersions(ctx context.Context, tenant string, dst versions.Hours) error {
-	snap, err := s.syncer.get(ctx, tenant)
+	snap, err := s.get(ctx, tenant)
 	if err != nil {
 		return err
 	}
@@ -30,11 +30,11 @@ func (s *Store) AddVersions(ctx context.Context, tenant string, dst versions.Hou
 // ListVersion returns a hash of the tenant's blocks, tombstones and retention, which is the same in all processes that
 // agree on them, and the time since they were listed.
 func (s *Store) ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error) {
-	snap, err := s.syncer.get(ctx, tenant)
+	snap, err := s.get(ctx, tenant)
 	if err != nil {
 		return 0, 0, err
 	}
-	return snap.hash, s.syncer.now().Sub(snap.syncedAt), nil
+	return snap.hash, s.opts.Now().Sub(snap.syncedAt), nil
 }
 
 func hashItems(items map[versions.Item]bool) (hash uint64) {
