@@ -9,6 +9,22 @@ import (
 	"github.com/prometheus/common/model"
 )
 
+// TimeFlag is the value of a time flag, which ParseTime accepts.
+type TimeFlag string
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (f *TimeFlag) UnmarshalText(text []byte) error {
+	*f = TimeFlag(text)
+	_, err := ParseTime(string(text), time.Time{}, 0)
+	return err
+}
+
+// Millis is ParseTime for the flag.
+func (f TimeFlag) Millis(now time.Time, fallback int64) int64 {
+	ms, _ := ParseTime(string(f), now, fallback) // UnmarshalText has checked it.
+	return ms
+}
+
 // ParseTime converts the value of a time flag to Unix ms. It returns fallback if text is empty.
 func ParseTime(text string, now time.Time, fallback int64) (int64, error) {
 	switch text {

@@ -20,14 +20,14 @@ import (
 )
 
 type exportCmd struct {
-	Output     string   `arg:"" type:"path" help:"Directory for TSDB blocks, or file for the other formats (- for standard output)."`
-	Tenant     string   `required:"" placeholder:"NAME" help:"Tenant to export."`
-	MinTime    string   `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to the oldest sample."`
-	MaxTime    string   `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
-	Match      []string `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the series that match any selector."`
-	Format     string   `enum:"auto,blocks,openmetrics,parquet,csv" default:"auto" help:"Output format. One of: ${enum}. The default writes blocks unless the output ends in .parquet or .csv. Parquet and CSV are flat tables with a column per label."`
-	Resolution string   `enum:"raw,5m,1h" default:"raw" help:"Resolution of a Parquet or CSV table: a row per sample (raw), or per series and interval (5m or 1h)."`
-	Dedup      bool     `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do. Use --no-dedup to export every replica."`
+	Output     string           `arg:"" type:"path" help:"Directory for TSDB blocks, or file for the other formats (- for standard output)."`
+	Tenant     string           `required:"" placeholder:"NAME" help:"Tenant to export."`
+	MinTime    cliutil.TimeFlag `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to the oldest sample."`
+	MaxTime    cliutil.TimeFlag `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
+	Match      []string         `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the series that match any selector."`
+	Format     string           `enum:"auto,blocks,openmetrics,parquet,csv" default:"auto" help:"Output format. One of: ${enum}. The default writes blocks unless the output ends in .parquet or .csv. Parquet and CSV are flat tables with a column per label."`
+	Resolution string           `enum:"raw,5m,1h" default:"raw" help:"Resolution of a Parquet or CSV table: a row per sample (raw), or per series and interval (5m or 1h)."`
+	Dedup      bool             `default:"true" negatable:"" help:"Deduplicate HA replicas, as queries do. Use --no-dedup to export every replica."`
 
 	cli.DedupFlags
 	cli.StorageFlags
@@ -141,12 +141,8 @@ func (c *exportCmd) config(now time.Time) (cfg exporter.Config, err error) {
 	if c.Dedup {
 		cfg.ReplicaLabels = c.ReplicaLabelsOf(c.Tenant)
 	}
-	if cfg.From, err = cliutil.ParseTime(c.MinTime, now, math.MinInt64); err != nil {
-		return cfg, fmt.Errorf("--min-time: %w", err)
-	}
-	if cfg.To, err = cliutil.ParseTime(c.MaxTime, now, math.MaxInt64); err != nil {
-		return cfg, fmt.Errorf("--max-time: %w", err)
-	}
+	cfg.From = c.MinTime.Millis(now, math.MinInt64)
+	cfg.To = c.MaxTime.Millis(now, math.MaxInt64)
 	if cfg.Match, err = (promparser.Parser{}).ParseMetricSelectors(c.Match); err != nil {
 		return cfg, fmt.Errorf("--match: %w", err)
 	}

@@ -34,8 +34,8 @@ type gpuCmd struct {
 }
 
 type gpuDoctorCmd struct {
-	Time string `placeholder:"TIME" help:"Time to examine: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -30d. Defaults to now."`
-	JSON bool   `help:"Print the report as JSON."`
+	Time cliutil.TimeFlag `placeholder:"TIME" help:"Time to examine: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -30d. Defaults to now."`
+	JSON bool             `help:"Print the report as JSON."`
 
 	serverFlags
 }
@@ -46,10 +46,7 @@ It works even if the model is not recorded. It fails if the URL is not Varve's o
 }
 
 func (c *gpuDoctorCmd) Run(e cli.Env) error {
-	at, err := cliutil.ParseTime(c.Time, e.Now(), e.Now().Truncate(time.Second).UnixMilli())
-	if err != nil {
-		return fmt.Errorf("--time: %w", err)
-	}
+	at := c.Time.Millis(e.Now(), e.Now().Truncate(time.Second).UnixMilli())
 	m, err := gpu.New(gpu.DefaultConfig())
 	if err != nil {
 		return err

@@ -23,9 +23,9 @@ import (
 
 type queryCmd struct {
 	Query   string            `arg:"" help:"PromQL expression."`
-	Time    string            `xor:"start,end,step" placeholder:"TIME" help:"Time of an instant query: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to now."`
-	Start   string            `xor:"start" placeholder:"TIME" help:"Start of a range query, in the same formats."`
-	End     string            `xor:"end" placeholder:"TIME" help:"End of a range query, in the same formats. Defaults to now."`
+	Time    cliutil.TimeFlag  `xor:"start,end,step" placeholder:"TIME" help:"Time of an instant query: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to now."`
+	Start   cliutil.TimeFlag  `xor:"start" placeholder:"TIME" help:"Start of a range query, in the same formats."`
+	End     cliutil.TimeFlag  `xor:"end" placeholder:"TIME" help:"End of a range query, in the same formats. Defaults to now."`
 	Step    string            `xor:"step" placeholder:"DURATION" help:"Step of a range query, as a duration or in seconds. Defaults to a round value that gives at most 250 steps."`
 	Param   map[string]string `mapsep:"none" placeholder:"NAME=VALUE" help:"Further parameter of the HTTP API, such as dedup=false or timeout=30s. Can be repeated."`
 	NoCache bool              `help:"Bypass the results cache."`
@@ -98,11 +98,7 @@ func (c *queryCmd) request(now time.Time) (endpoint string, form url.Values, err
 	case c.End != "" || c.Step != "":
 		err = errors.New("--end and --step require --start")
 	case c.Time != "":
-		at, err := cliutil.ParseTime(c.Time, now, 0)
-		if err != nil {
-			return "", nil, fmt.Errorf("--time: %w", err)
-		}
-		form.Set("time", formatSeconds(at))
+		form.Set("time", formatSeconds(c.Time.Millis(now, 0)))
 	}
 	if c.Explain || c.Analyze {
 		endpoint = "explain"
@@ -115,19 +111,14 @@ func (c *queryCmd) request(now time.Time) (endpoint string, form url.Values, err
 }
 
 func (c *queryCmd) setRange(form url.Values, now time.Time) error {
-	start, err := cliutil.ParseTime(c.Start, now, 0)
-	if err != nil {
-		return fmt.Errorf("--start: %w", err)
-	}
-	end, err := cliutil.ParseTime(c.End, now, now.UnixMilli())
-	if err != nil {
-		return fmt.Errorf("--end: %w", err)
-	}
+	start := c.Start.Millis(now, 0)
+	end := c.End.Millis(now, now.UnixMilli())
 	interval := defaultStep(time.Duration(end-start) * time.Millisecond)
 	if text := c.Step; text != "" {
 		if _, err := strconv.ParseFloat(text, 64); err == nil {
 			text += "s"
 		}
+		var err error
 		if interval, err = cli.ParseDuration(text); err != nil {
 			return fmt.Errorf("--step: %w", err)
 		}
@@ -136,7 +127,7 @@ func (c *queryCmd) setRange(form url.Values, now time.Time) error {
 	if step <= 0 {
 		return errors.New("--step must be at least 1ms")
 	}
-	if strings.HasPrefix(c.Start, "-") {
+	if strings.HasPrefix(string(c.Start), "-") {
 		start -= start % step
 	}
 	form.Set("start", formatSeconds(start))

@@ -55,10 +55,10 @@ func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
 
 // replayFlags are shared by backtests and backfills.
 type replayFlags struct {
-	File  string `arg:"" optional:"" type:"existingfile" help:"Prometheus rule file. Can be omitted with --gpu."`
-	Start string `required:"" placeholder:"TIME" help:"Start of the time range: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -30d."`
-	End   string `placeholder:"TIME" help:"End of the time range, in the same formats. Defaults to now."`
-	GPU   bool   `name:"gpu" help:"Compute the GPU model as well, instead of reading its stored series."`
+	File  string           `arg:"" optional:"" type:"existingfile" help:"Prometheus rule file. Can be omitted with --gpu."`
+	Start cliutil.TimeFlag `required:"" placeholder:"TIME" help:"Start of the time range: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -30d."`
+	End   cliutil.TimeFlag `placeholder:"TIME" help:"End of the time range, in the same formats. Defaults to now."`
+	GPU   bool             `name:"gpu" help:"Compute the GPU model as well, instead of reading its stored series."`
 
 	serverFlags
 }
@@ -67,14 +67,8 @@ type replayFlags struct {
 func (c *replayFlags) replay(
 	e cli.Env, endpoint string, params url.Values, handle func(ruler.Event),
 ) (start, end time.Time, err error) {
-	from, err := cliutil.ParseTime(c.Start, e.Now(), 0)
-	if err != nil {
-		return start, end, fmt.Errorf("--start: %w", err)
-	}
-	to, err := cliutil.ParseTime(c.End, e.Now(), e.Now().UnixMilli())
-	if err != nil {
-		return start, end, fmt.Errorf("--end: %w", err)
-	}
+	from := c.Start.Millis(e.Now(), 0)
+	to := c.End.Millis(e.Now(), e.Now().UnixMilli())
 	start, end = time.UnixMilli(from).UTC(), time.UnixMilli(min(to, e.Now().UnixMilli())).UTC()
 	var content []byte
 	if c.File != "" {
