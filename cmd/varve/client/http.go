@@ -28,13 +28,7 @@ type serverFlags struct {
 	cliutil.ClientFlags
 }
 
-// send posts a request to an endpoint under /api/v1. The caller must close the body of the response.
-func (f *serverFlags) send(
-	ctx context.Context, endpoint string, params url.Values, header http.Header, body []byte,
-) (*http.Response, error) {
-	return f.do(ctx, http.MethodPost, endpoint, params, header, body)
-}
-
+// do sends a request to an endpoint under /api/v1. The caller must close the body of the response.
 func (f *serverFlags) do(
 	ctx context.Context, method, endpoint string, params url.Values, header http.Header, body []byte,
 ) (*http.Response, error) {
@@ -56,11 +50,11 @@ func (f *serverFlags) do(
 	return client.Do(req)
 }
 
-// call is like send, but returns the message of an unsuccessful response as an error.
+// call is like do for a POST request, but returns the message of an unsuccessful response as an error.
 func (f *serverFlags) call(
 	ctx context.Context, endpoint string, params url.Values, header http.Header, body []byte,
 ) (io.ReadCloser, error) {
-	resp, err := f.send(ctx, endpoint, params, header, body)
+	resp, err := f.do(ctx, http.MethodPost, endpoint, params, header, body)
 	if err != nil {
 		return nil, err
 	}

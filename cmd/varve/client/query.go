@@ -154,7 +154,7 @@ func (c *queryCmd) post(e cli.Env, endpoint string, form url.Values) (status str
 	if c.NoCache {
 		header.Set("Cache-Control", "no-store")
 	}
-	resp, err := c.send(e.Ctx, endpoint, nil, header, []byte(form.Encode()))
+	resp, err := c.do(e.Ctx, http.MethodPost, endpoint, nil, header, []byte(form.Encode()))
 	if err != nil {
 		return "", nil, err
 	}
