@@ -93,6 +93,15 @@ func DecodeTombstone(id ulid.ULID, name string, data []byte) *Tombstone {
 // TimeRange returns the deleted time range.
 func (t *Tombstone) TimeRange() TimeRange { return TimeRange{t.From, t.To} }
 
+// Selector describes the deleted series for users.
+func (t *Tombstone) Selector() string {
+	var selectors []string
+	for _, s := range t.Series {
+		selectors = append(selectors, s.String())
+	}
+	return strings.Join(selectors, " or ")
+}
+
 // Cancelable reports whether the tombstone is pending and its grace period has not ended.
 func (t *Tombstone) Cancelable(now time.Time) bool {
 	return t.State == TombstonePending && now.UnixMilli() < t.CancelableUntil

@@ -79,15 +79,10 @@ func (im *importer) printOverridden(verb string, days []dayPlan) {
 				n++
 			}
 		}
-		if n == 0 {
-			continue
+		if n > 0 {
+			im.printf("warning: %s deletion %s of %s on %s; repeat the deletion if the source has matching samples",
+				verb, t.ID, t.Selector(), cliutil.Plural(n, "day"))
 		}
-		var selectors []string
-		for _, s := range t.Series {
-			selectors = append(selectors, s.String())
-		}
-		im.printf("warning: %s deletion %s of %s on %s; repeat the deletion if the source has matching samples",
-			verb, t.ID, strings.Join(selectors, " or "), cliutil.Plural(n, "day"))
 	}
 }
 

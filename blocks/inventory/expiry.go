@@ -15,28 +15,15 @@ import (
 
 // Expiry describes the data that has expired under one retention rule at one resolution.
 type Expiry struct {
-	Tenant        string    `json:"tenant"`
-	Rule          string    `json:"rule"`
-	Resolution    string    `json:"resolution"`
-	From          time.Time `json:"from"`
-	To            time.Time `json:"to"`
-	FirstDeletion time.Time `json:"first_deletion"` // When the oldest of this data may be deleted.
-	LastDeletion  time.Time `json:"last_deletion"`
-	Bytes         int64     `json:"bytes"` // Estimated.
-}
-
-// Cells implements cliutil.Row.
-func (e Expiry) Cells() [][2]string {
-	return [][2]string{
-		{"TENANT", e.Tenant},
-		{"RULE", e.Rule},
-		{"RESOLUTION", e.Resolution},
-		{"FROM", timeCell(e.From)},
-		{"TO", timeCell(e.To)},
-		{"FIRST DELETION", timeCell(e.FirstDeletion)},
-		{"LAST DELETION", timeCell(e.LastDeletion)},
-		{"BYTES", cliutil.Bytes(e.Bytes)},
-	}
+	Tenant     string    `json:"tenant" column:"TENANT"`
+	Rule       string    `json:"rule" column:"RULE"`
+	Resolution string    `json:"resolution" column:"RESOLUTION"`
+	From       time.Time `json:"from" column:"FROM"`
+	To         time.Time `json:"to" column:"TO"`
+	// FirstDeletion is when the oldest of this data may be deleted.
+	FirstDeletion time.Time `json:"first_deletion" column:"FIRST DELETION"`
+	LastDeletion  time.Time `json:"last_deletion" column:"LAST DELETION"`
+	Bytes         int64     `json:"bytes" column:"BYTES"` // Estimated.
 }
 
 func (e *Expiry) add(m *block.Manifest, deleteAt time.Time, bytes int64) {

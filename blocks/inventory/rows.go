@@ -15,31 +15,13 @@ import (
 
 // Tenant summarizes a tenant's blocks.
 type Tenant struct {
-	Name    string    `json:"tenant"`
-	From    time.Time `json:"from,omitzero"`
-	To      time.Time `json:"to,omitzero"`
-	Blocks  int       `json:"blocks"`
-	Samples int64     `json:"samples"` // In live raw blocks. Each ingester's copy counts until they are merged.
-	Bytes   int64     `json:"bytes"`   // Includes superseded blocks.
-}
-
-// Cells implements cliutil.Row.
-func (t Tenant) Cells() [][2]string {
-	return [][2]string{
-		{"TENANT", t.Name},
-		{"FROM", timeCell(t.From)},
-		{"TO", timeCell(t.To)},
-		{"BLOCKS", fmt.Sprint(t.Blocks)},
-		{"SAMPLES", cliutil.Count(t.Samples)},
-		{"BYTES", cliutil.Bytes(t.Bytes)},
-	}
-}
-
-func timeCell(t time.Time) string {
-	if t.IsZero() {
-		return "-"
-	}
-	return t.Format("2006-01-02 15:04")
+	Name   string    `json:"tenant" column:"TENANT"`
+	From   time.Time `json:"from,omitzero" column:"FROM"`
+	To     time.Time `json:"to,omitzero" column:"TO"`
+	Blocks int       `json:"blocks" column:"BLOCKS"`
+	// Samples counts those in live raw blocks, with each ingester's copy until they are merged.
+	Samples int64 `json:"samples" column:"SAMPLES"`
+	Bytes   int64 `json:"bytes" column:"BYTES"` // Includes superseded blocks.
 }
 
 func utcTime(ms int64) time.Time { return time.UnixMilli(ms).UTC() }
@@ -79,37 +61,22 @@ func Summaries(ctx context.Context, bkt objstore.BucketReader, progress *cliutil
 
 // Block is a row of the block listing.
 type Block struct {
-	Name           string    `json:"name"` // Manifest object name.
-	From           time.Time `json:"from"`
-	To             time.Time `json:"to"`
-	Resolution     string    `json:"resolution"`
-	Partial        bool      `json:"partial,omitempty"` // Some metrics are omitted on some days to save space.
-	Series         int       `json:"series"`
-	LabelSets      int       `json:"label_sets"` // Distinct label sets, ignoring the metric name.
-	Samples        int64     `json:"samples"`
-	Bytes          int64     `json:"bytes"`
-	BytesPerSample float64   `json:"bytes_per_sample"`
-	HAReplicas     string    `json:"ha_replicas"` // "none", "separate", "deduplicated", or "-" if unknown.
-	State          string    `json:"state"`       // "live", "superseded" or "corrupt".
-}
-
-// Cells implements cliutil.Row.
-func (b Block) Cells() [][2]string {
-	if b.Partial {
-		b.Resolution += " (partial)"
-	}
-	return [][2]string{
-		{"FROM", timeCell(b.From)},
-		{"TO", timeCell(b.To)},
-		{"RESOLUTION", b.Resolution},
-		{"SERIES", fmt.Sprint(b.Series)},
-		{"LABEL SETS", fmt.Sprint(b.LabelSets)},
-		{"SAMPLES", cliutil.Count(b.Samples)},
-		{"BYTES", cliutil.Bytes(b.Bytes)},
-		{"B/SAMPLE", perSampleCell(b.BytesPerSample)},
-		{"HA REPLICAS", b.HAReplicas},
-		{"STATE", b.State},
-	}
+	Name       string    `json:"name"` // Manifest object name.
+	From       time.Time `json:"from" column:"FROM"`
+	To         time.Time `json:"to" column:"TO"`
+	Resolution string    `json:"resolution"`
+	Detail     string    `json:"-" column:"RESOLUTION"` // Resolution and Partial.
+	// Partial is set if some metrics are omitted on some days to save space.
+	Partial bool `json:"partial,omitempty"`
+	Series  int  `json:"series" column:"SERIES"`
+	// LabelSets counts distinct label sets, ignoring the metric name.
+	LabelSets      int     `json:"label_sets" column:"LABEL SETS"`
+	Samples        int64   `json:"samples" column:"SAMPLES"`
+	Bytes          int64   `json:"bytes" column:"BYTES"`
+	BytesPerSample float64 `json:"bytes_per_sample" column:"B/SAMPLE"`
+	// HAReplicas is "none", "separate", "deduplicated", or "-" if unknown.
+	HAReplicas string `json:"ha_replicas" column:"HA REPLICAS"`
+	State      string `json:"state" column:"STATE"` // "live", "superseded" or "corrupt".
 }
 
 // Blocks returns a row for each block, sorted by start time. replicaLabels are the tenant's HA replica labels.
@@ -117,13 +84,17 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 	rows := make([]Block, 0, len(inv.Manifests))
 	states := inv.states(replicaLabels)
 	for _, m := range inv.Manifests {
-		rows = append(rows, Block{
+		b := Block{
 			Name: m.Name(), From: utcTime(m.From), To: utcTime(m.To), Resolution: resolutionName(m),
 			Series: m.Series, LabelSets: m.LabelSets, Samples: m.Samples, Bytes: m.Bytes(),
 			Partial:        slices.ContainsFunc(m.SplitDays(), (*block.Manifest).Partial),
 			BytesPerSample: perSample(m.Bytes(), m.Samples),
 			HAReplicas:     haStatus(m, replicaLabels), State: states[m],
-		})
+		}
+		if b.Detail = b.Resolution; b.Partial {
+			b.Detail += " (partial)"
+		}
+		rows = append(rows, b)
 	}
 	return rows
 }
@@ -134,13 +105,6 @@ func perSample(bytes, samples int64) float64 {
 		return 0
 	}
 	return float64(bytes) / float64(samples)
-}
-
-func perSampleCell(bytes float64) string {
-	if bytes == 0 {
-		return "-"
-	}
-	return fmt.Sprintf("%.2f", bytes)
 }
 
 func haStatus(m *block.Manifest, replicaLabels []string) string {

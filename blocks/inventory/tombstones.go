@@ -3,7 +3,6 @@ package inventory
 import (
 	"context"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -13,37 +12,17 @@ import (
 
 // Tombstone is a report row that shows a delete request and how far the removal of its samples has progressed.
 type Tombstone struct {
-	ID      string           `json:"id"`
-	State   string           `json:"state"` // See block.Tombstone.Status.
-	Created time.Time        `json:"created"`
-	Series  []block.Selector `json:"series"`
-	From    time.Time        `json:"from,omitzero"` // Zero if unbounded.
-	To      time.Time        `json:"to"`
+	ID       string           `json:"id" column:"ID"`
+	State    string           `json:"state"` // See block.Tombstone.Status.
+	Created  time.Time        `json:"created" column:"CREATED"`
+	Series   []block.Selector `json:"series"`
+	Selector string           `json:"-" column:"SELECTOR"`         // Series as text.
+	From     time.Time        `json:"from,omitzero" column:"FROM"` // Zero if unbounded.
+	To       time.Time        `json:"to" column:"TO"`
 	// Live and Superseded count the blocks, in use and awaiting deletion respectively, that still have matching data.
-	Live       int `json:"live_blocks"`
-	Superseded int `json:"superseded_blocks"`
-}
-
-// Cells implements cliutil.Row.
-func (t Tombstone) Cells() [][2]string {
-	state := t.State
-	if t.Live > 0 {
-		state += "; " + cliutil.Plural(t.Live, "block") + " to rewrite"
-	} else if t.Superseded > 0 {
-		state += "; superseded blocks remain until --compactor.deletion-delay elapses"
-	}
-	var selectors []string
-	for _, s := range t.Series {
-		selectors = append(selectors, s.String())
-	}
-	return [][2]string{
-		{"ID", t.ID},
-		{"CREATED", timeCell(t.Created)},
-		{"SELECTOR", strings.Join(selectors, " or ")},
-		{"FROM", timeCell(t.From)},
-		{"TO", timeCell(t.To)},
-		{"STATE", state},
-	}
+	Live       int    `json:"live_blocks"`
+	Superseded int    `json:"superseded_blocks"`
+	Progress   string `json:"-" column:"STATE"` // State, and the work that remains.
 }
 
 // Tombstone returns the report row for t. It reads block metadata from the bucket.
@@ -52,7 +31,7 @@ func (inv *Inventory) Tombstone(
 ) (Tombstone, error) {
 	row := Tombstone{
 		ID: t.ID.String(), State: t.Status(now), Created: utcTime(int64(t.ID.Time())),
-		Series: t.Series, To: utcTime(max(0, t.To-1)),
+		Series: t.Series, Selector: t.Selector(), To: utcTime(max(0, t.To-1)),
 	}
 	if t.From > 0 {
 		row.From = utcTime(t.From)
@@ -77,5 +56,10 @@ func (inv *Inventory) Tombstone(
 		}
 	}
 	row.Live = len(affected) - row.Superseded
+	if row.Progress = row.State; row.Live > 0 {
+		row.Progress += "; " + cliutil.Plural(row.Live, "block") + " to rewrite"
+	} else if row.Superseded > 0 {
+		row.Progress += "; superseded blocks remain until --compactor.deletion-delay elapses"
+	}
 	return row, nil
 }

@@ -3,7 +3,6 @@ package inventory
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"math"
 	"slices"
 	"strings"
@@ -20,36 +19,22 @@ import (
 // until the compactor merges them. The HA-deduplicated version of a block does not count while the original exists. In
 // downsampled blocks, each aggregate counts as one sample.
 type Usage struct {
-	Day            string  `json:"day"`
-	Metric         string  `json:"metric"`
-	Series         int     `json:"series"`
-	Samples        int64   `json:"samples"`
-	Bytes          int64   `json:"bytes"` // Estimated; excludes the shared series table.
-	BytesPerSample float64 `json:"bytes_per_sample"`
-}
-
-// Cells implements cliutil.Row.
-func (u Usage) Cells() [][2]string {
-	return [][2]string{
-		{"DAY", u.Day},
-		{"METRIC", u.Metric},
-		{"SERIES (ALL REPLICAS)", fmt.Sprint(u.Series)},
-		{"SAMPLES (ALL REPLICAS)", cliutil.Count(u.Samples)},
-		{"BYTES", cliutil.Bytes(u.Bytes)},
-		{"B/SAMPLE", perSampleCell(u.BytesPerSample)},
-	}
+	Day            string  `json:"day" column:"DAY"`
+	Metric         string  `json:"metric" column:"METRIC"`
+	Series         int     `json:"series" column:"SERIES (ALL REPLICAS)"`
+	Samples        int64   `json:"samples" column:"SAMPLES (ALL REPLICAS)"`
+	Bytes          int64   `json:"bytes" column:"BYTES"` // Estimated; excludes the shared series table.
+	BytesPerSample float64 `json:"bytes_per_sample" column:"B/SAMPLE"`
 }
 
 // AggregateUsage is a Usage of downsampled blocks, which are deduplicated and have a row per series and interval.
-type AggregateUsage Usage
-
-// Cells implements cliutil.Row.
-func (u AggregateUsage) Cells() [][2]string {
-	cells := Usage(u).Cells()
-	for i, header := range []string{"PERIOD", "METRIC", "SERIES", "ROWS", "BYTES", "B/ROW"} {
-		cells[i][0] = header
-	}
-	return cells
+type AggregateUsage struct {
+	Day            string  `json:"day" column:"PERIOD"`
+	Metric         string  `json:"metric" column:"METRIC"`
+	Series         int     `json:"series" column:"SERIES"`
+	Samples        int64   `json:"samples" column:"ROWS"`
+	Bytes          int64   `json:"bytes" column:"BYTES"`
+	BytesPerSample float64 `json:"bytes_per_sample" column:"B/ROW"`
 }
 
 // formatPeriod returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly.

@@ -14,20 +14,10 @@ import (
 
 // Corruption describes a block that failed verification.
 type Corruption struct {
-	Tenant string `json:"tenant"`
-	From   string `json:"from,omitempty"`
-	Object string `json:"object"`
-	Error  string `json:"error"`
-}
-
-// Cells implements cliutil.Row.
-func (c Corruption) Cells() [][2]string {
-	return [][2]string{
-		{"TENANT", c.Tenant},
-		{"FROM", c.From},
-		{"OBJECT", c.Object},
-		{"ERROR", c.Error},
-	}
+	Tenant string `json:"tenant" column:"TENANT"`
+	From   string `json:"from,omitempty" column:"FROM"`
+	Object string `json:"object" column:"OBJECT"`
+	Error  string `json:"error" column:"ERROR"`
 }
 
 // Verifier checks block files against the hashes in their manifests.

@@ -4,36 +4,55 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"reflect"
 	"strings"
 	"text/tabwriter"
+	"time"
 )
 
-// Row is a table row.
-type Row interface {
-	// Cells returns each column's header and human-readable value. The headers must be the same for all rows of a type,
-	// including its zero value.
-	Cells() [][2]string
-}
-
-// List writes rows as an aligned table or a JSON array.
-func List[R Row](w io.Writer, asJSON bool, rows []R) error {
+// List writes structs as a JSON array or as an aligned table. The table shows the fields with a tag such as
+// column:"HEADER".
+func List[R any](w io.Writer, asJSON bool, rows []R) error {
 	if asJSON {
 		encoder := json.NewEncoder(w)
 		encoder.SetIndent("", "  ")
 		return encoder.Encode(append([]R{}, rows...)) // encode nil as []
 	}
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	printLine := func(r R, part int) {
+	printLine := func(cell func(f reflect.StructField) string) {
 		var line []string
-		for _, cell := range r.Cells() {
-			line = append(line, cell[part])
+		for f := range reflect.TypeFor[R]().Fields() {
+			if f.Tag.Get("column") != "" {
+				line = append(line, cell(f))
+			}
 		}
 		fmt.Fprintln(table, strings.Join(line, "\t"))
 	}
-	const header, value = 0, 1
-	printLine(*new(R), header)
+	printLine(func(f reflect.StructField) string { return f.Tag.Get("column") })
 	for _, r := range rows {
-		printLine(r, value)
+		printLine(func(f reflect.StructField) string { return formatCell(reflect.ValueOf(r).FieldByIndex(f.Index), f) })
 	}
 	return table.Flush()
+}
+
+// formatCell rounds an int64 as a count, or as a size if its field is named Bytes. A zero time or float is unknown.
+func formatCell(value reflect.Value, f reflect.StructField) string {
+	switch v := value.Interface().(type) {
+	case time.Time:
+		if !v.IsZero() {
+			return v.Format("2006-01-02 15:04")
+		}
+	case float64:
+		if v != 0 {
+			return fmt.Sprintf("%.2f", v)
+		}
+	case int64:
+		if f.Name == "Bytes" {
+			return Bytes(v)
+		}
+		return Count(v)
+	default:
+		return fmt.Sprint(v)
+	}
+	return "-"
 }

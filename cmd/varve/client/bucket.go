@@ -93,7 +93,7 @@ func (e *bucketEnv) showProgress(done, total int, unit string) {
 	e.progress.Show(fmt.Sprintf("%d of %d %s%s", done, total, unit, e.progress.ETA(int64(done), int64(total))))
 }
 
-func printRows[R cliutil.Row](e *bucketEnv, rows []R) error {
+func printRows[R any](e *bucketEnv, rows []R) error {
 	e.progress.End()
 	return cliutil.List(e.Stdout, e.flags.JSON, rows)
 }
