@@ -1,16 +1,10 @@
 package inventory
 
 import (
-	"context"
-	"fmt"
 	"slices"
 	"time"
 
-	"github.com/thanos-io/objstore"
-
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 // Tenant summarizes a tenant's blocks.
@@ -26,7 +20,8 @@ type Tenant struct {
 
 func utcTime(ms int64) time.Time { return time.UnixMilli(ms).UTC() }
 
-func (inv *Inventory) summary() Tenant {
+// Summary returns the row of the tenant.
+func (inv *Inventory) Summary() Tenant {
 	t := Tenant{Name: inv.tenant, Blocks: len(inv.Manifests)}
 	last := int64(0)
 	for _, m := range inv.Manifests {
@@ -38,25 +33,6 @@ func (inv *Inventory) summary() Tenant {
 		t.Samples += m.Samples
 	}
 	return t
-}
-
-// Summaries returns a summary of every tenant in the bucket.
-func Summaries(ctx context.Context, bkt objstore.BucketReader, progress *cliutil.Progress) ([]Tenant, error) {
-	names, err := catalog.Tenants(ctx, bkt)
-	if err != nil {
-		return nil, err
-	}
-	rows := make([]Tenant, 0, len(names))
-	for i, name := range names {
-		progress.Show(fmt.Sprintf("%d of %d tenants%s; listing %s", i, len(names),
-			progress.ETA(int64(i), int64(len(names))), name))
-		inv, err := Load(ctx, bkt, name, nil)
-		if err != nil {
-			return nil, err
-		}
-		rows = append(rows, inv.summary())
-	}
-	return rows, nil
 }
 
 // Block is a row of the block listing.

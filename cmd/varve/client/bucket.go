@@ -105,18 +105,27 @@ type bucketLsCmd struct {
 func (c *bucketLsCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.list) }
 
 func (c *bucketLsCmd) list(e *bucketEnv) error {
-	if c.Tenant == "" {
-		rows, err := inventory.Summaries(e.Ctx, e.bucket, e.progress)
+	if c.Tenant != "" {
+		inv, err := e.load(c.Tenant)
 		if err != nil {
 			return err
 		}
-		return printRows(e, rows)
+		return printRows(e, inv.Blocks(e.flags.ReplicaLabelsOf(c.Tenant)))
 	}
-	inv, err := e.load(c.Tenant)
+	tenants, err := catalog.Tenants(e.Ctx, e.bucket)
 	if err != nil {
 		return err
 	}
-	return printRows(e, inv.Blocks(e.flags.ReplicaLabelsOf(c.Tenant)))
+	rows := make([]inventory.Tenant, len(tenants))
+	for i, name := range tenants {
+		e.showProgress(i, len(tenants), "tenants")
+		inv, err := inventory.Load(e.Ctx, e.bucket, name, nil)
+		if err != nil {
+			return err
+		}
+		rows[i] = inv.Summary()
+	}
+	return printRows(e, rows)
 }
 
 type bucketInspectCmd struct {
