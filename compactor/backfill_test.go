@@ -70,7 +70,7 @@ func TestBackfillAfterRuleReverted(t *testing.T) {
 func TestLateSamplesOfExpiredSeries(t *testing.T) {
 	env := newMonthEnv(t, exceptImported)
 	var log bytes.Buffer
-	env.c.log = slog.New(slog.NewTextHandler(&log, nil))
+	env.c.opts.Logger = slog.New(slog.NewTextHandler(&log, nil))
 	env.uploadSeries(int(env.startHour), 11, "util/home", "util/imported")
 	env.advance()
 	env.advance()
@@ -91,9 +91,9 @@ func TestRetentionOnRemovedLabel(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now().AddDate(0, 0, 40)}
 	env.uploadSeries(0, 24, "util/a", "util/b", "debug/a", "debug/b")
 	env.c = env.newCompactor(env.now)
-	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	env.advance()
-	env.c.replicaLabels = func(string) []string { return nil }
+	env.c.opts.ReplicaLabels = func(string) []string { return nil }
 	env.applyRules(`util{team="a"} raw forever`, "{} raw 5d")
 	env.advance()
 	require.Equal(t, []string{"util"}, env.liveBlocks()[0].MetricNames())
@@ -107,7 +107,7 @@ func TestDeduplicationAfterRetention(t *testing.T) {
 	env.uploadSeries(0, 24, "util/a", "util/b", "util/c")
 	env.c = env.newCompactor(env.now)
 	env.applyRules(`{team=~"a|b"} raw forever`, "{} raw 1d")
-	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	env.applyRules()
 	require.Equal(t, []string{"util"}, env.dailyBlock("team").MetricNames())
 	require.Empty(t, env.dailyBlock("team").Hidden(nil))
@@ -128,7 +128,7 @@ func TestUnsupportedVersion(t *testing.T) {
 		}
 		before, c := objects(), env.newCompactor(afterWait)
 		for days := range 3 {
-			c.now = func() time.Time { return afterWait.AddDate(0, 0, days) }
+			c.opts.Now = func() time.Time { return afterWait.AddDate(0, 0, days) }
 			require.False(t, c.RunOnce(t.Context()))
 		}
 		require.Equal(t, before, objects())
@@ -158,13 +158,13 @@ func TestBackfillWithDifferentAggregateKind(t *testing.T) {
 func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
 	env := newMonthEnv(t, exceptImported)
 	env.uploadSeries(int(env.startHour), 24, "util/imported")
-	env.c.owns = func(key string) bool {
+	env.c.opts.Owns = func(key string) bool {
 		return !strings.Contains(key, "/retention/") && !strings.Contains(key, "/month/")
 	}
 	env.applyRules("{} raw 1d, 1h forever")
 	object := env.retained(hour)[0].Objects(tenant)[1]
 	require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
-	env.c.owns = func(string) bool { return true }
+	env.c.opts.Owns = func(string) bool { return true }
 	env.advance()
 	require.Contains(t, env.seriesIn(env.liveBlocks()), "util/imported")
 }
@@ -174,7 +174,7 @@ func TestBackfillAfterTombstone(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now().AddDate(0, 0, 40)}
 	env.uploadSeries(0, 24, "util/a", "util/b")
 	env.c = env.newCompactor(env.now)
-	env.c.replicaLabels, env.c.cfg.MinTombstoneAge = func(string) []string { return []string{"team"} }, century
+	env.c.opts.ReplicaLabels, env.c.cfg.MinTombstoneAge = func(string) []string { return []string{"team"} }, century
 	env.advance()
 	tomb, err := block.NewTombstone(0, maxTime, time.Now(), 0, block.MetricSelector("temp"))
 	require.NoError(t, err)
@@ -188,10 +188,10 @@ func TestBackfillAfterTombstone(t *testing.T) {
 // A temporarily misconfigured replica label must not drop aggregates when backfill is merged.
 func TestBackfillWithWrongReplicaLabel(t *testing.T) {
 	env := newMonthEnv(t, "util raw 1d, 1h forever")
-	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	env.uploadSeries(int(env.startHour), 48, "other/home")
 	env.advance()
-	env.c.replicaLabels = func(string) []string { return nil }
+	env.c.opts.ReplicaLabels = func(string) []string { return nil }
 	env.advance()
 	require.Equal(t, 8., env.seriesDays())
 }

@@ -131,7 +131,7 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 
 			rules, err := retention.Parse([]string{c.rule})
 			require.NoError(t, err)
-			compactor.retention = retention.Fixed(rules)
+			compactor.opts.Retention = retention.Fixed(rules)
 			require.Equal(t, c.expires, env.previewExpiresRaw(rules, afterWait))
 			env.compactAt(compactor, afterWait)
 			env.compactAt(compactor, afterWait.AddDate(0, 0, 8))

@@ -22,13 +22,13 @@ import (
 // must succeed before the data they supersede is deleted.
 func (c *Compactor) verifyBlocks(ctx context.Context, tenant string, blocks []*block.Manifest, from, to int64) error {
 	for _, m := range blocks {
-		if m.From >= to || m.To <= from || c.now().Sub(c.verifiedAt[m.Name()]) < verificationTTL {
+		if m.From >= to || m.To <= from || c.opts.Now().Sub(c.verifiedAt[m.Name()]) < verificationTTL {
 			continue
 		}
 		if err := c.verify(ctx, tenant, m); err != nil {
 			return fmt.Errorf("verify block: %w", err)
 		}
-		c.verifiedAt[m.Name()] = c.now()
+		c.verifiedAt[m.Name()] = c.opts.Now()
 		delete(c.corrupt, m.Name())
 	}
 	return nil
@@ -46,10 +46,10 @@ func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unread
 		if !c.corrupt[m.Name()] || c.inBackoff(m.Name()) {
 			continue
 		}
-		c.backoffs[m.Name()] = backoff{until: c.now().Add(recheckInterval)}
+		c.backoffs[m.Name()] = backoff{until: c.opts.Now().Add(recheckInterval)}
 		delete(c.verifiedAt, m.Name())
 		if err := c.verifyBlocks(ctx, tenant, []*block.Manifest{m}, m.From, m.To); err != nil {
-			c.log.Error("block is unreadable and no other block has its data, restore or delete it",
+			c.opts.Logger.Error("block is unreadable and no other block has its data, restore or delete it",
 				"tenant", tenant, "block", m.Name(), "err", err)
 		}
 	}
@@ -118,21 +118,21 @@ func (c *Compactor) cleanup(ctx context.Context, t *tenantView) error {
 
 func (c *Compactor) applyCleanup(ctx context.Context, plan cleanupPlan) error {
 	for _, name := range plan.repair {
-		if err := catalog.RepairManifest(ctx, c.bucket, name); err != nil {
+		if err := catalog.RepairManifest(ctx, c.opts.Bucket, name); err != nil {
 			return fmt.Errorf("repair manifest: %w", err)
 		}
-		c.log.Warn("restored a manifest or its backup", "manifest", name)
+		c.opts.Logger.Warn("restored a manifest or its backup", "manifest", name)
 	}
 	// Delete manifests first, because a manifest without its files looks like a corrupt block.
 	var files []string
 	for _, name := range slices.Sorted(maps.Keys(plan.delete)) {
 		if _, isManifest := block.ParsePeriod(name); !isManifest {
 			files = append(files, name)
-		} else if err := catalog.Unpublish(ctx, c.bucket, name); err != nil {
+		} else if err := catalog.Unpublish(ctx, c.opts.Bucket, name); err != nil {
 			return err
 		}
 	}
-	return bucket.Delete(ctx, c.bucket, files...)
+	return bucket.Delete(ctx, c.opts.Bucket, files...)
 }
 
 // listObjects returns the modification times of a tenant's objects, by name. A manifest and its backup share an entry,
@@ -141,7 +141,8 @@ func (c *Compactor) listObjects(
 	ctx context.Context, tenant string,
 ) (objects map[string]time.Time, copies map[string]int, err error) {
 	objects, copies = map[string]time.Time{}, map[string]int{}
-	err = c.bucket.IterWithAttributes(ctx, block.TenantPrefix(tenant)+"/", func(o objstore.IterObjectAttributes) error {
+	dir := block.TenantPrefix(tenant) + "/"
+	err = c.opts.Bucket.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error {
 		name := o.Name
 		if manifest, ok := catalog.BackupOf(tenant, name); ok {
 			name = manifest
@@ -160,7 +161,7 @@ func (c *Compactor) listObjects(
 
 // planCleanup compares the tenant's view with the objects in the bucket. The plan is valid even if there is an error.
 func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanupPlan, err error) {
-	keptRaw, expired := t.retainedRaw(c.cfg.HAReplicaRetention, c.now())
+	keptRaw, expired := t.retainedRaw(c.cfg.HAReplicaRetention, c.opts.Now())
 	keptRaw = append(keptRaw, t.awaitingDeduplication(keptRaw)...)
 	keptDownsampled := retainedDownsampled(t.downsampled, t.replicaLabels)
 	kept := slices.Concat(keptRaw, keptDownsampled)
@@ -192,7 +193,7 @@ func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanu
 		if !isStagedPart(t.name, name) {
 			continue
 		}
-		part, err := readPart(ctx, c.bucket, name)
+		part, err := readPart(ctx, c.opts.Bucket, name)
 		if err != nil {
 			return cleanupPlan{}, err
 		}
@@ -231,7 +232,7 @@ func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Mani
 	for _, m := range kept {
 		for _, name := range m.Objects(tenant) {
 			if _, ok := objects[name]; !ok {
-				c.log.Error("block file is missing, treating block as corrupt", "tenant", tenant, "file", name)
+				c.opts.Logger.Error("block file is missing, treating block as corrupt", "tenant", tenant, "file", name)
 				c.markCorrupt(m)
 				break
 			}
@@ -247,7 +248,7 @@ func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.T
 	inManifest := objectNames(t.name, slices.Concat(t.state.Raw, t.state.Downsampled))
 	candidates := map[string]deletionCandidate{}
 	toDelete := map[string]bool{}
-	now := c.now()
+	now := c.opts.Now()
 	lastChange := map[string]time.Time{} // By upload ID.
 	for name, modified := range unreferenced {
 		cand, ok := t.state.deletionCandidates[name]

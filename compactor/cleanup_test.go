@@ -87,12 +87,12 @@ func TestConcurrentCleanup(t *testing.T) {
 			}
 		}))
 		first, second := env.newCompactor(afterWait), env.newCompactor(afterWait)
-		first.replicaLabels = func(string) []string { return []string{"replica"} }
+		first.opts.ReplicaLabels = func(string) []string { return []string{"replica"} }
 		env.compactAt(first, afterWait)
 		env.compactAt(first, afterWait.Add(3*time.Hour))
 
 		cleanup := func(c *Compactor, now time.Time) {
-			c.now = func() time.Time { return now }
+			c.opts.Now = func() time.Time { return now }
 			view, err := c.syncTenant(t.Context(), tenant, c.tenants[tenant])
 			require.NoError(t, err)
 			require.NoError(t, c.cleanup(t.Context(), view))
@@ -103,7 +103,7 @@ func TestConcurrentCleanup(t *testing.T) {
 		cleanup(second, expired)
 		due := expired.Add(3 * time.Hour)
 		interleaving := &interleavingBucket{env.bucket, n, func() { cleanup(second, due) }}
-		first.bucket = &bucket.Client{Bucket: interleaving}
+		first.opts.Bucket = &bucket.Client{Bucket: interleaving}
 		cleanup(first, due)
 		live := env.liveBlocks()
 		require.Len(t, live, 1, "interrupted before write %d", n)

@@ -47,15 +47,8 @@ type Options struct {
 type Compactor struct {
 	id      string // Names this compactor's lock objects.
 	cfg     Config
-	bucket  *bucket.Client
-	owns    func(string) bool
-	log     *slog.Logger
-	now     func() time.Time
+	opts    Options
 	metrics *metrics
-
-	replicaLabels  func(tenant string) []string
-	retention      retention.Func
-	checkIngesters func(ctx context.Context, tenant string, before int64) error
 
 	tenants  map[string]*tenantState
 	backoffs map[string]backoff // By job key or manifest name.
@@ -113,9 +106,7 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 		opts.Now = time.Now
 	}
 	return &Compactor{
-		id:  strconv.FormatUint(rand.Uint64(), 16),
-		cfg: cfg, bucket: opts.Bucket, owns: opts.Owns, replicaLabels: opts.ReplicaLabels, retention: opts.Retention,
-		checkIngesters: opts.CheckIngesters, log: opts.Logger, now: opts.Now, metrics: newMetrics(opts.Registerer),
+		id: strconv.FormatUint(rand.Uint64(), 16), cfg: cfg, opts: opts, metrics: newMetrics(opts.Registerer),
 		tenants: map[string]*tenantState{}, backoffs: map[string]backoff{},
 		verifiedAt: map[string]time.Time{}, corrupt: map[string]bool{},
 	}, nil
@@ -143,7 +134,7 @@ const maxJobsPerTenant = 10
 
 // RunOnce makes one pass over all tenants and reports whether more work may be ready.
 func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
-	tenants, err := catalog.Tenants(ctx, c.bucket)
+	tenants, err := catalog.Tenants(ctx, c.opts.Bucket)
 	if err != nil {
 		c.recordFailure(ctx, "", err)
 		return false
@@ -171,7 +162,7 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 	c.metrics.pendingJobs.Set(float64(jobs))
 	c.metrics.observeTenants(states)
 	if succeeded {
-		c.metrics.lastSuccess.Set(float64(c.now().Unix()))
+		c.metrics.lastSuccess.Set(float64(c.opts.Now().Unix()))
 	}
 	return more
 }
@@ -186,7 +177,7 @@ func (c *Compactor) pruneState() {
 	}
 	maps.DeleteFunc(c.verifiedAt, func(manifest string, _ time.Time) bool { return !exists[manifest] })
 	maps.DeleteFunc(c.corrupt, func(manifest string, _ bool) bool { return !exists[manifest] })
-	maps.DeleteFunc(c.backoffs, func(_ string, b backoff) bool { return c.now().Sub(b.until) > recheckInterval })
+	maps.DeleteFunc(c.backoffs, func(_ string, b backoff) bool { return c.opts.Now().Sub(b.until) > recheckInterval })
 }
 
 // recordFailure logs and counts err unless the compactor is shutting down.
@@ -195,7 +186,7 @@ func (c *Compactor) recordFailure(ctx context.Context, tenant string, err error)
 		return
 	}
 	c.metrics.failures.Inc()
-	c.log.Error("compaction failed", "tenant", tenant, "err", err)
+	c.opts.Logger.Error("compaction failed", "tenant", tenant, "err", err)
 }
 
 // job writes one block.
@@ -220,7 +211,7 @@ func (c *Compactor) compactTenant(
 	}
 	errs := []error{err}
 	c.recheckUnreadable(ctx, tenant, slices.Concat(t.raw.Unreadable, t.unrecoverable))
-	if c.owns(tenant) {
+	if c.opts.Owns(tenant) {
 		errs = append(errs, c.cleanup(ctx, t))
 	}
 	jobs, err := c.planJobs(ctx, t)
@@ -244,21 +235,21 @@ func (c *Compactor) compactTenant(
 // and an error. Corrupt downsampled blocks are only logged, because they are rebuilt if their raw data still exists.
 func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenantState) (*tenantView, error) {
 	var err error
-	if state.Listing, err = catalog.Load(ctx, c.bucket, tenant, state.Listing); err != nil {
+	if state.Listing, err = catalog.Load(ctx, c.opts.Bucket, tenant, state.Listing); err != nil {
 		return nil, err
 	}
 	if err := state.CheckVersion(); err != nil {
 		return nil, fmt.Errorf("skip tenant: %w", err)
 	}
 	if state.DownsampledDamage != nil {
-		c.log.Error("damaged downsampled manifest", "tenant", tenant, "err", state.DownsampledDamage)
+		c.opts.Logger.Error("damaged downsampled manifest", "tenant", tenant, "err", state.DownsampledDamage)
 	}
 	if err := c.commitTombstones(ctx, tenant, state); err != nil {
 		return nil, err
 	}
 	isCorrupt := func(m *block.Manifest) bool { return hasCorruptManifest(m) || c.corrupt[m.Name()] }
 	t := &tenantView{
-		name: tenant, state: state, replicaLabels: slices.Sorted(slices.Values(c.replicaLabels(tenant))),
+		name: tenant, state: state, replicaLabels: slices.Sorted(slices.Values(c.opts.ReplicaLabels(tenant))),
 		tombstones:  slices.DeleteFunc(slices.Clone(state.Tombstones), isReplacement),
 		raw:         catalog.NewLiveSet(state.Raw, isCorrupt),
 		downsampled: slices.DeleteFunc(slices.Clone(state.Downsampled), isCorrupt),
@@ -270,7 +261,7 @@ func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenant
 // planJobs returns the tenant's jobs in order of priority: merges, downsampling, purges, retention and monthly
 // compaction. The jobs are valid even if there is an error.
 func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
-	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.raw, t.replicaLabels, c.cfg, c.now()))
+	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.raw, t.replicaLabels, c.cfg, c.opts.Now()))
 	for _, j := range merges {
 		// If a downsampled block in the range cannot be rebuilt, wait until an operator restores or deletes it.
 		if !anyOverlaps(t.unrecoverable, j.From, j.To) && !mergeAwaitsPurge(j, t.tombstones, t.replicaLabels) {
@@ -295,7 +286,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	// add replica labels to the block of the deduplicated days.
 	for _, deduplicated := range []bool{true, false} {
 		include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
-		jobs = append(jobs, planMonths(t.awaitedRaw(), usable, include, rewrites, c.now())...)
+		jobs = append(jobs, planMonths(t.awaitedRaw(), usable, include, rewrites, c.opts.Now())...)
 	}
 	return jobs, errors.Join(mergeErr, purgeErr, retentionErr, fullErr)
 }
@@ -316,9 +307,9 @@ func (c *Compactor) tryTask(ctx context.Context, t *task) (progress bool, err er
 	}
 	if ctx.Err() == nil {
 		failures := c.backoffs[key].failures
-		c.backoffs[key] = backoff{failures + 1, c.now().Add(min(time.Minute<<min(failures, 6), time.Hour))}
+		c.backoffs[key] = backoff{failures + 1, c.opts.Now().Add(min(time.Minute<<min(failures, 6), time.Hour))}
 	}
 	return false, fmt.Errorf("%s: %w", t.job.describe(), err)
 }
 
-func (c *Compactor) inBackoff(key string) bool { return c.now().Before(c.backoffs[key].until) }
+func (c *Compactor) inBackoff(key string) bool { return c.opts.Now().Before(c.backoffs[key].until) }

@@ -229,8 +229,8 @@ func TestCrashRecovery(t *testing.T) {
 	c := env.newCompactor(afterWait)
 	for step := 0; env.countRawObjects() > 4; step++ { // Until only the four objects of the daily block remain.
 		require.Less(t, step, 300)
-		c.now = func() time.Time { return afterWait.Add(time.Duration(step) * 3 * time.Hour) }
-		c.bucket = &bucket.Client{Bucket: &crashingBucket{Bucket: healthy, remaining: step % 4}}
+		c.opts.Now = func() time.Time { return afterWait.Add(time.Duration(step) * 3 * time.Hour) }
+		c.opts.Bucket = &bucket.Client{Bucket: &crashingBucket{Bucket: healthy, remaining: step % 4}}
 		c.RunOnce(t.Context())
 	}
 	env.requireSamples()
@@ -255,7 +255,7 @@ func TestSkipsUnownedJobs(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
 	c := env.newCompactor(afterWait)
 	var keys []string
-	c.owns = func(key string) bool { keys = append(keys, key); return false }
+	c.opts.Owns = func(key string) bool { keys = append(keys, key); return false }
 	require.False(t, c.RunOnce(t.Context()))
 	require.Len(t, env.liveBlocks(), 3*numRanges)
 	// The compactor asks about the tenant's cleanup, and about the merge job, whose key is <duration>/<start> in ms.

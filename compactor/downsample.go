@@ -109,7 +109,7 @@ func anyOverlaps(blocks []*block.Manifest, from, to int64) bool {
 // planFullDownsampling returns a job for each day whose partial blocks should be rebuilt with all metrics, so that its
 // raw samples can expire; see retention.Rules.FullDownsampling.
 func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jobs []job, err error) {
-	rules := c.retention.For(t.name)
+	rules := c.opts.Retention.For(t.name)
 	if len(rules) == 0 {
 		return nil, nil
 	}
@@ -118,7 +118,7 @@ func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jo
 	known := t.state.reclaimable
 	t.state.reclaimable = map[string]int64{}
 	for _, m := range catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels) {
-		complete, dayErr := rules.FullDownsampling(m, downsampled, c.now(), func(f block.Filter) (_ int64, err error) {
+		complete, dayErr := rules.FullDownsampling(m, downsampled, c.opts.Now(), func(f block.Filter) (_ int64, err error) {
 			key := fmt.Sprint(m.Name(), m.From, f)
 			bytes, ok := known[key]
 			if !ok {

@@ -72,7 +72,7 @@ func (c *Compactor) findLateSamples(
 		}
 		if !example.IsEmpty() {
 			found = true
-			c.log.Warn("not compacting day, samples arrived for a series whose raw samples have expired",
+			c.opts.Logger.Warn("not compacting day, samples arrived for a series whose raw samples have expired",
 				"tenant", t.name, "day", time.UnixMilli(j.From).UTC().Format(time.DateOnly),
 				"block", m.Name(), "series", example.String())
 		}

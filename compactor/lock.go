@@ -37,17 +37,17 @@ func (c *Compactor) withLock(
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), unlockTimeout)
 		defer cancel()
-		err = errors.Join(err, bucket.Delete(ctx, c.bucket, own))
+		err = errors.Join(err, bucket.Delete(ctx, c.opts.Bucket, own))
 	}()
-	if err := bucket.WriteObject(ctx, c.bucket, own, []byte(c.now().UTC().Format(time.RFC3339))); err != nil {
+	if err := bucket.WriteObject(ctx, c.opts.Bucket, own, []byte(c.opts.Now().UTC().Format(time.RFC3339))); err != nil {
 		return err
 	}
-	locks, err := bucket.List(ctx, c.bucket, dir+"/")
+	locks, err := bucket.List(ctx, c.opts.Bucket, dir+"/")
 	if err != nil {
 		return err
 	}
 	if i := slices.IndexFunc(locks, func(name string) bool { return name != own && !expired[name] }); i >= 0 {
-		c.log.Info("postponing cleanup, another compactor holds the lock", "tenant", tenant, "lock", locks[i])
+		c.opts.Logger.Info("postponing cleanup, another compactor holds the lock", "tenant", tenant, "lock", locks[i])
 		return nil
 	}
 	return f(ctx)

@@ -19,13 +19,13 @@ const tableCacheBytes = 64 << 20
 
 // newReader returns a reader for looking into blocks without downloading them.
 func (c *Compactor) newReader() *scan.Reader {
-	return scan.NewReader(rangecache.Uncached(c.bucket), tableCacheBytes, nil)
+	return scan.NewReader(rangecache.Uncached(c.opts.Bucket), tableCacheBytes, nil)
 }
 
 // plan merges the input blocks into one, preserving HA replica labels. If a single input covers the range or any input
 // is deduplicated, it deduplicates instead.
 func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
-	in := build.Input{From: j.From, To: j.To, Blocks: w.open(j.inputs...), Now: c.now().UnixMilli()}
+	in := build.Input{From: j.From, To: j.To, Blocks: w.open(j.inputs...), Now: c.opts.Now().UnixMilli()}
 	in.MinShards = c.cfg.MinShards
 	for _, m := range j.inputs {
 		in.Sources = append(in.Sources, m.Sources...)
@@ -54,7 +54,7 @@ func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 func (c *Compactor) verify(ctx context.Context, tenant string, m *block.Manifest) error {
 	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
 	defer cancel()
-	err := catalog.Fetch(ctx, c.bucket, tenant, "", m)
+	err := catalog.Fetch(ctx, c.opts.Bucket, tenant, "", m)
 	if series.KindOf(err) == series.Corrupt {
 		c.markCorrupt(m)
 	}

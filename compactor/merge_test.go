@@ -79,7 +79,7 @@ func (env *testEnv) countRawObjects() (n int) {
 
 // compactAt sets the clock of c to now and runs it until it is idle.
 func (env *testEnv) compactAt(c *Compactor, now time.Time) {
-	c.now = func() time.Time { return now }
+	c.opts.Now = func() time.Time { return now }
 	for i := 0; c.RunOnce(env.t.Context()); i++ {
 		require.Less(env.t, i, 100, "compaction does not converge")
 	}
@@ -134,7 +134,7 @@ func TestHAReplicaRetention(t *testing.T) {
 		}))
 	}
 	c := env.newCompactor(afterWait)
-	c.replicaLabels = func(string) []string { return []string{"other", "replica"} }
+	c.opts.ReplicaLabels = func(string) []string { return []string{"other", "replica"} }
 	now := time.Now().Add(time.Hour)
 	env.compactAt(c, now)
 	deduplicated := env.dailyBlock("other", "replica")
@@ -153,7 +153,7 @@ func TestHAReplicaRetention(t *testing.T) {
 	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+6*time.Hour))
 	require.Equal(t, deduplicated, env.dailyBlock("other", "replica"))
 	require.Equal(t, 9, env.countRawObjects())
-	c.replicaLabels = func(string) []string { return []string{"other"} } // Too late: the original block is deleted.
+	c.opts.ReplicaLabels = func(string) []string { return []string{"other"} } // Too late: the original block is deleted.
 	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+7*time.Hour))
 	require.Equal(t, 9, env.countRawObjects())
 }
@@ -289,10 +289,10 @@ func TestBlockRepairedByPeer(t *testing.T) {
 	now := time.Now().Add(time.Hour)
 	cleaner, writer := env.newCompactor(now), env.newCompactor(now)
 	// The owner of the bare tenant key runs the cleanup. All other keys belong to jobs that write blocks.
-	cleaner.owns = func(key string) bool { return key == tenant }
-	writer.owns = func(key string) bool { return key != tenant }
+	cleaner.opts.Owns = func(key string) bool { return key == tenant }
+	writer.opts.Owns = func(key string) bool { return key != tenant }
 	replicaLabels := func(string) []string { return []string{"replica"} }
-	cleaner.replicaLabels, writer.replicaLabels = replicaLabels, replicaLabels
+	cleaner.opts.ReplicaLabels, writer.opts.ReplicaLabels = replicaLabels, replicaLabels
 	env.compactAt(writer, now)
 	deduplicated := env.dailyBlock("replica")
 	require.NotNil(t, deduplicated)
@@ -382,7 +382,7 @@ func TestMergeWithSharedSource(t *testing.T) {
 		buildtest.Upload(t, env.bucket, tenant, dir, "replica")
 	}
 	c := env.newCompactor(afterWait)
-	c.replicaLabels = func(string) []string { return []string{"replica"} }
+	c.opts.ReplicaLabels = func(string) []string { return []string{"replica"} }
 	env.compactAt(c, afterWait)
 	require.NotNil(t, env.dailyBlock("replica"))
 	live := env.liveBlocks()

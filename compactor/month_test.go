@@ -61,7 +61,7 @@ func TestMonthlyBlock(t *testing.T) {
 
 	rules, err := retention.Parse([]string{`{__name__="util"} raw 1d, 1h 200d`})
 	require.NoError(t, err)
-	c.retention = retention.Fixed(rules)
+	c.opts.Retention = retention.Fixed(rules)
 	env.compactAt(c, after(7))
 	env.compactAt(c, after(15))
 	require.Equal(t, []string{"debug/home"}, env.seriesIn(env.liveBlocks()))
@@ -101,7 +101,7 @@ func newMonthEnv(t *testing.T, rule string) *monthEnv {
 func (env *monthEnv) applyRules(texts ...string) {
 	rules, err := retention.Parse(texts)
 	require.NoError(env.t, err)
-	env.c.retention = retention.Fixed(rules)
+	env.c.opts.Retention = retention.Fixed(rules)
 	env.advance()
 }
 
@@ -162,7 +162,7 @@ func TestMonthlyBlockRestored(t *testing.T) {
 // Aggregates whose raw data has expired cannot be deduplicated by a new replica label. They are kept as they are.
 func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	env.advance()
 	require.Equal(t, 6., env.seriesDays())
 	env.deleteTeam("secret", env.startHour, env.startHour+48, env.now)
@@ -176,13 +176,13 @@ func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 // Queriers ignore aggregates that were deduplicated by other labels, so raw data must outlast their replacement.
 func TestReplicaLabelChangeDelaysExpiry(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1y, 1h forever")
-	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	// The compactor that owns the other jobs is down.
-	env.c.owns = func(key string) bool { return key == tenant || strings.HasPrefix(key, tenant+"/retention/") }
+	env.c.opts.Owns = func(key string) bool { return key == tenant || strings.HasPrefix(key, tenant+"/retention/") }
 	env.applyRules("{} raw 1d, 1h forever")
 	require.Len(t, env.seriesIn(env.liveBlocks()), 3)
 
-	env.c.owns = func(string) bool { return true }
+	env.c.opts.Owns = func(string) bool { return true }
 	env.advance()
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
 }

@@ -19,8 +19,8 @@ import (
 // attached to the blocks, so that no job can remove samples on behalf of a deletion that may yet be canceled.
 func (c *Compactor) commitTombstones(ctx context.Context, tenant string, state *tenantState) error {
 	for _, tomb := range state.Tombstones {
-		if tomb.State == block.TombstonePending && !tomb.Cancelable(c.now()) {
-			if err := catalog.CommitTombstone(ctx, c.bucket, tenant, tomb); err != nil {
+		if tomb.State == block.TombstonePending && !tomb.Cancelable(c.opts.Now()) {
+			if err := catalog.CommitTombstone(ctx, c.opts.Bucket, tenant, tomb); err != nil {
 				return err
 			}
 		}
@@ -100,7 +100,7 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewri
 		return jobs, err
 	}
 	for _, tomb := range t.tombstones {
-		if purgeable(tomb) && !inUse[tomb.ID] && c.owns(t.name) {
+		if purgeable(tomb) && !inUse[tomb.ID] && c.opts.Owns(t.name) {
 			err = errors.Join(err, c.completeTombstone(ctx, t, tomb))
 		}
 	}
@@ -146,20 +146,20 @@ func hasMatchingSeries(
 // completeTombstone completes a tombstone that masks nothing in the listed blocks, unless masked samples may yet reach
 // the bucket or be served by an ingester.
 func (c *Compactor) completeTombstone(ctx context.Context, t *tenantView, tomb *block.Tombstone) error {
-	if c.now().Sub(time.UnixMilli(int64(tomb.ID.Time()))) <= c.cfg.MinTombstoneAge {
+	if c.opts.Now().Sub(time.UnixMilli(int64(tomb.ID.Time()))) <= c.cfg.MinTombstoneAge {
 		return nil
 	}
-	if c.checkIngesters != nil && !t.state.leftIngesters[tomb.ID] {
-		err := c.checkIngesters(ctx, t.name, tomb.To)
+	if c.opts.CheckIngesters != nil && !t.state.leftIngesters[tomb.ID] {
+		err := c.opts.CheckIngesters(ctx, t.name, tomb.To)
 		if err != nil {
-			c.log.Info("deletion is waiting for ingesters", "tenant", t.name, "id", tomb.ID, "reason", err)
+			c.opts.Logger.Info("deletion is waiting for ingesters", "tenant", t.name, "id", tomb.ID, "reason", err)
 		}
 		t.state.leftIngesters[tomb.ID] = err == nil
 		return nil // An ingester may have uploaded a block since the listing, so wait for the next one.
 	}
-	if err := catalog.CompleteTombstone(ctx, c.bucket, t.name, tomb); err != nil {
+	if err := catalog.CompleteTombstone(ctx, c.opts.Bucket, t.name, tomb); err != nil {
 		return err
 	}
-	c.log.Info("completed deletion", "tenant", t.name, "id", tomb.ID, "series", tomb.Series)
+	c.opts.Logger.Info("completed deletion", "tenant", t.name, "id", tomb.ID, "series", tomb.Series)
 	return nil
 }

@@ -115,7 +115,7 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	c := env.newCompactor(now)
 	rules, err := retention.Parse([]string{"{} raw 1d, 1h 1y"})
 	require.NoError(t, err)
-	c.retention = retention.Fixed(rules)
+	c.opts.Retention = retention.Fixed(rules)
 	compactAfter := func(days int) { env.compactAt(c, now.Add(time.Duration(days)*24*time.Hour)) }
 	compactAfter(1)
 	compactAfter(9)
@@ -140,10 +140,10 @@ func TestPurgeHAReplicas(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadSeries(0, 24, "util/a", "util/b", "debug/a")
 	c := env.newCompactor(afterWait)
-	c.replicaLabels = func(string) []string { return []string{"team"} }
+	c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	rules, err := retention.Parse([]string{`{__name__="debug"} raw 1d`})
 	require.NoError(t, err)
-	c.retention = retention.Fixed(rules)
+	c.opts.Retention = retention.Fixed(rules)
 	now := time.Now().Add(time.Minute)
 	compactAfter := func(days int) { env.compactAt(c, now.Add(time.Duration(days)*24*time.Hour)) }
 	check := func(wantOriginal, wantDeduplicated int64) {
@@ -264,7 +264,7 @@ func TestDeletionBeforeReplicaLabelChange(t *testing.T) {
 	env.c = env.newCompactor(env.now)
 	env.advance()
 	env.deleteTeamAfter(15*24*time.Hour, "b", 0, 24, env.now)
-	env.c.replicaLabels = func(string) []string { return []string{"team"} }
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	for range 3 {
 		env.advance()
 	}
@@ -276,13 +276,13 @@ func TestTombstoneWaitsForIngesters(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
 	env.uploadSeries(0, 24, "util/home")
 	env.c = env.newCompactor(env.now)
-	env.c.checkIngesters = func(context.Context, string, int64) error { return errors.New("unreachable") }
+	env.c.opts.CheckIngesters = func(context.Context, string, int64) error { return errors.New("unreachable") }
 	env.deleteTeam("guests", 0, 24, env.now)
 	env.advance()
 	require.Equal(t, 1, env.countTombstones())
 
 	uploaded := false
-	env.c.checkIngesters = func(context.Context, string, int64) error {
+	env.c.opts.CheckIngesters = func(context.Context, string, int64) error {
 		if !uploaded { // The ingester's last upload comes after the compactor's listing.
 			env.uploadSeries(0, 24, "util/guests")
 		}

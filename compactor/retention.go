@@ -28,7 +28,7 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 	} else {
 		out.Plan = build.PlanRaw(build.Input{
 			From: j.From, To: j.To, Blocks: inputs, Sources: j.Sources,
-			KeepReplicaLabels: j.SingleReplicaLabels, TenantReplicaLabels: t.replicaLabels, Now: c.now().UnixMilli(),
+			KeepReplicaLabels: j.SingleReplicaLabels, TenantReplicaLabels: t.replicaLabels, Now: c.opts.Now().UnixMilli(),
 		})
 	}
 	switch {
@@ -44,21 +44,21 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 // planRetention returns a job for each block with data that expired at least retention.GracePeriod ago. If the rules
 // have changed, it instead records them in the bucket, and nothing is deleted until another grace period has passed.
 func (c *Compactor) planRetention(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
-	rules, now := c.retention.For(t.name), c.now()
+	rules, now := c.opts.Retention.For(t.name), c.opts.Now()
 	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, now)
 	downsampled := t.queryableDownsampled()
 	c.reportUnevaluable(t, rules.Unevaluable(slices.Concat(raw, downsampled)))
-	since, recorded, err := retention.ActiveSince(ctx, c.bucket, t.name, rules)
+	since, recorded, err := retention.ActiveSince(ctx, c.opts.Bucket, t.name, rules)
 	if err != nil {
 		return nil, fmt.Errorf("read recorded retention rules: %w", err)
 	}
 	if !recorded {
-		if !c.owns(t.name) {
+		if !c.opts.Owns(t.name) {
 			return nil, nil
 		}
-		c.log.Info("retention rules changed",
+		c.opts.Logger.Info("retention rules changed",
 			"tenant", t.name, "rules", strings.Join(rules.Strings(), "; "), "grace_period", retention.GracePeriod)
-		return nil, retention.Record(ctx, c.bucket, t.name, rules, now)
+		return nil, retention.Record(ctx, c.opts.Bucket, t.name, rules, now)
 	}
 	if len(rules) == 0 {
 		return nil, nil
@@ -84,7 +84,7 @@ func (c *Compactor) reportUnevaluable(t *tenantView, rules []retention.Unevaluab
 		blocks += u.Blocks
 	}
 	for i := 0; i < len(rules) && blocks != t.state.unevaluable; i++ {
-		c.log.Warn("cannot evaluate retention rule, keeping all series that it might match",
+		c.opts.Logger.Warn("cannot evaluate retention rule, keeping all series that it might match",
 			"tenant", t.name, "err", rules[i])
 	}
 	t.state.unevaluable = blocks

@@ -77,7 +77,7 @@ func TestRetention(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadSeries(0, 24, "debug/home", "util/home", "util/guests")
 	c := env.newCompactor(afterWait)
-	c.retention = retention.Fixed(rules)
+	c.opts.Retention = retention.Fixed(rules)
 	end := testDay.Add(24 * time.Hour)
 	compactAfter := func(days int) { env.compactAt(c, end.Add(time.Duration(days)*24*time.Hour+time.Hour)) }
 	res5m, res1h := 5*time.Minute, time.Hour
@@ -124,7 +124,7 @@ func TestRemovingAllRulesRestartsGracePeriod(t *testing.T) {
 	env.uploadSeries(0, 24, "util/home")
 	for i, rules := range []retention.Rules{rules, nil, rules} {
 		c := env.newCompactor(afterWait)
-		c.retention = retention.Fixed(rules)
+		c.opts.Retention = retention.Fixed(rules)
 		env.compactAt(c, afterWait.AddDate(0, 0, 10*i))
 	}
 	require.Len(t, env.seriesIn(env.liveBlocks()), 1)

@@ -90,7 +90,7 @@ func TestCompactorsShareDay(t *testing.T) {
 		require.NoError(t, bucket.WriteObject(t.Context(), alone.bucket, name, data))
 	}
 	c := alone.newCompactor(afterWait)
-	c.replicaLabels, c.cfg.Concurrency = byReplica, 3
+	c.opts.ReplicaLabels, c.cfg.Concurrency = byReplica, 3
 	alone.compactAt(c, afterWait)
 
 	uploads := map[string]int{}
@@ -101,7 +101,7 @@ func TestCompactorsShareDay(t *testing.T) {
 				uploads[name]++
 			}
 		})
-		c.replicaLabels, c.owns = byReplica, ownsShards(shards...)
+		c.opts.ReplicaLabels, c.opts.Owns = byReplica, ownsShards(shards...)
 		compactors = append(compactors, c)
 	}
 	shared.compactAt(compactors[0], afterWait)
@@ -127,7 +127,7 @@ func TestJobResumes(t *testing.T) {
 			env.uploadShards(4, 0, fleetSeries("x"))
 			env.uploadShards(4, 1, fleetSeries("x"))
 			first := env.newCompactor(afterWait)
-			first.owns = ownsShards(0, 1, 2)
+			first.opts.Owns = ownsShards(0, 1, 2)
 			for hours := range time.Duration(4) {
 				env.compactAt(first, afterWait.Add(3*hours*time.Hour))
 			}
@@ -156,10 +156,10 @@ func TestShardsOfOutdatedJobAreDeleted(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadShards(4, 0, fleetSeries("x"))
 	c := env.newCompactor(afterWait)
-	c.owns = ownsShards(0, 1)
+	c.opts.Owns = ownsShards(0, 1)
 	env.compactAt(c, afterWait)
 	env.uploadShards(1, 1, fleetSeries("x"))
-	c.owns = ownsShards(0, 1, 2, 3)
+	c.opts.Owns = ownsShards(0, 1, 2, 3)
 	for hours := range time.Duration(4) {
 		env.compactAt(c, afterWait.Add(3*hours*time.Hour))
 	}
@@ -177,7 +177,7 @@ func TestCorruptShardDoesNotStallCompactors(t *testing.T) {
 	env.uploadShards(4, 0, fleetSeries("x"))
 	env.uploadShards(4, 1, fleetSeries("x"))
 	compactors := []*Compactor{env.newCompactor(afterWait), env.newCompactor(afterWait)}
-	compactors[0].owns, compactors[1].owns = ownsShards(0, 2), ownsShards(1, 3)
+	compactors[0].opts.Owns, compactors[1].opts.Owns = ownsShards(0, 2), ownsShards(1, 3)
 	for i := range 6 {
 		env.compactAt(compactors[i%2], afterWait.Add(time.Duration(i)*10*time.Minute))
 	}
@@ -194,7 +194,7 @@ func TestSlowUnplannedJobKeepsShards(t *testing.T) {
 	for i := range 4 {
 		now := afterWait.Add(time.Duration(i) * 90 * time.Minute)
 		env.compactAt(cleaner, now)
-		writer.owns = func(key string) bool { return strings.HasSuffix(key, fmt.Sprint("/", i)) }
+		writer.opts.Owns = func(key string) bool { return strings.HasSuffix(key, fmt.Sprint("/", i)) }
 		env.compactAt(writer, now)
 	}
 	require.NotNil(t, env.dailyBlock())
@@ -219,7 +219,7 @@ func TestPurgeRewritesOneShard(t *testing.T) {
 	series := slices.Concat(fleetSeries("x", "replica", "a"), fleetSeries("x", "replica", "b"))
 	env.uploadShards(4, 0, series)
 	c := env.newCompactor(afterWait)
-	c.replicaLabels, c.cfg.HAReplicaRetention = byReplica, 1000*24*time.Hour
+	c.opts.ReplicaLabels, c.cfg.HAReplicaRetention = byReplica, 1000*24*time.Hour
 	current := func() []*block.Manifest {
 		downsampled := retainedDownsampled(env.downsampledBlocks(), byReplica(""))
 		slices.SortFunc(downsampled, func(a, b *block.Manifest) int { return int(a.Resolution - b.Resolution) })
@@ -253,18 +253,18 @@ func TestCleanupKeepsReusedShards(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadShards(4, 0, slices.Concat(fleetSeries("x", "replica", "a"), fleetSeries("x", "replica", "b")))
 	writer := env.newCompactor(afterWait)
-	writer.replicaLabels, writer.cfg.HAReplicaRetention = byReplica, 1000*24*time.Hour
+	writer.opts.ReplicaLabels, writer.cfg.HAReplicaRetention = byReplica, 1000*24*time.Hour
 	env.compactAt(writer, afterWait)
 	tomb := env.deleteFirstNode()
-	writer.owns = func(key string) bool { return strings.Contains(key, "/retention/") }
+	writer.opts.Owns = func(key string) bool { return strings.Contains(key, "/retention/") }
 	env.compactAt(writer, afterWait)
 
 	later := afterWait.Add(3 * time.Hour)
-	writer.owns = func(key string) bool { return key != tenant }
+	writer.opts.Owns = func(key string) bool { return key != tenant }
 	var once sync.Once
 	cleaner := env.observedCompactor(func(string, bool) { once.Do(func() { env.compactAt(writer, later) }) })
-	cleaner.replicaLabels, cleaner.cfg = byReplica, writer.cfg
-	cleaner.owns = func(key string) bool { return key == tenant }
+	cleaner.opts.ReplicaLabels, cleaner.cfg = byReplica, writer.cfg
+	cleaner.opts.Owns = func(key string) bool { return key == tenant }
 	env.compactAt(cleaner, afterWait)
 	env.compactAt(cleaner, later)
 	require.True(t, env.dailyBlock("replica").HasSource(tomb.ID))
@@ -278,7 +278,7 @@ func TestShardsAgree(t *testing.T) {
 		env.uploadShards(4, 0, slices.Concat(fleetSeries("x"), fleetSeries("ha", "replica", "a")[:8],
 			fleetSeries("ha", "replica", "b")[node:node+1], fleetSeries("x", "histogram", "true")[node:node+1]))
 		c := env.newCompactor(afterWait)
-		c.replicaLabels = byReplica
+		c.opts.ReplicaLabels = byReplica
 		env.compactAt(c, afterWait)
 		env.requireSamples()
 		day := env.liveBlocks()[0]
@@ -299,7 +299,7 @@ func TestDeduplicateByShardLabel(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadShards(4, 0, slices.Concat(fleetSeries("x", "cluster", "a"), fleetSeries("x", "cluster", "b")))
 	c := env.newCompactor(afterWait)
-	c.replicaLabels = func(string) []string { return []string{"cluster"} }
+	c.opts.ReplicaLabels = func(string) []string { return []string{"cluster"} }
 	env.compactAt(c, afterWait)
 	env.requireSamples()
 	require.EqualValues(t, 16*12, env.dailyBlock("cluster").Samples)

@@ -221,7 +221,7 @@ func (sim *simulation) upload(backfill bool) {
 // runPass runs one pass of c with random faults. If other is not nil, it may run a pass in the middle.
 func (sim *simulation) runPass(c, other *Compactor) {
 	skew := time.Duration(sim.rng.IntN(3)-1) * time.Hour
-	c.now = func() time.Time { return sim.now.Add(skew) }
+	c.opts.Now = func() time.Time { return sim.now.Add(skew) }
 	bkt := &chaosBucket{
 		Bucket: sim.bucket.Bucket, seed: sim.rng.Uint64(), failReads: sim.rng.IntN(2) == 0,
 		calls: map[string]uint64{}, crashAfter: 1e6, onWrite: map[int]func(){},
@@ -236,7 +236,7 @@ func (sim *simulation) runPass(c, other *Compactor) {
 		bkt.onWrite[1+sim.rng.IntN(12)] = func() { sim.runPass(other, nil) }
 	}
 	sim.logf("compactor %p: pass started, clock skew %s, crash after %d writes", c, skew, bkt.crashAfter)
-	c.bucket = &bucket.Client{Bucket: bkt}
+	c.opts.Bucket = &bucket.Client{Bucket: bkt}
 	c.RunOnce(sim.t.Context())
 	sim.logf("compactor %p: pass finished after %d writes", c, bkt.writes)
 }
@@ -384,7 +384,7 @@ func TestNoDataLossUnderFaults(t *testing.T) {
 
 func (sim *simulation) startCompactor() *Compactor {
 	c := sim.newCompactor(sim.now)
-	c.replicaLabels = func(string) []string { return []string{"replica"} }
+	c.opts.ReplicaLabels = func(string) []string { return []string{"replica"} }
 	c.cfg.MinShards = 1 << sim.rng.IntN(3)
 	c.id = fmt.Sprint(sim.rng.Uint64())
 	sim.logf("compactor %p: restarted", c)

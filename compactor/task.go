@@ -54,7 +54,7 @@ type task struct {
 func (c *Compactor) newTask(tenant *tenantView, j job) *task {
 	w := c.newWorkspace(tenant.name)
 	t := &task{output: j.plan(c, tenant, w), c: c, tenant: tenant, job: j}
-	from, to := dedup.ReadRange(t.TimeRange().From, t.TimeRange().To-1, c.now().UnixMilli())
+	from, to := dedup.ReadRange(t.TimeRange().From, t.TimeRange().To-1, c.opts.Now().UnixMilli())
 	isCorrupt := func(m *block.Manifest) bool { return m.From <= to && m.To > from && c.corrupt[m.Name()] }
 	t.alone = slices.ContainsFunc(tenant.state.Raw, isCorrupt) || slices.ContainsFunc(tenant.state.Downsampled, isCorrupt)
 	if t.Shards == 1 {
@@ -80,7 +80,7 @@ func stagingPrefix(tenant string) string { return path.Join(block.TenantPrefix(t
 
 func (t *task) ownerKey() string { return t.tenant.name + "/" + t.job.key() }
 
-func (t *task) owns(key string) bool { return t.alone || t.c.owns(key) }
+func (t *task) owns(key string) bool { return t.alone || t.c.opts.Owns(key) }
 
 // run writes the missing shards that the compactor owns, and publishes the block if that completes it.
 func (t *task) run(ctx context.Context) (progress bool, err error) {
@@ -147,9 +147,10 @@ func (t *task) stage(ctx context.Context, i int) error {
 	if err != nil {
 		return err
 	}
-	t.c.log.Info("uploaded shard", "tenant", t.tenant.name, "job", t.job.describe(), "shard", i, "shards", t.Shards)
+	t.c.opts.Logger.Info("uploaded shard",
+		"tenant", t.tenant.name, "job", t.job.describe(), "shard", i, "shards", t.Shards)
 	// The first line is the part's name, which includes a hash of the rest.
-	return bucket.WriteObject(ctx, t.c.bucket, t.partName(i), append([]byte(part.Name()+"\n"), data...))
+	return bucket.WriteObject(ctx, t.c.opts.Bucket, t.partName(i), append([]byte(part.Name()+"\n"), data...))
 }
 
 // reuse returns a part with the files of shard i of the base, or nil if there is none or a tombstone matches it.
@@ -175,11 +176,11 @@ func (t *task) partName(i int) string { return path.Join(t.stagingDir, strconv.I
 
 // loadParts returns the staged parts that are not outdated.
 func (t *task) loadParts(ctx context.Context) ([]*block.Manifest, error) {
-	names, err := bucket.List(ctx, t.c.bucket, t.stagingDir+"/")
+	names, err := bucket.List(ctx, t.c.opts.Bucket, t.stagingDir+"/")
 	parts := make([]*block.Manifest, t.Shards)
 	for i := 0; i < len(parts) && err == nil; i++ {
 		if slices.Contains(names, t.partName(i)) {
-			parts[i], err = readPart(ctx, t.c.bucket, t.partName(i))
+			parts[i], err = readPart(ctx, t.c.opts.Bucket, t.partName(i))
 		}
 	}
 	t.DropOutdated(parts)
@@ -210,20 +211,20 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
 	defer cancel()
 	for i, part := range parts {
-		switch ok, err := catalog.FilesPresent(ctx, c.bucket, tenant, part); {
+		switch ok, err := catalog.FilesPresent(ctx, c.opts.Bucket, tenant, part); {
 		case err != nil:
 			return err
 		case !ok:
 			return errors.Join(errors.New("publish block: some of its files were deleted after their upload"), t.unstage(ctx, i))
 		}
 	}
-	if err := catalog.Publish(ctx, c.bucket, tenant, m); err != nil {
+	if err := catalog.Publish(ctx, c.opts.Bucket, tenant, m); err != nil {
 		return err
 	}
 	delete(c.corrupt, m.Name()) // A rebuilt block can have the same name.
 	c.metrics.blocksWritten.Inc()
 	c.metrics.samplesWritten.Add(float64(m.Samples))
-	c.log.Info("uploaded block", "tenant", tenant,
+	c.opts.Logger.Info("uploaded block", "tenant", tenant,
 		"from", time.UnixMilli(m.From).UTC(), "to", time.UnixMilli(m.To).UTC(),
 		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(), "shards", t.Shards,
 		"resolution", time.Duration(m.Resolution)*time.Millisecond, "replica_labels", strings.Join(m.ReplicaLabels, ","))
@@ -238,5 +239,5 @@ func (t *task) unstage(ctx context.Context, i int) error {
 	if t.Shards == 1 {
 		return nil
 	}
-	return bucket.Delete(ctx, t.c.bucket, t.partName(i))
+	return bucket.Delete(ctx, t.c.opts.Bucket, t.partName(i))
 }

@@ -121,7 +121,7 @@ func (w *workspace) download(ctx context.Context, f *inputFile, object string, s
 	// Besides the file itself, leave room for output of the same size as the inputs.
 	err := w.checkDiskSpace(size + w.inputBytes.Add(size))
 	if err == nil {
-		err = catalog.FetchFile(ctx, w.c.bucket, object, size, w.inputDir())
+		err = catalog.FetchFile(ctx, w.c.opts.Bucket, object, size, w.inputDir())
 	}
 	f.present, f.corrupt = err == nil, series.KindOf(err) == series.Corrupt
 	if err != nil {
@@ -161,7 +161,7 @@ func (w *workspace) write(
 	upload := func(f block.File) error {
 		ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(f.Bytes))
 		defer cancel()
-		return errors.Join(catalog.UploadFile(ctx, w.c.bucket, w.tenant, w.dir, f),
+		return errors.Join(catalog.UploadFile(ctx, w.c.opts.Bucket, w.tenant, w.dir, f),
 			os.Remove(filepath.Join(w.dir, path.Base(f.Name))))
 	}
 	return plan.WriteShard(ctx, build.Output{Dir: w.dir, OnFile: upload}, i, parts)
