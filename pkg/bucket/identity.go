@@ -25,21 +25,19 @@ func (c *Client) CheckIdentity(stateFile string) error {
 	if err != nil {
 		return err
 	}
-	id, err := readID(filepath.Join(c.LocalDir, identityFile))
-	if err != nil {
-		return err
+	if savedID == "" {
+		id, err := c.Identity()
+		if err != nil {
+			return err
+		}
+		return disk.WriteFile(stateFile, []byte(id))
 	}
-	if savedID != "" && id != savedID {
+	id, err := readID(filepath.Join(c.LocalDir, identityFile))
+	if err == nil && id != savedID {
 		return fmt.Errorf("bucket directory %s has changed since the last start (is it mounted?); "+
 			"if this is intended, remove %s", c.LocalDir, stateFile)
 	}
-	if savedID != "" {
-		return nil
-	}
-	if id, err = c.Identity(); err != nil {
-		return err
-	}
-	return disk.WriteFile(stateFile, []byte(id))
+	return err
 }
 
 // Identity returns a value that is the same for all clients of a bucket: the ID of a filesystem bucket, wherever it is
