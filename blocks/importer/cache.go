@@ -9,7 +9,6 @@ import (
 	"path"
 	"path/filepath"
 	"sync"
-	"sync/atomic"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb"
@@ -23,13 +22,7 @@ import (
 // blockCache shares open TSDB blocks between the days that need them. Local blocks are read in place and remote ones
 // are downloaded.
 type blockCache struct {
-	source       *bucket.Client
-	dir          string // Existing directory for temporary copies.
-	labels       map[string]string
-	showProgress func(status string)
-
-	keepOutOfRange bool
-	diverted       *atomic.Int64 // Counts the out-of-range readings of opened blocks.
+	im *importer
 
 	mu     sync.Mutex // Guards blocks and each entry's refs.
 	blocks map[ulid.ULID]*cacheEntry
@@ -94,7 +87,7 @@ func (c *blockCache) get(ctx context.Context, b *sourceBlock) (*openBlock, error
 			entry.opened = opened
 			break
 		}
-		exists, existsErr := c.source.Exists(ctx, path.Join(b.ULID.String(), bucket.MetaFile))
+		exists, existsErr := c.im.Source.Exists(ctx, path.Join(b.ULID.String(), bucket.MetaFile))
 		switch {
 		case existsErr == nil && !exists:
 			return nil, errBlockUnavailable
@@ -119,9 +112,9 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 			err = series.Errorf(series.Corrupt, "open block: %v", p)
 		}
 	}()
-	dir := filepath.Join(c.source.LocalDir, b.ULID.String())
-	if c.source.LocalDir == "" {
-		c.showProgress(fmt.Sprintf("downloading block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
+	dir := filepath.Join(c.im.Source.LocalDir, b.ULID.String())
+	if c.im.Source.LocalDir == "" {
+		c.im.showProgress(fmt.Sprintf("downloading block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
 		if o.dir, err = c.download(ctx, b); err != nil {
 			return o, err
 		}
@@ -130,19 +123,19 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 	if o.block, err = tsdb.OpenBlock(nil, dir, nil, nil); err != nil {
 		return o, err
 	}
-	c.showProgress(fmt.Sprintf("verifying block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
+	c.im.showProgress(fmt.Sprintf("verifying block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
 	if err = bucket.VerifyTSDBBlock(ctx, o.block); err != nil {
 		return o, err
 	}
 	if err = c.applyTombstones(ctx, o); err != nil || o.block == nil {
 		return o, err
 	}
-	o.view = &blockView{BlockReader: o.block, labels: externalLabels(b.Meta, c.labels)}
-	if !c.keepOutOfRange {
+	o.view = &blockView{BlockReader: o.block, labels: externalLabels(b.Meta, c.im.Labels)}
+	if !c.im.KeepOutOfRange {
 		err = o.view.divertOutOfRange(ctx)
 	}
 	if err == nil {
-		c.diverted.Add(o.view.readings)
+		c.im.diverted.Add(o.view.readings)
 	}
 	return o, err
 }
@@ -150,10 +143,10 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(b.bytes))
 	defer cancel()
-	if dir, err = os.MkdirTemp(c.dir, "block-*"); err != nil {
+	if dir, err = os.MkdirTemp(c.im.workDir, "block-*"); err != nil {
 		return "", err
 	}
-	if err := b.download(ctx, c.source, dir); err != nil || b.tombstones == nil {
+	if err := b.download(ctx, c.im.Source, dir); err != nil || b.tombstones == nil {
 		return dir, err
 	}
 	return dir, os.WriteFile(filepath.Join(dir, tombstones.TombstonesFilename), b.tombstones, 0o666)
@@ -169,7 +162,7 @@ func (c *blockCache) applyTombstones(ctx context.Context, o *openBlock) error {
 	if err != nil {
 		return err
 	}
-	dir, err := os.MkdirTemp(c.dir, "cleaned-*")
+	dir, err := os.MkdirTemp(c.im.workDir, "cleaned-*")
 	if err != nil {
 		return err
 	}

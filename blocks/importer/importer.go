@@ -208,10 +208,7 @@ func checkDiskSpace(dir string, need int64) error {
 // importAll executes the plan. If a TSDB block turns out to be corrupt or deleted, importAll makes a new plan. That
 // plan can use the block's own inputs, or the larger block that it has since been compacted into.
 func (im *importer) importAll(ctx context.Context) (err error) {
-	cache := &blockCache{
-		source: im.Source, dir: im.workDir, labels: im.Labels, showProgress: im.showProgress,
-		blocks: map[ulid.ULID]*cacheEntry{}, keepOutOfRange: im.KeepOutOfRange, diverted: &im.diverted,
-	}
+	cache := &blockCache{im: im, blocks: map[ulid.ULID]*cacheEntry{}}
 	defer func() { err = errors.Join(err, cache.reset(nil)) }()
 	for {
 		if err := cache.reset(im.plan.days); err != nil {
