@@ -69,14 +69,16 @@ func (inv *Inventory) Expired(
 		rebuilt = append(rebuilt, complete...)
 	}
 	downsampled = append(downsampled, rebuilt...)
-	byResolution := map[string][]Expiry{}
+	resolutions := []string{Raw, "5m", "1h"}
+	for _, rule := range rules {
+		for _, resolution := range resolutions {
+			rows = append(rows, Expiry{Tenant: inv.tenant, Rule: rule.Text, Resolution: resolution})
+		}
+	}
 	cache, kept := map[string]int64{}, map[string]bool{}
 	withoutPartial := slices.DeleteFunc(slices.Clone(downsampled), (*block.Manifest).Partial)
 	for _, m := range inv.LiveBlocks(replicaLabels) {
-		resolution := resolutionName(m)
-		if byResolution[resolution] == nil {
-			byResolution[resolution] = make([]Expiry, len(rules))
-		}
+		resolution := slices.Index(resolutions, resolutionName(m))
 		due := rules.ExpiredByRule(m, withoutPartial, now) // What would expire without a size budget.
 		for i, filter := range rules.ExpiredByRule(m, downsampled, now) {
 			bytes, err := inv.reclaimableBytes(ctx, r, m, filter, cache)
@@ -92,22 +94,12 @@ func (inv *Inventory) Expired(
 					kept[cliutil.Day(m.From)] = true
 				}
 			}
-			if bytes > 0 {
-				byResolution[resolution][i].add(m, rules[i].DeletionTime(m, since), bytes)
+			if bytes > 0 && resolution >= 0 {
+				rows[i*len(resolutions)+resolution].add(m, rules[i].DeletionTime(m, since), bytes)
 			}
 		}
 	}
-	for i, rule := range rules {
-		for _, resolution := range []string{Raw, "5m", "1h"} {
-			if byRule := byResolution[resolution]; byRule != nil && byRule[i].Bytes > 0 {
-				byRule[i].Tenant = inv.tenant
-				byRule[i].Rule = rule.Text
-				byRule[i].Resolution = resolution
-				rows = append(rows, byRule[i])
-			}
-		}
-	}
-	return rows, len(kept), nil
+	return slices.DeleteFunc(rows, func(e Expiry) bool { return e.Bytes == 0 }), len(kept), nil
 }
 
 // reclaimableBytes estimates the size of the data in m that filter hides, memoizing results in cache. It assumes that
