@@ -63,16 +63,6 @@ func isReusable(m, raw *block.Manifest) bool {
 		!slices.ContainsFunc(m.HistogramMetrics(), hasOnlyFloats)
 }
 
-// alignedResolutions returns the resolutions whose intervals align with both ends of m.
-func alignedResolutions(m *block.Manifest) (aligned []downsample.Resolution) {
-	for _, res := range downsample.Resolutions {
-		if m.From%res.Width == 0 && m.To%res.Width == 0 {
-			aligned = append(aligned, res)
-		}
-	}
-	return aligned
-}
-
 // planDownsampling returns a job for each fully compacted day that is missing a resolution, newest first, to write the
 // coarsest such resolution. It skips days with a corrupt downsampled block whose raw data has expired, because a new
 // block would replace it with less data.
@@ -89,13 +79,12 @@ func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 		if !m.FullyRetained() {
 			acceptable = t.downsampled
 		}
-		exists := func(res downsample.Resolution) bool {
-			return slices.ContainsFunc(acceptable, func(o *block.Manifest) bool {
-				return o.Resolution == res.Width && o.Supersedes(m)
-			})
-		}
-		if missing := slices.DeleteFunc(alignedResolutions(m), exists); len(missing) > 0 {
-			jobs = append(jobs, downsampleJob{day: m, res: missing[len(missing)-1]})
+		for _, res := range slices.Backward(downsample.Resolutions) {
+			covers := func(o *block.Manifest) bool { return o.Resolution == res.Width && o.Supersedes(m) }
+			if aligned := m.From%res.Width == 0 && m.To%res.Width == 0; aligned && !slices.ContainsFunc(acceptable, covers) {
+				jobs = append(jobs, downsampleJob{day: m, res: res})
+				break
+			}
 		}
 	}
 	return jobs
