@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/varvedb/varve/gpu"
@@ -102,11 +103,6 @@ func (f *RetentionFlags) ParseAliases() ([]alias.Pair, error) {
 }
 
 // SplitList splits comma-separated lists and drops empty elements.
-func SplitList(lists ...string) (items []string) {
-	for item := range strings.SplitSeq(strings.Join(lists, ","), ",") {
-		if item != "" {
-			items = append(items, item)
-		}
-	}
-	return items
+func SplitList(lists ...string) []string {
+	return slices.Collect(strings.FieldsFuncSeq(strings.Join(lists, ","), func(r rune) bool { return r == ',' }))
 }
