@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/grafana/regexp"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
@@ -69,7 +68,8 @@ func (r *Rule) asQueried(table *alias.Table) (readings Rules) {
 	}
 	selectors := [][]*labels.Matcher{r.matchers}
 	if len(removed) > 0 {
-		selectors[0] = append(slices.Clip(r.matchers), nameMatcher(labels.MatchNotRegexp, removed))
+		others := labels.MustNewMatcher(labels.MatchNotRegexp, model.MetricNameLabel, alias.Matchers(nil, removed)[0].Value)
+		selectors[0] = append(slices.Clip(r.matchers), others)
 	}
 	if len(added) > 0 {
 		selectors = append(selectors, alias.Matchers(r.matchers, added))
@@ -98,14 +98,6 @@ func matchesMetric(m *labels.Matcher, name string, table *alias.Table) bool {
 // acceptsRenamed reports whether m is on a renamed label, and matches series that have it under the other name.
 func acceptsRenamed(m *labels.Matcher) bool {
 	return alias.Named(m.Name) != alias.Spellings{} && m.Matches("")
-}
-
-func nameMatcher(t labels.MatchType, names []string) *labels.Matcher {
-	quoted := make([]string, len(names))
-	for i, name := range names {
-		quoted[i] = regexp.QuoteMeta(name)
-	}
-	return labels.MustNewMatcher(t, model.MetricNameLabel, strings.Join(quoted, "|"))
 }
 
 func (r *Rule) withMatchers(matchers []*labels.Matcher) Rule {
