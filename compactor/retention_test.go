@@ -42,7 +42,7 @@ func (env *testEnv) seriesIn(blocks []*block.Manifest) []string {
 	require.NoError(env.t, err)
 	defer objects.Close()
 	r := scan.NewReader(objects, 1<<20, nil)
-	fragments, err := r.Fragments(env.t.Context(), tenant, nil, scan.FullRanges(blocks), minTime, maxTime, false)
+	fragments, err := r.Fragments(env.t.Context(), nil, tenant, nil, scan.FullRanges(blocks), minTime, maxTime, false)
 	require.NoError(env.t, err)
 	var names []string
 	for _, f := range fragments {

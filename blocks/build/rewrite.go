@@ -171,7 +171,7 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	var ranges []inputRange
 	for i, b := range w.in.Blocks {
 		matchers, full := block.MetricSelector(metric), scan.FullRanges([]*block.Manifest{b.Manifest})
-		fragments, err := b.Reader.Fragments(ctx, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
+		fragments, err := b.Reader.Fragments(ctx, nil, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
 		if err != nil {
 			return err
 		}

@@ -91,8 +91,8 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 }
 
 func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
-	matchers := block.MetricSelector(u.Metric)
-	fragments, err := r.Fragments(ctx, inv.tenant, matchers, scan.FullRanges(blocks), math.MinInt64, scan.MaxTime, false)
+	matchers, ranges := block.MetricSelector(u.Metric), scan.FullRanges(blocks)
+	fragments, err := r.Fragments(ctx, nil, inv.tenant, matchers, ranges, math.MinInt64, scan.MaxTime, false)
 	if err != nil {
 		return err
 	}

@@ -88,7 +88,7 @@ func (s *selection) find(ranges []Range) error {
 	}
 	var found []*Fragment
 	for _, matchers := range s.req.Selectors {
-		more, err := s.reader.fragmentsWithin(
+		more, err := s.reader.Fragments(
 			s.ctx, s.budget, s.req.Tenant, matchers, ranges, s.req.Start, min(s.req.End, MaxTime), !s.req.LabelsOnly)
 		found = append(found, more...)
 		for i := 0; i < len(more) && err == nil; i++ {

@@ -101,7 +101,7 @@ func (f *Fragment) MemorySize() int64 {
 	return int64(unsafe.Sizeof(*f)) + int64(cap(f.Series))*int64(unsafe.Sizeof(source.Ref{}))
 }
 
-// release returns the memory that fragmentsWithin has reserved for fragments.
+// release returns the memory that Fragments has reserved for fragments.
 func release(memory *budget.Budget, fragments ...*Fragment) {
 	for _, f := range fragments {
 		memory.Release(f.MemorySize())
@@ -117,15 +117,9 @@ func isTruncated(f *Fragment) bool { return f.truncated }
 const maxConcurrentLookups = 16
 
 // Fragments finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
-// range and shard. If prefetch is set, Fragments also fetches the pages that hold the series.
+// range and shard. If prefetch is set, Fragments also fetches the pages that hold the series. It reserves the
+// MemorySize of each fragment from memory, which may be nil.
 func (r *Reader) Fragments(
-	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
-) ([]*Fragment, error) {
-	return r.fragmentsWithin(ctx, nil, tenant, matchers, ranges, mint, maxt, prefetch)
-}
-
-// fragmentsWithin is like Fragments, but reserves the MemorySize of each fragment from memory as it goes.
-func (r *Reader) fragmentsWithin(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, ranges []Range,
 	mint, maxt int64, prefetch bool,
 ) ([]*Fragment, error) {
@@ -171,7 +165,7 @@ func (r *Reader) EachSeries(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64,
 	f func(labels.Labels, *Cursor, source.Ref) error,
 ) error {
-	fragments, err := r.Fragments(ctx, tenant, matchers, ranges, mint, maxt, true)
+	fragments, err := r.Fragments(ctx, nil, tenant, matchers, ranges, mint, maxt, true)
 	if err != nil {
 		return err
 	}
@@ -205,7 +199,7 @@ func (r *Reader) EachFragment(
 		for file := range slices.Chunk(sr.Data, 1) {
 			view := *sr.Manifest
 			view.Data = file
-			fragments, err := r.Fragments(ctx, tenant, matchers, FullRanges([]*block.Manifest{&view}), mint, maxt, false)
+			fragments, err := r.Fragments(ctx, nil, tenant, matchers, FullRanges([]*block.Manifest{&view}), mint, maxt, false)
 			if err != nil {
 				return err
 			}

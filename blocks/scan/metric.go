@@ -44,7 +44,7 @@ func (r *Reader) Metrics(tenant string, m *block.Manifest, mint, maxt int64) *Me
 func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*labels.Matcher) error {
 	matchers = append(block.MetricSelector(metric), matchers...)
 	ranges := FullRanges([]*block.Manifest{r.block})
-	fragments, err := r.reader.Fragments(ctx, r.tenant, matchers, ranges, r.mint, r.maxt, true)
+	fragments, err := r.reader.Fragments(ctx, nil, r.tenant, matchers, ranges, r.mint, r.maxt, true)
 	if err != nil {
 		return err
 	}
