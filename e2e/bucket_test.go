@@ -34,7 +34,7 @@ func TestBlockUpload(t *testing.T) {
 		require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
 		s3.TruncateResponses(".parquet", 3) // Readers must retry truncated responses.
 		testBlockUpload(t, t.TempDir(), s3.Client, "--objstore.config-file="+config)
-		require.Zero(t, s3.PendingTruncations(".parquet"))
+		require.Zero(t, s3.PendingTruncations())
 	})
 }
 

@@ -77,7 +77,7 @@ func injectReadFaults(t *testing.T, s3 *blocktest.S3) (verify func()) {
 	return func() {
 		t.Logf("%d reads, %d errors, %d stalls, %d bit flips", reads.Load(), errors.Load(), stalls.Load(), flips.Load())
 		require.Positive(t, errors.Load()*stalls.Load()*flips.Load())
-		require.Zero(t, s3.PendingTruncations(".parquet"))
+		require.Zero(t, s3.PendingTruncations())
 	}
 }
 

@@ -187,7 +187,7 @@ func TestBucketFaults(t *testing.T) {
 		s := newFixture(t, rangecache.Config{}, 3*segment)
 		s.TruncateResponses(name, 3)
 		s.checkRead(5, 2*segment)
-		require.Zero(t, s.PendingTruncations(name))
+		require.Zero(t, s.PendingTruncations())
 	})
 	t.Run("access denied", func(t *testing.T) {
 		t.Parallel()

@@ -8,7 +8,6 @@ import (
 	"net/http/httptest"
 	"strconv"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -26,8 +25,8 @@ type S3 struct {
 	Config []byte
 
 	server      http.Handler
-	mu          sync.Mutex     // guards truncations
-	truncations map[string]int // remaining count by object name suffix
+	suffix      atomic.Pointer[string] // of the objects to truncate
+	truncations atomic.Int64           // remaining count, if positive
 	interceptor atomic.Pointer[func(http.ResponseWriter, *http.Request) bool]
 }
 
@@ -36,7 +35,7 @@ func NewS3(t testing.TB) *S3 {
 	t.Helper()
 	backend := s3mem.New()
 	require.NoError(t, backend.CreateBucket("varve"))
-	s := &S3{server: gofakes3.New(backend).Server(), truncations: map[string]int{}}
+	s := &S3{server: gofakes3.New(backend).Server()}
 	server := httptest.NewServer(s)
 	t.Cleanup(func() {
 		server.CloseClientConnections()
@@ -66,36 +65,21 @@ func (s *S3) Intercept(f func(http.ResponseWriter, *http.Request) bool) { s.inte
 // TruncateResponses drops the second half of the next n GET responses for objects with the given name suffix.
 // Content-Length is adjusted so that the responses look valid.
 func (s *S3) TruncateResponses(suffix string, n int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.truncations[suffix] = n
+	s.suffix.Store(&suffix)
+	s.truncations.Store(int64(n))
 }
 
-// PendingTruncations returns the number of responses that remain to be truncated for suffix.
-func (s *S3) PendingTruncations(suffix string) int {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.truncations[suffix]
-}
-
-func (s *S3) shouldTruncate(r *http.Request) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for suffix, remaining := range s.truncations {
-		if remaining > 0 && r.Method == http.MethodGet && strings.HasSuffix(r.URL.Path, suffix) {
-			s.truncations[suffix]--
-			return true
-		}
-	}
-	return false
-}
+// PendingTruncations returns the number of responses that remain to be truncated.
+func (s *S3) PendingTruncations() int64 { return max(0, s.truncations.Load()) }
 
 // ServeHTTP implements http.Handler.
 func (s *S3) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if interceptor := s.interceptor.Load(); interceptor != nil && (*interceptor)(w, r) {
 		return
 	}
-	if !s.shouldTruncate(r) {
+	suffix := s.suffix.Load()
+	if suffix == nil || r.Method != http.MethodGet || !strings.HasSuffix(r.URL.Path, *suffix) ||
+		s.truncations.Add(-1) < 0 {
 		s.server.ServeHTTP(w, r)
 		return
 	}
