@@ -24,23 +24,14 @@ func listFiles(ctx context.Context, bkt objstore.BucketReader, meta *bucket.Meta
 	if files := slices.DeleteFunc(slices.Clone(meta.Thanos.Files), isMeta); len(files) > 0 {
 		return files, nil
 	}
-	segments := meta.Thanos.SegmentFiles
-	if len(segments) == 0 {
-		names, err := bucket.List(ctx, bkt, path.Join(meta.ULID.String(), bucket.ChunksDir)+"/")
-		if err != nil {
-			return nil, err
-		}
-		for _, name := range names {
-			if base := path.Base(name); !strings.HasSuffix(name, "/") && !strings.HasPrefix(base, ".") {
-				segments = append(segments, base)
-			}
-		}
-	}
+	names, err := bucket.List(ctx, bkt, path.Join(meta.ULID.String(), bucket.ChunksDir)+"/")
 	files := []bucket.File{{RelPath: bucket.IndexFile}}
-	for _, name := range segments {
-		files = append(files, bucket.File{RelPath: path.Join(bucket.ChunksDir, name)})
+	for _, name := range names {
+		if base := path.Base(name); !strings.HasSuffix(name, "/") && !strings.HasPrefix(base, ".") {
+			files = append(files, bucket.File{RelPath: path.Join(bucket.ChunksDir, base)})
+		}
 	}
-	return files, nil
+	return files, err
 }
 
 // statFiles sets b.files and b.bytes. It returns a series.Corrupt error if a file is missing, is empty, or differs in

@@ -34,8 +34,7 @@ type Thanos struct {
 	Downsample struct {
 		Resolution int64 `json:"resolution"` // Milliseconds, or 0 for raw data.
 	} `json:"downsample"`
-	SegmentFiles []string `json:"segment_files,omitempty"`
-	Files        []File   `json:"files,omitempty"`
+	Files []File `json:"files,omitempty"`
 }
 
 // File describes a file of a TSDB block. SizeBytes is 0 if unknown.
