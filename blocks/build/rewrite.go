@@ -202,8 +202,20 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 
 func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) error {
 	id := ranges[0].ID
-	if err := w.copyRows(sections, ranges); err != nil {
-		return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
+	for _, r := range ranges { // Write histograms directly, and buffer all other rows.
+		var points []downsample.Point
+		var err error
+		if r.cursor.HasHistograms() {
+			points, err = r.cursor.Histograms(*r.Ref, nil)
+		} else {
+			err = r.cursor.Rows(*r.Ref, w.buffer(r.fragment.Kind).columns)
+		}
+		if err == nil {
+			err = sections.writePoints(id, w.tableRows[id], points)
+		}
+		if err != nil {
+			return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
+		}
 	}
 	for _, buf := range w.buffers {
 		if err := sections.writeRows(buf.kind, id, w.tableRows[id], buf.columns...); err != nil {
@@ -216,25 +228,6 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) err
 		}
 		for i := range buf.columns {
 			buf.columns[i] = buf.columns[i][:0]
-		}
-	}
-	return nil
-}
-
-// copyRows writes histograms directly and buffers all other rows.
-func (w *rewriter) copyRows(sections *sectionWriter, ranges []inputRange) (err error) {
-	for _, r := range ranges {
-		var points []downsample.Point
-		if r.cursor.HasHistograms() {
-			points, err = r.cursor.Histograms(*r.Ref, nil)
-		} else {
-			err = r.cursor.Rows(*r.Ref, w.buffer(r.fragment.Kind).columns)
-		}
-		if err == nil {
-			err = sections.writePoints(r.ID, w.tableRows[r.ID], points)
-		}
-		if err != nil {
-			return err
 		}
 	}
 	return nil
