@@ -3,6 +3,7 @@ package compactor
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -54,9 +55,9 @@ func (env *testEnv) dailyBlock(replicaLabels ...string) *block.Manifest {
 
 func (env *testEnv) downsampledBlocks() []*block.Manifest {
 	env.t.Helper()
-	all, err := catalog.ListDownsampled(env.t.Context(), env.bucket, tenant, nil)
-	require.NoError(env.t, err)
-	return all
+	listing, err := catalog.Load(env.t.Context(), env.bucket, tenant, catalog.Listing{})
+	require.NoError(env.t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
+	return listing.Downsampled
 }
 
 // countRawObjects counts the tenant's objects, excluding manifest backups and downsampled blocks.

@@ -51,8 +51,8 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	c.start("ingester", "ingester")
 	c.start("compactor", "compactor")
 	waitFor(t, "a monthly block exists", func() bool {
-		manifests, _ := catalog.ListDownsampled(t.Context(), s3, "anonymous", nil)
-		return slices.ContainsFunc(manifests, (*block.Manifest).IsPartOfMonth)
+		listing, _ := catalog.Load(t.Context(), s3, "anonymous", catalog.Listing{})
+		return slices.ContainsFunc(listing.Downsampled, (*block.Manifest).IsPartOfMonth)
 	})
 	full, hourly := c.start("full", "querier"), c.start("hourly", "querier", "--retention={} raw 30d, 1h forever")
 	c.waitSettled(1)

@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -201,10 +202,10 @@ func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 	l.upload(0, 24*hour, minute, 1, "x")
 	l.compactAll()
 	l.compactAll()
-	all, err := catalog.ListDownsampled(t.Context(), l.Bucket, testTenant, nil)
-	require.NoError(t, err)
+	listing, err := catalog.Load(t.Context(), l.Bucket, testTenant, catalog.Listing{})
+	require.NoError(t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
 	var objects []string
-	for _, m := range all {
+	for _, m := range listing.Downsampled {
 		if m.Resolution == hour {
 			objects = m.Objects(testTenant)
 			require.NoError(t, catalog.Unpublish(t.Context(), l.Bucket, m.Name())) // deletes the backup
@@ -233,9 +234,9 @@ func TestMonthlyBlockMixedDeduplication(t *testing.T) {
 	l.upload(24*hour, 96*hour, minute, 1, "y")
 	l.compactAll()
 	l.compactAll()
-	all, err := catalog.ListDownsampled(t.Context(), l.Bucket, testTenant, nil)
-	require.NoError(t, err)
-	for _, m := range all {
+	listing, err := catalog.Load(t.Context(), l.Bucket, testTenant, catalog.Listing{})
+	require.NoError(t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
+	for _, m := range listing.Downsampled {
 		if m.Resolution == hour && m.From > midnight {
 			require.True(t, m.IsPartOfMonth())
 		}

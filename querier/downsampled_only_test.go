@@ -156,8 +156,8 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 		require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
 		s.setRetention(10)
 		s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
-		finer, _ := catalog.ListDownsampled(t.Context(), s.Bucket, testTenant, nil)
-		for _, m := range append(written, finer...) {
+		listing, _ := catalog.Load(t.Context(), s.Bucket, testTenant, catalog.Listing{})
+		for _, m := range append(written, listing.Downsampled...) {
 			if !m.IsPartOfMonth() {
 				require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, m.Name()))
 			}

@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -118,9 +119,9 @@ func TestPartialBlocks(t *testing.T) {
 	now := time.Now()
 	compact := func(ruleTexts ...string) (hourly []*block.Manifest) {
 		s.compactFully(&now, ruleTexts...)
-		all, err := catalog.ListDownsampled(t.Context(), s.Bucket, testTenant, nil)
-		require.NoError(t, err)
-		return slices.DeleteFunc(all, func(m *block.Manifest) bool { return m.Resolution != hour })
+		listing, err := catalog.Load(t.Context(), s.Bucket, testTenant, catalog.Listing{})
+		require.NoError(t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
+		return slices.DeleteFunc(listing.Downsampled, func(m *block.Manifest) bool { return m.Resolution != hour })
 	}
 	hourly := compact()
 	require.Len(t, hourly, 4)

@@ -55,14 +55,6 @@ func List(
 	return l.Raw, cmp.Or(err, l.RawDamage)
 }
 
-// ListDownsampled is like List for downsampled blocks.
-func ListDownsampled(
-	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
-) ([]*block.Manifest, error) {
-	l, err := load(ctx, bkt, tenant, Listing{Downsampled: known}, allTime, block.DownsampledDir)
-	return l.Downsampled, cmp.Or(err, errors.Join(l.DownsampledDamage, l.RawDamage))
-}
-
 var allTime = block.TimeRange{From: math.MinInt64, To: math.MaxInt64}
 
 // load is like Load for the manifests in dirs whose day or month overlaps tr.
