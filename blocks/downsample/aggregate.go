@@ -115,16 +115,9 @@ func (a *Aggregates) MergeTail(start, scale int) {
 			head, tail = append(head, values[:start]), append(tail, values[start:])
 		}
 	}
-	headScale := rescale(head, a.Scale, commonScale(a.Scale, scale))
+	headScale := rescale(head, a.Scale, max(a.Scale, scale)) // Floats stay floats.
 	a.Scale = rescale(tail, scale, headScale)
 	rescale(head, headScale, a.Scale) // The tail may have needed floats.
-}
-
-func commonScale(a, b int) int {
-	if a == encoding.FloatScale || b == encoding.FloatScale {
-		return encoding.FloatScale
-	}
-	return max(a, b)
 }
 
 func (a *Aggregates) reset(scale int) {
