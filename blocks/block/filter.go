@@ -153,10 +153,7 @@ func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
 	obsolete := func(f Filter) bool {
 		return slices.ContainsFunc(f, func(c Clause) bool { return c.Series.Uses(m.ReplicaLabels) != "" })
 	}
-	if len(m.ReplicaLabels) > 0 && slices.ContainsFunc(m.Expired, obsolete) {
-		return restrictAll(slices.DeleteFunc(slices.Clone(m.Expired), obsolete), matchers)
-	}
-	return restrictAll(m.Expired, matchers)
+	return restrictAll(slices.DeleteFunc(slices.Clone(m.Expired), obsolete), matchers)
 }
 
 // Missing returns filters that describe every matching series that retention may have removed from the block.
