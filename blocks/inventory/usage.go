@@ -61,18 +61,16 @@ func (inv *Inventory) Periods(resolution string) (periods []string) {
 func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, period, metric string) ([]Usage, error) {
 	var rows []Usage
 	var blocks []*block.Manifest
-	names := map[string]bool{}
+	var names []string
 	for _, m := range inv.LiveSet(resolution).Live {
 		if formatPeriod(m) != period || slices.Contains(blocks, m.WholeBlock()) {
 			continue
 		}
 		m = m.WholeBlock()
 		blocks = append(blocks, m)
-		for _, name := range m.MetricNames() {
-			names[name] = true
-		}
+		names = source.Union(names, m.MetricNames())
 	}
-	for name := range names { // One metric at a time, to bound memory.
+	for _, name := range names { // One metric at a time, to bound memory.
 		if metric != "" && name != metric {
 			continue
 		}
