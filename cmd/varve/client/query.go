@@ -64,13 +64,22 @@ func (c *queryCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
-	status, body, err := c.post(e, endpoint, form)
+	header := http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}
+	if c.NoCache {
+		header.Set("Cache-Control", "no-store")
+	}
+	reply, err := c.do(e.Ctx, http.MethodPost, endpoint, nil, header, []byte(form.Encode()))
 	if err != nil {
 		return err
 	}
+	defer reply.Body.Close()
+	body, err := io.ReadAll(reply.Body)
+	if err != nil {
+		return fmt.Errorf("read response: %w", err)
+	}
 	var resp queryResponse
 	if json.Unmarshal(body, &resp) != nil || resp.Status == "" {
-		return fmt.Errorf("unexpected response from %s: %s: %.200q", c.URL.Redacted(), status, body)
+		return fmt.Errorf("unexpected response from %s: %s: %.200q", c.URL.Redacted(), reply.Status, body)
 	}
 	switch {
 	case c.Format == "json":
@@ -84,7 +93,7 @@ func (c *queryCmd) Run(e cli.Env) error {
 		fmt.Fprintln(e.Stderr, annotation)
 	}
 	if resp.Status != "success" {
-		return fmt.Errorf("query failed (%s): %s", status, resp.Error)
+		return fmt.Errorf("query failed (%s): %s", reply.Status, resp.Error)
 	}
 	return err
 }
@@ -148,22 +157,6 @@ func defaultStep(length time.Duration) time.Duration {
 }
 
 func formatSeconds(ms int64) string { return strconv.FormatFloat(float64(ms)/1000, 'f', -1, 64) }
-
-func (c *queryCmd) post(e cli.Env, endpoint string, form url.Values) (status string, body []byte, err error) {
-	header := http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}
-	if c.NoCache {
-		header.Set("Cache-Control", "no-store")
-	}
-	resp, err := c.do(e.Ctx, http.MethodPost, endpoint, nil, header, []byte(form.Encode()))
-	if err != nil {
-		return "", nil, err
-	}
-	defer resp.Body.Close()
-	if body, err = io.ReadAll(resp.Body); err != nil {
-		return "", nil, fmt.Errorf("read response: %w", err)
-	}
-	return resp.Status, body, nil
-}
 
 // resultSeries is an element of a vector or a matrix.
 type resultSeries struct {
