@@ -38,21 +38,26 @@ func (c *Cache[K, V]) Get(key K) (value V, ok bool) {
 	return e.value, true
 }
 
-// Put adds or replaces a value of the given size.
-func (c *Cache[K, V]) Put(key K, value V, bytes int64) {
+// Put adds or replaces a value of the given size, and returns how many others it evicted. The one that was used
+// last is the last to go.
+func (c *Cache[K, V]) Put(key K, value V, bytes int64) (evicted int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.remove(key)
 	for len(c.entries) > 0 && c.bytes+bytes > c.maxBytes {
-		if a, b := c.randomKey(), c.randomKey(); c.entries[a].lastUse < c.entries[b].lastUse {
-			c.remove(a)
-		} else {
-			c.remove(b)
+		victim := c.randomKey()
+		if other := c.randomKey(); c.entries[other].lastUse < c.entries[victim].lastUse {
+			victim = other
+		}
+		if c.entries[victim].lastUse < c.uses || len(c.entries) == 1 {
+			c.remove(victim)
+			evicted++
 		}
 	}
 	c.uses++
 	c.entries[key] = &entry[V]{value, bytes, c.uses}
 	c.bytes += bytes
+	return evicted
 }
 
 // randomKey relies on the iteration over a map starting at a random position.

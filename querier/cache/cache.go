@@ -17,6 +17,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/lru"
 	"github.com/varvedb/varve/querier/steps"
 )
 
@@ -51,8 +52,9 @@ const maxEntryDivisor = 4
 // Engine is a promql.QueryEngine that caches the range queries of another one. It is safe for concurrent use.
 type Engine struct {
 	promql.QueryEngine
-	opts    Options
-	entries lru
+	opts Options
+	// INVARIANT: The entries of a key have no steps in common. The newest comes first.
+	entries *lru.Cache[key, []*entry]
 
 	requests  *prometheus.CounterVec
 	steps     *prometheus.CounterVec
@@ -71,7 +73,7 @@ const (
 func Wrap(engine promql.QueryEngine, opts Options) *Engine {
 	factory := promauto.With(opts.Registerer)
 	e := &Engine{
-		QueryEngine: engine, opts: opts, entries: lru{maxBytes: opts.MaxBytes},
+		QueryEngine: engine, opts: opts, entries: lru.New[key, []*entry](opts.MaxBytes),
 		requests: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_query_cache_requests_total",
 			Help: "Total number of range queries by use of the results cache: hit (some steps were cached), miss, " +
@@ -96,7 +98,7 @@ func Wrap(engine promql.QueryEngine, opts Options) *Engine {
 }
 
 // Size returns the approximate memory of all entries in bytes.
-func (e *Engine) Size() int64 { return e.entries.size() }
+func (e *Engine) Size() int64 { return e.entries.Bytes() }
 
 // NewRangeQuery implements promql.QueryEngine. The query's statistics cover only an evaluation without cached steps.
 func (e *Engine) NewRangeQuery(

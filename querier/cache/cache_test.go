@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/promql/promqltest"
@@ -163,9 +164,9 @@ func TestSizeIsBounded(t *testing.T) {
 	for i := range 50 {
 		f.run(fmt.Sprint("gauge + ", i), 0, 100)
 		require.Zero(t, f.run(`gauge`, 0, 100), "a recently used entry must stay")
-		require.LessOrEqual(t, f.cached.entries.size(), int64(maxBytes))
+		require.LessOrEqual(t, f.cached.Size(), int64(maxBytes))
 	}
-	require.NotZero(t, f.run(`gauge + 0`, 0, 100))
+	require.Greater(t, testutil.ToFloat64(f.cached.evictions), 25.0)
 	f.run(`h_bucket`, 0, 500)
 	require.NotZero(t, f.run(`h_bucket`, 0, 500), "want a large result not to be cached")
 

@@ -84,7 +84,7 @@ func (q *query) Exec(ctx context.Context) *promql.Result {
 
 // evaluateInPieces returns nil if the query is better evaluated as a whole.
 func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, current versions.Hours) *promql.Result {
-	old := q.engine.entries.get(q.key, settled)
+	old := q.engine.get(q.key, settled)
 	cached := q.validRuns(old, settled, current)
 	var err error
 	switch {
@@ -100,7 +100,7 @@ func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, curren
 		return &promql.Result{Err: err}
 	}
 	if hasAnnotation(q.notes, describesRange) {
-		q.engine.entries.delete(q.key, settled)
+		q.engine.replace(q.key, settled)
 		return nil
 	}
 	m, err := join(ctx, old, cached, q.pieces)
@@ -316,8 +316,8 @@ func (q *query) store(settled plan.Steps, current versions.Hours, m promql.Matri
 	if hasAnnotation(notes, func(anno error) bool { return !steps.Composes(anno) }) {
 		return
 	}
-	if e := newEntry(q.key, settled, current, m, notes, q.engine.opts.MaxBytes/maxEntryDivisor); e != nil {
-		q.engine.evictions.Add(float64(q.engine.entries.put(e)))
+	if e := newEntry(settled, current, m, notes, q.engine.opts.MaxBytes/maxEntryDivisor); e != nil {
+		q.engine.replace(q.key, settled, e)
 	}
 }
 

@@ -1,9 +1,7 @@
 package cache
 
 import (
-	"container/list"
 	"slices"
-	"sync"
 	"time"
 	"unsafe"
 
@@ -27,7 +25,6 @@ type key struct {
 
 // entry holds the result of a run of steps. It is immutable.
 type entry struct {
-	key      key
 	steps    plan.Steps
 	versions versions.Hours // from before the steps were evaluated
 	// matrix has no labels. They are encoded separately, because they would keep the symbol tables of their blocks alive.
@@ -59,16 +56,17 @@ func intersect(a, b plan.Steps) (_ plan.Steps, ok bool) {
 
 // Approximate heap sizes in bytes, including bookkeeping.
 const (
-	entryBytes      = 512
+	keyBytes        = 256
+	entryBytes      = 256
 	annotationBytes = 1024
 	seriesBytes     = int64(unsafe.Sizeof(promql.Series{}) + unsafe.Sizeof(series.LabelBytes{}))
 	pointBytes      = int64(unsafe.Sizeof(promql.FPoint{}))
 )
 
 // newEntry copies the steps r of a result. It returns nil if they take more than maxBytes.
-func newEntry(k key, r plan.Steps, v versions.Hours, m promql.Matrix, notes []note, maxBytes int64) *entry {
+func newEntry(r plan.Steps, v versions.Hours, m promql.Matrix, notes []note, maxBytes int64) *entry {
 	m = steps.Trim(m, r)
-	e := &entry{key: k, steps: r, versions: v, bytes: entryBytes + int64(len(k.scope)+len(k.query)+8*len(v.Values))}
+	e := &entry{steps: r, versions: v, bytes: entryBytes + int64(8*len(v.Values))}
 	if steps.ResultBytes(m) > maxBytes {
 		return nil
 	}
@@ -108,82 +106,33 @@ func (e *entry) result() promql.Matrix {
 	return m
 }
 
-// lru holds entries up to a total size, and evicts the least recently used. It is safe for concurrent use.
-type lru struct {
-	maxBytes int64
-
-	mu    sync.Mutex
-	bytes int64
-	order list.List // of *entry, most recently used first
-	// INVARIANT: the entries of a key have no steps in common, and number at most maxEntriesPerKey.
-	byKey map[key][]*list.Element
-}
-
 // maxEntriesPerKey lets a few dashboards show one query for different times, and keeps lookups short.
 const maxEntriesPerKey = 8
 
 // get returns the entry that has the most steps of r, or nil.
-func (c *lru) get(k key, r plan.Steps) *entry {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	var best *list.Element
+func (e *Engine) get(k key, r plan.Steps) (best *entry) {
+	entries, _ := e.entries.Get(k)
 	most := 0
-	for _, el := range c.byKey[k] {
-		if common, ok := intersect(el.Value.(*entry).steps, r); ok && common.Len() > most {
-			best, most = el, common.Len()
+	for _, candidate := range entries {
+		if common, ok := intersect(candidate.steps, r); ok && common.Len() > most {
+			best, most = candidate, common.Len()
 		}
 	}
-	if best == nil {
-		return nil
-	}
-	c.order.MoveToFront(best)
-	return best.Value.(*entry)
+	return best
 }
 
-// put adds e in place of the entries that it overlaps, and returns how many others it evicted to make room.
-func (c *lru) put(e *entry) (evicted int) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.removeOverlapping(e.key, e.steps)
-	if others := c.byKey[e.key]; len(others) >= maxEntriesPerKey {
-		c.remove(others[0])
+// replace removes the entries that have steps of r, and adds the given one, if any. A concurrent call may undo it,
+// which costs only time, because every use of an entry checks its versions.
+func (e *Engine) replace(k key, r plan.Steps, added ...*entry) {
+	old, _ := e.entries.Get(k)
+	overlaps := func(o *entry) bool { return o.steps.Start <= r.End && r.Start <= o.steps.End }
+	entries := append(added, slices.DeleteFunc(slices.Clone(old), overlaps)...)
+	bytes, n := keyBytes+int64(len(k.scope)+len(k.query)), 0
+	if bytes > e.opts.MaxBytes/maxEntryDivisor {
+		return
 	}
-	if c.byKey == nil {
-		c.byKey = map[key][]*list.Element{}
+	for ; n < min(len(entries), maxEntriesPerKey) && bytes+entries[n].bytes <= e.opts.MaxBytes; n++ {
+		bytes += entries[n].bytes
 	}
-	c.byKey[e.key] = append(c.byKey[e.key], c.order.PushFront(e))
-	for c.bytes += e.bytes; c.bytes > c.maxBytes; evicted++ {
-		c.remove(c.order.Back())
-	}
-	return evicted
-}
-
-// delete removes the entries that have steps of r.
-func (c *lru) delete(k key, r plan.Steps) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.removeOverlapping(k, r)
-}
-
-func (c *lru) removeOverlapping(k key, r plan.Steps) {
-	for _, el := range slices.Clone(c.byKey[k]) {
-		if _, overlaps := intersect(el.Value.(*entry).steps, r); overlaps {
-			c.remove(el)
-		}
-	}
-}
-
-func (c *lru) remove(el *list.Element) {
-	e := c.order.Remove(el).(*entry)
-	c.bytes -= e.bytes
-	c.byKey[e.key] = slices.DeleteFunc(c.byKey[e.key], func(other *list.Element) bool { return other == el })
-	if len(c.byKey[e.key]) == 0 {
-		delete(c.byKey, e.key)
-	}
-}
-
-func (c *lru) size() int64 {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.bytes
+	e.evictions.Add(float64(e.entries.Put(k, slices.Clone(entries[:n]), bytes)))
 }
