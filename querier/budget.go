@@ -5,7 +5,6 @@ import (
 	"context"
 
 	"github.com/prometheus/prometheus/model/histogram"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
@@ -14,8 +13,8 @@ import (
 )
 
 // Budgeted is like Queryable, for Prometheus' series and remote read handlers, which collect every series that they
-// read and then encode it. It reserves that memory from the request's budget. Engine treats both alike.
-func (q *Querier) Budgeted() Queryable { return budgetedQueryable{queryable{stores: q.stores}} }
+// read and then encode it. It reserves that memory from the request's budget.
+func (q *Querier) Budgeted() Queryable { return queryable{stores: q.stores, budgeted: true} }
 
 // Approximate memory per item of a response, in addition to its strings. It covers the handler's copy and its encoding.
 const (
@@ -26,26 +25,11 @@ const (
 	responseHistogramBytes = 512
 )
 
-type budgetedQueryable struct{ queryable }
-
-func (b budgetedQueryable) Querier(mint, maxt int64) (storage.Querier, error) {
-	return budgetedQuerier{&adapter{queryable: b.queryable, mint: mint, maxt: maxt}}, nil
-}
-
-type budgetedQuerier struct{ *adapter }
-
 func reserve(ctx context.Context, bytes int) error {
 	if err := budget.FromContext(ctx).Reserve(int64(bytes)); err != nil {
 		return iterationError(ctx, err)
 	}
 	return nil
-}
-
-func (q budgetedQuerier) Select(
-	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
-) storage.SeriesSet {
-	set := q.adapter.Select(ctx, sorted, hints, matchers...)
-	return &budgetedSet{SeriesSet: set, ctx: ctx, stats: querystats.FromContext(ctx)}
 }
 
 type budgetedSet struct {

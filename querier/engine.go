@@ -64,10 +64,7 @@ func (e engine) newQuery(
 		return nil, err
 	}
 	result := &query{Query: parsed, e: e, queryable: q, parse: parse, startTimestamps: e.cfg.StartTimestamps}
-	switch own := q.(type) { // Scans read the querier's own storage directly, not through Prometheus' interfaces.
-	case queryable:
-		result.stores = own.stores
-	case budgetedQueryable:
+	if own, ok := q.(queryable); ok { // Scans read the querier's own storage directly, not through Prometheus' interfaces.
 		result.stores = own.stores
 	}
 	if opts != nil && opts.UseStartTimestamps() != nil {
@@ -158,7 +155,7 @@ func (q *query) foreign(usage func([]*labels.Matcher) plan.Usage) storage.Querya
 	case q.stores == nil:
 		return q.queryable
 	case q.e.wrap != nil:
-		return q.e.wrap(queryable{q.stores, usage})
+		return q.e.wrap(queryable{stores: q.stores, usage: usage})
 	}
 	return nil
 }

@@ -32,7 +32,7 @@ func (o *scanOpener) fallback(
 	if !precomputed {
 		lookback = q.Statement().(*parser.EvalStmt).LookbackDelta
 		if selectors = q.foreign(o.usages.Of); selectors == nil {
-			selectors = queryable{q.stores, o.usages.Of}
+			selectors = queryable{stores: q.stores, usage: o.usages.Of}
 		}
 	}
 	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)

@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
@@ -28,6 +29,8 @@ type queryable struct {
 	stores *stores
 	// usage is set for the selectors of a PromQL query, to which metric aliases apply too.
 	usage func([]*labels.Matcher) plan.Usage
+	// budgeted is set by Querier.Budgeted.
+	budgeted bool
 }
 
 // Querier implements storage.Queryable. It opens nothing yet, because the tenant is known only from the context of a
@@ -83,6 +86,9 @@ func (a *adapter) Select(
 	list.series = source.Truncate(list.series, limit)
 	if err := a.stores.cfg.CheckSeries(len(list.series)); err != nil && r.mode == lookup {
 		return storage.ErrSeriesSet(err)
+	}
+	if a.budgeted {
+		return &budgetedSet{SeriesSet: list, ctx: ctx, stats: querystats.FromContext(ctx)}
 	}
 	return list
 }

@@ -18,6 +18,7 @@ import (
 
 // ChunkQuerier implements storage.ChunkQueryable for remote read.
 func (q queryable) ChunkQuerier(mint, maxt int64) (storage.ChunkQuerier, error) {
+	q.budgeted = false // A streamed response does not collect its series.
 	return chunkAdapter{&adapter{queryable: q, mint: mint, maxt: maxt}}, nil
 }
 
