@@ -18,22 +18,18 @@ import (
 const subqueryStepBytes = 64
 
 // checkStatement rejects subqueries with invalid steps, and label functions that would create huge values.
-func checkStatement(s *parser.EvalStmt) error {
-	err := parser.Walk(stepChecker{}, s.Expr, nil)
+func checkStatement(s *parser.EvalStmt) (err error) {
+	parser.Inspect(s.Expr, func(node parser.Node, _ []parser.Node) error {
+		if n, ok := node.(*parser.SubqueryExpr); ok && n.Step != 0 && n.Step < time.Millisecond {
+			err = series.Errorf(series.Invalid, "invalid subquery [%s:%s]: step must be at least 1ms",
+				model.Duration(n.Range), n.Step)
+		}
+		return err
+	})
 	if err == nil {
 		_, err = labelSizes(s.Expr)
 	}
 	return err
-}
-
-type stepChecker struct{}
-
-func (c stepChecker) Visit(node parser.Node, _ []parser.Node) (parser.Visitor, error) {
-	if n, ok := node.(*parser.SubqueryExpr); ok && n.Step != 0 && n.Step < time.Millisecond {
-		return nil, series.Errorf(series.Invalid, "invalid subquery [%s:%s]: step must be at least 1ms",
-			model.Duration(n.Range), n.Step)
-	}
-	return c, nil
 }
 
 // subqueryBytes returns the least memory that evaluating the subqueries of s takes, so that a query with too many steps

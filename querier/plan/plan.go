@@ -7,6 +7,7 @@
 package plan
 
 import (
+	"reflect"
 	"slices"
 	"time"
 
@@ -230,22 +231,14 @@ func (n *Node) WithInputs(inputs []parser.Expr) parser.Expr {
 	return expr
 }
 
+// shallowCopy returns a copy of expr whose operands can be replaced.
 func shallowCopy(expr parser.Expr) parser.Expr {
-	switch e := expr.(type) {
-	case *parser.StepInvariantExpr:
-		return new(*e)
-	case *parser.SubqueryExpr:
-		return new(*e)
-	case *parser.UnaryExpr:
-		return new(*e)
-	case *parser.BinaryExpr:
-		return new(*e)
-	case *parser.AggregateExpr:
-		return new(*e)
-	case *parser.Call:
-		return &parser.Call{Func: e.Func, Args: slices.Clone(e.Args), PosRange: e.PosRange}
+	c := reflect.New(reflect.TypeOf(expr).Elem())
+	c.Elem().Set(reflect.ValueOf(expr).Elem())
+	if call, ok := c.Interface().(*parser.Call); ok {
+		call.Args = slices.Clone(call.Args)
 	}
-	return expr
+	return c.Interface().(parser.Expr)
 }
 
 // wholeFallback returns a node that leaves all of n.Expr to the engine.

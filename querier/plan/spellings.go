@@ -78,7 +78,7 @@ func (s spellingScope) naming(names ...string) spellingScope {
 
 // comparingAll returns the scope under a node that groups or matches series by the labels that it does not list.
 func (s spellingScope) comparingAll(node parser.Node) spellingScope {
-	if s.dropped && onlyDCGM(node) {
+	if s.dropped && !Contains(node, mayNotBeDCGM) {
 		s.fallback = alias.Spellings{alias.OldName, alias.OldName} // Any name will do, since the result has neither.
 	} else {
 		s.fallback, s.dropped = alias.Disabled(), false
@@ -99,18 +99,14 @@ func (s spellingScope) operands(n *parser.BinaryExpr) (left, right spellingScope
 	return s, s.naming(m.Include...)
 }
 
-// onlyDCGM reports whether all series under node come from DCGM metrics.
-func onlyDCGM(node parser.Node) bool {
-	if selector, ok := node.(*parser.VectorSelector); ok {
-		_, only := alias.MayMatchDCGM(selector.LabelMatchers)
-		return only
+// mayNotBeDCGM reports whether node is a selector that may match other metrics than DCGM's.
+func mayNotBeDCGM(node parser.Node) bool {
+	selector, ok := node.(*parser.VectorSelector)
+	if !ok {
+		return false
 	}
-	for child := range parser.ChildrenIter(node) {
-		if !onlyDCGM(child) {
-			return false
-		}
-	}
-	return true
+	_, only := alias.MayMatchDCGM(selector.LabelMatchers)
+	return !only
 }
 
 // SourceLabels returns the names of the labels that a function reads.
