@@ -123,9 +123,9 @@ func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *pl
 func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
 	parsed, learned := q.Query, &lessons{}
 	for {
-		known := learned.len()
+		known := learned.count.Load()
 		result, explanation := q.attempt(ctx, parsed, q.newScanOpener(ctx, parsed, learned, analyze))
-		if result.Err == nil || ctx.Err() != nil || learned.len() == known {
+		if result.Err == nil || ctx.Err() != nil || learned.count.Load() == known {
 			return result, explanation
 		}
 		var err error

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
@@ -29,8 +30,8 @@ import (
 // lessons holds what failed attempts at a query have taught, so that the next one can succeed. It is safe for
 // concurrent use.
 type lessons struct {
-	mu      sync.Mutex
-	learned map[lesson]bool
+	learned sync.Map // set of lesson
+	count   atomic.Int64
 }
 
 // lesson is a fact about a selector, or about the whole query.
@@ -51,7 +52,7 @@ const (
 // maxLessons bounds the attempts at a query.
 const maxLessons = 16
 
-// learn records what a scan's error says about the next attempt, if anything.
+// learn records what a scan's error, which may be nil, says about the next attempt, if anything.
 func (l *lessons) learn(sc *plan.Scan, err error) {
 	var next lesson
 	switch {
@@ -66,26 +67,17 @@ func (l *lessons) learn(sc *plan.Scan, err error) {
 	default:
 		return
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.learned == nil {
-		l.learned = map[lesson]bool{}
+	if next.kind == quarantined && l.count.Load() >= maxLessons {
+		return
 	}
-	if next.kind != quarantined || len(l.learned) < maxLessons {
-		l.learned[next] = true
+	if _, known := l.learned.LoadOrStore(next, nil); !known {
+		l.count.Add(1)
 	}
 }
 
 func (l *lessons) has(kind lessonKind, subject string) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.learned[lesson{kind, subject}]
-}
-
-func (l *lessons) len() int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return len(l.learned)
+	_, ok := l.learned.Load(lesson{kind, subject})
+	return ok
 }
 
 // scanOpener opens the scans of one attempt at a query.
@@ -250,9 +242,7 @@ func (l *leaf) Read(ctx context.Context, from, to *encoding.ID, keep func(*strea
 
 func (l *leaf) Err() error {
 	err := l.Reader.Err()
-	if err != nil {
-		l.lessons.learn(l.scan, err)
-	}
+	l.lessons.learn(l.scan, err)
 	return err
 }
 
