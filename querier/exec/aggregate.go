@@ -24,9 +24,9 @@ func (n *node) aggregate(param scalar, in stream.Stream) (value, error) {
 	switch e.Op {
 	case parser.SUM:
 		result := func(c *sum, _ int) (float64, bool) { return c.sum + c.comp, c.n > 0 }
-		return reduce(n, in, by, addSums, (*sum).merge, result)
+		return reduce(n, in, by, addTerms(false), (*sum).merge, result)
 	case parser.AVG:
-		return reduce(n, in, by, addMeans, (*mean).merge, (*mean).result)
+		return reduce(n, in, by, addTerms(true), (*sum).mergeScaling, (*sum).mean)
 	case parser.COUNT, parser.GROUP:
 		return count(n, in, by, e.Op == parser.GROUP)
 	case parser.MIN, parser.MAX:
@@ -83,6 +83,7 @@ func reduce[C any](
 type sum struct {
 	sum, comp float64
 	n         int32
+	scaled    bool // by overflowScale; only for a mean
 }
 
 // twoSum returns a+b and its rounding error, which is NaN on overflow. This is Knuth's algorithm. It gives the same
@@ -93,17 +94,23 @@ func twoSum(a, b float64) (total, err float64) {
 	return total, (a - (total - rounded)) + (b - rounded)
 }
 
-func addSums(cells []sum, first int, points []stream.Point) int {
-	for _, p := range points {
-		c := &cells[p.Step-first]
-		if total, err := twoSum(c.sum, p.V); !math.IsNaN(err) {
-			c.sum, c.comp = total, c.comp+err
-		} else {
-			c.sum, c.comp = kahansum.Inc(p.V, c.sum, c.comp)
+// addTerms returns the function for reduce that adds points to sums. With scaling, it does so as mergeScaling does.
+func addTerms(scaling bool) func(cells []sum, first int, points []stream.Point) int {
+	return func(cells []sum, first int, points []stream.Point) int {
+		for _, p := range points {
+			c := &cells[p.Step-first]
+			switch total, err := twoSum(c.sum, p.V); {
+			case !c.scaled && !math.IsNaN(err):
+				c.sum, c.comp = total, c.comp+err
+				c.n++
+			case scaling:
+				c.mergeScaling(&sum{sum: p.V, n: 1})
+			default:
+				c.merge(&sum{sum: p.V, n: 1})
+			}
 		}
-		c.n++
+		return 0
 	}
-	return 0
 }
 
 func (c *sum) merge(o *sum) {
@@ -114,46 +121,25 @@ func (c *sum) merge(o *sum) {
 	c.n += o.n
 }
 
-// mean is a sum that scales its terms down instead of overflowing.
-type mean struct {
-	sum, comp float64
-	n         int32
-	scaled    bool // by overflowScale
-}
-
 // overflowScale is small enough for any number of terms. As a power of two, it causes no rounding.
 const overflowScale = 0x1p-32
 
-func addMeans(cells []mean, first int, points []stream.Point) int {
-	for _, p := range points {
-		c := &cells[p.Step-first]
-		if total, err := twoSum(c.sum, p.V); !c.scaled && !math.IsNaN(err) {
-			c.sum, c.comp = total, c.comp+err
-			c.n++
-		} else {
-			c.merge(&mean{sum: p.V, n: 1})
-		}
-	}
-	return 0
-}
-
-func (c *mean) merge(o *mean) {
+// mergeScaling is like merge, but scales the terms down instead of overflowing, as their mean requires.
+func (c *sum) mergeScaling(o *sum) {
 	if c.scaled || o.scaled || math.IsInf(c.sum+o.sum, 0) {
 		c.scale()
 		o.scale()
 	}
-	total := sum{c.sum, c.comp, c.n}
-	total.merge(&sum{o.sum, o.comp, o.n})
-	*c = mean{total.sum, total.comp, total.n, c.scaled}
+	c.merge(o)
 }
 
-func (c *mean) scale() {
+func (c *sum) scale() {
 	if !c.scaled {
-		*c = mean{sum: c.sum * overflowScale, comp: c.comp * overflowScale, n: c.n, scaled: true}
+		*c = sum{sum: c.sum * overflowScale, comp: c.comp * overflowScale, n: c.n, scaled: true}
 	}
 }
 
-func (c *mean) result(int) (float64, bool) {
+func (c *sum) mean(int) (float64, bool) {
 	v := c.sum/float64(c.n) + c.comp/float64(c.n)
 	if c.scaled {
 		v /= overflowScale

@@ -83,8 +83,6 @@ func appendState(points []stream.Point, step int, cell any) []stream.Point {
 	switch c := cell.(type) {
 	case *sum:
 		add(c.n > 0, c.sum, c.comp, float64(c.n))
-	case *mean:
-		add(c.n > 0, c.sum, c.comp, float64(c.n))
 		add(c.scaled, 1)
 	case *int32:
 		add(*c > 0, float64(*c))
@@ -104,9 +102,7 @@ func appendState(points []stream.Point, step int, cell any) []stream.Point {
 func setState(cell any, state []stream.Point) int {
 	switch c := cell.(type) {
 	case *sum:
-		*c = sum{state[0].V, state[1].V, int32(state[2].V)}
-	case *mean:
-		*c = mean{state[0].V, state[1].V, int32(state[2].V), len(state) > 3}
+		*c = sum{state[0].V, state[1].V, int32(state[2].V), len(state) > 3}
 	case *int32:
 		*c = int32(state[0].V)
 	case *extreme:
