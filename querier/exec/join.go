@@ -220,12 +220,12 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 	}
 	mayCollide := !filter && many.MixedMetadata || slices.ContainsFunc(include, many.Has)
 	// A sample that a comparison filters out still counts as a duplicate, so it is only marked at first.
-	out := fragments(many, func() func(s, out *stream.Series) (int, error) {
+	out := fragments(many, func() func(s, out *stream.Series) int {
 		keyer := j.by.newKeyer()
-		return func(s, out *stream.Series) (int, error) {
+		return func(s, out *stream.Series) int {
 			g := j.groups[keyer.key(&s.Labels)]
 			if g == nil {
-				return len(s.Points), nil
+				return len(s.Points)
 			}
 			var current *partner
 			points, i := s.Points[:0], 0
@@ -250,7 +250,7 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 				}
 				out.Labels = out.Labels.With(current.include)
 			}
-			return i, nil
+			return i
 		}
 	})
 	out.Has = func(name string) bool {
@@ -281,7 +281,7 @@ var filteredOut = math.Float64frombits(promvalue.StaleNaN)
 
 // fragments returns a stream in which each float series of in may become several. newFunc is called once per part. Its
 // result sets out from the leading points of s, and returns how many it has consumed.
-func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) (int, error)) stream.Stream {
+func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) int) stream.Stream {
 	result := in
 	result.Open = func(part int) stream.Iterator {
 		next, f := in.Open(part), newFunc()
@@ -296,11 +296,8 @@ func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) (int
 					rest = *s
 				}
 				out = stream.Series{ID: rest.ID, Rank: rest.Rank}
-				consumed, err := f(&rest, &out)
+				consumed := f(&rest, &out)
 				rest.Points = rest.Points[consumed:]
-				if err != nil {
-					return nil, err
-				}
 				if len(out.Points) > 0 {
 					return &out, nil
 				}
