@@ -82,17 +82,14 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	responses, err := gather(ctx, r, fetch, nil)
 	for _, resp := range responses {
 		for name, meta := range resp.value {
-			for _, f := range meta {
-				if !slices.Contains(all[name], f) {
-					all[name] = append(all[name], f)
-				}
-			}
+			all[name] = append(all[name], meta...)
 		}
 	}
-	for _, meta := range all { // make the order deterministic
+	for name, meta := range all {
 		slices.SortFunc(meta, func(a, b metadata.Metadata) int {
-			return strings.Compare(string(a.Type)+a.Unit+a.Help, string(b.Type)+b.Unit+b.Help)
+			return cmp.Or(cmp.Compare(a.Type, b.Type), cmp.Compare(a.Unit, b.Unit), cmp.Compare(a.Help, b.Help))
 		})
+		all[name] = slices.Compact(meta)
 	}
 	return all, cmp.Or(err, r.quorumErr)
 }

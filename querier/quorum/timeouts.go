@@ -33,10 +33,6 @@ func (t *timeouts) isSlow(name string) bool {
 	return ok && time.Since(at.(time.Time)) < slowTTL
 }
 
-func (t *timeouts) markHealthy(name string) {
-	if _, ok := t.slow.Load(name); ok { // avoid a write in the common case
-		t.slow.Delete(name)
-	}
-}
+func (t *timeouts) markHealthy(name string) { t.slow.Delete(name) }
 
 func (t *timeouts) markSlow(name string) { t.slow.Store(name, time.Now()) }

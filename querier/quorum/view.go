@@ -218,13 +218,17 @@ func (t *failureTracker) check() error {
 	if uncovered.Empty() {
 		return nil
 	}
-	var failed multiError
+	var failed []error
 	for _, f := range t.failures {
 		if f.slots.Overlaps(uncovered) {
 			failed = append(failed, fmt.Errorf("%s (%w)", t.view.Members[f.member].Name, f.err))
 		}
 	}
 	slices.SortFunc(failed, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
+	causes := failed[0] // Unlike errors.Join, this formats as a single line.
+	for _, err := range failed[1:] {
+		causes = fmt.Errorf("%w, %w", causes, err)
+	}
 	kind := series.Unavailable
 	for _, f := range t.failures {
 		if k := series.KindOf(f.err); k == series.Corrupt || k == series.Invalid || k == series.Limited {
@@ -232,7 +236,7 @@ func (t *failureTracker) check() error {
 		}
 	}
 	return series.Errorf(kind, "no read quorum for %d of %d slots (need %d of %d replicas): %w",
-		uncovered.Len(), t.wanted.Len(), t.view.ReplicationFactor-t.view.maxFailures(), t.view.ReplicationFactor, failed)
+		uncovered.Len(), t.wanted.Len(), t.view.ReplicationFactor-t.view.maxFailures(), t.view.ReplicationFactor, causes)
 }
 
 // dropUploaded forgets failures in the affected slots if the failed ingester has uploaded all the queried data.
@@ -274,16 +278,3 @@ func (t *failureTracker) uncovered() (uncovered slots.Set) {
 	}
 	return uncovered
 }
-
-// multiError is like errors.Join, but formats as a single line.
-type multiError []error
-
-func (e multiError) Error() string {
-	texts := make([]string, 0, len(e))
-	for _, err := range e {
-		texts = append(texts, err.Error())
-	}
-	return strings.Join(texts, ", ")
-}
-
-func (e multiError) Unwrap() []error { return e }
