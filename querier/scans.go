@@ -150,7 +150,7 @@ func (o *scanOpener) openLeaf(ctx context.Context, sc *plan.Scan) (exec.Leaf, er
 		ctx, _ = budget.Scope(ctx) // It ends with that of the attempt.
 		ctx, l.stats = querystats.NewContext(ctx)
 		l.memory = budget.FromContext(ctx)
-		o.onClose(func() { querystats.FromContext(o.ctx).Add(l.stats) })
+		o.onClose(func() { querystats.FromContext(o.ctx).Add(l.stats.Reads()) })
 	}
 	set, req, err := o.selectSeries(ctx, l)
 	if err == nil {

@@ -21,14 +21,26 @@ type Stats struct {
 	Steps, CachedSteps atomic.Int64
 }
 
-// Add adds what other has read to s.
-func (s *Stats) Add(other *Stats) {
-	s.Series.Add(other.Series.Load())
-	s.Samples.Add(other.Samples.Load())
-	s.BucketRequests.Add(other.BucketRequests.Load())
-	s.BucketBytes.Add(other.BucketBytes.Load())
-	s.CacheBytes.Add(other.CacheBytes.Load())
-	s.IngesterBytes.Add(other.IngesterBytes.Load())
+// reads lists the counters of what has been read. Queriers exchange them in this order.
+func (s *Stats) reads() []*atomic.Int64 {
+	return []*atomic.Int64{&s.Series, &s.Samples, &s.BucketRequests, &s.BucketBytes, &s.CacheBytes, &s.IngesterBytes}
+}
+
+// Reads returns what has been read, for Add.
+func (s *Stats) Reads() (values []int64) {
+	for _, c := range s.reads() {
+		values = append(values, c.Load())
+	}
+	return values
+}
+
+// Add adds the Reads of other Stats, which may come from another process.
+func (s *Stats) Add(values []int64) {
+	for i, c := range s.reads() {
+		if i < len(values) {
+			c.Add(values[i])
+		}
+	}
 }
 
 // Bytes returns the bytes read from all sources.

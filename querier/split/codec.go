@@ -6,7 +6,6 @@ import (
 	"reflect"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"unsafe"
 
 	"github.com/prometheus/prometheus/model/histogram"
@@ -17,7 +16,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/record"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/querierpb"
 	"github.com/varvedb/varve/querier/steps"
@@ -223,23 +221,4 @@ func decodeOccurrences(o *querierpb.Occurrences, info bool) error {
 		power = a.Merge(power)
 	}
 	return sum
-}
-
-func counters(s *querystats.Stats) []*atomic.Int64 {
-	return []*atomic.Int64{&s.Series, &s.Samples, &s.BucketRequests, &s.BucketBytes, &s.CacheBytes, &s.IngesterBytes}
-}
-
-func encodeStats(s *querystats.Stats) (values []int64) {
-	for _, c := range counters(s) {
-		values = append(values, c.Load())
-	}
-	return values
-}
-
-func addStats(s *querystats.Stats, values []int64) {
-	for i, c := range counters(s) {
-		if i < len(values) {
-			c.Add(values[i])
-		}
-	}
 }

@@ -87,7 +87,7 @@ func sendResult(stream frameStream, r *Result, query string, read *querystats.St
 			}
 		}
 	}
-	frame.Summary = &querierpb.Summary{Annotations: encodeAnnotations(r.Annotations, query), Stats: encodeStats(read)}
+	frame.Summary = &querierpb.Summary{Annotations: encodeAnnotations(r.Annotations, query), Stats: read.Reads()}
 	return stream.Send(frame)
 }
 
@@ -148,7 +148,7 @@ func (c *Client) Evaluate(ctx context.Context, piece *Piece) (_ *Result, err err
 				return nil, &QueryError{Message: string(e.GetMessage()), BadData: e.GetBadData()}
 			}
 			result.Annotations = decodeAnnotations(summary.GetAnnotations())
-			addStats(querystats.FromContext(ctx), summary.GetStats())
+			querystats.FromContext(ctx).Add(summary.GetStats())
 			return result, nil
 		}
 	}
