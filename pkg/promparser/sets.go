@@ -11,23 +11,17 @@ import (
 // preserves the positions in error messages.
 func UnwrapSets(text string) string {
 	lexer := parser.Lex(text)
-	var out []byte
+	out := []byte(text)
 	isRegexp := false
 	for {
 		var item parser.Item
 		lexer.NextItem(&item)
 		switch {
 		case item.Typ == parser.EOF || item.Typ == parser.ERROR:
-			if out == nil {
-				return text
-			}
 			return string(out)
 		case isRegexp && item.Typ == parser.STRING:
 			quote, inner := item.Val[:1], item.Val[1:len(item.Val)-1]
 			if set := UnwrapSet(inner); set != inner {
-				if out == nil {
-					out = []byte(text)
-				}
 				copy(out[item.Pos:], " "+quote+set+quote+" ")
 			}
 		}
