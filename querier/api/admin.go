@@ -18,7 +18,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // AdminOptions configures the endpoints that delete series.
@@ -34,32 +33,13 @@ type AdminOptions struct {
 // deletionIDHeader carries the ID of a new deletion, because Prometheus' response has no body.
 const deletionIDHeader = "X-Varve-Deletion-Id"
 
-// adminFunc handles a request to an admin endpoint. If it returns neither data nor warnings, the status is 204.
-type adminFunc func(
-	w http.ResponseWriter, r *http.Request, tenant string,
-) (data any, warnings annotations.Annotations, err error)
-
-func (a *API) admin(handle adminFunc) http.Handler {
-	return a.wrap(func(w http.ResponseWriter, r *http.Request) {
-		if a.opts.Admin == nil {
-			a.writeError(w, http.StatusForbidden, "forbidden", "admin API is disabled; enable it with --web.enable-admin-api")
-			return
-		}
-		tenantID, err := tenant.FromContext(r.Context())
-		if err != nil {
-			a.respondError(w, r, err)
-			return
-		}
-		switch data, warnings, err := handle(w, r, tenantID); {
-		case err != nil:
-			a.respondError(w, r, err)
-		case data == nil && len(warnings) == 0:
-			w.WriteHeader(http.StatusNoContent)
-		default:
-			texts, _ := warnings.AsStrings("", 0, 0)
-			slices.Sort(texts)
-			a.write(w, http.StatusOK, response{Status: "success", Data: data, Warnings: texts})
-		}
+// admin is like forTenant, unless the admin API is disabled.
+func (a *API) admin(handle tenantFunc) http.Handler {
+	if a.opts.Admin != nil {
+		return a.forTenant(handle)
+	}
+	return a.compress(func(w http.ResponseWriter, _ *http.Request) {
+		a.writeError(w, http.StatusForbidden, "forbidden", "admin API is disabled; enable it with --web.enable-admin-api")
 	})
 }
 

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/grafana/regexp"
+	"github.com/klauspost/compress/gzhttp"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/common/route"
@@ -79,7 +80,7 @@ type API struct {
 	remoteReadGate *gate
 	active         sync.Map // set of *request
 	endpoints      map[string]*endpoint
-	compress       func(http.Handler) http.Handler
+	gzip           func(http.Handler) http.HandlerFunc
 }
 
 // New returns an API backed by q, sharing its configuration, logger, clock and metrics registerer.
@@ -109,8 +110,8 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 		Help: "Memory that all read requests together may reserve. It shrinks when an ingester in the process needs memory.",
 	}, func() float64 { return float64(deps.Memory.Limit()) })
 	var err error
-	if a.compress, err = a.newCompressor(); err != nil {
-		return nil, err
+	if a.gzip, err = gzhttp.NewWrapper(gzhttp.EnableZstd(false), gzhttp.CompressionLevel(compressionLevel)); err != nil {
+		return nil, fmt.Errorf("set up compression: %w", err)
 	}
 	a.endpoints = a.routes(a.newUpstream(a.features()))
 	return a, nil

@@ -37,24 +37,21 @@ func intParam(r *http.Request, name string, fallback int) (int, error) {
 
 // serveMetadata serves /api/v1/metadata. The limit applies to families sorted by name. As in Prometheus, a negative
 // limit or a limit_per_metric below 1 means no limit.
-func (a *API) serveMetadata(w http.ResponseWriter, r *http.Request) {
+func (a *API) serveMetadata(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
 	limit, err := intParam(r, "limit", -1)
 	if err != nil {
-		a.respondError(w, r, err)
-		return
+		return nil, nil, err
 	}
 	perMetric, err := intParam(r, "limit_per_metric", -1)
 	if err != nil {
-		a.respondError(w, r, err)
-		return
+		return nil, nil, err
 	}
 	var warnings annotations.Annotations
 	byFamily, err := a.metadata(r, r.FormValue("metric"))
 	if err != nil && querier.AllowsPartial(r.Context()) && r.Context().Err() == nil {
 		warnings.Add(fmt.Errorf("partial response: failed to query ingesters: %w", err))
 	} else if err != nil {
-		a.respondError(w, r, err)
-		return
+		return nil, nil, err
 	}
 	families := slices.Sorted(maps.Keys(byFamily))
 	if limit >= 0 && len(families) > limit {
@@ -68,7 +65,7 @@ func (a *API) serveMetadata(w http.ResponseWriter, r *http.Request) {
 		}
 		result[f] = entries
 	}
-	a.respond(w, result, warnings)
+	return result, warnings, nil
 }
 
 // metadata returns the distinct metadata that the request's tenants have for a metric family, or for all families if
@@ -92,38 +89,24 @@ func (a *API) metadata(r *http.Request, family string) (all map[string][]metadat
 // maxTSDBStats matches Prometheus' limit.
 const maxTSDBStats = 10_000
 
-// serveTSDBStatus serves /api/v1/status/tsdb for the tenant's head.
-func (a *API) serveTSDBStatus(w http.ResponseWriter, r *http.Request) {
+// tsdbStatus serves /api/v1/status/tsdb for the tenant's head.
+func (a *API) tsdbStatus(_ http.ResponseWriter, r *http.Request, name string) (any, annotations.Annotations, error) {
 	limit, err := intParam(r, "limit", 10)
 	switch {
 	case err != nil:
+		return nil, nil, err
 	case limit < 1:
-		err = series.Errorf(series.Invalid, "limit must be a positive number")
+		return nil, nil, series.Errorf(series.Invalid, "limit must be a positive number")
 	case limit > maxTSDBStats:
-		err = series.Errorf(series.Invalid, "limit must not exceed %d", maxTSDBStats)
-	}
-	if err != nil {
-		a.respondError(w, r, err)
-		return
-	}
-	name, err := tenant.FromContext(r.Context())
-	if err != nil {
-		a.respondError(w, r, err)
-		return
+		return nil, nil, series.Errorf(series.Invalid, "limit must not exceed %d", maxTSDBStats)
 	}
 	stats, chunks, err := a.querier.HeadStats(r.Context(), name, model.MetricNameLabel, limit)
 	if err != nil {
-		a.respondError(w, r, err)
-		return
+		return nil, nil, err
 	}
-	if stats == nil {
-		stats = &tsdb.Stats{}
-	}
-	if stats.IndexPostingStats == nil {
-		stats.IndexPostingStats = &index.PostingsStats{}
-	}
-	p := stats.IndexPostingStats
-	a.respond(w, v1.TSDBStatus{
+	stats = cmp.Or(stats, &tsdb.Stats{})
+	p := cmp.Or(stats.IndexPostingStats, &index.PostingsStats{})
+	return v1.TSDBStatus{
 		HeadStats: v1.HeadStats{
 			NumSeries:     stats.NumSeries,
 			NumLabelPairs: p.NumLabelPairs,
@@ -135,22 +118,13 @@ func (a *API) serveTSDBStatus(w http.ResponseWriter, r *http.Request) {
 		LabelValueCountByLabelName:  v1.TSDBStatsFromIndexStats(p.CardinalityLabelStats),
 		MemoryInBytesByLabelName:    v1.TSDBStatsFromIndexStats(p.LabelValueStats),
 		SeriesCountByLabelValuePair: v1.TSDBStatsFromIndexStats(p.LabelValuePairsStats),
-	}, nil)
+	}, nil, nil
 }
 
 // serveBlocks serves /api/v1/status/tsdb/blocks from the tenant's blocks in the bucket.
-func (a *API) serveBlocks(w http.ResponseWriter, r *http.Request) {
-	name, err := tenant.FromContext(r.Context())
-	if err != nil {
-		a.respondError(w, r, err)
-		return
-	}
+func (a *API) serveBlocks(_ http.ResponseWriter, r *http.Request, name string) (any, annotations.Annotations, error) {
 	metas, err := a.querier.Blocks(r.Context(), name)
-	if err != nil {
-		a.respondError(w, r, err)
-		return
-	}
-	a.respond(w, map[string][]tsdb.BlockMeta{"blocks": metas}, nil)
+	return map[string][]tsdb.BlockMeta{"blocks": metas}, nil, err
 }
 
 // versionResponse extends Prometheus' build information with Varve's name and version.
@@ -178,14 +152,14 @@ func (b BuildInfo) response() versionResponse {
 	}
 }
 
-func (a *API) serveBuildInfo(w http.ResponseWriter, r *http.Request) {
+func (a *API) serveBuildInfo(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
 	info := a.opts.Build.response()
 	if p := auth.FromContext(r.Context()); a.opts.ServesRules && slices.Contains(p.Scopes, auth.Rules) {
 		info.Features = map[string]string{"ruler_config_api": "true"}
 	}
-	a.respond(w, info, nil)
+	return info, nil, nil
 }
 
-func (a *API) serveConfig(w http.ResponseWriter, _ *http.Request) {
-	a.respond(w, map[string]string{"yaml": a.opts.ConfigYAML}, nil)
+func (a *API) serveConfig(http.ResponseWriter, *http.Request) (any, annotations.Annotations, error) {
+	return map[string]string{"yaml": a.opts.ConfigYAML}, nil, nil
 }

@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/golang/snappy"
-	"github.com/klauspost/compress/gzhttp"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/prometheus/prometheus/storage/remote"
@@ -48,7 +47,7 @@ const labelValuesPath = "/label/:name/values"
 // routes returns the endpoints by path, with the same methods as in Prometheus. Each also needs a policy in
 // cmd/varve/routes.go.
 func (a *API) routes(upstream http.Handler) map[string]*endpoint {
-	api := a.compress(upstream)
+	api := a.compress(upstream.ServeHTTP)
 	get, getPost := []string{http.MethodGet}, []string{http.MethodGet, http.MethodPost}
 	postPut := []string{http.MethodPost, http.MethodPut}
 	table := map[string]*endpoint{}
@@ -58,7 +57,7 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 		}
 	}
 	add(api, a.queryGate, getPost, "/query", "/query_range", "/query_exemplars", "/labels", "/series")
-	add(a.wrap(a.serveExplain(upstream)), a.queryGate, getPost, "/explain")
+	add(a.compress(a.serveExplain(upstream)), a.queryGate, getPost, "/explain")
 	add(api, a.queryGate, get, labelValuesPath)
 	add(api, a.queryGate, getPost, "/format_query", "/parse_query")
 	add(a.compress(a.withMetadata(upstream)), a.queryGate, getPost, "/search/metric_names")
@@ -72,42 +71,33 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(a.admin(a.cleanTombstones), nil, postPut, "/admin/tsdb/clean_tombstones")
 	add(a.admin(rejectSnapshot), nil, postPut, "/admin/tsdb/snapshot")
 	add(a.wrap(a.serveMetadata), a.queryGate, get, "/metadata")
-	add(a.wrap(a.serveTSDBStatus), a.queryGate, get, "/status/tsdb")
-	add(a.wrap(a.serveBlocks), a.queryGate, get, "/status/tsdb/blocks")
+	add(a.forTenant(a.tsdbStatus), a.queryGate, get, "/status/tsdb")
+	add(a.forTenant(a.serveBlocks), a.queryGate, get, "/status/tsdb/blocks")
 	add(a.wrap(a.serveActiveQueries), nil, get, "/status/active_queries")
 	add(a.wrap(a.serveAllActiveQueries), nil, get, "/admin/active_queries")
 	add(a.wrap(a.serveBuildInfo), nil, get, "/status/buildinfo")
 	add(a.wrap(a.serveConfig), nil, get, "/status/config")
 	add(upstream, a.remoteReadGate, []string{http.MethodPost}, "/read") // handles its own compression
 	table[apiPath+"/read"].remoteRead = true
-	table["/federate"] = &endpoint{name: "federate", methods: get, handler: a.wrap(a.serveFederate), gate: a.queryGate}
+	table["/federate"] = &endpoint{name: "federate", methods: get, handler: a.compress(a.serveFederate), gate: a.queryGate}
 	for _, p := range []string{apiPath + "/read", apiPath + "/query_exemplars", "/federate"} {
 		table[p].noWarnings = true
 	}
 	return table
 }
 
-// wrap adds compression to a handler implemented in this package.
-func (a *API) wrap(serve http.HandlerFunc) http.Handler { return a.compress(serve) }
-
 // compressionLevel takes about half the CPU time of the default level, for query results that are 5% larger.
 const compressionLevel = 2
 
-// newCompressor returns gzip middleware. It hides Accept-Encoding from the wrapped handler because Prometheus' API
-// allocates a new compressor for every response, which takes more memory than most queries.
-func (a *API) newCompressor() (func(http.Handler) http.Handler, error) {
-	compress, err := gzhttp.NewWrapper(gzhttp.EnableZstd(false), gzhttp.CompressionLevel(compressionLevel))
-	if err != nil {
-		return nil, fmt.Errorf("set up compression: %w", err)
-	}
-	return func(h http.Handler) http.Handler {
-		return compress(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			r = r.WithContext(r.Context()) // copy, since handlers must not modify the request
-			r.Header = maps.Clone(r.Header)
-			r.Header.Del("Accept-Encoding")
-			a.withSender(h, w, r)
-		}))
-	}, nil
+// compress adds gzip compression. It hides Accept-Encoding from h because Prometheus' API allocates a new compressor
+// for every response, which takes more memory than most queries.
+func (a *API) compress(h http.HandlerFunc) http.Handler {
+	return a.gzip(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		r = r.WithContext(r.Context()) // copy, since handlers must not modify the request
+		r.Header = maps.Clone(r.Header)
+		r.Header.Del("Accept-Encoding")
+		a.withSender(h, w, r)
+	}))
 }
 
 // ServeHTTP serves /federate and /api/v1. Unknown paths and methods get a JSON error, as Prometheus clients expect. The

@@ -14,6 +14,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
@@ -224,15 +225,15 @@ func (q *request) status() requestStatus {
 
 // serveActiveQueries serves /api/v1/status/active_queries: the tenant's requests on this querier, oldest first. The
 // text of a query can reveal labels, so a restricted client gets only the requests that have the same restriction.
-func (a *API) serveActiveQueries(w http.ResponseWriter, r *http.Request) {
+func (a *API) serveActiveQueries(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
 	tenants, own := joinTenants(r.Context()), tenant.RestrictionFromContext(r.Context())
 	hidden := func(s requestStatus) bool { return s.Tenant != tenants || own.Applies() && s.Matchers != own.Selector }
-	a.respond(w, slices.DeleteFunc(a.activeQueries(), hidden), nil)
+	return slices.DeleteFunc(a.activeQueries(), hidden), nil, nil
 }
 
 // serveAllActiveQueries serves /api/v1/admin/active_queries, which covers all tenants.
-func (a *API) serveAllActiveQueries(w http.ResponseWriter, _ *http.Request) {
-	a.respond(w, a.activeQueries(), nil)
+func (a *API) serveAllActiveQueries(http.ResponseWriter, *http.Request) (any, annotations.Annotations, error) {
+	return a.activeQueries(), nil, nil
 }
 
 func (a *API) activeQueries() []requestStatus {

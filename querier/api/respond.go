@@ -16,6 +16,7 @@ import (
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -29,9 +30,37 @@ type response struct {
 	Infos     []string `json:"infos,omitempty"`
 }
 
-func (a *API) respond(w http.ResponseWriter, data any, warnings annotations.Annotations) {
-	texts, _ := warnings.AsStrings("", 10, 10)
-	a.write(w, http.StatusOK, response{Status: "success", Data: data, Warnings: texts})
+// handlerFunc returns the data of a response. If it has neither data nor warnings, the status is 204.
+type handlerFunc func(w http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error)
+
+// wrap returns a handler that sends what handle returns in Prometheus' envelope, with compression.
+func (a *API) wrap(handle handlerFunc) http.Handler {
+	return a.compress(func(w http.ResponseWriter, r *http.Request) {
+		switch data, warnings, err := handle(w, r); {
+		case err != nil:
+			a.respondError(w, r, err)
+		case data == nil && len(warnings) == 0:
+			w.WriteHeader(http.StatusNoContent)
+		default:
+			texts, _ := warnings.AsStrings("", 0, 0)
+			slices.Sort(texts)
+			a.write(w, http.StatusOK, response{Status: "success", Data: data, Warnings: texts})
+		}
+	})
+}
+
+// tenantFunc is a handlerFunc for a single tenant.
+type tenantFunc func(w http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error)
+
+// forTenant is like wrap, and rejects a request for several tenants.
+func (a *API) forTenant(handle tenantFunc) http.Handler {
+	return a.wrap(func(w http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
+		tenantID, err := tenant.FromContext(r.Context())
+		if err != nil {
+			return nil, nil, err
+		}
+		return handle(w, r, tenantID)
+	})
 }
 
 func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {

@@ -14,8 +14,8 @@ import (
 
 // withMetadata implements include_metadata for metric name searches. Prometheus' handler takes metadata from scrape
 // targets and would cache it across tenants.
-func (a *API) withMetadata(search http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+func (a *API) withMetadata(search http.Handler) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
 		include, err := boolParam(r.Form, "include_metadata", false)
 		if err == nil && include {
 			families, err := a.metadata(r, "")
@@ -26,7 +26,7 @@ func (a *API) withMetadata(search http.Handler) http.Handler {
 			w = &metadataWriter{w, http.NewResponseController(w), families}
 		}
 		search.ServeHTTP(w, r) // also reports invalid parameters
-	})
+	}
 }
 
 // metadataWriter adds metadata to streamed search results.
