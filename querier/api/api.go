@@ -50,7 +50,7 @@ type BuildInfo struct {
 
 // Options configures the admin and status endpoints.
 type Options struct {
-	// Gatherer backs /api/v1/status/self_metrics. It may be nil.
+	// Gatherer backs /api/v1/status/self_metrics.
 	Gatherer prometheus.Gatherer
 	// Admin enables the admin API. It may be nil.
 	Admin *AdminOptions
@@ -85,9 +85,6 @@ type API struct {
 
 // New returns an API backed by q, sharing its configuration, logger, clock and metrics registerer.
 func New(q *querier.Querier, opts Options) (*API, error) {
-	if opts.Gatherer == nil {
-		opts.Gatherer = prometheus.NewRegistry()
-	}
 	if opts.Flags == nil {
 		opts.Flags = map[string]string{} // encode as {}, not null
 	}
@@ -131,7 +128,7 @@ func (a *API) newUpstream(registry features.Collector) http.Handler {
 		a.querier.Queryable(),
 		func(context.Context) v1.ScrapePoolsRetriever { return noopRetriever{} },
 		func(context.Context) v1.TargetRetriever { return noopRetriever{} },
-		func(context.Context) v1.AlertmanagerRetriever { return noopRetriever{} },
+		nil, // Alertmanagers: package ruler serves their endpoint
 		func() promconfig.Config { return promconfig.DefaultConfig },
 		a.opts.Flags,
 		v1.GlobalURLOptions{},
@@ -142,7 +139,7 @@ func (a *API) newUpstream(registry features.Collector) http.Handler {
 		true,  // search API
 		0,     // search limit: Config.MaxLabels applies instead
 		a.log,
-		func(context.Context) v1.RulesRetriever { return noopRetriever{} },
+		nil, // rules: package ruler serves their endpoints
 		remoteReadSamples,
 		math.MaxInt32, // concurrent remote reads: remoteReadGate limits them instead
 		remoteReadFrameBytes,
