@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -38,12 +39,9 @@ func intParam(r *http.Request, name string, fallback int) (int, error) {
 // serveMetadata serves /api/v1/metadata. The limit applies to families sorted by name. As in Prometheus, a negative
 // limit or a limit_per_metric below 1 means no limit.
 func (a *API) serveMetadata(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
-	limit, err := intParam(r, "limit", -1)
-	if err != nil {
-		return nil, nil, err
-	}
+	limit, limitErr := intParam(r, "limit", -1)
 	perMetric, err := intParam(r, "limit_per_metric", -1)
-	if err != nil {
+	if err := cmp.Or(limitErr, err); err != nil {
 		return nil, nil, err
 	}
 	var warnings annotations.Annotations
@@ -54,16 +52,12 @@ func (a *API) serveMetadata(_ http.ResponseWriter, r *http.Request) (any, annota
 		return nil, nil, err
 	}
 	families := slices.Sorted(maps.Keys(byFamily))
-	if limit >= 0 && len(families) > limit {
-		families = families[:limit]
+	if limit >= 0 {
+		families = families[:min(len(families), limit)]
 	}
 	result := make(map[string][]metadata.Metadata, len(families))
 	for _, f := range families {
-		entries := byFamily[f]
-		if perMetric > 0 && len(entries) > perMetric {
-			entries = entries[:perMetric]
-		}
-		result[f] = entries
+		result[f] = source.Truncate(byFamily[f], max(0, perMetric))
 	}
 	return result, warnings, nil
 }

@@ -326,16 +326,10 @@ func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e
 func parseOptions(
 	ctx context.Context, w *deadlineWriter, e *endpoint, header http.Header, form url.Values,
 ) (context.Context, error) {
-	partial, err := boolParam(form, "partial_response", false)
-	if err != nil {
-		return nil, err
-	}
-	dedup, err := boolParam(form, "dedup", true)
-	if err != nil {
-		return nil, err
-	}
-	aliases, err := boolParam(form, "aliases", true)
-	if err != nil {
+	partial, partialErr := boolParam(form, "partial_response", false)
+	dedup, dedupErr := boolParam(form, "dedup", true)
+	aliases, aliasesErr := boolParam(form, "aliases", true)
+	if err := cmp.Or(partialErr, dedupErr, aliasesErr); err != nil {
 		return nil, err
 	}
 	// NoWarnings makes a bucket outage an error. Federation is exempt, because the ingesters hold all that it reads.

@@ -61,11 +61,7 @@ func (mw *metadataWriter) Write(line []byte) (int, error) {
 		m.Help = meta.Help
 		m.Unit = meta.Unit
 	}
-	encoded, err := json.Marshal(batch)
-	if err != nil {
-		return 0, err
-	}
-	if _, err := mw.ResponseWriter.Write(append(encoded, '\n')); err != nil {
+	if err := json.NewEncoder(mw.ResponseWriter).Encode(batch); err != nil {
 		return 0, err
 	}
 	return len(line), nil
