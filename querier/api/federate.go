@@ -77,16 +77,14 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 	}
 	set := storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge)
 	var samples promql.Vector
-	var chunks chunkenc.Iterator
-	it := storage.NewMemoizedEmptyIterator(lookback)
+	var it chunkenc.Iterator
 	for n := 1; set.Next(); n++ {
 		if err := a.cfg.CheckSeries(n); err != nil {
 			return nil, err
 		}
 		cur := set.At()
-		chunks = cur.Iterator(chunks)
-		it.Reset(chunks)
-		if s, ok := latestSample(it, now); ok && cur.Labels().Has(model.MetricNameLabel) {
+		it = cur.Iterator(it)
+		if s, ok := latestSample(it, now-lookback, now); ok && cur.Labels().Has(model.MetricNameLabel) {
 			s.Metric = cur.Labels()
 			samples = append(samples, s)
 			bytes := federatedSampleBytes + federatedLabelBytes*s.Metric.Len() + budget.LabelsSize(s.Metric)
@@ -108,18 +106,15 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 	return samples, set.Err()
 }
 
-// latestSample returns the last sample at or before now, or false if there is none or it is a staleness marker.
-func latestSample(it *storage.MemoizedSeriesIterator, now int64) (s promql.Sample, ok bool) {
-	switch it.Seek(now) {
-	case chunkenc.ValFloat:
-		s.T, s.F = it.At()
-		ok = true
-	case chunkenc.ValHistogram, chunkenc.ValFloatHistogram:
-		s.T, s.H = it.AtFloatHistogram()
-		ok = true
-	}
-	if !ok || s.T > now {
-		_, s.T, s.F, s.H, ok = it.PeekPrev()
+// latestSample returns the last sample in [mint, maxt], or false if there is none or it is a staleness marker.
+func latestSample(it chunkenc.Iterator, mint, maxt int64) (s promql.Sample, ok bool) {
+	for kind := it.Seek(mint); kind != chunkenc.ValNone && it.AtT() <= maxt; kind = it.Next() {
+		s, ok = promql.Sample{}, true
+		if kind == chunkenc.ValFloat {
+			s.T, s.F = it.At()
+		} else {
+			s.T, s.H = it.AtFloatHistogram(nil)
+		}
 	}
 	return s, ok && !value.IsStaleNaN(s.F) && (s.H == nil || !value.IsStaleNaN(s.H.Sum))
 }
