@@ -129,7 +129,7 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 	defer s.kill()
 	polls := 0
 	err = poll(ctx, 20*time.Millisecond, func() (bool, error) {
-		scratch, err := diskUsage(s.dataDir(), "compactor")
+		scratch, err := diskUsage(s.dataDir(), "/compactor/")
 		peakScratch = max(peakScratch, scratch)
 		if polls++; err != nil || polls%10 != 0 { // A scrape costs Varve CPU time.
 			return false, err

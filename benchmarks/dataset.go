@@ -115,7 +115,9 @@ func (d *dataset) writeDays(ctx context.Context, write func([]memSeries) error) 
 // loadOrCreate reads the JSON file at path into v. If there is none, it calls create to fill the file's directory and
 // v, and then writes the file. It refuses to use a directory that an interrupted run, or anyone else, has left.
 func loadOrCreate(path string, v any, create func() error) error {
-	if err := readJSON(path, v); !errors.Is(err, fs.ErrNotExist) {
+	if data, err := os.ReadFile(path); err == nil {
+		return json.Unmarshal(data, v)
+	} else if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	if err := os.Mkdir(filepath.Dir(path), 0o777); err != nil {

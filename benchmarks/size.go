@@ -2,14 +2,10 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -106,38 +102,28 @@ func (r *storedSize) measureVarve(ctx context.Context, s *store, _ []memSeries) 
 	if err := compactAll(ctx, s.target, s.dir); err != nil {
 		return 0, err
 	}
-	var manifests []string
-	sizes := map[string]int64{}
-	root := filepath.Join(bucketDir(s.dir), block.RootPrefix)
-	err = filepath.WalkDir(root, func(path string, e fs.DirEntry, err error) error {
-		if err != nil || e.IsDir() {
-			return err
-		}
-		info, err := e.Info()
-		if err != nil {
-			return err
-		}
-		if _, ok := block.ParsePeriod(path); ok {
-			manifests = append(manifests, path)
-		}
-		sizes[strings.TrimSuffix(e.Name(), ".gz")] += info.Size() // A manifest's backup counts toward the manifest.
-		r.total += info.Size()
-		return nil
-	})
+	blocks, err := listBlocks(ctx, bucketDir(s.dir))
 	if err != nil {
 		return 0, err
 	}
-	for _, path := range manifests {
-		var m block.Manifest
-		if err := readJSON(path, &m); err != nil {
+	for _, m := range blocks.Raw {
+		stored += int(m.Samples)
+	}
+	root := filepath.Join(bucketDir(s.dir), block.RootPrefix)
+	for width, parts := range resolutionPaths {
+		if r.byResolution[width], err = diskUsage(root, parts...); err != nil {
 			return 0, err
 		}
-		r.byResolution[time.Duration(m.Resolution)*time.Millisecond] += m.Bytes() + sizes[filepath.Base(path)]
-		if m.Resolution == 0 {
-			stored += int(m.Samples)
-		}
 	}
-	return stored, nil
+	r.total, err = diskUsage(root)
+	return stored, err
+}
+
+// resolutionPaths identifies the files, manifests and backups of manifests of each resolution in Varve's bucket.
+var resolutionPaths = map[time.Duration][]string{
+	0:               {"/resolution=raw/", "/manifests/"},
+	5 * time.Minute: {"/resolution=5m/", "-5m-"},
+	time.Hour:       {"/resolution=1h/", "-1h-"},
 }
 
 // measurePeer lets VictoriaMetrics merge its samples, measures them and the index, and returns the number of samples.
@@ -162,21 +148,10 @@ func (r *storedSize) measurePeer(ctx context.Context, s *store, data []memSeries
 	if err := s.stop(); err != nil {
 		return 0, err
 	}
-	if r.byResolution[0], err = diskUsage(s.dataDir(), "small", "big"); err != nil {
+	if r.byResolution[0], err = diskUsage(s.dataDir(), "/small/", "/big/"); err != nil {
 		return 0, err
 	}
-	r.index, err = diskUsage(s.dataDir(), "indexdb")
+	r.index, err = diskUsage(s.dataDir(), "/indexdb/")
 	r.total = r.byResolution[0] + r.index
 	return stored, err
-}
-
-func readJSON(path string, v any) error {
-	data, err := os.ReadFile(path)
-	if err != nil {
-		return err
-	}
-	if err := json.Unmarshal(data, v); err != nil {
-		return fmt.Errorf("parse %s: %w", path, err)
-	}
-	return nil
 }

@@ -324,9 +324,9 @@ func readKilobytes(path, key string) (n int64, err error) {
 	return n << 10, err
 }
 
-// diskUsage returns the size of the files under dir or, if names are given, of those in directories with these names.
+// diskUsage returns the size of the files under dir or, if parts are given, of those with one in their path.
 // It skips files that are deleted in the meantime.
-func diskUsage(dir string, names ...string) (total int64, err error) {
+func diskUsage(dir string, parts ...string) (total int64, err error) {
 	err = fs.WalkDir(os.DirFS(dir), ".", func(path string, e fs.DirEntry, err error) error {
 		var info fs.FileInfo
 		if err == nil {
@@ -337,8 +337,8 @@ func diskUsage(dir string, names ...string) (total int64, err error) {
 		} else if err != nil {
 			return err
 		}
-		inside := func(name string) bool { return strings.Contains("/"+path, "/"+name+"/") }
-		if !e.IsDir() && (len(names) == 0 || slices.ContainsFunc(names, inside)) {
+		inside := func(part string) bool { return strings.Contains("/"+path, part) }
+		if !e.IsDir() && (len(parts) == 0 || slices.ContainsFunc(parts, inside)) {
 			total += info.Size()
 		}
 		return nil
