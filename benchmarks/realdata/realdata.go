@@ -35,7 +35,7 @@ type Series struct {
 
 // Dataset is one of the embedded files, or is derived from one.
 type Dataset struct {
-	Name, Description string
+	Name string
 
 	file       string
 	transforms []func([]Series) []Series
@@ -43,23 +43,31 @@ type Dataset struct {
 
 // Datasets returns all datasets.
 func Datasets() []Dataset {
-	dataset := func(name, description, file string, transforms ...func([]Series) []Series) Dataset {
-		return Dataset{name, description, file, transforms}
+	dataset := func(name, file string, transforms ...func([]Series) []Series) Dataset {
+		return Dataset{name, file, transforms}
 	}
 	byTarget := func(ls labels.Labels) string { return ls.Get("instance") }
 	return []Dataset{
-		dataset("dcgm-10m", "A100 DCGM, 10 min apart", "gwdg-gpu", densestWindow),
-		dataset("dcgm-15s", "The same values 15 s apart", "gwdg-gpu", densestWindow, every15s),
-		dataset("dcgm-jitter", "The same with ±2 ms of jitter per scrape", "gwdg-gpu", densestWindow, every15s,
-			jitter(byTarget)),
-		dataset("dcgm-series-jitter", "The same with ±2 ms of jitter per sample", "gwdg-gpu", densestWindow, every15s,
-			jitter(labels.Labels.String)),
-		dataset("dcgm-sparse", "A100 DCGM, 10 min apart, 4 GPUs on most days", "gwdg-gpu"),
-		dataset("hpc", "HPC nodes, 60 s apart", "emmy"),
-		dataset("node-10m", "node-exporter on a GPU server, 10 min apart", "gwdg-node", nodeWindow),
-		dataset("node-15s", "The same values 15 s apart", "gwdg-node", nodeWindow, every15s),
-		dataset("node-exporter", "node-exporter on a small virtual machine, 15 s apart", "node-exporter"),
-		dataset("node-exporter-jitter", "The same with ±2 ms of jitter per scrape", "node-exporter", jitter(byTarget)),
+		// A100 DCGM, 10 min apart.
+		dataset("dcgm-10m", "gwdg-gpu", densestWindow),
+		// The same values 15 s apart.
+		dataset("dcgm-15s", "gwdg-gpu", densestWindow, every15s),
+		// The same with ±2 ms of jitter per scrape.
+		dataset("dcgm-jitter", "gwdg-gpu", densestWindow, every15s, jitter(byTarget)),
+		// The same with ±2 ms of jitter per sample.
+		dataset("dcgm-series-jitter", "gwdg-gpu", densestWindow, every15s, jitter(labels.Labels.String)),
+		// A100 DCGM, 10 min apart, 4 GPUs on most days.
+		dataset("dcgm-sparse", "gwdg-gpu"),
+		// HPC nodes, 60 s apart.
+		dataset("hpc", "emmy"),
+		// node-exporter on a GPU server, 10 min apart.
+		dataset("node-10m", "gwdg-node", nodeWindow),
+		// The same values 15 s apart.
+		dataset("node-15s", "gwdg-node", nodeWindow, every15s),
+		// node-exporter on a small virtual machine, 15 s apart.
+		dataset("node-exporter", "node-exporter"),
+		// The same with ±2 ms of jitter per scrape.
+		dataset("node-exporter-jitter", "node-exporter", jitter(byTarget)),
 	}
 }
 
