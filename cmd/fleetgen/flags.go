@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"net"
 	"net/url"
 	"strconv"
 	"strings"
@@ -12,6 +11,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
@@ -93,14 +93,11 @@ func checkURL(raw string, allowRemote bool) error {
 	if err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {
 		return fmt.Errorf("invalid URL %q: must be http://host:port/path", raw)
 	}
-	if allowRemote {
-		return nil
-	}
-	return checkLoopback(u.Hostname())
+	return checkHost(u.Hostname(), allowRemote)
 }
 
-func checkLoopback(host string) error {
-	if ip := net.ParseIP(host); host == "localhost" || ip != nil && ip.IsLoopback() {
+func checkHost(host string, allowRemote bool) error {
+	if allowRemote || auth.IsLoopback(host) {
 		return nil
 	}
 	return fmt.Errorf("host %q is not a loopback address; use --allow-remote to allow it", host)

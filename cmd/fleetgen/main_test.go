@@ -346,7 +346,7 @@ func TestLoopback(t *testing.T) {
 		"127.0.0.1": true, "127.1.2.3": true, "::1": true, "localhost": true, "10.0.0.1": false, "": false,
 		"example.org": false,
 	} {
-		if got := checkLoopback(host) == nil; got != want {
+		if got := checkHost(host, false) == nil; got != want {
 			t.Errorf("%q: got %v, want %v", host, got, want)
 		}
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -28,13 +29,8 @@ func (c *serveCommand) Run(ctx context.Context, stdout io.Writer) error {
 		return err
 	}
 	host, _, err := net.SplitHostPort(c.Listen)
-	if err != nil {
+	if err := cmp.Or(err, checkHost(host, c.AllowRemote)); err != nil {
 		return fmt.Errorf("--listen: %w", err)
-	}
-	if !c.AllowRemote {
-		if err := checkLoopback(host); err != nil {
-			return fmt.Errorf("--listen: %w", err)
-		}
 	}
 	ln, err := new(net.ListenConfig).Listen(ctx, "tcp", c.Listen)
 	if err != nil {
