@@ -452,7 +452,8 @@ func TestSplitFailures(t *testing.T) {
 			other.Get("/api/v1/status/active_queries", nil).Body)
 		cancel()
 		<-canceled
-		other.Eventually("the slot is free", func() bool { return other.Metric("varve_queries_in_flight") == 0 })
+		slotIsFree := func() bool { return other.Metric("varve_queries_in_flight") == 0 }
+		require.Eventually(t, slotIsFree, time.Minute, time.Millisecond)
 	})
 	t.Run("has an older block list", func(t *testing.T) {
 		cfg := store.DefaultConfig()

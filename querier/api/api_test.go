@@ -135,7 +135,7 @@ func TestFederation(t *testing.T) {
 		t.Helper()
 		resp := s.Do(http.MethodGet, "/federate", form, header...)
 		require.Equal(t, 200, resp.Code, resp.Body)
-		require.Equal(t, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", resp.ContentType)
+		require.Equal(t, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", resp.Header.Get("Content-Type"))
 		return resp.Body
 	}
 	all := url.Values{"match[]": {`{__name__=~".+"}`, "up"}}

@@ -83,9 +83,9 @@ func TestEndpointsAndMethods(t *testing.T) {
 		for _, method := range c.methods {
 			resp := s.Do(method, prefix+c.path, c.form)
 			name := method + " " + prefix + c.path
-			if resp.Code != c.code || !strings.HasPrefix(resp.ContentType, "application/json") {
+			if resp.Code != c.code || !strings.HasPrefix(resp.Header.Get("Content-Type"), "application/json") {
 				t.Errorf("%s: got %d %s with type %s, want %d with JSON",
-					name, resp.Code, resp.Body, resp.ContentType, c.code)
+					name, resp.Code, resp.Body, resp.Header.Get("Content-Type"), c.code)
 				continue
 			}
 			wantStatus := map[bool]string{true: "success", false: "error"}[c.code == 200]
@@ -388,9 +388,9 @@ func TestDisconnectFreesConcurrencyLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.Ingester.Hang.Store(nil)
-	s.Eventually("a query succeeds after the disconnect", func() bool {
+	require.Eventually(t, func() bool {
 		return s.Get("/api/v1/query?query=x", nil).Code == 200
-	})
+	}, time.Minute, time.Millisecond, "want a query to succeed after the disconnect")
 }
 
 func TestQueuedQueryRuns(t *testing.T) {
@@ -413,7 +413,7 @@ func TestQueuedQueryRuns(t *testing.T) {
 	s.Ingester.Hang.Store(nil)
 	second := make(chan queriertest.Response, 1)
 	go func() { second <- s.Get("/api/v1/query?query=x", nil) }()
-	s.Eventually("the second query is queued", func() bool { return s.Metric("varve_queries_waiting") == 1 })
+	require.Eventually(t, func() bool { return s.Metric("varve_queries_waiting") == 1 }, time.Minute, time.Millisecond)
 	cancel()
 	<-first
 	if resp := <-second; resp.Code != 200 {
@@ -439,7 +439,7 @@ func TestWriteTimeout(t *testing.T) {
 	defer connection.Close()
 	form := queriertest.RangeParams(base, base+10_000_000, "query", "x", "step", "1")
 	fmt.Fprintf(connection, "GET /api/v1/query_range?%s HTTP/1.1\r\nHost: x\r\n\r\n", form.Encode())
-	s.Eventually("the query is running", func() bool { return s.Metric("varve_queries_in_flight") == 1 })
+	require.Eventually(t, func() bool { return s.Metric("varve_queries_in_flight") == 1 }, time.Minute, time.Millisecond)
 	if resp := s.Get("/api/v1/query?query=1", nil); resp.Code != 200 {
 		t.Errorf("next query: got %d %s, want 200", resp.Code, resp.Body)
 	}

@@ -47,13 +47,13 @@ func activeQueries(t *testing.T, s *queriertest.Server, header ...string) (list 
 
 func awaitStates(t *testing.T, s *queriertest.Server, want ...string) {
 	t.Helper()
-	s.Eventually(fmt.Sprint("the active queries are ", want), func() bool {
+	require.Eventually(t, func() bool {
 		var states []string
 		for _, q := range activeQueries(t, s) {
 			states = append(states, q.State)
 		}
 		return fmt.Sprint(states) == fmt.Sprint(want)
-	})
+	}, time.Minute, time.Millisecond, "want the states %v", want)
 }
 
 const (

@@ -25,6 +25,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/auth/authtest"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -60,7 +61,7 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 	var err error
 	s.Bucket, err = bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
-	s.Objects.dir = s.Bucket.LocalDir
+	s.Objects.Dir = scan.Dir(s.Bucket.LocalDir)
 	cfg := store.DefaultConfig()
 	cfg.SyncInterval, cfg.MaxSnapshotAge = time.Hour, 24*time.Hour // tests sync explicitly
 	opts := store.Options{Bucket: s.Bucket, Objects: &s.Objects, Registerer: s.Registry}
@@ -120,15 +121,14 @@ func (s *Server) UploadDir(dir string) {
 
 // Response is an HTTP response. The tagged fields hold Prometheus' API envelope if the body is JSON.
 type Response struct {
-	Code        int
-	Header      http.Header
-	Body        string
-	Status      string          `json:"status"`
-	Data        json.RawMessage `json:"data"`
-	ErrorType   string          `json:"errorType"`
-	Error       string          `json:"error"`
-	Warnings    []string        `json:"warnings"`
-	ContentType string
+	Code      int
+	Header    http.Header
+	Body      string
+	Status    string          `json:"status"`
+	Data      json.RawMessage `json:"data"`
+	ErrorType string          `json:"errorType"`
+	Error     string          `json:"error"`
+	Warnings  []string        `json:"warnings"`
 }
 
 // Do sends a request, with form in the body for POST and in the URL otherwise. header holds pairs of names and values.
@@ -165,8 +165,7 @@ func (s *Server) Send(r *http.Request) Response {
 	body, err := io.ReadAll(response.Body)
 	require.NoError(s.T, err)
 	resp := Response{Code: response.StatusCode, Header: response.Header, Body: string(body)}
-	resp.ContentType = resp.Header.Get("Content-Type")
-	if strings.HasPrefix(resp.ContentType, "application/json") && len(body) > 0 {
+	if strings.HasPrefix(resp.Header.Get("Content-Type"), "application/json") && len(body) > 0 {
 		require.NoError(s.T, json.Unmarshal(body, &resp), "%s %s: decode response %q", r.Method, r.URL, body)
 	}
 	return resp
@@ -248,16 +247,6 @@ func (s *Server) Metric(name string) float64 {
 	}
 	s.T.Fatalf("no metric %s", name)
 	return 0
-}
-
-// Eventually polls f until it returns true, and fails the test after a minute.
-func (s *Server) Eventually(what string, f func() bool) {
-	s.T.Helper()
-	for start := time.Now(); !f(); time.Sleep(time.Millisecond) {
-		if time.Since(start) > time.Minute {
-			s.T.Fatalf("timed out waiting until %s", what)
-		}
-	}
 }
 
 // ReadResponseTypes lists all remote read response types.

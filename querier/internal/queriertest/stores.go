@@ -95,11 +95,8 @@ func (ing *Ingester) Labels(
 func (ing *Ingester) Exemplars(
 	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
 ) ([]exemplar.QueryResult, error) {
-	if err := ing.ready(ctx); err != nil {
+	if err := ing.ready(ctx); err != nil || ing.db(tenant) == nil {
 		return nil, err
-	}
-	if ing.db(tenant) == nil {
-		return nil, nil
 	}
 	q, err := ing.db(tenant).ExemplarQuerier(ctx)
 	if err != nil {
@@ -145,18 +142,12 @@ func (UnavailableBucket) View(context.Context, string) (store.View, error) {
 
 // Objects reads the objects of a filesystem bucket and counts how often they are opened.
 type Objects struct {
-	dir   string
+	scan.Dir
 	Opens atomic.Int64
 }
 
 // At opens an object.
 func (o *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
 	o.Opens.Add(1)
-	return scan.Dir(filepath.Join(o.dir, filepath.Dir(name))).At(ctx, name, size)
+	return scan.Dir(filepath.Join(string(o.Dir), filepath.Dir(name))).At(ctx, name, size)
 }
-
-// Prefetch does nothing.
-func (*Objects) Prefetch(context.Context, string, int64, int64, int64) error { return nil }
-
-// Evict does nothing.
-func (*Objects) Evict(string, int64) {}
