@@ -79,42 +79,25 @@ func Concat(memory *budget.Budget, pieces ...promql.Matrix) (promql.Matrix, erro
 	if err := memory.Reserve(int64(bytes)); err != nil {
 		return nil, err
 	}
-	pieces = slices.Clone(pieces)
+	isEmpty := func(m promql.Matrix) bool { return len(m) == 0 }
+	byFirstLabels := func(a, b promql.Matrix) int { return labels.Compare(a[0].Metric, b[0].Metric) }
 	joined := promql.Matrix{}
-	var next []int // the pieces that start with the lowest labels
-	for {
-		next = next[:0]
+	var floats [][]promql.FPoint
+	for pieces = slices.DeleteFunc(slices.Clone(pieces), isEmpty); len(pieces) > 0; {
+		s := promql.Series{Metric: slices.MinFunc(pieces, byFirstLabels)[0].Metric}
+		floats = floats[:0]
 		for i, m := range pieces {
-			if len(m) == 0 {
-				continue
-			}
-			order := -1
-			if len(next) > 0 {
-				order = labels.Compare(m[0].Metric, pieces[next[0]][0].Metric)
-			}
-			if order < 0 {
-				next = next[:0]
-			}
-			if order <= 0 {
-				next = append(next, i)
+			if labels.Equal(m[0].Metric, s.Metric) {
+				floats = append(floats, m[0].Floats)
+				s.Histograms = append(s.Histograms, m[0].Histograms...)
+				pieces[i] = m[1:]
 			}
 		}
-		if len(next) == 0 {
-			return joined, nil
-		}
-		s := promql.Series{Metric: pieces[next[0]][0].Metric}
-		var floats, histograms int
-		for _, i := range next {
-			floats, histograms = floats+len(pieces[i][0].Floats), histograms+len(pieces[i][0].Histograms)
-		}
-		s.Floats, s.Histograms = slices.Grow(s.Floats, floats), slices.Grow(s.Histograms, histograms)
-		for _, i := range next {
-			s.Floats = append(s.Floats, pieces[i][0].Floats...)
-			s.Histograms = append(s.Histograms, pieces[i][0].Histograms...)
-			pieces[i] = pieces[i][1:]
-		}
+		s.Floats = slices.Concat(floats...)
 		joined = append(joined, s)
+		pieces = slices.DeleteFunc(pieces, isEmpty)
 	}
+	return joined, nil
 }
 
 // MergeAnnotations returns the annotations of a query, given those of its pieces. The result shares no mutable state
