@@ -10,6 +10,7 @@ import (
 	"maps"
 	"net/http"
 	"net/url"
+	"path"
 	"slices"
 	"strconv"
 	"strings"
@@ -128,16 +129,11 @@ func (a *API) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (a *API) lookup(path string) *endpoint {
-	if e := a.endpoints[path]; e != nil {
-		return e
+func (a *API) lookup(urlPath string) *endpoint {
+	if ok, _ := path.Match(apiPath+"/label/?*/values", urlPath); ok {
+		urlPath = apiPath + labelValuesPath
 	}
-	if name, ok := strings.CutPrefix(path, apiPath+"/label/"); ok {
-		if name, ok = strings.CutSuffix(name, "/values"); ok && name != "" && !strings.Contains(name, "/") {
-			return a.endpoints[apiPath+labelValuesPath]
-		}
-	}
-	return nil
+	return a.endpoints[urlPath]
 }
 
 // requestTimeoutFactor limits a whole request, including writing the response, to this multiple of the query timeout.
