@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // Quorum reads are only correct if queriers know every ingester that may have data for a slot (a shard of the series),
@@ -62,7 +63,7 @@ func (r *registration) announce(s slots.Set) error {
 
 // awaitPropagation blocks until queriers have had time to read the announced slots.
 func (r *registration) awaitPropagation(ctx context.Context) error {
-	return sleep(ctx, r.ingester.AnnouncementDelay())
+	return loop.Sleep(ctx, r.ingester.AnnouncementDelay())
 }
 
 // restoreAnnounced loads the announced slots from disk at startup.

@@ -31,6 +31,7 @@ import (
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/ingester/rpc"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/clusterpb"
@@ -57,7 +58,7 @@ type Cluster struct {
 	current          atomic.Pointer[views]
 	lastRegistryRead atomic.Pointer[registrySnapshot]
 
-	wakeViewLoop, wakeRegistryReader, wakeRegistryWriter chan struct{} // See notify.
+	wakeViewLoop, wakeRegistryReader, wakeRegistryWriter chan struct{} // See loop.Notify.
 
 	lifecycle
 	registration   *registration             // Nil without an ingester.
@@ -257,7 +258,7 @@ func (c *Cluster) markActive() error {
 func (c *Cluster) syncPeers(ctx context.Context) {
 	synced := map[uint64]bool{}
 	c.gossip.SyncNewPeers(synced)
-	for sleep(ctx, gossipDelay) == nil {
+	for loop.Sleep(ctx, gossipDelay) == nil {
 		if !c.gossip.SyncNewPeers(synced) && c.checkDiscovery() == nil {
 			c.peersSynced.Store(true)
 			return
@@ -284,24 +285,7 @@ func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
 	})
 }
 
-func (c *Cluster) refreshViews() { notify(c.wakeViewLoop) }
-
-// notify wakes the loop that receives from c, without blocking. c must have a buffer of one.
-func notify(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
-func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
-}
+func (c *Cluster) refreshViews() { loop.Notify(c.wakeViewLoop) }
 
 // Close stops the member. An ingester that has not left the cluster is expected to restart and keeps its slots; any
 // other member leaves. In-flight RPCs are aborted when ctx is done.

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -120,7 +121,7 @@ func (r *registration) detectEmptyDisk(ctx context.Context) error {
 		r.lossMu.Lock()
 		defer r.lossMu.Unlock()
 		r.loss.Store(combineLosses(e, lost, r.loss.Load()))
-		notify(r.wakeViewLoop)
+		loop.Notify(r.wakeViewLoop)
 	}
 	return nil
 }
@@ -141,7 +142,7 @@ func (r *registration) recordLoss(reason string) error {
 	lost = lost.merge(r.loss.Load()) // An earlier loss may cover other slots.
 	r.loss.Store(lost)
 	r.invalidate()
-	notify(r.wakeViewLoop)
+	loop.Notify(r.wakeViewLoop)
 	r.log.Error("data loss detected", "reason", reason, "slots", lost.slots.Len())
 	if r.registered() {
 		if r.nameHolder.Load() != nil {
@@ -167,7 +168,7 @@ func (r *registration) restoreLoss(ctx context.Context) error {
 		return err
 	}
 	r.loss.Store(combineLosses(e, stored.closeOpenEnded(r.cfg.Now(), e), r.loss.Load()))
-	notify(r.wakeViewLoop)
+	loop.Notify(r.wakeViewLoop)
 	return nil
 }
 
@@ -304,6 +305,6 @@ func (r *registration) clearLoss(ctx context.Context) error {
 		r.loss.CompareAndSwap(nil, lost)
 		return err
 	}
-	notify(r.wakeViewLoop)
+	loop.Notify(r.wakeViewLoop)
 	return nil
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -57,7 +58,7 @@ func (c *Cluster) ensureRegistered(ctx context.Context) error {
 			return c.registration.awaitPropagation(ctx)
 		}
 		c.log.Error("failed to register ingester, retrying", "err", err)
-		if err := sleep(ctx, backoff); err != nil {
+		if err := loop.Sleep(ctx, backoff); err != nil {
 			return err
 		}
 	}
@@ -72,7 +73,7 @@ func (c *Cluster) awaitPeer(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) {
-		if sleep(ctx, 10*time.Millisecond) != nil {
+		if loop.Sleep(ctx, 10*time.Millisecond) != nil {
 			return
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -31,7 +32,7 @@ func (c *Cluster) leave(ctx context.Context, force bool) error {
 	if c.cfg.FastGossip {
 		grace = time.Second
 	}
-	err := sleep(ctx, grace)
+	err := loop.Sleep(ctx, grace)
 	if err == nil && !force {
 		err = c.checkCanLeave(ctx)
 	}
@@ -63,7 +64,7 @@ func (c *Cluster) checkCanLeave(ctx context.Context) error {
 		if rounds <= 0 {
 			return series.Errorf(series.Unavailable, "leave aborted because other ingesters are leaving: %w", err)
 		}
-		if err := sleep(ctx, gossipDelay); err != nil {
+		if err := loop.Sleep(ctx, gossipDelay); err != nil {
 			return err
 		}
 	}
@@ -88,7 +89,7 @@ func (c *Cluster) flushToBucket(ctx context.Context) error {
 	for {
 		uploads := c.ingester.Uploads()
 		c.log.Info("flushed all samples, waiting for queriers to sync", "wait", c.cfg.VisibleAfter)
-		if err := sleep(ctx, c.cfg.VisibleAfter); err != nil {
+		if err := loop.Sleep(ctx, c.cfg.VisibleAfter); err != nil {
 			return err
 		}
 		if err := flush(); err != nil {
@@ -114,9 +115,9 @@ func (c *Cluster) awaitRecovery(ctx context.Context) error {
 			c.log.Warn("waiting for data loss recovery before leaving, use /cluster/forget to skip")
 			logged = true
 		}
-		notify(c.wakeRegistryReader)
-		notify(c.wakeRegistryWriter)
-		if err := sleep(ctx, 5*gossipDelay); err != nil {
+		loop.Notify(c.wakeRegistryReader)
+		loop.Notify(c.wakeRegistryWriter)
+		if err := loop.Sleep(ctx, 5*gossipDelay); err != nil {
 			return err
 		}
 	}
@@ -146,7 +147,7 @@ func retry(ctx context.Context, log *slog.Logger, op string, f func(context.Cont
 			return ctx.Err()
 		}
 		log.Error("operation failed, retrying", "op", op, "err", err)
-		if err := sleep(ctx, 5*time.Second); err != nil {
+		if err := loop.Sleep(ctx, 5*time.Second); err != nil {
 			return err
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 
 	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -19,7 +20,7 @@ func (c *Cluster) LostRanges() []series.LostRange { return c.current.Load().Lost
 func (c *Cluster) recordLostRange(ctx context.Context, r series.LostRange) error {
 	now := c.cfg.Now()
 	e := registry.Entry{Name: fmt.Sprintf("lost range %d-%d", r.From, r.To), LostRange: &r, Written: now}
-	defer notify(c.wakeRegistryReader)
+	defer loop.Notify(c.wakeRegistryReader)
 	return new(registry.Writer).Write(ctx, c.bucket, e, now)
 }
 
@@ -32,7 +33,7 @@ func (c *Cluster) dismissLostRanges(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer notify(c.wakeRegistryReader)
+	defer loop.Notify(c.wakeRegistryReader)
 	for _, e := range entries {
 		if e.LostRange == nil {
 			continue

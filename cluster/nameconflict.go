@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/proto/clusterpb"
 )
 
@@ -18,11 +19,7 @@ const nameTimeout = 2 * time.Second
 // happens before Activate, so the other process is not affected. If the two could not reach each other at first, writes
 // may have been split between them, and both record data loss.
 func (c *Cluster) nameConflictLoop(ctx context.Context) {
-	select {
-	case <-ctx.Done():
-	case <-c.gossip.Joined():
-	case <-time.After(nameTimeout):
-	}
+	_ = loop.Wait(ctx, nameTimeout, c.gossip.Joined())
 	for claimed := false; ctx.Err() == nil; {
 		s, rivals := c.gossip.Snapshot(), c.gossip.Rivals()
 		for _, rival := range rivals {
@@ -37,11 +34,7 @@ func (c *Cluster) nameConflictLoop(ctx context.Context) {
 			c.gossip.ClaimName()
 			close(c.nameClaimed)
 		}
-		select {
-		case <-ctx.Done():
-		case <-s.Superseded():
-		case <-time.After(gossipDelay):
-		}
+		_ = loop.Wait(ctx, gossipDelay, s.Superseded())
 	}
 }
 

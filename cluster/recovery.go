@@ -7,6 +7,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -22,7 +23,7 @@ import (
 func (c *Cluster) recoveryLoop(ctx context.Context) {
 	const pollInterval, maxBackoff = time.Second, time.Hour
 	delay, backoff := pollInterval, time.Minute
-	for sleep(ctx, delay) == nil {
+	for loop.Sleep(ctx, delay) == nil {
 		delay = pollInterval
 		losses := c.pendingLosses()
 		if len(losses) == 0 {
@@ -59,7 +60,7 @@ func (c *Cluster) pendingLosses() (losses []state.Loss) {
 // uploadForRecovery uploads all local data and schedules a registry write that records the upload for each loss.
 func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) error {
 	// Wait for samples that the peer acknowledged before its loss, since this ingester's copy may still be in flight.
-	if err := sleep(ctx, c.cfg.maxWriteDelay()); err != nil {
+	if err := loop.Sleep(ctx, c.cfg.maxWriteDelay()); err != nil {
 		return err
 	}
 	if err := c.ingester.UploadSnapshot(ctx); err != nil {
@@ -76,7 +77,7 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 	}
 	c.registration.completedUploads.Store(&uploads)
 	c.registration.invalidate()
-	notify(c.wakeRegistryWriter)
+	loop.Notify(c.wakeRegistryWriter)
 	return nil
 }
 
@@ -131,7 +132,7 @@ func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 		return err
 	}
 	c.log.Info("data loss recovery complete", "member", l.Name, "last_registered", time.UnixMilli(l.Time))
-	notify(c.wakeRegistryReader)
+	loop.Notify(c.wakeRegistryReader)
 	return nil
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -38,11 +39,8 @@ func (c *Cluster) registryReadLoop(ctx context.Context) {
 		case err != nil || c.firstContact.Load() == nil:
 			interval = registryInterval
 		}
-		select {
-		case <-ctx.Done():
+		if loop.Wait(ctx, interval, c.wakeRegistryReader) != nil {
 			return
-		case <-time.After(interval):
-		case <-c.wakeRegistryReader:
 		}
 	}
 }
@@ -120,7 +118,7 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 		if err := c.giveUp(ctx, name, given); err != nil {
 			return err
 		}
-		if err := sleep(ctx, c.cfg.propagationDelay()); err != nil { // Queriers must see the marker first.
+		if err := loop.Sleep(ctx, c.cfg.propagationDelay()); err != nil { // Queriers must see the marker first.
 			return err
 		}
 		return c.registration.clearLoss(ctx)
@@ -149,7 +147,7 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 		return err
 	}
 	c.log.Warn("forgot ingester at operator request, samples stored only on it are lost", "member", name)
-	notify(c.wakeRegistryReader)
+	loop.Notify(c.wakeRegistryReader)
 	return nil
 }
 

@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -104,7 +105,7 @@ func (s *Standalone) Run(ctx context.Context, watermark func() int64) {
 		if err := s.sync(ctx, watermark()); err != nil && ctx.Err() == nil {
 			s.log.Warn("failed to record the upload watermark, will retry", "err", err)
 		}
-		if sleep(ctx, 5*time.Second) != nil {
+		if loop.Sleep(ctx, 5*time.Second) != nil {
 			return
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 func markerName(name string) string { return name + registry.MarkerSuffix }
@@ -40,7 +41,7 @@ func (r *registration) reportHostCrash(ctx context.Context) {
 		err = r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.AnnouncedSlots(), nil)
 		cancel()
 		if err == nil {
-			err = sleep(ctx, r.cfg.propagationDelay())
+			err = loop.Sleep(ctx, r.cfg.propagationDelay())
 		}
 	}
 	if err == nil {

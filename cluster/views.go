@@ -9,6 +9,7 @@ import (
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/querier/quorum"
 	"github.com/varvedb/varve/querier/split"
 )
@@ -112,11 +113,11 @@ func (c *Cluster) updateViews(s *gossip.Snapshot) {
 	if c.ingester != nil {
 		c.ingester.OwnershipChanged()
 		if c.registration.needsWrite() {
-			notify(c.wakeRegistryWriter)
+			loop.Notify(c.wakeRegistryWriter)
 		}
 	}
 	if next.NeedsRegistryRead(prev) {
-		notify(c.wakeRegistryReader)
+		loop.Notify(c.wakeRegistryReader)
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -134,17 +135,10 @@ func (d *Distributor) Register(mux *http.ServeMux) {
 // only once in many scrapes.
 const sweepInterval = 15 * time.Minute
 
-// Run periodically drops unused state until ctx is canceled. It always returns nil.
-func (d *Distributor) Run(ctx context.Context) error {
-	ticker := time.NewTicker(sweepInterval)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-ticker.C:
-			d.sweep()
-		}
+// Run periodically drops unused state until ctx is canceled.
+func (d *Distributor) Run(ctx context.Context) {
+	for loop.Sleep(ctx, sweepInterval) == nil {
+		d.sweep()
 	}
 }
 

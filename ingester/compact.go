@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -110,10 +111,7 @@ func (c *headCompactor) trigger() {
 		if err := c.compactDue(ctx); err != nil && ctx.Err() == nil {
 			c.log.Error("failed to compact head", "err", err)
 			c.head.suspect.Store(true)
-			select {
-			case <-ctx.Done():
-			case <-time.After(compactionBackoff):
-			}
+			_ = loop.Sleep(ctx, compactionBackoff)
 		}
 	}()
 }

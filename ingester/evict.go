@@ -16,13 +16,6 @@ import (
 // their own and removed from the head ahead of the regular compaction. A series is inactive if it is stale (it ends in
 // a staleness marker) or idle (it has had no sample for seriesIdleTimeout).
 
-func (i *Ingester) notifyEviction() {
-	select {
-	case i.evictCh <- struct{}{}:
-	default:
-	}
-}
-
 // evictionConcurrency is the number of tenants that evict at a time. It keeps a tenant that is waiting for queries from
 // blocking the others, while limiting the blocks being written when memory is short.
 const evictionConcurrency = 4

@@ -44,6 +44,7 @@ import (
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -387,13 +388,7 @@ func (i *Ingester) forEachOpen(f func(*tenantHead)) {
 // which may be nil, receives. The interval varies by up to 10%, so that ingesters do not run in lockstep.
 func (i *Ingester) repeat(interval time.Duration, wake <-chan struct{}, f func(context.Context)) {
 	i.wg.Go(func() {
-		for {
-			select {
-			case <-i.ctx.Done():
-				return
-			case <-time.After(interval + rand.N(interval/10+1)):
-			case <-wake:
-			}
+		for loop.Wait(i.ctx, interval+rand.N(interval/10+1), wake) == nil {
 			f(i.ctx)
 		}
 	})

@@ -6,6 +6,8 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
+
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // Thresholds on the number of series in the head, including inactive ones, as multiples of the series limit.
@@ -139,7 +141,7 @@ func (l *limiter) checkMemory() error {
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, evicting: true}
 	case l.headExceeds(hardLimitFactor):
 		l.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
-		i.notifyEviction()
+		loop.Notify(i.evictCh)
 		permanent := i.memoryTimeoutExpired(l.overLimitSince.Load())
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, overHardLimit: true}
 	case l.overLimitSince.Load() != 0:

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -181,7 +182,7 @@ func (i *Ingester) checkMemory() {
 	log := i.log.With("heap_bytes", h.used, "live_bytes", h.live, "memory_limit", i.cfg.MemoryLimit)
 	if full {
 		log.Error("memory is full, rejecting new series")
-		i.notifyEviction()
+		loop.Notify(i.evictCh)
 	} else {
 		log.Info("memory is no longer full, accepting new series")
 	}

@@ -25,6 +25,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/transport"
 )
 
@@ -208,15 +209,8 @@ func (g *Gossip) Update(change func(*Meta)) error {
 		return err
 	}
 	g.self = s
-	notify(g.selfChanged)
+	loop.Notify(g.selfChanged)
 	return nil
-}
-
-func notify(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }
 
 // broadcast sends the local metadata to peers. Memberlist's UpdateNode is not safe for concurrent use.
@@ -276,10 +270,8 @@ func (g *Gossip) rejoinLoop(ctx context.Context) {
 		if len(g.list.Members()) == 1 {
 			pause = min(pause, time.Second) // Retry quickly, since peers may still be starting.
 		}
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, pause) != nil {
 			return
-		case <-time.After(pause):
 		}
 	}
 }
@@ -396,7 +388,7 @@ func (g *Gossip) expire() {
 }
 
 // scheduleSnapshot makes publishLoop build a new snapshot. The caller must hold mu.
-func (g *Gossip) scheduleSnapshot() { notify(g.membersChanged) }
+func (g *Gossip) scheduleSnapshot() { loop.Notify(g.membersChanged) }
 
 // publishLoop builds snapshots. It coalesces events, because joining a large cluster produces hundreds at once.
 func (g *Gossip) publishLoop(ctx context.Context) {
@@ -410,10 +402,8 @@ func (g *Gossip) publishLoop(ctx context.Context) {
 		s := g.members.snapshot()
 		g.mu.Unlock()
 		close(g.current.Swap(s).superseded)
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, 20*time.Millisecond) != nil {
 			return
-		case <-time.After(20 * time.Millisecond):
 		}
 	}
 }

@@ -1,6 +1,10 @@
 package gossip
 
-import "time"
+import (
+	"time"
+
+	"github.com/varvedb/varve/pkg/loop"
+)
 
 // A process joins without a claim to its node name, so that peers keep using a running process with the same name. It
 // calls ClaimName once none of its Rivals has responded.
@@ -29,7 +33,7 @@ func (g *Gossip) ClaimName() {
 	for _, m := range g.members.known {
 		g.supersede(&m.Meta)
 	}
-	notify(g.selfChanged)
+	loop.Notify(g.selfChanged)
 }
 
 // YieldName withdraws the claim.
@@ -37,7 +41,7 @@ func (g *Gossip) YieldName() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.self.generation = 0
-	notify(g.selfChanged)
+	loop.Notify(g.selfChanged)
 }
 
 // nameClaimPeriod is how long after startup another process with the same name is assumed to be a dead predecessor.
@@ -50,6 +54,6 @@ func (g *Gossip) supersede(other *Meta) {
 	if other.Name == self.Name && other.Process != self.Process && self.claimed() &&
 		other.generation >= self.generation && g.now().Sub(self.Started) <= nameClaimPeriod {
 		self.generation = other.generation + 1
-		notify(g.selfChanged)
+		loop.Notify(g.selfChanged)
 	}
 }

@@ -23,7 +23,7 @@ func (s *server) run(ctx context.Context) error {
 	backgroundCtx, stopBackground := context.WithCancel(context.Background())
 	s.background.Go(func() error { s.probe.run(backgroundCtx); return nil })
 	if s.distributor != nil {
-		s.background.Go(func() error { return s.distributor.Run(backgroundCtx) })
+		s.background.Go(func() error { s.distributor.Run(backgroundCtx); return nil })
 		s.background.Go(func() error { s.reportLateSamples(backgroundCtx); return nil })
 	}
 	var left <-chan struct{}

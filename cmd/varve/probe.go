@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -62,10 +63,8 @@ func (p *bucketProbe) run(ctx context.Context) {
 			lastLogged = err.Error()
 			p.log.Error("bucket probe failed, retrying", "err", err)
 		}
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, probeInterval) != nil {
 			return
-		case <-time.After(probeInterval):
 		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
 )
@@ -105,13 +106,9 @@ func (s *server) initRuler() (err error) {
 // reportLateSamples passes the distributor's late samples on to the rulers until ctx is canceled. While there are none,
 // it leaves them in memory, where they do not pile up.
 func (s *server) reportLateSamples(ctx context.Context) {
-	for tick := time.Tick(s.flags.Rules.PollInterval / 2); ctx.Err() == nil; {
-		select {
-		case <-ctx.Done():
-		case <-tick:
-			if s.cluster == nil || s.cluster.HasRulers() {
-				s.distributor.ReportLate(ctx)
-			}
+	for loop.Sleep(ctx, s.flags.Rules.PollInterval/2) == nil {
+		if s.cluster == nil || s.cluster.HasRulers() {
+			s.distributor.ReportLate(ctx)
 		}
 	}
 }

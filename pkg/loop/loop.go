@@ -1,0 +1,29 @@
+// Package loop pauses and wakes background loops.
+package loop
+
+import (
+	"context"
+	"time"
+)
+
+// Sleep returns nil after d, or the error of ctx if that is done first.
+func Sleep(ctx context.Context, d time.Duration) error { return Wait(ctx, d, nil) }
+
+// Wait is like Sleep, but also returns nil when it receives from wake, which may be nil.
+func Wait(ctx context.Context, d time.Duration, wake <-chan struct{}) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(d):
+	case <-wake:
+	}
+	return nil
+}
+
+// Notify wakes the loop that receives from wake, without blocking. wake must have a buffer of one.
+func Notify(wake chan<- struct{}) {
+	select {
+	case wake <- struct{}{}:
+	default:
+	}
+}
