@@ -9,15 +9,15 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // readerGate intermittently blocks new queries during an eviction. TSDB removes series only at a moment when the head
 // has no readers, and would wait forever if queries always overlapped. Because no series can be created until then, the
 // gate also preempts queries that do not finish soon. The zero value is an open gate.
 type readerGate struct {
-	mu      sync.Mutex
-	opened  chan struct{} // Closed when the gate opens. Nil while it is open.
-	queries sync.Map      // The *budget.Budget of each open snapshot that reads the head, by snapshot.
+	opened  atomic.Pointer[chan struct{}] // Closed when the gate opens. Nil while it is open.
+	queries sync.Map                      // The *budget.Budget of each open snapshot that reads the head, by snapshot.
 }
 
 // The gate first stays closed for minGateHold, which exceeds the interval at which TSDB polls for readers. The time
@@ -35,35 +35,23 @@ const (
 // drain, and opening it, so that queries are not starved. While writing is set, TSDB is writing a block and not waiting
 // for readers, so the gate stays open.
 func (g *readerGate) run(ctx context.Context, writing *atomic.Bool, f func() error) error {
-	done := make(chan struct{})
+	defer g.open()
 	var wg sync.WaitGroup
-	wg.Go(func() { g.cycle(ctx, writing, done) })
 	defer wg.Wait()
-	defer close(done)
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	wg.Go(func() {
+		g.cycle(ctx, writing)
+		// After cancellation, keep the gate closed until f returns: shutdown waits for f, and f waits for readers.
+		g.close()
+	})
 	return f()
 }
 
-func (g *readerGate) cycle(ctx context.Context, writing *atomic.Bool, done <-chan struct{}) {
-	defer g.open()
-	defer func() {
-		// After cancellation, keep the gate closed until f returns: shutdown waits for f, and f waits for readers.
-		g.close()
-		<-done
-	}()
-	sleep := func(d time.Duration) bool {
-		select {
-		case <-done:
-		case <-ctx.Done():
-		case <-time.After(d):
-			return true
-		}
-		return false
-	}
+// cycle closes and opens the gate until ctx is done.
+func (g *readerGate) cycle(ctx context.Context, writing *atomic.Bool) {
 	const pollInterval = 100 * time.Millisecond
-	for hold := minGateHold; ; {
-		if !sleep(pollInterval) {
-			return
-		}
+	for hold := minGateHold; loop.Sleep(ctx, pollInterval) == nil; {
 		if writing.Load() {
 			continue
 		}
@@ -74,50 +62,33 @@ func (g *readerGate) cycle(ctx context.Context, writing *atomic.Bool, done <-cha
 					b.(*budget.Budget).Preempt()
 				}
 			}
-			if !sleep(pollInterval) {
+			if loop.Sleep(ctx, pollInterval) != nil {
 				return
 			}
 		}
-		if g.open(); writing.Load() {
-			continue
+		if g.open(); !writing.Load() {
+			_ = loop.Sleep(ctx, hold)
+			hold = min(2*hold, maxGateHold)
 		}
-		if !sleep(hold) {
-			return
-		}
-		hold = min(2*hold, maxGateHold)
 	}
 }
 
-func (g *readerGate) close() {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.opened == nil {
-		g.opened = make(chan struct{})
-	}
-}
+func (g *readerGate) close() { g.opened.CompareAndSwap(nil, new(make(chan struct{}))) }
 
 func (g *readerGate) open() {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.opened != nil {
-		close(g.opened)
-		g.opened = nil
+	if opened := g.opened.Swap(nil); opened != nil {
+		close(*opened)
 	}
 }
 
 // wait blocks until the gate is open or ctx is done.
 func (g *readerGate) wait(ctx context.Context) error {
-	for {
-		g.mu.Lock()
-		opened := g.opened
-		g.mu.Unlock()
-		if opened == nil {
-			return nil
-		}
+	for opened := g.opened.Load(); opened != nil; opened = g.opened.Load() {
 		select {
-		case <-opened:
+		case <-*opened:
 		case <-ctx.Done():
 			return fmt.Errorf("wait for series eviction: %w", errors.Join(ctx.Err(), context.Cause(ctx)))
 		}
 	}
+	return nil
 }
