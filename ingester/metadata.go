@@ -1,7 +1,6 @@
 package ingester
 
 import (
-	"bufio"
 	"bytes"
 	"encoding/json"
 	"errors"
@@ -32,7 +31,6 @@ const (
 //	{"family":"up","type":"gauge","unit":"","help":"..."}\n
 type metadataLog struct {
 	maxFamilies int
-	log         *slog.Logger
 
 	mu       sync.RWMutex // Guards the fields below.
 	families map[string][]metadata.Metadata
@@ -40,44 +38,28 @@ type metadataLog struct {
 	size     int64 // Total length of the complete lines in file.
 }
 
-// openMetadata loads the metadata file in dir, creating it if necessary. It truncates a torn final line.
+// openMetadata loads the metadata file in dir, creating it if necessary. It ignores a torn final line, which the next
+// entry overwrites.
 func openMetadata(dir string, maxFamilies int, log *slog.Logger) (*metadataLog, error) {
 	file, err := os.OpenFile(filepath.Join(dir, metadataFile), os.O_RDWR|os.O_CREATE, 0o666)
 	if err != nil {
 		return nil, fmt.Errorf("open metadata: %w", err)
 	}
-	m := &metadataLog{maxFamilies: maxFamilies, log: log, file: file}
-	m.size, err = m.load(file)
-	if err == nil {
-		err = file.Truncate(m.size)
-	}
+	data, err := io.ReadAll(file)
 	if err != nil {
-		file.Close()
-		return nil, fmt.Errorf("read metadata: %w", err)
+		return nil, fmt.Errorf("read metadata: %w", errors.Join(err, file.Close()))
+	}
+	m := &metadataLog{maxFamilies: maxFamilies, families: map[string][]metadata.Metadata{}, file: file}
+	for line := range bytes.Lines(data[:bytes.LastIndexByte(data, '\n')+1]) {
+		var l series.Metadata
+		if err := json.Unmarshal(line, &l); err != nil {
+			log.Warn("skipping corrupt metadata", "file", metadataFile, "offset", m.size, "err", err)
+		} else {
+			m.families[l.Family] = append(m.families[l.Family], l.Metadata)
+		}
+		m.size += int64(len(line))
 	}
 	return m, nil
-}
-
-// load reads the entries from r and returns the total length of the complete lines.
-func (m *metadataLog) load(r io.Reader) (size int64, err error) {
-	m.families = map[string][]metadata.Metadata{}
-	lines := bufio.NewReader(r)
-	for {
-		line, err := lines.ReadBytes('\n')
-		if errors.Is(err, io.EOF) {
-			return size, nil
-		}
-		if err != nil {
-			return size, err
-		}
-		size += int64(len(line))
-		var l series.Metadata
-		if err := json.Unmarshal(bytes.TrimSpace(line), &l); err != nil {
-			m.log.Warn("skipping corrupt metadata", "file", metadataFile, "offset", size-int64(len(line)), "err", err)
-			continue
-		}
-		m.families[l.Family] = append(m.families[l.Family], l.Metadata)
-	}
 }
 
 // add stores the entries that are new. Entries that cannot be stored are counted in res.Dropped and do not fail the
