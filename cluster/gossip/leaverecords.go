@@ -1,9 +1,8 @@
 package gossip
 
 import (
-	"encoding/binary"
-	"errors"
-	"maps"
+	"cmp"
+	"encoding/json"
 	"slices"
 	"time"
 )
@@ -17,44 +16,33 @@ const (
 	maxSyncedLeaveAge = time.Hour
 )
 
-// encodeLeaveRecords encodes recent leave records, newest first. Integers are big-endian.
-//
-//	1 byte   format version (1)
-//	per record:
-//	8 bytes  process ID
-//	4 bytes  age in seconds
-//	string   node name, prefixed with a length byte
+// syncedLeave is a leaveRecord as it is sent. It has an age instead of a time, because clocks differ.
+type syncedLeave struct {
+	Process uint64
+	Name    string
+	Age     time.Duration
+}
+
+// encodeLeaveRecords encodes the newest leave records as JSON.
 func encodeLeaveRecords(left map[uint64]leaveRecord, now time.Time) []byte {
-	processes := slices.SortedFunc(maps.Keys(left), func(a, b uint64) int { return left[b].at.Compare(left[a].at) })
-	b := []byte{formatVersion}
-	for _, process := range processes[:min(len(processes), maxSyncedLeaves)] {
-		rec := left[process]
-		age := max(0, now.Sub(rec.at))
-		if age > maxSyncedLeaveAge {
-			break
+	var list []syncedLeave
+	for process, rec := range left {
+		if age := max(0, now.Sub(rec.at)); age <= maxSyncedLeaveAge {
+			list = append(list, syncedLeave{process, rec.name, age})
 		}
-		b = binary.BigEndian.AppendUint64(b, process)
-		b = binary.BigEndian.AppendUint32(b, uint32(age/time.Second))
-		b = append(b, byte(len(rec.name)))
-		b = append(b, rec.name...)
 	}
+	slices.SortFunc(list, func(a, b syncedLeave) int { return cmp.Compare(a.Age, b.Age) })
+	b, _ := json.Marshal(list[:min(len(list), maxSyncedLeaves)]) // These types always marshal.
 	return b
 }
 
-// decodeLeaveRecords is the inverse of encodeLeaveRecords. It returns nil for empty input or an unknown format.
+// decodeLeaveRecords is the inverse of encodeLeaveRecords.
 func decodeLeaveRecords(b []byte, now time.Time) (map[uint64]leaveRecord, error) {
-	if len(b) == 0 || b[0] != formatVersion {
-		return nil, nil
-	}
+	var list []syncedLeave
+	err := json.Unmarshal(b, &list)
 	left := map[uint64]leaveRecord{}
-	for b = b[1:]; len(b) > 0; {
-		if len(b) < 13 || len(b) < 13+int(b[12]) {
-			return nil, errors.New("truncated leave record")
-		}
-		end := 13 + int(b[12])
-		age := time.Duration(binary.BigEndian.Uint32(b[8:])) * time.Second
-		left[binary.BigEndian.Uint64(b)] = leaveRecord{string(b[13:end]), now.Add(-age)}
-		b = b[end:]
+	for _, l := range list {
+		left[l.Process] = leaveRecord{l.Name, now.Add(-max(0, l.Age))}
 	}
-	return left, nil
+	return left, err
 }
