@@ -57,7 +57,7 @@ func (s *Snapshot) aliveAt(address string) bool {
 // members is the membership table. It is keyed by process ID rather than name, so that a restarted member takes over
 // immediately, even before its predecessor is declared dead.
 type members struct {
-	known   map[uint64]Member
+	known   map[uint64]Member // INVARIANT: A dead process is the only one with its name.
 	left    map[uint64]leaveRecord
 	foreign map[string]time.Time // When each member in Snapshot.Foreign was last seen.
 	// clockOffsets holds how far each peer's clock was ahead in its last probe ack, by memberlist node name.
@@ -138,7 +138,7 @@ func (l *members) expire(now time.Time) bool {
 	return len(l.known)+len(l.foreign) < n
 }
 
-// snapshot selects one process per name, preferring live processes and then the highest generation.
+// snapshot selects one process per name, preferring the highest generation.
 func (l *members) snapshot() *Snapshot {
 	s := &Snapshot{Left: map[string]time.Time{}, superseded: make(chan struct{})}
 	s.Foreign = slices.Sorted(maps.Keys(l.foreign))
@@ -148,19 +148,8 @@ func (l *members) snapshot() *Snapshot {
 		}
 	}
 	s.Members = slices.SortedFunc(maps.Values(l.known), func(a, b Member) int {
-		return cmp.Or(cmp.Compare(a.Name, b.Name), aliveFirst(a, b),
-			cmp.Compare(b.generation, a.generation), cmp.Compare(a.Process, b.Process))
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(b.generation, a.generation), cmp.Compare(a.Process, b.Process))
 	})
 	s.Members = slices.CompactFunc(s.Members, func(a, b Member) bool { return a.Name == b.Name })
 	return s
-}
-
-func aliveFirst(a, b Member) int {
-	switch {
-	case a.Alive == b.Alive:
-		return 0
-	case a.Alive:
-		return -1
-	}
-	return 1
 }
