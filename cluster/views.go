@@ -39,7 +39,8 @@ func (c *Cluster) CompleteSince() time.Time { return c.current.Load().CompleteSi
 // OwnsCompaction reports whether the compaction job with the given key is assigned to this member. While members' views
 // differ, a job may briefly have two owners or none.
 func (c *Cluster) OwnsCompaction(key string) bool {
-	return c.current.Load().Compactors.Owner(key) == c.cfg.NodeName
+	rank, _ := c.current.Load().Compactors.Rank(key, c.cfg.NodeName)
+	return rank == 0
 }
 
 // RulerRank returns this member's place in the order of the n rulers for a rule group, or -1 if it is not among them.
@@ -49,7 +50,7 @@ func (c *Cluster) RulerRank(key string) (rank, n int) {
 }
 
 // HasRulers reports whether any ruler is active.
-func (c *Cluster) HasRulers() bool { return c.current.Load().rulers.Owner("") != "" }
+func (c *Cluster) HasRulers() bool { return len(c.current.Load().rulers) > 0 }
 
 // viewLoop rebuilds the views whenever their inputs change.
 func (c *Cluster) viewLoop(ctx context.Context) {

@@ -41,13 +41,18 @@ func (s *Snapshot) Get(name string) *Member {
 	return &s.Members[i]
 }
 
-func (s *Snapshot) count(alive bool) (n int) {
+// Names returns the sorted names of the selected members.
+func (s *Snapshot) Names(selected func(*Member) bool) (names []string) {
 	for i := range s.Members {
-		if s.Members[i].Alive == alive {
-			n++
+		if selected(&s.Members[i]) {
+			names = append(names, s.Members[i].Name)
 		}
 	}
-	return n
+	return names
+}
+
+func (s *Snapshot) count(alive bool) int {
+	return len(s.Names(func(m *Member) bool { return m.Alive == alive }))
 }
 
 func (s *Snapshot) aliveAt(address string) bool {

@@ -23,13 +23,23 @@ func members(n int) (all []string) {
 	return all
 }
 
+// owner returns the member with rank 0, or "" if there is none.
+func owner(r Rendezvous, key string) string {
+	for _, name := range r {
+		if rank, _ := r.Rank(key, name); rank == 0 {
+			return name
+		}
+	}
+	return ""
+}
+
 func TestRendezvousBalance(t *testing.T) {
 	const numKeys = 60_000
 	for _, n := range []int{1, 2, 3, 7, 30} {
 		counts := map[string]int{}
-		names := NewRendezvous(members(n)...)
+		names := Rendezvous(members(n))
 		for _, k := range keys(numKeys) {
-			counts[names.Owner(k)]++
+			counts[owner(names, k)]++
 		}
 		require.Len(t, counts, n)
 		mean := float64(numKeys) / float64(n)
@@ -41,10 +51,10 @@ func TestRendezvousBalance(t *testing.T) {
 
 func TestRendezvousMinimalMovement(t *testing.T) {
 	all := members(8)
-	before, after := NewRendezvous(all...), NewRendezvous(slices.Delete(slices.Clone(all), 3, 4)...)
+	before, after := Rendezvous(all), Rendezvous(slices.Delete(slices.Clone(all), 3, 4))
 	gained := map[string]int{}
 	for _, k := range keys(20_000) {
-		oldOwner, newOwner := before.Owner(k), after.Owner(k)
+		oldOwner, newOwner := owner(before, k), owner(after, k)
 		if oldOwner != all[3] {
 			require.Equal(t, oldOwner, newOwner, "key moved between remaining members")
 			continue
@@ -56,22 +66,22 @@ func TestRendezvousMinimalMovement(t *testing.T) {
 
 func TestRendezvousOrderIndependent(t *testing.T) {
 	all := members(5)
-	a, b := NewRendezvous(all...), NewRendezvous(append(slices.Clone(all[2:]), all...)...)
+	a, b := Rendezvous(slices.Clone(all)), Rendezvous(slices.Concat(all[2:], all[:2]))
 	slices.Reverse(all)
-	c := NewRendezvous(all...)
+	c := Rendezvous(all)
 	for _, k := range keys(1000) {
-		require.Equal(t, a.Owner(k), b.Owner(k))
-		require.Equal(t, a.Owner(k), c.Owner(k))
+		require.Equal(t, owner(a, k), owner(b, k))
+		require.Equal(t, owner(a, k), owner(c, k))
 	}
 }
 
 // The hash must not change, because different Varve versions must pick the same owner during a rollout.
 func TestRendezvousHashStability(t *testing.T) {
-	names := NewRendezvous("querier-a", "querier-b", "querier-c")
+	names := Rendezvous{"querier-a", "querier-b", "querier-c"}
 	var got []string
 	for _, k := range keys(6) {
-		got = append(got, names.Owner(k))
+		got = append(got, owner(names, k))
 	}
 	require.Equal(t, []string{"querier-c", "querier-c", "querier-a", "querier-b", "querier-a", "querier-c"}, got)
-	require.Empty(t, Rendezvous{}.Owner("a"), "no members")
+	require.Empty(t, owner(Rendezvous{}, "a"), "no members")
 }

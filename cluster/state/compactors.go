@@ -6,7 +6,6 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 )
 
 // deriveCompactors assigns the compaction jobs to the active compactors. Ingesters run them only if the cluster has had
@@ -18,13 +17,9 @@ func (s *State) deriveCompactors(prev *State, cfg Config, in Input) {
 	if !s.HasCompactor && !in.RegistryReadAt.IsZero() {
 		role = gossip.Ingester
 	}
-	var names []string
-	for _, m := range in.Gossip.Members {
-		if m.Roles.Has(role) && m.Alive && m.State == gossip.Active {
-			names = append(names, m.Name)
-		}
-	}
-	s.Compactors = slots.NewRendezvous(names...)
+	s.Compactors = in.Gossip.Names(func(m *gossip.Member) bool {
+		return m.Roles.Has(role) && m.Alive && m.State == gossip.Active
+	})
 }
 
 // compactorSeenAt returns the last time at which the member knows that the cluster had a compactor, or zero. Gossip

@@ -43,7 +43,11 @@ func TestCompactors(t *testing.T) {
 				s = Next(s, cfg, in)
 				owners := map[string]bool{}
 				for job := range 100 {
-					owners[s.Compactors.Owner(fmt.Sprint(job))] = true
+					for _, m := range in.Gossip.Members {
+						if rank, _ := s.Compactors.Rank(fmt.Sprint(job), m.Name); rank == 0 {
+							owners[m.Name] = true
+						}
+					}
 				}
 				require.Equal(t, step.owners, strings.Join(slices.Sorted(maps.Keys(owners)), " "), "minute %d", step.minute)
 			}

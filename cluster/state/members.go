@@ -65,13 +65,10 @@ func HasPeerIngester(s *gossip.Snapshot, self string) bool {
 }
 
 // CountLeavingAfter returns the number of leaving ingesters whose names sort after name.
-func CountLeavingAfter(s *gossip.Snapshot, name string) (n int) {
-	for _, m := range s.Members {
-		if m.Alive && m.Roles.Has(gossip.Ingester) && m.State == gossip.Leaving && m.Name > name {
-			n++
-		}
-	}
-	return n
+func CountLeavingAfter(s *gossip.Snapshot, name string) int {
+	return len(s.Names(func(m *gossip.Member) bool {
+		return m.Alive && m.Roles.Has(gossip.Ingester) && m.State == gossip.Leaving && m.Name > name
+	}))
 }
 
 // CountDistributors returns the number of active distributors. It includes those that were only just declared dead, so
@@ -138,12 +135,9 @@ func checkClock(lag, gracePeriod time.Duration) error {
 // register before becoming active, so such peers must be using a different bucket. It also returns an error if the
 // bucket is unused and gossip has found a cluster with another one.
 func CheckBucket(s *gossip.Snapshot, entries []registry.Entry, self, clusterID string) error {
-	var active []string
-	for _, m := range s.Members {
-		if m.Name != self && m.Alive && m.State == gossip.Active && m.Roles.Has(gossip.Ingester) {
-			active = append(active, m.Name)
-		}
-	}
+	active := s.Names(func(m *gossip.Member) bool {
+		return m.Name != self && m.Alive && m.State == gossip.Active && m.Roles.Has(gossip.Ingester)
+	})
 	for _, e := range entries {
 		// A corrupt entry has no cluster ID and is not evidence of a mismatch.
 		if e.Cluster != "" && e.Cluster != clusterID && e.Name != self {
@@ -177,11 +171,7 @@ func FormatNames(names []string) string {
 
 // Rulers assigns the rule groups to the active rulers.
 func Rulers(s *gossip.Snapshot) slots.Rendezvous {
-	var names []string
-	for _, m := range s.Members {
-		if m.Roles.Has(gossip.Ruler) && m.Alive && (m.State == gossip.Active || m.State == gossip.Leaving) {
-			names = append(names, m.Name)
-		}
-	}
-	return slots.NewRendezvous(names...)
+	return s.Names(func(m *gossip.Member) bool {
+		return m.Roles.Has(gossip.Ruler) && m.Alive && (m.State == gossip.Active || m.State == gossip.Leaving)
+	})
 }
