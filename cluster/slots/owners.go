@@ -16,6 +16,9 @@ type Member struct {
 	Down bool
 }
 
+// hostKey identifies the member's machine. Without a Host, it has a dedicated one.
+func (m *Member) hostKey() string { return cmp.Or(m.Host, "\xff"+m.Name) }
+
 // Owners maps each slot (a shard of the series) to the ingesters that receive its writes.
 type Owners struct {
 	members []Member        // sorted by name
@@ -36,9 +39,19 @@ func Assign(members []Member, rf int) *Owners {
 	o := &Owners{members: slices.Clone(members)}
 	slices.SortStableFunc(o.members, func(a, b Member) int { return cmp.Compare(a.Name, b.Name) })
 	o.members = slices.CompactFunc(o.members, func(a, b Member) bool { return a.Name == b.Name })
-	p := newPicker(o.members, rf)
+	zones, hashes := map[string]bool{}, make([]uint64, len(o.members))
+	for i, m := range o.members {
+		zones[m.Zone] = true
+		hashes[i] = xxhash.Sum64String(m.Name)
+	}
+	perZone := (rf + max(1, len(zones)) - 1) / max(1, len(zones))
+	scores := make([]uint64, len(o.members))
 	for slot := range Slot(Count) {
-		o.bySlot[slot], o.absent[slot] = p.pick(slot)
+		seed := mix(uint64(slot) + 1)
+		for i, hash := range hashes {
+			scores[i] = mix(hash ^ seed)
+		}
+		o.assign(slot, scores, rf, perZone)
 	}
 	return o
 }
@@ -63,87 +76,35 @@ func (o *Owners) Slots() []Set {
 	return sets
 }
 
-// picker holds the state that Assign reuses across slots.
-type picker struct {
-	rf         int
-	perZone    int      // maximum owners of a slot per zone
-	nameHashes []uint64 // by member
-	down       []bool
-	zone       []int // zone ID by member
-	host       []int // host ID by member
-	scores     []uint64
-	inZone     []int  // owners picked, by zone ID
-	onHost     []bool // whether an owner was picked, by host ID
-}
-
-func newPicker(members []Member, rf int) *picker {
-	p := &picker{rf: rf, nameHashes: make([]uint64, len(members)), scores: make([]uint64, len(members))}
-	zones, hosts := map[string]int{}, map[string]int{}
-	for i, m := range members {
-		p.nameHashes[i] = xxhash.Sum64String(m.Name)
-		p.zone = append(p.zone, intern(zones, m.Zone))
-		p.down = append(p.down, m.Down)
-		host := m.Host
-		if host == "" {
-			host = "\xff" + m.Name // assume a dedicated host
+// assign picks the owners of a slot, given the members' scores for it and the most owners that a zone may have.
+func (o *Owners) assign(slot Slot, scores []uint64, rf, perZone int) {
+	inZone, onHost := map[string]int{}, map[string]bool{}
+	// pick adds the highest-scoring allowed member on an unused host, if there is one.
+	pick := func(allowed func(*Member) bool) {
+		best := -1
+		for i, score := range scores {
+			if m := &o.members[i]; (best < 0 || score > scores[best]) && allowed(m) && !onHost[m.hostKey()] {
+				best = i
+			}
 		}
-		p.host = append(p.host, intern(hosts, host))
-	}
-	p.inZone, p.onHost = make([]int, len(zones)), make([]bool, len(hosts))
-	p.perZone = (rf + max(1, len(zones)) - 1) / max(1, len(zones))
-	return p
-}
-
-// intern returns a dense ID for key.
-func intern(ids map[string]int, key string) int {
-	n, ok := ids[key]
-	if !ok {
-		n = len(ids)
-		ids[key] = n
-	}
-	return n
-}
-
-func (p *picker) pick(slot Slot) (owners, absent []uint16) {
-	clear(p.inZone)
-	clear(p.onHost)
-	seed := mix(uint64(slot) + 1)
-	for i, hash := range p.nameHashes {
-		p.scores[i] = mix(hash ^ seed)
-	}
-	for range p.rf {
-		best := p.best(func(i int) bool { return p.inZone[p.zone[i]] < p.perZone })
 		if best < 0 {
-			break
+			return
 		}
-		if p.down[best] {
-			absent = append(absent, uint16(best))
+		m := &o.members[best]
+		inZone[m.Zone]++
+		onHost[m.hostKey()] = true
+		if m.Down {
+			o.absent[slot] = append(o.absent[slot], uint16(best))
 		} else {
-			owners = append(owners, uint16(best))
-		}
-		p.inZone[p.zone[best]]++
-		p.onHost[p.host[best]] = true
-	}
-	for len(owners) < p.rf/2+1 {
-		best := p.best(func(i int) bool { return !p.down[i] })
-		if best < 0 {
-			break
-		}
-		owners = append(owners, uint16(best))
-		p.onHost[p.host[best]] = true
-	}
-	return owners, absent
-}
-
-// best returns the highest-scoring allowed member on an unused host, or -1.
-func (p *picker) best(allowed func(i int) bool) int {
-	best := -1
-	for i, score := range p.scores {
-		if !p.onHost[p.host[i]] && allowed(i) && (best < 0 || score > p.scores[best]) {
-			best = i
+			o.bySlot[slot] = append(o.bySlot[slot], uint16(best))
 		}
 	}
-	return best
+	for range rf {
+		pick(func(m *Member) bool { return inZone[m.Zone] < perZone })
+	}
+	for range rf/2 + 1 - len(o.bySlot[slot]) {
+		pick(func(m *Member) bool { return !m.Down })
+	}
 }
 
 // mix is the splitmix64 finalizer (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", 2014).
