@@ -162,23 +162,16 @@ func firstValues(names []string, usable func(string) bool, matchers []*labels.Ma
 // possibleValues returns the values that matchers allow for a label, with "" for absent. ok is false if they are
 // unbounded.
 func possibleValues(name string, matchers []*labels.Matcher) (values []string, ok bool) {
+	excluded := func(v string) bool {
+		return slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return m.Name == name && !m.Matches(v) })
+	}
 	for _, m := range matchers {
 		if m.Name != name {
 			continue
 		}
-		if m.Type == labels.MatchEqual {
-			values, ok = []string{m.Value}, true
-			break
-		}
-		if set := m.SetMatches(); m.Type == labels.MatchRegexp && len(set) > 0 {
-			values, ok = slices.Clone(set), true
-			break
+		if values := series.PossibleValues(m); len(values) > 0 {
+			return slices.DeleteFunc(slices.Clone(values), excluded), true
 		}
 	}
-	if !ok {
-		return nil, false
-	}
-	return slices.DeleteFunc(values, func(v string) bool {
-		return slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return m.Name == name && !m.Matches(v) })
-	}), true
+	return nil, false
 }
