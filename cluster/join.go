@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
@@ -10,8 +9,6 @@ import (
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
-	"github.com/varvedb/varve/distributor"
-	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -196,28 +193,4 @@ func (c *Cluster) recordWritable(candidates []slots.Member) {
 	if slices.ContainsFunc(candidates, func(m slots.Member) bool { return !m.Down }) {
 		c.sawWritable.Store(true)
 	}
-}
-
-// clockSkewGuard rejects writes with a retryable error while the local clock is skewed.
-type clockSkewGuard struct {
-	*replicate.Replicator
-	c *Cluster
-}
-
-// Admit implements distributor.Admitter.
-func (g clockSkewGuard) Admit() error {
-	if err := g.c.current.Load().ClockErr; err != nil {
-		return fmt.Errorf("cannot validate sample timestamps: %w", err)
-	}
-	return g.Replicator.Admit()
-}
-
-var (
-	_ distributor.Admitter  = clockSkewGuard{}
-	_ distributor.Forgetter = clockSkewGuard{}
-)
-
-// GuardClockSkew wraps r in an appender that rejects writes while the local clock is skewed.
-func (c *Cluster) GuardClockSkew(r *replicate.Replicator) distributor.Appender {
-	return clockSkewGuard{r, c}
 }

@@ -134,7 +134,7 @@ func (c *Cluster) buildQueriers(s *gossip.Snapshot) (queriers []split.Querier) {
 }
 
 func (c *Cluster) buildWriteView(s *state.State) *replicate.View {
-	v := &replicate.View{Owners: s.Owners}
+	v := &replicate.View{Owners: s.Owners, ClockErr: s.ClockErr}
 	for _, m := range s.Owners.Members() {
 		owner := replicate.NewOwner(m.Name, nil) // Writes to an owner without a connection fail.
 		if p := c.peers[m.Name]; p != nil {

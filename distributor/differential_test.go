@@ -228,6 +228,8 @@ type recorder struct {
 	t   *rapid.T
 }
 
+func (*recorder) Admit() error { return nil }
+
 func (r *recorder) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	lb := labels.NewScratchBuilder(0)
 	for i := range b.Entries {

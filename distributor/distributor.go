@@ -28,11 +28,8 @@ type Appender interface {
 	//
 	// Append must not retain b or its slices. It may retain the histograms and strings that they refer to.
 	Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error
-}
-
-// Admitter is optionally implemented by an Appender that can reject a request before its body is read.
-type Admitter interface {
-	// Admit returns an error if any append would currently fail. It must not block.
+	// Admit returns an error if any append would currently fail, which rejects a request before its body is read. It
+	// must not block.
 	Admit() error
 }
 
@@ -50,7 +47,6 @@ type Forgetter interface {
 type Distributor struct {
 	cfg        Config
 	appender   Appender
-	admitter   Admitter  // Nil unless appender implements it.
 	forgetter  Forgetter // Nil unless appender implements it.
 	now        func() time.Time
 	hash       func([]byte) uint64 // For the label caches.
@@ -83,7 +79,6 @@ func New(
 		instances: func() int { return 1 },
 		logger:    logger,
 	}
-	d.admitter, _ = app.(Admitter)
 	d.forgetter, _ = app.(Forgetter)
 	d.tenants = tenants{
 		newState:  d.newTenantState,

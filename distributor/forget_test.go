@@ -19,6 +19,8 @@ type refTracker struct {
 	onAppend func()                         // Optional.
 }
 
+func (*refTracker) Admit() error { return nil }
+
 func (r *refTracker) Append(_ context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
 	if r.onAppend != nil {
 		r.onAppend()

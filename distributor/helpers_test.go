@@ -63,6 +63,8 @@ func newMemAppender(t testing.TB) *memAppender {
 	}
 }
 
+func (*memAppender) Admit() error { return nil }
+
 func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -140,6 +142,8 @@ func (m *memAppender) values(key string) map[int64]float64 {
 }
 
 type nopAppender struct{}
+
+func (nopAppender) Admit() error { return nil }
 
 func (nopAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	for i := range b.Entries {

@@ -91,10 +91,8 @@ func (d *Distributor) admit(r *http.Request) (*tenantState, error) {
 	if err != nil {
 		return nil, err
 	}
-	if d.admitter != nil {
-		if err := d.admitter.Admit(); err != nil {
-			return nil, err
-		}
+	if err := d.appender.Admit(); err != nil {
+		return nil, err
 	}
 	now := d.now()
 	t := d.tenants.get(name, now)

@@ -58,7 +58,7 @@ func TestRateLimitSharedBetweenDistributors(t *testing.T) {
 	want204(t, srv.post(v2, e.Snappy()))
 }
 
-// fullAppender is an Admitter that rejects all requests.
+// fullAppender is an Appender that rejects all requests.
 type fullAppender struct{ nopAppender }
 
 func (fullAppender) Admit() error { return series.Errorf(series.Unavailable, "disk is full") }

@@ -307,7 +307,7 @@ func (s *server) reloadTombstonesEverywhere(ctx context.Context, tenant string) 
 }
 
 // The distributor detects this optional interface with a type assertion, so a mismatch would otherwise go unnoticed.
-var _ distributor.Admitter = (*ingester.Ingester)(nil)
+var _ distributor.Forgetter = (*replicate.Replicator)(nil)
 
 func (s *server) initDistributor() (err error) {
 	cfg := s.flags.distributorConfig()
@@ -321,7 +321,7 @@ func (s *server) initDistributor() (err error) {
 		replicationCfg.QueueBytes = cfg.MaxInflightBytes / 8
 		replicationCfg.MaxSeries = 2 * cfg.MaxCachedSeries() // In-flight requests may refer to series that are not cached.
 		s.replicator = replicate.New(replicationCfg, s.cluster.WriteView, s.registry)
-		appender = s.cluster.GuardClockSkew(s.replicator)
+		appender = s.replicator
 	}
 	s.distributor, err = distributor.New(cfg, appender, s.registry, s.log.With("component", "distributor"), s.flags.now)
 	if err != nil {

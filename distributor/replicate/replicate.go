@@ -13,6 +13,7 @@ package replicate
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"time"
 
@@ -91,6 +92,8 @@ type View struct {
 	Owners *slots.Owners
 	// INVARIANT: Ingesters is parallel to Owners.Members().
 	Ingesters []*Owner
+	// ClockErr is set while the local clock is skewed.
+	ClockErr error
 }
 
 // Owner is an ingester and the state of its queue. Reuse it across views to preserve that state.
@@ -122,9 +125,13 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Replicator {
 // Close waits for in-flight sub-batches to finish. It does not prevent further appends.
 func (r *Replicator) Close() { r.sending.Wait() }
 
-// Admit implements distributor.Admitter. It fails if too few ingesters are reachable for any slot to have a quorum.
+// Admit implements distributor.Appender. It fails if the local clock is skewed, or if too few ingesters are reachable
+// for any slot to have a quorum.
 func (r *Replicator) Admit() error {
 	v := r.view()
+	if v.ClockErr != nil {
+		return fmt.Errorf("cannot validate sample timestamps: %w", v.ClockErr)
+	}
 	quorum := r.cfg.ReplicationFactor/2 + 1
 	reachable := 0
 	for i, m := range v.Owners.Members() {

@@ -1009,7 +1009,13 @@ func TestQueueBytesLimit(t *testing.T) {
 	require.Equal(t, 3, tc.replicas(0, 20), "the owner receives writes again")
 }
 
-// Admit fails only if no slot can have a quorum.
+func TestAdmitRejectsSkewedClock(t *testing.T) {
+	skewed := series.Errorf(series.Unavailable, "local clock is behind")
+	r := New(DefaultConfig(), func() *View { return &View{ClockErr: skewed} }, nil)
+	require.ErrorIs(t, r.Admit(), skewed)
+}
+
+// With a good clock, Admit fails only if no slot can have a quorum.
 func TestAdmit(t *testing.T) {
 	tc := newTestCluster(t, 3, nil)
 	members := slices.Clone(tc.view.Owners.Members())
