@@ -96,33 +96,29 @@ func (cfg *Config) gossipLabel() string {
 	return fmt.Sprintf("%s, slot keys %016x", cfg.clusterID(), hash)
 }
 
+// pace chooses between the normal value of a protocol interval and the one for FastGossip.
+func (cfg *Config) pace(normal, fast time.Duration) time.Duration {
+	if cfg.FastGossip {
+		return fast
+	}
+	return normal
+}
+
 // propagationDelay is how long an ingester waits for queriers to see a registry update before acting on it. A querier
 // that has not read the registry for this long may have missed an update.
-func (cfg *Config) propagationDelay() time.Duration {
-	if cfg.FastGossip {
-		return 3 * time.Second
-	}
-	return 8 * time.Second
-}
+func (cfg *Config) propagationDelay() time.Duration { return cfg.pace(8*time.Second, 3*time.Second) }
 
 // registryPollInterval is how often queriers read the registry. It must be shorter than propagationDelay.
 func (cfg *Config) registryPollInterval(partitioned bool) time.Duration {
-	switch {
-	case cfg.FastGossip:
-		return time.Second
-	case partitioned:
-		return 2 * time.Second
+	if partitioned {
+		return cfg.pace(2*time.Second, time.Second)
 	}
-	return 5 * time.Second
+	return cfg.pace(5*time.Second, time.Second)
 }
 
-// maxWriteDelay is how long a sample can remain in flight to one ingester after another has acknowledged it.
-func (cfg *Config) maxWriteDelay() time.Duration {
-	if cfg.FastGossip {
-		return time.Second
-	}
-	return 15 * time.Second // Matches the replicator's timeout.
-}
+// maxWriteDelay is how long a sample can remain in flight to one ingester after another has acknowledged it. It matches
+// the replicator's timeout.
+func (cfg *Config) maxWriteDelay() time.Duration { return cfg.pace(15*time.Second, time.Second) }
 
 func (cfg *Config) stateConfig() state.Config {
 	return state.Config{

@@ -63,11 +63,7 @@ func (c *Cluster) ensureRegistered(ctx context.Context) error {
 
 // awaitPeer waits briefly for gossip to find another ingester.
 func (c *Cluster) awaitPeer(ctx context.Context) {
-	timeout := 2 * gossipDelay
-	if c.cfg.FastGossip {
-		timeout = gossipDelay / 4
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.pace(2*gossipDelay, gossipDelay/4))
 	defer cancel()
 	for !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) {
 		if loop.Sleep(ctx, 10*time.Millisecond) != nil {
@@ -109,10 +105,8 @@ func clusterNotFoundError(others []string) error {
 // isAlone reports whether this ingester has waited long enough to conclude that no other is running. After a full
 // outage, the first ingester must become ready on its own, because a StatefulSet starts the others only then.
 func (c *Cluster) isAlone() bool {
-	wait := time.Minute // Long enough to be found, since running members contact missing peers about every 15 s.
-	if c.cfg.FastGossip {
-		wait = 5 * time.Second
-	}
+	// Long enough to be found, since running members contact missing peers about every 15 s.
+	wait := c.cfg.pace(time.Minute, 5*time.Second)
 	if c.registration == nil || c.gossip.SawIncompatiblePeer() {
 		return false
 	}

@@ -28,11 +28,7 @@ func (c *Cluster) leave(ctx context.Context, force bool) error {
 	if c.ingester == nil {
 		return nil
 	}
-	grace := leaveGrace
-	if c.cfg.FastGossip {
-		grace = time.Second
-	}
-	err := loop.Sleep(ctx, grace)
+	err := loop.Sleep(ctx, c.cfg.pace(leaveGrace, time.Second))
 	if err == nil && !force {
 		err = c.checkCanLeave(ctx)
 	}
