@@ -19,13 +19,9 @@ const (
 )
 
 // ForMember returns a dial option that addresses every call to the named cluster member. process is an ID that changes
-// whenever the member restarts; 0 matches any.
+// whenever the member restarts.
 func ForMember(name string, process uint64) grpc.DialOption {
-	r := recipient{memberKey: name}
-	if process != 0 {
-		r[processKey] = formatProcess(process)
-	}
-	return grpc.WithPerRPCCredentials(r)
+	return grpc.WithPerRPCCredentials(recipient{memberKey: name, processKey: formatProcess(process)})
 }
 
 // recipient holds headers. It implements credentials.PerRPCCredentials, which is how gRPC adds some to every call.

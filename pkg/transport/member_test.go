@@ -45,9 +45,6 @@ func TestMemberIdentityCheck(t *testing.T) {
 	unary, stream = probe()
 	require.NoError(t, unary, "unaddressed call must be accepted")
 	require.NoError(t, stream)
-	unary, stream = probe(ForMember("ingester dé", 0))
-	require.NoError(t, unary, "process 0 must match any process")
-	require.NoError(t, stream)
 	for wantErr, option := range map[string]grpc.DialOption{
 		"address now belongs to ingester dé, not a": ForMember("a", 7),
 		"ingester dé has restarted":                 ForMember("ingester dé", 8),
