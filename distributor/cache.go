@@ -28,41 +28,7 @@ type labelCache struct {
 	shards    [cacheShards]cacheShard
 	fragments fragmentTable
 	budget    cacheBudget
-	unused    unusedRefs
-}
-
-// unusedRefs collects the series references of evicted entries, so that a Forgetter can be told to release them.
-type unusedRefs struct {
-	enabled bool // Whether the Appender is a Forgetter. Immutable.
-
-	mu     sync.Mutex // May be acquired while holding a shard's lock.
-	refs   []series.Ref
-	closed bool // The cache is closed, so all of the tenant's references are unused.
-}
-
-func (u *unusedRefs) add(r series.Ref) {
-	if !u.enabled || r == (series.Ref{}) {
-		return
-	}
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if !u.closed {
-		u.refs = append(u.refs, r)
-	}
-}
-
-// drain returns the references added since the last call, and whether the cache is closed.
-func (u *unusedRefs) drain() (refs []series.Ref, closed bool) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	refs, u.refs = u.refs, nil
-	return refs, u.closed
-}
-
-func (u *unusedRefs) close() {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.closed, u.refs = true, nil
+	closed    atomic.Bool // If set, inserted entries are not stored.
 }
 
 // cacheEntry is a cached label set. It is immutable except for its atomic fields.
@@ -104,10 +70,9 @@ type nonCanonical struct {
 
 // cacheShard is an open-addressing hash table with linear probing.
 type cacheShard struct {
-	mu     sync.Mutex
-	slots  []*cacheEntry // INVARIANT: The length is zero or a power of two.
-	n      int           // Occupied slots. INVARIANT: At most 3/4 of len(slots).
-	closed bool          // If set, inserted entries are not stored.
+	mu    sync.Mutex
+	slots []*cacheEntry // INVARIANT: The length is zero or a power of two.
+	n     int           // Occupied slots. INVARIANT: At most 3/4 of len(slots).
 }
 
 // cacheBudget is one cache's part of the bytes of all tenants' caches.
@@ -128,28 +93,17 @@ func newLabelCache(budget cacheBudget, hash func([]byte) uint64) *labelCache {
 	return &labelCache{hash: hash, budget: budget}
 }
 
-// sweep evicts the entries that have not been used since the previous sweep.
-func (c *labelCache) sweep() {
-	for i := range c.shards {
-		s := &c.shards[i]
-		s.mu.Lock()
-		c.retain(s, func(e *cacheEntry) bool { return e.flags.And(^flagReferenced)&flagReferenced != 0 })
-		s.mu.Unlock()
-	}
+// sweep evicts the entries that have not been used since the previous sweep, and returns their series references.
+func (c *labelCache) sweep() []series.Ref {
+	return c.retain(func(e *cacheEntry) bool { return e.flags.And(^flagReferenced)&flagReferenced != 0 })
 }
 
 // close empties the cache and releases its budget. In-flight requests may continue to use it, but their inserts are not
 // stored.
 func (c *labelCache) close() {
 	defer c.budget.Close()
-	c.unused.close()
-	for i := range c.shards {
-		s := &c.shards[i]
-		s.mu.Lock()
-		s.closed = true
-		c.retain(s, func(*cacheEntry) bool { return false })
-		s.mu.Unlock()
-	}
+	c.closed.Store(true)
+	c.retain(func(*cacheEntry) bool { return false })
 }
 
 // predict returns the entry that followed prev last time, or nil.
@@ -327,7 +281,7 @@ func (s *cacheShard) grow() {
 // store adds e to s if it fits, and reports whether it did.
 func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
 	// Its fragments are counted in full, because finding out whether they are new takes a lock.
-	if s.closed || !c.budget.Allows(e.size()+e.name.size()+e.rest.size(), c.budget.max) {
+	if c.closed.Load() || !c.budget.Allows(e.size()+e.name.size()+e.rest.size(), c.budget.max) {
 		return false
 	}
 	c.budget.Add(c.fragments.intern(e) + e.size())
@@ -335,24 +289,30 @@ func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
 	return true
 }
 
-// retain rebuilds the table of s with the entries that keep accepts, and evicts the others.
-func (c *labelCache) retain(s *cacheShard, keep func(*cacheEntry) bool) {
-	old := s.slots
-	// A smaller table would take the entries in the order of their slots, which makes probing quadratic.
-	s.slots, s.n = make([]*cacheEntry, len(old)), 0
-	for _, e := range old {
-		switch {
-		case e == nil:
-		case keep(e):
-			s.put(e)
-		default:
-			c.budget.Add(-e.size() - c.fragments.release(e))
-			// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted ones alive.
-			e.markEvicted()
-			e.next.Store(nil)
-			c.unused.add(e.ref())
+// retain rebuilds the tables with the entries that keep accepts. It evicts the others, and returns their references.
+func (c *labelCache) retain(keep func(*cacheEntry) bool) (unused []series.Ref) {
+	for i := range c.shards {
+		s := &c.shards[i]
+		s.mu.Lock()
+		old := s.slots
+		// A smaller table would take the entries in the order of their slots, which makes probing quadratic.
+		s.slots, s.n = make([]*cacheEntry, len(old)), 0
+		for _, e := range old {
+			switch {
+			case e == nil:
+			case keep(e):
+				s.put(e)
+			default:
+				c.budget.Add(-e.size() - c.fragments.release(e))
+				// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted ones alive.
+				e.markEvicted()
+				e.next.Store(nil)
+				unused = append(unused, e.ref())
+			}
 		}
+		s.mu.Unlock()
 	}
+	return unused
 }
 
 // ref returns the appender's reference. It returns the zero Ref if there is none, or if a concurrent update could have
@@ -366,20 +326,21 @@ func (e *cacheEntry) ref() series.Ref {
 	return r
 }
 
-// setRef stores r in e for later requests. If e has been evicted, r is recorded as unused instead.
-func (c *labelCache) setRef(e *cacheEntry, r series.Ref) {
+// setRef stores r in e for later requests. It returns the reference that is no longer used: the previous one, which may
+// be zero, or r itself if e has been evicted.
+func (c *labelCache) setRef(e *cacheEntry, r series.Ref) (unused series.Ref) {
 	s := c.shard(e.hash)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if e.evicted() {
-		c.unused.add(r)
-		return
+		return r
 	}
 	if old := e.ref(); old != r {
-		c.unused.add(old)
+		unused = old
 	}
 	e.version.Add(1)
 	e.epoch.Store(r.Epoch)
 	e.id.Store(r.ID)
 	e.version.Add(1)
+	return unused
 }

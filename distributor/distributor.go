@@ -35,7 +35,7 @@ type Appender interface {
 
 // Forgetter is optionally implemented by an Appender that holds state for each series reference it returns.
 type Forgetter interface {
-	// Forget releases references that are no longer in use. It must tolerate unknown and repeated references.
+	// Forget releases references that are no longer in use. It must tolerate zero, unknown and repeated references.
 	Forget(tenant string, refs []series.Ref)
 	// ForgetTenant releases all references of a tenant.
 	ForgetTenant(tenant string)
@@ -93,7 +93,6 @@ func New(
 
 func (d *Distributor) newTenantState(name string) *tenantState {
 	cache := newLabelCache(cacheBudget{d.cacheBytes.Open(fair.Client{Tenant: name}), d.cfg.CacheBytes}, d.hash)
-	cache.unused.enabled = d.forgetter != nil
 	return &tenantState{
 		name:       name,
 		relabeling: d.cfg.Limits.For(name).Relabeling,
@@ -143,7 +142,6 @@ func (d *Distributor) sweep() {
 		d.logger.Info("dropped state of idle tenants", "tenants", n)
 	}
 	for _, t := range d.tenants.all() {
-		t.cache.sweep()
-		d.forgetUnused(t)
+		d.forget(t, t.cache.sweep())
 	}
 }

@@ -496,7 +496,8 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	res.Reset()
 	sent := len(req.batch.Samples) + len(req.batch.Histograms)
 	if len(req.batch.Entries) > 0 || len(req.batch.Metadata) > 0 {
-		defer d.forgetUnused(t)
+		var unused []series.Ref
+		defer func() { d.forget(t, unused) }()
 		if err := d.appender.Append(ctx, t.name, &req.batch, res); err != nil {
 			req.unmarkForwarded()
 			res.Reset()
@@ -506,7 +507,9 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 		}
 		for i, e := range req.entries {
 			if r := req.batch.Entries[i].Ref; r != e.ref() {
-				t.cache.setRef(e, r)
+				if old := t.cache.setRef(e, r); old != (series.Ref{}) {
+					unused = append(unused, old)
+				}
 			}
 		}
 		d.noteLate(t.name, req, res)
@@ -533,17 +536,14 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	return res.ShedErr
 }
 
-// forgetUnused tells the appender to release the series references of evicted cache entries. It must run after every
-// Append: if the tenant was dropped during the request, Append recreates its state in the appender, which would leak.
-func (d *Distributor) forgetUnused(t *tenantState) {
-	if d.forgetter == nil {
-		return
-	}
-	refs, closed := t.cache.unused.drain()
+// forget tells the appender to release series references that the cache does not hold. It must run after every Append:
+// if the tenant was dropped during the request, Append recreates its state in the appender, which would leak.
+func (d *Distributor) forget(t *tenantState, unused []series.Ref) {
 	switch {
-	case closed:
+	case d.forgetter == nil:
+	case t.cache.closed.Load():
 		d.forgetter.ForgetTenant(t.name)
-	case len(refs) > 0:
-		d.forgetter.Forget(t.name, refs)
+	case len(unused) > 0:
+		d.forgetter.Forget(t.name, unused)
 	}
 }
