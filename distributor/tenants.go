@@ -1,6 +1,7 @@
 package distributor
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"sync"
@@ -69,23 +70,12 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 		s.usage = old.usage
 		s.tombstones = old.tombstones
 	} else if len(t.byName) >= t.max {
-		t.dropOldest()
+		byLastWrite := func(a, b *tenantState) int { return cmp.Compare(a.lastWrite.Load(), b.lastWrite.Load()) }
+		t.drop(slices.MinFunc(slices.Collect(maps.Values(t.byName)), byLastWrite))
 	}
 	s.lastWrite.Store(now.UnixMilli())
 	t.byName[name] = s
 	return s
-}
-
-func (t *tenants) dropOldest() {
-	var oldest *tenantState
-	for _, s := range t.byName {
-		if oldest == nil || s.lastWrite.Load() < oldest.lastWrite.Load() {
-			oldest = s
-		}
-	}
-	if oldest != nil {
-		t.drop(oldest)
-	}
 }
 
 func (t *tenants) drop(s *tenantState) {
