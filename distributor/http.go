@@ -205,31 +205,22 @@ func bodyError(n int, err error) error {
 // setWrittenHeaders reports how much was written. Deliberately dropped exemplars count as written, because Prometheus
 // logs an error for every response that reports less than it sent, and its operator could not act on that error.
 func setWrittenHeaders(h http.Header, res *series.AppendResult) {
-	exemplars := res.Exemplars
-	res.Dropped.Each(func(reason series.Reason, n int) {
-		if droppedByPolicy(reason) {
-			exemplars += n
-		}
-	})
+	exemplars := res.Exemplars + res.Dropped.Count(droppedByPolicy...)
 	h.Set(samplesWrittenHeader, strconv.Itoa(res.Samples))
 	h.Set(histogramsWrittenHeader, strconv.Itoa(res.Histograms))
 	h.Set(exemplarsWrittenHeader, strconv.Itoa(exemplars))
 }
 
-// droppedByPolicy reports whether reason denotes an exemplar that Varve chose not to store, as opposed to one that was
-// dropped with a rejected series or because of an internal error.
-func droppedByPolicy(reason series.Reason) bool {
-	switch reason {
-	case series.ReasonExemplarInvalid, series.ReasonExemplarTooLong, series.ReasonExemplarOutOfOrder,
-		series.ReasonExemplarNoSeries, series.ReasonExemplarsDisabled, series.ReasonTooFarInFuture:
-		return true
-	}
-	return false
+// droppedByPolicy lists the reasons for which Varve chooses not to store an exemplar, as opposed to dropping it with a
+// rejected series or because of an internal error.
+var droppedByPolicy = []series.Reason{
+	series.ReasonExemplarInvalid, series.ReasonExemplarTooLong, series.ReasonExemplarOutOfOrder,
+	series.ReasonExemplarNoSeries, series.ReasonExemplarsDisabled, series.ReasonTooFarInFuture,
 }
 
 // rejectionStatus returns the HTTP status of a partially rejected request and sets Retry-After if needed.
 func (d *Distributor) rejectionStatus(h http.Header, res *series.AppendResult) int {
-	if d.cfg.RetrySeriesLimit && res.Rejected.Has(series.ReasonSeriesLimit) {
+	if d.cfg.RetrySeriesLimit && res.Rejected.Count(series.ReasonSeriesLimit) > 0 {
 		setRetryAfter(h, d.cfg.retryAfter)
 		return http.StatusTooManyRequests
 	}

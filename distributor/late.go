@@ -80,12 +80,7 @@ func (req *request) metricOf(i int) string {
 // newestTooOld returns the time up to which samples have been rejected for their age, which ingesters only count. One
 // from a sender with a wrong clock would otherwise have years of results computed again.
 func (req *request) newestTooOld(res *series.AppendResult) int64 {
-	n := 0
-	res.Rejected.Each(func(reason series.Reason, count int) {
-		if reason == series.ReasonTooOld {
-			n = count
-		}
-	})
+	n := res.Rejected.Count(series.ReasonTooOld)
 	if n == 0 {
 		return math.MinInt64
 	}

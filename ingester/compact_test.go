@@ -99,7 +99,7 @@ func TestOnlyBackfillIsThrottled(t *testing.T) {
 	ti.append("a", new(batch).floats(x, series.Sample{T: now}))
 	ti.append("a", new(batch).floats(x, series.Sample{T: now + 1}))
 	res := ti.append("a", new(batch).floats(x, series.Sample{T: begin + 1}))
-	require.True(t, res.Rejected.Has(series.ReasonTooOld), "a sample that is too old is rejected, not throttled")
+	require.Positive(t, res.Rejected.Count(series.ReasonTooOld), "a sample that is too old is rejected, not throttled")
 	a.compactor.running.Store(false)
 	require.Len(t, ti.readSeries("a", "x"), 5)
 }

@@ -757,7 +757,7 @@ func TestWholeRequestRejected(t *testing.T) {
 	res, err = tc.send(context.Background(), 2, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, []int{0, 4}, []int{res.Samples, res.Rejected.Total()})
-	require.True(t, res.Rejected.Has(series.ReasonRequestRejected))
+	require.Positive(t, res.Rejected.Count(series.ReasonRequestRejected))
 	require.Contains(t, res.Rejected.First, "1000 tenants")
 }
 

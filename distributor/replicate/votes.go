@@ -134,21 +134,10 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 		return a.entry == b.entry && a.pos == b.pos
 	})
 	if sb.resent == nil {
-		req.countDroppedMetadata()
+		// Every owner receives all metadata, and an entry is not lost as long as one of them stores it.
+		req.droppedMetadata = min(req.droppedMetadata, req.ownerResult.Dropped.Count(series.ReasonMetadataLimit))
 	}
 	return unknown, nil
-}
-
-// countDroppedMetadata sets req.droppedMetadata to the fewest metadata entries that any owner has dropped so far. Every
-// owner receives all metadata, and an entry is not lost as long as one of them stores it.
-func (req *request) countDroppedMetadata() {
-	dropped := 0
-	req.ownerResult.Dropped.Each(func(reason series.Reason, n int) {
-		if reason == series.ReasonMetadataLimit {
-			dropped = n
-		}
-	})
-	req.droppedMetadata = min(req.droppedMetadata, dropped)
 }
 
 // addNotAccepted records a sample that the owner did not accept. entry is an index into the sub-batch.

@@ -100,9 +100,14 @@ func (r *Rejections) Total() int {
 	return n
 }
 
-// Has reports whether any item was rejected for the given reason.
-func (r *Rejections) Has(reason Reason) bool {
-	return slices.ContainsFunc(r.counts, func(c reasonCount) bool { return c.reason == reason })
+// Count returns the number of items that were rejected for any of the given reasons.
+func (r *Rejections) Count(reasons ...Reason) (n int) {
+	for _, c := range r.counts {
+		if slices.Contains(reasons, c.reason) {
+			n += c.n
+		}
+	}
+	return n
 }
 
 // Each calls f for every reason, in order of first occurrence.
