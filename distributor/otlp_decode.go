@@ -113,57 +113,31 @@ const (
 // maxOTLPDepth limits message nesting, which is otherwise unbounded because attribute values are recursive.
 const maxOTLPDepth = 64
 
-// otlpKind identifies an OTLP message type, in just enough detail to walk its nested messages.
-type otlpKind uint8
+// otlpMessage describes an OTLP message type, in just enough detail to walk it: by those fields that are messages.
+type otlpMessage map[protowire.Number]otlpMessage
 
-const (
-	otlpLeaf otlpKind = iota // A message without nested messages.
-	otlpExport
-	otlpResourceMetrics
-	otlpResource
-	otlpScopeMetrics
-	otlpScope
-	otlpMetric
-	otlpNumbers // Gauge or Sum.
-	otlpHistogram
-	otlpExponentialHistogram
-	otlpSummary
-	otlpNumberPoint
-	otlpHistogramPoint
-	otlpExponentialPoint
-	otlpSummaryPoint
-	otlpExemplar
-	otlpKeyValue
-	otlpAnyValue
-	otlpValues // ArrayValue.
-	otlpMap    // KeyValueList.
-)
-
-// otlpFields holds the fields of each message type that are messages. Their numbers are those of OTLP's metrics.proto,
-// resource.proto and common.proto.
-var otlpFields = [...]map[protowire.Number]otlpKind{
-	otlpExport:          {1: otlpResourceMetrics},
-	otlpResourceMetrics: {1: otlpResource, 2: otlpScopeMetrics, 1000: otlpScopeMetrics},
-	otlpResource:        {1: otlpKeyValue, 3: otlpLeaf},
-	otlpScopeMetrics:    {1: otlpScope, 2: otlpMetric},
-	otlpScope:           {3: otlpKeyValue},
-	otlpMetric: {
-		5: otlpNumbers, 7: otlpNumbers, 9: otlpHistogram, 10: otlpExponentialHistogram, 11: otlpSummary, 12: otlpKeyValue,
-	},
-	otlpNumbers:              {1: otlpNumberPoint},
-	otlpHistogram:            {1: otlpHistogramPoint},
-	otlpExponentialHistogram: {1: otlpExponentialPoint},
-	otlpSummary:              {1: otlpSummaryPoint},
-	otlpNumberPoint:          {5: otlpExemplar, 7: otlpKeyValue},
-	otlpHistogramPoint:       {8: otlpExemplar, 9: otlpKeyValue},
-	otlpExponentialPoint:     {1: otlpKeyValue, 8: otlpLeaf, 9: otlpLeaf, 11: otlpExemplar},
-	otlpSummaryPoint:         {6: otlpLeaf, 7: otlpKeyValue},
-	otlpExemplar:             {7: otlpKeyValue},
-	otlpKeyValue:             {2: otlpAnyValue},
-	otlpAnyValue:             {5: otlpValues, 6: otlpMap},
-	otlpValues:               {1: otlpAnyValue},
-	otlpMap:                  {1: otlpKeyValue},
-}
+// otlpExport describes an export request. The field numbers are those of OTLP's metrics.proto, resource.proto and
+// common.proto.
+var otlpExport = func() otlpMessage {
+	leaf, anyValue := otlpMessage{}, otlpMessage{}
+	keyValue := otlpMessage{2: anyValue}
+	anyValue[5] = otlpMessage{1: anyValue} // ArrayValue.
+	anyValue[6] = otlpMessage{1: keyValue} // KeyValueList.
+	exemplar := otlpMessage{7: keyValue}
+	numberPoint := otlpMessage{5: exemplar, 7: keyValue}
+	metric := otlpMessage{
+		5:  {1: numberPoint},                                   // Gauge.
+		7:  {1: numberPoint},                                   // Sum.
+		9:  {1: {8: exemplar, 9: keyValue}},                    // Histogram.
+		10: {1: {1: keyValue, 8: leaf, 9: leaf, 11: exemplar}}, // ExponentialHistogram.
+		11: {1: {6: leaf, 7: keyValue}},                        // Summary.
+		12: keyValue,
+	}
+	resource, scope := otlpMessage{1: keyValue, 3: leaf}, otlpMessage{3: keyValue}
+	scopeMetrics := otlpMessage{1: scope, 2: metric}
+	resourceMetrics := otlpMessage{1: resource, 2: scopeMetrics, 1000: scopeMetrics}
+	return otlpMessage{1: resourceMetrics}
+}()
 
 // estimateProtoSize returns the approximate number of bytes needed to unmarshal body.
 func estimateProtoSize(body []byte) (int, error) {
@@ -173,7 +147,7 @@ func estimateProtoSize(body []byte) (int, error) {
 
 // decodedSize fails if msg is nested too deeply or is malformed. The decoder accepts some malformed input, such as
 // field numbers that overflow, so it must not see anything that has not been measured.
-func (k otlpKind) decodedSize(msg []byte, depth int) (total int, _ error) {
+func (m otlpMessage) decodedSize(msg []byte, depth int) (total int, _ error) {
 	if depth > maxOTLPDepth {
 		return 0, fmt.Errorf("nesting depth exceeds the limit of %d", maxOTLPDepth)
 	}
@@ -192,7 +166,7 @@ func (k otlpKind) decodedSize(msg []byte, depth int) (total int, _ error) {
 			continue
 		}
 		content, _ := protowire.ConsumeBytes(value)
-		kind, isMessage := otlpFields[k][n]
+		kind, isMessage := m[n]
 		if !isMessage { // A string, bytes or packed field.
 			total += stringCost + 8*len(content) // In packed bucket counts, one byte can decode to eight.
 			continue
