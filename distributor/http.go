@@ -67,11 +67,8 @@ func (d *Distributor) handleRemoteWrite(
 	if err != nil {
 		return p, err
 	}
-	t, err := d.admit(r)
+	t, err := d.receive(w, r, req)
 	if err != nil {
-		return p, err
-	}
-	if err := d.receive(w, r, t, req); err != nil {
 		return p, err
 	}
 	req.decoded, err = remotewrite.Decompress(req.decoded, req.body, d.cfg.MaxDecodedBytes, req.memory.grow)
@@ -135,20 +132,25 @@ func unsupportedMedia(header, got, want string) error {
 	return series.Errorf(series.Invalid, "%w: %s is %.80q, expected %s", errUnsupportedMedia, header, got, want)
 }
 
-// receive reads the compressed body, up to MaxBodyBytes, into req's buffer, and prepares req for the tenant.
-func (d *Distributor) receive(w http.ResponseWriter, r *http.Request, t *tenantState, req *request) (err error) {
+// receive admits a request, reads its compressed body, up to MaxBodyBytes, into req's buffer, and prepares req for the
+// tenant, whose state it returns.
+func (d *Distributor) receive(w http.ResponseWriter, r *http.Request, req *request) (*tenantState, error) {
+	t, err := d.admit(r)
+	if err != nil {
+		return nil, err
+	}
 	req.privilege = clientPrivilege(r.Context())
 	req.memory = d.reserve(fair.Writer(r.Context(), t.name))
 	if r.ContentLength > int64(d.cfg.MaxBodyBytes) {
-		return tooLarge(r.ContentLength, d.cfg.MaxBodyBytes)
+		return nil, tooLarge(r.ContentLength, d.cfg.MaxBodyBytes)
 	}
 	body := newDeadlineReader(w, r, d.cfg.bodyStallTimeout)
 	hint := max(int(r.ContentLength), 0)
 	if req.body, err = readAll(body, req.body, hint, d.cfg.MaxBodyBytes, req.memory.grow); err != nil {
-		return err
+		return nil, err
 	}
 	req.setTombstones(d.activeTombstones(t, req.now))
-	return nil
+	return t, nil
 }
 
 func tooLarge(size int64, limit int) error {

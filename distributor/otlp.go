@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"mime"
 	"net/http"
 	"strings"
@@ -56,11 +55,8 @@ func (d *Distributor) handleOTLP(
 	if err != nil {
 		return 0, err
 	}
-	t, err := d.admit(r)
+	t, err := d.receive(w, r, req)
 	if err != nil {
-		return 0, err
-	}
-	if err := d.receive(w, r, t, req); err != nil {
 		return 0, err
 	}
 	body, err := d.decompressOTLP(req, encoding)
@@ -120,19 +116,16 @@ func (o otlpResponder) succeed(res *series.AppendResult, points int) {
 	o.write(http.StatusOK, marshal)
 }
 
+var otlpCodes = map[int]code.Code{
+	http.StatusTooManyRequests:     code.Code_RESOURCE_EXHAUSTED,
+	http.StatusServiceUnavailable:  code.Code_UNAVAILABLE,
+	http.StatusInternalServerError: code.Code_INTERNAL,
+	http.StatusMethodNotAllowed:    code.Code_UNIMPLEMENTED,
+}
+
 // fail responds with a google.rpc.Status.
 func (o otlpResponder) fail(httpCode int, err error) {
-	c := code.Code_INVALID_ARGUMENT
-	switch httpCode {
-	case http.StatusTooManyRequests:
-		c = code.Code_RESOURCE_EXHAUSTED
-	case http.StatusServiceUnavailable:
-		c = code.Code_UNAVAILABLE
-	case http.StatusInternalServerError:
-		c = code.Code_INTERNAL
-	case http.StatusMethodNotAllowed:
-		c = code.Code_UNIMPLEMENTED
-	}
+	c := cmp.Or(otlpCodes[httpCode], code.Code_INVALID_ARGUMENT)
 	st := &status.Status{Code: int32(c), Message: strings.ToValidUTF8(err.Error(), "\uFFFD")}
 	o.write(httpCode, func() ([]byte, error) {
 		if o.media == typeProtobuf {
@@ -143,11 +136,7 @@ func (o otlpResponder) fail(httpCode int, err error) {
 }
 
 func (o otlpResponder) write(httpCode int, marshal func() ([]byte, error)) {
-	body, err := marshal()
-	if err != nil { // Unreachable: valid UTF-8 strings always marshal.
-		http.Error(o.w, fmt.Sprintf("BUG: marshal response: %v", err), http.StatusInternalServerError)
-		return
-	}
+	body, _ := marshal() // Valid UTF-8 strings always marshal.
 	o.w.Header().Set("Content-Type", cmp.Or(o.media, typeJSON))
 	o.w.WriteHeader(httpCode)
 	_, _ = o.w.Write(body) // A write error means that the client has disconnected.
