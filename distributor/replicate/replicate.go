@@ -109,12 +109,11 @@ func NewOwner(name string, ingester Ingester) *Owner { return &Owner{name: name,
 
 // Replicator is the distributor.Appender used in a cluster. It is safe for concurrent use.
 type Replicator struct {
-	cfg      Config
-	view     func() *View
-	requests sync.Pool // Of *request.
-	tables   sync.Map  // Tenant name to *refTable.
-	metrics  *metrics
-	sending  sync.WaitGroup
+	cfg     Config
+	view    func() *View
+	tables  sync.Map // Tenant name to *refTable.
+	metrics *metrics
+	sending sync.WaitGroup
 }
 
 // New returns a Replicator that calls view on each request to get the current slot owners. reg may be nil.
@@ -148,8 +147,7 @@ func (r *Replicator) Admit() error {
 
 // Append implements distributor.Appender.
 func (r *Replicator) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
-	req := r.getRequest(tenant, b)
-	defer r.putRequest(req)
+	req := r.newRequest(tenant, b)
 	if err := req.replicate(ctx, r.view()); err != nil {
 		req.table.forget(req.added) // After an error the caller does not keep them, so it would never Forget them.
 		return err

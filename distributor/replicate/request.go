@@ -9,8 +9,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// request is the state of one Append call. Requests are pooled. Each batch entry (a series with its samples) goes to
-// the owners of its slot, that is, the ingesters assigned to its shard. Their responses are tallied as votes.
+// request is the state of one Append call. Each batch entry (a series with its samples) goes to the owners of its slot,
+// that is, the ingesters assigned to its shard. Their responses are tallied as votes.
 type request struct {
 	r      *Replicator
 	tenant string
@@ -36,47 +36,21 @@ type request struct {
 	notAccepted []sampleVote
 }
 
-func (r *Replicator) getRequest(tenant string, b *series.Batch) *request {
-	req, _ := r.requests.Get().(*request)
-	if req == nil {
-		req = &request{r: r}
-		req.ownerResult.OnRejected = func(entry, pos int, reason series.Reason) {
-			req.addNotAccepted(entry, pos, voteReject, reason)
-		}
-		req.ownerResult.OnShed = func(entry, pos int) { req.addNotAccepted(entry, pos, voteRetry, "") }
-		req.ownerResult.OnDropped = req.ownerResult.OnRejected
-	}
+func (r *Replicator) newRequest(tenant string, b *series.Batch) *request {
 	t, ok := r.tables.Load(tenant)
 	if !ok {
 		t, _ = r.tables.LoadOrStore(tenant, newRefTable(r.cfg.MaxSeries))
 	}
-	req.tenant = tenant
-	req.table = t.(*refTable)
-	req.batch = b
-	req.start, req.droppedMetadata = r.cfg.Now(), len(b.Metadata)
-	return req
-}
-
-func (r *Replicator) putRequest(req *request) {
-	for _, sb := range req.subBatches {
-		sb.detach(req.table, req.id)
+	req := &request{
+		r: r, tenant: tenant, table: t.(*refTable), batch: b, start: r.cfg.Now(), droppedMetadata: len(b.Metadata),
+		refs: make([]series.Ref, 0, len(b.Entries)), tallies: make([]tally, 0, len(b.Entries)),
 	}
-	clear(req.subBatches)
-	clear(req.notAccepted)
-	req.subBatches, req.notAccepted = req.subBatches[:0], req.notAccepted[:0]
-	req.refs = req.refs[:0]
-	req.added = req.added[:0]
-	req.tallies = req.tallies[:0]
-	req.table = nil
-	req.batch = nil
-	req.responses = nil
-	req.errs = nil
-	req.shedErr = nil
-	req.undecided = 0
-	req.sampleTallies = nil
-	req.metadataTally = tally{}
-	req.ownerResult.Reset()
-	r.requests.Put(req)
+	req.ownerResult.OnRejected = func(entry, pos int, reason series.Reason) {
+		req.addNotAccepted(entry, pos, voteReject, reason)
+	}
+	req.ownerResult.OnShed = func(entry, pos int) { req.addNotAccepted(entry, pos, voteRetry, "") }
+	req.ownerResult.OnDropped = req.ownerResult.OnRejected
+	return req
 }
 
 // replicate sends the batch to its owners and waits until every entry is decided.
@@ -84,6 +58,11 @@ func (req *request) replicate(ctx context.Context, v *View) error {
 	if err := req.route(v); err != nil {
 		return err
 	}
+	defer func() {
+		for _, sb := range req.subBatches {
+			sb.detach(req.table, req.id)
+		}
+	}()
 	for _, sb := range req.subBatches {
 		req.send(sb, func() Call { return sb.owner.ingester.NewCall(req.tenant, &sb.batch) })
 	}

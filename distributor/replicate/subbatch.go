@@ -86,7 +86,7 @@ func (req *request) send(sb *subBatch, newCall func() Call) {
 	const perEntry = 16 // Size of an element of sb.refs.
 	sb.size, sb.backlog = int64(call.Size()+perEntry*len(sb.refs)), backlog
 	sb.state.Store(stateInFlight)
-	// The goroutine may outlive the request, which then returns to the pool.
+	// The goroutine may outlive the request, and must not keep its memory alive.
 	r, responses := req.r, req.responses
 	table, id := req.table, req.id
 	r.sending.Go(func() {
