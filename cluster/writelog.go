@@ -21,13 +21,8 @@ type loggingIngester struct {
 }
 
 // NewCall implements replicate.Ingester.
-func (w *loggingIngester) NewCall(tenant string, b *series.Batch) replicate.Call {
-	return loggingCall{w.client.NewCall(tenant, b), w}
-}
-
-// NewRetryCall implements replicate.Ingester.
-func (w *loggingIngester) NewRetryCall(tenant string, b *series.Batch, entries []int) replicate.Call {
-	return loggingCall{w.client.NewRetryCall(tenant, b, entries), w}
+func (w *loggingIngester) NewCall(tenant string, b *series.Batch, resend []int) replicate.Call {
+	return loggingCall{w.client.NewCall(tenant, b, resend), w}
 }
 
 type loggingCall struct {

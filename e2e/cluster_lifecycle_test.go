@@ -44,7 +44,7 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 		var res series.AppendResult
 		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		defer cancel()
-		call := staleClient.NewCall("anonymous", b)
+		call := staleClient.NewCall("anonymous", b, nil)
 		err := call.Do(ctx)
 		if err == nil {
 			call.AddTo(&res)

@@ -27,10 +27,9 @@ import (
 
 // Ingester creates calls to a local or remote ingester.
 type Ingester interface {
-	// NewCall prepares a call that appends b. The call must not retain b.
-	NewCall(tenant string, b *series.Batch) Call
-	// NewRetryCall is like NewCall, but resends only the given entries, with labels instead of series references.
-	NewRetryCall(tenant string, b *series.Batch, entries []int) Call
+	// NewCall prepares a call that appends b. If resend is not nil, the call has only those entries, with labels instead
+	// of series references. It must not retain b or resend.
+	NewCall(tenant string, b *series.Batch, resend []int) Call
 }
 
 // Call is an append request to one ingester. Entry indexes refer to the batch that it was created from.

@@ -81,7 +81,10 @@ type fakeEntry struct {
 	exemplars []series.Exemplar
 }
 
-func (f *fakeIngester) NewCall(_ string, b *series.Batch) Call {
+func (f *fakeIngester) NewCall(_ string, b *series.Batch, resend []int) Call {
+	if resend != nil {
+		return f.newRetryCall(b, resend)
+	}
 	c := &fakeCall{ingester: f}
 	for i := range b.Entries {
 		e := newFakeEntry(b, i)
@@ -93,7 +96,7 @@ func (f *fakeIngester) NewCall(_ string, b *series.Batch) Call {
 	return c
 }
 
-func (f *fakeIngester) NewRetryCall(_ string, b *series.Batch, entries []int) Call {
+func (f *fakeIngester) newRetryCall(b *series.Batch, entries []int) Call {
 	c := &fakeCall{ingester: f}
 	for _, i := range entries {
 		e := newFakeEntry(b, i)
@@ -1218,11 +1221,10 @@ func BenchmarkAppend(b *testing.B) {
 // nopIngester accepts everything immediately.
 type nopIngester struct{}
 
-func (nopIngester) NewCall(string, *series.Batch) Call             { return nopIngester{} }
-func (nopIngester) NewRetryCall(string, *series.Batch, []int) Call { return nopIngester{} }
-func (nopIngester) Size() int                                      { return 0 }
-func (nopIngester) Do(context.Context) error                       { return nil }
-func (nopIngester) AddTo(*series.AppendResult)                     {}
-func (nopIngester) EachRef(func(int, series.Ref))                  {}
-func (nopIngester) Unknown() []int                                 { return nil }
-func (nopIngester) Release()                                       {}
+func (nopIngester) NewCall(string, *series.Batch, []int) Call { return nopIngester{} }
+func (nopIngester) Size() int                                 { return 0 }
+func (nopIngester) Do(context.Context) error                  { return nil }
+func (nopIngester) AddTo(*series.AppendResult)                {}
+func (nopIngester) EachRef(func(int, series.Ref))             {}
+func (nopIngester) Unknown() []int                            { return nil }
+func (nopIngester) Release()                                  {}

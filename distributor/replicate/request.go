@@ -64,7 +64,7 @@ func (req *request) replicate(ctx context.Context, v *View) error {
 		}
 	}()
 	for _, sb := range req.subBatches {
-		req.send(sb, func() Call { return sb.owner.ingester.NewCall(req.tenant, &sb.batch) })
+		req.send(sb, nil)
 	}
 	return req.wait(ctx)
 }

@@ -2,7 +2,6 @@ package replicate
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -65,9 +64,9 @@ func (sb *subBatch) add(req *request, i int, rec *record) {
 	sb.refs = append(sb.refs, req.refs[i])
 }
 
-// send delivers sb asynchronously, after its predecessors, and posts the outcome to req.responses. newCall is called
-// before send returns, or not at all if the owner has no address or a full queue.
-func (req *request) send(sb *subBatch, newCall func() Call) {
+// send delivers sb asynchronously, after its predecessors, and posts the outcome to req.responses. If entries is not
+// nil, it resends only those, with labels.
+func (req *request) send(sb *subBatch, entries []int) {
 	if sb.owner.ingester == nil {
 		req.skip(sb, series.Errorf(series.Unavailable, "ingester %s: no usable address", sb.owner.name))
 		return
@@ -82,7 +81,7 @@ func (req *request) send(sb *subBatch, newCall func() Call) {
 			sb.owner.name, sb.owner.pending.Used(), sb.owner.backlogBytes.Used()))
 		return
 	}
-	call := newCall()
+	call := sb.owner.ingester.NewCall(req.tenant, &sb.batch, entries)
 	const perEntry = 16 // Size of an element of sb.refs.
 	sb.size, sb.backlog = int64(call.Size()+perEntry*len(sb.refs)), backlog
 	sb.state.Store(stateInFlight)
@@ -124,8 +123,7 @@ func (req *request) resendWithLabels(sb *subBatch, unknown []int) (known []int) 
 			known = append(known, i)
 		}
 	}
-	unknown = slices.Clone(unknown)
-	req.send(sb, func() Call { return sb.owner.ingester.NewRetryCall(req.tenant, &sb.batch, unknown) })
+	req.send(sb, unknown)
 	return known
 }
 

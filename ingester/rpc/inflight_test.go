@@ -45,7 +45,7 @@ func TestInflightLimit(t *testing.T) {
 	send := func(b *series.Batch) (chan error, bool) {
 		done := make(chan error, 1)
 		go func() {
-			_, err := s.Append(context.Background(), &client.NewCall(tenant, b).in)
+			_, err := s.Append(context.Background(), &client.NewCall(tenant, b, nil).in)
 			done <- err
 		}()
 		select {

@@ -16,12 +16,8 @@ import (
 // owner adapts WriteClient to replicate.Ingester.
 type owner struct{ *WriteClient }
 
-func (o owner) NewCall(tenant string, b *series.Batch) replicate.Call {
-	return o.WriteClient.NewCall(tenant, b)
-}
-
-func (o owner) NewRetryCall(tenant string, b *series.Batch, entries []int) replicate.Call {
-	return o.WriteClient.NewRetryCall(tenant, b, entries)
+func (o owner) NewCall(tenant string, b *series.Batch, resend []int) replicate.Call {
+	return o.WriteClient.NewCall(tenant, b, resend)
 }
 
 // Each of three ingesters already has conflicting values at some timestamps of one series. A sample is stored if two

@@ -44,9 +44,29 @@ type Call struct {
 	lastTime int64
 }
 
-// NewCall encodes b as a call, without sending it.
-func (c *WriteClient) NewCall(tenant string, b *series.Batch) *Call {
-	call := c.newCall(tenant)
+// NewCall encodes b as a call, without sending it. If resend is not nil, it encodes only those entries, with labels
+// instead of references.
+func (c *WriteClient) NewCall(tenant string, b *series.Batch, resend []int) *Call {
+	call, _ := c.calls.Get().(*Call)
+	if call == nil {
+		call = &Call{client: c, encoder: remotewrite.NewEncoder(remotewrite.Protocol2)}
+	}
+	call.in.Tenant = tenant
+	call.entries = slices.Clone(resend)
+	for _, i := range resend {
+		call.addLabeled(b, i)
+	}
+	if resend == nil {
+		call.addBatch(b)
+	}
+	if len(call.in.LabeledIndexes) > 0 {
+		call.body = call.encoder.AppendBody(call.body[:0])
+		call.in.Labeled = call.body
+	}
+	return call
+}
+
+func (call *Call) addBatch(b *series.Batch) {
 	for i := range b.Entries {
 		call.add(b, i)
 	}
@@ -55,34 +75,6 @@ func (c *WriteClient) NewCall(tenant string, b *series.Batch) *Call {
 			MetricFamilyName: m.Family, Type: string(m.Type), Unit: m.Unit, Help: m.Help,
 		})
 	}
-	return call.finish()
-}
-
-// NewRetryCall encodes the given entries of b with labels instead of references, for resending.
-func (c *WriteClient) NewRetryCall(tenant string, b *series.Batch, entries []int) *Call {
-	call := c.newCall(tenant)
-	call.entries = append([]int{}, entries...) // Must be non-nil.
-	for _, i := range entries {
-		call.addLabeled(b, i)
-	}
-	return call.finish()
-}
-
-func (c *WriteClient) newCall(tenant string) *Call {
-	call, _ := c.calls.Get().(*Call)
-	if call == nil {
-		call = &Call{client: c, encoder: remotewrite.NewEncoder(remotewrite.Protocol2)}
-	}
-	call.in.Tenant = tenant
-	return call
-}
-
-func (call *Call) finish() *Call {
-	if len(call.in.LabeledIndexes) > 0 {
-		call.body = call.encoder.AppendBody(call.body[:0])
-		call.in.Labeled = call.body
-	}
-	return call
 }
 
 // add encodes entry i by series reference, the ID that the ingester returned earlier, or else with labels. Only floats

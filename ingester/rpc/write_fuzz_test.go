@@ -28,7 +28,7 @@ func fuzzBatch() *series.Batch {
 
 // FuzzWriteRequests checks that no append request crashes an ingester.
 func FuzzWriteRequests(f *testing.F) {
-	f.Add(transporttest.Encode(&NewWriteClient("i", nil).NewCall("a", fuzzBatch()).in))
+	f.Add(transporttest.Encode(&NewWriteClient("i", nil).NewCall("a", fuzzBatch(), nil).in))
 	server := NewWriteServer(newIngester(f), 1<<30, nil)
 	f.Fuzz(func(t *testing.T, request []byte) {
 		// A later field overrides an earlier one, so this keeps the number of TSDBs at one.

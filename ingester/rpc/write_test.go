@@ -57,7 +57,7 @@ func dial(t testing.TB, appender Appender) *WriteClient {
 
 // Append implements Appender, like a replicator with a single owner. It updates the series references in b.
 func (c *WriteClient) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
-	call := c.NewCall(tenant, b)
+	call := c.NewCall(tenant, b, nil)
 	defer call.Release()
 	if err := call.Do(ctx); err != nil {
 		return err
@@ -69,7 +69,7 @@ func (c *WriteClient) Append(ctx context.Context, tenant string, b *series.Batch
 		return nil
 	}
 	// Resend entries with stale references, this time with labels.
-	retry := c.NewRetryCall(tenant, b, call.Unknown())
+	retry := c.NewCall(tenant, b, call.Unknown())
 	defer retry.Release()
 	if err := retry.Do(ctx); err != nil {
 		return err
