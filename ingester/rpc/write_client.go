@@ -34,7 +34,6 @@ type Call struct {
 	out        *ingesterpb.AppendResponse
 	entries    []int // batch index of each request entry; nil if the full batch is sent
 	numEntries int   // entries in the request
-	numSamples int   // samples and exemplars in the request
 	encoder    *remotewrite.Encoder
 	body       []byte
 	unknown    []int
@@ -105,7 +104,6 @@ func (call *Call) add(b *series.Batch, i int) {
 		call.lastTime = s.T
 		in.Values = append(in.Values, s.V)
 	}
-	call.numSamples += len(samples)
 	call.endEntry(e)
 }
 
@@ -141,7 +139,6 @@ func (call *Call) addLabeled(b *series.Batch, i int) {
 		call.encoder.Exemplar(x)
 	}
 	call.in.LabeledIndexes = append(call.in.LabeledIndexes, uint32(call.numEntries))
-	call.numSamples += e.Samples.Len() + e.Histograms.Len() + e.Exemplars.Len()
 	call.endEntry(e)
 }
 
@@ -178,13 +175,9 @@ func (call *Call) validate(out *ingesterpb.AppendResponse) error {
 		}
 	}
 	for _, n := range out.GetNotStored() {
-		switch entry, count := n.GetEntry(), int(n.GetCount()); {
+		switch entry := n.GetEntry(); {
 		case int(entry) >= call.numEntries:
 			return fmt.Errorf("series index %d out of range (%d sent)", entry, call.numEntries)
-		case len(n.GetPositions()) == 0 && count > call.numSamples:
-			return fmt.Errorf("series %d: got a count of %d samples (%d sent)", entry, count, call.numSamples)
-		case len(n.GetPositions()) > 0 && len(n.GetPositions()) != count:
-			return fmt.Errorf("series %d: got %d sample indexes for %d samples", entry, len(n.GetPositions()), count)
 		case n.GetOutcome() < ingesterpb.NotStored_REJECTED || n.GetOutcome() > ingesterpb.NotStored_DROPPED:
 			return fmt.Errorf("series %d: unknown outcome %d", entry, n.GetOutcome()) // It must not pass for stored.
 		}
@@ -214,12 +207,8 @@ func (call *Call) AddTo(res *series.AppendResult) {
 	}
 	for _, n := range out.GetNotStored() {
 		entry, reason := call.batchIndex(n.GetEntry()), series.Reason(n.GetReason())
-		for i := range n.GetCount() {
-			pos := int(i)
-			if len(n.GetPositions()) > 0 {
-				pos = int(n.GetPositions()[i])
-			}
-			call.addItem(res, n.GetOutcome(), entry, pos, reason)
+		for _, pos := range n.GetPositions() {
+			call.addItem(res, n.GetOutcome(), entry, int(pos), reason)
 		}
 	}
 }
@@ -278,7 +267,7 @@ func (call *Call) Release() {
 	call.encoder.Reset()
 	call.out, call.entries = nil, nil
 	call.unknown = call.unknown[:0]
-	call.numEntries, call.numSamples = 0, 0
+	call.numEntries = 0
 	call.lastRef, call.lastTime = 0, 0
 	call.client.calls.Put(call)
 }

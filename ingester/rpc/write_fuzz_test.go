@@ -42,11 +42,11 @@ func FuzzWriteResponses(f *testing.F) {
 	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{
 		Epoch: 1, Refs: []uint64{7}, Unknown: []uint32{1}, Samples: 1,
 		NotStored: []*ingesterpb.NotStored{
-			{Reason: "r", Count: 1, Positions: []uint32{1}}, {Outcome: ingesterpb.NotStored_SHED, Entry: 1, Count: 1},
+			{Reason: "r", Positions: []uint32{1}}, {Outcome: ingesterpb.NotStored_SHED, Entry: 1, Positions: []uint32{0}},
 		},
 		Dropped: []*ingesterpb.Dropped{{Reason: "r", Count: 1}},
 	}))
-	huge := []*ingesterpb.NotStored{{Count: 1 << 31}}
+	huge := []*ingesterpb.NotStored{{Positions: []uint32{1 << 31}}}
 	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{Refs: []uint64{7}, NotStored: huge}))
 	f.Fuzz(func(t *testing.T, response []byte) {
 		b, reported := fuzzBatch(), 0

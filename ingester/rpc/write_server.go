@@ -238,28 +238,13 @@ func (req *request) restoreOrder(indexes []uint32) error {
 func (req *request) record(outcome ingesterpb.NotStored_Outcome, entry, pos int, reason series.Reason) {
 	for i := len(req.notStored) - 1; i >= 0 && req.notStored[i].Entry == uint32(entry); i-- {
 		if n := req.notStored[i]; n.Outcome == outcome && n.Reason == string(reason) {
-			n.Positions = appendPosition(n.Positions, n.Count, pos)
-			n.Count++
+			n.Positions = append(n.Positions, uint32(pos))
 			return
 		}
 	}
 	req.notStored = append(req.notStored, &ingesterpb.NotStored{
-		Outcome: outcome, Entry: uint32(entry), Reason: string(reason), Count: 1, Positions: appendPosition(nil, 0, pos),
+		Outcome: outcome, Entry: uint32(entry), Reason: string(reason), Positions: []uint32{uint32(pos)},
 	})
-}
-
-// appendPosition adds pos, the index of a sample within its batch entry, to a list of n such indexes. The list 0 to n-1
-// is represented as nil, which keeps the response small when an entire entry is rejected.
-func appendPosition(positions []uint32, n uint32, pos int) []uint32 {
-	if len(positions) == 0 {
-		if uint32(pos) == n {
-			return nil
-		}
-		for k := range n {
-			positions = append(positions, k)
-		}
-	}
-	return append(positions, uint32(pos))
 }
 
 func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse {

@@ -403,10 +403,9 @@ type NotStored struct {
 	Outcome NotStored_Outcome      `protobuf:"varint,1,opt,name=outcome,proto3,enum=varve.ingester.v1.NotStored_Outcome" json:"outcome,omitempty"`
 	Entry   uint32                 `protobuf:"varint,2,opt,name=entry,proto3" json:"entry,omitempty"`
 	Reason  string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason. Empty for SHED.
-	Count   uint32                 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
 	// Indexes of the items within the entry, counting floats, then histograms, then exemplars, each stably sorted by
-	// timestamp. Empty means 0 to count-1.
-	Positions     []uint32 `protobuf:"varint,5,rep,packed,name=positions,proto3" json:"positions,omitempty"`
+	// timestamp.
+	Positions     []uint32 `protobuf:"varint,4,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -460,13 +459,6 @@ func (x *NotStored) GetReason() string {
 		return x.Reason
 	}
 	return ""
-}
-
-func (x *NotStored) GetCount() uint32 {
-	if x != nil {
-		return x.Count
-	}
-	return 0
 }
 
 func (x *NotStored) GetPositions() []uint32 {
@@ -569,13 +561,12 @@ const file_ingester_proto_rawDesc = "" +
 	"\x10rejected_message\x18\t \x01(\tR\x0frejectedMessage\x12!\n" +
 	"\fshed_message\x18\n" +
 	" \x01(\tR\vshedMessage\x12'\n" +
-	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessage\"\xdd\x01\n" +
+	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessage\"\xc7\x01\n" +
 	"\tNotStored\x12>\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2$.varve.ingester.v1.NotStored.OutcomeR\aoutcome\x12\x14\n" +
 	"\x05entry\x18\x02 \x01(\rR\x05entry\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x14\n" +
-	"\x05count\x18\x04 \x01(\rR\x05count\x12\x1c\n" +
-	"\tpositions\x18\x05 \x03(\rR\tpositions\".\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1c\n" +
+	"\tpositions\x18\x04 \x03(\rR\tpositions\".\n" +
 	"\aOutcome\x12\f\n" +
 	"\bREJECTED\x10\x00\x12\b\n" +
 	"\x04SHED\x10\x01\x12\v\n" +
