@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
@@ -83,13 +82,9 @@ func (c *ReadClient) Metadata(ctx context.Context, tenant, family string) (map[s
 	if err != nil {
 		return nil, c.rpcError(ctx, err)
 	}
-	if len(out.GetMetadata()) == 0 {
-		return nil, nil
-	}
-	families := map[string][]metadata.Metadata{}
-	for _, m := range out.GetMetadata() {
-		meta := metadata.Metadata{Type: model.MetricType(m.GetType()), Unit: m.GetUnit(), Help: m.GetHelp()}
-		families[m.GetMetricFamilyName()] = append(families[m.GetMetricFamilyName()], meta)
+	var families map[string][]metadata.Metadata
+	if err := json.Unmarshal(out.GetFamilies(), &families); err != nil {
+		return nil, c.invalidResponse(err)
 	}
 	return families, nil
 }

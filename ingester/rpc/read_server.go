@@ -3,8 +3,6 @@ package rpc
 import (
 	"context"
 	"encoding/json"
-	"maps"
-	"slices"
 	"sync"
 
 	"google.golang.org/grpc"
@@ -85,15 +83,8 @@ func (s *readServer) Metadata(ctx context.Context, in *storepb.MetadataRequest) 
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	out := &storepb.MetadataResponse{}
-	for _, family := range slices.Sorted(maps.Keys(families)) {
-		for _, m := range families[family] {
-			out.Metadata = append(out.Metadata, &storepb.MetricMetadata{
-				MetricFamilyName: family, Type: string(m.Type), Unit: m.Unit, Help: m.Help,
-			})
-		}
-	}
-	return out, nil
+	encoded, err := json.Marshal(families)
+	return &storepb.MetadataResponse{Families: encoded}, transport.ToStatus(err)
 }
 
 // maxHeadStats bounds the limit of a HeadStats request, because the TSDB allocates that many entries up front.

@@ -1072,85 +1072,16 @@ func (x *MetadataRequest) GetMetricFamilyName() string {
 	return ""
 }
 
-// MetricMetadata describes a metric family.
-type MetricMetadata struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	MetricFamilyName string                 `protobuf:"bytes,1,opt,name=metric_family_name,json=metricFamilyName,proto3" json:"metric_family_name,omitempty"`
-	Type             string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
-	Unit             string                 `protobuf:"bytes,3,opt,name=unit,proto3" json:"unit,omitempty"`
-	Help             string                 `protobuf:"bytes,4,opt,name=help,proto3" json:"help,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
-}
-
-func (x *MetricMetadata) Reset() {
-	*x = MetricMetadata{}
-	mi := &file_store_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *MetricMetadata) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*MetricMetadata) ProtoMessage() {}
-
-func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use MetricMetadata.ProtoReflect.Descriptor instead.
-func (*MetricMetadata) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *MetricMetadata) GetMetricFamilyName() string {
-	if x != nil {
-		return x.MetricFamilyName
-	}
-	return ""
-}
-
-func (x *MetricMetadata) GetType() string {
-	if x != nil {
-		return x.Type
-	}
-	return ""
-}
-
-func (x *MetricMetadata) GetUnit() string {
-	if x != nil {
-		return x.Unit
-	}
-	return ""
-}
-
-func (x *MetricMetadata) GetHelp() string {
-	if x != nil {
-		return x.Help
-	}
-	return ""
-}
-
 type MetadataResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Metadata      []*MetricMetadata      `protobuf:"bytes,1,rep,name=metadata,proto3" json:"metadata,omitempty"`
+	Families      []byte                 `protobuf:"bytes,1,opt,name=families,proto3" json:"families,omitempty"` // The lists of metadata.Metadata by family name, as JSON.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MetadataResponse) Reset() {
 	*x = MetadataResponse{}
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1162,7 +1093,7 @@ func (x *MetadataResponse) String() string {
 func (*MetadataResponse) ProtoMessage() {}
 
 func (x *MetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1175,12 +1106,12 @@ func (x *MetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResponse.ProtoReflect.Descriptor instead.
 func (*MetadataResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{16}
+	return file_store_proto_rawDescGZIP(), []int{15}
 }
 
-func (x *MetadataResponse) GetMetadata() []*MetricMetadata {
+func (x *MetadataResponse) GetFamilies() []byte {
 	if x != nil {
-		return x.Metadata
+		return x.Families
 	}
 	return nil
 }
@@ -1196,7 +1127,7 @@ type HeadStatsRequest struct {
 
 func (x *HeadStatsRequest) Reset() {
 	*x = HeadStatsRequest{}
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1208,7 +1139,7 @@ func (x *HeadStatsRequest) String() string {
 func (*HeadStatsRequest) ProtoMessage() {}
 
 func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1221,7 +1152,7 @@ func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsRequest.ProtoReflect.Descriptor instead.
 func (*HeadStatsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{17}
+	return file_store_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *HeadStatsRequest) GetTenant() string {
@@ -1255,7 +1186,7 @@ type HeadStatsResponse struct {
 
 func (x *HeadStatsResponse) Reset() {
 	*x = HeadStatsResponse{}
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1267,7 +1198,7 @@ func (x *HeadStatsResponse) String() string {
 func (*HeadStatsResponse) ProtoMessage() {}
 
 func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1280,7 +1211,7 @@ func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsResponse.ProtoReflect.Descriptor instead.
 func (*HeadStatsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{18}
+	return file_store_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *HeadStatsResponse) GetStats() []byte {
@@ -1308,7 +1239,7 @@ type VersionsRequest struct {
 
 func (x *VersionsRequest) Reset() {
 	*x = VersionsRequest{}
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1320,7 +1251,7 @@ func (x *VersionsRequest) String() string {
 func (*VersionsRequest) ProtoMessage() {}
 
 func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1333,7 +1264,7 @@ func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsRequest.ProtoReflect.Descriptor instead.
 func (*VersionsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{19}
+	return file_store_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *VersionsRequest) GetTenant() string {
@@ -1366,7 +1297,7 @@ type VersionsResponse struct {
 
 func (x *VersionsResponse) Reset() {
 	*x = VersionsResponse{}
-	mi := &file_store_proto_msgTypes[20]
+	mi := &file_store_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1378,7 +1309,7 @@ func (x *VersionsResponse) String() string {
 func (*VersionsResponse) ProtoMessage() {}
 
 func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[20]
+	mi := &file_store_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1391,7 +1322,7 @@ func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsResponse.ProtoReflect.Descriptor instead.
 func (*VersionsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{20}
+	return file_store_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *VersionsResponse) GetVersions() []uint64 {
@@ -1492,14 +1423,9 @@ const file_store_proto_rawDesc = "" +
 	"\x06series\x18\x01 \x03(\v2\x1e.varve.store.v1.ExemplarSeriesR\x06series\"W\n" +
 	"\x0fMetadataRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12,\n" +
-	"\x12metric_family_name\x18\x02 \x01(\tR\x10metricFamilyName\"z\n" +
-	"\x0eMetricMetadata\x12,\n" +
-	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
-	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
-	"\x04unit\x18\x03 \x01(\tR\x04unit\x12\x12\n" +
-	"\x04help\x18\x04 \x01(\tR\x04help\"N\n" +
-	"\x10MetadataResponse\x12:\n" +
-	"\bmetadata\x18\x01 \x03(\v2\x1e.varve.store.v1.MetricMetadataR\bmetadata\"_\n" +
+	"\x12metric_family_name\x18\x02 \x01(\tR\x10metricFamilyName\".\n" +
+	"\x10MetadataResponse\x12\x1a\n" +
+	"\bfamilies\x18\x01 \x01(\fR\bfamilies\"_\n" +
 	"\x10HeadStatsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1d\n" +
 	"\n" +
@@ -1537,7 +1463,7 @@ func file_store_proto_rawDescGZIP() []byte {
 	return file_store_proto_rawDescData
 }
 
-var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_store_proto_goTypes = []any{
 	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
 	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
@@ -1554,12 +1480,11 @@ var file_store_proto_goTypes = []any{
 	(*ExemplarSeries)(nil),    // 12: varve.store.v1.ExemplarSeries
 	(*ExemplarsResponse)(nil), // 13: varve.store.v1.ExemplarsResponse
 	(*MetadataRequest)(nil),   // 14: varve.store.v1.MetadataRequest
-	(*MetricMetadata)(nil),    // 15: varve.store.v1.MetricMetadata
-	(*MetadataResponse)(nil),  // 16: varve.store.v1.MetadataResponse
-	(*HeadStatsRequest)(nil),  // 17: varve.store.v1.HeadStatsRequest
-	(*HeadStatsResponse)(nil), // 18: varve.store.v1.HeadStatsResponse
-	(*VersionsRequest)(nil),   // 19: varve.store.v1.VersionsRequest
-	(*VersionsResponse)(nil),  // 20: varve.store.v1.VersionsResponse
+	(*MetadataResponse)(nil),  // 15: varve.store.v1.MetadataResponse
+	(*HeadStatsRequest)(nil),  // 16: varve.store.v1.HeadStatsRequest
+	(*HeadStatsResponse)(nil), // 17: varve.store.v1.HeadStatsResponse
+	(*VersionsRequest)(nil),   // 18: varve.store.v1.VersionsRequest
+	(*VersionsResponse)(nil),  // 19: varve.store.v1.VersionsResponse
 }
 var file_store_proto_depIdxs = []int32{
 	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
@@ -1575,26 +1500,25 @@ var file_store_proto_depIdxs = []int32{
 	1,  // 10: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
 	11, // 11: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
 	12, // 12: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
-	15, // 13: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
-	2,  // 14: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
-	5,  // 15: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
-	8,  // 16: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
-	10, // 17: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
-	14, // 18: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
-	17, // 19: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	19, // 20: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
-	7,  // 21: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
-	7,  // 22: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
-	9,  // 23: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
-	13, // 24: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	16, // 25: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	18, // 26: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	20, // 27: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
-	21, // [21:28] is the sub-list for method output_type
-	14, // [14:21] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	2,  // 13: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
+	5,  // 14: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
+	8,  // 15: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
+	10, // 16: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
+	14, // 17: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
+	16, // 18: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
+	18, // 19: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	7,  // 20: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
+	7,  // 21: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
+	9,  // 22: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
+	13, // 23: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	15, // 24: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	17, // 25: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	19, // 26: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	20, // [20:27] is the sub-list for method output_type
+	13, // [13:20] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_store_proto_init() }
@@ -1608,7 +1532,7 @@ func file_store_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_store_proto_rawDesc), len(file_store_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
