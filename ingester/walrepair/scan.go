@@ -46,7 +46,6 @@ type span struct {
 type hole struct {
 	kind       Kind
 	spans      []span
-	records    int // Lower bound on records dropped.
 	cause      string
 	truncated  bool  // The last record is incomplete.
 	end        int64 // End offset declared by the last corrupt frame; 0 if unknown.
@@ -79,7 +78,7 @@ func (h *hole) torn(s scanResult) bool {
 }
 
 func (h *hole) toFault(dir string, segment int, dataEnd int64) Fault {
-	fault := Fault{Kind: h.kind, dir: dir, segment: segment, offset: h.start(), records: h.records, cause: h.cause}
+	fault := Fault{Kind: h.kind, dir: dir, segment: segment, offset: h.start(), cause: h.cause}
 	for _, s := range h.spans {
 		fault.Bytes += max(0, min(int64(s.length), dataEnd-s.off))
 	}
@@ -286,13 +285,9 @@ func (s *scanner) addFrame(off int64, f frame) {
 		s.dropRecord("incomplete record")
 		s.flags, s.payload = f.flags, s.payload[:0]
 	} else if len(s.frames) == 0 || f.flags != s.flags {
-		newRecord := len(s.frames) > 0 || !s.inHole // Otherwise f continues a record that was already dropped.
 		s.dropRecord("incomplete record")
 		h := s.extendHole("unexpected continuation frame", sp)
 		h.end, h.truncated = 0, false
-		if newRecord && h.records == 0 {
-			h.records = 1
-		}
 		return
 	}
 	if s.ids != nil {
@@ -358,7 +353,6 @@ func (s *scanner) addCorrupt(sp span, f frame) {
 	if len(h.spans) == 1 {
 		h.id = f.id
 	}
-	h.records = max(h.records, 1)
 	h.truncated = f.state == frameTruncated
 	h.end = 0
 	if f.length > 0 {
@@ -372,7 +366,6 @@ func (s *scanner) dropRecord(cause string) {
 		return
 	}
 	h := s.extendHole(cause, s.frames...)
-	h.records++
 	last := s.frames[len(s.frames)-1]
 	h.end = last.off + int64(last.length)
 	s.frames = s.frames[:0]

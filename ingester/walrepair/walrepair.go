@@ -56,7 +56,6 @@ type Fault struct {
 	segment int    // Segment index; the first one if several are missing.
 	offset  int64  // Byte offset in the segment.
 	Bytes   int64  // Bytes dropped.
-	records int    // Lower bound on records dropped; 0 if unknown.
 	missing int    // Segments missing, for MissingSegment.
 	// Restored is true if the fault affected a single series record that is in the backup, so no data was lost.
 	Restored bool
@@ -376,7 +375,7 @@ func (r *repair) log(logger *slog.Logger) {
 	for _, fault := range r.report.Faults {
 		logger.Warn("found WAL corruption",
 			"kind", string(fault.Kind), "dir", fault.dir, "segment", fault.segment, "offset", fault.offset,
-			"bytes_skipped", fault.Bytes, "min_records_lost", fault.records, "segments_missing", fault.missing,
+			"bytes_skipped", fault.Bytes, "segments_missing", fault.missing,
 			"cause", fault.cause, "restored", fault.Restored, "quarantine_path", fault.quarantinePath,
 			"last_sample_before", formatTime(fault.LastBefore), "first_sample_after", formatTime(fault.FirstAfter))
 	}

@@ -480,8 +480,8 @@ func checkFault(t *testing.T, dir string, fault Fault, logName string, segment i
 	if fault.Kind == MissingSegment {
 		return
 	}
-	if fault.Bytes <= 0 || fault.records < 1 {
-		t.Errorf("fault covers %d bytes and %d records, want both > 0", fault.Bytes, fault.records)
+	if fault.Bytes <= 0 {
+		t.Errorf("fault covers %d bytes, want more than 0", fault.Bytes)
 	}
 	if fault.segment > 0 && fault.LastBefore < start-3600_000 {
 		t.Errorf("LastBefore = %d, want the timestamp of a written sample", fault.LastBefore)
