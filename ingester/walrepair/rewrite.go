@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/wlog"
 
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -144,7 +145,7 @@ func (q quarantine) add(path string) (string, error) {
 			return "", err
 		}
 	}
-	return quarantined, syncDir(q.dir)
+	return quarantined, disk.SyncDir(q.dir)
 }
 
 // replaceSegment atomically creates or replaces the segment dst with the output of writePatched.
@@ -194,12 +195,4 @@ func copyFile(dst io.Writer, src string) (int64, error) {
 	}
 	defer f.Close()
 	return io.Copy(dst, f)
-}
-
-func syncDir(dir string) error {
-	f, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(f.Sync(), f.Close())
 }
