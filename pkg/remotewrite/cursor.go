@@ -175,14 +175,6 @@ func (c *Cursor) Labels() ([]byte, bool) {
 	return c.resolveLabels()
 }
 
-// Symbol returns a symbol of a 2.0 request, or nil if ref is out of range.
-func (c *Cursor) Symbol(ref uint32) []byte {
-	if int(ref) >= len(c.symbols) {
-		return nil
-	}
-	return c.symbol(ref)
-}
-
 // Metadata returns the metadata of a 1.0 request. It is complete once Next has returned false.
 func (c *Cursor) Metadata() []Metadata { return c.metadata }
 

@@ -149,7 +149,7 @@ func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, boo
 		if len(dst)-start > limit {
 			continue
 		}
-		dst = appendLabel(dst, c.symbol(name), c.symbol(value))
+		dst = appendLabel(dst, c.Symbol(name), c.Symbol(value))
 	}
 	if c.resolved += len(dst) - start; c.resolved > c.limits.Resolved {
 		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: expanded labels exceed %d bytes: %w",
@@ -159,7 +159,8 @@ func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, boo
 	return dst, true
 }
 
-func (c *Cursor) symbol(ref uint32) []byte {
+// Symbol returns a symbol of a 2.0 request. ref must be valid, as those of a series are once Labels has succeeded.
+func (c *Cursor) Symbol(ref uint32) []byte {
 	s := c.symbols[ref]
 	return c.body[s.off : s.off+s.len]
 }
@@ -256,6 +257,6 @@ func (c *Cursor) resolveMetadata(msg []byte, m metadataRefs) bool {
 		err := fmt.Errorf("metadata references %d and %d out of range for %d symbols", m.help, m.unit, len(c.symbols))
 		return c.fail(msg, 0, err)
 	}
-	c.current.Metadata = Metadata{Type: metricType(m.typ), Help: c.symbol(m.help), Unit: c.symbol(m.unit)}
+	c.current.Metadata = Metadata{Type: metricType(m.typ), Help: c.Symbol(m.help), Unit: c.Symbol(m.unit)}
 	return true
 }

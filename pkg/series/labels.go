@@ -215,20 +215,14 @@ func appendQuoted(dst, s []byte, limit int) []byte {
 
 // readField reads one length-delimited protobuf field with the given one-byte tag.
 func readField(b []byte, tag byte) (content, rest []byte, ok bool) {
-	if len(b) < 2 || b[0] != tag {
+	if len(b) == 0 || b[0] != tag {
 		return nil, nil, false
 	}
-	n, w := uint64(b[1]), 1
-	if n >= 0x80 {
-		if n, w = binary.Uvarint(b[1:]); w <= 0 {
-			return nil, nil, false
-		}
-	}
-	if n > uint64(len(b)-1-w) {
+	content, n := protowire.ConsumeBytes(b[1:])
+	if n < 0 {
 		return nil, nil, false
 	}
-	end := 1 + w + int(n)
-	return b[1+w : end : end], b[end:], true
+	return slices.Clip(content), b[1+n:], true
 }
 
 func uvarintLen(n int) int { return protowire.SizeVarint(uint64(n)) }
