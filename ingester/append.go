@@ -701,9 +701,7 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 // the client to retry.
 func (a *batchAppender) rejectRetryable(operation string, err error) {
 	a.res.Shed++
-	if a.res.OnShed != nil {
-		a.res.OnShed(a.entryIdx, a.sampleIdx)
-	}
+	a.res.NotStored(a.entryIdx, a.sampleIdx, "")
 	if a.res.ShedErr == nil {
 		a.res.ShedErr = series.Errorf(series.Unavailable, "%s %s: %w", operation, a.labels(), err)
 	}
@@ -738,9 +736,7 @@ func (a *batchAppender) rejectConflict(at int64, old, sent string) {
 
 // reject permanently rejects the current sample. message is only called if its text is needed.
 func (a *batchAppender) reject(reason series.Reason, message func() string) {
-	if a.res.OnRejected != nil {
-		a.res.OnRejected(a.entryIdx, a.sampleIdx, reason)
-	}
+	a.res.NotStored(a.entryIdx, a.sampleIdx, reason)
 	a.res.Rejected.Add(reason, 1, func() string { return a.labels().String() + ": " + message() })
 }
 

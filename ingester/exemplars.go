@@ -191,9 +191,7 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 			a.res.Exemplars++
 			continue
 		}
-		if a.res.OnDropped != nil {
-			a.res.OnDropped(a.entryIdx, e.Samples.Len()+e.Histograms.Len()+k, reason)
-		}
+		a.res.NotStored(a.entryIdx, e.Samples.Len()+e.Histograms.Len()+k, reason)
 		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })
 	}
 }

@@ -136,7 +136,7 @@ func (f *testCluster) write(second int, names ...string) (rejected int, msg stri
 	}
 	rejections := map[int]int{}
 	for owner, b := range parts {
-		res := series.AppendResult{OnRejected: func(entry, _ int, reason series.Reason) {
+		res := series.AppendResult{OnNotStored: func(entry, _ int, reason series.Reason) {
 			require.Equal(f.t, series.ReasonSeriesLimit, reason)
 			k := indexes[owner][entry]
 			if rejections[k]++; rejections[k] == (f.rf+1)/2 {

@@ -38,7 +38,7 @@ type Call interface {
 	Size() int
 	// Do sends the batch and waits for the response. The methods below may only be called after Do has succeeded.
 	Do(ctx context.Context) error
-	// AddTo adds the outcome to res and invokes its OnRejected, OnShed and OnDropped callbacks.
+	// AddTo adds the outcome to res and calls its OnNotStored.
 	AddTo(res *series.AppendResult)
 	// EachRef calls f for each entry whose series reference changed. A zero Ref means that it no longer has one.
 	EachRef(f func(entry int, ref series.Ref))

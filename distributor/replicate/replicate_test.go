@@ -192,16 +192,16 @@ func (c *fakeCall) AddTo(res *series.AppendResult) {
 	res.Samples += c.res.Samples
 	res.Rejected.Merge(&c.res.Rejected)
 	for _, r := range c.rejected {
-		res.OnRejected(r.entry, r.pos, r.reason)
+		res.NotStored(r.entry, r.pos, r.reason)
 	}
 	for _, r := range c.dropped {
 		res.Dropped.Add(r.reason, 1, nil)
-		res.OnDropped(r.entry, r.pos, r.reason)
+		res.NotStored(r.entry, r.pos, r.reason)
 	}
 	for _, r := range c.shed {
 		res.Shed++
 		res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: memory is full", c.ingester.name)
-		res.OnShed(r.entry, r.pos)
+		res.NotStored(r.entry, r.pos, "")
 	}
 }
 

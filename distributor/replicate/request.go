@@ -45,11 +45,7 @@ func (r *Replicator) newRequest(tenant string, b *series.Batch) *request {
 		r: r, tenant: tenant, table: t.(*refTable), batch: b, start: r.cfg.Now(), droppedMetadata: len(b.Metadata),
 		refs: make([]series.Ref, 0, len(b.Entries)), tallies: make([]tally, 0, len(b.Entries)),
 	}
-	req.ownerResult.OnRejected = func(entry, pos int, reason series.Reason) {
-		req.addNotAccepted(entry, pos, voteReject, reason)
-	}
-	req.ownerResult.OnShed = func(entry, pos int) { req.addNotAccepted(entry, pos, voteRetry, "") }
-	req.ownerResult.OnDropped = req.ownerResult.OnRejected
+	req.ownerResult.OnNotStored = req.addNotAccepted
 	return req
 }
 

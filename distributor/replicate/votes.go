@@ -141,7 +141,11 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 }
 
 // addNotAccepted records a sample that the owner did not accept. entry is an index into the sub-batch.
-func (req *request) addNotAccepted(entry, pos int, v vote, reason series.Reason) {
+func (req *request) addNotAccepted(entry, pos int, reason series.Reason) {
+	v := voteReject
+	if reason == "" {
+		v = voteRetry
+	}
 	req.notAccepted = append(req.notAccepted, sampleVote{entry: entry, pos: pos, vote: v, reason: reason})
 }
 

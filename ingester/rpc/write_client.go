@@ -175,11 +175,8 @@ func (call *Call) validate(out *ingesterpb.AppendResponse) error {
 		}
 	}
 	for _, n := range out.GetNotStored() {
-		switch entry := n.GetEntry(); {
-		case int(entry) >= call.numEntries:
-			return fmt.Errorf("series index %d out of range (%d sent)", entry, call.numEntries)
-		case n.GetOutcome() < ingesterpb.NotStored_REJECTED || n.GetOutcome() > ingesterpb.NotStored_DROPPED:
-			return fmt.Errorf("series %d: unknown outcome %d", entry, n.GetOutcome()) // It must not pass for stored.
+		if int(n.GetEntry()) >= call.numEntries {
+			return fmt.Errorf("series index %d out of range (%d sent)", n.GetEntry(), call.numEntries)
 		}
 	}
 	return nil
@@ -202,38 +199,21 @@ func (call *Call) AddTo(res *series.AppendResult) {
 	res.Samples += int(out.GetSamples())
 	res.Histograms += int(out.GetHistograms())
 	res.Exemplars += int(out.GetExemplars())
+	for _, r := range out.GetRejected() {
+		res.Rejected.Add(series.Reason(r.GetReason()), int(r.GetCount()), out.GetRejectedMessage)
+	}
 	for _, d := range out.GetDropped() {
 		res.Dropped.Add(series.Reason(d.GetReason()), int(d.GetCount()), out.GetDroppedMessage)
 	}
 	for _, n := range out.GetNotStored() {
-		entry, reason := call.batchIndex(n.GetEntry()), series.Reason(n.GetReason())
+		if n.GetReason() == "" {
+			res.Shed += len(n.GetPositions())
+			if res.ShedErr == nil {
+				res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, out.GetShedMessage())
+			}
+		}
 		for _, pos := range n.GetPositions() {
-			call.addItem(res, n.GetOutcome(), entry, int(pos), reason)
-		}
-	}
-}
-
-// addItem adds an item that was not stored to res.
-func (call *Call) addItem(
-	res *series.AppendResult, outcome ingesterpb.NotStored_Outcome, entry, pos int, reason series.Reason,
-) {
-	switch outcome {
-	case ingesterpb.NotStored_REJECTED:
-		res.Rejected.Add(reason, 1, call.out.GetRejectedMessage)
-		if res.OnRejected != nil {
-			res.OnRejected(entry, pos, reason)
-		}
-	case ingesterpb.NotStored_SHED:
-		res.Shed++
-		if res.ShedErr == nil {
-			res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, call.out.GetShedMessage())
-		}
-		if res.OnShed != nil {
-			res.OnShed(entry, pos)
-		}
-	case ingesterpb.NotStored_DROPPED:
-		if res.OnDropped != nil {
-			res.OnDropped(entry, pos, reason)
+			res.NotStored(call.batchIndex(n.GetEntry()), int(pos), series.Reason(n.GetReason()))
 		}
 	}
 }

@@ -42,20 +42,20 @@ func FuzzWriteResponses(f *testing.F) {
 	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{
 		Epoch: 1, Refs: []uint64{7}, Unknown: []uint32{1}, Samples: 1,
 		NotStored: []*ingesterpb.NotStored{
-			{Reason: "r", Positions: []uint32{1}}, {Outcome: ingesterpb.NotStored_SHED, Entry: 1, Positions: []uint32{0}},
+			{Reason: "r", Positions: []uint32{1}}, {Entry: 1, Positions: []uint32{0}},
 		},
-		Dropped: []*ingesterpb.Dropped{{Reason: "r", Count: 1}},
+		Dropped: []*ingesterpb.Count{{Reason: "r", Count: 1}},
 	}))
 	huge := []*ingesterpb.NotStored{{Positions: []uint32{1 << 31}}}
 	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{Refs: []uint64{7}, NotStored: huge}))
 	f.Fuzz(func(t *testing.T, response []byte) {
 		b, reported := fuzzBatch(), 0
-		check := func(entry, _ int) {
+		check := func(entry, _ int, _ series.Reason) {
 			reported++
 			require.Less(t, entry, len(b.Entries))
 			require.Less(t, reported, 4*len(response))
 		}
-		res := series.AppendResult{OnShed: check, OnRejected: func(entry, pos int, _ series.Reason) { check(entry, pos) }}
+		res := series.AppendResult{OnNotStored: check}
 		_ = NewWriteClient("i", transporttest.Respond(response)).Append(t.Context(), "a", b, &res)
 	})
 }

@@ -51,19 +51,12 @@ type request struct {
 	notStored []*ingesterpb.NotStored // Not pooled, because gRPC marshals the response after Append has returned.
 }
 
-func newRequest() *request {
-	req := &request{}
-	req.res.OnRejected = func(entry, pos int, r series.Reason) { req.record(ingesterpb.NotStored_REJECTED, entry, pos, r) }
-	req.res.OnShed = func(entry, pos int) { req.record(ingesterpb.NotStored_SHED, entry, pos, "") }
-	req.res.OnDropped = func(entry, pos int, r series.Reason) { req.record(ingesterpb.NotStored_DROPPED, entry, pos, r) }
-	return req
-}
-
 // Append implements ingesterpb.IngesterServer.
 func (s *WriteServer) Append(ctx context.Context, in *ingesterpb.AppendRequest) (*ingesterpb.AppendResponse, error) {
 	req, _ := s.requests.Get().(*request)
 	if req == nil {
-		req = newRequest()
+		req = &request{}
+		req.res.OnNotStored = req.record
 	}
 	defer s.recycle(req)
 	account := s.inflight.quota.Open(fair.Client{Tenant: in.GetTenant()})
@@ -234,16 +227,16 @@ func (req *request) restoreOrder(indexes []uint32) error {
 	return nil
 }
 
-// record notes an item that was not stored, grouped by entry, outcome and reason.
-func (req *request) record(outcome ingesterpb.NotStored_Outcome, entry, pos int, reason series.Reason) {
+// record notes an item that was not stored, grouped by entry and reason.
+func (req *request) record(entry, pos int, reason series.Reason) {
 	for i := len(req.notStored) - 1; i >= 0 && req.notStored[i].Entry == uint32(entry); i-- {
-		if n := req.notStored[i]; n.Outcome == outcome && n.Reason == string(reason) {
+		if n := req.notStored[i]; n.Reason == string(reason) {
 			n.Positions = append(n.Positions, uint32(pos))
 			return
 		}
 	}
 	req.notStored = append(req.notStored, &ingesterpb.NotStored{
-		Outcome: outcome, Entry: uint32(entry), Reason: string(reason), Positions: []uint32{uint32(pos)},
+		Entry: uint32(entry), Reason: string(reason), Positions: []uint32{uint32(pos)},
 	})
 }
 
@@ -251,6 +244,7 @@ func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse
 	out := &ingesterpb.AppendResponse{
 		Samples: uint64(req.res.Samples), Histograms: uint64(req.res.Histograms), Exemplars: uint64(req.res.Exemplars),
 		NotStored: req.notStored, RejectedMessage: req.res.Rejected.First, DroppedMessage: req.res.Dropped.First,
+		Rejected: toCounts(&req.res.Rejected), Dropped: toCounts(&req.res.Dropped),
 	}
 	for _, i := range labeledIndexes {
 		ref := req.batch.Entries[i].Ref
@@ -265,8 +259,12 @@ func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse
 	if req.res.ShedErr != nil {
 		out.ShedMessage = req.res.ShedErr.Error()
 	}
-	req.res.Dropped.Each(func(reason series.Reason, n int) {
-		out.Dropped = append(out.Dropped, &ingesterpb.Dropped{Reason: string(reason), Count: uint64(n)})
-	})
 	return out
+}
+
+func toCounts(r *series.Rejections) (counts []*ingesterpb.Count) {
+	r.Each(func(reason series.Reason, n int) {
+		counts = append(counts, &ingesterpb.Count{Reason: string(reason), Count: uint64(n)})
+	})
+	return counts
 }

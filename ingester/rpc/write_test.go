@@ -126,10 +126,9 @@ type testWriter struct {
 
 func (w *testWriter) send(t *testing.T, b *series.Batch) (res series.AppendResult) {
 	w.rejected = map[string]int{}
-	res.OnRejected = func(entry, pos int, reason series.Reason) {
+	res.OnNotStored = func(entry, pos int, reason series.Reason) {
 		w.rejected[fmt.Sprintf("%s %d %s", b.Labels(entry), pos, reason)]++
 	}
-	res.OnDropped = res.OnRejected
 	for i := range b.Entries {
 		b.Entries[i].Ref = w.refs[string(b.Entries[i].Labels)]
 	}
@@ -421,7 +420,7 @@ func (sheddingAppender) Append(_ context.Context, _ string, b *series.Batch, res
 		}
 		for k := range e.Samples.Len() {
 			res.Shed++
-			res.OnShed(i, k)
+			res.NotStored(i, k, "")
 		}
 		res.ShedErr = series.Errorf(series.Unavailable, "memory is full")
 		e.Ref = series.Ref{}
@@ -446,7 +445,10 @@ func TestShedSamplePositions(t *testing.T) {
 	for range 2 { // The second pass uses the references from the first.
 		var res series.AppendResult
 		shed := map[int][]int{}
-		res.OnShed = func(entry, pos int) { shed[entry] = append(shed[entry], pos) }
+		res.OnNotStored = func(entry, pos int, reason series.Reason) {
+			require.Empty(t, reason)
+			shed[entry] = append(shed[entry], pos)
+		}
 		require.NoError(t, client.Append(context.Background(), "a", b, &res))
 		require.Equal(t, map[int][]int{1: {0, 1}, 3: {0, 1, 2, 3}}, shed)
 		require.Equal(t, []int{4, 6}, []int{res.Samples, res.Shed})
@@ -467,13 +469,13 @@ func (rejectingAppender) Append(_ context.Context, _ string, b *series.Batch, re
 		for k := range samples {
 			if reason := []series.Reason{"", series.ReasonTooOld, series.ReasonConflict}[(k+i)%3]; reason != "" {
 				res.Rejected.Add(reason, 1, func() string { return "first rejection" })
-				res.OnRejected(i, k, reason)
+				res.NotStored(i, k, reason)
 			} else {
 				res.Samples++
 			}
 		}
 		res.Dropped.Add(series.ReasonExemplarInvalid, 1, nil)
-		res.OnDropped(i, samples, series.ReasonExemplarInvalid)
+		res.NotStored(i, samples, series.ReasonExemplarInvalid)
 	}
 	res.Dropped.Add(series.ReasonMetadataLimit, 2, nil)
 	return nil
@@ -495,8 +497,7 @@ func TestRejectedSamplePositions(t *testing.T) {
 	for i, app := range []Appender{rejectingAppender{}, dial(t, rejectingAppender{})} {
 		var res series.AppendResult
 		reported[i] = map[string]int{}
-		res.OnRejected = func(entry, pos int, reason series.Reason) { reported[i][fmt.Sprint(entry, pos, reason)]++ }
-		res.OnDropped = res.OnRejected
+		res.OnNotStored = func(entry, pos int, reason series.Reason) { reported[i][fmt.Sprint(entry, pos, reason)]++ }
 		require.NoError(t, app.Append(context.Background(), "a", b, &res))
 		// Of 21 samples, a third is stored. Three exemplars and two metadata entries are dropped.
 		require.Equal(t, []int{7, 14, 5}, []int{res.Samples, res.Rejected.Total(), res.Dropped.Total()})

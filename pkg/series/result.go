@@ -147,15 +147,20 @@ type AppendResult struct {
 	// stored nor rejected, and must be resent with labels.
 	Unknown []int
 
-	// These optional callbacks are called for each sample in Rejected or Shed and for each exemplar in Dropped. Reset
-	// does not clear them.
+	// OnNotStored, which is optional, is called for each sample in Rejected or Shed and for each exemplar in Dropped.
+	// reason is empty for a shed sample. Reset does not clear it.
 	//
 	// entry is an index into Batch.Entries. pos is the item's index within that entry, counting floats, then
 	// histograms, then exemplars, each stably sorted by timestamp. All ingesters therefore report the same pos for the
 	// same item.
-	OnRejected func(entry, pos int, reason Reason)
-	OnShed     func(entry, pos int)
-	OnDropped  func(entry, pos int, reason Reason)
+	OnNotStored func(entry, pos int, reason Reason)
+}
+
+// NotStored calls OnNotStored if it is set.
+func (a *AppendResult) NotStored(entry, pos int, reason Reason) {
+	if a.OnNotStored != nil {
+		a.OnNotStored(entry, pos, reason)
+	}
 }
 
 // Reset empties a.

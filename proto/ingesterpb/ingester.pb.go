@@ -21,55 +21,6 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type NotStored_Outcome int32
-
-const (
-	NotStored_REJECTED NotStored_Outcome = 0 // Samples and histograms that were permanently rejected.
-	NotStored_SHED     NotStored_Outcome = 1 // Samples and histograms that cannot be stored right now and should be retried.
-	NotStored_DROPPED  NotStored_Outcome = 2 // Exemplars that were discarded.
-)
-
-// Enum value maps for NotStored_Outcome.
-var (
-	NotStored_Outcome_name = map[int32]string{
-		0: "REJECTED",
-		1: "SHED",
-		2: "DROPPED",
-	}
-	NotStored_Outcome_value = map[string]int32{
-		"REJECTED": 0,
-		"SHED":     1,
-		"DROPPED":  2,
-	}
-)
-
-func (x NotStored_Outcome) Enum() *NotStored_Outcome {
-	p := new(NotStored_Outcome)
-	*p = x
-	return p
-}
-
-func (x NotStored_Outcome) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (NotStored_Outcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_ingester_proto_enumTypes[0].Descriptor()
-}
-
-func (NotStored_Outcome) Type() protoreflect.EnumType {
-	return &file_ingester_proto_enumTypes[0]
-}
-
-func (x NotStored_Outcome) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use NotStored_Outcome.Descriptor instead.
-func (NotStored_Outcome) EnumDescriptor() ([]byte, []int) {
-	return file_ingester_proto_rawDescGZIP(), []int{3, 0}
-}
-
 // AppendRequest is a batch of entries, each holding data of one series. An entry identifies its series either by labels
 // or by a reference, an ID from an earlier response. Responses identify entries by their index in the batch.
 type AppendRequest struct {
@@ -281,7 +232,8 @@ type AppendResponse struct {
 	Histograms uint64       `protobuf:"varint,5,opt,name=histograms,proto3" json:"histograms,omitempty"`
 	Exemplars  uint64       `protobuf:"varint,6,opt,name=exemplars,proto3" json:"exemplars,omitempty"`
 	NotStored  []*NotStored `protobuf:"bytes,7,rep,name=not_stored,json=notStored,proto3" json:"not_stored,omitempty"`
-	Dropped    []*Dropped   `protobuf:"bytes,8,rep,name=dropped,proto3" json:"dropped,omitempty"`
+	Dropped    []*Count     `protobuf:"bytes,8,rep,name=dropped,proto3" json:"dropped,omitempty"`    // Exemplars and metadata, which do not fail the request.
+	Rejected   []*Count     `protobuf:"bytes,12,rep,name=rejected,proto3" json:"rejected,omitempty"` // Samples and histograms.
 	// These describe the first item with each outcome.
 	RejectedMessage string `protobuf:"bytes,9,opt,name=rejected_message,json=rejectedMessage,proto3" json:"rejected_message,omitempty"`
 	ShedMessage     string `protobuf:"bytes,10,opt,name=shed_message,json=shedMessage,proto3" json:"shed_message,omitempty"`
@@ -369,9 +321,16 @@ func (x *AppendResponse) GetNotStored() []*NotStored {
 	return nil
 }
 
-func (x *AppendResponse) GetDropped() []*Dropped {
+func (x *AppendResponse) GetDropped() []*Count {
 	if x != nil {
 		return x.Dropped
+	}
+	return nil
+}
+
+func (x *AppendResponse) GetRejected() []*Count {
+	if x != nil {
+		return x.Rejected
 	}
 	return nil
 }
@@ -397,15 +356,14 @@ func (x *AppendResponse) GetDroppedMessage() string {
 	return ""
 }
 
-// NotStored lists the items of one entry that have the same outcome for the same reason.
+// NotStored lists the items of one entry that were rejected, shed or dropped for the same reason.
 type NotStored struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Outcome NotStored_Outcome      `protobuf:"varint,1,opt,name=outcome,proto3,enum=varve.ingester.v1.NotStored_Outcome" json:"outcome,omitempty"`
-	Entry   uint32                 `protobuf:"varint,2,opt,name=entry,proto3" json:"entry,omitempty"`
-	Reason  string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason. Empty for SHED.
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Entry  uint32                 `protobuf:"varint,1,opt,name=entry,proto3" json:"entry,omitempty"`
+	Reason string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason. Empty for samples that were shed, and should be retried.
 	// Indexes of the items within the entry, counting floats, then histograms, then exemplars, each stably sorted by
 	// timestamp.
-	Positions     []uint32 `protobuf:"varint,4,rep,packed,name=positions,proto3" json:"positions,omitempty"`
+	Positions     []uint32 `protobuf:"varint,3,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -440,13 +398,6 @@ func (*NotStored) Descriptor() ([]byte, []int) {
 	return file_ingester_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *NotStored) GetOutcome() NotStored_Outcome {
-	if x != nil {
-		return x.Outcome
-	}
-	return NotStored_REJECTED
-}
-
 func (x *NotStored) GetEntry() uint32 {
 	if x != nil {
 		return x.Entry
@@ -468,8 +419,8 @@ func (x *NotStored) GetPositions() []uint32 {
 	return nil
 }
 
-// Dropped counts the exemplars or the metadata that were discarded for one reason. Neither fails the request.
-type Dropped struct {
+// Count is the number of items that were discarded for one reason.
+type Count struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"` // A series.Reason.
 	Count         uint64                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
@@ -477,20 +428,20 @@ type Dropped struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Dropped) Reset() {
-	*x = Dropped{}
+func (x *Count) Reset() {
+	*x = Count{}
 	mi := &file_ingester_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Dropped) String() string {
+func (x *Count) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Dropped) ProtoMessage() {}
+func (*Count) ProtoMessage() {}
 
-func (x *Dropped) ProtoReflect() protoreflect.Message {
+func (x *Count) ProtoReflect() protoreflect.Message {
 	mi := &file_ingester_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -502,19 +453,19 @@ func (x *Dropped) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Dropped.ProtoReflect.Descriptor instead.
-func (*Dropped) Descriptor() ([]byte, []int) {
+// Deprecated: Use Count.ProtoReflect.Descriptor instead.
+func (*Count) Descriptor() ([]byte, []int) {
 	return file_ingester_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *Dropped) GetReason() string {
+func (x *Count) GetReason() string {
 	if x != nil {
 		return x.Reason
 	}
 	return ""
 }
 
-func (x *Dropped) GetCount() uint64 {
+func (x *Count) GetCount() uint64 {
 	if x != nil {
 		return x.Count
 	}
@@ -545,7 +496,7 @@ const file_ingester_proto_rawDesc = "" +
 	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
 	"\x04unit\x18\x03 \x01(\tR\x04unit\x12\x12\n" +
-	"\x04help\x18\x04 \x01(\tR\x04help\"\x96\x03\n" +
+	"\x04help\x18\x04 \x01(\tR\x04help\"\xca\x03\n" +
 	"\x0eAppendResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x06R\x05epoch\x12\x12\n" +
 	"\x04refs\x18\x02 \x03(\x04R\x04refs\x12\x18\n" +
@@ -556,22 +507,18 @@ const file_ingester_proto_rawDesc = "" +
 	"histograms\x12\x1c\n" +
 	"\texemplars\x18\x06 \x01(\x04R\texemplars\x12;\n" +
 	"\n" +
-	"not_stored\x18\a \x03(\v2\x1c.varve.ingester.v1.NotStoredR\tnotStored\x124\n" +
-	"\adropped\x18\b \x03(\v2\x1a.varve.ingester.v1.DroppedR\adropped\x12)\n" +
+	"not_stored\x18\a \x03(\v2\x1c.varve.ingester.v1.NotStoredR\tnotStored\x122\n" +
+	"\adropped\x18\b \x03(\v2\x18.varve.ingester.v1.CountR\adropped\x124\n" +
+	"\brejected\x18\f \x03(\v2\x18.varve.ingester.v1.CountR\brejected\x12)\n" +
 	"\x10rejected_message\x18\t \x01(\tR\x0frejectedMessage\x12!\n" +
 	"\fshed_message\x18\n" +
 	" \x01(\tR\vshedMessage\x12'\n" +
-	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessage\"\xc7\x01\n" +
-	"\tNotStored\x12>\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2$.varve.ingester.v1.NotStored.OutcomeR\aoutcome\x12\x14\n" +
-	"\x05entry\x18\x02 \x01(\rR\x05entry\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1c\n" +
-	"\tpositions\x18\x04 \x03(\rR\tpositions\".\n" +
-	"\aOutcome\x12\f\n" +
-	"\bREJECTED\x10\x00\x12\b\n" +
-	"\x04SHED\x10\x01\x12\v\n" +
-	"\aDROPPED\x10\x02\"7\n" +
-	"\aDropped\x12\x16\n" +
+	"\x0fdropped_message\x18\v \x01(\tR\x0edroppedMessage\"W\n" +
+	"\tNotStored\x12\x14\n" +
+	"\x05entry\x18\x01 \x01(\rR\x05entry\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x1c\n" +
+	"\tpositions\x18\x03 \x03(\rR\tpositions\"5\n" +
+	"\x05Count\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count2Y\n" +
 	"\bIngester\x12M\n" +
@@ -589,23 +536,21 @@ func file_ingester_proto_rawDescGZIP() []byte {
 	return file_ingester_proto_rawDescData
 }
 
-var file_ingester_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_ingester_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_ingester_proto_goTypes = []any{
-	(NotStored_Outcome)(0), // 0: varve.ingester.v1.NotStored.Outcome
-	(*AppendRequest)(nil),  // 1: varve.ingester.v1.AppendRequest
-	(*MetricMetadata)(nil), // 2: varve.ingester.v1.MetricMetadata
-	(*AppendResponse)(nil), // 3: varve.ingester.v1.AppendResponse
-	(*NotStored)(nil),      // 4: varve.ingester.v1.NotStored
-	(*Dropped)(nil),        // 5: varve.ingester.v1.Dropped
+	(*AppendRequest)(nil),  // 0: varve.ingester.v1.AppendRequest
+	(*MetricMetadata)(nil), // 1: varve.ingester.v1.MetricMetadata
+	(*AppendResponse)(nil), // 2: varve.ingester.v1.AppendResponse
+	(*NotStored)(nil),      // 3: varve.ingester.v1.NotStored
+	(*Count)(nil),          // 4: varve.ingester.v1.Count
 }
 var file_ingester_proto_depIdxs = []int32{
-	2, // 0: varve.ingester.v1.AppendRequest.metadata:type_name -> varve.ingester.v1.MetricMetadata
-	4, // 1: varve.ingester.v1.AppendResponse.not_stored:type_name -> varve.ingester.v1.NotStored
-	5, // 2: varve.ingester.v1.AppendResponse.dropped:type_name -> varve.ingester.v1.Dropped
-	0, // 3: varve.ingester.v1.NotStored.outcome:type_name -> varve.ingester.v1.NotStored.Outcome
-	1, // 4: varve.ingester.v1.Ingester.Append:input_type -> varve.ingester.v1.AppendRequest
-	3, // 5: varve.ingester.v1.Ingester.Append:output_type -> varve.ingester.v1.AppendResponse
+	1, // 0: varve.ingester.v1.AppendRequest.metadata:type_name -> varve.ingester.v1.MetricMetadata
+	3, // 1: varve.ingester.v1.AppendResponse.not_stored:type_name -> varve.ingester.v1.NotStored
+	4, // 2: varve.ingester.v1.AppendResponse.dropped:type_name -> varve.ingester.v1.Count
+	4, // 3: varve.ingester.v1.AppendResponse.rejected:type_name -> varve.ingester.v1.Count
+	0, // 4: varve.ingester.v1.Ingester.Append:input_type -> varve.ingester.v1.AppendRequest
+	2, // 5: varve.ingester.v1.Ingester.Append:output_type -> varve.ingester.v1.AppendResponse
 	5, // [5:6] is the sub-list for method output_type
 	4, // [4:5] is the sub-list for method input_type
 	4, // [4:4] is the sub-list for extension type_name
@@ -623,14 +568,13 @@ func file_ingester_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_ingester_proto_rawDesc), len(file_ingester_proto_rawDesc)),
-			NumEnums:      1,
+			NumEnums:      0,
 			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_ingester_proto_goTypes,
 		DependencyIndexes: file_ingester_proto_depIdxs,
-		EnumInfos:         file_ingester_proto_enumTypes,
 		MessageInfos:      file_ingester_proto_msgTypes,
 	}.Build()
 	File_ingester_proto = out.File
