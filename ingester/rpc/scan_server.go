@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"fmt"
+	"math"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -26,30 +27,16 @@ const (
 type frameStream = grpc.ServerStreamingServer[storepb.ScanFrame]
 
 func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
-	return s.scan(stream, in, source.IDRange{}, func(sel source.Selection, w *frameWriter) error {
-		summary := toSummary(sel)
-		summary.Inline = sel.Summary().Series <= maxInlineSeries
-		if err := stream.Send(&storepb.ScanFrame{Summary: summary}); err != nil || !summary.Inline {
-			return err
-		}
-		return w.writeAll(sel, source.IDRange{})
-	})
+	return s.scan(stream, in, source.IDRange{}, maxInlineSeries)
 }
 
 func (s *readServer) Read(in *storepb.ReadRequest, stream frameStream) error {
 	ids := source.IDRange{From: fromID(in.GetFrom()), To: fromID(in.GetTo())}
-	return s.scan(stream, in.GetScan(), ids, func(sel source.Selection, w *frameWriter) error {
-		if err := stream.Send(&storepb.ScanFrame{Summary: toSummary(sel)}); err != nil {
-			return err
-		}
-		return w.writeAll(sel, ids)
-	})
+	return s.scan(stream, in.GetScan(), ids, math.MaxInt)
 }
 
-// scan selects series and passes them to send, which returns a gRPC status.
-func (s *readServer) scan(
-	stream frameStream, in *storepb.ScanRequest, within source.IDRange, send func(source.Selection, *frameWriter) error,
-) error {
+// scan sends the summary of a selection, and then its series unless there are more than maxSeries.
+func (s *readServer) scan(stream frameStream, in *storepb.ScanRequest, within source.IDRange, maxSeries int) error {
 	req, err := fromRequest(in)
 	if err != nil {
 		return invalidRequest("scan", in.GetTenant(), err)
@@ -61,9 +48,15 @@ func (s *readServer) scan(
 			return transport.ToStatus(err)
 		}
 		defer sel.Close()
+		summary := toSummary(sel)
+		summary.Inline = sel.Summary().Series <= maxSeries
+		if err := stream.Send(&storepb.ScanFrame{Summary: summary}); err != nil || !summary.Inline {
+			return err
+		}
 		frame := s.getFrame()
 		defer s.putFrame(frame)
-		return send(sel, &frameWriter{ctx: ctx, req: req, stream: stream, frame: frame})
+		w := frameWriter{ctx: ctx, req: req, stream: stream, frame: frame}
+		return w.writeAll(sel, within)
 	})
 }
 
