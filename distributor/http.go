@@ -1,6 +1,7 @@
 package distributor
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -26,15 +27,6 @@ const (
 
 // errUnsupportedMedia is wrapped by errors that map to HTTP 415.
 var errUnsupportedMedia = errors.New("unsupported media type")
-
-// rateLimitError is a rate limit rejection that carries the value for the Retry-After header.
-type rateLimitError struct {
-	wait time.Duration
-	err  error
-}
-
-func (e *rateLimitError) Error() string { return e.err.Error() }
-func (e *rateLimitError) Unwrap() error { return e.err }
 
 func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 	start := d.now()
@@ -83,7 +75,7 @@ func (d *Distributor) handleRemoteWrite(
 
 // admit returns the state of the request's tenant. It fails, before the body is read, if the appender is unavailable or
 // the tenant is rate-limited.
-func (d *Distributor) admit(r *http.Request) (*tenantState, error) {
+func (d *Distributor) admit(w http.ResponseWriter, r *http.Request) (*tenantState, error) {
 	name, err := tenant.FromContext(r.Context())
 	if err != nil {
 		return nil, err
@@ -95,9 +87,9 @@ func (d *Distributor) admit(r *http.Request) (*tenantState, error) {
 	t := d.tenants.get(name, now)
 	if wait := t.limiter.retryAfter(now); wait > 0 {
 		t.usage.rateLimited.Add(1)
-		err := series.Errorf(series.Limited, "tenant %s exceeded the ingestion rate limit of %s, retry in %s",
+		setRetryAfter(w.Header(), wait)
+		return nil, series.Errorf(series.Limited, "tenant %s exceeded the ingestion rate limit of %s, retry in %s",
 			name, t.limiter, wait)
-		return nil, &rateLimitError{wait, err}
 	}
 	return t, nil
 }
@@ -135,7 +127,7 @@ func unsupportedMedia(header, got, want string) error {
 // receive admits a request, reads its compressed body, up to MaxBodyBytes, into req's buffer, and prepares req for the
 // tenant, whose state it returns.
 func (d *Distributor) receive(w http.ResponseWriter, r *http.Request, req *request) (*tenantState, error) {
-	t, err := d.admit(r)
+	t, err := d.admit(w, r)
 	if err != nil {
 		return nil, err
 	}
@@ -238,16 +230,12 @@ func (d *Distributor) errorStatus(h http.Header, r *http.Request, err error) int
 	case errors.Is(err, remotewrite.ErrTooLarge):
 		return http.StatusRequestEntityTooLarge
 	}
-	wait := d.cfg.retryAfter
-	if limited, ok := errors.AsType[*rateLimitError](err); ok {
-		wait = limited.wait
-	}
 	code := series.KindOf(err).HTTPStatus()
 	switch code {
 	case http.StatusTooManyRequests:
-		setRetryAfter(h, wait)
+		setRetryAfter(h, d.cfg.retryAfter)
 	case http.StatusServiceUnavailable:
-		setRetryAfter(h, wait)
+		setRetryAfter(h, d.cfg.retryAfter)
 		// Force a reconnect, which may land on a distributor that can reach more ingesters than this one.
 		h.Set("Connection", "close")
 	case http.StatusInternalServerError:
@@ -256,6 +244,7 @@ func (d *Distributor) errorStatus(h http.Header, r *http.Request, err error) int
 	return code
 }
 
+// setRetryAfter sets the header, unless it already has a more specific value.
 func setRetryAfter(h http.Header, wait time.Duration) {
-	h.Set("Retry-After", strconv.Itoa(int(math.Ceil(wait.Seconds()))))
+	h.Set("Retry-After", cmp.Or(h.Get("Retry-After"), strconv.Itoa(int(math.Ceil(wait.Seconds())))))
 }
