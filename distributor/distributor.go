@@ -80,13 +80,7 @@ func New(
 		logger:    logger,
 	}
 	d.forgetter, _ = app.(Forgetter)
-	d.tenants = tenants{
-		newState:  d.newTenantState,
-		limits:    cfg.Limits,
-		forgetter: d.forgetter,
-		max:       cfg.MaxTenants,
-		byName:    make(map[string]*tenantState),
-	}
+	d.tenants = tenants{d: d, byName: map[string]*tenantState{}}
 	d.metrics = newMetrics(reg, d)
 	return d, nil
 }

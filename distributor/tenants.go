@@ -17,10 +17,7 @@ const tenantIdleTimeout = time.Hour
 // tenants holds the per-tenant state. Dropping a tenant's state is always safe: it only causes cache misses and resets
 // the rate limiter.
 type tenants struct {
-	newState  func(name string) *tenantState
-	limits    tenant.LimitsFunc
-	forgetter Forgetter // Notified of dropped tenants. May be nil.
-	max       int
+	d *Distributor
 
 	mu     sync.RWMutex
 	byName map[string]*tenantState
@@ -52,7 +49,7 @@ func (t *tenants) get(name string, now time.Time) *tenantState {
 
 // isCurrent reports whether s exists and has the tenant's current relabeling rules.
 func (t *tenants) isCurrent(s *tenantState) bool {
-	return s != nil && s.relabeling.Key == t.limits.For(s.name).Relabeling.Key
+	return s != nil && s.relabeling.Key == t.d.cfg.Limits.For(s.name).Relabeling.Key
 }
 
 // add creates the tenant's state, or replaces one that is not current. In-flight requests finish with the old one.
@@ -63,13 +60,13 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 	if t.isCurrent(old) {
 		return old
 	}
-	s := t.newState(name)
+	s := t.d.newTenantState(name)
 	if old != nil {
 		t.drop(old)
 		s.limiter = old.limiter
 		s.usage = old.usage
 		s.tombstones = old.tombstones
-	} else if len(t.byName) >= t.max {
+	} else if len(t.byName) >= t.d.cfg.MaxTenants {
 		byLastWrite := func(a, b *tenantState) int { return cmp.Compare(a.lastWrite.Load(), b.lastWrite.Load()) }
 		t.drop(slices.MinFunc(slices.Collect(maps.Values(t.byName)), byLastWrite))
 	}
@@ -81,9 +78,7 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 func (t *tenants) drop(s *tenantState) {
 	delete(t.byName, s.name)
 	s.cache.close()
-	if t.forgetter != nil {
-		t.forgetter.ForgetTenant(s.name)
-	}
+	t.d.forget(s, nil)
 }
 
 // dropIdle drops the state of idle tenants and returns their number.
