@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/ingester/rpc"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/querier/split"
 )
@@ -28,6 +29,13 @@ type peer struct {
 	owner  *replicate.Owner
 	store  *rpc.ReadClient
 	pieces *split.Client
+}
+
+// writeClient adapts a rpc.WriteClient to replicate.Ingester.
+type writeClient struct{ *rpc.WriteClient }
+
+func (c writeClient) NewCall(tenant string, b *series.Batch, resend []int) replicate.Call {
+	return c.WriteClient.NewCall(tenant, b, resend)
 }
 
 // connect updates c.peers to hold one connection per reachable ingester and per querier that shares queries. Each is
@@ -58,10 +66,9 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 			c.log.Error("failed to create gRPC client", "member", name, "address", ep.address, "err", err)
 			continue
 		}
-		writer := &loggingIngester{client: rpc.NewWriteClient(name, conn), name: name, log: c.log}
 		c.peers[name] = &peer{
 			endpoint: ep, conn: conn,
-			owner:  replicate.NewOwner(name, writer),
+			owner:  replicate.NewOwner(name, writeClient{rpc.NewWriteClient(name, conn)}),
 			store:  rpc.NewReadClient("ingester "+name, conn),
 			pieces: split.NewClient(name, conn),
 		}

@@ -315,6 +315,7 @@ func (s *server) initDistributor() (err error) {
 	var appender distributor.Appender = s.ingester
 	if s.cluster != nil {
 		replicationCfg := replicate.DefaultConfig()
+		replicationCfg.Logger = s.log.With("component", "cluster")
 		replicationCfg.Keys = s.flags.slotKeys()
 		replicationCfg.ReplicationFactor = s.flags.ReplicationFactor
 		replicationCfg.RestartTimeout, replicationCfg.Now = s.flags.Cluster.RestartTimeout, s.flags.now

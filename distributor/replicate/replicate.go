@@ -14,7 +14,9 @@ package replicate
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -61,6 +63,8 @@ type Config struct {
 	RestartTimeout time.Duration
 	// Now returns the current time.
 	Now func() time.Time
+	// Logger receives failures to write to an owner, which would otherwise be visible only to clients, if at all.
+	Logger *slog.Logger
 	// QueueBytes limits an owner's backlog: the sub-batches still being sent to it after their requests returned. While
 	// the backlog is at this limit, the owner is not sent new writes.
 	QueueBytes int64
@@ -80,6 +84,7 @@ func DefaultConfig() Config {
 		timeout:           15 * time.Second,
 		RestartTimeout:    10 * time.Minute,
 		Now:               time.Now,
+		Logger:            slog.New(slog.DiscardHandler),
 		QueueBytes:        128 << 20,
 		MaxSeries:         4 << 20,
 		queueLength:       128,
@@ -99,12 +104,29 @@ type View struct {
 type Owner struct {
 	name         string
 	ingester     Ingester
-	pending      fair.Quota // Number of in-flight sub-batches.
-	backlogBytes fair.Quota // Size of the in-flight sub-batches whose requests have returned.
+	pending      fair.Quota   // Number of in-flight sub-batches.
+	backlogBytes fair.Quota   // Size of the in-flight sub-batches whose requests have returned.
+	lastLogged   atomic.Int64 // Time of the last logged failure (Unix ms); 0 while healthy.
 }
 
 // NewOwner returns an Owner for the named ingester. If ingester is nil, all writes to the owner fail.
 func NewOwner(name string, ingester Ingester) *Owner { return &Owner{name: name, ingester: ingester} }
+
+const failureLogInterval = time.Minute
+
+// logResult logs at most one failure per failureLogInterval, and the first success after a failure.
+func (o *Owner) logResult(log *slog.Logger, err error, now time.Time) {
+	lastLogged := o.lastLogged.Load()
+	switch {
+	case err == nil || series.KindOf(err) == series.Invalid: // A validation error is not the ingester's fault.
+		if lastLogged != 0 && o.lastLogged.CompareAndSwap(lastLogged, 0) {
+			log.Info("ingester is accepting writes again", "member", o.name)
+		}
+	case now.Sub(time.UnixMilli(lastLogged)) < failureLogInterval:
+	case o.lastLogged.CompareAndSwap(lastLogged, now.UnixMilli()):
+		log.Warn("failed to write to ingester", "member", o.name, "err", err)
+	}
+}
 
 // Replicator is the distributor.Appender used in a cluster. It is safe for concurrent use.
 type Replicator struct {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
@@ -96,6 +97,7 @@ func (req *request) send(sb *subBatch, entries []int) {
 		defer cancel()
 		sb.waitForPredecessors(ctx)
 		err := call.Do(ctx)
+		sb.owner.logResult(r.cfg.Logger, err, time.Now())
 		if err == nil {
 			table.updateRefs(call, sb)
 		} else {

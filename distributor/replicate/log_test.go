@@ -1,4 +1,4 @@
-package cluster
+package replicate
 
 import (
 	"bytes"
@@ -15,23 +15,24 @@ import (
 
 func TestWriteFailureLogRateLimit(t *testing.T) {
 	t.Parallel()
+	noon := time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 	var log bytes.Buffer
-	w := &loggingIngester{name: "ingester-0", log: slog.New(slog.NewTextHandler(&log, nil))}
+	owner, logger := NewOwner("ingester-0", nil), slog.New(slog.NewTextHandler(&log, nil))
 	writeErr := errors.New("certificate required")
 	lines := func() int { return strings.Count(log.String(), "\n") }
-	w.observe(nil, noon)
-	w.observe(series.Errorf(series.Invalid, "invalid request"), noon)
+	owner.logResult(logger, nil, noon)
+	owner.logResult(logger, series.Errorf(series.Invalid, "invalid request"), noon)
 	require.Zero(t, lines())
-	w.observe(writeErr, noon)
-	w.observe(writeErr, noon.Add(59*time.Second))
+	owner.logResult(logger, writeErr, noon)
+	owner.logResult(logger, writeErr, noon.Add(59*time.Second))
 	require.Equal(t, 1, lines())
 	require.Contains(t, log.String(), `member=ingester-0 err="certificate required"`)
-	w.observe(writeErr, noon.Add(time.Minute))
+	owner.logResult(logger, writeErr, noon.Add(time.Minute))
 	require.Equal(t, 2, lines())
-	w.observe(nil, noon.Add(61*time.Second))
-	w.observe(nil, noon.Add(62*time.Second))
+	owner.logResult(logger, nil, noon.Add(61*time.Second))
+	owner.logResult(logger, nil, noon.Add(62*time.Second))
 	require.Equal(t, 3, lines())
 	require.Contains(t, log.String(), "accepting writes again")
-	w.observe(writeErr, noon.Add(63*time.Second))
+	owner.logResult(logger, writeErr, noon.Add(63*time.Second))
 	require.Equal(t, 4, lines())
 }
