@@ -16,26 +16,6 @@ var ErrTooLarge = errors.New("request too large")
 // framedMagic starts the snappy framing format, which remote write does not use.
 var framedMagic = []byte("\xff\x06\x00\x00sNaPpY")
 
-// decodedLen returns the decompressed size that the header of a snappy block declares.
-func decodedLen(body []byte, maxDecoded int) (int, error) {
-	if len(body) == 0 {
-		return 0, decompressError(body, "empty body")
-	}
-	if bytes.HasPrefix(body, framedMagic) {
-		return 0, decompressError(body, "got snappy framing format, remote write requires the block format")
-	}
-	n, err := snappy.DecodedLen(body)
-	switch {
-	case err != nil:
-		return 0, decompressError(body, "invalid snappy header: %w", err)
-	case n > maxExpansion(len(body)):
-		return 0, decompressError(body, "body is too short for its declared size of %d bytes", n)
-	case n > maxDecoded:
-		return 0, decompressError(body, "declared size %d exceeds the limit of %d: %w", n, maxDecoded, ErrTooLarge)
-	}
-	return n, nil
-}
-
 // maxExpansion returns the largest possible decompressed size of n bytes. The densest snappy element encodes a 64-byte
 // copy in 3 bytes.
 func maxExpansion(n int) int { return n/3*64 + 64 }
@@ -44,9 +24,18 @@ func maxExpansion(n int) int { return n/3*64 + 64 }
 // size to reserve, which may refuse it. Other errors are of kind Invalid, and wrap ErrTooLarge if the size exceeds
 // maxDecoded.
 func Decompress(dst, body []byte, maxDecoded int, reserve func(bytes int) error) ([]byte, error) {
-	n, err := decodedLen(body, maxDecoded)
-	if err != nil {
-		return nil, err
+	n, err := snappy.DecodedLen(body)
+	switch {
+	case len(body) == 0:
+		return nil, decompressError(body, "empty body")
+	case bytes.HasPrefix(body, framedMagic):
+		return nil, decompressError(body, "got snappy framing format, remote write requires the block format")
+	case err != nil:
+		return nil, decompressError(body, "invalid snappy header: %w", err)
+	case n > maxExpansion(len(body)):
+		return nil, decompressError(body, "body is too short for its declared size of %d bytes", n)
+	case n > maxDecoded:
+		return nil, decompressError(body, "declared size %d exceeds the limit of %d: %w", n, maxDecoded, ErrTooLarge)
 	}
 	if err := reserve(n); err != nil {
 		return nil, err
