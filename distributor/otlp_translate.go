@@ -221,7 +221,7 @@ func bytesOf(s string) []byte { return unsafe.Slice(unsafe.StringData(s), len(s)
 func (req *request) rewind() {
 	req.unmarkForwarded()
 	req.resetBatch()
-	req.batch.LabelsOf = req.labelsFunc
+	req.batch.LabelsOf = req.labelsOf
 	req.arena = req.arena[:0]
 	req.local = series.AppendResult{}
 }

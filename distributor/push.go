@@ -25,15 +25,14 @@ type request struct {
 	cursor     remotewrite.Cursor
 	validator  labelValidator
 	batch      series.Batch
-	labelsFunc func(i int) series.LabelBytes // The labelsOf method value, allocated once.
-	entries    []*cacheEntry                 // INVARIANT: Parallel to batch.Entries.
-	prev       *cacheEntry                   // Label cache entry of the previous series.
-	prediction *cacheEntry                   // Predicted label cache entry of the current series.
-	symbols    *symbolCache                  // Only used for remote write 2.0.
-	forwarded  []*family                     // Families whose metadata is in batch.
-	outOfRange []series.Sample               // Readings of the current series that are yet to be diverted.
-	arena      []byte                        // Backs the labels of exemplars.
-	scratch    []byte                        // Backs temporary labels, such as the result of labelsOf.
+	entries    []*cacheEntry   // INVARIANT: Parallel to batch.Entries.
+	prev       *cacheEntry     // Label cache entry of the previous series.
+	prediction *cacheEntry     // Predicted label cache entry of the current series.
+	symbols    *symbolCache    // Only used for remote write 2.0.
+	forwarded  []*family       // Families whose metadata is in batch.
+	outOfRange []series.Sample // Readings of the current series that are yet to be diverted.
+	arena      []byte          // Backs the labels of exemplars.
+	scratch    []byte          // Backs temporary labels, such as the result of labelsOf.
 
 	now       int64 // Start of the request, in Unix milliseconds.
 	maxTime   int64 // Highest valid sample timestamp.
@@ -67,9 +66,8 @@ func (d *Distributor) getRequest() *request {
 			maxName:   d.cfg.MaxLabelNameLength,
 			maxValue:  d.cfg.MaxLabelValueLength,
 		}}
-		req.labelsFunc = req.labelsOf
 	}
-	req.batch.LabelsOf = req.labelsFunc
+	req.batch.LabelsOf = req.labelsOf
 	req.privilege = privilegeClient
 	now := d.now()
 	req.now = now.UnixMilli()

@@ -39,9 +39,8 @@ type labelPair struct{ name, value []byte }
 
 func compareNames(a, b labelPair) int { return bytes.Compare(a.name, b.name) }
 
-// validate returns raw in canonical form: sorted by name and without empty values. The result is raw itself if it is
-// already canonical, and otherwise valid until the next call. It returns a validationError for an invalid label set,
-// and an error for malformed protobuf.
+// validate returns raw in canonical form: sorted by name and without empty values. The result is valid until the next
+// call. It returns a validationError for an invalid label set, and an error for malformed protobuf.
 func (lv *labelValidator) validate(raw []byte) (series.LabelBytes, *validationError, error) {
 	v, err := lv.parse(raw)
 	if err != nil {
@@ -54,9 +53,6 @@ func (lv *labelValidator) validate(raw []byte) (series.LabelBytes, *validationEr
 	if v != nil {
 		v.message = fmt.Sprintf("series %s: %s", canonical, v.message)
 		return nil, v, nil
-	}
-	if bytes.Equal(canonical, raw) {
-		return raw, nil, nil
 	}
 	return canonical, nil, nil
 }
