@@ -118,8 +118,8 @@ func (e *Encoder) appendLabels(dst []byte, labels series.LabelBytes, cache *[]sy
 			prev[n] = symbolPair{label, intern(e, name), intern(e, value)}
 		}
 		labels = labels[len(prev[n].label):]
-		e.packed = appendUvarint(e.packed, prev[n].name)
-		e.packed = appendUvarint(e.packed, prev[n].value)
+		e.packed = binary.AppendUvarint(e.packed, uint64(prev[n].name))
+		e.packed = binary.AppendUvarint(e.packed, uint64(prev[n].value))
 	}
 	*cache = prev[:n]
 	if len(e.packed) == 0 {
@@ -271,14 +271,6 @@ func appendMessage(dst []byte, number int, m marshaler) []byte {
 func appendHeader(dst []byte, number, size int) []byte {
 	dst = append(dst, byte(number<<3|2))
 	return binary.AppendUvarint(dst, uint64(size))
-}
-
-// appendUvarint is binary.AppendUvarint, inlined for the one-byte case.
-func appendUvarint(dst []byte, v uint32) []byte {
-	if v < 0x80 {
-		return append(dst, byte(v))
-	}
-	return binary.AppendUvarint(dst, uint64(v))
 }
 
 func appendDouble(dst []byte, number int, v float64) []byte {
