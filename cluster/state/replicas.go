@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"time"
@@ -109,10 +110,7 @@ func findReplicas(
 // slot ownership. As a side effect, ingesters in after that are not serving inherit their reported slots from before,
 // so that slots dropped during a restart are noticed when they return.
 func completeSince(before, after []Replica, prevSince, movedAt, now time.Time) time.Time {
-	since := prevSince
-	if prevSince.IsZero() {
-		since = now
-	}
+	since := cmp.Or(prevSince, now)
 	byName := map[string]*Replica{}
 	for i := range after {
 		byName[after[i].Name] = &after[i]
@@ -183,13 +181,10 @@ func mayBePartitioned(replicas []Replica, rf int) bool {
 }
 
 func partitionedSince(replicas []Replica, rf int, prev, now time.Time) time.Time {
-	switch {
-	case !mayBePartitioned(replicas, rf):
+	if !mayBePartitioned(replicas, rf) {
 		return time.Time{}
-	case prev.IsZero():
-		return now
 	}
-	return prev
+	return cmp.Or(prev, now)
 }
 
 // assumeAllSlots marks unreachable and suspect replicas as holding every slot, because they may have taken over any

@@ -7,6 +7,7 @@
 package state
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -92,9 +93,7 @@ func Next(prev *State, cfg Config, in Input) *State {
 		ClockErr:       checkClock(in.ClockLag, cfg.CreationGracePeriod),
 	}
 	if err := CheckBucket(in.Gossip, entries, cfg.NodeName, cfg.ClusterID); err != nil && !in.RegistryReadAt.IsZero() {
-		if s.mismatchSince = prev.mismatchSince; s.mismatchSince.IsZero() {
-			s.mismatchSince = in.Now
-		}
+		s.mismatchSince = cmp.Or(prev.mismatchSince, in.Now)
 		// Confirm with a later read, because the peers may have registered since the last one.
 		if in.RegistryReadAt.After(s.mismatchSince) {
 			s.BucketErr = err
