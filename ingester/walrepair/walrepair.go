@@ -90,8 +90,7 @@ type Report struct {
 }
 
 // Repair scans and repairs the WAL, its latest checkpoint and the out-of-order log (WBL) in the TSDB directory dir. The
-// eight most recent corrupt segments are preserved in <dir>/corrupt-segments. Intact files are not modified. logger may
-// be nil.
+// eight most recent corrupt segments are preserved in <dir>/corrupt-segments. Intact files are not modified.
 //
 // If there are faults and beforeRepair is not nil, it is called before any segment is modified. An error from it aborts
 // the repair.
@@ -99,9 +98,6 @@ type Report struct {
 // No TSDB may have dir open. Repair is safe to rerun after cancellation or a crash. It returns a series.Unavailable
 // error for I/O failures and a series.Corrupt error if the directory cannot be repaired.
 func Repair(ctx context.Context, dir string, logger *slog.Logger, beforeRepair func(Report) error) (Report, error) {
-	if logger == nil {
-		logger = slog.New(slog.DiscardHandler)
-	}
 	r := &repair{ctx: ctx, quarantine: quarantine{dir: filepath.Join(dir, "corrupt-segments")}}
 	defer r.log(logger) // Log on failure as well: the next run will not see faults already repaired.
 	wal, err := r.scanWAL(filepath.Join(dir, "wal"))

@@ -261,11 +261,11 @@ func frameAt(t *testing.T, path string, off int) (int, int) {
 // mustRepair repairs dir and checks that a second repair finds nothing left to do.
 func mustRepair(t *testing.T, dir string) Report {
 	t.Helper()
-	rep, err := Repair(t.Context(), dir, nil, nil)
+	rep, err := Repair(t.Context(), dir, slog.New(slog.DiscardHandler), nil)
 	if err != nil {
 		t.Fatalf("repair: %v", err)
 	}
-	second, err := Repair(t.Context(), dir, nil, nil)
+	second, err := Repair(t.Context(), dir, slog.New(slog.DiscardHandler), nil)
 	if err != nil || len(second.Faults) != 0 {
 		t.Fatalf("second repair found %+v, %v; want no faults", second.Faults, err)
 	}
@@ -875,7 +875,7 @@ func TestRepairSegmentGapTooLarge(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	_, err := Repair(t.Context(), dir, nil, nil)
+	_, err := Repair(t.Context(), dir, slog.New(slog.DiscardHandler), nil)
 	if series.KindOf(err) != series.Corrupt || !strings.Contains(err.Error(), "99999999") {
 		t.Fatalf("repair: %v (%s); want a corrupt error that names the segment", err, series.KindOf(err))
 	}
@@ -928,7 +928,7 @@ func TestBeforeRepairCallback(t *testing.T) {
 		}
 	}
 	mustRepair(t, base)
-	_, err := Repair(t.Context(), base, nil, func(Report) error { return errDiskFull })
+	_, err := Repair(t.Context(), base, slog.New(slog.DiscardHandler), func(Report) error { return errDiskFull })
 	if err != nil {
 		t.Fatalf("repair intact WAL: %v", err)
 	}
@@ -939,7 +939,7 @@ func TestRepairCanceled(t *testing.T) {
 	base, _ := writeTSDB(t, compression.Snappy)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := Repair(ctx, base, nil, nil); err == nil {
+	if _, err := Repair(ctx, base, slog.New(slog.DiscardHandler), nil); err == nil {
 		t.Fatal("repair with a canceled context succeeded")
 	}
 }
@@ -1066,7 +1066,7 @@ func FuzzRepair(f *testing.F) {
 			t.Fatal(err)
 		}
 		corrupted := flipBytes(t, filepath.Join(dir, "wal"), flips)
-		if _, err := Repair(t.Context(), dir, nil, nil); err != nil {
+		if _, err := Repair(t.Context(), dir, slog.New(slog.DiscardHandler), nil); err != nil {
 			t.Fatal(err)
 		}
 		got := allRecords(t, filepath.Join(dir, "wal"))
@@ -1082,7 +1082,7 @@ func FuzzRepair(f *testing.F) {
 				k++
 			}
 		}
-		second, err := Repair(t.Context(), dir, nil, nil)
+		second, err := Repair(t.Context(), dir, slog.New(slog.DiscardHandler), nil)
 		if err != nil || len(second.Faults) > 0 {
 			t.Fatalf("second repair: %+v, %v", second.Faults, err)
 		}
