@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // Options holds the dependencies of a Compactor.
@@ -121,10 +122,7 @@ func (c *Compactor) Run(ctx context.Context) error {
 		if more := c.RunOnce(ctx); more {
 			continue
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(c.cfg.Interval + rand.N(c.cfg.Interval/10+1)):
-		}
+		_ = loop.Sleep(ctx, c.cfg.Interval+rand.N(c.cfg.Interval/10+1))
 	}
 	return nil
 }

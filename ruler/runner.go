@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -149,10 +150,7 @@ func (r *runner) run(ctx context.Context) {
 			r.evaluate(d.ctx, d, rules.Steps{Start: last, End: last, Interval: interval})
 			continue
 		}
-		select {
-		case <-d.ctx.Done():
-		case <-time.After(time.Duration(interval-(now-delay)%interval) * time.Millisecond):
-		}
+		_ = loop.Sleep(d.ctx, time.Duration(interval-(now-delay)%interval)*time.Millisecond)
 	}
 	r.save(context.WithoutCancel(ctx), true)
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -133,7 +134,7 @@ func (l *load) run(ctx context.Context) {
 		case l.to:
 			return
 		case now:
-			sleep(ctx, liveInterval)
+			_ = loop.Sleep(ctx, liveInterval)
 		}
 	}
 }
@@ -202,13 +203,6 @@ func (s *sender) sendMetadata() {
 			s.enc.Metadata(m)
 		}
 		s.send()
-	}
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
 	}
 }
 
