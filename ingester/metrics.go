@@ -101,13 +101,12 @@ func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) {
 }
 
 func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
-	var open, pending, failed int
+	var open, failed int
 	var numSeries uint64
 	s.ing.forEachOpen(func(h *tenantHead) {
 		open++
 		ch <- prometheus.MustNewConstMetric(descTenantSeries, prometheus.GaugeValue, h.limiter.ownedSeries(), h.name)
 		numSeries += h.db.Head().NumSeries()
-		pending += len(h.shipper.pendingUploads(h.db))
 	})
 	tenants := s.ing.sortedTenants()
 	for _, t := range tenants {
@@ -121,7 +120,7 @@ func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge(descTenants, float64(open), "open")
 	gauge(descTenants, float64(len(tenants)-open), "closed")
 	gauge(descSeries, float64(numSeries))
-	gauge(descPending, float64(pending))
+	gauge(descPending, float64(s.ing.PendingUploads()))
 	gauge(descFailed, float64(failed))
 	gauge(descDiskFull, boolToFloat(s.ing.diskErr.Load() != nil))
 	gauge(descMemoryFull, boolToFloat(s.ing.memFull.Load()))
