@@ -199,18 +199,13 @@ func appendQuotedOrBare(dst, name []byte, limit int) []byte {
 }
 
 func appendQuoted(dst, s []byte, limit int) []byte {
-	truncated := false
-	if len(s) > limit {
-		for limit > 0 && !utf8.RuneStart(s[limit]) {
-			limit--
-		}
-		s, truncated = s[:limit], true
+	if len(s) <= limit {
+		return strconv.AppendQuote(dst, string(s))
 	}
-	dst = strconv.AppendQuote(dst, string(s))
-	if truncated {
-		dst = append(dst, "..."...)
+	for limit > 0 && !utf8.RuneStart(s[limit]) {
+		limit--
 	}
-	return dst
+	return append(strconv.AppendQuote(dst, string(s[:limit])), "..."...)
 }
 
 // readField reads one length-delimited protobuf field with the given one-byte tag.
