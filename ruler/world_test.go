@@ -369,7 +369,7 @@ func (m *member) view() map[string]*member {
 }
 
 func (m *member) rank(key string) (rank, n int) {
-	return slots.NewRendezvous(slices.Collect(maps.Keys(m.view()))...).Rank(key, m.name)
+	return slots.Rendezvous(slices.Collect(maps.Keys(m.view()))).Rank(key, m.name)
 }
 
 func (m *member) peers(_ context.Context, tenant string) (responses [][]byte, errs error) {
