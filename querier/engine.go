@@ -70,10 +70,11 @@ func (e engine) newQuery(
 	if opts != nil && opts.UseStartTimestamps() != nil {
 		result.startTimestamps = *opts.UseStartTimestamps()
 	}
+	result.canceled, result.cancel = context.WithCancel(context.Background())
 	return result, nil
 }
 
-// query implements promql.Query. Cancel has no effect, because all callers cancel the context of Exec instead.
+// query implements promql.Query.
 type query struct {
 	promql.Query    // never executed; it supplies the statement and holds the statistics
 	e               engine
@@ -85,7 +86,12 @@ type query struct {
 	splitReason     string       // why the query is split or not; empty outside a cluster
 	// run, if set, replaces exec.Execution.Run, in order to evaluate or to merge the shards of a split query.
 	run func(context.Context, *exec.Execution, *plan.Node) promql.Result
+
+	canceled context.Context
+	cancel   context.CancelFunc
 }
+
+func (q *query) Cancel() { q.cancel() }
 
 func (q *query) Exec(ctx context.Context) *promql.Result {
 	if e := requestOptions(ctx).explanation; e != nil {
@@ -99,6 +105,7 @@ func (q *query) Exec(ctx context.Context) *promql.Result {
 func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
 	ctx, cancel := context.WithTimeout(ctx, q.e.cfg.Timeout)
 	defer cancel()
+	defer context.AfterFunc(q.canceled, cancel)()
 	defer q.recordStats(ctx)()
 
 	if memory := budget.FromContext(ctx); subqueryBytes(q.Statement().(*parser.EvalStmt)) > memory.Limit() {

@@ -127,7 +127,9 @@ func (e *Engine) NewRangeQuery(
 	}
 	r := steps.NewRange(start, end, step)
 	k.scope, k.phase = scope, (r.Start%r.Step+r.Step)%r.Step
-	return &query{Query: whole, engine: e, data: data, opts: opts, key: k, steps: r, reach: reach, end: end}, nil
+	q := &query{Query: whole, engine: e, data: data, opts: opts, key: k, steps: r, reach: reach, end: end}
+	q.canceled, q.cancel = context.WithCancel(context.Background())
+	return q, nil
 }
 
 // analyze parses the query again, because the engine has already replaced functions such as start() in its copy.

@@ -36,6 +36,9 @@ type query struct {
 	reach        steps.Reach
 	end          time.Time // may be after the last step
 
+	canceled context.Context
+	cancel   context.CancelFunc
+
 	now     int64          // Unix ms
 	queries []promql.Query // own the memory of pieces
 	pieces  []piece        // evaluated
@@ -48,6 +51,8 @@ type piece struct {
 	matrix promql.Matrix
 }
 
+func (q *query) Cancel() { q.cancel() }
+
 func (q *query) Close() {
 	for _, p := range q.queries {
 		p.Close()
@@ -56,6 +61,9 @@ func (q *query) Close() {
 }
 
 func (q *query) Exec(ctx context.Context) *promql.Result {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(q.canceled, cancel)()
 
 	q.now = q.engine.opts.Now().UnixMilli()
 	settled, current, bypass := q.currentVersions(ctx)
