@@ -68,6 +68,10 @@ function ReportView({ report }: { report: Report }) {
   );
 }
 
+/** Marks up the dates in a text, so that lines do not break at their hyphens. */
+const withDates = (text: string) =>
+  text.split(/(\d{4}-\d\d-\d\d)/).map((part, i) => (i % 2 ? <time>{part}</time> : part));
+
 function Findings({ report }: { report: Report }) {
   if (!report.findings.length) return null;
   return (
@@ -78,7 +82,7 @@ function Findings({ report }: { report: Report }) {
           <div class="value">
             {labels ? <a href={targetsOf(report)[Object.keys(labels)[0]](labels)}>{answer}</a> : answer}
           </div>
-          <div>{detail}</div>
+          <div>{withDates(detail)}</div>
         </div>
       ))}
     </div>

@@ -25,6 +25,10 @@ interface Suspects {
   notes: string[];
 }
 
+const RANKING =
+  "By fault episodes, then by each further column. GPUs that fail together count once. " +
+  "Episodes and slow time are widened to whole clock hours. This is a record, not a prediction.";
+
 export function SuspectsPage() {
   const now = useNow(5 * MINUTE);
   const load = useLoad(
@@ -47,10 +51,7 @@ export function SuspectsPage() {
             {suspects.notes.map((note) => (
               <Notice>{note}</Notice>
             ))}
-            <Card
-              title="Ranking"
-              note="By fault episodes, then by each further column. GPUs that fail together count once. This is a record, not a prediction."
-            >
+            <Card title="Ranking" note={RANKING}>
               <Table
                 id="suspects"
                 columns={columnsOf(suspects)}
