@@ -152,7 +152,7 @@ func TestLookupsUnderChurn(t *testing.T) {
 		{name: "pod", selector: `gpu{node="n7",team!="1"}`, end: 2 * day, share: 3},
 		{name: "pod", selector: "host", end: 2 * day, limit: 5, share: 3},
 		{name: "__name__", selector: `{node="n35"}`, end: 2 * day, share: 10},
-		{name: "", selector: "gpu", end: 2 * day, share: 10},
+		{name: "", selector: "gpu", end: 2 * day, share: 5}, // Less if the small block happens to finish first.
 		{name: "", selector: `{node="n35"}`, end: 2 * day, share: 3},
 	} {
 		t.Run(fmt.Sprint("labels ", tc), func(t *testing.T) {
