@@ -248,7 +248,8 @@ func TestCommands(t *testing.T) {
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},
 		"rules": {
-			[]string{"rules", "--gpus=400", "--evaluations=1", "--interval=2s", store("varve")}, []string{"varve | 400"},
+			[]string{"rules", "--gpus=400", "--duration=4s", "--interval=2s", store("varve")},
+			[]string{"varve | 400 | true", "varve | 400 | false"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

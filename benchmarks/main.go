@@ -20,7 +20,7 @@ type commands struct {
 	Corpus  corpusCommand  `cmd:"" help:"Measure the queries of typical dashboards and rules, from an hour to a year."`
 	Size    sizeCommand    `cmd:"" help:"Measure the stored bytes per sample on real data."`
 	Compact compactCommand `cmd:"" help:"Measure the compaction of a day."`
-	Rules   rulesCommand   `cmd:"" help:"Measure the CPU time of the GPU model and its alerts."`
+	Rules   rulesCommand   `cmd:"" help:"Measure the CPU time and memory of the GPU model and its alerts."`
 }
 
 func main() {
