@@ -2,7 +2,6 @@ package gpu
 
 import (
 	"cmp"
-	"maps"
 	"math"
 	"slices"
 	"time"
@@ -58,11 +57,13 @@ type failure struct {
 type bulletin struct {
 	suspect, working map[job]bool
 	failures         map[job][]failure
-	idlePower        map[string]map[int]float64 // By model and shard.
+	idlePower        map[modelShard]float64
 }
 
+type modelShard struct{ model, shard string }
+
 func newBulletin() *bulletin {
-	return &bulletin{map[job]bool{}, map[job]bool{}, map[job][]failure{}, map[string]map[int]float64{}}
+	return &bulletin{map[job]bool{}, map[job]bool{}, map[job][]failure{}, map[modelShard]float64{}}
 }
 
 // add notes an activity. f describes the GPU and holds the value.
@@ -80,19 +81,12 @@ func (b *bulletin) add(j job, activity string, f failure) {
 	}
 }
 
-func (b *bulletin) setIdlePower(model string, shard int, watts float64) {
-	if b.idlePower[model] == nil {
-		b.idlePower[model] = map[int]float64{}
-	}
-	b.idlePower[model][shard] = watts
-}
-
 // read adds a recorded sample of metricActivity or metricIdlePower.
 func (b *bulletin) read(metric string, get func(label string) string, v float64) {
 	if metric == metricActivity {
 		b.add(job{get("cluster"), workloadOf(get)}, get("activity"), failure{millis(v), get("node"), get("uuid")})
 	} else if shard := get("shard"); shard != "" {
-		b.setIdlePower(get("model"), shardOf(shard), v)
+		b.idlePower[modelShard{get("model"), shard}] = v
 	}
 }
 
@@ -144,14 +138,18 @@ func (d *device) restoreTask(get func(label string) string, v float64, step int6
 type classifier struct {
 	out            *output
 	previous, next *bulletin
-	maxSpinPower   map[string]float64           // By model, if it is known.
-	emptyPower     map[string]map[int][]float64 // By model and shard.
+	maxSpinPower   map[string]float64 // By model, if it is known.
+	emptyPower     map[modelShard][]float64
 }
 
 func newClassifier(out *output, previous *bulletin) *classifier {
-	c := &classifier{out, previous, newBulletin(), map[string]float64{}, map[string]map[int][]float64{}}
-	for model, byShard := range previous.idlePower {
-		c.maxSpinPower[model] = maxSpinPowerRatio * median(slices.Collect(maps.Values(byShard)))
+	c := &classifier{out, previous, newBulletin(), map[string]float64{}, map[modelShard][]float64{}}
+	byModel := map[string][]float64{}
+	for key, watts := range previous.idlePower {
+		byModel[key.model] = append(byModel[key.model], watts)
+	}
+	for model, values := range byModel {
+		c.maxSpinPower[model] = maxSpinPowerRatio * median(values)
 	}
 	return c
 }
@@ -195,14 +193,14 @@ func (c *classifier) fail(d *device, since int64, certain bool) {
 	for i := range d.tasks {
 		k := &d.tasks[i]
 		k.silent = !certain
-		if certain {
-			k.worked = 0 // GPUs that have all been out of sight do not block each other.
-		}
 		if k.silent {
 			c.record(d, k, activityIdle, k.worked)
 			c.record(d, k, activitySilent, since)
-		} else if k.name != "" {
-			c.record(d, k, activityFailed, since)
+		} else {
+			k.worked = 0 // GPUs that have all been out of sight do not block each other.
+			if k.name != "" {
+				c.record(d, k, activityFailed, since)
+			}
 		}
 		if k.blockedBy.time != 0 {
 			c.record(d, k, activityBlocked, k.blockedBy.time)
@@ -258,25 +256,20 @@ func (c *classifier) record(d *device, k *task, activity string, at int64) {
 }
 
 func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
-	if c.emptyPower[d.model] == nil {
-		c.emptyPower[d.model] = map[int][]float64{}
-	}
-	byShard := c.emptyPower[d.model]
-	values := byShard[d.shard]
+	key := modelShard{d.model, shardDigits[d.shard : d.shard+1]}
+	values := c.emptyPower[key]
 	if isEmpty {
 		values = append(values, d.last.power)
 	}
-	byShard[d.shard] = values
+	c.emptyPower[key] = values
 }
 
 // finish records the idle power of each model and shard, which keeps its value while none of those GPUs is empty.
 func (c *classifier) finish() *bulletin {
-	for _, model := range slices.Sorted(maps.Keys(c.emptyPower)) {
-		for shard, values := range c.emptyPower[model] {
-			if watts := known(math.Round(median(values)), c.previous.idlePower[model][shard]); watts > 0 {
-				c.out.addTotal(metricIdlePower, watts, "model", model, "shard", shardDigits[shard:shard+1])
-				c.next.setIdlePower(model, shard, watts)
-			}
+	for key, values := range c.emptyPower {
+		if watts := known(math.Round(median(values)), c.previous.idlePower[key]); watts > 0 {
+			c.out.addTotal(metricIdlePower, watts, "model", key.model, "shard", key.shard)
+			c.next.idlePower[key] = watts
 		}
 	}
 	return c.next

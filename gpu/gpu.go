@@ -76,10 +76,7 @@ func New(cfg Config) (*Model, error) {
 	m := &Model{cfg: cfg}
 	names, _ := fs.Glob(files, "rules/*") // It fails only for an invalid pattern.
 	for _, name := range names {
-		content, err := files.ReadFile(name)
-		if err != nil {
-			return nil, err
-		}
+		content, _ := files.ReadFile(name) // It is embedded.
 		groups, err := rules.Parse(name, content, cfg.Defaults)
 		if err != nil {
 			return nil, err

@@ -259,9 +259,6 @@ func (t *tracker) prune() {
 			d.removed = d.removed || scaledDown || t.time-d.sampleTime > t.cfg.Expiry.Milliseconds()
 		}
 	}
-	if len(missing) == 0 {
-		return
-	}
 	for _, d := range t.order {
 		for _, m := range missing[nodeKey{d.cluster, d.node}] {
 			m.removed = m.removed || d.reporting(t.time) && d.replaces(m)

@@ -256,9 +256,6 @@ func (s *sender) send(list []*notification) {
 	if len(s.alertmanagers) == 0 && len(list) > 0 {
 		s.unheard.Do(func() { s.log.Warn(NoAlertmanager) })
 	}
-	if len(list) == 0 {
-		return
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, t := range s.targets {

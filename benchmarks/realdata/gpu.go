@@ -1,9 +1,6 @@
 package realdata
 
-import (
-	_ "embed" // for IncidentsCSV
-	"fmt"
-)
+import _ "embed" // for IncidentsCSV
 
 // IncidentsCSV lists the 14 periods in the dataset "dcgm-sparse" during which a node had a GPU with XID 79. After a
 // header, its columns are start and end (RFC 3339, the end excluded) and node (the value of the Hostname label).
@@ -15,16 +12,13 @@ var IncidentsCSV string
 // 2026-01-01T00:00:00Z, a page label, and no empty labels.
 func ExporterPages() (map[string][]Series, error) {
 	series, err := readFile("exporter-pages")
-	if err != nil {
-		return nil, fmt.Errorf("read exporter-pages: %w", err)
-	}
 	pages := map[string][]Series{}
 	for _, s := range series {
 		s.Labels = s.Labels.WithoutEmpty()
 		page := s.Labels.Get("page")
 		pages[page] = append(pages[page], s)
 	}
-	return pages, nil
+	return pages, err
 }
 
 // Faults returns a series for each kind of fault of each node in a fleet of 400. It is 1 when a fault starts, and 0

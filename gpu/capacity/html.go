@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"html/template"
 	"io"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -55,10 +56,7 @@ func (c *chart) scaleY(r *Report, top float64) func(float64) float64 {
 	for i := 0; 5*step < top; i++ {
 		step *= []float64{2, 2.5, 2}[i%3]
 	}
-	ticks := 1.0
-	for ticks*step < top {
-		ticks++
-	}
+	ticks := max(1, math.Ceil(top/step))
 	y := func(v float64) float64 { return chartHeight * (1 - min(1, max(0, v/(ticks*step)))) }
 	for i := 0.0; i <= ticks; i++ {
 		c.YTicks = append(c.YTicks, tick{y(i * step), r.format(Column{}, i*step)})
