@@ -18,6 +18,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -113,7 +114,7 @@ func (c *tenantClient) stall(ctx context.Context, text string) error {
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
 	_, err = io.Copy(conn, io.LimitReader(strings.NewReader(text), int64(len(text)))) // Avoids a copy of all of text.
-	return errors.Join(err, sleep(ctx, 5*time.Second))
+	return errors.Join(err, loop.Sleep(ctx, 5*time.Second))
 }
 
 func newFloodTable() table {

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 type runCommand struct {
@@ -100,7 +102,7 @@ func (r *runner) writeFirstHour(ctx context.Context) error {
 			if err := r.stream.sendUntil(ctx, end); err != nil {
 				return err
 			}
-			return sleep(ctx, r.Settle)
+			return loop.Sleep(ctx, r.Settle)
 		}
 	}
 	creation, err := r.store.during(write(1))

@@ -6,16 +6,9 @@ import (
 	"fmt"
 	"path/filepath"
 	"time"
-)
 
-func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	case <-time.After(d):
-		return nil
-	}
-}
+	"github.com/varvedb/varve/pkg/loop"
+)
 
 // poll calls done at an interval until it returns true or an error.
 func poll(ctx context.Context, interval time.Duration, done func() (bool, error)) error {
@@ -23,8 +16,8 @@ func poll(ctx context.Context, interval time.Duration, done func() (bool, error)
 		if ok, err := done(); ok || err != nil {
 			return err
 		}
-		if err := sleep(ctx, interval); err != nil {
-			return err
+		if loop.Sleep(ctx, interval) != nil {
+			return context.Cause(ctx)
 		}
 	}
 }
@@ -32,7 +25,7 @@ func poll(ctx context.Context, interval time.Duration, done func() (bool, error)
 // waitIdle waits until the store has used less than a tenth of a core for the given period.
 func (s *store) waitIdle(ctx context.Context, period time.Duration) error {
 	return poll(ctx, 0, func() (bool, error) {
-		u, err := s.during(func() error { return sleep(ctx, period) })
+		u, err := s.during(func() error { return loop.Sleep(ctx, period) })
 		return u.cpu < period/10, err
 	})
 }

@@ -20,6 +20,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // processTimeout limits how long a process may take to start or to stop.
@@ -185,7 +187,7 @@ func (p *process) waitReady(ctx context.Context) error {
 		if err == nil && bytes.Contains(bytes.ReplaceAll(body, []byte(" "), nil), []byte(p.spec.ReadyText)) {
 			return nil
 		}
-		if err := errors.Join(sleep(ctx, 20*time.Millisecond), p.checkAlive()); err != nil {
+		if err := errors.Join(loop.Sleep(ctx, 20*time.Millisecond), p.checkAlive()); err != nil {
 			return fmt.Errorf("%s is not ready: %w", p.name, err)
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -34,7 +35,7 @@ func (e endpoint) write(ctx context.Context, req []byte) (retries int, _ error) 
 		if !retryable || retries == maxRetries {
 			return retries, fmt.Errorf("write samples: %w", err)
 		}
-		if err := sleep(ctx, backoff); err != nil {
+		if err := loop.Sleep(ctx, backoff); err != nil {
 			return retries, err
 		}
 	}

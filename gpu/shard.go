@@ -8,6 +8,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -86,10 +87,8 @@ func awaitShards(ctx context.Context, query rules.QueryFunc, step rules.Steps) e
 			return series.Errorf(series.Unavailable, "other rulers have not recorded %d of %d shards", MaxShards-len(m),
 				MaxShards)
 		}
-		select {
-		case <-ctx.Done():
-			return series.Errorf(series.Unavailable, "wait for other rulers: %w", ctx.Err())
-		case <-time.After(interval / 120):
+		if err := loop.Sleep(ctx, interval/120); err != nil {
+			return series.Errorf(series.Unavailable, "wait for other rulers: %w", err)
 		}
 	}
 }

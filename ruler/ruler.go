@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -387,11 +388,4 @@ func (r *Ruler) query(ctx context.Context, q rules.Query) (promql.Matrix, error)
 }
 
 // sleep returns false if ctx is done first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
-}
+func sleep(ctx context.Context, d time.Duration) bool { return loop.Sleep(ctx, d) == nil }

@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -115,13 +116,8 @@ const maxConcurrentSyncs = 16
 
 // syncLoop syncs all tenants periodically, with 10% jitter to spread the load from multiple queriers.
 func (s *Store) syncLoop() {
-	for {
-		select {
-		case <-s.ctx.Done():
-			return
-		case <-time.After(s.cfg.SyncInterval + rand.N(s.cfg.SyncInterval/10+1)):
-			s.syncAll()
-		}
+	for loop.Sleep(s.ctx, s.cfg.SyncInterval+rand.N(s.cfg.SyncInterval/10+1)) == nil {
+		s.syncAll()
 	}
 }
 

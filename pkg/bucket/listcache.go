@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // Processes discover changes by listing the bucket, but providers charge over ten times as much for a LIST request as
@@ -257,10 +259,7 @@ func (c *listCache) mark(ctx context.Context, marker string) error {
 // awaitChange waits for a few seconds, and reports whether the marker is known to have changed meanwhile.
 func (c *listCache) awaitChange(ctx context.Context, marker string) bool {
 	before, errBefore := c.readMarker(ctx, marker)
-	select {
-	case <-ctx.Done():
-	case <-time.After(time.Second + mathrand.N(2*time.Second)):
-	}
+	_ = loop.Sleep(ctx, time.Second+mathrand.N(2*time.Second)) // The next read reports a cancellation.
 	after, errAfter := c.readMarker(ctx, marker)
 	return errBefore == nil && errAfter == nil && before != after
 }
