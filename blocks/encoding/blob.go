@@ -78,7 +78,7 @@ func (b blob) read(r io.ReaderAt) ([]byte, error) {
 	if crc := crc32.ChecksumIEEE(raw); crc != b.crc {
 		return nil, fmt.Errorf("corrupt index at offset %d: got checksum %08x, want %08x", b.offset, crc, b.crc)
 	}
-	return parquet.Zstd.Decode(nil, raw)
+	return decompress(nil, raw)
 }
 
 // directoryReader decodes a directory. The caller must check Err at the end.
@@ -91,7 +91,7 @@ func readDirectory(f *parquet.File, key string) (*directoryReader, error) {
 	encoded, _ := f.Lookup(key)
 	b, err := base64.RawStdEncoding.DecodeString(encoded)
 	if err == nil {
-		b, err = parquet.Zstd.Decode(nil, b)
+		b, err = decompress(nil, b)
 	}
 	in := &directoryReader{Decbuf: tsdbenc.Decbuf{B: b}, fileSize: f.Size()}
 	in.firstBlob = in.number()

@@ -1,6 +1,7 @@
 package encoding
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/binary"
 	"hash/crc32"
@@ -31,11 +32,24 @@ func newCompressors(level zstd.EncoderLevel) *sync.Pool {
 
 func compress(dst, src []byte) []byte { return compressWith(defaultCompressors, dst, src) }
 
+// compressWith avoids EncodeAll, which gives the encoder a channel. A channel belongs to the synctest bubble in which
+// it was made, and the pool would carry it into the next test.
 func compressWith(pool *sync.Pool, dst, src []byte) []byte {
 	e := pool.Get().(*zstd.Encoder)
 	defer pool.Put(e)
-	return e.EncodeAll(src, dst)
+	out := bytes.NewBuffer(dst)
+	e.ResetContentSize(out, int64(len(src)))
+	_, _ = e.Write(src) // Writing to a buffer cannot fail.
+	_ = e.Close()
+	return out.Bytes()
 }
+
+// decompressor serves GOMAXPROCS callers at a time. Every decoder has a channel, so unlike those in the pool of
+// parquet.Zstd, this one is made outside of any synctest bubble.
+var decompressor, _ = zstd.NewReader(nil, zstd.WithDecoderConcurrency(0)) // The options are valid.
+
+// decompress overwrites dst.
+func decompress(dst, src []byte) ([]byte, error) { return decompressor.DecodeAll(src, dst[:0]) }
 
 // encodedPage holds the contents of a page before and after compression.
 type encodedPage struct{ raw, compressed []byte }

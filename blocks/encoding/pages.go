@@ -11,7 +11,6 @@ import (
 	"sync"
 
 	"github.com/parquet-go/bitpack"
-	"github.com/parquet-go/parquet-go"
 	"github.com/parquet-go/parquet-go/encoding/thrift"
 	"github.com/parquet-go/parquet-go/format"
 )
@@ -296,7 +295,7 @@ func decodePage(dst, raw []byte, header *format.PageHeader) ([]byte, error) {
 		return nil, fmt.Errorf("corrupt page: got %d bytes with checksum %08x, want %d bytes with checksum %08x",
 			len(data), crc, n, uint32(header.CRC))
 	}
-	dst, err := parquet.Zstd.Decode(dst, data)
+	dst, err := decompress(dst, data)
 	if err != nil {
 		return nil, fmt.Errorf("decompress page: %w", err)
 	}

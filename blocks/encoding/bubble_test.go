@@ -1,0 +1,24 @@
+package encoding
+
+import (
+	"bytes"
+	"runtime"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
+)
+
+// Other packages write and read blocks in synctest bubbles. The process dies if a codec takes a channel out of one.
+func TestCodecsOutliveSynctestBubbles(t *testing.T) {
+	runtime.GC() // Two cycles empty the pools.
+	runtime.GC()
+	for _, repeats := range []int{1, 0, 100, 1 << 15, 1 << 19} {
+		synctest.Test(t, func(t *testing.T) {
+			want := bytes.Repeat([]byte("page"), repeats)
+			got, err := decompress(nil, compress(nil, want))
+			require.NoError(t, err)
+			require.True(t, bytes.Equal(want, got))
+		})
+	}
+}
