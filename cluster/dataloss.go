@@ -109,8 +109,6 @@ func emptyDiskLoss(e *registry.Entry, now time.Time) *localLoss {
 
 // detectEmptyDisk records data loss if the registry shows that this ingester, whose disk is new, used to hold data.
 func (r *registration) detectEmptyDisk(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
 	e, err := registry.Read(ctx, r.bucket, r.cfg.NodeName)
 	if err != nil {
 		return err

@@ -76,8 +76,6 @@ func (c *Cluster) awaitPeer(ctx context.Context) {
 // that cluster would see it as an unreachable ingester and fail queries.
 func (c *Cluster) checkCanRegister(ctx context.Context) error {
 	cfg, s := c.cfg, c.gossip.Snapshot()
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
 	entries, err := registry.NewReader(c.bucket).List(ctx)
 	if err != nil {
 		return err

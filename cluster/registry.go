@@ -48,8 +48,6 @@ func (c *Cluster) registryReadLoop(ctx context.Context) {
 func sameVersion(a, b registry.Entry) bool { return a.Name == b.Name && a.Written.Equal(b.Written) }
 
 func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
 	start := c.cfg.Now()
 	entries, err := reader.List(ctx)
 	if err != nil {

@@ -113,8 +113,6 @@ func (s *Standalone) Run(ctx context.Context, watermark func() int64) {
 
 // sync contacts the bucket only on its first call and when the record changes, which is normally once an hour.
 func (s *Standalone) sync(ctx context.Context, watermark int64) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
 	if !s.record.Load().Checked {
 		if err := s.checkEarlierDisk(ctx); err != nil {
 			return err

@@ -10,7 +10,6 @@ import (
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -50,10 +49,8 @@ func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	return out
 }
 
-// verify checks the hashes of a block's files, with a timeout, and records corruption.
+// verify checks the hashes of a block's files, and records corruption.
 func (c *Compactor) verify(ctx context.Context, tenant string, m *block.Manifest) error {
-	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
-	defer cancel()
 	err := catalog.Fetch(ctx, c.opts.Bucket, tenant, "", m)
 	if series.KindOf(err) == series.Corrupt {
 		c.markCorrupt(m)

@@ -208,8 +208,6 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(m.Bytes()))
-	defer cancel()
 	for i, part := range parts {
 		switch ok, err := catalog.FilesPresent(ctx, c.opts.Bucket, tenant, part); {
 		case err != nil:

@@ -17,7 +17,6 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -116,8 +115,6 @@ func (w *workspace) download(ctx context.Context, f *inputFile, object string, s
 	if f.present {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(size))
-	defer cancel()
 	// Besides the file itself, leave room for output of the same size as the inputs.
 	err := w.checkDiskSpace(size + w.inputBytes.Add(size))
 	if err == nil {
@@ -159,8 +156,6 @@ func (w *workspace) write(
 		return nil, err
 	}
 	upload := func(f block.File) error {
-		ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(f.Bytes))
-		defer cancel()
 		return errors.Join(catalog.UploadFile(ctx, w.c.opts.Bucket, w.tenant, w.dir, f),
 			os.Remove(filepath.Join(w.dir, path.Base(f.Name))))
 	}

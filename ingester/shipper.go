@@ -140,10 +140,9 @@ func confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) (err
 	return err
 }
 
-// upload converts b to Parquet and uploads it. The timeout scales with the block's size, so that a slow bucket can
-// finish but a hung one does not block other uploads indefinitely. The caller must hold uploadMu.
+// upload converts b to Parquet and uploads it. The caller must hold uploadMu.
 func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(b.Size()), catalog.MaxUploadDuration))
+	ctx, cancel := context.WithTimeout(ctx, catalog.MaxUploadDuration)
 	defer cancel()
 	dir := filepath.Join(s.dir, uploadDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
@@ -186,8 +185,6 @@ func (s *shipper) verifyUploads(ctx context.Context, db *tsdb.DB, force bool) er
 			due, metas = append(due, b), append(metas, b.Meta())
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, time.Minute) // Other tenants are waiting.
-	defer cancel()
 	missing, err := catalog.MissingTSDBBlocks(ctx, s.ing.bucket, s.name, metas)
 	if err != nil {
 		return fmt.Errorf("verify %d uploaded blocks of tenant %s: %w", len(due), s.name, err)

@@ -141,8 +141,6 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 }
 
 func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, bucket.TransferTimeout(b.bytes))
-	defer cancel()
 	if dir, err = os.MkdirTemp(c.im.workDir, "block-*"); err != nil {
 		return "", err
 	}

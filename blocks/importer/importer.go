@@ -283,7 +283,7 @@ func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) e
 		}
 	}
 	im.showProgress(fmt.Sprintf("uploading %s (%s)", cliutil.Day(m.From), cliutil.Bytes(m.Bytes())))
-	ctx, cancel := context.WithTimeout(ctx, min(bucket.TransferTimeout(m.Bytes()), catalog.MaxUploadDuration))
+	ctx, cancel := context.WithTimeout(ctx, catalog.MaxUploadDuration)
 	defer cancel()
 	for _, file := range m.Files() {
 		if err := catalog.UploadFile(ctx, im.Bucket, im.Tenant, dir, file); err != nil {

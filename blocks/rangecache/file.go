@@ -2,12 +2,10 @@ package rangecache
 
 import (
 	"context"
-	"fmt"
 	"io"
 	"os"
 
-	"github.com/thanos-io/objstore"
-
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -45,21 +43,7 @@ func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
 	return n, err
 }
 
-// open unwraps the *os.File that a filesystem bucket returns from Get.
-func (o *object) open() (*os.File, error) {
-	r, err := o.reader.bkt.Get(o.ctx, o.name)
-	if err != nil {
-		return nil, err
-	}
-	if sized, ok := r.(objstore.ObjectSizerReadCloser); ok {
-		r = sized.ReadCloser
-	}
-	f, ok := r.(*os.File)
-	if !ok {
-		return nil, fmt.Errorf("filesystem bucket returned %T, expected *os.File", r)
-	}
-	return f, nil
-}
+func (o *object) open() (*os.File, error) { return bucket.OpenFile(o.ctx, o.reader.bkt, o.name) }
 
 // keepOpen opens the file until the query ends. Holding it longer would pin the disk space of deleted files.
 func (o *object) keepOpen() (*os.File, error) {

@@ -10,8 +10,6 @@ import (
 type Config struct {
 	// SyncInterval is how often a tenant's snapshot, the cached list of its blocks, is reloaded from the bucket.
 	SyncInterval time.Duration
-	// syncTimeout limits a single sync. The next sync reuses the manifests that were read before the timeout.
-	syncTimeout time.Duration
 	// MaxSnapshotAge is how long a snapshot remains usable while syncs fail. It must be shorter than the time for which
 	// ingesters keep their local copies of uploaded blocks, or queries could miss samples.
 	MaxSnapshotAge time.Duration
@@ -27,7 +25,6 @@ type Config struct {
 func DefaultConfig() Config {
 	return Config{
 		SyncInterval:       time.Minute,
-		syncTimeout:        time.Minute,
 		MaxSnapshotAge:     10 * time.Minute,
 		MetadataCacheBytes: 256 << 20,
 		maxTenants:         10_000,

@@ -194,11 +194,11 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 	require.EqualValues(t, 1, env.metric("varve_bucket_store_corruptions_total"))
 }
 
-// faultyBucket injects errors and stalls, and counts listings.
+// faultyBucket injects errors, and counts listings.
 type faultyBucket struct {
 	objstore.Bucket
 	fail atomic.Bool
-	// manifestReadsLeft, if set, is the number of manifest reads allowed before reads start to hang.
+	// manifestReadsLeft, if set, is the number of manifest reads allowed before reads start to fail.
 	manifestReadsLeft *atomic.Int64
 	mu                sync.Mutex
 	lists             map[string]int // Calls by prefix.
@@ -230,8 +230,7 @@ func (f *faultyBucket) Get(ctx context.Context, name string) (io.ReadCloser, err
 		return nil, errDown
 	}
 	if f.manifestReadsLeft != nil && strings.HasSuffix(name, ".json") && f.manifestReadsLeft.Add(-1) < 0 {
-		<-ctx.Done()
-		return nil, ctx.Err()
+		return nil, errDown
 	}
 	return f.Bucket.Get(ctx, name)
 }
@@ -277,10 +276,10 @@ func TestConcurrentSyncsShareListing(t *testing.T) {
 	})
 }
 
-// An initial sync that exceeds syncTimeout makes progress across attempts.
-func TestSyncResumesAfterTimeout(t *testing.T) {
+// An initial sync that fails midway makes progress across attempts.
+func TestSyncResumesAfterFailure(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket(), manifestReadsLeft: &atomic.Int64{}}
-	env := newTestEnv(t, bkt, func(c *Config) { c.syncTimeout = 100 * time.Millisecond })
+	env := newTestEnv(t, bkt, nil)
 	for i := range int64(5) {
 		env.upload(testTenant, i*blockRange)
 	}
@@ -293,7 +292,7 @@ func TestSyncResumesAfterTimeout(t *testing.T) {
 			break
 		}
 		require.Equal(t, series.Unavailable, series.KindOf(err))
-		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.ErrorIs(t, err, errDown)
 		require.Less(t, attempts, 50, "the sync is not making progress")
 		env.advance(time.Minute)
 	}

@@ -260,11 +260,9 @@ func (s *Store) start(f func()) {
 	}
 }
 
-// syncLocked runs one sync with a timeout and records its outcome. The caller must hold t.syncLock.
+// syncLocked runs one sync and records its outcome. The caller must hold t.syncLock.
 func (s *Store) syncLocked(t *tenantState) error {
-	ctx, cancel := context.WithTimeout(s.ctx, s.cfg.syncTimeout)
-	defer cancel()
-	err := s.loadSnapshot(ctx, t)
+	err := s.loadSnapshot(s.ctx, t)
 	switch {
 	case s.ctx.Err() != nil:
 		return series.Errorf(series.Unavailable, "sync block list: store is closing")

@@ -126,6 +126,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	if s.bucket, err = f.OpenBucket(ctx); err != nil {
 		return nil, err
 	}
+	s.bucket.Instrument(log.With("component", "bucket"), s.registry)
 	s.probe = newBucketProbe(s.bucket, f.roles, f.StoragePath, log)
 	for _, component := range []struct {
 		enabled bool

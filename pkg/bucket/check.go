@@ -24,7 +24,7 @@ func Check(ctx context.Context, data []byte, stateFile string) error {
 	if cfg.provider, err = offline(cfg.kind, cfg.provider); err != nil {
 		return cfg.redact(err)
 	}
-	client, err := openProvider(ctx, cfg)
+	client, err := openProvider(ctx, cfg, withProgress)
 	if err != nil {
 		return err
 	}

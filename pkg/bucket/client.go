@@ -2,14 +2,17 @@
 // layout.
 //
 // Clients opened by this package upload objects atomically and never return a truncated response as a complete object.
+// Their calls fail after a minute without progress, so callers need a timeout only to meet a deadline of their own.
 package bucket
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -32,6 +35,8 @@ type Client struct {
 	Location string
 	// Endpoint is the configured server or storage account, if any.
 	Endpoint string
+
+	watched *watchedBucket
 }
 
 // OpenDir opens a local directory as a bucket, creating it if necessary.
@@ -51,7 +56,7 @@ func OpenDir(dir string) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("stat bucket directory: %w", err)
 	}
-	return &Client{Bucket: &fsBucket{Bucket: bkt, root: abs, info: info}, LocalDir: abs}, nil
+	return newClient(&fsBucket{Bucket: bkt, root: abs, info: info}, abs), nil
 }
 
 // Open opens a bucket from a YAML configuration in the Thanos objstore format. It rejects unknown keys. Neither its
@@ -61,7 +66,7 @@ func Open(ctx context.Context, data []byte) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("parse bucket configuration: %w", err)
 	}
-	client, err := openProvider(ctx, cfg)
+	client, err := openProvider(ctx, cfg, withProgress)
 	if err != nil {
 		return nil, err
 	}
@@ -79,23 +84,23 @@ func Open(ctx context.Context, data []byte) (*Client, error) {
 	return client, nil
 }
 
-func openProvider(ctx context.Context, cfg *config) (*Client, error) {
+func openProvider(ctx context.Context, cfg *config, wrap func(http.RoundTripper) http.RoundTripper) (*Client, error) {
 	var bkt objstore.Bucket
 	var err error
 	switch cfg.kind {
 	case "S3":
-		bkt, err = s3.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", nil)
+		bkt, err = s3.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", wrap)
 	case "GCS":
-		bkt, err = gcs.NewBucket(ctx, kitlog.NewNopLogger(), cfg.provider, "varve", nil)
+		bkt, err = gcs.NewBucket(ctx, kitlog.NewNopLogger(), cfg.provider, "varve", wrap)
 	case "AZURE":
-		bkt, err = azure.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", nil)
+		bkt, err = azure.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", wrap)
 	default:
 		return OpenDir(cfg.public["directory"])
 	}
 	if err != nil {
 		return nil, fmt.Errorf("open %s bucket: %w", cfg.kind, cfg.redact(err))
 	}
-	return &Client{Bucket: remoteBucket{bkt, cfg.redactor}}, nil
+	return newClient(remoteBucket{bkt, cfg.redactor}, ""), nil
 }
 
 // fsBucket adds atomic, crash-safe uploads and unmount detection to objstore's filesystem provider.
@@ -175,10 +180,6 @@ func (b *fsBucket) Delete(ctx context.Context, name string) error {
 	return nil
 }
 
-func (b *fsBucket) Iter(ctx context.Context, dir string, f func(string) error, options ...objstore.IterOption) error {
-	return b.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error { return f(o.Name) }, options...)
-}
-
 // IterWithAttributes buffers the listing before calling f, so that it can restart if a concurrent deletion makes the
 // provider's iteration fail.
 func (b *fsBucket) IterWithAttributes(
@@ -197,11 +198,17 @@ func (b *fsBucket) IterWithAttributes(
 	return err
 }
 
+type listing = []objstore.IterObjectAttributes
+
 // listAll returns a whole listing.
 func listAll(
 	ctx context.Context, bkt objstore.BucketReader, dir string, options []objstore.IterOption,
-) (objects []objstore.IterObjectAttributes, err error) {
-	collect := func(o objstore.IterObjectAttributes) error { objects = append(objects, o); return nil }
+) (objects listing, err error) {
+	collect := func(o objstore.IterObjectAttributes) error {
+		noteProgress(ctx)
+		objects = append(objects, o)
+		return nil
+	}
 	err = bkt.IterWithAttributes(ctx, dir, collect, options...)
 	return objects, err
 }
@@ -212,10 +219,8 @@ func writeAtomic(ctx context.Context, path string, r io.Reader) error {
 	if err != nil {
 		return fmt.Errorf("create temporary file: %w", err)
 	}
-	if _, err = io.Copy(f, contextReader{ctx, r}); err == nil {
-		err = errors.Join(f.Chmod(0o644), f.Sync())
-	}
-	if err = errors.Join(err, f.Close()); err == nil {
+	err = errors.Join(f.Chmod(0o644), copySynced(f, progressReader{io.NopCloser(r), ctx}), f.Close())
+	if err = cmp.Or(err, ctx.Err()); err == nil { // An abandoned upload must not replace a later one.
 		err = fileutil.Rename(f.Name(), path)
 	}
 	if err != nil {
@@ -225,15 +230,16 @@ func writeAtomic(ctx context.Context, path string, r io.Reader) error {
 	return nil
 }
 
-// contextReader makes io.Copy cancelable.
-type contextReader struct {
-	ctx context.Context
-	r   io.Reader
-}
-
-func (c contextReader) Read(p []byte) (int, error) {
-	if err := c.ctx.Err(); err != nil {
-		return 0, err
+// copySynced copies r to f. It syncs in steps, because one long sync would look like a stall.
+func copySynced(f *os.File, r io.Reader) error {
+	const step = 16 << 20
+	for {
+		n, err := io.Copy(f, io.LimitReader(r, step))
+		if err == nil {
+			err = f.Sync()
+		}
+		if err != nil || n < step {
+			return err
+		}
 	}
-	return c.r.Read(p)
 }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"time"
 
 	kitlog "github.com/go-kit/log"
 	"github.com/thanos-io/objstore"
@@ -44,11 +43,4 @@ func Delete(ctx context.Context, bkt objstore.Bucket, names ...string) error {
 // UploadFile uploads the local file src as the object dst.
 func UploadFile(ctx context.Context, bkt objstore.Bucket, src, dst string) error {
 	return objstore.UploadFile(ctx, kitlog.NewNopLogger(), bkt, src, dst)
-}
-
-// TransferTimeout returns a timeout for transferring the given number of bytes. It is long enough for a slow bucket but
-// keeps a stalled request from blocking other work indefinitely.
-func TransferTimeout(bytes int64) time.Duration {
-	const minThroughput = 256 << 10 // bytes per second
-	return 5*time.Minute + time.Duration(bytes/minThroughput)*time.Second
 }

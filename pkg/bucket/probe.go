@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"path"
 	"strings"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
@@ -25,9 +26,7 @@ func (c *Client) Probe(ctx context.Context, write bool) error {
 			return c.probeError("upload "+probeObject, err)
 		}
 	}
-	errStop := errors.New("stop iteration")
-	err := c.Iter(ctx, "", func(string) error { return errStop })
-	if err != nil && !errors.Is(err, errStop) {
+	if err := c.Iter(ctx, path.Dir(probeObject), func(string) error { return nil }); err != nil {
 		return c.probeError("list objects", err)
 	}
 	return nil

@@ -17,10 +17,6 @@ type remoteBucket struct {
 	secret.Redactor
 }
 
-func (b remoteBucket) Iter(ctx context.Context, dir string, f func(string) error, o ...objstore.IterOption) error {
-	return b.Redact(b.Bucket.Iter(ctx, dir, f, o...))
-}
-
 func (b remoteBucket) IterWithAttributes(
 	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, o ...objstore.IterOption,
 ) error {

@@ -1,0 +1,283 @@
+package bucket
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const (
+	// stallTimeout is how long a call may wait for the bucket without transferring a byte or listing an object.
+	stallTimeout = time.Minute
+	// maxAbandoned limits the stalled calls that have not returned. On a hung mount, each of them holds a thread.
+	maxAbandoned = 1000
+	// maxReadBytes limits the buffer of a body.
+	maxReadBytes = 256 << 10
+)
+
+// watchedBucket fails the calls that make no progress, and counts all failures. Only waiting for the bucket counts, not
+// the time that the caller takes between reads or in a callback.
+type watchedBucket struct {
+	objstore.Bucket
+	log       *slog.Logger
+	failures  *prometheus.CounterVec
+	abandoned atomic.Int64
+}
+
+func newClient(provider objstore.Bucket, localDir string) *Client {
+	b := &watchedBucket{Bucket: provider, log: slog.New(slog.DiscardHandler)}
+	b.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "varve_bucket_operation_failures_total",
+		Help: "Total number of bucket operations that failed, by reason: error, or stalled for a minute.",
+	}, []string{"operation", "reason"})
+	return &Client{Bucket: b, LocalDir: localDir, watched: b}
+}
+
+// Instrument logs stalled calls and exports the number of failed ones. Call it before using the client.
+func (c *Client) Instrument(log *slog.Logger, reg prometheus.Registerer) {
+	c.watched.log = log
+	reg.MustRegister(c.watched.failures)
+}
+
+// call is one operation on the bucket, including the reads of its body.
+type call struct {
+	bucket          *watchedBucket
+	operation, name string
+	ctx             context.Context
+	cancel          context.CancelCauseFunc
+	progress        chan struct{}
+}
+
+type progressKey struct{}
+
+// noteProgress restarts the timeout of the call that ctx belongs to, if any.
+func noteProgress(ctx context.Context) {
+	if progress, ok := ctx.Value(progressKey{}).(chan struct{}); ok {
+		loop.Notify(progress)
+	}
+}
+
+func (b *watchedBucket) newCall(ctx context.Context, operation, name string) *call {
+	c := &call{bucket: b, operation: operation, name: name, progress: make(chan struct{}, 1)}
+	c.ctx, c.cancel = context.WithCancelCause(context.WithValue(ctx, progressKey{}, c.progress))
+	return c
+}
+
+// await returns the result of f, unless the call stalls. It then cancels the call and abandons f, because system calls
+// and some providers' requests for credentials ignore cancellation.
+func await[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error) {
+	if c.bucket.abandoned.Load() >= maxAbandoned {
+		return zero, c.stall()
+	}
+	var result T
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		result, err = f(c.ctx)
+		done <- err
+	}()
+	timer := time.NewTimer(stallTimeout)
+	defer timer.Stop()
+	for {
+		select {
+		case err := <-done:
+			c.count(err)
+			return result, err
+		case <-c.progress:
+			timer.Reset(stallTimeout)
+		case <-timer.C:
+			c.bucket.abandoned.Add(1)
+			go func() {
+				<-done
+				c.bucket.abandoned.Add(-1)
+			}()
+			return zero, c.stall()
+		}
+	}
+}
+
+// count counts err if it is the bucket's fault.
+func (c *call) count(err error) {
+	if err != nil && err != io.EOF && c.ctx.Err() == nil && !c.bucket.IsObjNotFoundErr(err) {
+		c.bucket.failures.WithLabelValues(c.operation, "error").Inc()
+	}
+}
+
+// stall ends a stalled call, and returns its error.
+func (c *call) stall() error {
+	c.bucket.log.Warn("bucket operation stalled", "operation", c.operation, "name", c.name)
+	c.bucket.failures.WithLabelValues(c.operation, "stalled").Inc()
+	err := series.Errorf(series.Unavailable, "bucket made no progress for %s", stallTimeout)
+	c.cancel(err)
+	return err
+}
+
+// finish is await for a call without a body.
+func finish[T any](c *call, f func(context.Context) (T, error)) (T, error) {
+	defer c.cancel(nil)
+	return await(c, f)
+}
+
+func (b *watchedBucket) Iter(ctx context.Context, dir string, f func(string) error, o ...objstore.IterOption) error {
+	return b.IterWithAttributes(ctx, dir, func(a objstore.IterObjectAttributes) error { return f(a.Name) }, o...)
+}
+
+func (b *watchedBucket) IterWithAttributes(
+	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, o ...objstore.IterOption,
+) error {
+	objects, err := finish(b.newCall(ctx, "list", dir), func(ctx context.Context) (listing, error) {
+		return listAll(ctx, b.Bucket, dir, o)
+	})
+	for i := 0; i < len(objects) && err == nil; i++ {
+		err = f(objects[i])
+	}
+	return err
+}
+
+func (b *watchedBucket) Exists(ctx context.Context, name string) (bool, error) {
+	return finish(b.newCall(ctx, "exists", name), func(ctx context.Context) (bool, error) {
+		return b.Bucket.Exists(ctx, name)
+	})
+}
+
+func (b *watchedBucket) Attributes(ctx context.Context, name string) (objstore.ObjectAttributes, error) {
+	return finish(b.newCall(ctx, "attributes", name), func(ctx context.Context) (objstore.ObjectAttributes, error) {
+		return b.Bucket.Attributes(ctx, name)
+	})
+}
+
+func (b *watchedBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+	_, err := finish(b.newCall(ctx, "upload", name), func(ctx context.Context) (any, error) {
+		return nil, b.Bucket.Upload(ctx, name, r, o...)
+	})
+	return err
+}
+
+func (b *watchedBucket) Delete(ctx context.Context, name string) error {
+	_, err := finish(b.newCall(ctx, "delete", name), func(ctx context.Context) (any, error) {
+		return nil, b.Bucket.Delete(ctx, name)
+	})
+	return err
+}
+
+func (b *watchedBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	return b.newCall(ctx, "get", name).open(func(ctx context.Context) (io.ReadCloser, error) {
+		return b.Bucket.Get(ctx, name)
+	})
+}
+
+func (b *watchedBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
+	return b.newCall(ctx, "get_range", name).open(func(ctx context.Context) (io.ReadCloser, error) {
+		return b.Bucket.GetRange(ctx, name, off, length)
+	})
+}
+
+func (c *call) open(get func(context.Context) (io.ReadCloser, error)) (io.ReadCloser, error) {
+	r, err := await(c, get)
+	if err != nil {
+		c.cancel(nil)
+		return nil, err
+	}
+	return &watchedBody{call: c, r: r}, nil
+}
+
+// watchedBody is the content of an object.
+type watchedBody struct {
+	*call
+	reading sync.Mutex // Guards r against Close.
+	r       io.ReadCloser
+	buf     []byte // An abandoned read must not write to the caller's buffer.
+}
+
+func (b *watchedBody) Read(p []byte) (int, error) {
+	if b.ctx.Err() != nil {
+		return 0, context.Cause(b.ctx)
+	}
+	size := min(len(p), maxReadBytes)
+	b.buf = slices.Grow(b.buf, size)
+	n, err := await(b.call, func(context.Context) (int, error) {
+		b.reading.Lock()
+		defer b.reading.Unlock()
+		return b.r.Read(b.buf[:size])
+	})
+	return copy(p, b.buf[:n]), err
+}
+
+// Close does not wait for an abandoned read.
+func (b *watchedBody) Close() error {
+	go func() {
+		defer b.cancel(nil)
+		b.reading.Lock()
+		defer b.reading.Unlock()
+		b.r.Close()
+	}()
+	return nil
+}
+
+// OpenFile opens an object of a filesystem bucket for random access. Reads of the file have no timeout.
+func OpenFile(ctx context.Context, bkt objstore.BucketReader, name string) (*os.File, error) {
+	r, err := bkt.Get(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	if body, ok := r.(*watchedBody); ok {
+		body.cancel(nil)
+		r = body.r
+	}
+	if sized, ok := r.(objstore.ObjectSizerReadCloser); ok {
+		r = sized.ReadCloser
+	}
+	f, ok := r.(*os.File)
+	if !ok {
+		return nil, fmt.Errorf("filesystem bucket returned %T, expected *os.File", r)
+	}
+	return f, nil
+}
+
+// progressTransport notes the bytes of requests and successful responses as progress. The readers that providers take
+// and return would not show it, because providers buffer up to 64 MiB.
+type progressTransport struct{ http.RoundTripper }
+
+func withProgress(rt http.RoundTripper) http.RoundTripper { return progressTransport{rt} }
+
+func (t progressTransport) RoundTrip(req *http.Request) (*http.Response, error) {
+	if req.Body != nil && req.Body != http.NoBody {
+		req = new(*req)
+		req.Body = progressReader{req.Body, req.Context()}
+	}
+	resp, err := t.RoundTripper.RoundTrip(req)
+	if err == nil && resp.StatusCode/100 == 2 { // The GCS client retries errors forever.
+		resp.Body = progressReader{resp.Body, req.Context()}
+	}
+	return resp, err
+}
+
+// progressReader notes each read as progress, and fails once ctx is done.
+type progressReader struct {
+	io.ReadCloser
+	ctx context.Context
+}
+
+func (r progressReader) Read(p []byte) (int, error) {
+	if err := r.ctx.Err(); err != nil {
+		return 0, err
+	}
+	n, err := r.ReadCloser.Read(p)
+	if n > 0 {
+		noteProgress(r.ctx)
+	}
+	return n, err
+}

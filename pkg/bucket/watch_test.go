@@ -1,0 +1,167 @@
+package bucket
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"log/slog"
+	"net/http"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// content is an object that is also a valid listing for S3 and Azure.
+const content = "<R><Contents><Key>a</Key></Contents><Blobs><Blob><Name>a</Name><Properties/></Blob></Blobs></R>"
+
+// pausingReader pauses before each few bytes but the first ones.
+type pausingReader struct {
+	io.Reader
+	pause   func()
+	started bool
+}
+
+func (r *pausingReader) Read(p []byte) (int, error) {
+	if r.started {
+		r.pause()
+	}
+	r.started = true
+	return r.Reader.Read(p[:min(len(p), 16)])
+}
+
+// pausingServer pauses within the bodies of requests and responses, or else before it responds.
+type pausingServer func()
+
+func (pause pausingServer) RoundTrip(req *http.Request) (*http.Response, error) {
+	resp := &http.Response{
+		Request: req, StatusCode: http.StatusOK, Body: http.NoBody, ContentLength: int64(len(content)),
+		Header: http.Header{
+			"Content-Length": {strconv.Itoa(len(content))}, "Last-Modified": {time.Now().UTC().Format(http.TimeFormat)},
+		},
+	}
+	var err error
+	switch req.Method {
+	case http.MethodGet:
+		resp.Body = io.NopCloser(&pausingReader{Reader: strings.NewReader(content), pause: pause})
+	case http.MethodPut:
+		_, err = io.Copy(io.Discard, &pausingReader{Reader: req.Body, pause: pause})
+	default:
+		pause()
+	}
+	status := map[string]int{"s3 DELETE": 204, "a.azure DELETE": 202, "a.azure PUT": 201}
+	resp.StatusCode = max(resp.StatusCode, status[req.URL.Host+" "+req.Method])
+	return resp, err
+}
+
+// readSlowly reads an object as a consumer does that is busy for an hour after each read.
+func readSlowly(r io.ReadCloser, err error) error {
+	if err != nil {
+		return err
+	}
+	defer r.Close()
+	got, err := io.ReadAll(&pausingReader{Reader: r, pause: func() { time.Sleep(time.Hour) }})
+	if err == nil && string(got) != content {
+		return io.ErrUnexpectedEOF
+	}
+	return err
+}
+
+func TestOnlyStalledCallsFail(t *testing.T) {
+	ctx := context.Background()
+	operations := map[string]func(*Client) error{
+		"get":        func(c *Client) error { return readSlowly(c.Get(ctx, "a")) },
+		"get_range":  func(c *Client) error { return readSlowly(c.GetRange(ctx, "a", 0, int64(len(content)))) },
+		"upload":     func(c *Client) error { return c.Upload(ctx, "a", strings.NewReader(content)) },
+		"delete":     func(c *Client) error { return c.Delete(ctx, "a") },
+		"exists":     func(c *Client) error { _, err := c.Exists(ctx, "a"); return err },
+		"attributes": func(c *Client) error { _, err := c.Attributes(ctx, "a"); return err },
+		"list": func(c *Client) error {
+			return c.Iter(ctx, "", func(string) error { time.Sleep(time.Hour); return nil })
+		},
+	}
+	for _, config := range []string{
+		"{type: S3, config: {bucket: varve, endpoint: s3, region: r, access_key: k, secret_key: s}}",
+		"{type: AZURE, config: {container: varve, endpoint: azure, storage_account: a, storage_account_key: a2V5}}",
+	} {
+		cfg, err := parseConfig([]byte(config))
+		require.NoError(t, err)
+		open := func(t *testing.T, server pausingServer) *Client {
+			c, err := openProvider(ctx, cfg, func(http.RoundTripper) http.RoundTripper { return withProgress(server) })
+			require.NoError(t, err)
+			return c
+		}
+		for name, operation := range operations {
+			t.Run(cfg.kind+" "+name, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					slow := open(t, func() { time.Sleep(stallTimeout / 3) })
+					require.NoError(t, operation(slow))
+					require.Zero(t, testutil.CollectAndCount(slow.watched.failures))
+
+					var log bytes.Buffer
+					hung := open(t, func() { <-t.Context().Done() }) // It ignores cancellation.
+					hung.Instrument(slog.New(slog.NewTextHandler(&log, nil)), prometheus.NewRegistry())
+					err := operation(hung)
+					require.ErrorContains(t, err, "no progress")
+					require.Equal(t, series.Unavailable, series.KindOf(err))
+					require.Contains(t, log.String(), `stalled" operation=`+name)
+					require.Equal(t, 1.0, testutil.ToFloat64(hung.watched.failures.WithLabelValues(name, "stalled")))
+				})
+			})
+		}
+	}
+}
+
+func TestStalledFilesystemUploadHasNoEffect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, err := OpenDir(t.TempDir())
+		require.NoError(t, err)
+		upload := func(text string, pause time.Duration) error {
+			return c.Upload(t.Context(), "a", &pausingReader{Reader: strings.NewReader(text), pause: func() {
+				time.Sleep(pause)
+			}})
+		}
+		require.ErrorContains(t, upload("old", time.Hour), "no progress")
+		require.NoError(t, upload(content, stallTimeout/2))
+		time.Sleep(2 * time.Hour)
+		require.NoError(t, readSlowly(c.Get(t.Context(), "a")))
+
+		require.True(t, c.IsObjNotFoundErr(readSlowly(c.Get(t.Context(), "missing"))))
+		require.Error(t, readSlowly(c.Get(t.Context(), "a/in-a-file")))
+		require.Equal(t, 1.0, testutil.ToFloat64(c.watched.failures.WithLabelValues("get", "error")))
+	})
+}
+
+// hungMount blocks deletions until they are received from calls.
+type hungMount struct {
+	objstore.Bucket
+	calls chan struct{}
+}
+
+func (m hungMount) Delete(context.Context, string) error {
+	m.calls <- struct{}{}
+	return nil
+}
+
+func TestAbandonedCallsAreLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // It fails if any call is still blocked at the end.
+		mount := hungMount{objstore.NewInMemBucket(), make(chan struct{})}
+		c := newClient(mount, "")
+		for range 2 * maxAbandoned {
+			require.ErrorContains(t, c.Delete(t.Context(), "a"), "no progress")
+		}
+		for range maxAbandoned {
+			<-mount.calls
+		}
+		synctest.Wait()
+		require.NoError(t, WriteObject(t.Context(), c, "a", nil))
+	})
+}
