@@ -68,7 +68,7 @@ func DefaultConfig() Config {
 // Model creates the rule groups of the model.
 type Model struct {
 	cfg     Config
-	builtin []*rules.Group
+	builtin []member
 }
 
 // New parses the built-in rules.
@@ -89,9 +89,9 @@ func New(cfg Config) (*Model, error) {
 				if !slices.ContainsFunc(r.Inputs, isRaw) { // A series that has ended may lack its staleness marker.
 					r.Lookback = time.Millisecond
 				}
+				m.builtin = append(m.builtin, member{r, g})
 			}
 		}
-		m.builtin = append(m.builtin, groups...)
 	}
 	_, err := loadSources()
 	return m, err
@@ -175,8 +175,8 @@ var (
 // part of the model can replace a built-in one, or delay the ledger.
 func NeedsAdmin(g *rules.Group) error {
 	if Extends(g) {
-		return fmt.Errorf("group %q: names that start with %q are reserved for the GPU model, and changing the model "+
-			"needs the admin scope", g.Name, GroupName+".")
+		return fmt.Errorf("group %q: the names %s and %[2]s.* are reserved for the GPU model, and changing the model "+
+			"needs the admin scope", g.Name, GroupName)
 	}
 	for _, r := range g.Recording().Rules {
 		if r.Name == ActionMetric {
@@ -187,22 +187,23 @@ func NeedsAdmin(g *rules.Group) error {
 }
 
 // Extends reports whether a tenant's group is part of the model rather than a group of its own.
-func Extends(g *rules.Group) bool { return strings.HasPrefix(g.Name, GroupName+".") }
+func Extends(g *rules.Group) bool { return strings.HasPrefix(g.Name+".", GroupName+".") }
 
 // sourceSeparator joins a tenant's source files into one YAML stream.
 const sourceSeparator = "\n--- # Next file.\n"
 
-// Group returns the model and its alerts as one group. Each rule in overrides replaces the built-in rules that have its
-// kind, its name and its group's name, or is added if there are none.
+// Group returns the model and its alerts as one group. A rule in overrides that replaces no other rule is added.
 func (m *Model) Group(overrides []*rules.Group) *rules.Group {
+	members := slices.Clone(m.builtin)
+	for _, g := range overrides {
+		members = override(members, g)
+	}
 	var recording, alerting []*rules.Rule
-	for _, g := range override(m.builtin, overrides) {
-		for _, r := range g.Rules {
-			if r.Alerting {
-				alerting = append(alerting, r)
-			} else {
-				recording = append(recording, r)
-			}
+	for _, r := range members {
+		if r.Alerting {
+			alerting = append(alerting, r.Rule)
+		} else {
+			recording = append(recording, r.Rule)
 		}
 	}
 	var custom [][]byte
@@ -218,31 +219,51 @@ func (m *Model) Group(overrides []*rules.Group) *rules.Group {
 	}
 }
 
-func override(builtin, overrides []*rules.Group) []*rules.Group {
-	groups := slices.Clone(builtin)
-	for _, o := range overrides {
-		i := slices.IndexFunc(groups, func(g *rules.Group) bool { return g.Name == o.Name })
+// member is a rule of the model, with the group that defines it.
+type member struct {
+	*rules.Rule
+	group *rules.Group
+}
+
+// replaces reports whether m overrides old. A recording rule must name old's group or the whole model, because each
+// scheduler has a group that records the same metrics.
+func (m member) replaces(old member) bool {
+	if m.Name != old.Name || m.Alerting != old.Alerting || m.group == old.group {
+		return false
+	}
+	inAnyGroup := m.Alerting || m.group.Name == GroupName
+	return m.group.Name == old.group.Name || (old.BuiltIn && inAnyGroup)
+}
+
+// override applies the rules of g. A replacement takes the position of the old rule, because later rules may read it.
+func override(members []member, g *rules.Group) []member {
+	for _, r := range g.Rules {
+		i := slices.IndexFunc(members, member{r, g}.replaces)
 		if i < 0 {
-			groups = append(groups, o)
+			i = len(members)
+		}
+		members = slices.Insert(members, i, member{r, g})
+	}
+	for _, r := range g.Rules {
+		members = slices.DeleteFunc(members, member{r, g}.replaces)
+	}
+	return members
+}
+
+// Clashes warns of the alerts that have the name of a built-in one, but do not replace it. m may be nil.
+func (m *Model) Clashes(groups ...*rules.Group) (warnings []string) {
+	for _, g := range groups {
+		if m == nil || Extends(g) {
 			continue
 		}
-		merged, added := &rules.Group{Name: o.Name}, slices.Clone(o.Rules)
-		for _, r := range groups[i].Rules { // A replacement keeps its position, because later rules may read it.
-			sameName := func(c *rules.Rule) bool { return c.Name == r.Name && c.Alerting == r.Alerting }
-			if !slices.ContainsFunc(o.Rules, sameName) {
-				merged.Rules = append(merged.Rules, r)
+		for _, r := range g.Rules {
+			if r.Alerting && slices.ContainsFunc(m.builtin, member{r, g}.replaces) {
+				warnings = append(warnings, fmt.Sprintf("%s: group %q: alert %s runs in addition to the built-in alert of that "+
+					"name; rename it, or move it to the group %s to replace that alert", g.File, g.Name, r.Name, GroupName))
 			}
-			for _, c := range added {
-				if sameName(c) {
-					merged.Rules = append(merged.Rules, c)
-				}
-			}
-			added = slices.DeleteFunc(added, sameName)
 		}
-		merged.Rules = append(merged.Rules, added...)
-		groups[i] = merged
 	}
-	return groups
+	return warnings
 }
 
 // readers returns the queries of the sources, given a tenant's source files.

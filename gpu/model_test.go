@@ -222,6 +222,29 @@ func TestOverrideExample(t *testing.T) {
 		o.by(minute(70), "varve:gpu_power_watts * on (uuid) group_right varve:gpu_info", "node", "gpu", "uuid", "vendor"))
 }
 
+func TestOverridesMatchByName(t *testing.T) {
+	for _, c := range []struct {
+		group, kind, name string
+		builtIn           int // The rules of that name that remain.
+	}{
+		{"varve.gpu", "alert", "GPULost", 0},
+		{"varve.gpu.mine", "alert", "GPUClusterSilent", 0},
+		{"varve.gpu.alerts", "alert", "PortDown", 0},
+		{"varve.gpu", "record", "varve:node_hot_gpus", 0},
+		{"varve.gpu.slurm", "record", "varve:scheduler_gpus", 3},
+		{"varve.gpu.pbs", "record", "varve:scheduler_gpus", 5},
+	} {
+		const file = "groups: [{name: %s, rules: [{%s: %q, expr: a}, {%[2]s: %[3]q, expr: b}]}]"
+		byBuiltIn := map[bool]int{true: 0}
+		for _, r := range modelGroup(t, DefaultConfig(), fmt.Sprintf(file, c.group, c.kind, c.name)).Rules {
+			if r.Name == c.name {
+				byBuiltIn[r.BuiltIn]++
+			}
+		}
+		assert.Equal(t, map[bool]int{true: c.builtIn, false: 2}, byBuiltIn, c)
+	}
+}
+
 func TestAlertsDoNotReplaceRecordingRules(t *testing.T) {
 	const overrides = `groups:
 - {name: varve.gpu.alerts, rules: [{alert: "varve:node_hot_gpus", expr: up}]}`

@@ -85,10 +85,10 @@ func respond(w http.ResponseWriter, data any, warnings []string) error {
 	return nil
 }
 
-func respondAccepted(w http.ResponseWriter) error {
+func respondAccepted(w http.ResponseWriter, warnings ...string) error {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(http.StatusAccepted)
-	return respond(w, nil, nil)
+	return respond(w, nil, warnings)
 }
 
 // storedGroups returns the tenant's stored groups that the path names, sorted by name. Naming none that exists is an
@@ -208,7 +208,7 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 		return fmt.Errorf("store rule group: %w", err)
 	}
 	_ = r.source.sync(req.Context(), tenant) // If this fails, the group takes effect at the next poll.
-	return respondAccepted(w)
+	return respondAccepted(w, r.model.Clashes(group)...)
 }
 
 // validName reports whether a later request can name a namespace or a group in its path.

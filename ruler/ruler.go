@@ -276,7 +276,7 @@ func (r *Ruler) withModel(groups []*rules.Group) (merged []*rules.Group) {
 	for _, g := range groups {
 		if gpu.Extends(g) {
 			overrides = append(overrides, g)
-		} else if !isModel(g) {
+		} else {
 			merged = append(merged, g)
 		}
 	}

@@ -150,6 +150,7 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 	for _, err := range errs {
 		s.Warnings = append(s.Warnings, err.Error())
 	}
+	s.Warnings = append(s.Warnings, r.model.Clashes(groups...)...)
 	s.Alertmanagers = r.sender.urls()
 	for _, g := range groups {
 		r.mu.Lock()

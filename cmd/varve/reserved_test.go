@@ -95,6 +95,7 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 		backfill = "/api/v1/rules/backfill?start=1700000000&end=1700000060"
 		reserved = "reserved for the GPU model"
 		admin    = "needs the admin scope"
+		clash    = "GPULost runs in addition to the built-in alert"
 		alert    = "{name: varve.gpu.dcgm, rules: [{alert: A, expr: up}]}"
 	)
 	record := func(group, name string) string {
@@ -106,7 +107,7 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 		want                      string
 	}{
 		{"user", "POST", config, record("g", gpu.LedgerTeamSeconds), 400, reserved},
-		{"admin", "POST", config, record("varve.gpu", gpu.LedgerTeamSeconds), 400, reserved},
+		{"admin", "POST", config, record("varve.gpus", gpu.LedgerTeamSeconds), 400, reserved},
 		{"user", "POST", config, "{name: &n 'varve:x', rules: [{record: *n, expr: up}]}", 400, reserved},
 		{"user", "POST", config, "{name: g, rules: [{record: r, expr: up, labels: {__name__: 'varve:x'}}]}", 400, "__name__"},
 		{"user", "POST", config, "{name: g, labels: {__name__: 'varve:x'}, rules: [{record: r, expr: up}]}", 400, "__name__"},
@@ -118,6 +119,9 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 		{"user", "POST", config, alert, 403, admin},
 		{"user", "POST", config, "{name: varve.gpu.alerts, rules: [{alert: GPULost, expr: vector(0) > 0}]}", 403, admin},
 		{"user", "POST", config, "{name: own, rules: [{alert: A, expr: 'varve:gpu_healthy == 0'}]}", 202, ""},
+		{"user", "POST", config, "{name: varve.gpu, rules: [{alert: GPULost, expr: up}]}", 403, admin},
+		{"user", "POST", config, "{name: own, rules: [{alert: GPULost, expr: up}]}", 202, clash},
+		{"admin", "GET", "/api/v1/rules", "", 200, clash},
 		{"user", "DELETE", config + "/g", "", 403, admin},
 		{"admin", "POST", config, alert, 202, ""},
 		{"user", "DELETE", config + "/varve.gpu.dcgm", "", 403, admin},
@@ -149,5 +153,14 @@ func TestRestrictedBacktestHidesTheTenantsRules(t *testing.T) {
 			require.Equal(t, sees, strings.Contains(body, "secret"), body)
 		}
 		params.Del("gpu") // A group that extends the model implies it.
+	}
+}
+
+func TestRulesCheckWarnsOfClashes(t *testing.T) {
+	for group, warns := range map[string]bool{"varve.gpu": false, "varve.gpu.x": false, "varve.gpus": true} {
+		file := writeConfig(t, "groups: [{name: "+group+", rules: [{alert: GPULost, expr: up}]}]")
+		out, err := execute(t, "rules", "check", file)
+		require.NoError(t, err)
+		assert.Equal(t, warns, strings.Contains(out, "runs in addition"), out)
 	}
 }

@@ -215,10 +215,10 @@ type gpuRulesCmd struct {
 }
 
 func (*gpuRulesCmd) Help() string {
-	return `To change a built-in rule, put a rule with the same name into a group with the same name, in --rules.dir or
-through the API. To add an alert, use a new group whose name starts with "varve.gpu.". Through the API, such groups need
-the admin scope. To add a vendor, put a source file into --rules.dir. One with the name of a built-in source replaces
-only the keys, labels and fields that it lists.`
+	return `To change a built-in rule, put a rule with the same name into the group varve.gpu, in --rules.dir or
+through the API. Other rules in that group are added to the model. Through the API, this needs the admin scope. To add a
+vendor, put a source file into --rules.dir. One with the name of a built-in source replaces only the keys, labels and
+fields that it lists.`
 }
 
 func (c *gpuRulesCmd) Run(e cli.Env) error {

@@ -32,6 +32,10 @@ type rulesCheckCmd struct {
 }
 
 func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
+	model, err := gpu.New(gpu.DefaultConfig())
+	if err != nil {
+		return err
+	}
 	for _, file := range c.Files {
 		var groups []*rules.Group
 		content, err := os.ReadFile(file)
@@ -48,6 +52,9 @@ func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
 				contents = "a source of the GPU model"
 			}
 			fmt.Fprintf(e.Stdout, "%s is valid: %s\n", file, contents)
+			for _, warning := range model.Clashes(groups...) {
+				fmt.Fprintln(e.Stdout, "Warning:", warning)
+			}
 		}
 	}
 	return errs
