@@ -19,6 +19,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -101,6 +102,8 @@ func (am alertmanager) resolve(ctx context.Context, resolver Resolver) (addresse
 const (
 	resolveInterval = 30 * time.Second
 	requestTimeout  = 10 * time.Second
+	// probeInterval is how often an idle Alertmanager gets an empty batch, which shows whether alerts would reach it.
+	probeInterval = 30 * time.Second
 	// drainTimeout bounds the shutdown, because an Alertmanager that hangs takes one timeout for each queued batch.
 	drainTimeout = 5 * time.Second
 )
@@ -114,7 +117,7 @@ type sender struct {
 	log           *slog.Logger
 
 	sent, dropped *prometheus.CounterVec
-	queued        *prometheus.GaugeVec
+	queued, up    *prometheus.GaugeVec
 
 	// addresses holds the last known ones of each of alertmanagers. Only discover uses it.
 	addresses [][]string
@@ -127,11 +130,12 @@ type sender struct {
 
 // target is one Alertmanager.
 type target struct {
-	url    string // Without credentials.
-	client *http.Client
-	queue  fairQueue // Guarded by sender.mu.
-	wake   chan struct{}
-	cancel context.CancelFunc
+	url     string // Without credentials.
+	client  *http.Client
+	queue   fairQueue   // Guarded by sender.mu.
+	failing atomic.Bool // The last request failed.
+	wake    chan struct{}
+	cancel  context.CancelFunc
 }
 
 func newSender(cfg Config, opts Options) (*sender, error) {
@@ -158,6 +162,10 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 		queued: factory.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "prometheus_notifications_queue_length", Help: "Alerts that are waiting for an Alertmanager.",
 		}, byTarget),
+		up: factory.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "varve_ruler_alertmanager_up",
+			Help: "Whether an Alertmanager accepted the last batch of alerts. Empty batches are sent while none fire.",
+		}, byTarget),
 	}
 	factory.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "prometheus_notifications_alertmanagers_discovered", Help: "Alertmanagers that alerts are sent to.",
@@ -173,6 +181,18 @@ func (s *sender) urls() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.targets))
+}
+
+// failing reports whether Alertmanagers are configured, but each is unresolved or has failed its last request.
+func (s *sender) failing() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, t := range s.targets {
+		if !t.failing.Load() {
+			return false
+		}
+	}
+	return len(s.alertmanagers) > 0
 }
 
 // start resolves the Alertmanagers once, and then keeps them up to date until stop is called. Nothing may be sent after
@@ -278,23 +298,43 @@ func (s *sender) serve(ctx context.Context, t *target) {
 	defer s.queued.DeleteLabelValues(t.url)
 	defer s.dropped.DeleteLabelValues(t.url)
 	defer s.sent.DeleteLabelValues(t.url)
+	defer s.up.DeleteLabelValues(t.url)
+	probe := time.NewTimer(0)
+	defer probe.Stop()
 	for open := true; ctx.Err() == nil; {
-		batch := s.nextBatch(t)
-		if len(batch) == 0 {
-			if !open {
-				return
-			}
-			select {
-			case _, open = <-t.wake:
-			case <-ctx.Done():
-			}
-		} else if err := s.post(ctx, t, batch); err == nil {
-			s.sent.WithLabelValues(t.url).Add(float64(len(batch)))
-		} else if ctx.Err() == nil {
-			s.dropped.WithLabelValues(t.url).Add(float64(len(batch)))
-			s.log.Error("failed to send alerts", "alertmanager", t.url, "count", len(batch), "err", err)
+		if batch := s.nextBatch(t); len(batch) > 0 {
+			s.deliver(ctx, t, batch)
+			probe.Reset(resendInterval + probeInterval) // While alerts fire, a probe must not hide that they are rejected.
+			continue
+		}
+		if !open {
+			return
+		}
+		select {
+		case _, open = <-t.wake:
+		case <-probe.C:
+			s.deliver(ctx, t, []*notification{})
+			probe.Reset(probeInterval)
+		case <-ctx.Done():
 		}
 	}
+}
+
+// deliver sends a batch and records the outcome.
+func (s *sender) deliver(ctx context.Context, t *target, batch []*notification) {
+	err := s.post(ctx, t, batch)
+	if ctx.Err() != nil {
+		return
+	}
+	t.failing.Store(err != nil)
+	if err != nil {
+		s.up.WithLabelValues(t.url).Set(0)
+		s.dropped.WithLabelValues(t.url).Add(float64(len(batch)))
+		s.log.Error("failed to send alerts", "alertmanager", t.url, "count", len(batch), "err", err)
+		return
+	}
+	s.up.WithLabelValues(t.url).Set(1)
+	s.sent.WithLabelValues(t.url).Add(float64(len(batch)))
 }
 
 func (s *sender) nextBatch(t *target) []*notification {
@@ -325,6 +365,12 @@ func (s *sender) post(ctx context.Context, t *target, batch []*notification) err
 	_, _ = io.Copy(io.Discard, resp.Body) // This lets the connection be reused. The body may quote credentials.
 	if resp.StatusCode/100 != 2 {
 		return fmt.Errorf("bad response status %s", resp.Status)
+	}
+	if resp.Request.Method != http.MethodPost {
+		return errors.New("request was redirected without its alerts")
+	}
+	if strings.HasPrefix(resp.Header.Get("Content-Type"), "text/html") {
+		return errors.New("response is a web page, not that of an Alertmanager")
 	}
 	return nil
 }

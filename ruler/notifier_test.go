@@ -9,6 +9,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -136,5 +137,52 @@ func TestAlertmanagerAuthentication(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, resp.Body.Close())
 		require.Equal(t, c.want, resp.Header.Get("Got"))
+	}
+}
+
+func TestWarnsWhileDeliveriesFail(t *testing.T) {
+	for name, c := range map[string]struct {
+		spoil func(*http.Response)
+		early bool // It shows before an alert fires.
+	}{
+		"wrong path": {func(r *http.Response) { r.StatusCode = http.StatusNotFound }, true},
+		"web page":   {func(r *http.Response) { r.Header = http.Header{"Content-Type": {"text/html"}} }, true},
+		"redirect":   {func(r *http.Response) { r.Request = &http.Request{Method: http.MethodGet} }, true},
+		"alerts are rejected": {func(r *http.Response) {
+			if r.Request.ContentLength > int64(len("[]")) {
+				r.StatusCode = http.StatusBadRequest
+			}
+		}, false},
+	} {
+		simulate(t, func(t *testing.T, w *world) {
+			var repaired atomic.Bool
+			w.alertmanager("dead").hangs.Store(true)
+			w.also(func(cfg *ruler.Config, o *ruler.Options) {
+				cfg.AlertmanagerURLs, o.Resolver = []string{"http://am", "http://dead", "dns+http://typo"}, &fakeDNS{}
+				o.Do = func(_ *http.Client, req *http.Request) (*http.Response, error) {
+					resp, err := w.alertmanager(req.URL.Host).serve(req)
+					if err == nil && !repaired.Load() {
+						c.spoil(resp)
+					}
+					return resp, err
+				}
+			})
+			w.setRules("{alert: A, expr: vector(1), for: 3m}")
+			members := []*member{w.run("r1"), w.run("r2"), w.run("querier")}
+			check := func(minute float64, want bool) {
+				w.until(minute)
+				for _, m := range members {
+					got := slices.Contains(m.get("a", "alerts").Warnings, ruler.NoDelivery)
+					require.Equal(t, want, got, "%s: minute %v on %s", name, minute, m.name)
+				}
+			}
+			check(2, c.early)
+			for minute := 6.0; minute < 8; minute += 0.25 {
+				check(minute, true)
+			}
+			repaired.Store(true)
+			check(9, false)
+			require.Equal(t, 1.0, members[0].metric("varve_ruler_alertmanager_up"))
+		})
 	}
 }

@@ -139,8 +139,11 @@ type tenantStatus struct {
 	Alertmanagers []string       `json:"alertmanagers"`
 }
 
-// NoAlertmanager is the warning of the rules and alerts APIs, and of the log, while nobody learns of firing alerts.
-const NoAlertmanager = "alerts are firing, but nobody is notified: set --alertmanager.url"
+// Warnings of the rules and alerts APIs. The UI and the doctor recognize them by their text.
+const (
+	NoAlertmanager = "alerts are firing, but nobody is notified: set --alertmanager.url"
+	NoDelivery     = "alerts reach no Alertmanager, so nobody is notified: check --alertmanager.url and the rulers' logs"
+)
 
 // Status returns the state of a tenant's groups on this ruler, for Options.Peers.
 func (r *Ruler) Status(tenant string) ([]byte, error) { return json.Marshal(r.localStatus(tenant)) }
@@ -167,6 +170,10 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		isFiring := func(rule *ruleStatus) bool { return rule.State == "firing" }
 		if len(r.cfg.AlertmanagerURLs) == 0 && slices.ContainsFunc(status.Rules, isFiring) {
 			s.Warnings = append(s.Warnings, NoAlertmanager)
+		}
+		isAlerting := func(rule *rules.Rule) bool { return rule.Alerting }
+		if r.sender.failing() && slices.ContainsFunc(g.Rules, isAlerting) {
+			s.Warnings = append(s.Warnings, NoDelivery)
 		}
 		s.Groups = append(s.Groups, status)
 	}

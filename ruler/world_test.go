@@ -531,7 +531,7 @@ func (r *receiver) serve(req *http.Request) (*http.Response, error) {
 			r.episodes[key] = append(list, &episode{now, a.EndsAt})
 		}
 	}
-	return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(&bytes.Reader{})}, nil
+	return &http.Response{Request: req, StatusCode: http.StatusOK, Body: io.NopCloser(&bytes.Reader{})}, nil
 }
 
 // history returns the minutes at which each alert fired and resolved, such as "6-21 30-".

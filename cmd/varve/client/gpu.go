@@ -68,10 +68,9 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	}
 	for _, warning := range warnings {
 		problem := gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
-		if warning == ruler.NoAlertmanager {
-			problem = gpu.Problem{
-				Summary: "ALERTS ARE FIRING, BUT NOBODY IS NOTIFIED.", Fix: "Start the rulers with --alertmanager.url.",
-			}
+		if warning == ruler.NoAlertmanager || warning == ruler.NoDelivery {
+			summary, fix, _ := strings.Cut(warning, ": ")
+			problem = gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
 		}
 		d.Problems = slices.Insert(d.Problems, 0, problem)
 	}

@@ -1,7 +1,7 @@
 // The building blocks of pages.
 import type { ComponentChildren, RefObject } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { type Labels, type Load, NO_ALERTMANAGER, useLoad } from "../lib/api";
+import { isUnheard, type Labels, type Load, useLoad } from "../lib/api";
 import { type State, states } from "../lib/model";
 import { useNow } from "../lib/time";
 
@@ -69,15 +69,15 @@ export const Notice = ({ tone, children }: Children & { tone?: "warning" | "bad"
   </div>
 );
 
-/** Warns on every page while alerts fire that reach nobody. A credential that may not read rules sees nothing. */
+/** Warns on every page while alerts reach nobody. A credential that may not read rules sees nothing. */
 export function UnheardAlerts() {
   // No group has an empty name, so the response has only the warnings.
   const { warnings } = useLoad((api) => api.get("rules?rule_group[]="), [useNow(30)]);
-  if (!warnings.includes(NO_ALERTMANAGER)) return null;
+  const [problem, remedy] = warnings.find(isUnheard)?.split(": ") ?? [];
+  if (!problem) return null;
   return (
     <div class="notice loud" role="alert" aria-label="No Alertmanager">
-      <b>Alerts are firing, but nobody is notified.</b> No Alertmanager is configured. Start Varve with{" "}
-      <code>--alertmanager.url</code>.
+      <b>{problem.replace("alerts", "Alerts")}.</b> To have them delivered, {remedy}.
     </div>
   );
 }
@@ -123,7 +123,7 @@ export function Loaded<T>(props: { load: Load<T>; what: string; children: (data:
   return (
     <div class="loaded" aria-busy={loading}>
       {warnings
-        .filter((warning) => warning !== NO_ALERTMANAGER)
+        .filter((warning) => !isUnheard(warning))
         .map((warning) => (
           <Notice tone="warning">{warning}</Notice>
         ))}

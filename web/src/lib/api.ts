@@ -73,8 +73,8 @@ async function errorText(response: Response): Promise<string> {
   }
 }
 
-/** The warning of the rules and alerts APIs that NoAlertmanager in ruler/status.go defines. */
-export const NO_ALERTMANAGER = "alerts are firing, but nobody is notified: set --alertmanager.url";
+/** Recognizes the warnings NoAlertmanager and NoDelivery of ruler/status.go. */
+export const isUnheard = (warning: string) => /^alerts [\w ,]+ nobody is notified: [\w .'-]+$/.test(warning);
 
 /** Makes the requests of one load, and collects their warnings. */
 export class Client {
