@@ -203,8 +203,8 @@ type watchedBody struct {
 }
 
 func (b *watchedBody) Read(p []byte) (int, error) {
-	if b.ctx.Err() != nil {
-		return 0, context.Cause(b.ctx)
+	if err := b.ctx.Err(); err != nil {
+		return 0, err
 	}
 	size := min(len(p), maxReadBytes)
 	b.buf = slices.Grow(b.buf, size)
