@@ -138,7 +138,7 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 		return false
 	}
 	states := map[string]*tenantState{}
-	succeeded := true
+	succeeded := !c.awaitsRetry()
 	jobs := 0
 	for _, tenant := range tenants {
 		state := cmp.Or(c.tenants[tenant], &tenantState{})
@@ -308,6 +308,16 @@ func (c *Compactor) tryTask(ctx context.Context, t *task) (progress bool, err er
 		c.backoffs[key] = backoff{failures + 1, c.opts.Now().Add(min(time.Minute<<min(failures, 6), time.Hour))}
 	}
 	return false, fmt.Errorf("%s: %w", t.job.describe(), err)
+}
+
+// awaitsRetry reports whether a failed task is backing off. A pass that skips it is no success.
+func (c *Compactor) awaitsRetry() bool {
+	for key, b := range c.backoffs {
+		if b.failures > 0 && c.inBackoff(key) {
+			return true
+		}
+	}
+	return false
 }
 
 func (c *Compactor) inBackoff(key string) bool { return c.opts.Now().Before(c.backoffs[key].until) }
