@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"os"
-	"os/exec"
 	"slices"
 	"strings"
 	"testing"
@@ -54,22 +53,6 @@ func TestAlertsAreDocumented(t *testing.T) {
 	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
 	assert.Equal(t, []string{"GPUClusterSilent", "GPUMissing", "GPUNodeSilent", "GPUSourceFailing"},
 		slices.Sorted(maps.Keys(names)))
-}
-
-func TestAlertsWithPromtool(t *testing.T) {
-	t.Parallel()
-	const promtool = "../.tools/promtool-2"
-	if _, err := os.Stat(promtool); err != nil {
-		require.Empty(t, os.Getenv("VARVE_TOOLS_REQUIRED"), "%s is missing: run make tools", promtool)
-		t.Skipf("%s is missing: run make tools to enable this test", promtool)
-	}
-	for _, args := range []string{
-		"check rules --lint-fatal rules/alerts.yml rules/signals.yml",
-		"test rules testdata/alerts_test.yml",
-	} {
-		out, err := exec.CommandContext(t.Context(), promtool, strings.Fields(args)...).CombinedOutput()
-		assert.NoError(t, err, "%s", out)
-	}
 }
 
 // Each failure lasts from minute 30 to the end. The test logs the delay of the first alert.

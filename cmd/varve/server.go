@@ -109,7 +109,7 @@ type server struct {
 func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, err error) {
 	s := &server{log: log, flags: f, registry: prometheus.NewRegistry(), queries: budget.NewPool(f.memory.queries)}
 	s.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	s.registry.MustRegister(buildInfoMetric())
+	s.registry.MustRegister(buildInfoMetric(), roleMetric(f.roles))
 	s.reloader = newReloader(log.With("component", "reloader"), s.registry)
 	if err := s.initLimits(); err != nil {
 		return nil, err

@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"runtime"
 	"runtime/debug"
+	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/querier/api"
 )
@@ -45,6 +47,16 @@ func buildInfoMetric() prometheus.Collector {
 	}, []string{"version", "revision"})
 	info.WithLabelValues(b.Version, b.Revision).Set(1)
 	return info
+}
+
+func roleMetric(roles gossip.Role) prometheus.Collector {
+	gauge := prometheus.NewGaugeVec(prometheus.GaugeOpts{
+		Name: "varve_role", Help: "Always 1, for each role of the process.",
+	}, []string{"role"})
+	for role := range strings.SplitSeq(roles.String(), ",") {
+		gauge.WithLabelValues(role).Set(1)
+	}
+	return gauge
 }
 
 func versionText() string {

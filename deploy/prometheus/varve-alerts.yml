@@ -1,31 +1,77 @@
-# Alerts for Varve itself. Each has an entry in docs/guides/runbook.md.
+# Alerts for Varve itself. Each has an entry in docs/guides/runbook.md, and a test in
+# deploy/testdata/alerts_test.yml. Evaluate them outside Varve, or they fail together with it.
+#
+# increase() misses what a counter has counted before its first scrape, so alerts on single events also look for
+# counters that are new.
 groups:
   - name: varve
     rules:
+      # Missing processes, for which no other alert can fire.
+      - alert: VarveDown
+        expr: up{job="varve"} == 0 or (up == 0 and on (job, instance) last_over_time(varve_build_info[1d]))
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A Varve process is down.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvedown
+          description: >-
+            {{ $labels.instance }} cannot be scraped.
+      - alert: VarveAbsent
+        expr: |
+          group by (job, namespace) (last_over_time(varve_build_info[1d])) unless on (job, namespace) varve_build_info
+          or on () absent(varve_build_info)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: No Varve process is reporting.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveabsent
+          description: >-
+            Varve has stopped, or Prometheus no longer scrapes it.
+      - alert: VarveRoleAbsent
+        expr: |
+          group by (job, namespace, role) (last_over_time(varve_role{role!="compactor"}[1d]))
+          unless on (job, namespace, role) varve_role
+          and on (job, namespace) varve_build_info
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: All processes of a role are gone.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveroleabsent
+          description: >-
+            The cluster no longer has any {{ $labels.role }}.
+      - alert: VarveRestarting
+        expr: changes(process_start_time_seconds[1h]) > 3 and on (job, instance) last_over_time(varve_build_info[1h])
+        labels: {severity: warning}
+        annotations:
+          summary: A Varve process keeps restarting.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varverestarting
+          description: >-
+            {{ $labels.instance }} has restarted {{ $value }} times in the last hour.
+
       # Failed requests and discarded samples.
       - alert: VarveWriteErrors
         expr: |
-          sum(rate(varve_distributor_request_duration_seconds_count{code=~"5.."}[5m]))
-          > 0.05 * sum(rate(varve_distributor_request_duration_seconds_count[5m]))
+          sum by (instance) (rate(varve_distributor_request_duration_seconds_count{code=~"5.."}[5m]))
+          > 0.05 * sum by (instance) (rate(varve_distributor_request_duration_seconds_count[5m]))
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: More than 5% of write requests fail.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvewriteerrors
           description: >-
-            {{ $value | printf "%.2g" }} write requests per second fail with a 5xx status. Senders buffer samples for a
-            limited time only.
+            {{ $value | printf "%.2g" }} write requests per second fail with a 5xx status on {{ $labels.instance }}.
+            Senders buffer samples for a limited time only.
       - alert: VarveQueryErrors
         expr: |
-          sum(rate(varve_query_duration_seconds_count{code=~"5.."}[5m]))
-          > 0.05 * sum(rate(varve_query_duration_seconds_count[5m]))
+          sum by (instance) (rate(varve_query_duration_seconds_count{code=~"5.."}[5m]))
+          > 0.05 * sum by (instance) (rate(varve_query_duration_seconds_count[5m]))
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: More than 5% of queries fail.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvequeryerrors
           description: >-
-            Queries fail with a 5xx status. Ingesters or the bucket may be unavailable.
+            Queries fail with a 5xx status on {{ $labels.instance }}. Ingesters or the bucket may be unavailable.
       - alert: VarveSamplesDiscarded
         expr: sum by (reason) (rate(varve_discarded_samples_total{reason!="too_old"}[5m])) > 0
         for: 15m
@@ -37,7 +83,12 @@ groups:
             Samples are permanently rejected with reason {{ $labels.reason }}. The error responses to the senders name
             the affected series.
       - alert: VarveSamplesTooOld
-        expr: sum(increase(varve_discarded_samples_total{reason="too_old"}[1h])) > 0
+        expr: |
+          sum(
+            varve_discarded_samples_total{reason="too_old"} > 0
+              unless last_over_time(varve_discarded_samples_total{reason="too_old"}[15m] offset 1h)
+            or increase(varve_discarded_samples_total{reason="too_old"}[1h]) > 0
+          )
         labels: {severity: warning}
         annotations:
           summary: Samples were rejected as too old, which leaves a hole in the data.
@@ -45,7 +96,10 @@ groups:
           description: >-
             {{ $value | humanize }} samples were rejected in the last hour. The status page shows their time range.
       - alert: VarveSamplesUnaccounted
-        expr: increase(varve_distributor_unaccounted_samples_total[1h]) > 0
+        expr: |
+          varve_distributor_unaccounted_samples_total > 0
+            unless last_over_time(varve_distributor_unaccounted_samples_total[15m] offset 1h)
+          or increase(varve_distributor_unaccounted_samples_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: Samples were neither stored nor rejected.
@@ -95,7 +149,13 @@ groups:
             The TSDBs of {{ $value }} tenants have failed on {{ $labels.instance }}. See its log for the cause.
       - alert: VarveIngesterCorruption
         expr: |
-          increase(varve_ingester_wal_corruptions_total{kind!="torn tail"}[1h]) > 0
+          varve_ingester_wal_corruptions_total{kind!="torn tail"} > 0
+            unless last_over_time(varve_ingester_wal_corruptions_total{kind!="torn tail"}[15m] offset 1h)
+          or increase(varve_ingester_wal_corruptions_total{kind!="torn tail"}[1h]) > 0
+          or varve_ingester_wal_corruptions_total{kind!="torn tail"} > 0
+            and on (job, instance) changes(process_start_time_seconds[1h]) > 0
+          or varve_ingester_block_corruptions_total > 0
+            unless last_over_time(varve_ingester_block_corruptions_total[15m] offset 1h)
           or increase(varve_ingester_block_corruptions_total[1h]) > 0
         labels: {severity: critical}
         annotations:
@@ -113,15 +173,27 @@ groups:
           description: >-
             Queries that overlap these blocks fail. The log of {{ $labels.instance }} names the affected files.
       - alert: VarveUploadedBlocksMissing
-        expr: increase(varve_ingester_shipper_missing_blocks_total[1h]) > 0
+        expr: |
+          varve_ingester_shipper_missing_blocks_total > 0
+            unless last_over_time(varve_ingester_shipper_missing_blocks_total[15m] offset 1h)
+          or increase(varve_ingester_shipper_missing_blocks_total[1h]) > 0
         labels: {severity: critical}
         annotations:
           summary: Uploaded blocks have disappeared from the bucket.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveuploadedblocksmissing
           description: >-
             Check for lifecycle rules and other clients that delete objects from the bucket.
+      - alert: VarveBucketStalling
+        expr: sum by (instance) (rate(varve_bucket_operation_failures_total{reason="stalled"}[15m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests to the bucket keep hanging.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvebucketstalling
+          description: >-
+            The log of {{ $labels.instance }} names the operations and objects.
       - alert: VarveIngesterNotShippingBlocks
-        expr: varve_ingester_blocks_pending_upload > 0
+        expr: last_over_time(varve_ingester_blocks_pending_upload[15m]) > 0 # A failed scrape must not restart the wait.
         for: 3h
         labels: {severity: warning}
         annotations:
@@ -129,15 +201,23 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingesternotshippingblocks
           description: >-
             {{ $labels.instance }} has had blocks pending upload for 3 hours.
+      # The timestamp is zero after each start, which counts once the compactor has existed for six hours.
       - alert: VarveCompactorStalled
-        expr: time() - max(varve_compactor_last_success_timestamp_seconds > 0) > 6 * 3600
+        expr: |
+          time() - max_over_time(varve_compactor_last_success_timestamp_seconds[6h]) > 6 * 3600
+          and varve_compactor_last_success_timestamp_seconds
+          and on (job, instance) (
+            varve_compactor_last_success_timestamp_seconds > 0
+            or last_over_time(varve_compactor_last_success_timestamp_seconds[1h] offset 6h)
+            or time() - process_start_time_seconds > 6 * 3600
+          )
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: Compaction is not making progress.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvecompactorstalled
           description: >-
-            No compactor has completed a run for {{ $value | humanizeDuration }}. Long-range queries will slow down.
+            {{ $labels.instance }} has not completed a pass for six hours. Long-range queries will slow down.
 
       # Cluster health.
       - alert: VarveClockSkew
@@ -182,7 +262,10 @@ groups:
           description: >-
             Distributors cannot replicate writes to {{ $labels.ingester }}.
       - alert: VarveSamplesLost
-        expr: max(varve_lost_ranges) > (max(varve_lost_ranges offset 1h) or vector(0))
+        expr: |
+          max by (job, namespace) (varve_lost_ranges) > 0
+          unless max by (job, namespace) (varve_lost_ranges)
+            <= max by (job, namespace) (last_over_time(varve_lost_ranges[15m] offset 1h))
         labels: {severity: critical}
         annotations:
           summary: Acknowledged samples may be permanently lost.
@@ -190,7 +273,7 @@ groups:
           description: >-
             The disks that held them were lost before they were uploaded. Queries over their time range carry a warning.
 
-      # Rules. Evaluate these alerts outside Varve, or they fail together with its ruler.
+      # Rules.
       - alert: VarveRulerNotEvaluating
         expr: |
           sum by (instance) (varve_ruler_groups) > 0
@@ -242,6 +325,7 @@ groups:
         expr: |
           sum by (instance, alertmanager) (rate(prometheus_notifications_dropped_total[5m])) > 0
           and on (instance) varve_ruler_groups
+          or sum by (instance, alertmanager) (varve_ruler_alertmanager_up) == 0
         for: 10m
         labels: {severity: critical}
         annotations:

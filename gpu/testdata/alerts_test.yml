@@ -1,5 +1,5 @@
-# Run by TestAlertsWithPromtool. These cases check annotations, and the alerts that the simulator cannot trigger.
-rule_files: [../rules/alerts.yml]
+# Run by TestAlertsWithPromtool in deploy, which requires that every alert fires here.
+rule_files: [../rules/alerts.yml, ../rules/signals.yml]
 evaluation_interval: 1m
 tests:
   - name: a new job on a lost GPU changes the annotations, but makes no new alert
@@ -66,3 +66,147 @@ tests:
               summary: The GPUs of rack pump are overheating together.
               action: >-
                 Check the rack's coolant flow or air supply. If cooling cannot be restored at once, drain the rack.
+
+  - name: GPU a is beyond each threshold, and b is not
+    interval: 1m
+    input_series:
+      - {series: 'varve:gpu_temperature_headroom_celsius{uuid="a"}', values: 0x15}
+      - {series: 'varve:gpu_temperature_headroom_celsius{uuid="b"}', values: 4x15}
+      - {series: 'varve:gpu_memory_temperature_headroom_celsius{uuid="a"}', values: 0x15}
+      - {series: 'varve:gpu_memory_temperature_headroom_celsius{uuid="b"}', values: 6x15}
+      - {series: 'varve:gpu_thermal_throttling_ratio{uuid="a"}', values: 0.2x15}
+      - {series: 'varve:gpu_thermal_throttling_ratio{uuid="b"}', values: 0.1x15}
+      - {series: 'varve:gpu_recent_link_errors{uuid="a"}', values: 101x15}
+      - {series: 'varve:gpu_recent_link_errors{uuid="b"}', values: 100x15}
+      - {series: 'varve:gpu_recent_pcie_replays{uuid="a"}', values: 101x15}
+      - {series: 'varve:gpu_recent_pcie_replays{uuid="b"}', values: 100x15}
+      - {series: 'varve:gpu_pcie_width_ratio{uuid="a"}', values: 0.5x15}
+      - {series: 'varve:gpu_pcie_width_ratio{uuid="b"}', values: 1x15}
+    promql_expr_test:
+      - eval_time: 15m
+        expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="GPUTemperatureHigh"}', value: 1}
+          - {labels: '{alertname="GPUTemperatureCritical"}', value: 1}
+          - {labels: '{alertname="GPUMemoryTemperatureHigh"}', value: 1}
+          - {labels: '{alertname="GPUMemoryTemperatureCritical"}', value: 1}
+          - {labels: '{alertname="GPUThermalThrottling"}', value: 1}
+          - {labels: '{alertname="GPULinkErrors"}', value: 1}
+          - {labels: '{alertname="GPUPCIeReplays"}', value: 1}
+          - {labels: '{alertname="GPUPCIeWidthDegraded"}', value: 1}
+
+  - name: each faulty GPU has one alert
+    interval: 1m
+    input_series:
+      - {series: 'varve:gpu_fault_timestamp_seconds{uuid="a", reason="xid", class="reset"}', values: 1x5}
+      - {series: 'varve:gpu_fault_timestamp_seconds{uuid="a", reason="reported"}', values: 1x5}
+      - {series: 'varve:gpu_row_remap_pending{uuid="a"}', values: 1x5}
+      - {series: 'varve:gpu_fault_timestamp_seconds{uuid="b", reason="reported"}', values: 1x5}
+      - {series: 'varve:gpu_xid_timestamp_seconds{uuid="c", class="application"}', values: 1x5}
+      - {series: 'varve:gpu_xid_timestamp_seconds{uuid="d", class="watch"}', values: 1x5}
+      - {series: 'varve:gpu_xid_timestamp_seconds{uuid="e", class="unknown"}', values: 1x5}
+      - {series: 'varve:gpu_row_remap_failed{uuid="f"}', values: 1x5}
+      - {series: 'varve:gpu_row_remap_pending{uuid="g"}', values: 1x5}
+      - {series: 'varve:gpu_uncorrected_ecc_errors{uuid="h"}', values: 1x5}
+    promql_expr_test:
+      - eval_time: 5m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="GPUNeedsReset"}', value: 1}
+          - {labels: '{alertname="GPUUnhealthy"}', value: 1}
+          - {labels: '{alertname="GPUApplicationError"}', value: 1}
+          - {labels: '{alertname="GPUDegrading"}', value: 1}
+          - {labels: '{alertname="GPUUnclassifiedXID"}', value: 1}
+          - {labels: '{alertname="GPURowRemapFailed"}', value: 1}
+          - {labels: '{alertname="GPURowRemapPending"}', value: 1}
+          - {labels: '{alertname="GPUUncorrectableMemoryErrors"}', value: 1}
+
+  - name: missing telemetry alerts once, for the largest unit
+    interval: 1m
+    input_series:
+      - {series: 'varve:gpu_fault_timestamp_seconds{node="n1", uuid="a", reason="missing"}', values: 1x15}
+      - {series: 'varve:node_reporting_gpus{node="n1"}', values: 7x15}
+      - {series: 'varve:node_silent_gpus{node="n2"}', values: 8x15}
+      - {series: 'varve:node_silent_gpus{cluster="dark", node="n1"}', values: 8x15}
+      - {series: 'varve:node_silent_gpus{cluster="dark", node="n2"}', values: 8x15}
+      - {series: 'varve:gpu_fault_timestamp_seconds{node="n3", uuid="b", reason="frozen"}', values: 1x15}
+      - {series: 'varve:gpu_fault_timestamp_seconds{node="n3", uuid="c", reason="frozen"}', values: 1x15}
+      - {series: 'varve:gpu_fault_timestamp_seconds{node="n4", uuid="d", reason="frozen"}', values: 1x15}
+      - {series: 'varve:gpu_model_failed_reads{source="acme"}', values: 1x15}
+    promql_expr_test:
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="GPUMissing"}', value: 1}
+          - {labels: '{alertname="GPUNodeSilent"}', value: 1}
+          - {labels: '{alertname="GPUClusterSilent"}', value: 1}
+          - {labels: '{alertname="GPUNodeTelemetryFrozen"}', value: 1}
+          - {labels: '{alertname="GPUTelemetryFrozen"}', value: 1}
+          - {labels: '{alertname="GPUSourceFailing"}', value: 1}
+
+  - name: a GPU and a node lag behind their peers
+    interval: 1m
+    input_series:
+      - {series: 'varve:gpu_workload_power_watts{workload="w", uuid="a"}', values: 300x15}
+      - {series: 'varve:gpu_workload_busy_ratio{workload="w", uuid="a"}', values: 1x15}
+      - {series: 'varve:gpu_workload_power_watts{workload="w", uuid="b"}', values: 600x15}
+      - {series: 'varve:gpu_workload_busy_ratio{workload="w", uuid="b"}', values: 1x15}
+      - {series: 'varve:gpu_workload_power_watts{workload="w", uuid="c"}', values: 600x15}
+      - {series: 'varve:gpu_workload_busy_ratio{workload="w", uuid="c"}', values: 1x15}
+      - {series: 'varve:gpu_workload_share_ratio{workload="w", uuid="a"}', values: 1x15}
+      - {series: 'varve:gpu_clock_hertz{uuid="d"}', values: 1000x15}
+      - {series: 'varve:ledger_gpu_seconds{workload="v", state="busy", node="d", uuid="d"}', values: 60x15}
+      - {series: 'varve:gpu_clock_hertz{uuid="e"}', values: 2000x15}
+      - {series: 'varve:ledger_gpu_seconds{workload="v", state="busy", node="e", uuid="e"}', values: 60x15}
+    promql_expr_test:
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="GPUStraggler"}', value: 1}
+          - {labels: '{alertname="GPUNodeSlow"}', value: 1}
+
+  - name: workloads do no work
+    interval: 1m
+    input_series:
+      - {series: 'varve:ledger_recorded_seconds', values: 60x60}
+      - {series: 'varve:ledger_workload_seconds{workload="busy", state="busy"}', values: 480x60}
+      - {series: 'varve:ledger_workload_seconds{workload="stalled", state="stalled"}', values: 480x60}
+      - {series: 'varve:ledger_workload_seconds{workload="blocked", state="blocked"}', values: 480x60}
+      - {series: 'varve:ledger_workload_seconds{workload="idle", state="idle"}', values: 480x60}
+    promql_expr_test:
+      - eval_time: 60m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="GPUWorkloadStalled"}', value: 1}
+          - {labels: '{alertname="GPUWorkloadBlocked"}', value: 1}
+          - {labels: '{alertname="GPUAllocatedButIdle"}', value: 1}
+
+  - name: ports, coolant and training
+    interval: 1m
+    input_series:
+      - {series: 'varve:port_link_downs{device="a"}', values: 1 0 1 0x7}
+      - {series: 'varve:port_down{device="b"}', values: 1x10}
+      - {series: 'varve:port_expected_rate_bytes_per_second{device="b"}', values: 1000x10}
+      - {series: 'varve:port_expected_rate_bytes_per_second{device="c"}', values: 1000x10}
+      - {series: 'varve:port_errors{device="d", kind="symbol"}', values: 20x10}
+      - {series: 'varve:port_errors{device="e", kind="symbol"}', values: 1x10}
+      - {series: 'varve:port_errors{device="f", kind="rnr_retry"}', values: 1x10}
+      - {series: 'varve:coolant_flow_liters_per_minute{rack="a"}', values: 100x7 50x2}
+      - {series: 'varve:coolant_flow_liters_per_minute{rack="b"}', values: 50x10}
+      - {series: 'varve:coolant_supply_temperature_celsius{rack="a"}', values: 46x10}
+      - {series: 'varve:coolant_leak{rack="a"}', values: 1x10}
+      - {series: 'varve:workload_loss_not_finite{workload="w"}', values: 1x10}
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="PortLinkDowned"}', value: 1}
+          - {labels: '{alertname="PortFlapping"}', value: 1}
+          - {labels: '{alertname="PortDown"}', value: 1}
+          - {labels: '{alertname="PortRateDegraded"}', value: 1}
+          - {labels: '{alertname="PortFailing"}', value: 1}
+          - {labels: '{alertname="PortErrors"}', value: 1}
+          - {labels: '{alertname="CoolantFlowLow"}', value: 1}
+          - {labels: '{alertname="CoolantSupplyTemperatureHigh"}', value: 1}
+          - {labels: '{alertname="CoolantLeak"}', value: 1}
+          - {labels: '{alertname="WorkloadLossNotFinite"}', value: 1}
