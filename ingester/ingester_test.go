@@ -113,12 +113,12 @@ func TestHeadStats(t *testing.T) {
 	ti.append("a", new(batch).
 		floats(metric("x", "UUID", "1"), sampleAt(0, 1)).
 		floats(metric("x", "UUID", "2"), sampleAt(0, 1)))
-	stats, chunks, err := ti.HeadStats(t.Context(), "a", "__name__", 10)
+	stats, err := ti.HeadStats(t.Context(), "a", nil)
 	require.NoError(t, err)
-	require.EqualValues(t, 2, stats.NumSeries)
-	require.EqualValues(t, 2, chunks)
-	require.Equal(t, "x", stats.IndexPostingStats.CardinalityMetricsStats[0].Name)
-	stats, _, err = ti.HeadStats(t.Context(), "unknown", "__name__", 10)
+	require.EqualValues(t, 2, stats.Series)
+	require.EqualValues(t, 2, stats.Chunks)
+	require.Equal(t, "x", stats.Metrics.Sorted()[0].Name)
+	stats, err = ti.HeadStats(t.Context(), "unknown", nil)
 	require.NoError(t, err)
 	require.Nil(t, stats)
 }

@@ -6,7 +6,6 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -134,26 +133,32 @@ func (i *Ingester) acquireForRead(tenant string) (*tenantHead, error) {
 	return i.acquire(tenant, false)
 }
 
-// HeadStats returns the cardinality statistics of the tenant's head, as tsdb.Head.Stats does, and the number of chunks
-// in the head. The statistics are nil if the tenant has no head.
-func (i *Ingester) HeadStats(_ context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
+// HeadStats implements source.Recent.
+func (i *Ingester) HeadStats(
+	ctx context.Context, tenant string, selectors ...[]*labels.Matcher,
+) (*source.HeadStats, error) {
 	t, err := i.acquireForRead(tenant)
 	if t == nil || err != nil {
-		return nil, 0, err
+		return nil, err
 	}
 	defer t.release()
+	stats, err := local.HeadStats(ctx, t.db.Head(), selectors)
+	if err != nil {
+		return nil, err
+	}
 	// TSDB exposes the number of chunks only as a metric.
 	const chunksMetric = "prometheus_tsdb_head_chunks"
 	families, err := t.reg.Gather()
 	if err != nil {
-		return nil, 0, series.Errorf(series.Internal, "gather TSDB metrics of tenant %s: %w", t.name, err)
+		return nil, series.Errorf(series.Internal, "gather TSDB metrics of tenant %s: %w", t.name, err)
 	}
 	for _, f := range families {
 		if f.GetName() == chunksMetric && len(f.Metric) == 1 {
-			return t.db.Head().Stats(label, limit), int64(f.Metric[0].GetGauge().GetValue()), nil
+			stats.Chunks = uint64(f.Metric[0].GetGauge().GetValue())
+			return stats, nil
 		}
 	}
-	return nil, 0, series.Errorf(series.Internal, "BUG: TSDB has no metric %s", chunksMetric)
+	return nil, series.Errorf(series.Internal, "BUG: TSDB has no metric %s", chunksMetric)
 }
 
 // Tenants returns the names of the tenants that have local samples.

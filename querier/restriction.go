@@ -8,18 +8,14 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/gpu/alias"
-	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/plan"
-	"github.com/varvedb/varve/querier/stream"
 )
 
 // restrict narrows selectors on stored labels to the series that the credential of ctx may read. Every request to a
@@ -108,37 +104,14 @@ func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[st
 	return permitted, incomplete
 }
 
-// HeadStats is like Recent.HeadStats. With a restriction, it indexes the permitted series in the head's time range,
-// and does not count their chunks.
-func (q *Querier) HeadStats(ctx context.Context, tenantID, label string, limit int) (*tsdb.Stats, int64, error) {
-	head, chunks, err := q.stores.ingesters.HeadStats(ctx, tenantID, label, limit)
-	if !tenant.RestrictionFromContext(ctx).Applies() {
-		return head, chunks, err
+// HeadStats is Recent.HeadStats for the permitted series. With a restriction, it does not count chunks.
+func (q *Querier) HeadStats(ctx context.Context, tenantID string) (*source.HeadStats, error) {
+	stats, err := q.stores.ingesters.HeadStats(ctx, tenantID, restrict(ctx, [][]*labels.Matcher{nil})...)
+	if stats != nil && tenant.RestrictionFromContext(ctx).Applies() {
+		stats.Chunks = 0
 	}
-	if err != nil || head == nil || head.MinTime > head.MaxTime {
-		return nil, 0, err
-	}
-	permitted, err := q.stores.ingesters.Scan(ctx, allPermitted(ctx, tenantID, head.MinTime, head.MaxTime))
-	if err != nil {
-		return nil, 0, err
-	}
-	defer permitted.Close()
-	stats, postings := &tsdb.Stats{MinTime: head.MinTime, MaxTime: head.MaxTime}, index.NewMemPostings()
-	join := source.NewJoin(permitted.Streams(ctx, source.IDRange{}))
-	for join.Next() {
-		if err := budget.FromContext(ctx).Reserve(indexedSeriesBytes); err != nil {
-			return nil, 0, err
-		}
-		stats.NumSeries++
-		ls := stream.Labels{Name: join.Metric, Table: join.Copies[0].Table, Row: join.Copies[0].Row}
-		postings.Add(storage.SeriesRef(stats.NumSeries), source.BuildLabels(ls.List(nil)))
-	}
-	stats.IndexPostingStats = postings.Stats(label, limit, labels.SizeOfLabels)
-	return stats, 0, join.Err()
+	return stats, err
 }
-
-// indexedSeriesBytes approximates the memory of a series in index.MemPostings.
-const indexedSeriesBytes = 512
 
 // Blocks describes the tenant's blocks in the bucket. It counts all series, so it is denied to a restricted credential.
 func (q *Querier) Blocks(ctx context.Context, tenantID string) ([]tsdb.BlockMeta, error) {

@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -57,12 +56,6 @@ func (s *server) cardinality() (status v1.TSDBStatus) {
 	require.NoError(s.T, json.Unmarshal(resp.Data, &status), resp.Body)
 	require.Positive(s.T, status.HeadStats.NumSeries)
 	status.HeadStats.ChunkCount, status.HeadStats.MinTime, status.HeadStats.MaxTime = 0, 0, 0
-	for _, stats := range [][]v1.TSDBStat{
-		status.SeriesCountByMetricName, status.LabelValueCountByLabelName, status.MemoryInBytesByLabelName,
-		status.SeriesCountByLabelValuePair,
-	} {
-		slices.SortFunc(stats, func(a, b v1.TSDBStat) int { return strings.Compare(a.Name, b.Name) })
-	}
 	return status
 }
 

@@ -69,9 +69,6 @@ func (s *selection) find(ctx context.Context, limit int) error {
 	s.limit = limit
 	for _, p := range s.parts {
 		for _, matchers := range s.req.Selectors {
-			if len(matchers) == 0 { // TSDB would select nothing.
-				matchers = []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "", "")}
-			}
 			if err := s.addPart(ctx, p, matchers); err != nil || s.truncated {
 				return err
 			}
@@ -153,8 +150,24 @@ func findCandidates(ctx context.Context, r tsdb.IndexReader, matchers []*labels.
 			return candidates{index.NewListPostings(refs), c.filters}, nil
 		}
 	}
-	postings, err := tsdb.PostingsForMatchers(ctx, r, slices.Clone(matchers)...) // It reorders them.
+	postings, err := matchingPostings(ctx, r, matchers)
 	return candidates{postings: postings}, err
+}
+
+func matchingPostings(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) (index.Postings, error) {
+	if len(matchers) == 0 { // TSDB would select nothing.
+		name, value := index.AllPostingsKey()
+		return r.Postings(ctx, name, value)
+	}
+	return tsdb.PostingsForMatchers(ctx, r, slices.Clone(matchers)...) // It reorders them.
+}
+
+func matchingRefs(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) ([]storage.SeriesRef, error) {
+	postings, err := matchingPostings(ctx, r, matchers)
+	if err != nil {
+		return nil, err
+	}
+	return index.ExpandPostings(postings)
 }
 
 // take returns up to n further series. If they are fewer, the postings have ended or failed.

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -312,9 +313,41 @@ func (p *part) labels(ctx context.Context, name string, matchers []*labels.Match
 	case len(matchers) == 0:
 		values, _, err = p.LabelNames(ctx, nil)
 	default:
-		return p.matchingNames(ctx, matchers)
+		values, err = p.matchingNames(ctx, matchers)
+	}
+	// TSDB finds nothing unless the time range overlaps the in-order samples.
+	if err == nil && len(values) == 0 && p.late != nil {
+		return p.lateLabels(ctx, name, matchers)
 	}
 	return values, err
+}
+
+// lateLabels is like labels, but checks each series of the head. The time range that TSDB reports for out-of-order
+// samples can include all of the past, so the whole index would add today's labels to every request.
+func (p *part) lateLabels(ctx context.Context, name string, matchers []*labels.Matcher) ([]string, error) {
+	if name != "" {
+		matchers = append(slices.Clip(matchers), labels.MustNewMatcher(labels.MatchNotEqual, name, ""))
+	}
+	refs, err := matchingRefs(ctx, p.index, matchers)
+	if err != nil {
+		return nil, err
+	}
+	var builder labels.ScratchBuilder
+	var inRange []chunks.Meta
+	found := map[string]bool{}
+	for i := 0; i < len(refs) && ctx.Err() == nil; i++ {
+		switch err := p.index.Series(refs[i], &builder, &inRange); {
+		case errors.Is(err, storage.ErrNotFound): // It has left the head.
+		case err != nil:
+			return nil, err
+		case len(inRange) == 0:
+		case name != "":
+			found[builder.Labels().Get(name)] = true
+		default:
+			builder.Labels().Range(func(l labels.Label) { found[l.Name] = true })
+		}
+	}
+	return slices.Collect(maps.Keys(found)), ctx.Err()
 }
 
 // matchingNames returns the label names of the matching series. TSDB would decode all of those, so if they are many, it
@@ -324,11 +357,7 @@ func (p *part) matchingNames(ctx context.Context, matchers []*labels.Matcher) (f
 	if len(names) == 0 { // Unlike the postings, this considers the head's time range.
 		return nil, err
 	}
-	postings, err := tsdb.PostingsForMatchers(ctx, p.index, slices.Clone(matchers)...)
-	if err != nil {
-		return nil, err
-	}
-	refs, err := index.ExpandPostings(postings)
+	refs, err := matchingRefs(ctx, p.index, matchers)
 	if err != nil {
 		return nil, err
 	}

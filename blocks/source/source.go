@@ -8,6 +8,7 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"iter"
 	"math"
@@ -19,7 +20,6 @@ import (
 
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/dedup"
@@ -146,8 +146,8 @@ func (s *Summary) Add(o Summary) {
 	s.Unconfirmed = s.Unconfirmed || o.Unconfirmed
 }
 
-// Union returns the distinct strings of all lists, sorted.
-func Union(lists ...[]string) []string {
+// Union returns the distinct elements of all lists, sorted.
+func Union[T cmp.Ordered](lists ...[]T) []T {
 	all := slices.Concat(lists...)
 	slices.Sort(all)
 	return slices.Compact(all)
@@ -262,9 +262,9 @@ type Recent interface {
 	// Metadata returns the distinct metadata of a metric family, or of all families if family is empty. The caller must
 	// not modify the result. On error, the result is valid but may be incomplete.
 	Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error)
-	// HeadStats returns the top limit entries of each head cardinality statistic, with series counted by the values of
-	// label, and the number of head chunks. stats is nil if the tenant has no head.
-	HeadStats(ctx context.Context, tenant, label string, limit int) (stats *tsdb.Stats, chunks int64, err error)
+	// HeadStats describes the series in memory that match the selectors, which are as in Request. Only Chunks and the
+	// times include other series. It returns nil if the tenant has no head.
+	HeadStats(ctx context.Context, tenant string, selectors ...[]*labels.Matcher) (*HeadStats, error)
 	// AddVersions adds the versions of the tenant's samples to dst. They reflect every acknowledged change.
 	AddVersions(ctx context.Context, tenant string, dst versions.Hours) error
 }

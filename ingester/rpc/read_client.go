@@ -8,9 +8,9 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/tsdb"
 	"google.golang.org/grpc"
 
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/proto/storepb"
@@ -90,14 +90,16 @@ func (c *ReadClient) Metadata(ctx context.Context, tenant, family string) (map[s
 }
 
 // HeadStats implements source.Recent.
-func (c *ReadClient) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
-	out, err := c.rpc.HeadStats(ctx, &storepb.HeadStatsRequest{Tenant: tenant, LabelName: label, Limit: int64(limit)})
+func (c *ReadClient) HeadStats(
+	ctx context.Context, tenant string, selectors ...[]*labels.Matcher,
+) (*source.HeadStats, error) {
+	out, err := c.rpc.HeadStats(ctx, &storepb.HeadStatsRequest{Tenant: tenant, Selectors: toSelectors(selectors)})
 	if err != nil {
-		return nil, 0, c.rpcError(ctx, err)
+		return nil, c.rpcError(ctx, err)
 	}
-	var stats *tsdb.Stats
+	var stats *source.HeadStats
 	if err := json.Unmarshal(out.GetStats(), &stats); err != nil {
-		return nil, 0, c.invalidResponse(err)
+		return nil, c.invalidResponse(err)
 	}
-	return stats, out.GetChunkCount(), nil
+	return stats, nil
 }

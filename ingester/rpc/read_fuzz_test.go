@@ -34,7 +34,7 @@ func FuzzReadRequests(f *testing.F) {
 		&storepb.ReadRequest{Scan: scan, From: &storepb.SeriesID{Hash: 1}, To: &storepb.SeriesID{Locality: math.MaxUint64}},
 		&storepb.LabelsRequest{Scan: scan, Name: []byte("a")},
 		&storepb.ExemplarsRequest{Tenant: "a", Selectors: []*storepb.LabelMatchers{{Matchers: matchers}}},
-		&storepb.HeadStatsRequest{Tenant: "a", LabelName: "a", Limit: math.MaxInt32},
+		&storepb.HeadStatsRequest{Tenant: "a", Selectors: []*storepb.LabelMatchers{{}}},
 		&storepb.VersionsRequest{Tenant: "a", FirstHour: math.MaxInt64, Hours: 2},
 		&storepb.MetadataRequest{Tenant: "../a"},
 	} {
@@ -61,7 +61,7 @@ func FuzzReadResponses(f *testing.F) {
 	for _, m := range []proto.Message{
 		&storepb.LabelsFrame{Values: [][]byte{{1}}},
 		&storepb.ExemplarsResponse{Series: []*storepb.ExemplarSeries{{Labels: lbls, Exemplars: []*storepb.Exemplar{{}}}}},
-		&storepb.HeadStatsResponse{Stats: []byte(`{"NumSeries":1}`)},
+		&storepb.HeadStatsResponse{Stats: []byte(`{"Series":1}`)},
 		&storepb.VersionsResponse{Versions: []uint64{1}},
 	} {
 		f.Add(transporttest.Encode(m), []byte{})
@@ -69,7 +69,7 @@ func FuzzReadResponses(f *testing.F) {
 	f.Fuzz(func(t *testing.T, first, second []byte) {
 		ctx, c := t.Context(), NewReadClient("ingester", transporttest.Respond(first, second))
 		_, _ = c.Metadata(ctx, "a", "")
-		_, _, _ = c.HeadStats(ctx, "a", "", 1)
+		_, _ = c.HeadStats(ctx, "a", nil)
 		_ = c.AddVersions(ctx, "a", versions.Hours{Values: make([]uint64, 1)})
 		_, _ = c.Exemplars(ctx, "a", 0, 1)
 		_, _, _ = c.Labels(ctx, everything(), "")

@@ -87,17 +87,15 @@ func (s *readServer) Metadata(ctx context.Context, in *storepb.MetadataRequest) 
 	return &storepb.MetadataResponse{Families: encoded}, transport.ToStatus(err)
 }
 
-// maxHeadStats bounds the limit of a HeadStats request, because the TSDB allocates that many entries up front.
-const maxHeadStats = 100_000
-
 func (s *readServer) HeadStats(ctx context.Context, in *storepb.HeadStatsRequest) (*storepb.HeadStatsResponse, error) {
-	if in.GetLimit() < 0 || in.GetLimit() > maxHeadStats {
-		return nil, transport.ToStatus(series.Errorf(series.Invalid, "invalid head stats limit %d", in.GetLimit()))
+	selectors, err := fromSelectors(in.GetSelectors())
+	if err != nil {
+		return nil, invalidRequest("count series", in.GetTenant(), err)
 	}
-	stats, n, err := s.ingester.HeadStats(ctx, in.GetTenant(), in.GetLabelName(), int(in.GetLimit()))
+	stats, err := s.ingester.HeadStats(ctx, in.GetTenant(), selectors...)
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
 	encoded, err := json.Marshal(stats)
-	return &storepb.HeadStatsResponse{Stats: encoded, ChunkCount: n}, transport.ToStatus(err)
+	return &storepb.HeadStatsResponse{Stats: encoded}, transport.ToStatus(err)
 }

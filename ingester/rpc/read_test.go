@@ -224,12 +224,11 @@ func TestClientMatchesIngester(t *testing.T) {
 	got, err := c.Exemplars(t.Context(), "a", at(0), at(time.Hour), selectors...)
 	require.NoError(t, err)
 	require.Equal(t, fmt.Sprint(want), fmt.Sprint(got))
-	for _, label := range []string{"__name__", "i"} {
-		want, n, err := r.HeadStats(t.Context(), "a", label, 5)
+	for _, matchers := range append(selectors, nil) {
+		want, err := r.HeadStats(t.Context(), "a", matchers)
 		require.NoError(t, err)
-		got, m, err := c.HeadStats(t.Context(), "a", label, 5)
+		got, err := c.HeadStats(t.Context(), "a", matchers)
 		require.NoError(t, err)
-		require.Equal(t, n, m)
 		require.Equal(t, want, got)
 	}
 }
@@ -264,13 +263,12 @@ func checkMetadataAPIs(t *testing.T, reader source.Recent) {
 	meta, err = reader.Metadata(ctx, "a", "none")
 	require.NoError(t, err)
 	require.Nil(t, meta)
-	stats, n, err := reader.HeadStats(ctx, "a", "__name__", 2)
+	stats, err := reader.HeadStats(ctx, "a", nil)
 	require.NoError(t, err)
-	require.EqualValues(t, fixtureSeries, stats.NumSeries)
-	require.EqualValues(t, "many", stats.IndexPostingStats.CardinalityMetricsStats[0].Name)
-	require.Len(t, stats.IndexPostingStats.CardinalityMetricsStats, 2)
-	require.Positive(t, n)
-	stats, _, err = reader.HeadStats(ctx, "unknown", "__name__", 2)
+	require.EqualValues(t, fixtureSeries, stats.Series)
+	require.EqualValues(t, "many", stats.Metrics.Sorted()[0].Name)
+	require.Positive(t, stats.Chunks)
+	stats, err = reader.HeadStats(ctx, "unknown", nil)
 	require.NoError(t, err)
 	require.Nil(t, stats)
 }
@@ -586,10 +584,9 @@ func TestInvalidRequests(t *testing.T) {
 		check(values.Recv())
 		if req.Selectors != nil {
 			check(c.rpc.Exemplars(t.Context(), &storepb.ExemplarsRequest{Tenant: "a", Selectors: req.Selectors}))
+			check(c.rpc.HeadStats(t.Context(), &storepb.HeadStatsRequest{Tenant: "a", Selectors: req.Selectors}))
 		}
 	}
-	_, err := c.rpc.HeadStats(t.Context(), &storepb.HeadStatsRequest{Tenant: "a", Limit: -1})
-	require.Equal(t, codes.InvalidArgument, status.Code(err), err)
 }
 
 // startStalledRead returns a stream that has more data than flow control lets through, after its first batch.

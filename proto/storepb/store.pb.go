@@ -1119,8 +1119,7 @@ func (x *MetadataResponse) GetFamilies() []byte {
 type HeadStatsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Tenant        string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	LabelName     string                 `protobuf:"bytes,2,opt,name=label_name,json=labelName,proto3" json:"label_name,omitempty"`
-	Limit         int64                  `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	Selectors     []*LabelMatchers       `protobuf:"bytes,2,rep,name=selectors,proto3" json:"selectors,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1162,24 +1161,16 @@ func (x *HeadStatsRequest) GetTenant() string {
 	return ""
 }
 
-func (x *HeadStatsRequest) GetLabelName() string {
+func (x *HeadStatsRequest) GetSelectors() []*LabelMatchers {
 	if x != nil {
-		return x.LabelName
+		return x.Selectors
 	}
-	return ""
-}
-
-func (x *HeadStatsRequest) GetLimit() int64 {
-	if x != nil {
-		return x.Limit
-	}
-	return 0
+	return nil
 }
 
 type HeadStatsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Stats         []byte                 `protobuf:"bytes,1,opt,name=stats,proto3" json:"stats,omitempty"` // A tsdb.Stats as JSON, or null if the tenant has no open TSDB.
-	ChunkCount    int64                  `protobuf:"varint,2,opt,name=chunk_count,json=chunkCount,proto3" json:"chunk_count,omitempty"`
+	Stats         []byte                 `protobuf:"bytes,1,opt,name=stats,proto3" json:"stats,omitempty"` // A source.HeadStats as JSON, or null if the tenant has no open TSDB.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1219,13 +1210,6 @@ func (x *HeadStatsResponse) GetStats() []byte {
 		return x.Stats
 	}
 	return nil
-}
-
-func (x *HeadStatsResponse) GetChunkCount() int64 {
-	if x != nil {
-		return x.ChunkCount
-	}
-	return 0
 }
 
 type VersionsRequest struct {
@@ -1425,16 +1409,12 @@ const file_store_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12,\n" +
 	"\x12metric_family_name\x18\x02 \x01(\tR\x10metricFamilyName\".\n" +
 	"\x10MetadataResponse\x12\x1a\n" +
-	"\bfamilies\x18\x01 \x01(\fR\bfamilies\"_\n" +
+	"\bfamilies\x18\x01 \x01(\fR\bfamilies\"g\n" +
 	"\x10HeadStatsRequest\x12\x16\n" +
-	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1d\n" +
-	"\n" +
-	"label_name\x18\x02 \x01(\tR\tlabelName\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\x03R\x05limit\"J\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
+	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\")\n" +
 	"\x11HeadStatsResponse\x12\x14\n" +
-	"\x05stats\x18\x01 \x01(\fR\x05stats\x12\x1f\n" +
-	"\vchunk_count\x18\x02 \x01(\x03R\n" +
-	"chunkCount\"^\n" +
+	"\x05stats\x18\x01 \x01(\fR\x05stats\"^\n" +
 	"\x0fVersionsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1d\n" +
 	"\n" +
@@ -1500,25 +1480,26 @@ var file_store_proto_depIdxs = []int32{
 	1,  // 10: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
 	11, // 11: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
 	12, // 12: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
-	2,  // 13: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
-	5,  // 14: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
-	8,  // 15: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
-	10, // 16: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
-	14, // 17: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
-	16, // 18: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	18, // 19: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
-	7,  // 20: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
-	7,  // 21: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
-	9,  // 22: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
-	13, // 23: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	15, // 24: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	17, // 25: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	19, // 26: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
-	20, // [20:27] is the sub-list for method output_type
-	13, // [13:20] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	1,  // 13: varve.store.v1.HeadStatsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
+	2,  // 14: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
+	5,  // 15: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
+	8,  // 16: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
+	10, // 17: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
+	14, // 18: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
+	16, // 19: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
+	18, // 20: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	7,  // 21: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
+	7,  // 22: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
+	9,  // 23: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
+	13, // 24: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	15, // 25: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	17, // 26: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	19, // 27: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	21, // [21:28] is the sub-list for method output_type
+	14, // [14:21] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_store_proto_init() }

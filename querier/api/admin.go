@@ -10,7 +10,6 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 	"github.com/thanos-io/objstore"
@@ -90,7 +89,7 @@ func (a *API) checkTenantExists(ctx context.Context, tenant string) error {
 	if slices.Contains(tenants, tenant) {
 		return nil
 	}
-	head, _, err := a.querier.HeadStats(ctx, tenant, model.MetricNameLabel, 1)
+	head, err := a.querier.HeadStats(ctx, tenant)
 	if err == nil && head == nil {
 		return series.Errorf(series.Invalid, "tenant %s has no data to delete", tenant)
 	}

@@ -2,6 +2,7 @@ package api
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -9,10 +10,8 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/index"
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
@@ -80,9 +79,6 @@ func (a *API) metadata(r *http.Request, family string) (all map[string][]metadat
 	return all, err
 }
 
-// maxTSDBStats matches Prometheus' limit.
-const maxTSDBStats = 10_000
-
 // tsdbStatus serves /api/v1/status/tsdb for the tenant's head.
 func (a *API) tsdbStatus(_ http.ResponseWriter, r *http.Request, name string) (any, annotations.Annotations, error) {
 	limit, err := intParam(r, "limit", 10)
@@ -91,28 +87,44 @@ func (a *API) tsdbStatus(_ http.ResponseWriter, r *http.Request, name string) (a
 		return nil, nil, err
 	case limit < 1:
 		return nil, nil, series.Errorf(series.Invalid, "limit must be a positive number")
-	case limit > maxTSDBStats:
-		return nil, nil, series.Errorf(series.Invalid, "limit must not exceed %d", maxTSDBStats)
+	case limit > source.MaxStats:
+		return nil, nil, series.Errorf(series.Invalid, "limit must not exceed %d", source.MaxStats)
 	}
-	stats, chunks, err := a.querier.HeadStats(r.Context(), name, model.MetricNameLabel, limit)
+	stats, err := a.querier.HeadStats(r.Context(), name)
 	if err != nil {
 		return nil, nil, err
 	}
-	stats = cmp.Or(stats, &tsdb.Stats{})
-	p := cmp.Or(stats.IndexPostingStats, &index.PostingsStats{})
+	stats = cmp.Or(stats, &source.HeadStats{})
+	var warnings annotations.Annotations
+	if stats.Estimated {
+		warnings.Add(errors.New("some numbers are estimates, because an ingester's series are missing, " +
+			"or because there are too many label values to compare between ingesters"))
+	}
+	return toTSDBStatus(stats, limit), warnings, nil
+}
+
+func toTSDBStatus(stats *source.HeadStats, limit int) v1.TSDBStatus {
+	values, pairs := source.Counts{}, 0
+	for name, distinct := range stats.Values {
+		values[name] = distinct.Count
+		pairs += int(distinct.Count)
+	}
+	top := func(c source.Counts) []v1.TSDBStat {
+		return v1.TSDBStatsFromIndexStats(source.Truncate(c.Sorted(), limit))
+	}
 	return v1.TSDBStatus{
 		HeadStats: v1.HeadStats{
-			NumSeries:     stats.NumSeries,
-			NumLabelPairs: p.NumLabelPairs,
-			ChunkCount:    chunks,
+			NumSeries:     stats.Series,
+			NumLabelPairs: pairs,
+			ChunkCount:    int64(stats.Chunks),
 			MinTime:       stats.MinTime,
 			MaxTime:       stats.MaxTime,
 		},
-		SeriesCountByMetricName:     v1.TSDBStatsFromIndexStats(p.CardinalityMetricsStats),
-		LabelValueCountByLabelName:  v1.TSDBStatsFromIndexStats(p.CardinalityLabelStats),
-		MemoryInBytesByLabelName:    v1.TSDBStatsFromIndexStats(p.LabelValueStats),
-		SeriesCountByLabelValuePair: v1.TSDBStatsFromIndexStats(p.LabelValuePairsStats),
-	}, nil, nil
+		SeriesCountByMetricName:     top(stats.Metrics),
+		LabelValueCountByLabelName:  top(values),
+		MemoryInBytesByLabelName:    top(stats.Bytes),
+		SeriesCountByLabelValuePair: top(stats.Pairs),
+	}
 }
 
 // serveBlocks serves /api/v1/status/tsdb/blocks from the tenant's blocks in the bucket.

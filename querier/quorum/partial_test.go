@@ -24,10 +24,7 @@ func (fx *fixture) nonSelectCalls(ctx context.Context) map[string]func() (any, e
 			return fx.store.Exemplars(ctx, "a", 0, 10, []*labels.Matcher{eq("__name__", "m")})
 		},
 		"metadata": func() (any, error) { return fx.store.Metadata(ctx, "a", "") },
-		"stats": func() (any, error) {
-			stats, _, err := fx.store.HeadStats(ctx, "a", "__name__", 10)
-			return stats, err
-		},
+		"stats":    func() (any, error) { return fx.store.HeadStats(ctx, "a", nil) },
 	}
 }
 

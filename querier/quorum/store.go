@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -14,8 +13,6 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/cluster/slots"
@@ -94,67 +91,32 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	return all, cmp.Or(err, r.quorumErr)
 }
 
-// HeadStats implements source.Recent. It divides the sum over all ingesters by the replication factor, so the
-// result is an estimate if replicas are missing.
-func (s *Store) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
-	type head struct {
-		stats  *tsdb.Stats
-		chunks int64
-	}
+// HeadStats implements source.Recent. It assumes that each series has all of its replicas, and that the ingesters that
+// do not respond are of average size.
+func (s *Store) HeadStats(
+	ctx context.Context, tenant string, selectors ...[]*labels.Matcher,
+) (*source.HeadStats, error) {
 	r, err := s.newRead(ctx, slots.All(), 0, math.MaxInt64)
 	if err != nil {
-		return nil, 0, err
+		return nil, err
 	}
-	responses, err := gather(ctx, r, func(ctx context.Context, ing source.Recent) (h head, err error) {
-		h.stats, h.chunks, err = ing.HeadStats(ctx, tenant, label, limit)
-		return h, err
+	responses, err := gather(ctx, r, func(ctx context.Context, ing source.Recent) (*source.HeadStats, error) {
+		return ing.HeadStats(ctx, tenant, selectors...)
 	}, nil)
-	responses = slices.DeleteFunc(responses, func(resp response[head]) bool { return resp.value.stats == nil })
-	if err != nil || len(responses) == 0 {
-		return nil, 0, err
-	}
-	p := &index.PostingsStats{}
-	sum := &tsdb.Stats{MinTime: math.MaxInt64, MaxTime: math.MinInt64, IndexPostingStats: p}
-	chunks := int64(0)
+	var heads []*source.HeadStats
 	for _, resp := range responses {
-		stats := resp.value.stats
-		sum.NumSeries += stats.NumSeries
-		sum.MinTime, sum.MaxTime = min(sum.MinTime, stats.MinTime), max(sum.MaxTime, stats.MaxTime)
-		chunks += resp.value.chunks
-		own := cmp.Or(stats.IndexPostingStats, &index.PostingsStats{})
-		p.NumLabelPairs = max(p.NumLabelPairs, own.NumLabelPairs)
-		for i, list := range statLists(p) {
-			*list = append(*list, *statLists(own)[i]...)
+		if resp.value != nil {
+			heads = append(heads, resp.value)
 		}
 	}
-	numReplicas := uint64(min(r.view.ReplicationFactor, len(r.view.Members)))
-	sum.NumSeries /= numReplicas
-	for _, list := range statLists(p) {
-		merged := mergeStats(*list, numReplicas)
-		*list = merged[:min(len(merged), limit)]
+	if err != nil || len(heads) == 0 {
+		return nil, err
 	}
-	return sum, chunks / int64(numReplicas), nil
-}
-
-func statLists(p *index.PostingsStats) []*[]index.Stat {
-	return []*[]index.Stat{
-		&p.CardinalityMetricsStats, &p.CardinalityLabelStats, &p.LabelValueStats, &p.LabelValuePairsStats,
-	}
-}
-
-// mergeStats adds up the counts of each name and divides them by numReplicas. The largest come first.
-func mergeStats(all []index.Stat, numReplicas uint64) (merged []index.Stat) {
-	counts := map[string]uint64{}
-	for _, s := range all {
-		counts[s.Name] += s.Count
-	}
-	for name, n := range counts {
-		merged = append(merged, index.Stat{Name: name, Count: max(1, n/numReplicas)})
-	}
-	slices.SortFunc(merged, func(a, b index.Stat) int {
-		return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Name, b.Name))
-	})
-	return merged
+	members := len(r.view.Members)
+	replicas := float64(min(r.view.ReplicationFactor, members)*len(responses)) / float64(members)
+	stats := source.MergeHeadStats(heads, replicas)
+	stats.Estimated = stats.Estimated || len(responses) < members || len(r.tracker.failures) > 0
+	return stats, nil
 }
 
 type metrics struct {

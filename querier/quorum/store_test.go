@@ -15,7 +15,6 @@ import (
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
-	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
 
@@ -114,11 +113,11 @@ func (f *fakeIngester) Metadata(ctx context.Context, _, _ string) (map[string][]
 	return f.meta, f.err
 }
 
-func (f *fakeIngester) HeadStats(ctx context.Context, _, _ string, _ int) (*tsdb.Stats, int64, error) {
+func (f *fakeIngester) HeadStats(ctx context.Context, _ string, _ ...[]*labels.Matcher) (*source.HeadStats, error) {
 	if err := f.wait(ctx); err != nil {
-		return nil, 0, err
+		return nil, err
 	}
-	return &tsdb.Stats{NumSeries: uint64(len(f.series))}, int64(2 * len(f.series)), f.err
+	return &source.HeadStats{Series: uint64(len(f.series)), Chunks: uint64(2 * len(f.series))}, f.err
 }
 
 func (f *fakeIngester) AddVersions(ctx context.Context, _ string, dst versions.Hours) error {
@@ -592,10 +591,10 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 		if errs = append(errs, err); err == nil {
 			require.Equal(t, map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}, meta)
 		}
-		stats, chunks, err := fx.store.HeadStats(ctx, "a", "__name__", 10)
+		stats, err := fx.store.HeadStats(ctx, "a", nil)
 		if errs = append(errs, err); err == nil && fx.fakes[0].err == nil {
-			require.EqualValues(t, 2, stats.NumSeries)
-			require.EqualValues(t, 4, chunks)
+			require.EqualValues(t, 2, stats.Series)
+			require.EqualValues(t, 4, stats.Chunks)
 		}
 		return errs
 	}

@@ -120,11 +120,17 @@ func (ing *Ingester) Metadata(ctx context.Context, tenant, family string) (map[s
 }
 
 // HeadStats implements source.Recent. It always reports 42 chunks.
-func (ing *Ingester) HeadStats(ctx context.Context, tenant, label string, limit int) (*tsdb.Stats, int64, error) {
+func (ing *Ingester) HeadStats(
+	ctx context.Context, tenant string, selectors ...[]*labels.Matcher,
+) (*source.HeadStats, error) {
 	if err := ing.ready(ctx); err != nil || tenant != Tenant {
-		return nil, 0, err
+		return nil, err
 	}
-	return ing.DB.Head().Stats(label, limit), 42, nil
+	stats, err := local.HeadStats(ctx, ing.DB.Head(), selectors)
+	if err == nil {
+		stats.Chunks = 42
+	}
+	return stats, err
 }
 
 // AddVersions implements source.Recent. It always fails, because a plain TSDB does not track its changes.
