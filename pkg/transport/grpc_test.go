@@ -28,7 +28,10 @@ import (
 func TestMain(m *testing.M) { leaks.Main(m) }
 
 // serve starts a gRPC server and returns its address.
-func serve(t *testing.T, m TLS) string {
+func serve(t *testing.T, m TLS) string { return serveAfter(t, m, 0) }
+
+// serveAfter is like serve, but until the delay has passed, only the kernel accepts connections.
+func serveAfter(t *testing.T, m TLS, delay time.Duration) string {
 	options, err := ServerOptions(m)
 	require.NoError(t, err)
 	server := grpc.NewServer(options...)
@@ -36,7 +39,7 @@ func serve(t *testing.T, m TLS) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	done := make(chan error, 1)
-	go func() { done <- server.Serve(l) }()
+	time.AfterFunc(delay, func() { done <- server.Serve(l) })
 	t.Cleanup(func() {
 		server.Stop()
 		require.NoError(t, <-done)
@@ -63,6 +66,13 @@ func probe(t *testing.T, m TLS, target string) (string, error) {
 		return info.State.PeerCertificates[0].SerialNumber.String(), nil
 	}
 	return "", nil
+}
+
+func TestHandshakeWithBusyPeer(t *testing.T) {
+	t.Parallel()
+	member := withSecrets(t, randomSecret(32))
+	_, err := probe(t, member, serveAfter(t, member, 3*time.Second))
+	require.NoError(t, err)
 }
 
 func TestHandshake(t *testing.T) {

@@ -3,6 +3,8 @@
 package transport
 
 import (
+	"context"
+	"net"
 	"time"
 
 	"google.golang.org/grpc"
@@ -28,7 +30,10 @@ const (
 	pingTimeout = 3 * time.Second
 	// minPingInterval must be less than pingInterval, because servers disconnect clients that ping more often.
 	minPingInterval = 5 * time.Second
-	// handshakeTimeout limits how long an unauthenticated client can keep a connection open.
+	// dialTimeout detects an unreachable host. It can be short, because the kernel responds even for a busy process.
+	dialTimeout = 2 * time.Second
+	// handshakeTimeout limits how long an unauthenticated client can keep a connection open. Clients wait as long,
+	// because a handshake needs several turns from both processes, and all calls fail until the next one succeeds.
 	handshakeTimeout = 10 * time.Second
 )
 
@@ -64,6 +69,7 @@ func DialOptions(t TLS) ([]grpc.DialOption, error) {
 		experimental.WithBufferPool(mem.DefaultBufferPool()),
 		// HTTPS_PROXY is meant for object storage and would route member traffic out of the cluster.
 		grpc.WithNoProxy(),
+		grpc.WithContextDialer(dial),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessage), grpc.MaxCallSendMsgSize(MaxMessage)),
 		grpc.WithInitialWindowSize(streamWindow),
 		grpc.WithInitialConnWindowSize(connectionWindow),
@@ -76,7 +82,11 @@ func DialOptions(t TLS) ([]grpc.DialOption, error) {
 			Backoff: backoff.Config{
 				BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 5 * time.Second,
 			},
-			MinConnectTimeout: 2 * time.Second,
+			MinConnectTimeout: handshakeTimeout,
 		}),
 	}, nil
+}
+
+func dial(ctx context.Context, address string) (net.Conn, error) {
+	return (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, "tcp", address)
 }
