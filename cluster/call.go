@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -132,7 +133,7 @@ func callAll[Req, Resp any](
 func call[Req, Resp any](
 	ctx context.Context, c *Cluster, m gossip.Member, f method[Req, Resp], req *Req,
 ) (*Resp, error) {
-	if !m.Alive {
+	if !m.Alive && !state.IsSuspect(&m, c.cfg.Now()) {
 		return nil, fmt.Errorf("%s: unreachable", m.Name)
 	}
 	conn, err := c.dial(m.Name, endpoint{m.GRPC, m.Process})

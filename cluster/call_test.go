@@ -73,6 +73,21 @@ func TestCallsToIngesters(t *testing.T) {
 	require.Equal(t, old.UnixMilli(), rejected.MinTime)
 }
 
+// Under load, gossip declares members dead that are not.
+func TestCallReachesSuspectMember(t *testing.T) {
+	t.Parallel()
+	c := newMember(t)
+	c.serve(t)
+	m := *c.gossip.Snapshot().Get("i")
+	m.Alive, m.Since = false, time.Now()
+	_, err := call(t.Context(), c.Cluster, m, memberClient.Tenants, &clusterpb.Empty{})
+	require.NoError(t, err)
+
+	m.Since = m.Since.Add(-time.Minute)
+	_, err = call(t.Context(), c.Cluster, m, memberClient.Tenants, &clusterpb.Empty{})
+	require.EqualError(t, err, "i: unreachable")
+}
+
 // No request from another member may crash this one or name an invalid tenant.
 func TestInvalidCalls(t *testing.T) {
 	t.Parallel()

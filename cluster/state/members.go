@@ -19,7 +19,8 @@ const suspectPeriod = 10 * time.Second
 // maxClockSkew is the assumed bound on clock differences between members.
 const maxClockSkew = 5 * time.Minute
 
-func isSuspect(m *gossip.Member, now time.Time) bool {
+// IsSuspect reports whether gossip has declared m dead so recently that it is still used.
+func IsSuspect(m *gossip.Member, now time.Time) bool {
 	return !m.Alive && now.Sub(m.Since) < suspectPeriod
 }
 
@@ -77,7 +78,7 @@ func CountDistributors(s *gossip.Snapshot, now time.Time) int {
 	n := 0
 	for i := range s.Members {
 		m := &s.Members[i]
-		if m.Roles.Has(gossip.Distributor) && m.State == gossip.Active && (m.Alive || isSuspect(m, now)) {
+		if m.Roles.Has(gossip.Distributor) && m.State == gossip.Active && (m.Alive || IsSuspect(m, now)) {
 			n++
 		}
 	}

@@ -76,9 +76,9 @@ func findReplicas(
 				continue // A new ingester has no data.
 			}
 			r.Reason = "ingester is starting"
-		case !m.Alive && !registered && !isSuspect(&m, now) && readAt.After(m.Since):
+		case !m.Alive && !registered && !IsSuspect(&m, now) && readAt.After(m.Since):
 			continue // It is dead and its entry is gone, so it left or was removed by /cluster/forget.
-		case isSuspect(&m, now) && m.State != gossip.Starting:
+		case IsSuspect(&m, now) && m.State != gossip.Starting:
 			r.Held = r.Held.Union(e.Held)
 			r.GRPC, r.Suspect = m.GRPC, true
 		case !m.Alive:
