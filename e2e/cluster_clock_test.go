@@ -28,7 +28,7 @@ func TestClusterClockSkew(t *testing.T) {
 	})
 	code, message := skewed.post(remotewrite.Protocol2, e.Snappy())
 	require.Equal(t, 503, code, message)
-	require.Contains(t, message, "local clock is 15m0s behind")
+	require.Regexp(t, `local clock is (14m5\ds|15m\ds) behind`, message) // Each probe measures it again, with its delay.
 	code, message = distributor.post(remotewrite.Protocol2, e.Snappy())
 	require.Equal(t, 204, code, message)
 	require.Len(t, querier.instant("now", now), 1)

@@ -23,7 +23,7 @@ func TestClusterDeletesSeries(t *testing.T) {
 	c.waitSettled(3)
 	l := newLedger(t, 8)
 	for range 10 {
-		l.write(distributor)
+		require.Equal(t, 204, l.write(distributor))
 	}
 	var id string
 	remove := func(at *node) int {

@@ -282,9 +282,7 @@ func (l *ledger) send(to *node, k int) int {
 	}
 	require.NotEqual(l.t, 4, code/100, "write was permanently rejected: %s", text)
 	l.rejected = append(l.rejected, k)
-	if testing.Verbose() {
-		l.t.Logf("request %d: %d %.300s", k, code, text)
-	}
+	l.t.Logf("request %d: %d %.300s", k, code, text)
 	return code
 }
 

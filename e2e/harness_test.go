@@ -129,16 +129,18 @@ func toolPath(t *testing.T, name string) string {
 	return path
 }
 
-// usedAddresses holds the addresses that freeAddress has returned.
-var usedAddresses sync.Map
-
-// freeAddress returns a loopback address that is free for TCP and UDP. It never returns an address twice, because an
-// earlier caller may not have started listening yet.
+// freeAddress returns a loopback address that is free for TCP and UDP. Until the test ends, an abstract socket reserves
+// it against all other tests on the host, because the caller listens only later, and not while it restarts.
 func freeAddress(t *testing.T) string {
 	t.Helper()
 	for range 1000 {
 		// Stay below the ephemeral port range, so that an outgoing connection cannot take the port during a restart.
 		address := fmt.Sprintf("127.0.0.1:%d", 10000+rand.IntN(22000))
+		reservation, err := net.Listen("unix", "@varve-e2e-"+address)
+		if err != nil {
+			continue
+		}
+		t.Cleanup(func() { reservation.Close() })
 		l, err := net.Listen("tcp", address)
 		if err != nil {
 			continue
@@ -149,9 +151,6 @@ func freeAddress(t *testing.T) string {
 			continue
 		}
 		p.Close()
-		if _, used := usedAddresses.LoadOrStore(address, true); used {
-			continue
-		}
 		return address
 	}
 	t.Fatal("no free port")
