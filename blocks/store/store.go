@@ -122,10 +122,6 @@ func (s *Store) Stored(ctx context.Context, tenant string) (stored, visible []*b
 	return snap.stored, slices.Concat(snap.queryableRaw, snap.intactDownsampled), nil
 }
 
-// maxResultAge is how long ingesters are assumed to hold the results of rules. Replacements never complete, so queries
-// over years would otherwise match each recent series against all of them.
-const maxResultAge = 7 * 24 * time.Hour
-
 // Tombstones returns the tombstones that apply to the tenant's ingesters and overlap [mint, maxt], in Unix
 // milliseconds. It uses the current snapshot without syncing.
 func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block.Tombstone) {
@@ -134,8 +130,7 @@ func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block
 		return nil
 	}
 	for _, tomb := range snap.Tombstones {
-		isPast := tomb.Replacement != nil && snap.syncedAt.Sub(time.UnixMilli(tomb.To)) > maxResultAge
-		if tomb.From <= maxt && tomb.To > mint && !isPast {
+		if tomb.From <= maxt && tomb.To > mint {
 			tombstones = append(tombstones, tomb)
 		}
 	}
