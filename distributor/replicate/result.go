@@ -34,7 +34,9 @@ func (req *request) subtractSamples(i int, res *series.AppendResult) {
 		switch s.decide(req.r.cfg.ReplicationFactor) {
 		case rejected:
 			res.Rejected.Add(s.reason, 1, nil)
+			res.NotStored(i, k, s.reason)
 		case retryLater:
+			res.NotStored(i, k, "")
 			res.Shed++
 			if res.ShedErr == nil {
 				res.ShedErr = req.retryError(i, s)
