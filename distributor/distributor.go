@@ -60,6 +60,7 @@ type Distributor struct {
 	requests   sync.Pool  // Of *request.
 	otlp       otlpDecoder
 	late       lateSamples
+	saving     sync.Mutex // Serializes the writes to Config.Dir.
 }
 
 // New returns a Distributor that passes valid data to app. The clock now is used to validate timestamps and to enforce

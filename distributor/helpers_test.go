@@ -96,8 +96,12 @@ func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, 
 			m.t.Errorf("series %s has reference %v, want ID %d", key, e.Ref, id)
 		}
 		e.Ref = series.Ref{Epoch: m.epoch, ID: id}
-		for _, s := range b.SamplesOf(e) {
+		for pos, s := range b.SamplesOf(e) {
+			stored := res.Samples
 			m.appendFloat(key, s, res)
+			if res.Samples == stored {
+				res.NotStored(i, pos, series.ReasonConflict)
+			}
 		}
 		m.hists[key] = append(m.hists[key], b.HistogramsOf(e)...)
 		res.Histograms += e.Histograms.Len()

@@ -2,9 +2,7 @@ package distributor
 
 import (
 	"context"
-	"iter"
 	"maps"
-	"math"
 	"slices"
 	"sync"
 	"time"
@@ -15,130 +13,174 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// lateSamples collects the ranges in which clients have written samples that rules may have missed.
+// lateSamples collects where clients have written samples that rules may have missed.
 type lateSamples struct {
 	mu       sync.Mutex
-	byTenant map[string][]late.Range
+	byTenant map[string]lateWindows
 }
 
-// Beyond maxLateMetrics, a tenant's further metrics are not told apart. The empty name stands for any.
-const maxLateMetrics = 10_000
+// lateWindows divides late samples by cluster and time, so that an old and a recent one say nothing about the time
+// between them.
+type lateWindows map[lateKey]*lateWindow
 
-func (l *lateSamples) add(tenant string, ranges ...late.Range) {
+type lateKey struct {
+	cluster string
+	index   int64 // The timestamp divided by lateWindowWidth.
+}
+
+type lateWindow struct {
+	late.Samples
+	metrics map[string]bool // Nil stands for any.
+}
+
+const (
+	lateWindowWidth = int64(10 * time.Minute / time.Millisecond)
+	// Beyond these limits, the clusters and metrics of a tenant's further windows, and the metrics of a window, are not
+	// told apart. That only makes rulers compute more.
+	maxLateWindows = 1024
+	maxLateMetrics = 2048
+)
+
+// add takes ownership of the windows.
+func (l *lateSamples) add(tenant string, windows lateWindows) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.byTenant == nil {
-		l.byTenant = map[string][]late.Range{}
+	all := l.byTenant[tenant]
+	if all == nil {
+		all = lateWindows{}
+		l.byTenant[tenant] = all
 	}
-	all := append(l.byTenant[tenant], ranges...)
-	if len(all) > 2*maxLateMetrics {
-		all = late.Merge(all)
-		for i := maxLateMetrics; i < len(all); i++ {
-			all[i].Metric = ""
+	for key, w := range windows {
+		if all[key] == nil && len(all) >= maxLateWindows {
+			key.cluster, w.metrics = "", nil
 		}
-		all = late.Merge(all)
+		if all[key] == nil {
+			all[key] = w
+		}
+		all[key].merge(w)
 	}
-	l.byTenant[tenant] = all
 }
 
-// noteLate records the samples of a request that are older than Config.LateAfter. It runs after they have been stored.
-func (d *Distributor) noteLate(tenant string, req *request, res *series.AppendResult) {
+func (w *lateWindow) merge(o *lateWindow) {
+	w.From, w.To = min(w.From, o.From), max(w.To, o.To)
+	w.Stored = max(w.Stored, o.Stored)
+	if w.metrics != nil {
+		maps.Copy(w.metrics, o.metrics)
+	}
+	if o.metrics == nil || len(w.metrics) > maxLateMetrics {
+		w.metrics = nil
+	}
+}
+
+// noteLate records the samples of a request that have been stored, and are older than Config.LateAfter.
+func (d *Distributor) noteLate(tenant string, req *request) {
 	now := d.now().UnixMilli()
 	threshold := now - d.cfg.LateAfter.Milliseconds()
-	isLate := func(s series.Sample) bool { return s.T <= threshold }
-	if d.bucket == nil || req.privilege == privilegeRuler ||
-		len(req.batch.Histograms) == 0 && !slices.ContainsFunc(req.batch.Samples, isLate) {
+	if d.bucket == nil || req.privilege == privilegeRuler || !req.hasSamplesUpTo(threshold) {
 		return
 	}
-	tooOld := req.newestTooOld(res)
-	var ranges []late.Range
-	var previous *cacheEntry
-	for i, e := range req.entries {
-		from, to := req.extent(i, tooOld)
-		if from > threshold {
+	windows := lateWindows{}
+	var times []int64
+	var key lateKey
+	var w *lateWindow // That of key.
+	for i := range req.entries {
+		times = req.storedTimes(times[:0], i)
+		if len(times) == 0 || times[0] > threshold {
 			continue
 		}
-		// The series of a metric usually follow each other. Relabeling may change their names.
-		if previous == nil || e.name != previous.name || e.nonCanonical != nil || previous.nonCanonical != nil {
-			ranges = append(ranges, late.Range{Metric: req.metricOf(i), From: from, Seen: now})
-		}
-		last := &ranges[len(ranges)-1]
-		last.From, last.To = min(last.From, from), max(last.To, to)
-		previous = e
-	}
-	d.late.add(tenant, late.Merge(ranges)...)
-}
-
-// metricOf returns the metric name of batch entry i.
-func (req *request) metricOf(i int) string {
-	if e := req.entries[i]; e.nonCanonical == nil {
-		return string(series.LabelBytes(e.name.raw).Get(model.MetricNameLabel))
-	}
-	return string(req.labelsOf(i).Get(model.MetricNameLabel))
-}
-
-// newestTooOld returns the time up to which samples have been rejected for their age, which ingesters only count. One
-// from a sender with a wrong clock would otherwise have years of results computed again.
-func (req *request) newestTooOld(res *series.AppendResult) int64 {
-	n := res.Rejected.Count(series.ReasonTooOld)
-	if n == 0 {
-		return math.MinInt64
-	}
-	var times []int64
-	for i := range req.entries {
-		times = slices.AppendSeq(times, req.timestamps(i))
-	}
-	slices.Sort(times)
-	if n >= len(times) {
-		return math.MaxInt64
-	}
-	return times[n] - 1 // Retention can reject only some of the samples with one timestamp.
-}
-
-// timestamps yields those of batch entry i.
-func (req *request) timestamps(i int) iter.Seq[int64] {
-	return func(yield func(int64) bool) {
-		for _, s := range req.batch.SamplesOf(&req.batch.Entries[i]) {
-			if !yield(s.T) {
-				return
+		metric, cluster := req.metricAndCluster(i, d.cfg.ClusterLabels)
+		for k := 0; k < len(times) && times[k] <= threshold; k++ {
+			t := times[k]
+			if index := t / lateWindowWidth; index != key.index || string(cluster) != key.cluster {
+				key = lateKey{string(cluster), index}
+				w = windows[key]
 			}
-		}
-		for _, h := range req.batch.HistogramsOf(&req.batch.Entries[i]) {
-			if !yield(h.T) {
-				return
+			if w == nil {
+				w = &lateWindow{late.Samples{From: t, Stored: now, Example: req.entries[i].String()}, map[string]bool{}}
+				windows[key] = w
+			}
+			w.From, w.To = min(w.From, t), max(w.To, t)
+			if !w.metrics[string(metric)] { // Unlike an assignment, a lookup does not copy the name.
+				w.metrics[string(metric)] = true
 			}
 		}
 	}
+	d.late.add(tenant, windows)
 }
 
-// extent returns the lowest and the highest timestamp of batch entry i that are later than after.
-func (req *request) extent(i int, after int64) (from, to int64) {
-	from, to = math.MaxInt64, math.MinInt64
-	for t := range req.timestamps(i) {
-		if t > after {
-			from, to = min(from, t), max(to, t)
+func (req *request) hasSamplesUpTo(t int64) bool {
+	return slices.ContainsFunc(req.batch.Samples, func(s series.Sample) bool { return s.T <= t }) ||
+		slices.ContainsFunc(req.batch.Histograms, func(h series.Histogram) bool { return h.T <= t })
+}
+
+// metricAndCluster returns the metric name of batch entry i, and the first of the cluster labels that it has.
+func (req *request) metricAndCluster(i int, clusterLabels []string) (metric, cluster []byte) {
+	for name, value, rest, ok := req.batch.Labels(i).Next(); ok; name, value, rest, ok = rest.Next() {
+		if string(name) == model.MetricNameLabel {
+			metric = value
+		} else if k := slices.IndexFunc(clusterLabels, func(l string) bool { return l == string(name) }); k >= 0 {
+			cluster, clusterLabels = value, clusterLabels[:k]
+		}
+		if metric != nil && len(clusterLabels) == 0 {
+			break
 		}
 	}
-	return from, to
+	return metric, cluster
 }
 
-// lateReportTimeout limits one call of ReportLate.
+// markNotStored is a series.AppendResult.OnNotStored.
+func (req *request) markNotStored(entry, pos int, _ series.Reason) {
+	if req.notStored == nil {
+		req.notStored = map[[2]int]bool{}
+	}
+	req.notStored[[2]int{entry, pos}] = true
+}
+
+// storedTimes fills buf with the sorted timestamps of those samples of batch entry i that have been stored.
+func (req *request) storedTimes(buf []int64, i int) []int64 {
+	e := &req.batch.Entries[i]
+	for _, s := range req.batch.SamplesOf(e) {
+		buf = append(buf, s.T)
+	}
+	for _, h := range req.batch.HistogramsOf(e) {
+		buf = append(buf, h.T)
+	}
+	if req.notStored != nil {
+		slices.Sort(buf[:e.Samples.Len()]) // Positions refer to this order.
+		slices.Sort(buf[e.Samples.Len():])
+		all := buf
+		buf = buf[:0]
+		for pos, t := range all {
+			if !req.notStored[[2]int{i, pos}] {
+				buf = append(buf, t)
+			}
+		}
+	}
+	slices.Sort(buf)
+	return buf
+}
+
+// lateReportTimeout limits one call of ReportLate, which a shutdown waits for.
 const lateReportTimeout = 10 * time.Second
 
-// ReportLate adds the late samples since the last call to the queue in the bucket, from which rulers recompute their
-// results. What it cannot write is kept for the next call.
+// ReportLate adds the late samples since the last call to the rulers' queue in the bucket. What it cannot write is kept
+// for the next call.
 func (d *Distributor) ReportLate(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, lateReportTimeout)
 	defer cancel()
 	d.late.mu.Lock()
 	byTenant := d.late.byTenant
-	d.late.byTenant = nil
+	d.late.byTenant = map[string]lateWindows{}
 	d.late.mu.Unlock()
-	for _, tenant := range slices.Sorted(maps.Keys(byTenant)) {
-		ranges := late.Merge(byTenant[tenant])
-		if err := late.Add(ctx, d.bucket, tenant, ranges...); err != nil {
+	for tenant, windows := range byTenant {
+		var e late.Entries
+		for key, w := range windows {
+			w.Cluster, w.Metrics = key.cluster, slices.Sorted(maps.Keys(w.metrics))
+			e.Samples = append(e.Samples, w.Samples)
+		}
+		if _, err := late.Add(ctx, d.bucket, tenant, e); err != nil {
 			d.logger.Warn("failed to report late samples to the rulers, will retry", "tenant", tenant, "err", err)
-			d.late.add(tenant, ranges...)
+			d.late.add(tenant, windows)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package distributor
 
 import (
+	"fmt"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -12,20 +13,33 @@ import (
 
 func TestReportsOnlyLateSamplesThatWereStored(t *testing.T) {
 	const minute, year = 60_000, 365 * 24 * 60 * 60_000
-	s, bkt := newTestServer(t, nil), objstore.NewInMemBucket()
+	s := newTestServer(t, func(c *Config) { c.ClusterLabels = []string{"cluster", "site"} })
+	bkt := objstore.NewInMemBucket()
 	s.SetBucket(bkt)
 	now := ms(testNow)
 	s.store.oldest = now - 60*minute
 	s.writeBefore(remotewrite.Protocol1, "punctual", 1, 0)
 	s.writeBefore(remotewrite.Protocol1, "rejected", 1, year)
 	s.writeBefore(remotewrite.Protocol1, "corrected_clock", 1, year, 0)
-	s.writeBefore(remotewrite.Protocol1, "backlog", 1, 61*minute, 60*minute, 5*minute)
+	s.writeBefore(remotewrite.Protocol1, "backlog", 1, 61*minute, 60*minute, 5*minute, 0)
+	s.writeBefore(remotewrite.Protocol2, "backlog", 2, 60*minute, 40*minute)
+	e := remotewrite.NewEncoder(remotewrite.Protocol1)
+	for _, pairs := range [][]string{{"a", "site", "y"}, {"b", "cluster", "x", "site", "y"}, {"c", "cluster", "y"}} {
+		e.Series(rawLabels(append([]string{"__name__"}, pairs...)...))
+		e.Sample(0, now-20*minute, 1)
+	}
+	s.post(remotewrite.Protocol1, e.Snappy())
 	s.ReportLate(t.Context())
 
-	names, err := late.List(t.Context(), bkt)
+	names, err := late.List(t.Context(), bkt, "")
 	require.NoError(t, err)
 	require.Len(t, names["anonymous"], 1)
-	ranges, err := late.Read(t.Context(), bkt, names["anonymous"][0])
+	entries, err := late.Read(t.Context(), bkt, names["anonymous"][0])
 	require.NoError(t, err)
-	require.Equal(t, []late.Range{{Metric: "backlog", From: now - 60*minute, To: now - 5*minute, Seen: now}}, ranges)
+	var got []string
+	for _, r := range entries.Samples {
+		got = append(got, fmt.Sprint(r.Cluster, r.Metrics, (now-r.From)/minute, (now-r.To)/minute))
+	}
+	want := []string{"[backlog] 60 60", "[backlog] 40 40", "[backlog] 5 5", "x[b] 20 20", "y[a c] 20 20"}
+	require.ElementsMatch(t, want, got)
 }

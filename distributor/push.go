@@ -10,7 +10,6 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/histogram"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -39,8 +38,11 @@ type request struct {
 	protocol  remotewrite.Protocol
 	privilege privilege
 
-	tombstones   []*block.Tombstone
+	tombstones   []mask
 	minUndeleted int64 // Lowest timestamp that is valid and after all tombstones.
+
+	notStored   map[[2]int]bool // By entry and position; see series.AppendResult.OnNotStored.
+	onNotStored func(entry, pos int, _ series.Reason)
 
 	local         series.AppendResult // What the distributor itself rejected or dropped, before calling the appender.
 	relabelDrops  series.AppendResult // What relabeling dropped. Only the counts of items are used.
@@ -66,6 +68,7 @@ func (d *Distributor) getRequest() *request {
 			maxName:   d.cfg.MaxLabelNameLength,
 			maxValue:  d.cfg.MaxLabelValueLength,
 		}}
+		req.onNotStored = req.markNotStored
 	}
 	req.batch.LabelsOf = req.labelsOf
 	req.privilege = privilegeClient
@@ -105,6 +108,7 @@ func (req *request) resetBatch() {
 	req.droppedStarts = 0
 	req.diverted = 0
 	req.outOfRange = nil
+	req.notStored = nil
 	req.relabelDrops.Reset()
 }
 
@@ -496,6 +500,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	if len(req.batch.Entries) > 0 || len(req.batch.Metadata) > 0 {
 		var unused []series.Ref
 		defer func() { d.forget(t, unused) }()
+		res.OnNotStored = req.onNotStored
 		if err := d.appender.Append(ctx, t.name, &req.batch, res); err != nil {
 			req.unmarkForwarded()
 			res.Reset()
@@ -510,7 +515,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 				}
 			}
 		}
-		d.noteLate(t.name, req, res)
+		d.noteLate(t.name, req)
 	}
 	// Refund the shed (temporarily rejected) samples, because they are charged again when the sender retries them.
 	t.limiter.charge(d.now(), -res.Shed)

@@ -33,7 +33,7 @@ func neededPrivilege(ls series.LabelBytes) privilege {
 	switch name := ls.Get(model.MetricNameLabel); {
 	case string(name) == gpu.ActionMetric:
 		return privilegeAdmin
-	case gpu.Reserved(string(name)):
+	case series.IsModelMetric(string(name)):
 		return privilegeRuler
 	}
 	return privilegeClient

@@ -1,8 +1,12 @@
 package distributor
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -13,11 +17,12 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// An active tombstone masks everything that matches it in the ingesters, no matter when it was written. Such samples
-// are rejected, because they would be acknowledged and yet never be returned.
+// An active tombstone or a replacement masks everything that matches it in the ingesters, no matter when it was
+// written. Such samples are rejected, because they would be acknowledged and yet never be returned.
 
 const (
 	// tombstoneRefreshInterval is how often the tombstones of a tenant with writes are listed. Only a distributor that
@@ -30,17 +35,26 @@ const (
 	maxTombstoneWait = 2 * time.Second
 )
 
-// tombstoneCache holds a tenant's active tombstones.
+// mask is an active tombstone or a fence.
+type mask struct {
+	*block.Tombstone
+	Cause string `json:"cause"` // For the sender.
+}
+
+// tombstoneCache holds a tenant's masks.
 type tombstoneCache struct {
-	active    atomic.Pointer[[]*block.Tombstone]
+	active    atomic.Pointer[[]mask]
 	checkedAt atomic.Int64 // When the last listing succeeded or failed, in Unix milliseconds.
 	refresh   singleflight.Group
-	loading   *semaphore.Weighted // Keeps an older listing from replacing a newer one.
+	loading   *semaphore.Weighted // Keeps an older listing from replacing a newer one, and guards fences.
+	fences    []*block.Tombstone
 }
 
 // SetBucket makes the distributor reject the samples that the tombstones in bkt mask, and lets it report late ones. It
 // must be called before the first write.
-func (d *Distributor) SetBucket(bkt objstore.Bucket) { d.bucket = bkt }
+func (d *Distributor) SetBucket(bkt objstore.Bucket) {
+	d.bucket, d.late.byTenant = bkt, map[string]lateWindows{}
+}
 
 // ReloadTombstones makes all later writes of the tenant observe the tombstones that are in the bucket now.
 func (d *Distributor) ReloadTombstones(ctx context.Context, tenant string) error {
@@ -48,7 +62,8 @@ func (d *Distributor) ReloadTombstones(ctx context.Context, tenant string) error
 	t := d.tenants.byName[tenant]
 	d.tenants.mu.RUnlock()
 	if t == nil {
-		return nil // The tenant's next write loads them.
+		_, err := d.listMasks(ctx, tenant, &tombstoneCache{}) // The tenant's next write may find the bucket unavailable.
+		return err
 	}
 	return d.loadTombstones(ctx, t)
 }
@@ -60,26 +75,82 @@ func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error 
 	}
 	defer c.loading.Release(1)
 	defer func() { c.checkedAt.Store(d.now().UnixMilli()) }()
-	active, err := catalog.ListTombstones(ctx, d.bucket, t.name)
+	masks, err := d.listMasks(ctx, t.name, c)
+	if err == nil {
+		c.active.Store(&masks)
+	}
+	return err
+}
+
+// listMasks reads a tenant's masks from the bucket, and saves a copy.
+func (d *Distributor) listMasks(ctx context.Context, tenant string, c *tombstoneCache) (masks []mask, _ error) {
+	tombstones, err := catalog.ListTombstones(ctx, d.bucket, tenant)
 	if err != nil && series.KindOf(err) != series.Corrupt {
-		return err
+		return nil, err
+	}
+	for _, t := range tombstones {
+		masks = append(masks, mask{t, fmt.Sprintf("deletion %s, which is still in progress; cancel it, wait until it has "+
+			`completed, or use "varve import"`, t.ID)})
+	}
+	fences, err := catalog.ListFences(ctx, d.bucket, tenant, c.fences)
+	if err != nil {
+		return nil, err
+	}
+	c.fences = fences
+	for _, t := range fences {
+		masks = append(masks, mask{t, fmt.Sprintf(`backfill %s, which has replaced the series; use "varve import"`, t.ID)})
 	}
 	// A corrupt tombstone matches every series. It makes queries fail, but must not make senders drop their samples.
-	active = slices.DeleteFunc(active, func(t *block.Tombstone) bool { return t.Err != nil })
-	c.active.Store(&active)
-	return nil
+	masks = slices.DeleteFunc(masks, func(m mask) bool { return m.Err != nil })
+	if err := d.saveMasks(tenant, masks); err != nil {
+		d.logger.Warn("failed to save a copy of the tombstones", "tenant", tenant, "err", err)
+	}
+	return masks, nil
+}
+
+func (d *Distributor) maskFile(tenant string) string { return filepath.Join(d.cfg.Dir, tenant+".json") }
+
+func (d *Distributor) saveMasks(tenant string, masks []mask) error {
+	if d.cfg.Dir == "" {
+		return nil
+	}
+	d.saving.Lock()
+	defer d.saving.Unlock()
+	if len(masks) == 0 {
+		return os.RemoveAll(d.maskFile(tenant))
+	}
+	data, err := json.Marshal(masks)
+	if saved, _ := os.ReadFile(d.maskFile(tenant)); err != nil || bytes.Equal(saved, data) {
+		return err
+	}
+	if err := os.MkdirAll(d.cfg.Dir, 0o777); err != nil {
+		return err
+	}
+	return disk.WriteFile(d.maskFile(tenant), data)
+}
+
+// savedMasks returns the copy of a tenant's masks, if there is a readable one.
+func (d *Distributor) savedMasks(tenant string) (masks []mask) {
+	data, err := os.ReadFile(d.maskFile(tenant))
+	if err != nil || json.Unmarshal(data, &masks) != nil {
+		return nil
+	}
+	return masks
 }
 
 // activeTombstones returns the tenant's tombstones as of now, in Unix milliseconds. It refreshes them in the
 // background, and waits for that only if the tenant is new or has been idle.
-func (d *Distributor) activeTombstones(t *tenantState, now int64) []*block.Tombstone {
+func (d *Distributor) activeTombstones(t *tenantState, now int64) []mask {
 	c, interval := t.tombstones, tombstoneRefreshInterval.Milliseconds()
 	if checkedAt := c.checkedAt.Load(); d.bucket != nil && now-checkedAt >= interval {
 		done := c.refresh.DoChan("", func() (any, error) {
 			ctx, cancel := context.WithTimeout(context.Background(), tombstoneLoadTimeout)
 			defer cancel()
+			if c.active.Load() == nil {
+				c.active.CompareAndSwap(nil, new(d.savedMasks(t.name)))
+			}
 			if err := d.loadTombstones(ctx, t); err != nil {
-				d.logger.Warn("failed to list tombstones, writes into deleted ranges may be accepted but stay hidden",
+				d.logger.Warn("failed to list tombstones, writes into newly deleted ranges may be accepted but stay hidden",
 					"tenant", t.name, "err", err)
 			}
 			return nil, nil
@@ -99,7 +170,7 @@ func (d *Distributor) activeTombstones(t *tenantState, now int64) []*block.Tombs
 }
 
 // setTombstones makes the request reject the samples that the tombstones mask.
-func (req *request) setTombstones(tombstones []*block.Tombstone) {
+func (req *request) setTombstones(tombstones []mask) {
 	req.tombstones, req.minUndeleted = tombstones, minTimestamp
 	for _, t := range tombstones {
 		req.minUndeleted = max(req.minUndeleted, t.To)
@@ -115,8 +186,7 @@ func (req *request) checkNotDeleted(t int64, e *cacheEntry) bool {
 		req.scratch = e.appendLabels(req.scratch[:0])
 		if tomb.Matches(func(name string) string { return string(series.LabelBytes(req.scratch).Get(name)) }) {
 			req.local.Rejected.Add(series.ReasonDeleted, 1, func() string {
-				return fmt.Sprintf("series %s: timestamp %d is covered by deletion %s, which is still in progress; "+
-					"cancel it, wait until it has completed, or use \"varve import\"", e, t, tomb.ID)
+				return fmt.Sprintf("series %s: timestamp %d is covered by %s", e, t, tomb.Cause)
 			})
 			return false
 		}

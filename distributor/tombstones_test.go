@@ -2,6 +2,8 @@ package distributor
 
 import (
 	"bytes"
+	"context"
+	"errors"
 	"net/http"
 	"strings"
 	"testing"
@@ -81,4 +83,23 @@ func TestRelabelingReloadKeepsTombstones(t *testing.T) {
 	after := s.tenants.get("a", testNow)
 	require.NotSame(t, before, after)
 	require.Same(t, before.tombstones, after.tombstones)
+}
+
+type unavailableBucket struct{ objstore.Bucket }
+
+func (unavailableBucket) Iter(context.Context, string, func(string) error, ...objstore.IterOption) error {
+	return errors.New("bucket is down")
+}
+
+func TestTombstonesSurviveARestartWithoutTheBucket(t *testing.T) {
+	dir, bkt := t.TempDir(), objstore.NewInMemBucket()
+	s := newTestServer(t, func(c *Config) { c.Dir = dir })
+	s.SetBucket(bkt)
+	x := s.deleteMetric(bkt, "x")
+	require.NoError(t, s.ReloadTombstones(t.Context(), "anonymous"))
+
+	s = newTestServer(t, func(c *Config) { c.Dir = dir })
+	s.SetBucket(unavailableBucket{bkt})
+	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).body, x.ID.String())
+	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
 }

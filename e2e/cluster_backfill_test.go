@@ -21,7 +21,7 @@ func TestClusterBackfillsRules(t *testing.T) {
 	day := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -3)
 	backfill := func(value int) string {
 		file := c.writeFile("rules.yml", fmt.Sprintf("groups: [{name: g, rules: [{record: r, expr: vector(%d)}]}]", value))
-		out, err := exec.Command(filepath.Join(binDir, "varve"), "rules", "backfill", "--url="+admin.url, file,
+		out, err := exec.Command(filepath.Join(binDir, "varve"), "rules", "backfill", "--url="+admin.url, file, "--replace",
 			"--start="+day.Format(time.DateOnly), "--end="+day.Add(time.Hour).Format(time.RFC3339)).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		return string(out)

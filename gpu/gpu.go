@@ -39,7 +39,7 @@ const (
 	// runbook is where the web UI shows docs/guides/gpu-alerts.md.
 	runbook = "{{ $externalURL }}/runbook#"
 
-	reservedPrefix = "varve:"
+	reservedPrefix = series.ModelPrefix
 	modelPrefix    = reservedPrefix + "gpu_"
 )
 
@@ -49,6 +49,8 @@ type Config struct {
 	ClusterLabels, NodeLabels, RackLabels, TeamLabels []string
 	// Expiry is how long a missing GPU stays in the inventory.
 	Expiry time.Duration
+	// QuerySettings describes the server's settings that change what queries return, such as metric aliases.
+	QuerySettings string
 	// Defaults set the interval and offset of the group.
 	rules.Defaults
 }
@@ -99,7 +101,9 @@ func New(cfg Config) (*Model, error) {
 
 // isRaw reports whether a selector reads series that the model has not recorded at each of its steps.
 func isRaw(s rules.Selector) bool {
-	isReserved := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel && Reserved(m.Value) }
+	isReserved := func(m *labels.Matcher) bool {
+		return m.Name == model.MetricNameLabel && series.IsModelMetric(m.Value)
+	}
 	return !slices.ContainsFunc(s, isReserved)
 }
 
@@ -136,9 +140,6 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 	return sources, errs
 }
 
-// Reserved reports whether only the model may record a metric.
-func Reserved(name string) bool { return strings.HasPrefix(name, reservedPrefix) }
-
 // Parse is like rules.Parse, but also checks the names of recording rules. Only the groups that extend the model may
 // use reserved names. Recomputation replaces their series, so they must not have the names of other metrics.
 //
@@ -154,9 +155,9 @@ func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group
 	for _, g := range groups {
 		for _, r := range g.Recording().Rules {
 			switch {
-			case !Extends(g) && Reserved(r.Name):
+			case !Extends(g) && series.IsModelMetric(r.Name):
 				return nil, series.Errorf(series.Invalid, "%s: group %q, rule %q: %w", file, g.Name, r.Name, ErrReserved)
-			case Extends(g) && !Reserved(r.Name):
+			case Extends(g) && !series.IsModelMetric(r.Name):
 				return nil, series.Errorf(series.Invalid, "%s: group %q extends the GPU model, so the name of its rule %q "+
 					"must start with %s", file, g.Name, r.Name, reservedPrefix)
 			}
@@ -215,7 +216,7 @@ func (m *Model) Group(overrides []*rules.Group) *rules.Group {
 	return &rules.Group{
 		File: File, Name: GroupName, Interval: m.cfg.Interval, Offset: m.cfg.Offset,
 		Source: bytes.Join(custom, []byte(sourceSeparator)),
-		Rules:  slices.Concat([]*rules.Rule{m.trackerRule(custom)}, recording, alerting),
+		Rules:  slices.Concat([]*rules.Rule{m.trackerRule(custom, recording)}, recording, alerting),
 	}
 }
 
@@ -281,28 +282,31 @@ func (m *Model) readers(custom [][]byte) (readers []reader) {
 	return readers
 }
 
-func (m *Model) trackerRule(custom [][]byte) *rules.Rule {
+func (m *Model) trackerRule(custom [][]byte, recording []*rules.Rule) *rules.Rule {
 	r := &rules.Rule{
 		Name: metricInfo, Expr: &parser.VectorSelector{Name: metricInfo},
 		Labels: labels.EmptyLabels(), Annotations: labels.EmptyLabels(),
 	}
-	readers := m.readers(custom)
+	readers, settings := m.readers(custom), m.hashSettings(custom, recording)
+	var context []rules.Selector
 	for _, read := range allReads(readers) {
 		// Any late sender has the series of targets and hosts. The ones that matter come with other samples.
 		if read.field != fieldTargetInfo && fields[read.field]&ofHost == 0 {
 			r.Inputs = append(r.Inputs, read.inputs...)
+		} else {
+			context = append(context, read.inputs...)
 		}
 	}
 	r.Inputs = append(r.Inputs, rules.Named(ActionMetric))
 	r.Output = rules.Named(trackedMetrics()...)
 	r.Custom = &rules.Custom{
 		New: func(shard rules.Shard, until int64) rules.Recorder {
-			return &recorder{cfg: m.cfg, readers: readers, shards: shardsOf(shard), until: until}
+			return &recorder{cfg: m.cfg, readers: readers, shards: shardsOf(shard), until: until, settings: settings}
 		},
 		Heartbeat: rules.Named(metricHeartbeat), Await: awaitShards,
 		State: rules.Named(metricInfo, metricFault, metricAllocated, metricActivity, metricPortDown,
 			metricPortExpectedRate),
-		Observed: rules.Named(metricReporting),
+		Observed: rules.Named(metricReporting), Context: context, Settings: settings,
 	}
 	return r
 }
@@ -328,6 +332,7 @@ const (
 	metricNodeReporting = reservedPrefix + "node_reporting_gpus"
 	metricNodeSilent    = reservedPrefix + "node_silent_gpus"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
+	metricSettings      = modelPrefix + "model_settings_hash"
 )
 
 // trackedMetrics returns the sorted names of all series that the tracker records.
@@ -338,7 +343,7 @@ func trackedMetrics() []string {
 		metricNodeReporting, metricNodeSilent, metricHeartbeat, fieldMemoryUsed.metricName(), fieldMemoryTotal.metricName(),
 		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
 		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
-		metricLossNotFinite, metricUnmatched,
+		metricLossNotFinite, metricUnmatched, metricSettings,
 	}
 	for f, traits := range fields {
 		if traits&isRecorded != 0 {

@@ -21,11 +21,12 @@ const lookback = 15 * time.Minute
 
 // recorder implements rules.Recorder. It runs the queries on behalf of a tracker.
 type recorder struct {
-	cfg     Config
-	readers []reader
-	shards  shardSet
-	until   int64    // See rules.Custom.New.
-	tracker *tracker // Nil until it has been restored.
+	cfg      Config
+	readers  []reader
+	shards   shardSet
+	until    int64    // See rules.Custom.New.
+	settings float64  // See rules.Custom.
+	tracker  *tracker // Nil until it has been restored.
 
 	hasSignals map[int]bool // The readers that had any in the last run.
 }
@@ -33,7 +34,7 @@ type recorder struct {
 func (r *recorder) newTracker() *tracker {
 	return &tracker{
 		cfg: r.cfg, shards: r.shards, devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
-		signals: signals{fallen: map[signalKey]float64{}},
+		signals: signals{fallen: map[signalKey]float64{}}, settings: r.settings,
 	}
 }
 

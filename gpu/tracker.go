@@ -15,10 +15,11 @@ import (
 // tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the sources. It performs
 // no I/O.
 type tracker struct {
-	cfg     Config
-	shards  shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
-	time    int64    // The last step, in Unix milliseconds, or 0.
-	devices map[string]*device
+	cfg      Config
+	settings float64  // See rules.Custom.
+	shards   shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
+	time     int64    // The last step, in Unix milliseconds, or 0.
+	devices  map[string]*device
 	// order lists the devices. Series that are written in the same order each time are much cheaper to store and to read.
 	order    []*device
 	jobHosts map[hostKey]int64 // The last step at which each ran a job.
@@ -283,11 +284,13 @@ func (d *device) replaces(missing *device) bool {
 func (t *tracker) record(out *output) {
 	out.time = t.time
 	t.recordJobHosts(out)
-	for i, digit := range shardDigits { // A read may fail on only one ruler.
+	for i, digit := range shardDigits { // Rulers may have different settings, and a read may fail on only one.
+		if !t.shards[i] {
+			continue
+		}
+		out.addTotal(metricSettings, t.settings, "shard", string(digit))
 		for _, r := range t.failures {
-			if t.shards[i] {
-				out.addTotal(metricFailedReads, 1, "shard", string(digit), "source", r.Name, "error", r.get("error"))
-			}
+			out.addTotal(metricFailedReads, 1, "shard", string(digit), "source", r.Name, "error", r.get("error"))
 		}
 	}
 	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.

@@ -24,11 +24,12 @@ func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	if kind := series.KindOf(err); err == nil || steps.Len() == 1 || kind != series.Limited && kind != series.Invalid {
 		return m, err
 	}
-	query.Steps.End = steps.Start + int64(steps.Len()/2-1)*steps.Interval
+	early, late := steps.Halves()
+	query.Steps = early
 	if m, err = q.Evaluate(ctx, query); err != nil {
 		return nil, err
 	}
-	query.Steps.Start, query.Steps.End = query.Steps.End+steps.Interval, steps.End
+	query.Steps = late
 	rest, err := q.Evaluate(ctx, query)
 	if int64(m.TotalSamples()+rest.TotalSamples())*sampleBytes > q.cfg.MaxMemory {
 		return nil, fmt.Errorf("%w: the result is larger than --query.max-memory", budget.ErrExceeded)

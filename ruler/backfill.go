@@ -6,15 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/tsdb"
@@ -22,34 +19,55 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// backfill computes recording rules over the past, whether on request or after late samples. It publishes the results
-// as a block with a block.Replacement, which hides the old ones wherever they are.
+// backfill computes recording rules over the past, and publishes the results as a block. Its block.Replacement hides
+// the old results, if there are any to replace, wherever they are.
 type backfill struct {
 	*Ruler
-	tenant string
-	groups []*rules.Group // Without alerts.
-
-	allowRemoval bool // Skip checkRemoval.
-	// automatic is set if nobody has asked for the backfill. If a rule fails, or if others may write its series too, it
-	// then only adds to them. shared says that others do; see also findShared.
-	automatic, shared bool
+	tenant   string
+	groups   []*rules.Group // Without alerts. The GPU model is computed alone.
+	mode     mode
+	clusters []string // Those to correct; see clusterSelector.
 }
 
-// DayResult reports the backfill of one day, or of a part of it.
+// mode says what a backfill does to steps that have results.
+type mode int
+
+const (
+	adding     mode = iota // It leaves them alone.
+	replacing              // It replaces them, at the request of someone who may delete series.
+	correcting             // It replaces those of the GPU model that planModel allows.
+)
+
+// part is a range within one day that a backfill computes and publishes at once, and its outcome.
+type part struct {
+	block.TimeRange
+	scope rules.Selector // Limits the series, unless it is nil.
+
+	skipped             string // The reason, if the range cannot be computed.
+	published, diverged bool
+	samples             int64
+	failures            failures
+	empty               []string // The rules that replace nothing, because they have no results.
+}
+
+// DayResult reports the backfill of one day.
 type DayResult struct {
 	Day     time.Time `json:"day"`
 	Outcome Outcome   `json:"outcome"`
-	Reason  string    `json:"reason,omitempty"`
+	Reasons []string  `json:"reasons,omitempty"`
 	Samples int64     `json:"samples"`
-
-	diverged bool // See block.Replacement.
+	// Failed counts the evaluations of a rule at a step that have failed.
+	Failed int `json:"failed,omitempty"`
 }
 
 // Outcome says what a backfill did to a day.
@@ -57,10 +75,33 @@ type Outcome string
 
 // Outcomes.
 const (
+	Added     Outcome = "added"     // Steps that had no results have got some.
 	Replaced  Outcome = "replaced"  // The rules' series were computed again.
 	Unchanged Outcome = "unchanged" // There was nothing to do.
 	Skipped   Outcome = "skipped"   // The day cannot be computed.
 )
+
+func (d *DayResult) add(p part, m mode) {
+	switch {
+	case p.published && m == replacing:
+		d.Outcome = Replaced
+	case p.published:
+		d.Outcome = Added
+	case p.skipped != "" && d.Outcome == Unchanged:
+		d.Outcome = Skipped
+	}
+	d.Samples += p.samples
+	d.Failed += p.failures.count
+	if p.skipped != "" {
+		d.Reasons = append(d.Reasons, p.skipped)
+	}
+	if f := p.failures; f.count > 0 {
+		d.Reasons = append(d.Reasons, fmt.Sprintf("from %s to %s, %s", cliutil.Time(f.from), cliutil.Time(f.to), f.first))
+	}
+	for _, name := range p.empty {
+		d.Reasons = append(d.Reasons, fmt.Sprintf("rule %s has no results, so it replaces nothing", name))
+	}
+}
 
 func (b *backfill) rules() (all []*rules.Rule) {
 	for _, g := range b.groups {
@@ -69,91 +110,93 @@ func (b *backfill) rules() (all []*rules.Rule) {
 	return all
 }
 
-// checkOwnership returns an error if the backfill would remove series that one of the tenant's other rules records.
-func (b *backfill) checkOwnership() error {
-	running, _ := b.Ruler.groups(b.tenant)
-	all := b.rules()
-	for _, g := range running {
-		// The backfill may have another version of this group. The file's name counts only if the group's is ambiguous.
-		ambiguous := slices.ContainsFunc(running, func(o *rules.Group) bool { return o != g && o.Name == g.Name })
-		if slices.ContainsFunc(b.groups, func(o *rules.Group) bool {
-			return o.Name == g.Name && isModel(o) == isModel(g) && (!ambiguous || path.Base(o.File) == g.File)
-		}) {
-			continue
-		}
-		for _, other := range g.Recording().Rules {
-			same := func(r *rules.Rule) bool {
-				return r.Output.String() == other.Output.String() && r.Text() == other.Text()
-			}
-			overlaps := func(r *rules.Rule) bool { return r.Output.Overlaps(other.Output) }
-			if slices.ContainsFunc(all, overlaps) && !slices.ContainsFunc(all, same) {
-				return series.Errorf(series.Invalid, "the backfill would replace %s, which group %q of %s also records; "+
-					"backfill both groups together, or give their rules distinct labels", other.Output, g.Name, g.File)
+// inputsOf selects the stored series that a rule reads, under any of their names.
+func (b *backfill) inputsOf(r *rules.Rule) []rules.Selector {
+	inputs := slices.Clip(r.Inputs)
+	if r.Custom != nil {
+		inputs = append(inputs, r.Custom.Context...)
+	}
+	for _, s := range inputs {
+		for _, m := range s {
+			if names := alias.Names(b.cfg.Aliases.Aliases(m.Value)); m.Name == model.MetricNameLabel && len(names) > 0 {
+				inputs = append(inputs, rules.Named(names...))
 			}
 		}
 	}
-	return nil
+	return inputs
 }
 
-// day backfills a whole day, up to the newest step that live evaluation has reached.
-func (b *backfill) day(ctx context.Context, day block.TimeRange) (DayResult, error) {
+// day backfills a whole day, up to the newest step that live evaluation has reached, and adds the outcome to res.
+func (b *backfill) day(ctx context.Context, day block.TimeRange, res *DayResult) error {
 	for _, g := range b.groups {
 		day.To = min(day.To, b.opts.Now().Add(-g.Offset).UnixMilli())
 	}
-	return b.replace(ctx, day)
+	for day.From < day.To {
+		p, err := b.run(ctx, day)
+		if err == nil && p.published && b.mode == replacing && isModel(b.groups[0]) {
+			err = b.clearNotes(ctx, b.tenant, p.TimeRange)
+		}
+		if err != nil {
+			return err
+		}
+		res.add(p, b.mode)
+		day.From = p.To
+	}
+	return nil
 }
 
 // errChanged means that deletions, retention or other results changed while a range was being computed.
 var errChanged = series.Errorf(series.Unavailable, "the data changed during the backfill; try again")
 
-// replace computes the steps in tr, which must lie within one day.
-func (b *backfill) replace(ctx context.Context, tr block.TimeRange) (res DayResult, err error) {
-	res = DayResult{Day: time.UnixMilli(b.cfg.BlockRanges.Day(tr.From).From).UTC(), Outcome: Unchanged}
-	if tr.From >= tr.To {
-		return res, nil
-	}
+// run computes the first part of tr, which must lie within one day.
+func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err error) {
 	gate := b.backfills
-	if slices.ContainsFunc(b.groups, isModel) {
+	if isModel(b.groups[0]) {
+		if rules.StepsIn(tr.From, tr.To-1, b.groups[0].Interval).Len() == 0 {
+			return part{TimeRange: tr}, nil
+		}
 		gate = b.modelBackfills
 	}
 	slot := gate.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
-		return res, err
+		return p, err
 	}
 	for range 3 {
-		if err = b.try(ctx, tr, &res); !errors.Is(err, errChanged) {
+		p = part{TimeRange: tr}
+		if err = b.try(ctx, &p); !errors.Is(err, errChanged) {
 			break
 		}
 	}
-	return res, err
+	return p, err
 }
 
-func (b *backfill) try(ctx context.Context, tr block.TimeRange, res *DayResult) error {
-	res.Outcome = Skipped
-	masks, reason, err := b.inspect(ctx, tr)
-	if res.Reason = reason; err != nil || reason != "" {
+func (b *backfill) try(ctx context.Context, p *part) (err error) {
+	var masks []ulid.ULID
+	if masks, p.skipped, err = b.inspect(ctx, p.TimeRange); err != nil || p.skipped != "" {
 		return err
 	}
-	made, err := b.compute(ctx, tr)
+	if isModel(b.groups[0]) && b.mode != replacing {
+		if compute, err := b.planModel(ctx, p); !compute {
+			return err
+		}
+	}
+	made, err := b.compute(ctx, p)
 	if err != nil {
 		return err
 	}
 	defer made.close()
-	removes, reason, err := b.checkRemoval(ctx, tr, made)
-	if res.Reason = reason; err != nil || reason != "" {
+	if made.custom != nil {
+		if lacks, err := b.lacksInputs(ctx, p, made); err != nil || lacks {
+			p.skipped = reasonNoInputs
+			return err
+		}
+	}
+	replacement, err := b.newReplacement(ctx, p, made)
+	if err != nil || made.samples == 0 {
 		return err
 	}
-	if !removes && made.samples == 0 {
-		res.Outcome, res.Reason = Unchanged, "the rules have no results"
-		return nil
-	}
-	replacement, err := b.newReplacement(ctx, tr, made)
-	if err != nil {
-		return err
-	}
-	res.Outcome, res.Samples = Replaced, made.samples
-	res.diverged = replacement.Diverged
+	p.published, p.diverged, p.samples = true, replacement.Diverged, made.samples
 	return b.publish(ctx, made, replacement, masks)
 }
 
@@ -171,18 +214,20 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 		return nil, "", err
 	}
 	reason = b.checkRetention(visible, tr)
+	isImported := func(m *block.Manifest) bool { return m.ImportedModel && m.TimeRange().Overlaps(tr) }
+	if isModel(b.groups[0]) && b.mode != replacing && slices.ContainsFunc(stored, isImported) {
+		reason = cmp.Or(reason, reasonImported)
+	}
 	tombstones := b.opts.Blocks.Tombstones(b.tenant, tr.From, tr.To-1)
 	for _, r := range block.Replacements(stored...) {
 		tombstones = append(tombstones, r.Tombstone())
 	}
 	for _, t := range tombstones {
-		selects := func(s rules.Selector) bool {
-			return slices.ContainsFunc(t.Series, func(o block.Selector) bool { return s.Overlaps(rules.Selector(o)) })
-		}
+		selects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
 		for _, r := range b.rules() {
 			switch {
 			case !t.TimeRange().Overlaps(tr):
-			case t.State == block.TombstonePending && (selects(r.Output) || slices.ContainsFunc(r.Inputs, selects)):
+			case t.State == block.TombstonePending && (selects(r.Output) || slices.ContainsFunc(b.inputsOf(r), selects)):
 				reason = cmp.Or(reason, reasonDeletion)
 			case selects(r.Output):
 				masks = append(masks, t.ID)
@@ -207,7 +252,7 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 			var needed []rules.Selector
 			// Short ranges must not rule out the oldest day that has raw samples.
 			if reach := r.Reach(); within || reach > time.Hour && m.To > tr.From-reach.Milliseconds() {
-				needed = slices.Clip(r.Inputs)
+				needed = b.inputsOf(r)
 			}
 			// The compactor keeps the old aggregates of a whole metric if any of its series may have expired.
 			if name := r.Output[:1]; within {
@@ -232,13 +277,10 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 type results struct {
 	*tsdb.Head
 	dir     string
-	samples int64 // Without staleness markers.
-	errors  map[*rules.Rule]error
+	samples int64          // Without staleness markers.
+	scope   rules.Selector // Other series are discarded.
+	empty   []*rules.Rule  // Those that have had no result so far.
 
-	// These describe the results of the tenant's own groups: the label names by metric, and the hashes of the series in
-	// the range and at the step before it.
-	labelNames     map[string]map[string]bool
-	series, before map[uint64]bool
 	// These describe the results of a custom rule; see rules.Custom.
 	custom   *rules.Custom
 	observed int    // The number of steps.
@@ -251,15 +293,13 @@ func (h *results) close() { _, _ = h.Close(), os.RemoveAll(h.dir) }
 // computeTimeout limits how long a tenant's own rules keep the other backfills waiting, for one day of results.
 const computeTimeout = time.Hour
 
-// compute evaluates the rules over tr.
-func (b *backfill) compute(ctx context.Context, tr block.TimeRange) (_ *results, err error) {
-	h := &results{
-		errors: map[*rules.Rule]error{}, labelNames: map[string]map[string]bool{},
-		series: map[uint64]bool{}, before: map[uint64]bool{},
-	}
-	if i := slices.IndexFunc(b.groups, isModel); i >= 0 {
-		h.custom, h.lastStep = b.groups[i].Custom(), rules.StepsIn(tr.From, tr.To-1, b.groups[i].Interval).End
+// compute evaluates the rules over p.
+func (b *backfill) compute(ctx context.Context, p *part) (_ *results, err error) {
+	h := &results{scope: p.scope, custom: b.groups[0].Custom()}
+	if h.custom != nil {
+		h.lastStep = rules.StepsIn(p.From, p.To-1, b.groups[0].Interval).End
 	} else {
+		h.empty = b.rules()
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeoutCause(ctx, computeTimeout,
 			invalid("computing one day takes longer than %s", computeTimeout))
@@ -270,56 +310,38 @@ func (b *backfill) compute(ctx context.Context, tr block.TimeRange) (_ *results,
 		return nil, errors.Join(err, os.RemoveAll(h.dir))
 	}
 	replay := rules.Replay{
-		Groups: b.groups, From: tr.From, To: tr.To - 1, Query: b.queryBehindModel, Append: h.append,
-		MaxBytes: b.maxResultBytes(), Before: h.addBefore,
+		Groups: b.groups, From: p.From, To: p.To - 1, Query: b.query, Append: h.append, MaxBytes: b.maxResultBytes(),
+		Preserve: b.mode == adding && h.custom == nil,
+		OnError: func(r *rules.Rule, steps rules.Steps, err error) error {
+			if b.mode == replacing || r.BuiltIn || r.Custom != nil { // Nothing would take the place of the old results.
+				return err
+			}
+			return p.failures.add(r, steps, err)
+		},
 	}
-	if b.automatic {
-		replay.OnError = func(r *rules.Rule, err error) { h.errors[r] = err }
+	if b.mode == correcting {
+		replay.Query = b.queryBehindModel
 	}
-	if _, err = replay.Run(ctx); err == nil && h.custom != nil {
-		err = h.errors[b.groups[0].Rules[0]] // An automatic backfill has one group.
-	}
-	if err != nil {
+	if _, err = replay.Run(ctx); err != nil {
 		h.close()
 		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 	return h, nil
 }
 
-// queryBehindModel makes an automatic backfill wait for the current step of the tenant's GPU model. On a busy machine,
+// queryBehindModel makes the work on gaps wait for the current step of the tenant's GPU model. On a busy machine,
 // it would otherwise delay alerts, and the steps that are missed would have to be computed again in turn.
-func (b *backfill) queryBehindModel(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-	b.mu.Lock()
-	live := b.runners[modelID(b.tenant)]
-	b.mu.Unlock()
-	for b.automatic && live != nil && live.evaluating.Load() {
+func (r *Ruler) queryBehindModel(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	name, _ := tenant.FromContext(ctx)
+	r.mu.Lock()
+	live := r.runners[modelID(name)]
+	r.mu.Unlock()
+	for live != nil && live.evaluating.Load() {
 		if !sleep(ctx, 50*time.Millisecond) {
 			return nil, ctx.Err()
 		}
 	}
-	return b.query(ctx, q)
-}
-
-func (h *results) addBefore(m promql.Matrix) {
-	for i := 0; i < len(m) && h.custom == nil; i++ {
-		h.before[m[i].Metric.Hash()] = true
-	}
-}
-
-// describe notes a series of the results.
-func (h *results) describe(s promql.Series) {
-	n := countValues(s)
-	h.samples += int64(n)
-	switch name := s.Metric.Get(model.MetricNameLabel); {
-	case n == 0:
-	case !gpu.Reserved(name):
-		if h.series[s.Metric.Hash()] = true; h.labelNames[name] == nil {
-			h.labelNames[name] = map[string]bool{}
-		}
-		s.Metric.Range(func(l labels.Label) { h.labelNames[name][l.Name] = true })
-	case h.custom.Observed.Matches(s.Metric):
-		h.observed += n
-	}
+	return r.query(ctx, q)
 }
 
 // hashState combines the labels of the series that match and have a value at a step, in any order.
@@ -334,11 +356,17 @@ func hashState(m promql.Matrix, selector rules.Selector, step int64) (sum uint64
 }
 
 func (h *results) append(ctx context.Context, m promql.Matrix) error {
+	m = slices.DeleteFunc(m, func(s promql.Series) bool { return !h.scope.Matches(s.Metric) })
 	if h.custom != nil {
 		h.state += hashState(m, h.custom.State, h.lastStep)
 	}
 	for _, s := range m {
-		h.describe(s)
+		n := countValues(s)
+		h.samples += int64(n)
+		h.empty = slices.DeleteFunc(h.empty, func(r *rules.Rule) bool { return n > 0 && r.Output.Matches(s.Metric) })
+		if h.custom != nil && h.custom.Observed.Matches(s.Metric) {
+			h.observed += n
+		}
 	}
 	return build.Append(ctx, h.Head, m)
 }
@@ -359,142 +387,44 @@ func (b *backfill) stored(ctx context.Context, selector rules.Selector, tr block
 	return b.query(ctx, rules.Query{Expr: expr, Steps: rules.At(tr.To - 1), Internal: true})
 }
 
-// countSteps returns the number of steps in tr whose preceding interval holds a sample of the selector.
-func (b *backfill) countSteps(ctx context.Context, s rules.Selector, steps rules.Steps) (int, error) {
-	if steps.Len() == 0 {
-		return 0, nil
-	}
-	expr := fmt.Sprintf("count(count_over_time(%s[%dms]))", s, steps.Interval)
-	m, err := b.query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
-	return m.TotalSamples(), err
-}
-
-// maxLoss is how much of the time in which GPUs reported a new version of the model may lack. Late staleness markers
-// take away a little. More means that the inputs are gone.
-const maxLoss = 45 * time.Minute
-
-// checkRemoval returns the reason why replacing the stored series may destroy what cannot be computed again, or "".
-// Storage does not record who wrote a series, nor whether the inputs of a result were imported with it or still exist.
-// removes is set if a rule without results has stored ones.
-func (b *backfill) checkRemoval(
-	ctx context.Context, tr block.TimeRange, made *results,
-) (removes bool, reason string, err error) {
-	const advice = "; use --allow-removal to replace them anyway"
-	for _, g := range b.groups {
-		steps := rules.StepsIn(tr.From, tr.To-1, g.Interval)
-		for _, r := range g.Rules {
-			stored, lost := 0, false
-			switch {
-			case r.Custom != nil:
-				stored, err = b.countSteps(ctx, r.Custom.Observed, steps)
-				lost = time.Duration(stored-made.observed)*g.Interval > maxLoss
-				if err == nil && made.samples == 0 {
-					stored, err = b.countSteps(ctx, r.Custom.Heartbeat, steps)
-				}
-			case made.labelNames[r.Name] == nil && !isModel(g): // Some rules of the model have results only during a fault.
-				stored, err = b.countSteps(ctx, r.Output, steps)
-				lost = stored > 0 && !b.automatic
-			}
-			if removes = removes || stored > 0; err != nil || lost && !b.allowRemoval {
-				return removes, fmt.Sprintf("rule %s has no results where it has stored series%s", r.Name, advice), err
-			}
-			// By convention, only recording rules use names with colons.
-			if b.allowRemoval || b.automatic || strings.Contains(r.Name, ":") && !r.Reads(r) {
-				continue
-			}
-			scraped := append(slices.Clip(r.Output), labels.MustNewMatcher(labels.MatchNotEqual, model.InstanceLabel, ""))
-			m, err := b.stored(ctx, scraped, tr)
-			if err != nil {
-				return removes, "", err
-			}
-			for _, s := range m {
-				if r.Reads(r) || !made.series[s.Metric.Hash()] {
-					return removes, fmt.Sprintf("series such as %s look scraped, not recorded%s", s.Metric, advice), nil
-				}
-			}
-		}
-	}
-	return removes, "", nil
-}
-
-// findShared returns the reason to believe that others write series which a rule would replace, or nil. Before the
-// range, the stored results are up to date, so the rule must be able to compute them all. Within it, other writers
-// give themselves away by their timestamps or their external labels.
-func (b *backfill) findShared(ctx context.Context, r *rules.Rule, tr block.TimeRange, made *results) (reason, _ error) {
-	switch {
-	case made.custom != nil: // Its names are reserved.
-		return nil, nil
-	case b.shared:
-		return errors.New("a client writes one of the group's metrics"), nil
-	}
-	own := b.groups[0]
-	rival := func(o *rules.Rule) bool { return o.Output.Overlaps(r.Output) && o.Text() != r.Text() }
-	for id, g := range b.recordingGroups(b.tenant) {
-		if id != groupID(b.tenant, own.File, own.Name) && slices.ContainsFunc(g.Rules, rival) {
-			return fmt.Errorf("group %q of %s also records %s", g.Name, g.File, r.Output), nil
-		}
-	}
-	steps := rules.StepsIn(tr.From, tr.To+own.Interval.Milliseconds()-1, own.Interval)
-	between := fmt.Sprintf("count(count_over_time(%s[%dms] offset 1ms))", r.Output, steps.Interval-1)
-	if m, err := b.query(ctx, rules.Query{Expr: between, Steps: steps, Internal: true}); err != nil || len(m) > 0 {
-		return fmt.Errorf("%s has samples between the rule's steps", r.Output), err
-	}
-	step := rules.StepsIn(0, tr.From-1, own.Interval).End
-	before, err := b.query(ctx, rules.Query{Expr: r.Output.String(), Steps: rules.At(step), Internal: true})
-	for _, s := range before {
-		if !made.before[s.Metric.Hash()] {
-			reason = fmt.Errorf("the rule has not recorded %s", s.Metric)
-		}
-	}
-	names := made.labelNames[r.Name]
-	if err != nil || reason != nil || names == nil {
-		return reason, err
-	}
-	within, err := b.stored(ctx, r.Output, tr)
-	for _, s := range within {
-		s.Metric.Range(func(l labels.Label) {
-			if !names[l.Name] {
-				reason = fmt.Errorf("the rule does not record the label %s of %s", l.Name, s.Metric)
-			}
-		})
-	}
-	return reason, err
-}
-
-// newReplacement says which stored series the results replace, and compares their state at the last step.
-func (b *backfill) newReplacement(ctx context.Context, tr block.TimeRange, made *results) (*block.Replacement, error) {
-	replacement := &block.Replacement{ID: b.newID(), From: tr.From, To: tr.To}
+// newReplacement says which stored series the results replace. A tenant's rule without results replaces none, so that a
+// typo in its expression erases nothing.
+func (b *backfill) newReplacement(ctx context.Context, p *part, made *results) (_ *block.Replacement, err error) {
+	replacement := &block.Replacement{ID: b.newID(), From: p.From, To: p.To}
 	for _, r := range b.rules() {
-		reason, err := made.errors[r], error(nil)
-		if reason == nil && b.automatic {
-			reason, err = b.findShared(ctx, r, tr, made)
-		}
 		switch {
-		case err != nil:
-			return nil, err
-		case reason != nil:
-			b.fail(ctx, "recompute", "keeping the old results of a rule", reason, "tenant", b.tenant, "rule", r.Name)
+		case made.custom == nil && b.mode != replacing:
+		case slices.Contains(made.empty, r):
+			p.empty = append(p.empty, r.Name)
 		default:
-			replacement.Series = append(replacement.Series, block.Selector(r.Output))
+			replacement.Series = append(replacement.Series, block.Selector(slices.Concat(r.Output, p.scope)))
 		}
 	}
-	if made.custom == nil || made.lastStep < tr.From {
-		return replacement, nil
+	if made.custom != nil {
+		replacement.Diverged, err = b.diverges(ctx, p, made)
 	}
-	for _, t := range b.opts.Blocks.Tombstones(b.tenant, tr.To-1, tr.To-1) { // A retry would compare with its own results.
-		if t.Replacement != nil && t.Replacement.Diverged && t.To == tr.To {
-			replacement.Diverged = true
-			return replacement, nil
-		}
-	}
-	state, err := b.stored(ctx, made.custom.State, block.TimeRange{From: made.lastStep, To: made.lastStep + 1})
-	if err != nil || hashState(state, nil, made.lastStep) == made.state {
-		return replacement, err
-	}
-	reach := block.TimeRange{From: made.lastStep, To: made.lastStep + b.cfg.GPU.Expiry.Milliseconds()}
-	later, err := b.stored(ctx, made.custom.Heartbeat, reach)
-	replacement.Diverged = len(later) > 0
 	return replacement, err
+}
+
+// fence makes all distributors reject the samples that a replacement will mask.
+func (b *backfill) fence(ctx context.Context, r *block.Replacement) error {
+	name, err := catalog.PublishFence(ctx, b.opts.Bucket, b.tenant, r)
+	if err == nil {
+		err = b.reload(ctx)
+	}
+	if err != nil {
+		ctx = context.WithoutCancel(ctx)
+		err = errors.Join(err, bucket.Delete(ctx, b.opts.Bucket, name))
+		_ = b.reload(ctx) // Those that miss it list the fences within a minute.
+		return series.Errorf(series.Unavailable, "stop writes to the series that are to be replaced: %w", err)
+	}
+	return nil
+}
+
+func (b *backfill) reload(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	return b.opts.Reload(ctx, b.tenant)
 }
 
 func (b *backfill) newID() ulid.ULID {
@@ -533,6 +463,12 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 	if err := check(false); err != nil {
 		return err
 	}
+	if made.custom == nil && b.mode == replacing { // No client can write the model's series.
+		if err := b.fence(ctx, r); err != nil {
+			return err
+		}
+		ctx = context.WithoutCancel(ctx) // A client that disconnects must not leave the fence without its results.
+	}
 	uploadCtx, cancel := context.WithTimeout(ctx, catalog.MaxUploadDuration)
 	defer cancel()
 	if err := catalog.Upload(uploadCtx, b.opts.Bucket, b.tenant, made.dir, m); err != nil {
@@ -541,8 +477,6 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 	if err := check(true); err != nil {
 		return err
 	}
-	reloadCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
-	defer cancel()
-	_ = b.opts.Reload(reloadCtx, b.tenant) // Those that miss it list the blocks within a minute.
+	_ = b.reload(ctx) // Those that miss it list the blocks within a minute.
 	return nil
 }

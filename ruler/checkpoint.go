@@ -17,8 +17,12 @@ import (
 // checkpoint is what the next owner of a group needs in order to continue. It is written whenever an alert changes its
 // state, so unlike the series ALERTS_FOR_STATE, it is complete at once and covers keep_firing_for.
 type checkpoint struct {
-	// Evaluated is the last complete step, in Unix milliseconds. It may be checkpointInterval out of date.
+	// Evaluated is the last complete step, in Unix milliseconds.
 	Evaluated int64 `json:"evaluated"`
+	// Recorded holds the last step that each rule has recorded while the group has had the fingerprint Version. The GPU
+	// model has neither.
+	Version  string  `json:"version,omitempty"`
+	Recorded []int64 `json:"recorded,omitempty"`
 	// SavedAt is when the checkpoint was written, and so about when its alerts were last sent.
 	SavedAt int64                     `json:"saved_at"`
 	Alerts  map[string][]*rules.Alert `json:"alerts,omitempty"` // By rules.State.Key.
@@ -26,9 +30,8 @@ type checkpoint struct {
 
 const (
 	checkpointPrefix   = "__varve__/ruler/"
-	checkpointInterval = 5 * time.Minute
 	maxCheckpointBytes = 1 << 30
-	// A group with alerts is saved more often, so that the next owner can tell whether they have expired.
+	// A group with alerts is saved regularly, so that the next owner can tell whether they have expired.
 	alertCheckpointInterval = resendInterval * 3 / 4
 	// A ruler that fails to evaluate skips some steps. Otherwise it could overwrite each checkpoint of a ruler that
 	// succeeds before reading it.
@@ -37,10 +40,15 @@ const (
 
 // progress tracks a group's evaluations and its checkpoint.
 type progress struct {
-	evaluated int64        // The last complete step, or 0.
-	takenOver bool         // That step was evaluated by another runner.
-	failing   bool         // The last step was not complete.
-	gaps      []late.Range // Those that are not in the queue yet.
+	evaluated int64      // The last complete step, or 0.
+	takenOver bool       // That step was evaluated by another runner.
+	failing   bool       // The last step was not complete.
+	gaps      []late.Gap // Those that are not in the queue yet.
+
+	version  string  // See checkpoint.
+	recorded []int64 // See checkpoint.
+	first    int64   // The first step of that version on this runner.
+	advanced bool    // A step has been recorded since the last checkpoint.
 
 	restored bool   // The checkpoint has been read, so it may be overwritten.
 	saved    uint64 // Its hash.
@@ -70,13 +78,14 @@ func (r *runner) restore(ctx context.Context) {
 		r.fail(ctx, "checkpoint", "ignoring corrupt checkpoint", err, "group", r.id)
 		return
 	}
+	r.restoreRecorded(c, first)
 	switch c.Evaluated = min(c.Evaluated, now.UnixMilli()); { // The writer's clock may have been wrong.
 	case c.Evaluated > p.evaluated:
 		p.evaluated, p.takenOver = c.Evaluated, true
 	case !first:
 		return
-	case c.Evaluated > 0 && r.records(): // The gap also covers the steps that this runner has evaluated.
-		r.addGap(c.Evaluated+1, p.evaluated)
+	case c.Evaluated > 0 && r.isModel: // The gap also covers the steps that this runner has evaluated.
+		p.gaps = append(p.gaps, late.Gap{Group: r.id, From: c.Evaluated + 1, To: p.evaluated})
 	}
 	outage := now.Sub(time.UnixMilli(c.SavedAt))
 	if outage <= alertValidity+max(r.evaluator.Group.Interval, resendInterval) {
@@ -90,6 +99,23 @@ func (r *runner) restore(ctx context.Context) {
 	r.outbox.replace(r.notifications())
 }
 
+// restoreRecorded merges in what other runners have recorded with the same version of the group.
+func (r *runner) restoreRecorded(c checkpoint, first bool) {
+	p, list := &r.progress, r.evaluator.Group.Rules
+	if p.version == "" {
+		p.version, p.recorded = c.Version, c.Recorded
+	}
+	if p.version != c.Version || len(c.Recorded) != len(list) || len(p.recorded) != len(list) {
+		return
+	}
+	for i, step := range c.Recorded {
+		if first && step < p.first && !list[i].Alerting { // This runner has started without the checkpoint.
+			r.addRuleGap(i, step, p.first)
+		}
+		p.recorded[i] = min(max(p.recorded[i], step), r.opts.Now().UnixMilli())
+	}
+}
+
 // HandOver makes the next ruler that evaluates a tenant's group continue with the alerts of e.
 func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.Evaluator, now time.Time) error {
 	data, err := json.Marshal(newCheckpoint(e, 0, now))
@@ -100,11 +126,13 @@ func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.
 }
 
 func (r *runner) snapshot() checkpoint {
-	return newCheckpoint(r.evaluator, r.progress.evaluated, r.opts.Now())
+	c := newCheckpoint(r.evaluator, r.progress.evaluated, r.opts.Now())
+	c.Version, c.Recorded = r.progress.version, r.progress.recorded
+	return c
 }
 
 func newCheckpoint(e *rules.Evaluator, evaluated int64, now time.Time) checkpoint {
-	c := checkpoint{evaluated, now.UnixMilli(), map[string][]*rules.Alert{}}
+	c := checkpoint{Evaluated: evaluated, SavedAt: now.UnixMilli(), Alerts: map[string][]*rules.Alert{}}
 	for _, s := range e.States {
 		for _, a := range s.Alerts {
 			c.Alerts[s.Key] = append(c.Alerts[s.Key], a)
@@ -125,13 +153,13 @@ func (c checkpoint) hash() (sum uint64) {
 	return sum
 }
 
-// save queues the gaps, and then writes the checkpoint if its alerts have changed. Mere progress is saved less often,
-// unless forced.
+// save queues the gaps, and then writes the checkpoint if its alerts have changed or a step has been recorded. The
+// next owner thus knows which steps were missed. Unchanged alerts are saved less often, unless forced.
 func (r *runner) save(ctx context.Context, force bool) {
 	writeCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 	p := &r.progress
-	if err := late.Add(writeCtx, r.opts.Bucket, r.tenant, p.gaps...); err != nil {
+	if _, err := late.Add(writeCtx, r.opts.Bucket, r.tenant, late.Entries{Gaps: p.gaps}); err != nil {
 		r.fail(ctx, "checkpoint", "failed to queue missed steps", err, "group", r.id)
 		return
 	}
@@ -139,12 +167,12 @@ func (r *runner) save(ctx context.Context, force bool) {
 	c := r.snapshot()
 	var due bool
 	switch age := time.Since(p.savedAt); {
+	case p.advanced:
+		due = true
 	case len(c.Alerts) > 0 && p.failing:
 		due = age >= failingCheckpointInterval
 	case len(c.Alerts) > 0:
 		due = force || age >= alertCheckpointInterval
-	case r.records() && !r.evaluator.Inactive && p.evaluated > 0:
-		due = force || age >= checkpointInterval
 	}
 	state := c.hash()
 	if !p.restored || state == p.saved && !due {
@@ -155,6 +183,6 @@ func (r *runner) save(ctx context.Context, force bool) {
 		err = bucket.WriteObject(writeCtx, r.opts.Bucket, checkpointPrefix+r.id, data)
 	}
 	if r.fail(ctx, "checkpoint", "failed to write checkpoint", err, "group", r.id); err == nil {
-		p.saved, p.savedAt = state, time.Now()
+		p.saved, p.savedAt, p.advanced = state, time.Now(), false
 	}
 }

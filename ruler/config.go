@@ -34,7 +34,7 @@ type Config struct {
 	MaxConcurrent int
 	// PollInterval is how often the stored groups, the late samples and the tenants are listed.
 	PollInterval time.Duration
-	// EnableAdminAPI allows backfills that remove series which they cannot compute again.
+	// EnableAdminAPI allows backfills that replace series.
 	EnableAdminAPI bool
 	// GPU configures the GPU model. Nil disables it.
 	GPU *gpu.Config
@@ -89,7 +89,7 @@ type Options struct {
 	Ready func() error
 	// Tenants returns the tenants that have samples in ingesters. The result may be valid in spite of an error.
 	Tenants func(context.Context) ([]string, error)
-	// Reload makes all processes that query, including this one, list the tenant's blocks again.
+	// Reload makes all processes that query or write, including this one, list the tenant's blocks and fences again.
 	Reload        func(ctx context.Context, tenant string) error
 	ReplicaLabels func(tenant string) []string
 	Limits        tenant.LimitsFunc

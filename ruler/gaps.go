@@ -2,372 +2,317 @@ package ruler
 
 import (
 	"cmp"
-	"context"
-	"errors"
-	"fmt"
 	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/alias"
-	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/tenant"
 )
-
-// A gap is a late.Range with a group: its steps were missed, or evaluated before their inputs had arrived.
 
 const (
 	// maxLookback is how long a sample can affect the steps after it, apart from the ranges in a rule. It is longest in
 	// the GPU model.
 	maxLookback = 30 * time.Minute
-	// maxGapAge limits what is recomputed for a tenant's own groups. varve rules backfill can compute the rest.
-	maxGapAge = 7 * 24 * time.Hour
-	// maxDepth limits the chains of groups that are recomputed because of each other, which may be cycles.
-	maxDepth = 8
-	// maxPostponements is the number of delays, each for a sender that is still catching up, after which a gap is due.
-	maxPostponements = 5
+	// maxDistance is how much more than its gaps the GPU model computes in order to do them together, in milliseconds.
+	maxDistance = int64(10 * time.Minute / time.Millisecond)
 )
 
-// findGaps returns the gaps that the entries of a tenant's queue make in its groups, which are indexed by ID.
-func findGaps(groups map[string]*rules.Group, queue []late.Range, now time.Time) (gaps []late.Range) {
-	for id, g := range groups {
-		var own, written []late.Range
-		for _, r := range queue {
-			if r.Group == id {
-				own = append(own, r)
-			}
-			if r.Group != "" {
-				continue
-			}
-			var metric rules.Selector
-			if r.Metric != "" {
-				metric = rules.Named(r.Metric)
-			}
-			own = append(own, readers(id, g, metric, r)...)
-			if slices.ContainsFunc(g.Rules, func(rule *rules.Rule) bool { return rule.Output.Overlaps(metric) }) {
-				written = append(written, r)
-			}
-		}
-		for _, gap := range late.Merge(own) {
-			overlaps := func(r late.Range) bool { return r.From <= gap.To && r.To >= gap.From }
-			if gap.Shared = gap.Shared || slices.ContainsFunc(written, overlaps); !isModel(g) {
-				gap.From = max(gap.From, now.Add(-maxGapAge).UnixMilli())
-			}
-			if rules.StepsIn(gap.From, gap.To, g.Interval).Len() > 0 {
-				gaps = append(gaps, gap)
-			}
-		}
+// gapKind says why there is a gap. A tenant has one job of each kind at a time, so the kinds do not wait for each other.
+type gapKind int
+
+const (
+	ruleGap    gapKind = iota // Steps that a tenant's own rules have not recorded.
+	modelGap                  // Steps of the GPU model that were missed, or evaluated before their inputs had arrived.
+	laggingGap                // The same for senders that never catch up.
+	numGapKinds
+)
+
+// waits returns how long a gap waits for a backlog at least, after its last late sample, and at most; see schedule.unit.
+// What a fill records is final, so it waits longest.
+func (kind gapKind) waits() (least, quiet, most time.Duration) {
+	switch kind {
+	case ruleGap:
+		return 5, 2, 30
+	case modelGap:
+		return 1, 1, 5
+	default:
+		return 5, 0, 5
 	}
-	return gaps
 }
 
-// readers returns a gap for each rule of a group that has been evaluated without a change of the selected series.
-func readers(id string, g *rules.Group, changed rules.Selector, r late.Range) (gaps []late.Range) {
-	for _, rule := range g.Rules {
-		to := min(r.To+(rule.Reach()+maxLookback).Milliseconds(), r.Seen-g.Offset.Milliseconds())
-		if to >= r.From && slices.ContainsFunc(rule.Inputs, changed.Overlaps) {
-			gaps = append(gaps, late.Range{Group: id, From: r.From, To: to, Seen: r.Seen, Depth: r.Depth})
-		}
-	}
-	return gaps
+// gap is a late.Gap with the state of its wait, which starts over on another ruler.
+type gap struct {
+	late.Gap
+	since, lastSample, retryAt time.Time
+	failures                   int
+	rewound                    bool // It holds the steps that live evaluation recorded before it took over a corrected state.
 }
 
-// followUps returns the gaps that remain after a part of one has been computed, or that its results make.
-func followUps(
-	groups map[string]*rules.Group, gap late.Range, done block.TimeRange, res DayResult, now int64,
-) (gaps []late.Range) {
-	g, rest := groups[gap.Group], gap
-	rest.From = done.To
-	if res.diverged { // Go on, in growing steps, until the state is the recorded one or live evaluation has taken it over.
-		rest.To = max(rest.To, min(done.To+2*(done.To-done.From), now))
-		rest.Seen = max(rest.Seen, rest.To+g.Offset.Milliseconds())
+func (g *gap) kind() gapKind {
+	switch {
+	case g.Version != "":
+		return ruleGap
+	case g.Lagging:
+		return laggingGap
 	}
-	gaps = append(gaps, rest)
-	if res.Outcome != Replaced || gap.Depth >= maxDepth {
-		return gaps
-	}
-	change := late.Range{From: done.From, To: done.To - 1, Seen: now, Depth: gap.Depth + 1}
-	var reach time.Duration // The sum covers any chain of rules within the group.
-	for _, rule := range g.Rules {
-		for id, other := range groups {
-			if id != gap.Group {
-				gaps = append(gaps, readers(id, other, rule.Output, change)...)
-			}
-		}
-		if !rule.BuiltIn && slices.ContainsFunc(g.Rules, rule.Reads) {
-			reach += rule.Reach()
-		}
-	}
-	// Within the group, the results have been read from memory, but not by the steps after them.
-	if to := min(change.To+reach.Milliseconds(), now-g.Offset.Milliseconds()); !gap.Tail && to >= done.To {
-		gaps = append(gaps, late.Range{Group: gap.Group, From: done.To, To: to, Seen: now, Depth: gap.Depth, Tail: true})
-	}
-	return gaps
+	return modelGap
 }
 
-// recordingGroups returns the tenant's groups that have recording rules, without their alerts, by ID.
-func (r *Ruler) recordingGroups(tenant string) map[string]*rules.Group {
-	byID := map[string]*rules.Group{}
-	groups, _ := r.groups(tenant)
-	for _, g := range groups {
-		if g = g.Recording(); len(g.Rules) > 0 {
-			byID[groupID(tenant, g.File, g.Name)] = g
-		}
-	}
-	return byID
-}
+// schedule decides which of a tenant's steps are computed, and when. It performs no I/O.
+type schedule struct {
+	modelID string
+	groups  map[string]*rules.Group // By ID.
+	aliases *alias.Table
+	// unit scales the waits. It is a minute, or the default interval of rules if that is shorter.
+	unit time.Duration
 
-// readQueue returns the entries of the given objects.
-func (r *Ruler) readQueue(ctx context.Context, names []string) ([]late.Range, error) {
-	var queue []late.Range
-	for _, name := range names {
-		readCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
-		ranges, err := late.Read(readCtx, r.opts.Bucket, name)
-		if cancel(); err != nil && !errors.Is(err, late.ErrCorrupt) {
-			return nil, err
-		}
-		r.fail(ctx, "recompute", "ignoring late samples", err)
-		queue = append(queue, withAliases(ranges, r.cfg.Aliases)...)
-	}
-	return late.Merge(queue), nil
-}
-
-// withAliases adds an entry for each other name under which rules read the late samples.
-func withAliases(queue []late.Range, aliases *alias.Table) []late.Range {
-	for _, r := range queue {
-		for _, name := range alias.Names(aliases.Aliases(r.Metric)) {
-			r.Metric = name
-			queue = append(queue, r)
-		}
-	}
-	return queue
-}
-
-func (r *Ruler) listQueues(ctx context.Context) (map[string][]string, error) {
-	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
-	defer cancel()
-	return late.List(ctx, r.opts.Bucket)
-}
-
-// gaps returns the gaps of a tenant's groups.
-func (r *Ruler) gaps(ctx context.Context, tenant string) ([]late.Range, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second) // The rules API must answer while the bucket hangs.
-	defer cancel()
-	names, err := r.listQueues(ctx)
-	if err != nil || len(names[tenant]) == 0 {
-		return nil, err
-	}
-	if !r.cfg.Evaluates {
-		err = r.source.sync(ctx, tenant)
-	}
-	queue, readErr := r.readQueue(ctx, names[tenant])
-	return findGaps(r.recordingGroups(tenant), queue, r.opts.Now()), cmp.Or(err, readErr)
-}
-
-// ModelGaps returns the time ranges in which a tenant's GPU model and ledger have yet to be recomputed.
-func (r *Ruler) ModelGaps(ctx context.Context, tenant string) (ranges []block.TimeRange, _ error) {
-	gaps, err := r.gaps(ctx, tenant)
-	for _, gap := range gaps {
-		if gap.Group == modelID(tenant) {
-			ranges = append(ranges, block.TimeRange{From: gap.From, To: gap.To + 1})
-		}
-	}
-	return ranges, err
+	gaps    []*gap
+	senders []*lateSender
 }
 
 func modelID(tenant string) string { return groupID(tenant, gpu.File, gpu.GroupName) }
 
-// queueState is what followInputs remembers of a tenant.
-type queueState struct {
-	busy  atomic.Bool
-	gaps  atomic.Int64
-	waits map[string]wait // By waitKey. It belongs to whoever has set busy.
+// add takes in an object of the queue.
+func (s *schedule) add(e late.Entries, now time.Time) {
+	for _, g := range e.Gaps {
+		s.addGap(&gap{Gap: g, since: now})
+	}
+	for _, samples := range e.Samples {
+		s.addSamples(samples, now)
+	}
 }
 
-// waitKey identifies a gap while it grows, so that one that keeps failing does not hold up the others of its group.
-func waitKey(gap late.Range) string {
-	return fmt.Sprint(gap.Group, " ", gap.From/late.MaxDistance.Milliseconds())
-}
-
-// wait delays a gap.
-type wait struct {
-	since   time.Time // When it was first found waiting for a sender, or zero.
-	retryAt time.Time
-	backoff time.Duration
-}
-
-// followInputs fills the gaps of the tenants whose GPU model this ruler owns, whether they have GPUs or not. It
-// evaluates no alerts, so episodes that have ended page no one, and live evaluation does not wait for it.
-func (r *Ruler) followInputs(ctx context.Context) {
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	states := map[string]*queueState{}
-	for sleep(ctx, r.cfg.PollInterval) {
-		total := int64(0)
-		for name, state := range states {
-			if total += state.gaps.Load(); !state.busy.Load() && (state.gaps.Load() == 0 || !r.followsInputs(name)) {
-				delete(states, name)
-			}
+// addGap merges g with the gaps that it continues. Those of a fill must not come to cover a recorded step.
+func (s *schedule) addGap(g *gap) {
+	if g.From > g.To {
+		return
+	}
+	s.gaps = slices.DeleteFunc(s.gaps, func(o *gap) bool {
+		adjoins := o.From <= g.To+maxDistance && g.From <= o.To+maxDistance
+		if g.kind() == ruleGap {
+			adjoins = o.Missed == g.Missed && o.Version == g.Version && slices.Equal(o.Rules, g.Rules)
 		}
-		r.metrics.gaps.Set(float64(total))
-		queues, err := r.listQueues(ctx)
-		r.fail(ctx, "recompute", "failed to list late samples", err)
-		for name := range queues {
-			if !r.followsInputs(name) {
-				continue
-			}
-			r.addTenants([]string{name})
-			state := cmp.Or(states[name], &queueState{waits: map[string]wait{}})
-			if states[name] = state; state.busy.Swap(true) {
-				continue
-			}
-			wg.Go(func() {
-				defer state.busy.Store(false)
-				for more := true; more && r.followsInputs(name) && ctx.Err() == nil; {
-					var err error
-					more, err = r.workOff(tenant.NewContext(ctx, name), name, state)
-					r.fail(ctx, "recompute", "failed to recompute recording rules", err, "tenant", name)
-				}
-			})
+		if !adjoins || o.Group != g.Group || o.Cluster != g.Cluster || o.Lagging != g.Lagging {
+			return false
 		}
-	}
-}
-
-// followsInputs reports whether this ruler fills a tenant's gaps. It must know all groups, or it would drop some.
-func (r *Ruler) followsInputs(name string) bool {
-	rank, _ := r.opts.Rank(modelID(name))
-	return rank == 0 && r.source.listed.Load() && tenant.Validate(name) == nil
-}
-
-// workOff computes up to a day of one of a tenant's gaps, and then replaces the objects of its queue with what is left.
-func (r *Ruler) workOff(ctx context.Context, name string, state *queueState) (more bool, _ error) {
-	queues, err := r.listQueues(ctx)
-	if err != nil {
-		return false, err
-	}
-	objects := queues[name]
-	queue, err := r.readQueue(ctx, objects)
-	if err != nil {
-		return false, err
-	}
-	r.reportHidden(ctx, name, queue)
-	groups := r.recordingGroups(name)
-	gaps := findGaps(groups, queue, r.opts.Now())
-	state.gaps.Store(int64(len(gaps)))
-	var failure error
-	i, tr := r.chooseGap(gaps, groups, state.waits)
-	if i >= 0 {
-		gap := gaps[i]
-		if res, err := r.recompute(ctx, name, gap, groups[gap.Group], tr); err != nil {
-			backoff := min(max(2*state.waits[waitKey(gap)].backoff, r.cfg.PollInterval), time.Hour)
-			state.waits[waitKey(gap)] = wait{retryAt: time.Now().Add(backoff), backoff: backoff}
-			failure = fmt.Errorf("group %q from %s: %w", groups[gap.Group].Name, cliutil.Time(tr.From), err)
-		} else {
-			delete(state.waits, waitKey(gap))
-			gaps = slices.Replace(gaps, i, i+1, followUps(groups, gap, tr, res, r.opts.Now().UnixMilli())...)
-			gaps = findGaps(groups, slices.DeleteFunc(gaps, func(g late.Range) bool { return g.From > g.To }), r.opts.Now())
+		g.From, g.To = min(g.From, o.From), max(g.To, o.To)
+		g.since = slices.MinFunc([]time.Time{g.since, o.since}, time.Time.Compare)
+		g.lastSample = slices.MaxFunc([]time.Time{g.lastSample, o.lastSample}, time.Time.Compare)
+		if o.failures > g.failures {
+			g.failures, g.retryAt = o.failures, o.retryAt
 		}
-	} else if len(gaps) > 0 && len(objects) == 1 { // More than one would pile up behind a gap that keeps failing.
-		return false, nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
-	if err := late.Add(ctx, r.opts.Bucket, name, gaps...); err != nil {
-		return false, cmp.Or(failure, err)
-	}
-	state.gaps.Store(int64(len(gaps)))
-	err = bucket.Delete(ctx, r.opts.Bucket, objects...)
-	return i >= 0 && len(gaps) > 0 && err == nil, cmp.Or(failure, err)
-}
-
-// reportHidden warns of late samples that results with their name have replaced before they arrived.
-func (r *Ruler) reportHidden(ctx context.Context, name string, queue []late.Range) {
-	for _, e := range queue {
-		replaces := func(t *block.Tombstone) bool {
-			return t.Replacement != nil && len(t.SelectorsFor(rules.Named(e.Metric))) > 0
-		}
-		if e.Metric != "" && slices.ContainsFunc(r.opts.Blocks.Tombstones(name, e.From, e.To), replaces) {
-			r.fail(ctx, "recompute", "late samples may be lost", errors.New("a rule with their name has been recomputed"),
-				"tenant", name, "metric", e.Metric, "from", cliutil.Time(e.From), "to", cliutil.Time(e.To))
-		}
-	}
-}
-
-// chooseGap returns the index of the newest gap that is due, or -1, and the part of it to compute first. A gap is due
-// once it has not grown for a while, so that a backlog is not computed again with each of its requests. By then, live
-// evaluation has passed it.
-func (r *Ruler) chooseGap(
-	gaps []late.Range, groups map[string]*rules.Group, waits map[string]wait,
-) (int, block.TimeRange) {
-	slices.SortFunc(gaps, func(a, b late.Range) int {
-		return cmp.Or(cmp.Compare(b.To, a.To), cmp.Compare(a.Group, b.Group))
+		return true
 	})
-	delay := min(r.cfg.Interval, time.Minute)
-	now := r.opts.Now()
-	for i, gap := range gaps {
-		w := waits[waitKey(gap)]
-		if now.Sub(time.UnixMilli(gap.Seen)) < delay {
-			if w.since.IsZero() {
-				w.since = now
-				waits[waitKey(gap)] = w
-			}
-			if now.Sub(w.since) < maxPostponements*delay {
-				continue
-			}
-		}
-		evaluated := now.Add(-groups[gap.Group].Offset - delay).UnixMilli()
-		to := min(gap.To+1, evaluated+1, r.cfg.BlockRanges.Day(gap.From).To)
-		if to > gap.From && !time.Now().Before(w.retryAt) {
-			return i, block.TimeRange{From: gap.From, To: to}
-		}
-	}
-	return -1, block.TimeRange{}
+	s.gaps = append(s.gaps, g)
 }
 
-// recompute replaces the results of a group in a part of a gap.
-func (r *Ruler) recompute(
-	ctx context.Context, name string, gap late.Range, g *rules.Group, tr block.TimeRange,
-) (res DayResult, err error) {
-	r.mu.Lock()
-	d, ok := r.desired[gap.Group]
-	r.mu.Unlock()
-	if !ok {
-		return res, errors.New("group is not loaded yet")
+// addSamples makes a gap in the GPU model if that reads the samples, and postpones the gaps that they belong to.
+func (s *schedule) addSamples(samples late.Samples, now time.Time) {
+	lagging := s.trackSender(samples, now)
+	var metrics rules.Selector
+	if len(samples.Metrics) > 0 {
+		metrics = rules.Named(withAliases(samples.Metrics, s.aliases)...)
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	go func() { // The rules may have been changed because they are slow.
-		for sleep(ctx, r.cfg.PollInterval) {
-			r.mu.Lock()
-			if r.desired[gap.Group].fingerprint != d.fingerprint {
-				cancel()
+	reads := func(r *rules.Rule) bool { return slices.ContainsFunc(r.Inputs, metrics.Overlaps) }
+	if model := s.groups[s.modelID]; model != nil && slices.ContainsFunc(model.Recording().Rules, reads) {
+		to := min(samples.To+reach(model.Recording().Rules), samples.Stored-model.Offset.Milliseconds())
+		g := late.Gap{Group: s.modelID, From: samples.From, To: to, Cluster: samples.Cluster, Lagging: lagging}
+		s.addGap(&gap{Gap: g, since: now, lastSample: now})
+	}
+	for _, g := range s.gaps {
+		switch kind := g.kind(); {
+		case samples.To < g.From-maxDistance:
+		case kind == modelGap && g.Cluster == "" && !lagging && samples.From <= g.To:
+			g.lastSample = now
+		case kind == ruleGap && max(g.From, samples.From) <= g.Missed && s.rulesOf(g) != nil:
+			g.To = max(g.To, s.horizon(g, now.Add(2*s.unit))) // Live evaluation is still ahead of the backlog.
+			if slices.ContainsFunc(s.rulesOf(g), reads) {
+				g.lastSample = now
 			}
-			r.mu.Unlock()
 		}
-	}()
-	version := d.version
-	if isModel(g) {
-		ctx, version = asModel(ctx), "" // Its recording rules are never quarantined.
-	} else if record, err := r.readRecord(ctx, gap.Group); err != nil || record.Version == version {
-		return res, cmp.Or(err, errors.New("group is quarantined"))
 	}
-	b := &backfill{Ruler: r, tenant: name, groups: []*rules.Group{g}, automatic: true, shared: gap.Shared}
-	panicked := r.guard(ctx, gap.Group, version, func(ctx context.Context) { res, err = b.replace(ctx, tr) })
-	log := r.opts.Logger.With("tenant", name, "group", g.Name, "from", cliutil.Time(tr.From), "to", cliutil.Time(tr.To))
-	switch err = cmp.Or(panicked, err); {
-	case err != nil:
-	case res.Reason == reasonDeletion:
-		err = errors.New(res.Reason)
-	case res.Outcome == Skipped:
-		log.Warn("cannot recompute recording rules", "reason", res.Reason)
-	case res.Outcome == Replaced:
-		log.Info("recomputed recording rules", "samples", res.Samples)
+}
+
+// withAliases adds the other names under which rules read the metrics.
+func withAliases(metrics []string, aliases *alias.Table) []string {
+	metrics = slices.Clip(metrics)
+	for _, name := range metrics {
+		metrics = append(metrics, alias.Names(aliases.Aliases(name))...)
 	}
-	return res, err
+	return metrics
+}
+
+// reach returns how many milliseconds after its time a sample can affect the results of any chain of the rules.
+func reach(chain []*rules.Rule) int64 {
+	total := maxLookback
+	for _, r := range chain {
+		if !r.BuiltIn {
+			total += r.Reach()
+		}
+	}
+	return total.Milliseconds()
+}
+
+// rulesOf returns the rules that a gap is about. There are none if its group has since been changed or deleted.
+func (s *schedule) rulesOf(g *gap) (list []*rules.Rule) {
+	group := s.groups[g.Group]
+	switch {
+	case group == nil:
+	case isModel(group):
+		return group.Recording().Rules
+	case group.Fingerprint() == g.Version:
+		for i, r := range group.Rules {
+			if slices.Contains(g.Rules, i) {
+				list = append(list, r)
+			}
+		}
+	}
+	return list
+}
+
+// horizon returns the time up to which live evaluation of a gap's group has certainly been.
+func (s *schedule) horizon(g *gap, now time.Time) int64 {
+	if group := s.groups[g.Group]; group != nil {
+		now = now.Add(-group.Offset)
+	}
+	return now.Add(-s.unit).UnixMilli()
+}
+
+func (s *schedule) isDue(g *gap, now time.Time) bool {
+	least, quiet, most := g.kind().waits()
+	waited := now.Sub(g.since)
+	settled := waited >= most*s.unit || now.Sub(g.lastSample) >= quiet*s.unit
+	passed := g.From <= s.horizon(g, now) || s.rulesOf(g) == nil
+	return waited >= least*s.unit && settled && passed && !now.Before(g.retryAt)
+}
+
+// take removes the gaps of a kind to compute next, if any are due. Recent ones go first. running are those that are
+// being computed.
+func (s *schedule) take(kind gapKind, running []*gap, now time.Time) (taken []*gap) {
+	slices.SortStableFunc(s.gaps, func(a, b *gap) int { return cmp.Compare(b.To, a.To) })
+	for _, g := range s.gaps {
+		if g.kind() != kind || !s.isDue(g, now) {
+			continue
+		}
+		if kind != ruleGap {
+			taken = s.withCompanions(g)
+			break
+		}
+		if input := s.firstInput(g, slices.Concat(s.gaps, running)); input.kind() == kind && s.isDue(input, now) {
+			taken = []*gap{input}
+			break
+		}
+	}
+	s.gaps = slices.DeleteFunc(s.gaps, func(g *gap) bool { return slices.Contains(taken, g) })
+	return taken
+}
+
+// firstInput follows the gaps whose results g reads to one that waits for no other. That may be g. It modifies others.
+func (s *schedule) firstInput(g *gap, others []*gap) *gap {
+	for g.kind() == ruleGap {
+		others = slices.DeleteFunc(others, func(o *gap) bool { return o == g }) // This ends a cycle.
+		readers := s.rulesOf(g)
+		from := g.From - reach(readers)
+		isRead := func(o *rules.Rule) bool {
+			return slices.ContainsFunc(readers, func(r *rules.Rule) bool { return r.Reads(o) })
+		}
+		i := slices.IndexFunc(others, func(o *gap) bool {
+			return !o.Lagging && o.From <= g.Missed && o.To >= from && slices.ContainsFunc(s.rulesOf(o), isRead)
+		})
+		if i < 0 {
+			break
+		}
+		g = others[i]
+	}
+	return g
+}
+
+// withCompanions returns a gap of the model, and those of other clusters at about the same time. The model computes
+// the whole fleet for any of them.
+func (s *schedule) withCompanions(g *gap) (list []*gap) {
+	within := func(a, b *gap) bool { return a.From >= b.From-maxDistance && a.To <= b.To+maxDistance }
+	for _, o := range s.gaps {
+		if o.kind() == g.kind() && within(o, g) && (g.Cluster == "" || within(g, o)) {
+			list = append(list, o)
+		}
+	}
+	return list
+}
+
+// finish puts back what a job has left of its gaps.
+func (s *schedule) finish(j *job, now time.Time) {
+	for _, g := range j.gaps {
+		g.From = max(g.From, j.next)
+		if j.err != nil {
+			g.retryAt = now.Add(s.unit / 6 << g.failures)
+			g.failures = min(g.failures+1, maxFailures)
+		} else {
+			g.failures = max(g.failures-1, 0)
+		}
+		if j.diverged {
+			g.followState(j, now)
+		}
+		if j.err == nil && j.next+j.group.Interval.Milliseconds() > j.horizon { // Do not follow live evaluation step by step.
+			g.since, g.retryAt = now, now.Add(time.Duration(g.To-s.horizon(g, now))*time.Millisecond)
+		}
+		s.addGap(g)
+	}
+}
+
+// followState extends a gap whose job has ended with another state of the model than was recorded. It goes on, in
+// growing steps, until the states agree or live evaluation has taken over the new one.
+func (g *gap) followState(j *job, now time.Time) {
+	g.From = j.next
+	g.To = max(g.To, min(j.next+2*(j.next-j.From)+maxRewind.Milliseconds(), now.UnixMilli()))
+	if j.next >= j.horizon-maxRewind.Milliseconds() {
+		g.Lagging = g.Lagging || g.rewound // Live evaluation still sees less than a correction, and may always.
+		g.Cluster, g.rewound = "", true    // It rewinds all clusters.
+	}
+}
+
+// maxFailures caps the exponent of a gap's backoff, at about 40 minutes.
+const maxFailures = 8
+
+// lateSender stands for the late samples of a cluster that arrive with a steady lag.
+type lateSender struct {
+	late.Samples // The last ones.
+	lag          time.Duration
+	since, seen  time.Time
+	reports      int
+}
+
+const (
+	// A sender is lagging once it has not gained lagTolerance for laggingAfter. Both are in schedule.unit.
+	lagTolerance = 2
+	laggingAfter = 5
+	// senderExpiry allows for the longest scrape interval.
+	senderExpiry = 15 * time.Minute
+	maxSenders   = 1000
+)
+
+// trackSender reports whether late samples come from a sender that is lagging, rather than catching up.
+func (s *schedule) trackSender(samples late.Samples, now time.Time) bool {
+	lagOf := func(t int64) time.Duration { return time.Duration(samples.Stored-t) * time.Millisecond }
+	for _, o := range s.senders {
+		deviation := max(lagOf(samples.From)-o.lag, o.lag-lagOf(samples.To))
+		if o.Cluster == samples.Cluster && deviation <= lagTolerance*s.unit {
+			o.Samples, o.seen = samples, now
+			o.reports++
+			return s.isLagging(o)
+		}
+	}
+	if len(s.senders) < maxSenders {
+		s.senders = append(s.senders, &lateSender{samples, lagOf(samples.To), now, now, 1})
+	}
+	return false
+}
+
+func (s *schedule) isLagging(o *lateSender) bool {
+	return o.reports >= 3 && o.seen.Sub(o.since) >= laggingAfter*s.unit
+}
+
+func (s *schedule) expireSenders(now time.Time) {
+	s.senders = slices.DeleteFunc(s.senders, func(o *lateSender) bool { return now.Sub(o.seen) > senderExpiry })
 }

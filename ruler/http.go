@@ -19,6 +19,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -315,7 +316,7 @@ func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant st
 type Event struct {
 	// Progress is the fraction of the time range that has been evaluated.
 	Progress float64 `json:"progress,omitempty"`
-	// Alerts names the rules of a backtest, and Series selects what a backfill replaces.
+	// Alerts names the rules of a backtest, and Series describes what a backfill writes.
 	Alerts  []string       `json:"alerts,omitempty"`
 	Series  []string       `json:"series,omitempty"`
 	Firings []rules.Firing `json:"firings,omitempty"`
@@ -476,39 +477,82 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		return err
 	}
-	isSet := func(param string) bool { return req.URL.Query().Get(param) == "true" }
-	b := &backfill{Ruler: r, tenant: tenant, allowRemoval: isSet("allow_removal")}
-	if b.allowRemoval && !r.cfg.EnableAdminAPI {
-		return invalid("allow_removal can delete any series, so it needs --web.enable-admin-api")
+	params, mode := req.URL.Query(), adding
+	dryRun, err := strconv.ParseBool(cmp.Or(params.Get("dry_run"), "false"))
+	if err != nil {
+		return invalid("dry_run must be true or false, got %q", params.Get("dry_run"))
 	}
-	for _, g := range append(p.groups, p.model) {
-		if g != nil && len(g.Recording().Rules) > 0 {
-			b.groups = append(b.groups, g.Recording())
-		}
+	if params.Get("replace") == "true" {
+		mode = replacing
 	}
-	if len(b.groups) == 0 {
+	if mode == replacing && !r.cfg.EnableAdminAPI {
+		return fmt.Errorf("%w: replacing deletes series, so it needs --web.enable-admin-api", errForbidden)
+	}
+	backfills := r.newBackfills(tenant, p, mode)
+	if len(backfills) == 0 {
 		return invalid("the file has no recording rules")
 	}
-	if err := cmp.Or(r.source.sync(req.Context(), tenant), b.checkOwnership()); err != nil {
-		return err
-	}
-	var selectors []string
-	for _, rule := range b.rules() {
-		for _, s := range rule.Output.ByMetric() {
-			selectors = append(selectors, s.String())
-		}
-	}
+	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.from, To: max(p.to, p.from+1)})
 	send, finish := stream(w)
-	if send(Event{Series: selectors}); isSet("dry_run") {
-		return finish(nil)
-	}
-	first := r.cfg.BlockRanges.Day(p.from)
-	for day := first; day == first || day.From < p.to; day = r.cfg.BlockRanges.Day(day.To) {
-		res, err := b.day(req.Context(), day)
+	for _, b := range backfills {
+		list, err := b.listSeries(req.Context(), days)
 		if err != nil {
-			return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
+			return finish(err)
 		}
-		send(Event{Day: &res, Progress: min(1, float64(day.To-first.From)/float64(max(1, p.to-first.From)))})
+		send(Event{Series: list})
+	}
+	for i := 0; i < len(days) && !dryRun; i++ {
+		res := DayResult{Day: time.UnixMilli(days[i].From).UTC(), Outcome: Unchanged}
+		for _, b := range backfills {
+			if err := b.day(req.Context(), days[i], &res); err != nil {
+				return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
+			}
+		}
+		send(Event{Day: &res, Progress: float64(i+1) / float64(len(days))})
 	}
 	return finish(nil)
+}
+
+// newBackfills returns one for the GPU model, and then one for the other groups, which may read it.
+func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*backfill) {
+	for _, groups := range [][]*rules.Group{{p.model}, p.groups} {
+		b := &backfill{Ruler: r, tenant: tenant, mode: m}
+		for _, g := range groups {
+			if g != nil && len(g.Recording().Rules) > 0 {
+				b.groups = append(b.groups, g.Recording())
+			}
+		}
+		if len(b.groups) > 0 {
+			list = append(list, b)
+		}
+	}
+	return list
+}
+
+// maxListedSeries is how many stored series of each rule a backfill lists before it replaces them.
+const maxListedSeries = 100
+
+// listSeries returns the selectors of the rules, each followed by the stored series that it would replace. Those of the
+// GPU model are not listed, because they have no other writer.
+func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
+	for _, r := range b.rules() {
+		if b.mode != replacing || isModel(b.groups[0]) {
+			for _, s := range r.Output.ByMetric() {
+				lines = append(lines, s.String())
+			}
+			continue
+		}
+		m, err := b.stored(ctx, r.Output, block.TimeRange{From: days[0].From, To: days[len(days)-1].To})
+		if err != nil {
+			return nil, fmt.Errorf("list the stored series of %s: %w", r.Output, err)
+		}
+		lines = append(lines, fmt.Sprintf("%s: %d stored series", r.Output, len(m)))
+		for _, s := range m[:min(len(m), maxListedSeries)] {
+			lines = append(lines, "  "+s.Metric.String())
+		}
+		if len(m) > maxListedSeries {
+			lines = append(lines, fmt.Sprintf("  and %d more", len(m)-maxListedSeries))
+		}
+	}
+	return lines, nil
 }

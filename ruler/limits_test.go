@@ -215,12 +215,13 @@ func TestChangingAGroupStopsItsCatchUp(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 		hangs.Store(true)
-		w.until(7.5)
+		w.until(11.5)
 		require.EqualValues(t, 2, running.Load(), "the evaluation and the catch-up")
 		w.setRules("{record: r, expr: '1'}")
 		w.until(12.5)
 		require.Zero(t, running.Load())
-		require.Equal(t, "2-11:1", w.points("r"), "the step that was cut short is caught up too")
+		w.until(20.5)
+		require.Equal(t, "10-19:1", w.points("r"))
 	})
 }
 

@@ -3,6 +3,7 @@ package ruler
 import (
 	"context"
 	"encoding/json"
+	"path"
 	"regexp"
 	"runtime/debug"
 	"runtime/pprof"
@@ -49,8 +50,7 @@ func (c *crashState) against(version string) (_ crashRecord, found bool) {
 	return c.record, true
 }
 
-// quarantine returns an error that explains why a definition is quarantined, or nil. It is retryable, so that the steps
-// that are missed are recomputed.
+// quarantine returns an error that explains why a definition is quarantined, or nil.
 func (r *runner) quarantine(d *definition) error {
 	record, _ := r.crashes.against(d.version)
 	switch {
@@ -161,19 +161,19 @@ func (r *Ruler) ReportCrash(ctx context.Context, report []byte) {
 }
 
 // watchMemory covers an evaluation against a kill for lack of memory, which leaves no trace. If half of the free memory
-// disappears before stop is called, it writes a record in advance, and stop withdraws it. Other evaluations are running
-// too, so a first record only makes the group a suspect. Suspects are evaluated one at a time, and quarantined by a
-// second record.
-func (r *runner) watchMemory(ctx context.Context, d *definition) (stop func()) {
-	if r.opts.Memory == nil || d.version == "" {
-		return func() {}
+// disappears before stop is called, it writes a record in advance. Other evaluations are running too, so a first record
+// only makes the group a suspect. Suspects are evaluated one at a time, and quarantined by a second record.
+//
+// stop reports whether there is a record, which the caller must then withdraw.
+func (r *Ruler) watchMemory(ctx context.Context, id, version string, suspect bool) (stop func() bool) {
+	if r.opts.Memory == nil || version == "" {
+		return func() bool { return false }
 	}
-	next := crashRecord{Version: d.version}
+	next := crashRecord{Version: version}
 	endTrial := func() {}
-	_, suspect := r.crashes.against(d.version)
 	if suspect {
 		next.Reason = "memory ran out during two of its evaluations, the second after " + r.timestamp()
-		if d.fallback == nil { // The built-in alerts must not wait.
+		if id != modelID(path.Dir(id)) { // The built-in alerts must not wait.
 			endTrial = r.startTrial(ctx)
 		}
 	}
@@ -184,20 +184,18 @@ func (r *runner) watchMemory(ctx context.Context, d *definition) (stop func()) {
 	go func() {
 		for sleep(watchCtx, memoryCheckInterval) {
 			if used, _ := r.opts.Memory(); used > threshold {
-				err := r.writeRecord(context.WithoutCancel(ctx), r.id, next)
-				r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id)
+				err := r.writeRecord(context.WithoutCancel(ctx), id, next)
+				r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", id)
 				wrote <- true
 				return
 			}
 		}
 		wrote <- false
 	}()
-	return func() {
+	return func() bool {
 		cancel()
 		endTrial()
-		if <-wrote || suspect {
-			r.setRecord(ctx, crashRecord{})
-		}
+		return <-wrote || suspect
 	}
 }
 

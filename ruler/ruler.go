@@ -38,7 +38,9 @@ type Ruler struct {
 	modelGate *fair.Gate
 	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
 	// cannot stop the others' backtests.
-	backtests, backfills, modelBackfills *fair.Gate
+	backtests, backfills, modelBackfills, fills *fair.Gate
+	// lagging paces the corrections for lagging senders; see correctSlowly.
+	lagging *fair.Gate
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
 	uploads *fair.Gate
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
@@ -83,6 +85,8 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		backtests:      fair.NewGate(2, func(string) int { return 1 }),
 		backfills:      fair.NewGate(1, func(string) int { return 1 }),
 		modelBackfills: fair.NewGate(1, func(string) int { return 1 }),
+		fills:          fair.NewGate(2, nil),
+		lagging:        fair.NewGate(1, nil),
 		uploads:        fair.NewGate(2, func(string) int { return 1 }),
 		templates:      fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
 		trials:         semaphore.NewWeighted(1),
@@ -155,7 +159,7 @@ func (r *Ruler) Run(ctx context.Context) {
 			}
 		}
 		close(r.ready)
-		r.followInputs(ctx)
+		r.runWorkers(ctx)
 	})
 	// Definitions are costly to build, so they are reused until a group changes. Tenants are never removed, so their
 	// number tells whether there are new ones.

@@ -65,7 +65,6 @@ func (r *Ruler) startRunner(
 	}
 	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]
 	delete(r.unsavedCrashes, id)
-	run.store = run.write
 	env := rules.Env{
 		Query: r.query, Shard: shard, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
 		Quota:  r.quota(d.tenant, isModel(d.group)),
@@ -98,7 +97,7 @@ func (r *runner) ownPart(d definition) definition {
 	return definition{tenant: d.tenant, group: &g, fingerprint: d.fingerprint}
 }
 
-// update replaces the group's definition, and cancels the work on the old one. A step that is cut short becomes a gap.
+// update replaces the group's definition, and cancels the work on the old one.
 // Nil deletes the group, which is final for this runner.
 func (r *runner) update(d *definition) {
 	old := r.wanted.Load()
@@ -173,10 +172,11 @@ func (r *runner) apply(d *definition) *rules.Group {
 // evalRules evaluates the rules at one step unless they are quarantined, and returns their errors.
 func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
 	r.syncRecord(ctx, d.version)
-	version, stopWatching := d.version, func() {}
+	version, stopWatching := d.version, func() bool { return false }
 	switch err := r.quarantine(d); {
 	case err == nil:
-		stopWatching = r.watchMemory(ctx, d)
+		_, suspect := r.crashes.against(version)
+		stopWatching = r.watchMemory(ctx, r.id, version, suspect)
 	case d.fallback == nil:
 		return r.evaluator.Fail(err)
 	default:
@@ -185,7 +185,10 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 	r.apply(d)
 	r.rewind(step)
 	err := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.evaluator.Eval(ctx, step) })
-	if stopWatching(); err == nil {
+	if stopWatching() {
+		r.setRecord(ctx, crashRecord{})
+	}
+	if err == nil {
 		return errs
 	}
 	if version != "" {
@@ -216,6 +219,10 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 	start := time.Now()
 	r.evaluating.Store(true)
 	defer r.evaluating.Store(false)
+	r.store = r.write
+	if step.Start <= r.progress.evaluated { // The previous owner has recorded it, possibly with other rules or flags.
+		r.store = func(context.Context, promql.Matrix) error { return nil }
+	}
 	errs := r.evalRules(ctx, d, step)
 	r.reportQuarantine(r.quarantine(d))
 	if ctx.Err() != nil {
@@ -229,7 +236,8 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 		r.log.Warn("failed to evaluate rules", "failed", len(errs), "err", errs[0])
 	}
 	r.lastError = fmt.Sprint(errs)
-	if r.advance(step); r.progress.failing || took > r.evaluator.Group.Interval {
+	r.advance(d, step)
+	if r.progress.failing || took > r.evaluator.Group.Interval {
 		r.restore(ctx) // Another ruler may be doing better. This one must not contradict it.
 	}
 	r.status.Store(newGroupStatus(r.evaluator, r.opts.Now(), took.Seconds(), r.quarantine(d)))
@@ -237,34 +245,74 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 	r.save(ctx, false)
 }
 
-// advance records the progress of the group. The steps since the last complete one become a gap.
-func (r *runner) advance(step rules.Steps) {
+// advance records the progress of the group, and turns the steps that were left out into gaps.
+func (r *runner) advance(d *definition, step rules.Steps) {
 	p, records := &r.progress, r.records()
 	// A slow alert does not make the results of recording rules incomplete.
 	failed := func(s *rules.State) bool { return rules.Retryable(s.Err) && (!s.Rule.Alerting || !records) }
-	if p.failing = slices.ContainsFunc(r.evaluator.States, failed); p.failing {
-		return
-	}
-	// The gap includes this step, at which only a recomputation knows which of the previous owner's series have ended.
-	interrupted := p.evaluated > 0 && (p.takenOver || step.Start > p.evaluated+step.Interval)
-	isIncomplete := func(s *rules.State) bool {
-		return s.Rule.Custom != nil && s.Err != nil ||
-			s.Rule.BuiltIn && !s.Rule.Alerting && errors.As(s.Err, new(*series.Rejections))
-	}
+	p.failing = slices.ContainsFunc(r.evaluator.States, failed)
 	switch {
-	case !records || r.evaluator.Inactive || step.Start <= p.evaluated:
-	case interrupted:
-		r.addGap(p.evaluated+1, step.Start)
-	case slices.ContainsFunc(r.evaluator.States, isIncomplete) || r.shard.Index > 0 && p.evaluated == 0:
-		r.addGap(step.Start, step.Start) // The ledger must be complete even if ingesters have rejected a part of it.
+	case step.Start <= p.evaluated:
+	case !r.isModel:
+		r.advanceRules(d.fingerprint, step)
+	case !p.failing && !r.evaluator.Inactive:
+		r.advanceModel(step)
 	}
-	p.takenOver, p.evaluated = false, max(p.evaluated, step.Start)
+	if !p.failing {
+		p.takenOver, p.evaluated = false, max(p.evaluated, step.Start)
+	}
 }
 
-// addGap notes that the steps in [from, to] must be computed again. save puts them in the queue.
-func (r *runner) addGap(from, to int64) {
-	gap := late.Range{Group: r.id, From: from, To: to, Seen: r.opts.Now().UnixMilli()}
-	r.progress.gaps = late.Merge(append(r.progress.gaps, gap))
+// advanceRules gives each rule that has recorded the step a gap for the steps since its last one. A new version of the
+// group starts without any.
+func (r *runner) advanceRules(version string, step rules.Steps) {
+	p, states := &r.progress, r.evaluator.States
+	previous := step.Start - step.Interval
+	if p.version != version || len(p.recorded) != len(states) {
+		p.advanced = p.version != "" || r.records()
+		p.version, p.first, p.takenOver = version, step.Start, false
+		p.recorded = slices.Repeat([]int64{previous}, len(states))
+	}
+	for i, s := range states {
+		if s.Rule.Alerting || s.Err != nil {
+			continue
+		}
+		if p.recorded[i] < previous || (p.takenOver && !p.failing) {
+			r.addRuleGap(i, p.recorded[i], step.Start)
+		}
+		p.recorded[i], p.advanced = max(p.recorded[i], step.Start), true
+	}
+}
+
+// addRuleGap notes that rule i has recorded the two steps, but none between them. The gap includes the second one, at
+// which only a fill knows which series have ended.
+func (r *runner) addRuleGap(i int, before, after int64) {
+	p := &r.progress
+	for k, g := range p.gaps {
+		if g.From == before+1 && g.To == after {
+			p.gaps[k].Rules = append(g.Rules, i)
+			return
+		}
+	}
+	missed := after - r.evaluator.Group.Interval.Milliseconds()
+	p.gaps = append(p.gaps,
+		late.Gap{Group: r.id, From: before + 1, To: after, Version: p.version, Rules: []int{i}, Missed: missed})
+}
+
+// advanceModel makes a gap of the GPU model's steps since the last complete one.
+func (r *runner) advanceModel(step rules.Steps) {
+	p := &r.progress
+	isIncomplete := func(s *rules.State) bool { // The ledger must be complete even if ingesters have rejected a part of it.
+		rejected := s.Rule.BuiltIn && !s.Rule.Alerting && errors.As(s.Err, new(*series.Rejections))
+		return rejected || (s.Rule.Custom != nil && s.Err != nil)
+	}
+	switch {
+	case p.evaluated > 0 && (p.takenOver || step.Start > p.evaluated+step.Interval):
+		p.gaps = append(p.gaps, late.Gap{Group: r.id, From: p.evaluated + 1, To: step.Start})
+	case slices.ContainsFunc(r.evaluator.States, isIncomplete) || (r.shard.Index > 0 && p.evaluated == 0):
+		p.gaps = append(p.gaps, late.Gap{Group: r.id, From: step.Start, To: step.Start})
+	}
+	p.advanced = true
 }
 
 // records reports whether the group has recording rules.
@@ -285,7 +333,8 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.setRecord(ctx, crashRecord{})
 	deleteCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	if err := bucket.Delete(deleteCtx, r.opts.Bucket, checkpointPrefix+r.id); err != nil {
+	err := bucket.Delete(deleteCtx, r.opts.Bucket, checkpointPrefix+r.id, quarantinePrefix+r.id+fillSuffix)
+	if err != nil {
 		r.log.Warn("failed to delete checkpoint", "err", err)
 	}
 	r.done.Store(true) // The group may be created again.
@@ -299,8 +348,9 @@ func (r *runner) delete(ctx context.Context, last int64) {
 }
 
 // write stores results. After a takeover, some are already stored, so conflicts are not errors.
-func (r *runner) write(ctx context.Context, m promql.Matrix) error {
-	rejected, err := r.opts.Write(ctx, r.tenant, m)
+func (r *Ruler) write(ctx context.Context, m promql.Matrix) error {
+	name, _ := tenant.FromContext(ctx)
+	rejected, err := r.opts.Write(ctx, name, m)
 	if err != nil {
 		return err
 	}

@@ -40,8 +40,8 @@ func TestFailedQueriesKeepAlertsAndSeries(t *testing.T) {
 		}
 		require.Equal(t, "0-9:16", w.points("gpus"))
 		m.failQueries.Store(false)
-		w.until(25.5)
-		require.Equal(t, "0-24:16", w.points("gpus"))
+		w.until(27.5)
+		require.Equal(t, "0-26:16", w.points("gpus"))
 		w.requirePages("6-")
 	})
 }
@@ -252,8 +252,8 @@ func TestRulesSeeEarlierResults(t *testing.T) {
 		m.kill()
 		w.until(15.5)
 		w.run("r1")
-		w.until(20.5)
-		require.Equal(t, []string{"0-19:1", "0-19:1"}, []string{w.points("z"), w.points("lag")})
+		w.until(22.5)
+		require.Equal(t, []string{"0-21:1", "0-21:1"}, []string{w.points("z"), w.points("lag")})
 	})
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
@@ -237,13 +238,23 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 	}
 	status := r.clusterStatus(req.Context(), tenant)
 	gaps, err := r.gaps(req.Context(), tenant)
-	if err != nil {
+	ctx, cancel := context.WithTimeout(req.Context(), statusTimeout)
+	defer cancel()
+	notes, notesErr := r.readNotes(ctx, tenant)
+	if err := cmp.Or(err, notesErr); err != nil {
 		status.Warnings = append(status.Warnings, fmt.Sprint("failed to list gaps: ", err))
 	}
 	result := struct {
 		Groups []*groupStatus `json:"groups"`
 		Next   string         `json:"groupNextToken,omitempty"`
+		// Problems are those of the GPU model and of senders.
+		Problems []gpu.Problem `json:"problems,omitempty"`
 	}{Groups: []*groupStatus{}}
+	for _, n := range notes {
+		if n.Group == "" || n.Group == modelID(tenant) {
+			result.Problems = append(result.Problems, n.problem())
+		}
+	}
 	skipTo := params.Get("group_next_token")
 	for _, g := range status.Groups {
 		token := groupID("", g.File, g.Name)[1:33]
@@ -260,6 +271,11 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 		for _, gap := range gaps {
 			if gap.Group == groupID(tenant, g.File, g.Name) {
 				g.Gaps = append(g.Gaps, cliutil.Time(gap.From)+" to "+cliutil.Time(gap.To))
+			}
+		}
+		for _, n := range notes {
+			if n.Group == groupID(tenant, g.File, g.Name) && n.Group != modelID(tenant) {
+				status.Warnings = append(status.Warnings, n.warning(g))
 			}
 		}
 		result.Groups = append(result.Groups, g)

@@ -432,6 +432,7 @@ type shown struct {
 	Data     struct {
 		Groups         []shownGroup
 		GroupNextToken string
+		Problems       []struct{ Summary, Fix string }
 		Alerts         []shownAlert
 	}
 }

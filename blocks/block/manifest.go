@@ -43,6 +43,8 @@ type Manifest struct {
 	Replacements []*Replacement `json:"replacements,omitempty"`
 	// OnlyReplacements is set if the block has no other samples than those results; see MayHaveSamples.
 	OnlyReplacements bool `json:"only_replacements,omitempty"`
+	// ImportedModel is set if series of the GPU model were imported into the day, which rulers must therefore keep.
+	ImportedModel bool `json:"imported_model,omitempty"`
 	// ReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
 	ReplicaLabels []string `json:"replica_labels,omitempty"`
 	// SingleReplicaLabels are the sorted HA replica labels, set only if no two series differ in them alone. They are

@@ -227,6 +227,7 @@ const (
 func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	for _, b := range inputs {
 		m.Replacements = block.Replacements(m, b.Manifest)
+		m.ImportedModel = m.ImportedModel || b.ImportedModel
 		m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, b.PartiallyExpired)
 		for _, f := range b.Expired {
 			if slices.ContainsFunc(inputs, func(o Block) bool { return !slices.ContainsFunc(o.Expired, f.Equal) }) {

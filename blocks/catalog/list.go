@@ -55,6 +55,14 @@ func List(
 	return l.Raw, cmp.Or(err, l.RawDamage)
 }
 
+// ListReplacements returns the replacements of the days that overlap tr.
+func ListReplacements(
+	ctx context.Context, bkt objstore.BucketReader, tenant string, tr block.TimeRange,
+) ([]*block.Replacement, error) {
+	l, err := load(ctx, bkt, tenant, Listing{}, tr, block.RawDir)
+	return block.Replacements(l.Raw...), err
+}
+
 var allTime = block.TimeRange{From: math.MinInt64, To: math.MaxInt64}
 
 // load is like Load for the manifests in dirs whose day or month overlaps tr.

@@ -125,10 +125,9 @@ func listTombstones(
 	slices.Sort(names)
 	var corrupt []error
 	for _, name := range names {
-		base := path.Base(name)
-		id, err := ulid.ParseStrict(base[:min(len(base), ulid.EncodedSize)])
-		if err != nil || path.Ext(base) != ".json" {
-			continue // Not a tombstone.
+		id, ok := tombstoneID(name)
+		if !ok {
+			continue
 		}
 		state := tombstoneState(tenant, id, names)
 		if !include(state) {
@@ -145,6 +144,13 @@ func listTombstones(
 		tombstones = append(tombstones, t)
 	}
 	return tombstones, errors.Join(corrupt...)
+}
+
+// tombstoneID returns the ID in the name of an object, unless that is not a tombstone.
+func tombstoneID(name string) (_ ulid.ULID, ok bool) {
+	base := path.Base(name)
+	id, err := ulid.ParseStrict(base[:min(len(base), ulid.EncodedSize)])
+	return id, err == nil && path.Ext(base) == ".json"
 }
 
 // tombstoneState derives a tombstone's state from the sorted names of the objects in its directory.

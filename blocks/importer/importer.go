@@ -254,7 +254,7 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 		return nil
 	}
 	if err == nil && m.Samples > 0 {
-		err = im.upload(ctx, dir, m)
+		err = im.upload(ctx, dir, d, m)
 	}
 	if err == nil {
 		im.finishDay(d, m, nil)
@@ -276,7 +276,7 @@ func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
 	im.finishedBytes += d.bytes
 }
 
-func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) error {
+func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.Manifest) error {
 	if im.Bucket.LocalDir != "" {
 		if err := checkDiskSpace(im.Bucket.LocalDir, m.Bytes()); err != nil {
 			return err
@@ -290,11 +290,37 @@ func (im *importer) upload(ctx context.Context, dir string, m *block.Manifest) e
 			return err
 		}
 	}
+	if err := im.exemptFromReplacements(ctx, m); err != nil {
+		return err
+	}
+	m.ImportedModel = slices.ContainsFunc(m.MetricNames(), series.IsModelMetric)
 	// This precedes the manifest, because a repeated import would skip the day. Rulers wait a while before they start.
-	if err := late.Add(ctx, im.Bucket, im.Tenant, late.OfBlock(m, im.Now())...); err != nil {
+	if _, err := late.Add(ctx, im.Bucket, im.Tenant, lateSamples(d, m, im.Now())); err != nil {
 		return err
 	}
 	return catalog.Publish(ctx, im.Bucket, im.Tenant, m)
+}
+
+// exemptFromReplacements keeps earlier replacements from masking a block. Rulers may have made some during the import.
+func (im *importer) exemptFromReplacements(ctx context.Context, m *block.Manifest) error {
+	replacements, err := catalog.ListReplacements(ctx, im.Bucket, im.Tenant, m.TimeRange())
+	for _, r := range replacements {
+		m.Sources = append(m.Sources, r.ID)
+	}
+	slices.SortFunc(m.Sources, ulid.ULID.Compare)
+	return err
+}
+
+// lateSamples returns what makes rulers compute the GPU model of a day, unless the day comes with it.
+func lateSamples(d dayPlan, m *block.Manifest, now time.Time) late.Entries {
+	if m.ImportedModel {
+		return late.Entries{}
+	}
+	s := late.Samples{Metrics: m.MetricNames(), From: d.to, To: d.from, Stored: now.UnixMilli()}
+	for _, b := range d.blocks {
+		s.From, s.To = min(s.From, max(b.MinTime, d.from)), max(s.To, min(b.MaxTime, d.to)-1)
+	}
+	return late.Entries{Samples: []late.Samples{s}}
 }
 
 // buildDay writes the Parquet block for d into dir, leaving HA deduplication to the compactor. It returns a
@@ -322,9 +348,6 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 		if tomb.State.Active() && tomb.TimeRange().Overlaps(d.timeRange()) {
 			in.Sources = append(in.Sources, tomb.ID)
 		}
-	}
-	for _, r := range block.Replacements(block.Overlapping(im.live, d.from, d.to)...) {
-		in.Sources = append(in.Sources, r.ID)
 	}
 	inputs := cliutil.Plural(len(in.TSDBBlocks), "block")
 	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))

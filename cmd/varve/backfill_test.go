@@ -55,10 +55,14 @@ func (s *simulation) replay(command, file string, from, to time.Time, args ...st
 	return out.String(), err
 }
 
-// requireBackfill backfills days from the first one on, and checks their outcomes, which are separated by spaces.
+// requireBackfill backfills days from the first one on, and checks their outcomes, which are separated by spaces. It
+// passes --replace if a day is to be replaced.
 func (s *simulation) requireBackfill(file string, first int, outcomes string, args ...string) string {
 	s.t.Helper()
 	want := strings.Fields(outcomes)
+	if slices.Contains(want, "replaced") {
+		args = append(args, "--replace")
+	}
 	out, err := s.replay("backfill", file, pastDay(first), pastDay(first+len(want)), args...)
 	if slices.Contains(want, "skipped") && !slices.Contains(want, "replaced") {
 		require.EqualError(s.t, err, "no day could be computed")
@@ -181,7 +185,7 @@ func TestBackfillDependentRules(t *testing.T) {
 	require.Contains(t, out, `{__name__="h:rate"}`)
 	require.Empty(t, s.values("a", pastDay(1)))
 
-	s.requireBackfill(file, 0, "replaced replaced")
+	s.requireBackfill(file, 0, "added added")
 	require.Equal(t, "2880", s.values("sum_over_time(c[3d])", pastDay(2)))
 	require.Equal(t, "1", s.values("max_over_time(c[3d])", pastDay(2)))
 	require.Equal(t, "3600", s.values("min_over_time(lag[3d])", pastDay(2)))
@@ -249,7 +253,7 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 	for n := int64(1); ; n += int64(scaled(4, 1)) {
 		file := ruleFile("r", fmt.Sprintf(`label_replace(vector(1), "version", "%d", "", "")`, n))
 		s.bucket.crashAt.Store(s.bucket.writes.Load() + n)
-		out, err := s.replay("backfill", file, pastDay(0), pastDay(2))
+		out, err := s.replay("backfill", file, pastDay(0), pastDay(2), "--replace")
 		s.bucket.crashAt.Store(0)
 		for d := 1; d <= 2 && n > 1; d++ { // Each day has one whole version.
 			require.Equal(t, "1440", s.values("count_over_time(r[1d])", pastDay(d).Add(-time.Second)), n)
@@ -258,7 +262,7 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 			require.Greater(t, n, int64(8))
 			break
 		}
-		_, err = s.replay("backfill", file, pastDay(strings.Count(out, "replaced")), pastDay(2))
+		_, err = s.replay("backfill", file, pastDay(strings.Count(out, "replaced")), pastDay(2), "--replace")
 		require.NoError(t, err)
 		require.Equal(t, "2880", s.values(fmt.Sprintf(`count_over_time(r{version="%d"}[3d])`, n), pastDay(2)))
 	}
@@ -275,7 +279,8 @@ func TestConcurrentBackfills(t *testing.T) {
 	const old = `label_replace(vector(1), "old", "true", "", "")`
 	s.requireBackfill(ruleFile("a", old, "b", old), 0, "replaced")
 	s.bucket.beforeManifest.Store(new(func() {
-		_, err := other.replay("backfill", ruleFile("a", "vector(1)", "b", "vector(2)"), pastDay(0), pastDay(1))
+		file := ruleFile("a", "vector(1)", "b", "vector(2)")
+		_, err := other.replay("backfill", file, pastDay(0), pastDay(1), "--replace")
 		assert.NoError(t, err)
 	}))
 	s.requireBackfill(ruleFile("a", "vector(3)"), 0, "replaced")
@@ -345,26 +350,112 @@ func TestBackfillAndDeletions(t *testing.T) {
 	}
 }
 
-func TestBackfillKeepsWhatItCannotCompute(t *testing.T) {
+func TestBackfillAddsUnlessToldToReplace(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	noon := pastDay(0).Add(12 * time.Hour)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)},
+		pastSeries{`r{site="a"}`, noon.Add(-time.Second), noon.Add(59 * time.Minute)})
+	const imported, counts = `{__name__=~"in|r",site="a"}[3d]`, "sort(count_over_time(r[3d]))"
+	want := s.result(imported, pastDay(2))
+	s.requireBackfill(ruleFile("r", "in > bool 0", "reader", "count(r)"), 0, "added")
+	s.requireBackfill(ruleFile("r", "2 * in", "in", "vector(1)"), 0, "unchanged")
+	require.Contains(t, s.requireBackfill(ruleFile("r", "typo"), 0, "unchanged", "--replace"), "replaces nothing")
+	s.mustSend(s.now.Add(-time.Hour), s.now, 1, "__name__", "r")
+	for range 2 {
+		s.requireValues("60 1380", counts, pastDay(2))
+		s.requireValues("1380", `sum_over_time(r{site=""}[3d])`, pastDay(2))
+		require.Equal(t, "1", s.values("reader", noon.Add(30*time.Minute)))
+		require.Equal(t, want, s.result(imported, pastDay(2)))
+		s.compactFully()
+	}
+
+	require.Regexp(t, `(?s)2 stored series.*site="a".*replaced`, s.requireBackfill(ruleFile("r", "in"), 0, "replaced"))
+	s.requireValues("1440", counts, pastDay(2))
+	s.serveFlags = []string{"--web.enable-admin-api=false"}
+	s.restart()
+	_, err := s.replay("backfill", ruleFile("r", "in"), pastDay(0), pastDay(1), "--replace")
+	require.ErrorContains(t, err, "needs --web.enable-admin-api")
+}
+
+func TestBackfillReportsFailingSteps(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)},
+		pastSeries{`in{twin="true"}`, pastDay(0).Add(time.Hour), pastDay(0).Add(61 * time.Minute)})
+	out, err := s.replay("backfill", ruleFile("r", "vector(1) * on () in"), pastDay(0), pastDay(1))
+	require.ErrorContains(t, err, "5 evaluations failed")
+	require.Contains(t, out, "01:04:00, rule r failed")
+	require.Equal(t, "1435", s.values("count_over_time(r[3d])", pastDay(2)))
+}
+
+func TestImportLeavesLoadedRulesAlone(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	require.NoError(t, os.Mkdir(filepath.Join(dir, modelTenant), 0o777))
-	require.NoError(t, os.WriteFile(filepath.Join(dir, modelTenant, "a.yml"), []byte(ruleFile("r:live", "none")), 0o666))
-	s := newSimulation(t, 0, "--rules.dir="+dir)
-	s.importSeries(pastSeries{`in{instance="a"}`, pastDay(0), pastDay(1)}, pastSeries{"r:old", pastDay(0), pastDay(1)})
-	for _, file := range []string{ruleFile("in", "vector(1)"), ruleFile("in", "2 * in or vector(1)")} {
-		require.Contains(t, s.requireBackfill(file, 0, "skipped"), `instance="a"} look scraped`)
-	}
-	require.Contains(t, s.requireBackfill(ruleFile("r:old", "typo"), 0, "skipped"), "has no results")
-	_, err := s.replay("backfill", "groups: [{name: g, rules: [{record: 'r:live', expr: in}]}]", pastDay(0), pastDay(1))
-	require.ErrorContains(t, err, `group "r:live" of a.yml also records`)
-	require.Equal(t, "2", s.values(`count({__name__=~".+"})`, pastDay(1)))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, modelTenant, "a.yml"), []byte(ruleFile("r", "in")), 0o666))
+	s := newSimulation(t, 0, append(gpuModelFlags, "--rules.dir="+dir)...)
+	s.importSeries(pastSeries{"in", pastDay(7), pastDay(8)}, pastSeries{"r", pastDay(7).Add(time.Second), pastDay(8)})
+	s.settle()
+	require.Equal(t, "1440", s.values("count_over_time(r[3d])", pastDay(9)))
+}
 
-	s.requireBackfill(ruleFile("r:live", "in", "copy", "in"), 0, "replaced")
-	s.requireBackfill(ruleFile("copy", "2 * in"), 0, "replaced")
-	s.requireBackfill(ruleFile("r:old", "typo"), 0, "replaced", "--allow-removal")
-	s.compactFully()
-	require.Equal(t, []string{"copy", "in", "r:live"}, s.storedMetrics(0, 0))
+func (s *simulation) doctor() string {
+	var out strings.Builder
+	env := cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}
+	_ = run(env, []string{"gpu", "doctor", "--json", "--url=http://" + s.server.listener.Addr().String()}) // No GPU reports.
+	return out.String()
+}
+
+func TestGPUModelKeepsWhatItCannotReproduce(t *testing.T) {
+	t.Parallel()
+	from, to := pastDay(7).Add(time.Hour), pastDay(7).Add(2*time.Hour)
+	for reason, prepare := range map[string]func(*simulation){
+		"were imported": func(s *simulation) {
+			s.importSeries(pastSeries{`varve:ledger_gpu_seconds{uuid="elsewhere"}`, from, to})
+		},
+		"other sources or settings": func(s *simulation) {
+			s.serveFlags = append(gpuModelFlags, "--gpu.team-labels=owner")
+			s.restart()
+		},
+		"were deleted": func(s *simulation) {
+			resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {`{UUID="1"}`}}, nil)
+			require.Less(s.t, resp.Code, 300, resp.Body)
+		},
+	} {
+		t.Run(reason, func(t *testing.T) {
+			s := newSimulation(t, 0, append(gpuModelFlags, "--gpu.expiry=1h")...)
+			s.importSeries(gpuSeries("0", from, to), gpuSeries("1", from, to))
+			s.settle()
+			prepare(s)
+			s.compactFully()
+			const ledger = "varve:ledger_gpu_seconds[1h]"
+			want := s.result(ledger, to)
+			s.importSeries(gpuSeries("2", from, to))
+			s.settle()
+			require.Equal(t, want, s.result(ledger, to))
+			require.Regexp(t, reason+".*backfill --gpu --replace", s.doctor())
+			s.requireBackfill("", 7, "replaced", "--gpu")
+			require.Contains(t, s.result(ledger, to), `"uuid":"2"`)
+			require.NotContains(t, s.doctor(), reason)
+		})
+	}
+}
+
+func TestRejectedSamplesAreNotLate(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.sendSeries(gpuSeries("0", s.now, s.now.Add(time.Second)))
+	invalid := prompb.Histogram{Timestamp: s.now.Add(-35 * day).UnixMilli(), ZeroThreshold: -1}
+	body, err := (&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{{
+		Labels: []prompb.Label{{Name: "__name__", Value: "DCGM_FI_DEV_GPU_UTIL"}}, Histograms: []prompb.Histogram{invalid, invalid},
+	}}}).Marshal()
+	require.NoError(t, err)
+	require.Equal(t, http.StatusBadRequest, s.post("/api/v1/write", nil, snappy.Encode(nil, body)).Code)
+	s.server.distributor.ReportLate(t.Context())
+	queues, err := late.List(t.Context(), s.server.bucket, "")
+	require.NoError(t, err)
+	require.Empty(t, queues)
 }
 
 func TestBackfillReplacesResultsInIngesters(t *testing.T) {
@@ -374,12 +465,20 @@ func TestBackfillReplacesResultsInIngesters(t *testing.T) {
 	s.sendSeries(pastSeries{"in", start, s.now},
 		pastSeries{`r{old="true"}`, start.Add(20 * time.Minute), start.Add(30 * time.Minute)})
 	s.requireBackfill(ruleFile("r", "in > bool 0"), 10, "replaced")
+	for range 2 { // The replacement would hide these samples.
+		require.Equal(t, http.StatusBadRequest, s.send(start, s.now.Add(-5*time.Minute), 1, "__name__", "r", "site", "b"))
+		s.mustSend(start, s.now, 1, "__name__", "other")
+		s.restart()
+	}
 	for range 2 {
 		s.requireValues("59", "sum_over_time(r[1d])", simulationStart)
 		require.NoError(t, s.server.ingester.Flush(t.Context()))
 		s.requireValues("59", "sum_over_time(r[1d])", simulationStart)
 		s.compactFully()
 	}
+	require.Greater(t, s.now.Sub(start), 7*day)
+	require.Len(t, s.server.bucketStore.Tombstones(modelTenant, 0, s.now.UnixMilli()), 1,
+		"an ingester that has been down may still have the old results")
 }
 
 // A backfill leaves the blocks of raw samples as they are, and a later import of the same series is visible.
@@ -410,7 +509,7 @@ func (s *simulation) settle() {
 	s.t.Helper()
 	s.server.distributor.ReportLate(s.t.Context())
 	require.Eventually(s.t, func() bool {
-		queues, err := late.List(s.t.Context(), s.server.bucket)
+		queues, err := late.List(s.t.Context(), s.server.bucket, "")
 		if len(queues) > 0 {
 			s.setTime(s.now.Add(10 * time.Second))
 		}
@@ -447,7 +546,7 @@ func TestGPUModelIsComputedAfterImport(t *testing.T) {
 	s.compactFully()
 	s.importSeries(pastSeries{"up", pastDay(1), pastDay(2)})
 	s.settle()
-	s.requireBackfill("", 1, "skipped", "--gpu")
+	s.requireBackfill("", 1, "skipped", "--gpu", "--replace")
 	require.Equal(t, "1 0 0", s.values("varve:gpu_healthy", pastDay(1).Add(12*time.Hour)))
 }
 
@@ -466,7 +565,7 @@ func TestGPUModelWithAShorterInterval(t *testing.T) {
 }
 
 // Varve and its sender are down, and Varve catches up before the backlog arrives.
-func TestResultsFollowABacklog(t *testing.T) {
+func TestOnlyTheModelFollowsABacklog(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	require.NoError(t, os.Mkdir(filepath.Join(dir, modelTenant), 0o777))
@@ -497,8 +596,8 @@ func TestResultsFollowABacklog(t *testing.T) {
 	for range 2 {
 		s.requireValues("180", "sum_over_time(varve:gpu_healthy[3h])", end)
 		require.Regexp(t, `^\[{"metric":{"state":"busy"},"value":\[[\d.]+,"10800"]}]$`, s.result(states, end))
-		s.requireValues("180", "sum_over_time(r:gpus[3h])", end)
-		s.requireValues("", "sum_over_time(r:none[3h])", end)
+		s.requireValues("", "sum_over_time(r:gpus[3h])", end) // The tenant's own results are final.
+		s.requireValues("180", "sum_over_time(r:none[3h])", end)
 		require.NoError(t, s.server.ingester.Flush(t.Context()))
 		s.compactFully()
 	}

@@ -108,7 +108,7 @@ func TestReplayRejectsBadInput(t *testing.T) {
 		{"backfill", backtestFile, []string{"--end=soon"}, "--end"},
 		{"backtest", backtestFile, incidents("node\na"), "expected a header"},
 		{"backtest", backtestFile, incidents("start\n\nnoon"), "line 3: start must be a time"},
-		{"backfill", ruleFile("r", `label_replace(vector(1), "a", "", "", "(")`), nil, "backfill 2100-01-18: evaluate"},
+		{"backfill", ruleFile("r", `label_replace(vector(1), "a", "", "", "(")`), []string{"--replace"}, "01-18: evaluate"},
 	} {
 		_, err := s.replay(c.command, c.file, pastDay(0), pastDay(1), c.args...)
 		require.ErrorContains(t, err, c.want)

@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/secret"
@@ -240,6 +241,8 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	}
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
 	c.LateAfter = f.Rules.QueryOffset
+	c.ClusterLabels = withCustom(f.Slots.ClusterLabels, gpu.DefaultConfig().ClusterLabels)
+	c.Dir = filepath.Join(f.StoragePath, "distributor")
 	c.PromoteResourceAttributes = f.PromoteResourceAttributes
 	c.RetrySeriesLimit = f.Limits.SeriesRetry
 	c.MaxLabelNamesPerSeries = f.Limits.MaxLabelNamesPerSeries

@@ -388,7 +388,7 @@ func (s *simulation) backfill() {
 	expr := fmt.Sprintf(`label_replace((vector(time()) >= %d) / 60 - %d, "team", "%s", "", "")`,
 		from.Unix(), earliest.Unix()/60, team)
 	expr = fmt.Sprintf(`label_replace(%s, "node", "n%s", "", "")`, expr, team)
-	out, err := s.replay("backfill", ruleFile("z", expr), start, start.Add(day))
+	out, err := s.replay("backfill", ruleFile("z", expr), start, start.Add(day), "--replace")
 	s.logf("backfill z{team=%q} from %s: %q", team, from.Format("01-02 15:04"), out)
 	if strings.Contains(out, "1 skipped") {
 		require.Error(s.t, err)

@@ -99,7 +99,7 @@ func (s *server) routes() (routes []route) {
 		add(readTenant, rules, "/api/v1/rules", "/api/v1/alerts")
 		add(info, rules, "/api/v1/alertmanagers")
 		add(auth.Policy{Scope: auth.Read, Matchers: true}, rules, "/api/v1/rules/backtest")
-		add(adminTenant, rules, "/api/v1/rules/backfill") // It removes series.
+		add(adminTenant, rules, "/api/v1/rules/backfill") // It bypasses the limits of writes.
 		add(auth.Policy{Scope: auth.Rules}, rules,
 			"/config/v1/rules", "/config/v1/rules/{namespace}", "/config/v1/rules/{namespace}/{group}")
 	}

@@ -39,7 +39,7 @@ const (
 
 // markerOf returns the change marker that covers an object or directory, or "" if there is none.
 func markerOf(name string) string {
-	for _, dir := range []string{"ingesters", "late", "rules"} {
+	for _, dir := range []string{"fences", "ingesters", "late", "rules"} {
 		if strings.HasPrefix(name, "__varve__/"+dir+"/") {
 			return markerPrefix + dir
 		}

@@ -40,6 +40,9 @@ type Env struct {
 
 	allowance *allowance          // Shared by all evaluations of a replay. If it is nil, each rule has its own each time.
 	wrap      func(*Rule, *Query) // Lets a replay direct a query to its overlay.
+	// preserve and missed are those of a Replay.
+	preserve bool
+	missed   int64
 }
 
 // Evaluator holds the state of a group between evaluations. It is not safe for concurrent use.
@@ -52,7 +55,7 @@ type Evaluator struct {
 
 	env     Env
 	removed []*State // Rules whose series and alerts have yet to be ended.
-	points  int      // Samples that the last evaluation read from queries.
+	points  int      // Samples read from queries, by which a replay sizes its windows.
 }
 
 // State is the state of one rule.
@@ -160,16 +163,9 @@ func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.D
 // Eval evaluates the rules at the given steps, and returns their errors. A rule that fails keeps its series and alerts
 // as they are, and so do the rules that read its result.
 func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
-	e.Inactive, e.points = false, 0
 	for i, s := range e.States {
-		start := time.Now()
-		s.Ran = true
-		s.skipped = true
-		s.Err = e.checkInputs(s.Rule, e.States[:i])
-		if s.Err == nil {
-			s.Err = e.evalRule(ctx, s, steps)
-		}
-		if s.Duration = time.Since(start); s.Err != nil {
+		e.evalState(ctx, i, steps)
+		if s.Err != nil {
 			errs = append(errs, fmt.Errorf("rule %s: %w", s.Rule.Name, s.Err))
 		}
 	}
@@ -181,6 +177,26 @@ func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
 		return !Retryable(e.store(ctx, s, nil, steps))
 	})
 	return errs
+}
+
+// evalState evaluates rule i, and records the outcome in its state.
+func (e *Evaluator) evalState(ctx context.Context, i int, steps Steps) {
+	s, start := e.States[i], time.Now()
+	e.Inactive = e.Inactive && i > 0
+	s.Ran = true
+	s.skipped = true
+	s.Err = e.checkInputs(s.Rule, e.States[:i])
+	if s.Err == nil {
+		s.Err = e.evalRule(ctx, s, steps)
+	}
+	s.Duration = time.Since(start)
+}
+
+// query counts the samples of the result.
+func (e *Evaluator) query(ctx context.Context, q Query) (promql.Matrix, error) {
+	m, err := e.env.Query(ctx, q)
+	e.points += m.TotalSamples()
+	return m, err
 }
 
 // Fail takes the place of Eval if the group cannot be evaluated. All rules fail with err.
@@ -212,8 +228,7 @@ func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
 		if e.env.wrap != nil {
 			e.env.wrap(r, &q)
 		}
-		m, err := e.env.Query(ctx, q)
-		e.points += m.TotalSamples()
+		m, err := e.query(ctx, q)
 		if err == nil && q.Limited {
 			limitedBytes += labelBytes(m) + sampleBytes(m)
 			err = e.env.Quota.grow(&s.share, limitedBytes)
@@ -312,7 +327,10 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 	if s.share.bytes > 0 {
 		retained = labelBytes(m)
 	}
-	m, current := markStale(m, s.previous, steps)
+	m, current, err := e.samplesToStore(ctx, s, m, steps)
+	if err != nil {
+		return err
+	}
 	n := len(m)
 	for s.Rule.Custom != nil && n > 0 && s.Rule.Custom.Heartbeat.Matches(m[n-1].Metric) {
 		n--
@@ -328,6 +346,33 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 		e.env.Quota.shrink(&s.share, retained)
 	}
 	return err
+}
+
+// maxUncheckedAge is the age of a step up to which live evaluation leaves it to ingesters to reject a second value for
+// a sample. They cannot once the sample has left for the bucket.
+const maxUncheckedAge = 10 * time.Minute
+
+// samplesToStore returns a rule's result with its staleness markers, and without what would change stored samples.
+// current holds the series that have a value at the last step.
+func (e *Evaluator) samplesToStore(
+	ctx context.Context, s *State, m promql.Matrix, steps Steps,
+) (_ promql.Matrix, current []labels.Labels, _ error) {
+	isOld := e.env.Live && e.Group.Custom() == nil && e.Group.Offset+e.Group.Interval > maxUncheckedAge
+	if preserve := e.env.preserve || isOld; !preserve || s.Rule.Output == nil {
+		m, current = markStale(m, s.previous, steps)
+		return m, current, nil
+	}
+	old, err := readStored(ctx, e.query, s.Rule, steps)
+	if err != nil {
+		return nil, nil, err
+	}
+	if e.env.preserve { // A step that has results gets no further series. Those that it has still need markers.
+		m = dropSamples(m, func(series uint64, t int64) bool {
+			return t > e.env.missed && old.steps[t] && !old.has(series, t)
+		})
+	}
+	m, current = markStale(m, s.previous, steps)
+	return dropSamples(m, old.has), current, nil
 }
 
 // markStale adds a marker at each step at which a series loses its value. previous holds the series that had a value at

@@ -98,6 +98,10 @@ type Custom struct {
 	State Selector
 	// Observed selects series that have samples only at steps at which the rule had inputs.
 	Observed Selector
+	// Context selects the series that the rule reads in addition to its Inputs, but that mean nothing without those.
+	Context []Selector
+	// Settings identifies what, apart from samples, determines the results of the group. Each step records it.
+	Settings float64
 }
 
 // Shard is one of Count parts of the work of a custom rule. The zero value is all of it.

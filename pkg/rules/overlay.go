@@ -17,7 +17,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 )
 
-// overlay holds the results of a replay that its own rules read. From the start of the replay on, it replaces the
+// overlay holds the results of a replay that its own rules read. From the time from on, it replaces the
 // stored series that those rules record.
 type overlay struct {
 	from    int64

@@ -36,6 +36,12 @@ func (s Steps) Len() int { return int(max(0, (s.End-s.Start+s.Interval)/s.Interv
 // Index returns the position of the step t.
 func (s Steps) Index(t int64) int { return int((t - s.Start) / s.Interval) }
 
+// Halves divides at least two steps into two ranges.
+func (s Steps) Halves() (early, late Steps) {
+	middle := s.Start + int64(s.Len()/2)*s.Interval
+	return Steps{s.Start, middle - s.Interval, s.Interval}, Steps{middle, s.End, s.Interval}
+}
+
 // Query is a PromQL expression and the steps at which to evaluate it.
 type Query struct {
 	Expr  string

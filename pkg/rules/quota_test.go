@@ -80,7 +80,7 @@ func TestReplaysLimitWhatTheyRetain(t *testing.T) {
 		g.Rules[0].BuiltIn = c.builtIn
 		replay := rules.Replay{
 			Groups: []*rules.Group{g}, From: 60_000, To: 700 * 60_000, Query: query, MaxBytes: 1 << 20,
-			OnError: func(*rules.Rule, error) {},
+			OnError: func(*rules.Rule, rules.Steps, error) error { return nil },
 		}
 		if c.appends {
 			replay.Append = func(context.Context, promql.Matrix) error { return nil }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -12,23 +13,29 @@ import (
 )
 
 // Replay evaluates groups over a past time range, in windows of many steps. Rules read the results of other rules from
-// memory, in place of the stored series.
+// memory, unless Write is set.
 type Replay struct {
 	Groups []*Group
 	// From and To are the inclusive time range in Unix milliseconds.
 	From, To int64
 	Query    QueryFunc
-	// Before, if set, receives the recorded series of the step before the range, which are then discarded.
-	Before func(promql.Matrix)
+	// Preserve makes the replay add to the stored series, rather than take their place. It then records nothing that
+	// would change a stored sample, and nothing at a step at which a rule has results. Up to the step Missed, the rules
+	// are known to have none of their own, so series that only share their name do not stop them.
+	Preserve bool
+	Missed   int64
+	// Write, if set, takes the place of Append. As in live evaluation, it stores the result of each rule, and later rules
+	// read that from storage. See Env.Append.
+	Write func(context.Context, *Rule, promql.Matrix) error
 	// Append, if set, receives the recorded series of each window. Each series appears once and is in order.
 	Append func(context.Context, promql.Matrix) error
 	// OnResolve, if set, is called when a firing alert resolves.
 	OnResolve func(*Rule, Alert)
 	// Progress, if set, is called with the end of each window.
 	Progress func(t int64)
-	// OnError, if set, receives the errors of rules that are not Retryable, other than that of MaxBytes. The replay then
-	// goes on.
-	OnError func(*Rule, error)
+	// OnError, if set, receives the errors that are not Retryable, with the steps that they affect. The other steps are
+	// recorded, as in live evaluation. The replay ends if it returns an error.
+	OnError func(*Rule, Steps, error) error
 	// MaxBytes limits the memory of the results of rules that are not built in, unless it is zero. It includes the
 	// labels of all series that Append has received, which may keep them.
 	MaxBytes int64
@@ -55,18 +62,18 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		all, interval = append(all, g.Rules...), min(interval, g.Interval.Milliseconds())
 	}
 	overlay := newOverlay(all, r.From)
+	if r.Preserve {
+		overlay.from = math.MaxInt64
+	}
 	var window promql.Matrix
 	var held share // For overlay, appended and window.
-	var overflow error
 	appended := labelSets{known: map[uint64]labels.Labels{}, builder: labels.NewScratchBuilder(0)}
 	env := Env{
 		Query: r.Query, OnResolve: r.OnResolve, wrap: overlay.wrap, allowance: new(replayAllowance),
-		Quota: NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
+		Quota:    NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
+		preserve: r.Preserve, missed: r.Missed,
 	}
 	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
-		if overflow != nil { // The replay ends once the group has been evaluated.
-			return overflow
-		}
 		added := overlay.add(rule, m)
 		if r.Append != nil {
 			if rule.limited() {
@@ -74,8 +81,10 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 			}
 			window = append(window, m...)
 		}
-		overflow = env.Quota.grow(&held, held.bytes+added)
-		return overflow
+		return env.Quota.grow(&held, held.bytes+added)
+	}
+	if r.Write != nil {
+		env.Append, env.wrap = r.Write, nil
 	}
 	for _, g := range groups {
 		e := NewEvaluator(g, env)
@@ -93,7 +102,8 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		points := 0
 		for _, e := range evaluators {
 			if steps := StepsIn(from, to, e.Group.Interval); steps.Len() > 0 {
-				if err := r.eval(ctx, e, steps); err != nil {
+				e.points = 0
+				if err := r.eval(ctx, e, 0, steps); err != nil {
 					return nil, err
 				}
 				points += e.points
@@ -145,27 +155,33 @@ func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 	states := e.States
 	defer func() { e.States, e.env = states, env }()
 	e.States = slices.DeleteFunc(slices.Clone(states), func(s *State) bool { return s.Rule.Alerting })
-	e.env.Append = func(_ context.Context, _ *Rule, m promql.Matrix) error {
-		if r.Before != nil {
-			r.Before(m)
-		}
-		return nil
-	}
-	r.OnError = func(*Rule, error) {}
-	return r.eval(ctx, e, steps)
+	e.env.Append = func(context.Context, *Rule, promql.Matrix) error { return nil }
+	r.OnError = func(*Rule, Steps, error) error { return nil }
+	return r.eval(ctx, e, 0, steps)
 }
 
-// eval never skips a retryable error, because the caller would take the range for complete.
-func (r Replay) eval(ctx context.Context, e *Evaluator, steps Steps) error {
-	e.Eval(ctx, steps)
-	for _, s := range e.States {
+// eval evaluates a group from the rule with the index first on. One bad step fails a whole range query, so it bisects
+// the range to find those steps. It never skips a retryable error, because the caller would take the range for complete.
+func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) error {
+	for i := first; i < len(e.States) && ctx.Err() == nil; i++ {
+		e.evalState(ctx, i, steps)
+		s := e.States[i]
+		err := s.Err
+		overflows := r.Write == nil && errors.Is(err, errResultsTooLarge)
 		switch {
-		case s.Err == nil:
-		case r.OnError == nil || Retryable(s.Err) || errors.Is(s.Err, errResultsTooLarge):
-			return fmt.Errorf("evaluate group %q from %s: rule %s: %w", e.Group.Name,
-				time.UnixMilli(steps.Start).UTC().Format(time.RFC3339), s.Rule.Name, errors.Join(s.Err, ctx.Err()))
+		case err == nil || r.OnError == nil || Retryable(err) || overflows:
+		case s.skipped && s.recorder == nil && steps.Len() > 1:
+			early, late := steps.Halves()
+			if err := r.eval(ctx, e, i, early); err != nil {
+				return err
+			}
+			return r.eval(ctx, e, i, late)
 		default:
-			r.OnError(s.Rule, s.Err)
+			err = r.OnError(s.Rule, steps, err)
+		}
+		if err != nil {
+			return fmt.Errorf("evaluate group %q from %s: rule %s: %w", e.Group.Name,
+				time.UnixMilli(steps.Start).UTC().Format(time.RFC3339), s.Rule.Name, errors.Join(err, ctx.Err()))
 		}
 	}
 	return ctx.Err()

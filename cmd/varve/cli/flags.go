@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // StorageFlags select the data directory and the bucket. They are shared by all commands that access the bucket.
@@ -95,7 +96,8 @@ func (f *RetentionFlags) ParseAliases() ([]alias.Pair, error) {
 		return nil, fmt.Errorf("--query.metric-aliases: %w", err)
 	}
 	for _, p := range pairs {
-		if gpu.Reserved(p.Name) || gpu.Reserved(p.Alias) { // Writes of the other name would count as the model's.
+		// Writes of the other name would count as the model's.
+		if series.IsModelMetric(p.Name) || series.IsModelMetric(p.Alias) {
 			return nil, fmt.Errorf("--query.metric-aliases: %s=%s: %w", p.Name, p.Alias, gpu.ErrReserved)
 		}
 	}

@@ -57,7 +57,10 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	// A restricted credential may read neither of these, which is no finding.
 	var patient gpu.Patient
 	_, _ = c.fetch(e.Ctx, "status/tenant", nil, &patient)
-	var listed struct{ Groups []struct{ Sources string } }
+	var listed struct {
+		Groups   []struct{ Sources string }
+		Problems []gpu.Problem
+	}
 	warnings, _ := c.fetch(e.Ctx, "rules", url.Values{"file[]": {gpu.File}, "exclude_alerts": {"true"}}, &listed)
 	for _, g := range listed.Groups {
 		patient.Sources += g.Sources
@@ -66,6 +69,7 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
+	d.Problems = slices.Insert(d.Problems, 0, listed.Problems...)
 	for _, warning := range warnings {
 		problem := gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
 		if warning == ruler.NoAlertmanager || warning == ruler.NoDelivery {

@@ -24,7 +24,7 @@ import (
 type rulesCmd struct {
 	Check    rulesCheckCmd    `cmd:"" help:"Validate rule files."`
 	Backtest rulesBacktestCmd `cmd:"" help:"Report when alerts would have fired in the past. Writes nothing."`
-	Backfill rulesBackfillCmd `cmd:"" help:"Compute recording rules over the past, replacing their series."`
+	Backfill rulesBackfillCmd `cmd:"" help:"Compute recording rules over the past, at the steps that have no results."`
 }
 
 type rulesCheckCmd struct {
@@ -168,46 +168,58 @@ func (c *rulesBacktestCmd) Run(e cli.Env) error {
 }
 
 type rulesBackfillCmd struct {
-	DryRun       bool `help:"Print the series that would be replaced, without writing anything."`
-	AllowRemoval bool `help:"Also replace series that look scraped, and those of rules that have no results. The server must run with --web.enable-admin-api."`
+	DryRun  bool `help:"Only print the series that would be written or replaced."`
+	Replace bool `help:"Delete the stored series that have a rule's name and static labels, whoever wrote them, and record every step again. This cannot be undone. The server must run with --web.enable-admin-api."`
 
 	replayFlags
 }
 
 func (*rulesBackfillCmd) Help() string {
-	return `For each UTC day in the time range, all series that have a rule's name and static labels are replaced in one
-step, at every resolution. This needs the admin scope. Days whose raw samples have expired are left alone.
+	return `For each UTC day in the time range, a rule records the steps at which no series has its name and static labels.
+Nothing that is stored changes, unless you pass --replace. This needs the admin scope. Days whose raw samples have
+expired are left alone.
 
 Examples:
 
 	varve rules backfill --start=-90d rules.yml
-	varve rules backfill --start=2026-12-01 --end=2026-12-03 --gpu`
+	varve rules backfill --start=-7d --replace --dry-run rules.yml
+	varve rules backfill --start=2026-12-01 --end=2026-12-03 --gpu --replace`
 }
 
 func (c *rulesBackfillCmd) Run(e cli.Env) error {
-	counts := map[ruler.Outcome]int{}
-	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}}
-	params.Set("allow_removal", strconv.FormatBool(c.AllowRemoval))
+	counts, failed := map[ruler.Outcome]int{}, 0
+	changed, heading := ruler.Added, "Series to add to"
+	if c.Replace {
+		changed, heading = ruler.Replaced, "Series to replace"
+	}
+	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "replace": {strconv.FormatBool(c.Replace)}}
 	_, _, err := c.replay(e, "backfill", params, func(event ruler.Event) {
-		if c.DryRun && event.Series != nil {
-			fmt.Fprintf(e.Stdout, "The backfill would replace:\n  %s\n", strings.Join(event.Series, "\n  "))
+		if event.Series != nil && (c.DryRun || c.Replace) {
+			fmt.Fprintf(e.Stdout, "%s:\n  %s\n", heading, strings.Join(event.Series, "\n  "))
 		}
 		if d := event.Day; d != nil {
 			counts[d.Outcome]++
+			failed += d.Failed
 			line := fmt.Sprintf("%s  %-9s %9s samples  %s", d.Day.Format(time.DateOnly), d.Outcome, cliutil.Count(d.Samples),
-				d.Reason)
+				strings.Join(d.Reasons, "; "))
 			fmt.Fprintln(e.Stdout, strings.TrimSpace(line))
 		}
 	})
 	if err != nil && len(counts) > 0 {
 		return fmt.Errorf("%w; to resume, set --start to the day after the last one printed", err)
 	}
-	if err == nil && !c.DryRun {
-		fmt.Fprintf(e.Stdout, "Days: %d replaced, %d unchanged, %d skipped.\n",
-			counts[ruler.Replaced], counts[ruler.Unchanged], counts[ruler.Skipped])
+	if err != nil || c.DryRun {
+		return err
 	}
-	if err == nil && !c.DryRun && counts[ruler.Skipped] > 0 && counts[ruler.Replaced] == 0 {
+	fmt.Fprintf(e.Stdout, "Days: %d %s, %d unchanged, %d skipped.\n",
+		counts[changed], changed, counts[ruler.Unchanged], counts[ruler.Skipped])
+	switch {
+	case failed > 0:
+		return fmt.Errorf("%s failed; the other steps have been recorded", cliutil.Plural(failed, "evaluation"))
+	case counts[ruler.Skipped] > 0 && counts[changed] == 0:
 		return errors.New("no day could be computed")
+	case counts[changed] == 0 && !c.Replace:
+		fmt.Fprintln(e.Stdout, "At every step, the rules either return nothing or already have results; see --replace.")
 	}
-	return err
+	return nil
 }

@@ -2,10 +2,11 @@ package ruler_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"net/http"
-	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler"
@@ -34,8 +36,11 @@ func (w *world) send(name string, from, to int, v func(minute int) float64) {
 	_ = w.write("a", promql.Matrix{s})
 	now := time.Now().UnixMilli()
 	if s.Floats[0].T <= now-time.Minute.Milliseconds() {
-		r := late.Range{Metric: ls.Get("__name__"), From: s.Floats[0].T, To: min(now, s.Floats[to-from].T), Seen: now}
-		require.NoError(w.t, late.Add(w.t.Context(), w.bucket, "a", r))
+		_, err := late.Add(w.t.Context(), w.bucket, "a", late.Entries{Samples: []late.Samples{{
+			Metrics: []string{ls.Get("__name__")}, Cluster: ls.Get("cluster"), Example: name,
+			From: s.Floats[0].T, To: min(now, s.Floats[to-from].T), Stored: now,
+		}}})
+		require.NoError(w.t, err)
 	}
 }
 
@@ -53,170 +58,122 @@ func (w *world) value(expr string, minute float64) float64 {
 
 func (w *world) requireEmptyQueue() {
 	w.t.Helper()
-	queues, err := late.List(w.t.Context(), w.bucket)
+	queues, err := late.List(w.t.Context(), w.bucket, "")
 	require.NoError(w.t, err)
 	require.Empty(w.t, queues)
 }
 
-func TestResultsFollowLateSamples(t *testing.T) {
-	for name, arrival := range map[string]float64{"at once": 40.8, "after the gap has been filled": 47.5} {
-		t.Run(name, func(t *testing.T) {
-			simulate(t, func(t *testing.T, w *world) {
-				require.NoError(t, w.setFile("a/f.yml", `groups:
-- name: g
-  rules:
-  - {record: gpus, expr: "count(last_over_time(temp[1m]))"}
-  - {record: none, expr: "absent_over_time(temp[1m])"}
-  - {record: own, expr: "count_over_time(gpus[5m])"}
-  - {alert: Hot, expr: temp > 90, for: 5m}
-- {name: other, rules: [{record: dependent, expr: "count_over_time(gpus[20m] offset 1m)"}]}
-- {name: unrelated, rules: [{record: one, expr: vector(1)}]}`))
-				w.send(`temp{gpu="0"}`, 0, 9, constant(60))
-				w.until(1.5)
-				m := w.run("r1")
-				w.until(10.5)
-				m.kill()
-				w.until(40.5)
-				w.run("r1")
-				w.until(arrival)
-				w.send(`temp{gpu="0"}`, 10, 80, func(n int) float64 { return map[bool]float64{true: 95}[n < 30] })
-				w.until(arrival + 10)
-				w.requireEmptyQueue()
-				w.until(70.5)
-				require.Equal(t, "0-69:1", w.points("gpus"))
-				require.Empty(t, strings.Trim(w.points("none"), "0123456789:stale"))
-				require.Regexp(t, " 4-69:5$", w.points("own"))
-				require.Regexp(t, " 20-69:20$", w.points("dependent"))
-				w.requirePages()
-			})
-		})
-	}
+// sendUtilization sends the samples of a busy GPU.
+func (w *world) sendUtilization(cluster, id string, from, to int) {
+	w.send(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{cluster=%q, UUID=%q, Hostname=%[2]q, gpu="0", namespace="ns", pod="p"}`,
+		cluster, id), from, to, func(n int) float64 { return float64(90 + n%2) })
 }
 
-func TestUnrelatedLateSamplesCostNothing(t *testing.T) {
+func (m *member) problems() string { return fmt.Sprint(m.get("a", "rules").Data.Problems) }
+
+func TestOnlyInputsOfTheModelAreFollowed(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		w.temp(0, 30)
-		w.setRules(countRule)
-		w.until(1.5)
+		pairs, err := alias.Parse([]string{"DCGM_FI_DEV_GPU_TEMP=temperature"})
+		require.NoError(t, err)
+		w.also(func(c *ruler.Config, _ *ruler.Options) { c.Aliases = alias.NewTable(pairs) })
+		w.withModel()
+		w.sendGPU(0, 0, 30)
 		w.run("r1")
 		w.until(20.5)
-		w.send("other", 0, 20, constant(1))
+		w.send("other", 5, 10, constant(1))
 		w.until(25)
 		w.requireEmptyQueue()
 		require.Empty(t, w.loaded)
-	})
-}
-
-func TestResultsFollowLateSamplesOfAnAlias(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		pairs, err := alias.Parse([]string{"temp=temperature"})
-		require.NoError(t, err)
-		w.also(func(c *ruler.Config, _ *ruler.Options) { c.Aliases = alias.NewTable(pairs) })
-		w.temp(0, 30)
-		w.setRules(countRule)
-		w.until(1.5)
-		w.run("r1")
-		w.until(20.5)
 		w.send("temperature", 5, 10, constant(1))
-		w.until(25)
-		w.requireEmptyQueue()
+		w.until(30)
 		require.NotEmpty(t, w.loaded)
 	})
 }
 
-// Each sample of a sender arrives five minutes late.
-func TestResultsFollowASenderThatNeverCatchesUp(t *testing.T) {
+func TestCorrectionKeepsOtherClustersAndTimes(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		w.setRules(`{record: gpus, expr: "count(last_over_time(temp[1m]))"}`)
-		w.run("r1")
-		for n := range 120 {
-			w.until(5 + float64(n)/2)
-			w.send(`temp{gpu="0"}`, n/2, n/2, constant(60))
+		w.withModel()
+		for _, cluster := range []string{"x", "y"} {
+			w.sendUtilization(cluster, cluster, 0, 9)
+			w.sendUtilization(cluster, cluster, 30, 69)
+			w.sendUtilization(cluster, cluster, 90, 120)
 		}
-		require.Regexp(t, `^0-5\d:1`, w.points("gpus"))
-		require.Less(t, len(w.loaded), 15)
+		w.run("r1")
+		w.until(110.5)
+		w.sendUtilization("x", "x", 70, 89)
+		w.sendUtilization("y", "y", 10, 29)
+		queues, err := late.List(t.Context(), w.bucket, "a")
+		require.NoError(t, err)
+		for _, name := range queues["a"] { // Only a correction beyond its scope would pick these samples up.
+			require.NoError(t, w.bucket.Delete(t.Context(), name))
+		}
+		w.sendUtilization("x", "x", 10, 29)
+		w.until(115.5)
+		require.Regexp(t, `^0-7\d:1 7\d-89:0 90-114:1\|0-1\d:1 1\d-29:0 `, w.points("varve:gpu_healthy"))
 	})
 }
 
-func TestRecomputationKeepsTheSeriesOfOthers(t *testing.T) {
-	for name, foreign := range map[string]func(*world){
-		"on time": func(w *world) { w.send(`gpus{from="elsewhere"}`, 0, 30, constant(7)) },
-		"late": func(w *world) {
-			time.AfterFunc(time.Until(w.minute(20.4)), func() { w.send(`gpus{from="elsewhere"}`, 10, 30, constant(7)) })
-		},
+func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
+	for name, change := range map[string]func(*ruler.Config){
+		"labels":   func(c *ruler.Config) { c.GPU.TeamLabels = []string{"pod"} },
+		"aliases":  func(c *ruler.Config) { c.GPU.QuerySettings = "other" },
+		"interval": func(c *ruler.Config) { c.GPU.Interval = 20 * time.Second },
 	} {
-		t.Run(name, func(t *testing.T) {
-			simulate(t, func(t *testing.T, w *world) {
-				w.setRules(`{record: gpus, expr: "count(last_over_time(temp[1m]))"}`)
-				w.send(`temp{gpu="0"}`, 0, 9, constant(60))
-				foreign(w)
-				w.until(1.5)
-				m := w.run("r1")
-				w.until(20.5)
-				w.send(`temp{gpu="0"}`, 10, 30, constant(60))
-				w.until(30)
-				require.Equal(t, 147.0, w.value(`sum_over_time(gpus{from="elsewhere"}[21m])`, 30))
-				require.GreaterOrEqual(t, w.value(`count_over_time(gpus{from=""}[30m])`, 28), 28.0)
-				require.EqualValues(t, 1, m.metric("varve_ruler_operation_failures_total"))
-			})
+		simulate(t, func(t *testing.T, w *world) {
+			w.withModel()
+			w.sendUtilization("x", "old", 0, 40)
+			w.outage(20.5)
+			w.also(func(c *ruler.Config, _ *ruler.Options) { change(c) })
+			m := w.run("r1")
+			w.until(25.5)
+			require.Equal(t, "[]", m.problems(), name)
+			w.sendUtilization("x", "new", 0, 40)
+			w.until(35)
+			w.requireEmptyQueue()
+			require.Equal(t, 600.0, w.value(`sum(sum_over_time(varve:ledger_gpu_seconds{team="ns"}[10m]))`, 9), name)
+			require.Equal(t, 2400.0, w.value("sum(sum_over_time(varve:ledger_gpu_seconds[20m]))", 29), name)
+			require.Regexp(t, "other sources or settings.*--gpu --replace --start=2000-01-02 --end=2000-01-03", m.problems())
 		})
 	}
 }
 
-func TestRecomputationFollowsChainsWithinAGroup(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		require.NoError(t, w.setFile("a/f.yml", `groups:
-- {name: x, rules: [{record: a, expr: "count(last_over_time(temp[1m])) or vector(0)"}]}
-- name: y
-  rules:
-  - {record: b, expr: a}
-  - {record: c, expr: "min_over_time(b[40m])"}
-  - {record: d, expr: "min_over_time(c[40m])"}`))
-		w.send(`temp{gpu="0"}`, -5, 9, constant(60))
-		w.send(`temp{gpu="0"}`, 20, 140, constant(60))
-		w.run("r1")
-		w.until(110.5)
-		w.send(`temp{gpu="0"}`, 10, 19, constant(60))
-		w.until(120)
-		w.requireEmptyQueue()
-		require.Equal(t, 1.0, w.value("min_over_time(d[110m])", 115))
-	})
-}
-
-// The series have the same label names as the rule's own, and begin within the gap.
-func TestRecomputationKeepsSimilarSeriesOfOthers(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		require.NoError(t, w.setFile("a/f.yml", `groups:
-- {name: x, rules: [{record: a, expr: 'temp{gpu="0"}'}, {record: b, expr: temp}]}
-- {name: y, rules: [{record: a, expr: 'temp{gpu="1"}'}]}`))
-		sent := []promql.FPoint{{T: w.minute(12.3).UnixMilli(), F: 7}}
-		_ = w.write("a", promql.Matrix{{Metric: labels.FromStrings("__name__", "b", "gpu", "9"), Floats: sent}})
-		w.run("r1")
-		w.until(30.5)
-		w.send(`temp{gpu="0"}`, 10, 19, constant(60))
-		w.send(`temp{gpu="1"}`, 10, 19, constant(60))
-		w.until(40)
-		require.Equal(t, 2.0, w.value("count(a)", 15))
-		require.Equal(t, 3.0, w.value("count(b)", 15))
-	})
-}
-
-func TestSamplesThatArriveAfterTheirReplacementAreReported(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		w.setRules(`{record: gpus, expr: "count(last_over_time(temp[1m]))"}`)
-		m := w.run("r1")
-		w.until(20.5)
-		w.send(`temp{gpu="0"}`, 10, 19, constant(60))
-		w.until(25)
-		require.Zero(t, m.metric("varve_ruler_operation_failures_total"))
-		w.send(`gpus{from="elsewhere"}`, 10, 19, constant(7))
-		w.until(26)
-		require.EqualValues(t, 1, m.metric("varve_ruler_operation_failures_total"))
-	})
+func TestLaggingSenderCostsABoundedShare(t *testing.T) {
+	for _, lag := range []int{8, 120} {
+		simulate(t, func(t *testing.T, w *world) {
+			var minutes atomic.Int64 // Each correction takes one.
+			w.withModel()
+			w.also(func(_ *ruler.Config, o *ruler.Options) {
+				o.Reload = func(ctx context.Context, tenant string) error {
+					minutes.Add(1)
+					return errors.Join(w.reload(ctx, tenant), loop.Sleep(context.WithoutCancel(ctx), time.Minute))
+				}
+			})
+			w.sendUtilization("x", "punctual", 0, 14)
+			m := w.run("r1")
+			for n := range 70 {
+				w.until(float64(n) + 0.5)
+				w.sendUtilization("x", "slow", n-lag, n-lag)
+				switch n {
+				case 30:
+					w.sendUtilization("x", "punctual", 15, 90)
+				case 34:
+					require.Equal(t, 1.0, w.value(`min_over_time(varve:gpu_healthy{uuid="punctual"}[25m])`, 28), lag)
+				case 40:
+					minutes.Store(0)
+				}
+			}
+			require.LessOrEqual(t, minutes.Load(), int64(3), lag)
+			require.Equal(t, 1.0, w.value(`varve:gpu_healthy{uuid="slow"}`, float64(45-lag)), lag)
+			require.Regexp(t, `cluster "x" is (9m|2h1m) behind.*UUID="slow"`, m.problems())
+			w.until(86)
+			require.Equal(t, "[]", m.problems())
+		})
+	}
 }
 
 func TestFailingGapDelaysNoOther(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
+		w.withModel()
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				if q.Steps.Start < w.minute(-60).UnixMilli() {
@@ -225,33 +182,15 @@ func TestFailingGapDelaysNoOther(t *testing.T) {
 				return w.query(ctx, q)
 			}
 		})
-		w.setRules(`{record: gpus, expr: "count(last_over_time(temp[1m]))"}`)
 		w.run("r1")
-		w.send(`temp{gpu="0"}`, -120, -110, constant(60))
+		w.sendGPU(0, -120, -110)
 		w.until(50.5)
-		w.send(`temp{gpu="0"}`, 30, 39, constant(60))
+		w.sendGPU(0, 30, 39)
 		w.until(55)
-		require.Equal(t, "30-39:1 40:stale", w.points("gpus"))
-		for n := range 5 {
-			w.send("other", n, n, constant(1))
-		}
-		w.until(56)
-		queues, err := late.List(t.Context(), w.bucket)
+		require.Equal(t, 1.0, w.value("varve:gpu_healthy", 35))
+		queues, err := late.List(t.Context(), w.bucket, "a")
 		require.NoError(t, err)
 		require.Len(t, queues["a"], 1, "objects must not pile up behind the gap")
-	})
-}
-
-func TestGroupsThatReadEachOtherComeToRest(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
-		require.NoError(t, w.setFile("a/f.yml", `groups:
-- {name: x, rules: [{record: x, expr: sum(temp) or sum(y)}]}
-- {name: y, rules: [{record: y, expr: sum(x)}]}`))
-		w.run("r1")
-		w.until(10.5)
-		w.send(`temp{gpu="0"}`, 0, 9, constant(60))
-		w.until(40)
-		w.requireEmptyQueue()
 	})
 }
 

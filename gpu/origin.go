@@ -1,0 +1,66 @@
+package gpu
+
+import (
+	"context"
+	"fmt"
+	"io/fs"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// hashSettings identifies what determines the recorded series, apart from samples. Alerts and the offset do not.
+func (m *Model) hashSettings(custom [][]byte, recording []*rules.Rule) float64 {
+	h, c := xxhash.New(), m.cfg
+	group := rules.Group{Interval: c.Interval, Rules: recording}
+	fmt.Fprintf(h, "%q", []any{
+		c.ClusterLabels, c.NodeLabels, c.RackLabels, c.TeamLabels, c.Expiry, c.QuerySettings, custom, group.Fingerprint(),
+	})
+	names, _ := fs.Glob(files, "sources/*") // It fails only for an invalid pattern.
+	for _, name := range names {
+		content, _ := files.ReadFile(name) // It is embedded.
+		fmt.Fprintf(h, "%s", content)
+	}
+	return float64(h.Sum64() >> 16) // A sample holds 48 bits exactly.
+}
+
+// Origin says how a step of the model has been recorded.
+type Origin int
+
+// Origins.
+const (
+	Unrecorded    Origin = iota
+	SameSettings         // With the sources, recording rules and flags that the group has now.
+	OtherSettings        // With others, or with unknown ones.
+)
+
+// maxInterval is the longest interval of earlier settings that Origins allows for.
+const maxInterval = time.Hour
+
+// Origins returns the origin of each of the given steps of g, a result of Model.Group.
+func Origins(ctx context.Context, query rules.QueryFunc, g *rules.Group, steps rules.Steps) ([]Origin, error) {
+	over := func(f, metric string) string {
+		return fmt.Sprintf("%s(%[1]s_over_time(%s[%dms]))", f, metric, steps.Interval)
+	}
+	// The result is 0 for the same settings, and otherwise the seconds that the recorded step stands for.
+	expr := fmt.Sprintf("0 * (%s == %s == %.0f) or %s or group(%s)", over("min", metricSettings),
+		over("max", metricSettings), g.Custom().Settings, over("max", LedgerRecordedSeconds), over("max", metricHeartbeat))
+	ahead := steps
+	ahead.End += maxInterval.Milliseconds() / steps.Interval * steps.Interval
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: ahead, Internal: true})
+	if err != nil {
+		return nil, fmt.Errorf("read the settings of recorded steps: %w", err)
+	}
+	origins := make([]Origin, ahead.Len())
+	for _, s := range m {
+		for _, p := range s.Floats {
+			origins[ahead.Index(p.T)] = SameSettings
+			for t := p.T; t >= steps.Start && seconds(p.T-t) < p.F; t -= steps.Interval {
+				origins[ahead.Index(t)] = OtherSettings
+			}
+		}
+	}
+	return origins[:steps.Len()], nil
+}

@@ -1,0 +1,49 @@
+package rules
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/prometheus/prometheus/promql"
+)
+
+// stored describes the samples that already have a rule's name and labels. Each belongs to the first step that is not
+// before it, so those of a writer with another schedule count too.
+type stored struct {
+	steps  map[int64]bool
+	series map[uint64][]int64 // The sorted steps of each series, by the hash of its labels.
+}
+
+func readStored(ctx context.Context, query QueryFunc, r *Rule, steps Steps) (stored, error) {
+	expr := fmt.Sprintf("last_over_time(%s[%dms])", r.Output, steps.Interval)
+	m, err := query(ctx, Query{Expr: expr, Steps: steps, Internal: true})
+	if err != nil {
+		return stored{}, fmt.Errorf("read stored results: %w", err)
+	}
+	found := stored{steps: map[int64]bool{}, series: make(map[uint64][]int64, len(m))}
+	for _, s := range m {
+		times := timestamps(nil, s)
+		found.series[s.Metric.Hash()] = times
+		for _, t := range times {
+			found.steps[t] = true
+		}
+	}
+	return found, nil
+}
+
+func (s stored) has(series uint64, step int64) bool {
+	_, found := slices.BinarySearch(s.series[series], step)
+	return found
+}
+
+// dropSamples removes the samples for which drop returns true, and the series that are left without any. drop receives
+// the hash of the labels.
+func dropSamples(m promql.Matrix, drop func(series uint64, step int64) bool) promql.Matrix {
+	for i, s := range m { // Series may share an array.
+		hash := s.Metric.Hash()
+		m[i].Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return drop(hash, p.T) })
+		m[i].Histograms = slices.DeleteFunc(slices.Clone(s.Histograms), func(p promql.HPoint) bool { return drop(hash, p.T) })
+	}
+	return slices.DeleteFunc(m, func(s promql.Series) bool { return len(s.Floats)+len(s.Histograms) == 0 })
+}

@@ -1,0 +1,99 @@
+package ruler
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+const (
+	// maxFillAge is how far back ingesters accept samples by default.
+	maxFillAge = 7 * 24 * time.Hour
+	// maxFillSteps limits a job, so that gaps and tenants take turns. It is halved for each failure, such as a timeout.
+	maxFillSteps = 1 << maxFailures
+	fillTimeout  = 5 * time.Minute
+	// fillSuffix gives the fills of a group a crashRecord of their own. Live evaluation would withdraw a shared one.
+	fillSuffix = ".fill"
+)
+
+// fill records steps that a tenant's own rules have missed or failed at. It only adds samples, by the path and within
+// the limits of live evaluation.
+func (w *worker) fill(ctx context.Context, j *job) error {
+	g := j.gaps[0]
+	if oldest := w.opts.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
+		j.skip(min(j.To, oldest.Add(time.Hour).UnixMilli()), "the steps are more than a week old")
+		return nil
+	}
+	slot := w.fills.Request(fair.Reader(ctx))
+	defer slot.Release()
+	if err := slot.Wait(ctx); err != nil {
+		return err
+	}
+	id := g.Group + fillSuffix
+	record, err := w.readRecord(ctx, id)
+	if err != nil {
+		return err
+	}
+	suspect := record.Version == g.Version
+	if suspect && record.Reason != "" {
+		j.skip(j.To, "the group's gaps are not filled until it changes, because "+record.Reason)
+		return nil
+	}
+	stopWatching := w.watchMemory(ctx, id, g.Version, suspect)
+	panicked := w.guard(ctx, id, g.Version, func(ctx context.Context) { err = w.replayGap(ctx, j) })
+	if stopWatching() {
+		err = cmp.Or(err, w.writeRecord(context.WithoutCancel(ctx), id, crashRecord{}))
+	}
+	return cmp.Or(panicked, err)
+}
+
+func (w *worker) replayGap(ctx context.Context, j *job) error {
+	ctx, cancel := context.WithTimeout(ctx, fillTimeout)
+	defer cancel()
+	g := j.gaps[0]
+	var failed failures
+	_, err := rules.Replay{
+		Groups: []*rules.Group{&j.group}, Query: w.queryBehindModel, MaxBytes: w.maxResultBytes(),
+		From: j.From, To: min(j.To, j.From+(maxFillSteps>>g.failures)*j.group.Interval.Milliseconds()) - 1,
+		Preserve: true, Missed: g.Missed, OnError: failed.add,
+		Write:    func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return w.write(ctx, m) },
+		Progress: func(t int64) { j.next = t + 1 },
+	}.Run(ctx)
+	w.reportFailures(j, failed)
+	return err
+}
+
+// skip leaves the steps before next as they are, and tells the tenant why.
+func (j *job) skip(next int64, reason string) {
+	j.next = next
+	j.notes = append(j.notes, note{Group: j.gaps[0].Group, From: j.From, To: next - 1, Reason: reason})
+}
+
+func (w *worker) reportFailures(j *job, f failures) {
+	if f.count > 0 {
+		w.metrics.failures.WithLabelValues(w.tenant).Add(float64(f.count))
+		j.notes = append(j.notes, note{Group: j.gaps[0].Group, From: f.from, To: f.to, Reason: f.first})
+	}
+}
+
+// failures sums up the evaluations of a replay that have failed.
+type failures struct {
+	count    int
+	from, to int64 // The first and the last step.
+	first    string
+}
+
+// add is a rules.Replay.OnError.
+func (f *failures) add(r *rules.Rule, steps rules.Steps, err error) error {
+	if f.count == 0 {
+		f.from, f.first = steps.Start, "rule "+r.Name+" failed: "+err.Error()
+	}
+	f.from, f.to = min(f.from, steps.Start), max(f.to, steps.End)
+	f.count += steps.Len()
+	return nil
+}

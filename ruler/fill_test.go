@@ -1,0 +1,264 @@
+package ruler_test
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/ruler"
+)
+
+const freshRule = `{record: gpus, expr: "count(last_over_time(temp[1m]))"}`
+
+// outage records the steps 0 to 9, and then has no ruler until the given minute.
+func (w *world) outage(until float64) {
+	w.until(1.5)
+	m := w.run("r1")
+	w.until(10.5)
+	m.kill()
+	w.until(until)
+}
+
+func (m *member) warnings() string { return strings.Join(m.get("a", "rules").Warnings, "\n") }
+
+func TestOutageIsFilledWithinTenMinutes(t *testing.T) {
+	for _, arrival := range []float64{40.8, 44.5} {
+		simulate(t, func(t *testing.T, w *world) {
+			require.NoError(t, w.setFile("a/f.yml", `groups:
+- {name: a, rules: [{record: twice, expr: "2 * last_over_time(own[2m] offset 1m)"}]}
+- {name: g, rules: [`+freshRule+`, {record: own, expr: "last_over_time(gpus[1m])"}, `+hotRule+`]}`))
+			w.send(`temp{gpu="0"}`, 0, 9, constant(60))
+			w.outage(40.5)
+			w.run("r1")
+			w.until(arrival)
+			w.send(`temp{gpu="0"}`, 10, 80, func(n int) float64 { return map[bool]float64{true: 95}[n < 30] })
+			w.until(50.5)
+			w.requireEmptyQueue()
+			require.Equal(t, []string{"0-49:1", "0-49:1", "1-49:2"},
+				[]string{w.points("gpus"), w.points("own"), w.points("twice")})
+			require.Empty(t, w.loaded)
+			w.requirePages()
+		})
+	}
+}
+
+func TestFillWaitsForABacklogUpToALimit(t *testing.T) {
+	for minutes, want := range map[int]float64{15: 15, 60: 30} {
+		simulate(t, func(t *testing.T, w *world) {
+			w.setRules(freshRule)
+			w.outage(40.5)
+			w.run("r1")
+			for gpu := range minutes {
+				w.until(41 + float64(gpu))
+				w.send(fmt.Sprintf(`temp{gpu="%d"}`, gpu), 10, 30, constant(60))
+			}
+			w.until(110)
+			require.Equal(t, want, w.value("gpus", 20))
+		})
+	}
+}
+
+func TestRecordedResultsAreFinal(t *testing.T) {
+	for edit, want := range map[string]string{"temp * 3": "0-9:120 10-29:180", "renamed * 2": "0-9:120 10:stale"} {
+		simulate(t, func(t *testing.T, w *world) {
+			const weekly = `{record: weekly, expr: "max_over_time(other[7d])"}`
+			w.temp(0, 30)
+			w.setRules("{record: scaled, expr: temp * 2}", weekly)
+			w.until(1.5)
+			w.run("r1")
+			w.until(10.5)
+			w.setRules("{record: scaled, expr: "+edit+"}", weekly)
+			w.until(15.5)
+			w.send("other", 1, 1, constant(1))
+			w.send(`temp{gpu="1"}`, 1, 5, constant(1))
+			w.until(30.5)
+			w.requireEmptyQueue()
+			require.Equal(t, want, w.points("scaled"))
+			require.Equal(t, "15-29:1", w.points("weekly"))
+		})
+	}
+}
+
+func TestNothingIsFilledFromBeforeAChange(t *testing.T) {
+	for editAt, want := range map[float64]string{30: "0-9:1 39-59:2", 42.5: "0-9:1 39-41:1 42-59:2"} {
+		simulate(t, func(t *testing.T, w *world) {
+			w.setRules("{record: x, expr: '1'}")
+			w.outage(20)
+			if editAt > 40 {
+				w.until(40.5)
+				w.run("r1")
+			}
+			w.until(editAt)
+			w.setRules("{record: x, expr: '2'}")
+			if editAt < 40 {
+				w.until(40.5)
+				w.run("r1")
+			}
+			w.until(60.5)
+			w.requireEmptyQueue()
+			require.Equal(t, want, w.points("x"))
+		})
+	}
+}
+
+func TestRestartDoesNotRecordAStepTwice(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.setRules("{record: x, expr: '1'}")
+		w.outage(10.6)
+		w.setRules("{record: x, expr: '2', labels: {version: new}}")
+		w.run("r1")
+		w.until(20.5)
+		require.Equal(t, "0-9:1|10-19:2", w.points("x"))
+	})
+}
+
+func TestOffsetCannotReachScrapedSamples(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.also(func(_ *ruler.Config, o *ruler.Options) {
+			o.Write = func(_ context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
+				rejected := w.write(tenant, m)
+				if rejected.Total() > 0 && m[0].Floats[0].T < w.start.UnixMilli() { // No ingester has the first one anymore.
+					t.Errorf("wrote a second value: %s", m)
+				}
+				return rejected, nil
+			}
+		})
+		w.send(`temp{gpu="0"}`, -800, 40, constant(60))
+		const file = "groups: [{name: g, query_offset: 12h, rules: [{record: temp, expr: -temp}]}]"
+		require.NoError(t, w.setFile("a/f.yml", file))
+		w.run("r1")
+		w.until(5.5)
+		w.setRules(`{record: temp, expr: none, labels: {hostname: ""}}`)
+		w.until(30)
+		require.Equal(t, "-800-40:60", w.points("temp"))
+	})
+}
+
+func TestFillSharesANameWithOthers(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		require.NoError(t, w.setFile("a/f.yml", `groups:
+- {name: x, rules: [{record: a, expr: 'temp{gpu="0"}'}, {record: a, expr: 'temp{gpu="1"}'}]}
+- {name: y, rules: [{record: a, expr: 'temp{gpu="2"}'}]}`))
+		for gpu := range 3 {
+			w.temp(gpu, 60)
+		}
+		w.send(`a{gpu="2"}`, 15, 16, constant(7))
+		w.send(`a{site="x"}`, 0, 24, constant(7))
+		w.outage(40.5)
+		w.run("r1")
+		w.until(50.5)
+		w.send(`a{site="x"}`, 25, 49, constant(7))
+		require.Equal(t, "0-49:60|0-49:60|0-14:60 15-16:7 17-49:60|0-49:7", w.points("a"))
+		require.Empty(t, w.loaded)
+	})
+}
+
+func TestOnlyTheRuleThatFailedIsFilled(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 30)
+		w.send(`info{gpu="0"}`, 0, 30, constant(1))
+		w.setRules("{record: copy, expr: temp}", "{record: joined, expr: 'temp * on (gpu) info'}")
+		w.also(func(_ *ruler.Config, o *ruler.Options) {
+			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				if strings.Contains(q.Expr, "info") && time.Now().Before(w.minute(12)) {
+					return nil, errDown
+				}
+				return w.query(ctx, q)
+			}
+		})
+		w.until(1.5)
+		w.run("r1")
+		w.until(13)
+		w.send(`temp{gpu="1"}`, 2, 3, constant(1))
+		w.until(25.5)
+		require.Equal(t, []string{"0-24:60", "0-24:60"}, []string{w.points("copy"), w.points("joined")})
+	})
+}
+
+func TestFailingStepsAffectNoOthers(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.temp(0, 750)
+		w.send(`info{gpu="0", pod="a"}`, 0, 750, constant(1))
+		w.send(`info{gpu="0", pod="b"}`, 300, 300, constant(1))
+		w.setRules("{record: joined, expr: 'temp * on (gpu) info'}", "{record: reader, expr: joined}", countRule)
+		w.outage(731.5)
+		m := w.run("r1")
+		w.until(740.5)
+		w.requireEmptyQueue()
+		require.Equal(t, []string{"0-299:60 305-739:60", "0-299:60 305-739:60", "0-739:1"},
+			[]string{w.points("joined"), w.points("reader"), w.points("gpus")})
+		require.Regexp(t, "05:00:00 to .* 05:04:00 could not be filled: rule joined failed: found duplicate", m.warnings())
+		require.EqualValues(t, 10, m.metric("varve_ruler_rule_failures_total"))
+	})
+}
+
+func TestFillObeysTheLimitsOfWrites(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.setRules(`{record: x, expr: 'count_values("v", vector(time()))'}`)
+		w.outage(3 * 24 * 60)
+		w.also(func(_ *ruler.Config, o *ruler.Options) {
+			o.Write = func(_ context.Context, _ string, m promql.Matrix) (*series.Rejections, error) {
+				rejected := &series.Rejections{}
+				rejected.Add(series.ReasonSeriesLimit, len(m)-2, nil)
+				if len(m) > 300 {
+					t.Errorf("held %d series at once", len(m))
+				}
+				return rejected, nil
+			}
+		})
+		m := w.run("r1")
+		w.until(3*24*60 + 10)
+		w.requireEmptyQueue()
+		require.Len(t, w.selectSeries("a", rules.Named("x")), 10)
+		require.Contains(t, m.warnings(), "series_limit")
+	})
+}
+
+func TestFillThatRunsOutOfMemoryIsGivenUp(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var used atomic.Int64
+		w.also(func(_ *ruler.Config, o *ruler.Options) {
+			o.Memory = func() (int64, int64) { return used.Load(), 100 }
+			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				if q.Steps.Len() > 1 {
+					used.Store(100)
+					<-ctx.Done()
+				}
+				return w.query(ctx, q)
+			}
+		})
+		w.setRules("{record: x, expr: '1'}")
+		w.outage(40.5)
+		for _, until := range []float64{46.5, 52.5} {
+			m := w.run("r1")
+			w.until(until)
+			m.kill()
+			require.Positive(t, used.Swap(0))
+		}
+		m := w.run("r1")
+		w.until(60.5)
+		w.requireEmptyQueue()
+		require.Equal(t, "0-9:1 39-59:1", w.points("x"))
+		require.Contains(t, m.warnings(), "memory ran out")
+	})
+}
+
+func TestGroupsThatReadEachOtherAreFilled(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		require.NoError(t, w.setFile("a/f.yml", `groups:
+- {name: x, rules: [{record: x, expr: vector(1) or sum(y)}]}
+- {name: y, rules: [{record: y, expr: vector(2) or sum(x)}]}`))
+		w.outage(40.5)
+		w.run("r1")
+		w.until(50.5)
+		require.Equal(t, []string{"0-49:1", "0-49:2"}, []string{w.points("x"), w.points("y")})
+	})
+}

@@ -1,0 +1,156 @@
+package ruler
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+)
+
+// note tells a tenant about steps that have not been computed, or about a lagging sender. Notes only inform the rules
+// API and the doctor, so a rare lost update does no harm.
+type note struct {
+	Group  string `json:"group,omitempty"`  // Empty for a sender.
+	Sender string `json:"sender,omitempty"` // Its cluster and its lag.
+	From   int64  `json:"from,omitempty"`
+	To     int64  `json:"to,omitempty"` // Inclusive.
+	Reason string `json:"reason"`
+	// Expires is set by addNotes unless the note is about a sender.
+	Expires time.Time `json:"expires"`
+}
+
+const (
+	noteExpiry      = 24 * time.Hour
+	modelNoteExpiry = 35 * 24 * time.Hour // Past the next monthly report.
+	maxNotes        = 20                  // For each group, and for senders.
+)
+
+func notesObject(tenant string) string { return checkpointPrefix + tenant + "/notes.json" }
+
+func (r *Ruler) readNotes(ctx context.Context, tenant string) (notes []note, _ error) {
+	data, err := readObject(ctx, r.opts.Bucket, notesObject(tenant), maxCheckpointBytes)
+	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+		return nil, err
+	}
+	_ = json.Unmarshal(data, &notes) // The next note replaces a corrupt object.
+	return slices.DeleteFunc(notes, func(n note) bool { return n.Expires.Before(r.opts.Now()) }), nil
+}
+
+func (r *Ruler) updateNotes(ctx context.Context, tenant string, update func([]note) []note) error {
+	old, err := r.readNotes(ctx, tenant)
+	if err != nil {
+		return err
+	}
+	notes := update(slices.Clone(old))
+	data, err := json.Marshal(notes)
+	if err != nil || slices.Equal(notes, old) {
+		return err
+	}
+	return bucket.WriteObject(ctx, r.opts.Bucket, notesObject(tenant), data)
+}
+
+func (r *Ruler) addNotes(ctx context.Context, tenant string, added []note) error {
+	if len(added) == 0 {
+		return nil
+	}
+	return r.updateNotes(ctx, tenant, func(notes []note) []note {
+		for _, n := range added {
+			if n.Group == modelID(tenant) {
+				n.Expires = r.opts.Now().Add(modelNoteExpiry)
+			} else if n.Group != "" {
+				n.Expires = r.opts.Now().Add(noteExpiry)
+			}
+			notes = withNote(notes, n)
+		}
+		return notes
+	})
+}
+
+// withNote puts n first, and merges those into it that it continues.
+func withNote(notes []note, n note) []note {
+	n.Reason = fmt.Sprintf("%.1000s", n.Reason)
+	count := 1
+	notes = slices.DeleteFunc(notes, func(o note) bool {
+		if o.Group != n.Group {
+			return false
+		}
+		// The errors of a rule name different series and times, but the model's reasons have different remedies.
+		alike := o.Sender == n.Sender && o.backfillHelps() == n.backfillHelps()
+		if alike && o.From <= n.To+maxDistance && n.From <= o.To+maxDistance {
+			n.From, n.To = min(n.From, o.From), max(n.To, o.To)
+			return true
+		}
+		count++
+		return count > maxNotes
+	})
+	return slices.Insert(notes, 0, n)
+}
+
+// clearNotes withdraws the notes about the GPU model as far as a backfill has replaced their start or their end.
+func (r *Ruler) clearNotes(ctx context.Context, tenant string, tr block.TimeRange) error {
+	return r.updateNotes(ctx, tenant, func(notes []note) []note {
+		for i, n := range notes {
+			switch {
+			case n.Group != modelID(tenant):
+			case tr.From <= n.From:
+				notes[i].From = max(n.From, tr.To)
+			case tr.To > n.To:
+				notes[i].To = min(n.To, tr.From-1)
+			}
+		}
+		return slices.DeleteFunc(notes, func(n note) bool { return n.From > n.To })
+	})
+}
+
+func (s *schedule) laggingSenders() (notes []note) {
+	for _, o := range s.senders {
+		if s.isLagging(o) {
+			lag := model.Duration(o.lag.Round(s.unit))
+			notes = append(notes, note{
+				Sender: fmt.Sprint(o.Cluster, " ", lag), Expires: o.seen.Add(senderExpiry),
+				Reason: fmt.Sprintf("A sender in the cluster %q is %s behind and does not catch up, so rules and alerts miss "+
+					"its samples. One of its series is %s.", o.Cluster, lag, o.Example),
+			})
+		}
+	}
+	return notes
+}
+
+func (n note) backfillHelps() bool {
+	return slices.Contains([]string{reasonImported, reasonSettings, reasonDeleted}, n.Reason)
+}
+
+// problem converts a note about a sender or the GPU model.
+func (n note) problem() gpu.Problem {
+	if n.Group == "" {
+		return gpu.Problem{
+			Summary: n.Reason,
+			Fix:     "Check the sender's clock and its remote write queue. If the lag is normal, raise --rules.query-offset.",
+		}
+	}
+	p := gpu.Problem{
+		Summary: fmt.Sprintf("The GPU model may lack late samples or missed steps from %s to %s, because %s.",
+			cliutil.Time(n.From), cliutil.Time(n.To), n.Reason),
+		Fix: "As long as that is so, a backfill cannot correct them either.",
+	}
+	if n.backfillHelps() {
+		p.Fix = fmt.Sprintf("To compute those days again from the stored samples and with today's settings, run "+
+			"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.From),
+			cliutil.Day(block.UTCDays.Day(n.To).To))
+	}
+	return p
+}
+
+// warning converts a note about one of the tenant's own groups.
+func (n note) warning(g *groupStatus) string {
+	return fmt.Sprintf("%s: %q: some steps from %s to %s could not be filled: %s", g.File, g.Name, cliutil.Time(n.From),
+		cliutil.Time(n.To), n.Reason)
+}

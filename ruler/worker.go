@@ -1,0 +1,261 @@
+package ruler
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// worker works off the queue of one tenant. It evaluates no alerts, so episodes that have ended page no one, and live
+// evaluation does not wait for it.
+type worker struct {
+	*Ruler
+	tenant   string
+	schedule schedule
+	jobs     [numGapKinds]*job
+
+	objects []string // Those of the queue whose entries are in the schedule.
+	changed bool     // They are out of date.
+	notes   []note   // Those that have yet to be saved.
+	gauge   int      // This worker's part of the metric of gaps.
+}
+
+// job computes the start of some gaps of one group.
+type job struct {
+	block.TimeRange
+	gaps    []*gap
+	group   rules.Group // With only the rules to compute.
+	horizon int64       // See schedule.horizon.
+	cancel  context.CancelFunc
+
+	// The outcome.
+	next     int64 // The steps before it are done.
+	diverged bool  // See block.Replacement.
+	notes    []note
+	err      error
+}
+
+// runWorkers starts a worker for each queue that is this ruler's.
+func (r *Ruler) runWorkers(ctx context.Context) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	var running sync.Map
+	for sleep(ctx, r.cfg.PollInterval) {
+		queues, err := late.List(ctx, r.opts.Bucket, "")
+		r.fail(ctx, "recompute", "failed to list late samples", err)
+		for name := range queues {
+			if _, found := running.Load(name); found || !r.ownsQueue(name) {
+				continue
+			}
+			r.addTenants([]string{name})
+			running.Store(name, nil)
+			wg.Go(func() {
+				defer running.Delete(name)
+				r.newWorker(name).run(tenant.NewContext(ctx, name))
+			})
+		}
+	}
+}
+
+// ownsQueue reports whether this ruler owns a tenant's GPU model, even if that has no GPUs. It must know all groups, or
+// it would drop their gaps.
+func (r *Ruler) ownsQueue(name string) bool {
+	rank, _ := r.opts.Rank(modelID(name))
+	return rank == 0 && r.source.listed.Load() && tenant.Validate(name) == nil
+}
+
+func (r *Ruler) newWorker(tenant string) *worker {
+	s := schedule{modelID: modelID(tenant), aliases: r.cfg.Aliases, unit: min(r.cfg.Interval, time.Minute)}
+	return &worker{Ruler: r, tenant: tenant, schedule: s}
+}
+
+// run returns once there is nothing left to do or to remember, or the queue has another owner.
+func (w *worker) run(ctx context.Context) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer w.setGauge(0)
+	finished, poll := make(chan gapKind, numGapKinds), time.After(0)
+	for ctx.Err() == nil && w.ownsQueue(w.tenant) {
+		select {
+		case <-ctx.Done():
+		case kind := <-finished:
+			w.finish(ctx, kind)
+		case <-poll:
+			err := errors.Join(w.read(ctx), w.save(ctx))
+			w.fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
+			if err == nil && len(w.objects)+len(w.schedule.senders) == 0 {
+				return
+			}
+			poll = time.After(w.cfg.PollInterval)
+		}
+		for kind := range numGapKinds {
+			if work := w.nextJob(ctx, kind); work != nil {
+				wg.Go(func() {
+					work()
+					finished <- kind
+				})
+			}
+		}
+		w.setGauge(len(w.schedule.gaps) + len(w.running()))
+	}
+}
+
+func (w *worker) setGauge(n int) {
+	w.metrics.gaps.Add(float64(n - w.gauge))
+	w.gauge = n
+}
+
+// running returns the gaps of the jobs.
+func (w *worker) running() (gaps []*gap) {
+	for _, j := range w.jobs {
+		if j != nil {
+			gaps = append(gaps, j.gaps...)
+		}
+	}
+	return gaps
+}
+
+// read updates the schedule with the tenant's groups, and with the new objects of its queue.
+func (w *worker) read(ctx context.Context) error {
+	w.schedule.expireSenders(w.opts.Now())
+	queues, err := late.List(ctx, w.opts.Bucket, w.tenant)
+	if err != nil || len(queues) == 0 {
+		return err
+	}
+	if !w.cfg.Evaluates {
+		if err := w.source.sync(ctx, w.tenant); err != nil {
+			return err
+		}
+	}
+	groups, _ := w.groups(w.tenant)
+	w.schedule.groups = map[string]*rules.Group{}
+	for _, g := range groups {
+		w.schedule.groups[groupID(w.tenant, g.File, g.Name)] = g
+	}
+	for _, name := range queues[w.tenant] {
+		if slices.Contains(w.objects, name) {
+			continue
+		}
+		entries, err := late.Read(ctx, w.opts.Bucket, name)
+		if err != nil && !errors.Is(err, late.ErrCorrupt) {
+			return err
+		}
+		w.fail(ctx, "recompute", "ignoring late samples", err)
+		w.schedule.add(entries, w.opts.Now())
+		w.objects, w.changed = append(w.objects, name), true
+	}
+	return nil
+}
+
+// save replaces the objects that have been read with one that holds the remaining gaps.
+func (w *worker) save(ctx context.Context) error {
+	if !w.changed {
+		return nil
+	}
+	if err := w.addNotes(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...)); err != nil {
+		return err
+	}
+	w.notes = nil
+	var remaining late.Entries
+	for _, g := range slices.Concat(w.schedule.gaps, w.running()) {
+		remaining.Gaps = append(remaining.Gaps, g.Gap)
+	}
+	old := w.objects
+	name, err := late.Add(ctx, w.opts.Bucket, w.tenant, remaining)
+	if err != nil {
+		return err
+	}
+	if name != "" {
+		w.objects = append(w.objects, name)
+	}
+	if err := bucket.Delete(ctx, w.opts.Bucket, old...); err != nil {
+		return err
+	}
+	w.objects, w.changed = w.objects[len(old):], false
+	return nil
+}
+
+// nextJob returns the work of a kind to start, or nil. It cancels a job that is obsolete or in the way.
+func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
+	s, now := &w.schedule, w.opts.Now()
+	yields := kind == laggingGap && w.jobs[modelGap] != nil
+	if j := w.jobs[kind]; j != nil && (yields || s.rulesOf(j.gaps[0]) == nil) {
+		j.cancel()
+	}
+	if w.jobs[kind] != nil || yields {
+		return nil
+	}
+	gaps := s.take(kind, w.running(), now)
+	if len(gaps) == 0 {
+		return nil
+	}
+	first := gaps[0]
+	if s.rulesOf(first) == nil { // It has waited long enough for this ruler to learn of a new version.
+		w.changed = true
+		return w.nextJob(ctx, kind)
+	}
+	j := &job{gaps: gaps, group: *s.groups[first.Group], horizon: s.horizon(first, now)}
+	j.group.Rules, j.From = s.rulesOf(first), first.From
+	for _, g := range gaps {
+		j.From, j.To = min(j.From, g.From), max(j.To, min(g.To, j.horizon)+1)
+	}
+	ctx, j.cancel = context.WithCancel(ctx)
+	w.jobs[kind] = j
+	compute := [...]func(context.Context, *job) error{w.fill, w.correct, w.correctSlowly}[kind]
+	return func() {
+		defer j.cancel()
+		if err := compute(ctx, j); ctx.Err() == nil {
+			j.err = err
+		}
+	}
+}
+
+func (w *worker) finish(ctx context.Context, kind gapKind) {
+	j := w.jobs[kind]
+	w.fail(ctx, "recompute", "failed to compute past steps, will retry", j.err,
+		"tenant", w.tenant, "group", j.group.Name, "from", cliutil.Time(j.From))
+	for _, n := range j.notes {
+		w.opts.Logger.Warn("leaving past steps as they are", "tenant", w.tenant, "group", j.group.Name,
+			"from", cliutil.Time(n.From), "to", cliutil.Time(n.To), "reason", n.Reason)
+	}
+	w.schedule.finish(j, w.opts.Now())
+	w.notes = append(w.notes, j.notes...)
+	w.jobs[kind], w.changed = nil, true
+}
+
+// gaps returns the gaps of a tenant's groups, from the queue in the bucket.
+func (r *Ruler) gaps(ctx context.Context, tenant string) ([]*gap, error) {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	w := r.newWorker(tenant)
+	err := w.read(ctx)
+	gaps := slices.DeleteFunc(w.schedule.gaps, func(g *gap) bool { return w.schedule.rulesOf(g) == nil })
+	slices.SortFunc(gaps, func(a, b *gap) int { return cmp.Compare(a.From, b.From) })
+	return gaps, err
+}
+
+// statusTimeout lets the rules API answer while the bucket hangs.
+const statusTimeout = 2 * time.Second
+
+// ModelGaps returns the time ranges in which a tenant's GPU model and ledger have yet to be recomputed.
+func (r *Ruler) ModelGaps(ctx context.Context, tenant string) (ranges []block.TimeRange, _ error) {
+	gaps, err := r.gaps(ctx, tenant)
+	for _, g := range gaps {
+		if g.kind() != ruleGap {
+			ranges = append(ranges, block.TimeRange{From: g.From, To: g.To + 1})
+		}
+	}
+	return ranges, err
+}
