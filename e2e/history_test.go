@@ -1,0 +1,214 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/prompb"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+)
+
+// TestHistoryIsFinal mixes writes, backlogs, imports, rule edits, clashing names, restarts and takeovers. No sample that
+// has been acknowledged, and no result of a rule that a query has returned, may ever change or disappear.
+func TestHistoryIsFinal(t *testing.T) {
+	t.Parallel()
+	flags := []string{
+		"--rules.evaluation-interval=1s", "--rules.query-offset=1s", "--rules.poll-interval=200ms",
+		"--bucket-store.sync-interval=1s",
+	}
+	t.Run("one process", func(t *testing.T) {
+		t.Parallel()
+		dir := t.TempDir()
+		h := &history{t: t, api: startVarve(t, dir, flags...), bucketFlag: "--storage.path=" + dir}
+		h.run(func() {
+			h.api.kill()
+			time.Sleep(time.Duration(h.rng.IntN(3)) * time.Second)
+			h.api = startVarve(t, dir, flags...)
+		})
+	})
+	t.Run("cluster", func(t *testing.T) {
+		t.Parallel()
+		// With more replicas, a query could return a result that a killed ruler has written to only one of them.
+		c := newCluster(t, append([]string{"--replication-factor=1"}, flags...)...)
+		h := &history{t: t, api: c.start("api", "distributor,querier").server}
+		h.bucketFlag = "--objstore.config-file=" + c.bucketConfig
+		names := []string{"ingester-0", "ingester-1", "ruler-0", "ruler-1"}
+		start := func(name string) { c.start(name, strings.Split(name, "-")[0]) }
+		for _, name := range names {
+			start(name)
+		}
+		c.waitSettled(2)
+		h.run(func() {
+			name := h.pick(names...)
+			t.Log("restart", name)
+			if h.rng.IntN(2) == 0 {
+				c.nodes[name].kill()
+			} else {
+				c.nodes[name].interrupt() // The other ruler takes over at once.
+			}
+			time.Sleep(time.Duration(h.rng.IntN(4)) * time.Second)
+			start(name)
+			c.waitSettled(2)
+		})
+	})
+}
+
+// history holds the samples that must stay.
+type history struct {
+	t          *testing.T
+	rng        *rand.Rand
+	api        *server
+	bucketFlag string
+	samples    map[historyKey]string
+	imported   map[historyKey]string // Queries find them only after they have listed the bucket.
+}
+
+type historyKey struct {
+	series string
+	t      int64
+}
+
+// Senders and rules use the same names. The GPU model reads the first.
+var historyMetrics = []string{"DCGM_FI_DEV_GPU_UTIL", "load", "site:load", "fleet:load"}
+
+func (h *history) pick(choices ...string) string { return choices[h.rng.IntN(len(choices))] }
+
+func (h *history) run(restart func()) {
+	h.rng = rand.New(rand.NewPCG(testSeed(h.t), 0))
+	h.samples, h.imported = map[historyKey]string{}, map[historyKey]string{}
+	h.setGroup("{name: clock, rules: [{record: clock, expr: 'vector(time()) + (sum(load) or vector(0))'}]}")
+	waitFor(h.t, "the first result", func() bool { return len(h.api.instant("clock", time.Now())) > 0 })
+	backlog := func() { h.send(time.Duration(2+h.rng.IntN(60))*time.Second, 20) }
+	operations := []func(){h.edit, h.edit, h.edit, backlog, backlog, backlog, h.importDay, restart}
+	rounds := 20
+	if testing.Short() {
+		rounds = 3
+	}
+	for range rounds {
+		for _, i := range h.rng.Perm(len(operations)) {
+			operations[i]()
+			h.send(0, 1)
+			time.Sleep(700 * time.Millisecond)
+			h.check()
+		}
+	}
+	waitFor(h.t, "the unchanged rule has every step, and all imports are visible", func() bool {
+		h.check()
+		const steps = "timestamp(clock)[1h:1s]"
+		complete := "count_over_time(clock[1h]) == 1 + max_over_time(" + steps + ") - min_over_time(" + steps + ")"
+		time.Sleep(200 * time.Millisecond)
+		return len(h.api.instant(complete, time.Now())) == 1 && len(h.imported) == 0
+	})
+}
+
+func (h *history) randomLabels() []string {
+	site := h.pick("a", "b")
+	return []string{"UUID", "GPU-" + site, "__name__", h.pick(historyMetrics...), "cluster", site}
+}
+
+// send writes a few series, on the steps of the rules or between them. A rule may have taken a timestamp first.
+func (h *history) send(age time.Duration, samples int) {
+	for range 4 {
+		pairs := h.randomLabels()
+		start := time.Now().Add(-age).Truncate(time.Second).UnixMilli() - int64(300*h.rng.IntN(2))
+		s := prompb.TimeSeries{Labels: prompb.FromLabels(labels.FromStrings(pairs...), nil)}
+		for t := start - int64(samples-1)*1000; t <= start; t += 1000 {
+			s.Samples = append(s.Samples, prompb.Sample{Timestamp: t, Value: float64(t % 7)})
+		}
+		var code int
+		var text string
+		waitFor(h.t, "the write is answered", func() bool {
+			code, text = h.api.write(s)
+			return code != http.StatusServiceUnavailable
+		})
+		if code != http.StatusNoContent {
+			require.Regexp(h.t, `\(conflicting_value: \d+\)`, text)
+			continue
+		}
+		for _, p := range s.Samples {
+			h.samples[historyKey{labels.FromStrings(pairs...).String(), p.Timestamp}] = fmt.Sprint(p.Value)
+		}
+	}
+}
+
+// importDay imports a series from two days ago, where rules with a query offset write.
+func (h *history) importDay() {
+	ls := labels.FromStrings(append(h.randomLabels(), "import", fmt.Sprint(h.rng.Uint32()))...)
+	h.t.Log("import", ls)
+	start := time.Now().Add(-48 * time.Hour).Truncate(time.Second).UnixMilli()
+	dir := blocktest.Write(h.t, func(app storage.AppenderV2) {
+		for t := start; t < start+60_000; t += 1000 {
+			_, err := app.Append(0, ls, 0, t, 5, nil, nil, storage.AppendV2Options{})
+			require.NoError(h.t, err)
+			h.imported[historyKey{ls.String(), t}] = "5"
+		}
+	})
+	out, err := exec.Command(filepath.Join(binDir, "varve"), "import", filepath.Dir(dir), "--tenant=anonymous",
+		"--storage.path="+h.t.TempDir(), h.bucketFlag).CombinedOutput()
+	require.NoError(h.t, err, "%s", out)
+}
+
+func (h *history) edit() {
+	var list []string
+	for range 1 + h.rng.IntN(2) {
+		expr := h.pick("%s * 2 %% 100", "%s * 3 %% 100", "count(%s)", "count_over_time(%s[30s])", "renamed or %s < 0")
+		list = append(list, fmt.Sprintf("{record: %q, expr: %q, labels: %s}", h.pick(historyMetrics...),
+			fmt.Sprintf(expr, h.pick(historyMetrics...)), h.pick("{}", "{}", `{hostname: ""}`, "{by: rule}")))
+	}
+	h.setGroup(fmt.Sprintf("{name: %s, query_offset: %s, rules: [%s]}", h.pick("a", "b", "c"),
+		h.pick("1s", "1s", "1s", "40s", "2d"), strings.Join(list, ", ")))
+}
+
+func (h *history) setGroup(group string) {
+	h.t.Log("store", group)
+	resp, err := http.Post(h.api.url+"/config/v1/rules/test", "application/yaml", strings.NewReader(group))
+	require.NoError(h.t, err)
+	require.NoError(h.t, resp.Body.Close())
+	require.Equal(h.t, http.StatusAccepted, resp.StatusCode)
+}
+
+// check compares the stored samples with the known ones, and adds the new ones to those.
+func (h *history) check() {
+	var resp apiResponse
+	waitFor(h.t, "the query succeeds", func() bool {
+		resp = h.api.query(`{__name__=~"clock|`+strings.Join(historyMetrics, "|")+`"}[3d]`, time.Now())
+		return resp.Status == "success"
+	})
+	var data struct {
+		Result []struct {
+			Metric labels.Labels
+			Values [][2]json.RawMessage
+		}
+	}
+	mustUnmarshal(h.t, resp.Data, &data)
+	stored := map[historyKey]string{}
+	for _, s := range data.Result {
+		for _, p := range s.Values {
+			seconds, err := strconv.ParseFloat(string(p[0]), 64)
+			require.NoError(h.t, err)
+			stored[historyKey{s.Metric.String(), int64(seconds*1000 + 0.5)}] = strings.Trim(string(p[1]), `"`)
+		}
+	}
+	for key, want := range h.imported {
+		if stored[key] != "" {
+			h.samples[key] = want
+			delete(h.imported, key)
+		}
+	}
+	for key, want := range h.samples {
+		require.Equal(h.t, want, stored[key], "%s at %s", key.series, time.UnixMilli(key.t).UTC())
+	}
+	h.samples = stored
+}
