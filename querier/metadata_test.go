@@ -291,7 +291,7 @@ func TestCardinalityMatchesPlainScan(t *testing.T) {
 func TestCardinalityOfManyValues(t *testing.T) {
 	t.Parallel()
 	many := scrape{at: base}
-	for i := range 20_000 {
+	for i := range 32_000 { // More pairs than one ingester reports.
 		many.series = append(many.series, labelSet("__name__", fmt.Sprint("m", i%2), "id", fmt.Sprint(i)))
 	}
 	s, _ := newServerWithIngesters(t, 1, many)
