@@ -117,10 +117,9 @@ func (l *limiter) idleCutoff(newest int64) int64 {
 	return min(newest, l.ing.now().UnixMilli()) - seriesIdleTimeout.Milliseconds()
 }
 
-// idleSeries returns the head's idle series.
-func (l *limiter) idleSeries(ctx context.Context) (refs []storage.SeriesRef, err error) {
-	head := l.head.Load()
-	recent := tsdb.NewRangeHead(head, l.idleCutoff(head.MaxTime()), math.MaxInt64)
+// idleSeries returns the series that are idle as of the given Unix ms.
+func (l *limiter) idleSeries(ctx context.Context, asOf int64) (refs []storage.SeriesRef, err error) {
+	recent := tsdb.NewRangeHead(l.head.Load(), l.idleCutoff(asOf), math.MaxInt64)
 	var recentChunks []chunks.Meta
 	err = bucket.EachSeries(ctx, recent, &recentChunks, func(ref storage.SeriesRef, _ labels.Labels) error {
 		if len(recentChunks) == 0 {

@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -110,6 +111,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	if err := a.commit(); err != nil {
 		return err
 	}
+	h.progress.observe(h.db.Head().MaxTime(), h.ing.now().UnixMilli())
 	h.tenant.metadata.add(b.Metadata, res)
 	return nil
 }
@@ -676,6 +678,9 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 		return err
 	case errors.As(err, &memory):
 		a.head.ing.metrics.memoryRejections.Inc()
+		if a.head.progress.refuse(a.now) {
+			loop.Notify(a.head.ing.evictCh)
+		}
 		if memory.permanent { // Memory has been full for a while, and more retries would hold up existing series.
 			a.reject(series.ReasonMemoryFull, memory.Error)
 		} else {

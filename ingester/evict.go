@@ -24,6 +24,7 @@ const evictionConcurrency = 4
 func (i *Ingester) runEviction(ctx context.Context) {
 	i.evictMu.Lock()
 	defer i.evictMu.Unlock()
+	defer i.memory.freeing.Store(false)
 	var group errgroup.Group
 	group.SetLimit(evictionConcurrency)
 	for _, t := range i.sortedTenants() {
@@ -33,7 +34,7 @@ func (i *Ingester) runEviction(ctx context.Context) {
 				return nil
 			}
 			defer h.release()
-			if ctx.Err() == nil && (i.memFull.Load() || h.limiter.headExceeds(evictionThreshold)) {
+			if ctx.Err() == nil && h.needsEviction() {
 				if err := h.compactor.evictInactive(ctx); err != nil {
 					t.log.Error("failed to evict inactive series", "err", err)
 				}
@@ -42,17 +43,59 @@ func (i *Ingester) runEviction(ctx context.Context) {
 		})
 	}
 	_ = group.Wait() // Errors are logged above.
+	if i.memory.freeing.Load() && i.memFull.Load() {
+		i.opts.collectGarbage() // Buffers and symbol tables in a sync.Pool survive one cycle.
+		i.opts.collectGarbage()
+		i.checkMemory()
+	}
+}
+
+func (h *tenantHead) needsEviction() bool {
+	return h.ing.memFull.Load() || h.limiter.headExceeds(evictionThreshold)
+}
+
+// progress detects that a head's newest timestamp has stopped advancing, so that no more of its series become idle.
+// Times are in Unix ms.
+type progress struct {
+	newest     atomic.Int64
+	advancedAt atomic.Int64
+	blocked    atomic.Bool // Lack of memory has rejected a sample at least blockedAfter since advancedAt.
+}
+
+const (
+	blockedAfter = 5 * time.Second
+	// silentAfter frees the memory of a finished backfill before other tenants reach Config.memoryFullTimeout.
+	silentAfter = time.Minute
+)
+
+// observe records the head's newest timestamp.
+func (p *progress) observe(newest, now int64) {
+	if newest > p.newest.Load() {
+		p.newest.Store(newest)
+		p.advancedAt.Store(now)
+		p.blocked.Store(false)
+	}
+}
+
+// refuse records a rejection for lack of memory, and reports whether the head has thereby become stalled.
+func (p *progress) refuse(now int64) bool {
+	return now-p.advancedAt.Load() >= blockedAfter.Milliseconds() && !p.blocked.Swap(true)
+}
+
+func (p *progress) stalled(now int64) bool {
+	return p.blocked.Load() || now-p.advancedAt.Load() >= silentAfter.Milliseconds()
 }
 
 // minEvictionDivisor sets the minimum size of an eviction to 1/20 of the head. Each eviction writes a block, so smaller
 // numbers of inactive series are left to the regular compaction.
 const minEvictionDivisor = 20
 
-// evictInactive evicts stale series and then, if the head is still above evictionThreshold, idle ones.
+// evictInactive evicts stale series and then, if that is not known to be enough, idle ones.
 func (c *headCompactor) evictInactive(ctx context.Context) error {
 	head := c.head.db.Head()
 	// The series of a backlog leave the head with its out-of-order samples.
 	if worthEvicting(uint64(c.head.ooo.total().Samples), head) {
+		c.ing.memory.freeing.Store(true)
 		if err := c.compactOOO(ctx); err != nil {
 			return err
 		}
@@ -62,17 +105,28 @@ func (c *headCompactor) evictInactive(ctx context.Context) error {
 			return err
 		}
 	}
-	// Memory pressure alone does not justify evicting idle series. A series with a long scrape interval would be
-	// rejected as new when its next sample arrives.
-	if !c.head.limiter.headExceeds(evictionThreshold) {
+	if !c.head.needsEviction() {
 		return nil
 	}
-	idle, err := c.head.limiter.idleSeries(ctx)
+	idle, err := c.head.evictableSeries(ctx)
 	if err != nil || !worthEvicting(uint64(len(idle)), head) {
 		return err
 	}
 	defer c.head.limiter.idleCache.invalidate()
 	return c.evict(ctx, func() error { return c.head.db.CompactSelectedSeries(idle) })
+}
+
+// evictableSeries returns the series that are idle as of the newest sample. If those are too few to relieve a stalled
+// head, it goes by the clock instead. That selects all series of a backfill, but never one with current samples, which
+// could lose its place to a flood of new series.
+func (h *tenantHead) evictableSeries(ctx context.Context) ([]storage.SeriesRef, error) {
+	head, now := h.db.Head(), h.ing.now().UnixMilli()
+	idle, err := h.limiter.idleSeries(ctx, head.MaxTime())
+	stuck := h.ing.memFull.Load() && h.progress.stalled(now)
+	if err != nil || !stuck || worthEvicting(uint64(len(idle)), head) {
+		return idle, err
+	}
+	return h.limiter.idleSeries(ctx, now)
 }
 
 // worthEvicting reports whether evicting n series justifies writing a block.
@@ -82,6 +136,7 @@ func worthEvicting(n uint64, head *tsdb.Head) bool {
 
 // evict runs compact, a TSDB method that moves series from the head into blocks, and updates the evictionState.
 func (c *headCompactor) evict(ctx context.Context, compact func() error) error {
+	c.ing.memory.freeing.Store(true)
 	if err := c.lock(); err != nil {
 		return err
 	}

@@ -48,6 +48,7 @@ type tenantHead struct {
 	shipper    *shipper
 	ooo        oooHead
 	eviction   evictionState
+	progress   progress
 	origins    origins
 	versions   versions.Log
 	exemplars  *exemplarStore
@@ -61,6 +62,8 @@ type tenantHead struct {
 	markedBacklog int64 // The time in backlogFile, or 0.
 	// loggedRef is a series reference up to which all series records are in the WAL. It changes only under createMu.
 	loggedRef atomic.Uint64
+	// deletedSeries counts the series that have left the head.
+	deletedSeries atomic.Uint64
 
 	symbols   atomic.Pointer[labels.SymbolTable] // Interns the labels of new series.
 	lastWrite atomic.Int64                       // Unix ms.
@@ -100,6 +103,7 @@ func (h *tenantHead) restore() (err error) {
 	if err := h.removeChunkSnapshots(); err != nil {
 		return err
 	}
+	h.progress.observe(h.db.Head().MaxTime(), h.lastWrite.Load())
 	h.replay.newest = h.db.Head().MaxTime()
 	h.releaseReplayedLabels()
 	h.ooo.init(h.db.Head())
@@ -205,6 +209,7 @@ func (s seriesLifecycle) PostCreation(ls labels.Labels) {
 }
 
 func (s seriesLifecycle) PostDeletion(deleted map[chunks.HeadSeriesRef]labels.Labels) {
+	s.owner.deletedSeries.Add(uint64(len(deleted)))
 	for ref, ls := range deleted {
 		s.count(ls, -1)
 		s.owner.origins.remove(storage.SeriesRef(ref))

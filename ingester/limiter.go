@@ -133,9 +133,7 @@ func (l *limiter) checkMemory() error {
 	switch {
 	case l.replaying():
 	case !l.memoryAdmits():
-		// A tenant must not lose samples because another has filled the memory, so its client keeps retrying.
-		permanent := !l.belowShare() && i.memoryTimeoutExpired(i.memFullSince.Load())
-		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent}
+		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: l.staysFull()}
 	case l.eviction.removingSince.Load() != 0:
 		permanent := !l.belowShare() && i.memoryTimeoutExpired(l.eviction.removingSince.Load())
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, evicting: true}

@@ -48,6 +48,7 @@ func TestFullDiskRejectsWritesButServesReads(t *testing.T) {
 func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit, c.memoryFullTimeout = 1000, time.Minute })
+	ti.clock.advance(base.Sub(ti.clock.now())) // The samples are current.
 	known, fresh := metric("known"), metric("new")
 	ti.append("a", new(batch).floats(known, sampleAt(0, 1)))
 	ti.setHeap(790, 801)

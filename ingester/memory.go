@@ -38,6 +38,8 @@ const (
 	seriesBytes = 1300
 	// fullMeasureInterval is the minimum time between measurements while memory is full, since they disturb queries.
 	fullMeasureInterval = 30 * time.Second
+	// collectionPause is the time between forced GC cycles while memory is full, as a multiple of their duration.
+	collectionPause = 30
 )
 
 // heapStats describes the process's heap, in bytes.
@@ -54,10 +56,12 @@ func readHeapStats() heapStats {
 
 // memoryMonitor holds the state of checkMemory.
 type memoryMonitor struct {
-	mu         sync.Mutex // Serializes checkMemory, and guards the next two fields.
+	mu         sync.Mutex // Serializes checkMemory, and guards the next three fields.
 	lastLive   int64
 	measuredAt time.Time
+	collectAt  time.Time // When collectIfDue runs next.
 
+	freeing   atomic.Bool // Set from the start of an eviction until its effect has been measured.
 	measuring atomic.Bool
 	created   atomic.Int64                    // Series created during the current measurement.
 	shared    atomic.Bool                     // Whether the ingester has several tenants.
@@ -152,8 +156,14 @@ func (l *limiter) checkHistogramMemory(s *series.Histogram) error {
 	if h.Size() <= maxHistogramBytesWhenFull {
 		return nil
 	}
-	permanent := !l.belowShare() && i.memoryTimeoutExpired(i.memFullSince.Load())
-	return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, largeHistogram: true}
+	return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: l.staysFull(), largeHistogram: true}
+}
+
+// staysFull reports whether the tenant's clients should stop retrying what full memory rejects. A tenant must not lose
+// samples because another has filled the memory, or because an eviction is slow.
+func (l *limiter) staysFull() bool {
+	i := l.ing
+	return !l.belowShare() && !i.memory.freeing.Load() && i.memoryTimeoutExpired(i.memFullSince.Load())
 }
 
 func (i *Ingester) percentOfLimit(percent int64) int64 {
@@ -167,6 +177,7 @@ func (i *Ingester) checkMemory() {
 	}
 	i.memory.mu.Lock()
 	defer i.memory.mu.Unlock()
+	i.collectIfDue()
 	i.limitQueries()
 	full := i.isMemoryFull()
 	if full {
@@ -185,6 +196,15 @@ func (i *Ingester) checkMemory() {
 		loop.Notify(i.evictCh)
 	} else {
 		log.Info("memory is no longer full, accepting new series")
+	}
+}
+
+// collectIfDue keeps the size of the live heap current while memory is full. A process that rejects its writes
+// allocates so little that the runtime would take minutes to notice that memory has been freed.
+func (i *Ingester) collectIfDue() {
+	if start := time.Now(); i.memFull.Load() && start.After(i.memory.collectAt) {
+		i.opts.collectGarbage()
+		i.memory.collectAt = start.Add(collectionPause * time.Since(start))
 	}
 }
 

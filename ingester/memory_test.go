@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -170,4 +171,117 @@ func TestEvictionPreemptsQueries(t *testing.T) {
 	require.Error(t, budget.Preempted(ctx))
 	require.NoError(t, budget.Preempted(otherCtx))
 	<-done
+}
+
+// newWithRoomFor returns an ingester whose heap consists of n series when it is at its limit. Like the runtime, it
+// notices that memory has been freed only in a GC cycle.
+func newWithRoomFor(t *testing.T, n int64) *testIngester {
+	const size = 1 << 20
+	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = n * size })
+	require.NoError(t, ti.Close())
+	var running atomic.Pointer[Ingester]
+	var live atomic.Int64
+	current := func() (bytes int64) {
+		if i := running.Load(); i != nil {
+			i.forEachOpen(func(h *tenantHead) { bytes += int64(h.db.Head().NumSeries()) * size })
+		}
+		return bytes
+	}
+	ti.startWith(Options{
+		Bucket:         ti.bkt,
+		readHeap:       func() heapStats { return heapStats{live: live.Load(), used: max(live.Load(), current())} },
+		collectGarbage: func() { live.Store(current()) },
+	})
+	running.Store(ti.Ingester)
+	return ti
+}
+
+// Series are replaced without staleness markers by a sender that retries, until they have filled memory several times.
+func TestFullMemoryRecovers(t *testing.T) {
+	t.Parallel()
+	const generations = 7
+	for name, c := range map[string]struct {
+		series, tenants int
+		from, lifetime  time.Duration
+		current, live   bool
+	}{
+		"backfill":                 {series: 30, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
+		"one generation fills it":  {series: 90, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
+		"short-lived series":       {series: 30, tenants: 1, lifetime: time.Second},
+		"next to current samples":  {series: 30, tenants: 1, from: -100 * time.Hour, lifetime: time.Hour, current: true},
+		"one tenant after another": {series: 30, tenants: generations, lifetime: time.Second},
+		"churn of current series":  {series: 30, tenants: 1, from: 3 * time.Hour, lifetime: 6 * time.Minute, live: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			ti := newWithRoomFor(t, 100)
+			tenantOf := func(generation int) string { return fmt.Sprint("t", generation%c.tenants) }
+			if c.current {
+				ti.append("t0", new(batch).floats(metric("current"), sampleAt(3*time.Hour, 1)))
+			}
+			for g := range generations {
+				b := new(batch)
+				for i := range c.series {
+					b.floats(metric(fmt.Sprint("m", g), "i", fmt.Sprint(i)), sampleAt(c.from+time.Duration(g)*c.lifetime, 1))
+				}
+				for ti.checkMemory(); ti.memFull.Load(); ti.checkMemory() {
+					require.False(t, ti.memoryTimeoutExpired(ti.memFullSince.Load()), "memory stays full")
+					ti.clock.advance(blockedAfter)
+					ti.append(tenantOf(g), b)
+					ti.runEviction(t.Context())
+				}
+				ti.runEviction(t.Context()) // Waits for the one in the background.
+				ti.memory.mu.Lock()         // Memory must not become full halfway through the request.
+				res, err := ti.tryAppend(tenantOf(g), b)
+				ti.memory.mu.Unlock()
+				require.NoError(t, err)
+				require.Equal(t, c.series, res.Samples)
+				if c.live {
+					ti.clock.advance(c.lifetime)
+				}
+			}
+			ti.restart()
+			for g := range generations {
+				require.Len(t, ti.read(tenantOf(g), byName(fmt.Sprint("m", g))), c.series)
+			}
+		})
+	}
+}
+
+// A compaction or an upload can fill memory for a moment.
+func TestMemoryRecoversWithoutEviction(t *testing.T) {
+	t.Parallel()
+	ti := newWithRoomFor(t, 1)
+	ti.append("a", new(batch).floats(metric("m"), sampleAt(3*time.Hour, 1)))
+	ti.checkMemory()
+	require.True(t, ti.memFull.Load())
+	ti.runEviction(t.Context())
+	require.NoError(t, ti.Flush(t.Context()))
+	require.Eventually(t, func() bool { return !ti.memFull.Load() }, time.Minute, time.Millisecond)
+}
+
+// A sender that lags but makes progress keeps its series, and a slow eviction does not make a rejection final.
+func TestFullMemorySparesSenders(t *testing.T) {
+	t.Parallel()
+	ti := newWithStaleSeries(t, nil)
+	mu := &ti.head("a").compactor.mu
+	mu.Lock()
+	ti.setHeap(790, 801)
+	require.Eventually(t, ti.memory.freeing.Load, time.Minute, time.Millisecond)
+	ti.clock.advance(ti.cfg.memoryFullTimeout)
+	sample := sampleAt(time.Minute, 1)
+	res := ti.append("a", new(batch).floats(metric("new"), sample).floats(metric("active"), sample))
+	mu.Unlock()
+	require.Equal(t, 1, res.Shed)
+	ti.runEviction(t.Context())
+	require.EqualValues(t, 1, ti.headSeries())
+}
+
+func TestBacklogReleasesLabels(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("current"), sampleAt(0, 1)))
+	ti.append("a", new(batch).floats(metric("late"), sampleAt(-5*time.Hour, 1)))
+	require.NoError(t, ti.head("a").compactor.compactOOO(t.Context()))
+	require.Zero(t, ti.head("a").symbols.Load().Len())
 }

@@ -184,10 +184,17 @@ func (c *headCompactor) compactOOOLocked(ctx context.Context) error {
 		return err
 	}
 	defer unfence()
+	head := c.head.db.Head()
+	before := c.head.deletedSeries.Load()
 	if err := c.head.db.CompactOOOHead(ctx); err != nil {
 		return fmt.Errorf("compact out-of-order head of tenant %s: %w", c.name, err)
 	}
 	c.head.ooo.endCompaction(began)
+	if worthEvicting(c.head.deletedSeries.Load()-before, head) {
+		// TSDB would keep the labels of the removed series until the next in-order block.
+		c.head.symbols.Store(labels.NewSymbolTable())
+		head.RebuildSymbolTable(c.log)
+	}
 	c.head.limiter.idleCache.invalidate() // It may count series that had only late samples, which are gone now.
 	if err := c.head.createMu.Acquire(ctx, 1); err != nil {
 		return err

@@ -13,9 +13,11 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -175,6 +177,16 @@ func (s *stress) operations() []func() {
 	return []func(){
 		maintain,
 		func() { s.forEachOpen(func(a *tenantHead) { require.NoError(t, a.compactor.evictInactive(ctx)) }) },
+		func() { // Evict series that are being written, as full memory does to a backfill.
+			s.forEachOpen(func(h *tenantHead) {
+				var all []storage.SeriesRef
+				require.NoError(t, bucket.EachSeries(ctx, h.db.Head(), nil, func(ref storage.SeriesRef, _ labels.Labels) error {
+					all = append(all, ref)
+					return nil
+				}))
+				require.NoError(t, h.compactor.evict(ctx, func() error { return h.db.CompactSelectedSeries(all) }))
+			})
+		},
 		func() { require.NoError(t, s.Flush(ctx)) },
 		func() { require.NoError(t, s.UploadSnapshot(ctx)) },
 		func() { s.clock.advance(5 * time.Hour) }, // All senders resume after an outage.

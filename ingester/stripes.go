@@ -15,14 +15,20 @@ const (
 	maxStripes        = 1 << 20
 	// initialStripeBudget is shared by all heads whose series count is not known yet.
 	initialStripeBudget = 1 << 18
+	// memoryPerStripe caps that budget at 1/16 of the memory limit, because no eviction frees stripes.
+	memoryPerStripe = 16 * 256
 )
 
 // stripesFor returns the stripe count, a power of two, for a head with the given number of series, when open heads
 // already use inUse stripes. The count cannot change once a head is open, and a new tenant may turn out to be large, so
-// each head gets at least half of what is left of initialStripeBudget.
-func stripesFor(series int64, inUse int) int {
+// each head gets at least half of what is left of the budget. memoryLimit is 0 if there is none.
+func stripesFor(series int64, inUse int, memoryLimit int64) int {
+	budget := int64(initialStripeBudget)
+	if memoryLimit > 0 {
+		budget = min(budget, memoryLimit/memoryPerStripe)
+	}
 	needed := clampStripes(series/seriesPerStripe, maxStripes)
-	initial := clampStripes(int64(initialStripeBudget-inUse)/2, maxInitialStripes)
+	initial := clampStripes((budget-int64(inUse))/2, maxInitialStripes)
 	return max(needed, initial)
 }
 
@@ -38,7 +44,7 @@ func clampStripes(n int64, limit int) int {
 func (i *Ingester) reserveStripes(numSeries int64) int {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	n := cmp.Or(i.cfg.HeadStripes, stripesFor(numSeries, i.stripes))
+	n := cmp.Or(i.cfg.HeadStripes, stripesFor(numSeries, i.stripes, i.cfg.MemoryLimit))
 	i.stripes += n
 	return n
 }
