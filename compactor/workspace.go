@@ -3,7 +3,6 @@ package compactor
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"math"
 	"os"
@@ -116,7 +115,7 @@ func (w *workspace) download(ctx context.Context, f *inputFile, object string, s
 		return nil
 	}
 	// Besides the file itself, leave room for output of the same size as the inputs.
-	err := w.checkDiskSpace(size + w.inputBytes.Add(size))
+	err := disk.Require(w.dir, w.c.cfg.MinFreeDisk+size+w.inputBytes.Add(size))
 	if err == nil {
 		err = catalog.FetchFile(ctx, w.c.opts.Bucket, object, size, w.inputDir())
 	}
@@ -130,21 +129,10 @@ func (w *workspace) download(ctx context.Context, f *inputFile, object string, s
 	return err
 }
 
-// checkDiskSpace returns an error unless need bytes can be written. The disk may be shared with an ingester's WAL and
-// must not fill up.
-func (w *workspace) checkDiskSpace(need int64) error {
-	need += w.c.cfg.MinFreeDisk
-	free, err := disk.Free(w.dir)
-	if err == nil && free < need {
-		err = fmt.Errorf("insufficient disk space in %s: %d MiB free, %d MiB required", w.c.cfg.Dir, free>>20, need>>20)
-	}
-	return err
-}
-
 // write writes shard i of a plan whose inputs were opened in w, and uploads its files as they are completed.
 func (w *workspace) write(
 	ctx context.Context, plan *build.Plan, i int, parts []*block.Manifest,
-) (_ *block.Manifest, err error) {
+) (part *block.Manifest, err error) {
 	if err := os.MkdirAll(w.c.cfg.Dir, 0o777); err != nil {
 		return nil, err
 	}
@@ -155,9 +143,16 @@ func (w *workspace) write(
 	if err := os.Mkdir(w.inputDir(), 0o777); err != nil {
 		return nil, err
 	}
-	upload := func(f block.File) error {
-		return errors.Join(catalog.UploadFile(ctx, w.c.opts.Bucket, w.tenant, w.dir, f),
-			os.Remove(filepath.Join(w.dir, path.Base(f.Name))))
-	}
-	return plan.WriteShard(ctx, build.Output{Dir: w.dir, OnFile: upload}, i, parts)
+	err = disk.Guard(ctx, w.dir, w.c.cfg.MinFreeDisk, func(ctx context.Context) (err error) {
+		upload := func(f block.File) error { return w.upload(ctx, f) }
+		part, err = plan.WriteShard(ctx, build.Output{Dir: w.dir, OnFile: upload}, i, parts)
+		return err
+	})
+	return part, err
+}
+
+// upload moves an output file to the bucket.
+func (w *workspace) upload(ctx context.Context, f block.File) error {
+	return errors.Join(catalog.UploadFile(ctx, w.c.opts.Bucket, w.tenant, w.dir, f),
+		os.Remove(filepath.Join(w.dir, path.Base(f.Name))))
 }

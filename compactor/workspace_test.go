@@ -6,6 +6,7 @@ import (
 	"io"
 	"io/fs"
 	"math"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -22,6 +23,7 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/disk/disktest"
 )
 
 // observedBucket calls a function before each download or upload of a Parquet file.
@@ -103,6 +105,28 @@ func TestJobLeavesDiskSpace(t *testing.T) {
 	_, _, err := c.compactTenant(t.Context(), tenant, &tenantState{})
 	require.ErrorContains(t, err, "insufficient disk space")
 	require.Empty(t, c.corrupt)
+}
+
+func TestRunningJobYieldsDiskSpace(t *testing.T) {
+	dir := disktest.Volume(t, 4<<20)
+	synctest.Test(t, func(t *testing.T) {
+		env := &testEnv{t: t, bucket: newMemBucket()}
+		env.uploadRange(0, "0")
+		wal := filepath.Join(dir, "wal")
+		c := env.observedCompactor(func(name string, isUpload bool) {
+			if isUpload && strings.HasSuffix(name, ".parquet") {
+				require.NoError(t, os.WriteFile(wal, make([]byte, 3<<20), 0o666))
+				time.Sleep(5 * time.Second)
+			}
+		})
+		c.cfg.Dir, c.cfg.MinFreeDisk = filepath.Join(dir, "compactor"), 2<<20
+		_, _, err := c.compactTenant(t.Context(), tenant, &tenantState{})
+		require.ErrorContains(t, err, "insufficient disk space")
+		require.Empty(t, c.corrupt)
+		left, err := os.ReadDir(c.cfg.Dir)
+		require.NoError(t, err)
+		require.Empty(t, left)
+	})
 }
 
 func TestBlockWithDeletedFileIsNotPublished(t *testing.T) {

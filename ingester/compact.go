@@ -285,9 +285,9 @@ func firstBlockRange(mint, maxt, width int64) (from, to int64) {
 	return mint, min(end-1, maxt)
 }
 
-// maxChunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file, and its default of 512 MiB
-// exceeds the default Config.MinFreeDisk, so a nearly full disk could accept writes but never compact or upload them.
-const maxChunkSegmentSize = 128 << 20
+// chunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file. If that exceeded MinFreeDisk,
+// a nearly full disk could accept writes but never compact or upload them.
+func (c Config) chunkSegmentSize() int64 { return min(max(c.MinFreeDisk/2, 8<<20), 128<<20) }
 
 // install implements tsdb.NewCompactorFunc.
 func (c *headCompactor) install(

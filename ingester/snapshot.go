@@ -129,7 +129,7 @@ func (t *tenantEnv) newBlockWriter(
 ) (*tsdb.LeveledCompactor, error) {
 	width := t.ing.cfg.BlockDuration.Milliseconds()
 	return tsdb.NewLeveledCompactorWithOptions(ctx, reg, t.log, []int64{width}, pool, tsdb.LeveledCompactorOptions{
-		MaxBlockChunkSegmentSize: maxChunkSegmentSize,
+		MaxBlockChunkSegmentSize: t.ing.cfg.chunkSegmentSize(),
 		FloatChunkEncoding:       func() chunkenc.Encoding { return chunkenc.EncXOR2 },
 	})
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/disk"
 )
 
 // outputSeries is a storage.Series without start timestamps, which the widely supported XOR encoding cannot store.
@@ -74,8 +75,10 @@ func (d *rawDay) open(ctx context.Context) (err error) {
 		in.Sources = append(in.Sources, m.Sources...)
 	}
 	d.blockReader = scan.NewReader(scan.Dir(d.tempDir), tableCacheBytes, nil)
-	d.block, err = build.Write(ctx, build.Output{Dir: d.tempDir}, in)
-	return err
+	return disk.Guard(ctx, d.tempDir, disk.DefaultReserve, func(ctx context.Context) (err error) {
+		d.block, err = build.Write(ctx, build.Output{Dir: d.tempDir}, in)
+		return err
+	})
 }
 
 // eachSeries calls f for each selected series of a metric.

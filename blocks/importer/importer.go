@@ -95,7 +95,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		}
 	}
 	im.progress = cliutil.NewProgress(cfg.Progress, cfg.Now)
-	err = im.importAll(ctx)
+	err = disk.Guard(ctx, workDir, disk.DefaultReserve, im.importAll)
 	if err == nil {
 		err = im.verifyUploads(ctx)
 	}
@@ -196,14 +196,7 @@ func (im *importer) verifyUploads(ctx context.Context) error {
 
 const reservedDiskBytes = 1 << 30
 
-func checkDiskSpace(dir string, need int64) error {
-	free, err := disk.Free(dir)
-	if err == nil && free < need+reservedDiskBytes {
-		err = fmt.Errorf("insufficient disk space in %s: %s free, need %s plus a reserve of %s", dir,
-			cliutil.Bytes(free), cliutil.Bytes(need), cliutil.Bytes(reservedDiskBytes))
-	}
-	return err
-}
+func checkDiskSpace(dir string, need int64) error { return disk.Require(dir, need+reservedDiskBytes) }
 
 // importAll executes the plan. If a TSDB block turns out to be corrupt or deleted, importAll makes a new plan. That
 // plan can use the block's own inputs, or the larger block that it has since been compacted into.

@@ -2,6 +2,7 @@ package rangecache
 
 import (
 	"container/list"
+	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -10,7 +11,12 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
+	"sync/atomic"
+
+	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // cache is an on-disk LRU cache of segments, the fixed-size pieces of objects. The file "segments" is an array of slots
@@ -18,10 +24,15 @@ import (
 // is synced, because checksums detect torn writes after a crash.
 type cache struct {
 	segments, index *os.File
-	numSlots        int64
+	cfg             Config
 	log             *slog.Logger
 	metrics         *metrics
-	buffers         sync.Pool // of *[segmentSize]byte
+	buffers         sync.Pool          // of *[segmentSize]byte
+	stop            context.CancelFunc // ends keepFitting; nil if the cache is disabled
+	fitting         sync.WaitGroup
+
+	resizeMu sync.RWMutex // read-locked by each write, so that none extends a file that fit has truncated
+	numSlots atomic.Int64
 
 	mu      sync.Mutex // guards the fields below
 	entries map[key]*list.Element
@@ -49,52 +60,115 @@ type record struct {
 var (
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
 	recordSize = int64(binary.Size(record{})) + crc32.Size
+	slotSize   = segmentSize + recordSize
 	// formatSeed seeds record checksums, which invalidates records written in another format.
 	formatSeed = crc32.Checksum(fmt.Appendf(nil, "varve ranges 2, %d, %d", segmentSize, pageSize), castagnoli)
 )
 
 func openCache(cfg Config, log *slog.Logger, m *metrics) (*cache, error) {
 	c := &cache{
-		numSlots: cfg.Bytes / (segmentSize + recordSize), log: log, metrics: m,
+		cfg: cfg, log: log, metrics: m,
 		buffers: sync.Pool{New: func() any { return new([segmentSize]byte) }},
 		entries: map[key]*list.Element{}, lru: list.New(),
 	}
-	if c.numSlots == 0 {
+	if cfg.Dir == "" {
+		return c, nil
+	}
+	segments, index := filepath.Join(cfg.Dir, "segments"), filepath.Join(cfg.Dir, "index")
+	if cfg.Bytes < slotSize {
+		_, _ = os.Remove(segments), os.Remove(index) // Nothing would shrink the files of an earlier process.
 		return c, nil
 	}
 	err := os.MkdirAll(cfg.Dir, 0o777)
 	if err == nil {
-		c.segments, err = os.OpenFile(filepath.Join(cfg.Dir, "segments"), os.O_RDWR|os.O_CREATE, 0o666)
+		c.segments, err = os.OpenFile(segments, os.O_RDWR|os.O_CREATE, 0o666)
 	}
 	if err == nil {
-		c.index, err = os.OpenFile(filepath.Join(cfg.Dir, "index"), os.O_RDWR|os.O_CREATE, 0o666)
+		c.index, err = os.OpenFile(index, os.O_RDWR|os.O_CREATE, 0o666)
 	}
 	if err == nil {
 		err = c.load()
 	}
-	return c, err
+	if err != nil {
+		return nil, err
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	c.stop = stop
+	c.fitting.Go(func() { c.keepFitting(ctx) })
+	return c, nil
 }
 
-// load restores the index, but not its LRU order, and truncates the files if the capacity has shrunk.
+// load restores the index, but not its LRU order.
 func (c *cache) load() error {
-	index, err := io.ReadAll(io.LimitReader(c.index, c.numSlots*recordSize))
+	index, err := io.ReadAll(io.LimitReader(c.index, c.cfg.Bytes/slotSize*recordSize))
 	if err != nil {
 		return err
 	}
-	for slot := c.numSlots - 1; slot >= 0; slot-- {
-		if off := slot * recordSize; off+recordSize <= int64(len(index)) {
-			if r := (&record{}); r.decode(index[off:off+recordSize]) && int64(r.Slot) == slot {
-				c.add(r)
-				continue
-			}
+	c.numSlots.Store(int64(len(index)) / recordSize)
+	for slot := c.numSlots.Load() - 1; slot >= 0; slot-- {
+		if r := (&record{}); r.decode(index[slot*recordSize:][:recordSize]) && int64(r.Slot) == slot {
+			c.add(r)
+		} else {
+			c.free = append(c.free, uint32(slot))
 		}
-		c.free = append(c.free, uint32(slot))
 	}
+	return c.fit()
+}
+
+// keepFitting calls fit until ctx is done, because the WAL also grows while there are no queries.
+func (c *cache) keepFitting(ctx context.Context) {
+	failing := false
+	for loop.Sleep(ctx, disk.PollInterval) == nil {
+		err := c.fit()
+		if err != nil && !failing {
+			c.log.Warn("failed to fit range cache to free disk space", "dir", c.cfg.Dir, "err", err)
+		}
+		failing = err != nil
+	}
+}
+
+// fit sets the capacity as described at Config.Reserve, and truncates the files to it. The other half of the space lets
+// a compactor start its jobs. If the free space is unknown, as when the directory was deleted, the cache is emptied.
+func (c *cache) fit() error {
+	c.resizeMu.Lock()
+	defer c.resizeMu.Unlock()
 	info, err := c.segments.Stat()
-	if err != nil || info.Size() <= c.numSlots*segmentSize {
+	if err != nil {
 		return err
 	}
-	return errors.Join(c.segments.Truncate(c.numSlots*segmentSize), c.index.Truncate(c.numSlots*recordSize))
+	var slots int64
+	free, err := disk.Free(c.cfg.Dir)
+	if err == nil {
+		// Short segments leave holes, so the file's size would overstate what truncating it frees.
+		spare := max(0, free+disk.Allocated(info)-c.cfg.Reserve)
+		slots = min(c.cfg.Bytes, spare/2) / slotSize
+	}
+	c.setSlots(slots)
+	if info.Size() <= slots*segmentSize {
+		return err
+	}
+	return errors.Join(err, c.segments.Truncate(slots*segmentSize), c.index.Truncate(slots*recordSize))
+}
+
+// setSlots adds or removes slots at the end. The caller must hold resizeMu.
+func (c *cache) setSlots(n int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	old := c.numSlots.Swap(n)
+	if n >= old {
+		var added []uint32
+		for slot := n - 1; slot >= old; slot-- {
+			added = append(added, uint32(slot))
+		}
+		c.free = slices.Insert(c.free, 0, added...) // They are used last, which keeps the files short.
+		return
+	}
+	for _, e := range c.entries {
+		if int64(e.Value.(*record).Slot) >= n {
+			c.drop(e)
+		}
+	}
+	c.free = slices.DeleteFunc(c.free, func(slot uint32) bool { return int64(slot) >= n })
 }
 
 func (r *record) decode(b []byte) bool {
@@ -181,6 +255,8 @@ func (c *cache) read(k key, dst []byte, from, size int64) bool {
 
 // write stores a segment on a best-effort basis.
 func (c *cache) write(k key, data []byte) {
+	c.resizeMu.RLock()
+	defer c.resizeMu.RUnlock()
 	r := &record{Key: k}
 	if !c.allocate(r) {
 		return
@@ -222,8 +298,10 @@ func (c *cache) allocate(r *record) bool {
 }
 
 func (c *cache) close() error {
-	if c.numSlots == 0 {
+	if c.stop == nil {
 		return nil
 	}
+	c.stop()
+	c.fitting.Wait()
 	return errors.Join(c.segments.Close(), c.index.Close())
 }

@@ -42,6 +42,9 @@ type Config struct {
 	Dir string
 	// Bytes is the maximum size of the cache on disk.
 	Bytes int64
+	// Reserve is the number of bytes to leave free on Dir's file system. The cache takes at most half of the space that
+	// other files leave beyond that, and shrinks as they grow.
+	Reserve int64
 }
 
 // Reader reads objects. It is safe for concurrent use.
@@ -69,7 +72,7 @@ func New(cfg Config, bkt objstore.BucketReader, logger *slog.Logger, reg prometh
 		metrics: newMetrics(reg), stallTimeout: 2 * time.Second,
 		requests: fair.NewGate(maxRequests, nil), inflight: map[key]*flight{},
 	}
-	if r.local || cfg.Dir == "" {
+	if r.local {
 		cfg.Bytes = 0
 	}
 	var err error
@@ -105,9 +108,9 @@ func (r *Reader) Evict(name string, size int64) {
 }
 
 // Prefetch caches the bytes [from, to) of an object using large, concurrent requests. It does nothing if the cache is
-// disabled.
+// disabled or has no space.
 func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64) error {
-	if r.cache.numSlots == 0 {
+	if r.cache.numSlots.Load() == 0 {
 		return nil
 	}
 	group, ctx := errgroup.WithContext(ctx)

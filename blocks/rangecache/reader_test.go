@@ -22,6 +22,8 @@ import (
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/disk/disktest"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/series"
@@ -323,6 +325,38 @@ func TestLRUEviction(t *testing.T) {
 	require.NoError(t, err)
 	require.LessOrEqual(t, info.Size(), cfg.Bytes)
 	s.checkRead(0, 8*segment)
+}
+
+func TestCacheYieldsDiskSpace(t *testing.T) {
+	t.Parallel()
+	dir := disktest.Volume(t, 40*segment)
+	cfg := rangecache.Config{Dir: filepath.Join(dir, "cache"), Bytes: 1 << 30, Reserve: 10 * segment}
+	s := newFixture(t, cfg, 50*segment)
+	s.checkRead(0, 50*segment)
+	require.NoError(t, disk.Require(dir, 25*segment))
+	require.Zero(t, s.checkRead(40*segment, 50*segment))
+
+	wal := filepath.Join(dir, "wal")
+	require.NoError(t, os.WriteFile(wal, make([]byte, 24*segment), 0o666))
+	shrunk := func() bool { return disk.Require(dir, 12*segment) == nil }
+	require.Eventually(t, shrunk, time.Minute, 10*time.Millisecond, "without any read")
+	s.checkRead(0, 50*segment)
+	require.True(t, shrunk())
+
+	require.NoError(t, os.Remove(wal))
+	require.Eventually(t, func() bool { return s.checkRead(0, 10*segment) == 0 }, time.Minute, 100*time.Millisecond)
+}
+
+func TestCacheWithoutSpaceIsEmptiedOnStart(t *testing.T) {
+	for _, cfg := range []rangecache.Config{{Bytes: 1 << 30, Reserve: 1 << 60}, {Bytes: 0}} {
+		cfg.Dir = t.TempDir()
+		s := newFixture(t, rangecache.Config{Dir: cfg.Dir, Bytes: 1 << 30}, 3*segment)
+		s.checkRead(0, 3*segment)
+		s.restart(cfg)
+		require.Equal(t, 1, s.checkRead(0, 3*segment))
+		left, _ := os.ReadFile(filepath.Join(cfg.Dir, "segments"))
+		require.Zero(t, len(left))
+	}
 }
 
 func TestDiskFull(t *testing.T) {

@@ -213,10 +213,12 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	c.HAReplicaRetention = f.Compactor.HAReplicaRetention
 	// Superseded blocks must be kept until even the longest query on the oldest usable block list has finished.
 	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.bucketStoreConfig().MaxSnapshotAge+f.Query.Timeout)
-	// Leave headroom so that compaction never makes an ingester on the same disk reject writes.
-	c.MinFreeDisk = 2 * int64(f.Ingester.MinFreeDisk)
+	c.MinFreeDisk = f.diskReserve()
 	return c
 }
+
+// diskReserve is what caches and work directories leave free, so that they yield before an ingester rejects writes.
+func (f *serveCmd) diskReserve() int64 { return 2 * int64(f.Ingester.MinFreeDisk) }
 
 // defaultCompactorConcurrency allows one shard per CPU and GiB of memory, and leaves half of them to any other
 // roles. Few blocks have more than 16 shards.

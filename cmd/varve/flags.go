@@ -57,7 +57,7 @@ type serveCmd struct {
 		OutOfOrderTimeWindow time.Duration    `default:"168h" help:"How far a sample may lag behind the tenant's newest sample and still be accepted. It limits the backlog that a sender can deliver after an outage."`
 		LocalRetention       time.Duration    `default:"6h" help:"How long to keep uploaded TSDB blocks on local disk. Raised to 4h if it is shorter."`
 		IdleTimeout          time.Duration    `default:"3h" help:"Upload and close the TSDB of a tenant that has received no samples for this long. 0 to disable."`
-		MinFreeDisk          units.Base2Bytes `default:"256MiB" help:"Reject writes with 503 when free disk space falls below this size."`
+		MinFreeDisk          units.Base2Bytes `default:"256MiB" help:"Reject writes with 503 when free disk space falls below this size. Caches and work directories leave twice as much free."`
 		VisibleAfter         time.Duration    `default:"15m" hidden:"" help:"Time after which an uploaded block is visible to all queriers. For tests."`
 		BlockDuration        time.Duration    `default:"2h" hidden:"" help:"Time range of TSDB blocks. For tests."`
 		HeadStripes          int              `hidden:"" help:"Size of each head's series map. 0 to choose it automatically. For tests."`
@@ -118,7 +118,7 @@ type serveCmd struct {
 	} `embed:"" prefix:"query." group:"Queries"`
 	BucketStore struct {
 		SyncInterval time.Duration    `default:"1m" hidden:"" help:"Interval between syncs of the block list. For tests."`
-		CacheSize    units.Base2Bytes `default:"20GiB" help:"Size of the disk cache for data read from object storage. Not used with a filesystem bucket."`
+		CacheSize    units.Base2Bytes `default:"20GiB" help:"Maximum size of the disk cache for data read from object storage. It shrinks when disk space is low. Not used with a filesystem bucket."`
 	} `embed:"" prefix:"bucket-store." group:"Queries"`
 	cli.DedupFlags
 	rulerFlags

@@ -212,8 +212,9 @@ func (s *server) initCluster() (err error) {
 
 func (s *server) initBucketStore() (err error) {
 	s.rangeCache, err = rangecache.New(rangecache.Config{
-		Dir:   filepath.Join(s.flags.StoragePath, "querier", "range-cache"),
-		Bytes: int64(s.flags.BucketStore.CacheSize),
+		Dir:     filepath.Join(s.flags.StoragePath, "querier", "range-cache"),
+		Bytes:   int64(s.flags.BucketStore.CacheSize),
+		Reserve: s.flags.diskReserve(),
 	}, s.bucket, s.log.With("component", "range-cache"), s.registry)
 	if err != nil {
 		return err
