@@ -32,7 +32,7 @@ func TestOverload(t *testing.T) {
 		"--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=128MiB",
 	}
 	varve := startVarve(t, dir, args...)
-	start := time.Now().Add(-time.Hour).Truncate(time.Second)
+	start := time.Now().Truncate(time.Second) // Series without current samples could be evicted.
 
 	existing := make([]*overloader, 16)
 	churning := make([]*overloader, 16)
@@ -88,61 +88,20 @@ func TestOverload(t *testing.T) {
 	}
 }
 
-// TestRecoveryFromMemoryPressure fills memory until every sender of new series is rejected. The senders then keep
-// retrying, while the timestamps of existing series advance faster than real time so that the head is compacted. All
-// rejected requests must eventually succeed without operator action.
+// TestRecoveryFromMemoryPressure backfills more series than fit in memory, without staleness markers. Every rejected
+// request must eventually succeed without operator action.
 func TestRecoveryFromMemoryPressure(t *testing.T) {
 	skipIfShort(t)
-	varve := startVarve(t, t.TempDir(), "--memory.limit=128MiB", "--ingester.block-duration=1m",
-		"--write.max-body=2MiB", "--write.max-decoded=4MiB", "--write.max-inflight-bytes=32MiB")
-	start := time.Now().Add(-time.Hour).Truncate(time.Minute)
-	existing := newOverloader("known", remotewrite.Protocol2, start, false)
-	existing.step = 5 * time.Second
-	churning := make([]*overloader, 8)
-	for i := range churning {
-		churning[i] = newOverloader(fmt.Sprintf("fresh_%d", i), remotewrite.Protocol2, start, true)
-		churning[i].retry = true
+	dir := t.TempDir()
+	varve := startVarve(t, dir, "--memory.limit=128MiB")
+	o := newOverloader("backfill", remotewrite.Protocol2, time.Now().Add(-72*time.Hour).Truncate(time.Hour), true)
+	o.step, o.retry = time.Second, true
+	for range 150 {
+		waitFor(t, "the request succeeds", func() bool { return o.send(varve) == 204 })
 	}
-	require.Equal(t, 204, existing.send(varve))
-	var wg sync.WaitGroup
-	waitFor(t, "memory is full and all senders are rejected", func() bool {
-		for _, o := range churning {
-			wg.Go(func() {
-				for code := 204; code == 204; {
-					code = o.send(varve)
-				}
-			})
-		}
-		wg.Wait()
-		return metricValue(t, varve, "varve_ingester_memory_full") == 1
-	})
-
-	// sendAndPause keeps a sender idle for 20% of the time.
-	sendAndPause := func(o *overloader) int {
-		start := time.Now()
-		defer func() { time.Sleep(time.Since(start) / 4) }()
-		return o.send(varve)
-	}
-	var recovered atomic.Int64
-	for _, o := range churning {
-		wg.Go(func() {
-			for code := 0; code != 204; {
-				code = sendAndPause(o)
-			}
-			recovered.Add(1)
-		})
-	}
-	waitFor(t, "all rejected requests succeed", func() bool {
-		if existing.at(existing.next).Before(time.Now()) {
-			require.Equal(t, 204, sendAndPause(existing), "existing series should be accepted")
-		}
-		return recovered.Load() == int64(len(churning))
-	})
-	wg.Wait()
-	t.Logf("recovered after %d rejected requests", totalRejected(churning))
-	for _, o := range append(churning, existing) {
-		o.check(t, varve)
-	}
+	require.Positive(t, o.numRejected.Load(), "memory was never full")
+	varve.kill()
+	o.check(t, startVarve(t, dir))
 }
 
 const overloadSeries = 1000

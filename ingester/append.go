@@ -173,7 +173,6 @@ func (a *batchAppender) start(
 	}
 	symbols := h.symbols.Load()
 	a.builder.SetSymbolTable(symbols)
-	a.finder.builder.SetSymbolTable(symbols)
 	a.finder.head = h
 	a.pending.reset(len(b.Entries))
 }
@@ -681,7 +680,8 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 		if a.head.progress.refuse(a.now) {
 			loop.Notify(a.head.ing.evictCh)
 		}
-		if memory.permanent { // Memory has been full for a while, and more retries would hold up existing series.
+		// Once memory has been full for a while, more retries would hold up existing series. A backfill can wait.
+		if memory.permanent && !isHistorical(at, a.now) {
 			a.reject(series.ReasonMemoryFull, memory.Error)
 		} else {
 			a.rejectRetryable("create series", memory)

@@ -57,9 +57,10 @@ func (h *tenantHead) needsEviction() bool {
 // progress detects that a head's newest timestamp has stopped advancing, so that no more of its series become idle.
 // Times are in Unix ms.
 type progress struct {
-	newest     atomic.Int64
-	advancedAt atomic.Int64
-	blocked    atomic.Bool // Lack of memory has rejected a sample at least blockedAfter since advancedAt.
+	newest       atomic.Int64
+	advancedAt   atomic.Int64
+	blocked      atomic.Bool  // Lack of memory has rejected a sample at least blockedAfter since advancedAt.
+	emptiedAtLag atomic.Int64 // The lag when the head was last emptied, or 0 if it has caught up since.
 }
 
 const (
@@ -74,6 +75,9 @@ func (p *progress) observe(newest, now int64) {
 		p.newest.Store(newest)
 		p.advancedAt.Store(now)
 		p.blocked.Store(false)
+		if p.lag() < seriesIdleTimeout.Milliseconds() {
+			p.emptiedAtLag.Store(0)
+		}
 	}
 }
 
@@ -82,8 +86,16 @@ func (p *progress) refuse(now int64) bool {
 	return now-p.advancedAt.Load() >= blockedAfter.Milliseconds() && !p.blocked.Swap(true)
 }
 
-func (p *progress) stalled(now int64) bool {
-	return p.blocked.Load() || now-p.advancedAt.Load() >= silentAfter.Milliseconds()
+func (p *progress) lag() int64 { return p.advancedAt.Load() - p.newest.Load() }
+
+// shouldEmpty reports whether the head is stalled, and evicting all its series would help. It does not help a live
+// sender that has fallen further behind since the last time: its series do not fit, and it would never catch up.
+func (p *progress) shouldEmpty(now int64) bool {
+	if !p.blocked.Load() {
+		return now-p.advancedAt.Load() >= silentAfter.Milliseconds()
+	}
+	previous := p.emptiedAtLag.Load()
+	return previous == 0 || p.lag() < previous || isHistorical(p.newest.Load(), now)
 }
 
 // minEvictionDivisor sets the minimum size of an eviction to 1/20 of the head. Each eviction writes a block, so smaller
@@ -122,9 +134,12 @@ func (c *headCompactor) evictInactive(ctx context.Context) error {
 func (h *tenantHead) evictableSeries(ctx context.Context) ([]storage.SeriesRef, error) {
 	head, now := h.db.Head(), h.ing.now().UnixMilli()
 	idle, err := h.limiter.idleSeries(ctx, head.MaxTime())
-	stuck := h.ing.memFull.Load() && h.progress.stalled(now)
+	stuck := h.ing.memFull.Load() && h.progress.shouldEmpty(now)
 	if err != nil || !stuck || worthEvicting(uint64(len(idle)), head) {
 		return idle, err
+	}
+	if head.MaxTime() < h.limiter.idleCutoff(now) {
+		h.progress.emptiedAtLag.Store(h.progress.lag())
 	}
 	return h.limiter.idleSeries(ctx, now)
 }

@@ -65,6 +65,7 @@ type sampleFinder struct {
 	// readers, so without guard, TSDB could remove chunks during a lookup.
 	guard storage.ChunkQuerier
 
+	symbols *labels.SymbolTable // For labels from blocks, whose own tables would retain them. Nil until needed.
 	builder labels.ScratchBuilder
 	metas   []chunks.Meta
 	it      chunkenc.Iterator
@@ -154,8 +155,12 @@ func (f *sampleFinder) searchBlock(s *search, b *tsdb.Block, ls labels.Labels) e
 	if err != nil {
 		return err
 	}
+	if f.symbols == nil {
+		f.symbols = labels.NewSymbolTable()
+	}
 	i, found := slices.BinarySearchFunc(refs, ls, func(ref storage.SeriesRef, ls labels.Labels) int {
 		err = errors.Join(err, ix.Series(ref, &f.builder, nil))
+		f.builder.SetSymbolTable(f.symbols)
 		return labels.Compare(f.builder.Labels(), ls)
 	})
 	if err != nil || !found {
@@ -219,7 +224,7 @@ func (f *sampleFinder) close() {
 	}
 	clear(f.metas)
 	f.metas = f.metas[:0]
-	f.it, f.head = nil, nil
+	f.it, f.head, f.symbols = nil, nil, nil
 }
 
 // lookupCache remembers what lookups have learned about a tenant's data. The zero value is empty.

@@ -272,6 +272,8 @@ func (h *tenantHead) tsdbOptions() *tsdb.Options {
 	local.Configure(opts)
 	opts.BlockReloadInterval = min(cfg.MaintenanceInterval, time.Minute)
 	opts.StripeSize = h.stripes
+	// The buffer also keeps its chunks in memory, even those of evicted series, so a small head gets a small one.
+	opts.HeadChunksWriteBufferSize = min(max(32*h.stripes, chunks.MinWriteBufferSize), chunks.DefaultWriteBufferSize)
 	opts.OutOfOrderTimeWindow = tsdbOOOWindow
 	opts.SeriesLifecycleCallback = seriesLifecycle{h.limiter, h}
 	opts.FloatChunkEncoding = chunkenc.EncXOR2

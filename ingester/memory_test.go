@@ -3,6 +3,7 @@ package ingester
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -207,7 +208,7 @@ func TestFullMemoryRecovers(t *testing.T) {
 	}{
 		"backfill":                 {series: 30, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
 		"one generation fills it":  {series: 90, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
-		"short-lived series":       {series: 30, tenants: 1, lifetime: time.Second},
+		"short-lived series":       {series: 30, tenants: 1, lifetime: time.Minute},
 		"next to current samples":  {series: 30, tenants: 1, from: -100 * time.Hour, lifetime: time.Hour, current: true},
 		"one tenant after another": {series: 30, tenants: generations, lifetime: time.Second},
 		"churn of current series":  {series: 30, tenants: 1, from: 3 * time.Hour, lifetime: 6 * time.Minute, live: true},
@@ -284,4 +285,48 @@ func TestBacklogReleasesLabels(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("late"), sampleAt(-5*time.Hour, 1)))
 	require.NoError(t, ti.head("a").compactor.compactOOO(t.Context()))
 	require.Zero(t, ti.head("a").symbols.Load().Len())
+}
+
+// A live sender whose series do not fit must lose some to catch up, whereas a backfill can take its time.
+func TestSenderThatFallsBehind(t *testing.T) {
+	t.Parallel()
+	for from, backfill := range map[time.Duration]bool{0: false, -100 * time.Hour: true} {
+		ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
+		for round := range 2 {
+			sample := sampleAt(from+time.Duration(round)*time.Second, 1)
+			ti.setHeap(0, 0)
+			require.Equal(t, 1, ti.append("a", new(batch).floats(metric("fits"), sample)).Samples)
+			ti.evictMu.Lock()
+			ti.setHeap(790, 801)
+			ti.clock.advance(ti.cfg.memoryFullTimeout)
+			res := ti.append("a", new(batch).floats(metric("excess"), sample))
+			ti.evictMu.Unlock()
+			require.Equal(t, backfill, res.Shed == 1)
+			ti.runEviction(t.Context())
+			require.Equal(t, backfill || round == 0, ti.headSeries() == 0)
+		}
+	}
+}
+
+// No eviction could free the labels that a local block retains.
+func TestReadingBlocksRetainsNoLabels(t *testing.T) {
+	const numSeries, labelBytes = 200, 50_000
+	ti := newTestIngester(t, func(c *Config) { c.IndexCacheBytes = 0 })
+	send := func() {
+		b := new(batch)
+		for i := range numSeries {
+			b.floats(metric("m", "pod", fmt.Sprint(i, strings.Repeat("x", labelBytes))), sampleAt(0, 1))
+		}
+		require.Equal(t, numSeries, ti.append("a", b).Samples)
+		require.NoError(t, ti.head("a").compactor.compactHead(t.Context()))
+	}
+	live := func() int64 {
+		runtime.GC()
+		runtime.GC() // Empties the pools.
+		return readHeapStats().live
+	}
+	send()
+	before := live()
+	require.Len(t, ti.read("a"), numSeries)
+	require.Less(t, live()-before, int64(numSeries*labelBytes/2))
 }

@@ -38,10 +38,10 @@ type selection struct {
 	truncated bool
 
 	// Buffers for reading the index.
-	builder    labels.ScratchBuilder
-	hasSymbols bool // The builder has a symbol table, which is expensive to allocate.
-	metas      []chunks.Meta
-	encoded    []byte
+	builder labels.ScratchBuilder
+	symbols *labels.SymbolTable // Nil until a block needs it, because it is expensive to allocate.
+	metas   []chunks.Meta
+	encoded []byte
 }
 
 type seriesKey struct {
@@ -244,8 +244,8 @@ func (s *selection) addCandidate(
 
 // decode reads the entry of a series from the index and caches it. It is zero if the part has no chunks to offer.
 func (s *selection) decode(p *part, ref storage.SeriesRef) (entry, error) {
-	if !p.isHead && !s.hasSymbols {
-		s.builder, s.hasSymbols = labels.NewScratchBuilder(32), true
+	if !p.isHead && s.symbols == nil {
+		s.symbols = labels.NewSymbolTable()
 	}
 	if err := p.index.Series(ref, &s.builder, &s.metas); err != nil || len(s.metas) == 0 {
 		return entry{}, err
@@ -255,6 +255,7 @@ func (s *selection) decode(p *part, ref storage.SeriesRef) (entry, error) {
 		m := s.metas[i]
 		metas = append(slices.Grow(metas, len(s.metas)-i), chunkMeta{uint64(m.Ref), m.MinTime, m.MaxTime})
 	}
+	s.builder.SetSymbolTable(s.symbols) // A block has set its own, which would retain the labels until it is deleted.
 	s.encoded = series.AppendLabels(s.encoded[:0], s.builder.Labels())
 	return s.cache.add(p.owner, ref, s.encoded, metas), nil
 }

@@ -57,13 +57,15 @@ func EachSeries(
 	if err != nil {
 		return err
 	}
-	builder := labels.NewScratchBuilder(0) // Reading a block's index requires a builder with a symbol table.
+	var builder labels.ScratchBuilder
+	symbols := labels.NewSymbolTable()
 	for postings.Next() {
 		err := ix.Series(postings.At(), &builder, metas)
 		if errors.Is(err, storage.ErrNotFound) {
 			continue // The series was just removed from the head.
 		}
 		if err = cmp.Or(err, ctx.Err()); err == nil {
+			builder.SetSymbolTable(symbols) // A block has set its own, which would retain the labels until it is closed.
 			err = f(postings.At(), builder.Labels())
 		}
 		if err != nil {
