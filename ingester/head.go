@@ -103,7 +103,8 @@ func (h *tenantHead) restore() (err error) {
 	if err := h.removeChunkSnapshots(); err != nil {
 		return err
 	}
-	h.progress.observe(h.db.Head().MaxTime(), h.lastWrite.Load())
+	h.progress.newest.Store(h.db.Head().MaxTime())
+	h.progress.advancedAt.Store(h.lastWrite.Load())
 	h.replay.newest = h.db.Head().MaxTime()
 	h.releaseReplayedLabels()
 	h.ooo.init(h.db.Head())
