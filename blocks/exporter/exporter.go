@@ -97,7 +97,9 @@ func run(ctx context.Context, cfg Config, export func(*exporter) error) (err err
 		return fmt.Errorf("%w; is another export of tenant %s running?", err, cfg.Tenant)
 	}
 	defer func() { err = errors.Join(err, cleanup()) }()
-	cacheCfg := rangecache.Config{Dir: filepath.Join(workDir, "cache"), Bytes: rangeCacheBytes, Reserve: disk.DefaultReserve}
+	cacheCfg := rangecache.Config{
+		Dir: filepath.Join(workDir, "cache"), Bytes: rangeCacheBytes, Reserve: disk.DefaultReserve,
+	}
 	objects, err := rangecache.New(cacheCfg, cfg.Bucket, nil, nil)
 	if err != nil {
 		return err
