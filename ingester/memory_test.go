@@ -253,10 +253,11 @@ func TestFullMemoryRecovers(t *testing.T) {
 func TestMemoryRecoversWithoutEviction(t *testing.T) {
 	t.Parallel()
 	ti := newWithRoomFor(t, 1)
+	ti.evictMu.Lock()
+	defer ti.evictMu.Unlock()
 	ti.append("a", new(batch).floats(metric("m"), sampleAt(3*time.Hour, 1)))
 	ti.checkMemory()
 	require.True(t, ti.memFull.Load())
-	ti.runEviction(t.Context())
 	require.NoError(t, ti.Flush(t.Context()))
 	require.Eventually(t, func() bool { return !ti.memFull.Load() }, time.Minute, time.Millisecond)
 }
