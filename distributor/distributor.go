@@ -60,6 +60,7 @@ type Distributor struct {
 	requests   sync.Pool  // Of *request.
 	otlp       otlpDecoder
 	late       lateSamples
+	started    int64      // In Unix milliseconds.
 	saving     sync.Mutex // Serializes the writes to Config.Dir.
 }
 

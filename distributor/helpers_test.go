@@ -231,7 +231,7 @@ func (d *Distributor) push(
 	defer d.putRequest(req)
 	t := d.tenants.get(tenant, d.now())
 	req.memory = d.reserve(fair.Writer(ctx, tenant))
-	req.setTombstones(d.activeTombstones(t, req.now))
+	d.setTombstones(t, req)
 	if err := d.scan(t, req, p, body); err != nil {
 		return err
 	}

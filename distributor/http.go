@@ -141,7 +141,7 @@ func (d *Distributor) receive(w http.ResponseWriter, r *http.Request, req *reque
 	if req.body, err = readAll(body, req.body, hint, d.cfg.MaxBodyBytes, req.memory.grow); err != nil {
 		return nil, err
 	}
-	req.setTombstones(d.activeTombstones(t, req.now))
+	d.setTombstones(t, req)
 	return t, nil
 }
 

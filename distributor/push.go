@@ -38,8 +38,9 @@ type request struct {
 	protocol  remotewrite.Protocol
 	privilege privilege
 
-	tombstones   []mask
-	minUndeleted int64 // Lowest timestamp that is valid and after all tombstones.
+	tombstones        []mask
+	tombstonesPending bool  // The first listing has not ended.
+	minUndeleted      int64 // Lowest timestamp that is valid and after all tombstones.
 
 	notStored   map[[2]int]bool // By entry and position; see series.AppendResult.OnNotStored.
 	onNotStored func(entry, pos int, _ series.Reason)
@@ -493,6 +494,10 @@ func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m
 // commit passes the batch to the appender. It fills res with the outcome of every sample received, including those that
 // the distributor rejected.
 func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, res *series.AppendResult) error {
+	if req.tombstonesPending && req.hasSamplesUpTo(d.started-1) {
+		req.unmarkForwarded()
+		return errTombstonesPending
+	}
 	t.limiter.charge(d.now(), req.received)
 	d.metrics.countRequest(req)
 	res.Reset()

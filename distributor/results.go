@@ -48,7 +48,7 @@ func (d *Distributor) writeBatch(
 	defer d.putRequest(req)
 	req.privilege = privilegeRuler
 	req.memory = d.reserve(fair.Writer(ctx, tenant))
-	req.setTombstones(d.activeTombstones(t, req.now))
+	d.setTombstones(t, req)
 	req.decoded = encoder.AppendBody(req.decoded[:0])
 	if err := d.scan(t, req, remotewrite.Protocol1, req.decoded); err != nil {
 		return err

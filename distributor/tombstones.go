@@ -45,6 +45,7 @@ type mask struct {
 type tombstoneCache struct {
 	active    atomic.Pointer[[]mask]
 	checkedAt atomic.Int64 // When the last listing succeeded or failed, in Unix milliseconds.
+	attempted atomic.Bool  // A listing has succeeded or failed.
 	refresh   singleflight.Group
 	loading   *semaphore.Weighted // Keeps an older listing from replacing a newer one, and guards fences.
 	fences    []*block.Tombstone
@@ -54,6 +55,7 @@ type tombstoneCache struct {
 // must be called before the first write.
 func (d *Distributor) SetBucket(bkt objstore.Bucket) {
 	d.bucket, d.late.byTenant = bkt, map[string]lateWindows{}
+	d.started = d.now().UnixMilli()
 }
 
 // ReloadTombstones makes all later writes of the tenant observe the tombstones that are in the bucket now.
@@ -74,6 +76,7 @@ func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error 
 		return err
 	}
 	defer c.loading.Release(1)
+	defer c.attempted.Store(true)
 	defer func() { c.checkedAt.Store(d.now().UnixMilli()) }()
 	masks, err := d.listMasks(ctx, t.name, c)
 	if err == nil {
@@ -138,9 +141,9 @@ func (d *Distributor) savedMasks(tenant string) (masks []mask) {
 	return masks
 }
 
-// activeTombstones returns the tenant's tombstones as of now, in Unix milliseconds. It refreshes them in the
-// background, and waits for that only if the tenant is new or has been idle.
-func (d *Distributor) activeTombstones(t *tenantState, now int64) []mask {
+// refreshTombstones lists the tenant's tombstones in the background if that is due at now, in Unix milliseconds. It
+// waits for that only if the tenant is new or has been idle.
+func (d *Distributor) refreshTombstones(t *tenantState, now int64) {
 	c, interval := t.tombstones, tombstoneRefreshInterval.Milliseconds()
 	if checkedAt := c.checkedAt.Load(); d.bucket != nil && now-checkedAt >= interval {
 		done := c.refresh.DoChan("", func() (any, error) {
@@ -163,19 +166,24 @@ func (d *Distributor) activeTombstones(t *tenantState, now int64) []mask {
 			}
 		}
 	}
-	if active := c.active.Load(); active != nil {
-		return *active
-	}
-	return nil
 }
 
-// setTombstones makes the request reject the samples that the tombstones mask.
-func (req *request) setTombstones(tombstones []mask) {
-	req.tombstones, req.minUndeleted = tombstones, minTimestamp
-	for _, t := range tombstones {
-		req.minUndeleted = max(req.minUndeleted, t.To)
+// setTombstones makes the request reject the samples that the tenant's tombstones and fences cover.
+func (d *Distributor) setTombstones(t *tenantState, req *request) {
+	d.refreshTombstones(t, req.now)
+	req.tombstonesPending = d.bucket != nil && !t.tombstones.attempted.Load()
+	req.tombstones, req.minUndeleted = nil, minTimestamp
+	if active := t.tombstones.active.Load(); active != nil {
+		req.tombstones = *active
+	}
+	for _, tomb := range req.tombstones {
+		req.minUndeleted = max(req.minUndeleted, tomb.To)
 	}
 }
+
+// errTombstonesPending delays the samples from before this process started, for at most tombstoneLoadTimeout. Later
+// ones can only be covered by tombstones that it has been told of.
+var errTombstonesPending = series.Errorf(series.Unavailable, "the tenant's deletions are still being listed")
 
 // checkNotDeleted reports whether no tombstone masks the sample of e at t. Otherwise it records the rejection.
 func (req *request) checkNotDeleted(t int64, e *cacheEntry) bool {

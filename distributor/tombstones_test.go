@@ -103,3 +103,24 @@ func TestTombstonesSurviveARestartWithoutTheBucket(t *testing.T) {
 	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).body, x.ID.String())
 	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
 }
+
+type slowBucket struct {
+	objstore.Bucket
+	release chan struct{}
+}
+
+func (b slowBucket) Iter(ctx context.Context, dir string, f func(string) error, o ...objstore.IterOption) error {
+	<-b.release
+	return b.Bucket.Iter(ctx, dir, f, o...)
+}
+
+func TestOldSamplesWaitForTheFirstListing(t *testing.T) {
+	s, bkt := newTestServer(t, nil), slowBucket{objstore.NewInMemBucket(), make(chan struct{})}
+	s.SetBucket(bkt)
+	s.deleteMetric(bkt, "x")
+	require.Equal(t, http.StatusServiceUnavailable, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).code)
+	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "x", 1, 0).code)
+	close(bkt.release)
+	require.NoError(t, s.ReloadTombstones(t.Context(), "anonymous"))
+	require.Equal(t, http.StatusBadRequest, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).code)
+}

@@ -20,8 +20,8 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// TestHistoryIsFinal mixes writes, backlogs, imports, rule edits, clashing names, restarts and takeovers. No sample that
-// has been acknowledged, and no result of a rule that a query has returned, may ever change or disappear.
+// TestHistoryIsFinal mixes writes, backlogs, imports, rule edits, clashing names, restarts and takeovers. No sample
+// that has been acknowledged, and no result of a rule that a query has returned, may ever change or disappear.
 func TestHistoryIsFinal(t *testing.T) {
 	t.Parallel()
 	flags := []string{

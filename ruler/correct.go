@@ -111,7 +111,7 @@ func (b *backfill) planModel(ctx context.Context, p *part) (compute bool, _ erro
 	return first.compute, nil
 }
 
-// clusterSelector selects the model's series of the given clusters, and those of no cluster, such as the fleet's totals.
+// clusterSelector selects the model's series of the given clusters, and those of no cluster, such as fleet totals.
 // It is nil if any name is empty, because samples without a cluster can concern every one.
 func clusterSelector(clusters []string) rules.Selector {
 	if len(clusters) == 0 || slices.Contains(clusters, "") {

@@ -19,7 +19,7 @@ const (
 	maxDistance = int64(10 * time.Minute / time.Millisecond)
 )
 
-// gapKind says why there is a gap. A tenant has one job of each kind at a time, so the kinds do not wait for each other.
+// gapKind says why there is a gap. A tenant has one job of each kind at a time, so no kind waits for another.
 type gapKind int
 
 const (
@@ -29,7 +29,7 @@ const (
 	numGapKinds
 )
 
-// waits returns how long a gap waits for a backlog at least, after its last late sample, and at most; see schedule.unit.
+// waits returns how long a gap waits at least, after its last late sample, and at most, in schedule.unit.
 // What a fill records is final, so it waits longest.
 func (kind gapKind) waits() (least, quiet, most time.Duration) {
 	switch kind {
@@ -47,7 +47,7 @@ type gap struct {
 	late.Gap
 	since, lastSample, retryAt time.Time
 	failures                   int
-	rewound                    bool // It holds the steps that live evaluation recorded before it took over a corrected state.
+	rewound                    bool // Its steps precede a rewind of live evaluation.
 }
 
 func (g *gap) kind() gapKind {

@@ -302,7 +302,7 @@ func (r *runner) addRuleGap(i int, before, after int64) {
 // advanceModel makes a gap of the GPU model's steps since the last complete one.
 func (r *runner) advanceModel(step rules.Steps) {
 	p := &r.progress
-	isIncomplete := func(s *rules.State) bool { // The ledger must be complete even if ingesters have rejected a part of it.
+	isIncomplete := func(s *rules.State) bool { // The ledger must be complete even if ingesters reject a part of it.
 		rejected := s.Rule.BuiltIn && !s.Rule.Alerting && errors.As(s.Err, new(*series.Rejections))
 		return rejected || (s.Rule.Custom != nil && s.Err != nil)
 	}

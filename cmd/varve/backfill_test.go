@@ -403,7 +403,8 @@ func TestImportLeavesLoadedRulesAlone(t *testing.T) {
 func (s *simulation) doctor() string {
 	var out strings.Builder
 	env := cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}
-	_ = run(env, []string{"gpu", "doctor", "--json", "--url=http://" + s.server.listener.Addr().String()}) // No GPU reports.
+	// The command fails, because no GPU is reporting.
+	_ = run(env, []string{"gpu", "doctor", "--json", "--url=http://" + s.server.listener.Addr().String()})
 	return out.String()
 }
 
@@ -448,7 +449,8 @@ func TestRejectedSamplesAreNotLate(t *testing.T) {
 	s.sendSeries(gpuSeries("0", s.now, s.now.Add(time.Second)))
 	invalid := prompb.Histogram{Timestamp: s.now.Add(-35 * day).UnixMilli(), ZeroThreshold: -1}
 	body, err := (&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{{
-		Labels: []prompb.Label{{Name: "__name__", Value: "DCGM_FI_DEV_GPU_UTIL"}}, Histograms: []prompb.Histogram{invalid, invalid},
+		Labels:     []prompb.Label{{Name: "__name__", Value: "DCGM_FI_DEV_GPU_UTIL"}},
+		Histograms: []prompb.Histogram{invalid, invalid},
 	}}}).Marshal()
 	require.NoError(t, err)
 	require.Equal(t, http.StatusBadRequest, s.post("/api/v1/write", nil, snappy.Encode(nil, body)).Code)

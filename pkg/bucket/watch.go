@@ -101,7 +101,7 @@ func await[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error)
 		case <-timer.C:
 			c.bucket.abandoned.Add(1)
 			go func() {
-				<-done
+				<-done //nolint:errcheck // The caller has already got an error.
 				c.bucket.abandoned.Add(-1)
 			}()
 			return zero, c.stall()

@@ -161,7 +161,7 @@ func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 }
 
 // eval evaluates a group from the rule with the index first on. One bad step fails a whole range query, so it bisects
-// the range to find those steps. It never skips a retryable error, because the caller would take the range for complete.
+// the range to find them. It never skips a retryable error, because the caller would take the range for complete.
 func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) error {
 	for i := first; i < len(e.States) && ctx.Err() == nil; i++ {
 		e.evalState(ctx, i, steps)
