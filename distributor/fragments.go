@@ -25,6 +25,8 @@ type fragment struct {
 	// during an exporter rollout, the same metric arrives with the old and the new help text.
 	families [2]atomic.Pointer[family]
 
+	value atomic.Pointer[string] // The metric name or the cluster, once a late sample has needed it.
+
 	refCount int // Guarded by fragmentTable.mu.
 }
 

@@ -83,25 +83,26 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 	var times []int64
 	var key lateKey
 	var w *lateWindow // That of key.
+	var noted string  // The metric that was last added to w.
 	for i := range req.entries {
 		times = req.storedTimes(times[:0], i)
-		if len(times) == 0 || times[0] > threshold {
+		times = slices.DeleteFunc(times, func(t int64) bool { return t > threshold })
+		if len(times) == 0 {
 			continue
 		}
 		metric, cluster := req.metricAndCluster(i, d.cfg.ClusterLabels)
-		for k := 0; k < len(times) && times[k] <= threshold; k++ {
-			t := times[k]
-			if index := t / lateWindowWidth; index != key.index || string(cluster) != key.cluster {
-				key = lateKey{string(cluster), index}
-				w = windows[key]
+		for _, t := range times {
+			if index := t / lateWindowWidth; index != key.index || cluster != key.cluster {
+				key = lateKey{cluster, index}
+				w, noted = windows[key], ""
 			}
 			if w == nil {
 				w = &lateWindow{late.Samples{From: t, Stored: now, Example: req.entries[i].String()}, map[string]bool{}}
 				windows[key] = w
 			}
 			w.From, w.To = min(w.From, t), max(w.To, t)
-			if !w.metrics[string(metric)] { // Unlike an assignment, a lookup does not copy the name.
-				w.metrics[string(metric)] = true
+			if metric != noted {
+				w.metrics[metric], noted = true, metric
 			}
 		}
 	}
@@ -114,18 +115,29 @@ func (req *request) hasSamplesUpTo(t int64) bool {
 }
 
 // metricAndCluster returns the metric name of batch entry i, and the first of the cluster labels that it has.
-func (req *request) metricAndCluster(i int, clusterLabels []string) (metric, cluster []byte) {
-	for name, value, rest, ok := req.batch.Labels(i).Next(); ok; name, value, rest, ok = rest.Next() {
-		if string(name) == model.MetricNameLabel {
-			metric = value
-		} else if k := slices.IndexFunc(clusterLabels, func(l string) bool { return l == string(name) }); k >= 0 {
-			cluster, clusterLabels = value, clusterLabels[:k]
-		}
-		if metric != nil && len(clusterLabels) == 0 {
-			break
+func (req *request) metricAndCluster(i int, clusterLabels []string) (metric, cluster string) {
+	e := req.entries[i]
+	if e.nonCanonical != nil && e.nonCanonical.labels != nil {
+		return firstValue(e.nonCanonical.labels, model.MetricNameLabel), firstValue(e.nonCanonical.labels, clusterLabels...)
+	}
+	return e.name.firstValue(model.MetricNameLabel), e.rest.firstValue(clusterLabels...)
+}
+
+// firstValue caches its result, so the names must always be the same. Parsing would cost more than the rest of a write.
+func (f *fragment) firstValue(names ...string) string {
+	if f.value.Load() == nil {
+		f.value.Store(new(firstValue(f.raw, names...)))
+	}
+	return *f.value.Load()
+}
+
+func firstValue(ls series.LabelBytes, names ...string) string {
+	for _, name := range names {
+		if value := ls.Get(name); len(value) > 0 {
+			return string(value)
 		}
 	}
-	return metric, cluster
+	return ""
 }
 
 // markNotStored is a series.AppendResult.OnNotStored.
@@ -136,7 +148,7 @@ func (req *request) markNotStored(entry, pos int, _ series.Reason) {
 	req.notStored[[2]int{entry, pos}] = true
 }
 
-// storedTimes fills buf with the sorted timestamps of those samples of batch entry i that have been stored.
+// storedTimes fills buf with the timestamps of those samples of batch entry i that have been stored.
 func (req *request) storedTimes(buf []int64, i int) []int64 {
 	e := &req.batch.Entries[i]
 	for _, s := range req.batch.SamplesOf(e) {
@@ -156,7 +168,6 @@ func (req *request) storedTimes(buf []int64, i int) []int64 {
 			}
 		}
 	}
-	slices.Sort(buf)
 	return buf
 }
 

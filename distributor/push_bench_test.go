@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/thanos-io/objstore"
+
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -42,8 +44,9 @@ func fleetBodies(p remotewrite.Protocol, requests int) [][]byte {
 }
 
 // newPusher returns a function that writes a body to a distributor whose cache has been warmed with bodies.
-func newPusher(b *testing.B, p remotewrite.Protocol, bodies [][]byte) func(body []byte) {
-	d := newTestDistributor(b, nopAppender{}, nil)
+func newPusher(b *testing.B, p remotewrite.Protocol, bodies [][]byte, configure func(*Config)) func(body []byte) {
+	d := newTestDistributor(b, nopAppender{}, configure)
+	d.SetBucket(objstore.NewInMemBucket())
 	push := func(body []byte) {
 		var res series.AppendResult
 		if err := d.push(context.Background(), "anonymous", p, body, &res); err != nil || res.Samples != 2000 {
@@ -58,9 +61,9 @@ func newPusher(b *testing.B, p remotewrite.Protocol, bodies [][]byte) func(body 
 	return push
 }
 
-func benchmarkPush(b *testing.B, p remotewrite.Protocol) {
+func benchmarkPush(b *testing.B, p remotewrite.Protocol, configure func(*Config)) {
 	bodies := fleetBodies(p, 50)
-	push := newPusher(b, p, bodies)
+	push := newPusher(b, p, bodies, configure)
 	b.SetBytes(int64(len(bodies[0])))
 	b.ReportAllocs()
 	b.ResetTimer()
@@ -70,13 +73,18 @@ func benchmarkPush(b *testing.B, p remotewrite.Protocol) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/2000, "ns/sample")
 }
 
-func BenchmarkPushV1(b *testing.B) { benchmarkPush(b, remotewrite.Protocol1) }
-func BenchmarkPushV2(b *testing.B) { benchmarkPush(b, remotewrite.Protocol2) }
+func BenchmarkPushV1(b *testing.B) { benchmarkPush(b, remotewrite.Protocol1, nil) }
+func BenchmarkPushV2(b *testing.B) { benchmarkPush(b, remotewrite.Protocol2, nil) }
+
+// BenchmarkPushLate is like BenchmarkPushV1 for a backlog.
+func BenchmarkPushLate(b *testing.B) {
+	benchmarkPush(b, remotewrite.Protocol1, func(c *Config) { c.LateAfter, c.ClusterLabels = 0, []string{"cluster"} })
+}
 
 // BenchmarkPushParallel is like BenchmarkPushV1 with concurrent senders that write disjoint series.
 func BenchmarkPushParallel(b *testing.B) {
 	bodies := fleetBodies(remotewrite.Protocol1, 50)
-	push := newPusher(b, remotewrite.Protocol1, bodies)
+	push := newPusher(b, remotewrite.Protocol1, bodies, nil)
 	var senders atomic.Int64
 	share := len(bodies) / runtime.GOMAXPROCS(0)
 	b.ResetTimer()
