@@ -101,6 +101,9 @@ func (d *Distributor) listMasks(ctx context.Context, tenant string, c *tombstone
 	}
 	c.fences = fences
 	for _, t := range fences {
+		if t.Err != nil {
+			d.logger.Error("ignoring corrupt fence, writes into its range stay hidden", "tenant", tenant, "err", t.Err)
+		}
 		masks = append(masks, mask{t, fmt.Sprintf(`backfill %s, which has replaced the series; use "varve import"`, t.ID)})
 	}
 	// A corrupt tombstone matches every series. It makes queries fail, but must not make senders drop their samples.

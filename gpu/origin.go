@@ -4,9 +4,11 @@ import (
 	"context"
 	"fmt"
 	"io/fs"
+	"slices"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -16,12 +18,17 @@ func (m *Model) hashSettings(custom [][]byte, recording []*rules.Rule) float64 {
 	h, c := xxhash.New(), m.cfg
 	group := rules.Group{Interval: c.Interval, Rules: recording}
 	fmt.Fprintf(h, "%q", []any{
-		c.ClusterLabels, c.NodeLabels, c.RackLabels, c.TeamLabels, c.Expiry, c.QuerySettings, custom, group.Fingerprint(),
+		c.ClusterLabels, c.NodeLabels, c.RackLabels, c.TeamLabels, c.Expiry, c.QuerySettings, group.Fingerprint(),
 	})
 	names, _ := fs.Glob(files, "sources/*") // It fails only for an invalid pattern.
 	for _, name := range names {
 		content, _ := files.ReadFile(name) // It is embedded.
-		fmt.Fprintf(h, "%s", content)
+		custom = append(slices.Clip(custom), content)
+	}
+	for _, content := range custom {
+		var source any                       // Comments and layout do not count.
+		_ = yaml.Unmarshal(content, &source) // New and Parse have checked the files.
+		fmt.Fprintf(h, "%#v", source)
 	}
 	return float64(h.Sum64() >> 16) // A sample holds 48 bits exactly.
 }

@@ -162,9 +162,13 @@ func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err err
 	if err := slot.Wait(ctx); err != nil {
 		return p, err
 	}
+	if err := os.MkdirAll(b.cfg.Dir, 0o777); err != nil {
+		return p, err
+	}
 	for range 3 {
 		p = part{TimeRange: tr}
-		if err = b.try(ctx, &p); !errors.Is(err, errChanged) {
+		err = disk.Guard(ctx, b.cfg.Dir, b.cfg.MinFreeDisk, func(ctx context.Context) error { return b.try(ctx, &p) })
+		if !errors.Is(err, errChanged) {
 			break
 		}
 	}
@@ -431,14 +435,8 @@ func (b *backfill) newID() ulid.ULID {
 	return ulid.MustNew(ulid.Timestamp(b.opts.Now()), ulid.DefaultEntropy())
 }
 
-// minFreeDisk is left free so that a backfill does not make an ingester on the same disk reject writes.
-const minFreeDisk = 512 << 20
-
 // publish writes and uploads the block of the results, which the given masks spare.
 func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacement, masks []ulid.ULID) error {
-	if free, err := disk.Free(made.dir); err == nil && free < minFreeDisk {
-		return series.Errorf(series.Unavailable, "insufficient disk space in %s: %d bytes free", made.dir, free)
-	}
 	span := b.cfg.BlockRanges.Base(r.From)
 	if r.To > span.To {
 		span = b.cfg.BlockRanges.Day(r.From)

@@ -50,8 +50,9 @@ type Config struct {
 	// DefaultTenant is the tenant whose alerts do not get the label varve_tenant.
 	DefaultTenant string
 
-	// Dir holds temporary files. BlockRanges are the time ranges of blocks.
+	// Dir holds temporary files, which leave MinFreeDisk bytes free. BlockRanges are the time ranges of blocks.
 	Dir         string
+	MinFreeDisk int64
 	BlockRanges block.Ranges
 }
 

@@ -53,11 +53,11 @@ func (w *worker) correct(ctx context.Context, j *job) (err error) {
 	return nil
 }
 
-// laggingPause is how many times as long as it has worked for a lagging sender a ruler then works for none.
+// laggingPause is the ratio of idle time to work time for lagging senders.
 const laggingPause = 9
 
-// correctSlowly is like correct, but takes at most a tenth of the ruler's time for all tenants together.
-func (w *worker) correctSlowly(ctx context.Context, j *job) error {
+// correctThrottled is like correct, but takes at most a tenth of the ruler's time for all tenants together.
+func (w *worker) correctThrottled(ctx context.Context, j *job) error {
 	slot := w.lagging.Request(fair.Reader(ctx))
 	if err := slot.Wait(ctx); err != nil {
 		slot.Release()

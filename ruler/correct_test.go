@@ -132,7 +132,7 @@ func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
 			w.requireEmptyQueue()
 			require.Equal(t, 600.0, w.value(`sum(sum_over_time(varve:ledger_gpu_seconds{team="ns"}[10m]))`, 9), name)
 			require.Equal(t, 2400.0, w.value("sum(sum_over_time(varve:ledger_gpu_seconds[20m]))", 29), name)
-			require.Regexp(t, "other sources or settings.*--gpu --replace --start=2000-01-02 --end=2000-01-03", m.problems())
+			require.Regexp(t, "(?s)other sources or settings.*--replace --start=2000-01-02 --end=2000-01-03", m.problems())
 		})
 	}
 }

@@ -50,8 +50,21 @@ func TestOutageIsFilledWithinTenMinutes(t *testing.T) {
 	}
 }
 
+func TestStepWithinTheOutageWaitsForTheBacklog(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.setRules(`{record: gpus, expr: "count(temp) or vector(0)"}`)
+		w.send(`temp{gpu="0"}`, 0, 9, constant(60))
+		w.outage(40.5)
+		w.run("r1")
+		w.until(41.3)
+		w.send(`temp{gpu="0"}`, 10, 60, constant(60))
+		w.until(50.5)
+		require.Equal(t, "0-49:1", w.points("gpus"))
+	})
+}
+
 func TestFillWaitsForABacklogUpToALimit(t *testing.T) {
-	for minutes, want := range map[int]float64{15: 15, 60: 30} {
+	for minutes, want := range map[int]float64{15: 15, 60: 31} {
 		simulate(t, func(t *testing.T, w *world) {
 			w.setRules(freshRule)
 			w.outage(40.5)
@@ -88,7 +101,7 @@ func TestRecordedResultsAreFinal(t *testing.T) {
 }
 
 func TestNothingIsFilledFromBeforeAChange(t *testing.T) {
-	for editAt, want := range map[float64]string{30: "0-9:1 39-59:2", 42.5: "0-9:1 39-41:1 42-59:2"} {
+	for editAt, want := range map[float64]string{30: "0-9:1 39-59:2", 42.5: "0-9:1 40-41:1 42-59:2"} {
 		simulate(t, func(t *testing.T, w *world) {
 			w.setRules("{record: x, expr: '1'}")
 			w.outage(20)
@@ -105,6 +118,7 @@ func TestNothingIsFilledFromBeforeAChange(t *testing.T) {
 			w.until(60.5)
 			w.requireEmptyQueue()
 			require.Equal(t, want, w.points("x"))
+			require.Contains(t, w.run("querier").warnings(), "the group has changed")
 		})
 	}
 }
@@ -237,7 +251,7 @@ func TestFillThatRunsOutOfMemoryIsGivenUp(t *testing.T) {
 		})
 		w.setRules("{record: x, expr: '1'}")
 		w.outage(40.5)
-		for _, until := range []float64{46.5, 52.5} {
+		for _, until := range []float64{47.5, 53.5} {
 			m := w.run("r1")
 			w.until(until)
 			m.kill()
@@ -246,7 +260,7 @@ func TestFillThatRunsOutOfMemoryIsGivenUp(t *testing.T) {
 		m := w.run("r1")
 		w.until(60.5)
 		w.requireEmptyQueue()
-		require.Equal(t, "0-9:1 39-59:1", w.points("x"))
+		require.Equal(t, "0-9:1 40-59:1", w.points("x"))
 		require.Contains(t, m.warnings(), "memory ran out")
 	})
 }

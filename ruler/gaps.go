@@ -29,16 +29,16 @@ const (
 	numGapKinds
 )
 
-// waits returns how long a gap waits at least, after its last late sample, and at most, in schedule.unit.
-// What a fill records is final, so it waits longest.
-func (kind gapKind) waits() (least, quiet, most time.Duration) {
+// waits returns how long a gap waits at least, after its last late sample, and at most. What a fill records is final,
+// so it waits longest.
+func (kind gapKind) waits(unit time.Duration) (minWait, quietPeriod, maxWait time.Duration) {
 	switch kind {
 	case ruleGap:
-		return 5, 2, 30
+		return 5 * unit, 2 * unit, 30 * unit
 	case modelGap:
-		return 1, 1, 5
+		return unit, unit, 5 * unit
 	default:
-		return 5, 0, 5
+		return 5 * unit, 0, 5 * unit
 	}
 }
 
@@ -68,11 +68,14 @@ type schedule struct {
 	// unit scales the waits. It is a minute, or the default interval of rules if that is shorter.
 	unit time.Duration
 
-	gaps    []*gap
+	gaps    []*gap // Those that are waiting.
+	running []*gap
 	senders []*lateSender
 }
 
 func modelID(tenant string) string { return groupID(tenant, gpu.File, gpu.GroupName) }
+
+func (s *schedule) all() []*gap { return slices.Concat(s.gaps, s.running) }
 
 // add takes in an object of the queue.
 func (s *schedule) add(e late.Entries, now time.Time) {
@@ -121,7 +124,7 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 		g := late.Gap{Group: s.modelID, From: samples.From, To: to, Cluster: samples.Cluster, Lagging: lagging}
 		s.addGap(&gap{Gap: g, since: now, lastSample: now})
 	}
-	for _, g := range s.gaps {
+	for _, g := range s.all() {
 		switch kind := g.kind(); {
 		case samples.To < g.From-maxDistance:
 		case kind == modelGap && g.Cluster == "" && !lagging && samples.From <= g.To:
@@ -181,31 +184,31 @@ func (s *schedule) horizon(g *gap, now time.Time) int64 {
 }
 
 func (s *schedule) isDue(g *gap, now time.Time) bool {
-	least, quiet, most := g.kind().waits()
+	minWait, quietPeriod, maxWait := g.kind().waits(s.unit)
 	waited := now.Sub(g.since)
-	settled := waited >= most*s.unit || now.Sub(g.lastSample) >= quiet*s.unit
+	settled := waited >= maxWait || now.Sub(g.lastSample) >= quietPeriod
 	passed := g.From <= s.horizon(g, now) || s.rulesOf(g) == nil
-	return waited >= least*s.unit && settled && passed && !now.Before(g.retryAt)
+	return waited >= minWait && settled && passed && !now.Before(g.retryAt)
 }
 
-// take removes the gaps of a kind to compute next, if any are due. Recent ones go first. running are those that are
-// being computed.
-func (s *schedule) take(kind gapKind, running []*gap, now time.Time) (taken []*gap) {
+// take starts the gaps of a kind to compute next, if any are due. Recent ones go first.
+func (s *schedule) take(kind gapKind, now time.Time) (taken []*gap) {
 	slices.SortStableFunc(s.gaps, func(a, b *gap) int { return cmp.Compare(b.To, a.To) })
 	for _, g := range s.gaps {
 		if g.kind() != kind || !s.isDue(g, now) {
 			continue
 		}
 		if kind != ruleGap {
-			taken = s.withCompanions(g)
+			taken = s.batch(g)
 			break
 		}
-		if input := s.firstInput(g, slices.Concat(s.gaps, running)); input.kind() == kind && s.isDue(input, now) {
+		if input := s.firstInput(g, s.all()); input.kind() == kind && s.isDue(input, now) {
 			taken = []*gap{input}
 			break
 		}
 	}
 	s.gaps = slices.DeleteFunc(s.gaps, func(g *gap) bool { return slices.Contains(taken, g) })
+	s.running = append(s.running, taken...)
 	return taken
 }
 
@@ -229,9 +232,9 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 	return g
 }
 
-// withCompanions returns a gap of the model, and those of other clusters at about the same time. The model computes
+// batch returns a gap of the model, and those of other clusters at about the same time. The model computes
 // the whole fleet for any of them.
-func (s *schedule) withCompanions(g *gap) (list []*gap) {
+func (s *schedule) batch(g *gap) (list []*gap) {
 	within := func(a, b *gap) bool { return a.From >= b.From-maxDistance && a.To <= b.To+maxDistance }
 	for _, o := range s.gaps {
 		if o.kind() == g.kind() && within(o, g) && (g.Cluster == "" || within(g, o)) {
@@ -243,6 +246,7 @@ func (s *schedule) withCompanions(g *gap) (list []*gap) {
 
 // finish puts back what a job has left of its gaps.
 func (s *schedule) finish(j *job, now time.Time) {
+	s.running = slices.DeleteFunc(s.running, func(g *gap) bool { return slices.Contains(j.gaps, g) })
 	for _, g := range j.gaps {
 		g.From = max(g.From, j.next)
 		if j.err != nil {
@@ -254,7 +258,7 @@ func (s *schedule) finish(j *job, now time.Time) {
 		if j.diverged {
 			g.followState(j, now)
 		}
-		if j.err == nil && j.next+j.group.Interval.Milliseconds() > j.horizon { // Do not follow live evaluation step by step.
+		if j.err == nil && j.next > j.horizon-j.group.Interval.Milliseconds() { // Do not follow live evaluation step by step.
 			g.since, g.retryAt = now, now.Add(time.Duration(g.To-s.horizon(g, now))*time.Millisecond)
 		}
 		s.addGap(g)
@@ -304,7 +308,8 @@ func (s *schedule) trackSender(samples late.Samples, now time.Time) bool {
 		}
 	}
 	if len(s.senders) < maxSenders {
-		s.senders = append(s.senders, &lateSender{samples, lagOf(samples.To), now, now, 1})
+		o := &lateSender{Samples: samples, lag: lagOf(samples.To), since: now, seen: now, reports: 1}
+		s.senders = append(s.senders, o)
 	}
 	return false
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -532,9 +533,11 @@ func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*ba
 // maxListedSeries is how many stored series of each rule a backfill lists before it replaces them.
 const maxListedSeries = 100
 
-// listSeries returns the selectors of the rules, each followed by the stored series that it would replace. Those of the
-// GPU model are not listed, because they have no other writer.
+// listSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
+// replace. Those of the GPU model are not listed, because they have no other writer.
 func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
+	tr := block.TimeRange{From: days[0].From, To: min(days[len(days)-1].To, b.opts.Now().UnixMilli()+1)}
+	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
 	for _, r := range b.rules() {
 		if b.mode != replacing || isModel(b.groups[0]) {
 			for _, s := range r.Output.ByMetric() {
@@ -542,7 +545,7 @@ func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (line
 			}
 			continue
 		}
-		m, err := b.stored(ctx, r.Output, block.TimeRange{From: days[0].From, To: days[len(days)-1].To})
+		m, err := b.stored(ctx, r.Output, tr)
 		if err != nil {
 			return nil, fmt.Errorf("list the stored series of %s: %w", r.Output, err)
 		}

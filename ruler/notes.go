@@ -83,7 +83,7 @@ func withNote(notes []note, n note) []note {
 			return false
 		}
 		// The errors of a rule name different series and times, but the model's reasons have different remedies.
-		alike := o.Sender == n.Sender && o.backfillHelps() == n.backfillHelps()
+		alike := o.Sender == n.Sender && (o.Reason == n.Reason || (!o.backfillHelps() && !n.backfillHelps()))
 		if alike && o.From <= n.To+maxDistance && n.From <= o.To+maxDistance {
 			n.From, n.To = min(n.From, o.From), max(n.To, o.To)
 			return true
@@ -142,7 +142,8 @@ func (n note) problem() gpu.Problem {
 		Fix: "As long as that is so, a backfill cannot correct them either.",
 	}
 	if n.backfillHelps() {
-		p.Fix = fmt.Sprintf("To compute those days again from the stored samples and with today's settings, run "+
+		p.Fix = fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
+			"It needs a server with --web.enable-admin-api, and cannot be undone:\n"+
 			"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.From),
 			cliutil.Day(block.UTCDays.Day(n.To).To))
 	}

@@ -39,15 +39,16 @@ type Ruler struct {
 	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
 	// cannot stop the others' backtests.
 	backtests, backfills, modelBackfills, fills *fair.Gate
-	// lagging paces the corrections for lagging senders; see correctSlowly.
+	// lagging paces the corrections for lagging senders; see correctThrottled.
 	lagging *fair.Gate
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
 	uploads *fair.Gate
 	// templates limits the rules of a tenant that run expensive templates at once. Tenants do not wait for each other.
 	templates *fair.Gate
 	// trials serializes the evaluations of groups that are suspected of a crash.
-	trials *semaphore.Weighted
-	ready  chan struct{} // See waitReady.
+	trials  *semaphore.Weighted
+	ready   chan struct{} // See waitReady.
+	readyAt time.Time     // Valid once ready is closed.
 	// listedStored is set once the tenants in the bucket have been listed. Only poll uses it.
 	listedStored bool
 
@@ -158,6 +159,7 @@ func (r *Ruler) Run(ctx context.Context) {
 				return
 			}
 		}
+		r.readyAt = r.opts.Now()
 		close(r.ready)
 		r.runWorkers(ctx)
 	})

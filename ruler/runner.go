@@ -125,6 +125,7 @@ func (r *runner) run(ctx context.Context) {
 		return
 	}
 	r.syncRecord(ctx, "")
+	r.awaitSenders(ctx)
 	for last := int64(0); ctx.Err() == nil; {
 		d := r.wanted.Load()
 		if d == nil {
@@ -152,6 +153,19 @@ func (r *runner) run(ctx context.Context) {
 		_ = loop.Sleep(d.ctx, time.Duration(interval-(now-delay)%interval)*time.Millisecond)
 	}
 	r.save(context.WithoutCancel(ctx), true)
+}
+
+// awaitSenders gives senders the query offset to reconnect after an outage of this process. The current step lies
+// within the outage, and its result would be final. It is filled instead. Alerts do not wait.
+func (r *runner) awaitSenders(ctx context.Context) {
+	g := r.evaluator.Group
+	missed := r.readyAt.Add(-g.Offset).Sub(time.UnixMilli(r.progress.evaluated)) >= 2*g.Interval
+	if r.progress.version != g.Fingerprint() || !missed || len(g.Recording().Rules) < len(g.Rules) {
+		return
+	}
+	for end := r.readyAt.Add(min(g.Offset, r.cfg.Interval)); r.opts.Now().Before(end) && ctx.Err() == nil; {
+		sleep(ctx, reconcileInterval)
+	}
 }
 
 // apply gives the evaluator the group to run for a definition, and returns it.
@@ -264,11 +278,16 @@ func (r *runner) advance(d *definition, step rules.Steps) {
 }
 
 // advanceRules gives each rule that has recorded the step a gap for the steps since its last one. A new version of the
-// group starts without any.
+// group fills none.
 func (r *runner) advanceRules(version string, step rules.Steps) {
 	p, states := &r.progress, r.evaluator.States
 	previous := step.Start - step.Interval
 	if p.version != version || len(p.recorded) != len(states) {
+		if p.version != "" && p.takenOver && p.evaluated < previous && r.records() { // The worker reports and drops it.
+			p.gaps = append(p.gaps, late.Gap{
+				Group: r.id, From: p.evaluated + 1, To: previous, Version: p.version, Missed: previous,
+			})
+		}
 		p.advanced = p.version != "" || r.records()
 		p.version, p.first, p.takenOver = version, step.Start, false
 		p.recorded = slices.Repeat([]int64{previous}, len(states))

@@ -108,9 +108,18 @@ func ReadDir(dir string) ([]byte, error) {
 	return json.Marshal(files)
 }
 
-// CheckDir returns the errors that LoadDir would.
-func CheckDir(content []byte, defaults rules.Defaults) error {
-	return (&source{defaults: defaults}).loadDir(content)
+// CheckDir returns the groups of a rules directory, and the errors that LoadDir would.
+func CheckDir(dir string, defaults rules.Defaults) (groups []*rules.Group, _ error) {
+	content, err := ReadDir(dir)
+	if err != nil {
+		return nil, err
+	}
+	s := &source{defaults: defaults}
+	err = s.loadDir(content)
+	for _, key := range slices.Sorted(maps.Keys(s.files)) {
+		groups = append(groups, s.files[key].groups...)
+	}
+	return groups, err
 }
 
 func (s *source) loadDir(content []byte) (errs error) {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -16,7 +17,7 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// worker works off the queue of one tenant. It evaluates no alerts, so episodes that have ended page no one, and live
+// worker processes the queue of one tenant. It evaluates no alerts, so episodes that have ended page no one, and live
 // evaluation does not wait for it.
 type worker struct {
 	*Ruler
@@ -95,7 +96,7 @@ func (w *worker) run(ctx context.Context) {
 		case <-poll:
 			err := errors.Join(w.read(ctx), w.save(ctx))
 			w.fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
-			if err == nil && len(w.objects)+len(w.schedule.senders) == 0 {
+			if err == nil && len(w.objects)+len(w.notes)+len(w.schedule.senders) == 0 {
 				return
 			}
 			poll = time.After(w.cfg.PollInterval)
@@ -108,23 +109,13 @@ func (w *worker) run(ctx context.Context) {
 				})
 			}
 		}
-		w.setGauge(len(w.schedule.gaps) + len(w.running()))
+		w.setGauge(len(w.schedule.all()))
 	}
 }
 
 func (w *worker) setGauge(n int) {
 	w.metrics.gaps.Add(float64(n - w.gauge))
 	w.gauge = n
-}
-
-// running returns the gaps of the jobs.
-func (w *worker) running() (gaps []*gap) {
-	for _, j := range w.jobs {
-		if j != nil {
-			gaps = append(gaps, j.gaps...)
-		}
-	}
-	return gaps
 }
 
 // read updates the schedule with the tenant's groups, and with the new objects of its queue.
@@ -161,15 +152,16 @@ func (w *worker) read(ctx context.Context) error {
 
 // save replaces the objects that have been read with one that holds the remaining gaps.
 func (w *worker) save(ctx context.Context) error {
-	if !w.changed {
+	if !w.changed && len(w.notes) == 0 {
 		return nil
 	}
-	if err := w.addNotes(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...)); err != nil {
-		return err
+	err := w.addNotes(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...))
+	w.fail(ctx, "recompute", "failed to save notes", err, "tenant", w.tenant)
+	if err == nil {
+		w.notes = nil
 	}
-	w.notes = nil
 	var remaining late.Entries
-	for _, g := range slices.Concat(w.schedule.gaps, w.running()) {
+	for _, g := range w.schedule.all() {
 		remaining.Gaps = append(remaining.Gaps, g.Gap)
 	}
 	old := w.objects
@@ -197,29 +189,41 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	if w.jobs[kind] != nil || yields {
 		return nil
 	}
-	gaps := s.take(kind, w.running(), now)
+	gaps := s.take(kind, now)
 	if len(gaps) == 0 {
 		return nil
 	}
 	first := gaps[0]
-	if s.rulesOf(first) == nil { // It has waited long enough for this ruler to learn of a new version.
-		w.changed = true
-		return w.nextJob(ctx, kind)
-	}
-	j := &job{gaps: gaps, group: *s.groups[first.Group], horizon: s.horizon(first, now)}
+	j := &job{gaps: gaps, horizon: s.horizon(first, now)}
+	j.group = *cmp.Or(s.groups[first.Group], &rules.Group{})
 	j.group.Rules, j.From = s.rulesOf(first), first.From
 	for _, g := range gaps {
 		j.From, j.To = min(j.From, g.From), max(j.To, min(g.To, j.horizon)+1)
 	}
 	ctx, j.cancel = context.WithCancel(ctx)
 	w.jobs[kind] = j
-	compute := [...]func(context.Context, *job) error{w.fill, w.correct, w.correctSlowly}[kind]
 	return func() {
 		defer j.cancel()
-		if err := compute(ctx, j); ctx.Err() == nil {
+		if err := w.compute(ctx, j); ctx.Err() == nil {
 			j.err = err
 		}
 	}
+}
+
+func (w *worker) compute(ctx context.Context, j *job) error {
+	switch g := j.gaps[0]; {
+	case len(j.group.Rules) == 0: // The gap has waited long enough for this ruler to learn of its version.
+		if j.group.Name != "" && g.From <= g.Missed {
+			j.skip(g.Missed+1, "the group has changed since; see varve rules backfill")
+		}
+		j.next = math.MaxInt64
+		return nil
+	case g.kind() == ruleGap:
+		return w.fill(ctx, j)
+	case g.kind() == modelGap:
+		return w.correct(ctx, j)
+	}
+	return w.correctThrottled(ctx, j)
 }
 
 func (w *worker) finish(ctx context.Context, kind gapKind) {

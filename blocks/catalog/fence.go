@@ -39,12 +39,16 @@ func ListFences(
 	group.SetLimit(maxConcurrentReads)
 	for i, name := range names {
 		id, ok := tombstoneID(name)
-		if k := slices.IndexFunc(known, func(t *block.Tombstone) bool { return t.ID == id }); k >= 0 {
+		if k := slices.IndexFunc(known, func(t *block.Tombstone) bool { return t.ID == id }); k >= 0 && known[k].Err == nil {
 			fences[i] = known[k]
 		} else if ok {
 			group.Go(func() error {
 				data, err := bucket.ReadObject(ctx, bkt, name, maxManifestBytes)
-				fences[i] = block.DecodeTombstone(id, name, data)
+				if err == nil {
+					fences[i] = block.DecodeTombstone(id, name, data)
+				} else if bkt.IsObjNotFoundErr(err) { // Its backfill has failed.
+					return nil
+				}
 				return err
 			})
 		}

@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -578,12 +579,15 @@ func TestOnlyTheModelFollowsABacklog(t *testing.T) {
 	s.sendSeries(gpuSeries("0", outage.Add(-10*time.Minute), outage))
 	for _, d := range []time.Duration{5 * time.Minute, 40 * time.Minute, 5 * time.Hour} {
 		s.settle()
-		s.stop() // A restart evaluates the rules at once.
+		s.stop() // A restart wakes the groups.
 		s.setTime(outage.Add(d).Add(s.now.Sub(outage)))
 		s.start()
 		require.Eventually(t, func() bool {
+			s.setTime(s.now.Add(time.Second))
 			_, body := s.server.request(t, http.MethodGet, "/api/v1/rules", "")
-			return strings.Count(body, `"gaps"`) == 3 || d == 5*time.Minute && !strings.Contains(body, `"unknown"`)
+			gaps := regexp.MustCompile(`"file":"a.yml".*?"lastEvaluation":"[^"]*","gaps"`).FindAllString(body, -1)
+			return len(gaps) == 2 && strings.Contains(body, "built-in") ||
+				d == 5*time.Minute && !strings.Contains(body, `"unknown"`)
 		}, time.Minute, 20*time.Millisecond)
 	}
 	s.settle()

@@ -52,7 +52,7 @@ func (c *configCheckCmd) Run(e cli.Env) error {
 	}
 	cmds, _, err := parse(args, e.Stdout, e.Stderr)
 	if err == nil {
-		err = cmds.Serve.validateComponents(e.Ctx)
+		err = cmds.Serve.validateComponents(e.Ctx, e.Stderr)
 	}
 	if err == nil {
 		_, err = fmt.Fprintln(e.Stdout, subject, "is valid")
@@ -61,7 +61,7 @@ func (c *configCheckCmd) Run(e cli.Env) error {
 }
 
 // validateComponents validates the configuration of every enabled component without creating the component.
-func (f *serveCmd) validateComponents(ctx context.Context) error {
+func (f *serveCmd) validateComponents(ctx context.Context, warnings io.Writer) error {
 	errs := []error{f.validateWeb()}
 	if f.roles.Writes() {
 		errs = append(errs, f.distributorConfig().Validate())
@@ -85,7 +85,7 @@ func (f *serveCmd) validateComponents(ctx context.Context) error {
 	}
 	check("web.listen-address", f.Web.ListenAddress, validateAddress)
 	check("auth.credentials-file", f.Auth.CredentialsFile, validateCredentialsFile)
-	check("rules.dir", f.Rules.Dir, f.validateRulesDir)
+	check("rules.dir", f.Rules.Dir, func(dir string) error { return f.validateRulesDir(dir, warnings) })
 	check("objstore.config-file", f.ObjstoreConfigFile, func(string) error { return f.CheckBucket(ctx) })
 	if f.clustered() {
 		check("grpc.listen-address", f.GRPC.ListenAddress, validateAddress)

@@ -46,12 +46,16 @@ func (f *rulerFlags) ruleDefaults() rules.Defaults {
 	return rules.Defaults{Interval: f.Rules.EvaluationInterval, Offset: f.Rules.QueryOffset}
 }
 
-func (f *rulerFlags) validateRulesDir(dir string) error {
-	content, err := ruler.ReadDir(dir)
-	if err != nil {
+func (f *rulerFlags) validateRulesDir(dir string, warnings io.Writer) error {
+	groups, err := ruler.CheckDir(dir, f.ruleDefaults())
+	if err != nil || !f.GPU.Model {
 		return err
 	}
-	return ruler.CheckDir(content, f.ruleDefaults())
+	model, err := gpu.New(gpu.DefaultConfig())
+	for _, warning := range model.Clashes(groups...) {
+		fmt.Fprintln(warnings, "Warning:", warning)
+	}
+	return err
 }
 
 // rulerConfig returns the configuration of a ruler that listens on the given address.
@@ -63,6 +67,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 		AlertmanagerURLs: f.Alertmanager.URL, AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
 		ExternalURL: &url.URL{Scheme: f.webScheme(), Host: address}, DefaultTenant: f.Tenant.Default,
 		Dir:         filepath.Join(f.StoragePath, "ruler"),
+		MinFreeDisk: f.diskReserve(),
 		BlockRanges: block.Ranges(f.Ingester.BlockDuration.Milliseconds()),
 		Aliases:     alias.NewTable(f.aliases),
 	}

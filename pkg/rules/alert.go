@@ -73,8 +73,8 @@ func (v *Value) UnmarshalText(text []byte) (err error) {
 // resolvedRetention is how long a resolved alert is kept, so that it can be sent again. It matches Prometheus.
 const resolvedRetention = 15 * time.Minute
 
-// After a pause of this length, recorded series may have left the lookback.
-const longPause = 4 * time.Minute
+// After a pause of this length, recorded series may leave the lookback before their rules have resumed.
+const longPause = 3 * time.Minute
 
 // match locates a sample in the result of an alerting expression. A backtest can have millions, so it has no pointers.
 type match struct{ step, series, index int32 }

@@ -195,7 +195,7 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "replace": {strconv.FormatBool(c.Replace)}}
 	_, _, err := c.replay(e, "backfill", params, func(event ruler.Event) {
 		if event.Series != nil && (c.DryRun || c.Replace) {
-			fmt.Fprintf(e.Stdout, "%s:\n  %s\n", heading, strings.Join(event.Series, "\n  "))
+			fmt.Fprintf(e.Stdout, "%s, %s\n", heading, strings.Join(event.Series, "\n  "))
 		}
 		if d := event.Day; d != nil {
 			counts[d.Outcome]++
