@@ -39,7 +39,7 @@ func TestDefaults(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:9433", f.Web.ListenAddress)
 	require.Equal(t, "data", filepath.Base(f.StoragePath))
-	require.NoError(t, f.validateComponents(t.Context()))
+	require.NoError(t, f.validateComponents(t.Context(), t.Output()))
 	require.Equal(t, "168h0m0s", f.flagValues["ingester.out-of-order-time-window"])
 }
 
@@ -124,7 +124,7 @@ func TestRequestLimitFitsInflightLimit(t *testing.T) {
 	f, err := parseServe(t, "", "--write.max-inflight-bytes=64MiB")
 	require.NoError(t, err)
 	// 64 MiB are given, and 121 MiB needed.
-	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents(t.Context()))
+	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents(t.Context(), t.Output()))
 }
 
 func TestTenantReplicaLabels(t *testing.T) {
