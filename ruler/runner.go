@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -150,9 +151,20 @@ func (r *runner) run(ctx context.Context) {
 			r.evaluate(d.ctx, d, rules.Steps{Start: last, End: last, Interval: interval})
 			continue
 		}
+		if last > now-delay+max(interval, time.Minute.Milliseconds()) {
+			r.reportPause(d, last+delay)
+		}
 		_ = loop.Sleep(d.ctx, time.Duration(interval-(now-delay)%interval)*time.Millisecond)
 	}
 	r.save(context.WithoutCancel(ctx), true)
+}
+
+// reportPause fails the rules of a group whose current step lies before those that it has evaluated.
+func (r *runner) reportPause(d *definition, until int64) {
+	errs := r.evaluator.Fail(fmt.Errorf("evaluation resumes at %s, because query_offset was raised or the clock was "+
+		"set back", cliutil.Time(until)))
+	r.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
+	r.status.Store(newGroupStatus(r.evaluator, r.opts.Now(), 0, r.quarantine(d)))
 }
 
 // awaitSenders gives senders the query offset to reconnect after an outage of this process. The current step lies
@@ -345,7 +357,8 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	empty.Rules = nil
 	end := time.UnixMilli(max(last, r.progress.evaluated)).Add(empty.Interval)
 	r.evaluator.Update(&empty)
-	r.evaluator.Eval(ctx, rules.At(end.UnixMilli()))
+	step := rules.Steps{Start: end.UnixMilli(), End: end.UnixMilli(), Interval: empty.Interval.Milliseconds()}
+	r.evaluator.Eval(ctx, step)
 	r.notify()
 	r.outbox.replace(nil) // Repeating the resolutions would end the alerts of a group that takes this one's place.
 	r.reportQuarantine(nil)

@@ -342,3 +342,18 @@ func TestRenamingAGroupLeavesNoHole(t *testing.T) {
 		require.Equal(t, "0-9:1", w.points("gpus"))
 	})
 }
+
+func TestRaisingTheOffsetPausesAGroupVisibly(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.setRules("{record: x, expr: '1'}")
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(5.5)
+		require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, query_offset: 1h, rules: [{record: x, expr: '2'}]}]"))
+		w.until(7)
+		require.Contains(t, m.lastError("x"), "query_offset was raised")
+		w.until(70.5)
+		require.Empty(t, m.lastError("x"))
+		require.Equal(t, "0-4:1 5-10:2", w.points("x"))
+	})
+}
