@@ -19,13 +19,13 @@ type fragment struct {
 	nameOffset int    // Offset in raw from which the __name__ field was cut. Unused in name fragments.
 	id         uint32 // Key in symbolCache. Zero until the fragment is interned.
 
+	value atomic.Pointer[string] // The metric name or the cluster, once a late sample has needed it.
+
 	valueRange *outofrange.Range // Only in name fragments. Nil if the metric has none.
 
 	// Only in name fragments: the two metadata values most recently seen with this metric name. Two are needed because
 	// during an exporter rollout, the same metric arrives with the old and the new help text.
 	families [2]atomic.Pointer[family]
-
-	value atomic.Pointer[string] // The metric name or the cluster, once a late sample has needed it.
 
 	refCount int // Guarded by fragmentTable.mu.
 }

@@ -3,6 +3,7 @@ package distributor
 import (
 	"context"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -41,34 +42,45 @@ const (
 	maxLateMetrics = 2048
 )
 
-// add takes ownership of the windows.
-func (l *lateSamples) add(tenant string, windows lateWindows) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	all := l.byTenant[tenant]
-	if all == nil {
-		all = lateWindows{}
-		l.byTenant[tenant] = all
+// window returns the window for a key. The caller must hold l.mu.
+func (l *lateSamples) window(tenant string, key lateKey, example func() string) *lateWindow {
+	if l.byTenant[tenant] == nil {
+		l.byTenant[tenant] = lateWindows{}
 	}
-	for key, w := range windows {
-		if all[key] == nil && len(all) >= maxLateWindows {
-			key.cluster, w.metrics = "", nil
+	all := l.byTenant[tenant]
+	if all[key] == nil && len(all) >= maxLateWindows {
+		key.cluster = ""
+	}
+	if all[key] == nil {
+		all[key] = &lateWindow{Samples: late.Samples{From: math.MaxInt64, Example: example()}}
+		if len(all) <= maxLateWindows {
+			all[key].metrics = map[string]bool{}
 		}
-		if all[key] == nil {
-			all[key] = w
-		}
-		all[key].merge(w)
+	}
+	return all[key]
+}
+
+func (w *lateWindow) addMetric(name string) {
+	if len(w.metrics) >= maxLateMetrics {
+		w.metrics = nil
+	} else if w.metrics != nil && !w.metrics[name] {
+		w.metrics[name] = true
 	}
 }
 
-func (w *lateWindow) merge(o *lateWindow) {
-	w.From, w.To = min(w.From, o.From), max(w.To, o.To)
-	w.Stored = max(w.Stored, o.Stored)
-	if w.metrics != nil {
-		maps.Copy(w.metrics, o.metrics)
-	}
-	if o.metrics == nil || len(w.metrics) > maxLateMetrics {
-		w.metrics = nil
+// putBack adds windows that could not be reported.
+func (l *lateSamples) putBack(tenant string, windows lateWindows) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for key, old := range windows {
+		w := l.window(tenant, key, func() string { return old.Example })
+		w.From, w.To, w.Stored = min(w.From, old.From), max(w.To, old.To), max(w.Stored, old.Stored)
+		if old.metrics == nil {
+			w.metrics = nil
+		}
+		for name := range old.metrics {
+			w.addMetric(name)
+		}
 	}
 }
 
@@ -79,34 +91,30 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 	if d.bucket == nil || req.privilege == privilegeRuler || !req.hasSamplesUpTo(threshold) {
 		return
 	}
-	windows := lateWindows{}
+	d.late.mu.Lock()
+	defer d.late.mu.Unlock()
 	var times []int64
 	var key lateKey
 	var w *lateWindow // That of key.
 	var noted string  // The metric that was last added to w.
-	for i := range req.entries {
+	for i, e := range req.entries {
 		times = req.storedTimes(times[:0], i)
-		times = slices.DeleteFunc(times, func(t int64) bool { return t > threshold })
-		if len(times) == 0 {
-			continue
-		}
-		metric, cluster := req.metricAndCluster(i, d.cfg.ClusterLabels)
+		metric, cluster := e.metricAndCluster(d.cfg.ClusterLabels)
 		for _, t := range times {
+			if t > threshold {
+				continue
+			}
 			if index := t / lateWindowWidth; index != key.index || cluster != key.cluster {
 				key = lateKey{cluster, index}
-				w, noted = windows[key], ""
+				w, noted = d.late.window(tenant, key, e.String), ""
 			}
-			if w == nil {
-				w = &lateWindow{late.Samples{From: t, Stored: now, Example: req.entries[i].String()}, map[string]bool{}}
-				windows[key] = w
-			}
-			w.From, w.To = min(w.From, t), max(w.To, t)
+			w.From, w.To, w.Stored = min(w.From, t), max(w.To, t), now
 			if metric != noted {
-				w.metrics[metric], noted = true, metric
+				w.addMetric(metric)
+				noted = metric
 			}
 		}
 	}
-	d.late.add(tenant, windows)
 }
 
 func (req *request) hasSamplesUpTo(t int64) bool {
@@ -114,9 +122,8 @@ func (req *request) hasSamplesUpTo(t int64) bool {
 		slices.ContainsFunc(req.batch.Histograms, func(h series.Histogram) bool { return h.T <= t })
 }
 
-// metricAndCluster returns the metric name of batch entry i, and the first of the cluster labels that it has.
-func (req *request) metricAndCluster(i int, clusterLabels []string) (metric, cluster string) {
-	e := req.entries[i]
+// metricAndCluster returns the metric name of the series, and the first of the cluster labels that it has.
+func (e *cacheEntry) metricAndCluster(clusterLabels []string) (metric, cluster string) {
 	if e.nonCanonical != nil && e.nonCanonical.labels != nil {
 		return firstValue(e.nonCanonical.labels, model.MetricNameLabel), firstValue(e.nonCanonical.labels, clusterLabels...)
 	}
@@ -191,7 +198,7 @@ func (d *Distributor) ReportLate(ctx context.Context) {
 		}
 		if _, err := late.Add(ctx, d.bucket, tenant, e); err != nil {
 			d.logger.Warn("failed to report late samples to the rulers, will retry", "tenant", tenant, "err", err)
-			d.late.add(tenant, windows)
+			d.late.putBack(tenant, windows)
 		}
 	}
 }

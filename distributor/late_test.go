@@ -29,6 +29,9 @@ func TestReportsOnlyLateSamplesThatWereStored(t *testing.T) {
 		e.Sample(0, now-20*minute, 1)
 	}
 	s.post(remotewrite.Protocol1, e.Snappy())
+	s.bucket = unavailableBucket{bkt}
+	s.ReportLate(t.Context())
+	s.bucket = bkt
 	s.ReportLate(t.Context())
 
 	names, err := late.List(t.Context(), bkt, "")

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io"
 	"net/http"
 	"strings"
 	"testing"
@@ -88,6 +89,10 @@ func TestRelabelingReloadKeepsTombstones(t *testing.T) {
 type unavailableBucket struct{ objstore.Bucket }
 
 func (unavailableBucket) Iter(context.Context, string, func(string) error, ...objstore.IterOption) error {
+	return errors.New("bucket is down")
+}
+
+func (unavailableBucket) Upload(context.Context, string, io.Reader, ...objstore.ObjectUploadOption) error {
 	return errors.New("bucket is down")
 }
 
