@@ -140,6 +140,10 @@ func (w *worker) read(ctx context.Context) error {
 			continue
 		}
 		entries, err := late.Read(ctx, w.opts.Bucket, name)
+		if err != nil && w.opts.Bucket.IsObjNotFoundErr(err) { // A cached listing may keep showing it.
+			w.objects, w.changed = append(w.objects, name), true
+			return w.read(ctx) // Its gaps have moved to a newer object.
+		}
 		if err != nil && !errors.Is(err, late.ErrCorrupt) {
 			return err
 		}

@@ -84,12 +84,9 @@ func List(ctx context.Context, bkt objstore.BucketReader, tenant string) (map[st
 // ErrCorrupt marks an object that cannot be decoded.
 var ErrCorrupt = errors.New("corrupt object")
 
-// Read returns the entries of an object, or none if it has been deleted.
+// Read returns the entries of an object. If a worker has deleted it, a newer one holds what is left of them.
 func Read(ctx context.Context, bkt objstore.BucketReader, name string) (e Entries, _ error) {
 	data, err := bucket.ReadObject(ctx, bkt, name, maxObjectBytes)
-	if err != nil && bkt.IsObjNotFoundErr(err) {
-		return e, nil
-	}
 	if err != nil {
 		return e, err
 	}
