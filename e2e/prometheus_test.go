@@ -51,14 +51,22 @@ func TestEndToEndPrometheus(t *testing.T) {
 		"--enable-feature=promql-experimental-functions,promql-binop-fill-modifiers",
 		"--enable-feature=metadata-wal-records,exemplar-storage")
 
-	for _, p := range []*server{prom2, prom3} {
-		waitFor(t, "the first scrape completes", func() bool { return len(p.instant("up", time.Now())) > 0 })
+	scrape := func(d time.Duration) { // On a busy machine, targets start late and scrapes time out.
+		from := time.Now()
+		time.Sleep(d)
+		for _, p := range []*server{prom2, prom3} {
+			waitFor(t, "all targets have been scraped three times", func() bool {
+				const query = `min(sum_over_time(up[%dms])) >= 3 and count(up{job="dcgm-exporter"})`
+				return len(p.instant(fmt.Sprintf(query, time.Since(from).Milliseconds()+1), time.Now())) > 0
+			})
+		}
 	}
+	scrape(0)
 	start := time.Now()
-	time.Sleep(scrapeFor / 2)
+	scrape(scrapeFor / 2)
 	varve.kill()
 	varve = startVarveAt(t, varveAddr, dir)
-	time.Sleep(scrapeFor / 2)
+	scrape(scrapeFor / 2)
 	end := time.Now().Truncate(time.Second).Add(-500 * time.Millisecond)
 	window := int(end.Sub(start).Seconds()) + 10
 	instantParams := func(query string) url.Values { return url.Values{"query": {query}, "time": {formatTime(end)}} }
