@@ -89,13 +89,14 @@ func (p *progress) refuse(now int64) bool {
 func (p *progress) lag() int64 { return p.advancedAt.Load() - p.newest.Load() }
 
 // shouldEmpty reports whether the head is stalled, and evicting all its series would help. It does not help a live
-// sender that has fallen further behind since the last time: its series do not fit, and it would never catch up.
+// sender that has fallen further behind since the last time: its series do not fit, and it would never catch up. The
+// same lag means that the last eviction has failed, so it is repeated.
 func (p *progress) shouldEmpty(now int64) bool {
 	if !p.blocked.Load() {
 		return now-p.advancedAt.Load() >= silentAfter.Milliseconds()
 	}
 	previous := p.emptiedAtLag.Load()
-	return previous == 0 || p.lag() < previous || isHistorical(p.newest.Load(), now)
+	return previous == 0 || p.lag() <= previous || isHistorical(p.newest.Load(), now)
 }
 
 // minEvictionDivisor sets the minimum size of an eviction to 1/20 of the head. Each eviction writes a block, so smaller

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"runtime"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -40,6 +41,8 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	t.Parallel()
 	const limit = 10 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
+	ti.evictMu.Lock() // No rejection is permanent during an eviction.
+	defer ti.evictMu.Unlock()
 	flood := func(tenant, suffix string, n int) int {
 		b := new(batch)
 		for i := range n {
@@ -182,6 +185,7 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 	require.NoError(t, ti.Close())
 	var running atomic.Pointer[Ingester]
 	var live atomic.Int64
+	var collecting sync.Mutex // Keeps an older measurement from replacing a newer one.
 	current := func() (bytes int64) {
 		if i := running.Load(); i != nil {
 			i.forEachOpen(func(h *tenantHead) { bytes += int64(h.db.Head().NumSeries()) * size })
@@ -189,9 +193,13 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 		return bytes
 	}
 	ti.startWith(Options{
-		Bucket:         ti.bkt,
-		readHeap:       func() heapStats { return heapStats{live: live.Load(), used: max(live.Load(), current())} },
-		collectGarbage: func() { live.Store(current()) },
+		Bucket:   ti.bkt,
+		readHeap: func() heapStats { return heapStats{live: live.Load(), used: max(live.Load(), current())} },
+		collectGarbage: func() {
+			collecting.Lock()
+			defer collecting.Unlock()
+			live.Store(current())
+		},
 	})
 	running.Store(ti.Ingester)
 	return ti
