@@ -249,7 +249,10 @@ func (r *Ruler) gaps(ctx context.Context, tenant string) ([]*gap, error) {
 	defer cancel()
 	w := r.newWorker(tenant)
 	err := w.read(ctx)
-	gaps := slices.DeleteFunc(w.schedule.gaps, func(g *gap) bool { return w.schedule.rulesOf(g) == nil })
+	gaps := w.schedule.gaps
+	if r.cfg.Evaluates { // A querier may lack the rulers' files and defaults.
+		gaps = slices.DeleteFunc(gaps, func(g *gap) bool { return w.schedule.rulesOf(g) == nil })
+	}
 	slices.SortFunc(gaps, func(a, b *gap) int { return cmp.Compare(a.From, b.From) })
 	return gaps, err
 }
