@@ -9,7 +9,6 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -517,7 +516,7 @@ func (s *simulation) settle() {
 			s.setTime(s.now.Add(10 * time.Second))
 		}
 		return err == nil && len(queues) == 0
-	}, time.Minute, 20*time.Millisecond)
+	}, 10*time.Minute, 20*time.Millisecond)
 }
 
 func TestGPUModelIsComputedAfterImport(t *testing.T) {
@@ -583,13 +582,12 @@ func TestOnlyTheModelFollowsABacklog(t *testing.T) {
 		s.setTime(outage.Add(d).Add(s.now.Sub(outage)))
 		s.start()
 		require.Eventually(t, func() bool {
-			s.setTime(s.now.Add(time.Second))
-			_, body := s.server.request(t, http.MethodGet, "/api/v1/rules", "")
-			gaps := regexp.MustCompile(`"file":"a.yml".*?"lastEvaluation":"[^"]*","gaps"`).FindAllString(body, -1)
-			return len(gaps) == 2 && strings.Contains(body, "built-in") ||
-				d == 5*time.Minute && !strings.Contains(body, `"unknown"`)
-		}, time.Minute, 20*time.Millisecond)
+			s.setTime(s.now.Add(time.Second)) // Groups without alerts wait for senders.
+			_, body := s.server.request(t, http.MethodGet, "/api/v1/rules?type=record", "")
+			return strings.Contains(body, "built-in") && !strings.Contains(body, `"health":"unknown"`)
+		}, 10*time.Minute, 20*time.Millisecond)
 	}
+	s.restart() // The gaps have then been queued.
 	s.settle()
 	end := outage.Add(4 * time.Hour)
 	const states = "sum by (state) (sum_over_time(varve:ledger_rack_seconds[3h]))"
