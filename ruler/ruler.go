@@ -62,7 +62,7 @@ type Ruler struct {
 
 type metrics struct {
 	evaluations, failures, missed, seconds *prometheus.CounterVec
-	groups, gaps                           prometheus.Gauge
+	groups, gaps, jobs                     prometheus.Gauge
 	quarantined                            *prometheus.GaugeVec
 	backgroundFailures                     *prometheus.CounterVec
 }
@@ -124,6 +124,7 @@ func newMetrics(reg prometheus.Registerer) metrics {
 		}, []string{"tenant"}),
 		groups: gauge("varve_ruler_groups", "Rule groups that this ruler evaluates, including one GPU model per tenant."),
 		gaps:   gauge("varve_ruler_gaps", "Time ranges whose recording rules have yet to be recomputed."),
+		jobs:   gauge("varve_ruler_gap_jobs", "Fills and corrections that are in progress."),
 	}
 }
 

@@ -208,6 +208,8 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	w.jobs[kind] = j
 	return func() {
 		defer j.cancel()
+		w.metrics.jobs.Inc()
+		defer w.metrics.jobs.Dec()
 		if err := w.compute(ctx, j); ctx.Err() == nil {
 			j.err = err
 		}

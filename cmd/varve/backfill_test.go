@@ -506,13 +506,15 @@ func gpuSeries(uuid string, from, to time.Time) pastSeries {
 	return pastSeries{fmt.Sprintf(`DCGM_FI_DEV_POWER_USAGE{UUID=%q,gpu=%[1]q,Hostname="node"}`, uuid), from, to}
 }
 
-// settle lets time pass until the rulers' queue is empty.
+// settle lets time pass until the rulers' queue is empty. The clock stands still during a job, or a slow machine would
+// miss steps faster than it fills them.
 func (s *simulation) settle() {
 	s.t.Helper()
 	s.server.distributor.ReportLate(s.t.Context())
 	require.Eventually(s.t, func() bool {
 		queues, err := late.List(s.t.Context(), s.server.bucket, "")
-		if len(queues) > 0 {
+		_, metrics := s.server.request(s.t, http.MethodGet, "/metrics", "")
+		if len(queues) > 0 && strings.Contains(metrics, "\nvarve_ruler_gap_jobs 0\n") {
 			s.setTime(s.now.Add(10 * time.Second))
 		}
 		return err == nil && len(queues) == 0
