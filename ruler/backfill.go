@@ -186,6 +186,10 @@ func (b *backfill) try(ctx context.Context, p *part) (err error) {
 		}
 	}
 	made, err := b.compute(ctx, p)
+	if errors.Is(err, errIrreproducible) {
+		p.skipped = err.Error()
+		return nil
+	}
 	if err != nil {
 		return err
 	}
@@ -320,8 +324,14 @@ func (b *backfill) compute(ctx context.Context, p *part) (_ *results, err error)
 			if b.mode == replacing || r.BuiltIn || r.Custom != nil { // Nothing would take the place of the old results.
 				return err
 			}
+			if h.custom != nil {
+				if err := b.checkUnrecorded(ctx, r, steps); err != nil {
+					return err
+				}
+			}
 			return p.failures.add(r, steps, err)
 		},
+		OnResult: h.noteResult,
 	}
 	if b.mode == correcting {
 		replay.Query = b.queryBehindModel
@@ -331,6 +341,17 @@ func (b *backfill) compute(ctx context.Context, p *part) (_ *results, err error)
 		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 	return h, nil
+}
+
+var errIrreproducible = errors.New("a rule of the model's group fails at steps that it has recorded")
+
+// checkUnrecorded returns errIrreproducible if a failing rule has results that the model's replacement would hide.
+func (b *backfill) checkUnrecorded(ctx context.Context, r *rules.Rule, steps rules.Steps) error {
+	old, err := b.stored(ctx, r.Output, block.TimeRange{From: steps.Start - steps.Interval + 1, To: steps.End + 1})
+	if len(old) > 0 {
+		return errIrreproducible
+	}
+	return err
 }
 
 // queryBehindModel makes the work on gaps wait for the current step of the tenant's GPU model. On a busy machine,
@@ -367,12 +388,18 @@ func (h *results) append(ctx context.Context, m promql.Matrix) error {
 	for _, s := range m {
 		n := countValues(s)
 		h.samples += int64(n)
-		h.empty = slices.DeleteFunc(h.empty, func(r *rules.Rule) bool { return n > 0 && r.Output.Matches(s.Metric) })
 		if h.custom != nil && h.custom.Observed.Matches(s.Metric) {
 			h.observed += n
 		}
 	}
 	return build.Append(ctx, h.Head, m)
+}
+
+// noteResult goes by the rule rather than by the series, because another rule may record the same name.
+func (h *results) noteResult(r *rules.Rule, m promql.Matrix) {
+	if slices.ContainsFunc(m, func(s promql.Series) bool { return countValues(s) > 0 }) {
+		h.empty = slices.DeleteFunc(h.empty, func(o *rules.Rule) bool { return o == r })
+	}
 }
 
 func countValues(s promql.Series) int {
@@ -458,6 +485,13 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 		}
 		return err
 	}
+	uploadCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), catalog.MaxUploadDuration)
+	defer cancel()
+	for _, file := range m.Files() { // Before the fence, which a failure would leave behind.
+		if err := catalog.UploadFile(ctx, b.opts.Bucket, b.tenant, made.dir, file); err != nil {
+			return err
+		}
+	}
 	if err := check(false); err != nil {
 		return err
 	}
@@ -467,9 +501,7 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 		}
 		ctx = context.WithoutCancel(ctx) // A client that disconnects must not leave the fence without its results.
 	}
-	uploadCtx, cancel := context.WithTimeout(ctx, catalog.MaxUploadDuration)
-	defer cancel()
-	if err := catalog.Upload(uploadCtx, b.opts.Bucket, b.tenant, made.dir, m); err != nil {
+	if err := catalog.Publish(uploadCtx, b.opts.Bucket, b.tenant, m); err != nil {
 		return err
 	}
 	if err := check(true); err != nil {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -79,7 +80,7 @@ func (b *backfill) planModel(ctx context.Context, p *part) (compute bool, _ erro
 		return false, err
 	}
 	scope := clusterSelector(b.clusters)
-	deleted, err := b.deletedRanges(ctx)
+	deleted, erased, err := b.deletedRanges(ctx)
 	if err != nil {
 		return false, err
 	}
@@ -89,6 +90,8 @@ func (b *backfill) planModel(ctx context.Context, p *part) (compute bool, _ erro
 	}
 	judge := func(t int64) verdict {
 		switch origin := origins[steps.Index(t)]; {
+		case b.mode == correcting && slices.ContainsFunc(erased, block.TimeRange{From: t, To: t + 1}.Overlaps):
+			return verdict{reason: reasonDeleted}
 		case origin == gpu.Unrecorded:
 			return verdict{compute: true}
 		case b.mode == adding:
@@ -125,21 +128,29 @@ func clusterSelector(clusters []string) rules.Selector {
 }
 
 // deletedRanges returns the times at which any deletion so far may have affected the model. One in another
-// cluster counts too, because it would change the fleet's totals.
-func (b *backfill) deletedRanges(ctx context.Context) (ranges []block.TimeRange, _ error) {
+// cluster counts too, because it would change the fleet's totals. erased are those at which one has taken the
+// heartbeat, so that recorded steps look unrecorded.
+func (b *backfill) deletedRanges(ctx context.Context) (ranges, erased []block.TimeRange, _ error) {
 	tombstones, err := catalog.ListAllTombstones(ctx, b.opts.Bucket, b.tenant)
 	if err != nil && series.KindOf(err) != series.Corrupt {
-		return nil, err
+		return nil, nil, err
 	}
+	heartbeat := labels.FromStrings(model.MetricNameLabel, b.groups[0].Custom().Heartbeat[0].Value)
 	for _, t := range tombstones {
+		if t.State == block.TombstoneCanceled {
+			continue
+		}
+		if t.Matches(heartbeat.Get) {
+			erased = append(erased, t.TimeRange())
+		}
 		affects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
 		for _, r := range b.rules() {
-			if t.State != block.TombstoneCanceled && (affects(r.Output) || slices.ContainsFunc(b.inputsOf(r), affects)) {
+			if affects(r.Output) || slices.ContainsFunc(b.inputsOf(r), affects) {
 				ranges = append(ranges, block.TimeRange{From: t.From, To: t.To + reach(b.rules())})
 			}
 		}
 	}
-	return ranges, nil
+	return ranges, erased, nil
 }
 
 // maxLoss is how much of the time in which GPUs reported a new version of the model may lack. Late staleness markers

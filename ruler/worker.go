@@ -28,6 +28,7 @@ type worker struct {
 	objects []string // Those of the queue whose entries are in the schedule.
 	changed bool     // They are out of date.
 	notes   []note   // Those that have yet to be saved.
+	loadErr error    // Why some of the tenant's groups may be missing from the schedule.
 	gauge   int      // This worker's part of the metric of gaps.
 }
 
@@ -38,6 +39,7 @@ type job struct {
 	group   rules.Group // With only the rules to compute.
 	horizon int64       // See schedule.horizon.
 	cancel  context.CancelFunc
+	loadErr error // See worker.
 
 	// The outcome.
 	next     int64 // The steps before it are done.
@@ -130,7 +132,8 @@ func (w *worker) read(ctx context.Context) error {
 			return err
 		}
 	}
-	groups, _ := w.groups(w.tenant)
+	groups, errs := w.groups(w.tenant)
+	w.loadErr = errors.Join(errs...)
 	w.schedule.groups = map[string]*rules.Group{}
 	for _, g := range groups {
 		w.schedule.groups[groupID(w.tenant, g.File, g.Name)] = g
@@ -198,7 +201,7 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 		return nil
 	}
 	first := gaps[0]
-	j := &job{gaps: gaps, horizon: s.horizon(first, now)}
+	j := &job{gaps: gaps, horizon: s.horizon(first, now), loadErr: w.loadErr}
 	j.group = *cmp.Or(s.groups[first.Group], &rules.Group{})
 	j.group.Rules, j.From = s.rulesOf(first), first.From
 	for _, g := range gaps {
@@ -218,6 +221,8 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 
 func (w *worker) compute(ctx context.Context, j *job) error {
 	switch g := j.gaps[0]; {
+	case j.group.Name == "" && j.loadErr != nil: // The group may not have been deleted.
+		return j.loadErr
 	case len(j.group.Rules) == 0: // The gap has waited long enough for this ruler to learn of its version.
 		if j.group.Name != "" && g.From <= g.Missed {
 			j.skip(g.Missed+1, "the group has changed since; see varve rules backfill")

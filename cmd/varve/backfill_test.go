@@ -419,6 +419,10 @@ func TestGPUModelKeepsWhatItCannotReproduce(t *testing.T) {
 			s.serveFlags = append(gpuModelFlags, "--gpu.team-labels=owner")
 			s.restart()
 		},
+		"results were deleted": func(s *simulation) {
+			resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {`{__name__=~"varve:.+"}`}}, nil)
+			require.Less(s.t, resp.Code, 300, resp.Body)
+		},
 		"were deleted": func(s *simulation) {
 			resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {`{UUID="1"}`}}, nil)
 			require.Less(s.t, resp.Code, 300, resp.Body)
@@ -607,4 +611,39 @@ func TestOnlyTheModelFollowsABacklog(t *testing.T) {
 		require.NoError(t, s.server.ingester.Flush(t.Context()))
 		s.compactFully()
 	}
+}
+
+func TestCorrectionKeepsResultsOfARuleThatNowFails(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, modelTenant), 0o777))
+	const file = `groups: [{name: varve.gpu.x, rules: [{record: "varve:x", expr: "vector(1) * on () varve:gpu_healthy"}]}]`
+	require.NoError(t, os.WriteFile(filepath.Join(dir, modelTenant, "a.yml"), []byte(file), 0o666))
+	s := newSimulation(t, 0, append(gpuModelFlags, "--gpu.expiry=1h", "--rules.dir="+dir)...)
+	from, to := pastDay(7).Add(time.Hour), pastDay(7).Add(2*time.Hour)
+	for _, uuid := range []string{"0", "1"} { // The second GPU makes the join ambiguous.
+		s.importSeries(gpuSeries(uuid, from, to))
+		s.settle()
+		require.Equal(t, "30", s.values("count_over_time(varve:x[30m])", to))
+	}
+	require.Contains(t, s.doctor(), "fails at steps that it has recorded")
+}
+
+func TestBackfillKeepsSeriesOfOtherSchedules(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	from := pastDay(7).Add(time.Hour)
+	minute := func(n int) time.Time { return from.Add(time.Duration(n) * time.Minute) }
+	stored := []pastSeries{{`in{site="0"}`, from, minute(60)}, {`in{site="1"}`, from, minute(60)}}
+	for n := range 10 { // Two sites record in alternate minutes.
+		stored = append(stored, pastSeries{fmt.Sprintf(`r{site="%d"}`, n%2), minute(n), minute(n + 1)})
+	}
+	s.importSeries(stored...)
+	s.requireBackfill(ruleFile("r", "in"), 7, "added")
+	require.Equal(t, "2", s.values("count(r)", minute(5)))
+
+	// A rule with a typo replaces nothing, even if another one records its name.
+	const file = `groups: [{name: g, rules: [{record: r, expr: typo}, {record: r, expr: in, labels: {a: b}}]}]`
+	s.requireBackfill(file, 7, "replaced")
+	require.Equal(t, "2", s.values(`count(r{a=""})`, minute(5)))
 }

@@ -366,13 +366,14 @@ func (e *Evaluator) samplesToStore(
 	if err != nil {
 		return nil, nil, err
 	}
-	if e.env.preserve { // A step that has results gets no further series. Those that it has still need markers.
-		m = dropSamples(m, func(series uint64, t int64) bool {
-			return t > e.env.missed && old.steps[t] && !old.has(series, t)
-		})
-	}
+	// A step that has results gets no further series. Those that it has still need markers.
+	isFinal := func(t int64) bool { return e.env.preserve && t > e.env.missed && old.steps[t] }
+	m = dropSamples(m, func(series uint64, t int64) bool { return isFinal(t) && !old.has(series, t) })
 	m, current = markStale(m, s.previous, steps)
-	return dropSamples(m, old.has), current, nil
+	// A marker at such a step must not end a stored sample, whose writer may just have a longer interval.
+	return dropSamples(m, func(series uint64, t int64) bool {
+		return old.has(series, t) || (isFinal(t) && old.has(series, t-steps.Interval))
+	}), current, nil
 }
 
 // markStale adds a marker at each step at which a series loses its value. previous holds the series that had a value at

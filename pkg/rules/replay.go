@@ -29,6 +29,8 @@ type Replay struct {
 	Write func(context.Context, *Rule, promql.Matrix) error
 	// Append, if set, receives the recorded series of each window. Each series appears once and is in order.
 	Append func(context.Context, promql.Matrix) error
+	// OnResult, if set, sees the part of each rule in what Append receives.
+	OnResult func(*Rule, promql.Matrix)
 	// OnResolve, if set, is called when a firing alert resolves.
 	OnResolve func(*Rule, Alert)
 	// Progress, if set, is called with the end of each window.
@@ -74,6 +76,9 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		preserve: r.Preserve, missed: r.Missed,
 	}
 	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
+		if r.OnResult != nil {
+			r.OnResult(rule, m)
+		}
 		added := overlay.add(rule, m)
 		if r.Append != nil {
 			if rule.limited() {

@@ -15,7 +15,9 @@ type stored struct {
 	series map[uint64][]int64 // The sorted steps of each series, by the hash of its labels.
 }
 
+// readStored includes the step before the given ones.
 func readStored(ctx context.Context, query QueryFunc, r *Rule, steps Steps) (stored, error) {
+	steps.Start -= steps.Interval
 	expr := fmt.Sprintf("last_over_time(%s[%dms])", r.Output, steps.Interval)
 	m, err := query(ctx, Query{Expr: expr, Steps: steps, Internal: true})
 	if err != nil {
