@@ -271,3 +271,26 @@ func (env *testEnv) modifyObject(object string, f func([]byte) []byte) {
 	require.NoError(env.t, err)
 	require.NoError(env.t, env.bucket.Upload(context.Background(), object, bytes.NewReader(f(bytes.Clone(content)))))
 }
+
+// Three ingesters must not outvote an imported day, which has a single source.
+func TestResentValuesDoNotChangeADay(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket(), want: map[string]string{}}
+	ls, first, last := labels.FromStrings("__name__", "x"), testDay.UnixMilli(), testDay.Add(20*time.Hour).UnixMilli()
+	upload := func(v float64, times ...int64) {
+		buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+			for _, ts := range times {
+				_, err := app.Append(0, ls, 0, ts, v, nil, nil, storage.AppendV2Options{})
+				require.NoError(t, err)
+				env.want[fmt.Sprint(ls, ts)] = "7"
+			}
+		}))
+	}
+	upload(7, first, last)
+	for range 3 {
+		upload(0, first)
+	}
+	env.requireSamples()
+	env.compactAt(env.newCompactor(afterWait), afterWait)
+	require.Len(t, env.liveBlocks(), 1)
+	env.requireSamples()
+}

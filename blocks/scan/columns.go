@@ -88,12 +88,21 @@ func (c *Columns) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int64
 	return append(dst, c.chunk(ref, c.req.Start, c.req.End)), nil
 }
 
-// chunk returns the raw samples of ref in [mint, maxt], which are decoded whenever they are read. Its weight is the
-// number of TSDB blocks that were merged into the block, so that a backfill cannot overwrite compacted samples.
+// chunk returns the raw samples of ref in [mint, maxt], which are decoded whenever they are read.
 func (c *Columns) chunk(ref source.Ref, mint, maxt int64) replicas.Chunk {
 	mint, maxt = c.Bounds(mint, maxt)
-	weight := max(1, len(c.manifest.Sources))
+	weight := voteWeight(c.manifest)
 	return replicas.Chunk{Samples: &rawRows{c, ref, mint, maxt}, MinTime: mint, MaxTime: maxt, Weight: weight}
+}
+
+// voteWeight keeps a sender from changing stored samples by repeating their timestamps: a merged block outvotes as many
+// replicas as it has sources, and a compacted or imported day outvotes any number.
+func voteWeight(m *block.Manifest) int {
+	weight := max(1, 2*len(m.Sources)-1)
+	if m.TimeRange() == block.UTCDays.Day(m.From) {
+		weight += 1 << 16
+	}
+	return weight
 }
 
 // Pace implements source.Loader.

@@ -80,7 +80,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 		model.TeamLabels, model.RackLabels = cli.SplitList(f.GPU.TeamLabels...), cli.SplitList(f.GPU.RackLabels...)
 		model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
 		model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
-		model.QuerySettings = fmt.Sprint(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels)
+		model.QuerySettings = fmt.Sprint(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
 		c.GPU = &model
 	}
 	return c
