@@ -76,7 +76,7 @@ func (c *compactCommand) shipDay(ctx context.Context, dir string) error {
 				return err
 			}
 			defer b.Close()
-			_, err = shipper.Upload(ctx, bkt, tenant.Default, dir, b)
+			_, err = shipper.Upload(ctx, catalog.New(bkt), tenant.Default, dir, b)
 			return err
 		})
 	})
@@ -164,6 +164,6 @@ func listBlocks(ctx context.Context, dir string) (catalog.Listing, error) {
 	if err != nil {
 		return catalog.Listing{}, err
 	}
-	l, err := catalog.Load(ctx, bkt, tenant.Default, catalog.Listing{})
+	l, err := catalog.New(bkt).Load(ctx, tenant.Default, catalog.Listing{})
 	return l, errors.Join(err, l.RawDamage, l.DownsampledDamage)
 }

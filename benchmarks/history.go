@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sort"
 
@@ -48,9 +47,13 @@ func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRang
 		if err != nil {
 			return err
 		}
+		cat, reason := catalog.New(bkt), catalog.Because(catalog.KindImport, "benchmark")
+		if _, err := cat.Upload(ctx, tenant.Default, dir, m, reason); err != nil {
+			return err
+		}
 		// A filter without a selector marks all series as expired.
-		return errors.Join(catalog.Upload(ctx, bkt, tenant.Default, dir, m),
-			catalog.Upload(ctx, bkt, tenant.Default, dir, expired.Without(block.Filter{{Hidden: true}})))
+		_, err = cat.Upload(ctx, tenant.Default, dir, expired.Without(block.Filter{{Hidden: true}}), reason)
+		return err
 	})
 }
 

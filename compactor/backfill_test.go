@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
@@ -29,7 +30,7 @@ import (
 
 // retained returns the downsampled blocks that have the given resolution (in milliseconds) and are not superseded.
 func (env *testEnv) retained(resolution int64) []*block.Manifest {
-	return slices.DeleteFunc(retainedDownsampled(env.downsampledBlocks(), nil), func(m *block.Manifest) bool {
+	return slices.DeleteFunc(retainedDownsampled(env.downsampledBlocks()), func(m *block.Manifest) bool {
 		return m.Resolution != resolution
 	})
 }
@@ -176,9 +177,9 @@ func TestBackfillAfterTombstone(t *testing.T) {
 	env.c = env.newCompactor(env.now)
 	env.c.opts.ReplicaLabels, env.c.cfg.MinTombstoneAge = func(string) []string { return []string{"team"} }, century
 	env.advance()
-	tomb, err := block.NewTombstone(0, maxTime, time.Now(), 0, block.MetricSelector("temp"))
+	tomb, err := block.NewTombstone(0, maxTime, time.Now(), block.MetricSelector("temp"))
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
+	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
 	env.advance()
 	env.importSeries(tomb, 0, 24, "temp/a")
 	env.advance()

@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -41,7 +42,7 @@ func BenchmarkMerge(b *testing.B) {
 			cfg.Dir = b.TempDir()
 			c, err := New(cfg, Options{Bucket: bkt})
 			require.NoError(b, err)
-			blocks, err := catalog.List(b.Context(), bkt, tenant, nil)
+			blocks, err := catalogtest.Raw(b.Context(), bkt, tenant)
 			require.NoError(b, err)
 			j := mergeJob{block.TimeRange{From: blocks[0].From, To: blocks[len(blocks)-1].To}, blocks}
 			view := &tenantView{name: tenant, raw: catalog.LiveSet{Live: blocks}}

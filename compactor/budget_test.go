@@ -14,7 +14,7 @@ import (
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/retention"
@@ -59,13 +59,13 @@ func (env *testEnv) storedBytes(blocks ...*block.Manifest) (sum int64) {
 
 // downsampledAt returns the current block of a resolution, in an environment with one day.
 func (env *testEnv) downsampledAt(resolution int64) *block.Manifest {
-	blocks := retainedDownsampled(env.downsampledBlocks(), nil)
+	blocks := retainedDownsampled(env.downsampledBlocks())
 	return blocks[slices.IndexFunc(blocks, func(m *block.Manifest) bool { return m.Resolution == resolution })]
 }
 
 // requireNoOrphans checks that every Parquet file in the bucket belongs to a block.
 func (env *testEnv) requireNoOrphans() {
-	raw, err := catalog.List(env.t.Context(), env.bucket, tenant, nil)
+	raw, err := catalogtest.Raw(env.t.Context(), env.bucket, tenant)
 	require.NoError(env.t, err)
 	known := objectNames(tenant, slices.Concat(raw, env.downsampledBlocks()))
 	require.NoError(env.t, env.bucket.Iter(env.t.Context(), "", func(name string) error {

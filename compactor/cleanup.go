@@ -5,31 +5,28 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"path"
 	"slices"
-	"strings"
 	"time"
-
-	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 // verifyBlocks reads the blocks that overlap [from, to) and checks their hashes, skipping recently verified ones. It
 // must succeed before the data they supersede is deleted.
 func (c *Compactor) verifyBlocks(ctx context.Context, tenant string, blocks []*block.Manifest, from, to int64) error {
 	for _, m := range blocks {
-		if m.From >= to || m.To <= from || c.opts.Now().Sub(c.verifiedAt[m.Name()]) < verificationTTL {
+		at, verified := c.verifiedAt[m.Name()]
+		if m.From >= to || m.To <= from || (verified && c.opts.Uptime()-at < verificationTTL) {
 			continue
 		}
 		if err := c.verify(ctx, tenant, m); err != nil {
 			return fmt.Errorf("verify block: %w", err)
 		}
-		c.verifiedAt[m.Name()] = c.opts.Now()
+		c.verifiedAt[m.Name()] = c.opts.Uptime()
 		delete(c.corrupt, m.Name())
+		delete(c.backoffs, m.Name())
 	}
 	return nil
 }
@@ -46,10 +43,10 @@ func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unread
 		if !c.corrupt[m.Name()] || c.inBackoff(m.Name()) {
 			continue
 		}
-		c.backoffs[m.Name()] = backoff{until: c.opts.Now().Add(recheckInterval)}
+		c.backoffs[m.Name()] = backoff{until: c.opts.Uptime() + recheckInterval}
 		delete(c.verifiedAt, m.Name())
 		if err := c.verifyBlocks(ctx, tenant, []*block.Manifest{m}, m.From, m.To); err != nil {
-			c.opts.Logger.Error("block is unreadable and no other block has its data, restore or delete it",
+			c.opts.Logger.Error("block is unreadable and no other block has its data, restore it or rebuild the catalog",
 				"tenant", tenant, "block", m.Name(), "err", err)
 		}
 	}
@@ -77,144 +74,134 @@ func (t *tenantView) retainedRaw(haRetention time.Duration, now time.Time) (kept
 	return kept, expired
 }
 
-// awaitingDeduplication returns the deduplicated blocks that a purge has superseded but that are yet to be replaced.
-// They must be kept, because a replacement that reuses their files may be published at any moment.
-func (t *tenantView) awaitingDeduplication(kept []*block.Manifest) (bases []*block.Manifest) {
-	for _, m := range kept {
-		isDeduplicatedVersion := func(o *block.Manifest) bool {
-			return o.TimeRange() == m.TimeRange() && o.Deduplicated(t.replicaLabels)
-		}
-		if base := t.beforePurge(m, t.raw.Intact); base != nil && !slices.ContainsFunc(kept, isDeduplicatedVersion) {
-			bases = append(bases, base)
-		}
-	}
-	return bases
+func sorted(lists ...[]*block.Manifest) []*block.Manifest {
+	blocks := slices.Concat(lists...)
+	block.Sort(blocks)
+	return blocks
 }
 
-// deletionCandidate tracks an object that no retained block references.
-type deletionCandidate struct {
-	since    time.Time // When the object was first seen unreferenced.
-	modified time.Time // By the bucket's clock. Changes if the object is uploaded again.
+// redundant returns the live blocks whose samples other live blocks have, once the given ones are added. It ignores
+// corrupt files, because a retired block stays until its replacements have been verified.
+func (t *tenantView) redundant(added ...*block.Manifest) []*block.Manifest {
+	_, live := t.version.SplitHeld(slices.Concat(t.state.Raw, t.state.Downsampled))
+	all := sorted(added, live)
+	raw := slices.DeleteFunc(slices.Clone(all), func(m *block.Manifest) bool { return m.Resolution > 0 })
+	downsampled := slices.DeleteFunc(all, func(m *block.Manifest) bool { return m.Resolution == 0 })
+	originals := catalog.Live(raw)
+	copies := catalog.FullyCompacted(raw, originals, t.replicaLabels)
+	kept := slices.Concat(originals, copies, retainedDownsampled(downsampled), t.unrecoverableManifests())
+	return slices.DeleteFunc(live, func(m *block.Manifest) bool { return slices.Contains(kept, m) })
 }
 
-// cleanupPlan lists the changes that cleanup makes to the bucket, by object name.
-type cleanupPlan struct {
-	repair []string        // Manifests that are corrupt or missing, or whose backup is missing.
-	delete map[string]bool // A manifest stands for its backup as well.
+// unrecoverableManifests returns the downsampled blocks that only seem superseded, because their sources are unknown.
+func (t *tenantView) unrecoverableManifests() []*block.Manifest {
+	return slices.DeleteFunc(slices.Clone(t.unrecoverable), func(m *block.Manifest) bool { return m.Err() == nil })
 }
 
-// cleanup repairs manifests and deletes superseded blocks and abandoned uploads.
-func (c *Compactor) cleanup(ctx context.Context, t *tenantView) error {
-	plan, planErr := c.planCleanup(ctx, t)
-	if len(plan.repair)+len(plan.delete) == 0 {
-		return planErr
-	}
-	return c.withLock(ctx, t.name, plan.delete, func(ctx context.Context) error {
-		// Plan again, because the previous holder of the lock may have deleted blocks that the first plan relies on.
-		plan, planErr := c.planCleanup(ctx, t)
-		return errors.Join(planErr, c.applyCleanup(ctx, plan))
+// replacedBy returns the live blocks that a new one makes redundant.
+func (t *tenantView) replacedBy(m *block.Manifest) []*block.Manifest {
+	days := m.SplitDays()
+	return slices.DeleteFunc(t.redundant(days...), func(o *block.Manifest) bool {
+		replaces := func(day *block.Manifest) bool { return day.Resolution == o.Resolution && day.Supersedes(o) }
+		return !slices.ContainsFunc(days, replaces)
 	})
 }
 
-func (c *Compactor) applyCleanup(ctx context.Context, plan cleanupPlan) error {
-	for _, name := range plan.repair {
-		if err := catalog.RepairManifest(ctx, c.opts.Bucket, name); err != nil {
-			return fmt.Errorf("repair manifest: %w", err)
-		}
-		c.opts.Logger.Warn("restored a manifest or its backup", "manifest", name)
+// retireBlocks retires repeated uploads, outdated copies, and the HA replicas whose undo window has ended.
+func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Commit, error) {
+	if refs := catalog.Refs(t.redundant()...); len(refs) > 0 {
+		return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "other blocks have the same samples", Retire: refs}, nil
 	}
-	// Delete manifests first, because a manifest without its files looks like a corrupt block.
-	var files []string
-	for _, name := range slices.Sorted(maps.Keys(plan.delete)) {
-		if _, isManifest := block.ParsePeriod(name); !isManifest {
-			files = append(files, name)
-		} else if err := catalog.Unpublish(ctx, c.opts.Bucket, name); err != nil {
-			return err
-		}
+	final := catalog.Targets(t.version.Select(catalog.KindDeduplication, block.TombstoneCommitted))
+	_, expired := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)
+	refs := slices.DeleteFunc(catalog.Refs(expired...), func(ref catalog.Ref) bool {
+		_, ok := final[ref]
+		return !ok || !slices.Contains(t.version.Blocks, ref)
+	})
+	if len(refs) == 0 {
+		return nil, nil
 	}
-	return bucket.Delete(ctx, c.opts.Bucket, files...)
+	return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "only the deduplicated copies stay", Retire: refs}, nil
 }
 
-// listObjects returns the modification times of a tenant's objects, by name. A manifest and its backup share an entry,
-// and copies counts how many of the two exist.
-func (c *Compactor) listObjects(
-	ctx context.Context, tenant string,
-) (objects map[string]time.Time, copies map[string]int, err error) {
-	objects, copies = map[string]time.Time{}, map[string]int{}
-	dir := block.TenantPrefix(tenant) + "/"
-	err = c.opts.Bucket.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error {
-		name := o.Name
-		if manifest, ok := catalog.BackupOf(tenant, name); ok {
-			name = manifest
+// condemnObjects declares as garbage the objects of expendable blocks, and the orphans whose undo window has ended.
+func (c *Compactor) condemnObjects(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
+	expendable, err := c.expendable(ctx, t)
+	commit := &catalog.Commit{Kind: catalog.KindCleanup, Drop: catalog.Refs(expendable...)}
+	objects := objectNames(t.name, expendable)
+	for _, op := range t.version.Select(catalog.KindOrphans, block.TombstoneCommitted) {
+		commit.Operations = append(commit.Operations, op.With(block.TombstoneCompleted))
+		for _, name := range op.Objects {
+			objects[name] = true
 		}
-		if modified, _ := o.LastModified(); !strings.HasSuffix(name, "/") && !modified.Before(objects[name]) {
-			objects[name] = modified
-		}
-		copies[name]++
-		return nil
-	}, objstore.WithRecursiveIter(), objstore.WithUpdatedAt())
-	if err != nil {
-		return nil, nil, fmt.Errorf("list objects of tenant %s: %w", tenant, err)
 	}
-	return objects, copies, nil
+	if len(objects) == 0 {
+		return nil, err
+	}
+	// Blocks share files, and a slow upload may have been committed after all.
+	remaining := slices.DeleteFunc(t.state.All(), func(m *block.Manifest) bool { return slices.Contains(expendable, m) })
+	commit.Condemn = slices.DeleteFunc(slices.Sorted(maps.Keys(objects)), usedBy(t.name, remaining))
+	commit.Reason = "no block needs " + cliutil.Plural(len(commit.Condemn), "object")
+	return commit, err
 }
 
-// planCleanup compares the tenant's view with the objects in the bucket. The plan is valid even if there is an error.
-func (c *Compactor) planCleanup(ctx context.Context, t *tenantView) (plan cleanupPlan, err error) {
-	keptRaw, expired := t.retainedRaw(c.cfg.HAReplicaRetention, c.opts.Now())
-	keptRaw = append(keptRaw, t.awaitingDeduplication(keptRaw)...)
-	keptDownsampled := retainedDownsampled(t.downsampled, t.replicaLabels)
-	kept := slices.Concat(keptRaw, keptDownsampled)
-	objects, copies, err := c.listObjects(ctx, t.name)
-	if err != nil {
-		return plan, err
+// expendable returns the retired blocks that no query can be reading, and whose replacements are intact.
+func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*block.Manifest, err error) {
+	due := map[catalog.Ref]bool{}
+	for _, r := range t.version.Retired {
+		due[r.Ref] = t.ages[r.Since] > c.cfg.DeletionDelay
 	}
-	for _, m := range kept {
-		if copies[m.Name()] == 0 {
-			return cleanupPlan{}, nil // The view is stale: another compactor has deleted the block.
-		}
-		if (copies[m.Name()] == 1 || m.WholeBlock().Damage != nil) && !slices.Contains(plan.repair, m.Name()) {
-			plan.repair = append(plan.repair, m.Name())
-		}
-	}
-	c.markBlocksWithMissingFiles(t.name, kept, objects)
-
-	unreadable := slices.Concat(t.raw.Unreadable, t.unrecoverable)
-	referenced := objectNames(t.name, slices.Concat(kept, unreadable))
-	// Queriers keep reading an expired block with both HA replicas until its manifest is gone, because the deduplicated
-	// version does not supersede it. Delete only the manifest now, so that the files get a deletion delay of their own.
-	for _, m := range expired {
-		for _, name := range m.Objects(t.name) {
-			referenced[name] = referenced[name] || name != m.Name()
-		}
-	}
-	// A staged part keeps its files. The parts of a job that this compactor has planned stay however long it takes.
-	for name := range objects {
-		if !isStagedPart(t.name, name) {
+	failed := map[string]bool{}
+	for _, m := range t.state.Retired {
+		if !due[catalog.RefOf(m)] || c.awaitsReuse(t, m) {
 			continue
 		}
-		part, err := readPart(ctx, c.opts.Bucket, name)
-		if err != nil {
-			return cleanupPlan{}, err
+		live := t.state.Raw
+		if m.Resolution > 0 {
+			live = t.state.Downsampled
 		}
-		if part != nil {
-			referenced[name] = t.state.stagingDirs[path.Dir(name)]
-			for _, f := range part.Files() {
-				referenced[path.Join(block.TenantPrefix(t.name), f.Name)] = true
+		intact := true
+		for _, o := range block.Overlapping(live, m.From, m.To) {
+			if !failed[o.Name()] && !c.inBackoff(o.Name()) {
+				verifyErr := c.verifyBlocks(ctx, t.name, []*block.Manifest{o}, o.From, o.To)
+				failed[o.Name()], err = verifyErr != nil, errors.Join(err, verifyErr)
 			}
+			intact = intact && !failed[o.Name()] && !c.inBackoff(o.Name())
+		}
+		if intact {
+			blocks = append(blocks, m)
 		}
 	}
-	maps.DeleteFunc(objects, func(name string, _ time.Time) bool {
-		dir := path.Dir(name)
-		return referenced[name] || block.MayBelongToCorrupt(unreadable, name) ||
-			dir == retention.RecordPrefix(t.name) || dir == block.TombstonePrefix(t.name)
-	})
+	return blocks, err
+}
 
-	plan.delete = c.dueForDeletion(t, objects)
-	return plan, errors.Join(
-		c.cancelUnsafeDeletions(ctx, t.name, t.state.Raw, keptRaw, plan.delete),
-		c.cancelUnsafeDeletions(ctx, t.name, t.downsampled, keptDownsampled, plan.delete),
-	)
+// awaitsReuse reports whether m is a deduplicated copy whose files its replacement after a purge has yet to take over.
+func (c *Compactor) awaitsReuse(t *tenantView, m *block.Manifest) bool {
+	day := block.Overlapping(t.state.Raw, m.From, m.To)
+	return len(day) == 1 && day[0].NeedsDeduplication(t.replicaLabels) && c.deduplicatedBeforePurge(t, day[0]) == m
+}
+
+// deleteGarbage is the only place that deletes objects of blocks.
+func (c *Compactor) deleteGarbage(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
+	if len(t.version.Garbage) == 0 {
+		return nil, nil
+	}
+	// If a restarted process could not read the catalog, a rebuild may need these objects.
+	v, err := c.opts.Catalog.Reread(ctx, t.name)
+	if err == nil {
+		err = catalog.DeleteObjects(ctx, c.opts.Bucket, v.Garbage)
+	}
+	if err != nil {
+		return nil, err
+	}
+	reason := "deleted " + cliutil.Plural(len(v.Garbage), "object")
+	return &catalog.Commit{Kind: catalog.KindCleanup, Reason: reason, Deleted: v.Garbage}, nil
+}
+
+// usedBy returns a predicate for the objects that any of the blocks may have.
+func usedBy(tenant string, blocks []*block.Manifest) func(object string) bool {
+	names := objectNames(tenant, blocks)
+	return func(object string) bool { return names[object] || block.MayBelongToCorrupt(blocks, object) }
 }
 
 func objectNames(tenant string, blocks []*block.Manifest) map[string]bool {
@@ -225,88 +212,4 @@ func objectNames(tenant string, blocks []*block.Manifest) map[string]bool {
 		}
 	}
 	return names
-}
-
-// markBlocksWithMissingFiles marks blocks as corrupt if any of their files is absent from objects.
-func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Manifest, objects map[string]time.Time) {
-	for _, m := range kept {
-		for _, name := range m.Objects(tenant) {
-			if _, ok := objects[name]; !ok {
-				c.opts.Logger.Error("block file is missing, treating block as corrupt", "tenant", tenant, "file", name)
-				c.markCorrupt(m)
-				break
-			}
-		}
-	}
-}
-
-// dueForDeletion records the unreferenced objects as deletion candidates and returns those that have been candidates
-// for longer than DeletionDelay, which protects running queries and stale catalog snapshots. Objects not listed in any
-// manifest may belong to an upload in progress, so they must also outlast the longest pause in an upload. The wait
-// restarts for all objects of an upload when one of them changes, so a job may take any time while it makes progress.
-func (c *Compactor) dueForDeletion(t *tenantView, unreferenced map[string]time.Time) map[string]bool {
-	inManifest := objectNames(t.name, slices.Concat(t.state.Raw, t.state.Downsampled))
-	candidates := map[string]deletionCandidate{}
-	toDelete := map[string]bool{}
-	now := c.opts.Now()
-	lastChange := map[string]time.Time{} // By upload ID.
-	for name, modified := range unreferenced {
-		cand, ok := t.state.deletionCandidates[name]
-		if !ok || !cand.modified.Equal(modified) {
-			cand = deletionCandidate{now, modified}
-		}
-		candidates[name] = cand
-		if id := uploadID(t.name, name); cand.since.After(lastChange[id]) {
-			lastChange[id] = cand.since
-		}
-	}
-	for name := range candidates {
-		wait := c.cfg.DeletionDelay
-		if !inManifest[name] {
-			wait = max(wait, 2*catalog.MaxUploadDuration)
-		}
-		if now.Sub(lastChange[uploadID(t.name, name)]) > wait {
-			toDelete[name] = true
-		}
-	}
-	t.state.deletionCandidates = candidates
-	return toDelete
-}
-
-func isStagedPart(tenant, object string) bool {
-	return strings.HasPrefix(object, stagingPrefix(tenant)+"/")
-}
-
-// uploadID returns what the objects of an upload have in common: the hash of the inputs for the files of a shard, and
-// the directory for the staged parts of a job. For other objects, it returns the whole name.
-func uploadID(tenant, object string) string {
-	if isStagedPart(tenant, object) {
-		return path.Dir(object)
-	}
-	if parts := strings.Split(path.Base(object), "."); len(parts) == 3 && parts[2] == "parquet" {
-		return parts[1]
-	}
-	return object
-}
-
-// cancelUnsafeDeletions removes a block's objects from toDelete if the kept blocks that replace it fail verification,
-// or if it was marked corrupt but is now intact, because another compactor has rebuilt it under the same name.
-func (c *Compactor) cancelUnsafeDeletions(
-	ctx context.Context, tenant string, blocks, kept []*block.Manifest, toDelete map[string]bool,
-) error {
-	var errs []error
-	for _, m := range blocks {
-		if !toDelete[m.Name()] {
-			continue
-		}
-		err := c.verifyBlocks(ctx, tenant, kept, m.From, m.To)
-		restored := c.corrupt[m.Name()] && c.verifyBlocks(ctx, tenant, []*block.Manifest{m}, m.From, m.To) == nil
-		if err != nil || restored {
-			errs = append(errs, err)
-			for _, name := range m.Objects(tenant) {
-				delete(toDelete, name)
-			}
-		}
-	}
-	return errors.Join(errs...)
 }

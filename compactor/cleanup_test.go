@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -35,7 +36,7 @@ func TestDamagedManifestIsRestored(t *testing.T) {
 			manifest := env.liveBlocks()[0].Name()
 			for range 2 { // The repair must restore the backup too.
 				damage(env, manifest)
-				blocks, err := catalog.List(t.Context(), env.bucket, tenant, nil)
+				blocks, err := catalogtest.Raw(t.Context(), env.bucket, tenant)
 				require.ErrorContains(t, err, manifest)
 				require.Len(t, blocks, 1)
 				require.NoError(t, blocks[0].Err())

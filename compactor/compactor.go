@@ -10,11 +10,9 @@ import (
 	"math/rand/v2"
 	"os"
 	"slices"
-	"strconv"
 	"sync"
 	"time"
 
-	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -27,6 +25,8 @@ import (
 // Options holds the dependencies of a Compactor.
 type Options struct {
 	Bucket *bucket.Client
+	// Catalog defaults to one of its own for Bucket.
+	Catalog *catalog.Catalog
 	// Owns reports whether this compactor is responsible for a job key. If compactors disagree, work is duplicated but
 	// remains correct. If nil, the compactor owns all jobs.
 	Owns func(key string) bool
@@ -36,17 +36,18 @@ type Options struct {
 	// CheckIngesters returns nil only if no ingester has samples of the tenant before the given time in Unix
 	// milliseconds. If nil, there are no ingesters.
 	CheckIngesters func(ctx context.Context, tenant string, before int64) error
-	// Retention may return other rules at any time. A change restarts retention.GracePeriod.
+	// Retention may return other rules at any time. A change restarts the undo window.
 	Retention  retention.Func
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
-	// Now defaults to time.Now.
+	// Now defaults to time.Now. It decides what to hide, but never when that becomes irreversible.
 	Now func() time.Time
+	// Uptime is a monotonic clock, which ends undo windows and deletion delays. It defaults to the time since New.
+	Uptime func() time.Duration
 }
 
 // Compactor maintains the blocks in a bucket. It is not safe for concurrent use.
 type Compactor struct {
-	id      string // Names this compactor's lock objects.
 	cfg     Config
 	opts    Options
 	metrics *metrics
@@ -54,19 +55,19 @@ type Compactor struct {
 	tenants  map[string]*tenantState
 	backoffs map[string]backoff // By job key or manifest name.
 	// verifiedAt and corrupt are keyed by manifest name.
-	verifiedAt map[string]time.Time
+	verifiedAt map[string]time.Duration // In uptime.
 	corrupt    map[string]bool
 	markMu     sync.Mutex // Serializes markCorrupt, the only access to these two while shards are being written.
 }
 
 // tenantState caches per-tenant information between passes.
 type tenantState struct {
-	catalog.Listing                                 // The last one, including corrupt blocks.
-	deletionCandidates map[string]deletionCandidate // By object name.
-	masksData          map[string]bool              // Whether a block has data that a tombstone masks, by pair.
-	leftIngesters      map[ulid.ULID]bool           // Tombstones whose samples no ingester had before the last listing.
-	reclaimable        map[string]int64             // Bytes that a retention filter would free, by block and filter.
-	stagingDirs        map[string]bool              // Of the jobs that were planned last.
+	catalog.Listing // The last one, including corrupt blocks.
+	stopwatch       stopwatch
+	unreferenced    map[string]sighting // By object name.
+	masksData       map[string]bool     // Whether a block has data that a tombstone masks, by pair.
+	reclaimable     map[string]int64    // Bytes that a retention filter would free, by block and filter.
+	stagingDirs     map[string]bool     // Of the jobs that were planned last.
 
 	lateSamples map[string]bool   // Whether a merge would add samples to an expired series, by its blocks.
 	heldDays    []block.TimeRange // Days that are not compacted because of such samples.
@@ -77,16 +78,21 @@ type tenantState struct {
 type tenantView struct {
 	name          string
 	state         *tenantState
-	replicaLabels []string // Sorted.
+	version       *catalog.Version
+	ages          map[int64]time.Duration // See stopwatch.
+	now           time.Time
+	replicaLabels []string          // Sorted.
+	held          []*block.Manifest // Results of backfills that can be undone. No other field has them.
 	raw           catalog.LiveSet
-	downsampled   []*block.Manifest  // Readable downsampled blocks.
-	unrecoverable []*block.Manifest  // Unreadable downsampled blocks that cannot be rebuilt.
-	tombstones    []*block.Tombstone // Of deletions. Only the committed ones are attached to the blocks.
+	downsampled   []*block.Manifest                // Readable downsampled blocks.
+	unrecoverable []*block.Manifest                // Unreadable downsampled blocks that cannot be rebuilt.
+	tombstones    []*block.Tombstone               // Of deletions, and of held. Only the committed ones are attached to the blocks.
+	deletable     map[*block.Manifest]block.Filter // Caches Compactor.deletable.
 }
 
 type backoff struct {
 	failures int
-	until    time.Time
+	until    time.Duration // In uptime.
 }
 
 // New returns a Compactor. Call Run to start it.
@@ -106,10 +112,17 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 	if opts.Now == nil {
 		opts.Now = time.Now
 	}
+	if opts.Uptime == nil {
+		start := time.Now()
+		opts.Uptime = func() time.Duration { return time.Since(start) }
+	}
+	if opts.Catalog == nil {
+		opts.Catalog = catalog.New(opts.Bucket)
+	}
 	return &Compactor{
-		id: strconv.FormatUint(rand.Uint64(), 16), cfg: cfg, opts: opts, metrics: newMetrics(opts.Registerer),
+		cfg: cfg, opts: opts, metrics: newMetrics(opts.Registerer),
 		tenants: map[string]*tenantState{}, backoffs: map[string]backoff{},
-		verifiedAt: map[string]time.Time{}, corrupt: map[string]bool{},
+		verifiedAt: map[string]time.Duration{}, corrupt: map[string]bool{},
 	}, nil
 }
 
@@ -132,7 +145,7 @@ const maxJobsPerTenant = 10
 
 // RunOnce makes one pass over all tenants and reports whether more work may be ready.
 func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
-	tenants, err := catalog.Tenants(ctx, c.opts.Bucket)
+	tenants, err := c.opts.Catalog.Tenants(ctx)
 	if err != nil {
 		c.recordFailure(ctx, "", err)
 		return false
@@ -169,13 +182,13 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 func (c *Compactor) pruneState() {
 	exists := map[string]bool{}
 	for _, state := range c.tenants {
-		for _, m := range slices.Concat(state.Raw, state.Downsampled) {
+		for _, m := range state.All() {
 			exists[m.Name()] = true
 		}
 	}
-	maps.DeleteFunc(c.verifiedAt, func(manifest string, _ time.Time) bool { return !exists[manifest] })
+	maps.DeleteFunc(c.verifiedAt, func(manifest string, _ time.Duration) bool { return !exists[manifest] })
 	maps.DeleteFunc(c.corrupt, func(manifest string, _ bool) bool { return !exists[manifest] })
-	maps.DeleteFunc(c.backoffs, func(_ string, b backoff) bool { return c.opts.Now().Sub(b.until) > recheckInterval })
+	maps.DeleteFunc(c.backoffs, func(_ string, b backoff) bool { return c.opts.Uptime()-b.until > recheckInterval })
 }
 
 // recordFailure logs and counts err unless the compactor is shutting down.
@@ -204,13 +217,20 @@ func (c *Compactor) compactTenant(
 ) (ran bool, pending int, err error) {
 	ctx = bucket.WithPass(ctx)
 	t, err := c.syncTenant(ctx, tenant, state)
-	if t == nil {
+	if t == nil || t.version.Number == 0 {
 		return false, 0, err
 	}
 	errs := []error{err}
 	c.recheckUnreadable(ctx, tenant, slices.Concat(t.raw.Unreadable, t.unrecoverable))
 	if c.opts.Owns(tenant) {
-		errs = append(errs, c.cleanup(ctx, t))
+		t, err = c.maintain(ctx, t)
+		if errors.Is(err, catalog.ErrConflict) {
+			return true, 0, nil
+		}
+		errs = append(errs, err)
+		if t == nil {
+			return false, 0, errors.Join(errs...)
+		}
 	}
 	jobs, err := c.planJobs(ctx, t)
 	errs = append(errs, err)
@@ -229,11 +249,45 @@ func (c *Compactor) compactTenant(
 	return false, len(jobs), errors.Join(errs...)
 }
 
-// syncTenant lists the tenant's blocks. If some raw manifests or tombstones are corrupt, it returns both a usable view
-// and an error. Corrupt downsampled blocks are only logged, because they are rebuilt if their raw data still exists.
+// maintain runs all steps and returns the resulting view, or nil if a commit has failed.
+func (c *Compactor) maintain(ctx context.Context, t *tenantView) (*tenantView, error) {
+	var errs []error
+	for _, step := range c.steps() {
+		commit, err := step(ctx, t)
+		errs = append(errs, err)
+		if commit == nil {
+			continue
+		}
+		if err := c.commit(ctx, t, commit); err != nil {
+			return nil, err
+		}
+		if t, err = c.syncTenant(ctx, t.name, t.state); t == nil {
+			return nil, err
+		}
+	}
+	return t, errors.Join(errs...)
+}
+
+// commit makes a commit on top of exactly the version that it was planned from, or returns catalog.ErrConflict.
+func (c *Compactor) commit(ctx context.Context, t *tenantView, commit *catalog.Commit) error {
+	_, err := c.opts.Catalog.Update(ctx, t.name, func(v *catalog.Version) (*catalog.Commit, error) {
+		if v.ID != t.version.ID {
+			return nil, catalog.ErrConflict
+		}
+		return commit, nil
+	})
+	if err == nil && commit.Kind != catalog.KindCleanup {
+		c.opts.Logger.Info("updated catalog",
+			"tenant", t.name, "commit", t.version.Number+1, "kind", commit.Kind, "reason", commit.Reason)
+	}
+	return err
+}
+
+// syncTenant reads the tenant's catalog. If some raw manifests are corrupt, it returns both a usable view and an error.
+// Corrupt downsampled blocks are only logged, because they are rebuilt if their raw data still exists.
 func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenantState) (*tenantView, error) {
 	var err error
-	if state.Listing, err = catalog.Load(ctx, c.opts.Bucket, tenant, state.Listing); err != nil {
+	if state.Listing, err = c.opts.Catalog.Load(ctx, tenant, state.Listing); err != nil {
 		return nil, err
 	}
 	if err := state.CheckVersion(); err != nil {
@@ -242,18 +296,33 @@ func (c *Compactor) syncTenant(ctx context.Context, tenant string, state *tenant
 	if state.DownsampledDamage != nil {
 		c.opts.Logger.Error("damaged downsampled manifest", "tenant", tenant, "err", state.DownsampledDamage)
 	}
-	if err := c.commitTombstones(ctx, tenant, state); err != nil {
-		return nil, err
-	}
-	isCorrupt := func(m *block.Manifest) bool { return hasCorruptManifest(m) || c.corrupt[m.Name()] }
+	return c.newView(tenant, state), state.RawDamage
+}
+
+func (c *Compactor) newView(tenant string, state *tenantState) *tenantView {
+	v := state.Version
 	t := &tenantView{
-		name: tenant, state: state, replicaLabels: slices.Sorted(slices.Values(c.opts.ReplicaLabels(tenant))),
-		tombstones:  slices.DeleteFunc(slices.Clone(state.Tombstones), isReplacement),
-		raw:         catalog.NewLiveSet(state.Raw, isCorrupt),
-		downsampled: slices.DeleteFunc(slices.Clone(state.Downsampled), isCorrupt),
+		name: tenant, state: state, version: v, ages: state.stopwatch.ages(v, c.opts.Uptime()), now: c.opts.Now(),
+		replicaLabels: c.replicaLabels(tenant),
 	}
+	if v.Settings != nil { // Compactors with other flags than the owner's would undo each other's work.
+		t.replicaLabels = v.Settings.ReplicaLabels
+	}
+	var committed []*block.Tombstone
+	t.tombstones, committed = splitTombstones(state.Listing)
+	state.Listing = state.WithTombstones(committed)
+	l := state.WithSpares(c.isCorrupt)
+	t.held, l.Raw = v.SplitHeld(l.Raw)
+	t.raw = catalog.NewLiveSet(l.Raw, c.isCorrupt)
+	t.downsampled = slices.DeleteFunc(slices.Clone(l.Downsampled), c.isCorrupt)
 	t.unrecoverable = unrecoverable(state.Downsampled, t.downsampled, t.raw.Intact)
-	return t, state.RawDamage
+	return t
+}
+
+func (c *Compactor) isCorrupt(m *block.Manifest) bool { return m.Err() != nil || c.corrupt[m.Name()] }
+
+func (c *Compactor) replicaLabels(tenant string) []string {
+	return slices.Sorted(slices.Values(c.opts.ReplicaLabels(tenant)))
 }
 
 // planJobs returns the tenant's jobs in order of priority: merges, downsampling, purges, retention and monthly
@@ -262,13 +331,14 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.raw, t.replicaLabels, c.cfg, c.opts.Now()))
 	for _, j := range merges {
 		// If a downsampled block in the range cannot be rebuilt, wait until an operator restores or deletes it.
-		if !anyOverlaps(t.unrecoverable, j.From, j.To) && !mergeAwaitsPurge(j, t.tombstones, t.replicaLabels) {
+		unreadable := anyOverlaps(t.unrecoverable, j.From, j.To)
+		if !unreadable && !mergeAwaitsPurge(j, t.tombstones, t.replicaLabels) && !t.awaitsFinalLabels(j) {
 			jobs = append(jobs, j)
 		}
 	}
 	jobs = append(jobs, planDownsampling(t, c.cfg.blockRanges)...)
 	purges, purgeErr := c.planPurges(ctx, t)
-	expired, retentionErr := c.planRetention(ctx, t)
+	expired := c.planRetention(t)
 	// Aggregates cannot be split, so deleting part of a day needs its raw samples.
 	expired = slices.DeleteFunc(expired, func(j rewriteJob) bool { return j.Resolution == 0 && j.SplitBy(t.tombstones) })
 	full, fullErr := c.planFullDownsampling(ctx, t)
@@ -286,7 +356,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 		include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
 		jobs = append(jobs, planMonths(t.awaitedRaw(), usable, include, rewrites, c.opts.Now())...)
 	}
-	return jobs, errors.Join(mergeErr, purgeErr, retentionErr, fullErr)
+	return jobs, errors.Join(mergeErr, purgeErr, fullErr)
 }
 
 // tryTask runs a task unless it is backing off, and reports whether that made progress. A failed task backs off
@@ -299,13 +369,17 @@ func (c *Compactor) tryTask(ctx context.Context, t *task) (progress bool, err er
 	start := time.Now()
 	progress, err = t.run(ctx)
 	c.metrics.jobSeconds.Add(time.Since(start).Seconds())
+	if errors.Is(err, catalog.ErrConflict) {
+		c.opts.Logger.Info("discarding block, its inputs have changed", "tenant", t.tenant.name, "job", t.job.describe())
+		return true, nil
+	}
 	if err == nil {
 		delete(c.backoffs, key)
 		return progress, nil
 	}
 	if ctx.Err() == nil {
 		failures := c.backoffs[key].failures
-		c.backoffs[key] = backoff{failures + 1, c.opts.Now().Add(min(time.Minute<<min(failures, 6), time.Hour))}
+		c.backoffs[key] = backoff{failures + 1, c.opts.Uptime() + min(time.Minute<<min(failures, 6), time.Hour)}
 	}
 	return false, fmt.Errorf("%s: %w", t.job.describe(), err)
 }
@@ -320,4 +394,4 @@ func (c *Compactor) awaitsRetry() bool {
 	return false
 }
 
-func (c *Compactor) inBackoff(key string) bool { return c.opts.Now().Before(c.backoffs[key].until) }
+func (c *Compactor) inBackoff(key string) bool { return c.opts.Uptime() < c.backoffs[key].until }

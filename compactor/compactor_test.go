@@ -23,6 +23,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/scan/scantest"
@@ -93,7 +94,7 @@ func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
 
 func (env *testEnv) liveBlocks() []*block.Manifest {
 	env.t.Helper()
-	all, err := catalog.List(context.Background(), env.bucket, tenant, nil)
+	all, err := catalogtest.Raw(context.Background(), env.bucket, tenant)
 	require.NoError(env.t, err)
 	return catalog.Live(all)
 }

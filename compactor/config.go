@@ -18,9 +18,6 @@ type Config struct {
 	// HAReplicaRetention is how long after the end of a day its non-deduplicated block is kept alongside the
 	// deduplicated one.
 	HAReplicaRetention time.Duration
-	// MinTombstoneAge is how long a tombstone stays active at least, so that it also masks the output of the imports
-	// and compaction jobs that were running when it was created.
-	MinTombstoneAge time.Duration
 	// Interval is the time between passes when the compactor is idle.
 	Interval time.Duration
 	// uploadGracePeriod is how long after the end of a block range ingesters are expected to still upload to it.
@@ -29,7 +26,7 @@ type Config struct {
 	WaitPeriod time.Duration
 	// backfillWaitPeriod replaces a shorter WaitPeriod if a merge would grow its largest input by less than 10%.
 	backfillWaitPeriod time.Duration
-	// DeletionDelay is how long a block is kept after it is found to be superseded. It must exceed the time that
+	// DeletionDelay is how long a block is kept after it has been retired. It must exceed the time that
 	// queriers need to discover the replacement.
 	DeletionDelay time.Duration
 	// Concurrency is the number of shards of a large block that are written at a time.
@@ -45,7 +42,6 @@ func DefaultConfig(blockDuration time.Duration) Config {
 	return Config{
 		blockRanges:        block.Ranges(blockDuration.Milliseconds()),
 		HAReplicaRetention: 30 * 24 * time.Hour,
-		MinTombstoneAge:    7 * 24 * time.Hour,
 		Interval:           5 * time.Minute, // Each pass lists every object.
 		// An ingester cuts a block half a block duration after the block's end. The rest is slack for the upload.
 		uploadGracePeriod:  blockDuration*3/4 + blockDuration,

@@ -4,7 +4,7 @@
 // downsamples, and combines the coarsest resolution into monthly blocks. It also rewrites blocks to remove expired and
 // tombstoned data.
 //
-// All durable state is in the bucket, so a compactor may crash at any point and two compactors may safely run the same
-// job. A superseded block is deleted only after Config.DeletionDelay, and only once its replacements have been read
-// back and verified. Deletions are serialized by a lock in the bucket.
+// All durable state is in the catalog, and each change is conditional on what it was planned from. A compactor may thus
+// crash or pause at any point, and two may run the same job. A retired block is deleted only after Config.DeletionDelay,
+// and only once its replacements have been read back and verified.
 package compactor

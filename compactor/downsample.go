@@ -141,29 +141,24 @@ func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jo
 func downsampledForDay(blocks []*block.Manifest, day *block.Manifest, resolution int64) []*block.Manifest {
 	return retainedDownsampled(slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
 		return m.Resolution != resolution || m.TimeRange() != day.TimeRange()
-	}), day.ReplicaLabels)
-}
+	}))
 
-// hasCorruptManifest reports whether m stands in for a downsampled block whose manifest could not be parsed.
-func hasCorruptManifest(m *block.Manifest) bool { return m.Resolution < 0 }
+}
 
 // unrecoverable returns the downsampled blocks that are in blocks but not in readable, and that cannot be rebuilt from
 // the intact raw blocks because their raw data has expired. They are preserved so that an operator can restore them.
 func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*block.Manifest) {
 	for _, m := range blocks {
-		if m.Partial() {
-			continue // It has no data of its own.
-		}
-		if slices.Contains(readable, m) || hasCorruptManifest(m) && m.IsPartOfMonth() && !anyOverlaps(intact, m.From, m.To) {
-			continue // A corrupt monthly manifest is listed for every day of its month, even those that never had data.
+		if m.Partial() || slices.Contains(readable, m) { // A partial block has no data of its own.
+			continue
 		}
 		canRebuild := func(o *block.Manifest) bool {
-			return o.FullyRetained() && o.From <= m.From && o.To >= m.To && (hasCorruptManifest(m) || o.Supersedes(m))
+			return o.FullyRetained() && o.From <= m.From && o.To >= m.To && (m.Err() != nil || o.Supersedes(m))
 		}
 		// A corrupt manifest has no source list, so canRebuild could mistake a block of backfilled samples for the
 		// day's full data. Assume that such a day cannot be rebuilt if any of its raw data has expired.
 		expired := func(o *block.Manifest) bool {
-			return hasCorruptManifest(m) && !o.FullyRetained() && o.From < m.To && o.To > m.From
+			return m.Err() != nil && !o.FullyRetained() && o.From < m.To && o.To > m.From
 		}
 		if !slices.ContainsFunc(intact, canRebuild) || slices.ContainsFunc(intact, expired) {
 			unreadable = append(unreadable, m)
@@ -172,22 +167,10 @@ func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*bl
 	return unreadable
 }
 
-// retainedDownsampled returns the downsampled blocks that are not superseded. Among blocks with the same sources, it
-// prefers the one deduplicated by replicaLabels, then the newest.
-func retainedDownsampled(blocks []*block.Manifest, replicaLabels []string) (kept []*block.Manifest) {
-	better := func(m, other *block.Manifest) bool {
-		switch {
-		case m == other || m.Resolution != other.Resolution || !m.Supersedes(other):
-			return false
-		case !other.Supersedes(m):
-			return true
-		case m.Deduplicated(replicaLabels) != other.Deduplicated(replicaLabels):
-			return m.Deduplicated(replicaLabels)
-		}
-		return block.CompareVersions(m, other) < 0
-	}
+// retainedDownsampled returns the downsampled blocks that no earlier one in the list supersedes; see catalog.Listing.
+func retainedDownsampled(blocks []*block.Manifest) (kept []*block.Manifest) {
 	for _, m := range blocks {
-		if !slices.ContainsFunc(blocks, func(o *block.Manifest) bool { return better(o, m) }) {
+		if !slices.ContainsFunc(kept, func(o *block.Manifest) bool { return o.Resolution == m.Resolution && o.Supersedes(m) }) {
 			kept = append(kept, m)
 		}
 	}
@@ -197,7 +180,7 @@ func retainedDownsampled(blocks []*block.Manifest, replicaLabels []string) (kept
 // queryableDownsampled returns the retained downsampled blocks that queriers use: those deduplicated by replicaLabels,
 // and those that cannot be rebuilt because their raw data has expired.
 func (t *tenantView) queryableDownsampled() []*block.Manifest {
-	return slices.DeleteFunc(retainedDownsampled(t.downsampled, t.replicaLabels), func(m *block.Manifest) bool {
+	return slices.DeleteFunc(retainedDownsampled(t.downsampled), func(m *block.Manifest) bool {
 		return !m.Deduplicated(t.replicaLabels) && !t.rawExpired(m)
 	})
 }

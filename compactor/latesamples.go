@@ -27,7 +27,7 @@ func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merg
 		if !slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return !m.FullyRetained() }) {
 			return false
 		}
-		downsampled := retainedDownsampled(block.Overlapping(t.downsampled, j.From, j.To), t.replicaLabels)
+		downsampled := retainedDownsampled(block.Overlapping(t.downsampled, j.From, j.To))
 		key := fmt.Sprint(j.From, t.replicaLabels)
 		for _, m := range slices.Concat(j.inputs, downsampled) {
 			key += fmt.Sprint(m.Name(), len(m.Tombstones()))

@@ -44,9 +44,17 @@ func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	in.Blocks = append(in.Blocks, w.open(adjacent...)...)
 	out := output{Plan: build.PlanRaw(in)}
 	if alreadyMerged {
-		out.base = t.beforePurge(j.inputs[0], t.raw.Intact)
+		out.base = c.deduplicatedBeforePurge(t, j.inputs[0])
 	}
 	return out
+}
+
+// awaitsFinalLabels reports whether a merge must wait for the undo window of new replica labels. Deduplication can be
+// reversed only where the day keeps all of its series as they were received.
+func (t *tenantView) awaitsFinalLabels(j mergeJob) bool {
+	return !t.version.Settings.ReplicaLabelsFinal() && slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool {
+		return len(m.ReplicaLabels) > 0 || !m.FullyRetained()
+	})
 }
 
 // verify checks the hashes of a block's files, and records corruption.

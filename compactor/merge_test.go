@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -43,7 +44,7 @@ func (env *testEnv) uploadRange(rangeIdx int, gpu string) {
 // dailyBlock returns the fully compacted block for testDay, or nil if there is none.
 func (env *testEnv) dailyBlock(replicaLabels ...string) *block.Manifest {
 	env.t.Helper()
-	blocks, err := catalog.List(env.t.Context(), env.bucket, tenant, nil)
+	blocks, err := catalogtest.Raw(env.t.Context(), env.bucket, tenant)
 	require.NoError(env.t, err)
 	compacted := catalog.FullyCompacted(blocks, catalog.Live(blocks), replicaLabels)
 	day := block.TimeRange{From: testDay.UnixMilli(), To: testDay.Add(24 * time.Hour).UnixMilli()}
@@ -55,7 +56,7 @@ func (env *testEnv) dailyBlock(replicaLabels ...string) *block.Manifest {
 
 func (env *testEnv) downsampledBlocks() []*block.Manifest {
 	env.t.Helper()
-	listing, err := catalog.Load(env.t.Context(), env.bucket, tenant, catalog.Listing{})
+	listing, err := catalogtest.Load(env.t.Context(), env.bucket, tenant)
 	require.NoError(env.t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
 	return listing.Downsampled
 }
@@ -238,7 +239,7 @@ func TestCleanupKeepsFilesOfCorruptManifest(t *testing.T) {
 	require.NoError(t, err)
 	original, err := io.ReadAll(r)
 	require.NoError(t, err)
-	require.NoError(t, catalog.Unpublish(t.Context(), env.bucket, second.Name())) // Deletes the backup.
+	require.NoError(t, catalogtest.Remove(t.Context(), env.bucket, tenant, second)) // Deletes the backup.
 	require.NoError(t, env.bucket.Upload(t.Context(), second.Name(), bytes.NewReader(original[1:])))
 
 	env.uploadRange(3, "2")
@@ -413,7 +414,7 @@ func TestDownsampling(t *testing.T) {
 	require.Len(t, env.downsampledBlocks(), 2, "first versions must be deleted")
 
 	for _, m := range env.downsampledBlocks() {
-		require.NoError(t, catalog.Unpublish(t.Context(), env.bucket, m.Name()))
+		require.NoError(t, catalogtest.Remove(t.Context(), env.bucket, tenant, m))
 	}
 	env.compactAt(c, now.Add(53*time.Hour))
 	require.Equal(t, both, resolutions(second.Samples))

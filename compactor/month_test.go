@@ -9,6 +9,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/retention"
 )
 
@@ -200,7 +201,7 @@ func TestBackfillAfterExpiry(t *testing.T) {
 // replacement. Its manifest must mark all series as expired, or queries would treat the empty block as complete.
 func TestDownsampledOnlyBlockDeleted(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1d, 1h forever")
-	require.NoError(t, catalog.Unpublish(t.Context(), env.bucket, env.compactMonth(env.c, env.now).Name()))
+	require.NoError(t, catalogtest.Remove(t.Context(), env.bucket, tenant, env.compactMonth(env.c, env.now)))
 	env.advance()
 	require.False(t, env.compactMonth(env.c, env.now).Days[0].MayContain(nil))
 }

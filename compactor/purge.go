@@ -2,10 +2,8 @@ package compactor
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/oklog/ulid/v2"
 
@@ -15,26 +13,30 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// commitTombstones commits the listed tombstones whose grace period has ended. It leaves only committed tombstones
-// attached to the blocks, so that no job can remove samples on behalf of a deletion that may yet be canceled.
-func (c *Compactor) commitTombstones(ctx context.Context, tenant string, state *tenantState) error {
-	for _, tomb := range state.Tombstones {
-		if tomb.State == block.TombstonePending && !tomb.Cancelable(c.opts.Now()) {
-			if err := catalog.CommitTombstone(ctx, c.opts.Bucket, tenant, tomb); err != nil {
-				return err
-			}
+// splitTombstones returns the tombstones that constrain jobs (see tenantView.tombstones), and those that jobs may apply.
+// No job may remove samples on behalf of an operation that can still be undone.
+func splitTombstones(l catalog.Listing) (constraining, committed []*block.Tombstone) {
+	held, _ := l.Version.SplitHeld(l.Raw)
+	pending := block.Replacements(held...)
+	for _, tomb := range l.Tombstones {
+		if slices.Contains(pending, tomb.Replacement) {
+			tomb = new(*tomb)
+			tomb.State = block.TombstonePending
+		}
+		if purgeable(tomb) {
+			committed = append(committed, tomb)
+		}
+		if !isReplacement(tomb) || !purgeable(tomb) {
+			constraining = append(constraining, tomb)
 		}
 	}
-	committed := slices.DeleteFunc(slices.Clone(state.Tombstones), func(t *block.Tombstone) bool { return !purgeable(t) })
-	state.Raw = block.AttachTombstones(state.Raw, committed)
-	state.Downsampled = block.AttachTombstones(state.Downsampled, committed)
-	return nil
+	return constraining, committed
 }
 
 // isReplacement reports whether a tombstone needs no purge, because merging in the new results applies it.
 func isReplacement(t *block.Tombstone) bool { return t.Replacement != nil }
 
-func purgeable(t *block.Tombstone) bool { return t.State == block.TombstoneCommitted && t.Err == nil }
+func purgeable(t *block.Tombstone) bool { return t.State == block.TombstoneCommitted }
 
 // mergeAwaitsPurge reports whether a merge would change which samples one of the tombstones masks.
 func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels []string) bool {
@@ -75,18 +77,17 @@ func (t *tenantView) beforePurge(raw *block.Manifest, candidates []*block.Manife
 	return nil
 }
 
+// deduplicatedBeforePurge is beforePurge for the deduplicated copy of raw, which the purge has retired.
+func (c *Compactor) deduplicatedBeforePurge(t *tenantView, raw *block.Manifest) *block.Manifest {
+	unusable := func(m *block.Manifest) bool { return m.Resolution > 0 || c.isCorrupt(m) }
+	return t.beforePurge(raw, slices.DeleteFunc(slices.Clone(t.state.Retired), unusable))
+}
+
 // planPurges returns jobs that remove the data of committed tombstones from daily and monthly blocks. Shorter blocks
-// need none, because merging applies tombstones. It also completes the tombstones that no longer mask anything.
+// need none, because merging applies tombstones.
 func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
-	if !slices.ContainsFunc(t.tombstones, purgeable) {
-		t.state.masksData, t.state.leftIngesters = nil, nil
-		return nil, nil
-	}
-	if t.state.masksData == nil {
-		t.state.masksData, t.state.leftIngesters = map[string]bool{}, map[ulid.ULID]bool{}
-	}
-	masked, inUse, err := c.findMasked(ctx, t)
-	for _, m := range slices.Concat(t.raw.Live, retainedDownsampled(t.downsampled, t.replicaLabels)) {
+	masked, _, err := c.findMasked(ctx, t)
+	for _, m := range slices.Concat(t.raw.Live, retainedDownsampled(t.downsampled)) {
 		if !masked[m] || m.To < c.cfg.blockRanges.Day(m.From).To {
 			continue
 		}
@@ -96,29 +97,28 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewri
 			jobs = append(jobs, rewriteJob{Manifest: m, original: m})
 		}
 	}
-	if err != nil {
-		return jobs, err
-	}
-	for _, tomb := range t.tombstones {
-		if purgeable(tomb) && !inUse[tomb.ID] && c.opts.Owns(t.name) {
-			err = errors.Join(err, c.completeTombstone(ctx, t, tomb))
-		}
-	}
 	return jobs, err
 }
 
 // findMasked returns the blocks in which committed tombstones mask data, and the IDs of those tombstones. It includes
-// superseded and corrupt blocks, which queries may have to read again. After an error, the results are incomplete.
+// retired and corrupt blocks, which queries may have to read again. After an error, the results are incomplete.
 func (c *Compactor) findMasked(
 	ctx context.Context, t *tenantView,
 ) (masked map[*block.Manifest]bool, inUse map[ulid.ULID]bool, err error) {
+	if !slices.ContainsFunc(t.tombstones, purgeable) {
+		t.state.masksData = nil
+		return nil, nil, nil
+	}
+	if t.state.masksData == nil {
+		t.state.masksData = map[string]bool{}
+	}
 	reader := c.newReader()
 	masked, inUse = map[*block.Manifest]bool{}, map[ulid.ULID]bool{}
-	for _, m := range slices.Concat(t.state.Raw, t.state.Downsampled) {
+	for _, m := range t.state.All() {
 		for _, tomb := range slices.DeleteFunc(m.MaskingTombstones(nil), isReplacement) {
 			key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
 			matches, known := t.state.masksData[key]
-			if !known && !c.corrupt[m.Name()] {
+			if !known && !c.isCorrupt(m) {
 				if matches, err = hasMatchingSeries(ctx, reader, t.name, m, *tomb); series.KindOf(err) == series.Corrupt {
 					c.markCorrupt(m)
 				}
@@ -143,23 +143,36 @@ func hasMatchingSeries(
 	return r.MatchesTombstone(ctx, tenant, m, &tomb)
 }
 
-// completeTombstone completes a tombstone that masks nothing in the listed blocks, unless masked samples may yet reach
-// the bucket or be served by an ingester.
-func (c *Compactor) completeTombstone(ctx context.Context, t *tenantView, tomb *block.Tombstone) error {
-	if c.opts.Now().Sub(time.UnixMilli(int64(tomb.ID.Time()))) <= c.cfg.MinTombstoneAge {
-		return nil
+// completeDeletions completes the deletions that mask nothing in any block or ingester. A job that is still running
+// cannot bring their samples back, because its inputs have left the catalog.
+func (c *Compactor) completeDeletions(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
+	_, inUse, err := c.findMasked(ctx, t)
+	if err != nil {
+		return nil, err
 	}
-	if c.opts.CheckIngesters != nil && !t.state.leftIngesters[tomb.ID] {
-		err := c.opts.CheckIngesters(ctx, t.name, tomb.To)
-		if err != nil {
-			c.opts.Logger.Info("deletion is waiting for ingesters", "tenant", t.name, "id", tomb.ID, "reason", err)
+	commit := &catalog.Commit{Kind: catalog.KindErase}
+	for _, op := range t.version.Select(catalog.KindDeletion, block.TombstoneCommitted) {
+		if tomb := &op.Tombstones[0]; !inUse[tomb.ID] && c.hasLeftIngesters(ctx, t, tomb) {
+			commit.Operations = append(commit.Operations, op.With(block.TombstoneCompleted))
+			commit.Reason += op.String() + ", "
 		}
-		t.state.leftIngesters[tomb.ID] = err == nil
-		return nil // An ingester may have uploaded a block since the listing, so wait for the next one.
 	}
-	if err := catalog.CompleteTombstone(ctx, c.opts.Bucket, t.name, tomb); err != nil {
-		return err
+	if len(commit.Operations) == 0 {
+		return nil, nil
 	}
-	c.opts.Logger.Info("completed deletion", "tenant", t.name, "id", tomb.ID, "series", tomb.Series)
-	return nil
+	commit.Reason += "completed"
+	return commit, nil
+}
+
+// hasLeftIngesters reports whether no ingester has samples that tomb masks. If one has uploaded some since the view was
+// made, a commit on top of that view fails.
+func (c *Compactor) hasLeftIngesters(ctx context.Context, t *tenantView, tomb *block.Tombstone) bool {
+	if c.opts.CheckIngesters == nil {
+		return true
+	}
+	err := c.opts.CheckIngesters(ctx, t.name, tomb.To)
+	if err != nil {
+		c.opts.Logger.Info("deletion is waiting for ingesters", "tenant", t.name, "id", tomb.ID, "reason", err)
+	}
+	return err == nil
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/retention"
 )
 
@@ -32,9 +33,9 @@ func (env *testEnv) deleteTeamAfter(grace time.Duration, team string, from, to i
 	env.t.Helper()
 	matcher := labels.MustNewMatcher(labels.MatchEqual, "team", team)
 	start := testDay.UnixMilli()
-	tomb, err := block.NewTombstone(start+from*hour, start+to*hour-1, now, grace, block.Selector{matcher})
+	tomb, err := block.NewTombstone(start+from*hour, start+to*hour-1, now, block.Selector{matcher})
 	require.NoError(env.t, err)
-	require.NoError(env.t, catalog.PublishTombstone(env.t.Context(), env.bucket, tenant, tomb))
+	require.NoError(env.t, catalogtest.Update(env.t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
 	return tomb
 }
 
@@ -46,7 +47,7 @@ func (env *testEnv) importSeries(exempt *block.Tombstone, from, hours int, serie
 	for _, m := range source.liveBlocks() {
 		require.NoError(env.t, catalog.Fetch(ctx, source.bucket, tenant, dir, m))
 		m.Sources = slices.SortedFunc(slices.Values(append(m.Sources, exempt.ID)), ulid.ULID.Compare)
-		require.NoError(env.t, catalog.Upload(ctx, env.bucket, tenant, dir, m))
+		require.NoError(env.t, catalogtest.Upload(ctx, env.bucket, tenant, dir, m))
 	}
 }
 
@@ -64,7 +65,7 @@ func (env *testEnv) sampleCounts() (raw int64, downsampled []int64) {
 	env.t.Helper()
 	live := env.liveBlocks()
 	require.Len(env.t, live, 1)
-	for _, m := range retainedDownsampled(env.downsampledBlocks(), nil) {
+	for _, m := range retainedDownsampled(env.downsampledBlocks()) {
 		downsampled = append(downsampled, m.Samples)
 	}
 	slices.Sort(downsampled)
@@ -154,19 +155,20 @@ func TestPurgeHAReplicas(t *testing.T) {
 		require.NotNil(t, deduplicated)
 		require.Equal(t, wantDeduplicated, deduplicated.Samples)
 		require.Equal(t, []string{"team"}, deduplicated.ReplicaLabels)
-		require.Len(t, retainedDownsampled(env.downsampledBlocks(), []string{"team"}), 2)
-		for _, m := range retainedDownsampled(env.downsampledBlocks(), []string{"team"}) {
+		require.Len(t, retainedDownsampled(env.downsampledBlocks()), 2)
+		for _, m := range retainedDownsampled(env.downsampledBlocks()) {
 			require.Equal(t, wantDeduplicated, m.Samples)
 		}
 	}
 	compactAfter(1)
 	check(3*1440, 2*1440)
 	start := testDay.UnixMilli()
-	tomb, err := block.NewTombstone(start, start+6*hour-1, now, 0, []*labels.Matcher{
+	tomb, err := block.NewTombstone(start, start+6*hour-1, now, []*labels.Matcher{
 		labels.MustNewMatcher(labels.MatchEqual, "__name__", "util"),
 	})
+
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
+	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
 	compactAfter(2)
 	check(3*1440-2*360, 2*1440-360) // The first 6 hours of util are purged.
 	compactAfter(9)
@@ -181,11 +183,12 @@ func TestPurgeHAReplicas(t *testing.T) {
 func TestPurgeHistograms(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
 	start := testDay.UnixMilli()
-	tomb, err := block.NewTombstone(start+90*60_000, start+5*hour, time.Now(), 0, []*labels.Matcher{
+	tomb, err := block.NewTombstone(start+90*60_000, start+5*hour, time.Now(), []*labels.Matcher{
 		labels.MustNewMatcher(labels.MatchRegexp, "gpu", "4|5"),
 	})
+
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
+	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
 	before := len(env.want)
 	for ts := tomb.From; ts < tomb.To; ts += 5 * 60_000 {
 		for _, gpu := range []string{"4", "5"} {
@@ -210,7 +213,7 @@ func TestCancelRestoresAllResolutions(t *testing.T) {
 	env.c = env.newCompactor(env.now)
 	tomb := env.deleteTeamAfter(century, "guests", env.startHour, env.startHour+48, env.now)
 	env.applyRules(`{__name__="debug"} raw 1d, 1h forever`) // Merges, downsamples, expires and builds the month.
-	require.NoError(t, catalog.CancelTombstone(t.Context(), env.bucket, tenant, tomb, env.now))
+	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Undo(tomb.ID.String())))
 	env.advance()
 	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, 6., env.seriesDays())
@@ -227,7 +230,7 @@ func TestImportDuringGracePeriod(t *testing.T) {
 		env.compactAt(c, now.AddDate(0, 0, 3))
 		require.Equal(t, want, env.seriesIn(env.liveBlocks()))
 		if cancel {
-			require.NoError(t, catalog.CancelTombstone(t.Context(), env.bucket, tenant, tomb, now))
+			require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Undo(tomb.ID.String())))
 			want = append(want, "util/guests")
 		}
 		env.compactAt(c, now.AddDate(0, 0, 6))
@@ -244,9 +247,9 @@ func TestPartialDeletionDelaysExpiry(t *testing.T) {
 	env.c = env.newCompactor(env.now)
 	start := testDay.UnixMilli() + 90*60_000
 	for metric, end := range map[string]int64{"util": start + 10*60_000, "temp": start + 2} {
-		tomb, err := block.NewTombstone(start+1, end, env.now, 15*24*time.Hour, block.MetricSelector(metric))
+		tomb, err := block.NewTombstone(start+1, end, env.now, block.MetricSelector(metric))
 		require.NoError(t, err)
-		require.NoError(t, catalog.PublishTombstone(t.Context(), env.bucket, tenant, tomb))
+		require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
 	}
 	env.applyRules("{} raw 1d, 1h forever")
 	env.advance()

@@ -1,13 +1,12 @@
 package compactor
 
 import (
-	"context"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 )
 
@@ -33,7 +32,7 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 	}
 	switch {
 	case j.forRetention: // The coarser resolutions will be all that remains of the dropped data.
-		kept := retainedDownsampled(block.Overlapping(t.downsampled, j.From, j.To), j.ReplicaLabels)
+		kept := retainedDownsampled(block.Overlapping(t.downsampled, j.From, j.To))
 		out.reliesOn = slices.DeleteFunc(kept, func(m *block.Manifest) bool { return m.Resolution <= j.Resolution })
 	case j.Resolution == 0 || len(j.SingleReplicaLabels) == 0: // Rewriting aggregates drops these labels.
 		out.base = j.Manifest
@@ -41,40 +40,41 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 	return out
 }
 
-// planRetention returns a job for each block with data that expired at least retention.GracePeriod ago. If the rules
-// have changed, it instead records them in the bucket, and nothing is deleted until another grace period has passed.
-func (c *Compactor) planRetention(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
-	rules, now := c.opts.Retention.For(t.name), c.opts.Now()
-	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, now)
-	downsampled := t.queryableDownsampled()
-	c.reportUnevaluable(t, rules.Unevaluable(slices.Concat(raw, downsampled)))
-	since, recorded, err := retention.ActiveSince(ctx, c.opts.Bucket, t.name, rules)
-	if err != nil {
-		return nil, fmt.Errorf("read recorded retention rules: %w", err)
+// deletable returns the blocks with data that has expired by the rules and the clock, each with the filter for it.
+func (c *Compactor) deletable(t *tenantView) map[*block.Manifest]block.Filter {
+	rules := c.opts.Retention.For(t.name)
+	if t.deletable != nil || len(rules) == 0 {
+		return t.deletable
 	}
-	if !recorded {
-		if !c.opts.Owns(t.name) {
-			return nil, nil
-		}
-		c.opts.Logger.Info("retention rules changed",
-			"tenant", t.name, "rules", strings.Join(rules.Strings(), "; "), "grace_period", retention.GracePeriod)
-		return nil, retention.Record(ctx, c.opts.Bucket, t.name, rules, now)
-	}
-	if len(rules) == 0 {
-		return nil, nil
-	}
+	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)
 	// Raw samples are deleted only once their day is compacted, so that a series never loses just some of them.
 	raw = slices.DeleteFunc(raw, func(m *block.Manifest) bool {
 		day := c.cfg.blockRanges.Day(m.From)
-		return m.TimeRange() != day || !m.SupersedesAll(t.raw.Live)
+		return m.TimeRange() != day || !m.SupersedesAll(t.raw.Live) || anyOverlaps(t.held, m.From, m.To)
 	})
+	downsampled := t.queryableDownsampled()
+	t.deletable = map[*block.Manifest]block.Filter{}
 	for _, m := range slices.Concat(raw, downsampled) {
-		if deletable := rules.Deletable(m, downsampled, since, now); m.AffectedBy(deletable) {
-			view := m.WithoutTombstones().Without(deletable) // Tombstones are purged separately.
+		if filter := rules.Deletable(m, downsampled, t.now); m.AffectedBy(filter) {
+			t.deletable[m] = filter
+		}
+	}
+	return t.deletable
+}
+
+// planRetention returns a job for each block whose undo window has ended, if the rules and the clock still demand it.
+func (c *Compactor) planRetention(t *tenantView) (jobs []rewriteJob) {
+	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)
+	blocks := slices.Concat(raw, t.queryableDownsampled())
+	c.reportUnevaluable(t, c.opts.Retention.For(t.name).Unevaluable(blocks))
+	final := catalog.Targets(t.version.Select(catalog.KindRetention, block.TombstoneCommitted))
+	for _, m := range blocks {
+		if filter, ok := final[catalog.RefOf(m)]; ok && filter.Equal(c.deletable(t)[m]) {
+			view := m.WithoutTombstones().Without(filter) // Tombstones are purged separately.
 			jobs = append(jobs, rewriteJob{Manifest: view, original: m, forRetention: true})
 		}
 	}
-	return jobs, nil
+	return jobs
 }
 
 // reportUnevaluable logs the rules that cannot be evaluated, whenever the number of affected blocks changes.

@@ -59,7 +59,7 @@ func (env *testEnv) seriesIn(blocks []*block.Manifest) []string {
 func (env *testEnv) seriesByResolution() map[time.Duration][]string {
 	env.t.Helper()
 	got := map[time.Duration][]string{}
-	for _, m := range retainedDownsampled(env.downsampledBlocks(), nil) {
+	for _, m := range retainedDownsampled(env.downsampledBlocks()) {
 		resolution := time.Duration(m.Resolution) * time.Millisecond
 		require.NotContains(env.t, got, resolution)
 		got[resolution] = env.seriesIn([]*block.Manifest{m})

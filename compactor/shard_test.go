@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -202,9 +203,9 @@ func TestSlowUnplannedJobKeepsShards(t *testing.T) {
 
 func (env *testEnv) deleteFirstNode() *block.Tombstone {
 	node := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "node", "n0")}
-	tomb, err := block.NewTombstone(minTime, maxTime, time.Now(), 0, node)
+	tomb, err := block.NewTombstone(minTime, maxTime, time.Now(), node)
 	require.NoError(env.t, err)
-	require.NoError(env.t, catalog.PublishTombstone(env.t.Context(), env.bucket, tenant, tomb))
+	require.NoError(env.t, catalogtest.Update(env.t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
 	for key := range env.want {
 		if strings.Contains(key, `"n0"`) {
 			delete(env.want, key)
@@ -221,7 +222,7 @@ func TestPurgeRewritesOneShard(t *testing.T) {
 	c := env.newCompactor(afterWait)
 	c.opts.ReplicaLabels, c.cfg.HAReplicaRetention = byReplica, 1000*24*time.Hour
 	current := func() []*block.Manifest {
-		downsampled := retainedDownsampled(env.downsampledBlocks(), byReplica(""))
+		downsampled := retainedDownsampled(env.downsampledBlocks())
 		slices.SortFunc(downsampled, func(a, b *block.Manifest) int { return int(a.Resolution - b.Resolution) })
 		return slices.Concat(env.liveBlocks(), []*block.Manifest{env.dailyBlock("replica")}, downsampled)
 	}

@@ -28,6 +28,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/scan/scantest"
@@ -243,7 +244,7 @@ func (sim *simulation) runPass(c, other *Compactor) {
 
 // corruptBlock deletes a file of a random block that other blocks fully cover.
 func (sim *simulation) corruptBlock() {
-	blocks, err := catalog.List(sim.t.Context(), sim.bucket, tenant, nil)
+	blocks, err := catalogtest.Raw(sim.t.Context(), sim.bucket, tenant)
 	require.NoError(sim.t, err)
 	intact := slices.DeleteFunc(blocks, func(m *block.Manifest) bool {
 		return catalog.Fetch(sim.t.Context(), sim.bucket, tenant, "", m) != nil

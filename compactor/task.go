@@ -33,7 +33,6 @@ type output struct {
 	// variant is whatever affects the block besides the job's key, its inputs and the replica labels.
 	variant string
 	// base, if set, is an earlier version that differs from the block only in what its attached tombstones mask.
-	// INVARIANT: Cleanup keeps it until the block is published.
 	base *block.Manifest
 	// reliesOn lists blocks that must be intact when the block is published.
 	reliesOn []*block.Manifest
@@ -45,6 +44,7 @@ type task struct {
 	c          *Compactor
 	tenant     *tenantView
 	job        job
+	inputs     []*block.Manifest
 	stagingDir string // Empty if the block has one shard.
 	// alone is set if the job was planned around a corrupt block. The other compactors may never read the corrupt file,
 	// so they cannot be expected to plan the same job.
@@ -54,6 +54,7 @@ type task struct {
 func (c *Compactor) newTask(tenant *tenantView, j job) *task {
 	w := c.newWorkspace(tenant.name)
 	t := &task{output: j.plan(c, tenant, w), c: c, tenant: tenant, job: j}
+	t.inputs = block.Overlapping(sorted(w.blocks), t.TimeRange().From, t.TimeRange().To)
 	from, to := dedup.ReadRange(t.TimeRange().From, t.TimeRange().To-1, c.opts.Now().UnixMilli())
 	isCorrupt := func(m *block.Manifest) bool { return m.From <= to && m.To > from && c.corrupt[m.Name()] }
 	t.alone = slices.ContainsFunc(tenant.state.Raw, isCorrupt) || slices.ContainsFunc(tenant.state.Downsampled, isCorrupt)
@@ -198,7 +199,17 @@ func readPart(ctx context.Context, bkt *bucket.Client, name string) (*block.Mani
 	return part, nil
 }
 
-// publish uploads the manifest, unless cleanup has deleted a file because its upload seemed abandoned.
+// edit returns the commit in which m replaces its inputs, or catalog.ErrConflict unless v is like the planned version in
+// all that the block depends on.
+func (t *task) edit(v *catalog.Version, m *block.Manifest) (*catalog.Commit, error) {
+	replaced := t.tenant.replacedBy(m)
+	if !v.Unchanged(t.tenant.version, m.TimeRange(), m.Resolution, catalog.Refs(slices.Concat(t.inputs, t.reliesOn)...)) {
+		return nil, catalog.ErrConflict
+	}
+	return &catalog.Commit{Kind: catalog.KindCompaction, Reason: t.job.describe(), Retire: catalog.Refs(replaced...)}, nil
+}
+
+// publish commits the block.
 func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 	c, tenant := t.c, t.tenant.name
 	m, err := t.Join(parts)
@@ -208,18 +219,13 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 	if err != nil {
 		return err
 	}
-	for i, part := range parts {
-		switch ok, err := catalog.FilesPresent(ctx, c.opts.Bucket, tenant, part); {
-		case err != nil:
-			return err
-		case !ok:
-			return errors.Join(errors.New("publish block: some of its files were deleted after their upload"), t.unstage(ctx, i))
-		}
+	_, err = c.opts.Catalog.Publish(ctx, tenant, m, func(v *catalog.Version) (*catalog.Commit, error) { return t.edit(v, m) })
+	if errors.Is(err, catalog.ErrAbandoned) {
+		return errors.Join(err, t.unstageAbandoned(ctx, parts))
 	}
-	if err := catalog.Publish(ctx, c.opts.Bucket, tenant, m); err != nil {
+	if err != nil {
 		return err
 	}
-	delete(c.corrupt, m.Name()) // A rebuilt block can have the same name.
 	c.metrics.blocksWritten.Inc()
 	c.metrics.samplesWritten.Add(float64(m.Samples))
 	c.opts.Logger.Info("uploaded block", "tenant", tenant,
@@ -231,6 +237,20 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 		err = t.unstage(ctx, i)
 	}
 	return err
+}
+
+// unstageAbandoned has the shards written again whose files are gone.
+func (t *task) unstageAbandoned(ctx context.Context, parts []*block.Manifest) error {
+	for i, part := range parts {
+		present, err := catalog.FilesPresent(ctx, t.c.opts.Bucket, t.tenant.name, part)
+		if err == nil && !present {
+			err = t.unstage(ctx, i)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (t *task) unstage(ctx context.Context, i int) error {

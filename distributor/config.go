@@ -36,8 +36,6 @@ type Config struct {
 	LateAfter time.Duration
 	// ClusterLabels name the cluster of a late sample. The first one that its series has is used.
 	ClusterLabels []string
-	// Dir, unless it is empty, holds a copy of the tenants' tombstones, for a start while the bucket is unavailable.
-	Dir string
 
 	// Limits supplies each tenant's relabeling rules and ingestion rate. The rate and burst size are cluster-wide; see
 	// Distributor.SetInstanceCount. A request is admitted in full as long as the tenant has any tokens left, so requests

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
@@ -51,7 +51,7 @@ type Distributor struct {
 	now        func() time.Time
 	hash       func([]byte) uint64 // For the label caches.
 	instances  func() int          // See SetInstanceCount.
-	bucket     objstore.Bucket     // See SetBucket. May be nil.
+	catalog    *catalog.Catalog    // See SetCatalog. May be nil.
 	logger     *slog.Logger
 	metrics    *metrics
 	tenants    tenants
@@ -60,8 +60,7 @@ type Distributor struct {
 	requests   sync.Pool  // Of *request.
 	otlp       otlpDecoder
 	late       lateSamples
-	started    int64      // In Unix milliseconds.
-	saving     sync.Mutex // Serializes the writes to Config.Dir.
+	started    int64 // In Unix milliseconds.
 }
 
 // New returns a Distributor that passes valid data to app. The clock now is used to validate timestamps and to enforce

@@ -88,7 +88,7 @@ func (l *lateSamples) putBack(tenant string, windows lateWindows) {
 func (d *Distributor) noteLate(tenant string, req *request) {
 	now := d.now().UnixMilli()
 	threshold := now - d.cfg.LateAfter.Milliseconds()
-	if d.bucket == nil || req.privilege == privilegeRuler || !req.hasSamplesUpTo(threshold) {
+	if d.catalog == nil || req.privilege == privilegeRuler || !req.hasSamplesUpTo(threshold) {
 		return
 	}
 	d.late.mu.Lock()
@@ -196,7 +196,7 @@ func (d *Distributor) ReportLate(ctx context.Context) {
 			w.Cluster, w.Metrics = key.cluster, slices.Sorted(maps.Keys(w.metrics))
 			e.Samples = append(e.Samples, w.Samples)
 		}
-		if _, err := late.Add(ctx, d.bucket, tenant, e); err != nil {
+		if _, err := late.Add(ctx, d.catalog.Bucket, tenant, e); err != nil {
 			d.logger.Warn("failed to report late samples to the rulers, will retry", "tenant", tenant, "err", err)
 			d.late.putBack(tenant, windows)
 		}

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
@@ -15,7 +16,7 @@ func TestReportsOnlyLateSamplesThatWereStored(t *testing.T) {
 	const minute, year = 60_000, 365 * 24 * 60 * 60_000
 	s := newTestServer(t, func(c *Config) { c.ClusterLabels = []string{"cluster", "site"} })
 	bkt := objstore.NewInMemBucket()
-	s.SetBucket(bkt)
+	s.SetCatalog(catalog.New(bkt))
 	now := ms(testNow)
 	s.store.oldest = now - 60*minute
 	s.writeBefore(remotewrite.Protocol1, "punctual", 1, 0)

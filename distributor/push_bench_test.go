@@ -9,6 +9,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -46,7 +47,7 @@ func fleetBodies(p remotewrite.Protocol, requests int) [][]byte {
 // newPusher returns a function that writes a body to a distributor whose cache has been warmed with bodies.
 func newPusher(b *testing.B, p remotewrite.Protocol, bodies [][]byte, configure func(*Config)) func(body []byte) {
 	d := newTestDistributor(b, nopAppender{}, configure)
-	d.SetBucket(objstore.NewInMemBucket())
+	d.SetCatalog(catalog.New(objstore.NewInMemBucket()))
 	push := func(body []byte) {
 		var res series.AppendResult
 		if err := d.push(context.Background(), "anonymous", p, body, &res); err != nil || res.Samples != 2000 {

@@ -1,23 +1,16 @@
 package distributor
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"fmt"
-	"os"
-	"path/filepath"
-	"slices"
 	"sync/atomic"
 	"time"
 
-	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/sync/singleflight"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -38,7 +31,7 @@ const (
 // mask is an active tombstone or a fence.
 type mask struct {
 	*block.Tombstone
-	Cause string `json:"cause"` // For the sender.
+	Cause string // For the sender.
 }
 
 // tombstoneCache holds a tenant's masks.
@@ -47,14 +40,13 @@ type tombstoneCache struct {
 	checkedAt atomic.Int64 // When the last listing succeeded or failed, in Unix milliseconds.
 	attempted atomic.Bool  // A listing has succeeded or failed.
 	refresh   singleflight.Group
-	loading   *semaphore.Weighted // Keeps an older listing from replacing a newer one, and guards fences.
-	fences    []*block.Tombstone
+	loading   *semaphore.Weighted // Keeps an older listing from replacing a newer one.
 }
 
-// SetBucket makes the distributor reject the samples that the tombstones in bkt mask, and lets it report late ones. It
-// must be called before the first write.
-func (d *Distributor) SetBucket(bkt objstore.Bucket) {
-	d.bucket, d.late.byTenant = bkt, map[string]lateWindows{}
+// SetCatalog makes the distributor reject the samples that the tombstones in cat mask, and lets it report late ones.
+// It must be called before the first write.
+func (d *Distributor) SetCatalog(cat *catalog.Catalog) {
+	d.catalog, d.late.byTenant = cat, map[string]lateWindows{}
 	d.started = d.now().UnixMilli()
 }
 
@@ -64,7 +56,7 @@ func (d *Distributor) ReloadTombstones(ctx context.Context, tenant string) error
 	t := d.tenants.byName[tenant]
 	d.tenants.mu.RUnlock()
 	if t == nil {
-		_, err := d.listMasks(ctx, tenant, &tombstoneCache{}) // The tenant's next write may find the bucket unavailable.
+		_, err := d.catalog.Read(ctx, tenant) // The tenant's next write may find the bucket unavailable.
 		return err
 	}
 	return d.loadTombstones(ctx, t)
@@ -78,68 +70,26 @@ func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error 
 	defer c.loading.Release(1)
 	defer c.attempted.Store(true)
 	defer func() { c.checkedAt.Store(d.now().UnixMilli()) }()
-	masks, err := d.listMasks(ctx, t.name, c)
+	v, err := d.catalog.Read(ctx, t.name)
 	if err == nil {
-		c.active.Store(&masks)
+		c.active.Store(new(masksOf(v)))
 	}
 	return err
 }
 
-// listMasks reads a tenant's masks from the bucket, and saves a copy.
-func (d *Distributor) listMasks(ctx context.Context, tenant string, c *tombstoneCache) (masks []mask, _ error) {
-	tombstones, err := catalog.ListTombstones(ctx, d.bucket, tenant)
-	if err != nil && series.KindOf(err) != series.Corrupt {
-		return nil, err
-	}
-	for _, t := range tombstones {
-		masks = append(masks, mask{t, fmt.Sprintf("deletion %s, which is still in progress; cancel it, wait until it has "+
-			`completed, or use "varve import"`, t.ID)})
-	}
-	fences, err := catalog.ListFences(ctx, d.bucket, tenant, c.fences)
-	if err != nil {
-		return nil, err
-	}
-	c.fences = fences
-	for _, t := range fences {
-		if t.Err != nil {
-			d.logger.Error("ignoring corrupt fence, writes into its range stay hidden", "tenant", tenant, "err", t.Err)
+func masksOf(v *catalog.Version) (masks []mask) {
+	for _, op := range v.Operations {
+		if !op.State.Active() {
+			continue
 		}
-		masks = append(masks, mask{t, fmt.Sprintf(`backfill %s, which has replaced the series; use "varve import"`, t.ID)})
-	}
-	// A corrupt tombstone matches every series. It makes queries fail, but must not make senders drop their samples.
-	masks = slices.DeleteFunc(masks, func(m mask) bool { return m.Err != nil })
-	if err := d.saveMasks(tenant, masks); err != nil {
-		d.logger.Warn("failed to save a copy of the tombstones", "tenant", tenant, "err", err)
-	}
-	return masks, nil
-}
-
-func (d *Distributor) maskFile(tenant string) string { return filepath.Join(d.cfg.Dir, tenant+".json") }
-
-func (d *Distributor) saveMasks(tenant string, masks []mask) error {
-	if d.cfg.Dir == "" {
-		return nil
-	}
-	d.saving.Lock()
-	defer d.saving.Unlock()
-	if len(masks) == 0 {
-		return os.RemoveAll(d.maskFile(tenant))
-	}
-	data, err := json.Marshal(masks)
-	if saved, _ := os.ReadFile(d.maskFile(tenant)); err != nil || bytes.Equal(saved, data) {
-		return err
-	}
-	if err := os.MkdirAll(d.cfg.Dir, 0o777); err != nil {
-		return err
-	}
-	return disk.WriteFile(d.maskFile(tenant), data)
-}
-
-// savedMasks returns the copy of a tenant's masks, if there is a readable one.
-func (d *Distributor) savedMasks(tenant string) (masks []mask) {
-	data, err := os.ReadFile(d.maskFile(tenant))
-	if err != nil || json.Unmarshal(data, &masks) != nil {
-		return nil
+		for _, t := range op.Tombstones {
+			cause := fmt.Sprintf(`deletion %s, which is still in progress; cancel it, wait until it has completed, `+
+				`or use "varve import"`, t.ID)
+			if op.Kind == catalog.KindBackfill {
+				cause = fmt.Sprintf(`%s, which has replaced the series; use "varve import"`, op)
+			}
+			masks = append(masks, mask{&t, cause})
+		}
 	}
 	return masks
 }
@@ -148,12 +98,12 @@ func (d *Distributor) savedMasks(tenant string) (masks []mask) {
 // waits for that only if the tenant is new or has been idle.
 func (d *Distributor) refreshTombstones(t *tenantState, now int64) {
 	c, interval := t.tombstones, tombstoneRefreshInterval.Milliseconds()
-	if checkedAt := c.checkedAt.Load(); d.bucket != nil && now-checkedAt >= interval {
+	if checkedAt := c.checkedAt.Load(); d.catalog != nil && now-checkedAt >= interval {
 		done := c.refresh.DoChan("", func() (any, error) {
 			ctx, cancel := context.WithTimeout(context.Background(), tombstoneLoadTimeout)
 			defer cancel()
 			if c.active.Load() == nil {
-				c.active.CompareAndSwap(nil, new(d.savedMasks(t.name)))
+				c.active.CompareAndSwap(nil, new(masksOf(d.catalog.LastSeen(t.name))))
 			}
 			if err := d.loadTombstones(ctx, t); err != nil {
 				d.logger.Warn("failed to list tombstones, writes into newly deleted ranges may be accepted but stay hidden",
@@ -174,7 +124,7 @@ func (d *Distributor) refreshTombstones(t *tenantState, now int64) {
 // setTombstones makes the request reject the samples that the tenant's tombstones and fences cover.
 func (d *Distributor) setTombstones(t *tenantState, req *request) {
 	d.refreshTombstones(t, req.now)
-	req.tombstonesPending = d.bucket != nil && !t.tombstones.attempted.Load()
+	req.tombstonesPending = d.catalog != nil && !t.tombstones.attempted.Load()
 	req.tombstones, req.minUndeleted = nil, minTimestamp
 	if active := t.tombstones.active.Load(); active != nil {
 		req.tombstones = *active

@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/gpu/outofrange"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -24,9 +25,9 @@ import (
 
 // deleteMetric publishes a tombstone for the samples of a metric from 20 to 10 ms before testNow.
 func (s *testServer) deleteMetric(bkt objstore.Bucket, metric string) *block.Tombstone {
-	tomb, err := block.NewTombstone(ms(testNow)-20, ms(testNow)-10, testNow, time.Hour, block.MetricSelector(metric))
+	tomb, err := block.NewTombstone(ms(testNow)-20, ms(testNow)-10, testNow, block.MetricSelector(metric))
 	require.NoError(s.t, err)
-	require.NoError(s.t, catalog.PublishTombstone(s.t.Context(), bkt, "anonymous", tomb))
+	require.NoError(s.t, catalogtest.Update(s.t.Context(), bkt, "anonymous", catalog.Delete(tomb)))
 	return tomb
 }
 
@@ -42,7 +43,7 @@ func (s *testServer) writeBefore(p remotewrite.Protocol, metric string, value fl
 
 func TestWriteIntoDeletedRange(t *testing.T) {
 	s, bkt := newTestServer(t, nil), objstore.NewInMemBucket()
-	s.SetBucket(bkt)
+	s.SetCatalog(catalog.New(bkt))
 	x := s.deleteMetric(bkt, "x") // Before the first write, as after a restart.
 	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
 		resp := s.writeBefore(p, "x", 1, 21, 20, 10, 9)
@@ -68,7 +69,7 @@ func TestWriteIntoDeletedRange(t *testing.T) {
 	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "DCGM_FI_DEV_GPU_UTIL", 1e9, 15).body, diverted.ID.String())
 
 	// A distributor that is not notified learns of changes by itself. A corrupt tombstone rejects nothing.
-	require.NoError(t, catalog.CancelTombstone(t.Context(), bkt, "anonymous", y, testNow))
+	require.NoError(t, catalogtest.Update(t.Context(), bkt, "anonymous", catalog.Undo(y.ID.String())))
 	name, _, err := x.Encode("anonymous")
 	require.NoError(t, err)
 	require.NoError(t, bkt.Upload(t.Context(), name, strings.NewReader("corrupt")))
@@ -99,12 +100,12 @@ func (unavailableBucket) Upload(context.Context, string, io.Reader, ...objstore.
 func TestTombstonesSurviveARestartWithoutTheBucket(t *testing.T) {
 	dir, bkt := t.TempDir(), objstore.NewInMemBucket()
 	s := newTestServer(t, func(c *Config) { c.Dir = dir })
-	s.SetBucket(bkt)
+	s.SetCatalog(catalog.New(bkt))
 	x := s.deleteMetric(bkt, "x")
 	require.NoError(t, s.ReloadTombstones(t.Context(), "anonymous"))
 
 	s = newTestServer(t, func(c *Config) { c.Dir = dir })
-	s.SetBucket(unavailableBucket{bkt})
+	s.SetCatalog(catalog.New(unavailableBucket{bkt}))
 	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).body, x.ID.String())
 	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
 }
@@ -121,7 +122,7 @@ func (b slowBucket) Iter(ctx context.Context, dir string, f func(string) error, 
 
 func TestOldSamplesWaitForTheFirstListing(t *testing.T) {
 	s, bkt := newTestServer(t, nil), slowBucket{objstore.NewInMemBucket(), make(chan struct{})}
-	s.SetBucket(bkt)
+	s.SetCatalog(catalog.New(bkt))
 	s.deleteMetric(bkt, "x")
 	require.Equal(t, http.StatusServiceUnavailable, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).code)
 	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "x", 1, 0).code)

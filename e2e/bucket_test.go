@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/remotewrite"
@@ -76,7 +76,7 @@ func testBlockUpload(t *testing.T, dir string, bkt *bucket.Client, args ...strin
 	check("after uploading", 0, total)
 	varve.interrupt()
 
-	written, err := catalog.List(t.Context(), bkt, "anonymous", nil)
+	written, err := catalogtest.Raw(t.Context(), bkt, "anonymous")
 	require.NoError(t, err)
 	require.NoError(t, bkt.Delete(t.Context(), written[3].Objects("anonymous")[1]))
 	varve = startVarve(t, dir, args...)

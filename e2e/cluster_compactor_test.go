@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
@@ -37,7 +37,7 @@ func TestClusterCompactsReplicas(t *testing.T) {
 	bkt, err := bucket.OpenDir(filepath.Join(c.dir, "bucket"))
 	require.NoError(t, err)
 	numBlocks := func() int {
-		blocks, err := catalog.List(t.Context(), bkt, "anonymous", nil)
+		blocks, err := catalogtest.Raw(t.Context(), bkt, "anonymous")
 		if err != nil { // A block was deleted during the listing. Return a high count so that the caller retries.
 			return 1000
 		}

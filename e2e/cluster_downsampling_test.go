@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
@@ -51,7 +51,7 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	c.start("ingester", "ingester")
 	c.start("compactor", "compactor")
 	waitFor(t, "a monthly block exists", func() bool {
-		listing, _ := catalog.Load(t.Context(), s3, "anonymous", catalog.Listing{})
+		listing, _ := catalogtest.Load(t.Context(), s3, "anonymous")
 		return slices.ContainsFunc(listing.Downsampled, (*block.Manifest).IsPartOfMonth)
 	})
 	full, hourly := c.start("full", "querier"), c.start("hourly", "querier", "--retention={} raw 30d, 1h forever")

@@ -19,7 +19,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
@@ -584,7 +584,7 @@ func (c *chaos) countSharded(tenant string) (n int) {
 	require.NoError(c.t, err)
 	bkt, err := bucket.Open(c.t.Context(), config)
 	require.NoError(c.t, err)
-	blocks, err := catalog.List(c.t.Context(), bkt, tenant, nil)
+	blocks, err := catalogtest.Raw(c.t.Context(), bkt, tenant)
 	require.NoError(c.t, err)
 	for _, m := range blocks {
 		if m.NumShards() > 1 {

@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -61,7 +62,7 @@ func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
 	args = append(args, "--storage.path="+dir)
 	importArgs := append([]string{"--tenant=acme", source}, args...)
 	numBlocks := func() int {
-		manifests, err := catalog.List(t.Context(), bkt, "acme", nil)
+		manifests, err := catalogtest.Raw(t.Context(), bkt, "acme")
 		require.NoError(t, err)
 		return len(manifests)
 	}
@@ -187,7 +188,7 @@ func TestImportIntoExpiredDay(t *testing.T) {
 			if metricValue(t, varve, "varve_compactor_last_success_timestamp_seconds") == 0 {
 				return false
 			}
-			raw, err := catalog.List(t.Context(), bkt, "acme", nil)
+			raw, err := catalogtest.Raw(t.Context(), bkt, "acme")
 			return err == nil && done(catalog.Live(raw))
 		})
 		waitFor(t, "the query sees all samples", func() bool {

@@ -39,6 +39,7 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/cluster/slots"
@@ -52,6 +53,7 @@ import (
 // Options holds the dependencies of an Ingester. The fields from SlotKeys on connect it to a cluster and are optional.
 type Options struct {
 	Bucket     objstore.Bucket
+	Catalog    *catalog.Catalog // Defaults to one of its own for Bucket.
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	// Now is the clock. It defaults to time.Now.
@@ -105,7 +107,7 @@ type Ingester struct {
 
 	cfg       Config
 	opts      Options
-	bucket    objstore.Bucket
+	catalog   *catalog.Catalog
 	log       *slog.Logger
 	now       func() time.Time
 	metrics   *metrics
@@ -185,7 +187,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	i := &Ingester{
 		cfg:        cfg,
 		opts:       opts,
-		bucket:     opts.Bucket,
+		catalog:    cmp.Or(opts.Catalog, catalog.New(opts.Bucket)),
 		log:        opts.Logger,
 		now:        opts.Now,
 		indexCache: local.NewCache(cfg.IndexCacheBytes),

@@ -18,7 +18,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/wlog"
 
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester/walrepair"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
@@ -306,6 +305,6 @@ func (t *tenantEnv) inBucket(id ulid.ULID) bool {
 	if meta, err := t.blockMeta(id.String()); err == nil {
 		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime // The lookup is by time range.
 	}
-	missing, err := catalog.MissingTSDBBlocks(ctx, t.ing.bucket, t.name, []tsdb.BlockMeta{b})
+	missing, err := t.ing.catalog.MissingTSDBBlocks(ctx, t.name, []tsdb.BlockMeta{b})
 	return err == nil && len(missing) == 0
 }

@@ -15,7 +15,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 )
@@ -142,8 +141,6 @@ func confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) (err
 
 // upload converts b to Parquet and uploads it. The caller must hold uploadMu.
 func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, catalog.MaxUploadDuration)
-	defer cancel()
 	dir := filepath.Join(s.dir, uploadDir)
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
@@ -154,7 +151,7 @@ func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 		KeepReplicaLabels: s.ing.opts.ReplicaLabels(s.name),
 		TargetFileSize:    min(max(s.ing.freeBytes.Load()/16, 8<<20), 128<<20),
 	}
-	_, err = converter.Upload(ctx, s.ing.bucket, s.name, dir, b)
+	_, err = converter.Upload(ctx, s.ing.catalog, s.name, dir, b)
 	return err
 }
 
@@ -185,7 +182,7 @@ func (s *shipper) verifyUploads(ctx context.Context, db *tsdb.DB, force bool) er
 			due, metas = append(due, b), append(metas, b.Meta())
 		}
 	}
-	missing, err := catalog.MissingTSDBBlocks(ctx, s.ing.bucket, s.name, metas)
+	missing, err := s.ing.catalog.MissingTSDBBlocks(ctx, s.name, metas)
 	if err != nil {
 		return fmt.Errorf("verify %d uploaded blocks of tenant %s: %w", len(due), s.name, err)
 	}

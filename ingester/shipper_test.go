@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -44,10 +45,10 @@ func (ti *testIngester) objects() map[string][]byte {
 // manifests returns the manifests of all tenants' blocks in the bucket, except those superseded by compaction.
 func (ti *testIngester) manifests() (all []*block.Manifest) {
 	ti.t.Helper()
-	tenants, err := catalog.Tenants(context.Background(), ti.bkt)
+	tenants, err := catalog.New(ti.bkt).Tenants(context.Background())
 	require.NoError(ti.t, err)
 	for _, tenant := range tenants {
-		found, err := catalog.List(context.Background(), ti.bkt, tenant, nil)
+		found, err := catalogtest.Raw(context.Background(), ti.bkt, tenant)
 		require.NoError(ti.t, err)
 		all = append(all, catalog.Live(found)...)
 	}
@@ -233,7 +234,7 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 		}
 		later += 2 * cfg.DeletionDelay
 	}
-	left, err := catalog.List(ctx, ti.bkt, "a", nil)
+	left, err := catalogtest.Raw(ctx, ti.bkt, "a")
 	require.NoError(t, err)
 	require.Len(t, left, 1)
 

@@ -16,7 +16,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
@@ -202,13 +202,13 @@ func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 	l.upload(0, 24*hour, minute, 1, "x")
 	l.compactAll()
 	l.compactAll()
-	listing, err := catalog.Load(t.Context(), l.Bucket, testTenant, catalog.Listing{})
+	listing, err := catalogtest.Load(t.Context(), l.Bucket, testTenant)
 	require.NoError(t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
 	var objects []string
 	for _, m := range listing.Downsampled {
 		if m.Resolution == hour {
 			objects = m.Objects(testTenant)
-			require.NoError(t, catalog.Unpublish(t.Context(), l.Bucket, m.Name())) // deletes the backup
+			require.NoError(t, catalogtest.Remove(t.Context(), l.Bucket, tenant, m)) // deletes the backup
 			require.NoError(t, l.Bucket.Upload(t.Context(), m.Name(), strings.NewReader("corrupt")))
 		}
 	}
@@ -234,7 +234,7 @@ func TestMonthlyBlockMixedDeduplication(t *testing.T) {
 	l.upload(24*hour, 96*hour, minute, 1, "y")
 	l.compactAll()
 	l.compactAll()
-	listing, err := catalog.Load(t.Context(), l.Bucket, testTenant, catalog.Listing{})
+	listing, err := catalogtest.Load(t.Context(), l.Bucket, testTenant)
 	require.NoError(t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
 	for _, m := range listing.Downsampled {
 		if m.Resolution == hour && m.From > midnight {

@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
@@ -135,9 +136,9 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 	s.setRetention(10, hourlyOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "") // the hidden raw samples still exist
 	team := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", "b")}
-	tombstone, err := block.NewTombstone(midnight+1, midnight+2*hour, time.Now(), 0, team)
+	tombstone, err := block.NewTombstone(midnight+1, midnight+2*hour, time.Now(), team)
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, tombstone))
+	require.NoError(t, catalogtest.Update(t.Context(), s.Bucket, testTenant, catalog.Delete(tombstone)))
 	s.setRetention(10, hourlyOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12720", "") // so do those that the deletion cuts through
 }
@@ -146,7 +147,7 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 func TestDownsampledOnlyCorruption(t *testing.T) {
 	for _, corruptManifest := range []bool{false, true} {
 		s, month := newMonthServer(t, twoTeams...)
-		written, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
+		written, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
 		require.NoError(t, err)
 		object := month.Objects(testTenant)[0]
 		if corruptManifest {
@@ -156,10 +157,10 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 		require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
 		s.setRetention(10)
 		s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
-		listing, _ := catalog.Load(t.Context(), s.Bucket, testTenant, catalog.Listing{})
+		listing, _ := catalogtest.Load(t.Context(), s.Bucket, testTenant)
 		for _, m := range append(written, listing.Downsampled...) {
 			if !m.IsPartOfMonth() {
-				require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, m.Name()))
+				require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, tenant, m))
 			}
 			if m.Resolution == 0 { // what the compactor leaves after raw samples expire
 				require.NoError(t, catalog.Publish(t.Context(), s.Bucket, testTenant, m.Without(block.Filter{{Hidden: true}})))
@@ -276,11 +277,11 @@ func TestRemoteReadOfDeduplicatedReplica(t *testing.T) {
 		return q.Select(ctx, false, nil, labels.MustNewMatcher(match, "prometheus_replica", "a")).Err()
 	}
 	require.NoError(t, read(labels.MatchEqual))
-	blocks, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
+	blocks, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
 	require.NoError(t, err)
 	for _, m := range blocks {
 		if len(m.ReplicaLabels) == 0 {
-			require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, m.Name()))
+			require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, tenant, m))
 		}
 	}
 	for _, match := range []labels.MatchType{labels.MatchEqual, labels.MatchNotEqual} {
@@ -374,9 +375,9 @@ func TestUnrelatedTombstoneKeepsAggregates(t *testing.T) {
 	s, _ := newMonthServer(t, twoTeams...)
 	for _, team := range []string{"junk", "b"} {
 		matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", team)}
-		tombstone, err := block.NewTombstone(0, math.MaxInt64, time.Now(), 0, matchers)
+		tombstone, err := block.NewTombstone(0, math.MaxInt64, time.Now(), matchers)
 		require.NoError(t, err)
-		require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, tombstone))
+		require.NoError(t, catalogtest.Update(t.Context(), s.Bucket, testTenant, catalog.Delete(tombstone)))
 		s.setRetention(10)
 		s.queryAt(threeDays, sumOfX).requireValue(t, map[string]string{"junk": "12960", "b": "4320"}[team], "")
 		require.Equal(t, team == "junk", scanCount(t, s.Registry, "downsampled") > 0)

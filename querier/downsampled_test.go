@@ -22,7 +22,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -42,7 +42,7 @@ func (s *server) downsampleAll() {
 			src := build.Block{Manifest: m, Reader: reader, Tenant: testTenant}
 			downsampled, err := build.PlanDownsample(src, res).Write(s.T.Context(), build.Output{Dir: outDir})
 			if err == nil {
-				err = catalog.Upload(s.T.Context(), s.Bucket, testTenant, outDir, downsampled)
+				err = catalogtest.Upload(s.T.Context(), s.Bucket, testTenant, outDir, downsampled)
 			}
 			if err != nil {
 				s.T.Fatal(err)
@@ -65,9 +65,9 @@ func (s *server) compactMonth() *block.Manifest {
 	}
 	month, err := build.PlanMonth(inputs).Write(ctx, build.Output{Dir: dir})
 	require.NoError(s.T, err)
-	require.NoError(s.T, catalog.Upload(ctx, s.Bucket, testTenant, dir, month))
+	require.NoError(s.T, catalogtest.Upload(ctx, s.Bucket, testTenant, dir, month))
 	for _, d := range inputs {
-		require.NoError(s.T, catalog.Unpublish(ctx, s.Bucket, d.Name()))
+		require.NoError(s.T, catalogtest.Remove(ctx, s.Bucket, tenant, d))
 	}
 	require.NoError(s.T, s.Store.Sync(ctx, testTenant))
 	return month
@@ -310,12 +310,12 @@ func TestValueDistributions(t *testing.T) {
 		s.writeBlock(from, from+24*hour, s.Upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
 	}
 	s.downsampleAll()
-	written, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
+	written, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, m := range written {
-		if err := catalog.Unpublish(t.Context(), s.Bucket, m.Name()); err != nil {
+		if err := catalogtest.Remove(t.Context(), s.Bucket, tenant, m); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -387,12 +387,12 @@ func TestUnalignedRangesAfterExpiry(t *testing.T) {
 	if resp.Code != 400 || !strings.Contains(resp.Error, "max_source_resolution") {
 		t.Errorf("got %d %s", resp.Code, resp.Error)
 	}
-	written, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
+	written, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, m := range written {
-		if err := catalog.Unpublish(t.Context(), s.Bucket, m.Name()); err != nil {
+		if err := catalogtest.Remove(t.Context(), s.Bucket, tenant, m); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -52,10 +52,7 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 		return nil, err
 	}
 	_, _ = s.view(ctx, tenantID) // Load the tenant's tombstones, but serve exemplars even if the bucket is down.
-	tombstones, err := s.tombstones(tenantID, start, end)
-	if err != nil {
-		return nil, err
-	}
+	tombstones := s.bucket.Tombstones(tenantID, start, end)
 	var all [][]*labels.Matcher
 	for _, selector := range selectors {
 		all = append(all, selector.matchers)

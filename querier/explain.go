@@ -207,11 +207,9 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 	}
 	selectors := req.Selectors()
 	_, _ = s.view(sc.ctx, tenantID) // The fallback may not have loaded the tenant's tombstones yet.
-	tombstones, err := s.tombstones(tenantID, mint, maxt)
+	tombstones := s.bucket.Tombstones(tenantID, mint, maxt)
 	if tenant.RestrictionFromContext(sc.ctx).Applies() {
 		tombstones = nil // They may name other series.
-	} else if err != nil {
-		lines = append(lines, "tombstone: "+err.Error())
 	}
 	for _, t := range tombstones {
 		var deleted []string

@@ -17,6 +17,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 	"github.com/varvedb/varve/querier/plan"
@@ -91,9 +92,9 @@ func TestExplain(t *testing.T) {
 		case "delete":
 			matchers, err := s.Querier.Parser().ParseMetricSelector(d.Input)
 			require.NoError(t, err)
-			tombstone, err := block.NewTombstone(times["from"], times["to"], time.Now(), 0, matchers)
+			tombstone, err := block.NewTombstone(times["from"], times["to"], time.Now(), matchers)
 			require.NoError(t, err)
-			require.NoError(t, catalog.PublishTombstone(t.Context(), s.Bucket, testTenant, tombstone))
+			require.NoError(t, catalogtest.Update(t.Context(), s.Bucket, testTenant, catalog.Delete(tombstone)))
 			require.NoError(t, s.Store.Sync(t.Context(), testTenant))
 			return ""
 		}

@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
@@ -117,7 +118,7 @@ func (s *server) compacted(replicaLabels []string) catalog.Compacted {
 // the object's name.
 func (s *server) DeleteObject(dir string) string {
 	s.T.Helper()
-	manifests, err := catalog.List(s.T.Context(), s.Bucket, testTenant, nil)
+	manifests, err := catalogtest.Raw(s.T.Context(), s.Bucket, testTenant)
 	require.NoError(s.T, err)
 	for _, m := range manifests {
 		if m.Sources[0].String() == filepath.Base(dir) {

@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -110,9 +111,9 @@ func (l *lifecycle) deleteRandom() {
 // delete publishes a tombstone for the series with the given label in [mint, maxt] (Unix ms).
 func (l *lifecycle) delete(mint, maxt int64, name, value string) {
 	matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, name, value)}
-	tombstone, err := block.NewTombstone(mint, maxt, time.Now(), 0, matchers)
+	tombstone, err := block.NewTombstone(mint, maxt, time.Now(), matchers)
 	require.NoError(l.T, err)
-	require.NoError(l.T, catalog.PublishTombstone(l.T.Context(), l.Bucket, testTenant, tombstone))
+	require.NoError(l.T, catalogtest.Update(l.T.Context(), l.Bucket, testTenant, catalog.Delete(tombstone)))
 }
 
 func (l *lifecycle) changeRules() {

@@ -125,9 +125,7 @@ func (sel *selected) scanRecentAndPlan() error {
 	if err := sel.listBlocks(); err != nil {
 		return err
 	}
-	if err := sel.findTombstones(); err != nil {
-		return err
-	}
+	sel.findTombstones()
 	probed := sel.compactedRanges()
 	sel.rules.MetricAliases = sel.rules.MetricAliases ||
 		len(probed) > 0 && plan.HasAliases(sel.read.aliases, sel.compacted(), probed)
@@ -168,19 +166,14 @@ func (sel *selected) listBlocksAgain() error {
 	// The bucket has just failed, and the ingesters may have left their uploaded blocks to it.
 	sel.inputs.Close()
 	sel.inputs = merge.Inputs{}
-	if err := sel.findTombstones(); err != nil {
-		return err
-	}
+	sel.findTombstones()
 	return sel.scanIngesters(nil)
 }
 
 // findTombstones sets the tombstones that apply to the ingesters. They are as recent as the last listing.
-func (sel *selected) findTombstones() error {
+func (sel *selected) findTombstones() {
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	tombstones, err := sel.stores.tombstones(sel.read.tenant, from, to)
-	if err != nil {
-		return err
-	}
+	tombstones := sel.stores.bucket.Tombstones(sel.read.tenant, from, to)
 	sel.rules.Tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool {
 		if t.Replacement != nil && sel.view == nil { // The old results of rules are better than none.
 			return true
@@ -189,7 +182,6 @@ func (sel *selected) findTombstones() error {
 	})
 	// Only its samples tell whether a series that a tombstone selects is left with any.
 	sel.rules.LabelsOnly = sel.read.mode == lookup && len(sel.rules.Tombstones) == 0
-	return nil
 }
 
 // selectors returns the selectors for the stored series of the read, under any of their aliases.

@@ -16,7 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/compactor"
@@ -102,7 +102,7 @@ func TestPartialBlocks(t *testing.T) {
 			out := build.Output{Dir: t.TempDir()}
 			m, err := build.PlanDownsample(b, res).Write(t.Context(), out)
 			require.NoError(t, err)
-			require.NoError(t, catalog.Upload(t.Context(), s.Bucket, testTenant, out.Dir, m))
+			require.NoError(t, catalogtest.Upload(t.Context(), s.Bucket, testTenant, out.Dir, m))
 		}
 	}
 	s.setRetention(400)
@@ -119,7 +119,7 @@ func TestPartialBlocks(t *testing.T) {
 	now := time.Now()
 	compact := func(ruleTexts ...string) (hourly []*block.Manifest) {
 		s.compactFully(&now, ruleTexts...)
-		listing, err := catalog.Load(t.Context(), s.Bucket, testTenant, catalog.Listing{})
+		listing, err := catalogtest.Load(t.Context(), s.Bucket, testTenant)
 		require.NoError(t, errors.Join(err, listing.RawDamage, listing.DownsampledDamage))
 		return slices.DeleteFunc(listing.Downsampled, func(m *block.Manifest) bool { return m.Resolution != hour })
 	}

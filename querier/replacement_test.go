@@ -12,7 +12,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
@@ -38,7 +38,7 @@ func TestRecomputedResultsDuringBucketOutage(t *testing.T) {
 		Sources: []ulid.ULID{ulid.Make(), r.ID},
 	})
 	require.NoError(t, err)
-	require.NoError(t, catalog.Upload(t.Context(), s.Bucket, queriertest.Tenant, dir, m))
+	require.NoError(t, catalogtest.Upload(t.Context(), s.Bucket, queriertest.Tenant, dir, m))
 	require.NoError(t, s.Store.Sync(t.Context(), queriertest.Tenant))
 	require.Equal(t, "5", s.Value("sum(sum_over_time(x[1h]))", now))
 

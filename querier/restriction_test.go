@@ -17,7 +17,7 @@ import (
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
@@ -137,11 +137,11 @@ func TestRestrictionOnReplicaLabel(t *testing.T) {
 	client := s.view(`{prometheus_replica!~"0|1"}`, testTenant)
 	require.Empty(t, client.Vector(`x{team="a"}`, midnight+day+2*hour))
 	require.Empty(t, client.Vector(`x{team="a"}`, midnight+hour))
-	blocks, err := catalog.List(t.Context(), s.Bucket, testTenant, nil)
+	blocks, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
 	require.NoError(t, err)
 	for _, m := range blocks {
 		if len(m.ReplicaLabels) == 0 {
-			require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, m.Name()))
+			require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, tenant, m))
 		}
 	}
 	require.NoError(t, s.Store.Sync(t.Context(), testTenant))

@@ -20,7 +20,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
@@ -46,7 +46,7 @@ func (s *server) writeBlock(from, to int64, dirs ...string) {
 		if err != nil {
 			s.T.Fatal(err)
 		}
-		if err := catalog.Upload(s.T.Context(), s.Bucket, testTenant, outDir, m); err != nil {
+		if err := catalogtest.Upload(s.T.Context(), s.Bucket, testTenant, outDir, m); err != nil {
 			s.T.Fatal(err)
 		}
 		reader := scan.NewReader(scan.Dir(outDir), 1<<20, nil)

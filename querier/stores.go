@@ -119,17 +119,6 @@ func (s *stores) compacted(ctx context.Context, view store.View, tenant string) 
 	return blocks
 }
 
-// tombstones returns the tombstones that overlap [mint, maxt] (Unix ms). It fails if one of them is corrupt.
-func (s *stores) tombstones(tenant string, mint, maxt int64) ([]*block.Tombstone, error) {
-	tombstones := s.bucket.Tombstones(tenant, mint, maxt)
-	for _, t := range tombstones {
-		if t.Err != nil {
-			return nil, t.Err
-		}
-	}
-	return tombstones, nil
-}
-
 // eachExpired calls f for the series of the downsampled day m whose samples have expired from the raw blocks; see
 // scan.Reader.EachAggregated.
 func (s *stores) eachExpired(

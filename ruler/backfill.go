@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -20,7 +21,6 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/gpu/alias"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/fair"
@@ -37,6 +37,8 @@ type backfill struct {
 	groups   []*rules.Group // Without alerts. The GPU model is computed alone.
 	mode     mode
 	clusters []string // Those to correct; see clusterSelector.
+	// operation is the ID under which all that a request has replaced can be undone, or 0 before its first commit.
+	operation *int64
 }
 
 // mode says what a backfill does to steps that have results.
@@ -68,6 +70,8 @@ type DayResult struct {
 	Samples int64     `json:"samples"`
 	// Failed counts the evaluations of a rule at a step that have failed.
 	Failed int `json:"failed,omitempty"`
+	// Operation is the ID for "varve bucket undo", once series have been replaced.
+	Operation int64 `json:"operation,omitempty"`
 }
 
 // Outcome says what a backfill did to a day.
@@ -437,19 +441,71 @@ func (b *backfill) newReplacement(ctx context.Context, p *part, made *results) (
 	return replacement, err
 }
 
+// describe returns the reason for the commits of a range.
+func (b *backfill) describe(tr block.TimeRange) string {
+	what := "the GPU model"
+	if all := b.rules(); !isModel(b.groups[0]) {
+		what = fmt.Sprintf("%s, starting with %s,", cliutil.Plural(len(all), "rule"), all[0].Name)
+	}
+	return fmt.Sprintf("%s from %s", what, cliutil.Time(tr.From))
+}
+
+// extend returns the commit that applies change to the request's operation, and restarts its undo window. It begins
+// an operation if there is none yet, or if its window has ended.
+func (b *backfill) extend(
+	v *catalog.Version, tr block.TimeRange, change func(*catalog.Operation),
+) (*catalog.Commit, error) {
+	op, _ := v.Find(strconv.FormatInt(*b.operation, 10))
+	switch op.State {
+	case block.TombstoneCanceled:
+		return nil, invalid("%s has been undone", op)
+	case block.TombstonePending:
+		op.Since, op.Tombstones, op.Targets = 0, slices.Clone(op.Tombstones), slices.Clone(op.Targets)
+	default:
+		op = catalog.Operation{Kind: catalog.KindBackfill, Reason: b.describe(tr)}
+	}
+	change(&op)
+	commit := catalog.Begin(op)
+	commit.Reason = b.describe(tr)
+	return commit, nil
+}
+
+// noteOperation remembers the operation that the last commit of v has extended, if any.
+func (b *backfill) noteOperation(v *catalog.Version) {
+	for _, op := range v.Active(catalog.KindBackfill) {
+		if op.Since == v.Number {
+			*b.operation = op.ID
+		}
+	}
+}
+
 // fence makes all distributors reject the samples that a replacement will mask.
 func (b *backfill) fence(ctx context.Context, r *block.Replacement) error {
-	name, err := catalog.PublishFence(ctx, b.opts.Bucket, b.tenant, r)
+	fence := r.Tombstone()
+	v, err := b.opts.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		return b.extend(v, fence.TimeRange(), func(op *catalog.Operation) { op.Tombstones = append(op.Tombstones, *fence) })
+	})
 	if err == nil {
+		b.noteOperation(v)
 		err = b.reload(ctx)
 	}
 	if err != nil {
-		ctx = context.WithoutCancel(ctx)
-		err = errors.Join(err, bucket.Delete(ctx, b.opts.Bucket, name))
-		_ = b.reload(ctx) // Those that miss it list the fences within a minute.
 		return series.Errorf(series.Unavailable, "stop writes to the series that are to be replaced: %w", err)
 	}
 	return nil
+}
+
+// unfence removes the fence of r after a failure, unless its block m has been committed after all.
+func (b *backfill) unfence(ctx context.Context, r *block.Replacement, m *block.Manifest) error {
+	_, err := b.opts.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		op, _ := v.Find(r.ID.String())
+		if op.State != block.TombstonePending || slices.Contains(v.Blocks, catalog.RefOf(m)) {
+			return nil, nil
+		}
+		op.Tombstones = slices.DeleteFunc(slices.Clone(op.Tombstones), func(t block.Tombstone) bool { return t.ID == r.ID })
+		return &catalog.Commit{Kind: op.Kind, Reason: "a part has failed", Operations: []catalog.Operation{op}}, nil
+	})
+	return err
 }
 
 func (b *backfill) reload(ctx context.Context) error {
@@ -476,37 +532,50 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 	if err != nil {
 		return fmt.Errorf("write block: %w", err)
 	}
-	// Two writers that miss each other mask each other's results. At least one of them notices after publishing.
-	check := func(published bool) error {
-		current, reason, err := b.inspect(ctx, r.Tombstone().TimeRange())
-		masked := slices.ContainsFunc(current, func(id ulid.ULID) bool { return !m.HasSource(id) })
-		if masked || reason != "" && !published {
-			return errChanged
-		}
-		return err
-	}
-	uploadCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), catalog.MaxUploadDuration)
-	defer cancel()
-	for _, file := range m.Files() { // Before the fence, which a failure would leave behind.
+	for _, file := range m.Files() {
 		if err := catalog.UploadFile(ctx, b.opts.Bucket, b.tenant, made.dir, file); err != nil {
 			return err
 		}
 	}
-	if err := check(false); err != nil {
-		return err
-	}
 	if made.custom == nil && b.mode == replacing { // No client can write the model's series.
-		if err := b.fence(ctx, r); err != nil {
-			return err
-		}
 		ctx = context.WithoutCancel(ctx) // A client that disconnects must not leave the fence without its results.
+		err = b.commitFenced(ctx, m, r)
+	} else {
+		err = b.commit(ctx, m, r)
 	}
-	if err := catalog.Publish(uploadCtx, b.opts.Bucket, b.tenant, m); err != nil {
-		return err
+	_ = b.reload(ctx) // Those that miss it read the catalog within a minute.
+	return err
+}
+
+func (b *backfill) commitFenced(ctx context.Context, m *block.Manifest, r *block.Replacement) error {
+	err := b.fence(ctx, r)
+	if err == nil {
+		err = b.commit(ctx, m, r)
 	}
-	if err := check(true); err != nil {
-		return err
+	if err != nil {
+		return errors.Join(err, b.unfence(ctx, r, m))
 	}
-	_ = b.reload(ctx) // Those that miss it list the blocks within a minute.
 	return nil
+}
+
+// commit adds the block of the results to the catalog, unless a mask has appeared that does not spare them.
+func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Replacement) error {
+	tr := r.Tombstone().TimeRange()
+	v, err := b.opts.Catalog.Publish(ctx, b.tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
+		masks, reason, err := b.inspect(ctx, tr) // It sees v, or else a later version, and then the commit conflicts.
+		switch {
+		case err != nil:
+			return nil, err
+		case reason != "" || slices.ContainsFunc(masks, func(id ulid.ULID) bool { return !m.HasSource(id) }):
+			return nil, errChanged
+		case b.mode != replacing:
+			return &catalog.Commit{Kind: catalog.KindRules, Reason: b.describe(tr)}, nil
+		}
+		target := catalog.Target{Ref: catalog.RefOf(m)}
+		return b.extend(v, tr, func(op *catalog.Operation) { op.Targets = append(op.Targets, target) })
+	})
+	if err == nil {
+		b.noteOperation(v)
+	}
+	return err
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/alias"
@@ -81,7 +82,9 @@ type Resolver interface {
 // Options holds the dependencies of a Ruler.
 type Options struct {
 	Bucket objstore.Bucket
-	Blocks *store.Store
+	// Catalog defaults to one of its own for Bucket.
+	Catalog *catalog.Catalog
+	Blocks  *store.Store
 	// Query evaluates a query for the tenant of its context.
 	Query rules.QueryFunc
 	// Write stores results, and returns those that were rejected. It is nil unless Config.Evaluates is set.

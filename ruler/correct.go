@@ -13,12 +13,10 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // Why the GPU model is not corrected. An explicit backfill can overrule only the first three.
@@ -131,12 +129,12 @@ func clusterSelector(clusters []string) rules.Selector {
 // cluster counts too, because it would change the fleet's totals. erased are those at which one has taken the
 // heartbeat, so that recorded steps look unrecorded.
 func (b *backfill) deletedRanges(ctx context.Context) (ranges, erased []block.TimeRange, _ error) {
-	tombstones, err := catalog.ListAllTombstones(ctx, b.opts.Bucket, b.tenant)
-	if err != nil && series.KindOf(err) != series.Corrupt {
+	v, err := b.opts.Catalog.Read(ctx, b.tenant)
+	if err != nil {
 		return nil, nil, err
 	}
 	heartbeat := labels.FromStrings(model.MetricNameLabel, b.groups[0].Custom().Heartbeat[0].Value)
-	for _, t := range tombstones {
+	for _, t := range v.AllTombstones() {
 		if t.State == block.TombstoneCanceled {
 			continue
 		}

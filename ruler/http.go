@@ -509,6 +509,7 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 				return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
 			}
 		}
+		res.Operation = *backfills[0].operation
 		send(Event{Day: &res, Progress: float64(i+1) / float64(len(days))})
 	}
 	return finish(nil)
@@ -516,8 +517,9 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 
 // newBackfills returns one for the GPU model, and then one for the other groups, which may read it.
 func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*backfill) {
+	operation := new(int64)
 	for _, groups := range [][]*rules.Group{{p.model}, p.groups} {
-		b := &backfill{Ruler: r, tenant: tenant, mode: m}
+		b := &backfill{Ruler: r, tenant: tenant, mode: m, operation: operation}
 		for _, g := range groups {
 			if g != nil && len(g.Recording().Rules) > 0 {
 				b.groups = append(b.groups, g.Recording())

@@ -72,6 +72,9 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+	if opts.Catalog == nil {
+		opts.Catalog = catalog.New(opts.Bucket)
+	}
 	if opts.Rank == nil {
 		opts.Rank = func(string) (int, int) { return 0, 1 }
 	}
@@ -201,7 +204,7 @@ func (r *Ruler) poll(ctx context.Context) {
 	if !r.listedStored { // A fleet whose samples have all left the ingesters is still missing.
 		ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 		defer cancel()
-		names, err = catalog.Tenants(ctx, r.opts.Bucket)
+		names, err = r.opts.Catalog.Tenants(ctx)
 		r.addTenants(names)
 		r.listedStored = err == nil
 		r.fail(ctx, "sync", "failed to list tenants", err)

@@ -31,6 +31,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
@@ -69,7 +70,7 @@ func simulate(t *testing.T, f func(*testing.T, *world)) {
 
 		t.Cleanup(func() { time.Sleep(time.Minute) }) // Let requests time out.
 		bkt := objstore.NewInMemBucket()
-		blocks, err := store.Open(store.DefaultConfig(), store.Options{Bucket: bkt, Objects: memoryObjects{bkt}})
+		blocks, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(bkt), Objects: memoryObjects{bkt}})
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = blocks.Close() })
 		f(t, &world{

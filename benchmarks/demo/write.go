@@ -70,7 +70,7 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Pe
 			KeepReplicaLabels: []string{fleet.ReplicaLabel},
 		})
 		if err == nil {
-			err = catalog.Upload(ctx, bkt, tenant, dir, m)
+			_, err = catalog.New(bkt).Upload(ctx, tenant, dir, m, catalog.Because(catalog.KindImport, "demo"))
 		}
 		if err != nil {
 			return fmt.Errorf("write %s: %w", cliutil.Day(tr.From), err)

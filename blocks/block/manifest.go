@@ -24,9 +24,11 @@ import (
 const Version = 1
 
 // Manifest describes a block. It is uploaded after the block's files and is immutable: backfill, retention and
-// compaction write new blocks that supersede old ones. See catalog.Live.
+// compaction write new blocks that replace old ones in the catalog.
 type Manifest struct {
 	Version int `json:"version,omitzero"`
+	// ID is set when the block is published, so that no two manifests have the same name.
+	ID ulid.ULID `json:"id,omitzero"`
 	// From and To are the half-open time range in Unix milliseconds.
 	//
 	// INVARIANT: the time ranges of any two blocks are nested or disjoint, because every block spans exactly one base
@@ -69,10 +71,8 @@ type Manifest struct {
 	// entry in Days, Omitted lists those of them that the monthly block has for other days, sorted.
 	OmittedBytes int64    `json:"omitted_bytes,omitempty"`
 	Omitted      []string `json:"omitted,omitempty"`
-	// Days holds the per-day metadata of a monthly block; see SplitDays. Revision is 1 for a new monthly block and
-	// increases with each rewrite.
-	Days     []*Manifest `json:"days,omitempty"`
-	Revision int         `json:"revision,omitempty"`
+	// Days holds the per-day metadata of a monthly block; see SplitDays.
+	Days []*Manifest `json:"days,omitempty"`
 
 	// Shard holds the totals of the block. A block has either one SeriesTable or several Shards; see SplitShards.
 	Shard
@@ -94,7 +94,7 @@ func (m *Manifest) Name() string { return m.name }
 // TimeRange returns the time range of the block.
 func (m *Manifest) TimeRange() TimeRange { return TimeRange{m.From, m.To} }
 
-// Err returns a non-nil error if the manifest is corrupt, in which case only its name and time range are known.
+// Err is non-nil if the manifest is corrupt, in which case only its name, range and resolution are known.
 func (m *Manifest) Err() error { return m.err }
 
 // File describes one Parquet file of a block. Its base name starts with a hash of its content.
@@ -225,40 +225,18 @@ func DecodeManifest(name string, data []byte) (*Manifest, error) {
 	return m, nil
 }
 
-// CorruptManifest returns a placeholder for an unreadable manifest. It covers the whole day or month given by the name.
-func CorruptManifest(name string, err error) *Manifest {
-	period, _ := ParsePeriod(name)
-	m := &Manifest{From: period.From, To: period.To, name: name, err: err}
-	if path.Base(path.Dir(name)) == DownsampledDir {
-		m.Resolution = -1 // Downsampled, at an unknown resolution.
-	}
-	if strings.Contains(path.Base(name), monthTag) {
-		for _, day := range UTCDays.Days(period) {
-			m.Days = append(m.Days, &Manifest{From: day.From, To: day.To})
-		}
-	}
-	return m
+// CorruptManifest returns a placeholder for a block, or a day of a monthly one, whose manifest is unreadable.
+func CorruptManifest(name string, tr TimeRange, resolution int64, err error) *Manifest {
+	return &Manifest{From: tr.From, To: tr.To, Resolution: resolution, name: name, err: err}
 }
 
-// Sort orders blocks by start time, with the preferred block first among those that start together.
-func Sort(blocks []*Manifest) { slices.SortFunc(blocks, compareBlocks) }
+// Sort orders blocks by start time, with the preferred block first among those that start together. It is stable.
+func Sort(blocks []*Manifest) { slices.SortStableFunc(blocks, compareBlocks) }
 
 // compareBlocks orders by start time, then prefers the longer block, then the one with more sources. A block rewritten
 // to apply a tombstone thus precedes its original, because the tombstone counts as a source.
 func compareBlocks(a, b *Manifest) int {
-	return cmp.Or(
-		cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)),
-		CompareVersions(a, b),
-	)
-}
-
-// CompareVersions orders blocks with the same sources from newest to oldest. A complete block replaces a partial one.
-// Retention adds Expired filters and monthly rewrites raise Revision, so more of either means newer. The name breaks
-// ties, so that all readers agree.
-func CompareVersions(a, b *Manifest) int {
-	return cmp.Or(cmp.Compare(min(a.OmittedBytes, 1), min(b.OmittedBytes, 1)),
-		cmp.Compare(len(b.Expired), len(a.Expired)), cmp.Compare(b.Revision, a.Revision),
-		strings.Compare(a.name, b.name))
+	return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)))
 }
 
 // Overlapping returns the blocks that overlap [from, to). blocks must be sorted by start time.

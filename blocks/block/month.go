@@ -39,7 +39,6 @@ func (m *Manifest) SplitDays() (days []*Manifest) {
 		d := *day // A day has its own sources, kinds and filters, and shares the rest.
 		d.Version = m.Version
 		d.Resolution = m.Resolution
-		d.Revision = m.Revision
 		d.Series = m.Series
 		d.LabelSets = m.LabelSets
 		d.SingleReplicaLabels = m.SingleReplicaLabels
@@ -48,7 +47,6 @@ func (m *Manifest) SplitDays() (days []*Manifest) {
 		d.Shards = m.Shards
 		d.Data = m.Data
 		d.name = m.name
-		d.err = m.err
 		d.month = m
 		days = append(days, &d)
 	}

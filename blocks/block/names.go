@@ -1,6 +1,7 @@
 package block
 
 import (
+	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"path"
@@ -22,9 +23,6 @@ const (
 	RawDir         = "manifests"
 	DownsampledDir = "downsampled"
 )
-
-// TombstonePrefix returns the bucket prefix of a tenant's tombstones.
-func TombstonePrefix(tenant string) string { return path.Join(TenantPrefix(tenant), "tombstones") }
 
 // Tables of raw blocks. The data files of downsampled blocks belong to the table named by File.RowType.
 const (
@@ -74,16 +72,36 @@ func (m *Manifest) startName() string {
 
 // Objects returns the names of all of the block's objects, with the manifest last.
 func (m *Manifest) Objects(tenant string) (names []string) {
+	if m.err != nil {
+		return []string{m.name}
+	}
 	for _, f := range m.Files() {
 		names = append(names, path.Join(TenantPrefix(tenant), f.Name))
 	}
 	return append(names, m.name)
 }
 
+// NewUploadID returns the random part of the names of files that are written together. No name is thus used twice, and
+// a delayed deletion cannot hit a newer block.
+func NewUploadID() string { return strings.ToLower(rand.Text()[:12]) }
+
+// UploadID returns the upload ID in the name of a block's file. ok is false for any other object.
+func UploadID(object string) (id string, ok bool) {
+	parts := strings.Split(path.Base(object), ".")
+	if len(parts) != 3 || len(parts[0]) != 32 || parts[2] != "parquet" {
+		return "", false
+	}
+	return parts[1], true
+}
+
 // MayBelongToCorrupt reports whether the object could be a file of a block whose manifest is corrupt.
 func MayBelongToCorrupt(blocks []*Manifest, object string) bool {
 	return slices.ContainsFunc(blocks, func(m *Manifest) bool {
-		return m.err != nil && path.Base(path.Dir(object)) == m.periodDir()
+		if m.err == nil {
+			return false
+		}
+		period, _ := ParsePeriod(m.name)
+		return path.Base(path.Dir(object)) == (&Manifest{From: period.From, To: period.To}).periodDir()
 	})
 }
 

@@ -1,9 +1,6 @@
 package block
 
 import (
-	"encoding/json"
-	"math"
-	"path"
 	"slices"
 	"strings"
 	"time"
@@ -19,19 +16,14 @@ import (
 // mask. A block that is rewritten without the masked samples lists the ID, so it supersedes the original and is
 // downsampled again. See docs/design/deletion.md.
 type Tombstone struct {
-	ID     ulid.ULID  `json:"-"`      // Encodes the creation time.
+	ID     ulid.ULID  `json:"id"`     // Encodes the creation time.
 	From   int64      `json:"from"`   // Unix milliseconds, inclusive.
 	To     int64      `json:"to"`     // Unix milliseconds, exclusive. Never after the creation time.
 	Series []Selector `json:"series"` // A series is deleted if any selector matches its stored labels.
-	// CancelableUntil is the end of the grace period, in Unix milliseconds.
-	CancelableUntil int64 `json:"cancelable_until"`
 
 	State TombstoneState `json:"-"`
-	// Replacement is set if the tombstone stands for one. It is then always committed, and has no object of its own.
+	// Replacement is set if the tombstone stands for one. It is then always committed.
 	Replacement *Replacement `json:"-"`
-	// Err is non-nil if the stored tombstone is corrupt. Series and the time range then cover everything that it may
-	// have deleted, and reading any of that fails.
-	Err error `json:"-"`
 }
 
 // TombstoneState is a stage in the life of a tombstone: pending, and then either canceled, or committed and eventually
@@ -49,13 +41,18 @@ const (
 // Active reports whether a tombstone in this state masks samples.
 func (s TombstoneState) Active() bool { return s == TombstonePending || s == TombstoneCommitted }
 
+// Status names the state for users: pending, purging, completed or canceled.
+func (s TombstoneState) Status() string {
+	if s == TombstoneCommitted {
+		return "purging"
+	}
+	return string(s)
+}
+
 // NewTombstone returns a pending tombstone for [mint, maxt], in Unix milliseconds, truncated to end before now. It
 // returns a series.Invalid error if the range is empty or all matchers of a selector match the empty string.
-func NewTombstone(mint, maxt int64, now time.Time, grace time.Duration, selectors ...Selector) (*Tombstone, error) {
-	t := &Tombstone{
-		From: mint, To: min(maxt, now.UnixMilli()-1) + 1, Series: selectors,
-		CancelableUntil: now.Add(grace).UnixMilli(), State: TombstonePending,
-	}
+func NewTombstone(mint, maxt int64, now time.Time, selectors ...Selector) (*Tombstone, error) {
+	t := &Tombstone{From: mint, To: min(maxt, now.UnixMilli()-1) + 1, Series: selectors, State: TombstonePending}
 	for _, s := range selectors {
 		if !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return !m.Matches("") }) {
 			return nil, series.Errorf(series.Invalid,
@@ -71,25 +68,6 @@ func NewTombstone(mint, maxt int64, now time.Time, grace time.Duration, selector
 	return t, err
 }
 
-// Encode returns the tombstone's object name, which includes a hash of its JSON, and that JSON.
-func (t *Tombstone) Encode(tenant string) (name string, data []byte, err error) {
-	data, err = json.Marshal(t)
-	return path.Join(TombstonePrefix(tenant), t.ID.String()+hashSuffix(data)), data, err
-}
-
-// DecodeTombstone parses the object with the given name. It reports corruption in the result's Err field.
-func DecodeTombstone(id ulid.ULID, name string, data []byte) *Tombstone {
-	t := &Tombstone{ID: id}
-	if strings.HasSuffix(name, hashSuffix(data)) && json.Unmarshal(data, t) == nil {
-		return t
-	}
-	return &Tombstone{
-		ID: id, From: math.MinInt64, To: int64(id.Time()), Series: []Selector{{}}, CancelableUntil: math.MaxInt64,
-		Err: series.Errorf(series.Corrupt, "tombstone %s is corrupt, so it is unknown which samples are deleted; "+
-			"restore the object, or remove it and repeat the deletion", name),
-	}
-}
-
 // TimeRange returns the deleted time range.
 func (t *Tombstone) TimeRange() TimeRange { return TimeRange{t.From, t.To} }
 
@@ -100,25 +78,6 @@ func (t *Tombstone) Selector() string {
 		selectors = append(selectors, s.String())
 	}
 	return strings.Join(selectors, " or ")
-}
-
-// Cancelable reports whether the tombstone is pending and its grace period has not ended.
-func (t *Tombstone) Cancelable(now time.Time) bool {
-	return t.State == TombstonePending && now.UnixMilli() < t.CancelableUntil
-}
-
-// Status names the state for users: pending, purging, completed, canceled or corrupt.
-func (t *Tombstone) Status(now time.Time) string {
-	switch {
-	case !t.State.Active():
-		return string(t.State)
-	case t.Err != nil:
-		return "corrupt"
-	case t.Cancelable(now):
-		return string(TombstonePending)
-	default:
-		return "purging"
-	}
 }
 
 // Matches reports whether any selector matches a series; see Selector.Matches.

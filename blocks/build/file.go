@@ -252,15 +252,9 @@ func (w *writer) notify(desc block.File) error {
 	return w.out.OnFile(desc)
 }
 
-// fileName derives a name from the content hash and the shard's inputs. Including the inputs keeps a new block from
-// uploading a file under the name of an identical one that is about to be deleted.
+// fileName returns the name of a file with the given content hash.
 func (w *writer) fileName(hash []byte) string {
-	inputs := fmt.Append(nil, w.in.ReplicaLabels, w.manifest.Resolution, w.manifest.Revision, w.out.shard)
-	for _, d := range w.manifest.SplitDays() {
-		inputs = fmt.Append(inputs, d.From, d.To, d.Sources, d.Expired, d.OmittedBytes)
-	}
-	inputHash := sha256.Sum256(inputs)
-	return hex.EncodeToString(hash[:16]) + "." + hex.EncodeToString(inputHash[:4]) + ".parquet"
+	return hex.EncodeToString(hash[:16]) + "." + w.out.uploadID + ".parquet"
 }
 
 // verifyFunc reads a file back and checks its contents.

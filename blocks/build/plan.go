@@ -92,6 +92,7 @@ func (p *Plan) Write(ctx context.Context, out Output) (_ *block.Manifest, err er
 func (p *Plan) WriteShard(ctx context.Context, out Output, i int, parts []*block.Manifest) (*block.Manifest, error) {
 	out.shard = encoding.Shard{Index: uint32(i), Count: uint32(p.Shards)}
 	out.peers = written(parts)
+	out.uploadID = block.NewUploadID()
 	return p.write(ctx, out)
 }
 

@@ -98,7 +98,7 @@ func PlanMonth(blocks []Block) *Plan {
 		// does not split a series within the month.
 		day.ReplicaLabels = source.Union(b.ReplicaLabels, b.SingleReplicaLabels)
 		day.Kinds = kindOverrides(m.Kinds, day.Kinds)
-		m.Days, m.Revision = append(m.Days, day), max(m.Revision, b.Revision+1)
+		m.Days = append(m.Days, day)
 		in.ReplicaLabels, manifests = source.Union(in.ReplicaLabels, b.SingleReplicaLabels), append(manifests, b.Manifest)
 	}
 	in.ReplicaLabels = droppableLabels(in.ReplicaLabels, blocks)

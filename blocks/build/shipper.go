@@ -7,7 +7,6 @@ import (
 	"path/filepath"
 
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
@@ -25,15 +24,19 @@ type Shipper struct {
 // Upload converts and uploads b and returns the published manifests. dir must be empty. To limit disk usage, each file
 // is uploaded and removed as soon as it is complete.
 func (s Shipper) Upload(
-	ctx context.Context, bkt objstore.Bucket, tenant, dir string, b tsdb.BlockReader,
+	ctx context.Context, cat *catalog.Catalog, tenant, dir string, b tsdb.BlockReader,
 ) (written []*block.Manifest, err error) {
+	// While the catalog is damaged, each retry would otherwise leave another copy of the files.
+	if err := cat.Create(ctx, tenant); err != nil {
+		return nil, err
+	}
 	meta := b.Meta()
 	in := Input{
 		TSDBBlocks: []tsdb.BlockReader{b}, Sources: meta.Compaction.Sources,
 		KeepReplicaLabels: s.KeepReplicaLabels, targetFileSize: s.TargetFileSize, MinShards: s.MinShards,
 	}
 	out := Output{Dir: dir, OnFile: func(f block.File) error {
-		if err := catalog.UploadFile(ctx, bkt, tenant, dir, f); err != nil {
+		if err := catalog.UploadFile(ctx, cat.Bucket, tenant, dir, f); err != nil {
 			return err
 		}
 		return os.Remove(filepath.Join(dir, path.Base(f.Name)))
@@ -44,7 +47,8 @@ func (s Shipper) Upload(
 		if err != nil {
 			return written, err
 		}
-		if err := catalog.Publish(ctx, bkt, tenant, m); err != nil {
+		reason := catalog.Because(catalog.KindUpload, "TSDB block "+meta.ULID.String())
+		if _, err := cat.Publish(ctx, tenant, m, reason); err != nil {
 			return written, err
 		}
 		written = append(written, m)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -66,7 +67,7 @@ func TestMissingTSDBBlocks(t *testing.T) {
 	if got := missing(); len(got) != 1 || !got.Has(notUploaded.ULID) {
 		t.Errorf("got missing blocks %v, want only %s", got, notUploaded.ULID)
 	}
-	all, err := catalog.List(t.Context(), bkt, "t", nil)
+	all, err := catalogtest.Raw(t.Context(), bkt, "t")
 	if err != nil || len(all) != 1 {
 		t.Fatalf("got %v, %v, want one block", all, err)
 	}

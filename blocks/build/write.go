@@ -61,8 +61,9 @@ type Output struct {
 	// OnFile, if set, is called for each completed file. It may delete the file.
 	OnFile func(block.File) error
 
-	shard encoding.Shard    // The one being written.
-	peers []*block.Manifest // The parts that have been written before it.
+	uploadID string            // See block.NewUploadID.
+	shard    encoding.Shard    // The one being written.
+	peers    []*block.Manifest // The parts that have been written before it.
 }
 
 // Block is an existing Parquet block used as input. Each of its files is released from Reader once it is no longer

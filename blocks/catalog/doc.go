@@ -1,6 +1,8 @@
-// Package catalog lists, publishes and fetches blocks and tombstones, and computes which blocks are live, that is, not
-// superseded by other blocks.
+// Package catalog records which blocks and deletions a tenant has, as a numbered log of immutable commits in the
+// bucket. A writer creates the next number with a conditional PUT, so every change is a compare-and-swap.
 //
-// There is no central index: each manifest lists its sources, the TSDB blocks it was built from, and these determine
-// what is live. A manifest is published after its files, and a block known to be corrupt never supersedes another.
+// Nothing is removed in one step. An Operation first hides data, and can be undone because it has changed no file. Only
+// after its undo window may the compactor rewrite blocks. See docs/design/catalog.md.
+//
+// The log follows Delta Lake's, and Commit follows Pebble's VersionEdit.
 package catalog

@@ -12,7 +12,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/thanos-io/objstore"
@@ -74,8 +73,8 @@ func FetchFile(ctx context.Context, bkt objstore.BucketReader, object string, si
 
 // MissingTSDBBlocks returns the TSDB blocks whose samples are not fully present in the bucket. It checks file sizes but
 // not content. Call it before deleting a local copy, because uploaded data may since have disappeared.
-func MissingTSDBBlocks(
-	ctx context.Context, bkt objstore.BucketReader, tenant string, metas []tsdb.BlockMeta,
+func (c *Catalog) MissingTSDBBlocks(
+	ctx context.Context, tenant string, metas []tsdb.BlockMeta,
 ) (series.BlockSet, error) {
 	if len(metas) == 0 {
 		return nil, nil
@@ -85,17 +84,16 @@ func MissingTSDBBlocks(
 		tr := block.TSDBRange(b)
 		bounds = block.TimeRange{From: min(bounds.From, tr.From), To: max(bounds.To, tr.To)}
 	}
-	bounds.From -= 24 * time.Hour.Milliseconds() // Include daily blocks, which start at the preceding midnight.
-	listing, err := load(ctx, bkt, tenant, Listing{}, bounds, block.RawDir)
+	listing, err := c.LoadRange(ctx, tenant, bounds)
 	if err != nil {
 		return nil, err
 	}
-	live := Live(block.Overlapping(listing.Raw, bounds.From, bounds.To))
+	live := Live(listing.Raw)
 	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(maxConcurrentReads)
+	group.SetLimit(64)
 	for i, m := range live {
 		group.Go(func() error {
-			ok, err := FilesPresent(groupCtx, bkt, tenant, m)
+			ok, err := FilesPresent(groupCtx, c.Bucket, tenant, m)
 			if !ok {
 				live[i] = nil
 			}
@@ -113,6 +111,14 @@ func MissingTSDBBlocks(
 		}
 	}
 	return missing, nil
+}
+
+// Present is like FilesPresent, but also looks for the manifest.
+func Present(ctx context.Context, bkt objstore.BucketReader, tenant string, m *block.Manifest) (bool, error) {
+	if ok, err := FilesPresent(ctx, bkt, tenant, m); !ok {
+		return false, err
+	}
+	return bkt.Exists(ctx, m.Name())
 }
 
 // FilesPresent reports whether all of a block's files exist with the expected sizes.

@@ -4,12 +4,9 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
-	"maps"
 	"math"
-	"path"
 	"slices"
-	"strings"
+	"sync"
 
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
@@ -19,168 +16,215 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Tenants returns the tenants that have data in the bucket.
-func Tenants(ctx context.Context, bkt objstore.BucketReader) (tenants []string, err error) {
-	dirs, err := bucket.List(ctx, bkt, block.RootPrefix+"/")
-	for _, dir := range dirs {
-		tenants = append(tenants, path.Base(dir))
-	}
-	return tenants, err
-}
+// maxConcurrentReads limits parallel requests for manifests. A year of data has about 850, which thus take two rounds.
+const maxConcurrentReads = 512
 
-// maxConcurrentReads limits parallel bucket requests. A year of data has about 750 raw manifests.
-const maxConcurrentReads = 64
-
-// Listing holds what a tenant has in the bucket. Blocks are sorted by start time, and have the tombstones attached.
+// Listing is a version with the manifests of its blocks. Lists are sorted by block.Sort, and otherwise newest first.
+// Monthly blocks are split into days, and the tombstones are attached.
 type Listing struct {
-	Raw, Downsampled []*block.Manifest  // Monthly blocks are split into days.
+	Version          *Version
+	Raw, Downsampled []*block.Manifest // The live blocks.
+	Retired          []*block.Manifest
 	Tombstones       []*block.Tombstone // The active ones, followed by those of replacements.
 	// RawDamage and DownsampledDamage are series.Corrupt errors or nil. The lists are complete nevertheless: a missing or
-	// corrupt manifest is read from its backup, or else appears as a placeholder with a non-nil Err. RawDamage covers the
-	// tombstones too.
+	// corrupt manifest is read from its backup, or else appears as a placeholder with a non-nil Err.
 	RawDamage, DownsampledDamage error
 }
 
-// Load lists a tenant's blocks and tombstones. It does not download the manifests in known again. After an error, the
-// result is incomplete, and good only as known for the next call.
-func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, known Listing) (Listing, error) {
-	return load(ctx, bkt, tenant, known, allTime, block.RawDir, block.DownsampledDir)
+// Load returns the listing of a tenant's newest version. It does not download the manifests in known again. After an
+// error, the result is incomplete, and good only as known for the next call.
+func (c *Catalog) Load(ctx context.Context, tenant string, known Listing) (Listing, error) {
+	return c.load(ctx, tenant, known, block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
 }
 
-// List is like Load for the raw blocks alone. It also returns Listing.RawDamage as its error.
-func List(
-	ctx context.Context, bkt objstore.BucketReader, tenant string, known []*block.Manifest,
-) ([]*block.Manifest, error) {
-	l, err := load(ctx, bkt, tenant, Listing{Raw: known}, allTime, block.RawDir)
-	return l.Raw, cmp.Or(err, l.RawDamage)
+// LoadRange is like Load for the blocks that overlap tr.
+func (c *Catalog) LoadRange(ctx context.Context, tenant string, tr block.TimeRange) (Listing, error) {
+	return c.load(ctx, tenant, Listing{}, tr)
 }
 
-// ListReplacements returns the replacements of the days that overlap tr.
-func ListReplacements(
-	ctx context.Context, bkt objstore.BucketReader, tenant string, tr block.TimeRange,
-) ([]*block.Replacement, error) {
-	l, err := load(ctx, bkt, tenant, Listing{}, tr, block.RawDir)
-	return block.Replacements(l.Raw...), err
-}
-
-var allTime = block.TimeRange{From: math.MinInt64, To: math.MaxInt64}
-
-// load is like Load for the manifests in dirs whose day or month overlaps tr.
-func load(
-	ctx context.Context, bkt objstore.BucketReader, tenant string, l Listing, tr block.TimeRange, dirs ...string,
-) (_ Listing, err error) {
-	for _, dir := range dirs {
-		blocks, damage := &l.Raw, &l.RawDamage
-		if dir == block.DownsampledDir {
-			blocks, damage = &l.Downsampled, &l.DownsampledDamage
+func (c *Catalog) load(ctx context.Context, tenant string, l Listing, tr block.TimeRange) (Listing, error) {
+	v, err := c.Read(ctx, tenant)
+	for attempt := 0; err == nil; attempt++ {
+		l, err = loadRange(ctx, c.Bucket, v, l, tr)
+		if err != nil || cmp.Or(l.RawDamage, l.DownsampledDamage) == nil || attempt == 3 {
+			break
 		}
-		for range 5 { // Retry if a compactor replaces a block during the listing.
-			*blocks, err = listOnce(ctx, bkt, path.Join(block.TenantPrefix(tenant), dir), *blocks, tr)
-			if !errors.Is(err, errListChanged) {
-				break
-			}
+		// After a long pause, a manifest may be missing only because the version is old.
+		if v, err = c.Read(bucket.WithoutCache(ctx), tenant); err == nil && v.ID == l.Version.ID {
+			break
 		}
-		if err != nil && series.KindOf(err) != series.Corrupt {
-			return l, err
-		}
-		*damage = err
 	}
-	// List tombstones after manifests, so that a reader that sees a block published after a delete request also sees
-	// that request's tombstone. Otherwise it could return deleted samples from the block.
-	l.Tombstones, err = ListTombstones(ctx, bkt, tenant)
-	if err != nil && series.KindOf(err) != series.Corrupt {
-		return l, err
+	return l, err
+}
+
+// LoadVersion is like Catalog.Load for a given version.
+func LoadVersion(ctx context.Context, bkt objstore.BucketReader, v *Version, known Listing) (Listing, error) {
+	return loadRange(ctx, bkt, v, known, block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+}
+
+func loadRange(
+	ctx context.Context, bkt objstore.BucketReader, v *Version, known Listing, tr block.TimeRange,
+) (Listing, error) {
+	refs, live := slices.Clone(v.Blocks), setOf(v.Blocks)
+	for _, r := range v.Retired {
+		refs = append(refs, r.Ref)
 	}
-	l.RawDamage = errors.Join(l.RawDamage, err)
+	refs = slices.DeleteFunc(refs, func(r Ref) bool { return !r.TimeRange().Overlaps(tr) })
+	blocks, err := readBlocks(ctx, bkt, refs, known.All())
+	l := Listing{Version: v, Tombstones: v.Tombstones()}
+	for _, ref := range slices.Backward(refs) {
+		switch m := blocks[ref]; {
+		case m == nil: // See err.
+		case !live[ref]:
+			l.Retired = append(l.Retired, m)
+		case ref.Resolution == 0:
+			l.Raw = append(l.Raw, m)
+		default:
+			l.Downsampled = append(l.Downsampled, m)
+		}
+	}
+	l.RawDamage, l.DownsampledDamage = damageOf(l.Raw), damageOf(l.Downsampled)
 	for _, r := range block.Replacements(l.Raw...) {
 		l.Tombstones = append(l.Tombstones, r.Tombstone())
 	}
-	l.Raw = block.AttachTombstones(l.Raw, l.Tombstones)
-	l.Downsampled = block.AttachTombstones(l.Downsampled, l.Tombstones)
-	return l, nil
+	block.Sort(l.Raw)
+	block.Sort(l.Downsampled)
+	block.Sort(l.Retired)
+	return l.WithTombstones(l.Tombstones), err
 }
 
+// readBlocks returns the manifests of refs. After an error, it returns those that it could read.
+func readBlocks(
+	ctx context.Context, bkt objstore.BucketReader, refs []Ref, known []*block.Manifest,
+) (map[Ref]*block.Manifest, error) {
+	blocks := map[Ref]*block.Manifest{}
+	for _, m := range known {
+		if m.Err() == nil && m.WholeBlock().Damage == nil {
+			blocks[RefOf(m)] = m
+		}
+	}
+	unknown := map[string][]Ref{}
+	for _, ref := range refs {
+		if blocks[ref] == nil {
+			unknown[ref.Manifest] = append(unknown[ref.Manifest], ref)
+		}
+	}
+	var mu sync.Mutex
+	var group errgroup.Group // No shared context: one failure must not cancel the other reads.
+	group.SetLimit(maxConcurrentReads)
+	for name, refs := range unknown {
+		group.Go(func() error {
+			m, _, err := readManifest(ctx, bkt, name)
+			if err != nil && series.KindOf(err) != series.Corrupt {
+				return err
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			if err == nil {
+				for _, day := range m.SplitDays() {
+					blocks[RefOf(day)] = day
+				}
+				err = series.Errorf(series.Corrupt, "manifest %s does not match the catalog", name)
+			}
+			for _, ref := range refs {
+				if blocks[ref] == nil {
+					blocks[ref] = block.CorruptManifest(name, ref.TimeRange(), ref.Resolution, err)
+				}
+			}
+			return nil
+		})
+	}
+	return blocks, group.Wait()
+}
+
+func damageOf(blocks []*block.Manifest) error {
+	var errs []error
+	for _, m := range blocks {
+		if err := cmp.Or(m.Err(), m.WholeBlock().Damage); err != nil && !slices.Contains(errs, err) {
+			errs = append(errs, err)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// All returns the live blocks, followed by the retired ones.
+func (l Listing) All() []*block.Manifest { return slices.Concat(l.Raw, l.Downsampled, l.Retired) }
+
 // CheckVersion returns an error if a newer release has written any of the blocks. The tenant must then not be modified.
-func (l *Listing) CheckVersion() error {
+func (l Listing) CheckVersion() error {
 	if err := errors.Join(l.RawDamage, l.DownsampledDamage); errors.Is(err, block.ErrUnsupportedVersion) {
 		return err
 	}
 	return nil
 }
 
-// errListChanged means that the listing must be repeated: a listed manifest was deleted, and its replacement may be
-// missing from the list.
-var errListChanged = errors.New("manifest deleted during listing")
-
-func listOnce(
-	ctx context.Context, bkt objstore.BucketReader, dir string, known []*block.Manifest, tr block.TimeRange,
-) ([]*block.Manifest, error) {
-	byName := make(map[string]*block.Manifest, len(known))
-	for _, m := range known {
-		byName[m.Name()] = m.WholeBlock()
-	}
-	listed, err := listManifests(ctx, bkt, dir, tr)
-	if err != nil {
-		return known, err
-	}
-	names := slices.Sorted(maps.Keys(listed))
-	manifests, corrupt := make([]*block.Manifest, len(names)), make([]error, len(names))
-	var group errgroup.Group // No shared context: one failure must not cancel the other reads.
-	group.SetLimit(maxConcurrentReads)
-	for i, name := range names {
-		if m := byName[name]; m != nil && m.Err() == nil && m.Damage == nil && listed[name] {
-			manifests[i] = m
-			continue
-		}
-		group.Go(func() error {
-			m, _, err := readManifest(ctx, bkt, name)
-			switch {
-			case err == nil:
-				manifests[i], corrupt[i] = m, m.Damage
-				return nil
-			case bkt.IsObjNotFoundErr(err) && !listed[name]:
-				return nil // Deleted after the backups were listed. The later listing of manifests reflects that.
-			case bkt.IsObjNotFoundErr(err):
-				return fmt.Errorf("%w: %w", errListChanged, err)
-			case series.KindOf(err) == series.Corrupt:
-				manifests[i], corrupt[i] = block.CorruptManifest(name, err), err
-				return nil
-			default:
-				return err
-			}
-		})
-	}
-	err = group.Wait()
-	var blocks []*block.Manifest
-	for _, m := range manifests {
-		if m != nil {
-			blocks = append(blocks, m.SplitDays()...)
-		}
-	}
-	block.Sort(blocks)
-	return blocks, cmp.Or(err, errors.Join(corrupt...))
+// WithTombstones returns l with only the given tombstones attached to its blocks.
+func (l Listing) WithTombstones(tombstones []*block.Tombstone) Listing {
+	l.Raw = block.AttachTombstones(l.Raw, tombstones)
+	l.Downsampled = block.AttachTombstones(l.Downsampled, tombstones)
+	l.Retired = block.AttachTombstones(l.Retired, tombstones)
+	return l
 }
 
-// listManifests returns the names of the manifests in dir whose day or month overlaps tr. A name maps to false if only
-// its backup was found.
-func listManifests(
-	ctx context.Context, bkt objstore.BucketReader, dir string, tr block.TimeRange,
-) (map[string]bool, error) {
-	listed := map[string]bool{}
-	for _, prefix := range []string{backupPrefix(dir), dir} {
-		objects, err := bucket.List(ctx, bkt, prefix+"/")
-		if err != nil {
-			return nil, err
+// WithSpares returns l with the retired blocks that a corrupt one has replaced among the live ones; see NewLiveSet.
+func (l Listing) WithSpares(isCorrupt func(*block.Manifest) bool) Listing {
+	add := func(live []*block.Manifest) []*block.Manifest {
+		corrupt := slices.DeleteFunc(slices.Clone(live), func(m *block.Manifest) bool { return !isCorrupt(m) })
+		blocks := slices.Clone(live)
+		for _, spare := range l.Retired {
+			replaced := func(m *block.Manifest) bool {
+				// Aggregates are used only for the sources that they list, so any of the day can stand in for unknown ones.
+				unknownAggregates := m.Err() != nil && m.Resolution > 0 && m.TimeRange() == spare.TimeRange()
+				return m.Resolution == spare.Resolution && (m.Supersedes(spare) || unknownAggregates)
+			}
+			if spare.Err() == nil && slices.ContainsFunc(corrupt, replaced) {
+				blocks = append(blocks, spare)
+			}
 		}
-		for _, object := range objects {
-			name := path.Join(dir, path.Base(object))
-			if prefix != dir {
-				name = strings.TrimSuffix(name, ".gz")
-			}
-			if period, ok := block.ParsePeriod(name); ok && period.Overlaps(tr) {
-				listed[name] = prefix == dir
-			}
+		block.Sort(blocks)
+		return blocks
+	}
+	l.Raw, l.Downsampled = add(l.Raw), add(l.Downsampled)
+	return l
+}
+
+// WithoutDroppedReplicas returns l as it will be once the operations of KindDeduplication have retired their targets.
+func (l Listing) WithoutDroppedReplicas() Listing {
+	targets, raw := Targets(l.Version.Active(KindDeduplication)), l.Raw
+	l.Raw, l.Retired = nil, slices.Clone(l.Retired)
+	for _, m := range raw {
+		isCopy := func(o *block.Manifest) bool { return o != m && o.Supersedes(m) }
+		if _, ok := targets[RefOf(m)]; ok && slices.ContainsFunc(raw, isCopy) {
+			l.Retired = append(l.Retired, m)
+		} else {
+			l.Raw = append(l.Raw, m)
 		}
 	}
-	return listed, nil
+	return l
+}
+
+// WithoutExpired returns views of blocks without the series that operations of KindRetention hide. It leaves alone the
+// raw blocks of a day that has since received samples, which queries must be able to merge with them.
+func (l Listing) WithoutExpired(blocks []*block.Manifest) []*block.Manifest {
+	targets := Targets(l.Version.Active(KindRetention))
+	blocks = slices.Clone(blocks)
+	for i, m := range blocks {
+		if filter, ok := targets[RefOf(m)]; ok && (m.Resolution > 0 || m.SupersedesAll(l.Raw)) {
+			blocks[i] = m.Without(filter)
+		}
+	}
+	return blocks
+}
+
+// SplitHeld separates the blocks of the backfills that can still be undone from the others.
+func (v *Version) SplitHeld(blocks []*block.Manifest) (held, others []*block.Manifest) {
+	targets := Targets(v.Select(KindBackfill, block.TombstonePending))
+	for _, m := range blocks {
+		if _, ok := targets[RefOf(m)]; ok {
+			held = append(held, m)
+		} else {
+			others = append(others, m)
+		}
+	}
+	return held, others
 }

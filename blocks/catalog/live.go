@@ -12,17 +12,13 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 )
 
-// Live returns the blocks that are not superseded, sorted by start time. A block is superseded if live blocks that
-// cover its time range contain all of its sources, the TSDB blocks it was built from. Given equal sources, Live prefers
-// a block that is not deduplicated, then the newest. Corrupt manifests are always live, as their sources are unknown.
+// Live returns the blocks that hold each source once, sorted by start time. It omits a block if others that cover its
+// time range contain all of its sources, the TSDB blocks it was built from: a deduplicated copy, a repeated upload or a
+// spare. Of two equal blocks, it keeps the first. Corrupt manifests are always kept, as their sources are unknown.
 func Live(blocks []*block.Manifest) (live []*block.Manifest) {
 	blocks = slices.Clone(blocks)
-	slices.SortFunc(blocks, func(a, b *block.Manifest) int {
-		return cmp.Or(
-			cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To), cmp.Compare(len(b.Sources), len(a.Sources)),
-			cmp.Compare(len(a.ReplicaLabels), len(b.ReplicaLabels)), block.CompareVersions(a, b),
-		)
-	})
+	slices.SortStableFunc(blocks, func(a, b *block.Manifest) int { return len(a.ReplicaLabels) - len(b.ReplicaLabels) })
+	block.Sort(blocks)
 	var covering []*block.Manifest // Live blocks that extend past the start of m.
 	for _, m := range blocks {
 		covering = slices.DeleteFunc(covering, func(o *block.Manifest) bool { return o.To <= m.From })
@@ -30,7 +26,6 @@ func Live(blocks []*block.Manifest) (live []*block.Manifest) {
 			covering, live = append(covering, m), append(live, m)
 		}
 	}
-	block.Sort(live)
 	return live
 }
 
@@ -140,7 +135,7 @@ func Fallbacks(intact, corrupt []*block.Manifest, replicaLabels []string) (byRes
 	deduplicated := slices.DeleteFunc(slices.Clone(intact), hasHAReplicas)
 	for _, res := range downsample.Resolutions {
 		candidates := slices.DeleteFunc(slices.Concat(deduplicated, intact, corrupt), func(m *block.Manifest) bool {
-			return m.Err() == nil && m.Resolution != res.Width
+			return m.Resolution != res.Width
 		})
 		slices.SortStableFunc(candidates, func(a, b *block.Manifest) int { return cmp.Compare(a.From, b.From) })
 		sameDay := func(a, b *block.Manifest) bool { return a.From == b.From }

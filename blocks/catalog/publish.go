@@ -1,11 +1,13 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"path"
 	"path/filepath"
-	"time"
+	"slices"
 
 	"github.com/thanos-io/objstore"
 
@@ -13,19 +15,15 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// Upload uploads a block's files from dir and then publishes its manifest. It must finish within MaxUploadDuration.
-func Upload(ctx context.Context, bkt objstore.Bucket, tenant, dir string, m *block.Manifest) error {
+// Upload uploads a block's files from dir, and then calls Publish.
+func (c *Catalog) Upload(ctx context.Context, tenant, dir string, m *block.Manifest, edit Edit) (*Version, error) {
 	for _, file := range m.Files() {
-		if err := UploadFile(ctx, bkt, tenant, dir, file); err != nil {
-			return err
+		if err := UploadFile(ctx, c.Bucket, tenant, dir, file); err != nil {
+			return nil, err
 		}
 	}
-	return Publish(ctx, bkt, tenant, m)
+	return c.Publish(ctx, tenant, m, edit)
 }
-
-// MaxUploadDuration is the time allowed between uploading a file and publishing its manifest. After that, compactors
-// may delete the file as an orphan.
-const MaxUploadDuration = time.Hour
 
 // UploadFile uploads one block file from dir and verifies its size in the bucket.
 func UploadFile(ctx context.Context, bkt objstore.Bucket, tenant, dir string, file block.File) error {
@@ -43,11 +41,68 @@ func UploadFile(ctx context.Context, bkt objstore.Bucket, tenant, dir string, fi
 	return nil
 }
 
-// Publish uploads the manifest, which makes the block visible to readers. All of its files must already be uploaded.
-func Publish(ctx context.Context, bkt objstore.Bucket, tenant string, m *block.Manifest) error {
+// ErrAbandoned means that an upload took so long that its files were taken for orphans. It must start again.
+var ErrAbandoned = errors.New("some of the block's files were deleted after their upload")
+
+// Publish uploads the manifest of a block whose files are in the bucket, and adds the block to the commit that edit
+// returns. It gives m its ID and its name before it calls edit.
+func (c *Catalog) Publish(ctx context.Context, tenant string, m *block.Manifest, edit Edit) (*Version, error) {
+	if err := c.Create(ctx, tenant); err != nil {
+		return nil, err
+	}
+	if err := c.UploadManifest(ctx, tenant, m); err != nil {
+		return nil, err
+	}
+	return c.Add(ctx, tenant, []*block.Manifest{m}, edit)
+}
+
+// Create makes a tenant's first commit, unless it exists. It must precede the upload of any manifest.
+func (c *Catalog) Create(ctx context.Context, tenant string) error {
+	if v, err := c.Read(ctx, tenant); err != nil || v.Number > 0 {
+		return err
+	}
+	_, err := c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
+		if v.Number > 0 {
+			return nil, nil
+		}
+		return &Commit{Kind: KindCreate, Reason: "new tenant"}, nil
+	})
+	return err
+}
+
+// UploadManifest gives m a new ID and name, and uploads it.
+func (c *Catalog) UploadManifest(ctx context.Context, tenant string, m *block.Manifest) error {
+	m.ID = c.newID()
 	data, err := m.Encode(tenant)
 	if err != nil {
 		return err
 	}
-	return writeManifest(ctx, bkt, m.Name(), data)
+	return writeManifest(ctx, c.Bucket, m.Name(), data)
+}
+
+// Add is like Publish for blocks, or days of monthly ones, whose manifests are in the bucket too.
+func (c *Catalog) Add(ctx context.Context, tenant string, blocks []*block.Manifest, edit Edit) (*Version, error) {
+	checked := int64(-1)
+	return c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
+		// An object is deleted only while it is garbage. One that is present and no garbage in v therefore survives any
+		// commit on top of v, however long this writer or a compactor is paused.
+		garbage := setOf(v.Garbage)
+		for _, m := range blocks {
+			if slices.ContainsFunc(m.Objects(tenant), func(name string) bool { return garbage[name] }) {
+				return nil, ErrAbandoned
+			}
+			if checked == v.Swept {
+				continue
+			}
+			if ok, err := Present(ctx, c.Bucket, tenant, m); !ok {
+				return nil, cmp.Or(err, ErrAbandoned)
+			}
+		}
+		checked = v.Swept
+		commit, err := edit(v)
+		if commit != nil {
+			commit.Add = Refs(blocks...)
+		}
+		return commit, err
+	})
 }

@@ -13,14 +13,15 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 func publishTombstone(t *testing.T, bkt objstore.Bucket) *block.Tombstone {
 	t.Helper()
-	tomb, err := block.NewTombstone(0, 1000, time.Now(), time.Hour, block.MetricSelector("x"))
+	tomb, err := block.NewTombstone(0, 1000, time.Now(), block.MetricSelector("x"))
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), bkt, "t", tomb))
+	require.NoError(t, catalogtest.Update(t.Context(), bkt, "t", catalog.Delete(tomb)))
 	return tomb
 }
 
@@ -53,11 +54,11 @@ func TestCancelRacesWithCommit(t *testing.T) {
 		var cancelErr, commitErr error
 		go func() {
 			defer close(sides[0].ready)
-			cancelErr = catalog.CancelTombstone(t.Context(), sides[0], "t", toCancel, time.Now())
+			cancelErr = catalogtest.Update(t.Context(), sides[0], "t", catalog.Undo(toCancel.ID.String()))
 		}()
 		go func() {
 			defer close(sides[1].ready)
-			commitErr = catalog.CommitTombstone(t.Context(), sides[1], "t", &toCommit)
+			commitErr = catalogtest.Update(t.Context(), sides[1], "t", catalog.Erase((&toCommit).ID.String()))
 		}()
 		_, _ = <-sides[0].ready, <-sides[1].ready
 		for running := [2]bool{true, true}; running[0] || running[1]; schedule >>= 1 {

@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
@@ -89,7 +90,7 @@ func run(ctx context.Context, cfg Config, export func(*exporter) error) (err err
 		cfg.Match = [][]*labels.Matcher{nil}
 	}
 	e := &exporter{Config: cfg}
-	if e.inventory, err = inventory.Load(ctx, cfg.Bucket, cfg.Tenant, nil); err != nil {
+	if e.inventory, err = inventory.Load(ctx, catalog.New(cfg.Bucket), cfg.Tenant, nil); err != nil {
 		return err
 	}
 	workDir, cleanup, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))
@@ -204,7 +205,7 @@ func (e *exporter) plan(timeRange block.TimeRange, width int64) sources {
 func (e *exporter) reloadAndPlan(ctx context.Context, timeRange block.TimeRange, width int64) (p sources, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	next, err := inventory.Load(ctx, e.Bucket, e.Tenant, e.inventory)
+	next, err := inventory.Load(ctx, catalog.New(e.Bucket), e.Tenant, e.inventory)
 	if err != nil {
 		return p, err
 	}

@@ -26,6 +26,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -217,9 +218,9 @@ func (f *fixture) delete(selector string, mint, maxt int64) {
 	f.Helper()
 	var matchers block.Selector
 	require.NoError(f, matchers.UnmarshalText([]byte(selector)))
-	tombstone, err := block.NewTombstone(mint, maxt, f.now, 0, matchers)
+	tombstone, err := block.NewTombstone(mint, maxt, f.now, matchers)
 	require.NoError(f, err)
-	require.NoError(f, catalog.PublishTombstone(f.Context(), f.bucket, testTenant, tombstone))
+	require.NoError(f, catalogtest.Update(f.Context(), f.bucket, testTenant, catalog.Delete(tombstone)))
 }
 
 func withDedup(c *Config) { c.ReplicaLabels = []string{"replica"} }
@@ -353,7 +354,7 @@ func (w interruptingWriter) commit() error {
 func TestExportCorruptBlock(t *testing.T) {
 	f := newFixture(t)
 	f.compact()
-	all, err := catalog.List(t.Context(), f.bucket, testTenant, nil)
+	all, err := catalogtest.Raw(t.Context(), f.bucket, testTenant)
 	require.NoError(t, err)
 	for _, m := range all {
 		if m.From == testDay.UnixMilli() && m.To == testDay.AddDate(0, 0, 1).UnixMilli() {

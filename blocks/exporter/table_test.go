@@ -21,7 +21,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -252,7 +252,7 @@ func TestTableColumnNames(t *testing.T) {
 
 func TestTableCorruptBlock(t *testing.T) {
 	f := newFixture(t)
-	all, err := catalog.List(t.Context(), f.bucket, testTenant, nil)
+	all, err := catalogtest.Raw(t.Context(), f.bucket, testTenant)
 	require.NoError(t, err)
 	name := filepath.Join(f.bucket.LocalDir, block.TenantPrefix(testTenant), all[len(all)-1].Data[0].Name)
 	require.NoError(t, os.Truncate(name, 100))

@@ -36,9 +36,10 @@ import (
 
 // Config configures an import.
 type Config struct {
-	Source *bucket.Client // See OpenSource.
-	Bucket *bucket.Client // Destination bucket.
-	Tenant string         // Destination tenant.
+	Source  *bucket.Client   // See OpenSource.
+	Bucket  *bucket.Client   // Destination bucket.
+	Catalog *catalog.Catalog // Defaults to one of its own for Bucket.
+	Tenant  string           // Destination tenant.
 	// Labels are added to every series that does not already have them.
 	Labels         map[string]string
 	ReplicaLabels  []string // The tenant's HA replica labels.
@@ -60,13 +61,15 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		return err
 	}
 	im := &importer{Config: cfg, sourceBlocks: map[ulid.ULID]*sourceBlock{}, finishedDays: map[int64]bool{}}
-	if im.tombstones, err = catalog.ListAllTombstones(ctx, im.Bucket, im.Tenant); err != nil {
+	im.Catalog = cmp.Or(im.Catalog, catalog.New(im.Bucket))
+	v, err := im.Catalog.Read(ctx, im.Tenant)
+	if err != nil {
 		return err
 	}
 	canceled := func(t *block.Tombstone) bool { return t.State == block.TombstoneCanceled }
-	im.tombstones = slices.DeleteFunc(im.tombstones, canceled)
+	im.tombstones = slices.DeleteFunc(v.AllTombstones(), canceled)
 	if len(im.Retention) == 0 {
-		if im.Retention, err = retention.Recorded(ctx, im.Bucket, im.Tenant); err != nil {
+		if im.Retention, err = retention.Parse(v.Retention()); err != nil {
 			return fmt.Errorf("read recorded retention rules: %w", err)
 		}
 	}
@@ -96,9 +99,6 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	}
 	im.progress = cliutil.NewProgress(cfg.Progress, cfg.Now)
 	err = disk.Guard(ctx, workDir, disk.DefaultReserve, im.importAll)
-	if err == nil {
-		err = im.verifyUploads(ctx)
-	}
 	im.progress.End()
 	im.printSummary()
 	if err != nil {
@@ -154,7 +154,7 @@ func (im *importer) replan(ctx context.Context) error {
 }
 
 func (im *importer) listDestination(ctx context.Context) (err error) {
-	listing, err := catalog.Load(ctx, im.Bucket, im.Tenant, catalog.Listing{})
+	listing, err := im.Catalog.Load(ctx, im.Tenant, catalog.Listing{})
 	if err := cmp.Or(err, listing.CheckVersion()); err != nil {
 		return err
 	}
@@ -171,8 +171,7 @@ func (im *importer) listDestination(ctx context.Context) (err error) {
 	return nil
 }
 
-// filterComplete returns the blocks whose files all exist. Files can be missing if a compactor deleted the leftovers of
-// an interrupted import just after a later run had uploaded the same files again.
+// filterComplete returns the blocks whose files all exist. Importing a day again thus repairs it.
 func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest) ([]*block.Manifest, error) {
 	objects, err := bucket.List(ctx, im.Bucket, block.TenantPrefix(im.Tenant)+"/", objstore.WithRecursiveIter())
 	if err != nil {
@@ -183,15 +182,6 @@ func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest
 	return slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
 		return slices.ContainsFunc(m.Objects(im.Tenant), isMissing)
 	}), nil
-}
-
-// verifyUploads returns an error if any file uploaded by this run has since been deleted.
-func (im *importer) verifyUploads(ctx context.Context) error {
-	complete, err := im.filterComplete(ctx, im.uploaded)
-	if missing := len(im.uploaded) - len(complete); err == nil && missing > 0 {
-		err = fmt.Errorf("the uploaded files of %s have disappeared from the bucket", cliutil.Plural(missing, "day"))
-	}
-	return err
 }
 
 const reservedDiskBytes = 1 << 30
@@ -276,8 +266,6 @@ func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.
 		}
 	}
 	im.showProgress(fmt.Sprintf("uploading %s (%s)", cliutil.Day(m.From), cliutil.Bytes(m.Bytes())))
-	ctx, cancel := context.WithTimeout(ctx, catalog.MaxUploadDuration)
-	defer cancel()
 	for _, file := range m.Files() {
 		if err := catalog.UploadFile(ctx, im.Bucket, im.Tenant, dir, file); err != nil {
 			return err
@@ -291,13 +279,14 @@ func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.
 	if _, err := late.Add(ctx, im.Bucket, im.Tenant, lateSamples(d, m, im.Now())); err != nil {
 		return err
 	}
-	return catalog.Publish(ctx, im.Bucket, im.Tenant, m)
+	_, err := im.Catalog.Publish(ctx, im.Tenant, m, catalog.Because(catalog.KindImport, cliutil.Day(m.From)))
+	return err
 }
 
 // exemptFromReplacements keeps earlier replacements from masking a block. Rulers may have made some during the import.
 func (im *importer) exemptFromReplacements(ctx context.Context, m *block.Manifest) error {
-	replacements, err := catalog.ListReplacements(ctx, im.Bucket, im.Tenant, m.TimeRange())
-	for _, r := range replacements {
+	l, err := im.Catalog.LoadRange(ctx, im.Tenant, m.TimeRange())
+	for _, r := range block.Replacements(l.Raw...) {
 		m.Sources = append(m.Sources, r.ID)
 	}
 	slices.SortFunc(m.Sources, ulid.ULID.Compare)

@@ -27,6 +27,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/retention"
@@ -96,7 +97,7 @@ func (env *testEnv) run(source, tenant string) error {
 // sampleCounts returns the number of imported samples by day of month and series, with keys like "15 util{a=b}".
 func (env *testEnv) sampleCounts() map[string]int {
 	env.Helper()
-	all, err := catalog.List(env.Context(), env.Bucket, env.Tenant, nil)
+	all, err := catalogtest.Raw(env.Context(), env.Bucket, env.Tenant)
 	require.NoError(env, err)
 	counts := map[string]int{}
 	for _, m := range catalog.Live(all) {
@@ -382,13 +383,13 @@ func TestImportAfterTombstone(t *testing.T) {
 	addTombstone := func() {
 		t.Helper()
 		maxt := baseTime.AddDate(0, 1, 0).UnixMilli()
-		tomb, err := block.NewTombstone(0, maxt, time.Now(), time.Hour, block.MetricSelector("util"))
+		tomb, err := block.NewTombstone(0, maxt, time.Now(), block.MetricSelector("util"))
 		require.NoError(t, err)
-		require.NoError(t, catalog.PublishTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
+		require.NoError(t, catalogtest.Update(t.Context(), env.Bucket, env.Tenant, catalog.Delete(tomb)))
 	}
 	countMasked := func() (n int) {
 		t.Helper()
-		all, err := catalog.List(t.Context(), env.Bucket, env.Tenant, nil)
+		all, err := catalogtest.Raw(t.Context(), env.Bucket, env.Tenant)
 		require.NoError(t, err)
 		require.Len(t, all, 2)
 		for _, m := range all {
@@ -411,13 +412,13 @@ func TestImportAgainAfterDeletion(t *testing.T) {
 		env, source, ctx := newTestEnv(t), t.TempDir(), t.Context()
 		writeBlock(t, source, nil, gauge(0, 30, "util"))
 		require.NoError(t, env.run(source, ""))
-		tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), time.Hour, block.MetricSelector("util"))
+		tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), block.MetricSelector("util"))
 		require.NoError(t, err)
-		require.NoError(t, catalog.PublishTombstone(ctx, env.Bucket, env.Tenant, tomb))
+		require.NoError(t, catalogtest.Update(ctx, env.Bucket, env.Tenant, catalog.Delete(tomb)))
 		want := 3 // The deletion overlaps the first of two days.
 		switch state {
 		case block.TombstoneCanceled:
-			require.NoError(t, catalog.CancelTombstone(ctx, env.Bucket, env.Tenant, tomb, time.Now()))
+			require.NoError(t, catalogtest.Update(ctx, env.Bucket, env.Tenant, catalog.Undo(tomb.ID.String())))
 			want = 2
 		case block.TombstoneCompleted:
 			require.NoError(t, catalog.CompleteTombstone(ctx, env.Bucket, env.Tenant, tomb))
@@ -430,7 +431,7 @@ func TestImportAgainAfterDeletion(t *testing.T) {
 		for i := range 2 { // The second run is a true repeat.
 			require.NoError(t, env.run(source, ""))
 			require.Equal(t, want == 3 && i == 0, strings.Contains(env.out.String(), named), "%s: %s", state, &env.out)
-			all, err := catalog.List(ctx, env.Bucket, env.Tenant, nil)
+			all, err := catalogtest.Raw(ctx, env.Bucket, env.Tenant)
 			require.NoError(t, err)
 			require.Len(t, catalog.Live(all), want, state)
 			require.True(t, slices.ContainsFunc(all, func(m *block.Manifest) bool {
@@ -444,9 +445,9 @@ func TestImportIgnoresDeletionOutsideBlock(t *testing.T) {
 	env, source := newTestEnv(t), t.TempDir()
 	writeBlock(t, source, nil, gauge(2, 4, "util"))
 	require.NoError(t, env.run(source, ""))
-	tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), time.Hour, block.MetricSelector("util"))
+	tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), block.MetricSelector("util"))
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), env.Bucket, env.Tenant, tomb))
+	require.NoError(t, catalogtest.Update(t.Context(), env.Bucket, env.Tenant, catalog.Delete(tomb)))
 	require.NoError(t, env.run(source, ""))
 	require.Contains(t, env.out.String(), "already imported: 1 day")
 }
@@ -490,7 +491,7 @@ func TestImportIdentity(t *testing.T) {
 // expireRaw downsamples the tenant's blocks to 1h and then removes their raw samples, as the compactor would.
 func (env *testEnv) expireRaw() {
 	env.Helper()
-	raw, err := catalog.List(env.Context(), env.Bucket, env.Tenant, nil)
+	raw, err := catalogtest.Raw(env.Context(), env.Bucket, env.Tenant)
 	require.NoError(env, err)
 	for _, m := range raw {
 		dir := env.TempDir()
@@ -498,7 +499,7 @@ func (env *testEnv) expireRaw() {
 		in := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), 1<<20, nil), Tenant: env.Tenant}
 		hourly, err := build.PlanDownsample(in, downsample.Coarsest()).Write(env.Context(), build.Output{Dir: dir})
 		require.NoError(env, err)
-		require.NoError(env, catalog.Upload(env.Context(), env.Bucket, env.Tenant, dir, hourly))
+		require.NoError(env, catalogtest.Upload(env.Context(), env.Bucket, env.Tenant, dir, hourly))
 		require.NoError(env, catalog.Publish(env.Context(), env.Bucket, env.Tenant, m.Without(block.Filter{{Hidden: true}})))
 	}
 }

@@ -49,10 +49,11 @@ func (inv *Inventory) LiveBlocks(replicaLabels []string) []*block.Manifest {
 	return slices.DeleteFunc(slices.Clone(inv.allBlocks), isUnused)
 }
 
-// Expired returns the data that has expired under rules, which last changed at since. It reads block metadata from the
+// Expired returns the data that has expired under rules, given the undo window. It reads block metadata from the
 // bucket. keptDays counts the days with raw samples that stay past their period in place of larger aggregates.
 func (inv *Inventory) Expired(
-	ctx context.Context, r *scan.Reader, rules retention.Rules, replicaLabels []string, since, now time.Time,
+	ctx context.Context, r *scan.Reader, rules retention.Rules, replicaLabels []string,
+	window time.Duration, now time.Time,
 ) (rows []Expiry, keptDays int, err error) {
 	isCorrupt := func(m *block.Manifest) bool { return m.Err() != nil }
 	downsampled := slices.DeleteFunc(slices.Clone(inv.listing.Downsampled), isCorrupt)
@@ -95,11 +96,28 @@ func (inv *Inventory) Expired(
 				}
 			}
 			if bytes > 0 && resolution >= 0 {
-				rows[i*len(resolutions)+resolution].add(m, rules[i].DeletionTime(m, since), bytes)
+				rows[i*len(resolutions)+resolution].add(m, inv.deletionTime(&rules[i], rules, m, window, now), bytes)
 			}
 		}
 	}
 	return slices.DeleteFunc(rows, func(e Expiry) bool { return e.Bytes == 0 }), len(kept), nil
+}
+
+// deletionTime returns the earliest end of the undo window for the series of m that expire under r, one of rules.
+func (inv *Inventory) deletionTime(
+	r *retention.Rule, rules retention.Rules, m *block.Manifest, window time.Duration, now time.Time,
+) time.Time {
+	if from := r.DeletableFrom(m); from.After(now) {
+		return from.Add(window)
+	}
+	v := inv.listing.Version
+	isBlock := func(t catalog.Target) bool { return t.Ref == catalog.RefOf(m) }
+	for _, op := range v.Active(catalog.KindRetention) {
+		if slices.Equal(v.Retention(), rules.Strings()) && slices.ContainsFunc(op.Targets, isBlock) {
+			return op.UndoableUntil()
+		}
+	}
+	return now.Add(window)
 }
 
 // reclaimableBytes estimates the size of the data in m that filter hides, memoizing results in cache. It assumes that

@@ -8,8 +8,6 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/thanos-io/objstore"
-
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
@@ -25,11 +23,11 @@ type Inventory struct {
 }
 
 // Load lists a tenant's blocks. If prev is not nil, its manifests are reused instead of being read again.
-func Load(ctx context.Context, bkt objstore.BucketReader, tenant string, prev *Inventory) (*Inventory, error) {
+func Load(ctx context.Context, cat *catalog.Catalog, tenant string, prev *Inventory) (*Inventory, error) {
 	if prev == nil {
 		prev = &Inventory{}
 	}
-	listing, err := catalog.Load(ctx, bkt, tenant, prev.listing)
+	listing, err := cat.Load(ctx, tenant, prev.listing)
 	if err != nil {
 		return nil, err
 	}

@@ -13,7 +13,7 @@ import (
 // Tombstone is a report row that shows a delete request and how far the removal of its samples has progressed.
 type Tombstone struct {
 	ID       string           `json:"id" column:"ID"`
-	State    string           `json:"state"` // See block.Tombstone.Status.
+	State    string           `json:"state"` // See block.TombstoneState.Status.
 	Created  time.Time        `json:"created" column:"CREATED"`
 	Series   []block.Selector `json:"series"`
 	Selector string           `json:"-" column:"SELECTOR"`         // Series as text.
@@ -27,10 +27,10 @@ type Tombstone struct {
 
 // Tombstone returns the report row for t. It reads block metadata from the bucket.
 func (inv *Inventory) Tombstone(
-	ctx context.Context, r *scan.Reader, t *block.Tombstone, replicaLabels []string, now time.Time,
+	ctx context.Context, r *scan.Reader, t *block.Tombstone, replicaLabels []string,
 ) (Tombstone, error) {
 	row := Tombstone{
-		ID: t.ID.String(), State: t.Status(now), Created: utcTime(int64(t.ID.Time())),
+		ID: t.ID.String(), State: t.State.Status(), Created: utcTime(int64(t.ID.Time())),
 		Series: t.Series, Selector: t.Selector(), To: utcTime(max(0, t.To-1)),
 	}
 	if t.From > 0 {

@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/thanos-io/objstore"
-
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -22,7 +20,7 @@ type Corruption struct {
 
 // Verifier checks block files against the hashes in their manifests.
 type Verifier struct {
-	Bucket        objstore.BucketReader
+	Catalog       *catalog.Catalog
 	ReplicaLabels func(tenant string) []string
 	Progress      *cliutil.Progress
 
@@ -33,7 +31,7 @@ type Verifier struct {
 // Verify reads all of a tenant's blocks that are not superseded and returns the corrupt ones. A non-nil error means
 // that verification could not be completed.
 func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corruption, err error) {
-	inv, err := Load(ctx, v.Bucket, tenant, nil)
+	inv, err := Load(ctx, v.Catalog, tenant, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -64,8 +62,8 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 // case it happened in transit. If the manifest no longer exists, a compactor has deleted the block since it was listed,
 // and the failure is ignored.
 func (v *Verifier) check(ctx context.Context, tenant string, m *block.Manifest) (corruptErr, err error) {
-	if err = catalog.Fetch(ctx, v.Bucket, tenant, "", m); bucket.Classify(err) != bucket.Transient {
-		err = catalog.Fetch(ctx, v.Bucket, tenant, "", m)
+	if err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, "", m); bucket.Classify(err) != bucket.Transient {
+		err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, "", m)
 	}
 	if bucket.Classify(err) == bucket.Transient {
 		return nil, err
@@ -73,7 +71,7 @@ func (v *Verifier) check(ctx context.Context, tenant string, m *block.Manifest) 
 	if m.Err() != nil || m.Damage != nil { // The listing may have found only the manifest's backup.
 		return err, nil
 	}
-	exists, existsErr := v.Bucket.Exists(ctx, m.Name())
+	exists, existsErr := v.Catalog.Bucket.Exists(ctx, m.Name())
 	if existsErr != nil || !exists {
 		return nil, existsErr
 	}

@@ -42,8 +42,8 @@ func (rules Rules) RawExpired(ls labels.Labels, to int64, now time.Time) *Rule {
 // expired returns a filter that hides the expired series of m, or nil if there are none. A series expires only after it
 // has been downsampled to every coarser resolution that its rule still retains.
 func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now time.Time) block.Filter {
-	if m.Resolution < 0 {
-		return nil // Corrupt manifest with unknown resolution.
+	if m.Err() != nil && m.Resolution > 0 {
+		return nil // It is unknown which series the other resolutions share with it.
 	}
 	f := rules.filter(m, downsampled, now)
 	if !slices.ContainsFunc(f, func(c block.Clause) bool { return c.Hidden }) {
@@ -126,14 +126,17 @@ func (rules Rules) PastAllRetention(to int64, now time.Time) block.Filter {
 	return rules.expired(&block.Manifest{To: to, Resolution: downsample.Coarsest().Width}, nil, now)
 }
 
-// DeletionTime returns the earliest time at which the series of m that expire under r may be deleted. since is the time
-// of the last rule change.
-func (r *Rule) DeletionTime(m *block.Manifest, since time.Time) time.Time {
-	expiry := time.UnixMilli(m.WholeBlock().To).Add(r.period(m.Resolution))
-	if start := graceStart(m, since); start.After(expiry) {
-		expiry = start
-	}
-	return expiry.Add(GracePeriod)
+// Deletable returns a filter for the series of m that the compactor should remove. The days of a monthly block are
+// rewritten together, so they become deletable together.
+func (rules Rules) Deletable(m *block.Manifest, downsampled []*block.Manifest, now time.Time) block.Filter {
+	whole := *m.WholeBlock()
+	whole.ReplicaLabels = m.ReplicaLabels
+	return rules.expired(&whole, downsampled, now)
+}
+
+// DeletableFrom returns the time at which the series of m that expire under r become Deletable.
+func (r *Rule) DeletableFrom(m *block.Manifest) time.Time {
+	return time.UnixMilli(m.WholeBlock().To).Add(r.period(m.Resolution))
 }
 
 // isDownsampled reports whether r's series in m also exist at every coarser resolution that r still retains, so that m

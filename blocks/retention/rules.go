@@ -2,7 +2,7 @@
 // changes in the bucket.
 //
 // Data expires only after it has been downsampled to the coarser resolutions that are kept longer. Expired data is
-// hidden from queries immediately but can be deleted only after GracePeriod. Callers supply the current time.
+// hidden from queries immediately but deleted only after the undo window. Callers supply the current time.
 package retention
 
 import (

@@ -26,9 +26,6 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, e
 	}
 	selector := block.MetricSelector(metric)
 	for _, tomb := range t.manifest.MaskingTombstones(selector) {
-		if tomb.Err != nil {
-			return nil, tomb.Err
-		}
 		for _, s := range tomb.SelectorsFor(selector) {
 			rows, err := t.cachedMask(ctx, s.String(), func() ([]bool, error) { return t.matchRows(ctx, s) })
 			if err != nil {
@@ -162,7 +159,7 @@ func (r *Reader) MatchesTombstone(
 func metricMasked(m *block.Manifest, metric string) bool {
 	return slices.ContainsFunc(m.Tombstones(), func(t *block.Tombstone) bool {
 		allSeries := func(s block.Selector) bool { return !slices.ContainsFunc(s, isLabelMatcher) }
-		return t.Err == nil && t.From <= m.From && t.To >= m.To &&
+		return t.From <= m.From && t.To >= m.To &&
 			slices.ContainsFunc(t.SelectorsFor(block.MetricSelector(metric)), allSeries)
 	})
 }

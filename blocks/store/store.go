@@ -11,7 +11,6 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
@@ -22,7 +21,7 @@ import (
 
 // Options holds the dependencies of a Store.
 type Options struct {
-	Bucket objstore.BucketReader
+	Catalog *catalog.Catalog
 	// Objects reads byte ranges of block files, usually through a cache.
 	Objects scan.ObjectReader
 	// Retention determines which series have expired and are hidden from queries.

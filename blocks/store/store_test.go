@@ -23,7 +23,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/scan/scantest"
@@ -407,9 +407,9 @@ func TestCorruptManifest(t *testing.T) {
 	env := newTestEnv(t, objstore.NewInMemBucket(), nil)
 	env.upload(testTenant, 0)
 	env.upload(testTenant, 24*hour)
-	all, err := catalog.List(t.Context(), env.bkt, testTenant, nil)
+	all, err := catalogtest.Raw(t.Context(), env.bkt, testTenant)
 	require.NoError(t, err)
-	require.NoError(t, catalog.Unpublish(t.Context(), env.bkt, all[0].Name())) // Deletes the backup.
+	require.NoError(t, catalogtest.Remove(t.Context(), env.bkt, tenant, all[0])) // Deletes the backup.
 	require.NoError(t, env.bkt.Upload(t.Context(), all[0].Name(), bytes.NewReader([]byte("{"))))
 	env.sync()
 	_, err = env.countSamples(t.Context(), 0, blockRange)

@@ -18,7 +18,6 @@ import (
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/versions"
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -68,11 +67,16 @@ func (s *snapshot) compacted(replicaLabels []string) catalog.Compacted {
 func (s *Store) installSnapshot(t *tenantState, l listing) {
 	isCorrupt := func(m *block.Manifest) bool {
 		_, ok := t.quarantined[m.Name()]
-		return ok || m.Resolution < 0 // A negative resolution marks a corrupt downsampled manifest.
+		return ok || m.Err() != nil
 	}
-	set, rules := catalog.NewLiveSet(l.Raw, isCorrupt), s.opts.Retention.For(t.name)
-	intact := slices.DeleteFunc(slices.Clone(l.Downsampled), isCorrupt)
-	corrupt := slices.DeleteFunc(slices.Clone(l.Downsampled), func(m *block.Manifest) bool { return !isCorrupt(m) })
+	usable := l.WithoutDroppedReplicas().WithSpares(isCorrupt)
+	set, rules := catalog.NewLiveSet(usable.Raw, isCorrupt), s.opts.Retention.For(t.name)
+	intact := slices.DeleteFunc(slices.Clone(usable.Downsampled), isCorrupt)
+	corrupt := slices.DeleteFunc(usable.Downsampled, func(m *block.Manifest) bool { return !isCorrupt(m) })
+	// The catalog hides what a compactor is about to delete, so that a mistake shows even if only that one has made it.
+	hideExpired := func(blocks, downsampled []*block.Manifest) []*block.Manifest {
+		return l.WithoutExpired(rules.Apply(blocks, downsampled, l.syncedAt))
+	}
 	// While backfill awaits downsampling, all raw samples of its day stay visible, so that queries can merge them.
 	outdated := func(m *block.Manifest) bool { return !m.SupersedesAll(set.Live) }
 	current := slices.DeleteFunc(slices.Clone(intact), outdated)
@@ -81,11 +85,11 @@ func (s *Store) installSnapshot(t *tenantState, l listing) {
 		rules:              rules,
 		versions:           &t.versions,
 		stored:             slices.Concat(set.Queryable(), intact),
-		intactRaw:          rules.Apply(set.Intact, current, l.syncedAt),
-		queryableRaw:       rules.Apply(set.Queryable(), current, l.syncedAt),
+		intactRaw:          hideExpired(set.Intact, current),
+		queryableRaw:       hideExpired(set.Queryable(), current),
 		numUnreadable:      len(set.Unreadable),
-		intactDownsampled:  rules.Apply(intact, intact, l.syncedAt),
-		corruptDownsampled: rules.Apply(corrupt, intact, l.syncedAt),
+		intactDownsampled:  hideExpired(intact, intact),
+		corruptDownsampled: hideExpired(corrupt, intact),
 	}
 	next.downsampledOnly = catalog.DownsampledOnly(next.queryableRaw, next.intactDownsampled)
 	items := next.items()
@@ -160,7 +164,7 @@ func (s *Store) get(ctx context.Context, tenant string) (*snapshot, error) {
 	t := s.tenant(tenant)
 	s.applyRetention(t)
 	current := t.current.Load()
-	if current != nil && s.opts.Now().Sub(current.syncedAt) <= s.staleAfter(current) {
+	if current != nil && s.isFresh(t, current) {
 		return current, nil
 	}
 	err := s.sync(ctx, t, false)
@@ -191,6 +195,15 @@ func (s *Store) applyRetention(t *tenantState) {
 	if outdated() {
 		s.installSnapshot(t, t.current.Load().listing)
 	}
+}
+
+// isFresh reports whether a query can use snap without a sync. What this process has committed is visible at once.
+func (s *Store) isFresh(t *tenantState, snap *snapshot) bool {
+	if known := s.opts.Catalog.Known(t.name); known != nil && known.After(snap.Version) {
+		return false
+	}
+	age := s.opts.Now().Sub(snap.syncedAt)
+	return age.Abs() <= s.staleAfter(snap) // A snapshot from a clock that was ahead hides too much.
 }
 
 // staleAfter returns the age at which a query must sync snap. It is shorter for empty snapshots, which are not synced
@@ -277,13 +290,13 @@ func (s *Store) syncLocked(t *tenantState) error {
 
 // loadSnapshot lists the bucket and installs a new snapshot. It never installs a partial listing.
 func (s *Store) loadSnapshot(ctx context.Context, t *tenantState) error {
-	ctx, syncedAt := bucket.WithPass(ctx), s.opts.Now()
+	syncedAt := s.opts.Now()
 	var err error
-	if t.listed, err = catalog.Load(ctx, s.opts.Bucket, t.name, t.listed); err != nil {
+	if t.listed, err = s.opts.Catalog.Load(ctx, t.name, t.listed); err != nil {
 		return err
 	}
 	if err := errors.Join(t.listed.RawDamage, t.listed.DownsampledDamage); err != nil {
-		s.opts.Logger.Error("damaged manifest or tombstone", "tenant", t.name, "err", err)
+		s.opts.Logger.Error("damaged manifest", "tenant", t.name, "err", err)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

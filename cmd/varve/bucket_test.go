@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/compactor"
@@ -99,7 +100,9 @@ func TestBucketRetentionPreview(t *testing.T) {
 	require.NoError(t, err)
 	rules, err := retention.Parse([]string{"{} raw 1d"})
 	require.NoError(t, err)
-	require.NoError(t, retention.Record(t.Context(), bkt, "acme", rules, time.Now()))
+	require.NoError(t, catalogtest.Update(t.Context(), bkt, "acme", func(*catalog.Version) (*catalog.Commit, error) {
+		return &catalog.Commit{Settings: &catalog.Settings{Retention: rules.Strings()}}, nil
+	}))
 	require.Len(t, runBucket(), 1, "recorded rules apply by default")
 	require.Empty(t, runBucket("--retention={} raw 30d"))
 }
@@ -166,9 +169,9 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 	require.Equal(t, "PERIOD METRIC SERIES ROWS BYTES B/ROW", runBucket("inspect", "--resolution=1h")[0])
 
 	junk := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "junk")}
-	tombstone, err := block.NewTombstone(math.MinInt64, math.MaxInt64, time.Now().Add(-time.Hour), 0, junk)
+	tombstone, err := block.NewTombstone(math.MinInt64, math.MaxInt64, time.Now().Add(-time.Hour), junk)
 	require.NoError(t, err)
-	require.NoError(t, catalog.PublishTombstone(t.Context(), bkt, "acme", tombstone))
+	require.NoError(t, catalogtest.Update(t.Context(), bkt, "acme", catalog.Delete(tombstone)))
 	require.Regexp(t, `{__name__="junk"} - .* purging; 3 blocks to rewrite$`, runBucket("tombstones")[1])
 	for c.RunOnce(t.Context()) {
 	}

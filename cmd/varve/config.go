@@ -244,7 +244,6 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
 	c.LateAfter = f.Rules.QueryOffset
 	c.ClusterLabels = withCustom(f.Slots.ClusterLabels, gpu.DefaultConfig().ClusterLabels)
-	c.Dir = filepath.Join(f.StoragePath, "distributor")
 	c.PromoteResourceAttributes = f.PromoteResourceAttributes
 	c.RetrySeriesLimit = f.Limits.SeriesRetry
 	c.MaxLabelNamesPerSeries = f.Limits.MaxLabelNamesPerSeries

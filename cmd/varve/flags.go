@@ -64,9 +64,6 @@ type serveCmd struct {
 		MaintenanceInterval  time.Duration    `default:"30s" hidden:"" help:"Interval between upload attempts. For tests."`
 	} `embed:"" prefix:"ingester." group:"Ingester"`
 
-	Deletion struct {
-		GracePeriod time.Duration `default:"24h" help:"How long a series deletion can be canceled before the compactor purges its data. The data is hidden immediately. The value of the querier that receives the request applies."`
-	} `embed:"" prefix:"deletion." group:"Storage"`
 	Compactor struct {
 		Concurrency        int           `placeholder:"N" help:"Number of shards of a large block to compact or downsample at a time. Memory and disk usage grow with it. Defaults to one per CPU and GiB of --memory.limit, half of that if the process has other roles, and at most 16."`
 		DeletionDelay      time.Duration `default:"2h" help:"How long to keep blocks in the bucket after compaction has replaced them."`
@@ -160,6 +157,7 @@ type serveCmd struct {
 	capacity      capacity.Settings
 	limits        *cli.TenantLimits // At startup.
 	clock         func() time.Time
+	uptime        func() time.Duration // See compactor.Options. Only tests set it.
 	memory        memoryShares
 	clusterSecret *transport.Secret // Nil without --cluster.secret-file.
 	hostDefaulted bool              // --node.host was not set.

@@ -9,7 +9,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
@@ -28,7 +28,7 @@ func TestImportUsesServerConfigFile(t *testing.T) {
 
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 	require.NoError(t, err)
-	blocks, err := catalog.List(t.Context(), bkt, "acme", nil)
+	blocks, err := catalogtest.Raw(t.Context(), bkt, "acme")
 	require.NoError(t, err)
 	require.Len(t, blocks, 1)
 

@@ -189,6 +189,8 @@ func (s *simulation) start() {
 	f, err := s.parseServe()
 	require.NoError(s.t, err)
 	f.clock = s.readClock
+	started := s.readClock()
+	f.uptime = func() time.Duration { return s.readClock().Sub(started) }
 	ctx, cancel := context.WithCancel(context.Background())
 	srv, err := newServer(ctx, f, slog.New(slog.NewTextHandler(s.serverLog, nil)))
 	require.NoError(s.t, err)

@@ -73,7 +73,7 @@ func TestIdleRequests(t *testing.T) {
 			every(ctx, 10*time.Minute, func() error { _, err := s.Blocks(ctx, "a"); return err })
 		},
 		"distributor": func(ctx context.Context, bkt objstore.Bucket) {
-			every(ctx, time.Minute, func() error { _, err := catalog.ListTombstones(ctx, bkt, "a"); return err })
+			every(ctx, time.Minute, func() error { _, err := catalog.New(bkt).Read(ctx, "a"); return err })
 		},
 		"compactor": func(ctx context.Context, bkt objstore.Bucket) {
 			cfg := compactor.DefaultConfig(2 * time.Hour)

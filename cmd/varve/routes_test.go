@@ -229,7 +229,7 @@ func TestDefaultsAreSafe(t *testing.T) {
 		status, body := s.send(t, c.method, c.path, c.header...)
 		require.Equal(t, c.want, status, "%s %s %.100s: %s", c.method, c.path, c.header, body)
 	}
-	tenants, err := catalog.Tenants(t.Context(), s.bucket)
+	tenants, err := catalog.New(s.bucket).Tenants(t.Context())
 	require.NoError(t, err)
 	require.Empty(t, tenants, "nothing was deleted, so the bucket has no tombstones")
 	status, body := s.send(t, "POST", deletion)

@@ -94,7 +94,7 @@ func withCustom(configured, defaults []string) []string {
 
 func (s *server) initRuler() (err error) {
 	options := ruler.Options{
-		Bucket: s.bucket, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
+		Bucket: s.bucket, Catalog: s.catalog, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
 		Reload: s.reloadTombstonesEverywhere, ReplicaLabels: s.flags.ReplicaLabelsOf, Limits: s.limits, Memory: memoryUsage,
 		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now, Tenants: s.activeTenants,
 	}

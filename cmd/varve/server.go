@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/cluster"
@@ -82,6 +84,7 @@ type server struct {
 	currentLimits atomic.Pointer[cli.TenantLimits]
 
 	bucket      *bucket.Client
+	catalog     *catalog.Catalog
 	probe       *bucketProbe
 	cluster     *cluster.Cluster    // Nil if standalone.
 	standalone  *cluster.Standalone // Nil in a cluster.
@@ -127,6 +130,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 		return nil, err
 	}
 	s.bucket.Instrument(log.With("component", "bucket"), s.registry)
+	s.initCatalog()
 	s.probe = newBucketProbe(s.bucket, f.roles, f.StoragePath, log)
 	for _, component := range []struct {
 		enabled bool
@@ -154,9 +158,22 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	return s, nil
 }
 
+func (s *server) initCatalog() {
+	s.catalog = s.flags.OpenCatalog(s.bucket, s.flags.now)
+	s.catalog.DirReadOnly, s.catalog.Logger = false, s.log.With("component", "catalog")
+	host, _ := os.Hostname() // It is only for display.
+	member := cmp.Or(s.flags.Node.Name, host)
+	s.catalog.Writer = func(ctx context.Context) string {
+		if credential := auth.FromContext(ctx).Name; credential != "" {
+			return credential + " via " + member
+		}
+		return member
+	}
+}
+
 func (s *server) initIngester() (err error) {
 	options := ingester.Options{
-		Bucket:        s.bucket.Bucket,
+		Catalog:       s.catalog,
 		Logger:        s.log.With("component", "ingester"),
 		Registerer:    s.registry,
 		Now:           s.flags.now,
@@ -220,7 +237,7 @@ func (s *server) initBucketStore() (err error) {
 		return err
 	}
 	s.bucketStore, err = store.Open(s.flags.bucketStoreConfig(), store.Options{
-		Bucket:     s.bucket.Bucket,
+		Catalog:    s.catalog,
 		Retention:  s.retention,
 		Objects:    s.rangeCache,
 		Logger:     s.log.With("component", "bucket-store"),
@@ -267,9 +284,7 @@ func (s *server) initQuerier() error {
 		ReloadStatus:  s.reloader.status,
 	}
 	if s.flags.Web.EnableAdminAPI {
-		apiOptions.Admin = &api.AdminOptions{
-			Bucket: s.bucket, GracePeriod: s.flags.Deletion.GracePeriod, Reload: s.reloadTombstonesEverywhere,
-		}
+		apiOptions.Admin = &api.AdminOptions{Catalog: s.catalog, Reload: s.reloadTombstonesEverywhere}
 	}
 	s.queryAPI, err = api.New(q, apiOptions)
 	if err == nil && s.cluster != nil {
@@ -330,7 +345,7 @@ func (s *server) initDistributor() (err error) {
 	if err != nil {
 		return err
 	}
-	s.distributor.SetBucket(s.bucket)
+	s.distributor.SetCatalog(s.catalog)
 	if s.cluster != nil {
 		s.distributor.SetInstanceCount(s.cluster.Distributors)
 	}
@@ -340,6 +355,8 @@ func (s *server) initDistributor() (err error) {
 func (s *server) initCompactor() (err error) {
 	options := compactor.Options{
 		Bucket:        s.bucket,
+		Catalog:       s.catalog,
+		Uptime:        s.flags.uptime,
 		Retention:     s.retention,
 		ReplicaLabels: s.flags.ReplicaLabelsOf,
 		Logger:        s.log.With("component", "compactor"),

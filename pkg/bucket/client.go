@@ -151,15 +151,57 @@ func (b *fsBucket) Attributes(ctx context.Context, name string) (objstore.Object
 // IsObjNotFoundErr unwraps err, unlike the provider's implementation.
 func (b *fsBucket) IsObjNotFoundErr(err error) bool { return errors.Is(err, fs.ErrNotExist) }
 
-func (b *fsBucket) Upload(ctx context.Context, name string, r io.Reader, _ ...objstore.ObjectUploadOption) error {
+func (b *fsBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
 	if err := b.checkRoot(ctx); err != nil {
 		return err
 	}
 	path := filepath.Join(b.root, filepath.FromSlash(name))
-	if err := os.MkdirAll(filepath.Dir(path), 0o777); err != nil {
+	if err := mkdirSynced(filepath.Dir(path)); err != nil {
 		return fmt.Errorf("create directory for object %s: %w", name, err)
 	}
-	return writeAtomic(ctx, path, r)
+	if objstore.ApplyObjectUploadOptions(o...).IfNotExists {
+		return writeAtomic(ctx, path, r, linkSynced)
+	}
+	return writeAtomic(ctx, path, r, fileutil.Rename)
+}
+
+func (b *fsBucket) IsConditionNotMetErr(err error) bool { return errors.Is(err, fs.ErrExist) }
+
+// ErrNotDurable means that an object has been created and is visible, but may not survive a crash of the host.
+var ErrNotDurable = errors.New("sync directory")
+
+// linkSynced is like fileutil.Rename, but fails if to exists. Unlike O_EXCL, link(2) never shows a partial file.
+func linkSynced(from, to string) error {
+	if err := os.Link(from, to); err != nil {
+		return err
+	}
+	os.Remove(from)
+	return syncDir(filepath.Dir(to))
+}
+
+// mkdirSynced is like os.MkdirAll, but the new directories survive a crash of the host.
+func mkdirSynced(dir string) error {
+	if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := mkdirSynced(filepath.Dir(dir)); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(dir, 0o777); err != nil {
+		return err
+	}
+	return syncDir(filepath.Dir(dir))
+}
+
+func syncDir(dir string) error {
+	f, err := fileutil.OpenDir(dir)
+	if err == nil {
+		err = errors.Join(f.Sync(), f.Close())
+	}
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrNotDurable, err)
+	}
+	return nil
 }
 
 // Delete removes the object and any empty parent directories. It replaces the provider's implementation, which can
@@ -213,15 +255,18 @@ func listAll(
 	return objects, err
 }
 
-// writeAtomic writes r to a temporary file, syncs it and renames it to path.
-func writeAtomic(ctx context.Context, path string, r io.Reader) error {
-	f, err := os.CreateTemp(filepath.Dir(path), ".uploading-*")
+// TempPrefix starts the base name of an unfinished upload to a directory.
+const TempPrefix = ".uploading-"
+
+// writeAtomic writes r to a temporary file, syncs it and moves it to path.
+func writeAtomic(ctx context.Context, path string, r io.Reader, move func(from, to string) error) error {
+	f, err := os.CreateTemp(filepath.Dir(path), TempPrefix+"*")
 	if err != nil {
 		return fmt.Errorf("create temporary file: %w", err)
 	}
 	err = errors.Join(f.Chmod(0o644), copySynced(f, progressReader{io.NopCloser(r), ctx}), f.Close())
 	if err = cmp.Or(err, ctx.Err()); err == nil { // An abandoned upload must not replace a later one.
-		err = fileutil.Rename(f.Name(), path)
+		err = move(f.Name(), path)
 	}
 	if err != nil {
 		os.Remove(f.Name())

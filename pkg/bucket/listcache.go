@@ -39,7 +39,7 @@ const (
 
 // markerOf returns the change marker that covers an object or directory, or "" if there is none.
 func markerOf(name string) string {
-	for _, dir := range []string{"fences", "ingesters", "late", "rules"} {
+	for _, dir := range []string{"ingesters", "late", "rules"} {
 		if strings.HasPrefix(name, "__varve__/"+dir+"/") {
 			return markerPrefix + dir
 		}
@@ -84,7 +84,17 @@ type passKey struct{}
 // WithPass returns a context whose listings share one read of the change marker. They may therefore miss what other
 // processes write after the first of them. Once one of them is not served from the cache, later ones are as recent.
 func WithPass(ctx context.Context) context.Context {
+	if ctx.Value(passKey{}) != nil {
+		return ctx
+	}
 	return context.WithValue(ctx, passKey{}, new(int))
+}
+
+type uncachedKey struct{}
+
+// WithoutCache returns a context whose listings go straight to the store.
+func WithoutCache(ctx context.Context) context.Context {
+	return context.WithValue(ctx, uncachedKey{}, true)
 }
 
 func (c *listCache) Iter(ctx context.Context, dir string, f func(string) error, options ...objstore.IterOption) error {
@@ -94,7 +104,7 @@ func (c *listCache) Iter(ctx context.Context, dir string, f func(string) error, 
 func (c *listCache) IterWithAttributes(
 	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, options ...objstore.IterOption,
 ) error {
-	if markerOf(dir) == "" {
+	if markerOf(dir) == "" || ctx.Value(uncachedKey{}) != nil {
 		return c.Bucket.IterWithAttributes(ctx, dir, f, options...)
 	}
 	objects, err := c.list(ctx, dir, options)

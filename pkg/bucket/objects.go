@@ -4,9 +4,14 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"time"
 
 	kitlog "github.com/go-kit/log"
 	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // List returns the names in a directory of the bucket. Those of subdirectories end in a slash.
@@ -28,6 +33,21 @@ func WriteObject(ctx context.Context, bkt objstore.Bucket, name string, data []b
 		return fmt.Errorf("upload %s: %w", name, err)
 	}
 	return nil
+}
+
+// CreateObject creates an object unless it exists, in which case bkt.IsConditionNotMetErr recognizes the error.
+func CreateObject(ctx context.Context, bkt objstore.Bucket, name string, data []byte) error {
+	for attempt := 1; ; attempt++ {
+		err := bkt.Upload(ctx, name, bytes.NewReader(data), objstore.WithIfNotExists())
+		if err == nil {
+			return nil
+		}
+		// S3 answers 409 while another conditional write is in progress, which may yet fail.
+		undecided := httpStatus(err) == http.StatusConflict && !bkt.IsConditionNotMetErr(err)
+		if !undecided || attempt == 10 || loop.Sleep(ctx, rand.N(time.Duration(attempt)*100*time.Millisecond)) != nil {
+			return fmt.Errorf("create %s: %w", name, err)
+		}
+	}
 }
 
 // Delete deletes those of the objects that exist, in order.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
 	"github.com/minio/minio-go/v7"
+	"github.com/thanos-io/objstore"
 	"google.golang.org/api/googleapi"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -25,11 +26,35 @@ func (c *Client) Probe(ctx context.Context, write bool) error {
 		if err := c.Upload(ctx, probeObject, strings.NewReader("varve\n")); err != nil {
 			return c.probeError("upload "+probeObject, err)
 		}
+		if err := ProbeCreate(ctx, c); errors.Is(err, errUnconditional) {
+			return err
+		} else if err != nil {
+			return c.probeError("test conditional writes", err)
+		}
 	}
 	if err := c.Iter(ctx, path.Dir(probeObject), func(string) error { return nil }); err != nil {
 		return c.probeError("list objects", err)
 	}
 	return nil
+}
+
+var errUnconditional = series.Errorf(series.Invalid, "the object store does not support conditional writes "+
+	"(If-None-Match), without which two writers would overwrite each other's commits; upgrade it or use another")
+
+// ProbeCreate checks that CreateObject works. Some S3-compatible stores silently ignore its condition.
+func ProbeCreate(ctx context.Context, bkt objstore.Bucket) error {
+	for range 2 {
+		switch err := CreateObject(ctx, bkt, probeObject, []byte("varve\n")); {
+		case err == nil:
+		case bkt.IsConditionNotMetErr(err):
+			return nil
+		case httpStatus(err) == http.StatusNotImplemented:
+			return errUnconditional
+		default:
+			return err
+		}
+	}
+	return errUnconditional
 }
 
 // IsRejection reports whether err is a provider response that a retry would not change.

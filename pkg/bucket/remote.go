@@ -61,10 +61,18 @@ func (b remoteBucket) Delete(ctx context.Context, name string) error {
 	return b.Redact(b.Bucket.Delete(ctx, name))
 }
 
-// IsObjNotFoundErr unwraps err, which not every provider does.
 func (b remoteBucket) IsObjNotFoundErr(err error) bool {
+	return anyWrapped(err, b.Bucket.IsObjNotFoundErr)
+}
+
+func (b remoteBucket) IsConditionNotMetErr(err error) bool {
+	return anyWrapped(err, b.Bucket.IsConditionNotMetErr)
+}
+
+// anyWrapped applies a provider's test to err and to the errors that it wraps, which not every provider does.
+func anyWrapped(err error, test func(error) bool) bool {
 	for ; err != nil; err = errors.Unwrap(err) {
-		if b.Bucket.IsObjNotFoundErr(err) {
+		if test(err) {
 			return true
 		}
 	}

@@ -111,7 +111,10 @@ func await[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error)
 
 // count counts err if it is the bucket's fault.
 func (c *call) count(err error) {
-	if err != nil && err != io.EOF && c.ctx.Err() == nil && !c.bucket.IsObjNotFoundErr(err) {
+	if err == nil || err == io.EOF || c.ctx.Err() != nil {
+		return
+	}
+	if !c.bucket.IsObjNotFoundErr(err) && !c.bucket.IsConditionNotMetErr(err) {
 		c.bucket.failures.WithLabelValues(c.operation, "error").Inc()
 	}
 }

@@ -12,7 +12,6 @@ import (
 
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
-	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
@@ -21,10 +20,7 @@ import (
 
 // AdminOptions configures the endpoints that delete series.
 type AdminOptions struct {
-	// Bucket stores the tombstones.
-	Bucket objstore.Bucket
-	// GracePeriod is how long a deletion can be canceled.
-	GracePeriod time.Duration
+	Catalog *catalog.Catalog
 	// Reload makes all queriers and distributors reload a tenant's tombstones. Its error says which have not.
 	Reload func(ctx context.Context, tenant string) error
 }
@@ -66,8 +62,9 @@ func (a *API) deleteSeries(
 		preview, extra, err := checked.Preview(ctx)
 		return preview, warnings.Merge(extra), err
 	}
-	if err := catalog.PublishTombstone(ctx, a.opts.Admin.Bucket, tenant, t); err != nil {
-		return nil, nil, series.Errorf(series.Unavailable, "delete series: %w", err)
+	v, err := a.update(ctx, tenant, catalog.Delete(t))
+	if err != nil {
+		return nil, nil, err
 	}
 	a.log.Info("created deletion", "tenant", tenant, "id", t.ID, "series", t.Series,
 		"from", time.UnixMilli(max(0, t.From)).UTC(), "to", time.UnixMilli(t.To).UTC())
@@ -76,13 +73,23 @@ func (a *API) deleteSeries(
 	if len(warnings) == 0 {
 		return nil, nil, nil
 	}
-	return describeDeletion(t, a.deps.Now()), warnings, nil
+	op, err := v.Find(t.ID.String())
+	return describeDeletion(op), warnings, err
+}
+
+// update commits an edit. Every error but the edit's own is worth a retry.
+func (a *API) update(ctx context.Context, tenant string, edit catalog.Edit) (*catalog.Version, error) {
+	v, err := a.opts.Admin.Catalog.Update(ctx, tenant, edit)
+	if err != nil && series.KindOf(err) != series.Invalid {
+		err = series.Errorf(series.Unavailable, "update catalog: %w", err)
+	}
+	return v, err
 }
 
 // checkTenantExists fails if the tenant has no data. A tombstone would create it in the bucket, regardless of the limit
 // on tenants.
 func (a *API) checkTenantExists(ctx context.Context, tenant string) error {
-	tenants, err := catalog.Tenants(ctx, a.opts.Admin.Bucket)
+	tenants, err := a.opts.Admin.Catalog.Tenants(ctx)
 	if err != nil {
 		return series.Errorf(series.Unavailable, "delete series: %w", err)
 	}
@@ -128,7 +135,7 @@ func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, er
 	if maxt, err = timeParam(form, "end", v1.MaxTime); err != nil {
 		return nil, 0, err
 	}
-	t, err = block.NewTombstone(mint, maxt, a.deps.Now(), a.opts.Admin.GracePeriod, selectors...)
+	t, err = block.NewTombstone(mint, maxt, a.deps.Now(), selectors...)
 	return t, maxt, err
 }
 
@@ -171,16 +178,14 @@ type deletion struct {
 	End             time.Time        `json:"end,omitzero"`
 	Created         time.Time        `json:"created"`
 	CancelableUntil time.Time        `json:"cancelableUntil,omitzero"`
-	Error           string           `json:"error,omitempty"`
 }
 
-func describeDeletion(t *block.Tombstone, now time.Time) deletion {
-	d := deletion{ID: t.ID.String(), State: t.Status(now), Created: t.ID.Timestamp().UTC()}
-	if t.Err != nil {
-		d.Error = t.Err.Error()
-		return d
+func describeDeletion(op catalog.Operation) deletion {
+	t := op.Tombstones[0]
+	d := deletion{
+		ID: t.ID.String(), State: op.State.Status(), Created: t.ID.Timestamp().UTC(), Selectors: t.Series,
+		CancelableUntil: op.UndoableUntil(),
 	}
-	d.Selectors, d.CancelableUntil = t.Series, time.UnixMilli(t.CancelableUntil).UTC()
 	if start := time.UnixMilli(t.From).UTC(); start.Year() > 0 {
 		d.Start = start
 	}
@@ -190,67 +195,50 @@ func describeDeletion(t *block.Tombstone, now time.Time) deletion {
 	return d
 }
 
-// allTombstones returns the tenant's tombstones in every state, including corrupt ones.
-func (a *API) allTombstones(ctx context.Context, tenant string) ([]*block.Tombstone, error) {
-	tombstones, err := catalog.ListAllTombstones(ctx, a.opts.Admin.Bucket, tenant)
-	if err != nil && series.KindOf(err) != series.Corrupt {
-		return nil, series.Errorf(series.Unavailable, "%w", err)
-	}
-	return tombstones, nil
-}
-
 func (a *API) listDeletions(
 	_ http.ResponseWriter, r *http.Request, tenant string,
 ) (any, annotations.Annotations, error) {
-	tombstones, err := a.allTombstones(r.Context(), tenant)
-	deletions := []deletion{}
-	for _, t := range tombstones {
-		deletions = append(deletions, describeDeletion(t, a.deps.Now()))
+	v, err := a.opts.Admin.Catalog.Read(r.Context(), tenant)
+	if err != nil {
+		return nil, nil, series.Errorf(series.Unavailable, "%w", err)
 	}
-	return deletions, nil, err
+	deletions := []deletion{}
+	for _, op := range v.Operations {
+		if op.Kind == catalog.KindDeletion {
+			deletions = append(deletions, describeDeletion(op))
+		}
+	}
+	return deletions, nil, nil
 }
 
 func (a *API) cancelDeletion(
 	_ http.ResponseWriter, r *http.Request, tenant string,
 ) (any, annotations.Annotations, error) {
 	ctx, id := r.Context(), r.Form.Get("id")
-	tombstones, err := a.allTombstones(ctx, tenant)
+	_, err := a.update(ctx, tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		if op, _ := v.Find(id); op.Kind != catalog.KindDeletion {
+			return nil, series.Errorf(series.Invalid, "invalid parameter %q: tenant %s has no deletion %q", "id", tenant, id)
+		}
+		return catalog.Undo(id)(v)
+	})
 	if err != nil {
-		return nil, nil, err
-	}
-	i := slices.IndexFunc(tombstones, func(t *block.Tombstone) bool { return t.ID.String() == id })
-	if i < 0 {
-		return nil, nil, series.Errorf(series.Invalid, "invalid parameter %q: tenant %s has no deletion %q", "id", tenant, id)
-	}
-	if err := catalog.CancelTombstone(ctx, a.opts.Admin.Bucket, tenant, tombstones[i], a.deps.Now()); err != nil {
 		return nil, nil, err
 	}
 	a.log.Info("canceled deletion", "tenant", tenant, "id", id)
 	return nil, a.reloadTombstones(ctx, tenant), nil
 }
 
-// cleanTombstones ends the grace period of the tenant's deletions, so that the compactor purges their data at once.
+// cleanTombstones ends the undo window of the tenant's deletions, so that the compactor purges their data at once.
 func (a *API) cleanTombstones(
 	_ http.ResponseWriter, r *http.Request, tenant string,
 ) (any, annotations.Annotations, error) {
 	if len(r.Form) > 0 {
 		return nil, nil, series.Errorf(series.Invalid, "clean_tombstones takes no parameters: it applies to all deletions")
 	}
-	tombstones, err := a.allTombstones(r.Context(), tenant)
-	if err != nil {
-		return nil, nil, err
-	}
-	var warnings annotations.Annotations
-	for _, t := range tombstones {
-		if t.State.Active() && t.Err != nil {
-			warnings.Add(t.Err)
-		} else if t.State == block.TombstonePending {
-			if err := catalog.CommitTombstone(r.Context(), a.opts.Admin.Bucket, tenant, t); err != nil {
-				return nil, nil, series.Errorf(series.Unavailable, "%w", err)
-			}
-		}
-	}
-	return nil, warnings, nil
+	_, err := a.update(r.Context(), tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		return catalog.EndWindows(v.Select(catalog.KindDeletion, block.TombstonePending), "on request"), nil
+	})
+	return nil, nil, err
 }
 
 func rejectSnapshot(http.ResponseWriter, *http.Request, string) (any, annotations.Annotations, error) {

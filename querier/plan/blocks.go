@@ -89,10 +89,7 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 			m = covering(blocks.Fallback[i], s)
 			fallback = append(fallback, m)
 		}
-		// If a monthly block's manifest is corrupt (negative resolution), it is unknown which days have data. Such days
-		// keep a raw manifest even after expiry, so without one (best is nil), skip the block rather than fail the
-		// query.
-		if m == nil || m.Resolution < 0 && best == nil || !slices.ContainsFunc(selectors, m.MayContain) {
+		if m == nil || !slices.ContainsFunc(selectors, m.MayContain) {
 			continue
 		}
 		omits := func(matchers []*labels.Matcher) bool {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 )
 
 // Upload uploads the TSDB block in dir as an ingester would, without deduplicating it, and returns its ULID.
@@ -22,7 +23,7 @@ func Upload(t testing.TB, bkt objstore.Bucket, tenant, dir string, replicaLabels
 	require.NoError(t, err)
 	defer b.Close()
 	shipper := build.Shipper{Ranges: block.Ranges(2 * time.Hour.Milliseconds()), KeepReplicaLabels: replicaLabels}
-	written, err := shipper.Upload(context.Background(), bkt, tenant, t.TempDir(), b)
+	written, err := shipper.Upload(context.Background(), catalog.New(bkt), tenant, t.TempDir(), b)
 	require.NoError(t, err)
 	samples := int64(0)
 	for _, m := range written {

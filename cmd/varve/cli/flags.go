@@ -5,10 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/user"
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -17,9 +20,10 @@ import (
 
 // StorageFlags select the data directory and the bucket. They are shared by all commands that access the bucket.
 type StorageFlags struct {
-	ConfigFile         string `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Dots in flag names become nested keys, so --query.timeout=3m is written as query: {timeout: 3m}. Command-line flags take precedence, and unknown keys are rejected."`
-	StoragePath        string `name:"storage.path" default:"data" type:"path" placeholder:"DIR" group:"Storage" help:"Base directory for local data."`
-	ObjstoreConfigFile string `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path."`
+	ConfigFile         string        `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Dots in flag names become nested keys, so --query.timeout=3m is written as query: {timeout: 3m}. Command-line flags take precedence, and unknown keys are rejected."`
+	StoragePath        string        `name:"storage.path" default:"data" type:"path" placeholder:"DIR" group:"Storage" help:"Base directory for local data."`
+	ObjstoreConfigFile string        `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path."`
+	UndoWindow         time.Duration `name:"undo.window" default:"168h" group:"Storage" help:"How long retention, deletions, deduplication and replacing backfills only hide data, so that they can be undone. Only time in which a compactor runs counts. An operation keeps the value of the process that began it."`
 }
 
 // OpenBucket opens the configured bucket, or else creates one in the data directory.
@@ -42,6 +46,20 @@ func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
 		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
 	}
 	return bkt, nil
+}
+
+// OpenCatalog returns the catalog of bkt for a command. It checks for a rollback against what a server with the same
+// data directory has seen.
+func (f *StorageFlags) OpenCatalog(bkt *bucket.Client, now func() time.Time) *catalog.Catalog {
+	cat := catalog.New(bkt)
+	cat.Dir, cat.DirReadOnly = filepath.Join(f.StoragePath, "catalog"), true
+	cat.UndoWindow, cat.Now = f.UndoWindow, now
+	writer, _ := os.Hostname() // It is only for display.
+	if u, err := user.Current(); err == nil {
+		writer = u.Username + "@" + writer
+	}
+	cat.Writer = func(context.Context) string { return writer }
+	return cat
 }
 
 // CheckBucket returns the errors of --objstore.config-file that show without a request or a change to any file.

@@ -50,6 +50,7 @@ type bucketEnv struct {
 	cli.Env
 	flags    *bucketCmd
 	bucket   *bucket.Client
+	catalog  *catalog.Catalog
 	reader   *scan.Reader
 	progress *cliutil.Progress
 }
@@ -66,7 +67,8 @@ func (c *bucketCmd) run(e cli.Env, f func(*bucketEnv) error) error {
 	}
 	progress := cliutil.NewProgress(e.Stderr, time.Now)
 	defer progress.End()
-	return f(&bucketEnv{e, c, bkt, scan.NewReader(rangecache.Uncached(bkt), 64<<20, nil), progress})
+	reader := scan.NewReader(rangecache.Uncached(bkt), 64<<20, nil)
+	return f(&bucketEnv{e, c, bkt, c.OpenCatalog(bkt, e.Now), reader, progress})
 }
 
 // load returns a tenant's inventory. If the tenant has no blocks, it returns an error along with the empty inventory.
@@ -74,7 +76,7 @@ func (e *bucketEnv) load(name string) (*inventory.Inventory, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	inv, err := inventory.Load(e.Ctx, e.bucket, name, nil)
+	inv, err := inventory.Load(e.Ctx, e.catalog, name, nil)
 	if err == nil && len(inv.Manifests) == 0 {
 		err = series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
 	}
@@ -86,7 +88,7 @@ func (e *bucketEnv) tenants(name string) ([]string, error) {
 	if name != "" {
 		return []string{name}, nil
 	}
-	return catalog.Tenants(e.Ctx, e.bucket)
+	return e.catalog.Tenants(e.Ctx)
 }
 
 func (e *bucketEnv) showProgress(done, total int, unit string) {
@@ -112,14 +114,14 @@ func (c *bucketLsCmd) list(e *bucketEnv) error {
 		}
 		return printRows(e, inv.Blocks(e.flags.ReplicaLabelsOf(c.Tenant)))
 	}
-	tenants, err := catalog.Tenants(e.Ctx, e.bucket)
+	tenants, err := e.catalog.Tenants(e.Ctx)
 	if err != nil {
 		return err
 	}
 	rows := make([]inventory.Tenant, len(tenants))
 	for i, name := range tenants {
 		e.showProgress(i, len(tenants), "tenants")
-		inv, err := inventory.Load(e.Ctx, e.bucket, name, nil)
+		inv, err := inventory.Load(e.Ctx, e.catalog, name, nil)
 		if err != nil {
 			return err
 		}
@@ -203,7 +205,7 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
-	verifier := inventory.Verifier{Bucket: e.bucket, ReplicaLabels: e.flags.ReplicaLabelsOf, Progress: e.progress}
+	verifier := inventory.Verifier{Catalog: e.catalog, ReplicaLabels: e.flags.ReplicaLabelsOf, Progress: e.progress}
 	var rows []inventory.Corruption
 	for _, name := range tenants {
 		corrupt, err := verifier.Verify(e.Ctx, name)
@@ -233,10 +235,11 @@ func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
 	if err := tenant.Validate(c.Tenant); err != nil {
 		return err
 	}
-	tombstones, err := catalog.ListAllTombstones(e.Ctx, e.bucket, c.Tenant)
+	v, err := e.catalog.Read(e.Ctx, c.Tenant)
 	if err != nil {
 		return err
 	}
+	tombstones := v.AllTombstones()
 	inv, err := e.load(c.Tenant)
 	if err != nil && (inv == nil || len(tombstones) == 0) { // A tenant may have tombstones but no blocks left.
 		return err
@@ -244,7 +247,7 @@ func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
 	rows := make([]inventory.Tombstone, len(tombstones))
 	for i, t := range tombstones {
 		e.showProgress(i, len(tombstones), "tombstones")
-		if rows[i], err = inv.Tombstone(e.Ctx, e.reader, t, e.flags.ReplicaLabelsOf(c.Tenant), e.Now()); err != nil {
+		if rows[i], err = inv.Tombstone(e.Ctx, e.reader, t, e.flags.ReplicaLabelsOf(c.Tenant)); err != nil {
 			return err
 		}
 	}
@@ -301,7 +304,11 @@ func (e *bucketEnv) recordedRules(name string) (retention.Rules, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	rules, err := retention.Recorded(e.Ctx, e.bucket, name)
+	v, err := e.catalog.Read(e.Ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	rules, err := retention.Parse(v.Retention())
 	if err != nil {
 		return nil, fmt.Errorf("read recorded retention rules of tenant %s: %w", name, err)
 	}
@@ -326,15 +333,7 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 		e.progress.End()
 		fmt.Fprintf(e.Stderr, "warning: tenant %s: %s; series that it might match do not expire there\n", name, u)
 	}
-	now := e.Now()
-	since, recorded, err := retention.ActiveSince(e.Ctx, e.bucket, name, rules)
-	if err != nil {
-		return nil, err
-	}
-	if !recorded {
-		since = now
-	}
-	rows, keptDays, err := inv.Expired(e.Ctx, e.reader, rules, e.flags.ReplicaLabelsOf(name), since, now)
+	rows, keptDays, err := inv.Expired(e.Ctx, e.reader, rules, e.flags.ReplicaLabelsOf(name), e.flags.UndoWindow, e.Now())
 	if keptDays > 0 {
 		e.progress.End()
 		fmt.Fprintf(e.Stderr, "tenant %s: raw samples of %s stay past their period in place of larger aggregates; "+

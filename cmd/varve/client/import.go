@@ -49,6 +49,6 @@ func (c *importCmd) Run(e cli.Env) error {
 		Source: source, Bucket: bkt, Tenant: c.Tenant, Labels: c.Label, ReplicaLabels: c.ReplicaLabelsOf(c.Tenant),
 		Dir: filepath.Join(c.StoragePath, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: c.DryRun,
 		Now: e.Now, Out: e.Stdout, Progress: e.Stderr, KeepOutOfRange: c.KeepOutOfRange,
-		Retention: tenants.Retention(c.Tenant),
+		Catalog: c.OpenCatalog(bkt, e.Now), Retention: tenants.Retention(c.Tenant),
 	})
 }

@@ -169,7 +169,7 @@ func (c *rulesBacktestCmd) Run(e cli.Env) error {
 
 type rulesBackfillCmd struct {
 	DryRun  bool `help:"Only print the series that would be written or replaced."`
-	Replace bool `help:"Delete the stored series that have a rule's name and static labels, whoever wrote them, and record every step again. This cannot be undone. The server must run with --web.enable-admin-api."`
+	Replace bool `help:"Delete the stored series that have a rule's name and static labels, whoever wrote them, and record every step again. \"varve bucket undo\" reverses it. The server must run with --web.enable-admin-api."`
 
 	replayFlags
 }
@@ -188,6 +188,12 @@ Examples:
 
 func (c *rulesBackfillCmd) Run(e cli.Env) error {
 	counts, failed := map[ruler.Outcome]int{}, 0
+	var operation int64
+	defer func() {
+		if operation > 0 {
+			fmt.Fprintf(e.Stderr, "To reverse this, run \"varve bucket undo --tenant=NAME %d\".\n", operation)
+		}
+	}()
 	changed, heading := ruler.Added, "Series to add to"
 	if c.Replace {
 		changed, heading = ruler.Replaced, "Series to replace"
@@ -200,6 +206,7 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 		if d := event.Day; d != nil {
 			counts[d.Outcome]++
 			failed += d.Failed
+			operation = d.Operation
 			line := fmt.Sprintf("%s  %-9s %9s samples  %s", d.Day.Format(time.DateOnly), d.Outcome, cliutil.Count(d.Samples),
 				strings.Join(d.Reasons, "; "))
 			fmt.Fprintln(e.Stdout, strings.TrimSpace(line))

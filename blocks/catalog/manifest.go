@@ -2,13 +2,13 @@ package catalog
 
 import (
 	"bytes"
-	"compress/gzip"
 	"context"
 	"fmt"
 	"io"
 	"path"
 	"strings"
 
+	"github.com/klauspost/compress/gzip"
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -16,11 +16,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Every manifest has a compressed backup in another directory. Without one, a manifest deleted by accident would be
-// indistinguishable from an abandoned upload: its block would vanish from queries, and cleanup would delete its files.
-//
-// INVARIANT: a backup is written after its manifest and deleted before it, so a backup without a manifest is damage.
-
+// Every manifest has a compressed backup in another directory, because losing it would make all of its files useless.
 const backupDir = "backup"
 
 // maxManifestBytes bounds the memory for reading a manifest, which lists all metric and label names of its block. It
@@ -29,11 +25,8 @@ const maxManifestBytes = 1 << 30
 
 // backupName returns the object name of a manifest's backup.
 func backupName(manifest string) string {
-	return path.Join(backupPrefix(path.Dir(manifest)), path.Base(manifest)+".gz")
-}
-
-func backupPrefix(manifestDir string) string {
-	return path.Join(path.Dir(manifestDir), backupDir, path.Base(manifestDir))
+	dir := path.Dir(manifest)
+	return path.Join(path.Dir(dir), backupDir, path.Base(dir), path.Base(manifest)+".gz")
 }
 
 // BackupOf returns the name of the manifest that an object of the tenant is the backup of, if it is one.
@@ -48,22 +41,17 @@ func writeManifest(ctx context.Context, bkt objstore.Bucket, name string, data [
 	if len(data) > maxManifestBytes {
 		return fmt.Errorf("upload %s: its %d bytes of metric and label names exceed the limit", name, len(data))
 	}
-	var backup bytes.Buffer
-	w := gzip.NewWriter(&backup)
-	_, _ = w.Write(data) // Writing to a bytes.Buffer cannot fail.
-	_ = w.Close()
 	if err := bucket.WriteObject(ctx, bkt, name, data); err != nil {
 		return err
 	}
-	return bucket.WriteObject(ctx, bkt, backupName(name), backup.Bytes())
+	return bucket.WriteObject(ctx, bkt, backupName(name), compress(data))
 }
 
 // readManifest returns a manifest and its JSON. If the manifest is missing or corrupt, it reads the backup and records
-// the fault in Manifest.Damage. It returns a not-found error only if neither exists.
+// the fault in Manifest.Damage. If neither is intact, it returns a series.Corrupt error.
 func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Manifest, []byte, error) {
 	data, err := bucket.ReadObject(ctx, bkt, name, maxManifestBytes)
-	missing := bkt.IsObjNotFoundErr(err)
-	if missing {
+	if bkt.IsObjNotFoundErr(err) {
 		err = series.Errorf(series.Corrupt, "manifest %s is missing", name)
 	} else if err == nil {
 		var m *block.Manifest
@@ -75,10 +63,10 @@ func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 		return nil, nil, err
 	}
 	backup, backupErr := bucket.ReadObject(ctx, bkt, backupName(name), maxManifestBytes)
-	if backupErr != nil && (missing || !bkt.IsObjNotFoundErr(backupErr)) {
+	if backupErr != nil && !bkt.IsObjNotFoundErr(backupErr) {
 		return nil, nil, backupErr
 	}
-	data = gunzip(backup)
+	data, _ = decompress(backup) // The hash in the manifest's name detects any fault.
 	m, backupErr := block.DecodeManifest(name, data)
 	if backupErr != nil {
 		return nil, nil, err
@@ -87,14 +75,21 @@ func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 	return m, data, nil
 }
 
-// gunzip returns as much of data as can be decompressed. The hash in a manifest's name detects the rest.
-func gunzip(data []byte) []byte {
+func compress(data []byte) []byte {
+	var buf bytes.Buffer
+	// Most inputs are far smaller than the tables that other levels allocate.
+	w, _ := gzip.NewWriterLevel(&buf, gzip.StatelessCompression)
+	_, _ = w.Write(data) // Writing to a bytes.Buffer cannot fail.
+	_ = w.Close()
+	return buf.Bytes()
+}
+
+func decompress(data []byte) ([]byte, error) {
 	r, err := gzip.NewReader(bytes.NewReader(data))
 	if err != nil {
-		return nil
+		return nil, err
 	}
-	data, _ = io.ReadAll(io.LimitReader(r, maxManifestBytes))
-	return data
+	return io.ReadAll(io.LimitReader(r, maxManifestBytes))
 }
 
 // RepairManifest rewrites a manifest and its backup from whichever of them is intact.
@@ -106,7 +101,16 @@ func RepairManifest(ctx context.Context, bkt objstore.Bucket, name string) error
 	return writeManifest(ctx, bkt, name, data)
 }
 
-// Unpublish deletes a manifest and its backup, if they exist. The block's files remain.
-func Unpublish(ctx context.Context, bkt objstore.Bucket, name string) error {
-	return bucket.Delete(ctx, bkt, backupName(name), name)
+// DeleteObjects deletes objects, and the backups of those that are manifests. These go first, because a manifest without
+// its files looks like a corrupt block to a rebuild.
+func DeleteObjects(ctx context.Context, bkt objstore.Bucket, names []string) error {
+	var manifests, files []string
+	for _, name := range names {
+		if _, isManifest := block.ParsePeriod(name); isManifest {
+			manifests = append(manifests, backupName(name), name)
+		} else {
+			files = append(files, name)
+		}
+	}
+	return bucket.Delete(ctx, bkt, append(manifests, files...)...)
 }

@@ -1,0 +1,306 @@
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"maps"
+	mathrand "math/rand/v2"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
+)
+
+// DefaultUndoWindow is how long an operation can be undone by default.
+const DefaultUndoWindow = 7 * 24 * time.Hour
+
+// Catalog reads and writes the catalogs of a bucket's tenants. It remembers the newest version that it has seen of each,
+// and so notices a rollback. It is safe for concurrent use. Set its fields before the first call.
+type Catalog struct {
+	Bucket objstore.Bucket
+	// Dir, if set, keeps what has been seen across restarts. It is not written if DirReadOnly is set.
+	Dir         string
+	DirReadOnly bool
+	// Writer describes who makes a commit.
+	Writer func(context.Context) string
+	// UndoWindow applies to the operations that this Catalog begins. Changing it does not affect earlier ones.
+	UndoWindow time.Duration
+	Now        func() time.Time
+	Logger     *slog.Logger
+
+	probed atomic.Bool // The bucket is known to support conditional writes.
+	saving sync.Mutex  // Guards the files in Dir.
+	mu     sync.Mutex  // Guards known.
+	known  map[string]*Version
+}
+
+// New returns a Catalog with default settings.
+func New(bkt objstore.Bucket) *Catalog {
+	return &Catalog{
+		Bucket: bkt, Writer: func(context.Context) string { return "varve" }, UndoWindow: DefaultUndoWindow,
+		Now: time.Now, Logger: slog.New(slog.DiscardHandler), known: map[string]*Version{},
+	}
+}
+
+// Tenants returns the sorted tenants that have objects in the bucket, or that have had a catalog according to Dir.
+func (c *Catalog) Tenants(ctx context.Context) (tenants []string, err error) {
+	dirs, err := bucket.List(ctx, c.Bucket, block.RootPrefix+"/")
+	for _, dir := range dirs {
+		tenants = append(tenants, path.Base(dir))
+	}
+	files, _ := os.ReadDir(c.Dir) // It may not exist.
+	for _, f := range files {
+		if tenant, ok := strings.CutSuffix(f.Name(), ".json"); ok {
+			tenants = append(tenants, tenant)
+		}
+	}
+	slices.Sort(tenants)
+	return slices.Compact(tenants), err
+}
+
+// Read returns a tenant's newest version. The error wraps ErrDamaged if the catalog cannot be trusted.
+func (c *Catalog) Read(ctx context.Context, tenant string) (*Version, error) {
+	known := c.Known(tenant)
+	if known == nil {
+		return c.Reread(ctx, tenant)
+	}
+	ctx = bucket.WithPass(ctx)
+	last, err := c.lastCommit(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	if last < known.Number || last > known.Number+checkpointInterval {
+		return c.Reread(ctx, tenant)
+	}
+	commits, errs := ReadCommits(ctx, c.Bucket, tenant, known.Number+1, last)
+	v, err := replay(tenant, known, commits, errs)
+	if errors.Is(err, ErrDamaged) { // It may have been rebuilt.
+		return c.Reread(ctx, tenant)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return c.remember(tenant, v), nil
+}
+
+// Reread is like Read, but relies on no cache. It therefore fails whenever a restarted process would.
+func (c *Catalog) Reread(ctx context.Context, tenant string) (*Version, error) {
+	seen := c.LastSeen(tenant)
+	last, err := c.lastCommit(bucket.WithoutCache(ctx), tenant)
+	if err != nil {
+		return nil, err
+	}
+	var history errgroup.Group
+	history.Go(func() error { return c.checkHistory(ctx, tenant, seen, last) })
+	v, err := ReadVersion(ctx, c.Bucket, tenant, last)
+	historyErr := history.Wait()
+	if err != nil {
+		return nil, err
+	}
+	if historyErr != nil && v.Epoch <= seen.Epoch {
+		return nil, historyErr
+	}
+	return c.remember(tenant, v), nil
+}
+
+// lastCommit is like LastCommit, but tells a missing catalog from a new tenant: the first commit precedes all manifests.
+func (c *Catalog) lastCommit(ctx context.Context, tenant string) (int64, error) {
+	last, err := LastCommit(ctx, c.Bucket, tenant)
+	if err != nil || last > 0 {
+		return last, err
+	}
+	dirs, err := bucket.List(ctx, c.Bucket, block.TenantPrefix(tenant)+"/")
+	hasManifests := func(dir string) bool { return path.Base(dir) == block.RawDir || path.Base(dir) == block.DownsampledDir }
+	if !slices.ContainsFunc(dirs, hasManifests) {
+		return 0, err
+	}
+	last, err = LastCommit(bucket.WithoutCache(ctx), c.Bucket, tenant) // The tenant may just have been created.
+	if err == nil && last == 0 {
+		err = damaged(tenant, "is missing: %s/ is empty, although the tenant has blocks", LogPrefix(tenant))
+	}
+	return last, err
+}
+
+// checkHistory fails unless a log that ends at last still has the commit of a version that was seen earlier.
+func (c *Catalog) checkHistory(ctx context.Context, tenant string, seen *Version, last int64) error {
+	if seen.Number == 0 {
+		return nil
+	}
+	if last < seen.Number {
+		return damaged(tenant, "was rolled back: commits %d to %d are missing from %s/",
+			last+1, seen.Number, LogPrefix(tenant))
+	}
+	commit, err := ReadCommit(ctx, c.Bucket, tenant, seen.Number)
+	if err == nil && commit.ID != seen.ID {
+		return damaged(tenant, "was rolled back: another commit has taken the place of commit %d", seen.Number)
+	}
+	return err
+}
+
+// Edit returns the commit to make on top of a version, or nil if there is nothing to do. It may be called several times.
+// A commit begins at most one operation.
+type Edit func(*Version) (*Commit, error)
+
+// Because returns the Edit that only gives a reason, for use with Publish.
+func Because(kind Kind, reason string) Edit {
+	return func(*Version) (*Commit, error) { return &Commit{Kind: kind, Reason: reason}, nil }
+}
+
+// Update commits an edit to the newest version and returns the result. It tries again as long as other writers come
+// first. After an error of the bucket, the commit may or may not have been made.
+func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Version, error) {
+	for attempt := 0; ; attempt++ {
+		start := time.Now()
+		v, err := c.readForUpdate(ctx, tenant)
+		if err != nil {
+			return nil, err
+		}
+		readTime := min(time.Since(start), time.Second)
+		commit, err := edit(v)
+		if commit == nil || err != nil {
+			return v, err
+		}
+		if v, err = c.append(ctx, tenant, v, *commit); !errors.Is(err, ErrConflict) {
+			return v, err
+		}
+		// An attempt takes about as long as its read, so this spreads dozens of writers out on any store.
+		if err := loop.Sleep(ctx, mathrand.N(readTime<<min(attempt, 5)+1)); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// readForUpdate also checks the last commit, which Read takes for granted if it knows that number.
+func (c *Catalog) readForUpdate(ctx context.Context, tenant string) (*Version, error) {
+	known := c.Known(tenant)
+	v, err := c.Read(bucket.WithoutCache(ctx), tenant)
+	if err == nil && v == known && c.checkHistory(ctx, tenant, v, v.Number) != nil {
+		return c.Reread(ctx, tenant)
+	}
+	return v, err
+}
+
+// Reset declares that a tenant's state is base, whatever the log says, which must end at the commit last. It starts a
+// new epoch, so that processes accept the result even if they have seen later commits. It returns ErrConflict if the log
+// has grown. The IDs of operations stay unique, and all ages start again.
+func (c *Catalog) Reset(
+	ctx context.Context, tenant string, last int64, base Version, kind Kind, reason string,
+) (*Version, error) {
+	base.Epoch = max(c.Now().UnixMilli(), base.Epoch+1, c.LastSeen(tenant).Epoch+1)
+	base.Ages = nil
+	base.Number = max(last, base.Number)
+	base.Swept = base.Number + 1
+	return c.append(ctx, tenant, &Version{Number: base.Number}, Commit{Kind: kind, Reason: reason, Base: &base})
+}
+
+// append writes the commit that follows v.
+func (c *Catalog) append(ctx context.Context, tenant string, v *Version, commit Commit) (*Version, error) {
+	if !c.probed.Load() {
+		if err := bucket.ProbeCreate(ctx, c.Bucket); err != nil {
+			return nil, err
+		}
+		c.probed.Store(true)
+	}
+	commit.Format, commit.Number, commit.Parent = logFormat, v.Number+1, v.ID
+	commit.ID, commit.Time, commit.Writer = c.newID(), c.Now().UTC().Truncate(time.Millisecond), c.Writer(ctx)
+	if commit.Number%checkpointInterval == 0 {
+		commit.Base = cmp.Or(commit.Base, v)
+	}
+	commit.Operations = slices.Clone(commit.Operations)
+	for i := range commit.Operations {
+		op := &commit.Operations[i]
+		op.ID = cmp.Or(op.ID, commit.Number)
+		if op.Since == 0 {
+			op.Since, op.Window, op.Time, op.Writer = commit.Number, c.UndoWindow, commit.Time, commit.Writer
+		}
+	}
+	if err := writeCommit(ctx, c.Bucket, tenant, &commit); err != nil {
+		return nil, err
+	}
+	return c.remember(tenant, v.Apply(&commit)), nil
+}
+
+func (c *Catalog) newID() ulid.ULID {
+	return ulid.MustNew(uint64(max(0, c.Now().UnixMilli())), rand.Reader)
+}
+
+// Known returns the newest version that this process has read or written, or nil. It does no I/O.
+func (c *Catalog) Known(tenant string) *Version {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.known[tenant]
+}
+
+// LastSeen is like Known, but falls back to the copy in Dir, and then to the empty version. The copy has only the
+// position in the log and the operations with tombstones.
+func (c *Catalog) LastSeen(tenant string) *Version {
+	if v := c.Known(tenant); v != nil || c.Dir == "" {
+		return cmp.Or(v, &Version{})
+	}
+	var v Version
+	data, err := os.ReadFile(filepath.Join(c.Dir, tenant+".json"))
+	if err != nil || json.Unmarshal(data, &v) != nil {
+		return &Version{}
+	}
+	return &v
+}
+
+// After reports whether v is newer than o.
+func (v *Version) After(o *Version) bool {
+	return cmp.Or(cmp.Compare(v.Epoch, o.Epoch), cmp.Compare(v.Number, o.Number)) > 0
+}
+
+// maxKnownTenants bounds the memory that requests for nonexistent tenants can take.
+const maxKnownTenants = 100_000
+
+// remember records v unless a newer version is known, and returns v.
+func (c *Catalog) remember(tenant string, v *Version) *Version {
+	c.mu.Lock()
+	if len(c.known) >= maxKnownTenants {
+		maps.DeleteFunc(c.known, func(_ string, v *Version) bool { return v.Number == 0 })
+	}
+	isNew := c.known[tenant] == nil || v.After(c.known[tenant])
+	if isNew {
+		c.known[tenant] = v
+	}
+	c.mu.Unlock()
+	if isNew && v.Number > 0 && c.Dir != "" && !c.DirReadOnly {
+		// A full disk must not stop the uploads that would free it.
+		if err := c.save(tenant); err != nil {
+			c.Logger.Warn("failed to save the last commit, a rollback may go unnoticed", "tenant", tenant, "err", err)
+		}
+	}
+	return v
+}
+
+func (c *Catalog) save(tenant string) error {
+	c.saving.Lock()
+	defer c.saving.Unlock()
+	v := c.Known(tenant)
+	ops := slices.DeleteFunc(slices.Clone(v.Operations), func(op Operation) bool { return len(op.Tombstones) == 0 })
+	data, err := json.Marshal(Version{Number: v.Number, ID: v.ID, Epoch: v.Epoch, Operations: ops})
+	if err != nil {
+		return err
+	}
+	if err := os.MkdirAll(c.Dir, 0o777); err != nil {
+		return err
+	}
+	return disk.WriteFile(filepath.Join(c.Dir, tenant+".json"), data)
+}

@@ -1,0 +1,221 @@
+package catalog
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Operation is anything that removes data. It has the states of a tombstone.
+//
+// INVARIANT: A pending operation only hides data. No block is rewritten for it, and its own blocks are not merged with
+// others. Undoing it is therefore exact, whatever has been written, compacted or deleted since.
+type Operation struct {
+	// ID is the commit that began the operation. If it is 0, Catalog.Update sets it.
+	ID     int64                `json:"id"`
+	Kind   Kind                 `json:"kind"`
+	State  block.TombstoneState `json:"state"`
+	Reason string               `json:"reason"`
+
+	// The undo window starts with the commit Since. If that is 0, Catalog.Update sets these four fields.
+	Since  int64         `json:"since"`
+	Window time.Duration `json:"window"`
+	Time   time.Time     `json:"time"`
+	Writer string        `json:"writer"`
+
+	// The kinds describe these fields.
+	Tombstones []block.Tombstone `json:"tombstones,omitempty"`
+	Targets    []Target          `json:"targets,omitempty"`
+	Objects    []string          `json:"objects,omitempty"`
+	Bytes      int64             `json:"bytes,omitzero"` // Of Objects.
+}
+
+// Target is a block of an operation. A commit that retires the block takes it off the operation.
+type Target struct {
+	Ref
+	Filter block.Filter `json:"filter,omitempty"`
+}
+
+// Kinds of operations, and of the commits that begin them.
+const (
+	// KindDeletion hides what its tombstone masks.
+	KindDeletion Kind = "deletion"
+	// KindBackfill adds its targets, whose replacements mask earlier results. Its tombstones are fences: they mask
+	// nothing, but make distributors, which read no manifests, reject the samples that the replacements would mask.
+	KindBackfill Kind = "backfill"
+	// KindRetention hides what the filters of its targets select.
+	KindRetention Kind = "retention"
+	// KindDeduplication hides its targets, which have the series of each HA replica and a deduplicated copy.
+	KindDeduplication Kind = "deduplication"
+	// KindOrphans concerns objects that belong to no block, usually after an interrupted upload.
+	KindOrphans Kind = "orphans"
+)
+
+// FollowsSettings reports whether the compactor begins and withdraws operations of this kind as Settings demand.
+func (k Kind) FollowsSettings() bool { return k == KindRetention || k == KindDeduplication }
+
+// With returns a copy of op in another state.
+func (op Operation) With(state block.TombstoneState) Operation {
+	op.State = state
+	return op
+}
+
+// UndoableUntil returns the earliest end of the undo window. Time in which no compactor runs extends it.
+func (op Operation) UndoableUntil() time.Time { return op.Time.Add(op.Window) }
+
+// String names the operation in messages, such as "deletion 17".
+func (op Operation) String() string { return fmt.Sprintf("%s %d", op.Kind, op.ID) }
+
+// finished reports whether a version no longer needs the operation.
+func (op Operation) finished() bool {
+	automatic := op.Kind.FollowsSettings() || op.Kind == KindOrphans
+	return automatic && (!op.State.Active() || len(op.Targets)+len(op.Objects) == 0)
+}
+
+func applyOperations(ops []Operation, c *Commit) []Operation {
+	ops = slices.Concat(c.Operations, ops)
+	slices.SortStableFunc(ops, func(a, b Operation) int { return cmp.Compare(a.ID, b.ID) })
+	ops = slices.CompactFunc(ops, func(a, b Operation) bool { return a.ID == b.ID })
+	gone := setOf(slices.Concat(c.Retire, c.Drop))
+	for i, op := range ops {
+		ops[i].Targets = slices.DeleteFunc(slices.Clone(op.Targets), func(t Target) bool { return gone[t.Ref] })
+	}
+	return slices.DeleteFunc(ops, Operation.finished)
+}
+
+// Select returns the operations of a kind that are in one of the states.
+func (v *Version) Select(kind Kind, states ...block.TombstoneState) (ops []Operation) {
+	for _, op := range v.Operations {
+		if op.Kind == kind && slices.Contains(states, op.State) {
+			ops = append(ops, op)
+		}
+	}
+	return ops
+}
+
+// Active returns the pending and committed operations of a kind.
+func (v *Version) Active(kind Kind) []Operation {
+	return v.Select(kind, block.TombstonePending, block.TombstoneCommitted)
+}
+
+// Undoable returns the pending operations.
+func (v *Version) Undoable() []Operation {
+	return slices.DeleteFunc(slices.Clone(v.Operations), func(op Operation) bool {
+		return op.State != block.TombstonePending
+	})
+}
+
+// Find returns the operation with the given ID, which may also be that of its tombstone, or a series.Invalid error.
+func (v *Version) Find(id string) (Operation, error) {
+	hasID := func(t block.Tombstone) bool { return t.ID.String() == id }
+	for _, op := range v.Operations {
+		if strconv.FormatInt(op.ID, 10) == id || slices.ContainsFunc(op.Tombstones, hasID) {
+			return op, nil
+		}
+	}
+	return Operation{}, series.Errorf(series.Invalid, `no operation %q is in progress; see "varve bucket log"`, id)
+}
+
+// Targets returns the filter of each target of the operations.
+func Targets(ops []Operation) map[Ref]block.Filter {
+	targets := map[Ref]block.Filter{}
+	for _, op := range ops {
+		for _, t := range op.Targets {
+			targets[t.Ref] = t.Filter
+		}
+	}
+	return targets
+}
+
+// AllTombstones returns the tombstones of the deletions in any state, oldest first.
+func (v *Version) AllTombstones() (tombstones []*block.Tombstone) {
+	for _, op := range v.Operations {
+		if op.Kind == KindBackfill {
+			continue
+		}
+		for _, t := range op.Tombstones {
+			t.State = op.State
+			tombstones = append(tombstones, &t)
+		}
+	}
+	return tombstones
+}
+
+// Tombstones returns the tombstones of the active deletions, oldest first.
+func (v *Version) Tombstones() []*block.Tombstone {
+	return slices.DeleteFunc(v.AllTombstones(), func(t *block.Tombstone) bool { return !t.State.Active() })
+}
+
+// Begin returns the commit that begins an operation.
+func Begin(op Operation) *Commit {
+	return &Commit{Kind: op.Kind, Reason: op.Reason, Operations: []Operation{op.With(block.TombstonePending)}}
+}
+
+// Delete begins the deletion of what t masks.
+func Delete(t *block.Tombstone) Edit {
+	reason := t.Selector()
+	if t.From > 0 {
+		reason += " from " + cliutil.Time(t.From)
+	}
+	reason += " until " + cliutil.Time(t.To)
+	return func(*Version) (*Commit, error) {
+		return Begin(Operation{Kind: KindDeletion, Reason: reason, Tombstones: []block.Tombstone{*t}}), nil
+	}
+}
+
+// Undo reverses an operation (see Version.Find), and withdraws the blocks that it added. It does nothing if that has
+// already happened, and fails with a series.Invalid error if it is too late.
+func Undo(id string) Edit {
+	return func(v *Version) (*Commit, error) {
+		op, err := v.Find(id)
+		switch {
+		case err != nil || op.State == block.TombstoneCanceled:
+			return nil, err
+		case op.State != block.TombstonePending:
+			return nil, series.Errorf(series.Invalid, "cannot undo %s: its undo window has ended; restore a backup", op)
+		}
+		c := &Commit{Kind: KindUndo, Reason: op.String(), Operations: []Operation{op.With(block.TombstoneCanceled)}}
+		if op.Kind == KindBackfill {
+			for _, t := range op.Targets {
+				c.Retire = append(c.Retire, t.Ref)
+			}
+		}
+		return c, nil
+	}
+}
+
+// Erase ends the undo window of an operation (see Version.Find), so that the compactor removes its data. It does nothing
+// if the window has ended, and fails with a series.Invalid error if the operation was undone.
+func Erase(id string) Edit {
+	return func(v *Version) (*Commit, error) {
+		op, err := v.Find(id)
+		switch op.State {
+		case block.TombstonePending:
+			return EndWindows([]Operation{op}, "on request"), nil
+		case block.TombstoneCanceled:
+			return nil, series.Errorf(series.Invalid, "cannot erase %s: it has been undone", op)
+		default:
+			return nil, err
+		}
+	}
+}
+
+// EndWindows returns the commit that makes pending operations irreversible, or nil if there are none.
+func EndWindows(ops []Operation, why string) *Commit {
+	if len(ops) == 0 {
+		return nil
+	}
+	c := &Commit{Kind: KindErase}
+	for _, op := range ops {
+		c.Operations = append(c.Operations, op.With(block.TombstoneCommitted))
+		c.Reason += op.String() + ", "
+	}
+	c.Reason += why
+	return c
+}

@@ -1,0 +1,218 @@
+package catalog
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// Version is the state of a tenant's catalog after a commit. It is immutable. The zero value is an empty catalog.
+type Version struct {
+	Number int64     `json:"number"` // Of the last commit.
+	ID     ulid.ULID `json:"id"`     // Of the last commit.
+	// Epoch increases when an operator declares a new history; see Catalog.Reset.
+	Epoch int64 `json:"epoch,omitzero"`
+
+	// Blocks are the live blocks, in the order in which they were added.
+	Blocks []Ref `json:"blocks,omitempty"`
+	// Retired blocks keep their files for running queries, and in case the blocks that replaced them are corrupt.
+	Retired []RetiredRef `json:"retired,omitempty"`
+	// Garbage lists the objects that may be deleted at any moment.
+	//
+	// INVARIANT: No commit adds a block with any of them, and their names are never used again.
+	Garbage []string `json:"garbage,omitempty"`
+	// Swept is the last commit that took objects off Garbage.
+	Swept int64 `json:"swept,omitzero"`
+
+	// Operations are sorted by ID. Those that an admin has requested stay for ever, and the others while they are active.
+	Operations []Operation `json:"operations,omitempty"`
+	// Settings is nil until a compactor has seen the tenant.
+	Settings *Settings `json:"settings,omitempty"`
+	// Ages holds, for the commits in Waiting, how long compactors have run since they first saw them.
+	Ages map[int64]time.Duration `json:"ages,omitempty"`
+}
+
+// Ref identifies a block, or one day of a monthly block.
+type Ref struct {
+	Manifest   string `json:"manifest"` // Object name.
+	From       int64  `json:"from"`
+	To         int64  `json:"to"`
+	Resolution int64  `json:"resolution,omitzero"`
+}
+
+// RefOf returns the reference to a published block or day.
+func RefOf(m *block.Manifest) Ref { return Ref{m.Name(), m.From, m.To, m.Resolution} }
+
+// Refs returns the references to published blocks, with monthly ones split into days.
+func Refs(blocks ...*block.Manifest) (refs []Ref) {
+	for _, m := range blocks {
+		for _, day := range m.SplitDays() {
+			refs = append(refs, RefOf(day))
+		}
+	}
+	return refs
+}
+
+// TimeRange returns the time range of the block or day.
+func (r Ref) TimeRange() block.TimeRange { return block.TimeRange{From: r.From, To: r.To} }
+
+// RetiredRef is a block that is no longer live.
+type RetiredRef struct {
+	Ref
+	Since int64 `json:"since"` // The commit that retired it.
+}
+
+// Settings are the flags by which the compactor removes data.
+type Settings struct {
+	Retention     []string `json:"retention,omitempty"`
+	ReplicaLabels []string `json:"replica_labels,omitempty"` // Sorted.
+	// FinalReplicaLabels are the first labels, or else the last ones that have been in use for a whole undo window.
+	FinalReplicaLabels []string `json:"final_replica_labels,omitempty"`
+	// Since is the commit that recorded Retention and ReplicaLabels.
+	Since int64 `json:"since"`
+}
+
+// ReplicaLabelsFinal reports whether a change of the replica labels no longer has to be reversible.
+func (s *Settings) ReplicaLabelsFinal() bool {
+	return s == nil || slices.Equal(s.ReplicaLabels, s.FinalReplicaLabels)
+}
+
+// Commit is one entry of the log. Catalog.Update sets the first group of fields.
+type Commit struct {
+	Format int       `json:"format"`
+	Number int64     `json:"number"` // Starts at 1.
+	ID     ulid.ULID `json:"id"`
+	Parent ulid.ULID `json:"parent"`
+	Time   time.Time `json:"time"` // By the writer's clock, and only for display.
+	Writer string    `json:"writer"`
+	// Base, if set, makes the commit a checkpoint. The changes apply to it, so readers need no earlier commit.
+	Base *Version `json:"base,omitempty"`
+
+	Kind   Kind   `json:"kind"`
+	Reason string `json:"reason"`
+
+	Add        []Ref                   `json:"add,omitempty"`
+	Retire     []Ref                   `json:"retire,omitempty"`
+	Drop       []Ref                   `json:"drop,omitempty"`       // Retired blocks to forget.
+	Condemn    []string                `json:"condemn,omitempty"`    // Objects to add to Version.Garbage.
+	Deleted    []string                `json:"deleted,omitempty"`    // Objects to take off it.
+	Operations []Operation             `json:"operations,omitempty"` // Each replaces the one with its ID.
+	Settings   *Settings               `json:"settings,omitempty"`
+	Ages       map[int64]time.Duration `json:"ages,omitempty"`
+}
+
+// Kind says why a commit was made.
+type Kind string
+
+// Kinds of commits that remove no data by themselves. See Operation for the others.
+const (
+	KindCreate     Kind = "create"
+	KindUpload     Kind = "upload"
+	KindImport     Kind = "import"
+	KindRules      Kind = "rules" // Results of rules that are added, or corrections of the GPU model.
+	KindCompaction Kind = "compaction"
+	KindCleanup    Kind = "cleanup"
+	KindSettings   Kind = "settings"
+	KindUndo       Kind = "undo"
+	KindErase      Kind = "erase" // The end of an undo window.
+)
+
+// Apply returns the version that follows v by c.
+func (v *Version) Apply(c *Commit) *Version {
+	next := *cmp.Or(c.Base, v)
+	next.Number, next.ID = c.Number, c.ID
+	next.Blocks = slices.Concat(without(next.Blocks, slices.Concat(c.Retire, c.Add)), c.Add)
+
+	moved := setOf(slices.Concat(c.Add, c.Retire, c.Drop))
+	next.Retired = slices.DeleteFunc(slices.Clone(next.Retired), func(r RetiredRef) bool { return moved[r.Ref] })
+	for _, ref := range c.Retire {
+		next.Retired = append(next.Retired, RetiredRef{ref, c.Number})
+	}
+
+	next.Garbage = slices.Concat(without(next.Garbage, c.Deleted), c.Condemn)
+	if len(c.Deleted) > 0 {
+		next.Swept = c.Number
+	}
+	next.Operations = applyOperations(next.Operations, c)
+	next.Settings = cmp.Or(c.Settings, next.Settings)
+
+	ages := map[int64]time.Duration{}
+	for _, n := range next.Waiting() {
+		ages[n] = max(next.Ages[n], c.Ages[n])
+	}
+	next.Ages = ages
+	return &next
+}
+
+// Waiting returns the sorted commits whose age decides when something becomes irreversible.
+func (v *Version) Waiting() []int64 {
+	waiting := map[int64]bool{}
+	for _, r := range v.Retired {
+		waiting[r.Since] = true
+	}
+	for _, op := range v.Undoable() {
+		waiting[op.Since] = true
+	}
+	if !v.Settings.ReplicaLabelsFinal() {
+		waiting[v.Settings.Since] = true
+	}
+	return slices.Sorted(maps.Keys(waiting))
+}
+
+// Unchanged reports whether a block of the given range and resolution that was planned in the version old, from the
+// given inputs, is still valid in v. Raw blocks that have been uploaded since do not matter: a later job merges them.
+func (v *Version) Unchanged(old *Version, tr block.TimeRange, resolution int64, inputs []Ref) bool {
+	isInput := setOf(inputs)
+	relevant := func(v *Version) (facts []any) {
+		for _, ref := range v.Blocks {
+			if isInput[ref] || (resolution > 0 && ref.Resolution == resolution && ref.TimeRange().Overlaps(tr)) {
+				facts = append(facts, ref)
+			}
+		}
+		for _, r := range v.Retired {
+			if isInput[r.Ref] {
+				facts = append(facts, r)
+			}
+		}
+		for _, op := range v.Operations {
+			masks := slices.ContainsFunc(op.Tombstones, func(t block.Tombstone) bool { return t.TimeRange().Overlaps(tr) })
+			if masks {
+				facts = append(facts, op.ID)
+			}
+			for _, t := range op.Targets {
+				if isInput[t.Ref] && op.State == block.TombstoneCommitted {
+					facts = append(facts, op.ID, t.Ref)
+				}
+			}
+		}
+		return append(facts, v.Epoch, cmp.Or(v.Settings, &Settings{}).Since)
+	}
+	return slices.Equal(relevant(v), relevant(old))
+}
+
+// Retention returns the retention rules that a compactor last recorded.
+func (v *Version) Retention() []string {
+	if v.Settings == nil {
+		return nil
+	}
+	return v.Settings.Retention
+}
+
+func setOf[T comparable](list []T) map[T]bool {
+	set := make(map[T]bool, len(list))
+	for _, e := range list {
+		set[e] = true
+	}
+	return set
+}
+
+// without returns the elements of list that are not in remove. It does not modify list.
+func without[T comparable](list, remove []T) []T {
+	set := setOf(remove)
+	return slices.DeleteFunc(slices.Clone(list), func(e T) bool { return set[e] })
+}

@@ -1,0 +1,170 @@
+package compactor
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/cliutil"
+)
+
+// step returns a change to the catalog that needs no new block, or nil. The commit is valid even if there is an error.
+type step func(context.Context, *tenantView) (*catalog.Commit, error)
+
+// steps returns what the owner of a tenant does before any job, in order. Each step sees the result of the earlier ones.
+func (c *Compactor) steps() []step {
+	return []step{
+		c.recordSettings,
+		c.withdrawOperations,
+		c.beginOperation(catalog.KindDeduplication),
+		c.beginOperation(catalog.KindRetention),
+		c.findOrphans,
+		c.endUndoWindows,
+		c.retireBlocks,
+		c.condemnObjects,
+		c.deleteGarbage,
+		c.completeDeletions,
+		c.saveAges,
+	}
+}
+
+// recordSettings records a change of flags. It withdraws the operations of the old ones, because nothing may become final
+// under flags that have had no undo window: retention would otherwise leave only wrongly deduplicated aggregates.
+func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.Commit, error) {
+	old := t.version.Settings
+	s := catalog.Settings{
+		Retention: c.opts.Retention.For(t.name).Strings(), ReplicaLabels: c.replicaLabels(t.name),
+		Since: t.version.Number + 1,
+	}
+	commit := &catalog.Commit{Kind: catalog.KindSettings, Settings: &s}
+	commit.Reason = fmt.Sprintf("retention [%s], replica labels %v", strings.Join(s.Retention, "; "), s.ReplicaLabels)
+	switch {
+	case old == nil:
+		s.FinalReplicaLabels = s.ReplicaLabels
+	case !slices.Equal(s.Retention, old.Retention) || !slices.Equal(s.ReplicaLabels, old.ReplicaLabels):
+		s.FinalReplicaLabels = old.FinalReplicaLabels
+		for _, op := range t.version.Operations {
+			if op.Kind.FollowsSettings() {
+				commit.Operations = append(commit.Operations, op.With(block.TombstoneCanceled))
+				commit.Reason += "; undoes " + op.String()
+			}
+		}
+	case !old.ReplicaLabelsFinal() && t.ages[old.Since] >= c.opts.Catalog.UndoWindow:
+		s.FinalReplicaLabels, s.Since = s.ReplicaLabels, old.Since
+		commit.Reason = fmt.Sprintf("replica labels %v are final", s.ReplicaLabels)
+	default:
+		return nil, nil
+	}
+	return commit, nil
+}
+
+// demanded returns what the flags and the clock say that operations of a kind should remove.
+func (c *Compactor) demanded(t *tenantView, kind catalog.Kind) map[catalog.Ref]block.Filter {
+	targets := map[catalog.Ref]block.Filter{}
+	if kind == catalog.KindRetention {
+		for m, filter := range c.deletable(t) {
+			targets[catalog.RefOf(m)] = filter
+		}
+		return targets
+	}
+	_, expired := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)
+	for _, m := range expired {
+		targets[catalog.RefOf(m)] = nil
+	}
+	return targets
+}
+
+// withdrawOperations shows again what is no longer demanded, as after the correction of a clock.
+func (c *Compactor) withdrawOperations(_ context.Context, t *tenantView) (*catalog.Commit, error) {
+	commit := &catalog.Commit{Kind: catalog.KindUndo}
+	for _, kind := range []catalog.Kind{catalog.KindDeduplication, catalog.KindRetention} {
+		demanded := c.demanded(t, kind)
+		for _, op := range t.version.Active(kind) {
+			before := len(op.Targets)
+			op.Targets = slices.DeleteFunc(slices.Clone(op.Targets), func(target catalog.Target) bool {
+				filter, ok := demanded[target.Ref]
+				return !ok || !filter.Equal(target.Filter)
+			})
+			if len(op.Targets) == 0 {
+				op.State = block.TombstoneCanceled
+			}
+			if n := before - len(op.Targets); n > 0 {
+				commit.Operations = append(commit.Operations, op)
+				commit.Reason += fmt.Sprintf("%s of %s, ", cliutil.Plural(n, "block"), op)
+			}
+		}
+	}
+	if len(commit.Operations) == 0 {
+		return nil, nil
+	}
+	commit.Reason += "to which it no longer applies"
+	return commit, nil
+}
+
+// beginOperation returns the step that hides what is newly demanded, and so starts its undo window.
+func (c *Compactor) beginOperation(kind catalog.Kind) step {
+	return func(_ context.Context, t *tenantView) (*catalog.Commit, error) {
+		op, begun := catalog.Operation{Kind: kind}, catalog.Targets(t.version.Active(kind))
+		for ref, filter := range c.demanded(t, kind) {
+			if _, ok := begun[ref]; !ok {
+				op.Targets = append(op.Targets, catalog.Target{Ref: ref, Filter: filter})
+			}
+		}
+		if len(op.Targets) == 0 {
+			return nil, nil
+		}
+		slices.SortFunc(op.Targets, func(a, b catalog.Target) int { return int(a.From - b.From) })
+		op.Reason = fmt.Sprintf("%s to %s, ", cliutil.Day(op.Targets[0].From), cliutil.Day(op.Targets[len(op.Targets)-1].From))
+		if kind == catalog.KindRetention {
+			op.Reason += "by " + strings.Join(t.version.Retention(), "; ")
+		} else {
+			op.Reason += fmt.Sprintf("series that differ only in %v", t.replicaLabels)
+		}
+		return catalog.Begin(op), nil
+	}
+}
+
+func (c *Compactor) endUndoWindows(_ context.Context, t *tenantView) (*catalog.Commit, error) {
+	ended := slices.DeleteFunc(t.version.Undoable(), func(op catalog.Operation) bool { return t.ages[op.Since] < op.Window })
+	return catalog.EndWindows(ended, "at the end of the undo window"), nil
+}
+
+// stopwatch measures the ages of a tenant's commits without a wall clock, as the time for which compactors have run
+// since they first saw them. Compactors that run at once do not add up, because the catalog keeps the maximum.
+type stopwatch struct {
+	epoch   int64
+	started map[int64]time.Duration // The uptime at which each commit had the age of zero.
+}
+
+// ages returns the ages of the commits that are waiting in v, which must have been read before uptime was.
+func (w *stopwatch) ages(v *catalog.Version, uptime time.Duration) map[int64]time.Duration {
+	ages, started := map[int64]time.Duration{}, map[int64]time.Duration{}
+	for _, n := range v.Waiting() {
+		ages[n] = v.Ages[n]
+		if start, ok := w.started[n]; ok && w.epoch == v.Epoch {
+			ages[n] = max(ages[n], uptime-start)
+		}
+		started[n] = uptime - ages[n]
+	}
+	w.epoch, w.started = v.Epoch, started
+	return ages
+}
+
+// maxUnsavedAge is how much a restart can delay a deletion, beyond the downtime.
+const maxUnsavedAge = 6 * time.Hour
+
+// saveAges lets ages survive a restart. It saves more often after a start, in case the process is short-lived.
+func (c *Compactor) saveAges(_ context.Context, t *tenantView) (*catalog.Commit, error) {
+	limit := min(maxUnsavedAge, max(c.cfg.Interval, c.opts.Uptime()/4))
+	for n, age := range t.ages {
+		if age-t.version.Ages[n] >= limit {
+			return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "time has passed", Ages: maps.Clone(t.ages)}, nil
+		}
+	}
+	return nil, nil
+}
