@@ -67,13 +67,14 @@ func TestIdleRequests(t *testing.T) {
 	}
 	for role, run := range map[string]func(context.Context, objstore.Bucket){
 		"querier": func(ctx context.Context, bkt objstore.Bucket) {
-			s, err := store.Open(store.DefaultConfig(), store.Options{Bucket: bkt})
+			s, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(bkt)})
 			assert.NoError(t, err)
 			defer s.Close()
 			every(ctx, 10*time.Minute, func() error { _, err := s.Blocks(ctx, "a"); return err })
 		},
 		"distributor": func(ctx context.Context, bkt objstore.Bucket) {
-			every(ctx, time.Minute, func() error { _, err := catalog.New(bkt).Read(ctx, "a"); return err })
+			cat := catalog.New(bkt)
+			every(ctx, time.Minute, func() error { _, err := cat.Read(ctx, "a"); return err })
 		},
 		"compactor": func(ctx context.Context, bkt objstore.Bucket) {
 			cfg := compactor.DefaultConfig(2 * time.Hour)
