@@ -1,0 +1,149 @@
+package installation
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+)
+
+var (
+	// ErrRefused means that the process must stop.
+	ErrRefused = errors.New("refusing to use the bucket")
+	// ErrWaiting means that admission depends on another member.
+	ErrWaiting = errors.New("waiting for the cluster")
+)
+
+// Config describes a process.
+type Config struct {
+	Dir      string // The data directory.
+	TakeOver string // The code from a refusal, with which an operator overrides it.
+	Single   bool   // The process is not a cluster member.
+	Ingester bool   // Only ingesters write the record. Other roles may lack the permission and a persistent disk.
+	Embedded bool   // The bucket is in Dir, and so belongs to it.
+}
+
+// Peers is what a member has learned through gossip. The zero value means nothing yet.
+type Peers struct {
+	IDs      []string // The installations on the disks of the other live members.
+	Foreign  bool     // Active ingesters use another bucket.
+	Searched bool     // A running cluster would have been found by now.
+	TimedOut bool     // So would one that is starting.
+}
+
+// facts is everything that admission depends on.
+type facts struct {
+	Config
+	location string
+	disk     diskRecord
+	bucket   Record
+	peers    Peers
+}
+
+// code returns the takeover code. Using it changes it, so it does no harm if it stays in the configuration.
+func (f facts) code() string {
+	sum := sha256.Sum256([]byte(f.location + cmp.Or(f.bucket.Nonce, f.disk.ID+f.disk.SpentCode)))
+	return fmt.Sprintf("code-%x", sum[:6])
+}
+
+// explain returns an error that says what is wrong, and in which case to take the bucket over.
+func (f facts) explain(kind error, problem, takeOverIf string) error {
+	return fmt.Errorf("%w: %s %s. Only if %s, add --installation.take-over=%s",
+		kind, f.location, problem, takeOverIf, f.code())
+}
+
+// mismatch returns an error if the disk belongs to an installation, and the bucket does not belong to the same.
+func (f facts) mismatch() error {
+	if f.disk.ID == "" || f.disk.ID == f.bucket.ID {
+		return nil
+	}
+	found := "belongs to installation " + f.bucket.ID
+	if f.bucket.ID == "" {
+		found = "has no " + Object
+	}
+	return f.explain(ErrRefused, fmt.Sprintf("%s, but %s belongs to installation %s. Check --storage.path, and the "+
+		"bucket and prefix in --objstore.config-file (for a directory: is it mounted?)", found, f.Dir, f.disk.ID),
+		"this bucket replaces the old one and nothing else uses it")
+}
+
+// decide returns the record that the bucket must have for the process to use it, or the reason why it must not.
+func (f facts) decide() (Record, error) {
+	switch {
+	case f.TakeOver == f.code():
+		return f.takeOver()
+	case f.bucket.Backup:
+		return Record{}, f.explain(ErrRefused, "is a backup, which a server would change. To query it, use --read-only",
+			"it is to stop being a backup and become the live bucket")
+	case f.mismatch() != nil:
+		return Record{}, f.mismatch()
+	case f.bucket.ID == "":
+		return f.found()
+	case f.Single:
+		return f.admitSingle()
+	}
+	return f.bucket, f.admitMember()
+}
+
+func (f facts) takeOver() (Record, error) {
+	if !f.Ingester {
+		return Record{}, fmt.Errorf("%w: no ingester has taken over %s yet", ErrWaiting, f.location)
+	}
+	id := cmp.Or(f.disk.ID, f.bucket.ID, f.disk.Disk)
+	if id == unclaimed {
+		id = f.bucket.Nonce // Members that take over at once must agree.
+	}
+	return Record{ID: id, Holder: f.disk.Disk}, nil
+}
+
+// found decides about a new disk and an unclaimed bucket.
+func (f facts) found() (Record, error) {
+	switch {
+	case f.Single:
+		return Record{ID: f.disk.Disk, Holder: f.disk.Disk}, nil
+	case f.peers.Foreign || len(f.peers.IDs) > 0:
+		return Record{}, fmt.Errorf("%w: bucket mismatch: %s has no %s, so the other members use another; "+
+			"check --objstore.config-file", ErrRefused, f.location, Object)
+	case !f.Ingester || !f.peers.Searched:
+		return Record{}, fmt.Errorf("%w: no ingester has claimed %s yet (to query it without one, use --read-only)",
+			ErrWaiting, f.location)
+	}
+	return Record{ID: f.disk.Disk}, nil
+}
+
+func (f facts) admitSingle() (Record, error) {
+	wasMember := f.disk.ID != "" && f.bucket.Holder == ""
+	switch {
+	case f.bucket.Holder == f.disk.Disk:
+		return f.bucket, nil
+	case wasMember || f.Embedded:
+		return Record{ID: f.bucket.ID, Holder: f.disk.Disk}, nil
+	}
+	return Record{}, f.explain(ErrRefused, fmt.Sprintf("belongs to installation %s, which runs on other disks than %s. "+
+		"Check --storage.path. %s", f.bucket.ID, f.Dir, strangerAdvice), disksGone)
+}
+
+const (
+	strangerAdvice = "A second installation needs its own bucket or prefix. To query a copy, use --read-only"
+	disksGone      = "that installation has stopped for good and its disks are gone"
+)
+
+func (f facts) admitMember() error {
+	vouchedFor := slices.Contains(f.peers.IDs, f.bucket.ID)
+	kind := ErrWaiting
+	if f.Ingester && f.peers.TimedOut && !vouchedFor {
+		kind = ErrRefused
+	}
+	switch {
+	case f.bucket.Holder == f.disk.Disk && f.Ingester:
+		return nil
+	case f.bucket.Holder != "":
+		return f.explain(kind, "belongs to a single process, whose recent samples a cluster would miss. Restart that "+
+			"process with its disk as an ingester of this cluster, which uploads them. "+strangerAdvice, disksGone)
+	case vouchedFor || cmp.Or(f.disk.ID, f.disk.Disk) == f.bucket.ID:
+		return nil
+	}
+	return f.explain(kind, fmt.Sprintf("belongs to installation %s, and this member's disk is new (cluster not found). "+
+		"Start the other members, and check --cluster.join, --cluster.name, --cluster.secret-file, --replication-factor "+
+		"and --slots.node-labels. %s", f.bucket.ID, strangerAdvice), disksGone)
+}

@@ -1,0 +1,154 @@
+package installation
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"fmt"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/disk"
+)
+
+// Guard admits a process to its bucket. It is safe for concurrent use.
+type Guard struct {
+	// CheckNoCluster is called before a single process becomes the holder of the bucket, and can prevent that.
+	CheckNoCluster func(context.Context, objstore.Bucket) error
+
+	cfg      Config
+	bucket   bucket.Client // A copy, which Gate does not affect.
+	admitted atomic.Pointer[Record]
+
+	mu   sync.Mutex // Guards disk, and serializes writes of the record.
+	disk diskRecord
+}
+
+// NewGuard reads the data directory. It changes nothing.
+func NewGuard(cfg Config, bkt *bucket.Client) (*Guard, error) {
+	onDisk, err := readDisk(cfg.Dir)
+	return &Guard{cfg: cfg, bucket: *bkt, disk: onDisk}, err
+}
+
+// facts requires mu.
+func (g *Guard) facts(r Record, peers Peers) facts {
+	return facts{g.cfg, cmp.Or(g.bucket.LocalDir, g.bucket.Location), g.disk, r, peers}
+}
+
+// Compare is the check of commands. It fails if the data directory has an ID that the bucket does not have.
+func (g *Guard) Compare(ctx context.Context) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.disk.ID == "" {
+		return nil
+	}
+	r, err := Read(ctx, g.bucket)
+	f := g.facts(r, Peers{})
+	if err != nil || f.TakeOver == f.code() {
+		return err
+	}
+	return f.mismatch()
+}
+
+// Admit returns nil once the process may use the bucket. Errors other than ErrRefused are temporary.
+func (g *Guard) Admit(ctx context.Context, peers Peers) error {
+	if g.admitted.Load() != nil {
+		return nil
+	}
+	current, err := Read(ctx, g.bucket)
+	if err != nil {
+		return err
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.admitted.Load() != nil {
+		return nil
+	}
+	// The disk is named first, so that it recognizes its own record after a crash or a lost response.
+	if err := g.save(func(d *diskRecord) { d.Disk = cmp.Or(d.Disk, rand.Text()) }); err != nil {
+		return err
+	}
+	next, err := g.facts(current, peers).decide()
+	if err == nil && next != current {
+		err = g.claim(ctx, current, next)
+	}
+	if err == nil {
+		err = g.save(func(d *diskRecord) { d.ID, d.SpentCode = next.ID, cmp.Or(g.cfg.TakeOver, d.SpentCode) })
+	}
+	if err == nil {
+		g.admitted.Store(&next)
+	}
+	return err
+}
+
+func (g *Guard) claim(ctx context.Context, current, next Record) error {
+	if g.cfg.Single {
+		if err := g.CheckNoCluster(ctx, g.bucket); err != nil {
+			return err
+		}
+	}
+	err := next.replace(ctx, g.bucket, current)
+	if err != nil && g.bucket.IsConditionNotMetErr(err) {
+		return fmt.Errorf("%w: another process has just claimed the bucket", ErrWaiting)
+	}
+	return err
+}
+
+// save requires mu. It skips needless writes, so that a process can restart with a full disk.
+func (g *Guard) save(change func(*diskRecord)) error {
+	next := g.disk
+	change(&next)
+	if next == g.disk {
+		return nil
+	}
+	data, _ := json.Marshal(next) // Cannot fail.
+	if err := disk.WriteFile(filepath.Join(g.cfg.Dir, File), data); err != nil {
+		return err
+	}
+	g.disk = next
+	return nil
+}
+
+// ID returns the installation that the disk belongs to, if any.
+func (g *Guard) ID() string {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.disk.ID
+}
+
+// Holds reports whether the process was admitted as the bucket's holder. A member must then call Release.
+func (g *Guard) Holds() bool {
+	r := g.admitted.Load()
+	return r != nil && r.Holder != ""
+}
+
+// Release opens the bucket to the other members, if this one holds it.
+func (g *Guard) Release(ctx context.Context) error {
+	if !g.Holds() {
+		return nil
+	}
+	return Record{ID: g.ID()}.replace(ctx, g.bucket, *g.admitted.Load())
+}
+
+// Probed reports whether SetProbed was last called with the present configuration, possibly before a restart.
+func (g *Guard) Probed() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.disk.Probed == g.configuration()
+}
+
+// SetProbed records that the bucket has worked.
+func (g *Guard) SetProbed() error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.save(func(d *diskRecord) { d.Probed = g.configuration() })
+}
+
+func (g *Guard) configuration() string {
+	return fmt.Sprintf("bucket=%s endpoint=%s single=%t", g.bucket.Location, g.bucket.Endpoint, g.cfg.Single)
+}

@@ -1,0 +1,103 @@
+// Package installation keeps processes away from buckets that are not theirs. An installation is a single process or a
+// cluster. Its random ID is in its bucket and on each of its disks. See docs/design/catalog.md.
+package installation
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/bucket"
+)
+
+const (
+	// File is the name of the record in a data directory.
+	File = "installation.json"
+	// Object is the name of the record in a bucket.
+	Object = "__varve__/" + File
+)
+
+// Record says whom a bucket belongs to. It is zero if the bucket has not been claimed.
+type Record struct {
+	ID string `json:"id"`
+	// Holder is the only disk that may use the bucket, because no other knows of its recent samples. It is empty in a
+	// running cluster.
+	Holder string `json:"holder,omitzero"`
+	// Backup marks a copy, which no server changes unless it is told to take it over.
+	Backup bool `json:"backup,omitzero"`
+	// Nonce changes with every write, so that a takeover code works only once.
+	Nonce string `json:"nonce"`
+}
+
+// Read returns the record of a bucket.
+func Read(ctx context.Context, bkt objstore.BucketReader) (r Record, _ error) {
+	data, err := bucket.ReadObject(ctx, bkt, Object, bucket.MaxMetadataBytes)
+	if bkt.IsObjNotFoundErr(err) {
+		return r, nil
+	}
+	if err == nil && (json.Unmarshal(data, &r) != nil || r.ID == "") {
+		err = fmt.Errorf("%w: %s is corrupt; delete it and try again", ErrRefused, Object)
+	}
+	return r, err
+}
+
+// replace writes r in place of old. Of several processes that find a bucket unclaimed, only one succeeds.
+func (r Record) replace(ctx context.Context, bkt objstore.Bucket, old Record) error {
+	r.Nonce = rand.Text()
+	data, _ := json.Marshal(r) // Cannot fail.
+	if old.ID == "" {
+		return bucket.CreateObject(ctx, bkt, Object, data)
+	}
+	return bucket.WriteObject(ctx, bkt, Object, data)
+}
+
+// MarkBackup declares dst a backup of src. Call it before anything else is written to dst, and do not copy Object. It
+// fails if a server uses dst, or if dst is a backup of another installation.
+func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Bucket) error {
+	from, srcErr := Read(ctx, src)
+	to, dstErr := Read(ctx, dst)
+	switch err := errors.Join(srcErr, dstErr); {
+	case err != nil:
+		return err
+	case to.ID != "" && !to.Backup:
+		return fmt.Errorf("the destination is not a backup, but the bucket of installation %s", to.ID)
+	case to.ID == "" || to.ID == unclaimed:
+		return Record{ID: cmp.Or(from.ID, unclaimed), Backup: true}.replace(ctx, dst, to)
+	case to.ID != from.ID:
+		return fmt.Errorf("the destination is a backup of another installation, %s; choose a new one", to.ID)
+	}
+	return nil
+}
+
+// unclaimed is the ID in a backup of a bucket that no server has used yet.
+const unclaimed = "none"
+
+// diskRecord is the content of File.
+type diskRecord struct {
+	ID   string `json:"id,omitzero"` // Empty until the process is first admitted.
+	Disk string `json:"disk"`        // Random. An installation is named after the disk that founds it.
+	// Probed describes the configuration that has last worked.
+	Probed string `json:"probed,omitzero"`
+	// SpentCode is the last takeover code with which the process was admitted.
+	SpentCode string `json:"spent_code,omitzero"`
+}
+
+func readDisk(dir string) (r diskRecord, _ error) {
+	name := filepath.Join(dir, File)
+	data, err := os.ReadFile(name)
+	if errors.Is(err, fs.ErrNotExist) {
+		return r, nil
+	}
+	if err == nil && json.Unmarshal(data, &r) != nil {
+		err = fmt.Errorf("%s is corrupt; delete it and try again", name)
+	}
+	return r, err
+}
