@@ -2,6 +2,7 @@ package compactor
 
 import (
 	"bytes"
+	"context"
 	"log/slog"
 	"slices"
 	"strings"
@@ -120,7 +121,10 @@ func TestUnsupportedVersion(t *testing.T) {
 		env := newReplicatedEnv(t, newMemBucket())
 		future := &block.Manifest{Version: block.Version + 1, Resolution: resolution}
 		future.From, future.To = testDay.UnixMilli(), testDay.UnixMilli()+24*hour
-		require.NoError(t, catalog.Publish(t.Context(), env.bucket, tenant, future))
+		require.NoError(t, catalog.New(env.bucket).UploadManifest(t.Context(), tenant, future))
+		require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, func(*catalog.Version) (*catalog.Commit, error) {
+			return &catalog.Commit{Add: catalog.Refs(future)}, nil
+		}))
 		require.NoError(t, env.bucket.Upload(t.Context(), block.TenantPrefix(tenant)+"/v2/data", strings.NewReader("x")))
 		objects := func() (names []string) {
 			add := func(name string) error { names = append(names, name); return nil }
@@ -175,11 +179,12 @@ func TestBackfillAfterTombstone(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now().AddDate(0, 0, 40)}
 	env.uploadSeries(0, 24, "util/a", "util/b")
 	env.c = env.newCompactor(env.now)
-	env.c.opts.ReplicaLabels, env.c.cfg.MinTombstoneAge = func(string) []string { return []string{"team"} }, century
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
+	env.c.opts.CheckIngesters = func(context.Context, string, int64) error { return errInjected } // The tombstone stays.
 	env.advance()
 	tomb, err := block.NewTombstone(0, maxTime, time.Now(), block.MetricSelector("temp"))
 	require.NoError(t, err)
-	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
+	env.delete(tomb, 0)
 	env.advance()
 	env.importSeries(tomb, 0, 24, "temp/a")
 	env.advance()

@@ -11,7 +11,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -45,9 +44,10 @@ func BenchmarkMerge(b *testing.B) {
 			blocks, err := catalogtest.Raw(b.Context(), bkt, tenant)
 			require.NoError(b, err)
 			j := mergeJob{block.TimeRange{From: blocks[0].From, To: blocks[len(blocks)-1].To}, blocks}
-			view := &tenantView{name: tenant, raw: catalog.LiveSet{Live: blocks}}
+			view, err := c.syncTenant(b.Context(), tenant, &tenantState{})
+			require.NoError(b, err)
 			for b.Loop() {
-				_, err := c.newTask(view, j).run(b.Context())
+				_, err := c.newTask(view, j).write(b.Context(), 0, nil)
 				require.NoError(b, err)
 			}
 			total := int64(0)

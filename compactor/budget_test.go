@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/rangecache"
@@ -42,7 +43,7 @@ func newBudgetedEnv(t *testing.T, series []realdata.Series) *testEnv {
 	require.NoError(t, err)
 	defer b.Close()
 	env, shipper := &testEnv{t: t, bucket: newMemBucket(), budgeted: true}, build.Shipper{Ranges: block.Ranges(2 * hour)}
-	_, err = shipper.Upload(t.Context(), env.bucket, tenant, t.TempDir(), b)
+	_, err = shipper.Upload(t.Context(), catalog.New(env.bucket), tenant, t.TempDir(), b)
 	require.NoError(t, err)
 	return env
 }
@@ -65,9 +66,9 @@ func (env *testEnv) downsampledAt(resolution int64) *block.Manifest {
 
 // requireNoOrphans checks that every Parquet file in the bucket belongs to a block.
 func (env *testEnv) requireNoOrphans() {
-	raw, err := catalogtest.Raw(env.t.Context(), env.bucket, tenant)
+	l, err := catalogtest.Load(env.t.Context(), env.bucket, tenant)
 	require.NoError(env.t, err)
-	known := objectNames(tenant, slices.Concat(raw, env.downsampledBlocks()))
+	known := objectNames(tenant, l.All())
 	require.NoError(env.t, env.bucket.Iter(env.t.Context(), "", func(name string) error {
 		require.True(env.t, known[name] || !strings.HasSuffix(name, ".parquet"), "%s belongs to no block", name)
 		return nil
@@ -152,12 +153,12 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 }
 
 func (env *testEnv) previewExpiresRaw(rules retention.Rules, now time.Time) bool {
-	inv, err := inventory.Load(env.t.Context(), env.bucket, tenant, nil)
+	inv, err := inventory.Load(env.t.Context(), catalog.New(env.bucket), tenant, nil)
 	require.NoError(env.t, err)
 	objects, err := rangecache.New(rangecache.Config{}, env.bucket, nil, nil)
 	require.NoError(env.t, err)
 	defer objects.Close()
-	rows, keptDays, err := inv.Expired(env.t.Context(), scan.NewReader(objects, 1<<20, nil), rules, nil, now, now)
+	rows, keptDays, err := inv.Expired(env.t.Context(), scan.NewReader(objects, 1<<20, nil), rules, nil, 0, now)
 	require.NoError(env.t, err)
 	expires := slices.ContainsFunc(rows, func(e inventory.Expiry) bool { return e.Resolution == inventory.Raw })
 	require.Equal(env.t, !expires, keptDays == 1, "the preview must report raw samples that stay past their period")

@@ -3,8 +3,6 @@ package compactor
 import (
 	"context"
 	"io"
-	"path"
-	"strings"
 	"testing"
 	"time"
 
@@ -13,7 +11,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
@@ -92,20 +89,16 @@ func TestConcurrentCleanup(t *testing.T) {
 		env.compactAt(first, afterWait)
 		env.compactAt(first, afterWait.Add(3*time.Hour))
 
-		cleanup := func(c *Compactor, now time.Time) {
-			c.opts.Now = func() time.Time { return now }
-			view, err := c.syncTenant(t.Context(), tenant, c.tenants[tenant])
-			require.NoError(t, err)
-			require.NoError(t, c.cleanup(t.Context(), view))
-		}
-		second.tenants[tenant] = &tenantState{}
 		expired := afterWait.Add(first.cfg.HAReplicaRetention)
-		cleanup(first, expired)
-		cleanup(second, expired)
-		due := expired.Add(3 * time.Hour)
-		interleaving := &interleavingBucket{env.bucket, n, func() { cleanup(second, due) }}
-		first.opts.Bucket = &bucket.Client{Bucket: interleaving}
-		cleanup(first, due)
+		env.compactAt(first, expired)
+		due := expired.Add(catalog.DefaultUndoWindow)
+		cleanup := func(c *Compactor) {
+			env.compactAt(c, due)
+			env.compactAt(c, due.Add(3*time.Hour))
+		}
+		interleaving := &interleavingBucket{env.bucket, n, func() { cleanup(second) }}
+		first.setBucket(interleaving)
+		cleanup(first)
 		live := env.liveBlocks()
 		require.Len(t, live, 1, "interrupted before write %d", n)
 		require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", live[0]))
@@ -113,15 +106,36 @@ func TestConcurrentCleanup(t *testing.T) {
 	}
 }
 
-func TestLockOfCrashedCompactorExpires(t *testing.T) {
-	env := newReplicatedEnv(t, newMemBucket())
-	c := env.newCompactor(afterWait)
-	env.compactAt(c, afterWait)
-	before := env.countRawObjects()
-	lock := path.Join(block.TenantPrefix(tenant), "locks", "crashed")
-	require.NoError(t, env.bucket.Upload(t.Context(), lock, strings.NewReader("")))
-	env.compactAt(c, afterWait.Add(3*time.Hour))
-	require.Equal(t, before+1, env.countRawObjects())
-	env.compactAt(c, afterWait.Add(6*time.Hour))
-	require.Equal(t, 4, env.countRawObjects(), "only the daily block must remain")
+func TestNothingIsDeletedWhileTheCatalogIsDamaged(t *testing.T) {
+	for name, commits := range map[string][2]int64{"missing": {1, 99}, "damaged": {3, 3}, "rolled back": {9, 99}} {
+		t.Run(name, func(t *testing.T) {
+			env := newReplicatedEnv(t, newMemBucket())
+			c := env.newCompactor(afterWait)
+			env.compactAt(c, afterWait)
+			for n := commits[0]; n <= commits[1]; n++ {
+				require.NoError(t, bucket.Delete(t.Context(), env.bucket, catalog.CommitName(tenant, n)))
+			}
+			before := env.objectsWith("")
+			for days := 1; days < 30; days += 8 {
+				env.compactAt(c, afterWait.AddDate(0, 0, days))
+			}
+			require.Subset(t, env.objectsWith(""), before)
+		})
+	}
+}
+
+// Restarts only delay the end of an undo window, and the wall clock does not bring it closer.
+func TestUndoWindowCountsRunningTime(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadSeries(0, 24, "util/home", "util/guests")
+	env.deleteTeamAfter(5*time.Hour, "guests", 0, 24, time.Now())
+	for restarts := range 5 {
+		require.EqualValues(t, 2*1440, env.liveBlocks()[0].Samples)
+		c := env.newCompactor(afterWait)
+		for hours := range 2 {
+			c.opts.Uptime = func() time.Duration { return time.Duration(hours) * time.Hour }
+			env.compactAt(c, afterWait.AddDate(2*restarts+hours, 0, 0))
+		}
+	}
+	require.EqualValues(t, 1440, env.liveBlocks()[0].Samples)
 }

@@ -136,7 +136,12 @@ func (env *testEnv) newCompactor(now time.Time) *Compactor {
 	cfg.DownsampleAll = !env.budgeted
 	c, err := New(cfg, Options{Bucket: env.bucket, Now: func() time.Time { return now }})
 	require.NoError(env.t, err)
+	c.opts.Uptime = func() time.Duration { return c.opts.Now().Sub(testDay) }
 	return c
+}
+
+func (c *Compactor) setBucket(bkt objstore.Bucket) {
+	c.opts.Bucket, c.opts.Catalog.Bucket = &bucket.Client{Bucket: bkt}, bkt
 }
 
 func newMemBucket() *bucket.Client { return &bucket.Client{Bucket: objstore.NewInMemBucket()} }
@@ -222,7 +227,7 @@ func TestCrashRecovery(t *testing.T) {
 	healthy := env.bucket.Bucket
 	for step := 0; len(env.liveBlocks()) > 1; step++ {
 		require.Less(t, step, 300)
-		env.bucket.Bucket = &crashingBucket{Bucket: healthy, remaining: step % 9}
+		env.bucket.Bucket = &crashingBucket{Bucket: healthy, remaining: step % 12}
 		env.newCompactor(afterWait).RunOnce(t.Context())
 		env.bucket.Bucket = healthy
 		env.requireSamples()
@@ -230,8 +235,8 @@ func TestCrashRecovery(t *testing.T) {
 	c := env.newCompactor(afterWait)
 	for step := 0; env.countRawObjects() > 4; step++ { // Until only the four objects of the daily block remain.
 		require.Less(t, step, 300)
-		c.opts.Now = func() time.Time { return afterWait.Add(time.Duration(step) * 3 * time.Hour) }
-		c.opts.Bucket = &bucket.Client{Bucket: &crashingBucket{Bucket: healthy, remaining: step % 4}}
+		c.opts.Now = func() time.Time { return afterWait.Add(time.Duration(step) * 30 * time.Hour) }
+		c.setBucket(&crashingBucket{Bucket: healthy, remaining: step})
 		c.RunOnce(t.Context())
 	}
 	env.requireSamples()

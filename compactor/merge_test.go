@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -61,17 +62,12 @@ func (env *testEnv) downsampledBlocks() []*block.Manifest {
 	return listing.Downsampled
 }
 
-// countRawObjects counts the tenant's objects, excluding manifest backups and downsampled blocks.
+// countRawObjects counts the tenant's objects, excluding commits, manifest backups and downsampled blocks.
 func (env *testEnv) countRawObjects() (n int) {
-	isDownsampled := map[string]bool{}
-	for _, m := range env.downsampledBlocks() {
-		for _, name := range m.Objects(tenant) {
-			isDownsampled[name] = true
-		}
-	}
 	require.NoError(env.t, env.bucket.Iter(env.t.Context(), block.TenantPrefix(tenant)+"/", func(name string) error {
+		isDownsampled := regexp.MustCompile("/downsampled/|/resolution=(5m|1h)/").MatchString(name)
 		_, isBackup := catalog.BackupOf(tenant, name)
-		if !strings.HasSuffix(name, "/") && !isDownsampled[name] && !isBackup {
+		if !strings.HasSuffix(name, "/") && !isDownsampled && !isBackup && !strings.Contains(name, "/catalog/") {
 			n++
 		}
 		return nil
@@ -147,16 +143,19 @@ func TestHAReplicaRetention(t *testing.T) {
 	env.compactAt(c, now.Add(4*time.Hour))
 	require.Equal(t, 12, env.countRawObjects(), "two days with two versions each, and three objects per block")
 
-	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+1))
-	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+3*time.Hour))
+	hidden := testDay.Add(24*time.Hour + c.cfg.HAReplicaRetention + 1)
+	final := hidden.Add(catalog.DefaultUndoWindow)
+	env.compactAt(c, hidden)
+	env.compactAt(c, final.Add(-1))
+	require.NotNil(t, env.dailyBlock())
+	env.compactAt(c, final)
 	require.Nil(t, env.dailyBlock())
-	require.Equal(t, 11, env.countRawObjects(), "files must outlive their manifest")
-	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+3*time.Hour+1))
-	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+6*time.Hour))
+	require.Equal(t, 12, env.countRawObjects(), "queries may still read the files")
+	env.compactAt(c, final.Add(3*time.Hour))
 	require.Equal(t, deduplicated, env.dailyBlock("other", "replica"))
 	require.Equal(t, 9, env.countRawObjects())
 	c.opts.ReplicaLabels = func(string) []string { return []string{"other"} } // Too late: the original block is deleted.
-	env.compactAt(c, testDay.Add(24*time.Hour+c.cfg.HAReplicaRetention+7*time.Hour))
+	env.compactAt(c, final.Add(7*time.Hour))
 	require.Equal(t, 9, env.countRawObjects())
 }
 
@@ -239,16 +238,16 @@ func TestCleanupKeepsFilesOfCorruptManifest(t *testing.T) {
 	require.NoError(t, err)
 	original, err := io.ReadAll(r)
 	require.NoError(t, err)
-	require.NoError(t, catalogtest.Remove(t.Context(), env.bucket, tenant, second)) // Deletes the backup.
+	require.NoError(t, catalog.DeleteObjects(t.Context(), env.bucket, []string{second.Name()})) // Also deletes the backup.
 	require.NoError(t, env.bucket.Upload(t.Context(), second.Name(), bytes.NewReader(original[1:])))
 
 	env.uploadRange(3, "2")
 	c = env.newCompactor(now)
-	for hours := 100; hours < 110; hours++ {
+	for hours := 100; hours < 500; hours += 50 {
 		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
 	}
 	require.NoError(t, env.bucket.Upload(t.Context(), second.Name(), bytes.NewReader(original)))
-	for hours := 110; hours < 120; hours++ {
+	for hours := 510; hours < 520; hours++ {
 		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
 	}
 	require.EqualValues(t, 4*24, env.dailyBlock().Samples)
@@ -271,15 +270,15 @@ func TestRestoredFileIsReused(t *testing.T) {
 	env.uploadRange(3, "2")
 	env.compactAt(c, now.Add(100*time.Hour))
 	require.NoError(t, env.bucket.Upload(t.Context(), object, bytes.NewReader(content)))
-	for hours := 101; hours < 140; hours += 3 {
+	for hours := 101; hours < 340; hours += 12 {
 		env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
 	}
 	require.EqualValues(t, 4*24, env.dailyBlock().Samples)
 	require.Equal(t, 3, env.countRawObjects())
 }
 
-// A compactor that marked a block as corrupt must not delete it after another one rebuilds it under the same name.
-func TestBlockRepairedByPeer(t *testing.T) {
+// A compactor that finds a block corrupt rebuilds it, although another one owns the job.
+func TestBlockRepairedByCleaner(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 		for _, haReplica := range []string{"a", "b"} {
@@ -303,8 +302,8 @@ func TestBlockRepairedByPeer(t *testing.T) {
 		env.compactAt(cleaner, now.Add(time.Duration(hours)*time.Hour))
 		env.compactAt(writer, now.Add(time.Duration(hours)*time.Hour))
 		if hours > 5 {
-			require.Equal(t, deduplicated, env.dailyBlock("replica"))
-			require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", deduplicated))
+			require.Equal(t, deduplicated.Samples, env.dailyBlock("replica").Samples)
+			require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", env.dailyBlock("replica")))
 		}
 	}
 	require.Empty(t, cleaner.corrupt)
@@ -315,10 +314,11 @@ func TestCleanupOfRetriedUpload(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	now := time.Now().Add(time.Hour)
 	c := env.newCompactor(now)
+	c.opts.Catalog.UndoWindow = 0
 	env.uploadRange(0, "0")
 	env.compactAt(c, now)
 	object := block.TenantPrefix(tenant) + "/resolution=raw/series/period=" + testDay.Format(time.DateOnly) +
-		"/orphan.parquet"
+		"/" + strings.Repeat("0", 32) + ".orphan.parquet"
 	upload := func() { require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("x"))) }
 	upload()
 	env.compactAt(c, now.Add(time.Hour))
@@ -409,7 +409,7 @@ func TestDownsampling(t *testing.T) {
 	}
 	both := []time.Duration{time.Hour, 5 * time.Minute}
 	_, second := env.compactWithBackfill(c, now)
-	require.Equal(t, both, resolutions(second.Samples))
+	require.ElementsMatch(t, both, resolutions(second.Samples))
 	env.compactAt(c, now.Add(52*time.Hour))
 	require.Len(t, env.downsampledBlocks(), 2, "first versions must be deleted")
 
@@ -417,6 +417,6 @@ func TestDownsampling(t *testing.T) {
 		require.NoError(t, catalogtest.Remove(t.Context(), env.bucket, tenant, m))
 	}
 	env.compactAt(c, now.Add(53*time.Hour))
-	require.Equal(t, both, resolutions(second.Samples))
+	require.ElementsMatch(t, both, resolutions(second.Samples))
 	require.Equal(t, second.Name(), env.dailyBlock().Name())
 }

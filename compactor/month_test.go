@@ -74,7 +74,8 @@ func TestMonthlyBlock(t *testing.T) {
 	require.Equal(t, 2, m.LabelSets, "the purged series must no longer be listed in the block")
 
 	// The 1h aggregates are deleted 200 days and a grace period after the end of the month, not after each day.
-	deleteAt := time.UnixMilli(month.To).AddDate(0, 0, 200).Add(retention.GracePeriod)
+	deleteAt := time.UnixMilli(month.To).AddDate(0, 0, 200).Add(catalog.DefaultUndoWindow)
+	env.compactAt(c, deleteAt.Add(-catalog.DefaultUndoWindow))
 	require.Equal(t, m.Name(), env.compactMonth(c, deleteAt.AddDate(0, 0, -1)).Name(),
 		"the block must not be rewritten until the whole month has expired")
 	m = env.compactMonth(c, deleteAt.AddDate(0, 0, 1))

@@ -35,8 +35,15 @@ func (env *testEnv) deleteTeamAfter(grace time.Duration, team string, from, to i
 	start := testDay.UnixMilli()
 	tomb, err := block.NewTombstone(start+from*hour, start+to*hour-1, now, block.Selector{matcher})
 	require.NoError(env.t, err)
-	require.NoError(env.t, catalogtest.Update(env.t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
+	env.delete(tomb, grace)
 	return tomb
+}
+
+func (env *testEnv) delete(tomb *block.Tombstone, window time.Duration) {
+	cat := catalog.New(env.bucket)
+	cat.UndoWindow = window
+	_, err := cat.Update(env.t.Context(), tenant, catalog.Delete(tomb))
+	require.NoError(env.t, err)
 }
 
 // importSeries is like uploadSeries, but exempts the samples from a tombstone, as the importer does.
@@ -55,9 +62,9 @@ const hour = int64(3_600_000)
 
 func (env *testEnv) countTombstones() int {
 	env.t.Helper()
-	all, err := catalog.ListTombstones(env.t.Context(), env.bucket, tenant)
+	v, err := catalog.New(env.bucket).Read(env.t.Context(), tenant)
 	require.NoError(env.t, err)
-	return len(all)
+	return len(v.Tombstones())
 }
 
 // sampleCounts returns the number of samples in the raw block and the number represented by each downsampled block.
@@ -88,7 +95,7 @@ func TestPurge(t *testing.T) {
 	raw, downsampled := env.sampleCounts()
 	require.EqualValues(t, 3*1440-2*180, raw, "3 hours of both guests series must be purged")
 	require.Equal(t, []int64{raw, raw}, downsampled)
-	require.Equal(t, 2, env.countTombstones(), "tombstones are newer than MinTombstoneAge")
+	require.Equal(t, 1, env.countTombstones(), "only the deletion without data is complete")
 
 	env.uploadSeries(2, 1, "util/guests") // An ingester that was down uploads deleted samples.
 	env.importSeries(tomb, 3, 1, "util/guests")
@@ -96,7 +103,6 @@ func TestPurge(t *testing.T) {
 	raw, downsampled = env.sampleCounts()
 	require.EqualValues(t, 3*1440-2*180+60, raw, "only the imported samples must survive")
 	require.Equal(t, []int64{raw, raw}, downsampled)
-	compactAfter(8)
 	require.Equal(t, 1, env.countTombstones(), "a superseded block still has deleted samples")
 	compactAfter(9)
 	require.Zero(t, env.countTombstones())
@@ -166,15 +172,14 @@ func TestPurgeHAReplicas(t *testing.T) {
 	tomb, err := block.NewTombstone(start, start+6*hour-1, now, []*labels.Matcher{
 		labels.MustNewMatcher(labels.MatchEqual, "__name__", "util"),
 	})
-
 	require.NoError(t, err)
-	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
+	env.delete(tomb, 0)
 	compactAfter(2)
 	check(3*1440-2*360, 2*1440-360) // The first 6 hours of util are purged.
 	compactAfter(9)
 	check(2*1080, 1080) // The debug series has expired, and 18 hours of each util series remain.
 	compactAfter(40)    // Past HAReplicaRetention, so only the deduplicated block is kept.
-	compactAfter(41)    // Past the deletion delay.
+	compactAfter(48)    // Past the undo window.
 	require.Equal(t, []string{"team"}, env.liveBlocks()[0].ReplicaLabels)
 	require.EqualValues(t, 1080, env.liveBlocks()[0].Samples)
 }
@@ -186,9 +191,8 @@ func TestPurgeHistograms(t *testing.T) {
 	tomb, err := block.NewTombstone(start+90*60_000, start+5*hour, time.Now(), []*labels.Matcher{
 		labels.MustNewMatcher(labels.MatchRegexp, "gpu", "4|5"),
 	})
-
 	require.NoError(t, err)
-	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
+	env.delete(tomb, 0)
 	before := len(env.want)
 	for ts := tomb.From; ts < tomb.To; ts += 5 * 60_000 {
 		for _, gpu := range []string{"4", "5"} {
@@ -233,7 +237,7 @@ func TestImportDuringGracePeriod(t *testing.T) {
 			require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Undo(tomb.ID.String())))
 			want = append(want, "util/guests")
 		}
-		env.compactAt(c, now.AddDate(0, 0, 6))
+		env.compactAt(c, now.AddDate(0, 0, 9))
 		require.Len(t, env.liveBlocks(), 1)
 		require.Equal(t, want, env.seriesIn(env.liveBlocks()))
 	}
@@ -249,7 +253,7 @@ func TestPartialDeletionDelaysExpiry(t *testing.T) {
 	for metric, end := range map[string]int64{"util": start + 10*60_000, "temp": start + 2} {
 		tomb, err := block.NewTombstone(start+1, end, env.now, block.MetricSelector(metric))
 		require.NoError(t, err)
-		require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
+		env.delete(tomb, 20*24*time.Hour)
 	}
 	env.applyRules("{} raw 1d, 1h forever")
 	env.advance()

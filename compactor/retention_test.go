@@ -98,6 +98,7 @@ func TestRetention(t *testing.T) {
 
 	env.uploadSeries(2, 2, "util/imported")
 	compactAfter(16)
+	compactAfter(23) // The new blocks have an undo window of their own.
 	require.Len(t, env.liveBlocks(), 1)
 	require.Equal(t, []string{"util/guests", "util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, map[time.Duration][]string{
@@ -105,10 +106,13 @@ func TestRetention(t *testing.T) {
 		res1h: {"debug/home", "util/guests", "util/home", "util/imported"},
 	}, env.seriesByResolution())
 
+	compactAfter(31)
 	compactAfter(38)
 	require.Equal(t, []string{"util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))
+	compactAfter(365 + 1)
 	compactAfter(365 + 8)
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
+	compactAfter(2*365 + 1)
 	compactAfter(2*365 + 8)
 	require.Equal(t, map[time.Duration][]string{
 		res5m: nil, res1h: {"util/home", "util/imported"},

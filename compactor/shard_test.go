@@ -20,7 +20,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -57,7 +56,7 @@ func (env *testEnv) uploadShards(shards, rangeIdx int, series []labels.Labels) {
 	require.NoError(env.t, err)
 	defer b.Close()
 	shipper := build.Shipper{Ranges: block.UTCDays, MinShards: shards}
-	written, err := shipper.Upload(env.t.Context(), env.bucket, tenant, env.t.TempDir(), b)
+	written, err := shipper.Upload(env.t.Context(), catalog.New(env.bucket), tenant, env.t.TempDir(), b)
 	require.NoError(env.t, err)
 	require.Equal(env.t, shards, written[0].NumShards())
 }
@@ -113,7 +112,13 @@ func TestCompactorsShareDay(t *testing.T) {
 	shared.requireSamples()
 	require.Equal(t, 4, shared.dailyBlock("replica").NumShards())
 	require.Len(t, shared.downsampledBlocks(), 2)
-	require.ElementsMatch(t, alone.objectsWith(""), shared.objectsWith(""))
+	contents := func(env *testEnv) (hashes []string) {
+		for _, name := range env.objectsWith(".parquet") {
+			hashes = append(hashes, path.Dir(name)+path.Base(name)[:32])
+		}
+		return hashes
+	}
+	require.ElementsMatch(t, contents(alone), contents(shared))
 	require.Empty(t, shared.objectsWith("/staged/"))
 	for name, n := range uploads {
 		require.Equal(t, 1, n, name)
@@ -157,7 +162,7 @@ func TestShardsOfOutdatedJobAreDeleted(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadShards(4, 0, fleetSeries("x"))
 	c := env.newCompactor(afterWait)
-	c.opts.Owns = ownsShards(0, 1)
+	c.opts.Owns, c.opts.Catalog.UndoWindow = ownsShards(0, 1), 0
 	env.compactAt(c, afterWait)
 	env.uploadShards(1, 1, fleetSeries("x"))
 	c.opts.Owns = ownsShards(0, 1, 2, 3)
@@ -205,7 +210,7 @@ func (env *testEnv) deleteFirstNode() *block.Tombstone {
 	node := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "node", "n0")}
 	tomb, err := block.NewTombstone(minTime, maxTime, time.Now(), node)
 	require.NoError(env.t, err)
-	require.NoError(env.t, catalogtest.Update(env.t.Context(), env.bucket, tenant, catalog.Delete(tomb)))
+	env.delete(tomb, 0)
 	for key := range env.want {
 		if strings.Contains(key, `"n0"`) {
 			delete(env.want, key)

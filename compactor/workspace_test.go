@@ -21,6 +21,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/disk/disktest"
@@ -67,7 +68,7 @@ func TestWorkspaceHoldsOnlyCurrentFiles(t *testing.T) {
 		}), nil, nil)
 		require.NoError(t, err)
 		shipper := build.Shipper{Ranges: 7_200_000, TargetFileSize: 1}
-		written, err := shipper.Upload(t.Context(), env.bucket, tenant, t.TempDir(), b)
+		written, err := shipper.Upload(t.Context(), catalog.New(env.bucket), tenant, t.TempDir(), b)
 		require.NoError(t, err)
 		require.Len(t, written[0].Data, metrics)
 		require.NoError(t, b.Close())
@@ -153,20 +154,24 @@ func TestCleanupSparesActiveUploads(t *testing.T) {
 			return func() bool { ok, _ := env.bucket.Exists(t.Context(), name); return ok }
 		}
 		cleaner := env.newCompactor(time.Now())
+		cleaner.opts.Catalog.UndoWindow = 0
+		require.NoError(t, cleaner.opts.Catalog.Create(t.Context(), tenant))
 		cleanUpFor := func(hours int) {
 			for range 6 * hours {
 				time.Sleep(10 * time.Minute)
 				env.compactAt(cleaner, time.Now())
 			}
 		}
-		active, abandoned := upload("x/01.aa.parquet"), upload("x/02.bb.parquet")
+		file := func(n int, id string) string { return fmt.Sprintf("resolution=raw/%032d.%s.parquet", n, id) }
+		active, abandoned, foreign := upload(file(99, "aa")), upload(file(99, "bb")), upload("resolution=raw/mine.parquet")
 		for hour := range 10 {
-			upload(fmt.Sprintf("y/%d.aa.parquet", hour))
+			upload(file(hour, "aa"))
 			cleanUpFor(1)
 		}
 		require.True(t, active())
 		require.False(t, abandoned())
 		cleanUpFor(2)
 		require.False(t, active())
+		require.True(t, foreign())
 	})
 }

@@ -151,7 +151,7 @@ func newSimulation(t *testing.T, seed uint64) *simulation {
 	cache, err := rangecache.New(rangecache.Config{}, sim.bucket, nil, nil)
 	require.NoError(t, err)
 	sim.reader, err = store.Open(store.DefaultConfig(), store.Options{
-		Bucket: sim.bucket, Objects: cache, Now: func() time.Time { return sim.now },
+		Catalog: catalog.New(sim.bucket), Objects: cache, Now: func() time.Time { return sim.now },
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() {
@@ -237,17 +237,17 @@ func (sim *simulation) runPass(c, other *Compactor) {
 		bkt.onWrite[1+sim.rng.IntN(12)] = func() { sim.runPass(other, nil) }
 	}
 	sim.logf("compactor %p: pass started, clock skew %s, crash after %d writes", c, skew, bkt.crashAfter)
-	c.opts.Bucket = &bucket.Client{Bucket: bkt}
+	c.setBucket(bkt)
 	c.RunOnce(sim.t.Context())
 	sim.logf("compactor %p: pass finished after %d writes", c, bkt.writes)
 }
 
 // corruptBlock deletes a file of a random block that other blocks fully cover.
 func (sim *simulation) corruptBlock() {
-	blocks, err := catalogtest.Raw(sim.t.Context(), sim.bucket, tenant)
+	l, err := catalogtest.Load(sim.t.Context(), sim.bucket, tenant)
 	require.NoError(sim.t, err)
-	intact := slices.DeleteFunc(blocks, func(m *block.Manifest) bool {
-		return catalog.Fetch(sim.t.Context(), sim.bucket, tenant, "", m) != nil
+	intact := slices.DeleteFunc(sorted(l.All()), func(m *block.Manifest) bool {
+		return m.Resolution > 0 || catalog.Fetch(sim.t.Context(), sim.bucket, tenant, "", m) != nil
 	})
 	for _, i := range sim.rng.Perm(len(intact)) {
 		victim := intact[i]
@@ -387,7 +387,6 @@ func (sim *simulation) startCompactor() *Compactor {
 	c := sim.newCompactor(sim.now)
 	c.opts.ReplicaLabels = func(string) []string { return []string{"replica"} }
 	c.cfg.MinShards = 1 << sim.rng.IntN(3)
-	c.id = fmt.Sprint(sim.rng.Uint64())
 	sim.logf("compactor %p: restarted", c)
 	return c
 }
