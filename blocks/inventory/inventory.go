@@ -1,5 +1,5 @@
-// Package inventory implements the reports behind "varve bucket": block listings, space usage, retention and tombstone
-// status, and verification. It never modifies the bucket.
+// Package inventory implements the reports behind "varve bucket": block listings, space usage, retention,
+// and verification. It never modifies the bucket.
 package inventory
 
 import (

@@ -94,6 +94,9 @@ func (s *Store) View(ctx context.Context, tenant string) (View, error) {
 	return View{snap}, err
 }
 
+// Listing returns the catalog's version and blocks, including those that queries do not see.
+func (v View) Listing() catalog.Listing { return v.snap.Listing }
+
 // Compacted returns the blocks that need no merging and no deduplication. replicaLabels must be sorted.
 func (v View) Compacted(replicaLabels []string) catalog.Compacted {
 	return v.snap.compacted(replicaLabels)

@@ -2,7 +2,6 @@ package main
 
 import (
 	"encoding/json"
-	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -13,7 +12,6 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
@@ -134,7 +132,7 @@ func TestBucketVerify(t *testing.T) {
 	require.Contains(t, out, filepath.Base(files[len(files)-1]))
 }
 
-func TestBucketResolutionsAndTombstones(t *testing.T) {
+func TestBucketResolutions(t *testing.T) {
 	dir := testStore(t, time.Date(2026, 10, 20, 14, 0, 0, 0, time.UTC))
 	runBucket := func(args ...string) []string {
 		t.Helper()
@@ -167,17 +165,6 @@ func TestBucketResolutionsAndTombstones(t *testing.T) {
 
 	require.Len(t, runBucket("inspect", "--resolution=1h", "--day=2026-10"), 4)
 	require.Equal(t, "PERIOD METRIC SERIES ROWS BYTES B/ROW", runBucket("inspect", "--resolution=1h")[0])
-
-	junk := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "__name__", "junk")}
-	tombstone, err := block.NewTombstone(math.MinInt64, math.MaxInt64, time.Now().Add(-time.Hour), junk)
-	require.NoError(t, err)
-	require.NoError(t, catalogtest.Update(t.Context(), bkt, "acme", catalog.Delete(tombstone)))
-	require.Regexp(t, `{__name__="junk"} - .* purging; 3 blocks to rewrite$`, runBucket("tombstones")[1])
-	for c.RunOnce(t.Context()) {
-	}
-	require.Contains(t, runBucket("tombstones")[1], "superseded blocks remain")
-	compact()
-	require.Regexp(t, `(purging|completed)$`, runBucket("tombstones")[1])
 }
 
 func TestRetentionOnReplicaLabelRejected(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -45,6 +46,9 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	status := map[string]any{
 		"limits": l.Values(), "retention": append([]string{}, l.Retention...), "resolutions": summarizeBlocks(stored),
 	}
+	if err == nil {
+		status["undoable"], err = s.undoable(r.Context(), name)
+	}
 	if err != nil { // The limits are of use even so.
 		status["bucketError"] = err.Error()
 	}
@@ -65,6 +69,27 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 		status["bucket"] = s.bucket.Name()
 	}
 	respond(w, status)
+}
+
+type undoableStatus struct {
+	catalog.Entry
+	EstimatedBytes int64 `json:"estimatedBytes"`
+}
+
+// undoable returns the operations that can be undone, newest first. Only admins learn what was deleted, and by whom.
+func (s *server) undoable(ctx context.Context, tenant string) ([]undoableStatus, error) {
+	view, err := s.bucketStore.View(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	listing, list := view.Listing(), []undoableStatus{}
+	for _, op := range slices.Backward(listing.Version.Undoable()) {
+		if !slices.Contains(auth.FromContext(ctx).Scopes, auth.Admin) {
+			op.Reason, op.Writer = "", ""
+		}
+		list = append(list, undoableStatus{op.Entry(), listing.HiddenBytes(op)})
+	}
+	return list, nil
 }
 
 // activeTenants returns the tenants of the ingesters, possibly with duplicates.

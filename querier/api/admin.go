@@ -77,13 +77,9 @@ func (a *API) deleteSeries(
 	return describeDeletion(op), warnings, err
 }
 
-// update commits an edit. Every error but the edit's own is worth a retry.
 func (a *API) update(ctx context.Context, tenant string, edit catalog.Edit) (*catalog.Version, error) {
 	v, err := a.opts.Admin.Catalog.Update(ctx, tenant, edit)
-	if err != nil && series.KindOf(err) != series.Invalid {
-		err = series.Errorf(series.Unavailable, "update catalog: %w", err)
-	}
-	return v, err
+	return v, catalogError(err)
 }
 
 // checkTenantExists fails if the tenant has no data. A tombstone would create it in the bucket, regardless of the limit

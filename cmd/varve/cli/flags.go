@@ -26,6 +26,14 @@ type StorageFlags struct {
 	UndoWindow         time.Duration `name:"undo.window" default:"168h" group:"Storage" help:"How long retention, deletions, deduplication and replacing backfills only hide data, so that they can be undone. Only time in which a compactor runs counts. An operation keeps the value of the process that began it."`
 }
 
+// Validate is called by the parser of each command that embeds the flags.
+func (f *StorageFlags) Validate() error {
+	if f.UndoWindow < 0 {
+		return fmt.Errorf("--undo.window must not be negative, got %s", f.UndoWindow)
+	}
+	return nil
+}
+
 // OpenBucket opens the configured bucket, or else creates one in the data directory.
 func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
 	if f.ObjstoreConfigFile == "" {

@@ -22,11 +22,13 @@ import (
 )
 
 type bucketCmd struct {
-	Ls               bucketLsCmd         `cmd:"" help:"List tenants, or the blocks of one tenant."`
-	Inspect          bucketInspectCmd    `cmd:"" help:"Show storage usage by metric."`
-	Verify           bucketVerifyCmd     `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
-	Tombstones       bucketTombstonesCmd `cmd:"" help:"List tombstones (series deletion requests) and their progress."`
-	RetentionPreview bucketRetentionCmd  `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
+	Ls               bucketLsCmd        `cmd:"" help:"List tenants, or the blocks of one tenant."`
+	Inspect          bucketInspectCmd   `cmd:"" help:"Show storage usage by metric."`
+	Verify           bucketVerifyCmd    `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
+	Log              bucketLogCmd       `cmd:"" help:"Show what has changed, when, why and by whom, and what can still be undone."`
+	Undo             bucketUndoCmd      `cmd:"" help:"Bring back what an operation has removed, and keep everything written since."`
+	Erase            bucketEraseCmd     `cmd:"" help:"End the undo window of an operation, so that the compactor removes its data for good."`
+	RetentionPreview bucketRetentionCmd `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
 	cli.DedupFlags
@@ -35,7 +37,7 @@ type bucketCmd struct {
 }
 
 func (*bucketCmd) Help() string {
-	return `These commands do not modify any blocks. Pass the server's --config.file or storage flags to select the
+	return `Pass the server's --config.file or storage flags to select the
 bucket. The server can keep running.
 
 Examples:
@@ -223,35 +225,6 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 		err = series.Errorf(series.Corrupt, "found %s", cliutil.Plural(len(rows), "corrupt object"))
 	}
 	return err
-}
-
-type bucketTombstonesCmd struct {
-	Tenant string `required:"" placeholder:"NAME" help:"Tenant whose tombstones to list."`
-}
-
-func (c *bucketTombstonesCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.list) }
-
-func (c *bucketTombstonesCmd) list(e *bucketEnv) error {
-	if err := tenant.Validate(c.Tenant); err != nil {
-		return err
-	}
-	v, err := e.catalog.Read(e.Ctx, c.Tenant)
-	if err != nil {
-		return err
-	}
-	tombstones := v.AllTombstones()
-	inv, err := e.load(c.Tenant)
-	if err != nil && (inv == nil || len(tombstones) == 0) { // A tenant may have tombstones but no blocks left.
-		return err
-	}
-	rows := make([]inventory.Tombstone, len(tombstones))
-	for i, t := range tombstones {
-		e.showProgress(i, len(tombstones), "tombstones")
-		if rows[i], err = inv.Tombstone(e.Ctx, e.reader, t, e.flags.ReplicaLabelsOf(c.Tenant)); err != nil {
-			return err
-		}
-	}
-	return printRows(e, rows)
 }
 
 type bucketRetentionCmd struct {

@@ -15,6 +15,9 @@ interface TenantStatus {
   tooOld?: { samples: number; minTime: number; maxTime: number; lastRejected: number };
   tooOldError?: string;
   resolutions: { seconds: number; blocks: number; bytes: number; from: number; to: number }[];
+  /** Only admins get the reason and the writer. */
+  undoable?: (Record<"kind" | "time" | "undoableUntil", string> &
+    Record<"id" | "estimatedBytes", number> & { reason?: string; writer?: string })[];
 }
 
 export function StatusPage() {
@@ -43,6 +46,7 @@ export function StatusPage() {
           </Loaded>
         </Card>
       </div>
+      {tenant.data?.undoable && <Undoable {...tenant.data} />}
       <ActiveQueries />
       {cluster && (
         <Card title="Members">
@@ -111,6 +115,31 @@ function Storage({ bucket, bucketError, retention, resolutions }: TenantStatus) 
         />
       )}
     </>
+  );
+}
+
+function Undoable({ undoable = [] }: TenantStatus) {
+  return (
+    <Card title="Can still be undone" note="This data is hidden, but still stored. See varve bucket undo --help.">
+      <Table
+        id="undoable"
+        rows={undoable}
+        limit={20}
+        empty="Nothing is waiting to be removed."
+        columns={[
+          { title: "ID", value: (op) => op.id, render: (op) => String(op.id) },
+          { title: "Operation", wrap: true, value: (op) => [op.kind, op.reason].filter(Boolean).join(": ") },
+          { title: "By", value: (op) => op.writer ?? "" },
+          { title: "Started", value: (op) => op.time, render: (op) => formatTime(parseTime(op.time)) },
+          {
+            title: "At least until",
+            value: (op) => op.undoableUntil,
+            render: (op) => formatTime(parseTime(op.undoableUntil)),
+          },
+          { title: "Estimated size", unit: "bytes", value: (op) => op.estimatedBytes },
+        ]}
+      />
+    </Card>
   );
 }
 

@@ -1,0 +1,227 @@
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Entry describes a commit to users. Only one that began an operation has a State.
+type Entry struct {
+	ID            int       `json:"id" column:"ID"`
+	Time          time.Time `json:"time" column:"TIME"`
+	Kind          Kind      `json:"kind" column:"KIND"`
+	State         string    `json:"state,omitempty" column:"STATE"`
+	UndoableUntil time.Time `json:"undoableUntil,omitzero" column:"UNTIL"`
+	Writer        string    `json:"writer,omitempty" column:"BY"`
+	Reason        string    `json:"reason,omitempty" column:"REASON"`
+}
+
+// Entry describes the operation.
+func (op Operation) Entry() Entry {
+	e := Entry{ID: int(op.ID), Time: op.Time, Kind: op.Kind, Writer: op.Writer, Reason: op.Reason}
+	switch op.State {
+	case block.TombstonePending:
+		e.State, e.UndoableUntil = "undoable", op.UndoableUntil()
+	case block.TombstoneCanceled:
+		e.State = stateUndone
+	case block.TombstoneCommitted:
+		e.State = "final"
+	case block.TombstoneCompleted:
+		e.State = "completed"
+	}
+	return e
+}
+
+const (
+	stateUndone = "undone"
+	// stateSuperseded is that of an operation whose blocks were replaced while it was pending.
+	stateSuperseded = "superseded"
+)
+
+// DefaultHistoryCommits is the number of commits to pass to History, unless a user asks for another.
+const DefaultHistoryCommits = 1000
+
+// History describes a tenant's last n commits, and its active operations of any age, newest first. It leaves out
+// routine commits unless all is set.
+func (c *Catalog) History(ctx context.Context, tenant string, n int64, all bool) ([]Entry, error) {
+	if n <= 0 {
+		return nil, series.Errorf(series.Invalid, "the number of commits must be a positive integer")
+	}
+	v, err := c.Read(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	h := history{}
+	for first := max(1, v.Number-n+1); first <= v.Number; first += checkpointInterval {
+		if err := c.readHistory(ctx, tenant, h, first, v.Number, all); err != nil {
+			return nil, err
+		}
+	}
+	for _, op := range v.Operations {
+		if _, listed := h[op.ID]; listed || op.State.Active() {
+			h[op.ID] = op.Entry()
+		}
+	}
+	return slices.SortedFunc(maps.Values(h), func(a, b Entry) int { return b.ID - a.ID }), nil
+}
+
+// history holds entries by ID. Operations have the state that applies if the newest version no longer lists them.
+type history map[int64]Entry
+
+// readHistory adds up to checkpointInterval commits to h.
+func (c *Catalog) readHistory(ctx context.Context, tenant string, h history, first, last int64, all bool) error {
+	commits, errs := ReadCommits(ctx, c.Bucket, tenant, first, min(last, first+checkpointInterval-1))
+	for i, commit := range commits {
+		if errs[i] == nil {
+			h.add(commit, all)
+		} else if !errors.Is(errs[i], ErrDamaged) {
+			return errs[i]
+		} else if all { // A rebuild or a restore leaves such gaps.
+			h[first+int64(i)] = Entry{ID: int(first) + i, Kind: "unreadable"}
+		}
+	}
+	return nil
+}
+
+func (h history) add(c *Commit, all bool) {
+	e := Entry{ID: int(c.Number), Time: c.Time, Kind: c.Kind, Writer: c.Writer, Reason: c.Reason}
+	for _, op := range c.Operations {
+		if op.ID == c.Number {
+			e.State = stateSuperseded
+		}
+		// The first outcome counts: withdrawing a final operation does not bring back what it has already removed.
+		if h[op.ID].State == stateSuperseded && op.State != block.TombstonePending {
+			h[op.ID] = op.Entry()
+		}
+	}
+	routine := []Kind{KindUpload, KindCompaction, KindCleanup, KindRules, KindBackfill} // A backfill has many commits.
+	if all || e.State != "" || !slices.Contains(routine, c.Kind) {
+		h[c.Number] = e
+	}
+}
+
+// Undo commits the Edit of that name for a user, and describes the outcome. It refuses what the compactor would repeat.
+func (c *Catalog) Undo(ctx context.Context, tenant, id string) (outcome string, _ error) {
+	_, err := c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
+		op, err := v.Find(id)
+		if err != nil {
+			outcome, err = c.confirmWithdrawn(ctx, tenant, v, id)
+			return nil, err
+		}
+		clockWasAhead := op.Time.After(c.Now().Add(time.Hour))
+		switch {
+		case op.State == block.TombstoneCanceled:
+			outcome = fmt.Sprintf("%s has already been undone", op)
+		case op.State == block.TombstonePending && op.Kind.FollowsSettings() && !clockWasAhead:
+			return nil, errWouldRepeat(op)
+		case op.Kind == KindOrphans:
+			outcome = fmt.Sprintf("undid %s: the objects stay for another undo window, but queries do not read them", op)
+		default:
+			outcome = fmt.Sprintf("undid %s (%s)", op, op.Reason)
+		}
+		return Undo(id)(v)
+	})
+	return outcome, err
+}
+
+func errWouldRepeat(op Operation) error {
+	advice := "change --retention or the tenant's rules in --limits.file"
+	if op.Kind == KindDeduplication {
+		advice = "revert --deduplication.replica-label or raise --compactor.ha-replica-retention"
+	}
+	return series.Errorf(series.Invalid, "cannot undo %s (%s), because the compactor would repeat it: %s on all "+
+		"processes, or correct their clocks; the compactor then undoes it on its next pass", op, op.Reason, advice)
+}
+
+// confirmWithdrawn looks in the log for an operation that v does not list. It fails unless that was undone.
+func (c *Catalog) confirmWithdrawn(ctx context.Context, tenant string, v *Version, id string) (string, error) {
+	n, _ := strconv.ParseInt(id, 10, 64) // No commit has the number 0.
+	h := history{}
+	for first := max(1, n); first <= v.Number; first += checkpointInterval {
+		if err := c.readHistory(ctx, tenant, h, first, v.Number, false); err != nil {
+			return "", err
+		}
+		if h[n].State != stateSuperseded {
+			break
+		}
+	}
+	e, others := h[n], ""
+	if active := v.Active(e.Kind); len(active) > 0 {
+		others = fmt.Sprintf("; %s still hides data", active[len(active)-1])
+	}
+	reason := "its undo window has ended; restore a backup"
+	switch e.State {
+	case stateUndone:
+		return fmt.Sprintf("%s %d has already been undone%s", e.Kind, n, others), nil
+	case stateSuperseded:
+		reason = "its blocks have been replaced, so it no longer hides anything" + others
+	case "":
+		reason = `it is no operation that removes data; see "varve bucket log"`
+	}
+	return "", series.Errorf(series.Invalid, "cannot undo %s %s: %s", cmp.Or(e.Kind, "commit"), id, reason)
+}
+
+// Erase commits the Edit of that name for a user, and says what remains of the data.
+func (c *Catalog) Erase(ctx context.Context, tenant, id string) (outcome string, _ error) {
+	_, err := c.Update(ctx, tenant, Erase(id))
+	return "operation " + id + ` can no longer be undone. Its data remains:
+- in the bucket, until a compactor has rewritten the blocks and --compactor.deletion-delay has passed
+- on ingesters, until their local copies expire; only then does the log show a deletion as completed
+- in the files of interrupted uploads, until you also erase the operations of the kind "orphans"
+- in the caches of queriers, until they are overwritten
+- in backups, exports and older versions of objects, which Varve does not change`, err
+}
+
+// HiddenBytes estimates the size of the data in the bucket that an operation hides. It assumes that the metrics of a
+// file are equally large, and that the operation hides all series of those that it affects.
+func (l Listing) HiddenBytes(op Operation) int64 {
+	targets, sum := Targets([]Operation{op}), op.Bytes
+	masks := slices.Clone(op.Tombstones)
+	if op.Kind == KindBackfill { // The GPU model has replacements, but no fences.
+		isOther := func(m *block.Manifest) bool { _, ok := targets[RefOf(m)]; return !ok }
+		for _, r := range block.Replacements(slices.DeleteFunc(slices.Clone(l.Raw), isOther)...) {
+			masks = append(masks, *r.Tombstone())
+		}
+		targets = nil
+	}
+	for _, m := range slices.Concat(l.Raw, l.Downsampled) {
+		var selectors []block.Selector
+		for _, t := range masks {
+			if t.Masks(m) {
+				selectors = append(selectors, t.Series...)
+			}
+		}
+		filter, isTarget := targets[RefOf(m)]
+		if !isTarget && len(selectors) == 0 {
+			continue
+		}
+		sum += bytesOf(m, func(metric block.Selector) bool {
+			if isTarget {
+				return len(filter) == 0 || len(filter.Restrict(metric)) > 0
+			}
+			return slices.ContainsFunc(selectors, func(s block.Selector) bool { return !series.Disjoint(s, metric) })
+		})
+	}
+	return sum
+}
+
+// bytesOf estimates the size of some metrics in a block, or in one day of a monthly block.
+func bytesOf(m *block.Manifest, selects func(metric block.Selector) bool) (sum int64) {
+	for _, f := range m.Data {
+		for _, name := range f.Metrics {
+			if selects(block.MetricSelector(name)) {
+				sum += f.Bytes / int64(len(f.Metrics))
+			}
+		}
+	}
+	return sum / int64(max(1, len(m.WholeBlock().Days)))
+}

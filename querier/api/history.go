@@ -1,0 +1,51 @@
+package api
+
+import (
+	"net/http"
+	"strconv"
+
+	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+func (a *API) serveLog(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
+	all, err := boolParam(r.Form, "all", false)
+	if err != nil {
+		return nil, nil, err
+	}
+	commits := int64(catalog.DefaultHistoryCommits)
+	if r.Form.Has("commits") {
+		commits, _ = strconv.ParseInt(r.Form.Get("commits"), 10, 64) // History rejects 0.
+	}
+	entries, err := a.opts.Admin.Catalog.History(r.Context(), tenant, commits, all)
+	return append([]catalog.Entry{}, entries...), nil, catalogError(err)
+}
+
+func (a *API) undo(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
+	outcome, err := a.opts.Admin.Catalog.Undo(r.Context(), tenant, r.Form.Get("id"))
+	if err != nil {
+		return nil, nil, catalogError(err)
+	}
+	return map[string]string{"outcome": outcome}, a.reloadTombstones(r.Context(), tenant), nil
+}
+
+func (a *API) erase(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
+	if r.Form.Get("confirm") != "true" || len(r.Form) != 2 { // Ignoring "dry_run", for example, would destroy data.
+		return nil, nil, series.Errorf(series.Invalid, "erasing cannot be undone: pass exactly id and confirm=true")
+	}
+	outcome, err := a.opts.Admin.Catalog.Erase(r.Context(), tenant, r.Form.Get("id"))
+	if err != nil {
+		return nil, nil, catalogError(err)
+	}
+	return map[string]string{"outcome": outcome}, a.reloadTombstones(r.Context(), tenant), nil
+}
+
+// catalogError marks every error but a refusal as worth a retry.
+func catalogError(err error) error {
+	if err != nil && series.KindOf(err) != series.Invalid {
+		return series.Errorf(series.Unavailable, "access catalog: %w", err)
+	}
+	return err
+}
