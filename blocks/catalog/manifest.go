@@ -94,11 +94,22 @@ func decompress(data []byte) ([]byte, error) {
 
 // RepairManifest rewrites a manifest and its backup from whichever of them is intact.
 func RepairManifest(ctx context.Context, bkt objstore.Bucket, name string) error {
-	_, data, err := readManifest(ctx, bkt, name)
+	return CopyManifest(ctx, bkt, bkt, name)
+}
+
+// CopyManifest is like RepairManifest, but writes to another bucket.
+func CopyManifest(ctx context.Context, src, dst objstore.Bucket, name string) error {
+	_, data, err := readManifest(ctx, src, name)
 	if err != nil {
 		return err
 	}
-	return writeManifest(ctx, bkt, name, data)
+	return writeManifest(ctx, dst, name, data)
+}
+
+// ReadManifest returns a manifest, whether or not a commit has added it. If it is lost, the error is series.Corrupt.
+func ReadManifest(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Manifest, error) {
+	m, _, err := readManifest(ctx, bkt, name)
+	return m, err
 }
 
 // DeleteObjects deletes objects, and the backups of those that are manifests. These go first, because a manifest without

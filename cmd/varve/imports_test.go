@@ -18,7 +18,7 @@ const module = "github.com/varvedb/varve/"
 var layerings = []string{
 	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > gpu > " +
 		"blocks > cluster/slots gpu/alias > gpu/outofrange > pkg > proto",
-	"blocks/exporter > blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
+	"blocks/exporter > blocks/backup blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
 		"blocks/catalog blocks/late blocks/local blocks/retention > blocks/source > blocks/block > blocks/downsample > " +
 		"blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > blocks/samples",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +

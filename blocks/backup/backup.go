@@ -1,0 +1,231 @@
+package backup
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Backup copies one version of each tenant to dst, where nothing but backups may write, and returns the record of that
+// and the number of bytes that it has transferred. If only some tenants fail, it returns both a record and an error.
+//
+// Objects keep their names, so those of earlier and of interrupted backups are not copied again. If keep is positive
+// and all went well, only that many backups stay.
+func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options) (_ Snapshot, copied int64, _ error) {
+	ctx = bucket.WithoutCache(ctx)
+	c := &copier{Options: o, src: src, dst: dst, prunable: map[string][]string{}}
+	s, tenants, err := c.begin(ctx)
+	if err != nil {
+		return Snapshot{}, 0, err
+	}
+	var errs []error
+	for _, tenant := range tenants {
+		if err := c.copyTenant(ctx, tenant, &s); err != nil {
+			s.Failed, errs = append(s.Failed, tenant), append(errs, fmt.Errorf("back up tenant %s: %w", tenant, err))
+		}
+	}
+	if len(errs) > 0 && len(errs) == len(tenants) {
+		return Snapshot{}, c.copied.Load(), errors.Join(errs...)
+	}
+	if err := c.finish(ctx, s); err != nil {
+		return Snapshot{}, c.copied.Load(), err
+	}
+	if keep > 0 && len(errs) == 0 {
+		return s, c.copied.Load(), c.prune(ctx, keep)
+	}
+	return s, c.copied.Load(), errors.Join(errs...)
+}
+
+type copier struct {
+	Options
+	src, dst *catalog.Catalog
+	previous Snapshot
+	copied   atomic.Int64
+	// prunable holds each tenant's objects in dst from before its version was read. A concurrent backup of a later
+	// version needs none of them that this one does not.
+	prunable map[string][]string
+}
+
+// begin reads the rulers' objects before any blocks, so that a restored ruler repeats work rather than skips it.
+func (c *copier) begin(ctx context.Context) (s Snapshot, tenants []string, _ error) {
+	numbers, err := List(ctx, c.dst.Bucket)
+	if len(numbers) > 0 {
+		c.previous, err = Read(ctx, c.dst.Bucket, slices.Max(numbers))
+	}
+	if err != nil {
+		return s, nil, err
+	}
+	s = Snapshot{Number: c.previous.Number + 1, Time: c.src.Now().UTC(), Tenants: map[string]Saved{}}
+	maps.Copy(s.Tenants, c.previous.Tenants)
+	if s.Rules, err = readRules(ctx, c.src.Bucket); err != nil {
+		return s, nil, err
+	}
+	tenants, err = c.src.Tenants(ctx)
+	tenants = slices.AppendSeq(tenants, maps.Keys(s.Tenants))
+	slices.Sort(tenants)
+	return s, slices.Compact(tenants), err
+}
+
+func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) error {
+	last, err := catalog.LastCommit(ctx, c.dst.Bucket, tenant)
+	if err != nil {
+		return err
+	}
+	if c.prunable[tenant], err = listObjects(ctx, c.dst.Bucket, tenant); err != nil {
+		return err
+	}
+	l, err := c.catchUp(ctx, tenant)
+	if err != nil {
+		return err
+	}
+	base, before := *l.Version, s.Tenants[tenant]
+	if before.after(&base) {
+		return series.Errorf(series.Corrupt, "its catalog was rolled back: it ends at commit %d, but an earlier backup "+
+			"has commit %d; %w", base.Number, before.SourceCommit, catalog.ErrDamaged)
+	}
+	base.Retired, base.Garbage = nil, nil
+	base.Operations = slices.DeleteFunc(slices.Clone(base.Operations), func(op catalog.Operation) bool {
+		return op.Kind == catalog.KindOrphans
+	})
+	v, err := c.dst.Reset(ctx, tenant, last, base, KindBackup, fmt.Sprintf("backup %d of commit %d", s.Number, base.Number))
+	if err != nil {
+		return err
+	}
+	s.Tenants[tenant] = Saved{v.Number, base.Epoch, base.Number}
+	s.Bytes += liveBlocks(l).bytes()
+	return nil
+}
+
+// catchUp copies versions until it has all of one. It pins nothing, so a compactor may delete blocks meanwhile.
+func (c *copier) catchUp(ctx context.Context, tenant string) (l catalog.Listing, err error) {
+	results := faults{}
+	for {
+		if l, err = load(ctx, c.src, tenant, l); err != nil {
+			return l, err
+		}
+		live := liveBlocks(l)
+		if damaged := live.where(results.damaged); len(damaged) > 0 {
+			m := damaged[0]
+			return l, fmt.Errorf("%s is damaged: %w; %w", cliutil.Day(m.From), results[m.Name()], catalog.ErrDamaged)
+		}
+		done, total := int64(0), live.bytes()
+		for _, m := range slices.Backward(live) { // The newest blocks are the first to be deleted.
+			c.progress(tenant, done, total)
+			if _, tried := results[m.Name()]; !tried {
+				results[m.Name()] = c.copyBlock(ctx, tenant, m)
+			}
+			if err := results[m.Name()]; err != nil && !isCorrupt(err) {
+				return l, err
+			}
+			done += blocks{m}.bytes()
+		}
+		if !slices.ContainsFunc(live, results.damaged) {
+			return l, nil
+		}
+	}
+}
+
+func (c *copier) copyBlock(ctx context.Context, tenant string, m *block.Manifest) error {
+	if m.Err() != nil {
+		return m.Err()
+	}
+	err := each(ctx, c.Options, m.Files(), func(ctx context.Context, f block.File) error {
+		switch err := c.checkFile(ctx, c.dst.Bucket, tenant, f); {
+		case err == nil:
+			return Options{}.checkFile(ctx, c.src.Bucket, tenant, f) // Report a loss while it is easy to repair.
+		case !isCorrupt(err):
+			return err
+		}
+		c.copied.Add(f.Bytes)
+		return copyFile(ctx, c.src.Bucket, c.dst.Bucket, tenant, f, f)
+	})
+	if err != nil {
+		return err
+	}
+	if saved, err := catalog.ReadManifest(ctx, c.dst.Bucket, m.Name()); err == nil && saved.Damage == nil {
+		return nil
+	}
+	return catalog.CopyManifest(ctx, c.src.Bucket, c.dst.Bucket, m.Name())
+}
+
+// finish records the backup, and puts its rules where servers look for them.
+func (c *copier) finish(ctx context.Context, s Snapshot) error {
+	for name, data := range c.previous.Rules {
+		if slices.Contains(s.Failed, tenantOf(name)) {
+			s.Rules[name] = data
+		}
+	}
+	data, err := json.Marshal(s)
+	if err != nil {
+		return err
+	}
+	if err := bucket.CreateObject(ctx, c.dst.Bucket, snapshotName(s.Number), data); err != nil {
+		return fmt.Errorf("record the backup (is another one running?): %w", err)
+	}
+	stale, err := readRules(ctx, c.dst.Bucket)
+	for _, name := range slices.Sorted(maps.Keys(s.Rules)) {
+		if err == nil && !bytes.Equal(stale[name], s.Rules[name]) {
+			err = bucket.WriteObject(ctx, c.dst.Bucket, name, s.Rules[name])
+		}
+		delete(stale, name)
+	}
+	if err != nil {
+		return err
+	}
+	return bucket.Delete(ctx, c.dst.Bucket, slices.Sorted(maps.Keys(stale))...) // Earlier records have them.
+}
+
+// prune deletes the records of all but the newest backups, and then the objects that the remaining ones do not use.
+func (c *copier) prune(ctx context.Context, keep int) error {
+	numbers, err := List(ctx, c.dst.Bucket)
+	for ; err == nil && len(numbers) > keep; numbers = numbers[1:] {
+		err = bucket.Delete(ctx, c.dst.Bucket, snapshotName(numbers[0]))
+	}
+	if err != nil {
+		return err
+	}
+	used, err := usedObjects(ctx, c.dst.Bucket, numbers)
+	if err != nil {
+		return fmt.Errorf("remove old backups: %w", err)
+	}
+	unused := slices.Concat(slices.Collect(maps.Values(c.prunable))...)
+	slices.Sort(unused)
+	return catalog.DeleteObjects(ctx, c.dst.Bucket, slices.DeleteFunc(unused, func(name string) bool { return used[name] }))
+}
+
+func usedObjects(ctx context.Context, bkt objstore.Bucket, numbers []int) (map[string]bool, error) {
+	used, listings := map[string]bool{}, map[string]catalog.Listing{}
+	for _, n := range numbers {
+		s, err := Read(ctx, bkt, n)
+		if err != nil {
+			return nil, err
+		}
+		for tenant := range s.Tenants {
+			l, err := s.load(ctx, bkt, tenant, listings[tenant])
+			if err = cmp.Or(err, l.RawDamage, l.DownsampledDamage); err != nil {
+				return nil, fmt.Errorf("backup %d: %w", n, err)
+			}
+			listings[tenant] = l
+			for _, m := range liveBlocks(l).whole() {
+				for _, name := range m.Objects(tenant) {
+					used[name] = true
+				}
+			}
+		}
+	}
+	return used, nil
+}

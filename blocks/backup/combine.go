@@ -1,0 +1,173 @@
+package backup
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+)
+
+// blocks are of any resolution, with monthly ones split into days.
+type blocks []*block.Manifest
+
+func liveBlocks(l catalog.Listing) blocks { return slices.Concat(l.Raw, l.Downsampled) }
+
+func (b blocks) where(keep func(*block.Manifest) bool) blocks {
+	return slices.DeleteFunc(slices.Clone(b), func(m *block.Manifest) bool { return !keep(m) })
+}
+
+func (b blocks) without(others ...*block.Manifest) blocks {
+	return b.where(func(m *block.Manifest) bool { return !slices.Contains(others, m) })
+}
+
+func (b blocks) during(tr block.TimeRange) blocks {
+	return b.where(func(m *block.Manifest) bool { return tr.Overlaps(m.TimeRange()) })
+}
+
+func (b blocks) at(resolution int64) blocks {
+	return b.where(func(m *block.Manifest) bool { return m.Resolution == resolution })
+}
+
+// whole returns each stored block once.
+func (b blocks) whole() (whole blocks) {
+	seen := map[string]bool{}
+	for _, m := range b {
+		if !seen[m.Name()] {
+			seen[m.Name()], whole = true, append(whole, m.WholeBlock())
+		}
+	}
+	return whole
+}
+
+func (b blocks) bytes() (sum int64) {
+	for _, m := range b {
+		sum += m.Bytes() / int64(max(1, len(m.WholeBlock().Days)))
+	}
+	return sum
+}
+
+// days returns the sorted days on which blocks start.
+func (b blocks) days() (days []block.TimeRange) {
+	for _, m := range b {
+		days = append(days, block.UTCDays.Day(m.From))
+	}
+	slices.SortFunc(days, func(a, b block.TimeRange) int { return cmp.Compare(a.From, b.From) })
+	return slices.Compact(days)
+}
+
+// retains reports whether m has provably lost no more than o to retention, deduplication and downsampling.
+func retains(m, o *block.Manifest) bool {
+	hasLabel := func(name string) bool { return block.Contains(o.Labels, name) }
+	switch {
+	case o.HasHAReplicas(m.ReplicaLabels), o.Resolution == 0 && slices.ContainsFunc(m.ReplicaLabels, hasLabel):
+		return false
+	case m.Resolution != o.Resolution:
+		return m.Resolution == 0 && m.FullyRetained()
+	}
+	return m.Covers(o, nil) && !o.Exceeds(m, nil) && (!m.Partial() || o.Partial())
+}
+
+// contain reports whether the blocks have all that m has of its sources, apart from the ignored ones. Equal sources alone
+// prove nothing, because retention and deduplication keep them.
+func (b blocks) contain(m *block.Manifest, ignored map[ulid.ULID]bool) bool {
+	b = b.during(m.TimeRange()).where(func(o *block.Manifest) bool { return retains(o, m) })
+	lack := func(id ulid.ULID) bool {
+		return !ignored[id] && !slices.ContainsFunc(b, func(o *block.Manifest) bool { return o.HasSource(id) })
+	}
+	return len(b) > 0 && !slices.ContainsFunc(m.Sources, lack)
+}
+
+// beyond returns the blocks that the others do not contain.
+func (b blocks) beyond(others blocks, ignored map[ulid.ULID]bool) blocks {
+	return b.where(func(m *block.Manifest) bool { return !others.contain(m, ignored) })
+}
+
+// essential omits the blocks of a day that a compactor can derive from the others.
+func (b blocks) essential(ignored map[ulid.ULID]bool) blocks {
+	raw := blocks(catalog.Live(b.at(0)))
+	aggregates := b.where(func(m *block.Manifest) bool { return m.Resolution > 0 && !m.Partial() })
+	return slices.Concat(raw, aggregates.beyond(raw, ignored))
+}
+
+// Reasons for leaving a day as it is.
+var (
+	errBeyondBackup = errors.New(`a damaged block may have data that the backup lacks; restore a newer backup, ` +
+		`or accept the loss with "varve bucket rebuild" and restore again`)
+	errDiverged = errors.New("the bucket and the backup each have data that the other lacks, " +
+		"and retention or deduplication has made them impossible to merge; restore a newer backup")
+)
+
+// combine decides how a day comes to have all data of its intact blocks and of the saved ones, and no damaged block.
+// deletions are the sources that stand for no data.
+func combine(intact, damaged, saved blocks, deletions map[ulid.ULID]bool) (add, retire blocks, _ error) {
+	have, want := intact.essential(deletions), saved.essential(deletions)
+	if len(want.beyond(have, deletions))+len(damaged) == 0 {
+		return nil, nil, nil
+	}
+	kept := have.beyond(want, deletions)
+	add = want.beyond(kept, deletions)
+	for _, m := range add {
+		if slices.ContainsFunc(kept, func(o *block.Manifest) bool { return !mergeable(m, o, deletions) }) {
+			return nil, nil, errDiverged
+		}
+	}
+	if len(kept) == 0 {
+		add = saved // Its derived blocks are up to date.
+	}
+	for _, m := range damaged {
+		if !slices.Concat(kept, add).replace(m, saved, deletions) {
+			return nil, nil, errBeyondBackup
+		}
+	}
+	return add, slices.Concat(intact.without(kept...), damaged), nil
+}
+
+// mergeable reports whether queries and compactors arrive at the union of two blocks.
+func mergeable(added, kept *block.Manifest, deletions map[ulid.ULID]bool) bool {
+	shared := func(id ulid.ULID) bool { return !deletions[id] && added.HasSource(id) }
+	newer := func(id ulid.ULID) bool { return !deletions[id] && !added.HasSource(id) }
+	switch {
+	case !added.TimeRange().Overlaps(kept.TimeRange()):
+		return true
+	case kept.Resolution > 0: // Aggregates do not reveal which samples they have in common.
+		return added.Resolution != kept.Resolution && !slices.ContainsFunc(kept.Sources, newer)
+	case added.Resolution > 0: // The raw block has late samples.
+		return true
+	}
+	return retains(kept, added) && (retains(added, kept) || !slices.ContainsFunc(kept.Sources, shared))
+}
+
+// replace reports whether the blocks provably make up for a damaged one.
+func (b blocks) replace(m *block.Manifest, saved blocks, deletions map[ulid.ULID]bool) bool {
+	if m.Err() == nil {
+		return m.Partial() || b.contain(m, deletions)
+	}
+	raw := b.at(0)
+	derivable := m.Resolution > 0 && len(raw) > 0 && len(raw.where((*block.Manifest).FullyRetained)) == len(raw)
+	return derivable || slices.Contains(catalog.Refs(saved...), catalog.RefOf(m))
+}
+
+// choose returns the candidates that add data to the live blocks of a day, and the live blocks that they replace.
+func choose(live, candidates blocks) (add, retire blocks) {
+	// Of blocks with the same data, the last survives: a live one, or else the most compacted.
+	candidates = slices.Clone(candidates)
+	slices.SortStableFunc(candidates, func(a, b *block.Manifest) int {
+		return cmp.Or(cmp.Compare(a.WholeBlock().To-a.WholeBlock().From, b.WholeBlock().To-b.WholeBlock().From),
+			cmp.Compare(len(a.Sources), len(b.Sources)))
+	})
+	add = candidates
+	for _, m := range candidates {
+		if slices.Concat(live, add.without(m)).at(m.Resolution).contain(m, nil) {
+			add = add.without(m)
+		}
+	}
+	replaced := func(m *block.Manifest) bool { return add.at(m.Resolution).contain(m, nil) }
+	// A compactor would delete a superseded block within hours, whereas an orphan gets an undo window.
+	all := slices.Concat(add, live.without(live.where(replaced)...))
+	add = add.where(func(m *block.Manifest) bool { return slices.Contains(catalog.Live(all.at(m.Resolution)), m) })
+	return add, live.where(replaced)
+}

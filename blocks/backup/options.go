@@ -1,0 +1,170 @@
+// Package backup copies a bucket, restores days from such a copy, and rebuilds a damaged catalog. Servers can keep
+// running during all three. See docs/design/catalog.md.
+package backup
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"sync"
+
+	"github.com/thanos-io/objstore"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Kinds of the commits that this package makes.
+const (
+	KindBackup  catalog.Kind = "backup"
+	KindRestore catalog.Kind = "restore"
+	KindRebuild catalog.Kind = "rebuild"
+)
+
+// Options apply to all functions. The zero value is valid.
+type Options struct {
+	// DryRun makes Restore and Rebuild only report their changes.
+	DryRun bool
+	// Checksums reads the files that are already at the destination. Otherwise, their sizes vouch for them.
+	Checksums bool
+	// Concurrency is the number of files that are copied or checked at a time. Copies pass through os.TempDir.
+	Concurrency int
+	// Progress, if set, is told how many bytes of a tenant have been dealt with.
+	Progress func(tenant string, done, total int64)
+}
+
+// Change describes one thing that was done to a tenant, or that an operator should know.
+type Change struct {
+	Tenant string `json:"tenant" column:"TENANT"`
+	Day    string `json:"day,omitempty" column:"DAY"`
+	Action string `json:"action" column:"ACTION"`
+	Bytes  int64  `json:"bytes" column:"BYTES"`
+	Detail string `json:"detail" column:"DETAIL"`
+}
+
+func (o Options) progress(tenant string, done, total int64) {
+	if o.Progress != nil {
+		o.Progress(tenant, done, total)
+	}
+}
+
+// each calls f for the items concurrently, until one fails.
+func each[T any](ctx context.Context, o Options, items []T, f func(context.Context, T) error) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(max(1, o.Concurrency))
+	for _, item := range items {
+		group.Go(func() error {
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+			return f(ctx, item)
+		})
+	}
+	return group.Wait()
+}
+
+func objectName(tenant string, f block.File) string {
+	return path.Join(block.TenantPrefix(tenant), f.Name)
+}
+
+func isCorrupt(err error) bool { return err != nil && series.KindOf(err) == series.Corrupt }
+
+// checkFile returns a series.Corrupt error if a file is missing or damaged.
+func (o Options) checkFile(ctx context.Context, bkt objstore.Bucket, tenant string, f block.File) error {
+	name := objectName(tenant, f)
+	attrs, err := bkt.Attributes(ctx, name)
+	switch {
+	case bkt.IsObjNotFoundErr(err):
+		return series.Errorf(series.Corrupt, "%s is missing", name)
+	case err != nil:
+		return fmt.Errorf("stat %s: %w", name, err)
+	case attrs.Size != f.Bytes:
+		return series.Errorf(series.Corrupt, "%s has %d bytes instead of %d", name, attrs.Size, f.Bytes)
+	case o.Checksums && catalog.FetchFile(ctx, bkt, name, f.Bytes, "") != nil:
+		return catalog.FetchFile(ctx, bkt, name, f.Bytes, "") // It may have happened in transit.
+	}
+	return nil
+}
+
+// faults holds what is wrong with each block that has been checked, or nil, by manifest name.
+type faults map[string]error
+
+// check adds the blocks that have yet to be checked.
+func (f faults) check(ctx context.Context, bkt objstore.Bucket, tenant string, list blocks, o Options) error {
+	var mu sync.Mutex
+	unchecked := list.whole().where(func(m *block.Manifest) bool {
+		_, checked := f[m.Name()]
+		return !checked
+	})
+	return each(ctx, o, unchecked, func(ctx context.Context, m *block.Manifest) error {
+		err, files := m.Err(), m.Files()
+		for i := 0; i < len(files) && err == nil; i++ {
+			err = o.checkFile(ctx, bkt, tenant, files[i])
+		}
+		if err != nil && !isCorrupt(err) {
+			return err
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		f[m.Name()] = err
+		return nil
+	})
+}
+
+func (f faults) intact(m *block.Manifest) bool  { return f[m.Name()] == nil }
+func (f faults) damaged(m *block.Manifest) bool { return f[m.Name()] != nil }
+
+// copyFile verifies the hash of a file before it uploads it, so that a name never gets the wrong content.
+func copyFile(ctx context.Context, src, dst objstore.Bucket, tenant string, from, to block.File) error {
+	dir, err := os.MkdirTemp("", "varve-copy-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	if err := catalog.FetchFile(ctx, src, objectName(tenant, from), from.Bytes, dir); err != nil {
+		return err
+	}
+	if err := os.Rename(filepath.Join(dir, path.Base(from.Name)), filepath.Join(dir, path.Base(to.Name))); err != nil {
+		return err
+	}
+	return catalog.UploadFile(ctx, dst, tenant, dir, to)
+}
+
+// load returns a tenant's newest listing, unless a restarted process could not read or must not change it.
+func load(ctx context.Context, cat *catalog.Catalog, tenant string, known catalog.Listing) (catalog.Listing, error) {
+	if known.Version == nil {
+		if _, err := cat.Reread(ctx, tenant); err != nil {
+			return known, err
+		}
+	}
+	l, err := cat.Load(ctx, tenant, known)
+	return l, cmp.Or(err, l.CheckVersion())
+}
+
+// listObjects returns the names of a tenant's files and manifests. The backup of a manifest counts as that.
+func listObjects(ctx context.Context, bkt objstore.Bucket, tenant string) (objects []string, _ error) {
+	names, err := bucket.List(ctx, bkt, block.TenantPrefix(tenant)+"/", objstore.WithRecursiveIter())
+	for _, name := range names {
+		if manifest, ok := catalog.BackupOf(tenant, name); ok {
+			name = manifest
+		}
+		if _, isFile := block.UploadID(name); isFile || isManifest(name) {
+			objects = append(objects, name)
+		}
+	}
+	slices.Sort(objects)
+	return slices.Compact(objects), err
+}
+
+func isManifest(name string) bool {
+	_, ok := block.ParsePeriod(name)
+	dir := path.Base(path.Dir(name))
+	return ok && (dir == block.RawDir || dir == block.DownsampledDir)
+}

@@ -1,0 +1,298 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+)
+
+// Rebuild makes a tenant's catalog agree with the objects in the bucket, and starts a new epoch. It deletes nothing:
+// what it leaves out becomes orphans, which get an undo window.
+func Rebuild(ctx context.Context, cat *catalog.Catalog, tenant string, o Options) ([]Change, error) {
+	_, changes, err := rebuild(bucket.WithoutCache(ctx), cat, report{tenant: tenant}, o)
+	return changes, err
+}
+
+// rebuild also returns the resulting version, even in a dry run.
+func rebuild(ctx context.Context, cat *catalog.Catalog, before report, o Options) (*catalog.Version, []Change, error) {
+	r := &rebuilder{Options: o, cat: cat, faults: faults{}}
+	for {
+		r.report = before
+		switch err := r.run(ctx); {
+		case err == nil:
+			return r.result, r.changes, nil
+		case !errors.Is(err, catalog.ErrConflict):
+			return nil, nil, fmt.Errorf("rebuild the catalog of tenant %s: %w", r.tenant, err)
+		}
+	}
+}
+
+type report struct {
+	tenant  string
+	changes []Change
+}
+
+// note adds a change, once. It concerns the given blocks of one day, if any.
+func (r *report) note(action, detail string, of ...*block.Manifest) {
+	c := Change{Tenant: r.tenant, Action: action, Bytes: blocks(of).bytes(), Detail: detail}
+	if len(of) > 0 {
+		c.Day = cliutil.Day(of[0].From)
+	}
+	if !slices.Contains(r.changes, c) {
+		r.changes = append(r.changes, c)
+	}
+}
+
+type rebuilder struct {
+	report
+	Options
+	cat    *catalog.Catalog
+	faults faults // Of live blocks.
+	result *catalog.Version
+}
+
+func (r *rebuilder) run(ctx context.Context) error {
+	last, err := catalog.LastCommit(ctx, r.cat.Bucket, r.tenant)
+	if err != nil {
+		return err
+	}
+	v, err := r.cat.Reread(ctx, r.tenant)
+	if errors.Is(err, catalog.ErrDamaged) {
+		r.note("accept", strings.TrimSuffix(err.Error(), "; "+catalog.ErrDamaged.Error()))
+		v, err = r.salvage(ctx, last)
+	}
+	if err != nil {
+		return err
+	}
+	if v, err = r.dropDamaged(ctx, v); err != nil {
+		return err
+	}
+	found, err := FindUnknown(ctx, r.cat.Bucket, r.tenant, v, r.Options)
+	if err != nil {
+		return err
+	}
+	for _, m := range found.Adoptable {
+		r.note("adopt", m.Name(), m)
+	}
+	v = v.Apply(r.stamp(v, found.commit(&catalog.Commit{})))
+	for _, op := range v.Undoable() {
+		r.note("keep", fmt.Sprintf("%s, whose undo window starts again: %s", op, op.Reason))
+	}
+	r.result = v
+	if r.DryRun {
+		return nil
+	}
+	// After a rollback, Reset skips numbers, so it would not conflict with a writer that has not noticed.
+	if now, err := catalog.LastCommit(ctx, r.cat.Bucket, r.tenant); err != nil || now != last {
+		return cmp.Or(err, catalog.ErrConflict)
+	}
+	_, err = r.cat.Reset(ctx, r.tenant, last, *v, KindRebuild, "from the objects in the bucket")
+	return err
+}
+
+// stamp prepares a commit to be folded into v, the base of a Reset.
+func (r *rebuilder) stamp(v *catalog.Version, c *catalog.Commit) *catalog.Commit {
+	c.Number = v.Number
+	for i := range c.Operations {
+		op := &c.Operations[i]
+		op.ID, op.Since = cmp.Or(op.ID, v.Number+1), v.Number+1
+		op.Window, op.Time = max(op.Window, r.cat.UndoWindow), r.cat.Now().UTC()
+	}
+	return c
+}
+
+// salvage applies the readable commits since the last readable checkpoint, and what a server has saved of later ones.
+func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, error) {
+	var commits []*catalog.Commit
+	isCheckpoint := func(c *catalog.Commit) bool { return c.Base != nil }
+	const batch = 50
+	for end := last; end > 0 && !slices.ContainsFunc(commits, isCheckpoint); end -= batch {
+		read, errs := catalog.ReadCommits(ctx, r.cat.Bucket, r.tenant, max(1, end-batch+1), end)
+		for i, err := range slices.Backward(errs) {
+			if err == nil {
+				commits = append(commits, read[i])
+			} else if !errors.Is(err, catalog.ErrDamaged) {
+				return nil, err
+			}
+		}
+	}
+	v := &catalog.Version{}
+	for _, c := range slices.Backward(commits) {
+		v = v.Apply(c)
+	}
+	seen := r.cat.LastSeen(r.tenant)
+	c := &catalog.Commit{Number: max(last, seen.Number)}
+	for _, op := range slices.Concat(v.Operations, seen.Operations) {
+		salvaged, known := counterpart(v, op)
+		switch {
+		case len(op.Tombstones) == 0: // A lost commit may have undone it. Otherwise, the compactor begins it again.
+			op.State = block.TombstoneCanceled
+		case known && (op.State == salvaged.State || op.State == block.TombstonePending || !salvaged.State.Active()):
+			continue
+		case op.State == block.TombstoneCompleted: // Its samples may be back, but others may have been written since.
+			op.State = block.TombstonePending
+		}
+		c.Operations = append(c.Operations, op)
+	}
+	v = v.Apply(c)
+	v.Retired = nil // A lost commit may have added them again.
+	return v, nil
+}
+
+// counterpart finds an operation of another history in v. Their IDs may differ, but those of their tombstones do not.
+func counterpart(v *catalog.Version, op catalog.Operation) (catalog.Operation, bool) {
+	for _, t := range op.Tombstones {
+		if found, err := v.Find(t.ID.String()); err == nil {
+			return found, true
+		}
+	}
+	return catalog.Operation{}, false
+}
+
+// backfillOf returns the operation in v that has added the results in m, or else the zero value.
+func backfillOf(v *catalog.Version, m *block.Manifest) (op catalog.Operation) {
+	if m.OnlyReplacements && len(m.Replacements) == 1 {
+		op, _ = v.Find(m.Replacements[0].ID.String())
+	}
+	return op
+}
+
+// dropDamaged forgets the damaged blocks, and the retired ones of their days, so that these can be adopted.
+func (r *rebuilder) dropDamaged(ctx context.Context, v *catalog.Version) (*catalog.Version, error) {
+	l, err := catalog.LoadVersion(ctx, r.cat.Bucket, v, catalog.Listing{})
+	if err = cmp.Or(err, l.CheckVersion()); err != nil {
+		return nil, err
+	}
+	if err := r.faults.check(ctx, r.cat.Bucket, r.tenant, liveBlocks(l), r.Options); err != nil {
+		return nil, err
+	}
+	var gone blocks
+	for _, m := range liveBlocks(l) {
+		if r.faults.damaged(m) {
+			r.note("drop", r.faults[m.Name()].Error(), m)
+			gone = slices.Concat(gone, blocks{m}, blocks(l.Retired).during(m.TimeRange()))
+		} else if op := backfillOf(v, m); op.State == block.TombstoneCanceled {
+			r.note("drop", op.String()+" has been undone", m)
+			gone = append(gone, m)
+		}
+	}
+	v = v.Apply(&catalog.Commit{Retire: catalog.Refs(gone...)})
+	return v.Apply(&catalog.Commit{Number: l.Version.Number, Drop: catalog.Refs(gone...)}), nil
+}
+
+// Unknown describes the manifests that a version does not have.
+type Unknown struct {
+	Manifests []string
+	// Adoptable are those of their blocks that are complete and have data that the live ones lack.
+	Adoptable []*block.Manifest
+
+	version  *catalog.Version
+	replaced blocks
+}
+
+// FindUnknown compares a tenant's manifests with a version.
+func FindUnknown(
+	ctx context.Context, bkt objstore.Bucket, tenant string, v *catalog.Version, o Options,
+) (Unknown, error) {
+	objects, err := listObjects(ctx, bkt, tenant)
+	if err != nil {
+		return Unknown{}, err
+	}
+	return examine(ctx, bkt, tenant, v, objects, o)
+}
+
+// examine is FindUnknown for the given objects. It must follow the reading of v; see catalog.Catalog.Add.
+func examine(
+	ctx context.Context, bkt objstore.Bucket, tenant string, v *catalog.Version, objects []string, o Options,
+) (Unknown, error) {
+	u := Unknown{version: v}
+	l, err := catalog.LoadVersion(ctx, bkt, v, catalog.Listing{})
+	if err != nil {
+		return u, err
+	}
+	known := catalog.Refs(l.All()...)
+	isGarbage := func(name string) bool { return slices.Contains(v.Garbage, name) }
+	var candidates blocks
+	for _, name := range objects {
+		isKnown := func(r catalog.Ref) bool { return r.Manifest == name }
+		if !isManifest(name) || isGarbage(name) || slices.ContainsFunc(known, isKnown) {
+			continue
+		}
+		u.Manifests = append(u.Manifests, name)
+		switch m, err := catalog.ReadManifest(ctx, bkt, name); {
+		case isCorrupt(err) && !errors.Is(err, block.ErrUnsupportedVersion):
+		case err != nil:
+			return u, err
+		case !slices.ContainsFunc(m.Objects(tenant), isGarbage) && backfillOf(v, m).State != block.TombstoneCanceled:
+			candidates = append(candidates, m.SplitDays()...)
+		}
+	}
+	checked := faults{}
+	if err := checked.check(ctx, bkt, tenant, candidates, o); err != nil {
+		return u, err
+	}
+	candidates = candidates.where(checked.intact)
+	live := liveBlocks(l).where(func(m *block.Manifest) bool { return m.Err() == nil })
+	for _, day := range candidates.days() {
+		add, retire := choose(live.during(day), candidates.during(day))
+		u.Adoptable, u.replaced = append(u.Adoptable, add...), append(u.replaced, retire...)
+	}
+	return u, nil
+}
+
+// commit extends c to adopt the blocks.
+func (u Unknown) commit(c *catalog.Commit) *catalog.Commit {
+	c.Add, c.Retire = catalog.Refs(u.Adoptable...), catalog.Refs(u.replaced...)
+	c.Operations = append(c.Operations, extendBackfills(u.version, u.Adoptable)...)
+	// Results of an unknown backfill mask others, so they too must get an undo window.
+	op := catalog.Operation{Kind: catalog.KindBackfill, State: block.TombstonePending, Reason: "adopted results of rules"}
+	for _, m := range u.Adoptable {
+		masks := m.OnlyReplacements && len(m.Replacements) == 1 && len(m.Replacements[0].Series) > 0
+		if masks && backfillOf(u.version, m).ID == 0 {
+			op.Targets = append(op.Targets, catalog.Target{Ref: catalog.RefOf(m)})
+			op.Tombstones = append(op.Tombstones, *m.Replacements[0].Tombstone())
+		}
+	}
+	if len(op.Targets) > 0 {
+		c.Operations = append(c.Operations, op)
+	}
+	return c
+}
+
+// extendBackfills returns the pending backfills that any of the added blocks belong to, with those among their targets.
+func extendBackfills(v *catalog.Version, added blocks) (ops []catalog.Operation) {
+	for _, op := range v.Select(catalog.KindBackfill, block.TombstonePending) {
+		own := added.where(func(m *block.Manifest) bool { return backfillOf(v, m).ID == op.ID })
+		for _, m := range own {
+			op.Targets = append(slices.Clip(op.Targets), catalog.Target{Ref: catalog.RefOf(m)})
+		}
+		if len(own) > 0 {
+			ops = append(ops, op)
+		}
+	}
+	return ops
+}
+
+// Undo is like catalog.Undo, but adopts what it can of the objects of an operation of catalog.KindOrphans.
+func Undo(ctx context.Context, bkt objstore.Bucket, tenant, id string) catalog.Edit {
+	return func(v *catalog.Version) (*catalog.Commit, error) {
+		op, _ := v.Find(id)
+		c, err := catalog.Undo(id)(v)
+		if c == nil || op.Kind != catalog.KindOrphans {
+			return c, err
+		}
+		u, err := examine(ctx, bkt, tenant, v, op.Objects, Options{})
+		c.Reason += ", adopting " + cliutil.Plural(len(u.Adoptable), "block")
+		return u.commit(c), err
+	}
+}

@@ -1,0 +1,428 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Selection says what to restore. The zero value selects everything.
+type Selection struct {
+	Tenants []string
+	// Days, if set, selects the days that overlap it, and neither rules nor the repair of a catalog.
+	Days *block.TimeRange
+}
+
+// Restore adds to dst what it lacks of a backup in src, and keeps all that it has. Each day is one commit, so an
+// interrupted restore continues where it stopped. The changes are valid even if some days or tenants have failed.
+func Restore(
+	ctx context.Context, src objstore.Bucket, s Snapshot, dst *catalog.Catalog, sel Selection, o Options,
+) (changes []Change, err error) {
+	ctx = bucket.WithoutCache(ctx)
+	tenants := slices.Collect(maps.Keys(s.Tenants))
+	for name := range s.Rules {
+		tenants = append(tenants, tenantOf(name))
+	}
+	for _, tenant := range sel.Tenants {
+		if !slices.Contains(tenants, tenant) {
+			return nil, series.Errorf(series.Invalid, "the backup has no tenant %s", tenant)
+		}
+	}
+	if len(sel.Tenants) > 0 {
+		tenants = sel.Tenants
+	}
+	for _, tenant := range slices.Compact(slices.Sorted(slices.Values(tenants))) {
+		r := &restorer{
+			report: report{tenant: tenant}, Options: o, src: src, dst: dst, faults: faults{}, copies: map[string]*block.Manifest{},
+		}
+		if tenantErr := r.run(ctx, s, sel.Days); tenantErr != nil {
+			err = errors.Join(err, fmt.Errorf("restore tenant %s: %w", tenant, tenantErr))
+		}
+		changes = append(changes, r.changes...)
+	}
+	return changes, err
+}
+
+type restorer struct {
+	report
+	Options
+	src         objstore.Bucket
+	dst         *catalog.Catalog
+	saved, live catalog.Listing
+	faults      faults                     // Of the blocks in dst.
+	copies      map[string]*block.Manifest // The uploaded blocks; see upload.
+	refused     int                        // Days.
+}
+
+func (r *restorer) run(ctx context.Context, s Snapshot, days *block.TimeRange) (err error) {
+	if slices.Contains(s.Failed, r.tenant) {
+		r.note("warn", "this backup failed for the tenant, so it has only what the one before had")
+	}
+	if _, hasBlocks := s.Tenants[r.tenant]; hasBlocks {
+		err = r.restoreBlocks(ctx, s, days)
+	}
+	if err == nil && days == nil {
+		err = r.restoreRules(ctx, s.Rules)
+	}
+	if err == nil && r.refused > 0 {
+		err = fmt.Errorf("%s could not be restored", cliutil.Plural(r.refused, "day"))
+	}
+	return err
+}
+
+func (r *restorer) restoreBlocks(ctx context.Context, s Snapshot, days *block.TimeRange) (err error) {
+	if r.saved, err = s.load(ctx, r.src, r.tenant, r.saved); err != nil {
+		return fmt.Errorf("read the backup: %w", err)
+	}
+	tr := *cmp.Or(days, &block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+	saved := liveBlocks(r.saved).during(tr)
+	if len(saved) == 0 && days != nil {
+		r.note("warn", "the backup has no blocks for these days")
+		return nil
+	}
+	if err := r.openCatalog(ctx, s.Tenants[r.tenant], days == nil); err != nil {
+		return err
+	}
+	selected := slices.Concat(saved, liveBlocks(r.live).during(tr)).days()
+	if days != nil {
+		tr = block.TimeRange{From: selected[0].From, To: selected[len(selected)-1].To}
+	}
+	if err := r.restoreOperations(ctx, tr); err != nil {
+		return err
+	}
+	done := int64(0)
+	for _, day := range slices.Backward(selected) { // Most queries are for recent days.
+		r.progress(r.tenant, done, saved.bytes())
+		err := r.restoreDay(ctx, day)
+		for errors.Is(err, catalog.ErrConflict) || errors.Is(err, catalog.ErrAbandoned) {
+			err = r.restoreDay(ctx, day)
+		}
+		if (isCorrupt(err) && !errors.Is(err, catalog.ErrDamaged)) || err == errDiverged || err == errBeyondBackup {
+			r.refused++
+			r.note("refuse", err.Error(), &block.Manifest{From: day.From})
+		} else if err != nil {
+			return err
+		}
+		done += saved.during(day).bytes()
+	}
+	return nil
+}
+
+// openCatalog loads r.live. It first rebuilds a catalog that is damaged, empty or older than the backup, because servers
+// that have seen more accept only a new epoch.
+func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool) error {
+	v, err := r.dst.Reread(ctx, r.tenant)
+	behind := err == nil && (v.Number == 0 || saved.after(v))
+	if behind || (mayRepair && errors.Is(err, catalog.ErrDamaged)) {
+		v, r.changes, err = rebuild(ctx, r.dst, r.report, r.Options)
+	}
+	if err == nil {
+		r.live, err = catalog.LoadVersion(ctx, r.dst.Bucket, v, r.live)
+	}
+	return err
+}
+
+// restoreOperations brings back the masks that the saved blocks need, before any of these is visible.
+func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) error {
+	overlaps := func(t block.Tombstone) bool { return tr.Overlaps(t.TimeRange()) }
+	for _, op := range r.saved.Version.Operations {
+		edit := func(v *catalog.Version) (*catalog.Commit, error) {
+			switch live, known := counterpart(v, op); {
+			case known && op.State == block.TombstoneCanceled && live.State == block.TombstonePending:
+				return catalog.Undo(fmt.Sprint(live.ID))(v) // A rollback has lost the undo.
+			case known || !op.State.Active():
+				return nil, nil
+			}
+			restored := op
+			restored.ID, restored.Since, restored.Targets = 0, 0, nil
+			if len(v.Blocks) > 0 && op.Kind != catalog.KindBackfill { // It may mask samples that it never applied to.
+				restored.State = block.TombstonePending
+			}
+			return &catalog.Commit{Kind: op.Kind, Reason: op.Reason, Operations: []catalog.Operation{restored}}, nil
+		}
+		commit, err := edit(r.live.Version)
+		if commit == nil || !slices.ContainsFunc(op.Tombstones, overlaps) {
+			continue
+		}
+		if !r.DryRun {
+			_, err = r.dst.Update(ctx, r.tenant, edit)
+		}
+		if err != nil {
+			return err
+		}
+		r.note("restore", fmt.Sprintf("%s of %s", commit.Kind, commit.Reason))
+	}
+	return nil
+}
+
+func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err error) {
+	if !r.DryRun {
+		if r.live, err = load(ctx, r.dst, r.tenant, r.live); err != nil {
+			return err
+		}
+	}
+	live := liveBlocks(r.live).during(day)
+	if err := r.faults.check(ctx, r.dst.Bucket, r.tenant, live, r.Options); err != nil {
+		return err
+	}
+	deletions := map[ulid.ULID]bool{}
+	for _, t := range r.live.Version.AllTombstones() {
+		deletions[t.ID] = true
+	}
+	saved, revived, err := r.prepare(day, live, deletions)
+	if err != nil {
+		return err
+	}
+	add, retire, err := combine(live.where(r.faults.intact), live.where(r.faults.damaged), saved, deletions)
+	if err != nil {
+		return err
+	}
+	r.warnOfSettings(saved, live)
+	if len(add)+len(retire) == 0 {
+		return nil
+	}
+	if !r.DryRun {
+		if err := r.commit(ctx, day, add, retire); err != nil {
+			return err
+		}
+	}
+	detail := fmt.Sprintf("%s in place of %d%s", cliutil.Plural(len(add), "block"), len(retire), revived)
+	r.changes = append(r.changes, Change{r.tenant, cliutil.Day(day.From), "restore", add.bytes(), detail})
+	return nil
+}
+
+// prepare returns the saved blocks of a day as they are to be added, with the tombstones attached that must be applied
+// on the way. revived describes the deletions whose samples they bring back.
+func (r *restorer) prepare(
+	day block.TimeRange, live blocks, deletions map[ulid.ULID]bool,
+) (saved blocks, revived string, _ error) {
+	v := r.live.Version
+	saved = liveBlocks(r.saved).during(day).where(func(m *block.Manifest) bool {
+		return backfillOf(v, m).State != block.TombstoneCanceled
+	})
+	if lost := saved.where(func(m *block.Manifest) bool { return m.Err() != nil }); len(lost) > 0 {
+		return nil, "", fmt.Errorf("the backup is damaged: %w", lost[0].Err())
+	}
+	var apply []*block.Tombstone
+	var sources []ulid.ULID
+	for _, t := range v.AllTombstones() {
+		now, _ := v.Find(t.ID.String())
+		then, _ := r.saved.Version.Find(t.ID.String())
+		masked := func(m *block.Manifest) bool { return len(m.MaskingTombstones(nil)) > 0 }
+		purged := func(m *block.Manifest) bool { return m.HasSource(t.ID) }
+		switch {
+		case t.State == block.TombstoneCanceled || then.State == block.TombstoneCompleted:
+		case !slices.ContainsFunc(block.AttachTombstones(saved, []*block.Tombstone{t}), masked):
+		case t.State == block.TombstonePending:
+			r.note("warn", fmt.Sprintf("%s hides %s, unless you undo it", now, t.Selector()))
+		case then.State.Active():
+			if t.State == block.TombstoneCompleted {
+				apply = append(apply, t)
+			}
+		default:
+			revived += ", with the samples of " + now.String()
+			if t.State.Active() || slices.ContainsFunc(live, purged) {
+				sources = append(sources, t.ID, revivalID(t, saved))
+			}
+		}
+	}
+	if len(apply) > 0 { // Aggregates are exact only if they are computed from the purged samples.
+		saved = saved.essential(deletions)
+	}
+	for _, t := range apply {
+		sources = append(sources, t.ID)
+	}
+	saved = block.AttachTombstones(saved, apply)
+	for i, m := range saved {
+		saved[i] = new(*m)
+		saved[i].Sources = slices.Concat(m.Sources, sources)
+		slices.SortFunc(saved[i].Sources, ulid.ULID.Compare)
+		saved[i].Sources = slices.Compact(saved[i].Sources)
+	}
+	return saved, revived, nil
+}
+
+// revivalID returns the source that stands for the samples that t has removed from the blocks. With it, no purged block
+// supersedes them. It is deterministic, so that a repeated restore finds nothing to do.
+func revivalID(t *block.Tombstone, saved blocks) (id ulid.ULID) {
+	hash := sha256.Sum256(fmt.Append(nil, t.ID, catalog.Refs(saved...)))
+	copy(id[6:], hash[:]) // Its time is zero, which delays no merge.
+	return id
+}
+
+// warnOfSettings reports the flags by which servers hide data of the saved blocks.
+func (r *restorer) warnOfSettings(saved, live blocks) {
+	settings := cmp.Or(r.live.Version.Settings, &catalog.Settings{})
+	rules, _ := retention.Parse(settings.Retention) // A compactor has parsed them.
+	all := slices.Concat(saved, live)
+	aggregates := all.without(all.at(0)...)
+	for _, m := range saved {
+		if m.AffectedBy(rules.Deletable(m, aggregates, r.dst.Now())) {
+			r.note("warn", fmt.Sprintf("retention %q hides some of this data, and will delete it", settings.Retention))
+		}
+		lostReplicas := func(o *block.Manifest) bool { return m.HasHAReplicas(o.ReplicaLabels) }
+		if m.HasHAReplicas(settings.ReplicaLabels) && slices.ContainsFunc(catalog.Live(live.at(0)), lostReplicas) {
+			r.note("warn", fmt.Sprintf("series that differ only in %v will be deduplicated again", settings.ReplicaLabels))
+		}
+	}
+}
+
+// commit copies the blocks to add, and commits them unless the day has changed since r.live.
+func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire blocks) error {
+	var copies blocks
+	for _, m := range add {
+		c, err := r.upload(ctx, m)
+		if err != nil {
+			return fmt.Errorf("copy from the backup: %w", err)
+		}
+		copies = append(copies, blocks(c.SplitDays()).during(day)...)
+	}
+	_, err := r.dst.Add(ctx, r.tenant, copies, func(v *catalog.Version) (*catalog.Commit, error) {
+		if !slices.Equal(factsOf(v, day), factsOf(r.live.Version, day)) {
+			return nil, catalog.ErrConflict
+		}
+		c := &catalog.Commit{Kind: KindRestore, Reason: cliutil.Day(day.From), Retire: catalog.Refs(retire...)}
+		c.Operations = extendBackfills(v, copies)
+		if v.Settings == nil && r.saved.Version.Settings != nil { // Other replica labels must get an undo window.
+			c.Settings = new(*r.saved.Version.Settings)
+			c.Settings.Since = v.Number + 1
+		}
+		return c, nil
+	})
+	if errors.Is(err, catalog.ErrAbandoned) {
+		clear(r.copies)
+	}
+	return err
+}
+
+// factsOf returns all that the restore of a day depends on.
+func factsOf(v *catalog.Version, day block.TimeRange) (facts []any) {
+	for _, ref := range v.Blocks {
+		if day.Overlaps(ref.TimeRange()) {
+			facts = append(facts, ref)
+		}
+	}
+	for _, op := range v.Operations {
+		if len(op.Tombstones) > 0 {
+			facts = append(facts, op.ID, op.State)
+		}
+	}
+	return facts
+}
+
+// upload writes a block that prepare has returned to dst, once. For a day of a monthly block, it may return the month.
+func (r *restorer) upload(ctx context.Context, m *block.Manifest) (*block.Manifest, error) {
+	write := r.copyFiles
+	unchanged := func(d *block.Manifest) bool { return d.From == m.From && slices.Equal(d.Sources, m.Sources) }
+	if len(m.MaskingTombstones(nil)) > 0 || !slices.ContainsFunc(m.WholeBlock().SplitDays(), unchanged) {
+		write = r.rewrite
+	} else {
+		m = m.WholeBlock()
+	}
+	key := fmt.Sprint(m.Name(), m.TimeRange(), m.Sources)
+	if c := r.copies[key]; c != nil {
+		return c, nil
+	}
+	c, err := write(ctx, m)
+	if err == nil {
+		err = r.dst.UploadManifest(ctx, r.tenant, c)
+	}
+	if err == nil {
+		r.copies[key] = c
+	}
+	return c, err
+}
+
+// copyFiles gives the files new names, because a paused compactor may yet delete the old ones.
+func (r *restorer) copyFiles(ctx context.Context, m *block.Manifest) (*block.Manifest, error) {
+	c, id := *m, block.NewUploadID()
+	c.Shards, c.Data = slices.Clone(m.Shards), slices.Clone(m.Data)
+	var files []*block.File
+	if len(c.Shards) == 0 {
+		files = append(files, &c.SeriesTable)
+	}
+	for i := range c.Shards {
+		files = append(files, &c.Shards[i].SeriesTable)
+	}
+	for i := range c.Data {
+		files = append(files, &c.Data[i])
+	}
+	return &c, each(ctx, r.Options, files, func(ctx context.Context, f *block.File) error {
+		from := *f
+		hash, _, _ := strings.Cut(path.Base(f.Name), ".")
+		f.Name = path.Join(path.Dir(f.Name), hash+"."+id+".parquet")
+		return copyFile(ctx, r.src, r.dst.Bucket, r.tenant, from, *f)
+	})
+}
+
+// rewrite writes a block, or a day of a monthly one, without what its tombstones mask.
+func (r *restorer) rewrite(ctx context.Context, m *block.Manifest) (*block.Manifest, error) {
+	dir, err := os.MkdirTemp("", "varve-copy-")
+	if err != nil {
+		return nil, err
+	}
+	defer os.RemoveAll(dir)
+	out := build.Output{Dir: dir, OnFile: func(f block.File) error {
+		defer os.Remove(filepath.Join(dir, path.Base(f.Name)))
+		return catalog.UploadFile(ctx, r.dst.Bucket, r.tenant, dir, f)
+	}}
+	inputs := filepath.Join(dir, "inputs")
+	if err := os.Mkdir(inputs, 0o777); err != nil {
+		return nil, err
+	}
+	if err := catalog.Fetch(ctx, r.src, r.tenant, inputs, m); err != nil {
+		return nil, err
+	}
+	in := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(inputs), math.MaxInt64, nil), Tenant: r.tenant}
+	if m.Resolution > 0 {
+		return build.PlanRewrite(in).Write(ctx, out)
+	}
+	return build.Write(ctx, out, build.Input{
+		From: m.From, To: m.To, Blocks: []build.Block{in}, Sources: m.Sources, Now: r.dst.Now().UnixMilli(),
+		KeepReplicaLabels:   m.SingleReplicaLabels,
+		TenantReplicaLabels: cmp.Or(r.live.Version.Settings, &catalog.Settings{}).ReplicaLabels,
+	})
+}
+
+// restoreRules creates the objects that are missing. By their names, rule groups come after their checkpoints.
+func (r *restorer) restoreRules(ctx context.Context, objects map[string][]byte) error {
+	for _, name := range slices.Sorted(maps.Keys(objects)) {
+		if tenantOf(name) != r.tenant {
+			continue
+		}
+		exists, err := r.dst.Bucket.Exists(ctx, name)
+		if err == nil && !exists && !r.DryRun {
+			err = bucket.CreateObject(ctx, r.dst.Bucket, name, objects[name])
+		}
+		if err != nil && !r.dst.Bucket.IsConditionNotMetErr(err) {
+			return err
+		}
+		var group struct{ Namespace, Name string }
+		if !exists && json.Unmarshal(objects[name], &group) == nil && group.Namespace != "" {
+			r.note("restore", fmt.Sprintf("rule group %s of namespace %s", group.Name, group.Namespace))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,126 @@
+package backup
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"math"
+	"path"
+	"slices"
+	"time"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const snapshotPrefix = "__varve__/backups/"
+
+// Snapshot records a finished backup.
+type Snapshot struct {
+	Number  int              `json:"number" column:"BACKUP"`
+	Time    time.Time        `json:"time" column:"TIME"`
+	Bytes   int64            `json:"bytes" column:"BYTES"`
+	Tenants map[string]Saved `json:"tenants"`
+	// Failed lists the tenants that could not be copied. They are as in the previous backup.
+	Failed []string `json:"failed,omitempty" column:"FAILED TENANTS"`
+	// Rules holds the objects of the rulers by name. Unlike blocks, they are overwritten in place.
+	Rules map[string][]byte `json:"rules,omitempty"`
+}
+
+// Saved locates a tenant in a backup.
+type Saved struct {
+	Commit int64 `json:"commit"` // In the backup's catalog.
+	// The version of the source, by which the next backup notices a rollback.
+	SourceEpoch  int64 `json:"source_epoch"`
+	SourceCommit int64 `json:"source_commit"`
+}
+
+func (s Saved) after(v *catalog.Version) bool {
+	return (&catalog.Version{Epoch: s.SourceEpoch, Number: s.SourceCommit}).After(v)
+}
+
+func snapshotName(number int) string { return fmt.Sprintf("%s%06d.json", snapshotPrefix, number) }
+
+// List returns the sorted numbers of the backups in a bucket.
+func List(ctx context.Context, bkt objstore.Bucket) (numbers []int, _ error) {
+	names, err := bucket.List(ctx, bkt, snapshotPrefix)
+	for _, name := range names {
+		var n int
+		if _, err := fmt.Sscanf(path.Base(name), "%d.json", &n); err == nil && name == snapshotName(n) {
+			numbers = append(numbers, n)
+		}
+	}
+	slices.Sort(numbers)
+	return numbers, err
+}
+
+// Read returns one of the backups in a bucket.
+func Read(ctx context.Context, bkt objstore.Bucket, number int) (s Snapshot, _ error) {
+	data, err := bucket.ReadObject(ctx, bkt, snapshotName(number), math.MaxInt32)
+	if bkt.IsObjNotFoundErr(err) {
+		return s, series.Errorf(series.Invalid, "there is no backup %d", number)
+	}
+	if err != nil {
+		return s, err
+	}
+	if err := json.Unmarshal(data, &s); err != nil {
+		return s, series.Errorf(series.Corrupt, "%s is corrupt, delete it: %w", snapshotName(number), err)
+	}
+	return s, nil
+}
+
+// Current describes the newest state of any bucket, so that a copy by other tools can be restored too.
+func Current(ctx context.Context, bkt objstore.Bucket) (s Snapshot, _ error) {
+	tenants, err := catalog.New(bkt).Tenants(ctx)
+	if err != nil {
+		return s, err
+	}
+	s.Tenants = map[string]Saved{}
+	for _, tenant := range tenants {
+		s.Tenants[tenant] = Saved{} // See Snapshot.load.
+	}
+	s.Rules, err = readRules(ctx, bkt)
+	return s, err
+}
+
+// load returns the listing of a tenant, or its newest one if no commit is recorded.
+func (s Snapshot) load(
+	ctx context.Context, bkt objstore.Bucket, tenant string, known catalog.Listing,
+) (catalog.Listing, error) {
+	if s.Tenants[tenant].Commit == 0 {
+		return load(ctx, catalog.New(bkt), tenant, known)
+	}
+	commit, err := catalog.ReadCommit(ctx, bkt, tenant, s.Tenants[tenant].Commit)
+	if err != nil {
+		return known, err
+	}
+	return catalog.LoadVersion(ctx, bkt, new(catalog.Version).Apply(commit), known)
+}
+
+// readRules returns the checkpoints, the queue and the rule groups. Each is in a directory named after its tenant.
+func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, error) {
+	objects := map[string][]byte{}
+	for dirs := []string{"ruler", "late", "rules"}; len(dirs) > 0; {
+		names, err := bucket.List(ctx, bkt, "__varve__/"+dirs[0]+"/", objstore.WithRecursiveIter())
+		for _, name := range names {
+			if err != nil || path.Ext(name) != ".json" || objects[name] != nil {
+				continue
+			}
+			if objects[name], err = bucket.ReadObject(ctx, bkt, name, math.MaxInt32); err != nil {
+				delete(objects, name)
+			}
+		}
+		switch {
+		case err == nil:
+			dirs = dirs[1:]
+		case len(names) == 0 || !bkt.IsObjNotFoundErr(err):
+			return nil, err
+		} // Otherwise list again, because a newer object has what is left of a deleted entry of the queue.
+	}
+	return objects, nil
+}
+
+func tenantOf(ruleObject string) string { return path.Base(path.Dir(ruleObject)) }
