@@ -62,6 +62,7 @@ type Cluster struct {
 
 	lifecycle
 	registration   *registration             // Nil without an ingester.
+	predecessor    *Standalone               // Likewise. See SucceedStandalone.
 	firstContact   atomic.Pointer[time.Time] // When another live ingester was first seen.
 	peersSynced    atomic.Bool               // Whether all peers know that this member is active.
 	sawWritable    atomic.Bool               // Whether a writable ingester has ever been seen.
@@ -118,6 +119,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 	})
 	if c.ingester != nil {
 		c.registration = newRegistration(c)
+		c.predecessor = NewStandalone(c.bucket, cfg.Dir, cfg.Now(), c.log)
 	}
 	var err error
 	if c.dialOpts, err = transport.DialOptions(cfg.TLS); err != nil {
@@ -163,10 +165,11 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 	gossipCfg.Fast = cfg.FastGossip
 	gossipCfg.Self = gossip.Meta{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Roles: cfg.Roles, State: gossip.Starting,
-		Process:   c.processID,
-		Bucket:    xxhash.Sum64String(cfg.BucketIdentity),
-		Version:   cfg.Version[:min(len(cfg.Version), 24)], // Gossip metadata is limited to 512 bytes.
-		FreshDisk: c.registration != nil && !c.registration.registered(),
+		Process:      c.processID,
+		Installation: cfg.Installation,
+		Bucket:       xxhash.Sum64String(cfg.BucketIdentity),
+		Version:      cfg.Version[:min(len(cfg.Version), 24)], // Gossip metadata is limited to 512 bytes.
+		FreshDisk:    c.registration != nil && !c.registration.registered(),
 	}
 	var err error
 	if c.gossip, err = gossip.Start(gossipCfg, c.log, reg, cfg.Now); err != nil {
@@ -327,7 +330,7 @@ func (c *Cluster) Err() error { return c.conflictErr() }
 // callbacks look the Cluster up through get, which must return it by the time the ingester starts.
 func SetIngesterHooks(opts *ingester.Options, get func() *Cluster) {
 	opts.OnSlotAdded = func() { get().refreshViews() }
-	opts.OnDataLoss = func(series.LostRange) error { return get().registration.reportCorruption() }
+	opts.OnDataLoss = func(lost series.LostRange) error { return get().reportLoss(lost) }
 	opts.OwnedSlots = func() slots.Set { return get().ownedSlots() }
 	opts.PeerSlots = func() slots.Set { return get().slotsHeldByPeers() }
 	opts.LowerWatermark = func(ctx context.Context, oldest int64) error {

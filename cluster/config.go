@@ -33,6 +33,8 @@ type Config struct {
 	SlotKeys          slots.Keys
 	BucketIdentity    string // See bucket.Client.Identity.
 
+	Installation string // The ID on the disk at startup, if any. See Vouch.
+
 	GRPCListenAddress   string
 	GossipListenAddress string
 	AdvertiseAddress    string        // IP address without a port; detected if empty.

@@ -167,7 +167,8 @@ func (c *Cluster) checkDiscovery() error {
 	case c.cfg.Roles.Writes() && !c.sawWritable.Load():
 		return series.Errorf(series.Unavailable, "distributor is starting: no writable ingester found")
 	case c.cfg.Roles.Queries() && len(v.read.Members) == 0:
-		return series.Errorf(series.Unavailable, "querier is starting: no ingester found")
+		return series.Errorf(series.Unavailable, "querier is starting: no ingester found "+
+			"(to query the bucket without any, use --read-only)")
 	}
 	return nil
 }

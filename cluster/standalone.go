@@ -17,6 +17,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
@@ -92,6 +93,14 @@ func (s *Standalone) change(f func(*standaloneRecord)) error {
 	return nil
 }
 
+// MarkDisk makes WasStandalone true. Call it before accepting samples.
+func (s *Standalone) MarkDisk() error {
+	if WasStandalone(filepath.Dir(s.file)) {
+		return nil
+	}
+	return s.change(func(*standaloneRecord) {})
+}
+
 // ReportLoss implements ingester.Options.OnDataLoss. It does not need the bucket.
 func (s *Standalone) ReportLoss(lost series.LostRange) error {
 	logLostRange(s.log, lost)
@@ -113,10 +122,8 @@ func (s *Standalone) Run(ctx context.Context, watermark func() int64) {
 
 // sync contacts the bucket only on its first call and when the record changes, which is normally once an hour.
 func (s *Standalone) sync(ctx context.Context, watermark int64) error {
-	if !s.record.Load().Checked {
-		if err := s.checkEarlierDisk(ctx); err != nil {
-			return err
-		}
+	if err := s.checkEarlierDisk(ctx); err != nil {
+		return err
 	}
 	if watermark >= 0 && watermark != s.record.Load().Watermark {
 		if err := s.change(func(rec *standaloneRecord) { rec.Watermark = watermark }); err != nil {
@@ -134,15 +141,28 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 	return nil
 }
 
-// checkEarlierDisk adopts the lost ranges of the disk that this one replaces, and adds what that had not uploaded.
+// checkEarlierDisk adopts the lost ranges of the disk or cluster that this one replaces, and adds what that disk had
+// not uploaded. It does so only once.
 func (s *Standalone) checkEarlierDisk(ctx context.Context) error {
-	data, err := bucket.ReadObject(ctx, s.bucket, standaloneObject, bucket.MaxMetadataBytes)
+	if s.record.Load().Checked {
+		return nil
+	}
+	entries, err := registry.NewReader(s.bucket).List(ctx)
+	if err != nil {
+		return err
+	}
 	var lost []series.LostRange
+	for _, e := range entries {
+		if e.LostRange != nil {
+			lost = append(lost, *e.LostRange)
+		}
+	}
+	data, err := bucket.ReadObject(ctx, s.bucket, standaloneObject, bucket.MaxMetadataBytes)
 	if err == nil {
 		earlier := s.decode(data)
 		notUploaded := series.LostRange{From: earlier.Watermark, To: s.startedAt.UnixMilli()}
 		logLostRange(s.log, notUploaded)
-		lost = append(earlier.LostRanges, notUploaded)
+		lost = append(append(lost, earlier.LostRanges...), notUploaded)
 	} else if !s.bucket.IsObjNotFoundErr(err) {
 		return err
 	}

@@ -35,12 +35,13 @@ func (l *ledger) requireLost(querier *node) {
 	require.Equal(l.t, 1.0, metricValue(l.t, querier.server, "varve_lost_ranges"))
 }
 
-// wipe kills all nodes and deletes their data directories.
+// wipe kills all nodes and deletes their data directories. The next nodes will take over the bucket.
 func (c *cluster) wipe() {
 	for _, n := range c.nodes {
 		n.kill()
 		require.NoError(c.t, os.RemoveAll(n.dir()))
 	}
+	c.args = append(c.args, takeOverFlag(c.t, refusal(c.t, c.t.TempDir(), "--objstore.config-file="+c.bucketConfig)))
 }
 
 // TestClusterAllDisksWiped follows "All disks are lost" in docs/guides/runbook.md.

@@ -242,7 +242,7 @@ func (l *lifeCycle) expireAndCleanUp() {
 }
 
 func (l *lifeCycle) restartFromBucket() {
-	s := startVarve(l.t, l.t.TempDir(), "--objstore.config-file="+l.writer, lifeCycleRule,
+	s := startVarve(l.t, l.t.TempDir(), "--objstore.config-file="+l.reader, "--read-only", lifeCycleRule,
 		"--clock-skew="+gracePeriods.String())
 	require.Equal(l.t, sumsAfterDeletion(), l.sums(s))
 	s.interrupt()

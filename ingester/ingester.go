@@ -135,6 +135,8 @@ type Ingester struct {
 	evictMu      sync.Mutex    // Serializes runEviction.
 	evictCh      chan struct{} // Requests a call to runEviction.
 
+	snapshotMu sync.Mutex // Serializes UploadSnapshot, whose calls would delete each other's files.
+
 	mu      sync.RWMutex // Guards tenants and stripes.
 	tenants map[string]*tenantDB
 	stripes int // Series map stripes used by all open heads. See stripesFor.

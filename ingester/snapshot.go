@@ -24,6 +24,8 @@ import (
 // it returns nil, every sample acknowledged before the call is in the bucket, except for quarantined data. The heads
 // are left intact, so their samples are uploaded again after compaction, and the compactor removes the duplicates.
 func (i *Ingester) UploadSnapshot(ctx context.Context) error {
+	i.snapshotMu.Lock()
+	defer i.snapshotMu.Unlock()
 	return i.uploadAll("upload snapshot of", func(h *tenantHead) error { return h.uploadSnapshot(ctx) })
 }
 

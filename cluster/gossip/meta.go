@@ -106,6 +106,8 @@ type Meta struct {
 	Bucket uint64
 	// ReadOnly is set if the ingester is persistently rejecting writes because its disk is full.
 	ReadOnly bool
+	// Installation is the ID on the member's disk, if any. It has no effect on membership.
+	Installation string
 }
 
 // header holds the fields of a Meta that have a fixed size, for package binary.
@@ -122,8 +124,8 @@ type header struct {
 
 const formatVersion = 1
 
-func (s *Meta) stringFields() [6]*string {
-	return [6]*string{&s.Name, &s.Zone, &s.Host, &s.GRPC, &s.HTTP, &s.Version}
+func (s *Meta) stringFields() [7]*string {
+	return [7]*string{&s.Name, &s.Zone, &s.Host, &s.GRPC, &s.HTTP, &s.Version, &s.Installation}
 }
 
 // validate returns an error if the name is invalid or the metadata cannot be encoded.

@@ -268,6 +268,9 @@ func (f *serveCmd) querierConfig() querier.Config {
 	c.StartTimestamps = f.Query.StartTimestamps
 	c.MetricAliases = f.aliases
 	c.IngesterRetention = f.ingesterConfig().LocalRetention
+	if f.ReadOnly {
+		c.IngesterRetention = 0
+	}
 	c.ReplicaLabels, c.TenantReplicaLabels = cli.SplitList(f.ReplicaLabels...), map[string][]string{}
 	for tenant := range f.TenantReplicaLabels {
 		c.TenantReplicaLabels[tenant] = f.ReplicaLabelsOf(tenant)

@@ -22,7 +22,8 @@ import (
 
 // serveCmd holds the server's flags. Run `make generate` after changing them.
 type serveCmd struct {
-	Target []string `default:"all" placeholder:"ROLE" group:"Server" help:"Roles to run: all, or any of distributor, ingester, querier, compactor and ruler. Ingesters run compaction if the cluster has no compactor."`
+	Target   []string `default:"all" placeholder:"ROLE" group:"Server" help:"Roles to run: all, or any of distributor, ingester, querier, compactor and ruler. Ingesters run compaction if the cluster has no compactor."`
+	ReadOnly bool     `group:"Server" help:"Only serve queries from the bucket, such as a backup, and never write to it. The process needs no ingesters and joins no cluster, so it lacks the samples that are not uploaded yet."`
 
 	Web struct {
 		ListenAddress  string   `name:"listen-address" default:"127.0.0.1:9433" placeholder:"ADDRESS" help:"Address to listen on for writes, queries and telemetry. Use :9433 to listen on all interfaces, which requires an --auth flag."`
@@ -195,6 +196,11 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 	} else if f.roles, err = gossip.ParseRole(strings.Join(f.Target, ",")); err != nil {
 		return fmt.Errorf("--target: %w", err)
 	}
+	if f.ReadOnly {
+		if err := f.completeReadOnly(); err != nil {
+			return err
+		}
+	}
 	if f.clustered() {
 		if err := f.completeCluster(); err != nil {
 			return err
@@ -275,5 +281,5 @@ func (f *serveCmd) allRoles() bool { return len(f.Target) == 1 && f.Target[0] ==
 
 // clustered reports whether the process is a cluster member rather than a standalone store.
 func (f *serveCmd) clustered() bool {
-	return !f.allRoles() || f.Gossip.ListenAddress != "" || len(f.Cluster.Join) > 0
+	return !f.ReadOnly && (!f.allRoles() || f.Gossip.ListenAddress != "" || len(f.Cluster.Join) > 0)
 }

@@ -162,3 +162,17 @@ func (s *server) serveReady(w http.ResponseWriter, r *http.Request) {
 	}
 	fmt.Fprintln(w, "Varve is ready.")
 }
+
+// serveFlush uploads the samples of the local ingester, which keeps serving.
+func (s *server) serveFlush(w http.ResponseWriter, r *http.Request) {
+	if r.Method != http.MethodPost {
+		w.Header().Set("Allow", http.MethodPost)
+		http.Error(w, "use POST", http.StatusMethodNotAllowed)
+		return
+	}
+	if err := s.ingester.UploadSnapshot(r.Context()); err != nil {
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		return
+	}
+	fmt.Fprintln(w, "flushed: the bucket has every sample that this ingester had acknowledged")
+}

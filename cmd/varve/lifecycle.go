@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -21,7 +22,6 @@ func (s *server) run(ctx context.Context) error {
 		"bucket", s.bucket.Name(), "version", versionText())
 
 	backgroundCtx, stopBackground := context.WithCancel(context.Background())
-	s.background.Go(func() error { s.probe.run(backgroundCtx); return nil })
 	if s.distributor != nil {
 		s.background.Go(func() error { s.distributor.Run(backgroundCtx); return nil })
 		s.background.Go(func() error { s.reportLateSamples(backgroundCtx); return nil })
@@ -57,8 +57,9 @@ func (s *server) run(ctx context.Context) error {
 		err = nil // Interrupted during startup.
 	}
 
+	s.shutdown()
 	stopBackground()
-	err = errors.Join(err, s.stop())
+	err = errors.Join(err, s.stop(), s.probing.Wait())
 	if s.cluster != nil {
 		err = errors.Join(s.cluster.Err(), err)
 	}
@@ -68,6 +69,9 @@ func (s *server) run(ctx context.Context) error {
 // start starts the stateful components. Gossip starts before the WAL replay, so that peers wait for this ingester
 // instead of assigning its series to others.
 func (s *server) start(ctx context.Context) error {
+	if s.flags.ReadOnly {
+		return nil
+	}
 	// Lock the data directory first. A name conflict with another process that uses it would write to it.
 	if s.ingester != nil {
 		if err := s.ingester.Lock(); err != nil {
@@ -78,14 +82,23 @@ func (s *server) start(ctx context.Context) error {
 		if err := s.cluster.Start(s.registry); err != nil {
 			return err
 		}
+	} else if err := s.standalone.MarkDisk(); err != nil {
+		return err
 	}
+	s.probing.Go(func() error {
+		err := s.probe.run(ctx, s.cluster)
+		if err != nil {
+			s.shutdown()
+		}
+		return err
+	})
 	if s.ingester != nil {
 		if err := s.ingester.Start(ctx); err != nil {
 			return err
 		}
 	}
 	if s.cluster != nil {
-		return s.cluster.Activate(ctx)
+		return s.activate(ctx)
 	}
 	s.bootMarker = cluster.NewBootMarker(s.flags.StoragePath)
 	if err := s.bootMarker.Set(); err != nil {
@@ -94,10 +107,29 @@ func (s *server) start(ctx context.Context) error {
 	return nil
 }
 
+// activate makes a member active once it may use the bucket.
+func (s *server) activate(ctx context.Context) error {
+	for s.probe.ready() != nil {
+		if err := loop.Sleep(ctx, 20*time.Millisecond); err != nil {
+			return err
+		}
+	}
+	guard := s.probe.guard
+	if s.ingester != nil && (guard.Holds() || cluster.WasStandalone(s.flags.StoragePath)) {
+		if err := s.cluster.SucceedStandalone(ctx, guard.Release); err != nil {
+			return err
+		}
+	}
+	return s.cluster.Activate(ctx)
+}
+
 // ready returns the reason why the process cannot serve requests, or nil.
 func (s *server) ready() error {
 	if s.stopping.Load() {
 		return series.Errorf(series.Unavailable, "shutting down")
+	}
+	if s.flags.ReadOnly {
+		return nil
 	}
 	if err := s.probe.ready(); err != nil {
 		return err

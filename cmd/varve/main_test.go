@@ -153,7 +153,7 @@ func TestConfigCheckOfBuckets(t *testing.T) {
 		require.Error(t, check("type: "+kind), kind)
 	}
 
-	require.NoError(t, os.WriteFile(dir+"/bucket-id", []byte("other"), 0o666))
+	require.NoError(t, os.WriteFile(dir+"/installation.json", []byte(`{"id":"other"}`), 0o666))
 	require.ErrorContains(t, check("{type: FILESYSTEM, config: {directory: "+dir+"}}"), "is it mounted?")
 }
 

@@ -2,15 +2,18 @@ package main
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"log/slog"
 	"os"
-	"path/filepath"
 	"sync/atomic"
+	"syscall"
 	"time"
 
+	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/installation"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -18,76 +21,111 @@ import (
 const (
 	probeInterval = 10 * time.Second
 	probeTimeout  = 15 * time.Second
+	// firstProbeTimeout is how long a bucket outage can delay a restart.
+	firstProbeTimeout = 3 * time.Second
 )
 
-// bucketProbe checks access to the bucket at startup. The process is not ready until the probe passes, which exposes a
-// wrong endpoint, name or credentials during deployment. Readiness ignores the probe if the same bucket has passed
-// before, because writes must continue during a bucket outage.
-//
-// A nil *bucketProbe is always ready.
+// bucketProbe checks at startup that the bucket belongs to this installation, and that it works. The process is not
+// ready until the probe passes, which exposes a wrong endpoint, name or credentials during deployment. Readiness
+// ignores the probe if the same bucket has passed before, because writes must continue during a bucket outage.
 type bucketProbe struct {
 	bucket       *bucket.Client
+	guard        *installation.Guard
 	log          *slog.Logger
 	needsWrite   bool
-	markerFile   string // Records the location of the last bucket that passed the probe.
 	passedBefore bool
-	result       atomic.Pointer[error] // Nil until the first attempt finishes.
+	result       atomic.Pointer[error] // Of the last attempt.
 }
 
-// newBucketProbe returns nil for a filesystem bucket, which is checked when it is opened.
-func newBucketProbe(bkt *bucket.Client, roles gossip.Role, dir string, log *slog.Logger) *bucketProbe {
-	if bkt.LocalDir != "" {
-		return nil
+// guardBucket keeps all components from the bucket until the process is admitted. If the bucket responds, a refusal
+// comes here, before peers see this process or it accepts a write.
+func (s *server) guardBucket(ctx context.Context) error {
+	f := s.flags
+	cfg := f.Installation()
+	cfg.Single, cfg.Ingester = !f.clustered(), f.roles.Has(gossip.Ingester)
+	guard, err := installation.NewGuard(cfg, s.bucket)
+	if err != nil {
+		return err
 	}
-	p := &bucketProbe{bucket: bkt, log: log, markerFile: filepath.Join(dir, "bucket-probed")}
-	p.needsWrite = roles.Has(gossip.Ingester) || roles.Has(gossip.Compactor) || roles.Has(gossip.Ruler)
-	location, _ := os.ReadFile(p.markerFile) // An unreadable marker counts as absent.
-	p.passedBefore = string(location) == p.location()
-	return p
+	guard.CheckNoCluster = cluster.CheckNoIngesters
+	s.bucket.Bucket = guard.Gate()
+	s.probe = &bucketProbe{bucket: s.bucket, guard: guard, log: s.log}
+	s.probe.needsWrite = f.compacts() || f.roles.Has(gossip.Ruler)
+	s.probe.result.Store(new(error(
+		series.Errorf(series.Unavailable, "waiting for bucket %s to respond", s.bucket.Location))))
+
+	ctx, cancel := context.WithTimeout(ctx, firstProbeTimeout)
+	defer cancel()
+	if err = guard.Admit(ctx, installation.Peers{}); errors.Is(err, installation.ErrRefused) {
+		return err
+	}
+	s.probe.passedBefore = guard.Probed() && !errors.Is(err, installation.ErrWaiting)
+	return nil
 }
 
-func (p *bucketProbe) location() string { return p.bucket.Location + "\n" + p.bucket.Endpoint }
-
-// run probes the bucket until it succeeds or ctx is canceled.
-func (p *bucketProbe) run(ctx context.Context) {
-	if p == nil {
-		return
-	}
+// run probes the bucket until it succeeds, the process is refused or ctx is canceled. c is nil in a single process.
+func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 	lastLogged := ""
-	for {
-		err := p.try(ctx)
+	for start := time.Now(); ; {
+		err := p.try(ctx, c)
 		if err == nil || ctx.Err() != nil {
-			return
+			return nil
 		}
-		if err.Error() != lastLogged {
+		if errors.Is(err, installation.ErrRefused) {
+			return err
+		}
+		pause, routine := probeInterval, false
+		if waited := time.Since(start); errors.Is(err, installation.ErrWaiting) {
+			pause, routine = min(100*time.Millisecond+waited/20, probeInterval), waited < 5*time.Second
+		}
+		if !routine && err.Error() != lastLogged {
 			lastLogged = err.Error()
 			p.log.Error("bucket probe failed, retrying", "err", err)
 		}
-		if loop.Sleep(ctx, probeInterval) != nil {
-			return
+		if loop.Sleep(ctx, pause) != nil {
+			return nil
 		}
 	}
 }
 
-func (p *bucketProbe) try(ctx context.Context) error {
+func (p *bucketProbe) try(ctx context.Context, c *cluster.Cluster) (err error) {
+	defer func() { p.result.Store(&err) }()
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	err := p.bucket.Probe(ctx, p.needsWrite)
-	if err == nil && !p.passedBefore {
-		err = disk.WriteFile(p.markerFile, []byte(p.location()))
+	switch err := p.admit(ctx, c); {
+	case errors.Is(err, installation.ErrRefused) || errors.Is(err, installation.ErrWaiting):
+		return err
+	case err != nil:
+		return suggestReadOnly(p.bucket.ProbeError("identify", err))
 	}
-	p.result.Store(&err)
+	if err := p.bucket.Probe(ctx, p.needsWrite); err != nil {
+		return suggestReadOnly(err)
+	}
+	return p.guard.SetProbed()
+}
+
+func (p *bucketProbe) admit(ctx context.Context, c *cluster.Cluster) error {
+	if c == nil {
+		return p.guard.Admit(ctx, installation.Peers{})
+	}
+	if err := p.guard.Admit(ctx, c.InstallationPeers()); err != nil {
+		return err
+	}
+	return c.Vouch(p.guard.ID())
+}
+
+// suggestReadOnly adds advice to an error that a read-only bucket may have caused.
+func suggestReadOnly(err error) error {
+	if bucket.IsRejection(err) || errors.Is(err, os.ErrPermission) || errors.Is(err, syscall.EROFS) {
+		return fmt.Errorf("%w; to query a read-only copy, use --read-only", err)
+	}
 	return err
 }
 
 // ready returns an error until the bucket has passed a probe.
 func (p *bucketProbe) ready() error {
-	if p == nil || p.passedBefore {
+	if p.passedBefore {
 		return nil
 	}
-	result := p.result.Load()
-	if result == nil {
-		return series.Errorf(series.Unavailable, "waiting for bucket %s to respond", p.bucket.Location)
-	}
-	return *result
+	return *p.result.Load()
 }

@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -16,9 +17,6 @@ import (
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
 	"github.com/stretchr/testify/require"
-
-	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // s3Server is a fake S3 server that can be made to reject requests.
@@ -66,10 +64,10 @@ func TestNotReadyWhileBucketRejectsProbe(t *testing.T) {
 		reject func(r *http.Request) (int, string)
 		want   string
 	}{
-		"no such bucket":         {nil, "probe bucket S3 metrics/some/where: upload __varve__/probe: "},
+		"no such bucket":         {nil, "probe bucket S3 metrics/some/where: identify: "},
 		"invalid credentials":    {reject(403, "InvalidAccessKeyId"), "InvalidAccessKeyId"},
-		"read-only credentials":  {reject(403, "AccessDenied", "PUT"), "upload __varve__/probe: "},
-		"write-only credentials": {reject(403, "AccessDenied", "GET"), "list objects: "},
+		"read-only credentials":  {reject(403, "AccessDenied", "PUT"), "use --read-only"},
+		"write-only credentials": {reject(403, "AccessDenied", "GET"), "credentials and permissions"},
 		"wrong region":           {reject(301, "PermanentRedirect"), "check the bucket name"},
 		"unavailable":            {reject(503, "SlowDown"), "check the endpoint"},
 	} {
@@ -88,7 +86,7 @@ func TestNotReadyWhileBucketRejectsProbe(t *testing.T) {
 			if c.reject == nil {
 				require.NoError(t, s.backend.CreateBucket("metrics"))
 			}
-			require.NoError(t, srv.probe.try(t.Context()))
+			require.NoError(t, srv.probe.try(t.Context(), nil))
 			srv.waitReady(t, 200, "")
 		})
 	}
@@ -108,7 +106,7 @@ func TestReadyDuringBucketOutage(t *testing.T) {
 	s.reject.Store(&denied)
 	srv, stop = startServer(t, args...)
 	srv.waitReady(t, 200, "")
-	require.Error(t, srv.probe.try(t.Context()))
+	require.Error(t, srv.probe.try(t.Context(), nil))
 	srv.waitReady(t, 200, "")
 	srv.writeSample(t)
 	stop()
@@ -127,20 +125,18 @@ func TestReadyDuringBucketOutage(t *testing.T) {
 	}
 }
 
-func TestEveryRoleProbesTheBucket(t *testing.T) {
-	for _, role := range []gossip.Role{gossip.Distributor, gossip.Ingester, gossip.Querier, gossip.Compactor} {
-		require.Error(t, newBucketProbe(&bucket.Client{}, role, t.TempDir(), nil).ready(), role)
-	}
-}
-
 // A single process that starts with an empty disk reports the samples that it may not have uploaded.
 func TestStandaloneDiskWiped(t *testing.T) {
 	t.Parallel()
 	s := newS3Server(t)
 	require.NoError(t, s.backend.CreateBucket("metrics"))
 	first, second := t.TempDir(), t.TempDir()
-	for _, dir := range []string{first, first, second, second} {
-		srv, stop := startServer(t, "--storage.path="+dir, "--objstore.config-file="+s.config)
+	for i, dir := range []string{first, first, second, second} {
+		args := []string{"--storage.path=" + dir, "--objstore.config-file=" + s.config}
+		if i == 2 {
+			args = append(args, takeOverFlag(t, args...))
+		}
+		srv, stop := startServer(t, args...)
 		srv.waitReady(t, 200, "ready")
 		if dir == second {
 			require.Eventually(t, func() bool { return len(srv.lostRanges()) == 1 }, time.Minute, 10*time.Millisecond)
@@ -151,4 +147,12 @@ func TestStandaloneDiskWiped(t *testing.T) {
 		require.NotContains(t, old, "warnings")
 		stop()
 	}
+}
+
+// takeOverFlag returns the flag that a server suggests when it refuses its bucket.
+func takeOverFlag(t *testing.T, args ...string) string {
+	t.Helper()
+	_, err := execute(t, append([]string{"serve", "--web.listen-address=127.0.0.1:0"}, args...)...)
+	require.ErrorContains(t, err, "--installation.take-over=")
+	return regexp.MustCompile(`--installation.take-over=\S+`).FindString(err.Error())
 }

@@ -36,6 +36,9 @@ func (s *server) routes() (routes []route) {
 		metrics     = auth.Policy{Scope: auth.Metrics, Tenancy: auth.AllTenants}
 	)
 	add := func(policy auth.Policy, h http.HandlerFunc, patterns ...string) {
+		if s.flags.ReadOnly {
+			h = refuseChanges(policy, h)
+		}
 		for _, pattern := range patterns {
 			routes = append(routes, route{pattern, policy, h})
 			// Mimir and Cortex serve the Prometheus API under /prometheus. The endpoints that manage the server are not
@@ -66,10 +69,18 @@ func (s *server) routes() (routes []route) {
 		s.standalone.Register(mux)
 		add(adminServer, mux.ServeHTTP, "/cluster/forget")
 	}
+	if s.ingester != nil {
+		add(adminServer, s.serveFlush, "/ingester/flush")
+	}
+	writePaths := []string{"/api/v1/write", "/api/v1/push", "/otlp/v1/metrics", "/api/v1/otlp/v1/metrics"}
+	if s.flags.ReadOnly {
+		add(write, serveReadOnly, writePaths...)
+		add(adminServer, serveReadOnly, "/ingester/flush")
+	}
 	if s.flags.roles.Has(gossip.Distributor) {
 		mux := http.NewServeMux()
 		s.distributor.Register(mux)
-		add(write, mux.ServeHTTP, "/api/v1/write", "/api/v1/push", "/otlp/v1/metrics", "/api/v1/otlp/v1/metrics")
+		add(write, mux.ServeHTTP, writePaths...)
 	}
 	if s.queryAPI != nil {
 		api := func(policy auth.Policy, paths ...string) {

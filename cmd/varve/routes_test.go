@@ -56,7 +56,8 @@ var access = map[string]string{
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase`,
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
-		/cluster/leave /cluster/forget admin/active_queries status/config status/flags status/runtimeinfo`,
+		/cluster/leave /cluster/forget /ingester/flush
+		admin/active_queries status/config status/flags status/runtimeinfo`,
 	"scraper": "/metrics status/self_metrics",
 }
 

@@ -85,7 +85,7 @@ type server struct {
 
 	bucket      *bucket.Client
 	catalog     *catalog.Catalog
-	probe       *bucketProbe
+	probe       *bucketProbe        // Nil with --read-only.
 	cluster     *cluster.Cluster    // Nil if standalone.
 	standalone  *cluster.Standalone // Nil in a cluster.
 	ingester    *ingester.Ingester
@@ -102,6 +102,7 @@ type server struct {
 	guard      *auth.Guard
 	http       *http.Server
 	background errgroup.Group
+	probing    errgroup.Group // Its error is a refusal of the bucket.
 	stopping   atomic.Bool
 	shutdown   context.CancelFunc // Makes run return.
 	bootMarker cluster.BootMarker // File that reveals a host crash at the next start. Zero without an ingester.
@@ -126,16 +127,17 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 			s.listener.Close()
 		}
 	}()
-	if s.bucket, err = f.OpenBucket(ctx); err != nil {
+	if s.bucket, err = f.OpenAnyBucket(ctx); err != nil {
 		return nil, err
 	}
 	s.bucket.Instrument(log.With("component", "bucket"), s.registry)
 	s.initCatalog()
-	s.probe = newBucketProbe(s.bucket, f.roles, f.StoragePath, log)
 	for _, component := range []struct {
 		enabled bool
 		init    func() error
 	}{
+		{f.ReadOnly, func() error { return s.protectBucket(ctx) }},
+		{!f.ReadOnly, func() error { return s.guardBucket(ctx) }},
 		{f.roles.Has(gossip.Ingester), s.initIngester},
 		{f.clustered(), s.initCluster},
 		{f.roles.Queries(), s.initBucketStore},
@@ -161,6 +163,9 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 func (s *server) initCatalog() {
 	s.catalog = s.flags.OpenCatalog(s.bucket, s.flags.now)
 	s.catalog.DirReadOnly, s.catalog.Logger = false, s.log.With("component", "catalog")
+	if s.flags.ReadOnly {
+		s.catalog.Dir = "" // A copy may be older than what this disk has seen.
+	}
 	host, _ := os.Hostname() // It is only for display.
 	member := cmp.Or(s.flags.Node.Name, host)
 	s.catalog.Writer = func(ctx context.Context) string {
@@ -186,14 +191,16 @@ func (s *server) initIngester() (err error) {
 		options.SlotKeys, options.ReplicationFactor = new(s.flags.slotKeys()), s.flags.ReplicationFactor
 		cluster.SetIngesterHooks(&options, func() *cluster.Cluster { return s.cluster })
 	} else {
-		crashed, err := cluster.NewBootMarker(s.flags.StoragePath).HostCrashed()
-		options.HostCrashed = crashed || err != nil // Assume a crash if the boot marker is unreadable.
 		var remote objstore.Bucket
 		if s.flags.ObjstoreConfigFile != "" {
 			remote = s.bucket
 		}
 		s.standalone = cluster.NewStandalone(remote, s.flags.StoragePath, s.flags.now(), options.Logger)
 		options.OnDataLoss = s.standalone.ReportLoss
+	}
+	if !s.flags.clustered() || cluster.WasStandalone(s.flags.StoragePath) {
+		crashed, err := cluster.NewBootMarker(s.flags.StoragePath).HostCrashed()
+		options.HostCrashed = crashed || err != nil // Assume a crash if the boot marker is unreadable.
 	}
 	cfg := s.flags.ingesterConfig()
 	cfg.Limits = s.limits
@@ -211,8 +218,9 @@ func (s *server) initCluster() (err error) {
 	}
 	log := s.log.With("component", "cluster")
 	cfg := s.flags.clusterConfig(log)
+	cfg.Installation = s.probe.guard.ID()
 	if cfg.BucketIdentity, err = s.bucket.Identity(); err != nil {
-		return fmt.Errorf("identify bucket: %w", err)
+		return fmt.Errorf("identify bucket: %w", suggestReadOnly(err))
 	}
 	s.cluster, err = cluster.New(cfg, cluster.Options{
 		Bucket:   s.bucket,
@@ -269,6 +277,9 @@ func (s *server) initQuerier() error {
 		options.Ingesters = quorum.New(cfg, s.cluster.ReadView, s.registry)
 		options.IngestersCompleteSince = s.cluster.CompleteSince
 		options.Queriers = s.cluster.Queriers
+	}
+	if s.flags.ReadOnly {
+		options.Ingesters = noIngesters{}
 	}
 	q, err := querier.New(s.flags.querierConfig(), options)
 	if s.querier = q; err != nil || !s.flags.roles.Has(gossip.Querier) {

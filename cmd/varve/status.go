@@ -97,12 +97,18 @@ func (s *server) activeTenants(ctx context.Context) ([]string, error) {
 	if s.cluster != nil {
 		return s.cluster.Tenants(ctx)
 	}
+	if s.ingester == nil {
+		return nil, nil
+	}
 	return s.ingester.Tenants(), nil
 }
 
 func (s *server) tooOldSamples(ctx context.Context, tenant string) (ingester.TooOld, error) {
 	if s.cluster != nil {
 		return s.cluster.TooOld(ctx, tenant)
+	}
+	if s.ingester == nil {
+		return ingester.TooOld{}, nil
 	}
 	return s.ingester.TooOld(tenant), nil
 }

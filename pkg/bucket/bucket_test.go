@@ -110,24 +110,3 @@ func TestFilesystemUnmounted(t *testing.T) {
 	require.NoError(t, err)
 	require.True(t, exists)
 }
-
-func TestCheckIdentity(t *testing.T) {
-	dir, stateDir := filepath.Join(t.TempDir(), "bucket"), t.TempDir()
-	// Each state file stands for a process, which remembers the ID of the first bucket that it opens.
-	open := func(stateFile string) error {
-		b, err := OpenDir(dir)
-		require.NoError(t, err)
-		return b.CheckIdentity(filepath.Join(stateDir, stateFile))
-	}
-	require.NoError(t, open("a"))
-	require.NoError(t, open("a"))
-	require.NoError(t, open("b"), "another process with the same bucket")
-	require.NoError(t, os.Rename(dir, dir+"-unmounted"))
-	require.ErrorContains(t, open("a"), "is it mounted?")
-	require.NoError(t, open("c"), "a new process takes the empty mount point for a new bucket")
-	require.ErrorContains(t, open("a"), "is it mounted?")
-	require.NoError(t, os.RemoveAll(dir))
-	require.NoError(t, os.Rename(dir+"-unmounted", dir))
-	require.NoError(t, open("b"))
-	require.ErrorContains(t, open("c"), "remove "+filepath.Join(stateDir, "c"))
-}

@@ -8,18 +8,20 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/thanos-io/objstore/providers/filesystem"
 	"go.yaml.in/yaml/v3"
 	"golang.org/x/sys/unix"
 )
 
-// Check returns the errors of Open and CheckIdentity that it can find without sending a request or changing a file.
-func Check(ctx context.Context, data []byte, stateFile string) error {
+// Check returns the errors of Open that it can find without sending a request or changing a file. If the bucket is a
+// directory, it also calls inspect, which must only read.
+func Check(ctx context.Context, data []byte, inspect func(*Client) error) error {
 	cfg, err := parseConfig(data)
 	if err != nil {
 		return err
 	}
 	if cfg.kind == "FILESYSTEM" {
-		return checkDir(filepath.Join(cfg.public["directory"], filepath.FromSlash(cfg.prefix)), stateFile)
+		return checkDir(filepath.Join(cfg.public["directory"], filepath.FromSlash(cfg.prefix)), inspect)
 	}
 	if cfg.provider, err = offline(cfg.kind, cfg.provider); err != nil {
 		return cfg.redact(err)
@@ -49,12 +51,16 @@ func offline(kind string, provider []byte) ([]byte, error) {
 	return yaml.Marshal(settings)
 }
 
-// checkDir checks that a filesystem bucket has the expected ID, or that it can be given one.
-func checkDir(dir, stateFile string) error {
-	if _, err := os.Stat(stateFile); err == nil {
-		return (&Client{LocalDir: dir}).CheckIdentity(stateFile)
+// checkDir checks that a filesystem bucket exists, or can be created.
+func checkDir(dir string, inspect func(*Client) error) error {
+	bkt, err := filesystem.NewBucket(dir)
+	if err == nil {
+		err = inspect(newClient(uncheckedDir{bkt}, dir))
 	}
-	if id, err := readID(filepath.Join(dir, identityFile)); err != nil || id != "" {
+	if err != nil {
+		return err
+	}
+	if _, err := os.Stat(dir + "/."); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	for ; ; dir = filepath.Dir(dir) {
@@ -67,3 +73,8 @@ func checkDir(dir, stateFile string) error {
 		}
 	}
 }
+
+// uncheckedDir reads a directory that may not exist.
+type uncheckedDir struct{ *filesystem.Bucket }
+
+func (uncheckedDir) IsObjNotFoundErr(err error) bool { return errors.Is(err, fs.ErrNotExist) }

@@ -12,33 +12,9 @@ import (
 	"github.com/varvedb/varve/pkg/disk"
 )
 
-// identityFile holds the random ID of a filesystem bucket.
+// identityFile holds the random ID of a filesystem bucket. It stands in for the directory's path, which can differ
+// between hosts.
 const identityFile = ".varve-bucket"
-
-// CheckIdentity returns an error if a filesystem bucket's ID differs from the one saved in stateFile, which happens if
-// the file system is not mounted. The first call saves the ID. It is a no-op for other providers.
-func (c *Client) CheckIdentity(stateFile string) error {
-	if c.LocalDir == "" {
-		return nil
-	}
-	savedID, err := readID(stateFile)
-	if err != nil {
-		return err
-	}
-	if savedID == "" {
-		id, err := c.Identity()
-		if err != nil {
-			return err
-		}
-		return disk.WriteFile(stateFile, []byte(id))
-	}
-	id, err := readID(filepath.Join(c.LocalDir, identityFile))
-	if err == nil && id != savedID {
-		return fmt.Errorf("bucket directory %s has changed since the last start (is it mounted?); "+
-			"if this is intended, remove %s", c.LocalDir, stateFile)
-	}
-	return err
-}
 
 // Identity returns a value that is the same for all clients of a bucket: the ID of a filesystem bucket, wherever it is
 // mounted, or else Location. It sends no requests, so it cannot tell apart equal bucket names at different endpoints.

@@ -24,16 +24,16 @@ const probeObject = "__varve__/probe"
 func (c *Client) Probe(ctx context.Context, write bool) error {
 	if write {
 		if err := c.Upload(ctx, probeObject, strings.NewReader("varve\n")); err != nil {
-			return c.probeError("upload "+probeObject, err)
+			return c.ProbeError("upload "+probeObject, err)
 		}
 		if err := ProbeCreate(ctx, c); errors.Is(err, errUnconditional) {
 			return err
 		} else if err != nil {
-			return c.probeError("test conditional writes", err)
+			return c.ProbeError("test conditional writes", err)
 		}
 	}
 	if err := c.Iter(ctx, path.Dir(probeObject), func(string) error { return nil }); err != nil {
-		return c.probeError("list objects", err)
+		return c.ProbeError("list objects", err)
 	}
 	return nil
 }
@@ -69,7 +69,8 @@ func IsRejection(err error) bool {
 	}
 }
 
-func (c *Client) probeError(op string, err error) error {
+// ProbeError adds the kind and the advice of Probe's errors to that of another first request.
+func (c *Client) ProbeError(op string, err error) error {
 	kind, hint := series.Unavailable, "; check the endpoint and the network"
 	if IsRejection(err) {
 		kind, hint = series.Invalid, "; check the bucket name, credentials and permissions"

@@ -41,11 +41,10 @@ func (g *Guard) facts(r Record, peers Peers) facts {
 }
 
 // Compare is the check of commands. It fails if the data directory has an ID that the bucket does not have.
-func (g *Guard) Compare(ctx context.Context) error {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.disk.ID == "" {
-		return nil
+func Compare(ctx context.Context, cfg Config, bkt *bucket.Client) error {
+	g, err := NewGuard(cfg, bkt)
+	if err != nil || g.disk.ID == "" {
+		return err
 	}
 	r, err := Read(ctx, g.bucket)
 	f := g.facts(r, Peers{})
@@ -70,7 +69,7 @@ func (g *Guard) Admit(ctx context.Context, peers Peers) error {
 		return nil
 	}
 	// The disk is named first, so that it recognizes its own record after a crash or a lost response.
-	if err := g.save(func(d *diskRecord) { d.Disk = cmp.Or(d.Disk, rand.Text()) }); err != nil {
+	if err := g.save(func(d *diskRecord) { d.Disk = cmp.Or(d.Disk, rand.Text()[:idLength]) }); err != nil {
 		return err
 	}
 	next, err := g.facts(current, peers).decide()

@@ -23,6 +23,8 @@ const (
 	File = "installation.json"
 	// Object is the name of the record in a bucket.
 	Object = "__varve__/" + File
+
+	idLength = 12 // 60 bits. IDs are gossiped, where space is scarce.
 )
 
 // Record says whom a bucket belongs to. It is zero if the bucket has not been claimed.
@@ -51,7 +53,7 @@ func Read(ctx context.Context, bkt objstore.BucketReader) (r Record, _ error) {
 
 // replace writes r in place of old. Of several processes that find a bucket unclaimed, only one succeeds.
 func (r Record) replace(ctx context.Context, bkt objstore.Bucket, old Record) error {
-	r.Nonce = rand.Text()
+	r.Nonce = rand.Text()[:idLength]
 	data, _ := json.Marshal(r) // Cannot fail.
 	if old.ID == "" {
 		return bucket.CreateObject(ctx, bkt, Object, data)

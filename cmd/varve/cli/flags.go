@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/installation"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -23,6 +24,7 @@ type StorageFlags struct {
 	ConfigFile         string        `name:"config.file" type:"path" placeholder:"FILE" group:"Storage" help:"YAML file of server flags. Dots in flag names become nested keys, so --query.timeout=3m is written as query: {timeout: 3m}. Command-line flags take precedence, and unknown keys are rejected."`
 	StoragePath        string        `name:"storage.path" default:"data" type:"path" placeholder:"DIR" group:"Storage" help:"Base directory for local data."`
 	ObjstoreConfigFile string        `name:"objstore.config-file" type:"path" placeholder:"FILE" group:"Storage" help:"Object store configuration in Thanos' format, of type FILESYSTEM, S3, GCS or AZURE. Defaults to a directory under --storage.path."`
+	TakeOver           string        `name:"installation.take-over" placeholder:"CODE" group:"Storage" help:"Use a bucket that does not match --storage.path, for example after losing every disk, or to make a backup the live bucket. The error that refuses the bucket gives the code. It works once, so it does no harm if it stays set."`
 	UndoWindow         time.Duration `name:"undo.window" default:"168h" group:"Storage" help:"How long retention, deletions, deduplication and replacing backfills only hide data, so that they can be undone. Only time in which a compactor runs counts. An operation keeps the value of the process that began it."`
 }
 
@@ -34,8 +36,22 @@ func (f *StorageFlags) Validate() error {
 	return nil
 }
 
-// OpenBucket opens the configured bucket, or else creates one in the data directory.
+// OpenBucket opens the bucket for a command. It fails if the data directory belongs to another installation.
 func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
+	bkt, err := f.OpenAnyBucket(ctx)
+	if err == nil {
+		err = installation.Compare(ctx, f.Installation(), bkt)
+	}
+	return bkt, err
+}
+
+// Installation returns the settings that admit a process to the bucket.
+func (f *StorageFlags) Installation() installation.Config {
+	return installation.Config{Dir: f.StoragePath, TakeOver: f.TakeOver, Embedded: f.ObjstoreConfigFile == ""}
+}
+
+// OpenAnyBucket opens the configured bucket, whoever it belongs to, or else creates one in the data directory.
+func (f *StorageFlags) OpenAnyBucket(ctx context.Context) (*bucket.Client, error) {
 	if f.ObjstoreConfigFile == "" {
 		return bucket.OpenDir(filepath.Join(f.StoragePath, "bucket"))
 	}
@@ -46,9 +62,6 @@ func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
 	bkt, err := bucket.Open(ctx, config)
 	if err == nil {
 		err = os.MkdirAll(f.StoragePath, 0o777)
-	}
-	if err == nil {
-		err = bkt.CheckIdentity(f.bucketIDFile())
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
@@ -76,10 +89,10 @@ func (f *StorageFlags) CheckBucket(ctx context.Context) error {
 	if err != nil {
 		return WithoutPath(err)
 	}
-	return bucket.Check(ctx, config, f.bucketIDFile())
+	return bucket.Check(ctx, config, func(dir *bucket.Client) error {
+		return installation.Compare(ctx, f.Installation(), dir)
+	})
 }
-
-func (f *StorageFlags) bucketIDFile() string { return filepath.Join(f.StoragePath, "bucket-id") }
 
 // WithoutPath removes the path from an error of package os. A user may have passed a file's secret content instead.
 func WithoutPath(err error) error {

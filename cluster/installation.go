@@ -1,0 +1,99 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/cluster/registry"
+	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/installation"
+	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Vouch tells the other members which installation this one's disk belongs to, so that those with new disks can join.
+// It also rereads the registry, which is unavailable before admission.
+func (c *Cluster) Vouch(id string) error {
+	loop.Notify(c.wakeRegistryReader)
+	return c.gossip.Update(func(s *gossip.Meta) { s.Installation = id })
+}
+
+// InstallationPeers returns what the other members vouch for. Call it after Start.
+func (c *Cluster) InstallationPeers() installation.Peers {
+	s, waited := c.gossip.Snapshot(), c.cfg.Now().Sub(c.startedAt)
+	// Running members contact missing peers about every 15 s.
+	peers := installation.Peers{Foreign: len(s.Foreign) > 0, TimedOut: waited >= time.Minute}
+	select {
+	case <-c.nameClaimed: // This follows the first attempt to join.
+		peers.Searched = waited >= c.cfg.pace(gossipDelay, gossipDelay/4)
+	default:
+	}
+	for _, m := range s.Members {
+		if m.Alive && m.Process != c.processID && m.Installation != "" {
+			peers.IDs = append(peers.IDs, m.Installation)
+		}
+	}
+	return peers
+}
+
+// WasStandalone reports whether a data directory may hold samples that a single process has accepted.
+func WasStandalone(dir string) bool {
+	_, err := os.Stat(filepath.Join(dir, standaloneFile))
+	return !errors.Is(err, os.ErrNotExist)
+}
+
+// SucceedStandalone makes the cluster the successor of a single process, if there was one. That process's samples have
+// no replicas, so a quorum read would miss them. They are uploaded, or reported as lost if this is not its disk. Only
+// then does release admit the other members. Call it before Activate.
+func (c *Cluster) SucceedStandalone(ctx context.Context, release func(context.Context) error) error {
+	c.log.Info("uploading local samples before admitting other members")
+	return retry(ctx, c.log, "take over the bucket", func(ctx context.Context) error {
+		if err := c.ingester.Flush(ctx); err != nil {
+			return err
+		}
+		if err := c.predecessor.checkEarlierDisk(ctx); err != nil {
+			return err
+		}
+		for _, lost := range c.predecessor.LostRanges() {
+			if err := c.recordLostRange(ctx, lost); err != nil {
+				return err
+			}
+		}
+		if err := bucket.Delete(ctx, c.bucket, standaloneObject); err != nil {
+			return err
+		}
+		if err := release(ctx); err != nil {
+			return err
+		}
+		return os.RemoveAll(c.predecessor.file)
+	})
+}
+
+// reportLoss implements ingester.Options.OnDataLoss.
+func (c *Cluster) reportLoss(lost series.LostRange) error {
+	if !c.registration.registered() && WasStandalone(c.cfg.Dir) {
+		return c.predecessor.ReportLoss(lost) // No peer has a replica.
+	}
+	return c.registration.reportCorruption()
+}
+
+// CheckNoIngesters refuses a single process while a cluster may have samples that are not in the bucket.
+func CheckNoIngesters(ctx context.Context, bkt objstore.Bucket) error {
+	entries, err := registry.NewReader(bkt).List(ctx)
+	entries, _ = state.SplitMarkers(entries)
+	if names := state.OtherIngesters("", entries); len(names) > 0 {
+		return fmt.Errorf("%w: it belongs to a cluster, and a single process would miss the recent samples of the "+
+			"ingesters %s. Start this process as a member. To dissolve the cluster, then POST /cluster/leave?force=true to "+
+			"each ingester, and /cluster/forget?name=<ingester> for each that is gone",
+			installation.ErrRefused, state.FormatNames(names))
+	}
+	return err
+}
