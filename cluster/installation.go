@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"path/filepath"
 	"time"
@@ -54,11 +55,12 @@ func WasStandalone(dir string) bool {
 // no replicas, so a quorum read would miss them. They are uploaded, or reported as lost if this is not its disk. Only
 // then does release admit the other members. Call it before Activate.
 func (c *Cluster) SucceedStandalone(ctx context.Context, release func(context.Context) error) error {
-	c.log.Info("uploading local samples before admitting other members")
-	return retry(ctx, c.log, "take over the bucket", func(ctx context.Context) error {
-		if err := c.ingester.Flush(ctx); err != nil {
+	if WasStandalone(c.cfg.Dir) {
+		if err := c.uploadUnreplicated(ctx); err != nil {
 			return err
 		}
+	}
+	return retry(ctx, c.log, "take over the bucket", func(ctx context.Context) error {
 		if err := c.predecessor.checkEarlierDisk(ctx); err != nil {
 			return err
 		}
@@ -75,6 +77,14 @@ func (c *Cluster) SucceedStandalone(ctx context.Context, release func(context.Co
 		}
 		return os.RemoveAll(c.predecessor.file)
 	})
+}
+
+func (c *Cluster) uploadUnreplicated(ctx context.Context) error {
+	c.log.Info("uploading the samples of the single process before joining")
+	// A block that is missing from the bucket would lower the watermark, which only an active member can do.
+	defer c.ingester.SetWatermark(c.ingester.Watermark())
+	c.ingester.SetWatermark(math.MinInt64)
+	return retry(ctx, c.log, "flush ingester", c.ingester.Flush)
 }
 
 // reportLoss implements ingester.Options.OnDataLoss.

@@ -98,8 +98,10 @@ func (p *bucketProbe) try(ctx context.Context, c *cluster.Cluster) (err error) {
 	case err != nil:
 		return suggestReadOnly(p.bucket.ProbeError("identify", err))
 	}
-	if err := p.bucket.Probe(ctx, p.needsWrite); err != nil {
-		return suggestReadOnly(err)
+	if !p.passedBefore {
+		if err := p.bucket.Probe(ctx, p.needsWrite); err != nil {
+			return suggestReadOnly(err)
+		}
 	}
 	return p.guard.SetProbed()
 }

@@ -63,7 +63,8 @@ func (f facts) mismatch() error {
 		found = "has no " + Object
 	}
 	return f.explain(ErrRefused, fmt.Sprintf("%s, but %s belongs to installation %s. Check --storage.path, and the "+
-		"bucket and prefix in --objstore.config-file (for a directory: is it mounted?)", found, f.Dir, f.disk.ID),
+		"bucket and prefix in --objstore.config-file (for a directory: is it mounted?). To move this process to another "+
+		"installation, give it an empty data directory", found, f.Dir, f.disk.ID),
 		"this bucket replaces the old one and nothing else uses it")
 }
 

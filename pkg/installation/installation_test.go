@@ -1,0 +1,114 @@
+package installation_test
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/installation"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+func newBucket(t *testing.T) *bucket.Client {
+	bkt, err := bucket.OpenDir(t.TempDir())
+	require.NoError(t, err)
+	return bkt
+}
+
+func newSingle(t *testing.T) installation.Config {
+	return installation.Config{Dir: t.TempDir(), Single: true, Ingester: true}
+}
+
+func newGuard(t *testing.T, cfg installation.Config, bkt *bucket.Client) *installation.Guard {
+	g, err := installation.NewGuard(cfg, bkt)
+	require.NoError(t, err)
+	g.CheckNoCluster = func(context.Context, objstore.Bucket) error { return nil }
+	return g
+}
+
+// start admits a process that finds no peers.
+func start(t *testing.T, cfg installation.Config, bkt *bucket.Client) error {
+	return newGuard(t, cfg, bkt).Admit(t.Context(), installation.Peers{Searched: true, TimedOut: true})
+}
+
+func codeOf(t *testing.T, err error) string {
+	t.Helper()
+	require.ErrorIs(t, err, installation.ErrRefused)
+	_, code, _ := strings.Cut(err.Error(), "--installation.take-over=")
+	return code
+}
+
+func TestTakeOverWorksOnce(t *testing.T) {
+	bkt, old, successor, stranger := newBucket(t), newSingle(t), newSingle(t), newSingle(t)
+	require.NoError(t, start(t, old, bkt))
+	successor.TakeOver = codeOf(t, start(t, successor, bkt))
+	require.NoError(t, start(t, successor, bkt))
+	require.NoError(t, start(t, successor, bkt))
+	stranger.TakeOver = successor.TakeOver
+	require.ErrorIs(t, start(t, stranger, bkt), installation.ErrRefused)
+	require.ErrorIs(t, start(t, old, bkt), installation.ErrRefused)
+
+	empty := newBucket(t)
+	successor.TakeOver = codeOf(t, installation.Compare(t.Context(), successor, empty))
+	require.ErrorIs(t, start(t, successor, newBucket(t)), installation.ErrRefused)
+	require.NoError(t, installation.Compare(t.Context(), successor, empty))
+	require.NoError(t, start(t, successor, empty))
+	require.NoError(t, empty.Delete(t.Context(), installation.Object))
+	require.ErrorContains(t, start(t, successor, empty), "is it mounted?")
+}
+
+func TestBackup(t *testing.T) {
+	ctx, live, backup, other, cfg := t.Context(), newBucket(t), newBucket(t), newBucket(t), newSingle(t)
+	require.NoError(t, installation.MarkBackup(ctx, live, backup), "before the first server")
+	require.NoError(t, start(t, cfg, live))
+	require.NoError(t, start(t, newSingle(t), other))
+	require.NoError(t, installation.MarkBackup(ctx, live, backup))
+	require.ErrorContains(t, installation.MarkBackup(ctx, other, backup), "another installation")
+	require.ErrorContains(t, start(t, newSingle(t), backup), "--read-only")
+	cfg.TakeOver = codeOf(t, start(t, cfg, backup))
+	require.NoError(t, start(t, cfg, backup))
+	require.ErrorContains(t, installation.MarkBackup(ctx, live, backup), "not a backup")
+}
+
+func TestMembersFoundOneInstallation(t *testing.T) {
+	ctx, bkt := t.Context(), newBucket(t)
+	require.ErrorIs(t, start(t, installation.Config{Dir: t.TempDir()}, bkt), installation.ErrWaiting, "no ingester")
+	guards, errs := make([]*installation.Guard, 5), make([]error, 5)
+	var wg sync.WaitGroup
+	for i := range guards {
+		guards[i] = newGuard(t, installation.Config{Dir: t.TempDir(), Ingester: true}, bkt)
+		wg.Go(func() { errs[i] = guards[i].Admit(ctx, installation.Peers{Searched: true}) })
+	}
+	wg.Wait()
+	founder := guards[slices.Index(errs, nil)]
+	for i, g := range guards {
+		if g != founder {
+			require.ErrorIs(t, errs[i], installation.ErrWaiting)
+			require.ErrorIs(t, g.Admit(ctx, installation.Peers{IDs: []string{"x"}, TimedOut: true}), installation.ErrRefused)
+			require.NoError(t, g.Admit(ctx, installation.Peers{IDs: []string{founder.ID()}}))
+			require.Equal(t, founder.ID(), g.ID())
+		}
+	}
+}
+
+// A process that has started during an outage has not been able to check its bucket.
+func TestGate(t *testing.T) {
+	ctx, right, wrong, cfg := t.Context(), newBucket(t), newBucket(t), newSingle(t)
+	require.NoError(t, start(t, cfg, right))
+	require.NoError(t, bucket.WriteObject(ctx, newGuard(t, cfg, right).Gate(), "x", nil))
+
+	gate := newGuard(t, cfg, wrong).Gate()
+	_, listErr := bucket.List(ctx, gate, "")
+	_, getErr := gate.Get(ctx, "x")
+	for _, err := range []error{listErr, getErr, bucket.WriteObject(ctx, gate, "x", nil), gate.Delete(ctx, "x")} {
+		require.Equal(t, series.Unavailable, series.KindOf(err))
+	}
+	require.ErrorIs(t, bucket.WriteObject(ctx, installation.ReadOnly(wrong), "x", nil), installation.ErrReadOnly)
+	require.NoFileExists(t, wrong.LocalDir+"/x")
+}
