@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
@@ -208,7 +209,7 @@ func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 	for _, m := range listing.Downsampled {
 		if m.Resolution == hour {
 			objects = m.Objects(testTenant)
-			require.NoError(t, catalogtest.Remove(t.Context(), l.Bucket, tenant, m)) // deletes the backup
+			require.NoError(t, catalog.DeleteObjects(t.Context(), l.Bucket, []string{m.Name()})) // Also deletes the backup
 			require.NoError(t, l.Bucket.Upload(t.Context(), m.Name(), strings.NewReader("corrupt")))
 		}
 	}

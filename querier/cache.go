@@ -76,6 +76,19 @@ func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error 
 	return nil
 }
 
+func (s cacheSource) ListVersion(ctx context.Context) (sum uint64, err error) {
+	ctx, cancel := withCheckTimeout(ctx)
+	defer cancel()
+	for _, tenantID := range tenant.AllFromContext(ctx) {
+		hash, _, err := s.q.stores.bucket.ListVersion(ctx, tenantID)
+		if err != nil {
+			return 0, err
+		}
+		sum += hash
+	}
+	return sum, nil
+}
+
 func (s cacheSource) Independent(ctx context.Context, query string, mint, maxt int64) bool {
 	return !s.q.mixesSpellings(ctx, query, mint, maxt)
 }

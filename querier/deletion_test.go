@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"strings"
 	"testing"
 	"time"
 
@@ -13,7 +12,6 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
@@ -159,7 +157,8 @@ func TestCancelDeletion(t *testing.T) {
 	l := newLifecycle(t)
 	l.upload(0, 48*hour, minute, 1, "x")
 	l.upload(0, 48*hour, minute, 1, "y")
-	now := l.now.AddDate(1, 0, 0) // the compactor's clock stays within the grace period
+	now := l.now
+	l.undoWindow = 12 * 24 * time.Hour // One compaction stays within it.
 	l.enableDeletion(func() time.Time { return now })
 	deleteBoth := func() string {
 		id := l.admin("delete_series", 204, "match[]", "x", "match[]", "y").Header.Get("X-Varve-Deletion-Id")
@@ -184,12 +183,17 @@ func TestCancelDeletion(t *testing.T) {
 		require.Contains(t, l.Get("/api/v1/query", form).Body, `"5760"`, resolution)
 	}
 
-	for _, endGracePeriod := range []func(){
-		func() { now = now.Add(time.Hour) }, func() { l.admin("clean_tombstones", 204) },
+	for _, endWindow := range []func(){
+		func() { l.admin("clean_tombstones", 204) },
+		func() {
+			l.compactAll()
+			l.compactAll()
+			l.enableDeletion(time.Now)
+		},
 	} {
 		id = deleteBoth()
-		endGracePeriod()
-		require.Contains(t, l.admin("cancel_deletion", 400, "id", id).Body, "grace period has ended")
+		endWindow()
+		require.Contains(t, l.admin("cancel_deletion", 400, "id", id).Body, "undo window has ended")
 		require.Equal(t, "purging", l.deletions()[len(l.deletions())-1].State)
 	}
 	l.requireSum("count_over_time(x[3d])", 0)
@@ -267,36 +271,6 @@ func TestDeletionMasksExemplars(t *testing.T) {
 	body := s.Get("/api/v1/query_exemplars", url.Values{"query": {"x"}}).Body
 	require.Contains(t, body, "kept")
 	require.NotContains(t, body, "deleted")
-}
-
-// Queries fail if a corrupt tombstone may cover their samples, whether those are in the bucket or the ingesters.
-func TestCorruptTombstoneFailsQueries(t *testing.T) {
-	l := newLifecycle(t)
-	l.upload(0, 24*hour, minute, 1, "x")
-	l.compactAll()
-	queriertest.Fill(t, l.Ingester.DB, func(app storage.AppenderV2) {
-		for _, at := range []int64{48 * hour, 96 * hour} {
-			mustAppend(t, app, labelSet("__name__", "x"), midnight+at, 1)
-		}
-	})
-	l.enableDeletion(func() time.Time { return time.UnixMilli(midnight + 72*hour) })
-	l.admin("delete_series", 204, "match[]", "x", "end", rfc3339(48*hour))
-	tombstones, err := catalog.ListTombstones(t.Context(), l.Bucket, testTenant)
-	require.NoError(t, err)
-	name, _, err := tombstones[0].Encode(testTenant)
-	require.NoError(t, err)
-	require.NoError(t, l.Bucket.Upload(t.Context(), name, strings.NewReader("{}")))
-	l.compactAll()
-	l.enableDeletion(time.Now)
-	for at, query := range map[int64]string{23 * hour: "sum(count_over_time(x[22h]))", 48 * hour: "x"} {
-		resp := l.Query(query, midnight+at)
-		require.Equal(t, http.StatusInternalServerError, resp.Code, resp.Body)
-		require.Contains(t, resp.Body, name)
-	}
-	require.Contains(t, l.Query("x", midnight+96*hour).Body, `"1"]`, "it cannot cover samples after its creation")
-	require.Equal(t, "corrupt", l.deletions()[0].State)
-	l.admin("cancel_deletion", 204, "id", tombstones[0].ID.String())
-	l.requireSum("count_over_time(x[3d])", 1441)
 }
 
 // Any part of a series that has its raw samples can be deleted, even if other series of the day have expired.

@@ -152,18 +152,20 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 		object := month.Objects(testTenant)[0]
 		if corruptManifest {
 			object = month.Name()
-			require.NoError(t, catalog.Unpublish(t.Context(), s.Bucket, object)) // also removes its backup
+			require.NoError(t, catalog.DeleteObjects(t.Context(), s.Bucket, []string{object})) // also removes its backup
 		}
 		require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
 		s.setRetention(10)
 		s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
 		listing, _ := catalogtest.Load(t.Context(), s.Bucket, testTenant)
 		for _, m := range append(written, listing.Downsampled...) {
-			if !m.IsPartOfMonth() {
-				require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, tenant, m))
+			if m.Name() != month.Name() {
+				require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, testTenant, m))
 			}
 			if m.Resolution == 0 { // what the compactor leaves after raw samples expire
-				require.NoError(t, catalog.Publish(t.Context(), s.Bucket, testTenant, m.Without(block.Filter{{Hidden: true}})))
+				empty := m.Without(block.Filter{{Hidden: true}})
+				_, err := catalog.New(s.Bucket).Publish(t.Context(), testTenant, empty, catalog.Because(catalog.KindUpload, ""))
+				require.NoError(t, err)
 			}
 		}
 		s.setRetention(10, hourlyOnly)
@@ -281,7 +283,7 @@ func TestRemoteReadOfDeduplicatedReplica(t *testing.T) {
 	require.NoError(t, err)
 	for _, m := range blocks {
 		if len(m.ReplicaLabels) == 0 {
-			require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, tenant, m))
+			require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, testTenant, m))
 		}
 	}
 	for _, match := range []labels.MatchType{labels.MatchEqual, labels.MatchNotEqual} {

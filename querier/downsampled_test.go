@@ -67,7 +67,7 @@ func (s *server) compactMonth() *block.Manifest {
 	require.NoError(s.T, err)
 	require.NoError(s.T, catalogtest.Upload(ctx, s.Bucket, testTenant, dir, month))
 	for _, d := range inputs {
-		require.NoError(s.T, catalogtest.Remove(ctx, s.Bucket, tenant, d))
+		require.NoError(s.T, catalogtest.Remove(ctx, s.Bucket, testTenant, d.Manifest))
 	}
 	require.NoError(s.T, s.Store.Sync(ctx, testTenant))
 	return month
@@ -315,7 +315,7 @@ func TestValueDistributions(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, m := range written {
-		if err := catalogtest.Remove(t.Context(), s.Bucket, tenant, m); err != nil {
+		if err := catalogtest.Remove(t.Context(), s.Bucket, testTenant, m); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -392,7 +392,7 @@ func TestUnalignedRangesAfterExpiry(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, m := range written {
-		if err := catalogtest.Remove(t.Context(), s.Bucket, tenant, m); err != nil {
+		if err := catalogtest.Remove(t.Context(), s.Bucket, testTenant, m); err != nil {
 			t.Fatal(err)
 		}
 	}

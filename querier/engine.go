@@ -178,7 +178,7 @@ const sharedDivisor = 4
 func (q *query) attempt(
 	ctx context.Context, parsed promql.Query, scans *scanOpener,
 ) (result *promql.Result, _ *plan.Explanation) {
-	ctx, endScope := budget.Scope(ctx)
+	ctx, endScope := budget.Scope(withPins(ctx, scans.pins))
 	var retained int64
 	defer func() { endScope(retained) }()
 	defer scans.close()
@@ -198,6 +198,10 @@ func (q *query) attempt(
 		*result = q.run(ctx, x, root)
 	} else {
 		result.Value, result.Warnings, result.Err = x.Run(ctx, q.isInstant())
+	}
+	if scans.pins.moved.Load() && !scans.lessons.has(pinMoved, "") { // Only once, or a slow query might never finish.
+		*result = promql.Result{Err: errPinMoved}
+		scans.lessons.learn(nil, errPinMoved)
 	}
 	// Series can share a long label, but the results cache and a split query copy it for each of them.
 	memory := budget.FromContext(ctx)

@@ -51,8 +51,8 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	if err != nil {
 		return nil, err
 	}
-	_, _ = s.view(ctx, tenantID) // Load the tenant's tombstones, but serve exemplars even if the bucket is down.
-	tombstones := s.bucket.Tombstones(tenantID, start, end)
+	view, _ := s.view(ctx, tenantID) // Serve exemplars even if the bucket is down.
+	tombstones := s.tombstones(view, tenantID, start, end)
 	var all [][]*labels.Matcher
 	for _, selector := range selectors {
 		all = append(all, selector.matchers)

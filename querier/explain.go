@@ -206,8 +206,8 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 		lines = append(lines, "metric aliases: "+strings.Join(alias.Names(req.Aliases), ", "))
 	}
 	selectors := req.Selectors()
-	_, _ = s.view(sc.ctx, tenantID) // The fallback may not have loaded the tenant's tombstones yet.
-	tombstones := s.bucket.Tombstones(tenantID, mint, maxt)
+	view, _ := s.view(sc.ctx, tenantID) // The read itself reports an outage.
+	tombstones := s.tombstones(view, tenantID, mint, maxt)
 	if tenant.RestrictionFromContext(sc.ctx).Applies() {
 		tombstones = nil // They may name other series.
 	}

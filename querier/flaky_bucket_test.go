@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/querier"
@@ -80,7 +81,7 @@ func TestFlakyBucket(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		store, err := store.Open(store.DefaultConfig(), store.Options{Bucket: s.Bucket, Objects: objects})
+		store, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})
 		if err != nil {
 			t.Fatal(err)
 		}

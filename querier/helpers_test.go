@@ -45,7 +45,8 @@ const (
 // server extends queriertest.Server with helpers for compaction and retention.
 type server struct {
 	*queriertest.Server
-	replicaLabels []string // in addition to the configured ones
+	replicaLabels []string      // in addition to the configured ones
+	undoWindow    time.Duration // of deletions through the API; an hour by default
 }
 
 func newServer(t testing.TB, configure func(*querier.Config, *querier.Options)) *server {

@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/merge"
@@ -90,7 +91,7 @@ func (u *labelUnion) lookup(ctx context.Context, name string, limit int, selecto
 		return nil
 	}
 	req := source.Request{Selectors: selectors, Start: u.mint, End: u.maxt, Limit: limit}
-	values, annos, err := u.stores.labels(ctx, req, name)
+	values, annos, err := u.stores.labels(withPins(ctx, &u.pins), req, name)
 	u.annos.Merge(annos)
 	u.err = err
 	return values
@@ -129,12 +130,12 @@ func (s *stores) labels(
 		return nil, nil, err
 	}
 	view, err := s.view(ctx, req.Tenant)
+	if remaining, ok := s.remainingLabels(ctx, view, req, name); ok {
+		recent = remaining
+	}
 	if err != nil {
 		err = o.ofListing(err, req.Start)
 		return recent, annos.Merge(o.report(req.Start, req.End)), err
-	}
-	if remaining, ok := s.remainingLabels(ctx, req, name); ok {
-		recent = remaining
 	}
 	all := slices.Concat(view.DownsampledOnly(req.Start, req.End), view.Raw(req.Start, req.End))
 	if err := checkRestriction(ctx, all); err != nil {
@@ -158,8 +159,10 @@ const maxMaskedSeries = 1500
 
 // remainingLabels is like Recent.Labels, but omits deleted series, which ingesters know nothing about. ok is false
 // if no deletion applies, or if the series are too many or cannot be read.
-func (s *stores) remainingLabels(ctx context.Context, req source.Request, name string) (values []string, ok bool) {
-	tombstones := s.bucket.Tombstones(req.Tenant, req.Start, req.End)
+func (s *stores) remainingLabels(
+	ctx context.Context, view *store.View, req source.Request, name string,
+) (values []string, ok bool) {
+	tombstones := s.tombstones(view, req.Tenant, req.Start, req.End)
 	if !slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool { return t.Replacement == nil }) {
 		return nil, false
 	}

@@ -71,8 +71,7 @@ func (l *lifecycle) pickRange(op string) (team int, from, to int64) {
 
 func (l *lifecycle) backfill() {
 	team, from, to := l.pickRange("backfill")
-	tombstones, err := catalog.ListTombstones(l.T.Context(), l.Bucket, testTenant)
-	require.NoError(l.T, err)
+	tombstones := l.tombstones()
 	guests := labelSet("__name__", "x", "team", "guests", "upload", fmt.Sprint(l.rng.Uint64()))
 	own := labelSet("__name__", "x", "team", fmt.Sprint(team), "node", fmt.Sprint("n", team))
 	isClosed := func(d int64) bool { return l.isSealed(guests, d) && l.isSealed(own, d) }
@@ -93,6 +92,18 @@ func (l *lifecycle) backfill() {
 			}
 		}
 	})
+}
+
+func (l *lifecycle) tombstones() []*block.Tombstone {
+	v, err := catalog.New(l.Bucket).Read(l.T.Context(), testTenant)
+	require.NoError(l.T, err)
+	return v.Tombstones()
+}
+
+// uptime returns a compactor's monotonic clock that follows *now.
+func uptime(now *time.Time) func() time.Duration {
+	start := *now
+	return func() time.Duration { return now.Sub(start) }
 }
 
 func (l *lifecycle) isSealed(ls labels.Labels, d int64) bool {
@@ -133,12 +144,12 @@ func (l *lifecycle) crash() {
 }
 
 // compact runs a compactor until it has no work left, advancing its clock by 11 days to pass its delays. Uploads beyond
-// maxUploads fail. Half of the time, it raises MinTombstoneAge to postpone applying deletions.
+// maxUploads fail. Half of the time, an ingester keeps deletions from completing.
 func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 	l.T.Logf("compact with at most %d uploads, wait period %s", maxUploads, waitPeriod)
 	cfg, failing := compactor.DefaultConfig(2*time.Hour), &failingUploads{Bucket: l.Bucket}
 	cfg.Dir, cfg.WaitPeriod = l.T.TempDir(), max(cfg.WaitPeriod, waitPeriod)
-	cfg.MinTombstoneAge *= time.Duration(1 + 1000*l.rng.IntN(2))
+	ingestersErr := []error{nil, errors.New("an ingester has old samples")}[l.rng.IntN(2)]
 	cfg.DownsampleAll = l.rng.IntN(2) == 0
 	cfg.MinShards = 1 << l.rng.IntN(3)
 	failing.remaining.Store(maxUploads)
@@ -147,8 +158,9 @@ func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 	c, err := compactor.New(cfg, compactor.Options{
 		ReplicaLabels: func(string) []string { return append([]string{"prometheus_replica"}, l.replicaLabels...) },
 		Bucket:        &bucket.Client{Bucket: failing}, Retention: retention.Fixed(rules),
-		Now:    func() time.Time { return l.now },
-		Logger: slog.New(slog.NewTextHandler(l.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
+		Now: func() time.Time { return l.now }, Uptime: uptime(&l.now),
+		CheckIngesters: func(context.Context, string, int64) error { return ingestersErr },
+		Logger:         slog.New(slog.NewTextHandler(l.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
 	})
 	require.NoError(l.T, err)
 	for d, used := range l.used {
@@ -167,8 +179,7 @@ func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 // check compares query results with the model. It ignores team "guests", whose samples some rules expire entirely.
 func (l *lifecycle) check() {
 	l.setRetention(400, l.rules...)
-	tombstones, err := catalog.ListTombstones(l.T.Context(), l.Bucket, testTenant)
-	require.NoError(l.T, err)
+	tombstones := l.tombstones()
 	requireCount := func(query string, want int) {
 		resp := l.queryAt(48*hour, "sum("+query+") or vector(0)")
 		require.Contains(l.T, string(resp.Data), fmt.Sprintf(`,"%d"]`, want), "%s: %s", query, resp.Body)

@@ -91,6 +91,7 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 }
 
 func (s *stores) newSelected(ctx context.Context, r read, needs merge.Needs) *selected {
+	ctx = withPins(ctx, &pins{})
 	sel := &selected{ctx: ctx, stores: s, read: r, outage: outage{ctx: ctx, stores: s}, plan: plan.Request{Scan: r.Scan}}
 	sel.rules = merge.Rules{
 		Start: r.start, End: r.end, Now: s.now().UnixMilli(), ReplicaLabels: r.ReplicaLabels,
@@ -125,14 +126,8 @@ func (sel *selected) scanRecentAndPlan() error {
 	if err := sel.listBlocks(); err != nil {
 		return err
 	}
-	sel.findTombstones()
-	probed := sel.compactedRanges()
-	sel.rules.MetricAliases = sel.rules.MetricAliases ||
-		len(probed) > 0 && plan.HasAliases(sel.read.aliases, sel.compacted(), probed)
-	if err := sel.scanIngesters(probed); err != nil {
-		return err
-	}
-	if err := sel.listBlocksAgain(); err != nil {
+	probed, err := sel.scanRecent()
+	if err != nil {
 		return err
 	}
 	if err := sel.checkRestriction(); err != nil {
@@ -142,42 +137,42 @@ func (sel *selected) scanRecentAndPlan() error {
 	return nil
 }
 
+// scanRecent scans the ingesters, and returns the ranges that it has probed. They leave uploaded blocks to the bucket,
+// so it starts again if sel.view has become too old meanwhile, or if the bucket has failed.
+func (sel *selected) scanRecent() (probed []block.TimeRange, err error) {
+	for {
+		view := sel.view
+		sel.findTombstones()
+		probed = sel.compactedRanges()
+		if len(probed) > 0 && plan.HasAliases(sel.read.aliases, sel.compacted(), probed) {
+			sel.rules.MetricAliases = true
+		}
+		if err := sel.scanIngesters(probed); err != nil || view == nil {
+			return probed, err
+		}
+		if err := sel.listBlocks(); err != nil {
+			return nil, err
+		}
+		if sel.view != nil && *sel.view == *view {
+			return probed, nil
+		}
+		sel.inputs.Close()
+		sel.inputs = merge.Inputs{}
+	}
+}
+
 // listBlocks sets sel.view.
-func (sel *selected) listBlocks() error {
-	view, err := sel.stores.view(sel.ctx, sel.read.tenant)
-	if err != nil {
-		sel.view = nil
-		from, _ := sel.rules.ReadRange(sel.read.start, sel.read.end)
-		return sel.outage.ofListing(err, from)
-	}
-	sel.view = &view
-	return nil
+func (sel *selected) listBlocks() (err error) {
+	sel.view, err = sel.stores.view(sel.ctx, sel.read.tenant)
+	from, _ := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	return sel.outage.ofListing(err, from)
 }
 
-// listBlocksAgain makes a block that was uploaded during the scan of the ingesters visible in at least one of the two
-// places.
-func (sel *selected) listBlocksAgain() error {
-	if sel.view == nil {
-		return nil
-	}
-	if err := sel.listBlocks(); err != nil || sel.view != nil {
-		return err
-	}
-	// The bucket has just failed, and the ingesters may have left their uploaded blocks to it.
-	sel.inputs.Close()
-	sel.inputs = merge.Inputs{}
-	sel.findTombstones()
-	return sel.scanIngesters(nil)
-}
-
-// findTombstones sets the tombstones that apply to the ingesters. They are as recent as the last listing.
+// findTombstones sets the tombstones that apply to the ingesters.
 func (sel *selected) findTombstones() {
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	tombstones := sel.stores.bucket.Tombstones(sel.read.tenant, from, to)
+	tombstones := sel.stores.tombstones(sel.view, sel.read.tenant, from, to)
 	sel.rules.Tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool {
-		if t.Replacement != nil && sel.view == nil { // The old results of rules are better than none.
-			return true
-		}
 		return !slices.ContainsFunc(sel.selectors(), func(m []*labels.Matcher) bool { return len(t.SelectorsFor(m)) > 0 })
 	})
 	// Only its samples tell whether a series that a tombstone selects is left with any.
@@ -207,7 +202,7 @@ func (sel *selected) request(selectors [][]*labels.Matcher, mint, maxt int64) so
 }
 
 func (sel *selected) compacted() catalog.Compacted {
-	blocks := sel.stores.compacted(sel.ctx, *sel.view, sel.read.tenant)
+	blocks := sel.stores.compacted(sel.ctx, sel.view, sel.read.tenant, sel.selectors())
 	if sel.read.mode == rawOnly {
 		blocks.Downsampled, blocks.Fallback = nil, nil
 	}
@@ -416,7 +411,7 @@ func (sel *selected) warnIfExpired(gap merge.Gap) {
 	if s.ingestersCover(gap.From) || requestOptions(sel.ctx).NoDedup {
 		return
 	}
-	blocks, req := s.compacted(sel.ctx, *sel.view, sel.read.tenant), sel.plan
+	blocks, req := s.compacted(sel.ctx, sel.view, sel.read.tenant, sel.selectors()), sel.plan
 	req.Aliases = sel.read.aliases
 	if days := req.DownsampledOnlyRanges(blocks, plan.SplitRanges(blocks, gap.From, gap.To)); len(days) > 0 {
 		sel.annos.Add(fmt.Errorf("%w: the query needs raw samples of %s, and omits those that have expired from %s to %s",

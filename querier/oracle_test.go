@@ -242,7 +242,7 @@ func runCompactor(t testing.TB) func(*bucket.Client) {
 		cfg.MinShards = 4
 		now := time.Now().Add(100 * time.Hour)
 		c, err := compactor.New(cfg, compactor.Options{
-			Bucket: b, Now: func() time.Time { return now },
+			Bucket: b, Now: func() time.Time { return now }, Uptime: uptime(&now),
 			ReplicaLabels: func(string) []string { return querier.DefaultConfig().ReplicaLabels },
 		})
 		if err != nil {

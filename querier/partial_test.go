@@ -34,7 +34,7 @@ func (s *server) compactFully(now *time.Time, ruleTexts ...string) {
 	rules, err := retention.Parse(ruleTexts)
 	require.NoError(s.T, err)
 	c, err := compactor.New(cfg, compactor.Options{
-		Bucket: s.Bucket, Retention: retention.Fixed(rules), Now: func() time.Time { return *now },
+		Bucket: s.Bucket, Retention: retention.Fixed(rules), Now: func() time.Time { return *now }, Uptime: uptime(now),
 		ReplicaLabels: func(string) []string { return querier.DefaultConfig().ReplicaLabels },
 		Logger:        slog.New(slog.NewTextHandler(s.T.Output(), &slog.HandlerOptions{Level: slog.LevelError})),
 	})

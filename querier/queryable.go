@@ -43,6 +43,7 @@ func (q queryable) Querier(mint, maxt int64) (storage.Querier, error) {
 type adapter struct {
 	queryable
 	mint, maxt int64
+	pins       pins
 
 	mu     sync.Mutex // Guards opened.
 	opened []*selected
@@ -66,6 +67,7 @@ const minScanLimit = 10_000
 func (a *adapter) Select(
 	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
+	ctx = withPins(ctx, &a.pins)
 	// The caller cannot repeat a read that a quorum does not settle.
 	r := read{start: a.mint, end: a.maxt, mode: retained, allReplicas: true}
 	limit := 0

@@ -52,7 +52,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 	if lost := s.dataLossWarnings(r.start, r.end).AsErrors(); len(lost) > 0 {
 		return series.Errorf(series.Invalid, "%w; add allow_expired=true to the URL to get those that remain", lost[0])
 	}
-	view, err := s.bucket.View(ctx, r.tenant)
+	view, err := s.view(ctx, r.tenant)
 	if err != nil {
 		return fmt.Errorf("query bucket: %w", err)
 	}

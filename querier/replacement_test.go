@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"net/url"
 	"testing"
 	"time"
 
@@ -12,7 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
@@ -24,22 +25,7 @@ func TestRecomputedResultsDuringBucketOutage(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Sample(recomputed, 1, nil, "x"))
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Sample(now, 3, nil, "x"))
 
-	dir := t.TempDir()
-	head, err := build.NewHead(t.TempDir())
-	require.NoError(t, err)
-	defer head.Close()
-	require.NoError(t, build.Append(t.Context(), head, promql.Matrix{
-		{Metric: labels.FromStrings("__name__", "x"), Floats: []promql.FPoint{{T: recomputed, F: 2}}},
-	}))
-	r := &block.Replacement{ID: ulid.Make(), From: base, To: base + hour/2}
-	r.Series = []block.Selector{block.MetricSelector("x")}
-	m, err := build.Write(t.Context(), build.Output{Dir: dir}, build.Input{
-		From: base, To: base + 2*hour, TSDBBlocks: []tsdb.BlockReader{head}, Replacement: r,
-		Sources: []ulid.ULID{ulid.Make(), r.ID},
-	})
-	require.NoError(t, err)
-	require.NoError(t, catalogtest.Upload(t.Context(), s.Bucket, queriertest.Tenant, dir, m))
-	require.NoError(t, s.Store.Sync(t.Context(), queriertest.Tenant))
+	s.replace("x", recomputed, block.TimeRange{From: base, To: base + hour/2}, 2*hour)
 	require.Equal(t, "5", s.Value("sum(sum_over_time(x[1h]))", now))
 
 	listen := func(wrap func(querier.Bucket) querier.Bucket) {
@@ -56,4 +42,59 @@ func TestRecomputedResultsDuringBucketOutage(t *testing.T) {
 	resp := s.Query("sum(sum_over_time(x[1h]))", now)
 	require.Contains(t, string(resp.Data), `"4"`, "the old result stands in for the new one")
 	require.Len(t, resp.Warnings, 1)
+}
+
+// replace begins a backfill that leaves a metric with a single sample of 2 in tr, in a block of the given length.
+func (s *server) replace(metric string, at int64, tr block.TimeRange, length int64) {
+	t, dir := s.T, s.T.TempDir()
+	head, err := build.NewHead(t.TempDir())
+	require.NoError(t, err)
+	defer head.Close()
+	require.NoError(t, build.Append(t.Context(), head, promql.Matrix{
+		{Metric: labels.FromStrings("__name__", metric), Floats: []promql.FPoint{{T: at, F: 2}}},
+	}))
+	r := &block.Replacement{ID: ulid.Make(), From: tr.From, To: tr.To}
+	r.Series = []block.Selector{block.MetricSelector(metric)}
+	m, err := build.Write(t.Context(), build.Output{Dir: dir}, build.Input{
+		From: tr.From, To: tr.From + length, TSDBBlocks: []tsdb.BlockReader{head}, Replacement: r,
+		Sources: []ulid.ULID{ulid.Make(), r.ID},
+	})
+	require.NoError(t, err)
+	begin := func(*catalog.Version) (*catalog.Commit, error) {
+		op := catalog.Operation{Kind: catalog.KindBackfill, Targets: []catalog.Target{{Ref: catalog.RefOf(m)}}}
+		return catalog.Begin(op), nil
+	}
+	_, err = catalog.New(s.Bucket).Upload(t.Context(), testTenant, dir, m, begin)
+	require.NoError(t, err)
+	require.NoError(t, s.Store.Sync(t.Context(), testTenant))
+}
+
+// A backfill stays unmerged for its undo window, which must not change how other metrics are read.
+func TestBackfillLeavesPlansOfOtherMetrics(t *testing.T) {
+	l := newLifecycle(t, `{__name__="expired"} raw 1d, 1h forever`)
+	for _, metric := range []string{"x", "other", "expired"} {
+		l.upload(0, 2*day, minute, 1, metric)
+	}
+	l.compactAll()
+	explain := func() (plans []string) {
+		for _, query := range []string{"sum_over_time(other[2d])", "irate(other[2d])", "sum_over_time(expired[2d])"} {
+			resp := l.Get("/api/v1/explain", url.Values{"query": {query}, "time": {rfc3339(2 * day)}})
+			require.Empty(t, resp.Warnings)
+			plans = append(plans, resp.Body)
+		}
+		return plans
+	}
+	want := explain()
+	require.Contains(t, want[0], "1h aggregates")
+	require.Contains(t, want[1], "raw")
+	require.Contains(t, want[2], "1h aggregates")
+
+	l.replace("x", midnight+hour, block.TimeRange{From: midnight, To: midnight + day}, day)
+	l.replace("added", midnight+day+hour, block.TimeRange{From: midnight + day, To: midnight + 2*day}, day)
+	l.setRetention(400, l.rules...)
+	require.Equal(t, want, explain())
+	l.requireSum("sum_over_time(expired[2d])", 2880)
+	l.requireSum("sum_over_time(x[2d])", 2+1440)
+	l.requireSum("sum_over_time(added[2d])", 2)
+	l.requireSum(`sum_over_time({__name__=~"a.*"}[2d])`, 2)
 }

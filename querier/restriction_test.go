@@ -141,7 +141,7 @@ func TestRestrictionOnReplicaLabel(t *testing.T) {
 	require.NoError(t, err)
 	for _, m := range blocks {
 		if len(m.ReplicaLabels) == 0 {
-			require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, tenant, m))
+			require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, testTenant, m))
 		}
 	}
 	require.NoError(t, s.Store.Sync(t.Context(), testTenant))

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/querier"
@@ -27,7 +28,7 @@ func (s *server) setRetention(daysLater int64, ruleTexts ...string) {
 	}
 	now := func() time.Time { return time.UnixMilli(midnight + daysLater*24*hour) }
 	bucketStore, err := store.Open(store.DefaultConfig(), store.Options{
-		Bucket: s.Bucket, Objects: &s.Objects, Retention: retention.Fixed(rules), Now: now,
+		Catalog: catalog.New(s.Bucket), Objects: &s.Objects, Retention: retention.Fixed(rules), Now: now,
 	})
 	if err != nil {
 		s.T.Fatal(err)

@@ -47,6 +47,7 @@ const (
 	hasHistograms                   // A metric has series of floats as well as of native histograms.
 	unconfirmed                     // A quorum of ingesters did not settle the query.
 	quarantined                     // A block is corrupt. The store now lists others in its place, if there are any.
+	pinMoved                        // See pins.moved.
 )
 
 // maxLessons bounds the attempts at a query.
@@ -62,6 +63,8 @@ func (l *lessons) learn(sc *plan.Scan, err error) {
 		next = lesson{hasHistograms, sc.Selector()}
 	case errors.Is(err, replicas.ErrUnconfirmed):
 		next = lesson{kind: unconfirmed}
+	case errors.Is(err, errPinMoved):
+		next = lesson{kind: pinMoved}
 	case series.KindOf(err) == series.Corrupt:
 		next = lesson{quarantined, err.Error()}
 	default:
@@ -86,6 +89,7 @@ type scanOpener struct {
 	q       *query
 	usages  plan.Usages
 	lessons *lessons
+	pins    *pins // Each attempt has its own, so that it sees which blocks have been quarantined.
 	analyze bool
 
 	mu      sync.Mutex // guards the fields below
@@ -96,8 +100,9 @@ type scanOpener struct {
 
 func (q *query) newScanOpener(ctx context.Context, parsed promql.Query, learned *lessons, analyze bool) *scanOpener {
 	usages := plan.FindUsages(parsed.Statement().(*parser.EvalStmt).Expr, q.planOptions(ctx))
+	p := &pins{}
 	return &scanOpener{
-		ctx: ctx, q: q, usages: usages, lessons: learned, analyze: analyze,
+		ctx: withPins(ctx, p), pins: p, q: q, usages: usages, lessons: learned, analyze: analyze,
 		leaves: map[*plan.Scan]*leaf{}, divided: map[*plan.Scan][]tenantScan{},
 	}
 }

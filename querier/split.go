@@ -121,7 +121,6 @@ func (s *splitter) estimate(
 	if err != nil {
 		return nil, err
 	}
-	blocks := s.stores.compacted(ctx, view, tenantID)
 	scans := root.Scans()
 	for _, n := range root.Nodes() {
 		if n.Op == plan.OpFallback && len(n.Inputs) == 0 {
@@ -135,11 +134,13 @@ func (s *splitter) estimate(
 	}
 	work := map[*plan.Scan]split.Work{}
 	for _, sc := range scans {
+		req := plan.Request{Scan: sc, Aliases: s.stores.metricAliases(ctx, sc.Matchers)}
+		blocks := s.stores.compacted(ctx, view, tenantID, req.Selectors())
 		usable := blocks
 		if sc.KeepsReplicas || requestOptions(ctx).NoDedup {
 			usable = catalog.Compacted{Live: blocks.Live}
 		}
-		w := split.Estimate(sc, s.stores.metricAliases(ctx, sc.Matchers), usable)
+		w := split.Estimate(sc, req.Aliases, usable)
 		if r := w.RecentRange(blocks, s.opts.Now().UnixMilli()); r.From < r.To {
 			n, err := s.recentSeries(ctx, tenantID, sc)
 			if err != nil {

@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/series"
@@ -458,7 +459,7 @@ func TestSplitFailures(t *testing.T) {
 	t.Run("has an older block list", func(t *testing.T) {
 		cfg := store.DefaultConfig()
 		cfg.SyncInterval, cfg.MaxSnapshotAge = time.Hour, 24*time.Hour
-		stale, err := store.Open(cfg, store.Options{Bucket: s.Bucket, Objects: &s.Objects})
+		stale, err := store.Open(cfg, store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects})
 		require.NoError(t, err)
 		defer stale.Close()
 		require.NoError(t, stale.Sync(t.Context(), testTenant))

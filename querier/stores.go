@@ -91,11 +91,24 @@ func (s *stores) metricAliases(ctx context.Context, matchers []*labels.Matcher) 
 
 func isName(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 
-// view lists the tenant's blocks, leaving time to respond without them.
-func (s *stores) view(ctx context.Context, tenant string) (store.View, error) {
+// view returns the tenant's blocks as the request sees them (see pins), leaving time to respond without them.
+func (s *stores) view(ctx context.Context, tenant string) (*store.View, error) {
 	ctx, cancel := s.withBucketTimeout(ctx)
 	defer cancel()
-	return s.bucket.View(ctx, tenant)
+	current, err := s.bucket.View(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	return new(pinned(ctx, tenant, current)), nil
+}
+
+// tombstones returns those of a view that overlap [mint, maxt] (Unix ms), or the last known ones if view is nil.
+func (s *stores) tombstones(view *store.View, tenant string, mint, maxt int64) []*block.Tombstone {
+	if view == nil { // The new results of rules are in the bucket, and the old ones are better than none.
+		isReplacement := func(t *block.Tombstone) bool { return t.Replacement != nil }
+		return slices.DeleteFunc(s.bucket.Tombstones(tenant, mint, maxt), isReplacement)
+	}
+	return view.Tombstones(mint, maxt)
 }
 
 // withBucketTimeout limits bucket reads to a fraction of the remaining time, leaving enough to respond without them.
@@ -107,9 +120,11 @@ func (s *stores) withBucketTimeout(ctx context.Context) (context.Context, contex
 	return context.WithTimeout(ctx, time.Duration(float64(time.Until(end))*s.cfg.BucketTimeoutRatio))
 }
 
-// compacted returns the tenant's fully compacted blocks up to the request's maximum resolution.
-func (s *stores) compacted(ctx context.Context, view store.View, tenant string) catalog.Compacted {
-	blocks := view.Compacted(s.tenantReplicaLabels(tenant))
+// compacted returns the blocks that are fully compacted for the selectors, up to the request's maximum resolution.
+func (s *stores) compacted(
+	ctx context.Context, view *store.View, tenant string, selectors [][]*labels.Matcher,
+) catalog.Compacted {
+	blocks := view.Compacted(s.tenantReplicaLabels(tenant), selectors...)
 	if coarsest := requestOptions(ctx).MaxResolution; coarsest != nil {
 		n := sort.Search(len(blocks.Downsampled), func(i int) bool {
 			return downsample.Resolutions[i].Width > coarsest.Milliseconds()

@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"net/url"
@@ -15,6 +16,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/api"
@@ -25,9 +27,11 @@ import (
 func (s *server) enableDeletion(now func() time.Time) {
 	require.NoError(s.T, s.Store.Sync(s.T.Context(), testTenant))
 	s.Registry = prometheus.NewRegistry()
+	cat := catalog.New(s.Bucket)
+	cat.Now, cat.UndoWindow = now, cmp.Or(s.undoWindow, time.Hour)
 	s.Listen(func(_ *querier.Config, o *querier.Options) {
 		o.Now = now
-		s.APIOptions.Admin = &api.AdminOptions{Bucket: s.Bucket, GracePeriod: time.Hour, Reload: s.Store.Sync}
+		s.APIOptions.Admin = &api.AdminOptions{Catalog: cat, Reload: s.Store.Sync}
 	})
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -85,21 +86,43 @@ func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	return id
 }
 
-// View is an immutable list of a tenant's blocks, as queries see them. Views are equal if they have the same origin.
-type View struct{ snap *snapshot }
+// View is an immutable list of a tenant's blocks and tombstones, as queries see them in one version of the catalog.
+// Views are equal if they have the same origin.
+type View struct {
+	snap  *snapshot
+	store *Store
+}
 
 // View returns the tenant's current blocks.
 func (s *Store) View(ctx context.Context, tenant string) (View, error) {
 	snap, err := s.get(ctx, tenant)
-	return View{snap}, err
+	return View{snap, s}, err
+}
+
+// CanReplace reports whether a query may go on using v although the tenant has a more recent view. After
+// Config.MaxSnapshotAge, ingesters may no longer serve the blocks that v lacks.
+func (v View) CanReplace(current View) bool {
+	return v.snap.Version.ID == current.snap.Version.ID || v.store.isUsable(v.snap)
 }
 
 // Listing returns the catalog's version and blocks, including those that queries do not see.
 func (v View) Listing() catalog.Listing { return v.snap.Listing }
 
 // Compacted returns the blocks that need no merging and no deduplication. replicaLabels must be sorted.
-func (v View) Compacted(replicaLabels []string) catalog.Compacted {
-	return v.snap.compacted(replicaLabels)
+//
+// If selectors are given, the result is valid only for them. It then disregards backfills of other metrics, whose
+// blocks stay unmerged for as long as they can be undone.
+func (v View) Compacted(replicaLabels []string, selectors ...[]*labels.Matcher) catalog.Compacted {
+	selected := func(f block.File) bool {
+		return slices.ContainsFunc(selectors, func(s []*labels.Matcher) bool { return len(f.MatchingMetrics(s)) > 0 })
+	}
+	var ignored []string
+	for _, m := range v.snap.held {
+		if len(selectors) > 0 && m.Err() == nil && !slices.ContainsFunc(m.Data, selected) {
+			ignored = append(ignored, m.Name())
+		}
+	}
+	return v.snap.compacted(replicaLabels, ignored)
 }
 
 // Raw returns the blocks that together hold all raw samples in [mint, maxt] (Unix ms), sorted by start time.
@@ -125,13 +148,21 @@ func (s *Store) Stored(ctx context.Context, tenant string) (stored, visible []*b
 }
 
 // Tombstones returns the tombstones that apply to the tenant's ingesters and overlap [mint, maxt], in Unix
-// milliseconds. It uses the current snapshot without syncing.
-func (s *Store) Tombstones(tenant string, mint, maxt int64) (tombstones []*block.Tombstone) {
-	snap := s.tenant(tenant).current.Load()
-	if snap == nil {
-		return nil
+// milliseconds.
+func (v View) Tombstones(mint, maxt int64) []*block.Tombstone {
+	return overlapping(v.snap.Tombstones, mint, maxt)
+}
+
+// Tombstones is like View.Tombstones for the last known version, even from before a restart. It does not sync.
+func (s *Store) Tombstones(tenant string, mint, maxt int64) []*block.Tombstone {
+	if snap := s.tenant(tenant).current.Load(); snap != nil {
+		return overlapping(snap.Tombstones, mint, maxt)
 	}
-	for _, tomb := range snap.Tombstones {
+	return overlapping(s.opts.Catalog.LastSeen(tenant).Tombstones(), mint, maxt)
+}
+
+func overlapping(all []*block.Tombstone, mint, maxt int64) (tombstones []*block.Tombstone) {
+	for _, tomb := range all {
 		if tomb.From <= maxt && tomb.To > mint {
 			tombstones = append(tombstones, tomb)
 		}

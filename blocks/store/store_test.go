@@ -21,8 +21,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/scan"
@@ -80,7 +80,7 @@ func newTestEnv(t *testing.T, bkt objstore.Bucket, configure func(*Config)) *tes
 	}
 	cache, err := rangecache.New(rangecache.Config{}, bkt, nil, nil)
 	require.NoError(t, err)
-	env.store, err = Open(env.cfg, Options{Bucket: bkt, Objects: cache, Now: env.clock, Registerer: env.reg})
+	env.store, err = Open(env.cfg, Options{Catalog: catalog.New(bkt), Objects: cache, Now: env.clock, Registerer: env.reg})
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		require.NoError(t, env.store.Close())
@@ -207,7 +207,7 @@ type faultyBucket struct {
 func (f *faultyBucket) listings(tenant string) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.lists[block.TenantPrefix(tenant)+"/manifests/"]
+	return f.lists[catalog.LogPrefix(tenant)+"/"]
 }
 
 var errDown = errors.New("bucket unavailable")
@@ -325,6 +325,7 @@ func TestSyncOutlivesCanceledQuery(t *testing.T) {
 	blocked := &gatedBucket{Bucket: bkt, entered: make(chan struct{}), open: make(chan struct{})}
 	env := newTestEnv(t, blocked, nil)
 	buildtest.Upload(t, bkt, testTenant, blocktest.Write(t, appendBlock(0)))
+	clear(bkt.lists)
 	ctx, cancel := context.WithCancel(t.Context())
 	errc := make(chan error, 1)
 	go func() {
@@ -357,6 +358,7 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	env := newTestEnv(t, bkt, func(c *Config) { c.maxTenants = 10 })
 	env.upload(testTenant, 0)
+	clear(bkt.lists)
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	query := func(name string) {
 		t.Helper()
@@ -409,7 +411,7 @@ func TestCorruptManifest(t *testing.T) {
 	env.upload(testTenant, 24*hour)
 	all, err := catalogtest.Raw(t.Context(), env.bkt, testTenant)
 	require.NoError(t, err)
-	require.NoError(t, catalogtest.Remove(t.Context(), env.bkt, tenant, all[0])) // Deletes the backup.
+	require.NoError(t, catalog.DeleteObjects(t.Context(), env.bkt, []string{all[0].Name()})) // Also deletes the backup.
 	require.NoError(t, env.bkt.Upload(t.Context(), all[0].Name(), bytes.NewReader([]byte("{"))))
 	env.sync()
 	_, err = env.countSamples(t.Context(), 0, blockRange)

@@ -36,11 +36,12 @@ type snapshot struct {
 	stored             []*block.Manifest // queryableRaw, then intactDownsampled, without the rules applied.
 	intactRaw          []*block.Manifest
 	queryableRaw       []*block.Manifest // Not superseded, or corrupt with no other copy of their data.
+	held               []*block.Manifest // Those of queryableRaw that belong to backfills that can be undone.
 	numUnreadable      int               // Unreadable blocks in queryableRaw.
 	intactDownsampled  []*block.Manifest
 	corruptDownsampled []*block.Manifest
 	downsampledOnly    []*block.Manifest // Blocks with series whose raw data has expired.
-	compactedCache     sync.Map          // Maps joined replica labels to a catalog.Compacted.
+	compactedCache     sync.Map          // Maps the arguments of compacted to its result.
 	versions           *versions.Log     // Shared by all snapshots of the tenant.
 	hash               uint64            // See Store.ListVersion.
 }
@@ -49,13 +50,18 @@ func (s *snapshot) empty() bool {
 	return len(s.Raw)+len(s.Downsampled)+len(s.Tombstones) == 0
 }
 
-// compacted returns the blocks that need no merging and no deduplication by replicaLabels.
-func (s *snapshot) compacted(replicaLabels []string) catalog.Compacted {
-	key := strings.Join(replicaLabels, "\xff")
+// compacted returns the blocks that need no merging and no deduplication by replicaLabels, as if the raw blocks with
+// the ignored names did not exist.
+func (s *snapshot) compacted(replicaLabels, ignored []string) catalog.Compacted {
+	slices.Sort(ignored)
+	key := [2]string{strings.Join(replicaLabels, "\xff"), strings.Join(ignored, "\xff")}
 	if cached, ok := s.compactedCache.Load(key); ok {
 		return cached.(catalog.Compacted)
 	}
-	compacted := catalog.NewCompacted(s.intactRaw, s.queryableRaw, s.intactDownsampled, replicaLabels)
+	isIgnored := func(m *block.Manifest) bool { return block.Contains(ignored, m.Name()) }
+	raw := slices.DeleteFunc(slices.Clone(s.intactRaw), isIgnored)
+	live := slices.DeleteFunc(slices.Clone(s.queryableRaw), isIgnored)
+	compacted := catalog.NewCompacted(raw, live, s.intactDownsampled, replicaLabels)
 	compacted.Fallback = catalog.Fallbacks(s.intactDownsampled, s.corruptDownsampled, replicaLabels)
 	s.compactedCache.Store(key, compacted)
 	return compacted
@@ -91,6 +97,7 @@ func (s *Store) installSnapshot(t *tenantState, l listing) {
 		intactDownsampled:  hideExpired(intact, intact),
 		corruptDownsampled: hideExpired(corrupt, intact),
 	}
+	next.held, _ = l.Version.SplitHeld(next.queryableRaw)
 	next.downsampledOnly = catalog.DownsampledOnly(next.queryableRaw, next.intactDownsampled)
 	items := next.items()
 	next.hash = hashItems(items)
@@ -137,6 +144,7 @@ func (s *Store) Close() error {
 type tenantState struct {
 	name     string
 	current  atomic.Pointer[snapshot]
+	damaged  atomic.Bool  // The catalog was found damaged after current was synced.
 	lastUse  atomic.Int64 // Unix ms.
 	versions versions.Log
 	// syncLock is a cancelable mutex held during a sync. It guards the three fields below.
@@ -159,18 +167,21 @@ func (t *tenantState) empty() bool {
 const retryAfter = 5 * time.Second
 
 // get returns the tenant's snapshot, syncing first if it is missing or stale. If the sync fails, it returns the
-// previous snapshot unless that is older than MaxSnapshotAge.
+// previous snapshot unless that is older than MaxSnapshotAge or the catalog is damaged. All errors are of kind
+// series.Unavailable, so that alerts and other recent queries are still served from the ingesters, with a warning.
 func (s *Store) get(ctx context.Context, tenant string) (*snapshot, error) {
 	t := s.tenant(tenant)
 	s.applyRetention(t)
 	current := t.current.Load()
-	if current != nil && s.isFresh(t, current) {
+	if current != nil && !t.damaged.Load() && s.isFresh(t, current) {
 		return current, nil
 	}
 	err := s.sync(ctx, t, false)
 	current = t.current.Load()
 	switch {
-	case err == nil, current != nil && s.opts.Now().Sub(current.syncedAt) <= s.cfg.MaxSnapshotAge:
+	case err != nil && t.damaged.Load():
+		return nil, series.Errorf(series.Unavailable, "%w", err)
+	case err == nil, current != nil && s.isUsable(current):
 		return current, nil
 	case current != nil:
 		return nil, series.Errorf(series.Unavailable,
@@ -179,6 +190,10 @@ func (s *Store) get(ctx context.Context, tenant string) (*snapshot, error) {
 	default:
 		return nil, series.Errorf(series.Unavailable, "sync block list for tenant %s: %w", tenant, err)
 	}
+}
+
+func (s *Store) isUsable(snap *snapshot) bool {
+	return s.opts.Now().Sub(snap.syncedAt) <= s.cfg.MaxSnapshotAge
 }
 
 // applyRetention derives a new snapshot from the last listing if the tenant's retention rules have changed.
@@ -281,10 +296,12 @@ func (s *Store) syncLocked(t *tenantState) error {
 		return series.Errorf(series.Unavailable, "sync block list: store is closing")
 	case err != nil:
 		s.failures.Inc()
+		t.damaged.CompareAndSwap(false, errors.Is(err, catalog.ErrDamaged))
 		t.failedAt, t.lastErr = s.opts.Now(), err
 		return err
 	}
 	t.lastErr = nil
+	t.damaged.Store(false)
 	return nil
 }
 

@@ -66,8 +66,7 @@ func (s *Store) syncAll() {
 			return
 		}
 		if err := s.sync(s.ctx, t, true); err != nil && s.ctx.Err() == nil {
-			s.opts.Logger.Warn("failed to sync block list; queries use the previous list until it is too old",
-				"tenant", t.name, "err", err)
+			s.opts.Logger.Warn("failed to sync block list", "tenant", t.name, "err", err)
 		}
 	}
 }

@@ -27,6 +27,8 @@ type Source interface {
 	Scope(ctx context.Context) (_ string, ok bool)
 	// AddVersions adds the current versions of the samples to dst, which covers whole days.
 	AddVersions(ctx context.Context, dst versions.Hours) error
+	// ListVersion identifies the current blocks and tombstones of the request's tenants.
+	ListVersion(ctx context.Context) (uint64, error)
 	// Independent reports whether the samples in [mint, maxt] (Unix ms) let each step of the query have the same result
 	// in any range. It complements steps.Analyze, which sees only the query.
 	Independent(ctx context.Context, query string, mint, maxt int64) bool

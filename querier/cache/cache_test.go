@@ -31,6 +31,7 @@ type fixture struct {
 	versionsErr error
 	warning     error
 	evaluated   int
+	committing  bool // Each evaluation changes the catalog.
 }
 
 func newFixture(t *testing.T, maxBytes int64) *fixture {
@@ -51,6 +52,13 @@ func newFixture(t *testing.T, maxBytes int64) *fixture {
 
 func (*fixture) Scope(context.Context) (string, bool)                   { return "", true }
 func (*fixture) Independent(context.Context, string, int64, int64) bool { return true }
+
+func (f *fixture) ListVersion(context.Context) (uint64, error) {
+	if f.committing {
+		return uint64(f.evaluated), nil
+	}
+	return 0, nil
+}
 
 func (f *fixture) AddVersions(_ context.Context, dst versions.Hours) error {
 	f.log.AddTo(dst)
@@ -192,4 +200,13 @@ func TestCachedResultCountsAgainstBudget(t *testing.T) {
 	require.Zero(t, f.evaluated)
 	require.Zero(t, exec(1000))
 	require.Equal(t, 301, f.evaluated, "want the engine to decide whether the result fits")
+}
+
+func TestCachedStepsAreNotJoinedWithAnotherVersion(t *testing.T) {
+	f := newFixture(t, 1<<20)
+	f.run("gauge", 0, 200)
+	added := f.run("gauge", 0, 210)
+	require.Less(t, added, 20)
+	f.committing = true
+	require.Equal(t, added+221, f.run("gauge", 0, 220))
 }

@@ -40,6 +40,7 @@ type query struct {
 	cancel   context.CancelFunc
 
 	now     int64          // Unix ms
+	listed  uint64         // Source.ListVersion before anything was read
 	queries []promql.Query // own the memory of pieces
 	pieces  []piece        // evaluated
 	notes   []note         // of both cached and evaluated steps
@@ -98,6 +99,9 @@ func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, curren
 	}
 	if err != nil {
 		return &promql.Result{Err: err}
+	}
+	if listed, err := q.engine.opts.Source.ListVersion(ctx); err != nil || listed != q.listed {
+		return nil // The pieces may have read different versions of the catalog.
 	}
 	if hasAnnotation(q.notes, describesRange) {
 		q.engine.replace(q.key, settled)
@@ -171,10 +175,12 @@ func (q *query) currentVersions(ctx context.Context) (settled plan.Steps, curren
 	_, maxt, _ := q.reads(settled.End)
 	current, ok := versions.ForDays(mint, maxt)
 	source := q.engine.opts.Source
+	var err error
+	q.listed, err = source.ListVersion(ctx)
 	switch {
 	case !ok:
 		bypass = resultUncacheable
-	case source.AddVersions(ctx, current) != nil:
+	case err != nil || source.AddVersions(ctx, current) != nil:
 		bypass = resultUnverified
 	case !source.Independent(ctx, q.key.query, q.steps.Start+q.reach.From, q.end.UnixMilli()+q.reach.To):
 		bypass = resultUncacheable

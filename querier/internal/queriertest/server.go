@@ -25,6 +25,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/auth/authtest"
@@ -64,7 +65,7 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 	s.Objects.Dir = scan.Dir(s.Bucket.LocalDir)
 	cfg := store.DefaultConfig()
 	cfg.SyncInterval, cfg.MaxSnapshotAge = time.Hour, 24*time.Hour // tests sync explicitly
-	opts := store.Options{Bucket: s.Bucket, Objects: &s.Objects, Registerer: s.Registry}
+	opts := store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects, Registerer: s.Registry}
 	s.Store, err = store.Open(cfg, opts)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, s.Store.Close()) })

@@ -1,0 +1,49 @@
+package querier
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+
+	"github.com/varvedb/varve/blocks/store"
+)
+
+// pins makes all reads of a request use one version of each tenant's catalog. The zero value is ready to use.
+type pins struct {
+	mu    sync.Mutex
+	views map[string]store.View // By tenant.
+	moved atomic.Bool           // A view became too old to use, so the reads have seen several versions.
+}
+
+var errPinMoved = errors.New("the catalog has changed during the query")
+
+type pinsKey struct{}
+
+// withPins returns a context whose reads use p, unless they are part of a request that has pins already.
+func withPins(ctx context.Context, p *pins) context.Context {
+	if ctx.Value(pinsKey{}) != nil {
+		return ctx
+	}
+	return context.WithValue(ctx, pinsKey{}, p)
+}
+
+// pinned returns the view that the request of ctx uses in place of the tenant's current one.
+func pinned(ctx context.Context, tenant string, current store.View) store.View {
+	p, ok := ctx.Value(pinsKey{}).(*pins)
+	if !ok {
+		return current
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch view, ok := p.views[tenant]; {
+	case ok && view.CanReplace(current):
+		return view
+	case ok:
+		p.moved.Store(true)
+	case p.views == nil:
+		p.views = map[string]store.View{}
+	}
+	p.views[tenant] = current
+	return current
+}

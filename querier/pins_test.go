@@ -1,0 +1,138 @@
+package querier_test
+
+import (
+	"context"
+	"net/http"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/querier/internal/queriertest"
+)
+
+// interruptedIngester calls f during one scan.
+type interruptedIngester struct {
+	source.Recent
+	remaining atomic.Int64
+	f         func()
+}
+
+func (ing *interruptedIngester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	if ing.remaining.Add(-1) == 0 {
+		ing.f()
+	}
+	return ing.Recent.Scan(ctx, req)
+}
+
+// catalogServer has the series x{team="a"} and x{team="b"}, with one hour in the bucket and the next in the ingester.
+type catalogServer struct {
+	*server
+	catalog  *catalog.Catalog
+	ingester *interruptedIngester
+	elapsed  atomic.Int64 // The store's clock, in minutes.
+}
+
+func newCatalogServer(t *testing.T) *catalogServer {
+	s := &catalogServer{server: newServer(t, nil)}
+	s.Upload(func(app storage.AppenderV2) { appendTeams(t, app, base, base+hour, "a", "b") })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		appendTeams(t, app, base+hour, base+2*hour, "a", "b")
+	})
+	s.restart(t.TempDir())
+	return s
+}
+
+func (s *catalogServer) restart(dir string) {
+	s.catalog, s.ingester = catalog.New(s.Bucket), &interruptedIngester{Recent: s.Ingester}
+	s.catalog.Dir = dir
+	opened, err := store.Open(store.DefaultConfig(), store.Options{
+		Catalog: s.catalog, Objects: &s.Objects, Now: func() time.Time { return time.UnixMilli(s.elapsed.Load() * minute) },
+	})
+	require.NoError(s.T, err)
+	s.T.Cleanup(func() { opened.Close() })
+	s.Store = opened
+	s.Listen(func(c *querier.Config, o *querier.Options) {
+		c.IngesterRetention, o.Ingesters, o.Registerer = 6*time.Hour, s.ingester, nil
+		o.Now = func() time.Time { return time.UnixMilli(base + 2*hour) }
+	})
+}
+
+func (s *catalogServer) delete(selector string) {
+	matchers, err := s.Querier.Parser().ParseMetricSelector(selector)
+	assert.NoError(s.T, err)
+	tombstone, err := block.NewTombstone(base, base+2*hour, time.Now(), matchers)
+	assert.NoError(s.T, err)
+	_, err = s.catalog.Update(s.T.Context(), testTenant, catalog.Delete(tombstone))
+	assert.NoError(s.T, err)
+}
+
+const bothSelectors = `sum(count_over_time(x[3h])) + sum(sum_over_time(x{team!=""}[4h]))`
+
+// A commit during a query affects none of its selectors, in neither the bucket nor the ingesters.
+func TestQueryReadsOneVersion(t *testing.T) {
+	for scan := range int64(2) {
+		s := newCatalogServer(t)
+		s.ingester.f = func() { s.delete(`{team="a"}`) }
+		s.ingester.remaining.Store(scan + 1)
+		require.Equal(t, "480", s.Value(bothSelectors, base+2*hour))
+		require.Equal(t, "240", s.Value(bothSelectors, base+2*hour))
+	}
+}
+
+func TestSeriesRequestReadsOneVersion(t *testing.T) {
+	s := newCatalogServer(t)
+	s.ingester.f = func() { s.delete("x") }
+	s.ingester.remaining.Store(1)
+	form := queriertest.RangeParams(base, base+2*hour, "match[]", `{team="a"}`, "match[]", `{team="b"}`)
+	require.Regexp(t, `"a".*"b"`, s.Get("/api/v1/series", form).Body)
+	require.JSONEq(t, "[]", string(s.Get("/api/v1/series", form).Data))
+}
+
+// Once ingesters may have dropped blocks that a query's version lacks, the whole query moves to the current one.
+func TestSlowQueryStartsAgain(t *testing.T) {
+	s := newCatalogServer(t)
+	s.ingester.f = func() {
+		s.delete(`{team="a"}`)
+		s.elapsed.Add(11)
+	}
+	s.ingester.remaining.Store(2)
+	require.Equal(t, "240", s.Value(bothSelectors, base+2*hour))
+}
+
+// A rollback fails queries as soon as it is noticed. Recent ones get a warning instead, and deletions still apply.
+func TestRolledBackCatalogReachesUser(t *testing.T) {
+	s := newCatalogServer(t)
+	s.delete(`{team="a"}`)
+	require.Equal(t, "240", s.Value(bothSelectors, base+2*hour))
+	last := s.catalog.Known(testTenant)
+	require.NoError(t, s.Bucket.Delete(t.Context(), catalog.CommitName(testTenant, last.Number)))
+	require.ErrorIs(t, s.Store.Sync(t.Context(), testTenant), catalog.ErrDamaged)
+	const message = "catalog of tenant " + testTenant + " was rolled back"
+	check := func() {
+		old := s.Query("count_over_time(x[1d])", base+2*hour)
+		require.Equal(t, http.StatusServiceUnavailable, old.Code)
+		require.Contains(t, old.Error, message)
+		require.Contains(t, s.Get("/api/v1/labels", nil).Error, message)
+		recent := s.Query("count(x)", base+2*hour)
+		require.Contains(t, string(recent.Data), `"1"]`)
+		require.Len(t, recent.Warnings, 1)
+		require.Contains(t, recent.Warnings[0], message)
+	}
+	check()
+	s.restart(s.catalog.Dir)
+	check()
+
+	_, err := catalog.New(s.Bucket).Reset(t.Context(), testTenant, last.Number-1, *last, "rebuild", "test")
+	require.NoError(t, err)
+	s.elapsed.Add(1)
+	require.Equal(t, "120", s.Value("count_over_time(x[1d])", base+2*hour))
+}
