@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -21,6 +22,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -28,19 +32,22 @@ import (
 // queryDuckDB loads docs/guides/analytics.sql for a filesystem bucket, runs query and returns the result rows.
 func queryDuckDB(t *testing.T, bucket, query string) (rows []map[string]any) {
 	t.Helper()
-	prelude, err := os.ReadFile("../docs/guides/analytics.sql")
-	require.NoError(t, err)
 	resultFile := filepath.Join(t.TempDir(), "answer.json")
 	query = strings.TrimSuffix(strings.TrimSpace(query), ";")
-	duckdb := exec.Command(toolPath(t, "duckdb"))
-	duckdb.Stdin = strings.NewReader(fmt.Sprintf("SET VARIABLE bucket = '%s'; %s COPY (%s) TO '%s' (ARRAY true)",
-		bucket, prelude, query, resultFile))
-	out, err := duckdb.CombinedOutput()
+	out, err := runAnalytics(t, bucket, fmt.Sprintf("COPY (%s) TO '%s' (ARRAY true)", query, resultFile))
 	require.NoError(t, err, "%s: %s", query, out)
 	data, err := os.ReadFile(resultFile)
 	require.NoError(t, err)
 	require.NoError(t, json.Unmarshal(data, &rows), "%s", data)
 	return rows
+}
+
+func runAnalytics(t *testing.T, bucket, statement string) ([]byte, error) {
+	prelude, err := os.ReadFile("../docs/guides/analytics.sql")
+	require.NoError(t, err)
+	duckdb := exec.Command(toolPath(t, "duckdb"))
+	duckdb.Stdin = strings.NewReader(fmt.Sprintf("SET VARIABLE bucket = '%s'; %s %s", bucket, prelude, statement))
+	return duckdb.CombinedOutput()
 }
 
 // TestAnalytics checks that the SQL and PromQL versions of each example in docs/guides/analytics.md agree. The bucket
@@ -58,9 +65,9 @@ func TestAnalytics(t *testing.T) {
 		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
 	bucket := filepath.Join(dir, "bucket")
 	waitFor(t, "all days are downsampled and June is compacted into a monthly block", func() bool {
-		manifests, err := filepath.Glob(filepath.Join(bucket, "__varve__/blocks/anonymous/downsampled/*.json"))
+		l, err := catalogtest.Load(t.Context(), openAnalyticsBucket(t, bucket), "anonymous")
 		require.NoError(t, err)
-		return len(manifests) > 2*days
+		return len(l.Downsampled) == 2*days && (l.Downsampled[0].IsPartOfMonth() || l.Downsampled[1].IsPartOfMonth())
 	})
 	varve.interrupt() // Restart, so that the queries below are sure to see the new blocks.
 	varve = startVarve(t, dir)
@@ -102,15 +109,20 @@ func requireSameFromRawSamples(t *testing.T, bucket string) {
 		SELECT count(*), sum(hash(series, day, value, count::BIGINT, seconds::BIGINT))::VARCHAR
 		FROM value_counts('DCGM_FI_DEV_GPU_UTIL')`
 	want := queryDuckDB(t, bucket, query)
-	for _, pattern := range []string{"2025-07-*", "*"} {
-		manifests, err := filepath.Glob(filepath.Join(bucket, "__varve__/blocks/anonymous/downsampled", pattern))
+	bkt := openAnalyticsBucket(t, bucket)
+	for _, keep := range []int{4, 0} { // The two days of June, at both resolutions.
+		l, err := catalogtest.Load(t.Context(), bkt, "anonymous")
 		require.NoError(t, err)
-		require.NotEmpty(t, manifests)
-		for _, name := range manifests {
-			require.NoError(t, os.Remove(name))
-		}
-		require.Equal(t, want, queryDuckDB(t, bucket, query), "without the downsampled blocks %s", pattern)
+		require.Greater(t, len(l.Downsampled), keep)
+		require.NoError(t, catalogtest.Remove(t.Context(), bkt, "anonymous", l.Downsampled[keep:]...))
+		require.Equal(t, want, queryDuckDB(t, bucket, query), "with %d downsampled blocks", keep)
 	}
+}
+
+func openAnalyticsBucket(t *testing.T, dir string) *bucket.Client {
+	bkt, err := bucket.OpenDir(dir)
+	require.NoError(t, err)
+	return bkt
 }
 
 // TestAnalyticsBlockSelection checks that docs/guides/analytics.sql selects blocks without counting any sample twice.
@@ -132,21 +144,94 @@ func TestAnalyticsBlockSelection(t *testing.T) {
 		{"backfill into a monthly block", daily + month + "b raw 24 48 yz, b-1h 1h 24 48 yz", "a b b-1h month"},
 		{"raw data expired", month + "a-1h 1h 0 24 x, a-5m 5m 0 24 x", "a-5m month month"},
 	} {
-		bucket := t.TempDir()
-		dir := filepath.Join(bucket, "__varve__/blocks/anonymous/manifests")
-		require.NoError(t, os.MkdirAll(dir, 0o777))
+		b := newAnalyticsCatalog(t)
 		for spec := range strings.SplitSeq(strings.TrimSuffix(c.manifests, ", "), ", ") {
-			name, data := parseManifest(t, spec)
-			require.NoError(t, os.WriteFile(filepath.Join(dir, "1970-01-01"+name+".json"), data, 0o666))
+			b.commit(&catalog.Commit{Add: b.write(spec)})
 		}
-		// The slice removes the date from the file name.
-		const query = "SELECT parse_filename(name, true)[11:] AS name FROM chosen ORDER BY 1"
-		names := []any{}
-		for _, row := range queryDuckDB(t, bucket, query) {
-			names = append(names, row["name"])
-		}
-		require.Equal(t, "["+c.want+"]", fmt.Sprint(names), c.name)
+		require.Equal(t, c.want, b.chosen(), c.name)
 	}
+}
+
+// TestAnalyticsFollowsCatalog checks that the script ignores files that are not live, and reports operations.
+func TestAnalyticsFollowsCatalog(t *testing.T) {
+	t.Parallel()
+	b := newAnalyticsCatalog(t)
+	a, month := b.write("a raw 0 24 x"), b.write("month 1h 0 48 x/y")
+	retired, held := b.write("retired raw 0 24 xy"), b.write("held raw 0 24 r")
+	b.write("orphan raw 0 24 xyz")
+	b.commit(&catalog.Commit{Add: slices.Concat(a, month, retired, held, b.write("pair raw 48 72 p ha"))})
+	b.commit(&catalog.Commit{Retire: slices.Concat(retired, month[1:]), Settings: &catalog.Settings{}})
+	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindBackfill, Targets: []catalog.Target{{Ref: held[0]}}}))
+	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindRetention, Targets: []catalog.Target{{Ref: a[0]}}}))
+	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindDeletion}))
+	const want = "3 backfill 4 retention 5 deletion a month pair"
+	require.Equal(t, want, b.chosen())
+	for range 46 {
+		b.commit(&catalog.Commit{})
+	}
+	require.Equal(t, want, b.chosen(), "after a checkpoint")
+
+	for _, id := range []string{"3", "5"} {
+		_, err := b.Update(t.Context(), "anonymous", catalog.Undo(id))
+		require.NoError(t, err)
+	}
+	b.commit(&catalog.Commit{Retire: a})
+	require.Equal(t, "month pair", b.chosen())
+
+	require.NoError(t, b.Bucket.Delete(t.Context(), catalog.CommitName("anonymous", 52)))
+	out, err := runAnalytics(t, b.dir, "FROM chosen")
+	require.Error(t, err)
+	require.Contains(t, string(out), "at commit 53")
+
+	_, err = b.Reset(t.Context(), "anonymous", 54, catalog.Version{Blocks: a}, "rebuild", "test")
+	require.NoError(t, err)
+	require.Equal(t, "a", b.chosen())
+}
+
+// analyticsCatalog is a bucket with a catalog and manifests, but without their files.
+type analyticsCatalog struct {
+	*catalog.Catalog
+	t   *testing.T
+	dir string
+}
+
+func newAnalyticsCatalog(t *testing.T) analyticsCatalog {
+	dir := t.TempDir()
+	return analyticsCatalog{catalog.New(openAnalyticsBucket(t, dir)), t, dir}
+}
+
+func (b analyticsCatalog) commit(c *catalog.Commit) {
+	_, err := b.Update(b.t.Context(), "anonymous", func(*catalog.Version) (*catalog.Commit, error) { return c, nil })
+	require.NoError(b.t, err)
+}
+
+// write stores a manifest (see parseManifest), and returns the references to it or to its days.
+func (b analyticsCatalog) write(spec string) []catalog.Ref {
+	name, data := parseManifest(b.t, spec)
+	var m struct {
+		catalog.Ref
+		Days []catalog.Ref
+	}
+	require.NoError(b.t, json.Unmarshal(data, &m))
+	if m.Days == nil {
+		m.Days = []catalog.Ref{m.Ref}
+	}
+	for i := range m.Days {
+		m.Days[i].Manifest = name + ".json"
+	}
+	require.NoError(b.t, os.WriteFile(filepath.Join(b.dir, name+".json"), data, 0o666))
+	return m.Days
+}
+
+// chosen lists the operations that the script reports, and the blocks that it reads.
+func (b analyticsCatalog) chosen() string {
+	const query = `SELECT parse_filename(name, true) AS name FROM chosen
+		UNION ALL SELECT id || ' ' || kind FROM unapplied ORDER BY 1`
+	var names []string
+	for _, row := range queryDuckDB(b.t, b.dir, query) {
+		names = append(names, row["name"].(string))
+	}
+	return strings.Join(names, " ")
 }
 
 // parseManifest converts "NAME RESOLUTION FROM TO SOURCES [ha]" to a JSON manifest. FROM and TO are in hours. SOURCES
@@ -166,7 +251,7 @@ func parseManifest(t *testing.T, spec string) (name string, data []byte) {
 		"series_table": map[string]string{"name": "none"},
 	}
 	if first, second, month := strings.Cut(sources, "/"); month {
-		m["revision"], m["days"] = 1, []map[string]any{
+		m["days"] = []map[string]any{
 			{"from": 0, "to": 86_400_000, "sources": []string{first}},
 			{"from": 86_400_000, "to": 2 * 86_400_000, "sources": []string{second}},
 		}

@@ -6,6 +6,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -279,14 +280,17 @@ for name, column in ("raw", "value"), ("1h", "sum"):
 
 // readDirectly reads the bucket as docs/guides/analytics.md describes. The values have different decimal scales.
 func (l *lifeCycle) readDirectly() {
-	const samples = "s3://metrics/varve/__varve__/blocks/anonymous/resolution=raw/samples"
+	listed := l.varve(l.reader, "bucket", "files", "--prefix=s3://metrics/varve")
+	samples := regexp.MustCompile(`s3://\S+`).FindAllString(listed, -1)
 	const script = `
-import pyarrow as pa
+import pyarrow as pa, pyarrow.fs, pyarrow.parquet as pq
 schema = pa.schema([("metric", pa.string()), ("series", pa.binary(16)), ("period", pa.string()),
                     ("time", pa.timestamp("ms", "UTC")), ("value", pa.float64())])
-print(len(t := pd.read_parquet(sys.argv[1], schema=schema)), float(t.value.sum()))
-print(len(t := pl.read_parquet(sys.argv[1] + "/type=fixed16.2/")), float(t["value"].sum()))`
-	require.Equal(l.t, "7200 25200.0\n2880 720.0\n", l.python(script, samples))
+files = [name.removeprefix("s3://") for name in sys.argv[1:]]
+t = pq.read_table(files, schema=schema, filesystem=pyarrow.fs.S3FileSystem()).to_pandas()
+print(len(t), float(t.value.sum()))
+print(len(t := pl.read_parquet([f for f in sys.argv[1:] if "/type=fixed16.2/" in f])), float(t["value"].sum()))`
+	require.Equal(l.t, "7200 25200.0\n2880 720.0\n", l.python(script, samples...))
 
 	duckDB := func(commands ...string) string {
 		connect := fmt.Sprintf("LOAD httpfs; CREATE SECRET (TYPE s3, KEY_ID 'reader', SECRET '%s', ENDPOINT '%s', "+
@@ -299,7 +303,7 @@ print(len(t := pl.read_parquet(sys.argv[1] + "/type=fixed16.2/")), float(t["valu
 		return lines[len(lines)-1]
 	}
 	require.Equal(l.t, "7200,25200.00",
-		duckDB("SELECT count(*), sum(value) FROM read_parquet('"+samples+"/**/*.parquet', union_by_name = true)"))
+		duckDB("SELECT count(*), sum(value) FROM read_parquet(['"+strings.Join(samples, "','")+"'], union_by_name = true)"))
 	require.Equal(l.t, "360.0,2880.0", duckDB("SET VARIABLE bucket = 's3://metrics/varve'",
 		".read ../docs/guides/analytics.sql",
 		"SELECT (SELECT sum(value) FROM samples('watts') WHERE gpu = '1'), (SELECT sum(sum) FROM aggregates('1h', 'old'))"))

@@ -34,6 +34,7 @@ import (
 // Config configures an export.
 type Config struct {
 	Bucket   *bucket.Client
+	Catalog  *catalog.Catalog // Defaults to one of its own for Bucket.
 	Tenant   string
 	From, To int64               // Half-open, in Unix milliseconds.
 	Match    [][]*labels.Matcher // Union of selectors; empty selects all series.
@@ -89,8 +90,9 @@ func run(ctx context.Context, cfg Config, export func(*exporter) error) (err err
 	if len(cfg.Match) == 0 {
 		cfg.Match = [][]*labels.Matcher{nil}
 	}
+	cfg.Catalog = cmp.Or(cfg.Catalog, catalog.New(cfg.Bucket))
 	e := &exporter{Config: cfg}
-	if e.inventory, err = inventory.Load(ctx, catalog.New(cfg.Bucket), cfg.Tenant, nil); err != nil {
+	if e.inventory, err = inventory.Load(ctx, cfg.Catalog, cfg.Tenant, nil); err != nil {
 		return err
 	}
 	workDir, cleanup, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))
@@ -205,7 +207,7 @@ func (e *exporter) plan(timeRange block.TimeRange, width int64) sources {
 func (e *exporter) reloadAndPlan(ctx context.Context, timeRange block.TimeRange, width int64) (p sources, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	next, err := inventory.Load(ctx, catalog.New(e.Bucket), e.Tenant, e.inventory)
+	next, err := inventory.Load(ctx, e.Catalog, e.Tenant, e.inventory)
 	if err != nil {
 		return p, err
 	}
@@ -289,7 +291,10 @@ func (e *exporter) fingerprint(p dayPlan) [sha256.Size]byte {
 		p.inputs = []*block.Manifest{p.direct}
 	}
 	for _, m := range p.inputs {
-		fmt.Fprintf(hash, " %d %d %q %q", m.From, m.To, m.Sources, m.ReplicaLabels)
+		fmt.Fprintf(hash, " %d %d %q %q %v", m.From, m.To, m.Sources, m.ReplicaLabels, m.Expired)
+		for _, t := range m.MaskingTombstones(nil) { // After an undo, the same block has more to export.
+			fmt.Fprint(hash, " ", t.ID)
+		}
 	}
 	return [sha256.Size]byte(hash.Sum(nil))
 }

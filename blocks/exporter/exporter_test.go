@@ -194,8 +194,12 @@ func (f *fixture) compactAt(rules retention.Rules, times ...time.Time) {
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir, cfg.DownsampleAll = f.TempDir(), true
 	cfg.MinShards = 4
+	if rules == nil {
+		cfg.HAReplicaRetention = 2 * time.Since(testDay)
+	}
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: f.bucket, Now: func() time.Time { return f.now }, Retention: retention.Fixed(rules),
+		Uptime:        func() time.Duration { return f.now.Sub(times[0]) },
 		ReplicaLabels: func(string) []string { return []string{"replica"} },
 	})
 	require.NoError(f, err)
@@ -410,4 +414,34 @@ func TestExportOpenMetrics(t *testing.T) {
 		}
 	}
 	require.Equal(t, want, got)
+}
+
+// An export omits what an operation hides from queries. After an undo, exporting again adds it.
+func TestExportFollowsOperations(t *testing.T) {
+	f := newFixture(t)
+	f.compact()
+	f.config.Catalog = catalog.New(f.bucket)
+	rules, err := retention.Parse([]string{`{Hostname="n0"} raw 1d`})
+	require.NoError(t, err)
+	for hidden, begin := range map[string]func(){
+		`Hostname="n2"`:          func() { f.delete(`{Hostname="n2"}`, 0, math.MaxInt64) },
+		`Hostname="n0"|replica=`: func() { f.compactAt(rules, f.now) },
+	} {
+		begin()
+		dir := t.TempDir()
+		require.NoError(t, f.run(NewTSDBTarget(dir), nil))
+		got := readBlocks(t, dir)
+		require.Greater(t, len(got), 2)
+		for name := range got {
+			require.NotRegexp(t, hidden, name)
+		}
+		for _, op := range f.config.Catalog.Known(testTenant).Undoable() {
+			require.NoError(t, catalogtest.Update(t.Context(), f.bucket, testTenant, catalog.Undo(fmt.Sprint(op.ID))))
+		}
+		require.NoError(t, f.run(NewTSDBTarget(dir), nil))
+		require.Subset(t, readBlocks(t, dir), f.ingested)
+	}
+	last := catalog.CommitName(testTenant, f.config.Catalog.Known(testTenant).Number)
+	require.NoError(t, f.bucket.Delete(t.Context(), last))
+	require.ErrorContains(t, f.run(NewTSDBTarget(t.TempDir()), nil), "rolled back")
 }

@@ -271,26 +271,46 @@ func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.
 			return err
 		}
 	}
-	if err := im.exemptFromReplacements(ctx, m); err != nil {
-		return err
-	}
 	m.ImportedModel = slices.ContainsFunc(m.MetricNames(), series.IsModelMetric)
 	// This precedes the manifest, because a repeated import would skip the day. Rulers wait a while before they start.
 	if _, err := late.Add(ctx, im.Bucket, im.Tenant, lateSamples(d, m, im.Now())); err != nil {
 		return err
 	}
-	_, err := im.Catalog.Publish(ctx, im.Tenant, m, catalog.Because(catalog.KindImport, cliutil.Day(m.From)))
-	return err
+	return im.publish(ctx, m)
 }
 
-// exemptFromReplacements keeps earlier replacements from masking a block. Rulers may have made some during the import.
-func (im *importer) exemptFromReplacements(ctx context.Context, m *block.Manifest) error {
+var errMasked = errors.New("a replacement would mask the block")
+
+// publish commits a block, exempt from all replacements that precede the commit. Rulers may make one at any time.
+func (im *importer) publish(ctx context.Context, m *block.Manifest) error {
+	for {
+		masks, err := im.maskingReplacements(ctx, m)
+		if err != nil {
+			return err
+		}
+		m.Sources = append(m.Sources, masks...)
+		slices.SortFunc(m.Sources, ulid.ULID.Compare)
+		_, err = im.Catalog.Publish(ctx, im.Tenant, m, func(*catalog.Version) (*catalog.Commit, error) {
+			// This sees the same version, or else a later one, and then the commit conflicts.
+			if masks, err := im.maskingReplacements(ctx, m); err != nil || len(masks) > 0 {
+				return nil, cmp.Or(err, errMasked)
+			}
+			return &catalog.Commit{Kind: catalog.KindImport, Reason: cliutil.Day(m.From)}, nil
+		})
+		if !errors.Is(err, errMasked) {
+			return err
+		}
+	}
+}
+
+func (im *importer) maskingReplacements(ctx context.Context, m *block.Manifest) (ids []ulid.ULID, err error) {
 	l, err := im.Catalog.LoadRange(ctx, im.Tenant, m.TimeRange())
 	for _, r := range block.Replacements(l.Raw...) {
-		m.Sources = append(m.Sources, r.ID)
+		if !m.HasSource(r.ID) {
+			ids = append(ids, r.ID)
+		}
 	}
-	slices.SortFunc(m.Sources, ulid.ULID.Compare)
-	return err
+	return ids, err
 }
 
 // lateSamples returns what makes rulers compute the GPU model of a day, unless the day comes with it.

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -21,6 +22,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
@@ -138,11 +140,25 @@ func (env *testEnv) sampleCounts() map[string]int {
 	return counts
 }
 
+// liveFiles verifies the files that queries read, and returns their names without the random part.
+func (env *testEnv) liveFiles() (names []string) {
+	raw, err := catalogtest.Raw(env.Context(), env.Bucket, env.Tenant)
+	require.NoError(env, err)
+	for _, m := range catalog.Live(raw) {
+		require.NoError(env, catalog.Fetch(env.Context(), env.Bucket, env.Tenant, "", m))
+		for _, f := range m.Files() {
+			id, _ := block.UploadID(f.Name)
+			names = append(names, strings.Replace(f.Name, id, "", 1))
+		}
+	}
+	return names
+}
+
 // objects returns the sorted names of the tenant's objects.
 func (env *testEnv) objects() (names []string) {
 	env.Helper()
 	require.NoError(env, env.Bucket.Iter(env.Context(), block.TenantPrefix(env.Tenant)+"/", func(name string) error {
-		if _, isBackup := catalog.BackupOf(env.Tenant, name); !isBackup {
+		if _, isBackup := catalog.BackupOf(env.Tenant, name); !isBackup && !strings.Contains(name, "/catalog/") {
 			names = append(names, name)
 		}
 		return nil
@@ -187,10 +203,11 @@ func TestImportThanos(t *testing.T) {
 	require.Contains(t, env.out.String(), "already imported: 2 days")
 	require.Equal(t, before, env.objects())
 	// A day that has lost a file is imported again.
+	intact := env.liveFiles()
 	require.NoError(t, env.Bucket.Delete(t.Context(), before[len(before)-1]))
 	require.NoError(t, env.run(source, ""))
 	require.Contains(t, env.out.String(), "imported 1 day into tenant acme")
-	require.Equal(t, before, env.objects())
+	require.Equal(t, intact, env.liveFiles())
 	entries, err := os.ReadDir(filepath.Join(env.Dir, env.Tenant))
 	require.NoError(t, err)
 	require.Len(t, entries, 1, "only the lock file should remain")
@@ -305,7 +322,7 @@ func TestImportCorruptBlocks(t *testing.T) {
 	}
 }
 
-// interruptingBucket cancels the import just before or after the manifest upload that brings remaining to 0.
+// interruptingBucket cancels the import just before or after the commit upload that brings remaining to 0.
 type interruptingBucket struct {
 	objstore.Bucket
 	remaining int
@@ -316,7 +333,7 @@ type interruptingBucket struct {
 func (b *interruptingBucket) Upload(
 	ctx context.Context, name string, r io.Reader, opts ...objstore.ObjectUploadOption,
 ) error {
-	if _, isManifest := block.ParsePeriod(name); isManifest {
+	if _, isCommit := block.ParsePeriod(name); isCommit {
 		if b.remaining--; b.remaining == 0 {
 			defer b.stop()
 			if !b.after {
@@ -335,8 +352,8 @@ func TestImportResume(t *testing.T) {
 	}
 	reference := newTestEnv(t)
 	require.NoError(t, reference.run(source, ""))
-	want := reference.objects()
-	require.Len(t, want, 5*3, "want a manifest, a series table and a data file for each of 5 days")
+	want := reference.liveFiles()
+	require.Len(t, want, 5*2, "want a series table and a data file for each of 5 days")
 	for _, after := range []bool{false, true} {
 		env := newTestEnv(t)
 		var err error
@@ -344,14 +361,14 @@ func TestImportResume(t *testing.T) {
 		require.NoError(t, err)
 		ctx, stop := context.WithCancel(t.Context())
 		target := env.Bucket
-		// Interrupt the import just before or after it publishes the third day's manifest.
-		env.Bucket = &bucket.Client{Bucket: &interruptingBucket{target.Bucket, 3, after, stop}, LocalDir: target.LocalDir}
+		// Interrupt the import just before or after it commits the third day. The first commit creates the catalog.
+		env.Bucket = &bucket.Client{Bucket: &interruptingBucket{target.Bucket, 4, after, stop}, LocalDir: target.LocalDir}
 		require.ErrorContains(t, Run(ctx, env.Config), "run the same command again to resume")
 		env.Bucket = target
 		existing := map[bool]int{false: 2, true: 3}[after]
 		require.NoError(t, env.run(source, ""))
 		require.Contains(t, env.out.String(), fmt.Sprintf("already imported: %d days", existing))
-		require.Equal(t, want, env.objects())
+		require.Equal(t, want, env.liveFiles())
 	}
 }
 
@@ -421,7 +438,10 @@ func TestImportAgainAfterDeletion(t *testing.T) {
 			require.NoError(t, catalogtest.Update(ctx, env.Bucket, env.Tenant, catalog.Undo(tomb.ID.String())))
 			want = 2
 		case block.TombstoneCompleted:
-			require.NoError(t, catalog.CompleteTombstone(ctx, env.Bucket, env.Tenant, tomb))
+			complete := func(v *catalog.Version) (*catalog.Commit, error) {
+				return &catalog.Commit{Operations: []catalog.Operation{v.Operations[0].With(state)}}, nil
+			}
+			require.NoError(t, catalogtest.Update(ctx, env.Bucket, env.Tenant, complete))
 		}
 		named := tomb.ID.String() + " of " + tomb.Series[0].String()
 		env.DryRun = true
@@ -500,7 +520,9 @@ func (env *testEnv) expireRaw() {
 		hourly, err := build.PlanDownsample(in, downsample.Coarsest()).Write(env.Context(), build.Output{Dir: dir})
 		require.NoError(env, err)
 		require.NoError(env, catalogtest.Upload(env.Context(), env.Bucket, env.Tenant, dir, hourly))
-		require.NoError(env, catalog.Publish(env.Context(), env.Bucket, env.Tenant, m.Without(block.Filter{{Hidden: true}})))
+		require.NoError(env, catalogtest.Remove(env.Context(), env.Bucket, env.Tenant, m))
+		empty := m.Without(block.Filter{{Hidden: true}})
+		require.NoError(env, catalogtest.Upload(env.Context(), env.Bucket, env.Tenant, dir, empty))
 	}
 }
 
@@ -543,10 +565,42 @@ func TestImportPastRetention(t *testing.T) {
 		env := newTestEnv(t)
 		if env.Retention = rules; recorded {
 			env.Retention = nil
-			require.NoError(t, retention.Record(t.Context(), env.Bucket, env.Tenant, rules, baseTime))
+			record := func(*catalog.Version) (*catalog.Commit, error) {
+				return &catalog.Commit{Settings: &catalog.Settings{Retention: rules.Strings()}}, nil
+			}
+			require.NoError(t, catalogtest.Update(t.Context(), env.Bucket, env.Tenant, record))
 		}
 		require.ErrorContains(t, env.run(source, ""), "2025-06-15: 2 series older than every retention period")
 		require.Contains(t, env.out.String(), "warning: 2025-06-16: queries will not return 1 series older than every")
 		require.Equal(t, map[string]int{"16 util{}": 144, "16 debug{}": 144}, env.sampleCounts())
+	}
+}
+
+// A replacement that is committed just before an imported day must not mask it.
+func TestImportRacesWithReplacement(t *testing.T) {
+	env, source := newTestEnv(t), t.TempDir()
+	writeBlock(t, source, nil, gauge(0, 2, "util"))
+	require.NoError(t, env.run(source, ""))
+	raw, err := catalogtest.Raw(t.Context(), env.Bucket, env.Tenant)
+	require.NoError(t, err)
+	m, id := raw[0], ulid.Make()
+	m.Sources = []ulid.ULID{id}
+	selectors := []block.Selector{block.MetricSelector("y")}
+	m.Replacements = []*block.Replacement{{ID: id, From: m.From, To: m.To, Series: selectors}}
+	replace := sync.OnceValue(func() string {
+		_, err := catalog.New(env.Bucket).Publish(t.Context(), env.Tenant, m, catalog.Because(catalog.KindRules, "test"))
+		assert.NoError(t, err)
+		return "test"
+	})
+	env.Catalog = catalog.New(env.Bucket)
+	env.Catalog.Writer = func(context.Context) string { return replace() } // This is the last step before a commit.
+	source = t.TempDir()
+	writeBlock(t, source, nil, gauge(0, 2, "y"))
+	require.NoError(t, env.run(source, ""))
+	raw, err = catalogtest.Raw(t.Context(), env.Bucket, env.Tenant)
+	require.NoError(t, err)
+	require.Len(t, raw, 3)
+	for _, m := range raw {
+		require.Empty(t, m.MaskingTombstones(nil))
 	}
 }

@@ -42,11 +42,9 @@ func (e *Expiry) add(m *block.Manifest, deleteAt time.Time, bytes int64) {
 	e.Bytes += bytes
 }
 
-// LiveBlocks returns the blocks of all resolutions that queries use, with monthly blocks split into days.
-func (inv *Inventory) LiveBlocks(replicaLabels []string) []*block.Manifest {
-	states := inv.states(replicaLabels)
-	isUnused := func(m *block.Manifest) bool { return states[m.WholeBlock()] != stateLive }
-	return slices.DeleteFunc(slices.Clone(inv.allBlocks), isUnused)
+// LiveBlocks returns the readable live blocks of all resolutions, with monthly blocks split into days.
+func (inv *Inventory) LiveBlocks() []*block.Manifest {
+	return slices.DeleteFunc(slices.Clone(inv.allBlocks), func(m *block.Manifest) bool { return m.Err() != nil })
 }
 
 // Expired returns the data that has expired under rules, given the undo window. It reads block metadata from the
@@ -78,7 +76,7 @@ func (inv *Inventory) Expired(
 	}
 	cache, kept := map[string]int64{}, map[string]bool{}
 	withoutPartial := slices.DeleteFunc(slices.Clone(downsampled), (*block.Manifest).Partial)
-	for _, m := range inv.LiveBlocks(replicaLabels) {
+	for _, m := range inv.LiveBlocks() {
 		resolution := slices.Index(resolutions, resolutionName(m))
 		due := rules.ExpiredByRule(m, withoutPartial, now) // What would expire without a size budget.
 		for i, filter := range rules.ExpiredByRule(m, downsampled, now) {

@@ -15,11 +15,11 @@ import (
 
 // Inventory is a point-in-time listing of a tenant's blocks.
 type Inventory struct {
-	Manifests []*block.Manifest // Sorted by start time; includes corrupt manifests.
+	Manifests []*block.Manifest // Sorted by start time; includes retired blocks and corrupt manifests.
 
 	tenant    string
 	listing   catalog.Listing
-	allBlocks []*block.Manifest // Like Manifests, but split into days and with pending tombstones attached.
+	allBlocks []*block.Manifest // The live ones, split into days and with pending tombstones attached.
 }
 
 // Load lists a tenant's blocks. If prev is not nil, its manifests are reused instead of being read again.
@@ -34,7 +34,7 @@ func Load(ctx context.Context, cat *catalog.Catalog, tenant string, prev *Invent
 	inv := &Inventory{tenant: tenant, listing: listing, allBlocks: slices.Concat(listing.Raw, listing.Downsampled)}
 	block.Sort(inv.allBlocks)
 	seen := map[string]bool{}
-	for _, m := range slices.Concat(listing.Raw, listing.Downsampled) {
+	for _, m := range listing.All() {
 		if !seen[m.Name()] {
 			seen[m.Name()] = true
 			inv.Manifests = append(inv.Manifests, m.WholeBlock())
@@ -45,8 +45,13 @@ func Load(ctx context.Context, cat *catalog.Catalog, tenant string, prev *Invent
 }
 
 // Days returns the blocks of all resolutions, sorted by start time, with monthly blocks split into days and tombstones
-// attached. The caller must not modify the result.
-func (inv *Inventory) Days() []*block.Manifest { return inv.allBlocks }
+// attached. It omits what retention and deduplication hide from queries.
+func (inv *Inventory) Days() []*block.Manifest {
+	l := inv.listing.WithoutDroppedReplicas()
+	days := l.WithoutExpired(slices.Concat(l.Raw, l.Downsampled))
+	block.Sort(days)
+	return days
+}
 
 // Raw is the resolution name of blocks that are not downsampled.
 const Raw = "raw"
@@ -69,28 +74,25 @@ func (inv *Inventory) LiveSet(resolution string) catalog.LiveSet {
 // Values of Block.State.
 const (
 	stateLive        = "live"
-	stateSuperseded  = "superseded"
+	stateRetired     = "retired"
 	stateCorrupt     = "corrupt"
 	stateUnsupported = "unsupported"
 )
 
-// states returns the state of each block. A deduplicated copy of a live block also counts as live, as queries use it.
-func (inv *Inventory) states(replicaLabels []string) map[*block.Manifest]string {
-	states, seen := map[*block.Manifest]string{}, map[string]bool{}
-	for _, m := range inv.Manifests {
-		states[m] = stateSuperseded
-		seen[resolutionName(m)] = true
+// states returns the state of each block by name. A monthly block is live as long as any of its days is.
+func (inv *Inventory) states() map[string]string {
+	states := map[string]string{}
+	for _, m := range inv.listing.Retired {
+		states[m.Name()] = stateRetired
 	}
-	for resolution := range seen {
-		set := inv.LiveSet(resolution)
-		for _, m := range slices.Concat(set.Live, catalog.FullyCompacted(set.Intact, set.Live, replicaLabels)) {
-			states[m.WholeBlock()] = stateLive
-		}
-		for _, m := range set.Unreadable {
-			states[m.WholeBlock()] = stateCorrupt
-			if errors.Is(m.Err(), block.ErrUnsupportedVersion) {
-				states[m.WholeBlock()] = stateUnsupported
-			}
+	for _, m := range inv.allBlocks {
+		switch {
+		case m.Err() == nil:
+			states[m.Name()] = stateLive
+		case errors.Is(m.Err(), block.ErrUnsupportedVersion):
+			states[m.Name()] = stateUnsupported
+		default:
+			states[m.Name()] = stateCorrupt
 		}
 	}
 	return states

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -38,7 +39,7 @@ func upload(t *testing.T, bkt *bucket.Client, from time.Time) {
 	}))
 }
 
-// After compaction, the input blocks are listed as superseded, and verification skips them.
+// After compaction, the input blocks are listed as retired, and verification skips them.
 func TestBlockStates(t *testing.T) {
 	bkt, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
@@ -57,7 +58,7 @@ func TestBlockStates(t *testing.T) {
 
 	// rows formats each block as "day time resolution, HA replicas, state".
 	rows := func() (rows []string) {
-		inv, err := inventory.Load(t.Context(), bkt, tenant, nil)
+		inv, err := inventory.Load(t.Context(), catalog.New(bkt), tenant, nil)
 		require.NoError(t, err)
 		for _, m := range inv.Blocks([]string{"replica"}) {
 			rows = append(rows, m.From.Format("2 15:04 ")+strings.Join([]string{m.Resolution, m.HAReplicas, m.State}, ", "))
@@ -67,7 +68,7 @@ func TestBlockStates(t *testing.T) {
 	require.ElementsMatch(t, []string{
 		"1 00:00 raw, separate, live", "1 00:00 raw, deduplicated, live",
 		"1 00:00 5m, deduplicated, live", "1 00:00 1h, deduplicated, live",
-		"1 00:00 raw, separate, superseded", "1 02:00 raw, separate, superseded",
+		"1 00:00 raw, separate, retired", "1 02:00 raw, separate, retired",
 		"2 00:00 raw, separate, live",
 	}, rows())
 
@@ -83,7 +84,7 @@ func TestBlockStates(t *testing.T) {
 
 	verify := func() []inventory.Corruption {
 		v := inventory.Verifier{
-			Bucket: bkt, ReplicaLabels: replicaLabels, Progress: cliutil.NewProgress(io.Discard, time.Now),
+			Catalog: catalog.New(bkt), ReplicaLabels: replicaLabels, Progress: cliutil.NewProgress(io.Discard, time.Now),
 		}
 		corrupt, err := v.Verify(t.Context(), tenant)
 		require.NoError(t, err)

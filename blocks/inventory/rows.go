@@ -15,7 +15,7 @@ type Tenant struct {
 	Blocks int       `json:"blocks" column:"BLOCKS"`
 	// Samples counts those in live raw blocks, with each ingester's copy until they are merged.
 	Samples int64 `json:"samples" column:"SAMPLES"`
-	Bytes   int64 `json:"bytes" column:"BYTES"` // Includes superseded blocks.
+	Bytes   int64 `json:"bytes" column:"BYTES"` // Includes retired blocks.
 }
 
 func utcTime(ms int64) time.Time { return time.UnixMilli(ms).UTC() }
@@ -52,20 +52,20 @@ type Block struct {
 	BytesPerSample float64 `json:"bytes_per_sample" column:"B/SAMPLE"`
 	// HAReplicas is "none", "separate", "deduplicated", or "-" if unknown.
 	HAReplicas string `json:"ha_replicas" column:"HA REPLICAS"`
-	State      string `json:"state" column:"STATE"` // "live", "superseded" or "corrupt".
+	State      string `json:"state" column:"STATE"` // "live", "retired" or "corrupt".
 }
 
 // Blocks returns a row for each block, sorted by start time. replicaLabels are the tenant's HA replica labels.
 func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 	rows := make([]Block, 0, len(inv.Manifests))
-	states := inv.states(replicaLabels)
+	states := inv.states()
 	for _, m := range inv.Manifests {
 		b := Block{
 			Name: m.Name(), From: utcTime(m.From), To: utcTime(m.To), Resolution: resolutionName(m),
 			Series: m.Series, LabelSets: m.LabelSets, Samples: m.Samples, Bytes: m.Bytes(),
 			Partial:        slices.ContainsFunc(m.SplitDays(), (*block.Manifest).Partial),
 			BytesPerSample: perSample(m.Bytes(), m.Samples),
-			HAReplicas:     haStatus(m, replicaLabels), State: states[m],
+			HAReplicas:     haStatus(m, replicaLabels), State: states[m.Name()],
 		}
 		if b.Detail = b.Resolution; b.Partial {
 			b.Detail += " (partial)"

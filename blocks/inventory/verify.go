@@ -35,14 +35,14 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 	if err != nil {
 		return nil, err
 	}
-	states := inv.states(v.ReplicaLabels(tenant))
+	states := inv.states()
 	for i, m := range inv.Manifests {
 		v.Progress.Show(fmt.Sprintf("%s: %d of %d blocks, %s; reading %s", tenant, i, len(inv.Manifests),
 			cliutil.Bytes(v.Bytes), cliutil.Day(m.From)))
 		if m.Damage != nil {
 			corrupt = append(corrupt, Corruption{tenant, cliutil.Time(m.From), m.Name(), m.Damage.Error()})
 		}
-		if states[m] == stateSuperseded {
+		if states[m.Name()] == stateRetired {
 			continue
 		}
 		corruptErr, err := v.check(ctx, tenant, m)

@@ -2,7 +2,7 @@
 --
 --   SET VARIABLE bucket = 'data/bucket';         -- or 's3://metrics/some/prefix'
 --   SET VARIABLE tenant = 'anonymous';           -- optional
---   SET VARIABLE replica_labels = ['replica'];   -- only if you set --deduplication.replica-label
+--   SET VARIABLE replica_labels = ['replica'];   -- optional; defaults to those that the compactor uses
 --
 -- The script defines these table macros, each with one column per label:
 --
@@ -16,36 +16,74 @@
 SET TimeZone = 'UTC';
 SET VARIABLE prefix = concat(
     getvariable('bucket'), '/__varve__/blocks/', coalesce(getvariable('tenant'), 'anonymous'), '/');
-SET VARIABLE manifest_files = (
-    SELECT coalesce(list(file), error('no blocks in ' || getvariable('prefix') || '; check the bucket and the tenant'))
-    FROM glob([getvariable('prefix') || 'manifests/*.json', getvariable('prefix') || 'downsampled/*.json']));
+
+-- The catalog is a log of commits. Every 50th is a checkpoint, whose base holds the result of all earlier ones.
+SET VARIABLE commit_files = (
+    SELECT coalesce(list(file), error('no catalog in ' || getvariable('prefix') || '; check the bucket and the tenant'))
+    FROM (SELECT file, try_cast(parse_filename(file)[:12] AS BIGINT) AS number
+        FROM glob(getvariable('prefix') || 'catalog/*/*.json.gz')
+        QUALIFY number >= greatest(max(number) OVER () // 50 * 50, getvariable('first_commit'))));
+CREATE OR REPLACE TEMP TABLE commits AS
+FROM read_json(getvariable('commit_files'), hive_partitioning = false, columns = {
+    format: 'BIGINT', number: 'BIGINT', id: 'VARCHAR', parent: 'VARCHAR', "add": 'JSON[]', retire: 'JSON[]',
+    operations: 'JSON[]', settings: 'JSON', base: 'STRUCT(blocks JSON[], operations JSON[], settings JSON)'})
+QUALIFY number >= max(if(base IS NULL, 0, number)) OVER ();
+CREATE OR REPLACE TEMP TABLE changes AS
+SELECT CASE WHEN format = 1 AND (number = 1 OR base IS NOT NULL OR parent = lag(id) OVER (ORDER BY number)) THEN number
+    ELSE error('the catalog is damaged, or newer than this script, at commit ' || number) END AS number,
+    "add", retire, operations, settings FROM commits
+UNION ALL
+SELECT 0, base.blocks, NULL, base.operations, base.settings FROM commits WHERE base IS NOT NULL;
+
+-- The live blocks, and live days of monthly ones. Those of a backfill that can be undone overlap the old results.
+CREATE OR REPLACE TEMP TABLE operations AS
+FROM (SELECT unnest(from_json(arg_max(op, number),
+        '{"id": "BIGINT", "kind": "VARCHAR", "state": "VARCHAR", "reason": "VARCHAR", "targets": ["JSON"]}'))
+    FROM (SELECT number, unnest(operations) AS op FROM changes) GROUP BY op->>'id');
+CREATE OR REPLACE TEMP TABLE live AS
+SELECT getvariable('bucket') || '/' || (entry->>'manifest') AS name, (entry->>'from')::BIGINT AS min_time,
+    max(number) AS added
+FROM (SELECT number, unnest("add") AS entry, true AS is_live FROM changes
+    UNION ALL SELECT number, unnest(retire), false FROM changes
+    UNION ALL SELECT 1e18::BIGINT, unnest(targets), false FROM operations WHERE kind = 'backfill' AND state = 'pending')
+GROUP BY ALL HAVING arg_max(is_live, number);
+SET VARIABLE manifest_files = (SELECT coalesce(list(DISTINCT name), error('the tenant has no blocks')) FROM live);
+
+-- The operations that PromQL queries reflect, but the macros do not.
+CREATE OR REPLACE TEMP TABLE unapplied AS
+SELECT id, kind, reason FROM operations
+WHERE state = 'pending' AND kind = 'backfill' OR state IN ('pending', 'committed') AND (kind = 'deletion'
+    OR kind = 'retention' AND id IN (SELECT id FROM (SELECT id, unnest(targets) AS t FROM operations)
+        JOIN live ON name = getvariable('bucket') || '/' || (t->>'manifest') AND min_time = (t->>'from')::BIGINT));
 
 -- One row per block, or per day of a monthly block.
 CREATE OR REPLACE TEMP TABLE manifests AS
 SELECT filename AS name, d."from" AS min_time, d."to" AS max_time, epoch_ms(d."from")::DATE AS stored_day, d.sources,
     CASE resolution WHEN 300_000 THEN '5m' WHEN 3_600_000 THEN '1h' ELSE 'raw' END AS resolution,
-    {complete: d.omitted_bytes IS NULL, expired: len(coalesce(d.expired, [])), revision: coalesce(revision, 0),
-        name: filename} AS version,
+    {keeps_labels: list_has_all(ha_labels, coalesce(replica_labels, [])), added: added, name: filename} AS version,
     d.expired IS NULL AND d.partially_expired IS NULL AS fully_retained,
-    list_has_all(coalesce(single_replica_labels, []), list_intersect(coalesce(labels, []), replica_labels))
+    list_has_all(coalesce(single_replica_labels, []), list_intersect(coalesce(labels, []), ha_labels))
         AS deduplicated,
     labels, coalesce(shards, [{series_table: series_table}]) AS shards, data, coalesce(d.omitted, []) AS omitted,
     map_concat(aggregate_kinds, d.aggregate_kinds) AS kinds
-FROM (SELECT coalesce(getvariable('replica_labels'), ['prometheus_replica', '__replica__']) AS replica_labels),
+FROM (SELECT coalesce(getvariable('replica_labels'),
+        arg_max(coalesce((settings->'replica_labels')::VARCHAR[], []), number),
+        ['prometheus_replica', '__replica__']) AS ha_labels FROM changes WHERE settings IS NOT NULL),
     (SELECT *, unnest(coalesce(days, [{"from": "from", "to": "to", sources: sources, expired: expired,
         partially_expired: partially_expired, omitted_bytes: omitted_bytes, omitted: NULL,
         aggregate_kinds: NULL}])) AS d
     FROM read_json(getvariable('manifest_files'), filename = true, hive_partitioning = false, columns = {
         "from": 'BIGINT', "to": 'BIGINT', resolution: 'BIGINT', sources: 'VARCHAR[]', labels: 'VARCHAR[]',
-        single_replica_labels: 'VARCHAR[]', expired: 'JSON[]', partially_expired: 'JSON[]', revision: 'BIGINT',
+        single_replica_labels: 'VARCHAR[]', expired: 'JSON[]', partially_expired: 'JSON[]', replica_labels: 'VARCHAR[]',
         omitted_bytes: 'BIGINT', aggregate_kinds: 'MAP(VARCHAR, VARCHAR)',
         series_table: 'STRUCT(name VARCHAR)', shards: 'STRUCT(series_table STRUCT(name VARCHAR))[]',
         data: 'STRUCT(name VARCHAR, metrics VARCHAR[], shard BIGINT)[]',
         days: 'STRUCT("from" BIGINT, "to" BIGINT, sources VARCHAR[], expired JSON[], partially_expired JSON[],
-            omitted_bytes BIGINT, omitted VARCHAR[], aggregate_kinds MAP(VARCHAR, VARCHAR))[]'}));
+            omitted_bytes BIGINT, omitted VARCHAR[], aggregate_kinds MAP(VARCHAR, VARCHAR))[]'}))
+    JOIN live ON live.name = filename AND live.min_time = d."from";
 
 -- For each time range and resolution, choose one deduplicated block that contains all sources. Prefer the longest
--- block, then the newest version.
+-- block, then one that has lost no other labels than those of HA replicas, then the newest.
 CREATE OR REPLACE TEMP TABLE chosen AS
 WITH compacted AS (
     SELECT m.* FROM manifests m ANTI JOIN manifests o
@@ -188,9 +226,12 @@ FROM (SELECT series, time, day, last - first + reset_correction + CASE
         FROM aggregate_rows('1h', metric_name))) AS r
 JOIN series_labels('1h aggregates', metric_name) AS l USING (series);
 
--- Report the available time range at each resolution, and the days that are not fully compacted yet.
+-- Report the available time range at each resolution, the days that are not fully compacted yet, and any
+-- operations that the macros do not reflect.
 SELECT resolution, to_timestamp(min(min_time) / 1000) AS "from", to_timestamp(max(max_time) / 1000) AS "to",
-    list(DISTINCT day ORDER BY day) FILTER (day IS NOT NULL) AS missing
+    list(DISTINCT day ORDER BY day) FILTER (day IS NOT NULL) AS missing,
+    (SELECT 'INCLUDES DATA HIDDEN BY ' || string_agg(DISTINCT kind, ', ' ORDER BY kind) || '; run FROM unapplied'
+        FROM unapplied) AS warning
 FROM (SELECT resolution, min_time, max_time, NULL AS day FROM chosen
     UNION ALL
     SELECT l.resolution, NULL, NULL, to_timestamp(m.min_time / 1000)::DATE

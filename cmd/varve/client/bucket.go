@@ -23,6 +23,7 @@ import (
 
 type bucketCmd struct {
 	Ls               bucketLsCmd        `cmd:"" help:"List tenants, or the blocks of one tenant."`
+	Files            bucketFilesCmd     `cmd:"" help:"List the Parquet files that hold each sample once, for other readers."`
 	Inspect          bucketInspectCmd   `cmd:"" help:"Show storage usage by metric."`
 	Verify           bucketVerifyCmd    `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
 	Log              bucketLogCmd       `cmd:"" help:"Show what has changed, when, why and by whom, and what can still be undone."`
@@ -302,7 +303,7 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 	if err != nil {
 		return nil, err
 	}
-	for _, u := range rules.Unevaluable(inv.LiveBlocks(e.flags.ReplicaLabelsOf(name))) {
+	for _, u := range rules.Unevaluable(inv.LiveBlocks()) {
 		e.progress.End()
 		fmt.Fprintf(e.Stderr, "warning: tenant %s: %s; series that it might match do not expire there\n", name, u)
 	}

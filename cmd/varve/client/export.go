@@ -59,6 +59,7 @@ func (c *exportCmd) Run(e cli.Env) error {
 	if cfg.Bucket, err = c.OpenBucket(e.Ctx); err != nil {
 		return err
 	}
+	cfg.Catalog = c.OpenCatalog(cfg.Bucket, e.Now)
 	cfg.Out, cfg.Progress = e.Stdout, e.Stderr
 	if c.Format == "blocks" {
 		return exporter.Run(e.Ctx, cfg, exporter.NewTSDBTarget(c.Output))

@@ -1,0 +1,70 @@
+package inventory
+
+import (
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/cliutil"
+)
+
+// Files returns the objects of a table that together hold each sample once, and warnings that say how their content
+// differs from what queries see. replicaLabels apply until a compactor has recorded its own.
+func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (files, warnings []string) {
+	v := inv.listing.Version
+	if v.Settings != nil {
+		replicaLabels = v.Settings.ReplicaLabels
+	}
+	_, raw := v.SplitHeld(inv.listing.Raw)
+	_, candidates := v.SplitHeld(inv.LiveSet(resolution).Intact)
+	candidates = slices.DeleteFunc(candidates, func(m *block.Manifest) bool {
+		return m.TimeRange() != block.UTCDays.Days(m.TimeRange())[0]
+	})
+	blocks, upToDate := disjointBlocks(catalog.FullyCompacted(candidates, catalog.Live(raw), replicaLabels))
+	for _, m := range blocks {
+		for _, f := range m.Files() {
+			if strings.TrimPrefix(strings.Split(f.Name, "/")[1], "replica_") == table { // See block.Manifest.FileDir.
+				files = append(files, path.Join(block.TenantPrefix(inv.tenant), f.Name))
+			}
+		}
+	}
+	for _, m := range inv.allBlocks {
+		day := cliutil.Day(m.From)
+		switch current, listed := upToDate[day]; {
+		case listed && !current:
+			warnings = append(warnings, day+" is outdated until its month is compacted again")
+		case !listed && (m.Resolution == 0 || resolutionName(m) == resolution):
+			warnings = append(warnings, day+" is omitted: it has no fully compacted block at this resolution")
+		}
+	}
+	backfills := v.Select(catalog.KindBackfill, block.TombstonePending)
+	for _, op := range slices.Concat(v.Active(catalog.KindDeletion), v.Active(catalog.KindRetention), backfills) {
+		warnings = append(warnings, fmt.Sprintf("the files do not reflect %s yet: %s", op, op.Reason))
+	}
+	slices.Sort(files)
+	return files, slices.Compact(warnings)
+}
+
+// disjointBlocks returns the stored blocks of the given days, such that no two have the same day. The files of a month
+// also hold its days that have been replaced. upToDate has an entry for each day in the files.
+func disjointBlocks(days []*block.Manifest) (blocks []*block.Manifest, upToDate map[string]bool) {
+	monthsFirst := func(a, b *block.Manifest) int { return len(b.WholeBlock().Days) - len(a.WholeBlock().Days) }
+	slices.SortStableFunc(days, monthsFirst)
+	refs, upToDate := catalog.Refs(days...), map[string]bool{}
+	listed := func(day catalog.Ref) bool {
+		_, ok := upToDate[cliutil.Day(day.From)]
+		return ok
+	}
+	for _, m := range days {
+		if stored := catalog.Refs(m.WholeBlock()); !slices.ContainsFunc(stored, listed) {
+			blocks = append(blocks, m.WholeBlock())
+			for _, day := range stored {
+				upToDate[cliutil.Day(day.From)] = slices.Contains(refs, day)
+			}
+		}
+	}
+	return blocks, upToDate
+}
