@@ -16,8 +16,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/loop"
 )
@@ -51,6 +53,9 @@ type Compactor struct {
 	cfg     Config
 	opts    Options
 	metrics *metrics
+	// These are all that looks into Parquet files of raw days, so that a simulation can use a cheaper format.
+	writeShard        func(*workspace, context.Context, *build.Plan, int, []*block.Manifest) (*block.Manifest, error)
+	hasMatchingSeries func(context.Context, *scan.Reader, string, *block.Manifest, block.Tombstone) (bool, error)
 
 	tenants  map[string]*tenantState
 	backoffs map[string]backoff // By job key or manifest name.
@@ -121,6 +126,7 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 	}
 	return &Compactor{
 		cfg: cfg, opts: opts, metrics: newMetrics(opts.Registerer),
+		writeShard: (*workspace).write, hasMatchingSeries: hasMatchingSeries,
 		tenants: map[string]*tenantState{}, backoffs: map[string]backoff{},
 		verifiedAt: map[string]time.Duration{}, corrupt: map[string]bool{},
 	}, nil

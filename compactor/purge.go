@@ -119,7 +119,7 @@ func (c *Compactor) findMasked(
 			key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
 			matches, known := t.state.masksData[key]
 			if !known && !c.isCorrupt(m) {
-				if matches, err = hasMatchingSeries(ctx, reader, t.name, m, *tomb); series.KindOf(err) == series.Corrupt {
+				if matches, err = c.hasMatchingSeries(ctx, reader, t.name, m, *tomb); series.KindOf(err) == series.Corrupt {
 					c.markCorrupt(m)
 				}
 				if err != nil {

@@ -128,7 +128,7 @@ func (t *task) runShards(ctx context.Context) (progress bool, err error) {
 // write writes shard i in a workspace of its own.
 func (t *task) write(ctx context.Context, i int, parts []*block.Manifest) (*block.Manifest, error) {
 	w := t.c.newWorkspace(t.tenant.name)
-	return w.write(ctx, t.job.plan(t.c, t.tenant, w).Plan, i, parts)
+	return t.c.writeShard(w, ctx, t.job.plan(t.c, t.tenant, w).Plan, i, parts)
 }
 
 // stage reuses or writes shard i, and stores its part.

@@ -27,6 +27,7 @@ type Plan struct {
 	// A raw block keeps the HA replicas of all shards apart if it does so for one. That decides whether IDs omit
 	// keepReplicaLabels, and by replicaLabels, the directories of the files.
 	keepReplicaLabels, replicaLabels []string
+	deduplicateBy                    []string
 }
 
 // A shard holds up to a few minutes of work per day, and a gigabyte's worth of label sets.
@@ -98,6 +99,11 @@ func (p *Plan) WriteShard(ctx context.Context, out Output, i int, parts []*block
 
 func written(parts []*block.Manifest) []*block.Manifest {
 	return slices.DeleteFunc(slices.Clone(parts), func(m *block.Manifest) bool { return m == nil })
+}
+
+// Header returns the fields of the manifest that are known before writing, and the labels to deduplicate by.
+func (p *Plan) Header() (_ *block.Manifest, replicaLabels []string) {
+	return p.newPart(), p.deduplicateBy
 }
 
 // newPart returns a copy of the header for a writer to fill in.

@@ -115,6 +115,7 @@ type metricFunc func(ctx context.Context, metric string) error
 func planCopy(header *block.Manifest, in Input, bind func(w *writer) metricFunc) *Plan {
 	p := &Plan{
 		Shards: countShards(in), header: header, keepReplicaLabels: in.KeepReplicaLabels, replicaLabels: in.replicaLabels(),
+		deduplicateBy: in.ReplicaLabels,
 	}
 	partitions := make([]tsdbPartition, len(in.TSDBBlocks))
 	p.write = func(ctx context.Context, out Output) (_ *block.Manifest, err error) {

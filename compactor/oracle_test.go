@@ -1,0 +1,364 @@
+package compactor
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"path"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/rangecache"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+)
+
+// sample has no value, because its timestamp is unique. Only "debug" can expire, and only "ha" has replicas.
+type sample struct {
+	Metric, Replica string
+	T               int64
+}
+
+func (s sample) labels() labels.Labels {
+	return labels.FromStrings("__name__", s.Metric, "replica", s.Replica, "id", fmt.Sprint(s.T)).WithoutEmpty()
+}
+
+func (s sample) in(tr block.TimeRange) bool { return s.T >= tr.From && s.T < tr.To }
+
+// fate is what has happened to a sample.
+type fate struct {
+	addedBy  int64          // A backfill, or 0.
+	maskedBy map[int64]bool // Deletions and backfills.
+	// Retention and deduplication may remove the sample from the time removable on, once they have hidden it.
+	hidden    bool
+	removable time.Duration
+}
+
+type mask struct {
+	metric string
+	block.TimeRange
+}
+
+// oracle is the bucket of TestSimulation. It keeps a plain map of samples, and compares it with each new version.
+type oracle struct {
+	*objstore.InMemBucket
+	ctx    context.Context
+	format format
+	now    time.Duration // The true time.
+
+	effects  map[string]func(*catalog.Commit) // By the commit's reason. They are nil once applied.
+	samples  map[sample]*fate
+	masks    map[int64]mask           // Those that also apply to later uploads, by operation.
+	finalAt  map[int64]time.Duration  // The earliest end of each undo window.
+	lastLive map[string]time.Duration // By object.
+
+	listing   catalog.Listing
+	versions  []map[sample]bool // What queries see, by number.
+	violation error
+	events    []string
+	totals    map[string]int
+}
+
+func newOracle(ctx context.Context, f format, totals map[string]int) *oracle {
+	return &oracle{
+		InMemBucket: objstore.NewInMemBucket(), ctx: ctx, format: f, totals: totals,
+		effects: map[string]func(*catalog.Commit){}, samples: map[sample]*fate{}, masks: map[int64]mask{},
+		finalAt: map[int64]time.Duration{}, lastLive: map[string]time.Duration{},
+		listing: catalog.Listing{Version: &catalog.Version{}}, versions: []map[sample]bool{nil},
+	}
+}
+
+func (o *oracle) check(ok bool, format string, args ...any) bool {
+	if !ok && o.violation == nil {
+		o.violation = fmt.Errorf(format, args...)
+	}
+	return ok
+}
+
+func (o *oracle) count(event string, details ...any) {
+	o.totals[event]++
+	o.events = append(o.events, fmt.Sprint(o.now, " ", event, details))
+}
+
+func (o *oracle) add(samples []sample, backfill int64) {
+	for _, s := range samples {
+		o.samples[s] = &fate{addedBy: backfill, maskedBy: map[int64]bool{}}
+		for id, m := range o.masks {
+			if backfill == 0 && s.Metric == m.metric && s.in(m.TimeRange) {
+				o.samples[s].maskedBy[id] = true
+			}
+		}
+	}
+}
+
+func (o *oracle) mask(id int64, metric string, tr block.TimeRange) {
+	o.masks[id] = mask{metric, tr}
+	for s, f := range o.samples {
+		if s.Metric == metric && s.in(tr) {
+			f.maskedBy[id] = true
+		}
+	}
+}
+
+func (o *oracle) undo(id int64) {
+	delete(o.masks, id)
+	maps.DeleteFunc(o.samples, func(_ sample, f *fate) bool { return f.addedBy == id })
+	for _, f := range o.samples {
+		delete(f.maskedBy, id)
+	}
+}
+
+func (o *oracle) erase(op catalog.Operation) {
+	o.finalAt[op.ID] = o.now
+	metric := map[catalog.Kind]string{catalog.KindRetention: "debug", catalog.KindDeduplication: "ha"}[op.Kind]
+	for s, f := range o.samples {
+		if s.Metric == metric && slices.ContainsFunc(op.Targets, func(t catalog.Target) bool { return s.in(t.TimeRange()) }) {
+			f.removable = o.now
+		}
+	}
+}
+
+func (o *oracle) liveObjects() map[string]bool {
+	return objectNames(tenant, slices.Concat(o.listing.Raw, o.listing.Downsampled))
+}
+
+func (o *oracle) Delete(ctx context.Context, name string) error {
+	last, wasLive := o.lastLive[name]
+	o.check(!o.liveObjects()[name], "deleted the live object %s", name)
+	o.check(!wasLive || o.now-last >= DefaultConfig(0).DeletionDelay, "deleted %s, which a query may be reading", name)
+	return o.InMemBucket.Delete(ctx, name)
+}
+
+func (o *oracle) Upload(ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption) error {
+	if err := o.InMemBucket.Upload(ctx, name, r, options...); err != nil || !strings.Contains(name, "/catalog/") {
+		return err
+	}
+	for name := range o.liveObjects() {
+		o.lastLive[name] = o.now
+	}
+	c, err := catalog.ReadCommit(ctx, o, tenant, o.listing.Version.Number+1)
+	if o.check(err == nil, "%s is not the next commit: %v", name, err) {
+		o.count(string(c.Kind), c.Number, c.Reason, len(c.Add), len(c.Retire))
+		o.listing, err = catalog.LoadVersion(ctx, o, o.listing.Version.Apply(c), o.listing)
+		o.check(cmp.Or(err, o.listing.RawDamage, o.listing.DownsampledDamage) == nil, "a manifest is missing")
+		o.apply(c)
+		o.compare()
+	}
+	return nil
+}
+
+func (o *oracle) apply(c *catalog.Commit) {
+	if effect, ok := o.effects[c.Reason]; ok && o.check(effect != nil, "an edit was committed twice") {
+		effect(c)
+		o.effects[c.Reason] = nil
+	}
+	for _, op := range c.Operations {
+		switch {
+		case op.ID == c.Number:
+			o.finalAt[op.ID] = o.now + simWindow
+		case op.State == block.TombstoneCommitted:
+			o.check(o.now >= o.finalAt[op.ID], "the undo window of %s ended early", op)
+		case op.State == block.TombstoneCompleted:
+			delete(o.masks, op.ID)
+		}
+	}
+	if c.Settings != nil && c.Settings.Since == c.Number { // All windows of retention and deduplication start again.
+		for _, f := range o.samples {
+			f.hidden = false
+		}
+	}
+}
+
+// compare checks the newest version.
+func (o *oracle) compare() {
+	visible, err := o.visible(o, o.listing)
+	stored, storedErr := o.format.read(o.ctx, o, catalog.Live(o.listing.Raw))
+	o.check(cmp.Or(err, storedErr) == nil, "unreadable version: %v", cmp.Or(err, storedErr))
+	o.versions = append(o.versions, visible)
+	settings := cmp.Or(o.listing.Version.Settings, &catalog.Settings{})
+	for s, f := range maps.Clone(o.samples) {
+		merged := sample{s.Metric, "", s.T}
+		expires := s.Metric == "debug" && len(settings.Retention) > 0
+		deduplicates := s.Replica != "" && len(settings.ReplicaLabels) > 0 && visible[merged]
+		switch {
+		case visible[s] == (len(f.maskedBy) == 0):
+		case !o.check(expires || deduplicates, "%v is visible: %t, masked by %v", s, visible[s], f.maskedBy):
+		case !stored[s]:
+			final := (f.hidden && o.now >= f.removable) || (deduplicates && o.isDeduplicated(s))
+			o.check(final, "%v was removed without an undo window", s)
+			o.count("removed " + s.Metric)
+			delete(o.samples, s)
+			if deduplicates {
+				defer func() { o.samples[merged] = &fate{} }()
+			}
+		case !f.hidden:
+			f.hidden, f.removable = true, o.now+simWindow
+		}
+	}
+	for s := range visible {
+		merged := s.Metric == "ha" && s.Replica == "" && !visible[sample{s.Metric, "a", s.T}]
+		o.check(o.samples[s] != nil || merged, "%v has appeared", s)
+	}
+}
+
+// isDeduplicated reports whether the deduplication of a sample's day is final.
+func (o *oracle) isDeduplicated(late sample) bool {
+	return slices.ContainsFunc(slices.Collect(maps.Keys(o.samples)), func(s sample) bool {
+		return s.Metric == "ha" && s.Replica == "" && s.in(o.format.ranges().Day(late.T))
+	})
+}
+
+// visible returns what a query without deduplication sees.
+func (o *oracle) visible(bkt objstore.Bucket, l catalog.Listing) (map[sample]bool, error) {
+	return o.format.read(o.ctx, bkt, l.WithoutExpired(catalog.Live(l.WithoutDroppedReplicas().Raw)))
+}
+
+// unfinished describes work that is left for a compactor.
+func (o *oracle) unfinished() string {
+	v := o.listing.Version
+	if len(v.Waiting())+len(v.Garbage)+len(v.Tombstones()) > 0 {
+		return fmt.Sprintf("%+v", v)
+	}
+	live := o.liveObjects()
+	for name := range o.Objects() {
+		if v.Number > 0 && uploadOf(tenant, name) != "" && !live[name] {
+			return name
+		}
+	}
+	for _, m := range o.listing.Raw {
+		if m.TimeRange() != o.format.ranges().Day(m.From) {
+			return m.Name()
+		}
+	}
+	return ""
+}
+
+// format stores the samples of TestSimulation.
+type format interface {
+	ranges() block.Ranges
+	install(*Compactor)
+	// write uploads the files of a block with the range, sources and replacements of header.
+	write(ctx context.Context, bkt objstore.Bucket, header *block.Manifest, samples []sample) (*block.Manifest, error)
+	read(ctx context.Context, bkt objstore.Bucket, blocks []*block.Manifest) (map[sample]bool, error)
+}
+
+// parquetFormat is the real one.
+type parquetFormat struct{ t *testing.T }
+
+func (parquetFormat) ranges() block.Ranges { return block.UTCDays }
+func (parquetFormat) install(*Compactor)   {}
+
+func (f parquetFormat) write(
+	ctx context.Context, bkt objstore.Bucket, header *block.Manifest, samples []sample,
+) (*block.Manifest, error) {
+	b, err := tsdb.OpenBlock(nil, blocktest.Write(f.t, func(app storage.AppenderV2) {
+		for _, s := range samples {
+			_, err := app.Append(0, s.labels(), 0, s.T, 1, nil, nil, storage.AppendV2Options{})
+			require.NoError(f.t, err)
+		}
+	}), nil, nil)
+	require.NoError(f.t, err)
+	defer b.Close()
+	in := build.Input{From: header.From, To: header.To, Sources: header.Sources, TSDBBlocks: []tsdb.BlockReader{b}}
+	if len(header.Replacements) > 0 {
+		in.Replacement = header.Replacements[0]
+	}
+	out := build.Output{Dir: f.t.TempDir()}
+	out.OnFile = func(file block.File) error { return catalog.UploadFile(ctx, bkt, tenant, out.Dir, file) }
+	return build.Write(ctx, out, in)
+}
+
+func (parquetFormat) read(ctx context.Context, bkt objstore.Bucket, blocks []*block.Manifest) (map[sample]bool, error) {
+	reader := scan.NewReader(rangecache.Uncached(&bucket.Client{Bucket: bkt}), 1<<20, nil)
+	src := scan.Blocks{Reader: reader, Ranges: scan.FullRanges(blocks)}
+	set, err := scantest.Select(ctx, src, scantest.Request(tenant, minTime, maxTime))
+	samples := map[sample]bool{}
+	for _, s := range set {
+		it := s.Iterator(nil)
+		for it.Next() != chunkenc.ValNone {
+			samples[sample{s.Labels().Get("__name__"), s.Labels().Get("replica"), it.AtT()}] = true
+		}
+		err = cmp.Or(err, it.Err())
+	}
+	return samples, err
+}
+
+// cheapFormat keeps a block's samples in one JSON file. Its days are too short to be downsampled.
+type cheapFormat struct{}
+
+func (cheapFormat) ranges() block.Ranges { return 7000 }
+
+func (f cheapFormat) install(c *Compactor) {
+	c.hasMatchingSeries = func(_ context.Context, _ *scan.Reader, _ string, m *block.Manifest, t block.Tombstone) (bool, error) {
+		return m.HasMetric(t.Series[0][0].Value), nil
+	}
+	c.writeShard = func(w *workspace, ctx context.Context, p *build.Plan, _ int, _ []*block.Manifest) (*block.Manifest, error) {
+		m, replicaLabels := p.Header()
+		inputs := block.Overlapping(sorted(w.blocks), m.From, m.To)
+		found, err := f.read(ctx, c.opts.Bucket, inputs)
+		if err != nil {
+			return nil, err
+		}
+		samples := slices.Collect(maps.Keys(found))
+		for i, s := range samples {
+			if s.Metric == "ha" && (len(replicaLabels) > 0 || s.Replica == "") {
+				samples[i].Replica, m.ReplicaLabels = "", []string{"replica"}
+			}
+		}
+		return f.write(ctx, c.opts.Bucket, m, samples)
+	}
+}
+
+func (cheapFormat) write(
+	ctx context.Context, bkt objstore.Bucket, m *block.Manifest, samples []sample,
+) (*block.Manifest, error) {
+	data, _ := json.Marshal(samples)
+	hash := sha256.Sum256(data)
+	file := block.File{Name: fmt.Sprintf("resolution=raw/%x.%s.parquet", hash[:16], block.NewUploadID())}
+	for _, s := range samples {
+		file.Metrics = append(file.Metrics, s.Metric)
+		if s.Replica != "" {
+			m.Labels = []string{"replica"}
+		}
+	}
+	slices.Sort(file.Metrics)
+	file.Metrics, file.Bytes = slices.Compact(file.Metrics), int64(len(data))
+	m.Version, m.SeriesTable, m.Data = block.Version, file, []block.File{file}
+	return m, bucket.WriteObject(ctx, bkt, path.Join(block.TenantPrefix(tenant), file.Name), data)
+}
+
+func (cheapFormat) read(ctx context.Context, bkt objstore.Bucket, blocks []*block.Manifest) (map[sample]bool, error) {
+	found := map[sample]bool{}
+	for _, m := range blocks {
+		var samples []sample
+		data, err := bucket.ReadObject(ctx, bkt, m.Objects(tenant)[0], 1<<20)
+		if err := cmp.Or(err, json.Unmarshal(data, &samples)); err != nil {
+			return nil, err
+		}
+		for _, s := range samples {
+			masks := func(t *block.Tombstone) bool { return s.in(t.TimeRange()) && t.Series[0][0].Value == s.Metric }
+			if !slices.ContainsFunc(m.Tombstones(), masks) && (s.Metric != "debug" || len(m.Expired) == 0) {
+				found[s] = true
+			}
+		}
+	}
+	return found, nil
+}
