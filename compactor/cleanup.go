@@ -181,7 +181,7 @@ func (c *Compactor) awaitsReuse(t *tenantView, m *block.Manifest) bool {
 	return len(day) == 1 && day[0].NeedsDeduplication(t.replicaLabels) && c.deduplicatedBeforePurge(t, day[0]) == m
 }
 
-// deleteGarbage is the only place that deletes objects of blocks.
+// deleteGarbage is the only place that deletes objects of published blocks.
 func (c *Compactor) deleteGarbage(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
 	if len(t.version.Garbage) == 0 {
 		return nil, nil

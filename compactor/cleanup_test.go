@@ -115,9 +115,10 @@ func TestNothingIsDeletedWhileTheCatalogIsDamaged(t *testing.T) {
 			for n := commits[0]; n <= commits[1]; n++ {
 				require.NoError(t, bucket.Delete(t.Context(), env.bucket, catalog.CommitName(tenant, n)))
 			}
-			before := env.objectsWith("")
+			before, diskless := env.objectsWith(""), env.newCompactor(afterWait)
 			for days := 1; days < 30; days += 8 {
 				env.compactAt(c, afterWait.AddDate(0, 0, days))
+				env.compactAt(diskless, afterWait.AddDate(0, 0, days))
 			}
 			require.Subset(t, env.objectsWith(""), before)
 		})

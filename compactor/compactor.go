@@ -255,11 +255,14 @@ func (c *Compactor) compactTenant(
 	return false, len(jobs), errors.Join(errs...)
 }
 
-// maintain runs all steps and returns the resulting view, or nil if a commit has failed.
+// maintain runs all steps and returns the resulting view, or nil if a commit has failed or the catalog is damaged.
 func (c *Compactor) maintain(ctx context.Context, t *tenantView) (*tenantView, error) {
 	var errs []error
 	for _, step := range c.steps() {
 		commit, err := step(ctx, t)
+		if errors.Is(err, catalog.ErrDamaged) {
+			return nil, err
+		}
 		errs = append(errs, err)
 		if commit == nil {
 			continue

@@ -19,11 +19,11 @@ type step func(context.Context, *tenantView) (*catalog.Commit, error)
 // steps returns what the owner of a tenant does before any job, in order. Each step sees the result of the earlier ones.
 func (c *Compactor) steps() []step {
 	return []step{
+		c.findOrphans,
 		c.recordSettings,
 		c.withdrawOperations,
 		c.beginOperation(catalog.KindDeduplication),
 		c.beginOperation(catalog.KindRetention),
-		c.findOrphans,
 		c.endUndoWindows,
 		c.retireBlocks,
 		c.condemnObjects,

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // findOrphans compares the catalog with the objects in the bucket. It repairs manifests, notes missing files, and starts
@@ -30,6 +31,9 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 		return nil, err
 	}
 	if err := c.dropReferenced(ctx, t, objects); err != nil {
+		return nil, err
+	}
+	if err := c.checkUnknownManifests(ctx, t, objects); err != nil {
 		return nil, err
 	}
 	op := catalog.Operation{Kind: catalog.KindOrphans}
@@ -134,6 +138,26 @@ func (c *Compactor) dropReferenced(ctx context.Context, t *tenantView, objects m
 	}
 	isUsed := usedBy(t.name, blocks)
 	maps.DeleteFunc(objects, func(name string, _ time.Time) bool { return isUsed(name) || uploadOf(t.name, name) == "" })
+	return nil
+}
+
+// checkUnknownManifests notices a rollback even if the compactor has lost its disk.
+func (c *Compactor) checkUnknownManifests(ctx context.Context, t *tenantView, unreferenced map[string]time.Time) error {
+	for name := range unreferenced {
+		if _, isManifest := block.ParsePeriod(name); !isManifest {
+			continue
+		}
+		m, err := catalog.ReadManifest(ctx, c.opts.Bucket, name)
+		if series.KindOf(err) == series.Corrupt {
+			continue
+		}
+		if err == nil {
+			err = c.opts.Catalog.CheckUnknown(ctx, t.name, t.version, m)
+		}
+		if err != nil {
+			return err
+		}
+	}
 	return nil
 }
 

@@ -217,6 +217,9 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 		err = c.verifyBlocks(ctx, tenant, t.reliesOn, m.From, m.To)
 	}
 	if err != nil {
+		if t.Shards == 1 { // Staged parts are not written again.
+			c.discard(ctx, tenant, parts[0].Files())
+		}
 		return err
 	}
 	_, err = c.opts.Catalog.Publish(ctx, tenant, m, func(v *catalog.Version) (*catalog.Commit, error) { return t.edit(v, m) })

@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -143,12 +144,28 @@ func (w *workspace) write(
 	if err := os.Mkdir(w.inputDir(), 0o777); err != nil {
 		return nil, err
 	}
+	var uploaded []block.File
 	err = disk.Guard(ctx, w.dir, w.c.cfg.MinFreeDisk, func(ctx context.Context) (err error) {
-		upload := func(f block.File) error { return w.upload(ctx, f) }
+		upload := func(f block.File) error {
+			uploaded = append(uploaded, f)
+			return w.upload(ctx, f)
+		}
 		part, err = plan.WriteShard(ctx, build.Output{Dir: w.dir, OnFile: upload}, i, parts)
 		return err
 	})
+	if err != nil {
+		w.c.discard(ctx, w.tenant, uploaded)
+	}
 	return part, err
+}
+
+// discard deletes new files that no manifest has listed, or each retry of a job would leave a week's worth of orphans.
+func (c *Compactor) discard(ctx context.Context, tenant string, files []block.File) {
+	for _, f := range files {
+		if bucket.Delete(ctx, c.opts.Bucket, path.Join(block.TenantPrefix(tenant), f.Name)) != nil {
+			return // The rest become orphans.
+		}
+	}
 }
 
 // upload moves an output file to the bucket.

@@ -175,3 +175,11 @@ func TestCleanupSparesActiveUploads(t *testing.T) {
 		require.True(t, foreign())
 	})
 }
+
+func TestFailingJobLeavesNoFiles(t *testing.T) {
+	env := newReplicatedEnv(t, newMemBucket())
+	env.modifyObject(env.liveBlocks()[0].Objects(tenant)[1], func(b []byte) []byte { b[10]++; return b })
+	_, _, err := env.newCompactor(afterWait).compactTenant(t.Context(), tenant, &tenantState{})
+	require.ErrorContains(t, err, "corrupt")
+	env.requireNoOrphans()
+}

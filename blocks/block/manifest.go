@@ -29,6 +29,8 @@ type Manifest struct {
 	Version int `json:"version,omitzero"`
 	// ID is set when the block is published, so that no two manifests have the same name.
 	ID ulid.ULID `json:"id,omitzero"`
+	// After is the last commit of the catalog that the publisher had seen. A log without it has been rolled back.
+	After CommitRef `json:"after,omitzero"`
 	// From and To are the half-open time range in Unix milliseconds.
 	//
 	// INVARIANT: the time ranges of any two blocks are nested or disjoint, because every block spans exactly one base
@@ -86,6 +88,13 @@ type Manifest struct {
 	month      *Manifest    // Monthly block that stores this day, or nil.
 	err        error        // Non-nil if the manifest is corrupt.
 	tombstones []*Tombstone // Not yet applied to the block's files.
+}
+
+// CommitRef identifies a commit; see catalog.Version.
+type CommitRef struct {
+	Epoch  int64     `json:"epoch,omitzero"`
+	Number int64     `json:"number"`
+	ID     ulid.ULID `json:"id"`
 }
 
 // Name returns the manifest's object name. It is empty until the manifest has been encoded or decoded.

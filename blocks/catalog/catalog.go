@@ -154,6 +154,18 @@ func (c *Catalog) checkHistory(ctx context.Context, tenant string, seen *Version
 	return err
 }
 
+// CheckUnknown fails if a manifest that v does not know proves a rollback. It needs no memory of earlier versions.
+func (c *Catalog) CheckUnknown(ctx context.Context, tenant string, v *Version, m *block.Manifest) error {
+	if m.After.Epoch < v.Epoch {
+		return nil
+	}
+	last, err := LastCommit(bucket.WithoutCache(ctx), c.Bucket, tenant)
+	if err != nil {
+		return err
+	}
+	return c.checkHistory(ctx, tenant, &Version{Number: m.After.Number, ID: m.After.ID}, last)
+}
+
 // Edit returns the commit to make on top of a version, or nil if there is nothing to do. It may be called several times.
 // A commit begins at most one operation.
 type Edit func(*Version) (*Commit, error)

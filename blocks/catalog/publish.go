@@ -72,7 +72,8 @@ func (c *Catalog) Create(ctx context.Context, tenant string) error {
 
 // UploadManifest gives m a new ID and name, and uploads it.
 func (c *Catalog) UploadManifest(ctx context.Context, tenant string, m *block.Manifest) error {
-	m.ID = c.newID()
+	seen := c.LastSeen(tenant)
+	m.ID, m.After = c.newID(), block.CommitRef{Epoch: seen.Epoch, Number: seen.Number, ID: seen.ID}
 	data, err := m.Encode(tenant)
 	if err != nil {
 		return err
