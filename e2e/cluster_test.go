@@ -104,7 +104,7 @@ func TestClusterNotReadyWithForeignBucket(t *testing.T) {
 	c.start("ingester-0", "ingester").waitReady()
 	for _, role := range []string{"distributor", "ingester", "querier"} {
 		foreign := c.start("foreign "+role, role, "--cluster.name=other "+role)
-		foreign.waitNotReady("bucket belongs to another cluster: ingester ingester-0")
+		foreign.waitNotReady("--cluster.name")
 	}
 	c.start("distributor", "distributor").waitReady()
 }
