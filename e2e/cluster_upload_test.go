@@ -9,19 +9,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/johannesboyne/gofakes3"
-	"github.com/johannesboyne/gofakes3/backend/s3mem"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// useS3 backs the cluster with an in-memory S3 server. If middleware is not nil, it wraps the server's handler.
+// useS3 backs the cluster with a blocktest.S3Handler. If middleware is not nil, it wraps the server's handler.
 func (c *cluster) useS3(middleware func(http.Handler) http.Handler) {
-	backend := s3mem.New()
-	require.NoError(c.t, backend.CreateBucket("varve"))
-	handler := gofakes3.New(backend).Server()
+	handler, name := blocktest.S3Handler(c.t)
 	if middleware != nil {
 		handler = middleware(handler)
 	}
@@ -36,13 +33,13 @@ func (c *cluster) useS3(middleware func(http.Handler) http.Handler) {
 	require.NoError(c.t, os.WriteFile(c.bucketConfig, fmt.Appendf(nil, `
 type: S3
 config:
-  bucket: varve
+  bucket: %s
   endpoint: %s
   access_key: test
   secret_key: testsecret
   insecure: true
   bucket_lookup_type: path
-`, s3.Listener.Addr()), 0o600))
+`, name, s3.Listener.Addr()), 0o600))
 }
 
 // While blocks are cut, uploaded and removed from the ingesters' disks, every querier must return each sample exactly

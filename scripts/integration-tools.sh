@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the programs that the integration tests of make test-long need into .tools, unless they are present:
+# Installs the programs that make test-long and make test-stores need into .tools, unless they are present:
 #   .tools/conda       MinIO and its client, the DuckDB CLI with httpfs, pandas and Polars (from conda-forge)
 #   .tools/helm        Helm (from conda-forge)
 #   .tools/kubernetes  The control plane of Kubernetes, and etcd (from conda-forge, on Linux only)

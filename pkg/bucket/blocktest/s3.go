@@ -11,14 +11,12 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/johannesboyne/gofakes3"
-	"github.com/johannesboyne/gofakes3/backend/s3mem"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-// S3 is a bucket backed by an in-process S3 server.
+// S3 is a bucket backed by an in-process S3 server; see S3Handler.
 type S3 struct {
 	*bucket.Client
 	// Config is the YAML configuration for bucket.Open.
@@ -33,9 +31,8 @@ type S3 struct {
 // NewS3 starts a server with an empty bucket.
 func NewS3(t testing.TB) *S3 {
 	t.Helper()
-	backend := s3mem.New()
-	require.NoError(t, backend.CreateBucket("varve"))
-	s := &S3{server: gofakes3.New(backend).Server()}
+	handler, name := S3Handler(t)
+	s := &S3{server: handler}
 	server := httptest.NewServer(s)
 	t.Cleanup(func() {
 		server.CloseClientConnections()
@@ -45,14 +42,14 @@ func NewS3(t testing.TB) *S3 {
 type: S3
 prefix: some/where
 config:
-  bucket: varve
+  bucket: %s
   endpoint: %s
   access_key: test
   secret_key: testsecret
   region: local
   insecure: true
   bucket_lookup_type: path
-`, server.Listener.Addr())
+`, name, server.Listener.Addr())
 	var err error
 	s.Client, err = bucket.Open(context.Background(), s.Config)
 	require.NoError(t, err)

@@ -1,0 +1,100 @@
+package catalog_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io"
+	"mime"
+	"mime/multipart"
+	"net/http"
+	"net/http/httptest"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+// fakeGCS serves the few requests that the GCS client makes for a catalog.
+type fakeGCS struct{ objects sync.Map }
+
+// gcsConfig starts a fakeGCS. The client takes its address from the environment, so the test cannot be parallel.
+func gcsConfig(t testing.TB) []byte {
+	s, mux := &fakeGCS{}, http.NewServeMux()
+	mux.HandleFunc("POST /upload/storage/v1/b/varve/o", s.upload)
+	mux.HandleFunc("GET /storage/v1/b/varve/o", s.list)
+	mux.HandleFunc("GET /storage/v1/b/varve/o/{name...}", s.get)
+	mux.HandleFunc("GET /varve/{name...}", s.get)
+	mux.HandleFunc("POST /token", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		fmt.Fprint(w, `{"access_token": "test", "expires_in": 3600}`)
+	})
+	server := httptest.NewServer(mux)
+	t.Cleanup(server.Close)
+	t.Setenv("STORAGE_EMULATOR_HOST", server.URL)
+	return fmt.Appendf(nil, `
+type: GCS
+config:
+  bucket: varve
+  chunk_size_bytes: 262144
+  service_account: '{"type": "authorized_user", "refresh_token": "refresh", "token_uri": "%s/token"}'
+`, server.URL)
+}
+
+func gcsAttributes(name string, data []byte) map[string]string {
+	return map[string]string{"name": name, "size": strconv.Itoa(len(data))}
+}
+
+func (s *fakeGCS) upload(w http.ResponseWriter, r *http.Request) {
+	_, params, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
+	parts := multipart.NewReader(r.Body, params["boundary"])
+	var data []byte
+	for range 2 { // The metadata, and then the content.
+		part, err := parts.NextPart()
+		if err == nil {
+			data, err = io.ReadAll(part)
+		}
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+	}
+	name := r.URL.Query().Get("name")
+	if r.URL.Query().Get("ifGenerationMatch") != "0" {
+		s.objects.Store(name, data)
+	} else if _, exists := s.objects.LoadOrStore(name, data); exists {
+		w.WriteHeader(http.StatusPreconditionFailed)
+		return
+	}
+	_ = json.NewEncoder(w).Encode(gcsAttributes(name, data))
+}
+
+func (s *fakeGCS) get(w http.ResponseWriter, r *http.Request) {
+	switch data, ok := s.objects.Load(r.PathValue("name")); {
+	case !ok:
+		http.NotFound(w, r)
+	case r.URL.Query().Get("alt") == "json":
+		_ = json.NewEncoder(w).Encode(gcsAttributes(r.PathValue("name"), data.([]byte)))
+	default:
+		w.Header().Set("Content-Type", "application/octet-stream")
+		http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(data.([]byte)))
+	}
+}
+
+func (s *fakeGCS) list(w http.ResponseWriter, r *http.Request) {
+	prefix, recursive := r.URL.Query().Get("prefix"), r.URL.Query().Get("delimiter") == ""
+	page, seen := map[string][]any{}, map[string]bool{}
+	for name, data := range s.objects.Range {
+		rest, ok := strings.CutPrefix(name.(string), prefix)
+		switch dir, _, nested := strings.Cut(rest, "/"); {
+		case !ok:
+		case recursive || !nested:
+			page["items"] = append(page["items"], gcsAttributes(name.(string), data.([]byte)))
+		case !seen[dir]:
+			seen[dir] = true
+			page["prefixes"] = append(page["prefixes"], prefix+dir+"/")
+		}
+	}
+	_ = json.NewEncoder(w).Encode(page)
+}

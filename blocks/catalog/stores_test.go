@@ -1,0 +1,262 @@
+package catalog_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// storeConfig is the configuration of a bucket.
+type storeConfig []byte
+
+func directoryConfig(t testing.TB) []byte {
+	return fmt.Appendf(nil, "{type: FILESYSTEM, config: {directory: %q}}", t.TempDir())
+}
+
+// onEachStore runs a test on an empty bucket of each type. make test-stores provides MinIO and Azurite.
+func onEachStore(t *testing.T, test func(*testing.T, storeConfig)) {
+	t.Run("directory", func(t *testing.T) { test(t, directoryConfig(t)) })
+	t.Run("Azure", func(t *testing.T) { test(t, blocktest.AzureConfig(t)) })
+	t.Run("GCS", func(t *testing.T) { test(t, gcsConfig(t)) })
+	t.Run("S3", func(t *testing.T) {
+		s3 := blocktest.NewS3(t)
+		var requests atomic.Int64
+		s3.Intercept(func(http.ResponseWriter, *http.Request) bool {
+			requests.Add(1)
+			return false
+		})
+		test(t, s3.Config)
+		t.Logf("%d requests", requests.Load())
+	})
+}
+
+// open returns a catalog with its own client, as a new process would have.
+func (c storeConfig) open(t *testing.T) *catalog.Catalog {
+	bkt, err := bucket.Open(t.Context(), c)
+	require.NoError(t, err)
+	t.Cleanup(func() { bkt.Close() })
+	return catalog.New(bkt)
+}
+
+// commitChain makes n commits, each of which names the version that it was decided on.
+func commitChain(t *testing.T, cat *catalog.Catalog, n int) {
+	for range n {
+		_, err := cat.Update(t.Context(), "a", func(v *catalog.Version) (*catalog.Commit, error) {
+			return &catalog.Commit{Reason: v.ID.String()}, nil
+		})
+		assert.NoError(t, err)
+	}
+}
+
+// requireChain checks that none of n commits by commitChain was lost, repeated or decided on an outdated version.
+func (c storeConfig) requireChain(t *testing.T, n int64) {
+	cat := c.open(t)
+	v, err := cat.Read(t.Context(), "a")
+	require.NoError(t, err)
+	require.Equal(t, n, v.Number)
+	commits, errs := catalog.ReadCommits(t.Context(), cat.Bucket, "a", 1, n)
+	require.NoError(t, errors.Join(errs...))
+	var parent ulid.ULID
+	for _, commit := range commits {
+		require.Equal(t, parent.String(), commit.Reason)
+		parent = commit.ID
+	}
+}
+
+func TestStoresOrderConcurrentCommits(t *testing.T) {
+	onEachStore(t, func(t *testing.T, c storeConfig) {
+		const writers, commits = 6, 10 // More than one checkpoint interval.
+		var wg sync.WaitGroup
+		for range writers {
+			cat := c.open(t)
+			wg.Go(func() { commitChain(t, cat, commits) })
+		}
+		wg.Wait()
+		c.requireChain(t, writers*commits)
+	})
+}
+
+func TestStoresOrderCommitsOfProcesses(t *testing.T) {
+	const writers, commits, childFlag = 4, 25, "VARVE_TEST_WRITER"
+	if os.Getenv(childFlag) != "" {
+		fmt.Println("ready")
+		config, err := io.ReadAll(os.Stdin)
+		require.NoError(t, err)
+		commitChain(t, storeConfig(config).open(t), commits)
+		return
+	}
+	c, start := storeConfig(directoryConfig(t)), make(chan struct{})
+	var wg sync.WaitGroup
+	for range writers {
+		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
+		cmd.Env = append(os.Environ(), childFlag+"=1")
+		stdin, inErr := cmd.StdinPipe()
+		stdout, outErr := cmd.StdoutPipe()
+		require.NoError(t, errors.Join(inErr, outErr, cmd.Start()))
+		_, err := stdout.Read(make([]byte, 1))
+		require.NoError(t, err)
+		wg.Go(func() {
+			<-start
+			_, err := stdin.Write(c)
+			assert.NoError(t, errors.Join(err, stdin.Close()))
+			out, err := io.ReadAll(stdout)
+			assert.NoError(t, errors.Join(err, cmd.Wait()), "%s", out)
+		})
+	}
+	close(start)
+	wg.Wait()
+	c.requireChain(t, writers*commits)
+}
+
+// With -v, this prints the figures in docs/guides/object-storage.md.
+func TestStoresAcceptSixtyUploadsAtOnce(t *testing.T) {
+	onEachStore(t, func(t *testing.T, c storeConfig) {
+		blocks, start := make([]*block.Manifest, 60), make(chan struct{})
+		var wg sync.WaitGroup
+		for i := range blocks {
+			cat := c.open(t)
+			m := &block.Manifest{Version: block.Version, To: 7_200_000, Sources: []ulid.ULID{ulid.Make()}}
+			m.SeriesTable = block.File{Name: fmt.Sprintf("%d.parquet", i), Bytes: 1}
+			name := path.Join(block.TenantPrefix("a"), m.SeriesTable.Name)
+			require.NoError(t, bucket.WriteObject(t.Context(), cat.Bucket, name, []byte{0}))
+			blocks[i] = m
+			wg.Go(func() {
+				<-start
+				_, err := cat.Publish(t.Context(), "a", m, catalog.Because(catalog.KindUpload, "test"))
+				assert.NoError(t, err)
+			})
+		}
+		started := time.Now()
+		close(start)
+		wg.Wait()
+		t.Logf("all have committed after %s", time.Since(started))
+		v, err := c.open(t).Read(t.Context(), "a")
+		require.NoError(t, err)
+		require.ElementsMatch(t, catalog.Refs(blocks...), v.Blocks)
+		require.EqualValues(t, 1+len(blocks), v.Number)
+	})
+}
+
+// responseLoser drops the response to each commit. If retry is set, it repeats the request as a provider's client does.
+type responseLoser struct {
+	objstore.Bucket
+	retry bool
+}
+
+func (b responseLoser) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
+	data, err := io.ReadAll(r)
+	if err == nil {
+		err = b.Bucket.Upload(ctx, name, bytes.NewReader(data), o...)
+	}
+	switch {
+	case err != nil || !strings.HasPrefix(name, catalog.LogPrefix("a")):
+		return err
+	case b.retry:
+		return b.Bucket.Upload(ctx, name, bytes.NewReader(data), o...)
+	}
+	return io.ErrUnexpectedEOF
+}
+
+func TestStoresCommitOnceIfAResponseIsLost(t *testing.T) {
+	onEachStore(t, func(t *testing.T, c storeConfig) {
+		for _, retry := range []bool{false, true} {
+			commitChain(t, catalog.New(responseLoser{c.open(t).Bucket, retry}), 1)
+		}
+		c.requireChain(t, 2)
+	})
+}
+
+func respondWithS3Error(w http.ResponseWriter, status int, code string) {
+	w.WriteHeader(status)
+	fmt.Fprintf(w, "<Error><Code>%s</Code></Error>", code)
+}
+
+func TestStoresCommitOnceAfterAnS3Fault(t *testing.T) {
+	for name, c := range map[string]struct {
+		applied bool // The request takes effect nevertheless.
+		rivals  int  // Commits by another writer before the response.
+		status  int  // If 0, the connection is cut.
+		code    string
+	}{
+		"connection cut":                {applied: true},
+		"connection cut, log has grown": {applied: true, rivals: 2},
+		"500 after the write":           {true, 0, http.StatusInternalServerError, "InternalError"},
+		"409, rival fails":              {false, 0, http.StatusConflict, "ConditionalRequestConflict"},
+		"409, rival wins":               {false, 1, http.StatusConflict, "ConditionalRequestConflict"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s3 := blocktest.NewS3(t)
+			config := storeConfig(s3.Config)
+			rival := config.open(t)
+			var injected atomic.Bool
+			s3.Intercept(func(w http.ResponseWriter, r *http.Request) bool {
+				if r.Method != http.MethodPut || !strings.Contains(r.URL.Path, catalog.LogPrefix("a")) || injected.Swap(true) {
+					return false
+				}
+				if c.applied {
+					s3.ServeHTTP(httptest.NewRecorder(), r)
+				}
+				commitChain(t, rival, c.rivals)
+				if c.status == 0 {
+					panic(http.ErrAbortHandler)
+				}
+				respondWithS3Error(w, c.status, c.code)
+				return true
+			})
+			commitChain(t, config.open(t), 1)
+			require.True(t, injected.Load())
+			config.requireChain(t, int64(1+c.rivals))
+		})
+	}
+}
+
+func TestStoresWithoutConditionalWritesAreRefused(t *testing.T) {
+	t.Setenv("VARVE_MINIO", "") // MinIO would notice that a signed header is missing.
+	for name, intercept := range map[string]func(http.ResponseWriter, *http.Request) bool{
+		"ignored": func(_ http.ResponseWriter, r *http.Request) bool {
+			r.Header.Del("If-None-Match")
+			return false
+		},
+		"not implemented": func(w http.ResponseWriter, r *http.Request) bool {
+			conditional := r.Header.Get("If-None-Match") != ""
+			if conditional {
+				respondWithS3Error(w, http.StatusNotImplemented, "NotImplemented")
+			}
+			return conditional
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s3 := blocktest.NewS3(t)
+			s3.Intercept(intercept)
+			for _, err := range []error{catalog.New(s3).Create(t.Context(), "a"), s3.Probe(t.Context(), true)} {
+				require.ErrorContains(t, err, "does not support conditional writes")
+				require.Equal(t, series.Invalid, series.KindOf(err))
+			}
+			storeConfig(s3.Config).requireChain(t, 0)
+		})
+	}
+}
