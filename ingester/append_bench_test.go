@@ -11,6 +11,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -38,7 +39,7 @@ const benchPerRequest = 2000
 func newBenchIngester(b *testing.B, series int) *benchIngester {
 	cfg := DefaultConfig()
 	cfg.Dir = b.TempDir()
-	i, err := New(cfg, Options{Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler)})
+	i, err := New(cfg, Options{Catalog: catalog.New(objstore.NewInMemBucket()), Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		b.Fatal(err)
 	}

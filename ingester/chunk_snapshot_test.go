@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -37,7 +38,7 @@ func (ti *testIngester) startFromSnapshot() bool {
 	ti.t.Helper()
 	var mu sync.Mutex
 	logged := map[string]int{}
-	ti.startWith(Options{Bucket: ti.bkt, readHeap: func() heapStats { return *ti.heap.Load() }, collectGarbage: func() {},
+	ti.startWith(Options{Catalog: catalog.New(ti.bkt), readHeap: func() heapStats { return *ti.heap.Load() }, collectGarbage: func() {},
 		Logger: slog.New(logFunc(func(message string) {
 			mu.Lock()
 			defer mu.Unlock()
@@ -276,7 +277,7 @@ func (ti *testIngester) watchStart() (progress []string) {
 	ti.t.Helper()
 	var err error
 	ti.Ingester, err = New(ti.cfg, Options{
-		Bucket: ti.bkt, Now: ti.clock.now, readHeap: func() heapStats { return heapStats{} },
+		Catalog: catalog.New(ti.bkt), Now: ti.clock.now, readHeap: func() heapStats { return heapStats{} },
 		Logger: slog.New(logFunc(func(message string) {
 			if message == "WAL segment loaded" {
 				progress = append(progress, strings.TrimPrefix(ti.Ready().Error(), "ingester is starting: "))

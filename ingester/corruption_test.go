@@ -31,7 +31,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			bkt := &failingBucket{Bucket: ti.bkt, down: true}
-			ti.bucket = bkt
+			ti.catalog.Bucket = bkt
 			ti.append("a", new(batch).
 				floats(metric("x"), sampleAt(0, 1)).
 				floats(metric("y"), sampleAt(0, 1)))

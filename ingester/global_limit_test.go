@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -86,7 +87,7 @@ func (f *testCluster) start(name, dir string) {
 	cfg := DefaultConfig()
 	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.Limits = dir, time.Hour, 64, maxSeries(f.limit)
 	i, err := New(cfg, Options{
-		Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
+		Catalog: catalog.New(objstore.NewInMemBucket()), Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
 		Now: f.clock.now, SlotKeys: &f.keys, OwnedSlots: func() slots.Set { return f.owned(name) },
 		PeerSlots: func() slots.Set { return f.heldByPeers(name) },
 	})

@@ -22,6 +22,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/cluster/slots"
@@ -101,7 +102,7 @@ func newTestIngester(t *testing.T, change func(*Config)) *testIngester {
 func (ti *testIngester) start() {
 	ti.t.Helper()
 	opts := Options{
-		Bucket:         ti.bkt,
+		Catalog:        catalog.New(ti.bkt),
 		Registerer:     prometheus.NewRegistry(),
 		Shutdown:       func() { ti.shutdowns.Add(1) },
 		LowerWatermark: ti.lowerWatermark,
@@ -293,7 +294,7 @@ func (ti *testIngester) breakTenant(name string) (repair func()) {
 func (ti *testIngester) startInCluster(onSlotAdded func()) {
 	ti.t.Helper()
 	keys := slots.DefaultKeys()
-	ti.startWith(Options{Bucket: ti.bkt, SlotKeys: &keys, OnSlotAdded: onSlotAdded})
+	ti.startWith(Options{Catalog: catalog.New(ti.bkt), SlotKeys: &keys, OnSlotAdded: onSlotAdded})
 }
 
 // head returns the head of a tenant without a reference, or nil if it is closed.

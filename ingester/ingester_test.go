@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
@@ -33,7 +34,7 @@ func TestMain(m *testing.M) {
 func TestDirectoryLock(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
-	second, err := New(ti.cfg, Options{Bucket: ti.bkt, Logger: slog.New(slog.DiscardHandler)})
+	second, err := New(ti.cfg, Options{Catalog: catalog.New(ti.bkt), Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
 	require.ErrorContains(t, second.Start(t.Context()), "another process")
 	require.NoError(t, second.Close())
@@ -152,7 +153,7 @@ func TestRepairCountsSeries(t *testing.T) {
 	}
 	ti.append("a", b)
 	require.NoError(t, ti.Close())
-	i, err := New(ti.cfg, Options{Bucket: ti.bkt, Logger: slog.New(slog.DiscardHandler)})
+	i, err := New(ti.cfg, Options{Catalog: catalog.New(ti.bkt), Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
 	defer i.cancel()
 	tenant, err := newTenant(i, "a")

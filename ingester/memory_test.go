@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -193,7 +194,7 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 		return bytes
 	}
 	ti.startWith(Options{
-		Bucket:   ti.bkt,
+		Catalog:  catalog.New(ti.bkt),
 		readHeap: func() heapStats { return heapStats{live: live.Load(), used: max(live.Load(), current())} },
 		collectGarbage: func() {
 			collecting.Lock()

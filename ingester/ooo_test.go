@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -227,7 +228,7 @@ func TestLossRangeCoversBacklog(t *testing.T) {
 			ti.append("a", new(batch).floats(metric("late"), sampleAt(-3*day, 1)))
 		}
 		ti.kill()
-		ti.startWith(Options{Bucket: ti.bkt, HostCrashed: true})
+		ti.startWith(Options{Catalog: catalog.New(ti.bkt), HostCrashed: true})
 		require.NotEmpty(t, ti.lostRanges(present-time.Minute, present))
 		require.Equal(t, backlog, len(ti.lostRanges(-3*day, -2*day)) > 0)
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 )
@@ -34,12 +35,15 @@ type shipper struct {
 	blocks map[ulid.ULID]blockState
 }
 
-// blockState is what a shipper knows about a local block. Only Uploaded survives a restart. Times are in Unix ms.
+// blockState is what a shipper knows about a local block. The exported fields survive a restart. Times are in Unix ms.
 type blockState struct {
-	Uploaded int64 `json:"uploaded"` // When the upload finished, or 0.
-	verified int64 // When this process last saw the block in the bucket, or 0.
-	suspect  bool  // A query hit a read error.
-	corrupt  bool  // The suspect block failed verification.
+	Uploaded int64         `json:"uploaded"`       // When the upload finished, or 0.
+	Refs     []catalog.Ref `json:"refs,omitempty"` // The results of the last upload.
+
+	progress build.Progress // Guarded by uploadMu.
+	verified int64          // When this process last saw the block in the bucket, or 0.
+	suspect  bool           // A query hit a read error.
+	corrupt  bool           // The suspect block failed verification.
 	rescued  *rescuedBlock
 }
 
@@ -146,12 +150,25 @@ func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	id := b.Meta().ULID
+	state := s.state(id)
+	if state.progress == nil {
+		state.progress = build.Progress{}
+	}
 	converter := build.Shipper{
+		Progress:          state.progress,
+		Replaces:          state.Refs,
 		Ranges:            block.Ranges(s.ing.cfg.BlockDuration.Milliseconds()),
 		KeepReplicaLabels: s.ing.opts.ReplicaLabels(s.name),
 		TargetFileSize:    min(max(s.ing.freeBytes.Load()/16, 8<<20), 128<<20),
 	}
-	_, err = converter.Upload(ctx, s.ing.catalog, s.name, dir, b)
+	written, err := converter.Upload(ctx, s.ing.catalog, s.name, dir, b)
+	s.update(id, func(b *blockState) {
+		b.progress = state.progress
+		if err == nil {
+			b.Refs = catalog.Refs(written...)
+		}
+	})
 	return err
 }
 

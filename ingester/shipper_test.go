@@ -4,10 +4,13 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
+	"maps"
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -106,14 +109,15 @@ func TestExpendable(t *testing.T) {
 	}
 }
 
-// failingBucket fails uploads while down is set.
+// failingBucket fails uploads while down is set, of the objects whose names contain only.
 type failingBucket struct {
 	objstore.Bucket
 	down bool
+	only string
 }
 
 func (f *failingBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
-	if f.down {
+	if f.down && strings.Contains(name, f.only) {
 		return errors.New("bucket is down")
 	}
 	return f.Bucket.Upload(ctx, name, r, o...)
@@ -123,7 +127,7 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	bkt := &failingBucket{Bucket: ti.bkt, down: true}
-	ti.bucket = bkt
+	ti.catalog.Bucket = bkt
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.Error(t, ti.Flush(t.Context()))
 	ti.clock.advance(time.Hour)
@@ -146,6 +150,45 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	require.Empty(t, blockDirs(ti.tenants["a"].dir), "block is served from the bucket")
 }
 
+func TestRetriesLeaveNoCopiesInTheBucket(t *testing.T) {
+	t.Parallel()
+	for _, failing := range []string{"uncompacted_samples", block.RawDir, "catalog"} {
+		for _, swept := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s, swept %t", failing, swept), func(t *testing.T) {
+				ti := newTestIngester(t, nil)
+				files := func() []string {
+					isOther := func(name string) bool { return filepath.Ext(name) != ".parquet" }
+					return slices.DeleteFunc(slices.Collect(maps.Keys(ti.objects())), isOther)
+				}
+				require.NoError(t, ti.catalog.Create(t.Context(), "a"))
+				bkt := &failingBucket{Bucket: ti.bkt, down: true, only: failing}
+				ti.catalog.Bucket = bkt
+				ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+				require.Error(t, ti.Flush(t.Context()))
+				require.NotEmpty(t, files())
+				before := ti.objects()
+				for range 3 {
+					require.Error(t, ti.Flush(t.Context()))
+				}
+				require.Equal(t, before, ti.objects())
+
+				bkt.down = false
+				if swept { // The compactor has taken the files for orphans.
+					require.NoError(t, bucket.Delete(t.Context(), ti.bkt, files()...))
+					require.ErrorIs(t, ti.Flush(t.Context()), catalog.ErrAbandoned)
+				}
+				require.NoError(t, ti.Flush(t.Context()))
+				require.Len(t, ti.manifests(), 1)
+				m := ti.manifests()[0]
+				require.NoError(t, catalog.Fetch(t.Context(), ti.bkt, "a", "", m))
+				if !swept {
+					require.Len(t, files(), len(m.Files()))
+				}
+			})
+		}
+	}
+}
+
 // reloadBlocks makes TSDB delete tenant a's deletable blocks, as it does every minute.
 func (ti *testIngester) reloadBlocks() {
 	ti.t.Helper()
@@ -161,6 +204,9 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 		"labels truncated": func(ti *testIngester, objects []string) {
 			require.NoError(ti.t, ti.bkt.Upload(ctx, objects[0], strings.NewReader("short")))
 		},
+		"manifest backup deleted too": func(ti *testIngester, objects []string) {
+			require.NoError(ti.t, catalog.DeleteObjects(ctx, ti.bkt, objects))
+		},
 		"all objects deleted": func(ti *testIngester, objects []string) {
 			for _, o := range objects {
 				require.NoError(ti.t, ti.bkt.Delete(ctx, o))
@@ -171,13 +217,15 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 			require.NoError(t, ti.Flush(ctx))
-			before := ti.objects()
 			ti.clock.advance(ti.cfg.VisibleAfter)
 			require.EqualValues(t, math.MaxInt64, ti.minLocalOnlyTime())
 			remove(ti, ti.manifests()[0].Objects("a"))
 
 			ti.runMaintenance(ctx)
-			require.Equal(t, before, ti.objects())
+			require.Len(t, ti.manifests(), 1)
+			require.NoError(t, catalog.Fetch(ctx, ti.bkt, "a", "", ti.manifests()[0]))
+			require.EqualValues(t, 1, ti.samplesInBucket())
+			repaired := ti.objects()
 			require.EqualValues(t, 1, testutil.ToFloat64(ti.metrics.missingBlocks))
 			ti.reloadBlocks()
 			require.Len(t, ti.read("a", byName("x")), 1, "upload is not visible yet")
@@ -187,7 +235,7 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 			ti.runMaintenance(ctx)
 			ti.reloadBlocks()
 			require.Empty(t, blockDirs(ti.tenants["a"].dir))
-			require.Equal(t, before, ti.objects())
+			require.Equal(t, repaired, ti.objects())
 		})
 	}
 }
@@ -205,7 +253,7 @@ func TestBlockDeletedDuringUploadIsNotUploadedAgain(t *testing.T) {
 	require.Len(t, a.db.Blocks(), 2)
 
 	ti.clock.advance(ti.cfg.VisibleAfter)
-	ti.bucket = &hookBucket{ti.bkt, sync.OnceFunc(ti.reloadBlocks)}
+	ti.catalog.Bucket = &hookBucket{ti.bkt, sync.OnceFunc(ti.reloadBlocks)}
 	require.NoError(t, a.shipper.uploadPending(ctx, a.db, false))
 	require.Len(t, a.db.Blocks(), 1)
 	require.EqualValues(t, 2, ti.Uploads())
@@ -227,6 +275,7 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: &bucket.Client{Bucket: ti.bkt},
 		Now:    func() time.Time { return time.Now().Add(later) },
+		Uptime: func() time.Duration { return later },
 	})
 	require.NoError(t, err)
 	for range 2 {
@@ -234,9 +283,10 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 		}
 		later += 2 * cfg.DeletionDelay
 	}
-	left, err := catalogtest.Raw(ctx, ti.bkt, "a")
+	left, err := catalogtest.Load(ctx, ti.bkt, "a")
 	require.NoError(t, err)
-	require.Len(t, left, 1)
+	require.Len(t, left.Raw, 1)
+	require.Empty(t, left.Retired)
 
 	uploads := ti.Uploads()
 	ti.clock.advance(ti.cfg.VisibleAfter)

@@ -77,7 +77,7 @@ func TestSnapshotDiskUsage(t *testing.T) {
 	a := ti.head("a")
 	require.Greater(t, len(a.headRanges()), 1)
 	maxBlocks := 0
-	ti.bucket = &hookBucket{ti.bkt, func() {
+	ti.catalog.Bucket = &hookBucket{ti.bkt, func() {
 		maxBlocks = max(maxBlocks, len(blockDirs(filepath.Join(a.dir, snapshotDir))))
 	}}
 
@@ -124,7 +124,7 @@ func TestConcurrentUploads(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	bkt := &countingBucket{Bucket: ti.bkt}
-	ti.bucket = bkt
+	ti.catalog.Bucket = bkt
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	a := ti.head("a")
 	require.NoError(t, a.compactor.compactHead(t.Context()))
@@ -155,7 +155,7 @@ func TestSnapshotFailsDuringBucketOutage(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	bkt := &failingBucket{Bucket: ti.bkt, down: true}
-	ti.bucket = bkt
+	ti.catalog.Bucket = bkt
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.ErrorContains(t, ti.UploadSnapshot(t.Context()), "tenant a")
 	require.Empty(t, ti.manifests())

@@ -252,9 +252,14 @@ func (w *writer) notify(desc block.File) error {
 	return w.out.OnFile(desc)
 }
 
-// fileName returns the name of a file with the given content hash.
-func (w *writer) fileName(hash []byte) string {
-	return hex.EncodeToString(hash[:16]) + "." + w.out.uploadID + ".parquet"
+// fileName returns the base name of a file with the given directory and content hash.
+func (w *writer) fileName(dir string, hash []byte) string {
+	key := fmt.Sprint(dir, w.out.shard, hash)
+	name := cmp.Or(w.out.names[key], hex.EncodeToString(hash[:16])+"."+w.out.uploadID+".parquet")
+	if w.out.names != nil {
+		w.out.names[key] = name
+	}
+	return name
 }
 
 // verifyFunc reads a file back and checks its contents.
@@ -269,7 +274,7 @@ func (w *writer) commit(f *file, dir string, verify verifyFunc) (desc block.File
 	if err != nil {
 		return desc, err
 	}
-	desc = block.File{Name: path.Join(dir, w.fileName(f.hash.Sum(nil))), Bytes: info.Size()}
+	desc = block.File{Name: path.Join(dir, w.fileName(dir, f.hash.Sum(nil))), Bytes: info.Size()}
 	if err := verify(f.tmp, desc.Bytes); err != nil {
 		return desc, fmt.Errorf("verify %s: %w", desc.Name, err)
 	}

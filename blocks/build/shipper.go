@@ -1,10 +1,14 @@
 package build
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"maps"
 	"os"
 	"path"
 	"path/filepath"
+	"slices"
 
 	"github.com/prometheus/prometheus/tsdb"
 
@@ -19,6 +23,22 @@ type Shipper struct {
 	// TargetFileSize is the size in bytes above which no more metrics are added to a file. The default is 128 MiB.
 	TargetFileSize int64
 	MinShards      int // See Input.MinShards.
+	// Progress, if not nil, must be the same in all attempts to upload one TSDB block.
+	Progress Progress
+	// Replaces are the results of an earlier upload of the same TSDB block, which have been damaged in the bucket.
+	Replaces []catalog.Ref
+}
+
+// Progress records what failed attempts have uploaded. No name may be uploaded twice, so without it, each attempt would
+// leave another copy in the bucket.
+type Progress map[block.TimeRange]*upload
+
+// upload is the progress of one Parquet block.
+type upload struct {
+	names     map[string]string // See Output.names.
+	uploaded  map[string]bool   // By base name.
+	manifest  *block.Manifest   // Set once it is in the bucket.
+	committed bool
 }
 
 // Upload converts and uploads b and returns the published manifests. dir must be empty. To limit disk usage, each file
@@ -26,7 +46,6 @@ type Shipper struct {
 func (s Shipper) Upload(
 	ctx context.Context, cat *catalog.Catalog, tenant, dir string, b tsdb.BlockReader,
 ) (written []*block.Manifest, err error) {
-	// While the catalog is damaged, each retry would otherwise leave another copy of the files.
 	if err := cat.Create(ctx, tenant); err != nil {
 		return nil, err
 	}
@@ -35,25 +54,67 @@ func (s Shipper) Upload(
 		TSDBBlocks: []tsdb.BlockReader{b}, Sources: meta.Compaction.Sources,
 		KeepReplicaLabels: s.KeepReplicaLabels, targetFileSize: s.TargetFileSize, MinShards: s.MinShards,
 	}
-	out := Output{Dir: dir, OnFile: func(f block.File) error {
-		if err := catalog.UploadFile(ctx, cat.Bucket, tenant, dir, f); err != nil {
-			return err
-		}
-		return os.Remove(filepath.Join(dir, path.Base(f.Name)))
-	}}
+	if s.Progress == nil {
+		s.Progress = Progress{}
+	}
 	for _, tr := range split(s.Ranges, meta) {
 		in.From, in.To = tr.From, tr.To
-		m, err := Write(ctx, out, in)
+		u := cmp.Or(s.Progress[tr], &upload{names: map[string]string{}, uploaded: map[string]bool{}})
+		s.Progress[tr] = u
+		if u.manifest == nil {
+			err = u.write(ctx, cat, tenant, dir, in)
+		}
+		if err == nil && !u.committed {
+			_, err = cat.Add(ctx, tenant, []*block.Manifest{u.manifest}, s.edit(meta, tr))
+			u.committed = err == nil
+		}
+		if errors.Is(err, catalog.ErrAbandoned) {
+			delete(s.Progress, tr)
+		}
 		if err != nil {
 			return written, err
 		}
-		reason := catalog.Because(catalog.KindUpload, "TSDB block "+meta.ULID.String())
-		if _, err := cat.Publish(ctx, tenant, m, reason); err != nil {
-			return written, err
-		}
-		written = append(written, m)
+		written = append(written, u.manifest)
 	}
+	clear(s.Progress)
 	return written, nil
+}
+
+// write uploads the files that no earlier attempt has uploaded, and then the manifest.
+func (u *upload) write(ctx context.Context, cat *catalog.Catalog, tenant, dir string, in Input) error {
+	maps.DeleteFunc(u.names, func(_, name string) bool { return !u.uploaded[name] })
+	onFile := func(f block.File) error {
+		name := path.Base(f.Name)
+		if !u.uploaded[name] {
+			if err := catalog.UploadFile(ctx, cat.Bucket, tenant, dir, f); err != nil {
+				return err
+			}
+			u.uploaded[name] = true
+		}
+		return os.Remove(filepath.Join(dir, name))
+	}
+	m, err := Write(ctx, Output{Dir: dir, OnFile: onFile, names: u.names}, in)
+	if err != nil {
+		return err
+	}
+	if err := cat.UploadManifest(ctx, tenant, m); err != nil {
+		return err
+	}
+	u.manifest = m
+	return nil
+}
+
+// edit retires what the block for tr replaces. If that has lost its manifest, nobody else can tell what it held.
+func (s Shipper) edit(meta tsdb.BlockMeta, tr block.TimeRange) catalog.Edit {
+	return func(v *catalog.Version) (*catalog.Commit, error) {
+		c := &catalog.Commit{Kind: catalog.KindUpload, Reason: "TSDB block " + meta.ULID.String()}
+		for _, ref := range s.Replaces {
+			if ref.TimeRange() == tr && slices.Contains(v.Blocks, ref) {
+				c.Retire = append(c.Retire, ref)
+			}
+		}
+		return c, nil
+	}
 }
 
 // split returns the time ranges of the blocks to write for b: the base range (normally 2h) that contains it or, if

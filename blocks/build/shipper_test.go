@@ -46,13 +46,14 @@ func TestSplit(t *testing.T) {
 // A TSDB block is missing from the bucket if it was never uploaded or if one of the uploaded files is truncated.
 func TestMissingTSDBBlocks(t *testing.T) {
 	bkt := objstore.NewInMemBucket()
+	cat := catalog.New(bkt)
 	b := createTSDBBlock(t, []testSeries{{labels.FromStrings("__name__", "up"), []promql.FPoint{{T: from, F: 1}}}})
 	uploaded, notUploaded := b.Meta(), b.Meta()
 	notUploaded.ULID = ulid.ULID{9}
 	notUploaded.Compaction.Sources = []ulid.ULID{notUploaded.ULID}
 	missing := func() series.BlockSet {
 		t.Helper()
-		set, err := catalog.MissingTSDBBlocks(t.Context(), bkt, "t", []tsdb.BlockMeta{uploaded, notUploaded})
+		set, err := cat.MissingTSDBBlocks(t.Context(), "t", []tsdb.BlockMeta{uploaded, notUploaded})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -61,7 +62,7 @@ func TestMissingTSDBBlocks(t *testing.T) {
 	if len(missing()) != 2 {
 		t.Error("empty bucket: want both blocks missing")
 	}
-	if _, err := (Shipper{Ranges: block.Ranges(2 * hour)}).Upload(t.Context(), bkt, "t", t.TempDir(), b); err != nil {
+	if _, err := (Shipper{Ranges: block.Ranges(2 * hour)}).Upload(t.Context(), cat, "t", t.TempDir(), b); err != nil {
 		t.Fatal(err)
 	}
 	if got := missing(); len(got) != 1 || !got.Has(notUploaded.ULID) {

@@ -61,6 +61,7 @@ type Output struct {
 	// OnFile, if set, is called for each completed file. It may delete the file.
 	OnFile func(block.File) error
 
+	names    map[string]string // If not nil, it remembers base names, so that a file that is written again keeps its own.
 	uploadID string            // See block.NewUploadID.
 	shard    encoding.Shard    // The one being written.
 	peers    []*block.Manifest // The parts that have been written before it.

@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/leaks"
@@ -103,7 +104,7 @@ func (r *testIngester) start() {
 		r.configure(&cfg)
 	}
 	var err error
-	opts := ingester.Options{Bucket: r.bucket, Logger: slog.New(slog.DiscardHandler)}
+	opts := ingester.Options{Catalog: catalog.New(r.bucket), Logger: slog.New(slog.DiscardHandler)}
 	r.Ingester, err = ingester.New(cfg, opts)
 	require.NoError(r.t, err)
 	require.NoError(r.t, r.Start(context.Background()))
