@@ -45,9 +45,10 @@ type Catalog struct {
 	Now        func() time.Time
 	Logger     *slog.Logger
 
-	probed atomic.Bool // The bucket is known to support conditional writes.
-	saving sync.Mutex  // Guards the files in Dir.
-	mu     sync.Mutex  // Guards known.
+	damage atomic.Int64 // See DamagedReads.
+	probed atomic.Bool  // The bucket is known to support conditional writes.
+	saving sync.Mutex   // Guards the files in Dir.
+	mu     sync.Mutex   // Guards known.
 	known  map[string]*Version
 }
 
@@ -84,6 +85,7 @@ func (c *Catalog) Read(ctx context.Context, tenant string) (*Version, error) {
 	ctx = bucket.WithPass(ctx)
 	last, err := c.lastCommit(ctx, tenant)
 	if err != nil {
+		c.countDamage(err)
 		return nil, err
 	}
 	if last < known.Number || last > known.Number+checkpointInterval {
@@ -101,7 +103,8 @@ func (c *Catalog) Read(ctx context.Context, tenant string) (*Version, error) {
 }
 
 // Reread is like Read, but relies on no cache. It therefore fails whenever a restarted process would.
-func (c *Catalog) Reread(ctx context.Context, tenant string) (*Version, error) {
+func (c *Catalog) Reread(ctx context.Context, tenant string) (_ *Version, err error) {
+	defer func() { c.countDamage(err) }()
 	seen := c.LastSeen(tenant)
 	last, err := c.lastCommit(bucket.WithoutCache(ctx), tenant)
 	if err != nil {
@@ -118,6 +121,15 @@ func (c *Catalog) Reread(ctx context.Context, tenant string) (*Version, error) {
 		return nil, historyErr
 	}
 	return c.remember(tenant, v), nil
+}
+
+// DamagedReads returns the number of reads that have failed with ErrDamaged.
+func (c *Catalog) DamagedReads() int64 { return c.damage.Load() }
+
+func (c *Catalog) countDamage(err error) {
+	if errors.Is(err, ErrDamaged) {
+		c.damage.Add(1)
+	}
 }
 
 // lastCommit is like LastCommit, but tells a missing catalog from a new tenant: the first commit precedes all manifests.

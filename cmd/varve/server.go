@@ -174,6 +174,10 @@ func (s *server) initCatalog() {
 		}
 		return member
 	}
+	s.registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
+		Name: "varve_catalog_damaged_reads_total",
+		Help: "Total number of reads that found a tenant's catalog missing, corrupt or rolled back.",
+	}, func() float64 { return float64(s.catalog.DamagedReads()) }))
 }
 
 func (s *server) initIngester() (err error) {

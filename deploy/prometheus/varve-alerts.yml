@@ -163,6 +163,14 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingestercorruption
           description: >-
             {{ $labels.instance }} has lost acknowledged samples. Other replicas may still have them.
+      - alert: VarveCatalogDamaged
+        expr: increase(varve_catalog_damaged_reads_total[15m]) > 0 # Compactors read each catalog every five minutes.
+        labels: {severity: critical}
+        annotations:
+          summary: A tenant's catalog is missing, corrupt or rolled back.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvecatalogdamaged
+          description: >-
+            Its queries, uploads and compaction fail. The log of {{ $labels.instance }} names the tenant and the damage.
       - alert: VarveBlocksUnreadable
         expr: varve_bucket_store_blocks_unreadable > 0
         for: 15m

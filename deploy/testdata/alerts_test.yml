@@ -217,6 +217,21 @@ tests:
         expr: *firing
         exp_samples: []
 
+  - name: a catalog is damaged, and then rebuilt
+    interval: 5m
+    input_series:
+      - {series: 'varve_build_info', values: 1x20}
+      - {series: 'varve_catalog_damaged_reads_total{instance="a"}', values: 1+1x4 5x10}
+      - {series: 'varve_catalog_damaged_reads_total{instance="b"}', values: 0x20}
+    promql_expr_test:
+      - eval_time: 6m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="VarveCatalogDamaged", instance="a"}', value: 1}
+      - eval_time: 41m
+        expr: *firing
+        exp_samples: []
+
   - name: uploads fail, and so does one scrape
     interval: 5m
     input_series:
