@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth/authtest"
 	"github.com/varvedb/varve/pkg/remotewrite"
@@ -71,7 +72,7 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 			cfg := ingester.DefaultConfig()
 			cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.MaxExemplars = dir, time.Hour, 64, c.capacity
 			logger := slog.New(slog.DiscardHandler)
-			i, err := ingester.New(cfg, ingester.Options{Bucket: objstore.NewInMemBucket(), Logger: logger})
+			i, err := ingester.New(cfg, ingester.Options{Catalog: catalog.New(objstore.NewInMemBucket()), Logger: logger})
 			require.NoError(t, err)
 			require.NoError(t, i.Start(context.Background()))
 			defer func() { require.NoError(t, i.Close()) }()

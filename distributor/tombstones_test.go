@@ -68,13 +68,17 @@ func TestWriteIntoDeletedRange(t *testing.T) {
 	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).body, y.ID.String())
 	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "DCGM_FI_DEV_GPU_UTIL", 1e9, 15).body, diverted.ID.String())
 
-	// A distributor that is not notified learns of changes by itself. A corrupt tombstone rejects nothing.
+	// A distributor that is not notified learns of changes by itself.
 	require.NoError(t, catalogtest.Update(t.Context(), bkt, "anonymous", catalog.Undo(y.ID.String())))
-	name, _, err := x.Encode("anonymous")
-	require.NoError(t, err)
-	require.NoError(t, bkt.Upload(t.Context(), name, strings.NewReader("corrupt")))
 	s.advance(2 * tombstoneRefreshInterval)
 	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
+
+	// A damaged catalog changes nothing.
+	next := catalog.CommitName("anonymous", s.catalog.Known("anonymous").Number+1)
+	require.NoError(t, bkt.Upload(t.Context(), next, strings.NewReader("corrupt")))
+	require.ErrorIs(t, s.ReloadTombstones(t.Context(), "anonymous"), catalog.ErrDamaged)
+	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
+	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).body, x.ID.String())
 }
 
 func TestRelabelingReloadKeepsTombstones(t *testing.T) {
@@ -99,13 +103,17 @@ func (unavailableBucket) Upload(context.Context, string, io.Reader, ...objstore.
 
 func TestTombstonesSurviveARestartWithoutTheBucket(t *testing.T) {
 	dir, bkt := t.TempDir(), objstore.NewInMemBucket()
-	s := newTestServer(t, func(c *Config) { c.Dir = dir })
-	s.SetCatalog(catalog.New(bkt))
+	start := func(bkt objstore.Bucket) *testServer {
+		s, cat := newTestServer(t, nil), catalog.New(bkt)
+		cat.Dir = dir
+		s.SetCatalog(cat)
+		return s
+	}
+	s := start(bkt)
 	x := s.deleteMetric(bkt, "x")
 	require.NoError(t, s.ReloadTombstones(t.Context(), "anonymous"))
 
-	s = newTestServer(t, func(c *Config) { c.Dir = dir })
-	s.SetCatalog(catalog.New(unavailableBucket{bkt}))
+	s = start(unavailableBucket{bkt})
 	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).body, x.ID.String())
 	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
 }
@@ -123,7 +131,7 @@ func (b slowBucket) Iter(ctx context.Context, dir string, f func(string) error, 
 func TestOldSamplesWaitForTheFirstListing(t *testing.T) {
 	s, bkt := newTestServer(t, nil), slowBucket{objstore.NewInMemBucket(), make(chan struct{})}
 	s.SetCatalog(catalog.New(bkt))
-	s.deleteMetric(bkt, "x")
+	s.deleteMetric(bkt.Bucket, "x")
 	require.Equal(t, http.StatusServiceUnavailable, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).code)
 	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "x", 1, 0).code)
 	close(bkt.release)

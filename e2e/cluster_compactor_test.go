@@ -37,11 +37,9 @@ func TestClusterCompactsReplicas(t *testing.T) {
 	bkt, err := bucket.OpenDir(filepath.Join(c.dir, "bucket"))
 	require.NoError(t, err)
 	numBlocks := func() int {
-		blocks, err := catalogtest.Raw(t.Context(), bkt, "anonymous")
-		if err != nil { // A block was deleted during the listing. Return a high count so that the caller retries.
-			return 1000
-		}
-		return len(blocks)
+		l, err := catalogtest.Load(t.Context(), bkt, "anonymous")
+		require.NoError(t, err)
+		return len(l.Raw) + len(l.Retired)
 	}
 	blocksWritten := func() (n float64) {
 		for _, name := range []string{"compactor", "ingester-0", "ingester-1"} {

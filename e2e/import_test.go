@@ -181,7 +181,7 @@ func TestImportIntoExpiredDay(t *testing.T) {
 	serve := func(days int, want string, done func(live []*block.Manifest) bool) {
 		varve := startVarve(t, dir, `--retention={cluster="a"} raw 1d, 1h forever`,
 			fmt.Sprintf("--clock-skew=%dh", 24*days), "--compactor.interval=200ms", "--compactor.downsample-all",
-			"--bucket-store.sync-interval=200ms").withTenant("acme")
+			"--bucket-store.sync-interval=200ms", "--undo.window=1s").withTenant("acme")
 		bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
 		require.NoError(t, err)
 		waitFor(t, "the compactor is done", func() bool {
@@ -197,14 +197,10 @@ func TestImportIntoExpiredDay(t *testing.T) {
 		})
 		varve.interrupt()
 	}
-	blocks := func(n int) func([]*block.Manifest) bool {
-		return func(live []*block.Manifest) bool { return len(live) == n }
-	}
 	expired := func(live []*block.Manifest) bool { return len(live) == 1 && live[0].Samples == 0 }
 
 	runImport(t, importArgs("a", 0)...)
-	serve(0, "720", blocks(1))
-	serve(8, "720", expired)
+	serve(0, "720", expired)
 
 	rejected := startProcess(t, filepath.Join(binDir, "varve"), append([]string{"import"}, importArgs("a", 12)...)...)
 	waitFor(t, "the import finishes", rejected.exited)

@@ -38,7 +38,6 @@ func TestIntegration(t *testing.T) {
 			l.importDay()
 			l.writeAndDelete()
 			l.compact()
-			l.expireAndCleanUp()
 			l.restartFromBucket()
 			l.export()
 			if l.s3Address != "" {
@@ -49,10 +48,10 @@ func TestIntegration(t *testing.T) {
 }
 
 const (
-	oneDay        = 24 * time.Hour
-	samplesPerDay = 24 * 60
-	lifeCycleRule = `--retention={__name__="old"} raw 10d, 1h forever`
-	gracePeriods  = 10 * oneDay // Longer than those of deletion and retention.
+	oneDay          = 24 * time.Hour
+	samplesPerDay   = 24 * 60
+	lifeCycleRule   = `--retention={__name__="old"} raw 10d, 1h forever`
+	shortUndoWindow = "--undo.window=1s"
 )
 
 // lifeCycle has two days of samples, one a minute:
@@ -120,7 +119,7 @@ func (l *lifeCycle) writeAndDelete() {
 	c.bucketConfig = l.writer
 	ingester := c.start("ingester", "ingester")
 	c.bucketConfig = l.querier
-	front := c.start("front", "distributor,querier", "--web.enable-admin-api")
+	front := c.start("front", "distributor,querier", "--web.enable-admin-api", shortUndoWindow)
 	c.waitSettled(1)
 	for hour := range 24 {
 		front.writeWithRetry(remotewrite.Protocol1, l.writeRequest(hour))
@@ -163,11 +162,11 @@ func (l *lifeCycle) writeRequest(hour int) []byte {
 	return e.Snappy()
 }
 
-func (l *lifeCycle) startCompactor(args ...string) *node {
+func (l *lifeCycle) startCompactor() *node {
 	c := newCluster(l.t, "--replication-factor=1", lifeCycleRule, "--compactor.downsample-all",
-		"--compactor.interval=500ms", "--compactor.wait-period=1s")
+		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--compactor.deletion-delay=1s", "--query.timeout=1s")
 	c.bucketConfig = l.writer
-	compactor := c.start("compactor", "compactor", args...)
+	compactor := c.start("compactor", "compactor", shortUndoWindow)
 	compactor.waitReady()
 	return compactor
 }
@@ -175,21 +174,6 @@ func (l *lifeCycle) startCompactor(args ...string) *node {
 func (l *lifeCycle) blocks() (blocks []inventory.Block) {
 	mustUnmarshal(l.t, []byte(l.varve(l.reader, "bucket", "ls", "--json")), &blocks)
 	return blocks
-}
-
-func (l *lifeCycle) compact() {
-	compactor := l.startCompactor()
-	waitFor(l.t, "both days are downsampled and the rules are recorded", func() bool {
-		require.False(l.t, compactor.exitsWithin(time.Second), "the compactor exited")
-		blocks := l.blocks()
-		downsampled := func(day time.Time) bool {
-			return slices.ContainsFunc(blocks, func(b inventory.Block) bool {
-				return b.Resolution == "1h" && !day.Before(b.From) && day.Before(b.To)
-			})
-		}
-		return downsampled(l.importedDay) && downsampled(l.writtenDay) && len(l.objects("/retention/")) > 0
-	})
-	compactor.interrupt()
 }
 
 // objects returns the names of the objects that contain text.
@@ -208,28 +192,18 @@ func (l *lifeCycle) objects(text string) (names []string) {
 	return names
 }
 
-// expireAndCleanUp runs compactors whose clocks jump past the grace periods and the deletion delay. A compactor deletes
-// only what it found to be superseded before the jump, so this takes several rounds.
-func (l *lifeCycle) expireAndCleanUp() {
+// compact runs a compactor until it has downsampled both days, and removed all that is deleted, expired or replaced.
+func (l *lifeCycle) compact() {
 	// For each resolution, the imported day and the written one. The largest block has both HA replicas.
 	want := []string{
 		"1h: 2 series", "1h: 4 series", "5m: 1 series", "5m: 4 series", "raw: 1 series", "raw: 4 series", "raw: 8 series",
 		"7 series tables, 3 files of samples, 0 uncompacted files",
 	}
 	var got []string
-	for round := 1; round <= 6 && !slices.Equal(want, got); round++ {
-		jump := time.Now().Add(time.Duration(round) * 2 * time.Second)
-		compactor := l.startCompactor("--clock-skew="+gracePeriods.String(),
-			fmt.Sprintf("--clock-skew-from=%d", jump.UnixMilli()))
-		for range 2 { // The first pass to end after the jump may have started before it.
-			waitFor(l.t, "the compactor is idle", func() bool {
-				lastPass := metricValue(l.t, compactor.server, "varve_compactor_last_success_timestamp_seconds")
-				return lastPass > float64(jump.Add(gracePeriods).Unix()) &&
-					metricValue(l.t, compactor.server, "varve_compactor_todo_compactions") == 0
-			})
-			jump = time.Now()
-		}
-		compactor.interrupt()
+	defer func() { l.t.Logf("the bucket has %q", got) }()
+	compactor := l.startCompactor()
+	waitFor(l.t, "only the final blocks remain", func() bool {
+		require.False(l.t, compactor.exitsWithin(time.Second), "the compactor exited")
 		got = nil
 		for _, b := range l.blocks() {
 			got = append(got, fmt.Sprintf("%s: %d series", b.Resolution, b.Series))
@@ -237,14 +211,14 @@ func (l *lifeCycle) expireAndCleanUp() {
 		slices.Sort(got)
 		got = append(got, fmt.Sprintf("%d series tables, %d files of samples, %d uncompacted files",
 			len(l.objects("series/period=")), len(l.objects("/samples/")), len(l.objects("/uncompacted_"))))
-	}
-	require.Equal(l.t, want, got)
+		return slices.Equal(want, got)
+	})
+	compactor.interrupt()
 	require.Equal(l.t, "[]\n", l.varve(l.reader, "bucket", "verify", "--json"))
 }
 
 func (l *lifeCycle) restartFromBucket() {
-	s := startVarve(l.t, l.t.TempDir(), "--objstore.config-file="+l.reader, "--read-only", lifeCycleRule,
-		"--clock-skew="+gracePeriods.String())
+	s := startVarve(l.t, l.t.TempDir(), "--objstore.config-file="+l.reader, "--read-only", lifeCycleRule)
 	require.Equal(l.t, sumsAfterDeletion(), l.sums(s))
 	s.interrupt()
 }

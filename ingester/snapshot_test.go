@@ -13,6 +13,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/catalog"
 )
 
 // A snapshot uploads blocks, in-order head samples and out-of-order samples, while writes continue.
@@ -60,9 +62,17 @@ func TestSnapshotUploadsMissingBlockAgain(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
+	require.NoError(t, catalog.DeleteObjects(t.Context(), ti.bkt, ti.manifests()[0].Objects("a")))
+	require.NoError(t, ti.UploadSnapshot(t.Context()))
+	require.EqualValues(t, 1, ti.samplesInBucket())
+
+	// If the catalog is gone too, an operator must start a new one first.
 	for name := range ti.objects() {
 		require.NoError(t, ti.bkt.Delete(t.Context(), name))
 	}
+	require.ErrorIs(t, ti.UploadSnapshot(t.Context()), catalog.ErrDamaged)
+	_, err := catalog.New(ti.bkt).Reset(t.Context(), "a", 0, catalog.Version{}, catalog.KindCreate, "test")
+	require.NoError(t, err)
 	require.NoError(t, ti.UploadSnapshot(t.Context()))
 	require.EqualValues(t, 1, ti.samplesInBucket())
 }

@@ -31,9 +31,8 @@ func TestFileDir(t *testing.T) {
 		_, err := m.Encode("a")
 		require.NoError(t, err)
 		file := path.Join(TenantPrefix("a"), c.want, "x.parquet")
-		require.Less(t, m.Name(), file, "cleanup deletes in name order, and manifests must go first")
 
-		corrupt := CorruptManifest(m.Name(), errors.New("corrupt")).SplitDays()
+		corrupt := []*Manifest{CorruptManifest(m.Name(), m.TimeRange(), m.Resolution, errors.New("corrupt"))}
 		require.True(t, MayBelongToCorrupt(corrupt, file), file)
 		require.False(t, MayBelongToCorrupt(corrupt, path.Join(file, "../../period=2026-12-03/x.parquet")), file)
 		require.False(t, MayBelongToCorrupt([]*Manifest{m}, file), file)

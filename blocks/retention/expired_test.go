@@ -56,15 +56,7 @@ func TestExpired(t *testing.T) {
 		if c.manifest == raw {
 			require.False(t, hides(f, "x", "b"), "raw samples of job b must be retained forever")
 		}
-		f = rules.Deletable(c.manifest, c.downsampled, now.Add(-time.Hour), now)
-		require.Empty(t, f, "nothing may be deleted within the grace period after a rule change")
-		// If the rules last changed long ago, whatever has expired by now is deletable one grace period later.
-		f = rules.Deletable(c.manifest, c.downsampled, time.Time{}, now.Add(GracePeriod))
+		f = rules.Deletable(c.manifest, c.downsampled, now)
 		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
 	}
-
-	backfilled, arrived := manifest(0, 1), time.UnixMilli(0).Add(100*day)
-	require.NoError(t, backfilled.Sources[0].SetTime(ulid.Timestamp(arrived)))
-	require.Empty(t, rules.Deletable(backfilled, nil, time.Time{}, arrived.Add(GracePeriod-time.Hour)))
-	require.NotEmpty(t, rules.Deletable(backfilled, nil, time.Time{}, arrived.Add(GracePeriod)))
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
@@ -296,6 +297,7 @@ func TestBackfillAndRetention(t *testing.T) {
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)}, pastSeries{"brief", pastDay(0), pastDay(1)})
 	s.requireBackfill(ruleFile("r", `label_replace(in > bool 0, "old", "true", "", "")`, "b", "brief > bool 0"), 0,
 		"replaced")
+	s.compactFully() // Raw samples do not expire on a day whose backfill can be undone.
 	s.rules = []modelRule{{selector("brief"), day, 1000 * day}}
 	s.restart()
 	s.setTime(s.now.Add(time.Hour))
@@ -342,7 +344,8 @@ func TestBackfillAndDeletions(t *testing.T) {
 	s.requireValues("2880", "sum_over_time(r[3d])", pastDay(2))
 	for _, match := range []string{`in{i="2"}`, "r"} {
 		remove(match)
-		s.setTime(s.now.Add(2 * day))
+		s.compact()
+		s.setTime(s.now.Add(catalog.DefaultUndoWindow))
 		s.compact()
 		s.requireBackfill(file, 0, "replaced")
 		s.compactFully()

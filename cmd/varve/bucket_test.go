@@ -149,7 +149,10 @@ func TestBucketResolutions(t *testing.T) {
 	}))
 	cfg, now := compactor.DefaultConfig(2*time.Hour), time.Now()
 	cfg.Dir, cfg.DownsampleAll = t.TempDir(), true
-	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: func() time.Time { return now }})
+	started := now
+	c, err := compactor.New(cfg, compactor.Options{
+		Bucket: bkt, Now: func() time.Time { return now }, Uptime: func() time.Duration { return now.Sub(started) },
+	})
 	require.NoError(t, err)
 	compact := func() { // Two passes a day apart, so that the second deletes the blocks that the first superseded.
 		for range 2 {

@@ -24,6 +24,7 @@ import (
 	"time"
 
 	"github.com/golang/snappy"
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/prometheus/prometheus/storage"
@@ -417,11 +418,13 @@ func (s *simulation) cancelDeletion() {
 	id := s.deletions[last].id
 	resp := s.post("/api/v1/admin/tsdb/cancel_deletion", url.Values{"id": {id}}, nil)
 	s.logf("cancel %s: %d %s", id, resp.Code, resp.Body)
-	if resp.Code != http.StatusBadRequest { // The grace period is over.
-		require.Equal(s.t, http.StatusNoContent, resp.Code)
-		s.cancel(id)
-		s.deletions = s.deletions[:last]
+	if resp.Code == http.StatusBadRequest {
+		require.GreaterOrEqual(s.t, s.now.Sub(ulid.MustParse(id).Timestamp()), 7*day, "rejected within the undo window")
+		return
 	}
+	require.Equal(s.t, http.StatusNoContent, resp.Code)
+	s.cancel(id)
+	s.deletions = s.deletions[:last]
 }
 
 func (s *simulation) changeRules() {
@@ -457,6 +460,7 @@ func (s *simulation) advance() {
 
 func (s *simulation) compact() {
 	s.logf("compact")
+	s.hiding = nil
 	s.storeModel.compact()
 	for i := 0; s.compactor.RunOnce(s.t.Context()); i++ {
 		require.Less(s.t, i, 30, "compaction does not converge")

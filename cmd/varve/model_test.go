@@ -16,6 +16,8 @@ type storeModel struct {
 	samples map[sampleID]*sampleState
 	// applied lists the rules under which the store was allowed to destroy data, and when.
 	applied []storeModel
+	// hiding is like applied for the compactor's last whole pass and those since. Only another one shows their data again.
+	hiding []storeModel
 }
 
 // sampleID identifies a sample as one HA replica sent it.
@@ -87,8 +89,9 @@ func (m *storeModel) cancel(deletion string) {
 	}
 }
 
-// compact allows the store to destroy what expired more than a week ago.
+// compact allows the store to hide what has expired, and to destroy what did so more than a week ago.
 func (m *storeModel) compact() {
+	m.hiding = append(m.hiding, storeModel{now: m.now, rules: slices.Clone(m.rules)})
 	m.applied = append(m.applied, storeModel{now: m.now.Add(-7 * day), rules: slices.Clone(m.rules)})
 	for id, s := range m.samples {
 		raw, aggregates := m.expired(id, m.now.Add(-7*day))
@@ -104,8 +107,11 @@ func (m *storeModel) visible(name string, raw bool) map[sampleID]bool {
 		if id.name != name || len(s.deletedBy) > 0 {
 			continue
 		}
-		rawExpired, expired := m.expired(id, m.now)
-		optional := s.lost || expired || raw && (s.rawLost || rawExpired)
+		hides := func(by storeModel) bool {
+			rawExpired, expired := by.expired(id, by.now)
+			return expired || (raw && rawExpired)
+		}
+		optional := s.lost || (raw && s.rawLost) || hides(*m) || slices.ContainsFunc(m.hiding, hides)
 		id.replica = ""
 		required[id] = required[id] || !optional
 	}
@@ -114,7 +120,7 @@ func (m *storeModel) visible(name string, raw bool) map[sampleID]bool {
 
 // mayLackRaw reports whether the raw samples of a series may be hidden or destroyed on the day of id, if it has any.
 func (m *storeModel) mayLackRaw(id sampleID) bool {
-	return slices.ContainsFunc(append(slices.Clip(m.applied), *m), func(past storeModel) bool {
+	return slices.ContainsFunc(append(slices.Concat(m.applied, m.hiding), *m), func(past storeModel) bool {
 		raw, _ := past.expired(id, past.now)
 		return raw
 	})
