@@ -2,6 +2,7 @@ package compactor
 
 import (
 	"context"
+	"errors"
 	"io"
 	"testing"
 	"time"
@@ -139,4 +140,22 @@ func TestUndoWindowCountsRunningTime(t *testing.T) {
 		}
 	}
 	require.EqualValues(t, 1440, env.liveBlocks()[0].Samples)
+}
+
+// busyBucket has another writer commit during each slow call of a cleanup.
+type busyBucket struct{ objstore.Bucket }
+
+func (b busyBucket) Delete(ctx context.Context, name string) error {
+	return errors.Join(catalogtest.Update(ctx, b.Bucket, tenant, catalog.Because(catalog.KindUpload, "")),
+		b.Bucket.Delete(ctx, name))
+}
+
+func TestCleanupBesideOtherWriters(t *testing.T) {
+	env := newReplicatedEnv(t, newMemBucket())
+	c := env.newCompactor(afterWait)
+	c.setBucket(busyBucket{env.bucket})
+	env.compactAt(c, afterWait)
+	env.compactAt(c, afterWait.Add(3*time.Hour))
+	require.Empty(t, c.opts.Catalog.Known(tenant).Garbage)
+	require.Equal(t, 4, env.countRawObjects())
 }

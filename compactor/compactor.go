@@ -70,6 +70,7 @@ type tenantState struct {
 	catalog.Listing // The last one, including corrupt blocks.
 	stopwatch       stopwatch
 	unreferenced    map[string]sighting // By object name.
+	nextScan        time.Duration       // The uptime at which findOrphans is due.
 	masksData       map[string]bool     // Whether a block has data that a tombstone masks, by pair.
 	reclaimable     map[string]int64    // Bytes that a retention filter would free, by block and filter.
 	stagingDirs     map[string]bool     // Of the jobs that were planned last.
@@ -230,9 +231,6 @@ func (c *Compactor) compactTenant(
 	c.recheckUnreadable(ctx, tenant, slices.Concat(t.raw.Unreadable, t.unrecoverable))
 	if c.opts.Owns(tenant) {
 		t, err = c.maintain(ctx, t)
-		if errors.Is(err, catalog.ErrConflict) {
-			return true, 0, nil
-		}
 		errs = append(errs, err)
 		if t == nil {
 			return false, 0, errors.Join(errs...)
@@ -259,35 +257,53 @@ func (c *Compactor) compactTenant(
 func (c *Compactor) maintain(ctx context.Context, t *tenantView) (*tenantView, error) {
 	var errs []error
 	for _, step := range c.steps() {
-		commit, err := step(ctx, t)
-		if errors.Is(err, catalog.ErrDamaged) {
+		var err error
+		if t, err = c.runStep(ctx, t, step); t == nil {
 			return nil, err
 		}
 		errs = append(errs, err)
-		if commit == nil {
-			continue
+	}
+	return t, errors.Join(errs...)
+}
+
+// runStep is like maintain for one step. If uploads keep coming first, it gives up so that jobs can run.
+func (c *Compactor) runStep(ctx context.Context, t *tenantView, step step) (*tenantView, error) {
+	for range 5 { // Steps cache their slow work, so later attempts are quick.
+		commit, stepErr := step(ctx, t)
+		if errors.Is(stepErr, catalog.ErrDamaged) {
+			return nil, stepErr
 		}
-		if err := c.commit(ctx, t, commit); err != nil {
+		if commit == nil {
+			return t, stepErr
+		}
+		err := c.commit(ctx, t, commit)
+		conflict := errors.Is(err, catalog.ErrConflict)
+		if err != nil && !conflict {
 			return nil, err
 		}
 		if t, err = c.syncTenant(ctx, t.name, t.state); t == nil {
 			return nil, err
 		}
+		if !conflict {
+			return t, stepErr
+		}
 	}
-	return t, errors.Join(errs...)
+	return t, fmt.Errorf("clean up: %w", catalog.ErrConflict)
 }
 
 // commit makes a commit on top of exactly the version that it was planned from, or returns catalog.ErrConflict.
+// Observations, which can take hours to make, also hold for later versions.
 func (c *Compactor) commit(ctx context.Context, t *tenantView, commit *catalog.Commit) error {
-	_, err := c.opts.Catalog.Update(ctx, t.name, func(v *catalog.Version) (*catalog.Commit, error) {
-		if v.ID != t.version.ID {
+	isObservation := len(commit.Deleted)+len(commit.Ages) > 0 || commit.Kind == catalog.KindOrphans
+	v, err := c.opts.Catalog.Update(ctx, t.name, func(v *catalog.Version) (*catalog.Commit, error) {
+		if v.Epoch != t.version.Epoch || (v.ID != t.version.ID && !isObservation) {
 			return nil, catalog.ErrConflict
 		}
 		return commit, nil
 	})
 	if err == nil && commit.Kind != catalog.KindCleanup {
 		c.opts.Logger.Info("updated catalog",
-			"tenant", t.name, "commit", t.version.Number+1, "kind", commit.Kind, "reason", commit.Reason)
+			"tenant", t.name, "commit", v.Number, "kind", commit.Kind, "reason", commit.Reason)
 	}
 	return err
 }

@@ -136,7 +136,7 @@ func (env *testEnv) newCompactor(now time.Time) *Compactor {
 	cfg.DownsampleAll = !env.budgeted
 	c, err := New(cfg, Options{Bucket: env.bucket, Now: func() time.Time { return now }})
 	require.NoError(env.t, err)
-	c.opts.Uptime = func() time.Duration { return c.opts.Now().Sub(testDay) }
+	c.opts.Uptime = func() time.Duration { return c.opts.Now().Sub(time.Unix(0, 0)) }
 	return c
 }
 

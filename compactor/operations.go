@@ -39,7 +39,7 @@ func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.C
 	old := t.version.Settings
 	s := catalog.Settings{
 		Retention: c.opts.Retention.For(t.name).Strings(), ReplicaLabels: c.replicaLabels(t.name),
-		Since: t.version.Number + 1,
+		Since: t.version.Number + 1, Window: c.opts.Catalog.UndoWindow,
 	}
 	commit := &catalog.Commit{Kind: catalog.KindSettings, Settings: &s}
 	commit.Reason = fmt.Sprintf("retention [%s], replica labels %v", strings.Join(s.Retention, "; "), s.ReplicaLabels)
@@ -54,7 +54,7 @@ func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.C
 				commit.Reason += "; undoes " + op.String()
 			}
 		}
-	case !old.ReplicaLabelsFinal() && t.ages[old.Since] >= c.opts.Catalog.UndoWindow:
+	case !old.ReplicaLabelsFinal() && t.ages[old.Since] >= old.Window:
 		s.FinalReplicaLabels, s.Since = s.ReplicaLabels, old.Since
 		commit.Reason = fmt.Sprintf("replica labels %v are final", s.ReplicaLabels)
 	default:

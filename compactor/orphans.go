@@ -18,9 +18,15 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// scanPause is the time between two listings of a tenant for each thousand of its objects, which take one request.
+const scanPause = 10 * time.Second
+
 // findOrphans compares the catalog with the objects in the bucket. It repairs manifests, notes missing files, and starts
 // the undo window of what uploads have abandoned.
 func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
+	if c.opts.Uptime() < t.state.nextScan {
+		return nil, nil
+	}
 	objects, copies, err := c.listObjects(ctx, t.name)
 	if err != nil {
 		return nil, err
@@ -36,6 +42,7 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 	if err := c.checkUnknownManifests(ctx, t, objects); err != nil {
 		return nil, err
 	}
+	t.state.nextScan = c.opts.Uptime() + time.Duration(len(copies)/1000)*scanPause
 	op := catalog.Operation{Kind: catalog.KindOrphans}
 	for _, name := range c.abandoned(t, objects) {
 		if isStagedPart(t.name, name) {

@@ -50,7 +50,6 @@ func (c *Compactor) newWorkspace(tenant string) *workspace {
 	return w
 }
 
-// inputDir is separate because a rebuilt file can have the name of an input.
 func (w *workspace) inputDir() string { return filepath.Join(w.dir, "inputs") }
 
 // close reports corrupt inputs to the compactor and removes the directory.

@@ -572,7 +572,12 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 			return &catalog.Commit{Kind: catalog.KindRules, Reason: b.describe(tr)}, nil
 		}
 		target := catalog.Target{Ref: catalog.RefOf(m)}
-		return b.extend(v, tr, func(op *catalog.Operation) { op.Targets = append(op.Targets, target) })
+		return b.extend(v, tr, func(op *catalog.Operation) {
+			op.Targets = append(op.Targets, target)
+			if isModel(b.groups[0]) { // It needs no fence, but a restore recognizes operations by the IDs of their tombstones.
+				op.Tombstones = append(op.Tombstones, block.Tombstone{ID: r.ID, From: r.From, To: r.To})
+			}
+		})
 	})
 	if err == nil {
 		b.noteOperation(v)

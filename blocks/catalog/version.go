@@ -73,8 +73,9 @@ type Settings struct {
 	ReplicaLabels []string `json:"replica_labels,omitempty"` // Sorted.
 	// FinalReplicaLabels are the first labels, or else the last ones that have been in use for a whole undo window.
 	FinalReplicaLabels []string `json:"final_replica_labels,omitempty"`
-	// Since is the commit that recorded Retention and ReplicaLabels.
-	Since int64 `json:"since"`
+	// Since is the commit that recorded Retention and ReplicaLabels, and Window the undo window at that time.
+	Since  int64         `json:"since"`
+	Window time.Duration `json:"window"`
 }
 
 // ReplicaLabelsFinal reports whether a change of the replica labels no longer has to be reversible.
